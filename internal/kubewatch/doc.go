@@ -1,5 +1,5 @@
 // Package kubewatch lists and watches one resource of a Kubernetes API server with the reflector of client-go.
-// All sources for Kubernetes use it. Start with [New] and [Follower.Run].
+// All sources for Kubernetes use it. Start with [New] and [Watcher.Run].
 //
 // The reflector resumes watches, streams lists, backs off, and takes a list whole when its continue token has expired.
 // The package adds these protections:
@@ -11,7 +11,7 @@
 //   - The version of the API server is checked before a watch is resumed, because etcd may have been restored
 //     from a backup.
 //   - Each request waits for the Retry-After of the last answer.
-//   - Failures, and a first list that is late, are reported with a remedy.
+//   - Failures, and a first list that is late, are reported with a fix.
 //   - The file of the CA is read before each request.
 //
 // client-go before v0.35 streams lists only with KUBE_FEATURE_WatchListClient=true in the environment.

@@ -15,6 +15,9 @@ import (
 	"time"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
+
+	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // maxRetryAfter limits the effect of a wrong header. The API server asks for less than a minute.
@@ -22,10 +25,33 @@ const maxRetryAfter = 5 * time.Minute
 
 // A Failure is the reason why the objects are not watched. The zero value means that they are.
 type Failure struct {
-	Err         error  // with a remedy; it wraps the status error of the API server, if the server sent one
+	Err         error  // wraps a finding, and the status error of the API server if it sent one
 	Cause       string // equal for errors that differ only in details, such as ports or times
 	Interrupted bool   // only the watch is affected, and the cause may end by itself
 }
+
+// These are the codes of the findings. Their subject is the resource, if the failure concerns one.
+const (
+	CodeUnreachable  = "api-unreachable"
+	CodeForbidden    = "api-forbidden"
+	CodeUnauthorized = "api-unauthorized"
+	CodeNotFound     = "api-not-found"
+	CodeTLS          = "api-tls"
+	CodeError        = "api-error"
+	CodeLate         = "api-list-late"
+	CodeOutdated     = "informer-outdated"
+)
+
+// Failed returns the failure for a finding whose code tells its cause.
+func Failed(f reconcile.Finding) Failure { return Failure{Err: f, Cause: f.Code} }
+
+// A requestError is a finding that also wraps the error of a request.
+type requestError struct {
+	reconcile.Finding
+	err error
+}
+
+func (e requestError) Unwrap() []error { return []error{e.Finding, e.err} }
 
 // health is the state of the requests.
 type health struct {
@@ -51,7 +77,7 @@ func (h *health) fail(f Failure) time.Duration {
 		h.since = time.Now()
 	}
 	h.failure = f
-	notify(h.changed)
+	wait.Notify(h.changed)
 	return time.Since(h.since)
 }
 
@@ -61,7 +87,7 @@ func (h *health) good() {
 	defer h.mu.Unlock()
 	if h.failure.Err != nil {
 		h.failure = Failure{}
-		notify(h.changed)
+		wait.Notify(h.changed)
 	}
 }
 
@@ -88,10 +114,7 @@ func (h *health) held() time.Duration {
 // pause waits until the next request may be sent.
 func (h *health) pause(ctx context.Context) error {
 	if delay := h.held(); delay > 0 {
-		select {
-		case <-ctx.Done():
-		case <-time.After(delay):
-		}
+		wait.Sleep(ctx, delay)
 	}
 	return ctx.Err()
 }
@@ -101,53 +124,59 @@ type unanswered struct{ error }
 
 func (u unanswered) Unwrap() error { return u.error }
 
-// Again is the remedy for an error that needs no action.
+// Again is the fix for an error that needs no action.
 const Again = "the request is repeated at least once a minute"
 
 // late returns the failure of a first list that takes long.
 func (r *requests) late() Failure {
-	return Failure{Cause: "late", Err: fmt.Errorf("list %s at %s: the first list is not complete after %v; "+
-		"check the load of the API server and the network to it; the request continues", r.Name, r.client.config.Host, Late)}
+	return Failed(reconcile.Finding{
+		Code: CodeLate, Subject: r.Name,
+		Message: fmt.Sprintf("list %s at %s: the first list is not complete after %v", r.Name, r.client.config.Host, Late),
+		Fix:     "check the load of the API server and the network to it; the request continues",
+	})
 }
 
 // explain returns the failure of a request.
 func (r *requests) explain(verb string, err error) Failure {
-	return r.failure(verb+" "+r.Name, err)
+	return r.failure(verb+" "+r.Name, r.Name, err)
 }
 
 // failure returns the failure of an action at the API server.
-func (r *requests) failure(action string, err error) Failure {
-	cause, fix := r.classify(err)
+func (r *requests) failure(action, subject string, err error) Failure {
+	code, detail, fix := r.classify(err)
 	var exchange *url.Error
 	if errors.As(err, &exchange) {
 		err = exchange.Err // without the query
 	}
-	return Failure{Cause: cause, Err: fmt.Errorf("%s at %s: %w; %s", action, r.client.config.Host, err, fix)}
+	finding := reconcile.Finding{
+		Code: code, Subject: subject, Message: fmt.Sprintf("%s at %s: %v", action, r.client.config.Host, err), Fix: fix,
+	}
+	return Failure{Cause: code + detail, Err: requestError{finding, err}}
 }
 
-// classify returns the cause of an error and the remedy.
-func (r *requests) classify(err error) (cause, fix string) {
+// classify returns the code of an error, a detail that distinguishes causes with the same code, and the fix.
+func (r *requests) classify(err error) (code, detail, fix string) {
 	var status apierrors.APIStatus
 	switch {
 	case apierrors.IsForbidden(err):
-		return "forbidden", r.Forbidden
+		return CodeForbidden, "", r.Forbidden
 	case apierrors.IsUnauthorized(err):
-		return "unauthorized", "the API server rejects these credentials: check that the token or certificate belongs to " +
-			"this cluster and has not expired; a replaced kubeconfig is read at the next start"
+		return CodeUnauthorized, "", "the API server rejects these credentials: check that the token or certificate " +
+			"belongs to this cluster and has not expired; a replaced kubeconfig is read at the next start"
 	case apierrors.IsNotFound(err):
-		return "not found", cmp.Or(r.NotFound, "this server is not a Kubernetes API server: check address and path")
+		return CodeNotFound, "", cmp.Or(r.NotFound, "this server is not a Kubernetes API server: check address and path")
 	case badCertificate(err):
-		return "certificate",
+		return CodeTLS, " certificate",
 			"check that the CA belongs to this cluster, that the certificate of the server names the address, and that the " +
 				"clock is right; a replaced file of the CA is read with the next request, a replaced kubeconfig at the next start"
 	case plain(r.client.config.Host, err):
-		return "no TLS", "one side speaks TLS and the other does not: check https:// or http:// and the port"
+		return CodeTLS, "", "one side speaks TLS and the other does not: check https:// or http:// and the port"
 	case errors.As(err, new(unanswered)):
-		return "unreachable", "check that the API server runs and can be reached from here; " + Again
+		return CodeUnreachable, "", "check that the API server runs and can be reached from here; " + Again
 	case errors.As(err, &status):
-		return fmt.Sprintf("status %d %s", status.Status().Code, status.Status().Reason), Again
+		return CodeError, fmt.Sprintf(" %d %s", status.Status().Code, status.Status().Reason), Again
 	}
-	return err.Error(), Again
+	return CodeError, " " + err.Error(), Again
 }
 
 func badCertificate(err error) bool {

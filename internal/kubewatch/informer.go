@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"k8s.io/client-go/tools/cache"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const (
@@ -21,17 +23,17 @@ const (
 	relistLimit = 5 * time.Second
 )
 
-// An Informed fills a store from an informer of the program, as a [Follower] does from its own requests.
+// An Informed fills a store from an informer of the program, as a [Watcher] does from its own requests.
 // It does not start, stop or configure the informer.
 type Informed[O any, P Pointer[O], T any] struct {
 	Informer cache.SharedInformer
 	Name     string            // of the resource, such as "pods"
 	Convert  func(P) (T, bool) // as for [New]; it must not change the object
-	Vet      func([]any) error // may refuse the first list; may be nil
+	Validate func([]any) error // may refuse the first list; may be nil
 	Monitor  *Monitor          // nil: outages are not reported
 }
 
-// Run is like [Follower.Run]. It returns nil when ctx ends, and an error if the informer has stopped or its objects
+// Run is like [Watcher.Run]. It returns nil when ctx ends, and an error if the informer has stopped or its objects
 // are unusable. It removes its handler in both cases.
 func (i Informed[O, P, T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) error {
 	h := &handler[O, P, T]{
@@ -41,7 +43,7 @@ func (i Informed[O, P, T]) Run(ctx context.Context, store Store[T], deliver func
 	switch {
 	case err == nil:
 		defer func() { _ = i.Informer.RemoveEventHandler(registration) }() // fails only for a foreign registration
-		err = i.follow(ctx, h, registration, deliver)
+		err = i.watch(ctx, h, registration, deliver)
 	case i.Informer.IsStopped():
 		err = i.stopped() // the error of client-go prints the whole handler
 	}
@@ -51,24 +53,24 @@ func (i Informed[O, P, T]) Run(ctx context.Context, store Store[T], deliver func
 	return err
 }
 
-func (i Informed[O, P, T]) follow(ctx context.Context, h *handler[O, P, T],
+func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
 	registration cache.ResourceEventHandlerRegistration, deliver func(Failure),
 ) error {
-	v := verdict{name: i.Name, monitor: i.Monitor, began: time.Now(), version: i.Informer.LastSyncResourceVersion()}
+	v := informerHealth{name: i.Name, monitor: i.Monitor, began: time.Now(), version: i.Informer.LastSyncResourceVersion()}
 	for changed := false; ctx.Err() == nil; {
 		if i.Informer.IsStopped() {
 			return i.stopped()
 		}
 		// HasSynced of the informer itself is true before the handler has seen the objects.
-		due := h.relisted() || !h.look().listed && registration.HasSynced()
+		due := h.relisted() || !h.state().listed && registration.HasSynced()
 		version := i.Informer.LastSyncResourceVersion()
-		if err := cmp.Or(h.look().foreign, i.vet(due && !h.look().listed)); err != nil {
+		if err := cmp.Or(h.state().wrongType, i.validate(due && !h.state().listed)); err != nil {
 			return fmt.Errorf("the informer for %s %w", i.Name, err)
 		}
 		if due {
 			h.replace(version)
 		}
-		state := h.look()
+		state := h.state()
 		if v.update(state, version) || changed || due {
 			deliver(v.failure)
 		}
@@ -87,11 +89,11 @@ func (i Informed[O, P, T]) follow(ctx context.Context, h *handler[O, P, T],
 	return nil
 }
 
-func (i Informed[O, P, T]) vet(first bool) error {
-	if !first || i.Vet == nil {
+func (i Informed[O, P, T]) validate(first bool) error {
+	if !first || i.Validate == nil {
 		return nil
 	}
-	return i.Vet(i.Informer.GetStore().List())
+	return i.Validate(i.Informer.GetStore().List())
 }
 
 func (i Informed[O, P, T]) stopped() error {
@@ -99,7 +101,7 @@ func (i Informed[O, P, T]) stopped() error {
 }
 
 // A handler passes the events of an informer to a store. The informer presents a list as single events, deletions
-// first. The handler collects them for one Replace, so that the sink can doubt the list, and an object and its
+// first. The handler collects them for one Replace, so that the sink can check the list, and an object and its
 // successor leave no gap.
 type handler[O any, P Pointer[O], T any] struct {
 	convert func(P) (T, bool)
@@ -120,10 +122,10 @@ type versioned[T any] struct {
 
 // progress is the part of a handler that Run reads.
 type progress struct {
-	listed  bool      // the store has had the first list
-	relist  time.Time // the start of a later list; zero after its Replace
-	heard   time.Time // of the last event that has not come from the informer's cache
-	foreign error     // an object had another type
+	listed    bool      // the store has had the first list
+	relist    time.Time // the start of a later list; zero after its Replace
+	heard     time.Time // of the last event that has not come from the informer's cache
+	wrongType error     // an object had another type
 }
 
 func (p progress) collecting() bool { return !p.listed || !p.relist.IsZero() }
@@ -166,8 +168,8 @@ func (h *handler[O, P, T]) typed(obj any) (P, bool) {
 	if !ok {
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		h.foreign = fmt.Errorf("has objects of type %T; give an informer for %T, whose transform keeps the type", obj, object)
-		notify(h.changed)
+		h.wrongType = fmt.Errorf("has objects of type %T; give an informer for %T, whose transform keeps the type", obj, object)
+		wait.Notify(h.changed)
 	}
 	return object, ok
 }
@@ -178,7 +180,8 @@ func (h *handler[O, P, T]) set(object P, fresh bool) {
 	name, version := cache.MetaObjectToName(object), Version(object.GetResourceVersion())
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.last = time.Now(); fresh {
+	h.last = time.Now()
+	if fresh {
 		h.heard = h.last
 		if Older(version, h.newest) { // the events of a watch are in order
 			h.collect()
@@ -191,7 +194,7 @@ func (h *handler[O, P, T]) set(object P, fresh bool) {
 	}
 	h.known[name] = versioned[T]{value, version}
 	if !h.collecting() && h.store.Set(value) {
-		notify(h.changed)
+		wait.Notify(h.changed)
 	}
 }
 
@@ -200,7 +203,7 @@ func (h *handler[O, P, T]) remove(name cache.ObjectName) {
 	old, ok := h.known[name]
 	delete(h.known, name)
 	if ok && !h.collecting() && h.store.Delete(old.value) {
-		notify(h.changed)
+		wait.Notify(h.changed)
 	}
 }
 
@@ -208,7 +211,7 @@ func (h *handler[O, P, T]) remove(name cache.ObjectName) {
 func (h *handler[O, P, T]) collect() {
 	if !h.collecting() {
 		h.relist = time.Now()
-		notify(h.changed)
+		wait.Notify(h.changed)
 	}
 }
 
@@ -232,7 +235,7 @@ func (h *handler[O, P, T]) replace(version string) {
 	h.listed, h.relist = true, time.Time{}
 }
 
-func (h *handler[O, P, T]) look() progress {
+func (h *handler[O, P, T]) state() progress {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.progress

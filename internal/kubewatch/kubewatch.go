@@ -13,12 +13,14 @@ import (
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Late is the time after which a missing first list is a failure.
 const Late = 30 * time.Second
 
-// A Resource describes the objects to follow, in all namespaces.
+// A Resource describes the objects to watch, in all namespaces.
 type Resource struct {
 	Group, Version, Kind string
 	Name                 string // in the path, such as "pods"
@@ -27,10 +29,10 @@ type Resource struct {
 	Newest               bool   // the first list must not come from a cache that lags
 
 	Reader              string // the calling package, for the user agent
-	Forbidden, NotFound string // the remedies for these answers; NotFound has a default
+	Forbidden, NotFound string // the fixes for these answers; NotFound has a default
 }
 
-// Object is an object of the API. The follower requests protobuf if the type has the generated method Unmarshal.
+// Object is an object of the API. The watcher requests protobuf if the type has the generated method Unmarshal.
 type Object interface {
 	runtime.Object
 	metav1.Object
@@ -50,25 +52,25 @@ type Store[T any] interface {
 	Delete(T) bool
 }
 
-// A Feed fills a store: it is [Follower.Feed] or [Informed.Run].
+// A Feed fills a store: it is [Watcher.Feed] or [Informed.Run].
 type Feed[T any] func(ctx context.Context, store Store[T], deliver func(Failure)) error
 
-// A Follower follows one resource, and converts its objects to T. It runs once.
-type Follower[T any] struct {
+// A Watcher watches one resource, and converts its objects to T. It runs once.
+type Watcher[T any] struct {
 	requests *requests
 	log      *slog.Logger
 }
 
-// New returns a follower. It reads the files that config names, and does not open connections.
+// New returns a watcher. It reads the files that config names, and does not open connections.
 // An object for which convert returns false counts as deleted.
 func New[O any, P Pointer[O], T any](config *rest.Config, r Resource,
 	convert func(P) (T, bool), log *slog.Logger,
-) (*Follower[T], error) {
+) (*Watcher[T], error) {
 	c, err := newClient(config, r, P(new(O)), log)
 	if err != nil {
 		return nil, err
 	}
-	return &Follower[T]{log: log, requests: &requests{
+	return &Watcher[T]{log: log, requests: &requests{
 		Resource: r, client: c, health: health{changed: make(chan struct{}, 1)},
 		blank: func() Object { return P(new(O)) },
 		convert: func(o Object) (runtime.Object, bool) {
@@ -79,17 +81,17 @@ func New[O any, P Pointer[O], T any](config *rest.Config, r Resource,
 }
 
 // Client returns the client for the next request of the caller, such as a write.
-func (f *Follower[T]) Client() *rest.RESTClient { return f.requests.client.get() }
+func (w *Watcher[T]) Client() *rest.RESTClient { return w.requests.client.get() }
 
-// Pause returns when the last Retry-After has passed, or ctx has ended. Call it before you replace a follower
+// Pause returns when the last Retry-After has passed, or ctx has ended. Call it before you replace a watcher
 // that has failed.
-func (f *Follower[T]) Pause(ctx context.Context) { _ = f.requests.health.pause(ctx) }
+func (w *Watcher[T]) Pause(ctx context.Context) { _ = w.requests.health.pause(ctx) }
 
 // Run fills the store until ctx ends. After changes of the store or of the failure, it calls deliver on the calling
 // goroutine; the watch does not wait for that. The store is at least as new as the failure, which is zero while the
 // objects are watched.
-func (f *Follower[T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) {
-	r := f.requests
+func (w *Watcher[T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) {
+	r := w.requests
 	defer r.client.close()
 	filled := &adapter[T]{store: store, changed: r.health.changed}
 	source := &cache.ListWatch{ListWithContextFunc: r.list, WatchFuncWithContext: r.watch}
@@ -99,7 +101,7 @@ func (f *Follower[T]) Run(ctx context.Context, store Store[T], deliver func(Fail
 		ResyncPeriod: 24 * time.Hour,
 	})
 
-	ctx, cancel := context.WithCancel(logr.NewContext(ctx, clientLogger(f.log)))
+	ctx, cancel := context.WithCancel(logr.NewContext(ctx, clientLogger(w.log)))
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer cancel()
@@ -124,9 +126,9 @@ func (f *Follower[T]) Run(ctx context.Context, store Store[T], deliver func(Fail
 	}
 }
 
-// Feed is [Follower.Run] in the form of a [Feed]. It always returns nil.
-func (f *Follower[T]) Feed(ctx context.Context, store Store[T], deliver func(Failure)) error {
-	f.Run(ctx, store, deliver)
+// Feed is [Watcher.Run] in the form of a [Feed]. It always returns nil.
+func (w *Watcher[T]) Feed(ctx context.Context, store Store[T], deliver func(Failure)) error {
+	w.Run(ctx, store, deliver)
 	return nil
 }
 
@@ -163,7 +165,7 @@ func (a *adapter[T]) Resync() error        { return nil }
 
 func (a *adapter[T]) pass(obj any, to func(T) bool) error {
 	if to(obj.(*item[T]).value) {
-		notify(a.changed)
+		wait.Notify(a.changed)
 	}
 	return nil
 }
@@ -175,14 +177,6 @@ func (a *adapter[T]) Replace(items []any, version string) error {
 	}
 	a.store.Replace(all, version)
 	a.listed.Store(true)
-	notify(a.changed)
+	wait.Notify(a.changed)
 	return nil
-}
-
-// notify sends a token unless a token is already waiting.
-func notify(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }

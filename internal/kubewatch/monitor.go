@@ -9,6 +9,9 @@ import (
 	"time"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
+
+	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 const (
@@ -21,7 +24,7 @@ const (
 // A Monitor finds outages of the API server for the informers of one source. An informer does not report them: it
 // retries a refused connection without an error, and its handler for errors belongs to the program.
 //
-// While all its informers are silent, the monitor requests /version, which does not need a right or read etcd.
+// While all its informers are silent, the monitor requests /version, which needs no RBAC permission and does not read etcd.
 type Monitor struct {
 	requests *requests
 
@@ -32,25 +35,28 @@ type Monitor struct {
 	failure Failure   // of that request
 }
 
-// Monitor returns a monitor that uses the client of f. Run it instead of f.
-func (f *Follower[T]) Monitor() *Monitor { return &Monitor{requests: f.requests} }
+// Monitor returns a monitor that uses the client of w. Run it instead of w.
+func (w *Watcher[T]) Monitor() *Monitor { return &Monitor{requests: w.requests} }
 
 // Run asks until ctx ends. Two failed requests in a row are an outage.
 func (m *Monitor) Run(ctx context.Context) {
 	defer m.requests.client.close()
 	for failures := 0; ctx.Err() == nil; {
-		if !m.silent() {
+		var err error
+		if m.silent() {
+			err = m.probe(ctx)
+			if err == nil {
+				m.reach(time.Now())
+			}
+		}
+		failures++
+		if err == nil {
 			failures = 0
-		} else if err := m.probe(ctx); err == nil {
-			failures = 0
-			m.reach(time.Now())
-		} else if failures++; failures > 1 && ctx.Err() == nil {
+		}
+		if failures > 1 && ctx.Err() == nil {
 			m.fail(err)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(probePause):
-		}
+		wait.Sleep(ctx, probePause)
 	}
 }
 
@@ -91,12 +97,12 @@ func (m *Monitor) fail(err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.failed, m.back = time.Now(), time.Time{}
-	m.failure = m.requests.failure("reach the API server", err)
+	m.failure = m.requests.failure("reach the API server", "", err)
 }
 
-// doubt returns the failure of an informer that has last received something at heard. After an outage the failure lasts
-// until this informer receives something, or must have repeated its request.
-func (m *Monitor) doubt(heard time.Time) Failure {
+// outage returns the failure of an informer that last received something at heard. After an outage the failure
+// lasts until this informer receives something, or must have repeated its request.
+func (m *Monitor) outage(resource string, heard time.Time) Failure {
 	m.reach(heard)
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -105,54 +111,58 @@ func (m *Monitor) doubt(heard time.Time) Failure {
 	case m.back.IsZero():
 		return m.failure
 	case time.Since(m.back) < longestPause:
-		return Failure{Cause: "resuming", Err: fmt.Errorf(
-			"%s answers again, but the informer has not received anything since; it retries within a minute",
-			m.requests.client.config.Host)}
+		return Failed(reconcile.Finding{
+			Code: CodeOutdated, Subject: resource,
+			Message: m.requests.client.config.Host + " answers again, but the informer has not received anything since; " +
+				"it retries within a minute",
+		})
 	}
 	return Failure{}
 }
 
-// A verdict is the failure of one informer over time.
-type verdict struct {
+// An informerHealth is the failure of one informer over time.
+type informerHealth struct {
 	name    string
 	monitor *Monitor // may be nil
 	began   time.Time
 
-	version string    // of the informer; lists and bookmarks change it without an event
-	heard   time.Time // of the last event or change of the version
-	mended  time.Time // since when the cause of the failure is gone
-	failure Failure
+	version   string    // of the informer; lists and bookmarks change it without an event
+	heard     time.Time // of the last event or change of the version
+	recovered time.Time // since when the cause of the failure is gone
+	failure   Failure
 }
 
 // update reports whether the failure has changed. A failure outlasts its cause until the missed events are delivered.
-func (v *verdict) update(p progress, version string) bool {
-	if version != v.version {
-		v.version, v.heard = version, time.Now()
-	} else if p.heard.After(v.heard) {
-		v.heard = p.heard
+func (h *informerHealth) update(p progress, version string) bool {
+	if version != h.version {
+		h.version, h.heard = version, time.Now()
+	} else if p.heard.After(h.heard) {
+		h.heard = p.heard
 	}
-	before := v.failure.Cause
-	switch now := v.current(p); {
+	before := h.failure.Cause
+	switch now := h.current(p); {
 	case now.Err != nil:
-		v.failure, v.mended = now, time.Time{}
-	case v.mended.IsZero():
-		v.mended = time.Now()
-	case !p.collecting() && time.Since(v.mended) >= settle:
-		v.failure = Failure{}
+		h.failure, h.recovered = now, time.Time{}
+	case h.recovered.IsZero():
+		h.recovered = time.Now()
+	case !p.collecting() && time.Since(h.recovered) >= settle:
+		h.failure = Failure{}
 	}
-	return v.failure.Cause != before
+	return h.failure.Cause != before
 }
 
-func (v *verdict) current(p progress) (f Failure) {
-	if v.monitor != nil {
-		f = v.monitor.doubt(v.heard)
+func (h *informerHealth) current(p progress) (f Failure) {
+	if h.monitor != nil {
+		f = h.monitor.outage(h.name, h.heard)
 	}
 	switch {
 	case f.Err != nil:
-		f.Err = fmt.Errorf("the informer for %s may be outdated: %w", v.name, f.Err)
-	case !p.listed && time.Since(v.began) >= Late:
-		f = Failure{Cause: "late", Err: fmt.Errorf("the informer for %s has not synced after %v; check that the program "+
-			"starts it and has the rights list and watch, and see the log of client-go", v.name, Late)}
+		f.Err = fmt.Errorf("the informer for %s may be outdated: %w", h.name, f.Err)
+	case !p.listed && time.Since(h.began) >= Late:
+		f = Failed(reconcile.Finding{
+			Code: CodeLate, Subject: h.name, Message: fmt.Sprintf("the informer for %s has not synced after %v", h.name, Late),
+			Fix: "check that the program starts it and has the rights list and watch, and see the log of client-go",
+		})
 	}
 	return f
 }

@@ -40,7 +40,7 @@ type answer struct {
 	open       bool // the body does not end
 }
 
-// A server is an API server for Pods without sockets, for fake time. It is also the store of its follower.
+// A server is an API server for Pods without sockets, for fake time. It is also the store of its watcher.
 type server struct {
 	mu       sync.Mutex
 	streams  bool
@@ -140,7 +140,7 @@ func (s *server) store(call string) bool {
 	return true
 }
 
-// start runs a follower for five seconds, and leaves it running.
+// start runs a watcher for five seconds, and leaves it running.
 func (s *server) start(t *testing.T) *server {
 	s.version = 7
 	resource := Resource{Version: "v1", Kind: "Pod", Name: "pods", Namespaced: true, Newest: true, Forbidden: "add rights"}

@@ -10,6 +10,8 @@ import (
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/watch"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // settle is the time after which a watch counts as working. The API server accepts a watch before it checks the
@@ -135,7 +137,7 @@ func (s *stream) relayList() {
 		if event.Object == nil { // the stream has ended
 			return
 		}
-		notify(s.heard)
+		wait.Notify(s.heard)
 		event, object, err := s.translate(event)
 		if err != nil {
 			logr.FromContextOrDiscard(s.ctx).Error(err, "a streamed list has failed", "resource", s.Name)

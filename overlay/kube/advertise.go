@@ -13,6 +13,7 @@ import (
 
 	"k8s.io/apimachinery/pkg/types"
 
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -47,7 +48,7 @@ func (s *Source) Advertise(a Advertisement) {
 	a.Addresses = slices.Clone(a.Addresses)
 	a.Data = maps.Clone(a.Data)
 	s.advertised.Store(&a)
-	notify(s.compare)
+	wait.Notify(s.compare)
 }
 
 // A writer keeps one kind of data up to date in the API.
@@ -88,16 +89,14 @@ func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror
 			w.report(log, err)
 		}
 		failing = err != nil
-		if failures++; err == nil || !sent { // only a request can succeed the next time
+		failures++
+		if err == nil || !sent { // only a request can succeed the next time
 			failures = 0
 		} else {
-			notify(w.wake)
+			wait.Notify(w.wake)
 		}
 		if sent {
-			select {
-			case <-ctx.Done():
-			case <-time.After(time.Second << min(max(failures-1, 0), 5)):
-			}
+			wait.Sleep(ctx, time.Second<<min(max(failures-1, 0), 5))
 		}
 	}
 }
@@ -131,7 +130,7 @@ func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (s
 		maps.Copy(annotations, dataPatch(n.Data, valid))
 	}
 	if len(annotations) == 0 {
-		api.annotated = echo{}
+		api.annotated = lastPatch{}
 		return false, invalid
 	}
 	sent, err := s.send(ctx, api, &api.annotated, change{

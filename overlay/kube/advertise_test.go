@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -99,7 +100,7 @@ func TestAnErrorWithoutARequestIsReportedOnceAndNotRepeated(t *testing.T) {
 			results <- result
 			time.Sleep(time.Hour)
 			require.Len(t, results, 1, "it waits for a change")
-			notify(w.wake)
+			wait.Notify(w.wake)
 			synctest.Wait()
 		}
 		require.Equal(t, []error{invalid, nil}, []error{<-reports, <-reports})

@@ -144,9 +144,9 @@ func TestPatchIsNotRepeatedWhileTheInformerLags(t *testing.T) {
 	require.NoError(t, err)
 	m := newMirror(AddressAnnotation)
 	m.Replace([]*corev1.Node{a.nodes["a"]}, "2")
-	follower, err := source.newFollower(m)
+	watcher, err := source.newWatcher(m)
 	require.NoError(t, err)
-	api := &nodes{client: follower.Client}
+	api := &nodes{client: watcher.Client}
 	for i, value := range []string{"old", "old", "new", "new"} {
 		source.Advertise(Advertisement{Node: "a", Data: values{"key": value}})
 		_, err := source.writeAnnotations(t.Context(), api, m)

@@ -15,7 +15,7 @@ import (
 // a sink that processes all nodes on each call would otherwise do so for each of thousands of nodes after an outage.
 const burst = 16
 
-// A mirror is a buffer between the follower, which fills it, and Run, which empties it.
+// A mirror is a buffer between the watcher, which fills it, and Run, which empties it.
 // It stores the Nodes of the API server and the names of undelivered Nodes, so that neither side waits for the other,
 // and its size is limited by the number of Nodes.
 type mirror struct {
@@ -26,21 +26,21 @@ type mirror struct {
 	dirty  map[string]struct{}     // names of undelivered Nodes
 	synced bool                    // Replace is not due: the first one is delivered, and later lists were complete
 
-	version uint64              // the newest resource version so far
-	kept    map[string]struct{} // names of Nodes that are missing only in an older state of the API server
-	last    map[string]sighting // by name
+	version uint64               // the newest resource version so far
+	kept    map[string]struct{}  // names of Nodes that are missing only in an older state of the API server
+	last    map[string]lastEvent // by name
 }
 
-// A sighting has the data of the last event of a Node that the sink does not get.
-type sighting struct {
+// A lastEvent has the data of the last event of a Node that the sink does not get.
+type lastEvent struct {
 	version   uint64
 	condition condition
 	public    string // the text of PublicAddressAnnotation
 	exists    bool
 }
 
-func sightingOf(n *corev1.Node, exists bool) sighting {
-	return sighting{kubewatch.Version(n.ResourceVersion), conditionOf(n), n.Annotations[PublicAddressAnnotation], exists}
+func lastEventOf(n *corev1.Node, exists bool) lastEvent {
+	return lastEvent{kubewatch.Version(n.ResourceVersion), conditionOf(n), n.Annotations[PublicAddressAnnotation], exists}
 }
 
 // tombstones is the number of deleted Nodes above which the mirror forgets their versions.
@@ -49,7 +49,7 @@ const tombstones = 1024
 var _ kubewatch.Store[*corev1.Node] = (*mirror)(nil)
 
 func newMirror(annotation string) *mirror {
-	return &mirror{reader: reader{annotation: annotation}, dirty: map[string]struct{}{}, last: map[string]sighting{}}
+	return &mirror{reader: reader{annotation: annotation}, dirty: map[string]struct{}{}, last: map[string]lastEvent{}}
 }
 
 // Set is called with a new or changed Node.
@@ -57,12 +57,12 @@ func (m *mirror) Set(n *corev1.Node) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	before := m.last[n.Name].condition
-	if !m.sight(n, true) {
+	if !m.recordEvent(n, true) {
 		return false
 	}
 	if _, back := m.kept[n.Name]; m.put(m.nodes, n) || back {
 		delete(m.kept, n.Name)
-		m.yield(m.nodes[n.Name])
+		m.dropReplaced(m.nodes[n.Name])
 		return true
 	}
 	return m.last[n.Name].condition != before
@@ -73,9 +73,9 @@ func (m *mirror) Delete(n *corev1.Node) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if len(m.last) > len(m.nodes)+tombstones {
-		maps.DeleteFunc(m.last, func(_ string, s sighting) bool { return !s.exists })
+		maps.DeleteFunc(m.last, func(_ string, s lastEvent) bool { return !s.exists })
 	}
-	if _, ok := m.nodes[n.Name]; !m.sight(n, false) || !ok {
+	if _, ok := m.nodes[n.Name]; !m.recordEvent(n, false) || !ok {
 		return false
 	}
 	delete(m.nodes, n.Name)
@@ -84,9 +84,9 @@ func (m *mirror) Delete(n *corev1.Node) (changed bool) {
 	return true
 }
 
-// sight records an event. It reports false if a later event of the name has overtaken it. It is called with m.mu held.
-func (m *mirror) sight(n *corev1.Node, exists bool) bool {
-	now := sightingOf(n, exists)
+// recordEvent records an event. It reports false if a later event of the name has overtaken it. It is called with m.mu held.
+func (m *mirror) recordEvent(n *corev1.Node, exists bool) bool {
+	now := lastEventOf(n, exists)
 	if kubewatch.Older(now.version, m.last[n.Name].version) {
 		return false
 	}
@@ -100,19 +100,19 @@ func (m *mirror) Replace(list []*corev1.Node, listed string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	nodes := make(map[string]overlay.Node, len(list))
-	m.last = make(map[string]sighting, len(list))
+	m.last = make(map[string]lastEvent, len(list))
 	for _, n := range list {
 		if old, ok := m.nodes[n.Name]; ok {
 			nodes[n.Name] = old
 		}
 		m.put(nodes, n)
-		m.last[n.Name] = sightingOf(n, true)
+		m.last[n.Name] = lastEventOf(n, true)
 	}
-	m.miss(nodes, kubewatch.Version(listed))
+	m.handleMissing(nodes, kubewatch.Version(listed))
 }
 
-// miss drops or keeps the Nodes that are missing in a list with the given version. It is called with m.mu held.
-func (m *mirror) miss(nodes map[string]overlay.Node, listed uint64) {
+// handleMissing drops or keeps the Nodes that are missing in a list with the given version. It is called with m.mu held.
+func (m *mirror) handleMissing(nodes map[string]overlay.Node, listed uint64) {
 	restored, present := kubewatch.Older(listed, m.version), slices.Collect(maps.Values(nodes))
 	kept := map[string]struct{}{}
 	for name, n := range m.nodes {
@@ -127,11 +127,11 @@ func (m *mirror) miss(nodes map[string]overlay.Node, listed uint64) {
 		m.synced = false // the sink must see that a list lacks them
 	}
 	m.version, m.kept, m.nodes = listed, kept, nodes
-	m.yield(present...)
+	m.dropReplaced(present...)
 }
 
-// yield drops kept Nodes whose addresses or Pod CIDRs now belong to other Nodes. It is called with m.mu held.
-func (m *mirror) yield(present ...overlay.Node) {
+// dropReplaced drops kept Nodes whose addresses or Pod CIDRs now belong to other Nodes. It is called with m.mu held.
+func (m *mirror) dropReplaced(present ...overlay.Node) {
 	if len(m.kept) == 0 {
 		return
 	}
@@ -274,12 +274,4 @@ func (m *mirror) take() (all []overlay.Node, gone []string, changed []overlay.No
 	}
 	m.dirty = map[string]struct{}{}
 	return nil, gone, changed
-}
-
-// notify sends a token unless a token is already waiting.
-func notify(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }

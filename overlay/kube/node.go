@@ -122,7 +122,8 @@ func withPublic(addresses []string, public string) []string {
 // appendList appends the entries of a text with commas.
 func appendList(list []string, text string) []string {
 	for a := range strings.SplitSeq(text, ",") {
-		if a = strings.TrimSpace(a); a != "" {
+		a = strings.TrimSpace(a)
+		if a != "" {
 			list = append(list, a)
 		}
 	}

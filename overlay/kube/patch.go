@@ -12,6 +12,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const writeTimeout = 30 * time.Second
@@ -21,7 +22,7 @@ type nodes struct {
 	client func() *rest.RESTClient // for the next request
 	server string
 
-	annotated, conditioned echo // each belongs to one writer
+	annotated, conditioned lastPatch // each belongs to one writer
 }
 
 // object is a part of a patch.
@@ -38,8 +39,8 @@ type change struct {
 	wake       chan struct{} // of the writer
 }
 
-// An echo is the last change of a writer, until the mirror has its values.
-type echo struct {
+// A lastPatch is the last change of a writer, until the mirror has its values.
+type lastPatch struct {
 	values        string
 	before, after uint64 // the versions of the Node
 	stripped      error  // the informer has delivered the patched Node without the values
@@ -47,7 +48,7 @@ type echo struct {
 
 // send patches a Node. An informer may lag, or its transform may remove the patched field. Neither is a reason for the
 // same patch again: every node of the cluster would send it after each change of any Node.
-func (s *Source) send(ctx context.Context, api *nodes, last *echo, c change) (sent bool, _ error) {
+func (s *Source) send(ctx context.Context, api *nodes, last *lastPatch, c change) (sent bool, _ error) {
 	if s.opts.Informer == nil {
 		_, err := api.patch(ctx, c)
 		return true, err
@@ -66,7 +67,7 @@ func (s *Source) send(ctx context.Context, api *nodes, last *echo, c change) (se
 		}
 		last.values, last.before, last.after = c.values, c.version, after
 	}
-	notify(c.wake) // a stripped Node does not change the mirror
+	wait.Notify(c.wake) // a stripped Node does not change the mirror
 	return true, last.stripped
 }
 
@@ -87,7 +88,7 @@ func (n *nodes) patch(ctx context.Context, c change) (version uint64, _ error) {
 	return kubewatch.Version(patched.ResourceVersion), nil
 }
 
-// refusal adds the remedy to the error of a write that needs the role.
+// refusal adds the fix to the error of a write that needs the role.
 func (n *nodes) refusal(verb, name string, err error, role string) error {
 	fix := kubewatch.Again
 	if apierrors.IsForbidden(err) {

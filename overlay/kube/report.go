@@ -17,6 +17,8 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/types"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // A Condition is the condition NetworkUnavailable of a Node. While it is true, Kubernetes taints the Node and does not
@@ -29,11 +31,11 @@ type Condition struct {
 }
 
 // SetCondition makes [Source.Run] keep the condition of a Node equal to c, in the way of [Source.Advertise] and with
-// the same right. If the condition is false as wanted, it keeps the reason that another controller has given.
+// the same permission. If the condition is false as wanted, it keeps the reason that another controller has given.
 func (s *Source) SetCondition(c Condition) {
 	c.Message = clip(c.Message)
 	if old := s.condition.Swap(&c); old == nil || *old != c {
-		notify(s.compareCondition)
+		wait.Notify(s.compareCondition)
 	}
 }
 
@@ -50,7 +52,7 @@ func (s *Source) writeCondition(ctx context.Context, api *nodes, m *mirror) (sen
 	version := m.versionOf(c.Node) // first: the condition must not be older
 	has, exists := m.condition(c.Node)
 	if !exists || has == want || has.status == want.status && !c.Unavailable {
-		api.conditioned = echo{}
+		api.conditioned = lastPatch{}
 		return false, nil
 	}
 	fields := object{
@@ -90,7 +92,7 @@ const (
 // During an outage the newest 32 wait, and keep the time of their call.
 func (s *Source) Record(e Event) {
 	if s.events.add(e, time.Now()) {
-		notify(s.events.filled)
+		wait.Notify(s.events.filled)
 	}
 }
 
@@ -142,7 +144,7 @@ func (q *eventQueue) remove(e timedEvent) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.waiting = slices.DeleteFunc(q.waiting, func(o timedEvent) bool { return o.at.Equal(e.at) })
-	notify(q.filled)
+	wait.Notify(q.filled)
 }
 
 // writeEvent creates the oldest Event. Its name is fixed, so that a repeated request does not create it twice.

@@ -37,9 +37,9 @@ func newDesk(t *testing.T) *desk {
 	d.Source, err = New(&rest.Config{Host: server.URL}, Options{})
 	require.NoError(t, err)
 	d.mirror = newMirror(AddressAnnotation)
-	follower, err := d.newFollower(d.mirror)
+	watcher, err := d.newWatcher(d.mirror)
 	require.NoError(t, err)
-	d.api = &nodes{client: follower.Client, server: server.URL}
+	d.api = &nodes{client: watcher.Client, server: server.URL}
 	return d
 }
 

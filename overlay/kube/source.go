@@ -19,7 +19,9 @@ import (
 	certutil "k8s.io/client-go/util/cert"
 
 	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // AddressAnnotation is the default annotation of a Node for its addresses, such as "192.0.2.1,2001:db8::1",
@@ -154,23 +156,23 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // except the goroutines of client-go that watch each pair of files with a client certificate: the next Run uses them
 // again.
 func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
-	if err := s.follow(ctx, sink); err != nil {
+	if err := s.watch(ctx, sink); err != nil {
 		return fmt.Errorf("watch Kubernetes Nodes: %w", err)
 	}
 	return nil
 }
 
-func (s *Source) follow(ctx context.Context, sink overlay.Sink) error {
+func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 	mirror := newMirror(s.opts.AddressAnnotation)
 	mirror.reader.types, mirror.reader.label = s.opts.AddressTypes, s.opts.SiteLabel
 	api := &nodes{server: s.server}
-	var follower *kubewatch.Follower[*corev1.Node]
+	var watcher *kubewatch.Watcher[*corev1.Node]
 	if s.config != nil {
 		var err error
-		if follower, err = s.newFollower(mirror); err != nil {
+		if watcher, err = s.newWatcher(mirror); err != nil {
 			return err
 		}
-		api.client = follower.Client
+		api.client = watcher.Client
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
@@ -181,19 +183,19 @@ func (s *Source) follow(ctx context.Context, sink overlay.Sink) error {
 	}
 	r := &run{Source: s, sink: sink, mirror: mirror}
 	if s.opts.Informer == nil {
-		return follower.Feed(ctx, mirror, r.deliver)
+		return watcher.Feed(ctx, mirror, r.deliver)
 	}
 	informed := kubewatch.Informed[corev1.Node, *corev1.Node, *corev1.Node]{
 		Informer: s.opts.Informer, Name: "nodes", Convert: mirror.reader.strip,
 	}
-	if follower != nil {
-		informed.Monitor = follower.Monitor()
+	if watcher != nil {
+		informed.Monitor = watcher.Monitor()
 		running.Go(func() { informed.Monitor.Run(ctx) })
 	}
 	return informed.Run(ctx, mirror, r.deliver)
 }
 
-func (s *Source) newFollower(m *mirror) (*kubewatch.Follower[*corev1.Node], error) {
+func (s *Source) newWatcher(m *mirror) (*kubewatch.Watcher[*corev1.Node], error) {
 	return kubewatch.New(s.config, kubewatch.Resource{
 		Version: "v1", Kind: "Node", Name: "nodes", Reader: "cnikit/overlay/kube",
 		Forbidden: `let a ClusterRole with the verbs get, list and watch on "nodes" of apiGroup "" be bound to this user by a ClusterRoleBinding`,
@@ -212,7 +214,7 @@ type run struct {
 func (r *run) deliver(failure kubewatch.Failure) {
 	r.mirror.deliver(r.sink)
 	if lost := r.mirror.lost(); failure.Err == nil && len(lost) > 0 {
-		failure = restore(r.server, lost)
+		failure = restoreFailure(r.server, lost)
 	}
 	switch {
 	case failure.Cause == r.reported:
@@ -226,25 +228,27 @@ func (r *run) deliver(failure kubewatch.Failure) {
 	}
 	r.reported = failure.Cause
 	if r.advertised.Load() != nil {
-		notify(r.compare)
+		wait.Notify(r.compare)
 	}
 	if r.condition.Load() != nil {
-		notify(r.compareCondition)
+		wait.Notify(r.compareCondition)
 	}
 }
 
-// restore returns the failure of an API server that has lost Nodes.
-func restore(server string, lost []string) kubewatch.Failure {
+const codeRestored = "api-restored"
+
+// restoreFailure returns the failure of an API server that has lost Nodes.
+func restoreFailure(server string, lost []string) kubewatch.Failure {
 	more := ""
 	if len(lost) > 1 {
 		more = fmt.Sprintf(" and %d more", len(lost)-1)
 	}
-	return kubewatch.Failure{
-		Cause: "restored",
-		Err: fmt.Errorf("list nodes at %s: the API server is back at an older state, which lacks Node %q%s; "+
-			"restart the kubelet there, so that it registers again, or restart this program when the node is gone",
+	return kubewatch.Failed(reconcile.Finding{
+		Code: codeRestored, Subject: "nodes",
+		Message: fmt.Sprintf("list nodes at %s: the API server is back at an older state, which lacks Node %q%s",
 			server, lost[0], more),
-	}
+		Fix: "restart the kubelet there, so that it registers again, or restart this program when the node is gone",
+	})
 }
 
 func (r *run) reportError(err error) {
@@ -300,14 +304,14 @@ func inCluster() (*rest.Config, error) {
 			"run it in one, set both, or name a kubeconfig", doing)
 	}
 	if _, err := certutil.NewPool(serviceAccountCA); err != nil { // InClusterConfig would ignore the error
-		return nil, fmt.Errorf("%s: %w; %s", doing, err, mountIt)
+		return nil, fmt.Errorf("%s: %w; %s", doing, err, mountFix)
 	}
 	config, err := rest.InClusterConfig()
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w; %s", doing, err, mountIt)
+		return nil, fmt.Errorf("%s: %w; %s", doing, err, mountFix)
 	}
 	return config, nil
 }
 
-// mountIt is the remedy for missing files.
-const mountIt = "give the pod a serviceAccountName and leave automountServiceAccountToken on, or name a kubeconfig"
+// mountFix is the fix for missing files.
+const mountFix = "give the pod a serviceAccountName and leave automountServiceAccountToken on, or name a kubeconfig"

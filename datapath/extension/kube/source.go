@@ -96,13 +96,13 @@ func (s Source) Run(ctx context.Context, deliver func([]extension.Extension)) er
 			"and an Interval of 0 or more")
 	}
 	s.Interval, s.Log = cmp.Or(s.Interval, 10*time.Second), cmp.Or(s.Log, slog.New(slog.DiscardHandler))
-	follower, err := kubewatch.New(s.Config, kubewatch.Resource{
+	watcher, err := kubewatch.New(s.Config, kubewatch.Resource{
 		Group: "cnikit.io", Version: "v1alpha1", Kind: "DatapathExtension", Name: plural, Newest: true,
 		Reader: "cnikit/datapath/extension/kube", Forbidden: applyManifests, NotFound: applyManifests,
 	}, strip, s.Log)
 	if err == nil {
-		err = (&mirror{Source: s, follower: follower, deliver: deliver}).run(ctx)
-		follower.Pause(ctx) // the host may call Run again at once
+		err = (&mirror{Source: s, watcher: watcher, deliver: deliver}).run(ctx)
+		watcher.Pause(ctx) // the host may call Run again at once
 	}
 	if ctx.Err() != nil {
 		return nil
@@ -113,9 +113,9 @@ func (s Source) Run(ctx context.Context, deliver func([]extension.Extension)) er
 // mirror has the resources during one Run. It implements [kubewatch.Store].
 type mirror struct {
 	Source
-	follower *kubewatch.Follower[*resource]
-	deliver  func([]extension.Extension)
-	warned   string // the cause of the present interruption
+	watcher *kubewatch.Watcher[*resource]
+	deliver func([]extension.Extension)
+	warned  string // the cause of the present interruption
 
 	interrupted atomic.Bool
 
@@ -133,7 +133,7 @@ func (m *mirror) run(ctx context.Context) error {
 		reporting.Go(func() { m.keepReporting(ctx) })
 	}
 	defer m.warn(kubewatch.Failure{})
-	m.follower.Run(ctx, m, func(failure kubewatch.Failure) {
+	m.watcher.Run(ctx, m, func(failure kubewatch.Failure) {
 		if failure.Err != nil && !failure.Interrupted {
 			end(failure.Err)
 			return
@@ -149,7 +149,8 @@ func (m *mirror) warn(failure kubewatch.Failure) {
 		return
 	}
 	m.interrupted.Store(failure.Err != nil)
-	if m.warned = failure.Cause; failure.Err != nil {
+	m.warned = failure.Cause
+	if failure.Err != nil {
 		m.Log.Warn("DatapathExtensions cannot be watched", "error", failure.Err)
 	}
 	if m.OnError != nil {
@@ -226,7 +227,7 @@ func (m *mirror) report(ctx context.Context) {
 			continue
 		}
 		patch, _ := json.Marshal(map[string]any{"status": map[string]any{"nodes": map[string]*health{m.Node: entry}}})
-		err := m.follower.Client().Patch(types.MergePatchType).Resource(plural).Name(e.Name).SubResource("status").
+		err := m.watcher.Client().Patch(types.MergePatchType).Resource(plural).Name(e.Name).SubResource("status").
 			Body(patch).Do(ctx).Error()
 		if err != nil && !errors.Is(err, context.Canceled) {
 			m.Log.Warn("the status of a DatapathExtension is not written", "extension", e.Name, "error", err)

@@ -153,7 +153,8 @@ func portOf(p networkingv1.NetworkPolicyPort) policy.Port {
 		return uint16(n)
 	}
 	if p.Port != nil {
-		if port.Name = p.Port.StrVal; port.Name == "" {
+		port.Name = p.Port.StrVal
+		if port.Name == "" {
 			port.Number = number(p.Port.IntVal)
 		}
 	}

@@ -14,13 +14,17 @@ import (
 	"k8s.io/apimachinery/pkg/runtime"
 
 	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/policy"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 const (
 	clusterGroup   = "policy.networking.k8s.io"
 	clusterPlural  = "clusternetworkpolicies"
 	definitionName = clusterPlural + "." + clusterGroup
+
+	codeCRDVersion = "crd-version"
 
 	guessPause = 5 * time.Second // at least, between two searches at a server that lacks the API for CRDs
 )
@@ -55,14 +59,14 @@ func (d *definition) DeepCopyObject() runtime.Object {
 	return &c
 }
 
-// An offer is the way in which the API server serves ClusterNetworkPolicies. The zero value: it does not.
-type offer struct {
+// A servedAPI is the way in which the API server serves ClusterNetworkPolicies. The zero value: it does not.
+type servedAPI struct {
 	version string // to watch
-	foreign string // the served versions, if all are unknown
+	unknown string // the served versions, if all are unknown
 	guessed bool   // the server lacks the API for CRDs
 }
 
-func offerOf(d *definition) (_ offer, wanted bool) {
+func servedAPIOf(d *definition) (_ servedAPI, wanted bool) {
 	var served []string
 	for _, v := range d.Spec.Versions {
 		if v.Served {
@@ -75,18 +79,18 @@ func offerOf(d *definition) (_ offer, wanted bool) {
 	}
 	for _, v := range clusterVersions() {
 		if slices.Contains(served, v) {
-			return offer{version: v}, established
+			return servedAPI{version: v}, established
 		}
 	}
-	return offer{foreign: fmt.Sprint(served)}, established
+	return servedAPI{unknown: fmt.Sprint(served)}, established
 }
 
-// latestOffer is the store for the one definition. It is nil until the first list.
-type latestOffer struct{ atomic.Pointer[offer] }
+// latestAPI is the store for the one definition. It is nil until the first list.
+type latestAPI struct{ atomic.Pointer[servedAPI] }
 
-func (l *latestOffer) Replace(all []offer, _ string) { l.Set(append(all, offer{})[0]) }
-func (l *latestOffer) Set(o offer) bool              { l.Store(&o); return true }
-func (l *latestOffer) Delete(offer) bool             { return l.Set(offer{}) }
+func (l *latestAPI) Replace(all []servedAPI, _ string) { l.Set(append(all, servedAPI{})[0]) }
+func (l *latestAPI) Set(o servedAPI) bool              { l.Store(&o); return true }
+func (l *latestAPI) Delete(servedAPI) bool             { return l.Set(servedAPI{}) }
 
 // addClusterPolicies watches the definition, and the policies while it exists. Unlike repeated requests for the
 // policies, this watch notices them at once and does not load the API server. It also distinguishes an absent
@@ -96,23 +100,23 @@ func (j *join) addClusterPolicies() error {
 		Group: "apiextensions.k8s.io", Kind: "CustomResourceDefinition", Name: "customresourcedefinitions",
 		Fields: "metadata.name=" + definitionName,
 	}
-	follower, err := newFollower(j.run.Source, resource, offerOf)
+	watcher, err := newWatcher(j.run.Source, resource, servedAPIOf)
 	if err != nil {
 		return err
 	}
-	j.run.followers = append(j.run.followers, func(ctx context.Context) {
-		var latest latestOffer
-		var followed *offer
+	j.run.loops = append(j.run.loops, func(ctx context.Context) {
+		var latest latestAPI
+		var watched *servedAPI
 		stop := func() {}
-		follower.Run(ctx, &latest, func(failure kubewatch.Failure) {
+		watcher.Run(ctx, &latest, func(failure kubewatch.Failure) {
 			now := latest.Load()
 			// After a guess, the requests for the policies report the outages, and notice their end sooner.
-			if now == nil && (followed != nil || apierrors.IsNotFound(failure.Err)) {
-				now, failure = &offer{guessed: true}, kubewatch.Failure{}
+			if now == nil && (watched != nil || apierrors.IsNotFound(failure.Err)) {
+				now, failure = &servedAPI{guessed: true}, kubewatch.Failure{}
 			}
-			if now != nil && (followed == nil || *now != *followed) {
+			if now != nil && (watched == nil || *now != *watched) {
 				stop()
-				followed, stop = now, spawn(ctx, func(ctx context.Context) { j.followOffer(ctx, *now) })
+				watched, stop = now, spawn(ctx, func(ctx context.Context) { j.watchServedAPI(ctx, *now) })
 			}
 			j.run.report(resource.Name, failure)
 		})
@@ -132,23 +136,26 @@ func spawn(ctx context.Context, do func(context.Context)) (stop func()) {
 	}
 }
 
-func (j *join) followOffer(ctx context.Context, o offer) {
+func (j *join) watchServedAPI(ctx context.Context, o servedAPI) {
 	switch {
 	case o.version != "":
-		j.followVersion(ctx, o.version, func(error) bool { return false })
-	case o.foreign != "":
-		j.run.report(clusterPlural, kubewatch.Failure{Cause: o.foreign, Err: fmt.Errorf(
-			"watch %s: the CRD serves the versions %s; let it serve one of %v, or upgrade this program",
-			clusterPlural, o.foreign, clusterVersions())})
+		j.watchVersion(ctx, o.version, func(error) bool { return false })
+	case o.unknown != "":
+		j.run.report(clusterPlural, kubewatch.Failure{Cause: o.unknown, Err: reconcile.Finding{
+			Code: codeCRDVersion, Subject: clusterPlural,
+			Message: fmt.Sprintf("watch %s: the CRD serves the versions %s", clusterPlural, o.unknown),
+			Fix:     fmt.Sprintf("let it serve one of %v, or upgrade this program", clusterVersions()),
+		}})
 	case o.guessed:
 		for {
 			for _, version := range clusterVersions() {
-				if j.followVersion(ctx, version, apierrors.IsNotFound); ctx.Err() != nil {
+				j.watchVersion(ctx, version, apierrors.IsNotFound)
+				if ctx.Err() != nil {
 					return
 				}
 			}
 			j.clearClusterPolicies()
-			sleep(ctx, guessPause+rand.N(guessPause))
+			wait.Sleep(ctx, guessPause+rand.N(guessPause))
 		}
 	default:
 		j.clearClusterPolicies()
@@ -160,8 +167,8 @@ func (j *join) clearClusterPolicies() {
 	j.run.report(clusterPlural, kubewatch.Failure{})
 }
 
-// followVersion returns when ctx ends, or after an error for which final is true.
-func (j *join) followVersion(ctx context.Context, version string, final func(error) bool) {
+// watchVersion returns when ctx ends, or after an error for which final is true.
+func (j *join) watchVersion(ctx context.Context, version string, final func(error) bool) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	resource := kubewatch.Resource{
@@ -169,13 +176,13 @@ func (j *join) followVersion(ctx context.Context, version string, final func(err
 		NotFound: "the CRD " + definitionName + " may have just changed; " + kubewatch.Again,
 	}
 	report := func(failure kubewatch.Failure) { j.run.report(clusterPlural, failure) }
-	persist(ctx, func(ctx context.Context) error {
-		follower, err := newFollower(j.run.Source, resource, clusterPolicyOf)
+	retryStart(ctx, func(ctx context.Context) error {
+		watcher, err := newWatcher(j.run.Source, resource, clusterPolicyOf)
 		if err != nil {
 			return err
 		}
 		q := &queue[policy.ClusterPolicy]{keyOf: func(p policy.ClusterPolicy) key { return key{name: p.Name} }}
-		return follower.Feed(ctx, q, func(failure kubewatch.Failure) {
+		return watcher.Feed(ctx, q, func(failure kubewatch.Failure) {
 			if final(failure.Err) {
 				cancel()
 				return

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // linger is the lifetime of an unused watch: a policy that is deleted and created again must not cost a list.
@@ -25,13 +26,13 @@ type demand struct {
 
 func (d *demand) missing() bool { return d.needed() && !d.listed() }
 
-// follow calls watch whenever policies need it. watch returns an error only if it cannot start.
-func (d *demand) follow(ctx context.Context, watch func(context.Context) error) {
+// run calls watch whenever policies need it. watch returns an error only if it cannot start.
+func (d *demand) run(ctx context.Context, watch func(context.Context) error) {
 	log := d.join.run.opts.Log
 	for d.await(ctx, true) {
 		log.Info("a policy needs further objects; watching them", "objects", d.name)
 		stop := spawn(ctx, func(ctx context.Context) {
-			persist(ctx, watch, func(f kubewatch.Failure) { d.deliver(func() {}, f) })
+			retryStart(ctx, watch, func(f kubewatch.Failure) { d.deliver(func() {}, f) })
 		})
 		d.awaitDisuse(ctx)
 		stop()
@@ -43,11 +44,11 @@ func (d *demand) follow(ctx context.Context, watch func(context.Context) error) 
 	}
 }
 
-// persist repeats a watch that cannot start, because the files of the configuration were readable before.
-func persist(ctx context.Context, watch func(context.Context) error, report func(kubewatch.Failure)) {
+// retryStart repeats a watch that cannot start, because the files of the configuration were readable before.
+func retryStart(ctx context.Context, watch func(context.Context) error, report func(kubewatch.Failure)) {
 	for err := watch(ctx); err != nil; err = watch(ctx) {
 		report(kubewatch.Failure{Err: fmt.Errorf("start a watch: %w; %s", err, kubewatch.Again), Cause: err.Error()})
-		if !sleep(ctx, kubewatch.Late) {
+		if !wait.Sleep(ctx, kubewatch.Late) {
 			return
 		}
 	}

@@ -44,34 +44,34 @@ func (r *run) addMonitor() error {
 	if r.config == nil || r.opts.Informers == (Informers{}) {
 		return nil
 	}
-	follower, err := newFollower(r.Source, namespaceResource(), namespaceOf) // only for its client
+	watcher, err := newWatcher(r.Source, namespaceResource(), namespaceOf) // only for its client
 	if err != nil {
 		return err
 	}
-	r.monitor = follower.Monitor()
-	r.followers = append(r.followers, r.monitor.Run)
+	r.monitor = watcher.Monitor()
+	r.loops = append(r.loops, r.monitor.Run)
 	return nil
 }
 
-// newFeed returns the feed of an informer, or of a new follower if the informer is nil.
+// newFeed returns the feed of an informer, or of a new watcher if the informer is nil.
 func newFeed[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Resource, informer cache.SharedInformer,
 	convert func(P) (T, bool),
 ) (kubewatch.Feed[T], error) {
 	if informer != nil {
 		return kubewatch.Informed[O, P, T]{
-			Informer: informer, Name: resource.Name, Convert: convert, Vet: vetPods, Monitor: r.monitor,
+			Informer: informer, Name: resource.Name, Convert: convert, Validate: validatePods, Monitor: r.monitor,
 		}.Run, nil
 	}
-	follower, err := newFollower(r.Source, resource, convert)
+	watcher, err := newWatcher(r.Source, resource, convert)
 	if err != nil {
 		return nil, err
 	}
-	return follower.Feed, nil
+	return watcher.Feed, nil
 }
 
-// vetPods refuses a list in which Pods have addresses but no Pod has a node. None of them would count, so the list
+// validatePods refuses a list in which Pods have addresses but no Pod has a node. None of them would count, so the list
 // would end the isolation of all running pods.
-func vetPods(objects []any) (err error) {
+func validatePods(objects []any) (err error) {
 	for _, object := range objects {
 		switch p, ok := object.(*corev1.Pod); {
 		case !ok || p.Spec.NodeName != "":

@@ -184,8 +184,8 @@ func TestPodsWithoutTheirNodeAreRefused(t *testing.T) {
 		require.ErrorContains(c, <-w.ended, "let its transform keep spec.nodeName")
 		require.Nil(c, c.pods)
 	})
-	require.NoError(t, vetPods([]any{apiPod("pending", "")}))
-	require.NoError(t, vetPods([]any{apiPod("odd", "", "10.0.0.2"), apiPod("db", "a")}))
+	require.NoError(t, validatePods([]any{apiPod("pending", "")}))
+	require.NoError(t, validatePods([]any{apiPod("odd", "", "10.0.0.2"), apiPod("db", "a")}))
 }
 
 // away is an API server that does not answer.

@@ -12,10 +12,11 @@ import (
 	corev1 "k8s.io/api/core/v1"
 
 	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-const reviewPause = 2 * time.Second // between two checks of doubted addresses
+const reviewPause = 2 * time.Second // between two checks of unverified addresses
 
 // A join makes one stream of pods out of two watches. The first has the pods of this node, and the second,
 // which runs on demand, the pods of the other nodes. No pod is in both, so their order does not matter. A name can be
@@ -28,22 +29,22 @@ type join struct {
 
 	pods, nodes *demand // for the pods of other nodes, and for the Nodes
 
-	mu      sync.Mutex // also held during calls of the sink
-	own     side
-	peers   side
-	needs   needs        // nil until the policies are listed
-	started bool         // the sink has had a list of pods
-	doubts  map[key]bool // the pods whose published addresses are outside the Pod CIDRs of their node
+	mu         sync.Mutex // also held during calls of the sink
+	own        side
+	peers      side
+	needs      needs        // nil until the policies are listed
+	started    bool         // the sink has had a list of pods
+	unverified map[key]bool // the pods whose published addresses are outside the Pod CIDRs of their node
 
 	cluster     clusterState
 	nodesListed bool
 
-	toldMissing bool // the arguments of the last OnPeers
-	toldCauses  [2]string
+	reportedMissing bool // the arguments of the last OnPeers
+	reportedCauses  [2]string
 }
 
 func newJoin(r *run, sink policy.Sink) *join {
-	j := &join{run: r, sink: sink, doubts: map[key]bool{}, cluster: clusterState{assumed: kinds{true, true}}}
+	j := &join{run: r, sink: sink, unverified: map[key]bool{}, cluster: clusterState{assumed: kinds{true, true}}}
 	j.own.join, j.peers.join = j, j
 	j.pods = &demand{
 		join: j, name: "pods of other nodes", changed: make(chan struct{}, 1), forget: j.forgetPeers,
@@ -133,9 +134,9 @@ func (j *join) pass(changed []key) {
 	}
 }
 
-// pod returns the pod with a name, and records whether its published addresses are doubted.
+// pod returns the pod with a name, and records whether its published addresses are unverified.
 func (j *join) pod(k key) (_ policy.Pod, exists bool) {
-	delete(j.doubts, k)
+	delete(j.unverified, k)
 	e := j.own.pods[k]
 	if e == nil {
 		e = j.peers.pods[k]
@@ -150,7 +151,7 @@ func (j *join) pod(k key) (_ policy.Pod, exists bool) {
 	prefixes := j.run.opts.PodCIDRs(e.Node)
 	for _, a := range e.published.addresses {
 		if !slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
-			j.doubts[k] = true
+			j.unverified[k] = true
 			return pod, true
 		}
 	}
@@ -158,13 +159,14 @@ func (j *join) pod(k key) (_ policy.Pod, exists bool) {
 	return pod, true
 }
 
-// reviewDoubts checks published addresses again, because a Node can arrive after its Pods.
-func (j *join) reviewDoubts(ctx context.Context) {
-	for sleep(ctx, reviewPause) {
+// recheckUnverified checks published addresses again, because a Node can arrive after its Pods.
+func (j *join) recheckUnverified(ctx context.Context) {
+	for wait.Sleep(ctx, reviewPause) {
 		j.mu.Lock()
 		var accepted []key
-		for _, k := range slices.Collect(maps.Keys(j.doubts)) {
-			if j.pod(k); !j.doubts[k] {
+		for _, k := range slices.Collect(maps.Keys(j.unverified)) {
+			j.pod(k)
+			if !j.unverified[k] {
 				accepted = append(accepted, k)
 			}
 		}
@@ -173,16 +175,7 @@ func (j *join) reviewDoubts(ctx context.Context) {
 	}
 }
 
-// sleep reports false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-	return ctx.Err() == nil
-}
-
-// change runs a change of the fields, and draws its consequences.
+// change runs a change of the fields, and then starts the sink or calls OnPeers if that is due.
 func (j *join) change(do func()) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -194,9 +187,9 @@ func (j *join) change(do func()) {
 	}
 	j.reviewWithheld()
 	causes := [2]string{j.pods.failure.Cause, j.nodes.failure.Cause}
-	if tell := j.run.opts.OnPeers; tell != nil && (missing != j.toldMissing || causes != j.toldCauses) {
-		j.toldMissing, j.toldCauses = missing, causes
-		tell(missing, errors.Join(j.pods.failure.Err, j.nodes.failure.Err))
+	if onPeers := j.run.opts.OnPeers; onPeers != nil && (missing != j.reportedMissing || causes != j.reportedCauses) {
+		j.reportedMissing, j.reportedCauses = missing, causes
+		onPeers(missing, errors.Join(j.pods.failure.Err, j.nodes.failure.Err))
 	}
 }
 
@@ -237,22 +230,14 @@ func (j *join) deliverPolicies(q *queue[policy.Policy]) {
 func (j *join) changePolicies(do func()) {
 	j.change(func() {
 		do()
-		notify(j.pods.changed)
-		notify(j.nodes.changed)
+		wait.Notify(j.pods.changed)
+		wait.Notify(j.nodes.changed)
 		if p := j.run.opts.Publisher; p != nil {
 			needed := j.needs.namespaces()
 			needed[anyNamespace] = needed[anyNamespace] || j.cluster.needs.pods
 			p.change(func() { p.needed = needed })
 		}
 	})
-}
-
-// notify sends a token unless a token is already waiting.
-func notify(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }
 
 // watchPeers returns when ctx ends.

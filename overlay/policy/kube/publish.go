@@ -18,6 +18,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -86,7 +87,7 @@ func parseAddresses(text string) (addresses []netip.Addr) {
 // would wait for ever.
 //
 // It writes once for each sandbox, and only if a policy may select the pod as a peer. It withdraws addresses whose
-// sandbox has ended before the kubelet's report. It needs the right patch on pods/status, and a running [Source] that
+// sandbox has ended before the kubelet's report. It needs the verb patch on pods/status, and a running [Source] that
 // has it in [Options.Publisher]. Its methods are safe for concurrent use.
 type Publisher struct {
 	source  *Source
@@ -128,7 +129,7 @@ func (p *Publisher) change(do func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	do()
-	notify(p.changed)
+	wait.Notify(p.changed)
 }
 
 // A write is a change of the condition of a Pod. It is comparable.
@@ -182,11 +183,11 @@ func (p *Publisher) unreported(e *entry) (addresses []netip.Addr) {
 // 30 to 60 seconds, but not before a Retry-After has passed. It calls onError, unless that is nil, with each failure,
 // and with nil when all is written again. It returns an error only if the configuration cannot be used.
 func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
-	follower, err := newFollower(p.source, podResource(), entryOf) // only for its client, which reads a replaced CA
+	watcher, err := newWatcher(p.source, podResource(), entryOf) // only for its client, which reads a replaced CA
 	if err != nil {
 		return fmt.Errorf("publish the addresses of pods: %w", err)
 	}
-	w := &writer{client: follower.Client}
+	w := &writer{client: watcher.Client}
 	var retry <-chan time.Time
 	for failed := false; ; {
 		select {
@@ -196,7 +197,8 @@ func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
 		case <-retry:
 		}
 		next, err := w.round(ctx, p.due())
-		if retry = nil; err != nil {
+		retry = nil
+		if err != nil {
 			retry = time.After(time.Until(next))
 		}
 		if onError != nil && ctx.Err() == nil && (failed || err != nil) {
@@ -224,7 +226,7 @@ type attempt struct {
 func (w *writer) round(ctx context.Context, writes []write) (next time.Time, err error) {
 	attempts := map[types.UID]attempt{}
 	for _, due := range writes {
-		if !sleep(ctx, time.Until(w.notBefore)) {
+		if !wait.Sleep(ctx, time.Until(w.notBefore)) {
 			break
 		}
 		a := w.attempts[due.pod.objectUID]

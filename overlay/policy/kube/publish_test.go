@@ -147,7 +147,7 @@ func TestPublisherBacksOff(t *testing.T) {
 	})
 }
 
-func TestReadersDoubtPublishedAddresses(t *testing.T) {
+func TestReadersVerifyPublishedAddresses(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		c.put(apiPolicy("shop", fromPods))
 		c.put(published(apiPod("good", "b"), "10.0.0.2 fd00::2"))

@@ -117,8 +117,8 @@ func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
 	)
 	if err == nil {
 		var running sync.WaitGroup
-		for _, follower := range r.followers {
-			running.Go(func() { follower(ctx) })
+		for _, loop := range r.loops {
+			running.Go(func() { loop(ctx) })
 		}
 		running.Wait()
 		err = r.err
@@ -132,9 +132,9 @@ func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
 // run is the state that the resources of one Run share.
 type run struct {
 	*Source
-	followers []func(context.Context)
-	monitor   *kubewatch.Monitor // nil without informers or without a configuration
-	cancel    context.CancelFunc
+	loops   []func(context.Context)
+	monitor *kubewatch.Monitor // nil without informers or without a configuration
+	cancel  context.CancelFunc
 
 	mu       sync.Mutex
 	failures map[string]kubewatch.Failure // by resource
@@ -165,9 +165,9 @@ func (r *run) addPodsAndPolicies(sink policy.Sink) error {
 			add(r, policies, informers.NetworkPolicies, policyOf, policyKey, into(sink.Policies)))
 	}
 	j := newJoin(r, sink)
-	r.followers = append(r.followers, j.reviewDoubts,
-		func(ctx context.Context) { j.pods.follow(ctx, j.watchPeers) },
-		func(ctx context.Context) { j.nodes.follow(ctx, j.watchNodes) })
+	r.loops = append(r.loops, j.recheckUnverified,
+		func(ctx context.Context) { j.pods.run(ctx, j.watchPeers) },
+		func(ctx context.Context) { j.nodes.run(ctx, j.watchNodes) })
 	if sink.ClusterPolicies != nil {
 		if err := j.addClusterPolicies(); err != nil {
 			return err
@@ -193,7 +193,7 @@ func add[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Resour
 		return err
 	}
 	q := &queue[T]{keyOf: keyOf}
-	r.followers = append(r.followers, func(ctx context.Context) {
+	r.loops = append(r.loops, func(ctx context.Context) {
 		r.end(feed(ctx, q, func(failure kubewatch.Failure) {
 			deliver(q)
 			r.report(resource.Name, failure)
@@ -202,9 +202,9 @@ func add[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Resour
 	return nil
 }
 
-func newFollower[O any, P kubewatch.Pointer[O], T any](s *Source,
+func newWatcher[O any, P kubewatch.Pointer[O], T any](s *Source,
 	resource kubewatch.Resource, convert func(P) (T, bool),
-) (*kubewatch.Follower[T], error) {
+) (*kubewatch.Watcher[T], error) {
 	resource.Version, resource.Reader = cmp.Or(resource.Version, "v1"), "cnikit/overlay/policy/kube"
 	resource.Forbidden = "add the verbs list and watch on this resource to the ClusterRole of this user"
 	resource.Newest = true // a restart must not bring back older rules
@@ -231,7 +231,8 @@ func (r *run) report(resource string, failure kubewatch.Failure) {
 	if failure.Cause == r.failures[resource].Cause {
 		return
 	}
-	if r.failures[resource] = failure; failure.Err != nil {
+	r.failures[resource] = failure
+	if failure.Err != nil {
 		r.opts.Log.Warn("objects for policies cannot be watched", "error", failure.Err)
 	} else {
 		r.opts.Log.Info("objects for policies are watched again", "resource", resource)
