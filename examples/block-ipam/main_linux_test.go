@@ -2,14 +2,11 @@ package main
 
 import (
 	"bufio"
-	"encoding/json"
 	"fmt"
-	"maps"
 	"net"
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
 	"sync"
 	"syscall"
 	"testing"
@@ -19,31 +16,14 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
 // apiServer has the Node "own" and its blocks. internal/test/e2e/blocks tests the plugin with a real API server.
-func apiServer() http.Handler {
-	var mu sync.Mutex
-	blocks := map[string]addressBlock{}
-	mux := http.NewServeMux()
-	mux.HandleFunc("GET "+nodesPath, func(w http.ResponseWriter, _ *http.Request) {
-		fmt.Fprint(w, `{"items": [{"metadata": {"name": "own"}}]}`)
-	})
-	mux.HandleFunc(blocksPath, func(w http.ResponseWriter, r *http.Request) {
-		var b addressBlock
-		err := json.NewDecoder(r.Body).Decode(&b)
-		mu.Lock()
-		defer mu.Unlock()
-		switch _, taken := blocks[b.Name]; {
-		case r.Method == http.MethodGet:
-			_ = json.NewEncoder(w).Encode(map[string]any{"items": slices.Collect(maps.Values(blocks))})
-		case taken || err != nil:
-			w.WriteHeader(http.StatusConflict)
-		default:
-			blocks[b.Name] = b
-		}
-	})
-	return mux
+func apiServer(t *testing.T) http.Handler {
+	api := fakeapi.New(t, fakeapi.Parse("Node", `{"metadata": {"name": "own"}}`)...)
+	api.Define("AddressBlock")
+	return api
 }
 
 // target returns the plugin behind a main plugin, or alone. Each node of the kit has an API server on its
@@ -64,7 +44,7 @@ func target(t *testing.T, main string) cnitest.Target {
 		for pids := bufio.NewScanner(nodes); pids.Scan(); {
 			if l, err := listenBeside(pids.Text()); assert.NoError(t, err) {
 				defer l.Close()
-				servers.Go(func() { _ = http.Serve(l, apiServer()) })
+				servers.Go(func() { _ = http.Serve(l, apiServer(t)) })
 			}
 			assert.NoError(t, os.WriteFile(filepath.Join(dir, pids.Text()), nil, 0o600))
 		}

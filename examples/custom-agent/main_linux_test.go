@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"net/netip"
 	"os"
-	"path"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -22,41 +21,23 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
 const patience, step = time.Minute, 20 * time.Millisecond
 
-// cluster has the objects of the API by kind: two nodes, and a namespace whose pods refuse all connections.
-var cluster = map[string][]string{
-	"Node": {
+// newAPIServer has two nodes, and a namespace whose pods refuse all connections.
+func newAPIServer(t *testing.T) *fakeapi.Server {
+	api := fakeapi.New(t, fakeapi.Parse("Node",
 		`{"metadata": {"name": "n1", "uid": "1"}, "spec": {"podCIDRs": ["10.1.1.0/24"]},
 			"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}`,
 		`{"metadata": {"name": "n2", "uid": "2"}, "spec": {"podCIDRs": ["10.1.2.0/24"]},
-			"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]}}`,
-	},
-	"Namespace":     {`{"metadata": {"name": "open"}}`, `{"metadata": {"name": "closed"}}`},
-	"Pod":           {`{"metadata": {"name": "pod", "namespace": "closed"}, "spec": {"nodeName": "n2"}}`},
-	"NetworkPolicy": {`{"metadata": {"name": "deny", "namespace": "closed"}, "spec": {"policyTypes": ["Ingress"]}}`},
-}
-
-// serveAPI answers lists, and watches that stay empty.
-func serveAPI(w http.ResponseWriter, r *http.Request) {
-	dir, resource := path.Split(r.URL.Path)
-	kinds := map[string]string{
-		"nodes": "Node", "pods": "Pod", "namespaces": "Namespace", "networkpolicies": "NetworkPolicy",
-	}
-	w.Header().Set("Content-Type", "application/json")
-	switch query, kind := r.URL.Query(), kinds[resource]; {
-	case query.Has("sendInitialEvents"):
-		http.Error(w, "lists are not streamed", http.StatusBadRequest)
-	case query.Has("watch"):
-		_ = http.NewResponseController(w).Flush()
-		<-r.Context().Done()
-	default:
-		_, version, _ := strings.Cut(strings.Trim(dir, "/"), "/")
-		fmt.Fprintf(w, `{"apiVersion": %q, "kind": "%sList", "metadata": {"resourceVersion": "1"}, "items": [%s]}`,
-			version, kind, strings.Join(cluster[kind], ","))
-	}
+			"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]}}`)...)
+	api.Put(fakeapi.Parse("Namespace", `{"metadata": {"name": "open"}}`, `{"metadata": {"name": "closed"}}`)...)
+	api.Put(fakeapi.Parse("Pod", `{"metadata": {"name": "pod", "namespace": "closed"}, "spec": {"nodeName": "n2"}}`)...)
+	api.Put(fakeapi.Parse("NetworkPolicy",
+		`{"metadata": {"name": "deny", "namespace": "closed"}, "spec": {"policyTypes": ["Ingress"]}}`)...)
+	return api
 }
 
 // A node is a namespace with a running agent.
@@ -81,20 +62,12 @@ func startNode(t *testing.T, underlay *cnitest.Underlay, number int) *node {
 	require.NoError(t, underlay.Join(t.Context(), n.Namespace,
 		"eth0", netip.MustParsePrefix(fmt.Sprintf("192.0.2.%d/24", number))))
 
-	var listener net.Listener
-	require.NoError(t, n.Do(func() (err error) { listener, err = net.Listen("tcp", "127.0.0.1:0"); return err }))
-	api := &http.Server{Handler: http.HandlerFunc(serveAPI)}
-	go func() { _ = api.Serve(listener) }()
-	t.Cleanup(func() { _ = api.Close() })
-	require.NoError(t, os.WriteFile(run+"/kubeconfig", fmt.Appendf(nil, `{"current-context": "c",
-		"contexts": [{"name": "c", "context": {"cluster": "c"}}],
-		"clusters": [{"name": "c", "cluster": {"server": "http://%s"}}]}`, listener.Addr()), 0o600))
-
+	kubeconfig := newAPIServer(t).Listen(n.Do).Kubeconfig()
 	image := t.TempDir()
 	for _, name := range []string{"cnikit-ptp", "cnikit-ipam", "cnikit-portmap"} {
 		require.NoError(t, os.Symlink(cnitest.Build(t, "../bridge-vxlan/cnikit-ptp"), filepath.Join(image, name)))
 	}
-	flags := append(n.paths(), fmt.Sprint("-node=n", number), "-kubeconfig", run+"/kubeconfig", "-executables", image)
+	flags := append(n.paths(), fmt.Sprint("-node=n", number), "-kubeconfig", kubeconfig, "-executables", image)
 	n.agent = n.Command(t.Context(), cnitest.Build(t, "."), flags...)
 	n.agent.Stderr = t.Output()
 	require.NoError(t, n.agent.Start())

@@ -20,7 +20,6 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/watch"
-	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 )
 
@@ -39,7 +38,7 @@ type project struct {
 
 func inProject(t *testing.T, test func(*project)) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &project{T: t, server: &server{}, ended: make(chan error, 1)}
+		p := &project{T: t, server: new(server).serve(t), ended: make(chan error, 1)}
 		p.list.Store(podList(7, named("a", 1), named("b", 2), named("unwanted", 3)))
 		p.SharedInformer = cache.NewSharedInformer(&cache.ListWatch{
 			ListWithContextFunc: func(context.Context, metav1.ListOptions) (runtime.Object, error) {
@@ -107,27 +106,19 @@ func (p *project) background(run func(context.Context)) (stop func()) {
 
 func (p *project) inform() (stop func()) { return p.background(p.RunWithContext) }
 
-func (p *project) follow() (stop func()) {
+func (p *project) watch() (stop func()) {
 	name := func(pod *corev1.Pod) (string, bool) {
 		time.Sleep(p.slow)
 		return pod.Name, pod.Name != "unwanted" && pod.Status.Phase == ""
 	}
-	f, err := New(&rest.Config{Host: "http://127.0.0.1", Transport: p.server}, Resource{Version: "v1", Kind: "Pod"}, name,
-		slog.New(slog.DiscardHandler))
+	f, err := New(p.api.Config(), Resource{Version: "v1", Kind: "Pod"}, name, slog.New(slog.DiscardHandler))
 	require.NoError(p, err)
 	informed := Informed[corev1.Pod, *corev1.Pod, string]{
 		Informer: counted{p.SharedInformer, &p.handlers}, Name: "pods", Convert: name, Monitor: f.Monitor(),
 	}
 	p.background(informed.Monitor.Run)
 	return p.background(func(ctx context.Context) {
-		last := ""
-		p.ended <- informed.Run(ctx, sorted{p.server}, func(failure Failure) {
-			p.mu.Lock()
-			defer p.mu.Unlock()
-			if failure.Cause != last {
-				p.failures, last = append(p.failures, failure), failure.Cause
-			}
-		})
+		p.ended <- informed.Run(ctx, sorted{p.server}, p.recordFailures())
 	})
 }
 
@@ -157,9 +148,9 @@ func TestInformerMayStartBeforeOrAfter(t *testing.T) {
 			p.slow = time.Second // the informer has synced long before the handler
 			if before {
 				p.inform()
-				p.follow()
+				p.watch()
 			} else {
-				p.follow()
+				p.watch()
 				p.got()
 				p.inform()
 			}
@@ -172,7 +163,7 @@ func TestInformerMayStartBeforeOrAfter(t *testing.T) {
 func TestEventsOfAnInformer(t *testing.T) {
 	inProject(t, func(p *project) {
 		p.inform()
-		stop := p.follow()
+		stop := p.watch()
 		p.got("replace a b")
 		p.wait(time.Minute)
 		p.got() // resyncs
@@ -200,7 +191,7 @@ func TestLaterListOfAnInformerIsOneReplace(t *testing.T) {
 	inProject(t, func(p *project) {
 		p.slow = 100 * time.Millisecond
 		p.inform()
-		p.follow()
+		p.watch()
 		p.got("replace a b")
 		p.relist(podList(20, named("b", 2), named("successor", 15)))
 		p.got("replace b successor")
@@ -237,13 +228,13 @@ func TestLaterListEndsInABusyCluster(t *testing.T) {
 func TestStoppedInformerIsAnError(t *testing.T) {
 	inProject(t, func(p *project) {
 		stop := p.inform()
-		p.follow()
+		p.watch()
 		stop()
 		const want = "the informer for pods has stopped; let it run as long as the source"
 		require.EqualError(p, <-p.ended, want)
 		p.got("replace a b")
 
-		p.follow()
+		p.watch()
 		require.EqualError(p, <-p.ended, want)
 		p.got()
 	})
@@ -255,7 +246,7 @@ func TestInformerWithAnotherTypeIsAnError(t *testing.T) {
 			return &metav1.PartialObjectMetadata{ObjectMeta: object.(*corev1.Pod).ObjectMeta}, nil
 		}))
 		p.inform()
-		p.follow()
+		p.watch()
 		require.ErrorContains(p, <-p.ended, "has objects of type *v1.PartialObjectMetadata; give an informer for *v1.Pod")
 		p.got()
 		require.Zero(p, p.handlers.Load())
@@ -264,12 +255,12 @@ func TestInformerWithAnotherTypeIsAnError(t *testing.T) {
 
 func TestInformerThatDoesNotStartIsLate(t *testing.T) {
 	inProject(t, func(p *project) {
-		p.follow()
+		p.watch()
 		p.wait(Late)
-		require.Equal(p, []string{"late"}, p.causes())
+		require.Equal(p, []string{CodeLate}, p.causes())
 		p.inform()
 		p.got("replace a b")
-		require.Equal(p, []string{"late", ""}, p.causes())
+		require.Equal(p, []string{CodeLate, ""}, p.causes())
 	})
 }
 
@@ -282,19 +273,19 @@ func TestOutageOfAnInformer(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inProject(t, func(p *project) {
 				p.inform()
-				p.follow()
-				p.answerProbes(&answer{err: errors.New("connection refused")})
+				p.watch()
+				p.answerProbes(&answer{Err: errors.New("connection refused")})
 				p.wait(silence + 3*probePause)
-				require.Equal(p, []string{"unreachable"}, p.causes(), "resyncs are not news")
+				require.Equal(p, []string{CodeUnreachable}, p.causes(), "resyncs are not news")
 				require.ErrorContains(p, p.failures[0].Err,
 					"the informer for pods may be outdated: reach the API server at http://127.0.0.1: connection refused; check")
 
 				p.answerProbes(nil)
 				p.wait(longestPause/2 + probePause)
-				require.Equal(p, []string{"unreachable", "resuming"}, p.causes())
+				require.Equal(p, []string{CodeUnreachable, CodeOutdated}, p.causes())
 				end(p)
 				p.wait(4 * time.Second)
-				require.Equal(p, []string{"unreachable", "resuming", ""}, p.causes())
+				require.Equal(p, []string{CodeUnreachable, CodeOutdated, ""}, p.causes())
 			})
 		})
 	}
@@ -304,17 +295,17 @@ func TestCacheOfAnInformerDoesNotHideAnOutage(t *testing.T) {
 	inProject(t, func(p *project) {
 		p.inform()
 		p.answerProbes(refusal(http.StatusServiceUnavailable, "ServiceUnavailable"))
-		p.follow()
+		p.watch()
 		p.got("replace a b")
 		p.wait(probePause)
-		require.Equal(p, []string{"status 503 ServiceUnavailable"}, p.causes())
+		require.Equal(p, []string{CodeError + " 503 ServiceUnavailable"}, p.causes())
 	})
 }
 
 func TestMonitorAsksOnlyDuringSilence(t *testing.T) {
 	inProject(t, func(p *project) {
 		p.inform()
-		p.follow()
+		p.watch()
 		for version := 8; version < 20; version++ {
 			p.watcher.Load().Modify(named("a", version))
 			p.wait(silence / 2)
@@ -335,9 +326,9 @@ func TestOneFailedProbeIsNotAnOutage(t *testing.T) {
 			if len(p.requests)%2 == 0 {
 				return nil
 			}
-			return &answer{err: errors.New("connection reset")}
+			return &answer{Err: errors.New("connection reset")}
 		}
-		p.follow()
+		p.watch()
 		p.wait(10 * silence)
 		require.Greater(p, len(p.requests), 10)
 		require.Empty(p, p.failures)

@@ -3,7 +3,6 @@ package kubewatch
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
@@ -17,7 +16,9 @@ import (
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 func TestListsConvertsAndResumes(t *testing.T) {
@@ -25,11 +26,11 @@ func TestListsConvertsAndResumes(t *testing.T) {
 		s.start(t)
 		require.Equal(t, map[bool][]string{true: {"STREAM"}, false: {"LIST", "WATCH 7"}}[s.streams], s.requests,
 			"the first list is the newest")
-		fmt.Fprint(s.watch, event("ADDED", pod("b", 8)), event("MODIFIED", pod("unwanted", 9)),
-			event("DELETED", pod("a", 10)), event("BOOKMARK", pod("", 11)))
+		s.api.Put(named("b", 8), named("unwanted", 9))
+		s.api.Delete("pods", "n/a")
+		s.api.Bookmark()
 		s.wait(2 * listTimeout)
 		require.Equal(t, 1, s.lists(), "a quiet watch continues")
-		s.version = 11
 		s.interrupt(nil, nil)
 		s.wait(0)
 		require.Equal(t, []string{"VERSION namespaces", "WATCH 11"}, s.requests)
@@ -40,9 +41,9 @@ func TestListsConvertsAndResumes(t *testing.T) {
 
 func TestOnlyALongOutageCausesAList(t *testing.T) {
 	for name, a := range map[string]*answer{
-		"refused": {err: syscall.ECONNREFUSED}, "reset": {err: syscall.ECONNRESET}, "closed": {err: io.EOF},
-		"timeout": {err: os.ErrDeadlineExceeded},
-		"proxy":   {code: http.StatusBadGateway}, "unavailable": refusal(http.StatusServiceUnavailable, "ServiceUnavailable"),
+		"refused": {Err: syscall.ECONNREFUSED}, "reset": {Err: syscall.ECONNRESET}, "closed": {Err: io.EOF},
+		"timeout": {Err: os.ErrDeadlineExceeded},
+		"proxy":   {Code: http.StatusBadGateway}, "unavailable": refusal(http.StatusServiceUnavailable, "ServiceUnavailable"),
 	} {
 		for _, prefix := range []string{"", "WATCH"} {
 			eachWay(t, name+prefix, func(t *testing.T, s *server) {
@@ -66,12 +67,13 @@ func TestOnlyALongOutageCausesAList(t *testing.T) {
 
 func TestRetryAfter(t *testing.T) {
 	const asked = 40 * time.Second
+	after := func(value string) http.Header { return http.Header{"Retry-After": {value}} }
 	busy := status(http.StatusTooManyRequests, "TooManyRequests")
 	detailed := strings.Replace(busy, `"code"`, `"details":{"retryAfterSeconds":40},"code"`, 1)
 	for name, a := range map[string]*answer{
-		"header": {code: http.StatusTooManyRequests, retryAfter: "40", body: busy},
-		"status": {code: http.StatusTooManyRequests, body: detailed},
-		"event":  {body: event("ERROR", detailed)},
+		"header": {Code: http.StatusTooManyRequests, Header: after("40"), Body: busy},
+		"status": {Code: http.StatusTooManyRequests, Body: detailed},
+		"event":  {Body: event("ERROR", detailed)},
 	} {
 		eachWay(t, "watch/"+name, func(t *testing.T, s *server) {
 			s.start(t).interrupt(nil, during(5*time.Minute, "WATCH", a))
@@ -81,19 +83,19 @@ func TestRetryAfter(t *testing.T) {
 			for i := 2; i < len(s.times); i += 2 {
 				require.GreaterOrEqual(t, s.times[i].Sub(s.times[i-1]), asked, s.requests)
 			}
-			require.Equal(t, []string{"status 429 TooManyRequests", ""}, s.causes())
+			require.Equal(t, []string{CodeError + " 429 TooManyRequests", ""}, s.causes())
 		})
 	}
 	eachWay(t, "list", func(t *testing.T, s *server) {
-		s.answer = during(time.Second, "", &answer{code: http.StatusTooManyRequests, retryAfter: "40", body: busy})
+		s.answer = during(time.Second, "", &answer{Code: http.StatusTooManyRequests, Header: after("40"), Body: busy})
 		s.start(t).wait(time.Minute)
 		require.Equal(t, s.requests[0], s.requests[1], "a streamed list does not become a plain one")
 		require.GreaterOrEqual(t, s.times[1].Sub(s.times[0]), asked)
 		require.Equal(t, []string{"replace a"}, s.stored)
 	})
 	eachWay(t, "a wrong header", func(t *testing.T, s *server) {
-		s.answer = during(time.Second, "",
-			&answer{code: http.StatusServiceUnavailable, retryAfter: time.Now().AddDate(1, 0, 0).UTC().Format(http.TimeFormat)})
+		nextYear := time.Now().AddDate(1, 0, 0).UTC().Format(http.TimeFormat)
+		s.answer = during(time.Second, "", &answer{Code: http.StatusServiceUnavailable, Header: after(nextYear)})
 		s.start(t).wait(maxRetryAfter / 2)
 		require.Len(t, s.requests, 1)
 		s.wait(maxRetryAfter)
@@ -103,7 +105,7 @@ func TestRetryAfter(t *testing.T) {
 
 func TestBrokenWatchesAreOneFailure(t *testing.T) {
 	for name, a := range map[string]*answer{
-		"ends at once": {}, "only a bookmark": {body: event("BOOKMARK", pod("", 7))}, "garbage": {body: "<html>"},
+		"ends at once": {}, "only a bookmark": {Body: event("BOOKMARK", pod("", 7))}, "garbage": {Body: "<html>"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s := (&server{answer: during(10*time.Minute, "WATCH", a)}).start(t)
@@ -120,31 +122,31 @@ func TestBrokenWatchesAreOneFailure(t *testing.T) {
 // The objects are outdated during the pause before the list.
 func TestAFailureOutlastsAnExpiredWatch(t *testing.T) {
 	eachWay(t, "", func(t *testing.T, s *server) {
-		away := during(10*time.Second, "", &answer{err: syscall.ECONNREFUSED})
+		away := during(10*time.Second, "", &answer{Err: syscall.ECONNREFUSED})
 		s.start(t).interrupt(nil, func(request string) *answer {
 			if a := away(request); a != nil || request != "WATCH 7" {
 				return a
 			}
-			s.version = 20
-			return &answer{body: event("ERROR", status(http.StatusGone, "Expired"))}
+			s.api.SetVersion(20)
+			return &answer{Body: event("ERROR", status(http.StatusGone, "Expired"))}
 		})
 		for s.wait(0); len(s.stored) == 1; s.wait(100 * time.Millisecond) {
-			require.Equal(t, []string{"unreachable"}, s.causes())
+			require.Equal(t, []string{CodeUnreachable}, s.causes())
 		}
-		require.Equal(t, []string{"unreachable", ""}, s.causes())
+		require.Equal(t, []string{CodeUnreachable, ""}, s.causes())
 	})
 }
 
 func TestRestoredStore(t *testing.T) {
 	eachWay(t, "causes a list", func(t *testing.T, s *server) {
-		s.start(t).version = 5
+		s.start(t).api.SetVersion(5)
 		s.interrupt(nil, nil)
 		s.wait(time.Minute)
 		require.Equal(t, []string{"VERSION namespaces", "VERSION pods"}, s.requests[:2])
 		require.Equal(t, []string{"replace a", "replace a"}, s.stored)
 	})
 	for name, a := range map[string]*answer{
-		"another etcd": {body: list("Namespace", 3, "")}, "forbidden": refusal(http.StatusForbidden, "Forbidden"),
+		"another etcd": {Body: list("Namespace", 3, "")}, "forbidden": refusal(http.StatusForbidden, "Forbidden"),
 	} {
 		eachWay(t, "Namespaces/"+name, func(t *testing.T, s *server) {
 			s.start(t).interrupt(nil, during(time.Hour, "VERSION namespaces", a))
@@ -158,7 +160,7 @@ func TestRestoredStore(t *testing.T) {
 func TestPages(t *testing.T) {
 	paged := func(second *answer) *server {
 		return &server{answer: func(request string) *answer {
-			return map[string]*answer{"LIST": {body: list("Pod", 7, "more", pod("first", 1))}, "PAGE more": second}[request]
+			return map[string]*answer{"LIST": {Body: list("Pod", 7, "more", pod("first", 1))}, "PAGE more": second}[request]
 		}}
 	}
 	synctest.Test(t, func(t *testing.T) {
@@ -180,12 +182,11 @@ func TestPages(t *testing.T) {
 
 func TestALateFirstListIsAFailure(t *testing.T) {
 	eachWay(t, "", func(t *testing.T, s *server) {
-		s.answer = during(time.Second, "", &answer{open: true})
+		s.answer = during(time.Second, "", &answer{Open: true})
 		s.start(t).wait(Late - 6*time.Second)
 		require.Empty(t, s.failures)
 		s.wait(time.Second)
-		require.Equal(t, []string{"late"}, s.causes())
-		require.ErrorContains(t, s.failures[0].Err, "list pods at http://127.0.0.1: the first list is not complete after 30s")
+		require.Equal(t, []string{CodeLate}, s.causes())
 		s.wait(listTimeout)
 		require.Equal(t, []string{"replace a"}, s.stored)
 		require.Zero(t, s.failures[len(s.failures)-1])
@@ -198,13 +199,16 @@ func TestARefusedWatchIsNotAnInterruption(t *testing.T) {
 		s.wait(0)
 		require.EqualError(t, s.failures[0].Err, "watch pods at http://127.0.0.1: Forbidden; add rights")
 		require.False(t, s.failures[0].Interrupted)
+		var finding reconcile.Finding
+		require.ErrorAs(t, s.failures[0].Err, &finding)
+		require.Equal(t, []string{CodeForbidden, "pods", "add rights"}, []string{finding.Code, finding.Subject, finding.Fix})
 	})
 }
 
 // The reflector repeats such a streamed list without a pause.
 func TestAStreamedListThatAlwaysExpires(t *testing.T) {
 	for _, a := range []*answer{
-		refusal(http.StatusGone, "Expired"), {body: event("ERROR", status(http.StatusGone, "Expired"))},
+		refusal(http.StatusGone, "Expired"), {Body: event("ERROR", status(http.StatusGone, "Expired"))},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s := (&server{streams: true, answer: during(time.Hour, "STREAM", a)}).start(t)
@@ -218,8 +222,7 @@ func TestACanceledRequestIsNotAFailure(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	var err error
-	r.client, err = newClient(&rest.Config{Host: "http://127.0.0.1", Transport: &server{}}, r.Resource, &corev1.Pod{},
-		slog.New(slog.DiscardHandler))
+	r.client, err = newClient(fakeapi.New(t).Config(), r.Resource, &corev1.Pod{}, slog.New(slog.DiscardHandler))
 	require.NoError(t, err)
 	_, err = r.list(ctx, metav1.ListOptions{})
 	require.ErrorIs(t, err, context.Canceled)

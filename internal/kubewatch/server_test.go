@@ -1,12 +1,8 @@
 package kubewatch
 
 import (
-	"cmp"
-	"context"
 	"fmt"
-	"io"
 	"log/slog"
-	"net/http"
 	"os"
 	"strings"
 	"sync"
@@ -17,7 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 	utilruntime "k8s.io/apimachinery/pkg/util/runtime"
-	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
 // TestMain enables streamed lists, which client-go does by itself from v0.35 on.
@@ -31,23 +28,16 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// An answer replaces the ordinary answer of a server.
-type answer struct {
-	err        error
-	code       int
-	retryAfter string
-	body       string
-	open       bool // the body does not end
-}
+type answer = fakeapi.Reply
 
-// A server is an API server for Pods without sockets, for fake time. It is also the store of its watcher.
+// A server is an API server for Pods in fake time. It is also the store of its watcher.
 type server struct {
+	api     *fakeapi.Server
+	streams bool
+
 	mu       sync.Mutex
-	streams  bool
-	version  int
 	answer   func(request string) *answer // nil, or a nil result: the ordinary answer
-	watch    *io.PipeWriter
-	requests []string // like "WATCH 7"
+	requests []string                     // like "WATCH 7"
 	times    []time.Time
 	stored   []string // like "replace a"
 	failures []Failure
@@ -70,63 +60,47 @@ func status(code int, reason string) string {
 		code, reason)
 }
 
-func refusal(code int, reason string) *answer { return &answer{code: code, body: status(code, reason)} }
+func refusal(code int, reason string) *answer { return &answer{Code: code, Body: status(code, reason)} }
 
-// describe returns the short form of a request, and its ordinary answer.
-func (s *server) describe(r *http.Request) (string, *answer) {
-	query := r.URL.Query()
-	version := query.Get("resourceVersion")
+// describe returns the short form of a request.
+func describe(r fakeapi.Request) string {
+	version := r.Query.Get("resourceVersion")
 	switch {
-	case r.URL.Path == "/version":
-		return "PROBE", &answer{body: "{}"}
-	case r.URL.Path == "/api/v1/namespaces":
-		return "VERSION namespaces", &answer{body: list("Namespace", s.version, "")}
-	case r.URL.Path == "/api/v1/namespaces/default/pods":
-		return "VERSION pods", &answer{body: list("Pod", s.version, "")}
-	case query.Has("sendInitialEvents") && !s.streams:
-		return "", refusal(http.StatusUnprocessableEntity, "Invalid")
-	case query.Has("sendInitialEvents"):
-		end := strings.Replace(pod("", s.version), `"name":""`, `"annotations":{"k8s.io/initial-events-end":"true"}`, 1)
-		return "STREAM " + version,
-			&answer{body: event("ADDED", pod("a", 1)) + event("ADDED", pod("unwanted", 1)) + event("BOOKMARK", end), open: true}
-	case query.Has("watch"):
-		return "WATCH " + version, &answer{open: true}
+	case r.Resource == "":
+		return "PROBE"
+	case r.Query.Get("fieldSelector") == "metadata.name=-":
+		return "VERSION " + r.Resource
+	case r.Streamed():
+		return "STREAM " + version
+	case r.Verb == "watch":
+		return "WATCH " + version
+	case r.Query.Has("continue"):
+		return "PAGE " + r.Query.Get("continue")
+	case r.Query.Has("limit"):
+		return "LIST " + version
 	}
-	whole := &answer{body: list("Pod", s.version, "", pod("a", 1), pod("unwanted", 1))}
-	switch {
-	case query.Has("continue"):
-		return "PAGE " + query.Get("continue"), whole
-	case query.Has("limit"):
-		return "LIST " + version, whole
-	}
-	return "WHOLE " + version, whole
+	return "WHOLE " + version
 }
 
-func (*server) CloseIdleConnections() {}
-
-func (s *server) RoundTrip(r *http.Request) (*http.Response, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	request, a := s.describe(r)
-	if request = strings.TrimSpace(request); request != "" {
-		s.requests, s.times = append(s.requests, request), append(s.times, time.Now())
-		if s.answer != nil {
-			a = cmp.Or(s.answer(request), a)
+// serve starts the API server at version 7.
+func (s *server) serve(t *testing.T) *server {
+	s.api = fakeapi.New(t, named("a", 1), named("unwanted", 1))
+	s.api.SetVersion(7)
+	s.api.Behave(fakeapi.Behavior{NoStream: !s.streams})
+	s.api.Intercept(func(r fakeapi.Request) *answer {
+		if r.Streamed() && !s.streams {
+			return nil
 		}
-	}
-	if a.err != nil {
-		return nil, a.err
-	}
-	response := &http.Response{
-		StatusCode: cmp.Or(a.code, http.StatusOK), Body: io.NopCloser(strings.NewReader(a.body)),
-		Header: http.Header{"Content-Type": {"application/json"}, "Retry-After": {a.retryAfter}},
-	}
-	if a.open {
-		more, w := io.Pipe()
-		context.AfterFunc(r.Context(), func() { w.CloseWithError(context.Cause(r.Context())) })
-		s.watch, response.Body = w, io.NopCloser(io.MultiReader(response.Body, more))
-	}
-	return response, nil
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		request := strings.TrimSpace(describe(r))
+		s.requests, s.times = append(s.requests, request), append(s.times, r.Time)
+		if s.answer == nil {
+			return nil
+		}
+		return s.answer(request)
+	})
+	return s
 }
 
 func (s *server) Replace(all []string, _ string) { s.store("replace " + strings.Join(all, " ")) }
@@ -140,25 +114,28 @@ func (s *server) store(call string) bool {
 	return true
 }
 
+// recordFailures returns a function that records each change of the cause.
+func (s *server) recordFailures() func(Failure) {
+	last := ""
+	return func(failure Failure) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if failure.Cause != last {
+			s.failures, last = append(s.failures, failure), failure.Cause
+		}
+	}
+}
+
 // start runs a watcher for five seconds, and leaves it running.
 func (s *server) start(t *testing.T) *server {
-	s.version = 7
+	s.serve(t)
 	resource := Resource{Version: "v1", Kind: "Pod", Name: "pods", Namespaced: true, Newest: true, Forbidden: "add rights"}
 	name := func(p *corev1.Pod) (string, bool) { return p.Name, p.Name != "unwanted" }
-	f, err := New(&rest.Config{Host: "http://127.0.0.1", Transport: s}, resource, name, slog.New(slog.DiscardHandler))
+	f, err := New(s.api.Config(), resource, name, slog.New(slog.DiscardHandler))
 	require.NoError(t, err)
 	var running sync.WaitGroup
 	t.Cleanup(running.Wait)
-	running.Go(func() {
-		last := ""
-		f.Run(t.Context(), s, func(failure Failure) {
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			if failure.Cause != last {
-				s.failures, last = append(s.failures, failure), failure.Cause
-			}
-		})
-	})
+	running.Go(func() { f.Run(t.Context(), s, s.recordFailures()) })
 	s.wait(5 * time.Second)
 	return s
 }
@@ -176,7 +153,7 @@ func (s *server) interrupt(err error, answer func(request string) *answer) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.requests, s.times, s.answer = nil, nil, answer
-	s.watch.CloseWithError(err)
+	s.api.EndWatches(err)
 }
 
 // during answers requests that begin with a prefix for a time.

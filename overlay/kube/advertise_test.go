@@ -39,7 +39,7 @@ func TestDataComeFromAnnotations(t *testing.T) {
 			r := start(t, a.config(), Options{})
 			r.requireReplace(want)
 			for _, data := range []values{{"publicKey": "new", "endpoint": "x"}, {"endpoint": "x"}, {"b": ""}, nil} {
-				a.put(heartbeat(withData(want.Data), 1), withData(data))
+				a.Put(heartbeat(withData(want.Data), 1), withData(data))
 				want.Data = data
 				r.requireUpsert(want)
 			}
@@ -54,7 +54,7 @@ func TestUnchangedDataAreNotCopied(t *testing.T) {
 }
 
 func TestOnlyDifferentDataAreAdvertised(t *testing.T) {
-	d := newDesk(t)
+	d := newWriteFixture(t)
 	for _, tc := range []struct {
 		has, want  values
 		patch, err string

@@ -14,11 +14,11 @@ import (
 )
 
 func TestConformance(t *testing.T) {
-	examine(t, func(*testing.T, *apiServer) Options { return Options{} })
+	runKit(t, func(*testing.T, *apiServer) Options { return Options{} })
 }
 
 func TestConformanceWithAnInformer(t *testing.T) {
-	examine(t, func(t *testing.T, server *apiServer) Options {
+	runKit(t, func(t *testing.T, server *apiServer) Options {
 		return Options{Informer: startedByHandler{server.informer(), t}}
 	})
 }
@@ -35,7 +35,7 @@ func (s startedByHandler) AddEventHandler(h cache.ResourceEventHandler,
 	return s.SharedInformer.AddEventHandler(h)
 }
 
-func examine(t *testing.T, options func(*testing.T, *apiServer) Options) {
+func runKit(t *testing.T, options func(*testing.T, *apiServer) Options) {
 	overlaytest.Source(t, func(t *testing.T) (overlay.Source, func([]overlay.Node)) {
 		server := newAPIServer(t, behavior{})
 		source, err := New(server.config(), options(t, server))
@@ -45,11 +45,11 @@ func examine(t *testing.T, options func(*testing.T, *apiServer) Options) {
 			listed := map[string]bool{}
 			for _, n := range nodes {
 				listed[n.Name] = true
-				server.put(asAPINode(n))
+				server.Put(asAPINode(n))
 			}
 			for _, n := range last {
 				if !listed[n.Name] {
-					server.remove(n.Name)
+					server.Delete("nodes", n.Name)
 				}
 			}
 			last = nodes

@@ -5,9 +5,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"net"
-	"net/http"
-	"net/http/httptest"
 	"net/netip"
 	"os"
 	"os/exec"
@@ -23,8 +20,9 @@ import (
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 
-	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -40,7 +38,7 @@ const (
 // on a server with TLS, HTTP/2 and protobuf. It takes two minutes. A latency lasts from the change in the server to the
 // kernel's notice of the route.
 func BenchmarkCluster(b *testing.B) {
-	c := newBigCluster(b, clusterSize, func(nodes http.Handler) http.Handler { return nodes })
+	c := newBigCluster(b, clusterSize)
 	agent := c.agent(b)().Process.Pid
 	processes := map[string]int{
 		"agent": agent, "source": c.startReader(b, "source", true), "informer": c.startReader(b, "informer", false),
@@ -69,43 +67,28 @@ func BenchmarkCluster(b *testing.B) {
 
 // bigCluster is a server and the host of its first Node.
 type bigCluster struct {
-	*apiServer
-	front      *httptest.Server // inside ns
-	ns         *netns.NS
+	*fakeapi.Server
+	host       *rig.Host
+	endpoint   *fakeapi.Endpoint
 	routes     *nl.Subscription
 	kubeconfig string
 	next       int // the number of the next new Node
 }
 
-func newBigCluster(b *testing.B, size int, wrap func(nodes http.Handler) http.Handler) *bigCluster {
+func newBigCluster(b *testing.B, size int) *bigCluster {
 	testenv.Root(b)
-	ns, err := netns.New()
-	require.NoError(b, err)
-	b.Cleanup(func() { _ = ns.Close() })
-	c := &bigCluster{
-		apiServer: newAPIServer(b, behavior{}), ns: ns, kubeconfig: filepath.Join(b.TempDir(), "kubeconfig"), next: size + 1,
-	}
+	c := &bigCluster{Server: fakeapi.New(b), host: rig.NewHost(b), next: size + 1}
 	for i := range size {
-		c.put(realNode(i + 1))
+		c.Put(realNode(i + 1))
 	}
-	c.compact()
-	require.NoError(b, ns.Do(exec.Command("sh", "-ec",
-		"ip link set lo up; ip link add eth0 up type veth peer name far; ip link set far up; "+
-			"ip addr add 192.0.0.1/16 dev eth0").Run))
-	server := httptest.NewUnstartedServer(wrap(c.apiServer))
-	require.NoError(b, server.Listener.Close())
-	require.NoError(b, ns.Do(func() (err error) {
-		server.Listener, err = net.Listen("tcp", "127.0.0.1:0")
-		return err
-	}))
-	server.EnableHTTP2 = true
-	server.StartTLS()
-	c.front = server
-	b.Cleanup(server.Close)
-	require.NoError(b, os.WriteFile(c.kubeconfig, fmt.Appendf(nil, `current-context: c
-contexts: [{name: c, context: {cluster: c}}]
-clusters: [{name: c, cluster: {server: %q, insecure-skip-tls-verify: true}}]`, server.URL), 0o600))
-	c.routes, err = nl.Subscribe(ns, nl.RouteEvent)
+	c.Compact()
+	c.host.Veth("eth0", c.host, "far")
+	c.host.Up("far")
+	c.host.Up("eth0", "192.0.0.1/16")
+	c.endpoint = c.ListenTLS(c.host.Do)
+	c.kubeconfig = c.endpoint.Kubeconfig()
+	var err error
+	c.routes, err = nl.Subscribe(c.host.NS, nl.RouteEvent)
 	require.NoError(b, err)
 	b.Cleanup(func() { _ = c.routes.Close() })
 	return c
@@ -116,7 +99,7 @@ func (c *bigCluster) start(b *testing.B, cmd *exec.Cmd, text string, env ...stri
 	out, err := cmd.StdoutPipe()
 	require.NoError(b, err)
 	cmd.Env, cmd.Stderr = append([]string{}, env...), cmd.Stdout
-	require.NoError(b, c.ns.Do(cmd.Start))
+	c.host.In(cmd.Start)
 	b.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGTERM)
 		_ = cmd.Wait()
@@ -156,7 +139,7 @@ func (c *bigCluster) beat(ctx context.Context) {
 	for i := 0; ctx.Err() == nil; i++ {
 		n := realNode(1 + i%clusterSize)
 		n.Status.Conditions[0].LastHeartbeatTime.Time = <-tick
-		c.put(n)
+		c.Put(n)
 	}
 }
 
@@ -174,7 +157,7 @@ func (c *bigCluster) churn(b *testing.B) (delays []time.Duration) {
 	go func() {
 		for i, n := range nodes {
 			time.Sleep(time.Until(due(i)))
-			c.put(n)
+			c.Put(n)
 		}
 	}()
 	ctx, cancel := context.WithDeadline(b.Context(), due(changes).Add(time.Minute))

@@ -4,12 +4,15 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"k8s.io/apimachinery/pkg/watch"
+	corev1 "k8s.io/api/core/v1"
 
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -38,13 +41,13 @@ func TestAClonedUIDDoesNotDisplaceItsOriginal(t *testing.T) {
 	original := await("original").Peers[0]
 	clone := apiNode("clone", 3)
 	clone.UID, clone.CreationTimestamp.Time = "uid-2", created.Add(time.Second)
-	a.put(clone, apiNode("z", 4))
+	a.Put(clone, apiNode("z", 4))
 	top := await("z")
 	require.Equal(t, original, top.Peers[0])
 	require.Len(t, top.Problems, 1)
 	p := top.Problems[0]
 	require.Equal(t, []string{"clone", overlay.BadUID, "original"}, []string{p.Node, p.Kind, p.Other})
-	a.remove("original")
+	a.Delete("nodes", "original")
 	require.Empty(t, await("clone").Problems)
 }
 
@@ -55,37 +58,46 @@ func TestAReorderedWatchEndsInTheNewestState(t *testing.T) {
 		a := newAPIServer(t, behavior{}, apiNode("a", 1), apiNode("b", 2))
 		await := track(t, a)
 		await("b")
-		a.mu.Lock()
+		a.Hold(func(r fakeapi.Request) bool { return r.Verb == "watch" || r.Query.Has("limit") })
+		var events []string
 		for i := range 60 {
-			n := apiNode(fmt.Sprint("n", random.IntN(8)), 10+i)
-			if a.nodes[n.Name] = n; random.IntN(3) > 0 {
-				a.record(watch.Modified, n)
-				continue
+			name, kind := fmt.Sprint("n", random.IntN(8)), "MODIFIED"
+			a.Put(apiNode(name, 10+i))
+			n := a.Get("nodes", name).(*corev1.Node)
+			if random.IntN(3) == 0 {
+				a.Delete("nodes", name)
+				kind = "DELETED"
 			}
-			a.record(watch.Deleted, n)
-			delete(a.nodes, n.Name)
+			events = append(events, event(kind, n))
 		}
-		h := a.history[2:]
-		random.Shuffle(len(h), func(i, j int) { h[i].Event, h[j].Event = h[j].Event, h[i].Event })
-		a.mu.Unlock()
-		a.put(apiNode("z", 3))
-		require.Equal(t, track(t, a)("z").String(), await("z").String(), "seed %d: a new list has another result", seed)
+		random.Shuffle(len(events), func(i, j int) { events[i], events[j] = events[j], events[i] })
+		a.Put(apiNode("z", 3))
+		events = append(events, event("ADDED", a.Get("nodes", "z").(*corev1.Node)))
+		a.Intercept(answering(isWatch, fakeapi.Reply{Body: strings.Join(events, ""), Open: true}))
+		a.EndWatches(nil)
+		reordered := await("z") // a new list would be held
+		a.Hold(nil)
+		require.Equal(t, track(t, a)("z").String(), reordered.String(), "seed %d: a new list has another result", seed)
 	}
 }
 
 func TestAStormOfExpiredWatchesDeliversOnlyChanges(t *testing.T) {
-	t.Parallel()
-	a := newAPIServer(t, behavior{noStream: true, expires: true}, apiNode("a", 1))
-	r := start(t, a.config(), Options{})
-	r.requireReplace(overlayNode("a", 1))
-	for i := 2; i < 4; i++ {
-		a.put(heartbeat(apiNode("a", 1), i), apiNode("b", i))
-		r.requireUpsert(overlayNode("b", i))
-	}
-	time.Sleep(time.Second) // a client without a back-off would send thousands of requests
-	require.NoError(t, r.stop())
-	require.Empty(t, r.calls)
-	require.Less(t, len(a.seen()), 30)
+	synctest.Test(t, func(t *testing.T) {
+		a := fakeapi.New(t, apiNode("a", 1))
+		a.Behave(behavior{NoStream: true})
+		a.Intercept(answering(isWatch, fakeapi.Reply{Body: `{"type": "ERROR",
+			"object": {"apiVersion": "v1", "kind": "Status", "status": "Failure", "reason": "Expired", "code": 410}}`}))
+		r := start(t, a.Config(), Options{})
+		r.requireReplace(overlayNode("a", 1))
+		for i := 2; i < 4; i++ {
+			a.Put(heartbeat(apiNode("a", 1), i), apiNode("b", i))
+			r.requireUpsert(overlayNode("b", i))
+		}
+		time.Sleep(time.Second) // a client without a back-off would send requests without end
+		require.NoError(t, r.stop())
+		require.Empty(t, r.calls)
+		require.Less(t, len(a.Requests()), 30)
+	})
 }
 
 func TestHeartbeatsOfManyNodesAreNotDelivered(t *testing.T) {
@@ -96,14 +108,14 @@ func TestHeartbeatsOfManyNodesAreNotDelivered(t *testing.T) {
 	}
 	a := newAPIServer(t, behavior{})
 	for i := range count {
-		a.put(apiNode(fmt.Sprint("n", i), i))
+		a.Put(apiNode(fmt.Sprint("n", i), i))
 	}
 	r := start(t, a.config(), Options{})
 	require.Len(t, r.next().nodes, count)
 	for i := range count {
-		a.put(heartbeat(apiNode(fmt.Sprint("n", i), i), i))
+		a.Put(heartbeat(apiNode(fmt.Sprint("n", i), i), i))
 	}
-	a.put(apiNode("z", count))
+	a.Put(apiNode("z", count))
 	r.requireUpsert(overlayNode("z", count))
 }
 
@@ -111,14 +123,14 @@ func TestHeartbeatsOfManyNodesAreNotDelivered(t *testing.T) {
 func TestARestoreBetweenTwoWatchesIsNoticed(t *testing.T) {
 	t.Parallel()
 	a := newAPIServer(t, behavior{}, apiNode("a", 1))
-	restore := a.backup()
+	restore := a.Backup()
 	r := start(t, a.config(), Options{})
 	r.requireReplace(overlayNode("a", 1))
-	a.put(apiNode("b", 2))
+	a.Put(apiNode("b", 2))
 	r.requireUpsert(overlayNode("b", 2))
 	restore()
-	a.endWatches()
-	r.requireError("back at an older state", `lacks Node "b"`)
-	a.put(apiNode("c", 3))
+	a.EndWatches(nil)
+	r.requireError(codeRestored, `lacks Node "b"`)
+	a.Put(apiNode("c", 3))
 	r.requireUpsert(overlayNode("c", 3))
 }

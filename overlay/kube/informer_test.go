@@ -11,9 +11,12 @@ import (
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/apimachinery/pkg/fields"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/serializer"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -22,7 +25,10 @@ const projectAgent = "project"
 // informer returns an informer of another part of the program. It does not run yet.
 func (a *apiServer) informer() cache.SharedInformer {
 	config := a.config()
-	config.APIPath, config.GroupVersion, config.NegotiatedSerializer = "/api", &corev1.SchemeGroupVersion, a.codecs
+	scheme := runtime.NewScheme()
+	require.NoError(a.t, corev1.AddToScheme(scheme))
+	config.APIPath, config.GroupVersion = "/api", &corev1.SchemeGroupVersion
+	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	config.UserAgent = projectAgent
 	client, err := rest.RESTClientFor(config)
 	require.NoError(a.t, err)
@@ -30,12 +36,12 @@ func (a *apiServer) informer() cache.SharedInformer {
 		&corev1.Node{}, 0)
 }
 
-// count returns the number of requests with a line, from the informer and from the source.
-func (a *apiServer) count(line string) (informer, source int) {
-	for _, r := range a.seen() {
+// count returns the number of requests for a path, from the informer and from the source.
+func (a *apiServer) count(path string) (informer, source int) {
+	for _, r := range a.Requests() {
 		switch {
-		case r.line != line:
-		case r.agent == projectAgent:
+		case r.Path != path:
+		case r.Header.Get("User-Agent") == projectAgent:
 			informer++
 		default:
 			source++
@@ -45,7 +51,7 @@ func (a *apiServer) count(line string) (informer, source int) {
 }
 
 func (a *apiServer) patches() int {
-	_, n := a.count("PATCH /api/v1/nodes/a/status")
+	_, n := a.count("/api/v1/nodes/a/status")
 	return n
 }
 
@@ -88,20 +94,20 @@ func TestWritesDoNotNeedASecondWatch(t *testing.T) {
 	source.SetCondition(Condition{Node: "a", Reason: "Ready"})
 	source.Record(Event{Node: "a", Reason: "Ready"})
 	eventually(t, func() bool {
-		_, events := a.count("POST /api/v1/namespaces/default/events")
+		_, events := a.count("/api/v1/namespaces/default/events")
 		n, _, _ := informer.GetStore().GetByKey("a")
 		return events > 0 && conditionOf(n.(*corev1.Node)).reason == "Ready"
 	})
 	require.Equal(t, 2, a.patches())
 
-	a.put(apiNode("a", 1)) // somebody removes both
+	a.Put(apiNode("a", 1)) // somebody removes both
 	eventually(t, func() bool {
 		n, _, _ := informer.GetStore().GetByKey("a")
 		return a.patches() >= 4 && Convert(n.(*corev1.Node), Options{}).Equal(want)
 	})
 
 	require.NoError(t, r.stop())
-	byInformer, bySource := a.count("GET /api/v1/nodes")
+	byInformer, bySource := a.count("/api/v1/nodes")
 	require.Equal(t, 1, byInformer, "one watch with a streamed list")
 	require.Zero(t, bySource, "lists and watches")
 	mu.Lock()
@@ -126,7 +132,7 @@ func TestTransformThatHidesWritesIsReported(t *testing.T) {
 	source.Advertise(Advertisement{Node: "a", Data: values{"key": "k"}})
 	require.ErrorContains(t, <-reports, "let its transform keep metadata.annotations")
 	for i := 2; i < 5; i++ {
-		a.put(apiNode("b", i))
+		a.Put(apiNode("b", i))
 		r.requireUpsert(overlayNode("b", i))
 	}
 	require.Equal(t, 1, a.patches())
@@ -143,7 +149,7 @@ func TestPatchIsNotRepeatedWhileTheInformerLags(t *testing.T) {
 	source, err := New(a.config(), Options{Informer: a.informer()})
 	require.NoError(t, err)
 	m := newMirror(AddressAnnotation)
-	m.Replace([]*corev1.Node{a.nodes["a"]}, "2")
+	m.Replace([]*corev1.Node{a.Get("nodes", "a").(*corev1.Node)}, "2")
 	watcher, err := source.newWatcher(m)
 	require.NoError(t, err)
 	api := &nodes{client: watcher.Client}
@@ -160,12 +166,10 @@ func TestListOfAnInformerThatLacksNodesIsAReplace(t *testing.T) {
 	a := newAPIServer(t, behavior{}, apiNode("a", 1), apiNode("b", 2))
 	_, r := informed(t, a.config(), Options{Informer: a.informer()})
 	r.requireReplace(overlayNode("a", 1), overlayNode("b", 2))
-	a.mu.Lock()
-	delete(a.nodes, "a")
-	a.version++
-	a.mu.Unlock()
-	a.compact()
-	a.endWatches()
+	a.Hold(func(fakeapi.Request) bool { return true })
+	a.Delete("nodes", "a")
+	a.Compact()
+	a.Hold(nil)
 	r.requireReplace(overlayNode("b", 2))
 }
 

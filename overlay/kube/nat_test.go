@@ -59,7 +59,7 @@ func TestSitesComeFromALabel(t *testing.T) {
 		r := start(t, a.config(), Options{SiteLabel: label})
 		r.requireReplace(want)
 		n.Labels, want.Site = values{SiteLabel: "office", region: "north"}, site
-		a.put(n.DeepCopy())
+		a.Put(n.DeepCopy())
 		r.requireUpsert(want)
 		require.Equal(t, want, Convert(n, Options{SiteLabel: label}))
 	}
@@ -68,7 +68,7 @@ func TestSitesComeFromALabel(t *testing.T) {
 }
 
 func TestThePublicAddressIsAdvertisedOnce(t *testing.T) {
-	d := newDesk(t)
+	d := newWriteFixture(t)
 	d.Advertise(Advertisement{Node: "a", Public: "192.0.2.9", Addresses: []netip.Addr{netip.MustParseAddr("172.17.0.1")}})
 	has := values{AddressAnnotation: "172.17.0.1"}
 	for _, public := range []string{"", "none", "192.0.2.9"} {

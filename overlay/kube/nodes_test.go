@@ -9,35 +9,39 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// The reflector tries to resume a watch that has lasted a second, as on a busy machine. With early410 that attempt does
-// not cause a call of OnGood, so the order of the calls does not depend on the time.
+// The reflector tries to resume a watch that has lasted a second, as on a busy machine. If the server refuses that
+// attempt, it does not cause a call of OnGood, so the order of the calls does not depend on the time.
 func TestRelist(t *testing.T) {
 	t.Parallel()
-	for name, b := range map[string]behavior{"streamed list": {early410: true}, "list": {noStream: true}} {
+	for name, b := range map[string]behavior{"streamed list": {}, "list": {NoStream: true}} {
 		t.Run("missed changes arrive/"+name, func(t *testing.T) {
 			t.Parallel()
 			a := newAPIServer(t, b, apiNode("a", 1), apiNode("b", 2), apiNode("c", 3))
 			r := start(t, a.config(), Options{})
 			r.requireReplace(overlayNode("a", 1), overlayNode("b", 2), overlayNode("c", 3))
 
-			a.goAway()
+			a.Down()
 			// After an interruption client-go may first watch or list, depending on its version and the moment.
-			r.requireError(" nodes at "+a.config().Host+": ", "check that the API server runs", "the nodes read before stay")
-			a.remove("a", "b")
+			r.requireError(kubewatch.CodeUnreachable, "the nodes read before stay")
+			a.Delete("nodes", "a", "b")
 			again := apiNode("b", 2)
 			again.UID = "uid-new"
-			a.put(again, apiNode("d", 4), heartbeat(apiNode("c", 3), 1))
-			a.compact() // 410: requires a new list
-			a.comeBack()
+			a.Put(again, apiNode("d", 4), heartbeat(apiNode("c", 3), 1))
+			a.Compact() // 410: requires a new list
+			if !b.NoStream {
+				a.compactAndRefuse()
+			}
+			a.Up()
 			want := overlayNode("b", 2)
 			want.UID = "uid-new"
-			// Without early410 the watch may work for a moment before the server reports that its version is gone.
+			// Without a refusal the watch may work for a moment before the server reports that its version is gone.
 			got := []call{r.next(), r.next()}
 			good := slices.IndexFunc(got, func(c call) bool { return c.op == "good" })
-			require.True(t, good == 1 || good == 0 && b.noStream, "%+v", got)
+			require.True(t, good == 1 || good == 0 && b.NoStream, "%+v", got)
 			require.Equal(t, []call{{op: "Replace", nodes: []overlay.Node{want, overlayNode("c", 3), overlayNode("d", 4)}}},
 				slices.Delete(got, good, good+1), "a is gone, and a list reports it")
 			require.NoError(t, r.stop())
@@ -46,16 +50,16 @@ func TestRelist(t *testing.T) {
 	}
 	t.Run("much at once is one Replace", func(t *testing.T) {
 		t.Parallel()
-		a := newAPIServer(t, behavior{early410: true}, apiNode("a", 1))
+		a := newAPIServer(t, behavior{}, apiNode("a", 1))
 		r := start(t, a.config(), Options{})
 		r.requireReplace(overlayNode("a", 1))
-		a.goAway()
-		r.requireError("the nodes read before stay")
+		a.Down()
+		r.requireError(kubewatch.CodeUnreachable, "the nodes read before stay")
 		for i := range burst + 1 {
-			a.put(apiNode(fmt.Sprintf("n%02d", i), 10+i))
+			a.Put(apiNode(fmt.Sprintf("n%02d", i), 10+i))
 		}
-		a.compact()
-		a.comeBack()
+		a.compactAndRefuse()
+		a.Up()
 		c := r.next()
 		require.Equal(t, "Replace", c.op)
 		require.Len(t, c.nodes, burst+2)
@@ -68,33 +72,32 @@ func TestRestoredAPIServer(t *testing.T) {
 	t.Parallel()
 	restored := func(t *testing.T) (*apiServer, *running) {
 		a := newAPIServer(t, behavior{}, apiNode("a", 1))
-		restore := a.backup()
-		a.put(apiNode("b", 2), apiNode("c", 3))
+		restore := a.Backup()
+		a.Put(apiNode("b", 2), apiNode("c", 3))
 		r := start(t, a.config(), Options{})
 		r.requireReplace(overlayNode("a", 1), overlayNode("b", 2), overlayNode("c", 3))
-		a.goAway()
-		r.requireError("the nodes read before stay")
+		a.Down()
+		r.requireError(kubewatch.CodeUnreachable, "the nodes read before stay")
 		restore()
-		a.comeBack()
-		r.requireError("back at an older state", `lacks Node "b" and 1 more`, "restart the kubelet there",
-			"the nodes read before stay")
+		a.Up()
+		r.requireError(codeRestored, `lacks Node "b" and 1 more`, "the nodes read before stay")
 		return a, r
 	}
 	t.Run("Nodes that come back", func(t *testing.T) {
 		t.Parallel()
 		a, r := restored(t)
-		a.put(apiNode("b", 2), apiNode("c", 3))
+		a.Put(apiNode("b", 2), apiNode("c", 3))
 		r.requireGood()
-		a.remove("b")
+		a.Delete("nodes", "b")
 		require.Equal(t, call{op: "Delete", name: "b"}, r.next(), "which is believed")
 	})
 	t.Run("Nodes that others have taken the place of", func(t *testing.T) {
 		t.Parallel()
 		a, r := restored(t)
-		a.put(apiNode("d", 2))
+		a.Put(apiNode("d", 2))
 		require.Equal(t, call{op: "Delete", name: "b"}, r.next())
 		r.requireUpsert(overlayNode("d", 2))
-		a.put(apiNode("e", 3))
+		a.Put(apiNode("e", 3))
 		require.Equal(t, call{op: "Delete", name: "c"}, r.next())
 		r.requireUpsert(overlayNode("e", 3))
 		r.requireGood()

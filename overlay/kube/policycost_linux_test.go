@@ -2,16 +2,12 @@ package kube
 
 import (
 	"fmt"
-	"net/http"
 	"net/netip"
 	"os"
 	"os/exec"
-	"path"
 	"regexp"
 	"strconv"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -19,16 +15,9 @@ import (
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
-	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	"k8s.io/apimachinery/pkg/api/resource"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/apimachinery/pkg/runtime"
-	"k8s.io/apimachinery/pkg/runtime/schema"
-	"k8s.io/apimachinery/pkg/runtime/serializer"
-	"k8s.io/apimachinery/pkg/runtime/serializer/streaming"
 	"k8s.io/apimachinery/pkg/types"
-	"k8s.io/apimachinery/pkg/watch"
-	restwatch "k8s.io/client-go/rest/watch"
 
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
@@ -52,35 +41,33 @@ func BenchmarkPolicies(b *testing.B) {
 	} {
 		b.Run(tc.name, func(b *testing.B) {
 			for b.Loop() {
-				measurePolicies(b, newPodServer(b, testenv.Scale(b, 100), tc.peer))
+				measurePolicies(b, newPodCluster(b, testenv.Scale(b, 100), tc.peer))
 			}
 		})
 	}
 }
 
-func measurePolicies(b *testing.B, s *podServer) {
-	c := newBigCluster(b, len(s.nodes), func(nodes http.Handler) http.Handler {
-		s.other = nodes
-		return s
-	})
+func measurePolicies(b *testing.B, s *podCluster) {
 	manifest, err := os.ReadFile("../../examples/bridge-vxlan/deploy/cnikit.yaml")
 	require.NoError(b, err)
 	var flags []string
 	for _, m := range regexp.MustCompile(`(?m)^ +- (-network-policy\S*)`).FindAllSubmatch(manifest, -1) {
 		flags = append(flags, string(m[1]))
 	}
-	start := c.agent(b, flags...)
+	start := s.agent(b, flags...)
 
 	var agent *exec.Cmd
 	var cpu float64
+	var requests int
+	var sent int64
 	report := func(phase string) {
-		s.awaitRest(b, c, agent.Process.Pid)
+		s.awaitRest(b, agent.Process.Pid)
 		now := cpuTime(agent.Process.Pid)
 		b.ReportMetric((now-cpu)/1e9, phase+"-CPU-s")
-		b.ReportMetric(float64(s.requests.Swap(0)), phase+"-requests")
-		b.ReportMetric(float64(s.bytes.Swap(0))/1e6, phase+"-MB")
+		b.ReportMetric(float64(len(s.Requests())-requests), phase+"-requests")
+		b.ReportMetric(float64(s.Sent()-sent)/1e6, phase+"-MB")
 		b.ReportMetric(procSum(agent.Process.Pid, "status", `VmHWM:\s+(\d+)`)/1024, phase+"-peak-MiB")
-		cpu = now
+		cpu, requests, sent = now, len(s.Requests()), s.Sent()
 	}
 	agent = start()
 	report("1-start")
@@ -90,64 +77,58 @@ func measurePolicies(b *testing.B, s *podServer) {
 	report("2-upgrade")
 	s.replacePods(len(s.nodes) / 5)
 	report("3-deployment")
-	s.restart(c, false)
+	s.restart(false)
 	report("4-resume")
-	s.restart(c, true)
+	s.restart(true)
 	report("5-relist")
 
 	if s.peer != nil {
-		var table []byte
-		require.NoError(b, c.ns.Do(func() (err error) {
-			table, err = exec.Command("nft", "list", "table", "inet", "cnikit_policy_cnikit").Output()
-			return err
-		}))
+		table := s.host.Run("nft list table inet cnikit_policy_cnikit")
 		has := func(pod int) bool {
-			return regexp.MustCompile(regexp.QuoteMeta(s.pod(pod).Status.PodIP) + `\b`).Match(table)
+			return regexp.MustCompile(regexp.QuoteMeta(s.pod(pod).Status.PodIP) + `\b`).MatchString(table)
 		}
 		require.True(b, has(0), "a pod of this node")
 		require.Equal(b, s.peer.IPBlock == nil, has(1), "a pod of its namespace on another node")
 	}
 }
 
-// A podServer adds Pods, Namespaces and NetworkPolicies to a server of Nodes, and counts the requests and the bytes of
-// the answers. It generates the objects, and serves only streamed lists in protobuf.
-type podServer struct {
-	other  http.Handler
-	codecs runtime.NegotiatedSerializer
-	nodes  []corev1.NodeSpec
-	peer   *networkingv1.NetworkPolicyPeer // nil: no policies
-
-	requests, bytes atomic.Int64
-	resting         atomic.Int64 // watches that have sent everything
-	down            atomic.Bool
-
-	mu      sync.Mutex
-	events  []watch.Event // of Pods; the version of an event is its index plus 2
-	oldest  int
-	changed chan struct{}
+// A podCluster adds Pods, Namespaces and NetworkPolicies to a cluster.
+type podCluster struct {
+	*bigCluster
+	nodes []corev1.NodeSpec
+	peer  *networkingv1.NetworkPolicyPeer // nil: no policies
+	bulk  string                          // stands for managedFields, volumes and probes
 }
 
-func newPodServer(b *testing.B, nodes int, peer *networkingv1.NetworkPolicyPeer) *podServer {
-	scheme := runtime.NewScheme()
-	require.NoError(b, corev1.AddToScheme(scheme))
-	require.NoError(b, networkingv1.AddToScheme(scheme))
-	s := &podServer{
-		codecs: serializer.NewCodecFactory(scheme).WithoutConversion(), peer: peer, changed: make(chan struct{}),
-	}
+func newPodCluster(b *testing.B, nodes int, peer *networkingv1.NetworkPolicyPeer) *podCluster {
+	s := &podCluster{bigCluster: newBigCluster(b, nodes), peer: peer, bulk: strings.Repeat("x", 3500)}
 	for i := range nodes {
 		s.nodes = append(s.nodes, apiNode("", i+1).Spec)
 	}
+	for i := range nodes * podsPerNode {
+		s.Put(s.pod(i))
+	}
+	for i := range nodes * podsPerNode / podsPerNamespace {
+		namespace := fmt.Sprint("team-", i)
+		s.Put(&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: namespace}})
+		if peer != nil {
+			p := &networkingv1.NetworkPolicy{ObjectMeta: metav1.ObjectMeta{Namespace: namespace, Name: "ingress"}}
+			p.Spec.Ingress = []networkingv1.NetworkPolicyIngressRule{{From: []networkingv1.NetworkPolicyPeer{*peer}}}
+			s.Put(p)
+		}
+	}
+	s.Compact()
 	return s
 }
 
 // pod returns a running pod of about 5 kB.
-func (s *podServer) pod(i int) *corev1.Pod {
+func (s *podCluster) pod(i int) *corev1.Pod {
 	node, app := i%len(s.nodes), fmt.Sprint("app-", i/10)
 	p := &corev1.Pod{ObjectMeta: metav1.ObjectMeta{
 		Namespace: fmt.Sprint("team-", i/podsPerNamespace), Name: fmt.Sprintf("%s-7c9d8f6b5d-%06d", app, i),
-		UID: types.UID(fmt.Sprintf("%036d", i)), ResourceVersion: "1", CreationTimestamp: metav1.NewTime(created),
+		UID: types.UID(fmt.Sprintf("%036d", i)), CreationTimestamp: metav1.NewTime(created),
 		Labels:      map[string]string{"app": app, "pod-template-hash": "7c9d8f6b5d", "tier": "backend"},
-		Annotations: map[string]string{"bulk": strings.Repeat("x", 3500)}, // for managedFields, volumes and probes
+		Annotations: map[string]string{"bulk": s.bulk},
 	}}
 	p.Spec.NodeName = fmt.Sprintf("node-%05d.example", node+1)
 	container := corev1.Container{
@@ -180,178 +161,46 @@ func (s *podServer) pod(i int) *corev1.Pod {
 }
 
 // replacePods sends the six events with which a Deployment replaces a pod, for pods of every fifth node.
-func (s *podServer) replacePods(count int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	add := func(kind watch.EventType, p *corev1.Pod, edit func(*corev1.Pod)) {
+func (s *podCluster) replacePods(count int) {
+	put := func(i int, edit func(*corev1.Pod)) {
+		p := s.pod(i)
 		edit(p)
-		p.ResourceVersion = strconv.Itoa(len(s.events) + 2)
-		s.events = append(s.events, watch.Event{Type: kind, Object: p})
+		s.Put(p)
 	}
 	for i := range count {
 		old := len(s.nodes) + 5*i
 		next := old + podsPerNode*len(s.nodes)
-		add(watch.Added, s.pod(next), func(p *corev1.Pod) { p.Spec.NodeName, p.Status = "", corev1.PodStatus{} })
-		add(watch.Modified, s.pod(next), func(p *corev1.Pod) { p.Status = corev1.PodStatus{} })
-		add(watch.Modified, s.pod(next), func(p *corev1.Pod) { p.Status.PodIPs = nil })
-		add(watch.Modified, s.pod(next), func(*corev1.Pod) {})
-		add(watch.Modified, s.pod(old), func(p *corev1.Pod) { p.DeletionTimestamp = &p.CreationTimestamp })
-		add(watch.Deleted, s.pod(old), func(*corev1.Pod) {})
+		put(next, func(p *corev1.Pod) { p.Spec.NodeName, p.Status = "", corev1.PodStatus{} })
+		put(next, func(p *corev1.Pod) { p.Status = corev1.PodStatus{} })
+		put(next, func(p *corev1.Pod) { p.Status.PodIPs = nil })
+		s.Put(s.pod(next))
+		put(old, func(p *corev1.Pod) { p.DeletionTimestamp = &p.CreationTimestamp })
+		s.Delete("pods", s.pod(old).Namespace+"/"+s.pod(old).Name)
 	}
-	close(s.changed)
-	s.changed = make(chan struct{})
 }
 
 // restart interrupts all requests for two seconds.
-func (s *podServer) restart(c *bigCluster, loseHistory bool) {
-	s.down.Store(true)
-	c.front.CloseClientConnections()
+func (s *podCluster) restart(loseHistory bool) {
+	s.endpoint.Down()
 	time.Sleep(2 * time.Second)
 	if loseHistory {
-		s.mu.Lock()
-		s.events = append(s.events, watch.Event{Type: watch.Bookmark, Object: &corev1.Pod{}})
-		s.oldest = len(s.events) + 1
-		s.mu.Unlock()
-		c.bookmark()
-		c.compact()
+		s.Bookmark()
+		s.Compact()
 	}
-	s.down.Store(false)
+	s.endpoint.Up()
 }
 
 // awaitRest returns when all watches have sent everything, and the agent has neither run nor waited for a core
 // during a second.
-func (s *podServer) awaitRest(b *testing.B, c *bigCluster, pid int) {
-	watches := int64(3)
+func (s *podCluster) awaitRest(b *testing.B, pid int) {
+	watches := 4 // Nodes, the own Pods, Namespaces and NetworkPolicies
 	if s.peer != nil && s.peer.IPBlock == nil {
 		watches++
 	}
 	busy := func() float64 { return cpuTime(pid) + procSum(pid, "task/*/schedstat", `^\d+ (\d+)`) }
 	require.Eventually(b, func() bool {
-		before, sent := busy(), s.bytes.Load()
+		before, sent := busy(), s.Sent()
 		time.Sleep(time.Second)
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		return c.watching == 1 && s.resting.Load() == watches && sent == s.bytes.Load() &&
-			busy()-before < float64(100*time.Millisecond)
+		return len(s.Watches()) == watches && sent == s.Sent() && busy()-before < float64(100*time.Millisecond)
 	}, 15*time.Minute, time.Millisecond)
-}
-
-type countingWriter struct {
-	http.ResponseWriter
-	bytes *atomic.Int64
-}
-
-func (w countingWriter) Write(p []byte) (int, error) {
-	w.bytes.Add(int64(len(p)))
-	return w.ResponseWriter.Write(p)
-}
-
-func (w countingWriter) Flush() { w.ResponseWriter.(http.Flusher).Flush() }
-
-func (s *podServer) ServeHTTP(plain http.ResponseWriter, r *http.Request) {
-	if s.down.Load() {
-		panic(http.ErrAbortHandler)
-	}
-	s.requests.Add(1)
-	w := countingWriter{plain, &s.bytes}
-	switch name := path.Base(r.URL.Path); {
-	case name == "nodes":
-		s.other.ServeHTTP(w, r)
-	case r.URL.Query().Has("watch"):
-		s.watch(w, r, name)
-	case r.URL.Query().Get("fieldSelector") == "metadata.name=-":
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		w.Header().Set("Content-Type", runtime.ContentTypeJSON)
-		fmt.Fprintf(w, `{"apiVersion":"v1","kind":"NamespaceList","metadata":{"resourceVersion":"%d"},"items":[]}`,
-			len(s.events)+1)
-	default:
-		refuse(w, "list", http.StatusNotImplemented)
-	}
-}
-
-// objects returns a function that makes the objects of a resource, and their number.
-func (s *podServer) objects(name string) (object func(int) runtime.Object, count int) {
-	count = len(s.nodes) * podsPerNode
-	if name == "pods" {
-		return func(i int) runtime.Object { return s.pod(i) }, count
-	}
-	count /= podsPerNamespace
-	if name == "namespaces" {
-		return func(i int) runtime.Object {
-			return &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: fmt.Sprint("team-", i), ResourceVersion: "1"}}
-		}, count
-	}
-	object = func(i int) runtime.Object {
-		p := &networkingv1.NetworkPolicy{ObjectMeta: metav1.ObjectMeta{
-			Namespace: fmt.Sprint("team-", i), Name: "ingress", ResourceVersion: "1",
-		}}
-		if s.peer != nil {
-			p.Spec.Ingress = []networkingv1.NetworkPolicyIngressRule{{From: []networkingv1.NetworkPolicyPeer{*s.peer}}}
-		}
-		return p
-	}
-	if s.peer == nil {
-		count = 0
-	}
-	return object, count
-}
-
-func (s *podServer) watch(w countingWriter, r *http.Request, name string) {
-	q := r.URL.Query()
-	_, node, own := strings.Cut(q.Get("fieldSelector"), "spec.nodeName=")
-	info, _ := runtime.SerializerInfoForMediaType(s.codecs.SupportedMediaTypes(), runtime.ContentTypeProtobuf)
-	versions := schema.GroupVersions{corev1.SchemeGroupVersion, networkingv1.SchemeGroupVersion}
-	encoder := restwatch.NewEncoder(
-		streaming.NewEncoder(info.StreamSerializer.NewFrameWriter(w),
-			s.codecs.EncoderForVersion(info.StreamSerializer.Serializer, versions)),
-		s.codecs.EncoderForVersion(info.Serializer, versions))
-	w.Header().Set("Content-Type", info.MediaType+";stream=watch")
-	send := func(kind watch.EventType, o runtime.Object) {
-		if encoder.Encode(&watch.Event{Type: kind, Object: o}) != nil {
-			panic(http.ErrAbortHandler)
-		}
-	}
-
-	version, _ := strconv.Atoi(q.Get("resourceVersion"))
-	s.mu.Lock()
-	now, oldest := len(s.events)+1, s.oldest
-	s.mu.Unlock()
-	if q.Has("sendInitialEvents") {
-		object, count := s.objects(name)
-		step := 1
-		if own { // the first node
-			step = len(s.nodes)
-		}
-		for i := 0; i < count; i += step {
-			send(watch.Added, object(i))
-		}
-		end := object(0)
-		end.(metav1.Object).SetResourceVersion(strconv.Itoa(now))
-		end.(metav1.Object).SetAnnotations(map[string]string{metav1.InitialEventsAnnotationKey: "true"})
-		send(watch.Bookmark, end)
-		version = now
-	} else if version < oldest {
-		expired := apierrors.NewResourceExpired("too old resource version").Status()
-		send(watch.Error, &expired)
-		return
-	}
-	for r.Context().Err() == nil {
-		s.mu.Lock()
-		events, changed := s.events[version-1:], s.changed
-		s.mu.Unlock()
-		for _, e := range events {
-			if p := e.Object.(*corev1.Pod); name == "pods" && (!own || p.Spec.NodeName == node) {
-				send(e.Type, p.DeepCopy()) // the encoder changes its kind
-			}
-		}
-		version += len(events)
-		w.Flush()
-		s.resting.Add(1)
-		select {
-		case <-r.Context().Done():
-		case <-changed:
-		}
-		s.resting.Add(-1)
-	}
 }

@@ -20,6 +20,8 @@ import (
 	utilruntime "k8s.io/apimachinery/pkg/util/runtime"
 	"k8s.io/client-go/rest"
 	certutil "k8s.io/client-go/util/cert"
+
+	"github.com/cnikit/cnikit/internal/kubewatch"
 )
 
 // TestMain enables streamed lists, which client-go does by itself from v0.35 on.
@@ -39,23 +41,23 @@ func TestMain(m *testing.M) {
 func TestRunLeavesNoGoroutine(t *testing.T) {
 	tests := map[string]struct {
 		behavior behavior
-		away     bool
+		down     bool
 	}{
 		"while it watches":             {},
-		"while it watches after list":  {behavior: behavior{noStream: true}},
-		"while the server hangs":       {behavior: behavior{hangs: true}},
-		"while the server is away":     {away: true},
-		"while the server is too busy": {behavior: behavior{status: map[string]int{"list": 429, "watch": 429}}},
+		"while it watches after list":  {behavior: behavior{NoStream: true}},
+		"while the server hangs":       {behavior: behavior{Hangs: true}},
+		"while the server is down":     {down: true},
+		"while the server is too busy": {behavior: behavior{Status: map[string]int{"list": 429, "watch": 429}}},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			a := newAPIServer(t, tt.behavior, apiNode("a", 1))
-			if tt.away {
-				a.goAway()
+			if tt.down {
+				a.Down()
 			}
 			took := time.Hour
 			for try := 0; try < 20 && took >= time.Second; try++ { // a busy machine may need a second without a reason
-				took = endOfRun(t, a, tt.behavior.hangs)
+				took = endOfRun(t, a, tt.behavior.Hangs)
 			}
 			require.Less(t, took, time.Second, "no wait of the client outlasts the context")
 			require.Eventually(t, func() bool {
@@ -69,10 +71,10 @@ func TestRunLeavesNoGoroutine(t *testing.T) {
 // endOfRun returns the time that a source needs to end after its context.
 func endOfRun(t *testing.T, a *apiServer, hangs bool) time.Duration {
 	t.Helper()
-	before := len(a.seen())
+	before := len(a.Requests())
 	r := start(t, a.config(), Options{})
 	if hangs {
-		require.Eventually(t, func() bool { return len(a.seen()) > before }, time.Minute, time.Millisecond)
+		require.Eventually(t, func() bool { return len(a.Requests()) > before }, time.Minute, time.Millisecond)
 	} else {
 		r.next()
 	}
@@ -115,13 +117,13 @@ func TestLog(t *testing.T) {
 	t.Cleanup(func() { os.Stderr = stderr })
 
 	log := &lines{}
-	a := newAPIServer(t, behavior{status: map[string]int{"list": 403, "watch": 403}}, apiNode("a", 1))
+	a := newAPIServer(t, behavior{Status: map[string]int{"nodes": 403}, Warning: "nodes will be renamed"}, apiNode("a", 1))
 	r := start(t, a.config(),
 		Options{Log: slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))})
-	r.requireError("forbidden")
+	r.requireError(kubewatch.CodeForbidden)
 	require.Eventually(t, func() bool { return strings.Contains(log.String(), "Failed to watch") },
 		time.Minute, time.Millisecond)
-	a.behave(behavior{})
+	a.Behave(behavior{})
 	r.requireReplace(overlayNode("a", 1))
 	r.requireGood()
 	require.NoError(t, r.stop())
@@ -143,20 +145,13 @@ func TestLog(t *testing.T) {
 
 func TestTLS(t *testing.T) {
 	a := newAPIServer(t, behavior{}, apiNode("a", 1))
-	secure := httptest.NewUnstartedServer(http.HandlerFunc(a.ServeHTTP))
-	secure.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
-	secure.EnableHTTP2 = true
-	secure.StartTLS()
-	t.Cleanup(func() {
-		secure.CloseClientConnections()
-		secure.Close()
-	})
+	secure := a.ListenTLS(nil)
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: secure.Certificate().Raw})
 
 	t.Run("good", func(t *testing.T) {
 		r := start(t, &rest.Config{Host: secure.URL, TLSClientConfig: rest.TLSClientConfig{CAData: ca}}, Options{})
 		r.requireReplace(overlayNode("a", 1))
-		a.put(apiNode("a", 2))
+		a.Put(apiNode("a", 2))
 		r.requireUpsert(overlayNode("a", 2))
 	})
 	t.Run("the file of the CA is replaced", func(t *testing.T) {
@@ -168,7 +163,7 @@ func TestTLS(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "ca.crt")
 		require.NoError(t, os.WriteFile(path, other, 0o600))
 		r := start(t, &rest.Config{Host: secure.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: path}}, Options{})
-		r.requireError("x509:")
+		r.requireError(kubewatch.CodeTLS, "x509:")
 		require.NoError(t, os.WriteFile(path, ca, 0o600))
 		require.Len(t, r.next().nodes, 1)
 		r.requireGood()
@@ -183,15 +178,15 @@ func TestTLS(t *testing.T) {
 		"address is not in the certificate": {&rest.Config{
 			Host: secure.URL, TLSClientConfig: rest.TLSClientConfig{CAData: ca, ServerName: "api.invalid"},
 		}, []string{"x509:", "api.invalid", "that the certificate of the server names the address"}},
-		"https to a plain port": {&rest.Config{Host: "https://" + a.address}, []string{"one side speaks TLS"}},
+		"https to a plain port": {&rest.Config{Host: "https://" + a.Address}, []string{"one side speaks TLS"}},
 		"http to a TLS port": {
-			&rest.Config{Host: "http://" + strings.TrimPrefix(secure.URL, "https://")}, []string{"one side speaks TLS"},
+			&rest.Config{Host: "http://" + secure.Address}, []string{"one side speaks TLS"},
 		},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			r := start(t, tt.config, Options{})
-			r.requireError(append(tt.want, " nodes at "+tt.config.Host+": ")...)
+			r.requireError(kubewatch.CodeTLS, tt.want...)
 		})
 	}
 }
@@ -203,5 +198,5 @@ func TestWebPageIsNotAnAPI(t *testing.T) {
 	}))
 	t.Cleanup(page.Close)
 	r := start(t, &rest.Config{Host: page.URL}, Options{})
-	r.requireError("list nodes at "+page.URL, "the request is repeated")
+	r.requireError(kubewatch.CodeError, "list nodes at "+page.URL)
 }

@@ -2,9 +2,7 @@ package kube
 
 import (
 	"fmt"
-	"io"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -12,11 +10,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
-	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
-// desk is a server that answers all requests with one status, and the parts of a source that write to it.
-type desk struct {
+// writeFixture is a server that answers all requests with one status, and the parts of a source that write to it.
+type writeFixture struct {
 	*Source
 	api    *nodes
 	mirror *mirror
@@ -24,27 +23,26 @@ type desk struct {
 	got    chan string // path and body
 }
 
-func newDesk(t *testing.T) *desk {
-	d := &desk{got: make(chan string, 10)}
+func newWriteFixture(t *testing.T) *writeFixture {
+	d := &writeFixture{got: make(chan string, 10)}
 	d.status.Store(http.StatusOK)
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		body, _ := io.ReadAll(r.Body)
-		d.got <- r.URL.Path + " " + string(body)
-		w.WriteHeader(int(d.status.Load()))
-	}))
-	t.Cleanup(server.Close)
+	server := fakeapi.New(t)
+	server.Intercept(func(r fakeapi.Request) *fakeapi.Reply {
+		d.got <- r.Path + " " + r.Body
+		return &fakeapi.Reply{Code: int(d.status.Load())}
+	})
 	var err error
-	d.Source, err = New(&rest.Config{Host: server.URL}, Options{})
+	d.Source, err = New(server.Config(), Options{})
 	require.NoError(t, err)
 	d.mirror = newMirror(AddressAnnotation)
 	watcher, err := d.newWatcher(d.mirror)
 	require.NoError(t, err)
-	d.api = &nodes{client: watcher.Client, server: server.URL}
+	d.api = &nodes{client: watcher.Client}
 	return d
 }
 
 func TestOnlyADifferentConditionIsWritten(t *testing.T) {
-	d := newDesk(t)
+	d := newWriteFixture(t)
 	for _, tc := range []struct {
 		has              corev1.ConditionStatus
 		want             Condition
@@ -69,7 +67,7 @@ func TestOnlyADifferentConditionIsWritten(t *testing.T) {
 }
 
 func TestAnEventIsRepeatedUntilItExistsOrIsInvalid(t *testing.T) {
-	d := newDesk(t)
+	d := newWriteFixture(t)
 	write := func(status int32) (bool, error) {
 		d.status.Store(status)
 		return d.writeEvent(t.Context(), d.api, d.mirror)

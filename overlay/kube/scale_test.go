@@ -66,16 +66,16 @@ func TestMemoryPerNode(t *testing.T) {
 	const bound = int64(1500)
 	for name, b := range kinds() {
 		count := 5000
-		if b.json || b.noStream {
+		if b.JSON || b.NoStream {
 			count = 1000 // the other ways do not store Nodes, either
 		}
 		t.Run(name, func(t *testing.T) {
 			a := newAPIServer(t, b)
 			for i := range count {
-				a.put(realNode(i))
+				a.Put(realNode(i))
 			}
-			a.compact()
-			size := a.nodes["node-00001.example"].Size()
+			a.Compact()
+			size := realNode(1).Size()
 			require.Greater(t, size, 13_000)
 			require.Less(t, size, 16_000)
 
@@ -89,7 +89,7 @@ func TestMemoryPerNode(t *testing.T) {
 			go func() { ended <- source.Run(ctx, sink) }()
 			require.Equal(t, count, <-sink.synced)
 			took := time.Since(began)
-			a.put(realNode(count)) // the list is complete when its watch delivers
+			a.Put(realNode(count)) // the list is complete when its watch delivers
 			require.Equal(t, 1, <-sink.synced)
 			var kept int64
 			require.Eventually(t, func() bool { // the server has sent the whole list, but may still hold it in memory

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -18,7 +19,11 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/rest"
 
+	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // created is the creation time of the Nodes in the tests.
@@ -117,8 +122,6 @@ func (r *running) run(source *Source, sink overlay.Sink) {
 	})
 }
 
-func (a *apiServer) config() *rest.Config { return &rest.Config{Host: "http://" + a.address} }
-
 func (r *running) next() call {
 	r.t.Helper()
 	select {
@@ -149,10 +152,13 @@ func (r *running) requireDelete(name string) {
 	require.Equal(r.t, call{op: "Delete", name: name}, r.next())
 }
 
-func (r *running) requireError(texts ...string) {
+func (r *running) requireError(code string, texts ...string) {
 	r.t.Helper()
 	c := r.next()
 	require.Equal(r.t, "error", c.op, "%+v", c)
+	var finding reconcile.Finding
+	require.ErrorAs(r.t, c.err, &finding)
+	require.Equal(r.t, []string{code, "nodes"}, []string{finding.Code, finding.Subject}, c.err)
 	for _, text := range texts {
 		require.ErrorContains(r.t, c.err, text)
 	}
@@ -167,9 +173,9 @@ func (r *running) requireGood() {
 func kinds() map[string]behavior {
 	return map[string]behavior{
 		"protobuf, streamed list": {},
-		"protobuf, list":          {noStream: true},
-		"JSON, streamed list":     {json: true},
-		"JSON, list":              {json: true, noStream: true},
+		"protobuf, list":          {NoStream: true},
+		"JSON, streamed list":     {JSON: true},
+		"JSON, list":              {JSON: true, NoStream: true},
 	}
 }
 
@@ -182,19 +188,19 @@ func TestRun(t *testing.T) {
 			r := start(t, a.config(), Options{})
 			r.requireReplace(overlayNode("a", 1), overlayNode("b", 2))
 
-			a.put(apiNode("c", 3))
+			a.Put(apiNode("c", 3))
 			r.requireUpsert(overlayNode("c", 3))
-			a.bookmark()
+			a.Bookmark()
 			for i := range 100 {
-				a.put(heartbeat(apiNode("a", 1), i))
+				a.Put(heartbeat(apiNode("a", 1), i))
 			}
-			a.put(apiNode("a", 4)) // the next call is about this change, not about a heartbeat
+			a.Put(apiNode("a", 4)) // the next call is about this change, not about a heartbeat
 			r.requireUpsert(overlayNode("a", 4))
-			a.remove("b")
+			a.Delete("nodes", "b")
 			r.requireDelete("b")
 
-			a.endWatches()
-			a.put(apiNode("d", 5))
+			a.EndWatches(nil)
+			a.Put(apiNode("d", 5))
 			r.requireUpsert(overlayNode("d", 5))
 			require.NoError(t, r.stop())
 			require.Empty(t, r.calls)
@@ -213,15 +219,15 @@ func TestRunWithoutNodes(t *testing.T) {
 
 func TestPages(t *testing.T) {
 	t.Parallel()
-	a := newAPIServer(t, behavior{noStream: true, paged: true})
+	a := newAPIServer(t, behavior{NoStream: true})
 	for i := range 1100 {
-		a.put(apiNode(fmt.Sprintf("node-%04d", i), i))
+		a.Put(apiNode(fmt.Sprintf("node-%04d", i), i))
 	}
 	r := start(t, a.config(), Options{})
 	require.Len(t, r.next().nodes, 1100, "one Replace, when all pages are there")
-	a.put(apiNode("z", 7))
+	a.Put(apiNode("z", 7))
 	r.requireUpsert(overlayNode("z", 7))
-	pages := slices.DeleteFunc(a.seen(), func(r request) bool { return r.query.Get("watch") != "" })
+	pages := slices.DeleteFunc(a.Requests(), func(r fakeapi.Request) bool { return r.Verb != "list" })
 	require.Len(t, pages, 3)
 }
 
@@ -230,90 +236,81 @@ func TestConnectionCut(t *testing.T) {
 	a := newAPIServer(t, behavior{}, apiNode("a", 1))
 	r := start(t, a.config(), Options{})
 	r.requireReplace(overlayNode("a", 1))
-	a.server.CloseClientConnections()
-	a.put(apiNode("b", 2))
+	a.CloseClientConnections()
+	a.Put(apiNode("b", 2))
 	r.requireUpsert(overlayNode("b", 2)) // and no error, because the next attempt succeeds
 }
 
 // The cause is a proxy that limits the length of an answer, or an API server that is about to end.
 func TestStreamedListCut(t *testing.T) {
 	t.Parallel()
-	a := newAPIServer(t, behavior{cuts: true}, apiNode("a", 1))
+	cut := answering(fakeapi.Request.Streamed, fakeapi.Reply{Body: event("ADDED", apiNode("a", 1))})
+	a := newAPIServer(t, behavior{}, apiNode("a", 1))
+	a.Intercept(cut)
 	r := start(t, a.config(), Options{})
 	r.requireReplace(overlayNode("a", 1))
-	a.put(apiNode("b", 2))
+	a.Put(apiNode("b", 2))
 	r.requireUpsert(overlayNode("b", 2))
-	require.Len(t, a.seen(), 3, "a streamed list, a list, a watch")
+	require.Len(t, a.Requests(), 3, "a streamed list, a list, a watch")
 
-	a = newAPIServer(t, behavior{cuts: true, status: map[string]int{"list": http.StatusServiceUnavailable}},
-		apiNode("a", 1))
+	a = newAPIServer(t, behavior{Status: map[string]int{"list": http.StatusServiceUnavailable}}, apiNode("a", 1))
+	a.Intercept(cut)
 	r = start(t, a.config(), Options{})
-	r.requireError("list nodes at")
-	a.behave(behavior{})
+	r.requireError(kubewatch.CodeError, "list nodes at")
+	a.Intercept(nil)
+	a.Behave(behavior{})
 	r.requireReplace(overlayNode("a", 1))
 	r.requireGood()
-	require.Less(t, len(a.seen()), 20)
+	require.Less(t, len(a.Requests()), 20)
 }
 
-func TestAwayAtTheStart(t *testing.T) {
+func TestDownAtTheStart(t *testing.T) {
 	t.Parallel()
 	a := newAPIServer(t, behavior{}, apiNode("a", 1))
-	a.goAway()
+	a.Down()
 	r := start(t, a.config(), Options{})
-	r.requireError(" nodes at "+a.config().Host+": dial tcp", "connection refused", "check that the API server runs",
-		"no node is known so far")
-	a.comeBack()
+	r.requireError(kubewatch.CodeUnreachable, a.URL+": dial tcp", "connection refused", "no node is known so far")
+	a.Up()
 	r.requireReplace(overlayNode("a", 1))
 	r.requireGood()
 }
 
 func TestRefusals(t *testing.T) {
 	t.Parallel()
+	both := func(code int) map[string]int { return map[string]int{"list": code, "watch": code} }
 	tests := map[string]struct {
 		status map[string]int
 		lasts  bool // check the state after the first error
+		code   string
 		want   []string
 	}{
-		"list is forbidden": {map[string]int{"list": http.StatusForbidden, "watch": http.StatusForbidden}, true, []string{
-			`User "system:serviceaccount:kube-system:cnikit" cannot list resource "nodes"`,
-			`let a ClusterRole with the verbs get, list and watch on "nodes"`, "no node is known so far",
+		"list is forbidden": {both(http.StatusForbidden), true, kubewatch.CodeForbidden, []string{
+			`cannot list resource "nodes"`, `a ClusterRole with the verbs get, list and watch`, "no node is known so far",
 		}},
-		"watch alone is forbidden": {map[string]int{"watch": http.StatusForbidden}, true, []string{
-			`cannot watch resource "nodes"`, `let a ClusterRole with the verbs get, list and watch`,
-			"the nodes read before stay",
+		"watch alone is forbidden": {map[string]int{"watch": http.StatusForbidden}, true, kubewatch.CodeForbidden, []string{
+			`cannot watch resource "nodes"`, "the nodes read before stay",
 		}},
-		"credentials": {
-			map[string]int{"list": http.StatusUnauthorized, "watch": http.StatusUnauthorized}, false,
-			[]string{"rejects these credentials"},
-		},
-		"other service": {map[string]int{
-			"list": http.StatusNotFound, "watch": http.StatusNotFound,
-		}, false, []string{"is not a Kubernetes API server"}},
-		"overload": {
-			map[string]int{"list": http.StatusTooManyRequests, "watch": http.StatusTooManyRequests}, false,
-			[]string{"the request is repeated"},
-		},
-		"broken": {
-			map[string]int{"list": http.StatusInternalServerError, "watch": http.StatusInternalServerError}, false,
-			[]string{"the request is repeated"},
-		},
+		"credentials":   {status: both(http.StatusUnauthorized), code: kubewatch.CodeUnauthorized},
+		"other service": {status: both(http.StatusNotFound), code: kubewatch.CodeNotFound},
+		"overload":      {status: both(http.StatusTooManyRequests), code: kubewatch.CodeError},
+		"broken":        {status: both(http.StatusInternalServerError), code: kubewatch.CodeError},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			a := newAPIServer(t, behavior{status: tt.status}, apiNode("a", 1))
+			a := newAPIServer(t, behavior{Status: tt.status}, apiNode("a", 1))
 			r := start(t, a.config(), Options{})
 			if tt.status["list"] == 0 {
 				r.requireReplace(overlayNode("a", 1))
 			}
-			r.requireError(tt.want...)
+			r.requireError(tt.code, tt.want...)
 			if !tt.lasts {
 				return
 			}
-			before := len(a.seen())
-			require.Eventually(t, func() bool { return len(a.seen()) >= before+2 }, time.Minute, 10*time.Millisecond)
+			before := len(a.Requests())
+			require.Eventually(t, func() bool { return len(a.Requests()) >= before+2 }, time.Minute, 10*time.Millisecond)
 			require.Empty(t, r.calls, "the same error again is not reported")
-			a.behave(behavior{})
+			a.Behave(behavior{})
 			if tt.status["list"] != 0 {
 				r.requireReplace(overlayNode("a", 1))
 			}
@@ -325,10 +322,10 @@ func TestRefusals(t *testing.T) {
 // A watch with an expired version is not an error, even if the status of the answer reports it.
 func TestGone(t *testing.T) {
 	t.Parallel()
-	a := newAPIServer(t, behavior{noStream: true, status: map[string]int{"watch": http.StatusGone}}, apiNode("a", 1))
+	a := newAPIServer(t, behavior{NoStream: true, Status: map[string]int{"watch": http.StatusGone}}, apiNode("a", 1))
 	r := start(t, a.config(), Options{})
 	r.requireReplace(overlayNode("a", 1))
-	a.put(apiNode("b", 2))
+	a.Put(apiNode("b", 2))
 	r.requireUpsert(overlayNode("b", 2)) // by another list
 	require.Empty(t, r.calls)
 }
@@ -338,12 +335,13 @@ func TestNoAnswer(t *testing.T) {
 	t.Parallel()
 	t.Run("packets are lost", func(t *testing.T) {
 		t.Parallel()
-		config := &rest.Config{Host: "http://192.0.2.1", Dial: func(context.Context, string, string) (net.Conn, error) {
-			time.Sleep(1100 * time.Millisecond) // a watch of less than a second is an error to the reflector
+		config := &rest.Config{Host: "http://192.0.2.1", Dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			wait.Sleep(ctx, 2*time.Second) // a watch of less than a second is an error to the reflector
 			return nil, &net.OpError{Op: "dial", Net: "tcp", Err: os.ErrDeadlineExceeded}
 		}}
-		r := start(t, config, Options{})
-		r.requireError("watch nodes at http://192.0.2.1: dial tcp", "check that the API server runs")
+		synctest.Test(t, func(t *testing.T) {
+			start(t, config, Options{}).requireError(kubewatch.CodeUnreachable, "watch nodes at http://192.0.2.1: dial tcp")
+		})
 	})
 	t.Run("connections are closed", func(t *testing.T) {
 		t.Parallel()
@@ -353,21 +351,22 @@ func TestNoAnswer(t *testing.T) {
 		}}
 		r := start(t, config, Options{})
 		// The error is from the watch, or from the list that follows at once.
-		r.requireError(" nodes at http://192.0.2.1: ", "check that the API server runs")
+		r.requireError(kubewatch.CodeUnreachable)
 	})
 }
 
 func TestTimeoutCutsNoWatch(t *testing.T) {
-	t.Parallel()
-	a := newAPIServer(t, behavior{}, apiNode("a", 1))
-	config := a.config()
-	config.Timeout = time.Millisecond * 200
-	r := start(t, config, Options{})
-	r.requireReplace(overlayNode("a", 1))
-	time.Sleep(2 * config.Timeout)
-	a.put(apiNode("b", 2))
-	r.requireUpsert(overlayNode("b", 2))
-	require.Len(t, a.seen(), 1, "the first watch goes on")
+	synctest.Test(t, func(t *testing.T) {
+		a := fakeapi.New(t, apiNode("a", 1))
+		config := a.Config()
+		config.Timeout = time.Second
+		r := start(t, config, Options{})
+		r.requireReplace(overlayNode("a", 1))
+		time.Sleep(2 * config.Timeout)
+		a.Put(apiNode("b", 2))
+		r.requireUpsert(overlayNode("b", 2))
+		require.Len(t, a.Requests(), 1, "the first watch goes on")
+	})
 }
 
 // slow is a sink that waits in its first call.
@@ -396,18 +395,11 @@ func TestSlowSink(t *testing.T) {
 	r.run(source, sink)
 	r.requireReplace(overlayNode("a", 1))
 	for i := range 3000 {
-		a.put(apiNode("b", i))
+		a.Put(apiNode("b", i))
 	}
-	a.put(apiNode("c", 3))
-	a.remove("a", "c")
-	require.Eventually(t, func() bool { // the source has read the whole list
-		a.endWatches()
-		all := a.seen()
-		v := all[len(all)-1].query.Get("resourceVersion")
-		a.mu.Lock()
-		defer a.mu.Unlock()
-		return v == fmt.Sprint(a.version)
-	}, time.Minute, 50*time.Millisecond)
+	a.Put(apiNode("c", 3))
+	a.Delete("nodes", "a", "c")
+	a.awaitResumed()
 	close(sink.goOn)
 	r.requireDelete("a")
 	r.requireDelete("c")
@@ -426,12 +418,8 @@ func TestNothingAfterTheEnd(t *testing.T) {
 		sink := slow{r, make(chan struct{}, 1), make(chan struct{})}
 		r.run(source, sink)
 		r.requireReplace(overlayNode("a", 1))
-		a.put(apiNode("b", 2))
-		require.Eventually(t, func() bool { // the change waits
-			a.endWatches()
-			all := a.seen()
-			return all[len(all)-1].query.Get("resourceVersion") == "3"
-		}, time.Minute, time.Millisecond)
+		a.Put(apiNode("b", 2))
+		a.awaitResumed() // the change waits
 		r.cancel()
 		close(sink.goOn)
 		require.NoError(t, r.stop())
@@ -441,13 +429,13 @@ func TestNothingAfterTheEnd(t *testing.T) {
 
 func TestRequests(t *testing.T) {
 	t.Parallel()
-	a := newAPIServer(t, behavior{noStream: true}, apiNode("a", 1))
+	a := newAPIServer(t, behavior{NoStream: true}, apiNode("a", 1))
 	r := start(t, a.config(), Options{})
 	r.requireReplace(overlayNode("a", 1))
-	a.put(apiNode("b", 2))
+	a.Put(apiNode("b", 2))
 	r.requireUpsert(overlayNode("b", 2))
-	for _, request := range a.seen() {
-		require.True(t, strings.HasSuffix(request.agent, ") cnikit/overlay/kube"), request.agent)
-		require.Equal(t, "application/vnd.kubernetes.protobuf", request.mime)
+	for _, request := range a.Requests() {
+		require.True(t, strings.HasSuffix(request.Header.Get("User-Agent"), ") cnikit/overlay/kube"), request.Header)
+		require.True(t, strings.HasPrefix(request.Header.Get("Accept"), "application/vnd.kubernetes.protobuf,"))
 	}
 }

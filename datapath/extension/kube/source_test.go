@@ -5,9 +5,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
-	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"sync/atomic"
@@ -18,76 +16,69 @@ import (
 	"k8s.io/client-go/rest"
 
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // internal/test/e2e tests the manifests and the status with a real API server.
 func TestWatchExpiresAndCRDDisappears(t *testing.T) {
-	const kind = `"apiVersion": "cnikit.io/v1alpha1", "kind": "DatapathExtension`
-	object := func(name string) string { return `{` + kind + `", "metadata": {"name": "` + name + `"}}` }
-	list := func(name string) string { return `{` + kind + `List", "items": [` + object(name) + `]}` }
-	replies := []string{
-		list("a"),
-		`{"type": "ADDED", "object": ` + object("b") + `} {"type": "DELETED", "object": ` + object("a") + `}
-		 {"type": "ERROR", "object": {"apiVersion": "v1", "kind": "Status", "status": "Failure", "reason": "Expired", "code": 410}}`,
-		list("c"), "",
+	t.Parallel()
+	object := func(name string) []fakeapi.Object {
+		return fakeapi.Parse("DatapathExtension", `{"metadata": {"name": "`+name+`"}}`)
 	}
-	var requests atomic.Int32
-	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Query().Has("sendInitialEvents") {
-			w.WriteHeader(http.StatusBadRequest)
-			return
-		}
-		if n := int(requests.Add(1)); n <= len(replies) {
-			w.Header().Set("Content-Type", "application/json")
-			fmt.Fprint(w, replies[n-1])
-			return
-		}
-		http.NotFound(w, r)
-	}))
-	defer api.Close()
-	var names []string
-	err := Source{Config: &rest.Config{Host: api.URL}, Dir: "/run"}.Run(t.Context(), func(list []extension.Extension) {
-		names = append(names, "")
+	api := fakeapi.New(t, object("a")...)
+	var lists []string
+	err := Source{Config: api.Config(), Dir: "/run"}.Run(t.Context(), func(list []extension.Extension) {
+		names := ""
 		for _, e := range list {
-			names[len(names)-1] += e.Name
+			names += e.Name
+		}
+		lists = append(lists, names)
+		switch names {
+		case "a":
+			api.Put(object("b")...)
+			api.Delete(plural, "a")
+		case "b":
+			api.Hold(func(fakeapi.Request) bool { return true })
+			api.Delete(plural, "b")
+			api.Put(object("c")...)
+			api.Compact()
+			api.Hold(nil)
+		case "c":
+			api.Behave(fakeapi.Behavior{Status: map[string]int{plural: http.StatusNotFound}})
 		}
 	})
-	require.ErrorContains(t, err, "apply datapath/extension/kube/manifests.yaml")
-	require.Equal(t, []string{"a", "ab", "b", "c"}, names)
+	var finding reconcile.Finding
+	require.ErrorAs(t, err, &finding)
+	require.Equal(t, []string{kubewatch.CodeNotFound, applyManifests}, []string{finding.Code, finding.Fix})
+	require.Equal(t, []string{"a", "ab", "b", "c"}, lists)
 }
 
 func TestAnInterruptedWatchIsReportedAndResumed(t *testing.T) {
+	t.Parallel()
 	var lists, watches atomic.Int32
 	patches := make(chan string, 1)
-	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		w.Header().Set("Content-Type", "application/json")
-		switch query := r.URL.Query(); {
-		case r.Method == http.MethodPatch:
-			body, _ := io.ReadAll(r.Body)
+	api := fakeapi.New(t, fakeapi.Parse("DatapathExtension", `{"metadata": {"name": "a"}, "spec": {
+		"attachmentPolicy": "Always", "version": "2", "timeoutSeconds": 3, "uid": 4, "link": true, "maps": ["*"]}}`)...)
+	api.Behave(fakeapi.Behavior{NoStream: true})
+	api.Intercept(func(r fakeapi.Request) *fakeapi.Reply {
+		switch {
+		case r.Verb == "patch":
 			select {
-			case patches <- r.URL.Path + " " + string(body):
+			case patches <- r.Path + " " + r.Body:
 			default:
 			}
-		case query.Has("sendInitialEvents"):
-			w.WriteHeader(http.StatusBadRequest)
-		case !query.Has("watch"):
-			if !query.Has("fieldSelector") {
-				lists.Add(1)
-			}
-			fmt.Fprint(w,
-				`{"kind": "DatapathExtensionList", "metadata": {"resourceVersion": "7"}, "items": [{"metadata": {"name": "a"},
-				"spec": {"attachmentPolicy": "Always", "version": "2", "timeoutSeconds": 3, "uid": 4, "link": true, "maps": ["*"]}}]}`)
-		case watches.Add(1) == 1:
-			w.WriteHeader(http.StatusServiceUnavailable)
-		default:
-			_ = http.NewResponseController(w).Flush()
-			<-r.Context().Done()
+		case r.Verb == "list" && !r.Query.Has("fieldSelector"):
+			lists.Add(1)
+		case r.Verb == "watch" && !r.Streamed() && watches.Add(1) == 1:
+			return r.Refuse(http.StatusServiceUnavailable)
 		}
-	}))
-	defer api.Close()
+		return nil
+	})
 	errs, delivered, ended := make(chan error, 10), make(chan []extension.Extension, 10), make(chan error, 1)
 	source := Source{
-		Config: &rest.Config{Host: api.URL}, Dir: "run", OnError: func(err error) { errs <- err },
+		Config: api.Config(), Dir: "run", OnError: func(err error) { errs <- err },
 		Node: "n", Interval: 50 * time.Millisecond,
 		Status: func() extension.Status {
 			return extension.Status{Extensions: []extension.Health{{Extension: extension.Extension{Name: "a"}}, {}}}
@@ -100,7 +91,7 @@ func TestAnInterruptedWatchIsReportedAndResumed(t *testing.T) {
 		Name: "a", Socket: filepath.Join("run", "a", extension.SocketName), Policy: extension.Always, Version: "2",
 		Timeout: 3 * time.Second, UID: 4, Link: true, Maps: []string{"*"},
 	}}, <-delivered)
-	require.ErrorContains(t, <-errs, "watch datapathextensions at "+api.URL)
+	require.ErrorContains(t, <-errs, "watch datapathextensions at ")
 	require.NoError(t, <-errs)
 	require.Equal(t, `/apis/cnikit.io/v1alpha1/datapathextensions/a/status {"status":{"nodes":{"n":{"ready":true,"serving":"","message":""}}}}`, <-patches)
 	cancel()
@@ -109,8 +100,7 @@ func TestAnInterruptedWatchIsReportedAndResumed(t *testing.T) {
 }
 
 func TestEachRunReadsTheCA(t *testing.T) {
-	api := httptest.NewTLSServer(http.NotFoundHandler())
-	defer api.Close()
+	api := fakeapi.New(t).ListenTLS(nil)
 	ca := filepath.Join(t.TempDir(), "ca.crt")
 	source := Source{
 		Config: &rest.Config{Host: api.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: ca}}, Dir: t.TempDir(),
@@ -130,7 +120,8 @@ func TestStatusOfALargeClusterIsASample(t *testing.T) {
 		for i := range 1000 {
 			if entry, changed := r.entryFor(fmt.Sprint(i), now); changed {
 				writes++
-				if delete(r.Status.Nodes, fmt.Sprint(i)); entry != nil {
+				delete(r.Status.Nodes, fmt.Sprint(i))
+				if entry != nil {
 					r.Status.Nodes[fmt.Sprint(i)] = *entry
 				}
 			}

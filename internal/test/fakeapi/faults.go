@@ -3,6 +3,7 @@ package fakeapi
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -56,10 +57,11 @@ func (s *Server) Sent() int64 { return s.sent.Load() }
 
 // Behavior has the differences from a healthy server of a recent version.
 type Behavior struct {
-	JSON     bool // no protobuf
-	NoStream bool // no streamed lists
-	PageSize int  // replaces the limit of a list
-	Hangs    bool // no answers
+	JSON     bool   // no protobuf
+	NoStream bool   // no streamed lists
+	PageSize int    // replaces the limit of a list
+	Hangs    bool   // no answers
+	Warning  string // in each answer
 
 	// Status refuses requests. A key is a verb, a resource, or both, as in "list pods".
 	Status map[string]int
@@ -117,10 +119,13 @@ type Reply struct {
 func (r Request) Refuse(code int) *Reply {
 	resource := schema.GroupResource{Resource: r.Resource}
 	err := apierrors.NewGenericServerResponse(code, r.Verb, resource, r.Name, "", 0, true)
+	if code == http.StatusConflict && r.Verb == "create" {
+		err = apierrors.NewAlreadyExists(resource, r.Name)
+	}
 	if code == http.StatusForbidden {
 		const user = "system:serviceaccount:kube-system:cnikit"
-		err = apierrors.NewForbidden(resource, r.Name, fmt.Errorf("User %q cannot %s resource %q", //nolint:staticcheck // quoted
-			user, r.Verb, r.Resource))
+		reason := fmt.Sprintf("User %q cannot %s resource %q", user, r.Verb, r.Resource)
+		err = apierrors.NewForbidden(resource, r.Name, errors.New(reason))
 	}
 	body, _ := json.Marshal(statusOf(err))
 	return &Reply{Code: code, Body: string(body)}

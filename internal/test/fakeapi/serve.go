@@ -87,7 +87,9 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) error {
 	s.mu.Unlock()
 
 	w.Header().Set("Content-Type", runtime.ContentTypeJSON)
-	w.Header().Set("Warning", `299 - "this server is a fake"`)
+	if b.Warning != "" {
+		w.Header().Set("Warning", "299 - "+strconv.Quote(b.Warning))
+	}
 	if intercept != nil {
 		if reply := intercept(request); reply != nil {
 			return c.reply(reply)
@@ -161,6 +163,11 @@ func (c *call) selects(o Object) bool {
 	set := fields.Set{"metadata.name": o.GetName(), "metadata.namespace": o.GetNamespace()}
 	if pod, ok := o.(*corev1.Pod); ok {
 		set["spec.nodeName"], set["status.phase"] = pod.Spec.NodeName, string(pod.Status.Phase)
+	}
+	if u, ok := o.(*unstructured.Unstructured); ok {
+		for _, r := range c.fields.Requirements() {
+			set[r.Field], _, _ = unstructured.NestedString(u.Object, strings.Split(r.Field, ".")...)
+		}
 	}
 	return c.fields.Matches(set) && c.labels.Matches(labels.Set(o.GetLabels()))
 }

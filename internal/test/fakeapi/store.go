@@ -60,8 +60,7 @@ type change struct {
 	deleted       bool
 }
 
-// New returns a server with objects. Resources other than the usual ones of this module are not found until they have
-// had an object.
+// New returns a server with objects. It knows their kinds, and those that the agent uses.
 func New(t testing.TB, objects ...Object) *Server {
 	s := &Server{
 		t: t, scheme: runtime.NewScheme(), kinds: map[string]string{}, objects: map[key]Object{},
@@ -69,13 +68,18 @@ func New(t testing.TB, objects ...Object) *Server {
 	}
 	utilruntime.Must(corev1.AddToScheme(s.scheme))
 	utilruntime.Must(networkingv1.AddToScheme(s.scheme))
-	for _, kind := range []string{
-		"Node", "Pod", "Namespace", "Event", "NetworkPolicy", "ClusterNetworkPolicy", "CustomResourceDefinition",
-	} {
-		s.kinds[resourceOf(kind)] = kind
-	}
+	s.Define("Node", "Pod", "Namespace", "Event", "NetworkPolicy", "ClusterNetworkPolicy", "CustomResourceDefinition")
 	s.Put(objects...)
 	return s
+}
+
+// Define makes the server know kinds that have no objects yet.
+func (s *Server) Define(kinds ...string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, kind := range kinds {
+		s.kinds[resourceOf(kind)] = kind
+	}
 }
 
 // Parse returns objects of a kind from JSON, which needs neither "kind" nor "apiVersion". It panics on invalid JSON.

@@ -3,8 +3,6 @@ package packetcost
 import (
 	"encoding/json"
 	"fmt"
-	"net"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -17,6 +15,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -72,12 +71,10 @@ func agents(flags ...string) func(*cluster) {
 
 func (c *cluster) startAgent(n *node, program, dir string, flags []string) (ended *atomic.Bool) {
 	in := func(name string) string { return filepath.Join(dir, name) }
-	kubeconfig := fmt.Sprintf(`{"current-context": "c", "contexts": [{"name": "c", "context": {"cluster": "c"}}],
-		"clusters": [{"name": "c", "cluster": {"server": "http://%s"}}]}`, n.serveAPI(c.objects()))
-	require.NoError(c.t, os.WriteFile(in("kubeconfig"), []byte(kubeconfig), 0o600))
+	kubeconfig := fakeapi.New(c.t, c.objects()...).Listen(n.ns.Do).Kubeconfig()
 	var log strings.Builder
 	command := n.ns.Command(c.t.Context(), program, append([]string{
-		"run", "-node", n.name(), "-source=kube", "-kubeconfig", in("kubeconfig"), "-http=",
+		"run", "-node", n.name(), "-source=kube", "-kubeconfig", kubeconfig, "-http=",
 		"-conf-dir", in("conf"), "-data-dir", dir, "-status-file", in("status.json"),
 	}, flags...)...)
 	command.Stdout, command.Stderr = &log, &log
@@ -134,15 +131,11 @@ func (n *node) attachPods(bin, dir string) {
 	}
 }
 
-// objects returns the lists of the cluster in JSON, by resource. Its policy isolates all pods in both directions.
-func (c *cluster) objects() map[string]string {
+// objects returns the objects of the cluster. Its policy isolates all pods in both directions.
+func (c *cluster) objects() []fakeapi.Object {
 	object := func(namespace, name, rest string) string {
-		return fmt.Sprintf(`{"metadata": {"namespace": %q, "name": %q, "uid": %[2]q, "resourceVersion": "1",
+		return fmt.Sprintf(`{"metadata": {"namespace": %q, "name": %q, "uid": %[2]q,
 			"creationTimestamp": "2025-01-01T00:00:00Z"}, %s}`, namespace, name, rest)
-	}
-	list := func(version, kind string, items ...string) string {
-		return fmt.Sprintf(`{"apiVersion": %q, "kind": "%sList", "metadata": {"resourceVersion": "1"}, "items": [%s]}`,
-			version, kind, strings.Join(items, ", "))
 	}
 	var nodes, pods []string
 	for _, n := range c.nodes {
@@ -158,34 +151,6 @@ func (c *cluster) objects() map[string]string {
 	policy := object("default", "isolate", fmt.Sprintf(`"spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"],
 		"ingress": [{"from": [{"podSelector": {}}], "ports": %s}],
 		"egress": [{"to": [{"podSelector": {}}, {"ipBlock": {"cidr": "192.0.2.0/24"}}], "ports": %[1]s}]}`, ports))
-	return map[string]string{
-		"nodes":           list("v1", "Node", nodes...),
-		"pods":            list("v1", "Pod", pods...),
-		"namespaces":      list("v1", "Namespace", object("", "default", `"spec": {}`)),
-		"networkpolicies": list("networking.k8s.io/v1", "NetworkPolicy", policy),
-	}
-}
-
-// serveAPI serves lists that never change on the loopback of the node, and returns the address.
-func (n *node) serveAPI(lists map[string]string) string {
-	var listener net.Listener
-	require.NoError(n.t, n.ns.Do(func() (err error) { listener, err = net.Listen("tcp", "127.0.0.1:0"); return err }))
-	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		w.Header().Set("Content-Type", "application/json")
-		list, known := lists[filepath.Base(r.URL.Path)]
-		switch query := r.URL.Query(); {
-		case !known:
-			w.WriteHeader(http.StatusNotFound)
-		case query.Has("sendInitialEvents"): // the client then asks for a list
-			w.WriteHeader(http.StatusBadRequest)
-		case query.Has("watch"):
-			_ = http.NewResponseController(w).Flush()
-			<-r.Context().Done()
-		default:
-			fmt.Fprint(w, list)
-		}
-	})}
-	go func() { _ = server.Serve(listener) }()
-	n.t.Cleanup(func() { _ = server.Close() })
-	return listener.Addr().String()
+	return slices.Concat(fakeapi.Parse("Node", nodes...), fakeapi.Parse("Pod", pods...),
+		fakeapi.Parse("Namespace", object("", "default", `"spec": {}`)), fakeapi.Parse("NetworkPolicy", policy))
 }

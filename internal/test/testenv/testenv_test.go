@@ -1,6 +1,7 @@
 package testenv_test
 
 import (
+	"flag"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -41,6 +42,8 @@ func TestSubject(t *testing.T) {
 		testenv.Section(t, "doc.go", "no such mark", "testenv")
 	case "section without an end":
 		testenv.Section(t, "doc.go", "Package", "no such mark")
+	case "golden":
+		testenv.GoldenSection(t, "doc.go", "// Package ", " ", "other")
 	case "build":
 		testenv.Build(t, "./no/such/package")
 	default:
@@ -230,6 +233,18 @@ func TestEverything(t *testing.T) {
 	assert.Contains(t, run(t, "", "guest"), "make guest", "guests belong to everything")
 	assert.Contains(t, run(t, "", "long"), "--- SKIP")
 	assert.Contains(t, run(t, "true", "long"), "went on")
+}
+
+var update = flag.Bool("update", false, "rewrite the golden files")
+
+func TestGolden(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "golden")
+	*update = true
+	testenv.Golden(t, file, "a old b")
+	testenv.GoldenSection(t, file, "a ", " b", "new")
+	*update = false
+	testenv.Golden(t, file, "a new b")
+	assert.Contains(t, run(t, "", "golden"), "doc.go differs")
 }
 
 func TestSection(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -58,7 +59,7 @@ func (r *record[T]) String() string {
 type tiered struct {
 	policies record[policy.ClusterPolicy]
 	nodes    record[policy.Node]
-	trouble  error
+	err      error
 }
 
 func (c *cluster) startTiered(o Options) *tiered {
@@ -68,7 +69,7 @@ func (c *cluster) startTiered(o Options) *tiered {
 	o.Node, o.OnError = "a", func(err error) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		s.trouble = err
+		s.err = err
 	}
 	source, err := New(c.config(), o)
 	require.NoError(c, err)
@@ -120,8 +121,8 @@ func TestDefinitionComesAndGoes(t *testing.T) {
 		c.pass(time.Minute)
 		c.has("db@a")
 		require.Empty(c, s.policies.String()+s.nodes.String())
-		require.Zero(c, c.lists[clusterPlural])
-		require.Equal(c, 1, c.lists[definitions], "an absent CRD costs one watch")
+		require.Zero(c, c.lists()[clusterPlural])
+		require.Equal(c, 1, c.lists()[definitions], "an absent CRD costs one watch")
 
 		c.put(apiClusterPolicy("first", acceptNetworks))
 		c.put(apiDefinition("True", "v1beta1"))
@@ -129,15 +130,15 @@ func TestDefinitionComesAndGoes(t *testing.T) {
 		require.Equal(c, "first second", s.policies.String())
 		require.ErrorContains(c, s.policies.objects["second"].Validate(), "denies all")
 		c.put(apiDefinition("True", "v1beta1"))
-		c.delete(apiClusterPolicy("first", ""))
+		c.delete(clusterPlural, "first")
 		require.Equal(c, "second", s.policies.String())
-		require.Equal(c, 1, c.lists[clusterPlural])
-		require.Zero(c, c.lists[allPods]+c.lists[allNodes])
+		require.Equal(c, 1, c.lists()[clusterPlural])
+		require.Zero(c, c.lists()[allPods]+c.lists()[allNodes])
 
-		c.delete(apiDefinition("True", "v1beta1"))
+		c.delete(definitions, definitionName)
 		require.Empty(c, s.policies.String())
-		require.Zero(c, c.watches[clusterPlural])
-		require.NoError(c, s.trouble)
+		require.Zero(c, c.watches()[clusterPlural])
+		require.NoError(c, s.err)
 	})
 }
 
@@ -148,17 +149,17 @@ func TestOtherVersionsDoNotOpen(t *testing.T) {
 		c.put(apiDefinition("True", "v9"))
 		s := c.startTiered(Options{})
 		require.Equal(c, "not listed", s.policies.String())
-		require.ErrorContains(c, s.trouble, "serves the versions [v9]")
+		requireCode(c, s.err, codeCRDVersion, clusterPlural)
 
 		c.put(apiDefinition("True", "v1alpha2"))
 		require.Equal(c, "p", s.policies.String())
-		require.NoError(c, s.trouble)
+		require.NoError(c, s.err)
 
-		for version, want := range map[string]string{"v9": "serves the versions", "v1beta1": "may have just changed"} {
+		for version, want := range map[string]string{"v9": codeCRDVersion, "v1beta1": kubewatch.CodeNotFound} {
 			c.put(apiDefinition("True", version))
 			c.pass(time.Minute)
 			require.Equal(c, "p", s.policies.String())
-			require.ErrorContains(c, s.trouble, want)
+			requireCode(c, s.err, want, clusterPlural)
 		}
 	})
 }
@@ -174,12 +175,12 @@ func TestRefusalsDoNotOpen(t *testing.T) {
 				c.pass(time.Minute)
 				require.Equal(c, "not listed", s.policies.String())
 				require.Nil(c, c.pods)
-				require.ErrorContains(c, s.trouble, resource)
+				require.ErrorContains(c, s.err, resource)
 
 				c.do(func() { clear(c.refused) })
 				c.pass(2 * time.Minute)
 				require.Equal(c, "p", s.policies.String())
-				require.NoError(c, s.trouble)
+				require.NoError(c, s.err)
 			})
 		}
 	}
@@ -191,7 +192,7 @@ func TestServerWithoutTheAPIForDefinitions(t *testing.T) {
 		s := c.startTiered(Options{})
 		c.pass(time.Minute)
 		require.Empty(c, s.policies.String())
-		require.NoError(c, s.trouble)
+		require.NoError(c, s.err)
 		require.Less(c, c.refusals, 100)
 
 		c.put(apiClusterPolicy("p", acceptNetworks))
@@ -217,15 +218,15 @@ func TestNodesAreWatchedOnDemand(t *testing.T) {
 		require.Equal(c, calls, s.nodes.calls, "a heartbeat is not delivered")
 		c.put(apiNode("b", "control", "second"))
 		require.Equal(c, policy.NewLabels(map[string]string{"role": "control"}), s.nodes.objects["b"].Labels)
-		c.delete(apiNode("b", "control", "second"))
+		c.delete(allNodes, "b")
 		require.Empty(c, s.nodes.String())
 		c.put(apiNode("b", "control", "second"))
 		require.Equal(c, "b", s.nodes.String())
 
-		c.delete(apiClusterPolicy("p", ""))
+		c.delete(clusterPlural, "p")
 		c.pass(linger)
 		require.Empty(c, s.nodes.String())
-		require.Zero(c, c.watches[allNodes]+c.lists[allPods])
+		require.Zero(c, c.watches()[allNodes]+c.lists()[allPods])
 	})
 }
 

@@ -3,7 +3,6 @@ package kube
 import (
 	"context"
 	"errors"
-	"net/http"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -18,6 +17,8 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 
+	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -34,6 +35,7 @@ func (c *cluster) informer(stream string) cache.SharedInformer {
 		stream, selector = allPods, fields.ParseSelectorOrDie("metadata.name!=-,spec.nodeName=a")
 	case policies:
 		example, config.GroupVersion = &networkingv1.NetworkPolicy{}, &networkingv1.SchemeGroupVersion
+		config.APIPath = "/apis"
 	case "namespaces":
 		example = &corev1.Namespace{}
 	}
@@ -66,7 +68,7 @@ type watched struct {
 	err   atomic.Pointer[error] // the last of OnError
 }
 
-func (c *cluster) follow(config *rest.Config, o Options) *watched {
+func (c *cluster) watch(config *rest.Config, o Options) *watched {
 	w := &watched{ended: make(chan error, 1)}
 	w.err.Store(new(error))
 	o.OnError = func(err error) { w.err.Store(&err) }
@@ -89,7 +91,7 @@ func TestInformersDoNotNeedASecondWatch(t *testing.T) {
 			c.put(apiPolicy("shop", fromPods))
 			i := c.informers()
 			c.inform(i.Pods, i.Namespaces, i.NetworkPolicies)
-			w := c.follow(c.config(), Options{Node: node, Informers: i})
+			w := c.watch(c.config(), Options{Node: node, Informers: i})
 			c.has("db@a", "web@b 10.0.1.2")
 
 			c.put(apiPod("web", "a")) // a StatefulSet moves it
@@ -103,8 +105,8 @@ func TestInformersDoNotNeedASecondWatch(t *testing.T) {
 			require.Equal(c, 1, c.policies, "resyncs are not delivered")
 
 			once := map[string]int{allPods: 1, "namespaces": 1, policies: 1}
-			require.Equal(c, once, c.lists)
-			require.Equal(c, once, c.watches)
+			require.Equal(c, once, c.lists())
+			require.Equal(c, once, c.watches())
 			require.NoError(c, *w.err.Load())
 		})
 	}
@@ -116,12 +118,12 @@ func TestInformerForTheOwnPodsLeavesPeersToTheSource(t *testing.T) {
 		c.put(apiPod("web", "b"))
 		own := c.informer(ownPods)
 		c.inform(own)
-		c.follow(c.config(), Options{Node: "a", Informers: Informers{NodePods: own}})
+		c.watch(c.config(), Options{Node: "a", Informers: Informers{NodePods: own}})
 		c.has("db@a")
-		require.Equal(c, map[string]int{ownPods: 1, "namespaces": 1, policies: 1}, c.watches)
+		require.Equal(c, map[string]int{ownPods: 1, "namespaces": 1, policies: 1}, c.watches())
 		c.put(apiPolicy("shop", fromPods))
 		c.has("db@a", "web@b")
-		require.Equal(c, map[string]int{ownPods: 1, allPods: 1, "namespaces": 1, policies: 1}, c.watches)
+		require.Equal(c, map[string]int{ownPods: 1, allPods: 1, "namespaces": 1, policies: 1}, c.watches())
 	})
 }
 
@@ -130,10 +132,10 @@ func TestPodsWaitForTheInformerOfPolicies(t *testing.T) {
 		c.put(apiPod("db", "a"))
 		i := c.informers()
 		c.inform(i.Pods, i.Namespaces)
-		w := c.follow(nil, Options{Node: "a", Informers: i})
+		w := c.watch(nil, Options{Node: "a", Informers: i})
 		c.pass(time.Minute)
 		require.Nil(c, c.pods)
-		require.ErrorContains(c, *w.err.Load(), "the informer for networkpolicies has not synced")
+		requireCode(c, *w.err.Load(), kubewatch.CodeLate, policies)
 		c.inform(i.NetworkPolicies)
 		c.pass(5 * time.Second)
 		c.has("db@a")
@@ -150,7 +152,7 @@ func TestPublisherWorksWithInformers(t *testing.T) {
 		p, err := NewPublisher(c.config())
 		require.NoError(c, err)
 		c.background(func(ctx context.Context) error { return p.Run(ctx, nil) })
-		c.follow(c.config(), Options{Node: "a", Informers: i, Publisher: p, PodCIDRs: podCIDRs})
+		c.watch(c.config(), Options{Node: "a", Informers: i, Publisher: p, PodCIDRs: podCIDRs})
 		p.Attach(attachment("web", "10.0.0.2"))
 		c.wrote("web: 10.0.0.2")
 		c.has("web@a 10.0.0.2")
@@ -163,7 +165,7 @@ func TestStoppedInformerIsReportedAndKeepsTheObjects(t *testing.T) {
 		i := c.informers()
 		c.inform(i.Pods, i.Namespaces)
 		stop := c.inform(i.NetworkPolicies)
-		w := c.follow(c.config(), Options{Node: "a", Informers: i})
+		w := c.watch(c.config(), Options{Node: "a", Informers: i})
 		stop()
 		require.ErrorContains(c, <-w.ended, "watch NetworkPolicies: the informer for networkpolicies has stopped")
 		require.ErrorContains(c, *w.err.Load(), "has stopped")
@@ -180,7 +182,7 @@ func TestPodsWithoutTheirNodeAreRefused(t *testing.T) {
 			return object, nil
 		}))
 		c.inform(i.Pods, i.Namespaces, i.NetworkPolicies)
-		w := c.follow(c.config(), Options{Node: "a", Informers: i})
+		w := c.watch(c.config(), Options{Node: "a", Informers: i})
 		require.ErrorContains(c, <-w.ended, "let its transform keep spec.nodeName")
 		require.Nil(c, c.pods)
 	})
@@ -188,21 +190,14 @@ func TestPodsWithoutTheirNodeAreRefused(t *testing.T) {
 	require.NoError(t, validatePods([]any{apiPod("odd", "", "10.0.0.2"), apiPod("db", "a")}))
 }
 
-// away is an API server that does not answer.
-type away struct{ *cluster }
-
-func (away) RoundTrip(*http.Request) (*http.Response, error) {
-	return nil, errors.New("no route to host")
-}
-
 func TestOutageOfInformersIsAnError(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		c.put(apiPod("db", "a"))
 		i := c.informers()
 		c.inform(i.Pods, i.Namespaces, i.NetworkPolicies)
-		config := c.config()
-		config.Transport = away{c}
-		w := c.follow(config, Options{Node: "a", Informers: i})
+		down := fakeapi.New(c)
+		down.Intercept(func(fakeapi.Request) *fakeapi.Reply { return &fakeapi.Reply{Err: errors.New("no route to host")} })
+		w := c.watch(down.Config(), Options{Node: "a", Informers: i})
 		c.pass(10 * time.Second)
 		require.ErrorContains(c, *w.err.Load(), "the informer for networkpolicies may be outdated")
 		c.has("db@a")

@@ -7,6 +7,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
 func TestNeedsOfPolicies(t *testing.T) {
@@ -37,22 +40,22 @@ func TestPodsOfOtherNodesAreWatchedOnDemand(t *testing.T) {
 		c.start(Options{})
 		c.put(apiPolicy("shop", denyAll))
 		c.has("db@a")
-		require.Zero(c, c.lists[allPods])
+		require.Zero(c, c.lists()[allPods])
 
 		for range 3 {
 			c.put(apiPolicy("shop", fromPods))
 			c.has("db@a", "web@b")
 			c.pass(time.Second)
-			c.delete(apiPolicy("shop", fromPods))
+			c.delete(policies, "shop/p")
 			c.pass(linger - time.Second)
 		}
-		require.Equal(c, 1, c.watches[allPods])
-		require.Equal(c, 1, c.lists[allPods], "a policy that returns does not cost a list")
+		require.Equal(c, 1, c.watches()[allPods])
+		require.Equal(c, 1, c.lists()[allPods], "a policy that returns does not cost a list")
 		c.pass(time.Second)
-		require.Zero(c, c.watches[allPods])
+		require.Zero(c, c.watches()[allPods])
 		c.has("db@a")
 
-		c.delete(apiPod("web", "b"))
+		c.delete(allPods, "shop/web")
 		c.put(apiPod("new", "b"))
 		c.put(apiPolicy("shop", fromPods))
 		c.has("db@a", "new@b")
@@ -85,27 +88,28 @@ func TestFirstListHasAllThatThePoliciesNeed(t *testing.T) {
 
 func TestLaterListDoesNotDelayIsolation(t *testing.T) {
 	inCluster(t, func(c *cluster) {
-		var told []string
+		var reports []string
 		c.put(apiPod("old", "a"))
 		c.put(apiPod("web", "b"))
 		c.start(Options{
 			OnError: func(err error) { c.Errorf("OnError(%v)", err) },
-			OnPeers: func(missing bool, err error) { told = append(told, fmt.Sprintf("%v %.80v", missing, err)) },
+			OnPeers: func(missing bool, err error) { reports = append(reports, fmt.Sprintf("%v %.80v", missing, err)) },
 		})
 		c.hold(allPods, true)
 		c.put(apiPolicy("shop", fromPods))
 		require.Equal(c, 1, c.policies)
-		c.delete(apiPod("old", "a"))
+		c.delete(allPods, "shop/old")
 		c.put(apiPod("new", "a"))
 		c.has("new@a")
 
 		c.pass(time.Minute)
-		c.do(func() { c.history = c.history[:len(c.history)-2] }) // the other watch never sees these changes
-		c.hold(allPods, false)
+		// The outdated list arrives, and its watch never sees these changes.
+		c.api.Hold(func(r fakeapi.Request) bool { return r.Verb == "watch" && streamOf(r) == allPods })
+		c.pass(0)
 		c.has("new@a", "web@b")
 		require.Equal(c, []string{
 			"true <nil>", "true pods of other nodes: list pods at http://127.0.0.1: the first list is not comple", "false <nil>",
-		}, told)
+		}, reports)
 	})
 }
 
@@ -116,7 +120,7 @@ func TestErrorsOfPeersGoToOnErrorByDefault(t *testing.T) {
 		c.hold(allPods, true)
 		c.put(apiPolicy("shop", fromPods))
 		c.pass(time.Minute)
-		require.ErrorContains(c, last, "is not complete after 30s")
+		requireCode(c, last, kubewatch.CodeLate, allPods)
 		c.put(apiPolicy("shop", denyAll))
 		c.pass(linger)
 		require.NoError(c, last)
@@ -133,7 +137,7 @@ func TestNameMovesBetweenNodes(t *testing.T) {
 				c.start(Options{})
 				c.hold(lagging, true)
 				for i := 1; i < len(nodes); i++ {
-					c.delete(apiPod("db", nodes[i-1:i]))
+					c.delete(allPods, "shop/db")
 					c.put(apiPod("db", nodes[i:i+1]))
 				}
 				last := nodes[len(nodes)-1:]
@@ -142,7 +146,7 @@ func TestNameMovesBetweenNodes(t *testing.T) {
 				}
 				c.hold(lagging, false)
 				c.has("db@" + last)
-				c.delete(apiPod("db", last))
+				c.delete(allPods, "shop/db")
 				c.has()
 			})
 		}

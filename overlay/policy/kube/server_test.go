@@ -4,12 +4,8 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"fmt"
-	"io"
 	"maps"
 	"net/http"
-	"path"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -20,13 +16,13 @@ import (
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
-	"k8s.io/apimachinery/pkg/api/meta"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/rest"
 
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/overlay/policy"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // The streams of a cluster are its resources, except that the Pods of the node "a" are also a stream of their own.
@@ -43,12 +39,10 @@ const (
 type cluster struct {
 	*testing.T
 
+	api *fakeapi.Server
+
 	mu       sync.Mutex
-	changed  *sync.Cond
-	history  []event // the version of an event is its index plus 2
 	held     map[string]bool
-	lists    map[string]int
-	watches  map[string]int // open ones
 	patches  []string
 	refused  map[string]int // the status for the paths with a suffix
 	refusals int
@@ -58,27 +52,19 @@ type cluster struct {
 	policies int                   // calls that have added some
 }
 
-type event struct {
-	resource string
-	object   metav1.Object
-	deleted  bool
-}
-
 func inCluster(t *testing.T, test func(*cluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := &cluster{
-			T: t, held: map[string]bool{}, lists: map[string]int{}, watches: map[string]int{},
-			refused: map[string]int{},
+			T: t, api: fakeapi.New(t), held: map[string]bool{}, refused: map[string]int{},
 			refusal: func(string) int { return 0 },
 		}
-		c.changed = sync.NewCond(&c.mu)
+		c.api.Behave(fakeapi.Behavior{NoStream: true})
+		c.api.Intercept(c.intercept)
 		test(c)
 	})
 }
 
-func (c *cluster) config() *rest.Config {
-	return &rest.Config{Host: "http://127.0.0.1", Transport: c, QPS: -1}
-}
+func (c *cluster) config() *rest.Config { return c.api.Config() }
 
 // background runs a function until the end of the test.
 func (c *cluster) background(run func(context.Context) error) {
@@ -100,8 +86,7 @@ func (c *cluster) start(o Options) {
 // Its lock also orders the test's reads before the writes that timers cause.
 func (c *cluster) pass(d time.Duration) {
 	c.mu.Lock()
-	c.changed.Broadcast()
-	c.mu.Unlock()
+	c.mu.Unlock() //nolint:staticcheck // see above
 	time.Sleep(d)
 	synctest.Wait()
 }
@@ -114,23 +99,16 @@ func (c *cluster) do(change func()) {
 }
 
 // hold delays the list and the events of a stream.
-func (c *cluster) hold(stream string, held bool) { c.do(func() { c.held[stream] = held }) }
-
-func (c *cluster) record(o metav1.Object, deleted bool) {
-	e := event{policies, o, deleted}
-	switch o := o.(type) {
-	case *corev1.Pod:
-		e.resource = allPods
-	case *unstructured.Unstructured:
-		resource, _ := meta.UnsafeGuessKindToResource(o.GroupVersionKind())
-		e.resource = resource.Resource
-	}
-	o.SetResourceVersion(fmt.Sprint(len(c.history) + 2))
-	c.history = append(c.history, e)
+func (c *cluster) hold(stream string, held bool) {
+	c.held[stream] = held
+	streams := maps.Clone(c.held)
+	c.api.Hold(func(r fakeapi.Request) bool { return streams[streamOf(r)] })
+	c.pass(0)
 }
 
-func (c *cluster) put(o metav1.Object)    { c.do(func() { c.record(o, false) }) }
-func (c *cluster) delete(o metav1.Object) { c.do(func() { c.record(o, true) }) }
+func (c *cluster) put(o fakeapi.Object) { c.do(func() { c.api.Put(o) }) }
+
+func (c *cluster) delete(resource, name string) { c.do(func() { c.api.Delete(resource, name) }) }
 
 func apiPod(name, node string, addresses ...string) *corev1.Pod {
 	p := &corev1.Pod{
@@ -160,129 +138,67 @@ const (
 	fromPods = `{"ingress":[{"from":[{"podSelector":{}}]}]}`
 )
 
-func (e event) in(stream string) bool {
-	p, ok := e.object.(*corev1.Pod)
-	return e.resource == stream || ok && stream == ownPods && p.Spec.NodeName == "a"
+func streamOf(r fakeapi.Request) string {
+	if strings.HasSuffix(r.Query.Get("fieldSelector"), ",spec.nodeName=a") {
+		return ownPods
+	}
+	return r.Resource
 }
 
-// state returns the objects of a stream by namespace and name.
-func (c *cluster) state(stream string) map[string]metav1.Object {
-	objects := map[string]metav1.Object{}
-	for _, e := range c.history {
-		name := e.object.GetNamespace() + "/" + e.object.GetName()
-		if e.in(stream) && e.deleted {
-			delete(objects, name)
-		} else if e.in(stream) {
-			objects[name] = e.object
+func countStreams(requests []fakeapi.Request, verb string) map[string]int {
+	counts := map[string]int{}
+	for _, r := range requests {
+		if r.Verb == verb {
+			counts[streamOf(r)]++
 		}
 	}
-	return objects
+	return counts
 }
 
-func (*cluster) CloseIdleConnections() {}
+// lists counts all lists so far, and watches the open watches.
+func (c *cluster) lists() map[string]int   { return countStreams(c.api.Requests(), "list") }
+func (c *cluster) watches() map[string]int { return countStreams(c.api.Watches(), "watch") }
 
-func (c *cluster) RoundTrip(r *http.Request) (*http.Response, error) {
+// intercept refuses requests, and records patches.
+func (c *cluster) intercept(r fakeapi.Request) *fakeapi.Reply {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	response := &http.Response{
-		StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {"application/json"}}, Body: http.NoBody,
-	}
-	query, resource := r.URL.Query(), path.Base(r.URL.Path)
-	stream := resource
-	if strings.HasSuffix(query.Get("fieldSelector"), ",spec.nodeName=a") {
-		stream = ownPods
-	}
-	context.AfterFunc(r.Context(), func() {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.changed.Broadcast()
-	})
 	for suffix, code := range c.refused {
-		if strings.HasSuffix(r.URL.Path, suffix) {
-			response.StatusCode = code
+		if strings.HasSuffix(r.Path, suffix) {
 			c.refusals++
-			return response, nil
+			return r.Refuse(code)
 		}
 	}
-	switch {
-	case r.Method == http.MethodPatch:
-		response.StatusCode = c.patch(r)
-		if response.StatusCode == http.StatusTooManyRequests {
-			response.Header.Set("Retry-After", "20")
-		}
-	case resource == "version":
-	case query.Has("sendInitialEvents"):
-		response.StatusCode = http.StatusBadRequest
-	case query.Has("watch"):
-		var version int
-		_, _ = fmt.Sscan(query.Get("resourceVersion"), &version)
-		body, w := io.Pipe()
-		response.Body = body
-		c.watches[stream]++
-		go c.watch(r.Context(), w, stream, version)
-	default:
-		c.lists[stream]++
-		items, _ := json.Marshal(slices.AppendSeq([]metav1.Object{}, maps.Values(c.state(stream))))
-		kind := map[string]string{
-			allPods: "Pod", policies: "NetworkPolicy", "namespaces": "Namespace", allNodes: "Node",
-			definitions: "CustomResourceDefinition", clusterPlural: "ClusterNetworkPolicy",
-		}[resource]
-		_, version, _ := strings.Cut(path.Dir(r.URL.Path)[1:], "/")
-		text := fmt.Sprintf(`{"apiVersion":%q,"kind":"%sList","metadata":{"resourceVersion":"%d"},"items":%s}`,
-			version, kind, len(c.history)+1, items)
-		for c.held[stream] && r.Context().Err() == nil { // the list is old when it arrives
-			c.changed.Wait()
-		}
-		response.Body = io.NopCloser(strings.NewReader(text))
+	if r.Verb != "patch" {
+		return nil
 	}
-	return response, r.Context().Err()
-}
-
-func (c *cluster) watch(ctx context.Context, w io.WriteCloser, stream string, version int) {
-	defer w.Close()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for ctx.Err() == nil {
-		if c.held[stream] || version > len(c.history) {
-			c.changed.Wait()
-			continue
-		}
-		e := c.history[version-1]
-		version++
-		if e.in(stream) {
-			c.mu.Unlock()
-			_ = json.NewEncoder(w).Encode(map[string]any{
-				"type": map[bool]string{false: "MODIFIED", true: "DELETED"}[e.deleted], "object": e.object,
-			})
-			c.mu.Lock()
-		}
-	}
-	c.watches[stream]--
-}
-
-func (c *cluster) patch(r *http.Request) int {
 	var patch corev1.Pod
-	assert.NoError(c, json.NewDecoder(r.Body).Decode(&patch))
-	name := strings.TrimSuffix(strings.TrimPrefix(r.URL.Path, "/api/v1/namespaces/shop/pods/"), "/status")
-	c.patches = append(c.patches, name+": "+cmp.Or(patch.Status.Conditions[0].Message, "withdrawn"))
-	if code := c.refusal(name); code != 0 {
-		return code
+	assert.NoError(c, json.Unmarshal([]byte(r.Body), &patch))
+	assert.Equal(c, "/api/v1/namespaces/shop/pods/"+r.Name+"/status", r.Path)
+	assert.Equal(c, c.api.Get(allPods, "shop/"+r.Name).GetUID(), patch.UID)
+	c.patches = append(c.patches, r.Name+": "+cmp.Or(patch.Status.Conditions[0].Message, "withdrawn"))
+	switch code := c.refusal(r.Name); code {
+	case 0:
+		return nil
+	case http.StatusTooManyRequests:
+		return &fakeapi.Reply{Code: code, Header: http.Header{"Retry-After": {"20"}}}
+	default:
+		return r.Refuse(code)
 	}
-	p := c.state(allPods)["shop/"+name].(*corev1.Pod).DeepCopy()
-	assert.Equal(c, p.UID, patch.UID)
-	p.Status.Conditions = patch.Status.Conditions
-	c.record(p, false)
-	c.changed.Broadcast()
-	return http.StatusOK
 }
 
 // report sets the addresses in the status, as the kubelet does.
 func (c *cluster) report(name string, addresses ...string) {
-	c.do(func() {
-		p := c.state(allPods)["shop/"+name].(*corev1.Pod).DeepCopy()
-		p.Status.PodIPs = apiPod("", "", addresses...).Status.PodIPs
-		c.record(p, false)
-	})
+	p := c.api.Get(allPods, "shop/"+name).(*corev1.Pod)
+	p.Status.PodIPs = apiPod("", "", addresses...).Status.PodIPs
+	c.put(p)
+}
+
+func requireCode(c *cluster, err error, code, subject string) {
+	c.Helper()
+	var finding reconcile.Finding
+	require.ErrorAs(c, err, &finding)
+	require.Equal(c, []string{code, subject}, []string{finding.Code, finding.Subject}, err)
 }
 
 func (c *cluster) Replace(all []policy.Pod) {

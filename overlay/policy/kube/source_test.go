@@ -6,10 +6,9 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/http/httptest"
 	"os"
-	"path"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -17,10 +16,12 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	utilruntime "k8s.io/apimachinery/pkg/util/runtime"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/util/cert"
 
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -31,9 +32,9 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// A script answers the requests for Pods in order, and records them with their effects. It does not stream lists.
+// A script answers the requests for Pods in order, and records them with their effects.
 type script struct {
-	answers []string // a status code and a body; empty: the connection ends
+	answers []string // a status code and a body with "|" for pauses; empty: the connection ends
 	end     func()
 
 	mu  sync.Mutex
@@ -51,25 +52,6 @@ type ignored[T any] struct{ policy.Objects[T] }
 
 func (ignored[T]) Replace([]T) {}
 
-// slowly returns each part of a text between "|" after two seconds, so that its effects precede the next part.
-type slowly struct{ text string }
-
-func (s *slowly) Close() error { return nil }
-
-func (s *slowly) Read(p []byte) (int, error) {
-	if s.text == "" {
-		return 0, io.EOF
-	}
-	if rest, found := strings.CutPrefix(s.text, "|"); found {
-		time.Sleep(2 * time.Second)
-		s.text = rest
-	}
-	part, _, _ := strings.Cut(s.text, "|")
-	n := copy(p, part)
-	s.text = s.text[n:]
-	return n, nil
-}
-
 func (s *script) Replace(all []policy.Pod)  { s.note("replace", len(all)) }
 func (s *script) Set(pods ...policy.Pod)    { s.noteEach("set", pods) }
 func (s *script) Delete(pods ...policy.Pod) { s.noteEach("delete", pods) }
@@ -80,44 +62,27 @@ func (s *script) noteEach(verb string, pods []policy.Pod) {
 	}
 }
 
-func (*script) CloseIdleConnections() {}
-
-func (s *script) RoundTrip(r *http.Request) (*http.Response, error) {
-	answer := func(text string) (*http.Response, error) {
-		code, body, answered := strings.Cut(text, " ")
-		if !answered {
-			return nil, io.EOF
-		}
-		response := &http.Response{Header: http.Header{"Content-Type": {"application/json"}}, Body: &slowly{body}}
-		_, err := fmt.Sscan(code, &response.StatusCode)
-		return response, err
-	}
-	query := r.URL.Query()
-	kind, other := map[string]string{"namespaces": "Namespace", "networkpolicies": "NetworkPolicy"}[path.Base(r.URL.Path)]
-	switch {
-	case query.Has("sendInitialEvents"):
-		return answer("400 {}")
-	case other && query.Has("watch"):
-		return answer("200 ||||")
-	case other:
-		return answer(`200 {"kind":"` + kind + `List","metadata":{"resourceVersion":"9"}}`)
+func (s *script) answer(r fakeapi.Request) *fakeapi.Reply {
+	if r.Resource != allPods || r.Streamed() {
+		return nil
 	}
 	time.Sleep(time.Millisecond) // for the effects of the last answer
 	if len(s.answers) == 0 {
 		s.end()
-		return nil, context.Canceled
+		return &fakeapi.Reply{Err: context.Canceled}
 	}
-	if query.Get("fieldSelector") != "status.phase!=Succeeded,status.phase!=Failed" {
-		s.note("selector", query.Get("fieldSelector"))
+	if r.Query.Get("fieldSelector") != "status.phase!=Succeeded,status.phase!=Failed" {
+		s.note("selector", r.Query.Get("fieldSelector"))
 	}
-	if query.Has("watch") {
-		s.note("WATCH", query.Get("resourceVersion"))
-	} else {
-		s.note("LIST", query.Get("resourceVersion"), query.Get("continue"))
-	}
-	next := s.answers[0]
+	s.note(strings.ToUpper(r.Verb), r.Query.Get("resourceVersion"), r.Query.Get("continue"))
+	status, body, answered := strings.Cut(s.answers[0], " ")
 	s.answers = s.answers[1:]
-	return answer(next)
+	if !answered {
+		return &fakeapi.Reply{Err: io.EOF}
+	}
+	code, _ := strconv.Atoi(status)
+	parts := strings.Split(body, "|")
+	return &fakeapi.Reply{Code: code, Body: parts[0], Later: parts[1:], Pause: 2 * time.Second}
 }
 
 func TestListsWatchesAndRecovers(t *testing.T) {
@@ -145,13 +110,16 @@ func TestListsWatchesAndRecovers(t *testing.T) {
 			"200 " + event("ERROR", status(410, "Expired")),
 			page(""), "200 ", "200 ",
 		}}
-		source, err := New(&rest.Config{Host: "http://127.0.0.1", Transport: s}, Options{OnError: func(err error) {
+		api := fakeapi.New(t)
+		api.SetVersion(9)
+		api.Behave(fakeapi.Behavior{NoStream: true})
+		api.Intercept(s.answer)
+		source, err := New(api.Config(), Options{OnError: func(err error) {
 			s.note(strings.Split(fmt.Sprint(err), "; check")[0])
 		}})
 		require.NoError(t, err)
 		require.NoError(t,
 			source.Run(ctx, policy.Sink{Pods: s, Namespaces: ignored[policy.Namespace]{}, Policies: ignored[policy.Policy]{}}))
-		time.Sleep(time.Minute) // until the answers for the other resources have ended
 		const failed = " pods at http://127.0.0.1: "
 		require.Equal(t, []string{
 			"LIST",
@@ -181,10 +149,9 @@ func TestLastUndeliveredChangeCounts(t *testing.T) {
 }
 
 func TestReplacedCA(t *testing.T) {
-	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.WriteHeader(http.StatusForbidden)
-	}))
-	defer server.Close()
+	api := fakeapi.New(t)
+	api.Behave(fakeapi.Behavior{Status: map[string]int{"list": http.StatusForbidden, "watch": http.StatusForbidden}})
+	server := api.ListenTLS(nil)
 	ca := filepath.Join(t.TempDir(), "ca.crt")
 	former, _, err := cert.GenerateSelfSignedCertKey("former", nil, nil)
 	require.NoError(t, err)
@@ -196,7 +163,7 @@ func TestReplacedCA(t *testing.T) {
 	source, err := New(&rest.Config{Host: server.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: ca}}, Options{
 		OnError: func(err error) {
 			_ = os.Rename(ca+".new", ca) // succeeds once
-			if strings.Contains(err.Error(), "add the verbs") {
+			if apierrors.IsForbidden(err) {
 				cancel()
 			}
 		},
