@@ -49,13 +49,30 @@ func (x *index) compile() *Rules {
 		if !slices.Equal(refused, x.rules.refused) {
 			x.stale, x.troubled = true, true
 		}
-		if x.stale = x.stale || len(x.plans) > 0 && !maps.Equal(x.afford(), x.afforded); x.stale {
+		if !x.stale && len(x.plans) > 0 {
+			x.stale = !maps.Equal(x.afford(), x.afforded)
+		}
+		if x.stale {
 			next = x.isolate(refused)
 		}
 	}
-	if next.owners, next.captions = x.rules.owners, x.rules.captions; x.stale {
+	next.owners, next.captions = x.rules.owners, x.rules.captions
+	if x.stale {
 		next.owners = x.owners()
 	}
+	x.updateSets(next)
+	if x.stale || !maps.Equal(next.groups, x.rules.groups) {
+		x.rules = next
+	}
+	if x.stale {
+		next.captions = x.captions()
+	}
+	x.stale, x.dirty, x.tallies = false, nil, 0
+	return x.rules
+}
+
+// updateSets gives the peer sets of the next rules their members.
+func (x *index) updateSets(next *Rules) {
 	many := len(x.dirty) > fewAddresses
 	slices.SortFunc(x.dirty, netip.Addr.Compare)
 	x.dirty = slices.Compact(x.dirty)
@@ -77,14 +94,6 @@ func (x *index) compile() *Rules {
 	for _, name := range derived {
 		next.groups[name] = x.derive(next.groups[name].query, x.rules.groups[name], next.groups, many)
 	}
-	if x.stale || !maps.Equal(next.groups, x.rules.groups) {
-		x.rules = next
-	}
-	if x.stale {
-		next.captions = x.captions()
-	}
-	x.stale, x.dirty, x.tallies = false, nil, 0
-	return x.rules
 }
 
 // A class has the local addresses that get the same chain in one direction.
@@ -102,7 +111,8 @@ func (x *index) classify() {
 	x.drafts = map[*Policy]*draft{}
 	draftOf := func(p *Policy) *draft {
 		if x.drafts[p] == nil {
-			if x.drafts[p] = known[p]; known[p] == nil {
+			x.drafts[p] = known[p]
+			if known[p] == nil {
 				x.drafts[p] = newDraft(p)
 			}
 			x.drafts[p].exceptions = 0
@@ -142,7 +152,8 @@ func selecting(policies map[string]*Policy, pod *Pod, d direction) (found []*Pol
 		case pod == nil || p.Pods.validate() != nil:
 			isolated = true
 		case p.Pods.matches(pod.Labels):
-			if isolated = true; len(p.isolation(d).Allow) > 0 {
+			isolated = true
+			if len(p.isolation(d).Allow) > 0 {
 				found = append(found, p)
 			}
 		}
@@ -189,7 +200,9 @@ func (r *Rules) chainOf(c *class, chains map[string]*chain) *chain {
 		}
 		author := printable(d.policy.Namespace+"/"+d.policy.Name, 64)
 		for _, g := range d.grantsFor(c.direction, c.pod) {
-			if grants, authors = append(grants, g), append(authors, author); g.group != "" {
+			grants = append(grants, g)
+			authors = append(authors, author)
+			if g.group != "" {
 				r.groups[g.group] = d.groups[g.group]
 			}
 		}

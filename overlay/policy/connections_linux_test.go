@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
@@ -61,7 +62,8 @@ func (t *talk) passes(from int, within time.Duration) bool {
 	data := make([]byte, 1)
 	for began := time.Now(); time.Since(began) < within; {
 		_ = unix.Sendto(t.fds[from], []byte{t.mark}, 0, t.peers[from])
-		for time.Sleep(time.Millisecond); ; {
+		awaitInput(t.fds[1-from], time.Millisecond)
+		for {
 			_, sender, err := unix.Recvfrom(t.fds[1-from], data, 0)
 			if err != nil {
 				break
@@ -206,6 +208,24 @@ func TestPortsAreRepaired(t *testing.T) {
 	require.NotContains(t, r.run("nft", "list tables"), "bridge")
 }
 
+// The enforcer remembers what is behind each link. An address may move all the same, without an event on the node.
+func TestPortsFollowAMovedAddress(t *testing.T) {
+	r := newRig(t).wire()
+	r.enforce(shop())
+	address := &netlink.Addr{IPNet: netlink.NewIPNet(addressesOf(db)[0].AsSlice())}
+	pod := r.conn(r.at[addressesOf(other)[0]])
+	eth0, err := pod.Link("eth0")
+	r.must(err)
+	r.must(pod.ReplaceAddr(eth0, address))
+	r.run("ip", "link", "delete", "port0")
+
+	moved := attachmentOf(podAt(db, "db"))
+	moved.Addresses = moved.Addresses[:1]
+	r.Attach(moved)
+	r.must(r.Wait(t.Context(), moved))
+	require.Contains(t, r.run("nft", "list set bridge cnikit_policy_cnikit ingress_ports"), `{ "port2" }`)
+}
+
 func TestOpaquePortsCloseOnlyForALostAddress(t *testing.T) {
 	config, rules := Config{Bridge: "br0", OwnNode: true}, Compile("here", shop())
 	ends := []nl.FarEnd{
@@ -225,7 +245,7 @@ func TestWholeBridgeCanBeClosed(t *testing.T) {
 	r.enforce(shop())
 	r.stop()
 	r.must(r.kernel.open(func(w *nft.Conn) error {
-		r.must(r.kernel.openPorts((*nft.Conn).Remove))
+		r.must(r.kernel.bridgeTable.Do((*nft.Conn).Remove))
 		return w.Update(nft.Table{}, withSets(r.want.Table, r.kernel.withoutPorts(r.kernel.doors).sets()))
 	}))
 	r.anonymous(other, db, false)

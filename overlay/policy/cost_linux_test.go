@@ -161,7 +161,8 @@ func (r *rig) sender(reply bool) func(int) {
 			r.Fatal(err)
 		}
 	}
-	if pass(0); reply {
+	pass(0)
+	if reply {
 		pass(1)
 	}
 	return func(int) {

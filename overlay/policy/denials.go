@@ -2,7 +2,6 @@ package policy
 
 import (
 	"errors"
-	"fmt"
 	"maps"
 	"net/netip"
 
@@ -49,7 +48,8 @@ func (o outcome) original() outcome { return outcome{way{direction: o.direction}
 
 func (c Config) outcomes() (all []outcome) {
 	for _, w := range ways() {
-		if all = append(all, outcome{w, false}); c.Audit != nil {
+		all = append(all, outcome{w, false})
+		if c.Audit != nil {
 			all = append(all, outcome{w, true})
 		}
 	}
@@ -151,7 +151,7 @@ func (k *kernel) write(w *nft.Conn, have nft.Table, want *layout, doors map[stri
 		_ = k.totals.collect(w, want.rules) // the last values of the counters that end; a scrape reports the error
 		defer func() { _ = k.totals.collect(w, want.rules) }()
 	}
-	err := update(w, have, withSets(want.Table, doors))
+	err := w.Repair(have, withSets(want.Table, doors))
 	if err == nil {
 		return nil
 	}
@@ -160,7 +160,7 @@ func (k *kernel) write(w *nft.Conn, have nft.Table, want *layout, doors map[stri
 		return err
 	}
 	*want = want.without(lacks, k.Config)
-	return update(w, have, withSets(want.Table, doors))
+	return w.Repair(have, withSets(want.Table, doors))
 }
 
 // probe returns the least lack that explains why the kernel refuses tables, if there is one.
@@ -184,18 +184,4 @@ func (e *Enforcer) adapt(lacks lack) {
 		e.want, e.index.troubled = e.want.without(lacks, e.config), true
 		e.table.Replace(map[string]layout{e.config.table(): e.want})
 	}
-}
-
-// blindSpots returns the reasons why denied packets are not counted or not logged.
-func (e *Enforcer) blindSpots() []error {
-	const format = "denied packets are not %s: %w; load the modules %s, and restart the agent"
-	switch {
-	case e.want.lacks == lacksCounters:
-		return []error{fmt.Errorf(format, "counted or logged", errors.ErrUnsupported, "nft_objref and nft_counter")}
-	case e.want.lacks == lacksLog:
-		return []error{fmt.Errorf(format, "logged", errors.ErrUnsupported, "nft_log, nft_limit and nfnetlink_log")}
-	case e.unlogged != nil:
-		return []error{e.unlogged}
-	}
-	return nil
 }

@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -217,7 +218,7 @@ func TestAGroupInUseIsAProblem(t *testing.T) {
 	r.start()
 	r.enforce(shop())
 	require.Eventually(t, func() bool { return len(r.Problems()) == 1 }, patience, silence)
-	require.ErrorContains(t, r.Problems()[0], "group 77 of nflog: another program uses it")
+	require.ErrorContains(t, requireProblem(t, r.Enforcer, codeNotLogged, ""), "group 77 of nflog: another program uses it")
 	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
 
@@ -291,16 +292,16 @@ func TestPurgeLeavesNothingOfAnAuditedPod(t *testing.T) {
 }
 
 func TestGuestWithoutLog(t *testing.T) {
-	r := enforceWithout(t, "denied packets are not logged: unsupported operation; load the modules nft_log")
+	r := enforceWithout(t, codeNotLogged)
 	require.NotZero(t, r.inKernel("audited_ingress/y"))
 }
 
 func TestGuestWithoutCounters(t *testing.T) {
-	enforceWithout(t, "denied packets are not counted or logged: unsupported operation; load the modules nft_objref")
+	enforceWithout(t, codeNotCounted)
 }
 
 // enforceWithout requires that policies and audit mode hold in a guest that lacks modules, also after a restart.
-func enforceWithout(t *testing.T, problem string) *rig {
+func enforceWithout(t *testing.T, code string) *rig {
 	testenv.InGuest(t)
 	var log journal
 	r := newRig(t, routed, log.option, auditing("y")).wire(TCP, UDP)
@@ -308,8 +309,8 @@ func enforceWithout(t *testing.T, problem string) *rig {
 		r.restart(r.options...)
 		r.enforce(twoShops())
 		r.must(r.Wait(t.Context(), attachmentOf(podAt(db, "db"))))
-		require.Len(t, r.Problems(), 1)
-		require.ErrorContains(t, r.Problems()[0], problem)
+		requireProblem(t, r.Enforcer, code, "")
+		require.ErrorIs(t, r.Problems()[0], errors.ErrUnsupported)
 		require.True(t, r.read().Equal(r.desired()))
 	}
 	r.reach(true, addressesOf(farWeb), addressesOf(db), dbPort)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // These are the limits of the log. The kernel applies them, so a flood does not reach the process.
@@ -94,22 +95,15 @@ func (e *Enforcer) startLog(ctx context.Context) (stop func()) {
 	running.Go(func() {
 		for ctx.Err() == nil {
 			if err := e.listen(ctx, &lost); err != nil {
-				e.noteUnlogged(fmt.Errorf("denied packets are not logged: %w; "+
-					"the log needs a free group, and the module nfnetlink_log", err))
+				e.noteUnlogged(newProblem(codeNotLogged, "", fmt.Errorf("denied packets are not logged: %w", err),
+					"the log needs a free group, and the module nfnetlink_log"))
 			}
-			pause(ctx, listenInterval)
+			wait.Sleep(ctx, listenInterval)
 		}
 	})
 	return func() {
 		cancel()
 		running.Wait()
-	}
-}
-
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
 	}
 }
 
@@ -150,7 +144,8 @@ func (e *Enforcer) logPacket(p nft.Logged) {
 	line := []any{"direction", o.direction.String()}
 	line = e.appendEnd(line, "from", client.Addr())
 	line = e.appendEnd(line, "to", server.Addr())
-	if line = append(line, "protocol", protocolName(p.Protocol)); server.Port() != 0 {
+	line = append(line, "protocol", protocolName(p.Protocol))
+	if server.Port() != 0 {
 		line = append(line, "port", server.Port())
 	}
 	if o.replies {
@@ -178,8 +173,7 @@ func (e *Enforcer) appendEnd(line []any, key string, a netip.Addr) []any {
 }
 
 func protocolName(number byte) string {
-	const icmp = 1
-	switch number {
+	switch Protocol(number) {
 	case icmp:
 		return "icmp"
 	case icmpv6:
@@ -190,7 +184,7 @@ func protocolName(number byte) string {
 
 // reportOmitted logs the number of denied packets without a line beyond the reported ones, until ctx ends.
 func (e *Enforcer) reportOmitted(ctx context.Context, reported uint64, lost *atomic.Uint64) {
-	for pause(ctx, omittedInterval); ctx.Err() == nil; pause(ctx, omittedInterval) {
+	for wait.Sleep(ctx, omittedInterval) {
 		if all := e.omitted() + lost.Load(); all > reported {
 			e.config.Log.Info("denied packets are left out of the log, because they repeat a line or exceed its rate",
 				"packets", all-reported)

@@ -1,10 +1,12 @@
 package policy
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
@@ -86,13 +88,7 @@ func (d doors) portTable() nft.Table {
 func (c Config) doorsOf(r *Rules, ends []nl.FarEnd) (found doors) {
 	for d, chains := range r.isolated {
 		closed := func(a netip.Addr) bool { return c.Audit.enforces(r, direction(d), a) && !chains[a].allowsAll() }
-		lost := maps.Clone(chains)
-		for _, end := range ends {
-			for _, a := range end.Addrs {
-				delete(lost, a)
-			}
-		}
-		anyLost := slices.ContainsFunc(slices.Collect(maps.Keys(lost)), closed)
+		anyLost := slices.ContainsFunc(notBehind(ends, chains), closed)
 		for _, end := range ends {
 			if !slices.ContainsFunc(end.Addrs, closed) && (!end.Opaque || !anyLost) {
 				continue
@@ -114,8 +110,9 @@ func (c Config) doorsOf(r *Rules, ends []nl.FarEnd) (found doors) {
 	return found
 }
 
-// locate asks the kernel for the doors.
-func (k *kernel) locate(r *Rules) (doors, error) {
+// locate asks the kernel for the links of the isolated pods. Looking behind a link takes three requests, so it reuses
+// k.ends for the links of unchanged pods. If that does not find a changed pod, it looks behind all links.
+func (k *kernel) locate(ctx context.Context, r *Rules, changedIPs epochs) (doors, error) {
 	if !r.isolatesAny() || k.Bridge == "" && !k.OwnNode {
 		return doors{}, nil
 	}
@@ -124,8 +121,52 @@ func (k *kernel) locate(r *Rules) (doors, error) {
 		return doors{}, err
 	}
 	defer c.Close()
-	ends, err := c.FarEnds(k.Bridge)
-	return k.doorsOf(r, ends), err
+	if k.located != nil {
+		wanted := k.addressesToFind(r, changedIPs)
+		ends, err := nl.ViewOf(ctx).FarEnds(c, k.Bridge, unchangedEnds(k.ends, wanted))
+		if err == nil && len(notBehind(ends, wanted)) == 0 {
+			k.ends = ends
+			return k.doorsOf(r, ends), nil
+		}
+	}
+	k.ends, err = c.FarEnds(k.Bridge)
+	k.endsReadAt = time.Now()
+	return k.doorsOf(r, k.ends), err
+}
+
+// addressesToFind returns the isolated addresses that have changed, or that were not isolated in k.located.
+func (k *kernel) addressesToFind(r *Rules, changedIPs epochs) map[netip.Addr]bool {
+	wanted := map[netip.Addr]bool{}
+	for _, chains := range r.isolated {
+		for a := range chains {
+			if changedIPs.has(a) || !k.located.isolates(a) {
+				wanted[a] = true
+			}
+		}
+	}
+	return wanted
+}
+
+// unchangedEnds returns the ends that have addresses, none of them wanted, by the index of their link.
+func unchangedEnds(ends []nl.FarEnd, wanted map[netip.Addr]bool) map[int]nl.FarEnd {
+	unchanged := make(map[int]nl.FarEnd, len(ends))
+	for _, end := range ends {
+		if len(end.Addrs) > 0 && !slices.ContainsFunc(end.Addrs, func(a netip.Addr) bool { return wanted[a] }) {
+			unchanged[end.Index] = end
+		}
+	}
+	return unchanged
+}
+
+// notBehind returns the keys of a map that none of the ends has.
+func notBehind[V any](ends []nl.FarEnd, addresses map[netip.Addr]V) []netip.Addr {
+	lost := maps.Clone(addresses)
+	for _, end := range ends {
+		for _, a := range end.Addrs {
+			delete(lost, a)
+		}
+	}
+	return slices.Collect(maps.Keys(lost))
 }
 
 // withoutPorts returns the doors for a kernel that refuses the table of the family bridge.
@@ -138,21 +179,22 @@ func (k *kernel) withoutPorts(d doors) doors {
 
 // closeDoors finds the doors of the pods, and writes the table of the family bridge. If it cannot find them,
 // it closes the whole bridge.
-func (k *kernel) closeDoors(r *Rules) error {
-	found, err := k.locate(r)
+func (k *kernel) closeDoors(ctx context.Context, r *Rules, changedIPs epochs) error {
+	found, err := k.locate(ctx, r, changedIPs)
 	if err != nil {
-		if k.located = nil; k.Bridge != "" {
+		k.located = nil
+		if k.Bridge != "" {
 			k.doors.bridges, k.doors.links = []string{k.Bridge}, append(k.doors.links, k.Bridge)
 		}
 		return fmt.Errorf("find the links of the isolated pods: %w", err)
 	}
-	err = k.openPorts(func(w *nft.Conn) error {
+	err = k.bridgeTable.Do(func(w *nft.Conn) error {
 		have, err := w.Read()
 		switch want := found.portTable(); {
 		case err == nil && samePorts(have, want):
 			return nil
 		case want.Active:
-			return update(w, have, want)
+			return w.Repair(have, want)
 		}
 		return w.Remove()
 	})
@@ -171,9 +213,12 @@ func samePorts(have, want nft.Table) bool {
 	return have.Equal(want) && (have.Chains == nil) == (want.Chains == nil) // a dormant table exists, too
 }
 
+// endsMaxAge limits the time for which observations reuse k.ends.
+const endsMaxAge = time.Minute
+
 // observeDoors reports whether the kernel has the doors that the rules need. It moves them out of the sets
 // that were read.
-func (k *kernel) observeDoors(sets map[string]nft.Set, r *Rules) bool {
+func (k *kernel) observeDoors(ctx context.Context, sets map[string]nft.Set, r *Rules) bool {
 	k.doorSets = map[string]nft.Set{}
 	for name, empty := range (doors{}).sets() {
 		if keys, exists := sets[name]; exists {
@@ -183,7 +228,12 @@ func (k *kernel) observeDoors(sets map[string]nft.Set, r *Rules) bool {
 	if r == nil {
 		return false
 	}
-	want, err := k.locate(r)
+	// A change of the table says nothing about the pods. Any other observation is a resync, which trusts nothing.
+	tableChanged := k.tableChanged.Swap(false)
+	if !tableChanged || time.Since(k.endsReadAt) > endsMaxAge {
+		k.located = nil
+	}
+	want, err := k.locate(ctx, r, nil)
 	if k.portless {
 		want = k.withoutPorts(want)
 	}
@@ -198,20 +248,10 @@ func (k *kernel) observeDoors(sets map[string]nft.Set, r *Rules) bool {
 // portsAreClosed reports whether the table of the family bridge is as the doors need it.
 func (k *kernel) portsAreClosed(d doors) bool {
 	var have nft.Table
-	err := k.openPorts(func(w *nft.Conn) (err error) {
+	err := k.bridgeTable.Do(func(w *nft.Conn) (err error) {
 		have, err = w.Read()
 		return err
 	})
 	want := d.portTable()
 	return k.portless || err != nil && !want.Active || samePorts(have, want)
-}
-
-// openPorts runs a function with the table of the family bridge. Call it in the network namespace.
-func (k *kernel) openPorts(do func(*nft.Conn) error) error {
-	w, err := nft.Open(nil, familyBridge, k.table())
-	if err != nil {
-		return err
-	}
-	defer w.Close()
-	return do(w)
 }

@@ -123,7 +123,8 @@ func (d *draft) groupsOf(q query) (names []string) {
 	if len(q.spans) > 0 {
 		names = append(names, d.addGroup("blocks", query{spans: q.spans}.String(), &group{spans: q.spans}))
 	}
-	if q.spans = nil; len(q.peers) > 0 {
+	q.spans = nil
+	if len(q.peers) > 0 {
 		names = append(names, d.addGroup("pods", q.String(), &group{query: &q}))
 	}
 	return names

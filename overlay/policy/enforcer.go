@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -90,7 +89,8 @@ func New(c Config) (*Enforcer, error) {
 		e.missing = append(e.missing, "cluster policies", "nodes")
 	}
 	e.news = make(chan struct{}, 1)
-	e.kernel = &kernel{Config: c, desired: e.Rules, report: e.record}
+	e.kernel = newKernel(c)
+	e.kernel.desired, e.kernel.report = e.Rules, e.record
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
 		Equal: layout.equal, Format: func(table string, l layout) string {
 			elements := 0
@@ -110,27 +110,7 @@ func (e *Enforcer) Targets() []reconcile.Target { return []reconcile.Target{e.ta
 // options. With [Config].LogGroup it also writes the log of denied packets. It returns nil when ctx ends.
 func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	defer e.startLog(ctx)()
-	err := e.kernel.watch(ctx, func() { trigger(e.table) })
-	if errors.Is(err, errors.ErrUnsupported) { // a kernel without nftables, which the engine reports
-		<-ctx.Done()
-	}
-	if ctx.Err() != nil {
-		return nil
-	}
-	return fmt.Errorf("watch nftables: %w", err)
-}
-
-// WatchProblems calls changed when the result of [Enforcer.Problems] has changed, until ctx ends.
-// The function may use the enforcer. Run at most one WatchProblems at a time.
-func (e *Enforcer) WatchProblems(ctx context.Context, changed func()) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-e.news:
-			changed()
-		}
-	}
+	return e.kernel.watch(ctx, func() { trigger(e.table) })
 }
 
 // Rules returns the desired rules, or nil until the source has delivered all kinds of objects.
@@ -138,38 +118,6 @@ func (e *Enforcer) Rules() *Rules {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.want.rules
-}
-
-// Problems returns the errors of [Policy.Validate] and [ClusterPolicy.Validate] for all policies, and an error for each
-// policy that fails closed because it exceeds the limits of this node, sorted. They also say why denied packets are not
-// counted or not logged.
-func (e *Enforcer) Problems() (problems []error) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return slices.Clone(e.problems)
-}
-
-// noteProblems updates the problems after a change of the index.
-func (e *Enforcer) noteProblems() {
-	if !e.index.troubled {
-		return
-	}
-	e.index.troubled = false
-	problems := slices.AppendSeq(slices.Collect(maps.Values(e.index.invalid)), maps.Values(e.index.faults))
-	for _, r := range e.index.rules.refused {
-		problems = append(problems, r.problem())
-	}
-	problems = append(problems, e.blindSpots()...)
-	byText := func(a, b error) int { return cmp.Compare(a.Error(), b.Error()) }
-	slices.SortFunc(problems, byText)
-	if slices.CompareFunc(problems, e.problems, byText) == 0 {
-		return
-	}
-	e.problems = problems
-	select {
-	case e.news <- struct{}{}:
-	default:
-	}
 }
 
 // A Sink receives the objects of a cluster from a source.
@@ -257,7 +205,7 @@ func (e *Enforcer) change(do func()) {
 	first := e.want.rules == nil // the pods of the first rules run already
 	e.want = e.want.next(rules, e.config)
 	if !first {
-		e.want.follow(touched, e.have.epoch)
+		e.want.noteChanges(touched, e.have.epoch)
 	}
 	e.table.Replace(map[string]layout{e.config.table(): e.want})
 }
@@ -265,7 +213,8 @@ func (e *Enforcer) change(do func()) {
 // record stores the outcome of a read or write for Wait.
 func (e *Enforcer) record(have layout, err error) {
 	e.change(func() {
-		if e.have = have; err != nil || have.rules != nil {
+		e.have = have
+		if err != nil || have.rules != nil {
 			e.failure = err
 		}
 		e.adapt(have.lacks)

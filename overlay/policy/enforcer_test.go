@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // These are the hosts and ports of shop.
@@ -82,6 +84,17 @@ func enforcerOf(t testing.TB, c Cluster) *Enforcer {
 	return e
 }
 
+// requireProblem requires that an enforcer has exactly one problem, and returns its finding.
+func requireProblem(t testing.TB, e *Enforcer, code, subject string) (f reconcile.Finding) {
+	t.Helper()
+	problems := e.Problems()
+	require.Len(t, problems, 1)
+	require.ErrorAs(t, problems[0], &f)
+	require.Equal(t, code, f.Code)
+	require.Equal(t, subject, f.Subject)
+	return f
+}
+
 func TestInvalidConfig(t *testing.T) {
 	for want, c := range map[string]Config{
 		"node: is empty": {}, `bridge="a/b"`: {Node: "n", Bridge: "a/b"},
@@ -108,8 +121,7 @@ func TestInvalidPoliciesAllowNothing(t *testing.T) {
 		c.Policies[0].Ingress.Allow = append(c.Policies[0].Ingress.Allow, rule)
 		e := enforcerOf(t, c)
 		require.Equal(t, Compile("here", shop()).String(), e.Rules().String())
-		require.Len(t, e.Problems(), 1)
-		require.ErrorContains(t, e.Problems()[0], "policy x/db: ingress[1] is omitted: "+want)
+		require.ErrorContains(t, requireProblem(t, e, codeInvalidPolicy, "x/db"), "ingress[1] is omitted: "+want)
 	}
 	c := shop()
 	c.Policies[0].Pods = unknown

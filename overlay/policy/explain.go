@@ -196,7 +196,8 @@ func (e *explainer) decide(i inquiry) Decision {
 	if err != nil {
 		return Decision{Verdict: Unknown, Reason: err.Error()}
 	}
-	if d.Predicted = e.enforced; d.Predicted && i.pod.Node != e.known.node {
+	d.Predicted = e.enforced
+	if d.Predicted && i.pod.Node != e.known.node {
 		e.note("%v is predicted: only the node of %s has the budget, the settings and the rules that apply", i.direction,
 			i.pod.short())
 	}
@@ -230,7 +231,8 @@ func (i inquiry) try() (Decision, error) {
 		i.peer.at = a
 		i.place(i.peer)
 		i.compile()
-		if seen[i.verdict()] = a; len(seen) > 1 {
+		seen[i.verdict()] = a
+		if len(seen) > 1 {
 			v := slices.Sorted(maps.Keys(seen))
 			return Decision{}, fmt.Errorf("it depends on the address of %s: %s at %v, %s at %v",
 				i.peer.short(), v[0], seen[v[0]], v[1], seen[v[1]])
@@ -249,7 +251,8 @@ func (i inquiry) place(p party) {
 		return
 	}
 	pod := *p.pod
-	if pod.Node = p.site(); !slices.Contains(pod.Addresses, p.at) {
+	pod.Node = p.site()
+	if !slices.Contains(pod.Addresses, p.at) {
 		pod.Addresses = []netip.Addr{p.at}
 	}
 	i.setPod(pod)

@@ -22,9 +22,7 @@ func (m *model) allowingRule(c connection, d direction) *RuleRef {
 			continue
 		}
 		for i, r := range part.Allow {
-			if (len(r.Peers) == 0 ||
-				slices.ContainsFunc(r.Peers, func(q Peer) bool { return m.isPeer(q, p.Namespace, peer) })) &&
-				(len(r.Ports) == 0 || slices.ContainsFunc(r.Ports, func(q Port) bool { return m.isPort(q, c) })) {
+			if m.ruleMatches(r, p.Namespace, c, peer) {
 				return &RuleRef{Policy: p.Namespace + "/" + p.Name, Index: i, Action: Accept}
 			}
 		}

@@ -89,7 +89,8 @@ func (i inquiry) decision() Decision {
 		}
 		n := slices.IndexFunc(all, func(o candidate) bool { return o.cluster == c.policy && o.Index == c.index })
 		ref := all[n].RuleRef
-		if ref.Action = c.action; c.action == Pass {
+		ref.Action = c.action
+		if c.action == Pass {
 			d.Passed = append(d.Passed, ref)
 			later := slices.DeleteFunc(slices.Clone(all[n:]), func(o candidate) bool { return o.Tier == tier })
 			reachable = slices.Concat(all[:n], later)

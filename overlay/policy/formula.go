@@ -69,7 +69,8 @@ func (f *formula) solve(groups map[string]*group) {
 	}
 	f.groups = map[string]*group{}
 	spans := f.spans(groups)
-	if f.everywhere = slices.Equal(spans, allAddresses()); !f.everywhere && len(spans) > 0 {
+	f.everywhere = slices.Equal(spans, allAddresses())
+	if !f.everywhere && len(spans) > 0 {
 		f.ranges = nameFor("blocks", query{spans: spans}.String())
 		f.groups[f.ranges] = &group{spans: spans}
 	}
@@ -99,7 +100,8 @@ func (f *formula) spans(groups map[string]*group) (spans []nft.Range) {
 			continue
 		}
 		for _, s := range groups[t.group].spans {
-			if starts = append(starts, s.First); s.Last.Next().IsValid() {
+			starts = append(starts, s.First)
+			if s.Last.Next().IsValid() {
 				starts = append(starts, s.Last.Next())
 			}
 		}

@@ -49,7 +49,8 @@ func (n namespaced[T]) set(namespace, name string, object *T) {
 }
 
 func (n namespaced[T]) delete(namespace, name string) {
-	if delete(n[namespace], name); len(n[namespace]) == 0 {
+	delete(n[namespace], name)
+	if len(n[namespace]) == 0 {
 		delete(n, namespace)
 	}
 }
@@ -155,7 +156,8 @@ func (x *index) deletePod(p Pod) {
 	x.pods.delete(p.Namespace, p.Name)
 	x.tally(old, -1)
 	for _, a := range old.Addresses {
-		if x.claims[a] = slices.DeleteFunc(x.claims[a], func(p *Pod) bool { return p == old }); len(x.claims[a]) == 0 {
+		x.claims[a] = slices.DeleteFunc(x.claims[a], func(p *Pod) bool { return p == old })
+		if len(x.claims[a]) == 0 {
 			delete(x.claims, a)
 		}
 	}
@@ -209,7 +211,8 @@ func (x *index) setPolicy(p Policy) {
 	x.deletePolicy(p)
 	x.policies.set(p.Namespace, p.Name, &p)
 	if err := p.Validate(); err != nil {
-		x.invalid[[2]string{p.Namespace, p.Name}], x.troubled = err, true
+		x.invalid[[2]string{p.Namespace, p.Name}] = newProblem(codeInvalidPolicy, p.Namespace+"/"+p.Name, err, "")
+		x.troubled = true
 	}
 }
 

@@ -7,19 +7,21 @@ import (
 	"maps"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // Cleanup removes the tables of c.Network in c.NetNS, which ends all isolation. A missing table is not an error. The
 // netfilter options of c.Bridge stay, because kube-proxy needs them, too.
 func Cleanup(ctx context.Context, c Config) error {
-	if err := (&kernel{Config: c}).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
+	if err := newKernel(c).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
 		return err
 	}
 	return nil
@@ -31,30 +33,43 @@ type kernel struct {
 	desired func() *Rules
 	report  func(layout, error) // after each read, and around each write
 
+	inetTable, bridgeTable *nft.Keeper
+	tableChanged           atomic.Bool // the watcher has asked for the next observation
+
 	mu      sync.Mutex
-	writer  *nft.Conn // watch ignores its commits; nil unless watch runs
-	epoch   uint64    // of the last write
-	guarded bool      // the last read or write left the bridge with its netfilter options
+	epoch   uint64 // of the last write
+	guarded bool   // the last read or write left the bridge with its netfilter options
 
 	doors    doors // of the pods in located
 	located  *Rules
 	doorSets map[string]nft.Set // last read or written
 	portless bool               // the kernel refuses the table of the family bridge
 
+	ends       []nl.FarEnd // what was behind each link for located
+	endsReadAt time.Time   // when all of them were last read
+
 	totals totals
 }
 
 var _ reconcile.Store[string, layout] = (*kernel)(nil)
 
+func newKernel(c Config) *kernel {
+	return &kernel{
+		Config:      c,
+		inetTable:   nft.NewKeeper(c.NetNS, familyINet, c.table()),
+		bridgeTable: nft.NewKeeper(c.NetNS, familyBridge, c.table()),
+	}
+}
+
 // Observe implements [reconcile.Store].
-func (k *kernel) Observe(context.Context) (map[string]layout, error) {
+func (k *kernel) Observe(ctx context.Context) (map[string]layout, error) {
 	var have layout
 	rules := k.desired()
 	err := k.open(func(w *nft.Conn) (err error) {
 		have.Table, err = w.Read()
 		have.epoch = k.epoch
 		have.bypassed = have.filtersBridge() && !k.bridgeCallsRules()
-		have.astray = !k.observeDoors(have.Sets, rules)
+		have.astray = !k.observeDoors(ctx, have.Sets, rules)
 		k.guarded = have.filtersBridge() && !have.bypassed
 		return err
 	})
@@ -66,7 +81,7 @@ func (k *kernel) Observe(context.Context) (map[string]layout, error) {
 }
 
 // Apply implements [reconcile.Store]. Without br_netfilter it fails, but writes the rules for routed packets.
-func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layout) error {
+func (k *kernel) Apply(ctx context.Context, _ string, want layout, observed *layout) error {
 	var have layout
 	if observed != nil {
 		have = *observed
@@ -76,7 +91,7 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layou
 		var unlocated, bypassed error
 		if observed == nil || have.astray || want.epoch != k.epoch || !sameIsolation(k.located, want.rules) {
 			// first, because the table of an older version closes the whole bridge until the update
-			unlocated = k.closeDoors(want.rules)
+			unlocated = k.closeDoors(ctx, want.rules, want.changedIPs.after(k.epoch))
 		}
 		sets := k.doors.sets()
 		err := k.write(w, withSets(have.Table, k.doorSets), &want, sets)
@@ -86,7 +101,7 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layou
 		if want.filtersBridge() {
 			bypassed = k.makeBridgeCallRules()
 		}
-		if err := k.disinherit(want.heirs); err != nil {
+		if err := flushConntrack(want.reusedIPs.after(k.epoch)); err != nil {
 			k.Log.Warn("a pod may receive replies for the previous owner of its address", "error", err)
 		}
 		have = want
@@ -120,36 +135,17 @@ func (k *kernel) Delete(context.Context, string, layout) error {
 		if err := w.Remove(); err != nil {
 			return err
 		}
-		return k.openPorts((*nft.Conn).Remove)
+		return k.bridgeTable.Do((*nft.Conn).Remove)
 	})
 }
 
-// update writes the difference. After a change by another program it reads the table again, and as the last
-// resort replaces it.
-func update(w *nft.Conn, have, want nft.Table) error {
-	if w.Update(have, want) == nil {
-		return nil
-	}
-	have, err := w.Read()
-	if err != nil || w.Update(have, want) == nil {
-		return err
-	}
-	return w.Update(nft.Table{}, want)
-}
-
-// disinherit forgets the connections that the previous owners of addresses have opened. Their replies would pass as
+// flushConntrack deletes the connections that the previous owners of addresses have opened. Their replies would pass as
 // long as the new owner may connect to the server itself. The rules judge all other packets without this.
-func (k *kernel) disinherit(heirs []heir) error {
-	addresses := map[netip.Addr]bool{}
-	for _, h := range heirs {
-		if h.epoch > k.epoch {
-			addresses[h.address] = true
-		}
-	}
-	if len(addresses) == 0 {
+func flushConntrack(reused epochs) error {
+	if len(reused) == 0 {
 		return nil
 	}
-	return conntrack.Forget(nil, func(f conntrack.Flow) bool { return addresses[f.From] })
+	return conntrack.Forget(nil, func(f conntrack.Flow) bool { return reused.has(f.From) })
 }
 
 // CheckKernel returns an error if the kernel refuses the rules of a sample cluster. It does not change anything,
@@ -163,11 +159,11 @@ func CheckKernel() error {
 		{Peers: []Peer{{Block: &Block{Prefix: netip.MustParsePrefix("198.51.100.0/24")}}}},
 	}}
 	rules := Compile(pod.Node, Cluster{Pods: []Pod{pod}, Policies: []Policy{{Ingress: allow, Egress: allow}}})
-	k := kernel{Config: Config{Network: "_trial", Bridge: "sample", OwnNode: true}}
+	k := newKernel(Config{Network: "_trial", Bridge: "sample", OwnNode: true})
 	table := layout{lacks: lacksCounters}.next(rules, k.Config).Table // the rules do not depend on counters
 	if err := k.open(func(w *nft.Conn) error { return w.Try(table) }); err != nil {
-		return fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w; "+
-			"they need Linux 6.1 with nf_tables and nft_ct", err)
+		return newProblem(codeKernelUnsupported, "", fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w", err),
+			"they need Linux 6.1 with nf_tables and nft_ct")
 	}
 	return nil
 }
@@ -203,17 +199,12 @@ func (k *kernel) makeBridgeCallRules() error {
 	return CheckBridges()
 }
 
-// patrolInterval is the time between two looks at the bridge's options and at the table of the family bridge.
-const patrolInterval = time.Second
+// pollInterval is the time between two checks of the bridge's options and of the table of the family bridge.
+const pollInterval = time.Second
 
-// patrol calls changed when another program has changed one of them, until ctx ends.
-func (k *kernel) patrol(ctx context.Context, changed func()) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(time.Until(time.Now().Truncate(patrolInterval).Add(patrolInterval))): // together with the watcher
-		}
+// pollBridge calls changed when another program has changed one of them, until ctx ends.
+func (k *kernel) pollBridge(ctx context.Context, changed func()) {
+	for wait.Tick(ctx, pollInterval) {
 		intact := true
 		_ = k.open(func(*nft.Conn) error { // the next observation reports the error
 			intact = !k.guarded || k.bridgeCallsRules() && k.portsAreClosed(k.doors)
@@ -227,52 +218,22 @@ func (k *kernel) patrol(ctx context.Context, changed func()) {
 
 // watch calls changed at its start, and after each change of the tables or bridge by another program, until ctx ends.
 func (k *kernel) watch(ctx context.Context, changed func()) error {
-	var w *nft.Conn
-	var watcher *nft.Watcher
-	err := k.inside(func() (err error) {
-		if w, err = nft.Open(nil, familyINet, k.table()); err != nil {
-			return err
-		}
-		if watcher, err = w.Watcher(); err != nil {
-			w.Close()
-		}
-		return err
+	var polling sync.WaitGroup
+	defer polling.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	polling.Go(func() { k.pollBridge(ctx, changed) })
+	return k.inetTable.Watch(ctx, func() {
+		k.tableChanged.Store(true)
+		changed()
 	})
-	if err != nil {
-		return err
-	}
-	defer watcher.Close()
-	defer w.Close()
-	k.use(w)
-	defer k.use(nil)
-	var patrolling sync.WaitGroup
-	defer patrolling.Wait()
-	patrolling.Go(func() { k.patrol(ctx, changed) })
-	watcher.Run(ctx, changed)
-	return nil
 }
 
-func (k *kernel) use(w *nft.Conn) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.writer = w
-}
-
-// open runs a function with the table, in its network namespace.
+// open runs a function with the table of the family inet, in its network namespace and with k.mu locked.
 func (k *kernel) open(do func(*nft.Conn) error) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.inside(func() error {
-		if k.writer != nil {
-			return do(k.writer)
-		}
-		w, err := nft.Open(nil, familyINet, k.table())
-		if err != nil {
-			return err
-		}
-		defer w.Close()
-		return do(w)
-	})
+	return k.inetTable.Do(do)
 }
 
 func (k *kernel) inside(do func() error) error { return netns.Within(k.NetNS, do) }

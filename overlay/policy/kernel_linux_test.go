@@ -40,7 +40,7 @@ func TestTryReportsARefusedRule(t *testing.T) {
 	r := newRig(t)
 	content := tableFor(changedShop()).Table
 	content.Sets = nil // which its rules need
-	k := kernel{Config: Config{Network: "other", NetNS: r.node.Path()}}
+	k := newKernel(Config{Network: "other", NetNS: r.node.Path()})
 	require.ErrorIs(t, k.open(func(w *nft.Conn) error { return w.Try(content) }), unix.ENOENT)
 }
 
@@ -172,7 +172,8 @@ func init() {
 	if os.Getenv(victim) == "" {
 		return
 	}
-	k, have, want := &kernel{report: func(layout, error) {}}, tableFor(shop()), tableFor(changedShop())
+	k, have, want := newKernel(Config{}), tableFor(shop()), tableFor(changedShop())
+	k.report = func(layout, error) {}
 	_ = unix.Tgkill(os.Getpid(), unix.Gettid(), unix.SIGWINCH)
 	_ = k.Apply(context.Background(), "", want, &have)
 	unix.Exit(0)
@@ -191,10 +192,12 @@ func (r *rig) killAt(n int) (killed bool) {
 				return err
 			}
 			resume := unix.PtraceCont
-			if began = began || status.StopSignal() == unix.SIGWINCH; began {
+			began = began || status.StopSignal() == unix.SIGWINCH
+			if began {
 				resume, n = unix.PtraceSyscall, n-1
 			}
-			if killed = n < 0; killed {
+			killed = n < 0
+			if killed {
 				return child.Process.Kill()
 			}
 			r.must(resume(child.Process.Pid, 0))

@@ -96,7 +96,8 @@ type layout struct {
 
 	// epoch counts the changes of isolated pods. They may have other links, although their rules are the same.
 	epoch uint64
-	heirs []heir
+	// changedIPs are those changes. reusedIPs are the ones in which an attachment gave the address to another pod.
+	changedIPs, reusedIPs epochs
 
 	lacks lack // of the kernel, once it has refused a table
 
@@ -104,23 +105,33 @@ type layout struct {
 	revision uint64 // 0 if observed
 }
 
-// An heir is an address that an attachment has given to another pod.
-type heir struct {
-	address netip.Addr
-	epoch   uint64
+// epochs has the epoch of the last change of some addresses.
+type epochs map[netip.Addr]uint64
+
+func (all epochs) has(a netip.Addr) bool { return all[a] != 0 }
+
+// after returns a copy with the changes after an epoch.
+func (all epochs) after(epoch uint64) epochs {
+	later := epochs{}
+	for a, at := range all {
+		if at > epoch {
+			later[a] = at
+		}
+	}
+	return later
 }
 
-// follow begins a new epoch if one of the changed addresses is isolated. It drops the heirs up to the epoch that
+// noteChanges begins a new epoch if one of the touched addresses is isolated. It drops the changes up to the epoch that
 // the kernel has.
-func (l *layout) follow(touched map[netip.Addr]bool, written uint64) {
+func (l *layout) noteChanges(touched map[netip.Addr]bool, written uint64) {
 	next := l.epoch + 1
-	l.heirs = slices.DeleteFunc(slices.Clone(l.heirs), func(h heir) bool { return h.epoch <= written })
-	for a, inherited := range touched {
+	l.changedIPs, l.reusedIPs = l.changedIPs.after(written), l.reusedIPs.after(written)
+	for a, reused := range touched {
 		if l.rules.isolates(a) {
-			l.epoch = next
+			l.epoch, l.changedIPs[a] = next, next
 		}
-		if inherited && l.rules.isolated[ingress][a] != nil {
-			l.heirs = append(l.heirs, heir{a, next})
+		if reused && l.rules.isolated[ingress][a] != nil {
+			l.reusedIPs[a] = next
 		}
 	}
 }
@@ -131,9 +142,13 @@ func (l layout) equal(o layout) bool {
 
 // next returns the table for other rules. It shares unchanged chains and groups with l.
 func (l layout) next(r *Rules, c Config) layout {
-	n := layout{rules: r, revision: l.revision + 1, epoch: l.epoch, heirs: l.heirs, lacks: l.lacks, Table: nft.Table{
-		Active: true, Chains: make(map[string]nft.Chain, len(l.Chains)), Sets: make(map[string]nft.Set, len(l.Sets)),
-	}}
+	n := layout{
+		rules: r, revision: l.revision + 1, lacks: l.lacks,
+		epoch: l.epoch, changedIPs: l.changedIPs, reusedIPs: l.reusedIPs,
+		Table: nft.Table{
+			Active: true, Chains: make(map[string]nft.Chain, len(l.Chains)), Sets: make(map[string]nft.Set, len(l.Sets)),
+		},
+	}
 	add := func(name string, build func() nft.Chain) {
 		if _, done := n.Chains[name]; done {
 			return
@@ -343,7 +358,8 @@ func (g *group) memberItems(f family) []nft.Key {
 	}
 	packed := make([]byte, 0, size*len(members))
 	for _, m := range members {
-		if packed, _ = m.Addr().AppendBinary(packed); g.hasPorts() {
+		packed, _ = m.Addr().AppendBinary(packed)
+		if g.hasPorts() {
 			packed = append(binary.BigEndian.AppendUint16(packed, m.Port()), 0, 0)
 		}
 	}

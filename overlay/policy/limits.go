@@ -66,18 +66,20 @@ type refusal struct {
 }
 
 func (r refusal) problem() error {
+	const fix = "merge or remove rules, or select fewer peers"
 	if r.cluster {
-		return fmt.Errorf("cluster policy %s fails closed on this node, so it accepts nothing and its other rules deny all: "+
-			"with the smaller cluster policies it exceeds the limit for %v; merge or remove rules, or select fewer peers",
-			r.name, r.lacking)
+		cause := fmt.Errorf("cluster policy %s fails closed on this node, so it accepts nothing and its other rules "+
+			"deny all: with the smaller cluster policies it exceeds the limit for %v", r.name, r.lacking)
+		return newProblem(codeOverLimit, r.name, cause, fix)
 	}
 	others := "of namespace " + r.namespace
 	if r.ofNode {
 		others = "of all namespaces"
 	}
-	return fmt.Errorf("policy %s/%s allows nothing on this node: "+
-		"with the smaller policies %s it exceeds the limit for %v; merge or remove rules, or select fewer peers",
-		r.namespace, r.name, others, r.lacking)
+	name := r.namespace + "/" + r.name
+	cause := fmt.Errorf("policy %s allows nothing on this node: with the smaller policies %s it exceeds the limit for %v",
+		name, others, r.lacking)
+	return newProblem(codeOverLimit, name, cause, fix)
 }
 
 // A ledger knows the cost of the policies of the local pods, also of the refused ones, without building their groups.
@@ -116,7 +118,8 @@ func (s Selector) terms() int {
 func newMeter(q *query) *meter {
 	m := &meter{query: q, terms: 1}
 	for _, p := range q.peers {
-		if m.terms += p.Pods.terms(); p.Namespaces != nil {
+		m.terms += p.Pods.terms()
+		if p.Namespaces != nil {
 			m.terms += p.Namespaces.terms()
 		}
 	}
@@ -151,7 +154,8 @@ func (s search) count(pod *Pod) int {
 
 // deepen measures the next depth.
 func (x *index) deepen(m *meter) {
-	if m.depth++; len(m.query.nodes) > 0 {
+	m.depth++
+	if len(m.query.nodes) > 0 {
 		m.comparisons, m.elements = 0, 0
 		for _, n := range x.nodes {
 			m.tallyNode(n, +1)
@@ -173,7 +177,8 @@ func (x *index) deepen(m *meter) {
 // tally adds a pod to the meters, or with the sign -1 removes it. After many changes it is cheaper to measure again.
 func (x *index) tally(pod *Pod, sign int) {
 	x.addresses += sign * len(pod.Addresses)
-	if x.tallies++; x.tallies > fewAddresses {
+	x.tallies++
+	if x.tallies > fewAddresses {
 		x.meters = nil
 	}
 	for _, m := range x.meters {
@@ -181,7 +186,8 @@ func (x *index) tally(pod *Pod, sign int) {
 			continue
 		}
 		s := x.search(m.query, pod.Namespace)
-		if m.comparisons += sign * s.terms(); m.depth == ofPods {
+		m.comparisons += sign * s.terms()
+		if m.depth == ofPods {
 			m.elements += sign * s.count(pod)
 		}
 	}
@@ -189,7 +195,8 @@ func (x *index) tally(pod *Pod, sign int) {
 
 // tallyNode is like tally.
 func (x *index) tallyNode(n *Node, sign int) {
-	if x.tallies++; x.tallies > fewAddresses {
+	x.tallies++
+	if x.tallies > fewAddresses {
 		x.meters = nil
 	}
 	for _, m := range x.meters {
@@ -200,7 +207,8 @@ func (x *index) tallyNode(n *Node, sign int) {
 }
 
 func (m *meter) tallyNode(n *Node, sign int) {
-	if m.comparisons += sign * m.terms; m.depth == ofPods && m.query.selectsNode(n) {
+	m.comparisons += sign * m.terms
+	if m.depth == ofPods && m.query.selectsNode(n) {
 		m.elements += sign * len(n.Addresses)
 	}
 }
@@ -228,7 +236,8 @@ func (x *index) admit() []refusal {
 			if g.query == nil || x.meters[name] != nil {
 				continue
 			}
-			if x.meters[name] = known[name]; known[name] == nil {
+			x.meters[name] = known[name]
+			if known[name] == nil {
 				x.meters[name] = newMeter(g.query)
 			}
 		}
@@ -328,7 +337,8 @@ func (x *index) fit(drafts []*draft, at depth, namespaceLimit, nodeLimit cost) (
 }
 
 func (a account) pay(d *draft, total cost) account {
-	if a.used = total; a.paid == nil {
+	a.used = total
+	if a.paid == nil {
 		a.paid = map[string]bool{}
 	}
 	for name := range d.groups {

@@ -65,9 +65,8 @@ func TestLimitsConfineThePolicyAtFault(t *testing.T) {
 		require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(40<<20), lacking)
 		require.True(t, e.Rules().admits(web, db), "the other policy of the pod holds")
 		require.False(t, e.Rules().admits(other, db) || e.Rules().admits(web, other), "the policy isolates")
-		require.Len(t, e.Problems(), 1)
-		require.ErrorContains(t, e.Problems()[0], "policy x/big allows nothing")
-		require.ErrorContains(t, e.Problems()[0], lacking.String())
+		requireProblem(t, e, codeOverLimit, "x/big")
+		require.Equal(t, lacking, e.Rules().refused[0].lacking)
 	}
 }
 
@@ -81,7 +80,7 @@ func TestLimitsFollowThePods(t *testing.T) {
 		require.Equal(t, Compile("here", c).refused, e.Rules().refused)
 	}
 	require.False(t, e.Rules().admits(web, other))
-	require.Len(t, e.Problems(), 1)
+	requireProblem(t, e, codeOverLimit, "x/big")
 	e.Sink().Pods.Delete(pods[:200]...)
 	require.True(t, e.Rules().admits(web, other))
 	require.Empty(t, e.Problems())

@@ -141,7 +141,8 @@ func (m *model) step(sink Sink) {
 
 func deliver[T any](m *model, all map[string]T, key string, object T, sink Objects[T]) {
 	send := sink.Set
-	if all[key] = object; m.IntN(6) == 0 {
+	all[key] = object
+	if m.IntN(6) == 0 {
 		delete(all, key)
 		send = sink.Delete
 	}
@@ -235,14 +236,19 @@ func (m *model) passes(c connection, pod Pod, peer netip.Addr, d direction) (all
 		}
 		isolated = true
 		for _, r := range part.Allow {
-			if (len(r.Peers) == 0 ||
-				slices.ContainsFunc(r.Peers, func(q Peer) bool { return m.isPeer(q, p.Namespace, peer) })) &&
-				(len(r.Ports) == 0 || slices.ContainsFunc(r.Ports, func(q Port) bool { return m.isPort(q, c) })) {
+			if m.ruleMatches(r, p.Namespace, c, peer) {
 				return true, true
 			}
 		}
 	}
 	return !isolated, isolated
+}
+
+func (m *model) ruleMatches(r Rule, namespace string, c connection, peer netip.Addr) bool {
+	isPeer := func(p Peer) bool { return m.isPeer(p, namespace, peer) }
+	isPort := func(p Port) bool { return m.isPort(p, c) }
+	return (len(r.Peers) == 0 || slices.ContainsFunc(r.Peers, isPeer)) &&
+		(len(r.Ports) == 0 || slices.ContainsFunc(r.Ports, isPort))
 }
 
 func (m *model) isPeer(p Peer, namespace string, a netip.Addr) bool {
@@ -290,7 +296,8 @@ func TestRulesEqualTheNaiveEvaluator(t *testing.T) {
 				if rules.Allows(c.protocol, c.from, c.to) != want {
 					t.Fatalf("seed %d: %v: want %v\n%v", seed, c, want, rules)
 				}
-				if total++; !want {
+				total++
+				if !want {
 					denied++
 				}
 			}

@@ -4,10 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
-	"runtime"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -154,11 +151,7 @@ func TestOtherAddressesOnTheBridgeDoNotBypassPolicies(t *testing.T) {
 			defer unix.Close(p.fd)
 			p.mark = byte(10*mark + i + 1)
 			p.send()
-			wait := silence
-			if open {
-				wait = patience
-			}
-			require.Equal(t, open, probe{fd: server, mark: p.mark}.answered(wait), to)
+			require.Equal(t, open, probe{fd: server, mark: p.mark}.answered(waitFor(open)), to)
 		}
 	}
 }
@@ -256,25 +249,11 @@ func TestNoPacketPassesDuringUpdates(t *testing.T) {
 	r.flow(addressesOf(web)[0], addressesOf(db)[0])
 	p := r.dial(connection{UDP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(db)[0], closedPort)})
 	defer unix.Close(p.fd)
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	var sent atomic.Int64
-	var sending sync.WaitGroup
-	sending.Go(func() {
-		for ; ctx.Err() == nil; sent.Add(1) {
-			p.send()
-		}
-	})
-	for i := range rounds(t, 3, 200) {
-		for before := sent.Load(); sent.Load() == before; {
-			runtime.Gosched()
-		}
+	p.flood(rounds(t, 3, 200), func(i int) {
 		changed := shop().Policies[0]
 		changed.Ingress.Allow[0].Ports[0].Number = uint16(1000 + i)
 		r.Sink().Policies.Set(changed)
 		r.settle()
-	}
-	cancel()
-	sending.Wait()
+	})
 	require.False(t, p.answered(silence))
 }

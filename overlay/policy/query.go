@@ -30,7 +30,8 @@ func newQuery(namespace string, peers []Peer) query {
 			q.spans = append(q.spans, p.Block.spans()...)
 			continue
 		}
-		if q.peers = append(q.peers, p); p.Namespaces == nil {
+		q.peers = append(q.peers, p)
+		if p.Namespaces == nil {
 			q.namespace = namespace
 		}
 	}

@@ -290,12 +290,18 @@ func (r *rig) dial(c connection) probe {
 
 func (p probe) send() { _ = unix.Sendto(p.fd, []byte{p.mark}, 0, sockaddr(p.to.Addr(), p.to.Port())) }
 
+// awaitInput returns when a socket has data, or after a time.
+func awaitInput(fd int, most time.Duration) {
+	_, _ = unix.Poll([]unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}}, int(most.Milliseconds()))
+}
+
 // answered waits for the byte of the server.
 func (p probe) answered(within time.Duration) bool {
 	data := make([]byte, 1)
-	for began := time.Now(); ; time.Sleep(5 * time.Millisecond) {
+	for began := time.Now(); ; awaitInput(p.fd, 5*time.Millisecond) {
 		for n := 1; n == 1; {
-			if n, _ = unix.Read(p.fd, data); n == 1 && data[0] == p.mark {
+			n, _ = unix.Read(p.fd, data)
+			if n == 1 && data[0] == p.mark {
 				return true
 			}
 		}

@@ -57,7 +57,8 @@ func planAll(stacks map[string]*stack, groups map[string]*group, known map[strin
 		}
 		plans[s.name], p.whole = p, false
 		named := slices.ContainsFunc(s.steps, p.hasPortsOfPeers)
-		if work += len(s.steps) * len(s.steps); named || work > planningWork || segments > mostSegments {
+		work += len(s.steps) * len(s.steps)
+		if named || work > planningWork || segments > mostSegments {
 			continue
 		}
 		if p.segments == nil {
@@ -90,7 +91,8 @@ func (p *plan) divide(steps []step) {
 	starts := map[Protocol][]int{0: {0}}
 	for _, s := range steps {
 		g := s.with
-		if starts[g.protocol] = append(starts[g.protocol], 0); g.first != 0 {
+		starts[g.protocol] = append(starts[g.protocol], 0)
+		if g.first != 0 {
 			starts[g.protocol] = append(starts[g.protocol], int(g.first), int(g.last)+1)
 		}
 	}

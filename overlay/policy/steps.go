@@ -100,7 +100,8 @@ func (d *draft) addClause(at direction, c clause, r ClusterRule) {
 	if at == ingress {
 		return
 	}
-	if names = d.addNamedSteps(c, pods, ports); len(names) > 0 && c.action != Accept {
+	names = d.addNamedSteps(c, pods, ports)
+	if len(names) > 0 && c.action != Accept {
 		d.steps[at] = append(d.steps[at], step{clause: c.failing(), with: grant{group: podsIn(unresolved)}})
 	}
 }

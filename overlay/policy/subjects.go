@@ -37,7 +37,8 @@ func (x *index) setClusterPolicy(p ClusterPolicy) {
 	x.deleteClusterPolicy(p)
 	x.clusterPolicies[p.Name], x.ordered, x.stale = &p, nil, true
 	if err := p.Validate(); err != nil {
-		x.faults[p.Name], x.troubled = err, true
+		x.faults[p.Name] = newProblem(codeInvalidPolicy, p.Name, err, "")
+		x.troubled = true
 	}
 }
 
@@ -81,7 +82,8 @@ func (x *index) deleteNode(n Node) {
 	}
 	delete(x.nodes, n.Name)
 	for _, a := range old.Addresses {
-		if x.nodesAt[a] = slices.DeleteFunc(x.nodesAt[a], func(n *Node) bool { return n == old }); len(x.nodesAt[a]) == 0 {
+		x.nodesAt[a] = slices.DeleteFunc(x.nodesAt[a], func(n *Node) bool { return n == old })
+		if len(x.nodesAt[a]) == 0 {
 			delete(x.nodesAt, a)
 		}
 	}

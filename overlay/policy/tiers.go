@@ -35,7 +35,8 @@ func (x *index) classifyTiers() {
 		c := &tierClass{direction: d, subjects: subjects, pod: pod}
 		for _, s := range subjects {
 			if x.clusterDrafts[s.policy] == nil {
-				if x.clusterDrafts[s.policy] = known[s.policy]; known[s.policy] == nil {
+				x.clusterDrafts[s.policy] = known[s.policy]
+				if known[s.policy] == nil {
 					x.clusterDrafts[s.policy] = newClusterDraft(s.policy)
 				}
 				x.clusterDrafts[s.policy].exceptions = 0
@@ -203,7 +204,8 @@ func (x *index) layer(r *Rules) {
 			if l.own == nil {
 				l.baseline = stackOf(t.baseline, false)
 			}
-			if l.admin = stackOf(t.admin, l != layers{}); l.admin == nil && l.baseline == nil {
+			l.admin = stackOf(t.admin, l != layers{})
+			if l.admin == nil && l.baseline == nil {
 				continue
 			}
 			if chains[d][l] == nil {

@@ -62,7 +62,8 @@ func (r *rig) connector() func(int) {
 			if err == nil {
 				err = disconnect(client)
 			}
-			if _ = unix.Close(server); err != nil {
+			_ = unix.Close(server)
+			if err != nil {
 				r.Fatal(err)
 			}
 		}

@@ -147,10 +147,7 @@ func TestDenyKeepsTheExemptions(t *testing.T) {
 func TestShutClosesThePodsOfClusterPolicies(t *testing.T) {
 	r := newRig(t, withTiers).wire(TCP, UDP)
 	r.enforce(guarded(ClusterRule{Action: Deny, Peers: podsOf(app("other"))}))
-	last := map[netip.Addr]Standing{}
-	for _, a := range slices.Concat(addressesOf(db), addressesOf(web)) {
-		last[a], _ = r.Standing(a)
-	}
+	last := r.standings(db, web)
 	r.stop()
 	r.must(nft.Flush(r.node))
 	r.start()
@@ -255,7 +252,9 @@ func TestNoPacketPassesWhileTiersChange(t *testing.T) {
 			server := r.socket(r.at[addressesOf(db)[0]], UDP, addressesOf(db)[0], dbPort+100)
 			defer unix.Close(server)
 			r.must(unix.SetNonblock(server, true))
-			r.flood(connection{UDP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(db)[0], dbPort+100)}, func(round int) {
+			p := r.dial(connection{UDP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(db)[0], dbPort+100)})
+			defer unix.Close(p.fd)
+			p.flood(rounds(t, 3, 10), func(round int) {
 				c := state(round + 1)
 				r.Sink().Pods.Set(c.Pods...)
 				r.Sink().ClusterPolicies.Set(c.ClusterPolicies...)
@@ -267,10 +266,8 @@ func TestNoPacketPassesWhileTiersChange(t *testing.T) {
 }
 
 // flood sends datagrams while it runs some updates.
-func (r *rig) flood(c connection, update func(round int)) {
-	p := r.dial(c)
-	defer unix.Close(p.fd)
-	ctx, cancel := context.WithCancel(r.Context())
+func (p probe) flood(updates int, update func(round int)) {
+	ctx, cancel := context.WithCancel(context.Background())
 	var sent atomic.Int64
 	var sending sync.WaitGroup
 	defer sending.Wait()
@@ -280,7 +277,7 @@ func (r *rig) flood(c connection, update func(round int)) {
 			p.send()
 		}
 	})
-	for round := range rounds(r.TB.(*testing.T), 3, 10) {
+	for round := range updates {
 		for before := sent.Load(); sent.Load() == before; {
 			runtime.Gosched()
 		}

@@ -74,11 +74,13 @@ func (m *model) decide(c connection, d direction) (r ruling) {
 	if pod.Name == "" {
 		return ruling{allowed: true}
 	}
-	if r.admin = m.firstRule(c, d, Admin, pod, peer); r.admin != nil && r.admin.action != Pass {
+	r.admin = m.firstRule(c, d, Admin, pod, peer)
+	if r.admin != nil && r.admin.action != Pass {
 		r.allowed = r.admin.action == Accept
 		return r
 	}
-	if r.allowed, r.isolated = m.passes(c, pod, peer, d); !r.isolated {
+	r.allowed, r.isolated = m.passes(c, pod, peer, d)
+	if !r.isolated {
 		r.baseline = m.firstRule(c, d, Baseline, pod, peer)
 		r.allowed = r.baseline == nil || r.baseline.action != Deny
 	}
