@@ -9,6 +9,36 @@ import (
 	"strconv"
 )
 
+// The compiler turns the objects of a cluster into the [Rules] of one node. These map each isolated pod IP, for each
+// direction, to a chain of allow rules. An allow rule is a port range and a peer set, which has the addresses that a
+// list of peers selects. For example, "pods with app=db accept TCP 5432 from app=web" becomes
+//
+//	10.1.0.2: ingress_4f…          the local database pod, and its chain
+//	  allow tcp 5432 with pods_9c…
+//	  deny the rest
+//	pods_9c…: 10.1.0.3 10.2.0.7    the web pods of all nodes
+//
+// Chains and peer sets are named by a digest of their definition. So pods and policies share equal ones, and a pod
+// that starts or stops usually changes only set elements.
+//
+// An [index] (compile_index.go) holds the objects, and notes what each change affects: stale means the chains, dirty
+// the peer sets at some addresses. [index.compile] then repeats only the affected steps:
+//
+//  1. Classify: group the local addresses by the policies that select them, and translate each of these policies into
+//     a [draft], whose peer sets are still queries (compile_draft.go).
+//  2. Admit: estimate the cost of each draft, and refuse those that exceed the limits (compile_budget.go). A refused
+//     policy still isolates its pods, but allows nothing.
+//  3. Isolate: build a chain for each class from its admitted drafts (compile_rules.go has the types).
+//  4. Fill the peer sets by running their queries, or edit them at the changed addresses (compile_query.go).
+//
+// Cluster policies take the same steps, but their rules are ordered and may also deny. The rules of one tier that apply
+// to a pod form a [tierChain] (compile_subjects.go, compile_tierrules.go), and the chain of the pod becomes: tier
+// Admin, then its own allow rules or else tier Baseline (compile_tiers.go). A packet would have to try each rule of a
+// long tier, so its result is also precomputed as a [portTree] (compile_porttree.go), which finds the range of the port
+// and then looks the peer up in sets that are derived from the peer sets (compile_setexpr.go).
+//
+// Whatever is invalid, unknown or too large fails closed: it may deny a connection, but never allows one.
+
 // A Cluster has all objects that affect the rules of a node.
 type Cluster struct {
 	Pods       []Pod
@@ -33,41 +63,41 @@ func indexOf(node string, c Cluster) *index {
 	return x
 }
 
-// fewAddresses is the number of changed addresses up to which a group is edited instead of selected again.
+// fewAddresses is the number of changed addresses up to which a peer set is edited instead of selected again.
 const fewAddresses = 512
 
 // compile returns the current rules. They share unchanged parts with the previous rules, and are the same pointer after
 // a change that does not concern this node.
 func (x *index) compile() *Rules {
-	next := &Rules{isolated: x.rules.isolated, groups: maps.Clone(x.rules.groups), refused: x.rules.refused}
+	next := &Rules{isolated: x.rules.isolated, sets: maps.Clone(x.rules.sets), refused: x.rules.refused}
 	if x.stale {
 		x.classify()
 		x.classifyTiers()
 	}
-	if x.stale || x.tallies > 0 {
+	if x.stale || x.costChanges > 0 {
 		refused := x.admit()
 		if !slices.Equal(refused, x.rules.refused) {
-			x.stale, x.troubled = true, true
+			x.stale, x.problemsStale = true, true
 		}
 		if !x.stale && len(x.plans) > 0 {
-			x.stale = !maps.Equal(x.afford(), x.afforded)
+			x.stale = !maps.Equal(x.partsInBudget(), x.inBudget)
 		}
 		if x.stale {
 			next = x.isolate(refused)
 		}
 	}
-	next.owners, next.captions = x.rules.owners, x.rules.captions
+	next.owners, next.comments = x.rules.owners, x.rules.comments
 	if x.stale {
 		next.owners = x.owners()
 	}
 	x.updateSets(next)
-	if x.stale || !maps.Equal(next.groups, x.rules.groups) {
+	if x.stale || !maps.Equal(next.sets, x.rules.sets) {
 		x.rules = next
 	}
 	if x.stale {
-		next.captions = x.captions()
+		next.comments = x.comments()
 	}
-	x.stale, x.dirty, x.tallies = false, nil, 0
+	x.stale, x.dirty, x.costChanges = false, nil, 0
 	return x.rules
 }
 
@@ -77,34 +107,34 @@ func (x *index) updateSets(next *Rules) {
 	slices.SortFunc(x.dirty, netip.Addr.Compare)
 	x.dirty = slices.Compact(x.dirty)
 	var derived []string
-	for name, g := range next.groups {
-		switch old := x.rules.groups[name]; {
+	for name, g := range next.sets {
+		switch old := x.rules.sets[name]; {
 		case g.query == nil:
-			next.groups[name] = cmp.Or(old, g)
-		case g.query.formula != nil:
+			next.sets[name] = cmp.Or(old, g)
+		case g.query.expr != nil:
 			derived = append(derived, name)
 		case old == nil || many:
-			next.groups[name] = x.fill(g.query)
+			next.sets[name] = x.fill(g.query)
 		default:
-			next.groups[name] = x.edit(old, func(members []netip.AddrPort, a netip.Addr) []netip.AddrPort {
+			next.sets[name] = x.edit(old, func(members []netip.AddrPort, a netip.Addr) []netip.AddrPort {
 				return x.appendMembers(members, old.query, a)
 			})
 		}
 	}
 	for _, name := range derived {
-		next.groups[name] = x.derive(next.groups[name].query, x.rules.groups[name], next.groups, many)
+		next.sets[name] = x.derive(next.sets[name].query, x.rules.sets[name], next.sets, many)
 	}
 }
 
 // A class has the local addresses that get the same chain in one direction.
 type class struct {
 	direction direction
-	drafts    []*draft // of the policies with exceptions for it
+	drafts    []*draft // of the policies with allow rules for it
 	pod       *Pod     // any of them, for its named ports
 	addresses []netip.Addr
 }
 
-// classify finds the policies of each isolated address, and the number of exceptions that each policy adds
+// classify finds the policies of each isolated address, and the number of allow rules that each policy adds
 // to the chains.
 func (x *index) classify() {
 	known, classes := x.drafts, map[string]*class{}
@@ -115,7 +145,7 @@ func (x *index) classify() {
 			if known[p] == nil {
 				x.drafts[p] = newDraft(p)
 			}
-			x.drafts[p].exceptions = 0
+			x.drafts[p].ruleCount = 0
 		}
 		return x.drafts[p]
 	}
@@ -138,12 +168,12 @@ func (x *index) classify() {
 	x.classes = slices.Collect(maps.Values(classes))
 	for _, c := range x.classes {
 		for _, d := range c.drafts {
-			d.exceptions += d.count(c.direction, c.pod)
+			d.ruleCount += d.count(c.direction, c.pod)
 		}
 	}
 }
 
-// selecting returns the policies with exceptions for a pod, by name. A nil pod has unknown labels, so each policy
+// selecting returns the policies with allow rules for a pod, by name. A nil pod has unknown labels, so each policy
 // may select it.
 func selecting(policies map[string]*Policy, pod *Pod, d direction) (found []*Policy, isolated bool) {
 	for _, p := range policies {
@@ -175,9 +205,9 @@ func (c *class) key(namespace string) string {
 	return string(key)
 }
 
-// isolate returns the chains of the local pods. The groups do not have their pods yet.
+// isolate returns the chains of the local pods. The peer sets do not have their pods yet.
 func (x *index) isolate(refused []refusal) *Rules {
-	r := &Rules{isolated: [directions]map[netip.Addr]*chain{{}, {}}, groups: map[string]*group{}, refused: refused}
+	r := &Rules{isolated: [directions]map[netip.Addr]*chain{{}, {}}, sets: map[string]*peerSet{}, refused: refused}
 	chains := map[string]*chain{}
 	for _, c := range x.classes {
 		chain := r.chainOf(c, chains)
@@ -189,44 +219,44 @@ func (x *index) isolate(refused []refusal) *Rules {
 	return r
 }
 
-// chainOf returns the chain of a class, and adds the groups that it needs. Classes with equal grants get the same one
-// of the chains.
+// chainOf returns the chain of a class, and adds the peer sets that it needs. Classes with equal allow rules get the
+// same one of the chains.
 func (r *Rules) chainOf(c *class, chains map[string]*chain) *chain {
-	var grants []grant
-	var authors []string
+	var allowRules []allowRule
+	var policies []string
 	for _, d := range c.drafts {
 		if !d.admitted {
 			continue
 		}
-		author := printable(d.policy.Namespace+"/"+d.policy.Name, 64)
-		for _, g := range d.grantsFor(c.direction, c.pod) {
-			grants = append(grants, g)
-			authors = append(authors, author)
-			if g.group != "" {
-				r.groups[g.group] = d.groups[g.group]
+		policy := printable(d.policy.Namespace+"/"+d.policy.Name, 64)
+		for _, g := range d.allowRulesFor(c.direction, c.pod) {
+			allowRules = append(allowRules, g)
+			policies = append(policies, policy)
+			if g.set != "" {
+				r.sets[g.set] = d.sets[g.set]
 			}
 		}
 	}
-	sorted := sortGrants(slices.Clone(grants))
+	sorted := sortAllowRules(slices.Clone(allowRules))
 	name := nameFor(c.direction.String(), fmt.Sprint(sorted))
 	if chains[name] == nil {
-		chains[name] = &chain{name: name, grants: sorted, authors: make(map[grant][]string, len(sorted))}
+		chains[name] = &chain{name: name, allowRules: sorted, policies: make(map[allowRule][]string, len(sorted))}
 	}
-	for i, g := range grants {
-		all := chains[name].authors
-		if at, found := slices.BinarySearch(all[g], authors[i]); !found {
-			all[g] = slices.Insert(all[g], at, authors[i])
+	for i, g := range allowRules {
+		all := chains[name].policies
+		if at, found := slices.BinarySearch(all[g], policies[i]); !found {
+			all[g] = slices.Insert(all[g], at, policies[i])
 		}
 	}
 	return chains[name]
 }
 
-func sortGrants(grants []grant) []grant {
-	slices.SortFunc(grants, func(a, b grant) int {
-		return cmp.Or(cmp.Compare(a.group, b.group), cmp.Compare(a.protocol, b.protocol), cmp.Compare(a.first, b.first),
+func sortAllowRules(allowRules []allowRule) []allowRule {
+	slices.SortFunc(allowRules, func(a, b allowRule) int {
+		return cmp.Or(cmp.Compare(a.set, b.set), cmp.Compare(a.protocol, b.protocol), cmp.Compare(a.first, b.first),
 			cmp.Compare(a.last, b.last))
 	})
-	return slices.Compact(grants)
+	return slices.Compact(allowRules)
 }
 
 // numbers returns the sorted numbers of a named port. Several containers of a pod may use a name.

@@ -8,16 +8,16 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// deny returns the verdict of a rule that denies a packet, in any chain of the way.
-func (w way) deny() nft.Expr { return nft.Goto(w.name("deny_" + w.direction.String())) }
+// deny returns the verdict of a rule that denies a packet, in any chain of the path.
+func (w packetPath) deny() nft.Expr { return nft.Goto(w.name("deny_" + w.direction.String())) }
 
 // forbid is like deny, but holds in spite of the audit mode of the pod's namespace. Set [chain].forbids with it.
-func (w way) forbid() nft.Expr { return nft.Goto(w.name("forbid_" + w.direction.String())) }
+func (w packetPath) forbid() nft.Expr { return nft.Goto(w.name("forbid_" + w.direction.String())) }
 
 // denial returns the rules before the drop of a denied packet. They accept the packets that no policy denies, and
 // the packets of the pods in a set of audit mode. They count and log the others.
-func (w way) denial(c Config, passing func(family) string) []nft.Rule {
-	rules := append([]nft.Rule{discovery(isIPv6(), neighbourSolicitation)}, related()...)
+func (w packetPath) denial(c Config, passing func(family) string) []nft.Rule {
+	rules := append([]nft.Rule{discovery(isIPv6(), neighborSolicitation)}, related()...)
 	for _, f := range families() {
 		rules = append(rules, rule("a pod to itself", nft.Accept(), f.only, nft.Has(nft.Status, statusDNAT),
 			nft.In(f.hairpins(), f.source, f.dest)))
@@ -27,27 +27,27 @@ func (w way) denial(c Config, passing func(family) string) []nft.Rule {
 			rules = append(rules, rule("audit mode", nft.Goto("pass_"+w.String()), f.only, nft.In(passing(f), pod)))
 		}
 	}
-	return append(rules, rule("count and log", nft.Jump(outcome{way: w}.String())))
+	return append(rules, rule("count and log", nft.Jump(outcome{packetPath: w}.String())))
 }
 
-// An outcome is the fate of a denied packet. The chain that counts and logs the packet has its name.
+// An outcome is what happens to a denied packet. The chain that counts and logs the packet has its name.
 type outcome struct {
-	way
+	packetPath
 	audited bool // it passes
 }
 
 func (o outcome) String() string {
 	if o.audited {
-		return "audited_" + o.way.String()
+		return "audited_" + o.packetPath.String()
 	}
-	return "denied_" + o.way.String()
+	return "denied_" + o.packetPath.String()
 }
 
 // original returns the outcome for the packets from the client. Replies share its counters and sets.
-func (o outcome) original() outcome { return outcome{way{direction: o.direction}, o.audited} }
+func (o outcome) original() outcome { return outcome{packetPath{direction: o.direction}, o.audited} }
 
 func (c Config) outcomes() (all []outcome) {
-	for _, w := range ways() {
+	for _, w := range packetPaths() {
 		all = append(all, outcome{w, false})
 		if c.Audit != nil {
 			all = append(all, outcome{w, true})
@@ -60,7 +60,7 @@ func (c Config) outcomes() (all []outcome) {
 func (l *layout) addDenials(c Config, add func(string, func() nft.Chain)) {
 	l.addAudit(c)
 	l.Counters = map[string]bool{}
-	for _, w := range ways() {
+	for _, w := range packetPaths() {
 		dropping := func(passing func(family) string) func() nft.Chain {
 			return func() nft.Chain { return nft.Chain{Rules: append(w.denial(c, passing), rule("denied", nft.Drop()))} }
 		}
@@ -79,7 +79,7 @@ func (l *layout) addDenials(c Config, add func(string, func() nft.Chain)) {
 			return chain
 		})
 		if o.audited {
-			add("pass_"+o.way.String(), func() nft.Chain {
+			add("pass_"+o.packetPath.String(), func() nft.Chain {
 				return nft.Chain{Rules: []nft.Rule{rule("count and log", nft.Jump(o.String())), rule("audited", nft.Accept())}}
 			})
 		}
@@ -145,13 +145,14 @@ func (l layout) without(lacks lack, c Config) layout {
 	return n
 }
 
-// write updates the table to want, with these doors. If the kernel cannot count or log, it removes that from want.
-func (k *kernel) write(w *nft.Conn, have nft.Table, want *layout, doors map[string]nft.Set) error {
+// write updates the table to want, with these sets of isolated ports. If the kernel cannot count or log, it removes
+// that from want.
+func (k *kernel) write(w *nft.Conn, have nft.Table, want *layout, isolatedPorts map[string]nft.Set) error {
 	if !maps.Equal(have.Counters, want.Counters) {
 		_ = k.totals.collect(w, want.rules) // the last values of the counters that end; a scrape reports the error
 		defer func() { _ = k.totals.collect(w, want.rules) }()
 	}
-	err := w.Repair(have, withSets(want.Table, doors))
+	err := w.Repair(have, withSets(want.Table, isolatedPorts))
 	if err == nil {
 		return nil
 	}
@@ -160,13 +161,13 @@ func (k *kernel) write(w *nft.Conn, have nft.Table, want *layout, doors map[stri
 		return err
 	}
 	*want = want.without(lacks, k.Config)
-	return w.Repair(have, withSets(want.Table, doors))
+	return w.Repair(have, withSets(want.Table, isolatedPorts))
 }
 
 // probe returns the least lack that explains why the kernel refuses tables, if there is one.
 func (k *kernel) probe(w *nft.Conn) lack {
 	a := netip.MustParseAddr("192.0.2.1")
-	sample := Compile(k.Node, closedCluster(k.Node, map[netip.Addr]Standing{a: {Ingress: true}}))
+	sample := Compile(k.Node, denyAllCluster(k.Node, map[netip.Addr]Standing{a: {Ingress: true}}))
 	for lacks := range lacksCounters + 1 {
 		switch err := w.Try(layout{lacks: lacks}.next(sample, k.Config).Table); {
 		case err == nil:
@@ -181,7 +182,7 @@ func (k *kernel) probe(w *nft.Conn) lack {
 // adapt makes the desired table fit a kernel that a write has found to have a lack.
 func (e *Enforcer) adapt(lacks lack) {
 	if lacks > e.want.lacks {
-		e.want, e.index.troubled = e.want.without(lacks, e.config), true
+		e.want, e.index.problemsStale = e.want.without(lacks, e.config), true
 		e.table.Replace(map[string]layout{e.config.table(): e.want})
 	}
 }

@@ -73,9 +73,9 @@ func outcomeNamed(name string) (outcome, bool) {
 	return outcome{}, false
 }
 
-// afterlife is the time for which a total outlasts the last pod of its namespace. It lets a scrape see the denials of a
+// retention is the time for which a total outlasts the last pod of its namespace. It lets a scrape see the denials of a
 // short-lived pod, and bridges the replacement of a pod.
-const afterlife = 2 * time.Minute
+const retention = 2 * time.Minute
 
 // totals has the sums of the kernel's counters by their names. Those start again with each new table, and end with
 // the isolation of their pods.
@@ -83,8 +83,8 @@ type totals map[string]*total
 
 type total struct {
 	Denials
-	last      uint64    // the value in the kernel
-	abandoned time.Time // since when neither the counter nor a pod exists; zero: one does
+	last        uint64    // the value in the kernel
+	unusedSince time.Time // since when neither the counter nor a pod exists; zero: one does
 }
 
 // collect adds the packets since its last call.
@@ -109,9 +109,9 @@ func (t *totals) add(counters map[string]uint64, r *Rules, now time.Time) {
 			(*t)[name] = &total{Denials: d}
 		}
 	}
-	inhabited := map[string]bool{}
+	hasPods := map[string]bool{}
 	for _, o := range cmp.Or(r, &Rules{}).owners {
-		inhabited[o.namespace] = true
+		hasPods[o.namespace] = true
 	}
 	for name, sum := range *t {
 		packets, exists := counters[name]
@@ -120,11 +120,11 @@ func (t *totals) add(counters map[string]uint64, r *Rules, now time.Time) {
 		}
 		sum.Packets, sum.last = sum.Packets+packets-sum.last, packets
 		switch {
-		case exists, inhabited[sum.Namespace], name == omittedCounter:
-			sum.abandoned = time.Time{}
-		case sum.abandoned.IsZero():
-			sum.abandoned = now
-		case now.Sub(sum.abandoned) >= afterlife:
+		case exists, hasPods[sum.Namespace], name == omittedCounter:
+			sum.unusedSince = time.Time{}
+		case sum.unusedSince.IsZero():
+			sum.unusedSince = now
+		case now.Sub(sum.unusedSince) >= retention:
 			delete(*t, name)
 		}
 	}

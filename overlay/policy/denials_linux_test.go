@@ -26,38 +26,38 @@ import (
 
 const logGroup = 77
 
-// A journal is a log that a test can read.
-type journal struct {
+// A logBuffer is a log that a test can read.
+type logBuffer struct {
 	mu   sync.Mutex
 	text strings.Builder
 }
 
-func (j *journal) Write(p []byte) (int, error) {
+func (j *logBuffer) Write(p []byte) (int, error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.text.Write(p)
 }
 
-func (j *journal) String() string {
+func (j *logBuffer) String() string {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.text.String()
 }
 
 // option switches the log of denied packets on.
-func (j *journal) option(c *Config) {
+func (j *logBuffer) option(c *Config) {
 	c.LogGroup, c.Log = logGroup, slog.New(slog.NewTextHandler(j, nil))
 }
 
-func (j *journal) await(t testing.TB, text string) {
+func (j *logBuffer) await(t testing.TB, text string) {
 	t.Helper()
 	require.EventuallyWithT(t, func(c *assert.CollectT) { assert.Contains(c, j.String(), text) }, patience, silence)
 }
 
-func (j *journal) awaitListener(t testing.TB) { j.await(t, "logging denied packets") }
+func (j *logBuffer) awaitListener(t testing.TB) { j.await(t, "logging denied packets") }
 
-// shoot sends datagrams, each to the next port, or all to one.
-func (r *rig) shoot(from, to netip.Addr, port uint16, count int, scan bool) {
+// sendUDP sends datagrams, each to the next port, or all to one.
+func (r *testNode) sendUDP(from, to netip.Addr, port uint16, count int, scan bool) {
 	r.port++
 	fd := r.socket(r.at[from], UDP, from, r.port)
 	defer unix.Close(fd)
@@ -70,7 +70,7 @@ func (r *rig) shoot(from, to netip.Addr, port uint16, count int, scan bool) {
 }
 
 // counted waits for exactly these counts.
-func (r *rig) counted(want ...Denials) {
+func (r *testNode) counted(want ...Denials) {
 	r.Helper()
 	require.EventuallyWithT(r, func(c *assert.CollectT) {
 		got, err := r.Denials()
@@ -88,20 +88,20 @@ func twoShops() Cluster {
 }
 
 func TestDeniedPacketsAreCounted(t *testing.T) {
-	r, c := newRig(t, ownNode).wire(), twoShops()
+	r, c := newTestNode(t, ownNode).wire(), twoShops()
 	r.enforce(c)
-	r.talks(addressesOf(web), addressesOf(db), dbPort)
+	r.udpFlows(addressesOf(web), addressesOf(db), dbPort)
 	for i := range families() {
-		r.shoot(addressesOf(outside)[i], addressesOf(db)[i], closedPort, 1, false)
-		r.shoot(addressesOf(web)[i], addressesOf(other)[i], closedPort, 2, false)
-		r.shoot(addressesOf(db)[i], addressesOf(outside)[i], closedPort, 3, false)
-		r.shoot(addressesOf(db)[i], gatewaysOf(db)[i], closedPort, 4, false)
+		r.sendUDP(addressesOf(outside)[i], addressesOf(db)[i], closedPort, 1, false)
+		r.sendUDP(addressesOf(web)[i], addressesOf(other)[i], closedPort, 2, false)
+		r.sendUDP(addressesOf(db)[i], addressesOf(outside)[i], closedPort, 3, false)
+		r.sendUDP(addressesOf(db)[i], gatewaysOf(db)[i], closedPort, 4, false)
 	}
 	want := []Denials{
 		{Namespace: "x", Packets: 2}, {Namespace: "y", Packets: 4}, {Namespace: "x", Egress: true, Packets: 14},
 	}
 	r.counted(want...)
-	require.True(t, r.read().Equal(withSets(r.desired(), r.doorSets())), "counts are not drift")
+	require.True(t, r.read().Equal(withSets(r.desired(), r.portSets())), "counts are not drift")
 
 	moved := twoShops()
 	moved.Pods[db].Name, moved.Policies[0].Ingress.Allow = "successor", nil
@@ -120,12 +120,12 @@ func TestDeniedPacketsAreCounted(t *testing.T) {
 		func() { r.enforce(Cluster{}) },
 		func() {
 			r.counted(want...) // the packets since the last read are lost with the table
-			r.must(nft.Flush(r.node))
+			r.must(nft.Flush(r.node.NS))
 			require.Eventually(t, func() bool { return r.read().Active }, patience, silence)
 		},
 	} {
 		before := r.inKernel("denied_ingress/x")
-		r.shoot(addressesOf(outside)[0], addressesOf(db)[0], closedPort, 5, false)
+		r.sendUDP(addressesOf(outside)[0], addressesOf(db)[0], closedPort, 5, false)
 		want[0].Packets += 5
 		require.Eventually(t, func() bool { return r.inKernel("denied_ingress/x") == before+5 }, patience, silence)
 		event()
@@ -135,8 +135,8 @@ func TestDeniedPacketsAreCounted(t *testing.T) {
 }
 
 // inKernel reads a counter without the enforcer's knowledge.
-func (r *rig) inKernel(counter string) uint64 {
-	w, err := nft.Open(r.node, familyINet, r.config.table())
+func (r *testNode) inKernel(counter string) uint64 {
+	w, err := nft.Open(r.node.NS, familyINet, r.config.table())
 	r.must(err)
 	defer w.Close()
 	all, err := w.Counters()
@@ -145,17 +145,17 @@ func (r *rig) inKernel(counter string) uint64 {
 }
 
 func TestDeniedPacketsAreLogged(t *testing.T) {
-	var log journal
-	r := newRig(t, log.option).wire()
+	var log logBuffer
+	r := newTestNode(t, log.option).wire()
 	r.enforce(Cluster{}) // starts connection tracking
-	talks := r.talks(addressesOf(farWeb), addressesOf(db), 300)
+	udpFlows := r.udpFlows(addressesOf(farWeb), addressesOf(db), 300)
 	r.enforce(shop())
 	log.awaitListener(t)
 	for i := range families() {
 		from, to := addressesOf(other)[i], addressesOf(db)[i]
-		r.shoot(from, to, closedPort, 3, false)
-		r.shoot(to, addressesOf(outside)[i], 53, 1, false)
-		require.False(t, talks[i].passes(server, silence))
+		r.sendUDP(from, to, closedPort, 3, false)
+		r.sendUDP(to, addressesOf(outside)[i], 53, 1, false)
+		require.False(t, udpFlows[i].passes(server, silence))
 		log.await(t, fmt.Sprintf("direction=egress from=%v from_pod=x/pod0 to=%v protocol=udp port=53\n",
 			to, addressesOf(outside)[i]))
 		log.await(t, fmt.Sprintf("direction=ingress from=%v from_pod=x/pod2 to=%v to_pod=x/pod0 protocol=udp port=256\n",
@@ -168,8 +168,8 @@ func TestDeniedPacketsAreLogged(t *testing.T) {
 }
 
 func TestAFloodDoesNotHideOtherClients(t *testing.T) {
-	var log journal
-	r := newRig(t, log.option).wire()
+	var log logBuffer
+	r := newTestNode(t, log.option).wire()
 	r.enforce(shop())
 	log.awaitListener(t)
 	const flood, portion = 2000, 100 // a portion fits into the kernel's queues
@@ -177,9 +177,9 @@ func TestAFloodDoesNotHideOtherClients(t *testing.T) {
 	for _, from := range []int{other, outside} { // the first one scans ports
 		for port := uint16(1000); port < 1000+flood; port += portion {
 			if from == other {
-				r.shoot(addressesOf(from)[0], addressesOf(db)[0], port, portion, true)
+				r.sendUDP(addressesOf(from)[0], addressesOf(db)[0], port, portion, true)
 			} else {
-				r.shoot(addressesOf(from)[0], addressesOf(db)[0], closedPort, portion, false)
+				r.sendUDP(addressesOf(from)[0], addressesOf(db)[0], closedPort, portion, false)
 			}
 			sent += portion
 			r.counted(Denials{Namespace: "x", Packets: sent})
@@ -205,33 +205,34 @@ func TestAFloodDoesNotHideOtherClients(t *testing.T) {
 }
 
 func TestAGroupInUseIsAProblem(t *testing.T) {
-	var log journal
-	r := newRig(t).wire(TCP, UDP)
+	var log logBuffer
+	r := newTestNode(t).wire(TCP, UDP)
 	r.stop()
-	var rival *nft.Listener
+	var otherListener *nft.Listener
 	r.must(r.node.Do(func() (err error) {
-		rival, err = nft.Listen(logGroup)
+		otherListener, err = nft.Listen(logGroup)
 		return err
 	}))
-	defer rival.Close()
+	defer otherListener.Close()
 	r.options = append(r.options, log.option)
 	r.start()
 	r.enforce(shop())
 	require.Eventually(t, func() bool { return len(r.Problems()) == 1 }, patience, silence)
-	require.ErrorContains(t, requireProblem(t, r.Enforcer, codeNotLogged, ""), "group 77 of nflog: another program uses it")
+	found := requireProblem(t, r.Enforcer, codeNotLogged, "")
+	require.ErrorContains(t, found, "group 77 of nflog: another program uses it")
 	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
 
-	rival.Close()
+	otherListener.Close()
 	log.awaitListener(t)
 	require.Empty(t, r.Problems())
-	r.shoot(addressesOf(db)[0], addressesOf(other)[0], 53, 1, false)
+	r.sendUDP(addressesOf(db)[0], addressesOf(other)[0], 53, 1, false)
 	log.await(t, "port=53")
 }
 
 // The options change in place, so the counters stay.
 func TestOptionsChangeWithoutAnotherTable(t *testing.T) {
-	r, rules := newRig(t), Compile("here", twoShops())
+	r, rules := newTestNode(t), Compile("here", twoShops())
 	r.stop()
 	audit := &Audit{Namespaces: []string{"x"}}
 	r.must(r.kernel.open(func(w *nft.Conn) (err error) {
@@ -251,13 +252,13 @@ func TestOptionsChangeWithoutAnotherTable(t *testing.T) {
 }
 
 func TestSavedRulesCountLogAndAudit(t *testing.T) {
-	var log journal
-	r, c := newRig(t, log.option, auditing("y")).wire(TCP, UDP), twoShops()
+	var log logBuffer
+	r, c := newTestNode(t, log.option, auditing("y")).wire(TCP, UDP), twoShops()
 	r.enforce(c)
 	log.awaitListener(t)
 	for i := range families() {
-		r.shoot(addressesOf(web)[i], addressesOf(other)[i], dbPort, 1, false)
-		r.shoot(addressesOf(outside)[i], addressesOf(db)[i], dbPort, 1, false)
+		r.sendUDP(addressesOf(web)[i], addressesOf(other)[i], dbPort, 1, false)
+		r.sendUDP(addressesOf(outside)[i], addressesOf(db)[i], dbPort, 1, false)
 	}
 	require.Eventually(t, func() bool { return strings.Count(log.String(), "port=255") >= 4 }, patience, silence)
 	r.stop()
@@ -277,8 +278,8 @@ func TestSavedRulesCountLogAndAudit(t *testing.T) {
 
 // The plugin takes the addresses of a pod without policies out of the table.
 func TestPurgeLeavesNothingOfAnAuditedPod(t *testing.T) {
-	var log journal
-	r := newRig(t, log.option, auditing("x"))
+	var log logBuffer
+	r := newTestNode(t, log.option, auditing("x"))
 	r.enforce(shop())
 	r.stop()
 	r.must(r.kernel.open(func(w *nft.Conn) error { return w.Purge(addressesOf(db)[0].AsSlice()) }))
@@ -301,10 +302,10 @@ func TestGuestWithoutCounters(t *testing.T) {
 }
 
 // enforceWithout requires that policies and audit mode hold in a guest that lacks modules, also after a restart.
-func enforceWithout(t *testing.T, code string) *rig {
+func enforceWithout(t *testing.T, code string) *testNode {
 	testenv.InGuest(t)
-	var log journal
-	r := newRig(t, routed, log.option, auditing("y")).wire(TCP, UDP)
+	var log logBuffer
+	r := newTestNode(t, routed, log.option, auditing("y")).wire(TCP, UDP)
 	for range 2 {
 		r.restart(r.options...)
 		r.enforce(twoShops())
@@ -321,13 +322,13 @@ func enforceWithout(t *testing.T, code string) *rig {
 
 // BenchmarkDenied sends datagrams that the node drops: to one port, and to a new port each time.
 func BenchmarkDenied(b *testing.B) {
-	node := func(name string, scan bool, options ...func(*Config)) contender {
-		r := newRig(b, options...).wire()
+	node := func(name string, scan bool, options ...func(*Config)) variant {
+		r := newTestNode(b, options...).wire()
 		r.enforce(shop())
 		from, to := addressesOf(other)[0], addressesOf(db)[0]
 		fd, port := r.socket(r.at[from], UDP, from, dbPort), uint16(closedPort)
 		b.Cleanup(func() { _ = unix.Close(fd) })
-		return contender{name, func(int) {
+		return variant{name, func(int) {
 			for range burst {
 				if scan {
 					port = max(port+1, closedPort)

@@ -37,7 +37,7 @@ func (f family) clientLimits() string { return familyLimits + f.suffix }
 func (o outcome) recent(f family) string { return "logged_" + o.original().String() + f.suffix }
 
 // connection returns the fields with the client, the server, the protocol and the port.
-func (w way) connection(f family) []nft.Field {
+func (w packetPath) connection(f family) []nft.Field {
 	if w.replies {
 		return []nft.Field{f.dest, f.source, nft.Protocol, w.port()}
 	}
@@ -90,8 +90,8 @@ func (e *Enforcer) startLog(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	var lost atomic.Uint64
-	inherited := e.omitted() // from an earlier enforcer
-	running.Go(func() { e.reportOmitted(ctx, inherited, &lost) })
+	earlier := e.omitted() // from an earlier enforcer
+	running.Go(func() { e.reportOmitted(ctx, earlier, &lost) })
 	running.Go(func() {
 		for ctx.Err() == nil {
 			if err := e.listen(ctx, &lost); err != nil {
@@ -108,7 +108,7 @@ func (e *Enforcer) startLog(ctx context.Context) (stop func()) {
 }
 
 func (e *Enforcer) noteUnlogged(err error) {
-	e.change(func() { e.unlogged, e.index.troubled = err, true })
+	e.change(func() { e.unlogged, e.index.problemsStale = err, true })
 }
 
 // listen logs the packets of the group, and adds up the lost ones.

@@ -14,7 +14,7 @@ import (
 )
 
 func TestCountersNameTheirNamespace(t *testing.T) {
-	for _, o := range []outcome{{way{direction: ingress}, false}, {way{direction: egress}, true}} {
+	for _, o := range []outcome{{packetPath{direction: ingress}, false}, {packetPath{direction: egress}, true}} {
 		for _, namespace := range []string{"", "shop-1", "a_2f", "A/b \"%\n\xff"} {
 			name := counterName(o, namespace)
 			require.Regexp(t, `^[a-z0-9_/-]+$`, name)
@@ -33,7 +33,7 @@ func TestCountersNameTheirNamespace(t *testing.T) {
 func TestTotalsRiseUntilTheNamespaceHasLeft(t *testing.T) {
 	const name = "denied_ingress/x"
 	var sums totals
-	now, inhabited := time.Unix(1, 0), Compile("here", shop())
+	now, hasPods := time.Unix(1, 0), Compile("here", shop())
 	step := func(after time.Duration, r *Rules, counters map[string]uint64, want uint64) {
 		t.Helper()
 		now = now.Add(after)
@@ -42,13 +42,13 @@ func TestTotalsRiseUntilTheNamespaceHasLeft(t *testing.T) {
 		require.Equal(t, want, sums[name].Packets)
 	}
 	step(0, nil, map[string]uint64{name: 5, "foreign": 1}, 5) // of an earlier enforcer
-	step(0, inhabited, map[string]uint64{name: 7}, 7)
-	step(0, inhabited, map[string]uint64{name: 2}, 9) // a new table
-	step(0, inhabited, nil, 9)                        // the pods are not isolated
-	step(time.Hour, inhabited, nil, 9)
-	step(0, inhabited, map[string]uint64{name: 3}, 12)
+	step(0, hasPods, map[string]uint64{name: 7}, 7)
+	step(0, hasPods, map[string]uint64{name: 2}, 9) // a new table
+	step(0, hasPods, nil, 9)                        // the pods are not isolated
+	step(time.Hour, hasPods, nil, 9)
+	step(0, hasPods, map[string]uint64{name: 3}, 12)
 	step(time.Hour, &Rules{}, nil, 12)
-	step(afterlife-1, &Rules{}, nil, 12)
+	step(retention-1, &Rules{}, nil, 12)
 	sums.add(nil, &Rules{}, now.Add(1))
 	require.Empty(t, sums)
 }

@@ -28,4 +28,14 @@
 //
 // The package identifies pods by their addresses, and does not detect forged ones. docs/policy.md and
 // docs/cluster-policy.md have the semantics, limits and costs.
+//
+// # Files
+//
+// The prefix of a file names its job, for tests too:
+//
+//   - objects*.go has the input: pods, namespaces, policies and their validation.
+//   - compile*.go turns objects into [Rules], without I/O. compile.go begins with an overview.
+//   - enforce*.go has the [Enforcer]. It lays the rules out as nftables tables, writes them and repairs them.
+//   - explain*.go evaluates one connection, and finds the reasons for its verdict.
+//   - denials*.go counts and logs denied packets, and has audit mode.
 package policy

@@ -49,7 +49,7 @@ func (e *Enforcer) WatchProblems(ctx context.Context, changed func()) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-e.news:
+		case <-e.problemsChanged:
 			changed()
 		}
 	}
@@ -57,10 +57,10 @@ func (e *Enforcer) WatchProblems(ctx context.Context, changed func()) {
 
 // noteProblems updates the problems after a change of the index.
 func (e *Enforcer) noteProblems() {
-	if !e.index.troubled {
+	if !e.index.problemsStale {
 		return
 	}
-	e.index.troubled = false
+	e.index.problemsStale = false
 	problems := slices.Collect(maps.Values(e.index.invalid))
 	problems = slices.AppendSeq(problems, maps.Values(e.index.faults))
 	for _, r := range e.index.rules.refused {
@@ -73,7 +73,7 @@ func (e *Enforcer) noteProblems() {
 	slices.SortFunc(problems, byText)
 	if slices.CompareFunc(problems, e.problems, byText) != 0 {
 		e.problems = problems
-		wait.Notify(e.news)
+		wait.Notify(e.problemsChanged)
 	}
 }
 

@@ -21,13 +21,13 @@ import (
 // It returns an error if a pod or a named port does not exist, or if the ends do not have a family in common.
 func Explain(c Cluster, q Question) (Explanation, error) {
 	views := map[string]*index{}
-	e := explainer{Question: q, known: indexOf("", c), simulate: func(i inquiry) (Decision, error) {
-		node := i.pod.site()
+	e := explainer{Question: q, known: indexOf("", c), simulate: func(ev evaluation) (Decision, error) {
+		node := ev.pod.nodeName()
 		if views[node] == nil {
 			views[node] = indexOf(node, c)
 		}
-		i.index = views[node]
-		return i.try()
+		ev.index = views[node]
+		return ev.try()
 	}}
 	return e.explain()
 }
@@ -48,12 +48,12 @@ func (e *Enforcer) Explain(q Question, others ...Pod) (Explanation, error) {
 }
 
 // predict releases the lock while it compiles: the policies of another node must not delay the rules of this one.
-func (e *Enforcer) predict(i inquiry) (Decision, error) {
-	c := e.index.excerpt(i.pod, i.peer)
+func (e *Enforcer) predict(ev evaluation) (Decision, error) {
+	c := e.index.excerpt(ev.pod, ev.peer)
 	e.mu.Unlock()
 	defer e.mu.Lock()
-	i.index = indexOf(i.pod.site(), c)
-	return i.try()
+	ev.index = indexOf(ev.pod.nodeName(), c)
+	return ev.try()
 }
 
 // An explainer answers one question.
@@ -63,13 +63,13 @@ type explainer struct {
 	enforced bool   // the rules of known are in force on its node
 	others   []Pod
 
-	simulate func(inquiry) (Decision, error) // calls try with an index for the node of the pod
+	simulate func(evaluation) (Decision, error) // calls try with an index for the node of the pod
 	notes    []string
 }
 
 // excerpt returns the objects that affect a connection on the node of a pod.
-func (x *index) excerpt(pod, peer party) (c Cluster) {
-	for _, p := range []party{pod, peer} {
+func (x *index) excerpt(pod, peer endpoint) (c Cluster) {
+	for _, p := range []endpoint{pod, peer} {
 		if p.pod != nil {
 			c.Pods = append(c.Pods, *p.pod)
 		}
@@ -114,8 +114,8 @@ func (e *explainer) explain() (Explanation, error) {
 		from, to := pair[0], pair[1]
 		c := Connection{
 			From: from.End, To: to.End, Port: formatPort(protocol, port),
-			Egress:  e.decide(inquiry{direction: egress, pod: from, peer: to, protocol: protocol, port: port}),
-			Ingress: e.decide(inquiry{direction: ingress, pod: to, peer: from, protocol: protocol, port: port}),
+			Egress:  e.decide(evaluation{direction: egress, pod: from, peer: to, protocol: protocol, port: port}),
+			Ingress: e.decide(evaluation{direction: ingress, pod: to, peer: from, protocol: protocol, port: port}),
 		}
 		c.Verdict = c.Egress.Verdict.and(c.Ingress.Verdict)
 		whole.Verdict, whole.Connections = whole.Verdict.and(c.Verdict), append(whole.Connections, c)
@@ -125,7 +125,7 @@ func (e *explainer) explain() (Explanation, error) {
 }
 
 // pairs returns the ends for each family.
-func (e *explainer) pairs(from, to party) (pairs [][2]party, _ error) {
+func (e *explainer) pairs(from, to endpoint) (pairs [][2]endpoint, _ error) {
 	if e.Family != 0 && e.Family != 4 && e.Family != 6 {
 		return nil, fmt.Errorf("family %d: is not known; use 4 or 6", e.Family)
 	}
@@ -136,7 +136,7 @@ func (e *explainer) pairs(from, to party) (pairs [][2]party, _ error) {
 		a, aHas := from.in(family)
 		b, bHas := to.in(family)
 		if aHas && bHas {
-			pairs = append(pairs, [2]party{a, b})
+			pairs = append(pairs, [2]endpoint{a, b})
 		}
 	}
 	switch {
@@ -151,122 +151,122 @@ func (e *explainer) pairs(from, to party) (pairs [][2]party, _ error) {
 }
 
 // exempt returns the decision for a direction that the rules do not see, or that cannot be judged.
-func (e *explainer) exempt(i inquiry) (Decision, bool) {
-	pod, peer := i.pod, i.peer
+func (e *explainer) exempt(ev evaluation) (Decision, bool) {
+	pod, peer := ev.pod, ev.peer
 	verdict, reason, sameNode := Allowed, "", peer.HostNetwork && peer.Node != "" && peer.Node == pod.Node
 	switch {
 	case pod.HostNetwork && pod.Name != "":
 		reason = "policies do not apply to a pod with hostNetwork"
 	case pod.HostNetwork:
 		reason = "policies do not apply to a node"
-	case pod.isStranger() && pod.Node == "":
+	case pod.isUnknownPod() && pod.Node == "":
 		verdict, reason = Unknown, "the address is in the Pod CIDRs, and its pod is not known"
-	case pod.isStranger():
+	case pod.isUnknownPod():
 		verdict, reason = Unknown, fmt.Sprintf("the pod of node %s at this address is not known", pod.Node)
 	case !pod.isPod():
 		reason = "the address does not belong to a known pod, so policies do not apply"
 	case !peer.HostNetwork && pod.Namespace == peer.Namespace && pod.Name == peer.Name:
 		reason = "a pod always reaches itself, also through a Service"
-	case sameNode && i.direction == ingress:
+	case sameNode && ev.direction == ingress:
 		reason = "a node always reaches its own pods"
 	case sameNode && !e.OwnNode:
 		reason = "policies do not apply to connections from a pod to its own node"
-	case e.isEnforced(i):
-	case peer.isStranger() || pod.pod == nil:
+	case e.isEnforced(ev):
+	case peer.isUnknownPod() || pod.pod == nil:
 		verdict, reason = Unknown, "the labels of a pod are not known"
 	}
 	return Decision{Verdict: verdict, Reason: reason}, reason != ""
 }
 
 // isEnforced reports whether the rules in force judge a direction.
-func (e *explainer) isEnforced(i inquiry) bool {
-	return e.enforced && e.known.local[i.pod.Address] && i.peer.Address.IsValid()
+func (e *explainer) isEnforced(ev evaluation) bool {
+	return e.enforced && e.known.local[ev.pod.Address] && ev.peer.Address.IsValid()
 }
 
-func (e *explainer) decide(i inquiry) Decision {
-	if d, exempt := e.exempt(i); exempt {
+func (e *explainer) decide(ev evaluation) Decision {
+	if d, exempt := e.exempt(ev); exempt {
 		return d
 	}
-	i.audit = e.Audit
-	if e.isEnforced(i) {
-		i.index = e.known
-		return i.decision()
+	ev.audit = e.Audit
+	if e.isEnforced(ev) {
+		ev.index = e.known
+		return ev.decision()
 	}
-	d, err := e.simulate(i)
+	d, err := e.simulate(ev)
 	if err != nil {
 		return Decision{Verdict: Unknown, Reason: err.Error()}
 	}
 	d.Predicted = e.enforced
-	if d.Predicted && i.pod.Node != e.known.node {
-		e.note("%v is predicted: only the node of %s has the budget, the settings and the rules that apply", i.direction,
-			i.pod.short())
+	if d.Predicted && ev.pod.Node != e.known.node {
+		e.note("%v is predicted: only the node of %s has the budget, the settings and the rules that apply", ev.direction,
+			ev.pod.short())
 	}
-	if i.peer.HostNetwork && (i.peer.Node == "" || i.pod.Node == "") && d.Verdict != Allowed &&
-		(i.direction == ingress || !e.OwnNode) {
-		e.note("this holds for different nodes; %v is allowed if both ends are on one node", i.direction)
+	if ev.peer.HostNetwork && (ev.peer.Node == "" || ev.pod.Node == "") && d.Verdict != Allowed &&
+		(ev.direction == ingress || !e.OwnNode) {
+		e.note("this holds for different nodes; %v is allowed if both ends are on one node", ev.direction)
 	}
 	return d
 }
 
 // try changes and compiles its index. If the peer lacks an address, it does so for each that the rules distinguish.
-func (i inquiry) try() (Decision, error) {
-	if !i.pod.at.IsValid() {
-		free := i.free(i.pod, nil, i.peer.at)
+func (ev evaluation) try() (Decision, error) {
+	if !ev.pod.at.IsValid() {
+		free := ev.free(ev.pod, nil, ev.peer.at)
 		if len(free) == 0 {
-			return Decision{}, errNoRoom(i.pod)
+			return Decision{}, errNoFreeAddress(ev.pod)
 		}
-		i.pod.at = free[0]
+		ev.pod.at = free[0]
 	}
-	i.place(i.pod)
-	if i.peer.at.IsValid() {
-		i.compile()
-		return i.decision(), nil
+	ev.place(ev.pod)
+	if ev.peer.at.IsValid() {
+		ev.compile()
+		return ev.decision(), nil
 	}
-	candidates := i.free(i.peer, i.borders(), i.pod.at)
+	candidates := ev.free(ev.peer, ev.boundaries(), ev.pod.at)
 	if len(candidates) == 0 {
-		return Decision{}, errNoRoom(i.peer)
+		return Decision{}, errNoFreeAddress(ev.peer)
 	}
 	seen := map[Verdict]netip.Addr{}
 	for _, a := range slices.Backward(candidates) {
-		i.peer.at = a
-		i.place(i.peer)
-		i.compile()
-		seen[i.verdict()] = a
+		ev.peer.at = a
+		ev.place(ev.peer)
+		ev.compile()
+		seen[ev.verdict()] = a
 		if len(seen) > 1 {
 			v := slices.Sorted(maps.Keys(seen))
 			return Decision{}, fmt.Errorf("it depends on the address of %s: %s at %v, %s at %v",
-				i.peer.short(), v[0], seen[v[0]], v[1], seen[v[1]])
+				ev.peer.short(), v[0], seen[v[0]], v[1], seen[v[1]])
 		}
 	}
-	return i.decision(), nil
+	return ev.decision(), nil
 }
 
-func errNoRoom(p party) error {
+func errNoFreeAddress(p endpoint) error {
 	return errors.New(p.short() + " cannot have " + p.place() + ", because these are taken")
 }
 
 // place gives a pod its node and its address in the index.
-func (i inquiry) place(p party) {
+func (ev evaluation) place(p endpoint) {
 	if p.pod == nil {
 		return
 	}
 	pod := *p.pod
-	pod.Node = p.site()
+	pod.Node = p.nodeName()
 	if !slices.Contains(pod.Addresses, p.at) {
 		pod.Addresses = []netip.Addr{p.at}
 	}
-	i.setPod(pod)
+	ev.setPod(pod)
 }
 
-// borders returns the addresses at which the rules for the pod may change their verdict.
-func (i inquiry) borders() (borders []netip.Addr) {
+// boundaries returns the addresses at which the rules for the pod may change their verdict.
+func (ev evaluation) boundaries() (boundaries []netip.Addr) {
 	add := func(prefixes ...netip.Prefix) {
 		for _, p := range prefixes {
-			borders = append(borders, nft.RangeOf(p).First, nft.RangeOf(p).Last.Next())
+			boundaries = append(boundaries, nft.RangeOf(p).First, nft.RangeOf(p).Last.Next())
 		}
 	}
-	for _, c := range i.candidates() {
-		if c.invalid != nil || i.portMisses(c.ports) != nil {
+	for _, c := range ev.candidates() {
+		if c.invalid != nil || ev.portMisses(c.ports) != nil {
 			continue
 		}
 		for _, p := range c.peers {
@@ -276,32 +276,32 @@ func (i inquiry) borders() (borders []netip.Addr) {
 			}
 		}
 	}
-	for _, n := range i.nodes {
+	for _, n := range ev.nodes {
 		for _, a := range n.Addresses {
-			if i.peer.HostNetwork {
-				borders = append(borders, a, a.Next())
+			if ev.peer.HostNetwork {
+				boundaries = append(boundaries, a, a.Next())
 			}
 		}
 	}
-	return borders
+	return boundaries
 }
 
 // free returns an address that an end may have from the start of each of its ranges on, and from each border on.
-func (i inquiry) free(p party, borders []netip.Addr, taken netip.Addr) (found []netip.Addr) {
+func (ev evaluation) free(p endpoint, boundaries []netip.Addr, taken netip.Addr) (found []netip.Addr) {
 	for _, s := range p.spans {
-		borders = append(borders, s.First)
+		boundaries = append(boundaries, s.First)
 	}
 	ofNodes := map[netip.Addr]bool{}
-	for _, n := range i.nodes {
+	for _, n := range ev.nodes {
 		for _, a := range n.Addresses {
 			ofNodes[a] = !p.HostNetwork
 		}
 	}
 	isTaken := func(a netip.Addr) bool {
-		namespace, owner := i.owner(a)
+		namespace, owner := ev.owner(a)
 		return a == taken || ofNodes[a] || owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
 	}
-	for _, a := range borders {
+	for _, a := range boundaries {
 		for a.IsValid() && (a.IsUnspecified() || a == netip.IPv6Loopback() || isTaken(a)) {
 			a = a.Next()
 		}
@@ -338,7 +338,7 @@ func (e *Enforcer) Isolated() []IsolatedPod {
 		if !rules.isolates(a) {
 			continue
 		}
-		owner := x.partyAt(a)
+		owner := x.endpointAt(a)
 		if n := slices.IndexFunc(pods, func(p IsolatedPod) bool {
 			return p.Namespace == owner.Namespace && p.Name == owner.Name
 		}); n >= 0 {
@@ -346,7 +346,7 @@ func (e *Enforcer) Isolated() []IsolatedPod {
 			continue
 		}
 		owner.at = a
-		names := func(d direction) []string { return inquiry{index: x, direction: d, pod: owner}.policyNames() }
+		names := func(d direction) []string { return evaluation{index: x, direction: d, pod: owner}.policyNames() }
 		pods = append(pods, IsolatedPod{
 			owner.Namespace, owner.Name, []netip.Addr{a}, names(ingress), names(egress), e.config.Audit.lifts(rules, a, false),
 		})

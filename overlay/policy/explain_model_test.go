@@ -36,7 +36,7 @@ func (m *model) expected(c connection, d direction) Decision {
 	if r.allowed {
 		want.Verdict = Allowed
 	}
-	for i, found := range []*clause{r.admin, r.baseline} {
+	for i, found := range []*sourceRule{r.admin, r.baseline} {
 		if found == nil {
 			continue
 		}

@@ -11,44 +11,44 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// An inquiry is one direction of a connection, on the node of its pod. The verdict comes from the compiled rules.
+// An evaluation is one direction of a connection, on the node of its pod. The verdict comes from the compiled rules.
 // They merge and share the rules of policies, so the reasons come from a second look at the policies.
-type inquiry struct {
+type evaluation struct {
 	*index
 	direction direction
-	pod, peer party
+	pod, peer endpoint
 	protocol  Protocol
 	port      uint16
 	audit     *Audit
 }
 
-func (i inquiry) ends() (from netip.Addr, to netip.AddrPort) {
-	from, server := i.direction.sides(i.pod.at, i.peer.at) // the exchange is its own inverse
-	return from, netip.AddrPortFrom(server, i.port)
+func (ev evaluation) ends() (from netip.Addr, to netip.AddrPort) {
+	from, server := ev.direction.sides(ev.pod.at, ev.peer.at) // the exchange is its own inverse
+	return from, netip.AddrPortFrom(server, ev.port)
 }
 
-func (i inquiry) clauseIn(tier Tier) (clause, bool) {
-	from, to := i.ends()
-	return i.clusterRule(i.direction, tier, i.protocol, from, to)
+func (ev evaluation) ruleIn(tier Tier) (sourceRule, bool) {
+	from, to := ev.ends()
+	return ev.clusterRule(ev.direction, tier, ev.protocol, from, to)
 }
 
-func (i inquiry) verdict() Verdict {
-	if from, to := i.ends(); i.rules.passes(i.direction, i.protocol, from, to) {
+func (ev evaluation) verdict() Verdict {
+	if from, to := ev.ends(); ev.rules.passes(ev.direction, ev.protocol, from, to) {
 		return Allowed
 	}
-	c, found := i.clauseIn(Admin)
-	if i.audit.lifts(i.rules, i.pod.at, found && c.action == Deny) {
+	c, found := ev.ruleIn(Admin)
+	if ev.audit.lifts(ev.rules, ev.pod.at, found && c.action == Deny) {
 		return Audited
 	}
 	return Denied
 }
 
 // isolating returns the policies of its namespace that isolate the pod, by name.
-func (i inquiry) isolating() (found []*Policy) {
-	namespace, pod := i.owner(i.pod.at)
-	for _, name := range slices.Sorted(maps.Keys(i.policies[namespace])) {
-		p := i.policies[namespace][name]
-		if _, isolated := selecting(map[string]*Policy{name: p}, pod, i.direction); isolated {
+func (ev evaluation) isolating() (found []*Policy) {
+	namespace, pod := ev.owner(ev.pod.at)
+	for _, name := range slices.Sorted(maps.Keys(ev.policies[namespace])) {
+		p := ev.policies[namespace][name]
+		if _, isolated := selecting(map[string]*Policy{name: p}, pod, ev.direction); isolated {
 			found = append(found, p)
 		}
 	}
@@ -56,12 +56,12 @@ func (i inquiry) isolating() (found []*Policy) {
 }
 
 // policyNames returns the policies that apply to an isolated pod, in the order of evaluation.
-func (i inquiry) policyNames() (names []string) {
-	if i.rules.isolated[i.direction][i.pod.at] == nil {
+func (ev evaluation) policyNames() (names []string) {
+	if ev.rules.isolated[ev.direction][ev.pod.at] == nil {
 		return nil
 	}
-	namespace, pod := i.owner(i.pod.at)
-	subjects, isolating := i.subjects(namespace, pod, i.direction), i.isolating()
+	namespace, pod := ev.owner(ev.pod.at)
+	subjects, isolating := ev.subjects(namespace, pod, ev.direction), ev.isolating()
 	add := func(tier Tier) {
 		for _, s := range subjects {
 			if s.policy.tier() == tier {
@@ -79,11 +79,11 @@ func (i inquiry) policyNames() (names []string) {
 	return names
 }
 
-func (i inquiry) decision() Decision {
-	d, all := Decision{Verdict: i.verdict()}, i.candidates()
+func (ev evaluation) decision() Decision {
+	d, all := Decision{Verdict: ev.verdict()}, ev.candidates()
 	reachable := all // the rules that could have allowed the connection
 	decides := func(tier Tier) bool {
-		c, found := i.clauseIn(tier)
+		c, found := ev.ruleIn(tier)
 		if !found {
 			return false
 		}
@@ -96,41 +96,41 @@ func (i inquiry) decision() Decision {
 			reachable = slices.Concat(all[:n], later)
 			return false
 		}
-		d.Rule, d.Reason = &ref, fmt.Sprintf("%s by %s", c.action, ref.describe(i.direction))
+		d.Rule, d.Reason = &ref, fmt.Sprintf("%s by %s", c.action, ref.describe(ev.direction))
 		if c.closed {
-			d.Reason += ", which fails closed: " + i.whyClosed(all[n])
+			d.Reason += ", which fails closed: " + ev.whyClosed(all[n])
 		}
 		reachable = reachable[:len(reachable)-len(all[n:])] // an earlier Pass has not removed any of these
 		return true
 	}
-	switch isolating := i.isolating(); {
+	switch isolating := ev.isolating(); {
 	case decides(Admin):
 	case len(isolating) > 0:
 		reachable = slices.DeleteFunc(slices.Clone(reachable), func(c candidate) bool { return c.Tier == Baseline })
-		i.byPolicies(&d, isolating, all)
+		ev.byPolicies(&d, isolating, all)
 	case decides(Baseline):
 	case len(all) > 0:
-		d.Reason = fmt.Sprintf("no NetworkPolicy isolates %s for %v, and no cluster rule denies it", i.pod.short(),
-			i.direction)
+		d.Reason = fmt.Sprintf("no NetworkPolicy isolates %s for %v, and no cluster rule denies it", ev.pod.short(),
+			ev.direction)
 	default:
-		d.Reason = fmt.Sprintf("no policy isolates %s for %v", i.pod.short(), i.direction)
+		d.Reason = fmt.Sprintf("no policy isolates %s for %v", ev.pod.short(), ev.direction)
 	}
 	if d.Verdict != Allowed {
-		d.Nearest, d.Mismatches = i.nearest(reachable, d.Rule != nil && d.Rule.Tier == Admin)
+		d.Nearest, d.Mismatches = ev.nearest(reachable, d.Rule != nil && d.Rule.Tier == Admin)
 	}
 	return d
 }
 
 // byPolicies adds the reasons for a pod that the policies of its namespace isolate.
-func (i inquiry) byPolicies(d *Decision, isolating []*Policy, all []candidate) {
+func (ev evaluation) byPolicies(d *Decision, isolating []*Policy, all []candidate) {
 	for _, p := range isolating {
 		d.Isolating = append(d.Isolating, p.Namespace+"/"+p.Name)
 	}
-	n := slices.IndexFunc(all, func(c candidate) bool { return c.Tier == "" && i.misses(c) == nil })
-	isolated := fmt.Sprintf("%s is isolated by NetworkPolicy %s", i.pod.short(), enumerate(d.Isolating))
-	switch _, pod := i.owner(i.pod.at); {
+	n := slices.IndexFunc(all, func(c candidate) bool { return c.Tier == "" && ev.misses(c) == nil })
+	isolated := fmt.Sprintf("%s is isolated by NetworkPolicy %s", ev.pod.short(), enumerate(d.Isolating))
+	switch _, pod := ev.owner(ev.pod.at); {
 	case d.Verdict == Allowed && n >= 0:
-		d.Rule, d.Reason = &all[n].RuleRef, "by "+all[n].describe(i.direction)
+		d.Rule, d.Reason = &all[n].RuleRef, "by "+all[n].describe(ev.direction)
 	case d.Verdict == Allowed:
 		d.Reason = isolated + ", and each possible address of the peer matches a rule"
 	case pod == nil:
@@ -138,7 +138,7 @@ func (i inquiry) byPolicies(d *Decision, isolating []*Policy, all []candidate) {
 	case slices.ContainsFunc(all, func(c candidate) bool { return c.Tier == "" }):
 		d.Reason = isolated + ", and no rule allows the connection"
 	default:
-		d.Reason = fmt.Sprintf("%s, without any rule for %v", isolated, i.direction)
+		d.Reason = fmt.Sprintf("%s, without any rule for %v", isolated, ev.direction)
 	}
 }
 
@@ -156,16 +156,16 @@ type candidate struct {
 }
 
 // candidates returns the rules for the pod in the order of evaluation.
-func (i inquiry) candidates() []candidate {
-	namespace, pod := i.owner(i.pod.at)
+func (ev evaluation) candidates() []candidate {
+	namespace, pod := ev.owner(ev.pod.at)
 	byTier := map[Tier][]candidate{}
-	for _, s := range i.subjects(namespace, pod, i.direction) {
+	for _, s := range ev.subjects(namespace, pod, ev.direction) {
 		p := s.policy
 		head := ClusterPolicy{Name: p.Name, Tier: p.Tier, Namespaces: p.Namespaces, Pods: p.Pods, Unsupported: p.Unsupported}
-		for n, r := range p.rules(i.direction) {
+		for n, r := range p.rules(ev.direction) {
 			c := candidate{
 				RuleRef: RuleRef{p.tier(), p.Name, n, r.Name, r.Action}, cluster: p, ports: r.Ports,
-				invalid: cmp.Or(head.Validate(), r.validate()), refused: i.refusalOf("", p.Name, true), doubtful: !s.sure,
+				invalid: cmp.Or(head.Validate(), r.validate()), refused: ev.refusalOf("", p.Name, true), doubtful: !s.sure,
 			}
 			for _, peer := range r.Peers {
 				c.addPeer(peer)
@@ -173,12 +173,12 @@ func (i inquiry) candidates() []candidate {
 			byTier[c.Tier] = append(byTier[c.Tier], c)
 		}
 	}
-	for _, p := range i.isolating() {
-		for n, r := range p.isolation(i.direction).Allow {
+	for _, p := range ev.isolating() {
+		for n, r := range p.isolation(ev.direction).Allow {
 			byTier[""] = append(byTier[""], candidate{
 				RuleRef: RuleRef{Policy: p.Namespace + "/" + p.Name, Index: n, Action: Accept}, namespace: p.Namespace,
 				peers: r.Peers, ports: r.Ports, doubtful: pod == nil,
-				invalid: cmp.Or(p.Pods.validate(), r.validate()), refused: i.refusalOf(p.Namespace, p.Name, false),
+				invalid: cmp.Or(p.Pods.validate(), r.validate()), refused: ev.refusalOf(p.Namespace, p.Name, false),
 			})
 		}
 	}
@@ -197,8 +197,8 @@ func (c *candidate) addPeer(p ClusterPeer) {
 	}
 }
 
-func (i inquiry) refusalOf(namespace, name string, cluster bool) error {
-	for _, r := range i.rules.refused {
+func (ev evaluation) refusalOf(namespace, name string, cluster bool) error {
+	for _, r := range ev.rules.refused {
 		if r.cluster == cluster && r.namespace == namespace && r.name == name {
 			return r.problem()
 		}
@@ -206,7 +206,7 @@ func (i inquiry) refusalOf(namespace, name string, cluster bool) error {
 	return nil
 }
 
-func (i inquiry) whyClosed(c candidate) string {
+func (ev evaluation) whyClosed(c candidate) string {
 	if err := cmp.Or(c.invalid, c.refused); err != nil {
 		return err.Error()
 	}
@@ -240,13 +240,13 @@ func weigh(misses []miss) (sum int) {
 }
 
 // nearest returns the rule with Accept, or also with Pass, that comes closest. The first one wins among equals.
-func (i inquiry) nearest(rules []candidate, orPass bool) (ref *RuleRef, mismatches []Mismatch) {
+func (ev evaluation) nearest(rules []candidate, orPass bool) (ref *RuleRef, mismatches []Mismatch) {
 	var least []miss
 	for _, c := range rules {
 		if c.Action != Accept && (c.Action != Pass || !orPass && c.Tier != Baseline) {
 			continue
 		}
-		if misses := i.misses(c); misses != nil && (least == nil || weigh(misses) < weigh(least)) {
+		if misses := ev.misses(c); misses != nil && (least == nil || weigh(misses) < weigh(least)) {
 			ref, least = &c.RuleRef, misses
 		}
 	}
@@ -257,32 +257,32 @@ func (i inquiry) nearest(rules []candidate, orPass bool) (ref *RuleRef, mismatch
 }
 
 // misses returns nil if a rule is in force and matches.
-func (i inquiry) misses(c candidate) []miss {
+func (ev evaluation) misses(c candidate) []miss {
 	if c.invalid != nil { // its peers and ports may not have a meaning
 		return missed(medium+slight, "invalid", "the rule is omitted: %v", c.invalid)
 	}
-	found := slices.Concat(i.peerMisses(c), i.portMisses(c.ports))
+	found := slices.Concat(ev.peerMisses(c), ev.portMisses(c.ports))
 	if c.refused != nil {
 		found = append(found, missed(slight, "budget", "%v", c.refused)...)
 	}
 	if c.doubtful {
 		found = append(found, missed(slight, "unknown", "the node has not received the labels of %s or of its namespace",
-			i.pod.short())...)
+			ev.pod.short())...)
 	}
 	return found
 }
 
-func (i inquiry) portMisses(ports []Port) []miss {
-	_, to := i.ends()
-	_, server := i.owner(to.Addr())
+func (ev evaluation) portMisses(ports []Port) []miss {
+	_, to := ev.ends()
+	_, server := ev.owner(to.Addr())
 	var listed []string
 	otherProtocol := false
 	for _, p := range ports {
-		same := cmp.Or(p.Protocol, i.protocol) == i.protocol && i.protocol != icmp
-		number := p.Number == 0 || p.Number <= i.port && i.port <= max(p.Number, p.End)
+		same := cmp.Or(p.Protocol, ev.protocol) == ev.protocol && ev.protocol != icmp
+		number := p.Number == 0 || p.Number <= ev.port && ev.port <= max(p.Number, p.End)
 		if p.Name != "" {
 			number = server != nil && slices.Contains(
-				server.numbers(Port{Name: p.Name, Protocol: cmp.Or(p.Protocol, i.protocol)}), i.port)
+				server.numbers(Port{Name: p.Name, Protocol: cmp.Or(p.Protocol, ev.protocol)}), ev.port)
 		}
 		if same && number {
 			return nil
@@ -293,12 +293,12 @@ func (i inquiry) portMisses(ports []Port) []miss {
 	switch {
 	case len(ports) == 0:
 		return nil
-	case i.protocol == icmp:
+	case ev.protocol == icmp:
 		return missed(small, "protocol", "the rule has %s, and only a rule without ports matches ICMP", enumerate(listed))
 	case otherProtocol:
-		return missed(slight, "protocol", "the rule has %s, not %s", enumerate(listed), formatPort(i.protocol, i.port))
+		return missed(slight, "protocol", "the rule has %s, not %s", enumerate(listed), formatPort(ev.protocol, ev.port))
 	}
-	return missed(small, "port", "the rule has %s, not %s", enumerate(listed), formatPort(i.protocol, i.port))
+	return missed(small, "port", "the rule has %s, not %s", enumerate(listed), formatPort(ev.protocol, ev.port))
 }
 
 func describePort(p Port, server *Pod) string {
@@ -324,17 +324,17 @@ func describePort(p Port, server *Pod) string {
 }
 
 // peerMisses returns the mismatches of the nearest peer.
-func (i inquiry) peerMisses(c candidate) (least []miss) {
+func (ev evaluation) peerMisses(c candidate) (least []miss) {
 	var all [][]miss
 	for _, p := range c.peers {
 		if p.Block != nil {
-			all = append(all, i.blockMisses(p.Block))
+			all = append(all, ev.blockMisses(p.Block))
 		} else {
-			all = append(all, i.podMisses(p, c.namespace))
+			all = append(all, ev.podMisses(p, c.namespace))
 		}
 	}
 	for _, s := range c.nodes {
-		all = append(all, i.nodeMisses(s))
+		all = append(all, ev.nodeMisses(s))
 	}
 	if len(all) == 0 {
 		return nil
@@ -342,10 +342,10 @@ func (i inquiry) peerMisses(c candidate) (least []miss) {
 	return slices.MinFunc(all, func(a, b []miss) int { return cmp.Compare(weigh(a), weigh(b)) })
 }
 
-func (i inquiry) blockMisses(b *Block) []miss {
-	possible := i.peer.spans
-	if i.peer.Address.IsValid() {
-		possible = []nft.Range{{First: i.peer.Address, Last: i.peer.Address}}
+func (ev evaluation) blockMisses(b *Block) []miss {
+	possible := ev.peer.spans
+	if ev.peer.Address.IsValid() {
+		possible = []nft.Range{{First: ev.peer.Address, Last: ev.peer.Address}}
 	}
 	overlaps := func(s nft.Range) bool {
 		return slices.ContainsFunc(possible, func(p nft.Range) bool { return !p.Last.Less(s.First) && !s.Last.Less(p.First) })
@@ -354,29 +354,29 @@ func (i inquiry) blockMisses(b *Block) []miss {
 	case len(kept) > 0 && slices.Equal(nft.Merge(slices.Concat(kept, possible)), nft.Merge(slices.Clone(kept))):
 		return nil
 	case slices.ContainsFunc(kept, overlaps):
-		return missed(medium, "unknown", "the address of %s may be outside the block %v", i.peer.short(), b.Prefix)
+		return missed(medium, "unknown", "the address of %s may be outside the block %v", ev.peer.short(), b.Prefix)
 	case overlaps(nft.RangeOf(b.Prefix)):
 		holes := slices.DeleteFunc(slices.Clone(b.Except), func(p netip.Prefix) bool { return !overlaps(nft.RangeOf(p)) })
-		return missed(small, "except", "the block %v excepts %s, which has %s", b.Prefix, enumerate(holes), i.peer.place())
+		return missed(small, "except", "the block %v excepts %s, which has %s", b.Prefix, enumerate(holes), ev.peer.place())
 	}
-	return missed(distant, "address", "the block %v does not have %s", b.Prefix, i.peer.place())
+	return missed(distant, "address", "the block %v does not have %s", b.Prefix, ev.peer.place())
 }
 
-func (i inquiry) podMisses(p Peer, ofPolicy string) (found []miss) {
-	namespace, pod := i.owner(i.peer.at)
+func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
+	namespace, pod := ev.owner(ev.peer.at)
 	switch {
-	case pod == nil && i.peer.isPod():
-		return missed(medium, "unknown", "the node has not received %s with its address from the API yet", i.peer.short())
-	case pod == nil && i.peer.HostNetwork:
+	case pod == nil && ev.peer.isPod():
+		return missed(medium, "unknown", "the node has not received %s with its address from the API yet", ev.peer.short())
+	case pod == nil && ev.peer.HostNetwork:
 		return missed(foreign, "address", "selectors of pods do not match %s, which has the address of a node; "+
-			"use a block of addresses", i.peer.short())
-	case pod == nil && i.direction == egress && i.peer.at.IsPrivate(): // perhaps a Service before the selected pods
-		return missed(medium, "address", "the rule selects pods, and %s does not belong to a known pod", i.peer.place())
+			"use a block of addresses", ev.peer.short())
+	case pod == nil && ev.direction == egress && ev.peer.at.IsPrivate(): // perhaps a Service before the selected pods
+		return missed(medium, "address", "the rule selects pods, and %s does not belong to a known pod", ev.peer.place())
 	case pod == nil:
-		return missed(foreign, "address", "the rule selects pods, and %s does not belong to a known pod", i.peer.place())
+		return missed(foreign, "address", "the rule selects pods, and %s does not belong to a known pod", ev.peer.place())
 	}
-	switch labels, known := i.namespaces[namespace]; {
-	case i.reaches(&query{namespace: ofPolicy}, p, namespace):
+	switch labels, known := ev.namespaces[namespace]; {
+	case ev.reaches(&query{namespace: ofPolicy}, p, namespace):
 	case p.Namespaces == nil:
 		found = missed(medium, "namespace", "the rule selects only pods of the namespace %s, because it lacks a "+
 			"namespaceSelector, and the peer is in %s", ofPolicy, namespace)
@@ -391,11 +391,11 @@ func (i inquiry) podMisses(p Peer, ofPolicy string) (found []miss) {
 	return found
 }
 
-func (i inquiry) nodeMisses(s Selector) []miss {
-	found := missed(foreign, "address", "the rule selects nodes, and %s does not belong to a known node", i.peer.place())
-	for _, name := range slices.Sorted(maps.Keys(i.nodes)) {
-		switch n := i.nodes[name]; {
-		case !slices.Contains(plain(n.Addresses), i.peer.at):
+func (ev evaluation) nodeMisses(s Selector) []miss {
+	found := missed(foreign, "address", "the rule selects nodes, and %s does not belong to a known node", ev.peer.place())
+	for _, name := range slices.Sorted(maps.Keys(ev.nodes)) {
+		switch n := ev.nodes[name]; {
+		case !slices.Contains(normalize(n.Addresses), ev.peer.at):
 		case s.matches(n.Labels):
 			return nil
 		default:

@@ -137,7 +137,7 @@ type Policy struct {
 	Ingress, Egress *Isolation // nil: the policy does not affect this direction
 }
 
-// Isolation denies the connections in one direction, with exceptions.
+// Isolation denies the connections in one direction, except those that its rules allow.
 type Isolation struct{ Allow []Rule }
 
 // A Rule matches connections with any of its peers to any of its ports.
@@ -191,7 +191,7 @@ func (p Protocol) String() string {
 }
 
 // Validate returns the first fault of a policy. A fault never allows a connection: an invalid rule is omitted,
-// and a policy with invalid Pods isolates its whole namespace without exceptions.
+// and a policy with invalid Pods isolates its whole namespace and allows nothing.
 func (p Policy) Validate() error {
 	if err := p.Pods.validate(); err != nil {
 		return fmt.Errorf("policy %s/%s isolates all pods of its namespace: %w", p.Namespace, p.Name, err)

@@ -1,15 +1,11 @@
 package policy
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"net"
 	"net/netip"
 	"os"
-	"os/exec"
-	"strconv"
-	"sync"
 	"testing"
 	"time"
 
@@ -17,47 +13,33 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 const (
-	patience = time.Minute
+	patience = rig.Patience
 	silence  = 30 * time.Millisecond // for denied packets; a slow machine cannot make a test fail
 )
 
-// A rig is a node with an enforcer. It does not run other programs, so it works in guests.
-type rig struct {
+// A testNode is a node with an enforcer. It does not run other programs, so it works in guests.
+type testNode struct {
 	testing.TB
 	*Enforcer
-	node    *netns.NS
-	at      map[netip.Addr]*netns.NS
+	node    *rig.Host
+	at      map[netip.Addr]*rig.Host
 	engine  *reconcile.Engine
 	stop    func()
 	options []func(*Config)
 	port    uint16 // the last source port; a reused one could match a tracked connection
 }
 
-func (r *rig) must(errs ...error) {
+func (r *testNode) must(errs ...error) {
 	r.Helper()
-	require.NoError(r, errors.Join(errs...))
-}
-
-func (r *rig) namespace() *netns.NS {
-	ns, err := netns.New()
-	r.must(err)
-	r.Cleanup(func() { _ = ns.Close() })
-	return ns
-}
-
-func (r *rig) conn(ns *netns.NS) *nl.Conn {
-	c, err := nl.OpenIn(ns)
-	r.must(err)
-	r.Cleanup(c.Close)
-	return c
+	rig.Must(r, errs...)
 }
 
 func ownNode(c *Config) { c.OwnNode = true }
@@ -65,16 +47,15 @@ func ownNode(c *Config) { c.OwnNode = true }
 // routed gives each local host a link of its own in place of a port, like the plugin ptp.
 func routed(c *Config) { c.Bridge = "" }
 
-func newRig(t testing.TB, options ...func(*Config)) *rig {
-	testenv.NetAdmin(t)
-	r := &rig{TB: t, at: map[netip.Addr]*netns.NS{}, port: 1024, options: options}
-	r.node = r.namespace()
+func newTestNode(t testing.TB, options ...func(*Config)) *testNode {
+	r := &testNode{TB: t, at: map[netip.Addr]*rig.Host{}, port: 1024, options: options}
+	r.node = rig.NewHost(t)
 	r.start()
 	return r
 }
 
 // start runs a new enforcer. Its engine observes the kernel only after events.
-func (r *rig) start() {
+func (r *testNode) start() {
 	var err error
 	config := Config{Node: "here", Bridge: "br0", NetNS: r.node.Path()}
 	for _, change := range r.options {
@@ -82,35 +63,23 @@ func (r *rig) start() {
 	}
 	r.Enforcer, err = New(config)
 	r.must(err)
-	r.engine, err = reconcile.New(reconcile.Options{
-		Targets: r.Targets(), Resync: -1, Coalesce: -1, BackoffMin: time.Millisecond, BackoffMax: 50 * time.Millisecond,
-	})
-	r.must(err)
-	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error)
-	go func() { ended <- r.engine.Run(ctx) }()
-	go func() { ended <- r.Watch(ctx, r.engine.Trigger) }()
-	r.stop = sync.OnceFunc(func() {
-		cancel()
-		r.must(<-ended, <-ended)
-	})
-	r.Cleanup(r.stop)
+	r.engine, r.stop = rig.Start(r, reconcile.Options{
+		Targets: r.Targets(), Coalesce: -1, BackoffMin: time.Millisecond, BackoffMax: 50 * time.Millisecond,
+	}, r.Watch)
 }
 
-func (r *rig) settle() {
+func (r *testNode) settle() {
 	r.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	defer cancel()
-	r.must(r.engine.Wait(ctx))
+	rig.Settle(r, r.engine)
 }
 
-func (r *rig) enforce(c Cluster) {
+func (r *testNode) enforce(c Cluster) {
 	r.Helper()
 	r.Sink().replace(c)
 	r.settle()
 }
 
-func (r *rig) read() (have nft.Table) {
+func (r *testNode) read() (have nft.Table) {
 	r.must(r.kernel.open(func(w *nft.Conn) (err error) {
 		have, err = w.Read()
 		return err
@@ -118,31 +87,24 @@ func (r *rig) read() (have nft.Table) {
 	return have
 }
 
-// desired returns the table that the enforcer wants, without doors. The engine may run meanwhile.
-func (r *rig) desired() nft.Table {
+// desired returns the table that the enforcer wants, without the isolated ports. The engine may run meanwhile.
+func (r *testNode) desired() nft.Table {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.want.Table
 }
 
-// doorSets returns the sets of the doors that the enforcer has found. The engine may run meanwhile.
-func (r *rig) doorSets() map[string]nft.Set {
+// portSets returns the sets of the isolated ports that the enforcer has found. The engine may run meanwhile.
+func (r *testNode) portSets() map[string]nft.Set {
 	r.kernel.mu.Lock()
 	defer r.kernel.mu.Unlock()
-	return r.kernel.doors.sets()
+	return r.kernel.isolatedPorts.sets()
 }
 
 // run runs a program on the node.
-func (r *rig) run(tool string, args ...string) string {
+func (r *testNode) run(tool string, args ...string) string {
 	r.Helper()
-	var out []byte
-	command := exec.Command(testenv.Tool(r, tool), args...)
-	err := r.node.Do(func() (err error) {
-		out, err = command.CombinedOutput()
-		return err
-	})
-	require.NoError(r, err, "%s", out)
-	return string(out)
+	return r.node.Exec("", tool, args...)
 }
 
 func gatewaysOf(host int) []netip.Addr {
@@ -155,55 +117,45 @@ func subnetOf(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()
 func linkLocalOf(host int) netip.Addr { return netip.MustParseAddr(fmt.Sprint("fe80::", 2+host)) }
 
 // wire adds the hosts, with servers on all ports.
-func (r *rig) wire(protocols ...Protocol) *rig {
+func (r *testNode) wire(protocols ...Protocol) *testNode {
 	testenv.Kernel(r, testenv.Bridge, testenv.Veth)
-	node := r.conn(r.node)
-	for _, key := range []string{"net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"} {
-		_, err := node.SetSysctl(key, "1")
-		r.must(err)
-	}
-	var bridge *netlink.Bridge
+	r.node.Forward()
 	for host := range hosts {
+		bridge := fmt.Sprint("br", host/localHosts*localHosts)
+		gateways := append(gatewaysOf(host), linkLocalOf(-1))
 		bridged := r.config.Bridge != "" || host >= localHosts
 		if host%localHosts == 0 && bridged {
-			bridge = &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{
-				Name: fmt.Sprint("br", host), HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, byte(host)},
-			}}
-			r.must(node.AddLink(bridge))
-			r.configure(node, bridge, append(gatewaysOf(host), linkLocalOf(-1)))
+			r.must(r.node.Conn.AddLink(&netlink.Bridge{LinkAttrs: netlink.LinkAttrs{
+				Name: bridge, HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, byte(host)},
+			}}))
+			r.configure(r.node, bridge, gateways)
 		}
-		pod, name := r.conn(r.namespace()), "port"+strconv.Itoa(host)
-		eth0 := &netlink.Veth{
-			LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: name, PeerNamespace: netlink.NsFd(r.node.Fd()),
-		}
-		r.must(pod.AddLink(eth0))
-		port, err := node.Link(name)
-		r.must(err)
+		pod, name := rig.NewHost(r), fmt.Sprint("port", host)
+		r.node.Veth(name, pod, "eth0")
+		node, port := r.node.Conn, r.node.Link(name)
 		if bridged {
-			r.must(node.SetMaster(port, bridge), node.SetBridgePort(port, nl.BridgePort{Hairpin: true}), node.SetUp(port))
+			r.must(node.SetMaster(port, r.node.Link(bridge)))
+			r.must(node.SetBridgePort(port, nl.BridgePort{Hairpin: true}))
+			r.node.Up(name)
 		} else {
-			r.configure(node, port, append(gatewaysOf(host), linkLocalOf(-1)))
+			r.configure(r.node, name, gateways)
 			for _, a := range addressesOf(host) {
 				r.must(node.AddRoute(&netlink.Route{LinkIndex: port.Attrs().Index, Dst: netlink.NewIPNet(a.AsSlice())}))
 			}
 		}
-		r.configure(pod, eth0, append(addressesOf(host), linkLocalOf(host)))
-		for _, gateway := range gatewaysOf(host) {
-			r.must(pod.AddRoute(&netlink.Route{Gw: gateway.AsSlice()}))
-		}
-		r.serve(pod.NS(), protocols)
+		r.configure(pod, "eth0", append(addressesOf(host), linkLocalOf(host)))
+		pod.Gateways(gateways[0].String(), gateways[1].String())
+		r.serve(pod, protocols)
 	}
 	r.serve(r.node, protocols)
 	return r
 }
 
-func (r *rig) configure(c *nl.Conn, link netlink.Link, addresses []netip.Addr) {
-	r.must(c.SetNoLinkLocal(link), c.SetUp(link))
+func (r *testNode) configure(h *rig.Host, link string, addresses []netip.Addr) {
+	r.must(h.Conn.SetNoLinkLocal(h.Link(link)))
 	for _, a := range addresses {
-		r.at[a] = c.NS()
-		r.must(c.ReplaceAddr(link, &netlink.Addr{
-			IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(subnetOf(a).Bits(), a.BitLen())}, Flags: unix.IFA_F_NODAD,
-		}))
+		r.at[a] = h
+		h.Up(link, netip.PrefixFrom(a, subnetOf(a).Bits()).String())
 	}
 }
 
@@ -212,7 +164,7 @@ func sockaddr(a netip.Addr, port uint16) unix.Sockaddr {
 	return &unix.SockaddrInet6{Addr: a.As16(), Port: int(port)}
 }
 
-func (r *rig) socket(ns *netns.NS, protocol Protocol, a netip.Addr, port uint16) (fd int) {
+func (r *testNode) socket(ns *rig.Host, protocol Protocol, a netip.Addr, port uint16) (fd int) {
 	kind := unix.SOCK_STREAM
 	if protocol == UDP {
 		kind = unix.SOCK_DGRAM
@@ -221,7 +173,7 @@ func (r *rig) socket(ns *netns.NS, protocol Protocol, a netip.Addr, port uint16)
 		fd, err = unix.Socket(unix.AF_INET6, kind|unix.SOCK_CLOEXEC, int(protocol))
 		return err
 	}))
-	if !ns.Equal(r.node) {
+	if ns != r.node {
 		r.must(unix.BindToDevice(fd, "eth0")) // for link-local addresses
 	}
 	r.must(unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_BROADCAST, 1), unix.Bind(fd, sockaddr(a, port)))
@@ -229,7 +181,7 @@ func (r *rig) socket(ns *netns.NS, protocol Protocol, a netip.Addr, port uint16)
 }
 
 // serve sends a byte for each datagram and connection.
-func (r *rig) serve(ns *netns.NS, protocols []Protocol) {
+func (r *testNode) serve(ns *rig.Host, protocols []Protocol) {
 	for _, protocol := range protocols {
 		for _, port := range ports {
 			fd := r.socket(ns, protocol, netip.IPv6Unspecified(), port)
@@ -276,7 +228,7 @@ type probe struct {
 	mark byte // of datagrams; replies to earlier marks do not count
 }
 
-func (r *rig) dial(c connection) probe {
+func (r *testNode) dial(c connection) probe {
 	r.port++
 	p := probe{c, r.socket(r.at[c.from], c.protocol, c.from, r.port), 0}
 	r.must(unix.SetNonblock(p.fd, true))
@@ -315,7 +267,7 @@ func (p probe) answered(within time.Duration) bool {
 }
 
 // require tries all connections at once.
-func (r *rig) require(all []connection, allowed func(connection) bool) {
+func (r *testNode) require(all []connection, allowed func(connection) bool) {
 	r.Helper()
 	probes := map[bool][]probe{}
 	for _, c := range all {
@@ -333,7 +285,7 @@ func (r *rig) require(all []connection, allowed func(connection) bool) {
 }
 
 // reach requires an outcome for TCP and UDP between each pair of addresses.
-func (r *rig) reach(allowed bool, from, to []netip.Addr, port uint16) {
+func (r *testNode) reach(allowed bool, from, to []netip.Addr, port uint16) {
 	r.Helper()
 	var all []connection
 	for i, a := range to {

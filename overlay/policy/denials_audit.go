@@ -37,7 +37,8 @@ func (a *Audit) covers(namespace string) bool {
 	return a != nil && (a.All || slices.Contains(a.Namespaces, namespace))
 }
 
-// lifts reports whether a denial for the local pod at an address is only audited. forbidden is true for [way.forbid].
+// lifts reports whether a denial for the local pod at an address is only audited. forbidden is true for
+// [packetPath.forbid].
 func (a *Audit) lifts(r *Rules, pod netip.Addr, forbidden bool) bool {
 	o := r.owners[pod]
 	return o.delivered && a.covers(o.namespace) && (a.All || !forbidden)
@@ -64,7 +65,7 @@ func (a *Audit) enforced(last map[netip.Addr]Standing) map[netip.Addr]Standing {
 }
 
 // endAudit takes the pods that k.Audit does not cover out of the audit mode of an earlier enforcer. That would
-// otherwise last as long as the source is away.
+// otherwise last as long as the source is unreachable.
 func (k *kernel) endAudit(last map[netip.Addr]Standing) error {
 	if k.Audit != nil && k.Audit.All {
 		return nil
@@ -85,7 +86,7 @@ func (k *kernel) endAudit(last map[netip.Addr]Standing) error {
 
 // narrow is endAudit for one pair of sets. The counter of a pod names its namespace.
 func (a *Audit) narrow(w *nft.Conn, d direction, f family, last map[netip.Addr]Standing) error {
-	counters, err := w.Elements(outcome{way{direction: d}, true}.String() + f.suffix)
+	counters, err := w.Elements(outcome{packetPath{direction: d}, true}.String() + f.suffix)
 	if err != nil {
 		return err
 	}

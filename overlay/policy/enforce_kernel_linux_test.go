@@ -21,23 +21,23 @@ import (
 
 func tableFor(c Cluster) layout { return layout{}.next(Compile("here", c), Config{Bridge: "br0"}) }
 
-// skeleton returns all objects but the elements. A rule that is written again has another handle.
-func (r *rig) skeleton() []nft.Object {
-	all, err := nft.Objects(r.node)
+// withoutElements returns all objects but the elements. A rule that is written again has another handle.
+func (r *testNode) withoutElements() []nft.Object {
+	all, err := nft.Objects(r.node.NS)
 	r.must(err)
 	return slices.DeleteFunc(all, func(o nft.Object) bool { return o.Kind == nft.KindElement })
 }
 
 func TestCheckKernelLeavesNothing(t *testing.T) {
-	r := newRig(t)
+	r := newTestNode(t)
 	r.stop()
-	before := r.skeleton()
+	before := r.withoutElements()
 	r.must(r.node.Do(CheckKernel))
-	require.Equal(t, before, r.skeleton())
+	require.Equal(t, before, r.withoutElements())
 }
 
 func TestTryReportsARefusedRule(t *testing.T) {
-	r := newRig(t)
+	r := newTestNode(t)
 	content := tableFor(changedShop()).Table
 	content.Sets = nil // which its rules need
 	k := newKernel(Config{Network: "other", NetNS: r.node.Path()})
@@ -46,7 +46,7 @@ func TestTryReportsARefusedRule(t *testing.T) {
 
 // The enforcer would hide a refused difference by replacing the table.
 func TestUpdatesDoNotReplaceTheTable(t *testing.T) {
-	r := newRig(t)
+	r := newTestNode(t)
 	r.stop()
 	m := newModel(0, r.Sink())
 	r.must(r.kernel.open(func(w *nft.Conn) (err error) {
@@ -63,26 +63,26 @@ func TestUpdatesDoNotReplaceTheTable(t *testing.T) {
 }
 
 func TestPodsChangeOnlyElements(t *testing.T) {
-	r, c := newRig(t), shop()
+	r, c := newTestNode(t), shop()
 	r.enforce(c)
-	before := r.skeleton()
+	before := r.withoutElements()
 	c.Pods = []Pod{podAt(other, "db"), podAt(web, "db"), podAt(outside, "web")}
 	r.enforce(c)
 	require.True(t, r.read().Equal(tableFor(c).Table))
-	require.Equal(t, before, r.skeleton())
+	require.Equal(t, before, r.withoutElements())
 }
 
 func TestLargeTransaction(t *testing.T) {
 	testenv.BPF(t) // outside of user namespaces, where net.core.wmem_max does not limit a transaction
-	r, c := newRig(t), large(min(rounds(t, 200, 10000), 50000))
+	r, c := newTestNode(t), large(min(rounds(t, 200, 10000), 50000))
 	r.enforce(c)
 	require.True(t, r.read().Equal(tableFor(c).Table))
 }
 
 func TestRestartTakesTheRulesOver(t *testing.T) {
-	r, c := newRig(t).wire(TCP, UDP), shop()
+	r, c := newTestNode(t).wire(TCP, UDP), shop()
 	r.enforce(c)
-	flow, before := r.flow(addressesOf(farWeb)[0], addressesOf(db)[0]), r.skeleton()
+	flow, before := r.flow(addressesOf(farWeb)[0], addressesOf(db)[0]), r.withoutElements()
 	for _, step := range []func(){
 		r.stop, r.start,
 		func() {
@@ -96,17 +96,17 @@ func TestRestartTakesTheRulesOver(t *testing.T) {
 		flow.mark++
 		require.True(t, flow.answered(patience))
 		r.reach(false, addressesOf(other), addressesOf(db), dbPort)
-		require.Equal(t, before, r.skeleton())
+		require.Equal(t, before, r.withoutElements())
 	}
 	r.stop()
 	r.must(Cleanup(t.Context(), r.config), Cleanup(t.Context(), r.config))
-	require.Empty(t, r.skeleton())
+	require.Empty(t, r.withoutElements())
 	r.reach(true, addressesOf(other), addressesOf(db), dbPort)
 }
 
 func TestDriftIsRepaired(t *testing.T) {
 	const table = " inet cnikit_policy_cnikit "
-	r, want := newRig(t), tableFor(shop())
+	r, want := newTestNode(t), tableFor(shop())
 	r.enforce(shop())
 	chain := want.rules.isolated[ingress][addressesOf(db)[0]]
 	saved := r.run("nft", "list ruleset")
@@ -119,8 +119,8 @@ func TestDriftIsRepaired(t *testing.T) {
 		"insert rule" + table + chain.name + " tcp dport { 1, 2 } accept",
 		"flush set" + table + "isolated_ingress_v6",
 		"add element" + table + "ingress_v4 { 10.0.1.9 : accept }",
-		"add element" + table + chain.grants[0].group + "_v4 { 192.0.3.0/24 }",
-		"add element" + table + chain.grants[2].group + "_v4 { * }",
+		"add element" + table + chain.allowRules[0].set + "_v4 { 192.0.3.0/24 }",
+		"add element" + table + chain.allowRules[2].set + "_v4 { * }",
 		"flush ruleset\n" + saved, // administrators save and load rulesets
 	} {
 		r.run("nft", damage)
@@ -131,7 +131,7 @@ func TestDriftIsRepaired(t *testing.T) {
 
 // The rules keep their comments, so only the listing of nft(8) shows the result.
 func TestEditedRulesAreRepaired(t *testing.T) {
-	r := newRig(t)
+	r := newTestNode(t)
 	r.enforce(shop())
 	// the order of objects varies
 	lines := func() []string { return slices.Sorted(strings.Lines(r.run("nft", "list ruleset"))) }
@@ -158,7 +158,7 @@ func TestEditedRulesAreRepaired(t *testing.T) {
 	}
 }
 
-const victim = "CNIKIT_TEST_POLICY_VICTIM"
+const traceeEnv = "CNIKIT_TEST_POLICY_VICTIM"
 
 // changedShop differs from shop in chains, sets and elements.
 func changedShop() Cluster {
@@ -169,7 +169,7 @@ func changedShop() Cluster {
 
 // init is the process that TestKillAtEveryStep traces. Only init runs on the first thread for certain.
 func init() {
-	if os.Getenv(victim) == "" {
+	if os.Getenv(traceeEnv) == "" {
 		return
 	}
 	k, have, want := newKernel(Config{}), tableFor(shop()), tableFor(changedShop())
@@ -180,10 +180,10 @@ func init() {
 }
 
 // killAt kills an update at the nth entry or exit of a system call. It returns false if the update ends before.
-func (r *rig) killAt(n int) (killed bool) {
+func (r *testNode) killAt(n int) (killed bool) {
 	r.must(r.node.Do(func() error {
 		child := exec.Command("/proc/self/exe")
-		child.Env, child.SysProcAttr = []string{victim + "=1"}, &syscall.SysProcAttr{Ptrace: true}
+		child.Env, child.SysProcAttr = []string{traceeEnv + "=1"}, &syscall.SysProcAttr{Ptrace: true}
 		r.must(child.Start())
 		defer child.Wait() //nolint:errcheck // it is killed or reaped
 		for began := false; ; {
@@ -207,7 +207,7 @@ func (r *rig) killAt(n int) (killed bool) {
 }
 
 func TestKillAtEveryStep(t *testing.T) {
-	r := newRig(t)
+	r := newTestNode(t)
 	r.stop()
 	before, after, stride := tableFor(shop()), tableFor(changedShop()), 5
 	if testenv.Everything(t) {

@@ -13,8 +13,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// A party is an identified end.
-type party struct {
+// An endpoint is an identified end.
+type endpoint struct {
 	End
 	pod       *Pod         // nil for a pod that the source has not delivered, and for other ends
 	addresses []netip.Addr // of both families
@@ -25,21 +25,21 @@ type party struct {
 	spans []nft.Range // the possible addresses, if Address is not known
 }
 
-func (p party) isPod() bool { return p.Namespace != "" && !p.HostNetwork }
+func (p endpoint) isPod() bool { return p.Namespace != "" && !p.HostNetwork }
 
-// isStranger reports whether an unknown pod may have the address.
-func (p party) isStranger() bool {
+// isUnknownPod reports whether an unknown pod may have the address.
+func (p endpoint) isUnknownPod() bool {
 	return p.Namespace == "" && !p.HostNetwork && (p.Node != "" || p.inPodCIDR)
 }
 
 // isOpen reports whether the end may have any address.
-func (p party) isOpen() bool { return len(p.addresses)+len(p.Within) == 0 }
+func (p endpoint) isOpen() bool { return len(p.addresses)+len(p.Within) == 0 }
 
-// site returns the node of a pod, or a name that no node has.
-func (p party) site() string { return cmp.Or(p.Node, "/"+p.Namespace+"/"+p.Name) }
+// nodeName returns the node of a pod, or a name that no node has.
+func (p endpoint) nodeName() string { return cmp.Or(p.Node, "/"+p.Namespace+"/"+p.Name) }
 
 // in returns the end with its address of a family, and whether it has one.
-func (p party) in(family int) (party, bool) {
+func (p endpoint) in(family int) (endpoint, bool) {
 	other := func(a netip.Addr) bool { return a.Is4() != (family == 4) }
 	if len(p.addresses) > 0 {
 		own := slices.DeleteFunc(slices.Clone(p.addresses), other)
@@ -68,29 +68,29 @@ func (p party) in(family int) (party, bool) {
 	return p, len(prefixes) > 0
 }
 
-func (e *explainer) identify(end End) (party, error) {
+func (e *explainer) identify(end End) (endpoint, error) {
 	if i := slices.IndexFunc(end.Within, func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() }); i >= 0 {
-		return party{}, fmt.Errorf("the possible addresses have %v; write an IPv4 or IPv6 prefix such as 10.244.0.0/16",
+		return endpoint{}, fmt.Errorf("the possible addresses have %v; write an IPv4 or IPv6 prefix such as 10.244.0.0/16",
 			end.Within[i])
 	}
 	a := end.Address.Unmap().WithZone("")
 	switch {
 	case a.IsValid() && !a.IsGlobalUnicast() && (a.Is6() || !a.IsLinkLocalUnicast()): // DNS caches use 169.254.0.0/16
-		return party{}, fmt.Errorf("address %v: does not identify a host; "+
+		return endpoint{}, fmt.Errorf("address %v: does not identify a host; "+
 			"use a unicast address that is neither loopback nor IPv6 link-local", a)
 	case end.HostNetwork:
-		return party{End: end, addresses: plain([]netip.Addr{a})}, nil
+		return endpoint{End: end, addresses: normalize([]netip.Addr{a})}, nil
 	case end.Name != "":
 		return e.byName(end, a)
 	case a.IsValid():
 		return e.byAddress(end, a), nil
 	}
-	return party{}, errors.New("an end of the connection is empty; give a pod or an address")
+	return endpoint{}, errors.New("an end of the connection is empty; give a pod or an address")
 }
 
-// partyAt returns the pod that has an address, or an end without a name.
-func (x *index) partyAt(a netip.Addr) party {
-	p := party{addresses: []netip.Addr{a}}
+// endpointAt returns the pod that has an address, or an end without a name.
+func (x *index) endpointAt(a netip.Addr) endpoint {
+	p := endpoint{addresses: []netip.Addr{a}}
 	p.Namespace, p.pod = x.owner(a)
 	if attachment := x.attached[a]; attachment != nil && p.Namespace != "" {
 		p.Name, p.Node = attachment.Name, x.node
@@ -100,19 +100,19 @@ func (x *index) partyAt(a netip.Addr) party {
 	return p
 }
 
-func (e *explainer) byAddress(end End, a netip.Addr) party {
-	p := e.known.partyAt(a)
+func (e *explainer) byAddress(end End, a netip.Addr) endpoint {
+	p := e.known.endpointAt(a)
 	if p.isPod() {
 		return p
 	}
-	var claims []*Pod
+	var podsAt []*Pod
 	for _, pod := range e.others {
 		if slices.Contains(pod.Addresses, a) {
-			claims = append(claims, &pod)
+			podsAt = append(podsAt, &pod)
 		}
 	}
-	if len(claims) > 0 {
-		p.pod = slices.MinFunc(claims, precedence)
+	if len(podsAt) > 0 {
+		p.pod = slices.MinFunc(podsAt, precedence)
 		p.Namespace, p.Name, p.Node = p.pod.Namespace, p.pod.Name, p.pod.Node
 		return p
 	}
@@ -127,15 +127,15 @@ func (e *explainer) byAddress(end End, a netip.Addr) party {
 }
 
 // byName returns a pod with the addresses that it owns, or with only one of them.
-func (e *explainer) byName(end End, only netip.Addr) (party, error) {
-	x, p := e.known, party{End: end}
+func (e *explainer) byName(end End, only netip.Addr) (endpoint, error) {
+	x, p := e.known, endpoint{End: end}
 	isIt := func(namespace, name string) bool { return namespace == end.Namespace && name == end.Name }
 	p.pod = x.pods[end.Namespace][end.Name]
 	if i := slices.IndexFunc(e.others, func(p Pod) bool { return isIt(p.Namespace, p.Name) }); i >= 0 && p.pod == nil {
 		p.pod = &e.others[i]
 	}
 	for _, a := range slices.SortedFunc(maps.Keys(x.attached), netip.Addr.Compare) {
-		if owner := x.partyAt(a); isIt(owner.Namespace, owner.Name) {
+		if owner := x.endpointAt(a); isIt(owner.Namespace, owner.Name) {
 			p.addresses, p.pod, p.Node = append(p.addresses, a), owner.pod, x.node
 		}
 	}
@@ -146,8 +146,8 @@ func (e *explainer) byName(end End, only netip.Addr) (party, error) {
 	default:
 		p.Node = p.pod.Node
 		var lost error
-		for _, a := range plain(p.pod.Addresses) {
-			if owner := x.partyAt(a); owner.isPod() && !isIt(owner.Namespace, owner.Name) {
+		for _, a := range normalize(p.pod.Addresses) {
+			if owner := x.endpointAt(a); owner.isPod() && !isIt(owner.Namespace, owner.Name) {
 				lost = fmt.Errorf("%s: its address %v belongs to %s now; ask for that pod", end.short(), a, owner.short())
 			} else {
 				p.addresses = append(p.addresses, a)
@@ -177,7 +177,7 @@ func formatPort(protocol Protocol, port uint16) string {
 }
 
 // parsePort reads [Question].Port.
-func parsePort(text string, to party) (Protocol, uint16, error) {
+func parsePort(text string, to endpoint) (Protocol, uint16, error) {
 	const usage = "write it like 80, 53/udp, 9000/sctp, http or icmp"
 	protocols := map[string]Protocol{"tcp": TCP, "udp": UDP, "sctp": SCTP}
 	name, suffix, qualified := strings.Cut(strings.ToLower(text), "/")

@@ -13,10 +13,10 @@ import (
 type resource int
 
 const (
-	exceptions  resource = iota // grants in chains
-	peerSets                    // groups
-	elements                    // of the groups
-	comparisons                 // of labels, to fill the groups
+	ruleCount   resource = iota // allow rules in chains
+	setCount                    // peer sets
+	elements                    // of the peer sets
+	comparisons                 // of labels, to fill the peer sets
 	resources                   // their number
 )
 
@@ -50,14 +50,14 @@ func (c cost) share(limit cost) (scarcest resource, part float64) {
 // limits grow with the cluster, so that a namespace can always have some lists of all pods.
 func (x *index) limits() (namespace, node cost) {
 	namespace = cost{
-		exceptions: 5000, peerSets: 1000, elements: 100_000 + 4*x.addresses,
+		ruleCount: 5000, setCount: 1000, elements: 100_000 + 4*x.addresses,
 		comparisons: 10_000_000 + 100*x.addresses + 1000*len(x.namespaces),
 	}
 	return namespace,
-		cost{exceptions: 10_000, peerSets: 3000, elements: 3 * namespace[elements], comparisons: 3 * namespace[comparisons]}
+		cost{ruleCount: 10_000, setCount: 3000, elements: 3 * namespace[elements], comparisons: 3 * namespace[comparisons]}
 }
 
-// A refusal is a policy that isolates its pods without exceptions.
+// A refusal is a policy that exceeds a limit. It isolates its pods, but loses its allow rules.
 type refusal struct {
 	namespace, name string
 	lacking         resource
@@ -82,16 +82,17 @@ func (r refusal) problem() error {
 	return newProblem(codeOverLimit, name, cause, fix)
 }
 
-// A ledger knows the cost of the policies of the local pods, also of the refused ones, without building their groups.
-type ledger struct {
-	drafts    map[*Policy]*draft
-	meters    map[string]*meter // by the name of the group
-	addresses int               // of all pods
-	tallies   int               // changes since the last compile
+// A budget knows the cost of the policies of the local pods, also of the refused ones, without building their peer
+// sets.
+type budget struct {
+	drafts      map[*Policy]*draft
+	setCosts    map[string]*setCost // by the name of the peer set
+	addresses   int                 // of all pods
+	costChanges int                 // changes since the last compile
 }
 
-// A meter has the costs of a group that depend on the pods. Once measured, they follow the changes of pods.
-type meter struct {
+// A setCost has the costs of a peer set that depend on the pods. Once measured, they follow the changes of pods.
+type setCost struct {
 	query                 *query
 	terms                 int // comparisons of one pod with all peers
 	comparisons, elements int
@@ -115,8 +116,8 @@ func (s Selector) terms() int {
 	return terms
 }
 
-func newMeter(q *query) *meter {
-	m := &meter{query: q, terms: 1}
+func newSetCost(q *query) *setCost {
+	m := &setCost{query: q, terms: 1}
 	for _, p := range q.peers {
 		m.terms += p.Pods.terms()
 		if p.Namespaces != nil {
@@ -152,13 +153,13 @@ func (s search) count(pod *Pod) int {
 	return len(members)
 }
 
-// deepen measures the next depth.
-func (x *index) deepen(m *meter) {
+// measure finds the costs of the next depth.
+func (x *index) measure(m *setCost) {
 	m.depth++
 	if len(m.query.nodes) > 0 {
 		m.comparisons, m.elements = 0, 0
 		for _, n := range x.nodes {
-			m.tallyNode(n, +1)
+			m.countNode(n, +1)
 		}
 		return
 	}
@@ -174,14 +175,15 @@ func (x *index) deepen(m *meter) {
 	}
 }
 
-// tally adds a pod to the meters, or with the sign -1 removes it. After many changes it is cheaper to measure again.
-func (x *index) tally(pod *Pod, sign int) {
+// countPod adds a pod to the set costs, or with the sign -1 removes it. After many changes it is cheaper to measure
+// again.
+func (x *index) countPod(pod *Pod, sign int) {
 	x.addresses += sign * len(pod.Addresses)
-	x.tallies++
-	if x.tallies > fewAddresses {
-		x.meters = nil
+	x.costChanges++
+	if x.costChanges > fewAddresses {
+		x.setCosts = nil
 	}
-	for _, m := range x.meters {
+	for _, m := range x.setCosts {
 		if m.depth == ofPolicy {
 			continue
 		}
@@ -193,63 +195,64 @@ func (x *index) tally(pod *Pod, sign int) {
 	}
 }
 
-// tallyNode is like tally.
-func (x *index) tallyNode(n *Node, sign int) {
-	x.tallies++
-	if x.tallies > fewAddresses {
-		x.meters = nil
+// countNode is like countPod.
+func (x *index) countNode(n *Node, sign int) {
+	x.costChanges++
+	if x.costChanges > fewAddresses {
+		x.setCosts = nil
 	}
-	for _, m := range x.meters {
+	for _, m := range x.setCosts {
 		if m.depth > ofPolicy && len(m.query.nodes) > 0 {
-			m.tallyNode(n, sign)
+			m.countNode(n, sign)
 		}
 	}
 }
 
-func (m *meter) tallyNode(n *Node, sign int) {
+func (m *setCost) countNode(n *Node, sign int) {
 	m.comparisons += sign * m.terms
 	if m.depth == ofPods && m.query.selectsNode(n) {
 		m.elements += sign * len(n.Addresses)
 	}
 }
 
-// retally runs a change of the labels of a namespace.
-func (x *index) retally(namespace string, change func()) {
-	x.tallies++
+// recount runs a change of the labels of a namespace.
+func (x *index) recount(namespace string, change func()) {
+	x.costChanges++
 	for _, pod := range x.pods[namespace] {
-		x.tally(pod, -1)
+		x.countPod(pod, -1)
 	}
 	change()
 	for _, pod := range x.pods[namespace] {
-		x.tally(pod, +1)
+		x.countPod(pod, +1)
 	}
 }
 
-// admit decides which policies keep their exceptions, and returns the others. The result depends only on the objects,
+// admit decides which policies keep their allow rules, and returns the others. The result depends only on the objects,
 // not on the order of their arrival.
 func (x *index) admit() []refusal {
-	known, drafts, cluster := x.meters, slices.Collect(maps.Values(x.drafts)), slices.Collect(maps.Values(x.clusterDrafts))
-	x.meters = make(map[string]*meter, len(known))
+	drafts, cluster := slices.Collect(maps.Values(x.drafts)), slices.Collect(maps.Values(x.clusterDrafts))
+	known := x.setCosts
+	x.setCosts = make(map[string]*setCost, len(known))
 	for _, d := range slices.Concat(drafts, cluster) {
 		d.admitted = false
-		for name, g := range d.groups {
-			if g.query == nil || x.meters[name] != nil {
+		for name, g := range d.sets {
+			if g.query == nil || x.setCosts[name] != nil {
 				continue
 			}
-			x.meters[name] = known[name]
+			x.setCosts[name] = known[name]
 			if known[name] == nil {
-				x.meters[name] = newMeter(g.query)
+				x.setCosts[name] = newSetCost(g.query)
 			}
 		}
 	}
 	namespace, node := x.limits()
 	ofCluster := node // a budget of their own, which the policies of namespaces cannot use up
-	ofCluster[exceptions] = clusterSteps
+	ofCluster[ruleCount] = maxTierRules
 	return append(x.admitWithin(cluster, ofCluster, ofCluster), x.admitWithin(drafts, namespace, node)...)
 }
 
-// clusterSteps is the limit for the steps of cluster policies in the chains of a node.
-const clusterSteps = 50_000
+// maxTierRules is the limit for the rules of cluster policies in the chains of a node.
+const maxTierRules = 50_000
 
 func (x *index) admitWithin(drafts []*draft, namespaceLimit, nodeLimit cost) (refused []refusal) {
 	for at := ofPolicy; at <= ofPods; at++ {
@@ -266,30 +269,30 @@ func (x *index) admitWithin(drafts []*draft, namespaceLimit, nodeLimit cost) (re
 	return refused
 }
 
-// An account is the cost of some policies. A group that they share counts once.
-type account struct {
-	used cost
-	paid map[string]bool
+// A usage is the cost of some policies. A peer set that they share counts once.
+type usage struct {
+	used    cost
+	counted map[string]bool
 }
 
-// with returns the cost of the account with another policy.
-func (x *index) with(a account, d *draft, at depth) cost {
-	total := a.used.plus(cost{exceptions: d.exceptions})
-	for name, g := range d.groups {
-		if !a.paid[name] {
-			total = total.plus(x.costOf(x.meters[name], g, at))
+// costWith returns the cost of a usage with another policy.
+func (x *index) costWith(a usage, d *draft, at depth) cost {
+	total := a.used.plus(cost{ruleCount: d.ruleCount})
+	for name, g := range d.sets {
+		if !a.counted[name] {
+			total = total.plus(x.costOf(x.setCosts[name], g, at))
 		}
 	}
 	return total
 }
 
-func (x *index) costOf(m *meter, g *group, at depth) cost {
-	c := cost{peerSets: 1, elements: 2 * len(g.spans)}
+func (x *index) costOf(m *setCost, g *peerSet, at depth) cost {
+	c := cost{setCount: 1, elements: 2 * len(g.spans)}
 	if g.query == nil {
 		return c
 	}
 	for m.depth < at {
-		x.deepen(m)
+		x.measure(m)
 	}
 	// each namespace to fill it, and each changed address to edit it
 	c[comparisons] = m.terms * (len(x.pods) + fewAddresses)
@@ -307,28 +310,28 @@ func (x *index) costOf(m *meter, g *group, at depth) cost {
 func (x *index) fit(drafts []*draft, at depth, namespaceLimit, nodeLimit cost) (kept []*draft, refused []refusal) {
 	rank := make(map[*draft]float64, len(drafts))
 	for _, d := range drafts {
-		_, rank[d] = x.with(account{}, d, at).share(namespaceLimit)
+		_, rank[d] = x.costWith(usage{}, d, at).share(namespaceLimit)
 	}
 	for _, ofNode := range []bool{false, true} {
 		slices.SortFunc(drafts, func(a, b *draft) int {
 			return cmp.Or(cmp.Compare(rank[a], rank[b]), cmp.Compare(a.policy.Namespace, b.policy.Namespace),
 				cmp.Compare(a.policy.Name, b.policy.Name))
 		})
-		accounts := map[string]account{}
+		usages := map[string]usage{}
 		kept = nil
 		for _, d := range drafts {
-			payer, limit := d.policy.Namespace, namespaceLimit
+			key, limit := d.policy.Namespace, namespaceLimit
 			if ofNode {
-				payer, limit = "", nodeLimit
+				key, limit = "", nodeLimit
 			}
-			a := accounts[payer]
-			total := x.with(a, d, at)
+			a := usages[key]
+			total := x.costWith(a, d, at)
 			scarcest, part := total.share(limit)
 			if part > 1 {
 				refused = append(refused, refusal{d.policy.Namespace, d.policy.Name, scarcest, ofNode, d.cluster != nil})
 				continue
 			}
-			accounts[payer], rank[d] = a.pay(d, total), part
+			usages[key], rank[d] = a.add(d, total), part
 			kept = append(kept, d)
 		}
 		drafts = kept
@@ -336,13 +339,13 @@ func (x *index) fit(drafts []*draft, at depth, namespaceLimit, nodeLimit cost) (
 	return kept, refused
 }
 
-func (a account) pay(d *draft, total cost) account {
+func (a usage) add(d *draft, total cost) usage {
 	a.used = total
-	if a.paid == nil {
-		a.paid = map[string]bool{}
+	if a.counted == nil {
+		a.counted = map[string]bool{}
 	}
-	for name := range d.groups {
-		a.paid[name] = true
+	for name := range d.sets {
+		a.counted[name] = true
 	}
 	return a
 }

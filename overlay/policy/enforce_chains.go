@@ -9,9 +9,9 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// A chainWriter adds the chains of the isolated pods for one way.
+// A chainWriter adds the chains of the isolated pods for one path.
 type chainWriter struct {
-	way
+	packetPath
 	layout        // the new one
 	last   layout // shares its chains with the new one
 }
@@ -43,19 +43,19 @@ func (w chainWriter) addAll() {
 		if _, done := w.Chains[w.name(c.name)]; !done && c.isLayered() {
 			w.addLayers(c, before)
 		} else if !done {
-			w.addGrants(c, before[c.name], "", nft.Accept())
+			w.addAllowRules(c, before[c.name], "", nft.Accept())
 		}
 	}
 }
 
-// addGrants adds a chain with the exceptions by the policies of a namespace, followed by the rest.
-func (w chainWriter) addGrants(c, before *chain, suffix string, then nft.Expr, rest ...nft.Rule) string {
-	if before != nil && before != c && !maps.EqualFunc(before.authors, c.authors, slices.Equal) {
+// addAllowRules adds a chain with the allow rules by the policies of a namespace, followed by the rest.
+func (w chainWriter) addAllowRules(c, before *chain, suffix string, then nft.Expr, rest ...nft.Rule) string {
+	if before != nil && before != c && !maps.EqualFunc(before.policies, c.policies, slices.Equal) {
 		w.last = layout{} // has other comments
 	}
 	return w.add(c.name+suffix, func() (rules []nft.Rule) {
-		for _, g := range c.grants {
-			rules = append(rules, w.matching(g, listOf(c.authors[g], 96)+": allow"+g.ports(), then)...)
+		for _, g := range c.allowRules {
+			rules = append(rules, w.matching(g, listOf(c.policies[g], 96)+": allow"+g.ports(), then)...)
 		}
 		return append(rules, rest...)
 	})
@@ -69,18 +69,18 @@ func (w chainWriter) addLayers(c *chain, before map[string]*chain) {
 	var admin, own, baseline []nft.Rule
 	once := c.admin.needsSecondHook()
 	if c.admin != nil {
-		name := w.addStack(c.admin, "", nft.Accept(), w.forbid())
-		if c.admin.has(Accept) && c.admin.shortcut.segments == nil && !once { // an Accept skips the pass at the end
-			name = w.addStack(c.admin, "_first", nft.Goto(name), w.forbid())
+		name := w.addTierChain(c.admin, "", nft.Accept(), w.forbid())
+		if c.admin.has(Accept) && c.admin.portTree.segments == nil && !once { // an Accept skips the pass at the end
+			name = w.addTierChain(c.admin, "_first", nft.Goto(name), w.forbid())
 		}
-		admin = append(admin, rule("tier Admin", nft.Jump(w.addShortcut(c.admin.shortcut, name, w.forbid()))))
+		admin = append(admin, rule("tier Admin", nft.Jump(w.addPortTree(c.admin.portTree, name, w.forbid()))))
 	}
 	if c.own != nil { // it looks for one member, so it sees the state of one of the passes
-		name := w.addGrants(c.own, before[c.own.name], "_tier", nft.Return(), rule("not allowed", w.deny()))
+		name := w.addAllowRules(c.own, before[c.own.name], "_tier", nft.Return(), rule("not allowed", w.deny()))
 		own = append(own, rule("policies of the namespace", nft.Jump(name)))
 	}
 	if c.baseline != nil {
-		name := w.addShortcut(c.baseline.shortcut, w.addStack(c.baseline, "", nft.Return(), w.deny()), w.deny())
+		name := w.addPortTree(c.baseline.portTree, w.addTierChain(c.baseline, "", nft.Return(), w.deny()), w.deny())
 		baseline = append(baseline, rule("tier Baseline", nft.Jump(name)))
 	}
 	w.add(c.name, func() []nft.Rule {
@@ -92,7 +92,7 @@ func (w chainWriter) addLayers(c *chain, before map[string]*chain) {
 	})
 }
 
-// addSecondHooks repeats the chains with hooks if a stack needs that.
+// addSecondHooks repeats the chains with hooks if a tier chain needs that.
 func (l layout) addSecondHooks() {
 	for _, chains := range l.rules.isolated {
 		for _, c := range chains {
@@ -109,18 +109,18 @@ func (l layout) addSecondHooks() {
 	}
 }
 
-func (w chainWriter) addStack(s *stack, suffix string, accept, deny nft.Expr) string {
+func (w chainWriter) addTierChain(s *tierChain, suffix string, accept, deny nft.Expr) string {
 	return w.add(s.name+suffix, func() (rules []nft.Rule) {
 		verdicts := map[Action]nft.Expr{Accept: accept, Deny: deny, Pass: nft.Return()}
-		for _, s := range s.steps {
+		for _, s := range s.tierRules {
 			rules = append(rules, w.matching(s.with, s.describe(w.direction), verdicts[s.action])...)
 		}
 		return rules
 	})
 }
 
-// matching returns the rules with a verdict for the connections of a grant.
-func (w chainWriter) matching(g grant, comment string, then nft.Expr) (rules []nft.Rule) {
+// matching returns the rules with a verdict for the connections of an allow rule.
+func (w chainWriter) matching(g allowRule, comment string, then nft.Expr) (rules []nft.Rule) {
 	var ports nft.Expr
 	if g.protocol != 0 {
 		ports = nft.Is(nft.Protocol, byte(g.protocol))
@@ -128,13 +128,13 @@ func (w chainWriter) matching(g grant, comment string, then nft.Expr) (rules []n
 	if g.first != 0 {
 		ports = append(ports, w.between(g.first, g.last)...)
 	}
-	if g.group == "" {
+	if g.set == "" {
 		return []nft.Rule{rule(comment, then, ports)}
 	}
-	peers := w.rules.groups[g.group]
+	peers := w.rules.sets[g.set]
 	for _, f := range families() {
 		if _, peer := w.ends(f); !peers.lacks(f) {
-			rules = append(rules, rule(comment, then, ports, f.only, nft.In(g.group+f.suffix, peers.fields(peer, w.port())...)))
+			rules = append(rules, rule(comment, then, ports, f.only, nft.In(g.set+f.suffix, peers.fields(peer, w.port())...)))
 		}
 	}
 	return rules
@@ -142,16 +142,16 @@ func (w chainWriter) matching(g grant, comment string, then nft.Expr) (rules []n
 
 func portBytes(port uint16) []byte { return binary.BigEndian.AppendUint16(nil, port) }
 
-func (w way) between(first, last uint16) nft.Expr {
+func (w packetPath) between(first, last uint16) nft.Expr {
 	return nft.Between(w.port(), portBytes(first), portBytes(last))
 }
 
-// addShortcut returns the first chain of a tier. The segments of a shortcut are a tree of chains for each protocol.
-// Their leaves deny by themselves, because each path to the steps would add to the time of a commit; the chain with the
-// steps then only serves the reader of the table.
-func (w chainWriter) addShortcut(c shortcut, steps string, deny nft.Expr) string {
+// addPortTree returns the first chain of a tier. The segments of a port tree are a tree of chains for each protocol.
+// Their leaves deny by themselves, because each path to the tier rules would add to the time of a commit; the chain
+// with the tier rules then only serves the reader of the table.
+func (w chainWriter) addPortTree(c portTree, tierRules string, deny nft.Expr) string {
 	if c.name == "" {
-		return steps
+		return tierRules
 	}
 	var protocols []Protocol
 	for rest := c.segments; len(rest) > 0; {
@@ -164,20 +164,20 @@ func (w chainWriter) addShortcut(c shortcut, steps string, deny nft.Expr) string
 	}
 	return w.add(c.name, func() (rules []nft.Rule) {
 		for _, condition := range w.conditions(c.anyPort) {
-			rules = append(rules, rule("result of "+steps, nft.Return(), condition))
+			rules = append(rules, rule("result of "+tierRules, nft.Return(), condition))
 		}
 		if c.segments == nil {
-			return append(rules, rule("rule by rule", nft.Goto(steps)))
+			return append(rules, rule("rule by rule", nft.Goto(tierRules)))
 		}
 		for _, p := range protocols {
 			tree := w.name(c.name + "_" + p.String())
-			rules = append(rules, rule("result of "+steps, nft.Goto(tree), nft.Is(nft.Protocol, byte(p))))
+			rules = append(rules, rule("result of "+tierRules, nft.Goto(tree), nft.Is(nft.Protocol, byte(p))))
 		}
 		return append(rules, w.leaf(c.segments[:1], deny)...)
 	})
 }
 
-// branches is the number of chains to which a chain of a shortcut leads, or of the segments that it has.
+// branches is the number of chains to which a chain of a port tree leads, or of the segments that it has.
 const branches = 4
 
 // addSegments adds a tree of chains that finds the segment of a port.
@@ -207,7 +207,7 @@ func (w chainWriter) leaf(segments []segment, deny nft.Expr) (rules []nft.Rule) 
 			if len(segments) > 1 {
 				ports = w.between(s.first, s.last)
 			}
-			for _, condition := range w.conditions(s.formulas[i]) {
+			for _, condition := range w.conditions(s.exprs[i]) {
 				rules = append(rules, rule("result of the tier", then, ports, condition))
 			}
 		}
@@ -215,8 +215,8 @@ func (w chainWriter) leaf(segments []segment, deny nft.Expr) (rules []nft.Rule) 
 	return append(rules, rule("result of the tier", deny))
 }
 
-// conditions returns the alternatives under which a formula holds. f may be nil.
-func (w way) conditions(f *formula) (all []nft.Expr) {
+// conditions returns the alternatives under which an expression holds. f may be nil.
+func (w packetPath) conditions(f *setExpr) (all []nft.Expr) {
 	if f == nil {
 		return nil
 	}
@@ -232,7 +232,7 @@ func (w way) conditions(f *formula) (all []nft.Expr) {
 		if f.except != "" {
 			unlessExcepted = nft.NotIn(f.except+family.suffix, peer)
 		}
-		if f.everywhere || f.ranges != "" && !f.groups[f.ranges].lacks(family) {
+		if f.everywhere || f.ranges != "" && !f.sets[f.ranges].lacks(family) {
 			all = append(all, slices.Concat(family.only, inRanges, unlessExcepted))
 		}
 		if f.also != "" {

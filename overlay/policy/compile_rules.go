@@ -15,11 +15,11 @@ import (
 // Rules are the compiled policies of one node. They are immutable.
 type Rules struct {
 	isolated [directions]map[netip.Addr]*chain
-	groups   map[string]*group // by name
-	refused  []refusal         // sorted
+	sets     map[string]*peerSet // by name
+	refused  []refusal           // sorted
 
 	owners   map[netip.Addr]owner // of all addresses of this node's pods
-	captions [directions]map[netip.Addr]string
+	comments [directions]map[netip.Addr]string
 }
 
 type direction int
@@ -40,21 +40,22 @@ func (d direction) sides(from, to netip.Addr) (pod, peer netip.Addr) {
 	return to, from
 }
 
-// A chain has the exceptions of an isolated pod. Its name derives from its effect, so pods share it,
+// A chain has the allow rules of an isolated pod. Its name derives from its effect, so pods share it,
 // and only its comments change.
 type chain struct {
-	name    string
-	grants  []grant
-	authors map[grant][]string // the policies, sorted
+	name       string
+	allowRules []allowRule
+	policies   map[allowRule][]string // that have each rule, sorted
 
-	// With cluster policies, these take the place of the grants.
+	// With cluster policies, these take the place of the allow rules.
 	layers
-	forbids bool // it may end in [way.forbid]
+	forbids bool // it may end in [packetPath.forbid]
 }
 
 func (c *chain) isLayered() bool { return c.layers != layers{} }
 
-// ownChain returns the chain with the grants of the pod, or nil if the policies of its namespace do not isolate it.
+// ownChain returns the chain with the allow rules of the pod, or nil if the policies of its namespace do not isolate
+// it.
 func (c *chain) ownChain() *chain {
 	if c.isLayered() {
 		return c.own
@@ -62,29 +63,29 @@ func (c *chain) ownChain() *chain {
 	return c
 }
 
-// allowsAll reports whether the chain has an exception for all addresses and protocols.
-// The order of grants puts it first.
+// allowsAll reports whether the chain has an allow rule for all addresses and protocols.
+// The order of allow rules puts it first.
 func (c *chain) allowsAll() bool {
 	own := c.ownChain()
-	return !c.forbids && own != nil && len(own.grants) > 0 && own.grants[0] == grant{}
+	return !c.forbids && own != nil && len(own.allowRules) > 0 && own.allowRules[0] == allowRule{}
 }
 
-// A grant allows connections with the members of a group.
-type grant struct {
-	group       string   // "": all addresses
+// An allowRule allows connections with the members of a peer set.
+type allowRule struct {
+	set         string   // "": all addresses
 	protocol    Protocol // 0: all
-	first, last uint16   // ports; 0: all, or the ports in the group
+	first, last uint16   // ports; 0: all, or the ports in the peer set
 }
 
-func (g grant) hasPort(protocol Protocol, port uint16) bool {
+func (g allowRule) hasPort(protocol Protocol, port uint16) bool {
 	return (g.protocol == 0 || g.protocol == protocol) && (g.first == 0 || g.first <= port && port <= g.last)
 }
 
-func (g grant) String() string { return "allow" + g.ports() + g.peers() }
+func (g allowRule) String() string { return "allow" + g.ports() + g.peers() }
 
-func (g grant) peers() string { return " with " + cmp.Or(g.group, "all") }
+func (g allowRule) peers() string { return " with " + cmp.Or(g.set, "all") }
 
-func (g grant) ports() (text string) {
+func (g allowRule) ports() (text string) {
 	if g.protocol != 0 {
 		text += " " + g.protocol.String()
 	}
@@ -97,7 +98,7 @@ func (g grant) ports() (text string) {
 	return text
 }
 
-// nameFor returns the name of a chain or group. The digest is long enough that the author of a policy cannot produce
+// nameFor returns the name of a chain or peer set. The digest is long enough that the author of a policy cannot produce
 // the name of another.
 func nameFor(kind, content string) string {
 	sum := sha256.Sum256([]byte(content))
@@ -114,8 +115,8 @@ func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bo
 // passes reports whether the rules of one direction allow a connection.
 func (r *Rules) passes(d direction, protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
 	pod, peer := d.sides(from, to.Addr())
-	matches := func(g grant) bool {
-		return g.hasPort(protocol, to.Port()) && (g.group == "" || r.groups[g.group].has(peer, to.Port()))
+	matches := func(g allowRule) bool {
+		return g.hasPort(protocol, to.Port()) && (g.set == "" || r.sets[g.set].has(peer, to.Port()))
 	}
 	c := r.isolated[d][pod]
 	if c == nil {
@@ -125,7 +126,7 @@ func (r *Rules) passes(d direction, protocol Protocol, from netip.Addr, to netip
 		return action == Accept
 	}
 	if own := c.ownChain(); own != nil {
-		return slices.ContainsFunc(own.grants, matches)
+		return slices.ContainsFunc(own.allowRules, matches)
 	}
 	return c.baseline.decide(matches) != Deny
 }
@@ -136,7 +137,7 @@ func (r *Rules) isolates(a netip.Addr) bool {
 
 func (r *Rules) isolatesAny() bool { return len(r.isolated[ingress])+len(r.isolated[egress]) > 0 }
 
-// String lists the isolated addresses with their exceptions, and then the groups of peers.
+// String lists the isolated addresses with their allow rules, and then the peer sets.
 // The names are the same in the kernel.
 func (r *Rules) String() string {
 	var text strings.Builder
@@ -146,8 +147,8 @@ func (r *Rules) String() string {
 			chains[a].writeTo(&text, direction(d))
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(r.groups)) {
-		fmt.Fprintf(&text, "%s:%v\n", name, r.groups[name])
+	for _, name := range slices.Sorted(maps.Keys(r.sets)) {
+		fmt.Fprintf(&text, "%s:%v\n", name, r.sets[name])
 	}
 	return text.String()
 }
@@ -161,22 +162,22 @@ func (c *chain) writeTo(text *strings.Builder, d direction) {
 		text.WriteString("  allow the rest\n")
 		return
 	}
-	for _, g := range own.grants {
+	for _, g := range own.allowRules {
 		fmt.Fprintf(text, "  %v\n", g)
 	}
 	text.WriteString("  deny the rest\n")
 }
 
-// A group is a set of peers: the pods or nodes that a query selects, or ranges of addresses.
-type group struct {
+// A peerSet has the pods or nodes that a query selects, or ranges of addresses.
+type peerSet struct {
 	query   *query           // nil for ranges
 	members []netip.AddrPort // sorted; the port is 0 unless the query names one
 	spans   []nft.Range      // sorted, with gaps between them
 }
 
-func (g *group) hasPorts() bool { return g.query != nil && g.query.port.Name != "" }
+func (g *peerSet) hasPorts() bool { return g.query != nil && g.query.port.Name != "" }
 
-func (g *group) has(a netip.Addr, port uint16) bool {
+func (g *peerSet) has(a netip.Addr, port uint16) bool {
 	if !g.hasPorts() {
 		port = 0
 	}
@@ -185,12 +186,12 @@ func (g *group) has(a netip.Addr, port uint16) bool {
 }
 
 // hasAddress is like has, for any port.
-func (g *group) hasAddress(a netip.Addr) bool {
+func (g *peerSet) hasAddress(a netip.Addr) bool {
 	i, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, 0), netip.AddrPort.Compare)
 	return i < len(g.members) && g.members[i].Addr() == a || covers(g.spans, a)
 }
 
-func (g *group) String() string {
+func (g *peerSet) String() string {
 	var text strings.Builder
 	for _, m := range g.members {
 		if g.hasPorts() {

@@ -8,7 +8,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// A Standing is the outcome of the policies for an address of this node. An agent stores it for [Enforcer.Shut].
+// A Standing is the isolation state of an address of this node. An agent stores it for [Enforcer.Shut].
 type Standing struct {
 	Namespace       string // of the owner; empty: none
 	Ingress, Egress bool   // the address is isolated
@@ -29,7 +29,7 @@ func (e *Enforcer) Standing(a netip.Addr) (s Standing, ok bool) {
 	return s, true
 }
 
-// Shut isolates addresses without exceptions, if the kernel has lost the rules and the source has not delivered the
+// Shut denies all traffic of isolated addresses, if the kernel has lost the rules and the source has not delivered the
 // objects for new ones. It reports whether it has done so. Call it repeatedly while [Enforcer.Rules] returns nil.
 //
 // It spares the addresses that stay in audit mode. In the rules of an earlier enforcer, it ends the audit mode of the
@@ -44,13 +44,13 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 		return false, err
 	}
 	config := e.config
-	config.Audit = nil // closedCluster lacks the pods that it spares
+	config.Audit = nil // denyAllCluster lacks the pods that it spares
 	config.ClusterPolicies = false
 	interim, err := New(config)
 	if err != nil {
 		return false, err
 	}
-	c := closedCluster(e.config.Node, e.config.Audit.enforced(last))
+	c := denyAllCluster(e.config.Node, e.config.Audit.enforced(last))
 	if len(c.Pods) == 0 {
 		return false, nil
 	}
@@ -67,8 +67,8 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 	return true, nil
 }
 
-// closedCluster returns a pod and a policy for each isolated address.
-func closedCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
+// denyAllCluster returns a pod and a policy for each isolated address.
+func denyAllCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
 	for a, s := range last {
 		labels := map[string]string{"address": a.String()}
 		p := Policy{Namespace: s.Namespace, Name: a.String(), Pods: Match(labels)}

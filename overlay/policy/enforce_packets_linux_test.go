@@ -26,7 +26,7 @@ func TestPacketsFollowTheNaiveEvaluator(t *testing.T) {
 }
 
 func followModel(t *testing.T, seed, steps int, option func(*Config), protocols ...Protocol) {
-	r := newRig(t, ownNode, option).wire(protocols...)
+	r := newTestNode(t, ownNode, option).wire(protocols...)
 	m := newModel(seed, r.Sink())
 	for range steps {
 		for range 4 {
@@ -80,7 +80,7 @@ func TestGuestSCTP(t *testing.T) {
 
 func TestGuestWithoutBridgeNetfilter(t *testing.T) {
 	testenv.InGuest(t)
-	r := newRig(t).wire(TCP, UDP)
+	r := newTestNode(t).wire(TCP, UDP)
 	require.ErrorContains(t, CheckBridges(), "load the module br_netfilter")
 	r.enforce(Cluster{Pods: shop().Pods})
 	r.Sink().replace(shop())
@@ -91,16 +91,14 @@ func TestGuestWithoutBridgeNetfilter(t *testing.T) {
 	r.reach(true, addressesOf(farWeb), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(outside), addressesOf(db), dbPort)
 
-	bridge, err := r.conn(r.node).Link(r.config.Bridge) // a node that routes between its pods needs no module
-	r.must(err)
-	r.must(r.conn(r.node).DelLink(bridge))
+	r.must(r.node.Conn.DelLink(r.node.Link(r.config.Bridge))) // a node that routes between its pods needs no module
 	ctx, cancel = context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	r.must(r.Wait(ctx, attachmentOf(podAt(db, "db"))))
 }
 
 func TestNodeAndPodsAlwaysReachEachOther(t *testing.T) {
-	r := newRig(t).wire(TCP, UDP)
+	r := newTestNode(t).wire(TCP, UDP)
 	r.enforce(shop())
 	r.reach(true, gatewaysOf(db), addressesOf(db), closedPort)
 	r.reach(true, addressesOf(db), gatewaysOf(db), closedPort)
@@ -109,7 +107,7 @@ func TestNodeAndPodsAlwaysReachEachOther(t *testing.T) {
 
 // The rules of the table "proxy" stand for Services and for hostPort.
 func TestPoliciesApplyToTranslatedDestinations(t *testing.T) {
-	r := newRig(t).wire(TCP, UDP)
+	r := newTestNode(t).wire(TCP, UDP)
 	r.run("nft", `table inet proxy {
 		chain pre { type nat hook prerouting priority -100
 			meta l4proto { tcp, udp } th dport 80 dnat ip to 10.0.1.2:255
@@ -134,7 +132,7 @@ func TestPoliciesApplyToTranslatedDestinations(t *testing.T) {
 }
 
 func TestOtherAddressesOnTheBridgeDoNotBypassPolicies(t *testing.T) {
-	r := newRig(t).wire(TCP, UDP)
+	r := newTestNode(t).wire(TCP, UDP)
 	const port = 300 // only the database listens
 	server := r.socket(r.at[addressesOf(db)[0]], UDP, netip.IPv6Unspecified(), port)
 	defer unix.Close(server)
@@ -157,7 +155,7 @@ func TestOtherAddressesOnTheBridgeDoNotBypassPolicies(t *testing.T) {
 }
 
 // flow returns a connection with replies.
-func (r *rig) flow(from, to netip.Addr) *probe {
+func (r *testNode) flow(from, to netip.Addr) *probe {
 	p := r.dial(connection{UDP, from, netip.AddrPortFrom(to, dbPort)})
 	r.Cleanup(func() { _ = unix.Close(p.fd) })
 	require.True(r, p.answered(patience), p)
@@ -166,7 +164,7 @@ func (r *rig) flow(from, to netip.Addr) *probe {
 }
 
 func TestReusedAddress(t *testing.T) {
-	r := newRig(t).wire(TCP, UDP)
+	r := newTestNode(t).wire(TCP, UDP)
 	c := shop()
 	former := podAt(db, "web")
 	former.Name, c.Pods[db].Addresses = "former", nil
@@ -191,7 +189,7 @@ func TestReusedAddress(t *testing.T) {
 
 // The replies of a server would pass, because the new owner may connect to it.
 func TestNewOwnerDoesNotInheritConnections(t *testing.T) {
-	r, c := newRig(t).wire(), shop()
+	r, c := newTestNode(t).wire(), shop()
 	c.Policies[0].Egress, c.Pods[db].Addresses = nil, nil
 	r.enforce(c)
 	attach := func(name string) {
@@ -203,36 +201,35 @@ func TestNewOwnerDoesNotInheritConnections(t *testing.T) {
 		r.must(r.Wait(t.Context(), attachmentOf(pod)))
 	}
 	attach("first")
-	talks := r.talks(addressesOf(db), addressesOf(outside), closedPort)
+	udpFlows := r.udpFlows(addressesOf(db), addressesOf(outside), closedPort)
 	attach("first")
-	r.hear(talks, true)
+	r.requireFlows(udpFlows, true)
 	attach("second") // with the same rules
-	for _, talk := range talks {
-		require.False(t, talk.passes(server, silence))
+	for _, udpFlow := range udpFlows {
+		require.False(t, udpFlow.passes(server, silence))
 	}
 }
 
 // Hosts with bridges for virtual machines keep the sysctls at 0.
 func TestOnlyTheOwnBridgeIsFiltered(t *testing.T) {
-	r := newRig(t).wire(TCP, UDP)
+	r := newTestNode(t).wire(TCP, UDP)
 	r.must(r.node.Do(CheckBridges))
 	sysctls := []string{"net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"}
 	for _, key := range sysctls {
-		_, err := r.conn(r.node).SetSysctl(key, "0")
-		r.must(err)
+		r.node.Sysctl(key, "0")
 	}
 	r.enforce(shop())
 	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
 	for _, key := range sysctls {
-		value, err := r.conn(r.node).Sysctl(key)
+		value, err := r.node.Conn.Sysctl(key)
 		r.must(err)
 		require.Equal(t, "0", value)
 	}
 }
 
 func TestBridgeOptionsAreRepaired(t *testing.T) {
-	r := newRig(t).wire(TCP, UDP)
+	r := newTestNode(t).wire(TCP, UDP)
 	r.enforce(shop())
 	for _, option := range []string{"nf_call_iptables", "nf_call_ip6tables"} {
 		r.run("ip", "link", "set", r.config.Bridge, "type", "bridge", option, "0")
@@ -242,9 +239,9 @@ func TestBridgeOptionsAreRepaired(t *testing.T) {
 	}
 }
 
-// Each update moves the database to another chain, while a neighbour sends denied packets.
+// Each update moves the database to another chain, while a neighbor sends denied packets.
 func TestNoPacketPassesDuringUpdates(t *testing.T) {
-	r := newRig(t).wire(UDP)
+	r := newTestNode(t).wire(UDP)
 	r.enforce(shop())
 	r.flow(addressesOf(web)[0], addressesOf(db)[0])
 	p := r.dial(connection{UDP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(db)[0], closedPort)})

@@ -23,10 +23,10 @@ const (
 	packetBroadcast = 1
 	packetMulticast = 2
 
-	icmpv6                 = 58
-	routerSolicitation     = 133
-	neighbourSolicitation  = 135
-	neighbourAdvertisement = 136
+	icmpv6                = 58
+	routerSolicitation    = 133
+	neighborSolicitation  = 135
+	neighborAdvertisement = 136
 )
 
 // family has the values that differ between IPv4 and IPv6.
@@ -44,28 +44,30 @@ func families() []family {
 	}
 }
 
-// A way is a part of the packets of the connections in one direction. Each packet needs a verdict,
+// A packetPath is the requests or the replies of the connections in one direction. Each packet needs a verdict,
 // so a change of the rules holds for open connections at once, and their entries in connection tracking stay.
-// The hooks see both ways with the real address of the client, and with the address and port behind a Service.
-type way struct {
+// The hooks see both paths with the real address of the client, and with the address and port behind a Service.
+type packetPath struct {
 	direction
 	replies bool // from the server to the client
 }
 
-func ways() []way { return []way{{ingress, false}, {ingress, true}, {egress, false}, {egress, true}} }
+func packetPaths() []packetPath {
+	return []packetPath{{ingress, false}, {ingress, true}, {egress, false}, {egress, true}}
+}
 
-// name returns the name of a chain for this way.
-func (w way) name(chain string) string {
+// name returns the name of a chain for this path.
+func (w packetPath) name(chain string) string {
 	if w.replies {
 		return chain + "_replies"
 	}
 	return chain
 }
 
-func (w way) String() string { return w.name(w.direction.String()) }
+func (w packetPath) String() string { return w.name(w.direction.String()) }
 
 // ends returns the fields with the addresses of the local pod and of its peer.
-func (w way) ends(f family) (pod, peer nft.Field) {
+func (w packetPath) ends(f family) (pod, peer nft.Field) {
 	if (w.direction == ingress) != w.replies {
 		return f.dest, f.source
 	}
@@ -73,7 +75,7 @@ func (w way) ends(f family) (pod, peer nft.Field) {
 }
 
 // port returns the field with the port of the server.
-func (w way) port() nft.Field {
+func (w packetPath) port() nft.Field {
 	if w.replies {
 		return nft.SourcePort
 	}
@@ -81,7 +83,7 @@ func (w way) port() nft.Field {
 }
 
 // These methods return the names of the sets that always exist.
-func (f family) chains(w way) string         { return w.String() + f.suffix }
+func (f family) chains(w packetPath) string  { return w.String() + f.suffix }
 func (f family) isolated(d direction) string { return "isolated_" + d.String() + f.suffix }
 func (f family) hairpins() string            { return "hairpins" + f.suffix }
 
@@ -90,9 +92,9 @@ const bridges = "bridges"
 
 // A layout is a desired or observed state of the kernel.
 type layout struct {
-	nft.Table      // the sets of [doors] are empty
-	bypassed  bool // packets between the ports of the bridge skip the rules
-	astray    bool // the kernel has other doors than the pods need
+	nft.Table         // the sets of [isolatedPorts] are empty
+	bypassed     bool // packets between the ports of the bridge skip the rules
+	portsDrifted bool // the kernel isolates other ports than the pods have
 
 	// epoch counts the changes of isolated pods. They may have other links, although their rules are the same.
 	epoch uint64
@@ -137,10 +139,10 @@ func (l *layout) noteChanges(touched map[netip.Addr]bool, written uint64) {
 }
 
 func (l layout) equal(o layout) bool {
-	return l.bypassed == o.bypassed && l.astray == o.astray && l.epoch == o.epoch && l.Equal(o.Table)
+	return l.bypassed == o.bypassed && l.portsDrifted == o.portsDrifted && l.epoch == o.epoch && l.Equal(o.Table)
 }
 
-// next returns the table for other rules. It shares unchanged chains and groups with l.
+// next returns the table for other rules. It shares unchanged chains and peer sets with l.
 func (l layout) next(r *Rules, c Config) layout {
 	n := layout{
 		rules: r, revision: l.revision + 1, lacks: l.lacks,
@@ -159,7 +161,7 @@ func (l layout) next(r *Rules, c Config) layout {
 		}
 		n.Chains[name] = rules
 	}
-	for _, w := range ways() {
+	for _, w := range packetPaths() {
 		add(w.String(), func() nft.Chain { return w.fixedChain(c) })
 		chainWriter{w, n, l}.addAll()
 	}
@@ -170,10 +172,10 @@ func (l layout) next(r *Rules, c Config) layout {
 	}
 	for _, f := range families() {
 		n.addPods(f)
-		n.addCaptions(f)
-		for name, g := range r.groups {
+		n.addComments(f)
+		for name, g := range r.sets {
 			keys, known := l.Sets[name+f.suffix]
-			if !known || l.rules.groups[name] != g {
+			if !known || l.rules.sets[name] != g {
 				keys = g.keys(f)
 			}
 			n.Sets[name+f.suffix] = keys
@@ -182,7 +184,7 @@ func (l layout) next(r *Rules, c Config) layout {
 	n.addBridge(c.Bridge)
 	n.addDenials(c, add)
 	n.addSecondHooks()
-	maps.Copy(n.Sets, doors{}.sets())
+	maps.Copy(n.Sets, isolatedPorts{}.sets())
 	return n
 }
 
@@ -209,10 +211,10 @@ func isLinkLocal(address nft.Field) nft.Expr {
 	return nft.Between(address, linkLocal.First.AsSlice(), linkLocal.Last.AsSlice())
 }
 
-// discovery accepts neighbour discovery, from the type first on.
+// discovery accepts neighbor discovery, from the type first on.
 func discovery(ipv6 nft.Expr, first byte) nft.Rule {
 	return rule("neighbour discovery", nft.Accept(), ipv6, nft.Is(nft.Protocol, icmpv6),
-		nft.Between(nft.ICMPType, []byte{first}, []byte{neighbourAdvertisement}), nft.Is(nft.HopLimit, 255))
+		nft.Between(nft.ICMPType, []byte{first}, []byte{neighborAdvertisement}), nft.Is(nft.HopLimit, 255))
 }
 
 // related accepts ICMP errors, and the connections that a helper such as the one for FTP has announced.
@@ -223,13 +225,13 @@ func related() []nft.Rule {
 	}
 }
 
-// fixedChain returns the chain that each forwarded packet of the way passes. A packet must pass the chains of
+// fixedChain returns the chain that each forwarded packet of the path passes. A packet must pass the chains of
 // both directions.
-func (w way) fixedChain(c Config) nft.Chain {
+func (w packetPath) fixedChain(c Config) nft.Chain {
 	if w.replies {
 		return nft.Chain{Rules: w.verdicts(c)}
 	}
-	rules := []nft.Rule{rule("replies", nft.Goto(way{w.direction, true}.String()), isReply())}
+	rules := []nft.Rule{rule("replies", nft.Goto(packetPath{w.direction, true}.String()), isReply())}
 	if w.direction == ingress {
 		rules = append(rules,
 			rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(enforcedBridges, nft.OutLink),
@@ -243,7 +245,7 @@ func (w way) fixedChain(c Config) nft.Chain {
 //
 // The drop is here, with a set of its own, and not at the end of a pod's chain: a packet that is in the hook during a
 // commit may miss a replaced element of the map, or find the new chain still empty.
-func (w way) verdicts(c Config) (rules []nft.Rule) {
+func (w packetPath) verdicts(c Config) (rules []nft.Rule) {
 	for _, f := range families() {
 		pod, _ := w.ends(f)
 		rules = append(rules,
@@ -264,14 +266,14 @@ const anonymous = "anonymous"
 // anonymousChain drops the packets whose addresses do not identify the pods, on a bridge whose ports cannot be checked.
 func anonymousChain(c Config) nft.Chain {
 	return nft.Chain{Rules: slices.Concat(
-		[]nft.Rule{discovery(isIPv6(), neighbourSolicitation)},
+		[]nft.Rule{discovery(isIPv6(), neighborSolicitation)},
 		related(),
 		[]nft.Rule{
 			rule("broadcast and multicast", nft.Drop(), isMulticast()),
 			rule("from link-local addresses", nft.Drop(), isIPv6(), isLinkLocal(nft.Source6)),
 			rule("to link-local addresses", nft.Drop(), isIPv6(), isLinkLocal(nft.Dest6)),
 		},
-		way{ingress, false}.verdicts(c))}
+		packetPath{ingress, false}.verdicts(c))}
 }
 
 // inputChain applies the policies for egress to the packets for the node itself.
@@ -286,21 +288,20 @@ func inputChain(c Config) nft.Chain {
 			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(bridges, nft.InLink), ethernet,
 				nft.In(egressMACs, nft.SourceMAC)),
 		},
-		way{egress, false}.verdicts(c))
+		packetPath{egress, false}.verdicts(c))
 	return nft.Chain{Hook: nft.Filter(nft.Input, afterIPVS), Rules: rules}
 }
 
 // outputChain stops the answers of the node on a connection that is no longer allowed.
 func outputChain() nft.Chain {
-	return nft.Chain{
-		Hook: nft.Filter(nft.Output, 0), Rules: []nft.Rule{rule("replies", nft.Goto(way{egress, true}.String()), isReply())},
-	}
+	replies := rule("replies", nft.Goto(packetPath{egress, true}.String()), isReply())
+	return nft.Chain{Hook: nft.Filter(nft.Output, 0), Rules: []nft.Rule{replies}}
 }
 
 // addPods adds the sets with the isolated addresses of a family.
 func (l layout) addPods(f family) {
 	var hairpins []nft.Key
-	for _, w := range ways() {
+	for _, w := range packetPaths() {
 		var jumps, isolated []nft.Key
 		chains := l.rules.isolated[w.direction]
 		for _, a := range slices.SortedFunc(maps.Keys(chains), netip.Addr.Compare) {
@@ -326,28 +327,28 @@ func (l layout) addBridge(name string) {
 
 func (l layout) filtersBridge() bool { return len(l.Sets[bridges].Keys) > 0 }
 
-// fields returns the parts of a key of the group.
-func (g *group) fields(address, port nft.Field) []nft.Field {
+// fields returns the parts of a key of the peer set.
+func (g *peerSet) fields(address, port nft.Field) []nft.Field {
 	if g.hasPorts() {
 		return []nft.Field{address, port}
 	}
 	return []nft.Field{address}
 }
 
-// lacks reports whether the group can never have an address of the family.
-func (g *group) lacks(f family) bool {
+// lacks reports whether the peer set can never have an address of the family.
+func (g *peerSet) lacks(f family) bool {
 	return g.query == nil && g.spans[0].First.BitLen() != f.bits && g.spans[len(g.spans)-1].First.BitLen() != f.bits
 }
 
-// keys returns the set for one family of the group.
-func (g *group) keys(f family) nft.Set {
-	keys := nft.Set{Type: nft.SetType{Ranges: g.query == nil}.Of(g.fields(f.dest, nft.Port)...), Keys: g.memberItems(f)}
+// keys returns the set for one family of the peer set.
+func (g *peerSet) keys(f family) nft.Set {
+	keys := nft.Set{Type: nft.SetType{Ranges: g.query == nil}.Of(g.fields(f.dest, nft.Port)...), Keys: g.memberKeys(f)}
 	keys.Keys = append(keys.Keys, nft.RangeKeys(g.spans, f.bits)...)
 	return keys
 }
 
-// memberItems cuts all keys from one string, because a group may have every pod of the cluster.
-func (g *group) memberItems(f family) []nft.Key {
+// memberKeys cuts all keys from one string, because a peer set may have every pod of the cluster.
+func (g *peerSet) memberKeys(f family) []nft.Key {
 	split, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(netip.IPv6Unspecified(), 0), netip.AddrPort.Compare)
 	members, size := g.members[:split], f.bits/8
 	if f.bits == 128 {

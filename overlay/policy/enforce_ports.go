@@ -12,10 +12,10 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// doors are the links of the isolated pods. The rules need them for the packets whose addresses do not identify a pod:
-// broadcast, multicast and link-local ones. They come from the kernel, so they do not depend on a plugin or
-// on attachments.
-type doors struct {
+// isolatedPorts are the links of the isolated pods. The rules need them for the packets whose addresses do not identify
+// a pod: broadcast, multicast and link-local ones. They come from the kernel, so they do not depend on a plugin or on
+// attachments.
+type isolatedPorts struct {
 	ports   [directions][]string // of the bridge
 	bridges []string             // closed as a whole, because their ports cannot be checked
 
@@ -24,14 +24,14 @@ type doors struct {
 	links, macs []string
 }
 
-// These are the sets of doors in the table of the family inet.
+// These are the sets of isolated ports in the table of the family inet.
 const (
 	closedBridges = "closed_bridges"
 	egressLinks   = "egress_links"
 	egressMACs    = "egress_macs"
 )
 
-func (d doors) sets() map[string]nft.Set {
+func (d isolatedPorts) sets() map[string]nft.Set {
 	return map[string]nft.Set{
 		closedBridges: linkSet(d.bridges...), egressLinks: linkSet(d.links...), egressMACs: setOf(nft.SourceMAC, d.macs),
 	}
@@ -57,7 +57,7 @@ func linkSet(names ...string) nft.Set {
 
 // portTable returns the table of the family bridge, the only one that sees ports. It exists only while a
 // port is closed.
-func (d doors) portTable() nft.Table {
+func (d isolatedPorts) portTable() nft.Table {
 	if len(d.ports[ingress])+len(d.ports[egress]) == 0 {
 		return nft.Table{}
 	}
@@ -73,7 +73,7 @@ func (d doors) portTable() nft.Table {
 				rule("to isolated pods", nft.Goto("isolated"), nft.In("ingress_ports", nft.OutLink)),
 			}},
 			"isolated": {Rules: []nft.Rule{
-				discovery(ipv6, neighbourSolicitation),
+				discovery(ipv6, neighborSolicitation),
 				rule("broadcast and multicast", nft.Drop(), ipv4, isMulticast()),
 				rule("broadcast and multicast", nft.Drop(), ipv6, isMulticast()),
 				rule("from link-local addresses", nft.Drop(), ipv6, isLinkLocal(nft.Source6)),
@@ -83,9 +83,9 @@ func (d doors) portTable() nft.Table {
 	}
 }
 
-// doorsOf returns the doors of the isolated pods. While an isolated address is not behind any known link, it may be
+// portsOf returns the links of the isolated pods. While an isolated address is not behind any known link, it may be
 // behind each port that the kernel cannot see through, so these ports are closed, too.
-func (c Config) doorsOf(r *Rules, ends []nl.FarEnd) (found doors) {
+func (c Config) portsOf(r *Rules, ends []nl.FarEnd) (found isolatedPorts) {
 	for d, chains := range r.isolated {
 		closed := func(a netip.Addr) bool { return c.Audit.enforces(r, direction(d), a) && !chains[a].allowsAll() }
 		anyLost := slices.ContainsFunc(notBehind(ends, chains), closed)
@@ -112,13 +112,13 @@ func (c Config) doorsOf(r *Rules, ends []nl.FarEnd) (found doors) {
 
 // locate asks the kernel for the links of the isolated pods. Looking behind a link takes three requests, so it reuses
 // k.ends for the links of unchanged pods. If that does not find a changed pod, it looks behind all links.
-func (k *kernel) locate(ctx context.Context, r *Rules, changedIPs epochs) (doors, error) {
+func (k *kernel) locate(ctx context.Context, r *Rules, changedIPs epochs) (isolatedPorts, error) {
 	if !r.isolatesAny() || k.Bridge == "" && !k.OwnNode {
-		return doors{}, nil
+		return isolatedPorts{}, nil
 	}
 	c, err := nl.Open()
 	if err != nil {
-		return doors{}, err
+		return isolatedPorts{}, err
 	}
 	defer c.Close()
 	if k.located != nil {
@@ -126,12 +126,12 @@ func (k *kernel) locate(ctx context.Context, r *Rules, changedIPs epochs) (doors
 		ends, err := nl.ViewOf(ctx).FarEnds(c, k.Bridge, unchangedEnds(k.ends, wanted))
 		if err == nil && len(notBehind(ends, wanted)) == 0 {
 			k.ends = ends
-			return k.doorsOf(r, ends), nil
+			return k.portsOf(r, ends), nil
 		}
 	}
 	k.ends, err = c.FarEnds(k.Bridge)
 	k.endsReadAt = time.Now()
-	return k.doorsOf(r, k.ends), err
+	return k.portsOf(r, k.ends), err
 }
 
 // addressesToFind returns the isolated addresses that have changed, or that were not isolated in k.located.
@@ -169,22 +169,22 @@ func notBehind[V any](ends []nl.FarEnd, addresses map[netip.Addr]V) []netip.Addr
 	return slices.Collect(maps.Keys(lost))
 }
 
-// withoutPorts returns the doors for a kernel that refuses the table of the family bridge.
-func (k *kernel) withoutPorts(d doors) doors {
+// withoutPorts returns the isolated ports for a kernel that refuses the table of the family bridge.
+func (k *kernel) withoutPorts(d isolatedPorts) isolatedPorts {
 	if d.portTable().Active {
 		d.ports, d.bridges = [directions][]string{}, []string{k.Bridge}
 	}
 	return d
 }
 
-// closeDoors finds the doors of the pods, and writes the table of the family bridge. If it cannot find them,
+// isolatePorts finds the isolated ports of the pods, and writes the table of the family bridge. If it cannot find them,
 // it closes the whole bridge.
-func (k *kernel) closeDoors(ctx context.Context, r *Rules, changedIPs epochs) error {
+func (k *kernel) isolatePorts(ctx context.Context, r *Rules, changedIPs epochs) error {
 	found, err := k.locate(ctx, r, changedIPs)
 	if err != nil {
 		k.located = nil
 		if k.Bridge != "" {
-			k.doors.bridges, k.doors.links = []string{k.Bridge}, append(k.doors.links, k.Bridge)
+			k.isolatedPorts.bridges, k.isolatedPorts.links = []string{k.Bridge}, append(k.isolatedPorts.links, k.Bridge)
 		}
 		return fmt.Errorf("find the links of the isolated pods: %w", err)
 	}
@@ -201,11 +201,11 @@ func (k *kernel) closeDoors(ctx context.Context, r *Rules, changedIPs epochs) er
 	if err != nil {
 		found = k.withoutPorts(found)
 	}
-	if len(found.bridges) > 0 && !k.portless {
+	if len(found.bridges) > 0 && !k.noPortTable {
 		k.Log.Warn("all pods of the bridge lose broadcast, multicast and link-local packets; "+
 			"use a kernel with CONFIG_NF_TABLES_BRIDGE, and load the module nft_meta_bridge", "error", err)
 	}
-	k.doors, k.located, k.portless = found, r, len(found.bridges) > 0
+	k.isolatedPorts, k.located, k.noPortTable = found, r, len(found.bridges) > 0
 	return nil
 }
 
@@ -216,13 +216,13 @@ func samePorts(have, want nft.Table) bool {
 // endsMaxAge limits the time for which observations reuse k.ends.
 const endsMaxAge = time.Minute
 
-// observeDoors reports whether the kernel has the doors that the rules need. It moves them out of the sets
+// observePorts reports whether the kernel has the isolated ports that the rules need. It moves them out of the sets
 // that were read.
-func (k *kernel) observeDoors(ctx context.Context, sets map[string]nft.Set, r *Rules) bool {
-	k.doorSets = map[string]nft.Set{}
-	for name, empty := range (doors{}).sets() {
+func (k *kernel) observePorts(ctx context.Context, sets map[string]nft.Set, r *Rules) bool {
+	k.portSets = map[string]nft.Set{}
+	for name, empty := range (isolatedPorts{}).sets() {
 		if keys, exists := sets[name]; exists {
-			k.doorSets[name], sets[name] = keys, empty
+			k.portSets[name], sets[name] = keys, empty
 		}
 	}
 	if r == nil {
@@ -234,24 +234,24 @@ func (k *kernel) observeDoors(ctx context.Context, sets map[string]nft.Set, r *R
 		k.located = nil
 	}
 	want, err := k.locate(ctx, r, nil)
-	if k.portless {
+	if k.noPortTable {
 		want = k.withoutPorts(want)
 	}
-	if err != nil || !(nft.Table{Sets: k.doorSets}).Equal(nft.Table{Sets: want.sets()}) || !k.portsAreClosed(want) {
+	if err != nil || !(nft.Table{Sets: k.portSets}).Equal(nft.Table{Sets: want.sets()}) || !k.portTableMatches(want) {
 		k.located = nil
 		return false
 	}
-	k.doors, k.located = want, r
+	k.isolatedPorts, k.located = want, r
 	return true
 }
 
-// portsAreClosed reports whether the table of the family bridge is as the doors need it.
-func (k *kernel) portsAreClosed(d doors) bool {
+// portTableMatches reports whether the table of the family bridge is as d needs it.
+func (k *kernel) portTableMatches(d isolatedPorts) bool {
 	var have nft.Table
 	err := k.bridgeTable.Do(func(w *nft.Conn) (err error) {
 		have, err = w.Read()
 		return err
 	})
 	want := d.portTable()
-	return k.portless || err != nil && !want.Active || samePorts(have, want)
+	return k.noPortTable || err != nil && !want.Active || samePorts(have, want)
 }

@@ -5,41 +5,41 @@ import (
 	"slices"
 )
 
-// A draft is a policy in the form of grants and groups, before it is admitted. Its size is linear in the size of the
-// policy, because the groups do not have their pods yet.
+// A draft is a policy in the form of allow rules and peer sets, before it is admitted. Its size is linear in the size
+// of the policy, because the peer sets do not have their pods yet.
 type draft struct {
-	policy *Policy
-	grants [directions][]grant
-	named  []namedGrant // for ingress; the numbers depend on the pod
-	groups map[string]*group
+	policy     *Policy
+	allowRules [directions][]allowRule
+	named      []namedAllowRule // for ingress; the numbers depend on the pod
+	sets       map[string]*peerSet
 
-	// A cluster policy has steps in place of grants, and its policy has only the name.
-	cluster *ClusterPolicy
-	steps   [directions][]step
+	// A cluster policy has tier rules in place of allow rules, and its policy has only the name.
+	cluster   *ClusterPolicy
+	tierRules [directions][]tierRule
 
-	exceptions int // in all chains of the node
-	admitted   bool
+	ruleCount int // in all chains of the node
+	admitted  bool
 }
 
-type namedGrant struct {
-	group string
-	port  Port
+type namedAllowRule struct {
+	set  string
+	port Port
 }
 
 func newDraft(p *Policy) *draft {
-	d := &draft{policy: p, groups: map[string]*group{}}
+	d := &draft{policy: p, sets: map[string]*peerSet{}}
 	for at := range directions {
 		if isolation := p.isolation(at); isolation != nil {
 			for _, rule := range mergeRules(isolation.Allow) {
 				d.add(at, rule)
 			}
-			d.grants[at] = sortGrants(d.grants[at])
+			d.allowRules[at] = sortAllowRules(d.allowRules[at])
 		}
 	}
 	return d
 }
 
-// fewRules is the number of rules with equal ports that stay apart, so that they share their groups with
+// fewRules is the number of rules with equal ports that stay apart, so that they share their peer sets with
 // other policies.
 const fewRules = 4
 
@@ -90,12 +90,12 @@ func (d *draft) add(at direction, rule Rule) {
 	if len(ports) == 0 {
 		return
 	}
-	for _, name := range d.groupsOf(peers) {
+	for _, name := range d.setsOf(peers) {
 		for _, p := range ports {
 			if p.Name != "" {
-				d.named = append(d.named, namedGrant{name, p})
+				d.named = append(d.named, namedAllowRule{name, p})
 			} else {
-				d.grants[at] = append(d.grants[at], grant{name, p.Protocol, p.Number, max(p.Number, p.End)})
+				d.allowRules[at] = append(d.allowRules[at], allowRule{name, p.Protocol, p.Number, max(p.Number, p.End)})
 			}
 		}
 	}
@@ -110,30 +110,30 @@ func (d *draft) addNamed(peers query, ports []Port) {
 		}
 		named := peers
 		named.port = p
-		name := d.addGroup("ports", fmt.Sprintf("%s %q %d", digest, p.Name, p.Protocol), &group{query: &named})
-		d.grants[egress] = append(d.grants[egress], grant{group: name, protocol: p.Protocol})
+		name := d.addSet("ports", fmt.Sprintf("%s %q %d", digest, p.Name, p.Protocol), &peerSet{query: &named})
+		d.allowRules[egress] = append(d.allowRules[egress], allowRule{set: name, protocol: p.Protocol})
 	}
 }
 
-// groupsOf separates pods from ranges: the kernel changes and searches a set of single addresses in constant time.
-func (d *draft) groupsOf(q query) (names []string) {
+// setsOf separates pods from ranges: the kernel changes and searches a set of single addresses in constant time.
+func (d *draft) setsOf(q query) (names []string) {
 	if q.all {
 		return []string{""}
 	}
 	if len(q.spans) > 0 {
-		names = append(names, d.addGroup("blocks", query{spans: q.spans}.String(), &group{spans: q.spans}))
+		names = append(names, d.addSet("blocks", query{spans: q.spans}.String(), &peerSet{spans: q.spans}))
 	}
 	q.spans = nil
 	if len(q.peers) > 0 {
-		names = append(names, d.addGroup("pods", q.String(), &group{query: &q}))
+		names = append(names, d.addSet("pods", q.String(), &peerSet{query: &q}))
 	}
 	return names
 }
 
-// addGroup names a group by its query, so that policies with equal peers share it.
-func (d *draft) addGroup(kind, query string, g *group) string {
+// addSet names a peer set by its query, so that policies with equal peers share it.
+func (d *draft) addSet(kind, query string, g *peerSet) string {
 	name := nameFor(kind, query)
-	d.groups[name] = g
+	d.sets[name] = g
 	return name
 }
 
@@ -152,29 +152,29 @@ func (q query) String() string {
 	return string(content)
 }
 
-// grantsFor returns the grants of a pod that the policy selects.
-func (d *draft) grantsFor(at direction, pod *Pod) []grant {
-	grants := slices.Clip(d.grants[at])
+// allowRulesFor returns the allow rules of a pod that the policy selects.
+func (d *draft) allowRulesFor(at direction, pod *Pod) []allowRule {
+	allowRules := slices.Clip(d.allowRules[at])
 	if at == egress {
-		return grants
+		return allowRules
 	}
 	for _, n := range d.named {
 		for _, number := range pod.numbers(n.port) {
-			grants = append(grants, grant{n.group, n.port.Protocol, number, number})
+			allowRules = append(allowRules, allowRule{n.set, n.port.Protocol, number, number})
 		}
 	}
-	return grants
+	return allowRules
 }
 
-// count returns an upper bound for the length of grantsFor, without its cost.
+// count returns an upper bound for the length of allowRulesFor, without its cost.
 func (d *draft) count(at direction, pod *Pod) int {
 	if at == egress || len(d.named) == 0 {
-		return len(d.grants[at])
+		return len(d.allowRules[at])
 	}
 	uses, most := map[string]int{}, 1
 	for _, p := range pod.Ports {
 		uses[p.Name]++
 		most = max(most, uses[p.Name])
 	}
-	return len(d.grants[at]) + most*len(d.named)
+	return len(d.allowRules[at]) + most*len(d.named)
 }

@@ -11,53 +11,52 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// These are the ends of a talk.
+// These are the ends of a udpFlow.
 const (
 	client = iota
 	server
 )
 
-// A talk is a UDP connection on which each end can send first.
-type talk struct {
+// A udpFlow is a UDP connection on which each end can send first.
+type udpFlow struct {
 	name  string
 	fds   [2]int
 	peers [2]unix.Sockaddr
 	mark  byte
 }
 
-// talk opens a connection to a server, through front if that differs. The server must not have another socket
+// udpFlow opens a connection to a server, through front if that differs. The server must not have another socket
 // for the client.
-func (r *rig) talk(from netip.Addr, front, to netip.AddrPort) *talk {
+func (r *testNode) udpFlow(from netip.Addr, front, to netip.AddrPort) *udpFlow {
 	r.Helper()
 	r.port++
-	t := &talk{name: fmt.Sprint(from, " > ", to)}
+	t := &udpFlow{name: fmt.Sprint(from, " > ", to)}
 	t.fds = [2]int{r.socket(r.at[from], UDP, from, r.port), r.socket(r.at[to.Addr()], UDP, to.Addr(), to.Port())}
 	t.peers = [2]unix.Sockaddr{sockaddr(front.Addr(), front.Port()), sockaddr(from, r.port)}
 	for _, fd := range t.fds {
 		r.must(unix.SetNonblock(fd, true))
 		r.Cleanup(func() { _ = unix.Close(fd) })
 	}
-	r.hear([]*talk{t}, true)
+	r.requireFlows([]*udpFlow{t}, true)
 	return t
 }
 
-func (r *rig) talks(from, to []netip.Addr, port uint16) (all []*talk) {
+func (r *testNode) udpFlows(from, to []netip.Addr, port uint16) (all []*udpFlow) {
 	r.Helper()
 	for i, a := range to {
-		all = append(all, r.talk(from[i], netip.AddrPortFrom(a, port), netip.AddrPortFrom(a, port)))
+		all = append(all, r.udpFlow(from[i], netip.AddrPortFrom(a, port), netip.AddrPortFrom(a, port)))
 	}
 	return all
 }
 
 // passes reports whether a datagram of one end arrives, from the address that the other end expects.
-func (t *talk) passes(from int, within time.Duration) bool {
+func (t *udpFlow) passes(from int, within time.Duration) bool {
 	t.mark++
 	data := make([]byte, 1)
 	for began := time.Now(); time.Since(began) < within; {
@@ -83,10 +82,10 @@ func waitFor(arrival bool) time.Duration {
 	return silence
 }
 
-// hear requires an outcome for the packets of both ends.
-func (r *rig) hear(talks []*talk, open bool) {
+// requireFlows requires an outcome for the packets of both ends.
+func (r *testNode) requireFlows(udpFlows []*udpFlow, open bool) {
 	r.Helper()
-	for _, t := range talks {
+	for _, t := range udpFlows {
 		require.Equal(r, open, t.passes(client, waitFor(open)), "%s, from the client", t.name)
 		require.Equal(r, open, t.passes(server, waitFor(open)), "%s, from the server", t.name)
 	}
@@ -94,29 +93,29 @@ func (r *rig) hear(talks []*talk, open bool) {
 
 // The policy is for ingress alone, so the server may connect to the client.
 func TestOpenConnectionsFollowTheRules(t *testing.T) {
-	r, c := newRig(t).wire(), shop()
+	r, c := newTestNode(t).wire(), shop()
 	c.Policies[0].Egress, c.Policies[0].Ingress.Allow[0].Ports = nil, []Port{{Protocol: UDP, Number: 300, End: 301}}
 	r.enforce(c)
-	talks := slices.Concat(r.talks(addressesOf(web), addressesOf(db), 300),
-		r.talks(addressesOf(farWeb), addressesOf(db), 301))
+	udpFlows := slices.Concat(r.udpFlows(addressesOf(web), addressesOf(db), 300),
+		r.udpFlows(addressesOf(farWeb), addressesOf(db), 301))
 	terminating := slices.Clone(c.Pods)
 	terminating[web].Terminating, terminating[farWeb].Terminating = true, true
 	r.Sink().Pods.Set(terminating...)
 	r.settle()
-	r.hear(talks, true)
+	r.requireFlows(udpFlows, true)
 
 	r.Sink().Pods.Set(podAt(web, "other"), podAt(farWeb, "other")) // only the peers change
 	r.settle()
-	r.hear(talks, false)
+	r.requireFlows(udpFlows, false)
 	r.enforce(c)
-	for _, talk := range talks {
-		require.True(t, talk.passes(server, patience), talk.name)
+	for _, udpFlow := range udpFlows {
+		require.True(t, udpFlow.passes(server, patience), udpFlow.name)
 	}
 }
 
 // The Service is gone at the end, so only the entries of connection tracking can translate the packets.
 func TestDeniedConnectionsKeepTheirTranslation(t *testing.T) {
-	r, c := newRig(t).wire(), shop()
+	r, c := newTestNode(t).wire(), shop()
 	r.run("nft", `table inet proxy {
 		chain pre {
 			type nat hook prerouting priority -100;
@@ -125,21 +124,21 @@ func TestDeniedConnectionsKeepTheirTranslation(t *testing.T) {
 		chain post { type nat hook postrouting priority 100; }
 	}`)
 	r.enforce(c)
-	var talks []*talk
+	var udpFlows []*udpFlow
 	for i, front := range []string{"10.96.0.1:80", "[fd00:96::1]:80"} {
-		talks = append(talks,
-			r.talk(addressesOf(web)[i], netip.MustParseAddrPort(front), netip.AddrPortFrom(addressesOf(db)[i], dbPort)))
+		udpFlows = append(udpFlows,
+			r.udpFlow(addressesOf(web)[i], netip.MustParseAddrPort(front), netip.AddrPortFrom(addressesOf(db)[i], dbPort)))
 	}
 	r.run("nft", "flush chain inet proxy pre")
 	r.Sink().Policies.Replace([]Policy{{Namespace: "x", Ingress: &Isolation{}}})
 	r.settle()
-	r.hear(talks, false)
+	r.requireFlows(udpFlows, false)
 	r.enforce(c)
-	r.hear(talks, true)
+	r.requireFlows(udpFlows, true)
 }
 
 // receives reports whether a datagram for a group arrives at a host.
-func (r *rig) receives(from, at netip.Addr, group string, want bool) {
+func (r *testNode) receives(from, at netip.Addr, group string, want bool) {
 	r.Helper()
 	r.port++
 	receiver := r.socket(r.at[at], UDP, netip.IPv6Unspecified(), r.port)
@@ -155,7 +154,7 @@ func (r *rig) receives(from, at netip.Addr, group string, want bool) {
 }
 
 // anonymous requires an outcome for all packets between two hosts that do not have the addresses of both.
-func (r *rig) anonymous(from, to int, want bool) {
+func (r *testNode) anonymous(from, to int, want bool) {
 	r.Helper()
 	v4, v6 := addressesOf(from)[0], addressesOf(from)[1]
 	for _, group := range []string{"10.0.1.255", "255.255.255.255", "224.0.0.1"} {
@@ -169,7 +168,7 @@ func (r *rig) anonymous(from, to int, want bool) {
 }
 
 func TestOnlyIsolatedPodsLoseMulticast(t *testing.T) {
-	r, c := newRig(t).wire(), shop()
+	r, c := newTestNode(t).wire(), shop()
 	gone := podAt(db, "db") // its address is not behind any port
 	gone.Name, gone.Addresses = "gone", []netip.Addr{netip.MustParseAddr("10.0.1.99")}
 	c.Pods = append(c.Pods, gone)
@@ -187,7 +186,7 @@ func TestOnlyIsolatedPodsLoseMulticast(t *testing.T) {
 }
 
 func TestPortsAreRepaired(t *testing.T) {
-	r := newRig(t).wire()
+	r := newTestNode(t).wire()
 	r.enforce(shop())
 	saved := r.run("nft", "list table bridge cnikit_policy_cnikit")
 	r.run("nft", "delete table bridge cnikit_policy_cnikit")
@@ -196,9 +195,7 @@ func TestPortsAreRepaired(t *testing.T) {
 	}, patience, silence)
 	require.Len(t, r.run("nft", "list table bridge cnikit_policy_cnikit"), len(saved))
 
-	node := r.conn(r.node) // a new sandbox has another port, and the same rules
-	port, err := node.Link("port0")
-	r.must(err)
+	node, port := r.node.Conn, r.node.Link("port0") // a new sandbox has another port, and the same rules
 	r.must(node.SetDown(port), node.SetName(port, "next"))
 	r.Attach(attachmentOf(podAt(db, "db")))
 	r.must(r.Wait(t.Context(), attachmentOf(podAt(db, "db"))))
@@ -210,13 +207,9 @@ func TestPortsAreRepaired(t *testing.T) {
 
 // The enforcer remembers what is behind each link. An address may move all the same, without an event on the node.
 func TestPortsFollowAMovedAddress(t *testing.T) {
-	r := newRig(t).wire()
+	r := newTestNode(t).wire()
 	r.enforce(shop())
-	address := &netlink.Addr{IPNet: netlink.NewIPNet(addressesOf(db)[0].AsSlice())}
-	pod := r.conn(r.at[addressesOf(other)[0]])
-	eth0, err := pod.Link("eth0")
-	r.must(err)
-	r.must(pod.ReplaceAddr(eth0, address))
+	r.at[addressesOf(other)[0]].Up("eth0", addressesOf(db)[0].String()+"/24")
 	r.run("ip", "link", "delete", "port0")
 
 	moved := attachmentOf(podAt(db, "db"))
@@ -232,21 +225,21 @@ func TestOpaquePortsCloseOnlyForALostAddress(t *testing.T) {
 		{Name: "tap", Port: true, Opaque: true}, {Name: "web", Port: true, Addrs: addressesOf(web)},
 		{Name: "new", Port: true},
 	}
-	require.Equal(t, doors{ports: [directions][]string{{"tap"}, {"tap"}}, links: []string{"br0"}},
-		config.doorsOf(rules, ends))
+	require.Equal(t, isolatedPorts{ports: [directions][]string{{"tap"}, {"tap"}}, links: []string{"br0"}},
+		config.portsOf(rules, ends))
 	ends = append(ends, nl.FarEnd{Name: "db", Port: true, Addrs: addressesOf(db), MAC: []byte("abcdef")})
-	require.Equal(t, doors{ports: [directions][]string{{"db"}, {"db"}}, macs: []string{"abcdef"}},
-		config.doorsOf(rules, ends))
+	require.Equal(t, isolatedPorts{ports: [directions][]string{{"db"}, {"db"}}, macs: []string{"abcdef"}},
+		config.portsOf(rules, ends))
 }
 
 // These are the rules for a kernel without the family bridge.
 func TestWholeBridgeCanBeClosed(t *testing.T) {
-	r := newRig(t).wire(TCP, UDP)
+	r := newTestNode(t).wire(TCP, UDP)
 	r.enforce(shop())
 	r.stop()
 	r.must(r.kernel.open(func(w *nft.Conn) error {
 		r.must(r.kernel.bridgeTable.Do((*nft.Conn).Remove))
-		return w.Update(nft.Table{}, withSets(r.want.Table, r.kernel.withoutPorts(r.kernel.doors).sets()))
+		return w.Update(nft.Table{}, withSets(r.want.Table, r.kernel.withoutPorts(r.kernel.isolatedPorts).sets()))
 	}))
 	r.anonymous(other, db, false)
 	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
@@ -256,13 +249,13 @@ func TestWholeBridgeCanBeClosed(t *testing.T) {
 func TestOwnNode(t *testing.T) {
 	for name, options := range map[string][]func(*Config){"bridge": {ownNode}, "routed": {ownNode, routed}} {
 		t.Run(name, func(t *testing.T) {
-			r, c := newRig(t, options...).wire(TCP, UDP), shop()
+			r, c := newTestNode(t, options...).wire(TCP, UDP), shop()
 			r.enforce(Cluster{})
-			open := r.talks(addressesOf(db), gatewaysOf(db), 300)
-			probes := r.talks(gatewaysOf(db), addressesOf(db), 300)
+			open := r.udpFlows(addressesOf(db), gatewaysOf(db), 300)
+			probes := r.udpFlows(gatewaysOf(db), addressesOf(db), 300)
 			r.enforce(c)
-			r.hear(open, false)
-			r.hear(probes, true)
+			r.requireFlows(open, false)
+			r.requireFlows(probes, true)
 			r.reach(true, gatewaysOf(db), addressesOf(db), closedPort)
 			for host, allowed := range map[int]bool{db: false, web: true} {
 				v4, v6, local := addressesOf(host)[0], addressesOf(host)[1], linkLocalOf(host)
@@ -277,13 +270,13 @@ func TestOwnNode(t *testing.T) {
 			}
 			c.Policies[0].Egress.Allow = []Rule{{Ports: []Port{{Protocol: UDP, Number: 300}}}}
 			r.enforce(c)
-			r.hear(open, true)
+			r.requireFlows(open, true)
 		})
 	}
 }
 
 func TestOwnNodeBehindAService(t *testing.T) {
-	r, c := newRig(t, ownNode).wire(TCP, UDP), shop()
+	r, c := newTestNode(t, ownNode).wire(TCP, UDP), shop()
 	r.run("nft", `table inet proxy { chain pre { type nat hook prerouting priority -100
 		meta l4proto { tcp, udp } th dport 80 dnat ip to 10.0.1.1:255
 		meta l4proto { tcp, udp } th dport 80 dnat ip6 to [fd00:1::1]:255
@@ -301,7 +294,7 @@ func TestOwnNodeBehindAService(t *testing.T) {
 // Administrators save the ruleset, and a firewall loads it while no agent runs.
 func TestSavedRulesMeanTheSame(t *testing.T) {
 	for seed, options := range [][]func(*Config){{ownNode}, {}, {ownNode, routed}} {
-		r := newRig(t, options...).wire(TCP, UDP)
+		r := newTestNode(t, options...).wire(TCP, UDP)
 		m := newModel(seed, r.Sink())
 		for range min(rounds(t, 2, 8), 20) {
 			for range 6 {
@@ -327,8 +320,8 @@ func TestSavedRulesMeanTheSame(t *testing.T) {
 	}
 }
 
-func TestSavedDoorsMeanTheSame(t *testing.T) {
-	r := newRig(t, ownNode).wire()
+func TestSavedPortRulesMeanTheSame(t *testing.T) {
+	r := newTestNode(t, ownNode).wire()
 	r.enforce(shop())
 	r.stop()
 	r.run("nft", "flush ruleset\n"+r.run("nft", "list ruleset"))

@@ -6,15 +6,15 @@ import (
 	"strings"
 )
 
-// captions returns a comment for each isolated address, with its pod and the policies that apply to it.
-func (x *index) captions() (all [directions]map[netip.Addr]string) {
+// comments returns a comment for each isolated address, with its pod and the policies that apply to it.
+func (x *index) comments() (all [directions]map[netip.Addr]string) {
 	for d := range directions {
 		all[d] = make(map[netip.Addr]string, len(x.rules.isolated[d]))
 		for a := range x.rules.isolated[d] {
-			pod := x.partyAt(a)
+			pod := x.endpointAt(a)
 			pod.at = a
 			name := printable(pod.Namespace+"/"+pod.Name, 64) + ": "
-			all[d][a] = name + listOf(inquiry{index: x, direction: d, pod: pod}.policyNames(), longestComment-len(name))
+			all[d][a] = name + listOf(evaluation{index: x, direction: d, pod: pod}.policyNames(), longestComment-len(name))
 		}
 	}
 	return all
@@ -22,14 +22,14 @@ func (x *index) captions() (all [directions]map[netip.Addr]string) {
 
 const longestComment = 127
 
-// addCaptions adds the sets that only serve the reader of the table. A comment cannot change without its element,
+// addComments adds the sets that only serve the reader of the table. A comment cannot change without its element,
 // and a packet might miss that during the commit, so the sets of the rules do not have any.
-func (l layout) addCaptions(f family) {
+func (l layout) addComments(f family) {
 	for d := range directions {
 		set := l.Sets[f.isolated(d)]
 		set.Comments = make(map[string]string, len(set.Keys))
 		for _, k := range set.Keys {
-			set.Comments[k.Bytes] = l.rules.captions[d][addressIn(k)]
+			set.Comments[k.Bytes] = l.rules.comments[d][addressIn(k)]
 		}
 		l.Sets["policies_"+d.String()+f.suffix] = set
 	}

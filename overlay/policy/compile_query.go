@@ -16,11 +16,11 @@ type query struct {
 	port      Port // with a name, the query selects this port at each address
 
 	// Only cluster policies have these.
-	scope   scope
-	names   []string   // of ports, for the scope unresolved
-	nodes   []Selector // in place of all other fields
-	formula *formula   // likewise; see [index.derive]
-	holds   bool       // the formula, for the members
+	scope scope
+	names []string   // of ports, for the scope unresolved
+	nodes []Selector // in place of all other fields
+	expr  *setExpr   // likewise; see [index.derive]
+	holds bool       // the expression, for the members
 }
 
 func newQuery(namespace string, peers []Peer) query {
@@ -61,7 +61,7 @@ func (x *index) search(q *query, namespace string) search {
 	for _, p := range q.peers {
 		if x.reaches(q, p, namespace) {
 			s.selectors = append(s.selectors, p.Pods)
-		} else if q.scope != ofKnownPods && x.matchNamespace(*p.Namespaces, namespace) == perhaps {
+		} else if q.scope != ofKnownPods && x.matchNamespace(*p.Namespaces, namespace) == maybeMatch {
 			s.doubts = append(s.doubts, p.Pods)
 		}
 	}
@@ -108,8 +108,8 @@ func (x *index) appendMembers(members []netip.AddrPort, q *query, a netip.Addr) 
 	return x.search(q, namespace).appendMembers(members, pod, a)
 }
 
-// fill returns the group of a query.
-func (x *index) fill(q *query) *group {
+// fill returns the peer set of a query.
+func (x *index) fill(q *query) *peerSet {
 	var members []netip.AddrPort
 	for namespace, pods := range x.pods {
 		s := x.search(q, namespace)
@@ -119,7 +119,7 @@ func (x *index) fill(q *query) *group {
 		for _, pod := range pods {
 			for _, a := range pod.Addresses {
 				if more := s.appendMembers(members, pod, a); len(more) > len(members) &&
-					x.attached[a] == nil && x.claims[a][0] == pod {
+					x.attached[a] == nil && x.podsAt[a][0] == pod {
 					members = more
 				}
 			}
@@ -134,11 +134,11 @@ func (x *index) fill(q *query) *group {
 		}
 	}
 	slices.SortFunc(members, netip.AddrPort.Compare)
-	return &group{query: q, members: slices.Compact(members)}
+	return &peerSet{query: q, members: slices.Compact(members)}
 }
 
-// edit returns a copy of the group that is correct at the changed addresses, or the group itself if it is.
-func (x *index) edit(g *group, appendMembers func([]netip.AddrPort, netip.Addr) []netip.AddrPort) *group {
+// edit returns a copy of the peer set that is correct at the changed addresses, or g itself if it is.
+func (x *index) edit(g *peerSet, appendMembers func([]netip.AddrPort, netip.Addr) []netip.AddrPort) *peerSet {
 	var parts [][]netip.AddrPort
 	done := 0
 	for _, a := range x.dirty { // sorted
@@ -154,5 +154,5 @@ func (x *index) edit(g *group, appendMembers func([]netip.AddrPort, netip.Addr) 
 	if parts == nil {
 		return g
 	}
-	return &group{query: g.query, members: slices.Concat(append(parts, g.members[done:])...)}
+	return &peerSet{query: g.query, members: slices.Concat(append(parts, g.members[done:])...)}
 }

@@ -19,7 +19,8 @@ type tierClass struct {
 	pod       *Pod     // any of the pods, for its named ports
 }
 
-// classifyTiers finds the cluster policies of each local address, and the number of steps that each adds to the chains.
+// classifyTiers finds the cluster policies of each local address, and the number of tier rules that each adds to the
+// chains.
 func (x *index) classifyTiers() {
 	known := x.clusterDrafts
 	x.clusterDrafts, x.tiered = nil, [directions]map[netip.Addr]tiers{}
@@ -39,7 +40,7 @@ func (x *index) classifyTiers() {
 				if known[s.policy] == nil {
 					x.clusterDrafts[s.policy] = newClusterDraft(s.policy)
 				}
-				x.clusterDrafts[s.policy].exceptions = 0
+				x.clusterDrafts[s.policy].ruleCount = 0
 			}
 			c.drafts = append(c.drafts, x.clusterDrafts[s.policy])
 		}
@@ -62,7 +63,7 @@ func (x *index) classifyTiers() {
 	}
 	for _, c := range classes {
 		for i, d := range c.drafts {
-			d.exceptions += len(d.stepsFor(c.direction, c.pod, c.subjects[i].sure))
+			d.ruleCount += len(d.tierRulesFor(c.direction, c.pod, c.subjects[i].sure))
 		}
 	}
 }
@@ -73,7 +74,7 @@ func (c *tierClass) key() string {
 	var names []string
 	for i, s := range c.subjects {
 		key = strconv.AppendBool(strconv.AppendQuote(key, s.policy.Name), s.sure)
-		for _, s := range c.drafts[i].steps[c.direction] {
+		for _, s := range c.drafts[i].tierRules[c.direction] {
 			if s.named != "" {
 				names = append(names, s.named)
 			}
@@ -92,42 +93,42 @@ func (c *tierClass) key() string {
 	return string(key)
 }
 
-// steps returns the steps in the order of their evaluation, up to the first one that matches all connections.
-func (c *tierClass) steps() (steps []step) {
+// tierRules returns the rules in the order of their evaluation, up to the first one that matches all connections.
+func (c *tierClass) tierRules() (tierRules []tierRule) {
 	for i, d := range c.drafts {
 		if d.admitted {
-			steps = append(steps, d.stepsFor(c.direction, c.pod, c.subjects[i].sure)...)
+			tierRules = append(tierRules, d.tierRulesFor(c.direction, c.pod, c.subjects[i].sure)...)
 		} else {
-			steps = append(steps, d.refusedSteps(c.direction)...)
+			tierRules = append(tierRules, d.refusedRules(c.direction)...)
 		}
 	}
-	if i := slices.IndexFunc(steps, func(s step) bool { return s.with == grant{} }); i >= 0 {
-		return steps[:i+1]
+	if i := slices.IndexFunc(tierRules, func(s tierRule) bool { return s.with == allowRule{} }); i >= 0 {
+		return tierRules[:i+1]
 	}
-	return steps
+	return tierRules
 }
 
-// A stack has the steps of one tier. Its name derives from its content, as for a [chain].
-type stack struct {
-	name     string
-	steps    []step
-	shortcut shortcut
+// A tierChain has the rules of one tier. Its name derives from its content, as for a [chain].
+type tierChain struct {
+	name      string
+	tierRules []tierRule
+	portTree  portTree
 }
 
-// all returns the steps. Like the other methods, it takes nil for a tier without any.
-func (s *stack) all() []step {
+// all returns the tier rules. Like the other methods, it takes nil for a tier without any.
+func (s *tierChain) all() []tierRule {
 	if s == nil {
 		return nil
 	}
-	return s.steps
+	return s.tierRules
 }
 
-func (s *stack) has(a Action) bool {
-	return slices.ContainsFunc(s.all(), func(s step) bool { return s.action == a })
+func (s *tierChain) has(a Action) bool {
+	return slices.ContainsFunc(s.all(), func(s tierRule) bool { return s.action == a })
 }
 
-// decide returns the action of the first step that matches, and otherwise Pass.
-func (s *stack) decide(matches func(grant) bool) Action {
+// decide returns the action of the first tier rule that matches, and otherwise Pass.
+func (s *tierChain) decide(matches func(allowRule) bool) Action {
 	for _, s := range s.all() {
 		if matches(s.with) {
 			return s.action
@@ -136,55 +137,58 @@ func (s *stack) decide(matches func(grant) bool) Action {
 	return Pass
 }
 
-func (c *tierClass) stack() *stack {
-	steps := c.steps()
-	if len(steps) == 0 {
+func (c *tierClass) tierChain() *tierChain {
+	tierRules := c.tierRules()
+	if len(tierRules) == 0 {
 		return nil
 	}
 	var content []byte
-	for _, s := range steps {
-		content = fmt.Appendf(content, "%q %q\n", s.describe(c.direction), s.with.group)
+	for _, s := range tierRules {
+		content = fmt.Appendf(content, "%q %q\n", s.describe(c.direction), s.with.set)
 	}
-	kind := map[Tier]string{Admin: "admin_", Baseline: "baseline_"}[steps[0].policy.tier()]
-	return &stack{name: nameFor(kind+c.direction.String(), string(content)), steps: steps}
+	kind := map[Tier]string{Admin: "admin_", Baseline: "baseline_"}[tierRules[0].policy.tier()]
+	return &tierChain{name: nameFor(kind+c.direction.String(), string(content)), tierRules: tierRules}
 }
 
 // layers are the parts of a chain of a pod with cluster policies. Each may be nil, and own or baseline is nil.
 type layers struct {
-	admin    *stack
+	admin    *tierChain
 	own      *chain // by the policies of the namespace
-	baseline *stack
+	baseline *tierChain
 }
 
-// isNeeded reports whether a stack changes a verdict. Without a later denial, an Accept is like the end of the tier.
-func (s *stack) isNeeded(laterDenials bool) bool { return s.has(Deny) || laterDenials && s.has(Accept) }
+// isNeeded reports whether a tier chain changes a verdict. Without a later denial, an Accept is like the end of the
+// tier.
+func (s *tierChain) isNeeded(laterDenials bool) bool {
+	return s.has(Deny) || laterDenials && s.has(Accept)
+}
 
-// manyPaths limits the product of the number of steps of a stack and the number of its accepting steps.
+// manyPaths limits the product of the number of rules of a tier chain and the number of its accepting rules.
 const manyPaths = 100
 
-// needsSecondHook reports whether a stack is too long to repeat itself after each Accept. A kernel without a cache for
-// that follows each path through the chains at a commit.
-func (s *stack) needsSecondHook() bool {
-	if s == nil || s.shortcut.segments != nil || s.steps[0].policy.tier() != Admin {
+// needsSecondHook reports whether a tier chain is too long to repeat itself after each Accept. A kernel without a cache
+// for that follows each path through the chains at a commit.
+func (s *tierChain) needsSecondHook() bool {
+	if s == nil || s.portTree.segments != nil || s.tierRules[0].policy.tier() != Admin {
 		return false
 	}
 	accepting := 0
-	for _, s := range s.steps {
+	for _, s := range s.tierRules {
 		if s.action == Accept {
 			accepting++
 		}
 	}
-	return accepting*len(s.steps) > manyPaths
+	return accepting*len(s.tierRules) > manyPaths
 }
 
 // layer puts the cluster policies around the chains of r. A pod that only they select is isolated if they can deny it
 // a connection.
 func (x *index) layer(r *Rules) {
-	built, used := map[*tierClass]*stack{nil: nil}, map[string]*stack{}
-	stackOf := func(c *tierClass, laterDenials bool) *stack {
+	built, used := map[*tierClass]*tierChain{nil: nil}, map[string]*tierChain{}
+	chainOf := func(c *tierClass, laterDenials bool) *tierChain {
 		s, done := built[c]
 		if !done {
-			s = c.stack()
+			s = c.tierChain()
 			built[c] = s
 		}
 		if !s.isNeeded(laterDenials) {
@@ -192,7 +196,7 @@ func (x *index) layer(r *Rules) {
 		}
 		if used[s.name] == nil {
 			used[s.name] = s
-			x.addGroups(r, s.steps)
+			x.addSets(r, s.tierRules)
 		}
 		return used[s.name]
 	}
@@ -202,9 +206,9 @@ func (x *index) layer(r *Rules) {
 		for a, t := range x.tiered[d] {
 			l := layers{own: r.isolated[d][a]}
 			if l.own == nil {
-				l.baseline = stackOf(t.baseline, false)
+				l.baseline = chainOf(t.baseline, false)
 			}
-			l.admin = stackOf(t.admin, l != layers{})
+			l.admin = chainOf(t.admin, l != layers{})
 			if l.admin == nil && l.baseline == nil {
 				continue
 			}
@@ -214,10 +218,10 @@ func (x *index) layer(r *Rules) {
 			r.isolated[d][a] = chains[d][l]
 		}
 	}
-	x.plans = planAll(used, r.groups, x.plans)
-	x.afforded = x.afford()
+	x.plans = planTrees(used, r.sets, x.plans)
+	x.inBudget = x.partsInBudget()
 	for name, s := range used {
-		s.shortcut = x.plans[name].shortcut(name, x.afforded, r.groups)
+		s.portTree = x.plans[name].portTree(name, x.inBudget, r.sets)
 	}
 	for d := range directions {
 		for l, c := range chains[d] {
@@ -228,9 +232,9 @@ func (x *index) layer(r *Rules) {
 
 // content is equal for layers with the same rules.
 func (l layers) content() (names string) {
-	for _, s := range []*stack{l.admin, l.baseline} {
+	for _, s := range []*tierChain{l.admin, l.baseline} {
 		if s != nil {
-			names += s.name + s.shortcut.name
+			names += s.name + s.portTree.name
 		}
 	}
 	if l.own != nil {
@@ -239,10 +243,10 @@ func (l layers) content() (names string) {
 	return names
 }
 
-func (x *index) addGroups(r *Rules, steps []step) {
-	for _, s := range steps {
-		if s.with.group != "" {
-			r.groups[s.with.group] = x.clusterDrafts[s.policy].groups[s.with.group]
+func (x *index) addSets(r *Rules, tierRules []tierRule) {
+	for _, s := range tierRules {
+		if s.with.set != "" {
+			r.sets[s.with.set] = x.clusterDrafts[s.policy].sets[s.with.set]
 		}
 	}
 }

@@ -8,28 +8,28 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// A formula selects the peers for which some steps have one result.
-type formula struct {
+// A setExpr selects the peers for which some tier rules have one result.
+type setExpr struct {
 	name   string
 	terms  []term
 	result Action
 
-	// The rest is set by solve. The formula holds for an address that is in ranges and not in except, or is in also.
+	// The rest is set by solve. The expression holds for an address that is in ranges and not in except, or is in also.
 	// Either is one look at a set that can change, so a commit cannot make the result a mix of two states.
 	everywhere   bool   // ranges would have all addresses
-	ranges       string // the names of groups; "": empty
+	ranges       string // the names of peer sets; "": empty
 	except, also string
-	groups       map[string]*group
+	sets         map[string]*peerSet
 }
 
-// A term is a step without its ports.
+// A term is a tier rule without its ports.
 type term struct {
-	group  string // "": all addresses
+	set    string // "": all addresses
 	action Action
 }
 
-// formulaFor returns the formula for Pass or Accept, or nil if no term accepts. Equal formulas are one of the known.
-func formulaFor(result Action, terms []term, known map[string]*formula) *formula {
+// exprFor returns the expression for Pass or Accept, or nil if no term accepts. Equal expressions are one of the known.
+func exprFor(result Action, terms []term, known map[string]*setExpr) *setExpr {
 	for len(terms) > 0 && (terms[len(terms)-1].action == result) == (result == Pass) { // no different from the end
 		terms = terms[:len(terms)-1]
 	}
@@ -38,51 +38,51 @@ func formulaFor(result Action, terms []term, known map[string]*formula) *formula
 	}
 	content := []byte(result)
 	for _, t := range terms {
-		content = append(append(append(content, ' '), t.group...), t.action...)
+		content = append(append(append(content, ' '), t.set...), t.action...)
 	}
 	name := nameFor("", string(content))
 	if known[name] == nil {
-		known[name] = &formula{name: name, terms: terms, result: result}
+		known[name] = &setExpr{name: name, terms: terms, result: result}
 	}
 	return known[name]
 }
 
-// holds evaluates the formula for an address that is in the groups for which has returns true.
-func (f *formula) holds(has func(group string) bool) bool {
+// holds evaluates the expression for an address that is in the peer sets for which has returns true.
+func (f *setExpr) holds(has func(set string) bool) bool {
 	for _, t := range f.terms {
-		if t.group == "" || has(t.group) {
+		if t.set == "" || has(t.set) {
 			return t.action == f.result
 		}
 	}
 	return f.result == Pass
 }
 
-// holdsByRanges evaluates the formula for an address that is not of a pod or node.
-func (f *formula) holdsByRanges(groups map[string]*group, a netip.Addr) bool {
-	return f.holds(func(name string) bool { return covers(groups[name].spans, a) })
+// holdsByRanges evaluates the expression for an address that is not of a pod or node.
+func (f *setExpr) holdsByRanges(sets map[string]*peerSet, a netip.Addr) bool {
+	return f.holds(func(name string) bool { return covers(sets[name].spans, a) })
 }
 
-// solve declares the groups of the formula, once.
-func (f *formula) solve(groups map[string]*group) {
-	if f.groups != nil {
+// solve declares the peer sets of the expression, once.
+func (f *setExpr) solve(sets map[string]*peerSet) {
+	if f.sets != nil {
 		return
 	}
-	f.groups = map[string]*group{}
-	spans := f.spans(groups)
+	f.sets = map[string]*peerSet{}
+	spans := f.spans(sets)
 	f.everywhere = slices.Equal(spans, allAddresses())
 	if !f.everywhere && len(spans) > 0 {
 		f.ranges = nameFor("blocks", query{spans: spans}.String())
-		f.groups[f.ranges] = &group{spans: spans}
+		f.sets[f.ranges] = &peerSet{spans: spans}
 	}
 	for _, t := range f.terms {
 		switch {
-		case t.group == "" || groups[t.group].query == nil:
+		case t.set == "" || sets[t.set].query == nil:
 		case t.action != f.result && len(spans) > 0 && f.except == "":
 			f.except = "except" + f.name
-			f.groups[f.except] = &group{query: &query{formula: f}}
+			f.sets[f.except] = &peerSet{query: &query{expr: f}}
 		case t.action == f.result && !f.everywhere && f.also == "":
 			f.also = "also" + f.name
-			f.groups[f.also] = &group{query: &query{formula: f, holds: true}}
+			f.sets[f.also] = &peerSet{query: &query{expr: f, holds: true}}
 		}
 	}
 }
@@ -91,15 +91,15 @@ func allAddresses() []nft.Range {
 	return []nft.Range{nft.RangeOf(netip.MustParsePrefix("0.0.0.0/0")), nft.RangeOf(netip.MustParsePrefix("::/0"))}
 }
 
-// spans returns the addresses for which the formula holds by ranges.
-func (f *formula) spans(groups map[string]*group) (spans []nft.Range) {
+// spans returns the addresses for which the expression holds by ranges.
+func (f *setExpr) spans(sets map[string]*peerSet) (spans []nft.Range) {
 	all := allAddresses()
 	starts := []netip.Addr{all[0].First, all[1].First}
 	for _, t := range f.terms {
-		if t.group == "" {
+		if t.set == "" {
 			continue
 		}
-		for _, s := range groups[t.group].spans {
+		for _, s := range sets[t.set].spans {
 			starts = append(starts, s.First)
 			if s.Last.Next().IsValid() {
 				starts = append(starts, s.Last.Next())
@@ -113,25 +113,25 @@ func (f *formula) spans(groups map[string]*group) (spans []nft.Range) {
 		if i+1 < len(starts) {
 			last = cmp.Or(starts[i+1].Prev(), all[0].Last) // IPv6 begins where IPv4 ends
 		}
-		if f.holdsByRanges(groups, first) {
+		if f.holdsByRanges(sets, first) {
 			spans = append(spans, nft.Range{First: first, Last: last})
 		}
 	}
 	return nft.Merge(spans)
 }
 
-// derive brings a group of a formula up to date, after the groups of its terms. old is nil for a new group.
-// Its members are the addresses of pods and nodes for which the formula differs from their range.
-func (x *index) derive(q *query, old *group, groups map[string]*group, many bool) *group {
-	f := q.formula
+// derive brings a peer set of an expression up to date, after those of its terms. old is nil for a new one.
+// Its members are the addresses of pods and nodes for which the expression differs from their range.
+func (x *index) derive(q *query, old *peerSet, sets map[string]*peerSet, many bool) *peerSet {
+	f := q.expr
 	appendMember := func(members []netip.AddrPort, a netip.Addr) []netip.AddrPort {
-		if f.holds(func(name string) bool { return groups[name].hasAddress(a) }) == q.holds &&
-			f.holdsByRanges(groups, a) != q.holds {
+		if f.holds(func(name string) bool { return sets[name].hasAddress(a) }) == q.holds &&
+			f.holdsByRanges(sets, a) != q.holds {
 			return append(members, netip.AddrPortFrom(a, 0))
 		}
 		return members
 	}
-	changed := func(t term) bool { return groups[t.group] != x.rules.groups[t.group] }
+	changed := func(t term) bool { return sets[t.set] != x.rules.sets[t.set] }
 	if old != nil && !slices.ContainsFunc(f.terms, changed) {
 		return old
 	}
@@ -141,15 +141,15 @@ func (x *index) derive(q *query, old *group, groups map[string]*group, many bool
 	var members []netip.AddrPort
 	seen := map[netip.Addr]bool{}
 	for _, t := range f.terms {
-		if t.group == "" || (t.action == f.result) != q.holds {
+		if t.set == "" || (t.action == f.result) != q.holds {
 			continue
 		}
-		for _, m := range groups[t.group].members {
+		for _, m := range sets[t.set].members {
 			if !seen[m.Addr()] {
 				seen[m.Addr()], members = true, appendMember(members, m.Addr())
 			}
 		}
 	}
 	slices.SortFunc(members, netip.AddrPort.Compare)
-	return &group{query: q, members: members}
+	return &peerSet{query: q, members: members}
 }

@@ -21,7 +21,7 @@ import (
 
 // Each state is written as a difference, and is then loaded from a saved ruleset.
 func TestSavedTiersMeanTheSame(t *testing.T) {
-	r := newRig(t, withTiers).wire(TCP, UDP)
+	r := newTestNode(t, withTiers).wire(TCP, UDP)
 	r.stop()
 	m := newModel(3, r.Sink())
 	for range min(rounds(t, 2, 3), 20) {
@@ -77,15 +77,15 @@ func TestPathsGrowWithTheRules(t *testing.T) {
 		table := tableFor(c).Table
 		_, twice := table.Chains["egress_again"]
 		require.Equal(t, len(policies) > 100, twice)
-		const addresses, ways = 2 * localHosts, 4
-		t.Log(visits(table) / addresses / ways)
-		require.Less(t, visits(table)/addresses/ways, 50*len(policies))
+		const addresses, packetPaths = 2 * localHosts, 4
+		t.Log(visits(table) / addresses / packetPaths)
+		require.Less(t, visits(table)/addresses/packetPaths, 50*len(policies))
 	}
 }
 
-// The rules have many more ports than the model, so the tree of a shortcut is deep.
-func TestShortcutFindsThePort(t *testing.T) {
-	r := newRig(t, withTiers).wire(TCP, UDP)
+// The rules have many more ports than the model, so the port tree is deep.
+func TestPortTreeFindsThePort(t *testing.T) {
+	r := newTestNode(t, withTiers).wire(TCP, UDP)
 	var rules []ClusterRule
 	for port := uint16(200); port < 300; port++ {
 		rules = append(rules, ClusterRule{
@@ -94,12 +94,12 @@ func TestShortcutFindsThePort(t *testing.T) {
 		})
 	}
 	r.enforce(guarded(rules...))
-	require.Greater(t, len(r.Rules().isolated[ingress][addressesOf(db)[0]].admin.shortcut.segments), 200)
+	require.Greater(t, len(r.Rules().isolated[ingress][addressesOf(db)[0]].admin.portTree.segments), 200)
 	r.require(connections(TCP, UDP), func(c connection) bool { return r.Rules().Allows(c.protocol, c.from, c.to) })
 }
 
 func TestLongTierWithoutSegments(t *testing.T) {
-	r, c := newRig(t, withTiers, ownNode).wire(TCP, UDP), shop()
+	r, c := newTestNode(t, withTiers, ownNode).wire(TCP, UDP), shop()
 	c.ClusterPolicies = withNamedPort(hundred())
 	c.ClusterPolicies[50].Egress = []ClusterRule{{Action: Deny, Peers: podsOf(app("other")), Ports: tcp(dbPort)}}
 	c.ClusterPolicies[51].Egress = []ClusterRule{{Action: Accept, Peers: podsOf(nil)}}
@@ -113,7 +113,7 @@ func TestLongTierWithoutSegments(t *testing.T) {
 }
 
 func TestDenyKeepsTheExemptions(t *testing.T) {
-	r := newRig(t, withTiers, ownNode).wire(TCP, UDP)
+	r := newTestNode(t, withTiers, ownNode).wire(TCP, UDP)
 	r.run("nft", `table inet proxy {
 		chain pre { type nat hook prerouting priority -100; meta l4proto { tcp, udp } th dport 80 dnat ip to 10.0.1.2:255; }
 		chain post { type nat hook postrouting priority 100; ip saddr 10.0.1.2 ip daddr 10.0.1.2 masquerade; }
@@ -122,15 +122,15 @@ func TestDenyKeepsTheExemptions(t *testing.T) {
 	c.Policies = []Policy{{Namespace: "x", Ingress: &Isolation{[]Rule{{}}}, Egress: &Isolation{[]Rule{{}}}}}
 	c.Nodes = []Node{{Name: "here", Addresses: gatewaysOf(db)}}
 	r.enforce(c)
-	open, probes := r.talks(addressesOf(web), addressesOf(db), 300), r.talks(gatewaysOf(db), addressesOf(db), 301)
+	open, probes := r.udpFlows(addressesOf(web), addressesOf(db), 300), r.udpFlows(gatewaysOf(db), addressesOf(db), 301)
 
 	denied := c.ClusterPolicies[0]
 	denied.Ingress = []ClusterRule{{Action: Deny, Peers: networks("0.0.0.0/0", "::/0")}}
 	denied.Egress = []ClusterRule{{Action: Deny, Peers: append(podsOf(nil), ClusterPeer{Nodes: &Selector{}})}}
 	r.Sink().ClusterPolicies.Set(denied)
 	r.settle()
-	r.hear(open, false)
-	r.hear(probes, true)
+	r.requireFlows(open, false)
+	r.requireFlows(probes, true)
 	r.reach(false, addressesOf(db), gatewaysOf(db), dbPort)
 	r.reach(true, addressesOf(db), addressesOf(outside), dbPort)
 	service := []netip.Addr{netip.MustParseAddr("10.96.0.1")}
@@ -141,15 +141,15 @@ func TestDenyKeepsTheExemptions(t *testing.T) {
 	r.anonymous(db, other, false)
 
 	r.enforce(c)
-	r.hear(open, true)
+	r.requireFlows(open, true)
 }
 
 func TestShutClosesThePodsOfClusterPolicies(t *testing.T) {
-	r := newRig(t, withTiers).wire(TCP, UDP)
+	r := newTestNode(t, withTiers).wire(TCP, UDP)
 	r.enforce(guarded(ClusterRule{Action: Deny, Peers: podsOf(app("other"))}))
 	last := r.standings(db, web)
 	r.stop()
-	r.must(nft.Flush(r.node))
+	r.must(nft.Flush(r.node.NS))
 	r.start()
 	done, err := r.Shut(t.Context(), last)
 	r.must(err)
@@ -159,7 +159,7 @@ func TestShutClosesThePodsOfClusterPolicies(t *testing.T) {
 }
 
 func TestCommentsNameThePolicies(t *testing.T) {
-	r := newRig(t, withTiers)
+	r := newTestNode(t, withTiers)
 	name := "say \"no\"\n" + strings.Repeat("o", 100)
 	c := guarded(ClusterRule{Name: name, Action: Deny, Peers: podsOf(nil), Ports: tcp(22)})
 	c.Policies = append(shop().Policies, Policy{Namespace: "x", Name: "closed", Ingress: &Isolation{}})
@@ -245,7 +245,7 @@ func TestNoPacketPassesWhileTiersChange(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newRig(t, withTiers).wire(UDP)
+			r := newTestNode(t, withTiers).wire(UDP)
 			r.enforce(guarded())
 			r.flow(addressesOf(web)[0], addressesOf(db)[0])
 			r.enforce(state(0))

@@ -17,21 +17,21 @@ func auditing(namespaces ...string) func(*Config) {
 func auditingAll(c *Config) { c.Audit = &Audit{All: true} }
 
 // restart runs an enforcer with other options.
-func (r *rig) restart(options ...func(*Config)) {
+func (r *testNode) restart(options ...func(*Config)) {
 	r.stop()
 	r.options = options
 	r.start()
 }
 
 func TestAuditedPacketsAreCountedLoggedAndPass(t *testing.T) {
-	var log journal
-	r := newRig(t, ownNode, auditing("x"), log.option).wire(TCP, UDP)
+	var log logBuffer
+	r := newTestNode(t, ownNode, auditing("x"), log.option).wire(TCP, UDP)
 	r.enforce(twoShops())
 	log.awaitListener(t)
 	r.flow(addressesOf(web)[0], addressesOf(db)[0])
-	r.shoot(addressesOf(outside)[0], addressesOf(db)[0], 300, 3, false) // the errors of ICMP are related
-	r.shoot(addressesOf(db)[1], addressesOf(outside)[1], 300, 2, false)
-	r.shoot(addressesOf(web)[0], addressesOf(other)[0], 300, 1, false)
+	r.sendUDP(addressesOf(outside)[0], addressesOf(db)[0], 300, 3, false) // the errors of ICMP are related
+	r.sendUDP(addressesOf(db)[1], addressesOf(outside)[1], 300, 2, false)
+	r.sendUDP(addressesOf(web)[0], addressesOf(other)[0], 300, 1, false)
 	r.counted(Denials{Namespace: "x", Audited: true, Packets: 3},
 		Denials{Namespace: "x", Egress: true, Audited: true, Packets: 2}, Denials{Namespace: "y", Packets: 1})
 	log.await(t, `"packet would be denied" direction=ingress from=10.0.2.6 to=10.0.1.2 to_pod=x/pod0`)
@@ -45,7 +45,7 @@ func TestAuditedPacketsAreCountedLoggedAndPass(t *testing.T) {
 }
 
 func TestAuditDoesNotOpenAnotherNamespace(t *testing.T) {
-	r, c := newRig(t, auditing("x")).wire(TCP, UDP), twoShops()
+	r, c := newTestNode(t, auditing("x")).wire(TCP, UDP), twoShops()
 	c.Policies[1].Egress = &Isolation{}
 	r.enforce(c)
 	r.reach(false, addressesOf(db), addressesOf(other), dbPort)
@@ -61,43 +61,43 @@ func TestAuditDoesNotOpenAnotherNamespace(t *testing.T) {
 }
 
 func TestLeavingAuditModeEndsItsConnections(t *testing.T) {
-	r, c := newRig(t, auditing("x", "y")).wire(), twoShops()
+	r, c := newTestNode(t, auditing("x", "y")).wire(), twoShops()
 	r.enforce(c)
-	allowed := r.talks(addressesOf(web), addressesOf(db), dbPort)
-	ofX := r.talks(addressesOf(outside), addressesOf(db), closedPort)
-	ofY := r.talks(addressesOf(outside), addressesOf(other), closedPort)
+	allowed := r.udpFlows(addressesOf(web), addressesOf(db), dbPort)
+	ofX := r.udpFlows(addressesOf(outside), addressesOf(db), closedPort)
+	ofY := r.udpFlows(addressesOf(outside), addressesOf(other), closedPort)
 
-	r.restart(auditing("y")) // the source is away
+	r.restart(auditing("y")) // the source is unreachable
 	shut, err := r.Shut(t.Context(), nil)
 	r.must(err)
 	require.False(t, shut)
-	r.hear(ofX, false)
-	r.hear(slices.Concat(allowed, ofY), true)
+	r.requireFlows(ofX, false)
+	r.requireFlows(slices.Concat(allowed, ofY), true)
 
 	r.restart()
 	r.enforce(c)
-	r.hear(slices.Concat(ofX, ofY), false)
-	r.hear(allowed, true)
+	r.requireFlows(slices.Concat(ofX, ofY), false)
+	r.requireFlows(allowed, true)
 }
 
 func TestOnlyKnownPodsOfTheNamespaceAreAudited(t *testing.T) {
-	r, c := newRig(t, auditing("x")).wire(TCP, UDP), twoShops()
+	r, c := newTestNode(t, auditing("x")).wire(TCP, UDP), twoShops()
 	r.enforce(c)
 	r.reach(true, addressesOf(outside), addressesOf(db), dbPort)
-	heir := podAt(db, "db")
-	heir.Name = "heir"
+	successor := podAt(db, "db")
+	successor.Name = "heir"
 	for _, namespace := range []string{"y", "x"} {
-		heir.Namespace = namespace
-		r.Attach(attachmentOf(heir))
+		successor.Namespace = namespace
+		r.Attach(attachmentOf(successor))
 		r.settle()
 		r.reach(false, addressesOf(outside), addressesOf(db), dbPort)
-		r.Sink().Pods.Set(heir)
-		r.must(r.Wait(t.Context(), attachmentOf(heir)))
+		r.Sink().Pods.Set(successor)
+		r.must(r.Wait(t.Context(), attachmentOf(successor)))
 		r.reach(namespace == "x", addressesOf(outside), addressesOf(db), dbPort)
 	}
 }
 
-func (r *rig) standings(hosts ...int) map[netip.Addr]Standing {
+func (r *testNode) standings(hosts ...int) map[netip.Addr]Standing {
 	all := map[netip.Addr]Standing{}
 	for _, host := range hosts {
 		for _, a := range addressesOf(host) {
@@ -108,11 +108,11 @@ func (r *rig) standings(hosts ...int) map[netip.Addr]Standing {
 }
 
 func TestShutSparesOnlyPodsThatStayInAuditMode(t *testing.T) {
-	r := newRig(t, auditing("x", "y")).wire(TCP, UDP)
+	r := newTestNode(t, auditing("x", "y")).wire(TCP, UDP)
 	r.enforce(twoShops())
 	last := r.standings(db, other)
 	r.restart(auditing("x"))
-	r.must(nft.Flush(r.node))
+	r.must(nft.Flush(r.node.NS))
 	shut, err := r.Shut(t.Context(), last)
 	r.must(err)
 	require.True(t, shut)
@@ -122,7 +122,7 @@ func TestShutSparesOnlyPodsThatStayInAuditMode(t *testing.T) {
 }
 
 func TestOnlyTheAuditOfTheClusterLiftsTheTierAdmin(t *testing.T) {
-	r, c := newRig(t, withTiers, auditing("x")).wire(TCP, UDP), shop()
+	r, c := newTestNode(t, withTiers, auditing("x")).wire(TCP, UDP), shop()
 	closed := []Port{{Protocol: TCP, Number: closedPort}, {Protocol: UDP, Number: closedPort}}
 	everybody := []ClusterPeer{{Networks: []netip.Prefix{
 		netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0"),
@@ -145,7 +145,7 @@ func TestOnlyTheAuditOfTheClusterLiftsTheTierAdmin(t *testing.T) {
 	r.reach(true, addressesOf(outside), addressesOf(db), closedPort)
 
 	last := r.standings(db, web)
-	r.restart(withTiers, auditing("x")) // the source is away
+	r.restart(withTiers, auditing("x")) // the source is unreachable
 	_, err := r.Shut(t.Context(), last)
 	r.must(err)
 	r.reach(false, addressesOf(outside), addressesOf(db), closedPort)
@@ -153,7 +153,7 @@ func TestOnlyTheAuditOfTheClusterLiftsTheTierAdmin(t *testing.T) {
 }
 
 func TestAuditedPacketsFollowTheNaiveEvaluator(t *testing.T) {
-	r := newRig(t, ownNode, withTiers, auditing("x")).wire(TCP, UDP)
+	r := newTestNode(t, ownNode, withTiers, auditing("x")).wire(TCP, UDP)
 	m := newModel(3, r.Sink())
 	passes := func(c connection, d direction, pod netip.Addr) bool {
 		verdict, owner := m.decide(c, d), m.owner(pod)

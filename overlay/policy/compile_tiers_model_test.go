@@ -57,22 +57,22 @@ func (m *model) clusterRule() ClusterRule {
 	return r
 }
 
-// A ruling is the verdict of the naive evaluator for one direction.
-type ruling struct {
+// A naiveVerdict is the verdict of the naive evaluator for one direction.
+type naiveVerdict struct {
 	allowed  bool
 	isolated bool // the policies of the namespace have decided
 
-	admin, baseline *clause // the first rule that matches, if the connection reaches the tier
+	admin, baseline *sourceRule // the first rule that matches, if the connection reaches the tier
 }
 
 // decide evaluates a direction for the pod of any node.
-func (m *model) decide(c connection, d direction) (r ruling) {
+func (m *model) decide(c connection, d direction) (r naiveVerdict) {
 	pod, peer := m.owner(c.from), c.to.Addr()
 	if d == ingress {
 		pod, peer = m.owner(c.to.Addr()), c.from
 	}
 	if pod.Name == "" {
-		return ruling{allowed: true}
+		return naiveVerdict{allowed: true}
 	}
 	r.admin = m.firstRule(c, d, Admin, pod, peer)
 	if r.admin != nil && r.admin.action != Pass {
@@ -87,26 +87,26 @@ func (m *model) decide(c connection, d direction) (r ruling) {
 	return r
 }
 
-func (m *model) firstRule(c connection, d direction, tier Tier, pod Pod, peer netip.Addr) *clause {
+func (m *model) firstRule(c connection, d direction, tier Tier, pod Pod, peer netip.Addr) *sourceRule {
 	for _, p := range slices.SortedFunc(maps.Values(m.clusterPolicies), func(a, b ClusterPolicy) int {
 		return cmp.Or(cmp.Compare(a.Priority, b.Priority), cmp.Compare(a.Name, b.Name))
 	}) {
 		selects := m.matchPod(p.Namespaces, p.Pods, pod)
-		if p.Unsupported != "" || p.Tier == "New" && selects == surely {
-			selects = perhaps
+		if p.Unsupported != "" || p.Tier == "New" && selects == fullMatch {
+			selects = maybeMatch
 		}
-		if selects == never || (p.Tier == Baseline) != (tier == Baseline) {
+		if selects == noMatch || (p.Tier == Baseline) != (tier == Baseline) {
 			continue
 		}
 		for i, r := range [directions][]ClusterRule{ingress: p.Ingress, egress: p.Egress}[d] {
 			switch min(selects, m.matchRule(r, c, d, peer)) {
-			case surely:
-				return &clause{&p, i, r.Action, false}
-			case perhaps:
+			case fullMatch:
+				return &sourceRule{&p, i, r.Action, false}
+			case maybeMatch:
 				if r.Action != Accept {
-					return &clause{&p, i, Deny, true}
+					return &sourceRule{&p, i, Deny, true}
 				}
-			case never:
+			case noMatch:
 			}
 		}
 	}
@@ -117,16 +117,16 @@ func (m *model) matchPod(namespaces, pods Selector, pod Pod) match {
 	n, known := m.namespaces[pod.Namespace]
 	switch {
 	case pod.Name == "" || !m.matches(pods, pod.Labels) || known && !m.matches(namespaces, n.Labels):
-		return never
+		return noMatch
 	case !known && len(namespaces) > 0:
-		return perhaps
+		return maybeMatch
 	}
-	return surely
+	return fullMatch
 }
 
 func (m *model) matchRule(r ClusterRule, c connection, d direction, peer netip.Addr) (found match) {
 	if r.Unsupported != "" {
-		return perhaps
+		return maybeMatch
 	}
 	for _, p := range r.Peers {
 		if p.Namespaces != nil {
@@ -134,32 +134,32 @@ func (m *model) matchRule(r ClusterRule, c connection, d direction, peer netip.A
 		}
 		for _, n := range m.nodes {
 			if p.Nodes != nil && m.matches(*p.Nodes, n.Labels) && slices.Contains(n.Addresses, peer) {
-				found = surely
+				found = fullMatch
 			}
 		}
 		if slices.ContainsFunc(p.Networks, func(p netip.Prefix) bool { return p.Contains(peer) }) {
-			found = surely
+			found = fullMatch
 		}
 	}
 	if len(r.Ports) == 0 || slices.ContainsFunc(r.Ports, func(p Port) bool {
 		p.Protocol = cmp.Or(p.Protocol, c.protocol)
-		return m.isPort(p, c) || p.Name != "" && d == egress && found == perhaps // on all ports of a doubtful peer
+		return m.isPort(p, c) || p.Name != "" && d == egress && found == maybeMatch // on all ports of a doubtful peer
 	}) {
 		return found
 	}
-	return never
+	return noMatch
 }
 
-// shortcutOf returns the result of the shortcut of a stack, or Deny if none of its formulas holds.
-func (r *Rules) shortcutOf(s *stack, peer netip.Addr, c connection) Action {
+// portTreeResult returns the result of the port tree of a tier chain, or Deny if none of its expressions holds.
+func (r *Rules) portTreeResult(s *tierChain, peer netip.Addr, c connection) Action {
 	var at segment
-	for _, s := range s.shortcut.segments {
+	for _, s := range s.portTree.segments {
 		if s.protocol == 0 || s.protocol == c.protocol && s.first <= c.to.Port() && c.to.Port() <= s.last {
 			at = s
 		}
 	}
-	in := func(name string) bool { return name != "" && r.groups[name].has(peer, 0) }
-	for _, f := range append([]*formula{s.shortcut.anyPort}, at.formulas[:]...) {
+	in := func(name string) bool { return name != "" && r.sets[name].has(peer, 0) }
+	for _, f := range append([]*setExpr{s.portTree.anyPort}, at.exprs[:]...) {
 		if f != nil && ((f.everywhere || in(f.ranges)) && !in(f.except) || in(f.also)) {
 			return f.result
 		}
@@ -167,14 +167,14 @@ func (r *Rules) shortcutOf(s *stack, peer netip.Addr, c connection) Action {
 	return Deny
 }
 
-// checkShortcuts compares the shortcuts of a local pod with a ruling. Segments must decide each connection.
-func (r *Rules) checkShortcuts(t *testing.T, d direction, c connection, want ruling) (results int) {
+// checkPortTrees compares the port trees of a local pod with a naive verdict. Segments must decide each connection.
+func (r *Rules) checkPortTrees(t *testing.T, d direction, c connection, want naiveVerdict) (results int) {
 	pod, peer := d.sides(c.from, c.to.Addr())
 	chain := r.isolated[d][pod]
 	if chain == nil {
 		return 0
 	}
-	actions := map[*stack]Action{chain.admin: Pass}
+	actions := map[*tierChain]Action{chain.admin: Pass}
 	if want.admin != nil {
 		actions[chain.admin] = want.admin.action
 	}
@@ -182,10 +182,10 @@ func (r *Rules) checkShortcuts(t *testing.T, d direction, c connection, want rul
 		actions[chain.baseline] = map[bool]Action{true: Pass, false: Deny}[want.allowed]
 	}
 	for s, action := range actions {
-		if s == nil || s.shortcut.name == "" {
+		if s == nil || s.portTree.name == "" {
 			continue
 		}
-		if got := r.shortcutOf(s, peer, c); got != action && (got != Deny || s.shortcut.segments != nil) {
+		if got := r.portTreeResult(s, peer, c); got != action && (got != Deny || s.portTree.segments != nil) {
 			t.Fatalf("%v of %v: the shortcut has %v, want %v\n%v", d, c, got, action, r)
 		}
 		results++
@@ -204,7 +204,7 @@ func TestTiersEqualTheNaiveEvaluator(t *testing.T) {
 			rules := fresh.compile()
 			require.Equal(t, rules.String(), e.Rules().String(), "seed %d", seed)
 			require.True(t, layout{}.next(rules, e.config).Equal(e.want.Table), "seed %d", seed)
-			require.Equal(t, fresh.meters, e.index.meters, "seed %d", seed)
+			require.Equal(t, fresh.setCosts, e.index.setCosts, "seed %d", seed)
 			for _, c := range all {
 				for d := range directions {
 					if pod, _ := d.sides(c.from, c.to.Addr()); m.owner(pod).Node != "here" {
@@ -214,10 +214,10 @@ func TestTiersEqualTheNaiveEvaluator(t *testing.T) {
 					if rules.passes(d, c.protocol, c.from, c.to) != want.allowed {
 						t.Fatalf("seed %d: %v of %v: want %+v\n%v", seed, d, c, want, rules)
 					}
-					if rules.checkShortcuts(t, d, c, want) > 0 {
+					if rules.checkPortTrees(t, d, c, want) > 0 {
 						seen["shortcut"]++
 					}
-					for tier, want := range map[Tier]*clause{Admin: want.admin, Baseline: want.baseline} {
+					for tier, want := range map[Tier]*sourceRule{Admin: want.admin, Baseline: want.baseline} {
 						if want == nil {
 							continue
 						}

@@ -28,8 +28,8 @@ func nearlyAll(i int) Rule {
 	}
 }
 
-// crowd returns pods of other nodes.
-func crowd(n int) []Pod {
+// remotePods returns pods of other nodes.
+func remotePods(n int) []Pod {
 	return slices.DeleteFunc(large(n).Pods, func(p Pod) bool { return p.Node == "here" })
 }
 
@@ -41,22 +41,22 @@ func TestRulesWithEqualPortsAreMerged(t *testing.T) {
 	})
 	e := enforcerOf(t, c)
 	require.Empty(t, e.Problems())
-	require.Len(t, e.Rules().groups, 1)
+	require.Len(t, e.Rules().sets, 1)
 	require.True(t, e.Rules().admits(outside, db))
 	require.False(t, e.Rules().admits(farWeb, db))
 }
 
 func TestLimitsConfineThePolicyAtFault(t *testing.T) {
 	for lacking, rules := range map[resource]*Isolation{
-		exceptions: rulesOf(5001, func(i int) Rule { return Rule{Ports: tcp(i + 1)} }),
-		peerSets:   rulesOf(1001, nearlyAll),
-		elements:   rulesOf(400, nearlyAll),
+		ruleCount: rulesOf(5001, func(i int) Rule { return Rule{Ports: tcp(i + 1)} }),
+		setCount:  rulesOf(1001, nearlyAll),
+		elements:  rulesOf(400, nearlyAll),
 		comparisons: rulesOf(20_000, func(i int) Rule {
 			return Rule{Peers: nearlyAll(i).Peers}
 		}),
 	} {
 		c := shop()
-		c.Pods = append(c.Pods, crowd(1000)...)
+		c.Pods = append(c.Pods, remotePods(1000)...)
 		c.Policies = append(c.Policies, Policy{Namespace: "x", Name: "big", Ingress: rules})
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
@@ -71,7 +71,7 @@ func TestLimitsConfineThePolicyAtFault(t *testing.T) {
 }
 
 func TestLimitsFollowThePods(t *testing.T) {
-	c, pods := shop(), crowd(400)
+	c, pods := shop(), remotePods(400)
 	c.Policies = append(c.Policies, Policy{Namespace: "x", Name: "big", Ingress: rulesOf(200, nearlyAll)})
 	e := enforcerOf(t, c)
 	for part := range slices.Chunk(pods, 50) {
@@ -86,7 +86,7 @@ func TestLimitsFollowThePods(t *testing.T) {
 	require.Empty(t, e.Problems())
 }
 
-func TestMetersEqualANewMeasurement(t *testing.T) {
+func TestSetCostsEqualANewMeasurement(t *testing.T) {
 	for seed := range 20 {
 		e := enforcerOf(t, Cluster{})
 		m := newModel(seed, e.Sink())
@@ -94,7 +94,7 @@ func TestMetersEqualANewMeasurement(t *testing.T) {
 			m.step(e.Sink())
 			fresh := enforcerOf(t, m.cluster()).index
 			require.Equal(t, fresh.addresses, e.index.addresses)
-			require.Equal(t, fresh.meters, e.index.meters, "seed %d", seed)
+			require.Equal(t, fresh.setCosts, e.index.setCosts, "seed %d", seed)
 		}
 	}
 }

@@ -19,8 +19,8 @@ type clusterIndex struct {
 	clusterDrafts map[*ClusterPolicy]*draft
 	tiered        [directions]map[netip.Addr]tiers // of the local addresses
 
-	plans    map[string]*plan // by the name of the stack
-	afforded map[part]bool    // the rules have these
+	plans    map[string]*treePlan // by the name of the tier chain
+	inBudget map[treePart]bool    // the rules have these
 }
 
 func newClusterIndex() clusterIndex {
@@ -38,7 +38,7 @@ func (x *index) setClusterPolicy(p ClusterPolicy) {
 	x.clusterPolicies[p.Name], x.ordered, x.stale = &p, nil, true
 	if err := p.Validate(); err != nil {
 		x.faults[p.Name] = newProblem(codeInvalidPolicy, p.Name, err, "")
-		x.troubled = true
+		x.problemsStale = true
 	}
 }
 
@@ -46,7 +46,7 @@ func (x *index) deleteClusterPolicy(p ClusterPolicy) {
 	if x.clusterPolicies[p.Name] == nil {
 		return
 	}
-	x.ordered, x.stale, x.troubled = nil, true, true
+	x.ordered, x.stale, x.problemsStale = nil, true, true
 	delete(x.clusterPolicies, p.Name)
 	delete(x.faults, p.Name)
 }
@@ -63,7 +63,7 @@ func (x *index) replaceClusterPolicies(all []ClusterPolicy) {
 }
 
 func (x *index) setNode(n Node) {
-	n.Addresses = plain(n.Addresses)
+	n.Addresses = normalize(n.Addresses)
 	if reflect.DeepEqual(x.nodes[n.Name], &n) {
 		return
 	}
@@ -103,7 +103,7 @@ func (x *index) replaceNodes(all []Node) {
 
 // touchNode records that a node has come, or with the sign -1 that it has gone.
 func (x *index) touchNode(n *Node, sign int) {
-	x.tallyNode(n, sign)
+	x.countNode(n, sign)
 	if len(x.dirty) <= fewAddresses {
 		x.dirty = append(x.dirty, n.Addresses...)
 	}
@@ -114,24 +114,24 @@ func (q *query) selectsNode(n *Node) bool {
 	return slices.ContainsFunc(q.nodes, func(s Selector) bool { return s.matches(n.Labels) })
 }
 
-// A match is the result of a comparison with labels that may be unknown. A rule that matches only perhaps must not
+// A match is the result of a comparison with labels that may be unknown. A rule that only may match must not
 // allow anything, so it is skipped if it accepts, and otherwise it denies.
 type match int
 
 const (
-	never match = iota
-	perhaps
-	surely
+	noMatch match = iota
+	maybeMatch
+	fullMatch
 )
 
 func (s Selector) match(l Labels, known bool) match {
 	switch {
 	case len(s) > 0 && !known:
-		return perhaps
+		return maybeMatch
 	case s.matches(l):
-		return surely
+		return fullMatch
 	}
-	return never
+	return noMatch
 }
 
 // matchPod takes nil for a pod that the source has not delivered.
@@ -164,12 +164,12 @@ func (x *index) subjects(namespace string, pod *Pod, d direction) (found []subje
 		})
 	}
 	for _, p := range x.ordered {
-		m := perhaps
+		m := maybeMatch
 		if p.validateSubject() == nil {
 			m = min(x.matchNamespace(p.Namespaces, namespace), p.Pods.matchPod(pod))
 		}
-		if m != never && len(p.rules(d)) > 0 {
-			found = append(found, subject{p, m == surely && p.Tier == p.tier()})
+		if m != noMatch && len(p.rules(d)) > 0 {
+			found = append(found, subject{p, m == fullMatch && p.Tier == p.tier()})
 		}
 	}
 	return found
@@ -183,7 +183,7 @@ func (x *index) awaited(a *Attachment) string {
 			if pod == nil {
 				return "pod"
 			}
-			if x.matchNamespace(s.policy.Namespaces, a.Namespace) == perhaps {
+			if x.matchNamespace(s.policy.Namespaces, a.Namespace) == maybeMatch {
 				return "namespace"
 			}
 		}
@@ -226,7 +226,7 @@ func (s search) matchPeer(pod *Pod) (m match) {
 		m = max(m, selector.matchPod(pod))
 	}
 	for _, selector := range s.doubts {
-		m = max(m, min(perhaps, selector.matchPod(pod)))
+		m = max(m, min(maybeMatch, selector.matchPod(pod)))
 	}
 	return m
 }
@@ -234,9 +234,9 @@ func (s search) matchPeer(pod *Pod) (m match) {
 // inScope reports whether the query of a cluster policy has a pod, which may be nil.
 func (s search) inScope(pod *Pod) bool {
 	switch m := s.matchPeer(pod); {
-	case m == never:
+	case m == noMatch:
 		return false
-	case m == perhaps:
+	case m == maybeMatch:
 		return s.scope != sure
 	case s.scope == unresolved:
 		return slices.ContainsFunc(s.names, func(name string) bool { return !pod.resolves(name) })

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
 func cpuTime() time.Duration {
@@ -21,14 +22,14 @@ func cpuTime() time.Duration {
 	return time.Duration(now.Nano())
 }
 
-type contender struct {
+type variant struct {
 	name string
 	run  func(round int)
 }
 
-// compare runs the contenders in turn. It reports the median time of each, its ratio to the first, and the mean CPU
+// compare runs the variants in turn. It reports the median time of each, its ratio to the first, and the mean CPU
 // time of the process, for one of the operations in a run.
-func compare(b *testing.B, operations float64, all ...contender) {
+func compare(b *testing.B, operations float64, all ...variant) {
 	times, cpu := make([][]time.Duration, len(all)), make([]time.Duration, len(all))
 	for round := 0; b.Loop(); round++ {
 		for i, c := range all {
@@ -50,10 +51,10 @@ func compare(b *testing.B, operations float64, all ...contender) {
 
 // BenchmarkEvent measures from the sink to the kernel. The limit is a bare transaction with one element.
 func BenchmarkEvent(b *testing.B) {
-	r, c := newRig(b), large(5000)
+	r, c := newTestNode(b), large(5000)
 	r.enforce(c)
 	var bare *nft.Conn
-	r.must(r.namespace().Do(func() (err error) {
+	r.must(rig.NewHost(b).Do(func() (err error) {
 		bare, err = nft.Open(nil, familyINet, "bare")
 		return err
 	}))
@@ -61,36 +62,35 @@ func BenchmarkEvent(b *testing.B) {
 	r.must(bare.Update(nft.Table{}, nft.Table{Sets: map[string]nft.Set{"set": {Type: nft.SetType{}.Of(nft.Dest4)}}}))
 	element, sink := nft.Element{Key: []byte{10, 0, 0, 1}}, r.Sink()
 	compare(b, 1,
-		contender{"limit", func(round int) {
+		variant{"limit", func(round int) {
 			batch := bare.Batch()
 			[]func(string, ...nft.Element){batch.CreateElements, batch.DeleteElements}[round%2]("set", element)
 			r.must(batch.Commit())
 		}},
-		contender{"status", func(int) { sink.Pods.Set(c.Pods[2]) }},
-		contender{"remote", toggle(r, sink.Pods, c.Pods[1])},
-		contender{"local", toggle(r, sink.Pods, c.Pods[0])},
-		contender{"policy", toggle(r, sink.Policies, c.Policies[50])})
+		variant{"status", func(int) { sink.Pods.Set(c.Pods[2]) }},
+		variant{"remote", toggle(r, sink.Pods, c.Pods[1])},
+		variant{"local", toggle(r, sink.Pods, c.Pods[0])},
+		variant{"policy", toggle(r, sink.Policies, c.Policies[50])})
 }
 
 // BenchmarkTrackedFlows measures the attachment of an isolated pod to the address of another, on a node with
 // 50,000 connections.
 func BenchmarkTrackedFlows(b *testing.B) {
-	r, c := newRig(b).wire(), shop()
+	r, c := newTestNode(b).wire(), shop()
 	r.enforce(c)
-	_, err := r.conn(r.node).SetSysctl("net/netfilter/nf_conntrack_udp_timeout", "600")
-	r.must(err)
+	r.node.Sysctl("net/netfilter/nf_conntrack_udp_timeout", "600")
 	p := r.dial(connection{UDP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(outside)[0], 1)})
 	defer unix.Close(p.fd)
 	for port := range uint16(50000) {
 		r.must(unix.Sendto(p.fd, nil, 0, sockaddr(p.to.Addr(), port+1)))
 	}
-	compare(b, 1, contender{"local", func(round int) {
+	compare(b, 1, variant{"local", func(round int) {
 		r.Attach(Attachment{ID: "sandbox", Namespace: "x", Name: fmt.Sprint(round), Addresses: addressesOf(db)})
 		r.settle()
 	}})
 }
 
-func toggle[T any](r *rig, sink Objects[T], object T) func(int) {
+func toggle[T any](r *testNode, sink Objects[T], object T) func(int) {
 	return func(round int) {
 		[]func(...T){sink.Delete, sink.Set}[round%2](object)
 		r.settle()
@@ -107,7 +107,7 @@ func BenchmarkStart(b *testing.B) {
 	}
 	before, c := heap(), large(5000)
 	var e *Enforcer
-	compare(b, 1, contender{"compile", func(int) { e = enforcerOf(b, c) }})
+	compare(b, 1, variant{"compile", func(int) { e = enforcerOf(b, c) }})
 	c = Cluster{}
 	b.ReportMetric((heap()-before)/5000, "B/pod")
 	runtime.KeepAlive(e)
@@ -120,22 +120,22 @@ const burst = 10
 func BenchmarkPacket(b *testing.B) {
 	for _, state := range []string{"new", "established"} {
 		b.Run(state, func(b *testing.B) {
-			node := func(name string, prepare func(*rig)) contender {
-				r := newRig(b).wire()
+			node := func(name string, prepare func(*testNode)) variant {
+				r := newTestNode(b).wire()
 				r.run("nft", "add table ip other; add chain ip other in { type filter hook input priority 0; }; "+
 					"add rule ip other in ct state invalid drop")
 				prepare(r)
-				return contender{name, r.sender(state == "established")}
+				return variant{name, r.sender(state == "established")}
 			}
-			all := []contender{
-				node("none", func(*rig) {}), node("queue", (*rig).queue), node("open", func(r *rig) { r.enforce(Cluster{}) }),
+			all := []variant{
+				node("none", func(*testNode) {}), node("queue", (*testNode).queue), node("open", func(r *testNode) { r.enforce(Cluster{}) }),
 			}
 			for _, pods := range []int{100, 5000, 50000} {
 				c, anyPod := large(pods),
 					&Isolation{[]Rule{{[]Peer{{Namespaces: &Selector{}}}, []Port{{Protocol: UDP, Number: dbPort}}}}}
 				c.Pods, c.Policies = append(c.Pods, shop().Pods...),
 					append(c.Policies, Policy{Namespace: "x", Ingress: anyPod, Egress: anyPod})
-				all = append(all, node(fmt.Sprint("pods", pods), func(r *rig) { r.enforce(c) }))
+				all = append(all, node(fmt.Sprint("pods", pods), func(r *testNode) { r.enforce(c) }))
 			}
 			compare(b, burst, all...)
 		})
@@ -143,7 +143,7 @@ func BenchmarkPacket(b *testing.B) {
 }
 
 // sender returns a function that sends a burst of datagrams, each after the arrival of the previous one.
-func (r *rig) sender(reply bool) func(int) {
+func (r *testNode) sender(reply bool) func(int) {
 	ends := []netip.Addr{addressesOf(web)[0], addressesOf(db)[0]}
 	var sockets [2]int
 	for i, a := range ends {
@@ -174,7 +174,7 @@ func (r *rig) sender(reply bool) func(int) {
 
 // queue passes new connections to user space, as kube-network-policies does, and accepts them without looking at them.
 // The numbers are from linux/netfilter/nfnetlink_queue.h.
-func (r *rig) queue() {
+func (r *testNode) queue() {
 	const verdict, config, packetHeader, verdictHeader, command, parameters = 1, 2, 1, 2, 1, 2
 	var fd int
 	r.must(r.node.Do(func() (err error) {

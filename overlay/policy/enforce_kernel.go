@@ -40,10 +40,10 @@ type kernel struct {
 	epoch   uint64 // of the last write
 	guarded bool   // the last read or write left the bridge with its netfilter options
 
-	doors    doors // of the pods in located
-	located  *Rules
-	doorSets map[string]nft.Set // last read or written
-	portless bool               // the kernel refuses the table of the family bridge
+	isolatedPorts isolatedPorts // of the pods in located
+	located       *Rules
+	portSets      map[string]nft.Set // last read or written
+	noPortTable   bool               // the kernel refuses the table of the family bridge
 
 	ends       []nl.FarEnd // what was behind each link for located
 	endsReadAt time.Time   // when all of them were last read
@@ -69,7 +69,7 @@ func (k *kernel) Observe(ctx context.Context) (map[string]layout, error) {
 		have.Table, err = w.Read()
 		have.epoch = k.epoch
 		have.bypassed = have.filtersBridge() && !k.bridgeCallsRules()
-		have.astray = !k.observeDoors(ctx, have.Sets, rules)
+		have.portsDrifted = !k.observePorts(ctx, have.Sets, rules)
 		k.guarded = have.filtersBridge() && !have.bypassed
 		return err
 	})
@@ -89,12 +89,12 @@ func (k *kernel) Apply(ctx context.Context, _ string, want layout, observed *lay
 	k.report(layout{revision: have.revision, bypassed: have.bypassed}, nil) // the content is unknown during the write
 	err := k.open(func(w *nft.Conn) error {
 		var unlocated, bypassed error
-		if observed == nil || have.astray || want.epoch != k.epoch || !sameIsolation(k.located, want.rules) {
+		if observed == nil || have.portsDrifted || want.epoch != k.epoch || !sameIsolation(k.located, want.rules) {
 			// first, because the table of an older version closes the whole bridge until the update
-			unlocated = k.closeDoors(ctx, want.rules, want.changedIPs.after(k.epoch))
+			unlocated = k.isolatePorts(ctx, want.rules, want.changedIPs.after(k.epoch))
 		}
-		sets := k.doors.sets()
-		err := k.write(w, withSets(have.Table, k.doorSets), &want, sets)
+		sets := k.isolatedPorts.sets()
+		err := k.write(w, withSets(have.Table, k.portSets), &want, sets)
 		if err != nil {
 			return err
 		}
@@ -106,7 +106,7 @@ func (k *kernel) Apply(ctx context.Context, _ string, want layout, observed *lay
 		}
 		have = want
 		have.bypassed = bypassed != nil
-		k.epoch, k.doorSets, k.guarded = want.epoch, sets, have.filtersBridge() && !have.bypassed
+		k.epoch, k.portSets, k.guarded = want.epoch, sets, have.filtersBridge() && !have.bypassed
 		return errors.Join(bypassed, unlocated)
 	})
 	k.report(have, err)
@@ -207,7 +207,7 @@ func (k *kernel) pollBridge(ctx context.Context, changed func()) {
 	for wait.Tick(ctx, pollInterval) {
 		intact := true
 		_ = k.open(func(*nft.Conn) error { // the next observation reports the error
-			intact = !k.guarded || k.bridgeCallsRules() && k.portsAreClosed(k.doors)
+			intact = !k.guarded || k.bridgeCallsRules() && k.portTableMatches(k.isolatedPorts)
 			return nil
 		})
 		if !intact {

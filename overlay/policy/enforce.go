@@ -71,9 +71,9 @@ type Enforcer struct {
 	failure error         // of the last write, or of a later read that failed
 	changed chan struct{} // closed with the next change of these fields
 
-	problems []error
-	unlogged error         // why denied packets are not in the log
-	news     chan struct{} // has a value after a change of problems
+	problems        []error
+	unlogged        error         // why denied packets are not in the log
+	problemsChanged chan struct{} // has a value after a change of problems
 }
 
 // New checks the configuration and returns an enforcer. It does no I/O.
@@ -88,7 +88,7 @@ func New(c Config) (*Enforcer, error) {
 	if c.ClusterPolicies {
 		e.missing = append(e.missing, "cluster policies", "nodes")
 	}
-	e.news = make(chan struct{}, 1)
+	e.problemsChanged = make(chan struct{}, 1)
 	e.kernel = newKernel(c)
 	e.kernel.desired, e.kernel.report = e.Rules, e.record
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
@@ -229,10 +229,10 @@ type Attachment struct {
 }
 
 // Attach assigns addresses to a pod before the source reports them, and overrides other pods that still list them.
-// Until the source has delivered the pod, each policy of its namespace isolates it without exceptions, and the rules of
-// cluster policies that depend on its labels fail closed. After a restart, attach the running pods before you start the
-// source. Later, call it before the first packet of the pod: if the pod is isolated for ingress, the enforcer forgets
-// the connections that were opened from an address that had another owner, or none.
+// Until the source has delivered the pod, each policy of its namespace isolates it without allow rules, and the rules
+// of cluster policies that depend on its labels fail closed. After a restart, attach the running pods before you start
+// the source. Later, call it before the first packet of the pod: if the pod is isolated for ingress, the enforcer
+// forgets the connections that were opened from an address that had another owner, or none.
 func (e *Enforcer) Attach(a Attachment) { e.change(func() { e.index.attach(a) }) }
 
 // Detach undoes Attach. An unknown ID has no effect.
@@ -275,8 +275,9 @@ func (e *Enforcer) undelivered(a Attachment) error {
 }
 
 func (e *Enforcer) unwritten(a Attachment, revision uint64) error {
-	written := e.have.revision >= revision || e.have.epoch == e.want.epoch && !e.have.astray && e.have.Equal(e.want.Table)
-	if !written || e.have.bypassed && slices.ContainsFunc(plain(a.Addresses), e.want.rules.isolates) {
+	written := e.have.revision >= revision ||
+		e.have.epoch == e.want.epoch && !e.have.portsDrifted && e.have.Equal(e.want.Table)
+	if !written || e.have.bypassed && slices.ContainsFunc(normalize(a.Addresses), e.want.rules.isolates) {
 		return cmp.Or(e.failure, errors.New("the engine has not written the rules yet"))
 	}
 	return nil

@@ -13,27 +13,27 @@ type index struct {
 	pods       namespaced[Pod]
 	policies   namespaced[Policy]
 	namespaces map[string]Labels
-	claims     map[netip.Addr][]*Pod // the pods that list an address, in the order of precedence
+	podsAt     map[netip.Addr][]*Pod // the pods that list an address, in the order of precedence
 	attached   map[netip.Addr]*Attachment
 	last       map[string]*Pod     // by the ID of an attachment: its pod before the last change or the deletion
 	local      map[netip.Addr]bool // the addresses of this node's pods
 
 	rules *Rules       // of the last compile
-	dirty []netip.Addr // their groups may have changed since
+	dirty []netip.Addr // their peer sets may have changed since
 	stale bool         // the chains may have changed since
 
 	clusterIndex
-	ledger
-	classes  []*class            // of the local pods
-	invalid  map[[2]string]error // by namespace and name of the policy
-	troubled bool                // the invalid or refused policies may have changed
-	touched  map[netip.Addr]bool // the local addresses that have changed; true if an attachment gave it to another pod
+	budget
+	classes       []*class            // of the local pods
+	invalid       map[[2]string]error // by namespace and name of the policy
+	problemsStale bool                // the invalid or refused policies may have changed
+	touched       map[netip.Addr]bool // the changed local addresses; true if another pod has reused one
 }
 
 func newIndex(node string) *index {
 	return &index{
 		node: node, pods: namespaced[Pod]{}, policies: namespaced[Policy]{}, namespaces: map[string]Labels{},
-		claims: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{},
+		podsAt: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{},
 		last: map[string]*Pod{}, rules: &Rules{}, invalid: map[[2]string]error{}, clusterIndex: newClusterIndex(),
 	}
 }
@@ -61,7 +61,7 @@ func (x *index) owner(a netip.Addr) (namespace string, pod *Pod) {
 	if attachment := x.attached[a]; attachment != nil {
 		return attachment.Namespace, x.podOf(attachment)
 	}
-	if pods := x.claims[a]; len(pods) > 0 {
+	if pods := x.podsAt[a]; len(pods) > 0 {
 		return pods[0].Namespace, pods[0]
 	}
 	return "", nil
@@ -100,11 +100,11 @@ func (x *index) touch(a netip.Addr) {
 	}
 }
 
-func (x *index) note(a netip.Addr, inherited bool) {
+func (x *index) note(a netip.Addr, reused bool) {
 	if x.touched == nil {
 		x.touched = map[netip.Addr]bool{}
 	}
-	x.touched[a] = x.touched[a] || inherited
+	x.touched[a] = x.touched[a] || reused
 }
 
 func (x *index) touchPod(p *Pod) {
@@ -118,8 +118,8 @@ func (x *index) touchPod(p *Pod) {
 	}
 }
 
-// plain returns the valid addresses in the form that packets have.
-func plain(addresses []netip.Addr) (valid []netip.Addr) {
+// normalize returns the valid addresses in the form that packets have.
+func normalize(addresses []netip.Addr) (valid []netip.Addr) {
 	for _, a := range addresses {
 		if a.IsValid() {
 			valid = append(valid, a.Unmap().WithZone(""))
@@ -129,16 +129,16 @@ func plain(addresses []netip.Addr) (valid []netip.Addr) {
 }
 
 func (x *index) setPod(p Pod) {
-	p.Addresses = plain(p.Addresses)
+	p.Addresses = normalize(p.Addresses)
 	if reflect.DeepEqual(x.pods[p.Namespace][p.Name], &p) {
 		return
 	}
 	x.deletePod(p)
 	x.pods.set(p.Namespace, p.Name, &p)
-	x.tally(&p, +1)
+	x.countPod(&p, +1)
 	for _, a := range p.Addresses {
-		x.claims[a] = append(x.claims[a], &p)
-		slices.SortFunc(x.claims[a], precedence)
+		x.podsAt[a] = append(x.podsAt[a], &p)
+		slices.SortFunc(x.podsAt[a], precedence)
 	}
 	x.touchPod(&p)
 }
@@ -154,11 +154,11 @@ func (x *index) deletePod(p Pod) {
 		}
 	}
 	x.pods.delete(p.Namespace, p.Name)
-	x.tally(old, -1)
+	x.countPod(old, -1)
 	for _, a := range old.Addresses {
-		x.claims[a] = slices.DeleteFunc(x.claims[a], func(p *Pod) bool { return p == old })
-		if len(x.claims[a]) == 0 {
-			delete(x.claims, a)
+		x.podsAt[a] = slices.DeleteFunc(x.podsAt[a], func(p *Pod) bool { return p == old })
+		if len(x.podsAt[a]) == 0 {
+			delete(x.podsAt, a)
 		}
 	}
 	x.touchPod(old)
@@ -182,12 +182,12 @@ func (x *index) replacePods(all []Pod) {
 func (x *index) setNamespace(n Namespace) {
 	if old, known := x.namespaces[n.Name]; !known || old != n.Labels {
 		x.deleteNamespace(n)
-		x.retally(n.Name, func() { x.namespaces[n.Name] = n.Labels })
+		x.recount(n.Name, func() { x.namespaces[n.Name] = n.Labels })
 	}
 }
 
 func (x *index) deleteNamespace(n Namespace) {
-	x.retally(n.Name, func() { delete(x.namespaces, n.Name) })
+	x.recount(n.Name, func() { delete(x.namespaces, n.Name) })
 	for a, attachment := range x.attached {
 		if attachment.Namespace == n.Name {
 			x.touch(a)
@@ -212,7 +212,7 @@ func (x *index) setPolicy(p Policy) {
 	x.policies.set(p.Namespace, p.Name, &p)
 	if err := p.Validate(); err != nil {
 		x.invalid[[2]string{p.Namespace, p.Name}] = newProblem(codeInvalidPolicy, p.Namespace+"/"+p.Name, err, "")
-		x.troubled = true
+		x.problemsStale = true
 	}
 }
 
@@ -220,7 +220,7 @@ func (x *index) deletePolicy(p Policy) {
 	x.policies.delete(p.Namespace, p.Name)
 	if key := [2]string{p.Namespace, p.Name}; x.invalid[key] != nil {
 		delete(x.invalid, key)
-		x.troubled = true
+		x.problemsStale = true
 	}
 	for a := range x.local {
 		if namespace, _ := x.owner(a); x.stale || namespace == p.Namespace {
@@ -232,7 +232,7 @@ func (x *index) deletePolicy(p Policy) {
 
 func (x *index) replacePolicies(all []Policy) {
 	x.policies, x.stale = namespaced[Policy]{}, true
-	x.invalid, x.troubled = map[[2]string]error{}, true
+	x.invalid, x.problemsStale = map[[2]string]error{}, true
 	for _, p := range all {
 		x.setPolicy(p)
 	}
@@ -248,11 +248,11 @@ func (x *index) belongs(a netip.Addr, to Attachment) bool {
 }
 
 func (x *index) attach(attachment Attachment) {
-	for _, a := range plain(attachment.Addresses) {
+	for _, a := range normalize(attachment.Addresses) {
 		x.note(a, !x.belongs(a, attachment))
 	}
 	x.detach(attachment.ID)
-	for _, a := range plain(attachment.Addresses) {
+	for _, a := range normalize(attachment.Addresses) {
 		x.attached[a] = &attachment
 		x.touch(a)
 	}

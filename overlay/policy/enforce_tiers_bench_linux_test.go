@@ -37,18 +37,18 @@ func BenchmarkTiers(b *testing.B) {
 		{"without", isolatedHosts(nil)}, {"none", isolatedHosts(hundred())}, {"last", isolatedHosts(lastAccepts)},
 		{"alone", alone},
 	}
-	var first, later []contender
+	var first, later []variant
 	for _, n := range nodes {
-		r := newRig(b, withTiers).wire()
+		r := newTestNode(b, withTiers).wire()
 		r.enforce(n.Cluster)
-		first, later = append(first, contender{n.name, r.connector()}), append(later, contender{n.name, r.sender(true)})
+		first, later = append(first, variant{n.name, r.connector()}), append(later, variant{n.name, r.sender(true)})
 	}
 	b.Run("new", func(b *testing.B) { compare(b, burst, first...) })
 	b.Run("established", func(b *testing.B) { compare(b, burst, later...) })
 }
 
 // connector returns a function that opens and resets a burst of connections, each from another port.
-func (r *rig) connector() func(int) {
+func (r *testNode) connector() func(int) {
 	from, to := addressesOf(web)[0], addressesOf(db)[0]
 	listener, client := r.socket(r.at[to], TCP, to, dbPort), r.socket(r.at[from], TCP, netip.IPv6Unspecified(), 0)
 	r.Cleanup(func() { _, _ = unix.Close(listener), unix.Close(client) })
@@ -81,11 +81,11 @@ func disconnect(fd int) error {
 
 // BenchmarkTierChange is like BenchmarkEvent, with 100 cluster policies for all pods.
 func BenchmarkTierChange(b *testing.B) {
-	r, c := newRig(b, withTiers), isolatedHosts(hundred())
+	r, c := newTestNode(b, withTiers), isolatedHosts(hundred())
 	r.enforce(c)
 	sink := r.Sink()
 	compare(b, 1,
-		contender{"remote", toggle(r, sink.Pods, c.Pods[1])},
-		contender{"local", toggle(r, sink.Pods, c.Pods[0])},
-		contender{"policy", toggle(r, sink.ClusterPolicies, c.ClusterPolicies[50])})
+		variant{"remote", toggle(r, sink.Pods, c.Pods[1])},
+		variant{"local", toggle(r, sink.Pods, c.Pods[0])},
+		variant{"policy", toggle(r, sink.ClusterPolicies, c.ClusterPolicies[50])})
 }

@@ -151,7 +151,7 @@ func TestClusterPolicyBeyondTheBudgetFailsClosed(t *testing.T) {
 		for i := range 400 {
 			big.Ingress = append(big.Ingress, ClusterRule{Action: action, Peers: podsOf(nearlyAll(i).Peers[0].Pods)})
 		}
-		c.Pods, c.ClusterPolicies = append(c.Pods, crowd(1000)...), append(c.ClusterPolicies, big)
+		c.Pods, c.ClusterPolicies = append(c.Pods, remotePods(1000)...), append(c.ClusterPolicies, big)
 		e := enforcerOf(t, c)
 		requireProblem(t, e, codeOverLimit, "big")
 		require.False(t, e.Rules().admits(other, db))
@@ -187,22 +187,22 @@ func TestTenantsCannotStarveClusterPolicies(t *testing.T) {
 	require.False(t, rules.admits(other, db))
 }
 
-// The rules are the same without a shortcut, so it gives way when its sets grow too large.
-func TestShortcutsFollowTheBudget(t *testing.T) {
+// The rules are the same without a port tree, so it is dropped when its sets grow too large.
+func TestPortTreesFollowTheBudget(t *testing.T) {
 	var rules []ClusterRule
 	for i := range 150 {
 		rules = append(rules, ClusterRule{Action: Deny, Peers: podsOf(app(fmt.Sprint(i))), Ports: tcp(1000 + i)})
 	}
 	c := guarded(append(rules, ClusterRule{Action: Deny, Peers: podsOf(Selector{{"app", NotIn, []string{"web"}}})})...)
 	e := enforcerOf(t, c)
-	admin := func() *stack { return e.Rules().isolated[ingress][addressesOf(db)[0]].admin }
-	require.NotEmpty(t, admin().shortcut.segments)
-	for part := range slices.Chunk(crowd(600), 200) {
+	admin := func() *tierChain { return e.Rules().isolated[ingress][addressesOf(db)[0]].admin }
+	require.NotEmpty(t, admin().portTree.segments)
+	for part := range slices.Chunk(remotePods(600), 200) {
 		e.Sink().Pods.Set(part...)
 		c.Pods = append(c.Pods, part...)
 	}
-	require.Empty(t, admin().shortcut.segments)
+	require.Empty(t, admin().portTree.segments)
 	require.Empty(t, e.Problems())
 	require.True(t, enforcerOf(t, c).want.Equal(e.want.Table))
-	require.Equal(t, Pass, e.Rules().shortcutOf(admin(), addressesOf(web)[0], connection{}), "the small part stays")
+	require.Equal(t, Pass, e.Rules().portTreeResult(admin(), addressesOf(web)[0], connection{}), "the small part stays")
 }
