@@ -128,7 +128,8 @@ func BenchmarkPacket(b *testing.B) {
 				return variant{name, r.sender(state == "established")}
 			}
 			all := []variant{
-				node("none", func(*testNode) {}), node("queue", (*testNode).queue), node("open", func(r *testNode) { r.enforce(Cluster{}) }),
+				node("none", func(*testNode) {}), node("queue", (*testNode).queue),
+				node("open", func(r *testNode) { r.enforce(Cluster{}) }),
 			}
 			for _, pods := range []int{100, 5000, 50000} {
 				c, anyPod := large(pods),

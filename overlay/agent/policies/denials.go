@@ -33,7 +33,8 @@ func (o Options) audits() bool { return o.Audit.All || len(o.Audit.Namespaces) >
 
 // withDenials adds the log and audit mode to the configuration of an enforcer.
 func (o Options) withDenials(c policy.Config) policy.Config {
-	if c.Audit = &o.Audit; o.Log || o.audits() {
+	c.Audit = &o.Audit
+	if o.Log || o.audits() {
 		// The agent's limit for similar lines would let one pod hide the others. The kernel has a fair one.
 		c.LogGroup, c.Log = cmp.Or(o.LogGroup, defaultLogGroup), cli.LimitOnlyFaults(c.Log)
 	}

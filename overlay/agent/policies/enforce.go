@@ -4,24 +4,19 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"net"
 	"net/netip"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	apierrors "k8s.io/apimachinery/pkg/api/errors"
-
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
-	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
-	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/policy"
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
@@ -29,11 +24,11 @@ import (
 
 // These are the times for which an ADD waits for the rules of its pod.
 const (
-	policyPatience = 20 * time.Second
-	openPatience   = 300 * time.Millisecond // in a namespace without policies; then the pod starts all the same
+	policyTimeout  = 20 * time.Second
+	releaseTimeout = 300 * time.Millisecond // in a namespace without policies; then the pod starts all the same
 )
 
-// planInterval is the time between two looks of the command plan at the lists.
+// planInterval is the time between two checks of the command plan for complete lists.
 const planInterval = 50 * time.Millisecond
 
 // policies connects source, enforcer and gate.
@@ -44,8 +39,8 @@ type policies struct {
 	gate      *gate
 	publisher *policykube.Publisher // nil without Options.Publish
 
-	trouble, peersTrouble atomic.Pointer[error] // of the source; a new pod does not wait for the Pods of other nodes
-	peersMissing          atomic.Bool
+	sourceErr, peersErr atomic.Pointer[error] // of the source; a new pod does not wait for the Pods of other nodes
+	peersMissing        atomic.Bool
 
 	listedAt   time.Time // when blockers first saw all lists; zero before
 	unfiltered bool      // at the last refresh, the pods were on a bridge without br_netfilter
@@ -73,10 +68,10 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 	return agent.Hooks{
 		Targets: p.enforcer.Targets(), Files: p.gate.files(), Run: p.run, Plan: p.plan,
 		PodAdded: p.podAdded, PodRemoved: p.podRemoved,
-		Warnings: p.warnings, Advisories: p.advisories, Blockers: p.blockers,
+		Findings: p.findings, MinorFindings: p.minorFindings, Blockers: p.blockers,
 		PrivatePages: explainPages(p), Tables: p.isolatedPods,
 		Optional: func() bool { return p.gated() && p.gate.idle() },
-		OnStatus: func(agent.Status, *agent.Status) { host.Nudge(p.gate.reported) },
+		OnStatus: func(agent.Status, *agent.Status) { wait.Notify(p.gate.reported) },
 		Notes:    o.auditNotes,
 		Metrics: append(denialMetrics(p.enforcer, o), agent.Metric{
 			Name: "cnikit_policy_listed", Read: p.readListed,
@@ -105,8 +100,8 @@ func (p *policies) note(field *atomic.Pointer[error]) func(error) {
 
 func noted(field *atomic.Pointer[error]) error { return *cmp.Or(field.Load(), new(error)) }
 
-// follow runs the source.
-func (p *policies) follow(ctx context.Context, sink policy.Sink, o policykube.Options) error {
+// runSource runs the source.
+func (p *policies) runSource(ctx context.Context, sink policy.Sink, o policykube.Options) error {
 	api, err := p.cluster.API()
 	if err != nil {
 		return err
@@ -162,11 +157,11 @@ func (p *policies) run(ctx context.Context) error {
 	var publishing sync.WaitGroup
 	defer publishing.Wait()
 	publishing.Go(func() { p.publish(ctx) })
-	err := p.follow(ctx, p.gate.sink(), policykube.Options{
-		OnError: p.note(&p.trouble),
+	err := p.runSource(ctx, p.gate.sink(), policykube.Options{
+		OnError: p.note(&p.sourceErr),
 		OnPeers: func(missing bool, err error) {
 			p.peersMissing.Store(missing)
-			p.note(&p.peersTrouble)(err)
+			p.note(&p.peersErr)(err)
 		},
 	})
 	cancel()
@@ -178,27 +173,25 @@ func (p *policies) publish(ctx context.Context) {
 	if p.publisher == nil {
 		return
 	}
-	warn := func(err error) { p.node.Warn("publisher", err) }
+	warn := func(err error) { p.node.Warn("publisher", withCode(codeNotPublished, err)) }
 	status.Retry(ctx, "publisher", status.SlowRetry, warn, func(ctx context.Context) error {
-		return p.publisher.Run(ctx, func(err error) { p.node.Warn("publish", err) })
+		return p.publisher.Run(ctx, func(err error) { p.node.Warn("publish", withCode(codeNotPublished, err)) })
 	})
 }
 
 // plan returns when the source has delivered all objects, or has failed.
 func (p *policies) plan(ctx context.Context) error {
-	if err := p.gate.attach(ctx); err != nil {
+	if err := p.gate.attach(ctx, ""); err != nil {
 		return err
 	}
 	var following sync.WaitGroup
 	defer following.Wait()
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	following.Go(func() { fail(p.follow(ctx, p.enforcer.Sink(), policykube.Options{OnError: fail})) })
+	following.Go(func() { fail(p.runSource(ctx, p.enforcer.Sink(), policykube.Options{OnError: fail})) })
 	for p.enforcer.Rules() == nil {
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, planInterval) {
 			return context.Cause(ctx)
-		case <-time.After(planInterval):
 		}
 	}
 	return nil
@@ -235,12 +228,12 @@ func (p *policies) await(ctx context.Context, pod server.Attachment) error {
 	if p.gated() && p.gate.isOpen(pod.PodNamespace) {
 		return p.release(ctx, attachmentOf(pod))
 	}
-	if trouble := noted(&p.trouble); trouble != nil {
-		return cni.Errorf(cni.CodeTryAgain, "the NetworkPolicies of the pod may have changed: %v", trouble)
+	if sourceErr := noted(&p.sourceErr); sourceErr != nil {
+		return cni.Errorf(cni.CodeTryAgain, "the NetworkPolicies of the pod may have changed: %v", sourceErr)
 	}
-	wait, cancel := context.WithTimeout(ctx, policyPatience)
+	limited, cancel := context.WithTimeout(ctx, policyTimeout)
 	defer cancel()
-	if err := p.enforcer.Wait(wait, attachmentOf(pod)); err != nil {
+	if err := p.enforcer.Wait(limited, attachmentOf(pod)); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v; see the warnings of the agent", err)
 	}
 	return p.gate.admit(ctx, pod.Link) // the first list of policies may have come meanwhile
@@ -248,7 +241,7 @@ func (p *policies) await(ctx context.Context, pod server.Attachment) error {
 
 // release frees the addresses of a pod without policies from the rules for their earlier owner.
 func (p *policies) release(ctx context.Context, pod policy.Attachment) error {
-	ctx, cancel := context.WithTimeout(ctx, openPatience)
+	ctx, cancel := context.WithTimeout(ctx, releaseTimeout)
 	defer cancel()
 	if p.enforcer.Rules() != nil && p.enforcer.Wait(ctx, pod) == nil {
 		return nil
@@ -260,84 +253,6 @@ func (p *policies) podRemoved(_ context.Context, pod server.Attachment) error {
 	if p.publisher != nil {
 		p.publisher.Detach(attachmentOf(pod).ID)
 	}
-	p.gate.trigger()
+	wait.Notify(p.gate.podsChanged)
 	return nil
-}
-
-func (p *policies) warnings() []string {
-	p.unfiltered = !host.HasBridgeNetfilter() && conflist.KeysOf(p.node.Conflist())[0].Bridge != ""
-	faults, _ := splitProblems(p.enforcer.Problems())
-	return slices.Concat(p.doubts(), p.gate.warnings(), faults)
-}
-
-func (p *policies) advisories() []string {
-	_, missingModules := splitProblems(p.enforcer.Problems())
-	return missingModules
-}
-
-// splitProblems sets apart the missing kernel modules for counters and log. Policies hold without them.
-func splitProblems(problems []error) (faults, missingModules []string) {
-	for _, err := range problems {
-		if errors.Is(err, errors.ErrUnsupported) {
-			missingModules = append(missingModules, err.Error())
-		} else {
-			faults = append(faults, err.Error())
-		}
-	}
-	return faults, missingModules
-}
-
-// watchGrace is the time after the first lists in which a forbidden watch still counts as a failed start. Later it
-// counts as an outage, because a restarting API server also forbids requests for a moment.
-const watchGrace = 5 * time.Second
-
-// blockers ignores the errors of the source once it has worked.
-func (p *policies) blockers() []string {
-	trouble := errors.Join(noted(&p.trouble), noted(&p.peersTrouble))
-	switch {
-	case apierrors.IsForbidden(trouble) && time.Since(p.listedAt) < watchGrace:
-		p.listedAt = time.Time{}
-	case p.listedAt.IsZero() && trouble == nil && p.enforcer.Rules() != nil && !p.peersMissing.Load():
-		p.listedAt = time.Now()
-	}
-	switch {
-	case p.listedAt.IsZero():
-		const reason = "this agent has not received the NetworkPolicies and their Pods yet"
-		return []string{strings.Join(append([]string{reason}, text.Causes(trouble)...), ": ")}
-	case !p.gate.hasPolicies():
-		return nil
-	case p.unfiltered:
-		return []string{host.NoBridgeNetfilter}
-	}
-	if err := p.writeFailure(); err != nil {
-		return []string{outdated + err.Error()}
-	}
-	return nil
-}
-
-func (p *policies) writeFailure() error {
-	for _, t := range p.node.Engine().Targets {
-		if t.Name == p.enforcer.Targets()[0].Name() && len(t.Failing) > 0 {
-			return t.Failing[0].Err
-		}
-	}
-	return nil
-}
-
-const outdated = "the rules for NetworkPolicies are not up to date: "
-
-// doubts returns the reasons why a packet may get another verdict than the desired rules give it.
-func (p *policies) doubts() (found []string) {
-	faults := append(text.Flatten(noted(&p.trouble)), text.Flatten(noted(&p.peersTrouble))...)
-	if err := p.writeFailure(); err != nil {
-		faults = append(faults, err)
-	}
-	for _, err := range faults {
-		found = append(found, outdated+err.Error())
-	}
-	if _, err := net.InterfaceByName("kube-ipvs0"); err == nil {
-		found = append(found, "connections through Services bypass the NetworkPolicies of this node, "+
-			"because kube-proxy uses IPVS; use its mode nftables or iptables")
-	}
-	return found
 }

@@ -57,14 +57,14 @@ func explainPages(p *policies) map[string]http.Handler {
 type lookup struct {
 	*policies
 	topology overlay.Topology
-	sites    sites
+	nodes    nodeList
 	others   []policy.Pod
 	failure  error // of the API
 }
 
 func (p *policies) explain(ctx context.Context, q policy.Question) (policy.Explanation, error) {
 	l := &lookup{policies: p, topology: p.node.Topology()}
-	l.sites = l.findSites()
+	l.nodes = l.findNodes()
 	from, fromErr := l.complete(ctx, &q.From)
 	to, toErr := l.complete(ctx, &q.To)
 	if err := cmp.Or(fromErr, toErr); err != nil {
@@ -83,9 +83,9 @@ func (p *policies) explain(ctx context.Context, q policy.Question) (policy.Expla
 	if l.failure != nil && e.Verdict == policy.Unknown {
 		e.Notes = append(e.Notes, l.failure.Error())
 	}
-	l.sites.annotate(&e)
-	for _, doubt := range p.doubts() {
-		e.Notes = append(e.Notes, text.OneLine(doubt))
+	l.nodes.annotate(&e)
+	for _, gap := range p.enforcementGaps() {
+		e.Notes = append(e.Notes, text.OneLine(gap.Error()))
 	}
 	if p.peersMissing.Load() {
 		e.Notes = append(e.Notes, "the agent has not listed the pods of other nodes yet, so selectors do not match them")
@@ -93,9 +93,9 @@ func (p *policies) explain(ctx context.Context, q policy.Question) (policy.Expla
 	return e, nil
 }
 
-// findSites returns the own node first, with all addresses of this host.
-func (l *lookup) findSites() sites {
-	own := site{name: l.node.Config().Node}
+// findNodes returns the own node first, with all addresses of this host.
+func (l *lookup) findNodes() nodeList {
+	own := nodeInfo{name: l.node.Config().Node}
 	addresses, _ := net.InterfaceAddrs() // the topology has the important ones
 	for _, a := range addresses {
 		if p, err := netip.ParsePrefix(a.String()); err == nil {
@@ -105,9 +105,9 @@ func (l *lookup) findSites() sites {
 	if self := l.topology.Self; self != nil {
 		own.addresses, own.podCIDRs = append(own.addresses, self.Underlay, self.Alternate), self.PodCIDRs
 	}
-	all := sites{own}
+	all := nodeList{own}
 	for _, p := range l.topology.Peers {
-		all = append(all, site{p.Name, []netip.Addr{p.Underlay, p.Alternate, p.Public}, p.PodCIDRs})
+		all = append(all, nodeInfo{p.Name, []netip.Addr{p.Underlay, p.Alternate, p.Public}, p.PodCIDRs})
 	}
 	return all
 }
@@ -132,7 +132,7 @@ func (l *lookup) complete(ctx context.Context, end *policy.End) (*corev1.Pod, er
 			pod, _ := policykube.ConvertPod(&p)
 			l.others = append(l.others, pod)
 		}
-		for _, s := range l.sites { // for a pod that waits for its address
+		for _, s := range l.nodes { // for a pod that waits for its address
 			if p.Spec.NodeName == "" || p.Spec.NodeName == s.name {
 				end.Within = append(end.Within, s.podCIDRs...)
 			}
@@ -144,9 +144,9 @@ func (l *lookup) complete(ctx context.Context, end *policy.End) (*corev1.Pod, er
 
 // locate finds the node of an address, and the pod of another node that has it.
 func (l *lookup) locate(ctx context.Context, end *policy.End) {
-	l.sites.mark(end)
-	remote := l.sites[1:].find(func(s site) bool { return s.hasPodAt(end.Address) }).name
-	if end.HostNetwork || l.sites[0].hasPodAt(end.Address) {
+	l.nodes.mark(end)
+	remote := l.nodes[1:].find(func(s nodeInfo) bool { return s.hasPodAt(end.Address) }).name
+	if end.HostNetwork || l.nodes[0].hasPodAt(end.Address) {
 		return
 	}
 	field, value := "spec.nodeName", remote
@@ -163,21 +163,21 @@ func (l *lookup) locate(ctx context.Context, end *policy.End) {
 
 // sources returns the possible source addresses of a pod with hostNetwork.
 func (l *lookup) sources(p *corev1.Pod, to policy.End) []netip.Addr {
-	own, tunnel := hostAddresses(p), l.sites.named(p.Spec.NodeName).tunnelAddresses()
+	own, tunnel := hostAddresses(p), l.nodes.named(p.Spec.NodeName).tunnelAddresses()
 	receiver := to.Node
 	for _, pod := range l.others {
 		if pod.Namespace == to.Namespace && pod.Name == to.Name || slices.Contains(pod.Addresses, to.Address) {
 			receiver = pod.Node
 		}
 	}
-	receiver = cmp.Or(receiver, l.sites.find(func(s site) bool { return s.hasPodAt(to.Address) }).name)
+	receiver = cmp.Or(receiver, l.nodes.find(func(s nodeInfo) bool { return s.hasPodAt(to.Address) }).name)
 	facts, _ := overlay.Describe(l.node.Config().Backend)
 	if !facts.TunnelAddresses || to.HostNetwork || receiver == "" || receiver == p.Spec.NodeName {
 		return own
 	}
 	for _, peer := range l.topology.Peers { // only the paths of this node are known
 		if ends := []string{p.Spec.NodeName, receiver}; slices.Contains(ends, peer.Name) &&
-			slices.Contains(ends, l.sites[0].name) {
+			slices.Contains(ends, l.nodes[0].name) {
 			if peer.Path == overlay.Direct {
 				return own
 			}
@@ -187,7 +187,7 @@ func (l *lookup) sources(p *corev1.Pod, to policy.End) []netip.Addr {
 	return append(own, tunnel...)
 }
 
-// list returns the Pods with a value in a field. It needs the right list, which the source needs, too.
+// list returns the Pods with a value in a field. It needs the same RBAC permission as the source.
 // After a failure it does not ask again.
 func (l *lookup) list(ctx context.Context, namespace, field, value string) []corev1.Pod {
 	if l.failure != nil {

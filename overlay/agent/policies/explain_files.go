@@ -25,15 +25,15 @@ const (
 // A scenario is the cluster that manifests describe. It answers one question, and adds to the Warnings.
 type scenario struct {
 	*manifest.Objects
-	sites    sites
+	nodes    nodeList
 	podCIDRs []netip.Prefix // of the flag
 	notes    []string
 }
 
 func newScenario(o *manifest.Objects, podCIDRs []netip.Prefix) *scenario {
-	byName := map[string]site{}
+	byName := map[string]nodeInfo{}
 	for _, n := range o.Nodes {
-		s := site{name: n.Name, addresses: policykube.ConvertNode(n).Addresses}
+		s := nodeInfo{name: n.Name, addresses: policykube.ConvertNode(n).Addresses}
 		for _, text := range append([]string{n.Spec.PodCIDR}, n.Spec.PodCIDRs...) {
 			if cidr, err := netip.ParsePrefix(text); err == nil && !slices.Contains(s.podCIDRs, cidr) {
 				s.podCIDRs = append(s.podCIDRs, cidr)
@@ -43,12 +43,12 @@ func newScenario(o *manifest.Objects, podCIDRs []netip.Prefix) *scenario {
 	}
 	for _, p := range o.Pods {
 		if s := byName[p.Spec.NodeName]; len(s.addresses) == 0 && p.Spec.NodeName != "" {
-			byName[p.Spec.NodeName] = site{p.Spec.NodeName, hostAddresses(p), s.podCIDRs}
+			byName[p.Spec.NodeName] = nodeInfo{p.Spec.NodeName, hostAddresses(p), s.podCIDRs}
 		}
 	}
 	s := &scenario{Objects: o, podCIDRs: podCIDRs}
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
-		s.sites = append(s.sites, byName[name])
+		s.nodes = append(s.nodes, byName[name])
 	}
 	return s
 }
@@ -131,7 +131,7 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 		s.note("for a verdict, name pods, add their manifests with addresses, or give narrower -pod-cidrs")
 	}
 	e.Notes = append(e.Notes, s.notes...)
-	s.sites.annotate(&e)
+	s.nodes.annotate(&e)
 	return e, nil
 }
 
@@ -139,10 +139,11 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 func (s *scenario) end(asked policy.End, p *corev1.Pod, sends bool) policy.End {
 	switch {
 	case p == nil:
-		s.sites.mark(&asked)
+		s.nodes.mark(&asked)
 		s.markGateway(&asked)
 		if !asked.HostNetwork {
-			if asked.Within = s.knownPodCIDRs(""); len(asked.Within) == 0 {
+			asked.Within = s.knownPodCIDRs("")
+			if len(asked.Within) == 0 {
 				asked.Within = prefixes(usualPodCIDR4, usualPodCIDR6)
 			}
 		}
@@ -151,7 +152,7 @@ func (s *scenario) end(asked policy.End, p *corev1.Pod, sends bool) policy.End {
 		return policy.End{Namespace: p.Namespace, Name: p.Name}
 	}
 	addresses, unlisted := hostAddresses(p), len(hostAddresses(p)) == 0
-	for _, n := range s.sites {
+	for _, n := range s.nodes {
 		if p.Spec.NodeName != "" && p.Spec.NodeName != n.name {
 			continue
 		}
@@ -167,7 +168,7 @@ func (s *scenario) end(asked policy.End, p *corev1.Pod, sends bool) policy.End {
 
 // markGateway adds the node to an end with the address of its gateway, which follows the first one of a Pod CIDR.
 func (s *scenario) markGateway(end *policy.End) {
-	n := s.sites.find(func(n site) bool { return slices.Contains(n.tunnelAddresses(), end.Address.Prev()) })
+	n := s.nodes.find(func(n nodeInfo) bool { return slices.Contains(n.tunnelAddresses(), end.Address.Prev()) })
 	if n.name != "" && !slices.ContainsFunc(s.Pods, func(p *corev1.Pod) bool {
 		pod, _ := policykube.ConvertPod(p)
 		return slices.Contains(pod.Addresses, end.Address)
@@ -188,7 +189,7 @@ func (s *scenario) knownPodCIDRs(node string) (all []netip.Prefix) {
 	if len(s.podCIDRs) > 0 {
 		return s.podCIDRs
 	}
-	for _, n := range s.sites {
+	for _, n := range s.nodes {
 		if node == "" || node == n.name {
 			all = append(all, n.podCIDRs...)
 		}
@@ -209,7 +210,8 @@ func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) (any
 		if p == nil || p.Spec.HostNetwork || len(addressesOf(*end, p)) > 0 {
 			return *end
 		}
-		if end.Within = s.knownPodCIDRs(p.Spec.NodeName); len(end.Within) > 0 {
+		end.Within = s.knownPodCIDRs(p.Spec.NodeName)
+		if len(end.Within) > 0 {
 			return *end
 		}
 		usual := []string{usualPodCIDR4}
@@ -235,7 +237,8 @@ func (s *scenario) peers() (all []policy.ClusterPeer) {
 		for _, r := range slices.Concat(cmp.Or(p.Ingress, &policy.Isolation{}).Allow,
 			cmp.Or(p.Egress, &policy.Isolation{}).Allow) {
 			for _, peer := range r.Peers {
-				if all = append(all, policy.ClusterPeer{Namespaces: peer.Namespaces, Pods: peer.Pods}); peer.Block != nil {
+				all = append(all, policy.ClusterPeer{Namespaces: peer.Namespaces, Pods: peer.Pods})
+				if peer.Block != nil {
 					all[len(all)-1].Networks = []netip.Prefix{peer.Block.Prefix}
 				}
 			}

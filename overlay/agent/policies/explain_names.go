@@ -30,9 +30,10 @@ func (s *scenario) refuseService(to policy.End) error {
 			return err == nil && a == to.Address
 		}
 		// Some load balancers list the addresses of the nodes.
-		if slices.ContainsFunc(addresses, isIt) && s.sites.find(func(n site) bool { return n.has(to.Address) }).name == "" {
+		hasIt := func(n nodeInfo) bool { return n.has(to.Address) }
+		if slices.ContainsFunc(addresses, isIt) && !slices.ContainsFunc(s.nodes, hasIt) {
 			return fmt.Errorf("address %v: belongs to the Service %s/%s; %s", to.Address, service.Namespace, service.Name,
-				s.behind(service))
+				s.hintFor(service))
 		}
 	}
 	return nil
@@ -44,8 +45,8 @@ func serves(service *corev1.Service, namespace string, l labels.Set) bool {
 		labels.SelectorFromSet(service.Spec.Selector).Matches(l)
 }
 
-// behind returns the way out for a question about a Service.
-func (s *scenario) behind(service *corev1.Service) string {
+// hintFor returns the hint for a question about a Service.
+func (s *scenario) hintFor(service *corev1.Service) string {
 	hint := "policies see the pod behind it, so ask for that pod and its targetPort"
 	var names []string
 	for _, p := range s.Pods {
@@ -140,7 +141,7 @@ func (s *scenario) errMissing(end policy.End, name string) error {
 	for _, service := range s.Services {
 		inDNS := strings.HasPrefix(name+".", service.Name+"."+service.Namespace+".")
 		if inDNS || service.Name == name && slices.Contains([]string{service.Namespace, "svc", "service"}, end.Namespace) {
-			hint = "it is a Service, and " + s.behind(service)
+			hint = "it is a Service, and " + s.hintFor(service)
 		}
 	}
 	return fmt.Errorf("%s/%s: is not a pod or a workload in the manifests; %s", end.Namespace, end.Name, hint)
@@ -234,7 +235,8 @@ func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod)
 		return other
 	case w.Kind == "StatefulSet":
 		if !named {
-			if index = w.FirstOrdinal; isOther(fmt.Sprint(w.Name, "-", index)) {
+			index = w.FirstOrdinal
+			if isOther(fmt.Sprint(w.Name, "-", index)) {
 				index++
 			}
 		} else if !hasOrdinal(w, index) {

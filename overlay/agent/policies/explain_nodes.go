@@ -13,47 +13,47 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// A site is a node, as far as its addresses explain a connection.
-type site struct {
+// A nodeInfo is a node, as far as its addresses explain a connection.
+type nodeInfo struct {
 	name      string
 	addresses []netip.Addr
 	podCIDRs  []netip.Prefix
 }
 
 // tunnelAddresses returns the sources of the node's own packets in a tunnel.
-func (s site) tunnelAddresses() (all []netip.Addr) {
+func (s nodeInfo) tunnelAddresses() (all []netip.Addr) {
 	for _, cidr := range s.podCIDRs {
 		all = append(all, cidr.Masked().Addr())
 	}
 	return all
 }
 
-func (s site) has(a netip.Addr) bool {
+func (s nodeInfo) has(a netip.Addr) bool {
 	return slices.Contains(s.addresses, a) || slices.Contains(s.tunnelAddresses(), a)
 }
 
-func (s site) hasPodAt(a netip.Addr) bool {
+func (s nodeInfo) hasPodAt(a netip.Addr) bool {
 	return slices.ContainsFunc(s.podCIDRs, func(p netip.Prefix) bool { return p.Contains(a) })
 }
 
-// sites are the known nodes.
-type sites []site
+// nodeList has the known nodes.
+type nodeList []nodeInfo
 
 // find returns the zero value if no node matches.
-func (all sites) find(matches func(site) bool) site {
+func (all nodeList) find(matches func(nodeInfo) bool) nodeInfo {
 	if i := slices.IndexFunc(all, matches); i >= 0 {
 		return all[i]
 	}
-	return site{}
+	return nodeInfo{}
 }
 
-func (all sites) named(name string) site {
-	return all.find(func(s site) bool { return s.name == name })
+func (all nodeList) named(name string) nodeInfo {
+	return all.find(func(s nodeInfo) bool { return s.name == name })
 }
 
 // mark adds the node to an end that has one of its addresses.
-func (all sites) mark(end *policy.End) {
-	if s := all.find(func(s site) bool { return s.has(end.Address) }); s.name != "" && end.Address.IsValid() {
+func (all nodeList) mark(end *policy.End) {
+	if s := all.find(func(s nodeInfo) bool { return s.has(end.Address) }); s.name != "" && end.Address.IsValid() {
 		end.Node, end.HostNetwork = s.name, true
 	}
 }
@@ -107,8 +107,8 @@ func portOn(p *corev1.Pod, port string) string {
 	return port
 }
 
-// annotate adds the notes on translated addresses, which only the asker can resolve.
-func (all sites) annotate(e *policy.Explanation) {
+// annotate adds the notes on translated addresses, which only the user can resolve.
+func (all nodeList) annotate(e *policy.Explanation) {
 	from, to := e.Connections[0].From, e.Connections[0].To
 	sender := all.named(from.Node)
 	if from.HostNetwork && to.Name != "" && !to.HostNetwork && (from.Node == "" || from.Node != to.Node) &&
@@ -123,7 +123,7 @@ func (all sites) annotate(e *policy.Explanation) {
 	case to.Name != "", e.Connections[0].Ingress.Verdict == policy.Unknown:
 	case to.HostNetwork:
 		e.Notes = append(e.Notes, "for a hostPort or a NodePort, policies see the pod behind it; ask for that pod")
-	case all.find(func(s site) bool { return s.hasPodAt(to.Address) }).name != "":
+	case all.find(func(s nodeInfo) bool { return s.hasPodAt(to.Address) }).name != "":
 	case to.Address.IsPrivate() || shared.Contains(to.Address):
 		e.Notes = append(e.Notes, fmt.Sprintf("if %v is the address of a Service, policies see the pod behind it; "+
 			"ask for that pod and its targetPort", to.Address))

@@ -1,10 +1,10 @@
 package policies
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"os"
 	"reflect"
@@ -16,17 +16,20 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
-	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/policy"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
 
-// These are the times between two looks of the gate without an event.
+// These are the times between two syncs of the gate.
 const (
-	gateRetry  = time.Second // while it has a fault, or the enforcer lacks its objects
-	gateResync = time.Minute
+	gateRetry  = time.Second // without an event, while it has a fault or the enforcer lacks its objects
+	gateResync = time.Minute // without an event
+
+	linkEventPause = 50 * time.Millisecond // a pod start is a burst of link events
 )
 
 // A gate keeps the state that policies need before the first packet of a pod: the file that tells the plugins which
@@ -40,9 +43,12 @@ type gate struct {
 	trusted  []string // namespaces whose pods may use any address
 	tiered   bool     // the source delivers cluster policies
 
-	stale, reported chan struct{} // ask for sync, and for remember
-	wasIdle         atomic.Bool
-	blind           atomic.Bool // the file was written without cluster policies, and these are not listed yet
+	stale       chan struct{} // asks for a full sync
+	podsChanged chan struct{} // asks for a sync that trusts the anti-spoofing tables
+	reported    chan struct{} // the agent has a new status, so the isolation of pods may have changed
+
+	wasIdle     atomic.Bool
+	awaitsTiers atomic.Bool // the file was written without cluster policies, and these are not listed yet
 
 	mu       sync.Mutex
 	loaded   bool
@@ -50,6 +56,9 @@ type gate struct {
 	subjects map[string]policy.ClusterPolicy // by name, see byNameAlone; nil until they are listed
 	pods     localPods
 	attached map[string]policy.Attachment // by ID
+
+	restricted  []guard.Link // last written to the anti-spoofing tables
+	restrictErr error        // of that write
 
 	closedMu sync.Mutex  // for readers that must not wait
 	closed   remote.Gate // from the file until the policies are listed
@@ -61,21 +70,23 @@ func newGate(n *agent.Node, enforcer *policy.Enforcer, trusted []string) *gate {
 		node: n, config: c, socket: conflist.Socket(c.DataDir, c.Network),
 		enforcer: enforcer, guard: guard.Guard{Network: c.Network}, trusted: trusted,
 		tiered: enforcer.Sink().ClusterPolicies != nil,
-		stale:  make(chan struct{}, 1), reported: make(chan struct{}, 1), pods: localPods{config: c},
+		pods:   localPods{config: c, records: records{dir: conflist.RecordsDir(c.DataDir, c.Network)}},
+		stale:  make(chan struct{}, 1), podsChanged: make(chan struct{}, 1), reported: make(chan struct{}, 1),
 	}
 }
 
-func (g *gate) trigger() { host.Nudge(g.stale) }
+func (g *gate) trigger() { wait.Notify(g.stale) }
 
-// closure returns the last word on the namespaces. Its field Closed is nil while they are unknown.
-func (g *gate) closure() remote.Gate {
+// gatedNamespaces returns the namespaces whose pods must wait for the agent. Its field Closed is nil while they are
+// unknown.
+func (g *gate) gatedNamespaces() remote.Gate {
 	g.closedMu.Lock()
 	defer g.closedMu.Unlock()
 	return g.closed
 }
 
-// setClosure reports whether it has changed.
-func (g *gate) setClosure(now remote.Gate) bool {
+// setGatedNamespaces reports whether they have changed.
+func (g *gate) setGatedNamespaces(now remote.Gate) bool {
 	g.closedMu.Lock()
 	defer g.closedMu.Unlock()
 	changed := g.closed.Closed == nil || !slices.Equal(g.closed.Closed, now.Closed) ||
@@ -84,19 +95,22 @@ func (g *gate) setClosure(now remote.Gate) bool {
 	return changed
 }
 
-func (g *gate) known() bool       { return g.closure().Closed != nil }
-func (g *gate) hasPolicies() bool { return len(g.closure().Closed) > 0 }
+func (g *gate) known() bool       { return g.gatedNamespaces().Closed != nil }
+func (g *gate) hasPolicies() bool { return len(g.gatedNamespaces().Closed) > 0 }
 
 // isOpen reports whether it is known that policies do not select pods of a namespace.
 func (g *gate) isOpen(namespace string) bool {
-	return g.known() && !g.blind.Load() && !g.closure().Closes(namespace)
+	return g.known() && !g.awaitsTiers.Load() && !g.gatedNamespaces().Closes(namespace)
 }
 
 // idle reports whether the cluster is known not to have policies.
-func (g *gate) idle() bool { return g.known() && !g.blind.Load() && !g.hasPolicies() }
+func (g *gate) idle() bool { return g.known() && !g.awaitsTiers.Load() && !g.hasPolicies() }
 
 // start attaches the running pods.
-func (g *gate) start(ctx context.Context) { g.publish(g.sync(ctx)) }
+func (g *gate) start(ctx context.Context) {
+	g.pods.view.Store(nl.ViewOf(ctx))
+	g.sync(ctx, true)
+}
 
 // load reads the state of the earlier agent, once.
 func (g *gate) load() {
@@ -105,9 +119,9 @@ func (g *gate) load() {
 	}
 	g.loaded = true
 	_, err := os.Lstat(tieredPath(g.config))
-	g.blind.Store(g.tiered && err != nil)
+	g.awaitsTiers.Store(g.tiered && err != nil)
 	if last, err := remote.ReadGate(g.socket); err == nil {
-		g.setClosure(last)
+		g.setGatedNamespaces(last)
 	}
 	g.pods.load()
 }
@@ -127,10 +141,17 @@ func (g *gate) run(ctx context.Context) error {
 	defer watching.Wait()
 	watch, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	watching.Go(func() { fail(ns.Watch(watch, g.trigger)) })
+	linksChanged := func() {
+		wait.Notify(g.podsChanged)
+		wait.Sleep(watch, linkEventPause)
+	}
+	watching.Go(func() { fail(ns.Watch(watch, linksChanged)) })
 	watching.Go(func() { fail(g.guard.Watch(watch, g.trigger)) })
-	var again <-chan time.Time
+	next := time.NewTimer(gateRetry)
+	defer next.Stop()
+	healthy := false
 	for {
+		full := !healthy
 		select {
 		case <-watch.Done():
 			if ctx.Err() != nil {
@@ -138,59 +159,54 @@ func (g *gate) run(ctx context.Context) error {
 			}
 			return context.Cause(watch)
 		case <-g.reported:
-			if !g.remember() {
+			if !g.updateStandings() {
 				continue
 			}
+		case <-g.podsChanged:
 		case <-g.stale:
-		case <-again:
+			full = true
+		case <-next.C:
+			full = true
 		}
-		err := g.sync(ctx)
-		g.publish(err)
-		switch {
-		case g.enforcer.Rules() == nil, err != nil && !errors.Is(err, errors.ErrUnsupported):
-			again = time.After(gateRetry)
-		default:
-			again = time.After(gateResync)
+		healthy = g.sync(ctx, full)
+		if !healthy {
+			next.Reset(gateRetry)
+		} else if full {
+			next.Reset(gateResync)
 		}
 	}
 }
 
-// publish also renews conflist and warnings, which depend on whether the cluster has policies.
-func (g *gate) publish(err error) {
-	g.node.Warn("gate", err)
-	if idle := g.idle(); g.wasIdle.Swap(idle) != idle {
-		g.node.Refresh()
-	}
-}
-
-func (g *gate) warnings() []string {
-	list := g.node.Conflist()
-	if list == nil || !g.hasPolicies() || bytes.Contains(list, []byte(`"`+conflist.NoticesType+`"`)) {
-		return nil
-	}
-	return []string{"new pods are not isolated until the kubelet reports their addresses; " +
-		`use cnikit-bridge or cnikit-ptp without another "notify" in -conflist-template`}
-}
-
-// sync brings file, enforcer and tables in line with the policies and the pods of this node.
-func (g *gate) sync(ctx context.Context) error {
+// sync brings file, enforcer and tables in line with the policies and the pods of this node. Unless full is true, it
+// skips the anti-spoofing tables while the pods are the same. It returns false if it must be repeated soon.
+func (g *gate) sync(ctx context.Context, full bool) (healthy bool) {
 	g.mu.Lock()
-	defer g.mu.Unlock()
 	g.load()
 	fileErr := g.writeFile()
-	podsErr := g.attach(ctx)
+	podsErr := g.attach(ctx, "")
 	shutErr := g.shut(ctx)
-	guardErr := g.restrict(ctx)
-	return errors.Join(fileErr, podsErr, shutErr, guardErr, g.pods.save())
+	guardErr := g.restrict(ctx, full)
+	saveErr := g.pods.save()
+	g.mu.Unlock()
+
+	stateErr := errors.Join(fileErr, podsErr, shutErr, saveErr)
+	g.node.Warn("gate", withCode(codeGateError, stateErr))
+	g.node.Warn("guard", withCode(codeAntiSpoofing, guardErr))
+	idle := g.idle()
+	if g.wasIdle.Swap(idle) != idle { // the conflist and the findings depend on it
+		g.node.Refresh()
+	}
+	err := errors.Join(stateErr, guardErr)
+	return g.enforcer.Rules() != nil && (err == nil || errors.Is(err, errors.ErrUnsupported))
 }
 
 // admit is the part of sync that a recorded pod needs before its first packet.
 func (g *gate) admit(ctx context.Context, link string) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	defer g.trigger()
+	defer wait.Notify(g.podsChanged)
 	g.load()
-	if err := g.attach(ctx); err != nil {
+	if err := g.attach(ctx, link); err != nil {
 		return err
 	}
 	pod := g.pods.byLink[link]
@@ -213,9 +229,9 @@ func (g *gate) release(pod policy.Attachment) error {
 	return g.guard.Release(pod.Addresses...)
 }
 
-// attach passes the changes of the node's pods to the enforcer.
-func (g *gate) attach(ctx context.Context) error {
-	err := g.pods.look(ctx)
+// attach passes the changes of the node's pods to the enforcer. newLink is the link of a starting pod, or "".
+func (g *gate) attach(ctx context.Context, newLink string) error {
+	err := g.pods.refresh(ctx, newLink)
 	now := map[string]policy.Attachment{}
 	for _, pod := range g.pods.byLink {
 		// A runtime may omit the namespace. Then only the API has the owner of the address.
@@ -234,23 +250,23 @@ func (g *gate) attach(ctx context.Context) error {
 		}
 	}
 	g.attached = now
-	g.pods.judge(g.enforcer)
+	g.pods.updateStandings(g.enforcer)
 	return err
 }
 
-// remember stores which pods are isolated, and reports whether that has changed.
-func (g *gate) remember() bool {
+// updateStandings stores which pods are isolated, and reports whether that has changed.
+func (g *gate) updateStandings() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.pods.judge(g.enforcer)
+	return g.pods.updateStandings(g.enforcer)
 }
 
-// shut closes the isolated pods if their rules are lost while the API server is away.
+// shut denies all traffic of the isolated pods if their rules are lost while the API server is down.
 func (g *gate) shut(ctx context.Context) error {
 	last := map[netip.Addr]policy.Standing{}
 	for _, pod := range g.pods.byLink {
-		suspect := g.closure().Closes(pod.Namespace)
-		standing := policy.Standing{Ingress: suspect, Egress: suspect}
+		gated := g.gatedNamespaces().Closes(pod.Namespace)
+		standing := policy.Standing{Ingress: gated, Egress: gated}
 		if pod.Standing != nil {
 			standing = *pod.Standing
 		}
@@ -266,27 +282,46 @@ func (g *gate) shut(ctx context.Context) error {
 	return err
 }
 
-// restrict leaves the tables alone while it is unknown whether the cluster has policies.
-func (g *gate) restrict(ctx context.Context) error {
+// restrict writes the anti-spoofing tables. It leaves them alone while it is unknown whether the cluster has policies.
+func (g *gate) restrict(ctx context.Context, full bool) error {
 	if !g.known() {
 		return nil
 	}
+	if !full && reflect.DeepEqual(g.restricted, g.linksToRestrict()) {
+		return g.restrictErr
+	}
+	g.restrictErr = g.writeTables(ctx)
+	return g.restrictErr
+}
+
+func (g *gate) writeTables(ctx context.Context) error {
 	if !g.hasPolicies() {
+		g.restricted = nil
 		return g.guard.Remove()
 	}
-	err := g.guard.Keep(func() (links []guard.Link) {
-		_ = g.pods.look(ctx) // attach has reported the error
-		for name, pod := range g.pods.byLink {
-			if !g.mayRoute(pod) {
-				links = append(links, pod.link(name))
-			}
+	err := g.guard.Keep(func() []guard.Link {
+		if g.pods.records.changed() { // a plugin may have restricted its link since attach
+			_ = g.pods.refresh(ctx, "") // the next attach reports the error
 		}
-		return links
+		g.restricted = g.linksToRestrict()
+		return g.restricted
 	})
 	if err != nil {
 		return fmt.Errorf("pods may bypass NetworkPolicies with other addresses: %w", err)
 	}
 	return nil
+}
+
+func (g *gate) linksToRestrict() (links []guard.Link) {
+	if !g.hasPolicies() {
+		return nil
+	}
+	for _, name := range slices.Sorted(maps.Keys(g.pods.byLink)) {
+		if pod := g.pods.byLink[name]; !g.mayRoute(pod) {
+			links = append(links, pod.link(name))
+		}
+	}
+	return links
 }
 
 // mayRoute also spares a pod without a record until the API has named its namespace, because it may be a trusted one.

@@ -3,12 +3,12 @@
 //
 // Pods of namespaces without policies start without the agent and the API server. All other pods wait until their
 // rules are in force. That needs a plugin that sends notices, such as cnikit-bridge or cnikit-ptp; with another plugin
-// the agent warns that new pods are open until the kubelet reports their addresses. Faults are warnings, because the
-// rules in the kernel continue to work.
+// the agent warns that new pods are unprotected until the kubelet reports their addresses. Faults are warnings, because
+// the rules in the kernel continue to work.
 //
 // The feature adds the command explain, and the isolated pods to the command status, see docs/denials.md.
 //
-// The agent needs the rights list and watch on pods, namespaces and networkpolicies. It uses the informers of
+// The agent needs permission to list and watch pods, namespaces and networkpolicies. It uses the informers of
 // [kube.API] where the program has them. docs/policy.md and docs/cluster-policy.md have the details.
 package policies
 
@@ -35,11 +35,11 @@ type Options struct {
 	Disabled bool // -network-policy=false: the agent removes the rules of an earlier agent
 
 	OwnNode bool // -network-policy-own-node: policies for egress also hold for connections to the pod's node
-	// -network-policy-cluster: also enforce ClusterNetworkPolicies; needs the rights list and watch on
+	// -network-policy-cluster: also enforce ClusterNetworkPolicies; needs permission to list and watch
 	// clusternetworkpolicies and customresourcedefinitions
 	Cluster bool
 	Routers []string // -network-policy-routers: namespaces whose pods may send from any address
-	Publish bool     // -network-policy-publish: announce addresses early; needs the right patch on pods/status
+	Publish bool     // -network-policy-publish: announce addresses early; needs permission to patch pods/status
 
 	Log      bool         // -network-policy-log: log denied packets; audit mode does so, too
 	LogGroup uint16       // -network-policy-log-group: the group of nflog; default 9655

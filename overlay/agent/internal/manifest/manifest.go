@@ -159,7 +159,8 @@ func (r *reader) add(s source, value any, list manifest) {
 		m.namespace = cmp.Or(m.namespace, r.namespace)
 	}
 	converted, err := r.convert(m)
-	if r.fail(err); converted == nil || err != nil {
+	r.fail(err)
+	if converted == nil || err != nil {
 		return
 	}
 	if old, twice := r.objects[m.header]; twice && !reflect.DeepEqual(old.value, converted) {

@@ -23,9 +23,11 @@ import (
 const (
 	networkingGroup = networkingv1.GroupName
 	clusterGroup    = "policy.networking.k8s.io"
+
+	maxPriority = 1000 // of a ClusterNetworkPolicy
 )
 
-// checkKind reports whether an object can be converted by its kind. A policy that is skipped for a slip in its head
+// checkKind reports whether an object can be converted by its kind. A policy that is skipped for a typo in its header
 // would leave its pods open, so that is an error.
 func (r *reader) checkKind(m manifest) (bool, error) {
 	versions := map[string][]string{
@@ -53,7 +55,7 @@ func (r *reader) checkKind(m manifest) (bool, error) {
 	return true, nil
 }
 
-// unknownKey returns the last key in an error about an unknown field, or "".
+// unknownKey returns the last key in an error about an unknown field, or "". apimachinery has no type for that error.
 func unknownKey(err error) string {
 	if found := regexp.MustCompile(`unknown field "([^"]*)"`).FindStringSubmatch(err.Error()); found != nil {
 		return lastKey(found[1])
@@ -87,7 +89,8 @@ func (r *reader) networkPolicy(m manifest) (any, error) {
 	}
 	p.Namespace = m.namespace
 	v := validator{manifest: m}
-	if v.spec(p.Spec); len(v.faults) > 0 {
+	v.spec(p.Spec)
+	if len(v.faults) > 0 {
 		return nil, errors.Join(v.faults...)
 	}
 	converted := policykube.Convert(&p)
@@ -106,24 +109,63 @@ func (r *reader) clusterPolicy(m manifest) (any, error) {
 	if err := m.strict(&outline{}); err != nil {
 		return nil, err
 	}
-	converted := policykube.ConvertClusterPolicy(m.fields)
-	rest := converted
-	rest.Egress = slices.Clone(rest.Egress)
-	for i, rule := range rest.Egress {
-		if strings.Contains(rule.Unsupported, "domainNames are not supported") {
-			rest.Egress[i].Unsupported, rest.Egress[i].Peers = "", []policy.ClusterPeer{{Nodes: &policy.Selector{}}}
-		}
-	}
-	if err := rest.Validate(); err != nil {
-		if _, fault, found := strings.Cut(err.Error(), ": priority is "); found { // the agent closes each rule for it
-			return nil, m.errorf("priority", "spec.priority: is %s", fault)
-		}
+	// A bad priority and domainNames are set aside, so that Validate finds the other faults.
+	fields := runtime.DeepCopyJSON(m.fields)
+	spec, _ := fields["spec"].(map[string]any)
+	badPriority := replaceBadPriority(spec)
+	replaceDomainNames(spec)
+	if err := policykube.ConvertClusterPolicy(fields).Validate(); err != nil {
 		return nil, fmt.Errorf("%s: %w", m.at(unknownKey(err)), err)
 	}
+	if badPriority != nil {
+		return nil, m.errorf("priority", "spec.priority: is %v; use a number from 0 to %d", badPriority, maxPriority)
+	}
+	converted := policykube.ConvertClusterPolicy(m.fields)
 	if err := converted.Validate(); err != nil {
 		r.warn("%s: %v", m.at("domainNames"), err)
 	}
 	return converted, nil
+}
+
+// replaceBadPriority makes a missing or out-of-range priority valid, and returns what it was, or nil.
+func replaceBadPriority(spec map[string]any) (bad any) {
+	priority, isNumber := spec["priority"].(int64)
+	switch {
+	case spec != nil && spec["priority"] == nil:
+		bad = "missing"
+	case isNumber && (priority < 0 || priority > maxPriority):
+		bad = priority
+	default:
+		return nil
+	}
+	spec["priority"] = int64(0)
+	return bad
+}
+
+// replaceDomainNames removes the domainNames of each peer. A peer without another field then selects all pods.
+func replaceDomainNames(spec map[string]any) {
+	for _, rule := range objectsIn(spec["egress"]) {
+		for _, peer := range objectsIn(rule["to"]) {
+			if _, isList := peer["domainNames"].([]any); !isList {
+				continue
+			}
+			delete(peer, "domainNames")
+			if len(peer) == 0 {
+				peer["namespaces"] = map[string]any{}
+			}
+		}
+	}
+}
+
+// objectsIn returns the objects in a decoded JSON list.
+func objectsIn(list any) (objects []map[string]any) {
+	items, _ := list.([]any)
+	for _, item := range items {
+		if object, ok := item.(map[string]any); ok {
+			objects = append(objects, object)
+		}
+	}
+	return objects
 }
 
 // A validator finds the values of a NetworkPolicy that the API server refuses.

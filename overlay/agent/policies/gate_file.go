@@ -57,7 +57,7 @@ func (g gated[T]) change(first func(), note func(T), policies []T, forward func(
 	for _, p := range policies {
 		note(p)
 	}
-	g.gate.review()
+	g.gate.updateGate()
 	forward(policies...)
 }
 
@@ -69,13 +69,14 @@ func (g *gate) addPolicy(p policy.Policy) {
 }
 
 func (g *gate) removePolicy(p policy.Policy) {
-	if delete(g.policies[p.Namespace], p.Name); len(g.policies[p.Namespace]) == 0 {
+	delete(g.policies[p.Namespace], p.Name)
+	if len(g.policies[p.Namespace]) == 0 {
 		delete(g.policies, p.Namespace)
 	}
 }
 
 // byNameAlone drops the requirements on the other labels of a namespace, because it can get any of these while the
-// agent is away. An invalid requirement stays, because it makes the policy select all pods.
+// agent is down. An invalid requirement stays, because it makes the policy select all pods.
 func byNameAlone(p policy.ClusterPolicy) policy.ClusterPolicy {
 	p.Namespaces = slices.DeleteFunc(slices.Clone(p.Namespaces), func(r policy.Requirement) bool {
 		return r.Key != nameLabel && policy.Policy{Pods: policy.Selector{r}}.Validate() == nil
@@ -83,24 +84,25 @@ func byNameAlone(p policy.ClusterPolicy) policy.ClusterPolicy {
 	return p
 }
 
-// review follows a change of the policies. Until both kinds are listed, it does not open a namespace.
-func (g *gate) review() {
+// updateGate follows a change of the policies. Until both kinds are listed, it does not open a namespace.
+func (g *gate) updateGate() {
 	complete := g.policies != nil && (g.subjects != nil || !g.tiered)
 	var last remote.Gate
 	if !complete {
-		if last = g.closure(); last.Closed == nil {
+		last = g.gatedNamespaces()
+		if last.Closed == nil {
 			return
 		}
 	}
-	changed := g.setClosure(closureOf(last, g.policies, g.subjects))
-	if complete && g.blind.Swap(false) || changed {
+	changed := g.setGatedNamespaces(namespacesToGate(last, g.policies, g.subjects))
+	if complete && g.awaitsTiers.Swap(false) || changed {
 		_ = g.writeFile() // sync repeats it, and reports the error
 		g.trigger()
 	}
 }
 
-// closureOf returns the namespaces that last closes, that have policies, or that cluster policies may select.
-func closureOf(last remote.Gate, policies map[string]map[string]bool, subjects map[string]policy.ClusterPolicy,
+// namespacesToGate returns the namespaces that last closes, that have policies, or that cluster policies may select.
+func namespacesToGate(last remote.Gate, policies map[string]map[string]bool, subjects map[string]policy.ClusterPolicy,
 ) (gate remote.Gate) {
 	closes := func(name string) bool {
 		if policies[name] != nil || last.Closes(name) {
@@ -138,14 +140,14 @@ func tieredPath(c agent.Config) string {
 // writeFile removes a gate that has ignored the cluster policies, so that all pods wait for their first list.
 func (g *gate) writeFile() error {
 	switch {
-	case g.blind.Load():
+	case g.awaitsTiers.Load():
 		return removeFile(remote.GatePath(g.socket))
 	case !g.known():
 		return nil
 	case !g.tiered:
-		return errors.Join(removeFile(tieredPath(g.config)), g.closure().Write(g.socket))
+		return errors.Join(removeFile(tieredPath(g.config)), g.gatedNamespaces().Write(g.socket))
 	}
-	if err := g.closure().Write(g.socket); err != nil {
+	if err := g.gatedNamespaces().Write(g.socket); err != nil {
 		return err
 	}
 	if _, err := os.Lstat(tieredPath(g.config)); err == nil {

@@ -5,16 +5,20 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
@@ -29,7 +33,7 @@ type localPod struct {
 
 	Index    int // of the link
 	Bridged  bool
-	Standing *policy.Standing // nil: the enforcer has not judged it yet
+	Standing *policy.Standing // nil: the enforcer has no rules yet
 }
 
 func (p *localPod) link(name string) guard.Link {
@@ -38,9 +42,11 @@ func (p *localPod) link(name string) guard.Link {
 
 // localPods has the pods of this node, and keeps them in a file for the next agent.
 type localPods struct {
-	config agent.Config
-	byLink map[string]*localPod
-	stored []byte // the content of the file
+	config  agent.Config
+	view    atomic.Pointer[nl.View] // of the agent; the context of a plugin's request may lack it
+	records records
+	byLink  map[string]*localPod
+	stored  []byte // the content of the file
 }
 
 type localPodsFile struct {
@@ -82,21 +88,21 @@ func (l *localPods) save() error {
 	return nil
 }
 
-// look finds the present pods. A record counts while its link exists, because a DEL may be missing.
+// refresh finds the present pods. A record counts while its link exists, because a DEL may be missing.
 // After an error the pods stay.
-func (l *localPods) look(ctx context.Context) error {
-	// a pod with a damaged record counts as one without
-	records, _ := (&server.Notices{Dir: conflist.RecordsDir(l.config.DataDir, l.config.Network)}).Attachments()
-	links, err := host.Links()
+func (l *localPods) refresh(ctx context.Context, newLink string) error {
+	recorded := l.records.byLink() // first, so that the links are at least as new
+	ns, err := netif.Current()
 	if err != nil {
 		return err
 	}
-	recorded := map[string]server.Attachment{}
-	for _, r := range records {
-		recorded[r.Link] = r
+	defer ns.Close()
+	links, err := l.links(ctx, ns, newLink)
+	if err != nil {
+		return err
 	}
-	found, leases := map[string]*localPod{},
-		sync.OnceValue(func() map[cni.Attachment][]netip.Addr { return l.leases(ctx) })
+	found := map[string]*localPod{}
+	leases := sync.OnceValue(func() map[cni.Attachment][]netip.Addr { return l.leases(ctx) })
 	for _, link := range links {
 		pod := l.byLink[link.Name]
 		if pod == nil || pod.Index != link.Index {
@@ -107,7 +113,8 @@ func (l *localPods) look(ctx context.Context) error {
 			pod.Attachment = attachmentOf(r)
 		} else if owner, ok := host.Owner(l.config.Network, link); ok && link.Paired() &&
 			link.Carrier && len(pod.Addresses) == 0 {
-			pod.Addresses = addressesBehind(link, leases()[cni.Attachment{ContainerID: owner.ContainerID, IfName: owner.IfName}])
+			leased := leases()[cni.Attachment{ContainerID: owner.ContainerID, IfName: owner.IfName}]
+			pod.Addresses = addressesBehind(ns, link, leased)
 		}
 		if pod.ID != "" || len(pod.Addresses) > 0 {
 			found[link.Name] = pod
@@ -115,6 +122,21 @@ func (l *localPods) look(ctx context.Context) error {
 	}
 	l.byLink = found
 	return nil
+}
+
+// links returns the snapshot of the links. It asks the kernel for newLink, because its pod is about to send, and the
+// kernel does not announce all changes of a link that is down.
+func (l *localPods) links(ctx context.Context, ns *netif.Namespace, newLink string) ([]netif.Link, error) {
+	links, err := ns.Snapshot(nl.WithView(ctx, l.view.Load()))
+	if err != nil || newLink == "" {
+		return links, err
+	}
+	links = slices.DeleteFunc(links, func(link netif.Link) bool { return link.Name == newLink })
+	link, err := ns.Link(newLink)
+	if errors.Is(err, netif.ErrNotFound) {
+		return links, nil
+	}
+	return append(links, link), err
 }
 
 // leases returns the leases that can be read.
@@ -127,21 +149,16 @@ func (l *localPods) leases(ctx context.Context) map[cni.Attachment][]netip.Addr 
 }
 
 // addressesBehind prefers the leases, because a pod with CAP_NET_ADMIN may have given itself further addresses.
-func addressesBehind(link netif.Link, leases []netip.Addr) []netip.Addr {
+func addressesBehind(ns *netif.Namespace, link netif.Link, leases []netip.Addr) []netip.Addr {
 	if len(leases) > 0 {
 		return leases
 	}
-	ns, err := netif.Current()
-	if err != nil {
-		return nil
-	}
-	defer ns.Close()
-	addrs, _ := ns.PeerAddresses(link.Name) // the next look tries again
+	addrs, _ := ns.PeerAddresses(link.Name) // the next refresh tries again
 	return addrs
 }
 
-// judge notes the standing of each pod, and reports whether any has changed.
-func (l *localPods) judge(e *policy.Enforcer) (changed bool) {
+// updateStandings notes the isolation of each pod, and reports whether any has changed.
+func (l *localPods) updateStandings(e *policy.Enforcer) (changed bool) {
 	for _, pod := range l.byLink {
 		var whole policy.Standing
 		known := false
@@ -158,4 +175,57 @@ func (l *localPods) judge(e *policy.Enforcer) (changed bool) {
 		}
 	}
 	return changed
+}
+
+// records caches the plugins' records of attachments. Listing their files is much cheaper than decoding them.
+type records struct {
+	dir   string
+	files []os.FileInfo                // before the last read
+	last  map[string]server.Attachment // by link; nil before the first read, and after a failed one
+}
+
+// byLink returns the present records. A pod with a damaged record counts as one without.
+func (r *records) byLink() map[string]server.Attachment {
+	if !r.changed() {
+		return r.last
+	}
+	files, listErr := r.list()
+	all, readErr := (&server.Notices{Dir: r.dir}).Attachments()
+	found := make(map[string]server.Attachment, len(all))
+	for _, a := range all {
+		found[a.Link] = a
+	}
+	r.files, r.last = files, found
+	if listErr != nil || readErr != nil {
+		r.last = nil
+	}
+	return found
+}
+
+// changed reports whether the records may differ from the last result of byLink.
+func (r *records) changed() bool {
+	if r.last == nil {
+		return true
+	}
+	files, err := r.list()
+	return err != nil || !slices.EqualFunc(files, r.files, func(a, b os.FileInfo) bool {
+		return a.Name() == b.Name() && os.SameFile(a, b) && a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
+	})
+}
+
+func (r *records) list() ([]os.FileInfo, error) {
+	entries, err := os.ReadDir(r.dir)
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	files := make([]os.FileInfo, len(entries))
+	for i, entry := range entries {
+		if files[i], err = entry.Info(); err != nil {
+			return nil, err
+		}
+	}
+	return files, nil
 }

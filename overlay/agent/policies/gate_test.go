@@ -1,6 +1,8 @@
 package policies
 
 import (
+	"os"
+	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -8,6 +10,25 @@ import (
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
+
+func TestCachedRecordsFollowTheirFiles(t *testing.T) {
+	r := records{dir: filepath.Join(t.TempDir(), "records")}
+	require.Empty(t, r.byLink())
+	require.False(t, r.changed())
+
+	require.NoError(t, os.Mkdir(r.dir, 0o700))
+	file := filepath.Join(r.dir, "other")
+	for _, change := range []func() error{
+		func() error { return os.WriteFile(file, nil, 0o600) },
+		func() error { return os.WriteFile(file, []byte("longer"), 0o600) },
+		func() error { return os.Remove(file) },
+	} {
+		require.NoError(t, change())
+		require.True(t, r.changed())
+		r.byLink()
+		require.False(t, r.changed())
+	}
+}
 
 func TestNamespacesThatClusterPoliciesClose(t *testing.T) {
 	name := func(op policy.Operator, names ...string) policy.Requirement {
@@ -43,7 +64,7 @@ func TestNamespacesThatClusterPoliciesClose(t *testing.T) {
 		for i, s := range c.subjects {
 			subjects[string(rune('a'+i))] = byNameAlone(policy.ClusterPolicy{Namespaces: s, Egress: []policy.ClusterRule{{}}})
 		}
-		got := closureOf(c.last, map[string]map[string]bool{"shop": {"p": true}}, subjects)
+		got := namespacesToGate(c.last, map[string]map[string]bool{"shop": {"p": true}}, subjects)
 		require.Equal(t, c.want.Closed, got.Closed, what)
 		require.ElementsMatch(t, c.want.Open, got.Open, what)
 	}
