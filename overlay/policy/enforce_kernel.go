@@ -203,7 +203,7 @@ func (k *kernel) makeBridgeCallRules() error {
 const pollInterval = time.Second
 
 // pollBridge calls changed when another program has changed one of them, until ctx ends.
-func (k *kernel) pollBridge(ctx context.Context, changed func()) {
+func (k *kernel) pollBridge(ctx context.Context, changed func()) error {
 	for wait.Tick(ctx, pollInterval) {
 		intact := true
 		_ = k.open(func(*nft.Conn) error { // the next observation reports the error
@@ -214,19 +214,18 @@ func (k *kernel) pollBridge(ctx context.Context, changed func()) {
 			changed()
 		}
 	}
+	return nil
 }
 
 // watch calls changed at its start, and after each change of the tables or bridge by another program, until ctx ends.
 func (k *kernel) watch(ctx context.Context, changed func()) error {
-	var polling sync.WaitGroup
-	defer polling.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	polling.Go(func() { k.pollBridge(ctx, changed) })
-	return k.inetTable.Watch(ctx, func() {
+	tableChanged := func() {
 		k.tableChanged.Store(true)
 		changed()
-	})
+	}
+	return wait.Together(ctx,
+		func(ctx context.Context) error { return k.inetTable.Watch(ctx, tableChanged) },
+		func(ctx context.Context) error { return k.pollBridge(ctx, changed) })
 }
 
 // open runs a function with the table of the family inet, in its network namespace and with k.mu locked.

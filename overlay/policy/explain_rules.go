@@ -347,9 +347,7 @@ func (ev evaluation) blockMisses(b *Block) []miss {
 	if ev.peer.Address.IsValid() {
 		possible = []nft.Range{{First: ev.peer.Address, Last: ev.peer.Address}}
 	}
-	overlaps := func(s nft.Range) bool {
-		return slices.ContainsFunc(possible, func(p nft.Range) bool { return !p.Last.Less(s.First) && !s.Last.Less(p.First) })
-	}
+	overlaps := func(s nft.Range) bool { return slices.ContainsFunc(possible, s.Overlaps) }
 	switch kept := b.spans(); {
 	case len(kept) > 0 && slices.Equal(nft.Merge(slices.Concat(kept, possible)), nft.Merge(slices.Clone(kept))):
 		return nil

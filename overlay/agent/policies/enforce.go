@@ -3,7 +3,6 @@ package policies
 import (
 	"cmp"
 	"context"
-	"errors"
 	"net/netip"
 	"slices"
 	"sync"
@@ -141,42 +140,32 @@ func (p *policies) run(ctx context.Context) error {
 		return nil
 	}
 	p.gate.start(ctx)
-	ctx, cancel := context.WithCancel(ctx)
-	watched := make(chan error)
-	watch := func(run func(context.Context) error) {
-		err := run(ctx)
-		cancel()
-		watched <- err
-	}
-	go watch(func(ctx context.Context) error { return p.enforcer.Watch(ctx, p.node.Trigger) })
-	go watch(p.gate.run)
-	go watch(func(ctx context.Context) error {
-		p.enforcer.WatchProblems(ctx, p.node.Refresh)
-		return nil
-	})
-	var publishing sync.WaitGroup
-	defer publishing.Wait()
-	publishing.Go(func() { p.publish(ctx) })
-	err := p.runSource(ctx, p.gate.sink(), policykube.Options{
+	source := policykube.Options{
 		OnError: p.note(&p.sourceErr),
 		OnPeers: func(missing bool, err error) {
 			p.peersMissing.Store(missing)
 			p.note(&p.peersErr)(err)
 		},
-	})
-	cancel()
-	return errors.Join(err, <-watched, <-watched, <-watched)
+	}
+	return wait.Together(ctx, p.gate.run, p.publish,
+		func(ctx context.Context) error { return p.runSource(ctx, p.gate.sink(), source) },
+		func(ctx context.Context) error { return p.enforcer.Watch(ctx, p.node.Trigger) },
+		func(ctx context.Context) error {
+			p.enforcer.WatchProblems(ctx, p.node.Refresh)
+			return nil
+		})
 }
 
 // publish announces the addresses of starting pods to the policies of other nodes. Its faults never fail an ADD.
-func (p *policies) publish(ctx context.Context) {
-	if p.publisher == nil {
-		return
+func (p *policies) publish(ctx context.Context) error {
+	if p.publisher != nil {
+		warn := func(err error) { p.node.Warn("publisher", withCode(codeNotPublished, err)) }
+		status.Retry(ctx, "publisher", status.SlowRetry, warn, func(ctx context.Context) error {
+			return p.publisher.Run(ctx, func(err error) { p.node.Warn("publish", withCode(codeNotPublished, err)) })
+		})
 	}
-	warn := func(err error) { p.node.Warn("publisher", withCode(codeNotPublished, err)) }
-	status.Retry(ctx, "publisher", status.SlowRetry, warn, func(ctx context.Context) error {
-		return p.publisher.Run(ctx, func(err error) { p.node.Warn("publish", withCode(codeNotPublished, err)) })
-	})
+	<-ctx.Done()
+	return nil
 }
 
 // plan returns when the source has delivered all objects, or has failed.

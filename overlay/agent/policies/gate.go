@@ -137,27 +137,26 @@ func (g *gate) run(ctx context.Context) error {
 		return err
 	}
 	defer ns.Close()
-	var watching sync.WaitGroup
-	defer watching.Wait()
-	watch, fail := context.WithCancelCause(ctx)
-	defer fail(nil)
-	linksChanged := func() {
-		wait.Notify(g.podsChanged)
-		wait.Sleep(watch, linkEventPause)
+	watchLinks := func(ctx context.Context) error {
+		return ns.Watch(ctx, func() {
+			wait.Notify(g.podsChanged)
+			wait.Sleep(ctx, linkEventPause)
+		})
 	}
-	watching.Go(func() { fail(ns.Watch(watch, linksChanged)) })
-	watching.Go(func() { fail(g.guard.Watch(watch, g.trigger)) })
+	watchTables := func(ctx context.Context) error { return g.guard.Watch(ctx, g.trigger) }
+	return wait.Together(ctx, watchLinks, watchTables, g.syncOnDemand)
+}
+
+// syncOnDemand returns nil when ctx ends.
+func (g *gate) syncOnDemand(ctx context.Context) error {
 	next := time.NewTimer(gateRetry)
 	defer next.Stop()
 	healthy := false
 	for {
 		full := !healthy
 		select {
-		case <-watch.Done():
-			if ctx.Err() != nil {
-				return nil
-			}
-			return context.Cause(watch)
+		case <-ctx.Done():
+			return nil
 		case <-g.reported:
 			if !g.updateStandings() {
 				continue

@@ -16,7 +16,6 @@ import (
 	"k8s.io/apimachinery/pkg/util/intstr"
 	"k8s.io/apimachinery/pkg/util/validation"
 
-	"github.com/cnikit/cnikit/overlay/policy"
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 )
 
