@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Builtin is an [Executor] with plugins that are linked into the program, by type.
@@ -143,10 +144,7 @@ func (x Exec) start(ctx context.Context, path string, inv Invocation, end contex
 		default:
 			return r, err
 		}
-		select {
-		case <-ctx.Done(): // Start reports it
-		case <-time.After(pause):
-		}
+		wait.Sleep(ctx, pause) // Start reports the end of ctx
 	}
 }
 

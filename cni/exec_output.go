@@ -72,7 +72,8 @@ type output struct {
 }
 
 func (o *output) Write(p []byte) (int, error) {
-	if o.tooLong = o.tooLong || o.kept.Len()+len(p) > maxOutput; o.tooLong {
+	o.tooLong = o.tooLong || o.kept.Len()+len(p) > maxOutput
+	if o.tooLong {
 		o.end()
 		return len(p), nil
 	}

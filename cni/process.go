@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/document"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Main serves the invocation of the running process, and exits. It is the whole main
@@ -278,15 +279,13 @@ func (p persistent) Handle(ctx context.Context, inv Invocation) ([]byte, error) 
 		}
 		// Wait at least as long as the attempt took. This ends the retries after a long attempt, for example
 		// of a delegate that retries by itself.
-		wait := max(pause, time.Since(started))
-		if next := time.Now().Add(wait); next.After(began.Add(delTimeFor(err))) || !before(ctx, next) {
+		delay := max(pause, time.Since(started))
+		if next := time.Now().Add(delay); next.After(began.Add(delTimeFor(err))) || !before(ctx, next) {
 			return out, err
 		}
-		inv.logger().Warn("DEL failed and is tried again", "error", err, "after", wait)
-		select {
-		case <-ctx.Done():
+		inv.logger().Warn("DEL failed and is tried again", "error", err, "after", delay)
+		if !wait.Sleep(ctx, delay) {
 			return out, err
-		case <-time.After(wait):
 		}
 	}
 }

@@ -7,6 +7,8 @@ import (
 
 	"github.com/containernetworking/cni/pkg/types"
 	types100 "github.com/containernetworking/cni/pkg/types/100"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // FromTypes converts a result of containernetworking/cni. It fails for a nil
@@ -98,12 +100,12 @@ func (r *Result) ToTypes() *types100.Result {
 	}
 	for _, from := range r.IPs {
 		t.IPs = append(t.IPs, &types100.IPConfig{
-			Address: netFromPrefix(from.Address), Gateway: from.Gateway.AsSlice(), Interface: cloneInt(from.Interface),
+			Address: *inet.IPNet(from.Address), Gateway: from.Gateway.AsSlice(), Interface: cloneInt(from.Interface),
 		})
 	}
 	for _, from := range r.Routes {
 		t.Routes = append(t.Routes, &types.Route{
-			Dst: netFromPrefix(from.Dst), GW: from.GW.AsSlice(), MTU: from.MTU, AdvMSS: from.AdvMSS,
+			Dst: *inet.IPNet(from.Dst), GW: from.GW.AsSlice(), MTU: from.MTU, AdvMSS: from.AdvMSS,
 			Priority: from.Priority, Table: cloneInt(from.Table), Scope: cloneInt(from.Scope),
 		})
 	}
@@ -136,8 +138,4 @@ func addrFromNet(ip net.IP) (netip.Addr, error) {
 		return netip.Addr{}, fmt.Errorf("%d bytes are not an address", len(ip))
 	}
 	return addr.Unmap(), nil
-}
-
-func netFromPrefix(p netip.Prefix) net.IPNet {
-	return net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
 }

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"sort"
 	"sync"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // Blocks assigns prefixes of one length to nodes, such as the Pod CIDRs of a cluster. It is safe for
@@ -87,7 +89,7 @@ func (b *Blocks) Allocate(node string, n int) ([]netip.Prefix, error) {
 				ErrExhausted, b.of.Subnet, b.options.Bits, node, had, n)
 		}
 		b.take(free, node)
-		from = lastAddr(free).Next()
+		from = inet.Last(free).Next()
 	}
 	b.next = from
 	return slices.Clone(b.held[node]), nil
@@ -147,7 +149,8 @@ func (b *Blocks) release(p netip.Prefix, node string) {
 	if i < 0 {
 		return
 	}
-	if b.held[node] = slices.Delete(b.held[node], i, i+1); len(b.held[node]) == 0 {
+	b.held[node] = slices.Delete(b.held[node], i, i+1)
+	if len(b.held[node]) == 0 {
 		delete(b.held, node)
 	}
 	i = b.search(p)
@@ -176,7 +179,7 @@ func (b *Blocks) free(from netip.Addr) (netip.Prefix, bool) {
 		if !ok {
 			return p, true
 		}
-		from = higher(lastAddr(p), lastAddr(obstacle)).Next()
+		from = higher(inet.Last(p), inet.Last(obstacle)).Next()
 	}
 	return netip.Prefix{}, false
 }

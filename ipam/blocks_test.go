@@ -121,7 +121,8 @@ func TestBlocksAgainstAMap(t *testing.T) {
 					model[p] = node
 				}
 			default:
-				if b.Release(p, node); model[p] == node {
+				b.Release(p, node)
+				if model[p] == node {
 					delete(model, p)
 				}
 			}

@@ -114,7 +114,8 @@ func (m *memory) Owned(o Owner) ([]Reservation, error) {
 	for _, addr := range m.owned[whole] {
 		owned = append(owned, Reservation{Address: addr, Owner: m.owners[addr]})
 	}
-	if o = o.Attachment(); o == whole {
+	o = o.Attachment()
+	if o == whole {
 		return owned, nil
 	}
 	for _, addr := range m.owned[o] {
@@ -159,7 +160,8 @@ func (m *memory) Resting(first, last netip.Addr, rested time.Time) (n uint64, ol
 		if addr.Less(first) || last.Less(addr) || at.Before(rested) {
 			continue
 		}
-		if n++; n == 1 || at.Before(oldest) {
+		n++
+		if n == 1 || at.Before(oldest) {
 			oldest = at
 		}
 	}
@@ -192,7 +194,8 @@ func (t *memoryTx) Release(addr netip.Addr, o Owner) error {
 	delete(t.owners, addr)
 	o = o.Attachment()
 	i, _ := slices.BinarySearchFunc(t.owned[o], addr, netip.Addr.Compare)
-	if t.owned[o] = slices.Delete(t.owned[o], i, i+1); len(t.owned[o]) == 0 {
+	t.owned[o] = slices.Delete(t.owned[o], i, i+1)
+	if len(t.owned[o]) == 0 {
 		delete(t.owned, o)
 	}
 	t.taken.remove(addr)

@@ -64,7 +64,8 @@ func NewPool(store Store, o PoolOptions, sets ...RangeSet) (*Pool, error) {
 
 // Allocate implements [Allocator].
 func (p *Pool) Allocate(ctx context.Context, o Owner, opts Options) ([]Lease, error) {
-	if o = p.onNode(o); o.Node != "" {
+	o = p.onNode(o)
+	if o.Node != "" {
 		o.Pod = cmp.Or(o.Pod, opts.Pod)
 	}
 	if err := o.Validate(); err != nil {
@@ -108,7 +109,8 @@ func (p *Pool) rested() time.Time {
 func (p *Pool) assign(requested []netip.Addr) ([]netip.Addr, error) {
 	wanted := make([]netip.Addr, len(p.spaces))
 	for _, addr := range requested {
-		if addr = addr.Unmap(); addr.Zone() != "" {
+		addr = addr.Unmap()
+		if addr.Zone() != "" {
 			return nil, fmt.Errorf("%w: %s has a zone; request %s", ErrNotAllocatable, addr, addr.WithZone(""))
 		}
 		set := slices.IndexFunc(p.spaces, func(s space) bool { return s.Contains(addr) })

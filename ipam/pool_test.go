@@ -398,7 +398,8 @@ type faults struct {
 }
 
 func (f *faults) hit(n *int) error {
-	if *n--; *n == 0 {
+	*n--
+	if *n == 0 {
 		return f.err
 	}
 	return nil

@@ -10,6 +10,8 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // Range is a contiguous run of addresses inside one subnet.
@@ -200,7 +202,7 @@ func (r Range) noRoom(why string) error {
 // usable returns the first and last address of a subnet that an interface may
 // have.
 func usable(subnet netip.Prefix) (first, last netip.Addr) {
-	first, last = subnet.Addr(), lastAddr(subnet)
+	first, last = subnet.Addr(), inet.Last(subnet)
 	if subnet.Addr().BitLen()-subnet.Bits() < 2 {
 		return first, last
 	}
@@ -208,15 +210,6 @@ func usable(subnet netip.Prefix) (first, last netip.Addr) {
 		last = last.Prev()
 	}
 	return first.Next(), last
-}
-
-func lastAddr(subnet netip.Prefix) netip.Addr {
-	bytes := subnet.Addr().AsSlice()
-	for bit := subnet.Bits(); bit < len(bytes)*8; bit++ {
-		bytes[bit/8] |= 0x80 >> (bit % 8)
-	}
-	last, _ := netip.AddrFromSlice(bytes)
-	return last
 }
 
 // Contains reports whether addr lies between Start and End of a normalized
@@ -232,7 +225,7 @@ func (r Range) Within(block netip.Prefix) (part Range, ok bool) {
 	if !block.Overlaps(r.Subnet) {
 		return Range{}, false
 	}
-	r.Start, r.End = higher(r.Start, block.Masked().Addr()), lower(r.End, lastAddr(block))
+	r.Start, r.End = higher(r.Start, block.Masked().Addr()), lower(r.End, inet.Last(block))
 	part, err := r.Normalize()
 	return part, err == nil
 }

@@ -6,6 +6,8 @@ import (
 	"net/netip"
 	"slices"
 	"sort"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // segment is a run of allocatable addresses.
@@ -35,13 +37,13 @@ func (r Range) closed(gateways []netip.Addr) []segment {
 	closed := make([]segment, 0, len(gateways)+len(r.Exclude)+1)
 	if r.Start.Is6() {
 		mapped := netip.MustParsePrefix("::ffff:0:0/96")
-		closed = append(closed, segment{mapped.Addr(), lastAddr(mapped)})
+		closed = append(closed, segment{mapped.Addr(), inet.Last(mapped)})
 	}
 	for _, g := range gateways {
 		closed = append(closed, segment{g, g})
 	}
 	for _, x := range r.Exclude {
-		closed = append(closed, segment{x.Addr(), lastAddr(x)})
+		closed = append(closed, segment{x.Addr(), inet.Last(x)})
 	}
 	slices.SortFunc(closed, func(a, b segment) int { return a.first.Compare(b.first) })
 	return closed
@@ -60,7 +62,8 @@ func (s segment) without(closed []segment) (open []segment) {
 		if next.Less(c.first) {
 			open = append(open, segment{next, c.first.Prev()})
 		}
-		if next = c.last.Next(); !next.IsValid() || s.last.Less(next) {
+		next = c.last.Next()
+		if !next.IsValid() || s.last.Less(next) {
 			return open
 		}
 	}

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // Usage is the use of an allocator's range sets at one moment.
@@ -144,7 +146,7 @@ func anyOutside(tx ReadTx, sets []SetUsage) (bool, error) {
 		inside += s.Used
 	}
 	v4, err4 := tx.Count(netip.IPv4Unspecified(), netip.AddrFrom4([4]byte{255, 255, 255, 255}))
-	v6, err6 := tx.Count(netip.IPv6Unspecified(), lastAddr(netip.PrefixFrom(netip.IPv6Unspecified(), 0)))
+	v6, err6 := tx.Count(netip.IPv6Unspecified(), inet.Last(netip.PrefixFrom(netip.IPv6Unspecified(), 0)))
 	return v4+v6 != inside, errors.Join(err4, err6)
 }
 
@@ -162,7 +164,8 @@ func (p *Pool) outside(tx ReadTx) ([]Lease, error) {
 			continue
 		}
 		_, taken, err := tx.Get(r.Address) // All has torn records, too
-		if errs = append(errs, err); taken {
+		errs = append(errs, err)
+		if taken {
 			leases = append(leases, p.lease(r.Owner, r.Address))
 		}
 	}

@@ -196,7 +196,8 @@ func (t *Table[K, V]) reportKey(r *round, key K, a *attempt) {
 
 // logFailure logs a failure, unless the round has already logged many failures of the target.
 func (r *round) logFailure(msg string, e KeyError) {
-	if r.warned[e.Target]++; r.warned[e.Target] > logInRound {
+	r.warned[e.Target]++
+	if r.warned[e.Target] > logInRound {
 		return
 	}
 	attrs := []any{"target", e.Target}

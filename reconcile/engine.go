@@ -12,6 +12,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // An Engine keeps the state behind its targets equal to the desired state while Run runs.
@@ -217,21 +219,14 @@ func (e *Engine) HoldDeletes(hold bool) {
 // changes still shares its rounds.
 func (e *Engine) Flush() {
 	if e.pending.Load() {
-		notify(e.flushed)
+		wait.Notify(e.flushed)
 	}
 }
 
 // wake starts a round soon.
 func (e *Engine) wake() {
 	e.pending.Store(true)
-	notify(e.woken)
-}
-
-func notify(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
+	wait.Notify(e.woken)
 }
 
 func drain(c <-chan struct{}) {

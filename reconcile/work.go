@@ -270,7 +270,8 @@ func (t *Table[K, V]) diff(seen view[K, V]) (applies, deletes []change[K, V]) {
 			applies = append(applies, change[K, V]{op: Create, key: key, desired: want})
 			continue
 		}
-		if found++; !t.opts.Equal(want, have) {
+		found++
+		if !t.opts.Equal(want, have) {
 			applies, deletes = t.diffKey(seen, key, applies, deletes)
 		}
 	}

@@ -30,7 +30,8 @@ func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V
 			t.work.lookWanted = true
 			return false
 		}
-		if writes = t.outstanding(r, batch, writes[:0]); len(writes) == 0 {
+		writes = t.outstanding(r, batch, writes[:0])
+		if len(writes) == 0 {
 			continue
 		}
 		err := call(ctx, r.opts.Timeout, func(ctx context.Context) error { return do(ctx, writes) })

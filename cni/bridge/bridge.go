@@ -149,7 +149,8 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 				"interface", bridge.Name, "accept_ra", value)
 		}
 	}
-	if a.firstOnBridge = created || bridge.Alias == newBridgeAlias; a.firstOnBridge {
+	a.firstOnBridge = created || bridge.Alias == newBridgeAlias
+	if a.firstOnBridge {
 		a.Undo("remove the bridge", a.removeBridge)
 	}
 	if found.Name != "" {

@@ -269,7 +269,10 @@ func (e entry) cached() Cached {
 	}
 	if e.record.Incomplete {
 		c.Err = ErrIncomplete
-	} else if c.Result, c.Err = cni.ParseResult(e.record.Result, e.record.CNIVersion); c.Err != nil {
+		return c
+	}
+	c.Result, c.Err = cni.ParseResult(e.record.Result, e.record.CNIVersion)
+	if c.Err != nil {
 		c.Err = fmt.Errorf("%w: result: %w", ErrDamaged, c.Err)
 	}
 	return c

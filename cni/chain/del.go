@@ -70,21 +70,22 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 	all := func(x run) []*PluginError { return x.backward(ctx, len(x.list.Plugins), x.previous(cached)) }
 	x.BestEffortDel = x.BestEffortDel || cached != nil && cached.Incomplete
 	old := x
-	if old.list = x.asAdded(cached); old.list == nil {
+	old.list = x.asAdded(cached)
+	if old.list == nil {
 		return all(x.forCleanup(ctx))
 	}
 	failed := all(old)
 	if len(failed) == 0 || slices.ContainsFunc(failed, cached.curable) {
 		return failed
 	}
-	if x = x.forCleanup(ctx); x.list.Version() == old.list.Version() &&
-		bytes.Equal(x.list.source.Encode(), old.list.source.Encode()) {
+	x = x.forCleanup(ctx)
+	if x.list.Version() == old.list.Version() && bytes.Equal(x.list.source.Encode(), old.list.source.Encode()) {
 		return failed
 	}
 	if !old.BestEffortDel {
 		old.BestEffortDel = true
-		if failed = append(failed,
-			old.backward(ctx, failed[0].Index, old.previous(cached))...); slices.ContainsFunc(failed, cached.curable) {
+		failed = append(failed, old.backward(ctx, failed[0].Index, old.previous(cached))...)
+		if slices.ContainsFunc(failed, cached.curable) {
 			return failed
 		}
 	}

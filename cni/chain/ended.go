@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // identity distinguishes a network namespace from later ones, which may get its path and its inode number.
@@ -58,10 +59,8 @@ func (f footprint) ended(ctx context.Context, next string) bool {
 	defer cancel()
 	// a namespace without a path or a visible process may still have the other end
 	for f.hostEnd != "" && paired(f.hostEnd) {
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 20*time.Millisecond) {
 			return false
-		case <-time.After(20 * time.Millisecond):
 		}
 	}
 	return true

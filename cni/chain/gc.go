@@ -134,7 +134,8 @@ func (x run) deleteCached(ctx context.Context, e entry, held holders) error {
 
 // collect sends GC to every plugin.
 func (x run) collect(ctx context.Context, valid json.RawMessage) error {
-	if x = x.forCleanup(ctx); !atLeast(x.list.Version(), statusAndGC) {
+	x = x.forCleanup(ctx)
+	if !atLeast(x.list.Version(), statusAndGC) {
 		return nil
 	}
 	var errs []error

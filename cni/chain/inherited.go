@@ -136,7 +136,8 @@ func (c multusCache) read(containerID string) ([]delegate, error) {
 	}
 	delegates := make([]delegate, len(items))
 	for i, item := range items {
-		if delegates[i] = parseDelegate(containerID, i, item); delegates[i].key().check() != nil {
+		delegates[i] = parseDelegate(containerID, i, item)
+		if delegates[i].key().check() != nil {
 			return nil, nil
 		}
 	}

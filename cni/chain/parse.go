@@ -168,7 +168,8 @@ func (p parser) versions(o ordered.Object) (usable []string) {
 		p.warn(missing("cniVersion", `it defaults to `+firstVersion+`; write "cniVersion": "1.0.0"`), "cniVersion")
 		declared = []string{firstVersion}
 	}
-	if usable = common(cni.SupportedVersions(), declared); len(usable) == 0 {
+	usable = common(cni.SupportedVersions(), declared)
+	if len(usable) == 0 {
 		p.check(&cni.FieldError{
 			Key: "cniVersion", Value: declared, Reason: "is not a supported version of the CNI specification",
 			Fix: "add one of " + strings.Join(cni.SupportedVersions(), ", ") + " to cniVersions",

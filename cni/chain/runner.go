@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const (
@@ -157,12 +158,7 @@ func (x run) pause(ctx context.Context, cause error) bool {
 	length := 100 * time.Millisecond << min(x.retry, 5)
 	length -= rand.N(length / 4) // containers that failed together do not return together
 	x.Log.Warn("trying again", "attachment", x.call, "after", length, "error", cause)
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(length):
-		return true
-	}
+	return wait.Sleep(ctx, length)
 }
 
 // attempt sends one request to a plugin.

@@ -102,7 +102,8 @@ func TestBrokenPlugins(t *testing.T) {
 				testenv.Since(t, 6, 6, "TCX")
 			}
 			o := cnitest.Options{Seed: 1, Parallel: true, Timeout: time.Minute} // the machine may be busy
-			switch o.Run = "^(" + strings.Join(b.cases, "|") + ")$"; {
+			o.Run = "^(" + strings.Join(b.cases, "|") + ")$"
+			switch {
 			case b.odd, !testenv.Everything(t):
 			case testenv.Scale(t, 1) > 1:
 				o.Run = ""

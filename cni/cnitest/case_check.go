@@ -13,6 +13,7 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
@@ -70,7 +71,7 @@ func checkChangedByOthers(p *probe) {
 	p.serves("CHECK with another interface in the container and in prevResult", p.request(cni.CommandCheck, a))
 
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error {
-		err := c.AddRoute(&netlink.Route{LinkIndex: link.Attrs().Index, Dst: ipNet(otherNetwork), Scope: linkScope})
+		err := c.AddRoute(&netlink.Route{LinkIndex: link.Attrs().Index, Dst: inet.IPNet(otherNetwork), Scope: linkScope})
 		if errors.Is(err, nl.ErrExists) {
 			return fmt.Errorf("the kit adds a route to %s in place of a later plugin, and ADD has added one, too: "+
 				"use another prefix in the plugin's configuration (%w)", otherNetwork, err)
@@ -190,7 +191,9 @@ func checkAddressGone(p *probe) {
 		p.skip("the result has no address of this plugin in the container")
 	}
 	ip := made[0].Address
-	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error { return c.DelAddr(link, &netlink.Addr{IPNet: ipNet(ip)}) })
+	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error {
+		return c.DelAddr(link, &netlink.Addr{IPNet: inet.IPNet(ip)})
+	})
 	p.mustNotice(a, "the address "+ip.String()+" is deleted from "+a.ifname)
 }
 
@@ -202,9 +205,9 @@ func checkRouteGone(p *probe) {
 	}
 	dst, deleted := made[0].Dst, false
 	p.inside(a, func(c *nl.Conn) error {
-		family := inet
+		family := afInet
 		if dst.Addr().Is6() {
-			family = inet6
+			family = afInet6
 		}
 		list, err := c.Routes(&netlink.Route{}, 0, family)
 		for _, route := range list {

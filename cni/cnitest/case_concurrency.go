@@ -56,7 +56,8 @@ func concurrencyAdd(p *probe) {
 	replies := p.runAtOnce(p.each(cni.CommandAdd, all))
 	p.allSucceeded("ADDs", replies, func() {
 		p.onAnother("single", func(q *probe) {
-			if q.attached(); !q.add(q.container()).succeeded() {
+			q.attached()
+			if !q.add(q.container()).succeeded() {
 				p.note("the ADD of a second container fails; if the network has room for only one, " +
 					"examine it with -single (Target.Single)")
 			}

@@ -224,7 +224,8 @@ func poolFailureLeavesNothing(p *probe) {
 				q.broken("all addresses are taken, and ADD fails; files still name the container: %s", strings.Join(left, ", "))
 			}
 		}
-		if q.config = q.known.pool.wide; q.config == nil {
+		q.config = q.known.pool.wide
+		if q.config == nil {
 			q.config = q.known.pool.config
 		}
 		more, _ := q.fill(largestPool)

@@ -139,7 +139,8 @@ func TestConformanceRecord(t *testing.T) {
 		}
 	}
 	slices.Sort(missing)
-	if missing = slices.Compact(missing); len(missing) > 0 {
+	missing = slices.Compact(missing)
+	if len(missing) > 0 {
 		t.Errorf("the kit has other cases than testdata/conformance.json: make conformance CASES='^(%s)$'",
 			strings.Join(missing, "|"))
 	}

@@ -32,7 +32,7 @@
 //
 // # The files
 //
-// Files of the kit begin with exam (the examination of one plugin), case (its cases by
+// Files of the kit begin with suite (one run against a plugin), case (its cases by
 // group, and the tables cases.tsv and rules.tsv), kill (killed plugins) and report;
 // scripted.go also belongs to the kit. The fixtures are in namespace, needs, process,
 // underlay, ping, flow, state and monitor.

@@ -281,11 +281,7 @@ func (x *exam) judge(ctx context.Context, c examCase) Outcome {
 		o.Reason = fmt.Sprintf("the budget of %s is used up", x.o.Budget)
 	}
 	if o.Reason == "" {
-		var advice string
-		o.Verdict, o.Seen, o.Reason, advice = x.try(ctx, c)
-		if advice != "" {
-			o.Fix = advice + " Else: " + o.Fix
-		}
+		o = x.try(ctx, c)
 	}
 	if o.Verdict == Broken && c.Strength != Must && !x.o.Strict {
 		o.Verdict = Warned
@@ -294,11 +290,13 @@ func (x *exam) judge(ctx context.Context, c examCase) Outcome {
 	return o
 }
 
-// try runs a case on a node of its own. advice names a likely cause outside the plugin.
-func (x *exam) try(ctx context.Context, c examCase) (verdict Verdict, seen, reason, advice string) {
+// try runs a case on a node of its own.
+func (x *exam) try(ctx context.Context, c examCase) (o Outcome) {
+	o = Outcome{CaseInfo: c.CaseInfo, Verdict: Kept}
 	p, err := x.probe(ctx, fmt.Sprintf("%03d", x.count.Add(1)))
 	if err != nil {
-		return FailedToRun, "", err.Error(), ""
+		o.Verdict, o.Reason = FailedToRun, err.Error()
+		return o
 	}
 	defer p.close()
 	p.id = c.ID()
@@ -306,26 +304,30 @@ func (x *exam) try(ctx context.Context, c examCase) (verdict Verdict, seen, reas
 		switch end := recover().(type) {
 		case nil:
 		case ending:
-			verdict, reason = end.verdict, end.reason
+			o.Verdict, o.Reason, o.FailedCall = end.verdict, end.reason, end.call
 		default:
 			panic(end)
 		}
 		if len(p.faults) > 0 {
-			verdict, seen, reason, advice = Broken, strings.Join(p.faults, "\n"), "", p.advice
+			o = Outcome{CaseInfo: c.CaseInfo, Verdict: Broken, Seen: strings.Join(p.faults, "\n")}
+			if p.advice != "" {
+				o.Fix = p.advice + " Else: " + o.Fix
+			}
 		}
-		if ctx.Err() != nil && verdict == Broken {
-			verdict, seen, reason = FailedToRun, "", context.Cause(ctx).Error()
+		if ctx.Err() != nil && o.Verdict == Broken {
+			o.Verdict, o.Seen, o.Reason = FailedToRun, "", context.Cause(ctx).Error()
 		}
-		p.failed = verdict == FailedToRun
+		p.failed = o.Verdict == FailedToRun
 	}()
 	c.run(p)
-	return Kept, "", "", ""
+	return o
 }
 
 // ending ends a case early. Other goroutines return it as an error to the goroutine of the case.
 type ending struct {
 	verdict Verdict
 	reason  string
+	call    string // see [Outcome.FailedCall]
 }
 
 func (e ending) Error() string { return e.reason }

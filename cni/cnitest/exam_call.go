@@ -34,7 +34,8 @@ type request struct {
 func (r *request) with(variables ...string) *request {
 	for _, variable := range variables {
 		key, value, there := strings.Cut(variable, "=")
-		if r.env[key] = value; !there {
+		r.env[key] = value
+		if !there {
 			delete(r.env, key)
 		}
 	}
@@ -127,7 +128,8 @@ func (p *probe) prepare(a *attachment) {
 	}
 	for _, plugin := range before {
 		r := p.do(p.derive(plugin, cni.CommandAdd, a))
-		if p.expected(r); !r.succeeded() || r.document() == nil {
+		p.expected(r)
+		if !r.succeeded() || r.document() == nil {
 			p.skip("needs plugin %s before it in the list to work, and it failed: %s", plugin.text("type"), r)
 		}
 		a.previous = r.document()

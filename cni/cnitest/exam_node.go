@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"io/fs"
-	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -16,6 +15,7 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -54,7 +54,7 @@ func connect(c *nl.Conn, name string, addr netip.Prefix, defaultRoute bool) erro
 	}
 	gateway := addr.Masked().Addr().Next().AsSlice()
 	return c.AddRoute(&netlink.Route{
-		LinkIndex: link.Attrs().Index, Gw: gateway, Dst: ipNet(netip.MustParsePrefix("0.0.0.0/0")),
+		LinkIndex: link.Attrs().Index, Gw: gateway, Dst: inet.IPNet(netip.MustParsePrefix("0.0.0.0/0")),
 	})
 }
 
@@ -121,10 +121,6 @@ func mac(c *nl.Conn, name string) string {
 	return link.Attrs().HardwareAddr.String()
 }
 
-func ipNet(p netip.Prefix) *net.IPNet {
-	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
-}
-
 type inventory struct {
 	links  map[string]*netlink.LinkAttrs
 	addrs  map[string][]netip.Prefix // without link-local addresses
@@ -148,11 +144,11 @@ func (p *probe) inventory(n *Namespace) inventory {
 			return err
 		}
 		for _, a := range addrs {
-			if prefix := toPrefix(a.IPNet); !prefix.Addr().IsLinkLocalUnicast() {
+			if prefix := inet.Prefix(a.IPNet); !prefix.Addr().IsLinkLocalUnicast() {
 				inv.addrs[names[a.LinkIndex]] = append(inv.addrs[names[a.LinkIndex]], prefix)
 			}
 		}
-		for _, family := range []int{inet, inet6} {
+		for _, family := range []int{afInet, afInet6} {
 			routes, err := c.Routes(&netlink.Route{}, 0, family)
 			if err != nil {
 				return err
@@ -179,8 +175,7 @@ func (v inventory) beyond(other inventory) []string {
 // route reports whether a route to a destination exists, through the gateway if that is valid.
 func (v inventory) route(dst netip.Prefix, gateway netip.Addr) bool {
 	return slices.ContainsFunc(v.routes, func(r netlink.Route) bool {
-		gw, _ := netip.AddrFromSlice(r.Gw)
-		return destination(r, dst.Addr()) == dst.Masked() && (!gateway.IsValid() || gw.Unmap() == gateway)
+		return destination(r, dst.Addr()) == dst.Masked() && (!gateway.IsValid() || inet.Addr(r.Gw) == gateway)
 	})
 }
 
@@ -188,18 +183,9 @@ func (v inventory) route(dst netip.Prefix, gateway netip.Addr) bool {
 // like.
 func destination(r netlink.Route, like netip.Addr) netip.Prefix {
 	if r.Dst != nil {
-		return toPrefix(r.Dst)
+		return inet.Prefix(r.Dst)
 	}
 	return netip.PrefixFrom(like, 0).Masked()
-}
-
-func toPrefix(n *net.IPNet) netip.Prefix {
-	if n == nil {
-		return netip.Prefix{}
-	}
-	addr, _ := netip.AddrFromSlice(n.IP)
-	ones, _ := n.Mask.Size()
-	return netip.PrefixFrom(addr.Unmap(), ones)
 }
 
 // settling is the time in which the kernel should finish the work of a plugin.

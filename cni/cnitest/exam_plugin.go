@@ -27,7 +27,8 @@ func (p *probe) chooseVersion() {
 		}
 		x.versions = []string{x.version}
 	case x.version == "":
-		if x.version = newest(x.versions); x.version == "" {
+		x.version = newest(x.versions)
+		if x.version == "" {
 			p.can(fmt.Errorf("it speaks %s, and the kit %v", printable(fmt.Sprint(x.versions)), cni.SupportedVersions()))
 		}
 		if x.limit.below(x.version) {
@@ -131,7 +132,7 @@ func (x *exam) unanswered(r reply) ending {
 	if id := x.looksAt(r); id != "" {
 		reason += "; see " + id
 	}
-	return ending{Skipped, reason}
+	return ending{verdict: Skipped, reason: reason, call: r.what()}
 }
 
 // hung ends the case that finds a hanging call. If that call has no case of its own, the case fails to run.
@@ -181,7 +182,7 @@ func (p *probe) occupy(r *request) func(reply) error {
 			o.names = slices.DeleteFunc(o.names, func(n string) bool { return n == name })
 		case command != cni.CommandAdd || got.succeeded() || own < 0:
 		case slices.ContainsFunc(o.names, func(n string) bool { return n != name }):
-			return ending{Skipped, "needs a second attachment, and the network has room for one"}
+			return ending{verdict: Skipped, reason: "needs a second attachment, and the network has room for one"}
 		default:
 			o.names = slices.Delete(o.names, own, own+1)
 		}

@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // Cases about addresses need a range that they can use up. In a configuration with the keys of host-local they write
@@ -184,12 +185,8 @@ func narrowings(prefixes []netip.Prefix) (all [][]netip.Prefix) {
 				bits--
 			}
 			bits = max(bits, prefix.Bits())
-			end := prefix.Addr().AsSlice()
-			for bit := prefix.Bits(); bit < bits; bit++ {
-				end[bit/8] |= 0x80 >> (bit % 8)
-			}
-			addr, _ := netip.AddrFromSlice(end)
-			first, last = append(first, netip.PrefixFrom(prefix.Addr(), bits)), append(last, netip.PrefixFrom(addr, bits))
+			first = append(first, netip.PrefixFrom(prefix.Addr(), bits))
+			last = append(last, netip.PrefixFrom(inet.Last(prefix), bits).Masked())
 		}
 		if !slices.Equal(first, prefixes) {
 			all = append(all, last, first)
@@ -218,7 +215,8 @@ func (p *probe) fill(n int, others ...*attachment) (added []*attachment, full bo
 			return added, true
 		}
 		repeated := slices.ContainsFunc(slices.Concat(others, added), func(b *attachment) bool { return share(a, b) })
-		if added = append(added, a); repeated {
+		added = append(added, a)
+		if repeated {
 			break
 		}
 	}

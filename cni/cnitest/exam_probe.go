@@ -143,7 +143,7 @@ func (p *probe) broken(format string, args ...any) {
 
 // skip ends a case that does not apply, or that requires a feature that is broken.
 func (p *probe) skip(format string, args ...any) {
-	panic(ending{Skipped, fmt.Sprintf(format, args...)})
+	panic(ending{verdict: Skipped, reason: fmt.Sprintf(format, args...)})
 }
 
 // can ends the case if err is not nil. Unless err is itself an ending, the kit has failed.
@@ -153,7 +153,7 @@ func (p *probe) can(err error) {
 		panic(end)
 	}
 	if err != nil {
-		panic(ending{FailedToRun, err.Error()})
+		panic(ending{verdict: FailedToRun, reason: err.Error()})
 	}
 }
 
@@ -255,7 +255,8 @@ func (p *probe) vanish(a *attachment) {
 			}
 			looked = time.Now()
 			before := held
-			if held = holders(inode); len(held) > 0 && slices.Equal(before, held) {
+			held = holders(inode)
+			if len(held) > 0 && slices.Equal(before, held) {
 				return p.heldBy(held)
 			}
 			if time.Since(began) > vanishing {
@@ -274,7 +275,8 @@ func (p *probe) heldBy(held []string) error {
 		if p.target.Setup != "" &&
 			!slices.ContainsFunc(held, func(h string) bool { return !strings.HasSuffix(h, d.String()) }) {
 			return ending{
-				Skipped, "the namespace of the container cannot end before DEL: the daemon " + d.Command + " keeps it open",
+				verdict: Skipped,
+				reason:  "the namespace of the container cannot end before DEL: the daemon " + d.Command + " keeps it open",
 			}
 		}
 	}
@@ -300,7 +302,8 @@ func (p *probe) keep(a *attachment, r reply) {
 	if err == nil {
 		a.parsed, err = cni.ParseResult(r.stdout, a.version)
 	}
-	if a.unread = err; err == nil {
+	a.unread = err
+	if err == nil {
 		a.result = doc
 	}
 }
@@ -339,13 +342,19 @@ func (p *probe) answered(r reply) reply {
 	if _, hangs := p.answers.look(r.what()); hangs {
 		panic(p.hung(r))
 	}
-	panic(ending{Skipped, fmt.Sprintf("needs %s to work, and it failed: %s", r.what(), r)})
+	panic(callFailed(r))
+}
+
+// callFailed skips a case that needs the call.
+func callFailed(r reply) ending {
+	reason := fmt.Sprintf("needs %s to work, and it failed: %s", r.what(), r)
+	return ending{verdict: Skipped, reason: reason, call: r.what()}
 }
 
 // needed skips the case when a call that it does not test has failed.
 func (p *probe) needed(r reply) {
 	if !p.answered(r).succeeded() {
-		p.skip("needs %s to work, and it failed: %s", r.what(), r)
+		panic(callFailed(r))
 	}
 }
 

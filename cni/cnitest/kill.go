@@ -150,7 +150,10 @@ func (p *probe) killAt(command cni.Command, plan killPlan, at moment) finding {
 	}
 	if got := p.add(a); !got.succeeded() && plan.again {
 		f.what = fmt.Sprintf("another ADD fails after the DEL: %s", got)
-	} else if f.what = p.cleansUp(a, before, plan); f.what != "" {
+		return f
+	}
+	f.what = p.cleansUp(a, before, plan)
+	if f.what != "" {
 		f.what = "another ADD, and then " + f.what
 	}
 	return f

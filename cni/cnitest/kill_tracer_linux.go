@@ -336,7 +336,8 @@ func (t *tracer) call(tid int) error {
 	if len(t.done.changes) != t.at.number {
 		return nil
 	}
-	if thread.last = t.at.after; !thread.last {
+	thread.last = t.at.after
+	if !thread.last {
 		t.done.killed = true
 		t.end()
 	}

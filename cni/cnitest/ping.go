@@ -10,6 +10,8 @@ import (
 	"os"
 	"syscall"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 var (
@@ -126,7 +128,7 @@ func echoRequest(p Ping) []byte {
 	binary.BigEndian.PutUint32(b[4:], rand.Uint32())
 	if p.To.Is4() {
 		b[0] = echo4
-		binary.BigEndian.PutUint16(b[2:], checksum(b))
+		binary.BigEndian.PutUint16(b[2:], inet.Checksum(b))
 	}
 	return b
 }
@@ -144,21 +146,6 @@ func isReply(packet, request []byte, ipv4 bool) bool {
 	}
 	return len(packet) == len(request) && packet[0] == want &&
 		binary.BigEndian.Uint32(packet[4:]) == binary.BigEndian.Uint32(request[4:])
-}
-
-// checksum returns the checksum of RFC 1071.
-func checksum(b []byte) uint16 {
-	var sum uint32
-	for ; len(b) > 1; b = b[2:] {
-		sum += uint32(binary.BigEndian.Uint16(b))
-	}
-	if len(b) == 1 {
-		sum += uint32(b[0]) << 8
-	}
-	for sum > 0xffff {
-		sum = sum>>16 + sum&0xffff
-	}
-	return ^uint16(sum)
 }
 
 // largestPing is the size of the largest packet that LargestPacket tries: the limit of IPv4.

@@ -7,11 +7,13 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 func TestIsReply(t *testing.T) {
 	request := echoRequest(Ping{To: netip.MustParseAddr("192.0.2.1")}.withDefaults())
-	require.Zero(t, checksum(request), "the checksum over a message with its checksum")
+	require.Zero(t, inet.Checksum(request), "the checksum over a message with its checksum")
 	request6 := echoRequest(Ping{To: netip.MustParseAddr("2001:db8::1")}.withDefaults())
 
 	for name, c := range map[string]struct {

@@ -51,6 +51,9 @@ type Outcome struct {
 	Seen    string        `json:"seen,omitempty"`   // the observation that breaks the rule, with values
 	Reason  string        `json:"reason,omitempty"` // why it was skipped or failed to run
 	Took    time.Duration `json:"took"`             // nanoseconds
+
+	// FailedCall is the call, such as "bridge ADD", that the case needed and that failed or hung; "" if there is none.
+	FailedCall string `json:"-"`
 }
 
 // Report is the outcome of an examination.

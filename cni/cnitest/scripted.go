@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Scripted is a plugin with prepared answers that records its calls: the delegate of a tested plugin, or a
@@ -62,10 +63,8 @@ func (s *Scripted) Handle(ctx context.Context, inv cni.Invocation) ([]byte, erro
 	s.calls = append(s.calls, Call{Command: inv.Command, Env: environOf(inv), Stdin: slices.Clone(inv.Config)})
 	s.mu.Unlock()
 	reply := s.reply(inv.Command)
-	select {
-	case <-ctx.Done():
+	if !wait.Sleep(ctx, reply.Delay) {
 		return nil, cni.AsError(ctx.Err())
-	case <-time.After(reply.Delay):
 	}
 	if reply.Exit == 0 {
 		return []byte(reply.Stdout), nil

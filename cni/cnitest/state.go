@@ -88,7 +88,7 @@ func (s State) Diff(later State) string {
 // These are constants of route-netlink and neighbour messages (linux/rtnetlink.h, linux/neighbour.h); the
 // text of a state does not depend on the platform.
 const (
-	inet, inet6      = 2, 10
+	afInet, afInet6  = 2, 10
 	permanent, noARP = 0x80, 0x40
 	unicast          = 1
 	mainTable        = 254
@@ -141,7 +141,7 @@ func addrs(c *nl.Conn, of devices) (s State, err error) {
 }
 
 func routes(c *nl.Conn, of devices) (s State, err error) {
-	for _, family := range []int{inet, inet6} {
+	for _, family := range []int{afInet, afInet6} {
 		list, e := c.Routes(&netlink.Route{}, netlink.RT_FILTER_TABLE, family)
 		err = errors.Join(err, e)
 		for _, r := range list {
@@ -154,7 +154,7 @@ func routes(c *nl.Conn, of devices) (s State, err error) {
 }
 
 func rules(c *nl.Conn, _ devices) (s State, err error) {
-	for _, family := range []int{inet, inet6} {
+	for _, family := range []int{afInet, afInet6} {
 		list, e := c.Rules(family)
 		err = errors.Join(err, e)
 		for _, r := range list {
@@ -165,7 +165,7 @@ func rules(c *nl.Conn, _ devices) (s State, err error) {
 }
 
 func neighbours(c *nl.Conn, of devices) (s State, err error) {
-	for _, family := range []int{inet, inet6} {
+	for _, family := range []int{afInet, afInet6} {
 		list, e := c.Neighbors(0, family)
 		err = errors.Join(err, e)
 		for _, e := range list {
@@ -321,7 +321,7 @@ func netText(n *net.IPNet) string {
 }
 
 func familyName(family int) string {
-	if family == inet6 {
+	if family == afInet6 {
 		return "ipv6"
 	}
 	return "ipv4"

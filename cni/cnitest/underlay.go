@@ -7,6 +7,7 @@ import (
 
 	"github.com/vishvananda/netlink"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -96,7 +97,7 @@ func address(c *nl.Conn, ifName string, addr netip.Prefix) error {
 	if err := startQuiet(c, ifName); err != nil {
 		return err
 	}
-	return c.ReplaceAddr(veth(ifName, ""), &netlink.Addr{IPNet: ipNet(addr)})
+	return c.ReplaceAddr(veth(ifName, ""), &netlink.Addr{IPNet: inet.IPNet(addr)})
 }
 
 // startQuiet brings a link up without an IPv6 link-local address, which would appear later.

@@ -104,7 +104,8 @@ func add[C any](ctx context.Context, r *cni.Request[C], c call, funcs skel.CNIFu
 // show prints captured text that is not a result to the destination that the callback
 // intended.
 func show(text []byte) {
-	if text = bytes.TrimSpace(text); len(text) > 0 {
+	text = bytes.TrimSpace(text)
+	if len(text) > 0 {
 		_, _ = fmt.Fprintf(os.Stdout, "%s\n", text)
 	}
 }

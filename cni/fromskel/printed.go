@@ -19,7 +19,8 @@ func captured(fn func() error) (printed []byte, err error) {
 	}
 	returned := false
 	defer func() {
-		if printed = restore(); !returned {
+		printed = restore()
+		if !returned {
 			show(printed)
 		}
 	}()

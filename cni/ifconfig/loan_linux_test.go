@@ -57,7 +57,8 @@ func TestBorrowedLinkIsRestored(t *testing.T) {
 		require.NoError(t, err)
 		i, err := pod.Interface("eth0")
 		require.NoError(t, errors.Join(err, i.SetMTU(1300), i.SetMAC(net.HardwareAddr{2, 0, 0, 0, 0, 9}), i.SetName("x0")))
-		if r.NetNS.Gone = died; died {
+		r.NetNS.Gone = died
+		if died {
 			_, err = i.MoveTo(node.Namespace, "dev7")
 			require.NoError(t, err)
 		}

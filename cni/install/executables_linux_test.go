@@ -89,7 +89,8 @@ func child(what string, args []string) error {
 func killAt(last int) func(string) error {
 	n := 0
 	return func(string) error {
-		if n++; n == last {
+		n++
+		if n == last {
 			return errors.Join(syscall.Kill(os.Getpid(), syscall.SIGKILL), errors.New("not killed"))
 		}
 		return nil
@@ -142,7 +143,8 @@ func TestInstallSurvivesKill(t *testing.T) {
 				s := newSite(t)
 				tc.prepare(t, s)
 				s.source(t, "two")
-				if more = killed(t, tc.how, s.dir, s.from, strconv.Itoa(n)); more {
+				more = killed(t, tc.how, s.dir, s.from, strconv.Itoa(n))
+				if more {
 					steps++
 				}
 				for _, name := range []string{plugin, other} {
@@ -181,7 +183,8 @@ func TestInstallSurvivesKill(t *testing.T) {
 		for n, more := 1, true; more; n++ {
 			s := newSite(t)
 			s.install(t)
-			if more = killed(t, "cleanup", s.dir, s.from, strconv.Itoa(n)); more {
+			more = killed(t, "cleanup", s.dir, s.from, strconv.Itoa(n))
+			if more {
 				steps++
 			}
 			if n%2 == 0 { // either the removal continues, or all programs are installed again
@@ -222,7 +225,8 @@ func TestInstallThatFailsLeavesNothingHalf(t *testing.T) {
 		s.source(t, "two")
 		e, calls := s.open(t), 0
 		e.store.step = func(string) error {
-			if calls++; calls == n {
+			calls++
+			if calls == n {
 				return broken
 			}
 			return nil

@@ -123,7 +123,8 @@ func (v *Versions) ask(ctx context.Context, plugin string) ([]string, error) {
 		return known.versions, known.err
 	}
 	known = spoken{file: file, asked: v.now()}
-	if known.versions, known.err = askVersions(ctx, dir, plugin); known.err != nil {
+	known.versions, known.err = askVersions(ctx, dir, plugin)
+	if known.err != nil {
 		known.versions = unasked()
 		known.err = fmt.Errorf("plugin %q does not answer VERSION: %w", plugin, known.err)
 	}

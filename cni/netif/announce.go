@@ -4,6 +4,8 @@ import (
 	"encoding/binary"
 	"net"
 	"net/netip"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 const (
@@ -43,7 +45,7 @@ func unsolicitedNA(mac net.HardwareAddr, addr netip.Addr) []byte {
 	pseudo := append(addr.AsSlice(), allNodes.AsSlice()...)
 	pseudo = binary.BigEndian.AppendUint32(pseudo, uint32(len(icmp)))
 	pseudo = append(pseudo, 0, 0, 0, nextHeaderICMPv6)
-	binary.BigEndian.PutUint16(icmp[2:], checksum(append(pseudo, icmp...)))
+	binary.BigEndian.PutUint16(icmp[2:], inet.Checksum(append(pseudo, icmp...)))
 
 	frame := ethernet(net.HardwareAddr{0x33, 0x33, 0, 0, 0, 1}, mac, etherTypeIPv6)
 	frame = append(frame, 0x60, 0, 0, 0)
@@ -58,16 +60,4 @@ func ethernet(dst, src net.HardwareAddr, etherType uint16) []byte {
 	frame := append(make([]byte, 0, 128), dst...)
 	frame = append(frame, src...)
 	return binary.BigEndian.AppendUint16(frame, etherType)
-}
-
-// checksum is the Internet checksum (RFC 1071) of data, which has an even length.
-func checksum(data []byte) uint16 {
-	var sum uint32
-	for i := 0; i < len(data); i += 2 {
-		sum += uint32(binary.BigEndian.Uint16(data[i:]))
-	}
-	for sum > 0xffff {
-		sum = sum>>16 + sum&0xffff
-	}
-	return ^uint16(sum)
 }

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 func TestAnnouncement(t *testing.T) {
@@ -24,5 +26,5 @@ func TestAnnouncement(t *testing.T) {
 		"fd000000000000000000000000000007"+"0201"+"02000000abcd", hex.EncodeToString(na))
 
 	pseudo := append(na[22:54:54], 0, 0, 0, 32, 0, 0, 0, 58)
-	require.Zero(t, checksum(append(pseudo, na[54:]...)), "the sum over a packet with its checksum is zero")
+	require.Zero(t, inet.Checksum(append(pseudo, na[54:]...)), "the sum over a packet with its checksum is zero")
 }

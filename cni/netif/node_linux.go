@@ -8,6 +8,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
@@ -23,7 +24,7 @@ func (n *Namespace) StableAddresses(name string) (stable []netip.Prefix, err err
 	}
 	addrs, err := n.conn.Addrs(link, unix.AF_UNSPEC)
 	for _, addr := range addrs {
-		if p, ok := prefixOf(addr.IPNet); ok && addr.Scope == unix.RT_SCOPE_UNIVERSE && addr.Flags&unstable == 0 {
+		if p := inet.Prefix(addr.IPNet); p.IsValid() && addr.Scope == unix.RT_SCOPE_UNIVERSE && addr.Flags&unstable == 0 {
 			stable = append(stable, p)
 		}
 	}

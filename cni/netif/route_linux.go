@@ -8,6 +8,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -216,7 +217,7 @@ func kernelRoute(route Route, index int, subnets []netip.Prefix) *netlink.Route 
 	e := route.explicit()
 	r := &netlink.Route{
 		LinkIndex: index,
-		Dst:       ipNet(route.Dst),
+		Dst:       inet.IPNet(route.Dst),
 		MTU:       route.MTU,
 		AdvMSS:    route.AdvMSS,
 		Priority:  e.priority,
@@ -321,7 +322,7 @@ func hides(h, r *netlink.Route, route Route) bool {
 // routeDst returns the destination of a route; the kernel omits the destination of a
 // default route.
 func routeDst(r netlink.Route) netip.Prefix {
-	if p, ok := prefixOf(r.Dst); ok {
+	if p := inet.Prefix(r.Dst); p.IsValid() {
 		return p
 	}
 	if r.Family == unix.AF_INET6 {

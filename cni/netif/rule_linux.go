@@ -10,6 +10,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -77,7 +78,8 @@ func (n *Namespace) setRule(rule Rule, present bool) (changed bool, _ error) {
 	var shadow *Rule // which a deletion would hit first
 	for _, h := range has {
 		other, whole := ruleOf(h)
-		if there = whole && other.Equal(rule); there {
+		there = whole && other.Equal(rule)
+		if there {
 			break
 		}
 		if rule.covers(other) {
@@ -108,10 +110,10 @@ func kernelRule(rule Rule) *netlink.Rule {
 		r.Mask = &rule.Mask
 	}
 	if rule.From.Bits() > 0 {
-		r.Src = ipNet(rule.From)
+		r.Src = inet.IPNet(rule.From)
 	}
 	if rule.To.Bits() > 0 {
-		r.Dst = ipNet(rule.To)
+		r.Dst = inet.IPNet(rule.To)
 	}
 	return r
 }
@@ -119,7 +121,7 @@ func kernelRule(rule Rule) *netlink.Rule {
 // ruleOf is the reverse of kernelRule; whole is false if the rule has further conditions or another action.
 func ruleOf(h netlink.Rule) (_ Rule, whole bool) {
 	prefix := func(n *net.IPNet) netip.Prefix {
-		if p, ok := prefixOf(n); ok {
+		if p := inet.Prefix(n); p.IsValid() {
 			return p
 		}
 		return routeDst(netlink.Route{Family: h.Family})

@@ -9,6 +9,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -60,7 +61,8 @@ func (i Interface) MoveRoutes(from, to int) error {
 	if err := errors.Join(checkNumber("table", from), checkNumber("table", to)); err != nil {
 		return fmt.Errorf("move routes of %q: %w", i.Name(), err)
 	}
-	if from, to = cmp.Or(from, mainTable), cmp.Or(to, mainTable); from == to {
+	from, to = cmp.Or(from, mainTable), cmp.Or(to, mainTable)
+	if from == to {
 		return nil
 	}
 	routes, err := i.in.hops(link, from)
@@ -126,7 +128,7 @@ func (n *Namespace) hops(link netlink.Link, table int) ([]netlink.Route, error) 
 
 // writable returns a route of a dump without the flags of its state, which the kernel refuses in a request.
 func writable(r netlink.Route) *netlink.Route {
-	r.Dst, r.Flags = ipNet(routeDst(r)), r.Flags&unix.RTNH_F_ONLINK
+	r.Dst, r.Flags = inet.IPNet(routeDst(r)), r.Flags&unix.RTNH_F_ONLINK
 	for _, hop := range r.MultiPath {
 		hop.Flags &= unix.RTNH_F_ONLINK
 	}

@@ -8,6 +8,8 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // Verify compares an interface of the namespace at path netns with its wanted state: both ends
@@ -52,7 +54,7 @@ func (n *Namespace) verifyAddresses(link netlink.Link, wanted []netip.Prefix) er
 	}
 	failed := map[netip.Prefix]bool{}
 	for _, addr := range has {
-		if p, ok := prefixOf(addr.IPNet); ok {
+		if p := inet.Prefix(addr.IPNet); p.IsValid() {
 			failed[p] = addr.Flags&unix.IFA_F_DADFAILED != 0
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/ordered"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const (
@@ -113,10 +114,8 @@ func (c Client) insist(ctx context.Context, r wire.Request) ([]byte, error) {
 		if !errors.Is(err, errAway) && !errors.Is(err, errLater) || time.Until(end) <= 0 {
 			return out, err
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, min(pause, time.Until(end))) {
 			return nil, err
-		case <-time.After(min(pause, time.Until(end))):
 		}
 	}
 }

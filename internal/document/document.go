@@ -174,7 +174,8 @@ func ParseConflist(data []byte) (l Conflist, err error) {
 	if data, err = Parse(data); err == nil {
 		err = json.Unmarshal(data, &l)
 	}
-	if l.Single = l.Plugins == nil; l.Single {
+	l.Single = l.Plugins == nil
+	if l.Single {
 		l.Plugins = []json.RawMessage{data}
 	}
 	return l, err

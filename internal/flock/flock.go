@@ -7,6 +7,8 @@ import (
 	"math/rand/v2"
 	"os"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // ErrHeld matches the error for a lock that another handle holds, in this process or another.
@@ -16,12 +18,12 @@ var ErrHeld = errors.New("another handle holds the lock")
 // between two attempts grows up to the given length, which should match the usual duration of
 // the lock. Each attempt opens the file again and so detects a replaced file.
 func Lock(ctx context.Context, pause time.Duration, open func() (*os.File, error)) (*os.File, error) {
-	return wait(ctx, pause, open, exclusive)
+	return poll(ctx, pause, open, exclusive)
 }
 
 // RLock is [Lock] for a lock that readers share.
 func RLock(ctx context.Context, pause time.Duration, open func() (*os.File, error)) (*os.File, error) {
-	return wait(ctx, pause, open, shared)
+	return poll(ctx, pause, open, shared)
 }
 
 // TryLock is [Lock] without the wait: if the lock is held, the error matches [ErrHeld].
@@ -50,9 +52,9 @@ func InPlace(f *os.File) bool {
 	return err == nil && os.SameFile(opened, named)
 }
 
-// wait polls: a wait for flock in the kernel cannot be cancelled. A long wait polls up to 16 times
+// poll retries, because a wait for flock in the kernel cannot be cancelled. A long wait polls up to 16 times
 // less often, because hundreds of waiters would otherwise take the processor from the holder.
-func wait(ctx context.Context, pause time.Duration, open func() (*os.File, error), how int) (*os.File, error) {
+func poll(ctx context.Context, pause time.Duration, open func() (*os.File, error), how int) (*os.File, error) {
 	began := time.Now()
 	limit := func() time.Duration { return min(max(pause, time.Since(began)/16), 16*pause) }
 	for next := pause / 32; ; next = min(2*next, limit()) {
@@ -60,10 +62,8 @@ func wait(ctx context.Context, pause time.Duration, open func() (*os.File, error
 		if !errors.Is(err, ErrHeld) {
 			return f, err
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, next/2+rand.N(next+1)) {
 			return nil, fmt.Errorf("wait for %w: %w", err, ctx.Err())
-		case <-time.After(next/2 + rand.N(next+1)):
 		}
 	}
 }

@@ -48,7 +48,8 @@ func (p *probe) see(name string) error {
 	if p.dead {
 		return errCut
 	}
-	if p.seen++; p.seen == p.fail {
+	p.seen++
+	if p.seen == p.fail {
 		return p.errno
 	}
 	return nil
@@ -61,7 +62,8 @@ func (p *probe) change(name string) error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.changes++; p.changes == p.cut {
+	p.changes++
+	if p.changes == p.cut {
 		p.dead = true
 		return errCut
 	}
@@ -233,7 +235,8 @@ func (h *probed) note(synced bool) {
 	info, _ := h.handle.(*os.File).Stat()
 	h.p.mu.Lock()
 	defer h.p.mu.Unlock()
-	if h.p.unsynced = slices.DeleteFunc(h.p.unsynced, sameFile(info)); !synced {
+	h.p.unsynced = slices.DeleteFunc(h.p.unsynced, sameFile(info))
+	if !synced {
 		h.p.unsynced = append(h.p.unsynced, info)
 	}
 }

@@ -51,7 +51,8 @@ func (t *tx) maintain() {
 	if t.open() {
 		return
 	}
-	if t.claim(); !t.stamp.IsZero() {
+	t.claim()
+	if !t.stamp.IsZero() {
 		_, _ = t.index() // the caller gets the same error
 	}
 }

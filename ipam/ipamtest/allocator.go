@@ -262,7 +262,8 @@ func checkAddAtOnce(ctx context.Context, a ipam.Allocator) error {
 	got := make([][]netip.Addr, n)
 	err := runAtOnce(n, func(i int) error {
 		addresses, err := allocate(ctx, a, owner(fmt.Sprint("once", i)))
-		if got[i] = addresses; errors.Is(err, ipam.ErrExhausted) {
+		got[i] = addresses
+		if errors.Is(err, ipam.ErrExhausted) {
 			return nil
 		}
 		return err

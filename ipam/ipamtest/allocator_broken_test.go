@@ -109,7 +109,8 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 			n := map[ipam.Owner]bool{}
 			var first []ipam.Lease
 			a.after(func(o ipam.Owner, _ ipam.Options, leases []ipam.Lease) ([]ipam.Lease, error) {
-				if n[o] = true; len(n) == 1 {
+				n[o] = true
+				if len(n) == 1 {
 					first = slices.Clone(leases)
 				}
 				if o.ContainerID == "e" {
@@ -275,7 +276,8 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 		"del/frees every lease": func(a *brokenAllocator) { // the sixth time not
 			n := 0
 			a.release = func(ctx context.Context, o ipam.Owner) error {
-				if n++; n > 5 {
+				n++
+				if n > 5 {
 					return nil
 				}
 				return a.Pool.Release(ctx, o)

@@ -212,7 +212,8 @@ func (m *model) usage(s sets) (figures [][]ipam.Figures, outside []netip.Addr) {
 					continue
 				}
 				f.Size++
-				switch inside[a] = true; {
+				inside[a] = true
+				switch {
 				case m.taken(a):
 					f.Used++
 				case m.rests(a):

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam"
 )
 
@@ -78,10 +79,8 @@ func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict,
 		if !slices.ContainsFunc(verdicts, open) || time.Now().After(deadline) {
 			break
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, pause) {
 			return nil, ctx.Err()
-		case <-time.After(pause):
 		}
 	}
 	return verdicts, nil

@@ -17,12 +17,14 @@ func (p *setParser) exclude(texts []string) {
 		return
 	}
 	// Ranges that overlap each other are refused first: each would get a copy of every exclusion.
-	if p.sets, p.err = p.finish(); p.err != nil {
+	p.sets, p.err = p.finish()
+	if p.err != nil {
 		return
 	}
 	prefixes := make([]netip.Prefix, len(texts))
 	for i, text := range texts {
-		if prefixes[i], p.err = parseSharedExclude(text); p.err != nil {
+		prefixes[i], p.err = parseSharedExclude(text)
+		if p.err != nil {
 			return
 		}
 	}

@@ -75,7 +75,7 @@ func (o *options) conclude(report *cnitest.Report, interrupted error, out *outpu
 func blocked(report *cnitest.Report) int {
 	n := 0
 	for _, outcome := range report.Outcomes {
-		if outcome.Verdict == cnitest.Skipped && strings.HasPrefix(outcome.Reason, "needs "+report.Plugin+" ADD to work") {
+		if outcome.Verdict == cnitest.Skipped && outcome.FailedCall == report.Plugin+" ADD" {
 			n++
 		}
 	}

@@ -43,7 +43,8 @@ func (a *Attachment) Allocate(ctx context.Context) (err error) {
 		if err != nil || !addr.IsValid() {
 			return err
 		}
-		if offers[addr]++; offers[addr] == maxOffers || attempt == maxAttempts {
+		offers[addr]++
+		if offers[addr] == maxOffers || attempt == maxAttempts {
 			return fmt.Errorf("%w, through the node's %s, and the IPAM plugin does not offer a free one; "+
 				"delete that container, or widen the range",
 				&netif.AddressInUse{Link: a.Owner.IfName, Address: addr}, holder.Name)

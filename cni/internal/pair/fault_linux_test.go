@@ -99,7 +99,8 @@ func (f *fault) call(t *testing.T, n *node, name string, command cni.Command, p 
 		done <- n.Do(func() (err error) {
 			runtime.LockOSThread() // and never unlocked: the thread ends, with its filter
 			listener, err = stopAtSends()
-			if ready <- err; err != nil {
+			ready <- err
+			if err != nil {
 				return err
 			}
 			return n.handle(name, command, p)
@@ -160,7 +161,8 @@ func (f *fault) answer(listener int) error {
 		errno int32
 		flags uint32
 	}{id: call.id, flags: unix.SECCOMP_USER_NOTIF_FLAG_CONTINUE}
-	if f.sent++; f.sent == f.at {
+	f.sent++
+	if f.sent == f.at {
 		answer.errno, answer.flags = -int32(faultErrno), 0
 	}
 	if err := ioctl(listener, unix.SECCOMP_IOCTL_NOTIF_SEND, unsafe.Pointer(&answer)); !errors.Is(err, unix.ENOENT) {

@@ -35,7 +35,8 @@ func (a *Attachment) vacate(ctx context.Context) error {
 	err := a.withPorts(func(p *nat.PortMap) error {
 		own, ownErr := p.Has(owner) // from before a reboot, as the pair is new
 		others, otherErr := p.Occupied(owner, a.isGone, addrs...)
-		if found = own || others; !found {
+		found = own || others
+		if !found {
 			return errors.Join(ownErr, otherErr)
 		}
 		return p.Change(a.locker(ctx), func() error {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // These are the first parts of the marks on interfaces. Each plugin also deletes the
@@ -212,10 +213,8 @@ func (a *Attachment) checkHostEnd(ctx context.Context) error {
 		if err == nil || !errors.Is(err, errInUse) {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 20*time.Millisecond) {
 			return err
-		case <-time.After(20 * time.Millisecond):
 		}
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
 	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const (
@@ -32,16 +33,6 @@ type retry struct {
 	next    time.Time
 }
 
-// sleep waits for the next look, and returns false if ctx ends first.
-func sleep(ctx context.Context) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(interval):
-		return true
-	}
-}
-
 // replay runs queued DELs until ctx ends. It calls replayed after one attempt of each DEL that was queued
 // at the start.
 func (a *agent) replay(ctx, work context.Context, replayed func()) {
@@ -51,7 +42,7 @@ func (a *agent) replay(ctx, work context.Context, replayed func()) {
 		first.Wait()
 		replayed()
 	})
-	for sleep(ctx) {
+	for wait.Sleep(ctx, interval) {
 		a.round(ctx, work)
 	}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
 	"github.com/cnikit/cnikit/internal/flock"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Server describes the services of an agent; a nil service is not offered. Its handlers and functions
@@ -171,7 +172,7 @@ func (a *agent) serve(ctx, work context.Context, listener net.Listener) error {
 }
 
 func (a *agent) watchSocket(ctx context.Context) error {
-	for sleep(ctx) {
+	for wait.Sleep(ctx, interval) {
 		if _, err := os.Lstat(a.Socket); errors.Is(err, fs.ErrNotExist) {
 			return errors.New("the socket was removed; start the agent again")
 		}

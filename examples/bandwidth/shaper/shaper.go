@@ -116,7 +116,8 @@ type shaping struct {
 // withShaping calls fn unless the attachment is without limits.
 func withShaping(r *request, fn func(shaping) error) (err error) {
 	s := shaping{ifb: ifbName(r.Network, r.ContainerID, r.IfName)}
-	if s.ingress, s.egress, _ = r.Config.buckets(); s.ingress.rate == 0 && s.egress.rate == 0 {
+	s.ingress, s.egress, _ = r.Config.buckets()
+	if s.ingress.rate == 0 && s.egress.rate == 0 {
 		return nil
 	}
 	if s.node, err = netif.Current(); err != nil {

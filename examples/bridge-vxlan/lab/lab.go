@@ -35,7 +35,8 @@ func (l *lab) run(ctx context.Context) int {
 	}
 	code := l.walk(ctx)
 	if code == exitOK && l.keep {
-		if code = l.leaveUp(); code == exitOK {
+		code = l.leaveUp()
+		if code == exitOK {
 			return code
 		}
 	}

@@ -116,7 +116,10 @@ func addOnce(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte,
 }
 
 // late reports whether ADD failed for the routes of its delegate.
-func late(err error) bool { return err != nil && strings.Contains(err.Error(), "203.0.113.") }
+func late(err error) bool {
+	var field *cni.FieldError
+	return errors.As(err, &field) && field.Key == "ipam.routes"
+}
 
 func leaveLink(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	out, err := next.Handle(ctx, inv)

@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/ipam"
 )
 
 func checkFaults() map[string]fault {
@@ -201,7 +202,7 @@ func statusFaults() map[string]fault {
 		}, "CNI_PATH is missing"),
 		"status-misses-delegate": around("bridge", cni.CommandStatus, func(inv cni.Invocation, next serve) ([]byte, error) {
 			_, err := next(inv)
-			if err != nil && strings.Contains(err.Error(), "plugin not found") {
+			if errors.Is(err, cni.ErrPluginNotFound) {
 				return nil, nil
 			}
 			return nil, err
@@ -225,7 +226,7 @@ func rememberExhaustion(ctx context.Context, inv cni.Invocation, next cni.Handle
 		return nil, cni.Errorf(cni.CodeNotAvailable, "there was no address")
 	}
 	out, err := next.Handle(ctx, inv)
-	if inv.Command == cni.CommandStatus && err != nil && strings.Contains(err.Error(), "no free address") {
+	if inv.Command == cni.CommandStatus && errors.Is(err, ipam.ErrExhausted) {
 		if err := os.WriteFile(mark, nil, 0o600); err != nil {
 			return nil, cni.AsError(err)
 		}

@@ -71,7 +71,8 @@ func delegationFaults() map[string]fault {
 		}),
 		"type-with-path-mended": {on: "bridge", process: func(c *call, serve func()) {
 			var ipam map[string]any
-			if decode(c.config()["ipam"], &ipam); ipam["type"] != nil {
+			decode(c.config()["ipam"], &ipam)
+			if ipam["type"] != nil {
 				ipam["type"] = path.Base(fmt.Sprint(ipam["type"]))
 				c.configure("ipam", ipam)
 			}
@@ -131,11 +132,14 @@ func notForwarded(command cni.Command) fault {
 	})
 }
 
+// scriptedCode is the code with which the scripted delegate of the kit fails.
+const scriptedCode = 123
+
 // forgiven is a command whose scripted failure is treated as an answer.
 func forgiven(command cni.Command, answer string) fault {
 	return delegating(func(inv cni.Invocation, _ string, next serve) ([]byte, error) {
 		out, err := next(inv)
-		if inv.Command == command && err != nil && strings.Contains(err.Error(), "scripted trouble") {
+		if inv.Command == command && err != nil && cni.AsError(err).Code == scriptedCode {
 			return []byte(answer), nil
 		}
 		return out, err

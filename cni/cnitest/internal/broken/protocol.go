@@ -222,7 +222,8 @@ func resultsFaults() map[string]fault {
 		}),
 		"nameservers-turned-round": result("chained", func(c *call, result object) {
 			var dns map[string]any
-			if decode(c.config()["dns"], &dns); dns == nil {
+			decode(c.config()["dns"], &dns)
+			if dns == nil {
 				return
 			}
 			if list, ok := dns["nameservers"].([]any); ok {
@@ -290,7 +291,8 @@ func madeUp(key string, entry map[string]any) fault {
 // eachIn changes the objects in a list.
 func eachIn(o object, key string, change func(map[string]any)) {
 	var list []map[string]any
-	if decode(o[key], &list); list == nil {
+	decode(o[key], &list)
+	if list == nil {
 		return
 	}
 	for _, entry := range list {

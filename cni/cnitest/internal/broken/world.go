@@ -196,7 +196,7 @@ func delegateFaults() map[string]fault {
 	return map[string]fault{
 		"missing-delegate-not-named": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 			out, err := next(inv)
-			if err != nil && strings.Contains(err.Error(), "plugin not found") {
+			if errors.Is(err, cni.ErrPluginNotFound) {
 				return nil, cni.Errorf(100, "no addresses")
 			}
 			return out, err

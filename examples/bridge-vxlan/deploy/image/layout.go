@@ -100,7 +100,8 @@ func writeLayout(tw *tar.Writer, images []content) error {
 		conf, manifest := describe(configType, i.config), describe(manifestType, i.manifest)
 		blobs[conf.path()], blobs[manifest.path()], layers[i.blob.path()] = i.config, i.manifest, i
 		manifest.Platform = i.platform()
-		if platforms[i.Ref] = append(platforms[i.Ref], manifest); len(platforms[i.Ref]) == 1 {
+		platforms[i.Ref] = append(platforms[i.Ref], manifest)
+		if len(platforms[i.Ref]) == 1 {
 			names = append(names, saved{Config: conf.path(), RepoTags: []string{i.Ref}, Layers: []string{i.blob.path()}})
 		}
 	}

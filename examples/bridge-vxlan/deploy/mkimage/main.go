@@ -93,7 +93,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 func (o options) platforms() (all []options) {
 	for arch := range strings.SplitSeq(o.arch, ",") {
 		one := o
-		if one.arch = arch; arch != o.arch {
+		one.arch = arch
+		if arch != o.arch {
 			one.bin = filepath.Join(o.bin, arch)
 		}
 		all = append(all, one)

@@ -240,7 +240,8 @@ func getNumber(b []byte) number {
 func (n number) put(b []byte) {
 	binary.BigEndian.PutUint64(b, n.hi)
 	binary.BigEndian.PutUint64(b[8:], n.lo)
-	if b[16] = 6; n.four {
+	b[16] = 6
+	if n.four {
 		b[16] = 4
 	}
 }

@@ -387,7 +387,8 @@ func (x *Index) Resting(first, last netip.Addr, rested, now time.Time) (n uint64
 		if e.kind != kindRest || e.addr.four != from.four || e.addr.less(from) || to.less(e.addr) || !e.rests(rested, now) {
 			return
 		}
-		if n++; oldest.IsZero() || e.at.Before(oldest) {
+		n++
+		if oldest.IsZero() || e.at.Before(oldest) {
 			oldest = e.at
 		}
 	})
