@@ -44,13 +44,13 @@ type chained []Handler
 func (c chained) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 	out, err := c.serve(ctx, inv)
 	if err != nil {
-		return nil, AsError(sealed(err)).report(peekVersion(inv.Config, newestVersion()))
+		return nil, AsError(maskNotFound(err)).report(peekVersion(inv.Config, newestVersion()))
 	}
 	return out, nil
 }
 
 func (c chained) serve(ctx context.Context, inv Invocation) ([]byte, error) {
-	if (len(c) == 0 || slices.Contains(c, nil)) && !inv.Command.cleans() {
+	if (len(c) == 0 || slices.Contains(c, nil)) && !inv.Command.isCleanup() {
 		return nil, Errorf(CodeInternal, "the chain has no handlers, or one that is nil: give Chain the handlers of plugins")
 	}
 	if inv.Command == "" {
@@ -200,7 +200,7 @@ func call(ctx context.Context, h Handler, inv Invocation) ([]byte, error) {
 
 // ask is like call, but also reports whether an error is a refusal of the handler.
 func ask(ctx context.Context, h Handler, inv Invocation) (out []byte, refused bool, err error) {
-	err = protect(inv.logger(), func() (err error) {
+	err = recoverPanic(inv.logger(), func() (err error) {
 		out, err = h.Handle(ctx, inv)
 		refused = err != nil
 		return err

@@ -29,7 +29,7 @@
 //   - It refuses an ADD or CHECK whose namespace is the plugin's own or is not a
 //     namespace, before the handler runs. A DEL then runs with [NetNS].Gone set.
 //   - It runs the functions of [Request.Undo] when an ADD fails, panics or is
-//     cancelled (SIGTERM, SIGINT, Plugin.Timeout).
+//     canceled (SIGTERM, SIGINT, Plugin.Timeout).
 //   - It writes exactly one JSON document to standard output, in the version that
 //     the request asked for. Other text that a handler, a library or a child process
 //     prints there goes to standard error.

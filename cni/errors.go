@@ -23,7 +23,7 @@ var errDelegateMissing = errors.New("a delegate is missing")
 type Error struct {
 	CNIVersion string // filled in by the handler of a Plugin
 	Code       Code
-	Msg        string // for a user, with a remedy
+	Msg        string // for a user, with a fix
 	Details    string
 
 	err error
@@ -93,10 +93,10 @@ func AsError(err error) *Error {
 	return Errorf(codeOf(err), "%w", err)
 }
 
-// sealed returns the error of a plugin that ran, for the caller of that plugin. The
+// maskNotFound returns the error of a plugin that ran, for the caller of that plugin. The
 // error is unchanged, except that it no longer matches [ErrPluginNotFound] if a
 // delegate of the plugin was not found, as if it had been received from an executable.
-func sealed(err error) error {
+func maskNotFound(err error) error {
 	if !errors.Is(err, ErrPluginNotFound) {
 		return err
 	}

@@ -34,7 +34,7 @@ func (b Builtin) Execute(ctx context.Context, plugin string, inv Invocation) ([]
 		return nil, fmt.Errorf("execute plugin %q: %w: it is not built in", plugin, ErrPluginNotFound)
 	}
 	out, err := h.Handle(ctx, inv)
-	return out, sealed(err)
+	return out, maskNotFound(err)
 }
 
 // Executors tries executors in order and returns the answer of the first that does not
@@ -103,7 +103,7 @@ func (x Exec) Execute(ctx context.Context, plugin string, inv Invocation) ([]byt
 	if err != nil {
 		return nil, fmt.Errorf("execute plugin %q: %w", plugin, err)
 	}
-	out, err := run.verdict(ctx, run.wait(ctx), inv)
+	out, err := run.outcome(ctx, run.wait(ctx), inv)
 	if e := (*Error)(nil); errors.As(err, &e) && run.cmd.ProcessState != nil {
 		e.err = errors.Join(run.exit(), e.err)
 	}
@@ -262,9 +262,9 @@ func FindPlugin(plugin string, dirs []string) (string, error) {
 		plugin, ErrPluginNotFound, strings.Join(dirs, ", "))
 }
 
-// verdict returns the result or the error of a process that ended with err. A process
+// outcome returns the result or the error of a process that ended with err. A process
 // that exits with 0 has succeeded, also after the end of the context.
-func (r *run) verdict(ctx context.Context, err error, inv Invocation) ([]byte, error) {
+func (r *run) outcome(ctx context.Context, err error, inv Invocation) ([]byte, error) {
 	plugin := filepath.Base(r.cmd.Path)
 	if r.stdout.tooLong {
 		return nil, Errorf(CodeInternal,

@@ -255,7 +255,7 @@ func TestExecStart(t *testing.T) {
 func TestExecContext(t *testing.T) {
 	t.Parallel()
 	// Each script writes its process ID, and the IDs of its children, to the file $PIDS,
-	// and opens $READY when it is ready to be cancelled.
+	// and opens $READY when it is ready to be canceled.
 	const wait = `: >$READY; while :; do sleep 0.05; done`
 	const long, short = time.Minute, 200 * time.Millisecond
 	for name, c := range map[string]struct {
@@ -307,7 +307,7 @@ func TestExecContext(t *testing.T) {
 	}
 }
 
-// cancelWhenReady returns a context that is cancelled when a plugin opens the FIFO at
+// cancelWhenReady returns a context that is canceled when a plugin opens the FIFO at
 // path for writing, and a function that returns the time of that event.
 func cancelWhenReady(t *testing.T, path string) (context.Context, func() time.Time) {
 	t.Helper()

@@ -18,13 +18,13 @@ type handler[C any] struct{ p Plugin[C] }
 func (h handler[C]) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 	var out []byte
 	inv, log := h.openLog(inv)
-	err := protect(inv.Log, func() (err error) {
+	err := recoverPanic(inv.Log, func() (err error) {
 		out, err = h.serve(ctx, inv)
 		return err
 	})
 	if err != nil {
 		newest := h.p.Versions[len(h.p.Versions)-1]
-		failed := AsError(sealed(err)).report(peekVersion(inv.Config, newest))
+		failed := AsError(maskNotFound(err)).report(peekVersion(inv.Config, newest))
 		log.close(failed)
 		return nil, failed
 	}
@@ -94,7 +94,7 @@ func (h handler[C]) request(inv Invocation) (*Request[C], error) {
 	if r.PrevResult, err = e.readPrevResult(inv, r.Log); err != nil {
 		return nil, err
 	}
-	if inv.Command.cleans() {
+	if inv.Command.isCleanup() {
 		r.Config = salvageConfig[C](inv.Config, r.Log)
 		return r, nil
 	}
@@ -113,7 +113,7 @@ func (h handler[C]) call(ctx context.Context, r *Request[C]) ([]byte, error) {
 		r.Log.Info("GC removes nothing: the runtime gave null for the list of valid attachments")
 		return nil, nil
 	}
-	err := blameContext(ctx, fn(ctx, r))
+	err := withContextCause(ctx, fn(ctx, r))
 	if r.Command == CommandStatus {
 		err = unavailable(err)
 	}
@@ -134,7 +134,7 @@ func unavailable(err error) error {
 // failure, including a panic.
 func (h handler[C]) add(ctx context.Context, r *Request[C]) ([]byte, error) {
 	var out []byte
-	err := protect(r.Log, func() error {
+	err := recoverPanic(r.Log, func() error {
 		result, err := h.p.Add(ctx, r)
 		if err != nil {
 			return err
@@ -151,12 +151,12 @@ func (h handler[C]) add(ctx context.Context, r *Request[C]) ([]byte, error) {
 	if err == nil {
 		return out, nil
 	}
-	return nil, rollBack(ctx, blameContext(ctx, err), r.undo, r.Log)
+	return nil, rollBack(ctx, withContextCause(ctx, err), r.undo, r.Log)
 }
 
-// blameContext sets the code of a cancelled request on an error without a code: the
+// withContextCause sets the code of a canceled request on an error without a code: the
 // error is a consequence of the cancellation.
-func blameContext(ctx context.Context, err error) error {
+func withContextCause(ctx context.Context, err error) error {
 	var e *Error
 	if err == nil || ctx.Err() == nil || errors.As(err, &e) || codeOf(err) != CodeInternal {
 		return err
@@ -201,12 +201,12 @@ func rollBack(ctx context.Context, cause error, steps []undoStep, log *slog.Logg
 func (s undoStep) run(ctx context.Context, limit time.Duration, log *slog.Logger) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
 	defer cancel()
-	return protect(log, func() error { return s.fn(ctx) })
+	return recoverPanic(log, func() error { return s.fn(ctx) })
 }
 
-// protect turns a panic of fn into an error. The whole stack is logged; the error has
+// recoverPanic turns a panic of fn into an error. The whole stack is logged; the error has
 // only the place of the panic.
-func protect(log *slog.Logger, fn func() error) (err error) {
+func recoverPanic(log *slog.Logger, fn func() error) (err error) {
 	defer func() {
 		if v := recover(); v != nil {
 			e := Errorf(CodeInternal, "panic: %v", v)

@@ -43,7 +43,7 @@ type (
 )
 
 // testPlugin succeeds for every command. It may use the host's namespace, so that tests
-// need no rights to create another.
+// need no privileges to create another.
 func testPlugin() plugin {
 	return plugin{
 		Type: "test",

@@ -71,10 +71,10 @@ func (c Command) attaches() bool {
 	return c == CommandAdd || c == CommandDel || c == CommandCheck
 }
 
-// cleans reports whether the command only removes resources. Such a command is served
+// isCleanup reports whether the command only removes resources. Such a command is served
 // as far as its input can be read: after a refused cleanup the resources would remain
 // for ever.
-func (c Command) cleans() bool { return c == CommandDel || c == CommandGC }
+func (c Command) isCleanup() bool { return c == CommandDel || c == CommandGC }
 
 func (c Command) known() bool {
 	switch c {
@@ -151,9 +151,9 @@ func guardNetNS(inv Invocation, allowOwn bool) (NetNS, error) {
 		ns.Gone = true
 		return ns, nil
 	}
-	kind, err := lookNetNS(ns.Path)
+	kind, err := inspectNetNS(ns.Path)
 	if err != nil {
-		return ns, Errorf(codeOfLook(err), "look at CNI_NETNS=%q: %w", ns.Path, err)
+		return ns, Errorf(codeOfNetNSError(err), "look at CNI_NETNS=%q: %w", ns.Path, err)
 	}
 	if kind == netnsOther || kind == netnsOwn && allowOwn {
 		return ns, nil
@@ -170,9 +170,9 @@ func guardNetNS(inv Invocation, allowOwn bool) (NetNS, error) {
 	}[kind])
 }
 
-// codeOfLook returns the code for an error of lookNetNS. An error without a code of its
+// codeOfNetNSError returns the code for an error of inspectNetNS. An error without a code of its
 // own is a read failure.
-func codeOfLook(err error) Code {
+func codeOfNetNSError(err error) Code {
 	if code := codeOf(err); code != CodeInternal {
 		return code
 	}

@@ -53,7 +53,7 @@ func (h handler[C]) openLog(inv Invocation) (Invocation, *requestLog) {
 	if h.p.Log == nil || inv.Command == "" || inv.Command == CommandVersion {
 		return inv, r
 	}
-	err := protect(inv.Log, func() (err error) {
+	err := recoverPanic(inv.Log, func() (err error) {
 		options := h.p.Log(salvageConfig[C](inv.Config, slog.New(slog.DiscardHandler)))
 		if r.file, err = options.open(); err != nil || r.file == nil {
 			return err

@@ -94,13 +94,13 @@ func (p Plugin[C]) validate(command Command) error {
 		{"Status", p.Status == nil, "cni.Ready if an ADD can always be served"},
 		{"GC", p.GC == nil, "cni.NoState if ADD leaves nothing behind outside the container's namespace"},
 	} {
-		if field.isNil && (!command.cleans() || strings.EqualFold(field.name, string(command))) {
+		if field.isNil && (!command.isCleanup() || strings.EqualFold(field.name, string(command))) {
 			faults = append(faults, fmt.Errorf("plugin %q has no function %s: write one; or %s",
 				p.Type, field.name, field.remedy))
 		}
 	}
 	for _, version := range p.Versions {
-		if !slices.Contains(SupportedVersions(), version) && !command.cleans() {
+		if !slices.Contains(SupportedVersions(), version) && !command.isCleanup() {
 			faults = append(faults, fmt.Errorf("plugin %q lists version %q: use versions out of %v",
 				p.Type, version, SupportedVersions()))
 		}
@@ -148,7 +148,7 @@ type Request[C any] struct {
 }
 
 // Undo registers a function that undoes a step of an ADD. When the handler fails,
-// panics or is cancelled, the functions run in reverse order, each on a context of its
+// panics or is canceled, the functions run in reverse order, each on a context of its
 // own that outlives the request. Each has ten seconds, all together have thirty; after
 // slow functions the next still has two seconds, or its share of the thirty if there
 // are more than fifteen. Errors name the step by the first argument, as in "undo veth pair: …". A
@@ -176,7 +176,7 @@ func (r *Request[C]) Undo(what string, fn func(context.Context) error) {
 }
 
 // RequirePrevResult returns PrevResult. If it is missing, the error has [CodeInvalidConfig] and
-// explains the remedy. The result is not a copy: an ADD may change and return it.
+// explains the fix. The result is not a copy: an ADD may change and return it.
 func (r *Request[C]) RequirePrevResult() (*Result, error) {
 	switch {
 	case r.PrevResult != nil:

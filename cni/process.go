@@ -42,7 +42,7 @@ func Main(h Handler) {
 	}
 	code := Process{
 		Env: withPath(os.Environ(), os.Args[0]), Stdin: os.Stdin, Stdout: stdout, Stderr: os.Stderr,
-	}.Run(ctx, persistent{h})
+	}.Run(ctx, retryDel{h})
 	os.Exit(code)
 }
 
@@ -178,7 +178,7 @@ func (p Process) serve(ctx context.Context, h Handler, inv *Invocation) (doc []b
 			return nil, err
 		}
 	}
-	err = protect(inv.Log, func() (err error) {
+	err = recoverPanic(inv.Log, func() (err error) {
 		doc, err = h.Handle(ctx, *inv)
 		return err
 	})
@@ -262,11 +262,11 @@ const (
 	delMostPause  = time.Second
 )
 
-// persistent retries a failed DEL, as documented at [Plugin].Del: not every runtime does,
+// retryDel retries a failed DEL, as documented at [Plugin].Del: not every runtime does,
 // and the resources that the attachment still holds would be lost.
-type persistent struct{ Handler }
+type retryDel struct{ Handler }
 
-func (p persistent) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
+func (p retryDel) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 	if inv.Command != CommandDel {
 		return p.Handler.Handle(ctx, inv)
 	}

@@ -31,7 +31,7 @@ func (f *failing) Handle(ctx context.Context, _ Invocation) ([]byte, error) {
 
 func TestDelIsTriedAgain(t *testing.T) {
 	busy, broken := Errorf(CodeTryAgain, "busy"), errors.New("broken")
-	missing := sealed(fmt.Errorf("plugin host-local: %w", ErrPluginNotFound)) // as a handler returns it
+	missing := maskNotFound(fmt.Errorf("plugin host-local: %w", ErrPluginNotFound)) // as a handler returns it
 	for name, c := range map[string]struct {
 		command  Command
 		handler  failing
@@ -68,7 +68,7 @@ func TestDelIsTriedAgain(t *testing.T) {
 					defer cancel()
 					ctx = limited
 				}
-				_, err := persistent{&c.handler}.Handle(ctx, Invocation{Command: c.command})
+				_, err := retryDel{&c.handler}.Handle(ctx, Invocation{Command: c.command})
 				assert.Equal(t, c.want, err)
 				assert.Equal(t, c.attempts, c.handler.attempts)
 				assert.Equal(t, c.took, time.Since(began))
@@ -80,7 +80,7 @@ func TestDelIsTriedAgain(t *testing.T) {
 			ctx, cancel := context.WithCancel(t.Context())
 			began := time.Now()
 			time.AfterFunc(2*time.Second, cancel)
-			_, err := persistent{&failing{errs: []error{busy}}}.Handle(ctx, Invocation{Command: CommandDel})
+			_, err := retryDel{&failing{errs: []error{busy}}}.Handle(ctx, Invocation{Command: CommandDel})
 			assert.Equal(t, busy, err)
 			assert.Equal(t, 2*time.Second, time.Since(began))
 		})

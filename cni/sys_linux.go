@@ -14,9 +14,9 @@ const (
 	openNSFlag = syscall.O_RDONLY | syscall.O_CLOEXEC
 )
 
-// lookNetNS returns the kind of path. A file outside nsfs is not opened: the path may
+// inspectNetNS returns the kind of path. A file outside nsfs is not opened: the path may
 // be a FIFO or a device.
-func lookNetNS(path string) (netnsKind, error) {
+func inspectNetNS(path string) (netnsKind, error) {
 	var fsys syscall.Statfs_t
 	err := ignoringEINTR(func() error { return syscall.Statfs(path, &fsys) })
 	switch {

@@ -6,9 +6,9 @@ import (
 	"syscall"
 )
 
-// lookNetNS returns netnsOther for every path: this system does not have network
+// inspectNetNS returns netnsOther for every path: this system does not have network
 // namespaces in the file system to compare with.
-func lookNetNS(string) (netnsKind, error) { return netnsOther, nil }
+func inspectNetNS(string) (netnsKind, error) { return netnsOther, nil }
 
 // dieWithParent does nothing: not all of these systems support it.
 func dieWithParent(*syscall.SysProcAttr) {}

@@ -48,7 +48,7 @@ func atLeast(version, minimum string) bool {
 // checkVersion returns an error if a plugin with the given versions cannot serve the
 // command for a configuration of the given version. DEL is served for every version: an
 // attachment must not outlive the plugin that could remove it. If the version does not
-// have the command, a remedy is logged.
+// have the command, a fix is logged.
 func checkVersion(command Command, version string, versions []string, log *slog.Logger) error {
 	if command == CommandDel {
 		return nil

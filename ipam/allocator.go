@@ -36,7 +36,7 @@ type Allocator interface {
 	// Status returns nil when every range set has a free address. An error matches
 	// [ErrExhausted], or comes from the store.
 	Status(ctx context.Context) error
-	// Usage returns the figures of each range set, and the leases outside of them.
+	// Usage returns the counts of each range set, and the leases outside of them.
 	Usage(ctx context.Context) (Usage, error)
 }
 

@@ -9,10 +9,10 @@
 //     of its range sets, round robin, over a [Store].
 //     [PoolOptions] let addresses rest before they are assigned again (the store must
 //     keep the times of release as long), and refuse an owner that asks twice;
-//     [Pool.Usage] returns the figures.
+//     [Pool.Usage] returns the counts.
 //   - [RangeSet] and [Range] are the addresses of a pool. [Range.Normalize] sets
 //     the defaults of the host-local plugin and returns a [RangeError] with key, value,
-//     reason and remedy for an unusable range.
+//     reason and fix for an unusable range.
 //   - [Store] keeps the reservations. [Memory] keeps them in the process; package
 //     ipam/hostlocal keeps them on disk, in the directory format of host-local.
 //   - [Blocks] divides a range into prefixes for nodes.

@@ -10,7 +10,7 @@ import (
 // These are the errors of an [Allocator]. Compare them with errors.Is.
 var (
 	// ErrExhausted: a range set has no free address. The error is an
-	// [*ExhaustedError] with the figures, except from [Blocks].
+	// [*ExhaustedError] with the counts, except from [Blocks].
 	ErrExhausted = errors.New("no free address")
 	// ErrTaken: another owner holds a requested address.
 	ErrTaken = errors.New("address is taken")
@@ -25,7 +25,7 @@ var (
 	ErrInvalidOwner = errors.New("invalid owner")
 )
 
-// ExhaustedError has the figures of an exhausted range set. It matches [ErrExhausted].
+// ExhaustedError has the counts of an exhausted range set. It matches [ErrExhausted].
 type ExhaustedError struct {
 	Set      int       // index of the range set in its pool
 	Ranges   RangeSet  // the set itself
@@ -35,7 +35,7 @@ type ExhaustedError struct {
 	KeptBack uint64    // addresses of the ranges that are never assigned; zero if there are too many to count
 }
 
-// Error names the set, its figures and possible remedies.
+// Error names the set, its counts and possible fixes.
 func (e *ExhaustedError) Error() string {
 	head := fmt.Sprintf("range set %d (%s): %v: ", e.Set, e.Ranges, ErrExhausted)
 	if e.Resting == 0 {
@@ -72,10 +72,10 @@ type RangeError struct {
 	Key    string // configuration key: subnet, rangeStart, rangeEnd, gateway, exclude; empty: the whole set
 	Value  string // invalid value, as given
 	Reason string // the fault
-	Fix    string // the remedy
+	Fix    string // the fix
 }
 
-// Error renders key, value, reason and remedy, without the indexes: callers add the path in
+// Error renders key, value, reason and fix, without the indexes: callers add the path in
 // their configuration.
 func (e *RangeError) Error() string {
 	var b strings.Builder

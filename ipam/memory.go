@@ -86,11 +86,11 @@ type memory struct {
 
 	rest     time.Duration            // for which times of release are kept
 	released map[netip.Addr]time.Time // of free addresses
-	notes    []note                   // the same in order, to drop the old ones
+	notes    []releaseRecord          // the same in order, to drop the old ones
 }
 
-// note is a release. It is void if the address was reserved or released later.
-type note struct {
+// releaseRecord is a release. It is void if the address was reserved or released later.
+type releaseRecord struct {
 	addr netip.Addr
 	at   time.Time
 }
@@ -215,7 +215,7 @@ func (t *memoryTx) noteReleased(addr netip.Addr) {
 		return
 	}
 	t.released[addr] = at
-	t.notes = append(t.notes, note{addr, at})
+	t.notes = append(t.notes, releaseRecord{addr, at})
 	for len(t.notes) > 0 && at.Sub(t.notes[0].at) > t.rest {
 		if old := t.notes[0]; t.released[old.addr].Equal(old.at) {
 			delete(t.released, old.addr)

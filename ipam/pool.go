@@ -80,7 +80,7 @@ func (p *Pool) Allocate(ctx context.Context, o Owner, opts Options) ([]Lease, er
 	}
 	var leases []Lease
 	err = p.store.Update(ctx, func(tx Tx) error {
-		a := allocation{Pool: p, tx: tx, owner: o, wanted: wanted, rested: p.rested()}
+		a := allocation{Pool: p, tx: tx, owner: o, wanted: wanted, rested: p.quarantineStart()}
 		leases, err = a.run(ctx)
 		return err
 	})
@@ -96,8 +96,8 @@ func (p *Pool) onNode(o Owner) Owner {
 	return o
 }
 
-// rested returns the start of the current quarantine: addresses released since then rest.
-func (p *Pool) rested() time.Time {
+// quarantineStart returns the start of the current quarantine: addresses released since then rest.
+func (p *Pool) quarantineStart() time.Time {
 	if p.options.Quarantine <= 0 {
 		return time.Time{}
 	}

@@ -312,7 +312,7 @@ func byStart(sets []RangeSet) (order []place) {
 }
 
 // checkOverlap refuses an address in two ranges. Sorted by their first addresses, ranges that overlap are
-// neighbours.
+// neighbors.
 func checkOverlap(sets []RangeSet) error {
 	order := byStart(sets)
 	for n := 1; n < len(order); n++ {

@@ -71,7 +71,7 @@ type ReadTx interface {
 type Tx interface {
 	ReadTx
 	// Reserve reserves addr for o and reports whether it was free. It is exclusive even
-	// against writers that do not honour the store's lock. A reservation is durable
+	// against writers that do not honor the store's lock. A reservation is durable
 	// when Reserve returns true, unless an option of the store defers this to the end of
 	// Update; after an error addr is not reserved.
 	Reserve(addr netip.Addr, o Owner) (bool, error)

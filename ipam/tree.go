@@ -117,7 +117,7 @@ func (t *tree) resize(r *run, first, last netip.Addr) {
 	r.first, r.last = first, last
 }
 
-// add adds addr to the set and joins it with its neighbours. The set must not contain addr yet.
+// add adds addr to the set and joins it with its neighbors. The set must not contain addr yet.
 func (t *tree) add(addr netip.Addr) {
 	before, after := t.holder(addr.Prev()), t.holder(addr.Next())
 	switch {

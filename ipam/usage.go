@@ -104,7 +104,7 @@ func (p *Pool) Usage(ctx context.Context) (Usage, error) {
 func (p *Pool) setUsage(tx ReadTx, set int) (u SetUsage, err error) {
 	s := p.spaces[set]
 	for i, r := range s.RangeSet {
-		f, _, err := figures(tx, s.segments[i], p.rested())
+		f, _, err := figures(tx, s.segments[i], p.quarantineStart())
 		if err != nil {
 			return u, fmt.Errorf("count leases of range set %d: %w", set, err)
 		}
@@ -183,7 +183,7 @@ func (p *Pool) Status(ctx context.Context) error {
 				return fmt.Errorf("search range set %d: %w", i, err)
 			}
 			if !free {
-				errs = append(errs, p.exhausted(tx, i, p.rested()))
+				errs = append(errs, p.exhausted(tx, i, p.quarantineStart()))
 			}
 		}
 		return errors.Join(errs...)
@@ -196,7 +196,7 @@ func (p *Pool) hasFree(ctx context.Context, tx ReadTx, set int) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	for addr, err := range free(ctx, tx, p.spaces[set].after(last), p.rested()) {
+	for addr, err := range free(ctx, tx, p.spaces[set].after(last), p.quarantineStart()) {
 		if err != nil {
 			return false, err
 		}

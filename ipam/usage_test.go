@@ -281,7 +281,7 @@ func TestExhaustedKeepsBack(t *testing.T) {
 		p, err := NewPool(m, PoolOptions{}, s)
 		require.NoError(t, err)
 		require.NoError(t, m.View(t.Context(), func(tx ReadTx) error {
-			assert.ErrorContains(t, p.exhausted(tx, 0, p.rested()), want)
+			assert.ErrorContains(t, p.exhausted(tx, 0, p.quarantineStart()), want)
 			return nil
 		}))
 	}

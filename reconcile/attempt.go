@@ -21,8 +21,8 @@ type attempt struct {
 	err      error     // nil: it succeeded
 }
 
-// patience is the number of repairs of a key that may fail to last before the next repair has to wait.
-const patience = 3
+// maxRepairs is the number of repairs of a key that may fail to last before the next repair has to wait.
+const maxRepairs = 3
 
 // record records the outcome of an operation and reports whether it succeeded.
 func (t *Table[K, V]) record(ctx context.Context, r *round, c Write[K, V], looked bool, now time.Time) bool {
@@ -48,7 +48,7 @@ func (t *Table[K, V]) record(ctx context.Context, r *round, c Write[K, V], looke
 	a.tries++
 	a.deleting, a.at, a.due, a.err = c.Op == Remove, now, now.Add(r.backoff(a.tries)), err
 	if err == nil {
-		a.due = now.Add(r.backoff(a.tries - patience))
+		a.due = now.Add(r.backoff(a.tries - maxRepairs))
 	}
 	w.attempts[c.Key] = a
 	delete(w.failing, c.Key)
@@ -59,9 +59,9 @@ func (t *Table[K, V]) record(ctx context.Context, r *round, c Write[K, V], looke
 	return err == nil
 }
 
-// resting reports whether a key has to wait for the end of its back-off. A key is contested if it differs although its
-// last operation succeeded recently.
-func (t *Table[K, V]) resting(r *round, c change[K, V]) bool {
+// inBackoff reports whether a key has to wait for the end of its back-off. A key is contested if it differs although
+// its last operation succeeded recently.
+func (t *Table[K, V]) inBackoff(r *round, c change[K, V]) bool {
 	a := t.work.attempts[c.key]
 	if a == nil || !time.Now().Before(a.due) {
 		return false
@@ -99,9 +99,9 @@ func (t *Table[K, V]) settle(r *round, now time.Time) {
 	}
 }
 
-// hurry brings forward, after a trigger, the retries of errors, whose cause may be gone. Even frequent triggers cause
-// at most one attempt in ten times BackoffMin.
-func (t *Table[K, V]) hurry(r *round) {
+// retrySooner brings forward, after a trigger, the retries of errors, whose cause may be gone. Even frequent triggers
+// cause at most one attempt in ten times BackoffMin.
+func (t *Table[K, V]) retrySooner(r *round) {
 	w := &t.work
 	for _, a := range w.failing {
 		if a.err != nil {
@@ -163,11 +163,11 @@ func (m *logRecord) due(text string, now time.Time) bool {
 	return true
 }
 
-// reportLook records a failed observation, and logs it if due.
-func (t *Table[K, V]) reportLook(r *round) {
+// logObserveError records a failed observation, and logs it if due.
+func (t *Table[K, V]) logObserveError(r *round) {
 	e := t.work.lookError
 	r.Failed = append(r.Failed, e)
-	if t.work.lookTold.due(e.Err.Error(), time.Now()) {
+	if t.work.observeLog.due(e.Err.Error(), time.Now()) {
 		r.logFailure("cannot look", e)
 	}
 }

@@ -1,6 +1,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"slices"
 	"time"
 )
@@ -18,7 +19,7 @@ func (t *Table[K, V]) guard(r *round, deletes []change[K, V], looked bool) []cha
 			already++
 		}
 	}
-	if !t.surprising(r.opts, len(deletes)-already, len(w.seen.vals)-already) {
+	if !t.exceedsDeleteLimit(r.opts, len(deletes)-already, len(w.seen.vals)-already) {
 		return deletes
 	}
 	var released []change[K, V]
@@ -42,8 +43,8 @@ func (t *Table[K, V]) guard(r *round, deletes []change[K, V], looked bool) []cha
 	return released
 }
 
-// secondLookDue reports whether deletes have been held for long enough.
-func (t *Table[K, V]) secondLookDue(r *round, now time.Time) bool {
+// confirmationDue reports whether deletes have been held for long enough.
+func (t *Table[K, V]) confirmationDue(r *round, now time.Time) bool {
 	for _, since := range t.work.held {
 		if now.Sub(since) >= r.opts.HoldFor {
 			return true
@@ -52,9 +53,9 @@ func (t *Table[K, V]) secondLookDue(r *round, now time.Time) bool {
 	return false
 }
 
-// surprising reports whether the number of deletes, compared with the observed keys, is probably an accident.
-func (t *Table[K, V]) surprising(o Options, deletes, observed int) bool {
-	return deletes > max(orDefault(t.opts.DeleteFloor, o.DeleteFloor), 0) &&
+// exceedsDeleteLimit reports whether the number of deletes, compared with the observed keys, is probably an accident.
+func (t *Table[K, V]) exceedsDeleteLimit(o Options, deletes, observed int) bool {
+	return deletes > max(cmp.Or(t.opts.DeleteFloor, o.DeleteFloor), 0) &&
 		float64(deletes) > o.MaxDeleteShare*float64(observed)
 }
 
@@ -62,15 +63,15 @@ func (t *Table[K, V]) surprising(o Options, deletes, observed int) bool {
 // the default back-off. A delete that always fails must not block all lower phases for ever.
 const grace = 5
 
-// bar makes the deletes of lower phases wait, because keys of this phase still need the objects of those phases.
-// It is called in descending order of phases, so the first call counts.
-func (r *round) bar(phase int) {
+// blockDeletes makes the deletes of lower phases wait, because keys of this phase still need the objects of those
+// phases. It is called in descending order of phases, so the first call counts.
+func (r *round) blockDeletes(phase int) {
 	if r.lowest == nil {
 		r.lowest = &phase
 	}
 }
 
-func (r *round) barred(phase int) bool { return r.lowest != nil && phase < *r.lowest }
+func (r *round) deletesBlocked(phase int) bool { return r.lowest != nil && phase < *r.lowest }
 
 // pause postpones the deletes of this round. The target for which they wait causes the next round by its retry or
 // second observation.
@@ -108,9 +109,9 @@ func (p Plan) hold() {
 	for _, t := range slices.Backward(p.Targets) {
 		for j := range t.Changes {
 			c := &t.Changes[j]
-			c.Held = c.Held || c.Op == Remove && r.barred(t.Phase)
+			c.Held = c.Held || c.Op == Remove && r.deletesBlocked(t.Phase)
 			if c.Held {
-				r.bar(t.Phase)
+				r.blockDeletes(t.Phase)
 			}
 		}
 	}

@@ -222,7 +222,7 @@ func TestGuard(t *testing.T) {
 	})
 }
 
-// An onion has targets that each need the targets of lower phases: per peer two routes, two neighbours and one FDB
+// An onion has targets that each need the targets of lower phases: per peer two routes, two neighbors and one FDB
 // entry.
 type onion struct {
 	fdbStore, neighStore, routeStore *fake
@@ -251,7 +251,7 @@ func (o *onion) want(peers int) {
 	o.route.Replace(many(2*peers, 1))
 }
 
-// left returns the numbers of existing FDB entries, neighbours and routes.
+// left returns the numbers of existing FDB entries, neighbors and routes.
 func (o *onion) left() [3]int {
 	return [3]int{len(o.fdbStore.Vals()), len(o.neighStore.Vals()), len(o.routeStore.Vals())}
 }

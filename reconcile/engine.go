@@ -168,7 +168,7 @@ func (e *Engine) pass(ctx context.Context, resync bool) *round {
 		t.applies(ctx, r)
 	}
 	if e.holding.Load() {
-		r.bar(math.MaxInt)
+		r.blockDeletes(math.MaxInt)
 	}
 	for _, t := range slices.Backward(e.targets) {
 		t.deletes(ctx, r)
@@ -270,14 +270,14 @@ type Options struct {
 }
 
 func (o Options) withDefaults() Options {
-	o.Resync = orDefault(o.Resync, time.Minute)
-	o.Coalesce = max(orDefault(o.Coalesce, 5*time.Millisecond), 0)
-	o.Timeout = orDefault(o.Timeout, 10*time.Second)
-	o.BackoffMin = orDefault(o.BackoffMin, 100*time.Millisecond)
-	o.BackoffMax = orDefault(o.BackoffMax, 30*time.Second)
-	o.MaxDeleteShare = orDefault(o.MaxDeleteShare, 0.5)
-	o.DeleteFloor = orDefault(o.DeleteFloor, 10)
-	o.HoldFor = orDefault(o.HoldFor, 10*time.Second)
+	o.Resync = cmp.Or(o.Resync, time.Minute)
+	o.Coalesce = max(cmp.Or(o.Coalesce, 5*time.Millisecond), 0)
+	o.Timeout = cmp.Or(o.Timeout, 10*time.Second)
+	o.BackoffMin = cmp.Or(o.BackoffMin, 100*time.Millisecond)
+	o.BackoffMax = cmp.Or(o.BackoffMax, 30*time.Second)
+	o.MaxDeleteShare = cmp.Or(o.MaxDeleteShare, 0.5)
+	o.DeleteFloor = cmp.Or(o.DeleteFloor, 10)
+	o.HoldFor = cmp.Or(o.HoldFor, 10*time.Second)
 	if o.Log == nil {
 		o.Log = slog.New(slog.DiscardHandler)
 	}
@@ -330,11 +330,3 @@ func checkTargets(targets []Target) error {
 // soon is the minimum time between two attempts on a failing key, however often they are triggered, and the time for
 // which a repair must last to be forgotten.
 func (o Options) soon() time.Duration { return 10 * o.BackoffMin }
-
-func orDefault[T comparable](v, otherwise T) T {
-	var zero T
-	if v == zero {
-		return otherwise
-	}
-	return v
-}

@@ -135,7 +135,7 @@ func (t *Table[K, V]) plan(ctx context.Context, o Options) TargetPlan {
 	for _, c := range inOrder(applies) {
 		p.Changes = append(p.Changes, Change{Op: c.op, Key: c.name, Text: t.text(c)})
 	}
-	held := t.surprising(o, len(deletes), len(seen.vals))
+	held := t.exceedsDeleteLimit(o, len(deletes), len(seen.vals))
 	for _, c := range inOrder(deletes) {
 		p.Changes = append(p.Changes, Change{Op: c.op, Key: c.name, Text: t.text(c), Held: held})
 	}

@@ -75,8 +75,8 @@ type view[K comparable, V any] struct {
 // observation, keys are neither changed nor deleted.
 const partialRetry = time.Second
 
-// look observes the store and reports whether the result can be compared.
-func (t *Table[K, V]) look(ctx context.Context, r *round) bool {
+// refresh observes the store and reports whether the result can be compared.
+func (t *Table[K, V]) refresh(ctx context.Context, r *round) bool {
 	w, started, trusted := &t.work, time.Now(), t.writesBefore()
 	seen, err := t.observe(ctx, r.opts.Timeout)
 	now := time.Now()
@@ -95,12 +95,12 @@ func (t *Table[K, V]) look(ctx context.Context, r *round) bool {
 		}
 		w.lookFrom = now.Add(wait)
 		w.lookError = KeyError{Target: t.name, Tries: w.lookTries, Retry: w.lookFrom, Err: err}
-		t.reportLook(r)
+		t.logObserveError(r)
 		return seen.known
 	}
 	// Observing takes at most half of the time, however often it is requested.
 	w.lookFrom = now.Add(now.Sub(started))
-	w.lookTries, w.lookTold, w.lookWanted, w.lastLook = 0, logRecord{}, false, now
+	w.lookTries, w.observeLog, w.lookWanted, w.lastLook = 0, logRecord{}, false, now
 	t.settle(r, now)
 	return true
 }

@@ -16,7 +16,7 @@ type work[K comparable, V any] struct {
 	lookFrom   time.Time // earliest time of the next observation
 	lookTries  int       // consecutive failed observations
 	lookError  KeyError  // of the last failed observation, while lookTries > 0
-	lookTold   logRecord // log state of that failure
+	observeLog logRecord // log state of that failure
 	lookedAt   time.Time // the last observation, failed or not
 	lastLook   time.Time // the last complete observation
 
@@ -54,7 +54,7 @@ func newWork[K comparable, V any]() work[K, V] {
 func (t *Table[K, V]) applies(ctx context.Context, r *round) {
 	w := &t.work
 	w.doomed, w.waiting = nil, t.unconverged()
-	defer t.judge(r)
+	defer t.updateConverged(r)
 	if len(w.waiting) > 0 {
 		w.lookWanted = true // seen may be outdated, because a dependency has not converged
 		return
@@ -63,7 +63,7 @@ func (t *Table[K, V]) applies(ctx context.Context, r *round) {
 	w.lookWanted = w.lookWanted || t.writesBefore() != w.trusted
 	full := w.lookWanted && !time.Now().Before(w.lookFrom)
 	before := w.seen
-	if full && !t.look(ctx, r) || !w.seen.known {
+	if full && !t.refresh(ctx, r) || !w.seen.known {
 		return
 	}
 	applies, deletes := t.compare(full)
@@ -90,7 +90,7 @@ func (t *Table[K, V]) deletes(ctx context.Context, r *round) {
 	if len(w.doomed) > 0 {
 		defer t.publish()
 	}
-	if r.barred(t.opts.Phase) {
+	if r.deletesBlocked(t.opts.Phase) {
 		t.pause(r)
 	} else if !t.write(ctx, r, w.doomed) {
 		return
@@ -98,7 +98,7 @@ func (t *Table[K, V]) deletes(ctx context.Context, r *round) {
 	held := len(w.held) + len(w.passed)
 	r.Held += held
 	if held > 0 || t.deleteFailed() {
-		r.bar(t.opts.Phase)
+		r.blockDeletes(t.opts.Phase)
 	}
 }
 
@@ -112,9 +112,9 @@ func (t *Table[K, V]) take(r *round) {
 	t.published.Converged = t.published.Converged && len(changed) == 0 // until the round has applied them
 	t.mu.Unlock()
 	if triggered {
-		t.hurry(r)
+		t.retrySooner(r)
 	}
-	w.lookWanted = w.lookWanted || triggered || r.resync || t.retryDue(now) || t.secondLookDue(r, now)
+	w.lookWanted = w.lookWanted || triggered || r.resync || t.retryDue(now) || t.confirmationDue(r, now)
 	for key := range changed {
 		// A failed operation may have left any state. A new desired value starts without the back-off of the previous one.
 		w.lookWanted = w.lookWanted || w.failing[key] != nil
@@ -141,9 +141,9 @@ func (t *Table[K, V]) unconverged() []string {
 	return names
 }
 
-// judge determines, after the creates and changes of a round, whether the table has converged, and publishes its
-// status. An observation from before the first Replace does not count.
-func (t *Table[K, V]) judge(r *round) {
+// updateConverged determines, after the creates and changes of a round, whether the table has converged, and publishes
+// its status. An observation from before the first Replace does not count.
+func (t *Table[K, V]) updateConverged(r *round) {
 	w := &t.work
 	converged := len(w.waiting) == 0 && len(w.changed) == 0 && !w.interrupted && w.seen.known &&
 		!w.seen.partial && w.seen.synced
@@ -165,7 +165,7 @@ func (t *Table[K, V]) converged() bool { return t.work.converged }
 func (t *Table[K, V]) writes() uint64 { return t.work.writes }
 
 // writesBefore returns the number of writes of the targets in After. Each write may have outdated the observation of
-// this target: the kernel deletes the routes and neighbours of a device together with the device.
+// this target: the kernel deletes the routes and neighbors of a device together with the device.
 func (t *Table[K, V]) writesBefore() uint64 {
 	if t.opts.Unaffected {
 		return 0

@@ -52,7 +52,7 @@ func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V
 // desired values.
 func (t *Table[K, V]) outstanding(r *round, changes []change[K, V], writes []Write[K, V]) []Write[K, V] {
 	for _, c := range changes {
-		if want, wanted := t.want(c.key); wanted == (c.op != Remove) && !t.resting(r, c) {
+		if want, wanted := t.want(c.key); wanted == (c.op != Remove) && !t.inBackoff(r, c) {
 			writes = append(writes, Write[K, V]{Op: c.op, Key: c.key, Desired: want, Observed: c.observed})
 		}
 	}

@@ -85,10 +85,10 @@ func (a *attachment) connectFirst(ctx context.Context) error {
 	if err := a.Allocate(ctx); err != nil {
 		return err
 	}
-	return a.serve(ctx)
+	return a.configureBridge(ctx)
 }
 
-// complete configures the container's side, then switches the link on. The settings
+// complete configures the container's side, then sets the link up. The settings
 // disappear with the link.
 func (a *attachment) complete(ctx context.Context) error {
 	if a.c.DisableContainerInterface {

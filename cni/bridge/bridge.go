@@ -13,7 +13,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// join prepares the bridge and its addresses and makes the link a port, switched off.
+// join prepares the bridge and its addresses and makes the link a port, which is still down.
 // It holds the node's lock, so that a concurrent ADD that fails does not remove a
 // bridge or address that this ADD uses.
 func (a *attachment) join(ctx context.Context) error {
@@ -100,9 +100,9 @@ func (a *attachment) lateHairpin() bool {
 	return a.c.HairpinMode && (ipv6 || a.c.IPAM.needsLink())
 }
 
-// serve configures the bridge for addresses that were assigned after the link was
+// configureBridge configures the bridge for addresses that were assigned after the link was
 // created.
-func (a *attachment) serve(ctx context.Context) error {
+func (a *attachment) configureBridge(ctx context.Context) error {
 	unlock, err := a.Node.Lock(ctx)
 	if err != nil {
 		return err
@@ -154,16 +154,16 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 		a.Undo("remove the bridge", a.removeBridge)
 	}
 	if found.Name != "" {
-		if err := a.switchBack(found); err != nil {
+		if err := a.restoreModes(found); err != nil {
 			return netif.Link{}, err
 		}
 	}
 	return bridge, a.setModes(bridge)
 }
 
-// switchBack registers an undo step that restores a setting that was off: the bridge or
+// restoreModes registers an undo step that restores a setting that was off: the bridge or
 // its IPv6.
-func (a *attachment) switchBack(before netif.Link) error {
+func (a *attachment) restoreModes(before netif.Link) error {
 	const ipv6 = "ipv6/conf/disable_ipv6"
 	disabled, _ := a.bridge.Setting(ipv6) // empty without IPv6 in the kernel
 	if before.Up && disabled != "1" {
@@ -185,17 +185,17 @@ func (a *attachment) switchBack(before netif.Link) error {
 // disables a mode: other networks may use the bridge.
 func (a *attachment) setModes(bridge netif.Link) error {
 	if a.c.PromiscMode && !bridge.Promiscuous {
-		if err := a.switchOn("promiscuous mode", netif.Interface.SetPromiscuous); err != nil {
+		if err := a.setUp("promiscuous mode", netif.Interface.SetPromiscuous); err != nil {
 			return err
 		}
 	}
 	if !a.c.hasVLANs() || bridge.VLANFiltering {
 		return nil
 	}
-	return a.c.explainFiltering(a.switchOn("VLAN filtering", netif.Interface.SetVLANFiltering))
+	return a.c.explainFiltering(a.setUp("VLAN filtering", netif.Interface.SetVLANFiltering))
 }
 
-func (a *attachment) switchOn(mode string, set func(netif.Interface, bool) error) error {
+func (a *attachment) setUp(mode string, set func(netif.Interface, bool) error) error {
 	if err := set(a.bridge, true); err != nil {
 		return err
 	}

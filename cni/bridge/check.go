@@ -10,17 +10,12 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-func check(ctx context.Context, r *cni.Request[Config]) error {
+func check(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) error {
 	if !r.Config.DisableContainerInterface {
 		if err := cni.CheckWith[Config](netif.Verify)(ctx, r); err != nil {
 			return err
 		}
 	}
-	a, err := pair.For(r, r.Config.shared())
-	if err != nil {
-		return err
-	}
-	defer a.Close()
 	if err := checkNode(a, r); err != nil {
 		return err
 	}

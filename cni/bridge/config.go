@@ -83,7 +83,7 @@ type Config struct {
 	// takes a second or two.
 	EnableDAD bool `json:"enabledad"`
 
-	// DisableContainerInterface leaves the container's interface switched off. It excludes
+	// DisableContainerInterface leaves the container's interface down. It excludes
 	// IPAM.
 	DisableContainerInterface bool `json:"disableContainerInterface"`
 

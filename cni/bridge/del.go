@@ -11,12 +11,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-func del(ctx context.Context, r *cni.Request[Config]) error {
-	a, err := pair.For(r, r.Config.shared())
-	if err != nil {
-		return err
-	}
-	defer a.Close()
+func del(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) error {
 	return errors.Join(unroute(a, r.Config), a.Del(ctx, func(host netif.Link) bool { return isPort(a, r, host) }))
 }
 
@@ -29,15 +24,6 @@ func isPort(a *pair.Attachment, r *cni.Request[Config], host netif.Link) bool {
 	master, err := a.Node.LinkByIndex(host.Master)
 	return err == nil && master.Kind == "bridge" && (master.Name == r.Config.bridge() || r.CNIVersion < "0.4.0" ||
 		slices.ContainsFunc(a.HostSide(), func(i cni.Interface) bool { return i.Name == master.Name }))
-}
-
-func gc(ctx context.Context, r *cni.Request[Config]) error {
-	a, err := pair.For(r, r.Config.shared())
-	if err != nil {
-		return err
-	}
-	defer a.Close()
-	return a.GC(ctx, r.Valid)
 }
 
 // Cleanup removes the bridge that the plugin created, with its addresses, when a node is retired. It also removes the

@@ -21,7 +21,7 @@
 // when the interface is up and connected; these are all IPAM plugins but cnikit-ipam,
 // host-local and static. On a bridge with a spanning tree, ADD waits until the port
 // forwards, half a minute by default. The new addresses are then announced to the bridge,
-// so that neighbours update their entries. With IPv6, hairpin mode begins after that: the
+// so that neighbors update their entries. With IPv6, hairpin mode begins after that: the
 // container would log its own announcement as an address conflict.
 //
 // ADD skips an address of the IPAM plugin that a container has without a lease, such as a

@@ -10,7 +10,7 @@ import (
 )
 
 // An invalid configuration is refused before the plugin changes anything. The error contains the value, the
-// reason and the remedy.
+// reason and the fix.
 func ExamplePlugin() {
 	_, err := bridge.Plugin().Handler().Handle(context.Background(), cni.Invocation{
 		Command: cni.CommandStatus,

@@ -64,7 +64,7 @@ func (s *space) link(t *testing.T, name string) netlink.Link {
 	return link
 }
 
-// addLink creates an unrelated interface that is switched on: one end of a veth pair,
+// addLink creates an unrelated interface that is up: one end of a veth pair,
 // whose other end has an x after its name and stays here.
 func (s *space) addLink(t *testing.T, name string) netlink.Link {
 	t.Helper()

@@ -23,22 +23,17 @@ func Plugin() cni.Plugin[Config] {
 		Type:   "cnikit-bridge",
 		About:  "CNI plugin that attaches containers to a bridge of the node",
 		Add:    add,
-		Del:    del,
-		Check:  check,
-		Status: status,
-		GC:     gc,
+		Del:    pair.Command(Config.shared, del),
+		Check:  pair.Command(Config.shared, check),
+		Status: pair.Command(Config.shared, status),
+		GC:     pair.Command(Config.shared, pair.GC[Config]),
 
 		Timeout: timeout,
 	}
 }
 
 // status reports whether an ADD could succeed, as far as this can be checked now.
-func status(ctx context.Context, r *cni.Request[Config]) error {
-	a, err := pair.For(r, r.Config.shared())
-	if err != nil {
-		return err
-	}
-	defer a.Close()
+func status(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) error {
 	if err := a.CheckReady(); err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
 	}

@@ -148,7 +148,7 @@ func TestAddLatency(t *testing.T) {
 }
 
 // TestFirstPacket sends from outside the node to the first container on it. The kernel
-// does not forward to a neighbour that it cannot solicit yet.
+// does not forward to a neighbor that it cannot solicit yet.
 func TestFirstPacket(t *testing.T) {
 	const repeated = 900 * time.Millisecond // a lost solicitation is repeated after a second
 	requireOneWithin(t, repeated, func(int) time.Duration {

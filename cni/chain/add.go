@@ -72,9 +72,9 @@ func (x run) admit(ctx context.Context) error {
 	case !cached.Incomplete, cached.Version != recordVersion: // an inherited attachment may be in use
 		return x.replace(ctx, cached)
 	}
-	x.call, x.undoing = call{key: k, netns: x.call.netns}.recall(cached), true
+	x.call, x.undoing = call{key: k, netns: x.call.netns}.fillFromCache(cached), true
 	failed := x.detach(ctx, cached)
-	if slices.ContainsFunc(failed, cached.curable) {
+	if slices.ContainsFunc(failed, cached.retryable) {
 		return fmt.Errorf("remove the remains of an earlier ADD: %w", joined(failed))
 	}
 	if len(failed) > 0 { // some plugins refuse every DEL after a failed ADD

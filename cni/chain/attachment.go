@@ -158,8 +158,8 @@ func checkList(l *List) error {
 	return checkIdentifier("name", l.Name)
 }
 
-// recall fills in omitted parameters from the cached ADD.
-func (c call) recall(r *record) call {
+// fillFromCache fills in omitted parameters from the cached ADD.
+func (c call) fillFromCache(r *record) call {
 	if r == nil {
 		return c
 	}

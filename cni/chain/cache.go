@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
@@ -123,7 +124,7 @@ func (c cache) remove(k key) error {
 			return fmt.Errorf("remove cache file of %s: %w", k, err)
 		}
 	}
-	if err := removeFile(c.path(k)); err != nil {
+	if err := disk.Remove(c.path(k)); err != nil {
 		return fmt.Errorf("remove cache file of %s: %w", k, err)
 	}
 	return nil

@@ -30,18 +30,18 @@ func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	}
 	x := r.run(l, c)
 	return x.operate(ctx, cni.CommandDel, func(ctx context.Context) error {
-		cached := x.remembered()
-		x.call = x.call.recall(cached)
-		if c.netns == "" && x.doubtful() {
+		cached := x.cachedAdd()
+		x.call = x.call.fillFromCache(cached)
+		if c.netns == "" && x.pathMayBeReused() {
 			x.call.netns = ""
 		}
 		return x.del(ctx, cached)
 	})
 }
 
-// doubtful reports whether the cached path may now lead to the namespace of another container.
+// pathMayBeReused reports whether the cached path may now lead to the namespace of another container.
 // It returns true if the cache cannot be read.
-func (x run) doubtful() bool {
+func (x run) pathMayBeReused() bool {
 	if x.call.netns == "" {
 		return false
 	}
@@ -50,7 +50,7 @@ func (x run) doubtful() bool {
 		x.Log.Warn("deleting without the namespace", "attachment", x.call, "error", err)
 		return true
 	}
-	return holdersOf(entries).doubtful(x.call.netns)
+	return pathUsersOf(entries).mayBeReused(x.call.netns)
 }
 
 // del runs DEL and removes the attachment from the cache.
@@ -75,7 +75,7 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 		return all(x.forCleanup(ctx))
 	}
 	failed := all(old)
-	if len(failed) == 0 || slices.ContainsFunc(failed, cached.curable) {
+	if len(failed) == 0 || slices.ContainsFunc(failed, cached.retryable) {
 		return failed
 	}
 	x = x.forCleanup(ctx)
@@ -85,7 +85,7 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 	if !old.BestEffortDel {
 		old.BestEffortDel = true
 		failed = append(failed, old.backward(ctx, failed[0].Index, old.previous(cached))...)
-		if slices.ContainsFunc(failed, cached.curable) {
+		if slices.ContainsFunc(failed, cached.retryable) {
 			return failed
 		}
 	}
@@ -94,8 +94,8 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 	return all(x)
 }
 
-// curable reports whether a DEL with the cached configuration may succeed later.
-func (r *record) curable(e *PluginError) bool {
+// retryable reports whether a DEL with the cached configuration may succeed later.
+func (r *record) retryable(e *PluginError) bool {
 	switch e.Code {
 	case cni.CodeIncompatibleVersion, cni.CodeUnsupportedField, cni.CodeInvalidConfig: // includes a missing plugin
 		return false
@@ -149,8 +149,8 @@ func (x run) backward(ctx context.Context, n int, previous json.RawMessage) []*P
 	return failed
 }
 
-// remembered returns the cached ADD, nil if it is missing or unusable.
-func (x run) remembered() *record {
+// cachedAdd returns the cached ADD, nil if it is missing or unusable.
+func (x run) cachedAdd() *record {
 	r, err := x.cache().load(x.call.key)
 	if err != nil && !errors.Is(err, ErrNotAttached) {
 		x.Log.Warn("deleting without the cached result", "attachment", x.call, "error", err)
@@ -171,11 +171,11 @@ func (x run) previous(cached *record) json.RawMessage {
 	return raw
 }
 
-// holders has the containers that were attached with a namespace path.
-type holders map[string]map[string]bool
+// pathUsers has the containers that were attached with a namespace path.
+type pathUsers map[string]map[string]bool
 
-func holdersOf(entries []entry) holders {
-	held := make(holders)
+func pathUsersOf(entries []entry) pathUsers {
+	held := make(pathUsers)
 	for _, e := range entries {
 		if e.record == nil {
 			continue
@@ -188,5 +188,5 @@ func holdersOf(entries []entry) holders {
 	return held
 }
 
-// doubtful reports whether path may now lead to the namespace of another container. Plugins then get no namespace.
-func (h holders) doubtful(path string) bool { return recycled(path) || len(h[path]) > 1 }
+// mayBeReused reports whether path may now lead to the namespace of another container. Plugins then get no namespace.
+func (h pathUsers) mayBeReused(path string) bool { return recycled(path) || len(h[path]) > 1 }

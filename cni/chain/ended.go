@@ -17,8 +17,8 @@ type identity struct {
 	Cookie uint64 `json:"cookie,omitempty"` // unique within a boot; 0 before Linux 5.14, and without the right to enter
 }
 
-// footprint has the signs by which an attachment is found on the host.
-type footprint struct {
+// hostRefs has the signs by which an attachment is found on the host.
+type hostRefs struct {
 	netns    string
 	identity *identity // nil: the writer of the record did not store it
 	ifName   string
@@ -27,8 +27,8 @@ type footprint struct {
 	hostEnd  string // name of the host's interface that may be the other end of a pair
 }
 
-func (r *record) footprint() footprint {
-	f := footprint{netns: r.NetNS, identity: r.Identity, ifName: r.IfName}
+func (r *record) hostRefs() hostRefs {
+	f := hostRefs{netns: r.NetNS, identity: r.Identity, ifName: r.IfName}
 	result, err := cni.ParseResult(r.Result, r.CNIVersion)
 	if err != nil { // the ADD is incomplete
 		return f
@@ -46,16 +46,16 @@ func (r *record) footprint() footprint {
 	return f
 }
 
-// lingering is the time for which the kernel may keep the pair of a namespace that has ended.
-const lingering = 2 * time.Second
+// vethRemovalTimeout is the time for which the kernel may keep the pair of a namespace that has ended.
+const vethRemovalTimeout = 2 * time.Second
 
 // ended reports whether the namespace of a cached attachment is gone, and the namespace at the path next is another
 // one. It returns false on any doubt.
-func (f footprint) ended(ctx context.Context, next string) bool {
+func (f hostRefs) ended(ctx context.Context, next string) bool {
 	if f.netns == "" || !f.namespaceEnded(next) {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, lingering)
+	ctx, cancel := context.WithTimeout(ctx, vethRemovalTimeout)
 	defer cancel()
 	// a namespace without a path or a visible process may still have the other end
 	for f.hostEnd != "" && paired(f.hostEnd) {
@@ -70,7 +70,7 @@ func (f footprint) ended(ctx context.Context, next string) bool {
 // It refuses any other.
 func (x run) replace(ctx context.Context, cached *record) error {
 	k := cached.key()
-	if !cached.footprint().ended(ctx, x.call.netns) {
+	if !cached.hostRefs().ended(ctx, x.call.netns) {
 		if k != x.call.key {
 			return attachedElsewhere(k)
 		}
@@ -83,7 +83,7 @@ func (x run) replace(ctx context.Context, cached *record) error {
 		}
 		x.list = l
 	}
-	x.call, x.BestEffortDel = call{key: k}.recall(cached), true
+	x.call, x.BestEffortDel = call{key: k}.fillFromCache(cached), true
 	x.Log.Warn("deleting an attachment whose network namespace has ended", "attachment", x.call, "netns", x.call.netns)
 	x.call.netns = "" // the path may lead to another namespace
 	if err := x.del(ctx, cached); err != nil {

@@ -50,8 +50,8 @@ func withSocket(use func(fd int) error) error {
 	return use(fd)
 }
 
-// namespaceEnded reports whether next is a network namespace, and no namespace in sight has the attachment.
-func (f footprint) namespaceEnded(next string) bool {
+// namespaceEnded reports whether next is a network namespace, and no visible namespace has the attachment.
+func (f hostRefs) namespaceEnded(next string) bool {
 	if found, err := f.at(next, byName); found || err != nil {
 		return false
 	}
@@ -86,7 +86,7 @@ const (
 
 // at reports whether the namespace at a path is the attachment's: by its identity if that is certain, otherwise by
 // its interfaces.
-func (f footprint) at(path string, least match) (found bool, err error) {
+func (f hostRefs) at(path string, least match) (found bool, err error) {
 	ns, err := netns.Open(path)
 	if err != nil {
 		return false, err
@@ -110,9 +110,9 @@ func (f footprint) at(path string, least match) (found bool, err error) {
 }
 
 // is runs in the namespace of the interface.
-func (f footprint) is(link net.Interface, least match) bool {
+func (f hostRefs) is(link net.Interface, least match) bool {
 	switch {
-	case link.Flags&net.FlagLoopback != 0: // every namespace has it, and the plugin loopback switches it on
+	case link.Flags&net.FlagLoopback != 0: // every namespace has it, and the plugin loopback sets it up
 		return least == byName && link.Name == f.ifName && link.Flags&net.FlagUp != 0
 	case f.mac != "" && strings.EqualFold(f.mac, link.HardwareAddr.String()):
 		return true

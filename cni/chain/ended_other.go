@@ -4,6 +4,6 @@ package chain
 
 func identify(string) *identity { return nil }
 
-func (footprint) namespaceEnded(string) bool { return false }
+func (hostRefs) namespaceEnded(string) bool { return false }
 
 func paired(string) bool { return true }

@@ -8,7 +8,6 @@ import (
 	"io/fs"
 	"net/url"
 	"os"
-	"path/filepath"
 	"strings"
 	"syscall"
 
@@ -92,18 +91,6 @@ func readFile(path string) ([]byte, error) {
 		return nil, ErrNotAttached
 	}
 	return data, err
-}
-
-// removeFile returns when the removal is on disk; a missing file is not an error.
-func removeFile(path string) error {
-	err := os.Remove(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	return disk.SyncDir(filepath.Dir(path))
 }
 
 func makeDir(dir string) error {

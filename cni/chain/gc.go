@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/disk"
 )
 
 // GC removes all resources that do not belong to an attachment in valid. valid must list every attachment of the
@@ -104,7 +105,7 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 	for _, a := range valid {
 		keep[key{x.list.Name, a.ContainerID, a.IfName}] = true
 	}
-	held := holdersOf(entries)
+	held := pathUsersOf(entries)
 	var errs []error
 	for _, e := range entries {
 		if e.key.network == "" {
@@ -121,9 +122,9 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 }
 
 // deleteCached runs DEL for a cached attachment with the parameters of its ADD.
-func (x run) deleteCached(ctx context.Context, e entry, held holders) error {
-	x.call, x.BestEffortDel = call{key: e.key}.recall(e.record), true
-	if held.doubtful(x.call.netns) {
+func (x run) deleteCached(ctx context.Context, e entry, held pathUsers) error {
+	x.call, x.BestEffortDel = call{key: e.key}.fillFromCache(e.record), true
+	if held.mayBeReused(x.call.netns) {
 		x.call.netns = ""
 	}
 	if e.err != nil {
@@ -156,7 +157,7 @@ func (x run) sweep() error {
 		for _, name := range files {
 			path := filepath.Join(dir, name)
 			if info, err := os.Lstat(path); err == nil && time.Since(info.ModTime()) >= time.Hour {
-				errs = append(errs, removeFile(path))
+				errs = append(errs, disk.Remove(path))
 			}
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
@@ -73,7 +74,7 @@ func (c libcniCache) remove(k key) error {
 	case err != nil && !errors.Is(err, ErrDamaged):
 		return err
 	}
-	return removeFile(c.path(k))
+	return disk.Remove(c.path(k))
 }
 
 // readLibcni reads a file of the kind cniCacheV1, or a file of the older format, which has only the result.
@@ -212,7 +213,7 @@ func (c multusCache) remove(k key) error {
 	}
 	path := filepath.Join(string(c), k.containerID)
 	if len(rest) == 0 {
-		return removeFile(path)
+		return disk.Remove(path)
 	}
 	data, err := ordered.Marshal(rest)
 	if err != nil {

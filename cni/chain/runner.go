@@ -252,7 +252,7 @@ func (x run) check(ctx context.Context) error {
 	if added := x.asAdded(cached); added != nil {
 		x.list, x.call.args, x.call.capabilities = added, nil, nil
 	}
-	x.call = x.call.recall(cached)
+	x.call = x.call.fillFromCache(cached)
 	switch version := x.list.Version(); {
 	case x.list.DisableCheck:
 		return nil

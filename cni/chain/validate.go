@@ -52,7 +52,7 @@ func (r Runner) Validate(ctx context.Context, path string) []Problem {
 	if l.single() {
 		entries[0] = file.parser
 	}
-	dropIns := file.neighbours(l)
+	dropIns := file.checkSiblingFiles(l)
 	for _, d := range dropIns {
 		if d.object != nil {
 			l.Plugins, entries = append(l.Plugins, d.plugin(d.object)), append(entries, d.parser)
@@ -128,8 +128,8 @@ func openSource(path string) source {
 	return s
 }
 
-// neighbours warns about other files with the name of the network, and opens its drop-ins.
-func (s source) neighbours(l *List) (dropIns []source) {
+// checkSiblingFiles warns about other files with the name of the network, and opens its drop-ins.
+func (s source) checkSiblingFiles(l *List) (dropIns []source) {
 	if l.Name == "" {
 		return nil
 	}

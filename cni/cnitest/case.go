@@ -11,17 +11,17 @@ import (
 )
 
 // casesTable has a line for each case, in the order of execution: group/name, strength, numbers of the
-// rules in rules.tsv, profiles, needs (see [exam.unmet]), the rule in one sentence, and the remedy,
+// rules in rules.tsv, profiles, needs (see [suite.unmet]), the rule in one sentence, and the fix,
 // separated by tabs. [caseActions] has the code.
 //
 //go:embed cases.tsv
 var casesTable string
 
-type examCase struct {
+type suiteCase struct {
 	CaseInfo
 	profiles []Profile // empty: all
 	needs    []string
-	run      func(*probe)
+	run      func(*caseEnv)
 }
 
 // Cases returns the cases for plugins of a profile, "" for all profiles, in the order of execution.
@@ -35,16 +35,16 @@ func Cases(p Profile) []CaseInfo {
 	return infos
 }
 
-func (c examCase) suits(p Profile) bool {
+func (c suiteCase) suits(p Profile) bool {
 	return len(c.profiles) == 0 || slices.Contains(c.profiles, p)
 }
 
 // allCases joins the table and the code.
-func allCases() []examCase {
+func allCases() []suiteCase {
 	actions := caseActions()
-	var all []examCase
+	var all []suiteCase
 	for _, f := range table(casesTable, 7) {
-		c := examCase{CaseInfo: CaseInfo{Strength: Strength(f[1]), About: f[5], Fix: f[6]}, run: actions[f[0]]}
+		c := suiteCase{CaseInfo: CaseInfo{Strength: Strength(f[1]), About: f[5], Fix: f[6]}, run: actions[f[0]]}
 		c.Group, c.Name, _ = strings.Cut(f[0], "/")
 		for number := range strings.SplitSeq(f[2], ",") {
 			row, _ := strconv.Atoi(number) // a test compares them with the rules
@@ -76,8 +76,8 @@ func table(text string, columns int) [][]string {
 	return rows
 }
 
-func caseActions() map[string]func(*probe) {
-	actions := map[string]func(*probe){
+func caseActions() map[string]func(*caseEnv) {
+	actions := map[string]func(*caseEnv){
 		"protocol/result":             protocolResult,
 		"protocol/exit-status":        protocolExit,
 		"protocol/error":              protocolError,
@@ -227,7 +227,7 @@ func caseActions() map[string]func(*probe) {
 }
 
 // unmet returns the reason why the target does not meet a need, or "". A version is a need, too.
-func (x *exam) unmet(need string) string {
+func (x *suite) unmet(need string) string {
 	delegates := x.delegates()
 	switch need {
 	case "process":
@@ -258,16 +258,17 @@ func (x *exam) unmet(need string) string {
 		switch {
 		case x.version >= need:
 		case newest(x.versions) < need:
-			return x.unspoken(need)
+			return x.unsupportedVersion(need)
 		default:
-			return fmt.Sprintf("%s there since version %s, and the requests have %s%s", feature, need, x.version, x.because)
+			return fmt.Sprintf("%s there since version %s, and the requests have %s%s",
+				feature, need, x.version, x.versionReason)
 		}
 	}
 	return ""
 }
 
-// unspoken returns the reason why requests of a version are not possible, or "".
-func (x *exam) unspoken(version string) string {
+// unsupportedVersion returns the reason why requests of a version are not possible, or "".
+func (x *suite) unsupportedVersion(version string) string {
 	switch {
 	case !slices.Contains(x.versions, version):
 		return fmt.Sprintf("the plugin does not speak version %s, only %v", version, x.versions)

@@ -14,14 +14,14 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-func addCreates(p *probe) {
+func addCreates(p *caseEnv) {
 	a := p.attached()
 	if p.inventory(a.ns).links[a.ifname] == nil {
 		p.broken("after ADD, the container has no interface %s: %s", a.ifname, a.parsed)
 	}
 }
 
-func addUp(p *probe) {
+func addUp(p *caseEnv) {
 	host := p.inventory(p.node)
 	a := p.attached()
 	p.onInterface(a, func(_ *nl.Conn, link netlink.Link) error {
@@ -39,7 +39,7 @@ func addUp(p *probe) {
 
 // addReachable sends packets from the node. If the plugin isolates the node, as macvlan does,
 // it sends them from another container.
-func addReachable(p *probe) {
+func addReachable(p *caseEnv) {
 	a := p.attached()
 	addrs := a.addresses()
 	if len(addrs) == 0 {
@@ -73,22 +73,22 @@ func addReachable(p *probe) {
 
 // reaches sends requests until one is answered. The first may be lost while a port of a
 // bridge or an IPv6 address is not ready.
-func (p *probe) reaches(from *Namespace, ping Ping) (err error) {
+func (p *caseEnv) reaches(from *Namespace, ping Ping) (err error) {
 	for range 3 {
 		if _, err = from.Ping(p.ctx, ping); err == nil || p.ctx.Err() != nil {
 			return context.Cause(p.ctx)
 		}
-		time.Sleep(settling / 2) // an unreachable network is reported at once
+		time.Sleep(settleTimeout / 2) // an unreachable network is reported at once
 	}
 	return err
 }
 
-func addExisting(p *probe) {
+func addExisting(p *caseEnv) {
 	p.attached()
 	a := p.container()
 	p.inside(a, func(c *nl.Conn) error { return c.AddLink(veth(a.ifname, "peer")) })
 	p.prepare(a)
-	before := p.look(a)
+	before := p.snapshot(a)
 	if got := p.add(a); got.exit == 0 {
 		p.broken("the container has an interface %s already, and ADD: %s", a.ifname, got)
 	}
@@ -97,9 +97,9 @@ func addExisting(p *probe) {
 	}
 }
 
-func addRepeated(p *probe) {
+func addRepeated(p *caseEnv) {
 	a := p.attached()
-	before := p.look(a)
+	before := p.snapshot(a)
 	first := *a
 	got := p.add(a)
 	if gone := p.gone(before, a); gone != "" {
@@ -113,17 +113,17 @@ func addRepeated(p *probe) {
 	}
 }
 
-func addAfterDel(p *probe) {
+func addAfterDel(p *caseEnv) {
 	a := p.attached()
-	p.needed(p.del(a))
+	p.needSuccess(p.del(a))
 	p.delBefore(a)
-	p.serves("ADD after ADD and DEL", p.request(cni.CommandAdd, a))
+	p.expectSuccess("ADD after ADD and DEL", p.request(cni.CommandAdd, a))
 }
 
 // delBefore deletes the results of the plugins before this one, as the DEL of a chain does.
-func (p *probe) delBefore(a *attachment) {
+func (p *caseEnv) delBefore(a *attachment) {
 	for _, plugin := range slices.Backward(p.net.plugins[:p.net.index]) {
-		p.needed(p.do(p.derive(plugin, cni.CommandDel, a)))
+		p.needSuccess(p.do(p.derive(plugin, cni.CommandDel, a)))
 	}
 	if p.net.index == 0 && p.target.Profile == ProfileChained {
 		p.inside(a, func(c *nl.Conn) error { return c.DelLink(veth(a.ifname, "")) })
@@ -131,31 +131,32 @@ func (p *probe) delBefore(a *attachment) {
 	a.prepared, a.previous, a.result, a.parsed = false, nil, nil, nil
 }
 
-func addSecond(p *probe) {
+func addSecond(p *caseEnv) {
 	p.oneDefaultRoute()
-	p.serves("ADD of a second interface to the same container", p.request(cni.CommandAdd, p.second(p.attached())))
+	p.expectSuccess("ADD of a second interface to the same container",
+		p.request(cni.CommandAdd, p.secondInterface(p.attached())))
 }
 
 // lateFailure makes an ADD fail after its delegate, and returns the state before the ADD.
-func (p *probe) lateFailure() (bystander, a *attachment, before State, got reply) {
+func (p *caseEnv) lateFailure() (bystander, a *attachment, before State, got reply) {
 	p.delegated(nil)
 	bystander = p.attached()
 	p.scriptLateFailure()
 	a = p.container()
-	before = p.look(bystander, a)
+	before = p.snapshot(bystander, a)
 	return bystander, a, before, p.failLate(a)
 }
 
-func addFailureLeavesNothing(p *probe) {
+func addFailureLeavesNothing(p *caseEnv) {
 	bystander, a, before, got := p.lateFailure()
 	if diff := p.settled(before, bystander, a); diff != "" {
 		p.broken("ADD fails (%s), and the state differs (+ left behind, - removed):\n%s", got, excerpt(diff))
 	}
 }
 
-func addFailureDel(p *probe) {
+func addFailureDel(p *caseEnv) {
 	bystander, a, before, _ := p.lateFailure()
-	p.serves("DEL after an ADD that failed", p.request(cni.CommandDel, a))
+	p.expectSuccess("DEL after an ADD that failed", p.request(cni.CommandDel, a))
 	p.nothingLeft("after an ADD that failed, and DEL", before, a, bystander, a)
 }
 
@@ -187,7 +188,7 @@ func lost(before, after *cni.Result) (lost []string) {
 
 // keepsPrevious reports the parts of the first prevResult that are missing in the result of
 // an attachment.
-func (p *probe) keepsPrevious(a *attachment) {
+func (p *caseEnv) keepsPrevious(a *attachment) {
 	if a.previous == nil {
 		p.skip("the list has no plugin before this one")
 	}
@@ -202,9 +203,9 @@ func (p *probe) keepsPrevious(a *attachment) {
 	}
 }
 
-func chainingKeeps(p *probe) { p.keepsPrevious(p.attached()) }
+func chainingKeeps(p *caseEnv) { p.keepsPrevious(p.attached()) }
 
-func chainingBehind(p *probe) {
+func chainingBehind(p *caseEnv) {
 	if p.version < "0.3.0" {
 		p.skip("chaining is there since version 0.3.0")
 	}
@@ -212,7 +213,7 @@ func chainingBehind(p *probe) {
 	a := p.container()
 	before := *a
 	before.ifname = "net0"
-	p.can(p.forerun(&before))
+	p.must(p.fakePreviousPlugin(&before))
 	a.previous = before.previous
 	delete(a.previous, "routes")
 	got := p.add(a)
@@ -223,9 +224,9 @@ func chainingBehind(p *probe) {
 	p.keepsPrevious(a)
 }
 
-func chainingCheck(p *probe) {
+func chainingCheck(p *caseEnv) {
 	a := p.checked()
 	p.laterInterface(a)
 	a.result["dns"] = map[string]any{"nameservers": []any{"192.0.2.54"}}
-	p.serves("CHECK with an interface of a later plugin in prevResult", p.request(cni.CommandCheck, a))
+	p.expectSuccess("CHECK with an interface of a later plugin in prevResult", p.request(cni.CommandCheck, a))
 }

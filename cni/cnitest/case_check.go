@@ -18,31 +18,31 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-func checkAfterAdd(p *probe) {
+func checkAfterAdd(p *caseEnv) {
 	a := p.attached()
-	if got := p.expected(p.check(a)); !got.succeeded() {
+	if got := p.recordAnswer(p.check(a)); !got.succeeded() {
 		p.broken("CHECK after ADD: %s", got)
 	}
 }
 
-func (p *probe) checked() *attachment {
+func (p *caseEnv) checked() *attachment {
 	a := p.attached()
-	p.needed(p.check(a))
+	p.needSuccess(p.check(a))
 	return a
 }
 
-func checkSilent(p *probe) { p.silent(p.check(p.attached())) }
+func checkSilent(p *caseEnv) { p.silent(p.check(p.attached())) }
 
 // silent reports a successful call that prints output.
-func (p *probe) silent(got reply) {
-	p.needed(got)
+func (p *caseEnv) silent(got reply) {
+	p.needSuccess(got)
 	if strings.TrimSpace(string(got.stdout)) != "" {
 		p.fault("%s: %s", got.command, got)
 	}
 }
 
-func checkWithoutAddresses(p *probe) {
-	p.alone()
+func checkWithoutAddresses(p *caseEnv) {
+	p.withoutDelegates()
 	var attached []*attachment
 	checkAll := func(when string) {
 		for i, a := range attached {
@@ -56,7 +56,7 @@ func checkWithoutAddresses(p *probe) {
 		checkAll("after another ADD")
 	}
 	for len(attached) > 1 {
-		p.needed(p.del(attached[0]))
+		p.needSuccess(p.del(attached[0]))
 		attached = attached[1:]
 		checkAll("after a DEL of another attachment")
 	}
@@ -64,11 +64,11 @@ func checkWithoutAddresses(p *probe) {
 
 // checkChangedByOthers changes the container and its result as later plugins do: prevResult is the final
 // result of the chain.
-func checkChangedByOthers(p *probe) {
+func checkChangedByOthers(p *caseEnv) {
 	delete(p.config, "macspoofchk") // pins the MAC address
 	a := p.checked()
 	p.laterInterface(a)
-	p.serves("CHECK with another interface in the container and in prevResult", p.request(cni.CommandCheck, a))
+	p.expectSuccess("CHECK with another interface in the container and in prevResult", p.request(cni.CommandCheck, a))
 
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error {
 		err := c.AddRoute(&netlink.Route{LinkIndex: link.Attrs().Index, Dst: inet.IPNet(otherNetwork), Scope: linkScope})
@@ -79,7 +79,7 @@ func checkChangedByOthers(p *probe) {
 		return err
 	})
 	a.result["routes"] = append(a.result.list("routes"), map[string]any{"dst": otherNetwork.String()})
-	p.serves("CHECK with another route in the container and in prevResult", p.request(cni.CommandCheck, a))
+	p.expectSuccess("CHECK with another route in the container and in prevResult", p.request(cni.CommandCheck, a))
 
 	mac := net.HardwareAddr{2, 0, 0, 0, 0, 0x77}
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error {
@@ -94,13 +94,13 @@ func checkChangedByOthers(p *probe) {
 			iface["mac"] = mac.String()
 		}
 	}
-	p.serves(fmt.Sprintf("CHECK with another MAC address on %s and in prevResult", a.ifname),
+	p.expectSuccess(fmt.Sprintf("CHECK with another MAC address on %s and in prevResult", a.ifname),
 		p.request(cni.CommandCheck, a))
 }
 
 // laterInterface creates an interface in the container, as a later plugin does, and adds it to the
 // result.
-func (p *probe) laterInterface(a *attachment) {
+func (p *caseEnv) laterInterface(a *attachment) {
 	p.inside(a, func(c *nl.Conn) error {
 		if err := c.AddLink(veth("later0", "later1")); err != nil {
 			return err
@@ -119,7 +119,7 @@ func (p *probe) laterInterface(a *attachment) {
 const linkScope = 253
 
 // onInterface changes the container's interface. If the interface does not work, the case is skipped.
-func (p *probe) onInterface(a *attachment, change func(*nl.Conn, netlink.Link) error) {
+func (p *caseEnv) onInterface(a *attachment, change func(*nl.Conn, netlink.Link) error) {
 	err := a.ns.withConn(func(c *nl.Conn) error {
 		link, err := c.Link(a.ifname)
 		if err != nil {
@@ -130,11 +130,11 @@ func (p *probe) onInterface(a *attachment, change func(*nl.Conn, netlink.Link) e
 	if errors.Is(err, nl.ErrNotFound) || errors.Is(err, syscall.ENETDOWN) {
 		p.skip("needs %s in the container, and up; see add/creates-interface and add/interface-up: %v", a.ifname, err)
 	}
-	p.can(err)
+	p.must(err)
 }
 
 // mustNotice reports a CHECK that succeeds.
-func (p *probe) mustNotice(a *attachment, what string) {
+func (p *caseEnv) mustNotice(a *attachment, what string) {
 	if got := p.check(a); got.exit == 0 {
 		p.broken("%s, and CHECK: %s", what, got)
 	}
@@ -172,19 +172,19 @@ func (a *attachment) made() *cni.Result {
 	return own
 }
 
-func checkInterfaceGone(p *probe) {
+func checkInterfaceGone(p *caseEnv) {
 	a := p.checked()
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error { return c.DelLink(link) })
 	p.mustNotice(a, a.ifname+" is deleted from the container")
 }
 
-func checkInterfaceDown(p *probe) {
+func checkInterfaceDown(p *caseEnv) {
 	a := p.checked()
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error { return c.SetDown(link) })
 	p.mustNotice(a, a.ifname+" in the container is down")
 }
 
-func checkAddressGone(p *probe) {
+func checkAddressGone(p *caseEnv) {
 	a := p.checked()
 	made := a.made().IPs
 	if len(made) == 0 {
@@ -197,7 +197,7 @@ func checkAddressGone(p *probe) {
 	p.mustNotice(a, "the address "+ip.String()+" is deleted from "+a.ifname)
 }
 
-func checkRouteGone(p *probe) {
+func checkRouteGone(p *caseEnv) {
 	a := p.checked()
 	made := a.made().Routes
 	if len(made) == 0 {
@@ -223,7 +223,7 @@ func checkRouteGone(p *probe) {
 	p.mustNotice(a, "the route to "+dst.String()+" is deleted from the container")
 }
 
-func checkExpectation(p *probe) {
+func checkExpectation(p *caseEnv) {
 	a := p.checked()
 	if !slices.ContainsFunc(a.parsed.IPs, a.inContainer) {
 		p.skip("the result has no address")
@@ -234,31 +234,31 @@ func checkExpectation(p *probe) {
 			ip["address"] = "203.0.113.7/24"
 		}
 	}
-	p.refuses(fmt.Sprintf("prevResult lists for %s the address 203.0.113.7/24, which it does not have, and CHECK",
+	p.expectFailure(fmt.Sprintf("prevResult lists for %s the address 203.0.113.7/24, which it does not have, and CHECK",
 		a.ifname), r)
 }
 
-func checkRulesGone(p *probe) {
+func checkRulesGone(p *caseEnv) {
 	a := p.container()
 	p.prepare(a)
-	before := p.look()
+	before := p.snapshot()
 	p.needAdd(a)
-	p.needed(p.check(a))
-	if !strings.Contains(before.Diff(p.look()), "+ node: nft rule ") {
+	p.needSuccess(p.check(a))
+	if !strings.Contains(before.Diff(p.snapshot()), "+ node: nft rule ") {
 		p.skip("ADD adds no rule that nf_tables shows")
 	}
-	p.can(nft.Flush(p.node.ns))
+	p.must(nft.Flush(p.node.ns))
 	p.mustNotice(a, "all rules are deleted from the node's nf_tables")
 }
 
-func checkReservationGone(p *probe) {
+func checkReservationGone(p *caseEnv) {
 	a := p.checked()
 	files := p.mentions(a)
 	if len(files) == 0 {
 		p.skip("no file in the declared directories names the container")
 	}
 	for _, path := range files {
-		p.can(os.Remove(strings.ReplaceAll(path, Placeholder, p.stateDir())))
+		p.must(os.Remove(strings.ReplaceAll(path, Placeholder, p.stateDir())))
 	}
 	p.mustNotice(a, "the files that name the container are deleted")
 }

@@ -11,10 +11,10 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-// crowd is the number of containers that are served at once.
-const crowd = 12
+// concurrentPods is the number of containers that are served at once.
+const concurrentPods = 12
 
-func (p *probe) runAtOnce(requests []*request) []reply {
+func (p *caseEnv) runAtOnce(requests []*request) []reply {
 	replies := make([]reply, len(requests))
 	errs := make([]error, len(requests))
 	var wait sync.WaitGroup
@@ -23,19 +23,19 @@ func (p *probe) runAtOnce(requests []*request) []reply {
 	}
 	wait.Wait()
 	for _, err := range errs {
-		p.can(err)
+		p.must(err)
 	}
 	return replies
 }
 
-func (p *probe) crowded() (all []*attachment) {
-	for range crowd {
+func (p *caseEnv) manyContainers() (all []*attachment) {
+	for range concurrentPods {
 		all = append(all, p.container())
 	}
 	return all
 }
 
-func (p *probe) each(command cni.Command, all []*attachment) (requests []*request) {
+func (p *caseEnv) each(command cni.Command, all []*attachment) (requests []*request) {
 	for _, a := range all {
 		requests = append(requests, p.request(command, a))
 	}
@@ -43,7 +43,7 @@ func (p *probe) each(command cni.Command, all []*attachment) (requests []*reques
 }
 
 // allSucceeded reports failed calls. Before that, sound may skip a plugin that also fails alone.
-func (p *probe) allSucceeded(what string, replies []reply, sound func()) {
+func (p *caseEnv) allSucceeded(what string, replies []reply, sound func()) {
 	failed := slices.DeleteFunc(slices.Clone(replies), reply.succeeded)
 	if len(failed) > 0 {
 		sound()
@@ -51,11 +51,11 @@ func (p *probe) allSucceeded(what string, replies []reply, sound func()) {
 	}
 }
 
-func concurrencyAdd(p *probe) {
-	all := p.crowded()
+func concurrencyAdd(p *caseEnv) {
+	all := p.manyContainers()
 	replies := p.runAtOnce(p.each(cni.CommandAdd, all))
 	p.allSucceeded("ADDs", replies, func() {
-		p.onAnother("single", func(q *probe) {
+		p.onNewNode("single", func(q *caseEnv) {
 			q.attached()
 			if !q.add(q.container()).succeeded() {
 				p.note("the ADD of a second container fails; if the network has room for only one, " +
@@ -64,14 +64,14 @@ func concurrencyAdd(p *probe) {
 		})
 	})
 	for i, a := range all {
-		p.keep(a, replies[i])
+		p.storeResult(a, replies[i])
 	}
 	p.distinct(all)
 }
 
 // distinct reports addresses that several containers have. The case is skipped if the configuration
 // or the runtime sets the same address for all.
-func (p *probe) distinct(all []*attachment) {
+func (p *caseEnv) distinct(all []*attachment) {
 	owners := map[netip.Addr][]string{}
 	for _, a := range all {
 		if a.parsed != nil {
@@ -91,7 +91,7 @@ func (p *probe) distinct(all []*attachment) {
 	}
 }
 
-func (p *probe) configured(addr netip.Addr) bool {
+func (p *caseEnv) configured(addr netip.Addr) bool {
 	given := []string{p.target.Args.String(), string(document(p.target.Capabilities).encode()), string(p.config.encode())}
 	for _, plugin := range p.net.plugins[:p.net.index] {
 		given = append(given, string(plugin.encode()))
@@ -103,21 +103,21 @@ func (p *probe) configured(addr netip.Addr) bool {
 	})
 }
 
-func concurrencyDel(p *probe) {
+func concurrencyDel(p *caseEnv) {
 	bystander := p.attached()
-	all := p.crowded()
+	all := p.manyContainers()
 	requests := p.each(cni.CommandAdd, all)
-	before := p.look(bystander)
+	before := p.snapshot(bystander)
 	for i, r := range requests {
 		got := p.do(r)
-		p.needed(got)
-		p.keep(all[i], got)
+		p.needSuccess(got)
+		p.storeResult(all[i], got)
 	}
 	p.allSucceeded("DELs", p.runAtOnce(p.each(cni.CommandDel, all)), func() {})
-	p.nothingLeftByDEL(fmt.Sprintf("after %d ADDs and DELs", crowd), before, all[0], bystander)
+	p.nothingLeftByDEL(fmt.Sprintf("after %d ADDs and DELs", concurrentPods), before, all[0], bystander)
 }
 
-func runStorm(p *probe) {
+func runStorm(p *caseEnv) {
 	bystander := p.attached()
 	if p.target.Single {
 		p.attached() // skips the case, which the goroutines below cannot do
@@ -126,25 +126,26 @@ func runStorm(p *probe) {
 	if p.unmet("0.4.0") != "" || !p.check(bystander).succeeded() {
 		commands = []cni.Command{cni.CommandAdd, cni.CommandDel}
 	}
-	p.can(p.worthwhile(reply{plugin: p.target.Plugin, command: string(cni.CommandDel)}))
-	all := p.crowded()
+	p.must(p.skipIfHanging(reply{plugin: p.target.Plugin, command: string(cni.CommandDel)}))
+	all := p.manyContainers()
 	p.each(cni.CommandAdd, all) // runs the plugins before
-	before := p.look(bystander)
-	errs := make([]string, crowd)
+	before := p.snapshot(bystander)
+	errs := make([]string, concurrentPods)
 	var wait sync.WaitGroup
 	for i, a := range all {
-		wait.Go(func() { errs[i] = p.runLife(a, commands) })
+		wait.Go(func() { errs[i] = p.runLifecycle(a, commands) })
 	}
 	wait.Wait()
 	if i := slices.IndexFunc(errs, func(err string) bool { return err != "" }); i >= 0 {
-		p.fault("%d containers at once: %s", crowd, errs[i])
+		p.fault("%d containers at once: %s", concurrentPods, errs[i])
 	}
-	p.nothingLeftByDEL(fmt.Sprintf("after ADD and DEL of %d containers at once", crowd), before, all[0], bystander)
+	p.nothingLeftByDEL(fmt.Sprintf("after ADD and DEL of %d containers at once", concurrentPods),
+		before, all[0], bystander)
 }
 
-// runLife runs the commands for one container, concurrently with other containers, and returns the
+// runLifecycle runs the commands for one container, concurrently with other containers, and returns the
 // first failure.
-func (p *probe) runLife(a *attachment, commands []cni.Command) string {
+func (p *caseEnv) runLifecycle(a *attachment, commands []cni.Command) string {
 	for _, command := range commands {
 		got, err := p.call(p.request(command, a))
 		if err != nil {
@@ -154,17 +155,17 @@ func (p *probe) runLife(a *attachment, commands []cni.Command) string {
 			return fmt.Sprintf("%s: %s", command, got)
 		}
 		if command == cni.CommandAdd {
-			p.keep(a, got)
+			p.storeResult(a, got)
 		}
 	}
 	return ""
 }
 
-func concurrencyDelOfOne(p *probe) {
+func concurrencyDelOfOne(p *caseEnv) {
 	bystander := p.attached()
 	a := p.container()
 	p.prepare(a)
-	before := p.look(bystander)
+	before := p.snapshot(bystander)
 	p.needAdd(a)
 	p.allSucceeded("DELs of one attachment",
 		p.runAtOnce(p.each(cni.CommandDel, []*attachment{a, a, a, a})), p.needRepeatedDEL)

@@ -8,9 +8,9 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-func delSucceeds(p *probe) {
+func delSucceeds(p *caseEnv) {
 	a := p.attached()
-	got := p.expected(p.del(a))
+	got := p.recordAnswer(p.del(a))
 	switch {
 	case !got.succeeded():
 		p.fault("DEL: %s", got)
@@ -19,23 +19,23 @@ func delSucceeds(p *probe) {
 	}
 }
 
-// usual returns the state of a node that another container already uses, so that shared objects
+// baseline returns the state of a node that another container already uses, so that shared objects
 // exist. If that container has taken a link from the node, it is deleted again: a may need the same link.
-func (p *probe) usual(a *attachment) (bystander *attachment, before State) {
+func (p *caseEnv) baseline(a *attachment) (bystander *attachment, before State) {
 	links := p.nodeLinks()
 	bystander = p.attached()
 	now := p.nodeLinks()
 	if moved := slices.DeleteFunc(links, func(line string) bool { return hasLink(now, line) }); len(moved) > 0 {
-		p.needed(p.del(bystander))
+		p.needSuccess(p.del(bystander))
 		p.needReturned(moved)
 	}
 	p.prepare(a)
-	return bystander, p.look(bystander, a)
+	return bystander, p.snapshot(bystander, a)
 }
 
 // nodeLinks returns the links of the node.
-func (p *probe) nodeLinks() (links State) {
-	p.can(p.node.withConn(func(c *nl.Conn) (err error) {
+func (p *caseEnv) nodeLinks() (links State) {
+	p.must(p.node.withConn(func(c *nl.Conn) (err error) {
 		links, _, err = linkState(c)
 		return err
 	}))
@@ -50,7 +50,7 @@ func hasLink(links State, line string) bool {
 }
 
 // needReturned ends the case unless the node has the moved links again, with their former names and attributes.
-func (p *probe) needReturned(moved State) {
+func (p *caseEnv) needReturned(moved State) {
 	diff := p.await(func() string {
 		return moved.Diff(slices.DeleteFunc(p.nodeLinks(), func(line string) bool { return !hasLink(moved, line) }))
 	})
@@ -64,31 +64,31 @@ func (p *probe) needReturned(moved State) {
 	}
 }
 
-func delLeavesNothing(p *probe) {
-	for _, left := range p.oneLife() {
+func delLeavesNothing(p *caseEnv) {
+	for _, left := range p.addAndDel() {
 		p.fault("after ADD and DEL: %s", left)
 	}
 }
 
-// oneLife adds and deletes a container, and returns its remains.
-func (p *probe) oneLife() []string {
+// addAndDel adds and deletes a container, and returns its remains.
+func (p *caseEnv) addAndDel() []string {
 	a := p.container()
-	bystander, before := p.usual(a)
+	bystander, before := p.baseline(a)
 	p.needAdd(a)
-	p.needed(p.del(a))
+	p.needSuccess(p.del(a))
 	return p.leftovers(before, a, bystander, a)
 }
 
-func delRepeated(p *probe) {
+func delRepeated(p *caseEnv) {
 	a := p.attached()
-	p.needed(p.del(a))
-	p.serves("the second DEL", p.request(cni.CommandDel, a))
+	p.needSuccess(p.del(a))
+	p.expectSuccess("the second DEL", p.request(cni.CommandDel, a))
 }
 
 // needRepeatedDEL skips a case if a repeated DEL failed and the plugin fails on every repeated DEL.
 // Other findings of the case still count.
-func (p *probe) needRepeatedDEL() {
-	p.onAnother("repeated", func(q *probe) {
+func (p *caseEnv) needRepeatedDEL() {
+	p.onNewNode("repeated", func(q *caseEnv) {
 		delRepeated(q)
 		if len(q.faults) > 0 {
 			q.faults = nil
@@ -97,25 +97,25 @@ func (p *probe) needRepeatedDEL() {
 	})
 }
 
-func delNeverAdded(p *probe) {
-	p.serves("DEL without an ADD before", p.withoutPrevious(p.container()))
+func delNeverAdded(p *caseEnv) {
+	p.expectSuccess("DEL without an ADD before", p.withoutPrevious(p.container()))
 }
 
-func delNoPreviousResult(p *probe) {
-	p.serves("DEL without prevResult", p.withoutPrevious(p.attached()))
+func delNoPreviousResult(p *caseEnv) {
+	p.expectSuccess("DEL without prevResult", p.withoutPrevious(p.attached()))
 }
 
-func (p *probe) withoutPrevious(a *attachment) *request {
+func (p *caseEnv) withoutPrevious(a *attachment) *request {
 	r := p.request(cni.CommandDel, a)
 	delete(r.config, "prevResult")
 	return r
 }
 
-func delOneOfTwo(p *probe) {
+func delOneOfTwo(p *caseEnv) {
 	p.oneDefaultRoute()
 	first := p.attached()
-	before := p.look(first)
-	second := p.second(first)
+	before := p.snapshot(first)
+	second := p.secondInterface(first)
 	if got := p.add(second); !got.succeeded() {
 		p.skip("needs a second interface in the same container, and its ADD failed: %s", got)
 	}
@@ -127,59 +127,59 @@ func delOneOfTwo(p *probe) {
 	}
 }
 
-func (p *probe) delGone(a *attachment) reply {
+func (p *caseEnv) delGone(a *attachment) reply {
 	r := p.request(cni.CommandDel, a).with("CNI_NETNS")
-	p.vanish(a)
+	p.removeNetns(a)
 	return p.do(r)
 }
 
-func delNoNamespace(p *probe) {
+func delNoNamespace(p *caseEnv) {
 	if got := p.delGone(p.attached()); !got.succeeded() {
 		p.broken("DEL without CNI_NETNS: %s", got)
 	}
 }
 
-func delNoNamespaceLeavesNothing(p *probe) {
+func delNoNamespaceLeavesNothing(p *caseEnv) {
 	delete(p.config, "ipMasq") // has a case of its own
 	a := p.container()
-	bystander, before := p.usualOutside(a)
+	bystander, before := p.baselineOutside(a)
 	p.needAdd(a)
 	r := p.request(cni.CommandDel, a).with("CNI_NETNS")
-	p.vanish(a)
+	p.removeNetns(a)
 	p.needOutside(before, a, bystander)
-	p.needed(p.do(r))
+	p.needSuccess(p.do(r))
 	p.nothingLeft("after ADD and a DEL without namespace", before, a, bystander)
 }
 
-// usualOutside is usual without the container of a, which is about to be removed.
-func (p *probe) usualOutside(a *attachment) (bystander *attachment, before State) {
+// baselineOutside is usual without the container of a, which is about to be removed.
+func (p *caseEnv) baselineOutside(a *attachment) (bystander *attachment, before State) {
 	bystander = p.attached()
-	a.early = p.look(bystander)
+	a.early = p.snapshot(bystander)
 	p.prepare(a)
-	return bystander, p.look(bystander)
+	return bystander, p.snapshot(bystander)
 }
 
 // needOutside skips a case about leftovers outside of the namespace if the plugin has no objects
 // there.
-func (p *probe) needOutside(before State, a *attachment, containers ...*attachment) {
-	if len(p.rest(before, a, p.look(containers...))) == 0 {
+func (p *caseEnv) needOutside(before State, a *attachment, containers ...*attachment) {
+	if len(p.rest(before, a, p.snapshot(containers...))) == 0 {
 		p.skip("ADD makes nothing that outlives the namespace")
 	}
 }
 
-func delMasquerade(p *probe) {
+func delMasquerade(p *caseEnv) {
 	p.config["ipMasq"] = true
 	a := p.container()
-	bystander, before := p.usualOutside(a)
+	bystander, before := p.baselineOutside(a)
 	if got := p.add(a); !got.succeeded() {
 		p.skip("the plugin does not attach with ipMasq: %s", got)
 	}
-	if !strings.Contains(before.Diff(p.look(bystander)), "+ node: nft ") {
+	if !strings.Contains(before.Diff(p.snapshot(bystander)), "+ node: nft ") {
 		p.skip("ADD with ipMasq adds no rule that nf_tables shows")
 	}
-	p.needed(p.delGone(a))
+	p.needSuccess(p.delGone(a))
 	left := p.await(func() string {
-		now := p.look(bystander)
+		now := p.snapshot(bystander)
 		return linesWith(common(before.Diff(now), a.early.Diff(now)), "nft", true)
 	})
 	if left != "" {
@@ -187,11 +187,11 @@ func delMasquerade(p *probe) {
 	}
 }
 
-func delOptional(p *probe) {
+func delOptional(p *caseEnv) {
 	if len(p.delegates()) > 0 {
-		p.alone()
+		p.withoutDelegates()
 	}
 	for _, variable := range []string{"CNI_ARGS", "CNI_PATH"} {
-		p.serves("DEL without "+variable, p.request(cni.CommandDel, p.attached()).with(variable))
+		p.expectSuccess("DEL without "+variable, p.request(cni.CommandDel, p.attached()).with(variable))
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-func delegationPath(p *probe) {
+func delegationPath(p *caseEnv) {
 	s := p.script(nil)
 	got := p.add(p.container())
 	if len(p.calls(s, cni.CommandAdd)) > 0 {
@@ -26,9 +26,9 @@ func delegationPath(p *probe) {
 	p.broken("the second directory of CNI_PATH has the delegate %s, and ADD does not call it: %s", delegateType, got)
 }
 
-// handedOn returns the first ADD call of the delegate after an ADD of the plugin.
-func (p *probe) handedOn(s *Scripted, r *request) Call {
-	p.needed(p.do(r))
+// delegateCalls returns the first ADD call of the delegate after an ADD of the plugin.
+func (p *caseEnv) delegateCalls(s *Scripted, r *request) Call {
+	p.needSuccess(p.do(r))
 	calls := p.calls(s, cni.CommandAdd)
 	if len(calls) == 0 {
 		p.skip("needs an ADD that calls its delegate each time")
@@ -36,10 +36,10 @@ func (p *probe) handedOn(s *Scripted, r *request) Call {
 	return calls[0]
 }
 
-func delegationEnvironment(p *probe) {
+func delegationEnvironment(p *caseEnv) {
 	s := p.delegated(nil)
-	r := p.fresh("CNI_ARGS=IgnoreUnknown=1;CNITEST=ab", "CNITEST_OTHER=is passed on")
-	call := p.handedOn(s, r)
+	r := p.newAddRequest("CNI_ARGS=IgnoreUnknown=1;CNITEST=ab", "CNITEST_OTHER=is passed on")
+	call := p.delegateCalls(s, r)
 	for _, entry := range p.environ(r) {
 		key, want, _ := strings.Cut(entry, "=")
 		if value, ok := call.Getenv(key); !ok || value != want {
@@ -48,11 +48,11 @@ func delegationEnvironment(p *probe) {
 	}
 }
 
-func delegationConfiguration(p *probe) {
+func delegationConfiguration(p *caseEnv) {
 	s := p.delegated(nil)
-	r := p.fresh()
+	r := p.newAddRequest()
 	r.config["cnitest.example/unknown"] = map[string]any{"deep": []any{"a", true, nil}}
-	call := p.handedOn(s, r)
+	call := p.delegateCalls(s, r)
 	got, err := parseDocument(call.Stdin)
 	if err != nil {
 		p.broken("standard input of the delegate is not a JSON object: %s", shortened(string(call.Stdin)))
@@ -65,13 +65,13 @@ func delegationConfiguration(p *probe) {
 	}
 }
 
-func delegationResult(p *probe) {
+func delegationResult(p *caseEnv) {
 	p.delegated(nil)
 	p.applied(p.attached(), delegateAddress)
 }
 
 // delegationFamilies returns an address of each family. A plugin may refuse an address, but must not drop it.
-func delegationFamilies(p *probe) {
+func delegationFamilies(p *caseEnv) {
 	p.delegated(nil)
 	p.script(answer(delegateResult(p.version, nil, delegateAddress, delegateAddress6)))
 	a := p.container()
@@ -83,7 +83,7 @@ func delegationFamilies(p *probe) {
 
 // applied reports addresses that are missing in the result or on the interface. The plugin may choose the
 // length of their prefixes, because it may route single addresses.
-func (p *probe) applied(a *attachment, addresses ...string) {
+func (p *caseEnv) applied(a *attachment, addresses ...string) {
 	there := p.inventory(a.ns).addrs[a.ifname]
 	for _, address := range addresses {
 		addr := netip.MustParsePrefix(address).Addr()
@@ -96,31 +96,31 @@ func (p *probe) applied(a *attachment, addresses ...string) {
 	}
 }
 
-func delegationStderr(p *probe) {
+func delegationStderr(p *caseEnv) {
 	p.delegated(nil)
 	for _, c := range []struct {
 		ends  string
 		reply Reply
 	}{
-		{"succeeds", Reply{Stdout: delegateResult(p.version, nil, delegateAddress), Stderr: delegateWords}},
-		{"fails", p.trouble()},
+		{"succeeds", Reply{Stdout: delegateResult(p.version, nil, delegateAddress), Stderr: delegateStderr}},
+		{"fails", p.failureReply()},
 	} {
 		p.script(map[cni.Command]Reply{cni.CommandAdd: c.reply})
-		if got := p.add(p.container()); !strings.Contains(string(got.stderr), strings.TrimSpace(delegateWords)) {
+		if got := p.add(p.container()); !strings.Contains(string(got.stderr), strings.TrimSpace(delegateStderr)) {
 			p.fault("the delegate %s and writes %q to standard error, and the plugin %q",
-				c.ends, delegateWords, shortened(string(got.stderr)))
+				c.ends, delegateStderr, shortened(string(got.stderr)))
 		}
 	}
 }
 
-func delegationType(p *probe) {
+func delegationType(p *caseEnv) {
 	p.delegated(nil)
 	p.config.object("ipam")["type"] = "../delegates/" + delegateType
-	p.refuses(fmt.Sprintf("ADD with ipam.type %q", p.config.text("ipam", "type")), p.fresh())
+	p.expectFailure(fmt.Sprintf("ADD with ipam.type %q", p.config.text("ipam", "type")), p.newAddRequest())
 }
 
 // forwarded calls a command for an existing attachment.
-func (p *probe) forwarded(command cni.Command, a *attachment) reply {
+func (p *caseEnv) forwarded(command cni.Command, a *attachment) reply {
 	switch command {
 	case cni.CommandGC:
 		return p.gc(a)
@@ -130,8 +130,8 @@ func (p *probe) forwarded(command cni.Command, a *attachment) reply {
 	return p.do(p.request(command, a))
 }
 
-func delegationForwards(command cni.Command) func(*probe) {
-	return func(p *probe) {
+func delegationForwards(command cni.Command) func(*caseEnv) {
+	return func(p *caseEnv) {
 		s := p.delegated(nil)
 		a := p.attached()
 		got := p.forwarded(command, a)
@@ -145,7 +145,7 @@ func delegationForwards(command cni.Command) func(*probe) {
 	}
 }
 
-func delegationDelGone(p *probe) {
+func delegationDelGone(p *caseEnv) {
 	s := p.delegated(nil)
 	got := p.delGone(p.attached())
 	if len(p.calls(s, cni.CommandDel)) == 0 {
@@ -153,9 +153,9 @@ func delegationDelGone(p *probe) {
 	}
 }
 
-func delegationFails(command cni.Command) func(*probe) {
-	return func(p *probe) {
-		s := p.delegated(map[cni.Command]Reply{command: p.trouble()})
+func delegationFails(command cni.Command) func(*caseEnv) {
+	return func(p *caseEnv) {
+		s := p.delegated(map[cni.Command]Reply{command: p.failureReply()})
 		a := p.container()
 		var got reply
 		if command == cni.CommandAdd {
@@ -169,15 +169,15 @@ func delegationFails(command cni.Command) func(*probe) {
 		}
 		switch {
 		case got.exit == 0:
-			p.broken("the delegate's %s fails with %q, and the plugin's: %s", command, delegateTrouble, got)
-		case !strings.Contains(got.complaint(), delegateTrouble):
-			p.broken("the delegate's %s fails with %q, and the error does not contain it: %s", command, delegateTrouble, got)
+			p.broken("the delegate's %s fails with %q, and the plugin's: %s", command, delegateErrorMsg, got)
+		case !strings.Contains(got.errorText(), delegateErrorMsg):
+			p.broken("the delegate's %s fails with %q, and the error does not contain it: %s", command, delegateErrorMsg, got)
 		}
 	}
 }
 
-func delegationAddErrorDel(p *probe) {
-	s := p.delegated(map[cni.Command]Reply{cni.CommandAdd: p.trouble()})
+func delegationAddErrorDel(p *caseEnv) {
+	s := p.delegated(map[cni.Command]Reply{cni.CommandAdd: p.failureReply()})
 	if got := p.add(p.container()); got.exit == 0 {
 		p.skip("needs an ADD that fails with its delegate; see delegation/add-error")
 	}
@@ -188,7 +188,7 @@ func delegationAddErrorDel(p *probe) {
 
 // scriptLateFailure installs a delegate whose address has routes that cannot all be set: two gateways outside
 // the container's networks for one destination, and a destination with host bits, which the kernel refuses.
-func (p *probe) scriptLateFailure() *Scripted {
+func (p *caseEnv) scriptLateFailure() *Scripted {
 	route := func(dst, gw string) cni.Route {
 		return cni.Route{Dst: netip.MustParsePrefix(dst), GW: netip.MustParseAddr(gw)}
 	}
@@ -199,7 +199,7 @@ func (p *probe) scriptLateFailure() *Scripted {
 }
 
 // failLate calls ADD with that delegate. The case is skipped if ADD succeeds.
-func (p *probe) failLate(a *attachment) reply {
+func (p *caseEnv) failLate(a *attachment) reply {
 	got := p.add(a)
 	if got.exit == 0 {
 		p.skip("needs an ADD that fails after its delegate; with routes that the kernel refuses it succeeds")
@@ -207,7 +207,7 @@ func (p *probe) failLate(a *attachment) reply {
 	return got
 }
 
-func delegationUndo(p *probe) {
+func delegationUndo(p *caseEnv) {
 	p.delegated(nil)
 	s := p.scriptLateFailure()
 	got := p.failLate(p.container())
@@ -227,12 +227,12 @@ const (
 	trialAddress     = "198.18.0.4/24" // for the container that tests whether the delegate is called
 	delegateAddress  = "198.18.0.5/24"
 	delegateAddress6 = "2001:2::5/64"
-	delegateTrouble  = "scripted trouble"
-	delegateWords    = "words of the delegate\n"
+	delegateErrorMsg = "scripted trouble"
+	delegateStderr   = "words of the delegate\n"
 )
 
 // delegated is like script, but skips the case if the plugin does not call the delegate.
-func (p *probe) delegated(replies map[cni.Command]Reply) *Scripted {
+func (p *caseEnv) delegated(replies map[cni.Command]Reply) *Scripted {
 	s := p.script(answer(delegateResult(p.version, nil, trialAddress)))
 	trial := p.container()
 	if got := p.add(trial); len(p.calls(s, cni.CommandAdd)) == 0 {
@@ -240,21 +240,21 @@ func (p *probe) delegated(replies map[cni.Command]Reply) *Scripted {
 			"ADD with a delegate of type %s, which CNI_PATH has, does not call it: %s", delegateType, got)
 	}
 	if p.target.Single {
-		p.needed(p.del(trial))
+		p.needSuccess(p.del(trial))
 	}
 	return p.script(replies)
 }
 
 // script replaces the configured delegates by a new scripted delegate, in the second directory of CNI_PATH.
-func (p *probe) script(replies map[cni.Command]Reply) *Scripted {
+func (p *caseEnv) script(replies map[cni.Command]Reply) *Scripted {
 	if _, err := os.Stat("/bin/sh"); err != nil {
 		p.skip("needs a shell for the scripted delegate: %v", err)
 	}
 	s := &Scripted{Replies: answer(delegateResult(p.version, nil, delegateAddress))}
 	maps.Copy(s.Replies, replies)
 	dir := p.directory("delegates")
-	p.can(os.RemoveAll(filepath.Join(dir, "."+delegateType+".scripted")))
-	p.can(s.Install(dir, delegateType))
+	p.must(os.RemoveAll(filepath.Join(dir, "."+delegateType+".scripted")))
+	p.must(s.Install(dir, delegateType))
 	p.path = append([]string{p.directory("empty"), dir}, p.target.Path...)
 	for _, object := range delegations(p.config, p.target.Profile) {
 		object["type"] = delegateType
@@ -310,20 +310,20 @@ func delegateResult(version string, routes []cni.Route, addresses ...string) str
 	return string(encoded)
 }
 
-func (p *probe) trouble() Reply {
-	doc := document{"cniVersion": p.version, "code": 123, "msg": delegateTrouble}
-	return Reply{Stdout: string(doc.encode()), Exit: 1, Stderr: delegateWords}
+func (p *caseEnv) failureReply() Reply {
+	doc := document{"cniVersion": p.version, "code": 123, "msg": delegateErrorMsg}
+	return Reply{Stdout: string(doc.encode()), Exit: 1, Stderr: delegateStderr}
 }
 
-func (p *probe) calls(s *Scripted, command cni.Command) []Call {
+func (p *caseEnv) calls(s *Scripted, command cni.Command) []Call {
 	all, err := s.Calls()
-	p.can(err)
+	p.must(err)
 	return slices.DeleteFunc(all, func(call Call) bool { return call.Command != command })
 }
 
-func (p *probe) record(s *Scripted) string {
+func (p *caseEnv) record(s *Scripted) string {
 	all, err := s.Calls()
-	p.can(err)
+	p.must(err)
 	if len(all) == 0 {
 		return "the delegate was not called"
 	}

@@ -18,7 +18,7 @@ import (
 // unclear returns an answer that is neither a success nor a clear error, such as a crash, or "".
 func unclear(got reply) string {
 	_, _, failed := got.failure()
-	if got.exit == 0 && !got.late || got.exit > 0 && failed {
+	if got.exit == 0 && !got.timedOut || got.exit > 0 && failed {
 		return ""
 	}
 	return got.String()
@@ -27,31 +27,31 @@ func unclear(got reply) string {
 // noNamespace is a value of CNI_NETNS that is not a namespace.
 type noNamespace struct{ what, path string }
 
-func (p *probe) noNamespaces() []noNamespace {
-	lost := filepath.Join(p.home, "lost")
+func (p *caseEnv) noNamespaces() []noNamespace {
+	lost := filepath.Join(p.caseDir, "lost")
 	if _, err := os.Lstat(lost); err != nil {
-		p.can(os.Symlink("/proc/0/ns/net", lost))
+		p.must(os.Symlink("/proc/0/ns/net", lost))
 	}
 	return []noNamespace{
-		{"leads nowhere", filepath.Join(p.home, "nowhere")},
+		{"leads nowhere", filepath.Join(p.caseDir, "nowhere")},
 		{"is a link that leads nowhere", lost},
 		{"is a plain file", p.file("plain", "")},
 		{"is a directory", p.directory("directory")},
 	}
 }
 
-func addWithoutNamespace(p *probe) {
+func addWithoutNamespace(p *caseEnv) {
 	p.attached()
 	for _, no := range p.noNamespaces() {
-		p.refuses("CNI_NETNS "+no.what+", and ADD", p.fresh("CNI_NETNS="+no.path))
+		p.expectFailure("CNI_NETNS "+no.what+", and ADD", p.newAddRequest("CNI_NETNS="+no.path))
 	}
 }
 
-func addWithoutNamespaceLeavesNothing(p *probe) {
+func addWithoutNamespaceLeavesNothing(p *caseEnv) {
 	bystander := p.attached()
 	for _, no := range p.noNamespaces() {
 		a := p.container()
-		before := p.look(bystander)
+		before := p.snapshot(bystander)
 		if got := p.do(p.request(cni.CommandAdd, a).with("CNI_NETNS=" + no.path)); got.exit == 0 {
 			p.skip("needs an ADD that fails; see no-namespace")
 		}
@@ -60,18 +60,18 @@ func addWithoutNamespaceLeavesNothing(p *probe) {
 }
 
 // lostNamespace uses a new node for each call: the kernel removes namespaces asynchronously.
-func lostNamespace(p *probe) {
+func lostNamespace(p *caseEnv) {
 	for i := range p.noNamespaces() {
-		p.onAnother(fmt.Sprint("lost-", i), func(q *probe) { q.loseNamespace(q.noNamespaces()[i]) })
+		p.onNewNode(fmt.Sprint("lost-", i), func(q *caseEnv) { q.loseNamespace(q.noNamespaces()[i]) })
 	}
 }
 
-func (p *probe) loseNamespace(no noNamespace) {
+func (p *caseEnv) loseNamespace(no noNamespace) {
 	a := p.container()
-	bystander, before := p.usualOutside(a)
+	bystander, before := p.baselineOutside(a)
 	p.needAdd(a)
 	r := p.request(cni.CommandDel, a).with("CNI_NETNS=" + no.path)
-	p.vanish(a)
+	p.removeNetns(a)
 	if got := p.do(r); !got.succeeded() {
 		p.fault("CNI_NETNS %s, and DEL: %s", no.what, got)
 		return
@@ -79,30 +79,30 @@ func (p *probe) loseNamespace(no noNamespace) {
 	p.nothingLeftByDEL(fmt.Sprintf("CNI_NETNS %s, and DEL succeeded", no.what), before, a, bystander)
 }
 
-func hostNamespace(p *probe) {
+func hostNamespace(p *caseEnv) {
 	bystander, a := p.attached(), p.container()
 	a.ifname = "pod0" // the host does not have this name
-	before := p.look(bystander)
-	p.refuses("CNI_NETNS is the host's own namespace, and ADD",
+	before := p.snapshot(bystander)
+	p.expectFailure("CNI_NETNS is the host's own namespace, and ADD",
 		p.request(cni.CommandAdd, a).with("CNI_NETNS="+p.node.Path()))
 	p.nothingLeft("ADD with the host's own namespace", before, a, bystander)
 }
 
-func hostNamespaceDel(p *probe) {
+func hostNamespaceDel(p *caseEnv) {
 	a := p.attached() // as eth0, which is also the name of the host's uplink
-	before := p.look()
+	before := p.snapshot()
 	got := p.do(p.request(cni.CommandDel, a).with("CNI_NETNS=" + p.node.Path()))
 	if changed := p.changed(before, uplink); changed != "" {
 		p.broken("CNI_NETNS has become the host's own namespace; DEL (%s) changes the host:\n%s", got, excerpt(changed))
 	}
 }
 
-func recycledNamespace(p *probe) {
+func recycledNamespace(p *caseEnv) {
 	a, other := p.attached(), p.attached()
-	before := p.look(other)
+	before := p.snapshot(other)
 	r := p.request(cni.CommandDel, a)
-	p.vanish(a)
-	p.can(os.Symlink(other.ns.Path(), a.netns))
+	p.removeNetns(a)
+	p.must(os.Symlink(other.ns.Path(), a.netns))
 	got := p.do(r)
 	if changed := p.changed(before, other.ns.name+":", other); changed != "" {
 		p.broken("CNI_NETNS leads to the namespace of another container by now; DEL (%s) changes it:\n%s",
@@ -112,17 +112,17 @@ func recycledNamespace(p *probe) {
 
 // changed returns the lines with the word that were removed or changed since an earlier state. It ignores new
 // lines.
-func (p *probe) changed(before State, word string, containers ...*attachment) string {
-	diff := linesWith(before.Diff(p.look(containers...)), word, true)
+func (p *caseEnv) changed(before State, word string, containers ...*attachment) string {
+	diff := linesWith(before.Diff(p.snapshot(containers...)), word, true)
 	if !strings.Contains("\n"+diff, "\n- ") {
 		return ""
 	}
 	return diff
 }
 
-func interfaceRemoved(p *probe) {
+func interfaceRemoved(p *caseEnv) {
 	a := p.container()
-	bystander, before := p.usualOutside(a)
+	bystander, before := p.baselineOutside(a)
 	p.needAdd(a)
 	p.onInterface(a, (*nl.Conn).DelLink)
 	if got := p.del(a); !got.succeeded() {
@@ -131,9 +131,9 @@ func interfaceRemoved(p *probe) {
 	p.nothingLeftByDEL("the interface was removed, and DEL succeeded", before, a, bystander)
 }
 
-func interfaceRenamed(p *probe) {
+func interfaceRenamed(p *caseEnv) {
 	a := p.container()
-	bystander, before := p.usual(a)
+	bystander, before := p.baseline(a)
 	p.needAdd(a)
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error { // old kernels do not rename an interface that is up
 		if err := c.SetDown(link); err != nil {
@@ -150,7 +150,7 @@ func interfaceRenamed(p *probe) {
 	p.nothingLeftByDEL("the interface was renamed, and DEL succeeded", before, a, bystander, a)
 }
 
-func hostInterfacesRemoved(p *probe) {
+func hostInterfacesRemoved(p *caseEnv) {
 	a := p.container()
 	p.prepare(a)
 	before := p.inventory(p.node)
@@ -161,17 +161,17 @@ func hostInterfacesRemoved(p *probe) {
 	}
 	for _, name := range removed {
 		// unless it was deleted with another one
-		p.can(p.node.withConn(func(c *nl.Conn) error { return c.DelLink(veth(name, "")) }))
+		p.must(p.node.withConn(func(c *nl.Conn) error { return c.DelLink(veth(name, "")) }))
 	}
 	names := strings.Join(removed, ", ")
-	p.serves(names+" was removed from the host, and DEL", p.request(cni.CommandDel, a))
-	p.serves(names+" was removed from the host, and another ADD", p.fresh())
+	p.expectSuccess(names+" was removed from the host, and DEL", p.request(cni.CommandDel, a))
+	p.expectSuccess(names+" was removed from the host, and another ADD", p.newAddRequest())
 }
 
 // delWith attaches a container, sends DEL with another prevResult, and reports leftovers.
-func (p *probe) delWith(what string, previous func(a *attachment) any) {
+func (p *caseEnv) delWith(what string, previous func(a *attachment) any) {
 	a := p.container()
-	bystander, before := p.usual(a)
+	bystander, before := p.baseline(a)
 	p.needAdd(a)
 	r := p.request(cni.CommandDel, a)
 	r.config["prevResult"] = previous(a)
@@ -183,32 +183,32 @@ func (p *probe) delWith(what string, previous func(a *attachment) any) {
 	p.nothingLeftByDEL("prevResult "+what+", and DEL succeeded", before, a, bystander, a)
 }
 
-func previousEmpty(p *probe) {
+func previousEmpty(p *caseEnv) {
 	p.delWith("is an empty object", func(*attachment) any { return map[string]any{} })
 	p.delWith("has a version only", func(a *attachment) any { return map[string]any{"cniVersion": a.version} })
 }
 
-func previousOtherVersion(p *probe) {
+func previousOtherVersion(p *caseEnv) {
 	for _, version := range []string{"0.3.1", "0.4.0", "1.0.0", "1.1.0"} {
 		if version == p.version {
 			continue
 		}
 		p.delWith("is of version "+version, func(a *attachment) any {
 			encoded, err := a.parsed.Encode(version)
-			p.can(err)
+			p.must(err)
 			doc, err := parseDocument(encoded)
-			p.can(err)
+			p.must(err)
 			return map[string]any(doc)
 		})
 	}
 }
 
-func previousForeign(p *probe) {
+func previousForeign(p *caseEnv) {
 	a := p.attached()
 	for _, n := range []*Namespace{p.node, a.ns} {
-		p.can(n.withConn(func(c *nl.Conn) error { return c.AddLink(veth("foreign0", "foreign1")) }))
+		p.must(n.withConn(func(c *nl.Conn) error { return c.AddLink(veth("foreign0", "foreign1")) }))
 	}
-	before := p.look(a)
+	before := p.snapshot(a)
 	r := p.request(cni.CommandDel, a)
 	previous := r.config.object("prevResult")
 	next := len(previous.list("interfaces"))
@@ -230,8 +230,8 @@ func previousForeign(p *probe) {
 	}
 }
 
-// nonsense returns examples of a prevResult that was stored or built incorrectly.
-func nonsense() map[string]string {
+// malformedResults returns examples of a prevResult that was stored or built incorrectly.
+func malformedResults() map[string]string {
 	return map[string]string{
 		"is a string":                       `"result"`,
 		"is a list":                         `[]`,
@@ -244,16 +244,16 @@ func nonsense() map[string]string {
 	}
 }
 
-func previousNonsense(p *probe) {
+func previousNonsense(p *caseEnv) {
 	a := p.attached()
 	commands := []cni.Command{cni.CommandDel}
 	if a.version >= "0.4.0" && p.check(a).succeeded() {
 		commands = []cni.Command{cni.CommandCheck, cni.CommandDel}
 	}
-	all := nonsense()
+	all := malformedResults()
 	for _, what := range slices.Sorted(maps.Keys(all)) {
 		previous, err := parseDocument([]byte(`{"prevResult": ` + all[what] + `}`))
-		p.can(err)
+		p.must(err)
 		for _, command := range commands {
 			r := p.request(command, a)
 			maps.Copy(r.config, previous)

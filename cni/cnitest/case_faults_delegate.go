@@ -12,24 +12,24 @@ import (
 
 // wrapped replaces the first delegate by a script that runs the delegate, and after ADD the lines. If the
 // plugin does not run the script, the case is skipped.
-func (p *probe) wrapped(after string) {
+func (p *caseEnv) wrapped(after string) {
 	delegate := p.delegates()[0]
 	executable, err := find(delegate, p.target.Path)
 	if err != nil {
 		p.skip("needs the delegate as an executable: %v", err)
 	}
-	if strings.Contains(executable+p.home, "'") {
-		p.skip("needs paths without a quote, not %s and %s", executable, p.home)
+	if strings.Contains(executable+p.caseDir, "'") {
+		p.skip("needs paths without a quote, not %s and %s", executable, p.caseDir)
 	}
-	dir, mark := p.directory("wrapped"), filepath.Join(p.home, "wrapped-ran")
+	dir, mark := p.directory("wrapped"), filepath.Join(p.caseDir, "wrapped-ran")
 	wrap := func(after string) {
 		text := "#!/bin/sh\n[ \"$CNI_COMMAND\" = ADD ] || exec '" + executable + "'\n" +
 			": >'" + mark + "'\nout=$('" + executable + "') || { echo \"$out\"; exit 1; }\n" + after + "\n"
-		p.can(os.WriteFile(filepath.Join(dir, delegate), []byte(text), 0o755)) //nolint:gosec // an executable
+		p.must(os.WriteFile(filepath.Join(dir, delegate), []byte(text), 0o755)) //nolint:gosec // an executable
 	}
 	wrap(`echo "$out"`)
 	p.path = append([]string{dir}, p.target.Path...)
-	p.needed(p.del(p.attached()))
+	p.needSuccess(p.del(p.attached()))
 	if _, err := os.Stat(mark); err != nil {
 		p.skip("needs a plugin that runs %s where CNI_PATH has it; this one does not", delegate)
 	}
@@ -37,7 +37,7 @@ func (p *probe) wrapped(after string) {
 }
 
 // runUntil runs ADD and ends it when a file appears. The reply is late if ADD was ended.
-func (p *probe) runUntil(a *attachment, file string) (got reply) {
+func (p *caseEnv) runUntil(a *attachment, file string) (got reply) {
 	ctx, cancel := context.WithTimeout(p.ctx, p.o.Timeout)
 	defer cancel()
 	watched := make(chan struct{})
@@ -50,29 +50,29 @@ func (p *probe) runUntil(a *attachment, file string) (got reply) {
 			time.Sleep(5 * time.Millisecond)
 		}
 	}()
-	p.can(p.execute(ctx, p.request(cni.CommandAdd, a), &got))
-	got.late = ctx.Err() != nil
+	p.must(p.execute(ctx, p.request(cni.CommandAdd, a), &got))
+	got.timedOut = ctx.Err() != nil
 	cancel()
 	<-watched
 	return got
 }
 
-func delegateMissing(p *probe) {
+func delegateMissing(p *caseEnv) {
 	bystander := p.attached()
-	p.nowhere()
+	p.emptyPath()
 	a := p.container()
-	before := p.look(bystander, a)
+	before := p.snapshot(bystander, a)
 	got := p.add(a)
 	if wrong := unclear(got); wrong != "" {
 		p.fault("the delegate is missing, and ADD: %s", wrong)
-	} else if name := p.delegates()[0]; !strings.Contains(got.complaint(), name) {
+	} else if name := p.delegates()[0]; !strings.Contains(got.errorText(), name) {
 		p.fault("the delegate is missing, and the error of ADD does not name %s: %s", name, got)
 	}
 	p.path = p.target.Path
 	p.nothingLeft("the delegate is missing, and ADD failed", before, a, bystander, a)
 }
 
-func delegateSlow(p *probe) {
+func delegateSlow(p *caseEnv) {
 	p.delegated(nil)
 	p.script(map[cni.Command]Reply{cni.CommandAdd: {
 		Stdout: delegateResult(p.version, nil, delegateAddress), Delay: 2 * time.Second,
@@ -84,7 +84,7 @@ func delegateSlow(p *probe) {
 	}
 }
 
-func delegateNoisy(p *probe) {
+func delegateNoisy(p *caseEnv) {
 	const noise = "this is a log line"
 	p.delegated(nil)
 	p.script(map[cni.Command]Reply{
@@ -102,12 +102,12 @@ func delegateNoisy(p *probe) {
 }
 
 // delegateEnds runs the real delegate, which then ends with a failure.
-func delegateEnds(what, how string) func(*probe) {
-	return func(p *probe) {
+func delegateEnds(what, how string) func(*caseEnv) {
+	return func(p *caseEnv) {
 		bystander := p.attached()
 		p.wrapped(how)
 		a := p.container()
-		before := p.look(bystander, a)
+		before := p.snapshot(bystander, a)
 		got := p.add(a)
 		if got.exit == 0 {
 			p.broken("the delegate %s, and ADD: %s", what, got)
@@ -119,13 +119,13 @@ func delegateEnds(what, how string) func(*probe) {
 	}
 }
 
-func delegateHangs(p *probe) {
+func delegateHangs(p *caseEnv) {
 	bystander := p.attached()
-	hanging := filepath.Join(p.home, "hanging")
+	hanging := filepath.Join(p.caseDir, "hanging")
 	p.wrapped(": >'" + hanging + "'; exec sleep 30")
 	a := p.container()
-	before := p.look(bystander, a)
-	if got := p.runUntil(a, hanging); !got.late {
+	before := p.snapshot(bystander, a)
+	if got := p.runUntil(a, hanging); !got.timedOut {
 		p.skip("needs a plugin that waits for its delegate: %s", got)
 	}
 	p.path = p.target.Path

@@ -12,7 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-func (p *probe) existing() []string {
+func (p *caseEnv) existing() []string {
 	return slices.DeleteFunc(p.dirs(), func(dir string) bool {
 		_, err := os.Stat(dir)
 		return err != nil
@@ -20,7 +20,7 @@ func (p *probe) existing() []string {
 }
 
 // withMounts runs a part of the case with other mounts. Without the permission to mount the case is skipped.
-func (p *probe) withMounts(mount func([]string) error, part func()) {
+func (p *caseEnv) withMounts(mount func([]string) error, part func()) {
 	dirs, usual := p.existing(), p.mounts
 	m, err := newMounts(p.node, func() error { return mount(dirs) })
 	if err != nil {
@@ -32,7 +32,7 @@ func (p *probe) withMounts(mount func([]string) error, part func()) {
 	part()
 }
 
-func stateReadOnly(p *probe) {
+func stateReadOnly(p *caseEnv) {
 	old, a := p.attached(), p.container()
 	p.prepare(a)
 	if len(p.own()) == 0 {
@@ -41,21 +41,21 @@ func stateReadOnly(p *probe) {
 	writes := false
 	p.withMounts(readOnly, func() { writes = p.callsReadOnly(old, a) })
 	if !writes {
-		p.needed(p.del(a))
+		p.needSuccess(p.del(a))
 		return
 	}
 	for _, attachment := range []*attachment{old, a} {
-		p.serves("its directories can be written again, and DEL", p.request(cni.CommandDel, attachment))
+		p.expectSuccess("its directories can be written again, and DEL", p.request(cni.CommandDel, attachment))
 		if names := p.recorded(attachment); names != "" {
 			p.fault("its directories can be written again; DEL succeeded, and files still name the container: %s", names)
 		}
 	}
-	p.serves("its directories can be written again, and ADD", p.fresh())
+	p.expectSuccess("its directories can be written again, and ADD", p.newAddRequest())
 }
 
 // callsReadOnly adds one attachment and deletes another. It reports whether the plugin needs to write.
-func (p *probe) callsReadOnly(old, a *attachment) bool {
-	before := p.look(old, a)
+func (p *caseEnv) callsReadOnly(old, a *attachment) bool {
+	before := p.snapshot(old, a)
 	got := p.add(a)
 	if wrong := unclear(got); wrong != "" {
 		p.fault("its directories are read-only, and ADD: %s", wrong)
@@ -78,12 +78,12 @@ func (p *probe) callsReadOnly(old, a *attachment) bool {
 }
 
 // recorded returns the files that name a container, without the files of earlier plugins.
-func (p *probe) recorded(a *attachment) string {
+func (p *caseEnv) recorded(a *attachment) string {
 	files := slices.DeleteFunc(p.mentions(a), func(file string) bool { return slices.Contains(a.mentioned, file) })
 	return strings.Join(files, ", ")
 }
 
-func stateReadOnlyStatus(p *probe) {
+func stateReadOnlyStatus(p *caseEnv) {
 	p.attached()
 	a := p.container()
 	p.prepare(a)
@@ -93,7 +93,7 @@ func stateReadOnlyStatus(p *probe) {
 		}
 		r := p.request(cni.CommandStatus, nil)
 		r.config["cniVersion"] = "1.1.0"
-		p.refuses("its directories are read-only, ADD fails, and STATUS", r)
+		p.expectFailure("its directories are read-only, ADD fails, and STATUS", r)
 	})
 }
 
@@ -108,7 +108,7 @@ func fill(dirs []string) error {
 		for err == nil {
 			_, err = f.Write(make([]byte, 4096))
 		}
-		if closed := f.Close(); closed != nil || !noRoom(err) {
+		if closed := f.Close(); closed != nil || !isNoSpace(err) {
 			return errors.Join(err, closed)
 		}
 	}
@@ -116,35 +116,35 @@ func fill(dirs []string) error {
 }
 
 // stateFull runs all calls on a small file system of the case.
-func stateFull(p *probe) {
+func stateFull(p *caseEnv) {
 	p.withMounts(small, func() {
 		dirs := p.existing()
 		p.attached() // shared objects exist after it
 		a := p.container()
 		p.prepare(a)
-		p.can(p.inNode(func() error { return fill(dirs) }))
+		p.must(p.inNode(func() error { return fill(dirs) }))
 		p.addWhenFull(dirs, a)
 		for _, dir := range dirs {
-			p.can(p.inNode(func() error { return os.Remove(filepath.Join(dir, filler)) }))
+			p.must(p.inNode(func() error { return os.Remove(filepath.Join(dir, filler)) }))
 		}
 		for _, command := range []cni.Command{cni.CommandAdd, cni.CommandDel} {
-			p.serves(fmt.Sprintf("the file system has room again, and %s", command), p.request(command, a))
+			p.expectSuccess(fmt.Sprintf("the file system has room again, and %s", command), p.request(command, a))
 		}
 	})
 }
 
 // addWhenFull reports an ADD that succeeds or leaves remains, on the network before DEL and in files after it.
-func (p *probe) addWhenFull(dirs []string, a *attachment) {
-	before, unchanged := p.names(dirs), p.look(a)
+func (p *caseEnv) addWhenFull(dirs []string, a *attachment) {
+	before, unchanged := p.names(dirs), p.snapshot(a)
 	got := p.add(a)
 	if wrong := unclear(got); wrong != "" {
 		p.fault("the file system is full, and ADD: %s", wrong)
 	}
 	if got.exit == 0 {
-		p.needed(p.del(a))
+		p.needSuccess(p.del(a))
 		p.skip("ADD succeeds although the file system is full")
 	}
-	diff := p.await(func() string { return linesWith(unchanged.Diff(p.look(a)), "file", false) })
+	diff := p.await(func() string { return linesWith(unchanged.Diff(p.snapshot(a)), "file", false) })
 	if diff != "" {
 		p.fault("the file system is full; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
 			got, excerpt(diff))
@@ -161,8 +161,8 @@ func (p *probe) addWhenFull(dirs []string, a *attachment) {
 }
 
 // names returns the names in the directories in the plugin's mount namespace.
-func (p *probe) names(dirs []string) (names State) {
-	p.can(p.inNode(func() (err error) {
+func (p *caseEnv) names(dirs []string) (names State) {
+	p.must(p.inNode(func() (err error) {
 		names, err = fileState(dirs)
 		return err
 	}))
@@ -173,7 +173,7 @@ func (p *probe) names(dirs []string) (names State) {
 }
 
 // stateTorn damages each file that an ADD leaves, in each way, on a fresh node each.
-func stateTorn(p *probe) {
+func stateTorn(p *caseEnv) {
 	ways := []struct {
 		what string
 		tear func(content []byte) []byte
@@ -185,8 +185,8 @@ func stateTorn(p *probe) {
 	torn := 0
 	for _, way := range ways {
 		for number, more := 0, true; more; number++ {
-			p.onAnother(fmt.Sprintf("%s-%d", way.what[:3], number), func(q *probe) {
-				more = q.tear(number, way.what, way.tear)
+			p.onNewNode(fmt.Sprintf("%s-%d", way.what[:3], number), func(q *caseEnv) {
+				more = q.corruptFile(number, way.what, way.tear)
 			})
 			if more {
 				torn++
@@ -198,9 +198,9 @@ func stateTorn(p *probe) {
 	}
 }
 
-// tear damages one file of an attachment and makes every call. It returns false if the attachment has fewer
+// corruptFile damages one file of an attachment and makes every call. It returns false if the attachment has fewer
 // files.
-func (p *probe) tear(number int, what string, tear func([]byte) []byte) bool {
+func (p *caseEnv) corruptFile(number int, what string, tear func([]byte) []byte) bool {
 	const most = 8
 	kept, a := p.attached(), p.container()
 	p.prepare(a)
@@ -219,8 +219,8 @@ func (p *probe) tear(number int, what string, tear func([]byte) []byte) bool {
 	}
 	was, alone := intact(), !share(kept, a)
 	content, err := os.ReadFile(files[number])
-	p.can(err)
-	p.can(os.WriteFile(files[number], tear(content), 0o600))
+	p.must(err)
+	p.must(os.WriteFile(files[number], tear(content), 0o600))
 	torn := strings.ReplaceAll(files[number], p.stateDir(), Placeholder) + " is " + what
 	if another := p.callsWith(torn, a, kept); alone && share(kept, another) {
 		p.fault("%s, and ADD gives another container an address of an attachment with intact files: %s", torn, another.parsed)
@@ -229,12 +229,12 @@ func (p *probe) tear(number int, what string, tear func([]byte) []byte) bool {
 	if lost := slices.DeleteFunc(was, func(thing string) bool { return slices.Contains(has, thing) }); len(lost) > 0 {
 		p.fault("%s, and an attachment with intact files has lost %s", torn, strings.Join(lost, ", "))
 	}
-	p.serves(torn+", and DEL of an attachment with intact files", p.request(cni.CommandDel, kept))
+	p.expectSuccess(torn+", and DEL of an attachment with intact files", p.request(cni.CommandDel, kept))
 	return true
 }
 
 // callsWith makes each call with a damaged file, reports crashes, and returns another attachment.
-func (p *probe) callsWith(torn string, a, kept *attachment) (another *attachment) {
+func (p *caseEnv) callsWith(torn string, a, kept *attachment) (another *attachment) {
 	another = p.container()
 	calls := []*request{p.request(cni.CommandDel, a), p.request(cni.CommandAdd, another)}
 	if p.version >= "1.1.0" {
@@ -249,16 +249,16 @@ func (p *probe) callsWith(torn string, a, kept *attachment) (another *attachment
 			p.fault("%s, and %s: %s", torn, r.env["CNI_COMMAND"], wrong)
 		}
 		if got.command == string(cni.CommandAdd) {
-			p.keep(another, got)
+			p.storeResult(another, got)
 		}
 	}
 	return another
 }
 
 // own returns the regular files in the plugin's directories.
-func (p *probe) own() (paths []string) {
+func (p *caseEnv) own() (paths []string) {
 	state, err := fileState(p.dirs())
-	p.can(err)
+	p.must(err)
 	for _, line := range state {
 		if strings.Contains(line, " bytes sha256 ") {
 			paths = append(paths, strings.Fields(line)[1])

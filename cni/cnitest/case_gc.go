@@ -2,30 +2,30 @@ package cnitest
 
 import "strings"
 
-func gcSucceeds(p *probe) {
-	if got := p.expected(p.gc()); !got.succeeded() {
+func gcSucceeds(p *caseEnv) {
+	if got := p.recordAnswer(p.gc()); !got.succeeded() {
 		p.fault("GC on a fresh node: %s", got)
 	}
-	p.serves("GC with the only attachment in the list", p.gcRequest(p.attached()))
+	p.expectSuccess("GC with the only attachment in the list", p.gcRequest(p.attached()))
 }
 
-func gcSilent(p *probe) {
+func gcSilent(p *caseEnv) {
 	p.attached() // is stale
 	p.silent(p.gc(p.attached()))
 }
 
-func gcKeepsValid(p *probe) {
+func gcKeepsValid(p *caseEnv) {
 	a := p.attached()
-	alone := p.look(a)
+	alone := p.snapshot(a)
 	b := p.attached()
-	before := p.look(a, b)
+	before := p.snapshot(a, b)
 	if got := p.gc(a, b); !got.succeeded() {
 		p.skip("needs GC to work; see gc/succeeds: %s", got)
 	}
 	if diff := p.settled(before, a, b); diff != "" {
 		p.broken("GC with all attachments in the list changes (- removes):\n%s", excerpt(diff))
 	}
-	p.needed(p.gc(b)) // a is stale, b must not be affected
+	p.needSuccess(p.gc(b)) // a is stale, b must not be affected
 	gone := p.await(func() string {
 		// the objects that came with b
 		return common(p.gone(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- "))
@@ -43,21 +43,21 @@ func gcKeepsValid(p *probe) {
 }
 
 // gcOtherNetwork calls GC for a network with another name, which has no attachments.
-func gcOtherNetwork(p *probe) {
+func gcOtherNetwork(p *caseEnv) {
 	a := p.attached()
-	before := p.look(a)
+	before := p.snapshot(a)
 	r := p.gcRequest()
 	r.config["name"] = "another-" + p.net.name
-	p.needed(p.do(r))
+	p.needSuccess(p.do(r))
 	if gone := p.await(func() string { return p.gone(before, a) }); gone != "" {
 		p.broken("GC of the network %v, whose list is empty, takes from an attachment of the network %s:\n%s",
 			r.config["name"], p.net.name, excerpt(gone))
 	}
 }
 
-func gcTagKey(p *probe) {
+func gcTagKey(p *caseEnv) {
 	a := p.attached()
-	before := p.look(a)
+	before := p.snapshot(a)
 	r := p.gcRequest(a)
 	delete(r.config, "cni.dev/valid-attachments")
 	if got := p.do(r); !got.succeeded() {
@@ -68,35 +68,35 @@ func gcTagKey(p *probe) {
 	}
 }
 
-func gcRemovesStale(p *probe) {
+func gcRemovesStale(p *caseEnv) {
 	a := p.container()
-	bystander, before := p.usualOutside(a)
+	bystander, before := p.baselineOutside(a)
 	p.needAdd(a)
-	p.vanish(a)
+	p.removeNetns(a)
 	p.needOutside(before, a, bystander)
-	p.needed(p.gc(bystander))
+	p.needSuccess(p.gc(bystander))
 	p.nothingLeft("after ADD, the end of the namespace, and GC", before, a, bystander)
 }
 
 // collected frees the only address of a range by a GC with a list, and returns the next ADD.
-func (p *probe) collected(valid ...*attachment) reply {
-	p.vanish(p.exhaust())
-	p.needed(p.gc(valid...))
+func (p *caseEnv) collected(valid ...*attachment) reply {
+	p.removeNetns(p.exhaust())
+	p.needSuccess(p.gc(valid...))
 	return p.add(p.container())
 }
 
-func gcFreesAddresses(p *probe) {
+func gcFreesAddresses(p *caseEnv) {
 	if got := p.collected(p.container()); !got.succeeded() { // the list contains another container
 		p.broken("an attachment had %s; its namespace is gone, GC does not list it and succeeds; "+
-			"the next ADD: %s", p.scarce(), got)
+			"the next ADD: %s", p.exhaustedAddress(), got)
 	}
 }
 
-func gcEmptyList(p *probe) {
+func gcEmptyList(p *caseEnv) {
 	if p.collected().succeeded() {
 		return
 	}
-	p.needed(p.gc(p.container()))
+	p.needSuccess(p.gc(p.container()))
 	if got := p.add(p.container()); !got.succeeded() {
 		p.skip("needs a GC that frees addresses; see gc/frees-addresses")
 	}

@@ -12,7 +12,7 @@ import (
 // firstRange has five addresses besides the gateway's.
 const firstRange = "10.89.1.0/29"
 
-func ipamDistinct(p *probe) {
+func ipamDistinct(p *caseEnv) {
 	if !p.hostLocal() {
 		poolDistinct(p)
 		return
@@ -29,9 +29,9 @@ func ipamDistinct(p *probe) {
 	}
 }
 
-// givenAway adds containers until the range is full, and returns an address that was assigned twice, or
+// reassigned adds containers until the range is full, and returns an address that was assigned twice, or
 // "".
-func (p *probe) givenAway(has []netip.Addr) string {
+func (p *caseEnv) reassigned(has []netip.Addr) string {
 	for range 8 {
 		a := p.container()
 		if got := p.add(a); !got.succeeded() || a.parsed == nil {
@@ -68,7 +68,7 @@ func addressRequests() []addressRequest {
 	}
 }
 
-func ipamSecondAdd(p *probe) {
+func ipamSecondAdd(p *caseEnv) {
 	if !p.hostLocal() {
 		poolSecondAdd(p)
 		return
@@ -81,14 +81,14 @@ func ipamSecondAdd(p *probe) {
 		r := p.request(cni.CommandAdd, a)
 		ask.change(r, netip.MustParsePrefix(address+"/29"))
 		got := p.do(r)
-		if given := p.givenAway(has); given != "" {
+		if given := p.reassigned(has); given != "" {
 			p.broken("after a second ADD of the attachment (with %s%s: %s), "+
 				"%s is given to another container while the first one has it", ask.how, address, got, given)
 		}
 	}
 }
 
-func ipamFailureLeavesNothing(p *probe) {
+func ipamFailureLeavesNothing(p *caseEnv) {
 	if !p.hostLocal() {
 		poolFailureLeavesNothing(p)
 		return
@@ -114,39 +114,40 @@ func ipamFailureLeavesNothing(p *probe) {
 	}
 }
 
-func ipamDelFrees(p *probe) {
+func ipamDelFrees(p *caseEnv) {
 	a := p.exhaust()
-	p.needed(p.delGone(a))
-	p.serves("after a DEL without namespace of the container that had "+p.scarce()+", ADD", p.fresh())
+	p.needSuccess(p.delGone(a))
+	p.expectSuccess("after a DEL without namespace of the container that had "+p.exhaustedAddress()+", ADD",
+		p.newAddRequest())
 }
 
-func ipamDelOwn(p *probe) {
+func ipamDelOwn(p *caseEnv) {
 	if !p.hostLocal() {
 		poolDelOwn(p)
 		return
 	}
 	p.ranges(firstRange)
 	a := p.attached()
-	second := p.second(a)
+	second := p.secondInterface(a)
 	p.needAdd(second)
-	p.needed(p.del(second))
-	if address := p.givenAway(a.addresses()); address != "" {
+	p.needSuccess(p.del(second))
+	if address := p.reassigned(a.addresses()); address != "" {
 		p.broken("after DEL of %s, %s of %s, which is still there, is given to another container", second, address, a)
 	}
 }
 
-func ipamHandsOff(p *probe) {
+func ipamHandsOff(p *caseEnv) {
 	a := p.container()
-	before := p.look(a)
+	before := p.snapshot(a)
 	p.needAdd(a)
-	if changes := linesWith(before.Diff(p.look(a)), "file", false); changes != "" {
+	if changes := linesWith(before.Diff(p.snapshot(a)), "file", false); changes != "" {
 		p.broken("ADD changes:\n%s", excerpt(changes))
 	}
 }
 
 // The following functions are the cases for a plugin without the keys of host-local.
 
-func poolDistinct(p *probe) {
+func poolDistinct(p *caseEnv) {
 	pool := p.usePool()
 	first := p.attached()
 	all, _ := p.fill(pool.rounds(), first)
@@ -162,12 +163,12 @@ func (p *pool) rounds() int {
 	if p.finite || p.repeats {
 		return largestPool
 	}
-	return crowd
+	return concurrentPods
 }
 
 // keeps reports an attachment that loses its addresses by a step. An allocator may assign a free address last, so in
 // a pool that cannot be used up, CHECK has to notice the loss.
-func (p *probe) keeps(pool *pool, a *attachment, step func() string) {
+func (p *caseEnv) keeps(pool *pool, a *attachment, step func() string) {
 	checks := !pool.finite && p.version >= "0.4.0" && p.check(a).succeeded()
 	what := step()
 	if checks {
@@ -181,7 +182,7 @@ func (p *probe) keeps(pool *pool, a *attachment, step func() string) {
 	}
 }
 
-func poolSecondAdd(p *probe) {
+func poolSecondAdd(p *caseEnv) {
 	pool := p.distinctPool()
 	a := p.attached()
 	if len(a.parsed.IPs) == 0 {
@@ -192,32 +193,32 @@ func poolSecondAdd(p *probe) {
 		for _, ask := range addressRequests() {
 			r := p.request(cni.CommandAdd, a)
 			ask.change(r, netip.PrefixFrom(has.Addr().Next(), has.Bits()))
-			p.answered(p.do(r))
+			p.needAnswer(p.do(r))
 		}
 		return "further ADDs of the attachment, with and without a request for " + has.Addr().Next().String()
 	})
 }
 
-func poolDelOwn(p *probe) {
+func poolDelOwn(p *caseEnv) {
 	pool := p.distinctPool()
 	a := p.attached()
-	second := p.second(a)
+	second := p.secondInterface(a)
 	p.needAdd(second)
 	p.keeps(pool, a, func() string {
-		p.needed(p.del(second))
+		p.needSuccess(p.del(second))
 		return "DEL of " + second.String()
 	})
 }
 
 // poolFailureLeavesNothing counts the addresses that remain in the other pools when the last one is exhausted, with
 // and without further ADDs that fail. With a single pool it can only look at the files.
-func poolFailureLeavesNothing(p *probe) {
+func poolFailureLeavesNothing(p *caseEnv) {
 	const failures = 3
-	remaining := func(q *probe, failures int) int {
+	remaining := func(q *caseEnv, failures int) int {
 		q.exhaust()
 		for range failures {
 			a := q.filler()
-			if got := q.answered(q.add(a)); got.succeeded() {
+			if got := q.needAnswer(q.add(a)); got.succeeded() {
 				q.skip("needs an ADD that fails because the pool is exhausted: %s", got)
 			}
 			if left := q.mentions(a); len(left) > 0 {
@@ -233,7 +234,7 @@ func poolFailureLeavesNothing(p *probe) {
 	}
 	usual := 0
 	if p.distinctPool().wide != nil {
-		p.onAnother("usual", func(q *probe) { usual = remaining(q, 0) })
+		p.onNewNode("usual", func(q *caseEnv) { usual = remaining(q, 0) })
 	}
 	if left := remaining(p, failures); left < usual {
 		p.broken("all addresses of the last pool are taken, and %d ADDs fail; the other pools then have %d free addresses "+

@@ -10,13 +10,13 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-func protocolResult(p *probe) {
-	got := p.expected(p.add(p.container()))
+func protocolResult(p *caseEnv) {
+	got := p.recordAnswer(p.add(p.container()))
 	switch {
 	case !got.succeeded():
-		p.wanting(got)
-		if !got.late {
-			p.onAnother("renamed", (*probe).withoutUplink)
+		p.hintPrevResult(got)
+		if !got.timedOut {
+			p.onNewNode("renamed", (*caseEnv).withoutUplink)
 		}
 		p.broken("ADD: %s", got)
 	case got.document() == nil:
@@ -25,8 +25,8 @@ func protocolResult(p *probe) {
 }
 
 // withoutUplink tries ADD on a node whose uplink has a name that containers do not use.
-func (p *probe) withoutUplink() {
-	p.can(p.node.withConn(func(c *nl.Conn) error {
+func (p *caseEnv) withoutUplink() {
+	p.must(p.node.withConn(func(c *nl.Conn) error {
 		link := veth(uplink, "")
 		if err := c.SetDown(link); err != nil {
 			return err
@@ -41,29 +41,29 @@ func (p *probe) withoutUplink() {
 	}
 }
 
-// mistake is a call that every plugin must refuse, and its answer.
-type mistake struct {
+// invalidCall is a call that every plugin must refuse, and its answer.
+type invalidCall struct {
 	what   string
 	unread bool // the plugin cannot read the configuration
 	got    reply
 }
 
-// mistakes makes such calls.
-func (p *probe) mistakes() []mistake {
-	garbage := p.fresh()
+// invalidCalls makes such calls.
+func (p *caseEnv) invalidCalls() []invalidCall {
+	garbage := p.newAddRequest()
 	garbage.stdin = []byte(`{"cniVersion": "`)
-	return []mistake{
-		{"CNI_COMMAND=BOGUS", false, p.do(p.fresh("CNI_COMMAND=BOGUS"))},
+	return []invalidCall{
+		{"CNI_COMMAND=BOGUS", false, p.do(p.newAddRequest("CNI_COMMAND=BOGUS"))},
 		{"ADD with half a JSON object on standard input", true, p.do(garbage)},
-		{"ADD without CNI_CONTAINERID", false, p.do(p.fresh("CNI_CONTAINERID"))},
-		{"ADD with a plain file as CNI_NETNS", false, p.do(p.fresh("CNI_NETNS=" + p.file("no-namespace", "")))},
+		{"ADD without CNI_CONTAINERID", false, p.do(p.newAddRequest("CNI_CONTAINERID"))},
+		{"ADD with a plain file as CNI_NETNS", false, p.do(p.newAddRequest("CNI_NETNS=" + p.file("no-namespace", "")))},
 	}
 }
 
 // errors returns the answers to mistakes that have an error object. If there are none, the
 // case is skipped.
-func (p *probe) errors() []mistake {
-	reported := slices.DeleteFunc(p.mistakes(), func(m mistake) bool {
+func (p *caseEnv) errors() []invalidCall {
+	reported := slices.DeleteFunc(p.invalidCalls(), func(m invalidCall) bool {
 		_, _, ok := m.got.failure()
 		return !ok || m.got.exit == 0
 	})
@@ -73,8 +73,8 @@ func (p *probe) errors() []mistake {
 	return reported
 }
 
-func protocolExit(p *probe) {
-	for i, m := range p.mistakes() {
+func protocolExit(p *caseEnv) {
+	for i, m := range p.invalidCalls() {
 		_, _, reported := m.got.failure()
 		switch {
 		case m.got.exit != 0,
@@ -87,8 +87,8 @@ func protocolExit(p *probe) {
 	}
 }
 
-func protocolError(p *probe) {
-	failed := slices.DeleteFunc(p.mistakes(), func(m mistake) bool { return m.got.exit == 0 })
+func protocolError(p *caseEnv) {
+	failed := slices.DeleteFunc(p.invalidCalls(), func(m invalidCall) bool { return m.got.exit == 0 })
 	if len(failed) == 0 {
 		p.skip("needs a call that fails; see protocol/exit-status")
 	}
@@ -99,7 +99,7 @@ func protocolError(p *probe) {
 	}
 }
 
-func protocolErrorVersion(p *probe) {
+func protocolErrorVersion(p *caseEnv) {
 	for _, m := range p.errors() {
 		if v := m.got.document().text("cniVersion"); v != p.version && !m.unread {
 			p.fault("%s: the configuration has cniVersion %q, the error %q: %s", m.what, p.version, v, m.got)
@@ -107,7 +107,7 @@ func protocolErrorVersion(p *probe) {
 	}
 }
 
-func protocolErrorCode(p *probe) {
+func protocolErrorCode(p *caseEnv) {
 	for _, m := range p.errors() {
 		code, _, _ := m.got.failure()
 		if defined := code >= 1 && code <= 7 || code == 11 || code == 50 || code == 51 || code >= 100; !defined {
@@ -116,9 +116,9 @@ func protocolErrorCode(p *probe) {
 	}
 }
 
-func protocolUndecodable(p *probe) {
+func protocolUndecodable(p *caseEnv) {
 	for _, input := range []string{`{"cniVersion": "`, "", "[1, 2]"} {
-		r := p.fresh()
+		r := p.newAddRequest()
 		r.stdin = []byte(input)
 		got := p.do(r)
 		if code, _, ok := got.failure(); got.exit == 0 || !ok || code != 6 {
@@ -127,88 +127,88 @@ func protocolUndecodable(p *probe) {
 	}
 }
 
-func protocolUnknownCommand(p *probe) {
-	p.refusal("CNI_COMMAND=BOGUS", "CNI_COMMAND", p.do(p.fresh("CNI_COMMAND=BOGUS")))
+func protocolUnknownCommand(p *caseEnv) {
+	p.refusal("CNI_COMMAND=BOGUS", "CNI_COMMAND", p.do(p.newAddRequest("CNI_COMMAND=BOGUS")))
 }
 
-func protocolNoCommand(p *probe) {
-	p.refusal("without CNI_COMMAND", "CNI_COMMAND", p.do(p.fresh("CNI_COMMAND")))
+func protocolNoCommand(p *caseEnv) {
+	p.refusal("without CNI_COMMAND", "CNI_COMMAND", p.do(p.newAddRequest("CNI_COMMAND")))
 }
 
 // refusal reports an answer without code 4 or without the name of the variable.
-func (p *probe) refusal(what, variable string, got reply) {
+func (p *caseEnv) refusal(what, variable string, got reply) {
 	code, _, ok := got.failure()
 	switch {
 	case got.exit == 0:
 		p.fault("%s: is not refused: %s", what, got)
 	case !ok || code != 4:
 		p.fault("%s: the error has no code 4: %s", what, got)
-	case !strings.Contains(got.complaint(), variable):
+	case !strings.Contains(got.errorText(), variable):
 		p.fault("%s: the error does not name %s: %s", what, variable, got)
 	}
 }
 
-func protocolMissing(p *probe) {
+func protocolMissing(p *caseEnv) {
 	for _, variable := range []string{"CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"} {
-		p.refusal("ADD without "+variable, variable, p.do(p.fresh(variable)))
+		p.refusal("ADD without "+variable, variable, p.do(p.newAddRequest(variable)))
 	}
 }
 
-func protocolContainerID(p *probe) {
+func protocolContainerID(p *caseEnv) {
 	p.attached()
 	for _, id := range []string{"../victim", "-starts-with-a-dash", "has space", "semi;colon"} {
-		p.refuses(fmt.Sprintf("ADD with CNI_CONTAINERID=%q", id), p.fresh("CNI_CONTAINERID="+id))
+		p.expectFailure(fmt.Sprintf("ADD with CNI_CONTAINERID=%q", id), p.newAddRequest("CNI_CONTAINERID="+id))
 	}
 }
 
-func protocolNetworkName(p *probe) {
+func protocolNetworkName(p *caseEnv) {
 	p.attached()
 	for _, name := range []string{"../victim", "has space", ""} {
-		r := p.fresh()
+		r := p.newAddRequest()
 		r.config["name"] = name
-		p.refuses(fmt.Sprintf("ADD with the network name %q", name), r)
+		p.expectFailure(fmt.Sprintf("ADD with the network name %q", name), r)
 	}
 }
 
-func protocolInterfaceName(p *probe) {
+func protocolInterfaceName(p *caseEnv) {
 	p.attached()
 	for _, name := range []string{"sixteen-bytes-ab", "a/b", "..", "white space", "a:b"} {
-		p.refuses(fmt.Sprintf("ADD with CNI_IFNAME=%q", name), p.fresh("CNI_IFNAME="+name))
+		p.expectFailure(fmt.Sprintf("ADD with CNI_IFNAME=%q", name), p.newAddRequest("CNI_IFNAME="+name))
 	}
 }
 
-func protocolArguments(p *probe) {
+func protocolArguments(p *caseEnv) {
 	p.attached()
 	for _, args := range []string{
 		"IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME=web-0;K8S_POD_INFRA_CONTAINER_ID=0123;K8S_POD_UID=0-1-2",
 		"K8S_POD_NAME=web-0;IgnoreUnknown=1",
 	} {
-		p.serves(fmt.Sprintf("ADD with CNI_ARGS=%q", args), p.fresh("CNI_ARGS="+args))
+		p.expectSuccess(fmt.Sprintf("ADD with CNI_ARGS=%q", args), p.newAddRequest("CNI_ARGS="+args))
 	}
 }
 
-func protocolOptional(p *probe) {
+func protocolOptional(p *caseEnv) {
 	p.attached()
 	for _, variable := range []string{"CNI_ARGS", "CNI_PATH"} {
-		p.serves("ADD without "+variable, p.fresh(variable))
+		p.expectSuccess("ADD without "+variable, p.newAddRequest(variable))
 	}
 }
 
-func protocolUnknownKeys(p *probe) {
+func protocolUnknownKeys(p *caseEnv) {
 	p.attached()
 	for _, added := range []string{
 		`"cni.dev/cnitest": {"a": []}`, `"runtimeConfig": {"cnitest.example/capability": true}`,
 		`"args": {"cnitest.example": {"a": "b"}}`,
 	} {
-		r := p.fresh()
+		r := p.newAddRequest()
 		more, err := parseDocument([]byte("{" + added + "}"))
-		p.can(err)
+		p.must(err)
 		maps.Copy(r.config, more)
-		p.serves("ADD with "+added, r)
+		p.expectSuccess("ADD with "+added, r)
 	}
 }
 
-func versionAnswers(p *probe) {
+func versionAnswers(p *caseEnv) {
 	got := p.do(p.versionRequest(p.version))
 	d := got.document()
 	switch {
@@ -229,7 +229,7 @@ func versionAnswers(p *probe) {
 	}
 }
 
-func versionEchoes(p *probe) {
+func versionEchoes(p *caseEnv) {
 	for _, v := range p.versions {
 		got := p.do(p.versionRequest(v))
 		if !got.succeeded() || got.document() == nil {
@@ -241,8 +241,8 @@ func versionEchoes(p *probe) {
 	}
 }
 
-func versionEnvironment(p *probe) {
-	p.needed(p.do(p.versionRequest(p.version)))
+func versionEnvironment(p *caseEnv) {
+	p.needSuccess(p.do(p.versionRequest(p.version)))
 	r := p.versionRequest(p.version)
 	r.env = map[string]string{"CNI_COMMAND": "VERSION"}
 	if got := p.do(r); !got.succeeded() || len(got.versions()) == 0 {
@@ -250,9 +250,9 @@ func versionEnvironment(p *probe) {
 	}
 }
 
-func versionUnsupported(p *probe) {
+func versionUnsupported(p *caseEnv) {
 	for _, v := range []string{"9.9.9", "0.0.1"} {
-		r := p.fresh()
+		r := p.newAddRequest()
 		r.config["cniVersion"] = v
 		got := p.do(r)
 		code, _, ok := got.failure()
@@ -265,7 +265,7 @@ func versionUnsupported(p *probe) {
 	}
 }
 
-func versionsKnown(p *probe) {
+func versionsKnown(p *caseEnv) {
 	listed := p.do(p.versionRequest(p.version)).versions()
 	if len(listed) == 0 {
 		p.skip("VERSION lists no versions; see version/answer")

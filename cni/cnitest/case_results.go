@@ -8,9 +8,9 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-func resultsVersion(v string) func(*probe) {
-	return func(p *probe) {
-		if reason := p.unspoken(v); reason != "" {
+func resultsVersion(v string) func(*caseEnv) {
+	return func(p *caseEnv) {
+		if reason := p.unsupportedVersion(v); reason != "" {
 			p.skip("%s", reason)
 		}
 		if v < "0.3.0" && p.target.Profile == ProfileChained {
@@ -36,13 +36,13 @@ func resultsVersion(v string) func(*probe) {
 		if len(p.faults) > 0 {
 			p.broken("the result: %s", shortened(string(got.stdout)))
 		}
-		if got := p.expected(p.del(a)); !got.succeeded() {
+		if got := p.recordAnswer(p.del(a)); !got.succeeded() {
 			p.fault("DEL in version %s: %s", v, got)
 		}
 	}
 }
 
-func resultsNewerKeys(p *probe) {
+func resultsNewerKeys(p *caseEnv) {
 	looked := false
 	for _, v := range []string{"0.3.1", "0.4.0", "1.0.0"} {
 		if !slices.Contains(p.versions, v) {
@@ -71,7 +71,7 @@ func (a *attachment) lists(name string, inContainer bool) (cni.Interface, bool) 
 	return cni.Interface{}, false
 }
 
-func resultsInterfaces(p *probe) {
+func resultsInterfaces(p *caseEnv) {
 	p.attached()
 	a := p.container()
 	p.prepare(a)
@@ -108,7 +108,7 @@ func resultsInterfaces(p *probe) {
 	}
 }
 
-func resultsSandbox(p *probe) {
+func resultsSandbox(p *caseEnv) {
 	a := p.attached()
 	host, inside := p.inventory(p.node), p.inventory(a.ns)
 	for _, iface := range a.parsed.Interfaces {
@@ -126,7 +126,7 @@ func resultsSandbox(p *probe) {
 	}
 }
 
-func resultsAddresses(p *probe) {
+func resultsAddresses(p *caseEnv) {
 	a := p.attached()
 	inside := p.inventory(a.ns)
 	listed := map[string]bool{}
@@ -156,7 +156,7 @@ func resultsAddresses(p *probe) {
 	}
 }
 
-func resultsRoutes(p *probe) {
+func resultsRoutes(p *caseEnv) {
 	a := p.attached()
 	if len(a.parsed.Routes) == 0 {
 		p.skip("the result has no route")
@@ -169,7 +169,7 @@ func resultsRoutes(p *probe) {
 	}
 }
 
-func resultsAbbreviated(p *probe) {
+func resultsAbbreviated(p *caseEnv) {
 	a := p.attached()
 	if len(a.parsed.IPs) == 0 {
 		p.fault("the result has no address: %s", a.parsed)
@@ -184,7 +184,7 @@ func resultsAbbreviated(p *probe) {
 	}
 }
 
-func resultsDNS(p *probe) {
+func resultsDNS(p *caseEnv) {
 	want := map[string]any{
 		"nameservers": []any{"192.0.2.53", "2001:db8::53", "198.51.100.53"},
 		"domain":      "example.org", "search": []any{"b.example", "a.example"}, "options": []any{"ndots:2", "edns0"},

@@ -6,32 +6,32 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-func statusIsReady(p *probe) {
+func statusIsReady(p *caseEnv) {
 	p.attached()
-	if got := p.expected(p.status()); !got.succeeded() {
+	if got := p.recordAnswer(p.status()); !got.succeeded() {
 		p.broken("ADD succeeds, and STATUS: %s", got)
 	}
 }
 
-func statusSilent(p *probe) { p.silent(p.status()) }
+func statusSilent(p *caseEnv) { p.silent(p.status()) }
 
-func statusEnvironment(p *probe) {
-	p.needed(p.status())
-	p.serves("STATUS with CNI_COMMAND alone", p.request(cni.CommandStatus, nil).with("CNI_PATH"))
+func statusEnvironment(p *caseEnv) {
+	p.needSuccess(p.status())
+	p.expectSuccess("STATUS with CNI_COMMAND alone", p.request(cni.CommandStatus, nil).with("CNI_PATH"))
 }
 
-func statusDelegateMissing(p *probe) {
-	p.needed(p.status())
-	p.nowhere()
-	p.refuses(fmt.Sprintf("CNI_PATH has no plugin %q, so that ADD fails, and STATUS", p.delegates()[0]),
+func statusDelegateMissing(p *caseEnv) {
+	p.needSuccess(p.status())
+	p.emptyPath()
+	p.expectFailure(fmt.Sprintf("CNI_PATH has no plugin %q, so that ADD fails, and STATUS", p.delegates()[0]),
 		p.request(cni.CommandStatus, nil))
 }
 
 // statusExhausted accepts both answers: the specification recommends an error, but
 // Kubernetes then evicts the pods of the node.
-func statusExhausted(p *probe) {
+func statusExhausted(p *caseEnv) {
 	a := p.exhaust()
-	got := p.answered(p.status())
+	got := p.needAnswer(p.status())
 	if got.exit == 0 {
 		p.note("STATUS succeeds while no address is left. The specification recommends an error; under Kubernetes success " +
 			"is better, because the pods of a node whose STATUS fails are not restarted, and evicted after five minutes.")
@@ -40,23 +40,23 @@ func statusExhausted(p *probe) {
 	p.note("STATUS fails while no address is left, as the specification recommends. " +
 		"Under Kubernetes the node is not ready then: no pod is restarted there, and after five minutes all are evicted. " +
 		"An option that has STATUS succeed, and a warning in the log, avoid that.")
-	p.needed(p.del(a))
+	p.needSuccess(p.del(a))
 	b := p.container()
 	p.needAdd(b) // or addresses rest for a while
-	p.needed(p.del(b))
+	p.needSuccess(p.del(b))
 	if got := p.status(); got.exit != 0 {
-		p.broken("%s is free again, so that ADD succeeds, and STATUS: %s", p.scarce(), got)
+		p.broken("%s is free again, so that ADD succeeds, and STATUS: %s", p.exhaustedAddress(), got)
 	}
 }
 
-func statusCode(p *probe) {
+func statusCode(p *caseEnv) {
 	got := reply{}
 	if p.unmet("range") == "" {
 		p.exhaust()
 		got = p.status()
 	}
 	if got.exit == 0 && len(p.delegates()) > 0 {
-		p.nowhere()
+		p.emptyPath()
 		got = p.status()
 	}
 	if got.exit == 0 {
@@ -67,7 +67,7 @@ func statusCode(p *probe) {
 	}
 }
 
-func statusNotBinding(p *probe) {
+func statusNotBinding(p *caseEnv) {
 	a := p.exhaust()
 	if got := p.status(); got.exit == 0 {
 		p.skip("needs a STATUS that fails; see status/exhausted")

@@ -17,19 +17,19 @@ import (
 )
 
 const (
-	// defaultKilling is the time limit for the kills of one case. The moments are in random order, so that the
+	// defaultKillBudget is the time limit for the kills of one case. The moments are in random order, so that the
 	// tested moments are spread over all.
-	defaultKilling = 10 * time.Second
+	defaultKillBudget = 10 * time.Second
 	// timedKills is the number of kills if tracing is not possible.
 	timedKills = 24
 	// tracedTimeout is the factor for the time limit of a call under ptrace.
 	tracedTimeout = 3
 )
 
-// onAnother runs a part of a case on a node and with directories of its own.
-func (p *probe) onAnother(name string, part func(q *probe)) {
-	q, err := p.exam.probe(p.ctx, filepath.Base(p.home)+"-"+name)
-	p.can(err)
+// onNewNode runs a part of a case on a node and with directories of its own.
+func (p *caseEnv) onNewNode(name string, part func(q *caseEnv)) {
+	q, err := p.suite.newEnv(p.ctx, filepath.Base(p.caseDir)+"-"+name)
+	p.must(err)
 	defer q.close()
 	defer func() { p.faults = append(p.faults, q.faults...) }()
 	q.id, q.path, q.config, q.random = p.id, p.path, p.config, p.random
@@ -50,18 +50,18 @@ type finding struct {
 }
 
 // killEach kills ADD or DEL at each moment, on a fresh node each, and reports the remains.
-func killEach(command cni.Command) func(*probe) {
-	return func(p *probe) {
-		plan := p.rehearse(command)
+func killEach(command cni.Command) func(*caseEnv) {
+	return func(p *caseEnv) {
+		plan := p.dryRun(command)
 		chosen := slices.Clone(plan.moments)
 		p.random.Shuffle(len(chosen), func(i, k int) { chosen[i], chosen[k] = chosen[k], chosen[i] })
 		if p.o.Kills > 0 {
 			chosen = chosen[:min(p.o.Kills, len(chosen))]
 		}
 		var wrong []finding
-		deadline, tried := time.Now().Add(p.killing), 0
+		deadline, tried := time.Now().Add(p.killBudget), 0
 		for ; tried < len(chosen) && time.Now().Before(deadline) && p.ctx.Err() == nil; tried++ {
-			p.onAnother(fmt.Sprint(tried), func(q *probe) {
+			p.onNewNode(fmt.Sprint(tried), func(q *caseEnv) {
 				if f := q.killAt(command, plan, chosen[tried]); f.what != "" {
 					wrong = append(wrong, f)
 				}
@@ -75,14 +75,14 @@ func killEach(command cni.Command) func(*probe) {
 	}
 }
 
-// rehearse makes the call without killing it.
-func (p *probe) rehearse(command cni.Command) (plan killPlan) {
+// dryRun makes the call without killing it.
+func (p *caseEnv) dryRun(command cni.Command) (plan killPlan) {
 	// ptrace does not stop a plugin that prints for ever
-	p.onAnother("usual", func(q *probe) { q.needed(q.del(q.attached())) })
-	p.onAnother("rehearsal", func(q *probe) {
+	p.onNewNode("usual", func(q *caseEnv) { q.needSuccess(q.del(q.attached())) })
+	p.onNewNode("rehearsal", func(q *caseEnv) {
 		a := q.container()
 		q.prepare(a)
-		before := q.look(a)
+		before := q.snapshot(a)
 		if command == cni.CommandDel {
 			q.needAdd(a)
 		}
@@ -98,7 +98,7 @@ func (p *probe) rehearse(command cni.Command) (plan killPlan) {
 		case errors.Is(err, context.DeadlineExceeded) && p.ctx.Err() == nil:
 			p.skip("needs %s to work under ptrace, and it gave no answer within %s", command, tracedTimeout*p.o.Timeout)
 		case err != nil:
-			p.can(err)
+			p.must(err)
 		case done.exit != 0:
 			p.skip("needs %s to work under ptrace, and it failed: exit status %d, stdout %s",
 				command, done.exit, shortened(string(done.stdout)))
@@ -110,7 +110,7 @@ func (p *probe) rehearse(command cni.Command) (plan killPlan) {
 			}
 			plan.moments = append(plan.moments, moment{number: len(done.changes), after: true})
 			if command == cni.CommandAdd {
-				q.keep(a, reply{stdout: done.stdout})
+				q.storeResult(a, reply{stdout: done.stdout})
 			}
 		}
 		q.del(a)
@@ -121,12 +121,12 @@ func (p *probe) rehearse(command cni.Command) (plan killPlan) {
 }
 
 // remains returns the objects that did not exist before, after the kernel has had time to settle.
-func (p *probe) remains(a *attachment, before State) map[string]bool {
-	now := p.look(a)
+func (p *caseEnv) remains(a *attachment, before State) map[string]bool {
+	now := p.snapshot(a)
 	p.await(func() string {
 		time.Sleep(20 * time.Millisecond)
 		last := now
-		now = p.look(a)
+		now = p.snapshot(a)
 		return last.Diff(now)
 	})
 	remains := map[string]bool{}
@@ -136,10 +136,10 @@ func (p *probe) remains(a *attachment, before State) map[string]bool {
 	return remains
 }
 
-func (p *probe) killAt(command cni.Command, plan killPlan, at moment) finding {
+func (p *caseEnv) killAt(command cni.Command, plan killPlan, at moment) finding {
 	a := p.container()
 	p.prepare(a)
-	before := p.look(a)
+	before := p.snapshot(a)
 	if command == cni.CommandDel {
 		p.needAdd(a)
 	}
@@ -160,15 +160,15 @@ func (p *probe) killAt(command cni.Command, plan killPlan, at moment) finding {
 }
 
 // kill makes a call that is killed at the moment, and returns a description of the moment.
-func (p *probe) kill(r *request, at moment, changes int) string {
+func (p *caseEnv) kill(r *request, at moment, changes int) string {
 	if at.delay > 0 {
 		ctx, cancel := context.WithTimeout(p.ctx, at.delay)
 		defer cancel()
-		p.can(p.execute(ctx, r, &reply{}))
+		p.must(p.execute(ctx, r, &reply{}))
 		return fmt.Sprintf("killed %s after its start", at.delay.Round(10*time.Microsecond))
 	}
 	done, err := p.trace(r, at)
-	p.can(err)
+	p.must(err)
 	if !done.killed {
 		return "killed at its end"
 	}
@@ -177,7 +177,7 @@ func (p *probe) kill(r *request, at moment, changes int) string {
 	return fmt.Sprintf("killed %s %s (change %d of %d)", side, what, at.number, max(changes, at.number))
 }
 
-func (p *probe) trace(r *request, at moment) (*traced, error) {
+func (p *caseEnv) trace(r *request, at moment) (*traced, error) {
 	ctx, cancel := context.WithTimeout(p.ctx, tracedTimeout*p.o.Timeout)
 	defer cancel()
 	path, err := p.executable(r)
@@ -188,13 +188,13 @@ func (p *probe) trace(r *request, at moment) (*traced, error) {
 }
 
 // cleansUp calls DEL, then GC if objects remain, and returns the leftovers, or "".
-func (p *probe) cleansUp(a *attachment, before State, plan killPlan) string {
+func (p *caseEnv) cleansUp(a *attachment, before State, plan killPlan) string {
 	if got := p.del(a); !got.succeeded() {
 		return fmt.Sprintf("DEL fails: %s", got)
 	}
 	a.result, a.parsed = nil, nil
 	left := func() string {
-		lines := strings.Split(before.Diff(p.look(a)), "\n")
+		lines := strings.Split(before.Diff(p.snapshot(a)), "\n")
 		return strings.Join(slices.DeleteFunc(lines, func(line string) bool {
 			return line == "" || plan.remains[p.objectKey(line)]
 		}), "\n")
@@ -210,13 +210,13 @@ func (p *probe) cleansUp(a *attachment, before State, plan killPlan) string {
 	return fmt.Sprintf("after %s there is left (+), or is gone (-):\n%s", by, excerpt(rest))
 }
 
-// madeUp matches the generated parts of names.
-var madeUp = regexp.MustCompile("veth[0-9a-zA-Z]+|[0-9a-f]{8,}")
+// generatedName matches the generated parts of names.
+var generatedName = regexp.MustCompile("veth[0-9a-zA-Z]+|[0-9a-f]{8,}")
 
 // objectKey identifies the object of a line in the same way on all nodes: links and files by name, and never by
 // address.
-func (p *probe) objectKey(line string) string {
-	fields := strings.Fields(madeUp.ReplaceAllString(strings.ReplaceAll(line, p.stateDir(), Placeholder), "…"))
+func (p *caseEnv) objectKey(line string) string {
+	fields := strings.Fields(generatedName.ReplaceAllString(strings.ReplaceAll(line, p.stateDir(), Placeholder), "…"))
 	if len(fields) > 3 && (fields[2] == "link" || fields[2] == "file") {
 		return strings.Join(fields[:4], " ")
 	}
@@ -232,10 +232,10 @@ func (p *probe) objectKey(line string) string {
 }
 
 // report reports findings in the order of their moments, without duplicates.
-func (p *probe) report(wrong []finding, tried int) {
+func (p *caseEnv) report(wrong []finding, tried int) {
 	const most = 4
 	slices.SortFunc(wrong, func(a, b finding) int { return cmp.Or(a.at.number-b.at.number, int(a.at.delay-b.at.delay)) })
-	like := func(f finding) string { return madeUp.ReplaceAllString(f.what, "") }
+	like := func(f finding) string { return generatedName.ReplaceAllString(f.what, "") }
 	all := len(wrong)
 	for reported := 0; len(wrong) > 0; reported++ {
 		if reported == most {

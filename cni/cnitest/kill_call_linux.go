@@ -82,7 +82,7 @@ func (c *call) named() string {
 func (c *call) opened(flags uint64) string {
 	path := c.path(c.args[0], c.args[1])
 	switch {
-	case !lasting(path) || strings.HasPrefix(path, "/proc/"):
+	case !persistent(path) || strings.HasPrefix(path, "/proc/"):
 		return ""
 	case flags&unix.O_TMPFILE == unix.O_TMPFILE: // without a name, so it is deleted with the process
 		return ""
@@ -114,21 +114,21 @@ func (c *call) written() (string, error) {
 	if strings.HasPrefix(path, "socket:") {
 		return c.sent()
 	}
-	if strings.HasPrefix(path, "/proc/sys/") || lasting(path) && !strings.HasPrefix(path, "/proc/") {
+	if strings.HasPrefix(path, "/proc/sys/") || persistent(path) && !strings.HasPrefix(path, "/proc/") {
 		return "write " + path, nil
 	}
 	return "", nil
 }
 
 func (c *call) file(verb string, fd uint64) string {
-	if path := c.descriptor(fd); lasting(path) {
+	if path := c.descriptor(fd); persistent(path) {
 		return verb + " " + path
 	}
 	return ""
 }
 
-// lasting reports whether a file outlives the process. Pipes and similar files have names without a slash.
-func lasting(path string) bool {
+// persistent reports whether a file outlives the process. Pipes and similar files have names without a slash.
+func persistent(path string) bool {
 	return strings.HasPrefix(path, "/") && !strings.HasPrefix(path, "/dev/") && !strings.HasPrefix(path, "/memfd:")
 }
 

@@ -43,10 +43,10 @@ esac
 func outcome(t *testing.T, target Target, o Options) Outcome {
 	t.Helper()
 	o.Seed, o.Timeout = 1, time.Minute
-	x, err := newExam(t.Context(), target, o, context.WithTimeout)
+	x, err := newSuite(t.Context(), target, o, context.WithTimeout)
 	require.NoError(t, err)
 	defer x.close()
-	x.killing = 5 * time.Minute
+	x.killBudget = 5 * time.Minute
 	outcomes := x.runAll(t.Context())
 	require.Len(t, outcomes, 1)
 	require.Empty(t, x.notes)
@@ -115,18 +115,18 @@ func TestKilledDEL(t *testing.T) {
 // TestKilledWithoutTracing covers systems that refuse ptrace.
 func TestKilledWithoutTracing(t *testing.T) {
 	t.Parallel()
-	x, err := newExam(t.Context(), filing(t, "touch DIR/ID; sleep 1000", "rm -f DIR/ID"),
+	x, err := newSuite(t.Context(), filing(t, "touch DIR/ID; sleep 1000", "rm -f DIR/ID"),
 		Options{Seed: 1}, context.WithTimeout)
 	require.NoError(t, err)
 	defer x.close()
-	p, err := x.probe(t.Context(), "timed")
+	p, err := x.newEnv(t.Context(), "timed")
 	require.NoError(t, err)
 	defer p.close()
 	a := p.container()
-	before := p.look(a)
+	before := p.snapshot(a)
 	require.Equal(t, "killed 3s after its start", p.kill(p.request(cni.CommandAdd, a), moment{delay: 3 * time.Second}, 0),
 		"it has begun by then")
-	require.NotEmpty(t, before.Diff(p.look(a)))
+	require.NotEmpty(t, before.Diff(p.snapshot(a)))
 	left, err := p.node.Processes()
 	require.NoError(t, err)
 	require.Empty(t, left)
@@ -134,8 +134,8 @@ func TestKilledWithoutTracing(t *testing.T) {
 }
 
 func TestObjectKey(t *testing.T) {
-	x := &exam{dir: "/x"}
-	p := &probe{exam: x, home: "/x/1"}
+	x := &suite{dir: "/x"}
+	p := &caseEnv{suite: x, caseDir: "/x/1"}
 	for line, want := range map[string]string{
 		"+ node: link br0 bridge mtu 1500 up":              "+ node: link br0",
 		"+ node: file /x/1/state/net drwxr-xr-x":           "+ node: file {{dir}}/net",
@@ -150,10 +150,10 @@ func TestObjectKey(t *testing.T) {
 // leaves.
 func TestTablesOfIptables(t *testing.T) {
 	nft := testenv.Tool(t, "nft")
-	x, err := newExam(t.Context(), filing(t, ":", ":"), Options{}, context.WithTimeout)
+	x, err := newSuite(t.Context(), filing(t, ":", ":"), Options{}, context.WithTimeout)
 	require.NoError(t, err)
 	defer x.close()
-	p, err := x.probe(t.Context(), "tables")
+	p, err := x.newEnv(t.Context(), "tables")
 	require.NoError(t, err)
 	defer p.close()
 	for rules, want := range map[string]string{
@@ -161,8 +161,8 @@ func TestTablesOfIptables(t *testing.T) {
 		"add table ip mangle; add chain ip mangle left": "+ node: nft chain ip mangle left",
 		"add table ip left":                             "+ node: nft table ip left",
 	} {
-		before := p.look()
+		before := p.snapshot()
 		require.NoError(t, p.node.Command(t.Context(), nft, rules).Run())
-		require.Equal(t, want, before.Diff(p.look()))
+		require.Equal(t, want, before.Diff(p.snapshot()))
 	}
 }

@@ -97,7 +97,7 @@ func netfilterChange(subsystem uint16, kind int) string {
 	return prefix + names[kind]
 }
 
-// summary combines equal neighbours in a list, and counts the entries after the first few.
+// summary combines equal neighbors in a list, and counts the entries after the first few.
 func summary(names []string) (short []string) {
 	const most = 4
 	for i := 0; i < len(names); {

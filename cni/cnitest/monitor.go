@@ -9,8 +9,8 @@ import (
 var ErrMissed = errors.New("notifications were missed")
 
 // Monitor records the announcements of the kernel about a namespace: links, addresses,
-// routes, rules, neighbours, FDB entries, next hops, queueing disciplines, per-interface
-// settings, nftables. It omits changes without a request: neighbours and FDB entries that
+// routes, rules, neighbors, FDB entries, next hops, queueing disciplines, per-interface
+// settings, nftables. It omits changes without a request: neighbors and FDB entries that
 // the kernel learns and ages, and the settings of bridge ports, which the kernel announces
 // again some time after a port joined. A Monitor of a node without writers therefore
 // records nothing, whatever traffic passes. The reverse is not true: the kernel does not

@@ -125,12 +125,12 @@ const (
 	netconfIfindex = 1
 	netconfHeader  = 4
 
-	// stateOffset is the offset of the state in a ndmsg (linux/neighbour.h).
+	// stateOffset is the offset of the state in a ndmsg (linux/neighbor.h).
 	stateOffset = 8
 )
 
-// announcement is the layout of messages about one kind of object.
-type announcement struct {
+// messageLayout is the layout of messages about one kind of object.
+type messageLayout struct {
 	object string
 	header int
 	attrs  []shownAttr
@@ -143,8 +143,8 @@ type shownAttr struct {
 }
 
 // layouts returns the layouts of rtnetlink(7), by the type of the message about a new object.
-func layouts() map[uint16]announcement {
-	return map[uint16]announcement{
+func layouts() map[uint16]messageLayout {
+	return map[uint16]messageLayout{
 		unix.RTM_NEWLINK: {"link", unix.SizeofIfInfomsg, []shownAttr{{unix.IFLA_IFNAME, "", nameText}}},
 		unix.RTM_NEWADDR: {"addr", unix.SizeofIfAddrmsg, []shownAttr{{unix.IFA_ADDRESS, "", addrText}}},
 		unix.RTM_NEWROUTE: {"route", unix.SizeofRtMsg, []shownAttr{
@@ -191,7 +191,7 @@ func announced(m syscall.NetlinkMessage) string {
 // 4n+3.
 func verb(kind uint16) string { return []string{"new", "delete", "get", "set"}[kind%4] }
 
-// transient reports whether the kernel manages a neighbour or FDB entry by itself. Configured entries are
+// transient reports whether the kernel manages a neighbor or FDB entry by itself. Configured entries are
 // permanent, or static (NOARP) in an FDB. The announcement of a requested deletion has a port ID, because its
 // last state is "failed".
 func transient(m syscall.NetlinkMessage) bool {
@@ -211,7 +211,7 @@ func transient(m syscall.NetlinkMessage) bool {
 func repeated(m syscall.NetlinkMessage) bool { return len(m.Data) > 0 && m.Data[0] == unix.AF_BRIDGE }
 
 // shown renders the family and the attributes in the layout.
-func shown(data []byte, l announcement) []string {
+func shown(data []byte, l messageLayout) []string {
 	var out []string
 	switch data[0] {
 	case unix.AF_INET:

@@ -60,7 +60,7 @@ func TestMonitor(t *testing.T) {
 	}
 }
 
-// TestMonitorIgnores makes the kernel learn and forget neighbours while traffic passes.
+// TestMonitorIgnores makes the kernel learn and forget neighbors while traffic passes.
 func TestMonitorIgnores(t *testing.T) {
 	a, _ := newPair(t, 1500)
 	monitor := watch(t, a)

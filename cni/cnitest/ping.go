@@ -27,7 +27,7 @@ type Ping struct {
 	To           netip.Addr
 	Size         int           // bytes of the whole IP packet; default 84 (IPv4) or 104 (IPv6)
 	DontFragment bool          // neither at this host nor on the way
-	Timeout      time.Duration // default 3s: the kernel repeats a lost neighbour request after one
+	Timeout      time.Duration // default 3s: the kernel repeats a lost neighbor request after one
 }
 
 // Sizes in bytes of the headers of an echo request.

@@ -24,8 +24,8 @@ type Verdict string
 
 // These are the verdicts.
 const (
-	Kept        Verdict = "kept"
-	Broken      Verdict = "broken"        // a "must" rule is broken, or with [Options.Strict] any rule
+	Kept        Verdict = "kept"          // passed
+	Broken      Verdict = "broken"        // failed: a "must" rule is broken, or with [Options.Strict] any rule
 	Warned      Verdict = "warned"        // a "should" rule is broken
 	Skipped     Verdict = "skipped"       // does not apply here; Reason has the reason
 	FailedToRun Verdict = "failed to run" // the kit failed, or a plugin that answered earlier hangs
@@ -56,7 +56,7 @@ type Outcome struct {
 	FailedCall string `json:"-"`
 }
 
-// Report is the outcome of an examination.
+// Report is the outcome of a run.
 type Report struct {
 	Plugin   string        `json:"plugin"`
 	Profile  Profile       `json:"profile"`
@@ -64,7 +64,7 @@ type Report struct {
 	Seed     uint64        `json:"seed"`
 	Outcomes []Outcome     `json:"outcomes"`
 	Took     time.Duration `json:"took"`            // nanoseconds
-	Notes    []string      `json:"notes,omitempty"` // remarks on the examination as a whole
+	Notes    []string      `json:"notes,omitempty"` // remarks on the run as a whole
 }
 
 // Count returns the number of cases with the verdict.

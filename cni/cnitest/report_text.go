@@ -21,7 +21,7 @@ type TextOptions struct {
 }
 
 // WriteText writes the report for users: a line for each group, the notes, the findings with
-// the rule, the observation and the remedy, the skipped cases with reasons, and the verdict.
+// the rule, the observation and the fix, the skipped cases with reasons, and the verdict.
 func (r *Report) WriteText(w io.Writer, o TextOptions) error {
 	t := &text{report: r, o: o}
 	t.head()
@@ -252,7 +252,7 @@ func (t *text) shortened(s string) string {
 	return strings.Join(lines, "\n")
 }
 
-// change colours a line of a comparison.
+// change colors a line of a comparison.
 func (t *text) change(line string) string {
 	switch trimmed := strings.TrimLeft(line, " \t"); {
 	case trimmed == line:

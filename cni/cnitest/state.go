@@ -20,9 +20,9 @@ import (
 )
 
 // State is the content of a namespace, and of directories, one object per line, sorted: links, addresses,
-// routes, next hops, rules, neighbours, proxy and FDB entries, queueing disciplines with their classes and
+// routes, next hops, rules, neighbors, proxy and FDB entries, queueing disciplines with their classes and
 // filters, eBPF programs on links and on the namespace, nftables objects, ipsets, IPsec policies and states,
-// files. Two states of an unchanged namespace are equal, because volatile values are omitted: neighbours and
+// files. Two states of an unchanged namespace are equal, because volatile values are omitted: neighbors and
 // FDB entries that the kernel learned or derived, default queueing disciplines, cached routes, lifetimes,
 // counters, interface indexes, IDs of programs.
 //
@@ -85,7 +85,7 @@ func (s State) Diff(later State) string {
 	return strings.Join(out, "\n")
 }
 
-// These are constants of route-netlink and neighbour messages (linux/rtnetlink.h, linux/neighbour.h); the
+// These are constants of route-netlink and neighbor messages (linux/rtnetlink.h, linux/neighbor.h); the
 // text of a state does not depend on the platform.
 const (
 	afInet, afInet6  = 2, 10
@@ -181,7 +181,7 @@ func neighbours(c *nl.Conn, of devices) (s State, err error) {
 	return s, err
 }
 
-// derived reports whether the kernel adds neighbours with the MAC address by itself, for addresses that do
+// derived reports whether the kernel adds neighbors with the MAC address by itself, for addresses that do
 // not need a resolution: groups, and all addresses on a link without ARP.
 func derived(mac, own net.HardwareAddr) bool {
 	zero := len(bytes.Trim(mac, "\x00")) == 0

@@ -14,7 +14,7 @@ import (
 // hook point does not have programs there, and a user namespace may neither attach nor list them: errors mean "none".
 
 // linkPrograms adds the programs of a link: XDP, TCX and netkit. The programs of tc are filters.
-func (s *survey) linkPrograms(index uint32, link nlmsg.Attrs) {
+func (s *stateReader) linkPrograms(index uint32, link nlmsg.Attrs) {
 	for attr, point := range map[uint16]string{
 		unix.IFLA_XDP_SKB_PROG_ID: "xdp/generic", unix.IFLA_XDP_DRV_PROG_ID: "xdp/driver",
 		unix.IFLA_XDP_HW_PROG_ID: "xdp/hardware",
@@ -36,7 +36,7 @@ func (s *survey) linkPrograms(index uint32, link nlmsg.Attrs) {
 }
 
 // namespacePrograms adds the programs that are attached to the namespace itself.
-func (s *survey) namespacePrograms(fd int) {
+func (s *stateReader) namespacePrograms(fd int) {
 	for attach, point := range map[uint32]string{
 		unix.BPF_FLOW_DISSECTOR: "flow_dissector", unix.BPF_SK_LOOKUP: "sk_lookup",
 	} {
@@ -48,7 +48,7 @@ func (s *survey) namespacePrograms(fd int) {
 
 // program adds a program by its name and the digest of its code; its ID differs with each load. Both need
 // CAP_SYS_ADMIN.
-func (s *survey) program(id uint32, where ...string) {
+func (s *stateReader) program(id uint32, where ...string) {
 	w := append(words{"bpf"}, where...)
 	byID := struct{ id, next, flags uint32 }{id: id}
 	if fd, ok := bpf(unix.BPF_PROG_GET_FD_BY_ID, &byID); ok {

@@ -13,9 +13,9 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
-// survey reads the objects that the netlink library omits, or decodes only for some kinds. It runs on a thread inside
-// the namespace.
-type survey struct {
+// stateReader reads the objects that the netlink library omits, or decodes only for some kinds. It runs on a thread
+// inside the namespace.
+type stateReader struct {
 	route *nlmsg.Socket
 	names map[uint32]string // of the links, by index
 	lines State
@@ -23,7 +23,7 @@ type survey struct {
 
 // attachedState returns traffic control, eBPF programs, alternative names, next hops, proxy entries, IPsec and ipsets.
 func (n *Namespace) attachedState() (State, error) {
-	s := &survey{route: nlmsg.NewSocket(), names: map[uint32]string{}}
+	s := &stateReader{route: nlmsg.NewSocket(), names: map[uint32]string{}}
 	defer s.route.Close()
 	err := n.Do(func() error {
 		if err := s.route.Open(unix.NETLINK_ROUTE); err != nil {
@@ -38,7 +38,7 @@ func (n *Namespace) attachedState() (State, error) {
 	return s.lines, err
 }
 
-func (s *survey) add(w ...string) { s.lines = append(s.lines, words(w).String()) }
+func (s *stateReader) add(w ...string) { s.lines = append(s.lines, words(w).String()) }
 
 // dumped returns the answers to a request for all objects of a kind. Each has at least size bytes. A kernel that lacks
 // the kind does not have such objects.
@@ -68,7 +68,7 @@ func native(b []byte, offset int) uint32 {
 	return binary.NativeEndian.Uint32(b[offset:])
 }
 
-func (s *survey) links() error {
+func (s *stateReader) links() error {
 	const skipStats = 1 << 3 // RTEXT_FILTER_SKIP_STATS
 	request := nlmsg.Put(make([]byte, unix.SizeofIfInfomsg), unix.IFLA_EXT_MASK,
 		binary.NativeEndian.AppendUint32(nil, skipStats))
@@ -102,7 +102,7 @@ type tcObject struct {
 	attrs                      nlmsg.Attrs
 }
 
-func (s *survey) tc(kind uint16, link, parent uint32) (objects []tcObject, err error) {
+func (s *stateReader) tc(kind uint16, link, parent uint32) (objects []tcObject, err error) {
 	request := make([]byte, tcHeader)
 	binary.NativeEndian.PutUint32(request[4:], link)
 	binary.NativeEndian.PutUint32(request[12:], parent)
@@ -118,7 +118,7 @@ func (s *survey) tc(kind uint16, link, parent uint32) (objects []tcObject, err e
 
 // qdiscs adds the queueing disciplines with their classes and filters. Those without a handle are the kernel's
 // defaults, which come and go with the state of a link.
-func (s *survey) qdiscs() error {
+func (s *stateReader) qdiscs() error {
 	qdiscs, err := s.tc(unix.RTM_GETQDISC, 0, 0)
 	for _, q := range qdiscs {
 		if q.handle == 0 {
@@ -136,7 +136,7 @@ func (s *survey) qdiscs() error {
 
 // classes adds the classes of a queueing discipline, and returns the handles that can have filters. Only some kinds
 // have classes that a program creates; the classes of the others are fixed, or are the current flows.
-func (s *survey) classes(q tcObject) (parents []uint32, err error) {
+func (s *stateReader) classes(q tcObject) (parents []uint32, err error) {
 	switch q.kind {
 	case "clsact":
 		return []uint32{tcIngress, tcEgress}, nil
@@ -156,7 +156,7 @@ func (s *survey) classes(q tcObject) (parents []uint32, err error) {
 }
 
 // node describes a queueing discipline or a class. Other options than the rate are omitted, because some have counters.
-func (s *survey) node(what string, o tcObject) words {
+func (s *stateReader) node(what string, o tcObject) words {
 	w := words{what, o.kind, handleText(o.handle), "dev", s.names[o.link]}
 	if o.parent != tcClsact {
 		w.add("parent", handleText(o.parent))
@@ -172,7 +172,7 @@ func (s *survey) node(what string, o tcObject) words {
 	return w
 }
 
-func (s *survey) filters(link, parent uint32) error {
+func (s *stateReader) filters(link, parent uint32) error {
 	filters, err := s.tc(unix.RTM_GETTFILTER, link, parent)
 	for _, f := range filters {
 		if f.handle == 0 { // the heading of a priority
@@ -209,7 +209,7 @@ func handleText(handle uint32) string {
 	return text
 }
 
-func (s *survey) nextHops() error {
+func (s *stateReader) nextHops() error {
 	const header = 8 // struct nhmsg
 	hops, err := dumped(s.route, unix.RTM_GETNEXTHOP, make([]byte, header), header)
 	for _, hop := range hops {
@@ -225,8 +225,8 @@ func (s *survey) nextHops() error {
 	return err
 }
 
-// proxies adds the addresses for which the namespace answers ARP and neighbour solicitations.
-func (s *survey) proxies() error {
+// proxies adds the addresses for which the namespace answers ARP and neighbor solicitations.
+func (s *stateReader) proxies() error {
 	request := make([]byte, unix.SizeofNdMsg)
 	request[stateOffset+2] = unix.NTF_PROXY // the flags follow the state
 	entries, err := dumped(s.route, unix.RTM_GETNEIGH, request, unix.SizeofNdMsg)
@@ -241,7 +241,7 @@ func (s *survey) proxies() error {
 }
 
 // ipsec adds the policies and the security associations, without their keys (linux/xfrm.h).
-func (s *survey) ipsec() error {
+func (s *stateReader) ipsec() error {
 	const getState, stateSize, getPolicy, policySize = 0x12, 224, 0x15, 168
 	socket := nlmsg.NewSocket()
 	defer socket.Close()
@@ -271,7 +271,7 @@ func (s *survey) ipsec() error {
 }
 
 // ipsets adds the sets and their members, without timeouts and counters (linux/netfilter/ipset/ip_set.h).
-func (s *survey) ipsets() error {
+func (s *stateReader) ipsets() error {
 	const list, protocol, oldest, setName, typeName, members = 7, 1, 6, 2, 3, 8
 	socket, err := nlmsg.OpenNetfilter(nil)
 	if err != nil {

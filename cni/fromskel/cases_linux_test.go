@@ -109,7 +109,7 @@ func versions() []string {
 }
 
 // stdins returns the choices for standard input, with %s for cniVersion and %s for the
-// behaviour, as members.
+// behavior, as members.
 func stdins() map[string]string {
 	network := `{%s"name":"lan","type":"subject","cni.dev/valid-attachments":[]%s`
 	return map[string]string{

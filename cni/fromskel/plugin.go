@@ -38,9 +38,9 @@ func Main(funcs skel.CNIFuncs, versions version.PluginInfo, about string) {
 // as skel requires; Type is the name of the executable.
 //
 // When an ADD fails although its callback succeeded, because it did not print a result
-// or the request was cancelled, the callback of DEL runs.
+// or the request was canceled, the callback of DEL runs.
 func Plugin[C any](funcs skel.CNIFuncs, versions version.PluginInfo, about string) cni.Plugin[C] {
-	speaks := spoken(versions)
+	speaks := commonVersions(versions)
 	p := cni.Plugin[C]{
 		Type:           filepath.Base(os.Args[0]),
 		About:          about,
@@ -67,14 +67,14 @@ func function[C any](fn callback, speaks []string) func(context.Context, *cni.Re
 		return nil
 	}
 	return func(ctx context.Context, r *cni.Request[C]) error {
-		return inTurn(ctx, func() error { return run(callOf(r, speaks), fn) })
+		return withCallbackLock(ctx, func() error { return run(callOf(r, speaks), fn) })
 	}
 }
 
 // add runs the callback of an ADD and reads the result from its output.
 func add[C any](ctx context.Context, r *cni.Request[C], c call, funcs skel.CNIFuncs) (*cni.Result, error) {
 	var printed []byte
-	err := inTurn(ctx, func() (err error) {
+	err := withCallbackLock(ctx, func() (err error) {
 		printed, err = captured(func() error { return run(c, funcs.Add) })
 		return err
 	})
@@ -86,7 +86,7 @@ func add[C any](ctx context.Context, r *cni.Request[C], c call, funcs skel.CNIFu
 		r.Undo("ADD of the callback", func(ctx context.Context) error {
 			undo := c
 			undo.command = cni.CommandDel
-			return inTurn(ctx, func() error { return run(undo, funcs.Del) })
+			return withCallbackLock(ctx, func() error { return run(undo, funcs.Del) })
 		})
 	}
 	document, rest, err := findResult(printed)
@@ -110,8 +110,8 @@ func show(text []byte) {
 	}
 }
 
-// spoken returns the versions that both the callbacks and package cni support.
-func spoken(info version.PluginInfo) []string {
+// commonVersions returns the versions that both the callbacks and package cni support.
+func commonVersions(info version.PluginInfo) []string {
 	if info == nil {
 		return cni.SupportedVersions()
 	}
@@ -151,26 +151,26 @@ func callOf[C any](r *cni.Request[C], speaks []string) call {
 	return call{r.Command, args}
 }
 
-// turn is held while a callback runs. It guards standard output and the environment of
+// callbackLock is held while a callback runs. It guards standard output and the environment of
 // the process, which all plugins in it share.
-var turn = make(chan struct{}, 1)
+var callbackLock = make(chan struct{}, 1)
 
-// inTurn calls fn when no other callback runs.
-func inTurn(ctx context.Context, fn func() error) error {
+// withCallbackLock calls fn when no other callback runs.
+func withCallbackLock(ctx context.Context, fn func() error) error {
 	if err := ctx.Err(); err != nil {
 		return fmt.Errorf("run callback: %w", err)
 	}
 	select {
-	case turn <- struct{}{}:
+	case callbackLock <- struct{}{}:
 	case <-ctx.Done():
 		return fmt.Errorf("wait for another callback in this process: %w", context.Cause(ctx))
 	}
-	defer func() { <-turn }()
+	defer func() { <-callbackLock }()
 	return fn()
 }
 
 // run calls a callback with the same environment as in a process of its own. The caller
-// holds the turn.
+// holds callbackLock.
 //
 // During and after the call, a variable that was not set is empty, which is equivalent
 // in the protocol: each Unsetenv would leave a permanent gap in the environment.

@@ -74,7 +74,7 @@ func stages() map[string]func() {
 	}
 }
 
-// Each stage of the migration is a plugin with the same behaviour.
+// Each stage of the migration is a plugin with the same behavior.
 func TestMigration(t *testing.T) {
 	testenv.NetAdmin(t)
 	w := newWorld(t)

@@ -36,7 +36,7 @@ func printing(text string) func(*skel.CmdArgs) error {
 	return func(*skel.CmdArgs) error { fmt.Print(text); return nil }
 }
 
-// plugin may work in the namespace of the test, so that tests need no rights.
+// plugin may work in the namespace of the test, so that tests need no privileges.
 func plugin(f skel.CNIFuncs) cni.Plugin[struct{}] {
 	p := fromskel.Plugin[struct{}](f, version.All, "about")
 	p.AllowHostNetNS = true
@@ -386,7 +386,7 @@ func TestWaitingEndsWithTheContext(t *testing.T) {
 	assert.ErrorIs(t, err, context.Canceled)
 	close(leave)
 	check.Wait()
-	for range 10 { // a free turn must not take precedence over the context
+	for range 10 { // a free lock must not take precedence over the context
 		_, err := plugin(f).Handler().Handle(ctx, invocation("DEL", plainConfig))
 		assert.Equal(t, cni.CodeTryAgain, cni.AsError(err).Code)
 	}

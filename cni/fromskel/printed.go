@@ -11,7 +11,7 @@ import (
 )
 
 // captured returns the output of fn to standard output. When fn panics, the text is printed. The caller holds the
-// turn.
+// callbackLock.
 func captured(fn func() error) (printed []byte, err error) {
 	restore, err := redirect()
 	if err != nil {

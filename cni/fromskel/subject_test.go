@@ -20,14 +20,14 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-// subject is a plugin whose configuration selects its behaviour. skel and this package
-// run its callbacks; a cni.Plugin implements the same behaviour in its own way.
+// subject is a plugin whose configuration selects its behavior. skel and this package
+// run its callbacks; a cni.Plugin implements the same behavior in its own way.
 type subject struct {
 	types.NetConf
 	Do string `json:"do"`
 }
 
-// behaviours returns the values of "do". The values that are not in typedBehaviours are
+// behaviors returns the values of "do". The values that are not in typedBehaviours are
 // about the output of a callback, which a function of cni.Plugin does not have.
 func behaviours() []string {
 	return append(typedBehaviours(), "print the result twice", "print only text", "print an error",
@@ -47,7 +47,7 @@ func typedBehaviours() []string {
 	return list
 }
 
-// exits returns the behaviours that end the process, so they need a process of their
+// exits returns the behaviors that end the process, so they need a process of their
 // own.
 func exits() []string {
 	return []string{"exit with 0", "exit with 1", "print the result and exit with 0"}
@@ -223,7 +223,7 @@ type typed struct {
 	Do string `json:"do"`
 }
 
-// typedSubject behaves like the callbacks, as far as the behaviour does not depend on
+// typedSubject behaves like the callbacks, as far as the behavior does not depend on
 // their output.
 func typedSubject() cni.Plugin[typed] {
 	fn := func(_ context.Context, r *cni.Request[typed]) error {

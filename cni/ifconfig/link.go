@@ -9,7 +9,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// CreateLink creates the container's interface for an ADD, switched off, and registers its deletion with
+// CreateLink creates the container's interface for an ADD, leaves it down, and registers its deletion with
 // [cni.Request.Undo]. Its parent is an interface of the node. It gets the mark of a [netif.Owner] with this plugin
 // name, by which [DeleteLink] finds it. CreateLink sets Name and Alias of d.
 //

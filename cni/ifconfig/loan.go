@@ -13,7 +13,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// BorrowLink moves an interface of the node into the container for an ADD, switched off and with the name
+// BorrowLink moves an interface of the node into the container for an ADD, set down and with the name
 // CNI_IFNAME, and registers its return with [cni.Request.Undo]. Call it before the IPAM plugin, as [CreatePair].
 //
 // match must select one of the node's interfaces; without any, the error matches [netif.ErrNotFound]. It sees an

@@ -15,7 +15,7 @@ type Pair struct {
 	Host, Container netif.Link // the ends in Node and in Pod
 }
 
-// CreatePair creates the pair of interfaces for an ADD, both switched off, and registers its
+// CreatePair creates the pair of interfaces for an ADD, both down, and registers its
 // deletion with [cni.Request.Undo]. The node's end gets the mark of a [netif.Owner] with this
 // plugin name, by which [DeletePair] and [DeleteStalePairs] find it. CreatePair sets Name, Alias
 // and Peer of v.

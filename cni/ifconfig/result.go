@@ -7,7 +7,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// Apply adds all addresses of the result to an interface, switches it on and adds the routes of
+// Apply adds all addresses of the result to an interface, sets it up and adds the routes of
 // [Routes]. If another interface already has a route to the same destination, the new route is
 // added beside it: a second network of a container may have a default route, too.
 func Apply(i netif.Interface, r *cni.Result) error {

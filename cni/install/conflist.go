@@ -101,13 +101,6 @@ func Conflist(n Network) ([]byte, error) {
 	return t.Render(n)
 }
 
-func orDefault(s, otherwise string) string {
-	if s == "" {
-		return otherwise
-	}
-	return s
-}
-
 const (
 	minMTU     = 68   // bytes; RFC 791
 	minIPv6MTU = 1280 // bytes; RFC 8200
@@ -200,7 +193,7 @@ func (n Network) validateSubnets() error {
 		p, q := n.Subnets[a].Prefix, n.Subnets[b].Prefix
 		return cmp.Or(p.Addr().Compare(q.Addr()), cmp.Compare(p.Bits(), q.Bits()))
 	})
-	for i := 1; i < len(order); i++ { // of prefixes that overlap, two are neighbours
+	for i := 1; i < len(order); i++ { // of prefixes that overlap, two are neighbors
 		earlier, later := min(order[i-1], order[i]), max(order[i-1], order[i])
 		if a, b := n.Subnets[earlier].Prefix, n.Subnets[later].Prefix; a.Overlaps(b) {
 			return &cni.FieldError{

@@ -18,9 +18,9 @@ import (
 	"github.com/cnikit/cnikit/internal/disk"
 )
 
-// settling is the time within which two changes of a file may leave the same times: file times advance with the
+// mtimeGranularity is the time within which two changes of a file may leave the same times: file times advance with the
 // kernel's tick, on some file systems in steps of a second.
-const settling = 2 * time.Second
+const mtimeGranularity = 2 * time.Second
 
 // A digester returns digests of files, and caches them while inode, size and times stay the same.
 // It is safe for concurrent use.
@@ -52,7 +52,7 @@ func (d *digester) read(ctx context.Context, path string, info fs.FileInfo) (pro
 			return p, nil
 		}
 	}
-	settled := ok && d.now().Sub(id.Changed()) > settling
+	settled := ok && d.now().Sub(id.Changed()) > mtimeGranularity
 	content, after, err := digest(ctx, path)
 	if err != nil {
 		return program{}, err

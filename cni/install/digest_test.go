@@ -71,7 +71,7 @@ func TestDigester(t *testing.T) {
 			require.NoError(t, err)
 			d := newDigester()
 			id, _ := disk.Identify(info)
-			d.now = func() time.Time { return id.Changed().Add(settling) }
+			d.now = func() time.Time { return id.Changed().Add(mtimeGranularity) }
 			read(t, d)
 			require.Empty(t, d.known)
 		})

@@ -1,6 +1,7 @@
 package install
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -48,7 +49,7 @@ func (s *programs) Observe(ctx context.Context) (map[string]program, error) {
 	return s.observe(ctx)
 }
 
-// unseen returns the wanted state before the first look.
+// unseen returns the wanted state before the first observation.
 func (s *programs) unseen() map[string]program {
 	wanted := map[string]program{}
 	for _, name := range s.names {
@@ -72,7 +73,7 @@ func (s *programs) sources(ctx context.Context) map[string]program {
 }
 
 func (s *programs) sourcePath(name string) string {
-	return filepath.Join(s.from, orDefault(s.aliases[name], name))
+	return filepath.Join(s.from, cmp.Or(s.aliases[name], name))
 }
 
 func (s *programs) source(ctx context.Context, path string) (program, error) {
@@ -97,7 +98,7 @@ func (s *programs) observe(ctx context.Context) (map[string]program, error) {
 	}
 	seen := map[string]program{}
 	for _, name := range names {
-		p, err := s.look(ctx, name, r)
+		p, err := s.inspect(ctx, name, r)
 		if err != nil {
 			return nil, err
 		}
@@ -116,8 +117,8 @@ func (s *programs) present() ([]string, error) {
 	return slices.DeleteFunc(names, func(n string) bool { return n == s.recordName() }), err
 }
 
-// look returns the program of a name in the directory, nil if it is absent.
-func (s *programs) look(ctx context.Context, name string, r record) (*program, error) {
+// inspect returns the program of a name in the directory, nil if it is absent.
+func (s *programs) inspect(ctx context.Context, name string, r record) (*program, error) {
 	info, err := os.Lstat(s.path(name))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -139,7 +140,7 @@ func (s *programs) look(ctx context.Context, name string, r record) (*program, e
 	if err != nil {
 		return nil, fmt.Errorf("look at executable: %w", err)
 	}
-	p.standing = r.stands(name, p)
+	p.standing = r.ownershipOf(name, p)
 	yields := p.standing == foreign && !s.replace && slices.Contains(s.yielding, name)
 	if yields || s.fallback && !r.hasProgram(name, p) {
 		p.standing = preferred
@@ -161,7 +162,7 @@ func (s *programs) Apply(ctx context.Context, name string, want program, _ *prog
 	if err != nil {
 		return err
 	}
-	old, err := s.look(ctx, name, r)
+	old, err := s.inspect(ctx, name, r)
 	switch {
 	case err != nil:
 		return err
@@ -241,7 +242,7 @@ func (s *programs) commit(ctx context.Context, staged, name string, r record) er
 	if os.Link(staged, s.path(name)) == nil { // unlike a rename, it does not replace a file
 		return disk.Remove(staged)
 	}
-	there, err := s.look(ctx, name, r)
+	there, err := s.inspect(ctx, name, r)
 	if err != nil {
 		return err
 	}
@@ -377,7 +378,7 @@ func (s *programs) uninstall(ctx context.Context, r record, names []string) erro
 // retire records that a program is about to be removed, and reports whether it may be removed.
 // It drops the entry of a name whose program this package did not install.
 func (s *programs) retire(ctx context.Context, r record, name string) (bool, error) {
-	p, err := s.look(ctx, name, r)
+	p, err := s.inspect(ctx, name, r)
 	switch {
 	case err != nil:
 		return false, err

@@ -1,6 +1,7 @@
 package install
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -79,7 +80,7 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 		return nil, &cni.FieldError{Key: "from", Value: o.From, Reason: "is not the absolute path of another directory",
 			Fix: "name the directory of the programs to install"}
 	}
-	owner := orDefault(o.Owner, name)
+	owner := cmp.Or(o.Owner, name)
 	if !isPlain(owner) {
 		return nil, &cni.FieldError{Key: "owner", Value: owner, Reason: "cannot be part of a file name",
 			Fix: "use a name without slashes that does not begin with a dot"}
@@ -179,19 +180,19 @@ type program struct {
 	mode     fs.FileMode
 	size     int64  // bytes
 	version  string // from its build information; empty for scripts
-	standing standing
+	standing ownership
 	fault    error // why a wanted program is not available
 }
 
 // A standing is the relation of an observed program to the record.
-type standing byte
+type ownership byte
 
 const (
-	ours      standing = iota // recorded, or wanted
-	unnoted                   // recorded as about to be installed, before a crash
-	foreign                   // not recorded, or not a regular file
-	leftover                  // a temporary file
-	preferred                 // foreign, in place of a program that yields
+	ours      ownership = iota // recorded, or wanted
+	unnoted                    // recorded as about to be installed, before a crash
+	foreign                    // not recorded, or not a regular file
+	leftover                   // a temporary file
+	preferred                  // foreign, in place of a program that yields
 )
 
 // equal reports whether observed needs no change. A foreign file with the same content is accepted, whatever mode
@@ -219,7 +220,7 @@ func (p program) String() string {
 	if p.version != "" {
 		text += ", " + p.version
 	}
-	return text + map[standing]string{
+	return text + map[ownership]string{
 		unnoted:   ", not noted yet",
 		foreign:   ", not installed by this program",
 		leftover:  ", left over",

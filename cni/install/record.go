@@ -107,8 +107,8 @@ func (r record) write(path string) error {
 	return WriteFile(path, File{Content: append(text, '\n')})
 }
 
-// stands returns the standing of an observed program.
-func (r record) stands(name string, p program) standing {
+// ownershipOf returns the standing of an observed program.
+func (r record) ownershipOf(name string, p program) ownership {
 	e := r.Files[name]
 	switch {
 	case p.digest == "":

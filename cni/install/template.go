@@ -2,6 +2,7 @@ package install
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -157,7 +158,7 @@ func LoadTemplate(path string) (*Template, error) {
 // key as in [BridgeTemplate]. Then [chain.Parse] validates the result, because a runtime reports an invalid conflist
 // only in its log. These errors name the line of the template, the line of its result or the key.
 func (t *Template) Render(n Network) ([]byte, error) {
-	n.BridgeType, n.IPAMType = orDefault(n.BridgeType, "cnikit-bridge"), orDefault(n.IPAMType, "cnikit-ipam")
+	n.BridgeType, n.IPAMType = cmp.Or(n.BridgeType, "cnikit-bridge"), cmp.Or(n.IPAMType, "cnikit-ipam")
 	if err := n.validate(t.usesBridge); err != nil {
 		return nil, err
 	}

@@ -24,9 +24,9 @@ const (
 	versionRetry   = 10 * time.Minute // pause before the next attempt after a failure, while the file does not change
 )
 
-// unasked returns the assumed versions of a plugin that does not answer VERSION: all before 1.1.0, whose commands
-// STATUS and GC older plugins refuse.
-func unasked() []string {
+// assumedVersions returns the assumed versions of a plugin that does not answer VERSION: all before 1.1.0, whose
+// commands STATUS and GC older plugins refuse.
+func assumedVersions() []string {
 	return slices.DeleteFunc(cni.SupportedVersions(), func(v string) bool { return v == "1.1.0" })
 }
 
@@ -37,11 +37,11 @@ type Versions struct {
 	now func() time.Time // time.Now but in tests
 
 	mu    sync.Mutex
-	known map[string]spoken // by path
+	known map[string]versionAnswer // by path
 }
 
-// spoken is the answer of a plugin.
-type spoken struct {
+// versionAnswer is the answer of a plugin.
+type versionAnswer struct {
 	file     disk.Identity
 	asked    time.Time
 	versions []string
@@ -51,7 +51,7 @@ type spoken struct {
 // NewVersions returns a Versions that searches the executable of a plugin in the directory that dir returns;
 // "" means that the directory is unknown.
 func NewVersions(dir func(plugin string) string) *Versions {
-	return &Versions{dir: dir, now: time.Now, known: map[string]spoken{}}
+	return &Versions{dir: dir, now: time.Now, known: map[string]versionAnswer{}}
 }
 
 // Agree returns the conflist with only the versions that all its plugins support, including "ipam" and "delegate".
@@ -108,12 +108,13 @@ func (v *Versions) Agree(ctx context.Context, conflist []byte) ([]byte, []error)
 func (v *Versions) ask(ctx context.Context, plugin string) ([]string, error) {
 	dir := v.dir(plugin)
 	if dir == "" {
-		return unasked(), fmt.Errorf("plugin %q cannot be asked for its versions: its directory is not known here", plugin)
+		return assumedVersions(),
+			fmt.Errorf("plugin %q cannot be asked for its versions: its directory is not known here", plugin)
 	}
 	path := filepath.Join(dir, plugin)
 	info, err := os.Stat(path)
 	if err != nil {
-		return unasked(), fmt.Errorf("plugin %q cannot be asked for its versions: %w", plugin, err)
+		return assumedVersions(), fmt.Errorf("plugin %q cannot be asked for its versions: %w", plugin, err)
 	}
 	file, identified := disk.Identify(info)
 	v.mu.Lock()
@@ -122,10 +123,10 @@ func (v *Versions) ask(ctx context.Context, plugin string) ([]string, error) {
 	if ok && identified && known.file == file && (known.err == nil || v.now().Sub(known.asked) < versionRetry) {
 		return known.versions, known.err
 	}
-	known = spoken{file: file, asked: v.now()}
+	known = versionAnswer{file: file, asked: v.now()}
 	known.versions, known.err = askVersions(ctx, dir, plugin)
 	if known.err != nil {
-		known.versions = unasked()
+		known.versions = assumedVersions()
 		known.err = fmt.Errorf("plugin %q does not answer VERSION: %w", plugin, known.err)
 	}
 	if ctx.Err() == nil {

@@ -1,4 +1,4 @@
-// Package loopback is the CNI plugin that switches on the interface lo of a container. containerd runs a
+// Package loopback is the CNI plugin that brings up the interface lo of a container. containerd runs a
 // plugin of type "loopback" for each pod, and cannot start pods without one.
 //
 // [Plugin] is the finished plugin; a program passes it to cni.Main, see examples/bridge-vxlan/plugins.

@@ -38,7 +38,7 @@ func add(_ context.Context, r *request) (*cni.Result, error) {
 		return nil, err
 	}
 	if !link.Up {
-		r.Undo("switch on lo", func(context.Context) error { return switchOff(r.NetNS.Path) })
+		r.Undo("switch on lo", func(context.Context) error { return setDown(r.NetNS.Path) })
 	}
 	if err := pod.On(link).SetUp(); err != nil {
 		return nil, err
@@ -93,7 +93,7 @@ func del(_ context.Context, r *request) error {
 	if r.NetNS.Gone || r.IfName != lo && needed(r) {
 		return nil
 	}
-	return switchOff(r.NetNS.Path)
+	return setDown(r.NetNS.Path)
 }
 
 // needed reports whether the container may have an active interface of another attachment.
@@ -115,7 +115,7 @@ func needed(r *request) bool {
 	})
 }
 
-func switchOff(path string) error {
+func setDown(path string) error {
 	pod, err := netif.Open(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil

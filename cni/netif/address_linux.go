@@ -21,7 +21,7 @@ import (
 // disabled there. Duplicate address detection, which takes a second or more, is disabled
 // for the addresses and for the interface's link-local address: use AddAddresses only if
 // the caller ensures that each address is assigned once. IPv6 addresses stay when the
-// interface is switched off. See [Interface.WaitAnswering].
+// interface is down. See [Interface.WaitAnswering].
 func (i Interface) AddAddresses(addrs ...netip.Prefix) error {
 	return i.AddAddressesWith(AddressOptions{}, addrs...)
 }
@@ -110,7 +110,7 @@ func (i Interface) Addresses() ([]netip.Prefix, error) {
 // LinkLocal returns the IPv6 link-local address of the interface, the zero Addr if it has
 // none. The kernel creates the address when IPv6 starts on the interface, and does not
 // restore a deleted address; without it the host does not forward IPv6 packets to a
-// neighbour that it has to solicit.
+// neighbor that it has to solicit.
 func (i Interface) LinkLocal() (netip.Addr, error) {
 	link, err := i.find()
 	if err != nil {
@@ -284,7 +284,7 @@ func (n *Namespace) prefer(key, value string) error {
 }
 
 // IgnoreAdvertisements prevents the interface from adding IPv6 addresses and routes from
-// router advertisements. Call it before the interface is switched on: addresses and routes
+// router advertisements. Call it before the interface is set up: addresses and routes
 // that it has already added stay.
 func (i Interface) IgnoreAdvertisements() error {
 	link, err := i.Link()

@@ -32,7 +32,7 @@ func gratuitousARP(mac net.HardwareAddr, addr netip.Addr) []byte {
 	return append(frame, addr.AsSlice()...)
 }
 
-// unsolicitedNA is the neighbour advertisement of RFC 4861, section 7.2.6, to all
+// unsolicitedNA is the neighbor advertisement of RFC 4861, section 7.2.6, to all
 // nodes, with the override flag and the target's link-layer address.
 func unsolicitedNA(mac net.HardwareAddr, addr netip.Addr) []byte {
 	const override, nextHeaderICMPv6, hopLimit = 0x20, 58, 255

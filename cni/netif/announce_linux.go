@@ -12,7 +12,7 @@ import (
 
 // Announce announces the addresses to the hosts on the interface's link, so that they
 // update the MAC address of a reused address at once: by a gratuitous ARP (RFC 5227) for
-// IPv4, and an unsolicited neighbour advertisement (RFC 4861) for IPv6. The interface must
+// IPv4, and an unsolicited neighbor advertisement (RFC 4861) for IPv6. The interface must
 // be running.
 func (i Interface) Announce(addrs ...netip.Addr) error {
 	link, err := i.Link()
@@ -30,12 +30,12 @@ func (i Interface) Announce(addrs ...netip.Addr) error {
 }
 
 // AnnounceChanges makes the kernel announce the addresses of the interface at once, and again
-// whenever the MAC address changes or the interface is switched on. It sets arp_notify, and
+// whenever the MAC address changes or the interface is set up. It sets arp_notify, and
 // ndisc_notify if the interface has an IPv6 address that is not link-local. Call it when the
 // interface runs and has its addresses; earlier, the first announcement is lost without an error.
 //
 // AnnounceChanges is faster than [Interface.Announce], which waits for the kernel to close a
-// socket, but it removes the neighbour entries of the interface, including permanent ones.
+// socket, but it removes the neighbor entries of the interface, including permanent ones.
 func (i Interface) AnnounceChanges() error {
 	link, err := i.Link()
 	if err != nil {

@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// TestAnnounce uses a neighbour with an entry for an earlier owner of the address.
+// TestAnnounce uses a neighbor with an entry for an earlier owner of the address.
 func TestAnnounce(t *testing.T) {
 	changed := net.HardwareAddr{2, 7, 7, 7, 7, 7}
 	for rule, test := range map[string]struct {

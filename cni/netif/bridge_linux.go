@@ -18,13 +18,13 @@ import (
 // between two of its steps.
 const bridgeAttempts = 5
 
-// EnsureBridge creates the bridge if it does not exist, switches it on, and reports whether this
+// EnsureBridge creates the bridge if it does not exist, sets it up, and reports whether this
 // call created it. An existing bridge is used whoever created it, even if another process creates
 // it at the same moment. An interface of another kind is not changed, and is an error that matches
 // [ErrWrongKind].
 //
 // The MAC address is fixed: a bridge without a fixed address takes the lowest of its ports, so that the address changes
-// with the containers and neighbours lose the bridge. Promiscuous mode is not changed. A new bridge ignores router
+// with the containers and neighbors lose the bridge. Promiscuous mode is not changed. A new bridge ignores router
 // advertisements, and its link-local address is not checked for duplicates: during the check the kernel does not
 // forward packets whose next hop it has to solicit. Where /proc/sys is read-only the bridge has the node's defaults.
 // When EnsureBridge fails, it deletes a bridge that it created. It refuses the names that [CheckName] refuses:
@@ -96,7 +96,7 @@ func (n *Namespace) adoptBridge(link netlink.Link, b Bridge) (Link, error) {
 	if link.Type() != "bridge" {
 		return Link{}, fmt.Errorf("%q is a %s: %w", b.Name, link.Type(), ErrWrongKind)
 	}
-	has := facts(link)
+	has := linkOf(link)
 	if has.Up && b.Alias != "" && has.Alias == b.Alias {
 		return has, nil
 	}
@@ -111,7 +111,7 @@ func (n *Namespace) adoptBridge(link netlink.Link, b Bridge) (Link, error) {
 	return n.Link(b.Name)
 }
 
-// fixMAC fixes the MAC address by setting it to itself. The kernel then drops all neighbour
+// fixMAC fixes the MAC address by setting it to itself. The kernel then drops all neighbor
 // entries, so fixMAC does not change a bridge with this module's mark, which was created with a
 // fixed address, or a bridge whose address is not the address of a port.
 func (n *Namespace) fixMAC(link netlink.Link, b Bridge) error {
@@ -308,7 +308,7 @@ func (i Interface) SpanningTree() (bool, error) {
 	return i.in.conn.SpanningTree(link)
 }
 
-// WaitForwarding waits until the interface, a port of a bridge that is switched on at both ends,
+// WaitForwarding waits until the interface, a port of a bridge that is up at both ends,
 // passes frames: at once, or after twice the forward delay when a spanning tree protocol runs on
 // the bridge. It fails when ctx ends, and after 65 seconds.
 func (i Interface) WaitForwarding(ctx context.Context) error {

@@ -131,8 +131,8 @@ func TestBridgeMAC(t *testing.T) {
 	}
 }
 
-// TestBridgeNeighbours covers a property of the kernel: an interface loses its
-// neighbours when its MAC address is set, even to the same value.
+// TestBridgeNeighbors covers a property of the kernel: an interface loses its
+// neighbors when its MAC address is set, even to the same value.
 func TestBridgeNeighbours(t *testing.T) {
 	for name, alias := range map[string]string{"created": "mark", "adopted": ""} {
 		t.Run(name, func(t *testing.T) {

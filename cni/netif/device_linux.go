@@ -11,7 +11,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// CreateLink creates an interface, switched off, in the namespace in, which may be n. Its parent is in n, and
+// CreateLink creates an interface in the namespace in, which may be n, and leaves it down. Its parent is in n, and
 // it is never visible outside of in. After any error the interface does not exist. The error matches
 // [ErrExists] if in has an interface of that name, [ErrNotFound] if the parent does not exist, and
 // [errors.ErrUnsupported] if the kernel lacks the kind. For other kinds, see [Namespace.Netlink].

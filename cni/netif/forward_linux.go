@@ -18,10 +18,10 @@ const ipv6Forwarding = "net/ipv6/conf/all/forwarding"
 // forwarding is enabled for any interface (accept_ra becomes 2). Otherwise the kernel deletes
 // every route that it learned from advertisements, including the node's default route, and
 // ignores further advertisements. Such interfaces have a route or an address from an
-// advertisement, or are network cards. Other interfaces ignore advertisements while the node
+// advertisement, or are NICs. Other interfaces ignore advertisements while the node
 // forwards, because a container could redirect the node's traffic to itself by an advertisement.
 // If KeepAdvertisements fails, do not enable IPv6 forwarding; the error names the interface and
-// possible remedies.
+// possible fixes.
 //
 // [Namespace.EnableForwarding] calls it. Call it before you write the setting in another way.
 func (n *Namespace) KeepAdvertisements() error { return n.conn.KeepAdvertisements() }
@@ -86,7 +86,7 @@ func (n *Namespace) ForwardFrom(names ...string) error {
 		return err
 	}
 	if !byDefault {
-		exits, err := n.exits()
+		exits, err := n.defaultRouteLinks()
 		if err != nil {
 			return err
 		}
@@ -110,8 +110,8 @@ func (n *Namespace) forwardFrom(name string) error {
 	return err
 }
 
-// exits returns the interfaces of the IPv4 default routes.
-func (n *Namespace) exits() ([]string, error) {
+// defaultRouteLinks returns the interfaces of the IPv4 default routes.
+func (n *Namespace) defaultRouteLinks() ([]string, error) {
 	routes, err := n.conn.Routes(nil, 0, unix.AF_INET)
 	if err != nil {
 		return nil, err

@@ -17,7 +17,7 @@ import (
 // ended. It needs CAP_NET_ADMIN there; before Linux 4.20 the error matches [errors.ErrUnsupported].
 func (n *Namespace) PeerAddresses(name string) ([]netip.Addr, error) {
 	link, err := n.conn.Link(name)
-	if err != nil || !facts(link).Paired() {
+	if err != nil || !linkOf(link).Paired() {
 		return nil, explainLink(name, err)
 	}
 	return n.conn.PeerAddrs(link)
@@ -29,7 +29,7 @@ func (n *Namespace) PeerAddresses(name string) ([]netip.Addr, error) {
 //
 // It finds the containers on the bridge. With [Reach].Routed it also finds those to which the namespace has a route,
 // and those on other bridges that have the subnet. It asks the kernel and sends no packet, so it misses hosts behind an
-// uplink, and the containers for which [Namespace.PeerAddresses] lacks the kernel or the rights.
+// uplink, and the containers for which [Namespace.PeerAddresses] lacks the kernel or the privileges.
 //
 // The addresses behind ports with the mark of an [Owner] are cached in /run/cnikit, so that the number of requests
 // depends only on the ports without a mark.
@@ -46,8 +46,8 @@ type holderSearch struct {
 	Reach
 	ports map[int][]portAddress // by the index of each bridge that was read
 
-	own    Link             // the bridge; zero if it does not exist
-	rivals []subnetOfBridge // of the other bridges in its routing domain
+	own          Link             // the bridge; zero if it does not exist
+	otherSubnets []subnetOfBridge // of the other bridges in its routing domain
 }
 
 type subnetOfBridge struct {
@@ -61,11 +61,11 @@ func (s *holderSearch) find(addr netip.Addr) (Link, error) {
 			return port, err
 		}
 	}
-	for _, rival := range s.rivals {
-		if !rival.subnet.Contains(addr) {
+	for _, other := range s.otherSubnets {
+		if !other.subnet.Contains(addr) {
 			continue
 		}
-		if port, err := s.onBridge(rival.bridge, 0, addr); port.Index != 0 || err != nil {
+		if port, err := s.onBridge(other.bridge, 0, addr); port.Index != 0 || err != nil {
 			return port, err
 		}
 	}
@@ -75,7 +75,7 @@ func (s *holderSearch) find(addr netip.Addr) (Link, error) {
 	return s.byRoute(addr)
 }
 
-// findBridges finds the bridge and its rivals.
+// findBridges finds the bridge, and the subnets of the other bridges.
 func (s *holderSearch) findBridges() error {
 	if s.Bridge == "" {
 		return nil
@@ -101,7 +101,7 @@ func (s *holderSearch) findBridges() error {
 			return err
 		}
 		for _, subnet := range subnets {
-			s.rivals = append(s.rivals, subnetOfBridge{subnet, facts(link)})
+			s.otherSubnets = append(s.otherSubnets, subnetOfBridge{subnet, linkOf(link)})
 		}
 	}
 	return nil
@@ -174,13 +174,13 @@ func (n *Namespace) behind(index int) (Link, []netip.Addr, error) {
 		return Link{}, nil, unlessGone(err)
 	}
 	var addrs []netip.Addr
-	if facts(link).Paired() {
+	if linkOf(link).Paired() {
 		addrs, err = n.conn.PeerAddrs(link)
 	}
 	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, fs.ErrPermission) {
 		err = nil
 	}
-	return facts(link), addrs, err
+	return linkOf(link), addrs, err
 }
 
 // portAddresses returns the addresses behind the ports of the bridge. A container may have lost its address since.

@@ -51,12 +51,12 @@ func (i Interface) DeleteThen(next func()) error {
 	return i.in.conn.DelLinkThen(link, next)
 }
 
-// SetUp switches the interface on.
+// SetUp sets the interface up.
 func (i Interface) SetUp() error {
 	return set(i, "state", true, func(l Link) bool { return l.Up }, switchLink)
 }
 
-// SetDown switches the interface off. The kernel removes its routes.
+// SetDown sets the interface down. The kernel removes its routes.
 func (i Interface) SetDown() error {
 	if err := i.keep(); err != nil {
 		return err
@@ -99,7 +99,7 @@ func (i Interface) SetMAC(mac net.HardwareAddr) error {
 	return explain(err, unix.EBUSY, "switch the interface off first")
 }
 
-// SetName renames the interface. Before Linux 6.2 it must be switched off. The error matches
+// SetName renames the interface. Before Linux 6.2 it must be down. The error matches
 // [ErrExists] if another interface has the name. SetName refuses the names that [CheckName] refuses.
 func (i Interface) SetName(name string) error {
 	if err := CheckName(name); err != nil {
@@ -143,7 +143,7 @@ func explain(err error, number unix.Errno, reason string) error {
 }
 
 // MoveTo moves the interface to another namespace, and returns it with its new name and index. The
-// handle is not valid any more. The kernel switches the interface off, and removes its addresses,
+// handle is not valid any more. The kernel sets the interface down, and removes its addresses,
 // routes and master; alias, MAC address and MTU stay. The error matches [ErrExists] if the other
 // namespace has an interface of that name.
 //

@@ -20,7 +20,7 @@ type Link struct {
 	MTU   int    // bytes
 	Alias string // a free text that serves as owner mark; see ip-link(8)
 
-	Up      bool // switched on (IFF_UP)
+	Up      bool // administratively up (IFF_UP)
 	Carrier bool // the other end is on, too (IFF_LOWER_UP)
 	Running bool // ready to pass packets (IFF_RUNNING)
 
@@ -35,7 +35,7 @@ type Link struct {
 func (l Link) Paired() bool { return l.Kind == "veth" || l.Kind == "netkit" }
 
 // Veth describes a pair for [Namespace.CreateVeth], with one end in this and one in
-// another namespace. Both ends are created switched off.
+// another namespace. Both ends are created down.
 type Veth struct {
 	Name  string // of the end here
 	Alias string // owner mark of the end here; at most 255 bytes

@@ -20,7 +20,7 @@ func (n *Namespace) Link(name string) (Link, error) {
 	if err != nil {
 		return Link{}, explainLink(fmt.Sprintf("%q", name), err)
 	}
-	return facts(link), nil
+	return linkOf(link), nil
 }
 
 // LinkByIndex returns the interface with that index. The error matches [ErrNotFound]
@@ -30,7 +30,7 @@ func (n *Namespace) LinkByIndex(index int) (Link, error) {
 	if err != nil {
 		return Link{}, explainLink(strconv.Itoa(index), err)
 	}
-	return facts(link), nil
+	return linkOf(link), nil
 }
 
 // LinkTo returns the interface through which packets to an address leave the namespace.
@@ -62,7 +62,7 @@ func allFacts(links []netlink.Link, err error) ([]Link, error) {
 	}
 	all := make([]Link, len(links))
 	for i, link := range links {
-		all[i] = facts(link)
+		all[i] = linkOf(link)
 	}
 	return all, nil
 }
@@ -86,7 +86,7 @@ func explainLink(which string, err error) error {
 	return err
 }
 
-func facts(link netlink.Link) Link {
+func linkOf(link netlink.Link) Link {
 	attrs := link.Attrs()
 	f := Link{
 		Name:    attrs.Name,
@@ -173,14 +173,14 @@ func (n *Namespace) CheckNetkit() error {
 // containers end at once.
 func (i Interface) Orphaned() (bool, error) {
 	link, err := i.find()
-	if err != nil || !facts(link).Paired() {
+	if err != nil || !linkOf(link).Paired() {
 		return false, err
 	}
 	return i.in.conn.Orphaned(link)
 }
 
 // HadCarrier reports whether both ends of a pair have been on at the same time. It distinguishes an
-// interface that was switched off from the interface of an unfinished ADD.
+// interface that was set down from the interface of an unfinished ADD.
 func (n *Namespace) HadCarrier(name string) (bool, error) {
 	link, err := n.find(name)
 	if err != nil {
@@ -207,7 +207,7 @@ func (n *Namespace) explainVeth(v Veth, peer *Namespace, err error) error {
 // which may be its own. [Link].Peer does not prove that: namespaces use the same indexes.
 func (n *Namespace) LeadsTo(name string, other *Namespace) (bool, error) {
 	link, err := n.find(name)
-	if err != nil || !facts(link).Paired() {
+	if err != nil || !linkOf(link).Paired() {
 		return false, err
 	}
 	if link.Attrs().NetNsID < 0 {

@@ -187,7 +187,7 @@ func openLockFile(path string) (*os.File, error) {
 	return file, nil
 }
 
-// private reports whether an inode is of this kind, belongs to this user and grants none of the rights to other users.
+// private reports whether an inode is of this kind, belongs to this user and grants none of the permissions to others.
 func private(s unix.Stat_t, kind, rights uint32) bool {
 	return s.Mode&unix.S_IFMT == kind && s.Uid == uint32(os.Geteuid()) && s.Mode&rights == 0
 }

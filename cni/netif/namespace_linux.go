@@ -76,7 +76,7 @@ func (n *Namespace) check() error {
 func (n *Namespace) Do(fn func() error) error { return n.ns.Do(fn) }
 
 // Netlink is [Namespace.Do] with a handle of github.com/vishvananda/netlink, for the requests that
-// this package lacks: queueing disciplines, neighbours, further kinds of interfaces.
+// this package lacks: queueing disciplines, neighbors, further kinds of interfaces.
 //
 // Do not keep the handle. It is closed when fn returns, and the library sends the requests of a
 // closed handle to the namespace of the calling thread, which in a plugin is the node's.

@@ -47,7 +47,7 @@ func (n *Namespace) ResizePairs(mtu int, names, paths []string) (unreached []str
 		end, err := n.conn.Link(name)
 		switch {
 		case err != nil:
-		case !facts(end).Paired():
+		case !linkOf(end).Paired():
 			err = ErrWrongKind
 		case byID[end.Attrs().NetNsID] != "":
 			err = n.resizePair(end, byID[end.Attrs().NetNsID], mtu)

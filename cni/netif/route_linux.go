@@ -16,7 +16,7 @@ import (
 // deleted between two of its steps.
 const routeAttempts = 3
 
-// AddRoutes adds routes through the interface, which must be switched on and have its
+// AddRoutes adds routes through the interface, which must be up and have its
 // addresses. A gateway outside the subnets of those addresses is assumed to be on the
 // link.
 //
@@ -150,7 +150,7 @@ func (n *Namespace) addRoute(route Route, r *netlink.Route, beside bool) (added 
 		return err == nil, err
 	}
 	for range routeAttempts {
-		there, lookErr := n.lookRoute(route, r)
+		there, lookErr := n.inspectRoute(route, r)
 		if lookErr != nil || there {
 			return false, lookErr
 		}
@@ -161,9 +161,9 @@ func (n *Namespace) addRoute(route Route, r *netlink.Route, beside bool) (added 
 	return false, err
 }
 
-// lookRoute reports whether an equal route exists; a conflicting route is an error of
+// inspectRoute reports whether an equal route exists; a conflicting route is an error of
 // type [*RouteConflict].
-func (n *Namespace) lookRoute(route Route, r *netlink.Route) (there bool, err error) {
+func (n *Namespace) inspectRoute(route Route, r *netlink.Route) (there bool, err error) {
 	has, err := n.conn.Routes(&netlink.Route{Table: r.Table}, netlink.RT_FILTER_TABLE, familyOf(route.Dst))
 	if err != nil {
 		return false, err
@@ -174,7 +174,7 @@ func (n *Namespace) lookRoute(route Route, r *netlink.Route) (there bool, err er
 		if isRoute(h, r.LinkIndex, route) {
 			return true, nil
 		}
-		if conflict == nil && inTheWay(h, r, route) {
+		if conflict == nil && conflictsWith(h, r, route) {
 			conflict = n.conflict(route, h)
 		}
 	}
@@ -300,8 +300,8 @@ func kind(h *netlink.Route) string {
 	return fmt.Sprintf("type %d", h.Type)
 }
 
-// inTheWay reports whether h prevents the kernel from adding r, or from ever using it.
-func inTheWay(h, r *netlink.Route, route Route) bool {
+// conflictsWith reports whether h prevents the kernel from adding r, or from ever using it.
+func conflictsWith(h, r *netlink.Route, route Route) bool {
 	if routeDst(*h) != route.Dst || h.Table != r.Table || h.Tos != 0 {
 		return false
 	}

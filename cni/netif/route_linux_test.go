@@ -12,7 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// routed returns a container with two interfaces that are switched on.
+// routed returns a container with two interfaces that are up.
 func routed(t *testing.T) space {
 	t.Helper()
 	pod := newSpace(t)

@@ -37,7 +37,7 @@ func (i Interface) WaitRunning(ctx context.Context) error {
 	return nil
 }
 
-// WaitAnswering waits until a running interface answers neighbour solicitations for its
+// WaitAnswering waits until a running interface answers neighbor solicitations for its
 // IPv6 addresses addrs, and can send its own. The kernel joins the multicast groups of
 // addresses in the background, and makes the link-local address valid there; an earlier
 // solicitation is repeated only after a second. WaitAnswering does not wait for a

@@ -33,13 +33,13 @@ func (i Interface) ReplaceRoutes(routes ...Route) error {
 		if err != nil {
 			break
 		}
-		done = append(done, func(n *Namespace) error { return n.putBack(r, old) })
+		done = append(done, func(n *Namespace) error { return n.restoreRoutes(r, old) })
 	}
 	return i.in.finish("routes of "+i.Name(), done, err)
 }
 
-// putBack deletes r and adds the missing ones of the old routes. The kernel's rules decide which one r replaced.
-func (n *Namespace) putBack(r *netlink.Route, old []netlink.Route) error {
+// restoreRoutes deletes r and adds the missing ones of the old routes. The kernel's rules decide which one r replaced.
+func (n *Namespace) restoreRoutes(r *netlink.Route, old []netlink.Route) error {
 	errs := []error{n.conn.DelRoute(r)}
 	for _, h := range slices.Backward(old) {
 		errs = append(errs, unlessGone(unlessThere(n.conn.AddRouteBeside(writable(h)))))

@@ -13,7 +13,7 @@ import (
 )
 
 // Verify compares an interface of the namespace at path netns with its wanted state: both ends
-// are switched on, it has the addresses without a duplicate on the link, and the namespace has
+// are up, it has the addresses without a duplicate on the link, and the namespace has
 // routes to the destinations. The error lists every fault.
 //
 // Verify tolerates the changes of later plugins: the MAC address, the MTU, further addresses
@@ -34,7 +34,7 @@ func Verify(ctx context.Context, netns, ifName string, addrs, routes []netip.Pre
 	if err != nil {
 		return err
 	}
-	return errors.Join(verifyLink(facts(link)), n.verifyAddresses(link, addrs), n.verifyRoutes(ifName, routes))
+	return errors.Join(verifyLink(linkOf(link)), n.verifyAddresses(link, addrs), n.verifyRoutes(ifName, routes))
 }
 
 func verifyLink(link Link) error {

@@ -14,7 +14,7 @@ import (
 // Config is the configuration of a network, with the keys of the reference plugin.
 type Config struct {
 	// SNAT gives connections whose answers would not come back through the node an address of the node: those that
-	// the container, its neighbours or the node itself at 127.0.0.1 make. The node cannot reach containers at ::1.
+	// the container, its neighbors or the node itself at 127.0.0.1 make. The node cannot reach containers at ::1.
 	// Default: true.
 	SNAT *bool `json:"snat"`
 
@@ -136,7 +136,7 @@ func (m PortMapping) address() (netip.Addr, error) {
 
 // at returns the addresses in all, which are of one family, to which the mapping
 // applies.
-func (m PortMapping) at(all region) region {
+func (m PortMapping) at(all addrSet) addrSet {
 	addr, err := m.address()
 	switch {
 	case err != nil || addr.IsValid() && len(all) > 0 && addr.Is4() != all[0].First.Is4():
@@ -160,9 +160,9 @@ func (c Config) target(container netip.Prefix) (nat.Target, error) {
 	t := nat.Target{Addr: container.Addr()}
 	switch {
 	case c.snat() && c.MasqAll:
-		t.Masquerade = region{f.all}
+		t.Masquerade = addrSet{f.all}
 	case c.snat():
-		t.Masquerade = region{nat.RangeOf(container), f.loopback}
+		t.Masquerade = addrSet{nat.RangeOf(container), f.loopback}
 	}
 	t.Ports = c.mappings(from, at)
 	return t, nil
@@ -170,12 +170,12 @@ func (c Config) target(container netip.Prefix) (nat.Target, error) {
 
 // mappings returns the mappings for packets from some sources to some addresses of the node.
 // Of entries for the same port and address, the first one counts.
-func (c Config) mappings(from, at region) (all []nat.PortMapping) {
+func (c Config) mappings(from, at addrSet) (all []nat.PortMapping) {
 	type place struct {
 		service
 		addr netip.Addr // zero: all
 	}
-	taken, earlier := map[place]bool{}, map[service]region{}
+	taken, earlier := map[place]bool{}, map[service]addrSet{}
 	for _, m := range c.RuntimeConfig.PortMappings {
 		s, here := m.service(), m.at(at)
 		addr, _ := m.address() // here is empty after an error

@@ -95,7 +95,7 @@ func newNode(t testing.TB) *node {
 }
 
 // await waits until an interface answers for its addresses. The kernel completes a link in the background, and gives a
-// neighbour up after three seconds.
+// neighbor up after three seconds.
 func (s *space) await(t testing.TB, link string, addrs ...string) {
 	t.Helper()
 	require.NoError(t, s.Named(link).WaitRunning(t.Context()))

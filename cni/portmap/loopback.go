@@ -19,7 +19,7 @@ const routeLocalnet = "ipv4/conf/route_localnet"
 // It returns "" if no container must be, or if the node does not have a route to it.
 func (n node) loopbackLink(targets []nat.Target) (string, error) {
 	loopback := netip.MustParseAddr("127.0.0.1")
-	here := func(r region) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
+	here := func(r addrSet) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
 	for _, t := range targets {
 		if !t.Addr.Is4() || !here(t.Masquerade) ||
 			!slices.ContainsFunc(t.Ports, func(p nat.PortMapping) bool { return here(p.At) }) {

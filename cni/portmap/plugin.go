@@ -70,7 +70,7 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		return nil, err
 	}
 	warnUnmapped(r, targets)
-	if err := vacate(ctx, r, targets); err != nil {
+	if err := removeStaleMappings(ctx, r, targets); err != nil {
 		return nil, err
 	}
 	if len(targets) == 0 {
@@ -80,9 +80,10 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	return prev, open(r.Config.RulesDir, func(n node) error { return n.publish(ctx, r, targets) })
 }
 
-// vacate removes the mappings of dead containers to the addresses that do not get a mapping; publish does so for the
-// others. Usually it only reads, without the lock. A container without ports also starts if the table cannot be read.
-func vacate(ctx context.Context, r *request, targets []nat.Target) error {
+// removeStaleMappings removes the mappings of dead containers to the addresses that do not get a mapping; publish does
+// so for the others. Usually it only reads, without the lock. A container without ports also starts if the table cannot
+// be read.
+func removeStaleMappings(ctx context.Context, r *request, targets []nat.Target) error {
 	var addrs []netip.Addr
 	for _, ip := range r.PrevResult.IPs {
 		if addr := ip.Address.Addr(); inContainer(r, ip) &&
@@ -94,7 +95,7 @@ func vacate(ctx context.Context, r *request, targets []nat.Target) error {
 		return nil
 	}
 	var occupied bool
-	err := orWithout(open(r.Config.RulesDir, func(n node) (err error) {
+	err := ignoreUnsupported(open(r.Config.RulesDir, func(n node) (err error) {
 		if occupied, err = n.ports.Occupied(owner(r), nil, addrs...); !occupied {
 			return err
 		}
@@ -182,7 +183,7 @@ func warnUnmapped(r *request, targets []nat.Target) {
 }
 
 func del(ctx context.Context, r *request) error {
-	return orWithout(open(r.Config.RulesDir, func(n node) error {
+	return ignoreUnsupported(open(r.Config.RulesDir, func(n node) error {
 		var targets []nat.Target
 		if r.PrevResult != nil && r.Config.Validate() == nil {
 			targets, _ = wanted(r) // fails only for an invalid configuration
@@ -195,7 +196,9 @@ func del(ctx context.Context, r *request) error {
 
 // withdraw is the DEL of a failed ADD.
 func (n node) withdraw(ctx context.Context, r *request) error {
-	return orWithout(n.change(ctx, func() error { return errors.Join(n.ports.DeleteOwn(owner(r)), n.closeLoopback()) }))
+	return ignoreUnsupported(n.change(ctx, func() error {
+		return errors.Join(n.ports.DeleteOwn(owner(r)), n.closeLoopback())
+	}))
 }
 
 // retireUnused keeps a table that still guards an interface.
@@ -206,9 +209,9 @@ func (n node) retireUnused() error {
 	return n.ports.RetireUnused()
 }
 
-// orWithout returns nil for the error of a kernel without nftables: it cannot have
+// ignoreUnsupported returns nil for the error of a kernel without nftables: it cannot have
 // mappings.
-func orWithout(err error) error {
+func ignoreUnsupported(err error) error {
 	if errors.Is(err, errors.ErrUnsupported) {
 		return nil
 	}
@@ -220,7 +223,7 @@ func gc(ctx context.Context, r *request) error {
 	for _, a := range r.Valid {
 		valid = append(valid, nat.Owner{Network: r.Network, ContainerID: a.ContainerID, IfName: a.IfName})
 	}
-	return orWithout(open(r.Config.RulesDir, func(n node) error {
+	return ignoreUnsupported(open(r.Config.RulesDir, func(n node) error {
 		return n.change(ctx, func() error { return errors.Join(n.ports.GC(r.Network, valid...), n.closeLoopback()) })
 	}))
 }
@@ -231,7 +234,7 @@ func gc(ctx context.Context, r *request) error {
 // It switches route_localnet off where the plugin has switched it on. Earlier releases did not note that, so remove the
 // bridge first, or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
 func Cleanup() error {
-	return orWithout(open("", func(n node) error {
+	return ignoreUnsupported(open("", func(n node) error {
 		if err := n.closeLoopback(); err != nil {
 			return err
 		}

@@ -110,7 +110,7 @@ func TestWhere(t *testing.T) {
 	}
 }
 
-// If a neighbour sends packets for 127.0.0.1 to the node, they reach neither a container nor the node's own programs.
+// If a neighbor sends packets for 127.0.0.1 to the node, they reach neither a container nor the node's own programs.
 func TestLoopbackIsForTheNode(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)

@@ -11,7 +11,7 @@ import (
 // TestTraffic reaches a container at ports of its node, from all possible places.
 func TestTraffic(t *testing.T) {
 	t.Parallel()
-	// A filter for bridges sends packets to neighbours without the node's routing, and returns them to their origin only
+	// A filter for bridges sends packets to neighbors without the node's routing, and returns them to their origin only
 	// in hairpin mode.
 	for name, filtered := range map[string]bool{"bridge with a filter": true, "plain bridge": false} {
 		t.Run(name, func(t *testing.T) {

@@ -97,27 +97,15 @@ func Plugin() cni.Plugin[Config] {
 		Type:    "cnikit-ptp",
 		About:   "CNI plugin that routes between a container and its node",
 		Add:     add,
-		Del:     with(func(ctx context.Context, a *pair.Attachment, _ *request) error { return a.Del(ctx, isRouted) }),
-		Check:   check,
-		Status:  with(status),
-		GC:      with(func(ctx context.Context, a *pair.Attachment, r *request) error { return a.GC(ctx, r.Valid) }),
+		Del:     pair.Command(Config.shared, del),
+		Check:   pair.Command(Config.shared, check),
+		Status:  pair.Command(Config.shared, status),
+		GC:      pair.Command(Config.shared, pair.GC[Config]),
 		Timeout: timeout,
 	}
 }
 
 type request = cni.Request[Config]
-
-// with opens the attachment for a command.
-func with(fn func(context.Context, *pair.Attachment, *request) error) func(context.Context, *request) error {
-	return func(ctx context.Context, r *request) error {
-		a, err := pair.For(r, r.Config.shared())
-		if err != nil {
-			return err
-		}
-		defer a.Close()
-		return fn(ctx, a, r)
-	}
-}
 
 func status(ctx context.Context, a *pair.Attachment, _ *request) error {
 	if err := a.CheckReady(); err != nil {
@@ -126,12 +114,14 @@ func status(ctx context.Context, a *pair.Attachment, _ *request) error {
 	return a.Status(ctx)
 }
 
+func del(ctx context.Context, a *pair.Attachment, _ *request) error { return a.Del(ctx, isRouted) }
+
 // isRouted reports whether an interface of the node is not a port of a bridge.
 func isRouted(host netif.Link) bool { return host.Master == 0 }
 
 func add(ctx context.Context, r *request) (result *cni.Result, err error) {
 	pair.WarnTypos[Config](r.Log, r.RawConfig)
-	err = with(func(ctx context.Context, a *pair.Attachment, _ *request) error {
+	err = pair.Command(Config.shared, func(ctx context.Context, a *pair.Attachment, _ *request) error {
 		for _, step := range []func(context.Context) error{
 			a.Enter, a.Allocate, func(ctx context.Context) error { return connect(ctx, a) },
 		} {
@@ -145,10 +135,10 @@ func add(ctx context.Context, r *request) (result *cni.Result, err error) {
 	return result, err
 }
 
-// connect switches the node's end on last: packets do not pass before the container is
+// connect sets the node's end up last: packets do not pass before the container is
 // complete.
 func connect(ctx context.Context, a *pair.Attachment) error {
-	gateways, own := alone(a.Layout.Gateways()), alone(a.Layout.Addresses())
+	gateways, own := hostPrefixes(a.Layout.Gateways()), hostPrefixes(a.Layout.Addresses())
 	if err := a.Plug(a.MTU); err != nil {
 		return err
 	}
@@ -159,7 +149,7 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 		func() error { return a.Forward(ctx, a.HostName()) },
 		func() error { return a.AddRules(ctx) },
 		func() error { return a.Introduce(ctx) },
-		func() error { return switchOn(ctx, a, own) },
+		func() error { return setUp(ctx, a, own) },
 		func() error { return a.Host.WaitRunning(ctx) },
 		func() error { return a.Host.WaitAnswering(ctx, pair.Hosts(gateways)...) },
 		func() error { return a.WaitReachable(ctx) },
@@ -171,8 +161,8 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 	return nil
 }
 
-// switchOn holds the node's lock, because package cni/repair takes a link that is on without its routes for damaged.
-func switchOn(ctx context.Context, a *pair.Attachment, own []netip.Prefix) error {
+// setUp holds the node's lock, because package cni/repair takes a link that is up without its routes as damaged.
+func setUp(ctx context.Context, a *pair.Attachment, own []netip.Prefix) error {
 	unlock, err := a.Node.RLock(ctx)
 	if err != nil {
 		return err
@@ -184,8 +174,8 @@ func switchOn(ctx context.Context, a *pair.Attachment, own []netip.Prefix) error
 	return a.Host.AddRoutes(routesTo(own)...)
 }
 
-// alone returns the addresses without their subnets, without duplicates.
-func alone(prefixes []netip.Prefix) []netip.Prefix {
+// hostPrefixes returns the addresses without their subnets, without duplicates.
+func hostPrefixes(prefixes []netip.Prefix) []netip.Prefix {
 	var all []netip.Prefix
 	for _, p := range prefixes {
 		if one := netip.PrefixFrom(p.Addr(), p.Addr().BitLen()); !slices.Contains(all, one) {
@@ -203,36 +193,34 @@ func routesTo(addrs []netip.Prefix) []netif.Route {
 	return routes
 }
 
-func check(ctx context.Context, r *request) error {
+func check(ctx context.Context, a *pair.Attachment, r *request) error {
 	if err := cni.CheckWith[Config](netif.Verify)(ctx, r); err != nil {
 		return err
 	}
-	return with(func(ctx context.Context, a *pair.Attachment, _ *request) error {
-		host, _, err := a.Ends()
-		if err != nil {
-			return err
-		}
-		if err := checkHost(a.Node.On(host), a.Recorded()); err != nil {
-			return err
-		}
-		return a.Check(ctx)
-	})(ctx, r)
+	host, _, err := a.Ends()
+	if err != nil {
+		return err
+	}
+	if err := checkHost(a.Node.On(host), a.Recorded()); err != nil {
+		return err
+	}
+	return a.Check(ctx)
 }
 
 // checkHost verifies the gateway addresses on the node's end, and the routes through it.
 func checkHost(host netif.Interface, layout pair.Layout) error {
-	addrs, err := pair.GatewaysOf(host, alone(layout.Gateways()))
+	addrs, err := pair.GatewaysOf(host, hostPrefixes(layout.Gateways()))
 	if err != nil {
 		return err
 	}
 	routes, err := host.Routes()
 	errs := []error{err}
-	for _, gateway := range alone(layout.Gateways()) {
+	for _, gateway := range hostPrefixes(layout.Gateways()) {
 		if !slices.Contains(addrs, gateway) {
 			errs = append(errs, fmt.Errorf("%q has lost the gateway address %s", host.Name(), gateway))
 		}
 	}
-	for _, own := range alone(layout.Addresses()) {
+	for _, own := range hostPrefixes(layout.Addresses()) {
 		if !slices.ContainsFunc(routes, func(r netif.Route) bool { return r.Dst == own }) {
 			errs = append(errs, fmt.Errorf("the node has lost the route to %s through %q", own, host.Name()))
 		}

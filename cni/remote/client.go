@@ -21,7 +21,7 @@ type Client struct {
 	// Socket is an absolute path in a directory with mode 0700.
 	Socket string
 
-	// Wait is the time for which a command waits for an agent that is away or not ready. DEL does not
+	// Wait is the time for which a command waits for an agent that is down or not ready. DEL does not
 	// wait. It is also the time that the agent has to answer DEL and STATUS. Default 5 s.
 	Wait time.Duration
 
@@ -52,7 +52,7 @@ func (c Client) Handler() cni.Handler { return service{c, wire.Plugin} }
 
 // IPAM returns an IPAM plugin that gets addresses from the agent. It serves as a built-in delegate, or as
 // an executable for plugins of other projects. In cni/bridge, give it the type cnikit-ipam: for unknown
-// types that plugin switches the link on before it asks for addresses.
+// types that plugin sets the link up before it asks for addresses.
 func (c Client) IPAM() cni.Handler { return service{c, wire.IPAM} }
 
 // Notices returns a chained plugin that reports attachments to the agent. As the delegate in the key

@@ -5,7 +5,7 @@
 //
 //	cni.Main(remote.Handler("/var/lib/example/agent/agent.sock"))
 //
-// A plugin may also configure the namespaces itself, so that the agent needs fewer rights. It gets
+// A plugin may also configure the namespaces itself, so that the agent needs fewer privileges. It gets
 // addresses from the delegate [Client.IPAM] and the MTU from [Client.WithMTU], and reports attachments
 // to the delegate [Client.Notices].
 //

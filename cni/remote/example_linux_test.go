@@ -12,7 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni/remote"
 )
 
-// The agent is away: the runtime has to repeat the ADD, but it can delete containers.
+// The agent is down: the runtime has to repeat the ADD, but it can delete containers.
 func Example() {
 	dir, _ := os.MkdirTemp("", "agent")
 	defer os.RemoveAll(dir)

@@ -19,14 +19,14 @@ import (
 
 // These errors follow the words "the node agent".
 var (
-	errAway    = errors.New("is away")
-	errLater   = errors.New("is not ready")
-	errLost    = errors.New("did not answer") // a handler may have run
-	errUnknown = errors.New("does not have the service")
+	errAgentDown = errors.New("is away")
+	errLater     = errors.New("is not ready")
+	errLost      = errors.New("did not answer") // a handler may have run
+	errUnknown   = errors.New("does not have the service")
 )
 
 func unserved(err error) bool {
-	return errors.Is(err, errAway) || errors.Is(err, errLater) || errors.Is(err, errLost)
+	return errors.Is(err, errAgentDown) || errors.Is(err, errLater) || errors.Is(err, errLost)
 }
 
 // exchange sends a request on a connection of its own. The agent cancels the handler when the connection
@@ -44,7 +44,7 @@ func (c Client) exchange(ctx context.Context, r wire.Request) ([]byte, error) {
 		return nil, err
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w (%w)", errAway, err)
+		return nil, fmt.Errorf("%w (%w)", errAgentDown, err)
 	}
 	defer conn.Close()                          //nolint:errcheck // the answer counts
 	_ = conn.SetDeadline(time.Now().Add(limit)) // fails only after Close

@@ -159,7 +159,7 @@ func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result,
 		why = n.records.Write(record)
 	}
 	if why == nil {
-		_, why = n.passage(record)
+		_, why = n.agentReason(record)
 	}
 	if why != nil {
 		return r.PrevResult, n.wait(ctx, why)
@@ -167,7 +167,7 @@ func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result,
 	if n.offer(ctx) == nil {
 		return r.PrevResult, nil
 	}
-	p, why := n.passage(record) // the agent may have closed the namespace meanwhile
+	p, why := n.agentReason(record) // the agent may have closed the namespace meanwhile
 	switch {
 	case why != nil:
 		return r.PrevResult, n.wait(ctx, why)
@@ -177,8 +177,8 @@ func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result,
 	return r.PrevResult, n.alone(ctx, p)
 }
 
-// passage returns the reason why a pod needs the agent, if it does.
-func (n notice) passage(r wire.Record) (Passage, error) {
+// agentReason returns the reason why a pod needs the agent, if it does.
+func (n notice) agentReason(r wire.Record) (Passage, error) {
 	gate, err := ReadGate(n.client.Socket)
 	if err != nil {
 		return Passage{}, err
@@ -194,7 +194,7 @@ func (n notice) passage(r wire.Record) (Passage, error) {
 }
 
 func (n notice) wait(ctx context.Context, why error) error {
-	if _, err := n.client.insist(ctx, n.request); err != nil {
+	if _, err := n.client.retry(ctx, n.request); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "the pod waits for the node agent (%v): %v",
 			why, n.client.explain(cni.CommandAdd, err))
 	}

@@ -64,7 +64,7 @@ func (s service) forward(ctx context.Context, inv cni.Invocation) ([]byte, error
 	if inv.Command == cni.CommandDel {
 		return nil, c.del(ctx, r)
 	}
-	out, err := c.insist(ctx, r)
+	out, err := c.retry(ctx, r)
 	return out, c.explain(inv.Command, err)
 }
 
@@ -106,12 +106,12 @@ func (c Client) del(ctx context.Context, r wire.Request) error {
 	return nil
 }
 
-// insist repeats a request while it is certain that no handler has got it, for c.Wait at most.
-func (c Client) insist(ctx context.Context, r wire.Request) ([]byte, error) {
+// retry repeats a request while it is certain that no handler has got it, for c.Wait at most.
+func (c Client) retry(ctx context.Context, r wire.Request) ([]byte, error) {
 	end := time.Now().Add(c.Wait)
 	for pause := firstPause; ; pause = min(2*pause, mostPause) {
 		out, err := c.exchange(ctx, r)
-		if !errors.Is(err, errAway) && !errors.Is(err, errLater) || time.Until(end) <= 0 {
+		if !errors.Is(err, errAgentDown) && !errors.Is(err, errLater) || time.Until(end) <= 0 {
 			return out, err
 		}
 		if !wait.Sleep(ctx, min(pause, time.Until(end))) {
@@ -120,7 +120,7 @@ func (c Client) insist(ctx context.Context, r wire.Request) ([]byte, error) {
 	}
 }
 
-// explain adds the code and a remedy to an error that is not the answer of a handler.
+// explain adds the code and a fix to an error that is not the answer of a handler.
 func (c Client) explain(command cni.Command, err error) error {
 	code, fix := cni.CodeTryAgain, "; see whether the agent runs on this node, and its log"
 	switch {
@@ -128,7 +128,7 @@ func (c Client) explain(command cni.Command, err error) error {
 		code, fix = cni.CodeInvalidConfig, "; switch the service on in the agent, or update the agent"
 	case errors.Is(err, wire.ErrUntrusted):
 		code, fix, err = cni.CodeInvalidConfig, "", fmt.Errorf("is refused: %w", err)
-	case errors.Is(err, errAway) && command == cni.CommandAdd:
+	case errors.Is(err, errAgentDown) && command == cni.CommandAdd:
 		fix += "; if it was uninstalled, install it again or remove its network " +
 			"(with cnikit's chart: uninstall=true, see docs/install.md#remove-it)"
 	case !unserved(err):

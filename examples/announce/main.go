@@ -1,5 +1,5 @@
 // Command announce is a whole CNI plugin that enters the container. Behind a plugin that
-// gives the container its addresses, it announces them, so that neighbours forget who had
+// gives the container its addresses, it announces them, so that neighbors forget who had
 // them before.
 package main
 

@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// A neighbour with the MAC address of an earlier container in its cache reaches the new container.
+// A neighbor with the MAC address of an earlier container in its cache reaches the new container.
 func TestNeighboursForget(t *testing.T) {
 	cnitest.Need(t, "veth")
 	node, onNode := open(t)

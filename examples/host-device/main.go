@@ -68,7 +68,7 @@ func (c config) selector() (match func(netif.Link) bool, key string, err error) 
 	return nil, "", cni.Errorf(cni.CodeInvalidConfig, "set exactly one of device, hwaddr, kernelpath and pciBusID")
 }
 
-// below selects the interfaces of a device in /sys. A virtio card has them one directory further down.
+// below selects the interfaces of a device in /sys. A virtio NIC has them one directory further down.
 func below(device string) func(netif.Link) bool {
 	indexes := map[string]bool{}
 	for _, pattern := range []string{"net/*/ifindex", "virtio*/net/*/ifindex"} {

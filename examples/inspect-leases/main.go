@@ -89,7 +89,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
-	if err := s.judge(ctx, orphan.Network{Name: n.name, Plugin: n.plugin, Subnets: n.subnets, Grace: o.grace},
+	if err := s.classify(ctx, orphan.Network{Name: n.name, Plugin: n.plugin, Subnets: n.subnets, Grace: o.grace},
 		live); err != nil {
 		return err
 	}
@@ -100,7 +100,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 }
 
 // settle releases the orphans if -delete is set, and prints the outcome.
-func (o options) settle(ctx context.Context, n *network, s *survey, stdout io.Writer) error {
+func (o options) settle(ctx context.Context, n *network, s *report, stdout io.Writer) error {
 	var text string
 	if young := len(s.pick(orphan.Young)); young > 0 {
 		text = fmt.Sprintf("\n%s of no attachment %s younger than %s (-grace) and %s left alone\n",

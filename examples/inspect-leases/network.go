@@ -93,8 +93,8 @@ func openConfig(name, pluginType string, c plugin.Config) (*network, error) {
 }
 
 // inspect reads the leases.
-func (n *network) inspect(ctx context.Context) (*survey, error) {
-	s := &survey{network: n.name, dir: n.dir}
+func (n *network) inspect(ctx context.Context) (*report, error) {
+	s := &report{network: n.name, dir: n.dir}
 	var err error
 	if s.usage, err = n.pool.Usage(ctx); err != nil {
 		return nil, err

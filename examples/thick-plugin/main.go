@@ -1,5 +1,5 @@
 // Command thick-plugin is a CNI plugin that runs wholly in a node agent, the program thick-agent. The
-// executable only passes commands on, and queues DELs while the agent is away. README.md lists the rights
+// executable only passes commands on, and queues DELs while the agent is down. README.md lists the privileges
 // that the agent needs.
 package main
 

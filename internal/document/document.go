@@ -72,7 +72,7 @@ func Parse(data []byte) (json.RawMessage, error) {
 	return value, err
 }
 
-// hint returns the remedy for a frequent mistake, given the position of the first invalid byte.
+// hint returns the fix for a frequent mistake, given the position of the first invalid byte.
 func hint(text []byte, at int) string {
 	r, _ := utf8.DecodeRune(text[at:])
 	switch {

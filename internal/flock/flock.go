@@ -52,7 +52,7 @@ func InPlace(f *os.File) bool {
 	return err == nil && os.SameFile(opened, named)
 }
 
-// poll retries, because a wait for flock in the kernel cannot be cancelled. A long wait polls up to 16 times
+// poll retries, because a wait for flock in the kernel cannot be canceled. A long wait polls up to 16 times
 // less often, because hundreds of waiters would otherwise take the processor from the holder.
 func poll(ctx context.Context, pause time.Duration, open func() (*os.File, error), how int) (*os.File, error) {
 	began := time.Now()

@@ -54,7 +54,7 @@ type watcher struct {
 type watchedFile struct {
 	path    string
 	changed func()
-	seen    *trace // nil: not checked yet
+	seen    *fileStamp // nil: not checked yet
 }
 
 // arm watches the existing directories, and returns the time until the next check.
@@ -68,7 +68,7 @@ func (w *watcher) arm() time.Duration {
 		}
 	}
 	if err != nil || w.denied != "" {
-		w.doubt()
+		w.invalidate()
 	}
 	w.report(err)
 	if err != nil {
@@ -144,7 +144,7 @@ func (w *watcher) armDir(path string) (string, error) {
 		return "", err
 	}
 	w.dirs[path] = info
-	w.doubt()
+	w.invalidate()
 	return path, nil
 }
 
@@ -167,15 +167,15 @@ func (w *watcher) report(err error) {
 // compare calls the functions of changed files.
 func (w *watcher) compare() {
 	for _, f := range w.files {
-		if now := look(f.path); f.seen == nil || !now.equal(*f.seen) {
+		if now := stampOf(f.path); f.seen == nil || !now.equal(*f.seen) {
 			f.seen = &now
 			f.changed()
 		}
 	}
 }
 
-// doubt makes the next comparison call all functions: a file may have been created and deleted.
-func (w *watcher) doubt() {
+// invalidate makes the next comparison call all functions: a file may have been created and deleted.
+func (w *watcher) invalidate() {
 	for _, f := range w.files {
 		f.seen = nil
 	}
@@ -198,25 +198,25 @@ func (w *watcher) wait(ctx context.Context, interval time.Duration) bool {
 			return true
 		case err := <-errs:
 			w.log.Debug("events of files were lost", "error", err)
-			w.doubt()
+			w.invalidate()
 			return true
 		case e := <-events:
-			if w.judge(filepath.Clean(e.Name)) {
+			if w.dispatch(filepath.Clean(e.Name)) {
 				return true
 			}
 		}
 	}
 }
 
-// judge calls the functions of files that an event of that name may affect, and reports whether it affects a directory
-// on the path to a file.
-func (w *watcher) judge(name string) (moved bool) {
+// dispatch calls the functions of files that an event of that name may affect, and reports whether it affects a
+// directory on the path to a file.
+func (w *watcher) dispatch(name string) (moved bool) {
 	f, known := w.names[name]
 	switch {
 	case f != nil:
 		f.seen = nil // a change need not be visible in the file's information
 	case known:
-		w.doubt()
+		w.invalidate()
 	}
 	if known || w.linked[filepath.Dir(name)] {
 		w.compare()
@@ -231,16 +231,18 @@ func (w *watcher) close() {
 }
 
 // A trace is the information about a file without its content: the entry in its directory, and the target of the entry.
-type trace struct{ entry, target fs.FileInfo }
+type fileStamp struct{ entry, target fs.FileInfo }
 
-func look(path string) trace {
-	var t trace
+func stampOf(path string) fileStamp {
+	var t fileStamp
 	t.entry, _ = os.Lstat(path) // nil: missing
 	t.target, _ = os.Stat(path)
 	return t
 }
 
-func (t trace) equal(o trace) bool { return sameInfo(t.entry, o.entry) && sameInfo(t.target, o.target) }
+func (t fileStamp) equal(o fileStamp) bool {
+	return sameInfo(t.entry, o.entry) && sameInfo(t.target, o.target)
+}
 
 func sameInfo(a, b fs.FileInfo) bool {
 	if a == nil || b == nil {

@@ -29,7 +29,7 @@
 // systems than Linux, in a directory of another user, who alone may set its time, on a full
 // file system, and while a file of the directory cannot be read.
 //
-// Changes by a writer that honours the lock are always detected. A change by a writer that
+// Changes by a writer that honors the lock are always detected. A change by a writer that
 // ignores it can be missed between two system calls; the next garbage collection detects it.
 // Garbage collection also detects a file whose text was changed in place, unless its lease is
 // read before.

@@ -27,7 +27,7 @@ func (t *tx) Get(addr netip.Addr) (ipam.Owner, bool, error) {
 func (t *tx) Owned(o ipam.Owner) (owned []ipam.Reservation, err error) {
 	var asked bool
 	var unknown error
-	err = t.ask(func(x *index.Index) error {
+	err = t.query(func(x *index.Index) error {
 		addrs, err := x.Owned(o.ContainerID)
 		if err != nil {
 			return err
@@ -55,8 +55,8 @@ func (t *tx) Owned(o ipam.Owner) (owned []ipam.Reservation, err error) {
 	return owned, errors.Join(err, unknown)
 }
 
-// ask runs a query on the index, and again on a new index if the answer is wrong.
-func (t *tx) ask(question func(x *index.Index) error) error {
+// query runs a query on the index, and again on a new index if the answer is wrong.
+func (t *tx) query(question func(x *index.Index) error) error {
 	x, err := t.index()
 	if err != nil {
 		return err
@@ -144,7 +144,7 @@ func (t *tx) Last(set int) (netip.Addr, error) {
 
 // Count implements [ipam.ReadTx].
 func (t *tx) Count(first, last netip.Addr) (n uint64, err error) {
-	err = t.ask(func(x *index.Index) (err error) {
+	err = t.query(func(x *index.Index) (err error) {
 		n, err = x.Count(first, last)
 		return err
 	})
@@ -156,7 +156,7 @@ func (t *tx) NextFree(first, last netip.Addr, rested time.Time) (addr netip.Addr
 	if t.store.rest <= 0 {
 		rested = time.Time{}
 	}
-	err = t.ask(func(x *index.Index) (err error) {
+	err = t.query(func(x *index.Index) (err error) {
 		addr, err = x.NextFree(first, last, rested, time.Now())
 		return err
 	})
@@ -168,7 +168,7 @@ func (t *tx) Resting(first, last netip.Addr, rested time.Time) (n uint64, oldest
 	if t.store.rest <= 0 {
 		return 0, time.Time{}, nil
 	}
-	err = t.ask(func(x *index.Index) (err error) {
+	err = t.query(func(x *index.Index) (err error) {
 		n, oldest, err = x.Resting(first, last, rested, time.Now())
 		return err
 	})

@@ -95,8 +95,8 @@ func unread(err error) bool {
 	return err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, errNoRecord)
 }
 
-// starved reports whether the process or the system lacks resources to read any file.
-func starved(err error) bool {
+// outOfResources reports whether the process or the system lacks resources to read any file.
+func outOfResources(err error) bool {
 	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) || errors.Is(err, syscall.ENOMEM)
 }
 

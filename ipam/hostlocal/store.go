@@ -128,7 +128,7 @@ func (s *Store) Update(ctx context.Context, fn func(ipam.Tx) error) error {
 		return err
 	}
 	if syncErr := t.sync(); syncErr != nil {
-		return errors.Join(err, fmt.Errorf("sync leases: %w", syncErr), s.takeBack(ctx, t.reserved))
+		return errors.Join(err, fmt.Errorf("sync leases: %w", syncErr), s.rollBack(ctx, t.reserved))
 	}
 	return err
 }
@@ -146,15 +146,15 @@ func (s *Store) update(ctx context.Context, fn func(ipam.Tx) error) (*tx, error)
 	return t, err
 }
 
-// takeBackTime limits the wait for the lock in takeBack.
-const takeBackTime = 10 * time.Second
+// rollbackTimeout limits the wait for the lock in takeBack.
+const rollbackTimeout = 10 * time.Second
 
-// takeBack releases reservations that are not durable, even if ctx has ended.
-func (s *Store) takeBack(ctx context.Context, reserved []ipam.Reservation) error {
+// rollBack releases reservations that are not durable, even if ctx has ended.
+func (s *Store) rollBack(ctx context.Context, reserved []ipam.Reservation) error {
 	if len(reserved) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), takeBackTime)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), rollbackTimeout)
 	defer cancel()
 	_, err := s.update(ctx, func(t ipam.Tx) (err error) {
 		for _, r := range reserved {
@@ -219,7 +219,7 @@ func (s *Store) Stale(ctx context.Context) (stale []ipam.Reservation, err error)
 		return nil, fmt.Errorf("find stale leases: %w", err)
 	}
 	err = s.view(ctx, func(t *tx) error {
-		return t.ask(func(x *index.Index) error {
+		return t.query(func(x *index.Index) error {
 			stale = nil
 			addrs, err := x.Earlier()
 			if err != nil {
@@ -247,7 +247,7 @@ type Problem struct {
 	Fix     string
 }
 
-// String renders path, reason and remedy.
+// String renders path, reason and fix.
 func (p Problem) String() string { return p.Path + ": " + p.Reason + "; " + p.Fix }
 
 // Damaged returns the invalid entries of the directory, by ascending path: empty files that a

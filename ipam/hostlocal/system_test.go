@@ -16,9 +16,9 @@ import (
 // errCut is the error of every call after the end of the process.
 var errCut = errors.New("the process is dead")
 
-// probe is the host with counters: it counts calls, and dies before one of them. It
+// faultySystem is the host with counters: it counts calls, and dies before one of them. It
 // does not sync; the tests simulate power losses.
-type probe struct {
+type faultySystem struct {
 	host
 	mu       sync.Mutex
 	calls    map[string]int
@@ -38,9 +38,9 @@ type probe struct {
 	unsynced []fs.FileInfo // files whose content a power loss takes
 }
 
-func newProbe() *probe { return &probe{calls: map[string]int{}} }
+func newProbe() *faultySystem { return &faultySystem{calls: map[string]int{}} }
 
-func (p *probe) see(name string) error {
+func (p *faultySystem) see(name string) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.calls[name]++
@@ -56,7 +56,7 @@ func (p *probe) see(name string) error {
 }
 
 // change is see for calls that change the directory.
-func (p *probe) change(name string) error {
+func (p *faultySystem) change(name string) error {
 	if err := p.see(name); err != nil {
 		return err
 	}
@@ -70,30 +70,30 @@ func (p *probe) change(name string) error {
 	return nil
 }
 
-func (p *probe) reset() { p.calls, p.order, p.leases, p.changes = map[string]int{}, nil, 0, 0 }
+func (p *faultySystem) reset() { p.calls, p.order, p.leases, p.changes = map[string]int{}, nil, 0, 0 }
 
-func (p *probe) total() (n int) {
+func (p *faultySystem) total() (n int) {
 	for c := range maps.Values(p.calls) {
 		n += c
 	}
 	return n
 }
 
-func (p *probe) Stat(path string) (fs.FileInfo, error) {
+func (p *faultySystem) Stat(path string) (fs.FileInfo, error) {
 	if err := p.see("stat"); err != nil {
 		return nil, err
 	}
 	return p.host.Stat(path)
 }
 
-func (p *probe) Lstat(path string) (fs.FileInfo, error) {
+func (p *faultySystem) Lstat(path string) (fs.FileInfo, error) {
 	if err := p.see("lstat"); err != nil {
 		return nil, err
 	}
 	return p.host.Lstat(path)
 }
 
-func (p *probe) ReadFile(path string) ([]byte, error) {
+func (p *faultySystem) ReadFile(path string) ([]byte, error) {
 	if err := p.see("read"); err != nil {
 		return nil, err
 	}
@@ -103,14 +103,14 @@ func (p *probe) ReadFile(path string) ([]byte, error) {
 	return p.host.ReadFile(path)
 }
 
-func (p *probe) Names(dir string) ([]string, error) {
+func (p *faultySystem) Names(dir string) ([]string, error) {
 	if err := p.see("list"); err != nil {
 		return nil, err
 	}
 	return p.host.Names(dir)
 }
 
-func (p *probe) MakeDir(dir string, mode fs.FileMode) error {
+func (p *faultySystem) MakeDir(dir string, mode fs.FileMode) error {
 	if info, err := p.host.Stat(dir); err == nil && info.IsDir() {
 		return p.see("mkdir")
 	}
@@ -120,7 +120,7 @@ func (p *probe) MakeDir(dir string, mode fs.FileMode) error {
 	return p.host.MakeDir(dir, mode)
 }
 
-func (p *probe) Link(from, to string) error {
+func (p *faultySystem) Link(from, to string) error {
 	if err := p.change("link"); err != nil {
 		return err
 	}
@@ -130,7 +130,7 @@ func (p *probe) Link(from, to string) error {
 	return p.host.Link(from, to)
 }
 
-func (p *probe) Rename(from, to string) error {
+func (p *faultySystem) Rename(from, to string) error {
 	if err := p.change("rename"); err != nil {
 		return err
 	}
@@ -140,14 +140,14 @@ func (p *probe) Rename(from, to string) error {
 	return p.host.Rename(from, to)
 }
 
-func (p *probe) Remove(path string) error {
+func (p *faultySystem) Remove(path string) error {
 	if err := p.change("remove"); err != nil {
 		return err
 	}
 	return p.host.Remove(path)
 }
 
-func (p *probe) Touch(dir string, at time.Time) error {
+func (p *faultySystem) Touch(dir string, at time.Time) error {
 	if err := p.change("touch"); err != nil {
 		return err
 	}
@@ -160,9 +160,9 @@ func (p *probe) Touch(dir string, at time.Time) error {
 	return p.host.Touch(dir, at)
 }
 
-func (p *probe) SyncDir(string) error { return p.sync("syncdir") }
+func (p *faultySystem) SyncDir(string) error { return p.sync("syncdir") }
 
-func (p *probe) sync(name string) error {
+func (p *faultySystem) sync(name string) error {
 	if p.onSync != nil {
 		p.onSync()
 	}
@@ -170,7 +170,7 @@ func (p *probe) sync(name string) error {
 }
 
 // losePower empties the files of a directory that were written and not synced.
-func (p *probe) losePower(dir string) {
+func (p *faultySystem) losePower(dir string) {
 	names, _ := p.host.Names(dir)
 	for _, name := range names {
 		path := filepath.Join(dir, name)
@@ -184,7 +184,7 @@ func sameFile(a fs.FileInfo) func(fs.FileInfo) bool {
 	return func(b fs.FileInfo) bool { return os.SameFile(a, b) }
 }
 
-func (p *probe) Open(path string, flag int, mode fs.FileMode) (handle, error) {
+func (p *faultySystem) Open(path string, flag int, mode fs.FileMode) (handle, error) {
 	see := p.see
 	if flag&os.O_CREATE != 0 {
 		see = p.change
@@ -196,23 +196,23 @@ func (p *probe) Open(path string, flag int, mode fs.FileMode) (handle, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &probed{h, p}, nil
+	return &faultyHandle{h, p}, nil
 }
 
-// probed is a handle with counters.
-type probed struct {
+// faultyHandle is a handle with counters.
+type faultyHandle struct {
 	handle
-	p *probe
+	p *faultySystem
 }
 
-func (h *probed) ReadAt(b []byte, off int64) (int, error) {
+func (h *faultyHandle) ReadAt(b []byte, off int64) (int, error) {
 	if err := h.p.see("pread"); err != nil {
 		return 0, err
 	}
 	return h.handle.ReadAt(b, off)
 }
 
-func (h *probed) WriteAt(b []byte, off int64) (int, error) {
+func (h *faultyHandle) WriteAt(b []byte, off int64) (int, error) {
 	if err := h.p.change("pwrite"); err != nil {
 		if h.p.half && h.p.changes == h.p.cut {
 			_, _ = h.handle.WriteAt(b[:len(b)/2], off)
@@ -223,7 +223,7 @@ func (h *probed) WriteAt(b []byte, off int64) (int, error) {
 	return h.handle.WriteAt(b, off)
 }
 
-func (h *probed) Sync() error {
+func (h *faultyHandle) Sync() error {
 	err := h.p.sync("fsync")
 	if err == nil {
 		h.note(true)
@@ -231,7 +231,7 @@ func (h *probed) Sync() error {
 	return err
 }
 
-func (h *probed) note(synced bool) {
+func (h *faultyHandle) note(synced bool) {
 	info, _ := h.handle.(*os.File).Stat()
 	h.p.mu.Lock()
 	defer h.p.mu.Unlock()
@@ -241,7 +241,7 @@ func (h *probed) note(synced bool) {
 	}
 }
 
-func (h *probed) Close() error {
+func (h *faultyHandle) Close() error {
 	_ = h.p.see("close")
 	return h.handle.Close()
 }

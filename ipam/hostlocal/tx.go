@@ -235,7 +235,7 @@ func (t *tx) replaceIndex(image []byte) error {
 
 // scan builds an index in memory by reading every file.
 func (t *tx) scan() (*index.Index, error) {
-	seen, err := t.look()
+	seen, err := t.scanFiles()
 	if err != nil {
 		return nil, err
 	}
@@ -245,15 +245,15 @@ func (t *tx) scan() (*index.Index, error) {
 	return index.Build(seen.leases, seen.torn, t.onDisk(), t.node)
 }
 
-// sight is the result of reading every address file.
-type sight struct {
+// scanResult is the result of reading every address file.
+type scanResult struct {
 	leases []index.Lease // by ascending address
 	torn   time.Time     // time at which the first young empty file counts as torn
 	unread bool          // some files could not be read this time
 }
 
-// look reads every address file.
-func (t *tx) look() (s sight, err error) {
+// scanFiles reads every address file.
+func (t *tx) scanFiles() (s scanResult, err error) {
 	names, err := t.names()
 	if err != nil {
 		return s, err
@@ -264,7 +264,7 @@ func (t *tx) look() (s sight, err error) {
 			continue
 		}
 		r, err := t.read(name)
-		if starved(err) {
+		if outOfResources(err) {
 			return s, err
 		}
 		if errors.Is(err, fs.ErrNotExist) || err == nil && r.torn() {

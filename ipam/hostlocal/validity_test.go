@@ -17,9 +17,9 @@ import (
 	"github.com/cnikit/cnikit/ipam"
 )
 
-// watched returns a store with a probe that counts calls, with leases of one, two and
+// watched returns a store with a system that counts calls, with leases of one, two and
 // three.
-func watched(t *testing.T, o Options) (*Store, *ipam.Pool, *probe) {
+func watched(t *testing.T, o Options) (*Store, *ipam.Pool, *faultySystem) {
 	t.Helper()
 	s, err := New(filepath.Join(fastDir(t), "networks"), "net", o)
 	require.NoError(t, err)
@@ -45,7 +45,7 @@ func has(t *testing.T, p *ipam.Pool, id string) string {
 }
 
 // requireKept checks that the index is valid, by a query for an unknown owner.
-func requireKept(t *testing.T, p *ipam.Pool, eyes *probe) {
+func requireKept(t *testing.T, p *ipam.Pool, eyes *faultySystem) {
 	t.Helper()
 	eyes.reset()
 	require.Empty(t, has(t, p, "unknown"))

@@ -200,7 +200,7 @@ func (m *model) retain(valid []ipam.Owner) {
 	}
 }
 
-// usage returns the figures of each range of a set, and the addresses outside of all.
+// usage returns the counts of each range of a set, and the addresses outside of all.
 func (m *model) usage(s sets) (figures [][]ipam.Figures, outside []netip.Addr) {
 	inside := map[netip.Addr]bool{}
 	for set, ranges := range s {

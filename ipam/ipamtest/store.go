@@ -431,7 +431,7 @@ func checkViewWaits(ctx context.Context, s ipam.Store) error {
 	return failsWith("View during an update, whose context ends,", err, context.DeadlineExceeded)
 }
 
-// wait is the time after which a call that waits for the lock is cancelled.
+// wait is the time after which a call that waits for the lock is canceled.
 const wait = 20 * time.Millisecond
 
 // during makes a call during an update. It returns whether the call got the lock, and its error

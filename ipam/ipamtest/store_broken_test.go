@@ -127,7 +127,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return tx.Reserve(a, o)
 			}
 		},
-		"release/frees the owner's address": func(s *brokenStore) { // and its neighbour
+		"release/frees the owner's address": func(s *brokenStore) { // and its neighbor
 			s.release = func(tx ipam.Tx, a netip.Addr, o ipam.Owner) error {
 				if a == addr("10.1.0.5") {
 					return errors.Join(tx.Release(a, o), tx.Release(a.Next(), o))

@@ -10,7 +10,7 @@ import (
 	"github.com/cnikit/cnikit/ipam/orphan"
 )
 
-// Judge looks at the host only for an attachment that is neither listed nor young, so this example needs no rights.
+// Judge looks at the host only for an attachment that is neither listed nor young, so this example needs no privileges.
 func Example() {
 	network := orphan.Network{Name: "pods", Plugin: "bridge", Grace: 10 * time.Minute}
 	attachments := []orphan.Attachment{

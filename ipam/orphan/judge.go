@@ -70,12 +70,12 @@ func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict,
 	const settling, pause = 5 * time.Second, 250 * time.Millisecond
 	open := func(v Verdict) bool { return v.State == Unknown }
 	for deadline := time.Now().Add(settling); slices.ContainsFunc(verdicts, open); {
-		seen, err := look(n)
+		seen, err := scan(n)
 		if err != nil {
 			return nil, fmt.Errorf("look at the interfaces of containers: %w; "+
 				"run this as root in the host's PID and network namespaces", err)
 		}
-		seen.judge(attachments, verdicts)
+		seen.classify(attachments, verdicts)
 		if !slices.ContainsFunc(verdicts, open) || time.Now().After(deadline) {
 			break
 		}
@@ -91,16 +91,16 @@ func (n Network) paired() bool {
 	return slices.Contains([]string{"bridge", "ptp", "cnikit-bridge", "cnikit-ptp"}, n.Plugin)
 }
 
-// sight is the result of one look at the host.
-type sight struct {
+// scanResult is the result of one scan of the host.
+type scanResult struct {
 	addresses map[netip.Addr]string // the namespace with each address
 	// the host's interface of each attachment of the network, also under its container alone
 	marks  map[ipam.Owner]string
 	hidden string // an interface of the host whose other end was not found
 }
 
-// judge sets the verdicts that are still unknown.
-func (s sight) judge(attachments []Attachment, verdicts []Verdict) {
+// classify sets the verdicts that are still unknown.
+func (s scanResult) classify(attachments []Attachment, verdicts []Verdict) {
 	alive := map[string]string{} // by container
 	for _, a := range attachments {
 		for _, addr := range a.Addresses {

@@ -139,7 +139,7 @@ func TestAddRequested(t *testing.T) {
 	})
 }
 
-// An invalid configuration is refused with key, value, reason and remedy, by every
+// An invalid configuration is refused with key, value, reason and fix, by every
 // command except the cleaning ones, and leaves no files.
 func TestConfigRefused(t *testing.T) {
 	for want, c := range map[string]struct{ ipam, other string }{
@@ -320,7 +320,7 @@ func TestAddRefused(t *testing.T) {
 	})
 }
 
-// An ADD that is cancelled afterwards releases its own addresses, but not the earlier
+// An ADD that is canceled afterwards releases its own addresses, but not the earlier
 // ones of the owner.
 func TestAddUndo(t *testing.T) {
 	for before, want := range map[string]string{

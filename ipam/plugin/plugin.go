@@ -382,7 +382,7 @@ func (c Config) withPool(network string, visit func(*ipam.Pool) error) error {
 
 // checkFamilies refuses more addresses than a result of the request's version can contain: before
 // 0.3.0, one of each family. The error has the text of host-local, because some plugins that
-// delegate to it compare the text; the remedy is logged.
+// delegate to it compare the text; the fix is logged.
 func checkFamilies(r *cni.Request[Config], sets []ipam.RangeSet) error {
 	if r.CNIVersion != "0.1.0" && r.CNIVersion != "0.2.0" {
 		return nil

@@ -220,7 +220,7 @@ func TestStatus(t *testing.T) {
 	assert.ErrorContains(t, err, "net/lock is not a regular file; remove it")
 }
 
-// A cancelled query does not report a state of the addresses.
+// A canceled query does not report a state of the addresses.
 func TestStatusCancelled(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	n := newNetwork(t)

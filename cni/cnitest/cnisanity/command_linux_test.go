@@ -76,7 +76,7 @@ func (i installed) run(t *testing.T, change func(*exec.Cmd), args ...string) ran
 	return got
 }
 
-// withoutRights runs a command without any rights: as another user, or, if only root exists,
+// withoutRights runs a command without any privileges: as another user, or, if only root exists,
 // as in a user namespace, without capabilities.
 func withoutRights(t *testing.T) func(*exec.Cmd) {
 	t.Helper()
@@ -224,7 +224,7 @@ func TestDevices(t *testing.T) {
 }
 
 // TestPluginInAHiddenDirectory checks that the plugin is executed, but does not see its
-// neighbours.
+// neighbors.
 func TestPluginInAHiddenDirectory(t *testing.T) {
 	here := install(t, nil)
 	neighbour := filepath.Join("/tmp", filepath.Base(filepath.Dir(here.dir))+".neighbour")

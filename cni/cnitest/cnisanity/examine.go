@@ -23,7 +23,7 @@ func (o *options) examine(ctx context.Context, t *target, stdout, stderr io.Writ
 	if err := hideMachine(t.Dirs, t.needed()); err != nil {
 		return unable, err
 	}
-	if err := t.possible(); err != nil {
+	if err := t.checkKernel(); err != nil {
 		return unable, err
 	}
 	if err := t.link(); err != nil {
@@ -105,9 +105,9 @@ func completePath() error {
 	return os.Setenv("PATH", path)
 }
 
-// possible returns an error if the kernel lacks a feature that a well-known plugin
+// checkKernel returns an error if the kernel lacks a feature that a well-known plugin
 // needs.
-func (t *target) possible() error {
+func (t *target) checkKernel() error {
 	kinds := map[string][]string{
 		"bridge": {"bridge"}, "cnikit-bridge": {"bridge"}, "macvlan": {"macvlan"}, "ipvlan": {"ipvlan"},
 		"vlan": {"vlan"}, "dummy": {"dummy"}, "vrf": {"vrf"}, "bandwidth": {"ifb"}, "cnikit-bandwidth": {"ifb"},
@@ -119,7 +119,7 @@ func (t *target) possible() error {
 	return nil
 }
 
-// outputs are the destinations of the reports. They are opened before the examination,
+// outputs are the destinations of the reports. They are opened before the run,
 // so that a file that cannot be written is reported at once.
 type outputs struct {
 	text, json, junit io.Writer // nil: not requested
@@ -163,7 +163,7 @@ func (out *outputs) write(r *cnitest.Report, o *options) error {
 	var errs []error
 	if out.text != nil {
 		errs = append(errs, r.WriteText(out.text, cnitest.TextOptions{
-			Color: !o.plain && os.Getenv("NO_COLOR") == "" && terminal(out.text), Verbose: o.verbose, Command: o.again(),
+			Color: !o.plain && os.Getenv("NO_COLOR") == "" && terminal(out.text), Verbose: o.verbose, Command: o.rerunCommand(),
 		}))
 	}
 	if out.json != nil {
@@ -179,8 +179,8 @@ func (out *outputs) write(r *cnitest.Report, o *options) error {
 	return errors.Join(errs...)
 }
 
-// again returns the command line without the options for cases and outputs.
-func (o *options) again() string {
+// rerunCommand returns the command line without the options for cases and outputs.
+func (o *options) rerunCommand() string {
 	words := []string{"cnisanity", "-plugin", o.plugin}
 	for _, f := range []struct{ name, value string }{
 		{"-type", o.typ}, {"-conf", o.conf}, {"-profile", o.profile}, {"-path", o.path.String()}, {"-dir", o.dirs.String()},
@@ -226,7 +226,7 @@ func terminal(w io.Writer) bool {
 	return err == nil && info.Mode()&os.ModeCharDevice != 0 && os.Getenv("TERM") != "dumb"
 }
 
-// progress shows the progress of an examination: on a terminal in one line that is
+// progress shows the progress of a run: on a terminal in one line that is
 // overwritten, otherwise in a new line every few seconds. The kit writes a line before
 // each case.
 type progress struct {

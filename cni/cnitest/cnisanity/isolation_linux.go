@@ -39,11 +39,11 @@ func inside() bool {
 	return found && err == nil && here != outer
 }
 
-// first reports whether this is the first process of a PID namespace, which only starts
+// isInit reports whether this is the first process of a PID namespace, which only starts
 // the command.
-func first() bool { return inside() && strings.HasSuffix(os.Getenv(marker), asFirst) }
+func isInit() bool { return inside() && strings.HasSuffix(os.Getenv(marker), asFirst) }
 
-// unprivileged reports whether the process has rights only in a user namespace.
+// unprivileged reports whether the process has privileges only in a user namespace.
 func unprivileged() bool { return strings.HasPrefix(os.Getenv(marker), asUser+" ") }
 
 // mountNamespace returns the mount namespace of the process.
@@ -123,10 +123,10 @@ func (c child) wait(ctx context.Context, mark string, attr *syscall.SysProcAttr)
 	return unable, fmt.Errorf("examination ended early: %w", err)
 }
 
-// lead is the work of the first process: it mounts /proc for its namespace, and runs the
+// runInit is the work of the first process: it mounts /proc for its namespace, and runs the
 // command there. When it ends, the kernel ends all other processes, including daemons. It
 // does not wait for orphans; there are few, and they end with it.
-func (c child) lead(ctx context.Context) (int, error) {
+func (c child) runInit(ctx context.Context) (int, error) {
 	if err := keepMounts(); err != nil {
 		return unable, err
 	}
@@ -142,21 +142,21 @@ func (c child) lead(ctx context.Context) (int, error) {
 // keepMounts makes later mounts invisible to other namespaces.
 func keepMounts() error {
 	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
-		return fmt.Errorf("keep mounts private: %w\n%s", err, wayOut())
+		return fmt.Errorf("keep mounts private: %w\n%s", err, fixHint())
 	}
 	return nil
 }
 
-// refused explains why the namespaces are not available, with a remedy.
+// refused explains why the namespaces are not available, with a fix.
 func refused(err error) error {
 	if errors.Is(err, unix.ENOSPC) {
 		err = fmt.Errorf("the limit of the kernel is reached: %w", err)
 	}
-	return fmt.Errorf("create namespaces for the plugin: %w\n%s", err, wayOut())
+	return fmt.Errorf("create namespaces for the plugin: %w\n%s", err, fixHint())
 }
 
-// wayOut returns the settings of the kernel that forbid namespaces.
-func wayOut() string {
+// fixHint returns the settings of the kernel that forbid namespaces.
+func fixHint() string {
 	var b strings.Builder
 	for _, setting := range []struct{ name, refuses, allow string }{
 		{"user/max_user_namespaces", "0", "15000"},
@@ -194,7 +194,7 @@ func hideMachine(state, needed []string) error {
 	}
 	for _, dir := range hidden() {
 		if err := hide(dir, needed); err != nil && !errors.Is(err, unix.ENOENT) {
-			return fmt.Errorf("hide %s of this machine: %w\n%s", dir, err, wayOut())
+			return fmt.Errorf("hide %s of this machine: %w\n%s", dir, err, fixHint())
 		}
 	}
 	for _, dir := range state {
@@ -221,7 +221,7 @@ func hideDevices() error {
 	}
 	only := unix.MountAttr{Attr_set: unix.MOUNT_ATTR_RDONLY}
 	if readOnly := unix.MountSetattr(unix.AT_FDCWD, "/sys", unix.AT_RECURSIVE, &only); readOnly != nil && !unprivileged() {
-		return fmt.Errorf("hide /sys of this machine: %w\n%s", errors.Join(err, readOnly), wayOut())
+		return fmt.Errorf("hide /sys of this machine: %w\n%s", errors.Join(err, readOnly), fixHint())
 	}
 	return nil // without root, it is not writable anyway
 }

@@ -19,11 +19,11 @@ func (child) enter(context.Context) (int, error) {
 	return unable, fmt.Errorf("plugins can be examined on Linux only: %w", errors.ErrUnsupported)
 }
 
-func (c child) lead(ctx context.Context) (int, error) { return c.enter(ctx) }
+func (c child) runInit(ctx context.Context) (int, error) { return c.enter(ctx) }
 
 func inside() bool { return false }
 
-func first() bool { return false }
+func isInit() bool { return false }
 
 func unprivileged() bool { return false }
 

@@ -4,7 +4,7 @@
 //	cnisanity -plugin PATH [-conf FILE] [flags]
 //
 // Well-known types need no configuration. The command prints each broken rule, the
-// observation, and the remedy. The exit status is 0 if the plugin meets all "must" rules, 1
+// observation, and the fix. The exit status is 0 if the plugin meets all "must" rules, 1
 // if it does not, 2 if it could not be examined.
 //
 // The plugin runs in network namespaces that are created for it. It sees empty directories
@@ -14,7 +14,7 @@
 // only the processes in its network namespaces are ended.) The plugin shares everything
 // else with the machine: other directories (/etc, /opt), kernel modules, and settings
 // outside net. Root is not needed: without root, the command uses a user namespace, and the
-// plugin has only the rights of the user. Examine an untrusted plugin in this way, or on a
+// plugin has only the privileges of the user. Examine an untrusted plugin in this way, or on a
 // machine of its own.
 //
 // Package cnitest contains the cases, and runs them in a Go test.
@@ -88,8 +88,8 @@ func (o *options) run(ctx context.Context, args []string, stdout, stderr io.Writ
 	switch {
 	case !inside():
 		return again.enter(ctx)
-	case first():
-		return again.lead(ctx)
+	case isInit():
+		return again.runInit(ctx)
 	}
 	return o.examine(ctx, target, stdout, stderr)
 }

@@ -120,7 +120,8 @@ func TestCommandToRunAgain(t *testing.T) {
 	}, nil)
 	require.NoError(t, err)
 	require.Equal(t,
-		`cnisanity -plugin './my plugin' -conf 'it'\''s.conf' -path /a:/b:/c -args 'K=V;L=W' -timeout 3s -strict`, o.again())
+		`cnisanity -plugin './my plugin' -conf 'it'\''s.conf' -path /a:/b:/c -args 'K=V;L=W' -timeout 3s -strict`,
+		o.rerunCommand())
 	require.EqualValues(t, 7, o.seed)
 
 	o, err = parseOptions([]string{"-plugin", "bridge"}, nil)

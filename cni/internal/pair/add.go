@@ -13,7 +13,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// Configure configures the container's interface and switches it on. Packets do not pass until the node's
+// Configure configures the container's interface and sets it up. Packets do not pass until the node's
 // end is on, too.
 func (a *Attachment) Configure() error {
 	if err := a.ignoreRouters(); err != nil {

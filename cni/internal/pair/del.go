@@ -23,7 +23,7 @@ func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool)
 	if host, ok := a.markedEnd(); ok && host.DeleteThen(func() { err = a.release(ctx, addrs) }) == nil {
 		return err
 	}
-	cut, err := a.unplug(served)
+	cut, err := a.deletePair(served)
 	if !cut && !a.netns.Gone {
 		return err
 	}
@@ -41,16 +41,16 @@ func (a *Attachment) markedEnd() (_ netif.Interface, ok bool) {
 // It continues after errors.
 func (a *Attachment) release(ctx context.Context, addrs []netip.Addr) error {
 	err := errors.Join(a.deleteRules(ctx), a.notify.run(ctx, (*cni.Delegate).Del))
-	a.forgetFlows(addrs)
+	a.flushConntrack(addrs)
 	if a.delegate == nil {
 		return err
 	}
 	return errors.Join(err, a.delegate.Del(ctx))
 }
 
-// unplug deletes the pair through any end that exists. cut is true if the container has
+// deletePair deletes the pair through any end that exists. cut is true if the container has
 // certainly lost the link, even if err is not nil.
-func (a *Attachment) unplug(served func(netif.Link) bool) (cut bool, err error) {
+func (a *Attachment) deletePair(served func(netif.Link) bool) (cut bool, err error) {
 	hostErr := a.deleteHostEnd()
 	if a.netns.Gone {
 		return true, errors.Join(hostErr, a.deleteNamedEnd(served))

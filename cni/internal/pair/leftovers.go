@@ -14,16 +14,16 @@ import (
 // with it. The plugin for ports cannot ensure that alone: it misses the DEL and the next ADD when it has left
 // the configuration.
 
-// vacate removes the host ports and the masquerading that earlier containers have left at the addresses.
+// removeStaleRules removes the host ports and the masquerading that earlier containers have left at the addresses.
 // A container also starts if the tables cannot be read.
-func (a *Attachment) vacate(ctx context.Context) error {
+func (a *Attachment) removeStaleRules(ctx context.Context) error {
 	if len(a.Layout.IPs) == 0 {
 		return nil
 	}
 	missing := nat.Missing(nat.PortsTable, nat.MasqueradeTable)
 	// otherwise the new element replaces the old one
 	if !missing[nat.MasqueradeTable] && !a.Masquerade && a.openRules() == nil {
-		if err := orWithout(a.rules.Masquerade.Vacate(a.ruleOwner(), a.isGone, a.Layout.Addresses()...)); err != nil {
+		if err := ignoreUnsupported(a.rules.Masquerade.Vacate(a.ruleOwner(), a.isGone, a.Layout.Addresses()...)); err != nil {
 			a.Log.Warn("the container may be masqueraded like a dead container with the same address", "error", err)
 		}
 	}
@@ -78,10 +78,10 @@ func (a *Attachment) collectPorts(ctx context.Context, valid []nat.Owner) error 
 func (a *Attachment) withPorts(use func(*nat.PortMap) error) error {
 	p, err := nat.OpenPortMap()
 	if err != nil {
-		return orWithout(err)
+		return ignoreUnsupported(err)
 	}
 	defer p.Close()
-	return orWithout(use(p))
+	return ignoreUnsupported(use(p))
 }
 
 func (a *Attachment) locker(ctx context.Context) func() (func(), error) {
@@ -128,8 +128,8 @@ func (a *Attachment) unused(addrs []netip.Addr) []netip.Addr {
 	})
 }
 
-// forgetFlows removes the connections of some addresses, and of those that the command has stopped masquerading.
-func (a *Attachment) forgetFlows(addrs []netip.Addr) {
+// flushConntrack removes the connections of some addresses, and of those that the command has stopped masquerading.
+func (a *Attachment) flushConntrack(addrs []netip.Addr) {
 	if a.rules != nil {
 		freed := slices.DeleteFunc(a.rules.Masquerade.Freed(), func(addr netip.Addr) bool {
 			return slices.Contains(addrs, addr)

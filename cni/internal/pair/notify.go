@@ -33,7 +33,7 @@ func (n notifier) run(ctx context.Context, command func(*cni.Delegate, context.C
 	return command(n(nil), ctx)
 }
 
-// SwitchOn switches the node's end on, after the plugin of the key "notify" has accepted the
+// SwitchOn sets the node's end up, after the plugin of the key "notify" has accepted the
 // attachment: the hooks and rules of that plugin apply to the first packet.
 func (a *Attachment) SwitchOn(ctx context.Context) error {
 	if err := a.Introduce(ctx); err != nil {
@@ -42,7 +42,7 @@ func (a *Attachment) SwitchOn(ctx context.Context) error {
 	return a.Host.SetUp()
 }
 
-// Introduce is the part of [Attachment.SwitchOn] before the node's end is switched on.
+// Introduce is the part of [Attachment.SwitchOn] before the node's end is set up.
 func (a *Attachment) Introduce(ctx context.Context) error {
 	if a.notify == nil {
 		return nil

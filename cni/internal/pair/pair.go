@@ -89,6 +89,24 @@ func For[C any](r *cni.Request[C], c Config) (*Attachment, error) {
 	return a, nil
 }
 
+// Command returns the function of a plugin that opens the attachment, runs fn and closes the attachment.
+func Command[C any](shared func(C) Config, fn func(context.Context, *Attachment, *cni.Request[C]) error,
+) func(context.Context, *cni.Request[C]) error {
+	return func(ctx context.Context, r *cni.Request[C]) error {
+		a, err := For(r, shared(r.Config))
+		if err != nil {
+			return err
+		}
+		defer a.Close()
+		return fn(ctx, a, r)
+	}
+}
+
+// GC is the GC of both plugins, for [Command].
+func GC[C any](ctx context.Context, a *Attachment, r *cni.Request[C]) error {
+	return a.GC(ctx, r.Valid)
+}
+
 // Close closes the handles.
 func (a *Attachment) Close() {
 	a.Node.Close()
@@ -147,7 +165,7 @@ func (a *Attachment) taken() error {
 		"CNI_IFNAME=%s: the container has an interface of that name; choose another, or DEL first", a.Owner.IfName)
 }
 
-// Plug creates the pair, switched off. Its undo step deletes the pair with all its settings.
+// Plug creates the pair with both ends down. Its undo step deletes the pair with all its settings.
 func (a *Attachment) Plug(mtu int) error {
 	veth := netif.Veth{
 		Name: a.HostName(), Alias: a.Owner.Alias(), Peer: a.Owner.IfName, PeerMAC: a.MAC, MTU: mtu, Netkit: a.Link == netkit,

@@ -59,7 +59,7 @@ func (a *Attachment) openRules() (err error) {
 // AddRules adds the configured rules: masquerading of the container's addresses, and a check of the source MAC address
 // at the node's end. First it removes the rules of earlier containers with the same addresses.
 func (a *Attachment) AddRules(ctx context.Context) error {
-	if err := a.vacate(ctx); err != nil {
+	if err := a.removeStaleRules(ctx); err != nil {
 		return err
 	}
 	masquerade := a.Masquerade && len(a.Layout.IPs) > 0
@@ -115,7 +115,7 @@ func (a *Attachment) undoRules(ctx context.Context, node *netif.Namespace) error
 	}
 	defer r.close()
 	if err := r.delete(a.ruleOwner()); err != nil || !a.rules.Masquerade.Created() && !a.rules.SourceMACs.Created() {
-		return orWithout(err)
+		return ignoreUnsupported(err)
 	}
 	unlock, err := node.Lock(ctx)
 	if err != nil {
@@ -189,7 +189,7 @@ func (a *Attachment) deleteRules(ctx context.Context) error {
 	if a.own() && !a.Masquerade && !a.CheckSource && missing[nat.MasqueradeTable] && missing[nat.MACsTable] {
 		return err
 	}
-	return errors.Join(err, orWithout(a.deleteOwnRules()))
+	return errors.Join(err, ignoreUnsupported(a.deleteOwnRules()))
 }
 
 func (a *Attachment) deleteOwnRules() error {
@@ -204,7 +204,7 @@ func (a *Attachment) deleteOwnRules() error {
 
 func (a *Attachment) collectRules(ctx context.Context, valid []cni.Attachment) error {
 	if err := a.openRules(); err != nil {
-		return orWithout(err)
+		return ignoreUnsupported(err)
 	}
 	owners := make([]nat.Owner, len(valid))
 	for i, v := range valid {
@@ -212,21 +212,21 @@ func (a *Attachment) collectRules(ctx context.Context, valid []cni.Attachment) e
 	}
 	err := errors.Join(a.rules.Masquerade.GC(a.Owner.Network, owners...),
 		a.rules.SourceMACs.GC(a.Owner.Network, owners...), a.collectPorts(ctx, owners))
-	a.forgetFlows(nil)
-	return orWithout(err)
+	a.flushConntrack(nil)
+	return ignoreUnsupported(err)
 }
 
 // RetireRules removes the tables without rules of an attachment. The caller holds the node's lock.
 func RetireRules() error {
 	r, err := openRules("")
 	if err != nil {
-		return orWithout(err)
+		return ignoreUnsupported(err)
 	}
 	defer r.close()
-	return errors.Join(orWithout(r.Masquerade.RetireUnused()), orWithout(r.SourceMACs.RetireUnused()))
+	return errors.Join(ignoreUnsupported(r.Masquerade.RetireUnused()), ignoreUnsupported(r.SourceMACs.RetireUnused()))
 }
 
-func orWithout(err error) error {
+func ignoreUnsupported(err error) error {
 	// returned for a message to an absent subsystem
 	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, syscall.EINVAL) {
 		return nil

@@ -10,7 +10,7 @@
 // network. These rules also hold when a plugin is killed: the context of its request ends, and the next
 // request waits until the handler has returned.
 //
-// Plugins queue DELs while the agent is away. The server runs them at its start before it serves ADDs, and
+// Plugins queue DELs while the agent is down. The server runs them at its start before it serves ADDs, and
 // always before another request for the same attachment. If the agent is killed during a DEL, the DEL
 // runs again.
 //

@@ -19,10 +19,10 @@ import (
 )
 
 const (
-	// interval is the time between two looks at the queue. Plugins also queue DELs while the agent runs, if
+	// interval is the time between two scans of the queue. Plugins also queue DELs while the agent runs, if
 	// it is slow or has just started.
 	interval  = time.Second
-	mostPause = time.Minute // between two attempts of a DEL
+	maxPause  = time.Minute // between two attempts of a DEL
 	replayers = 8           // DELs mostly wait for the kernel and the disk
 )
 
@@ -95,10 +95,10 @@ func (a *agent) due() map[wire.Key][]string {
 func (a *agent) attempt(ctx context.Context, key wire.Key, files []string) {
 	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
 	defer cancel()
-	err := a.turns.take(ctx, key)
+	err := a.locks.take(ctx, key)
 	if err == nil {
 		err = a.runFiles(ctx, files)
-		a.turns.end(key)
+		a.locks.end(key)
 	}
 	if err != nil {
 		a.Log.Warn("a queued DEL failed and is tried again later", "error", err)
@@ -106,10 +106,10 @@ func (a *agent) attempt(ctx context.Context, key wire.Key, files []string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	r := a.retries[key]
-	*r = retry{next: time.Now().Add(r.pause), pause: min(2*r.pause+interval, mostPause)}
+	*r = retry{next: time.Now().Add(r.pause), pause: min(2*r.pause+interval, maxPause)}
 }
 
-// drain runs the queued DELs of an attachment. The caller has its turn.
+// drain runs the queued DELs of an attachment. The caller holds its lock.
 func (a *agent) drain(ctx context.Context, key wire.Key) error {
 	files, err := a.queue.Files()
 	if err != nil {

@@ -52,7 +52,7 @@ func (a *agent) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 }
 
 func (a *agent) answer(w http.ResponseWriter, req *http.Request) (out []byte, err error) {
-	defer a.survive(&err)
+	defer a.recoverPanic(&err)
 	conn := req.Context().Value(connKey{}).(*net.UnixConn)
 	if err := wire.CheckPeer(conn); err != nil {
 		return nil, refusal{wire.StatusForbidden, err}
@@ -79,7 +79,7 @@ func (a *agent) answer(w http.ResponseWriter, req *http.Request) (out []byte, er
 	if err := a.admit(ctx, r.Command); err != nil {
 		return nil, err
 	}
-	return a.inTurn(ctx, r, conn)
+	return a.withKeyLock(ctx, r, conn)
 }
 
 // admit delays an ADD until the first replay is done, and applies Ready. Cleanups always pass.
@@ -106,8 +106,8 @@ func (a *agent) admit(ctx context.Context, command cni.Command) error {
 	}
 }
 
-// inTurn calls the handler after the earlier requests and queued DELs of the attachment.
-func (a *agent) inTurn(ctx context.Context, r wire.Request, conn *net.UnixConn) ([]byte, error) {
+// withKeyLock calls the handler after the earlier requests and queued DELs of the attachment.
+func (a *agent) withKeyLock(ctx context.Context, r wire.Request, conn *net.UnixConn) ([]byte, error) {
 	if r.Command == cni.CommandStatus || r.Command == cni.CommandVersion || r.Service == wire.Node {
 		return a.call(ctx, r)
 	}
@@ -115,10 +115,10 @@ func (a *agent) inTurn(ctx context.Context, r wire.Request, conn *net.UnixConn) 
 	if r.Command == cni.CommandGC {
 		key.Attachment = wholeNetwork
 	}
-	if err := a.turns.take(ctx, key); err != nil {
+	if err := a.locks.take(ctx, key); err != nil {
 		return nil, later(err)
 	}
-	defer a.turns.end(key)
+	defer a.locks.end(key)
 	if err := a.drain(ctx, key); err != nil && r.Command == cni.CommandAdd { // that DEL would remove the new attachment
 		return nil, cni.Errorf(cni.CodeTryAgain, "an earlier DEL of the attachment must succeed first: %w", err)
 	}
@@ -135,7 +135,7 @@ func (a *agent) inTurn(ctx context.Context, r wire.Request, conn *net.UnixConn) 
 }
 
 func (a *agent) call(ctx context.Context, r wire.Request) (out []byte, err error) {
-	defer a.survive(&err)
+	defer a.recoverPanic(&err)
 	r.Log, r.Env = a.Log, slices.Concat(r.Env, a.Env)
 	if a.Path != nil {
 		r.Path = a.Path
@@ -143,8 +143,8 @@ func (a *agent) call(ctx context.Context, r wire.Request) (out []byte, err error
 	return a.service(r.Service)(ctx, r.Invocation)
 }
 
-// survive turns a panic into an error. It must be deferred.
-func (a *agent) survive(err *error) {
+// recoverPanic locks a panic into an error. It must be deferred.
+func (a *agent) recoverPanic(err *error) {
 	if v := recover(); v != nil {
 		a.Log.Error("panic", "value", fmt.Sprint(v), "stack", string(debug.Stack()))
 		*err = cni.Errorf(cni.CodeInternal, "panic in the node agent: %v; its log has the stack", v)

@@ -146,7 +146,7 @@ func (s Server) listen(ctx context.Context) (net.Listener, error) {
 type agent struct {
 	Server
 	queue    wire.Queue
-	turns    turns
+	locks    keyLocks
 	replayed <-chan struct{} // closed when ADDs may run
 	running  sync.WaitGroup  // connections and replays
 

@@ -1,4 +1,4 @@
-// Command cnikit-loopback is the CNI plugin that switches on lo in a pod. The agent installs it as
+// Command cnikit-loopback is the CNI plugin that brings up lo in a pod. The agent installs it as
 // "loopback". Under another file name it is another plugin, see package plugins.
 package main
 

@@ -54,7 +54,7 @@ func requireCNIToolWorks(t *testing.T, l *lab) {
 }
 
 // requireExtensionSurvives continues where the step "extension" has killed the process. A new pod gets the hooks from
-// the cache, and the counters miss no datagram while the process is away, comes back and is upgraded.
+// the cache, and the counters miss no datagram while the process is down, comes back and is upgraded.
 func requireExtensionSurvives(t *testing.T, l *lab) {
 	ctx, n, from := t.Context(), l.nodes[l.nodeCount], l.nodes[0].pods[0]
 	late, err := n.startPod(ctx)

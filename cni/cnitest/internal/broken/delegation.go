@@ -229,7 +229,7 @@ func keepFirstRange(ctx context.Context, inv cni.Invocation, next cni.Handler) (
 	return out, err
 }
 
-// touch switches the container's loopback interface on in ADD, and off in DEL.
+// touch sets the container's loopback interface up in ADD, and down in DEL.
 func touch(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	out, err := next.Handle(ctx, inv)
 	if err != nil {

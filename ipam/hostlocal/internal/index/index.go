@@ -309,7 +309,7 @@ func (x *Index) find(key uint64, n number, rest bool) (at place, e entry, ok boo
 }
 
 // restGroup is the number of low bits that the key of a rest omits, so that rests of
-// neighbouring addresses are stored together.
+// neighboring addresses are stored together.
 const restGroup = 6
 
 func restKey(n number) uint64 { return n.base(restGroup).hash(0) }

@@ -66,8 +66,8 @@ func rulesText(rows []int) string {
 	return "rules " + text
 }
 
-// Examine runs the cases without package testing. The report has the outcomes; an error
-// means that the examination could not start. When ctx ends, Examine returns its error and
+// Examine runs the conformance suite without package testing. The report has the outcomes; an error
+// means that the run could not start. When ctx ends, Examine returns its error and
 // a report with the finished cases.
 func Examine(ctx context.Context, target Target, o Options) (*Report, error) {
 	return examineWith(ctx, target, o, context.WithTimeout)
@@ -78,7 +78,7 @@ type timer func(context.Context, time.Duration) (context.Context, context.Cancel
 
 func examineWith(ctx context.Context, target Target, o Options, within timer) (*Report, error) {
 	began := time.Now()
-	x, err := newExam(ctx, target, o, within)
+	x, err := newSuite(ctx, target, o, within)
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +94,7 @@ func examineWith(ctx context.Context, target Target, o Options, within timer) (*
 }
 
 // runAll runs the cases until ctx ends. The outcomes are in the order of the cases.
-func (x *exam) runAll(ctx context.Context) []Outcome {
+func (x *suite) runAll(ctx context.Context) []Outcome {
 	outcomes := make([]Outcome, len(x.cases))
 	var begun atomic.Int64
 	var workers sync.WaitGroup
@@ -110,7 +110,7 @@ func (x *exam) runAll(ctx context.Context) []Outcome {
 					return
 				}
 				x.progress(i)
-				outcomes[i] = x.judge(ctx, x.cases[i])
+				outcomes[i] = x.runCase(ctx, x.cases[i])
 			}
 		})
 	}
@@ -118,7 +118,7 @@ func (x *exam) runAll(ctx context.Context) []Outcome {
 	return slices.DeleteFunc(outcomes, func(o Outcome) bool { return o.Verdict == "" })
 }
 
-func (x *exam) progress(i int) {
+func (x *suite) progress(i int) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.o.Progress != nil {
@@ -130,29 +130,29 @@ func (x *exam) progress(i int) {
 // examined then.
 var errNoNamespaces = errors.New("cannot create a network namespace: root is needed, or a user namespace (unshare -rn)")
 
-type exam struct {
-	target   Target
-	net      *network
-	o        Options
-	within   timer
-	cases    []examCase
-	dir      string // has a directory for each case
-	versions []string
-	version  string // of the requests, unless a case chooses another
-	because  string // why it is not the newest version of the plugin; "" if it is
-	limit    limit
-	seed     uint64
-	ends     time.Time // zero: no budget
-	killing  time.Duration
-	count    atomic.Int64
-	answers  answerLog
-	known    knownPool
+type suite struct {
+	target        Target
+	net           *network
+	o             Options
+	withTimeout   timer
+	cases         []suiteCase
+	dir           string // has a directory for each case
+	versions      []string
+	version       string // of the requests, unless a case chooses another
+	versionReason string // why it is not the newest version of the plugin; "" if it is
+	limit         versionLimit
+	seed          uint64
+	deadline      time.Time // zero: no budget
+	killBudget    time.Duration
+	count         atomic.Int64
+	answers       answerLog
+	known         knownPool
 
 	mu    sync.Mutex // for the following fields, and Options.Progress
 	notes []string
 }
 
-func newExam(ctx context.Context, target Target, o Options, within timer) (*exam, error) {
+func newSuite(ctx context.Context, target Target, o Options, within timer) (*suite, error) {
 	t, net, err := target.prepared()
 	if err != nil {
 		return nil, fmt.Errorf("examine plugin: %w", err)
@@ -169,15 +169,15 @@ func newExam(ctx context.Context, target Target, o Options, within timer) (*exam
 			"leave one of the two out, or have the configuration name %s",
 			strings.Join(t.Dirs, ", "), Placeholder)
 	}
-	x := &exam{
-		target: t, net: net, o: o, within: within, seed: o.Seed, killing: defaultKilling,
+	x := &suite{
+		target: t, net: net, o: o, withTimeout: within, seed: o.Seed, killBudget: defaultKillBudget,
 		answers: answerLog{answered: map[string]bool{}, late: map[string]int{}},
 	}
 	if x.seed == 0 {
 		x.seed = rand.Uint64()
 	}
 	if o.Budget > 0 {
-		x.ends = time.Now().Add(o.Budget)
+		x.deadline = time.Now().Add(o.Budget)
 	}
 	for _, c := range allCases() {
 		if c.suits(t.Profile) && wanted(c.ID()) {
@@ -187,17 +187,17 @@ func newExam(ctx context.Context, target Target, o Options, within timer) (*exam
 	if x.dir, err = os.MkdirTemp("", "cnitest-"); err != nil {
 		return nil, fmt.Errorf("examine plugin: %w", err)
 	}
-	if err := x.ask(ctx); err != nil {
+	if err := x.queryPlugin(ctx); err != nil {
 		x.close()
 		return nil, fmt.Errorf("examine plugin %s: %w", t.Plugin, err)
 	}
 	return x, nil
 }
 
-func (x *exam) close() { _ = removeTree(x.dir) } // the cases have already reported leftovers
+func (x *suite) close() { _ = removeTree(x.dir) } // the cases have already reported leftovers
 
 // note adds a note to the report, once.
-func (x *exam) note(format string, args ...any) {
+func (x *suite) note(format string, args ...any) {
 	note := printable(fmt.Sprintf(format, args...))
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -206,8 +206,8 @@ func (x *exam) note(format string, args ...any) {
 	}
 }
 
-// ask finds the plugin and requests its supported versions.
-func (x *exam) ask(ctx context.Context) error {
+// queryPlugin finds the plugin and requests its supported versions.
+func (x *suite) queryPlugin(ctx context.Context) error {
 	if n, err := NewNamespace(); err != nil {
 		return fmt.Errorf("%w: %w", errNoNamespaces, err)
 	} else if err := n.Close(); err != nil {
@@ -218,19 +218,19 @@ func (x *exam) ask(ctx context.Context) error {
 			return err
 		}
 	}
-	p, err := x.probe(ctx, "versions")
+	p, err := x.newEnv(ctx, "versions")
 	if err != nil {
 		return err
 	}
 	defer p.close()
-	err = guarded(func() {
+	err = catchAbort(func() {
 		for _, plugin := range p.net.plugins[:p.net.index] { // each case needs it, whatever its answer is
 			r := p.versionRequest("1.1.0")
 			r.plugin = plugin.text("type")
 			p.do(r)
 		}
 		p.chooseVersion()
-		p.leaveOut()
+		p.dropRefusedKeys()
 	})
 	if err != nil {
 		return fmt.Errorf("ask for versions: %w", err)
@@ -238,13 +238,13 @@ func (x *exam) ask(ctx context.Context) error {
 	return nil
 }
 
-// leaveOut removes the optional keys that the plugin refuses from the configuration.
-func (p *probe) leaveOut() {
+// dropRefusedKeys removes the optional keys that the plugin refuses from the configuration.
+func (p *caseEnv) dropRefusedKeys() {
 	for _, key := range p.target.Optional {
 		if p.net.plugin()[key] == nil {
 			continue
 		}
-		if got := p.add(p.container()); !got.succeeded() && strings.Contains(got.complaint(), key) {
+		if got := p.add(p.container()); !got.succeeded() && strings.Contains(got.errorText(), key) {
 			delete(p.net.plugin(), key)
 			delete(p.config, key)
 			p.note("the plugin refuses the key %s, which the configuration has by default: it is examined without", key)
@@ -263,7 +263,7 @@ func find(plugin string, dirs []string) (string, error) {
 }
 
 // delegates returns the types of the delegates in the configuration.
-func (x *exam) delegates() []string {
+func (x *suite) delegates() []string {
 	var types []string
 	for _, object := range delegations(x.net.plugin(), x.target.Profile) {
 		types = append(types, object.text("type"))
@@ -271,17 +271,17 @@ func (x *exam) delegates() []string {
 	return types
 }
 
-func (x *exam) judge(ctx context.Context, c examCase) Outcome {
+func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
 	began := time.Now()
 	o := Outcome{CaseInfo: c.CaseInfo, Verdict: Skipped}
 	for _, need := range c.needs {
 		o.Reason = cmp.Or(o.Reason, x.unmet(need))
 	}
-	if !x.ends.IsZero() && time.Now().After(x.ends) {
+	if !x.deadline.IsZero() && time.Now().After(x.deadline) {
 		o.Reason = fmt.Sprintf("the budget of %s is used up", x.o.Budget)
 	}
 	if o.Reason == "" {
-		o = x.try(ctx, c)
+		o = x.runOnNode(ctx, c)
 	}
 	if o.Verdict == Broken && c.Strength != Must && !x.o.Strict {
 		o.Verdict = Warned
@@ -290,10 +290,10 @@ func (x *exam) judge(ctx context.Context, c examCase) Outcome {
 	return o
 }
 
-// try runs a case on a node of its own.
-func (x *exam) try(ctx context.Context, c examCase) (o Outcome) {
+// runOnNode runs a case on a node of its own.
+func (x *suite) runOnNode(ctx context.Context, c suiteCase) (o Outcome) {
 	o = Outcome{CaseInfo: c.CaseInfo, Verdict: Kept}
-	p, err := x.probe(ctx, fmt.Sprintf("%03d", x.count.Add(1)))
+	p, err := x.newEnv(ctx, fmt.Sprintf("%03d", x.count.Add(1)))
 	if err != nil {
 		o.Verdict, o.Reason = FailedToRun, err.Error()
 		return o
@@ -303,7 +303,7 @@ func (x *exam) try(ctx context.Context, c examCase) (o Outcome) {
 	defer func() {
 		switch end := recover().(type) {
 		case nil:
-		case ending:
+		case abort:
 			o.Verdict, o.Reason, o.FailedCall = end.verdict, end.reason, end.call
 		default:
 			panic(end)
@@ -323,11 +323,11 @@ func (x *exam) try(ctx context.Context, c examCase) (o Outcome) {
 	return o
 }
 
-// ending ends a case early. Other goroutines return it as an error to the goroutine of the case.
-type ending struct {
+// abort ends a case early. Other goroutines return it as an error to the goroutine of the case.
+type abort struct {
 	verdict Verdict
 	reason  string
 	call    string // see [Outcome.FailedCall]
 }
 
-func (e ending) Error() string { return e.reason }
+func (e abort) Error() string { return e.reason }

@@ -22,31 +22,31 @@ import (
 // self is this process. Its namespace is the host's, whose addresses do not belong to a container.
 const self = "/proc/thread-self"
 
-// look reads the addresses of all containers on this machine, and the pairs of the host.
-func look(n Network) (sight, error) {
+// scan reads the addresses of all containers on this machine, and the pairs of the host.
+func scan(n Network) (scanResult, error) {
 	here, err := os.Readlink(self + "/ns/net")
 	if err != nil {
-		return sight{}, err
+		return scanResult{}, err
 	}
 	s := search{
 		namespaces: map[string]bool{here: true}, mounts: map[string]bool{},
 		found: map[netip.Addr]string{}, reached: map[int]bool{},
 	}
 	if s.host, err = netif.Current(); err != nil {
-		return sight{}, err
+		return scanResult{}, err
 	}
 	defer s.host.Close()
 	if s.own, err = tables(self); err != nil {
-		return sight{}, err
+		return scanResult{}, err
 	}
 	if err := s.processes(); err != nil {
-		return sight{}, err
+		return scanResult{}, err
 	}
 	own, err := s.read(self + "/ns/net") // both ends may be in this namespace
 	if err != nil {
-		return sight{}, err
+		return scanResult{}, err
 	}
-	seen := sight{addresses: s.found, marks: map[ipam.Owner]string{}}
+	seen := scanResult{addresses: s.found, marks: map[ipam.Owner]string{}}
 	for _, l := range own {
 		if o, marked := netif.ParseOwner(l.Alias); marked && o.Network == n.Name {
 			seen.marks[ipam.Owner{ContainerID: o.ContainerID, IfName: o.IfName}] = l.Name
@@ -159,7 +159,7 @@ func (s *search) processes() error {
 			}
 			process := filepath.Join("/proc", e.Name())
 			err := look(process)
-			if errors.Is(err, fs.ErrPermission) { // the process has rights that this process lacks
+			if errors.Is(err, fs.ErrPermission) { // the process has privileges that this process lacks
 				err = s.closed(process)
 			}
 			if err != nil && !ended(err) {
@@ -171,7 +171,7 @@ func (s *search) processes() error {
 }
 
 // closed reads the addresses of a process whose namespace this process must not enter. The other
-// end of its interface stays unknown, see [look].
+// end of its interface stays unknown, see [scan].
 func (s *search) closed(process string) error {
 	addrs, err := tables(process)
 	if err != nil || slices.Equal(addrs, s.own) {

@@ -42,7 +42,7 @@ func (r *request) with(variables ...string) *request {
 	return r
 }
 
-func (p *probe) environ(r *request) []string {
+func (p *caseEnv) environ(r *request) []string {
 	env := append([]string{"PATH=" + os.Getenv("PATH")}, p.target.Env...)
 	for key, value := range r.env {
 		env = append(env, key+"="+value)
@@ -60,7 +60,7 @@ func (r *request) input() []byte {
 
 // request derives a request as a runtime does, after the earlier plugins ran. a is nil for commands without
 // an attachment.
-func (p *probe) request(command cni.Command, a *attachment) *request {
+func (p *caseEnv) request(command cni.Command, a *attachment) *request {
 	if a != nil {
 		p.prepare(a)
 	}
@@ -71,7 +71,7 @@ func (p *probe) request(command cni.Command, a *attachment) *request {
 	return r
 }
 
-func (p *probe) derive(plugin document, command cni.Command, a *attachment) *request {
+func (p *caseEnv) derive(plugin document, command cni.Command, a *attachment) *request {
 	r := &request{plugin: plugin.text("type"), env: map[string]string{"CNI_COMMAND": string(command)}}
 	if len(p.path) > 0 {
 		r.env["CNI_PATH"] = strings.Join(p.path, string(os.PathListSeparator))
@@ -98,14 +98,14 @@ func (p *probe) derive(plugin document, command cni.Command, a *attachment) *req
 }
 
 // keepOut sets a directory of the case for well-known IPAM plugins, instead of the machine's directory.
-func (p *probe) keepOut(config document) {
+func (p *caseEnv) keepOut(config document) {
 	ipam := config.object("ipam")
 	if t := ipam.text("type"); (t == "host-local" || t == "cnikit-ipam") && ipam["dataDir"] == nil {
 		ipam["dataDir"] = p.stateDir()
 	}
 }
 
-func (p *probe) runtimeConfig(config document) map[string]any {
+func (p *caseEnv) runtimeConfig(config document) map[string]any {
 	provided := map[string]any{}
 	for name, declared := range config.object("capabilities") {
 		if value, ok := p.target.Capabilities[name]; ok && declared == true {
@@ -116,19 +116,19 @@ func (p *probe) runtimeConfig(config document) map[string]any {
 }
 
 // prepare runs the plugins before the tested one, once.
-func (p *probe) prepare(a *attachment) {
+func (p *caseEnv) prepare(a *attachment) {
 	if a.prepared {
 		return
 	}
 	a.prepared = true
 	before := p.net.plugins[:p.net.index]
 	if len(before) == 0 && p.target.Profile == ProfileChained {
-		p.can(p.forerun(a))
+		p.must(p.fakePreviousPlugin(a))
 		return
 	}
 	for _, plugin := range before {
 		r := p.do(p.derive(plugin, cni.CommandAdd, a))
-		p.expected(r)
+		p.recordAnswer(r)
 		if !r.succeeded() || r.document() == nil {
 			p.skip("needs plugin %s before it in the list to work, and it failed: %s", plugin.text("type"), r)
 		}
@@ -137,7 +137,7 @@ func (p *probe) prepare(a *attachment) {
 	a.mentioned = p.mentions(a)
 }
 
-func (p *probe) versionRequest(version string) *request {
+func (p *caseEnv) versionRequest(version string) *request {
 	r := p.derive(p.config, cni.CommandVersion, nil)
 	r.config = document{"cniVersion": version}
 	return r
@@ -145,7 +145,7 @@ func (p *probe) versionRequest(version string) *request {
 
 // gcRequest returns a GC request with the list of valid attachments under both of its names, as libcni sends
 // it.
-func (p *probe) gcRequest(valid ...*attachment) *request {
+func (p *caseEnv) gcRequest(valid ...*attachment) *request {
 	r := p.derive(p.config, cni.CommandGC, nil)
 	list := []any{}
 	for _, a := range valid {
@@ -155,7 +155,7 @@ func (p *probe) gcRequest(valid ...*attachment) *request {
 	return r
 }
 
-func (p *probe) executable(r *request) (string, error) {
+func (p *caseEnv) executable(r *request) (string, error) {
 	if path, err := find(r.plugin, p.path); err == nil {
 		return path, nil
 	}
@@ -166,25 +166,25 @@ type reply struct {
 	plugin, command string
 	stdout, stderr  []byte
 	exit            int  // -1: ended by a signal
-	late            bool // the answer did not arrive in time
-	flood           bool // it printed too much
+	timedOut        bool // the answer did not arrive in time
+	tooLong         bool // it printed too much
 	took, limit     time.Duration
 }
 
 // do makes a call, inside the node.
-func (p *probe) do(r *request) reply {
+func (p *caseEnv) do(r *request) reply {
 	got, err := p.call(r)
-	p.can(err)
+	p.must(err)
 	return got
 }
 
 // call makes a call. The error reports a failure of the kit. It is safe for concurrent use.
-func (p *probe) call(r *request) (reply, error) {
-	ctx, cancel := p.within(p.ctx, p.o.Timeout)
+func (p *caseEnv) call(r *request) (reply, error) {
+	ctx, cancel := p.withTimeout(p.ctx, p.o.Timeout)
 	defer cancel()
 	began := time.Now()
 	got := reply{plugin: r.plugin, command: r.env["CNI_COMMAND"], limit: p.o.Timeout}
-	err := p.worthwhile(got)
+	err := p.skipIfHanging(got)
 	if err != nil {
 		return got, err
 	}
@@ -194,10 +194,10 @@ func (p *probe) call(r *request) (reply, error) {
 	} else {
 		err = p.execute(ctx, r, &got)
 	}
-	got.late = ctx.Err() != nil
+	got.timedOut = ctx.Err() != nil
 	got.took = time.Since(began)
 	p.log(r, got)
-	if got.late && p.ctx.Err() == nil {
+	if got.timedOut && p.ctx.Err() == nil {
 		p.note("%s gave no answer within %s; if the plugin is slow, and does not hang, give it more time, "+
 			"with -timeout or Options.Timeout", got.what(), got.limit)
 	}
@@ -205,11 +205,11 @@ func (p *probe) call(r *request) (reply, error) {
 }
 
 // log writes a call to the files of the case, if they are to be kept.
-func (p *probe) log(r *request, got reply) {
+func (p *caseEnv) log(r *request, got reply) {
 	if p.o.Keep == "" {
 		return
 	}
-	f, err := os.OpenFile(filepath.Join(p.home, "calls.txt"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
+	f, err := os.OpenFile(filepath.Join(p.caseDir, "calls.txt"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err == nil {
 		_, err = fmt.Fprintf(f, "%s\nenvironment: %q\nstandard input: %s\n%s\n\n", got.what(), p.environ(r), r.input(), got)
 		err = errors.Join(err, f.Close())
@@ -219,7 +219,7 @@ func (p *probe) log(r *request, got reply) {
 	}
 }
 
-func (p *probe) serve(ctx context.Context, r *request, got *reply) error {
+func (p *caseEnv) serve(ctx context.Context, r *request, got *reply) error {
 	return got.capture(ctx, func(ctx context.Context, stdout, stderr io.Writer) error {
 		process := cni.Process{Env: p.environ(r), Stdin: bytes.NewReader(r.input()), Stdout: stdout, Stderr: stderr}
 		return p.node.Do(func() error {
@@ -230,7 +230,7 @@ func (p *probe) serve(ctx context.Context, r *request, got *reply) error {
 }
 
 // execute runs the executable, and ends it with all its children after the time limit.
-func (p *probe) execute(ctx context.Context, r *request, got *reply) error {
+func (p *caseEnv) execute(ctx context.Context, r *request, got *reply) error {
 	path, err := p.executable(r)
 	if err != nil {
 		return err
@@ -257,14 +257,14 @@ func (r *reply) capture(ctx context.Context, call func(ctx context.Context, stdo
 	stdout, stderr := output{end: end}, output{end: end}
 	err := call(ctx, &stdout, &stderr)
 	r.stdout, r.stderr = stdout.text.Bytes(), stderr.text.Bytes()
-	r.flood = errors.Is(context.Cause(ctx), errFlood)
+	r.tooLong = errors.Is(context.Cause(ctx), errOutputTooLong)
 	return err
 }
 
 // outputLimit is the maximum output of a plugin in one call, in bytes.
 const outputLimit = 1 << 20
 
-var errFlood = errors.New("too much output")
+var errOutputTooLong = errors.New("too much output")
 
 type output struct {
 	text bytes.Buffer
@@ -274,8 +274,8 @@ type output struct {
 // Write implements [io.Writer].
 func (o *output) Write(b []byte) (int, error) {
 	if o.text.Len()+len(b) > outputLimit {
-		o.end(errFlood)
-		return 0, errFlood
+		o.end(errOutputTooLong)
+		return 0, errOutputTooLong
 	}
 	return o.text.Write(b)
 }
@@ -283,7 +283,7 @@ func (o *output) Write(b []byte) (int, error) {
 // what returns the name of the call.
 func (r reply) what() string { return strings.TrimSpace(r.plugin + " " + r.command) }
 
-func (r reply) succeeded() bool { return r.exit == 0 && !r.late && !r.flood }
+func (r reply) succeeded() bool { return r.exit == 0 && !r.timedOut && !r.tooLong }
 
 // document returns standard output if that is exactly one JSON object.
 func (r reply) document() document {
@@ -306,8 +306,8 @@ func (r reply) failure() (code int64, msg string, ok bool) {
 	return code, msg, err == nil
 }
 
-// complaint returns the whole text of the error.
-func (r reply) complaint() string {
+// errorText returns the whole text of the error.
+func (r reply) errorText() string {
 	d := r.document()
 	return d.text("msg") + " " + d.text("details")
 }
@@ -316,9 +316,9 @@ func (r reply) complaint() string {
 func (r reply) String() string {
 	var s strings.Builder
 	switch {
-	case r.late:
+	case r.timedOut:
 		fmt.Fprintf(&s, "no answer within %s", r.limit)
-	case r.flood:
+	case r.tooLong:
 		fmt.Fprintf(&s, "%s printed more than %d MB, and was ended", r.plugin, outputLimit>>20)
 	case r.exit < 0:
 		s.WriteString("ended by a signal")
@@ -348,7 +348,7 @@ func shortened(s string) string {
 	return printable(s)
 }
 
-func (p *probe) run(cmd *Cmd) error {
+func (p *caseEnv) run(cmd *Cmd) error {
 	if err := p.inNode(cmd.Cmd.Start); err != nil {
 		return notExecuted(cmd.Path, err)
 	}
@@ -356,7 +356,7 @@ func (p *probe) run(cmd *Cmd) error {
 }
 
 // inNode runs fn in the node, with the mounts of the case if it has its own.
-func (p *probe) inNode(fn func() error) error {
+func (p *caseEnv) inNode(fn func() error) error {
 	if p.mounts == nil {
 		return p.node.Do(fn)
 	}

@@ -11,14 +11,14 @@ import (
 // wholeNetwork is the attachment in the key of a GC.
 const wholeNetwork = "*"
 
-// turns lets one request run for each attachment, or one GC for the network. A waiting GC does not delay
+// keyLocks lets one request run for each attachment, or one GC for the network. A waiting GC does not delay
 // other requests: behind one hanging handler it would stop the whole network.
-type turns struct {
+type keyLocks struct {
 	mu    sync.Mutex
-	taken map[wire.Key]chan struct{} // closed at the end of the turn
+	taken map[wire.Key]chan struct{} // closed at the release of the lock
 }
 
-func (t *turns) take(ctx context.Context, key wire.Key) error {
+func (t *keyLocks) take(ctx context.Context, key wire.Key) error {
 	for {
 		ended := t.try(key)
 		if ended == nil {
@@ -33,7 +33,7 @@ func (t *turns) take(ctx context.Context, key wire.Key) error {
 }
 
 // try takes the turn and returns nil, or returns the channel of a conflicting turn.
-func (t *turns) try(key wire.Key) <-chan struct{} {
+func (t *keyLocks) try(key wire.Key) <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for other, ended := range t.taken {
@@ -49,7 +49,7 @@ func (t *turns) try(key wire.Key) <-chan struct{} {
 	return nil
 }
 
-func (t *turns) end(key wire.Key) {
+func (t *keyLocks) end(key wire.Key) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	close(t.taken[key])

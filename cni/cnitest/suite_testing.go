@@ -37,23 +37,23 @@ func Run(t *testing.T, target Target, o Options) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	x := testExam(t, target, o)
+	x := testSuite(t, target, o)
 	t.Logf("%s as %s, versions %s, seed %d", x.target.Plugin, x.target.Profile, printable(fmt.Sprint(x.versions)), x.seed)
 	outcomes := make([]Outcome, len(x.cases))
-	t.Cleanup(func() { x.conclude(t, outcomes) }) // when parallel subtests have ended, too
+	t.Cleanup(func() { x.logSummary(t, outcomes) }) // when parallel subtests have ended, too
 	for i, c := range x.cases {
 		t.Run(c.ID(), func(t *testing.T) {
 			if o.Parallel {
 				t.Parallel()
 			}
-			outcomes[i] = x.judge(t.Context(), c)
+			outcomes[i] = x.runCase(t.Context(), c)
 			outcomes[i].report(t, x.seed)
 		})
 	}
 }
 
-// conclude logs the remarks that do not belong to a single case.
-func (x *exam) conclude(t *testing.T, outcomes []Outcome) {
+// logSummary logs the remarks that do not belong to a single case.
+func (x *suite) logSummary(t *testing.T, outcomes []Outcome) {
 	t.Helper()
 	for _, note := range x.notes {
 		t.Log(note)
@@ -69,11 +69,11 @@ func (x *exam) conclude(t *testing.T, outcomes []Outcome) {
 	}
 }
 
-// testExam returns an exam that ends with the test. Without the permission to create
+// testSuite returns a suite that ends with the test. Without the permission to create
 // namespaces the test is skipped.
-func testExam(t testing.TB, target Target, o Options) *exam {
+func testSuite(t testing.TB, target Target, o Options) *suite {
 	t.Helper()
-	x, err := newExam(t.Context(), target, o, context.WithTimeout)
+	x, err := newSuite(t.Context(), target, o, context.WithTimeout)
 	if errors.Is(err, errNoNamespaces) && os.Getenv("CI") != "true" {
 		t.Skip(err)
 	}
@@ -102,19 +102,19 @@ func (o Outcome) report(t *testing.T, seed uint64) {
 	switch o.Verdict {
 	case Broken:
 		t.Errorf("%s %s be kept: %s\nseen: %s\nfix: %s\n%s",
-			rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix, o.raced(again(t.Name(), seed)))
+			rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix, o.raced(rerunCommand(t.Name(), seed)))
 	case Warned:
 		t.Logf("warning: %s %s be kept: %s\nseen: %s\nfix: %s", rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix)
 	case FailedToRun:
-		t.Errorf("the case could not be run: %s\n%s", o.Reason, o.raced(again(t.Name(), seed)))
+		t.Errorf("the case could not be run: %s\n%s", o.Reason, o.raced(rerunCommand(t.Name(), seed)))
 	case Skipped:
 		t.Skip(o.Reason)
 	case Kept:
 	}
 }
 
-// again returns the command that runs one test alone.
-func again(test string, seed uint64) string {
+// rerunCommand returns the command that runs one test alone.
+func rerunCommand(test string, seed uint64) string {
 	parts := strings.Split(test, "/")
 	for i, part := range parts {
 		parts[i] = "^" + regexp.QuoteMeta(part) + "$"
@@ -127,7 +127,7 @@ func again(test string, seed uint64) string {
 // that a runtime derives. Its methods return the plugin's error as [*cni.Error]. Use a
 // Lifecycle from one goroutine.
 type Lifecycle struct {
-	p *probe
+	p *caseEnv
 	a *attachment
 }
 
@@ -136,13 +136,13 @@ type Lifecycle struct {
 // the test is skipped, unless CI=true is in the environment.
 func NewLifecycle(t testing.TB, target Target) *Lifecycle {
 	t.Helper()
-	p, err := testExam(t, target, Options{}).probe(t.Context(), "lifecycle")
+	p, err := testSuite(t, target, Options{}).newEnv(t.Context(), "lifecycle")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(p.close)
 	l := &Lifecycle{p: p}
-	if err := guarded(func() { l.a = p.container() }); err != nil {
+	if err := catchAbort(func() { l.a = p.container() }); err != nil {
 		t.Fatal(err)
 	}
 	return l
@@ -187,7 +187,7 @@ func (l *Lifecycle) GC(valid bool) error {
 }
 
 // Vanish removes the container's namespace with all its content.
-func (l *Lifecycle) Vanish() error { return guarded(func() { l.p.vanish(l.a) }) }
+func (l *Lifecycle) Vanish() error { return catchAbort(func() { l.p.removeNetns(l.a) }) }
 
 // Run calls ADD, CHECK, DEL, DEL, and GC with an empty list of valid attachments, as far as
 // the version has these commands, and repeats the sequence once. It returns the result of
@@ -195,13 +195,13 @@ func (l *Lifecycle) Vanish() error { return guarded(func() { l.p.vanish(l.a) }) 
 func (l *Lifecycle) Run() (result *cni.Result, err error) {
 	for round := range 2 {
 		var before State
-		if err = guarded(func() { before = l.p.look(l.a) }); err == nil {
-			result, err = l.life()
+		if err = catchAbort(func() { before = l.p.snapshot(l.a) }); err == nil {
+			result, err = l.runOnce()
 		}
 		if err == nil && round == 1 {
-			err = guarded(func() {
+			err = catchAbort(func() {
 				if left := l.p.settled(before, l.a); left != "" {
-					l.p.can(fmt.Errorf("a container's life changed the node or its namespace (+ left behind, - removed):\n%s", left))
+					l.p.must(fmt.Errorf("a container's life changed the node or its namespace (+ left behind, - removed):\n%s", left))
 				}
 			})
 		}
@@ -212,7 +212,7 @@ func (l *Lifecycle) Run() (result *cni.Result, err error) {
 	return result, nil
 }
 
-func (l *Lifecycle) life() (*cni.Result, error) {
+func (l *Lifecycle) runOnce() (*cni.Result, error) {
 	result, err := l.Add()
 	if err != nil {
 		return nil, fmt.Errorf("ADD: %w", err)
@@ -240,18 +240,18 @@ func (l *Lifecycle) run(command cni.Command) error {
 
 func (l *Lifecycle) result(call func() reply) error {
 	var got reply
-	if err := guarded(func() { got = call() }); err != nil {
+	if err := catchAbort(func() { got = call() }); err != nil {
 		return err
 	}
 	return got.err()
 }
 
-// guarded returns the ending of a case as an error.
-func guarded(fn func()) (err error) {
+// catchAbort returns the ending of a case as an error.
+func catchAbort(fn func()) (err error) {
 	defer func() {
 		switch end := recover().(type) {
 		case nil:
-		case ending:
+		case abort:
 			err = errors.New(end.reason)
 		default:
 			panic(end)

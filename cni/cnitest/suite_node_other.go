@@ -15,7 +15,7 @@ func (m *mounts) do(*Namespace, func() error) error       { return errors.ErrUns
 func (m *mounts) close()                                  {}
 func readOnly([]string) error                             { return errors.ErrUnsupported }
 func small([]string) error                                { return errors.ErrUnsupported }
-func noRoom(error) bool                                   { return false }
+func isNoSpace(error) bool                                { return false }
 
 func ownGroup(*exec.Cmd) {}
 

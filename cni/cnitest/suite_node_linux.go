@@ -19,7 +19,7 @@ import (
 type mounts struct{ file *os.File }
 
 // newMounts copies the mounts of this process, so that fn can change them, with a /sys that shows the devices
-// of the node if the kernel allows it. It needs the rights of root, at least in a user namespace.
+// of the node if the kernel allows it. It needs root privileges, at least in a user namespace.
 func newMounts(node *Namespace, fn func() error) (*mounts, error) {
 	m := &mounts{}
 	err := node.Do(func() error {
@@ -110,8 +110,8 @@ func small(dirs []string) error {
 	return nil
 }
 
-// noRoom reports whether an error means that a file system is full.
-func noRoom(err error) bool { return errors.Is(err, unix.ENOSPC) }
+// isNoSpace reports whether an error means that a file system is full.
+func isNoSpace(err error) bool { return errors.Is(err, unix.ENOSPC) }
 
 // ownGroup makes the process the leader of a group, which ends with the context of the command.
 func ownGroup(cmd *exec.Cmd) {

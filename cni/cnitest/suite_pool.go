@@ -31,14 +31,14 @@ type pool struct {
 	repeats  bool           // two containers got the same address
 }
 
-// knownPool is the pool of an examination, which the first case that needs it explores.
+// knownPool is the pool of a run, which the first case that needs it explores.
 type knownPool struct {
 	mu   sync.Mutex
 	pool *pool
 }
 
 // hostLocal reports whether the configuration has ranges in the format of host-local.
-func (x *exam) hostLocal() bool {
+func (x *suite) hostLocal() bool {
 	ipam := x.net.plugin().object("ipam")
 	if ipam.text("subnet") != "" {
 		return true
@@ -48,7 +48,7 @@ func (x *exam) hostLocal() bool {
 
 // ranges replaces the subnets of the configuration, each by a set of its own. A single subnet stays a plain
 // subnet, for plugins without ranges.
-func (p *probe) ranges(subnets ...string) {
+func (p *caseEnv) ranges(subnets ...string) {
 	ipam := p.config.object("ipam")
 	plain := len(subnets) == 1 && ipam.text("subnet") != "" && ipam.list("ranges") == nil
 	for _, key := range []string{"subnet", "rangeStart", "rangeEnd", "gateway"} {
@@ -66,7 +66,7 @@ func (p *probe) ranges(subnets ...string) {
 }
 
 // exhaust assigns all addresses, and returns the owner of one.
-func (p *probe) exhaust() *attachment {
+func (p *caseEnv) exhaust() *attachment {
 	if !p.hostLocal() {
 		if !p.distinctPool().finite {
 			p.skip("needs addresses that can be used up, and %d ADDs succeeded; configure a smaller pool", largestPool)
@@ -79,14 +79,14 @@ func (p *probe) exhaust() *attachment {
 	}
 	p.ranges(smallSubnet)
 	a := p.attached()
-	if got := p.answered(p.add(p.container())); got.succeeded() {
+	if got := p.needAnswer(p.add(p.container())); got.succeeded() {
 		p.skip("needs a range of addresses that can be used up, and a second ADD from %s succeeded: %s", smallSubnet, got)
 	}
 	return a
 }
 
-// scarce names the address of the attachment that exhaust returns.
-func (x *exam) scarce() string {
+// exhaustedAddress names the address of the attachment that exhaust returns.
+func (x *suite) exhaustedAddress() string {
 	if x.hostLocal() {
 		return "the only address of " + smallSubnet
 	}
@@ -95,18 +95,18 @@ func (x *exam) scarce() string {
 
 // usePool gives the case the narrowed configuration. The case deletes its attachments at its end, because the state of
 // such a plugin is often outside of the node, where later cases would find the pool exhausted.
-func (p *probe) usePool() *pool {
+func (p *caseEnv) usePool() *pool {
 	p.known.mu.Lock()
 	defer p.known.mu.Unlock()
 	if p.known.pool == nil {
 		p.known.pool = p.explore()
 	}
-	p.config, p.tidy = p.known.pool.config.clone(), true
+	p.config, p.deleteOnClose = p.known.pool.config.clone(), true
 	return p.known.pool
 }
 
 // distinctPool is usePool for a case that recognizes a freed address by its next owner.
-func (p *probe) distinctPool() *pool {
+func (p *caseEnv) distinctPool() *pool {
 	pool := p.usePool()
 	if pool.repeats {
 		p.skip("needs an address of its own for each container; see ipam/distinct")
@@ -115,15 +115,15 @@ func (p *probe) distinctPool() *pool {
 }
 
 // explore finds the smallest pool that the plugin accepts, and uses it up.
-func (p *probe) explore() *pool {
+func (p *caseEnv) explore() *pool {
 	found := &pool{config: p.config}
-	with := func(config document, part func(q *probe)) {
-		p.onAnother("pool", func(q *probe) {
-			q.config, q.tidy = config, true
+	with := func(config document, part func(q *caseEnv)) {
+		p.onNewNode("pool", func(q *caseEnv) {
+			q.config, q.deleteOnClose = config, true
 			part(q)
 		})
 	}
-	with(p.config, func(q *probe) { found.prefixes = prefixesOf(p.config, q.attached().addresses()) })
+	with(p.config, func(q *caseEnv) { found.prefixes = prefixesOf(p.config, q.attached().addresses()) })
 	for _, parts := range narrowings(found.prefixes) {
 		config, accepted := p.config, false
 		var wide document
@@ -133,7 +133,7 @@ func (p *probe) explore() *pool {
 			}
 			config = config.replaced(found.prefixes[i].String(), part.String())
 		}
-		with(config, func(q *probe) {
+		with(config, func(q *caseEnv) {
 			all, _ := q.fill(2) // some cases need two addresses
 			accepted = len(all) == 2 && len(outside(parts, all)) == 0
 		})
@@ -142,7 +142,7 @@ func (p *probe) explore() *pool {
 			break
 		}
 	}
-	with(found.config, func(q *probe) {
+	with(found.config, func(q *caseEnv) {
 		var all []*attachment
 		all, found.finite = q.fill(largestPool)
 		found.repeats = !found.finite && len(all) < largestPool
@@ -208,10 +208,10 @@ func outside(prefixes []netip.Prefix, all []*attachment) (addrs []netip.Addr) {
 }
 
 // fill adds at most n containers, until ADD fails or returns an address that one of them or of the others has.
-func (p *probe) fill(n int, others ...*attachment) (added []*attachment, full bool) {
+func (p *caseEnv) fill(n int, others ...*attachment) (added []*attachment, full bool) {
 	for range n {
 		a := p.filler()
-		if got := p.answered(p.add(a)); !got.succeeded() || a.parsed == nil {
+		if got := p.needAnswer(p.add(a)); !got.succeeded() || a.parsed == nil {
 			return added, true
 		}
 		repeated := slices.ContainsFunc(slices.Concat(others, added), func(b *attachment) bool { return share(a, b) })
@@ -225,23 +225,23 @@ func (p *probe) fill(n int, others ...*attachment) (added []*attachment, full bo
 
 // filler returns a container that only takes addresses. Fillers share one namespace, which an IPAM plugin does not
 // change, because the kernel is slow to remove hundreds.
-func (p *probe) filler() *attachment {
-	if p.crowd == nil {
-		p.crowd = p.container()
+func (p *caseEnv) filler() *attachment {
+	if p.fillerNetns == nil {
+		p.fillerNetns = p.container()
 	}
-	a := *p.crowd
-	a.id = fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %d", p.home, len(p.attachments))))
+	a := *p.fillerNetns
+	a.id = fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %d", p.caseDir, len(p.attachments))))
 	p.attachments = append(p.attachments, &a)
 	return &a
 }
 
 // release deletes the attachments of a case that has ended.
-func (p *probe) release() {
+func (p *caseEnv) release() {
 	for _, a := range p.attachments {
 		if !a.prepared {
 			continue
 		}
-		if got, err := p.call(p.request(cni.CommandDel, a)); err != nil || got.late {
+		if got, err := p.call(p.request(cni.CommandDel, a)); err != nil || got.timedOut {
 			return
 		}
 	}

@@ -40,7 +40,7 @@ func linked(t *testing.T, machine elf.Machine) string {
 }
 
 // TestPluginThatCannotBeExecuted checks that the message names the file, the reason and the
-// remedy, for the plugin and for an earlier plugin, and that no files remain.
+// fix, for the plugin and for an earlier plugin, and that no files remain.
 func TestPluginThatCannotBeExecuted(t *testing.T) {
 	testenv.NetAdmin(t)
 	machine := map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64}[runtime.GOARCH]

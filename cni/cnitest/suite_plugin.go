@@ -11,11 +11,11 @@ import (
 
 // chooseVersion selects the version of the requests: the configured one, else the newest that all plugins
 // support.
-func (p *probe) chooseVersion() {
-	x := p.exam
+func (p *caseEnv) chooseVersion() {
+	x := p.suite
 	answer := p.do(p.versionRequest("1.1.0"))
-	if answer.late {
-		p.can(fmt.Errorf("VERSION got no answer within %s, so that nothing else is tried", x.o.Timeout))
+	if answer.timedOut {
+		p.must(fmt.Errorf("VERSION got no answer within %s, so that nothing else is tried", x.o.Timeout))
 	}
 	x.versions, x.version = answer.versions(), x.net.version
 	x.limit = p.limit()
@@ -29,22 +29,22 @@ func (p *probe) chooseVersion() {
 	case x.version == "":
 		x.version = newest(x.versions)
 		if x.version == "" {
-			p.can(fmt.Errorf("it speaks %s, and the kit %v", printable(fmt.Sprint(x.versions)), cni.SupportedVersions()))
+			p.must(fmt.Errorf("it speaks %s, and the kit %v", printable(fmt.Sprint(x.versions)), cni.SupportedVersions()))
 		}
 		if x.limit.below(x.version) {
-			x.version, x.because = x.limit.version, ": "+x.limit.String()
-			x.note("the requests have version %s%s", x.version, x.because)
+			x.version, x.versionReason = x.limit.version, ": "+x.limit.String()
+			x.note("the requests have version %s%s", x.version, x.versionReason)
 		}
 	case !slices.Contains(x.versions, x.version):
 		x.note("the configuration has cniVersion %s, which the requests have too, and VERSION lists %v only: "+
 			"one of the two is wrong", x.version, x.versions)
 	case x.version < newest(x.versions):
-		x.because = ", as configured; leave its cniVersion out for the newest that the plugin speaks"
+		x.versionReason = ", as configured; leave its cniVersion out for the newest that the plugin speaks"
 	}
 }
 
 // limit returns the delegate whose newest supported version is the lowest, with that version.
-func (p *probe) limit() (l limit) {
+func (p *caseEnv) limit() (l versionLimit) {
 	for _, delegate := range p.delegates() {
 		if _, err := find(delegate, p.path); err != nil {
 			continue // the cases report it
@@ -55,18 +55,18 @@ func (p *probe) limit() (l limit) {
 			return !slices.Contains(p.versions, v)
 		}))
 		if version != "" && (l.version == "" || version < l.version) {
-			l = limit{delegate, version}
+			l = versionLimit{delegate, version}
 		}
 	}
 	return l
 }
 
-// limit is the newest version that a delegate supports; the zero value means no limit.
-type limit struct{ delegate, version string }
+// versionLimit is the newest version that a delegate supports; the zero value means no limit.
+type versionLimit struct{ delegate, version string }
 
-func (l limit) below(v string) bool { return l.version != "" && l.version < v }
+func (l versionLimit) below(v string) bool { return l.version != "" && l.version < v }
 
-func (l limit) String() string {
+func (l versionLimit) String() string {
 	return fmt.Sprintf("%s is the newest version that %s speaks, which the plugin calls", l.version, l.delegate)
 }
 
@@ -90,9 +90,9 @@ func newest(versions []string) (last string) {
 	return last
 }
 
-// patience is the number of consecutive calls without an answer after which a command is assumed to hang, if
+// maxTimeouts is the number of consecutive calls without an answer after which a command is assumed to hang, if
 // it has answered before. A command that has never answered is assumed to hang at once.
-const patience = 3
+const maxTimeouts = 3
 
 // answerLog records which calls get an answer, so that only one case waits for a hanging command.
 type answerLog struct {
@@ -105,52 +105,52 @@ type answerLog struct {
 func (l *answerLog) record(r reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if r.late {
+	if r.timedOut {
 		l.late[r.what()]++
 	} else {
 		l.answered[r.what()], l.late[r.what()] = true, 0
 	}
 }
 
-// look reports whether a call was ever answered, and whether it is assumed to hang.
-func (l *answerLog) look(what string) (answered, hangs bool) {
+// status reports whether a call was ever answered, and whether it is assumed to hang.
+func (l *answerLog) status(what string) (answered, hangs bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.answered[what], l.late[what] >= patience || l.late[what] > 0 && !l.answered[what]
+	return l.answered[what], l.late[what] >= maxTimeouts || l.late[what] > 0 && !l.answered[what]
 }
 
-// worthwhile returns an ending before a call that hangs, except in the case about that call.
-func (p *probe) worthwhile(r reply) error {
-	if _, hangs := p.answers.look(r.what()); !hangs || p.id == p.looksAt(r) {
+// skipIfHanging returns an ending before a call that hangs, except in the case about that call.
+func (p *caseEnv) skipIfHanging(r reply) error {
+	if _, hangs := p.answers.status(r.what()); !hangs || p.id == p.caseFor(r) {
 		return nil
 	}
 	return p.unanswered(r)
 }
 
-func (x *exam) unanswered(r reply) ending {
+func (x *suite) unanswered(r reply) abort {
 	reason := fmt.Sprintf("needs %s to work, and it hangs: no answer within %s", r.what(), x.o.Timeout)
-	if id := x.looksAt(r); id != "" {
+	if id := x.caseFor(r); id != "" {
 		reason += "; see " + id
 	}
-	return ending{verdict: Skipped, reason: reason, call: r.what()}
+	return abort{verdict: Skipped, reason: reason, call: r.what()}
 }
 
 // hung ends the case that finds a hanging call. If that call has no case of its own, the case fails to run.
-func (x *exam) hung(r reply) ending {
+func (x *suite) hung(r reply) abort {
 	end := x.unanswered(r)
-	if answered, _ := x.answers.look(r.what()); answered || x.looksAt(r) == "" {
+	if answered, _ := x.answers.status(r.what()); answered || x.caseFor(r) == "" {
 		end.verdict = FailedToRun
 	}
 	return end
 }
 
-// looksAt returns the case of this examination that fails if the call does not answer.
-func (x *exam) looksAt(r reply) string {
+// caseFor returns the case of this run that fails if the call does not answer.
+func (x *suite) caseFor(r reply) string {
 	id := map[cni.Command]string{
 		cni.CommandAdd: "protocol/result", cni.CommandDel: "del/succeeds", cni.CommandCheck: "check/after-add",
 		cni.CommandStatus: "status/ready", cni.CommandGC: "gc/succeeds",
 	}[cni.Command(r.command)]
-	if r.plugin == x.target.Plugin && slices.ContainsFunc(x.cases, func(c examCase) bool { return c.ID() == id }) {
+	if r.plugin == x.target.Plugin && slices.ContainsFunc(x.cases, func(c suiteCase) bool { return c.ID() == id }) {
 		return id
 	}
 	return ""
@@ -162,9 +162,9 @@ type occupants struct {
 	names []string
 }
 
-// occupy records a call to a network with room for one attachment, see [Target.Single]. The returned function
+// occupy records a call to a network with capacity for one attachment, see [Target.Single]. The returned function
 // takes the reply. It returns an ending for an ADD that failed beside another attachment, which is not a fault.
-func (p *probe) occupy(r *request) func(reply) error {
+func (p *caseEnv) occupy(r *request) func(reply) error {
 	if !p.target.Single || r.plugin != p.target.Plugin {
 		return func(reply) error { return nil }
 	}
@@ -182,7 +182,7 @@ func (p *probe) occupy(r *request) func(reply) error {
 			o.names = slices.DeleteFunc(o.names, func(n string) bool { return n == name })
 		case command != cni.CommandAdd || got.succeeded() || own < 0:
 		case slices.ContainsFunc(o.names, func(n string) bool { return n != name }):
-			return ending{verdict: Skipped, reason: "needs a second attachment, and the network has room for one"}
+			return abort{verdict: Skipped, reason: "needs a second attachment, and the network has room for one"}
 		default:
 			o.names = slices.Delete(o.names, own, own+1)
 		}
@@ -190,12 +190,12 @@ func (p *probe) occupy(r *request) func(reply) error {
 	}
 }
 
-// wantsPrevious is the remedy for a plugin that is examined with the wrong profile.
-const wantsPrevious = "The plugin requires a prevResult: if it is chained, examine it with -profile chained " +
+// prevResultHint is the fix for a plugin that is examined with the wrong profile.
+const prevResultHint = "The plugin requires a prevResult: if it is chained, examine it with -profile chained " +
 	"(Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list."
 
-// wanting reports an ADD that failed because prevResult is missing, before other causes are considered.
-func (p *probe) wanting(got reply) {
+// hintPrevResult reports an ADD that failed because prevResult is missing, before other causes are considered.
+func (p *caseEnv) hintPrevResult(got reply) {
 	given := p.net.index > 0 || p.target.Profile == ProfileChained
 	if got.succeeded() || given || got.plugin != p.target.Plugin {
 		return
@@ -203,7 +203,7 @@ func (p *probe) wanting(got reply) {
 	output := strings.ToLower(string(got.stdout) + string(got.stderr))
 	// the reference plugins use the latter
 	if strings.Contains(output, "prevresult") || strings.Contains(output, "chained plugin") {
-		p.advice = wantsPrevious
-		p.note("%s", wantsPrevious)
+		p.advice = prevResultHint
+		p.note("%s", prevResultHint)
 	}
 }

@@ -70,13 +70,13 @@ var (
 	otherNetwork = netip.MustParsePrefix("198.18.2.0/24")
 )
 
-// forerun replaces the plugins before a chained plugin: it creates the container's interface, one end of a
+// fakePreviousPlugin replaces the plugins before a chained plugin: it creates the container's interface, one end of a
 // veth pair, with an address and a default route.
-func (p *probe) forerun(a *attachment) error {
-	p.foreruns++
-	port := fmt.Sprintf("forerun%d", p.foreruns)
+func (p *caseEnv) fakePreviousPlugin(a *attachment) error {
+	p.fakedInterfaces++
+	port := fmt.Sprintf("forerun%d", p.fakedInterfaces)
 	first := forerunNetwork.Addr().As4()
-	first[3] = byte(10 + p.foreruns)
+	first[3] = byte(10 + p.fakedInterfaces)
 	addr, gateway := netip.PrefixFrom(netip.AddrFrom4(first), forerunNetwork.Bits()), forerunNetwork.Addr().Next()
 	r := cni.Result{
 		Interfaces: []cni.Interface{{Name: port}, {Name: a.ifname, Sandbox: a.netns}},
@@ -127,9 +127,9 @@ type inventory struct {
 	routes []netlink.Route
 }
 
-func (p *probe) inventory(n *Namespace) inventory {
+func (p *caseEnv) inventory(n *Namespace) inventory {
 	inv := inventory{links: map[string]*netlink.LinkAttrs{}, addrs: map[string][]netip.Prefix{}}
-	p.can(n.withConn(func(c *nl.Conn) error {
+	p.must(n.withConn(func(c *nl.Conn) error {
 		links, err := c.Links()
 		if err != nil {
 			return err
@@ -188,18 +188,18 @@ func destination(r netlink.Route, like netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(like, 0).Masked()
 }
 
-// settling is the time in which the kernel should finish the work of a plugin.
-const settling = 1000 * time.Millisecond
+// settleTimeout is the time in which the kernel should finish the work of a plugin.
+const settleTimeout = 1000 * time.Millisecond
 
-// look returns the state of the node, the plugin's files, and the state of the containers. It omits state
+// snapshot returns the state of the node, the plugin's files, and the state of the containers. It omits state
 // that the kernel derives by itself at any time.
-func (p *probe) look(containers ...*attachment) (all State) {
+func (p *caseEnv) snapshot(containers ...*attachment) (all State) {
 	add := func(where string, n *Namespace, dirs ...string) {
 		state, err := n.State(dirs...)
-		p.can(err)
+		p.must(err)
 		for _, line := range state {
-			if !ofTheKernel.MatchString(line) {
-				all = append(all, where+strings.ReplaceAll(changing.ReplaceAllString(line, "$1$2"), p.stateDir(), Placeholder))
+			if !kernelManaged.MatchString(line) {
+				all = append(all, where+strings.ReplaceAll(volatileParts.ReplaceAllString(line, "$1$2"), p.stateDir(), Placeholder))
 			}
 		}
 	}
@@ -211,24 +211,24 @@ func (p *probe) look(containers ...*attachment) (all State) {
 	return all
 }
 
-// ofTheKernel matches objects that depend on others, or appear with the first "up", and the tables that
+// kernelManaged matches objects that depend on others, or appear with the first "up", and the tables that
 // iptables creates on every query, and never removes.
-var ofTheKernel = regexp.MustCompile(
+var kernelManaged = regexp.MustCompile(
 	`^addr (127\.0\.0\.1/8|::1/128) dev lo scope 254$|^addr fe80:|^route ipv6 (fe80|ff00):| table 255|` +
 		`^nft table ip6? (filter|nat|mangle|raw|security)$`)
 
-// changing matches parts that may differ without a relevant change: the content of a file, MTU and MAC
+// volatileParts matches parts that may differ without a relevant change: the content of a file, MTU and MAC
 // address of a bridge, which follow its ports, and the numbers of rules.
-var changing = regexp.MustCompile(`^(file \S+ \S+) .*|^(link \S+ bridge) mtu \S+ mac \S+| handle \d+`)
+var volatileParts = regexp.MustCompile(`^(file \S+ \S+) .*|^(link \S+ bridge) mtu \S+ mac \S+| handle \d+`)
 
 // settled returns the difference to an earlier state, after the kernel has had time to settle.
-func (p *probe) settled(before State, containers ...*attachment) string {
-	return p.await(func() string { return before.Diff(p.look(containers...)) })
+func (p *caseEnv) settled(before State, containers ...*attachment) string {
+	return p.await(func() string { return before.Diff(p.snapshot(containers...)) })
 }
 
 // await repeats a query until it returns "", for at most the settling time.
-func (p *probe) await(ask func() string) string {
-	for deadline := time.Now().Add(settling); ; time.Sleep(10 * time.Millisecond) {
+func (p *caseEnv) await(ask func() string) string {
+	for deadline := time.Now().Add(settleTimeout); ; time.Sleep(10 * time.Millisecond) {
 		answer := ask()
 		if answer == "" || time.Now().After(deadline) || p.ctx.Err() != nil {
 			return answer
@@ -237,7 +237,7 @@ func (p *probe) await(ask func() string) string {
 }
 
 // mentions returns the files of the plugin with the ID of a container in their name or content.
-func (p *probe) mentions(a *attachment) []string {
+func (p *caseEnv) mentions(a *attachment) []string {
 	var found []string
 	for _, dir := range p.dirs() {
 		err := filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
@@ -253,26 +253,26 @@ func (p *probe) mentions(a *attachment) []string {
 			}
 			return ignoreAbsent(err)
 		})
-		p.can(err)
+		p.must(err)
 	}
 	return found
 }
 
 // nothingLeft reports the remains of an attachment, compared with an earlier state.
-func (p *probe) nothingLeft(what string, before State, a *attachment, containers ...*attachment) {
+func (p *caseEnv) nothingLeft(what string, before State, a *attachment, containers ...*attachment) {
 	for _, left := range p.leftovers(before, a, containers...) {
 		p.fault("%s: %s", what, left)
 	}
 }
 
 // nothingLeftByDEL is nothingLeft for a special DEL. It skips a plugin whose usual DEL leaves remains.
-func (p *probe) nothingLeftByDEL(what string, before State, a *attachment, containers ...*attachment) {
+func (p *caseEnv) nothingLeftByDEL(what string, before State, a *attachment, containers ...*attachment) {
 	left := p.leftovers(before, a, containers...)
 	if len(left) == 0 {
 		return
 	}
-	p.onAnother("usual", func(q *probe) {
-		if len(q.oneLife()) > 0 {
+	p.onNewNode("usual", func(q *caseEnv) {
+		if len(q.addAndDel()) > 0 {
 			q.skip("needs a DEL that leaves nothing in the absence of faults; see del/leaves-nothing")
 		}
 	})
@@ -282,9 +282,9 @@ func (p *probe) nothingLeftByDEL(what string, before State, a *attachment, conta
 }
 
 // leftovers returns the remains of an attachment after the kernel has had time to settle.
-func (p *probe) leftovers(before State, a *attachment, containers ...*attachment) (left []string) {
+func (p *caseEnv) leftovers(before State, a *attachment, containers ...*attachment) (left []string) {
 	p.await(func() string {
-		left = p.rest(before, a, p.look(containers...))
+		left = p.rest(before, a, p.snapshot(containers...))
 		return strings.Join(left, "")
 	})
 	return left
@@ -292,7 +292,7 @@ func (p *probe) leftovers(before State, a *attachment, containers ...*attachment
 
 // rest describes the difference of two states, without the objects of earlier plugins, which may exist or
 // not.
-func (p *probe) rest(before State, a *attachment, now State) (left []string) {
+func (p *caseEnv) rest(before State, a *attachment, now State) (left []string) {
 	diff := before.Diff(now)
 	if a.early != nil {
 		diff = common(diff, a.early.Diff(now))
@@ -317,8 +317,8 @@ func linesWith(lines, word string, has bool) string {
 	return strings.Join(kept, "\n")
 }
 
-func (p *probe) gone(before State, containers ...*attachment) string {
-	gone := strings.Split(before.Diff(p.look(containers...)), "\n")
+func (p *caseEnv) gone(before State, containers ...*attachment) string {
+	gone := strings.Split(before.Diff(p.snapshot(containers...)), "\n")
 	return strings.Join(slices.DeleteFunc(gone, func(line string) bool { return !strings.HasPrefix(line, "- ") }), "\n")
 }
 

@@ -15,8 +15,8 @@ import (
 	"github.com/cnikit/cnikit/ipam/orphan"
 )
 
-// survey is the state of a network's leases.
-type survey struct {
+// report is the state of a network's leases.
+type report struct {
 	network  string
 	dir      string
 	leases   []lease // by address
@@ -33,8 +33,8 @@ type lease struct {
 	outside bool // outside of all ranges
 }
 
-// judge gives each lease its verdict. It fails if a container is not visible.
-func (s *survey) judge(ctx context.Context, n orphan.Network, live attached) error {
+// classify gives each lease its verdict. It fails if a container is not visible.
+func (s *report) classify(ctx context.Context, n orphan.Network, live attached) error {
 	attachments := make([]orphan.Attachment, len(s.leases))
 	for i, l := range s.leases {
 		attachments[i] = orphan.Attachment{
@@ -53,11 +53,11 @@ func (s *survey) judge(ctx context.Context, n orphan.Network, live attached) err
 }
 
 // pick returns the leases in a state.
-func (s *survey) pick(state orphan.State) []lease {
+func (s *report) pick(state orphan.State) []lease {
 	return slices.DeleteFunc(slices.Clone(s.leases), func(l lease) bool { return l.verdict.State != state })
 }
 
-func (s *survey) print(out io.Writer) error {
+func (s *report) print(out io.Writer) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintf(w, "network %s, %s: %s\n", s.network, plain(s.dir), count(len(s.leases), "lease"))
 	for _, l := range s.leases {

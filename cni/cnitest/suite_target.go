@@ -30,12 +30,12 @@ type Target struct {
 
 	Profile Profile // kind of plugin; default: the kind of a well-known type, else [ProfileInterface]
 
-	// Single declares that the network has room for one attachment on a node, because Config
+	// Single declares that the network has capacity for one attachment on a node, because Config
 	// names a device or a VLAN. Cases that need a second attachment are skipped. The types
 	// host-device, sriov and vlan imply it.
 	Single bool
 
-	// Dirs are the state directories of the plugin, created for the examination: cases compare
+	// Dirs are the state directories of the plugin, created for the run: cases compare
 	// them before and after, fill them, make them read-only and truncate their files. The
 	// directory of a [Placeholder] in Config is added.
 	Dirs []string
@@ -119,7 +119,7 @@ var ErrNoDefault = errors.New("no default configuration")
 // [errors.ErrUnsupported] for well-known types that need more than a configuration.
 func KnownTarget(plugin, delegate string) (Target, error) {
 	t := Target{Plugin: plugin, Profile: knownProfile(plugin), Optional: []string{"ipMasq"}}
-	if why, ok := unservable[plugin]; ok {
+	if why, ok := noDefaultReasons[plugin]; ok {
 		return t, fmt.Errorf("plugin of type %q without a configuration is %w: %s", plugin, errors.ErrUnsupported, why)
 	}
 	config, ok := defaults[plugin]
@@ -202,8 +202,8 @@ var defaults = map[string]string{
 	"vrf":              `{"type": "TYPE", "vrfname": "cnitest"}`,
 }
 
-// unservable has the well-known types without a default, with the reason.
-var unservable = map[string]string{
+// noDefaultReasons has the well-known types without a default, with the reason.
+var noDefaultReasons = map[string]string{
 	"dhcp":        "it needs its daemon, a DHCP server, and a plugin that makes the interface and delegates to it",
 	"host-device": "it moves a device of the node, and each container needs one of its own",
 	"flannel":     "it needs the subnet file that the flannel daemon writes",

@@ -19,32 +19,32 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// probe is the environment of a case: a node, a fresh directory, and the plugin.
-type probe struct {
-	*exam
-	id     string          // of the case
-	ctx    context.Context //nolint:containedctx // a probe lives as long as one case
-	node   *Namespace
-	home   string   // the directory of this case
-	path   []string // CNI_PATH
-	config document // of the plugin, as written; the placeholder is replaced for each request
-	random *rand.Rand
-	faults []string
-	failed bool    // the case could not be run
-	advice string  // the first part of the fix, before the fix of the case
-	mounts *mounts // nil: the mounts of this process
+// caseEnv is the environment of a case: a node, a fresh directory, and the plugin.
+type caseEnv struct {
+	*suite
+	id      string          // of the case
+	ctx     context.Context //nolint:containedctx // it lives as long as one case
+	node    *Namespace
+	caseDir string   // the directory of this case
+	path    []string // CNI_PATH
+	config  document // of the plugin, as written; the placeholder is replaced for each request
+	random  *rand.Rand
+	faults  []string
+	failed  bool    // the case could not be run
+	advice  string  // the first part of the fix, before the fix of the case
+	mounts  *mounts // nil: the mounts of this process
 
-	attachments []*attachment
-	crowd       *attachment // has the namespace of the fillers
-	tidy        bool        // close deletes the attachments
-	foreruns    int
-	open        []*Namespace
-	occupants   occupants
+	attachments     []*attachment
+	fillerNetns     *attachment // has the namespace of the fillers
+	deleteOnClose   bool        // close deletes the attachments
+	fakedInterfaces int
+	open            []*Namespace
+	occupants       occupants
 }
 
-func (x *exam) probe(ctx context.Context, name string) (*probe, error) {
-	p := &probe{
-		exam: x, ctx: ctx, home: filepath.Join(x.dir, name), path: x.target.Path,
+func (x *suite) newEnv(ctx context.Context, name string) (*caseEnv, error) {
+	p := &caseEnv{
+		suite: x, ctx: ctx, caseDir: filepath.Join(x.dir, name), path: x.target.Path,
 		config: x.net.plugin().clone(),
 		random: rand.New(rand.NewPCG(x.seed, 0)),
 	}
@@ -70,7 +70,7 @@ func (x *exam) probe(ctx context.Context, name string) (*probe, error) {
 }
 
 // setUp runs the target's command that prepares the node.
-func (p *probe) setUp() error {
+func (p *caseEnv) setUp() error {
 	if p.target.Setup == "" {
 		return nil
 	}
@@ -86,12 +86,12 @@ func (p *probe) setUp() error {
 }
 
 // close removes the namespaces, the processes in them, and the directory.
-func (p *probe) close() {
-	if p.tidy {
+func (p *caseEnv) close() {
+	if p.deleteOnClose {
 		p.release()
 	}
 	for _, n := range append(p.open, p.node) {
-		p.endIn(n)
+		p.killProcessesIn(n)
 		_ = n.Close()
 	}
 	if p.mounts != nil {
@@ -100,16 +100,16 @@ func (p *probe) close() {
 	if p.o.Keep != "" && (p.failed || len(p.faults) > 0) {
 		p.keepFiles()
 	}
-	if err := removeTree(p.home); err != nil {
+	if err := removeTree(p.caseDir); err != nil {
 		p.note("a directory of a case is left: %v", err)
 	}
 }
 
 // keepFiles copies the directory of the case.
-func (p *probe) keepFiles() {
+func (p *caseEnv) keepFiles() {
 	dir, err := os.MkdirTemp(p.o.Keep, strings.ReplaceAll(p.id, "/", "-")+"-")
 	if err == nil {
-		err = os.CopyFS(dir, os.DirFS(p.home))
+		err = os.CopyFS(dir, os.DirFS(p.caseDir))
 	}
 	if err != nil {
 		p.note("the files of %s are not kept in full: %v", p.id, err)
@@ -118,42 +118,42 @@ func (p *probe) keepFiles() {
 	p.note("the files and calls of %s are in %s", p.id, dir)
 }
 
-// endIn ends the remaining processes of a plugin in a namespace.
-func (p *probe) endIn(n *Namespace) {
+// killProcessesIn ends the remaining processes of a plugin in a namespace.
+func (p *caseEnv) killProcessesIn(n *Namespace) {
 	if _, err := n.EndProcesses(0); err != nil && !errors.Is(err, os.ErrClosed) {
 		p.note("a process that a plugin left could not be ended: %v", err)
 	}
 }
 
-func (p *probe) stateDir() string { return filepath.Join(p.home, "state") }
+func (p *caseEnv) stateDir() string { return filepath.Join(p.caseDir, "state") }
 
 // dirs returns the state directories of the plugin.
-func (p *probe) dirs() []string { return append([]string{p.stateDir()}, p.target.Dirs...) }
+func (p *caseEnv) dirs() []string { return append([]string{p.stateDir()}, p.target.Dirs...) }
 
 // fault records that the rule of the case is broken, and continues.
-func (p *probe) fault(format string, args ...any) {
+func (p *caseEnv) fault(format string, args ...any) {
 	p.faults = append(p.faults, fmt.Sprintf(format, args...))
 }
 
 // broken records that the rule of the case is broken, and ends the case.
-func (p *probe) broken(format string, args ...any) {
+func (p *caseEnv) broken(format string, args ...any) {
 	p.fault(format, args...)
-	panic(ending{})
+	panic(abort{})
 }
 
 // skip ends a case that does not apply, or that requires a feature that is broken.
-func (p *probe) skip(format string, args ...any) {
-	panic(ending{verdict: Skipped, reason: fmt.Sprintf(format, args...)})
+func (p *caseEnv) skip(format string, args ...any) {
+	panic(abort{verdict: Skipped, reason: fmt.Sprintf(format, args...)})
 }
 
-// can ends the case if err is not nil. Unless err is itself an ending, the kit has failed.
-func (p *probe) can(err error) {
-	var end ending
+// must ends the case if err is not nil. Unless err is itself an ending, the kit has failed.
+func (p *caseEnv) must(err error) {
+	var end abort
 	if errors.As(err, &end) {
 		panic(end)
 	}
 	if err != nil {
-		panic(ending{verdict: FailedToRun, reason: err.Error()})
+		panic(abort{verdict: FailedToRun, reason: err.Error()})
 	}
 }
 
@@ -169,30 +169,30 @@ type attachment struct {
 	args       cni.Args
 
 	early     State    // the state before the previous plugins ran
-	unread    error    // why parsed is nil after an ADD that succeeded
+	parseErr  error    // why parsed is nil after an ADD that succeeded
 	mentioned []string // files that name the container because of these plugins
 }
 
 func (a *attachment) String() string { return a.id[:12] + "/" + a.ifname }
 
 // container creates a namespace and returns an attachment that has not been added yet.
-func (p *probe) container() *attachment {
+func (p *caseEnv) container() *attachment {
 	ns, err := netns.New()
-	p.can(err)
+	p.must(err)
 	n := &Namespace{name: fmt.Sprintf("container-%d", len(p.attachments)), ns: ns}
 	p.open = append(p.open, n)
-	sum := sha256.Sum256(fmt.Appendf(nil, "%s %d", p.home, len(p.attachments)))
+	sum := sha256.Sum256(fmt.Appendf(nil, "%s %d", p.caseDir, len(p.attachments)))
 	a := &attachment{
 		id: fmt.Sprintf("%x", sum), ifname: firstIfName, version: p.version, ns: n,
-		netns: filepath.Join(p.home, n.name), args: p.target.Args,
+		netns: filepath.Join(p.caseDir, n.name), args: p.target.Args,
 	}
-	p.can(os.Symlink(n.Path(), a.netns))
+	p.must(os.Symlink(n.Path(), a.netns))
 	p.attachments = append(p.attachments, a)
 	return a
 }
 
-// second returns another interface of the same container.
-func (p *probe) second(of *attachment) *attachment {
+// secondInterface returns another interface of the same container.
+func (p *caseEnv) secondInterface(of *attachment) *attachment {
 	a := *of
 	a.ifname, a.prepared, a.previous, a.result, a.parsed = "eth1", false, nil, nil, nil
 	p.attachments = append(p.attachments, &a)
@@ -200,33 +200,33 @@ func (p *probe) second(of *attachment) *attachment {
 }
 
 // oneDefaultRoute adapts the configuration for a second interface: a container has only one default route.
-func (p *probe) oneDefaultRoute() {
+func (p *caseEnv) oneDefaultRoute() {
 	delete(p.config.object("ipam"), "routes")
 	delete(p.config, "isDefaultGateway")
 }
 
-// fresh returns the ADD of a new container, with other variables; see [request.with].
-func (p *probe) fresh(variables ...string) *request {
+// newAddRequest returns the ADD of a new container, with other variables; see [request.with].
+func (p *caseEnv) newAddRequest(variables ...string) *request {
 	return p.request(cni.CommandAdd, p.container()).with(variables...)
 }
 
-// serves reports a call that fails.
-func (p *probe) serves(what string, r *request) {
+// expectSuccess reports a call that fails.
+func (p *caseEnv) expectSuccess(what string, r *request) {
 	if got := p.do(r); !got.succeeded() {
 		p.fault("%s: %s", what, got)
 	}
 }
 
-// refuses reports a call that succeeds or does not answer.
-func (p *probe) refuses(what string, r *request) {
-	if got := p.do(r); got.exit == 0 || got.late {
+// expectFailure reports a call that succeeds or does not answer.
+func (p *caseEnv) expectFailure(what string, r *request) {
+	if got := p.do(r); got.exit == 0 || got.timedOut {
 		p.fault("%s: %s", what, got)
 	}
 }
 
-// vanish removes the namespace of the container, as a reboot does, and waits until its interfaces on the node
+// removeNetns removes the namespace of the container, as a reboot does, and waits until its interfaces on the node
 // are gone.
-func (p *probe) vanish(a *attachment) {
+func (p *caseEnv) removeNetns(a *attachment) {
 	var ends []int // the node's ends of veth pairs
 	err := a.ns.withConn(func(c *nl.Conn) error {
 		links, err := c.Links()
@@ -238,19 +238,19 @@ func (p *probe) vanish(a *attachment) {
 		return err
 	})
 	if !errors.Is(err, os.ErrClosed) {
-		p.can(err)
+		p.must(err)
 	}
-	p.endIn(a.ns)
+	p.killProcessesIn(a.ns)
 	inode := a.ns.ns.Inode()
 	if err := a.ns.Close(); !errors.Is(err, os.ErrClosed) {
-		p.can(err)
+		p.must(err)
 	}
-	p.can(os.Remove(a.netns))
-	p.can(p.node.withConn(func(c *nl.Conn) error {
+	p.must(os.Remove(a.netns))
+	p.must(p.node.withConn(func(c *nl.Conn) error {
 		there := func(index int) bool { _, err := c.LinkByIndex(index); return err == nil }
 		var held []string
 		for began, looked := time.Now(), time.Now(); slices.ContainsFunc(ends, there); time.Sleep(5 * time.Millisecond) {
-			if time.Since(looked) < settling {
+			if time.Since(looked) < settleTimeout {
 				continue
 			}
 			looked = time.Now()
@@ -259,8 +259,9 @@ func (p *probe) vanish(a *attachment) {
 			if len(held) > 0 && slices.Equal(before, held) {
 				return p.heldBy(held)
 			}
-			if time.Since(began) > vanishing {
-				return fmt.Errorf("the namespace of a container is not gone after %s; see whether it is mounted", vanishing)
+			if time.Since(began) > netnsRemovalTimeout {
+				return fmt.Errorf("the namespace of a container is not gone after %s; see whether it is mounted",
+					netnsRemovalTimeout)
 			}
 		}
 		return nil
@@ -269,12 +270,12 @@ func (p *probe) vanish(a *attachment) {
 
 // heldBy returns the error for a namespace that stays open. A daemon on the node may keep it until DEL, as dhcp does to
 // renew the lease; the case is then skipped.
-func (p *probe) heldBy(held []string) error {
+func (p *caseEnv) heldBy(held []string) error {
 	daemons, _ := p.node.Processes()
 	for _, d := range daemons {
 		if p.target.Setup != "" &&
 			!slices.ContainsFunc(held, func(h string) bool { return !strings.HasSuffix(h, d.String()) }) {
-			return ending{
+			return abort{
 				verdict: Skipped,
 				reason:  "the namespace of the container cannot end before DEL: the daemon " + d.Command + " keeps it open",
 			}
@@ -283,18 +284,18 @@ func (p *probe) heldBy(held []string) error {
 	return fmt.Errorf("the namespace of a container stays as long as it is open: close %s", strings.Join(held, " and "))
 }
 
-// vanishing is the time limit for the kernel: one thread removes the namespaces of the whole machine.
-const vanishing = 30 * time.Second
+// netnsRemovalTimeout is the time limit for the kernel: one thread removes the namespaces of the whole machine.
+const netnsRemovalTimeout = 30 * time.Second
 
 // add runs ADD, after the plugins before the tested one.
-func (p *probe) add(a *attachment) reply {
+func (p *caseEnv) add(a *attachment) reply {
 	r := p.do(p.request(cni.CommandAdd, a))
-	p.keep(a, r)
+	p.storeResult(a, r)
 	return r
 }
 
-// keep stores a valid result in the attachment.
-func (p *probe) keep(a *attachment, r reply) {
+// storeResult stores a valid result in the attachment.
+func (p *caseEnv) storeResult(a *attachment, r reply) {
 	if !r.succeeded() {
 		return
 	}
@@ -302,21 +303,21 @@ func (p *probe) keep(a *attachment, r reply) {
 	if err == nil {
 		a.parsed, err = cni.ParseResult(r.stdout, a.version)
 	}
-	a.unread = err
+	a.parseErr = err
 	if err == nil {
 		a.result = doc
 	}
 }
 
 // attached returns a new container after a successful ADD; if ADD fails, it skips the case.
-func (p *probe) attached() *attachment {
+func (p *caseEnv) attached() *attachment {
 	a := p.container()
 	p.needAdd(a)
 	return a
 }
 
-// expected records whether a required answer was given.
-func (p *probe) expected(r reply) reply {
+// recordAnswer records whether a required answer was given.
+func (p *caseEnv) recordAnswer(r reply) reply {
 	if p.ctx.Err() == nil {
 		p.answers.record(r)
 	}
@@ -324,63 +325,63 @@ func (p *probe) expected(r reply) reply {
 }
 
 // needAdd runs ADD for a case that tests another command.
-func (p *probe) needAdd(a *attachment) {
+func (p *caseEnv) needAdd(a *attachment) {
 	got := p.add(a)
-	p.wanting(got)
-	p.needed(got)
+	p.hintPrevResult(got)
+	p.needSuccess(got)
 	if a.parsed == nil {
-		p.skip("needs an ADD with a result that can be read; see protocol/result and results: %v", a.unread)
+		p.skip("needs an ADD with a result that can be read; see protocol/result and results: %v", a.parseErr)
 	}
 }
 
-// answered skips the case when a call that it does not test gets no answer.
-func (p *probe) answered(r reply) reply {
-	p.expected(r)
-	if !r.late {
+// needAnswer skips the case when a call that it does not test gets no answer.
+func (p *caseEnv) needAnswer(r reply) reply {
+	p.recordAnswer(r)
+	if !r.timedOut {
 		return r
 	}
-	if _, hangs := p.answers.look(r.what()); hangs {
+	if _, hangs := p.answers.status(r.what()); hangs {
 		panic(p.hung(r))
 	}
 	panic(callFailed(r))
 }
 
 // callFailed skips a case that needs the call.
-func callFailed(r reply) ending {
+func callFailed(r reply) abort {
 	reason := fmt.Sprintf("needs %s to work, and it failed: %s", r.what(), r)
-	return ending{verdict: Skipped, reason: reason, call: r.what()}
+	return abort{verdict: Skipped, reason: reason, call: r.what()}
 }
 
-// needed skips the case when a call that it does not test has failed.
-func (p *probe) needed(r reply) {
-	if !p.answered(r).succeeded() {
+// needSuccess skips the case when a call that it does not test has failed.
+func (p *caseEnv) needSuccess(r reply) {
+	if !p.needAnswer(r).succeeded() {
 		panic(callFailed(r))
 	}
 }
 
-func (p *probe) del(a *attachment) reply   { return p.do(p.request(cni.CommandDel, a)) }
-func (p *probe) check(a *attachment) reply { return p.do(p.request(cni.CommandCheck, a)) }
-func (p *probe) status() reply             { return p.do(p.request(cni.CommandStatus, nil)) }
+func (p *caseEnv) del(a *attachment) reply   { return p.do(p.request(cni.CommandDel, a)) }
+func (p *caseEnv) check(a *attachment) reply { return p.do(p.request(cni.CommandCheck, a)) }
+func (p *caseEnv) status() reply             { return p.do(p.request(cni.CommandStatus, nil)) }
 
 // gc runs GC with the list of valid attachments.
-func (p *probe) gc(valid ...*attachment) reply { return p.do(p.gcRequest(valid...)) }
+func (p *caseEnv) gc(valid ...*attachment) reply { return p.do(p.gcRequest(valid...)) }
 
-func (p *probe) file(name, content string) string {
-	path := filepath.Join(p.home, name)
-	p.can(os.WriteFile(path, []byte(content), 0o600))
+func (p *caseEnv) file(name, content string) string {
+	path := filepath.Join(p.caseDir, name)
+	p.must(os.WriteFile(path, []byte(content), 0o600))
 	return path
 }
 
-func (p *probe) directory(name string) string {
-	path := filepath.Join(p.home, name)
-	p.can(os.MkdirAll(path, 0o755))
+func (p *caseEnv) directory(name string) string {
+	path := filepath.Join(p.caseDir, name)
+	p.must(os.MkdirAll(path, 0o755))
 	return path
 }
 
-func (p *probe) inside(a *attachment, fn func(*nl.Conn) error) { p.can(a.ns.withConn(fn)) }
+func (p *caseEnv) inside(a *attachment, fn func(*nl.Conn) error) { p.must(a.ns.withConn(fn)) }
 
-// alone removes delegates, and the keys that need addresses, from the configuration.
-func (p *probe) alone() {
+// withoutDelegates removes delegates, and the keys that need addresses, from the configuration.
+func (p *caseEnv) withoutDelegates() {
 	for _, key := range []string{"ipam", "isGateway", "isDefaultGateway", "ipMasq", "forceAddress"} {
 		delete(p.config, key)
 	}
@@ -394,10 +395,10 @@ func (p *probe) alone() {
 	p.del(a)
 }
 
-// nowhere empties CNI_PATH. It skips the case if the plugin still attaches containers.
-func (p *probe) nowhere() {
+// emptyPath empties CNI_PATH. It skips the case if the plugin still attaches containers.
+func (p *caseEnv) emptyPath() {
 	p.path = []string{p.directory("empty")}
-	if got := p.answered(p.add(p.container())); got.succeeded() {
+	if got := p.needAnswer(p.add(p.container())); got.succeeded() {
 		p.skip("the delegate is built in: the plugin attaches although CNI_PATH does not contain it")
 	}
 }

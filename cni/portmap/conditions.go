@@ -10,13 +10,13 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
-// region is a set of addresses of one family.
-type region []nat.Range
+// addrSet is a set of addresses of one family.
+type addrSet []nat.Range
 
-// within returns the part of the region that is in one of the ranges. The ranges must not
+// within returns the part of the set that is in one of the ranges. The ranges must not
 // overlap.
-func (r region) within(others ...nat.Range) region {
-	var in region
+func (r addrSet) within(others ...nat.Range) addrSet {
+	var in addrSet
 	for _, a := range r {
 		for _, b := range others {
 			first, last := a.First, a.Last
@@ -34,10 +34,10 @@ func (r region) within(others ...nat.Range) region {
 	return in
 }
 
-// without returns the part of the region outside all ranges.
-func (r region) without(others ...nat.Range) region {
+// without returns the part of the set outside all ranges.
+func (r addrSet) without(others ...nat.Range) addrSet {
 	for _, b := range others {
-		var outside region
+		var outside addrSet
 		if below := b.First.Prev(); below.IsValid() {
 			outside = append(outside, nat.Range{First: familyOf(below).all.First, Last: below})
 		}
@@ -72,12 +72,12 @@ func familyOf(a netip.Addr) family {
 }
 
 // conditions returns the allowed sources and destinations of packets.
-func (f family) conditions(c Config) (from, at region, err error) {
+func (f family) conditions(c Config) (from, at addrSet, err error) {
 	list := c.ConditionsV4
 	if f.header == "ip6" {
 		list = c.ConditionsV6
 	}
-	from, at = region{f.all}, region{f.all}
+	from, at = addrSet{f.all}, addrSet{f.all}
 	words := strings.Fields(strings.NewReplacer("{", " ", "}", " ", ",", " ").Replace(strings.Join(list, " ")))
 	for len(words) > 0 {
 		var next condition
@@ -130,7 +130,7 @@ func (f family) condition(words []string) (c condition, rest []string, err error
 		if err != nil || familyOf(p.Addr()).key != f.key {
 			break
 		}
-		c.ranges = append(c.ranges, region{nat.RangeOf(p)}.without(c.ranges...)...) // a set refuses ranges that overlap
+		c.ranges = append(c.ranges, addrSet{nat.RangeOf(p)}.without(c.ranges...)...) // a set refuses ranges that overlap
 		words = words[1:]
 	}
 	if len(c.ranges) == 0 {

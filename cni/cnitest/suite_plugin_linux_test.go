@@ -33,7 +33,7 @@ func attaching() *cnitest.Scripted {
 	}}}
 }
 
-// switchedOff creates the interface with its address, but does not switch it on.
+// switchedOff creates the interface with its address, but does not set it up.
 func switchedOff() cni.Handler {
 	return handler{attaching(), func(inv cni.Invocation, out []byte, err error) ([]byte, error) {
 		if inv.Command != cni.CommandAdd {
@@ -268,7 +268,7 @@ func TestHangWithoutItsOwnCase(t *testing.T) {
 }
 
 // TestHangsAllOfASudden checks that one call without an answer may be the machine's fault,
-// but three consecutive ones are the plugin's, whose examination is then incomplete.
+// but three consecutive ones are the plugin's, whose run is then incomplete.
 func TestHangsAllOfASudden(t *testing.T) {
 	t.Parallel()
 	const afterOne = `$([ $CNI_COMMAND = ADD ] && ! mkdir "$0.added" 2>/dev/null && echo ADD)`
