@@ -10,6 +10,7 @@ import (
 	"github.com/cilium/ebpf/link"
 
 	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 // Generation is a loaded plan of an [Attachment]. Its programs, its maps and the links of its slots are pinned, so they
@@ -83,7 +84,7 @@ func (g *Generation) fill(s storedSlot, extension *ebpf.Program, keep []*ebpf.Ma
 		return err
 	}
 	for i, m := range keep {
-		if err := pinClone(m, fmt.Sprintf("%s/map%d", dir, i)); err != nil {
+		if err := bpf.Pin(m, fmt.Sprintf("%s/map%d", dir, i)); err != nil {
 			return err
 		}
 	}

@@ -4,13 +4,13 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"runtime"
 	"slices"
-	"unsafe"
 
 	"github.com/cilium/ebpf"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 // Ahead returns the programs that run before the program with a name at a [TCX], [Netkit] or [Clsact] point. Each of
@@ -69,8 +69,8 @@ func (s filterSite) ahead(name string) ([]Program, error) {
 			break
 		}
 		n := neighbor{Program: Program{Name: f.Type()}}
-		if bpf, ok := f.(*netlink.BpfFilter); ok && bpf.Id != 0 {
-			if n, err = neighborOf(ebpf.ProgramID(bpf.Id)); errors.Is(err, fs.ErrNotExist) {
+		if filter, ok := f.(*netlink.BpfFilter); ok && filter.Id != 0 {
+			if n, err = neighborOf(ebpf.ProgramID(filter.Id)); errors.Is(err, fs.ErrNotExist) {
 				continue
 			} else if err != nil {
 				return nil, err
@@ -118,24 +118,10 @@ func neighborOf(id ebpf.ProgramID) (neighbor, error) {
 
 // storedName returns the field name of struct bpf_prog_info.
 func storedName(p *ebpf.Program) (string, error) {
-	info := new(struct {
-		_    [8]uint64
-		name [unix.BPF_OBJ_NAME_LEN]byte
-	})
-	var pinner runtime.Pinner
-	defer pinner.Unpin()
-	pinner.Pin(info) // the kernel gets its address as a number
-	attr := struct {
-		fd, size uint32
-		info     uint64
-	}{uint32(p.FD()), uint32(unsafe.Sizeof(*info)), uint64(uintptr(unsafe.Pointer(info)))}
-	_, _, errno := unix.Syscall(unix.SYS_BPF, unix.BPF_OBJ_GET_INFO_BY_FD, uintptr(unsafe.Pointer(&attr)),
-		unsafe.Sizeof(attr))
-	runtime.KeepAlive(p)
-	if errno != 0 {
-		return "", errno
-	}
-	return unix.ByteSliceToString(info.name[:]), nil
+	const offset = 64
+	info := make([]byte, offset+unix.BPF_OBJ_NAME_LEN)
+	err := bpf.Info(p, info)
+	return unix.ByteSliceToString(info[offset:]), err
 }
 
 func programsOf(all []neighbor) (programs []Program) {

@@ -6,12 +6,12 @@ import (
 	"io/fs"
 	"runtime"
 	"slices"
-	"unsafe"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
@@ -219,11 +219,8 @@ func replaceAttached(target int, attachType ebpf.AttachType, flags uint32, old, 
 	attr := struct{ target, program, attachType, flags, replaced uint32 }{
 		uint32(target), uint32(next.FD()), uint32(attachType), flags | unix.BPF_F_REPLACE, uint32(old.FD()),
 	}
-	_, _, errno := unix.Syscall(unix.SYS_BPF, unix.BPF_PROG_ATTACH, uintptr(unsafe.Pointer(&attr)), unsafe.Sizeof(attr))
+	_, err := bpf.Call(unix.BPF_PROG_ATTACH, &attr)
 	runtime.KeepAlive(old)
 	runtime.KeepAlive(next)
-	if errno != 0 {
-		return errno
-	}
-	return nil
+	return err
 }

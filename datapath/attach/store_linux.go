@@ -15,6 +15,7 @@ import (
 	"github.com/cilium/ebpf"
 
 	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 )
 
@@ -85,8 +86,7 @@ func (g *Generation) enter(state State) error {
 	return nil
 }
 
-// write pins the collection, and last the manifest. It pins clones, because Pin moves an earlier pin of
-// the same handle.
+// write pins the collection, and last the manifest.
 func (g *Generation) write() error {
 	for _, dir := range []string{programsDir, mapsDir, pointsDir} {
 		if err := makeDir(g.path(dir)); err != nil {
@@ -94,12 +94,12 @@ func (g *Generation) write() error {
 		}
 	}
 	for name, p := range g.Collection.Programs {
-		if err := pinClone(p, g.path(programsDir, pinName(name))); err != nil {
+		if err := bpf.Pin(p, g.path(programsDir, pinName(name))); err != nil {
 			return err
 		}
 	}
 	for name, m := range g.Collection.Maps {
-		if err := pinClone(m, g.path(mapsDir, pinName(name))); err != nil {
+		if err := bpf.Pin(m, g.path(mapsDir, pinName(name))); err != nil {
 			return err
 		}
 	}
@@ -107,10 +107,7 @@ func (g *Generation) write() error {
 	if err != nil {
 		return err
 	}
-	m, err := ebpf.NewMap(&ebpf.MapSpec{
-		Name: manifestName, Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1,
-		Contents: []ebpf.MapKV{{Key: uint32(0), Value: text}},
-	})
+	m, err := bpf.NewBlob(manifestName, text)
 	if err != nil {
 		return err
 	}
@@ -119,21 +116,6 @@ func (g *Generation) write() error {
 		return err
 	}
 	return m.Pin(g.path(manifestFile))
-}
-
-func pinClone[T interface {
-	Clone() (T, error)
-	Pin(string) error
-	Close() error
-}](object T, path string) error {
-	clone, err := object.Clone()
-	if err == nil {
-		err = errors.Join(clone.Pin(path), clone.Close())
-	}
-	if err != nil {
-		return &fs.PathError{Op: "pin", Path: path, Err: err}
-	}
-	return nil
 }
 
 // read reads the generations. It ignores other names, and directories of other users.
@@ -176,15 +158,11 @@ func (g *Generation) read() error {
 }
 
 func (g *Generation) readManifest() error {
-	m, err := ebpf.LoadPinnedMap(g.path(manifestFile), nil)
+	text, err := bpf.ReadBlob(g.path(manifestFile))
 	if err != nil {
 		return fmt.Errorf("open manifest: %w", err)
 	}
-	defer func() { _ = m.Close() }()
-	text, err := m.LookupBytes(uint32(0))
-	if err == nil {
-		err = json.Unmarshal(text, &g.manifest)
-	}
+	err = json.Unmarshal(text, &g.manifest)
 	if err == nil && g.manifest.Version != manifestVersion {
 		err = fmt.Errorf("the manifest has format %d, not %d: use the version that wrote it",
 			g.manifest.Version, manifestVersion)

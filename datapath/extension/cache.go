@@ -18,6 +18,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 	"github.com/cnikit/cnikit/internal/document"
 )
 
@@ -330,7 +331,7 @@ func (c *cache) findWithSameMaps(of *entry) *entry {
 
 const recordVersion = 1
 
-// record is a stored value. bpffs does not have plain files, so its JSON is the value of a map.
+// record is a stored value. Its JSON is a pinned blob.
 type record struct {
 	Version int
 	Value   any
@@ -341,24 +342,16 @@ func writeRecord(path string, value any) error {
 	if err != nil {
 		return err
 	}
-	m, err := ebpf.NewMap(&ebpf.MapSpec{
-		Name: "dp_record", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1,
-		Contents: []ebpf.MapKV{{Key: uint32(0), Value: text}},
-	})
+	m, err := bpf.NewBlob("dp_record", text)
 	if err != nil {
 		return err
 	}
-	return errors.Join(pin(m, path), m.Close())
+	return errors.Join(bpf.Pin(m, path), m.Close())
 }
 
 func readRecord(path string, value any) error {
-	m, err := ebpf.LoadPinnedMap(path, nil)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = m.Close() }()
 	r := record{Value: value}
-	text, err := m.LookupBytes(uint32(0))
+	text, err := bpf.ReadBlob(path)
 	if err == nil {
 		err = document.Unmarshal(text, &r)
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cilium/ebpf"
 
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 	"github.com/cnikit/cnikit/internal/advice"
 )
@@ -206,7 +207,7 @@ func (o *object) carry(old map[string]mapstate.Old, migrates func(string) bool) 
 
 func (e *entry) pinMaps(o *object, all map[string]*ebpf.Map) error {
 	for name, m := range all {
-		if err := pin(m, e.mapPin(o.state[name])); err != nil {
+		if err := bpf.Pin(m, e.mapPin(o.state[name])); err != nil {
 			return err
 		}
 	}

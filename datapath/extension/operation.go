@@ -14,6 +14,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 // operation is a call of the second phase, with its directory in bpffs. Running hooks never depend on that directory.
@@ -29,6 +30,14 @@ type operation struct {
 type function struct {
 	btf btf.ID
 	id  btf.TypeID
+}
+
+// loadTarget returns the function for which a program was loaded. Its BTF is 0 once the program has been attached.
+func loadTarget(program *ebpf.Program) (function, error) {
+	const attachBTFObjID, attachBTFID = 220 / 4, 224 / 4 // in struct bpf_prog_info
+	info := make([]uint32, attachBTFID+1)
+	err := bpf.Info(program, info)
+	return function{btf.ID(info[attachBTFObjID]), btf.TypeID(info[attachBTFID])}, err
 }
 
 const hooksDir = "hooks"
@@ -65,10 +74,10 @@ func makeDir(path string, mode os.FileMode) error {
 }
 
 // pinForExtension pins an object for the extension, which would need CAP_SYS_ADMIN to open it by its ID.
-func (op *operation) pinForExtension(object interface{ FD() int }) (string, error) {
+func (op *operation) pinForExtension(object bpf.Object) (string, error) {
 	op.pinned++
 	path := filepath.Join(op.dir, fmt.Sprint("lent-", op.pinned))
-	if err := pin(object, path); err != nil {
+	if err := bpf.Pin(object, path); err != nil {
 		return path, err
 	}
 	return path, os.Lchown(path, op.session.uid, -1)
@@ -135,7 +144,7 @@ func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
 		program, err := openPin(dir, strconv.Itoa(i), op.session.uid)
 		if err == nil {
 			if err = in.check(i, program); err == nil {
-				err = pin(program, e.programPin(s.Hook.Entrypoint, s.Hook.Name))
+				err = bpf.Pin(program, e.programPin(s.Hook.Entrypoint, s.Hook.Name))
 			}
 			err = errors.Join(err, program.Close())
 		}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cilium/ebpf"
 
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 	"github.com/cnikit/cnikit/internal/wait"
 )
@@ -110,7 +111,7 @@ func (s *service) writePinDir(own *ownMaps) error {
 		if present := pinnedID(filepath.Join(dir, file)); present != 0 && present != id {
 			file = fmt.Sprint(file, "-", id)
 		}
-		if failed := pin(own.maps[name], filepath.Join(dir, file)); !errors.Is(failed, fs.ErrExist) {
+		if failed := bpf.Pin(own.maps[name], filepath.Join(dir, file)); !errors.Is(failed, fs.ErrExist) {
 			err = errors.Join(err, failed)
 		}
 		record.Maps[name], used[file] = pinnedMap{file, s.object.definitions[name]}, true

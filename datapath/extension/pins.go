@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 // heldPins is a directory of bpffs in memory, with a descriptor for each pin. Programs, links and maps therefore
@@ -47,7 +49,7 @@ func holdPins(dir string, most int, except ...string) (*heldPins, error) {
 		case f.mode == fs.ModeSymlink:
 			f.target, err = os.Readlink(file)
 		case f.mode.IsRegular():
-			f.object, err = openObject(file)
+			f.object, err = bpf.Open(file)
 		}
 		h.files = append(h.files, f)
 		return err
@@ -75,7 +77,7 @@ func (h *heldPins) restore() (restored bool, err error) {
 		case f.mode.IsDir():
 			restored, err = true, os.Mkdir(file, 0o700)
 		case f.object != nil:
-			restored, err = true, pin(f, file)
+			restored, err = true, bpf.Pin(f, file)
 		default:
 			err = nil
 		}

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/anypb"
 
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 // Loaded is a collection that a host has loaded with empty slots. It is valid during the call of Server.Instrument,
@@ -106,7 +107,7 @@ func (l *Loaded) Load(spec *ebpf.CollectionSpec, replacements map[string]*ebpf.M
 	defer c.Close()
 	for name, m := range c.Maps {
 		if m.Type() == ebpf.ProgramArray {
-			if err := pin(m, filepath.Join(l.Pins, digest(name))); err != nil {
+			if err := bpf.Pin(m, filepath.Join(l.Pins, digest(name))); err != nil {
 				return err
 			}
 		}
@@ -165,7 +166,7 @@ func (s *Slot) newProgram(spec *ebpf.ProgramSpec) (*ebpf.Program, error) {
 func (s *Slot) Fill(program *ebpf.Program) error {
 	info, err := program.Info()
 	if err == nil {
-		err = pin(program, s.request.PinPath)
+		err = bpf.Pin(program, s.request.PinPath)
 	}
 	if err != nil {
 		return fmt.Errorf("fill slot: %w", err)

@@ -6,18 +6,18 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io/fs"
 	"net"
 	"os"
 	"path/filepath"
 	"runtime"
 	"strings"
-	"unsafe"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
 	"github.com/cilium/ebpf/btf"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 func peerUID(conn *net.UnixConn) (int, error) {
@@ -72,73 +72,6 @@ func openPin(dir *os.File, name string, uid int) (*ebpf.Program, error) {
 	return program, nil
 }
 
-// bpf makes a system call for which cilium/ebpf does not have a function.
-func bpf[Attr any](command int, attr *Attr) (int, error) {
-	for {
-		result, _, errno := unix.Syscall(unix.SYS_BPF, uintptr(command), uintptr(unsafe.Pointer(attr)), unsafe.Sizeof(*attr))
-		if errno == 0 {
-			return int(result), nil
-		}
-		if errno != unix.EAGAIN { // a signal interrupts the verifier
-			return 0, errno
-		}
-	}
-}
-
-// address returns the address of data for an attribute, which has 64 bits on every platform.
-func address[T any](p *runtime.Pinner, data []T) uint64 {
-	if len(data) == 0 {
-		return 0
-	}
-	p.Pin(&data[0])
-	return uint64(uintptr(unsafe.Pointer(&data[0])))
-}
-
-// pin adds a pin. The method Pin would move an earlier pin of the same handle, and is not safe for concurrent use.
-func pin(object interface{ FD() int }, path string) error {
-	var p runtime.Pinner
-	defer p.Unpin()
-	defer runtime.KeepAlive(object)
-	attr := struct {
-		path      uint64
-		fd, flags uint32
-	}{address(&p, []byte(path+"\x00")), uint32(object.FD()), 0}
-	if _, err := bpf(unix.BPF_OBJ_PIN, &attr); err != nil {
-		return &fs.PathError{Op: "pin", Path: path, Err: err}
-	}
-	return nil
-}
-
-// openObject opens a pinned program, map or link.
-func openObject(path string) (*os.File, error) {
-	var p runtime.Pinner
-	defer p.Unpin()
-	attr := struct {
-		path      uint64
-		fd, flags uint32
-	}{path: address(&p, []byte(path+"\x00"))}
-	fd, err := bpf(unix.BPF_OBJ_GET, &attr)
-	if err != nil {
-		return nil, &fs.PathError{Op: "open", Path: path, Err: err}
-	}
-	return os.NewFile(uintptr(fd), path), nil
-}
-
-// loadTarget returns the function for which a program was loaded. Its BTF is 0 once the program has been attached.
-func loadTarget(program *ebpf.Program) (function, error) {
-	const attachBTFObjID, attachBTFID = 220 / 4, 224 / 4 // in struct bpf_prog_info
-	var p runtime.Pinner
-	defer p.Unpin()
-	defer runtime.KeepAlive(program)
-	info := make([]uint32, attachBTFID+1)
-	attr := struct {
-		fd, size uint32
-		info     uint64
-	}{uint32(program.FD()), uint32(4 * len(info)), address(&p, info)}
-	_, err := bpf(unix.BPF_OBJ_GET_INFO_BY_FD, &attr)
-	return function{btf.ID(info[attachBTFObjID]), btf.TypeID(info[attachBTFID])}, err
-}
-
 // loadAttr is the attribute of BPF_PROG_LOAD.
 type loadAttr struct {
 	programType, instructionCount uint32
@@ -174,15 +107,15 @@ func loadForFunction(spec *ebpf.ProgramSpec, function uint32) (*ebpf.Program, er
 	defer p.Unpin()
 	log := make([]byte, 1<<16)
 	attr := loadAttr{
-		programType: unix.BPF_PROG_TYPE_EXT, flags: spec.Flags, license: address(&p, []byte(spec.License+"\x00")),
-		instructions: address(&p, code), instructionCount: uint32(len(code) / asm.InstructionSize),
-		funcs: address(&p, funcs), funcSize: btf.FuncInfoSize, funcCount: uint32(len(funcs)) / btf.FuncInfoSize,
-		lines: address(&p, lines), lineSize: btf.LineInfoSize, lineCount: uint32(len(lines)) / btf.LineInfoSize,
-		log: address(&p, log), logSize: uint32(len(log)), logLevel: uint32(ebpf.LogLevelStats),
+		programType: unix.BPF_PROG_TYPE_EXT, flags: spec.Flags, license: bpf.Address(&p, []byte(spec.License+"\x00")),
+		instructions: bpf.Address(&p, code), instructionCount: uint32(len(code) / asm.InstructionSize),
+		funcs: bpf.Address(&p, funcs), funcSize: btf.FuncInfoSize, funcCount: uint32(len(funcs)) / btf.FuncInfoSize,
+		lines: bpf.Address(&p, lines), lineSize: btf.LineInfoSize, lineCount: uint32(len(lines)) / btf.LineInfoSize,
+		log: bpf.Address(&p, log), logSize: uint32(len(log)), logLevel: uint32(ebpf.LogLevelStats),
 		btf: uint32(handle.FD()), function: function, target: uint32(spec.AttachTarget.FD()),
 	}
 	copy(attr.name[:len(attr.name)-1], spec.Name)
-	fd, err := bpf(unix.BPF_PROG_LOAD, &attr)
+	fd, err := bpf.Call(unix.BPF_PROG_LOAD, &attr)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s",
 			err, cmp.Or(strings.TrimSpace(unix.ByteSliceToString(log)), "slots need CAP_BPF, CAP_NET_ADMIN and CAP_PERFMON"))

@@ -16,7 +16,4 @@ var errUnsupported = fmt.Errorf("extensions need Linux: %w", errors.ErrUnsupport
 func peerUID(*net.UnixConn) (int, error)                               { return 0, errUnsupported }
 func withShortPath(string, func(string) error) error                   { return errUnsupported }
 func openPin(*os.File, string, int) (*ebpf.Program, error)             { return nil, errUnsupported }
-func openObject(string) (*os.File, error)                              { return nil, errUnsupported }
-func pin(interface{ FD() int }, string) error                          { return errUnsupported }
-func loadTarget(*ebpf.Program) (function, error)                       { return function{}, errUnsupported }
 func loadForFunction(*ebpf.ProgramSpec, uint32) (*ebpf.Program, error) { return nil, errUnsupported }

@@ -11,6 +11,8 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/btf"
+
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 // Definition has the properties of a map that the kernel does not report to every process. It is stored as JSON.
@@ -246,3 +248,24 @@ func digest(data []byte) string { return fmt.Sprintf("%x", hash(data)) }
 func zero(data []byte) bool { return !slices.ContainsFunc(data, func(b byte) bool { return b != 0 }) }
 
 func isArray(t ebpf.MapType) bool { return t == ebpf.Array || t == ebpf.PerCPUArray }
+
+// kernelTypes returns the types with which a map was created, or nil. cilium/ebpf does not report their IDs.
+func kernelTypes(m *ebpf.Map) (key, value btf.Type) {
+	const keyID, valueID = 68 / 4, 72 / 4 // in struct bpf_map_info
+	handle, err := m.Handle()
+	if err != nil {
+		return nil, nil
+	}
+	defer func() { _ = handle.Close() }()
+	types, err := handle.Spec(nil)
+	if err != nil {
+		return nil, nil
+	}
+	info := make([]uint32, valueID+1)
+	if bpf.Info(m, info) != nil {
+		return nil, nil
+	}
+	key, _ = types.TypeByID(btf.TypeID(info[keyID]))
+	value, _ = types.TypeByID(btf.TypeID(info[valueID]))
+	return key, value
+}

@@ -1,0 +1,75 @@
+package bpf
+
+import (
+	"io/fs"
+	"os"
+	"runtime"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+// Call runs a command of bpf(2).
+func Call[Attr any](command int, attr *Attr) (int, error) {
+	for {
+		result, _, errno := unix.Syscall(unix.SYS_BPF, uintptr(command), uintptr(unsafe.Pointer(attr)), unsafe.Sizeof(*attr))
+		if errno == 0 {
+			return int(result), nil
+		}
+		if errno != unix.EAGAIN { // a signal interrupts the verifier
+			return 0, errno
+		}
+	}
+}
+
+// Address returns the address of data for an attribute, which has 64 bits on every platform.
+func Address[T any](p *runtime.Pinner, data []T) uint64 {
+	if len(data) == 0 {
+		return 0
+	}
+	p.Pin(&data[0])
+	return uint64(uintptr(unsafe.Pointer(&data[0])))
+}
+
+// Info fills info with the beginning of the object's struct bpf_prog_info or bpf_map_info.
+func Info[T byte | uint32](object Object, info []T) error {
+	var p runtime.Pinner
+	defer p.Unpin()
+	defer runtime.KeepAlive(object)
+	attr := struct {
+		fd, size uint32
+		info     uint64
+	}{uint32(object.FD()), uint32(len(info)) * uint32(unsafe.Sizeof(info[0])), Address(&p, info)}
+	_, err := Call(unix.BPF_OBJ_GET_INFO_BY_FD, &attr)
+	return err
+}
+
+// Pin adds a pin. The method Pin would move an earlier pin of the same handle, and is not safe for concurrent use.
+func Pin(object Object, path string) error {
+	defer runtime.KeepAlive(object)
+	_, err := callOnPath("pin", unix.BPF_OBJ_PIN, path, object.FD())
+	return err
+}
+
+// Open opens a pinned program, map or link.
+func Open(path string) (*os.File, error) {
+	fd, err := callOnPath("open", unix.BPF_OBJ_GET, path, 0)
+	if err != nil {
+		return nil, err
+	}
+	return os.NewFile(uintptr(fd), path), nil
+}
+
+func callOnPath(op string, command int, path string, fd int) (int, error) {
+	var p runtime.Pinner
+	defer p.Unpin()
+	attr := struct {
+		path      uint64
+		fd, flags uint32
+	}{path: Address(&p, []byte(path+"\x00")), fd: uint32(fd)}
+	result, err := Call(command, &attr)
+	if err != nil {
+		return 0, &fs.PathError{Op: op, Path: path, Err: err}
+	}
+	return result, nil
+}
