@@ -151,9 +151,8 @@ func (k kind) counting() *ebpf.CollectionSpec {
 func (k kind) dispatcher(composition datapath.Composition, o datapath.Options) func(b *testing.B,
 	hooks int) *ebpf.CollectionSpec {
 	return func(b *testing.B, hooks int) *ebpf.CollectionSpec {
-		plan, err := datapath.NewPlan(k.spec(asm.Instructions{asm.Mov.Imm(asm.R0, k.pass), asm.Return()}),
+		plan := mustPlan(b, k.spec(asm.Instructions{asm.Mov.Imm(asm.R0, k.pass), asm.Return()}),
 			k.countingHooks(hooks, composition), o)
-		require.NoError(b, err)
 		return plan.Build()
 	}
 }
@@ -234,8 +233,7 @@ func BenchmarkBuild(b *testing.B) {
 			least := [3]time.Duration{math.MaxInt64, math.MaxInt64, math.MaxInt64}
 			for b.Loop() {
 				least[0] = min(least[0], timed(func() {
-					plan, err := datapath.NewPlan(original, given, datapath.Options{})
-					require.NoError(b, err)
+					plan := mustPlan(b, original, given, datapath.Options{})
 					load(b, plan.Build())
 				}))
 				least[1] = min(least[1], timed(func() { load(b, hand) }))

@@ -178,8 +178,7 @@ func dedicatedEndpoints(b *testing.B) {
 	spec, hooks := tcKind().spec(returning(0)), tcKind().countingHooks(endpointHooks, datapath.Auto)
 	_, first := planAndLoad(b, spec, hooks, datapath.Options{})
 	for range endpoints - 1 {
-		plan, err := datapath.NewPlan(spec, hooks, datapath.Options{})
-		require.NoError(b, err)
+		plan := mustPlan(b, spec, hooks, datapath.Options{})
 		loaded, err := ebpf.NewCollectionWithOptions(plan.Build(), ebpf.CollectionOptions{MapReplacements: first.Maps})
 		require.NoError(b, err)
 		program := loaded.DetachProgram("entry")
@@ -249,8 +248,7 @@ func benchmarkObject(b *testing.B, spec *ebpf.CollectionSpec) {
 		var built *ebpf.CollectionSpec
 		least(&alone, func() { load(b, spec) })
 		least(&planning, func() {
-			plan, err := datapath.NewPlan(spec, hooks, o)
-			require.NoError(b, err)
+			plan := mustPlan(b, spec, hooks, o)
 			built = plan.Build()
 		})
 		least(&hooked, func() { load(b, built) })

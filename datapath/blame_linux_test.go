@@ -61,9 +61,8 @@ func TestBlame(t *testing.T) {
 // blame loads a dispatcher, which must fail, and returns the hook at fault.
 func blame(t *testing.T, spec *ebpf.CollectionSpec, hooks []datapath.Hook, o datapath.Options) *datapath.HookError {
 	t.Helper()
-	plan, err := datapath.NewPlan(spec, hooks, o)
-	require.NoError(t, err)
-	_, err = ebpf.NewCollection(plan.Build())
+	plan := mustPlan(t, spec, hooks, o)
+	_, err := ebpf.NewCollection(plan.Build())
 	require.Error(t, err)
 	return plan.Blame(err)
 }
@@ -77,9 +76,8 @@ func TestBlameInOneOfSeveralPrograms(t *testing.T) {
 	fine, bad := hook(datapath.Pre, "fine", k.spec(returning(-1))),
 		hook(datapath.Pre, "bad", k.spec(asm.Instructions{asm.Return()}))
 	bad.Entrypoint = "other"
-	plan, err := datapath.NewPlan(spec, []datapath.Hook{fine, bad}, datapath.Options{})
-	require.NoError(t, err)
-	_, err = ebpf.NewCollection(plan.Build())
+	plan := mustPlan(t, spec, []datapath.Hook{fine, bad}, datapath.Options{})
+	_, err := ebpf.NewCollection(plan.Build())
 	blamed := plan.Blame(err)
 	require.NotNil(t, blamed)
 	assert.Equal(t, "other bad", blamed.Entrypoint+" "+blamed.Hook)

@@ -76,8 +76,7 @@ func TestWithoutPerfmon(t *testing.T) {
 		if rng.IntN(2) == 0 {
 			o.Shared = "entry"
 		}
-		plan, err := datapath.NewPlan(some(), hooks, o)
-		require.NoError(t, err)
+		plan := mustPlan(t, some(), hooks, o)
 		loaded, err := loadWithoutPerfmon(t, plan.Build())
 		require.NoError(t, err, "seed %d:\n%v", seed, plan)
 		require.EqualValues(t, -1, k.run(t, loaded.Programs["entry"]))
@@ -104,9 +103,8 @@ func TestTypesWithoutPerfmon(t *testing.T) {
 				hooks = append(hooks, h)
 			}
 		}
-		plan, err := datapath.NewPlan(k.spec(returning(k.pass)), hooks, datapath.Options{Counters: true})
-		require.NoError(t, err)
-		_, err = loadWithoutPerfmon(t, plan.Build())
+		plan := mustPlan(t, k.spec(returning(k.pass)), hooks, datapath.Options{Counters: true})
+		_, err := loadWithoutPerfmon(t, plan.Build())
 		assert.NoError(t, err, k.name)
 	}
 }
@@ -118,11 +116,10 @@ func TestBlameSparesHooksForGeneratedCode(t *testing.T) {
 	hooks := []datapath.Hook{
 		hook(datapath.Pre, "a", k.spec(returning(-1))), hook(datapath.Post, "b", k.spec(returning(-1))),
 	}
-	plan, err := datapath.NewPlan(k.spec(returning(0)), hooks, datapath.Options{ExitHandlers: "entry"})
-	require.NoError(t, err)
+	plan := mustPlan(t, k.spec(returning(0)), hooks, datapath.Options{ExitHandlers: "entry"})
 	datapathtest.Load(t, plan.Build())
 	for program := range plan.Build().Programs {
-		_, err = loadWithoutPerfmon(t, only(plan.Build(), program))
+		_, err := loadWithoutPerfmon(t, only(plan.Build(), program))
 		require.ErrorAs(t, err, new(*ebpf.VerifierError), program)
 		assert.Nil(t, plan.Blame(err), program)
 	}

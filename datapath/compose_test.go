@@ -17,8 +17,7 @@ import (
 // compositions returns the composition of each part from a printed plan: "original=pasted".
 func compositions(t *testing.T, spec *ebpf.CollectionSpec, hooks []datapath.Hook, o datapath.Options) string {
 	t.Helper()
-	plan, err := datapath.NewPlan(spec, hooks, o)
-	require.NoError(t, err)
+	plan := mustPlan(t, spec, hooks, o)
 	var texts []string
 	for line := range strings.Lines(plan.String()) {
 		fields := strings.Fields(line)
@@ -167,8 +166,7 @@ func TestTooManyFunctions(t *testing.T) {
 		hooks[i] = hook(datapath.Pre, hooks[i].Name, nil)
 	}
 	slots := datapath.Options{Features: datapath.Features{Freplace: true}}
-	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, slots)
-	require.NoError(t, err)
+	mustPlan(t, program(ebpf.XDP, 0, 2), hooks, slots)
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), append(hooks, hook(datapath.Post, "a", nil)), slots)
 	require.ErrorContains(t, err,
 		`entrypoint "entry": would have 257 functions, of which the kernel takes 256: inline functions, or have fewer hooks that are called or slots`)
@@ -222,9 +220,8 @@ func TestMapsThatAreLoaded(t *testing.T) {
 		}
 		return spec
 	}
-	_, err := datapath.NewPlan(with(0, 40), []datapath.Hook{hook(datapath.Pre, "a", with(20, 64))}, datapath.Options{})
-	require.NoError(t, err)
-	_, err = datapath.NewPlan(with(0, 40), []datapath.Hook{hook(datapath.Pre, "a", with(20, 65))}, datapath.Options{})
+	mustPlan(t, with(0, 40), []datapath.Hook{hook(datapath.Pre, "a", with(20, 64))}, datapath.Options{})
+	_, err := datapath.NewPlan(with(0, 40), []datapath.Hook{hook(datapath.Pre, "a", with(20, 65))}, datapath.Options{})
 	require.ErrorContains(t, err, "65 maps")
 }
 
@@ -266,9 +263,8 @@ func TestCountersLockWhereTheyMust(t *testing.T) {
 	for typ, locked := range map[ebpf.ProgramType]bool{
 		ebpf.XDP: false, ebpf.SchedCLS: false, ebpf.CGroupSKB: true, ebpf.SkLookup: true,
 	} {
-		plan, err := datapath.NewPlan(program(typ, 0, 1), []datapath.Hook{hook(datapath.Pre, "a", program(typ, 0, 1))},
+		plan := mustPlan(t, program(typ, 0, 1), []datapath.Hook{hook(datapath.Pre, "a", program(typ, 0, 1))},
 			datapath.Options{Counters: true})
-		require.NoError(t, err)
 		atomic := 0
 		for _, ins := range plan.Build().Programs["entry"].Instructions {
 			if ins.OpCode.Mode() == asm.AtomicMode && ins.OpCode.Class() == asm.StXClass {
@@ -313,9 +309,8 @@ func TestHooksWithBTF(t *testing.T) {
 // Both types of TC programs have the same context and the same verdicts, so hooks of one fit the other.
 func TestHooksOfEitherTCType(t *testing.T) {
 	for _, types := range [][2]ebpf.ProgramType{{ebpf.SchedCLS, ebpf.SchedACT}, {ebpf.SchedACT, ebpf.SchedCLS}} {
-		plan, err := datapath.NewPlan(program(types[0], 0, 0),
+		plan := mustPlan(t, program(types[0], 0, 0),
 			[]datapath.Hook{hook(datapath.Pre, "a", program(types[1], 0, -1))}, datapath.Options{})
-		require.NoError(t, err)
 		assert.Equal(t, types[0], plan.Build().Programs["entry"].Type)
 	}
 }
@@ -324,9 +319,8 @@ func TestEmptySlotsOfTypesThatCannotDeny(t *testing.T) {
 	for attach, verdict := range map[ebpf.AttachType]int32{
 		ebpf.AttachCGroupUDP4Recvmsg: 1, ebpf.AttachCGroupUDP4Sendmsg: 0,
 	} {
-		plan, err := datapath.NewPlan(program(ebpf.CGroupSockAddr, attach, 1), []datapath.Hook{hook(datapath.Pre, "a", nil)},
+		plan := mustPlan(t, program(ebpf.CGroupSockAddr, attach, 1), []datapath.Hook{hook(datapath.Pre, "a", nil)},
 			datapath.Options{Features: datapath.Features{Freplace: true}})
-		require.NoError(t, err)
 		assert.Equal(t, verdict, plan.Slots()[0].Verdict, attach)
 		assert.Contains(t, plan.Slots()[0].Hook.Proceed, int32(1))
 	}
@@ -373,8 +367,7 @@ func TestSlotsOfAProgramInAnArray(t *testing.T) {
 	forced.Composition = datapath.Slot
 	_, err = datapath.NewPlan(spec, []datapath.Hook{forced}, datapath.Options{Features: datapath.Features{Freplace: true}})
 	require.ErrorContains(t, err, "leave Composition at Auto")
-	_, err = datapath.NewPlan(spec, []datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}, datapath.Options{})
-	require.NoError(t, err)
+	mustPlan(t, spec, []datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}, datapath.Options{})
 }
 
 // The caller names the programs that it puts into an array later: an empty slot there would always deny.
@@ -383,9 +376,8 @@ func TestSlotsOfAProgramForAnArray(t *testing.T) {
 	_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), []datapath.Hook{hook(datapath.Pre, "a", nil)}, o)
 	assert.ErrorContains(t, err,
 		"the kernel replaces no functions of programs in a PROG_ARRAY: bring the hook's collection")
-	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2),
+	mustPlan(t, program(ebpf.XDP, 0, 2),
 		[]datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}, o)
-	require.NoError(t, err)
 	o.TailCalled = "gone"
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), nil, o)
 	assert.ErrorContains(t, err, `no program "gone", which is in TailCalled: name entry`)
@@ -399,8 +391,7 @@ func TestJumpsHaveDistances(t *testing.T) {
 	hooks := []datapath.Hook{
 		hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1)), called, hook(datapath.Observer, "c", program(ebpf.XDP, 0, 0)),
 	}
-	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{Counters: true})
-	require.NoError(t, err)
+	plan := mustPlan(t, program(ebpf.XDP, 0, 2), hooks, datapath.Options{Counters: true})
 	for _, ins := range plan.Build().Programs["entry"].Instructions {
 		if op := ins.OpCode.JumpOp(); op != asm.InvalidJumpOp && op != asm.Call {
 			assert.Empty(t, ins.Reference())

@@ -236,13 +236,12 @@ func TestErrorsAreJoined(t *testing.T) {
 }
 
 func TestAnInstrumentedEntrypointIsRefused(t *testing.T) {
-	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), []datapath.Hook{{
+	plan := mustPlan(t, program(ebpf.XDP, 0, 2), []datapath.Hook{{
 		Owner: "acme", Name: "a", Entrypoint: "entry", Kind: datapath.Pre, Collection: program(ebpf.XDP, 0, -1),
 		Program: "entry", Composition: datapath.Called,
 	}}, datapath.Options{})
-	require.NoError(t, err)
 	built := plan.Build()
-	_, err = datapath.NewPlan(built,
+	_, err := datapath.NewPlan(built,
 		[]datapath.Hook{hook(datapath.Pre, "b", program(ebpf.XDP, 0, -1))}, datapath.Options{})
 	require.ErrorContains(t, err, `has the function "dp_pre_0", whose name is reserved`)
 }

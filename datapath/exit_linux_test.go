@@ -16,15 +16,14 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
-	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 const (
 	tcNext, tcPass, tcDrop = -1, 0, 2
 	skbMark                = 8 // offset in struct __sk_buff
-	loopbackIndex          = 1
 	exitProgram, exitMap   = "dp_exit_entry", "dp_exit_entry__verdicts"
 )
 
@@ -33,7 +32,7 @@ func tcKind() kind { return runnable()[2] }
 // egressList is the list of TC programs for the frames that a loopback interface sends. The programs run during the
 // sender's system call, which fails if they drop the frame.
 type egressList struct {
-	ns     *netns.NS
+	host   *rig.Host
 	socket int
 	clsact bool
 	links  []ebpflink.Link
@@ -47,12 +46,8 @@ func onLists(t *testing.T, test func(t *testing.T, l *egressList)) {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
-			ns, err := netns.New()
-			require.NoError(t, err)
-			t.Cleanup(func() { require.NoError(t, ns.Close()) })
-			l := &egressList{ns: ns, clsact: clsact}
-			require.NoError(t, ns.Do(func() error {
-				loopbackUp(t)
+			l := &egressList{host: rig.NewHost(t), clsact: clsact}
+			require.NoError(t, l.host.Do(func() error {
 				l.socket = socket(t, unix.AF_PACKET, unix.SOCK_RAW)
 				return nil
 			}))
@@ -70,14 +65,14 @@ func onLists(t *testing.T, test func(t *testing.T, l *egressList)) {
 func (l *egressList) set(t *testing.T, programs ...*ebpf.Program) {
 	t.Helper()
 	for i, p := range programs {
-		require.NoError(t, l.ns.Do(func() error {
+		require.NoError(t, l.host.Do(func() error {
 			if l.clsact {
-				return setFilter(uint16(1+i), p)
+				return setFilter(netlink.HANDLE_MIN_EGRESS, uint16(1+i), p)
 			}
 			if i < len(l.links) {
 				return l.links[i].Update(p)
 			}
-			a, err := ebpflink.AttachTCX(ebpflink.TCXOptions{Interface: loopbackIndex, Attach: ebpf.AttachTCXEgress, Program: p})
+			a, err := ebpflink.AttachTCX(ebpflink.TCXOptions{Interface: loopback, Attach: ebpf.AttachTCXEgress, Program: p})
 			if err == nil {
 				l.links = append(l.links, a)
 			}
@@ -86,21 +81,19 @@ func (l *egressList) set(t *testing.T, programs ...*ebpf.Program) {
 	}
 }
 
-func setFilter(priority uint16, p *ebpf.Program) error {
+// setFilter sets a program of the qdisc clsact of the loopback interface in the caller's namespace.
+func setFilter(parent uint32, priority uint16, p *ebpf.Program) error {
 	conn, err := nl.Open()
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	lo, err := conn.Link("lo")
-	if err != nil {
+	lo := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: loopback}}
+	if err := conn.AddClsact(lo); err != nil {
 		return err
 	}
 	attrs := netlink.FilterAttrs{
-		LinkIndex: loopbackIndex, Parent: netlink.HANDLE_MIN_EGRESS, Handle: 1, Priority: priority, Protocol: unix.ETH_P_ALL,
-	}
-	if err := conn.AddClsact(lo); err != nil {
-		return err
+		LinkIndex: loopback, Parent: parent, Handle: 1, Priority: priority, Protocol: unix.ETH_P_ALL,
 	}
 	return conn.ReplaceFilter(lo, &netlink.BpfFilter{FilterAttrs: attrs, Fd: p.FD(), DirectAction: true})
 }
@@ -109,7 +102,7 @@ func setFilter(priority uint16, p *ebpf.Program) error {
 func (l *egressList) passes(t *testing.T, mark int) bool {
 	t.Helper()
 	require.NoError(t, unix.SetsockoptInt(l.socket, unix.SOL_SOCKET, unix.SO_MARK, mark))
-	err := unix.Sendto(l.socket, make([]byte, 60), 0, &unix.SockaddrLinklayer{Ifindex: loopbackIndex})
+	err := unix.Sendto(l.socket, make([]byte, 60), 0, &unix.SockaddrLinklayer{Ifindex: loopback})
 	if !errors.Is(err, unix.ENOBUFS) {
 		require.NoError(t, err)
 	}
@@ -127,8 +120,7 @@ func planAndLoad(t testing.TB, spec *ebpf.CollectionSpec,
 	hooks []datapath.Hook, o datapath.Options,
 ) (*datapath.Plan, *ebpf.Collection) {
 	t.Helper()
-	plan, err := datapath.NewPlan(spec, hooks, o)
-	require.NoError(t, err)
+	plan := mustPlan(t, spec, hooks, o)
 	return plan, datapathtest.Load(t, plan.Build())
 }
 
@@ -268,7 +260,7 @@ func cloning(t *testing.T, copies int, ofCopies int32) *ebpf.Program {
 		asm.LoadMem(asm.R2, asm.R6, skbMark, asm.Word), asm.JEq.Imm(asm.R2, copyMark, "out"),
 		asm.Mov.Imm(asm.R2, copyMark), asm.StoreMem(asm.R6, skbMark, asm.R2, asm.Word),
 	}, slices.Repeat(asm.Instructions{
-		asm.Mov.Reg(asm.R1, asm.R6), asm.Mov.Imm(asm.R2, loopbackIndex), asm.Mov.Imm(asm.R3, 0), asm.FnCloneRedirect.Call(),
+		asm.Mov.Reg(asm.R1, asm.R6), asm.Mov.Imm(asm.R2, loopback), asm.Mov.Imm(asm.R3, 0), asm.FnCloneRedirect.Call(),
 	}, copies), asm.Instructions{asm.Mov.Imm(asm.R0, tcNext), asm.Return().WithSymbol("out")})
 }
 
@@ -352,8 +344,7 @@ func TestRefusedExitHandlers(t *testing.T) {
 		h.Entrypoint = "root"
 		return []datapath.Hook{h}
 	}
-	plan, err := datapath.NewPlan(inArray(returning(0)), ofRoot(datapath.Pre), datapath.Options{ExitHandlers: "entry"})
-	require.NoError(t, err)
+	plan := mustPlan(t, inArray(returning(0)), ofRoot(datapath.Pre), datapath.Options{ExitHandlers: "entry"})
 	for _, c := range []struct {
 		spec        *ebpf.CollectionSpec
 		hooks       []datapath.Hook

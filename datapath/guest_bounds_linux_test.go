@@ -37,28 +37,18 @@ func TestGuestStackRules(t *testing.T) {
 			for size := int16(8); size <= 512; size += 8 {
 				plan, err := datapath.NewPlan(rule.spec(size), rule.hooks(size),
 					datapath.Options{Features: features, CallOriginal: true})
-				kernel := loadsAtAll(t, rule.byHand(size))
+				kernel := loads(rule.byHand(size)) == nil
 				if !assert.Equal(t, kernel, err == nil, "%d bytes: the kernel loads it: %v; the builder: %v", size, kernel, err) ||
 					err != nil {
 					continue
 				}
 				largest = size
-				assert.True(t, loadsAtAll(t, plan.Build()),
+				assert.NoError(t, loads(plan.Build()),
 					"%d bytes: the builder accepts the program and the kernel refuses it", size)
 			}
 			assert.Equal(t, rule.largest[features.SmallFrames], largest, "the largest size")
 		})
 	}
-}
-
-func loadsAtAll(t *testing.T, spec *ebpf.CollectionSpec) bool {
-	t.Helper()
-	collection, err := ebpf.NewCollection(spec)
-	if err != nil {
-		return false
-	}
-	collection.Close()
-	return true
 }
 
 func stackRules() []stackRule {
@@ -140,10 +130,9 @@ func TestGuestFunctionRules(t *testing.T) {
 		}
 		return hooks
 	}
-	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks(255), datapath.Options{})
-	require.NoError(t, err)
-	assert.True(t, loadsAtAll(t, plan.Build()), "256 functions")
-	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks(256), datapath.Options{})
+	plan := mustPlan(t, program(ebpf.XDP, 0, 2), hooks(255), datapath.Options{})
+	assert.NoError(t, loads(plan.Build()), "256 functions")
+	_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks(256), datapath.Options{})
 	require.ErrorContains(t, err, "would have 257 functions")
 }
 
@@ -151,11 +140,10 @@ func TestGuestFunctionRules(t *testing.T) {
 func TestGuestMapRules(t *testing.T) {
 	testenv.InGuest(t)
 	hooks := []datapath.Hook{hook(datapath.Pre, "a", withMaps(32))}
-	plan, err := datapath.NewPlan(withMaps(32), hooks, datapath.Options{})
-	require.NoError(t, err)
-	assert.True(t, loadsAtAll(t, plan.Build()), "64 maps")
-	assert.True(t, loadsAtAll(t, withMaps(64)))
-	assert.False(t, loadsAtAll(t, withMaps(65)))
-	_, err = datapath.NewPlan(withMaps(33), hooks, datapath.Options{})
+	plan := mustPlan(t, withMaps(32), hooks, datapath.Options{})
+	assert.NoError(t, loads(plan.Build()), "64 maps")
+	assert.NoError(t, loads(withMaps(64)))
+	assert.Error(t, loads(withMaps(65)))
+	_, err := datapath.NewPlan(withMaps(33), hooks, datapath.Options{})
 	require.ErrorContains(t, err, "65 maps")
 }

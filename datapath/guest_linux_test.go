@@ -165,38 +165,13 @@ func TestGuestOrderOfAChange(t *testing.T) {
 // In that order, every packet passes the hook while dispatchers replace each other, and no packet is lost.
 func TestGuestGenerations(t *testing.T) {
 	testenv.InGuest(t)
-	counter, err := ebpf.NewMap(&ebpf.MapSpec{Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: 1})
-	require.NoError(t, err)
-	defer counter.Close()
-	load := asm.LoadMapValue(asm.R1, 0, 0)
-	require.NoError(t, load.AssociateMap(counter))
-	count := append(asm.Instructions{load, asm.Mov.Imm(asm.R2, 1), asm.StoreXAdd(asm.R1, asm.R2, asm.DWord)},
-		returning(1)...)
-	counting := func(datapath.SlotInfo) asm.Instructions { return slices.Clone(count) }
+	count, counted := newCounter(t)
+	counting := func(datapath.SlotInfo) asm.Instructions { return slices.Concat(count, returning(1)) }
 
 	current := egressDispatcher(t)
 	current.fill(t, counting)
 	l := inCgroup(t, ebpf.AttachCGroupInetEgress, current.program)
-	s := newSender(t)
-	begun, stop := make(chan struct{}, 1), make(chan struct{})
-	var traffic sync.WaitGroup
-	var sent uint64
-	var failed error
-	traffic.Go(func() {
-		for ; failed == nil; sent++ {
-			select {
-			case <-stop:
-				return
-			default:
-				failed = s.send()
-				select {
-				case begun <- struct{}{}:
-				default:
-				}
-			}
-		}
-	})
-	<-begun
+	sent, stop := traffic(t)
 	for range testenv.Scale(t, 20) {
 		next := egressDispatcher(t)
 		next.fill(t, counting)
@@ -207,11 +182,6 @@ func TestGuestGenerations(t *testing.T) {
 		require.NoError(t, current.links[0].Close())
 		current = next
 	}
-	close(stop)
-	traffic.Wait()
-	require.NoError(t, failed)
-	var seen uint64
-	require.NoError(t, counter.Lookup(uint32(0), &seen))
-	assert.Equal(t, sent, seen, "packets that the hook saw")
-	assert.NotZero(t, sent)
+	stop()
+	assert.Equal(t, *sent, counted(), "packets that the hook saw")
 }

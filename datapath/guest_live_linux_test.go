@@ -3,9 +3,6 @@ package datapath_test
 import (
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
-	"strconv"
 	"testing"
 	"time"
 
@@ -24,24 +21,12 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-// inCgroup makes a cgroup, moves this process into it until the end of the test, and attaches the program to it.
-// Only processes of a guest may be moved in this way.
+// inCgroup moves this process into a new cgroup until the end of the test, and attaches the program to it.
 func inCgroup(t *testing.T, attach ebpf.AttachType, program *ebpf.Program) ebpflink.Link {
 	t.Helper()
-	const root = "/sys/fs/cgroup"
-	cgroup, err := os.MkdirTemp(root, "test-")
+	l, err := ebpflink.AttachCgroup(ebpflink.CgroupOptions{Path: enterCgroup(t), Attach: attach, Program: program})
 	require.NoError(t, err)
-	move := func(to string) error {
-		return os.WriteFile(filepath.Join(to, "cgroup.procs"), []byte(strconv.Itoa(os.Getpid())), 0)
-	}
-	l, err := ebpflink.AttachCgroup(ebpflink.CgroupOptions{Path: cgroup, Attach: attach, Program: program})
-	require.NoError(t, err)
-	require.NoError(t, move(cgroup))
-	t.Cleanup(func() {
-		require.NoError(t, move(root))
-		require.NoError(t, l.Close())
-		require.NoError(t, os.Remove(cgroup))
-	})
+	detachAtEnd(t, l)
 	return l
 }
 
@@ -202,8 +187,6 @@ func checkNetkit(t *testing.T, attach ebpf.AttachType, primary, from, to int, ve
 	defer l.Close()
 
 	receiver, sender := packetSocket(t, to), packetSocket(t, from)
-	defer unix.Close(receiver)
-	defer unix.Close(sender)
 	trace.Take(t) // packets that the kernel itself has sent
 	frame := somePacket()
 	err = unix.Sendto(sender, frame, 0, &unix.SockaddrLinklayer{Ifindex: from})
@@ -224,8 +207,7 @@ func checkNetkit(t *testing.T, attach ebpf.AttachType, primary, from, to int, ve
 func packetSocket(t *testing.T, ifindex int) int {
 	t.Helper()
 	const all = unix.ETH_P_ALL<<8 | unix.ETH_P_ALL>>8 // in network order
-	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC, all&0xffff)
-	require.NoError(t, err)
+	fd := socket(t, unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC)
 	require.NoError(t, unix.Bind(fd, &unix.SockaddrLinklayer{Protocol: all & 0xffff, Ifindex: ifindex}))
 	return fd
 }
@@ -268,13 +250,12 @@ func TestGuestTailCallsComeBack(t *testing.T) {
 
 			override := link{name: "a", kind: datapath.Post, returns: k.pass, proceed: []int32{-1}}
 			trace := datapathtest.NewTrace(t)
-			plan, err := datapath.NewPlan(tailCalling(k, "twice", k.pass, k.stop), []datapath.Hook{
+			plan := mustPlan(t, tailCalling(k, "twice", k.pass, k.stop), []datapath.Hook{
 				{
 					Owner: "o", Name: "a", Entrypoint: "entry", Kind: datapath.Post, Collection: k.spec(override.code(trace, 1)),
 					Program: "entry", Proceed: []int32{-1},
 				},
 			}, datapath.Options{})
-			require.NoError(t, err)
 			assert.Equal(t, k.pass, k.run(t, datapathtest.Load(t, plan.Build()).Programs["entry"]))
 			assert.Equal(t, []int32{1, k.stop}, trace.Take(t),
 				"the post hook saw the verdict of the program that was tail-called")

@@ -191,7 +191,7 @@ func (s support) String() string {
 func (m matrix) check(t *testing.T, kernels []string) {
 	t.Helper()
 	shown, replace := testenv.Section(t, matrixDocument, matrixBegin, matrixEnd)
-	if *update {
+	if testenv.Updating() {
 		replace(m.table(kernels))
 		return
 	}

@@ -103,9 +103,8 @@ func TestGuestFiller(t *testing.T) {
 	require.NoError(t, err)
 	target, err := ebpf.NewProgramFromID(ebpf.ProgramID(id))
 	require.NoError(t, err)
-	plan, err := datapath.NewPlan(program(ebpf.SchedCLS, 0, 0), []datapath.Hook{hook(datapath.Pre, "a", nil)},
+	plan := mustPlan(t, program(ebpf.SchedCLS, 0, 0), []datapath.Hook{hook(datapath.Pre, "a", nil)},
 		datapath.Options{Features: datapath.Features{Freplace: true}})
-	require.NoError(t, err)
 	s := plan.Slots()[0] // only for the prototype
 	s.Function = os.Getenv(fillFunction)
 	ext, err := ebpf.NewProgram(extension(target, s, returning(5)))

@@ -11,7 +11,6 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
 	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
@@ -239,8 +238,7 @@ func (c chain) load(t *testing.T, trace *datapathtest.Trace,
 	composition datapath.Composition, o datapath.Options,
 ) *ebpf.Program {
 	t.Helper()
-	plan, err := datapath.NewPlan(c.entry(trace), c.hooks(trace, composition), o)
-	require.NoError(t, err)
+	plan := mustPlan(t, c.entry(trace), c.hooks(trace, composition), o)
 	return datapathtest.Load(t, plan.Build()).Programs["entry"]
 }
 

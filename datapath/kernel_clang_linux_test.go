@@ -65,9 +65,8 @@ func (c *compiledSockets) load(t *testing.T, program string,
 		Owner: "c", Name: "hook", Entrypoint: "entry", Kind: datapath.Pre, Collection: hook,
 		Program: "entry", Composition: composition,
 	}
-	plan, err := datapath.NewPlan(original, []datapath.Hook{h},
+	plan := mustPlan(t, original, []datapath.Hook{h},
 		datapath.Options{Features: hostFeatures(t), CallOriginal: composition == datapath.Called})
-	require.NoError(t, err)
 	together := datapathtest.Load(t, plan.Build())
 	if m := together.Maps[plan.Maps("entry", "c", "hook")["listener"]]; m != nil {
 		c.do(t, func() { require.NoError(t, m.Put(uint32(0), uint64(listens(t, portTo)))) })

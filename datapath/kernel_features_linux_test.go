@@ -212,8 +212,7 @@ func (f featured) compare(t *testing.T, composition datapath.Composition, o data
 	for _, k := range f.kinds {
 		hooks = append(hooks, hook(k.String(), k, composition))
 	}
-	plan, err := datapath.NewPlan(f.original, hooks, o)
-	require.NoError(t, err)
+	plan := mustPlan(t, f.original, hooks, o)
 	together := datapathtest.Load(t, plan.Build())
 	original := datapathtest.Load(t, f.original)
 	alone := map[string]*ebpf.Collection{}

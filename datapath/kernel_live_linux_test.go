@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -33,13 +34,7 @@ func newLab(t *testing.T) *lab {
 	t.Helper()
 	testenv.BPF(t)
 	testenv.Root(t)
-	l := &lab{cgroup: enterCgroup(t)}
-	ns, err := netns.New()
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, ns.Close()) })
-	l.ns = ns
-	l.do(t, func() { loopbackUp(t) })
-	return l
+	return &lab{cgroup: enterCgroup(t), ns: rig.NewHost(t).NS}
 }
 
 // do runs f in the namespace.
@@ -70,17 +65,6 @@ func enterCgroup(t *testing.T) string {
 	require.NoError(t, os.WriteFile(filepath.Join(cgroup, "cgroup.procs"), []byte("0"), 0))
 	t.Cleanup(func() { require.NoError(t, os.WriteFile(filepath.Join(home, "cgroup.procs"), []byte("0"), 0)) })
 	return cgroup
-}
-
-func loopbackUp(t *testing.T) {
-	t.Helper()
-	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM, 0)
-	require.NoError(t, err)
-	defer func() { _ = unix.Close(fd) }()
-	lo, err := unix.NewIfreq("lo")
-	require.NoError(t, err)
-	lo.SetUint16(unix.IFF_UP)
-	require.NoError(t, unix.IoctlIfreq(fd, unix.SIOCSIFFLAGS, lo))
 }
 
 // occasion is a program type without test runs, with a function that makes the kernel run such a program once.

@@ -60,8 +60,7 @@ func TestProgramsDoNotDependOnTheListing(t *testing.T) {
 	var first, printed string
 	for seed := range 20 {
 		rand.New(rand.NewPCG(uint64(seed), 5)).Shuffle(len(hooks), func(i, j int) { hooks[i], hooks[j] = hooks[j], hooks[i] })
-		plan, err := datapath.NewPlan(entry, hooks, datapath.Options{})
-		require.NoError(t, err)
+		plan := mustPlan(t, entry, hooks, datapath.Options{})
 		program := fmt.Sprint(plan.Build().Programs["entry"].Instructions)
 		if seed == 0 {
 			first, printed = program, plan.String()
@@ -88,9 +87,8 @@ func TestNamesAreAnyText(t *testing.T) {
 			})
 		}
 	}
-	plan, err := datapath.NewPlan(k.spec(asm.Instructions{asm.Mov.Imm(asm.R0, 2), asm.Return()}),
+	plan := mustPlan(t, k.spec(asm.Instructions{asm.Mov.Imm(asm.R0, 2), asm.Return()}),
 		hooks, datapath.Options{})
-	require.NoError(t, err)
 	collection := datapathtest.Load(t, plan.Build())
 	assert.Equal(t, int32(2), k.run(t, collection.Programs["entry"]))
 	assert.Contains(t, plan.String(), "cilium-agent/cilium-agentpasted")
@@ -163,11 +161,10 @@ func TestHooksOfTailCalledPrograms(t *testing.T) {
 						Program: "entry", Composition: composition,
 					}
 				}
-				plan, err := datapath.NewPlan(spec, []datapath.Hook{
+				plan := mustPlan(t, spec, []datapath.Hook{
 					hook("entry", 1, preLink("a", k.proceed[0])), hook("entry", 2, postLink("b", k.stop)),
 					hook("leaf", 3, preLink("a", k.proceed[0])), hook("leaf", 4, observerLink("b")),
 				}, o)
-				require.NoError(t, err)
 				collection := datapathtest.Load(t, plan.Build())
 				assert.Equal(t, k.stop, k.run(t, collection.Programs["entry"]))
 				assert.Equal(t, []int32{1, 100, 3, 200, 4, k.pass, 2, k.pass}, trace.Take(t))

@@ -6,7 +6,6 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
 	ebpflink "github.com/cilium/ebpf/link"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -62,8 +61,6 @@ func pair(t *testing.T, conn *nl.Conn, name string) (near, far int) {
 func awake(t *testing.T, from, to int) {
 	t.Helper()
 	receiver, sender := packetSocket(t, to), packetSocket(t, from)
-	defer func() { assert.NoError(t, unix.Close(receiver)) }()
-	defer func() { assert.NoError(t, unix.Close(sender)) }()
 	frame := somePacket()
 	for sent := false; !sent; sent = receives(receiver, frame, false) {
 		require.NoError(t, unix.Sendto(sender, frame, 0, &unix.SockaddrLinklayer{Ifindex: from}))
@@ -102,8 +99,6 @@ func (w *wires) attach(t *testing.T, device int, code asm.Instructions) {
 func (w *wires) exchange(t *testing.T, at int, arrives bool) error {
 	t.Helper()
 	receiver, sender := packetSocket(t, at), packetSocket(t, w.sender)
-	defer func() { assert.NoError(t, unix.Close(receiver)) }()
-	defer func() { assert.NoError(t, unix.Close(sender)) }()
 	frame := somePacket()
 	require.NoError(t, unix.Sendto(sender, frame, 0, &unix.SockaddrLinklayer{Ifindex: w.sender}))
 	if !receives(receiver, frame, arrives) {
@@ -158,12 +153,11 @@ func TestBoundPrograms(t *testing.T) {
 		}, returning(2)...))
 		calling.Maps = map[string]*ebpf.MapSpec{"calls": {Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 1}}
 
-		plan, err := datapath.NewPlan(bound,
+		plan := mustPlan(t, bound,
 			[]datapath.Hook{hook(datapath.Pre, "plain", runnable()[0].spec(returning(-1)))}, datapath.Options{})
-		require.NoError(t, err)
 		datapathtest.Load(t, plan.Build())
 
-		_, err = datapath.NewPlan(bound, []datapath.Hook{hook(datapath.Pre, "calling", calling)}, datapath.Options{})
+		_, err := datapath.NewPlan(bound, []datapath.Hook{hook(datapath.Pre, "calling", calling)}, datapath.Options{})
 		requireHookErrors(t, err)
 	})
 }

@@ -101,8 +101,7 @@ func TestMapsThatAreAssociated(t *testing.T) {
 	hooks := []datapath.Hook{
 		hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1, load)), hook(datapath.Pre, "b", program(ebpf.XDP, 0, -1, load)),
 	}
-	_, err = datapath.NewPlan(withMaps(63), hooks, datapath.Options{})
-	require.NoError(t, err)
+	mustPlan(t, withMaps(63), hooks, datapath.Options{})
 	_, err = datapath.NewPlan(withMaps(64), hooks, datapath.Options{})
 	require.ErrorContains(t, err, "65 maps")
 }

@@ -4,7 +4,6 @@ import (
 	"math"
 	"math/rand/v2"
 	"net"
-	"os"
 	"slices"
 	"strconv"
 	"testing"
@@ -19,8 +18,8 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
-	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -50,7 +49,7 @@ func (c chain) withRandomMask(t *testing.T, rng *rand.Rand, plan *datapath.Plan,
 			runs = append(runs, "test/"+c.links[i].name)
 		}
 	}
-	require.NoError(t, masksOf(t, plan, loaded).Set(loopbackIndex, runs...))
+	require.NoError(t, masksOf(t, plan, loaded).Set(loopback, runs...))
 	return c
 }
 
@@ -97,7 +96,7 @@ func TestMasksHave64Hooks(t *testing.T) {
 	require.Len(t, plan.Refused(), 1)
 	require.ErrorContains(t, plan.Refused()[0], "has 65 hooks, more than the 64 of a mask")
 	for i := range 64 {
-		require.NoError(t, masksOf(t, plan, loaded).Set(loopbackIndex, "acme/"+strconv.Itoa(i)))
+		require.NoError(t, masksOf(t, plan, loaded).Set(loopback, "acme/"+strconv.Itoa(i)))
 		onPacket(t, loaded.Programs["entry"])
 		require.Equal(t, []int32{int32(i)}, trace.Take(t))
 	}
@@ -107,19 +106,13 @@ func TestMasksHave64Hooks(t *testing.T) {
 func inQuietNamespace(t testing.TB, f func(conn *nl.Conn)) {
 	t.Helper()
 	testenv.BPF(t)
-	ns, err := netns.New()
-	require.NoError(t, err)
-	defer ns.Close()
-	require.NoError(t, ns.Do(func() error {
-		conn, err := nl.Open()
-		if err != nil {
-			return err
-		}
-		defer conn.Close()
-		require.NoError(t, os.WriteFile("/proc/sys/net/ipv6/conf/default/disable_ipv6", []byte("1"), 0))
-		f(conn)
+	h := rig.NewHost(t)
+	defer h.Close()
+	h.Sysctl("net/ipv6/conf/default/disable_ipv6", "1")
+	h.In(func() error {
+		f(h.Conn)
 		return nil
-	}))
+	})
 }
 
 // vethAt makes a veth pair with one end at an index, and returns the index of the other end, which can send at once.
@@ -213,11 +206,10 @@ func TestMasksInTheNextPlan(t *testing.T) {
 	trace := datapathtest.NewTrace(t)
 	spec, hooks, o := tcKind().spec(returning(0)), numbered(tcKind(), trace, 3), datapath.Options{Shared: "entry"}
 	plan, loaded := planAndLoad(t, spec, hooks, o)
-	require.NoError(t, masksOf(t, plan, loaded).Set(loopbackIndex, "acme/0", "acme/1"))
+	require.NoError(t, masksOf(t, plan, loaded).Set(loopback, "acme/0", "acme/1"))
 
 	hooks[0].Priority = 1
-	plan, err := datapath.NewPlan(spec, hooks, o)
-	require.NoError(t, err)
+	plan = mustPlan(t, spec, hooks, o)
 	next, err := ebpf.NewCollectionWithOptions(plan.Build(), ebpf.CollectionOptions{MapReplacements: loaded.Maps})
 	require.NoError(t, err)
 	defer next.Close()

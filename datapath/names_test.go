@@ -59,8 +59,7 @@ func TestNamesOfMapsAndVariables(t *testing.T) {
 			spec.Programs["second"] = spec.Programs["entry"].Copy()
 			first, second := hook(datapath.Pre, "a", shared), hook(datapath.Pre, "a", tc.second)
 			second.Entrypoint = "second"
-			plan, err := datapath.NewPlan(spec, []datapath.Hook{first, second}, datapath.Options{})
-			require.NoError(t, err)
+			plan := mustPlan(t, spec, []datapath.Hook{first, second}, datapath.Options{})
 			built := plan.Build()
 
 			maps, others := plan.Maps("entry", "acme", "a"), plan.Maps("second", "acme", "a")
@@ -106,8 +105,7 @@ func TestNamesStayWhenHooksCome(t *testing.T) {
 			h.Entrypoint, h.Owner, h.Priority = id[0], id[1], -i // later ones run first
 			hooks = append(hooks, h)
 		}
-		plan, err := datapath.NewPlan(spec, hooks, datapath.Options{})
-		require.NoError(t, err)
+		plan := mustPlan(t, spec, hooks, datapath.Options{})
 		for _, id := range ids[:n] {
 			got := plan.Maps(id[0], id[1], id[2])
 			got["variable limit"] = plan.Variables(id[0], id[1], id[2])["limit"]
@@ -132,8 +130,7 @@ func TestSharedMaps(t *testing.T) {
 	original.Maps["counts"].MaxEntries = 100
 	h := hook(datapath.Pre, "a", code)
 	h.SharedMaps = []string{"counts"}
-	plan, err := datapath.NewPlan(original, []datapath.Hook{h, hook(datapath.Pre, "b", counting())}, datapath.Options{})
-	require.NoError(t, err)
+	plan := mustPlan(t, original, []datapath.Hook{h, hook(datapath.Pre, "b", counting())}, datapath.Options{})
 	assert.Equal(t, "counts", plan.Maps("entry", "acme", "a")["counts"])
 	assert.NotEqual(t, "counts", plan.Maps("entry", "acme", "b")["counts"])
 	assert.Equal(t, uint32(100), plan.Build().Maps["counts"].MaxEntries)
@@ -149,7 +146,7 @@ func TestSharedMaps(t *testing.T) {
 			code.Programs["entry"].Instructions...)
 		change()
 		h.Collection, h.SharedMaps = code, []string{"other"}
-		_, err = datapath.NewPlan(original, []datapath.Hook{h}, datapath.Options{})
+		_, err := datapath.NewPlan(original, []datapath.Hook{h}, datapath.Options{})
 		assert.ErrorContains(t, err, reason)
 	}
 }
@@ -163,8 +160,7 @@ func TestPlanWithoutRefusedHooks(t *testing.T) {
 	hooks := []datapath.Hook{good("a"), kindless, lost, first, second, good("b")}
 	_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{})
 	require.Error(t, err)
-	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{WithoutRefused: true})
-	require.NoError(t, err)
+	plan := mustPlan(t, program(ebpf.XDP, 0, 2), hooks, datapath.Options{WithoutRefused: true})
 	var names []string
 	for _, refused := range plan.Refused() {
 		names = append(names, refused.Hook)
@@ -180,8 +176,7 @@ func TestPlanWithoutRefusedHooks(t *testing.T) {
 		many = append(many, good(fmt.Sprintf("%03d", i)))
 		many[i].Composition = datapath.Called
 	}
-	plan, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), many, datapath.Options{WithoutRefused: true})
-	require.NoError(t, err)
+	plan = mustPlan(t, program(ebpf.XDP, 0, 2), many, datapath.Options{WithoutRefused: true})
 	assert.Len(t, plan.Refused(), 5, "the kernel takes 256 functions")
 	assert.Equal(t, "259", plan.Refused()[0].Hook)
 	_, err = datapath.NewPlan(nil, many, datapath.Options{WithoutRefused: true})

@@ -1,11 +1,8 @@
 package datapath_test
 
 import (
-	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -16,6 +13,7 @@ import (
 	ebpflink "github.com/cilium/ebpf/link"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath"
@@ -44,9 +42,8 @@ func TestLoadedHooks(t *testing.T) {
 			h.Owner, h.Composition, h.Priority = owner, composition, i
 			hooks = append(hooks, h)
 		}
-		plan, err := datapath.NewPlan(using(2), hooks,
+		plan := mustPlan(t, using(2), hooks,
 			datapath.Options{Counters: true, CallOriginal: composition == datapath.Called})
-		require.NoError(t, err)
 		loaded := datapathtest.Load(t, plan.Build())
 		for _, h := range hooks {
 			found := datapath.LoadedHook{Kind: h.Kind, Owner: h.Owner, Name: h.Name}
@@ -95,8 +92,7 @@ func TestHooksOfTheCollectionItselfLoad(t *testing.T) {
 				describe(&h, "xdp_md", "unsigned int")
 			}
 			spec.Programs["hook"].Type = tc.typ
-			plan, err := datapath.NewPlan(spec, []datapath.Hook{h}, datapath.Options{})
-			require.NoError(t, err)
+			plan := mustPlan(t, spec, []datapath.Hook{h}, datapath.Options{})
 			built := plan.Build()
 			assert.Equal(t, tc.stays, built.Programs["hook"] != nil)
 			assert.NotNil(t, spec.Programs["hook"], "the caller's collection is not changed")
@@ -133,8 +129,7 @@ func TestHooksThatAreMoreThanHooksStay(t *testing.T) {
 			spec.Programs["hook"] = program(ebpf.XDP, 0, -1).Programs["entry"]
 			describe(&h, "xdp_md", "unsigned int")
 			spec.Programs["hook"].Type = ebpf.XDP
-			plan, err := datapath.NewPlan(spec, append(change(spec, &h), h), datapath.Options{})
-			require.NoError(t, err)
+			plan := mustPlan(t, spec, append(change(spec, &h), h), datapath.Options{})
 			assert.NotNil(t, plan.Build().Programs["hook"])
 		})
 	}
@@ -157,8 +152,7 @@ func TestMapsOutliveAChangeOfHooks(t *testing.T) {
 	original, stays := counting(2), counting(-1)
 	require.NoError(t, stays.Variables["runs"].Set(uint64(100)))
 	load := func(old *ebpf.Collection, oldPlan *datapath.Plan, hooks ...datapath.Hook) (*ebpf.Collection, *datapath.Plan) {
-		plan, err := datapath.NewPlan(original, hooks, datapath.Options{})
-		require.NoError(t, err)
+		plan := mustPlan(t, original, hooks, datapath.Options{})
 		kept := map[string]*ebpf.Map{}
 		if old != nil {
 			kept[".bss"] = old.Maps[".bss"]
@@ -208,8 +202,7 @@ func TestPlansDoNotChange(t *testing.T) {
 	slot := hook(datapath.Post, "b", nil)
 	slot.Proceed = []int32{-1, 3}
 	hooks := []datapath.Hook{h, slot}
-	plan, err := datapath.NewPlan(spec, hooks, datapath.Options{Features: datapath.Features{Freplace: true}})
-	require.NoError(t, err)
+	plan := mustPlan(t, spec, hooks, datapath.Options{Features: datapath.Features{Freplace: true}})
 	printed, built, ignored, slots := plan.String(), plan.Build(), plan.Ignored(), plan.Slots()
 	h.Before[0], h.After[0], h.Proceed[1], slot.Proceed[1] = "b", "b", 7, 7
 	hooks[0].Name, hooks[1].Kind = "changed", datapath.Observer
@@ -228,9 +221,8 @@ func TestPlansDoNotChange(t *testing.T) {
 func TestLargeOriginalInPlace(t *testing.T) {
 	testenv.BPF(t)
 	for _, counters := range []bool{false, true} {
-		plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2, long(40000)...),
+		plan := mustPlan(t, program(ebpf.XDP, 0, 2, long(40000)...),
 			[]datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}, datapath.Options{Counters: counters})
-		require.NoError(t, err)
 		assert.Equal(t, int32(2), onPacket(t, datapathtest.Load(t, plan.Build()).Programs["entry"]))
 	}
 }
@@ -255,31 +247,6 @@ func byLink(t *testing.T, attach func(p *ebpf.Program) (ebpflink.Link, error)) a
 	}
 }
 
-// byFilter attaches to the qdisc clsact of the loopback interface in the caller's namespace.
-func byFilter(t *testing.T) attachment {
-	t.Helper()
-	pins := t.TempDir()
-	require.NoError(t, unix.Mount("none", pins, "bpf", 0, ""))
-	t.Cleanup(func() { require.NoError(t, unix.Unmount(pins, unix.MNT_DETACH)) })
-	tc := func(args ...string) error {
-		out, err := exec.Command(testenv.Tool(t, "tc"), args...).CombinedOutput()
-		if err != nil {
-			err = fmt.Errorf("tc %s: %w: %s", strings.Join(args, " "), err, out)
-		}
-		return err
-	}
-	require.NoError(t, tc("qdisc", "add", "dev", "lo", "clsact"))
-	pin := filepath.Join(pins, "entry")
-	return func(p *ebpf.Program) error {
-		if err := p.Pin(pin); err != nil {
-			return err
-		}
-		err := tc("filter", "replace", "dev", "lo", "ingress", "prio", "1", "handle", "1", "bpf",
-			"direct-action", "object-pinned", pin)
-		return errors.Join(err, p.Unpin())
-	}
-}
-
 const loopback = 1 // the index of the loopback interface in each namespace
 
 // Generations of linked hooks, with different hooks and compositions, replace each other while packets pass.
@@ -290,7 +257,9 @@ func TestGenerationsUnderTraffic(t *testing.T) {
 		kind   string
 		attach func(t *testing.T, k kind) attachment
 	}{
-		"clsact": {"TC", func(t *testing.T, _ kind) attachment { return byFilter(t) }},
+		"clsact": {"TC", func(*testing.T, kind) attachment {
+			return func(p *ebpf.Program) error { return setFilter(netlink.HANDLE_MIN_INGRESS, 1, p) }
+		}},
 		"TCX": {"TCX ingress", func(t *testing.T, k kind) attachment {
 			return byLink(t, func(p *ebpf.Program) (ebpflink.Link, error) {
 				return ebpflink.AttachTCX(ebpflink.TCXOptions{Interface: loopback, Program: p, Attach: k.attach})
@@ -321,13 +290,8 @@ func TestGenerationsUnderTraffic(t *testing.T) {
 // checkGenerations attaches one generation after the other. Each has the hook that counts, and other hooks that change.
 func checkGenerations(t *testing.T, k kind, attach attachment) {
 	t.Helper()
-	counter, err := ebpf.NewMap(&ebpf.MapSpec{Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: 1})
-	require.NoError(t, err)
-	defer counter.Close()
-	load := asm.LoadMapValue(asm.R1, 0, 0)
-	require.NoError(t, load.AssociateMap(counter))
-	counting := k.spec(append(asm.Instructions{load, asm.Mov.Imm(asm.R2, 1), asm.StoreXAdd(asm.R1, asm.R2, asm.DWord)},
-		returning(k.proceed[0])...))
+	count, counted := newCounter(t)
+	counting := k.spec(append(count, returning(k.proceed[0])...))
 
 	generation := func(seed uint64) *ebpf.Collection {
 		rng := rand.New(rand.NewPCG(seed, 7))
@@ -339,8 +303,7 @@ func checkGenerations(t *testing.T, k kind, attach attachment) {
 		for i := range hooks {
 			hooks[i].Priority, hooks[i].Composition = rng.IntN(5), datapath.Composition(rng.IntN(3))
 		}
-		plan, err := datapath.NewPlan(k.spec(returning(k.pass)), hooks, datapath.Options{Counters: rng.IntN(2) == 0})
-		require.NoError(t, err)
+		plan := mustPlan(t, k.spec(returning(k.pass)), hooks, datapath.Options{Counters: rng.IntN(2) == 0})
 		collection, err := ebpf.NewCollection(plan.Build())
 		require.NoError(t, err)
 		return collection
@@ -356,22 +319,31 @@ func checkGenerations(t *testing.T, k kind, attach attachment) {
 	}
 	stop()
 	current.Close()
-	var seen uint64
-	require.NoError(t, counter.Lookup(uint32(0), &seen))
+	seen := counted()
 	assert.Equal(t, *sent, seen, "packets that the hook saw")
 	assert.NotZero(t, seen)
 
-	plan, err := datapath.NewPlan(k.spec(returning(k.pass)), nil, datapath.Options{})
-	require.NoError(t, err)
+	plan := mustPlan(t, k.spec(returning(k.pass)), nil, datapath.Options{})
 	without, err := ebpf.NewCollection(plan.Build())
 	require.NoError(t, err)
 	defer without.Close()
 	require.NoError(t, attach(without.Programs["entry"]))
 	_, stop = traffic(t)
 	stop()
-	var now uint64
-	require.NoError(t, counter.Lookup(uint32(0), &now))
-	assert.Equal(t, seen, now, "packets that the hook saw when it was gone")
+	assert.Equal(t, seen, counted(), "packets that the hook saw when it was gone")
+}
+
+// newCounter returns code that counts its runs, and a function that reads the count.
+func newCounter(t *testing.T) (asm.Instructions, func() uint64) {
+	counter, err := ebpf.NewMap(&ebpf.MapSpec{Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: 1})
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = counter.Close() })
+	load := asm.LoadMapValue(asm.R1, 0, 0)
+	require.NoError(t, load.AssociateMap(counter))
+	return asm.Instructions{load, asm.Mov.Imm(asm.R2, 1), asm.StoreXAdd(asm.R1, asm.R2, asm.DWord)}, func() (n uint64) {
+		require.NoError(t, counter.Lookup(uint32(0), &n))
+		return n
+	}
 }
 
 // traffic sends datagrams over loopback, each after the arrival of the previous one, until it is stopped.

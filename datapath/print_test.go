@@ -2,8 +2,6 @@ package datapath_test
 
 import (
 	"flag"
-	"os"
-	"path/filepath"
 	"testing"
 
 	"github.com/cilium/ebpf"
@@ -12,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // A plan uses the kernel's names for types and verdicts.
@@ -56,8 +55,7 @@ func TestNamesOfVerdicts(t *testing.T) {
 	} {
 		h := hook(datapath.Pre, "a", program(tc.program, tc.attach, 1))
 		h.Proceed = []int32{-1, 0, 1, 2, 3, 7}
-		plan, err := datapath.NewPlan(program(tc.program, tc.attach, 1), []datapath.Hook{h}, datapath.Options{})
-		require.NoError(t, err)
+		plan := mustPlan(t, program(tc.program, tc.attach, 1), []datapath.Hook{h}, datapath.Options{})
 		assert.Contains(t, plan.String(), "entry ("+tc.name+")\n")
 		assert.Contains(t, plan.String(), "  "+tc.rule+" goes on")
 	}
@@ -70,9 +68,8 @@ func TestPlanShowsItsStack(t *testing.T) {
 		greedy = append(greedy, asm.Mov.Imm(r, 0))
 	}
 	stack := func(before ...asm.Instruction) string {
-		plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2),
+		plan := mustPlan(t, program(ebpf.XDP, 0, 2),
 			[]datapath.Hook{hook(datapath.Post, "a", program(ebpf.XDP, 0, -1, before...))}, datapath.Options{})
-		require.NoError(t, err)
 		return plan.String()
 	}
 	assert.NotContains(t, stack(), "stack:")
@@ -81,19 +78,14 @@ func TestPlanShowsItsStack(t *testing.T) {
 		"  stack: 40 bytes, 16 of them to save registers around pasted code\n")
 }
 
-var update = flag.Bool("update", false, "write golden files")
+var _ = flag.Bool("update", false, "rewrite the golden files")
 
-// golden compares a text with a file of testdata.
-func golden(t *testing.T, name, got string) {
+// mustPlan is NewPlan for hooks that are valid.
+func mustPlan(t testing.TB, spec *ebpf.CollectionSpec, hooks []datapath.Hook, o datapath.Options) *datapath.Plan {
 	t.Helper()
-	file := filepath.Join("testdata", name)
-	if *update {
-		require.NoError(t, os.MkdirAll("testdata", 0o755))
-		require.NoError(t, os.WriteFile(file, []byte(got), 0o644))
-	}
-	want, err := os.ReadFile(file)
+	plan, err := datapath.NewPlan(spec, hooks, o)
 	require.NoError(t, err)
-	assert.Equal(t, string(want), got, "go test ./datapath -update writes %s again", file)
+	return plan
 }
 
 // program returns a collection with one program, "entry", that runs other instructions and returns a verdict.
@@ -171,9 +163,8 @@ func TestPlanPrintsItself(t *testing.T) {
 		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			plan, err := datapath.NewPlan(tc.spec, tc.hooks, tc.options)
-			require.NoError(t, err)
-			golden(t, "plan-"+tc.name+".txt", plan.String())
+			plan := mustPlan(t, tc.spec, tc.hooks, tc.options)
+			testenv.Golden(t, "testdata/plan-"+tc.name+".txt", plan.String())
 		})
 	}
 }
@@ -181,9 +172,8 @@ func TestPlanPrintsItself(t *testing.T) {
 func TestIgnored(t *testing.T) {
 	h := hook(datapath.Post, "a", program(ebpf.XDP, 0, -1))
 	h.Before, h.After = []string{"acme", "gone/x"}, []string{"other"}
-	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2),
+	plan := mustPlan(t, program(ebpf.XDP, 0, 2),
 		[]datapath.Hook{hook(datapath.Post, "b", program(ebpf.XDP, 0, -1)), h}, datapath.Options{})
-	require.NoError(t, err)
 	of := datapath.Constraint{Entrypoint: "entry", Kind: datapath.Post, Owner: "acme", Hook: "a"}
 	before, after := of, of
 	before.Target = "gone/x"

@@ -78,8 +78,7 @@ func TestEveryTypeLoads(t *testing.T) {
 						}
 					}
 					options.CallOriginal = original
-					plan, err := datapath.NewPlan(program(typ, attach, verdict), hooks, options)
-					require.NoError(t, err)
+					plan := mustPlan(t, program(typ, attach, verdict), hooks, options)
 					datapathtest.Load(t, plan.Build())
 				}
 			})
@@ -106,10 +105,9 @@ func TestEmptySlots(t *testing.T) {
 				for _, kind := range tc.kinds {
 					hooks = append(hooks, hook(kind, kind.String(), nil))
 				}
-				plan, err := datapath.NewPlan(program(k.program, k.attach, k.pass), hooks, datapath.Options{
+				plan := mustPlan(t, program(k.program, k.attach, k.pass), hooks, datapath.Options{
 					SlotsFailOpen: tc.open, Features: datapath.Features{Freplace: true},
 				})
-				require.NoError(t, err)
 				assert.Equal(t, tc.want, k.run(t, datapathtest.Load(t, plan.Build()).Programs["entry"]))
 			})
 		}
@@ -120,10 +118,9 @@ func TestSlotsAreDescribed(t *testing.T) {
 	spec := program(ebpf.XDP, ebpf.AttachXDP, 2)
 	spec.Programs["entry"].Flags = hasFrags
 	linked := hook(datapath.Pre, "linked", spec)
-	plan, err := datapath.NewPlan(spec,
+	plan := mustPlan(t, spec,
 		[]datapath.Hook{hook(datapath.Pre, "a", nil), linked, hook(datapath.Post, "b", nil)},
 		datapath.Options{Features: datapath.Features{Freplace: true}})
-	require.NoError(t, err)
 	slots := plan.Slots()
 	require.Len(t, slots, 2)
 	assert.Equal(t, "dp_pre_0", slots[0].Function)
@@ -147,9 +144,8 @@ func TestSlotsAndEntrypointsHaveAnyNames(t *testing.T) {
 	spec.Programs[name] = spec.Programs["entry"]
 	delete(spec.Programs, "entry")
 	slot := datapath.Hook{Owner: name, Name: name, Entrypoint: name, Kind: datapath.Pre}
-	plan, err := datapath.NewPlan(spec, []datapath.Hook{slot},
+	plan := mustPlan(t, spec, []datapath.Hook{slot},
 		datapath.Options{Features: datapath.Features{Freplace: true}})
-	require.NoError(t, err)
 	datapathtest.Load(t, plan.Build())
 	assert.Contains(t, plan.String(), `"a\x00\n\t\xffé" (XDP)`)
 	assert.Contains(t, plan.String(), `  pre       "a\x00\n\t\xffé/a\x00\n\t\xffé"  slot dp_pre_0`)
@@ -166,8 +162,7 @@ func TestBuildLeavesOthersAlone(t *testing.T) {
 	}}
 	before, codeBefore := spec.Copy(), code.Copy()
 
-	plan, err := datapath.NewPlan(spec, []datapath.Hook{hook(datapath.Pre, "a", code)}, datapath.Options{})
-	require.NoError(t, err)
+	plan := mustPlan(t, spec, []datapath.Hook{hook(datapath.Pre, "a", code)}, datapath.Options{})
 	built := plan.Build()
 	assert.Equal(t, before, spec)
 	assert.Equal(t, codeBefore, code)
@@ -200,8 +195,7 @@ func TestBuildCopiesMapContents(t *testing.T) {
 		Name: ".data", Type: ebpf.Array, KeySize: 4, ValueSize: 1, MaxEntries: 1,
 		Contents: []ebpf.MapKV{{Key: uint32(0), Value: []byte{1}}},
 	}}
-	plan, err := datapath.NewPlan(spec, nil, datapath.Options{})
-	require.NoError(t, err)
+	plan := mustPlan(t, spec, nil, datapath.Options{})
 	begin := func(spec *ebpf.CollectionSpec) []byte {
 		bytes, ok := spec.Maps[".data"].Contents[0].Value.([]byte)
 		require.True(t, ok)
@@ -215,8 +209,7 @@ func TestBuildCopiesMapContents(t *testing.T) {
 
 func TestNoHooks(t *testing.T) {
 	spec := program(ebpf.XDP, 0, 2)
-	plan, err := datapath.NewPlan(spec, nil, datapath.Options{})
-	require.NoError(t, err)
+	plan := mustPlan(t, spec, nil, datapath.Options{})
 	built := plan.Build()
 	assert.Equal(t, spec.Programs, built.Programs)
 	assert.True(t, strings.HasPrefix(plan.String(), "no hooks"))
@@ -240,8 +233,7 @@ type dispatcher struct {
 func loadDispatcher(t *testing.T, spec *ebpf.CollectionSpec, hooks []datapath.Hook, o datapath.Options) *dispatcher {
 	t.Helper()
 	o.Features.Freplace = true
-	plan, err := datapath.NewPlan(spec, hooks, o)
-	require.NoError(t, err)
+	plan := mustPlan(t, spec, hooks, o)
 	return &dispatcher{plan: plan, program: datapathtest.Load(t, plan.Build()).Programs["entry"]}
 }
 

@@ -7,7 +7,6 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
 	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
@@ -69,12 +68,11 @@ func TestTailCallsComeBack(t *testing.T) {
 		} {
 			runSome(t, 5, k.name+"/original "+way, func(t *testing.T) {
 				trace := datapathtest.NewTrace(t)
-				plan, err := datapath.NewPlan(tailCalling(k, way, k.pass, k.stop), []datapath.Hook{
+				plan := mustPlan(t, tailCalling(k, way, k.pass, k.stop), []datapath.Hook{
 					hook(datapath.Pre, "tail", tailCalling(k, way, k.proceed[0], k.proceed[0])),
 					hook(datapath.Post, "post", k.spec(postLink("", k.proceed[0]).code(trace, 'p'))),
 					hook(datapath.Observer, "watch", k.spec(observerLink("").code(trace, 'w'))),
 				}, datapath.Options{Counters: true})
-				require.NoError(t, err)
 				want := k.pass
 				if comesBack {
 					want = k.stop
@@ -83,10 +81,9 @@ func TestTailCallsComeBack(t *testing.T) {
 				assert.Equal(t, []int32{'p', want, 'w', want}, trace.Take(t))
 			})
 			runSome(t, 5, k.name+"/pre hook "+way, func(t *testing.T) {
-				plan, err := datapath.NewPlan(program(k.program, k.attach, k.pass), []datapath.Hook{
+				plan := mustPlan(t, program(k.program, k.attach, k.pass), []datapath.Hook{
 					hook(datapath.Pre, "tail", tailCalling(k, way, k.proceed[0], k.stop)),
 				}, datapath.Options{})
-				require.NoError(t, err)
 				want := k.pass
 				if comesBack {
 					want = k.stop
@@ -102,10 +99,9 @@ func TestTailCallsComeBack(t *testing.T) {
 func TestTailCallsOfAnOriginalInPlace(t *testing.T) {
 	testenv.BPF(t)
 	for _, k := range runnable() {
-		plan, err := datapath.NewPlan(tailCalling(k, "twice", 1, 0), []datapath.Hook{
+		plan := mustPlan(t, tailCalling(k, "twice", 1, 0), []datapath.Hook{
 			hook(datapath.Pre, "a", program(k.program, k.attach, k.proceed[0], using(480))),
 		}, datapath.Options{})
-		require.NoError(t, err)
 		assert.Contains(t, plan.String(), "in place")
 		assert.Equal(t, int32(0), k.run(t, datapathtest.Load(t, plan.Build()).Programs["entry"]), k.name)
 	}

@@ -144,8 +144,7 @@ func (tc *verdictCase) run(t *testing.T, k kind, composition datapath.Compositio
 			p.Instructions = append(spend(), p.Instructions...)
 		}
 	}
-	plan, err := datapath.NewPlan(entry, hooks, o)
-	require.NoError(t, err)
+	plan := mustPlan(t, entry, hooks, o)
 	collection := datapathtest.Load(t, plan.Build())
 	assert.Equal(t, tc.verdict, k.run(t, collection.Programs["entry"]))
 	assert.Equal(t, tc.trace, tc.read(trace.Take(t)))
@@ -214,8 +213,7 @@ func TestCountersAddUp(t *testing.T) {
 			hooks = append(hooks, h)
 		}
 	}
-	plan, err := datapath.NewPlan(spec, hooks, datapath.Options{Counters: true})
-	require.NoError(t, err)
+	plan := mustPlan(t, spec, hooks, datapath.Options{Counters: true})
 	collection := datapathtest.Load(t, plan.Build())
 	packet := make([]byte, 64)
 	for range 3 {
@@ -240,9 +238,8 @@ func TestCountersAddUp(t *testing.T) {
 func TestReadCountersOfAnotherMap(t *testing.T) {
 	testenv.BPF(t)
 	hooks := []datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}
-	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{Counters: true})
-	require.NoError(t, err)
-	_, err = plan.ReadCounters(nil)
+	plan := mustPlan(t, program(ebpf.XDP, 0, 2), hooks, datapath.Options{Counters: true})
+	_, err := plan.ReadCounters(nil)
 	require.ErrorContains(t, err, "Options.Counters")
 
 	own := *plan.Build().Maps[datapath.CountersMap]
@@ -284,9 +281,8 @@ func TestVerdictInRangeWhateverHooksCompare(t *testing.T) {
 				hooks := []datapath.Hook{
 					hook(datapath.Pre, "pre", k.spec(returning(k.proceed[0]))), hook(kind, "comparing", comparing),
 				}
-				plan, err := datapath.NewPlan(k.spec(returning(k.pass)), hooks,
+				plan := mustPlan(t, k.spec(returning(k.pass)), hooks,
 					datapath.Options{Features: hostFeatures(t), Counters: counters, CallOriginal: true})
-				require.NoError(t, err)
 				assert.Equal(t, k.pass, k.run(t, datapathtest.Load(t, plan.Build()).Programs["entry"]), k.name)
 			}
 		}
@@ -323,8 +319,7 @@ func TestUnwrittenStack(t *testing.T) {
 				"the original":           {pre, hook(datapath.Observer, "observer", leaver)},
 				"a hook":                 {pre, hook(datapath.Observer, "reader", reading(k.pass))},
 			} {
-				plan, err := datapath.NewPlan(original, hooks, datapath.Options{Features: hostFeatures(t)})
-				require.NoError(t, err)
+				plan := mustPlan(t, original, hooks, datapath.Options{Features: hostFeatures(t)})
 				assert.Equal(t, k.pass, onPacket(t, datapathtest.Load(t, plan.Build()).Programs["entry"]), name)
 			}
 			reader := hook(datapath.Pre, "reader", reading(k.pass))

@@ -13,7 +13,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
@@ -24,6 +23,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/internal/crash"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -177,12 +177,8 @@ func (o objects) addPinned(t *testing.T, root string) {
 
 func (o objects) requireFreed(t *testing.T) {
 	require.NotEmpty(t, o)
-	deadline := time.Now().Add(time.Minute)
 	for id := range o {
-		for exists(id) {
-			require.True(t, time.Now().Before(deadline), "%T %v has leaked", id, id)
-			time.Sleep(10 * time.Millisecond)
-		}
+		rig.Await(t, fmt.Sprintf("%T %v is freed", id, id), func() bool { return !exists(id) })
 	}
 }
 

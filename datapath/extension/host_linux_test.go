@@ -30,7 +30,7 @@ func TestPolicies(t *testing.T) {
 	r.register(extension.Extension{Name: "later", Policy: extension.Eventually})
 	err := r.attach("a")
 	require.ErrorIs(t, err, extension.ErrUnavailable)
-	require.ErrorContains(t, err, `extension "always"`)
+	require.Equal(t, "always", blamed(t, err))
 	require.Zero(t, r.status("a").Generation)
 
 	r.serve("always", &script{})

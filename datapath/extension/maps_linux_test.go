@@ -191,6 +191,15 @@ func TestBothRefusedMapsNeedAMigration(t *testing.T) {
 	r, _ := counting(t)
 	require.Error(t, r.outcome(r.run("meter", release{Variant: swapped})))
 	require.ErrorIs(t, r.status("a").Extensions[0].Err, advice.MigrateMap)
+
+	s := server(object(t), "tc_pre")
+	s.Prepare = func(context.Context, *extension.Request) (extension.Answer, error) {
+		return extension.Answer{}, advice.MigrateMap
+	}
+	r.serveOwn("remote", s)
+	r.register(extension.Extension{Name: "remote", Policy: extension.Always})
+	require.ErrorIs(t, r.attach("b"), advice.MigrateMap)
+	require.ErrorIs(t, r.health("remote").LastError, advice.MigrateMap)
 }
 
 func TestBothPodComesAndGoes(t *testing.T) {

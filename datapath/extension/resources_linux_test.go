@@ -126,7 +126,7 @@ func TestGoroutinesEnd(t *testing.T) {
 		extensiontest.FailsInPrepare, extensiontest.InvalidHooks, extensiontest.FailsInInstrument,
 	} {
 		add(extension.Extension{Name: "bad", Policy: extension.Always}, &script{Fault: fault})
-		require.ErrorContains(t, r.attach("a"), `extension "bad"`)
+		require.Equal(t, "bad", blamed(t, r.attach("a")))
 	}
 	add(extension.Extension{Name: "bad", Policy: extension.Always, Timeout: 50 * time.Millisecond},
 		&script{Fault: extensiontest.HangsInInstrument})

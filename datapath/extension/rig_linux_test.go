@@ -245,6 +245,14 @@ func (r *rig) files(dir string) int {
 	return len(must(os.ReadDir(filepath.Join(r.options.Root, dir)))(r.t))
 }
 
+// blamed returns the name of the extension that has caused an error.
+func blamed(t testing.TB, err error) string {
+	t.Helper()
+	var failure *extension.Error
+	require.ErrorAs(t, err, &failure)
+	return failure.Extension
+}
+
 func before(others ...string) []extension.Hook {
 	return []extension.Hook{{Kind: datapath.Pre, Before: others}}
 }
