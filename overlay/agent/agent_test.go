@@ -16,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -106,3 +107,16 @@ func TestUninstallDoesNotNeedTheFlagsOfRun(t *testing.T) {
 	}}, []string{"uninstall"}, io.Discard, &stderr)
 	require.Contains(t, stderr.String(), `after rack "r0"`)
 }
+
+func TestTheWarningsOfABackendDecideWhichFindingsCount(t *testing.T) {
+	kept := reconcile.Finding{Code: "kept", Message: "is down", Fix: "set it up"}
+	a := &agent{backend: &filter.Backend{Backend: named{}}}
+	a.facts.Findings = func() reconcile.Findings { return reconcile.Findings{kept, {Code: "dropped"}} }
+	assert.Len(t, a.backendFindings(), 2)
+	a.facts.Warnings = func() []string { return []string{"added", kept.Error()} }
+	assert.Equal(t, reconcile.Findings{{Code: codeBackend, Subject: "own", Message: "added"}, kept}, a.backendFindings())
+}
+
+type named struct{ overlay.Backend }
+
+func (named) Name() string { return "own" }

@@ -125,9 +125,7 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 		d.Fail("pods", a.notReady...)
 	}
 	a.checkKernel(d, plan)
-	if o.backendChecksHost() { // otherwise a running agent checks forwarding
-		d.Routes(a.backendFindings())
-	}
+	a.checkRoutes(d)
 	if o.Source == nil { // hosts with a topology file have neither Services nor policies
 		d.Note("bridge", o.netfilterFindings()...)
 	}
@@ -167,6 +165,18 @@ func available(facts overlay.Description) string {
 		return fmt.Sprintf("device %s and UDP port %d are available", facts.Device, p.Port)
 	}
 	return "the backend can work on this host"
+}
+
+// checkRoutes leaves forwarding to a running agent, because the backend may switch it on.
+func (a *agent) checkRoutes(d *doctor.Doctor) {
+	var found reconcile.Findings
+	if a.opts.backendChecksHost() {
+		found = a.backendFindings()
+	}
+	if a.routes != nil {
+		found = append(found, text.Findings(codeStateUnreadable, "", a.routes.Scan())...)
+	}
+	d.Routes(a.addRouteFindings(found))
 }
 
 // checkFirewall prints the obstacles and the counters.

@@ -28,8 +28,16 @@
 // A Node that is deleted and created again usually gets other Pod CIDRs. The agent then moves backend, bridge and
 // conflist to them. Old pods lose their gateway, but can still be deleted.
 //
+// All parts share one subscription to the kernel's events, one snapshot of the links, and one poller of nftables.
+//
+// # Findings
+//
+// A fault that the agent does not repair is a [reconcile.Finding] with a stable code. The status file, the commands
+// status and check, and the metric cnikit_agent_findings show the codes. The agent reports conflicting routes and
+// routing rules for any backend.
+//
 // # Features
 //
 // A [Feature] adds flags, targets, warnings or metrics. The packages below this one are features: kube, policies,
-// extensions, prometheus and cri. This package does not link Kubernetes, eBPF, gRPC or Prometheus.
+// extensions, flowtables, prometheus and cri. This package does not link Kubernetes, eBPF, gRPC or Prometheus.
 package agent

@@ -69,7 +69,7 @@ func (a *agent) advise(part string, found reconcile.Findings) {
 func (a *agent) warnings(ctx context.Context, known status.Facts, links []netif.Link) reconcile.Findings {
 	local := slices.Concat(a.facts.Local, a.pods.Targets(), []reconcile.Target{a.rules.Target()})
 	known.Local = slices.DeleteFunc(names(local), func(name string) bool { return slices.Contains(known.Needed, name) })
-	found := slices.Concat(a.unpublished(), a.withoutFlannel(a.backendFindings()))
+	found := slices.Concat(a.unpublished(), a.withoutFlannel(a.addRouteFindings(a.backendFindings())))
 	if !a.opts.backendChecksHost() && a.converged(a.backend.Targets()...) {
 		found = append(found, a.forwardingFindings()...)
 	}
@@ -134,6 +134,20 @@ func (a *agent) backendFindings() reconcile.Findings {
 	for _, coded := range call(a.facts.Findings) {
 		if i := slices.Index(found.Strings(), coded.Error()); i >= 0 {
 			found[i] = coded
+		}
+	}
+	return found
+}
+
+// addRouteFindings adds the conflicting routes that the backend has not reported, as a wrapper of VXLAN may.
+func (a *agent) addRouteFindings(ofBackend reconcile.Findings) reconcile.Findings {
+	if a.routes == nil {
+		return ofBackend
+	}
+	found := slices.Clone(ofBackend)
+	for _, route := range a.routes.Findings() {
+		if !slices.ContainsFunc(ofBackend, func(f reconcile.Finding) bool { return text.SameCause(f, route) }) {
+			found = append(found, route)
 		}
 	}
 	return found

@@ -16,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/agent/internal/web"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -93,7 +94,7 @@ func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale c
 // withoutFlannel omits the warnings of flannel's routes, which a step expects.
 func (a *agent) withoutFlannel(found reconcile.Findings) reconcile.Findings {
 	return slices.DeleteFunc(found, func(f reconcile.Finding) bool {
-		return a.migrating.Load() && flannel.Contested(f).IsValid()
+		return a.migrating.Load() && hostnet.DuplicateRoute(f).IsValid()
 	})
 }
 

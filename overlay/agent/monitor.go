@@ -8,15 +8,18 @@ import (
 	"io/fs"
 	mathrand "math/rand/v2"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -172,6 +175,32 @@ func (a *agent) sweepWith(s *gc.Sweeper, report func(string, reconcile.Findings)
 			return nil
 		}}, nil
 	}
+}
+
+// startRouteMonitor looks for conflicting routes and routing rules, unless the backend does that.
+func (a *agent) startRouteMonitor(n *Node) (Hooks, error) {
+	if a.facts.ChecksRoutes {
+		return Hooks{}, nil
+	}
+	a.routes = &hostnet.RouteMonitor{Device: a.facts.Device, Bridge: a.files.UsedBridge(), Resync: a.opts.engine.Resync}
+	written := make(chan struct{})
+	start := sync.OnceFunc(func() { close(written) })
+	return Hooks{
+		OnChange: func(c overlay.Change) { a.routes.Update(n.Self(), c) },
+		OnRound: func(r reconcile.Round) {
+			if n.Self() != nil && (len(r.Failed) > 0 || a.converged(a.backend.Targets()...)) {
+				start()
+			}
+		},
+		Run: func(ctx context.Context) error {
+			select {
+			case <-ctx.Done():
+				return nil
+			case <-written: // the monitor compares other routes with the backend's
+				return a.routes.Run(ctx, a.refreshSoon)
+			}
+		},
+	}, nil
 }
 
 // firewallInterval is the time between two checks of the firewall and of the counters. A check reads the rules of

@@ -27,6 +27,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/underlay"
 	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -44,6 +45,7 @@ type agent struct {
 	facts    overlay.Description // of backend
 	topology *file.Source        // nil: the nodes have another source
 	underlay *underlay.Observer
+	routes   *hostnet.RouteMonitor // nil: the backend reports conflicting routes itself
 	pods     *repair.Keeper
 	rules    *rules.Keeper
 	hooks    []started
@@ -84,7 +86,8 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := a.startFeatures(slices.Concat(a.ownFeatures(ctx), o.Features)); err != nil {
+	routes := Feature{Name: "routes", Start: a.startRouteMonitor} // last, because unnamed features have numbers
+	if err := a.startFeatures(slices.Concat(a.ownFeatures(ctx), o.Features, []Feature{routes})); err != nil {
 		return nil, err
 	}
 	engine, cache := o.engine, o.cache
@@ -269,11 +272,10 @@ func (a *agent) prepare(ctx context.Context) error {
 
 // parts returns the functions that run concurrently, and without which the agent cannot work.
 func (a *agent) parts() map[string]func(context.Context) error {
-	pods := func(targets ...reconcile.Target) { a.trigger(append(targets, a.rules.Target())...) } // a pod may have ended
 	files := a.watchedFiles()
 	return map[string]func(context.Context) error{
 		"network": a.network.Run,
-		"pods":    func(ctx context.Context) error { return a.pods.Watch(ctx, pods) },
+		"pods":    func(ctx context.Context) error { return a.pods.Watch(ctx, a.trigger) },
 		"rules":   func(ctx context.Context) error { return a.rules.Watch(ctx, a.trigger) },
 		"files":   func(ctx context.Context) error { return install.WatchFiles(ctx, a.log, files) },
 		"status":  a.keepFresh,

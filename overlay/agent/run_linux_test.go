@@ -3,12 +3,13 @@ package agent
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"flag"
 	"log/slog"
-	"net/netip"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -23,13 +24,14 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/doctor"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/file"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
-
-const patience, step = time.Minute, 10 * time.Millisecond
 
 // TestMain runs the agent of testConfig if the first argument is "agent", because an agent works in the namespace
 // of its process.
@@ -115,15 +117,8 @@ func testConfig() Config {
 
 // testNode is the node "a" at 192.0.2.1, on a link with the MTU 1500.
 type testNode struct {
-	*cnitest.Namespace
+	*rig.Host
 	dir string
-}
-
-func newNamespace(t *testing.T) *cnitest.Namespace {
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = ns.Remove() })
-	return ns
 }
 
 func newTestNode(t *testing.T) testNode {
@@ -131,10 +126,9 @@ func newTestNode(t *testing.T) testNode {
 	dir, err := os.MkdirTemp("/run", "cnikit-agent-test-")
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	n := testNode{newNamespace(t), dir}
-	underlay, err := cnitest.NewUnderlay(newNamespace(t), 1500)
-	require.NoError(t, err)
-	require.NoError(t, underlay.Join(t.Context(), n.Namespace, "eth0", netip.MustParsePrefix("192.0.2.1/24")))
+	n := testNode{rig.NewHost(t), dir}
+	underlay, _ := rig.NewUnderlay(t, 1500)
+	n.Join(underlay, "192.0.2.1/24")
 	n.publish(t, nil)
 	return n
 }
@@ -169,14 +163,6 @@ func (n testNode) start(t *testing.T, flags ...string) (stop func()) {
 	return stop
 }
 
-func (n testNode) do(t *testing.T, commands ...string) {
-	for _, command := range commands {
-		words := strings.Fields(command)
-		out, err := n.Command(t.Context(), cnitest.Tool(t, words[0]), words[1:]...).CombinedOutput()
-		require.NoError(t, err, "%s: %s", command, out)
-	}
-}
-
 // await waits until the status file satisfies a condition.
 func (n testNode) await(t *testing.T, wanted func(status.Report) bool) (r status.Report) {
 	t.Helper()
@@ -184,27 +170,61 @@ func (n testNode) await(t *testing.T, wanted func(status.Report) bool) (r status
 		var err error
 		r, err = status.Read(n.dir + "/status")
 		return err == nil && wanted(r)
-	}, patience, step, "%+v", &r)
+	}, rig.Patience, 10*time.Millisecond, "%+v", &r)
 	return r
 }
 
-func warns(of string) func(status.Report) bool {
-	return func(r status.Report) bool { return r.Ready && strings.Contains(strings.Join(r.Warnings, "\n"), of) }
+// warns returns the condition that the node is ready, and has a warning with a code and a subject.
+func warns(code, subject string) func(status.Report) bool {
+	wanted := func(f reconcile.Finding) bool { return f.Code == code && f.Subject == subject }
+	return func(r status.Report) bool { return r.Ready && slices.ContainsFunc(r.Of(status.Warning), wanted) }
+}
+
+// check returns the codes of the results of a level.
+func (n testNode) check(t *testing.T, level string, flags ...string) (codes []string) {
+	out, _ := n.command(t, "check", append(flags, "-json")...).Output() // faults are an exit code
+	var report doctor.Report
+	require.NoError(t, json.Unmarshal(out, &report), "%s", out)
+	for _, r := range report.Results {
+		if r.Level == level {
+			codes = append(codes, r.Code)
+		}
+	}
+	return codes
 }
 
 func TestABackendWithoutADescription(t *testing.T) {
 	t.Parallel()
 	n := newTestNode(t)
-	n.do(t, "sysctl -w net.ipv4.conf.eth0.forwarding=0")
+	n.Run("sysctl net/ipv4/conf/eth0/forwarding=0")
 	n.start(t)
-	require.Equal(t, 1500, n.await(t, warns("sysctl -w net/ipv4/conf/eth0/forwarding=1")).MTU)
+	require.Equal(t, 1500, n.await(t, warns(codeForwardingOff, "net/ipv4/conf/eth0/forwarding")).MTU)
 
-	n.do(t, "sysctl -w net/ipv4/conf/eth0/forwarding=1", "ip link set eth0 mtu 1400")
+	n.Run("sysctl net/ipv4/conf/eth0/forwarding=1; ip link set eth0 mtu 1400")
 	n.await(t, func(r status.Report) bool { return r.Ready && r.MTU == 1400 && len(r.Warnings) == 0 })
 
-	n.do(t, "ip addr flush dev eth0")
+	n.Run("ip addr flush dev eth0")
 	r := n.await(t, func(r status.Report) bool { return !r.Ready })
 	require.Contains(t, r.Reason, "192.0.2.1")
+}
+
+func TestConflictingRoutesOfABackendWithoutWarnings(t *testing.T) {
+	t.Parallel()
+	n := newTestNode(t)
+	n.Forward()
+	n.Bridge("vpn0")
+	n.Run("ip route add 10.1.2.0/24 via 192.0.2.2") // as the backend would
+	n.start(t)
+	require.Empty(t, n.await(t, func(r status.Report) bool { return r.Ready }).Warnings)
+
+	n.Run("ip route add 10.0.0.0/8 dev vpn0 table 52; ip rule add pref 5270 lookup 52")
+	n.await(t, warns(hostnet.CodePolicyRoute, "10.0.0.0/8"))
+	require.Equal(t, []string{hostnet.CodePolicyRoute}, n.check(t, "fail", "-host-root", n.dir))
+
+	n.Run("ip rule del pref 5270; ip route add blackhole 10.1.2.0/25")
+	n.await(t, func(r status.Report) bool {
+		return len(r.Warnings) == 1 && warns(hostnet.CodeConflictingRoute, "10.1.2.0/25")(r)
+	})
 }
 
 func TestAnOpenTunnelNeedsAFlag(t *testing.T) {
@@ -222,7 +242,7 @@ func TestDataAndProblemsOfABackend(t *testing.T) {
 	t.Parallel()
 	n := newTestNode(t)
 	stop := n.start(t, "-backend=keyed")
-	r := n.await(t, warns(`the value key="own"`))
+	r := n.await(t, warns(codeDataUnpublished, "key"))
 	assert.Equal(t, 1440, r.MTU)
 	assert.Equal(t, []overlay.Problem{{Node: "b", Kind: "no-key", Message: "b lacks a key"}}, r.Problems)
 
@@ -233,7 +253,8 @@ func TestDataAndProblemsOfABackend(t *testing.T) {
 	n.publish(t, nil)
 	n.start(t, "-backend=keyed", "-publish")
 	r = n.await(t, func(r status.Report) bool { return r.Features["own"] == "own" && len(r.Warnings) > 0 })
-	assert.Equal(t, []string{"a hook may call the node"}, r.Warnings)
+	assert.Equal(t, reconcile.Findings{{Code: codeFeature, Subject: "own", Message: "a hook may call the node"}},
+		r.Of(status.Warning))
 }
 
 func TestPodsOfAPluginWithoutMarks(t *testing.T) {
@@ -242,12 +263,11 @@ func TestPodsOfAPluginWithoutMarks(t *testing.T) {
 	template := n.dir + "/template"
 	require.NoError(t, os.WriteFile(template, []byte(`{"cniVersion": "1.0.0", "name": "test", "plugins": [
 		{"type": "ptp", "ipam": {"type": "host-local", "subnet": "10.1.1.0/24"}}]}`), 0o600))
-	out, _ := n.command(t, "check", "-conflist-template", template).CombinedOutput()
-	assert.Contains(t, string(out), "unless ptp marks the links of its pods")
+	assert.Contains(t, n.check(t, "note", "-conflist-template", template), codeUnmarkedLinks)
 
 	stop := n.start(t, "-conflist-template", template)
-	n.do(t, "ip link add pod0 up type veth peer name pod1", "ip route add 10.1.1.2 dev pod0")
-	n.await(t, warns("the plugin ptp does not mark the links of its pods"))
+	n.Run("ip link add pod0 up type veth peer name pod1; ip route add 10.1.1.2 dev pod0")
+	n.await(t, warns(codeUnmarkedLinks, "ptp"))
 	stop()
 	out, err := n.command(t, "uninstall", "-bin-dir=").CombinedOutput()
 	require.Error(t, err)
@@ -289,12 +309,10 @@ func TestTheWaitForLatePodsEndsWithItsContext(t *testing.T) {
 func TestABridgeOfAnotherNetworkStays(t *testing.T) {
 	t.Parallel()
 	n := newTestNode(t)
-	n.do(t, "ip link add cni0 up type bridge", "ip link set cni0 alias "+bridge.Mark, "ip addr add 10.9.0.1/24 dev cni0",
-		"ip link add veth0 mtu 1300 master cni0 type veth peer name other")
+	n.IP("link add cni0 up type bridge", "link set cni0 alias "+bridge.Mark, "addr add 10.9.0.1/24 dev cni0",
+		"link add veth0 mtu 1300 master cni0 type veth peer name other")
 	show := func() string {
-		out, err := n.Command(t.Context(), cnitest.Tool(t, "ip"), "-4", "addr", "show", "cni0").Output()
-		require.NoError(t, err)
-		return strings.Join(regexp.MustCompile(`mtu \d+|inet \S+`).FindAllString(string(out), -1), " ")
+		return strings.Join(regexp.MustCompile(`mtu \d+|inet \S+`).FindAllString(n.Run("ip -4 addr show cni0"), -1), " ")
 	}
 	stop := n.start(t, "-backend=keyed", "-publish")
 	n.await(t, func(r status.Report) bool { return r.Ready && r.Targets["MTU of pods"].Converged })

@@ -40,9 +40,9 @@ type Cluster struct {
 	// It needs Advertise.
 	PublicAddress string
 
-	Advertise bool // -advertise: publish tunnel and data of the backend; needs the right patch on nodes/status
-	Events    bool // -events: record Events of the Node; needs the right create on events in the namespace default
-	Condition bool // -node-condition: keep the condition NetworkUnavailable; needs the right patch on nodes/status
+	Advertise bool // -advertise: publish tunnel and data of the backend; needs RBAC patch on nodes/status
+	Events    bool // -events: record Events of the Node; needs RBAC create on events in the namespace default
+	Condition bool // -node-condition: keep the condition NetworkUnavailable; needs RBAC patch on nodes/status
 
 	Disabled bool // -source=file: the agent keeps its source, which is a file by default
 

@@ -124,7 +124,7 @@ func TestTheNamedPluginsAreBrought(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(from, name), nil, 0o700))
 	}
 	brought := func(template, plugin string) []string {
-		return newKeeper(t, template, func(s *Settings) { s.BinDir, s.From, s.Plugin = t.TempDir(), from, plugin }).brought
+		return newKeeper(t, template, func(s *Settings) { s.BinDir, s.From, s.Plugin = t.TempDir(), from, plugin }).bundled
 	}
 	assert.Equal(t, []string{"cnikit-ipam", PTPType}, brought("", "ptp"))
 	assert.Equal(t, []string{BridgeType, "cnikit-ipam", PTPType}, brought("", "bridge"), "a missing one fails later")

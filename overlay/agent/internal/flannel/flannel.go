@@ -21,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -139,18 +140,8 @@ func podCIDRs(t overlay.Topology) map[netip.Addr]netip.Prefix {
 	return all
 }
 
-// Contested returns the Pod CIDR if a finding of the backend is about a foreign route to it, else the zero prefix. Such
-// a finding advises to delete the route.
-func Contested(f reconcile.Finding) netip.Prefix {
-	if f.Code != "duplicate-route" {
-		return netip.Prefix{}
-	}
-	cidr, _ := netip.ParsePrefix(f.Subject) // zero after an error
-	return cidr
-}
-
 // Explains reports whether a finding of the backend is about a leading route of flannel.
-func (s State) Explains(f reconcile.Finding) bool { return s.leading[Contested(f)] }
+func (s State) Explains(f reconcile.Finding) bool { return s.leading[hostnet.DuplicateRoute(f)] }
 
 // Unsupported returns an error if flannel has a form that only a drain can replace.
 func (c Config) Unsupported(s State) error {
