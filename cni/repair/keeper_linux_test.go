@@ -13,8 +13,11 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/repair"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // damages returns faults of the interface that has the gateways of a pod.
@@ -38,24 +41,35 @@ func (n *node) damages(p *pod) map[string]func() {
 	return all
 }
 
-func TestDamageIsRepaired(t *testing.T) {
-	onNode(t, func(t *testing.T, n *node) {
-		a, b := n.attach("a"), n.attach("b")
-		for name, damage := range n.damages(a) {
-			t.Log(name, "before the start")
-			damage()
-			stop := n.keep()
-			n.reach(a, b, n.far)
-			require.NoError(t, n.check(a))
+func TestDamageIsRepaired(t *testing.T) { onNode(t, repairsDamage, "bridge", "ptp") }
 
-			t.Log(name, "while the keeper runs")
-			damage()
-			n.reach(n.far, a)
-			n.eventually("CHECK passes", func() bool { return n.check(a) == nil })
-			n.settle()
-			stop()
-		}
+func TestDamageIsRepairedWithASharedView(t *testing.T) {
+	onNode(t, func(t *testing.T, n *node) {
+		var err error
+		n.view, err = nl.OpenView()
+		require.NoError(t, err)
+		t.Cleanup(n.view.Close)
+		rig.Background(t, n.view.Run)
+		repairsDamage(t, n)
 	}, "bridge", "ptp")
+}
+
+func repairsDamage(t *testing.T, n *node) {
+	a, b := n.attach("a"), n.attach("b")
+	for name, damage := range n.damages(a) {
+		t.Log(name, "before the start")
+		damage()
+		stop := n.keep()
+		n.reach(a, b, n.far)
+		require.NoError(t, n.check(a))
+
+		t.Log(name, "while the keeper runs")
+		damage()
+		n.reach(n.far, a)
+		rig.Await(t, "CHECK passes", func() bool { return n.check(a) == nil })
+		n.settle()
+		stop()
+	}
 }
 
 func TestALinkLocalGatewayIsRestored(t *testing.T) {
@@ -79,6 +93,7 @@ func TestPodsComeAndGoWithoutRepairs(t *testing.T) {
 			p := n.attach(fmt.Sprint("p", i))
 			if i%2 == 0 { // ends without a DEL
 				require.NoError(t, p.Remove())
+				p.Close()
 				continue
 			}
 			runner, list := n.runtime()
@@ -104,30 +119,30 @@ func TestAnUnfinishedADDStaysUntouched(t *testing.T) {
 		a := n.attach("a")
 		require.False(t, during.Up)
 		require.Equal(t, 1450, during.MTU)
-		n.eventually("the MTU follows", func() bool { return n.link(a.port).MTU == 1400 })
+		rig.Await(t, "the MTU follows", func() bool { return n.link(a.port).MTU == 1400 })
 	}, "bridge", "ptp")
 }
 
 func TestAPodDoesNotGetRoutesToAddressesThatItTook(t *testing.T) {
 	onNode(t, func(t *testing.T, n *node) {
 		thief, victim := n.attach("thief"), n.attach("victim")
-		thief.ip(t, fmt.Sprintf("addr add %s/32 dev eth0", victim.addrs[0]), "addr add 10.1.0.77/32 dev eth0",
+		thief.IP(fmt.Sprintf("addr add %s/32 dev eth0", victim.Addrs[0]), "addr add 10.1.0.77/32 dev eth0",
 			"addr add 10.9.9.9/32 dev eth0")
 		flush := func() { n.ip("route flush dev "+thief.port, "route flush dev "+victim.port) }
 		routes := func(p *pod) []string { return strings.Fields(n.ip("route show dev " + p.port)) }
-		want := func(p *pod) []string { return []string{p.addrs[0].String(), "scope", "link"} }
+		want := func(p *pod) []string { return []string{p.Addrs[0].String(), "scope", "link"} }
 		flush()
 		stop := n.keep()
 		require.Equal(t, want(thief), routes(thief))
 		require.Equal(t, want(victim), routes(victim))
-		require.Empty(t, n.keeper.Warnings())
+		require.Empty(t, n.findings())
 		stop()
 
 		require.NoError(t, os.RemoveAll(n.network.DataDir))
 		flush()
 		n.keep()
-		require.Empty(t, routes(thief), "without leases its address is in doubt")
-		require.Contains(t, fmt.Sprint(n.keeper.Warnings()), thief.port+": lacks a route to its pod")
+		require.Empty(t, routes(thief), "without leases its address is ambiguous")
+		require.Equal(t, []string{"pod-address-unknown " + thief.port}, n.findings())
 		require.Equal(t, want(victim), routes(victim))
 	}, "ptp")
 }
@@ -135,8 +150,10 @@ func TestAPodDoesNotGetRoutesToAddressesThatItTook(t *testing.T) {
 func TestRunningPodsGetTheMTU(t *testing.T) {
 	onNode(t, func(t *testing.T, n *node) {
 		a := n.attach("a")
+		pods := map[string]*pod{}
 		for name, alias := range map[string]string{"third": "acme:pods:third:eth0", "alien": "acme:other:alien:eth0"} {
-			n.newPod(name)
+			pods[name] = n.newPod(name)
+			pods[name].port = name
 			n.ip("link add "+name+" type veth peer name eth0 netns "+name, "link set "+name+" up alias "+alias)
 		}
 		n.ip("link add local type veth peer name local2", "link set local up alias acme:pods:local:eth0")
@@ -145,19 +162,19 @@ func TestRunningPodsGetTheMTU(t *testing.T) {
 			n.network.MTU = mtu
 			n.configure("10.1.0.0/24", "fd00:1::/64")
 			n.settle()
-			for _, p := range []*pod{a, {id: "third", port: "third"}} {
+			for _, p := range []*pod{a, pods["third"]} {
 				require.Equal(t, mtu, n.link(p.port).MTU)
-				require.Contains(t, p.ip(t, "link show eth0"), fmt.Sprint("mtu ", mtu))
+				require.Equal(t, mtu, p.Link("eth0").Attrs().MTU)
 			}
 		}
 		n.reach(a, n.far)
-		largest := cnitest.Ping{To: n.far.addrs[0], Size: 1480, DontFragment: true, Timeout: patience}
+		largest := cnitest.Ping{To: n.far.Addrs[0], Size: 1480, DontFragment: true, Timeout: rig.Patience}
 		_, err := a.Ping(t.Context(), largest)
 		require.NoError(t, err)
 		require.Equal(t, 1500, n.link("alien").MTU)
 
 		n.ip("link set third down", "link set "+a.port+" down")
-		n.eventually("the plugin's link is on", func() bool { return n.link(a.port).Up })
+		rig.Await(t, "the plugin's link is on", func() bool { return n.link(a.port).Up })
 		n.settle()
 		require.False(t, n.link("third").Up, "the state of another plugin is unknown")
 	}, "bridge", "ptp")
@@ -172,8 +189,9 @@ func TestRangesComeAndGoWhilePodsRun(t *testing.T) {
 		n.configure("10.1.0.0/30", "fd00:1::/126", "10.2.0.0/24", "fd00:2::/64")
 		n.attach("filler") // IPv6 does not have a broadcast address
 		b := n.attach("b")
-		require.Equal(t, "[10.2.0.3 fd00:2::2]", fmt.Sprint(b.addrs))
-		host := &pod{addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}}
+		require.Equal(t, "[10.2.0.3 fd00:2::2]", fmt.Sprint(b.Addrs))
+		host := &pod{Host: &rig.Host{}}
+		host.Addrs = []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}
 		n.reach(a, b, n.far, host)
 		n.reach(b, a, n.far, host)
 		require.NoError(t, n.check(a))
@@ -187,7 +205,7 @@ func TestRangesComeAndGoWhilePodsRun(t *testing.T) {
 		n.damages(b)["route deleted"]()
 		n.reach(n.far, b)
 		n.configure("10.2.0.0/24", "fd00:2::/64")
-		n.eventually("the former ranges are gone", func() bool {
+		rig.Await(t, "the former ranges are gone", func() bool {
 			state := n.state()
 			return !strings.Contains(state, "10.1.0.") && !strings.Contains(state, "fd00:1::")
 		})
@@ -195,7 +213,7 @@ func TestRangesComeAndGoWhilePodsRun(t *testing.T) {
 		require.NoError(t, n.check(b))
 
 		n.configure("10.3.0.0/24")
-		n.eventually("restored routes are gone, too", func() bool { return !strings.Contains(n.state(), "10.2.0.") })
+		rig.Await(t, "restored routes are gone, too", func() bool { return !strings.Contains(n.state(), "10.2.0.") })
 	}, "bridge", "ptp")
 }
 
@@ -211,14 +229,14 @@ func TestRangesOfASetAreOneNetwork(t *testing.T) {
 		require.NoError(t, runner.Status(t.Context(), list))
 		require.NoError(t, plugin.CheckFree(t.Context(), n.conflist))
 		b := n.attach("b")
-		require.Equal(t, "[10.3.0.2 fd00:2::2]", fmt.Sprint(b.addrs))
+		require.Equal(t, "[10.3.0.2 fd00:2::2]", fmt.Sprint(b.Addrs))
 		n.reach(a, b)
-		for i := range a.addrs {
-			require.Equal(t, a.addrs[i], n.sourceAt(a, b, b.addrs[i]))
-			require.Equal(t, b.addrs[i], n.sourceAt(b, a, a.addrs[i]))
+		for i := range a.Addrs {
+			require.Equal(t, a.Addrs[i], n.sourceAt(a, b, b.Addrs[i]))
+			require.Equal(t, b.Addrs[i], n.sourceAt(b, a, a.Addrs[i]))
 		}
-		b.ip(t, "route add default via 10.3.0.1")
-		require.Equal(t, "192.0.2.1", n.sourceAt(b, n.far, n.far.addrs[0]).String())
+		b.IP("route add default via 10.3.0.1")
+		require.Equal(t, "192.0.2.1", n.sourceAt(b, n.far, n.far.Addrs[0]).String())
 		require.NoError(t, n.check(a))
 		require.NoError(t, n.check(b))
 
@@ -256,15 +274,19 @@ func TestABridgeOfAnotherProgramIsOnlyReported(t *testing.T) {
 		n.configure("10.1.0.0/24", "10.2.0.0/24")
 		n.attach("a")
 		n.keep()
-		require.Empty(t, n.keeper.Warnings(), "the second range does not have pods")
+		require.Empty(t, n.findings(), "the second range does not have pods")
 		require.NoError(t, n.keeper.Obstacles())
 		require.NoError(t, n.keeper.CheckBridge())
 
 		n.ip("route flush dev cni0")
+		require.Equal(t, []string{"foreign-bridge-damaged cni0"}, n.findings())
 		require.Contains(t, fmt.Sprint(n.keeper.Warnings()), "cni0: lacks the routes to [10.1.0.0/24], so")
 		n.ip("addr flush dev cni0", "addr add 10.7.0.1/24 dev cni0")
 		require.Contains(t, fmt.Sprint(n.keeper.Warnings()), "cni0: lacks the gateway addresses [10.1.0.1/24], so")
-		require.ErrorContains(t, n.keeper.Obstacles(), "cni0: has the addresses 10.7.0.1/24 of another network")
+		var inUse reconcile.Finding
+		require.ErrorAs(t, n.keeper.Obstacles(), &inUse)
+		require.Equal(t, "bridge-in-use", inUse.Code)
+		require.Contains(t, inUse.Message, "10.7.0.1/24")
 
 		other := repair.NewKeeper(repair.Config{Network: "pods", Bridge: "uplink"})
 		require.ErrorContains(t, other.CheckBridge(), `is an interface of kind "veth", not a bridge`)

@@ -7,12 +7,10 @@ import (
 	"net/netip"
 	"os/exec"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
@@ -23,12 +21,12 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/repair"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/reconcile"
 )
-
-const patience = time.Minute
 
 // A node is the network namespace of the process. Behind its uplink is a far host, which stands for other nodes.
 type node struct {
@@ -42,14 +40,14 @@ type node struct {
 	podCIDRs []netip.Prefix
 	notify   func() // runs in an ADD, before the link is on
 
+	view   *nl.View // may be nil
 	keeper *repair.Keeper
 	engine *reconcile.Engine
 }
 
 type pod struct {
-	*cnitest.Namespace
+	*rig.Host
 	id, port string
-	addrs    []netip.Addr
 }
 
 // onNode runs a test in a process with its own namespaces, once for each kind of plugin.
@@ -76,11 +74,11 @@ func newNode(t *testing.T, kind string) *node {
 		n.network.Bridge = "cni0"
 	}
 	n.far = n.newPod("far")
-	n.far.addrs = []netip.Addr{netip.MustParseAddr("192.0.2.9"), netip.MustParseAddr("2001:db8::9")}
+	n.far.Addrs = []netip.Addr{netip.MustParseAddr("192.0.2.9"), netip.MustParseAddr("2001:db8::9")}
 	n.ip("link set lo up", "link add uplink type veth peer name eth0 netns far", "link set uplink up",
 		"addr add 192.0.2.1/24 dev uplink", "addr add 2001:db8::1/64 dev uplink nodad",
 		"addr add fe80::2/64 dev uplink nodad")
-	n.far.ip(t, "link set eth0 up", "addr add 192.0.2.9/24 dev eth0", "addr add 2001:db8::9/64 dev eth0 nodad",
+	n.far.IP("link set eth0 up", "addr add 192.0.2.9/24 dev eth0", "addr add 2001:db8::9/64 dev eth0 nodad",
 		"route add default via 192.0.2.1", "route add default via 2001:db8::1")
 	n.configure("10.1.0.0/24", "fd00:1::/64")
 	return n
@@ -98,11 +96,6 @@ func batch(t *testing.T, commands []string, args ...string) string {
 func (n *node) ip(commands ...string) string {
 	n.t.Helper()
 	return batch(n.t, commands)
-}
-
-func (p *pod) ip(t *testing.T, commands ...string) string {
-	t.Helper()
-	return batch(t, commands, "-n", p.id)
 }
 
 // configure makes the conflist for Pod CIDRs, in the order of an agent.
@@ -135,30 +128,32 @@ func (n *node) withKeys(keys string) {
 func (n *node) keep() (stop func()) {
 	n.t.Helper()
 	keeper := repair.NewKeeper(repair.Config{Network: "pods", Bridge: n.network.Bridge})
-	engine, err := reconcile.New(reconcile.Options{Targets: keeper.Targets(), Resync: -1, Timeout: patience})
+	keeper.SetConflist(n.conflist, n.podCIDRs)
+	engine, err := reconcile.New(reconcile.Options{Targets: keeper.Targets(), Resync: -1, Timeout: rig.Patience})
 	require.NoError(n.t, err)
 	n.keeper, n.engine = keeper, engine
 	keeper.SetPodCIDRs(n.podCIDRs, engine.Trigger)
-	keeper.SetConflist(n.conflist, n.podCIDRs)
-	ctx, cancel := context.WithCancel(n.t.Context())
-	var running sync.WaitGroup
-	running.Go(func() { assert.NoError(n.t, engine.Run(ctx)) })
-	running.Go(func() { assert.NoError(n.t, keeper.Watch(ctx, engine.Trigger)) })
-	stop = func() {
-		cancel()
-		running.Wait()
+	end := rig.Background(n.t,
+		func(ctx context.Context) error { return engine.Run(nl.WithView(ctx, n.view)) },
+		func(ctx context.Context) error { return keeper.Watch(nl.WithView(ctx, n.view), engine.Trigger) })
+	n.settle()
+	return func() {
+		end()
 		n.keeper = nil
 	}
-	n.t.Cleanup(stop)
-	n.settle()
-	return stop
 }
 
 func (n *node) settle() {
 	n.t.Helper()
-	ctx, cancel := context.WithTimeout(n.t.Context(), patience)
-	defer cancel()
-	require.NoError(n.t, n.engine.Wait(ctx))
+	rig.Settle(n.t, n.engine)
+}
+
+// findings returns the code and the subject of each finding.
+func (n *node) findings() (all []string) {
+	for _, f := range n.keeper.Findings(n.t.Context()) {
+		all = append(all, f.Code+" "+f.Subject)
+	}
+	return all
 }
 
 func (n *node) newPod(id string) *pod {
@@ -166,7 +161,7 @@ func (n *node) newPod(id string) *pod {
 	ns, err := cnitest.CreateNamespace("/run/netns", id)
 	require.NoError(n.t, err)
 	n.t.Cleanup(func() { _ = ns.Remove() })
-	return &pod{Namespace: ns, id: id, port: netif.HostName(id, "eth0")}
+	return &pod{Host: rig.HostOf(n.t, ns), id: id, port: netif.HostName(id, "eth0")}
 }
 
 // runtime returns a runtime with the real plugins, and the conflist.
@@ -201,7 +196,7 @@ func (n *node) attach(id string) *pod {
 	result, err := runner.Add(n.t.Context(), list, p.attachment())
 	require.NoError(n.t, err)
 	for _, ip := range result.IPs {
-		p.addrs = append(p.addrs, ip.Address.Addr())
+		p.Addrs = append(p.Addrs, ip.Address.Addr())
 	}
 	return p
 }
@@ -211,21 +206,11 @@ func (n *node) check(p *pod) error {
 	return runner.Check(n.t.Context(), list, p.attachment())
 }
 
-func (n *node) eventually(what string, condition func() bool) {
-	n.t.Helper()
-	require.Eventually(n.t, condition, patience, 5*time.Millisecond, what)
-}
-
 // reach waits until a pod reaches all addresses of others.
 func (n *node) reach(from *pod, others ...*pod) {
 	n.t.Helper()
 	for _, other := range others {
-		for _, to := range other.addrs {
-			n.eventually(from.id+" reaches "+to.String(), func() bool {
-				_, err := from.Ping(n.t.Context(), cnitest.Ping{To: to, Timeout: 100 * time.Millisecond})
-				return err == nil
-			})
-		}
+		from.Reach(other.Addrs...)
 	}
 }
 
@@ -233,19 +218,19 @@ func (n *node) reach(from *pod, others ...*pod) {
 func (n *node) sourceAt(from, to *pod, addr netip.Addr) netip.Addr {
 	n.t.Helper()
 	var server, client *net.UDPConn
-	require.NoError(n.t, to.Do(func() (err error) {
+	to.In(func() (err error) {
 		server, err = net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(addr, 0)))
 		return err
-	}))
+	})
 	defer server.Close()
-	require.NoError(n.t, from.Do(func() (err error) {
+	from.In(func() (err error) {
 		client, err = net.DialUDP("udp", nil, server.LocalAddr().(*net.UDPAddr))
 		return err
-	}))
+	})
 	defer client.Close()
 	_, err := client.Write([]byte("?"))
 	require.NoError(n.t, err)
-	require.NoError(n.t, server.SetReadDeadline(time.Now().Add(patience)))
+	require.NoError(n.t, server.SetReadDeadline(time.Now().Add(rig.Patience)))
 	_, source, err := server.ReadFromUDPAddrPort(make([]byte, 1))
 	require.NoError(n.t, err)
 	return source.Addr().Unmap()

@@ -11,6 +11,8 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/rules"
+	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 func TestRulesReturn(t *testing.T) {
@@ -28,27 +30,28 @@ func TestRulesReturn(t *testing.T) {
 			"flush chain inet cnikit_hostports answers4",
 			"flush set inet cnikit_masquerade sources4",
 		} {
-			n.nft("", damage)
-			require.Eventually(t, func() bool { return n.check(p) == nil }, patience, 10*time.Millisecond, damage)
+			n.nft(damage)
+			rig.Retry(t, "CHECK passes after "+damage, func() error { return n.check(p) })
 		}
-		n.nft("", "add table inet cnikit_hostports { flags dormant; }")
+		n.nft("add table inet cnikit_hostports { flags dormant; }")
 		n.world.answers("192.0.2.9", 0, "192.0.2.1:8080")
 		p.answers("192.0.2.1", 0, "192.0.2.9:123")
 	})
 }
 
-// The tables come and go between two looks of the watchers, unless the machine is slow.
+// The tables come and go between two polls of the watchers, unless the machine is slow.
 func TestFlushRightAfterTheFirstContainer(t *testing.T) {
 	forEachKind(t, func(t *testing.T, n *node) {
 		n.keep()
-		time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second + 20*time.Millisecond)))
+		wait.Tick(t.Context(), 200*time.Millisecond)
+		time.Sleep(20 * time.Millisecond) // just after a poll
 		p := n.attach("a", 8080)
-		n.nft("", "flush ruleset")
-		require.Eventually(t, func() bool { return n.check(p) == nil }, patience, 10*time.Millisecond)
+		n.nft("flush ruleset")
+		rig.Retry(t, "CHECK passes", func() error { return n.check(p) })
 	})
 }
 
-// The firewall is reloaded while the agent is away, and containers come and go before it returns.
+// The firewall is reloaded while the agent is down, and containers come and go before it returns.
 func TestChangesWithoutTheKeeper(t *testing.T) {
 	forEachKind(t, func(t *testing.T, n *node) {
 		a, deleted, dead := n.attach("a", 8080), n.attach("deleted", 8081), n.attach("dead", 8082)
@@ -69,6 +72,15 @@ func TestChangesWithoutTheKeeper(t *testing.T) {
 		n.world.answers("192.0.2.9", 5000, "192.0.2.1:8080") // both flows began without the rules
 		a.answers("192.0.2.1", 123, "192.0.2.9:123")
 	})
+}
+
+func TestPortsOfADeadContainerBecomeFree(t *testing.T) {
+	n := newNode(t, "bridge")
+	p := n.attach("a", 8080)
+	n.attach("b") // keeps the bridge's carrier
+	n.keep()
+	n.kill(p)
+	rig.Await(t, "the port is free", func() bool { return !strings.Contains(n.saved(), "8080") })
 }
 
 func TestContainersOfEarlierReleasesAreRecorded(t *testing.T) {
@@ -96,7 +108,7 @@ func TestOpenLoopbackGetsItsGuardBack(t *testing.T) {
 	n.kill(n.attach("a", 8080))
 	n.load("")
 	n.keep()
-	require.Contains(t, n.nft("", "list chain inet cnikit_hostports input"), "127.0.0.0/8")
+	require.Contains(t, n.nft("list chain inet cnikit_hostports input"), "127.0.0.0/8")
 	require.NotContains(t, n.saved(), "8080")
 }
 
@@ -112,7 +124,7 @@ func TestRulesOfOthersStay(t *testing.T) {
 		delete(n.keys, "rulesDir")
 		n.keys["ipMasq"], n.keys["macspoofchk"] = false, false
 		unmarked := n.attach("unmarked", 8080)
-		require.NoError(t, n.links.Named(netif.HostName("unmarked", "eth0")).SetAlias("")) // as after a reference plugin
+		require.NoError(t, n.Conn.SetAlias(n.Link(netif.HostName("unmarked", "eth0")), "")) // as after a reference plugin
 		n.keys["name"], n.keys["bridge"] = "other", "cni0"
 		n.keys["ipam"] = map[string]any{
 			"type": "cnikit-ipam", "dataDir": t.TempDir(), "subnet": "10.1.0.0/24", "rangeStart": "10.1.0.9",
@@ -151,7 +163,7 @@ func TestCleanup(t *testing.T) {
 			"type": "cnikit-ipam", "dataDir": t.TempDir(), "subnet": "10.1.0.0/24", "rangeStart": "10.1.0.9",
 		}
 		other := n.attach("b", 8081)
-		keeper, _ := n.newEngine()
+		keeper := n.newKeeper()
 		for range 2 {
 			require.NoError(t, keeper.Cleanup(t.Context()))
 		}

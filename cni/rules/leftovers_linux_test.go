@@ -43,7 +43,8 @@ func TestRulesetFromBeforeTheBootDoesNoHarm(t *testing.T) {
 		for _, next := range [][2]string{{"pods", "new"}, {"pods", "old"}, {"renamed", "new"}} {
 			n := boot()
 			n.keys["name"] = next[0]
-			if n.attach(next[1]); next[1] == "old" {
+			n.attach(next[1])
+			if next[1] == "old" {
 				require.NotContains(t, n.saved(), "8080")
 			} else {
 				require.NotRegexp(t, `8080|10\.1\.0\.2|fd00:1::2`, n.saved(), next)

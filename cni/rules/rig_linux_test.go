@@ -8,14 +8,11 @@ import (
 	"maps"
 	"net"
 	"net/netip"
-	"os/exec"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
@@ -25,41 +22,25 @@ import (
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/rules"
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
-	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-const patience = 30 * time.Second
-
-type space struct {
-	*netns.NS
-	t     *testing.T
-	links *netif.Namespace
-}
+// A space is a network namespace with the helpers of these tests.
+type space struct{ *rig.Host }
 
 func newSpace(t *testing.T) *space {
 	t.Helper()
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	ns, err := netns.New()
-	require.NoError(t, err)
-	links, err := netif.Open(ns.Path())
-	require.NoError(t, err)
-	s := &space{ns, t, links}
-	t.Cleanup(s.end)
-	require.NoError(t, links.Named("lo").SetUp())
-	return s
-}
-
-func (s *space) end() {
-	s.links.Close()
-	_ = s.Close()
+	return &space{rig.NewHost(t)}
 }
 
 // A node has the address 192.0.2.1. Its world, 192.0.2.9, does not have routes to the containers.
 type node struct {
 	*space
+	t      *testing.T
 	world  *space
 	kind   string // of the plugin that attaches
 	config rules.Config
@@ -68,21 +49,17 @@ type node struct {
 
 func newNode(t *testing.T, kind string) *node {
 	t.Helper()
-	n := &node{space: newSpace(t), world: newSpace(t), kind: kind}
+	n := &node{t: t, space: newSpace(t), world: newSpace(t), kind: kind}
 	n.config = rules.Config{Network: "pods", Bridge: "cni0", Dir: t.TempDir() + "/rules", NetNS: n.Path()}
 	n.keys = map[string]any{
 		"cniVersion": "1.1.0", "name": "pods", "rulesDir": n.config.Dir, "isGateway": true,
 		"ipMasq": true, "macspoofchk": true,
 	}
 	n.newLeases()
-	_, _, err := n.links.CreateVeth(netif.Veth{Name: "uplink", Peer: "uplink"}, n.world.links)
-	require.NoError(t, err)
-	for addr, s := range map[string]*space{"192.0.2.1/24": n.space, "192.0.2.9/24": n.world} {
-		require.NoError(t, s.links.Named("uplink").AddAddresses(netip.MustParsePrefix(addr)))
-		require.NoError(t, s.links.Named("uplink").SetUp())
-	}
-	require.NoError(t, n.links.Named("uplink").AddRoutes(
-		netif.Route{Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("192.0.2.9")}))
+	n.Veth("uplink", n.world.Host, "uplink")
+	n.Up("uplink", "192.0.2.1/24")
+	n.world.Up("uplink", "192.0.2.9/24")
+	n.Gateways("192.0.2.9")
 	return n
 }
 
@@ -124,7 +101,8 @@ func (n *node) call(name string, command cni.Command, p *pod) error {
 	b.Delegates = cni.Builtin{"cnikit-ipam": plugin.Plugin().Handler()}
 	r.Delegates = b.Delegates
 	keys := maps.Clone(p.keys)
-	if keys["type"] = name; p.result != nil {
+	keys["type"] = name
+	if p.result != nil {
 		keys["prevResult"] = p.result
 	}
 	config, err := json.Marshal(keys)
@@ -146,51 +124,30 @@ func (n *node) check(p *pod) error {
 
 // kill ends a container without a DEL.
 func (n *node) kill(p *pod) {
-	require.NoError(n.t, n.links.DeleteLink(netif.HostName(p.id, "eth0")))
-	p.end()
+	require.NoError(n.t, n.Conn.DelLink(n.Link(netif.HostName(p.id, "eth0"))))
+	p.Close()
 	p.netns = n.t.TempDir() + "/gone" // the number in the old path may be given to another namespace
 }
 
-func (n *node) newEngine() (*rules.Keeper, *reconcile.Engine) {
+func (n *node) newKeeper() *rules.Keeper {
 	keeper, err := rules.NewKeeper(n.config)
 	require.NoError(n.t, err)
-	engine, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{keeper.Target()}, Resync: -1})
-	require.NoError(n.t, err)
-	return keeper, engine
+	return keeper
 }
 
 // keep runs a keeper, and returns after its first repairs.
 func (n *node) keep() (stop func()) {
-	keeper, engine := n.newEngine()
-	ctx, cancel := context.WithCancel(n.t.Context())
-	var running sync.WaitGroup
-	running.Go(func() { assert.NoError(n.t, engine.Run(ctx)) })
-	running.Go(func() { assert.NoError(n.t, keeper.Watch(ctx, engine.Trigger)) })
-	stop = func() {
-		cancel()
-		running.Wait()
-	}
-	n.t.Cleanup(stop)
-	require.Eventually(n.t, func() bool { return engine.Status().Targets[0].Converged }, patience, time.Millisecond)
+	keeper := n.newKeeper()
+	engine, stop := rig.Start(n.t, reconcile.Options{Targets: []reconcile.Target{keeper.Target()}}, keeper.Watch)
+	rig.Settle(n.t, engine)
 	return stop
 }
 
-func (s *space) nft(input string, args ...string) string {
-	s.t.Helper()
-	cmd := exec.CommandContext(s.t.Context(), testenv.Tool(s.t, "nft"), args...)
-	cmd.Stdin = strings.NewReader(input)
-	var out []byte
-	err := s.Do(func() (err error) {
-		out, err = cmd.CombinedOutput()
-		return err
-	})
-	require.NoError(s.t, err, "%s", out)
-	return string(out)
-}
+func (s *space) nft(command string) string { return s.Exec("", "nft", command) }
 
-func (s *space) saved() string { return s.nft("", "list", "ruleset") }
+func (s *space) saved() string { return s.nft("list ruleset") }
 
-func (s *space) load(ruleset string) { s.nft("flush ruleset\n"+ruleset, "-f", "-") }
+func (s *space) load(ruleset string) { s.Exec("flush ruleset\n"+ruleset, "nft", "-f", "-") }
 
 // content returns the words of the ruleset, because the order of tables and elements varies.
 func (s *space) content() []string {
@@ -199,12 +156,12 @@ func (s *space) content() []string {
 
 // serve answers at a UDP port with the address of the client.
 func (s *space) serve(port int) (stop func()) {
-	s.t.Helper()
+	s.T.Helper()
 	var conn *net.UDPConn
-	require.NoError(s.t, s.Do(func() (err error) {
+	s.In(func() (err error) {
 		conn, err = net.ListenUDP("udp4", &net.UDPAddr{Port: port})
 		return err
-	}))
+	})
 	go func() {
 		buf := make([]byte, 1)
 		for _, client, err := conn.ReadFromUDP(buf); err == nil; _, client, err = conn.ReadFromUDP(buf) {
@@ -212,18 +169,18 @@ func (s *space) serve(port int) (stop func()) {
 		}
 	}()
 	stop = func() { _ = conn.Close() }
-	s.t.Cleanup(stop)
+	s.T.Cleanup(stop)
 	return stop
 }
 
 // ask sends a datagram from a port, and returns the answer; "" if it does not come soon.
 func (s *space) ask(from int, to string) string {
-	s.t.Helper()
+	s.T.Helper()
 	var conn *net.UDPConn
-	require.NoError(s.t, s.Do(func() (err error) {
+	s.In(func() (err error) {
 		conn, err = net.DialUDP("udp4", &net.UDPAddr{Port: from}, net.UDPAddrFromAddrPort(netip.MustParseAddrPort(to)))
 		return err
-	}))
+	})
 	defer conn.Close()
 	_, _ = conn.Write([]byte("?"))
 	_ = conn.SetReadDeadline(time.Now().Add(200 * time.Millisecond))
@@ -234,9 +191,8 @@ func (s *space) ask(from int, to string) string {
 
 // answers repeats ask until the answer comes.
 func (s *space) answers(want string, from int, to string) {
-	s.t.Helper()
-	require.Eventually(s.t, func() bool { return s.ask(from, to) == want }, patience, 10*time.Millisecond,
-		"%s does not answer %q", to, want)
+	s.T.Helper()
+	rig.Await(s.T, fmt.Sprintf("%s answers %q", to, want), func() bool { return s.ask(from, to) == want })
 }
 
 // tracked returns the number of connections from and to the first container.

@@ -9,7 +9,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
@@ -22,7 +21,7 @@ type listedRule struct {
 
 func (n *node) listRules() (rules []listedRule) {
 	var listed struct{ Nftables []struct{ Rule *listedRule } }
-	require.NoError(n.t, json.Unmarshal([]byte(n.do("nft --json list table "+ownTable)), &listed))
+	require.NoError(n.t, json.Unmarshal([]byte(n.ns.Run("nft --json list table "+ownTable)), &listed))
 	for _, object := range listed.Nftables {
 		if object.Rule != nil {
 			rules = append(rules, *object.Rule)
@@ -40,7 +39,7 @@ func (n *node) visits(sizes string) func() map[string]int {
 		fmt.Fprintf(&probes, "insert rule %s %s position %d meta length %s counter comment probe\n",
 			ownTable, r.Chain, r.Handle, sizes)
 	}
-	run(n.t, n.ns, probes.String(), "nft", "-f", "-")
+	n.ns.Exec(probes.String(), "nft", "-f", "-")
 	return func() map[string]int {
 		counts := map[string]int{}
 		for _, r := range n.listRules() {
@@ -56,7 +55,6 @@ func (n *node) visits(sizes string) func() map[string]int {
 
 // The counts are for one datagram, inside and outside of the tunnel.
 func TestAPacketBetweenPodsPassesFewRules(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	for name, test := range map[string]struct {
 		config           filter.Config
@@ -82,7 +80,7 @@ func TestAPacketBetweenPodsPassesFewRules(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newLooseSite(t, test.config, underlays()[test.underlay])
-			s.podsConnect("before the counters") // neighbour discovery could lose a single datagram
+			s.podsConnect("before the counters") // neighbor discovery could lose a single datagram
 			sender, receiver := s.a.visits("1000-1200"), s.b.visits("1000-1200")
 			there := listen(t, s.b.pod, s.b.addr(0), 7000)
 			send(t, s.a.pod, s.b.addr(0), 7000, make([]byte, 1000))
@@ -96,23 +94,21 @@ func TestAPacketBetweenPodsPassesFewRules(t *testing.T) {
 
 // The rules name the link that has the address of the node. A pod's link must not inherit its rights with that name.
 func TestTheUsualUplinkFollowsTheAddress(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newLooseSite(t, filter.Config{}, underlays()["IPv4"])
 	n, addr := s.a, netip.PrefixFrom(s.a.peer.Underlay, 32)
 	require.Contains(t, n.ruleset(), `iifname "eth0"`)
 	n.plug("other", fmt.Sprintf("address add %v dev other", addr))
-	ip(t, n.ns, "address del 192.0.2.1/24 dev eth0")
+	n.ns.IP("address del 192.0.2.1/24 dev eth0")
 	n.eventually("rules for the other link", func() bool {
 		rules := n.ruleset()
 		return strings.Contains(rules, `iifname "other"`) && !strings.Contains(rules, `iifname "eth0"`)
 	})
-	ip(t, n.ns, "link set other alias any:cnikit:c:eth0")
+	n.ns.IP("link set other alias any:cnikit:c:eth0")
 	n.eventually("rules without a pod's link", func() bool { return !strings.Contains(n.ruleset(), `"other"`) })
 }
 
 func TestHooksWithoutRulesAreRemoved(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
 	restart := func(start func()) string {
@@ -122,7 +118,7 @@ func TestHooksWithoutRulesAreRemoved(t *testing.T) {
 		return s.a.ruleset()
 	}
 	require.NotContains(t, restart(func() { s.a.start(filter.Config{Tracking: filter.TrackAlways}) }), "hook output")
-	run(t, s.a.ns, "add chain "+ownTable+" output { type filter hook output priority raw; }", "nft", "-f", "-")
+	s.a.ns.Exec("add chain "+ownTable+" output { type filter hook output priority raw; }", "nft", "-f", "-")
 	s.a.eventually("repair", func() bool { return !strings.Contains(s.a.ruleset(), "hook output") })
 	require.Contains(t, restart(func() { s.a.start(filter.Config{}) }), "hook output")
 	s.podsConnect("with all hooks again")

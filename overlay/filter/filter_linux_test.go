@@ -9,15 +9,15 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
@@ -30,53 +30,40 @@ import (
 type site struct {
 	t       *testing.T
 	a, b    *node
-	outside *cnitest.Namespace
+	outside *rig.Host
 }
 
 type node struct {
 	t       *testing.T
 	peer    overlay.Peer
-	ns, pod *cnitest.Namespace
+	ns, pod *rig.Host
 	backend *filter.Backend
 	engine  *reconcile.Engine
 	stop    func()
 	holdFor time.Duration // of the next engine
 }
 
-const patience = time.Minute
-
 const (
 	outside4, outside6 = "192.0.2.9", "2001:db8::9"
 	beyond4, beyond6   = "198.51.100.9", "2001:db8:1::9" // other addresses of the host outside
 )
 
-func newNamespace(t *testing.T) *cnitest.Namespace {
-	t.Helper()
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = ns.Close() })
-	return ns
-}
-
 func newSite(t *testing.T, c filter.Config) *site {
 	t.Helper()
 	testenv.Kernel(t, testenv.Veth, testenv.Bridge, testenv.VXLAN)
-	wire, err := cnitest.NewUnderlay(newNamespace(t), 1500)
-	require.NoError(t, err)
-	join := func(ns *cnitest.Namespace, number int) {
-		require.NoError(t, wire.Join(t.Context(), ns,
-			"eth0", netip.PrefixFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(number)}), 24)))
-		ip(t, ns, fmt.Sprintf("address add 2001:db8::%d/64 dev eth0 nodad", number),
-			fmt.Sprintf("address add fe80::%d/64 dev eth0 nodad", number), "link set lo up")
+	wire, _ := rig.NewUnderlay(t, 1500)
+	join := func(ns *rig.Host, number int) {
+		ns.Join(wire, fmt.Sprintf("192.0.2.%d/24", number), fmt.Sprintf("2001:db8::%d/64", number),
+			fmt.Sprintf("fe80::%d/64", number))
 	}
-	s := &site{t: t, a: newNode(t, 1), b: newNode(t, 2), outside: newNamespace(t)}
+	s := &site{t: t, a: newNode(t, 1), b: newNode(t, 2), outside: rig.NewHost(t)}
 	join(s.outside, 9)
-	ip(t, s.outside, "address add "+beyond4+"/32 dev lo", "address add "+beyond6+"/128 dev lo nodad")
+	s.outside.IP("address add "+beyond4+"/32 dev lo", "address add "+beyond6+"/128 dev lo nodad")
 	for i, n := range []*node{s.a, s.b} {
 		join(n.ns, i+1)
 		n.addPod()
-		ip(t, n.ns, "route add default via "+outside4, "route add default via "+outside6)
-		ip(t, s.outside, fmt.Sprintf("route add 10.244.%d.0/24 via 192.0.2.%d", i+1, i+1),
+		n.ns.IP("route add default via "+outside4, "route add default via "+outside6)
+		s.outside.IP(fmt.Sprintf("route add 10.244.%d.0/24 via 192.0.2.%d", i+1, i+1),
 			fmt.Sprintf("route add fd00:%d::/64 via 2001:db8::%d", i+1, i+1))
 		n.start(c)
 	}
@@ -85,7 +72,7 @@ func newSite(t *testing.T, c filter.Config) *site {
 }
 
 func newNode(t *testing.T, number int) *node {
-	return &node{t: t, ns: newNamespace(t), pod: newNamespace(t), peer: newPeer(number)}
+	return &node{t: t, ns: rig.NewHost(t), pod: rig.NewHost(t), peer: newPeer(number)}
 }
 
 func newPeer(number int) overlay.Peer {
@@ -100,33 +87,18 @@ func newPeer(number int) overlay.Peer {
 	}
 }
 
-// ip runs commands of ip(8) in one process.
-func ip(t *testing.T, ns *cnitest.Namespace, commands ...string) {
-	t.Helper()
-	run(t, ns, strings.Join(commands, "\n"), "ip", "-batch", "-")
-}
-
-func run(t *testing.T, ns *cnitest.Namespace, input, tool string, args ...string) string {
-	t.Helper()
-	command := ns.Command(t.Context(), testenv.Tool(t, tool), args...)
-	command.Stdin = strings.NewReader(input + "\n")
-	out, err := command.CombinedOutput()
-	require.NoError(t, err, "%s\n%s", out, input)
-	return string(out)
-}
-
 // addr returns the address of the node's pod.
 func (n *node) addr(family int) string { return n.peer.PodCIDRs[family].Addr().Next().Next().String() }
 
 func (n *node) addPod() {
 	n.t.Helper()
-	ip(n.t, n.ns, "link add pod type veth peer name eth0 netns "+n.pod.Path(), "link set pod addrgenmode none up",
+	n.ns.IP("link add pod type veth peer name eth0 netns "+n.pod.Path(), "link set pod addrgenmode none up",
 		"address add fe80::1/64 dev pod nodad")
-	ip(n.t, n.pod, "link set eth0 addrgenmode none up")
+	n.pod.IP("link set eth0 addrgenmode none up")
 	for i, cidr := range n.peer.PodCIDRs {
 		gateway, option := cidr.Addr().Next(), []string{"", " nodad"}[i]
-		ip(n.t, n.ns, fmt.Sprintf("address add %v/%d dev pod", gateway, cidr.Bits())+option)
-		ip(n.t, n.pod, fmt.Sprintf("address add %s/%d dev eth0", n.addr(i), cidr.Bits())+option,
+		n.ns.IP(fmt.Sprintf("address add %v/%d dev pod", gateway, cidr.Bits()) + option)
+		n.pod.IP(fmt.Sprintf("address add %s/%d dev eth0", n.addr(i), cidr.Bits())+option,
 			fmt.Sprintf("route add default via %v", gateway))
 	}
 }
@@ -147,20 +119,8 @@ func (n *node) run(b overlay.Backend, c filter.Config) {
 	var err error
 	n.backend, err = filter.New(b, c)
 	require.NoError(n.t, err)
-	n.engine, err = reconcile.New(reconcile.Options{
-		Targets: n.backend.Targets(), Resync: -1, BackoffMin: 5 * time.Millisecond, HoldFor: n.holdFor,
-	})
-	require.NoError(n.t, err)
-	ctx, cancel := context.WithCancel(context.Background())
-	var parts sync.WaitGroup
-	parts.Go(func() { _ = n.engine.Run(ctx) })
-	parts.Go(func() {
-		if err := n.backend.Watch(ctx, n.engine.Trigger); err != nil {
-			n.t.Error(err)
-		}
-	})
-	n.stop = sync.OnceFunc(func() { cancel(); parts.Wait() })
-	n.t.Cleanup(n.stop)
+	options := reconcile.Options{Targets: n.backend.Targets(), BackoffMin: 5 * time.Millisecond, HoldFor: n.holdFor}
+	n.engine, n.stop = rig.Start(n.t, options, n.backend.Watch)
 }
 
 // setNodes sets the topology of both nodes to these nodes.
@@ -189,7 +149,7 @@ func (n *node) settled() {
 
 func (n *node) eventually(event string, done func() bool) {
 	n.t.Helper()
-	for deadline := time.Now().Add(patience); !done(); time.Sleep(2 * time.Millisecond) {
+	for deadline := time.Now().Add(rig.Patience); !done(); time.Sleep(2 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			n.t.Fatalf("no %s; %+v\n%s", event, n.engine.Status(), n.ruleset())
 		}
@@ -197,18 +157,18 @@ func (n *node) eventually(event string, done func() bool) {
 }
 
 // listen opens a UDP socket in a namespace.
-func listen(t *testing.T, ns *cnitest.Namespace, addr string, port int) (conn *net.UDPConn) {
+func listen(t *testing.T, ns *rig.Host, addr string, port int) (conn *net.UDPConn) {
 	t.Helper()
 	require.NoError(t, ns.Do(func() (err error) {
 		conn, err = net.ListenUDP("udp", &net.UDPAddr{IP: net.ParseIP(addr), Port: port})
 		return err
 	}))
 	t.Cleanup(func() { _ = conn.Close() })
-	require.NoError(t, conn.SetDeadline(time.Now().Add(patience)))
+	require.NoError(t, conn.SetDeadline(time.Now().Add(rig.Patience)))
 	return conn
 }
 
-func send(t *testing.T, from *cnitest.Namespace, to string, port int, data []byte) {
+func send(t *testing.T, from *rig.Host, to string, port int, data []byte) {
 	t.Helper()
 	conn := listen(t, from, "", 0)
 	_, err := conn.WriteToUDP(data, &net.UDPAddr{IP: net.ParseIP(to), Port: port})
@@ -216,7 +176,7 @@ func send(t *testing.T, from *cnitest.Namespace, to string, port int, data []byt
 }
 
 // source returns the source address of a datagram.
-func source(t *testing.T, from, to *cnitest.Namespace, addr string) string {
+func source(t *testing.T, from, to *rig.Host, addr string) string {
 	t.Helper()
 	there := listen(t, to, addr, 0)
 	send(t, from, addr, there.LocalAddr().(*net.UDPAddr).Port, []byte("x"))
@@ -236,7 +196,6 @@ func (s *site) sources() (seen []string) {
 }
 
 func TestPodsLeaveTheClusterWithTheAddressOfTheNode(t *testing.T) {
-	testenv.NetAdmin(t)
 	beyond := []netip.Prefix{
 		netip.MustParsePrefix("198.51.100.0/24"), netip.MustParsePrefix("198.51.100.0/25"),
 		netip.MustParsePrefix("2001:db8:1::/48"),
@@ -258,11 +217,7 @@ func TestPodsLeaveTheClusterWithTheAddressOfTheNode(t *testing.T) {
 func frame(to *node, vni uint32, port int, payload string) []byte {
 	header := []byte{0x45, 0, 0, byte(28 + len(payload)), 0, 0, 0x40, 0, 64, unix.IPPROTO_UDP, 0, 0, 10, 244, 1, 77}
 	header = append(header, netip.MustParseAddr(to.addr(0)).AsSlice()...)
-	sum := uint32(0)
-	for i := 0; i < len(header); i += 2 {
-		sum += uint32(binary.BigEndian.Uint16(header[i:]))
-	}
-	binary.BigEndian.PutUint16(header[10:], ^uint16(sum+sum>>16))
+	binary.BigEndian.PutUint16(header[10:], inet.Checksum(header))
 	udp := binary.BigEndian.AppendUint16([]byte{0x30, 0x39}, uint16(port))
 	udp = binary.BigEndian.AppendUint16(udp, uint16(8+len(payload)))
 	vxlan := binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, vni<<8)
@@ -270,7 +225,7 @@ func frame(to *node, vni uint32, port int, payload string) []byte {
 }
 
 // forge makes a sender put a frame on the wire, and returns the socket of the pod for it.
-func (s *site) forge(sender *cnitest.Namespace, to *node, at string) (there *net.UDPConn, port int) {
+func (s *site) forge(sender *rig.Host, to *node, at string) (there *net.UDPConn, port int) {
 	s.t.Helper()
 	there = listen(s.t, to.pod, to.addr(0), 0)
 	port = there.LocalAddr().(*net.UDPAddr).Port
@@ -279,7 +234,7 @@ func (s *site) forge(sender *cnitest.Namespace, to *node, at string) (there *net
 }
 
 // passes is arrives for a frame that must arrive. It waits for the frame itself, which a later datagram could overtake.
-func (s *site) passes(sender *cnitest.Namespace, to *node, at string) bool {
+func (s *site) passes(sender *rig.Host, to *node, at string) bool {
 	s.t.Helper()
 	there, _ := s.forge(sender, to, at)
 	buf := make([]byte, 16)
@@ -289,7 +244,7 @@ func (s *site) passes(sender *cnitest.Namespace, to *node, at string) bool {
 
 // arrives reports whether a pod receives a frame that a sender puts on the wire. A later datagram from the pod through
 // the other node ends the wait.
-func (s *site) arrives(sender *cnitest.Namespace, to *node, at string) bool {
+func (s *site) arrives(sender *rig.Host, to *node, at string) bool {
 	s.t.Helper()
 	there, port := s.forge(sender, to, at)
 	from := s.a
@@ -304,7 +259,6 @@ func (s *site) arrives(sender *cnitest.Namespace, to *node, at string) bool {
 }
 
 func TestOnlyNodesReachTheTunnel(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{Inside: []string{"pod", "cnikit.5000"}})
 	require.False(t, s.arrives(s.outside, s.b, "192.0.2.2"), "from outside")
 	require.True(t, s.passes(s.a.ns, s.b, "192.0.2.2"), "from a node")
@@ -323,7 +277,6 @@ func TestOnlyNodesReachTheTunnel(t *testing.T) {
 
 // A pod can use the port, but not for packets to nodes. Other networks can use it, too.
 func TestThePortOfTheTunnelIsOpenToOthers(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{Inside: []string{"pod", "cnikit.5000"}})
 	pod := listen(t, s.b.pod, "", 4789)
 	for family := range 2 {
@@ -331,7 +284,7 @@ func TestThePortOfTheTunnelIsOpenToOthers(t *testing.T) {
 		_, err := pod.Read(make([]byte, 8))
 		require.NoError(t, err)
 	}
-	ip(t, s.b.ns, "link add other type vxlan id 42 dstport 4789 dev eth0",
+	s.b.ns.IP("link add other type vxlan id 42 dstport 4789 dev eth0",
 		"link set other address "+s.b.peer.MAC.String()+" up")
 	there := listen(t, s.b.pod, "", 0)
 	send(t, s.outside, "192.0.2.2", 4789, frame(s.b, 42, there.LocalAddr().(*net.UDPAddr).Port, "x"))
@@ -340,7 +293,6 @@ func TestThePortOfTheTunnelIsOpenToOthers(t *testing.T) {
 }
 
 func TestPodsDoNotSendTunnelPacketsOutside(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	for _, addr := range []string{outside4, outside6} {
 		tunnel, other := listen(t, s.outside, addr, 4789), listen(t, s.outside, addr, 4790)
@@ -371,34 +323,32 @@ func (n *node) tracked() (count int) {
 }
 
 func TestPacketsOfTheTunnelAreNotTracked(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	table := "inet cnikit_overlay_cnikit"
 	s.sources()
 	require.Zero(t, s.a.tracked()+s.b.tracked())
 	s.a.stop()
 	s.b.stop()
-	run(t, s.a.ns, "", "nft", "flush chain "+table+" output")
-	run(t, s.b.ns, "", "nft", "flush chain "+table+" prerouting")
+	s.a.ns.Exec("", "nft", "flush chain "+table+" output")
+	s.b.ns.Exec("", "nft", "flush chain "+table+" prerouting")
 	s.sources()
 	require.NotZero(t, s.a.tracked())
 	require.NotZero(t, s.b.tracked())
 }
 
-func (n *node) ruleset() string { return run(n.t, n.ns, "", "nft", "list", "ruleset") }
+func (n *node) ruleset() string { return n.ns.Exec("", "nft", "list", "ruleset") }
 
 // The table of another program is never changed.
 func TestRulesAreRepairedAndRemoved(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	want, foreign := s.a.ruleset(), "table inet cnikit_overlay {\n\tchain input {\n\t}\n}\n"
-	run(t, s.a.ns, foreign, "nft", "-f", "-")
+	s.a.ns.Exec(foreign, "nft", "-f", "-")
 	for _, damage := range []string{
 		"flush table TABLE", "delete table TABLE", "flush set TABLE blocks4", "delete element TABLE peers4 { 192.0.2.2 }",
 		"add element TABLE peers4 { 192.0.2.9 }", "add element TABLE pods4 { 192.0.2.7-192.0.2.9, 255.0.0.0/8 }",
 		"flush chain TABLE postrouting", "insert rule TABLE input drop",
 	} {
-		run(t, s.a.ns, "", "nft", strings.ReplaceAll(damage, "TABLE", "inet cnikit_overlay_cnikit"))
+		s.a.ns.Exec("", "nft", strings.ReplaceAll(damage, "TABLE", "inet cnikit_overlay_cnikit"))
 		s.a.eventually(damage, func() bool { return strings.Contains(s.a.ruleset(), want) })
 	}
 	s.a.stop()
@@ -409,7 +359,6 @@ func TestRulesAreRepairedAndRemoved(t *testing.T) {
 
 // The program ends and restarts, first without and then with a topology, and with another configuration.
 func TestRulesOutliveTheProgram(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	want := s.b.ruleset()
 	s.b.stop()
@@ -428,8 +377,7 @@ func TestRulesOutliveTheProgram(t *testing.T) {
 }
 
 // Before the first topology, and after a list that lacks most nodes, no additional packets are filtered.
-func TestNothingIsFilteredOnADoubt(t *testing.T) {
-	testenv.NetAdmin(t)
+func TestNothingIsFilteredWithoutACompleteTopology(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	s.b.stop()
 	s.b.holdFor = time.Hour // a busy machine may take longer than the default
@@ -446,7 +394,7 @@ func TestNothingIsFilteredOnADoubt(t *testing.T) {
 	require.True(t, s.passes(s.a.ns, s.b, "192.0.2.2"))
 
 	s.b.stop()
-	run(t, s.b.ns, "", "nft", "flush ruleset")
+	s.b.ns.Exec("", "nft", "flush ruleset")
 	s.b.start(filter.Config{})
 	require.NoError(t, s.b.backend.SetTopology(overlay.Topology{Peers: []overlay.Peer{s.a.peer}}))
 	s.b.settled()
@@ -455,7 +403,6 @@ func TestNothingIsFilteredOnADoubt(t *testing.T) {
 
 // A Pod CIDR that grows replaces the earlier one.
 func TestPodCIDRsChange(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	for _, cidr := range []string{"10.244.2.0/23", "10.244.2.0/25", "10.244.2.0/24", "10.244.2.64/26", "10.244.2.0/23"} {
 		s.b.peer.PodCIDRs = []netip.Prefix{netip.MustParsePrefix(cidr), s.b.peer.PodCIDRs[1]}

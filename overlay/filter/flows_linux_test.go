@@ -8,9 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
-	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
@@ -37,11 +36,10 @@ func (n *node) eventuallyFrom(want string, from, to *net.UDPConn) {
 }
 
 func TestFlowsFollowMasquerading(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	keep := []netip.Prefix{netip.MustParsePrefix("198.51.100.0/24")}
 	s := newSite(t, filter.Config{SkipMasquerade: true})
-	s.a.do("iptables -t nat -A POSTROUTING -m mark --mark 1 -j MASQUERADE; " +
+	s.a.ns.Run("iptables -t nat -A POSTROUTING -m mark --mark 1 -j MASQUERADE; " +
 		"ip6tables -t nat -A POSTROUTING -m mark --mark 1 -j MASQUERADE")
 	pod := listen(t, s.a.pod, "", 123)
 	servers := []*net.UDPConn{listen(t, s.outside, outside4, 123), listen(t, s.outside, outside6, 123)}
@@ -69,7 +67,7 @@ func TestFlowsFollowMasquerading(t *testing.T) {
 }
 
 // connect returns the ends of a TCP connection.
-func connect(t *testing.T, from, to *cnitest.Namespace, addr string) (client, server net.Conn) {
+func connect(t *testing.T, from, to *rig.Host, addr string) (client, server net.Conn) {
 	t.Helper()
 	var listener net.Listener
 	require.NoError(t, to.Do(func() (err error) {
@@ -78,25 +76,24 @@ func connect(t *testing.T, from, to *cnitest.Namespace, addr string) (client, se
 	}))
 	t.Cleanup(func() { _ = listener.Close() })
 	require.NoError(t, from.Do(func() (err error) {
-		client, err = net.DialTimeout("tcp", listener.Addr().String(), patience)
+		client, err = net.DialTimeout("tcp", listener.Addr().String(), rig.Patience)
 		return err
 	}))
 	server, err := listener.Accept()
 	require.NoError(t, err)
 	t.Cleanup(func() { _, _ = client.Close(), server.Close() })
-	require.NoError(t, server.SetDeadline(time.Now().Add(patience)))
+	require.NoError(t, server.SetDeadline(time.Now().Add(rig.Patience)))
 	return client, server
 }
 
 // The kernel itself ends a masqueraded flow only if its interface changes.
 func TestFlowsToANewPeerLoseTheirMasquerading(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
-	ip(t, s.outside, "address add 10.244.9.2/32 dev lo")
+	s.outside.IP("address add 10.244.9.2/32 dev lo")
 	pod, server := listen(t, s.a.pod, "", 0), listen(t, s.outside, "10.244.9.2", 0)
 	s.a.eventuallyFrom("192.0.2.1", pod, server)
-	ip(t, s.a.ns, "route add 10.244.9.2 via "+outside4)
+	s.a.ns.IP("route add 10.244.9.2 via " + outside4)
 	s.setNodes(s.a, s.b, &node{peer: newPeer(9)})
 	s.a.eventuallyFrom(s.a.addr(0), pod, server)
 }

@@ -47,10 +47,10 @@ func (f *Backend) admission() admission {
 
 // admissions has the last observation.
 type admissions struct {
-	mu      sync.Mutex
-	inquiry firewall.Inquiry
-	right   bool
-	due     time.Time // of the next check between rounds
+	mu    sync.Mutex
+	cache firewall.Cache
+	right bool
+	due   time.Time // of the next check between rounds
 }
 
 // Observe implements [reconcile.Store].
@@ -68,11 +68,11 @@ func (s forward) Observe(context.Context) (map[string]admission, error) {
 func (f *Backend) admits(want admission) (right bool, err error) {
 	a := &f.admitted
 	err = f.inside(func() (err error) {
-		right, err = f.firewall.Admits(&a.inquiry, f.config.mark(), want.podCIDRs)
+		right, err = f.firewall.Admits(&a.cache, f.config.mark(), want.podCIDRs)
 		return err
 	})
-	if a.inquiry.Rest > 0 {
-		a.due = time.Now().Add(a.inquiry.Rest)
+	if a.cache.Rest > 0 {
+		a.due = time.Now().Add(a.cache.Rest)
 	}
 	return right, err
 }

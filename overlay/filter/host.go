@@ -30,7 +30,7 @@ type hostWatch struct {
 	current atomic.Pointer[hostFacts] // nil before the first check
 
 	mu                          sync.Mutex // orders the checks, and guards the rest
-	inquiry                     firewall.Inquiry
+	cache                       firewall.Cache
 	exits                       [2]exit // to the internet, at the last check of the routes
 	due, firewallDue, routesDue time.Time
 }
@@ -84,10 +84,10 @@ func (f *Backend) checkHost() bool {
 	}
 	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
 		if f.tracking == TrackWhenNeeded && !now.Before(h.firewallDue) {
-			if arriving, leaving, err := f.needsTracking(&h.inquiry, n, r); err == nil {
+			if arriving, leaving, err := f.needsTracking(&h.cache, n, r); err == nil {
 				found.arriving, found.leaving = arriving, leaving
 			}
-			h.firewallDue = now.Add(h.inquiry.Rest)
+			h.firewallDue = now.Add(h.cache.Rest)
 		}
 		if !f.config.keepSources {
 			found.sources = h.sources(n, r, f.leadsToPods, before.sources)
@@ -151,8 +151,8 @@ func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving firewall
 		arriving.Data = binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)
 	}
 	leaving = arriving
-	arriving.Way, arriving.In, arriving.Dst = firewall.Arriving, link, n.self.Underlay
-	leaving.Way, leaving.Out, leaving.Src, leaving.FollowNAT = firewall.Leaving, link, n.self.Underlay, true
+	arriving.Path, arriving.In, arriving.Dst = firewall.Input, link, n.self.Underlay
+	leaving.Path, leaving.Out, leaving.Src, leaving.FollowNAT = firewall.Output, link, n.self.Underlay, true
 	return arriving, leaving
 }
 
@@ -162,21 +162,21 @@ func untracked(p firewall.Packet) firewall.Packet {
 }
 
 // needsTracking returns for each direction why the packets of the tunnel must be tracked, or "".
-func (f *Backend) needsTracking(q *firewall.Inquiry, n *nodes, r *routes) (arriving, leaving string, err error) {
+func (f *Backend) needsTracking(cache *firewall.Cache, n *nodes, r *routes) (arriving, leaving string, err error) {
 	if len(n.tunneled) == 0 || !f.encapsulates() {
 		return "", "", nil
 	}
 	in, out := f.tunnelPackets(n, r)
-	fates, err := f.firewall.Judge(q, []firewall.Packet{in, untracked(in), out, untracked(out)})
+	results, err := f.firewall.Evaluate(cache, []firewall.Packet{in, untracked(in), out, untracked(out)})
 	if err != nil {
 		return "", "", err
 	}
-	_, translated := f.translated(fates[2], n, r, out.Out)
-	return stateful(fates[0], fates[1]), cmp.Or(translated, stateful(fates[2], fates[3])), nil
+	_, translated := f.translated(results[2], n, r, out.Out)
+	return stateful(results[0], results[1]), cmp.Or(translated, stateful(results[2], results[3])), nil
 }
 
 // stateful returns the reason why a tracked packet passes more likely than an untracked one, or "".
-func stateful(tracked, untracked firewall.Fate) string {
+func stateful(tracked, untracked firewall.Result) string {
 	switch {
 	case !tracked.Safer(untracked):
 		return ""
@@ -189,12 +189,12 @@ func stateful(tracked, untracked firewall.Fate) string {
 // translated names the chain whose translation the packets to the peers need, or returns "".
 // A general rule that masquerades must not apply if the node's address is valid on the link: the source filter of the
 // peers would drop packets from another address.
-func (f *Backend) translated(fate firewall.Fate, n *nodes, r *routes, link string) (chain, reason string) {
+func (f *Backend) translated(result firewall.Result, n *nodes, r *routes, link string) (chain, reason string) {
 	switch {
-	case fate.DNAT != "":
-		return fate.DNAT, fate.DNAT + " translates the destination"
-	case fate.SNAT != "" && (f.config.admitAll || link != "" && !r.linkHas(link, n.self.Underlay)):
-		return fate.SNAT, fate.SNAT + " translates the source"
+	case result.DNAT != "":
+		return result.DNAT, result.DNAT + " translates the destination"
+	case result.SNAT != "" && (f.config.admitAll || link != "" && !r.linkHas(link, n.self.Underlay)):
+		return result.SNAT, result.SNAT + " translates the source"
 	}
 	return "", ""
 }

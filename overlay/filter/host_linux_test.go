@@ -13,29 +13,19 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
 func inside() []string { return []string{"pod", "cnikit.5000"} }
 
-// do runs commands, which semicolons separate, on the node.
-func (n *node) do(commands string) (out string) {
-	n.t.Helper()
-	for command := range strings.SplitSeq(commands, ";") {
-		words := strings.Fields(command)
-		out = run(n.t, n.ns, "", words[0], words[1:]...)
-	}
-	return out
-}
-
 // exchange sends a datagram between two sockets, and returns its source if it arrives soon.
 func exchange(t *testing.T, from, to *net.UDPConn, data []byte) (netip.AddrPort, bool) {
 	t.Helper()
 	_, _ = from.WriteTo(data, to.LocalAddr()) // a local firewall may refuse it
 	require.NoError(t, to.SetDeadline(time.Now().Add(50*time.Millisecond)))
-	defer func() { require.NoError(t, to.SetDeadline(time.Now().Add(patience))) }()
+	defer func() { require.NoError(t, to.SetDeadline(time.Now().Add(rig.Patience))) }()
 	_, sender, err := to.ReadFromUDPAddrPort(make([]byte, 128))
 	return netip.AddrPortFrom(sender.Addr().Unmap(), sender.Port()), err == nil
 }
@@ -53,10 +43,11 @@ func (s *site) podsConnect(why string) {
 
 func (n *node) obstacles() (all []string) {
 	n.t.Helper()
-	time.Sleep(300 * time.Millisecond) // the rest after the last call, for up to 150 rules
+	n.backend.ExpireObstacles()
 	found, err := n.backend.Obstacles("pod", "cnikit.5000")
 	require.NoError(n.t, err)
 	for _, o := range found {
+		require.Equal(n.t, o.Message, o.Finding.Error())
 		all = append(all, o.Message+" "+o.Option)
 	}
 	return all
@@ -70,7 +61,6 @@ func (n *node) drops() filter.Drops {
 }
 
 func TestOtherPacketsToThePortPass(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{Inside: inside()})
 	for family, addr := range []string{outside4, outside6} {
@@ -88,8 +78,8 @@ func TestOtherPacketsToThePortPass(t *testing.T) {
 	}
 
 	// Node a is the router between node b and a machine with a tunnel of its own, for which it translates addresses.
-	s.a.do("iptables -t nat -A POSTROUTING -d " + beyond4 + " -j MASQUERADE")
-	ip(t, s.b.ns, "route add "+beyond4+" via 192.0.2.1")
+	s.a.ns.Run("iptables -t nat -A POSTROUTING -d " + beyond4 + " -j MASQUERADE")
+	s.b.ns.IP("route add " + beyond4 + " via 192.0.2.1")
 	machine := listen(t, s.outside, beyond4, 4789)
 	send(t, s.b.ns, beyond4, 4789, frame(s.b, 5000, 9, "forwarded"))
 	_, sender, err := machine.ReadFromUDPAddrPort(make([]byte, 128))
@@ -100,7 +90,6 @@ func TestOtherPacketsToThePortPass(t *testing.T) {
 
 // Without masquerading the kernel does not track connections, and so does not join fragments before the rules.
 func TestFragmentsDoNotHideTheVNI(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{Inside: inside(), SkipMasquerade: true, SkipSources: true})
 	var raw *net.IPConn
@@ -134,7 +123,6 @@ func TestFragmentsDoNotHideTheVNI(t *testing.T) {
 }
 
 func TestDropsAreCountedAndAreNotDrift(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{Inside: inside()})
 	require.False(t, s.arrives(s.outside, s.b, "192.0.2.2"))
@@ -157,7 +145,7 @@ func TestDropsAreCountedAndAreNotDrift(t *testing.T) {
 	for i := range 100 { // more than the set takes
 		commands = append(commands, fmt.Sprintf("address add 192.0.2.%d/24 dev eth0", 100+i))
 	}
-	ip(t, s.outside, commands...)
+	s.outside.IP(commands...)
 	for i := range 100 {
 		_, err := listen(t, s.outside, fmt.Sprint("192.0.2.", 100+i), 0).WriteTo(frame(s.b, 5000, 9, "x"),
 			&net.UDPAddr{IP: net.ParseIP("192.0.2.2"), Port: 4789})
@@ -167,7 +155,6 @@ func TestDropsAreCountedAndAreNotDrift(t *testing.T) {
 }
 
 func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	for name, test := range map[string]struct{ rules, reason string }{
 		"INPUT": {
@@ -184,17 +171,17 @@ func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
 			t.Run(name+"/"+tool, func(t *testing.T) {
 				t.Parallel()
 				s := newSite(t, filter.Config{})
-				ip(t, s.b.ns, "address add 192.0.2.22/24 dev eth0")
-				s.a.do(strings.ReplaceAll(test.rules, "TOOL", tool))
+				s.b.ns.IP("address add 192.0.2.22/24 dev eth0")
+				s.a.ns.Run(strings.ReplaceAll(test.rules, "TOOL", tool))
 				s.podsConnect("with the host's rules")
 				require.Contains(t, s.a.backend.Tracked(), test.reason)
 				require.Empty(t, s.a.obstacles())
 
-				handles := s.a.do("nft -a list table inet cnikit_overlay_cnikit")
+				handles := s.a.ns.Run("nft -a list table inet cnikit_overlay_cnikit")
 				s.a.stop()
 				s.a.start(filter.Config{})
 				s.setNodes(s.a, s.b)
-				require.Equal(t, handles, s.a.do("nft -a list table inet cnikit_overlay_cnikit"), "a restart does not write")
+				require.Equal(t, handles, s.a.ns.Run("nft -a list table inet cnikit_overlay_cnikit"), "a restart does not write")
 
 				s.a.stop()
 				s.a.start(filter.Config{Tracking: filter.TrackNever})
@@ -206,14 +193,13 @@ func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
 }
 
 func TestTheTunnelIsNotTrackedWithoutNeed(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
-	s.a.do("iptables -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; iptables -P INPUT DROP")
+	s.a.ns.Run("iptables -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; iptables -P INPUT DROP")
 	s.podsConnect("that are new")
-	s.a.do("iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE; " +
+	s.a.ns.Run("iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE; " +
 		"iptables -t nat -A OUTPUT -d 192.0.2.7 -j DNAT --to 192.0.2.8")
-	s.a.do("iptables -A INPUT -s 192.0.2.0/24 -p udp --dport 4789 -j ACCEPT")
+	s.a.ns.Run("iptables -A INPUT -s 192.0.2.0/24 -p udp --dport 4789 -j ACCEPT")
 	s.a.eventually("end of the tracking", func() bool { return s.a.backend.Tracked() == "" })
 
 	s.b.stop()
@@ -224,17 +210,15 @@ func TestTheTunnelIsNotTrackedWithoutNeed(t *testing.T) {
 
 // The node's address is on the loopback, and only a translated one passes the link.
 func TestTheTunnelFollowsSourceNAT(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{SkipSources: true})
-	s.b.do("iptables -A INPUT -s 192.0.2.1 -j DROP")
-	ip(t, s.a.ns, "address add 192.0.2.11/24 dev eth0")
-	s.a.do("iptables -t nat -A POSTROUTING -d 192.0.2.2 -j SNAT --to 192.0.2.11")
+	s.b.ns.Run("iptables -A INPUT -s 192.0.2.1 -j DROP")
+	s.a.ns.IP("address add 192.0.2.11/24 dev eth0")
+	s.a.ns.Run("iptables -t nat -A POSTROUTING -d 192.0.2.2 -j SNAT --to 192.0.2.11")
 	s.podsConnect("from the translated address")
 }
 
 func TestObstaclesNameEachPath(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	for rules, want := range map[string]string{
 		"iptables -P FORWARD DROP": "policy of chain FORWARD in the nftables table ip filter: " +
@@ -264,28 +248,41 @@ func TestObstaclesNameEachPath(t *testing.T) {
 			require.NoError(t, n.ns.Do(func() error {
 				return os.WriteFile("/proc/sys/net/bridge/bridge-nf-call-iptables", []byte("1"), 0)
 			}))
-			n.do(rules)
+			n.ns.Run(rules)
 			require.Regexp(t, want, strings.Join(n.obstacles(), "\n"))
 		})
 	}
 }
 
+func TestObstaclesHaveCodes(t *testing.T) {
+	t.Parallel()
+	n := newSite(t, filter.Config{Tracking: filter.TrackNever}).a
+	n.ns.Run("iptables-legacy -P FORWARD DROP; iptables -A INPUT -p udp -j DROP; " +
+		"iptables -t nat -A OUTPUT -d 192.0.2.2 -j DNAT --to 192.0.2.22")
+	found, err := n.backend.Obstacles("pod", "cnikit.5000")
+	require.NoError(t, err)
+	legacy := map[string]bool{}
+	for _, o := range found {
+		legacy[o.Finding.Code] = o.Legacy
+	}
+	want := map[string]bool{"firewall-drops-pods": true, "firewall-drops-tunnel": false, "tunnel-needs-nat": false}
+	require.Equal(t, want, legacy)
+}
+
 func TestObstaclesOfDirectPaths(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
-	s.a.do("iptables -A INPUT -p udp -j DROP; iptables -A FORWARD -o cnikit.5000 -j DROP")
+	s.a.ns.Run("iptables -A INPUT -p udp -j DROP; iptables -A FORWARD -o cnikit.5000 -j DROP")
 	require.Len(t, s.a.obstacles(), 2)
 	s.a.peer.Path, s.b.peer.Path = overlay.Direct, overlay.Direct
 	s.setNodes(s.a, s.b)
 	s.podsConnect("without the tunnel")
 	require.Empty(t, s.a.obstacles())
-	s.a.do("iptables -A FORWARD -i eth0 -s 10.244.0.0/16 -j DROP")
+	s.a.ns.Run("iptables -A FORWARD -i eth0 -s 10.244.0.0/16 -j DROP")
 	require.Regexp(t, "drops packets between the pods of this node and of other nodes;", s.a.obstacles()[0])
 }
 
 func TestAcceptForward(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{AcceptForward: true})
 	const ours = `-A FORWARD -s 10.244.1.0/24 -m comment --comment "cnikit_overlay_cnikit from 10.244.1.0/24" -j ACCEPT
@@ -293,31 +290,31 @@ func TestAcceptForward(t *testing.T) {
 `
 	has := func(want string) {
 		t.Helper()
-		s.a.eventually(want, func() bool { return s.a.do("iptables -S FORWARD") == want })
+		s.a.eventually(want, func() bool { return s.a.ns.Run("iptables -S FORWARD") == want })
 	}
-	s.a.do("iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")
-	run(t, s.a.ns, "table inet host { chain forward { type filter hook forward priority 10; policy drop; }; }",
+	s.a.ns.Run("iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")
+	s.a.ns.Exec("table inet host { chain forward { type filter hook forward priority 10; policy drop; }; }",
 		"nft", "-f", "-")
 	s.podsConnect("with the option")
 	s.a.settled()
 	require.Equal(t, []string{"192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "10.244.1.2", "fd00:1::2"},
 		s.sources())
 	require.Empty(t, s.a.obstacles())
-	require.Contains(t, s.a.do("ip6tables-save"),
+	require.Contains(t, s.a.ns.Run("ip6tables-save"),
 		`-A FORWARD -d fd00:1::/64 -m comment --comment "cnikit_overlay_cnikit to fd00:1::/64" -j ACCEPT`)
 
 	const theirs = "-P FORWARD DROP\n-A FORWARD -d 192.0.2.7/32 -j DROP\n"
-	s.a.do("iptables -A FORWARD -d 192.0.2.7 -j DROP")
+	s.a.ns.Run("iptables -A FORWARD -d 192.0.2.7 -j DROP")
 	has(theirs + ours)
-	run(t, s.a.ns, s.a.do("iptables-save"), "iptables-restore")
+	s.a.ns.Exec(s.a.ns.Run("iptables-save"), "iptables-restore")
 	s.a.settled()
 	has(theirs + ours)
-	run(t, s.a.ns, "*filter\n:FORWARD DROP [0:0]\n-A FORWARD -d 192.0.2.7 -j DROP\nCOMMIT", "iptables-restore")
+	s.a.ns.Exec("*filter\n:FORWARD DROP [0:0]\n-A FORWARD -d 192.0.2.7 -j DROP\nCOMMIT", "iptables-restore")
 	has(theirs + ours)
-	s.a.do("iptables -I FORWARD -i pod -j RETURN")
+	s.a.ns.Run("iptables -I FORWARD -i pod -j RETURN")
 	require.Regexp(t, "^the policy of chain FORWARD .* cluster $", strings.Join(s.a.obstacles(), "\n"),
 		"packets do not reach the rules")
-	s.a.do("iptables -D FORWARD 1")
+	s.a.ns.Run("iptables -D FORWARD 1")
 
 	s.a.stop()
 	s.a.start(filter.Config{})
@@ -333,17 +330,16 @@ func TestAcceptForward(t *testing.T) {
 }
 
 func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
-	second := newNamespace(t)
-	ip(t, s.a.ns, "link add eth1 up type veth peer name eth0 netns "+second.Path(), "address add 203.0.113.1/24 dev eth1",
+	second := rig.NewHost(t)
+	s.a.ns.IP("link add eth1 up type veth peer name eth0 netns "+second.Path(), "address add 203.0.113.1/24 dev eth1",
 		"address add 198.18.0.1/32 dev eth0", "address add 2001:db8:18::1/128 dev lo nodad",
 		"address add 192.0.2.11/24 dev eth0",
 		"route replace default via "+outside4+" src 198.18.0.1", "route replace default via "+outside6+" src 2001:db8:18::1",
 		"route add 198.51.100.16/28 via "+outside4, "route add 198.51.100.20/30 via "+outside4+" src 192.0.2.11")
-	ip(t, second, "address add 203.0.113.9/24 dev eth0", "link set eth0 up")
-	ip(t, s.outside, "address add 198.51.100.17/32 dev lo", "address add 198.51.100.21/32 dev lo",
+	second.IP("address add 203.0.113.9/24 dev eth0", "link set eth0 up")
+	s.outside.IP("address add 198.51.100.17/32 dev lo", "address add 198.51.100.21/32 dev lo",
 		"route add 198.18.0.0/24 via 192.0.2.1", "route add 2001:db8:18::1 via 2001:db8::1")
 	s.a.eventually("rules", func() bool { return strings.Count(s.a.ruleset(), " snat ") == 3 })
 	for _, addr := range []string{beyond4, beyond6, outside4, outside6, "198.51.100.17", "198.51.100.21"} {
@@ -355,21 +351,20 @@ func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {
 
 	pod, server := listen(t, s.a.pod, "", 0), listen(t, s.outside, beyond4, 0)
 	s.a.eventuallyFrom("198.18.0.1", pod, server)
-	ip(t, s.a.ns, "address add 198.18.0.2/32 dev eth0", "route replace default via "+outside4+" src 198.18.0.2",
+	s.a.ns.IP("address add 198.18.0.2/32 dev eth0", "route replace default via "+outside4+" src 198.18.0.2",
 		"address del 198.18.0.1/32 dev eth0")
 	s.a.eventuallyFrom("198.18.0.2", pod, server)
 }
 
 // A routing protocol gives each of its routes the address on the loopback as source.
 func TestManyRoutesNeedFewRules(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
 	commands := []string{"address add 198.18.0.1/32 dev lo", "route del default"}
 	for i := range 200 {
 		commands = append(commands, fmt.Sprintf("route add 198.51.100.%d via %s src 198.18.0.1", i, outside4))
 	}
-	ip(t, s.a.ns, commands...)
+	s.a.ns.IP(commands...)
 	s.a.eventually("one rule", func() bool { return strings.Count(s.a.ruleset(), " snat ") == 1 })
 	require.Equal(t, "198.18.0.1", source(t, s.a.pod, s.outside, beyond4))
 	require.Equal(t, "192.0.2.1", source(t, s.a.pod, s.outside, outside4))
@@ -377,7 +372,6 @@ func TestManyRoutesNeedFewRules(t *testing.T) {
 
 // A host saves its rules, and restores them at the next boot.
 func TestRulesReadBack(t *testing.T) {
-	testenv.NetAdmin(t)
 	t.Parallel()
 	for name, c := range map[string]filter.Config{
 		"default": {
@@ -389,9 +383,9 @@ func TestRulesReadBack(t *testing.T) {
 			t.Parallel()
 			s := newSite(t, c)
 			s.a.stop()
-			ip(t, s.a.ns, "address add 192.0.2.11/24 dev eth0", "route replace default via "+outside4+" src 192.0.2.11",
+			s.a.ns.IP("address add 192.0.2.11/24 dev eth0", "route replace default via "+outside4+" src 192.0.2.11",
 				"address add 2001:db8:18::1/128 dev lo nodad", "route add 2001:db8:1::/48 via "+outside6+" src 2001:db8:18::1")
-			s.a.do("iptables -P FORWARD " + map[bool]string{true: "DROP", false: "ACCEPT"}[c.AcceptForward])
+			s.a.ns.Run("iptables -P FORWARD " + map[bool]string{true: "DROP", false: "ACCEPT"}[c.AcceptForward])
 			s.a.start(c)
 			other := &node{peer: newPeer(20)}
 			other.peer.Tunnel.Port, other.peer.PodCIDRs[0] = 8472, netip.MustParsePrefix("10.244.20.0/23")
@@ -404,11 +398,11 @@ func TestRulesReadBack(t *testing.T) {
 
 			stateless := func() []string {
 				// Linux 5.10 repeats the timeout of the set in an element that a packet has added.
-				return slices.Sorted(strings.Lines(strings.ReplaceAll(s.a.do("nft --stateless list ruleset"),
+				return slices.Sorted(strings.Lines(strings.ReplaceAll(s.a.ns.Run("nft --stateless list ruleset"),
 					" timeout 1m }", " }")))
 			}
 			before := stateless()
-			run(t, s.a.ns, "flush ruleset\n"+s.a.ruleset(), "nft", "-f", "-")
+			s.a.ns.Exec("flush ruleset\n"+s.a.ruleset(), "nft", "-f", "-")
 			require.Equal(t, before, stateless())
 			require.Equal(t, want, s.sources())
 			if !c.SkipSources {

@@ -74,10 +74,10 @@ func blockedBy(b firewall.Block, code, packets, fix, option string) Obstacle {
 
 // inspector has the last result of [Backend.Obstacles].
 type inspector struct {
-	mu      sync.Mutex
-	inquiry firewall.Inquiry
-	due     time.Time
-	found   []Obstacle
+	mu    sync.Mutex
+	cache firewall.Cache
+	due   time.Time
+	found []Obstacle
 }
 
 // Obstacles evaluates the rules of nftables, iptables-nft and iptables-legacy for packets of the tunnel,
@@ -110,32 +110,32 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 		for _, cidr := range n.self.PodCIDRs {
 			all.addFamily(cidr)
 		}
-		found, err := f.obstacles(&i.inquiry, &all)
+		found, err := f.obstacles(&i.cache, &all)
 		if err == nil {
 			i.found = found
 		}
 		return err
 	})
-	i.due = time.Now().Add(i.inquiry.Rest)
+	i.due = time.Now().Add(i.cache.Rest)
 	if errors.Is(err, errors.ErrUnsupported) {
 		err = nil
 	}
 	return slices.Clone(i.found), err
 }
 
-func (f *Backend) obstacles(q *firewall.Inquiry, all *paths) ([]Obstacle, error) {
+func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, error) {
 	pods := len(all.packets)
 	if len(all.tunneled) > 0 && f.encapsulates() {
 		in, out := f.tunnelPackets(all.nodes, all.routes)
 		all.packets = append(all.packets, in, untracked(in), out, untracked(out))
 	}
 	pending := f.admissionPending()
-	fates, err := f.firewall.Judge(q, all.packets)
+	results, err := f.firewall.Evaluate(cache, all.packets)
 	if err != nil {
 		return nil, err
 	}
-	found := f.podObstacles(all, fates[:pods], pending || f.admissionPending())
-	if tunnel := fates[pods:]; len(tunnel) > 0 {
+	found := f.podObstacles(all, results[:pods], pending || f.admissionPending())
+	if tunnel := results[pods:]; len(tunnel) > 0 {
 		found = slices.Concat(found, f.tunnelObstacles("from", tunnel[0], tunnel[1]),
 			f.tunnelObstacles("to", tunnel[2], tunnel[3]))
 		chain, reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out)
@@ -152,7 +152,7 @@ func (f *Backend) obstacles(q *firewall.Inquiry, all *paths) ([]Obstacle, error)
 }
 
 // tunnelObstacles returns the chains that drop the packets from or to the peers.
-func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.Fate) (found []Obstacle) {
+func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.Result) (found []Obstacle) {
 	blocks := tracked.Blocks
 	if f.tracking == TrackNever || f.tracking == TrackWhenNeeded && !tracked.Safer(untracked) {
 		blocks = untracked.Blocks
@@ -171,17 +171,17 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.
 
 // podObstacles returns one obstacle for each chain, with all paths that it cuts. While the rules of AcceptForward are
 // pending, it omits the chains that are about to get them.
-func (f *Backend) podObstacles(all *paths, fates []firewall.Fate, pending bool) (found []Obstacle) {
+func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bool) (found []Obstacle) {
 	type cause struct {
 		firewall.Block
 		forwarded bool
 	}
 	var causes []cause
 	cut := map[cause][]string{}
-	for i, fate := range fates {
-		for _, b := range fate.Blocks {
+	for i, result := range results {
+		for _, b := range result.Blocks {
 			b.Peer = netip.Addr{}
-			c := cause{b, all.packets[i].Way == firewall.Forwarded}
+			c := cause{b, all.packets[i].Path == firewall.Forwarded}
 			if cut[c] == nil {
 				causes = append(causes, c)
 			}
@@ -258,7 +258,7 @@ func (p *paths) addFamily(own netip.Prefix) {
 		}
 	}
 	p.add("from this node to its pods",
-		firewall.Packet{Way: firewall.Leaving, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
+		firewall.Packet{Path: firewall.Output, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
 }
 
 // addPeers adds the packets from and to peers behind one interface.
@@ -288,13 +288,13 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 	for _, source := range []netip.Addr{p.routes.to(pods[0]).source, p.self.Address(pod)} {
 		if source.IsValid() {
 			p.add("from this node to the pods of other nodes",
-				firewall.Packet{Way: firewall.Leaving, Out: link, Src: source, Peers: pods})
+				firewall.Packet{Path: firewall.Output, Out: link, Src: source, Peers: pods})
 		}
 	}
 }
 
 // outside returns an address outside of the cluster in the family of a pod, and the interface to it:
-// an address of the internet, or without a route to that a neighbour of the node.
+// an address of the internet, or without a route to that a neighbor of the node.
 func (p *paths) outside(pod netip.Addr) (netip.Addr, string) {
 	for _, addr := range []netip.Addr{internet(pod.Is4()), p.self.Address(pod).Next(), p.self.Address(pod).Prev()} {
 		if !addr.IsValid() {

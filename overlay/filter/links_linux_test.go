@@ -13,8 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
@@ -48,25 +47,25 @@ func newLooseSite(t *testing.T, c filter.Config, addrs [3]string) *site {
 
 // plug returns a namespace behind a new link of the node. The link gets its settings before it is set up. The node
 // is the gateway of the namespace, but does not have a route to it.
-func (n *node) plug(name string, settings ...string) *cnitest.Namespace {
+func (n *node) plug(name string, settings ...string) *rig.Host {
 	n.t.Helper()
-	ns := newNamespace(n.t)
+	ns := rig.NewHost(n.t)
 	const mac = "02:00:00:00:00:07"
-	ip(n.t, n.ns, fmt.Sprintf("link add %s address %s type veth peer name eth0 netns %s", name, mac, ns.Path()))
-	ip(n.t, n.ns, append(settings, "link set "+name+" up")...)
-	ip(n.t, ns, "link set lo up", "link set eth0 up",
-		"neighbour add 169.254.1.1 dev eth0 lladdr "+mac, "route add default via 169.254.1.1 dev eth0 onlink",
-		"neighbour add fe80::1 dev eth0 lladdr "+mac, "route add default via fe80::1 dev eth0")
+	n.ns.IP(fmt.Sprintf("link add %s address %s type veth peer name eth0 netns %s", name, mac, ns.Path()))
+	n.ns.IP(append(settings, "link set "+name+" up")...)
+	ns.IP("link set lo up", "link set eth0 up",
+		"neighbor add 169.254.1.1 dev eth0 lladdr "+mac, "route add default via 169.254.1.1 dev eth0 onlink",
+		"neighbor add fe80::1 dev eth0 lladdr "+mac, "route add default via fe80::1 dev eth0")
 	return ns
 }
 
 // sendAs sends a packet of the tunnel with any source, and returns the socket of the pod for its content.
-func sendAs(source string, from *cnitest.Namespace, to *node, at string) *net.UDPConn {
+func sendAs(source string, from *rig.Host, to *node, at string) *net.UDPConn {
 	t := to.t
 	t.Helper()
-	ip(t, from, "address replace "+source+" dev lo nodad")
+	from.IP("address replace " + source + " dev lo nodad")
 	to.eventually("local route", func() bool { // the kernel adds it later for IPv6
-		return strings.Contains(run(t, from, "", "ip", "route", "get", source), "local")
+		return strings.Contains(from.Exec("", "ip", "route", "get", source), "local")
 	})
 	conn, there := listen(t, from, source, 0), listen(t, to.pod, to.addr(0), 0)
 	packet := frame(to, 5000, there.LocalAddr().(*net.UDPAddr).Port, "sent")
@@ -96,7 +95,7 @@ func receives(t *testing.T, there *net.UDPConn, what string) {
 
 // uplinks returns the names in the set of the kernel.
 func (n *node) uplinks() (names []string) {
-	listed := n.do("nft list set " + ownTable + " uplinks")
+	listed := n.ns.Run("nft list set " + ownTable + " uplinks")
 	for _, match := range regexp.MustCompile(`"(.+?)"`).FindAllStringSubmatch(listed, -1) {
 		names = append(names, match[1])
 	}
@@ -104,25 +103,24 @@ func (n *node) uplinks() (names []string) {
 }
 
 func TestPodsOfAnyPluginCannotForgeTheAddressOfANode(t *testing.T) {
-	testenv.NetAdmin(t)
 	for family, addrs := range underlays() {
 		t.Run(family, func(t *testing.T) {
 			s := newLooseSite(t, filter.Config{}, addrs)
-			routed := func(name string) *cnitest.Namespace {
+			routed := func(name string) *rig.Host {
 				return s.a.plug(name, "link set "+name+" alias any:cnikit:"+name+":eth0")
 			}
-			bridged := func(name string) *cnitest.Namespace {
+			bridged := func(name string) *rig.Host {
 				bridge := "br-" + name
 				return s.a.plug(name, "link add "+bridge+" up address 02:00:00:00:00:07 type bridge",
 					"link set "+name+" alias any:cnikit:"+name+":eth0", "link set "+name+" master "+bridge)
 			}
-			pods := map[string]*cnitest.Namespace{"routed": routed("known1"), "bridged": bridged("known2")}
+			pods := map[string]*rig.Host{"routed": routed("known1"), "bridged": bridged("known2")}
 			pods["unmarked, with a gateway"] = s.a.pod
-			ip(t, s.a.pod, "address add fe80::2/64 dev eth0 nodad") // the source of its neighbour solicitations
+			s.a.pod.IP("address add fe80::2/64 dev eth0 nodad") // the source of its neighbor solicitations
 			s.a.settled()
 			s.a.stop()
 			pods["routed, without the agent"], pods["bridged, without the agent"] = routed("new1"), bridged("new2")
-			s.a.eventually("bridges", func() bool { return !strings.Contains(s.a.do("ip link"), "NO-CARRIER") })
+			s.a.eventually("bridges", func() bool { return !strings.Contains(s.a.ns.Run("ip link"), "NO-CARRIER") })
 			for name, pod := range pods {
 				s.a.dropsAsOfPod(name+" to its node", func() { sendAs(addrs[2], pod, s.a, addrs[0]) })
 				s.a.dropsAsOfPod(name+" to another node", func() { sendAs(addrs[2], pod, s.b, addrs[1]) })
@@ -133,7 +131,6 @@ func TestPodsOfAnyPluginCannotForgeTheAddressOfANode(t *testing.T) {
 
 // The pod's node takes the packet for one to a pod, and the other node receives it on its uplink.
 func TestPodsDoNotReachTheTunnelAtAGatewayOnADirectPath(t *testing.T) {
-	testenv.NetAdmin(t)
 	addrs := underlays()["IPv4"]
 	s := newLooseSite(t, filter.Config{}, addrs)
 	s.a.peer.Path, s.b.peer.Path = overlay.Direct, overlay.Direct
@@ -143,12 +140,11 @@ func TestPodsDoNotReachTheTunnelAtAGatewayOnADirectPath(t *testing.T) {
 
 // Node 3 is behind another veth of node 1, which does not have an address. Node 1 forwards its packets to node 2.
 func TestPacketsOfNodesPassOnAnyUplink(t *testing.T) {
-	testenv.NetAdmin(t)
 	for family, addrs := range underlays() {
 		t.Run(family, func(t *testing.T) {
 			s := newLooseSite(t, filter.Config{}, addrs)
-			passes := func(third *cnitest.Namespace, what string) {
-				s.a.eventually("link", func() bool { return !strings.Contains(s.a.do("ip link"), "NO-CARRIER") })
+			passes := func(third *rig.Host, what string) {
+				s.a.eventually("link", func() bool { return !strings.Contains(s.a.ns.Run("ip link"), "NO-CARRIER") })
 				receives(t, sendAs(addrs[2], third, s.a, addrs[0]), what+", to the node")
 				receives(t, sendAs(addrs[2], third, s.b, addrs[1]), what+", through the node")
 			}
@@ -158,16 +154,15 @@ func TestPacketsOfNodesPassOnAnyUplink(t *testing.T) {
 			passes(asymmetric, "the route back leads through another link")
 
 			late := s.a.plug("third")
-			ip(t, s.a.ns, "route add "+addrs[2]+" dev third")
+			s.a.ns.IP("route add " + addrs[2] + " dev third")
 			passes(late, "the link is newer than the agent")
 		})
 	}
 }
 
 func TestUplinksFollowTheHostWithoutNewRules(t *testing.T) {
-	testenv.NetAdmin(t)
 	n := newSite(t, filter.Config{Inside: []string{"named"}}).a
-	handles := func() string { return n.do("nft -a list chain " + ownTable + " tunnel_input") }
+	handles := func() string { return n.ns.Run("nft -a list chain " + ownTable + " tunnel_input") }
 	expect := func(want string) {
 		n.eventually("uplinks "+want, func() bool {
 			names := n.uplinks()
@@ -181,25 +176,24 @@ func TestUplinksFollowTheHostWithoutNewRules(t *testing.T) {
 	n.plug("foreign", "link set foreign alias any:other:c:eth0")
 	n.plug("gateway", "address add 10.244.1.1/32 dev gateway")
 	n.plug("port", "link add switch up type bridge", "link set port master switch")
-	ip(t, n.ns, "link add empty up type bridge", "link add off type veth peer name numbered",
+	n.ns.IP("link add empty up type bridge", "link add off type veth peer name numbered",
 		"address add 203.0.113.1/24 dev numbered", "link add limit up type ifb")
 	expect("eth0 foreign lo numbered switch")
-	ip(t, n.ns, "link set marked master switch", "link del foreign")
+	n.ns.IP("link set marked master switch", "link del foreign")
 	expect("eth0 lo numbered")
-	n.do("nft flush set " + ownTable + " uplinks; nft add element " + ownTable + " uplinks { gateway }")
+	n.ns.Run("nft flush set " + ownTable + " uplinks; nft add element " + ownTable + " uplinks { gateway }")
 	expect("eth0 lo numbered")
 	require.Equal(t, before, handles())
 }
 
 // The released table has the same chains, but neither the sets of uplinks nor their rules, nor the early accepts.
 func TestAReleasedTableIsTakenOver(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	want := s.b.ruleset()
 	s.b.stop()
 	newer := regexp.MustCompile(`(?s:\tset \w*uplinks \{.*?\n\t\}\n)|.*(uplinks|gateway|other ports|from eth0).*\n`)
 	released := newer.ReplaceAllString(want, "")
-	run(t, s.b.ns, "flush ruleset\n"+released, "nft", "-f", "-")
+	s.b.ns.Exec("flush ruleset\n"+released, "nft", "-f", "-")
 	s.b.start(filter.Config{})
 	s.setNodes(s.a, s.b)
 	require.ElementsMatch(t, strings.Split(want, "\n"), strings.Split(s.b.ruleset(), "\n"))

@@ -9,8 +9,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// A udpTunnel is the UDP port and the VNI of a VXLAN network. With VNI 0 it has every datagram to the port. The zero value
-// means that the overlay does not have a tunnel.
+// A udpTunnel is the UDP port and the VNI of a VXLAN network. With VNI 0 it has every datagram to the port. The zero
+// value means that the overlay does not have a tunnel.
 type udpTunnel struct{ Port, VNI int }
 
 // tableConfig configures the rules of a node in an overlay.

@@ -32,7 +32,7 @@ func TestTableFindsItsRules(t *testing.T) {
 		c.sources = append(c.sources,
 			sourceRoute{Link: fmt.Sprint("eth", i), To: c.sources[2].To, Source: c.sources[2].Source})
 	}
-	conn, err := nft.Open(rig.NewNamespace(t).NS, familyInet, c.name())
+	conn, err := nft.Open(rig.NewHost(t).NS, familyInet, c.name())
 	require.NoError(t, err)
 	defer conn.Close()
 	table := newTable(conn, c)

@@ -81,7 +81,7 @@ func (c Config) agrees(d overlay.Description) error {
 	return errors.Join(differs("port", c.Port, p.Port), differs("vni", c.VNI, p.VNI))
 }
 
-// guess returns the packets of a backend without a description. On a doubt it selects the whole port, which also
+// guess returns the packets of a backend without a description. If in doubt, it selects the whole port, which also
 // protects VXLAN.
 func guess(b overlay.Backend, c Config) overlay.Packets {
 	vxlan := overlay.Packets{Port: cmp.Or(c.Port, defaultPort), VNI: cmp.Or(c.VNI, defaultVNI)}

@@ -5,7 +5,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
@@ -16,17 +15,16 @@ func newSiteOf(t *testing.T, b overlay.Backend, c filter.Config) *site {
 	s := newSite(t, filter.Config{}) // which turns forwarding on
 	for _, n := range []*node{s.a, s.b} {
 		n.stop()
-		n.do("ip link del cnikit.5000")
+		n.ns.Run("ip link del cnikit.5000")
 		n.run(b, c)
 	}
-	s.a.do("ip route add 10.244.2.0/24 via 192.0.2.2; ip route add fd00:2::/64 via 2001:db8::2")
-	s.b.do("ip route add 10.244.1.0/24 via 192.0.2.1; ip route add fd00:1::/64 via 2001:db8::1")
+	s.a.ns.Run("ip route add 10.244.2.0/24 via 192.0.2.2; ip route add fd00:2::/64 via 2001:db8::2")
+	s.b.ns.Run("ip route add 10.244.1.0/24 via 192.0.2.1; ip route add fd00:1::/64 via 2001:db8::1")
 	s.setNodes(s.a, s.b)
 	return s
 }
 
 func TestEveryDatagramToThePortOfAnotherTunnelIsChecked(t *testing.T) {
-	testenv.NetAdmin(t)
 	const port = 8285
 	for name, test := range map[string]struct {
 		backend overlay.Backend
@@ -40,7 +38,7 @@ func TestEveryDatagramToThePortOfAnotherTunnelIsChecked(t *testing.T) {
 			tunnel := listen(t, s.b.ns, "", port)
 			send(t, s.outside, "192.0.2.2", port, x)
 			send(t, s.outside, "2001:db8::2", port, x)
-			s.b.eventually("drops of the stranger", func() bool {
+			s.b.eventually("drops of the unknown source", func() bool {
 				d, err := s.b.backend.Drops()
 				return err == nil && d.OfUnknownSources == 2
 			})
@@ -53,7 +51,7 @@ func TestEveryDatagramToThePortOfAnotherTunnelIsChecked(t *testing.T) {
 
 			require.Empty(t, s.b.obstacles())
 			firewall := "table inet host { chain in { type filter hook input priority 0; udp dport 8285 drop; }; }"
-			run(t, s.b.ns, firewall, "nft", "-f", "-")
+			s.b.ns.Exec(firewall, "nft", "-f", "-")
 			s.b.eventually("obstacle", func() bool { return len(s.b.obstacles()) == 1 })
 			require.Contains(t, s.b.obstacles()[0], "accept UDP port 8285 from")
 		})
@@ -61,7 +59,6 @@ func TestEveryDatagramToThePortOfAnotherTunnelIsChecked(t *testing.T) {
 }
 
 func TestThePortOfAPeerIsClosedOnlyTowardsNodes(t *testing.T) {
-	testenv.NetAdmin(t)
 	s, x := newSiteOf(t, describe(28, 8285, 0), filter.Config{}), []byte("x")
 	s.b.peer.Tunnel = overlay.Parameters{Port: 53, VNI: 7}
 	s.setNodes(s.a, s.b)
@@ -74,7 +71,6 @@ func TestThePortOfAPeerIsClosedOnlyTowardsNodes(t *testing.T) {
 }
 
 func TestABackendWithoutATunnelOnlyMasquerades(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSiteOf(t, describe(0, 0, 0), filter.Config{Tracking: filter.TrackAlways})
 	s.b.peer.Tunnel.Port = 8472
 	s.setNodes(s.a, s.b)
@@ -83,7 +79,7 @@ func TestABackendWithoutATunnelOnlyMasquerades(t *testing.T) {
 	require.NotContains(t, s.a.ruleset(), "udp")
 	require.Empty(t, s.a.backend.Tracked())
 
-	run(t, s.a.ns, `table inet host {
+	s.a.ns.Exec(`table inet host {
 		chain in { type filter hook input priority 0; meta l4proto udp drop; }
 		chain through { type filter hook forward priority 0; iifname "eth0" ip saddr 10.244.2.0/24 drop; }
 	}`, "nft", "-f", "-")
@@ -94,10 +90,10 @@ func TestABackendWithoutATunnelOnlyMasquerades(t *testing.T) {
 }
 
 func TestAGuessOfVXLANIsComparedWithTheKernel(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSiteOf(t, plain{"own", 50}, filter.Config{})
-	warnings := s.a.backend.Describe().Warnings
-	require.Len(t, warnings(), 1)
-	s.a.do("ip link add own type vxlan id 5000 dstport 4789")
-	require.Empty(t, warnings())
+	d := s.a.backend.Describe()
+	require.Len(t, d.Warnings(), 1)
+	require.Equal(t, "unprotected-tunnel", d.Findings()[0].Code)
+	s.a.ns.Run("ip link add own type vxlan id 5000 dstport 4789")
+	require.Empty(t, d.Findings())
 }

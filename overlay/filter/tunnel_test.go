@@ -88,6 +88,13 @@ func TestNewProtectsOrRefusesABackend(t *testing.T) {
 	}
 }
 
+func TestTheRefusalOfAnOpenTunnelIsAFinding(t *testing.T) {
+	_, err := filter.New(describe(20, 0, 0), filter.Config{})
+	var refusal reconcile.Finding
+	require.ErrorAs(t, err, &refusal)
+	require.Equal(t, "unprotected-tunnel", refusal.Code)
+}
+
 type comparing struct{ described }
 
 func (comparing) Contradicted(context.Context, overlay.Topology) ([]string, error) {
@@ -99,6 +106,7 @@ func TestTheWrappedBackendKeepsItsAbilities(t *testing.T) {
 	inner := comparing{describe(60, 51820, 0)}
 	inner.description.Device, inner.description.MTU = "wg0", func() int { return 1420 }
 	inner.description.Essential, inner.description.Local = []reconcile.Target{own}, []reconcile.Target{own}
+	inner.description.Findings = func() reconcile.Findings { return reconcile.Findings{{Code: "own"}} }
 	f, err := filter.New(inner, filter.Config{})
 	require.NoError(t, err)
 
@@ -106,6 +114,7 @@ func TestTheWrappedBackendKeepsItsAbilities(t *testing.T) {
 	require.True(t, ok)
 	require.Equal(t, "wg0", d.Device)
 	require.Equal(t, 1420, d.MTU())
+	require.Equal(t, reconcile.Findings{{Code: "own"}}, d.Findings())
 	require.Equal(t, []reconcile.Target{own}, d.Essential)
 	require.ElementsMatch(t, append(f.Targets(), own), d.Local)
 	names, err := f.Contradicted(t.Context(), overlay.Topology{})

@@ -12,7 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/vxlan"
@@ -20,7 +20,6 @@ import (
 )
 
 func TestAdvertisedTunnelsAreProtected(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{Inside: []string{"pod", "cnikit.5000"}, Linger: 10 * time.Millisecond})
 	before, nodes := s.b.ruleset(), []*node{s.a, s.b}
 	s.b.peer.Tunnel.Port = 8472
@@ -47,7 +46,6 @@ func TestAdvertisedTunnelsAreProtected(t *testing.T) {
 }
 
 func TestOnlyNodesReachTheTunnelOverIPv6(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	s.a.peer.Underlay, s.b.peer.Underlay = netip.MustParseAddr("2001:db8::1"), netip.MustParseAddr("2001:db8::2")
 	s.setNodes(s.a, s.b)
@@ -59,9 +57,8 @@ func TestOnlyNodesReachTheTunnelOverIPv6(t *testing.T) {
 
 // The Node of an agent is deleted. Its tunnel still follows the peers, so its rules must follow them, too.
 func TestPeersChangeWithoutTheOwnNode(t *testing.T) {
-	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
-	ip(t, s.b.ns, "address add 192.0.2.3/24 dev eth0")
+	s.b.ns.IP("address add 192.0.2.3/24 dev eth0")
 	s.b.peer.Underlay = netip.MustParseAddr("192.0.2.3")
 	require.NoError(t, s.b.backend.SetTopology(overlay.Topology{Self: &s.b.peer, Peers: []overlay.Peer{s.a.peer}}))
 	require.NoError(t, s.a.backend.SetTopology(overlay.Topology{Peers: []overlay.Peer{s.b.peer}}))
@@ -74,7 +71,6 @@ func TestPeersChangeWithoutTheOwnNode(t *testing.T) {
 
 // The ends of a range are elements of their own, which the ranges of a split or merged Pod CIDR share.
 func TestRangesAreSplitAndMerged(t *testing.T) {
-	testenv.NetAdmin(t)
 	s, p := newSite(t, filter.Config{}), newPeer(7)
 	var last []overlay.Peer
 	for _, cidrs := range []string{
@@ -90,7 +86,7 @@ func TestRangesAreSplitAndMerged(t *testing.T) {
 		require.Contains(t, s.a.ruleset(), "{ "+cidrs+" }")
 	}
 	saved := s.a.ruleset()
-	run(t, newNamespace(t), saved, "nft", "-f", "-") // an operator can restore a saved rule set
+	rig.NewHost(t).Exec(saved, "nft", "-f", "-") // an operator can restore a saved rule set
 }
 
 func TestChangesNeedAnIncrementalBackend(t *testing.T) {
@@ -107,14 +103,13 @@ func TestChangesNeedAnIncrementalBackend(t *testing.T) {
 }
 
 func TestEditedRulesAreRepaired(t *testing.T) {
-	testenv.NetAdmin(t)
 	const chain = " inet cnikit_overlay_cnikit postrouting "
 	s := newSite(t, filter.Config{})
 	want := s.a.ruleset()
 	for _, edit := range []string{"accept", "meta nfproto ipv4 ip saddr @pods4 masquerade random"} {
-		handle := regexp.MustCompile(`"masquerade the rest" # handle (\d+)`).FindStringSubmatch(run(t, s.a.ns, "",
+		handle := regexp.MustCompile(`"masquerade the rest" # handle (\d+)`).FindStringSubmatch(s.a.ns.Exec("",
 			"nft", "-a", "list chain"+chain))
-		run(t, s.a.ns, "", "nft", "replace rule"+chain+"handle "+handle[1]+" "+edit+` comment "masquerade the rest"`)
+		s.a.ns.Exec("", "nft", "replace rule"+chain+"handle "+handle[1]+" "+edit+` comment "masquerade the rest"`)
 		s.a.eventually("repair of "+edit, func() bool { return s.a.ruleset() == want })
 		s.a.settled()
 	}
@@ -122,14 +117,14 @@ func TestEditedRulesAreRepaired(t *testing.T) {
 		"add table inet cnikit_overlay_cnikit { flags dormant; }",
 		"add chain inet cnikit_overlay_cnikit forward { policy drop; }",
 	} {
-		run(t, s.a.ns, "", "nft", edit)
+		s.a.ns.Exec("", "nft", edit)
 		s.a.eventually("repair of "+edit, func() bool { return s.a.ruleset() == want })
 		s.a.settled()
 	}
 
 	s.a.stop() // the kernel refuses these two changes in one transaction, and their repair, too
-	run(t, s.a.ns, "", "nft", "flush chain"+chain+"; delete chain"+chain)
-	run(t, s.a.ns, "", "nft", "add table inet cnikit_overlay_cnikit { flags dormant; }")
+	s.a.ns.Exec("", "nft", "flush chain"+chain+"; delete chain"+chain)
+	s.a.ns.Exec("", "nft", "add table inet cnikit_overlay_cnikit { flags dormant; }")
 	s.a.start(filter.Config{})
 	s.setNodes(s.a, s.b)
 	objects := func(ruleset string) []string { return strings.Split(strings.TrimSuffix(ruleset, "\n}\n"), "\n\n") }
@@ -139,7 +134,6 @@ func TestEditedRulesAreRepaired(t *testing.T) {
 // A flush may come between the observations of addresses and rules. Rules with empty sets would drop all packets
 // of the tunnel.
 func TestRulesDoNotReturnBeforeTheirAddresses(t *testing.T) {
-	testenv.NetAdmin(t)
 	n := newSite(t, filter.Config{}).a
 	want := n.ruleset()
 	n.stop()
@@ -154,7 +148,7 @@ func TestRulesDoNotReturnBeforeTheirAddresses(t *testing.T) {
 		})
 	})
 
-	run(t, n.ns, "", "nft", "flush ruleset")
+	n.ns.Exec("", "nft", "flush ruleset")
 	n.engine.Trigger(n.backend.Targets()[1])
 	n.eventually("attempt", func() bool { return n.ruleset() != "" || n.engine.Status().Ready(0) != nil })
 	require.Empty(t, n.ruleset())

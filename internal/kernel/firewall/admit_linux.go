@@ -17,22 +17,22 @@ import (
 )
 
 // Admits reports whether [Firewall.Admit] would leave the rules as they are.
-func (f *Firewall) Admits(q *Inquiry, owner string, prefixes []netip.Prefix) (bool, error) {
-	s, err := newSurvey()
+func (f *Firewall) Admits(cache *Cache, owner string, prefixes []netip.Prefix) (bool, error) {
+	s, err := newReader()
 	if err != nil {
 		return false, fmt.Errorf("read firewall: %w", err)
 	}
 	defer s.close()
-	defer func() { q.Rest = time.Duration(s.work) * restPerObject }()
-	if q.holdsAt(s.generation) && slices.Equal(q.prefixes, prefixes) {
-		return q.admitted, nil
+	defer func() { cache.Rest = time.Duration(s.work) * restPerObject }()
+	if cache.holdsAt(s.generation) && slices.Equal(cache.prefixes, prefixes) {
+		return cache.admitted, nil
 	}
 	changes, err := f.admissions(s, owner, prefixes)
 	if err != nil {
 		return false, fmt.Errorf("read firewall: %w", err)
 	}
-	q.generation, q.expires, q.prefixes, q.admitted = s.generation, s.expires, prefixes, len(changes) == 0
-	return q.admitted, nil
+	cache.generation, cache.expires, cache.prefixes, cache.admitted = s.generation, s.expires, prefixes, len(changes) == 0
+	return cache.admitted, nil
 }
 
 // Admit keeps rules that accept packets from and to the prefixes in each chain of nftables at the forward
@@ -40,7 +40,7 @@ func (f *Firewall) Admits(q *Inquiry, owner string, prefixes []netip.Prefix) (bo
 // Their comments begin with owner, which has at most 70 bytes; other rules of the owner are removed.
 // iptables-nft can list, save and restore the rules.
 func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
-	s, err := newSurvey()
+	s, err := newReader()
 	if err != nil {
 		return fmt.Errorf("read firewall: %w", err)
 	}
@@ -58,7 +58,7 @@ func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
 }
 
 // admissions returns a transaction for each chain that needs one.
-func (f *Firewall) admissions(s *survey,
+func (f *Firewall) admissions(s *reader,
 	owner string, prefixes []netip.Prefix,
 ) (changes map[chainName]*nft.Batch, err error) {
 	hooked, err := f.list(s)
@@ -91,7 +91,7 @@ func (f *Firewall) admissions(s *survey,
 
 // amend returns the transaction that replaces the rules of the owner in a chain, or nil if they are as wanted. Only
 // their comments count: iptables-restore writes the expressions in its own way.
-func (s *survey) amend(c chainName, owner string, want []nft.Rule) (*nft.Batch, error) {
+func (s *reader) amend(c chainName, owner string, want []nft.Rule) (*nft.Batch, error) {
 	b := s.conn.Beside(c.family, c.table).Batch()
 	var have []string
 	misplaced := false

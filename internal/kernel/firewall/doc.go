@@ -1,6 +1,6 @@
 // Package firewall predicts the effect of the host's firewall on packets: it interprets the rules of other programs, in
 // nftables, iptables-nft and iptables-legacy.
 //
-// [Drops] finds the rule that drops one forwarded packet. [Firewall.Judge] evaluates many packets repeatedly, at a cost
-// that is limited on hosts with large rulesets. [Firewall.Admit] adds rules that replace a policy drop.
+// [Drops] finds the rule that drops one forwarded packet. [Firewall.Evaluate] handles many packets repeatedly, at a
+// cost that is limited on hosts with large rulesets. [Firewall.Admit] adds rules that replace a policy drop.
 package firewall

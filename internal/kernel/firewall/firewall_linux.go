@@ -23,9 +23,9 @@ import (
 func Drops(ns *netns.NS, p Packet) (by string, err error) {
 	p.SrcPort, p.DstPort = 40000, 40001
 	err = ns.Do(func() error {
-		fates, err := new(Firewall).Judge(new(Inquiry), []Packet{p})
-		if err == nil && len(fates[0].Blocks) > 0 {
-			by = fates[0].Blocks[0].By
+		results, err := new(Firewall).Evaluate(new(Cache), []Packet{p})
+		if err == nil && len(results[0].Blocks) > 0 {
+			by = results[0].Blocks[0].By
 		}
 		return err
 	})
@@ -55,13 +55,13 @@ func (c chainName) String() string {
 // A listing describes the last dump of all chains.
 type listing struct {
 	generation uint32
-	tables     string    // see [survey.tables]
+	tables     string    // see [reader.tables]
 	stale      time.Time // from then on, any change causes a new dump
 	early      int       // dumps in a row that came before their predecessor was stale
 }
 
-// A survey is one visit of the kernel.
-type survey struct {
+// A reader has the sockets for one reading of the ruleset.
+type reader struct {
 	conn, lookups *nft.Conn // look-ups happen during a dump
 	generation    uint32
 	work          int // objects that were read
@@ -69,8 +69,8 @@ type survey struct {
 	expires time.Time
 }
 
-func newSurvey() (s *survey, err error) {
-	s = &survey{}
+func newReader() (s *reader, err error) {
+	s = &reader{}
 	if s.conn, err = nft.Open(nil, unix.NFPROTO_UNSPEC, ""); err != nil {
 		return nil, err
 	}
@@ -81,26 +81,26 @@ func newSurvey() (s *survey, err error) {
 	return s, nil
 }
 
-func (s *survey) close() {
+func (s *reader) close() {
 	s.conn.Close()
 	if s.lookups != nil {
 		s.lookups.Close()
 	}
 }
 
-// Judge returns the fates of packets. A rule that cannot be decoded is assumed to let a packet pass if it could. The
-// rules of nftables are not read again while they and the packets are the same as in the last call with this inquiry.
-func (f *Firewall) Judge(q *Inquiry, packets []Packet) ([]Fate, error) {
-	fates, err := f.judge(q, packets)
+// Evaluate returns a result for each packet. A rule that cannot be decoded is assumed to let a packet pass if it could.
+// The rules of nftables are not read again while they and the packets are the same as in the last call with this cache.
+func (f *Firewall) Evaluate(cache *Cache, packets []Packet) ([]Result, error) {
+	results, err := f.evaluate(cache, packets)
 	if err != nil {
 		return nil, fmt.Errorf("read firewall: %w", err)
 	}
-	return fates, nil
+	return results, nil
 }
 
-func (f *Firewall) judge(q *Inquiry, packets []Packet) ([]Fate, error) {
+func (f *Firewall) evaluate(cache *Cache, packets []Packet) ([]Result, error) {
 	work := 0
-	defer func() { q.Rest = time.Duration(work) * restPerObject }()
+	defer func() { cache.Rest = time.Duration(work) * restPerObject }()
 	bases, err := legacyBases(&work)
 	if err != nil && !errors.Is(err, unix.EPERM) { // nftables does not need CAP_NET_RAW
 		return nil, err
@@ -109,7 +109,7 @@ func (f *Firewall) judge(q *Inquiry, packets []Packet) ([]Fate, error) {
 	if err != nil {
 		return nil, err
 	}
-	s, err := newSurvey()
+	s, err := newReader()
 	if errors.Is(err, errors.ErrUnsupported) {
 		return older, nil
 	}
@@ -117,24 +117,25 @@ func (f *Firewall) judge(q *Inquiry, packets []Packet) ([]Fate, error) {
 		return nil, err
 	}
 	defer s.close()
-	if !q.holdsAt(s.generation) || !reflect.DeepEqual(q.packets, packets) {
+	if !cache.holdsAt(s.generation) || !reflect.DeepEqual(cache.packets, packets) {
 		bases, err := f.bases(s)
 		if err != nil {
 			return nil, err
 		}
-		fates, err := try(bases, packets, &s.work)
-		if work += s.work; err != nil {
+		results, err := try(bases, packets, &s.work)
+		work += s.work
+		if err != nil {
 			return nil, err
 		}
-		q.generation, q.expires, q.packets, q.fates = s.generation, s.expires, packets, fates
+		cache.generation, cache.expires, cache.packets, cache.results = s.generation, s.expires, packets, results
 	}
-	for i, fate := range q.fates {
-		older[i].add(fate)
+	for i, result := range cache.results {
+		older[i].add(result)
 	}
 	return older, nil
 }
 
-func (f *Fate) add(o Fate) {
+func (f *Result) add(o Result) {
 	f.Blocks = slices.Concat(o.Blocks, f.Blocks)
 	f.DNAT, f.SNAT = cmp.Or(o.DNAT, f.DNAT), cmp.Or(o.SNAT, f.SNAT)
 	for i, risk := range o.risks {
@@ -142,7 +143,7 @@ func (f *Fate) add(o Fate) {
 	}
 }
 
-func try(bases []base, packets []Packet, work *int) ([]Fate, error) {
+func try(bases []base, packets []Packet, work *int) ([]Result, error) {
 	indexOf := func(string) uint32 { return 0 }
 	if slices.ContainsFunc(bases, func(b base) bool { return !b.legacy }) {
 		indexOf = linkIndex
@@ -151,10 +152,10 @@ func try(bases []base, packets []Packet, work *int) ([]Fate, error) {
 	for i, p := range packets {
 		probes[i] = newProbe(p, indexOf)
 	}
-	var t trial
-	fates := t.run(bases, probes)
+	var t simulation
+	results := t.run(bases, probes)
 	*work += t.rules + t.trials/20
-	return fates, t.err
+	return results, t.err
 }
 
 // linkIndex returns the index of an interface, or a number that no interface has.
@@ -175,7 +176,7 @@ func linkIndex(name string) uint32 {
 }
 
 // bases returns the base chains of nftables that are in force.
-func (f *Firewall) bases(s *survey) (bases []base, err error) {
+func (f *Firewall) bases(s *reader) (bases []base, err error) {
 	hooked, err := f.list(s)
 	if err != nil {
 		return nil, err
@@ -195,7 +196,7 @@ func (f *Firewall) bases(s *survey) (bases []base, err error) {
 // list returns the names of the base chains. The kernel can only dump all chains of a family, and kube-proxy has one
 // for each endpoint. So changes that are limited to large tables and to rules cause a dump only after a rest that grows
 // with the chains.
-func (f *Firewall) list(s *survey) (hooked []chainName, err error) {
+func (f *Firewall) list(s *reader) (hooked []chainName, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.listed.generation == s.generation {
@@ -207,7 +208,8 @@ func (f *Firewall) list(s *survey) (hooked []chainName, err error) {
 	}
 	early := 0
 	if time.Now().Before(f.listed.stale) {
-		if early = f.listed.early + 1; summary == f.listed.tables || early > mostEarly {
+		early = f.listed.early + 1
+		if summary == f.listed.tables || early > mostEarly {
 			s.expires = f.listed.stale
 			return f.hooked, nil
 		}
@@ -215,7 +217,8 @@ func (f *Firewall) list(s *survey) (hooked []chainName, err error) {
 	count := 0
 	for _, family := range []byte{unix.NFPROTO_IPV4, unix.NFPROTO_IPV6, unix.NFPROTO_INET} {
 		err := s.conn.Beside(family, "").Scan(unix.NFT_MSG_GETCHAIN, func(c nlmsg.Object) {
-			if count++; c.Get(unix.NFTA_CHAIN_HOOK) != nil {
+			count++
+			if c.Get(unix.NFTA_CHAIN_HOOK) != nil {
 				table, name := c.Get(unix.NFTA_CHAIN_TABLE), c.Get(unix.NFTA_CHAIN_NAME)
 				hooked = append(hooked, chainName{family, table.Text(), name.Text()})
 			}
@@ -246,7 +249,7 @@ const largeTable = 500
 
 // tables returns the tables that are in force, and a text that changes with them and with the number of chains
 // in small ones.
-func (s *survey) tables(skip string) (active map[chainName]bool, summary string, err error) {
+func (s *reader) tables(skip string) (active map[chainName]bool, summary string, err error) {
 	tables, err := s.conn.List(unix.NFT_MSG_GETTABLE)
 	active = map[chainName]bool{}
 	var all strings.Builder
@@ -262,12 +265,12 @@ func (s *survey) tables(skip string) (active map[chainName]bool, summary string,
 }
 
 // base reads a chain by its name. ok is false if it is missing, or not a base chain.
-func (s *survey) base(c chainName) (b base, ok bool, err error) {
+func (s *reader) base(c chainName) (b base, ok bool, err error) {
 	header, _, err := s.conn.Beside(c.family, c.table).Chain(c.name)
 	if header.Hook == (nft.Hook{}) {
 		return base{}, false, err
 	}
-	sets := &tableSets{survey: s, table: c, sizes: map[string]int{}}
+	sets := &tableSets{reader: s, table: c, sizes: map[string]int{}}
 	return base{
 		family: c.family, title: c.String(), start: c.name,
 		hook: header.Hook.At, nat: header.Hook.Type == "nat", drops: header.Drops,
@@ -287,8 +290,8 @@ func (s *survey) base(c chainName) (b base, ok bool, err error) {
 }
 
 // eachRule reads the rules of a chain. It ignores changes during the dump: they are usually in other chains,
-// and the next survey sees another generation.
-func (s *survey) eachRule(c chainName, take func(nlmsg.Object)) error {
+// and the next reader sees another generation.
+func (s *reader) eachRule(c chainName, take func(nlmsg.Object)) error {
 	err := s.conn.Beside(c.family, c.table).Scan(unix.NFT_MSG_GETRULE, take, nlmsg.Text(unix.NFTA_RULE_CHAIN, c.name))
 	if errors.Is(err, nlmsg.ErrChanged) {
 		return nil
@@ -298,7 +301,7 @@ func (s *survey) eachRule(c chainName, take func(nlmsg.Object)) error {
 
 // tableSets asks the kernel for single elements of the sets of a table.
 type tableSets struct {
-	*survey
+	*reader
 	table chainName
 	sizes map[string]int
 }

@@ -15,11 +15,11 @@ func Drops(*netns.NS, Packet) (string, error) { return "", errors.ErrUnsupported
 // Firewall cannot read rules on this platform; see the Linux documentation.
 type Firewall struct{ Skip string }
 
-// Judge is not supported on this platform.
-func (f *Firewall) Judge(*Inquiry, []Packet) ([]Fate, error) { return nil, errors.ErrUnsupported }
+// Evaluate is not supported on this platform.
+func (f *Firewall) Evaluate(*Cache, []Packet) ([]Result, error) { return nil, errors.ErrUnsupported }
 
 // Admits is not supported on this platform.
-func (f *Firewall) Admits(*Inquiry, string, []netip.Prefix) (bool, error) {
+func (f *Firewall) Admits(*Cache, string, []netip.Prefix) (bool, error) {
 	return false, errors.ErrUnsupported
 }
 

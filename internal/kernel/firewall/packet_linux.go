@@ -20,7 +20,7 @@ const (
 	ctDNAT     = 1 << 5
 )
 
-// A probe is a [Packet] during a [trial]. Its methods return nil for unknown values.
+// A probe is a [Packet] during a [simulation]. Its methods return nil for unknown values.
 type probe struct {
 	Packet
 	header, segment []byte // of IP, and of TCP or UDP
@@ -31,7 +31,7 @@ type probe struct {
 	askedPeer bool       // a rule has read the address of the peer
 
 	getsMark, marked bool
-	fate             Fate
+	result           Result
 }
 
 // A link is an interface in the form of registers.
@@ -147,7 +147,7 @@ func (p *probe) transport(from, to int) []byte {
 
 // addressType returns the type of the route to an end.
 func (p *probe) addressType(e end) uint32 {
-	if p.Way == Arriving && e == destination || p.Way == Leaving && e == source {
+	if p.Path == Input && e == destination || p.Path == Output && e == source {
 		return unix.RTN_LOCAL
 	}
 	return unix.RTN_UNICAST
@@ -156,7 +156,7 @@ func (p *probe) addressType(e end) uint32 {
 // links returns the interfaces that the current hook sees.
 func (p *probe) links() (in, out link) {
 	in, out = p.in, p.out
-	if p.Way == Leaving {
+	if p.Path == Output {
 		in = link{name: make([]byte, unix.IFNAMSIZ), index: native(0)}
 	}
 	if p.hook == nft.Prerouting || p.hook == nft.Input {

@@ -8,7 +8,7 @@ import (
 
 // A Packet is an example of the packets that a firewall has to pass.
 type Packet struct {
-	Way      Way
+	Path     Path
 	In, Out  string     // interfaces; "" is unknown
 	Src, Dst netip.Addr // as the filter chains see them
 
@@ -26,14 +26,14 @@ type Packet struct {
 	FollowNAT  bool // also evaluate the chains that translate addresses
 }
 
-// A Way is the path of a packet through a host.
-type Way int
+// A Path is the route of a packet through the hooks of a host.
+type Path int
 
-// These are the ways.
+// These are the paths.
 const (
-	Forwarded Way = iota
-	Arriving
-	Leaving
+	Forwarded Path = iota
+	Input
+	Output
 )
 
 // Answer returns the reply to a first packet.
@@ -41,15 +41,15 @@ func (p Packet) Answer() Packet {
 	p.In, p.Out = p.Out, p.In
 	p.Src, p.Dst = p.Dst, p.Src
 	p.SrcPort, p.DstPort = p.DstPort, p.SrcPort
-	p.Way = [...]Way{Forwarded: Forwarded, Arriving: Leaving, Leaving: Arriving}[p.Way]
+	p.Path = [...]Path{Forwarded: Forwarded, Input: Output, Output: Input}[p.Path]
 	p.Reply = true
 	return p
 }
 
 func (p Packet) is4() bool { return p.Src.Is4() || p.Dst.Is4() }
 
-// A Fate is the effect of the firewalls on a [Packet].
-type Fate struct {
+// A Result is the effect of the firewalls on a [Packet].
+type Result struct {
 	Blocks     []Block
 	DNAT, SNAT string // a chain that may translate the packet, if any
 
@@ -58,7 +58,7 @@ type Fate struct {
 
 // Safer reports whether the packet is more likely to pass than another packet with the same peers, for at
 // least one peer.
-func (f Fate) Safer(other Fate) bool {
+func (f Result) Safer(other Result) bool {
 	for i, risk := range f.risks {
 		if risk < other.risks[i] {
 			return true
@@ -163,11 +163,13 @@ func (w *walk) through(chain string) (possible verdict) {
 			w.accepts++
 		}
 		if v == jump {
-			if v = w.through(s.chain); v&back != 0 && !s.last {
+			v = w.through(s.chain)
+			if v&back != 0 && !s.last {
 				v, goesOn = v&^back, true
 			}
 		}
-		if possible |= v; !goesOn {
+		possible |= v
+		if !goesOn {
 			return possible
 		}
 	}
@@ -189,8 +191,8 @@ func (w *walk) risk(possible verdict) int {
 	return 0
 }
 
-// An Inquiry connects repeated calls of a [Firewall] for one purpose. It is not safe for concurrent use.
-type Inquiry struct {
+// A Cache connects repeated calls of a [Firewall] for one purpose. It is not safe for concurrent use.
+type Cache struct {
 	// Rest is the time to wait after the last call. It grows with the rules that were read, so that the share of
 	// CPU time does not.
 	Rest time.Duration
@@ -198,13 +200,13 @@ type Inquiry struct {
 	generation uint32    // of nftables, which never is 0
 	expires    time.Time // of the results, even in this generation; zero: never
 	packets    []Packet
-	fates      []Fate
+	results    []Result
 	prefixes   []netip.Prefix
 	admitted   bool
 }
 
-func (q *Inquiry) holdsAt(generation uint32) bool {
-	return q.generation == generation && (q.expires.IsZero() || time.Now().Before(q.expires))
+func (cache *Cache) holdsAt(generation uint32) bool {
+	return cache.generation == generation && (cache.expires.IsZero() || time.Now().Before(cache.expires))
 }
 
 // restPerObject is about 200 times the time to read and evaluate a chain or a rule.

@@ -11,7 +11,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// These limit the memory and the time of one [Firewall.Judge]. Beyond them, rules count as unknown.
+// These limit the memory and the time of one [Firewall.Evaluate]. Beyond them, rules count as unknown.
 const (
 	mostChains = 1000
 	mostSteps  = 10_000
@@ -40,42 +40,42 @@ type base struct {
 func (b base) sees(p *probe) bool {
 	hooks := [...][]int{
 		Forwarded: {nft.Prerouting, nft.Forward, nft.Postrouting},
-		Arriving:  {nft.Prerouting, nft.Input},
-		Leaving:   {nft.Output, nft.Postrouting},
-	}[p.Way]
+		Input:     {nft.Prerouting, nft.Input},
+		Output:    {nft.Output, nft.Postrouting},
+	}[p.Path]
 	return (b.family == p.family() || b.family == unix.NFPROTO_INET) &&
 		slices.Contains(hooks, b.hook) && (!b.nat || p.FollowNAT)
 }
 
-// A trial evaluates chains for packets. It reads each chain once for all packets, and keeps only the rules
+// A simulation evaluates chains for packets. It reads each chain once for all packets, and keeps only the rules
 // that may match.
-type trial struct {
+type simulation struct {
 	chains, steps, trials int // so far
 	rules                 int
 	err                   error
 }
 
-// run returns the fates of packets. Marks are 0 at first; a packet that may get a mark is evaluated again with
+// run returns the results of packets. Marks are 0 at first; a packet that may get a mark is evaluated again with
 // an unknown one.
-func (t *trial) run(bases []base, probes []*probe) []Fate {
+func (t *simulation) run(bases []base, probes []*probe) []Result {
 	t.pass(bases, probes)
 	t.pass(bases, slices.DeleteFunc(slices.Clone(probes), func(p *probe) bool { return !p.getsMark }))
-	fates := make([]Fate, len(probes))
+	results := make([]Result, len(probes))
 	for i, p := range probes {
-		fates[i] = p.fate
+		results[i] = p.result
 	}
-	return fates
+	return results
 }
 
-func (t *trial) pass(bases []base, probes []*probe) {
+func (t *simulation) pass(bases []base, probes []*probe) {
 	for _, p := range probes {
-		p.fate, p.marked = Fate{risks: make([]int, max(1, len(p.Peers)))}, p.getsMark
+		p.result, p.marked = Result{risks: make([]int, max(1, len(p.Peers)))}, p.getsMark
 	}
 	for _, b := range bases {
 		seen := slices.DeleteFunc(slices.Clone(probes), func(p *probe) bool { return !b.sees(p) })
 		chains := map[string][][]step{}
 		for i, p := range seen {
-			b.judge(p, func(chain string) []step {
+			b.evaluate(p, func(chain string) []step {
 				if chains[chain] == nil {
 					chains[chain] = t.read(b, chain, seen)
 				}
@@ -85,21 +85,21 @@ func (t *trial) pass(bases []base, probes []*probe) {
 	}
 }
 
-// judge adds the effect of the chain to the fate of a packet.
-func (b base) judge(p *probe, steps func(chain string) []step) {
+// evaluate adds the effect of the chain to the result of a packet.
+func (b base) evaluate(p *probe, steps func(chain string) []step) {
 	var w walk
 	var possible verdict
 	blocked := false
-	for peer := range p.fate.risks {
+	for peer := range p.result.risks {
 		if peer == 0 || w.varies {
 			w = walk{steps: steps, peer: peer, known: map[string]verdict{}}
 			possible = w.through(b.start)
 		}
 		p.getsMark = p.getsMark || w.marked
 		if possible&translate != 0 && b.hook == nft.Postrouting {
-			p.fate.SNAT = b.title
+			p.result.SNAT = b.title
 		} else if possible&translate != 0 {
-			p.fate.DNAT = b.title
+			p.result.DNAT = b.title
 		}
 		if (p.DNAT || p.SNAT) && b.hook != nft.Forward {
 			continue // the packet has other addresses at this hook
@@ -109,10 +109,10 @@ func (b base) judge(p *probe, steps func(chain string) []step) {
 			final = possible&^back | drop
 		}
 		risk := w.risk(final)
-		p.fate.risks[peer] += risk
+		p.result.risks[peer] += risk
 		if risk == certain && !blocked {
 			blocked = true
-			p.fate.Blocks = append(p.fate.Blocks, b.block(p, peer, possible&back != 0))
+			p.result.Blocks = append(p.result.Blocks, b.block(p, peer, possible&back != 0))
 		}
 	}
 }
@@ -134,7 +134,7 @@ func (b base) block(p *probe, peer int, policy bool) Block {
 }
 
 // read returns the steps of a chain for each packet.
-func (t *trial) read(b base, chain string, probes []*probe) [][]step {
+func (t *simulation) read(b base, chain string, probes []*probe) [][]step {
 	all, ended := make([][]step, len(probes)), make([]bool, len(probes))
 	t.chains++
 	exhausted := func() bool { return t.chains > mostChains || t.steps > mostSteps || t.err != nil }
@@ -161,7 +161,7 @@ func (t *trial) read(b base, chain string, probes []*probe) [][]step {
 }
 
 // extend appends the effect of a rule. It evaluates the rule for each peer only if the address of the peer decides.
-func (t *trial) extend(steps []step, r rule, p *probe) []step {
+func (t *simulation) extend(steps []step, r rule, p *probe) []step {
 	p.setPeer(netip.Addr{})
 	s := r(p)
 	switch {
@@ -176,7 +176,7 @@ func (t *trial) extend(steps []step, r rule, p *probe) []step {
 	return append(steps, s)
 }
 
-func (t *trial) byPeer(r rule, p *probe) (steps []step) {
+func (t *simulation) byPeer(r rule, p *probe) (steps []step) {
 	t.trials += len(p.Peers)
 	for i, peer := range p.Peers {
 		p.setPeer(peer)

@@ -38,15 +38,15 @@ func feed(t *testing.T, ns *netns.NS, tool, rules string) {
 	}), "%s", &out)
 }
 
-func judge(t *testing.T, ns *netns.NS, f *firewall.Firewall,
-	q *firewall.Inquiry, packets ...firewall.Packet,
-) (fates []firewall.Fate) {
+func evaluate(t *testing.T, ns *netns.NS, f *firewall.Firewall,
+	cache *firewall.Cache, packets ...firewall.Packet,
+) (results []firewall.Result) {
 	t.Helper()
 	require.NoError(t, ns.Do(func() (err error) {
-		fates, err = f.Judge(q, packets)
+		results, err = f.Evaluate(cache, packets)
 		return err
 	}))
-	return fates
+	return results
 }
 
 // summary returns the names of the usual packets of a node that are dropped, and the reasons to track its tunnel.
@@ -55,30 +55,30 @@ func summary(t *testing.T, ns *netns.NS) string {
 	addr := netip.MustParseAddr
 	peers := []netip.Addr{addr("192.0.2.2"), addr("192.0.2.3"), addr("192.0.2.200")}
 	in := firewall.Packet{
-		Way: firewall.Arriving, In: "eth0", Peers: peers, Dst: addr("192.0.2.1"), UDP: true, SrcPort: 40000, DstPort: 4789,
+		Path: firewall.Input, In: "eth0", Peers: peers, Dst: addr("192.0.2.1"), UDP: true, SrcPort: 40000, DstPort: 4789,
 	}
 	out := firewall.Packet{
-		Way: firewall.Leaving, Out: "eth0", Src: addr("192.0.2.1"), Peers: peers, UDP: true, SrcPort: 40000,
+		Path: firewall.Output, Out: "eth0", Src: addr("192.0.2.1"), Peers: peers, UDP: true, SrcPort: 40000,
 		DstPort: 4789, FollowNAT: true,
 	}
 	untracked := in
 	untracked.Untracked = true
 	egress := firewall.Packet{In: "cni0", Out: "eth0", Src: addr("10.1.0.2"), Dst: addr("198.51.100.1"), SNAT: true}
-	fates := judge(t, ns, new(firewall.Firewall), new(firewall.Inquiry), in, out, egress, egress.Answer(),
+	results := evaluate(t, ns, new(firewall.Firewall), new(firewall.Cache), in, out, egress, egress.Answer(),
 		firewall.Packet{
 			In: "cni0", Out: "tunnel", Src: addr("10.1.0.2"), Dst: addr("10.2.0.2"), SrcPort: 40000, DstPort: 40001,
 		},
 		firewall.Packet{In: "eth0", Out: "cni0", Src: addr("198.51.100.1"), Dst: addr("10.1.0.2"), DNAT: true}, untracked)
 	var words []string
 	for i, name := range []string{"in", "out", "egress", "answer", "pods", "port"} {
-		if len(fates[i].Blocks) > 0 {
+		if len(results[i].Blocks) > 0 {
 			words = append(words, name)
 		}
 	}
 	for _, reason := range []struct {
 		name  string
 		holds bool
-	}{{"stateful", fates[0].Safer(fates[6])}, {"dnat", fates[1].DNAT != ""}, {"snat", fates[1].SNAT != ""}} {
+	}{{"stateful", results[0].Safer(results[6])}, {"dnat", results[1].DNAT != ""}, {"snat", results[1].SNAT != ""}} {
 		if reason.holds {
 			words = append(words, reason.name)
 		}
@@ -253,20 +253,20 @@ func TestJudgeDoesNotGrowWithOtherObjects(t *testing.T) {
 	for i := range count {
 		fmt.Fprintf(&rules, "add chain ip t c%d\nadd element ip t block { 10.1.%d.%d }\n", i, i>>8, i&255)
 	}
-	ns, f, q := load(t, "nft -f -", rules.String()), new(firewall.Firewall), new(firewall.Inquiry)
+	ns, f, cache := load(t, "nft -f -", rules.String()), new(firewall.Firewall), new(firewall.Cache)
 	packet := packets()["iptables"]
 	allocated := func(blocks int) uint64 {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
-		require.Len(t, judge(t, ns, f, q, packet)[0].Blocks, blocks)
+		require.Len(t, evaluate(t, ns, f, cache, packet)[0].Blocks, blocks)
 		runtime.ReadMemStats(&after)
 		return after.TotalAlloc - before.TotalAlloc
 	}
 	first := allocated(1)
-	require.Less(t, q.Rest, time.Second, "the set is not read")
+	require.Less(t, cache.Rest, time.Second, "the set is not read")
 	require.Less(t, first, uint64(count*32), "the chains are not kept")
 	listed, unchanged := f.ListedAt(), allocated(1)
-	require.Zero(t, q.Rest, "nothing is read")
+	require.Zero(t, cache.Rest, "nothing is read")
 	feed(t, ns, "nft -f -", "add chain ip t more; delete element ip t block { 10.1.0.2 }")
 	changed := allocated(0)
 	t.Logf("bytes allocated: %d at first, %d without a change, %d after a change", first, unchanged, changed)

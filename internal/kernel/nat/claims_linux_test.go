@@ -9,10 +9,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
 func unopenedPortMap() *PortMap {
-	p := &PortMap{table: newTable()}
+	p := &PortMap{table: &table{Table: ruleset.New(nil)}}
 	p.layOut()
 	return p
 }

@@ -1,4 +1,5 @@
-// Package nat keeps the nftables tables of the plugins: masquerading, host ports, and the check of source MAC addresses.
+// Package nat keeps the nftables tables of the plugins: masquerading, host ports, and the check of source MAC
+// addresses.
 //
 // A table has a few rules that never change. The data of an attachment are elements of sets, with the attachment in
 // their comments: the cost of an ADD does not depend on the number of containers, and a DEL needs neither result nor

@@ -73,7 +73,7 @@ type Target struct {
 	Ports []PortMapping
 
 	// Masquerade has the clients whose source address is replaced by an address of the node, because the container's
-	// answers would otherwise bypass the node: neighbours of the container, and the node itself at 127.0.0.1.
+	// answers would otherwise bypass the node: neighbors of the container, and the node itself at 127.0.0.1.
 	Masquerade []Range
 
 	// Behind leaves the ports that other attachments of the container have to these. It is for an interface through which

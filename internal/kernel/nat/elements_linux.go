@@ -73,18 +73,18 @@ func except(elements, others []element) (rest []element) {
 	return rest
 }
 
-// rivals finds the elements that overlap another one.
-type rivals map[slot][]element
+// overlapIndex finds the elements that overlap another one.
+type overlapIndex map[slot][]element
 
-func rivalsAmong(elements []element) rivals {
-	all := make(rivals, len(elements))
+func indexOverlaps(elements []element) overlapIndex {
+	all := make(overlapIndex, len(elements))
 	for _, e := range elements {
 		all[e.slot()] = append(all[e.slot()], e)
 	}
 	return all
 }
 
-func (r rivals) of(e element) []element {
+func (r overlapIndex) of(e element) []element {
 	return slices.DeleteFunc(slices.Clone(r[e.slot()]), func(o element) bool { return !e.overlaps(o) })
 }
 
@@ -151,7 +151,7 @@ func (t *table) compare(elements []element) (missing, inTheWay []element, err er
 		there = append(there, of(e.set, members)...)
 	}
 	missing = except(elements, there)
-	others := rivalsAmong(there)
+	others := indexOverlaps(there)
 	for _, e := range missing {
 		inTheWay = append(inTheWay, others.of(e)...)
 	}

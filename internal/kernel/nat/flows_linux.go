@@ -12,8 +12,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 )
 
-// forget is [conntrack.Forget], but a kernel without ctnetlink is not an error: its entries time out.
-func forget(unwanted func(conntrack.Flow) bool) error {
+// deleteFlows is [conntrack.Forget], but a kernel without ctnetlink is not an error: its entries time out.
+func deleteFlows(unwanted func(conntrack.Flow) bool) error {
 	if err := conntrack.Forget(nil, unwanted); !errors.Is(err, errors.ErrUnsupported) {
 		return err
 	}
@@ -27,7 +27,7 @@ func ForgetContainer(addrs ...netip.Addr) error {
 	if len(addrs) == 0 {
 		return nil
 	}
-	return forget(func(f conntrack.Flow) bool {
+	return deleteFlows(func(f conntrack.Flow) bool {
 		return slices.Contains(addrs, f.Orig.Src.Addr()) || slices.Contains(addrs, f.Reply.Src.Addr())
 	})
 }
@@ -43,37 +43,38 @@ func serviceOf(key []byte) service {
 	return service{key[0], binary.BigEndian.Uint16(key[4:])}
 }
 
-// A trace is a UDP element of a set "mapped". It outlasts its claims until their flows are removed from the connection
-// tracking, so that the next DEL finds the port after a failure or a kill in between. Alone it does not affect packets.
-type trace struct {
+// A tombstone is a UDP element of a set "mapped". It outlasts its claims until their flows are removed from the
+// connection tracking, so that the next DEL finds the port after a failure or a kill in between. Alone it does not
+// affect packets.
+type tombstone struct {
 	comment   string
 	container netip.Addr
 	service
 }
 
-func (e element) isTrace() bool {
+func (e element) isTombstone() bool {
 	return isMapped(e.set) && serviceOf(e.Key).protocol == unix.IPPROTO_UDP
 }
 
-// trace returns the trace that an element is, or that belongs to a claim. ok is false for other elements.
-func (e element) trace() (t trace, ok bool) {
+// tombstone returns the tombstone that an element is, or that belongs to a claim. ok is false for other elements.
+func (e element) tombstone() (t tombstone, ok bool) {
 	switch {
 	case isClaim(e.set):
-		t = trace{e.Comment, e.container(), serviceOf(e.mapping().Key)}
+		t = tombstone{e.Comment, e.container(), serviceOf(e.mapping().Key)}
 	case isMapped(e.set):
-		t = trace{e.Comment, e.container(), serviceOf(e.Key)}
+		t = tombstone{e.Comment, e.container(), serviceOf(e.Key)}
 	}
 	return t, t.protocol == unix.IPPROTO_UDP
 }
 
-// withdraw is remove, but leaves the traces to finish.
+// withdraw is remove, but leaves the tombstones to finish.
 func (p *PortMap) withdraw(unwanted func(element) bool) error {
 	return p.remove(func(e element) bool {
-		if !e.isTrace() {
+		if !e.isTombstone() {
 			return unwanted(e)
 		}
-		if t, _ := e.trace(); unwanted(e) {
-			p.traces[t] = true
+		if t, _ := e.tombstone(); unwanted(e) {
+			p.tombstones[t] = true
 		}
 		return false
 	})
@@ -86,17 +87,17 @@ type move struct {
 	removed   bool
 }
 
-// moves returns the changed claims. A trace without its claims stands for all addresses.
+// moves returns the changed claims. A tombstone without its claims stands for all addresses.
 func (p *PortMap) moves() map[service][]move {
-	all, claimed := map[service][]move{}, map[trace]bool{}
+	all, claimed := map[service][]move{}, map[tombstone]bool{}
 	for i, e := range slices.Concat(p.removed, p.added) {
 		if isClaim(e.set) {
-			t, _ := e.trace()
+			t, _ := e.tombstone()
 			all[t.service], claimed[t] =
 				append(all[t.service], move{e.mapping().area().at, t.container, i < len(p.removed)}), true
 		}
 	}
-	for t := range p.traces {
+	for t := range p.tombstones {
 		if !claimed[t] {
 			all[t.service] = append(all[t.service], move{RangeOf(netip.PrefixFrom(t.container, 0)), t.container, true})
 		}
@@ -104,9 +105,9 @@ func (p *PortMap) moves() map[service][]move {
 	return all
 }
 
-// forgetMoved makes the next packets to the changed ports follow the current rules. It reads all connections of the
-// node, which takes long; other handles may change the table meanwhile.
-func (p *PortMap) forgetMoved() error {
+// deleteMovedFlows makes the next packets to the changed ports follow the current rules. It reads all connections of
+// the node, which takes long; other handles may change the table meanwhile.
+func (p *PortMap) deleteMovedFlows() error {
 	moves := p.moves()
 	if len(moves) == 0 {
 		return nil
@@ -120,13 +121,13 @@ func (p *PortMap) forgetMoved() error {
 			return (end.Addr().IsLoopback() || local[end.Addr()]) && m.at.Contains(end.Addr()) && concerns(m)
 		})
 	}
-	return forget(func(f conntrack.Flow) bool {
+	return deleteFlows(func(f conntrack.Flow) bool {
 		udp := f.Protocol == unix.IPPROTO_UDP
 		// A working connection of TCP or SCTP stays with its server as long as that has the mapping.
-		arriving := func(m move) bool { return udp || !f.Replied || m.removed && f.Reply.Src.Addr() == m.container }
+		inbound := func(m move) bool { return udp || !f.Replied || m.removed && f.Reply.Src.Addr() == m.container }
 		// A flow that left from the port takes the packets of its peer as answers. Only the holder of the port may have one.
-		leaving := func(m move) bool { return udp && m.removed == (f.Orig.Src.Addr() == m.container) }
-		return moved(f.Protocol, f.Orig.Dst, arriving) || moved(f.Protocol, f.Reply.Dst, leaving)
+		outbound := func(m move) bool { return udp && m.removed == (f.Orig.Src.Addr() == m.container) }
+		return moved(f.Protocol, f.Orig.Dst, inbound) || moved(f.Protocol, f.Reply.Dst, outbound)
 	})
 }
 
@@ -148,12 +149,12 @@ func (p *PortMap) finish() error {
 		return err
 	}
 	for _, c := range claims {
-		if t, ok := c.trace(); ok {
-			delete(p.traces, t) // added again since
+		if t, ok := c.tombstone(); ok {
+			delete(p.tombstones, t) // added again since
 		}
 	}
 	return p.remove(func(e element) bool {
-		t, ok := e.trace()
-		return ok && p.traces[t]
+		t, ok := e.tombstone()
+		return ok && p.tombstones[t]
 	})
 }

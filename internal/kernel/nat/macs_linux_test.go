@@ -10,7 +10,7 @@ import (
 
 // The traffic is tested in package bridge.
 func TestSourceMACs(t *testing.T) {
-	node := newSpace(t)
+	node := newRouter(t)
 	require.NoError(t, node.Do(func() error {
 		m, err := nat.OpenSourceMACs()
 		require.NoError(t, err)

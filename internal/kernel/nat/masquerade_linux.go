@@ -56,7 +56,7 @@ func (m *Masquerade) Add(o Owner, addresses ...netip.Prefix) error {
 
 // Vacate ends the masquerading of addresses for the attachments that had them before o. See [PortMap.Vacate] for gone.
 func (m *Masquerade) Vacate(o Owner, gone func(Owner) bool, addresses ...netip.Prefix) error {
-	isDead := predecessors(o, gone)
+	isDead := formerOwners(o, gone)
 	return m.converge(func() (out, in []element, err error) {
 		_, out, err = m.compare(m.sources(o, addresses))
 		return slices.DeleteFunc(out, func(e element) bool { return !isDead(e.Comment) }), nil, err
@@ -86,7 +86,7 @@ func (m *Masquerade) Change(lock func() (unlock func(), err error), changes func
 	for _, e := range m.added {
 		added[e.source()] = true
 	}
-	return forget(func(f conntrack.Flow) bool { return !f.Replied && added[f.From] && f.Reply.Dst == f.Orig.Src })
+	return deleteFlows(func(f conntrack.Flow) bool { return !f.Replied && added[f.From] && f.Reply.Dst == f.Orig.Src })
 }
 
 // Check returns an error when a part of the result of [Masquerade.Add] is missing.

@@ -8,7 +8,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -18,102 +17,38 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
-	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-// space is a network namespace.
-type space struct {
-	*netns.NS
-	nl *nl.Conn
-}
-
-func newSpace(t *testing.T) space {
+func newRouter(t *testing.T) *rig.Host {
 	t.Helper()
 	testenv.Kernel(t, testenv.Veth)
-	ns, err := netns.New()
-	require.NoError(t, err)
-	conn, err := nl.OpenIn(ns)
-	require.NoError(t, err)
-	t.Cleanup(func() { conn.Close(); _ = ns.Close() })
-	s := space{ns, conn}
-	for key, value := range map[string]string{
-		"ipv4/ip_forward": "1", "ipv6/conf/all/forwarding": "1", "ipv6/conf/all/accept_dad": "0",
-		"ipv6/conf/default/accept_dad": "0",
-	} {
-		_, err = conn.SetSysctl("net/"+key, value)
-		require.NoError(t, err)
-	}
-	lo, err := conn.Link("lo")
-	require.NoError(t, err)
-	require.NoError(t, conn.SetUp(lo))
-	return s
+	h := rig.NewHost(t)
+	h.Forward()
+	return h
 }
 
-// connect connects two namespaces: each interface has the name of the other namespace, addresses and routes.
-func connect(t *testing.T, a, b space, nameInA, nameInB string, ofA, ofB []string) {
-	t.Helper()
-	attrs := netlink.NewLinkAttrs()
-	attrs.Name = nameInA
-	pair := &netlink.Veth{LinkAttrs: attrs}
-	pair.PeerName, pair.PeerNamespace = nameInB, netlink.NsFd(b.Fd())
-	require.NoError(t, a.nl.AddLink(pair))
-	for _, end := range []struct {
-		space
-		name  string
-		addrs []string
-	}{{a, nameInA, ofA}, {b, nameInB, ofB}} {
-		link, err := end.nl.Link(end.name)
-		require.NoError(t, err)
-		for _, text := range end.addrs {
-			addr, err := netlink.ParseAddr(text)
-			require.NoError(t, err)
-			addr.Flags = unix.IFA_F_NODAD
-			require.NoError(t, end.nl.ReplaceAddr(link, addr))
-		}
-		require.NoError(t, end.nl.SetUp(link))
-	}
-	a.awaitLinkLocal(t, nameInA)
-	b.awaitLinkLocal(t, nameInB)
+// connect connects two namespaces. Without a link-local address a router does not solicit neighbors, so each end gets
+// one at once.
+func connect(a, b *rig.Host, nameInA, nameInB string, ofA, ofB []string) {
+	a.Veth(nameInA, b, nameInB)
+	a.Up(nameInA, append(ofA, "fe80::1/64")...)
+	b.Up(nameInB, append(ofB, "fe80::2/64")...)
 }
-
-// awaitLinkLocal waits for a valid link-local address. Without it a router does not solicit neighbours, and drops the
-// packet after three seconds.
-func (s space) awaitLinkLocal(t *testing.T, name string) {
-	t.Helper()
-	link, err := s.nl.Link(name)
-	require.NoError(t, err)
-	require.Eventually(t, func() bool {
-		addrs, err := s.nl.Addrs(link, unix.AF_INET6)
-		return err == nil &&
-			slices.ContainsFunc(addrs, func(a netlink.Addr) bool {
-				return a.IP.IsLinkLocalUnicast() && a.Flags&unix.IFA_F_TENTATIVE == 0
-			})
-	}, patience, 5*time.Millisecond)
-}
-
-func (s space) route(t *testing.T, via ...string) {
-	t.Helper()
-	for _, gateway := range via {
-		require.NoError(t, s.nl.AddRoute(&netlink.Route{Gw: net.ParseIP(gateway)}))
-	}
-}
-
-const patience = time.Minute
 
 // source sends a datagram and returns its source address at the destination. The answer must arrive.
-func source(t *testing.T, from, to space, addr string) string {
+func source(t *testing.T, from, to *rig.Host, addr string) string {
 	t.Helper()
-	open := func(s space, addr net.IP) (conn *net.UDPConn) {
+	open := func(s *rig.Host, addr net.IP) (conn *net.UDPConn) {
 		require.NoError(t, s.Do(func() (err error) { conn, err = net.ListenUDP("udp", &net.UDPAddr{IP: addr}); return err }))
 		t.Cleanup(func() { _ = conn.Close() })
-		require.NoError(t, conn.SetDeadline(time.Now().Add(patience)))
+		require.NoError(t, conn.SetDeadline(time.Now().Add(rig.Patience)))
 		return conn
 	}
 	here, there := open(from, nil), open(to, net.ParseIP(addr))
@@ -131,20 +66,20 @@ func source(t *testing.T, from, to space, addr string) string {
 
 // site is a node that routes between two containers of a network and an outside machine, which could answer both
 // addresses.
-type site struct{ node, pod, other, world space }
+type site struct{ node, pod, other, world *rig.Host }
 
 func newSite(t *testing.T) site {
-	s := site{newSpace(t), newSpace(t), newSpace(t), newSpace(t)}
-	connect(t, s.node, s.pod, "pod", "eth0", []string{"10.1.0.1/25", "fd01::1/112"},
+	s := site{newRouter(t), newRouter(t), newRouter(t), newRouter(t)}
+	connect(s.node, s.pod, "pod", "eth0", []string{"10.1.0.1/25", "fd01::1/112"},
 		[]string{"10.1.0.5/25", "fd01::5/112"})
-	connect(t, s.node, s.other, "other", "eth0", []string{"10.1.0.129/25", "fd01::1:1/112"},
+	connect(s.node, s.other, "other", "eth0", []string{"10.1.0.129/25", "fd01::1:1/112"},
 		[]string{"10.1.0.133/25", "fd01::1:5/112"})
-	connect(t, s.node, s.world, "world", "eth0", []string{"192.0.2.1/24", "2001:db8::1/64"},
+	connect(s.node, s.world, "world", "eth0", []string{"192.0.2.1/24", "2001:db8::1/64"},
 		[]string{"192.0.2.9/24", "2001:db8::9/64", "198.51.100.9/32", "2001:db8:1::9/128"})
-	s.pod.route(t, "10.1.0.1", "fd01::1")
-	s.other.route(t, "10.1.0.129", "fd01::1:1")
-	s.world.route(t, "192.0.2.1", "2001:db8::1")
-	s.node.route(t, "192.0.2.9", "2001:db8::9")
+	s.pod.Gateways("10.1.0.1", "fd01::1")
+	s.other.Gateways("10.1.0.129", "fd01::1:1")
+	s.world.Gateways("192.0.2.1", "2001:db8::1")
+	s.node.Gateways("192.0.2.9", "2001:db8::9")
 	return s
 }
 
@@ -190,7 +125,7 @@ func TestMasquerade(t *testing.T) {
 		{"deleted", func(m *nat.Masquerade) error { return m.Delete(owner) }, direct},
 	} {
 		s.masquerade(t, step.do)
-		seen := func(by space, at ...string) []string {
+		seen := func(by *rig.Host, at ...string) []string {
 			return []string{source(t, s.pod, by, at[0]), source(t, s.pod, by, at[1])}
 		}
 		require.Equal(t, step.world, seen(s.world, "192.0.2.9", "2001:db8::9"), step.name)
@@ -231,7 +166,7 @@ func TestMasqueradeKeepsMulticast(t *testing.T) {
 		t.Cleanup(func() { _ = sender.Close() })
 		_, err := sender.Write([]byte("x"))
 		require.NoError(t, err)
-		require.NoError(t, receiver.SetReadDeadline(time.Now().Add(patience)))
+		require.NoError(t, receiver.SetReadDeadline(time.Now().Add(rig.Patience)))
 		_, seen, err := receiver.ReadFromUDPAddrPort(make([]byte, 8))
 		require.NoError(t, err, group)
 		require.Equal(t, from, seen.Addr().Unmap().String())
@@ -257,7 +192,7 @@ func (s site) elements(t *testing.T) map[string]int {
 
 func TestMasqueradeByOwner(t *testing.T) {
 	testenv.NetAdmin(t)
-	s := site{node: newSpace(t)}
+	s := site{node: newRouter(t)}
 	s.masquerade(t, func(m *nat.Masquerade) error { return m.Delete(owner) })
 	s.masquerade(t, func(m *nat.Masquerade) error { return m.GC("pods") })
 	require.Empty(t, s.elements(t))
@@ -307,7 +242,7 @@ func TestMasqueradeIsChecked(t *testing.T) {
 		"elements": "flush set" + table + "sources6",
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := site{node: newSpace(t)}
+			s := site{node: newRouter(t)}
 			check := func() error {
 				return s.node.Do(func() error {
 					return masquerade(func(m *nat.Masquerade) error { return m.Check(owner, addresses...) })
@@ -333,7 +268,7 @@ func TestMasqueradeIsChecked(t *testing.T) {
 // The first attachments of a node create the table at the same time.
 func TestMasqueradeAtOnce(t *testing.T) {
 	testenv.NetAdmin(t)
-	s := site{node: newSpace(t)}
+	s := site{node: newRouter(t)}
 	at := func(i int) (nat.Owner, []netip.Prefix) {
 		return nat.Owner{Network: "pods", ContainerID: fmt.Sprint(i), IfName: "eth0"},
 			prefixes(fmt.Sprintf("10.1.0.%d/24", i), fmt.Sprintf("fd01::%x/64", i))
@@ -395,7 +330,7 @@ func TestMasqueradeOfReference(t *testing.T) {
 	dir := testenv.Peers(t, plugins+"main/ptp", plugins+"ipam/static")
 	for _, backend := range []string{"iptables", "nftables"} {
 		t.Run(backend, func(t *testing.T) {
-			s, pod := site{node: newSpace(t)}, newSpace(t)
+			s, pod := site{node: newRouter(t)}, newRouter(t)
 			rules := func() (count int) {
 				objects, err := nft.Objects(s.node.NS)
 				require.NoError(t, err)

@@ -18,8 +18,8 @@ import (
 // Make changes inside [PortMap.Change].
 type PortMap struct {
 	*table
-	families [2]portSets
-	traces   map[trace]bool // for finish
+	families   [2]portSets
+	tombstones map[tombstone]bool // for finish
 }
 
 // OpenPortMap opens the nftables table cnikit_hostports. The first change creates the missing parts of the table.
@@ -29,7 +29,7 @@ func OpenPortMap() (*PortMap, error) {
 		return nil, err
 	}
 	t.Needs = "Linux 5.6 with the modules nft_chain_nat, nft_nat, nft_masq, nft_ct and nft_fib_inet"
-	p := &PortMap{table: t, traces: map[trace]bool{}}
+	p := &PortMap{table: t, tombstones: map[tombstone]bool{}}
 	p.layOut()
 	return p, nil
 }
@@ -55,11 +55,11 @@ func HasHostPorts() bool {
 // the next. Then it updates the connection tracking, without the lock.
 func (p *PortMap) Change(lock func() (unlock func(), err error), changes func() error) error {
 	err := p.table.Change(lock, changes)
-	forgetErr := p.forgetMoved()
-	if err == nil && forgetErr == nil && len(p.traces) > 0 {
+	flowErr := p.deleteMovedFlows()
+	if err == nil && flowErr == nil && len(p.tombstones) > 0 {
 		err = p.table.Change(lock, p.finish)
 	}
-	return errors.Join(err, forgetErr)
+	return errors.Join(err, flowErr)
 }
 
 // Add sets the mappings of an attachment and removes its earlier ones. It also removes the mappings of other
@@ -75,7 +75,7 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 		addrs = append(addrs, t.Addr)
 		elements = append(elements, claim(p.elements(o, t), claims, orderOf(o, t.Behind, claims))...)
 	}
-	gone, wanted := dead(o, claims, addrs), identities(elements)
+	gone, wanted := findStaleOwners(o, claims, addrs), identities(elements)
 	if err := p.dropRecords(gone.owners); err != nil {
 		return err
 	}
@@ -92,26 +92,26 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 
 // Occupied reports whether [PortMap.Vacate] would remove elements. It may overlap with changes by other handles.
 func (p *PortMap) Occupied(o Owner, gone func(Owner) bool, addrs ...netip.Addr) (bool, error) {
-	left, err := p.leftAt(predecessors(o, gone), addrs)
+	left, err := p.leftAt(formerOwners(o, gone), addrs)
 	return len(left) > 0, err
 }
 
 // Vacate removes the mappings of the attachments that had one of these addresses before o. Other networks may be
 // isolated, and have the same addresses, so their attachments count only if gone returns true. gone may be nil.
 func (p *PortMap) Vacate(o Owner, gone func(Owner) bool, addrs ...netip.Addr) error {
-	left, err := p.leftAt(predecessors(o, gone), addrs)
+	left, err := p.leftAt(formerOwners(o, gone), addrs)
 	if err != nil {
 		return err
 	}
-	leavers := dead(o, left, addrs)
-	if err := p.dropRecords(leavers.owners); err != nil {
+	former := findStaleOwners(o, left, addrs)
+	if err := p.dropRecords(former.owners); err != nil {
 		return err
 	}
-	return p.end(leavers.has)
+	return p.end(former.has)
 }
 
-// predecessors selects the attachments that cannot have an address of o any longer.
-func predecessors(o Owner, gone func(Owner) bool) owners {
+// formerOwners selects the attachments that cannot have an address of o any longer.
+func formerOwners(o Owner, gone func(Owner) bool) owners {
 	ofOurs, own := stale(o.Network, []Owner{o}), o.comment()
 	return func(comment string) bool {
 		parts := strings.SplitN(comment, ":", 3)
@@ -120,7 +120,7 @@ func predecessors(o Owner, gone func(Owner) bool) owners {
 	}
 }
 
-// leftAt returns the claims and traces that some attachments have for these container addresses.
+// leftAt returns the claims and tombstones that some attachments have for these container addresses.
 func (p *PortMap) leftAt(of owners, addrs []netip.Addr) ([]element, error) {
 	all, err := p.list(func(s *set) bool {
 		ofFamily := func(a netip.Addr) bool {
@@ -129,35 +129,35 @@ func (p *PortMap) leftAt(of owners, addrs []netip.Addr) ([]element, error) {
 		return (isClaim(s) || isMapped(s)) && slices.ContainsFunc(addrs, ofFamily)
 	})
 	return slices.DeleteFunc(all, func(e element) bool {
-		return !isClaim(e.set) && !e.isTrace() || !slices.Contains(addrs, e.container()) || !of(e.Comment)
+		return !isClaim(e.set) && !e.isTombstone() || !slices.Contains(addrs, e.container()) || !of(e.Comment)
 	}), err
 }
 
-// leavers are the other attachments with a claim for an address of a new one.
-type leavers struct {
+// staleOwners are the other attachments with a claim for an address of a new one.
+type staleOwners struct {
 	comments map[string]bool
 	own      string
 	addrs    []netip.Addr
 }
 
-func dead(o Owner, elements []element, addrs []netip.Addr) leavers {
-	l := leavers{map[string]bool{}, o.comment(), addrs}
+func findStaleOwners(o Owner, elements []element, addrs []netip.Addr) staleOwners {
+	s := staleOwners{map[string]bool{}, o.comment(), addrs}
 	for _, e := range elements {
-		if isClaim(e.set) && e.Comment != l.own && slices.Contains(addrs, e.container()) {
-			l.comments[e.Comment] = true
+		if isClaim(e.set) && e.Comment != s.own && slices.Contains(addrs, e.container()) {
+			s.comments[e.Comment] = true
 		}
 	}
-	return l
+	return s
 }
 
-func (l leavers) owners(comment string) bool { return l.comments[comment] }
+func (s staleOwners) owners(comment string) bool { return s.comments[comment] }
 
-// has selects their elements, and foreign traces at the addresses.
-func (l leavers) has(e element) bool {
-	return l.comments[e.Comment] || e.Comment != l.own && e.isTrace() && slices.Contains(l.addrs, e.container())
+// has selects their elements, and foreign tombstones at the addresses.
+func (s staleOwners) has(e element) bool {
+	return s.comments[e.Comment] || e.Comment != s.own && e.isTombstone() && slices.Contains(s.addrs, e.container())
 }
 
-// container returns the container's address in a claim or a trace.
+// container returns the container's address in a claim or a tombstone.
 func (e element) container() netip.Addr {
 	part, after := e.Key, serviceSize
 	if isClaim(e.set) {
@@ -190,7 +190,7 @@ func (p *PortMap) Check(o Owner, targets ...Target) error {
 	return err
 }
 
-// Has reports whether an attachment has claims or traces. It may overlap with changes by other handles.
+// Has reports whether an attachment has claims or tombstones. It may overlap with changes by other handles.
 func (p *PortMap) Has(o Owner) (bool, error) {
 	all, err := p.list(func(s *set) bool { return isClaim(s) || isMapped(s) })
 	return slices.ContainsFunc(all, o.owns), err
@@ -224,7 +224,7 @@ func (p *PortMap) end(unwanted func(element) bool) error {
 
 // Faults is [table.Faults], with the mappings that differ from the claims.
 func (p *PortMap) Faults(h Host) (string, error) {
-	r, err := p.survey(h, h.Open != "")
+	r, err := p.diff(h, h.Open != "")
 	if err != nil {
 		return "", err
 	}
@@ -250,7 +250,7 @@ type portSets struct {
 	ports     *set // for all addresses of the node
 	addresses *set // for one address
 	ranges    *set // for some sources, or several addresses
-	mapped    *set // the containers that claim the port; see also trace
+	mapped    *set // the containers that claim the port; see also tombstone
 	clients   *set // the clients that are masqueraded towards a container
 }
 

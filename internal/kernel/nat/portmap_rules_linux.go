@@ -66,7 +66,8 @@ func commonChains(t *ruleset.Table, loopback4, loopback6 nft.Expr) (hostPorts, p
 	pre := t.Chain("prerouting", nft.NAT(nft.Prerouting, afterOthers))
 	out := t.Chain("output", nft.NAT(nft.Output, afterOthers))
 	input := t.Chain("input", nft.Filter(nft.Input, ruleset.PriorityFilter))
-	hostPorts, post = t.Chain("hostports", nft.Hook{}), t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT))
+	hostPorts = t.Chain("hostports", nft.Hook{})
+	post = t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT))
 
 	// The kernel drops packets to 127.0.0.1 from outside, until route_localnet is enabled. It always drops answers
 	// to ::1.

@@ -38,7 +38,7 @@ func (r repair) String() string {
 // Faults describes the changes that Repair would make; it is empty if there are none. Without the lock of the node it
 // may report the state in the middle of an ADD or DEL.
 func (t *table) Faults(h Host) (string, error) {
-	r, err := t.survey(h, false)
+	r, err := t.diff(h, false)
 	return r.String(), err
 }
 
@@ -49,7 +49,7 @@ func (t *table) Repair(h Host) error { return t.repair(h, false) }
 func (t *table) repair(h Host, needed bool) error {
 	var r repair
 	err := t.converge(func() (out, in []element, err error) {
-		if r, err = t.survey(h, needed); err == nil && r.rules {
+		if r, err = t.diff(h, needed); err == nil && r.rules {
 			err = t.Rewrite()
 		}
 		t.added = append(t.added, r.lost...)
@@ -67,8 +67,8 @@ func (t *table) repair(h Host, needed bool) error {
 	return err
 }
 
-// survey compares the table with the host. A missing table is a fault only if it is needed, or has lost elements.
-func (t *table) survey(h Host, needed bool) (r repair, err error) {
+// diff compares the table with the host. A missing table is a fault only if it is needed, or has lost elements.
+func (t *table) diff(h Host, needed bool) (r repair, err error) {
 	exists, err := t.Conn.Exists()
 	if err != nil {
 		return r, err
@@ -83,7 +83,7 @@ func (t *table) survey(h Host, needed bool) (r repair, err error) {
 		return r, err
 	}
 	// Another attachment may have taken the place of a lost element. It is the newer one.
-	others := rivalsAmong(except(all, r.dead))
+	others := indexOverlaps(except(all, r.dead))
 	r.lost = slices.DeleteFunc(r.lost, func(e element) bool { return len(others.of(e)) > 0 })
 	if exists || needed || len(r.lost) > 0 {
 		inForce, err := t.InForce()

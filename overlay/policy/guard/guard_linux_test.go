@@ -5,9 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
-	"net"
 	"net/netip"
-	"os/exec"
 	"slices"
 	"strings"
 	"testing"
@@ -18,9 +16,9 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/kernel/netns"
-	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
@@ -29,8 +27,6 @@ const (
 	own4, other4, node4 = "10.1.0.2", "10.1.0.3", "10.1.0.1"
 	own6, other6, node6 = "fd00::2", "fd00::3", "fd00::1"
 	linkLocal           = "fe80::2"
-
-	patience = time.Minute
 )
 
 func ip(text string) []byte { return netip.MustParseAddr(text).AsSlice() }
@@ -42,11 +38,7 @@ type frame []byte
 
 func ipv4(source string) frame {
 	header := slices.Concat([]byte{0x45, 0, 0, 24, 0, 0, 0, 0, 64, 253, 0, 0}, ip(source), ip(node4))
-	sum := 0
-	for pair := range slices.Chunk(header, 2) {
-		sum += int(binary.BigEndian.Uint16(pair))
-	}
-	copy(header[10:], be(^(sum&0xffff + sum>>16)))
+	binary.BigEndian.PutUint16(header[10:], inet.Checksum(header))
 	return slices.Concat(be(unix.ETH_P_IP), header, []byte("data"))
 }
 
@@ -77,77 +69,53 @@ func arp(sender string) frame {
 
 func tagged(kind int, f frame) frame { return slices.Concat(be(kind), be(0), f) }
 
-// A rig is a node with the link "port" to a pod.
-type rig struct {
+// A fixture is a node with the link "port" to a pod.
+type fixture struct {
 	*testing.T
 	guard.Guard
-	node      *netns.NS
+	node      *rig.Host
 	link      guard.Link
 	pod       int         // socket
 	receivers map[int]int // sockets of the node, by type of frame
 }
 
-func (r *rig) must(errs ...error) {
-	r.Helper()
-	require.NoError(r, errors.Join(errs...))
-}
-
-func (r *rig) namespace() *nl.Conn {
-	ns, err := netns.New()
-	r.must(err)
-	r.Cleanup(func() { _ = ns.Close() })
-	c, err := nl.OpenIn(ns)
-	r.must(err)
-	r.Cleanup(c.Close)
-	return c
-}
-
-func (r *rig) socket(ns *netns.NS, domain, protocol int) (fd int) {
-	r.must(ns.Do(func() (err error) {
+func (r *fixture) socket(h *rig.Host, domain, protocol int) (fd int) {
+	h.In(func() (err error) {
 		fd, err = unix.Socket(domain, unix.SOCK_RAW|unix.SOCK_CLOEXEC, protocol)
 		return err
-	}))
+	})
 	r.Cleanup(func() { _ = unix.Close(fd) })
-	r.must(unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &unix.Timeval{Usec: 50_000}))
+	rig.Must(r, unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &unix.Timeval{Usec: 50_000}))
 	return fd
 }
 
-func (r *rig) packetSocket(c *nl.Conn, name string) int {
-	link, err := c.Link(name)
-	r.must(err)
-	fd := r.socket(c.NS(), unix.AF_PACKET, 0)
-	r.must(unix.Bind(fd,
+func (r *fixture) packetSocket(h *rig.Host, name string) int {
+	link := h.Link(name)
+	fd := r.socket(h, unix.AF_PACKET, 0)
+	rig.Must(r, unix.Bind(fd,
 		&unix.SockaddrLinklayer{Ifindex: link.Attrs().Index, Protocol: binary.NativeEndian.Uint16(be(unix.ETH_P_ALL))}))
 	return fd
 }
 
-func newRig(t *testing.T, bridged bool) *rig {
-	testenv.NetAdmin(t)
+func newFixture(t *testing.T, bridged bool) *fixture {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	r := &rig{T: t, link: guard.Link{
+	r := &fixture{T: t, link: guard.Link{
 		Name: "port", Bridged: bridged, Addresses: []netip.Addr{netip.MustParseAddr(own4), netip.MustParseAddr(own6)},
 	}}
-	node, pod := r.namespace(), r.namespace()
-	r.node = node.NS()
-	eth0 := &netlink.Veth{
-		LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: "port", PeerNamespace: netlink.NsFd(r.node.Fd()),
-	}
-	r.must(pod.AddLink(eth0))
-	port, err := node.Link("port")
-	r.must(err)
-	r.must(pod.SetNoLinkLocal(eth0), pod.SetUp(eth0), node.SetUp(port))
+	node, pod := rig.NewHost(t), rig.NewHost(t)
+	r.node = node
+	pod.Veth("eth0", node, "port")
+	rig.Must(r, pod.Conn.SetNoLinkLocal(pod.Link("eth0")))
+	pod.Up("eth0")
+	port := node.Up("port")
 	r.pod = r.packetSocket(pod, "eth0")
 	if bridged {
 		bridge := &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: "br0"}, MulticastSnooping: new(bool)}
-		r.must(node.AddLink(bridge))
-		r.must(node.SetMaster(port, bridge), node.SetNoLinkLocal(bridge), node.SetUp(bridge))
+		rig.Must(r, node.Conn.AddLink(bridge))
+		rig.Must(r, node.Conn.SetMaster(port, bridge), node.Conn.SetNoLinkLocal(bridge), node.Conn.SetUp(bridge))
 		r.receivers = map[int]int{0: r.packetSocket(node, "br0")}
 	} else {
-		for _, a := range []string{node4, node6} {
-			bits := 8 * len(ip(a))
-			r.must(node.ReplaceAddr(port,
-				&netlink.Addr{IPNet: &net.IPNet{IP: ip(a), Mask: net.CIDRMask(bits-8, bits)}, Flags: unix.IFA_F_NODAD}))
-		}
+		node.Up("port", node4+"/24", node6+"/120")
 		r.receivers = map[int]int{
 			unix.ETH_P_IP: r.socket(r.node, unix.AF_INET, 253), unix.ETH_P_IPV6: r.socket(r.node, unix.AF_INET6, 253),
 		}
@@ -157,9 +125,9 @@ func newRig(t *testing.T, bridged bool) *rig {
 }
 
 // arrives sends a frame. It takes a short silence for a drop, so a slow machine cannot make a test fail.
-func (r *rig) arrives(f frame) bool {
+func (r *fixture) arrives(f frame) bool {
 	_, err := unix.Write(r.pod, slices.Concat([]byte{255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 2}, f))
-	r.must(err)
+	rig.Must(r, err)
 	fd, end := r.receivers[0], f[len(f)-22:]
 	if !r.link.Bridged {
 		fd, end = r.receivers[int(binary.BigEndian.Uint16(f))], f[len(f)-4:]
@@ -172,34 +140,26 @@ func (r *rig) arrives(f frame) bool {
 	}
 }
 
-func (r *rig) passes(want bool, f frame, what string) {
+func (r *fixture) passes(want bool, f frame, what string) {
 	r.Helper()
 	got := r.arrives(f)
-	for end := time.Now().Add(patience); want && !got && time.Now().Before(end); {
+	for end := time.Now().Add(rig.Patience); want && !got && time.Now().Before(end); {
 		got = r.arrives(f)
 	}
 	assert.Equal(r, want, got, what)
 }
 
-func (r *rig) keep(links ...guard.Link) {
+func (r *fixture) keep(links ...guard.Link) {
 	r.Helper()
-	r.must(r.node.Do(func() error { return r.Keep(func() []guard.Link { return links }) }))
+	rig.Must(r, r.node.Do(func() error { return r.Keep(func() []guard.Link { return links }) }))
 }
 
-func (r *rig) nft(input string, args ...string) string {
+func (r *fixture) nft(input string, args ...string) string {
 	r.Helper()
-	command := exec.CommandContext(r.Context(), testenv.Tool(r, "nft"), args...)
-	command.Stdin = strings.NewReader(input)
-	var out []byte
-	err := r.node.Do(func() (err error) {
-		out, err = command.CombinedOutput()
-		return err
-	})
-	require.NoError(r, err, "%s", out)
-	return string(out)
+	return r.node.Exec(input, "nft", args...)
 }
 
-func (r *rig) requireRestricted() {
+func (r *fixture) requireRestricted() {
 	r.Helper()
 	for what, f := range map[string]frame{
 		"another IPv4 address": ipv4(other4), "another IPv6 address": data6(other6), "data from ::": data6("::"),
@@ -233,20 +193,20 @@ func (r *rig) requireRestricted() {
 	}
 }
 
-func forEachKind(t *testing.T, test func(*rig)) {
+func forEachKind(t *testing.T, test func(*fixture)) {
 	for name, bridged := range map[string]bool{"bridged": true, "routed": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			test(newRig(t, bridged))
+			test(newFixture(t, bridged))
 		})
 	}
 }
 
 func TestLinkAdmitsOnlyItsAddresses(t *testing.T) {
-	forEachKind(t, func(r *rig) {
+	forEachKind(t, func(r *fixture) {
 		earlier := r.link
 		earlier.Addresses = []netip.Addr{netip.MustParseAddr(other4), netip.MustParseAddr(other6)}
-		r.must(r.node.Do(func() error {
+		rig.Must(r, r.node.Do(func() error {
 			if err := r.Restrict(earlier); err != nil {
 				return err
 			}
@@ -259,13 +219,13 @@ func TestLinkAdmitsOnlyItsAddresses(t *testing.T) {
 		r.passes(true, data6(other6), "a link that is not listed")
 		r.keep(earlier, r.link)
 		r.passes(false, data6(other6), "the address of another link")
-		r.must(r.node.Do(r.Remove), r.node.Do(r.Remove))
+		rig.Must(r, r.node.Do(r.Remove), r.node.Do(r.Remove))
 		r.passes(true, data6(other6), "without the table")
 	})
 }
 
 func TestTableIsReadableAndRepaired(t *testing.T) {
-	forEachKind(t, func(r *rig) {
+	forEachKind(t, func(r *fixture) {
 		r.keep()
 		require.Empty(r, r.nft("", "list", "ruleset"))
 		r.keep(r.link)
@@ -290,14 +250,14 @@ func TestTableIsReadableAndRepaired(t *testing.T) {
 			require.Equal(r, saved, r.nft("", "list", "ruleset"), damage)
 		}
 		cancel()
-		r.must(<-ended)
+		rig.Must(r, <-ended)
 	})
 }
 
 func TestReleaseTakesAddressesOutOfAllSets(t *testing.T) {
-	r := newRig(t, false)
+	r := newFixture(t, false)
 	release := func() error { return r.Release(r.link.Addresses...) }
-	r.must(r.node.Do(release))
+	rig.Must(r, r.node.Do(release))
 	r.nft(`table inet cnikit_policy_cnikit {
 		chain pod {}
 		map chains { type ipv4_addr : verdict; elements = { 10.1.0.2 : jump pod, 10.1.0.3 : jump pod }; }
@@ -305,7 +265,7 @@ func TestReleaseTakesAddressesOutOfAllSets(t *testing.T) {
 		set ports { type ipv4_addr . inet_service; elements = { 10.1.0.2 . 80, 10.1.0.2 . 81, 10.1.0.4 . 80 }; }
 		set blocks { type ipv4_addr; flags interval; elements = { 10.1.0.2/31 }; }
 	}`, "-f", "-")
-	r.must(r.node.Do(release))
+	rig.Must(r, r.node.Do(release))
 	left := r.nft("", "list", "ruleset")
 	for _, elements := range []string{"10.1.0.3 : jump pod", "a01:2::", "10.1.0.4 . 80", "10.1.0.2/31"} {
 		require.Contains(t, left, "{ "+elements+" }")
