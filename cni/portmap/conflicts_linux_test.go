@@ -81,7 +81,7 @@ func TestPortLeadsToTheInterfaceWithTheDefaultRoute(t *testing.T) {
 
 func (n *node) flows(t *testing.T, wanted func(conntrack.Flow) bool) (found []conntrack.Flow) {
 	t.Helper()
-	require.NoError(t, conntrack.Forget(n.ns, func(f conntrack.Flow) bool {
+	require.NoError(t, conntrack.Delete(n.ns, func(f conntrack.Flow) bool {
 		if wanted(f) {
 			found = append(found, f)
 		}

@@ -96,10 +96,10 @@ func removeStaleMappings(ctx context.Context, r *request, targets []nat.Target) 
 	}
 	var occupied bool
 	err := ignoreUnsupported(open(r.Config.RulesDir, func(n node) (err error) {
-		if occupied, err = n.ports.Occupied(owner(r), nil, addrs...); !occupied {
+		if occupied, err = n.ports.HasStale(owner(r), nil, addrs...); !occupied {
 			return err
 		}
-		return n.change(ctx, func() error { return n.ports.Vacate(owner(r), nil, addrs...) })
+		return n.change(ctx, func() error { return n.ports.DeleteStale(owner(r), nil, addrs...) })
 	}))
 	if err != nil && !occupied {
 		r.Log.Warn("the ports of a dead container with the same address may lead to this container", "error", err)

@@ -198,7 +198,7 @@ func (s *space) answers(want string, from int, to string) {
 // tracked returns the number of connections from and to the first container.
 func (n *node) tracked() (count int) {
 	first := netip.MustParseAddr("10.1.0.2")
-	require.NoError(n.t, conntrack.Forget(n.NS, func(f conntrack.Flow) bool {
+	require.NoError(n.t, conntrack.Delete(n.NS, func(f conntrack.Flow) bool {
 		if f.From == first || f.To.Addr() == first {
 			count++
 		}

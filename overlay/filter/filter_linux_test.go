@@ -312,7 +312,7 @@ func TestPodsDoNotSendTunnelPacketsOutside(t *testing.T) {
 func (n *node) tracked() (count int) {
 	n.t.Helper()
 	require.NoError(n.t, n.ns.Do(func() error {
-		return conntrack.Forget(nil, func(f conntrack.Flow) (forget bool) {
+		return conntrack.Delete(nil, func(f conntrack.Flow) bool {
 			if f.Orig.Dst.Port() == 4789 {
 				count++
 			}

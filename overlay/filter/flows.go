@@ -123,7 +123,7 @@ func (f *Backend) deleteOutdated(joined map[netip.Addr]bool, former []sourceRout
 				c.lost = append(c.lost, route.Source)
 			}
 		}
-		return conntrack.Forget(nil, func(flow conntrack.Flow) bool {
+		return conntrack.Delete(nil, func(flow conntrack.Flow) bool {
 			count++
 			return c.outdated(flow)
 		})

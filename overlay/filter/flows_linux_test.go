@@ -17,7 +17,7 @@ import (
 func (n *node) flows(port uint16) (found []conntrack.Flow) {
 	n.t.Helper()
 	require.NoError(n.t, n.ns.Do(func() error {
-		return conntrack.Forget(nil, func(f conntrack.Flow) bool {
+		return conntrack.Delete(nil, func(f conntrack.Flow) bool {
 			if f.Orig.Src.Port() == port {
 				found = append(found, f)
 			}

@@ -357,7 +357,7 @@ func (s cluster) testEndpoint(t *testing.T) {
 	defer c.client.Close()
 	for _, endpoint := range []*rig.Host{s.server, s.sibling} {
 		s.a.proxy(t, endpoint)
-		rig.Must(t, conntrack.Forget(s.a.NS, func(f conntrack.Flow) bool { return f.Orig.Dst.String() == service }))
+		rig.Must(t, conntrack.Delete(s.a.NS, func(f conntrack.Flow) bool { return f.Orig.Dst.String() == service }))
 		endpoint.In(func() (err error) {
 			c.server, err = (&net.Dialer{LocalAddr: &net.UDPAddr{Port: 7001}}).Dial("udp", c.client.LocalAddr().String())
 			return err

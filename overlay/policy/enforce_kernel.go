@@ -145,7 +145,7 @@ func flushConntrack(reused epochs) error {
 	if len(reused) == 0 {
 		return nil
 	}
-	return conntrack.Forget(nil, func(f conntrack.Flow) bool { return reused.has(f.From) })
+	return conntrack.Delete(nil, func(f conntrack.Flow) bool { return reused.has(f.From) })
 }
 
 // CheckKernel returns an error if the kernel refuses the rules of a sample cluster. It does not change anything,

@@ -23,7 +23,8 @@ func (a *Attachment) removeStaleRules(ctx context.Context) error {
 	missing := nat.Missing(nat.PortsTable, nat.MasqueradeTable)
 	// otherwise the new element replaces the old one
 	if !missing[nat.MasqueradeTable] && !a.Masquerade && a.openRules() == nil {
-		if err := ignoreUnsupported(a.rules.Masquerade.Vacate(a.ruleOwner(), a.isGone, a.Layout.Addresses()...)); err != nil {
+		err := a.rules.Masquerade.DeleteStale(a.ruleOwner(), a.isGone, a.Layout.Addresses()...)
+		if err := ignoreUnsupported(err); err != nil {
 			a.Log.Warn("the container may be masqueraded like a dead container with the same address", "error", err)
 		}
 	}
@@ -34,13 +35,13 @@ func (a *Attachment) removeStaleRules(ctx context.Context) error {
 	owner, addrs := a.ruleOwner(), Hosts(a.Layout.Addresses())
 	err := a.withPorts(func(p *nat.PortMap) error {
 		own, ownErr := p.Has(owner) // from before a reboot, as the pair is new
-		others, otherErr := p.Occupied(owner, a.isGone, addrs...)
+		others, otherErr := p.HasStale(owner, a.isGone, addrs...)
 		found = own || others
 		if !found {
 			return errors.Join(ownErr, otherErr)
 		}
 		return p.Change(a.locker(ctx), func() error {
-			return errors.Join(p.DeleteOwn(owner), p.Vacate(owner, a.isGone, addrs...))
+			return errors.Join(p.DeleteOwn(owner), p.DeleteStale(owner, a.isGone, addrs...))
 		})
 	})
 	if err != nil && !found {
@@ -136,7 +137,7 @@ func (a *Attachment) flushConntrack(addrs []netip.Addr) {
 		})
 		addrs = append(addrs, a.unused(freed)...)
 	}
-	if err := nat.ForgetContainer(addrs...); err != nil {
+	if err := nat.DeleteFlowsOf(addrs...); err != nil {
 		a.Log.Warn("connections of the container stay in the connection tracking until they time out", "error", err)
 	}
 }

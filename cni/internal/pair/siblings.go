@@ -94,7 +94,7 @@ func (a *Attachment) spareSiblings() error {
 		return nil
 	}
 	for _, ip := range a.Layout.IPs {
-		if err := a.rules.Masquerade.Spare(a.ruleOwner(), ip.Address.Addr(), a.Layout.otherSubnets(ip)...); err != nil {
+		if err := a.rules.Masquerade.Exempt(a.ruleOwner(), ip.Address.Addr(), a.Layout.otherSubnets(ip)...); err != nil {
 			return err
 		}
 	}

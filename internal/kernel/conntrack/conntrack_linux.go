@@ -34,11 +34,11 @@ const (
 	seenReply  = 1 << 1
 )
 
-// Forget deletes the connection tracking entries in ns for which unwanted returns true, so that rules treat their
+// Delete deletes the connection tracking entries in ns for which unwanted returns true, so that rules treat their
 // next packets as new. Otherwise the kernel translates these like the first packet, even after a change of the rules.
 // A nil ns is the namespace of the calling thread. Its cost grows with the connections of the host, but is small for a
 // namespace without any.
-func Forget(ns *netns.NS, unwanted func(Flow) bool) error {
+func Delete(ns *netns.NS, unwanted func(Flow) bool) error {
 	socket, err := nlmsg.OpenNetfilter(ns)
 	if err != nil {
 		return fmt.Errorf("read connection tracking: %w", err)

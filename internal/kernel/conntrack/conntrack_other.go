@@ -9,7 +9,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
-// Forget is not supported on this platform.
-func Forget(*netns.NS, func(Flow) bool) error {
+// Delete is not supported on this platform.
+func Delete(*netns.NS, func(Flow) bool) error {
 	return fmt.Errorf("connection tracking needs Linux: %w", errors.ErrUnsupported)
 }

@@ -12,18 +12,18 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 )
 
-// deleteFlows is [conntrack.Forget], but a kernel without ctnetlink is not an error: its entries time out.
+// deleteFlows is [conntrack.Delete], but a kernel without ctnetlink is not an error: its entries time out.
 func deleteFlows(unwanted func(conntrack.Flow) bool) error {
-	if err := conntrack.Forget(nil, unwanted); !errors.Is(err, errors.ErrUnsupported) {
+	if err := conntrack.Delete(nil, unwanted); !errors.Is(err, errors.ErrUnsupported) {
 		return err
 	}
 	return nil
 }
 
-// ForgetContainer removes the connections from and to the addresses of a deleted container from the connection
+// DeleteFlowsOf removes the connections from and to the addresses of a deleted container from the connection
 // tracking. They would keep ports of the node, and lead the packets of their peers to the next container
 // with the address.
-func ForgetContainer(addrs ...netip.Addr) error {
+func DeleteFlowsOf(addrs ...netip.Addr) error {
 	if len(addrs) == 0 {
 		return nil
 	}

@@ -54,8 +54,9 @@ func (m *Masquerade) Add(o Owner, addresses ...netip.Prefix) error {
 	return m.put(m.added)
 }
 
-// Vacate ends the masquerading of addresses for the attachments that had them before o. See [PortMap.Vacate] for gone.
-func (m *Masquerade) Vacate(o Owner, gone func(Owner) bool, addresses ...netip.Prefix) error {
+// DeleteStale ends the masquerading of addresses for the attachments that had them before o.
+// See [PortMap.DeleteStale] for gone.
+func (m *Masquerade) DeleteStale(o Owner, gone func(Owner) bool, addresses ...netip.Prefix) error {
 	isDead := formerOwners(o, gone)
 	return m.converge(func() (out, in []element, err error) {
 		_, out, err = m.compare(m.sources(o, addresses))
@@ -134,9 +135,9 @@ func (t *table) sources(o Owner, addresses []netip.Prefix) []element {
 	return elements
 }
 
-// Spare keeps the source of the packets from an address of an attachment to further subnets of its network. Call it
+// Exempt keeps the source of the packets from an address of an attachment to further subnets of its network. Call it
 // after [Masquerade.Add]. The subnets must not overlap each other or the subnet of the address.
-func (m *Masquerade) Spare(o Owner, address netip.Addr, subnets ...netip.Prefix) error {
+func (m *Masquerade) Exempt(o Owner, address netip.Addr, subnets ...netip.Prefix) error {
 	if len(subnets) == 0 {
 		return nil
 	}

@@ -19,8 +19,8 @@ func Missing(...string) map[string]bool { return nil }
 // HasHostPorts returns false.
 func HasHostPorts() bool { return false }
 
-// ForgetContainer is not supported on this platform.
-func ForgetContainer(...netip.Addr) error { return errUnsupported }
+// DeleteFlowsOf is not supported on this platform.
+func DeleteFlowsOf(...netip.Addr) error { return errUnsupported }
 
 // OpenMasquerade is not supported on this platform.
 func OpenMasquerade(string) (*Masquerade, error) { return nil, errUnsupported }
@@ -46,8 +46,10 @@ func (m *Masquerade) GC(string, ...Owner) error { return errUnsupported }
 // Try is not supported on this platform.
 func (m *Masquerade) Try() error { return errUnsupported }
 
-// Vacate is not supported on this platform.
-func (m *Masquerade) Vacate(Owner, func(Owner) bool, ...netip.Prefix) error { return errUnsupported }
+// DeleteStale is not supported on this platform.
+func (m *Masquerade) DeleteStale(Owner, func(Owner) bool, ...netip.Prefix) error {
+	return errUnsupported
+}
 
 // Freed does nothing.
 func (m *Masquerade) Freed() []netip.Addr { return nil }
@@ -100,13 +102,13 @@ func (p *PortMap) Add(Owner, ...Target) error { return errUnsupported }
 // Check is not supported on this platform.
 func (p *PortMap) Check(Owner, ...Target) error { return errUnsupported }
 
-// Occupied is not supported on this platform.
-func (p *PortMap) Occupied(Owner, func(Owner) bool, ...netip.Addr) (bool, error) {
+// HasStale is not supported on this platform.
+func (p *PortMap) HasStale(Owner, func(Owner) bool, ...netip.Addr) (bool, error) {
 	return false, errUnsupported
 }
 
-// Vacate is not supported on this platform.
-func (p *PortMap) Vacate(Owner, func(Owner) bool, ...netip.Addr) error { return errUnsupported }
+// DeleteStale is not supported on this platform.
+func (p *PortMap) DeleteStale(Owner, func(Owner) bool, ...netip.Addr) error { return errUnsupported }
 
 // Has is not supported on this platform.
 func (p *PortMap) Has(Owner) (bool, error) { return false, errUnsupported }
@@ -129,5 +131,5 @@ func (p *PortMap) LoopbackTargets(string) ([]netip.Addr, error) { return nil, er
 // BesideReference does nothing.
 func (p *PortMap) BesideReference() bool { return false }
 
-// Spare is not supported on this platform.
-func (m *Masquerade) Spare(Owner, netip.Addr, ...netip.Prefix) error { return errUnsupported }
+// Exempt is not supported on this platform.
+func (m *Masquerade) Exempt(Owner, netip.Addr, ...netip.Prefix) error { return errUnsupported }

@@ -90,15 +90,15 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 	return errors.Join(p.put(elements), p.settle())
 }
 
-// Occupied reports whether [PortMap.Vacate] would remove elements. It may overlap with changes by other handles.
-func (p *PortMap) Occupied(o Owner, gone func(Owner) bool, addrs ...netip.Addr) (bool, error) {
+// HasStale reports whether [PortMap.DeleteStale] would remove elements. It may overlap with changes by other handles.
+func (p *PortMap) HasStale(o Owner, gone func(Owner) bool, addrs ...netip.Addr) (bool, error) {
 	left, err := p.leftAt(formerOwners(o, gone), addrs)
 	return len(left) > 0, err
 }
 
-// Vacate removes the mappings of the attachments that had one of these addresses before o. Other networks may be
+// DeleteStale removes the mappings of the attachments that had one of these addresses before o. Other networks may be
 // isolated, and have the same addresses, so their attachments count only if gone returns true. gone may be nil.
-func (p *PortMap) Vacate(o Owner, gone func(Owner) bool, addrs ...netip.Addr) error {
+func (p *PortMap) DeleteStale(o Owner, gone func(Owner) bool, addrs ...netip.Addr) error {
 	left, err := p.leftAt(formerOwners(o, gone), addrs)
 	if err != nil {
 		return err
