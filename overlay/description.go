@@ -41,8 +41,6 @@ type Description struct {
 	Essential []reconcile.Target
 	// Local has the other targets whose failures concern this host and not single peers. Agents warn of them.
 	Local []reconcile.Target
-	// Sysctls has the targets whose keys are paths below /proc/sys. Agents check that they may write them.
-	Sysctls []reconcile.Target
 
 	// MTU returns the greatest MTU of pods in bytes, or 0 while it is undetermined. If it is nil, that is the MTU
 	// of the link with the node's address, less the overhead.

@@ -17,7 +17,7 @@ import (
 // An agent is one process of a node. Unlike [overlay.Agent] it calls its backend in the namespace of the node, and
 // passes only whole topologies, so that a fault of ChangePeers fails only the case for ChangePeers.
 type agent struct {
-	*space
+	*namespace
 	backend     overlay.Backend
 	description overlay.Description
 	described   bool
@@ -32,7 +32,7 @@ type agent struct {
 
 // newAgent returns an agent whose engine does not run yet.
 func newAgent(n *node, fresh func(Host) overlay.Backend) *agent {
-	a := &agent{space: n.space}
+	a := &agent{namespace: n.namespace}
 	var targets []reconcile.Target
 	a.do(func() {
 		a.backend = fresh(n.host)

@@ -54,12 +54,12 @@ func runBackendRules(t *testing.T, o BackendOptions, fresh func(*testing.T, Host
 	t.Helper()
 	for _, r := range backendRules() {
 		t.Run(r.name, func(t *testing.T) {
-			r.run(exam{t, patience}, o, func(h Host) overlay.Backend { return fresh(t, h) })
+			r.run(caseEnv{t, patience}, o, func(h Host) overlay.Backend { return fresh(t, h) })
 		})
 	}
 }
 
-func (r backendRule) run(e exam, o BackendOptions, fresh func(Host) overlay.Backend) {
+func (r backendRule) run(e caseEnv, o BackendOptions, fresh func(Host) overlay.Backend) {
 	families := slices.DeleteFunc([]family{ipv4, ipv6}, func(f family) bool {
 		return r.only != 0 && f != r.only || o.OnlyIPv4 && f != ipv4
 	})

@@ -23,7 +23,7 @@ func TestABackendThatNeedsTheDataOfItsPeersPasses(t *testing.T) {
 	cnitest.Need(t, "vxlan")
 	t.Parallel()
 	Backend(t, BackendOptions{OnlyIPv4: true}, func(t *testing.T, h Host) overlay.Backend {
-		s := newSubject(exam{t, patience}, h)
+		s := newSubject(caseEnv{t, patience}, h)
 		s.change = s.changePeers
 		s.alter = func(topology *overlay.Topology) {
 			if self := topology.Self; self != nil && (self.Alternate.IsValid() || self.PodCIDRs[0].Addr().Is6()) {
@@ -46,7 +46,7 @@ func TestBrokenBackendsFailTheirRules(t *testing.T) {
 		t.Run(fault.name, func(t *testing.T) {
 			t.Parallel()
 			for _, r := range backendRules() {
-				run := func(e exam) {
+				run := func(e caseEnv) {
 					r.run(e, BackendOptions{}, func(h Host) overlay.Backend {
 						s := newSubject(e, h)
 						fault.do(s)
@@ -362,6 +362,12 @@ func descriptionFaults() []backendFault {
 		{
 			name: "always warns", fails: []string{"description/does not complain of a sound network"}, says: "wolf",
 			do: describes(func(d *overlay.Description) { d.Warnings = func() []string { return []string{"wolf"} } }),
+		},
+		{
+			name: "always has a finding", fails: []string{"description/does not complain of a sound network"}, says: "wolf",
+			do: describes(func(d *overlay.Description) {
+				d.Findings = func() reconcile.Findings { return reconcile.Findings{{Message: "wolf"}} }
+			}),
 		},
 	}
 }

@@ -86,6 +86,9 @@ func checkComplaints(w *network, a, b *node, d overlay.Description) {
 			if d.Obstacles != nil {
 				errs = append(errs, d.Obstacles())
 			}
+			if d.Findings != nil {
+				errs = append(errs, complaint("Findings", d.Findings()))
+			}
 			if d.Warnings != nil {
 				errs = append(errs, complaint("Warnings", d.Warnings()))
 			}

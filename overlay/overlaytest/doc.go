@@ -13,7 +13,7 @@
 //   - peer: a node joins, leaves, changes its address, UID or data, takes over a Pod CIDR, or does not advertise.
 //   - changes: ChangePeers of an [overlay.IncrementalBackend] has the same result as SetTopology.
 //   - self: a topology without the own node does not remove anything, even after a restart.
-//   - drift, watch: the kit deletes and changes the links, addresses, routes, neighbours and forwarding entries that
+//   - drift, watch: the kit deletes and changes the links, addresses, routes, neighbors and forwarding entries that
 //     the backend has added, and flushes nftables. The engine repairs the node, after Watch or after a resync.
 //   - restart: a new process does not write to a sound node, and removes peers that have left.
 //   - foreign state, cleanup: the backend removes all its state, and only that. Sysctls may stay.

@@ -15,27 +15,27 @@ import (
 
 // objects has the configured objects of a namespace, without the objects that the kernel derives from them.
 type objects struct {
-	links      []netlink.Link
-	addresses  []netlink.Addr
-	routes     []netlink.Route
-	neighbours []netlink.Neigh
-	fdb        []netlink.Neigh
+	links     []netlink.Link
+	addresses []netlink.Addr
+	routes    []netlink.Route
+	neighbors []netlink.Neigh
+	fdb       []netlink.Neigh
 }
 
-func (s *space) objects() (o objects) {
+func (s *namespace) objects() (o objects) {
 	s.eventually("read the node", func() error { // a dump fails while its objects change
 		var errs [5]error
 		o.links, errs[0] = s.conn.Links()
 		o.addresses, errs[1] = s.conn.Addrs(nil, netlink.FAMILY_ALL)
 		o.routes, errs[2] = s.conn.Routes(&netlink.Route{}, netlink.RT_FILTER_TABLE, netlink.FAMILY_ALL)
-		o.neighbours, errs[3] = s.conn.Neighbors(0, netlink.FAMILY_ALL)
+		o.neighbors, errs[3] = s.conn.Neighbors(0, netlink.FAMILY_ALL)
 		o.fdb, errs[4] = s.conn.FDB(0)
 		return errors.Join(errs[:]...)
 	})
 	learned := func(n netlink.Neigh) bool { return n.State&netlink.NUD_PERMANENT == 0 || n.IP == nil }
 	o.addresses = slices.DeleteFunc(o.addresses, func(a netlink.Addr) bool { return a.IP.IsLinkLocalUnicast() })
 	o.routes = slices.DeleteFunc(o.routes, func(r netlink.Route) bool { return r.Protocol == unix.RTPROT_KERNEL })
-	o.neighbours = slices.DeleteFunc(o.neighbours, learned)
+	o.neighbors = slices.DeleteFunc(o.neighbors, learned)
 	o.fdb = slices.DeleteFunc(o.fdb, learned)
 	return o
 }
@@ -43,11 +43,11 @@ func (s *space) objects() (o objects) {
 // since returns the objects that an earlier reading lacks.
 func (o objects) since(old objects) objects {
 	return objects{
-		links:      added(old.links, o.links, func(l netlink.Link) string { return l.Attrs().Name }),
-		addresses:  added(old.addresses, o.addresses, func(a netlink.Addr) string { return a.IPNet.String() }),
-		routes:     added(old.routes, o.routes, func(r netlink.Route) string { return fmt.Sprint(r.Table, r.Dst) }),
-		neighbours: o.neighbours, // the kit does not add any
-		fdb:        o.fdb,
+		links:     added(old.links, o.links, func(l netlink.Link) string { return l.Attrs().Name }),
+		addresses: added(old.addresses, o.addresses, func(a netlink.Addr) string { return a.IPNet.String() }),
+		routes:    added(old.routes, o.routes, func(r netlink.Route) string { return fmt.Sprint(r.Table, r.Dst) }),
+		neighbors: o.neighbors, // the kit does not add any
+		fdb:       o.fdb,
 	}
 }
 
@@ -67,7 +67,7 @@ func checkDeletedState(w *network) {
 	w.withstand([]damage{
 		{"its routes were deleted", func(n *node, own objects) error { return each(own.routes, n.conn.DelRoute) }},
 		{"its neighbours were deleted", func(n *node, own objects) error {
-			return each(own.neighbours, n.conn.DelNeighbor)
+			return each(own.neighbors, n.conn.DelNeighbor)
 		}},
 		{"its forwarding entries were deleted", func(n *node, own objects) error {
 			return each(own.fdb, n.conn.DelFDB)
@@ -99,7 +99,7 @@ func checkChangedState(w *network) {
 			})
 		}},
 		{"its neighbours got other MAC addresses", func(n *node, own objects) error {
-			return each(own.neighbours, func(e *netlink.Neigh) error {
+			return each(own.neighbors, func(e *netlink.Neigh) error {
 				e.HardwareAddr = net.HardwareAddr{2, 0, 0, 0, 0, spare}
 				return n.conn.SetNeighbor(e)
 			})

@@ -13,7 +13,7 @@ import (
 
 // A network is the fixture of one case: nodes on one link, and the list that their source would deliver.
 type network struct {
-	exam
+	caseEnv
 	fresh    func(Host) overlay.Backend
 	families []family // of nodes and pods; the first one carries a tunnel
 	underlay *cnitest.Underlay
@@ -21,16 +21,16 @@ type network struct {
 	listed   []*node
 }
 
-func newNetwork(e exam, families []family, fresh func(Host) overlay.Backend) *network {
-	underlay, err := cnitest.NewUnderlay(newSpace(e).ns, underlayMTU)
+func newNetwork(e caseEnv, families []family, fresh func(Host) overlay.Backend) *network {
+	underlay, err := cnitest.NewUnderlay(newNamespace(e).ns, underlayMTU)
 	e.must(err, "build the network")
-	return &network{exam: e, fresh: fresh, families: families, underlay: underlay}
+	return &network{caseEnv: e, fresh: fresh, families: families, underlay: underlay}
 }
 
 // node returns a new node, which is not listed and does not have an agent yet.
 func (w *network) node() *node {
 	w.created++
-	return newNode(w.exam, w.underlay, w.created, w.families)
+	return newNode(w.caseEnv, w.underlay, w.created, w.families)
 }
 
 // pair returns two nodes that have joined.
@@ -127,7 +127,7 @@ func (w *network) reaches(from, to *node) {
 }
 
 // ping sends a packet that must not be fragmented; size 0 is a small one.
-func (s *space) ping(to netip.Addr, size int) error {
+func (s *namespace) ping(to netip.Addr, size int) error {
 	ping := cnitest.Ping{To: to, Size: size, DontFragment: true, Timeout: 200 * time.Millisecond}
 	_, err := s.ns.Ping(s.Context(), ping)
 	return err

@@ -47,15 +47,15 @@ func (f family) prefix(format4, format6 string, n int) netip.Prefix {
 func gatewayOf(cidr netip.Prefix) netip.Addr { return cidr.Addr().Next() }
 func podOf(cidr netip.Prefix) netip.Addr     { return cidr.Addr().Next().Next() }
 
-// A space is a network namespace with a connection to its kernel.
-type space struct {
-	exam
+// A namespace is a network namespace with a connection to its kernel.
+type namespace struct {
+	caseEnv
 	ns   *cnitest.Namespace
 	conn *nl.Conn
 }
 
-// newSpace returns a namespace that ends with the test.
-func newSpace(e exam) *space {
+// newNamespace returns a namespace that ends with the test.
+func newNamespace(e caseEnv) *namespace {
 	ns, err := cnitest.NewNamespace()
 	e.must(err, "create a namespace")
 	e.Cleanup(func() { _ = ns.Remove() })
@@ -65,31 +65,31 @@ func newSpace(e exam) *space {
 	conn, err := nl.OpenIn(handle)
 	e.must(err, "connect to the kernel")
 	e.Cleanup(conn.Close)
-	return &space{exam: e, ns: ns, conn: conn}
+	return &namespace{caseEnv: e, ns: ns, conn: conn}
 }
 
-func (s *space) set(key, value string) {
+func (s *namespace) set(key, value string) {
 	_, err := s.conn.SetSysctl(key, value)
 	s.must(err, "prepare a namespace")
 }
 
-func (s *space) link(name string) netlink.Link {
+func (s *namespace) link(name string) netlink.Link {
 	link, err := s.conn.Link(name)
 	s.must(err, "find a link")
 	return link
 }
 
-func (s *space) addAddress(link string, a netip.Prefix) {
+func (s *namespace) addAddress(link string, a netip.Prefix) {
 	s.must(s.conn.ReplaceAddr(s.link(link), &netlink.Addr{IPNet: ipNet(a), Flags: unix.IFA_F_NODAD}), "add an address")
 }
 
-func (s *space) deleteAddress(link string, a netip.Prefix) {
+func (s *namespace) deleteAddress(link string, a netip.Prefix) {
 	s.must(s.conn.DelAddr(s.link(link), &netlink.Addr{IPNet: ipNet(a)}), "delete an address")
 }
 
 // state omits the values that the kernel chooses anew when an object is created again: the MAC addresses of links,
 // link-local addresses with their routes, and the handles of nftables.
-func (s *space) state() cnitest.State {
+func (s *namespace) state() cnitest.State {
 	all, err := s.ns.State()
 	s.must(err, "read the state")
 	var state cnitest.State
@@ -122,7 +122,7 @@ func automatic(line string) bool {
 }
 
 // differs returns the difference between an expected state and the present one.
-func (s *space) differs(want cnitest.State) error {
+func (s *namespace) differs(want cnitest.State) error {
 	if diff := want.Diff(s.state()); diff != "" {
 		return fmt.Errorf("the node lacks (-) or has too much (+):\n%s", diff)
 	}
@@ -131,8 +131,8 @@ func (s *space) differs(want cnitest.State) error {
 
 // A node is a member of the network with one pod, which has an address in each Pod CIDR of the node.
 type node struct {
-	*space
-	pod *space
+	*namespace
+	pod *namespace
 
 	host      Host
 	uid       string
@@ -145,26 +145,26 @@ type node struct {
 }
 
 // newNode returns a node with a pod. It forwards packets, as it does after a plugin has attached a pod.
-func newNode(e exam, underlay *cnitest.Underlay, number int, families []family) *node {
+func newNode(e caseEnv, underlay *cnitest.Underlay, number int, families []family) *node {
 	name := fmt.Sprintf("node-%c", 'a'+number-1)
-	n := &node{space: newSpace(e), pod: newSpace(e), uid: "uid-" + name}
+	n := &node{namespace: newNamespace(e), pod: newNamespace(e), uid: "uid-" + name}
 	n.host = Host{Name: name, NetNS: n.ns.Path(), Uplink: uplink, Inside: inside, Dir: e.TempDir()}
 	n.set("net/ipv4/ip_forward", "1")
 	if slices.Contains(families, ipv6) {
 		n.set("net/ipv6/conf/all/forwarding", "1")
-		// A tentative address cannot ask for neighbours.
+		// A tentative address cannot ask for neighbors.
 		n.set("net/ipv6/conf/default/accept_dad", "0")
 		n.pod.set("net/ipv6/conf/default/accept_dad", "0")
 	}
 	e.must(underlay.Join(e.Context(), n.ns, uplink, families[0].address(number)), "build the network")
-	if slices.Contains(families, ipv6) { // the source of neighbour requests for forwarded packets
+	if slices.Contains(families, ipv6) { // the source of neighbor requests for forwarded packets
 		n.addAddress(uplink, netip.MustParsePrefix(fmt.Sprintf("fe80::%d/64", number)))
 	}
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name, attrs.MTU = inside, underlayMTU
 	pair := &netlink.Veth{LinkAttrs: attrs, PeerName: uplink, PeerNamespace: netlink.NsFd(n.pod.conn.NS().Fd())}
 	e.must(n.conn.AddLink(pair), "attach a pod")
-	if slices.Contains(families, ipv6) { // a link that has just come up can lose the first neighbour request
+	if slices.Contains(families, ipv6) { // a link that has just come up can lose the first neighbor request
 		n.set("net/ipv6/neigh/"+uplink+"/retrans_time_ms", "50")
 		n.set("net/ipv6/neigh/"+inside+"/retrans_time_ms", "50")
 		n.pod.set("net/ipv6/neigh/"+uplink+"/retrans_time_ms", "50")

@@ -21,7 +21,7 @@ func Source(t *testing.T, fresh func(t *testing.T) (source overlay.Source, publi
 	for _, r := range sourceRules() {
 		t.Run(r.name, func(t *testing.T) {
 			source, publish := fresh(t)
-			r.check(newFeed(exam{t, patience}, source, publish))
+			r.check(newFeed(caseEnv{t, patience}, source, publish))
 		})
 	}
 }
@@ -53,15 +53,15 @@ func sourceRules() []sourceRule {
 
 // A feed is the fixture of one case: a source with its origin and a sink.
 type feed struct {
-	exam
+	caseEnv
 	source  overlay.Source
 	origin  func([]overlay.Node)
 	sink    *recorder
 	running *task
 }
 
-func newFeed(e exam, source overlay.Source, publish func([]overlay.Node)) *feed {
-	return &feed{exam: e, source: source, origin: publish, sink: &recorder{}}
+func newFeed(e caseEnv, source overlay.Source, publish func([]overlay.Node)) *feed {
+	return &feed{caseEnv: e, source: source, origin: publish, sink: &recorder{}}
 }
 
 // publish passes a copy, which the origin may keep.

@@ -22,7 +22,7 @@ type memory struct {
 	stopped <-chan struct{} // by the end of the test
 }
 
-func newMemory(e exam) *memory {
+func newMemory(e caseEnv) *memory {
 	return &memory{
 		lists: make(chan []overlay.Node, 100), stopped: e.Context().Done(),
 		first: overlay.Sink.Replace,
@@ -174,7 +174,7 @@ func TestBrokenSourcesFailTheirRules(t *testing.T) {
 		t.Run(fault.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				for _, r := range sourceRules() {
-					run := func(e exam) {
+					run := func(e caseEnv) {
 						m := newMemory(e)
 						fault.do(m)
 						r.check(newFeed(e, m, m.publish))
@@ -194,7 +194,7 @@ func TestBrokenSourcesFailTheirRules(t *testing.T) {
 }
 
 func TestAPanicOfRunFailsOnlyItsCase(t *testing.T) {
-	mustFail(t, "interface conversion", func(e exam) {
+	mustFail(t, "interface conversion", func(e caseEnv) {
 		m := newMemory(e)
 		m.first = func(sink overlay.Sink, list []overlay.Node) { sink.(*overlay.Tracker).Replace(list) }
 		checkFields(newFeed(e, m, m.publish))

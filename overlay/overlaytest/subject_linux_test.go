@@ -43,7 +43,7 @@ type subject struct {
 	change   func(removed, added []overlay.Peer) error // nil: the subject does not accept changes
 }
 
-func newSubject(e exam, h Host) *subject {
+func newSubject(e caseEnv, h Host) *subject {
 	tunnel, err := vxlan.New(vxlan.Config{NetNS: h.NetNS})
 	e.must(err, "create the subject")
 	path := filepath.Join(h.Dir, "key")

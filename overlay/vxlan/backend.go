@@ -1,7 +1,6 @@
 package vxlan
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -9,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -17,8 +17,10 @@ import (
 type Backend struct {
 	config  Config
 	kernel  *kernel
-	pods    *pods
+	pods    *hostnet.PodIndex
 	tunnels *tunnels.Set
+
+	sysctlStore *hostnet.Sysctls
 
 	devices   *reconcile.Table[string, device]
 	listeners *reconcile.Table[string, device]
@@ -46,12 +48,13 @@ func New(c Config) (*Backend, error) {
 		return nil, fmt.Errorf("configure vxlan: %w", err)
 	}
 	c = c.withDefaults()
-	b := &Backend{config: c, pods: &pods{}, want: &desired{}, tunnels: tunnels.NewSet(c.tunnel(), c.Linger)}
+	b := &Backend{config: c, pods: &hostnet.PodIndex{}, want: &desired{}, tunnels: tunnels.NewSet(c.tunnel(), c.Linger)}
 	b.kernel = newKernel(c, b.pods, b.tunnels)
 	b.devices = reconcile.NewTable("vxlan device", deviceStore(b.kernel), reconcile.TableOptions[string, device]{
 		Equal: equal[device], Format: format[string, device],
 	})
-	b.sysctls = reconcile.NewTable("vxlan sysctls", sysctlStore(b.kernel), reconcile.TableOptions[string, string]{
+	b.sysctlStore = &hostnet.Sysctls{Connect: b.kernel.sysctlConn}
+	b.sysctls = reconcile.NewTable("vxlan sysctls", b.sysctlStore, reconcile.TableOptions[string, string]{
 		Equal: equal[string],
 	})
 	b.listeners = reconcile.NewTable("vxlan listener", listenerStore(b.kernel), reconcile.TableOptions[string, device]{
@@ -62,12 +65,12 @@ func New(c Config) (*Backend, error) {
 		reconcile.TableOptions[netip.Prefix, address]{
 			Phase: 1, After: device, Equal: equal[address], Format: format[netip.Prefix, address],
 		})
-	// A peer is built from its far end: a neighbour must not refer to a MAC address
-	// without a forwarding entry, nor a route to a missing neighbour.
-	b.fdb = fdbStore(b.kernel).table("vxlan forwarding entries", reconcile.TableOptions[fdbKey, fdbEntry]{
+	// A peer is built from its far end: a neighbor must not refer to a MAC address
+	// without a forwarding entry, nor a route to a missing neighbor.
+	b.fdb = fdbStore(b.kernel).Table("vxlan forwarding entries", reconcile.TableOptions[fdbKey, fdbEntry]{
 		Phase: 2, After: device, Equal: equal[fdbEntry], Format: format[fdbKey, fdbEntry],
 	})
-	b.neighbors = neighborStore(b.kernel).table("vxlan neighbours", reconcile.TableOptions[ip, neighbor]{
+	b.neighbors = neighborStore(b.kernel).Table("vxlan neighbours", reconcile.TableOptions[ip, neighbor]{
 		Phase: 3, After: device, Equal: equal[neighbor], Format: format[ip, neighbor],
 	})
 	// Routes come after the addresses, but do not wait for all of them: an address that
@@ -75,7 +78,7 @@ func New(c Config) (*Backend, error) {
 	//
 	// The routes of most nodes must not be deleted at once, even in a small network. The
 	// other state of a node is deleted after its routes.
-	b.routes = routeStore(b.kernel).table("vxlan routes", reconcile.TableOptions[routeKey, route]{
+	b.routes = routeStore(b.kernel).Table("vxlan routes", reconcile.TableOptions[routeKey, route]{
 		Phase: 4, After: device, Equal: route.equal, Format: format[routeKey, route], DeleteFloor: -1,
 	})
 	return b, nil
@@ -90,7 +93,7 @@ func (b *Backend) Name() string { return "vxlan" }
 
 // Overhead returns the bytes of the outer IP, UDP, VXLAN and inner Ethernet header: 70 if
 // the own node has an IPv6 underlay address, else 50.
-func (b *Backend) Overhead() int { return overheadOver(b.pods.own().Underlay) }
+func (b *Backend) Overhead() int { return overheadOver(b.pods.Self().Underlay) }
 
 // Targets returns all targets of the backend.
 func (b *Backend) Targets() []reconcile.Target {
@@ -106,12 +109,12 @@ func (b *Backend) Essential() []reconcile.Target { return []reconcile.Target{b.d
 func (b *Backend) Describe() overlay.Description {
 	return overlay.Description{
 		Packets: overlay.Packets{Port: b.config.Port, VNI: b.config.VNI},
-		Device:  b.config.Device, DeviceKind: "vxlan", TunnelAddresses: true,
+		Device:  b.config.Device, DeviceKind: "vxlan", TunnelAddresses: true, ChecksRoutes: true,
 
 		Essential: b.Essential(),
 		Local:     []reconcile.Target{b.listeners, b.sysctls, b.addresses},
 
-		MTU: b.MTU, Obstacles: b.Obstacles, Warnings: b.Warnings,
+		MTU: b.MTU, Obstacles: b.Obstacles, Findings: b.findings, Warnings: b.Warnings,
 		Advertise: func() (overlay.Parameters, map[string]string) { return b.Tunnel(), nil },
 	}
 }
@@ -138,9 +141,9 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	want, err := desire(b.config, *b.self, t.Peers)
 	b.want, b.whole = &want, err == nil
 	b.tunnels.Replace(*b.self, t.Peers)
-	b.pods.replace(*b.self, t.Peers)
+	b.pods.Replace(*b.self, t.Peers)
 	b.kernel.paths.replace(*b.self, t.Peers)
-	b.kernel.want(want)
+	b.sysctlStore.Want(want.sysctls)
 	b.devices.Replace(want.devices)
 	b.listeners.Replace(want.listeners)
 	b.sysctls.Replace(want.sysctls)
@@ -169,7 +172,7 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	}
 	err := b.want.add(b.config, *b.self, c.Added)
 	b.tunnels.Change(c)
-	b.pods.change(c)
+	b.pods.Change(c)
 	b.kernel.paths.change(c)
 	var macs []fdbKey
 	var addresses []ip
@@ -226,10 +229,7 @@ func (b *Backend) MTU() int {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for advertised := range b.want.mtus {
-		mtu = min(mtu, max(advertised, minMTU)) // one peer must not disable IPv6 in all pods
-	}
-	return mtu
+	return hostnet.LeastAdvertised(mtu, b.want.mtus)
 }
 
 // Tunnel returns the parameters that the node may advertise when [Backend.Essential] has
@@ -243,33 +243,3 @@ func (b *Backend) Tunnel() overlay.Parameters {
 // that needs the kernel fails with an error that matches [io/fs.ErrClosed];
 // [Backend.MTU] returns 0.
 func (b *Backend) Close() error { return b.kernel.close() }
-
-// batched is a [reconcile.Store] that writes many keys at once.
-type batched[K comparable, V any] struct {
-	observe func(context.Context) (map[K]V, error)
-	write   func(context.Context, []reconcile.Write[K, V]) error
-}
-
-func (s batched[K, V]) table(name string, o reconcile.TableOptions[K, V]) *reconcile.Table[K, V] {
-	o.Batch = s.write
-	return reconcile.NewTable(name, s, o)
-}
-
-func (s batched[K, V]) Observe(ctx context.Context) (map[K]V, error) { return s.observe(ctx) }
-
-func (s batched[K, V]) Apply(ctx context.Context, key K, want V, have *V) error {
-	return s.all(ctx, reconcile.Write[K, V]{Op: reconcile.Modify, Key: key, Desired: want, Observed: have})
-}
-
-func (s batched[K, V]) Delete(ctx context.Context, key K, have V) error {
-	return s.all(ctx, reconcile.Write[K, V]{Op: reconcile.Remove, Key: key, Observed: &have})
-}
-
-// all writes a batch and joins its errors.
-func (s batched[K, V]) all(ctx context.Context, writes ...reconcile.Write[K, V]) error {
-	errs := []error{s.write(ctx, writes)}
-	for _, w := range writes {
-		errs = append(errs, w.Err)
-	}
-	return errors.Join(errs...)
-}

@@ -8,12 +8,13 @@ import (
 	"sync"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // Watch implements [overlay.Backend]. It triggers an observation of the targets that a
 // kernel event may have changed. It triggers all targets when it starts, when the device
-// or a link to the peers changed, or when events were lost. Its own routes, neighbours and
+// or a link to the peers changed, or when events were lost. Its own routes, neighbors and
 // forwarding entries do not cause an observation. Watch also ends [Config].Linger. It
 // returns an error when the kernel cannot be watched.
 func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
@@ -21,13 +22,13 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	if err != nil {
 		return fmt.Errorf("watch vxlan: %w", err)
 	}
-	events, err := conn.events()
+	events, err := conn.events(ctx)
 	if err != nil {
 		return fmt.Errorf("watch vxlan: %w", err)
 	}
 	defer func() { _ = events.Close() }()
 	b.kernel.routesTouched.Store(true)
-	b.kernel.paths.doubtSome(-1)
+	b.kernel.paths.invalidateAll()
 	b.kernel.watchers.Add(1)
 	defer b.kernel.watchers.Add(-1)
 	trigger(b.Targets()...)
@@ -46,7 +47,7 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		if err != nil {
 			return fmt.Errorf("watch vxlan: %w", err)
 		}
-		b.doubtPaths(batch)
+		b.invalidatePaths(batch)
 		if targets := b.concerned(batch); len(targets) > 0 {
 			if slices.Contains(targets, reconcile.Target(b.routes)) {
 				b.kernel.routesTouched.Store(true)
@@ -56,8 +57,9 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	}
 }
 
-// doubtPaths requests a look-up for the peers whose routes may have changed. A route to one peer costs one look-up.
-func (b *Backend) doubtPaths(events []nl.Event) {
+// invalidatePaths requests a look-up for the peers whose routes may have changed. A route to one peer costs one
+// look-up.
+func (b *Backend) invalidatePaths(events []nl.Event) {
 	paths, all := b.kernel.paths, false
 	for _, e := range events {
 		switch e.Kind {
@@ -66,14 +68,14 @@ func (b *Backend) doubtPaths(events []nl.Event) {
 		case nl.AddrEvent: // the kernel deletes routes with their source address without an event
 			all = all || e.Link == b.kernel.seen().parent || paths.uses(e.Link)
 		case nl.RouteEvent:
-			if !all && e.Protocol != b.config.RouteProtocol && !b.pods.contain(e.Dst) {
-				paths.doubt(e.Dst)
+			if !all && e.Protocol != b.config.RouteProtocol && !b.pods.Affected(e.Dst) {
+				paths.invalidate(e.Dst)
 			}
 		}
 	}
 	if all {
-		paths.doubtSome(-1)
-		paths.signal()
+		paths.invalidateAll()
+		wait.Notify(paths.wake)
 	}
 }
 
@@ -96,7 +98,7 @@ func (b *Backend) concerned(events []nl.Event) []reconcile.Target {
 }
 
 // concernedBy includes changes that the kernel does not announce: a device that goes down
-// or changes its MAC address loses routes and neighbours, and a device that loses its last
+// or changes its MAC address loses routes and neighbors, and a device that loses its last
 // IPv4 address loses IPv4 routes. While the device or its underlay is missing, any link
 // may become it.
 func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
@@ -109,20 +111,15 @@ func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
 		if onTunnel || onParent || onOther || on.tunnel == 0 || on.parent == 0 || b.kernel.paths.uses(e.Link) {
 			return b.Targets()
 		}
-		if b.kernel.competing(e.Link) { // the kernel does not announce routes that it deletes with their link
-			return []reconcile.Target{b.routes}
-		}
 	case nl.AddrEvent:
 		if onTunnel || onOther {
 			return []reconcile.Target{b.listeners, b.addresses, b.routes}
 		}
-		if onParent || on.parent == 0 || b.kernel.competing(e.Link) {
+		if onParent || on.parent == 0 {
 			return []reconcile.Target{b.devices, b.routes}
 		}
 	case nl.RouteEvent:
-		away := onParent || e.Link == 0 // 0: over several links, or none
-		if onTunnel || e.Protocol == b.config.RouteProtocol || b.pods.contain(e.Dst) ||
-			away && (e.OtherTable || b.pods.atHome(e.Dst).IsValid()) {
+		if onTunnel || e.Protocol == b.config.RouteProtocol {
 			return []reconcile.Target{b.routes}
 		}
 	case nl.NeighEvent:
@@ -136,7 +133,8 @@ func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
 		if onOther || e.Link < 0 || onParent || b.kernel.paths.uses(e.Link) { // the last two for the warnings
 			return []reconcile.Target{b.sysctls}
 		}
-	case nl.RuleEvent:
+	}
+	if b.kernel.conflicts.Outdated(e, b.pods, on.parent) {
 		return []reconcile.Target{b.routes}
 	}
 	return nil
@@ -179,16 +177,8 @@ func (b *Backend) cleanLinks(ctx context.Context, conn netConn) error {
 
 // cleanRoutes removes the routes that were not deleted with the device.
 func (b *Backend) cleanRoutes(ctx context.Context) error {
-	store := routeStore(b.kernel)
-	seen, err := store.Observe(ctx)
-	if err != nil {
+	if err := ctx.Err(); err != nil {
 		return err
 	}
-	var errs []error
-	for key, r := range seen {
-		if ctx.Err() == nil {
-			errs = append(errs, store.Delete(ctx, key, r))
-		}
-	}
-	return errors.Join(append(errs, ctx.Err())...)
+	return routeStore(b.kernel).Clear(ctx)
 }

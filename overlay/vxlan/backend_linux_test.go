@@ -16,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/vxlan"
@@ -56,7 +57,7 @@ func TestIdleRoundsWriteNothing(t *testing.T) {
 	f.start(vxlan.Config{})
 	allReach(f.nodes...)
 	n := f.nodes[0]
-	monitor, err := n.ns.Monitor()
+	monitor, err := n.Monitor()
 	require.NoError(t, err)
 	defer monitor.Close()
 	writes := n.backend.Writes()
@@ -119,19 +120,19 @@ func TestPlan(t *testing.T) {
 	f.start(vxlan.Config{})
 	n := f.nodes[0]
 	n.stop()
-	n.run("ip route add 10.200.0.0/24 via 10.200.0.1 dev cnikit.5000 onlink")
-	_, err := listenUDP(t, n.ns, "udp4", 0).WriteToUDPAddrPort([]byte("x"), netip.MustParseAddrPort("10.200.0.1:9"))
+	n.Run("ip route add 10.200.0.0/24 via 10.200.0.1 dev cnikit.5000 onlink")
+	_, err := listenUDP(t, n.Namespace, "udp4", 0).WriteToUDPAddrPort([]byte("x"), netip.MustParseAddrPort("10.200.0.1:9"))
 	require.NoError(t, err)
-	require.Regexp(t, "10.200.0.1 .*(INCOMPLETE|FAILED)", n.run("ip neighbour show dev cnikit.5000 nud all"))
+	require.Regexp(t, "10.200.0.1 .*(INCOMPLETE|FAILED)", n.Run("ip neighbor show dev cnikit.5000 nud all"))
 	n.start(vxlan.Config{})
 	require.NoError(t, n.backend.SetTopology(topology(n, f.nodes...)))
 	n.settled()
 	assert.Zero(t, n.backend.Writes(), "the failing resolution is the kernel's")
 	n.stop()
 
-	n.run("bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.77; " +
+	n.Run("bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.77; " +
 		"bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.78; " +
-		"ip neighbour add 10.244.9.0 lladdr 02:00:00:00:00:99 dev cnikit.5000 nud reachable; " +
+		"ip neighbor add 10.244.9.0 lladdr 02:00:00:00:00:99 dev cnikit.5000 nud reachable; " +
 		"ip link set cnikit.5000 mtu 1300; ip route del 10.244.2.0/24 proto 155")
 	plan, err := n.engine.Plan(t.Context())
 	require.NoError(t, err)
@@ -204,18 +205,18 @@ func TestMoveOfAPodCIDRIsAtomic(t *testing.T) {
 	f := newFabric(t, 3)
 	f.start(vxlan.Config{})
 	n := f.nodes[0]
-	monitor, err := n.ns.Monitor()
+	monitor, err := n.Monitor()
 	require.NoError(t, err)
 	defer monitor.Close()
-	moved, heir := f.nodes[1].peer, f.nodes[2].peer
-	moved.Underlay, moved.MAC, moved.UID = heir.Underlay, heir.MAC, heir.UID
+	moved, successor := f.nodes[1].peer, f.nodes[2].peer
+	moved.Underlay, moved.MAC, moved.UID = successor.Underlay, successor.MAC, successor.UID
 	require.NoError(t, n.backend.SetTopology(overlay.Topology{Self: &n.peer, Peers: []overlay.Peer{moved}}))
 	n.settled()
-	assert.Contains(t, n.state(), "neighbour 10.244.2.0 dev cnikit.5000 mac "+heir.MAC.String())
+	assert.Contains(t, n.state(), "neighbour 10.244.2.0 dev cnikit.5000 mac "+successor.MAC.String())
 
 	direct := moved
 	direct.Path = overlay.Direct
-	require.NoError(t, n.backend.SetTopology(overlay.Topology{Self: &n.peer, Peers: []overlay.Peer{direct, heir}}))
+	require.NoError(t, n.backend.SetTopology(overlay.Topology{Self: &n.peer, Peers: []overlay.Peer{direct, successor}}))
 	n.settled()
 	assert.Contains(t, n.state(), "route ipv4 10.244.2.0/24 via 192.0.2.3 dev eth0 src 10.244.1.0 metric 28299876")
 	changes, err := monitor.Changes()
@@ -241,7 +242,7 @@ func TestDirectPath(t *testing.T) {
 	assert.NotContains(t, state, "neighbour 10.244.2.0")
 
 	t.Run("comes back after the underlay was down", func(t *testing.T) {
-		n.run("ip link set eth0 down; ip link set eth0 up")
+		n.Run("ip link set eth0 down; ip link set eth0 up")
 		n.eventually("direct route", func() bool { return n.state() == state })
 		allReach(f.nodes...)
 	})
@@ -257,7 +258,7 @@ func TestMalformedPeerDoesNotStopTheOthers(t *testing.T) {
 	bad := peerNumber(7)
 	bad.Name, bad.MAC = "broken", overlay.MAC{}
 	refused := peerNumber(8) // its route exists already
-	a.run(fmt.Sprintf("ip route add unreachable 10.244.8.0/24 metric %d", vxlan.Metric(refused.PodCIDRs[0])))
+	a.Run(fmt.Sprintf("ip route add unreachable 10.244.8.0/24 metric %d", vxlan.Metric(refused.PodCIDRs[0])))
 	err := a.backend.SetTopology(overlay.Topology{Self: &a.peer, Peers: []overlay.Peer{b.peer, bad, refused}})
 	require.ErrorContains(t, err, `peer "broken": tunnel MAC address 00:00:00:00:00:00`)
 	require.NoError(t, b.backend.SetTopology(topology(b, a)))
@@ -288,25 +289,25 @@ func TestCleanup(t *testing.T) {
 	n := f.nodes[0]
 	f.nodes[1].peer.Path = overlay.Direct
 	// of the backend's protocol, but foreign
-	n.run("sysctl net/ipv6/conf/all/forwarding=1; ip route add 10.99.0.0/24 via 192.0.2.2 proto 155 metric 5")
-	before, err := n.ns.State()
+	n.Run("sysctl net/ipv6/conf/all/forwarding=1; ip route add 10.99.0.0/24 via 192.0.2.2 proto 155 metric 5")
+	before, err := n.State()
 	require.NoError(t, err)
 	f.start(vxlan.Config{})
 	n.stop()
 	left := netip.MustParsePrefix("10.244.66.0/24") // a direct route that remained after the address was deleted
-	n.run(fmt.Sprintf("ip route add %v via 192.0.2.2 proto 155 metric %d", left, vxlan.Metric(left)))
+	n.Run(fmt.Sprintf("ip route add %v via 192.0.2.2 proto 155 metric %d", left, vxlan.Metric(left)))
 
-	other, err := vxlan.New(vxlan.Config{NetNS: n.ns.Path()})
+	other, err := vxlan.New(vxlan.Config{NetNS: n.Path()})
 	require.NoError(t, err)
 	defer other.Close()
 	require.NoError(t, other.Cleanup(t.Context()))
 	require.NoError(t, other.Cleanup(t.Context()), "idempotent")
-	after, err := n.ns.State()
+	after, err := n.State()
 	require.NoError(t, err)
 	assert.Empty(t, before.Diff(after))
 
 	t.Run("a device of our name without our mark is named, and stays", func(t *testing.T) {
-		n.run("ip link add cnikit.5000 type vxlan id 5000 dstport 4789")
+		n.Run("ip link add cnikit.5000 type vxlan id 5000 dstport 4789")
 		require.ErrorContains(t, other.Cleanup(t.Context()),
 			"device cnikit.5000: left alone, it has our name but not our mark")
 		n.index()
@@ -333,7 +334,7 @@ func TestPathThatIsNotANamespace(t *testing.T) {
 // that node.
 func TestClosedBackend(t *testing.T) {
 	testenv.NetAdmin(t)
-	require.NoError(t, newNamespace(t).Do(func() error {
+	require.NoError(t, rig.NewHost(t).Do(func() error {
 		b, err := vxlan.New(vxlan.Config{})
 		require.NoError(t, err)
 		require.NoError(t, b.Close())
@@ -351,11 +352,11 @@ func TestClosedBackend(t *testing.T) {
 func TestNodeKeepsAdvertisedRoute(t *testing.T) {
 	f := newFabric(t, 2)
 	n := f.nodes[0]
-	advertised := func() bool { return n.run("ip -6 route show proto ra") != "" }
-	underlay := &node{t: t, ns: f.ns}
-	underlay.run("ip address add fe80::9/64 dev underlay nodad")
-	n.run("ip address add fe80::8/64 dev eth0 nodad")
-	host, err := netns.Open(f.ns.Path())
+	advertised := func() bool { return n.Run("ip -6 route show proto ra") != "" }
+	underlay := f.bridge
+	underlay.Run("ip address add fe80::9/64 dev underlay nodad")
+	n.Run("ip address add fe80::8/64 dev eth0 nodad")
+	host, err := netns.Open(f.bridge.Path())
 	require.NoError(t, err)
 	defer host.Close()
 	testenv.Router(t, host, "underlay", netip.Prefix{})

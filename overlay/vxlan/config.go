@@ -9,6 +9,7 @@ import (
 	"unicode"
 
 	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 )
 
@@ -23,9 +24,6 @@ func overheadOver(underlay netip.Addr) int {
 	}
 	return overhead
 }
-
-// minMTU is the minimum MTU of IPv6 (RFC 8200, section 5).
-const minMTU = 1280
 
 // Config configures a [Backend]. The zero value is a working default.
 type Config struct {
@@ -111,9 +109,9 @@ func (c Config) Validate() error {
 	}
 	refuse(c.VNI < 1 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier", "use 1 to 16777215")
 	refuse(c.Port < 1 || c.Port > 65535, "port", c.Port, "not a UDP port", "use 1 to 65535; 4789 is the registered one")
-	refuse(c.MTU != 0 && (c.MTU < minMTU || c.MTU > 65535-overhead), "mtu", c.MTU,
+	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > 65535-overhead), "mtu", c.MTU,
 		"not an MTU that IPv6 and VXLAN can use",
-		fmt.Sprintf("use %d to %d, or 0 for the underlay's less %d", minMTU, 65535-overhead, overhead))
+		fmt.Sprintf("use %d to %d, or 0 for the underlay's less %d", hostnet.MinIPv6MTU, 65535-overhead, overhead))
 	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "routeProtocol", c.RouteProtocol,
 		"not a protocol that can mark our routes", "use 5 to 255; the kernel and the administrator use the lower ones")
 	refuse(c.Linger < 0, "linger", c.Linger, "negative",
@@ -132,9 +130,14 @@ type FieldError struct {
 	Key    string // the field of [Config], in lower case
 	Value  any
 	Reason string
-	Fix    string // the remedy
+	Fix    string // the fix
 }
 
 func (e *FieldError) Error() string {
 	return fmt.Sprintf("%s=%v: %s; %s", e.Key, e.Value, e.Reason, e.Fix)
+}
+
+// obstacleError returns an error that is both a [*FieldError] and a finding.
+func obstacleError(o hostnet.Obstacle) error {
+	return hostnet.Wrap(o.Finding(), &FieldError{Key: o.Key, Value: o.Value, Reason: o.Reason, Fix: o.Fix})
 }

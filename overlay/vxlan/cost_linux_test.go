@@ -63,15 +63,15 @@ func lonely(b *testing.B, options ...func(*node)) *node {
 // converge starts a backend, and waits for the rounds that its own events may cause, too.
 func (n *node) converge(peers []overlay.Peer) {
 	n.start(vxlan.Config{})
-	require.NoError(n.t, n.whole.SetTopology(overlay.Topology{Self: &n.peer, Peers: peers}))
+	require.NoError(n.T, n.whole.SetTopology(overlay.Topology{Self: &n.peer, Peers: peers}))
 	n.idle()
 }
 
 // idle waits until the process uses less than 2 % of a processor. It never uses none, because the filter polls.
 func (n *node) idle() {
-	require.NoError(n.t, n.engine.Wait(n.t.Context()))
-	for last := time.Duration(0); cpuTime(n.t)-last > 10*time.Millisecond; time.Sleep(500 * time.Millisecond) {
-		last = cpuTime(n.t)
+	require.NoError(n.T, n.engine.Wait(n.T.Context()))
+	for last := time.Duration(0); cpuTime(n.T)-last > 10*time.Millisecond; time.Sleep(500 * time.Millisecond) {
+		last = cpuTime(n.T)
 	}
 }
 
@@ -87,13 +87,13 @@ type bare struct {
 }
 
 func newBare(n *node, peers []overlay.Peer) *bare {
-	e := &bare{t: n.t, link: n.index()}
-	ns, err := netns.Open(n.ns.Path())
-	require.NoError(n.t, err)
+	e := &bare{t: n.T, link: n.index()}
+	ns, err := netns.Open(n.Path())
+	require.NoError(n.T, err)
 	defer ns.Close()
-	require.NoError(n.t, ns.Do(func() (err error) { e.library, err = netlink.NewHandle(unix.NETLINK_ROUTE); return err }))
+	require.NoError(n.T, ns.Do(func() (err error) { e.library, err = netlink.NewHandle(unix.NETLINK_ROUTE); return err }))
 	e.raw, err = nl.OpenBulk(ns)
-	require.NoError(n.t, err)
+	require.NoError(n.T, err)
 	for _, p := range peers {
 		e.neighbors = append(e.neighbors,
 			nl.Neighbor{Link: e.link, IP: p.Underlay, MAC: p.MAC, State: unix.NUD_PERMANENT, Forwarding: true})
@@ -105,7 +105,7 @@ func newBare(n *node, peers []overlay.Peer) *bare {
 			})
 		}
 	}
-	n.t.Cleanup(func() { e.library.Close(); e.raw.Close() })
+	n.T.Cleanup(func() { e.library.Close(); e.raw.Close() })
 	return e
 }
 
@@ -269,7 +269,7 @@ func BenchmarkThroughput(b *testing.B) {
 		"hand2": byHand(b), "handNAT": byHand(b),
 	}
 	for _, n := range fabrics["handNAT"].nodes {
-		n.run("nft add table nat; nft add chain nat post { type nat hook postrouting priority 100;}; " +
+		n.Run("nft add table nat; nft add chain nat post { type nat hook postrouting priority 100;}; " +
 			"nft add rule nat post ip saddr 10.244.0.0/16 ip daddr != 10.244.0.0/16 masquerade")
 	}
 	fabrics["backend"].start(vxlan.Config{})
@@ -293,7 +293,7 @@ func byHand(b *testing.B) *fabric {
 	f := newFabric(b, 2)
 	for i, n := range f.nodes {
 		own, other := i+1, 2-i
-		n.run(fmt.Sprintf("sysctl net/ipv4/ip_forward=1; "+
+		n.Run(fmt.Sprintf("sysctl net/ipv4/ip_forward=1; "+
 			"ip link add vx up type vxlan id 5000 dstport 4789 dev eth0 local 192.0.2.%[1]d remote 192.0.2.%[2]d; "+
 			"ip address add 10.244.%[1]d.0/32 dev vx; ip route add 10.244.%[2]d.0/24 via 10.244.%[2]d.0 dev vx onlink",
 			own, other))
@@ -375,7 +375,7 @@ func (e *bare) dumpAndDiff() {
 		slices.DeleteFunc(slices.Clone(e.routes), func(r nl.Route) bool { return there[r.Gateway] }))...)
 }
 
-// noise changes a route and a neighbour on the underlay, and returns the CPU share of the process in percent.
+// noise changes a route and a neighbor on the underlay, and returns the CPU share of the process in percent.
 func noise(b *testing.B, n *node, period time.Duration) float64 {
 	e, before := newBare(n, nil), cpuTime(b)
 	underlay, err := e.library.LinkByName("eth0")
@@ -399,7 +399,7 @@ func noise(b *testing.B, n *node, period time.Duration) float64 {
 func (e *bare) drift(n *node, period time.Duration) (repaired func() []time.Duration) {
 	const count = 101
 	var events *nl.Subscription
-	e.must(n.ns.Do(func() (err error) { events, err = nl.Subscribe(nil, nl.RouteEvent); return err }))
+	e.must(n.Do(func() (err error) { events, err = nl.Subscribe(nil, nl.RouteEvent); return err }))
 	var deleted sync.Map
 	var delays []time.Duration
 	var parts sync.WaitGroup

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // desired is the state of the kernel for a topology.
@@ -19,7 +20,7 @@ type desired struct {
 	fdb       map[fdbKey]fdbEntry
 	routes    map[routeKey]route
 
-	users map[overlay.MAC]int // number of neighbours of a forwarding entry
+	users map[overlay.MAC]int // number of neighbors of a forwarding entry
 	mtus  map[int]int         // number of peers that advertise an MTU
 
 	tunneled int // number of IPv4 routes through the tunnel
@@ -33,7 +34,6 @@ func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) 
 	d := desired{
 		devices:   map[string]device{c.Device: own},
 		addresses: map[netip.Prefix]address{},
-		sysctls:   map[string]string{},
 		neighbors: make(map[ip]neighbor, cidrs),
 		fdb:       make(map[fdbKey]fdbEntry, len(peers)),
 		routes:    make(map[routeKey]route, cidrs),
@@ -47,30 +47,10 @@ func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) 
 	}
 	for _, cidr := range self.PodCIDRs {
 		d.addresses[tunnelPrefix(cidr)] = address{}
-		if !c.SkipForwarding {
-			d.sysctls[forwarding(cidr.Addr())] = "1"
-		}
-		if cidr.Addr().Is4() {
-			d.settings(c, names)
-		}
 	}
+	d.sysctls = hostnet.WantedSysctls(self, !c.SkipForwarding, names...)
 	return d, d.add(c, self, peers)
 }
-
-// settings adds the sysctls of the backend's devices that can cause loss of IPv4
-// packets. IPv6 has one sysctl for forwarding on all links, and does not have a filter.
-func (d *desired) settings(c Config, devices []string) {
-	for _, name := range devices {
-		if !c.SkipForwarding {
-			d.sysctls[deviceSysctl(name, "forwarding")] = "1"
-		}
-		d.sysctls[deviceSysctl(name, "rp_filter")] = rpLoose
-	}
-}
-
-const deviceSysctls = "net/ipv4/conf/"
-
-func deviceSysctl(device, name string) string { return deviceSysctls + device + "/" + name }
 
 // add adds the state of peers.
 func (d *desired) add(c Config, self overlay.Peer, peers []overlay.Peer) error {
@@ -93,8 +73,8 @@ func (d *desired) peer(c Config, self, p overlay.Peer) error {
 	}
 	var errs []error
 	for _, cidr := range p.PodCIDRs {
-		src, ok := source(self, cidr.Addr())
-		if !ok {
+		src := hostnet.TunnelAddress(self, cidr.Addr())
+		if !src.IsValid() {
 			continue // the own node has no pods of this family
 		}
 		key, r := keyFor(cidr), route{Via: ipOf(cidr.Addr()), Src: ipOf(src), MTU: int32(p.Tunnel.MTU)}
@@ -103,7 +83,7 @@ func (d *desired) peer(c Config, self, p overlay.Peer) error {
 			continue
 		}
 		if src.Is6() && r.MTU != 0 {
-			r.MTU = max(r.MTU, minMTU)
+			r.MTU = max(r.MTU, hostnet.MinIPv6MTU)
 		}
 		if via := gateway(self, p, src); via.IsValid() {
 			r.Via, r.Direct = ipOf(via), true
@@ -162,7 +142,8 @@ func (d *desired) remove(p overlay.Peer) {
 
 // release decrements a count, and reports whether it has reached zero.
 func release[K comparable](counts map[K]int, key K) bool {
-	if counts[key]--; counts[key] > 0 {
+	counts[key]--
+	if counts[key] > 0 {
 		return false
 	}
 	delete(counts, key)
@@ -227,26 +208,6 @@ func (d *desired) taken(key routeKey, via ip) bool {
 func tunnelPrefix(cidr netip.Prefix) netip.Prefix {
 	addr := cidr.Masked().Addr()
 	return netip.PrefixFrom(addr, addr.BitLen())
-}
-
-// source returns the own tunnel address in the family of addr.
-func source(self overlay.Peer, addr netip.Addr) (netip.Addr, bool) {
-	for _, cidr := range self.PodCIDRs {
-		if cidr.Addr().Is4() == addr.Is4() {
-			return cidr.Masked().Addr(), true
-		}
-	}
-	return netip.Addr{}, false
-}
-
-const ipv6Forwarding = "net/ipv6/conf/all/forwarding"
-
-// forwarding returns the sysctl that enables forwarding for the family of addr.
-func forwarding(addr netip.Addr) string {
-	if addr.Is4() {
-		return "net/ipv4/ip_forward"
-	}
-	return ipv6Forwarding
 }
 
 const (

@@ -10,7 +10,9 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -31,20 +33,21 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 	if err != nil {
 		return nil, err // without the underlay, the devices cannot be compared
 	}
-	all, err := conn.Links()
+	all, err := conn.SharedLinks()
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return nil, err
 	}
-	if err := s.k.survey(conn, s.k.seen()); err != nil {
+	if err := s.k.refreshPaths(conn, s.k.seen()); err != nil {
 		return nil, err
 	}
-	on, seen := links{parent: u.index, deadEnd: u.deadEnd}, map[string]device{}
+	on, seen := links{parent: u.Index, offLink: u.OffLink}, map[string]device{}
 	for _, l := range all {
 		v, ours := s.k.ours(l)
 		if !ours {
 			continue
 		}
-		if on = on.with(v.Name == s.k.config.Device, v.Index, v.MTU); s.k.spared(v.Name, tunnelOf(v)) {
+		on = on.with(v.Name == s.k.config.Device, v.Index, v.MTU)
+		if s.k.stillNeeded(v.Name, tunnelOf(v)) {
 			continue
 		}
 		d, err := s.describe(conn, v, u)
@@ -54,20 +57,20 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 		seen[v.Name] = d
 	}
 	s.k.saw(on)
-	return seen, partial(err)
+	return seen, hostnet.Partial(err)
 }
 
 // describe converts a link to the form of the wanted device.
-func (s devices) describe(conn netConn, v *netlink.Vxlan, u underlay) (device, error) {
+func (s devices) describe(conn netConn, v *netlink.Vxlan, u hostnet.Uplink) (device, error) {
 	d := device{
-		VNI: v.VxlanId, Port: v.Port, Local: addrOf(v.SrcAddr), MAC: macOf(v.HardwareAddr), MTU: v.MTU,
+		VNI: v.VxlanId, Port: v.Port, Local: inet.Addr(v.SrcAddr), MAC: macOf(v.HardwareAddr), MTU: v.MTU,
 		Learning: v.Learning,
 		Down:     v.Flags&net.FlagUp == 0,
 		NoARP:    v.RawFlags&unix.IFF_NOARP != 0,
 		Unmarked: v.Alias != s.k.config.mark(),
-		Odd:      oddities(v),
+		Odd:      foreignSettings(v),
 	}
-	if u.index == 0 { // no link has the node's address now: the present device may still work
+	if u.Index == 0 { // no link has the node's address now: the present device may still work
 		d.MTU = s.k.config.MTU
 	} else if fit, err := s.k.fit(conn, u); errors.As(err, new(*FieldError)) { // Apply reports the reason
 		d.Odd = strings.TrimPrefix(d.Odd+",mtu beyond the underlay", ",")
@@ -76,7 +79,7 @@ func (s devices) describe(conn netConn, v *netlink.Vxlan, u underlay) (device, e
 	} else if s.k.config.MTU == 0 && v.MTU == fit {
 		d.MTU = 0
 	}
-	if v.VtepDevIndex != u.index && u.index != 0 {
+	if v.VtepDevIndex != u.Index && u.Index != 0 {
 		d.Underlay = "none"
 		if parent, err := conn.LinkByIndex(v.VtepDevIndex); err == nil {
 			d.Underlay = parent.Attrs().Name
@@ -90,9 +93,9 @@ func (s devices) describe(conn netConn, v *netlink.Vxlan, u underlay) (device, e
 	return d, nil
 }
 
-// oddities returns the names of settings that the backend never uses and that change
-// the device's behaviour.
-func oddities(v *netlink.Vxlan) string {
+// foreignSettings returns the names of settings that the backend never uses and that change
+// the device's behavior.
+func foreignSettings(v *netlink.Vxlan) string {
 	var odd []string
 	for _, setting := range []struct {
 		on   bool
@@ -152,7 +155,7 @@ func (s devices) ensure(conn netConn, name string, want device) error {
 }
 
 // find returns the backend's device, nil if it is absent.
-func (s devices) find(conn netConn, name string, u underlay) (*device, error) {
+func (s devices) find(conn netConn, name string, u hostnet.Uplink) (*device, error) {
 	l, err := conn.Link(name)
 	if errors.Is(err, nl.ErrNotFound) {
 		return nil, nil
@@ -170,11 +173,11 @@ func (s devices) find(conn netConn, name string, u underlay) (*device, error) {
 
 // create creates the device, not yet up, and returns its state. The request contains
 // its MAC address, so that no other program sees and changes a random address.
-func (s devices) create(conn netConn, name string, want device, u underlay, mtu int) (*device, error) {
+func (s devices) create(conn netConn, name string, want device, u hostnet.Uplink, mtu int) (*device, error) {
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name, attrs.MTU, attrs.HardwareAddr = name, mtu, want.MAC.HardwareAddr()
 	v := &netlink.Vxlan{
-		LinkAttrs: attrs, VxlanId: want.VNI, Port: want.Port, SrcAddr: want.Local.AsSlice(), VtepDevIndex: u.index,
+		LinkAttrs: attrs, VxlanId: want.VNI, Port: want.Port, SrcAddr: want.Local.AsSlice(), VtepDevIndex: u.Index,
 	}
 	err := conn.AddLink(v)
 	if errors.Is(err, nl.ErrExists) {
@@ -216,13 +219,13 @@ func (s devices) makeRoom(conn netConn, name string, want device, cause error) e
 }
 
 // change sets the wanted settings of the device one by one, and brings it up last.
-func (s devices) change(conn netConn, name string, want, have device, u underlay, mtu int) error {
+func (s devices) change(conn netConn, name string, want, have device, u hostnet.Uplink, mtu int) error {
 	link, err := conn.Link(name)
 	if err != nil {
 		return err
 	}
 	on := s.k.seen().with(name == s.k.config.Device, link.Attrs().Index, mtu)
-	on.parent, on.deadEnd = u.index, u.deadEnd
+	on.parent, on.offLink = u.Index, u.OffLink
 	s.k.saw(on)
 	for _, step := range []struct {
 		needed bool
@@ -232,7 +235,7 @@ func (s devices) change(conn netConn, name string, want, have device, u underlay
 		{have.LinkLocal, func() error { return noLinkLocal(conn, link) }},
 		{have.MAC != want.MAC, func() error { return conn.SetMAC(link, want.MAC.HardwareAddr()) }},
 		{have.Local != want.Local || have.Underlay != "" || have.Learning, func() error {
-			return conn.ChangeVXLAN(link, nl.VXLANChange{Local: want.Local, Device: u.index, LearningOff: true})
+			return conn.ChangeVXLAN(link, nl.VXLANChange{Local: want.Local, Device: u.Index, LearningOff: true})
 		}},
 		{have.NoARP, func() error { return conn.SetARP(link, true) }},
 		{have.MTU != want.MTU, func() error { return conn.SetMTU(link, mtu) }},
@@ -270,7 +273,7 @@ func (s devices) Delete(_ context.Context, name string, have device) error {
 	if err != nil {
 		return err
 	}
-	if s.k.spared(name, tunnels.ID{Port: have.Port, VNI: have.VNI}) { // in use again since the observation
+	if s.k.stillNeeded(name, tunnels.ID{Port: have.Port, VNI: have.VNI}) { // in use again since the observation
 		return nil
 	}
 	return s.remove(conn, name)
@@ -289,4 +292,28 @@ func (s devices) remove(conn netConn, name string) error {
 		return fmt.Errorf("delete device %s: it is not ours any more", name)
 	}
 	return conn.DelLink(l)
+}
+
+// addrGenModeNone prevents IPv6 from creating link-local addresses (linux/if_link.h).
+const addrGenModeNone = "1"
+
+func addrGenMode(device string) string { return "net/ipv6/conf/" + device + "/addr_gen_mode" }
+
+// noLinkLocal prevents a device that is not yet up from creating an address for itself,
+// from soliciting routers and from accepting their advertisements. Without IPv6 it does
+// nothing. If /proc/sys is read-only, the device may accept advertisements: without an
+// address it does not receive any.
+func noLinkLocal(conn netConn, link netlink.Link) error {
+	device := link.Attrs().Name
+	_, err := conn.SetSysctl(addrGenMode(device), addrGenModeNone)
+	if err == nil {
+		_, err = conn.SetSysctl("net/ipv6/conf/"+device+"/accept_ra", "0")
+	}
+	if errors.Is(err, unix.EROFS) {
+		return conn.SetNoLinkLocal(link)
+	}
+	if errors.Is(err, nl.ErrNotFound) {
+		return nil
+	}
+	return err
 }

@@ -10,66 +10,71 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/overlay/vxlan"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // refusal waits until the creation of the device fails and returns the reason.
-func (n *node) refusal() *vxlan.FieldError {
-	n.t.Helper()
-	var field *vxlan.FieldError
+func (n *node) refusal() (field *vxlan.FieldError, finding reconcile.Finding) {
+	n.T.Helper()
 	n.eventually("refusal", func() bool {
 		for _, target := range n.engine.Status().Targets {
 			if target.Name == "vxlan device" && len(target.Failing) > 0 && errors.As(target.Failing[0].Err, &field) {
-				return true
+				return errors.As(target.Failing[0].Err, &finding)
 			}
 		}
 		return false
 	})
-	return field
+	assert.Equal(n.T, field.Error(), finding.Error())
+	return field, finding
 }
 
-// A conflicting object is named with a remedy, and not changed.
+// A conflicting object is named with a fix, and not changed.
 func TestObstaclesAreNamed(t *testing.T) {
 	for _, k := range []struct {
 		name   string
 		config vxlan.Config
 		before string
+		want   string   // code and subject
 		words  []string // the first one is the key
 		after  string
 	}{
 		{"device with the VNI and port", vxlan.Config{}, "ip link add flannel.1 type vxlan id 5000 dstport 4789",
-			[]string{"vni=5000", "flannel.1", "port 4789", "use another VNI"}, "ip link del flannel.1"},
+			"vni-taken flannel.1", []string{"vni=5000", "flannel.1", "port 4789"}, "ip link del flannel.1"},
 		{"link with the name", vxlan.Config{}, "ip link add cnikit.5000 type bridge",
-			[]string{"device=cnikit.5000", "bridge link that is not ours", "use another name"}, "ip link del cnikit.5000"},
+			"device-taken cnikit.5000", []string{"device=cnikit.5000", "bridge link"}, "ip link del cnikit.5000"},
 		{"foreign vxlan device with the name", vxlan.Config{}, "ip link add cnikit.5000 type vxlan id 5000 dstport 4789",
-			[]string{"device=cnikit.5000", "vxlan link that is not ours"}, "ip link del cnikit.5000"},
+			"device-taken cnikit.5000", []string{"device=cnikit.5000", "vxlan link"}, "ip link del cnikit.5000"},
 		{"device that takes the whole port", vxlan.Config{},
 			"ip link add cilium type vxlan external dstport 4789; ip link set cilium up",
-			[]string{"port=4789", "cilium", "use another port"}, "ip link del cilium"},
+			"port-taken 4789", []string{"port=4789", "cilium"}, "ip link del cilium"},
 		{"MTU beyond the underlay", vxlan.Config{MTU: 1451}, "ip link",
-			[]string{"mtu=1451", "eth0 has an MTU of 1500 and the tunnel adds 50", "use at most 1450"}, ""},
+			"mtu-too-large eth0", []string{"mtu=1451", "MTU of 1500", "adds 50", "at most 1450"}, ""},
 		{"no underlay address", vxlan.Config{}, "ip address del 192.0.2.1/24 dev eth0",
-			[]string{"underlay=192.0.2.1", "no link of this node"}, "ip address add 192.0.2.1/24 dev eth0"},
+			"underlay-address 192.0.2.1", []string{"underlay=192.0.2.1"}, "ip address add 192.0.2.1/24 dev eth0"},
 	} {
 		t.Run(k.name, func(t *testing.T) {
+			t.Parallel()
 			f := newFabric(t, 1)
 			n := f.nodes[0]
-			n.run("sysctl net/ipv6/conf/all/forwarding=1; " + k.before)
-			before, err := n.ns.State()
+			n.Run("sysctl net/ipv6/conf/all/forwarding=1; " + k.before)
+			before, err := n.State()
 			require.NoError(t, err)
 			n.start(k.config)
 			f.setNodes(n)
-			refusal := n.refusal()
+			refusal, finding := n.refusal()
+			assert.Equal(t, k.want, brief(finding))
+			assert.NotEmpty(t, finding.Fix)
 			assert.True(t, strings.HasPrefix(k.words[0], refusal.Key+"="))
 			for _, words := range k.words {
 				assert.ErrorContains(t, refusal, words)
 			}
 			if refusal.Key != "port" { // there the device exists, down, and waits for the port
-				after, err := n.ns.State()
+				after, err := n.State()
 				require.NoError(t, err)
 				assert.Empty(t, before.Diff(after), "nothing made, nothing removed")
 			}
 			if k.after != "" {
-				n.run(k.after)
+				n.Run(k.after)
 				n.settled()
 				assert.Contains(t, n.state(), `alias "cnikit vxlan cnikit.5000"`)
 			}
@@ -80,14 +85,16 @@ func TestObstaclesAreNamed(t *testing.T) {
 func TestProgramThatHasThePort(t *testing.T) {
 	f := newFabric(t, 1)
 	n := f.nodes[0]
-	require.NoError(t, n.ns.Do(func() error {
+	require.NoError(t, n.Do(func() error {
 		socket, err := net.ListenPacket("udp", "127.0.0.1:4789")
 		t.Cleanup(func() { _ = socket.Close() })
 		return err
 	}))
 	n.start(vxlan.Config{})
 	f.setNodes(n)
-	assert.ErrorContains(t, n.refusal(), "port=4789: UDP port taken by a program of this node")
+	_, finding := n.refusal()
+	assert.Equal(t, "port-taken 4789", brief(finding))
+	assert.Contains(t, finding.Message, "a program")
 }
 
 // A configured MTU that has become too large is reported, and the device is not
@@ -98,11 +105,12 @@ func TestUnderlayShrinksBelowTheConfiguredMTU(t *testing.T) {
 	n := f.nodes[0]
 	assert.Equal(t, 1450, n.backend.MTU())
 	before := n.state()
-	n.run("ip link set eth0 mtu 1400")
-	assert.ErrorContains(t, n.refusal(), "use at most 1350")
+	n.Run("ip link set eth0 mtu 1400")
+	_, finding := n.refusal()
+	assert.Contains(t, finding.Fix, "at most 1350")
 	assert.Equal(t, before, n.state())
 	assert.Zero(t, n.backend.MTU())
-	n.run("ip link set eth0 mtu 1500")
+	n.Run("ip link set eth0 mtu 1500")
 	n.settled()
 	assert.Equal(t, before, n.state())
 }
@@ -116,13 +124,13 @@ func TestEarlierConfigurationIsRemoved(t *testing.T) {
 	}
 	f.start(vxlan.Config{VNI: 5000, Network: "pods"})
 	for _, n := range f.nodes {
-		assert.NotContains(t, n.run("ip link"), "cnikit.4000")
+		assert.NotContains(t, n.Run("ip link"), "cnikit.4000")
 	}
 	allReach(f.nodes...)
 
 	t.Run("another network's stays", func(t *testing.T) {
 		n := f.nodes[0]
-		second, err := vxlan.New(vxlan.Config{VNI: 6000, RouteProtocol: 156, NetNS: n.ns.Path()})
+		second, err := vxlan.New(vxlan.Config{VNI: 6000, RouteProtocol: 156, NetNS: n.Path()})
 		require.NoError(t, err)
 		defer second.Close()
 		require.NoError(t, second.Cleanup(t.Context()))
@@ -135,7 +143,7 @@ func TestEarlierConfigurationIsRemoved(t *testing.T) {
 func TestDeviceWithoutMarkIsKnownByItsMAC(t *testing.T) {
 	f := newFabric(t, 1)
 	n := f.nodes[0]
-	n.run("ip link add cnikit.5000 address " + n.peer.MAC.String() + " type vxlan id 5000 dstport 4789 local 192.0.2.1")
+	n.Run("ip link add cnikit.5000 address " + n.peer.MAC.String() + " type vxlan id 5000 dstport 4789 local 192.0.2.1")
 	index := n.index()
 	f.start(vxlan.Config{})
 	assert.Contains(t, n.state(), `alias "cnikit vxlan cnikit.5000"`)
@@ -155,8 +163,8 @@ func TestDeviceOfOursWithOtherSettingsIsPutRight(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f := newFabric(t, 2)
 			n := f.nodes[0]
-			n.run("ip link add cnikit.5000 type vxlan " + settings)
-			batch(t, n.ns, `link set cnikit.5000 alias "cnikit vxlan cnikit.5000"`)
+			n.Run("ip link add cnikit.5000 type vxlan " + settings)
+			n.IP(`link set cnikit.5000 alias "cnikit vxlan cnikit.5000"`)
 			f.start(vxlan.Config{})
 			allReach(f.nodes...)
 			assert.Contains(t, n.state(), "vni 5000 port 4789 dev eth0 local 192.0.2.1")
@@ -186,7 +194,7 @@ func TestFamiliesAreIndependent(t *testing.T) {
 func TestRefusedFamilyLeavesTheOther(t *testing.T) {
 	f := newFabric(t, 2)
 	n := f.nodes[0]
-	n.run("sysctl net/ipv6/conf/default/disable_ipv6=1") // for the future device
+	n.Run("sysctl net/ipv6/conf/default/disable_ipv6=1") // for the future device
 	for _, each := range f.nodes {
 		each.start(vxlan.Config{})
 	}

@@ -1,5 +1,5 @@
 // Package vxlan writes an [overlay.Topology] to the Linux kernel as a VXLAN network:
-// one device per node, and for each Pod CIDR of each peer one route, one neighbour and
+// one device per node, and for each Pod CIDR of each peer one route, one neighbor and
 // (per peer) one forwarding entry. All entries are permanent; the device does not
 // learn.
 //
@@ -28,7 +28,7 @@
 //   - addresses: the node's own tunnel addresses, /32 and /128, on the device.
 //   - sysctls: forwarding, for the families in use, and no strict reverse path filter
 //     on the device.
-//   - neighbours: they map a peer's tunnel address to its MAC address.
+//   - neighbors: they map a peer's tunnel address to its MAC address.
 //   - forwarding entries: they map a peer's MAC address to its underlay address, and to
 //     the port and VNI that it advertises.
 //   - routes: a peer's Pod CIDR via its tunnel address, with the own tunnel address as

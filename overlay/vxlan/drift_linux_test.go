@@ -54,13 +54,13 @@ func TestDriftIsRepairedByEvents(t *testing.T) {
 			"unknown route of ours",
 			"ip route add 10.77.0.0/24 via 10.244.3.0 dev cnikit.5000 onlink proto 155 metric 9", unaffected,
 		},
-		{"neighbour deleted", "ip neighbour del 10.244.2.0 dev cnikit.5000", unaffected},
+		{"neighbor deleted", "ip neigh del 10.244.2.0 dev cnikit.5000", unaffected},
 		{
-			"neighbour with another MAC",
-			"ip neighbour replace fd00:10:244:2:: lladdr 02:00:00:00:00:99 dev cnikit.5000", unaffected,
+			"neighbor with another MAC",
+			"ip neigh replace fd00:10:244:2:: lladdr 02:00:00:00:00:99 dev cnikit.5000", unaffected,
 		},
-		{"unknown neighbour", "ip neighbour add 10.244.9.0 lladdr 02:00:00:00:00:99 dev cnikit.5000", unaffected},
-		{"neighbours flushed", "ip neighbour flush dev cnikit.5000 nud all", interrupted},
+		{"unknown neighbor", "ip neigh add 10.244.9.0 lladdr 02:00:00:00:00:99 dev cnikit.5000", unaffected},
+		{"neighbors flushed", "ip neigh flush dev cnikit.5000 nud all", interrupted},
 		{"forwarding entry deleted", "bridge fdb del MAC2 dev cnikit.5000 dst 192.0.2.2", unaffected},
 		{"forwarding entry to elsewhere", "bridge fdb replace MAC2 dev cnikit.5000 dst 192.0.2.77", unaffected},
 		{
@@ -100,6 +100,7 @@ func TestDriftIsRepairedByEvents(t *testing.T) {
 		{"underlay deleted and made again", "ip link del eth0", recreated},
 	} {
 		t.Run(k.name, func(t *testing.T) {
+			t.Parallel()
 			f := newFabric(t, 3)
 			f.start(vxlan.Config{})
 			n := f.nodes[0]
@@ -107,7 +108,7 @@ func TestDriftIsRepairedByEvents(t *testing.T) {
 			if k.effect == unaffected {
 				defer echo(n, f.nodes[2])()
 			}
-			n.run(strings.ReplaceAll(k.drift, "MAC2", f.nodes[1].peer.MAC.String()))
+			n.Run(strings.ReplaceAll(k.drift, "MAC2", f.nodes[1].peer.MAC.String()))
 			if k.drift == "ip link del eth0" {
 				f.join(n)
 			}
@@ -124,12 +125,12 @@ func TestDriftIsRepairedByEvents(t *testing.T) {
 func TestForeignStateIsLeftAlone(t *testing.T) {
 	f := newFabric(t, 2)
 	n := f.nodes[0]
-	n.run("ip route add 10.244.2.0/24 via 192.0.2.66 metric 1073741824 proto static; " +
+	n.Run("ip route add 10.244.2.0/24 via 192.0.2.66 metric 1073741824 proto static; " +
 		"ip route add 10.98.0.0/24 via 192.0.2.66 proto 155; " +
 		// the last one is exactly at the place of the backend's route
 		"ip route add fd00:10:244:2::/64 dev lo metric 1024 proto static")
 	foreign := func() string {
-		return n.run("ip route show via 192.0.2.66; ip -6 route show fd00:10:244:2::/64 dev lo")
+		return n.Run("ip route show via 192.0.2.66; ip -6 route show fd00:10:244:2::/64 dev lo")
 	}
 	before := foreign()
 	for _, n := range f.nodes {
@@ -146,7 +147,7 @@ func TestForeignStateIsLeftAlone(t *testing.T) {
 	reach(n, f.nodes[1], 0)
 
 	t.Run("gone after the foreign one went", func(t *testing.T) {
-		n.run("ip route del fd00:10:244:2::/64 dev lo")
+		n.Run("ip route del fd00:10:244:2::/64 dev lo")
 		n.settled()
 		reach(n, f.nodes[1], 1)
 	})
@@ -166,9 +167,9 @@ func TestForeignRouteBesideOursIsNotReplaced(t *testing.T) {
 	f := newFabric(t, 3)
 	f.start(vxlan.Config{})
 	n := f.nodes[0]
-	n.run("ip route prepend 10.244.2.0/24 via 192.0.2.66 metric 28299876 proto static")
+	n.Run("ip route prepend 10.244.2.0/24 via 192.0.2.66 metric 28299876 proto static")
 	// The kernel cannot make a replacement depend on the owner, so the backend must have noticed the route.
-	n.eventually("warning", func() bool { return strings.Contains(fmt.Sprint(n.backend.Warnings()), "via 192.0.2.66") })
+	n.reports("duplicate-route 10.244.2.0/24")
 	self := n.peer
 	self.PodCIDRs = []netip.Prefix{netip.MustParsePrefix("10.244.55.0/24")} // another source address for all routes
 	all := topology(n, f.nodes...)
@@ -176,7 +177,7 @@ func TestForeignRouteBesideOursIsNotReplaced(t *testing.T) {
 	require.NoError(t, n.backend.SetTopology(all))
 	n.eventually("error", func() bool { return strings.Contains(n.failing(), "10.244.2.0/24") })
 	assert.Contains(t, n.failing(), "not ours")
-	assert.NotEmpty(t, n.run("ip route show via 192.0.2.66"))
+	assert.NotEmpty(t, n.Run("ip route show via 192.0.2.66"))
 }
 
 func TestUnderlayAddressChangeIsMadeInPlace(t *testing.T) {
@@ -184,7 +185,7 @@ func TestUnderlayAddressChangeIsMadeInPlace(t *testing.T) {
 	f.start(vxlan.Config{})
 	a, b := f.nodes[0], f.nodes[1]
 	index := a.index()
-	a.run("ip address del 192.0.2.1/24 dev eth0; ip address add 192.0.2.101/24 dev eth0")
+	a.Run("ip address del 192.0.2.1/24 dev eth0; ip address add 192.0.2.101/24 dev eth0")
 	writes := a.backend.Writes()
 	a.peer.Underlay = netip.MustParseAddr("192.0.2.101")
 	f.setNodes(a, b)
@@ -201,7 +202,7 @@ func TestMTUFollowsTheUnderlay(t *testing.T) {
 	f.start(vxlan.Config{})
 	n := f.nodes[0]
 	for _, mtu := range []int{1400, 1500} {
-		n.run(fmt.Sprintf("ip link set eth0 mtu %d", mtu))
+		n.Run(fmt.Sprintf("ip link set eth0 mtu %d", mtu))
 		n.settled()
 		assert.Contains(t, n.state(), fmt.Sprintf("vxlan mtu %d ", mtu-50))
 		assert.Equal(t, mtu-50, n.backend.MTU())
@@ -214,13 +215,13 @@ func TestForeignChangesLoseNoPacketsOfOtherNodes(t *testing.T) {
 	f.start(vxlan.Config{})
 	n := f.nodes[0]
 	defer echo(n, f.nodes[2])()
-	rules := n.run("nft list ruleset")
-	n.run("nft flush ruleset; ip route add blackhole 10.244.2.0/24; ip route add blackhole fd00:10:244:2::/64 table 7; " +
+	rules := n.Run("nft list ruleset")
+	n.Run("nft flush ruleset; ip route add blackhole 10.244.2.0/24; ip route add blackhole fd00:10:244:2::/64 table 7; " +
 		"ip -6 rule add lookup 7 pref 7")
 	n.settled()
-	assert.Equal(t, rules, n.run("nft list ruleset"))
-	assert.Len(t, n.backend.Warnings(), 2)
-	n.run("ip route del blackhole 10.244.2.0/24; ip -6 rule del pref 7") // fails if the backend has removed them
+	assert.Equal(t, rules, n.Run("nft list ruleset"))
+	n.reports("conflicting-route 10.244.2.0/24", "policy-route fd00:10:244:2::/64")
+	n.Run("ip route del blackhole 10.244.2.0/24; ip -6 rule del pref 7") // fails if the backend has removed them
 	allReach(f.nodes...)
 }
 
@@ -237,7 +238,7 @@ func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
 		Removed: before, Added: []overlay.Peer{b.peer, c.peer},
 	}))
 	for _, n := range []*node{b, c} {
-		n.run("ip link del pod")
+		n.Run("ip link del pod")
 		n.addPod()
 		require.NoError(t, n.whole.SetTopology(topology(n, f.nodes...)))
 		n.settled()

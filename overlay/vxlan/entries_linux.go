@@ -3,13 +3,15 @@ package vxlan
 import (
 	"context"
 	"errors"
-	"net"
 	"net/netip"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -17,10 +19,10 @@ import (
 func entryStore[K comparable, V any](k *kernel,
 	dump func(conn netConn, device int, seen map[K]V) error,
 	write func(conn netConn, device int, writes []reconcile.Write[K, V]),
-) batched[K, V] {
+) batch.Store[K, V] {
 	size := 0 // of the last observation
-	return batched[K, V]{
-		observe: func(context.Context) (map[K]V, error) {
+	return batch.Store[K, V]{
+		Read: func(context.Context) (map[K]V, error) {
 			conn, err := k.connect()
 			if err != nil {
 				return nil, err
@@ -32,9 +34,9 @@ func entryStore[K comparable, V any](k *kernel,
 			seen := make(map[K]V, size)
 			err = dump(conn, device, seen)
 			size = len(seen)
-			return seen, partial(err)
+			return seen, hostnet.Partial(err)
 		},
-		write: func(_ context.Context, writes []reconcile.Write[K, V]) error {
+		Write: func(_ context.Context, writes []reconcile.Write[K, V]) error {
 			conn, on, err := k.onDevice()
 			if err == nil {
 				write(conn, on.tunnel, writes)
@@ -55,9 +57,8 @@ func addressStore(k *kernel) reconcile.Store[netip.Prefix, address] {
 	return entryStore(k, func(conn netConn, device int, seen map[netip.Prefix]address) error {
 		all, err := conn.Addrs(link(device), netlink.FAMILY_ALL)
 		for _, a := range all {
-			if addr := addrOf(a.IP); !addr.Is6() || !addr.IsLinkLocalUnicast() {
-				bits, _ := a.Mask.Size()
-				seen[netip.PrefixFrom(addr, bits)] = address{Unusable: a.Flags&(unix.IFA_F_TENTATIVE|unix.IFA_F_DADFAILED) != 0}
+			if p := inet.Prefix(a.IPNet); !p.Addr().Is6() || !p.Addr().IsLinkLocalUnicast() {
+				seen[p] = address{Unusable: a.Flags&(unix.IFA_F_TENTATIVE|unix.IFA_F_DADFAILED) != 0}
 			}
 		}
 		return err
@@ -65,31 +66,17 @@ func addressStore(k *kernel) reconcile.Store[netip.Prefix, address] {
 		for i := range writes {
 			w := &writes[i]
 			if w.Observed != nil { // also for a change: the kernel cannot clear the flags of an existing address
-				w.Err = conn.DelAddr(link(device), kernelAddr(w.Key))
+				w.Err = conn.DelAddr(link(device), &netlink.Addr{IPNet: inet.IPNet(w.Key)})
 			}
 			if w.Err == nil && w.Op != reconcile.Remove {
-				w.Err = conn.ReplaceAddr(link(device), kernelAddr(w.Key))
+				w.Err = conn.AddTunnelAddress(link(device), w.Key)
 			}
 		}
 	})
 }
 
-// kernelAddr returns the address in the form for the kernel. Duplicate address detection would make an IPv6 address
-// unusable for a second, although no other node on the link could answer.
-func kernelAddr(prefix netip.Prefix) *netlink.Addr {
-	a := &netlink.Addr{IPNet: ipNet(prefix)}
-	if prefix.Addr().Is6() {
-		a.Flags = unix.IFA_F_NODAD
-	}
-	return a
-}
-
-func ipNet(p netip.Prefix) *net.IPNet {
-	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
-}
-
-// neighborStore has the neighbours on the backend's device. The backend owns all of them.
-func neighborStore(k *kernel) batched[ip, neighbor] {
+// neighborStore has the neighbors on the backend's device. The backend owns all of them.
+func neighborStore(k *kernel) batch.Store[ip, neighbor] {
 	// Entries in other states record a running or failed resolution, or addresses that do not need one.
 	const located = unix.NUD_PERMANENT | unix.NUD_REACHABLE | unix.NUD_STALE | unix.NUD_DELAY | unix.NUD_PROBE
 	return entryStore(k, func(conn netConn, device int, seen map[ip]neighbor) error {
@@ -106,7 +93,7 @@ func neighborStore(k *kernel) batched[ip, neighbor] {
 // fdbStore has the forwarding entries of the backend's device. The backend owns all entries, even foreign ones,
 // because the kernel does not store a mark on them. A dump can miss entries during concurrent writes;
 // setting an existing entry has no effect, so a miss costs one request, and the next observation is correct.
-func fdbStore(k *kernel) batched[fdbKey, fdbEntry] {
+func fdbStore(k *kernel) batch.Store[fdbKey, fdbEntry] {
 	const permanent = unix.NUD_PERMANENT | unix.NUD_NOARP
 	return entryStore(k, func(conn netConn, device int, seen map[fdbKey]fdbEntry) error {
 		return conn.EachNeighbor(unix.AF_BRIDGE, device, func(n *nl.Neighbor) {
@@ -124,7 +111,7 @@ func fdbStore(k *kernel) batched[fdbKey, fdbEntry] {
 	}))
 }
 
-// writeNeighbors returns the function that sends a batch of neighbours or forwarding entries.
+// writeNeighbors returns the function that sends a batch of neighbors or forwarding entries.
 func writeNeighbors[K comparable, V any](entry func(*reconcile.Write[K, V]) nl.Neighbor) func(netConn,
 	int, []reconcile.Write[K, V]) {
 	var all []nl.Neighbor

@@ -7,7 +7,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
-// New validates the configuration before any change, and the error contains a remedy.
+// New validates the configuration before any change, and the error contains a fix.
 func ExampleNew() {
 	_, err := vxlan.New(vxlan.Config{VNI: 1 << 24})
 	fmt.Println(err)

@@ -22,7 +22,7 @@ func (b *Backend) Writes() uint64 {
 	if err != nil {
 		panic(err)
 	}
-	return conn.(sockets).Conn.Writes() + conn.(sockets).Bulk.Writes()
+	return conn.(sockets).Conn.Conn.Writes() + conn.(sockets).Bulk.Writes()
 }
 
 // BeforeWrites makes the backend call before ahead of each write, also within batches.
@@ -46,8 +46,8 @@ func (s stepper) SetDown(l netlink.Link) error            { return s.step().SetD
 func (s stepper) SetMTU(l netlink.Link, v int) error      { return s.step().SetMTU(l, v) }
 func (s stepper) SetName(l netlink.Link, v string) error  { return s.step().SetName(l, v) }
 func (s stepper) SetAlias(l netlink.Link, v string) error { return s.step().SetAlias(l, v) }
-func (s stepper) ReplaceAddr(l netlink.Link, v *netlink.Addr) error {
-	return s.step().ReplaceAddr(l, v)
+func (s stepper) AddTunnelAddress(l netlink.Link, v netip.Prefix) error {
+	return s.step().AddTunnelAddress(l, v)
 }
 func (s stepper) SetSysctl(key, v string) (bool, error) { return s.step().SetSysctl(key, v) }
 
@@ -75,7 +75,7 @@ func (b *Backend) ApplyBlindly(ctx context.Context, t overlay.Topology) error {
 	if err := applyAll(ctx, deviceStore(b.kernel), d.devices); err != nil {
 		return err
 	}
-	if err := applyAll(ctx, sysctlStore(b.kernel), d.sysctls); err != nil {
+	if err := applyAll(ctx, b.sysctlStore, d.sysctls); err != nil {
 		return err
 	}
 	if err := applyAll(ctx, addressStore(b.kernel), d.addresses); err != nil {
@@ -138,8 +138,8 @@ func TestEventsConcernTargets(t *testing.T) {
 			nl.Event{Kind: nl.RouteEvent, Link: other, Dst: netip.MustParsePrefix("10.0.0.0/8")}, tunnel, parent, "",
 		},
 		{"route over several links", nl.Event{Kind: nl.RouteEvent, Protocol: 155}, tunnel, parent, "routes"},
-		{"own neighbour", nl.Event{Kind: nl.NeighEvent, Link: tunnel}, tunnel, parent, "forwarding entries neighbours"},
-		{"underlay neighbour", nl.Event{Kind: nl.NeighEvent, Link: parent}, tunnel, parent, ""},
+		{"own neighbor", nl.Event{Kind: nl.NeighEvent, Link: tunnel}, tunnel, parent, "forwarding entries neighbours"},
+		{"underlay neighbor", nl.Event{Kind: nl.NeighEvent, Link: parent}, tunnel, parent, ""},
 		{"forwarding of all", nl.Event{Kind: nl.NetconfEvent, Link: -1}, tunnel, parent, "sysctls"},
 		{"forwarding of another", nl.Event{Kind: nl.NetconfEvent, Link: other}, tunnel, parent, ""},
 		{"rule", nl.Event{Kind: nl.RuleEvent}, tunnel, parent, "routes"},

@@ -14,10 +14,11 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// fakeKernel is a netConn with state and faults. As Linux does, it deletes routes and neighbours with their link or
+// fakeKernel is a netConn with state and faults. As Linux does, it deletes routes and neighbors with their link or
 // source address without an event.
 type fakeKernel struct {
 	netConn // nil: other requests panic
@@ -101,7 +102,8 @@ func fakeDump[T any](k *fakeKernel, list func(add func(T))) (all []T, err error)
 			if err != nil && k.random.IntN(2) == 0 || k.lies && k.unlucky() {
 				return
 			}
-			if all = append(all, entry); k.unlucky() {
+			all = append(all, entry)
+			if k.unlucky() {
 				all = append(all, entry)
 			}
 		})
@@ -119,7 +121,7 @@ func (k *fakeKernel) announce(e nl.Event) {
 
 type fakeEvents chan nl.Event
 
-func (k *fakeKernel) events() (subscription, error) { return fakeEvents(k.queue), nil }
+func (k *fakeKernel) events(context.Context) (subscription, error) { return fakeEvents(k.queue), nil }
 
 func (fakeEvents) Close() error { return nil }
 
@@ -147,7 +149,9 @@ func (k *fakeKernel) get(name string, index int) (l netlink.Link, err error) {
 	err = k.call(func() error {
 		if v := k.device(name, index); v != nil {
 			l = copyOf(*v)
-		} else if l = copyOf(k.underlay); index != k.underlay.Index {
+		} else if index == k.underlay.Index {
+			l = copyOf(k.underlay)
+		} else {
 			return unix.ENODEV
 		}
 		return nil
@@ -157,6 +161,10 @@ func (k *fakeKernel) get(name string, index int) (l netlink.Link, err error) {
 
 func (k *fakeKernel) Link(name string) (netlink.Link, error)      { return k.get(name, 0) }
 func (k *fakeKernel) LinkByIndex(index int) (netlink.Link, error) { return k.get("", index) }
+
+func (k *fakeKernel) BriefLinkByIndex(index int) (netlink.Link, error) { return k.get("", index) }
+func (k *fakeKernel) SharedLinks() ([]netlink.Link, error)             { return k.Links() }
+func (k *fakeKernel) SharedAddrs(family int) ([]netlink.Addr, error)   { return k.Addrs(nil, family) }
 
 func (k *fakeKernel) Links() ([]netlink.Link, error) {
 	return fakeDump(k, func(add func(netlink.Link)) {
@@ -247,15 +255,15 @@ func (k *fakeKernel) SetMTU(l netlink.Link, mtu int) error {
 	return k.change(l, nl.LinkEvent, func(v *netlink.Vxlan) { v.MTU = mtu })
 }
 
-func (k *fakeKernel) ReplaceAddr(l netlink.Link, a *netlink.Addr) error {
-	return k.change(l, nl.AddrEvent, func(v *netlink.Vxlan) { k.addrs[fakeAddr{v.Index, prefixOf(a.IPNet, 0)}] = true })
+func (k *fakeKernel) AddTunnelAddress(l netlink.Link, a netip.Prefix) error {
+	return k.change(l, nl.AddrEvent, func(v *netlink.Vxlan) { k.addrs[fakeAddr{v.Index, a}] = true })
 }
 
 func (k *fakeKernel) Addrs(l netlink.Link, _ int) ([]netlink.Addr, error) {
 	return fakeDump(k, func(add func(netlink.Addr)) {
 		for a := range k.addrs {
 			if v := k.devices[a.link]; l == nil || v != nil && v == k.device(l.Attrs().Name, l.Attrs().Index) {
-				add(netlink.Addr{IPNet: ipNet(a.prefix), LinkIndex: a.link})
+				add(netlink.Addr{IPNet: inet.IPNet(a.prefix), LinkIndex: a.link})
 			}
 		}
 	})

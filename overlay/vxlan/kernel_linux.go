@@ -4,8 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"maps"
-	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -14,27 +12,27 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
-	"github.com/cnikit/cnikit/reconcile"
 )
 
 // kernel is the shared part of the stores: the connection, and the parts of the desired
 // state that identify the backend's objects.
 type kernel struct {
 	config  Config
-	pods    *pods
+	pods    *hostnet.PodIndex
 	tunnels *tunnels.Set
 	paths   *paths
+
+	conflicts hostnet.Conflicts // at the last observation of the routes
 
 	watchers      atomic.Int32 // running calls of Watch
 	routesTouched atomic.Bool  // another program may have changed routes to pods since their last dump
 
-	mu      sync.Mutex
-	conn    netConn
-	closed  bool
-	sysctls []string // in use
-	links   links    // at the last observation or write
-	rivals  []rival  // at the last observation of the routes
+	mu     sync.Mutex
+	conn   netConn
+	closed bool
+	links  links // at the last observation or write
 }
 
 // links has the indexes of the links that the backend uses; 0: absent.
@@ -42,17 +40,11 @@ type links struct {
 	tunnel, parent int
 	mtu            int   // of tunnel
 	others         []int // further devices of the backend
-	deadEnd        bool  // of parent
+	offLink        bool  // of parent
 }
 
-func newKernel(c Config, p *pods, t *tunnels.Set) *kernel {
+func newKernel(c Config, p *hostnet.PodIndex, t *tunnels.Set) *kernel {
 	return &kernel{config: c, pods: p, tunnels: t, paths: newPaths()}
-}
-
-func (k *kernel) want(d desired) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.sysctls = slices.Sorted(maps.Keys(d.sysctls))
 }
 
 // saw records the links, for writes and events.
@@ -88,13 +80,15 @@ func (k *kernel) connect() (netConn, error) {
 	if k.conn != nil {
 		return k.conn, nil
 	}
-	conn, err := dial(k.config.NetNS)
+	conn, err := hostnet.Dial(k.config.NetNS)
 	if err != nil {
 		return nil, err
 	}
-	k.conn = conn
-	return conn, nil
+	k.conn = sockets{conn}
+	return k.conn, nil
 }
+
+func (k *kernel) sysctlConn() (hostnet.SysctlConn, error) { return k.connect() }
 
 func (k *kernel) close() error {
 	k.mu.Lock()
@@ -114,7 +108,7 @@ func (k *kernel) ours(l netlink.Link) (*netlink.Vxlan, bool) {
 	if !ok {
 		return nil, false
 	}
-	mac := k.pods.own().MAC
+	mac := k.pods.Self().MAC
 	fresh := v.Alias == "" && (v.Name == k.config.Device || v.Name == tunnelOf(v).Device()) &&
 		macOf(v.HardwareAddr) == mac && mac != overlay.MAC{}
 	return v, v.Alias == k.config.mark() || fresh
@@ -146,24 +140,10 @@ func (k *kernel) onDevice() (netConn, links, error) {
 	return conn, on, err
 }
 
-// partial marks the error of an interrupted dump for the engine.
-func partial(err error) error {
-	if errors.Is(err, nl.ErrPartial) {
-		return fmt.Errorf("%w: %w", reconcile.ErrPartial, err)
-	}
-	return err
-}
-
 // macOf returns the zero MAC for other kinds of addresses.
 func macOf(addr []byte) overlay.MAC {
 	if len(addr) != 6 {
 		return overlay.MAC{}
 	}
 	return overlay.MAC(addr)
-}
-
-// addrOf returns the zero Addr unless ip is an IPv4 or IPv6 address.
-func addrOf(ip []byte) netip.Addr {
-	addr, _ := netip.AddrFromSlice(ip)
-	return addr.Unmap()
 }

@@ -9,6 +9,8 @@ import (
 	"net/netip"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -22,31 +24,25 @@ type paths struct{}
 func (paths) replace(overlay.Peer, []overlay.Peer) {}
 func (paths) change(overlay.Change)                {}
 
-func newKernel(Config, *pods, *tunnels.Set) *kernel { return &kernel{} }
+func newKernel(Config, *hostnet.PodIndex, *tunnels.Set) *kernel { return &kernel{} }
 
-func (k *kernel) want(desired)            {}
-func (k *kernel) mtu() int                { return 0 }
-func (k *kernel) strictFilters() []string { return nil }
-func (k *kernel) warnings() []string      { return nil }
-func (k *kernel) close() error            { return nil }
+func (k *kernel) mtu() int                                { return 0 }
+func (k *kernel) strictFilters() []string                 { return nil }
+func (k *kernel) findings() reconcile.Findings            { return nil }
+func (k *kernel) sysctlConn() (hostnet.SysctlConn, error) { return nil, errUnsupported }
+func (k *kernel) close() error                            { return nil }
 
 // unsupported returns the store of all targets on this platform.
-func unsupported[K comparable, V any]() batched[K, V] {
-	return batched[K, V]{
-		observe: func(context.Context) (map[K]V, error) { return nil, errUnsupported },
-		write:   func(context.Context, []reconcile.Write[K, V]) error { return errUnsupported },
-	}
-}
+func unsupported[K comparable, V any]() batch.Store[K, V] { return batch.Failing[K, V](errUnsupported) }
 
-func deviceStore(*kernel) batched[string, device]   { return unsupported[string, device]() }
-func listenerStore(*kernel) batched[string, device] { return unsupported[string, device]() }
-func sysctlStore(*kernel) batched[string, string]   { return unsupported[string, string]() }
-func addressStore(*kernel) batched[netip.Prefix, address] {
+func deviceStore(*kernel) batch.Store[string, device]   { return unsupported[string, device]() }
+func listenerStore(*kernel) batch.Store[string, device] { return unsupported[string, device]() }
+func addressStore(*kernel) batch.Store[netip.Prefix, address] {
 	return unsupported[netip.Prefix, address]()
 }
-func neighborStore(*kernel) batched[ip, neighbor] { return unsupported[ip, neighbor]() }
-func fdbStore(*kernel) batched[fdbKey, fdbEntry]  { return unsupported[fdbKey, fdbEntry]() }
-func routeStore(*kernel) batched[routeKey, route] { return unsupported[routeKey, route]() }
+func neighborStore(*kernel) batch.Store[ip, neighbor] { return unsupported[ip, neighbor]() }
+func fdbStore(*kernel) batch.Store[fdbKey, fdbEntry]  { return unsupported[fdbKey, fdbEntry]() }
+func routeStore(*kernel) batch.Store[routeKey, route] { return unsupported[routeKey, route]() }
 
 // Watch is not supported on this platform.
 func (b *Backend) Watch(context.Context, func(...reconcile.Target)) error { return errUnsupported }

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/vxlan"
@@ -64,7 +65,7 @@ func TestKillAtEveryOperation(t *testing.T) {
 			if !fresh && n.renamesLive() {
 				defer echo(n, f.nodes[1])()
 			}
-			state := func() string { return n.state() + n.ports() + n.run("nft list ruleset") }
+			state := func() string { return n.state() + n.ports() + n.Run("nft list ruleset") }
 			n.restart(k.config, to)
 			want, step := state(), 0
 			for killed := true; killed; {
@@ -86,12 +87,12 @@ func TestKillAtEveryOperation(t *testing.T) {
 }
 
 func (n *node) runVictim(transition, step int) (killed bool) {
-	victim := exec.CommandContext(n.t.Context(), os.Args[0], "-test.run=^TestKillAtEveryOperation$", "-test.timeout=2m")
-	victim.Env = append(os.Environ(), fmt.Sprintf("%s=%d %d %s", victimVariable, transition, step, n.ns.Path()),
+	victim := exec.CommandContext(n.T.Context(), os.Args[0], "-test.run=^TestKillAtEveryOperation$", "-test.timeout=2m")
+	victim.Env = append(os.Environ(), fmt.Sprintf("%s=%d %d %s", victimVariable, transition, step, n.Path()),
 		"GORACE=atexit_sleep_ms=0")
 	out, err := victim.CombinedOutput()
 	if err != nil {
-		require.EqualError(n.t, err, "signal: killed", "%s", out)
+		require.EqualError(n.T, err, "signal: killed", "%s", out)
 	}
 	return err != nil
 }
@@ -104,15 +105,16 @@ func beVictim(t *testing.T, order string) {
 	_, err := fmt.Sscan(order, &number, &steps, &path)
 	require.NoError(t, err)
 	step := func() {
-		if steps--; steps == 0 {
+		steps--
+		if steps == 0 {
 			_ = unix.Kill(os.Getpid(), unix.SIGKILL)
 			select {}
 		}
 	}
 	log := slog.New(slog.NewTextHandler(onLine(step), &slog.HandlerOptions{Level: slog.LevelDebug}))
-	n := &node{t: t, filtered: true, options: reconcile.Options{Log: log}}
-	n.ns, err = cnitest.OpenNamespace(path)
+	ns, err := cnitest.OpenNamespace(path)
 	require.NoError(t, err)
+	n := &node{Host: rig.HostOf(t, ns), filtered: true, options: reconcile.Options{Log: log}}
 	n.prepare(transitions[number].config)
 	require.NoError(t, n.backend.BeforeWrites(step))
 	_, to := transitions[number].topologies()

@@ -4,12 +4,15 @@ import (
 	"context"
 	"errors"
 	"net"
+	"net/netip"
 	"slices"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -40,19 +43,16 @@ func (s listeners) Observe(context.Context) (map[string]device, error) {
 	}
 	addrs, err := conn.Addrs(linkNamed(name), netlink.FAMILY_V4)
 	want := s.address()
-	have.Bare = want != nil && !slices.ContainsFunc(addrs, want.Equal)
-	return map[string]device{name: *have}, partial(err)
+	have.Bare = want.IsValid() && !slices.ContainsFunc(addrs, func(a netlink.Addr) bool {
+		return inet.Prefix(a.IPNet) == want
+	})
+	return map[string]device{name: *have}, hostnet.Partial(err)
 }
 
-// address returns the IPv4 tunnel address, nil without one. On a link without an address, even the loose reverse path
+// address returns the IPv4 tunnel address, if there is one. On a link without an address, even the loose reverse path
 // filter drops packets that another link would answer.
-func (s listeners) address() *netlink.Addr {
-	for _, cidr := range s.k.pods.own().PodCIDRs {
-		if cidr.Addr().Is4() {
-			return kernelAddr(tunnelPrefix(cidr))
-		}
-	}
-	return nil
+func (s listeners) address() netip.Prefix {
+	return netip.PrefixFrom(hostnet.TunnelAddress(s.k.pods.Self(), netip.IPv4Unspecified()), 32)
 }
 
 // Apply implements [reconcile.Store].
@@ -61,8 +61,8 @@ func (s listeners) Apply(_ context.Context, name string, want device, _ *device)
 	if err == nil {
 		err = s.ensure(conn, name, want)
 	}
-	if addr := s.address(); err == nil && addr != nil {
-		return conn.ReplaceAddr(linkNamed(name), addr)
+	if addr := s.address(); err == nil && addr.IsValid() {
+		return conn.AddTunnelAddress(linkNamed(name), addr)
 	}
 	return err
 }
@@ -78,7 +78,7 @@ func linkNamed(name string) netlink.Link {
 // listener returns the name of the wanted listener, "" without one.
 func (k *kernel) listener() string {
 	own := k.config.tunnel()
-	if id := own.Of(k.pods.own()); id != own {
+	if id := own.Of(k.pods.Self()); id != own {
 		return id.Device()
 	}
 	return ""
@@ -86,15 +86,15 @@ func (k *kernel) listener() string {
 
 func tunnelOf(v *netlink.Vxlan) tunnels.ID { return tunnels.ID{Port: v.Port, VNI: v.VxlanId} }
 
-// spared reports whether a further device of the backend is not a left-over: it receives for a tunnel that is still in
-// use, or it waits for the name of the device.
-func (k *kernel) spared(name string, id tunnels.ID) bool {
+// stillNeeded reports whether a further device of the backend is not a left-over: it receives for a tunnel that is
+// still in use, or it waits for the name of the device.
+func (k *kernel) stillNeeded(name string, id tunnels.ID) bool {
 	return name != k.config.Device && (slices.Contains(k.tunnels.Others(), id) || name == k.config.tunnel().Device())
 }
 
-// handOver passes the name of the device from an earlier port or VNI to the wanted ones.
-// The heir is brought up first, under the name of a listener, so that a taken port does not affect the earlier device.
-// That keeps its routes until they are replaced.
+// handOver passes the name of the device from an earlier port or VNI to the wanted ones. The new device is brought up
+// first, under the name of a listener, so that a taken port does not affect the earlier device. That keeps its routes
+// until they are replaced.
 func (s devices) handOver(conn netConn, want device) error {
 	all, err := conn.Links()
 	if err != nil {
@@ -105,7 +105,7 @@ func (s devices) handOver(conn netConn, want device) error {
 	pending := false
 	for _, l := range all {
 		switch v, ours := s.k.ours(l); {
-		case ours && tunnelOf(v) != own && oddities(v) == "":
+		case ours && tunnelOf(v) != own && foreignSettings(v) == "":
 			earlier, pending = append(earlier, v), true
 		case l.Attrs().Name == s.k.config.Device:
 			return nil
@@ -124,11 +124,11 @@ func (s devices) handOver(conn netConn, want device) error {
 			return err
 		}
 	}
-	heir, err := conn.Link(own.Device())
+	next, err := conn.Link(own.Device())
 	if err != nil {
 		return err
 	}
-	return rename(conn, heir, s.k.config.Device)
+	return rename(conn, next, s.k.config.Device)
 }
 
 // rename takes the device down for a moment on kernels before 6.2, which do not rename a link that is up.
@@ -143,11 +143,11 @@ func rename(conn netConn, l netlink.Link, name string) error {
 		}
 	}
 	if errors.Is(err, nl.ErrExists) {
-		return &FieldError{
-			Key: "device", Value: name,
+		return obstacleError(hostnet.Obstacle{
+			Code: hostnet.CodeDeviceTaken, Subject: name, Key: "device", Value: name,
 			Reason: "another link has the name, which " + l.Attrs().Name + " needs while port or VNI change",
 			Fix:    "remove or rename that link",
-		}
+		})
 	}
 	return err
 }

@@ -21,15 +21,15 @@ import (
 
 // ports returns the ports of the node's devices.
 func (n *node) ports() string {
-	ports := regexp.MustCompile(`dstport \d+`).FindAllString(n.run("ip -details link show type vxlan"), -1)
+	ports := regexp.MustCompile(`dstport \d+`).FindAllString(n.Run("ip -details link show type vxlan"), -1)
 	slices.Sort(ports)
 	return strings.ReplaceAll(strings.Join(ports, " "), "dstport ", "")
 }
 
 // renamesLive reports whether the kernel renames a link that is up. Older kernels lose packets at that step.
 func (n *node) renamesLive() bool {
-	n.run("ip link add probe up type bridge")
-	return n.ns.Command(n.t.Context(), testenv.Tool(n.t, "ip"), "link", "set", "probe", "name", "probed").Run() == nil
+	n.Run("ip link add probe up type bridge")
+	return n.Command(n.T.Context(), testenv.Tool(n.T, "ip"), "link", "set", "probe", "name", "probed").Run() == nil
 }
 
 func TestParametersChangeNodeByNode(t *testing.T) {
@@ -39,7 +39,7 @@ func TestParametersChangeNodeByNode(t *testing.T) {
 		port, vni, mtu int
 		option         func(*node)
 	}{
-		{"port", 8472, 5000, 1400, func(n *node) { n.run("sysctl net/ipv4/conf/all/rp_filter=2") }},
+		{"port", 8472, 5000, 1400, func(n *node) { n.Run("sysctl net/ipv4/conf/all/rp_filter=2") }},
 		{"VNI", 4789, 6000, 1400, dualStack},
 		{"all over IPv6", 8472, 6000, 1300, overIPv6},
 	}) {
@@ -86,14 +86,14 @@ func TestParametersChangeNodeByNode(t *testing.T) {
 func TestListenerIsCreatedAndRepaired(t *testing.T) {
 	f := newFabric(t, 2, advertising)
 	a, b := f.nodes[0], f.nodes[1]
-	a.run("sysctl net/ipv4/conf/all/rp_filter=1")
+	a.Run("sysctl net/ipv4/conf/all/rp_filter=1")
 	a.start(vxlan.Config{Port: 8472})
 	b.start(vxlan.Config{})
 	f.setNodes(a, b)
 	for _, drift := range []string{
 		"ip link", "ip link del v5000p4789", "ip link set v5000p4789 down", "ip address del 10.244.1.0/32 dev v5000p4789",
 	} {
-		a.run(drift)
+		a.Run(drift)
 		f.settled()
 		allReach(a, b)
 	}
@@ -107,7 +107,7 @@ func TestOldPortWorksWhileTheNewOneIsTaken(t *testing.T) {
 	f.start(vxlan.Config{Network: "pods"})
 	a, b := f.nodes[0], f.nodes[1]
 	before := a.state()
-	a.run("ip link add other up type vxlan external dstport 8472")
+	a.Run("ip link add other up type vxlan external dstport 8472")
 	for _, vni := range []int{5000, 6000} {
 		a.stop()
 		a.start(vxlan.Config{Network: "pods", Port: 8472, VNI: vni})

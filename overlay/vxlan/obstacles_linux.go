@@ -6,12 +6,13 @@ import (
 	"net"
 
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
-// Obstacles returns the reasons why the device cannot work on this host, each a [*FieldError], joined: its name,
-// its VNI or its port is taken, no link has the node's address, or the MTU is too large. The last two need a topology.
-// It does not change the host.
+// Obstacles returns the reasons why the device cannot work on this host, joined: its name, its VNI or its port is
+// taken, no link has the node's address, or the MTU is too large. The last two need a topology. [errors.As] finds a
+// [*FieldError] and a [reconcile.Finding] in each. Obstacles does not change the host.
 func (b *Backend) Obstacles() error {
 	k := b.kernel
 	conn, err := k.connect()
@@ -29,7 +30,7 @@ func (b *Backend) Obstacles() error {
 
 // taken returns the foreign users of the device's name, VNI and port. Plain VXLAN devices share a port.
 func (k *kernel) taken(conn netConn) error {
-	links, err := conn.Links()
+	links, err := conn.SharedLinks()
 	c, errs, bound := k.config, []error{err}, false
 	for _, l := range links {
 		v, ours := k.ours(l)
@@ -46,41 +47,28 @@ func (k *kernel) taken(conn netConn) error {
 			errs = append(errs, portTaken(c.Port, "the device "+v.Name))
 		}
 	}
-	if s, ok := conn.(sockets); ok && !bound && errors.Is(s.NS().Do(k.tryPort), unix.EADDRINUSE) {
+	network := "udp4"
+	if k.pods.Self().Underlay.Is6() {
+		network = "udp6"
+	}
+	if !bound && conn.PortInUse(network, c.Port) {
 		errs = append(errs, portTaken(c.Port, "a program of this node"))
 	}
 	return errors.Join(errs...)
 }
 
-func (k *kernel) tryPort() error {
-	network := "udp4"
-	if k.pods.own().Underlay.Is6() {
-		network = "udp6"
-	}
-	socket, err := net.ListenUDP(network, &net.UDPAddr{Port: k.config.Port})
-	if err != nil {
-		return err
-	}
-	return socket.Close()
-}
-
 func nameTaken(by netlink.Link) error {
-	return &FieldError{
-		Key: "device", Value: by.Attrs().Name, Reason: fmt.Sprintf("a %s link that is not ours has the name", by.Type()),
-		Fix: "remove or rename it, or use another name",
-	}
+	return obstacleError(hostnet.NameTaken(by.Attrs().Name, by.Type()))
 }
 
 func vniTaken(by *netlink.Vxlan) error {
-	return &FieldError{
-		Key: "vni", Value: by.VxlanId,
+	return obstacleError(hostnet.Obstacle{
+		Code: codeVNITaken, Subject: by.Name, Key: "vni", Value: by.VxlanId,
 		Reason: fmt.Sprintf("the device %s, which is not ours, has it on port %d", by.Name, by.Port),
 		Fix:    "remove that device, or use another VNI or port on all nodes",
-	}
+	})
 }
 
 func portTaken(port int, by string) error {
-	return &FieldError{
-		Key: "port", Value: port, Reason: "UDP port taken by " + by, Fix: "stop it, or use another port on all nodes",
-	}
+	return obstacleError(hostnet.PortTaken(port, by, "stop it, or use another port on all nodes"))
 }

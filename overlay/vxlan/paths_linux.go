@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"net/netip"
 	"slices"
 	"sync"
@@ -11,7 +12,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // paths has the routes of the host to the underlay addresses of the peers. The kernel routes the tunnel's packets like
@@ -19,82 +22,79 @@ import (
 type paths struct {
 	wake chan struct{} // of capacity 1: Watch has to call measure
 
-	// news guards the input, so that a new topology does not wait for the kernel.
-	news    sync.Mutex
+	// inputMu guards the input, so that a new topology does not wait for the kernel.
+	inputMu sync.Mutex
 	own     netip.Addr
 	peers   map[string]netip.Addr // by name
 	names   map[netip.Addr]string
 	pending map[string]struct{} // peers that need a look-up, or have left
 
-	mu      turn       // guards the rest; locked before news
-	from    netip.Addr // the own address at the last look-up
-	known   map[string]path
-	last    string          // a peer that has left, and stays known until there is another one
-	ways    map[string]*way // by their String
-	uplinks map[int]uplink  // the links of the ways, by index
-	mtu     int             // of the device, as last chosen or found; 0: unknown
-	changed bool            // since the last call of takeChange, in a way that concerns the targets
+	mu       chanMutex  // guards the rest; locked before inputMu
+	from     netip.Addr // the own address at the last look-up
+	known    map[string]path
+	last     string                 // a peer that has left, and stays known until there is another one
+	nexthops map[string]*nexthop    // by their String
+	uplinks  map[int]hostnet.Uplink // the links of the nexthops, by index
+	mtu      int                    // of the device, as last chosen or found; 0: unknown
+	changed  bool                   // since the last call of takeChange, in a way that concerns the targets
 }
 
-// A turn is a mutex that may be held during a slow request: waiting for a [sync.Mutex] stops the clock of
+// A chanMutex is a mutex that may be held during a slow request: waiting for a [sync.Mutex] stops the clock of
 // testing/synctest.
-type turn chan struct{}
+type chanMutex chan struct{}
 
-func (t turn) Lock()   { t <- struct{}{} }
-func (t turn) Unlock() { <-t }
+func (t chanMutex) Lock()   { t <- struct{}{} }
+func (t chanMutex) Unlock() { <-t }
 
-// A path has the ways to one peer; nil: none.
+// A path has the next hops to one peer; nil: none.
 type path struct {
 	to  netip.Addr
-	now *way
-	// usual is now, or the way before a fault, see [way.outlasts]. The MTU of the device depends on it, so that it does
-	// not follow each flap of a link or a routing daemon.
-	usual *way
+	now *nexthop
+	// usual is now, or the nexthop before a fault, see [nexthop.degradesTo]. The MTU of the device depends on it, so
+	// that it does not follow each flap of a link or a routing daemon.
+	usual *nexthop
 }
 
-// A way is the part of a route that many peers have in common.
-type way struct {
+// A nexthop is the part of a route that many peers have in common.
+type nexthop struct {
 	links     []int // sorted
 	mtu       int   // of the route; 0: none
 	isDefault bool
 
-	users, votes int // references by paths: all, and as usual
+	users, usualUsers int // references by paths: all, and as usual
 }
 
-func (w *way) String() string { return fmt.Sprint(w.links, w.mtu, w.isDefault) }
+func (hop *nexthop) String() string { return fmt.Sprint(hop.links, hop.mtu, hop.isDefault) }
 
-func (w *way) equal(o *way) bool {
-	return w == o || w != nil && o != nil && w.mtu == o.mtu && w.isDefault == o.isDefault && slices.Equal(w.links, o.links)
+func (hop *nexthop) equal(o *nexthop) bool {
+	if hop == nil || o == nil {
+		return hop == o
+	}
+	return hop.mtu == o.mtu && hop.isDefault == o.isDefault && slices.Equal(hop.links, o.links)
 }
 
-// outlasts reports whether a change from w to next looks like a fault: the route is withdrawn, or has lost next hops.
-func (w *way) outlasts(next *way) bool {
-	if next == nil || next.isDefault && !w.isDefault {
+// degradesTo reports whether a change from hop to next looks like a fault: the route is withdrawn, or has lost next
+// hops.
+func (hop *nexthop) degradesTo(next *nexthop) bool {
+	if next == nil || next.isDefault && !hop.isDefault {
 		return true
 	}
-	isNew := func(link int) bool { return !slices.Contains(w.links, link) }
-	return next.mtu == w.mtu && len(next.links) < len(w.links) && !slices.ContainsFunc(next.links, isNew)
+	isNew := func(link int) bool { return !slices.Contains(hop.links, link) }
+	return next.mtu == hop.mtu && len(next.links) < len(hop.links) && !slices.ContainsFunc(next.links, isNew)
 }
 
 func newPaths() *paths {
 	return &paths{
-		wake: make(chan struct{}, 1), mu: make(turn, 1),
+		wake: make(chan struct{}, 1), mu: make(chanMutex, 1),
 		peers: map[string]netip.Addr{}, names: map[netip.Addr]string{}, pending: map[string]struct{}{},
-		known: map[string]path{}, ways: map[string]*way{}, uplinks: map[int]uplink{},
-	}
-}
-
-func (p *paths) signal() {
-	select {
-	case p.wake <- struct{}{}:
-	default:
+		known: map[string]path{}, nexthops: map[string]*nexthop{}, uplinks: map[int]hostnet.Uplink{},
 	}
 }
 
 // replace sets all nodes. It does no I/O.
 func (p *paths) replace(self overlay.Peer, peers []overlay.Peer) {
-	p.news.Lock()
-	defer p.news.Unlock()
+	p.inputMu.Lock()
+	defer p.inputMu.Unlock()
 	before, moved := p.peers, p.own != self.Underlay
 	p.own, p.peers, p.names = self.Underlay, make(map[string]netip.Addr, len(peers)),
 		make(map[netip.Addr]string, len(peers))
@@ -109,18 +109,18 @@ func (p *paths) replace(self overlay.Peer, peers []overlay.Peer) {
 			p.pending[name] = struct{}{}
 		}
 	}
-	p.signal()
+	wait.Notify(p.wake)
 }
 
 // change is replace for some peers. A new peer does not wake Watch: the write of its routes measures it.
 func (p *paths) change(c overlay.Change) {
-	p.news.Lock()
-	defer p.news.Unlock()
+	p.inputMu.Lock()
+	defer p.inputMu.Unlock()
 	for _, peer := range c.Removed {
 		delete(p.peers, peer.Name)
 		delete(p.names, peer.Underlay)
 		p.pending[peer.Name] = struct{}{}
-		p.signal()
+		wait.Notify(p.wake)
 	}
 	for _, peer := range c.Added {
 		p.peers[peer.Name], p.names[peer.Underlay] = peer.Underlay, peer.Name
@@ -128,10 +128,10 @@ func (p *paths) change(c overlay.Change) {
 	}
 }
 
-// doubt requests a look-up for the peers in a prefix.
-func (p *paths) doubt(dst netip.Prefix) {
-	p.news.Lock()
-	defer p.news.Unlock()
+// invalidate requests a look-up for the peers in a prefix.
+func (p *paths) invalidate(dst netip.Prefix) {
+	p.inputMu.Lock()
+	defer p.inputMu.Unlock()
 	if name, ok := p.names[dst.Addr()]; ok {
 		p.pending[name] = struct{}{}
 	}
@@ -143,14 +143,16 @@ func (p *paths) doubt(dst netip.Prefix) {
 		}
 	}
 	if len(p.pending) > 0 {
-		p.signal()
+		wait.Notify(p.wake)
 	}
 }
 
-// doubtSome requests a look-up for up to n random peers; with a negative n for all.
-func (p *paths) doubtSome(n int) {
-	p.news.Lock()
-	defer p.news.Unlock()
+func (p *paths) invalidateAll() { p.invalidateSome(math.MaxInt) }
+
+// invalidateSome requests a look-up for up to n random peers.
+func (p *paths) invalidateSome(n int) {
+	p.inputMu.Lock()
+	defer p.inputMu.Unlock()
 	for name := range p.peers {
 		if n == 0 {
 			break
@@ -163,8 +165,8 @@ func (p *paths) doubtSome(n int) {
 // takePending returns the own address, and the addresses of the pending peers. The address of a peer that has
 // left is invalid.
 func (p *paths) takePending() (own netip.Addr, peers map[string]netip.Addr) {
-	p.news.Lock()
-	defer p.news.Unlock()
+	p.inputMu.Lock()
+	defer p.inputMu.Unlock()
 	if len(p.pending) == 0 {
 		return p.own, nil
 	}
@@ -177,8 +179,8 @@ func (p *paths) takePending() (own netip.Addr, peers map[string]netip.Addr) {
 }
 
 func (p *paths) putBack(peers map[string]netip.Addr) {
-	p.news.Lock()
-	defer p.news.Unlock()
+	p.inputMu.Lock()
+	defer p.inputMu.Unlock()
 	for name := range peers {
 		p.pending[name] = struct{}{}
 	}
@@ -193,7 +195,7 @@ func (p *paths) measure(conn netConn, on links) error {
 	if own != p.from {
 		p.from, p.last = own, ""
 		clear(p.known)
-		clear(p.ways)
+		clear(p.nexthops)
 		clear(p.uplinks)
 	}
 	for name, to := range pending {
@@ -210,7 +212,7 @@ func (p *paths) measure(conn netConn, on links) error {
 		p.last = ""
 	}
 	if p.changed {
-		p.signal()
+		wait.Notify(p.wake)
 	}
 	return nil
 }
@@ -225,7 +227,7 @@ func (p *paths) leave(name string) {
 }
 
 func (p *paths) lookUp(conn netConn, on links, name string, to netip.Addr) error {
-	now, err := findWay(conn, on, p.from, to)
+	now, err := findNexthop(conn, on, p.from, to)
 	if err != nil {
 		return err
 	}
@@ -240,7 +242,7 @@ func (p *paths) lookUp(conn netConn, on links, name string, to netip.Addr) error
 		return err
 	}
 	next := path{to: to, now: now, usual: now}
-	if old.to == to && old.usual != nil && p.intact(old.usual) && old.usual.outlasts(now) {
+	if old.to == to && old.usual != nil && p.intact(old.usual) && old.usual.degradesTo(now) {
 		next.usual = old.usual
 	}
 	// The routes of a new peer are not written yet.
@@ -249,8 +251,8 @@ func (p *paths) lookUp(conn netConn, on links, name string, to netip.Addr) error
 	return nil
 }
 
-// findWay returns nil if the host does not have a route.
-func findWay(conn netConn, on links, from, to netip.Addr) (*way, error) {
+// findNexthop returns nil if the host does not have a route.
+func findNexthop(conn netConn, on links, from, to netip.Addr) (*nexthop, error) {
 	r, err := conn.RouteFor(to, from)
 	if errors.Is(err, nl.ErrNotFound) {
 		return nil, nil
@@ -265,39 +267,40 @@ func findWay(conn netConn, on links, from, to netip.Addr) (*way, error) {
 		return nil, nil
 	}
 	slices.Sort(links)
-	return &way{links: slices.Compact(links), mtu: r.MTU, isDefault: r.Dst.Bits() == 0}, nil
+	return &nexthop{links: slices.Compact(links), mtu: r.MTU, isDefault: r.Dst.Bits() == 0}, nil
 }
 
-// share returns the known way that equals w, or else reads the links of w.
-func (p *paths) share(conn netConn, w *way) (*way, error) {
-	if w == nil {
+// share returns the known nexthop that equals hop, or else reads the links of hop.
+func (p *paths) share(conn netConn, hop *nexthop) (*nexthop, error) {
+	if hop == nil {
 		return nil, nil
 	}
-	if same, ok := p.ways[w.String()]; ok {
+	if same, ok := p.nexthops[hop.String()]; ok {
 		return same, nil
 	}
-	for _, index := range w.links {
+	for _, index := range hop.links {
 		if _, known := p.uplinks[index]; known { // readLinks must notice its changes
 			continue
 		}
-		l, err := readUplink(conn, index, p.from)
+		l, err := hostnet.ReadUplink(conn, index, p.from)
 		if err != nil {
 			return nil, err
 		}
 		p.uplinks[index] = l
 	}
-	return w, nil
+	return hop, nil
 }
 
-// intact reports whether all links of a way still exist.
-func (p *paths) intact(w *way) bool {
-	return w == nil || !slices.ContainsFunc(w.links, func(index int) bool { return p.uplinks[index].name == "" })
+// intact reports whether all links of a nexthop still exist.
+func (p *paths) intact(hop *nexthop) bool {
+	return hop == nil || !slices.ContainsFunc(hop.links, func(index int) bool { return p.uplinks[index].Name == "" })
 }
 
 // set replaces the path of a peer. The zero path deletes it.
 func (p *paths) set(name string, next path) {
 	old := p.known[name]
-	if p.known[name] = next; !next.to.IsValid() {
+	p.known[name] = next
+	if !next.to.IsValid() {
 		delete(p.known, name)
 	}
 	p.count(next.now, 1, 0)
@@ -306,48 +309,49 @@ func (p *paths) set(name string, next path) {
 	p.count(old.usual, -1, -1)
 }
 
-func (p *paths) count(w *way, users, votes int) {
-	if w == nil {
+func (p *paths) count(hop *nexthop, users, usualUsers int) {
+	if hop == nil {
 		return
 	}
-	if w.users == 0 {
-		p.ways[w.String()] = w
+	if hop.users == 0 {
+		p.nexthops[hop.String()] = hop
 	}
-	voted := w.votes > 0
-	w.users += users
-	w.votes += votes
-	p.changed = p.changed || voted != (w.votes > 0)
-	if w.users == 0 {
-		delete(p.ways, w.String())
+	wasUsual := hop.usualUsers > 0
+	hop.users += users
+	hop.usualUsers += usualUsers
+	p.changed = p.changed || wasUsual != (hop.usualUsers > 0)
+	if hop.users == 0 {
+		delete(p.nexthops, hop.String())
 	}
 }
 
-// readLinks reads the links of all ways again. If one has changed, all peers are pending, because the kernel changes
-// and deletes routes with their link without an event.
+// readLinks reads the links of all nexthops again. If one has changed, all peers are pending, because the kernel
+// changes and deletes routes with their link without an event.
 func (p *paths) readLinks(conn netConn) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	now, changed := map[int]uplink{}, false
-	for _, index := range p.linksOf(func(*way) bool { return true }) {
-		l, err := readUplink(conn, index, p.from)
+	now, changed := map[int]hostnet.Uplink{}, false
+	for _, index := range p.linksOf(func(*nexthop) bool { return true }) {
+		l, err := hostnet.ReadUplink(conn, index, p.from)
 		if err != nil {
 			return err
 		}
 		now[index], changed = l, changed || l != p.uplinks[index]
 	}
-	if p.uplinks = now; changed {
+	p.uplinks = now
+	if changed {
 		p.changed = true
-		p.doubtSome(-1)
+		p.invalidateAll()
 	}
 	return nil
 }
 
-// linksOf returns the sorted links of some ways. It is called with p.mu held.
-func (p *paths) linksOf(wanted func(*way) bool) []int {
+// linksOf returns the sorted links of some nexthops. It is called with p.mu held.
+func (p *paths) linksOf(wanted func(*nexthop) bool) []int {
 	links := map[int]bool{}
-	for _, w := range p.ways {
-		for _, index := range w.links {
-			if wanted(w) {
+	for _, hop := range p.nexthops {
+		for _, index := range hop.links {
+			if wanted(hop) {
 				links[index] = true
 			}
 		}
@@ -371,15 +375,16 @@ func (p *paths) takeChange() bool {
 	return changed
 }
 
-// narrowest returns the largest packet that passes all these ways, in bytes; 0: unknown. It is called with p.mu held.
-func (p *paths) narrowest(ways ...*way) (mtu int) {
-	for _, w := range ways {
-		if w == nil {
+// narrowest returns the largest packet that passes all these nexthops, in bytes; 0: unknown. It is called with p.mu
+// held.
+func (p *paths) narrowest(nexthops ...*nexthop) (mtu int) {
+	for _, hop := range nexthops {
+		if hop == nil {
 			continue
 		}
-		mtu = lesser(mtu, w.mtu)
-		for _, index := range w.links {
-			mtu = lesser(mtu, p.uplinks[index].usable)
+		mtu = hostnet.LesserMTU(mtu, hop.mtu)
+		for _, index := range hop.links {
+			mtu = hostnet.LesserMTU(mtu, p.uplinks[index].UsableMTU)
 		}
 	}
 	return mtu

@@ -3,7 +3,6 @@ package vxlan_test
 import (
 	"fmt"
 	"net/netip"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -18,28 +17,20 @@ import (
 
 // follows waits until events alone have given the device this MTU.
 func (n *node) follows(mtu int) {
-	n.t.Helper()
+	n.T.Helper()
 	n.eventually(fmt.Sprint("MTU ", mtu), func() bool {
-		return strings.Contains(n.run("ip link show cnikit.5000"), fmt.Sprintf(" mtu %d ", mtu))
+		return strings.Contains(n.Run("ip link show cnikit.5000"), fmt.Sprintf(" mtu %d ", mtu))
 	})
 	n.settled()
-	assert.Equal(n.t, mtu, n.backend.MTU())
+	assert.Equal(n.T, mtu, n.backend.MTU())
 }
 
 // keeps requires this MTU after a full observation.
 func (n *node) keeps(mtu int) {
-	n.t.Helper()
+	n.T.Helper()
 	n.settled()
-	require.Equal(n.t, mtu, n.backend.MTU())
+	require.Equal(n.T, mtu, n.backend.MTU())
 	n.follows(mtu)
-}
-
-// warns waits for one warning with each text, and no others.
-func (n *node) warns(texts ...string) {
-	n.t.Helper()
-	n.eventually(fmt.Sprint("warnings ", texts), func() bool {
-		return slices.EqualFunc(n.backend.Warnings(), texts, strings.Contains)
-	})
 }
 
 func TestMTUFollowsThePath(t *testing.T) {
@@ -58,18 +49,19 @@ func TestMTUFollowsThePath(t *testing.T) {
 		},
 	} {
 		t.Run(k.name, func(t *testing.T) {
+			t.Parallel()
 			f := newFabric(t, 2, k.option)
 			f.start(vxlan.Config{})
 			a, b := f.nodes[0], f.nodes[1]
 			index := a.index()
-			a.run(k.narrow)
+			a.Run(k.narrow)
 			a.follows(1400 - k.overhead)
 			carries(a, b, 1400-k.overhead)
-			a.warns()
+			a.reports()
 			f.setNodes(a)
 			assert.Equal(t, 1400-k.overhead, a.backend.MTU(), "without the last peer")
 			f.setNodes(a, b)
-			a.run(k.undo)
+			a.Run(k.undo)
 			a.follows(1500 - k.overhead)
 			assert.Equal(t, index, a.index())
 		})
@@ -79,7 +71,7 @@ func TestMTUFollowsThePath(t *testing.T) {
 func TestANarrowPeerDoesNotChangeTheMTUOfPods(t *testing.T) {
 	f := newFabric(t, 3, overIPv6)
 	a, b, narrow := f.nodes[0], f.nodes[1], f.nodes[2]
-	a.run("ip route add 2001:db8::3 dev eth0 mtu 1400")
+	a.Run("ip route add 2001:db8::3 dev eth0 mtu 1400")
 	f.start(vxlan.Config{})
 	change := func(c overlay.Change) { require.NoError(t, a.backend.ChangePeers(c)) }
 	change(overlay.Change{Removed: []overlay.Peer{narrow.peer}})
@@ -105,14 +97,13 @@ func TestPathThatIsTooNarrowIsNamed(t *testing.T) {
 	t.Run("IPv4", func(t *testing.T) {
 		f := newFabric(t, 2)
 		a, b := f.nodes[0], f.nodes[1]
-		a.run("ip route add 192.0.2.2 dev eth0 mtu 1400")
+		a.Run("ip route add 192.0.2.2 dev eth0 mtu 1400")
 		f.start(vxlan.Config{MTU: 1450})
-		a.warns("mtu=1450: the route to other nodes over eth0 has an IPv4 MTU of 1400 and the tunnel adds 50, " +
-			"so larger packets are fragmented")
+		assert.Regexp(t, "route .* IPv4 MTU of 1400 .* fragmented", a.reports("mtu-too-large eth0")[0].Message)
 		require.NoError(t, a.backend.Obstacles())
 		carries(a, b, 1450)
 
-		a.run("ip route change 192.0.2.2 dev eth0 mtu 1300")
+		a.Run("ip route change 192.0.2.2 dev eth0 mtu 1300")
 		a.restart(vxlan.Config{}, topology(a, b))
 		assert.Equal(t, 1280, a.backend.MTU(), "pods keep IPv6")
 		_, err := a.pod.Ping(t.Context(),
@@ -122,15 +113,15 @@ func TestPathThatIsTooNarrowIsNamed(t *testing.T) {
 	t.Run("IPv6", func(t *testing.T) {
 		f := newFabric(t, 2, overIPv6)
 		a, b := f.nodes[0], f.nodes[1]
-		a.run("sysctl net/ipv6/conf/eth0/mtu=1400")
+		a.Run("sysctl net/ipv6/conf/eth0/mtu=1400")
 		f.start(vxlan.Config{MTU: 1430})
-		a.warns("mtu=1430: the link to other nodes, eth0, has an IPv6 MTU of 1400 and the tunnel adds 70")
+		assert.Regexp(t, "link .* IPv6 MTU of 1400", a.reports("mtu-too-large eth0")[0].Message)
 		a.keeps(1430)
 		carries(a, b, 1330)
 
-		a.run("sysctl net/ipv6/conf/eth0/mtu=1280")
+		a.Run("sysctl net/ipv6/conf/eth0/mtu=1280")
 		a.restart(vxlan.Config{}, topology(a, b))
-		a.warns("IPv6 packets of pods above 1210 bytes are lost; raise that MTU to 1350")
+		assert.Regexp(t, "above 1210 .* to 1350", a.reports("mtu-too-large eth0")[0].Error())
 		allReach(a, b)
 	})
 }
@@ -143,19 +134,18 @@ func newRoutedPair(t *testing.T, ipv6 bool, link string) (f *fabric, route strin
 	if ipv6 {
 		own, first, second, bits = "2001:db8:100::%d", "2001:db8::%d", "2001:db8:1::%d", "/64 nodad"
 	}
-	f.nodes[0].run("ip link add eth1 mtu 1400 type veth peer name eth1 mtu 1400 netns " + f.nodes[1].ns.Path())
+	f.nodes[0].Run("ip link add eth1 mtu 1400 type veth peer name eth1 mtu 1400 netns " + f.nodes[1].Path())
 	for i, n := range f.nodes {
 		if link != "lo" {
-			n.run("ip link add " + link + " type bridge")
+			n.Run("ip link add " + link + " type bridge")
 		}
 		n.peer.Underlay, n.peer.Alternate = netip.MustParseAddr(fmt.Sprintf(own, i+1)), netip.Addr{}
-		n.run(fmt.Sprintf("ip link set %s up; ip address add %v dev %[1]s %[3]s",
-			link, n.peer.Underlay, noDAD(netip.PrefixFrom(n.peer.Underlay, 0))))
-		n.run(fmt.Sprintf("ip address add "+second+bits+" dev eth1; ip address add fe80::%[1]d/64 dev eth1 nodad; "+
+		n.Up(link, netip.PrefixFrom(n.peer.Underlay, n.peer.Underlay.BitLen()).String())
+		n.Run(fmt.Sprintf("ip address add "+second+bits+" dev eth1; ip address add fe80::%[1]d/64 dev eth1 nodad; "+
 			"ip link set eth1 up", i+1))
 	}
 	format := "ip route replace " + own + " nexthop via " + first + " nexthop via " + second
-	f.nodes[1].run(fmt.Sprintf(format, 1, 1, 1))
+	f.nodes[1].Run(fmt.Sprintf(format, 1, 1, 1))
 	return f, fmt.Sprintf(format, 2, 2, 2)
 }
 
@@ -166,28 +156,29 @@ func TestAddressOffThePath(t *testing.T) {
 		mtu        int
 	}{{"IPv4", "lo", false, 1350}, {"IPv6", "lo", true, 1330}, {"another link", "stub", false, 1350}} {
 		t.Run(k.name, func(t *testing.T) {
+			t.Parallel()
 			f, route := newRoutedPair(t, k.ipv6, k.link)
 			a, b := f.nodes[0], f.nodes[1]
-			a.run(route)
+			a.Run(route)
 			f.start(vxlan.Config{})
 			carries(a, b, k.mtu)
-			a.warns()
+			a.reports()
 			index := a.index()
 
-			a.run("sysctl net/ipv4/conf/all/rp_filter=1")
-			a.warns("eth0: its reverse path filter", "eth1: its reverse path filter")
-			a.run("sysctl net/ipv4/conf/all/rp_filter=0")
+			a.Run("sysctl net/ipv4/conf/all/rp_filter=1")
+			a.reports("strict-rp-filter eth0", "strict-rp-filter eth1")
+			a.Run("sysctl net/ipv4/conf/all/rp_filter=0")
 
 			single, _, _ := strings.Cut(strings.Replace(route, " nexthop", "", 1), " nexthop")
-			a.run("ip link set eth1 down; " + single)
-			a.warns("eth1: one of the links to the other nodes is down")
+			a.Run("ip link set eth1 down; " + single)
+			a.reports("underlay-down eth1")
 			a.keeps(k.mtu)
-			a.run(fmt.Sprintf("ip route del %v; ip route add default via 192.0.2.9; ip route add default via 2001:db8::9",
+			a.Run(fmt.Sprintf("ip route del %v; ip route add default via 192.0.2.9; ip route add default via 2001:db8::9",
 				b.peer.Underlay))
 			a.keeps(k.mtu)
-			a.run(single + "; ip link del eth1")
+			a.Run(single + "; ip link del eth1")
 			a.follows(k.mtu + 100)
-			a.warns()
+			a.reports()
 			assert.Equal(t, index, a.index())
 		})
 	}
@@ -196,20 +187,20 @@ func TestAddressOffThePath(t *testing.T) {
 func TestLoopbackWithoutRoutes(t *testing.T) {
 	f, route := newRoutedPair(t, false, "lo")
 	a, b := f.nodes[0], f.nodes[1]
-	a.run("ip link set pod mtu 9000")
+	a.Run("ip link set pod mtu 9000")
 	a.start(vxlan.Config{})
 	require.NoError(t, a.backend.SetTopology(topology(a)))
 	a.keeps(1350)
-	a.warns()
+	a.reports()
 	require.NoError(t, a.backend.SetTopology(topology(a, b)))
 	a.keeps(1350)
-	a.warns("198.51.100.1 on lo: this host does not have a route to any other node")
-	a.run(route + "; ip link set eth1 mtu 1500")
+	a.reports("no-route-to-peers lo")
+	a.Run(route + "; ip link set eth1 mtu 1500")
 	a.follows(1450)
-	a.warns()
+	a.reports()
 
 	a.stop() // a running backend would follow the link of the withdrawn route
-	a.run("ip route del 198.51.100.2; ip link set eth1 mtu 1400")
+	a.Run("ip route del 198.51.100.2; ip link set eth1 mtu 1400")
 	a.restart(vxlan.Config{}, topology(a, b))
 	a.keeps(1450)
 
@@ -221,7 +212,7 @@ func TestLoopbackWithoutRoutes(t *testing.T) {
 // The kernel itself adds this route before Linux 5.14.
 func TestBroadcastRouteDoesNotHideTheTunnelAddress(t *testing.T) {
 	f := newFabric(t, 3)
-	f.nodes[0].run("ip route replace broadcast 10.244.1.0 dev pod table local proto kernel scope link src 10.244.1.1")
+	f.nodes[0].Run("ip route replace broadcast 10.244.1.0 dev pod table local proto kernel scope link src 10.244.1.1")
 	f.start(vxlan.Config{})
 	allReach(f.nodes...)
 }
@@ -230,7 +221,7 @@ func TestBroadcastRouteDoesNotHideTheTunnelAddress(t *testing.T) {
 func TestStrictFilterWithMasquerading(t *testing.T) {
 	f := newFabric(t, 2)
 	a, b := f.nodes[0], f.nodes[1]
-	a.run("sysctl net/ipv4/conf/all/rp_filter=1")
+	a.Run("sysctl net/ipv4/conf/all/rp_filter=1")
 	f.start(vxlan.Config{Masqueraded: true})
 	assert.Equal(t, []string{"eth0"}, a.backend.StrictFilters())
 	assert.Empty(t, a.backend.Warnings())

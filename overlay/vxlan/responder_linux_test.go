@@ -20,6 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/vxlan"
@@ -55,7 +56,7 @@ func (n *node) track(peers []overlay.Peer) (*overlay.Tracker, []overlay.Node) {
 		nodes = append(nodes, nodeOf(p))
 	}
 	return overlay.NewTracker(n.whole, overlay.TrackerOptions{
-		Local: overlay.Local{NodeName: n.peer.Name}, OnError: func(err error) { n.t.Error(err) },
+		Local: overlay.Local{NodeName: n.peer.Name}, OnError: func(err error) { n.T.Error(err) },
 	}), nodes
 }
 
@@ -64,18 +65,18 @@ func newCrowd(t *testing.T, size int) *crowd {
 	c := &crowd{node: f.nodes[0], real: f.nodes[1], peers: manyPeers(size)}
 	c.options.OnRound = func(r reconcile.Round) { c.deletes.Add(int64(r.Deleted)) }
 	f.start(vxlan.Config{})
-	responder := &node{t: t, peer: peerNumber(9), ns: newNamespace(t)}
+	responder := &node{Host: rig.NewHost(t), peer: peerNumber(9)}
 	f.join(responder)
-	batch(t, responder.ns, "link set lo up", "route add local 198.18.0.0/15 dev lo")
-	c.run("ip route add 198.18.0.0/15 via 192.0.2.9")
-	server := listenUDP(t, responder.ns, "udp4", 4789)
+	responder.IP("route add local 198.18.0.0/15 dev lo")
+	c.Run("ip route add 198.18.0.0/15 via 192.0.2.9")
+	server := listenUDP(t, responder.Namespace, "udp4", 4789)
 	raw, err := server.SyscallConn()
 	require.NoError(t, err)
 	require.NoError(t, raw.Control(func(fd uintptr) {
 		require.NoError(t, unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_PKTINFO, 1))
 	}))
 	go c.respond(server)
-	c.client = listenUDP(t, c.pod, "udp", 0)
+	c.client = listenUDP(t, c.pod.Namespace, "udp", 0)
 	for _, p := range c.peers {
 		c.alive.Store(p.Underlay, p)
 	}
@@ -154,9 +155,9 @@ func (c *crowd) answers(p overlay.Peer, within time.Duration) bool {
 }
 
 func (c *crowd) allAnswer() {
-	c.t.Helper()
+	c.T.Helper()
 	for _, p := range c.peers {
-		require.True(c.t, c.answers(p, time.Minute), p.Name)
+		require.True(c.T, c.answers(p, time.Minute), p.Name)
 	}
 }
 
@@ -165,7 +166,7 @@ func TestEveryPeerAnswers(t *testing.T) {
 	c.allAnswer()
 	t.Logf("%d peers answered in both families", len(c.peers))
 	c.stop()
-	c.run(fmt.Sprintf("bridge fdb replace %v dev cnikit.5000 dst %v", c.peers[0].MAC, c.peers[1].Underlay))
+	c.Run(fmt.Sprintf("bridge fdb replace %v dev cnikit.5000 dst %v", c.peers[0].MAC, c.peers[1].Underlay))
 	assert.False(t, c.answers(c.peers[0], 50*time.Millisecond), "the responder must notice a wrong entry")
 }
 
@@ -174,7 +175,8 @@ func (c *crowd) replace(i int, p overlay.Peer) {
 	old := c.peers[i]
 	c.alive.Delete(old.Underlay)
 	c.alive.Store(p.Underlay, p)
-	if c.peers[i] = p; old.Name != p.Name {
+	c.peers[i] = p
+	if old.Name != p.Name {
 		c.tracker.Delete(old.Name)
 	}
 	c.tracker.Upsert(nodeOf(p))
@@ -185,21 +187,21 @@ func (c *crowd) replace(i int, p overlay.Peer) {
 func (c *crowd) churn(name string, events, most int, event func(i int) overlay.Peer) {
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
-	writes, deletes, cpu := c.backend.Writes(), c.deletes.Load(), cpuTime(c.t)
+	writes, deletes, cpu := c.backend.Writes(), c.deletes.Load(), cpuTime(c.T)
 	var delays []time.Duration
 	for i := range events {
 		started, p, wait := time.Now(), event(i), time.Duration(0)
 		c.eventually("answer of "+p.Name, func() bool { wait += time.Millisecond; return c.answers(p, wait) })
 		delays = append(delays, time.Since(started))
 	}
-	cpu = cpuTime(c.t) - cpu
+	cpu = cpuTime(c.T) - cpu
 	runtime.ReadMemStats(&after)
 	c.settled()
 	writes = c.backend.Writes() - writes
-	assert.LessOrEqual(c.t, int(writes), events*most, name)
+	assert.LessOrEqual(c.T, int(writes), events*most, name)
 	var usage unix.Rusage
-	require.NoError(c.t, unix.Getrusage(unix.RUSAGE_SELF, &usage))
-	c.t.Logf("%s: %d events, first echo p50 %v p99 %v, %d writes, %d deleted keys; "+
+	require.NoError(c.T, unix.Getrusage(unix.RUSAGE_SELF, &usage))
+	c.T.Logf("%s: %d events, first echo p50 %v p99 %v, %d writes, %d deleted keys; "+
 		"whole test process: CPU %v, %d allocations, peak RSS %d MB",
 		name, events, percentile(delays, 50), percentile(delays, 99), writes, c.deletes.Load()-deletes, cpu,
 		after.Mallocs-before.Mallocs, usage.Maxrss>>10)

@@ -3,7 +3,6 @@ package vxlan_test
 import (
 	"context"
 	"fmt"
-	"net"
 	"net/netip"
 	"os"
 	"regexp"
@@ -16,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
@@ -27,18 +27,18 @@ const underlayMTU = 1500
 
 // fabric has several nodes on one underlay.
 type fabric struct {
-	t     testing.TB
-	ns    *cnitest.Namespace // of the underlay
-	wire  *cnitest.Underlay
-	nodes []*node
+	t      testing.TB
+	bridge *rig.Host // of the underlay
+	wire   *cnitest.Underlay
+	nodes  []*node
 }
 
 // node is a namespace with an underlay link, a pod in a namespace of its own, and a backend
 // with an engine.
 type node struct {
-	t       testing.TB
+	*rig.Host
 	peer    overlay.Peer
-	ns, pod *cnitest.Namespace
+	pod     *rig.Host
 	backend *vxlan.Backend
 	whole   overlay.Backend // backend, with its filter if the node is filtered
 	engine  *reconcile.Engine
@@ -69,24 +69,14 @@ func some[T any](t testing.TB, n int, cases []T) []T {
 	return cases[:n]
 }
 
-func newNamespace(t testing.TB) *cnitest.Namespace {
-	t.Helper()
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = ns.Close() })
-	return ns
-}
-
 func newFabric(t testing.TB, nodes int, options ...func(*node)) *fabric {
 	t.Helper()
 	testenv.Kernel(t, testenv.Veth, testenv.Bridge, testenv.VXLAN)
-	f := &fabric{t: t, ns: newNamespace(t)}
-	var err error
-	f.wire, err = cnitest.NewUnderlay(f.ns, underlayMTU)
-	require.NoError(t, err)
+	f := &fabric{t: t}
+	f.wire, f.bridge = rig.NewUnderlay(t, underlayMTU)
 	for i := range nodes {
-		n := &node{t: t, peer: peerNumber(i + 1), ns: newNamespace(t), pod: newNamespace(t)}
-		n.run("sysctl net/ipv4/ip_forward=0") // a new namespace inherits the setting of the machine
+		n := &node{Host: rig.NewHost(t), peer: peerNumber(i + 1), pod: rig.NewHost(t)}
+		n.Run("sysctl net/ipv4/ip_forward=0") // a new namespace inherits the setting of the machine
 		for _, option := range options {
 			option(n)
 		}
@@ -100,13 +90,12 @@ func newFabric(t testing.TB, nodes int, options ...func(*node)) *fabric {
 // join connects a node to the underlay.
 func (f *fabric) join(n *node) {
 	f.t.Helper()
-	require.NoError(f.t,
-		f.wire.Join(f.t.Context(), n.ns, "eth0", netip.PrefixFrom(n.peer.Underlay, n.peer.Underlay.BitLen()-8)))
+	n.Join(f.wire, netip.PrefixFrom(n.peer.Underlay, n.peer.Underlay.BitLen()-8).String())
 	if n.peer.Alternate.IsValid() {
-		n.run(fmt.Sprintf("ip address add %v/64 dev eth0 nodad", n.peer.Alternate))
+		n.Up("eth0", n.peer.Alternate.String()+"/64")
 	}
 	if n.peer.Underlay.Is6() || n.peer.Alternate.Is6() { // see addPod
-		n.run("ip address add fe80::" + strings.TrimPrefix(n.peer.Name, "node") + "/64 dev eth0 nodad")
+		n.Up("eth0", "fe80::"+strings.TrimPrefix(n.peer.Name, "node")+"/64")
 	}
 }
 
@@ -126,112 +115,62 @@ func peerNumber(n int) overlay.Peer {
 // addPod adds one pod to the node, with the first address after the gateway's. Without a
 // link-local address the kernel does not solicit the pod for packets that it forwards.
 func (n *node) addPod() {
-	n.t.Helper()
-	node := []string{
-		"link add pod type veth peer name eth0 netns " + n.pod.Path(), "link set pod addrgenmode none up",
-		"address add fe80::1/64 dev pod nodad",
-	}
-	pod := []string{"link set eth0 addrgenmode none up"}
+	n.T.Helper()
+	n.Veth("pod", n.pod, "eth0")
+	rig.Must(n.T, n.Conn.SetNoLinkLocal(n.Link("pod")), n.pod.Conn.SetNoLinkLocal(n.pod.Link("eth0")))
+	n.Up("pod", "fe80::1/64")
+	local6 := 1
 	for _, cidr := range n.peer.PodCIDRs {
 		gateway := cidr.Addr().Next()
-		node = append(node, fmt.Sprintf("address add %v/%d dev pod %s", gateway, cidr.Bits(), noDAD(cidr)))
-		pod = append(pod, fmt.Sprintf("address add %v/%d dev eth0 %s", gateway.Next(), cidr.Bits(), noDAD(cidr)),
-			fmt.Sprintf("route add default via %v", gateway))
+		n.Up("pod", netip.PrefixFrom(gateway, cidr.Bits()).String())
+		n.pod.Up("eth0", netip.PrefixFrom(gateway.Next(), cidr.Bits()).String())
+		n.pod.Gateways(gateway.String())
+		if gateway.Is6() {
+			local6++
+		}
 	}
-	batch(n.t, n.ns, node...)
-	batch(n.t, n.pod, pod...)
 	n.eventually("local routes", func() bool { // the kernel adds them in the background, and tests compare states
-		return strings.Count(n.run("ip -6 route show table local dev pod type local"), "\n") >=
-			strings.Count(strings.Join(node, ""), "nodad")
+		return strings.Count(n.Run("ip -6 route show table local dev pod type local"), "\n") >= local6
 	})
-}
-
-func noDAD(cidr netip.Prefix) string {
-	if cidr.Addr().Is4() {
-		return ""
-	}
-	return "nodad"
-}
-
-// batch runs commands of ip(8) in one process.
-func batch(t testing.TB, ns *cnitest.Namespace, commands ...string) {
-	t.Helper()
-	ip := ns.Command(t.Context(), testenv.Tool(t, "ip"), "-batch", "-")
-	ip.Stdin = strings.NewReader(strings.Join(commands, "\n") + "\n")
-	out, err := ip.CombinedOutput()
-	require.NoError(t, err, "%s\n%s", out, strings.Join(commands, "\n"))
-}
-
-// run runs commands in the node's namespace, separated by "; ", and returns their output. A
-// command is a program, or "sysctl KEY=VALUE".
-func (n *node) run(commands string) string {
-	n.t.Helper()
-	var all strings.Builder
-	for command := range strings.SplitSeq(commands, "; ") {
-		if setting, ok := strings.CutPrefix(command, "sysctl "); ok {
-			key, value, _ := strings.Cut(setting, "=")
-			require.NoError(n.t, n.ns.Do(func() error { return os.WriteFile("/proc/sys/"+key, []byte(value), 0) }))
-			continue
-		}
-		args := strings.Fields(command)
-		for i := range args {
-			args[i] = strings.Trim(args[i], `"`)
-		}
-		out, err := n.ns.Command(n.t.Context(), testenv.Tool(n.t, args[0]), args[1:]...).CombinedOutput()
-		require.NoError(n.t, err, "%s: %s", command, out)
-		all.Write(out)
-	}
-	return all.String()
 }
 
 // start creates a backend in the node's namespace, and an engine without periodic resync:
 // all repairs follow from events.
 func (n *node) start(c vxlan.Config) {
-	n.t.Helper()
+	n.T.Helper()
 	n.prepare(c)
 	n.launch()
 }
 
 func (n *node) prepare(c vxlan.Config) {
-	n.t.Helper()
-	c.NetNS = n.ns.Path()
+	n.T.Helper()
+	c.NetNS = n.Path()
 	backend, err := vxlan.New(c)
-	require.NoError(n.t, err)
-	n.t.Cleanup(func() { _ = backend.Close() })
+	require.NoError(n.T, err)
+	n.T.Cleanup(func() { _ = backend.Close() })
 	n.backend, n.whole = backend, backend
 	if n.filtered {
 		n.whole, err = filter.New(backend,
 			filter.Config{NetNS: c.NetNS, Port: c.Port, VNI: c.VNI, Linger: c.Linger, Inside: []string{"pod"}})
-		require.NoError(n.t, err)
+		require.NoError(n.T, err)
 	}
 	n.options.Targets, n.options.Resync = n.whole.Targets(), -1
 	n.options.BackoffMin = 5 * time.Millisecond // tests undo changes at once, which looks like a contested key
 	n.engine, err = reconcile.New(n.options)
-	require.NoError(n.t, err)
+	require.NoError(n.T, err)
 }
 
 func (n *node) launch() {
-	ctx, cancel := context.WithCancel(context.Background())
-	var wg sync.WaitGroup
-	wg.Go(func() { _ = n.engine.Run(ctx) })
-	wg.Go(func() {
-		if err := n.whole.Watch(ctx, n.engine.Trigger); err != nil {
-			n.t.Error(err)
-		}
-	})
-	n.stop = sync.OnceFunc(func() {
-		cancel()
-		wg.Wait()
-	})
-	n.t.Cleanup(n.stop)
+	backend, engine := n.whole, n.engine
+	n.stop = rig.Background(n.T, engine.Run, func(ctx context.Context) error { return backend.Watch(ctx, engine.Trigger) })
 }
 
 // restart replaces the backend, and waits until it has converged.
 func (n *node) restart(c vxlan.Config, t overlay.Topology) {
-	n.t.Helper()
+	n.T.Helper()
 	n.stop()
 	n.start(c)
-	require.NoError(n.t, n.whole.SetTopology(t))
+	require.NoError(n.T, n.whole.SetTopology(t))
 	n.settled()
 }
 
@@ -270,12 +209,12 @@ func topology(self *node, nodes ...*node) overlay.Topology {
 	return t
 }
 
-// eventually waits for a condition, with a time limit for busy machines.
+// eventually waits for a condition, and prints the node's state if it does not come true.
 func (n *node) eventually(event string, done func() bool) {
-	n.t.Helper()
-	for deadline := time.Now().Add(2 * time.Minute); !done(); time.Sleep(2 * time.Millisecond) {
+	n.T.Helper()
+	for deadline := time.Now().Add(rig.Patience); !done(); time.Sleep(2 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			n.t.Fatalf("no %s; %s\n%s", event, n.failing(), n.state())
+			n.T.Fatalf("no %s; %s\n%s", event, n.failing(), n.state())
 		}
 	}
 }
@@ -283,7 +222,7 @@ func (n *node) eventually(event string, done func() bool) {
 // settled waits until all targets have converged, and a new observation finds no
 // difference.
 func (n *node) settled() {
-	n.t.Helper()
+	n.T.Helper()
 	n.eventually("convergence of "+n.peer.Name, func() bool {
 		plan, err := n.engine.Plan(context.Background())
 		return err == nil && plan.Empty() && n.converged()
@@ -300,8 +239,8 @@ func (n *node) failing() string { return fmt.Sprintf("%+v", n.engine.Status()) }
 // state returns the node's state without its pod, its underlay and the routes of the
 // kernel.
 func (n *node) state() string {
-	n.t.Helper()
-	s, err := n.ns.State()
+	n.T.Helper()
+	s, err := n.State()
 	if err != nil { // a link was deleted in the meantime
 		return err.Error()
 	}
@@ -310,45 +249,37 @@ func (n *node) state() string {
 			strings.HasSuffix(line, "proto 2")
 	})
 	for _, key := range []string{"ipv4/ip_forward", "ipv6/conf/all/forwarding", "ipv4/conf/cnikit.5000/forwarding"} {
-		_ = n.ns.Do(func() error {
-			value, err := os.ReadFile("/proc/sys/net/" + key)
-			s = append(s, key+" "+strings.TrimSpace(string(value)))
-			return err
-		})
+		value, _ := n.Conn.Sysctl("net/" + key)
+		s = append(s, key+" "+value)
 	}
-	link, _ := n.ns.Command(n.t.Context(), testenv.Tool(n.t, "ip"), "-details", "link", "show", "cnikit.5000").Output()
+	link, _ := n.Command(n.T.Context(), testenv.Tool(n.T, "ip"), "-details", "link", "show", "cnikit.5000").Output()
 	s = append(s, regexp.MustCompile("NOARP|(no)?learning").FindAllString(string(link), -1)...)
 	return s.String() + "\n"
 }
 
 // index returns the index of the device.
 func (n *node) index() int {
-	n.t.Helper()
-	var link *net.Interface
-	require.NoError(n.t, n.ns.Do(func() (err error) {
-		link, err = net.InterfaceByName("cnikit.5000")
-		return err
-	}))
-	return link.Index
+	n.T.Helper()
+	return n.Link("cnikit.5000").Attrs().Index
 }
 
 // reach fails the test unless a pod reaches another in a family, 0 for IPv4 and 1 for IPv6.
 func reach(from, to *node, family int) {
-	from.t.Helper()
+	from.T.Helper()
 	var err error
 	for range 20 { // a busy machine may lose some packets
-		if _, err = from.pod.Ping(from.t.Context(),
+		if _, err = from.pod.Ping(from.T.Context(),
 			cnitest.Ping{To: to.peer.PodCIDRs[family].Addr().Next().Next()}); err == nil {
 			return
 		}
 	}
-	require.NoError(from.t, err, "%s to %s\n%s", from.peer.Name, to.peer.Name, from.state())
+	require.NoError(from.T, err, "%s to %s\n%s", from.peer.Name, to.peer.Name, from.state())
 }
 
 // allReach fails the test unless every pod reaches every other in both families.
 func allReach(nodes ...*node) {
 	for _, from := range nodes {
-		from.t.Helper()
+		from.T.Helper()
 		for _, to := range nodes {
 			if from != to {
 				reach(from, to, 0)
@@ -361,7 +292,7 @@ func allReach(nodes ...*node) {
 // echo runs a UDP echo between two pods in both families. The returned function ends it, and fails the test if a
 // datagram was lost.
 func echo(from, to *node) (lossless func()) {
-	t := from.t
+	t := from.T
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
@@ -372,7 +303,7 @@ func echo(from, to *node) (lossless func()) {
 	}
 	for family, cidr := range to.peer.PodCIDRs {
 		reach(from, to, family)
-		flow, err := cnitest.OpenUDP(ctx, from.pod, to.pod, cidr.Addr().Next().Next(), interval)
+		flow, err := cnitest.OpenUDP(ctx, from.pod.Namespace, to.pod.Namespace, cidr.Addr().Next().Next(), interval)
 		require.NoError(t, err)
 		flows = append(flows, flow)
 		running.Go(func() { flow.Run(ctx) })

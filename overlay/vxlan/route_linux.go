@@ -10,15 +10,18 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // routes is the store of the backend's routes in the main table.
 type routes struct {
-	k     *kernel
-	size  int        // of the last observation
-	batch []nl.Route // the buffer of send
+	k      *kernel
+	size   int        // of the last observation
+	buffer []nl.Route // of send
 
 	// taken has the keys of foreign routes to pods. A replacement would affect the first route of a key, whoever owns it.
 	taken map[routeKey]bool
@@ -26,9 +29,9 @@ type routes struct {
 
 type routeWrite = reconcile.Write[routeKey, route]
 
-func routeStore(k *kernel) batched[routeKey, route] {
+func routeStore(k *kernel) batch.Store[routeKey, route] {
 	s := &routes{k: k}
-	return batched[routeKey, route]{s.observe, s.write}
+	return batch.Store[routeKey, route]{Read: s.observe, Write: s.write}
 }
 
 func (s *routes) observe(context.Context) (map[routeKey]route, error) {
@@ -57,28 +60,26 @@ func (s *routes) observe(context.Context) (map[routeKey]route, error) {
 		return nil, err
 	}
 	for key, have := range seen { // not during the dump, whose connection a look-up may be waiting for
-		have.PathMTU = s.k.ceiling(key.prefix(), on.mtu)
+		have.PathMTU = s.k.routeMTU(key.prefix(), on.mtu)
 		seen[key] = have
 	}
 	s.size = len(seen)
-	s.k.compete(conn, foreign)
-	return seen, partial(err)
+	s.k.conflicts.Update(conn, s.k.pods, foreign, hostnet.AnyRoute)
+	return seen, hostnet.Partial(err)
 }
 
 // scan passes the backend's routes to own, and returns the foreign routes that redirect packets of pods.
 func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl.Route, err error) {
 	s.k.routesTouched.Store(false)
 	s.taken = map[routeKey]bool{}
-	for _, family := range []int{unix.AF_INET, unix.AF_INET6} {
-		err = errors.Join(err, conn.EachRoute(family, unix.RT_TABLE_MAIN, func(r *nl.Route) {
-			if s.ours(r, on) {
-				own(r)
-			} else if s.k.pods.beatenAtHome(r, on.parent) || s.k.pods.beaten(r) {
-				foreign = append(foreign, *r)
-				s.taken[keyOf(r)] = true
-			}
-		}))
-	}
+	err = hostnet.EachMainRoute(conn, func(r *nl.Route) {
+		if s.ours(r, on) {
+			own(r)
+		} else if s.k.pods.TakesLocal(r, on.parent) || s.k.pods.TakesRemote(r, Metric(r.Dst)) {
+			foreign = append(foreign, *r)
+			s.taken[keyOf(r)] = true
+		}
+	})
 	if err != nil {
 		s.k.routesTouched.Store(true)
 	}
@@ -134,7 +135,7 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 	var added, changed []*routeWrite
 	for i := range writes {
 		switch w := &writes[i]; {
-		case w.Desired.Direct && on.deadEnd:
+		case w.Desired.Direct && on.offLink:
 			w.Err = fmt.Errorf("direct route to %v: the node's address is on the loopback or a dummy, "+
 				"which does not lead to the peer; use the tunnel",
 				w.Key.prefix())
@@ -164,12 +165,11 @@ func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*route
 	}
 	return slices.DeleteFunc(writes, func(w *routeWrite) bool {
 		exists := w.Err
-		switch w.Err = err; {
+		w.Err = err
+		switch {
 		case err != nil:
 		case s.taken[w.Key]:
-			w.Err = fmt.Errorf("route to %v: a route that is not ours has this destination and metric %d; "+
-				"remove it, or give it another metric",
-				w.Key.prefix(), w.Key.Metric)
+			w.Err = duplicateRoute(w.Key)
 		case exists != nil && !own[w.Key]: // the dump may have missed a foreign route
 			w.Err = exists
 		case w.Observed != nil && w.Observed.Odd&^onAnotherLink != 0:
@@ -179,37 +179,47 @@ func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*route
 	})
 }
 
+func duplicateRoute(key routeKey) error {
+	return reconcile.Finding{
+		Code: hostnet.CodeDuplicateRoute, Subject: key.prefix().String(),
+		Message: fmt.Sprintf("route to %v: a route that is not ours has this destination and metric %d",
+			key.prefix(), key.Metric),
+		Fix: "remove it, or give it another metric",
+	}
+}
+
 // purge deletes one of the backend's routes with a key that may have several. The request is not part of a batch,
 // so that Watch receives its event and the next observation finds the other routes.
 func (s *routes) purge(conn netConn, key routeKey) error {
 	return conn.DelRoute(&netlink.Route{
-		Dst: ipNet(key.prefix()), Priority: int(key.Metric), Tos: int(key.TOS),
+		Dst: inet.IPNet(key.prefix()), Priority: int(key.Metric), Tos: int(key.TOS),
 		Protocol: netlink.RouteProtocol(s.k.config.RouteProtocol), Scope: netlink.SCOPE_NOWHERE,
 	})
 }
 
 // send writes the desired routes.
 func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
-	s.batch = s.batch[:0]
+	s.buffer = s.buffer[:0]
 	for _, w := range writes {
 		r := s.anyRoute(w.Key)
 		r.Gateway, r.Src = w.Desired.Via.addr(), w.Desired.Src.addr()
-		r.MTU = int(w.Desired.mtuOn(int32(on.mtu), s.k.ceiling(r.Dst, on.mtu)))
-		if r.Link = on.parent; !w.Desired.Direct {
+		r.MTU = int(w.Desired.mtuOn(int32(on.mtu), s.k.routeMTU(r.Dst, on.mtu)))
+		r.Link = on.parent
+		if !w.Desired.Direct {
 			r.Link, r.OnLink = on.tunnel, true
 		}
-		s.batch = append(s.batch, r)
+		s.buffer = append(s.buffer, r)
 	}
-	for i, err := range conn.WriteRoutes(op, s.batch) {
+	for i, err := range conn.WriteRoutes(op, s.buffer) {
 		if err != nil {
-			err = s.insist(conn, op, s.batch[i], err)
+			err = s.retry(conn, op, s.buffer[i], err)
 		}
 		writes[i].Err = err
 	}
 }
 
-// insist repeats a write whose gateway or source the kernel has refused.
-func (s *routes) insist(conn netConn, op nl.Op, r nl.Route, err error) error {
+// retry repeats a write whose gateway or source the kernel has refused.
+func (s *routes) retry(conn netConn, op nl.Op, r nl.Route, err error) error {
 	write := func(op nl.Op, r nl.Route) error { return conn.WriteRoutes(op, []nl.Route{r})[0] }
 	switch {
 	case !r.OnLink && r.Link != 0 && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)):
@@ -221,24 +231,19 @@ func (s *routes) insist(conn netConn, op nl.Op, r nl.Route, err error) error {
 		if refused := write(nl.Add, step); refused == nil || errors.Is(refused, nl.ErrExists) {
 			return errors.Join(write(op, r), write(nl.Delete, step))
 		}
-	case r.Src.Is4() && errors.Is(err, unix.EINVAL) && endBroadcast(conn, r.Src):
+	case r.Src.Is4() && errors.Is(err, unix.EINVAL) && claimSource(conn, r.Src):
 		return write(op, r)
 	}
 	return err
 }
 
-// endBroadcast reports whether the kernel accepts the tunnel address as its own now. Before Linux 5.14 the first
-// address of a subnet is a broadcast address, and hides the tunnel address if the bridge of the pods is older
-// than the device.
-func endBroadcast(conn netConn, addr netip.Addr) bool {
+// claimSource reports whether the kernel accepts the tunnel address as a source now; see [hostnet.Conn.EndBroadcast].
+func claimSource(conn netConn, addr netip.Addr) bool {
 	found, err := conn.RouteFor(addr, addr)
 	if err != nil || found.Type != unix.RTN_BROADCAST {
 		return err == nil && found.Type == unix.RTN_LOCAL // after an earlier route of the same batch
 	}
-	return conn.DelRoute(&netlink.Route{
-		Dst: ipNet(netip.PrefixFrom(addr, 32)), Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_BROADCAST,
-		Protocol: unix.RTPROT_KERNEL, Scope: netlink.SCOPE_NOWHERE,
-	}) == nil
+	return conn.EndBroadcast(addr) == nil
 }
 
 func (s *routes) remove(writes []routeWrite) error {

@@ -79,7 +79,7 @@ func TestOperationsPerEvent(t *testing.T) {
 	p.PodCIDRs = spare.PodCIDRs
 	change("both its Pod CIDRs change", p)
 	change("node removed")
-	row("another program deletes an entry", func() { n.run("ip route del 11.0.9.0/24 proto 155") })
+	row("another program deletes an entry", func() { n.Run("ip route del 11.0.9.0/24 proto 155") })
 	documented, _ := testenv.Section(t, "../../docs/vxlan.md", "<!-- operations -->", "<!-- end -->")
 	assert.Equal(t, strings.TrimSpace(table), strings.TrimSpace(documented))
 

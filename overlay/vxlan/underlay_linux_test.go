@@ -23,7 +23,7 @@ func TestIPv6Underlay(t *testing.T) {
 	carries(a, b, 1430)
 
 	index := a.index()
-	a.run("ip address del 2001:db8::1/120 dev eth0; ip address add 2001:db8::77/120 dev eth0 nodad")
+	a.Run("ip address del 2001:db8::1/120 dev eth0; ip address add 2001:db8::77/120 dev eth0 nodad")
 	a.peer.Underlay = netip.MustParseAddr("2001:db8::77")
 	f.setNodes(a, b)
 	f.settled()
@@ -33,12 +33,13 @@ func TestIPv6Underlay(t *testing.T) {
 	a.stop()
 	a.start(vxlan.Config{MTU: 1431})
 	f.setNodes(a, b)
-	assert.ErrorContains(t, a.refusal(), "the tunnel adds 70; use at most 1430")
+	_, finding := a.refusal()
+	assert.ErrorContains(t, finding, "the tunnel adds 70; use at most 1430")
 }
 
 // carries fails the test unless packets of this size pass in both families, and larger ones cause an ICMP error.
 func carries(from, to *node, size int) {
-	t := from.t
+	t := from.T
 	t.Helper()
 	for _, cidr := range to.peer.PodCIDRs {
 		ping := cnitest.Ping{To: cidr.Addr().Next().Next(), Size: size, DontFragment: true, Timeout: time.Minute}
@@ -78,7 +79,7 @@ func TestPathChangesInPlace(t *testing.T) {
 			assert.NotContains(t, want, "fdb")
 			lossless := echo(a, b)
 			for _, n := range f.nodes {
-				n.run("ip -6 route add default dev eth0") // for the tunnel between subnets
+				n.Run("ip -6 route add default dev eth0") // for the tunnel between subnets
 			}
 			for _, path := range []overlay.Path{overlay.Tunnel, overlay.Direct} {
 				a.peer.Path, b.peer.Path = path, path
@@ -99,7 +100,7 @@ func TestPathChangesInPlace(t *testing.T) {
 func TestNodesWithDifferentMTUs(t *testing.T) {
 	f := newFabric(t, 3)
 	a, b, small := f.nodes[0], f.nodes[1], f.nodes[2]
-	small.run("ip link set eth0 mtu 1400")
+	small.Run("ip link set eth0 mtu 1400")
 	f.start(vxlan.Config{})
 	b.restart(vxlan.Config{MinimumMTU: true}, topology(b, f.nodes...))
 	advertise := func() {
@@ -115,7 +116,7 @@ func TestNodesWithDifferentMTUs(t *testing.T) {
 	carries(a, b, 1450)
 	assert.Equal(t, []int{1450, 1350}, []int{a.backend.MTU(), b.backend.MTU()})
 
-	small.run("ip link set eth0 mtu 1500")
+	small.Run("ip link set eth0 mtu 1500")
 	advertise()
 	assert.Equal(t, 1450, b.backend.MTU(), "the minimum rises again")
 	carries(b, small, 1450)

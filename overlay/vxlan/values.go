@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // device is the VXLAN device. Fields that depend on the underlay are relative to it, so
@@ -19,7 +20,7 @@ type device struct {
 	Underlay  string // name of the underlay link; empty: the link that carries Local
 	Learning  bool   // of forwarding entries
 	Down      bool
-	NoARP     bool   // does not resolve addresses, not even with permanent neighbours
+	NoARP     bool   // does not resolve addresses, not even with permanent neighbors
 	Unmarked  bool   // lacks the backend's alias
 	LinkLocal bool   // creates an IPv6 link-local address for itself
 	Bare      bool   // a listener that lacks its address
@@ -149,19 +150,11 @@ type route struct {
 // mtuOn returns the MTU that the route has in the kernel. It must not exceed the MTU of the device, which it
 // would override.
 func (r route) mtuOn(device, path int32) int32 {
-	mtu := lesser(r.MTU, path)
+	mtu := hostnet.LesserMTU(r.MTU, path)
 	if device != 0 && mtu >= device {
 		return 0
 	}
 	return mtu
-}
-
-// lesser returns the lesser of two MTUs, of which 0 is unlimited.
-func lesser[T int | int32](a, b T) T {
-	if a == 0 || b == 0 {
-		return a + b
-	}
-	return min(a, b)
 }
 
 func (r route) equal(observed route) bool {

@@ -14,7 +14,15 @@ import (
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
+)
+
+const (
+	codeUnavailable    = "wireguard-unavailable"
+	codeKey            = "wireguard-key"
+	codeUnguardedRange = "unguarded-pod-range"
 )
 
 // Backend is a WireGuard network on one node. Its methods are safe for concurrent use.
@@ -22,6 +30,8 @@ type Backend struct {
 	config Config
 	wanted *wanted
 	kernel *kernel
+
+	sysctlStore *hostnet.Sysctls
 
 	start      *reconcile.Table[string, string] // always empty
 	devices    *reconcile.Table[string, device]
@@ -40,11 +50,11 @@ var (
 	_ overlay.ComparingBackend   = (*Backend)(nil)
 )
 
-// wanted shares the roster between the backend and its stores. Its lock is never held during I/O.
+// wanted shares the peerIndex between the backend and its stores. Its lock is never held during I/O.
 type wanted struct {
 	sync.RWMutex
-	*roster
-	whole bool // the roster has all peers of the last call
+	*peerIndex
+	whole bool // the peerIndex has all peers of the last call
 }
 
 // own returns the own node, which is zero before the first topology.
@@ -61,10 +71,10 @@ func (w *wanted) peer(key wgtypes.Key) (peer, bool) {
 	return p, ok
 }
 
-func (w *wanted) owner(dst netip.Prefix) (cidr netip.Prefix, node string) {
+func (w *wanted) podIndex() *hostnet.PodIndex {
 	w.RLock()
 	defer w.RUnlock()
-	return w.around(dst)
+	return w.pods
 }
 
 // New checks the configuration and returns a backend. It does no I/O: the key is made when the engine runs.
@@ -74,37 +84,40 @@ func New(c Config) (*Backend, error) {
 		return nil, fmt.Errorf("configure wireguard: %w", err)
 	}
 	c = c.withDefaults()
-	b := &Backend{config: c, wanted: &wanted{roster: newRoster(c, overlay.Peer{})}}
+	b := &Backend{config: c, wanted: &wanted{peerIndex: newPeerIndex(c, overlay.Peer{})}}
 	b.kernel = newKernel(c, b.wanted)
 	s := b.kernel.stores()
 	// This target comes first in a round and last in SetTopology, so the others join the same round. Otherwise a round
 	// that has passed the routes could write the guard.
-	nothing := store[string, string]{observe: func() (map[string]string, error) { return nil, nil }}
-	b.start = nothing.table("wireguard start", reconcile.TableOptions[string, string]{Phase: -1})
+	nothing := batch.Store[string, string]{Read: func(context.Context) (map[string]string, error) { return nil, nil }}
+	b.start = nothing.Table("wireguard start", reconcile.TableOptions[string, string]{Phase: -1})
 	start := []reconcile.Target{b.start}
-	b.devices = s.devices.table("wireguard device", reconcile.TableOptions[string, device]{After: start})
+	b.devices = s.devices.Table("wireguard device", reconcile.TableOptions[string, device]{After: start})
 	device := []reconcile.Target{b.devices}
-	b.keys = s.keys.table("wireguard key", reconcile.TableOptions[string, identity]{Phase: 1, After: device})
-	b.sysctls = s.sysctls.table("wireguard sysctls", reconcile.TableOptions[string, string]{Phase: 1, After: device})
-	b.addresses = s.addresses.table("wireguard addresses", reconcile.TableOptions[netip.Prefix, address]{
+	b.keys = s.keys.Table("wireguard key", reconcile.TableOptions[string, identity]{Phase: 1, After: device})
+	b.sysctlStore = &hostnet.Sysctls{Connect: b.kernel.sysctlConn}
+	b.sysctls = reconcile.NewTable("wireguard sysctls", b.sysctlStore, reconcile.TableOptions[string, string]{
 		Phase: 1, After: device,
 	})
-	b.peers = s.peers.table("wireguard peers", reconcile.TableOptions[wgtypes.Key, peer]{
+	b.addresses = s.addresses.Table("wireguard addresses", reconcile.TableOptions[netip.Prefix, address]{
+		Phase: 1, After: device,
+	})
+	b.peers = s.peers.Table("wireguard peers", reconcile.TableOptions[wgtypes.Key, peer]{
 		Phase: 3, After: device, Equal: peer.equal,
 	})
 	floor := -1 // most nodes must not lose their routes at once, even in a small network
 	if c.ReceiveOnly {
 		floor = math.MaxInt // that is the purpose, and the other backend is waiting
 	}
-	b.routes = s.routes.table("wireguard routes", reconcile.TableOptions[netip.Prefix, route]{
+	b.routes = s.routes.Table("wireguard routes", reconcile.TableOptions[netip.Prefix, route]{
 		Phase: 4, After: device, Equal: route.equal, DeleteFloor: floor,
 	})
 	// These two do not wait for the device, which they stand in for. They follow the routes, so that they do not drop
 	// the packets of another backend before the device takes over, nor after it has handed over.
-	b.blackholes = s.blackholes.table("wireguard blackholes", reconcile.TableOptions[netip.Prefix, blackhole]{
+	b.blackholes = s.blackholes.Table("wireguard blackholes", reconcile.TableOptions[netip.Prefix, blackhole]{
 		Phase: 5, After: start, DeleteFloor: floor,
 	})
-	b.guard = s.guard.table("wireguard guard", reconcile.TableOptions[guarded, struct{}]{
+	b.guard = s.guard.Table("wireguard guard", reconcile.TableOptions[guarded, struct{}]{
 		Phase: 5, After: start, DeleteFloor: floor, Format: func(g guarded, _ struct{}) string { return g.String() },
 		Equal: func(_, _ struct{}) bool { return true },
 	})
@@ -131,12 +144,13 @@ func (b *Backend) Describe() overlay.Description {
 	return overlay.Description{
 		Packets: overlay.Packets{Port: b.config.Port}, Roaming: true,
 		Authenticated: true, Encrypted: !b.config.ReceiveOnly,
-		Device: b.config.Device, DeviceKind: b.config.kind(), TunnelAddresses: true,
+		Device: b.config.Device, DeviceKind: b.config.kind(), TunnelAddresses: true, ChecksRoutes: true,
 
 		Essential: []reconcile.Target{b.devices, b.keys, b.guard},
 		Local:     []reconcile.Target{b.sysctls, b.addresses, b.blackholes},
 
-		MTU: b.mtu, Obstacles: b.kernel.obstacles, Warnings: b.warnings, Problems: b.problems, Advertise: b.advertise,
+		MTU: b.mtu, Obstacles: b.kernel.obstacles, Problems: b.problems, Advertise: b.advertise,
+		Findings: b.findings, Warnings: func() []string { return b.findings().Strings() },
 	}
 }
 
@@ -147,19 +161,14 @@ func (b *Backend) mtu() int {
 	}
 	b.wanted.RLock()
 	defer b.wanted.RUnlock()
-	for advertised := range b.wanted.mtus {
-		if advertised != 0 {
-			mtu = min(mtu, max(advertised, minMTU)) // one peer must not disable IPv6 in all pods
-		}
-	}
-	return mtu
+	return hostnet.LeastAdvertised(mtu, b.wanted.mtus)
 }
 
-func (b *Backend) warnings() []string {
+func (b *Backend) findings() reconcile.Findings {
 	b.wanted.RLock()
-	found := b.wanted.warnings()
+	found := b.wanted.findings()
 	b.wanted.RUnlock()
-	return append(found, b.kernel.warnings()...)
+	return append(found, b.kernel.findings()...)
 }
 
 func (b *Backend) problems() []overlay.Problem {
@@ -189,7 +198,8 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	w.Lock()
 	defer w.Unlock()
 	self := w.self
-	if w.whole = false; t.Self != nil {
+	w.whole = false
+	if t.Self != nil {
 		if err := cmp.Or(checkAddress(t.Self.Underlay), checkPods(t.Self.PodCIDRs)); err != nil {
 			return fmt.Errorf("set topology: own node %q: %w", t.Self.Name, err)
 		}
@@ -199,7 +209,7 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	if !self.Underlay.IsValid() {
 		return nil
 	}
-	w.roster = newRoster(b.config, self)
+	w.peerIndex = newPeerIndex(b.config, self)
 	all, err := w.change(overlay.Change{Added: t.Peers})
 	addresses := map[netip.Prefix]address{}
 	for _, cidr := range self.PodCIDRs {
@@ -207,7 +217,9 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	}
 	b.devices.Replace(map[string]device{b.config.Device: {Port: b.config.Port, Local: self.Underlay}})
 	b.keys.Replace(map[string]identity{b.config.KeyFile: {Published: published(self)}})
-	b.sysctls.Replace(b.config.sysctls(self))
+	sysctls := hostnet.WantedSysctls(self, !b.config.SkipForwarding, b.config.Device)
+	b.sysctlStore.Want(sysctls)
+	b.sysctls.Replace(sysctls)
 	b.addresses.Replace(addresses)
 	b.peers.Replace(w.peers)
 	p := w.protect(all.cidrs)
@@ -215,7 +227,8 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.blackholes.Replace(p.blackholes)
 	b.guard.Replace(p.guard)
 	b.start.Replace(nil)
-	if w.whole = err == nil; err != nil {
+	w.whole = err == nil
+	if err != nil {
 		return fmt.Errorf("set topology: %w", err)
 	}
 	return nil
@@ -256,7 +269,8 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	b.routes.Amend(p.routes, t.cidrs)
 	b.blackholes.Amend(p.blackholes, t.cidrs)
 	b.guard.Amend(p.guard, elements)
-	if w.whole = err == nil; err != nil {
+	w.whole = err == nil
+	if err != nil {
 		return fmt.Errorf("change peers: %w", err)
 	}
 	return nil
@@ -271,56 +285,11 @@ func (b *Backend) Close() error {
 
 // stores has the outside state of all targets.
 type stores struct {
-	devices    store[string, device]
-	keys       store[string, identity]
-	sysctls    store[string, string]
-	addresses  store[netip.Prefix, address]
-	peers      store[wgtypes.Key, peer]
-	routes     store[netip.Prefix, route]
-	blackholes store[netip.Prefix, blackhole]
-	guard      store[guarded, struct{}]
-}
-
-// A store is a [reconcile.Store] that writes many keys at once.
-type store[K comparable, V any] struct {
-	observe func() (map[K]V, error)
-	write   func(context.Context, []reconcile.Write[K, V]) error
-}
-
-func (s store[K, V]) table(name string, o reconcile.TableOptions[K, V]) *reconcile.Table[K, V] {
-	o.Batch = s.write
-	return reconcile.NewTable(name, s, o)
-}
-
-func (s store[K, V]) Observe(context.Context) (map[K]V, error) { return s.observe() }
-
-func (s store[K, V]) Apply(ctx context.Context, key K, want V, have *V) error {
-	return s.one(ctx, reconcile.Write[K, V]{Op: reconcile.Modify, Key: key, Desired: want, Observed: have})
-}
-
-func (s store[K, V]) Delete(ctx context.Context, key K, have V) error {
-	return s.one(ctx, reconcile.Write[K, V]{Op: reconcile.Remove, Key: key, Observed: &have})
-}
-
-func (s store[K, V]) one(ctx context.Context, w reconcile.Write[K, V]) error {
-	writes := []reconcile.Write[K, V]{w}
-	err := s.write(ctx, writes)
-	return errors.Join(err, writes[0].Err)
-}
-
-// clear removes all keys that the store has.
-func (s store[K, V]) clear(ctx context.Context) error {
-	seen, err := s.observe()
-	if err != nil || len(seen) == 0 {
-		return err
-	}
-	var writes []reconcile.Write[K, V]
-	for key, have := range seen {
-		writes = append(writes, reconcile.Write[K, V]{Op: reconcile.Remove, Key: key, Observed: &have})
-	}
-	errs := []error{s.write(ctx, writes)}
-	for _, w := range writes {
-		errs = append(errs, w.Err)
-	}
-	return errors.Join(errs...)
+	devices    batch.Store[string, device]
+	keys       batch.Store[string, identity]
+	addresses  batch.Store[netip.Prefix, address]
+	peers      batch.Store[wgtypes.Key, peer]
+	routes     batch.Store[netip.Prefix, route]
+	blackholes batch.Store[netip.Prefix, blackhole]
+	guard      batch.Store[guarded, struct{}]
 }

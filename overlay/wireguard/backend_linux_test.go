@@ -22,6 +22,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/wireguard"
@@ -82,7 +83,7 @@ func TestDeviceDriftIsRepaired(t *testing.T) {
 			assert.NotContains(t, string(shown), secret.String()[:20])
 			assert.NotContains(t, string(shown), hex.EncodeToString(secret[:10]))
 		}
-		until(t, "repair "+name, func() bool { return a.settings() == want })
+		rig.Await(t, "repair "+name, func() bool { return a.settings() == want })
 		a.reaches(b)
 	}
 }
@@ -101,20 +102,20 @@ func TestDeviceKeepsItsKey(t *testing.T) {
 	require.True(t, intact())
 	for range 2 { // each time before Watch has seen the file
 		require.NoError(t, os.Remove(path))
-		until(t, "the file is restored from the device", intact)
+		rig.Await(t, "the file is restored from the device", intact)
 	}
 	require.NoError(t, os.Chmod(path, 0o644))
-	until(t, "the mode is repaired", intact)
+	rig.Await(t, "the mode is repaired", intact)
 
 	require.NoError(t, os.WriteFile(path, content[:30], 0o600))
-	until(t, "the damage is reported", func() bool { return strings.Contains(a.log.String(), "restore the file") })
-	assert.ErrorContains(t, a.backend.Describe().Obstacles(), "does not contain a key")
+	rig.Await(t, "the damage is reported", func() bool { return strings.Contains(a.log.String(), "restore the file") })
+	assert.Equal(t, "wireguard-key "+a.config.KeyFile, brief(a.backend.Describe().Obstacles()))
 	assert.NotContains(t, a.log.String(), string(content[:20]))
 	assert.Equal(t, want, a.settings())
 	require.NoError(t, os.WriteFile(path, content, 0o600))
 
 	a.stop() // and a reboot
-	require.NoError(t, a.conn.DelLink(a.link(a.config.Device)))
+	require.NoError(t, a.Conn.DelLink(a.Link(a.config.Device)))
 	c.start(a)
 	assert.Equal(t, want, a.settings())
 	b.reaches(a)
@@ -147,14 +148,15 @@ func TestRotationGap(t *testing.T) {
 		require.True(t, a.plan().Empty())
 		require.Equal(t, before, a.device().PublicKey.String(), "the key must stay until it is published")
 
-		flow, err := cnitest.OpenUDP(t.Context(), from.pod.ns, to.pod.ns, netip.MustParseAddr(to.pods[0]), 5*time.Millisecond)
+		flow, err := cnitest.OpenUDP(t.Context(), from.pod.Namespace, to.pod.Namespace,
+			netip.MustParseAddr(to.pods[0]), 5*time.Millisecond)
 		require.NoError(t, err)
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan struct{})
 		go func() { flow.Run(ctx); close(ended) }()
 		answered := func() {
 			back := flow.Report().Back
-			until(t, "the flow has answers", func() bool { return flow.Report().Back > back+5 })
+			rig.Await(t, "the flow has answers", func() bool { return flow.Report().Back > back+5 })
 		}
 		answered()
 		c.publish(a)
@@ -199,10 +201,38 @@ func TestStatusAndProblems(t *testing.T) {
 	assert.Positive(t, min(first.Received, first.Sent))
 	assert.Equal(t, []wireguard.PeerStatus{{Node: clone.record.Name}, {Node: keyless.record.Name}}, status.Peers[1:])
 
-	require.NoError(t, a.conn.AddRoute(&netlink.Route{Dst: ipNet("10.1.2.128/25"), Gw: net.ParseIP("192.0.2.254")}))
-	until(t, "the route is reported", func() bool {
-		return strings.Contains(fmt.Sprint(a.backend.Describe().Warnings()), `route 10.1.2.128/25: not of this network`)
+	require.NoError(t, a.Conn.AddRoute(&netlink.Route{Dst: ipNet("10.1.2.128/25"), Gw: net.ParseIP("192.0.2.254")}))
+	a.reports("conflicting-route 10.1.2.128/25")
+}
+
+// brief returns code and subject of the finding in err.
+func brief(err error) string {
+	var f reconcile.Finding
+	errors.As(err, &f)
+	return f.Code + " " + f.Subject
+}
+
+// reports waits for findings with these codes and subjects, and no others.
+func (n *node) reports(want ...string) {
+	n.T.Helper()
+	rig.Await(n.T, fmt.Sprint("the findings are ", want), func() bool {
+		found := n.backend.Describe().Findings()
+		return slices.EqualFunc(found, want, func(f reconcile.Finding, want string) bool { return brief(f) == want })
 	})
+	assert.Len(n.T, n.backend.Describe().Warnings(), len(want))
+}
+
+func TestRoutingRuleIsReported(t *testing.T) {
+	t.Parallel()
+	_, a, _ := pair(t)
+	route := &netlink.Route{Dst: ipNet("10.0.0.0/8"), Gw: net.ParseIP("192.0.2.254"), Table: 52}
+	require.NoError(t, a.Conn.AddRoute(route))
+	rule := netlink.NewRule()
+	rule.Table, rule.Priority = 52, 5270
+	a.In(func() error { return netlink.RuleAdd(rule) })
+	a.reports("policy-route 10.0.0.0/8")
+	a.In(func() error { return netlink.RuleDel(rule) })
+	a.reports()
 }
 
 // Without packets of pods, too: the metrics then show a closed firewall.
@@ -213,22 +243,22 @@ func TestHandshakeWithoutTraffic(t *testing.T) {
 	b.config.Port = 4711
 	c.start(a, b)
 	assert.Equal(t, "4711", b.record.Data[wireguard.PortData])
-	until(t, "a handshake", func() bool { return !a.device().Peers[0].LastHandshakeTime.IsZero() })
+	rig.Await(t, "a handshake", func() bool { return !a.device().Peers[0].LastHandshakeTime.IsZero() })
 }
 
 func TestNodeAddressReachesPods(t *testing.T) {
 	t.Parallel()
 	_, a, b := pair(t)
 	var client, server *net.UDPConn
-	require.NoError(t, b.pod.ns.Do(func() (err error) { server, err = net.ListenUDP("udp4", nil); return err }))
+	require.NoError(t, b.pod.Do(func() (err error) { server, err = net.ListenUDP("udp4", nil); return err }))
 	defer func() { _ = server.Close() }()
-	require.NoError(t, a.ns.Do(func() (err error) {
+	require.NoError(t, a.Do(func() (err error) {
 		client, err = net.DialUDP("udp4", &net.UDPAddr{IP: net.ParseIP("192.0.2.1")},
 			&net.UDPAddr{IP: net.ParseIP(b.pods[0]), Port: server.LocalAddr().(*net.UDPAddr).Port})
 		return err
 	}))
 	defer func() { _ = client.Close() }()
-	eventually(t, "the datagram arrives", func() error {
+	rig.Retry(t, "the datagram arrives", func() error {
 		_, unsent := client.Write([]byte("x"))
 		late := server.SetDeadline(time.Now().Add(200 * time.Millisecond))
 		_, err := server.Read(make([]byte, 1))
@@ -243,18 +273,18 @@ func TestMTUFollowsUnderlayAndPeer(t *testing.T) {
 	a, b := c.add(), c.add()
 	c.start(a, b)
 	assert.Equal(t, 1440, a.backend.Describe().MTU())
-	require.NoError(t, b.conn.SetMTU(b.link("eth0"), 1400))
-	until(t, "the device follows", func() bool { return b.link(b.config.Device).Attrs().MTU == 1340 })
+	require.NoError(t, b.Conn.SetMTU(b.Link("eth0"), 1400))
+	rig.Await(t, "the device follows", func() bool { return b.Link(b.config.Device).Attrs().MTU == 1340 })
 	c.publish(b)
 	assert.Equal(t, 1340, a.backend.Describe().MTU())
-	assert.Equal(t, 1440, a.link(a.config.Device).Attrs().MTU)
+	assert.Equal(t, 1440, a.Link(a.config.Device).Attrs().MTU)
 	for i, pod := range b.pods {
 		to := &netlink.Route{Dst: ipNet(b.record.PodCIDRs[i])}
-		routes, err := a.conn.Routes(to, netlink.RT_FILTER_DST, netlink.FAMILY_ALL)
+		routes, err := a.Conn.Routes(to, netlink.RT_FILTER_DST, netlink.FAMILY_ALL)
 		require.NoError(t, err)
 		require.NotEmpty(t, routes)
 		assert.Equal(t, 1340, routes[0].MTU)
-		eventually(t, "a full packet passes", func() error { return a.pod.ping(pod, 1340) })
+		rig.Retry(t, "a full packet passes", func() error { return ping(a.pod, pod, 1340) })
 	}
 }
 
@@ -275,7 +305,7 @@ func TestObstacles(t *testing.T) {
 		return backend.Describe().Obstacles()
 	}
 	configured := func() cnitest.State { // the kernel adds its own IPv6 routes and addresses with a delay
-		state, err := a.ns.State()
+		state, err := a.State()
 		require.NoError(t, err)
 		return slices.DeleteFunc(state, func(line string) bool {
 			return strings.HasPrefix(line, "addr fe80:") || strings.HasSuffix(line, " proto 2")
@@ -283,27 +313,28 @@ func TestObstacles(t *testing.T) {
 	}
 	before := configured()
 	assert.NoError(t, obstacles(func(*wireguard.Config) {}))
-	assert.ErrorContains(t, obstacles(func(c *wireguard.Config) { c.Device = "eth0" }), "a veth link that is not ours")
+	assert.Equal(t, "device-taken eth0", brief(obstacles(func(c *wireguard.Config) { c.Device = "eth0" })))
 	assert.ErrorContains(t, obstacles(func(c *wireguard.Config) { c.MTU = 1441 }), "use at most 1440")
-	assert.ErrorContains(t, obstacles(func(c *wireguard.Config) { c.Userspace = "/missing" }), "not an executable")
+	assert.Equal(t, "wireguard-unavailable /missing",
+		brief(obstacles(func(c *wireguard.Config) { c.Userspace = "/missing" })))
 
 	err := obstacles(func(c *wireguard.Config) { c.Userspace = "" })
 	probe := &netlink.Wireguard{LinkAttrs: netlink.LinkAttrs{Name: "probe"}}
-	if newSpace(t).conn.AddLink(probe) == nil {
+	if rig.NewHost(t).Conn.AddLink(probe) == nil {
 		assert.NoError(t, err)
 	} else {
 		assert.ErrorIs(t, err, errors.ErrUnsupported)
-		assert.ErrorContains(t, err, "this kernel does not have WireGuard")
+		assert.Equal(t, "wireguard-unavailable ", brief(err))
 	}
 	assert.Empty(t, before.Diff(configured()))
 	assert.NoFileExists(t, a.config.KeyFile)
 
 	var socket net.PacketConn
-	require.NoError(t, a.ns.Do(func() (err error) { socket, err = net.ListenPacket("udp4", ":51820"); return err }))
-	assert.ErrorContains(t, obstacles(func(*wireguard.Config) {}), "port=51820: UDP port taken")
+	require.NoError(t, a.Do(func() (err error) { socket, err = net.ListenPacket("udp4", ":51820"); return err }))
+	assert.Equal(t, "port-taken 51820", brief(obstacles(func(*wireguard.Config) {})))
 	a.run(reconcile.Options{})
 	a.agent.Tracker.Replace(c.records())
-	until(t, "the engine reports the port", func() bool { return strings.Contains(a.log.String(), "UDP port taken") })
+	rig.Await(t, "the engine reports the port", func() bool { return strings.Contains(a.log.String(), "UDP port taken") })
 	require.NoError(t, socket.Close())
 	a.wait()
 	assert.NoError(t, a.backend.Describe().Obstacles())
@@ -344,16 +375,16 @@ func TestReceiveOnly(t *testing.T) {
 	a.stop()
 	a.config.ReceiveOnly = true
 	c.start(a)
-	state, err := a.ns.State()
+	state, err := a.State()
 	require.NoError(t, err)
 	assert.NotContains(t, state.String(), "10.1.2.0")
 	assert.NotContains(t, state.String(), "cnikit_wireguard")
 	assert.False(t, a.backend.Describe().Encrypted)
 	assert.Equal(t, 25*time.Second, a.device().Peers[0].PersistentKeepaliveInterval)
 
-	// The other backend: b encrypts its requests, and a answers in clear.
-	require.NoError(t, a.conn.AddRoute(&netlink.Route{Dst: ipNet("10.1.2.0/24"), Gw: net.ParseIP("192.0.2.2")}))
-	b.set("net/ipv4/conf/eth0/rp_filter", "2")
-	eventually(t, "the node receives", func() error { return b.pod.ping(a.pods[0], 0) })
+	// The other backend: b encrypts its requests, and a answers unencrypted.
+	require.NoError(t, a.Conn.AddRoute(&netlink.Route{Dst: ipNet("10.1.2.0/24"), Gw: net.ParseIP("192.0.2.2")}))
+	b.Sysctl("net/ipv4/conf/eth0/rp_filter", "2")
+	rig.Retry(t, "the node receives", func() error { return ping(b.pod, a.pods[0], 0) })
 	assert.Empty(t, a.backend.Describe().Warnings())
 }

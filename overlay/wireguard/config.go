@@ -13,6 +13,7 @@ import (
 	"unicode"
 
 	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // These are the defaults of [Config].
@@ -26,8 +27,6 @@ const (
 	// overhead4 has the bytes of the outer IPv4 (20) and UDP (8) headers, and of WireGuard's header (16) and tag (16).
 	overhead4 = 60
 	overhead6 = overhead4 + 20
-
-	minMTU = 1280 // of IPv6 (RFC 8200, section 5)
 
 	// natKeepalive is shorter than the 30 s for which Linux tracks a UDP flow without an answer.
 	natKeepalive = 25 * time.Second
@@ -55,7 +54,7 @@ type Config struct {
 
 	// PodRanges are the prefixes from which all nodes get their Pod CIDRs. They are optional, and must not contain
 	// anything else. Without them, packets for a node that the topology lacks (not yet, not any more, or because of a
-	// problem) follow the host's other routes, in clear.
+	// problem) follow the host's other routes, unencrypted.
 	PodRanges []netip.Prefix
 
 	// Keepalive is the time between two packets to an idle peer, in whole seconds. The default is 25 s behind NAT and
@@ -123,9 +122,9 @@ func (c Config) Validate() error {
 	refuse(c.Port < 1 || c.Port > 65535, "port", c.Port, "not a UDP port", "use 1 to 65535")
 	refuse(!filepath.IsAbs(c.KeyFile) && !path.IsAbs(c.KeyFile) || strings.HasSuffix(c.KeyFile, "/"),
 		"keyFile", fmt.Sprintf("%q", c.KeyFile), "not the absolute path of a file", "write it like "+DefaultKeyFile)
-	refuse(c.MTU != 0 && (c.MTU < minMTU || c.MTU > 65535-overhead6), "mtu", c.MTU,
+	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > 65535-overhead6), "mtu", c.MTU,
 		"not an MTU that IPv6 and WireGuard can use",
-		fmt.Sprintf("use %d to %d, or 0 to follow the underlay", minMTU, 65535-overhead6))
+		fmt.Sprintf("use %d to %d, or 0 to follow the underlay", hostnet.MinIPv6MTU, 65535-overhead6))
 	for _, p := range c.PodRanges {
 		refuse(!network(p) || p.Bits() == 0, "podRanges", p, "not a range for pods",
 			"write a network address and a length, such as 10.244.0.0/16")
@@ -147,9 +146,14 @@ type FieldError struct {
 	Key    string // the field of [Config], with a lower-case initial
 	Value  any
 	Reason string
-	Fix    string // the remedy
+	Fix    string // the fix
 }
 
 func (e *FieldError) Error() string {
 	return fmt.Sprintf("%s=%v: %s; %s", e.Key, e.Value, e.Reason, e.Fix)
+}
+
+// obstacleError returns an error that is both a [*FieldError] and a finding.
+func obstacleError(o hostnet.Obstacle) error {
+	return hostnet.Wrap(o.Finding(), &FieldError{Key: o.Key, Value: o.Value, Reason: o.Reason, Fix: o.Fix})
 }

@@ -20,6 +20,7 @@ import (
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
 	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/wireguard"
@@ -89,7 +90,7 @@ func BenchmarkOneNode(b *testing.B) {
 		for i := range size {
 			nodes = append(nodes, distant(b, i))
 		}
-		n.run(reconcile.Options{Timeout: patience, OnRound: func(r reconcile.Round) {
+		n.run(reconcile.Options{Timeout: rig.Patience, OnRound: func(r reconcile.Round) {
 			if r.Applied+r.Deleted > 0 {
 				written <- time.Now()
 			}
@@ -97,7 +98,7 @@ func BenchmarkOneNode(b *testing.B) {
 		n.agent.Tracker.Replace(nodes)
 		n.wait()
 		event := func(name string, do func()) {
-			time.Sleep(2 * stagger) // the greeting is not a part of the next event
+			time.Sleep(2 * stagger) // the handshake is not a part of the next event
 			for len(written) > 0 {
 				<-written
 			}
@@ -147,22 +148,22 @@ func byHand(b *testing.B) *cluster {
 		if n.config.Userspace != "" {
 			cmd := exec.Command(n.config.Userspace, name)
 			cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // as the backend does: the scheduler groups by session
-			require.NoError(b, n.ns.Do(cmd.Run))
+			require.NoError(b, n.Do(cmd.Run))
 		} else {
-			require.NoError(b, n.conn.AddLink(&netlink.Wireguard{LinkAttrs: netlink.LinkAttrs{Name: name, TxQLen: -1}}))
+			require.NoError(b, n.Conn.AddLink(&netlink.Wireguard{LinkAttrs: netlink.LinkAttrs{Name: name, TxQLen: -1}}))
 		}
-		link := n.link(name)
-		b.Cleanup(func() { require.NoError(b, n.conn.DelLink(link)) })
+		link := n.Link(name)
+		b.Cleanup(func() { require.NoError(b, n.Conn.DelLink(link)) })
 		n.configure(wgtypes.Config{PrivateKey: &keys[i], ListenPort: &port, Peers: []wgtypes.PeerConfig{{
 			PublicKey: keys[1-i].PublicKey(), AllowedIPs: []net.IPNet{*pods},
 			Endpoint: &net.UDPAddr{IP: net.IPv4(192, 0, 2, byte(2-i)), Port: port},
 		}}})
-		n.address(name, fmt.Sprintf("10.1.%d.0/32", i+1))
-		require.NoError(b, n.conn.SetMTU(link, 1440))
-		require.NoError(b, n.conn.SetUp(link))
-		require.NoError(b, n.conn.AddRoute(&netlink.Route{Dst: pods, LinkIndex: link.Attrs().Index}))
+		n.Up(name, fmt.Sprintf("10.1.%d.0/32", i+1))
+		require.NoError(b, n.Conn.SetMTU(link, 1440))
+		require.NoError(b, n.Conn.SetUp(link))
+		require.NoError(b, n.Conn.AddRoute(&netlink.Route{Dst: pods, LinkIndex: link.Attrs().Index}))
 	}
-	eventually(b, "the link works", func() error { return c.nodes[0].pod.ping(c.nodes[1].pods[0], 0) })
+	rig.Retry(b, "the link works", func() error { return ping(c.nodes[0].pod, c.nodes[1].pods[0], 0) })
 	return c
 }
 
@@ -171,9 +172,9 @@ func (c *cluster) stream(duration time.Duration) float64 {
 	var listener net.Listener
 	var client net.Conn
 	at := netip.AddrPortFrom(netip.MustParseAddr(c.nodes[1].pods[0]), 0).String()
-	require.NoError(c.t, c.nodes[1].pod.ns.Do(func() (err error) { listener, err = net.Listen("tcp", at); return err }))
+	require.NoError(c.t, c.nodes[1].pod.Do(func() (err error) { listener, err = net.Listen("tcp", at); return err }))
 	defer func() { _ = listener.Close() }()
-	require.NoError(c.t, c.nodes[0].pod.ns.Do(func() (err error) {
+	require.NoError(c.t, c.nodes[0].pod.Do(func() (err error) {
 		client, err = net.Dial("tcp", listener.Addr().String())
 		return err
 	}))

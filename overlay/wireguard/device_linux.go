@@ -16,6 +16,7 @@ import (
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -25,7 +26,7 @@ func (k *kernel) observeDevices() (map[string]device, error) {
 	if err != nil {
 		return nil, err
 	}
-	links, interrupted := c.Links()
+	links, interrupted := c.SharedLinks()
 	if interrupted != nil && !errors.Is(interrupted, nl.ErrPartial) {
 		return nil, interrupted
 	}
@@ -55,7 +56,7 @@ func (k *kernel) observeDevices() (map[string]device, error) {
 		seen[attrs.Name] = d
 	}
 	k.index.Store(int64(index))
-	return seen, partial(interrupted)
+	return seen, hostnet.Partial(interrupted)
 }
 
 func up(l netlink.Link) bool { return l.Attrs().Flags&net.FlagUp != 0 }
@@ -90,11 +91,11 @@ func (k *kernel) removeDevices() error {
 	return k.removeLinks(c, k.ours)
 }
 
-func (k *kernel) removeLinks(c *conn, doomed func(netlink.Link) bool) error {
+func (k *kernel) removeLinks(c *hostnet.Conn, selected func(netlink.Link) bool) error {
 	links, err := c.Links()
 	errs := []error{err}
 	for _, l := range links {
-		if doomed(l) {
+		if selected(l) {
 			errs = append(errs, c.DelLink(l))
 		}
 	}
@@ -102,7 +103,7 @@ func (k *kernel) removeLinks(c *conn, doomed func(netlink.Link) bool) error {
 }
 
 // writeDevice changes a working device in place. It reads the device again, because a dump may have missed it.
-func (k *kernel) writeDevice(ctx context.Context, c *conn, w reconcile.Write[string, device]) error {
+func (k *kernel) writeDevice(ctx context.Context, c *hostnet.Conn, w reconcile.Write[string, device]) error {
 	leftOver := func(l netlink.Link) bool { return k.marked(l) && l.Attrs().Name != k.config.Device }
 	if err := k.removeLinks(c, leftOver); err != nil || w.Op == reconcile.Remove { // first, because it has the port
 		return err
@@ -144,13 +145,13 @@ func (k *kernel) writeDevice(ctx context.Context, c *conn, w reconcile.Write[str
 		}
 	}
 	if moves || !up(link) || w.Observed != nil && w.Observed.Local != w.Desired.Local {
-		k.greeter.invite(keysOf(has.peers)...)
+		k.handshaker.request(keysOf(has.peers)...)
 	}
 	return nil
 }
 
 // find returns the backend's device, or nil. It removes a device that cannot be changed to a usable one.
-func (k *kernel) find(c *conn) (netlink.Link, settings, error) {
+func (k *kernel) find(c *hostnet.Conn) (netlink.Link, settings, error) {
 	link, err := c.Link(k.config.Device)
 	switch {
 	case errors.Is(err, nl.ErrNotFound):
@@ -168,9 +169,9 @@ func (k *kernel) find(c *conn) (netlink.Link, settings, error) {
 }
 
 // create returns a blank device.
-func (k *kernel) create(ctx context.Context, c *conn, mtu int) (netlink.Link, error) {
+func (k *kernel) create(ctx context.Context, c *hostnet.Conn, mtu int) (netlink.Link, error) {
 	if mtu == 0 {
-		return nil, noUnderlay(k.wanted.own().Underlay)
+		return nil, obstacleError(hostnet.NoUnderlay(k.wanted.own().Underlay))
 	}
 	if err := k.supported(c); err != nil {
 		return nil, err
@@ -190,7 +191,7 @@ func (k *kernel) create(ctx context.Context, c *conn, mtu int) (netlink.Link, er
 }
 
 // adopt marks a blank device. It does not get a link-local address, which its peers would refuse.
-func (k *kernel) adopt(c *conn, link netlink.Link) error {
+func (k *kernel) adopt(c *hostnet.Conn, link netlink.Link) error {
 	if err := c.SetNoLinkLocal(link); err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
 		return err
 	}
@@ -198,7 +199,7 @@ func (k *kernel) adopt(c *conn, link netlink.Link) error {
 }
 
 // startUserspace returns when wireguard-go has made its device and its socket, and has gone to the background.
-func (k *kernel) startUserspace(ctx context.Context, c *conn) error {
+func (k *kernel) startUserspace(ctx context.Context, c *hostnet.Conn) error {
 	cmd := exec.CommandContext(ctx, k.config.Userspace, k.config.Device)
 	cmd.Env = []string{}                                 // its variables would keep it in the foreground
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // signals to this process must not end the tunnel
@@ -216,28 +217,24 @@ func (k *kernel) startUserspace(ctx context.Context, c *conn) error {
 }
 
 // supported returns an error if the host cannot make the device.
-func (k *kernel) supported(c *conn) error {
+func (k *kernel) supported(c *hostnet.Conn) error {
 	if k.config.Userspace == "" {
 		if errors.Is(c.ProbeWireGuard(), errors.ErrUnsupported) {
-			return noWireGuard{}
+			return hostnet.Wrap(reconcile.Finding{
+				Code:    codeUnavailable,
+				Message: "this kernel does not have WireGuard (Linux 5.6, CONFIG_WIREGUARD)",
+				Fix:     "run modprobe wireguard, install the extra modules of this kernel, or use another backend",
+			}, errors.ErrUnsupported)
 		}
 		return nil
 	}
 	if _, err := exec.LookPath(k.config.Userspace); err != nil {
-		return &FieldError{
+		return obstacleError(hostnet.Obstacle{
+			Code: codeUnavailable, Subject: k.config.Userspace,
 			Key: "userspace", Value: k.config.Userspace, Reason: "not an executable", Fix: "give the path of wireguard-go",
-		}
+		})
 	}
 	return nil
-}
-
-type noWireGuard struct{}
-
-func (noWireGuard) Unwrap() error { return errors.ErrUnsupported }
-
-func (noWireGuard) Error() string {
-	return "this kernel does not have WireGuard (Linux 5.6, CONFIG_WIREGUARD); " +
-		"run modprobe wireguard, install the extra modules of this kernel, or use another backend"
 }
 
 // holdsPort reports whether the device may have bound the port. wireguard-go can keep it while its link is down.
@@ -246,28 +243,16 @@ func (k *kernel) holdsPort(link netlink.Link, has settings) bool {
 }
 
 // tryPort returns an error if another socket has the port. wireguard-go would only log that.
-func (k *kernel) tryPort(c *conn) error {
-	err := c.NS().Call(func() error {
-		socket, err := net.ListenUDP("udp", &net.UDPAddr{Port: k.config.Port})
-		if err != nil {
-			return err
-		}
-		return socket.Close()
-	})
-	if errors.Is(err, unix.EADDRINUSE) {
-		return &FieldError{
-			Key: "port", Value: k.config.Port, Reason: "UDP port taken by a program or another tunnel of this node",
-			Fix: "stop it, or use another port",
-		}
+func (k *kernel) tryPort(c *hostnet.Conn) error {
+	if !c.PortInUse("udp", k.config.Port) {
+		return nil
 	}
-	return nil
+	const user = "a program or another tunnel of this node"
+	return obstacleError(hostnet.PortTaken(k.config.Port, user, "stop it, or use another port"))
 }
 
 func nameTaken(by netlink.Link) error {
-	return &FieldError{
-		Key: "device", Value: by.Attrs().Name, Reason: fmt.Sprintf("a %s link that is not ours has the name", by.Type()),
-		Fix: "remove or rename it, or use another name",
-	}
+	return obstacleError(hostnet.NameTaken(by.Attrs().Name, by.Type()))
 }
 
 // obstacles returns the reasons why the backend cannot work on this host, joined. It does not change the host.
@@ -278,7 +263,7 @@ func (k *kernel) obstacles() error {
 	}
 	mtu, err := k.fit(c)
 	if own := k.wanted.own().Underlay; err == nil && mtu == 0 && own.IsValid() {
-		err = noUnderlay(own)
+		err = obstacleError(hostnet.NoUnderlay(own))
 	}
 	errs := []error{err}
 	switch link, err := c.Link(k.config.Device); {
@@ -293,8 +278,9 @@ func (k *kernel) obstacles() error {
 			errs = append(errs, k.tryPort(c))
 		}
 	}
-	if _, err := ReadKeys(k.config.KeyFile); !errors.Is(err, fs.ErrNotExist) {
-		errs = append(errs, err)
+	if _, err := ReadKeys(k.config.KeyFile); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		unreadable := reconcile.Finding{Code: codeKey, Subject: k.config.KeyFile, Message: err.Error()}
+		errs = append(errs, hostnet.Wrap(unreadable, err))
 	}
 	return errors.Join(errs...)
 }

@@ -8,38 +8,38 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
-	"sync"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 const guardChain = "postrouting"
 
-// A shelf is the set of the guard for one family and one length of prefixes. It is a hash table of network addresses,
-// because the kernel rebuilds a set of ranges with each change.
-type shelf struct {
+// A prefixSet is the set of the guard for one family and one length of prefixes. It is a hash table of network
+// addresses, because the kernel rebuilds a set of ranges with each change.
+type prefixSet struct {
 	own          bool
 	family, bits int // 4 or 6
 }
 
-func shelfOf(g guarded) shelf {
+func setOf(g guarded) prefixSet {
 	if g.Prefix.Addr().Is4() {
-		return shelf{g.Own, 4, g.Prefix.Bits()}
+		return prefixSet{g.Own, 4, g.Prefix.Bits()}
 	}
-	return shelf{g.Own, 6, g.Prefix.Bits()}
+	return prefixSet{g.Own, 6, g.Prefix.Bits()}
 }
 
-func (s shelf) name() string {
+func (s prefixSet) name() string {
 	if s.own {
 		return fmt.Sprintf("own_ip%d_%d", s.family, s.bits)
 	}
 	return fmt.Sprintf("pods_ip%d_%d", s.family, s.bits)
 }
 
-func parseShelf(name string) (s shelf, ok bool) {
+func parseSetName(name string) (s prefixSet, ok bool) {
 	if _, err := fmt.Sscanf(name, "pods_ip%d_%d", &s.family, &s.bits); err != nil {
 		_, err = fmt.Sscanf(name, "own_ip%d_%d", &s.family, &s.bits)
 		s.own = err == nil
@@ -49,44 +49,30 @@ func parseShelf(name string) (s shelf, ok bool) {
 
 // guard is the store of the nftables table. The sets determine its rules, so the elements are its only keys.
 type guard struct {
-	k *kernel
+	k     *kernel
+	table *nft.Keeper
 
-	mu      sync.Mutex
-	table   *nft.Conn        // nil: not open
-	shelves map[shelf]bool   // that the table has
-	present map[guarded]bool // likewise
-	sound   bool             // the table has the chain for its shelves, and nothing else
+	// Only functions that open calls use these.
+	prefixSets map[prefixSet]bool // that the table has
+	present    map[guarded]bool   // likewise
+	intact     bool               // the table has the chain for its sets, and nothing else
 }
 
-// open calls do with the table, locked.
+// open calls do with the table, one call at a time, in the namespace of the backend's connection.
 func (g *guard) open(do func(*nft.Conn) error) error {
-	g.mu.Lock()
-	defer g.mu.Unlock()
 	c, err := g.k.connect()
-	if err == nil && g.table == nil {
-		g.table, err = nft.Open(c.NS(), unix.NFPROTO_INET, g.k.config.table())
-	}
 	if err != nil {
 		return err
 	}
-	return do(g.table)
-}
-
-func (g *guard) close() {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.table != nil {
-		g.table.Close()
-		g.table = nil
-	}
+	return c.NS().Call(func() error { return g.table.Do(do) })
 }
 
 // layout returns the table without elements. The hook follows all routing and DNAT, and precedes masquerading.
-func (g *guard) layout(shelves map[shelf]bool) nft.Table {
+func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 	sets := map[string]nft.Set{}
 	rules := []nft.Rule{nft.NewRule("encrypted", nft.Is(nft.OutLink, nft.LinkName(g.k.config.Device)...), nft.Accept())}
-	byName := func(a, b shelf) int { return cmp.Compare(a.name(), b.name()) } // "own" comes first
-	for _, s := range slices.SortedFunc(maps.Keys(shelves), byName) {
+	byName := func(a, b prefixSet) int { return cmp.Compare(a.name(), b.name()) } // "own" comes first
+	for _, s := range slices.SortedFunc(maps.Keys(prefixSets), byName) {
 		family, field := byte(unix.NFPROTO_IPV4), nft.Dest4
 		if s.family == 6 {
 			family, field = unix.NFPROTO_IPV6, nft.Dest6
@@ -110,14 +96,15 @@ func (g *guard) observe() (seen map[guarded]struct{}, err error) {
 		if err != nil {
 			return err
 		}
-		g.shelves, g.present = map[shelf]bool{}, map[guarded]bool{}
+		g.prefixSets, g.present = map[prefixSet]bool{}, map[guarded]bool{}
 		for name, set := range has.Sets {
-			if s, ok := parseShelf(name); ok {
+			if s, ok := parseSetName(name); ok {
 				g.note(s, set.Keys)
 			}
 			has.Sets[name] = nft.Set{Type: set.Type}
 		}
-		if g.sound = has.Equal(g.layout(g.shelves)); !g.sound && !g.k.config.ReceiveOnly {
+		g.intact = has.Equal(g.layout(g.prefixSets))
+		if !g.intact && !g.k.config.ReceiveOnly {
 			return nil
 		}
 		seen = make(map[guarded]struct{}, len(g.present))
@@ -130,11 +117,12 @@ func (g *guard) observe() (seen map[guarded]struct{}, err error) {
 }
 
 // note records a set. It skips keys that no packet can match.
-func (g *guard) note(s shelf, keys []nft.Key) {
-	g.shelves[s] = true
+func (g *guard) note(s prefixSet, keys []nft.Key) {
+	g.prefixSets[s] = true
 	for _, key := range keys {
 		addr, _ := netip.AddrFromSlice([]byte(key.Bytes))
-		if element := (guarded{netip.PrefixFrom(addr, s.bits), s.own}); network(element.Prefix) && shelfOf(element) == s {
+		element := guarded{netip.PrefixFrom(addr, s.bits), s.own}
+		if network(element.Prefix) && setOf(element) == s {
 			g.present[element] = true
 		}
 	}
@@ -163,18 +151,18 @@ func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struc
 }
 
 func (g *guard) add(b *nft.Batch, elements []guarded) error {
-	shelves := map[shelf]bool{}
-	maps.Copy(shelves, g.shelves)
+	prefixSets := map[prefixSet]bool{}
+	maps.Copy(prefixSets, g.prefixSets)
 	for _, e := range elements {
-		shelves[shelfOf(e)] = true
+		prefixSets[setOf(e)] = true
 	}
-	if !g.sound { // the remaining elements may still be in force, and must not wait for their batch
+	if !g.intact { // the remaining elements may still be in force, and must not wait for their batch
 		b.Declare(nft.Table{}) // so that the table exists for the deletion
 		b.DeleteTable()
 		elements = slices.AppendSeq(elements, maps.Keys(g.present))
 	}
-	if !g.sound || len(shelves) > len(g.shelves) {
-		b.Declare(g.layout(shelves))
+	if !g.intact || len(prefixSets) > len(g.prefixSets) {
+		b.Declare(g.layout(prefixSets))
 	}
 	for set, list := range bySet(elements) {
 		b.AddElements(set, list...)
@@ -182,7 +170,7 @@ func (g *guard) add(b *nft.Batch, elements []guarded) error {
 	if err := b.Commit(); err != nil {
 		return err
 	}
-	g.shelves, g.sound = shelves, true
+	g.prefixSets, g.intact = prefixSets, true
 	for _, e := range elements {
 		g.present[e] = true
 	}
@@ -206,7 +194,7 @@ func (g *guard) delete(b *nft.Batch, elements []guarded) error {
 func bySet(elements []guarded) map[string][]nft.Element {
 	sets := map[string][]nft.Element{}
 	for _, e := range elements {
-		name := shelfOf(e).name()
+		name := setOf(e).name()
 		sets[name] = append(sets[name], nft.Element{Key: e.Prefix.Addr().AsSlice()})
 	}
 	return sets
@@ -232,17 +220,7 @@ func (g *guard) remove() error {
 	return g.open((*nft.Conn).Remove)
 }
 
-// watcher returns a watcher that ignores the guard's own writes.
-func (g *guard) watcher() (w *nft.Watcher, err error) {
-	c, err := g.k.connect()
-	if err != nil {
-		return nil, err
-	}
-	err = g.open(func(table *nft.Conn) error {
-		return c.NS().Call(func() (err error) {
-			w, err = table.Watcher()
-			return err
-		})
-	})
-	return w, err
+// watch calls changed after another program may have changed the table, until ctx ends.
+func (g *guard) watch(ctx context.Context, c *hostnet.Conn, changed func()) error {
+	return c.NS().Call(func() error { return g.table.Watch(ctx, changed) })
 }

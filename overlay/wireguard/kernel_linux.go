@@ -5,73 +5,75 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
 
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/wgctrl"
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
-	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // kernel is the shared part of the stores.
 type kernel struct {
-	config    Config
-	wanted    *wanted
-	guard     *guard
-	endpoints endpoints
-	greeter   greeter
+	config     Config
+	wanted     *wanted
+	guard      *guard
+	endpoints  endpoints
+	handshaker handshaker
 
 	// These are from the last observation or write.
 	index, parent atomic.Int64           // of the device, and of the link with the node's address; 0: absent
 	public        atomic.Pointer[string] // the key of the device
-	rival         atomic.Pointer[string] // the warning about foreign routes
+	conflicts     hostnet.Conflicts
 
 	// keyWritten tells Watch that its last look at the key files is out of date. It would miss a change that undoes the
 	// write, such as the removal of a new file.
 	keyWritten atomic.Bool
 
 	mu     sync.Mutex
-	conn   *conn
+	conn   *hostnet.Conn
 	closed bool
 
 	controlling sync.Mutex
 	control     *wgctrl.Client // nil: not open
 }
 
-// conn is the connection to a network namespace.
-type conn struct {
-	*nl.Conn
-	*nl.Bulk
-}
-
 func newKernel(c Config, w *wanted) *kernel {
 	k := &kernel{config: c, wanted: w}
-	k.guard, k.greeter.woken = &guard{k: k}, make(chan struct{}, 1)
+	k.guard = &guard{k: k, table: nft.NewKeeper("", unix.NFPROTO_INET, c.table())}
+	k.handshaker.woken = make(chan struct{}, 1)
 	return k
 }
 
 func (k *kernel) stores() stores {
 	return stores{
-		devices:    store[string, device]{k.observeDevices, each(k, k.writeDevice)},
-		keys:       store[string, identity]{k.observeKey, each(k, k.writeKey)},
-		sysctls:    store[string, string]{k.observeSysctls, each(k, k.writeSysctl)},
-		addresses:  store[netip.Prefix, address]{k.observeAddresses, each(k, k.writeAddress)},
-		peers:      store[wgtypes.Key, peer]{k.observePeers, k.writePeers},
-		routes:     store[netip.Prefix, route]{k.observeRoutes, k.writeRoutes},
-		blackholes: store[netip.Prefix, blackhole]{k.observeBlackholes, k.writeBlackholes},
-		guard:      store[guarded, struct{}]{k.guard.observe, k.guard.write},
+		devices:    newStore(k.observeDevices, each(k, k.writeDevice)),
+		keys:       newStore(k.observeKey, each(k, k.writeKey)),
+		addresses:  newStore(k.observeAddresses, each(k, k.writeAddress)),
+		peers:      newStore(k.observePeers, k.writePeers),
+		routes:     newStore(k.observeRoutes, k.writeRoutes),
+		blackholes: newStore(k.observeBlackholes, k.writeBlackholes),
+		guard:      newStore(k.guard.observe, k.guard.write),
 	}
+}
+
+func newStore[K comparable, V any](observe func() (map[K]V, error),
+	write func(context.Context, []reconcile.Write[K, V]) error,
+) batch.Store[K, V] {
+	return batch.Store[K, V]{Read: func(context.Context) (map[K]V, error) { return observe() }, Write: write}
 }
 
 // each returns a function that writes a batch key by key.
 func each[K comparable, V any](k *kernel,
-	write func(context.Context, *conn, reconcile.Write[K, V]) error,
+	write func(context.Context, *hostnet.Conn, reconcile.Write[K, V]) error,
 ) func(context.Context, []reconcile.Write[K, V]) error {
 	return func(ctx context.Context, writes []reconcile.Write[K, V]) error {
 		c, err := k.connect()
@@ -83,7 +85,7 @@ func each[K comparable, V any](k *kernel,
 }
 
 // connect returns the connection, opened when it is first needed.
-func (k *kernel) connect() (*conn, error) {
+func (k *kernel) connect() (*hostnet.Conn, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.closed {
@@ -92,33 +94,18 @@ func (k *kernel) connect() (*conn, error) {
 	if k.conn != nil {
 		return k.conn, nil
 	}
-	open := netns.Current
-	if k.config.NetNS != "" {
-		open = func() (*netns.NS, error) { return netns.Open(k.config.NetNS) }
-	}
-	ns, err := open()
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = ns.Close() }()
-	var c conn
-	if c.Conn, err = nl.OpenIn(ns); err != nil {
-		return nil, err
-	}
-	if c.Bulk, err = nl.OpenBulk(ns); err != nil {
-		c.Conn.Close()
-		return nil, err
-	}
-	k.conn = &c
-	return k.conn, nil
+	var err error
+	k.conn, err = hostnet.Dial(k.config.NetNS)
+	return k.conn, err
 }
+
+func (k *kernel) sysctlConn() (hostnet.SysctlConn, error) { return k.connect() }
 
 func (k *kernel) close() {
 	k.mu.Lock()
 	c := k.conn
 	k.conn, k.closed = nil, true
 	k.mu.Unlock()
-	k.guard.close()
 	k.controlling.Lock()
 	defer k.controlling.Unlock()
 	if k.control != nil {
@@ -126,8 +113,7 @@ func (k *kernel) close() {
 		k.control = nil
 	}
 	if c != nil {
-		c.Conn.Close()
-		c.Bulk.Close()
+		c.Close()
 	}
 }
 
@@ -169,7 +155,8 @@ func (k *kernel) read() (s settings, _ error) {
 		if err != nil {
 			return err
 		}
-		if s = (settings{port: d.ListenPort, mark: d.FirewallMark, peers: d.Peers}); d.PrivateKey != (wgtypes.Key{}) {
+		s = settings{port: d.ListenPort, mark: d.FirewallMark, peers: d.Peers}
+		if d.PrivateKey != (wgtypes.Key{}) {
 			s.secret.key = &d.PrivateKey
 		}
 		return nil
@@ -190,7 +177,7 @@ func (k *kernel) settings() (settings, error) {
 }
 
 // device returns the connection, and the backend's device or nil.
-func (k *kernel) device() (*conn, netlink.Link, error) {
+func (k *kernel) device() (*hostnet.Conn, netlink.Link, error) {
 	c, err := k.connect()
 	if err != nil {
 		return nil, nil, err
@@ -206,7 +193,7 @@ func (k *kernel) device() (*conn, netlink.Link, error) {
 }
 
 // present is like device, but a missing device is an error that matches [nl.ErrNotFound].
-func (k *kernel) present() (*conn, netlink.Link, error) {
+func (k *kernel) present() (*hostnet.Conn, netlink.Link, error) {
 	c, link, err := k.device()
 	if err == nil && link == nil {
 		err = &nl.Error{Op: "find device", Object: k.config.Device, Err: nl.ErrNotFound}
@@ -215,14 +202,6 @@ func (k *kernel) present() (*conn, netlink.Link, error) {
 }
 
 func (k *kernel) marked(l netlink.Link) bool { return l.Attrs().Alias == k.config.mark() }
-
-// partial marks the error of an interrupted dump for the engine.
-func partial(err error) error {
-	if errors.Is(err, nl.ErrPartial) {
-		return fmt.Errorf("%w: %w", reconcile.ErrPartial, err)
-	}
-	return err
-}
 
 // Present reports whether the kernel has a device, a route or the table of the backend, also of an earlier process.
 // Like [Backend.Cleanup] it needs neither a topology nor a kernel with WireGuard.
@@ -234,7 +213,9 @@ func (b *Backend) Present(context.Context) (present bool, _ error) {
 	}
 	links, unlisted := c.Links()
 	table, unread := k.guard.exists()
-	err = eachRoute(c, func(r *nl.Route) { present = present || k.owns(r, routeMetric) || k.owns(r, blackholeMetric) })
+	err = hostnet.EachMainRoute(c, func(r *nl.Route) {
+		present = present || k.owns(r, routeMetric) || k.owns(r, blackholeMetric)
+	})
 	if present || table || slices.ContainsFunc(links, k.ours) {
 		return true, nil
 	}
@@ -251,8 +232,8 @@ func (b *Backend) Cleanup(ctx context.Context) error {
 	s := b.kernel.stores()
 	for _, step := range []func() error{
 		b.kernel.removeDevices,
-		func() error { return s.routes.clear(ctx) },
-		func() error { return s.blackholes.clear(ctx) },
+		func() error { return s.routes.Clear(ctx) },
+		func() error { return s.blackholes.Clear(ctx) },
 		b.kernel.guard.remove,
 		func() error { return removeSecrets(b.config.KeyFile) },
 	} {

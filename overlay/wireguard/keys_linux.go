@@ -7,16 +7,17 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"time"
 
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
 	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // headStart is the time by which a node changes its key after its peers. They get the key at the same time, and two
-// handshakes that cross each other both fail, see [greeter].
+// handshakes that cross each other both fail, see [handshaker].
 const headStart = 2 * stagger
 
 func (k *kernel) observeKey() (map[string]identity, error) {
@@ -54,7 +55,7 @@ func readNext(keyFile string) (secret, error) {
 }
 
 // writeKey changes the file before the device, so that a restart never returns to an earlier key.
-func (k *kernel) writeKey(ctx context.Context, _ *conn, w reconcile.Write[string, identity]) error {
+func (k *kernel) writeKey(ctx context.Context, _ *hostnet.Conn, w reconcile.Write[string, identity]) error {
 	has, err := k.settings()
 	if err != nil {
 		return err
@@ -86,7 +87,7 @@ func (k *kernel) writeKey(ctx context.Context, _ *conn, w reconcile.Write[string
 		return err
 	}
 	k.public.Store(&public)
-	k.greeter.invite(keysOf(has.peers)...)
+	k.handshaker.request(keysOf(has.peers)...)
 	return nil
 }
 
@@ -104,23 +105,13 @@ func promote(ctx context.Context, keyFile, published string) error {
 	if err != nil || next.key == nil || next.public() != published {
 		return err
 	}
-	if !sleep(ctx, headStart) {
+	if !wait.Sleep(ctx, headStart) {
 		return ctx.Err()
 	}
 	if err := os.Rename(nextOf(keyFile), keyFile); err != nil {
 		return fmt.Errorf("rotate key: %w", err)
 	}
 	return disk.SyncDir(filepath.Dir(keyFile))
-}
-
-// sleep reports false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
 }
 
 // ownKey returns the public key of the device, or "".

@@ -14,6 +14,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 )
 
@@ -27,11 +28,13 @@ type router struct {
 }
 
 func (c *cluster) router(public string) *router {
-	s, r := newSpace(c.t), &router{cluster: c, public: public, inside: newUnderlay(c.t), hosts: 1}
-	require.NoError(c.t, c.underlay.Join(c.t.Context(), s.ns, "wan", netip.MustParsePrefix(public+"/24")))
-	require.NoError(c.t, r.inside.Join(c.t.Context(), s.ns, "lan", netip.MustParsePrefix("192.168.0.1/24")))
+	s, r := rig.NewHost(c.t), &router{cluster: c, public: public, hosts: 1}
+	r.inside, _ = rig.NewUnderlay(c.t, 1500)
+	s.Sysctl("net/ipv4/ip_forward", "1")
+	require.NoError(c.t, c.underlay.Join(c.t.Context(), s.Namespace, "wan", netip.MustParsePrefix(public+"/24")))
+	require.NoError(c.t, r.inside.Join(c.t.Context(), s.Namespace, "lan", netip.MustParsePrefix("192.168.0.1/24")))
 	var err error
-	r.table, err = nft.Open(s.conn.NS(), unix.NFPROTO_IPV4, "router")
+	r.table, err = nft.Open(s.Conn.NS(), unix.NFPROTO_IPV4, "router")
 	require.NoError(c.t, err)
 	c.t.Cleanup(r.table.Close)
 	chain := func(hook nft.Hook, rule ...nft.Expr) nft.Chain {
@@ -54,7 +57,7 @@ func (c *cluster) router(public string) *router {
 func (r *router) add() *node {
 	r.hosts++
 	n := r.addAt(r.inside, fmt.Sprintf("192.168.0.%d/24", r.hosts))
-	n.gateways("192.168.0.1")
+	n.Gateways("192.168.0.1")
 	n.record.Addresses, n.record.Private = []string{r.public}, n.record.Addresses
 	return n
 }
@@ -69,7 +72,7 @@ func (r *router) forward(n *node, port int) {
 // endpoints returns the endpoints in use, by node.
 func (n *node) endpoints() map[string]string {
 	status, err := n.backend.Status()
-	require.NoError(n.t, err)
+	require.NoError(n.T, err)
 	found := map[string]string{}
 	for _, p := range status.Peers {
 		found[p.Node] = p.Endpoint.String()

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -21,9 +22,9 @@ func TestTheFirstTopologyDoesNotJoinARunningRound(t *testing.T) {
 	self := overlay.Peer{
 		Name: "a", Underlay: netip.MustParseAddr("192.0.2.1"), PodCIDRs: []netip.Prefix{netip.MustParsePrefix("10.1.1.0/24")},
 	}
-	midway := store[string, string]{observe: func() (map[string]string, error) {
+	midway := batch.Store[string, string]{Read: func(context.Context) (map[string]string, error) {
 		return nil, b.SetTopology(overlay.Topology{Self: &self})
-	}}.table("midway", reconcile.TableOptions[string, string]{Phase: 2})
+	}}.Table("midway", reconcile.TableOptions[string, string]{Phase: 2})
 	midway.Replace(nil)
 
 	ctx, stop := context.WithCancel(t.Context())

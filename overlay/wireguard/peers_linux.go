@@ -12,6 +12,8 @@ import (
 
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
+	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -43,7 +45,7 @@ func (k *kernel) observePeers() (map[wgtypes.Key]peer, error) {
 func (k *kernel) observed(p wgtypes.Peer) peer {
 	have := peerOf(p)
 	if want, ok := k.wanted.peer(p.PublicKey); ok && want.Endpoint.IsValid() {
-		have.Endpoint = k.endpoints.judge(p, want.Endpoint)
+		have.Endpoint = k.endpoints.effective(p, want.Endpoint)
 	}
 	return have
 }
@@ -77,7 +79,7 @@ func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtype
 			default:
 				k.endpoints.wrote(w.Key, w.Desired.Endpoint, w.Observed)
 				if w.Observed == nil || w.Observed.Flaws != "" {
-					k.greeter.invite(w.Key)
+					k.handshaker.request(w.Key)
 				}
 			}
 		}
@@ -106,15 +108,11 @@ func changeOf(w reconcile.Write[wgtypes.Key, peer]) wgtypes.PeerConfig {
 		change.PresharedKey = &wgtypes.Key{}
 	}
 	for _, p := range want.Allowed {
-		change.AllowedIPs = append(change.AllowedIPs, *ipNet(p))
+		change.AllowedIPs = append(change.AllowedIPs, *inet.IPNet(p))
 	}
 	change.ReplaceAllowedIPs = w.Observed == nil ||
 		slices.ContainsFunc(have.Allowed, func(p netip.Prefix) bool { return !slices.Contains(want.Allowed, p) })
 	return change
-}
-
-func ipNet(p netip.Prefix) *net.IPNet {
-	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
 }
 
 // endpoints tells drift from roaming. The device sends to the source of a peer's last packet, which differs from the
@@ -134,9 +132,9 @@ type endpoint struct {
 // silence is the time after which a peer behind NAT would have sent a keepalive.
 const silence = natKeepalive + 10*time.Second
 
-// judge returns the endpoint that the engine compares. During a session it believes another port as long as packets
+// effective returns the endpoint that the engine compares. During a session it believes another port as long as packets
 // arrive, and another address if that has returned after a repair.
-func (e *endpoints) judge(p wgtypes.Peer, want netip.AddrPort) netip.AddrPort {
+func (e *endpoints) effective(p wgtypes.Peer, want netip.AddrPort) netip.AddrPort {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	known, actual := e.peers[p.PublicKey], endpointOf(p.Endpoint)
@@ -148,7 +146,8 @@ func (e *endpoints) judge(p wgtypes.Peer, want netip.AddrPort) netip.AddrPort {
 	if actual == want || !known.configured.IsValid() { // the latter after a restart
 		known.configured = want
 	}
-	if e.set(p.PublicKey, known); roamed {
+	e.set(p.PublicKey, known)
+	if roamed {
 		return known.configured // not the desired one, which may not be written yet
 	}
 	return actual
@@ -188,69 +187,66 @@ func (e *endpoints) keep(present map[wgtypes.Key]peer) {
 	})
 }
 
-// stagger exceeds the time of a handshake in a data centre or a region.
+// stagger exceeds the time of a handshake in a data center or a region.
 const stagger = 50 * time.Millisecond
 
-// A greeter starts handshakes with peers that are new, or have lost their session. WireGuard would wait for a packet,
-// repeat a handshake that the other side was not ready for after 5 s, and notice a lost session after 15 s.
+// A handshaker starts handshakes with peers that are new, or have lost their session. WireGuard would wait for a
+// packet, repeat a handshake that the other side was not ready for after 5 s, and notice a lost session after 15 s.
 //
 // Two handshakes that cross each other both fail, so of two nodes the one with the greater key waits.
-type greeter struct {
+type handshaker struct {
 	woken chan struct{} // of capacity 1
 
 	mu      sync.Mutex
 	pending map[wgtypes.Key]struct{}
 }
 
-func (g *greeter) invite(keys ...wgtypes.Key) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.pending == nil {
-		g.pending = map[wgtypes.Key]struct{}{}
+func (h *handshaker) request(keys ...wgtypes.Key) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.pending == nil {
+		h.pending = map[wgtypes.Key]struct{}{}
 	}
 	for _, key := range keys {
-		g.pending[key] = struct{}{}
+		h.pending[key] = struct{}{}
 	}
-	select {
-	case g.woken <- struct{}{}:
-	default:
-	}
+	wait.Notify(h.woken)
 }
 
-// take returns the invited peers with a greater and with a lesser key.
-func (g *greeter) take(own string) (greater, lesser []wgtypes.Key) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	for key := range g.pending {
+// take returns the pending peers with a greater and with a lesser key.
+func (h *handshaker) take(own string) (greater, lesser []wgtypes.Key) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for key := range h.pending {
 		if key.String() > own {
 			greater = append(greater, key)
 		} else {
 			lesser = append(lesser, key)
 		}
 	}
-	g.pending = nil
+	h.pending = nil
 	return greater, lesser
 }
 
-// greetPeers works until ctx ends.
-func (k *kernel) greetPeers(ctx context.Context) {
+// runHandshakes works until ctx ends.
+func (k *kernel) runHandshakes(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-k.greeter.woken:
+		case <-k.handshaker.woken:
 		}
-		first, second := k.greeter.take(k.ownKey())
-		k.greet(ctx, first)
-		if len(second) > 0 && sleep(ctx, stagger) {
-			k.greet(ctx, second)
+		first, second := k.handshaker.take(k.ownKey())
+		k.handshake(ctx, first)
+		if len(second) > 0 && wait.Sleep(ctx, stagger) {
+			k.handshake(ctx, second)
 		}
 	}
 }
 
-// greet switches the keepalive of peers on, which sends a packet, and back, in one request. It ignores errors: without
-// a greeting the handshake only comes later.
-func (k *kernel) greet(ctx context.Context, keys []wgtypes.Key) {
+// handshake switches the keepalive of peers on, which sends a packet, and back, in one request. It ignores errors:
+// without it the handshake only comes later.
+func (k *kernel) handshake(ctx context.Context, keys []wgtypes.Key) {
 	for chunk := range slices.Chunk(keys, perRequest/2) {
 		var changes []wgtypes.PeerConfig
 		for _, key := range chunk {

@@ -3,27 +3,21 @@ package wireguard
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net/netip"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Both metrics are lower than overlay/vxlan's metrics, so that its left-overs do not carry packets in clear. Routes
-// without a gateway share their next hop, so a common metric does not slow the kernel down.
+// Both metrics are lower than overlay/vxlan's metrics, so that its left-overs do not carry unencrypted packets.
+// Routes without a gateway share their next hop, so a common metric does not slow the kernel down.
 const (
 	routeMetric     = 500
 	blackholeMetric = routeMetric + 1
 )
-
-// eachRoute passes the routes of the main table to take.
-func eachRoute(c *conn, take func(*nl.Route)) error {
-	return partial(errors.Join(
-		c.EachRoute(unix.AF_INET, unix.RT_TABLE_MAIN, take), c.EachRoute(unix.AF_INET6, unix.RT_TABLE_MAIN, take)))
-}
 
 func (k *kernel) owns(r *nl.Route, metric int) bool {
 	return r.Protocol == k.config.RouteProtocol && r.Metric == metric && r.TOS == 0
@@ -39,8 +33,10 @@ func (k *kernel) observeRoutes() (map[netip.Prefix]route, error) {
 	if link != nil {
 		index, mtu = link.Attrs().Index, link.Attrs().MTU
 	}
-	seen, rivals, warning := map[netip.Prefix]route{}, 0, ""
-	err = eachRoute(c, func(r *nl.Route) {
+	seen, pods, underlay := map[netip.Prefix]route{}, k.wanted.podIndex(), int(k.parent.Load())
+	var conflicting []nl.Route
+	foreign := func(r *nl.Route, _ netip.Prefix) bool { return r.Link != index && !k.owns(r, blackholeMetric) }
+	err = hostnet.EachMainRoute(c, func(r *nl.Route) {
 		if k.owns(r, routeMetric) {
 			have := route{Src: r.Src, MTU: r.MTU, DeviceMTU: mtu}
 			have.Flaws.add(r.Link != index || r.Type != unix.RTN_UNICAST, "not to the device")
@@ -48,21 +44,14 @@ func (k *kernel) observeRoutes() (map[netip.Prefix]route, error) {
 			seen[r.Dst] = have
 			return
 		}
-		cidr, node := k.wanted.owner(r.Dst)
-		if node == "" || r.Link == index || r.Dst == cidr && r.Metric > routeMetric || k.config.ReceiveOnly {
-			return
-		}
-		if rivals++; rivals == 1 {
-			warning = fmt.Sprintf("route %v: not of this network, but preferred to %v, the pods of node %q, "+
-				"so its packets are dropped; delete it if it is a left-over, or assign the node another Pod CIDR",
-				r.Dst, cidr, node)
+		if foreign(r, r.Dst) && (pods.TakesRemote(r, routeMetric) || pods.TakesLocal(r, underlay)) {
+			conflicting = append(conflicting, *r)
 		}
 	})
-	if rivals > 1 {
-		warning += fmt.Sprintf(" (and %d more routes like it)", rivals-1)
+	if !k.config.ReceiveOnly { // otherwise the routes of another backend are in use
+		k.conflicts.Update(c, pods, conflicting, foreign)
 	}
-	k.rival.Store(&warning)
-	return seen, err
+	return seen, hostnet.Partial(err)
 }
 
 func (k *kernel) writeRoutes(_ context.Context, writes []reconcile.Write[netip.Prefix, route]) error {
@@ -78,7 +67,7 @@ func (k *kernel) writeRoutes(_ context.Context, writes []reconcile.Write[netip.P
 	})
 	for _, w := range writes {
 		if w.Desired.Src.Is4() && errors.Is(w.Err, unix.EINVAL) {
-			return errors.Join(err, endBroadcast(c, w.Desired.Src)) // for the next attempt
+			return errors.Join(err, c.EndBroadcast(w.Desired.Src)) // for the next attempt
 		}
 	}
 	return err
@@ -90,13 +79,14 @@ func (k *kernel) observeBlackholes() (map[netip.Prefix]blackhole, error) {
 		return nil, err
 	}
 	seen := map[netip.Prefix]blackhole{}
-	return seen, eachRoute(c, func(r *nl.Route) {
+	err = hostnet.EachMainRoute(c, func(r *nl.Route) {
 		if k.owns(r, blackholeMetric) {
 			var have blackhole
 			have.Flaws.add(r.Type != unix.RTN_BLACKHOLE, "of another type")
 			seen[r.Dst] = have
 		}
 	})
+	return seen, hostnet.Partial(err)
 }
 
 // writeBlackholes uses a type without ICMP errors, which would end connections that only need to wait.

@@ -14,6 +14,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -84,19 +85,10 @@ func endpointOf(a *net.UDPAddr) netip.AddrPort {
 	return netip.AddrPortFrom(a.AddrPort().Addr().Unmap(), uint16(a.Port))
 }
 
-func prefixOf(n net.IPNet) netip.Prefix {
-	addr, _ := netip.AddrFromSlice(n.IP)
-	bits, size := n.Mask.Size()
-	if size == 32 {
-		addr = addr.Unmap()
-	}
-	return netip.PrefixFrom(addr, bits)
-}
-
 // Contradicted implements [overlay.ComparingBackend]. A node is contradicted if the device has another key for one of
 // its Pod CIDRs, or other addresses or another endpoint for its key.
-func (b *Backend) Contradicted(_ context.Context, t overlay.Topology) (names []string, _ error) {
-	addresses, err := b.kernel.stores().addresses.observe()
+func (b *Backend) Contradicted(ctx context.Context, t overlay.Topology) (names []string, _ error) {
+	addresses, err := b.kernel.stores().addresses.Observe(ctx)
 	has, unread := b.kernel.settings()
 	if err := cmp.Or(err, unread); err != nil {
 		return nil, fmt.Errorf("compare wireguard: %w", err)
@@ -109,7 +101,7 @@ func (b *Backend) Contradicted(_ context.Context, t overlay.Topology) (names []s
 			return []string{t.Self.Name}, nil
 		}
 	}
-	stored := newRoster(b.config, *t.Self)
+	stored := newPeerIndex(b.config, *t.Self)
 	_, _ = stored.change(overlay.Change{Added: t.Peers}) // SetTopology reports invalid peers
 	found := map[string]bool{}
 	for _, p := range has.peers {
@@ -120,7 +112,7 @@ func (b *Backend) Contradicted(_ context.Context, t overlay.Topology) (names []s
 			found[want.Node] = true
 		}
 		for _, cidr := range have.Allowed {
-			if _, node := stored.around(cidr); node != "" && node != want.Node {
+			if node := stored.pods.Owner(stored.pods.Remote(cidr)); node != "" && node != want.Node {
 				found[node] = true
 			}
 		}
@@ -132,7 +124,7 @@ func (b *Backend) Contradicted(_ context.Context, t overlay.Topology) (names []s
 func peerOf(p wgtypes.Peer) peer {
 	have := peer{Endpoint: endpointOf(p.Endpoint), Keepalive: p.PersistentKeepaliveInterval}
 	for _, n := range p.AllowedIPs {
-		have.Allowed = append(have.Allowed, prefixOf(n))
+		have.Allowed = append(have.Allowed, inet.Prefix(&n))
 	}
 	slices.SortFunc(have.Allowed, comparePrefix)
 	have.Flaws.add(p.PresharedKey != wgtypes.Key{}, "with a preshared key")

@@ -84,7 +84,8 @@ type route struct {
 
 // on returns the route as the kernel has it. Its MTU must not exceed the MTU of the device, which it would override.
 func (r route) on(deviceMTU int) route {
-	if r.DeviceMTU = deviceMTU; deviceMTU != 0 && r.MTU >= deviceMTU {
+	r.DeviceMTU = deviceMTU
+	if deviceMTU != 0 && r.MTU >= deviceMTU {
 		r.MTU = 0
 	}
 	return r

@@ -1,14 +1,15 @@
 package wireguard
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -20,8 +21,8 @@ const (
 	pollPerPeer = 2 * time.Millisecond
 )
 
-// Watch implements [overlay.Backend]. It follows the kernel's events for links, addresses and routes. WireGuard and
-// nftables are polled: a changed key file is found within a second, and a changed key, port or peer of the device
+// Watch implements [overlay.Backend]. It follows the kernel's events for links, addresses, routes and rules. WireGuard
+// and nftables are polled: a changed key file is found within a second, and a changed key, port or peer of the device
 // within 2 s plus 2 ms for each peer. Watch also starts the handshakes with new peers.
 func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	if err := b.watch(ctx, trigger); err != nil && ctx.Err() == nil {
@@ -36,30 +37,21 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	if err != nil {
 		return err
 	}
-	events, err := c.Subscribe(c.NS(), nl.LinkEvent, nl.AddrEvent, nl.RouteEvent, nl.NetconfEvent)
+	events, err := c.Events(ctx, nl.LinkEvent, nl.AddrEvent, nl.RouteEvent, nl.RuleEvent, nl.NetconfEvent)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = events.Close() }()
-	table, err := k.guard.watcher()
-	if err != nil && !errors.Is(err, errors.ErrUnsupported) { // which the engine reports
-		return err
-	}
 	var helpers sync.WaitGroup
 	defer helpers.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	if err == nil {
-		helpers.Go(func() {
-			defer table.Close()
-			table.Run(ctx, func() { trigger(b.guard) })
-		})
-	}
-	helpers.Go(func() { k.greetPeers(ctx) })
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	helpers.Go(func() { cancel(k.guard.watch(ctx, c, func() { trigger(b.guard) })) })
+	helpers.Go(func() { k.runHandshakes(ctx) })
 	helpers.Go(func() { b.pollDevice(ctx, trigger) })
 	files := k.keyFiles()
 	helpers.Go(func() {
-		for sleep(ctx, pollFiles) {
+		for wait.Tick(ctx, pollFiles) {
 			if written, now := k.keyWritten.Swap(false), k.keyFiles(); written || now != files {
 				files = now
 				trigger(b.keys)
@@ -70,7 +62,7 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	for {
 		batch, err := events.Receive(ctx)
 		if err != nil {
-			return err
+			return cmp.Or(context.Cause(ctx), err)
 		}
 		var targets []reconcile.Target
 		for _, e := range batch {
@@ -90,6 +82,7 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 // routes. While the device or its underlay is missing, any link may become it.
 func (b *Backend) concernedBy(e nl.Event) []reconcile.Target {
 	index, parent := int(b.kernel.index.Load()), int(b.kernel.parent.Load())
+	pods := b.wanted.podIndex()
 	onDevice, onParent := index == 0 || e.Link == index, parent == 0 || e.Link == parent
 	switch {
 	case e.Kind == nl.Overflow, e.Kind == nl.LinkEvent && onDevice:
@@ -97,14 +90,17 @@ func (b *Backend) concernedBy(e nl.Event) []reconcile.Target {
 	case e.Kind == nl.AddrEvent && e.Link == index:
 		return []reconcile.Target{b.addresses, b.routes}
 	case (e.Kind == nl.LinkEvent || e.Kind == nl.AddrEvent) && onParent:
+		if b.kernel.conflicts.Outdated(e, pods, parent) {
+			return []reconcile.Target{b.devices, b.routes}
+		}
 		return []reconcile.Target{b.devices}
 	case e.Kind == nl.NetconfEvent && (e.Link == index || e.Link < 0):
 		return []reconcile.Target{b.sysctls}
-	case e.Kind == nl.RouteEvent && !e.OtherTable:
-		_, node := b.wanted.owner(e.Dst)
-		if node != "" || e.Protocol == b.config.RouteProtocol || slices.Contains(b.config.PodRanges, e.Dst) {
-			return []reconcile.Target{b.routes, b.blackholes}
-		}
+	case e.Kind == nl.RouteEvent && !e.OtherTable &&
+		(pods.Affected(e.Dst) || e.Protocol == b.config.RouteProtocol || slices.Contains(b.config.PodRanges, e.Dst)):
+		return []reconcile.Target{b.routes, b.blackholes}
+	case b.kernel.conflicts.Outdated(e, pods, parent):
+		return []reconcile.Target{b.routes}
 	}
 	return nil
 }
@@ -115,7 +111,7 @@ func (b *Backend) pollDevice(ctx context.Context, trigger func(...reconcile.Targ
 		b.wanted.RLock()
 		pause := pollDevice + pollPerPeer*time.Duration(len(b.wanted.peers))
 		b.wanted.RUnlock()
-		if !sleep(ctx, pause) {
+		if !wait.Sleep(ctx, pause) {
 			return
 		}
 		if targets := b.drifted(); len(targets) > 0 {

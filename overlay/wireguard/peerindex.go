@@ -13,6 +13,7 @@ import (
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // These are the keys of [overlay.Node].Data that the backend advertises and reads. It does not use the port in
@@ -31,34 +32,34 @@ const (
 	NoEndpoint   = "no-endpoint"   // the port is invalid or taken, or neither of two nodes has a public address
 )
 
-// A roster computes the desired state from the nodes. The cost of a change depends only on the changed nodes and on
+// A peerIndex computes the desired state from the nodes. The cost of a change depends only on the changed nodes and on
 // the nodes with the same keys or addresses. It does no I/O.
-type roster struct {
+type peerIndex struct {
 	config Config
 	self   overlay.Peer // zero before the first topology
 
-	nodes    map[string]overlay.Peer    // the other nodes, by name
-	claims   map[wgtypes.Key][]string   // names of the nodes with a key, including the own node
-	sharers  map[netip.Addr][]string    // names of the other nodes at an address; several behind one NAT
-	problems map[string]overlay.Problem // by node
-	mtus     map[int]int                // number of peers that advertise an MTU
-	lengths  map[int]bool               // that Pod CIDRs of other nodes have or had
+	nodes     map[string]overlay.Peer    // the other nodes, by name
+	claims    map[wgtypes.Key][]string   // names of the nodes with a key, including the own node
+	byAddress map[netip.Addr][]string    // names of the other nodes at an address; several behind one NAT
+	problems  map[string]overlay.Problem // by node
+	mtus      map[int]int                // number of peers that advertise an MTU
 
 	peers map[wgtypes.Key]peer
-	pods  map[netip.Prefix]string // the names of the other nodes
+	pods  *hostnet.PodIndex
 }
 
-func newRoster(c Config, self overlay.Peer) *roster {
-	r := &roster{
+func newPeerIndex(c Config, self overlay.Peer) *peerIndex {
+	x := &peerIndex{
 		config: c, self: self,
 		nodes: map[string]overlay.Peer{}, claims: map[wgtypes.Key][]string{}, problems: map[string]overlay.Problem{},
-		sharers: map[netip.Addr][]string{}, mtus: map[int]int{},
-		lengths: map[int]bool{}, peers: map[wgtypes.Key]peer{}, pods: map[netip.Prefix]string{},
+		byAddress: map[netip.Addr][]string{}, mtus: map[int]int{},
+		peers: map[wgtypes.Key]peer{}, pods: &hostnet.PodIndex{},
 	}
+	x.pods.SetSelf(self)
 	if key, ok := keyOf(self); ok {
-		r.claims[key] = []string{self.Name}
+		x.claims[key] = []string{self.Name}
 	}
-	return r
+	return x
 }
 
 func keyOf(p overlay.Peer) (wgtypes.Key, bool) { return parseKey(p.Data[PublicKeyData]) }
@@ -70,7 +71,7 @@ type touched struct {
 }
 
 // change omits invalid peers, and names them in the error. [overlay.Plan] never returns such a peer.
-func (r *roster) change(c overlay.Change) (t touched, _ error) {
+func (x *peerIndex) change(c overlay.Change) (t touched, _ error) {
 	keys, addresses := map[wgtypes.Key]bool{}, map[netip.Addr]bool{}
 	touch := func(p overlay.Peer) {
 		if key, ok := keyOf(p); ok {
@@ -82,30 +83,30 @@ func (r *roster) change(c overlay.Change) (t touched, _ error) {
 		addresses[p.Underlay], t.cidrs = true, append(t.cidrs, p.PodCIDRs...)
 	}
 	for _, p := range c.Removed {
-		r.remove(p.Name)
+		x.remove(p.Name)
 	}
 	var errs []error
 	for _, p := range c.Added {
-		if err := r.check(p); err != nil {
+		if err := x.check(p); err != nil {
 			errs = append(errs, fmt.Errorf("peer %q: %w", p.Name, err))
 			continue
 		}
-		r.add(p)
+		x.add(p)
 	}
 	for a := range addresses {
-		for _, name := range r.sharers[a] {
-			touch(r.nodes[name])
+		for _, name := range x.byAddress[a] {
+			touch(x.nodes[name])
 		}
 	}
 	for key := range keys {
-		r.award(key)
+		x.assignKey(key)
 		t.keys = append(t.keys, key)
 	}
 	return t, errors.Join(errs...)
 }
 
-func (r *roster) check(p overlay.Peer) error {
-	if _, taken := r.nodes[p.Name]; taken || p.Name == r.self.Name {
+func (x *peerIndex) check(p overlay.Peer) error {
+	if _, taken := x.nodes[p.Name]; taken || p.Name == x.self.Name {
 		return errors.New("another node has the name; give each node its own")
 	}
 	if err := checkAddress(p.Underlay); err != nil && p.Underlay.IsValid() { // without one, the node dials out
@@ -115,7 +116,7 @@ func (r *roster) check(p overlay.Peer) error {
 		return err
 	}
 	for _, cidr := range p.PodCIDRs {
-		if _, taken := r.pods[cidr]; taken || slices.Contains(r.self.PodCIDRs, cidr) {
+		if x.pods.Owner(cidr) != "" {
 			return fmt.Errorf("pod CIDR %v: another node has it; give each node its own", cidr)
 		}
 	}
@@ -138,83 +139,82 @@ func checkPods(cidrs []netip.Prefix) error {
 	return nil
 }
 
-func (r *roster) add(p overlay.Peer) {
-	r.nodes[p.Name] = p
-	r.mtus[p.Tunnel.MTU]++
+func (x *peerIndex) add(p overlay.Peer) {
+	x.nodes[p.Name] = p
+	x.mtus[p.Tunnel.MTU]++
 	if p.Underlay.IsValid() {
-		r.sharers[p.Underlay] = append(r.sharers[p.Underlay], p.Name)
+		x.byAddress[p.Underlay] = append(x.byAddress[p.Underlay], p.Name)
 	}
-	for _, cidr := range p.PodCIDRs {
-		r.pods[cidr], r.lengths[cidr.Bits()] = p.Name, true
-	}
+	x.pods.Change(overlay.Change{Added: []overlay.Peer{p}})
 	switch key, ok := keyOf(p); {
 	case ok:
-		r.claims[key] = append(r.claims[key], p.Name)
+		x.claims[key] = append(x.claims[key], p.Name)
 	case p.Data[PublicKeyData] == "":
-		r.note(p, NoKey, PublicKeyData, "", "is missing; start the node's agent with WireGuard, or publish its key")
+		x.note(p, NoKey, PublicKeyData, "", "is missing; start the node's agent with WireGuard, or publish its key")
 	default:
-		r.note(p, BadKey, PublicKeyData, "", "is not a key of 32 bytes in base64; publish the node's public key")
+		x.note(p, BadKey, PublicKeyData, "", "is not a key of 32 bytes in base64; publish the node's public key")
 	}
 }
 
-func (r *roster) remove(name string) {
-	p, known := r.nodes[name]
+func (x *peerIndex) remove(name string) {
+	p, known := x.nodes[name]
 	if !known {
 		return
 	}
-	delete(r.nodes, name)
-	delete(r.problems, name)
-	if r.mtus[p.Tunnel.MTU]--; r.mtus[p.Tunnel.MTU] == 0 {
-		delete(r.mtus, p.Tunnel.MTU)
+	delete(x.nodes, name)
+	delete(x.problems, name)
+	x.mtus[p.Tunnel.MTU]--
+	if x.mtus[p.Tunnel.MTU] == 0 {
+		delete(x.mtus, p.Tunnel.MTU)
 	}
-	for _, cidr := range p.PodCIDRs {
-		delete(r.pods, cidr)
-	}
-	withdraw(r.sharers, p.Underlay, name)
+	x.pods.Change(overlay.Change{Removed: []overlay.Peer{p}})
+	removeName(x.byAddress, p.Underlay, name)
 	if key, ok := keyOf(p); ok {
-		withdraw(r.claims, key, name)
+		removeName(x.claims, key, name)
 	}
 }
 
-func withdraw[K comparable](lists map[K][]string, key K, name string) {
-	if lists[key] = slices.DeleteFunc(lists[key], func(n string) bool { return n == name }); len(lists[key]) == 0 {
+func removeName[K comparable](lists map[K][]string, key K, name string) {
+	lists[key] = slices.DeleteFunc(lists[key], func(n string) bool { return n == name })
+	if len(lists[key]) == 0 {
 		delete(lists, key)
 	}
 }
 
 // note records that a value in the data of a node is the reason why its pods are not reached.
-func (r *roster) note(p overlay.Peer, kind, key, other, reason string) {
+func (x *peerIndex) note(p overlay.Peer, kind, key, other, reason string) {
 	value := p.Data[key]
-	r.problems[p.Name] = overlay.Problem{
+	x.problems[p.Name] = overlay.Problem{
 		Node: p.Name, Kind: kind, Value: value, Other: other,
 		Message: fmt.Sprintf("node %q: %s %.64q: %s", p.Name, key, value, reason),
 	}
 }
 
-func (r *roster) node(name string) overlay.Peer {
-	if name == r.self.Name {
-		return r.self
+func (x *peerIndex) node(name string) overlay.Peer {
+	if name == x.self.Name {
+		return x.self
 	}
-	return r.nodes[name]
+	return x.nodes[name]
 }
 
-// award gives a key to the oldest node that claims it, so that all nodes agree and a new node never takes over.
-func (r *roster) award(key wgtypes.Key) {
-	delete(r.peers, key)
-	claimants := r.claims[key]
+// assignKey gives a key to the oldest node that claims it, so that all nodes agree and a new node never takes over.
+func (x *peerIndex) assignKey(key wgtypes.Key) {
+	delete(x.peers, key)
+	claimants := x.claims[key]
 	if len(claimants) == 0 {
 		return
 	}
-	winner := r.node(slices.MinFunc(claimants, func(a, b string) int { return byAge(r.node(a), r.node(b)) }))
+	winner := x.node(slices.MinFunc(claimants, func(a, b string) int { return byAge(x.node(a), x.node(b)) }))
 	for _, name := range claimants {
-		if delete(r.problems, name); name == winner.Name {
+		delete(x.problems, name)
+		if name == winner.Name {
 			continue
 		}
-		r.note(r.node(name), DuplicateKey, PublicKeyData, winner.Name,
+		x.note(x.node(name), DuplicateKey, PublicKeyData, winner.Name,
 			fmt.Sprintf("the older node %q has the same; rotate the key of %q", winner.Name, name))
 	}
-	if !slices.Contains(claimants, r.self.Name) { // a device cannot be its own peer
-		r.admit(key, winner)
+	if !slices.Contains(claimants, x.self.Name) { // a device cannot be its own peer
+		x.admit(key, winner)
 	}
 }
 
@@ -227,26 +227,26 @@ func byAge(a, b overlay.Peer) int {
 }
 
 // admit makes a node a peer. Without an endpoint it is still a peer, because it may dial this node.
-func (r *roster) admit(key wgtypes.Key, p overlay.Peer) {
-	want := peer{Node: p.Name, Endpoint: r.endpoint(p), Allowed: slices.Clone(p.PodCIDRs), Keepalive: r.keepalive(p)}
+func (x *peerIndex) admit(key wgtypes.Key, p overlay.Peer) {
+	want := peer{Node: p.Name, Endpoint: x.endpoint(p), Allowed: slices.Clone(p.PodCIDRs), Keepalive: x.keepalive(p)}
 	// A socket that is bound to an address of the node reaches pods through the tunnel, too.
-	if len(r.sharers[p.Underlay]) == 1 {
+	if len(x.byAddress[p.Underlay]) == 1 {
 		want.Allowed = append(want.Allowed, hostPrefix(p.Underlay))
 	}
 	if p.Alternate.IsValid() {
 		want.Allowed = append(want.Allowed, hostPrefix(p.Alternate))
 	}
 	slices.SortFunc(want.Allowed, comparePrefix)
-	r.peers[key] = want
+	x.peers[key] = want
 }
 
 // endpoint returns the zero value for a node that this one cannot dial.
-func (r *roster) endpoint(p overlay.Peer) netip.AddrPort {
+func (x *peerIndex) endpoint(p overlay.Peer) netip.AddrPort {
 	port := portOf(p)
 	if !p.Underlay.IsValid() {
-		if r.self.Private && !r.self.Public.IsValid() {
-			r.problems[p.Name] = overlay.Problem{
-				Node: p.Name, Kind: NoEndpoint, Other: r.self.Name,
+		if x.self.Private && !x.self.Public.IsValid() {
+			x.problems[p.Name] = overlay.Problem{
+				Node: p.Name, Kind: NoEndpoint, Other: x.self.Name,
 				Message: fmt.Sprintf("node %q: does not have a public address, and neither does this node; "+
 					"give one of them a public address, or both the same site", p.Name),
 			}
@@ -254,18 +254,18 @@ func (r *roster) endpoint(p overlay.Peer) netip.AddrPort {
 		return netip.AddrPort{}
 	}
 	if port == 0 {
-		r.note(p, NoEndpoint, PortData, "", "is not a UDP port; publish a number from 1 to 65535")
+		x.note(p, NoEndpoint, PortData, "", "is not a UDP port; publish a number from 1 to 65535")
 		return netip.AddrPort{}
 	}
 	oldest := p
-	for _, name := range r.sharers[p.Underlay] {
-		if other := r.nodes[name]; portOf(other) == port && byAge(other, oldest) < 0 {
+	for _, name := range x.byAddress[p.Underlay] {
+		if other := x.nodes[name]; portOf(other) == port && byAge(other, oldest) < 0 {
 			oldest = other
 		}
 	}
 	at := netip.AddrPortFrom(p.Underlay, port)
 	if oldest.Name != p.Name {
-		r.problems[p.Name] = overlay.Problem{
+		x.problems[p.Name] = overlay.Problem{
 			Node: p.Name, Kind: NoEndpoint, Value: at.String(), Other: oldest.Name,
 			Message: fmt.Sprintf("node %q: endpoint %q: the older node %q has the same; "+
 				"give each node behind the address a port of its own, and forward it", p.Name, at, oldest.Name),
@@ -289,26 +289,15 @@ func portOf(p overlay.Peer) uint16 {
 }
 
 // keepalive holds the paths through a NAT open. With ReceiveOnly, its handshakes show the paths that work.
-func (r *roster) keepalive(p overlay.Peer) time.Duration {
-	translated := r.self.Private && !p.Private // a peer at its private address is in the own site
-	if r.config.Keepalive == 0 && (translated || r.config.ReceiveOnly) {
+func (x *peerIndex) keepalive(p overlay.Peer) time.Duration {
+	translated := x.self.Private && !p.Private // a peer at its private address is in the own site
+	if x.config.Keepalive == 0 && (translated || x.config.ReceiveOnly) {
 		return natKeepalive
 	}
-	return r.config.Keepalive
+	return x.config.Keepalive
 }
 
-// around returns the Pod CIDR of another node that contains a destination or equals it.
-func (r *roster) around(dst netip.Prefix) (cidr netip.Prefix, node string) {
-	for bits := range r.lengths {
-		cidr = netip.PrefixFrom(dst.Addr(), bits).Masked()
-		if node, ok := r.pods[cidr]; ok && bits <= dst.Bits() {
-			return cidr, node
-		}
-	}
-	return netip.Prefix{}, ""
-}
-
-func (r *roster) sortedProblems() []overlay.Problem {
+func (x *peerIndex) sortedProblems() []overlay.Problem {
 	byNode := func(a, b overlay.Problem) int { return cmp.Compare(a.Node, b.Node) }
-	return slices.SortedFunc(maps.Values(r.problems), byNode)
+	return slices.SortedFunc(maps.Values(x.problems), byNode)
 }

@@ -1,14 +1,20 @@
 package vxlan
 
 import (
-	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
+
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+const (
+	codeNoRouteToPeers = "no-route-to-peers"
+	codeVNITaken       = "vni-taken"
 )
 
 // Warnings returns the reasons why this host loses packets of the network although all
-// targets have converged. Each reason is one line with the cause and the remedy:
+// targets have converged; [Backend.Describe] has them as findings. Each is one line with the cause and the fix:
 //
 //   - no link has the node's underlay address, or a link to the peers is down;
 //   - the path to a peer is too narrow for [Config].MTU, or for IPv6;
@@ -20,14 +26,16 @@ import (
 // rules come from the last observation of the engine, which a kernel event triggers; a
 // route that is older than the peer is found by the next resync. Warnings reads the other
 // values from the kernel.
-func (b *Backend) Warnings() []string {
+func (b *Backend) Warnings() []string { return b.findings().Strings() }
+
+func (b *Backend) findings() reconcile.Findings {
 	b.mu.Lock()
 	known := b.self != nil
 	b.mu.Unlock()
 	if !known {
 		return nil
 	}
-	found := b.kernel.warnings()
+	found := b.kernel.findings()
 	for _, link := range b.StrictFilters() {
 		if link == b.config.Device || !b.config.Masqueraded {
 			found = append(found, b.config.strictFilter(link))
@@ -36,8 +44,8 @@ func (b *Backend) Warnings() []string {
 	return found
 }
 
-// strictFilter returns the warning about a strict filter on a link.
-func (c Config) strictFilter(link string) string {
+// strictFilter returns the finding about a strict filter on a link.
+func (c Config) strictFilter(link string) reconcile.Finding {
 	lost := "packets of pods of other nodes to addresses of this node"
 	switch {
 	case link == c.Device && c.Masqueraded:
@@ -45,42 +53,8 @@ func (c Config) strictFilter(link string) string {
 	case link == c.Device:
 		lost = "answers of other nodes to pods of this node"
 	}
-	// sysctl(8) writes the dots of a name as slashes.
-	key := "net.ipv4.conf." + strings.ReplaceAll(link, ".", "/") + ".rp_filter"
-	return fmt.Sprintf("%s: its reverse path filter is strict and drops %s; set sysctl %s=2", link, lost, key)
+	return hostnet.StrictFilter(link, lost)
 }
-
-// A rival is a foreign route that redirects packets for pods, or the first of several
-// such routes over one link.
-type rival struct {
-	route string // in the format of ip-route(8)
-	link  int    // that the route uses
-	table int
-	more  int          // number of further routes
-	taken netip.Prefix // a Pod CIDR that loses packets because of the route
-	node  string       // the node with this Pod CIDR
-	fix   string       // a remedy besides the usual ones
-}
-
-// String returns the warning with its remedy.
-func (r rival) String() string {
-	s := "route " + r.route
-	if r.more > 0 {
-		s += fmt.Sprintf(" and %d more like it", r.more)
-	}
-	s += fmt.Sprintf(": not of this network, but preferred to %v, the pods of node %q; delete it if it is a left-over",
-		r.taken, r.node)
-	if r.fix != "" {
-		return s + ", or " + r.fix
-	}
-	return s + ", or assign the node another Pod CIDR"
-}
-
-// These are values of rp_filter (ip-sysctl.rst); 0 disables the filter.
-const (
-	rpStrict = "1"
-	rpLoose  = "2"
-)
 
 // StrictFilters returns the links, of those to the peers and the tunnel, on which the kernel filters
 // strictly by reverse path (RFC 3704), and so drops packets between IPv4 pods and the

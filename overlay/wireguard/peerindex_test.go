@@ -27,14 +27,14 @@ func sample(number int, key byte) overlay.Peer {
 	}
 }
 
-func rosterOf(t *testing.T, self overlay.Peer, peers ...overlay.Peer) *roster {
-	r := newRoster(Config{}.withDefaults(), self)
+func indexOf(t *testing.T, self overlay.Peer, peers ...overlay.Peer) *peerIndex {
+	r := newPeerIndex(Config{}.withDefaults(), self)
 	_, err := r.change(overlay.Change{Added: peers})
 	require.NoError(t, err)
 	return r
 }
 
-func (r *roster) kinds() (all []string) {
+func (r *peerIndex) kinds() (all []string) {
 	for _, p := range r.sortedProblems() {
 		all = append(all, p.Node+" "+p.Kind+" "+p.Other)
 	}
@@ -44,7 +44,7 @@ func (r *roster) kinds() (all []string) {
 func TestKeyGoesToTheOlderNode(t *testing.T) {
 	timeless := sample(1, 7)
 	timeless.Created = time.Time{}
-	r := rosterOf(t, sample(5, 1), sample(4, 7), timeless, sample(3, 7))
+	r := indexOf(t, sample(5, 1), sample(4, 7), timeless, sample(3, 7))
 	assert.Equal(t, "n3", r.peers[wgtypes.Key{7}].Node)
 	assert.Equal(t, []string{"n1 duplicate-key n3", "n4 duplicate-key n3"}, r.kinds())
 	assert.Equal(t, `node "n4": publicKey "BwAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=": the older node "n3" has the same; `+
@@ -55,7 +55,7 @@ func TestKeyGoesToTheOlderNode(t *testing.T) {
 	assert.Equal(t, "n4", r.peers[wgtypes.Key{7}].Node)
 	assert.Equal(t, []string{"n1 duplicate-key n4"}, r.kinds())
 
-	r = rosterOf(t, sample(5, 1), sample(4, 1), sample(6, 1))
+	r = indexOf(t, sample(5, 1), sample(4, 1), sample(6, 1))
 	assert.Empty(t, r.peers, "a device cannot be its own peer")
 	assert.Equal(t, []string{"n5 duplicate-key n4", "n6 duplicate-key n4"}, r.kinds())
 }
@@ -63,12 +63,16 @@ func TestKeyGoesToTheOlderNode(t *testing.T) {
 func TestUnusableNodesAreProtected(t *testing.T) {
 	peers := []overlay.Peer{sample(2, 2), sample(3, 3), sample(4, 0), sample(5, 5), sample(6, 1)}
 	peers[0].Data, peers[1].Data[PublicKeyData], peers[3].Data[PortData] = nil, "c2hvcnQ=", "65536"
-	r := rosterOf(t, sample(1, 1), peers...)
+	r := indexOf(t, sample(1, 1), peers...)
 	assert.Equal(t,
 		[]string{"n2 no-key ", "n3 bad-key ", "n4 bad-key ", "n5 no-endpoint ", "n6 duplicate-key n1"}, r.kinds())
 	assert.Equal(t, "n5 allowed [10.1.5.0/24 192.0.2.5/32]", r.peers[wgtypes.Key{5}].String())
 	assert.Len(t, r.peers, 1)
-	p := r.protect(slices.Collect(maps.Keys(r.pods)))
+	var cidrs []netip.Prefix
+	for _, p := range peers {
+		cidrs = append(cidrs, p.PodCIDRs...)
+	}
+	p := r.protect(cidrs)
 	assert.Len(t, p.routes, 5)
 	assert.Len(t, p.blackholes, 5)
 	assert.Len(t, p.guard, 6)
@@ -78,7 +82,7 @@ func TestNodesBehindOneAddress(t *testing.T) {
 	peers := []overlay.Peer{sample(2, 2), sample(3, 3), sample(4, 4)}
 	peers[1].Underlay, peers[2].Underlay = peers[0].Underlay, peers[0].Underlay
 	peers[1].Data[PortData] = "51821"
-	r := rosterOf(t, sample(1, 1), peers...)
+	r := indexOf(t, sample(1, 1), peers...)
 	assert.Equal(t, "n2 at 192.0.2.2:51820 allowed [10.1.2.0/24]", r.peers[wgtypes.Key{2}].String())
 	assert.Equal(t, "n3 at 192.0.2.2:51821 allowed [10.1.3.0/24]", r.peers[wgtypes.Key{3}].String())
 	assert.Equal(t, "n4 allowed [10.1.4.0/24]", r.peers[wgtypes.Key{4}].String())
@@ -88,7 +92,7 @@ func TestNodesBehindOneAddress(t *testing.T) {
 // The keys that a change names are all that the tables get.
 func TestChangesEqualWholeTopologies(t *testing.T) {
 	random, self := rand.New(rand.NewPCG(1, 2)), sample(5, 1)
-	r, nodes, table := rosterOf(t, self), map[int]overlay.Peer{}, map[wgtypes.Key]peer{}
+	r, nodes, table := indexOf(t, self), map[int]overlay.Peer{}, map[wgtypes.Key]peer{}
 	for range testenv.Scale(t, 2000) {
 		var c overlay.Change
 		for _, i := range random.Perm(8)[:1+random.IntN(3)] {
@@ -106,17 +110,18 @@ func TestChangesEqualWholeTopologies(t *testing.T) {
 		touched, err := r.change(c)
 		require.NoError(t, err)
 		for _, key := range touched.keys {
-			if delete(table, key); r.peers[key].Node != "" {
+			delete(table, key)
+			if r.peers[key].Node != "" {
 				table[key] = r.peers[key]
 			}
 		}
-		whole := rosterOf(t, self, slices.Collect(maps.Values(nodes))...)
+		whole := indexOf(t, self, slices.Collect(maps.Values(nodes))...)
 		require.Equal(t, whole.peers, table)
 		require.Equal(t, whole.problems, r.problems)
 		require.Equal(t, whole.pods, r.pods)
 		require.Equal(t, whole.mtus, r.mtus)
 		require.Len(t, r.claims, len(whole.claims))
-		require.Len(t, r.sharers, len(whole.sharers))
+		require.Len(t, r.byAddress, len(whole.byAddress))
 	}
 }
 

@@ -21,6 +21,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
@@ -86,12 +87,12 @@ type wiretap struct {
 
 func (w *wiretap) listen(n *node, link string, count *atomic.Int64) {
 	var socket int
-	require.NoError(w.t, n.ns.Do(func() (err error) {
+	require.NoError(w.t, n.Do(func() (err error) {
 		socket, err = unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
 		return err
 	}))
 	all := binary.NativeEndian.Uint16([]byte{0, unix.ETH_P_ALL}) // in network byte order
-	require.NoError(w.t, unix.Bind(socket, &unix.SockaddrLinklayer{Protocol: all, Ifindex: n.link(link).Attrs().Index}))
+	require.NoError(w.t, unix.Bind(socket, &unix.SockaddrLinklayer{Protocol: all, Ifindex: n.Link(link).Attrs().Index}))
 	f := os.NewFile(uintptr(socket), link)
 	var reading sync.WaitGroup
 	reading.Go(func() {
@@ -112,7 +113,7 @@ func (w *wiretap) listen(n *node, link string, count *atomic.Int64) {
 // send lets the pod of a node send the payload to each address of another pod, until the test ends.
 func (w *wiretap) send(from, to *node) {
 	var socket *net.UDPConn
-	require.NoError(w.t, from.pod.ns.Do(func() (err error) {
+	require.NoError(w.t, from.pod.Do(func() (err error) {
 		socket, err = net.ListenUDP("udp", nil)
 		return err
 	}))
@@ -134,7 +135,7 @@ func (w *wiretap) send(from, to *node) {
 // linger returns when the pods have sent some more packets.
 func (w *wiretap) linger() {
 	before := w.offered.Load()
-	until(w.t, "pods send", func() bool { return w.offered.Load() > before+40 })
+	rig.Await(w.t, "pods send", func() bool { return w.offered.Load() > before+40 })
 }
 
 // A stage has two nodes whose agents are processes with the file source.
@@ -154,39 +155,39 @@ func (s *stage) launch(n *node) {
 	require.NoError(t, err)
 	executable, err := os.Executable()
 	require.NoError(t, err)
-	cmd := n.ns.Command(context.Background(), executable)
+	cmd := n.Command(context.Background(), executable)
 	cmd.Env, cmd.Stderr = append(os.Environ(), agentVariable+"="+string(text)), os.Stderr
 	require.NoError(t, cmd.Start())
 	s.kills[n] = sync.OnceFunc(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
 	t.Cleanup(s.kills[n])
-	eventually(t, "the agent converges", func() error { _, err := os.Stat(o.Ready); return err })
+	rig.Retry(t, "the agent converges", func() error { _, err := os.Stat(o.Ready); return err })
 }
 
 // announce publishes the key of a node. With VXLAN nodes only have the file.
 func (s *stage) announce(n *node, keys func(string) (wireguard.Keys, error)) {
 	k, err := keys(n.config.KeyFile)
-	require.NoError(n.t, err)
+	require.NoError(n.T, err)
 	n.record.Data = map[string]string{wireguard.PublicKeyData: k.Published()}
 	s.write()
-	until(n.t, "the node uses its key", func() bool {
+	rig.Await(n.T, "the node uses its key", func() bool {
 		now, _ := wireguard.ReadKeys(n.config.KeyFile)
 		return now.Current == k.Published() || s.order.VXLAN
 	})
 }
 
 func (n *node) deleteRoutes() {
-	routes, err := n.conn.Routes(&netlink.Route{}, 0, netlink.FAMILY_ALL)
-	require.NoError(n.t, err)
+	routes, err := n.Conn.Routes(&netlink.Route{}, 0, netlink.FAMILY_ALL)
+	require.NoError(n.T, err)
 	for _, r := range routes {
 		if r.Protocol >= 155 {
-			require.NoError(n.t, n.conn.DelRoute(&netlink.Route{
+			require.NoError(n.T, n.Conn.DelRoute(&netlink.Route{
 				Dst: r.Dst, Priority: r.Priority, Protocol: r.Protocol, Scope: netlink.SCOPE_NOWHERE, Type: r.Type,
 			}))
 		}
 	}
 }
 
-// eavesdrop returns the number of packets in clear for each step, while two pods send all the time.
+// eavesdrop returns the number of unencrypted packets for each step, while two pods send all the time.
 func eavesdrop(t *testing.T, withVXLAN bool) map[string]int64 {
 	s := &stage{cluster: newCluster(t), wiretap: &wiretap{t: t}, kills: map[*node]func(){}}
 	s.order = order{Topology: filepath.Join(t.TempDir(), "nodes.json"), VXLAN: withVXLAN}
@@ -198,17 +199,17 @@ func eavesdrop(t *testing.T, withVXLAN bool) map[string]int64 {
 	both := func() { a.reaches(b); b.reaches(a) }
 	whole := func() { // the state after each repair
 		both()
-		until(t, "the guard is back", func() bool {
-			objects, err := nft.Objects(a.conn.NS())
+		rig.Await(t, "the guard is back", func() bool {
+			objects, err := nft.Objects(a.Conn.NS())
 			return withVXLAN || err == nil && len(objects) > 0
 		})
-		until(t, "the blackholes are back", func() bool {
-			routes, err := a.conn.Routes(&netlink.Route{Type: unix.RTN_BLACKHOLE}, netlink.RT_FILTER_TYPE, netlink.FAMILY_ALL)
+		rig.Await(t, "the blackholes are back", func() bool {
+			routes, err := a.Conn.Routes(&netlink.Route{Type: unix.RTN_BLACKHOLE}, netlink.RT_FILTER_TYPE, netlink.FAMILY_ALL)
 			return withVXLAN || err == nil && len(routes) >= 2
 		})
 	}
-	deleteDevice := func() { require.NoError(t, a.conn.DelLink(a.link(a.config.Device))) }
-	flush := func() { require.NoError(t, nft.Flush(a.conn.NS())) }
+	deleteDevice := func() { require.NoError(t, a.Conn.DelLink(a.Link(a.config.Device))) }
+	flush := func() { require.NoError(t, nft.Flush(a.Conn.NS())) }
 	dead := func(damages ...func()) func() {
 		return func() {
 			s.kills[a]()
@@ -233,17 +234,17 @@ func eavesdrop(t *testing.T, withVXLAN bool) map[string]int64 {
 		{"a key is invalid", func() {
 			b.record.Data = map[string]string{wireguard.PublicKeyData: "invalid"}
 			s.write()
-			until(t, "the peer is removed", func() bool { return withVXLAN || len(a.device().Peers) == 0 })
+			rig.Await(t, "the peer is removed", func() bool { return withVXLAN || len(a.device().Peers) == 0 })
 		}},
 		{"the key is valid again", func() { s.announce(b, wireguard.ReadKeys); both() }},
 		{"the device is deleted", func() { deleteDevice(); whole() }},
-		{"the device is set down", func() { require.NoError(t, a.conn.SetDown(a.link(a.config.Device))); whole() }},
+		{"the device is set down", func() { require.NoError(t, a.Conn.SetDown(a.Link(a.config.Device))); whole() }},
 		{"the routes are deleted", func() { a.deleteRoutes(); whole() }},
 		{"nftables is flushed", func() { flush(); whole() }},
 		{"a foreign route wins", func() {
-			require.NoError(t, a.conn.AddRoute(rival))
+			require.NoError(t, a.Conn.AddRoute(rival))
 			s.linger()
-			require.NoError(t, a.conn.DelRoute(rival))
+			require.NoError(t, a.Conn.DelRoute(rival))
 		}},
 		{"the agent is killed", dead(both)},
 		{"no agent, no device, no routes", dead(deleteDevice, a.deleteRoutes)},
@@ -259,7 +260,7 @@ func eavesdrop(t *testing.T, withVXLAN bool) map[string]int64 {
 
 func TestNeverInClear(t *testing.T) {
 	for step, packets := range eavesdrop(t, false) {
-		assert.Zero(t, packets, "packets in clear while %s", step)
+		assert.Zero(t, packets, "unencrypted packets while %s", step)
 	}
 }
 
@@ -267,7 +268,7 @@ func TestNeverInClear(t *testing.T) {
 func TestVXLANIsInClear(t *testing.T) {
 	testenv.Kernel(t, testenv.VXLAN)
 	for step, packets := range eavesdrop(t, true) {
-		assert.NotZero(t, packets, "packets in clear while %s", step)
+		assert.NotZero(t, packets, "unencrypted packets while %s", step)
 	}
 }
 
@@ -289,13 +290,12 @@ func TestPodRangesCoverUnknownNodes(t *testing.T) {
 				assert.NotZero(t, w.clear.Load())
 				return
 			}
-			assert.Equal(t, []string{"pod range 192.0.0.0/8: contains the address of this node, so it is not guarded; " +
-				"name only ranges of pods"}, a.backend.Describe().Warnings())
+			a.reports("unguarded-pod-range 192.0.0.0/8")
 			a.stop()
 			a.deleteRoutes()
 			w.linger()
 			assert.Zero(t, w.clear.Load())
-			assert.NoError(t, a.ping(a.pods[0], 0), "the node's own pod")
+			assert.NoError(t, ping(a.Host, a.pods[0], 0), "the node's own pod")
 		})
 	}
 }

@@ -15,14 +15,14 @@ const (
 	attempts = 3
 )
 
-// An exam is the run of one case. Its methods stop the test at the first failure.
-type exam struct {
+// A caseEnv is the run of one case. Its methods stop the test at the first failure.
+type caseEnv struct {
 	testing.TB
 	limit time.Duration // of eventually
 }
 
 // must stops the test if a step has failed.
-func (e exam) must(err error, step string) {
+func (e caseEnv) must(err error, step string) {
 	e.Helper()
 	if err != nil {
 		e.Fatalf("%s: %v", step, err)
@@ -30,7 +30,7 @@ func (e exam) must(err error, step string) {
 }
 
 // eventually repeats check until it returns nil, and stops the test with its last error after the limit.
-func (e exam) eventually(step string, check func() error) {
+func (e caseEnv) eventually(step string, check func() error) {
 	e.Helper()
 	e.must(retry(e.limit, check), step)
 }
@@ -55,7 +55,7 @@ type task struct {
 }
 
 // spawn starts a task, which ends with the test at the latest.
-func (e exam) spawn(name string, run func(context.Context) error) *task {
+func (e caseEnv) spawn(name string, run func(context.Context) error) *task {
 	ctx, cancel := context.WithCancel(e.Context())
 	t := &task{name: name, cancel: cancel, done: make(chan struct{})}
 	go func() {
@@ -89,7 +89,7 @@ func (t *task) ended() bool {
 }
 
 // end ends the context of a task and returns the error of the task.
-func (e exam) end(t *task) error {
+func (e caseEnv) end(t *task) error {
 	e.Helper()
 	t.cancel()
 	if !t.ends(e.limit) {
@@ -99,7 +99,7 @@ func (e exam) end(t *task) error {
 }
 
 // mustEndWithContext checks that a task runs until its context ends, and then returns nil.
-func (e exam) mustEndWithContext(t *task) {
+func (e caseEnv) mustEndWithContext(t *task) {
 	e.Helper()
 	if t.ends(grace) {
 		e.Fatalf("%s returned %v before its context ended", t.name, t.err)

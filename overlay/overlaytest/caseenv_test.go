@@ -31,12 +31,12 @@ func (t *trial) Fatalf(format string, args ...any) {
 }
 
 // try runs a case and returns its failure, or "".
-func try(t *testing.T, limit time.Duration, run func(exam)) string {
+func try(t *testing.T, limit time.Duration, run func(caseEnv)) string {
 	ctx, cancel := context.WithCancel(t.Context())
 	tr, done := &trial{TB: t, ctx: ctx}, make(chan struct{})
 	go func() {
 		defer close(done)
-		run(exam{tr, limit})
+		run(caseEnv{tr, limit})
 	}()
 	<-done
 	cancel()
@@ -48,7 +48,7 @@ func try(t *testing.T, limit time.Duration, run func(exam)) string {
 
 // mustFail runs a case with little patience. A busy machine can then cause another failure, or hide a forbidden act,
 // so it repeats the case until the failure is the expected one.
-func mustFail(t *testing.T, says string, run func(exam)) {
+func mustFail(t *testing.T, says string, run func(caseEnv)) {
 	t.Helper()
 	err := retry(patience, func() error {
 		if failure := try(t, 50*time.Millisecond, run); failure == "" || !strings.Contains(failure, says) {
@@ -59,7 +59,7 @@ func mustFail(t *testing.T, says string, run func(exam)) {
 	require.NoError(t, err)
 }
 
-func mustPass(t *testing.T, rule string, run func(exam)) {
+func mustPass(t *testing.T, rule string, run func(caseEnv)) {
 	t.Helper()
 	assert.Empty(t, try(t, patience, run), rule)
 }
