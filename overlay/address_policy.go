@@ -129,13 +129,13 @@ func (p AddressPolicy) noAddress(n Node) Problem {
 }
 
 // lacks returns the problem of a node without an address of a family.
-func (p AddressPolicy) lacks(n Node, family, remedy string) Problem {
+func (p AddressPolicy) lacks(n Node, family, fix string) Problem {
 	within := ""
 	if len(p.Within) > 0 {
 		within = fmt.Sprintf(" in %v", p.Within)
 	}
 	return problem(n.Name, NoAddress, "addresses", joinFew(n.Addresses),
-		"do not contain an %s unicast address%s; %s", family, within, remedy)
+		"do not contain an %s unicast address%s; %s", family, within, fix)
 }
 
 func familyOf(a netip.Addr) string {

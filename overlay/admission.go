@@ -13,7 +13,7 @@ type verdict struct {
 	Peer // Underlay is the public address, if any, until a hostSide has seen it
 	position
 	problems []Problem
-	out      bool // cannot be a peer
+	rejected bool // cannot be a peer
 }
 
 // note records problems. It copies the earlier ones, so a loop collects its problems first.
@@ -22,7 +22,7 @@ func (v *verdict) note(ps ...Problem) { v.problems = append(slices.Clip(v.proble
 // reject records a problem that excludes the whole node.
 func (v *verdict) reject(p Problem) {
 	v.note(p)
-	v.out = true
+	v.rejected = true
 }
 
 // A candidate is a node that may become a peer.
@@ -54,14 +54,14 @@ func byAge(a, b *candidate) int {
 		cmp.Compare(x.Tunnel, y.Tunnel), compareData(x.Data, y.Data), cmp.Compare(a.serial, b.serial))
 }
 
-// judge decides on a candidate after all older ones, so that in a conflict the older node wins on every node of the
+// evaluate decides on a candidate after all older ones, so that in a conflict the older node wins on every node of the
 // network and a new node never replaces it. A rejected candidate does not conflict with others.
-func (s *claims) judge(c *candidate) {
+func (s *claims) evaluate(c *candidate) {
 	c.verdict = c.parsed
 	s.identity(c)
 	s.addresses(c)
 	s.podCIDRs(c)
-	c.out = c.out || len(c.PodCIDRs) == 0
+	c.rejected = c.rejected || len(c.PodCIDRs) == 0
 }
 
 func (s *claims) identity(c *candidate) {
@@ -98,7 +98,7 @@ func (s *claims) addresses(c *candidate) {
 		return o.Alternate == c.Underlay || inSite(o, c.Underlay)
 	}
 	if s.addressTaken(c, c.Underlay, public, distinct) {
-		c.out = true
+		c.rejected = true
 	}
 	alternate := func(o *candidate) bool { // it only serves direct paths, which stay in a site
 		return o.Underlay == c.Alternate || o.Alternate == c.Alternate && o.site == c.site
@@ -110,7 +110,7 @@ func (s *claims) addresses(c *candidate) {
 
 // addressTaken reports whether an address of c lies in a Pod CIDR of an older node, or whether an older node has it.
 // It records the problem.
-func (s *claims) addressTaken(c *candidate, a netip.Addr, has func(*candidate) bool, remedy string) bool {
+func (s *claims) addressTaken(c *candidate, a netip.Addr, has func(*candidate) bool, fix string) bool {
 	if !a.IsValid() {
 		return false
 	}
@@ -124,7 +124,7 @@ func (s *claims) addressTaken(c *candidate, a netip.Addr, has func(*candidate) b
 	other, ok := s.winner(c, has, lists...)
 	if ok {
 		c.note(problem(c.Name, DuplicateAddress, "address", a.String(),
-			"the older node %q has the same; %s", other, remedy).with(other))
+			"the older node %q has the same; %s", other, fix).with(other))
 	}
 	return ok
 }
@@ -132,7 +132,7 @@ func (s *claims) addressTaken(c *candidate, a netip.Addr, has func(*candidate) b
 // podCIDRs drops the conflicting Pod CIDRs; others, such as Pod CIDRs of the other family, stay.
 func (s *claims) podCIDRs(c *candidate) {
 	var kept []netip.Prefix
-	var found tally
+	var found problemList
 	for _, p := range c.PodCIDRs {
 		other, kind := s.conflict(c, kept, p)
 		if kind == "" {
@@ -155,7 +155,8 @@ func (s *claims) podCIDRs(c *candidate) {
 
 // conflict returns the node that p conflicts with: an older node, or c itself, whose Pod CIDRs so far are kept.
 func (s *claims) conflict(c *candidate, kept []netip.Prefix, p netip.Prefix) (other, kind string) {
-	switch other, kind = s.holder(c, p); {
+	other, kind = s.holder(c, p)
+	switch {
 	case kind != "":
 		return other, kind
 	case len(kept) > 0 && p.Overlaps(kept[len(kept)-1]): // they are in order, so the last is the nearest

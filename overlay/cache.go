@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -76,7 +77,7 @@ type cache struct {
 
 	unsaved map[string][]Node // guarded by the tracker; nil: the source has not delivered yet
 	head    page              // without nodes
-	room    int               // bytes that may be appended before the journal starts again
+	spare   int               // bytes that may be appended before the journal starts again
 	failed  bool
 }
 
@@ -85,19 +86,19 @@ func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcil
 	c := &cache{CacheOptions: o, tracker: t, changed: make(chan struct{}, 1)}
 	c.Tunnel.MTU = 0 // it does not need a grace
 	t.mu.Lock()
-	c.head = page{Node: t.view.local.NodeName, Tunnel: c.Tunnel, Bare: c.Tunnel.Port != 0 && c.Tunnel.VNI == 0}
-	view := t.view
+	c.head = page{Node: t.input.local.NodeName, Tunnel: c.Tunnel, Bare: c.Tunnel.Port != 0 && c.Tunnel.VNI == 0}
+	input := t.input
 	t.mu.Unlock()
 	nodes, err := c.load()
 	if b := comparer(t.backend); b != nil && nodes != nil {
-		view.roll, view.left = c.head.Roll, c.head.Left.From
-		nodes, err = uncontradicted(ctx, b, view, nodes)
+		input.roll, input.left = c.head.Roll, c.head.Left.From
+		nodes, err = uncontradicted(ctx, b, input, nodes)
 	}
 	if err != nil {
 		c.report(fmt.Errorf("read stored topology %s: %w; it is ignored, and replaced when the source delivers", c.Path, err))
 	}
-	t.review(func() {
-		t.view.roll, t.view.left = c.head.Roll, c.head.Left.From
+	t.replan(func() {
+		t.input.roll, t.input.left = c.head.Roll, c.head.Left.From
 		t.onPlan = func(changed map[string][]Node) {
 			engine.HoldDeletes(false)
 			c.note(changed)
@@ -141,10 +142,10 @@ func (c *cache) load() (map[string][]Node, error) {
 // uncontradicted removes the nodes that would change the data path. It repeats, because a removal may admit the
 // loser of a conflict.
 func uncontradicted(ctx context.Context, b ComparingBackend,
-	view viewpoint, nodes map[string][]Node,
+	input planInput, nodes map[string][]Node,
 ) (map[string][]Node, error) {
 	trial := NewTracker(nil, TrackerOptions{})
-	trial.view = view
+	trial.input = input
 	for before := -1; len(nodes) != before; {
 		before = len(nodes)
 		trial.Replace(slices.Concat(slices.Collect(maps.Values(nodes))...))
@@ -153,7 +154,7 @@ func uncontradicted(ctx context.Context, b ComparingBackend,
 		if err != nil {
 			return nil, err
 		}
-		if slices.Contains(names, view.local.NodeName) {
+		if slices.Contains(names, input.local.NodeName) {
 			return nil, errors.New("the data path has other values for the own node, which may be newer")
 		}
 		for _, name := range names {
@@ -175,11 +176,11 @@ func (c *cache) nextRoll(last page) roll {
 	return r
 }
 
-// restore fills the roster, so that the stored nodes also close gaps in the first list. It is called with the
+// restore fills the index, so that the stored nodes also close gaps in the first list. It is called with the
 // tracker locked.
 func (c *cache) restore(nodes map[string][]Node) {
-	for name, twins := range nodes {
-		c.tracker.roster.set(name, record{said: twins, full: twins[0]})
+	for name, namesakes := range nodes {
+		c.tracker.index.set(name, record{delivered: namesakes, full: namesakes[0]})
 	}
 	stale := problem(c.head.Node, Stale, "topology of", c.head.Time.UTC().Format(time.RFC3339),
 		"is stale: it comes from %s, and nothing is deleted until the source delivers; check the source", c.Path)
@@ -194,10 +195,7 @@ func (c *cache) note(changed map[string][]Node) {
 		return
 	}
 	maps.Copy(c.unsaved, changed)
-	select {
-	case c.changed <- struct{}{}:
-	default:
-	}
+	wait.Notify(c.changed)
 }
 
 // run saves changes until ctx ends.
@@ -213,20 +211,20 @@ func (c *cache) run(ctx context.Context) {
 			return
 		case <-waited:
 			if _, known := t.Summary(); !known {
-				t.review(func() { t.synced = t.synced || t.stale != nil })
+				t.replan(func() { t.synced = t.synced || t.stale != nil })
 			}
 		case <-rolled:
 			c.head.Roll = roll{}
-			t.review(func() { t.view.roll = roll{} })
+			t.replan(func() { t.input.roll = roll{} })
 		case <-left:
 			c.head.Left = roll{}
-			t.review(func() { t.view.left = Parameters{} })
+			t.replan(func() { t.input.left = Parameters{} })
 		case <-beat:
 			c.save()
 		case <-changed:
 			// only now: the timer would wake the process a second time for a single change
-			if wait := time.Until(next); wait > 0 {
-				changed, paused = nil, time.After(wait)
+			if pause := time.Until(next); pause > 0 {
+				changed, paused = nil, time.After(pause)
 			} else {
 				next = c.saveChanges()
 			}
@@ -242,7 +240,8 @@ func (c *cache) saveChanges() time.Time {
 	case <-c.changed: // this write includes them
 	default:
 	}
-	if c.save(); c.failed { // each retry writes all nodes
+	c.save()
+	if c.failed { // each retry writes all nodes
 		return time.Now().Add(retryPause)
 	}
 	return time.Now().Add(savePause)
@@ -250,28 +249,28 @@ func (c *cache) saveChanges() time.Time {
 
 // save appends the changed nodes to the journal, or starts it again with all nodes.
 func (c *cache) save() {
-	all := c.room <= 0
-	nodes, believed := c.take(all)
+	all := c.spare <= 0
+	nodes, complete := c.take(all)
 	if nodes == nil {
 		return
 	}
-	if c.head.Time.IsZero() || believed && (c.SourceDown == nil || !c.SourceDown()) {
+	if c.head.Time.IsZero() || complete && (c.SourceDown == nil || !c.SourceDown()) {
 		c.head.Time = time.Now()
 	}
 	line, err := c.head.line(nodes)
 	switch {
 	case err != nil:
 	case all:
-		c.room, err = len(line)+spareLength, startJournal(c.Path, line)
+		c.spare, err = len(line)+spareLength, startJournal(c.Path, line)
 	case appendJournal(c.Path, line) == nil:
-		c.room -= len(line)
+		c.spare -= len(line)
 	default: // the file was removed, or ends in a part of the line
-		c.room = 0
+		c.spare = 0
 		c.save()
 		return
 	}
 	if err != nil {
-		c.room, err = 0, fmt.Errorf("store topology in %s: %w; a start without the source will lack the latest nodes",
+		c.spare, err = 0, fmt.Errorf("store topology in %s: %w; a start without the source will lack the latest nodes",
 			c.Path, cause(err))
 	}
 	c.report(err)
@@ -288,21 +287,21 @@ func cause(err error) error {
 
 // take returns all nodes or the unsaved ones, and whether the last list of the source is in use.
 // It returns nil before the source has delivered.
-func (c *cache) take(all bool) (nodes map[string][]Node, believed bool) {
+func (c *cache) take(all bool) (nodes map[string][]Node, complete bool) {
 	t := c.tracker
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if c.unsaved == nil {
 		return nil, false
 	}
-	nodes, c.unsaved, c.head.Node = c.unsaved, map[string][]Node{}, t.view.local.NodeName
+	nodes, c.unsaved, c.head.Node = c.unsaved, map[string][]Node{}, t.input.local.NodeName
 	if all {
 		clear(nodes)
-		for name := range t.roster.records {
-			nodes[name], _ = t.roster.nodes(name, t.view.policy.addresses())
+		for name := range t.index.records {
+			nodes[name], _ = t.index.nodes(name, t.input.policy.addresses())
 		}
 	}
-	return nodes, t.doubted == nil
+	return nodes, t.deferred == nil
 }
 
 func (c *cache) report(err error) {

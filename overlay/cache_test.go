@@ -88,7 +88,7 @@ func TestCacheIsProgrammedWithoutDeletes(t *testing.T) {
 		c.routes.Put("newer", "than the cache")
 		require.Equal(t, []string{overlay.Stale}, kinds(c.run(pause(time.Hour))))
 		require.Len(t, c.routes.Vals(), 5)
-		require.Equal(t, []string{overlay.NotHere, overlay.Stale}, kinds(c.run(list())), "an empty list is doubted")
+		require.Equal(t, []string{overlay.NotHere, overlay.Stale}, kinds(c.run(list())), "an empty list is deferred")
 		require.Equal(t, stored, c.file(), "stale nodes do not become younger")
 
 		require.Empty(t, c.run(list(good()...)).Problems)

@@ -6,11 +6,11 @@ import (
 	"slices"
 )
 
-// A shelf has the candidates for each key, the oldest first.
-type shelf[K comparable] map[K][]*candidate
+// A claimIndex has the candidates for each key, the oldest first.
+type claimIndex[K comparable] map[K][]*candidate
 
 // set adds or removes a candidate.
-func (s shelf[K]) set(key K, c *candidate, present bool) {
+func (s claimIndex[K]) set(key K, c *candidate, present bool) {
 	list := s[key]
 	switch i, found := slices.BinarySearchFunc(list, c, byAge); {
 	case found == present:
@@ -23,17 +23,17 @@ func (s shelf[K]) set(key K, c *candidate, present bool) {
 	}
 }
 
-// A listID identifies a list of a shelf until the shelf changes.
+// A listID identifies a list of a claimIndex until that changes.
 type listID **candidate
 
 // claims finds the candidates that may conflict with a given one. It needs a map look-up for each length of Pod CIDRs;
 // a network has only a few lengths.
 type claims struct {
-	names   shelf[string]
-	macs    shelf[MAC]          // equal UIDs have equal MACs, too
-	at      shelf[netip.Prefix] // Pod CIDRs and addresses
-	inside  shelf[netip.Prefix] // the same, under each shorter prefix of a known length
-	lengths map[bool][]int      // by "is IPv4"
+	names   claimIndex[string]
+	macs    claimIndex[MAC]          // equal UIDs have equal MACs, too
+	at      claimIndex[netip.Prefix] // Pod CIDRs and addresses
+	inside  claimIndex[netip.Prefix] // the same, under each shorter prefix of a known length
+	lengths map[bool][]int           // by "is IPv4"
 
 	// losers has the number of rejected candidates at the start of a list, during one pass in order of age; nil:
 	// not counted. Without it, many nodes with the same faulty value would take quadratic time.
@@ -42,7 +42,8 @@ type claims struct {
 
 func newClaims() *claims {
 	return &claims{
-		names: shelf[string]{}, macs: shelf[MAC]{}, at: shelf[netip.Prefix]{}, inside: shelf[netip.Prefix]{},
+		names: claimIndex[string]{}, macs: claimIndex[MAC]{},
+		at: claimIndex[netip.Prefix]{}, inside: claimIndex[netip.Prefix]{},
 		lengths: map[bool][]int{},
 	}
 }
@@ -128,9 +129,9 @@ func (s *claims) winner(c *candidate,
 	oldest := c
 	for _, list := range lists {
 		older, _ := slices.BinarySearchFunc(list, oldest, byAge)
-		rivals := s.withoutLosers(list[:older])
-		if i := slices.IndexFunc(rivals, func(o *candidate) bool { return !o.out && conflicts(o) }); i >= 0 {
-			oldest = rivals[i]
+		contenders := s.withoutLosers(list[:older])
+		if i := slices.IndexFunc(contenders, func(o *candidate) bool { return !o.rejected && conflicts(o) }); i >= 0 {
+			oldest = contenders[i]
 		}
 	}
 	return oldest.Name, oldest != c
@@ -138,11 +139,11 @@ func (s *claims) winner(c *candidate,
 
 // withoutLosers omits the rejected candidates at the start of a list, whose verdicts are all final.
 func (s *claims) withoutLosers(list []*candidate) []*candidate {
-	if s.losers == nil || len(list) == 0 || !list[0].out {
+	if s.losers == nil || len(list) == 0 || !list[0].rejected {
 		return list
 	}
 	n := s.losers[&list[0]]
-	for n < len(list) && list[n].out {
+	for n < len(list) && list[n].rejected {
 		n++
 	}
 	s.losers[&list[0]] = n

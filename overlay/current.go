@@ -89,7 +89,8 @@ func (c *current) setProblems(results []result) (changed bool) {
 	for _, r := range results {
 		problems := sortProblems(r.problems)
 		changed = changed || !slices.Equal(problems, c.problems[r.name])
-		if delete(c.problems, r.name); len(problems) > 0 {
+		delete(c.problems, r.name)
+		if len(problems) > 0 {
 			c.problems[r.name] = problems
 		}
 	}

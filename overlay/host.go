@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// A viewpoint has the inputs of a plan besides the nodes.
-type viewpoint struct {
+// A planInput has the inputs of a plan besides the nodes.
+type planInput struct {
 	local  Local
 	policy Policy
 	roll   roll
@@ -16,7 +16,7 @@ type viewpoint struct {
 
 // hostSide applies the facts of this host to the verdicts, which are the same on all hosts.
 type hostSide struct {
-	viewpoint
+	planInput
 	own  verdict // on the own node, as on all hosts; zero: not admitted
 	self Peer    // the same, with the address of this host
 	// destinations that the host reaches by other routes, and that the overlay must not redirect
@@ -25,10 +25,10 @@ type hostSide struct {
 }
 
 // newHostSide finds the own node among the candidates.
-func newHostSide(v viewpoint, cs []*candidate, inUse map[netip.Prefix]bool) *hostSide {
-	h := &hostSide{viewpoint: v, inUse: inUse}
+func newHostSide(v planInput, cs []*candidate, inUse map[netip.Prefix]bool) *hostSide {
+	h := &hostSide{planInput: v, inUse: inUse}
 	for _, c := range cs {
-		if c.Name == v.local.NodeName && !c.out {
+		if c.Name == v.local.NodeName && !c.rejected {
 			h.own, h.self = c.verdict, c.Peer
 			h.locate(c)
 		}
@@ -39,19 +39,19 @@ func newHostSide(v viewpoint, cs []*candidate, inUse map[netip.Prefix]bool) *hos
 		}
 	}
 	for _, p := range v.local.HostRoutes {
-		if p = p.Masked(); !slices.ContainsFunc(h.self.PodCIDRs, func(own netip.Prefix) bool {
-			return p.Overlaps(own) && p != own
-		}) {
+		p = p.Masked()
+		nested := func(own netip.Prefix) bool { return p.Overlaps(own) && p != own }
+		if !slices.ContainsFunc(h.self.PodCIDRs, nested) {
 			h.taken = append(h.taken, p)
 		}
 	}
 	return h
 }
 
-// see returns the verdict on c for this host.
-func (h *hostSide) see(c *candidate) verdict {
+// resolve returns the verdict on c for this host.
+func (h *hostSide) resolve(c *candidate) verdict {
 	v := c.verdict
-	if v.out {
+	if v.rejected {
 		return v
 	}
 	if v.Name == h.local.NodeName {
@@ -62,7 +62,7 @@ func (h *hostSide) see(c *candidate) verdict {
 		h.family(&v, c.node)
 		h.route(&v)
 	}
-	if !v.out {
+	if !v.rejected {
 		h.podCIDRs(&v)
 	}
 	v.Tunnel = v.Tunnel.or(h.roll.assume(c.node))
@@ -97,19 +97,19 @@ func (h *hostSide) family(v *verdict, n Node) {
 
 // podCIDRs drops the Pod CIDRs that are valid in the network, but not on this host.
 func (h *hostSide) podCIDRs(v *verdict) {
-	var found tally
+	var found problemList
 	v.PodCIDRs = slices.DeleteFunc(slices.Clone(v.PodCIDRs), func(p netip.Prefix) bool {
 		i := slices.IndexFunc(h.taken, p.Overlaps)
 		if i < 0 {
 			return false
 		}
-		way := "assign the node another one"
+		fix := "assign the node another one"
 		if h.inUse[p] {
-			way = "it stays in use; remove that route or address, or " + way
+			fix = "it stays in use; remove that route or address, or " + fix
 		}
-		found.add(v.Name, HostOverlap, p.String(), "", "overlaps %s, which this host reaches otherwise; %s", h.taken[i], way)
+		found.add(v.Name, HostOverlap, p.String(), "", "overlaps %s, which this host reaches otherwise; %s", h.taken[i], fix)
 		return !h.inUse[p]
 	})
 	v.note(found.problems()...)
-	v.out = len(v.PodCIDRs) == 0
+	v.rejected = len(v.PodCIDRs) == 0
 }

@@ -50,9 +50,9 @@ type storedNode struct {
 // line returns the page with these nodes as a line.
 func (p page) line(nodes map[string][]Node) ([]byte, error) {
 	p.Version, p.Nodes = journalVersion, make(map[string][]storedNode, len(nodes))
-	for name, twins := range nodes {
+	for name, namesakes := range nodes {
 		var stored []storedNode
-		for _, n := range twins {
+		for _, n := range namesakes {
 			n.Data, _, _ = checkData(n.Data) // it bounds the file, and JSON would change a value that is not UTF-8
 			stored = append(stored, storedNode(n))
 		}
@@ -99,9 +99,9 @@ func parsePage(line []byte) (p page, err error) {
 }
 
 func (p page) addTo(nodes map[string][]Node) {
-	for name, twins := range p.Nodes {
+	for name, namesakes := range p.Nodes {
 		delete(nodes, name)
-		for _, n := range twins {
+		for _, n := range namesakes {
 			n.Name = name
 			nodes[name] = append(nodes[name], Node(n))
 		}

@@ -19,7 +19,7 @@ func (a *Agent) Load(ctx context.Context) error {
 	}
 	known := func() bool { _, known := t.Summary(); return known }
 	err := a.runSourceUntil(ctx, func() bool { return known() || a.cache.SourceDown != nil && a.cache.SourceDown() })
-	t.review(func() { t.synced = t.synced || t.stale != nil })
+	t.replan(func() { t.synced = t.synced || t.stale != nil })
 	switch {
 	case known():
 		return nil

@@ -115,7 +115,7 @@ func newParser(mac func(uid string) MAC) parser { return parser{mac: mac, specia
 func (r *parser) parse(n Node, policy AddressPolicy) *candidate {
 	r.serial++
 	parsed := r.check(n, policy)
-	return &candidate{verdict: verdict{out: true}, parsed: parsed, node: n, serial: r.serial, roams: policy.roaming}
+	return &candidate{verdict: verdict{rejected: true}, parsed: parsed, node: n, serial: r.serial, roams: policy.roaming}
 }
 
 // check checks a node without the other nodes.
@@ -134,7 +134,7 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	if len(n.PodCIDRs) == 0 {
 		c.reject(problem(n.Name, NoPodCIDR, "pod CIDRs", "", "are missing; assign one to the node"))
 	}
-	var invalid tally
+	var invalid problemList
 	for _, s := range n.PodCIDRs {
 		p, reason := parsePodCIDR(s, r.special)
 		if reason != "" {
@@ -155,12 +155,13 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	if !c.inside().IsValid() {
 		c.reject(policy.noAddress(n))
 	}
-	var reason string
-	if c.Tunnel, reason = parseParameters(n.Tunnel); reason != "" {
+	var key, reason string
+	c.Tunnel, reason = parseParameters(n.Tunnel)
+	if reason != "" {
 		c.note(problem(n.Name, BadTunnel, "tunnel", n.Tunnel, "%s", reason))
 	}
-	var key string
-	if c.Data, key, reason = checkData(n.Data); reason != "" {
+	c.Data, key, reason = checkData(n.Data)
+	if reason != "" {
 		c.note(problem(n.Name, BadData, "data", key, "%s", reason))
 	}
 	if c.Data != nil {

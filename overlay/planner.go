@@ -7,8 +7,23 @@ import (
 	"strings"
 )
 
+// Planning turns the nodes of a source into a topology in five steps:
+//
+//  1. The nodeIndex (nodeindex.go) stores the nodes by name, and fills values that the source has lost from the last
+//     known ones.
+//  2. The parser (node.go) checks each node by itself, and makes it a candidate.
+//  3. Admission (admission.go) settles conflicts over names, UIDs, addresses and Pod CIDRs: the older node wins, so all
+//     hosts reach the same verdicts. The claims (claims.go) are its index of who uses which value.
+//  4. The hostSide (host.go, site.go) applies the facts of this host: its address family, its site behind NAT, its
+//     routes, and whether a peer is direct or tunneled.
+//  5. The current topology (current.go) takes the results, and yields the change for the backend.
+//
+// [Plan] runs steps 2 to 4 once for all nodes. A [Tracker] runs all five, and its planner repeats them only for the
+// nodes that a change affects. Property tests check that both agree.
+
 // A planner has the result of [Plan] for a changing set of nodes. A verdict depends only on older nodes with the same
-// values, so a change affects the node itself, and then the younger rivals of each node whose verdict has changed.
+// values, so a change affects the node itself, and then the younger nodes that share a value with a node whose verdict
+// has changed.
 type planner struct {
 	parser  parser
 	claims  *claims
@@ -30,11 +45,11 @@ func newPlanner(mac func(uid string) MAC) *planner {
 
 // change replaces all nodes of some names. A name without nodes is deleted.
 func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
-	var added, removed, rivals []*candidate
-	for name, twins := range nodes {
+	var added, removed, affected []*candidate
+	for name, namesakes := range nodes {
 		p.touched[name] = struct{}{}
 		removed = append(removed, p.claims.names[name]...)
-		for _, n := range twins {
+		for _, n := range namesakes {
 			added = append(added, p.parser.parse(n, policy))
 		}
 	}
@@ -44,8 +59,8 @@ func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
 	}
 	seen := map[listID]bool{}
 	for _, c := range removed {
-		if !c.out {
-			rivals = append(rivals, p.claims.younger(c, seen)...)
+		if !c.rejected {
+			affected = append(affected, p.claims.younger(c, seen)...)
 		}
 	}
 	slices.SortFunc(added, byAge) // so that most insertions append
@@ -54,12 +69,12 @@ func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
 		p.claims.set(c, true)
 	}
 	p.waiting = added
-	p.await(rivals)
-	p.settle()
+	p.enqueue(affected)
+	p.drain()
 }
 
-// await adds candidates to the waiting ones.
-func (p *planner) await(cs []*candidate) {
+// enqueue adds candidates to the waiting ones.
+func (p *planner) enqueue(cs []*candidate) {
 	for _, c := range cs {
 		if i, found := slices.BinarySearchFunc(p.waiting, c, byAge); !found {
 			p.waiting = slices.Insert(p.waiting, i, c)
@@ -67,26 +82,26 @@ func (p *planner) await(cs []*candidate) {
 	}
 }
 
-// settle judges the waiting candidates. In order of age each is judged once.
-func (p *planner) settle() {
+// drain evaluates the waiting candidates. In order of age each is evaluated once.
+func (p *planner) drain() {
 	seen := map[listID]bool{}
 	p.claims.losers = map[listID]int{}
 	for len(p.waiting) > 0 {
 		c := p.waiting[0]
 		p.waiting = p.waiting[1:]
 		before := c.verdict
-		p.claims.judge(c)
+		p.claims.evaluate(c)
 		p.touched[c.Name] = struct{}{}
-		if c.out != before.out || !c.out && (!c.Peer.Equal(before.Peer) || c.position != before.position) {
-			p.await(p.claims.younger(c, seen))
+		if c.rejected != before.rejected || !c.rejected && (!c.Peer.Equal(before.Peer) || c.position != before.position) {
+			p.enqueue(p.claims.younger(c, seen))
 		}
 	}
 	p.waiting, p.claims.losers = nil, nil
 }
 
-// results returns the results that may have changed since the last call, sorted by name. If the view has changed,
+// results returns the results that may have changed since the last call, sorted by name. If the input has changed,
 // the caller must have set p.host to nil.
-func (p *planner) results(v viewpoint, inUse map[netip.Prefix]bool) []result {
+func (p *planner) results(v planInput, inUse map[netip.Prefix]bool) []result {
 	own := v.local.NodeName
 	if _, touched := p.touched[own]; touched || p.host == nil {
 		p.host = newHostSide(v, p.claims.names[own], inUse)
@@ -105,14 +120,15 @@ func (p *planner) results(v viewpoint, inUse map[netip.Prefix]bool) []result {
 }
 
 func (p *planner) result(name string) result {
-	r, twins := result{name: name}, p.claims.names[name]
-	for _, c := range twins {
-		v := p.host.see(c)
-		if r.problems = append(r.problems, v.problems...); !v.out {
+	r, namesakes := result{name: name}, p.claims.names[name]
+	for _, c := range namesakes {
+		v := p.host.resolve(c)
+		r.problems = append(r.problems, v.problems...)
+		if !v.rejected {
 			r.peer = &v.Peer
 		}
 	}
-	if len(twins) == 0 && name == p.host.local.NodeName {
+	if len(namesakes) == 0 && name == p.host.local.NodeName {
 		r.problems = []Problem{unknownSelf(name, slices.Collect(maps.Keys(p.claims.names)))}
 	}
 	return r

@@ -80,17 +80,17 @@ func anyStep(r *rand.Rand, tr *Tracker) {
 	case 5, 6, 7:
 		tr.Delete(n.Name)
 	case 8, 9, 10: // the same node, so that missing values are gaps
-		n.UID = tr.roster.records[n.Name].full.UID
+		n.UID = tr.index.records[n.Name].full.UID
 		tr.Upsert(n)
 	case 11: // only the data change
-		if said := tr.roster.records[n.Name].said; said != nil {
-			n = said[0]
+		if delivered := tr.index.records[n.Name].delivered; delivered != nil {
+			n = delivered[0]
 			n.Data = anyData(r)
 		}
 		tr.Upsert(n)
 	case 12: // only the site changes
-		if said := tr.roster.records[n.Name].said; said != nil {
-			n = said[0]
+		if delivered := tr.index.records[n.Name].delivered; delivered != nil {
+			n = delivered[0]
 			n.Site = pick(r, "", "east", "west")
 		}
 		tr.Upsert(n)
@@ -101,17 +101,17 @@ func anyStep(r *rand.Rand, tr *Tracker) {
 
 // fromScratch plans the records of a tracker without its indexes.
 func fromScratch(tr *Tracker, before Topology) Topology {
-	fresh := &Tracker{view: tr.view, roster: newRoster(), doubted: tr.doubted}
-	fresh.roster.replace(tr.roster.records)
+	fresh := &Tracker{input: tr.input, index: newNodeIndex(), deferred: tr.deferred}
+	fresh.index.replace(tr.index.records)
 	var nodes []Node
-	var doubts []Problem
-	for name, twins := range fresh.roster.take(tr.view.policy.addresses()) {
-		nodes, doubts = append(nodes, twins...), append(doubts, fresh.doubts(name)...)
+	var staleValues []Problem
+	for name, namesakes := range fresh.index.take(tr.input.policy.addresses()) {
+		nodes, staleValues = append(nodes, namesakes...), append(staleValues, fresh.staleValues(name)...)
 	}
 	inUse := map[netip.Prefix]bool{}
 	eachPodCIDR(before.Self, before.Peers, func(p netip.Prefix) { inUse[p] = true })
-	want := tr.view.plan(nodes, fewMACs, inUse)
-	want.Problems = sortProblems(append(want.Problems, doubts...))
+	want := tr.input.plan(nodes, fewMACs, inUse)
+	want.Problems = sortProblems(append(want.Problems, staleValues...))
 	return want
 }
 
@@ -137,11 +137,11 @@ func TestTrackerEqualsThePurePlanner(t *testing.T) {
 			require.True(t, samePeer(want.Self, f.self))
 			require.ElementsMatch(t, want.Peers, slices.Collect(maps.Values(f.peers)), "seed %d, step %d", seed, step)
 		}
-		for name := range tr.roster.records {
+		for name := range tr.index.records {
 			tr.Delete(name)
 		}
 		c := tr.planner.claims
-		for _, index := range []any{c.names, c.macs, c.at, c.inside, tr.roster.taken, tr.roster.keepers, tr.current.inUse} {
+		for _, index := range []any{c.names, c.macs, c.at, c.inside, tr.index.taken, tr.index.retainers, tr.current.inUse} {
 			require.Empty(t, index, "seed %d: deleted nodes must not use memory", seed)
 		}
 	}

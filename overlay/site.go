@@ -99,7 +99,7 @@ func (h *hostSide) sendsFrom(c *candidate) netip.Addr {
 		(last == public || slices.Contains(private, last)):
 		return last // a host that loses an address has a fault, and has not moved behind NAT
 	case h.local.onLink(public) && len(c.node.Private) == 0:
-		return public // NAT does not translate between neighbours, so the address is out of date
+		return public // NAT does not translate between neighbors, so the address is out of date
 	case there >= 0:
 		return private[there]
 	}
@@ -131,7 +131,7 @@ func (h *hostSide) route(v *verdict) {
 	if h.self.Private && v.Underlay == h.self.Underlay {
 		v.note(problem(v.Name, DuplicateAddress, "address", v.Underlay.String(),
 			"is the private address of this host; give the node a public one").with(h.self.Name))
-		v.Underlay, v.Private, v.out = netip.Addr{}, true, !h.policy.Roaming
+		v.Underlay, v.Private, v.rejected = netip.Addr{}, true, !h.policy.Roaming
 	}
 	if v.Underlay.IsValid() && (together || v.site == h.own.site && !h.self.Private) {
 		v.Path = h.policy.path(h.self.Underlay, v.Underlay, h.local)

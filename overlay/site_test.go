@@ -219,7 +219,8 @@ func TestSiteProperties(t *testing.T) {
 	for seed := range uint64(testenv.Scale(t, 200)) {
 		r := rand.New(rand.NewPCG(seed, 2))
 		nodes, policy := anyNodes(r, 30), Policy{AlwaysDirect: true, Roaming: seed%2 == 0}
-		admitted := slices.DeleteFunc(admit(nodes, policy.addresses(), TunnelMAC), func(c *candidate) bool { return c.out })
+		admitted := admit(nodes, policy.addresses(), TunnelMAC)
+		admitted = slices.DeleteFunc(admitted, func(c *candidate) bool { return c.rejected })
 		views := map[string]Topology{}
 		for _, c := range admitted {
 			local := Local{NodeName: c.Name, Addresses: []netip.Addr{c.inside()}}
@@ -262,7 +263,7 @@ func requireWay(t *testing.T, views map[string]Topology, from, to *candidate, ro
 		return false
 	}
 	shared := from.Underlay.IsValid() && from.Underlay == to.Underlay
-	require.True(t, from.node.Site != "" && from.node.Site == to.node.Site || roaming && shared, "a stranger: %v", view)
+	require.True(t, from.node.Site != "" && from.node.Site == to.node.Site || roaming && shared, "another site: %v", view)
 	require.Equal(t, views[to.Name].Self.Underlay, there.Underlay, "the peer must receive there")
 	back, known := find(to, from)
 	require.True(t, known)

@@ -63,7 +63,7 @@ func TestAWrappedSinkLosesNothing(t *testing.T) {
 
 			overlay.Amend(sink, nil, []string{"a", "renamed"}, func() []overlay.Node { return nodes[2:] })
 			got, _ = tracker.Topology()
-			require.Equal(t, "renamed", names(got), "a list without the own node is doubted")
+			require.Equal(t, "renamed", names(got), "a list without the own node is deferred")
 			require.Equal(t, []string{overlay.NotHere}, kinds(got))
 		})
 	}

@@ -97,19 +97,19 @@ func Plan(nodes []Node, local Local, policy Policy) Topology {
 
 // plan is Plan with the Pod CIDRs that stay in use despite a host route.
 func plan(nodes []Node, local Local, policy Policy, mac func(uid string) MAC, inUse map[netip.Prefix]bool) Topology {
-	return viewpoint{local: local, policy: policy}.plan(nodes, mac, inUse)
+	return planInput{local: local, policy: policy}.plan(nodes, mac, inUse)
 }
 
-func (view viewpoint) plan(nodes []Node, mac func(uid string) MAC, inUse map[netip.Prefix]bool) Topology {
-	cs, local := admit(nodes, view.policy.addresses(), mac), view.local
-	host := newHostSide(view, cs, inUse)
+func (input planInput) plan(nodes []Node, mac func(uid string) MAC, inUse map[netip.Prefix]bool) Topology {
+	cs, local := admit(nodes, input.policy.addresses(), mac), input.local
+	host := newHostSide(input, cs, inUse)
 	var t Topology
 	var names []string
 	for _, c := range cs {
-		v := host.see(c)
+		v := host.resolve(c)
 		t.Problems, names = append(t.Problems, v.problems...), append(names, v.Name)
 		switch {
-		case v.out:
+		case v.rejected:
 		case v.Name == local.NodeName:
 			self := v.Peer
 			t.Self = &self
@@ -125,7 +125,7 @@ func (view viewpoint) plan(nodes []Node, mac func(uid string) MAC, inUse map[net
 	return t
 }
 
-// admit judges all nodes, the oldest first.
+// admit evaluates all nodes, the oldest first.
 func admit(nodes []Node, policy AddressPolicy, mac func(uid string) MAC) []*candidate {
 	cs, parser, admitted := make([]*candidate, len(nodes)), newParser(mac), newClaims()
 	for i, n := range nodes {
@@ -135,7 +135,8 @@ func admit(nodes []Node, policy AddressPolicy, mac func(uid string) MAC) []*cand
 	}
 	slices.SortFunc(cs, byAge)
 	for _, c := range cs {
-		if admitted.judge(c); !c.out {
+		admitted.evaluate(c)
+		if !c.rejected {
 			admitted.set(c, true)
 		}
 	}
@@ -158,13 +159,13 @@ func unknownSelf(name string, names []string) Problem {
 	slices.Sort(known)
 	known = slices.Compact(known)
 	const few = 3
-	which, way := "which are "+strings.Join(known[:min(few, len(known))], ", "), "correct the name, or add the node"
+	which, fix := "which are "+strings.Join(known[:min(few, len(known))], ", "), "correct the name, or add the node"
 	if len(known) > few {
 		which += fmt.Sprintf(" and %d more", len(known)-few)
 	} else if len(known) == 0 {
-		which, way = "because the list does not have a named node", "add the node"
+		which, fix = "because the list does not have a named node", "add the node"
 	}
-	p.Message = fmt.Sprintf("node %q: is not among the nodes, %s; %s", name, which, way)
+	p.Message = fmt.Sprintf("node %q: is not among the nodes, %s; %s", name, which, fix)
 	return p
 }
 
@@ -264,13 +265,13 @@ type Problem struct {
 	Kind    string `json:"kind"`            // one of the constants, or a constant of a backend
 	Value   string `json:"value"`           // the invalid value
 	Other   string `json:"other,omitempty"` // the node that has it, in a conflict
-	Message string `json:"message"`         // node, value, reason and remedy, in one line
+	Message string `json:"message"`         // node, value, reason and fix, in one line
 }
 
 // String returns the message.
 func (p Problem) String() string { return p.Message }
 
-// problem returns a problem. The argument what names the value; reason holds the cause and the remedy.
+// problem returns a problem. The argument what names the value; reason holds the cause and the fix.
 func problem(node, kind, what, value, reason string, args ...any) Problem {
 	return Problem{
 		Node: node, Kind: kind, Value: value,
@@ -288,14 +289,14 @@ func (p Problem) with(other string) Problem {
 // Each problem repeats the name of its node, so it may be a thousand times larger than its cause.
 const mostListed = 3
 
-// A tally collects the problems with the Pod CIDRs of one node.
-type tally struct {
+// A problemList collects the problems with the Pod CIDRs of one node.
+type problemList struct {
 	listed []Problem
 	more   int
 }
 
 // add is like [problem] for a Pod CIDR.
-func (t *tally) add(node, kind, cidr, other, reason string, args ...any) {
+func (t *problemList) add(node, kind, cidr, other, reason string, args ...any) {
 	if len(t.listed) == mostListed {
 		t.more++
 		return
@@ -304,7 +305,7 @@ func (t *tally) add(node, kind, cidr, other, reason string, args ...any) {
 }
 
 // problems returns the first problems; the last one has the number of the others.
-func (t *tally) problems() []Problem {
+func (t *problemList) problems() []Problem {
 	if t.more > 0 {
 		t.listed[mostListed-1].Message += fmt.Sprintf("; %d more pod CIDRs of the node have a problem", t.more)
 	}

@@ -48,14 +48,14 @@ type Tracker struct {
 	roaming bool   // of the backend
 
 	mu        sync.Mutex // guards the rest, and orders the calls of the backend and the callbacks
-	view      viewpoint
-	roster    *roster
-	doubted   map[string]record // the list of the source while it lacks the own node; nil: the roster has the list
+	input     planInput
+	index     *nodeIndex
+	deferred  map[string]record // the list of the source while it lacks the own node; nil: the index has the list
 	planner   *planner
 	synced    bool
 	delivered bool // the backend has taken the current topology
 
-	stale  *Problem                        // nil unless the roster comes from the cache
+	stale  *Problem                        // nil unless the index comes from the cache
 	onPlan func(changed map[string][]Node) // for the cache: called after each plan that is not stale; may be nil
 }
 
@@ -67,7 +67,7 @@ func NewTracker(b Backend, o TrackerOptions) *Tracker {
 	o.Policy.Roaming = o.Policy.Roaming || d.Roaming
 	return &Tracker{
 		backend: b, opts: o, current: newCurrent(), roaming: d.Roaming,
-		view: viewpoint{local: o.Local, policy: o.Policy}, roster: newRoster(), planner: newPlanner(TunnelMAC),
+		input: planInput{local: o.Local, policy: o.Policy}, index: newNodeIndex(), planner: newPlanner(TunnelMAC),
 	}
 }
 
@@ -77,25 +77,25 @@ func (t *Tracker) Replace(nodes []Node) {
 	defer t.mu.Unlock()
 	list := make(map[string]record, len(nodes))
 	for _, n := range nodes {
-		r, twin := list[n.Name]
-		if twin {
-			if len(r.said) == 1 { // the roster may share it
-				r.said = slices.Clip(r.said)
+		r, duplicate := list[n.Name]
+		if duplicate {
+			if len(r.delivered) == 1 { // the index may share it
+				r.delivered = slices.Clip(r.delivered)
 			}
-			r.said = append(r.said, n.clone())
+			r.delivered = append(r.delivered, n.clone())
 		} else {
 			r = t.next(n)
 		}
 		list[n.Name] = r
 	}
-	t.believe(list)
+	t.acceptList(list)
 	t.update()
 }
 
 // AcceptsAmend implements [IncrementalSink].
 func (t *Tracker) AcceptsAmend(s Sink) bool { return s == Sink(t) }
 
-// Amend implements [IncrementalSink]. Unlike Upsert and Delete it makes all changes at once, and doubts a list without
+// Amend implements [IncrementalSink]. Unlike Upsert and Delete it makes all changes at once, and defers a list without
 // the own node. Sources call the function [Amend], which works for any sink.
 func (t *Tracker) Amend(changed []Node, missing []string) {
 	t.mu.Lock()
@@ -107,18 +107,18 @@ func (t *Tracker) Amend(changed []Node, missing []string) {
 	for _, n := range changed {
 		records[n.Name] = t.next(n)
 	}
-	list := t.doubted
-	if own, named := records[t.view.local.NodeName]; list == nil && named && own.said == nil {
-		list = maps.Clone(t.roster.records)
+	list := t.deferred
+	if own, named := records[t.input.local.NodeName]; list == nil && named && own.delivered == nil {
+		list = maps.Clone(t.index.records)
 	}
 	if list == nil {
 		for name, r := range records {
-			t.roster.set(name, r)
+			t.index.set(name, r)
 		}
 	} else {
 		maps.Copy(list, records)
-		maps.DeleteFunc(list, func(_ string, r record) bool { return r.said == nil })
-		t.believe(list)
+		maps.DeleteFunc(list, func(_ string, r record) bool { return r.delivered == nil })
+		t.acceptList(list)
 	}
 	t.update()
 }
@@ -128,10 +128,11 @@ func (t *Tracker) Upsert(node Node) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	r := t.next(node)
-	t.roster.set(node.Name, r)
-	if t.doubted != nil {
-		if t.doubted[node.Name] = r; node.Name == t.view.local.NodeName {
-			t.believe(t.doubted)
+	t.index.set(node.Name, r)
+	if t.deferred != nil {
+		t.deferred[node.Name] = r
+		if node.Name == t.input.local.NodeName {
+			t.acceptList(t.deferred)
 		}
 	}
 	t.update()
@@ -141,8 +142,8 @@ func (t *Tracker) Upsert(node Node) {
 func (t *Tracker) Delete(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.roster.set(name, record{})
-	delete(t.doubted, name)
+	t.index.set(name, record{})
+	delete(t.deferred, name)
 	t.update()
 }
 
@@ -157,16 +158,17 @@ func (t *Tracker) Flush() {
 }
 
 // SetLocal sets the local facts of the own node, for example after a change of its addresses.
-func (t *Tracker) SetLocal(l Local) { t.review(func() { t.view.local = l }) }
+func (t *Tracker) SetLocal(l Local) { t.replan(func() { t.input.local = l }) }
 
 // SetPolicy replaces the policy.
 func (t *Tracker) SetPolicy(p Policy) {
-	t.review(func() {
+	t.replan(func() {
 		p.Roaming = p.Roaming || t.roaming
-		t.view.policy = p
-		for name, r := range t.roster.records {
-			if t.roster.changed[name] = struct{}{}; r.lacks() { // the gap may have ended
-				t.roster.set(name, t.next(r.said[0]))
+		t.input.policy = p
+		for name, r := range t.index.records {
+			t.index.changed[name] = struct{}{}
+			if r.hasGaps() { // the gap may have ended
+				t.index.set(name, t.next(r.delivered[0]))
 			}
 		}
 	})
@@ -179,12 +181,12 @@ func (t *Tracker) Topology() (Topology, bool) { return t.current.get(true) }
 // Summary is like Topology, but omits Peers and their cost.
 func (t *Tracker) Summary() (Topology, bool) { return t.current.get(false) }
 
-// review makes a change that affects all nodes.
-func (t *Tracker) review(change func()) {
+// replan makes a change that affects all nodes.
+func (t *Tracker) replan(change func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.planner.host = nil
-	t.planner.touched[t.view.local.NodeName] = struct{}{} // the name may change, and has a problem even without a node
+	t.planner.touched[t.input.local.NodeName] = struct{}{} // the name may change, and has a problem even without a node
 	change()
 	t.update()
 }
@@ -193,19 +195,19 @@ func (t *Tracker) review(change func()) {
 
 // next returns the record of a delivered node.
 func (t *Tracker) next(n Node) record {
-	return t.roster.records[n.Name].next(n, t.view.policy.addresses())
+	return t.index.records[n.Name].next(n, t.input.policy.addresses())
 }
 
-// believe puts a complete list in use, unless it has lost the own node.
-func (t *Tracker) believe(list map[string]record) {
+// acceptList puts a complete list in use, unless it has lost the own node.
+func (t *Tracker) acceptList(list map[string]record) {
 	t.synced = true
 	last, _ := t.Summary()
-	if _, has := list[t.view.local.NodeName]; !has && (last.Self != nil || t.stale != nil) {
-		t.doubted = list
+	if _, has := list[t.input.local.NodeName]; !has && (last.Self != nil || t.stale != nil) {
+		t.deferred = list
 		return
 	}
-	t.roster.replace(list)
-	t.doubted, t.stale = nil, nil
+	t.index.replace(list)
+	t.deferred, t.stale = nil, nil
 }
 
 // update plans and delivers the changes.
@@ -214,12 +216,12 @@ func (t *Tracker) update() {
 		return
 	}
 	changed := t.plan()
-	results := t.planner.results(t.view, t.current.inUse)
+	results := t.planner.results(t.input, t.current.inUse)
 	for i, r := range results {
-		results[i].problems = append(r.problems, t.doubts(r.name)...)
+		results[i].problems = append(r.problems, t.staleValues(r.name)...)
 	}
-	d := t.current.apply(results, t.view.local.NodeName)
-	t.view.sender = t.planner.host.sender
+	d := t.current.apply(results, t.input.local.NodeName)
+	t.input.sender = t.planner.host.sender
 	if t.backend != nil && (!d.empty() || !t.delivered) {
 		t.deliver(d)
 	}
@@ -233,46 +235,46 @@ func (t *Tracker) update() {
 
 // plan passes the changed nodes to the planner, and returns them. Earlier values yield to the host and to other nodes.
 func (t *Tracker) plan() map[string][]Node {
-	policy := t.view.policy.addresses()
-	t.roster.endMoves(t.view.local, policy, t.planner.host == nil)
-	changed := t.roster.take(policy)
+	policy := t.input.policy.addresses()
+	t.index.endMoves(t.input.local, policy, t.planner.host == nil)
+	changed := t.index.take(policy)
 	t.planner.change(changed, policy)
-	for t.cede() {
-		ceded := t.roster.take(policy)
-		t.planner.change(ceded, policy)
-		maps.Copy(changed, ceded)
+	for t.release() {
+		released := t.index.take(policy)
+		t.planner.change(released, policy)
+		maps.Copy(changed, released)
 	}
 	return changed
 }
 
-// cede reports whether a new conflict has ended the earlier values of a node.
-func (t *Tracker) cede() (ended bool) {
-	if len(t.roster.keepers) == 0 {
+// release reports whether a new conflict has ended the earlier values of a node.
+func (t *Tracker) release() (ended bool) {
+	if len(t.index.retainers) == 0 {
 		return false
 	}
 	for name := range t.planner.touched {
 		for _, c := range t.planner.claims.names[name] {
 			for _, p := range c.problems {
-				ended = p.Other != "" && t.roster.cede(p) || ended
+				ended = p.Other != "" && t.index.release(p) || ended
 			}
 		}
 	}
 	return ended
 }
 
-// doubts returns a problem for each earlier value of a node that stays in use.
-func (t *Tracker) doubts(name string) []Problem {
-	nodes, doubts := t.roster.nodes(name, t.view.policy.addresses())
-	if name != t.view.local.NodeName {
-		return doubts
+// staleValues returns a problem for each earlier value of a node that stays in use.
+func (t *Tracker) staleValues(name string) []Problem {
+	nodes, staleValues := t.index.nodes(name, t.input.policy.addresses())
+	if name != t.input.local.NodeName {
+		return staleValues
 	}
-	if t.doubted != nil && nodes != nil {
-		doubts = append(doubts, lostSelf(name, len(t.doubted)))
+	if t.deferred != nil && nodes != nil {
+		staleValues = append(staleValues, lostSelf(name, len(t.deferred)))
 	}
 	if t.stale != nil {
-		doubts = append(doubts, *t.stale)
+		staleValues = append(staleValues, *t.stale)
 	}
-	return doubts
+	return staleValues
 }
 
 // deliver passes the changed peers to the backend if it can, and otherwise the topology.

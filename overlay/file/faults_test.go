@@ -44,7 +44,7 @@ func (r *reader) load(t *testing.T, entries string) uint64 {
 	require.NoError(t, os.WriteFile(r.path, []byte(`{"version":1,"nodes":[`+entries+`]}`), 0o600))
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
-	r.look()
+	r.reload()
 	runtime.ReadMemStats(&after)
 	return after.TotalAlloc - before.TotalAlloc
 }

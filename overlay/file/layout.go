@@ -78,7 +78,8 @@ func (l *layout) follow(old, data []byte, nodes []overlay.Node) (e edit, ok bool
 		return e, false
 	}
 	var bad []*EntryError
-	if e.nodes, bad = parseEntries(text, nil); len(bad) > 0 || len(e.nodes) == 0 {
+	e.nodes, bad = parseEntries(text, nil)
+	if len(bad) > 0 || len(e.nodes) == 0 {
 		return e, false
 	}
 	for i := e.end; i < len(l.spans); i++ {

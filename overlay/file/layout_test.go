@@ -47,10 +47,10 @@ func TestEditsEqualWholeFiles(t *testing.T) {
 		}
 		require.NoError(t, os.WriteFile(path, data, 0o600))
 		before := quick.layout
-		quick.look()
-		plain.look()
+		quick.reload()
+		plain.reload()
 		slow.layout = nil
-		slow.look()
+		slow.reload()
 		if before != nil && before == quick.layout {
 			edits++
 		}
@@ -83,8 +83,8 @@ func BenchmarkChangedEntry(b *testing.B) {
 		list[size/2].Addresses[0] = "192.0.2.1"
 		require.NoError(b, Write(paths[1], list))
 		r := &run{Source: New(paths[1], Options{}), sink: newTracker()}
-		r.look()
-		for name, look := range map[string]func(){"source": r.look, "read": func() { _, _ = os.ReadFile(r.path) }} {
+		r.reload()
+		for name, look := range map[string]func(){"source": r.reload, "read": func() { _, _ = os.ReadFile(r.path) }} {
 			b.Run(fmt.Sprintf("nodes=%d/%s", size, name), func(b *testing.B) {
 				for i := 0; b.Loop(); i++ {
 					r.path = paths[i%2]

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/document"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/internal/watch"
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -41,7 +42,7 @@ type Source struct {
 	path  string
 	opts  Options
 	poll  time.Duration
-	asked chan struct{} // to look
+	asked chan struct{} // for a read
 }
 
 var _ overlay.Source = (*Source)(nil)
@@ -55,12 +56,7 @@ func New(path string, o Options) *Source {
 }
 
 // Look makes Run read the file soon. It returns at once, and may be called at any time.
-func (s *Source) Look() {
-	select {
-	case s.asked <- struct{}{}:
-	default: // a read is already due
-	}
-}
+func (s *Source) Look() { wait.Notify(s.asked) }
 
 // Run implements [overlay.Source]. It delivers the whole file by Replace at the start and after each change of its
 // content. An [overlay.IncrementalSink] gets only the changed entries, with the same result.
@@ -84,7 +80,7 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 		watcher.Go(func() { watch.Files(ctx, s.opts.Log, map[string]func(){path: s.Look}) })
 	}
 	for r := (&run{Source: s, sink: sink}); ; {
-		r.look()
+		r.reload()
 		select {
 		case <-ctx.Done():
 			return nil
@@ -106,8 +102,8 @@ type run struct {
 	reported string         // the last error
 }
 
-// look reads the file, reports its errors, and delivers it if it is new and valid.
-func (r *run) look() {
+// reload reads the file, reports its errors, and delivers it if it is new and valid.
+func (r *run) reload() {
 	fresh, err := r.read()
 	if err != nil {
 		r.report(err)
@@ -183,7 +179,7 @@ func (r *run) keep(nodes []overlay.Node, bad []*EntryError) []overlay.Node {
 	last, has := byName(r.nodes), byName(nodes)
 	for _, b := range bad {
 		n, known := last[b.Node]
-		if _, twin := has[b.Node]; known && !twin && !b.Used {
+		if _, duplicate := has[b.Node]; known && !duplicate && !b.Used {
 			nodes, b.kept = append(nodes, n), true
 			has[b.Node] = n
 		}
@@ -212,7 +208,7 @@ func (r *run) meanwhile() string {
 func byName(nodes []overlay.Node) map[string]overlay.Node {
 	named := make(map[string]overlay.Node, len(nodes))
 	for _, n := range nodes {
-		if _, twin := named[n.Name]; !twin && n.Name != "" {
+		if _, duplicate := named[n.Name]; !duplicate && n.Name != "" {
 			named[n.Name] = n
 		}
 	}

@@ -220,7 +220,7 @@ func TestReports(t *testing.T) {
 	}})
 	sink := recorder{make(chan []overlay.Node, 10)}
 	r := &run{Source: s, sink: sink}
-	look := r.look
+	look := r.reload
 	put := func(content string) {
 		require.NoError(t, replace(s.path, []byte(content)))
 		look()
@@ -255,8 +255,8 @@ func TestFaultsOfManyNodesAreJoinedOnce(t *testing.T) {
 	})
 	sink := recorder{make(chan []overlay.Node, 10)}
 	r := &run{Source: s, sink: sink}
-	r.look()
-	r.look()
+	r.reload()
+	r.reload()
 	require.Len(t, <-sink.got, count)
 	require.Len(t, reports, 1)
 	joined, ok := reports[0].(interface{ Unwrap() []error })

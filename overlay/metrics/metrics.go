@@ -72,7 +72,8 @@ func (f *family) Collect(to chan<- prometheus.Metric) {
 	f.read(func(value float64, labels ...string) {
 		valid := make([]string, len(labels))
 		for i, label := range labels {
-			if valid[i] = label; !utf8.ValidString(label) {
+			valid[i] = label
+			if !utf8.ValidString(label) {
 				valid[i] = strconv.Quote(label)
 			}
 		}

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -97,10 +98,7 @@ func (s *Set) update() {
 		return
 	}
 	s.expire()
-	select {
-	case s.woken <- struct{}{}:
-	default:
-	}
+	wait.Notify(s.woken)
 }
 
 // expire computes the tunnels in use, and returns the time at which the next one ends; zero: never.
@@ -114,7 +112,8 @@ func (s *Set) expire() (next time.Time) {
 		case !now.Before(end):
 			delete(s.nodes, id)
 		default:
-			if s.until[id] = end; next.IsZero() || end.Before(next) {
+			s.until[id] = end
+			if next.IsZero() || end.Before(next) {
 				next = end
 			}
 		}

@@ -7,28 +7,29 @@ import (
 	"slices"
 )
 
-// A roster has the records of the nodes in use, and finds the names whose nodes need a new plan.
-type roster struct {
-	records map[string]record
-	taken   map[string]int             // number of nodes for which the source has an address or a Pod CIDR
-	keepers map[string]map[string]bool // names of the records with gaps that have an address or a Pod CIDR
-	changed map[string]struct{}
+// A nodeIndex has the records of the nodes in use, and finds the names whose nodes need a new plan.
+type nodeIndex struct {
+	records   map[string]record
+	taken     map[string]int             // number of nodes for which the source has an address or a Pod CIDR
+	retainers map[string]map[string]bool // names of the records with gaps that have an address or a Pod CIDR
+	changed   map[string]struct{}
 }
 
-func newRoster() *roster {
-	return &roster{
-		records: map[string]record{}, taken: map[string]int{}, keepers: map[string]map[string]bool{},
+func newNodeIndex() *nodeIndex {
+	return &nodeIndex{
+		records: map[string]record{}, taken: map[string]int{}, retainers: map[string]map[string]bool{},
 		changed: map[string]struct{}{},
 	}
 }
 
 // set replaces the record of a name. The zero record deletes it.
-func (s *roster) set(name string, r record) {
+func (s *nodeIndex) set(name string, r record) {
 	old := s.records[name]
-	if s.records[name] = r; r.said == nil {
+	s.records[name] = r
+	if r.delivered == nil {
 		delete(s.records, name)
 	}
-	if slices.EqualFunc(old.said, r.said, Node.Equal) && old.full.Equal(r.full) {
+	if slices.EqualFunc(old.delivered, r.delivered, Node.Equal) && old.full.Equal(r.full) {
 		return
 	}
 	s.count(name, old, -1)
@@ -37,7 +38,7 @@ func (s *roster) set(name string, r record) {
 }
 
 // replace replaces all records.
-func (s *roster) replace(records map[string]record) {
+func (s *nodeIndex) replace(records map[string]record) {
 	for name := range s.records {
 		if _, stays := records[name]; !stays {
 			s.set(name, record{})
@@ -49,30 +50,32 @@ func (s *roster) replace(records map[string]record) {
 }
 
 // count adds (1) or removes (-1) the values of a record.
-func (s *roster) count(name string, r record, by int) {
-	for _, n := range r.said {
+func (s *nodeIndex) count(name string, r record, by int) {
+	for _, n := range r.delivered {
 		for _, value := range slices.Concat(n.Addresses, n.PodCIDRs) {
-			if s.taken[value] += by; s.taken[value] == 0 {
+			s.taken[value] += by
+			if s.taken[value] == 0 {
 				delete(s.taken, value)
 			}
-			for keeper := range s.keepers[value] {
-				s.changed[keeper] = struct{}{}
+			for retainer := range s.retainers[value] {
+				s.changed[retainer] = struct{}{}
 			}
 		}
 	}
-	if !r.lacks() {
+	if !r.hasGaps() {
 		return
 	}
 	for _, value := range slices.Concat(r.full.Addresses, r.full.PodCIDRs) {
-		switch keepers := s.keepers[value]; {
+		switch retainers := s.retainers[value]; {
 		case by < 0:
-			if delete(keepers, name); len(keepers) == 0 {
-				delete(s.keepers, value)
+			delete(retainers, name)
+			if len(retainers) == 0 {
+				delete(s.retainers, value)
 			}
-		case keepers == nil:
-			s.keepers[value] = map[string]bool{name: true}
+		case retainers == nil:
+			s.retainers[value] = map[string]bool{name: true}
 		default:
-			keepers[name] = true
+			retainers[name] = true
 		}
 	}
 }
@@ -80,7 +83,7 @@ func (s *roster) count(name string, r record, by int) {
 // endMoves ends the gaps of nodes that have moved to the other family. The own node has moved if the host has the
 // address that the source delivers, and lacks the earlier one. The earlier addresses of peers are useless when the own
 // tunnel has left their family.
-func (s *roster) endMoves(local Local, policy AddressPolicy, hostChanged bool) {
+func (s *nodeIndex) endMoves(local Local, policy AddressPolicy, hostChanged bool) {
 	_, ownChanged := s.changed[local.NodeName]
 	if ownChanged || hostChanged {
 		has := func(n Node) bool {
@@ -102,33 +105,33 @@ func (s *roster) endMoves(local Local, policy AddressPolicy, hostChanged bool) {
 }
 
 // endMove forgets the earlier addresses of a node, if the source has a usable one and the node has moved there.
-func (s *roster) endMove(name string, policy AddressPolicy, moved func(last, now Node) bool) {
+func (s *nodeIndex) endMove(name string, policy AddressPolicy, moved func(last, now Node) bool) {
 	r := s.records[name]
-	if !r.lacks() {
+	if !r.hasGaps() {
 		return
 	}
-	if policy.main(r.said[0]).IsValid() && moved(r.full, r.said[0]) {
-		r.full.takeAddresses(r.said[0])
+	if policy.main(r.delivered[0]).IsValid() && moved(r.full, r.delivered[0]) {
+		r.full.takeAddresses(r.delivered[0])
 		s.set(name, r)
 	}
 }
 
-// cede forgets the earlier values of a node that have caused a conflict with the present value of another one,
-// and reports whether there were any. Equal values do not get that far, see [roster.nodes].
-func (s *roster) cede(conflict Problem) bool {
+// release forgets the earlier values of a node that have caused a conflict with the present value of another one,
+// and reports whether there were any. Equal values do not get that far, see [nodeIndex.nodes].
+func (s *nodeIndex) release(conflict Problem) bool {
 	r := s.records[conflict.Other]
-	if !r.lacks() || conflict.Node == conflict.Other || s.records[conflict.Node].lacks() {
+	if !r.hasGaps() || conflict.Node == conflict.Other || s.records[conflict.Node].hasGaps() {
 		return false
 	}
 	disputed := func(value string) bool { return prefixOf(value).Overlaps(prefixOf(conflict.Value)) }
-	said := r.said[0]
+	delivered := r.delivered[0]
 	switch {
-	case slices.ContainsFunc(slices.Concat(said.PodCIDRs, said.Addresses, said.Private), disputed):
+	case slices.ContainsFunc(slices.Concat(delivered.PodCIDRs, delivered.Addresses, delivered.Private), disputed):
 		return false
 	case slices.ContainsFunc(r.full.PodCIDRs, disputed):
-		r.full.PodCIDRs = said.PodCIDRs
+		r.full.PodCIDRs = delivered.PodCIDRs
 	case slices.ContainsFunc(slices.Concat(r.full.Addresses, r.full.Private), disputed):
-		r.full.takeAddresses(said)
+		r.full.takeAddresses(delivered)
 	default:
 		return false
 	}
@@ -146,7 +149,7 @@ func prefixOf(s string) netip.Prefix {
 }
 
 // take returns the nodes of the names that have changed since the last call.
-func (s *roster) take(policy AddressPolicy) map[string][]Node {
+func (s *nodeIndex) take(policy AddressPolicy) map[string][]Node {
 	nodes := make(map[string][]Node, len(s.changed))
 	for name := range s.changed {
 		nodes[name], _ = s.nodes(name, policy)
@@ -157,10 +160,10 @@ func (s *roster) take(policy AddressPolicy) map[string][]Node {
 
 // nodes returns the nodes of a name for planning, and a problem for each gap that is filled from earlier data.
 // Addresses and Pod CIDRs that now belong to another node are not kept: they are reused after a node is really gone.
-func (s *roster) nodes(name string, policy AddressPolicy) (nodes []Node, gaps []Problem) {
+func (s *nodeIndex) nodes(name string, policy AddressPolicy) (nodes []Node, gaps []Problem) {
 	r := s.records[name]
-	if !r.lacks() {
-		return r.said, nil
+	if !r.hasGaps() {
+		return r.delivered, nil
 	}
 	n, gaps := r.fill(s.taken, policy)
 	return []Node{n}, gaps
@@ -169,21 +172,21 @@ func (s *roster) nodes(name string, policy AddressPolicy) (nodes []Node, gaps []
 // A record holds the nodes of one name. If a source reports no address of a node for a moment, it has lost data:
 // the node did not move. The last data therefore stay in use until the source has new data.
 type record struct {
-	said []Node // as last delivered; several if the source has duplicates
-	full Node   // the last node, with missing fields filled from earlier ones
+	delivered []Node // as last delivered; several if the source has duplicates
+	full      Node   // the last node, with missing fields filled from earlier ones
 }
 
 // next returns the record after the source has delivered n.
 func (r record) next(n Node, policy AddressPolicy) record {
-	if len(r.said) == 1 && n.Equal(r.said[0]) && n.Equal(r.full) {
-		return record{said: r.said, full: r.full}
+	if len(r.delivered) == 1 && n.Equal(r.delivered[0]) && n.Equal(r.full) {
+		return record{delivered: r.delivered, full: r.full}
 	}
 	n = n.clone()
 	full := n
-	if len(r.said) == 1 {
+	if len(r.delivered) == 1 {
 		full = r.complete(n, policy)
 	}
-	return record{said: []Node{n}, full: full}
+	return record{delivered: []Node{n}, full: full}
 }
 
 // complete returns n with missing fields filled from the earlier state of the same node.
@@ -198,7 +201,7 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 	}
 	now, last := policy.main(n), policy.main(before)
 	// The loss of the preferred family is a gap, too. A network leaves a family by a change of the policy, or see
-	// [roster.endMoves].
+	// [nodeIndex.endMoves].
 	if last.IsValid() && !now.IsValid() || policy.prefers(last) && !policy.prefers(now) {
 		n.takeAddresses(before)
 	}
@@ -231,15 +234,15 @@ func completePodCIDRs(now, before []string) []string {
 	return append(usable, kept...)
 }
 
-// lacks reports whether the source has less data about the node than the record.
-func (r record) lacks() bool { return len(r.said) == 1 && !r.said[0].Equal(r.full) }
+// hasGaps reports whether the source has less data about the node than the record.
+func (r record) hasGaps() bool { return len(r.delivered) == 1 && !r.delivered[0].Equal(r.full) }
 
 // fill returns the node completed from the record, with a problem for each field that the source lacks.
 func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps []Problem) {
-	n = r.said[0]
+	n = r.delivered[0]
 	n.UID, n.Created = r.full.UID, r.full.Created
-	if r.said[0].UID == "" {
-		gaps = append(gaps, problem(n.Name, BadUID, "UID", "", "is missing; the last known, %q, %s", n.UID, holds))
+	if r.delivered[0].UID == "" {
+		gaps = append(gaps, problem(n.Name, BadUID, "UID", "", "is missing; the last known, %q, %s", n.UID, retained))
 	}
 	free := func(now, known []string) bool {
 		own := slices.Sorted(slices.Values(now))
@@ -249,7 +252,7 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 		})
 	}
 	if a := policy.main(r.full); !n.sameAddresses(r.full) && free(n.Addresses, exclusive(r.full, policy)) {
-		gaps = append(gaps, policy.lacks(n, familyOf(a), fmt.Sprintf("the last known, %v, %s", a, holds)))
+		gaps = append(gaps, policy.lacks(n, familyOf(a), fmt.Sprintf("the last known, %v, %s", a, retained)))
 		n.takeAddresses(r.full)
 	}
 	if !slices.Equal(n.PodCIDRs, r.full.PodCIDRs) && free(n.PodCIDRs, r.full.PodCIDRs) {
@@ -258,7 +261,7 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 			kind = NoPodCIDR
 		}
 		gaps = append(gaps, problem(n.Name, kind, "pod CIDRs", joinFew(n.PodCIDRs),
-			"some are missing or cannot be used; the last known, %s, %s", joinFew(r.full.PodCIDRs), holds))
+			"some are missing or cannot be used; the last known, %s, %s", joinFew(r.full.PodCIDRs), retained))
 		n.PodCIDRs = r.full.PodCIDRs
 	}
 	return n, gaps
@@ -277,7 +280,7 @@ func exclusive(n Node, policy AddressPolicy) []string {
 	})
 }
 
-const holds = "holds until the source has one again, or the node is deleted"
+const retained = "holds until the source has one again, or the node is deleted"
 
 // lostSelf returns the problem of a list with the given number of nodes that lacks the own node, which an
 // earlier list had.
