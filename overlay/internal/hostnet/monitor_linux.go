@@ -160,10 +160,10 @@ type routeScan struct {
 	*RouteMonitor
 	deviceIndex, bridgeIndex, underlayIndex int // 0: absent
 
-	own      map[netip.Prefix]nl.Route // the backend's route to a peer's Pod CIDR
-	summary  []netip.Prefix            // its routes over the device that may cover many Pod CIDRs
-	doubtful []nl.Route                // the other routes into the Pod CIDRs of peers
-	local    []nl.Route                // foreign routes that take packets for pods of this node
+	own          map[netip.Prefix]nl.Route // the backend's route to a peer's Pod CIDR
+	summary      []netip.Prefix            // its routes over the device that may cover many Pod CIDRs
+	unattributed []nl.Route                // the other routes into the Pod CIDRs of peers
+	local        []nl.Route                // foreign routes that take packets for pods of this node
 }
 
 func (s *routeScan) read(conn *Conn) error {
@@ -188,7 +188,7 @@ func (s *routeScan) sort(r *nl.Route) {
 	cidr := s.pods.routed(r.Dst)
 	switch {
 	case cidr.IsValid() && !s.leadsToPeer(r, cidr):
-		s.doubtful = append(s.doubtful, *r)
+		s.unattributed = append(s.doubtful, *r)
 	case cidr == r.Dst:
 		s.adopt(*r)
 	case cidr.IsValid(): // to some pods of the peer, the right way
@@ -225,13 +225,13 @@ func (s *routeScan) adopt(r nl.Route) {
 
 // conflicting returns the foreign routes of the main table that take packets for pods.
 func (s *routeScan) conflicting() []nl.Route {
-	for _, r := range s.doubtful {
+	for _, r := range s.unattributed {
 		if r.Dst == s.pods.Remote(r.Dst) && !coveredBy(s.summary, r.Dst) {
 			s.adopt(r) // the backend may use a router, or several devices
 		}
 	}
 	found := s.local
-	for _, r := range s.doubtful {
+	for _, r := range s.unattributed {
 		own, known := s.own[s.pods.Remote(r.Dst)]
 		sameHop := r.Link == own.Link && r.Gateway == own.Gateway && r.Type == own.Type
 		sameMark := r.Protocol == own.Protocol && own.Protocol > unix.RTPROT_STATIC
