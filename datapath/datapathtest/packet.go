@@ -1,6 +1,7 @@
 package datapathtest
 
 import (
+	"cmp"
 	"encoding/binary"
 	"net"
 	"net/netip"
@@ -129,7 +130,7 @@ func (ip IPv4) wrap(_, inner Layer, content []byte) []byte {
 	header[0] = 4<<4 | 5 // version, and length in words
 	binary.BigEndian.PutUint16(header[2:], uint16(20+len(content)))
 	header[6] = 1 << 6 // do not fragment
-	header[8], header[9] = hops(ip.TTL), protocol(ip.Protocol, inner, protocolICMP)
+	header[8], header[9] = cmp.Or(ip.TTL, 64), protocol(ip.Protocol, inner, protocolICMP)
 	copy(header[12:], ip.Src.AsSlice())
 	copy(header[16:], ip.Dst.AsSlice())
 	binary.BigEndian.PutUint16(header[10:], inet.Checksum(header))
@@ -147,17 +148,10 @@ func (ip IPv6) wrap(_, inner Layer, content []byte) []byte {
 	header := make([]byte, 40, 40+len(content))
 	header[0] = 6 << 4
 	binary.BigEndian.PutUint16(header[4:], uint16(len(content)))
-	header[6], header[7] = protocol(ip.NextHeader, inner, protocolICMPv6), hops(ip.HopLimit)
+	header[6], header[7] = protocol(ip.NextHeader, inner, protocolICMPv6), cmp.Or(ip.HopLimit, 64)
 	copy(header[8:], ip.Src.AsSlice())
 	copy(header[24:], ip.Dst.AsSlice())
 	return append(header, content...)
-}
-
-func hops(given uint8) uint8 {
-	if given == 0 {
-		return 64
-	}
-	return given
 }
 
 // protocol returns the given number or, if it is zero, the number of the layer inside IP.

@@ -268,7 +268,7 @@ func (x *Host) attach(ctx context.Context, host *extension.Host, a extension.Att
 		changed = before != err.Error()
 	}
 	if changed {
-		wait.Notify(x.changed)
+		x.node.Refresh()
 	}
 	return err
 }

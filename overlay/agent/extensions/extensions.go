@@ -62,7 +62,6 @@ type Host struct {
 	list    extension.Source
 	adviser adviser
 	moved   chan struct{} // the devices may have changed
-	changed chan struct{} // the status of the host has changed
 	tried   chan struct{} // closed when the first host runs or has failed
 
 	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
@@ -77,10 +76,7 @@ type Host struct {
 // New returns a host for [Host.Feature]. It does not do I/O.
 func New(o Options) *Host {
 	o.Dir, o.MapMiB = cmp.Or(o.Dir, "/run/cnikit/extensions"), cmp.Or(o.MapMiB, 64)
-	x := &Host{
-		opts: o, points: "pod,overlay,device", moved: make(chan struct{}, 1), changed: make(chan struct{}, 1),
-		tried: make(chan struct{}),
-	}
+	x := &Host{opts: o, points: "pod,overlay,device", moved: make(chan struct{}, 1), tried: make(chan struct{})}
 	if len(o.Points) > 0 {
 		x.points = text.Cell(o.Points)
 	}

@@ -13,7 +13,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
@@ -25,17 +24,11 @@ import (
 
 // followHazards looks for the reasons why hooks do not run although their last load has succeeded.
 func (x *Host) followHazards(ctx context.Context, host *extension.Host) error {
-	node, err := netif.Current()
-	if err != nil {
-		return err
-	}
-	defer node.Close()
 	defer x.hazards.Store(nil)
 	idle, bare := idleness{}, bareLinks{}
 	for again := time.Tick(status.QuickRetry); ; {
 		s := host.Status()
-		links, _ := node.Snapshot(ctx) // the next check repeats it
-		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lost(s), x.podsWithoutHooks(s, links, bare),
+		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lost(s), x.podsWithoutHooks(ctx, s, bare),
 			x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))
 		if before := x.hazards.Swap(&found); before == nil || !slices.Equal(*before, found) {
 			x.node.Refresh()
@@ -76,12 +69,13 @@ type bareLinks map[string]bool
 
 // podsWithoutHooks reports pods that the agent has never been told of, because they are older than its notices. A link
 // counts at the second check, because the notice of a new pod follows its link.
-func (x *Host) podsWithoutHooks(s extension.Status, links []netif.Link, bare bareLinks) reconcile.Findings {
+func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare bareLinks) reconcile.Findings {
 	before := maps.Clone(bare)
 	clear(bare)
 	if len(s.Extensions) == 0 || !slices.Contains(x.kinds(), extension.Pod) {
 		return nil
 	}
+	links, _ := nodehost.Snapshot(ctx) // the next check repeats it
 	for _, link := range links {
 		if _, ours := nodehost.Owner(x.config.Network, link); ours {
 			bare[link.Name] = true

@@ -11,7 +11,6 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
-	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -109,7 +108,7 @@ func (x *Host) runHost(ctx context.Context, started func()) error {
 	host, err := extension.NewHost(extension.Options{
 		Root: x.opts.BPFDir, Sources: []extension.Source{x.list}, Limits: extension.Limits{MapBytes: x.opts.MapMiB << 20},
 		Log:     slog.New(advisedLog{x.config.Log.Handler(), x.adviser}),
-		OnEvent: func(extension.Event) { wait.Notify(x.changed) },
+		OnEvent: func(extension.Event) { x.node.Refresh() },
 	})
 	if err != nil {
 		return err
@@ -129,7 +128,6 @@ func (x *Host) runHost(ctx context.Context, started func()) error {
 		x.host.Store(host)
 		started()
 		start(x.watchDevices)
-		start(x.followStatus)
 		start(func(ctx context.Context) error { return x.followHazards(ctx, host) })
 		start(func(ctx context.Context) error { return x.followDevices(ctx, host) })
 		start(func(ctx context.Context) error { return x.followPods(ctx, host) })

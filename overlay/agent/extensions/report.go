@@ -1,7 +1,6 @@
 package extensions
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -36,17 +35,6 @@ func (x *Host) Attachments() ([]attach.Status, error) {
 		return host.List()
 	}
 	return nil, nil
-}
-
-func (x *Host) followStatus(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-x.changed:
-			x.node.Refresh()
-		}
-	}
 }
 
 func (x *Host) blockers() []string {
