@@ -79,7 +79,7 @@ func (a *api) claim(ctx context.Context, set ipam.RangeSet, own []netip.Prefix) 
 			return err
 		}
 	}
-	if ok, err := a.inherit(ctx, set); ok || err != nil {
+	if ok, err := a.takeOver(ctx, set); ok || err != nil {
 		return err
 	}
 	return fmt.Errorf("%w: the blocks of node %s are full, and all other blocks of %s belong to other nodes; "+
@@ -123,9 +123,9 @@ func (a *api) claimFree(ctx context.Context, r ipam.Range, own []netip.Prefix) (
 	}
 }
 
-// inherit takes a block whose Node does not exist, and reports whether it found one. It lists the Nodes after the
+// takeOver takes a block whose Node does not exist, and reports whether it found one. It lists the Nodes after the
 // blocks, so that the list has every Node that has just joined and claimed.
-func (a *api) inherit(ctx context.Context, set ipam.RangeSet) (bool, error) {
+func (a *api) takeOver(ctx context.Context, set ipam.RangeSet) (bool, error) {
 	all, err := a.list(ctx, fields.Everything())
 	if err != nil {
 		return false, err

@@ -168,7 +168,8 @@ func (h *handler[O, P, T]) typed(obj any) (P, bool) {
 	if !ok {
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		h.wrongType = fmt.Errorf("has objects of type %T; give an informer for %T, whose transform keeps the type", obj, object)
+		h.wrongType = fmt.Errorf("has objects of type %T; give an informer for %T, whose transform keeps the type",
+			obj, object)
 		wait.Notify(h.changed)
 	}
 	return object, ok

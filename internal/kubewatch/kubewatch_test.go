@@ -122,9 +122,9 @@ func TestBrokenWatchesAreOneFailure(t *testing.T) {
 // The objects are outdated during the pause before the list.
 func TestAFailureOutlastsAnExpiredWatch(t *testing.T) {
 	eachWay(t, "", func(t *testing.T, s *server) {
-		away := during(10*time.Second, "", &answer{Err: syscall.ECONNREFUSED})
+		down := during(10*time.Second, "", &answer{Err: syscall.ECONNREFUSED})
 		s.start(t).interrupt(nil, func(request string) *answer {
-			if a := away(request); a != nil || request != "WATCH 7" {
+			if a := down(request); a != nil || request != "WATCH 7" {
 				return a
 			}
 			s.api.SetVersion(20)

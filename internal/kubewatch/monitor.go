@@ -24,7 +24,7 @@ const (
 // A Monitor finds outages of the API server for the informers of one source. An informer does not report them: it
 // retries a refused connection without an error, and its handler for errors belongs to the program.
 //
-// While all its informers are silent, the monitor requests /version, which needs no RBAC permission and does not read etcd.
+// While all its informers are silent, the monitor requests /version, which needs neither RBAC permissions nor etcd.
 type Monitor struct {
 	requests *requests
 

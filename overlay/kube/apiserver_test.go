@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -29,6 +30,11 @@ func newAPIServer(t testing.TB, b behavior, nodes ...fakeapi.Object) *apiServer 
 	server := fakeapi.New(t, nodes...)
 	server.Behave(b)
 	return &apiServer{server, server.Listen(nil), t}
+}
+
+// runInFakeTime is t.Run in a synctest bubble, for tests that wait for the back-off of client-go.
+func runInFakeTime(t *testing.T, name string, test func(*testing.T)) {
+	t.Run(name, func(t *testing.T) { synctest.Test(t, test) })
 }
 
 func (a *apiServer) config() *rest.Config { return &rest.Config{Host: a.URL} }

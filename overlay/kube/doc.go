@@ -16,7 +16,7 @@
 //
 // The parameters of a Node's tunnel come from [TunnelAnnotation], and its data from the annotations with
 // [DataAnnotationPrefix]. The source writes to the API only after [Source.Advertise], [Source.SetCondition] or
-// [Source.Record], which name the rights that they need.
+// [Source.Record], which name the RBAC permissions that they need.
 //
 // The program needs the verbs get, list and watch on nodes, which only a ClusterRole can grant:
 //

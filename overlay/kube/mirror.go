@@ -84,7 +84,7 @@ func (m *mirror) Delete(n *corev1.Node) (changed bool) {
 	return true
 }
 
-// recordEvent records an event. It reports false if a later event of the name has overtaken it. It is called with m.mu held.
+// recordEvent reports false if a later event of the name has overtaken this one. It is called with m.mu held.
 func (m *mirror) recordEvent(n *corev1.Node, exists bool) bool {
 	now := lastEventOf(n, exists)
 	if kubewatch.Older(now.version, m.last[n.Name].version) {
@@ -111,7 +111,7 @@ func (m *mirror) Replace(list []*corev1.Node, listed string) {
 	m.handleMissing(nodes, kubewatch.Version(listed))
 }
 
-// handleMissing drops or keeps the Nodes that are missing in a list with the given version. It is called with m.mu held.
+// handleMissing drops or keeps the Nodes that a list with the given version lacks. It is called with m.mu held.
 func (m *mirror) handleMissing(nodes map[string]overlay.Node, listed uint64) {
 	restored, present := kubewatch.Older(listed, m.version), slices.Collect(maps.Values(nodes))
 	kept := map[string]struct{}{}

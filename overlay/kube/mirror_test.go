@@ -99,9 +99,9 @@ func TestAWrappedSinkLosesNothing(t *testing.T) {
 			require.Len(t, deliver().Peers, burst-1)
 
 			m.Replace(nil, "2")
-			doubted := deliver()
-			require.Len(t, doubted.Peers, burst-1)
-			require.Equal(t, overlay.NotHere, doubted.Problems[0].Kind)
+			unconfirmed := deliver()
+			require.Len(t, unconfirmed.Peers, burst-1)
+			require.Equal(t, overlay.NotHere, unconfirmed.Problems[0].Kind)
 		})
 	}
 }

@@ -2,6 +2,7 @@ package kube
 
 import (
 	"fmt"
+	"io"
 	"slices"
 	"testing"
 
@@ -10,6 +11,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -70,29 +72,28 @@ func TestRelist(t *testing.T) {
 // An API server that was restored from a backup lacks the Nodes that joined later, although they still run.
 func TestRestoredAPIServer(t *testing.T) {
 	t.Parallel()
-	restored := func(t *testing.T) (*apiServer, *running) {
-		a := newAPIServer(t, behavior{}, apiNode("a", 1))
+	restored := func(t *testing.T) (*fakeapi.Server, *running) {
+		a := fakeapi.New(t, apiNode("a", 1))
 		restore := a.Backup()
 		a.Put(apiNode("b", 2), apiNode("c", 3))
-		r := start(t, a.config(), Options{})
+		r := start(t, a.Config(), Options{})
 		r.requireReplace(overlayNode("a", 1), overlayNode("b", 2), overlayNode("c", 3))
-		a.Down()
+		a.Intercept(func(fakeapi.Request) *fakeapi.Reply { return &fakeapi.Reply{Err: io.EOF} })
+		a.EndWatches(io.ErrUnexpectedEOF)
 		r.requireError(kubewatch.CodeUnreachable, "the nodes read before stay")
 		restore()
-		a.Up()
+		a.Intercept(nil)
 		r.requireError(codeRestored, `lacks Node "b" and 1 more`, "the nodes read before stay")
 		return a, r
 	}
-	t.Run("Nodes that come back", func(t *testing.T) {
-		t.Parallel()
+	runInFakeTime(t, "Nodes that come back", func(t *testing.T) {
 		a, r := restored(t)
 		a.Put(apiNode("b", 2), apiNode("c", 3))
 		r.requireGood()
 		a.Delete("nodes", "b")
 		require.Equal(t, call{op: "Delete", name: "b"}, r.next(), "which is believed")
 	})
-	t.Run("Nodes that others have taken the place of", func(t *testing.T) {
-		t.Parallel()
+	runInFakeTime(t, "Nodes that others have taken the place of", func(t *testing.T) {
 		a, r := restored(t)
 		a.Put(apiNode("d", 2))
 		require.Equal(t, call{op: "Delete", name: "b"}, r.next())

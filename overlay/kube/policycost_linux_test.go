@@ -193,7 +193,7 @@ func (s *podCluster) restart(loseHistory bool) {
 // awaitRest returns when all watches have sent everything, and the agent has neither run nor waited for a core
 // during a second.
 func (s *podCluster) awaitRest(b *testing.B, pid int) {
-	watches := 4 // Nodes, the own Pods, Namespaces and NetworkPolicies
+	watches := 5 // Nodes, the own Pods, Namespaces, NetworkPolicies, and the CRD of cluster policies
 	if s.peer != nil && s.peer.IPBlock == nil {
 		watches++
 	}

@@ -136,7 +136,7 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // that was deleted and recreated under its name is delivered with its new UID, even if the deletion was not observed.
 // An event that is older than the last event of its Node is ignored.
 //
-// A list that lacks Nodes is delivered by Replace, so that the sink can doubt it. If the API server has returned to an
+// A list that lacks Nodes is delivered by Replace, so that the sink can check it. If the API server has returned to an
 // older state, as after a restore from a backup, the lost Nodes stay, and Run calls [Options].OnError, until they exist
 // again, are deleted, or other Nodes have their addresses or Pod CIDRs.
 //
@@ -270,7 +270,7 @@ const serviceAccountCA = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
 // the environment of a pod and the volume of its ServiceAccount. It reads files, and does not open connections.
 //
 // The client reads the token of a ServiceAccount again before it expires, and also files with a token or a client
-// certificate that a kubeconfig names. A [Source] also follows the file of the CA. The kubeconfig itself is read once:
+// certificate that a kubeconfig names. A [Source] also rereads the file of the CA. The kubeconfig itself is read once:
 // restart the program after you replace it.
 func Config(kubeconfig string) (*rest.Config, error) {
 	if kubeconfig == "" {

@@ -296,10 +296,10 @@ func TestRefusals(t *testing.T) {
 		"broken":        {status: both(http.StatusInternalServerError), code: kubewatch.CodeError},
 	}
 	for name, tt := range tests {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			a := newAPIServer(t, behavior{Status: tt.status}, apiNode("a", 1))
-			r := start(t, a.config(), Options{})
+		runInFakeTime(t, name, func(t *testing.T) {
+			a := fakeapi.New(t, apiNode("a", 1))
+			a.Behave(behavior{Status: tt.status})
+			r := start(t, a.Config(), Options{})
 			if tt.status["list"] == 0 {
 				r.requireReplace(overlayNode("a", 1))
 			}

@@ -367,7 +367,7 @@ func (c *call) single() *Reply {
 	return &Reply{Body: string(c.encode(c.versioned(o)))}
 }
 
-// merge applies a JSON merge patch (RFC 7386). A strategic merge patch is applied in the same way, so it replaces lists.
+// merge applies a JSON merge patch (RFC 7386). A strategic merge patch is treated alike, so it replaces lists.
 func merge(object, patch map[string]any) map[string]any {
 	if object == nil {
 		object = map[string]any{}

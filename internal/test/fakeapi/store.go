@@ -135,8 +135,8 @@ func (s *Server) typed(o Object) Object {
 	return o
 }
 
-// Get returns a copy of an object, or nil. The name is "NAME" or "NAMESPACE/NAME". The copy has the Go type of its kind,
-// such as *corev1.Node, or else is unstructured.
+// Get returns a copy of an object, or nil. The name is "NAME" or "NAMESPACE/NAME". The copy has the Go type of its
+// kind, such as *corev1.Node, or else is unstructured.
 func (s *Server) Get(resource, name string) Object {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,4 +1,4 @@
-// Package testenv lets a test declare its requirements: root, rights inside a user
+// Package testenv lets a test declare its requirements: root, capabilities in a user
 // namespace, a kernel feature, an executable. If a requirement is not met, the test is
 // skipped with the reason, so that "go test ./..." works on every machine; with CI=true
 // in the environment it fails, so that missing tests are noticed. With -short the tests

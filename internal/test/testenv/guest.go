@@ -11,8 +11,8 @@ import (
 	"testing"
 )
 
-// KernelVariable names the kernel on which the command internal/test/guest/kerneltier runs the kernel tier. The guest tier
-// is skipped while it is set.
+// KernelVariable names the kernel on which the command internal/test/guest/kerneltier runs the kernel tier.
+// The guest tier is skipped while it is set.
 const KernelVariable = "CNIKIT_KERNEL"
 
 func inGuest() bool { return os.Getenv("CNIKIT_GUEST") != "" }

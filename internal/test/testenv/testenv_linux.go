@@ -113,7 +113,7 @@ func loadProgram() error {
 }
 
 // Kernel declares that the test needs these features of the kernel. Each is tested in a temporary network namespace,
-// which needs rights: Kernel implies [NetAdmin].
+// which needs capabilities: Kernel implies [NetAdmin].
 func Kernel(t testing.TB, features ...Feature) {
 	t.Helper()
 	NetAdmin(t)
