@@ -188,7 +188,7 @@ func (s *routeScan) sort(r *nl.Route) {
 	cidr := s.pods.routed(r.Dst)
 	switch {
 	case cidr.IsValid() && !s.leadsToPeer(r, cidr):
-		s.unattributed = append(s.doubtful, *r)
+		s.unattributed = append(s.unattributed, *r)
 	case cidr == r.Dst:
 		s.adopt(*r)
 	case cidr.IsValid(): // to some pods of the peer, the right way
