@@ -1,9 +1,10 @@
 package filter
 
 import (
-	"maps"
+	"cmp"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/cnikit/cnikit/overlay"
@@ -11,11 +12,12 @@ import (
 
 // cluster has the nodes, for the work outside of rounds.
 type cluster struct {
-	mu    sync.Mutex
-	self  *overlay.Peer
-	peers map[string]overlay.Peer // by name
-	users map[netip.Addr]int      // number of peers with an address: nodes behind NAT may share one
-	last  *nodes                  // nil after a change
+	mu     sync.Mutex
+	self   *overlay.Peer
+	peers  map[string]overlay.Peer // by name
+	users  map[netip.Addr]int      // number of peers with an address: nodes behind NAT may share one
+	sorted *sortedPeers            // nil after a large change
+	last   *nodes                  // nil after a change
 }
 
 // nodes is a state of the cluster. It never changes.
@@ -26,13 +28,16 @@ type nodes struct {
 	samples  [2][]overlay.Peer
 }
 
-// mostSamples limits the peers of each path that stand for all.
-const mostSamples = 8
+const (
+	mostSamples = 8  // peers of each path that stand for all
+	mostAmended = 64 // peers in a change, above which sorting again is cheaper
+)
 
 func (c *cluster) replace(self overlay.Peer, peers []overlay.Peer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.self, c.peers, c.last = &self, make(map[string]overlay.Peer, len(peers)), nil
+	c.self, c.sorted, c.last = &self, nil, nil
+	c.peers = make(map[string]overlay.Peer, len(peers))
 	c.users = make(map[netip.Addr]int, len(peers))
 	for _, p := range peers {
 		c.peers[p.Name] = p
@@ -63,15 +68,29 @@ func (c *cluster) isNode(a netip.Addr) bool {
 func (c *cluster) change(change overlay.Change) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if len(change.Removed)+len(change.Added) > mostAmended {
+		c.sorted = nil
+	}
 	for _, p := range change.Removed {
+		c.unlist(p.Name)
 		delete(c.peers, p.Name)
 		c.count(p, -1)
 	}
 	for _, p := range change.Added {
+		c.unlist(p.Name)
+		if c.sorted != nil {
+			c.sorted.edit(p, insertSorted)
+		}
 		c.peers[p.Name] = p
 		c.count(p, 1)
 	}
 	c.last = nil
+}
+
+func (c *cluster) unlist(name string) {
+	if p, known := c.peers[name]; known && c.sorted != nil {
+		c.sorted.edit(p, removeSorted)
+	}
 }
 
 // nodes returns the current state, or nil before the first topology.
@@ -81,29 +100,79 @@ func (c *cluster) nodes() *nodes {
 	if c.last != nil || c.self == nil {
 		return c.last
 	}
-	n := &nodes{self: *c.self, podCIDRs: slices.Clone(c.self.PodCIDRs)}
-	var names [2][]string // of peers behind the tunnel, and of direct ones
-	for _, name := range slices.Sorted(maps.Keys(c.peers)) {
-		p := c.peers[name]
-		n.podCIDRs = append(n.podCIDRs, p.PodCIDRs...)
-		switch {
-		case p.Underlay.BitLen() != n.self.Underlay.BitLen() || !p.Underlay.IsValid(): // only dials out, or is invalid
-		case p.Path == overlay.Direct:
-			names[1] = append(names[1], name)
-		default:
-			names[0], n.tunneled = append(names[0], name), append(n.tunneled, p.Underlay)
-		}
+	if c.sorted == nil {
+		c.sorted = sortPeers(*c.self, c.peers)
 	}
-	for path, all := range names {
+	n := &nodes{self: *c.self, tunneled: slices.Clone(c.sorted.tunneled), podCIDRs: slices.Clone(c.sorted.podCIDRs)}
+	for path, all := range c.sorted.names {
 		count := min(len(all), mostSamples)
 		for i := range count {
 			n.samples[path] = append(n.samples[path], c.peers[all[i*len(all)/count]])
 		}
 	}
-	slices.SortFunc(n.tunneled, netip.Addr.Compare)
-	slices.SortFunc(n.podCIDRs, func(a, b netip.Prefix) int { return a.Addr().Compare(b.Addr()) })
 	c.last = n
 	return n
+}
+
+// sortedPeers has the lists from which [nodes] are made. Sorting 5,000 peers would cost more than all other work for
+// one changed peer.
+type sortedPeers struct {
+	underlayBits int         // of the own address
+	names        [2][]string // of peers behind the tunnel, and of direct ones
+	tunneled     []netip.Addr
+	podCIDRs     []netip.Prefix
+}
+
+func sortPeers(self overlay.Peer, peers map[string]overlay.Peer) *sortedPeers {
+	s := &sortedPeers{underlayBits: self.Underlay.BitLen(), podCIDRs: slices.Clone(self.PodCIDRs)}
+	for _, p := range peers {
+		s.edit(p, appendUnsorted)
+	}
+	slices.Sort(s.names[0])
+	slices.Sort(s.names[1])
+	slices.SortFunc(s.tunneled, netip.Addr.Compare)
+	slices.SortFunc(s.podCIDRs, comparePrefixes)
+	return s
+}
+
+func (s *sortedPeers) edit(p overlay.Peer, op listOp) {
+	for _, cidr := range p.PodCIDRs {
+		s.podCIDRs = editList(s.podCIDRs, cidr, op, comparePrefixes)
+	}
+	switch {
+	case p.Underlay.BitLen() != s.underlayBits || !p.Underlay.IsValid(): // only dials out, or is invalid
+	case p.Path == overlay.Direct:
+		s.names[1] = editList(s.names[1], p.Name, op, strings.Compare)
+	default:
+		s.names[0] = editList(s.names[0], p.Name, op, strings.Compare)
+		s.tunneled = editList(s.tunneled, p.Underlay, op, netip.Addr.Compare)
+	}
+}
+
+func comparePrefixes(a, b netip.Prefix) int {
+	return cmp.Or(a.Addr().Compare(b.Addr()), a.Bits()-b.Bits())
+}
+
+type listOp int
+
+const (
+	appendUnsorted listOp = iota
+	insertSorted
+	removeSorted
+)
+
+func editList[T any](list []T, value T, op listOp, compare func(T, T) int) []T {
+	if op == appendUnsorted {
+		return append(list, value)
+	}
+	at, found := slices.BinarySearchFunc(list, value, compare)
+	switch {
+	case op == insertSorted:
+		return slices.Insert(list, at, value)
+	case found:
+		return slices.Delete(list, at, at+1)
+	}
+	return list
 }
 
 // podCIDR returns the Pod CIDR that contains an address.
