@@ -10,10 +10,8 @@ import (
 	"io"
 	"net"
 	"os"
-	"slices"
 	"syscall"
 
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/rules"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -208,12 +206,8 @@ func (a *agent) checkFirewall(d *doctor.Doctor) {
 func (o *options) checkPlugin(d *doctor.Doctor) {
 	first := o.files.First()
 	links, _ := host.Links() // the check of the permissions reports the cause
-	marked := slices.ContainsFunc(links, func(link netif.Link) bool {
-		_, ours := host.Owner(o.Network, link)
-		return ours
-	})
 	switch {
-	case first.Ours() || marked:
+	case first.Ours() || host.CountPods(o.Network, links) > 0:
 	case first.Bridge != "":
 		d.Notef("plugins", codeUnmarkedLinks,
 			"unless %s marks the links of its pods, the agent does not repair them or the bridge, "+

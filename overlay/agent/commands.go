@@ -11,7 +11,6 @@ import (
 	"net/netip"
 	"os"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -246,9 +245,7 @@ it exits with 1 and prints the reason. It is for probes in an image without a sh
 		Flags: func(f *cli.Flags) { f.Group(ownTitle, o.statusFlag) },
 		Run: func(context.Context, *cli.Flags) error {
 			if o.StatusFile == "" {
-				return &cni.FieldError{
-					Key: "-status-file", Value: "", Reason: "is empty", Fix: "name the file that the agent keeps",
-				}
+				return cli.Invalid("-status-file", "", "is empty", "name the file that the agent keeps")
 			}
 			if err := o.validateStatus(); err != nil {
 				return err

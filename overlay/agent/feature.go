@@ -185,7 +185,6 @@ func (n *Node) Warn(subject string, err error) {
 // A started feature has its hooks.
 type started struct {
 	Hooks
-	name string
 	node *Node
 }
 
@@ -199,7 +198,7 @@ func (a *agent) startFeatures(features []Feature) error {
 		if err != nil {
 			return err
 		}
-		a.hooks = append(a.hooks, started{h, node.name, node})
+		a.hooks = append(a.hooks, started{h, node})
 	}
 	return nil
 }
@@ -230,7 +229,7 @@ func (a *agent) share(r, before *status.Report) {
 	r.Features = map[string]any{"hostPorts": a.files.HostPorts()}
 	for _, h := range a.hooks {
 		if h.Details != nil {
-			r.Features[h.name] = h.Details()
+			r.Features[h.node.name] = h.Details()
 		}
 	}
 	r.Notes = status.Shorten(a.notes().Strings(), &r.Omitted)

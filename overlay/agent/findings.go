@@ -107,7 +107,7 @@ func call[T any](optional func() T) (result T) {
 
 // lines returns the text of an optional hook as findings.
 func (h started) lines(code string, hook func() []string) reconcile.Findings {
-	return text.Lines(code, h.name, call(hook)...)
+	return text.Lines(code, h.node.name, call(hook)...)
 }
 
 // obstacles returns the reasons why the backend cannot work on this host.

@@ -6,10 +6,8 @@ import (
 	"flag"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
@@ -53,28 +51,22 @@ func (a *agent) startFlannel(ctx context.Context, n *Node) (Hooks, error) {
 	}
 	a.migrating.Store(state.Found())
 	stale := make(chan struct{}, 1)
+	watch := func(ctx context.Context) error { return flannel.Watch(ctx, func() { wait.Notify(stale) }) }
+	keep := func(ctx context.Context) error { return a.keepStep(ctx, n, c, stale) }
 	return Hooks{
-		Run:     func(ctx context.Context) error { return a.keepStep(ctx, n, c, stale) },
+		Run:     func(ctx context.Context) error { return wait.Together(ctx, watch, keep) },
 		OnRound: func(reconcile.Round) { wait.Notify(stale) },
 	}, nil
 }
 
 // keepStep applies the step after each round and each change by flanneld.
 func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale chan struct{}) error {
-	var watching sync.WaitGroup
-	defer watching.Wait()
-	watch, fail := context.WithCancelCause(ctx)
-	defer fail(nil)
-	watching.Go(func() { fail(flannel.Watch(watch, func() { wait.Notify(stale) })) })
 	needed := slices.Concat(a.backend.Targets(), a.files.Needed())
 	var again <-chan time.Time
 	for {
 		select {
-		case <-watch.Done():
-			if ctx.Err() != nil {
-				return nil
-			}
-			return context.Cause(watch)
+		case <-ctx.Done():
+			return nil
 		case <-stale:
 		case <-again:
 		}
@@ -87,7 +79,7 @@ func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale c
 			n.Refresh()
 		}
 		a.warn("flannel", text.Findings(flannel.CodeBlocked, "", err))
-		wait.Sleep(watch, flannelPause)
+		wait.Sleep(ctx, flannelPause)
 	}
 }
 
@@ -117,12 +109,8 @@ func (r removal) handBack(ctx context.Context) error {
 	if err := errors.Join(err, unlisted); err != nil {
 		return err
 	}
-	ours := slices.DeleteFunc(links, func(link netif.Link) bool {
-		_, marked := host.Owner(r.Network, link)
-		return !marked
-	})
-	if len(ours) > 0 { // CRI-O deletes a pod with the plugins of its ADD
-		fmt.Fprintf(r.stdout, "kept plugins and host ports for %d pods; run this again when they are gone\n", len(ours))
+	if pods := host.CountPods(r.Network, links); pods > 0 { // CRI-O deletes a pod with the plugins of its ADD
+		fmt.Fprintf(r.stdout, "kept plugins and host ports for %d pods; run this again when they are gone\n", pods)
 		return nil
 	}
 	if err := r.removeRules(ctx, true); err != nil || r.Executables.Dir == "" {

@@ -102,9 +102,7 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	o.parsed(f)
 	tracking := slices.Index(trackings(), o.tracking)
 	if tracking < 0 {
-		return &cni.FieldError{
-			Key: "-track-tunnel", Value: o.tracking, Reason: "is not known", Fix: "use auto, always or never",
-		}
+		return cli.Invalid("-track-tunnel", o.tracking, "is not known", "use auto, always or never")
 	}
 	o.Filter.Tracking = filter.Tracking(tracking)
 	o.Filter.SkipMasquerade, o.Filter.SkipSources = !o.masquerade, !o.sourceFilter
@@ -220,27 +218,15 @@ func (o *options) validateSource() error {
 func (o *options) validateTimes() error {
 	switch {
 	case o.engine.Resync == 0:
-		return &cni.FieldError{
-			Key: "-resync", Value: "0s", Reason: "is not an interval", Fix: "use one such as 1m, or a negative one for never",
-		}
+		return cli.Invalid("-resync", "0s", "is not an interval", "use one such as 1m, or a negative one for never")
 	case o.engine.HoldFor <= 0:
-		return &cni.FieldError{
-			Key: "-hold-deletes", Value: o.engine.HoldFor.String(), Reason: "is not positive", Fix: "use one such as 10s",
-		}
+		return cli.Invalid("-hold-deletes", o.engine.HoldFor.String(), "is not positive", "use one such as 10s")
 	case o.lockTimeout < 0:
-		return &cni.FieldError{
-			Key: "-lock-timeout", Value: o.lockTimeout.String(), Reason: "is negative", Fix: "use one such as 10s",
-		}
+		return cli.Invalid("-lock-timeout", o.lockTimeout.String(), "is negative", "use one such as 10s")
 	case o.cache.Grace < 0:
-		return &cni.FieldError{
-			Key: "-tunnel-grace", Value: o.cache.Grace.String(), Reason: "is negative",
-			Fix: "use the duration of a roll-out, or 0",
-		}
+		return cli.Invalid("-tunnel-grace", o.cache.Grace.String(), "is negative", "use the duration of a roll-out, or 0")
 	case o.cache.MaxAge < 0:
-		return &cni.FieldError{
-			Key: "-cache-max-age", Value: o.cache.MaxAge.String(), Reason: "is negative",
-			Fix: "use one such as 24h, or 0 for any age",
-		}
+		return cli.Invalid("-cache-max-age", o.cache.MaxAge.String(), "is negative", "use one such as 24h, or 0 for any age")
 	}
 	return nil
 }
@@ -251,14 +237,10 @@ func (o *options) validateStatus() error {
 	case file == "":
 		return nil
 	case path.Clean(file) != file || !strings.HasPrefix(file, "/run/"):
-		return &cni.FieldError{
-			Key: "-status-file", Value: file, Reason: "is not a plain path of a file under /run, which a reboot empties",
-			Fix: "use one such as /run/" + o.Network + "/status.json",
-		}
+		return cli.Invalid("-status-file", file, "is not a plain path of a file under /run, which a reboot empties",
+			"use one such as /run/"+o.Network+"/status.json")
 	case !host.IsPlain(filepath.Base(file)):
-		return &cni.FieldError{
-			Key: "-status-file", Value: file, Reason: "is hidden", Fix: "end it in a name that does not begin with a dot",
-		}
+		return cli.Invalid("-status-file", file, "is hidden", "end it in a name that does not begin with a dot")
 	}
 	return nil
 }
@@ -285,9 +267,7 @@ func (o *options) validateCache() error {
 	case o.cache.Path == "":
 		return nil
 	case slices.ContainsFunc(others, same):
-		return &cni.FieldError{
-			Key: "-cache-file", Value: o.cache.Path, Reason: "is the file of another flag", Fix: "name a file of its own",
-		}
+		return cli.Invalid("-cache-file", o.cache.Path, "is the file of another flag", "name a file of its own")
 	}
 	return cli.Absolute("-cache-file", o.cache.Path)
 }
@@ -300,17 +280,14 @@ func (o *options) validateMonitoring() error {
 	_, badPort := strconv.ParseUint(port, 10, 16)
 	switch facts, _ := overlay.Describe(o.Backend); {
 	case o.httpAddress != "" && (err != nil || badPort != nil):
-		return &cni.FieldError{Key: "-http", Value: o.httpAddress, Reason: "is not an IP address with a port",
-			Fix: "use one such as " + defaultHTTP + ", or :9655 for all addresses"}
+		return cli.Invalid("-http", o.httpAddress, "is not an IP address with a port",
+			"use one such as "+defaultHTTP+", or :9655 for all addresses")
 	case o.socket != "" && !filepath.IsAbs(o.socket):
 		return cli.Absolute("-socket", o.socket)
 	case o.logFormat != "text" && o.logFormat != "json":
-		return &cni.FieldError{Key: "-log-format", Value: o.logFormat, Reason: "is not known", Fix: "use text or json"}
+		return cli.Invalid("-log-format", o.logFormat, "is not known", "use text or json")
 	case o.probePeers < 1 || o.probePeers > probe.MostPeers:
-		return &cni.FieldError{
-			Key: "-probe-peers", Value: o.probePeers, Reason: "is out of range",
-			Fix: fmt.Sprintf("use 1 to %d", probe.MostPeers),
-		}
+		return cli.Invalid("-probe-peers", o.probePeers, "is out of range", fmt.Sprintf("use 1 to %d", probe.MostPeers))
 	case o.probeEvery != 0 && !facts.TunnelAddresses:
 		return fmt.Errorf("-probe-interval: the backend %s does not give nodes addresses on the path of pods; "+
 			"leave the flag out", o.Backend.Name())

@@ -64,7 +64,7 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 			continue
 		}
 		if err := h.Plan(loading); err != nil {
-			a.sourceErrors = append(a.sourceErrors, fmt.Errorf("%s is not planned: %w", h.name, err))
+			a.sourceErrors = append(a.sourceErrors, fmt.Errorf("%s is not planned: %w", h.node.name, err))
 		}
 	}
 	return a.network.Engine.Plan(ctx)

@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/install"
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/repair"
 	"github.com/cnikit/cnikit/cni/rules"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
@@ -128,10 +127,8 @@ func (a *agent) hasJustBooted(ctx context.Context) bool {
 		return false
 	}
 	links, err := host.Snapshot(ctx)
-	return err == nil && !slices.ContainsFunc(links, func(link netif.Link) bool {
-		_, ofPod := host.Owner(a.opts.Network, link)
-		return ofPod || link.Name == a.facts.Device
-	})
+	_, hasTunnel := host.Named(links, a.facts.Device)
+	return err == nil && !hasTunnel && host.CountPods(a.opts.Network, links) == 0
 }
 
 func (a *agent) addTargets(ctx context.Context) (err error) {
@@ -249,7 +246,7 @@ func (a *agent) run(ctx context.Context) error {
 	for _, h := range a.hooks {
 		if h.Run != nil {
 			warn := func(err error) { h.node.Warn("", err) }
-			parts.Go(func() { status.Retry(running, h.name, status.SlowRetry, warn, h.Run) })
+			parts.Go(func() { status.Retry(running, h.node.name, status.SlowRetry, warn, h.Run) })
 		}
 	}
 	parts.Wait()

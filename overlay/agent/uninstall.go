@@ -261,11 +261,16 @@ func (r removal) awaitPods(ctx context.Context) error {
 // latePods returns an error if there are pods. An ADD holds the lock of the host while it makes an
 // interface.
 func (r removal) latePods(ctx context.Context) error {
-	ns, release, err := host.LockLinks(ctx)
+	ns, err := netif.Current()
 	if err != nil {
 		return err
 	}
-	defer release()
+	defer ns.Close()
+	unlock, err := ns.Lock(ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
 	links, err := ns.Links()
 	if err != nil {
 		return err
@@ -289,10 +294,10 @@ func (r removal) obstacles() error {
 // podsLeft returns an error if the host has interfaces of the network's pods: the ports of its bridge, the links with
 // its mark, and other links to addresses in its subnets.
 func (r removal) podsLeft(links []netif.Link) error {
-	bridge := slices.IndexFunc(links, func(l netif.Link) bool { return l.Name == r.Conflist.Bridge && l.Kind == "bridge" })
+	bridge, _ := host.Named(links, r.Conflist.Bridge)
 	var left []string
 	for _, link := range links {
-		if _, marked := host.Owner(r.Network, link); marked || bridge >= 0 && link.Master == links[bridge].Index {
+		if _, marked := host.Owner(r.Network, link); marked || bridge.Kind == "bridge" && link.Master == bridge.Index {
 			left = append(left, link.Name)
 		}
 	}
@@ -309,15 +314,13 @@ func (r removal) podsLeft(links []netif.Link) error {
 
 // foreignBridge returns an error if the plugin did not make the bridge.
 func (r removal) foreignBridge(links []netif.Link) error {
-	for _, link := range links {
-		switch {
-		case link.Name != r.Conflist.Bridge:
-		case link.Kind != "bridge":
-			return fmt.Errorf("%s is a %s, not a bridge; -bridge= leaves it alone", link.Name, link.Kind)
-		case !strings.HasPrefix(link.Alias, bridge.Mark):
-			return fmt.Errorf("the bridge %s was made by something else; "+
-				"-bridge= leaves it alone, and ip link delete %s removes it", link.Name, link.Name)
-		}
+	switch link, exists := host.Named(links, r.Conflist.Bridge); {
+	case !exists:
+	case link.Kind != "bridge":
+		return fmt.Errorf("%s is a %s, not a bridge; -bridge= leaves it alone", link.Name, link.Kind)
+	case !strings.HasPrefix(link.Alias, bridge.Mark):
+		return fmt.Errorf("the bridge %s was made by something else; "+
+			"-bridge= leaves it alone, and ip link delete %s removes it", link.Name, link.Name)
 	}
 	return nil
 }

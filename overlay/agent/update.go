@@ -8,8 +8,8 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
@@ -160,9 +160,8 @@ func (a *agent) podMTU() (int, reconcile.Findings) {
 		}
 		most = link.MTU - a.backend.Overhead()
 		if limit > most {
-			return 0, text.Findings(codePodMTU, "", &cni.FieldError{
-				Key: "-mtu", Value: limit, Reason: "is too large for " + link.Name, Fix: fmt.Sprintf("use %d or less", most),
-			})
+			return 0, text.Findings(codePodMTU, "", cli.Invalid("-mtu", limit, "is too large for "+link.Name,
+				fmt.Sprintf("use %d or less", most)))
 		}
 	}
 	return min(most, cmp.Or(limit, most)), nil

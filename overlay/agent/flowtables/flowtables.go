@@ -10,7 +10,6 @@ import (
 	"flag"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/wait"
@@ -89,16 +88,11 @@ func start(n *agent.Node) (agent.Hooks, error) {
 }
 
 func (f *follower) run(ctx context.Context) error {
-	var following sync.WaitGroup
-	defer following.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	following.Go(func() { f.follow(ctx) })
 	defer f.node.Refresh()
-	return f.keeper.Watch(ctx, f.node.Trigger)
+	return wait.Together(ctx, f.follow, func(ctx context.Context) error { return f.keeper.Watch(ctx, f.node.Trigger) })
 }
 
-func (f *follower) follow(ctx context.Context) {
+func (f *follower) follow(ctx context.Context) error {
 	for {
 		t := f.node.Topology()
 		_ = f.keeper.SetTopology(t) // Watch reads the host again, and logs a lasting error
@@ -107,7 +101,7 @@ func (f *follower) follow(ctx context.Context) {
 		}
 		select {
 		case <-ctx.Done():
-			return
+			return nil
 		case <-f.changed:
 		}
 	}

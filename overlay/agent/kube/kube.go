@@ -19,7 +19,6 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -153,7 +152,7 @@ func (k *feature) validate() error {
 		"file": {"kubeconfig", "address-types", "site-label", "public-address"}, "kube": {"topology"},
 	}[k.kind]
 	if !known {
-		return &cni.FieldError{Key: "-source", Value: k.kind, Reason: "is not a source of nodes", Fix: "use file or kube"}
+		return cli.Invalid("-source", k.kind, "is not a source of nodes", "use file or kube")
 	}
 	for _, other := range others {
 		if cli.Given(k.flags, other) {
@@ -183,10 +182,8 @@ func (k *feature) validatePublic() error {
 	switch public := k.PublicAddress; {
 	case public == "":
 	case public != overlaykube.NoPublicAddress && slices.ContainsFunc(strings.Split(public, ","), invalid):
-		return &cni.FieldError{
-			Key: "-public-address", Value: public, Reason: "is not a unicast address",
-			Fix: "write it like 203.0.113.1 or 203.0.113.1,2001:db8::1, or use none",
-		}
+		return cli.Invalid("-public-address", public, "is not a unicast address",
+			"write it like 203.0.113.1 or 203.0.113.1,2001:db8::1, or use none")
 	case !k.Advertise:
 		return errors.New("-public-address: the other nodes must learn it; give -advertise as well, " +
 			"or set the annotation " + overlaykube.PublicAddressAnnotation + " of the Node instead")

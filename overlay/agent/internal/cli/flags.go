@@ -194,20 +194,23 @@ func (p *Prefixes) String() string {
 	return strings.Trim(fmt.Sprint([]netip.Prefix(*p)), "[]")
 }
 
+// Invalid returns the error for the value of a flag.
+func Invalid(flag string, value any, reason, fix string) error {
+	return &cni.FieldError{Key: flag, Value: value, Reason: reason, Fix: fix}
+}
+
 // Absolute returns an error unless the path of a flag is absolute.
 func Absolute(flag, path string) error {
 	if filepath.IsAbs(path) {
 		return nil
 	}
-	return &cni.FieldError{Key: flag, Value: path, Reason: "is not an absolute path", Fix: "start it with a slash"}
+	return Invalid(flag, path, "is not an absolute path", "start it with a slash")
 }
 
 // Period returns an error unless the duration of a flag is 0, for never, or at least a second.
 func Period(flag string, d time.Duration) error {
 	if d != 0 && d < time.Second {
-		return &cni.FieldError{
-			Key: flag, Value: d.String(), Reason: "is less than a second", Fix: "use one such as 1m, or 0 for never",
-		}
+		return Invalid(flag, d.String(), "is less than a second", "use one such as 1m, or 0 for never")
 	}
 	return nil
 }

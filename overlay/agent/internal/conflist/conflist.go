@@ -189,12 +189,10 @@ func PinsLink(dataDir, network string) string {
 func (s Settings) ValidateName() error {
 	switch {
 	case !host.IsPlain(s.Name):
-		return &cni.FieldError{Key: "-conflist", Value: s.Name, Reason: "is not a plain file name",
-			Fix: "use a name without slashes that does not begin with a dot"}
+		return cli.Invalid("-conflist", s.Name, "is not a plain file name",
+			"use a name without slashes that does not begin with a dot")
 	case filepath.Ext(s.Name) != ".conflist": // runtimes read .conf and .json as single plugins
-		return &cni.FieldError{
-			Key: "-conflist", Value: s.Name, Reason: "runtimes do not read lists from such a name", Fix: "end it in .conflist",
-		}
+		return cli.Invalid("-conflist", s.Name, "runtimes do not read lists from such a name", "end it in .conflist")
 	}
 	return cli.Absolute("-conf-dir", s.Dir)
 }
@@ -202,10 +200,7 @@ func (s Settings) ValidateName() error {
 // Validate reports errors that would otherwise appear when the conflist is made.
 func (s Settings) Validate(podCIDRs []netip.Prefix, mtu int) error {
 	if s.Plugin != "bridge" && s.Plugin != "ptp" {
-		return &cni.FieldError{
-			Key: "-plugin", Value: s.Plugin, Reason: "is not known",
-			Fix: "use bridge, ptp or auto, or give a -conflist-template",
-		}
+		return cli.Invalid("-plugin", s.Plugin, "is not known", "use bridge, ptp or auto, or give a -conflist-template")
 	}
 	if err := cli.Absolute("-data-dir", s.DataDir); err != nil {
 		return err
@@ -216,7 +211,7 @@ func (s Settings) Validate(podCIDRs []netip.Prefix, mtu int) error {
 	_, err := s.renderDefault(s.pods(podCIDRs, mtu))
 	var field *cni.FieldError
 	if errors.As(err, &field) && flagOf(field.Key) != "" {
-		return &cni.FieldError{Key: flagOf(field.Key), Value: field.Value, Reason: field.Reason, Fix: field.Fix}
+		return cli.Invalid(flagOf(field.Key), field.Value, field.Reason, field.Fix)
 	}
 	return err
 }
@@ -235,10 +230,8 @@ func flagOf(key string) string {
 // ValidateBridge returns an error if bridge and device have the same name.
 func (s Settings) ValidateBridge() error {
 	if s.Bridge != "" && s.Bridge == s.Device {
-		return &cni.FieldError{
-			Key: "-bridge", Value: s.Bridge, Reason: "is the name of the tunnel's device",
-			Fix: "use another one, such as cni0, or rename the device",
-		}
+		return cli.Invalid("-bridge", s.Bridge, "is the name of the tunnel's device",
+			"use another one, such as cni0, or rename the device")
 	}
 	return nil
 }

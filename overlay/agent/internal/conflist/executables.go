@@ -16,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -41,10 +42,8 @@ func (s Settings) CheckExecutables() error {
 	if len(lacks) == 0 {
 		return nil
 	}
-	return &cni.FieldError{
-		Key: "-executables", Value: s.From, Reason: "lacks " + strings.Join(lacks, " and "),
-		Fix: "give the directory that has the plugins",
-	}
+	return cli.Invalid("-executables", s.From, "lacks "+strings.Join(lacks, " and "),
+		"give the directory that has the plugins")
 }
 
 // Explain adds the flag that replaces a foreign executable to an error.
@@ -67,7 +66,7 @@ func (s Settings) newExecutables() (*install.Executables, error) {
 	var field *cni.FieldError
 	if errors.As(err, &field) {
 		if flag, ok := map[string]string{"dir": "-bin-dir", "from": "-executables"}[field.Key]; ok {
-			return nil, &cni.FieldError{Key: flag, Value: field.Value, Reason: field.Reason, Fix: field.Fix}
+			return nil, cli.Invalid(flag, field.Value, field.Reason, field.Fix)
 		}
 	}
 	return e, err
@@ -112,10 +111,8 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 
 func (s Settings) installPlugins(ctx context.Context) error {
 	if len(s.bundled) == 0 {
-		return &cni.FieldError{
-			Key: "-executables", Value: s.From, Reason: "lacks " + strings.Join(s.types, " and "),
-			Fix: "give the directory that has the plugins",
-		}
+		return cli.Invalid("-executables", s.From, "lacks "+strings.Join(s.types, " and "),
+			"give the directory that has the plugins")
 	}
 	if err := s.CheckExecutables(); err != nil {
 		return err

@@ -104,10 +104,7 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 		content, err = k.withServices(content, serve)
 	}
 	if err == nil {
-		content, err = k.withRulesDir(content)
-	}
-	if err == nil {
-		content, err = k.withAddNeedsReady(content)
+		content, err = k.withAgentKeys(content)
 	}
 	if err != nil {
 		return k.present(podCIDRs, err)

@@ -91,36 +91,25 @@ func withoutMasquerade(conflist []byte) ([]byte, error) {
 	})
 }
 
-// withRulesDir names the directory in each plugin of ours that writes rules.
-func (s Settings) withRulesDir(conflist []byte) ([]byte, error) {
+// withAgentKeys adds the keys that our plugins get only under an agent.
+func (s Settings) withAgentKeys(conflist []byte) ([]byte, error) {
 	dir, _ := json.Marshal(s.RulesDir()) // cannot fail for a string
-	return editPlugins(conflist, func(plugin map[string]json.RawMessage) bool {
+	statusFile, _ := json.Marshal(s.StatusFile)
+	return editPlugins(conflist, func(plugin map[string]json.RawMessage) (changed bool) {
 		var keys struct {
 			Type                string
 			IPMasq, MACSpoofChk bool
 		}
 		text, _ := json.Marshal(plugin) // was decoded before
 		_ = json.Unmarshal(text, &keys) // a key of another form belongs to another plugin
-		pair := keys.Type == BridgeType || keys.Type == PTPType
-		if keys.Type != portmapType && (!pair || !keys.IPMasq && !keys.MACSpoofChk) {
-			return false
+		ours := Keys{Type: keys.Type}.Ours()
+		if keys.Type == portmapType || ours && (keys.IPMasq || keys.MACSpoofChk) { // it writes rules
+			plugin["rulesDir"], changed = dir, true
 		}
-		plugin["rulesDir"] = dir
-		return true
-	})
-}
-
-// withAddNeedsReady completes a template that passes the status file to our plugin, but predates the key.
-func (s Settings) withAddNeedsReady(conflist []byte) ([]byte, error) {
-	file, _ := json.Marshal(s.StatusFile) // cannot fail for a string
-	return editPlugins(conflist, func(plugin map[string]json.RawMessage) bool {
-		var keys Keys
-		_ = json.Unmarshal(plugin["type"], &keys.Type) // the template was validated
-		if !keys.Ours() || !bytes.Equal(plugin["readyFile"], file) || plugin["addNeedsReady"] != nil {
-			return false
+		if ours && bytes.Equal(plugin["readyFile"], statusFile) && plugin["addNeedsReady"] == nil {
+			plugin["addNeedsReady"], changed = json.RawMessage("true"), true // the template predates the key
 		}
-		plugin["addNeedsReady"] = json.RawMessage("true")
-		return true
+		return changed
 	})
 }
 

@@ -21,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/ipam/orphan"
 	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
@@ -196,10 +197,8 @@ func (s Settings) lacksList() bool {
 func (all inventory) addCached(s Settings, network string) error {
 	decides, dirs, chainDirs := s.Sandboxes == nil, s.cachesWith(libcniResults), s.cachesWith(chainResults)
 	if len(chainDirs) > 1 {
-		return &cni.FieldError{
-			Key: "-result-cache", Value: s.Caches, Reason: "has several caches of package cni/chain",
-			Fix: "name only the cache of the runtime",
-		}
+		return cli.Invalid("-result-cache", s.Caches, "has several caches of package cni/chain",
+			"name only the cache of the runtime")
 	}
 	if s.lacksList() && s.DryRun { // the interfaces show the pods that still run
 		for _, a := range all {
@@ -208,10 +207,8 @@ func (all inventory) addCached(s Settings, network string) error {
 		return nil
 	}
 	if s.lacksList() && len(all) > 0 {
-		return &cni.FieldError{
-			Key: "-result-cache", Value: s.Caches, Reason: "lacks the directory results or attachments",
-			Fix: "name or mount the cache of the runtime, or give -cri-socket",
-		}
+		return cli.Invalid("-result-cache", s.Caches, "lacks the directory results or attachments",
+			"name or mount the cache of the runtime, or give -cri-socket")
 	}
 	entries, err := s.runner().Cached(nil)
 	for _, c := range entries {

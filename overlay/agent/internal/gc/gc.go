@@ -61,7 +61,7 @@ func (s *Settings) Flags(f *flag.FlagSet) {
 // Validate returns an error for the first invalid flag.
 func (s Settings) Validate() error {
 	if s.Grace < 0 {
-		return &cni.FieldError{Key: "-gc-grace", Value: s.Grace.String(), Reason: "is negative", Fix: "use one such as 10m"}
+		return cli.Invalid("-gc-grace", s.Grace.String(), "is negative", "use one such as 10m")
 	}
 	for _, dir := range text.List(s.Caches) {
 		if err := cli.Absolute("-result-cache", dir); err != nil {

@@ -4,4 +4,5 @@ package host
 
 import "errors"
 
-func writable(string) error { return errors.ErrUnsupported }
+// Writable is not supported on this platform.
+func Writable(string) error { return errors.ErrUnsupported }

@@ -1,7 +1,6 @@
 package host
 
 import (
-	"bufio"
 	"context"
 	"fmt"
 	"os"
@@ -49,9 +48,6 @@ func RemoveFile(ctx context.Context, path string) error {
 	}
 	return files.Cleanup(ctx)
 }
-
-// Writable returns an error if this process may not write to a file or directory.
-func Writable(path string) error { return writable(path) }
 
 // A Mount is a line of /proc/self/mountinfo, see proc_pid_mountinfo(5).
 type Mount struct {
@@ -101,13 +97,9 @@ const (
 // CheckPrivileges returns an error if the program may not configure the network. If it cannot find
 // out, it returns nil, and the kernel reports the error later.
 func CheckPrivileges() error {
-	file, err := os.Open("/proc/self/status")
-	if err != nil {
-		return nil
-	}
-	defer file.Close() //nolint:errcheck // nothing was written
-	for lines := bufio.NewScanner(file); lines.Scan(); {
-		if mask, ok := strings.CutPrefix(lines.Text(), "CapEff:"); ok {
+	status, _ := os.ReadFile("/proc/self/status")
+	for line := range strings.Lines(string(status)) {
+		if mask, ok := strings.CutPrefix(line, "CapEff:"); ok {
 			return privileged(strings.TrimSpace(mask))
 		}
 	}

@@ -43,20 +43,6 @@ func Named(links []netif.Link, name string) (netif.Link, bool) {
 	return netif.Link{}, false
 }
 
-// LockLinks opens the host's namespace and blocks ADD and DEL of our plugins until release.
-func LockLinks(ctx context.Context) (ns *netif.Namespace, release func(), err error) {
-	ns, err = netif.Current()
-	if err != nil {
-		return nil, nil, err
-	}
-	unlock, err := ns.Lock(ctx)
-	if err != nil {
-		ns.Close()
-		return nil, nil, err
-	}
-	return ns, func() { unlock(); ns.Close() }, nil
-}
-
 // Link returns one link of the node.
 func Link(name string) (netif.Link, error) {
 	return read(func(ns *netif.Namespace) (netif.Link, error) { return ns.Link(name) })
@@ -116,6 +102,16 @@ func DeviceGone(device string) string {
 	return ""
 }
 
+// CountPods returns the number of links that a plugin has marked for a network.
+func CountPods(network string, links []netif.Link) (count int) {
+	for _, link := range links {
+		if _, ours := Owner(network, link); ours {
+			count++
+		}
+	}
+	return count
+}
+
 // Owner returns the attachment of a network for which a plugin has marked a link.
 func Owner(network string, link netif.Link) (netif.Owner, bool) {
 	owner, ok := netif.ParseOwner(link.Alias)
@@ -154,19 +150,20 @@ func Setting(key string) string {
 // HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel does not load it on demand.
 func HasBridgeNetfilter() bool { return Setting("net/bridge/bridge-nf-call-iptables") != "" }
 
-// NoBridgeNetfilter is the text of [BridgeNetfilterFinding].
-const NoBridgeNetfilter = "br_netfilter is not loaded, so pods of this node cannot reach each other through a " +
-	"Service, and isolated pods do not start; run modprobe br_netfilter on the host, and add it to /etc/modules-load.d"
+const (
+	codeNoBridgeNetfilter = "br-netfilter-missing"
+	netfilterMessage      = "br_netfilter is not loaded, so pods of this node cannot reach each other through a " +
+		"Service, and isolated pods do not start"
+	netfilterFix = "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d"
 
-const codeNoBridgeNetfilter = "br-netfilter-missing"
+	// NoBridgeNetfilter is the text of [BridgeNetfilterFinding].
+	NoBridgeNetfilter = netfilterMessage + "; " + netfilterFix
+)
 
 // BridgeNetfilterFinding returns the warning for a bridge without that module.
 func BridgeNetfilterFinding() reconcile.Finding {
 	return reconcile.Finding{
-		Code: codeNoBridgeNetfilter, Subject: "br_netfilter",
-		Message: "br_netfilter is not loaded, so pods of this node cannot reach each other through a Service, " +
-			"and isolated pods do not start",
-		Fix: "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d",
+		Code: codeNoBridgeNetfilter, Subject: "br_netfilter", Message: netfilterMessage, Fix: netfilterFix,
 	}
 }
 

@@ -120,21 +120,3 @@ func askName(network string) string {
 	name, _ := io.ReadAll(io.LimitReader(conn, 512))
 	return string(name)
 }
-
-// Pause waits, and returns false if ctx ends first.
-func Pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
-}
-
-// Nudge wakes the reader of a channel with a buffer, without waiting.
-func Nudge(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}

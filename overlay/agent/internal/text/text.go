@@ -75,10 +75,7 @@ func Causes(errs ...error) []string { return Findings("", "", errs...).Strings()
 
 // Flatten returns the errors that [errors.Join] has joined.
 func Flatten(err error) []error {
-	var joined interface {
-		error
-		Unwrap() []error
-	}
+	var joined interface{ Unwrap() []error }
 	switch {
 	case err == nil:
 		return nil

@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 )
@@ -43,11 +42,9 @@ func families() map[string]overlay.Family {
 func (s Settings) Validate() error {
 	switch _, known := families()[s.Family]; {
 	case !known:
-		return &cni.FieldError{
-			Key: "-underlay-family", Value: s.Family, Reason: "is not known", Fix: "use prefer-ipv4, prefer-ipv6, ipv4 or ipv6",
-		}
+		return cli.Invalid("-underlay-family", s.Family, "is not known", "use prefer-ipv4, prefer-ipv6, ipv4 or ipv6")
 	case !slices.Contains([]string{"never", "same-link", "always"}, s.Direct):
-		return &cni.FieldError{Key: "-direct", Value: s.Direct, Reason: "is not known", Fix: "use never, same-link or always"}
+		return cli.Invalid("-direct", s.Direct, "is not known", "use never, same-link or always")
 	case s.Link != "" && len(s.Within) > 0:
 		return errors.New("-underlay-interface: has no meaning with -underlay-cidrs; leave out one of the two")
 	}
