@@ -23,9 +23,8 @@ type kernel struct {
 	wanted func() layout
 	refuse func(error) // the kernel lacks a feature that only a write reveals
 
-	keeper  *nft.Keeper
-	view    atomic.Pointer[nl.View] // of watch
-	farEnds farEndCache
+	keeper *nft.Keeper
+	view   atomic.Pointer[nl.View] // of watch
 
 	// open guards these fields.
 	zeroed bool         // the timeouts are ours, even if a firewall reload has removed the table since
@@ -168,8 +167,7 @@ func (k *kernel) watch(ctx context.Context, update func() error, drift func()) e
 
 func (k *kernel) watchLinks(ctx context.Context, changed chan<- struct{}) error {
 	return netns.Within(k.NetNS, func() error {
-		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
-			k.farEnds.invalidate(events)
+		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func([]nl.Event) {
 			wait.Notify(changed)
 		})
 	})

@@ -4,8 +4,6 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
-	"sync"
-	"time"
 
 	"github.com/vishvananda/netlink"
 
@@ -21,43 +19,8 @@ func (k *kernel) readHost(n network) (h host, err error) {
 		if h.constraints, err = k.readConstraints(c, w); err != nil {
 			return err
 		}
-		view := k.view.Load()
-		all, err := view.Links(c)
-		if err != nil {
+		if err := k.readLinks(c, n, &h); err != nil {
 			return err
-		}
-		uplinks, err := linksWith(view, c, n.uplinks)
-		if err != nil {
-			return err
-		}
-		marked, masters := map[int]bool{}, map[int]bool{}
-		for _, l := range all {
-			if a := l.Attrs(); k.marks(l) {
-				marked[a.Index], masters[a.MasterIndex] = true, true
-			}
-		}
-		for _, l := range all {
-			found := link{name: l.Attrs().Name, index: l.Attrs().Index}
-			if found.name == k.Backend.Device || uplinks[found.index] {
-				h.outside = append(h.outside, found)
-			}
-			if found.name != k.Backend.Device && k.isTunnel(l) {
-				h.secondTunnel = found.name
-			}
-			if masters[found.index] && l.Type() == "bridge" {
-				h.bridge = found
-			}
-		}
-		hasIFB := slices.ContainsFunc(all, func(l netlink.Link) bool { return l.Type() == "ifb" })
-		ends, err := k.farEnds.read(view, c, h.bridge.name)
-		if err != nil {
-			return err
-		}
-		for _, end := range ends {
-			if marked[end.Index] {
-				l := link{end.Name, end.Index, string(end.MAC)}
-				h.pods = append(h.pods, pod{l, end.Port, end.Addrs, hasIFB && isRedirected(c, l)})
-			}
 		}
 		known := h.constraints
 		k.known = &known
@@ -66,57 +29,46 @@ func (k *kernel) readHost(n network) (h host, err error) {
 	return h, err
 }
 
-// A farEndCache spares the requests for the addresses inside of pods, which rarely change after their start. An answer
-// holds for as long as its link had been quiet before, up to half of the longest pause.
-type farEndCache struct {
-	mu      sync.Mutex
-	entries map[int]cachedFarEnd // by the index of the link
-}
-
-type cachedFarEnd struct {
-	nl.FarEnd
-	quietSince, expires time.Time
-}
-
-func (cache *farEndCache) invalidate(events []nl.Event) {
-	cache.mu.Lock()
-	defer cache.mu.Unlock()
-	for _, e := range events {
-		if e.Kind == nl.Overflow {
-			clear(cache.entries)
-		}
-		delete(cache.entries, e.Link)
-	}
-}
-
-// read is [nl.View.FarEnds].
-func (cache *farEndCache) read(view *nl.View, c *nl.Conn, bridge string) ([]nl.FarEnd, error) {
-	cache.mu.Lock()
-	defer cache.mu.Unlock()
-	now, valid := time.Now(), map[int]nl.FarEnd{}
-	for index, e := range cache.entries {
-		if now.Before(e.expires) && len(e.Addrs) > 0 {
-			valid[index] = e.FarEnd
-		}
-	}
-	ends, err := view.FarEnds(c, bridge, valid)
+func (k *kernel) readLinks(c *nl.Conn, n network, h *host) error {
+	view := k.view.Load()
+	all, err := view.Links(c)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	entries := make(map[int]cachedFarEnd, len(ends))
+	uplinks, err := linksWith(view, c, n.uplinks)
+	if err != nil {
+		return err
+	}
+	marked, masters := map[int]bool{}, map[int]bool{}
+	for _, l := range all {
+		if a := l.Attrs(); k.marks(l) {
+			marked[a.Index], masters[a.MasterIndex] = true, true
+		}
+	}
+	for _, l := range all {
+		found := link{name: l.Attrs().Name, index: l.Attrs().Index}
+		if found.name == k.Backend.Device || uplinks[found.index] {
+			h.outside = append(h.outside, found)
+		}
+		if found.name != k.Backend.Device && k.isTunnel(l) {
+			h.secondTunnel = found.name
+		}
+		if masters[found.index] && l.Type() == "bridge" {
+			h.bridge = found
+		}
+	}
+	hasIFB := slices.ContainsFunc(all, func(l netlink.Link) bool { return l.Type() == "ifb" })
+	ends, err := view.FarEnds(c, h.bridge.name, nil) // afresh: changes inside a pod do not cause events here
+	if err != nil {
+		return err
+	}
 	for _, end := range ends {
-		e, seen := cache.entries[end.Index]
-		if !seen {
-			e.quietSince = now
+		if marked[end.Index] {
+			l := link{end.Name, end.Index, string(end.MAC)}
+			h.pods = append(h.pods, pod{l, end.Port, end.Addrs, hasIFB && isRedirected(c, l)})
 		}
-		if _, reused := valid[end.Index]; !reused {
-			e.expires = now.Add(min(now.Sub(e.quietSince), longestPause/2))
-		}
-		e.FarEnd = end
-		entries[end.Index] = e
 	}
-	cache.entries = entries
-	return ends, nil
+	return nil
 }
 
 // marks reports whether a plugin has created the link for a pod of the network.
