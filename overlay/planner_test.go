@@ -218,7 +218,7 @@ func threeChanges(tr *Tracker) func() {
 	}
 }
 
-// A new node with a Pod CIDR around all others is a rival of each of them.
+// A new node with a Pod CIDR around all others conflicts with each of them.
 func TestAChangeDoesNotVisitOtherNodes(t *testing.T) {
 	cost := func(size int) float64 {
 		f, greedy := &follower{}, numbered(size)

@@ -2,7 +2,6 @@ package overlaytest
 
 import (
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 	"strings"
@@ -11,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay"
@@ -80,11 +80,12 @@ func (s *namespace) link(name string) netlink.Link {
 }
 
 func (s *namespace) addAddress(link string, a netip.Prefix) {
-	s.must(s.conn.ReplaceAddr(s.link(link), &netlink.Addr{IPNet: ipNet(a), Flags: unix.IFA_F_NODAD}), "add an address")
+	addr := &netlink.Addr{IPNet: inet.IPNet(a), Flags: unix.IFA_F_NODAD}
+	s.must(s.conn.ReplaceAddr(s.link(link), addr), "add an address")
 }
 
 func (s *namespace) deleteAddress(link string, a netip.Prefix) {
-	s.must(s.conn.DelAddr(s.link(link), &netlink.Addr{IPNet: ipNet(a)}), "delete an address")
+	s.must(s.conn.DelAddr(s.link(link), &netlink.Addr{IPNet: inet.IPNet(a)}), "delete an address")
 }
 
 // state omits the values that the kernel chooses anew when an object is created again: the MAC addresses of links,
@@ -221,8 +222,4 @@ func (n *node) listing() overlay.Node {
 // topology returns the network from the point of view of the node.
 func (n *node) topology(nodes []overlay.Node) overlay.Topology {
 	return overlay.Plan(nodes, overlay.Local{NodeName: n.host.Name, Underlay: n.addresses}, overlay.Policy{})
-}
-
-func ipNet(p netip.Prefix) *net.IPNet {
-	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
 }

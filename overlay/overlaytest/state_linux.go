@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
@@ -102,8 +103,8 @@ func (w *network) addForeignState(n *node) {
 		mac := net.HardwareAddr{2, 0, 0, 0, 0, spare}
 		w.must(n.conn.SetNeighbor(&netlink.Neigh{LinkIndex: index, IP: router, HardwareAddr: mac}), step)
 		w.must(n.conn.AddRoute(&netlink.Route{Gw: router, Protocol: unix.RTPROT_DHCP}), step)
-		w.must(n.conn.AddRoute(&netlink.Route{Dst: ipNet(f.podCIDR(spare)), Gw: peer}), step)
-		w.must(n.conn.AddRoute(&netlink.Route{Dst: ipNet(f.podCIDR(2)), Gw: router, Table: spare}), step)
+		w.must(n.conn.AddRoute(&netlink.Route{Dst: inet.IPNet(f.podCIDR(spare)), Gw: peer}), step)
+		w.must(n.conn.AddRoute(&netlink.Route{Dst: inet.IPNet(f.podCIDR(2)), Gw: router, Table: spare}), step)
 	}
 	if err := addForeignTable(n); !errors.Is(err, errors.ErrUnsupported) {
 		w.must(err, step)

@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
@@ -24,7 +25,7 @@ type Backend struct {
 
 	devices   *reconcile.Table[string, device]
 	listeners *reconcile.Table[string, device]
-	addresses *reconcile.Table[netip.Prefix, address]
+	addresses *reconcile.Table[netip.Prefix, hostnet.Address]
 	sysctls   *reconcile.Table[string, string]
 	neighbors *reconcile.Table[ip, neighbor]
 	fdb       *reconcile.Table[fdbKey, fdbEntry]
@@ -62,8 +63,8 @@ func New(c Config) (*Backend, error) {
 	})
 	device := []reconcile.Target{b.devices}
 	b.addresses = reconcile.NewTable("vxlan addresses", addressStore(b.kernel),
-		reconcile.TableOptions[netip.Prefix, address]{
-			Phase: 1, After: device, Equal: equal[address], Format: format[netip.Prefix, address],
+		reconcile.TableOptions[netip.Prefix, hostnet.Address]{
+			Phase: 1, After: device, Equal: equal[hostnet.Address], Format: format[netip.Prefix, hostnet.Address],
 		})
 	// A peer is built from its far end: a neighbor must not refer to a MAC address
 	// without a forwarding entry, nor a route to a missing neighbor.
@@ -183,25 +184,14 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 			addresses, routes = append(addresses, ipOf(cidr.Addr())), append(routes, keyFor(cidr))
 		}
 	}
-	update(b.fdb, b.want.fdb, macs)
-	update(b.neighbors, b.want.neighbors, addresses)
-	update(b.routes, b.want.routes, routes)
+	batch.Amend(b.fdb, b.want.fdb, macs)
+	batch.Amend(b.neighbors, b.want.neighbors, addresses)
+	batch.Amend(b.routes, b.want.routes, routes)
 	if err != nil {
 		b.whole = false
 		return fmt.Errorf("change peers: %w", err)
 	}
 	return nil
-}
-
-// update copies keys of the desired state to their table.
-func update[K comparable, V any](table *reconcile.Table[K, V], want map[K]V, keys []K) {
-	changed := make(map[K]V, len(keys))
-	for _, key := range keys {
-		if v, ok := want[key]; ok {
-			changed[key] = v
-		}
-	}
-	table.Amend(changed, keys)
 }
 
 func checkSelf(self overlay.Peer) error {

@@ -40,15 +40,15 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	helpers.Go(func() { b.tunnels.Run(ctx, func() { trigger(b.devices) }) })
 	helpers.Go(func() { b.kernel.followPaths(ctx, conn, func() { trigger(b.devices, b.listeners, b.routes) }) })
 	for {
-		batch, err := events.Receive(ctx)
+		received, err := events.Receive(ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
 		if err != nil {
 			return fmt.Errorf("watch vxlan: %w", err)
 		}
-		b.invalidatePaths(batch)
-		if targets := b.concerned(batch); len(targets) > 0 {
+		b.invalidatePaths(received)
+		if targets := b.concerned(received); len(targets) > 0 {
 			if slices.Contains(targets, reconcile.Target(b.routes)) {
 				b.kernel.routesTouched.Store(true)
 			}
@@ -151,7 +151,11 @@ func (b *Backend) Cleanup(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("clean up vxlan: %w", err)
 	}
-	if err := errors.Join(b.cleanLinks(ctx, conn), b.cleanRoutes(ctx)); err != nil {
+	err = b.cleanLinks(ctx, conn)
+	if ctx.Err() == nil { // direct routes outlast the device
+		err = errors.Join(err, routeStore(b.kernel).Clear(ctx))
+	}
+	if err != nil {
 		return fmt.Errorf("clean up vxlan: %w", err)
 	}
 	return nil
@@ -173,12 +177,4 @@ func (b *Backend) cleanLinks(ctx context.Context, conn netConn) error {
 		}
 	}
 	return errors.Join(append(errs, ctx.Err())...)
-}
-
-// cleanRoutes removes the routes that were not deleted with the device.
-func (b *Backend) cleanRoutes(ctx context.Context) error {
-	if err := ctx.Err(); err != nil {
-		return err
-	}
-	return routeStore(b.kernel).Clear(ctx)
 }

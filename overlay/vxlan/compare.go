@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -40,7 +41,7 @@ func (b *Backend) Contradicted(ctx context.Context, t overlay.Topology) (names [
 // present is the state that an earlier process has left in the kernel.
 type present struct {
 	devices   map[string]device
-	addresses map[netip.Prefix]address
+	addresses map[netip.Prefix]hostnet.Address
 	neighbors map[ip]neighbor
 	fdb       map[fdbKey]fdbEntry
 	routes    map[routeKey]route

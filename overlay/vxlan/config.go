@@ -130,7 +130,7 @@ type FieldError struct {
 	Key    string // the field of [Config], in lower case
 	Value  any
 	Reason string
-	Fix    string // the fix
+	Fix    string // what to do about it
 }
 
 func (e *FieldError) Error() string {

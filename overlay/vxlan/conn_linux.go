@@ -9,6 +9,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // netConn has all requests of the backend to the kernel; see [hostnet.Conn]. Tests replace it by a kernel
@@ -33,10 +34,9 @@ type netConn interface {
 	SetNoLinkLocal(netlink.Link) error
 	SetUp(netlink.Link) error
 
-	Addrs(link netlink.Link, family int) ([]netlink.Addr, error)
-	AddTunnelAddress(netlink.Link, netip.Prefix) error
+	Addresses(netlink.Link) (map[netip.Prefix]hostnet.Address, error)
+	WriteAddress(netlink.Link, addressWrite) error
 	EndBroadcast(netip.Addr) error
-	DelAddr(netlink.Link, *netlink.Addr) error
 
 	DelRoute(*netlink.Route) error
 	RouteFor(dst, src netip.Addr) (nl.Route, error)
@@ -48,6 +48,8 @@ type netConn interface {
 	events(context.Context) (subscription, error)
 	Close()
 }
+
+type addressWrite = reconcile.Write[netip.Prefix, hostnet.Address]
 
 type subscription interface {
 	Receive(context.Context) ([]nl.Event, error)

@@ -14,7 +14,7 @@ import (
 type desired struct {
 	devices   map[string]device
 	listeners map[string]device
-	addresses map[netip.Prefix]address
+	addresses map[netip.Prefix]hostnet.Address
 	sysctls   map[string]string
 	neighbors map[ip]neighbor
 	fdb       map[fdbKey]fdbEntry
@@ -33,7 +33,7 @@ func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) 
 	cidrs := len(peers) * min(len(self.PodCIDRs), 2)
 	d := desired{
 		devices:   map[string]device{c.Device: own},
-		addresses: map[netip.Prefix]address{},
+		addresses: hostnet.WantedAddresses(self),
 		neighbors: make(map[ip]neighbor, cidrs),
 		fdb:       make(map[fdbKey]fdbEntry, len(peers)),
 		routes:    make(map[routeKey]route, cidrs),
@@ -44,9 +44,6 @@ func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) 
 	if id := c.tunnel().Of(self); id != c.tunnel() {
 		own.Port, own.VNI = id.Port, id.VNI
 		d.listeners, names = map[string]device{id.Device(): own}, append(names, id.Device())
-	}
-	for _, cidr := range self.PodCIDRs {
-		d.addresses[tunnelPrefix(cidr)] = address{}
 	}
 	d.sysctls = hostnet.WantedSysctls(self, !c.SkipForwarding, names...)
 	return d, d.add(c, self, peers)
@@ -199,15 +196,8 @@ func (d *desired) check(self, p overlay.Peer) error {
 func (d *desired) taken(key routeKey, via ip) bool {
 	_, route := d.routes[key]
 	_, neighbor := d.neighbors[via]
-	_, own := d.addresses[tunnelPrefix(key.prefix())]
+	_, own := d.addresses[hostnet.HostPrefix(key.Dst.addr())]
 	return route || neighbor || own
-}
-
-// tunnelPrefix returns the tunnel address in a Pod CIDR, which is its network address,
-// as a host prefix.
-func tunnelPrefix(cidr netip.Prefix) netip.Prefix {
-	addr := cidr.Masked().Addr()
-	return netip.PrefixFrom(addr, addr.BitLen())
 }
 
 const (

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 func testPeer(n int) overlay.Peer {
@@ -39,7 +40,7 @@ func TestDesire(t *testing.T) {
 		devices: map[string]device{"cnikit.5000": {
 			VNI: 5000, Port: 4789, Local: netip.MustParseAddr("192.0.2.1"), MAC: overlay.MAC{2, 0, 0, 0, 0, 1},
 		}},
-		addresses: map[netip.Prefix]address{
+		addresses: map[netip.Prefix]hostnet.Address{
 			netip.MustParsePrefix("10.244.1.0/32"):       {},
 			netip.MustParsePrefix("fd00:10:244:1::/128"): {},
 		},
@@ -164,7 +165,7 @@ func TestStateIsPrinted(t *testing.T) {
 	assert.Equal(t, "02:00:00:00:00:01", fdbKey{MAC: d.MAC}.String())
 	assert.Equal(t, "at 192.0.2.1 dynamic vni 7", fdbEntry{Dst: ipOf(d.Local), Dynamic: true, VNI: 7}.String())
 	assert.Equal(t, "at 02:00:00:00:00:01 dynamic", neighbor{MAC: d.MAC, Dynamic: true}.String())
-	assert.Equal(t, "present but unusable", address{Unusable: true}.String())
+	assert.Equal(t, "present but unusable", hostnet.Address{Unusable: true}.String())
 }
 
 func TestMetric(t *testing.T) {

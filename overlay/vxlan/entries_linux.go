@@ -3,12 +3,12 @@ package vxlan
 import (
 	"context"
 	"errors"
+	"maps"
 	"net/netip"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
@@ -50,27 +50,17 @@ func entryStore[K comparable, V any](k *kernel,
 
 // addressStore has the addresses of the backend's device. The backend owns all of them except IPv6
 // link-local addresses.
-func addressStore(k *kernel) reconcile.Store[netip.Prefix, address] {
+func addressStore(k *kernel) reconcile.Store[netip.Prefix, hostnet.Address] {
 	link := func(index int) netlink.Link {
 		return &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: index, Name: k.config.Device}}
 	}
-	return entryStore(k, func(conn netConn, device int, seen map[netip.Prefix]address) error {
-		all, err := conn.Addrs(link(device), netlink.FAMILY_ALL)
-		for _, a := range all {
-			if p := inet.Prefix(a.IPNet); !p.Addr().Is6() || !p.Addr().IsLinkLocalUnicast() {
-				seen[p] = address{Unusable: a.Flags&(unix.IFA_F_TENTATIVE|unix.IFA_F_DADFAILED) != 0}
-			}
-		}
+	return entryStore(k, func(conn netConn, device int, seen map[netip.Prefix]hostnet.Address) error {
+		all, err := conn.Addresses(link(device))
+		maps.Copy(seen, all)
 		return err
-	}, func(conn netConn, device int, writes []reconcile.Write[netip.Prefix, address]) {
-		for i := range writes {
-			w := &writes[i]
-			if w.Observed != nil { // also for a change: the kernel cannot clear the flags of an existing address
-				w.Err = conn.DelAddr(link(device), &netlink.Addr{IPNet: inet.IPNet(w.Key)})
-			}
-			if w.Err == nil && w.Op != reconcile.Remove {
-				w.Err = conn.AddTunnelAddress(link(device), w.Key)
-			}
+	}, func(conn netConn, device int, writes []addressWrite) {
+		for i, w := range writes {
+			writes[i].Err = conn.WriteAddress(link(device), w)
 		}
 	})
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // fakeKernel is a netConn with state and faults. As Linux does, it deletes routes and neighbors with their link or
@@ -255,8 +256,17 @@ func (k *fakeKernel) SetMTU(l netlink.Link, mtu int) error {
 	return k.change(l, nl.LinkEvent, func(v *netlink.Vxlan) { v.MTU = mtu })
 }
 
-func (k *fakeKernel) AddTunnelAddress(l netlink.Link, a netip.Prefix) error {
-	return k.change(l, nl.AddrEvent, func(v *netlink.Vxlan) { k.addrs[fakeAddr{v.Index, a}] = true })
+func (k *fakeKernel) WriteAddress(l netlink.Link, w addressWrite) error {
+	return k.change(l, nl.AddrEvent, func(v *netlink.Vxlan) { k.addrs[fakeAddr{v.Index, w.Key}] = true })
+}
+
+func (k *fakeKernel) Addresses(l netlink.Link) (map[netip.Prefix]hostnet.Address, error) {
+	all, err := k.Addrs(l, netlink.FAMILY_ALL)
+	seen := map[netip.Prefix]hostnet.Address{}
+	for _, a := range all {
+		seen[inet.Prefix(a.IPNet)] = hostnet.Address{}
+	}
+	return seen, err
 }
 
 func (k *fakeKernel) Addrs(l netlink.Link, _ int) ([]netlink.Addr, error) {

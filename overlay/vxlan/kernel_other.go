@@ -37,12 +37,15 @@ func unsupported[K comparable, V any]() batch.Store[K, V] { return batch.Failing
 
 func deviceStore(*kernel) batch.Store[string, device]   { return unsupported[string, device]() }
 func listenerStore(*kernel) batch.Store[string, device] { return unsupported[string, device]() }
-func addressStore(*kernel) batch.Store[netip.Prefix, address] {
-	return unsupported[netip.Prefix, address]()
+func addressStore(*kernel) batch.Store[netip.Prefix, hostnet.Address] {
+	return unsupported[netip.Prefix, hostnet.Address]()
 }
 func neighborStore(*kernel) batch.Store[ip, neighbor] { return unsupported[ip, neighbor]() }
 func fdbStore(*kernel) batch.Store[fdbKey, fdbEntry]  { return unsupported[fdbKey, fdbEntry]() }
 func routeStore(*kernel) batch.Store[routeKey, route] { return unsupported[routeKey, route]() }
+
+// Obstacles is not supported on this platform.
+func (b *Backend) Obstacles() error { return errUnsupported }
 
 // Watch is not supported on this platform.
 func (b *Backend) Watch(context.Context, func(...reconcile.Target)) error { return errUnsupported }

@@ -10,7 +10,6 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
@@ -41,11 +40,13 @@ func (s listeners) Observe(context.Context) (map[string]device, error) {
 	if err != nil || have == nil {
 		return nil, err
 	}
-	addrs, err := conn.Addrs(linkNamed(name), netlink.FAMILY_V4)
-	want := s.address()
-	have.Bare = want.IsValid() && !slices.ContainsFunc(addrs, func(a netlink.Addr) bool {
-		return inet.Prefix(a.IPNet) == want
-	})
+	link, err := conn.Link(name)
+	if err != nil {
+		return nil, err
+	}
+	addrs, err := conn.Addresses(link)
+	_, present := addrs[s.address()]
+	have.Bare = s.address().IsValid() && !present
 	return map[string]device{name: *have}, hostnet.Partial(err)
 }
 
@@ -62,7 +63,7 @@ func (s listeners) Apply(_ context.Context, name string, want device, _ *device)
 		err = s.ensure(conn, name, want)
 	}
 	if addr := s.address(); err == nil && addr.IsValid() {
-		return conn.AddTunnelAddress(linkNamed(name), addr)
+		return conn.WriteAddress(linkNamed(name), addressWrite{Key: addr, Op: reconcile.Create})
 	}
 	return err
 }

@@ -167,8 +167,8 @@ func (m *model) drift() {
 	if v == nil {
 		return
 	}
-	event, stranger := nl.Event{Kind: nl.LinkEvent, Link: v.Index}, testPeer(2+m.random.IntN(40))
-	switch cidr := stranger.PodCIDRs[m.random.IntN(2)]; m.random.IntN(7) {
+	event, other := nl.Event{Kind: nl.LinkEvent, Link: v.Index}, testPeer(2+m.random.IntN(40))
+	switch cidr := other.PodCIDRs[m.random.IntN(2)]; m.random.IntN(7) {
 	case 0:
 		k.down(v)
 	case 1:
@@ -190,7 +190,7 @@ func (m *model) drift() {
 		event.Kind = nl.NeighEvent
 		maps.DeleteFunc(k.neighbors, func(n, _ nl.Neighbor) bool { return n.Link == v.Index && k.random.IntN(4) == 0 })
 		n := nl.Neighbor{
-			Link: v.Index, IP: cidr.Addr(), MAC: stranger.MAC, State: unix.NUD_PERMANENT, Forwarding: m.random.IntN(2) == 0,
+			Link: v.Index, IP: cidr.Addr(), MAC: other.MAC, State: unix.NUD_PERMANENT, Forwarding: m.random.IntN(2) == 0,
 		}
 		k.neighbors[fakeKey(n)] = n
 	}

@@ -27,10 +27,10 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A crowd is a node with a tracker, a filter, one real peer, and many peers that a single namespace impersonates.
+// A largeCluster is a node with a tracker, a filter, one real peer, and many peers that one namespace impersonates.
 // That responder answers a datagram only if its outer address, its MAC address and its inner address belong to one
 // peer, and its source is the pod.
-type crowd struct {
+type largeCluster struct {
 	*node
 	real    *node
 	tracker *overlay.Tracker
@@ -60,9 +60,9 @@ func (n *node) track(peers []overlay.Peer) (*overlay.Tracker, []overlay.Node) {
 	}), nodes
 }
 
-func newCrowd(t *testing.T, size int) *crowd {
+func newLargeCluster(t *testing.T, size int) *largeCluster {
 	f := newFabric(t, 2, filtered)
-	c := &crowd{node: f.nodes[0], real: f.nodes[1], peers: manyPeers(size)}
+	c := &largeCluster{node: f.nodes[0], real: f.nodes[1], peers: manyPeers(size)}
 	c.options.OnRound = func(r reconcile.Round) { c.deletes.Add(int64(r.Deleted)) }
 	f.start(vxlan.Config{})
 	responder := &node{Host: rig.NewHost(t), peer: peerNumber(9)}
@@ -96,7 +96,7 @@ func listenUDP(t *testing.T, ns *cnitest.Namespace, network string, port int) (c
 	return conn
 }
 
-func (c *crowd) respond(server *net.UDPConn) {
+func (c *largeCluster) respond(server *net.UDPConn) {
 	packet, control := make([]byte, 2000), make([]byte, 64)
 	for {
 		n, _, _, from, err := server.ReadMsgUDPAddrPort(packet, control)
@@ -112,7 +112,7 @@ func (c *crowd) respond(server *net.UDPConn) {
 }
 
 // reverse turns an Ethernet frame with a datagram into its answer, and reports whether the frame was for the peer.
-func (c *crowd) reverse(frame []byte, p overlay.Peer) bool {
+func (c *largeCluster) reverse(frame []byte, p overlay.Peer) bool {
 	family, at, size := 0, 14+12, 4
 	if frame[14]>>4 == 6 {
 		family, at, size = 1, 14+8, 16
@@ -126,7 +126,7 @@ func (c *crowd) reverse(frame []byte, p overlay.Peer) bool {
 	swap(frame, 6)
 	swap(frame[at:], size)
 	swap(udp, 2)
-	clear(udp[6:8]) // the sender left the checksum to a network card
+	clear(udp[6:8]) // the sender left the checksum to a NIC
 	sum := unix.IPPROTO_UDP + len(udp)
 	for i, b := range frame[at:] {
 		sum += int(b) << (8 - i%2*8)
@@ -136,7 +136,7 @@ func (c *crowd) reverse(frame []byte, p overlay.Peer) bool {
 }
 
 // answers reports whether pods of the peer answer in both families.
-func (c *crowd) answers(p overlay.Peer, within time.Duration) bool {
+func (c *largeCluster) answers(p overlay.Peer, within time.Duration) bool {
 	_ = c.client.SetReadDeadline(time.Now().Add(within))
 	for _, cidr := range p.PodCIDRs {
 		c.probes++
@@ -154,7 +154,7 @@ func (c *crowd) answers(p overlay.Peer, within time.Duration) bool {
 	return true
 }
 
-func (c *crowd) allAnswer() {
+func (c *largeCluster) allAnswer() {
 	c.T.Helper()
 	for _, p := range c.peers {
 		require.True(c.T, c.answers(p, time.Minute), p.Name)
@@ -162,7 +162,7 @@ func (c *crowd) allAnswer() {
 }
 
 func TestEveryPeerAnswers(t *testing.T) {
-	c := newCrowd(t, min(testenv.Scale(t, 1000), 10000))
+	c := newLargeCluster(t, min(testenv.Scale(t, 1000), 10000))
 	c.allAnswer()
 	t.Logf("%d peers answered in both families", len(c.peers))
 	c.stop()
@@ -171,7 +171,7 @@ func TestEveryPeerAnswers(t *testing.T) {
 }
 
 // replace changes a peer, for the responder and for the tracker.
-func (c *crowd) replace(i int, p overlay.Peer) {
+func (c *largeCluster) replace(i int, p overlay.Peer) {
 	old := c.peers[i]
 	c.alive.Delete(old.Underlay)
 	c.alive.Store(p.Underlay, p)
@@ -184,7 +184,7 @@ func (c *crowd) replace(i int, p overlay.Peer) {
 
 // churn runs events, each of which changes some nodes and returns a peer that must answer afterwards.
 // most limits the writes of one.
-func (c *crowd) churn(name string, events, most int, event func(i int) overlay.Peer) {
+func (c *largeCluster) churn(name string, events, most int, event func(i int) overlay.Peer) {
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
 	writes, deletes, cpu := c.backend.Writes(), c.deletes.Load(), cpuTime(c.T)
@@ -218,7 +218,7 @@ func TestChurn(t *testing.T) {
 			break
 		}
 		t.Run(strconv.Itoa(size), func(t *testing.T) {
-			c, spare := newCrowd(t, size), manyPeers(3 * size)[size:]
+			c, spare := newLargeCluster(t, size), manyPeers(3 * size)[size:]
 			defer echo(c.node, c.real)()
 			c.churn("rolling replacement", size/10, 10, func(i int) overlay.Peer {
 				c.replace(i, spare[size+i])

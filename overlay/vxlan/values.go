@@ -46,13 +46,6 @@ func (d device) String() string {
 	return with(s, d.Odd != "", d.Odd)
 }
 
-// address is the state of an address of the device; the key is the address.
-type address struct {
-	Unusable bool // IPv6: tentative, or a duplicate was detected
-}
-
-func (a address) String() string { return with("present", a.Unusable, "but unusable") }
-
 // ip is a [netip.Addr] without a zone. Unlike netip.Addr it does not contain a pointer, so the garbage collector skips
 // the tables of peers, which are also half as large.
 type ip struct {

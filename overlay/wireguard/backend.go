@@ -37,7 +37,7 @@ type Backend struct {
 	devices    *reconcile.Table[string, device]
 	keys       *reconcile.Table[string, identity]
 	sysctls    *reconcile.Table[string, string]
-	addresses  *reconcile.Table[netip.Prefix, address]
+	addresses  *reconcile.Table[netip.Prefix, hostnet.Address]
 	peers      *reconcile.Table[wgtypes.Key, peer]
 	routes     *reconcile.Table[netip.Prefix, route]
 	blackholes *reconcile.Table[netip.Prefix, blackhole]
@@ -99,7 +99,7 @@ func New(c Config) (*Backend, error) {
 	b.sysctls = reconcile.NewTable("wireguard sysctls", b.sysctlStore, reconcile.TableOptions[string, string]{
 		Phase: 1, After: device,
 	})
-	b.addresses = s.addresses.Table("wireguard addresses", reconcile.TableOptions[netip.Prefix, address]{
+	b.addresses = s.addresses.Table("wireguard addresses", reconcile.TableOptions[netip.Prefix, hostnet.Address]{
 		Phase: 1, After: device,
 	})
 	b.peers = s.peers.Table("wireguard peers", reconcile.TableOptions[wgtypes.Key, peer]{
@@ -211,16 +211,12 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	}
 	w.peerIndex = newPeerIndex(b.config, self)
 	all, err := w.change(overlay.Change{Added: t.Peers})
-	addresses := map[netip.Prefix]address{}
-	for _, cidr := range self.PodCIDRs {
-		addresses[hostPrefix(cidr.Addr())] = address{}
-	}
 	b.devices.Replace(map[string]device{b.config.Device: {Port: b.config.Port, Local: self.Underlay}})
 	b.keys.Replace(map[string]identity{b.config.KeyFile: {Published: published(self)}})
 	sysctls := hostnet.WantedSysctls(self, !b.config.SkipForwarding, b.config.Device)
 	b.sysctlStore.Want(sysctls)
 	b.sysctls.Replace(sysctls)
-	b.addresses.Replace(addresses)
+	b.addresses.Replace(hostnet.WantedAddresses(self))
 	b.peers.Replace(w.peers)
 	p := w.protect(all.cidrs)
 	b.routes.Replace(p.routes)
@@ -254,17 +250,11 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 		return errors.New("change peers: the last topology is missing or was not accepted whole; call SetTopology")
 	}
 	t, err := w.change(c)
-	peers := make(map[wgtypes.Key]peer, len(t.keys))
-	for _, key := range t.keys {
-		if p, ok := w.peers[key]; ok {
-			peers[key] = p
-		}
-	}
 	elements := make([]guarded, len(t.cidrs))
 	for i, cidr := range t.cidrs {
 		elements[i].Prefix = cidr
 	}
-	b.peers.Amend(peers, t.keys)
+	batch.Amend(b.peers, w.peers, t.keys)
 	p := w.protect(t.cidrs)
 	b.routes.Amend(p.routes, t.cidrs)
 	b.blackholes.Amend(p.blackholes, t.cidrs)
@@ -287,7 +277,7 @@ func (b *Backend) Close() error {
 type stores struct {
 	devices    batch.Store[string, device]
 	keys       batch.Store[string, identity]
-	addresses  batch.Store[netip.Prefix, address]
+	addresses  batch.Store[netip.Prefix, hostnet.Address]
 	peers      batch.Store[wgtypes.Key, peer]
 	routes     batch.Store[netip.Prefix, route]
 	blackholes batch.Store[netip.Prefix, blackhole]

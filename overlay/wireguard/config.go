@@ -146,7 +146,7 @@ type FieldError struct {
 	Key    string // the field of [Config], with a lower-case initial
 	Value  any
 	Reason string
-	Fix    string // the fix
+	Fix    string // what to do about it
 }
 
 func (e *FieldError) Error() string {

@@ -21,7 +21,7 @@ import (
 )
 
 // observeDevices returns the device, and left-overs with its mark.
-func (k *kernel) observeDevices() (map[string]device, error) {
+func (k *kernel) observeDevices(context.Context) (map[string]device, error) {
 	c, err := k.connect()
 	if err != nil {
 		return nil, err

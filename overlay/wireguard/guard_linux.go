@@ -90,7 +90,7 @@ func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 }
 
 // observe returns the elements in force, so none of a damaged table.
-func (g *guard) observe() (seen map[guarded]struct{}, err error) {
+func (g *guard) observe(context.Context) (seen map[guarded]struct{}, err error) {
 	err = g.open(func(table *nft.Conn) error {
 		has, err := table.Read()
 		if err != nil {

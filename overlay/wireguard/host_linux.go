@@ -5,10 +5,6 @@ import (
 	"context"
 	"net/netip"
 
-	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
-
-	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -73,34 +69,21 @@ func (k *kernel) findings() (found reconcile.Findings) {
 	return append(found, k.conflicts.Findings()...)
 }
 
-// observeAddresses returns the addresses of the device, except IPv6 link-local ones.
-func (k *kernel) observeAddresses() (map[netip.Prefix]address, error) {
+func (k *kernel) observeAddresses(context.Context) (map[netip.Prefix]hostnet.Address, error) {
 	c, link, err := k.device()
 	if link == nil {
 		return nil, err
 	}
-	addrs, err := c.LinkAddrs(link, netlink.FAMILY_ALL)
-	seen := map[netip.Prefix]address{}
-	for _, a := range addrs {
-		if addr := a.Prefix.Addr(); addr.Is4() || !addr.IsLinkLocalUnicast() {
-			var have address
-			have.Flaws.add(a.Flags&(unix.IFA_F_TENTATIVE|unix.IFA_F_DADFAILED) != 0, "but unusable")
-			seen[a.Prefix] = have
-		}
-	}
+	seen, err := c.Addresses(link)
 	return seen, hostnet.Partial(err)
 }
 
-func (k *kernel) writeAddress(_ context.Context, c *hostnet.Conn, w reconcile.Write[netip.Prefix, address]) error {
+func (k *kernel) writeAddress(_ context.Context, c *hostnet.Conn,
+	w reconcile.Write[netip.Prefix, hostnet.Address],
+) error {
 	_, link, err := k.present()
 	if err != nil {
 		return err
 	}
-	if w.Observed != nil { // also for a change: the kernel cannot clear the flags of an address
-		err = c.DelAddr(link, &netlink.Addr{IPNet: inet.IPNet(w.Key)})
-	}
-	if err != nil || w.Op == reconcile.Remove {
-		return err
-	}
-	return c.AddTunnelAddress(link, w.Key)
+	return c.WriteAddress(link, w)
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -55,20 +56,16 @@ func newKernel(c Config, w *wanted) *kernel {
 
 func (k *kernel) stores() stores {
 	return stores{
-		devices:    newStore(k.observeDevices, each(k, k.writeDevice)),
-		keys:       newStore(k.observeKey, each(k, k.writeKey)),
-		addresses:  newStore(k.observeAddresses, each(k, k.writeAddress)),
-		peers:      newStore(k.observePeers, k.writePeers),
-		routes:     newStore(k.observeRoutes, k.writeRoutes),
-		blackholes: newStore(k.observeBlackholes, k.writeBlackholes),
-		guard:      newStore(k.guard.observe, k.guard.write),
+		devices: batch.Store[string, device]{Read: k.observeDevices, Write: each(k, k.writeDevice)},
+		keys:    batch.Store[string, identity]{Read: k.observeKey, Write: each(k, k.writeKey)},
+		addresses: batch.Store[netip.Prefix, hostnet.Address]{
+			Read: k.observeAddresses, Write: each(k, k.writeAddress),
+		},
+		peers:      batch.Store[wgtypes.Key, peer]{Read: k.observePeers, Write: k.writePeers},
+		routes:     batch.Store[netip.Prefix, route]{Read: k.observeRoutes, Write: k.writeRoutes},
+		blackholes: batch.Store[netip.Prefix, blackhole]{Read: k.observeBlackholes, Write: k.writeBlackholes},
+		guard:      batch.Store[guarded, struct{}]{Read: k.guard.observe, Write: k.guard.write},
 	}
-}
-
-func newStore[K comparable, V any](observe func() (map[K]V, error),
-	write func(context.Context, []reconcile.Write[K, V]) error,
-) batch.Store[K, V] {
-	return batch.Store[K, V]{Read: func(context.Context) (map[K]V, error) { return observe() }, Write: write}
 }
 
 // each returns a function that writes a batch key by key.

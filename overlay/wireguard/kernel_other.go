@@ -31,7 +31,7 @@ func (k *kernel) close()                                  {}
 func (k *kernel) stores() stores {
 	return stores{
 		devices: unsupported[string, device](), keys: unsupported[string, identity](),
-		addresses: unsupported[netip.Prefix, address](),
+		addresses: unsupported[netip.Prefix, hostnet.Address](),
 		peers:     unsupported[wgtypes.Key, peer](), routes: unsupported[netip.Prefix, route](),
 		blackholes: unsupported[netip.Prefix, blackhole](), guard: unsupported[guarded, struct{}](),
 	}

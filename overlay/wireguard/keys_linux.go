@@ -20,7 +20,7 @@ import (
 // handshakes that cross each other both fail, see [handshaker].
 const headStart = 2 * stagger
 
-func (k *kernel) observeKey() (map[string]identity, error) {
+func (k *kernel) observeKey(context.Context) (map[string]identity, error) {
 	has, err := k.settings()
 	if err != nil {
 		return nil, err

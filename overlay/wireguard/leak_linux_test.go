@@ -221,7 +221,7 @@ func eavesdrop(t *testing.T, withVXLAN bool) map[string]int64 {
 			whole()
 		}
 	}
-	rival := &netlink.Route{Dst: ipNet(b.pods[0] + "/32"), Gw: net.ParseIP("192.0.2.254")}
+	conflicting := &netlink.Route{Dst: ipNet(b.pods[0] + "/32"), Gw: net.ParseIP("192.0.2.254")}
 	found := map[string]int64{}
 	for _, step := range []struct {
 		name string
@@ -242,9 +242,9 @@ func eavesdrop(t *testing.T, withVXLAN bool) map[string]int64 {
 		{"the routes are deleted", func() { a.deleteRoutes(); whole() }},
 		{"nftables is flushed", func() { flush(); whole() }},
 		{"a foreign route wins", func() {
-			require.NoError(t, a.Conn.AddRoute(rival))
+			require.NoError(t, a.Conn.AddRoute(conflicting))
 			s.linger()
-			require.NoError(t, a.Conn.DelRoute(rival))
+			require.NoError(t, a.Conn.DelRoute(conflicting))
 		}},
 		{"the agent is killed", dead(both)},
 		{"no agent, no device, no routes", dead(deleteDevice, a.deleteRoutes)},

@@ -231,10 +231,10 @@ func (x *peerIndex) admit(key wgtypes.Key, p overlay.Peer) {
 	want := peer{Node: p.Name, Endpoint: x.endpoint(p), Allowed: slices.Clone(p.PodCIDRs), Keepalive: x.keepalive(p)}
 	// A socket that is bound to an address of the node reaches pods through the tunnel, too.
 	if len(x.byAddress[p.Underlay]) == 1 {
-		want.Allowed = append(want.Allowed, hostPrefix(p.Underlay))
+		want.Allowed = append(want.Allowed, hostnet.HostPrefix(p.Underlay))
 	}
 	if p.Alternate.IsValid() {
-		want.Allowed = append(want.Allowed, hostPrefix(p.Alternate))
+		want.Allowed = append(want.Allowed, hostnet.HostPrefix(p.Alternate))
 	}
 	slices.SortFunc(want.Allowed, comparePrefix)
 	x.peers[key] = want

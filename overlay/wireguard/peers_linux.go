@@ -28,7 +28,7 @@ func keysOf(peers []wgtypes.Peer) []wgtypes.Key {
 	return keys
 }
 
-func (k *kernel) observePeers() (map[wgtypes.Key]peer, error) {
+func (k *kernel) observePeers(context.Context) (map[wgtypes.Key]peer, error) {
 	has, err := k.settings()
 	if err != nil {
 		return nil, err

@@ -24,7 +24,7 @@ func (k *kernel) owns(r *nl.Route, metric int) bool {
 }
 
 // observeRoutes also finds the foreign routes that the kernel prefers.
-func (k *kernel) observeRoutes() (map[netip.Prefix]route, error) {
+func (k *kernel) observeRoutes(context.Context) (map[netip.Prefix]route, error) {
 	c, link, err := k.device()
 	if err != nil {
 		return nil, err
@@ -73,7 +73,7 @@ func (k *kernel) writeRoutes(_ context.Context, writes []reconcile.Write[netip.P
 	return err
 }
 
-func (k *kernel) observeBlackholes() (map[netip.Prefix]blackhole, error) {
+func (k *kernel) observeBlackholes(context.Context) (map[netip.Prefix]blackhole, error) {
 	c, err := k.connect()
 	if err != nil {
 		return nil, err

@@ -39,11 +39,6 @@ func (i identity) String() string {
 	return fmt.Sprintf("private key, published as %s%s", cmp.Or(i.Published, "none"), i.Flaws)
 }
 
-// address is an address of the device.
-type address struct{ Flaws flaws }
-
-func (a address) String() string { return "present" + string(a.Flaws) }
-
 // peer is a peer of the device; the key is its public key.
 type peer struct {
 	Endpoint  netip.AddrPort // invalid in a desired peer: any, as learned from its packets
@@ -118,8 +113,6 @@ func (g guarded) String() string {
 	}
 	return "only encrypted to " + g.Prefix.String()
 }
-
-func hostPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) }
 
 func comparePrefix(a, b netip.Prefix) int {
 	return cmp.Or(a.Addr().Compare(b.Addr()), cmp.Compare(a.Bits(), b.Bits()))

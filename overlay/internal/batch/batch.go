@@ -62,3 +62,14 @@ func (s Store[K, V]) writeAll(ctx context.Context, writes ...reconcile.Write[K, 
 	}
 	return errors.Join(errs...)
 }
+
+// Amend copies some keys of a desired state to its table, and removes those that the state lacks.
+func Amend[K comparable, V any](table *reconcile.Table[K, V], want map[K]V, keys []K) {
+	changed := make(map[K]V, len(keys))
+	for _, key := range keys {
+		if v, ok := want[key]; ok {
+			changed[key] = v
+		}
+	}
+	table.Amend(changed, keys)
+}

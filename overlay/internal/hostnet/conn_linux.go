@@ -91,12 +91,30 @@ func (c *Conn) PortInUse(network string, port int) bool {
 	return errors.Is(err, unix.EADDRINUSE)
 }
 
-// AddTunnelAddress adds an address to a tunnel device.
-func (c *Conn) AddTunnelAddress(link netlink.Link, address netip.Prefix) error {
-	addr := &netlink.Addr{IPNet: inet.IPNet(address)}
-	if address.Addr().Is6() {
+// Addresses returns the addresses of a tunnel device, except IPv6 link-local ones.
+func (c *Conn) Addresses(link netlink.Link) (map[netip.Prefix]Address, error) {
+	addrs, err := c.LinkAddrs(link, netlink.FAMILY_ALL)
+	seen := map[netip.Prefix]Address{}
+	for _, a := range addrs {
+		if addr := a.Prefix.Addr(); addr.Is4() || !addr.IsLinkLocalUnicast() {
+			seen[a.Prefix] = Address{Unusable: a.Flags&(unix.IFA_F_TENTATIVE|unix.IFA_F_DADFAILED) != 0}
+		}
+	}
+	return seen, err
+}
+
+// WriteAddress adds, changes or removes an address of a tunnel device.
+func (c *Conn) WriteAddress(link netlink.Link, w reconcile.Write[netip.Prefix, Address]) (err error) {
+	addr := &netlink.Addr{IPNet: inet.IPNet(w.Key)}
+	if w.Observed != nil { // also for a change: the kernel cannot clear the flags of an address
+		err = c.DelAddr(link, addr)
+	}
+	if err != nil || w.Op == reconcile.Remove {
+		return err
+	}
+	if w.Key.Addr().Is6() {
 		addr.Flags = unix.IFA_F_NODAD // detection would make it unusable for a second, although nobody could answer
-	} else if err := c.EndBroadcast(address.Addr()); err != nil {
+	} else if err := c.EndBroadcast(w.Key.Addr()); err != nil {
 		return err
 	}
 	return c.ReplaceAddr(link, addr)

@@ -1,4 +1,4 @@
-package hostnet_test
+package hostnet
 
 import (
 	"context"
@@ -8,9 +8,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
-	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 func peer(name, address, pods string) overlay.Peer {
@@ -20,19 +20,19 @@ func peer(name, address, pods string) overlay.Peer {
 }
 
 // newMonitor returns the node a, which has the peer b, the tunnel tun0 and the pods' bridge cni0.
-func newMonitor(t *testing.T) (*rig.Host, *hostnet.RouteMonitor) {
+func newMonitor(t *testing.T) (*rig.Host, *RouteMonitor) {
 	h := rig.NewHost(t)
 	h.Bridge("eth0", "192.0.2.1/24")
 	h.Bridge("tun0")
 	h.Bridge("vpn0")
 	h.Bridge("cni0", "10.1.1.1/24")
-	m := &hostnet.RouteMonitor{Device: "tun0", Bridge: "cni0", NetNS: h.Path()}
+	m := &RouteMonitor{Device: "tun0", Bridge: "cni0", NetNS: h.Path()}
 	self := peer("a", "192.0.2.1", "10.1.1.0/24")
 	m.Update(&self, overlay.Change{Added: []overlay.Peer{peer("b", "192.0.2.2", "10.1.2.0/24")}})
 	return h, m
 }
 
-func briefs(m *hostnet.RouteMonitor) (all string) {
+func briefs(m *RouteMonitor) (all string) {
 	for _, f := range m.Findings() {
 		all += f.Code + " " + f.Subject
 	}
@@ -84,4 +84,20 @@ func TestMonitorFollowsEvents(t *testing.T) {
 	assert.Empty(t, <-changes)
 	h.IP("route add blackhole 10.1.2.7")
 	assert.Equal(t, "conflicting-route 10.1.2.7/32", <-changes)
+}
+
+func TestTheBackendsWritesAndPodsDoNotCostADump(t *testing.T) {
+	h, m := newMonitor(t)
+	h.IP("route add 10.1.2.0/24 via 192.0.2.2 proto 99")
+	require.NoError(t, m.Scan())
+	m.Update(nil, overlay.Change{Added: []overlay.Peer{peer("c", "192.0.2.3", "10.1.3.0/24")}})
+	needsScan := func(dst, link string, protocol int) bool {
+		return m.needsScan(nl.Event{
+			Kind: nl.RouteEvent, Dst: netip.MustParsePrefix(dst), Link: h.Link(link).Attrs().Index, Protocol: protocol,
+		})
+	}
+	assert.False(t, needsScan("10.1.3.0/24", "eth0", 99), "like the backend's routes")
+	assert.False(t, needsScan("10.1.3.0/24", "tun0", 3), "over its device")
+	assert.False(t, needsScan("10.1.1.7/32", "vpn0", 3), "to a pod of this node")
+	assert.True(t, needsScan("10.1.3.0/24", "eth0", 3))
 }

@@ -8,16 +8,6 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// TunnelAddress returns the tunnel address of a node in the family of like. It is invalid if the node lacks such pods.
-func TunnelAddress(node overlay.Peer, like netip.Addr) netip.Addr {
-	for _, cidr := range node.PodCIDRs {
-		if cidr.Addr().Is4() == like.Is4() {
-			return cidr.Masked().Addr()
-		}
-	}
-	return netip.Addr{}
-}
-
 // A PodIndex finds the Pod CIDR and the node of a destination. The zero value is empty. It is safe for concurrent use.
 type PodIndex struct {
 	mu      sync.RWMutex

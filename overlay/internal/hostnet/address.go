@@ -1,0 +1,41 @@
+package hostnet
+
+import (
+	"net/netip"
+
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// TunnelAddress returns the tunnel address of a node in the family of like. It is invalid if the node lacks such pods.
+func TunnelAddress(node overlay.Peer, like netip.Addr) netip.Addr {
+	for _, cidr := range node.PodCIDRs {
+		if cidr.Addr().Is4() == like.Is4() {
+			return cidr.Masked().Addr()
+		}
+	}
+	return netip.Addr{}
+}
+
+// HostPrefix returns the prefix that contains only a.
+func HostPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) }
+
+// An Address is the state of an address of the tunnel device.
+type Address struct {
+	Unusable bool // IPv6: tentative, or a duplicate was detected
+}
+
+func (a Address) String() string {
+	if a.Unusable {
+		return "present but unusable"
+	}
+	return "present"
+}
+
+// WantedAddresses returns the tunnel addresses of a node, which are the network addresses of its Pod CIDRs.
+func WantedAddresses(self overlay.Peer) map[netip.Prefix]Address {
+	all := map[netip.Prefix]Address{}
+	for _, cidr := range self.PodCIDRs {
+		all[HostPrefix(cidr.Masked().Addr())] = Address{}
+	}
+	return all
+}
