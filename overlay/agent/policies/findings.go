@@ -110,7 +110,7 @@ func (p *policies) blockers() []string {
 	case !p.gate.hasPolicies():
 		return nil
 	case p.unfiltered:
-		return []string{host.NoBridgeNetfilter}
+		return []string{host.BridgeNetfilterFinding().Error()}
 	}
 	if err := p.writeFailure(); err != nil {
 		return []string{outdated + err.Error()}
