@@ -225,7 +225,7 @@ func (p *policies) await(ctx context.Context, pod server.Attachment) error {
 	if err := p.enforcer.Wait(limited, attachmentOf(pod)); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v; see the warnings of the agent", err)
 	}
-	return p.gate.admit(ctx, pod.Link) // the first list of policies may have come meanwhile
+	return p.gate.readmit(pod.Link) // the first list of policies may have come meanwhile
 }
 
 // release frees the addresses of a pod without policies from the rules for their earlier owner.

@@ -29,7 +29,7 @@ const (
 	gateRetry  = time.Second // without an event, while it has a fault or the enforcer lacks its objects
 	gateResync = time.Minute // without an event
 
-	linkEventPause = 50 * time.Millisecond // a pod start is a burst of link events
+	gateCoalesce = 50 * time.Millisecond // after a change of the pods, because a pod start is a burst of events
 )
 
 // A gate keeps the state that policies need before the first packet of a pod: the file that tells the plugins which
@@ -57,8 +57,8 @@ type gate struct {
 	pods     localPods
 	attached map[string]policy.Attachment // by ID
 
-	restricted  []guard.Link // last written to the anti-spoofing tables
-	restrictErr error        // of that write
+	restricted  map[string]guard.Link // last written to the anti-spoofing tables
+	restrictErr error                 // of that write
 
 	closedMu sync.Mutex  // for readers that must not wait
 	closed   remote.Gate // from the file until the policies are listed
@@ -138,10 +138,7 @@ func (g *gate) run(ctx context.Context) error {
 	}
 	defer ns.Close()
 	watchLinks := func(ctx context.Context) error {
-		return ns.Watch(ctx, func() {
-			wait.Notify(g.podsChanged)
-			wait.Sleep(ctx, linkEventPause)
-		})
+		return ns.Watch(ctx, func() { wait.Notify(g.podsChanged) })
 	}
 	watchTables := func(ctx context.Context) error { return g.guard.Watch(ctx, g.trigger) }
 	return wait.Together(ctx, watchLinks, watchTables, g.syncOnDemand)
@@ -162,6 +159,11 @@ func (g *gate) syncOnDemand(ctx context.Context) error {
 				continue
 			}
 		case <-g.podsChanged:
+			wait.Sleep(ctx, gateCoalesce)
+			select { // this sync also covers the changes during the pause
+			case <-g.podsChanged:
+			default:
+			}
 		case <-g.stale:
 			full = true
 		case <-next.C:
@@ -208,14 +210,32 @@ func (g *gate) admit(ctx context.Context, link string) error {
 	if err := g.attach(ctx, link); err != nil {
 		return err
 	}
-	pod := g.pods.byLink[link]
+	return g.restrictLink(link)
+}
+
+// readmit repeats the part of admit that depends on the policies.
+func (g *gate) readmit(link string) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	defer wait.Notify(g.podsChanged)
+	g.pods.updateStandings(g.enforcer)
+	return g.restrictLink(link)
+}
+
+func (g *gate) restrictLink(name string) error {
+	pod := g.pods.byLink[name]
 	if pod == nil || !g.hasPolicies() || g.mayRoute(pod) {
 		return nil
 	}
-	if err := g.guard.Restrict(pod.link(link)); !errors.Is(err, errors.ErrUnsupported) { // that is a warning
-		return err
+	link := pod.link(name)
+	err := g.guard.Restrict(link)
+	if err == nil && g.restricted != nil {
+		g.restricted[name] = link
 	}
-	return nil
+	if errors.Is(err, errors.ErrUnsupported) { // that is a warning
+		return nil
+	}
+	return err
 }
 
 // release takes the addresses of a pod out of the rules, unless its namespace has got a policy.
@@ -303,7 +323,7 @@ func (g *gate) writeTables(ctx context.Context) error {
 			_ = g.pods.refresh(ctx, "") // the next attach reports the error
 		}
 		g.restricted = g.linksToRestrict()
-		return g.restricted
+		return slices.Collect(maps.Values(g.restricted))
 	})
 	if err != nil {
 		return fmt.Errorf("pods may bypass NetworkPolicies with other addresses: %w", err)
@@ -311,13 +331,15 @@ func (g *gate) writeTables(ctx context.Context) error {
 	return nil
 }
 
-func (g *gate) linksToRestrict() (links []guard.Link) {
+// linksToRestrict returns the links by name, or nil if the cluster has no policies.
+func (g *gate) linksToRestrict() map[string]guard.Link {
 	if !g.hasPolicies() {
 		return nil
 	}
-	for _, name := range slices.Sorted(maps.Keys(g.pods.byLink)) {
-		if pod := g.pods.byLink[name]; !g.mayRoute(pod) {
-			links = append(links, pod.link(name))
+	links := make(map[string]guard.Link, len(g.pods.byLink))
+	for name, pod := range g.pods.byLink {
+		if !g.mayRoute(pod) {
+			links[name] = pod.link(name)
 		}
 	}
 	return links
