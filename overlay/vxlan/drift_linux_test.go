@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -125,6 +126,7 @@ func TestDriftIsRepairedByEvents(t *testing.T) {
 func TestForeignStateIsLeftAlone(t *testing.T) {
 	f := newFabric(t, 2)
 	n := f.nodes[0]
+	n.options.HoldFor = 100 * time.Millisecond // the removal of the only peer counts as a mass deletion
 	n.Run("ip route add 10.244.2.0/24 via 192.0.2.66 metric 1073741824 proto static; " +
 		"ip route add 10.98.0.0/24 via 192.0.2.66 proto 155; " +
 		// the last one is exactly at the place of the backend's route
