@@ -90,7 +90,7 @@ var causedByEarlierPart = regexp.MustCompile(`^R0 |lock|reference|unreachable|to
 func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) *part {
 	reason := log[len(log)-1]
 	if strings.Contains(reason, "stack size") || strings.Contains(reason, "call stack") {
-		return e.deepest()
+		return slices.MaxFunc(e.parts(), func(a, b *part) int { return a.stack() - b.stack() })
 	}
 	for _, line := range slices.Backward(log) {
 		if found := logged.FindStringSubmatch(line); found != nil {
@@ -110,22 +110,13 @@ func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) *part {
 // spanAt returns the span that contains the instruction at an offset, in units of 8 bytes. The start of main does not
 // have a part.
 func (e *entrypoint) spanAt(program *ebpf.ProgramSpec, offset int) (found span) {
-	index := 0
+	offsets := offsetsOf(program.Instructions)
 	for _, s := range e.spans {
-		for ; index < s.from; index++ {
-			offset -= int(program.Instructions[index].Width())
+		if offsets[s.from] <= offset {
+			found = s
 		}
-		if offset < 0 {
-			break
-		}
-		found = s
 	}
 	return found
-}
-
-// deepest returns the part that uses the most stack.
-func (e *entrypoint) deepest() *part {
-	return slices.MaxFunc(e.parts(), func(a, b *part) int { return a.stack() - b.stack() })
 }
 
 func (p *part) stack() int {

@@ -1,6 +1,7 @@
 package datapath
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -11,7 +12,6 @@ import (
 	"github.com/cilium/ebpf/btf"
 )
 
-// checkOptions checks the programs that options name.
 func checkOptions(spec *ebpf.CollectionSpec, o Options) error {
 	return errors.Join(
 		checkListed(spec, "TailCalled", o.TailCalled),
@@ -133,25 +133,18 @@ func (e *entrypoint) checkCode(h *plannedHook) error {
 // A missing argument would contain data of earlier code, and the verifier does not report this.
 func (e *entrypoint) checkProto(kind Kind, program *ebpf.ProgramSpec) error {
 	want := len(e.proto(kind).Params)
-	if len(program.Instructions) == 0 {
-		return nil // the linker reports this
-	}
-	f := btf.FuncMetadata(&program.Instructions[0])
-	if f == nil {
+	params := paramsOf(program)
+	if len(params) == 0 {
 		return nil
 	}
-	proto, ok := f.Type.(*btf.FuncProto)
-	if !ok || len(proto.Params) == 0 {
-		return nil
-	}
-	if have := len(proto.Params); have > want {
+	if have := len(params); have > want {
 		fix := "declare no more"
 		if kind == Pre {
 			fix += ", or make it a Post hook or an Observer"
 		}
 		return &refusal{fmt.Sprintf("takes %d arguments, and %s hooks get %d", have, kind, want), fix}
 	}
-	if context := contextOf(proto); context != "" && context != e.typ.context && program.Type == ebpf.Extension {
+	if context := contextOf(params[0]); context != "" && context != e.typ.context && program.Type == ebpf.Extension {
 		return &refusal{
 			fmt.Sprintf("takes a %s, and the entrypoint's context is a %s", context, e.typ.context),
 			"write the hook for the entrypoint's type",
@@ -160,9 +153,22 @@ func (e *entrypoint) checkProto(kind Kind, program *ebpf.ProgramSpec) error {
 	return nil
 }
 
-// contextOf returns the name of the struct that the first argument points to.
-func contextOf(proto *btf.FuncProto) string {
-	pointer, ok := btf.UnderlyingType(proto.Params[0].Type).(*btf.Pointer)
+// paramsOf returns the arguments of a program, if it has BTF.
+func paramsOf(program *ebpf.ProgramSpec) []btf.FuncParam {
+	if len(program.Instructions) == 0 {
+		return nil // the linker reports this
+	}
+	if f := btf.FuncMetadata(&program.Instructions[0]); f != nil {
+		if proto, ok := f.Type.(*btf.FuncProto); ok {
+			return proto.Params
+		}
+	}
+	return nil
+}
+
+// contextOf returns the name of the struct that an argument points to.
+func contextOf(param btf.FuncParam) string {
+	pointer, ok := btf.UnderlyingType(param.Type).(*btf.Pointer)
 	if !ok {
 		return ""
 	}
@@ -191,19 +197,13 @@ func oneOf(spec *ebpf.CollectionSpec) string {
 
 // nilEntry returns the name of a program, map or variable that is nil, or the empty string.
 func nilEntry(spec *ebpf.CollectionSpec) string {
-	for _, name := range slices.Sorted(maps.Keys(spec.Programs)) {
-		if spec.Programs[name] == nil {
-			return fmt.Sprintf("program %q", name)
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(spec.Maps)) {
-		if spec.Maps[name] == nil {
-			return fmt.Sprintf("map %q", name)
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(spec.Variables)) {
-		if spec.Variables[name] == nil {
-			return fmt.Sprintf("variable %q", name)
+	return cmp.Or(firstNil("program", spec.Programs), firstNil("map", spec.Maps), firstNil("variable", spec.Variables))
+}
+
+func firstNil[T any](what string, entries map[string]*T) string {
+	for _, name := range slices.Sorted(maps.Keys(entries)) {
+		if entries[name] == nil {
+			return fmt.Sprintf("%s %q", what, name)
 		}
 	}
 	return ""

@@ -1,8 +1,10 @@
 package datapath
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/cilium/ebpf/asm"
 )
@@ -62,10 +64,7 @@ const maxMaps = 64
 // compose chooses the composition of each part. A part is pasted if this is possible, and called if the kernel's limits
 // require it.
 func (e *entrypoint) compose(o Options) error {
-	limit := o.PasteLimit
-	if limit == 0 {
-		limit = 512
-	}
+	limit := cmp.Or(o.PasteLimit, 512)
 	var errs []error
 	for _, h := range e.hooks {
 		if err := h.propose(limit); err != nil {
@@ -92,12 +91,9 @@ func (h *plannedHook) propose(limit int) error {
 	switch {
 	case h.fragment == nil:
 		h.composition, h.fixed, h.why = Slot, true, "another process fills it"
-	case h.Composition == Pasted:
-		h.why = "as asked"
-		if h.fragment.unpastable != "" {
-			return &refusal{"cannot be pasted: " + h.fragment.unpastable, "leave the composition to the plan, or ask for Called"}
-		}
-	case h.Composition == Called:
+	case h.Composition == Pasted && h.fragment.unpastable != "":
+		return &refusal{"cannot be pasted: " + h.fragment.unpastable, "leave the composition to the plan, or ask for Called"}
+	case h.Composition != Auto:
 		h.why = "as asked"
 	case h.fragment.unpastable != "":
 		h.composition, h.why = Called, h.fragment.unpastable
@@ -155,7 +151,6 @@ func (e *entrypoint) limitSize() {
 	}
 }
 
-// limitFunctions checks the number of functions.
 func (e *entrypoint) limitFunctions() error {
 	return e.limit("functions", maxFunctions, 1,
 		"inline functions, or have fewer hooks that are called or slots", func(p *part) int {
@@ -231,16 +226,10 @@ func (f *fragment) collectMaps(to map[any]bool) {
 // parts returns the hooks and the original in the order in which they run.
 func (e *entrypoint) parts() []*part {
 	var parts []*part
-	at := 0
-	for at < len(e.hooks) && e.hooks[at].Kind == Pre {
-		parts = append(parts, &e.hooks[at].part)
-		at++
+	for _, h := range e.hooks {
+		parts = append(parts, &h.part)
 	}
-	parts = append(parts, &e.original)
-	for ; at < len(e.hooks); at++ {
-		parts = append(parts, &e.hooks[at].part)
-	}
-	return parts
+	return slices.Insert(parts, e.count(Pre), &e.original)
 }
 
 // live returns the registers of main that must survive a hook of the kind, or the original if the kind is zero.

@@ -72,7 +72,7 @@ func (e *entrypoint) mainFrame(m measure) int {
 
 // tight returns the first part for which the kernel's stack does not suffice, with the error.
 func (e *entrypoint) tight(m measure) (*part, error) {
-	emptySlot := facts{graph: []node{{}}} // the extension has its own stack
+	emptySlot := facts{graph: []node{{}}, order: []int{0}} // the extension has its own stack
 	main := m.round(e.mainFrame(m))
 	for _, p := range e.parts() {
 		above, callers := main, 1
@@ -181,51 +181,34 @@ func (m measure) frame(f *facts, n int) int {
 
 // depth returns the stack of the deepest chain of calls and the length of the longest, both from the main function on.
 func (f *facts) depth(m measure) (bytes, frames int) {
-	walked := make([][2]int, len(f.graph))
-	var walk func(n int) [2]int
-	walk = func(n int) [2]int {
-		if walked[n][1] > 0 {
-			return walked[n]
-		}
-		var below [2]int
+	deepest, longest := make([]int, len(f.graph)), make([]int, len(f.graph))
+	for _, n := range f.order {
 		for _, callee := range f.graph[n].calls {
-			w := walk(callee)
-			below = [2]int{max(below[0], w[0]), max(below[1], w[1])}
+			deepest[n] = max(deepest[n], deepest[callee])
+			longest[n] = max(longest[n], longest[callee])
 		}
-		walked[n] = [2]int{below[0] + m.frame(f, n), below[1] + 1}
-		return walked[n]
+		deepest[n] += m.frame(f, n)
+		longest[n]++
 	}
-	w := walk(0)
-	return w[0], w[1]
+	return deepest[0], longest[0]
 }
 
 // tailRoom returns the largest stack, in bytes, that callers of the main function may use so that the kernel accepts
 // its tail calls. It returns -1 if the program makes no tail calls.
 func (f *facts) tailRoom(m measure) int {
-	const none, unknown = -1, -2
-	known := make([]int, len(f.graph)) // by function: the most stack above a function with tail calls, from this one on
-	for n := range known {
-		known[n] = unknown
-	}
-	var above func(n int) int
-	above = func(n int) int {
-		if known[n] != unknown {
-			return known[n]
-		}
-		most := none
+	above := map[int]int{} // for each function that leads to tail calls: the most stack above them, from this one on
+	for _, n := range f.order {
 		if f.graph[n].tailCall {
-			most = 0
+			above[n] = 0
 		}
 		for _, callee := range f.graph[n].calls {
-			if a := above(callee); a != none {
-				most = max(most, a+m.frame(f, n))
+			if bytes, ok := above[callee]; ok {
+				above[n] = max(above[n], bytes+m.frame(f, n))
 			}
 		}
-		known[n] = most
-		return most
 	}
-	if above(0) == none {
-		return none
+	if bytes, ok := above[0]; ok {
+		return max(maxTailAbove-1-bytes, 0)
 	}
-	return max(maxTailAbove-1-known[0], 0)
+	return -1
 }

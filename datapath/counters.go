@@ -46,12 +46,6 @@ func (p *Plan) countersSpec() *ebpf.MapSpec {
 	}
 }
 
-// findCounters looks up the counters of the entrypoint.
-func (m *mainCode) findCounters() {
-	m.findElement(CountersMap, m.index)
-	m.emit(asm.Mov.Reg(regCounters, asm.R0))
-}
-
 // countVerdict counts the verdict in r0, which does not change.
 //
 // Without CAP_PERFMON, the verifier requires that a number which is added to a pointer has the same bounds on every
@@ -72,10 +66,6 @@ func (m *mainCode) countVerdict(h *plannedHook) {
 		asm.Add.Reg(asm.R1, regCounters),
 	)
 	m.increment(asm.R1, h.index*countersBlock)
-}
-
-func (m *mainCode) countTermination(h *plannedHook) {
-	m.increment(regCounters, h.index*countersBlock+8*countersEnds)
 }
 
 // increment adds one. The addition is atomic only in programs that can be interrupted on their processor.

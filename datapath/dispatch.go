@@ -27,7 +27,12 @@ func (e *entrypoint) instrument() (*ebpf.ProgramSpec, error) {
 	}
 	for _, p := range m.steps {
 		m.begins(p)
-		m.function(p)
+		if p.composition == Called {
+			m.add(p.fragment.called(p.symbol, m.proto(p.kind)))
+		}
+		if p.fragment != nil {
+			m.add(p.fragment.subs, nil)
+		}
 	}
 	program := *e.program
 	program.Instructions = m.code
@@ -128,16 +133,6 @@ func (m *mainCode) broken() {
 	}
 }
 
-// function adds the functions of the part.
-func (m *mainCode) function(p *part) {
-	if p.composition == Called {
-		m.add(p.fragment.called(p.symbol, m.proto(p.kind)))
-	}
-	if p.fragment != nil {
-		m.add(p.fragment.subs, nil)
-	}
-}
-
 // add emits instructions of a fragment, and keeps the first error.
 func (m *mainCode) add(insns asm.Instructions, err error) {
 	if err != nil && m.err == nil {
@@ -169,10 +164,7 @@ func (m *mainCode) emit(insns ...asm.Instruction) {
 // resolve replaces the labels in main's jumps by distances, as in object files, because other libraries read
 // only distances.
 func (m *mainCode) resolve() {
-	offsets := make([]int, len(m.code)+1)
-	for i := range m.code {
-		offsets[i+1] = offsets[i] + int(m.code[i].Width())
-	}
+	offsets := offsetsOf(m.code)
 	for i := range m.code {
 		ins := &m.code[i]
 		if !isJump(ins) || ins.Reference() == "" {
@@ -193,7 +185,8 @@ func (m *mainCode) begin() {
 	first := asm.Mov.Reg(regContext, asm.R1).WithSource(asm.Comment("dispatcher of " + printable(m.name)))
 	m.code = append(m.code, btf.WithFuncMetadata(first.WithSymbol(m.main.Name), m.main))
 	if m.counters {
-		m.findCounters()
+		m.findElement(CountersMap, m.index)
+		m.emit(asm.Mov.Reg(regCounters, asm.R0))
 	}
 	switch m.role {
 	case storesVerdict:
@@ -286,7 +279,7 @@ func (m *mainCode) decide(i int, h *plannedHook, leave string) {
 		m.emit(asm.JEq.Imm32(asm.R0, verdict, labelStep(i+1)))
 	}
 	if m.counters {
-		m.countTermination(h)
+		m.increment(regCounters, h.index*countersBlock+8*countersEnds)
 	}
 	if !falls {
 		m.emit(asm.Ja.Label(leave))
@@ -308,7 +301,7 @@ func (m *mainCode) runOriginal(i int) {
 		m.at(labelStep(i))
 		m.emit(asm.Mov.Reg(asm.R1, regContext))
 		m.reuseStack(o.fragment, 0)
-		m.add(o.fragment.following())
+		m.add(o.fragment.emit(0, nil)) // with its exits and its stack, which is free here
 		return
 	}
 	m.emit(asm.Mov.Reg(asm.R1, regContext))
@@ -324,32 +317,29 @@ func (m *mainCode) terminated() {
 	if m.steps[0] == &m.original {
 		return
 	}
-	next := slices.IndexFunc(m.steps, func(p *part) bool {
-		h := p.hook
-		return h != nil && (h.Kind == Observer || h.Kind == Post && h.AfterTermination)
-	})
-	if next < 0 {
-		next = len(m.steps)
-	}
 	m.at(labelTerminated)
 	m.setVerdict(regVerdict)
 	if m.skips {
 		m.emit(asm.Mov.Imm(regTerminated, 1))
 	}
-	m.emit(asm.Ja.Label(labelStep(next)))
+	m.jumpToFirst(func(p *part) bool { return p.kind == Observer || p.kind == Post && p.hook.AfterTermination })
 }
 
 // overridden emits the target of post hooks that replace the verdict. It continues with the observers.
 func (m *mainCode) overridden() {
-	if !slices.ContainsFunc(m.hooks, func(h *plannedHook) bool { return h.Kind == Post }) {
-		return
+	if m.count(Post) > 0 {
+		m.at(labelOverridden)
+		m.setVerdict(regVerdict)
+		m.jumpToFirst(func(p *part) bool { return p.kind == Observer })
 	}
-	next := slices.IndexFunc(m.steps, func(p *part) bool { return p.kind == Observer })
+}
+
+// jumpToFirst jumps to the first step that matches, or else to the end.
+func (m *mainCode) jumpToFirst(matches func(*part) bool) {
+	next := slices.IndexFunc(m.steps, matches)
 	if next < 0 {
 		next = len(m.steps)
 	}
-	m.at(labelOverridden)
-	m.setVerdict(regVerdict)
 	m.emit(asm.Ja.Label(labelStep(next)))
 }
 

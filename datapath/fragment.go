@@ -1,6 +1,7 @@
 package datapath
 
 import (
+	"cmp"
 	"fmt"
 	"iter"
 	"math"
@@ -37,7 +38,7 @@ func newFragment(program asm.Instructions, prefix string) (*fragment, error) {
 	}
 	f.names = nameFunctions(functions, prefix)
 	for n := 1; n < len(functions); n++ {
-		code, err := f.emit(n, f.names[n], nil)
+		code, err := f.emit(n, nil)
 		if err != nil {
 			return nil, err
 		}
@@ -53,7 +54,7 @@ func newFragment(program asm.Instructions, prefix string) (*fragment, error) {
 // kernel/bpf/verifier.c), so called converts the return value.
 func (f *fragment) called(symbol string, proto *btf.FuncProto) (asm.Instructions, error) {
 	fn := f.functions[0]
-	code, err := f.emit(0, symbol, func(b *body, i int) {
+	code, err := f.emit(0, func(b *body, i int) {
 		if fn.targeted[i] || i == 0 || !setsNumber(&fn.code[i-1]) {
 			b.emit(asm.Mov.Reg32(asm.R0, asm.R0))
 		}
@@ -65,13 +66,8 @@ func (f *fragment) called(symbol string, proto *btf.FuncProto) (asm.Instructions
 	return code, nil
 }
 
-// following returns the main function as the end of another function. It keeps its exits and its stack, which must be
-// free at that point.
-func (f *fragment) following() (asm.Instructions, error) { return f.emit(0, "", nil) }
-
-// emit copies function n. The name may be empty. beforeExit, if set, can emit instructions before the
-// exit with index i.
-func (f *fragment) emit(n int, name string, beforeExit func(b *body, i int)) (asm.Instructions, error) {
+// emit copies function n. beforeExit, if set, can emit instructions before the exit with index i.
+func (f *fragment) emit(n int, beforeExit func(b *body, i int)) (asm.Instructions, error) {
 	fn := f.functions[n]
 	b := newBody(len(fn.code))
 	for i := range fn.code {
@@ -89,14 +85,7 @@ func (f *fragment) emit(n int, name string, beforeExit func(b *body, i int)) (as
 			b.emit(ins)
 		}
 	}
-	code, err := b.finish()
-	if err != nil {
-		return nil, err
-	}
-	if name != "" {
-		code[0] = code[0].WithSymbol(name)
-	}
-	return code, nil
+	return b.finish()
 }
 
 // setsNumber reports whether the instruction certainly sets r0 to a number. It must not end the flow.
@@ -117,7 +106,7 @@ func (f *fragment) mapLoads() iter.Seq[*asm.Instruction] {
 	}
 }
 
-// describe adds type information and a source line to the first instruction of a function.
+// describe adds a name, type information and a source line to the first instruction of a function.
 // The kernel requires each of them for all functions if one function has it (check_btf_func, check_btf_line).
 // A function without types gets the type of a static function that returns an int, as tail calls and callbacks require.
 // The kernel does not check the arguments of a static function.
@@ -129,7 +118,7 @@ func describe(first asm.Instruction, name string, fn *btf.Func) asm.Instruction 
 	}
 	named := *fn
 	named.Name = name
-	first = btf.WithFuncMetadata(first, &named)
+	first = btf.WithFuncMetadata(first.WithSymbol(name), &named)
 	if first.Source() == nil {
 		first = first.WithSource(asm.Comment(name))
 	}
@@ -192,14 +181,12 @@ func withCallee(ins asm.Instruction, name string) asm.Instruction {
 // nameFunctions returns unique names with the prefix. They contain only letters, digits and underscores, as the kernel
 // requires (kernel/bpf/btf.c, btf_name_valid_identifier). Without a prefix, valid names do not change.
 func nameFunctions(functions []*function, prefix string) []string {
+	const longest = 112 // KSYM_NAME_LEN of kernels before 6.1, with room for a suffix
 	names := make([]string, len(functions))
 	taken := make(map[string]bool, len(functions))
 	for n, fn := range functions {
-		base := fn.name
-		if base == "" {
-			base = "function"
-		}
-		base = shorten(prefix + naming.Identifier(base))
+		base := prefix + naming.Identifier(cmp.Or(fn.name, "function"))
+		base = base[:min(len(base), longest)]
 		name := base
 		for suffix := n; taken[name]; suffix++ {
 			name = base + "_" + strconv.Itoa(suffix)
@@ -207,15 +194,6 @@ func nameFunctions(functions []*function, prefix string) []string {
 		names[n], taken[name] = name, true
 	}
 	return names
-}
-
-// shorten limits a name to KSYM_NAME_LEN of kernels before 6.1, with room for a suffix.
-func shorten(name string) string {
-	const most = 112
-	if len(name) > most {
-		return name[:most]
-	}
-	return name
 }
 
 // body collects the rewritten instructions of a function. Jumps get their offsets at the end, so that instructions can
@@ -244,10 +222,7 @@ func (b *body) emitJump(ins asm.Instruction, to int) {
 // finish sets the offsets of jumps and removes their labels, which would have to be unique in the program.
 func (b *body) finish() (asm.Instructions, error) {
 	b.at[len(b.at)-1] = len(b.out)
-	offsets := make([]int, len(b.out)+1)
-	for i := range b.out {
-		offsets[i+1] = offsets[i] + int(b.out[i].Width())
-	}
+	offsets := offsetsOf(b.out)
 	for _, j := range b.jumps {
 		ins := &b.out[j.from]
 		distance := offsets[b.at[j.to]] - offsets[j.from] - 1

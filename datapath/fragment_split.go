@@ -67,13 +67,12 @@ func split(program asm.Instructions) ([]*function, error) {
 // layout finds instructions by symbol and by offset.
 type layout struct {
 	program asm.Instructions
-	offsets []int // of each instruction, in units of 8 bytes
+	offsets []int
 	symbols map[string]int
 }
 
 func newLayout(program asm.Instructions) (*layout, error) {
-	l := &layout{program: program, offsets: make([]int, len(program)), symbols: map[string]int{}}
-	offset := 0
+	l := &layout{program: program, offsets: offsetsOf(program)[:len(program)], symbols: map[string]int{}}
 	for i := range program {
 		if symbol := program[i].Symbol(); symbol != "" {
 			if _, ok := l.symbols[symbol]; ok {
@@ -81,10 +80,17 @@ func newLayout(program asm.Instructions) (*layout, error) {
 			}
 			l.symbols[symbol] = i
 		}
-		l.offsets[i] = offset
-		offset += int(program[i].Width())
 	}
 	return l, nil
+}
+
+// offsetsOf returns the offset of each instruction and of the end, in units of 8 bytes.
+func offsetsOf(code asm.Instructions) []int {
+	offsets := make([]int, len(code)+1)
+	for i := range code {
+		offsets[i+1] = offsets[i] + int(code[i].Width())
+	}
+	return offsets
 }
 
 // callee returns the target of a call or of a load of a function pointer. As in [asm.Instructions.Marshal],

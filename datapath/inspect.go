@@ -17,24 +17,19 @@ const jcond asm.JumpOp = 0xe0
 // facts are the properties of a program that the kernel's rules depend on.
 type facts struct {
 	entrySize int // of the main function, in units of 8 bytes, as the kernel counts
-
-	// frame is the estimated stack of the main function in bytes. The kernel certainly counts the part sure of it.
-	frame, sure int
-	vague       bool // the main function may use more than frame
-
-	spilled, partial uint64 // of the main function, as in stackUse
+	stackUse      // of the main function
 
 	tailCalls      bool   // in any function
 	gplOnly        string // kernel's name of a called function that is only for GPL-compatible programs, or empty
 	throws         bool   // it calls bpf_throw, which ends the whole program
 	packetLoads    bool   // LD_ABS or LD_IND, in any function
-	unwritten      bool   // its main function may read stack before writing it
 	dynptrs        bool   // it makes dynptrs that are never destroyed, in any function
 	kconfig        bool   // it reads variables of the kernel's configuration
 	unpastable     string // reason why its main function cannot be pasted; empty if it can
 	savedRegisters int    // number of registers from r6 to r9 that the main function uses
 
 	graph []node // the functions; the main function is the first
+	order []int  // of the functions: each after those that it calls
 }
 
 // node is a function in the call graph.
@@ -63,8 +58,7 @@ func inspectFunctions(functions []*function) (facts, error) {
 			f.record(n, fn, i)
 		}
 		if n == 0 {
-			f.entrySize, f.frame, f.sure, f.vague, f.unwritten = sizeOf(fn), s.frame, s.sure, s.vague, s.unwritten
-			f.spilled, f.partial = s.spilled, s.partial
+			f.entrySize, f.stackUse = sizeOf(fn), s
 			f.savedRegisters = len(savedRegisters(fn.code))
 			f.unpastable = unpastable(fn, s)
 		}
@@ -80,7 +74,8 @@ func inspectFunctions(functions []*function) (facts, error) {
 		// check_stack_range_initialized
 		f.unpastable = "its dynptrs would stay on the stack, where the verifier lets no helper write over them"
 	}
-	return f, checkGraph(f.graph)
+	err := f.sortGraph()
+	return f, err
 }
 
 // record adds the facts of an instruction of function n.
@@ -93,7 +88,14 @@ func (f *facts) record(n int, fn *function, i int) {
 	case isPacketLoad(ins):
 		f.packetLoads = true
 	case ins.IsBuiltinCall():
-		f.recordHelper(n, asm.BuiltinFunc(ins.Constant))
+		helper := asm.BuiltinFunc(ins.Constant)
+		if helper == asm.FnTailCall {
+			f.tailCalls, f.graph[n].tailCall = true, true
+		}
+		f.dynptrs = f.dynptrs || helper == asm.FnDynptrFromMem
+		if gplOnlyHelper(helper) {
+			f.gplOnly = cmp.Or(f.gplOnly, helperName(helper))
+		}
 	case ins.IsKfuncCall():
 		f.throws = f.throws || isThrow(ins)
 		f.dynptrs = f.dynptrs || strings.HasPrefix(ins.Reference(), "bpf_dynptr_from_") ||
@@ -101,17 +103,6 @@ func (f *facts) record(n int, fn *function, i int) {
 		f.gplOnly = cmp.Or(f.gplOnly, ins.Reference()) // all kernel functions are only for GPL-compatible programs
 	case ins.IsLoadFromMap():
 		f.kconfig = f.kconfig || isKconfig(ins)
-	}
-}
-
-func (f *facts) recordHelper(n int, helper asm.BuiltinFunc) {
-	if helper == asm.FnTailCall {
-		f.tailCalls = true
-		f.graph[n].tailCall = true
-	}
-	f.dynptrs = f.dynptrs || helper == asm.FnDynptrFromMem
-	if gplOnlyHelper(helper) {
-		f.gplOnly = cmp.Or(f.gplOnly, helperName(helper))
 	}
 }
 
@@ -170,33 +161,31 @@ func isPacketLoad(ins *asm.Instruction) bool {
 	return ins.OpCode.Class() == asm.LdClass && (ins.OpCode.Mode() == asm.AbsMode || ins.OpCode.Mode() == asm.IndMode)
 }
 
-// checkGraph refuses recursion, which all kernels refuse (check_cfg).
-func checkGraph(graph []node) error {
-	const unseen, open, done = 0, 1, 2
-	state := make([]int, len(graph))
+// sortGraph sets the order of the functions. It refuses recursion, as all kernels do (check_cfg).
+func (f *facts) sortGraph() error {
+	begun, done := make([]bool, len(f.graph)), make([]bool, len(f.graph))
 	var visit func(n int) error
 	visit = func(n int) error {
-		state[n] = open
-		for _, callee := range graph[n].calls {
-			switch state[callee] {
-			case open:
-				return &refusal{
-					fmt.Sprintf("calls itself through the function %q", graph[callee].name), "replace the recursion by a loop",
-				}
-			case unseen:
-				if err := visit(callee); err != nil {
-					return err
-				}
+		if done[n] {
+			return nil
+		}
+		if begun[n] {
+			return &refusal{
+				fmt.Sprintf("calls itself through the function %q", f.graph[n].name), "replace the recursion by a loop",
 			}
 		}
-		state[n] = done
-		return nil
-	}
-	for n := range graph {
-		if state[n] == unseen {
-			if err := visit(n); err != nil {
+		begun[n] = true
+		for _, callee := range f.graph[n].calls {
+			if err := visit(callee); err != nil {
 				return err
 			}
+		}
+		done[n], f.order = true, append(f.order, n)
+		return nil
+	}
+	for n := range f.graph {
+		if err := visit(n); err != nil {
+			return err
 		}
 	}
 	return nil

@@ -7,7 +7,6 @@ import (
 	"github.com/cilium/ebpf/asm"
 )
 
-// stackUse describes the stack of a function.
 type stackUse struct {
 	frame     int  // estimated bytes; the kernel may count less, because it ignores code that cannot run
 	sure      int  // bytes that the kernel certainly counts, for the code before the first jump
@@ -63,7 +62,6 @@ type stackState struct {
 	spills    []value // the first words; all others are any number
 }
 
-// spill returns a word of the stack.
 func (s *stackState) spill(w int) value {
 	if w < len(s.spills) {
 		return s.spills[w]
@@ -71,7 +69,6 @@ func (s *stackState) spill(w int) value {
 	return anyNumber()
 }
 
-// grow extends the spills to at least n words.
 func (s *stackState) grow(n int) {
 	for len(s.spills) < n {
 		s.spills = append(s.spills, anyNumber())

@@ -41,7 +41,7 @@ func newLinker(out, of *ebpf.CollectionSpec) *linker {
 		kconfig: map[*ebpf.ProgramSpec]*ebpf.CollectionSpec{}, single: map[singleMap]string{},
 	}
 	for _, m := range out.Maps {
-		l.names[kernelName(m.Name)] = true
+		l.names[naming.Kernel(m.Name)] = true
 	}
 	self := l.merger(of, "")
 	for name := range out.Maps {

@@ -47,7 +47,8 @@ func LoadedHooks(program asm.Instructions) []LoadedHook {
 				hooks = append(hooks, titled(title[2], title[3]))
 			}
 		}
-		if id, ok := mapID(ins); ok && at >= 0 && !slices.Contains(hooks[at].Maps, id) {
+		id := ebpf.MapID(uint32(ins.Constant)) // the kernel shows the ID of a map instead of a file descriptor
+		if ins.IsLoadFromMap() && at >= 0 && !slices.Contains(hooks[at].Maps, id) {
 			hooks[at].Maps = append(hooks[at].Maps, id)
 		}
 	}
@@ -74,9 +75,4 @@ func titled(kind, id string) LoadedHook {
 	id, _ = strconv.Unquote(id)
 	owner, name, _ := strings.Cut(id, "/")
 	return LoadedHook{Kind: Kind(slices.Index(kindNames[:], kind)), Owner: owner, Name: name}
-}
-
-// mapID returns the map that an instruction loads. The kernel shows the map's ID instead of a file descriptor.
-func mapID(ins *asm.Instruction) (ebpf.MapID, bool) {
-	return ebpf.MapID(uint32(ins.Constant)), ins.IsLoadFromMap()
 }

@@ -44,8 +44,7 @@ func (l *linker) merger(c *ebpf.CollectionSpec, prefix string) *merger {
 func (m *merger) instructions(entry *ebpf.ProgramSpec,
 	from asm.Instructions, names map[string]string,
 ) (asm.Instructions, error) {
-	to := make(asm.Instructions, len(from))
-	copy(to, from)
+	to := slices.Clone(from)
 	for i := range to {
 		ins := &to[i]
 		if !ins.IsLoadFromMap() || ins.Reference() == "" {
@@ -166,27 +165,21 @@ func (m *merger) addVariables(section string) {
 
 // contents merges the maps and programs in the initial contents of a map.
 func (m *merger) contents(entry *ebpf.ProgramSpec, name string, spec *ebpf.MapSpec, names map[string]string) error {
+	merge, merged := m.mapNamed, m.maps
+	if spec.Type == ebpf.ProgramArray {
+		merge, merged = m.program, m.programs
+	} else if spec.Type != ebpf.ArrayOfMaps && spec.Type != ebpf.HashOfMaps {
+		return nil
+	}
 	for i, kv := range spec.Contents {
 		object, ok := kv.Value.(string)
 		if !ok {
 			continue
 		}
-		merged := ""
-		switch spec.Type {
-		case ebpf.ProgramArray:
-			if err := m.program(entry, object, names); err != nil {
-				return err
-			}
-			merged = m.programs[object]
-		case ebpf.ArrayOfMaps, ebpf.HashOfMaps:
-			if err := m.mapNamed(entry, object, names); err != nil {
-				return err
-			}
-			merged = m.maps[object]
-		default:
-			continue
+		if err := merge(entry, object, names); err != nil {
+			return err
 		}
-		m.out.Maps[m.maps[name]].Contents[i].Value = merged
+		m.out.Maps[m.maps[name]].Contents[i].Value = merged[object]
 	}
 	return nil
 }
@@ -249,7 +242,7 @@ func (m *merger) kernelNameOf(key, name string) string {
 	}
 	for {
 		suffix := "_" + naming.Digest(key)
-		named := name[:min(len(name), maxKernelName-len(suffix))] + suffix
+		named := name[:min(len(name), naming.MaxKernel-len(suffix))] + suffix
 		if !m.names[named] {
 			m.names[named] = true
 			return named
@@ -257,11 +250,6 @@ func (m *merger) kernelNameOf(key, name string) string {
 		key += "'"
 	}
 }
-
-// maxKernelName is BPF_OBJ_NAME_LEN without the final zero.
-const maxKernelName = 15
-
-func kernelName(name string) string { return name[:min(len(name), maxKernelName)] }
 
 // free returns the name or, if it is taken, the name with the first number that is free.
 func free(name string, taken func(string) bool) string {
@@ -335,7 +323,8 @@ func (m *merger) program(entry *ebpf.ProgramSpec, name string, names map[string]
 		return err
 	}
 	if _, ok := m.programs[name]; ok {
-		return m.reach(entry, name, names)
+		_, err := m.instructions(entry, m.from.Programs[name].Instructions, names) // only for names
+		return err
 	}
 	p := m.from.Programs[name]
 	if p == nil {
@@ -356,19 +345,6 @@ func (m *merger) program(entry *ebpf.ProgramSpec, name string, names map[string]
 	instructions, err := m.instructions(entry, p.Instructions, names)
 	merged.Instructions = instructions
 	return err
-}
-
-// reach adds the maps of a merged program to names.
-func (m *merger) reach(entry *ebpf.ProgramSpec, name string, names map[string]string) error {
-	instructions := m.from.Programs[name].Instructions
-	for i := range instructions {
-		if ins := &instructions[i]; ins.IsLoadFromMap() && ins.Reference() != "" {
-			if err := m.mapNamed(entry, ins.Reference(), names); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
 }
 
 // memberOf checks that a program can be tail-called from an entrypoint.

@@ -2,7 +2,7 @@ package datapath
 
 import (
 	"cmp"
-	"container/heap"
+	"maps"
 	"slices"
 	"strings"
 )
@@ -34,7 +34,7 @@ func (c Constraint) ofItself() bool { return c.Target == c.Owner+"/"+c.Hook }
 // order sorts hooks of one entrypoint and kind. Of all orders that keep the constraints, it returns the first
 // in a comparison hook by hook by priority, owner and name. It also returns the constraints that have no
 // effect because they name absent hooks, or one CycleError for each group of hooks that cannot be ordered.
-// It takes O(n log n + e) for n hooks and e constraints.
+// The size of its graph is linear in the hooks and constraints.
 func order(hooks []Hook) (sorted []Hook, ignored []Constraint, cycles []error) {
 	ranked := slices.Clone(hooks)
 	slices.SortStableFunc(ranked, func(a, b Hook) int {
@@ -148,19 +148,17 @@ func (g *orderGraph) add(from, to int, c *Constraint) {
 func (g *orderGraph) constrain(h *Hook, rank int, target string, after bool) {
 	c := &Constraint{Entrypoint: h.Entrypoint, Kind: h.Kind, Owner: h.Owner, Hook: h.Name, After: after, Target: target}
 	o := g.owners[target]
-	if target == h.Owner {
-		if after {
-			o.after = append(o.after, ownOwner{rank, c})
-		} else {
-			o.before = append(o.before, ownOwner{rank, c})
-		}
-		return
-	}
-	if id, ok := g.ids[target]; ok {
+	id, isHook := g.ids[target]
+	switch {
+	case isHook:
 		g.addConstraint(rank, id, id, c)
-		return
+	case target != h.Owner:
+		g.addConstraint(rank, o.begin, o.end, c)
+	case after:
+		o.after = append(o.after, ownOwner{rank, c})
+	default:
+		o.before = append(o.before, ownOwner{rank, c})
 	}
-	g.addConstraint(rank, o.begin, o.end, c)
 }
 
 // constrainOthers applies constraints of hooks that name their own owner. The hooks in asking run before, or after,
@@ -210,107 +208,123 @@ func (g *orderGraph) sort() []int {
 			waits[e.to]++
 		}
 	}
-	var order, places []int // places: nodes that are not hooks, which are removed at once
-	ready := &intHeap{}
-	arrive := func(node int) {
-		if node < g.hooks {
-			heap.Push(ready, node)
-			return
+	var order, ready []int // ready is sorted
+	for node, n := range waits {
+		if n == 0 {
+			ready = append(ready, node)
 		}
-		places = append(places, node)
 	}
-	leave := func(node int) {
+	for len(ready) > 0 {
+		node := ready[len(ready)-1]
+		if node >= g.hooks { // such nodes go first, so that all hooks behind them compete
+			ready = ready[:len(ready)-1]
+		} else {
+			node, ready = ready[0], ready[1:]
+			order = append(order, node)
+		}
 		for _, e := range g.next[node] {
 			waits[e.to]--
 			if waits[e.to] == 0 {
-				arrive(e.to)
+				at, _ := slices.BinarySearch(ready, e.to)
+				ready = slices.Insert(ready, at, e.to)
 			}
 		}
-	}
-	for node, n := range waits {
-		if n == 0 {
-			arrive(node)
-		}
-	}
-	for len(places) > 0 || ready.Len() > 0 {
-		if n := len(places); n > 0 {
-			node := places[n-1]
-			places = places[:n-1]
-			leave(node)
-			continue
-		}
-		node, _ := heap.Pop(ready).(int)
-		order = append(order, node)
-		leave(node)
 	}
 	return order
 }
 
 // ignored returns the constraints whose target is absent and does not lead to a hook.
 func (g *orderGraph) ignored() []Constraint {
-	prev := make([][]edge, len(g.next))
-	for from, edges := range g.next {
-		for _, e := range edges {
-			prev[e.to] = append(prev[e.to], edge{from, e.constraint})
-		}
+	afterHook, beforeHook := make([]bool, len(g.next)), make([]bool, len(g.next))
+	prev := g.reversed()
+	for rank := range g.hooks {
+		reach(nil, g.next, rank, afterHook)
+		reach(nil, prev, rank, beforeHook)
 	}
-	later, earlier := g.reaching(g.next), g.reaching(prev)
 	var ignored []Constraint
 	for from, edges := range g.next {
 		for _, e := range edges {
-			if c := e.constraint; c != nil &&
-				(c.After && from >= g.hooks && !earlier[from] || !c.After && e.to >= g.hooks && !later[e.to]) {
+			if c := e.constraint; c != nil && (c.After && !afterHook[from] || !c.After && !beforeHook[e.to]) {
 				ignored = append(ignored, *c)
 			}
 		}
 	}
-	slices.SortStableFunc(ignored, func(a, b Constraint) int { return cmp.Compare(a.String(), b.String()) })
-	return slices.Compact(ignored)
+	return sortConstraints(ignored)
 }
 
-// reaching reports, for each node that is not a hook, whether a path through such nodes leads to a hook.
-func (g *orderGraph) reaching(next [][]edge) []bool {
-	reaches := make([]bool, len(next))
-	done := make([]bool, len(next))
-	var visit func(node int) bool
-	visit = func(node int) bool {
-		if node < g.hooks {
-			return true
-		}
-		if done[node] {
-			return reaches[node]
-		}
-		done[node] = true
-		for _, e := range next[node] {
-			if visit(e.to) {
-				reaches[node] = true
-				break
+// cycles returns an error for each strongly connected component that has constraints.
+func (g *orderGraph) cycles(ranked []Hook) (errs []error) {
+	component := g.components()
+	cycles := map[int]*CycleError{}
+	for from, edges := range g.next {
+		for _, e := range edges {
+			in := component[from]
+			if e.constraint == nil || component[e.to] != in {
+				continue
 			}
+			if cycles[in] == nil {
+				cycles[in] = &CycleError{Entrypoint: ranked[0].Entrypoint, Kind: ranked[0].Kind}
+			}
+			cycles[in].Constraints = append(cycles[in].Constraints, *e.constraint)
 		}
-		return reaches[node]
 	}
-	for node := g.hooks; node < len(next); node++ {
-		visit(node)
+	for rank := range ranked {
+		if c := cycles[component[rank]]; c != nil {
+			c.Hooks = append(c.Hooks, ranked[rank].ID())
+		}
 	}
-	return reaches
+	for _, c := range cycles {
+		slices.Sort(c.Hooks)
+		c.Constraints = sortConstraints(c.Constraints)
+	}
+	byHooks := func(a, b *CycleError) int { return slices.Compare(a.Hooks, b.Hooks) }
+	for _, c := range slices.SortedFunc(maps.Values(cycles), byHooks) {
+		errs = append(errs, c)
+	}
+	return errs
 }
 
-type intHeap []int
-
-func (h intHeap) Len() int           { return len(h) }
-func (h intHeap) Less(i, j int) bool { return h[i] < h[j] }
-func (h intHeap) Swap(i, j int)      { h[i], h[j] = h[j], h[i] }
-
-// Push implements [heap.Interface].
-func (h *intHeap) Push(x any) {
-	n, _ := x.(int)
-	*h = append(*h, n)
+// components returns for each node the root of its strongly connected component (Kosaraju's algorithm).
+func (g *orderGraph) components() []int {
+	var finished []int
+	seen := make([]bool, len(g.next))
+	for node := range g.next {
+		finished = reach(finished, g.next, node, seen)
+	}
+	clear(seen)
+	prev, component := g.reversed(), make([]int, len(g.next))
+	for _, root := range slices.Backward(finished) {
+		for _, node := range reach(nil, prev, root, seen) {
+			component[node] = root
+		}
+	}
+	return component
 }
 
-// Pop implements [heap.Interface].
-func (h *intHeap) Pop() any {
-	last := len(*h) - 1
-	n := (*h)[last]
-	*h = (*h)[:last]
-	return n
+func (g *orderGraph) reversed() [][]edge {
+	prev := make([][]edge, len(g.next))
+	for from, edges := range g.next {
+		for _, e := range edges {
+			prev[e.to] = append(prev[e.to], edge{to: from})
+		}
+	}
+	return prev
+}
+
+// reach marks a node and all nodes behind it as seen. It appends the new ones to found, each after its successors.
+func reach(found []int, next [][]edge, node int, seen []bool) []int {
+	if seen[node] {
+		return found
+	}
+	seen[node] = true
+	for _, e := range next[node] {
+		found = reach(found, next, e.to, seen)
+	}
+	return append(found, node)
+}
+
+// sortConstraints also removes duplicates.
+func sortConstraints(all []Constraint) []Constraint {
+	slices.SortStableFunc(all, func(a, b Constraint) int { return cmp.Compare(a.String(), b.String()) })
+	return slices.Compact(all)
 }

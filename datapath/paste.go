@@ -63,7 +63,13 @@ func (p *paster) instruction(i int) {
 		p.exit(i, &ins)
 		return
 	}
-	p.rename(&ins)
+	fields := registerFields(&ins)
+	if fields > 0 {
+		ins.Dst = p.names[ins.Dst]
+	}
+	if fields > 1 {
+		ins.Src = p.names[ins.Src]
+	}
 	switch {
 	case p.fn.targets[i] >= 0:
 		p.body.emitJump(ins, p.thread(p.fn.targets[i]))
@@ -95,16 +101,6 @@ func (p *paster) thread(target int) int {
 	return target
 }
 
-func (p *paster) rename(ins *asm.Instruction) {
-	named := registers(ins)
-	if len(named) > 0 {
-		ins.Dst = p.names[ins.Dst]
-	}
-	if len(named) > 1 {
-		ins.Src = p.names[ins.Src]
-	}
-}
-
 // usesFrameAsValue reports whether an instruction stores or compares the frame pointer, or computes with it in 32 bits.
 // Compilers do not emit such instructions: they use it only as a base of an access, for a copy, or in an addition.
 func usesFrameAsValue(ins *asm.Instruction) bool {
@@ -133,24 +129,15 @@ func addsFrame(ins *asm.Instruction) bool {
 // emitShifted emits an instruction that uses the stack shift bytes lower.
 func (p *paster) emitShifted(i int, ins asm.Instruction) {
 	if p.moved {
-		p.moved = false
 		ins.Constant -= int64(p.shift)
 	}
 	if frameBase(&ins) == asm.RFP {
 		ins.Offset -= p.shift
 	}
-	switch {
-	case copiesFrame(&ins):
-		p.body.emit(ins)
-		p.moved = p.addsNext(i)
-		if !p.moved {
-			p.body.emit(asm.Add.Imm(ins.Dst, -int32(p.shift)))
-		}
-	case addsFrame(&ins):
-		p.body.emit(ins)
+	p.body.emit(ins)
+	p.moved = copiesFrame(&ins) && p.addsNext(i)
+	if !p.moved && (copiesFrame(&ins) || addsFrame(&ins)) {
 		p.body.emit(asm.Add.Imm(ins.Dst, -int32(p.shift)))
-	default:
-		p.body.emit(ins)
 	}
 }
 

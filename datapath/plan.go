@@ -163,7 +163,6 @@ func (p *Plan) addEntrypoint(l *linker, name string, hooks []Hook, o Options) er
 	return errors.Join(errs...)
 }
 
-// count returns the number of hooks of a kind.
 func (e *entrypoint) count(kind Kind) (n int) {
 	for _, h := range e.hooks {
 		if h.Kind == kind {
@@ -256,10 +255,10 @@ func (e *entrypoint) linkOriginal(l *linker) error {
 // link adds the hook's code to the collection, or checks its slot.
 func (e *entrypoint) link(l *linker, h *plannedHook, o Options) error {
 	if h.Collection == nil || h.Composition == Slot {
-		e.setProceed(h, e.typ.proceed)
+		h.defaultProceed(e.typ.proceed)
 		return e.checkSlot(l.out, h, o)
 	}
-	e.setProceed(h, e.typ.proceed, -1)
+	h.defaultProceed(e.typ.proceed, -1)
 	if err := e.checkCode(h); err != nil {
 		return err
 	}
@@ -272,8 +271,7 @@ func (e *entrypoint) link(l *linker, h *plannedHook, o Options) error {
 	return err
 }
 
-// setProceed sets default verdicts.
-func (e *entrypoint) setProceed(h *plannedHook, verdicts ...int32) {
+func (h *plannedHook) defaultProceed(verdicts ...int32) {
 	if len(h.Proceed) == 0 {
 		h.Proceed = slices.Compact(verdicts)
 	}
@@ -324,12 +322,7 @@ func onlyHook(program *ebpf.ProgramSpec) bool {
 	if program.Type == ebpf.Extension {
 		return program.AttachTarget == nil
 	}
-	f := btf.FuncMetadata(&program.Instructions[0])
-	if f == nil {
-		return false
-	}
-	proto, ok := f.Type.(*btf.FuncProto)
-	return ok && len(proto.Params) > 1
+	return len(paramsOf(program)) > 1
 }
 
 // Build returns the instrumented collection. Each call returns a new copy, which the caller may change and load.

@@ -42,14 +42,6 @@ func (c *clamp) String() string {
 	return fmt.Sprintf("%d..%d, anything else becomes %d", c.low, c.high, c.otherwise)
 }
 
-// apply returns the verdict of the built program.
-func (c *clamp) apply(verdict int32) int32 {
-	if c != nil && (verdict < c.low || verdict > c.high) {
-		return c.otherwise
-	}
-	return verdict
-}
-
 // verdict formats a verdict with its name, if it has one.
 func (t *programType) verdict(v int32) string {
 	if name, ok := t.names[v]; ok {
@@ -62,7 +54,12 @@ func (t *programType) verdict(v int32) string {
 func typeOf(p *ebpf.ProgramSpec) (programType, bool) {
 	switch p.Type {
 	case ebpf.XDP:
-		return xdpType(), true
+		return programType{
+			name: "XDP", context: "xdp_md", ifindex: 12, proceed: -1, deny: 1, changer: asm.FnXdpAdjustHead,
+			names: map[int32]string{
+				-1: "PROCEED", 0: "XDP_ABORTED", 1: "XDP_DROP", 2: "XDP_PASS", 3: "XDP_TX", 4: "XDP_REDIRECT",
+			},
+		}, true
 	case ebpf.SchedCLS, ebpf.SchedACT:
 		return tcType(p), true
 	case ebpf.CGroupSKB:
@@ -81,15 +78,6 @@ func typeOf(p *ebpf.ProgramSpec) (programType, bool) {
 		return t, true
 	default:
 		return programType{}, false
-	}
-}
-
-func xdpType() programType {
-	return programType{
-		name: "XDP", context: "xdp_md", ifindex: 12, proceed: -1, deny: 1, changer: asm.FnXdpAdjustHead,
-		names: map[int32]string{
-			-1: "PROCEED", 0: "XDP_ABORTED", 1: "XDP_DROP", 2: "XDP_PASS", 3: "XDP_TX", 4: "XDP_REDIRECT",
-		},
 	}
 }
 

@@ -59,23 +59,24 @@ func (e *entrypoint) checkSlot(spec *ebpf.CollectionSpec, h *plannedHook, o Opti
 		}
 	}
 	for _, verdict := range h.Proceed {
-		if e.typ.clamp.apply(verdict) != verdict {
+		if c := e.typ.clamp; c != nil && (verdict < c.low || verdict > c.high) {
 			return &refusal{
 				"proceeds with " + e.typ.verdict(verdict) + ", which no program extension of this type can return",
 				"take it from Proceed",
 			}
 		}
 	}
-	if h.Kind != Observer && !o.SlotsFailOpen && e.typ.deny != e.typ.proceed && slices.Contains(h.Proceed, e.typ.deny) {
+	if h.Kind == Observer || o.SlotsFailOpen || e.typ.deny == e.typ.proceed {
+		h.empty = h.Proceed[0]
+		return nil
+	}
+	if slices.Contains(h.Proceed, e.typ.deny) {
 		return &refusal{
 			"proceeds with " + e.typ.verdict(e.typ.deny) + ", which a slot returns to end the run while it is empty",
 			"take it from Proceed, or set Options.SlotsFailOpen",
 		}
 	}
 	h.empty = e.typ.deny
-	if h.Kind == Observer || o.SlotsFailOpen || e.typ.deny == e.typ.proceed {
-		h.empty = h.Proceed[0]
-	}
 	return nil
 }
 

@@ -198,11 +198,8 @@ func (u UDP) wrap(around, _ Layer, content []byte) []byte {
 	binary.BigEndian.PutUint16(datagram[2:], u.Dst)
 	binary.BigEndian.PutUint16(datagram[4:], uint16(8+len(content)))
 	datagram = append(datagram, content...)
-	value := transportChecksum(around, protocolUDP, datagram)
-	if value == 0 {
-		value = 0xffff // zero would mean that the datagram does not have a checksum
-	}
-	binary.BigEndian.PutUint16(datagram[6:], value)
+	sum := transportChecksum(around, protocolUDP, datagram)
+	binary.BigEndian.PutUint16(datagram[6:], cmp.Or(sum, 0xffff)) // zero would mean that it does not have a checksum
 	return datagram
 }
 
@@ -224,16 +221,13 @@ type TCP struct {
 }
 
 func (s TCP) wrap(around, _ Layer, content []byte) []byte {
-	if s.Window == 0 {
-		s.Window = 0xffff
-	}
 	segment := make([]byte, 20, 20+len(content))
 	binary.BigEndian.PutUint16(segment[0:], s.Src)
 	binary.BigEndian.PutUint16(segment[2:], s.Dst)
 	binary.BigEndian.PutUint32(segment[4:], s.Seq)
 	binary.BigEndian.PutUint32(segment[8:], s.Ack)
 	segment[12], segment[13] = 5<<4, s.Flags // length of the header in words
-	binary.BigEndian.PutUint16(segment[14:], s.Window)
+	binary.BigEndian.PutUint16(segment[14:], cmp.Or(s.Window, 0xffff))
 	segment = append(segment, content...)
 	binary.BigEndian.PutUint16(segment[16:], transportChecksum(around, protocolTCP, segment))
 	return segment

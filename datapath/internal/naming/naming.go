@@ -39,6 +39,12 @@ func CutMap(prefix, built string) (name string, found bool) {
 // Kubernetes name.
 func File(name string) string { return strings.ReplaceAll(url.QueryEscape(name), ".", ":") }
 
+// MaxKernel is BPF_OBJ_NAME_LEN without the final zero.
+const MaxKernel = 15
+
+// Kernel returns the part of the name of a map or program that the kernel keeps.
+func Kernel(name string) string { return name[:min(len(name), MaxKernel)] }
+
 // Identifier replaces the characters that the kernel does not allow in the name of a function.
 func Identifier(name string) string {
 	return strings.Map(func(r rune) rune {

@@ -1,6 +1,7 @@
 package random
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 
@@ -30,9 +31,7 @@ type Options struct {
 // directly and by pointers, and maps by helper and by address. Its results depend only on its input and maps.
 // The same state of rng makes the same program.
 func Collection(rng *rand.Rand, o Options) *ebpf.CollectionSpec {
-	if o.Statements == 0 {
-		o.Statements = 12
-	}
+	o.Statements = cmp.Or(o.Statements, 12)
 	g := &generator{rng: rng, options: o, btf: rng.IntN(4) > 0, maps: map[string]*ebpf.MapSpec{}}
 	g.lines = g.btf && g.chance(2)
 	spec := &ebpf.CollectionSpec{Maps: g.maps, Programs: map[string]*ebpf.ProgramSpec{}}
@@ -172,7 +171,6 @@ func (f *function) emit(insns ...asm.Instruction) {
 	f.insns = append(f.insns, insns...)
 }
 
-// label gives the next instruction a name.
 func (f *function) label(name string) {
 	if f.pending != "" {
 		f.emit(asm.Mov.Imm(asm.R0, 0))
@@ -185,15 +183,12 @@ func (f *function) begin(first int) {
 	for _, r := range f.scalars[first:] {
 		f.emit(asm.Mov.Imm(r, int32(f.g.rng.Uint32())))
 	}
-	for offset := 16; offset <= 8+f.stack; offset += 8 {
-		f.emit(asm.StoreMem(asm.RFP, int16(-offset), f.scalar(), asm.DWord))
-	}
+	f.wipe()
 }
 
 // scalar returns a random register that contains a number.
 func (f *function) scalar() asm.Register { return f.scalars[f.g.rng.IntN(len(f.scalars))] }
 
-// loadContext puts the context into a register.
 func (f *function) loadContext(r asm.Register) {
 	if f.ctx == 0 {
 		f.emit(asm.LoadMem(r, asm.RFP, -8, asm.DWord))
@@ -221,7 +216,6 @@ func (g *generator) describe(insns asm.Instructions, name string, fn *btf.Func) 
 	insns[0] = first
 }
 
-// entryType returns the type of a program's first function.
 func (f *function) entryType(post bool) *btf.Func {
 	proto := &btf.FuncProto{
 		Return: integer(),
@@ -235,7 +229,6 @@ func (f *function) entryType(post bool) *btf.Func {
 	return &btf.Func{Type: proto, Linkage: btf.GlobalFunc}
 }
 
-// numberType returns the type of a function of numbers.
 func numberType(params int, linkage btf.FuncLinkage) *btf.Func {
 	proto := &btf.FuncProto{Return: integer()}
 	for i := range params {

@@ -6,7 +6,6 @@ import (
 	"github.com/cilium/ebpf/btf"
 )
 
-// statements emits about n random statements.
 func (f *function) statements(n int) {
 	kinds := []func(){
 		f.arithmetic, f.arithmetic, f.spill, f.pointer, f.atomic, f.branch, f.loop, f.mapHelper, f.mapAddress,
@@ -273,7 +272,6 @@ func FetchAdd(dst, src asm.Register, size asm.Size, offset int16) asm.Instructio
 	return add
 }
 
-// field reads a field of the context.
 func (f *function) field() {
 	fields := contexts[f.g.options.Type].fields
 	f.loadContext(asm.R1)
@@ -316,7 +314,6 @@ func (f *function) change() {
 	f.emit(asm.Add.Reg(f.scalar(), asm.R0))
 }
 
-// earlyExit returns before the end of the function.
 func (f *function) earlyExit() {
 	next := f.g.name("next")
 	f.emit(asm.JNE.Imm(f.scalar(), int32(f.g.rng.IntN(4)), next))
