@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 	"github.com/cnikit/cnikit/internal/flock"
 )
 
@@ -63,7 +64,7 @@ func OpenTemporary() (*Attachment, error) {
 }
 
 func open(root, name string, lock func(func() (*os.File, error)) (*os.File, error)) (a *Attachment, err error) {
-	if n := len(escape(name)); n == 0 || n > unix.NAME_MAX {
+	if n := len(naming.File(name)); n == 0 || n > unix.NAME_MAX {
 		return nil, fmt.Errorf("the name needs %d bytes as a file name: use 1 to %d", n, unix.NAME_MAX)
 	}
 	if !filepath.IsAbs(root) {
@@ -72,7 +73,7 @@ func open(root, name string, lock func(func() (*os.File, error)) (*os.File, erro
 	if err := makeRoot(filepath.Clean(root)); err != nil {
 		return nil, err
 	}
-	a = &Attachment{name: name, dir: filepath.Join(root, escape(name))}
+	a = &Attachment{name: name, dir: filepath.Join(root, naming.File(name))}
 	if a.lock, err = lock(func() (*os.File, error) { return openPrivate(a.dir) }); err != nil {
 		return nil, err
 	}

@@ -27,6 +27,7 @@ func Open(context.Context, string, string) (*Attachment, error) { return nil, er
 func OpenTemporary() (*Attachment, error)                       { return nil, errUnsupported }
 func List(string) ([]Status, error)                             { return nil, errUnsupported }
 func Programs(Point) ([]Program, error)                         { return nil, errUnsupported }
+func Ahead(Point, string) ([]Program, error)                    { return nil, errUnsupported }
 func Probe() (Support, error)                                   { return Support{}, errUnsupported }
 func Retire(...*Attachment) error                               { return errUnsupported }
 

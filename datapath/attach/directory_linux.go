@@ -30,16 +30,15 @@ const (
 	takenDir     = "taken"
 )
 
-func escape(name string) string { return naming.File(name) }
-
+// unescape is the inverse of [naming.File].
 func unescape(file string) (string, error) {
 	return url.QueryUnescape(strings.ReplaceAll(file, ":", "."))
 }
 
-// pinName is escape for names of any length.
+// pinName is [naming.File] for names of any length.
 func pinName(name string) string {
 	const most = 160
-	file := escape(name)
+	file := naming.File(name)
 	if file == "" || len(file) > most {
 		return fmt.Sprintf("%.*s=%x", most, file, sha256.Sum256([]byte(name)))
 	}

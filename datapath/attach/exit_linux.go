@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"maps"
 	"strings"
+
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // checkHandler refuses an entrypoint without its exit handler, because it would let every packet pass.
@@ -64,7 +66,7 @@ func (g *Generation) checkAnchor(r *record, l list, entries []entry) error {
 		return nil
 	case indexOf(entries, id) < 0:
 		return fmt.Errorf("the exit handler %q is not in the list: attach it first", handler)
-	case l.before == "*" || l.before == kernelName(handler):
+	case l.before == "*" || l.before == naming.Kernel(handler):
 		return nil
 	}
 	sameSide, err := l.inOrder(entries, id)

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath/internal/bpf"
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // Ahead returns the programs that run before the program with a name at a [TCX], [Netkit] or [Clsact] point. Each of
@@ -21,9 +22,9 @@ func Ahead(p Point, name string) (ahead []Program, err error) {
 	err = visit(p, func(s site) error {
 		switch s := s.(type) {
 		case list:
-			ahead, err = s.ahead(kernelName(name))
+			ahead, err = s.ahead(naming.Kernel(name))
 		case filterSite:
-			ahead, err = s.ahead(kernelName(name))
+			ahead, err = s.ahead(naming.Kernel(name))
 		}
 		return err
 	})
@@ -112,16 +113,10 @@ func neighborOf(id ebpf.ProgramID) (neighbor, error) {
 	if err != nil {
 		return neighbor{}, err
 	}
-	name, err := storedName(p)
-	return neighbor{Program{id, name}, kernelName(info.Name)}, err
-}
-
-// storedName returns the field name of struct bpf_prog_info.
-func storedName(p *ebpf.Program) (string, error) {
-	const offset = 64
-	info := make([]byte, offset+unix.BPF_OBJ_NAME_LEN)
-	err := bpf.Info(p, info)
-	return unix.ByteSliceToString(info[offset:]), err
+	const nameOffset = 64 // in struct bpf_prog_info
+	raw := make([]byte, nameOffset+unix.BPF_OBJ_NAME_LEN)
+	err = bpf.Info(p, raw)
+	return neighbor{Program{id, unix.ByteSliceToString(raw[nameOffset:])}, naming.Kernel(info.Name)}, err
 }
 
 func programsOf(all []neighbor) (programs []Program) {

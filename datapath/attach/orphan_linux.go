@@ -26,9 +26,13 @@ func (g *Generation) mark(manifest *ebpf.Map) error {
 }
 
 // orphanAt returns the orphan that a record's program replaces, with its generation; or 0. Without CAP_SYS_ADMIN it
-// does not find any. One list may have several programs of an attachment, so an orphan whose name is still in
-// use is left to that program.
-func (a *Attachment) orphanAt(r *record, inUse func(program string) bool) (id ebpf.ProgramID, g *Generation) {
+// does not find any. One list may have several programs of an attachment, so an orphan whose name one of
+// the other records has is left to that program.
+func (a *Attachment) orphanAt(r *record, others records) (id ebpf.ProgramID, g *Generation) {
+	inUse := map[string]bool{}
+	for _, other := range others {
+		inUse[other.program] = true
+	}
 	var entries []entry
 	_, _ = r.visit(func(s site) (err error) { // the activation reports the error
 		entries, err = s.entries()
@@ -40,7 +44,7 @@ func (a *Attachment) orphanAt(r *record, inUse func(program string) bool) (id eb
 		}
 		m, found := manifestOf(e.program)
 		name := m.programName(uint32(e.program))
-		if found && m.Dir == a.dir && (name == r.program || id == 0 && !inUse(name)) {
+		if found && m.Dir == a.dir && (name == r.program || id == 0 && !inUse[name]) {
 			id, g = e.program, &Generation{a: a, manifest: m, orphaned: true}
 		}
 	}
@@ -78,15 +82,7 @@ func (g *Generation) claim(p *place) error {
 	if p.owner() != nil {
 		return p.claim(g)
 	}
-	id, _ := g.a.orphanAt(p.record, func(program string) bool {
-		for _, other := range g.records {
-			if other.program == program {
-				return true
-			}
-		}
-		return false
-	})
-	if id != 0 {
+	if id, _ := g.a.orphanAt(p.record, g.records); id != 0 {
 		point := reflect.New(reflect.TypeOf(p.point)).Elem()
 		point.Set(reflect.ValueOf(p.point))
 		point.FieldByName("Takeover").SetUint(uint64(id))
@@ -102,7 +98,7 @@ func (a *Attachment) predecessor(points Points) *Generation {
 	}
 	wanted, _ := resolveAll(points) // the activation reports the error
 	for _, r := range wanted {
-		if _, g := a.orphanAt(r, func(string) bool { return false }); g != nil {
+		if _, g := a.orphanAt(r, nil); g != nil {
 			g.dropFreedMaps()
 			return g
 		}

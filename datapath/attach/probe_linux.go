@@ -29,7 +29,9 @@ func Probe() (Support, error) {
 		TailCalls: unsupported(probeTailCalls(),
 			"tail calls in functions need a JIT that has them: see net.core.bpf_jit_enable"),
 	}
-	s.Features = datapath.Features{Freplace: s.Freplace == nil, SmallFrames: probeSmallFrames() == nil}
+	// A function with the whole stack fits only if the empty frame of its caller counts as 0.
+	wholeStack := probeCalled(nil, asm.StoreImm(asm.RFP, -512, 0, asm.Word))
+	s.Features = datapath.Features{Freplace: s.Freplace == nil, SmallFrames: wholeStack == nil}
 	return s, nil
 }
 
@@ -63,9 +65,6 @@ func probeTailCalls() error {
 		asm.LoadMapPtr(asm.R2, 0).WithReference("calls"), asm.Mov.Imm(asm.R3, 0), asm.FnTailCall.Call(),
 	)
 }
-
-// probeSmallFrames loads a function with the whole stack. It fits only if the empty frame of its caller counts as 0.
-func probeSmallFrames() error { return probeCalled(nil, asm.StoreImm(asm.RFP, -512, 0, asm.Word)) }
 
 // probeCalled loads a dispatcher that calls the code as a function.
 func probeCalled(maps map[string]*ebpf.MapSpec, code ...asm.Instruction) error {

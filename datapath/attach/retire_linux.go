@@ -26,12 +26,7 @@ func Retire(attachments ...*Attachment) error {
 			return err
 		}))
 	}
-	if err := drain(unused); err != nil {
-		return errors.Join(append(errs, err)...)
-	}
-	for _, g := range unused {
-		errs = append(errs, g.a.do(verb, g.remove))
-	}
+	errs = append(errs, drain(unused, func(g *Generation) error { return g.a.do(verb, g.remove) }))
 	return errors.Join(errs...)
 }
 
@@ -50,13 +45,7 @@ func (a *Attachment) retire(states ...State) error {
 // collect removes the retired generations.
 func (a *Attachment) collect() error {
 	unused, err := a.unused()
-	if drainErr := drain(unused); drainErr != nil {
-		return errors.Join(err, drainErr)
-	}
-	for _, g := range unused {
-		err = errors.Join(err, g.remove())
-	}
-	return err
+	return errors.Join(err, drain(unused, (*Generation).remove))
 }
 
 // unused withdraws the retired generations, and returns those that are not attached any more.
@@ -83,12 +72,17 @@ func (g *Generation) remove() error {
 	return nil
 }
 
-// drain waits until packets have left the generations, if their removal would affect such packets.
-func drain(generations []*Generation) error {
+// drain removes generations. It first waits until packets have left them, if the removal would affect such packets.
+func drain(generations []*Generation, remove func(*Generation) error) (err error) {
 	if slices.ContainsFunc(generations, (*Generation).needsPins) {
-		return gracePeriod()
+		if err := gracePeriod(); err != nil {
+			return err
+		}
 	}
-	return nil
+	for _, g := range generations {
+		err = errors.Join(err, remove(g))
+	}
+	return err
 }
 
 // needsPins reports whether running code depends on the pins. The kernel keeps a program and its maps for the packets

@@ -172,9 +172,6 @@ func programsAt(s site) ([]Program, error) {
 	}
 }
 
-// kernelName cuts a name to BPF_OBJ_NAME_LEN without the final zero.
-func kernelName(name string) string { return name[:min(len(name), unix.BPF_OBJ_NAME_LEN-1)] }
-
 // query returns the programs of an interface's list or of a cgroup, and the revision of a list.
 func query(target int, attachType ebpf.AttachType) (entries []entry, revision uint64, err error) {
 	found, err := link.QueryPrograms(link.QueryOptions{Target: target, Attach: attachType})

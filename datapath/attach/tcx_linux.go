@@ -10,6 +10,7 @@ import (
 	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 	"github.com/cnikit/cnikit/internal/advice"
 )
 
@@ -28,7 +29,7 @@ func (t TCX) list(d device) list {
 	if t.Egress {
 		attachType = ebpf.AttachTCXEgress
 	}
-	return list{"tcx-" + direction(t.Egress), d, attachType, kernelName(t.Before), kernelName(t.After)}
+	return list{"tcx-" + direction(t.Egress), d, attachType, naming.Kernel(t.Before), naming.Kernel(t.After)}
 }
 
 func (n Netkit) list(d device) list {
@@ -36,7 +37,7 @@ func (n Netkit) list(d device) list {
 	if n.Peer {
 		attachType = ebpf.AttachNetkitPeer
 	}
-	return list{"netkit-" + n.end(), d, attachType, kernelName(n.Before), kernelName(n.After)}
+	return list{"netkit-" + n.end(), d, attachType, naming.Kernel(n.Before), naming.Kernel(n.After)}
 }
 
 func (l list) visit(fn func(site) error) error {
@@ -52,7 +53,7 @@ func (l list) isNetkit() bool {
 
 // key includes the position, so that one list can have several programs of an attachment.
 func (l list) key() string {
-	return fmt.Sprintf("%s-%v%s", l.kind, l.device, escape(position(l.before, l.after)))
+	return fmt.Sprintf("%s-%v%s", l.kind, l.device, naming.File(position(l.before, l.after)))
 }
 
 func (l list) entries() ([]entry, error) {

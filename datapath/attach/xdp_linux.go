@@ -11,7 +11,6 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// xdpSite is the site of XDP.
 type xdpSite struct {
 	point  XDP
 	device device
@@ -20,18 +19,12 @@ type xdpSite struct {
 
 func (s xdpSite) key() string { return fmt.Sprintf("xdp-%v", s.device) }
 
-// read returns the program of the interface, or 0, and its mode as one of XDP_FLAGS_MODES.
-func (s xdpSite) read() (id ebpf.ProgramID, mode uint32, err error) {
-	program, mode, err := s.conn.XDP(s.device.link())
-	return ebpf.ProgramID(program), mode, err
-}
-
 func (s xdpSite) entries() ([]entry, error) {
-	id, _, err := s.read()
+	id, _, err := s.conn.XDP(s.device.link())
 	if id == 0 {
 		return nil, err
 	}
-	return []entry{{program: id}}, nil
+	return []entry{{program: ebpf.ProgramID(id)}}, nil
 }
 
 // linkOf first replaces the program by itself, which the kernel refuses if the program has a link here. A search alone
@@ -62,7 +55,7 @@ func (s xdpSite) attach(next labeled) (link.Link, error) {
 	if errors.Is(err, unix.EBUSY) || errors.Is(err, unix.EEXIST) {
 		return nil, occupied(s)
 	}
-	if _, _, err := s.read(); err != nil { // the kernel returns EINVAL for a missing interface
+	if _, _, err := s.conn.XDP(s.device.link()); err != nil { // the kernel returns EINVAL for a missing interface
 		return nil, err
 	}
 	return nil, err
@@ -73,7 +66,7 @@ func (s xdpSite) replace(old *ebpf.Program, next labeled) error { return s.set(o
 func (s xdpSite) detach(old *ebpf.Program) error { return s.set(old, -1) }
 
 func (s xdpSite) set(old *ebpf.Program, next int) error {
-	_, mode, err := s.read()
+	_, mode, err := s.conn.XDP(s.device.link())
 	if err == nil {
 		err = s.conn.ReplaceXDP(s.device.link(), mode, old.FD(), next)
 	}
@@ -81,4 +74,47 @@ func (s xdpSite) set(old *ebpf.Program, next int) error {
 		return occupied(s)
 	}
 	return err
+}
+
+// An XDP link keeps the attach type of its first program, and the kernel does not report that type. SEC("xdp") means
+// AttachNone before cilium/ebpf 0.21, and AttachXDP since then. The two do not differ otherwise, so an attachment loads
+// its programs with the type that its link needs.
+
+var errXDPType = errors.New("the foreign link may have the other attach type of XDP, which the next Load uses")
+
+func plainXDP(t ebpf.ProgramType, attachType ebpf.AttachType) bool {
+	return t == ebpf.XDP && (attachType == ebpf.AttachNone || attachType == ebpf.AttachXDP)
+}
+
+// fitXDP gives the XDP programs the attach type that a refused takeover suggests, or else the type of the programs
+// which they replace. It includes the programs that are not attached, because a tail call needs equal types.
+func (a *Attachment) fitXDP(spec *ebpf.CollectionSpec) {
+	fitting := a.xdpType
+	if g := a.find(Active); fitting == nil && g != nil {
+		for _, r := range g.ordered() {
+			p := g.manifest.Programs[r.program]
+			if _, ok := r.point.(XDP); ok && plainXDP(p.Type, p.AttachType) {
+				fitting = &p.AttachType
+			}
+		}
+	}
+	for _, p := range spec.Programs {
+		if fitting != nil && plainXDP(p.Type, p.AttachType) {
+			p.AttachType = *fitting
+		}
+	}
+	a.xdpType = nil
+}
+
+// suggestXDPType follows the refusal of a takeover. It reports whether another type is worth a try.
+func (p *place) suggestXDPType(g *Generation) bool {
+	refused, other := g.manifest.Programs[p.program], ebpf.AttachNone
+	if p.link == nil || !plainXDP(refused.Type, refused.AttachType) {
+		return false
+	}
+	if refused.AttachType == ebpf.AttachNone {
+		other = ebpf.AttachXDP
+	}
+	p.a.xdpType = &other
+	return true
 }
