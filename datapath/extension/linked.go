@@ -111,14 +111,14 @@ func (c *cache) ensure(r *prepareResult, s *session) (*entry, error) {
 		return e, nil
 	}
 	return c.add(r, func(e *entry) error {
-		opened := map[string]*ebpf.Map{}
-		defer closeAll(opened)
 		c.mu.Lock()
 		e.Set, e.handover = sibling.Set, sibling.handover
 		c.mu.Unlock()
-		if err := sibling.openMaps(opened); err != nil {
+		opened, err := sibling.openMaps()
+		if err != nil {
 			return err
 		}
+		defer closeAll(opened)
 		return e.pinMaps(object, opened)
 	})
 }
@@ -151,7 +151,7 @@ func (c *cache) createMapSet(e *entry, r *prepareResult, sources []*entry, from 
 	if err != nil {
 		return err
 	}
-	h, err := object.carry(old, func(name string) bool { return slices.Contains(r.response.Migrates, name) })
+	h, err := object.carry(old, r.response.Migrates)
 	if err != nil {
 		return err
 	}
@@ -166,25 +166,26 @@ func (c *cache) createMapSet(e *entry, r *prepareResult, sources []*entry, from 
 func openOld(sources []*entry) (map[string]mapstate.Old, error) {
 	old := map[string]mapstate.Old{}
 	for i, e := range sources {
-		opened := map[string]*ebpf.Map{}
-		err := e.openMaps(opened)
-		for name, m := range opened {
-			if object, _ := e.Result.parsed(); err == nil && old[name].Map == nil && (i == 0 || !strings.HasPrefix(name, ".")) {
-				old[name] = mapstate.Old{Map: m, Definition: object.definitions[name]}
-				delete(opened, name)
-			}
-		}
-		closeAll(opened)
+		opened, err := e.openMaps()
 		if err != nil {
 			mapstate.Close(old)
 			return nil, fmt.Errorf("open the maps of the previous version: %w", err)
+		}
+		object, _ := e.Result.parsed()
+		for name, m := range opened {
+			if old[name].Map == nil && (i == 0 || !strings.HasPrefix(name, ".")) {
+				old[name] = mapstate.Old{Map: m, Definition: object.definitions[name]}
+			} else {
+				_ = m.Close()
+			}
 		}
 	}
 	return old, nil
 }
 
 // carry returns all maps of an object, with the data of the old ones.
-func (o *object) carry(old map[string]mapstate.Old, migrates func(string) bool) (*mapstate.Handover, error) {
+func (o *object) carry(old map[string]mapstate.Old, migrated []string) (*mapstate.Handover, error) {
+	migrates := func(name string) bool { return slices.Contains(migrated, name) }
 	next := mapstate.Next{Spec: o.spec, Keys: map[string]string{}, Migrates: migrates, Advice: advice.MigrateMap}
 	for name := range o.state {
 		next.Keys[name] = name
@@ -214,23 +215,23 @@ func (e *entry) pinMaps(o *object, all map[string]*ebpf.Map) error {
 	return nil
 }
 
-// openMaps adds the maps of a linked entry to opened.
-func (e *entry) openMaps(opened map[string]*ebpf.Map) error {
+// openMaps opens the maps of a linked entry.
+func (e *entry) openMaps() (map[string]*ebpf.Map, error) {
 	object, err := e.Result.parsed()
 	if err == nil {
 		_, err = e.pins.restore()
 	}
 	if err != nil {
-		return err
+		return nil, err
 	}
+	opened := map[string]*ebpf.Map{}
 	for name, digest := range object.state {
-		m, err := ebpf.LoadPinnedMap(e.mapPin(digest), nil)
-		if err != nil {
-			return fmt.Errorf("open map %q: %w", name, err)
+		if opened[name], err = ebpf.LoadPinnedMap(e.mapPin(digest), nil); err != nil {
+			closeAll(opened)
+			return nil, fmt.Errorf("open map %q: %w", name, err)
 		}
-		opened[name] = m
 	}
-	return nil
+	return opened, nil
 }
 
 // endHandovers ends the handovers whose previous sets are out of use, and those whose entries are gone.

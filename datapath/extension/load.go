@@ -1,13 +1,13 @@
 package extension
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -86,43 +86,34 @@ func (l *load) ask(ctx context.Context, chosen func(*loadState) bool) {
 // each runs a step for all extensions with a result, in parallel. It returns errAgain if some have failed.
 func (l *load) each(step func(*loadState) error) error {
 	var calls sync.WaitGroup
-	var failed atomic.Bool
-	var own atomic.Pointer[error]
-	for _, st := range l.where(func(st *loadState) bool { return st.result() != nil }) {
+	states := l.where(func(st *loadState) bool { return st.result() != nil })
+	shortages, failures := make([]error, len(states)), make([]error, len(states))
+	for i, st := range states {
 		calls.Go(func() {
 			if err := step(st); st.answer == nil && isShortage(err) {
-				own.Store(&err)
+				shortages[i] = err
 			} else if err != nil {
 				st.fail(err)
-				failed.Store(true)
+				failures[i] = errAgain
 			}
 		})
 	}
 	calls.Wait()
-	if own.Load() != nil {
-		return *own.Load()
-	}
-	if failed.Load() {
-		return errAgain
-	}
-	return nil
+	return cmp.Or(cmp.Or(shortages...), cmp.Or(failures...))
 }
 
 func (l *load) where(matches func(*loadState) bool) []*loadState {
 	return slices.DeleteFunc(slices.Clone(l.states), func(st *loadState) bool { return !matches(st) })
 }
 
-func named(states []*loadState, name string) *loadState {
-	if i := slices.IndexFunc(states, func(st *loadState) bool { return st.Name == name }); i >= 0 {
-		return states[i]
-	}
-	return nil
+func includes(states []*loadState, name string) bool {
+	return slices.ContainsFunc(states, func(st *loadState) bool { return st.Name == name })
 }
 
 // changed reports whether the programs would differ from those that run.
 func (l *load) changed() bool {
 	for name, u := range l.a.uses {
-		if u.entry.result().hasHooks() && named(l.states, name) == nil {
+		if u.entry.result().hasHooks() && !includes(l.states, name) {
 			return true
 		}
 	}
@@ -158,7 +149,7 @@ func (l *load) attempt(ctx context.Context) error {
 func (l *load) validate(hooked []*loadState) error {
 	err := l.each(func(st *loadState) error {
 		for _, name := range st.result().response.Requires {
-			if named(hooked, name) == nil {
+			if !includes(hooked, name) {
 				return fmt.Errorf("it requires %.253q, which does not have hooks here", name)
 			}
 		}
@@ -229,11 +220,11 @@ func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.P
 	maps.Copy(o.Collection.MapReplacements, l.a.want.Load.Collection.MapReplacements)
 	for _, st := range states {
 		if st.result().linked() {
-			opened := map[string]*ebpf.Map{}
-			defer closeAll(opened)
-			if err := st.entry.openMaps(opened); err != nil {
+			opened, err := st.entry.openMaps()
+			if err != nil {
 				return nil, nil, err
 			}
+			defer closeAll(opened)
 			linked += fmt.Sprintln(st.Name, st.changed())
 			replaceMaps(&o, plan, st.result(), opened)
 		}

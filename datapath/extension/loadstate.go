@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/cilium/ebpf"
@@ -79,13 +80,10 @@ func (st *loadState) hold(e *entry) *entry {
 	return e
 }
 
-// recordFault records a failure.
 func (st *loadState) recordFault(err error) {
 	err = &Error{st.Name, err}
 	st.record(st.session, err)
-	if st.fault == nil {
-		st.fault = err
-	}
+	st.fault = cmp.Or(st.fault, err)
 }
 
 // fail gives up the result.
@@ -223,13 +221,9 @@ func (st *loadState) fill(ctx context.Context, g *attach.Generation, slots []dat
 
 // visible returns the collection without the maps of other extensions.
 func (st *loadState) visible(c *ebpf.Collection) *ebpf.Collection {
-	own := &ebpf.Collection{Programs: c.Programs, Maps: map[string]*ebpf.Map{}}
-	for name, m := range c.Maps {
-		if st.request.Collection.Maps[name] != nil {
-			own.Maps[name] = m
-		}
-	}
-	return own
+	own := maps.Clone(c.Maps)
+	maps.DeleteFunc(own, func(name string, _ *ebpf.Map) bool { return st.request.Collection.Maps[name] == nil })
+	return &ebpf.Collection{Programs: c.Programs, Maps: own}
 }
 
 func (st *loadState) findPrograms(ctx context.Context, c *ebpf.Collection, slots []datapath.SlotInfo) error {

@@ -46,7 +46,7 @@ func (s *service) openOwnMaps() (*ownMaps, error) {
 		mapstate.Close(old)
 		return nil, fmt.Errorf("read PinDir: %w", err)
 	}
-	h, err := s.object.carry(old, func(name string) bool { return slices.Contains(s.migrates(), name) })
+	h, err := s.object.carry(old, s.migrates())
 	if err != nil {
 		return nil, err
 	}

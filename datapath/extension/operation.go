@@ -85,21 +85,21 @@ func (op *operation) pinForExtension(object bpf.Object) (string, error) {
 
 // sendMaps gives an extension the maps of its linked object.
 func (op *operation) sendMaps(ctx context.Context) error {
-	opened := map[string]*ebpf.Map{}
-	defer closeAll(opened)
 	previous, err := op.entry.handover.prepare()
-	defer closeAll(previous)
-	if err == nil {
-		err = op.entry.openMaps(opened)
-	}
-	all := func(string) bool { return true }
-	if err == nil {
-		op.message.ObjectMaps, err = op.describeMaps(opened, all)
-	}
-	if err == nil {
-		op.message.PreviousMaps, err = op.describeMaps(previous, all)
-	}
 	if err != nil {
+		return err
+	}
+	defer closeAll(previous)
+	opened, err := op.entry.openMaps()
+	if err != nil {
+		return err
+	}
+	defer closeAll(opened)
+	all := func(string) bool { return true }
+	if op.message.ObjectMaps, err = op.describeMaps(opened, all); err != nil {
+		return err
+	}
+	if op.message.PreviousMaps, err = op.describeMaps(previous, all); err != nil {
 		return err
 	}
 	return op.callInstrument(ctx, &wire.InstrumentResponse{})

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/internal/bpf"
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
@@ -77,7 +78,6 @@ func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err
 // nameOfPin identifies a map that an earlier version of this package has pinned without a record: by the digest of its
 // definition, or else by the part of its name that the kernel keeps.
 func (s *service) nameOfPin(file string, m *ebpf.Map) string {
-	const kernelName = 15
 	info, _ := m.Info()
 	found := file
 	for _, name := range sortedKeys(s.object.state) {
@@ -86,7 +86,7 @@ func (s *service) nameOfPin(file string, m *ebpf.Map) string {
 			return name
 		}
 		if _, err := os.Lstat(filepath.Join(s.server.PinDir, own)); err != nil && info != nil &&
-			info.Name == name[:min(len(name), kernelName)] {
+			info.Name == naming.Kernel(name) {
 			found = name
 		}
 	}

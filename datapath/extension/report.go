@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 
@@ -172,12 +173,8 @@ func (in *inbox) putCall(c Context, state UseState, err error) {
 		state = Omitted
 	}
 	in.partial[c.Kind] = Place{Name: string(c.Kind), Context: c, State: state, Err: err}
-	r := Report{Partial: true}
-	for _, p := range in.partial {
-		r.Places = append(r.Places, p)
-	}
-	slices.SortFunc(r.Places, func(a, b Place) int { return cmp.Compare(a.Name, b.Name) })
-	in.putLocked(r)
+	places := slices.SortedFunc(maps.Values(in.partial), func(a, b Place) int { return cmp.Compare(a.Name, b.Name) })
+	in.putLocked(Report{Places: places, Partial: true})
 }
 
 // take returns nil when ctx ends.

@@ -13,6 +13,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/vishvananda/netlink"
+
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/internal/naming"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
@@ -157,13 +159,9 @@ func (a *attachment) watchPoints(points attach.Points) {
 	for point, program := range points {
 		w := watchedPoint{Point: point, program: program}
 		if index, path := interfaceOf(point); index != 0 {
-			_ = inNamespace(path, func(conn *nl.Conn) error { // without a name, the point is only watched
-				link, err := conn.LinkByIndex(index)
-				if err == nil {
-					w.device = link.Attrs().Name
-				}
-				return err
-			})
+			if link, err := findLink(path, (*nl.Conn).LinkByIndex, index); err == nil { // or else it is only watched
+				w.device = link.Attrs().Name
+			}
 		}
 		a.points = append(a.points, w)
 	}
@@ -223,18 +221,13 @@ func (a *attachment) repair(w *watchedPoint, statuses []attach.PointStatus) erro
 	}
 	point := w.Point
 	if index, path := interfaceOf(point); index != 0 {
-		err := inNamespace(path, func(conn *nl.Conn) error {
-			link, err := conn.Link(w.device)
-			if err == nil {
-				point = withInterface(point, link.Attrs().Index)
-			}
-			return err
-		})
+		link, err := findLink(path, (*nl.Conn).Link, w.device)
 		if err != nil && fault == nil {
 			return nil // the link works without the path of its namespace
 		} else if err != nil {
 			return &attach.PointError{Point: point, Err: fmt.Errorf("%w: find interface %q: %w", fault, w.device, err)}
 		}
+		point = withInterface(point, link.Attrs().Index)
 	}
 	if _, err := attach.Programs(point); err != nil {
 		return err
@@ -294,21 +287,21 @@ func withInterface(p attach.Point, index int) attach.Point {
 	return v.Interface().(attach.Point)
 }
 
-// inNamespace calls fn with a connection in the network namespace at a path, or in that of the process.
-func inNamespace(path string, fn func(*nl.Conn) error) error {
+// findLink looks a link up in the network namespace at a path, or in that of the process.
+func findLink[K any](path string, find func(*nl.Conn, K) (netlink.Link, error), key K) (netlink.Link, error) {
 	open := nl.Open
 	if path != "" {
 		ns, err := netns.Open(path)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		defer func() { _ = ns.Close() }()
 		open = func() (*nl.Conn, error) { return nl.OpenIn(ns) }
 	}
 	conn, err := open()
 	if err != nil {
-		return err
+		return nil, err
 	}
 	defer conn.Close()
-	return fn(conn)
+	return find(conn, key)
 }

@@ -1,6 +1,7 @@
 package extensiontest
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -88,12 +89,8 @@ func StartHost(t testing.TB, o extension.Options) (h *extension.Host, stop func(
 	if o.Root == "" {
 		o.Root = BPFFS(t)
 	}
-	if o.Timeout == 0 {
-		o.Timeout = time.Minute
-	}
-	if o.Interval == 0 {
-		o.Interval = 100 * time.Millisecond
-	}
+	o.Timeout = cmp.Or(o.Timeout, time.Minute)
+	o.Interval = cmp.Or(o.Interval, 100*time.Millisecond)
 	h, err := extension.NewHost(o)
 	if err != nil {
 		t.Fatal(err)

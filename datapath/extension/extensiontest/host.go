@@ -222,12 +222,13 @@ func (r *relay) call(ctx context.Context, method string, request, response proto
 	return conn.Invoke(metadata.AppendToOutgoingContext(ctx, wire.VersionKey, "1.20.2"), method, request, response)
 }
 
-// once plays a step of the script, if it is the first.
-func (r *relay) once(step func() error) (err error) {
-	if r.played.Swap(true) {
+// once plays a step of the script, if it has this step and has not played it.
+func once[R any](ctx context.Context, r *relay, step func(context.Context, *relay, R) error, request R) error {
+	if step == nil || r.played.Swap(true) {
 		return nil
 	}
-	if err = step(); err != nil && !errors.Is(err, errScripted) {
+	err := step(ctx, r, request)
+	if err != nil && !errors.Is(err, errScripted) {
 		r.found.Store(&err)
 	}
 	return err
@@ -236,20 +237,16 @@ func (r *relay) once(step func() error) (err error) {
 func (r *relay) finding() error { return *cmp.Or(r.found.Load(), new(error)) }
 
 func (r *relay) Prepare(ctx context.Context, request *wire.PrepareRequest) (*wire.PrepareResponse, error) {
-	if r.prepare != nil {
-		if err := r.once(func() error { return r.prepare(ctx, r, request) }); err != nil {
-			return nil, err
-		}
+	if err := once(ctx, r, r.prepare, request); err != nil {
+		return nil, err
 	}
 	response := &wire.PrepareResponse{}
 	return response, r.call(ctx, wire.Prepare, request, response)
 }
 
 func (r *relay) Instrument(ctx context.Context, request *wire.InstrumentRequest) (*wire.InstrumentResponse, error) {
-	if r.instrument != nil {
-		if err := r.once(func() error { return r.instrument(ctx, r, request) }); err != nil {
-			return nil, err
-		}
+	if err := once(ctx, r, r.instrument, request); err != nil {
+		return nil, err
 	}
 	response := &wire.InstrumentResponse{}
 	return response, r.call(ctx, wire.Instrument, request, response)

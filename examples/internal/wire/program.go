@@ -21,7 +21,7 @@ const (
 func OnUDP(code ...asm.Instruction) *ebpf.CollectionSpec {
 	const data, dataEnd = 76, 80                              // in struct __sk_buff
 	const etherType, version, protocol, port = 12, 14, 23, 36 // in the frame
-	return collection(slices.Concat(asm.Instructions{
+	code = slices.Concat(asm.Instructions{
 		asm.LoadMem(asm.R3, asm.R1, data, asm.Word), asm.LoadMem(asm.R4, asm.R1, dataEnd, asm.Word),
 		asm.Mov.Reg(asm.R5, asm.R3), asm.Add.Imm(asm.R5, port+2), asm.JGT.Reg(asm.R5, asm.R4, "next"),
 		asm.LoadMem(asm.R5, asm.R3, etherType, asm.Half), asm.HostTo(asm.BE, asm.R5, asm.Half),
@@ -29,18 +29,15 @@ func OnUDP(code ...asm.Instruction) *ebpf.CollectionSpec {
 		asm.LoadMem(asm.R5, asm.R3, version, asm.Byte), asm.JNE.Imm(asm.R5, 0x45, "next"),
 		asm.LoadMem(asm.R5, asm.R3, protocol, asm.Byte), asm.JNE.Imm(asm.R5, 17, "next"),
 		asm.LoadMem(asm.R6, asm.R3, port, asm.Half), asm.HostTo(asm.BE, asm.R6, asm.Half),
-	}, code, asm.Instructions{asm.Mov.Imm(asm.R0, Next).WithSymbol("next"), asm.Return()}))
+	}, code, asm.Instructions{asm.Mov.Imm(asm.R0, Next).WithSymbol("next"), asm.Return()})
+	hook := &ebpf.ProgramSpec{Name: "hook", Type: ebpf.SchedCLS, License: "MIT", Instructions: code}
+	return &ebpf.CollectionSpec{
+		Maps:     map[string]*ebpf.MapSpec{},
+		Programs: map[string]*ebpf.ProgramSpec{hook.Name: hook},
+	}
 }
 
 // DropPort returns a hook that drops the datagrams for a port.
 func DropPort(port int32) *ebpf.CollectionSpec {
 	return OnUDP(asm.JNE.Imm(asm.R6, port, "next"), asm.Mov.Imm(asm.R0, Drop), asm.Return())
-}
-
-func collection(code asm.Instructions) *ebpf.CollectionSpec {
-	const name = "hook"
-	return &ebpf.CollectionSpec{
-		Maps:     map[string]*ebpf.MapSpec{},
-		Programs: map[string]*ebpf.ProgramSpec{name: {Name: name, Type: ebpf.SchedCLS, License: "MIT", Instructions: code}},
-	}
 }

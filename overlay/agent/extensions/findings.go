@@ -2,11 +2,24 @@ package extensions
 
 import (
 	"cmp"
+	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
 	"slices"
+	"strconv"
+	"strings"
+	"time"
 
+	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/wait"
+	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -95,4 +108,187 @@ func (x *Host) firstRefusal() reconcile.Findings {
 		return cmp.Or(cmp.Compare(a.Message, b.Message), cmp.Compare(a.Subject, b.Subject))
 	})
 	return found[:min(len(found), 1)]
+}
+
+// followHazards looks for the reasons why hooks do not run although their last load has succeeded.
+func (x *Host) followHazards(ctx context.Context, host *extension.Host) error {
+	defer x.hazards.Store(nil)
+	idle, bare := idleness{}, bareLinks{}
+	for {
+		s := host.Status()
+		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lost(s), x.podsWithoutHooks(ctx, s, bare),
+			x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))
+		if before := x.hazards.Swap(&found); before == nil || !slices.Equal(*before, found) {
+			x.node.Refresh()
+		}
+		if !wait.Sleep(ctx, status.QuickRetry) {
+			return nil
+		}
+	}
+}
+
+// hasHooks reports whether the hooks of an extension run at a place.
+func hasHooks(u extension.Use) bool {
+	return u.State == extension.Attached || u.State == extension.Cached
+}
+
+// lost reports the first place that the host cannot repair. A pod whose link is gone does not need hooks.
+func (x *Host) lost(s extension.Status) reconcile.Findings {
+	places := slices.DeleteFunc(slices.Clone(s.Attachments), func(a extension.AttachmentStatus) bool {
+		return a.Lost == nil || podEnded(a)
+	})
+	if len(places) == 0 {
+		return nil
+	}
+	first := displayName(places[0])
+	names := first
+	if len(places) > 1 {
+		names += fmt.Sprintf(" and of %d more places", len(places)-1)
+	}
+	err := fmt.Errorf("-extensions: the agent cannot repair the entrypoints of %s, and tries again: %w",
+		names, text.Flatten(places[0].Lost)[0])
+	return reconcile.Findings{x.finding(codeNotAttached, first, err)}
+}
+
+// bareLinks has the names of the pods' links that lacked entrypoints at the last check.
+type bareLinks map[string]bool
+
+// podsWithoutHooks reports pods that the agent has never been told of, because they are older than its notices. A link
+// counts at the second check, because the notice of a new pod follows its link.
+func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare bareLinks) reconcile.Findings {
+	before := maps.Clone(bare)
+	clear(bare)
+	if len(s.Extensions) == 0 || !slices.Contains(x.kinds(), extension.Pod) {
+		return nil
+	}
+	links, _ := nodehost.Snapshot(ctx) // the next check repeats it
+	for _, link := range links {
+		if _, ours := nodehost.Owner(x.config.Network, link); ours {
+			bare[link.Name] = true
+		}
+	}
+	for _, a := range s.Attachments {
+		delete(bare, a.Context.Interface)
+	}
+	for _, pod := range x.pods.Range {
+		delete(bare, pod.(server.Attachment).Link)
+	}
+	maps.DeleteFunc(before, func(name string, _ bool) bool { return !bare[name] })
+	if len(before) == 0 {
+		return nil
+	}
+	link := slices.Min(slices.Collect(maps.Keys(before)))
+	return reconcile.Findings{{
+		Code: codePodsWithoutHooks, Subject: link,
+		Message: fmt.Sprintf("-extensions: hooks do not run for pods that started without this flag "+
+			"(%d, such as the pod at %s)", len(before), link),
+		Fix: "create these pods again",
+	}}
+}
+
+// idleness has the time since which each required extension has answered without hooks everywhere.
+type idleness map[string]time.Time
+
+// withoutPods is the time for which a node without pods reports an idle extension. The extension may want only pods,
+// and some nodes never have one, so the warning ends before it causes an alert.
+const withoutPods = 5 * time.Minute
+
+func (idle idleness) findings(s extension.Status, places []extension.Kind, now time.Time) (found reconcile.Findings) {
+	before := maps.Clone(idle)
+	clear(idle)
+	hasPods := slices.ContainsFunc(s.Attachments,
+		func(a extension.AttachmentStatus) bool { return a.Context.Kind == extension.Pod })
+	for _, e := range s.Extensions {
+		if !e.Idle {
+			continue
+		}
+		idle[e.Name] = cmp.Or(before[e.Name], now)
+		fix := "compare the entrypoints that it expects with docs/extension.md, " +
+			"or add its place with -extension-points or -extension-cgroup"
+		if !hasPods && slices.Contains(places, extension.Pod) {
+			if now.Sub(idle[e.Name]) >= withoutPods {
+				continue
+			}
+			fix = "unless it waits for the first pod, " + fix
+		}
+		found = append(found, reconcile.Finding{
+			Code: codeExtensionIdle, Subject: e.Name, Fix: fix,
+			Message: fmt.Sprintf("extension %q has the policy Always, but does not hook anything at the places %s",
+				e.Name, text.Cell(places)),
+		})
+	}
+	return found
+}
+
+// programAhead reports a foreign program that can skip the hooks of a required extension. The agent does not move to
+// the front again by itself, because the other tool may do the same.
+func (x *Host) programAhead(s extension.Status) reconcile.Findings {
+	var required []string
+	for _, e := range s.Extensions {
+		if e.Policy == extension.Always {
+			required = append(required, e.Name)
+		}
+	}
+	for _, a := range s.Attachments {
+		points, _ := x.attached.Load(a.Name)
+		if points == nil || !slices.ContainsFunc(a.Extensions,
+			func(u extension.Use) bool { return hasHooks(u) && slices.Contains(required, u.Name) }) {
+			continue
+		}
+		var names []string
+		for point, entrypoint := range points.(attach.Points) {
+			ahead, _ := attach.Ahead(point, entrypoint) // the host reports a point that it cannot read
+			for _, p := range ahead {
+				names = append(names, strconv.Quote(p.Name))
+			}
+		}
+		if len(names) == 0 {
+			continue
+		}
+		fix := "make its tool attach it last, or restart the agent, which then goes first"
+		if x.lacksTCX.Load() {
+			fix = fmt.Sprint("give its TC filter a priority above ", filterPriority)
+		}
+		return reconcile.Findings{{
+			Code: codeProgramAhead, Subject: a.Context.Interface, Fix: fix,
+			Message: fmt.Sprintf("-extensions: the program %s runs first on %s, and can skip hooks with the policy Always",
+				slices.Min(names), a.Context.Interface),
+		}}
+	}
+	return nil
+}
+
+// ownCgroup reports a cgroup that has the agent itself, and is not the root of the node. A container with a private
+// cgroup namespace sees its own cgroup at /sys/fs/cgroup.
+func (x *Host) ownCgroup() reconcile.Findings {
+	if x.opts.Cgroup == "" || !nodehost.HasFile(x.opts.Cgroup, "cgroup.type") { // only the root lacks this file
+		return nil
+	}
+	members, _ := os.ReadFile(filepath.Join(x.opts.Cgroup, "cgroup.procs"))
+	if !slices.Contains(strings.Fields(string(members)), strconv.Itoa(os.Getpid())) {
+		return nil
+	}
+	return reconcile.Findings{{
+		Code: codeCgroupInvalid, Subject: x.opts.Cgroup,
+		Message: fmt.Sprintf("-extension-cgroup: %s is the agent's own cgroup, as in a private cgroup namespace, "+
+			"so the hooks miss the pods", x.opts.Cgroup),
+		Fix: "mount the node's /sys/fs/cgroup at another path, and name that",
+	}}
+}
+
+// bandwidthConflict reports the reference plugin bandwidth on a kernel without TCX. It needs the qdisc ingress, and a
+// link cannot have both that and clsact.
+func (x *Host) bandwidthConflict(conflist []byte) reconcile.Findings {
+	type plugin struct{ Type string }
+	var list struct{ Plugins []plugin }
+	if !x.lacksTCX.Load() || !slices.Contains(x.kinds(), extension.Pod) || json.Unmarshal(conflist, &list) != nil ||
+		!slices.Contains(list.Plugins, plugin{"bandwidth"}) {
+		return nil
+	}
+	return reconcile.Findings{{
+		Code: codeBandwidthConflict, Subject: "-extension-points",
+		Message: "-extension-points: before Linux 6.6 the hooks of pods exclude the plugin bandwidth, " +
+			"so pods with a limit for egress do not start",
+		Fix: "use the plugin cnikit-bandwidth, or remove pod from -extension-points",
+	}}
 }
