@@ -40,7 +40,7 @@ func (b *Batch) send() error {
 	datagram := slices.Concat(nlmsg.Append(nil, unix.NFNL_MSG_BATCH_BEGIN, 0, 0, ofTables), b.requests,
 		nlmsg.Append(nil, unix.NFNL_MSG_BATCH_END, 0, 0, ofTables))
 	if w := b.conn.watcher; w != nil {
-		return w.commit(b.conn, datagram)
+		return w.commit(datagram)
 	}
 	return b.conn.socket.Send(datagram)
 }
@@ -130,8 +130,8 @@ func (b *Batch) DeleteElements(set string, elements ...Element) {
 	b.elements(unix.NFT_MSG_DELSETELEM, 0, set, elements)
 }
 
-// FlushSet deletes all elements of a set.
-func (b *Batch) FlushSet(set string) { b.add(unix.NFT_MSG_DELSETELEM, 0, setName(set)) }
+// flushSet deletes all elements of a set.
+func (b *Batch) flushSet(set string) { b.add(unix.NFT_MSG_DELSETELEM, 0, setName(set)) }
 
 func (b *Batch) elements(kind, flags uint16, set string, elements []Element) {
 	for len(elements) > 0 {

@@ -29,7 +29,7 @@ type Conn struct {
 	Name   string
 
 	socket  nlmsg.Netfilter
-	watcher *Watcher // nil: none
+	watcher *watcher // nil: none
 }
 
 // Open opens a table, which need not exist. A nil ns is the namespace of the calling thread.

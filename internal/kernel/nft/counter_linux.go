@@ -33,28 +33,11 @@ func (c *Conn) Counters() (map[string]uint64, error) {
 	return packets, err
 }
 
-func namesOf(counters map[string]uint64) map[string]bool {
-	names := make(map[string]bool, len(counters))
-	for name := range counters {
-		names[name] = true
-	}
-	return names
-}
-
 // addCounters creates the counters that only to has.
 func (b *Batch) addCounters(from, to Table) {
 	for _, name := range slices.Sorted(maps.Keys(to.Counters)) {
 		if !from.Counters[name] {
 			b.add(unix.NFT_MSG_NEWOBJ, unix.NLM_F_CREATE, counterNamed(name), nlmsg.Nest(unix.NFTA_OBJ_DATA))
-		}
-	}
-}
-
-// deleteCounters deletes the counters that only from has.
-func (b *Batch) deleteCounters(from, to Table) {
-	for name := range from.Counters {
-		if !to.Counters[name] {
-			b.add(unix.NFT_MSG_DELOBJ, 0, counterNamed(name))
 		}
 	}
 }

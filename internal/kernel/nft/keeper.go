@@ -1,9 +1,6 @@
 package nft
 
 import (
-	"context"
-	"errors"
-	"fmt"
 	"sync"
 	"sync/atomic"
 
@@ -17,10 +14,8 @@ type Keeper struct {
 	family byte
 	name   string
 
-	watcher atomic.Pointer[Watcher] // nil unless Watch runs
-
-	mu   sync.Mutex
-	conn *Conn // the watcher ignores its commits; nil unless Watch runs
+	mu      sync.Mutex              // orders the calls of Do, and the end of Watch
+	watcher atomic.Pointer[watcher] // nil unless Watch runs
 }
 
 // NewKeeper returns the keeper of a table, which need not exist, in the network namespace at a path. With an empty path
@@ -34,8 +29,8 @@ func (k *Keeper) Do(fn func(*Conn) error) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return netns.Within(k.netNS, func() error {
-		if k.conn != nil {
-			return fn(k.conn)
+		if w := k.watcher.Load(); w != nil {
+			return fn(w.writer)
 		}
 		conn, err := Open(nil, k.family, k.name)
 		if err != nil {
@@ -44,49 +39,6 @@ func (k *Keeper) Do(fn func(*Conn) error) error {
 		defer conn.Close()
 		return fn(conn)
 	})
-}
-
-// Wrote notes that the table was changed without the Conn of Do; see [Watcher.Wrote].
-func (k *Keeper) Wrote() {
-	if w := k.watcher.Load(); w != nil {
-		w.Wrote()
-	}
-}
-
-// Watch calls changed at its start, and when another program may have changed the table. It returns nil when ctx ends.
-// On a host without nftables it only waits, because each Do reports that.
-func (k *Keeper) Watch(ctx context.Context, changed func()) error {
-	var conn *Conn
-	var watcher *Watcher
-	err := netns.Within(k.netNS, func() (err error) {
-		if conn, err = Open(nil, k.family, k.name); err != nil {
-			return err
-		}
-		if watcher, err = conn.Watcher(); err != nil {
-			conn.Close()
-		}
-		return err
-	})
-	if errors.Is(err, errors.ErrUnsupported) {
-		<-ctx.Done()
-		return nil
-	}
-	if err != nil {
-		return fmt.Errorf("watch nftables: %w", err)
-	}
-	defer watcher.Close()
-	defer conn.Close()
-	k.use(conn, watcher)
-	defer k.use(nil, nil)
-	watcher.Run(ctx, changed)
-	return nil
-}
-
-func (k *Keeper) use(conn *Conn, watcher *Watcher) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.conn = conn
-	k.watcher.Store(watcher)
 }
 
 // Repair writes the difference between two states of the table. If another program has changed the table meanwhile, it

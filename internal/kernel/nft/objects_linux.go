@@ -70,7 +70,7 @@ func dumps() []dump {
 		{KindRule, unix.NFT_MSG_GETRULE, unix.NFTA_RULE_CHAIN},
 		{KindSet, unix.NFT_MSG_GETSET, unix.NFTA_SET_NAME},
 		{KindStateful, unix.NFT_MSG_GETOBJ, unix.NFTA_OBJ_NAME},
-		{KindFlowTable, unix.NFT_MSG_GETFLOWTABLE, 2}, // NFTA_FLOWTABLE_NAME, which x/sys lacks
+		{KindFlowTable, unix.NFT_MSG_GETFLOWTABLE, flowtableName},
 	}
 }
 

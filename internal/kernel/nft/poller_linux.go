@@ -22,7 +22,7 @@ type Poller struct {
 	ns   uint64 // inode of the network namespace
 
 	mu       sync.Mutex
-	watchers map[*Watcher]chan struct{}
+	watchers map[*watcher]chan struct{}
 }
 
 type pollerKey struct{}
@@ -38,7 +38,7 @@ func SharePoller(ctx context.Context) (context.Context, *Poller) {
 	if err != nil {
 		return ctx, &Poller{}
 	}
-	p := &Poller{conn: conn, ns: ns, watchers: map[*Watcher]chan struct{}{}}
+	p := &Poller{conn: conn, ns: ns, watchers: map[*watcher]chan struct{}{}}
 	return context.WithValue(ctx, pollerKey{}, p), p
 }
 
@@ -70,14 +70,14 @@ func (p *Poller) Run(ctx context.Context) error {
 }
 
 // add returns the channel that wakes a watcher.
-func (p *Poller) add(w *Watcher) <-chan struct{} {
+func (p *Poller) add(w *watcher) <-chan struct{} {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.watchers[w] = make(chan struct{}, 1)
 	return p.watchers[w]
 }
 
-func (p *Poller) remove(w *Watcher) {
+func (p *Poller) remove(w *watcher) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	delete(p.watchers, w)

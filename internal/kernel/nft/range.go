@@ -3,6 +3,8 @@ package nft
 import (
 	"net/netip"
 	"slices"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // A Range has the addresses of one family between two ends, both included.
@@ -12,14 +14,7 @@ type Range struct{ First, Last netip.Addr }
 func (r Range) String() string { return r.First.String() + "-" + r.Last.String() }
 
 // RangeOf returns the addresses of a prefix.
-func RangeOf(p netip.Prefix) Range {
-	bytes := p.Addr().AsSlice()
-	for bit := p.Bits(); bit < 8*len(bytes); bit++ {
-		bytes[bit/8] |= 0x80 >> (bit % 8)
-	}
-	last, _ := netip.AddrFromSlice(bytes)
-	return Range{p.Masked().Addr(), last}
-}
+func RangeOf(p netip.Prefix) Range { return Range{p.Masked().Addr(), inet.Last(p)} }
 
 // Contains reports whether the range has an address.
 func (r Range) Contains(a netip.Addr) bool { return r.Overlaps(Range{a, a}) }

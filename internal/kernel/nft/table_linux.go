@@ -15,7 +15,7 @@ func (c *Conn) Read() (Table, error) {
 	if !header.Exists {
 		return Table{}, err
 	}
-	t := Table{Active: !header.Dormant}
+	t := Table{Active: !header.Dormant, Counters: map[string]bool{}}
 	if t.Sets, err = c.readSets(); err != nil {
 		return Table{}, err
 	}
@@ -23,7 +23,9 @@ func (c *Conn) Read() (Table, error) {
 	if err != nil {
 		return Table{}, err
 	}
-	t.Counters = namesOf(counters)
+	for name := range counters {
+		t.Counters[name] = true
+	}
 	var targets []string
 	for _, s := range t.Sets {
 		for i := 0; s.Type.Jumps && i < len(s.Keys); i++ {
@@ -145,7 +147,7 @@ func (b *Batch) fill(from, to Table) {
 		}
 		// The ends of a range cannot change separately, nor can a comment.
 		if len(have.Keys) > 0 && (want.Type.Ranges || !maps.Equal(have.Comments, want.Comments)) {
-			b.FlushSet(name)
+			b.flushSet(name)
 			have.Keys = nil
 		}
 		removed, added := difference(have.Keys, want.Keys)
@@ -173,11 +175,15 @@ func (b *Batch) prune(from, to Table) {
 			continue
 		}
 		if s.Type.Counts { // before Linux 6.4, the counters of a deleted map stay in use until the commit
-			b.FlushSet(name)
+			b.flushSet(name)
 		}
 		b.add(unix.NFT_MSG_DELSET, 0, setName(name))
 	}
-	b.deleteCounters(from, to)
+	for name := range from.Counters {
+		if !to.Counters[name] {
+			b.add(unix.NFT_MSG_DELOBJ, 0, counterNamed(name))
+		}
+	}
 	for _, name := range chains {
 		b.add(unix.NFT_MSG_DELCHAIN, 0, nlmsg.Text(unix.NFTA_CHAIN_NAME, name))
 	}

@@ -2,6 +2,7 @@ package nft
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"hash/maphash"
 	"maps"
@@ -11,88 +12,54 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const (
-	// After it has read a whole table, a Watcher pauses for pausePerByte of its size, which is some hundred times the time
+	// After it has read a whole table, a watcher pauses for pausePerByte of its size, which is some hundred times the time
 	// of the read, but for longestPause at most.
 	pausePerByte = 4 * time.Microsecond
 	longestPause = 10 * time.Second
 )
 
-// A Watcher notices changes of one table by other programs. It reads only this table, and only after a commit of
+// A watcher notices changes of one table by other programs. It reads only this table, and only after a commit of
 // another program: its outline five times a second at most, and all of it as often as its size allows.
-type Watcher struct {
-	conn *Conn
-	ns   uint64 // inode of the network namespace
-	seed maphash.Seed
+type watcher struct {
+	conn   *Conn
+	writer *Conn  // whose commits are ignored
+	ns     uint64 // inode of the network namespace
+	seed   maphash.Seed
 
 	mu      sync.Mutex
 	known   uint32 // the last generation that needs no further look
 	written bool   // this program has changed the table since the last whole read
 
-	// Only Run uses these fields.
+	// Only poll uses these fields.
 	outline, content uint64    // digests
 	chains           []string  // of the last read; empty ones are not found otherwise
 	sentinel         string    // a chain with a hook, whose rules belong to the outline
 	rested           time.Time // the end of the pause
 }
 
-// WatchTable opens a watcher in the namespace of the calling thread.
-func WatchTable(family byte, table string) (*Watcher, error) {
-	ns, err := currentNamespace()
-	if err != nil {
-		return nil, err
-	}
-	c, err := Open(nil, family, table)
-	if err != nil {
-		return nil, err
-	}
-	return &Watcher{conn: c, ns: ns, seed: maphash.MakeSeed()}, nil
-}
-
-// Watcher opens a watcher that ignores the commits of c, in the namespace of the calling thread.
-// Call it before the first write.
-func (c *Conn) Watcher() (_ *Watcher, err error) {
-	c.watcher, err = WatchTable(c.Family, c.Name)
-	return c.watcher, err
-}
-
-// Close closes the watcher, after Run has returned.
-func (w *Watcher) Close() { w.conn.Close() }
-
-// Wrote notes that the table was changed without its Conn; call it after the change. Otherwise the watcher would miss a
-// change that restores the content of its last read, such as the second removal of the table.
-func (w *Watcher) Wrote() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.written, w.known = true, 0 // the watcher may have seen that change already; the kernel skips generation 0
-}
-
-// commit runs a transaction of the Conn, and skips its generation unless another commit came between.
-func (w *Watcher) commit(c *Conn, datagram []byte) error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.written = true
-	before, _ := c.Generation() // after an error the commit counts as foreign
-	if err := c.socket.Send(datagram); err != nil {
+// Watch calls changed at its start, and when another program may have changed the table. It returns nil when ctx ends.
+// On a host without nftables it only waits, because each Do reports that.
+func (k *Keeper) Watch(ctx context.Context, changed func()) error {
+	var w *watcher
+	err := netns.Within(k.netNS, func() (err error) {
+		w, err = openWatcher(k.family, k.name)
 		return err
+	})
+	if errors.Is(err, errors.ErrUnsupported) {
+		<-ctx.Done()
+		return nil
 	}
-	after, _ := c.Generation()
-	if before == w.known && after == before+1 {
-		w.known = after
+	if err != nil {
+		return fmt.Errorf("watch nftables: %w", err)
 	}
-	return nil
-}
-
-// Run calls changed at its start, and when another program may have changed the table, until ctx ends.
-// It does not return errors: the observation that changed causes reports them.
-func (w *Watcher) Run(ctx context.Context, changed func()) {
-	w.Wrote()
-	w.poll()
-	changed()
+	defer w.close()
+	k.use(w)
+	defer k.use(nil)
 	next := func() bool { return wait.Tick(ctx, pollInterval) }
 	if p, ok := ctx.Value(pollerKey{}).(*Poller); ok && p.ns == w.ns {
 		behind := p.add(w)
@@ -106,15 +73,73 @@ func (w *Watcher) Run(ctx context.Context, changed func()) {
 			}
 		}
 	}
+	k.Wrote()
+	w.poll()
+	changed()
 	for next() {
 		if w.poll() {
 			changed()
 		}
 	}
+	return nil
+}
+
+func (k *Keeper) use(w *watcher) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.watcher.Store(w)
+}
+
+// Wrote notes that the table was changed without the Conn of Do; call it after the change. Otherwise Watch would miss a
+// change that restores the content of its last read, such as the second removal of the table.
+func (k *Keeper) Wrote() {
+	if w := k.watcher.Load(); w != nil {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.written, w.known = true, 0 // the watcher may have seen that change already; the kernel skips generation 0
+	}
+}
+
+// openWatcher opens a watcher in the namespace of the calling thread.
+func openWatcher(family byte, table string) (w *watcher, err error) {
+	w = &watcher{seed: maphash.MakeSeed()}
+	if w.ns, err = currentNamespace(); err != nil {
+		return nil, err
+	}
+	if w.conn, err = Open(nil, family, table); err != nil {
+		return nil, err
+	}
+	if w.writer, err = Open(nil, family, table); err != nil {
+		w.conn.Close()
+		return nil, err
+	}
+	w.writer.watcher = w
+	return w, nil
+}
+
+func (w *watcher) close() {
+	w.writer.Close()
+	w.conn.Close()
+}
+
+// commit runs a transaction of the writer, and skips its generation unless another commit came between.
+func (w *watcher) commit(datagram []byte) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.written = true
+	before, _ := w.writer.Generation() // after an error the commit counts as foreign
+	if err := w.writer.socket.Send(datagram); err != nil {
+		return err
+	}
+	after, _ := w.writer.Generation()
+	if before == w.known && after == before+1 {
+		w.known = after
+	}
+	return nil
 }
 
 // hasSeen reports whether a generation of the ruleset needs no look.
-func (w *Watcher) hasSeen(generation uint32) bool {
+func (w *watcher) hasSeen(generation uint32) bool {
 	if !w.mu.TryLock() { // a large commit must not delay the other watchers
 		return false
 	}
@@ -123,7 +148,7 @@ func (w *Watcher) hasSeen(generation uint32) bool {
 }
 
 // poll reports whether the table may have changed.
-func (w *Watcher) poll() bool {
+func (w *watcher) poll() bool {
 	w.mu.Lock()
 	now, err := w.conn.Generation()
 	known := w.known
@@ -149,7 +174,7 @@ func (w *Watcher) poll() bool {
 }
 
 // readOutline returns a digest that changes when the table is removed, replaced, flushed or switched off.
-func (w *Watcher) readOutline() uint64 {
+func (w *watcher) readOutline() uint64 {
 	table, _ := w.conn.Header() // the whole read reports errors
 	var rules []Rule
 	if w.sentinel != "" {
@@ -160,7 +185,7 @@ func (w *Watcher) readOutline() uint64 {
 
 // readContent returns a digest of the whole table, and renews the outline. The order of elements varies,
 // so it adds up digests.
-func (w *Watcher) readContent() (digest uint64, err error) {
+func (w *watcher) readContent() (digest uint64, err error) {
 	table, err := w.conn.Header()
 	w.sentinel, w.outline = "", w.sum(table.Handle, table.Dormant, 0)
 	if !table.Exists {
@@ -180,12 +205,15 @@ func (w *Watcher) readContent() (digest uint64, err error) {
 		if err != nil {
 			return 0, err
 		}
-		digest += w.sum(name, w.sumElements(lists))
-		if decodeSetType(s.Attrs).Jumps {
-			for element := range eachElement(lists) {
+		var elements uint64
+		jumps := decodeSetType(s.Attrs).Jumps
+		for element := range eachElement(lists) {
+			elements += maphash.Bytes(w.seed, element)
+			if jumps {
 				targets = append(targets, decodeElement(element).Jump)
 			}
 		}
+		digest += w.sum(name, elements)
 	}
 	chains, err := w.conn.readChains(slices.Concat(targets, w.chains)...)
 	if len(chains) > 0 {
@@ -204,11 +232,4 @@ func (w *Watcher) readContent() (digest uint64, err error) {
 	return digest + w.sum(table.Handle, table.Dormant), err
 }
 
-func (w *Watcher) sum(values ...any) uint64 { return maphash.String(w.seed, fmt.Sprintln(values...)) }
-
-func (w *Watcher) sumElements(lists []nlmsg.Object) (digest uint64) {
-	for element := range eachElement(lists) {
-		digest += maphash.Bytes(w.seed, element)
-	}
-	return digest
-}
+func (w *watcher) sum(values ...any) uint64 { return maphash.String(w.seed, fmt.Sprintln(values...)) }

@@ -19,11 +19,11 @@ import (
 
 // watched is a table with its writer and its watcher, beside the table of another program.
 type watched struct {
-	*Watcher
-	t            *testing.T
-	ns           *netns.NS
-	own, foreign *Conn
-	content      Table
+	*watcher
+	t       *testing.T
+	ns      *netns.NS
+	foreign *Conn
+	content Table
 }
 
 func addresses(count int) Set {
@@ -55,15 +55,11 @@ func newWatched(t *testing.T, elements int) *watched {
 		if w.foreign, err = Open(nil, unix.NFPROTO_INET, "foreign"); err != nil {
 			return err
 		}
-		if w.own, err = Open(nil, unix.NFPROTO_INET, "own"); err != nil {
-			return err
-		}
-		w.Watcher, err = w.own.Watcher()
+		w.watcher, err = openWatcher(unix.NFPROTO_INET, "own")
 		return err
 	}))
 	t.Cleanup(func() {
-		w.Close()
-		w.own.Close()
+		w.close()
 		w.foreign.Close()
 		_ = ns.Close()
 	})
@@ -73,7 +69,7 @@ func newWatched(t *testing.T, elements int) *watched {
 
 // restore writes the table, and lets the watcher read it.
 func (w *watched) restore() {
-	require.NoError(w.t, w.own.Update(Table{}, w.content))
+	require.NoError(w.t, w.writer.Update(Table{}, w.content))
 	w.commitElsewhere()
 	require.True(w.t, w.pollRested())
 }
@@ -87,7 +83,9 @@ func TestWatcherLooksAgainAfterALateReport(t *testing.T) {
 	require.NoError(t, other.Update(Table{}, w.content))
 	require.NoError(t, other.Remove())
 	require.False(t, w.pollRested())
-	w.Wrote()
+	var k Keeper
+	k.use(w.watcher)
+	k.Wrote()
 	require.True(t, w.pollRested())
 	require.False(t, w.pollRested())
 }
@@ -129,24 +127,24 @@ func TestWatcherIgnoresOtherTablesAndItsWriter(t *testing.T) {
 	w := newWatched(t, 3)
 	w.commitElsewhere()
 	require.False(t, w.pollRested(), "another table")
-	require.NoError(t, add(w.own, []byte{10, 0, 0, 1}))
+	require.NoError(t, add(w.writer, []byte{10, 0, 0, 1}))
 	require.False(t, w.pollRested(), "the own writer")
 	w.nft("delete element inet own s { 10.0.0.1 }")
 	require.True(t, w.pollRested(), "the content of the last read is not the last content")
 
 	w.nft("delete element inet own s { 0.0.0.1 }")
-	require.NoError(t, w.own.Update(w.content, w.content))
+	require.NoError(t, w.writer.Update(w.content, w.content))
 	require.True(t, w.pollRested(), "an empty transaction does not hide a foreign one")
 }
 
 func TestCostDoesNotGrowWithOtherTables(t *testing.T) {
 	w := newWatched(t, 100)
 	cost := func() int {
-		before := w.conn.socket.Received + w.own.socket.Received
+		before := w.conn.socket.Received + w.writer.socket.Received
 		require.False(t, w.pollRested())
-		_, err := w.own.Read()
+		_, err := w.writer.Read()
 		require.NoError(t, err)
-		return w.conn.socket.Received + w.own.socket.Received - before
+		return w.conn.socket.Received + w.writer.socket.Received - before
 	}
 	w.commitElsewhere()
 	alone := cost()
@@ -177,7 +175,7 @@ func TestLargeSetIsReadBesideCommits(t *testing.T) {
 		}
 	})
 	for range 5 {
-		have, err := w.own.Read()
+		have, err := w.writer.Read()
 		require.NoError(t, err)
 		require.True(t, have.Equal(w.content))
 	}
