@@ -40,19 +40,17 @@ type LinkAddr struct {
 // kernel select them, so that its cost does not depend on the number of links. The list is empty for an absent link.
 func (c *Conn) LinkAddrs(l netlink.Link, family int) ([]LinkAddr, error) {
 	return dump(c, "list", "addresses of "+describe(l), func() (addrs []LinkAddr, err error) {
-		req := nlsys.NewNetlinkRequest(unix.RTM_GETADDR, unix.NLM_F_DUMP)
 		wanted := nlsys.NewIfAddrmsg(family)
 		wanted.Index = uint32(l.Attrs().Index)
-		req.AddData(wanted)
-		answers, err := c.raw.ask(req)
+		answers, err := c.raw.ask(unix.RTM_GETADDR, unix.NLM_F_DUMP, wanted.Serialize())
 		if errors.Is(err, unix.ENODEV) {
 			return nil, nil
 		}
 		for _, answer := range answers {
-			msg, attrs := nlsys.DeserializeIfAddrmsg(answer), answer[unix.SizeofIfAddrmsg:]
-			addr, _ := netip.AddrFromSlice(nlmsg.Attrs(attrs).Get(unix.IFA_ADDRESS))
+			msg, attrs := nlsys.DeserializeIfAddrmsg(answer), nlmsg.Attrs(answer[unix.SizeofIfAddrmsg:])
+			addr, _ := netip.AddrFromSlice(attrs.Get(unix.IFA_ADDRESS))
 			prefix := netip.PrefixFrom(addr, int(msg.Prefixlen))
-			if local, ok := netip.AddrFromSlice(nlmsg.Attrs(attrs).Get(unix.IFA_LOCAL)); ok && local != addr {
+			if local, ok := netip.AddrFromSlice(attrs.Get(unix.IFA_LOCAL)); ok && local != addr {
 				prefix = netip.PrefixFrom(local, local.BitLen())
 			}
 			if prefix.IsValid() && msg.Index == wanted.Index { // kernels before 4.20 do not select
@@ -90,29 +88,29 @@ func (c *Conn) DelAddr(l netlink.Link, addr *netlink.Addr) error {
 }
 
 // changeAddr builds the same request as the library, whose socket would cost each ADD a buffer of 64 KiB.
-func (c *Conn) changeAddr(kind, flags int, l netlink.Link, addr *netlink.Addr) error {
+func (c *Conn) changeAddr(kind, flags uint16, l netlink.Link, addr *netlink.Addr) error {
 	family, peer := nlsys.GetIPFamily(addr.IP), cmp.Or(addr.Peer, addr.IPNet)
 	bits, _ := peer.Mask.Size()
 	local, remote := addr.IP.To16(), peer.IP.To16()
 	if family == unix.AF_INET {
 		local, remote = addr.IP.To4(), peer.IP.To4()
 	}
-	req := nlsys.NewNetlinkRequest(kind, flags|unix.NLM_F_ACK)
-	req.AddData(&nlsys.IfAddrmsg{IfAddrmsg: unix.IfAddrmsg{
+	header := nlsys.IfAddrmsg{IfAddrmsg: unix.IfAddrmsg{
 		Family: uint8(family), Prefixlen: uint8(bits), Scope: uint8(addr.Scope), Index: uint32(l.Attrs().Index),
-	}})
-	req.AddData(nlsys.NewRtAttr(unix.IFA_LOCAL, local))
-	req.AddData(nlsys.NewRtAttr(unix.IFA_ADDRESS, remote))
-	req.AddData(nlsys.NewRtAttr(unix.IFA_FLAGS, nlsys.Uint32Attr(uint32(addr.Flags))))
+	}}
+	attrs := []*nlsys.RtAttr{
+		nlsys.NewRtAttr(unix.IFA_LOCAL, local), nlsys.NewRtAttr(unix.IFA_ADDRESS, remote),
+		intAttr(unix.IFA_FLAGS, addr.Flags),
+	}
 	if family == unix.AF_INET {
 		if broadcast := addr.Broadcast.To4(); broadcast != nil {
-			req.AddData(nlsys.NewRtAttr(unix.IFA_BROADCAST, broadcast))
+			attrs = append(attrs, nlsys.NewRtAttr(unix.IFA_BROADCAST, broadcast))
 		} else if bits < 31 && local != nil { // RFC 3021
-			req.AddData(nlsys.NewRtAttr(unix.IFA_BROADCAST,
+			attrs = append(attrs, nlsys.NewRtAttr(unix.IFA_BROADCAST,
 				binary.BigEndian.AppendUint32(nil, binary.BigEndian.Uint32(local)|math.MaxUint32>>bits)))
 		}
 		if addr.Label != "" {
-			req.AddData(nlsys.NewRtAttr(unix.IFA_LABEL, nlsys.ZeroTerminated(addr.Label)))
+			attrs = append(attrs, nlsys.NewRtAttr(unix.IFA_LABEL, nlsys.ZeroTerminated(addr.Label)))
 		}
 	}
 	if addr.ValidLft > 0 || addr.PreferedLft > 0 { // otherwise for ever
@@ -120,8 +118,7 @@ func (c *Conn) changeAddr(kind, flags int, l netlink.Link, addr *netlink.Addr) e
 		times := nlsys.IfaCacheInfo{IfaCacheinfo: unix.IfaCacheinfo{
 			Valid: uint32(addr.ValidLft), Prefered: uint32(addr.PreferedLft),
 		}}
-		req.AddData(nlsys.NewRtAttr(unix.IFA_CACHEINFO, times.Serialize()))
+		attrs = append(attrs, nlsys.NewRtAttr(unix.IFA_CACHEINFO, times.Serialize()))
 	}
-	_, err := c.raw.ask(req)
-	return err
+	return c.raw.tell(kind, flags, header.Serialize(), attrs...)
 }

@@ -1,13 +1,11 @@
 package nl
 
 import (
-	"encoding/binary"
+	"bytes"
 
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
-
-	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // PortForwarding is the state of a bridge port that passes frames (BR_STATE_FORWARDING of
@@ -31,15 +29,15 @@ type PortVLAN struct {
 // SpanningTree reports whether a spanning tree protocol runs on a bridge, the kernel's
 // or a daemon's (IFLA_BR_STP_STATE). The library's bridge type has no field for it.
 func (c *Conn) SpanningTree(bridge netlink.Link) (bool, error) {
-	state, err := c.linkInfo("get spanning tree state of", bridge, nlsys.IFLA_INFO_DATA, nlsys.IFLA_BR_STP_STATE)
-	return len(state) == 4 && binary.NativeEndian.Uint32(state) != 0, err
+	attrs, err := c.attrsOf("get spanning tree state of", bridge)
+	return int32At(attrs.Get(unix.IFLA_LINKINFO, nlsys.IFLA_INFO_DATA, nlsys.IFLA_BR_STP_STATE), 0) != 0, err
 }
 
 // SetVLANFiltering enables or disables the VLAN filter of a bridge. A kernel without the
 // filter returns EOPNOTSUPP.
 func (c *Conn) SetVLANFiltering(bridge netlink.Link, on bool) error {
-	return c.onLink("set VLAN filtering of bridge", bridge, func(l netlink.Link) error {
-		return c.changeInfo(l, "bridge", func(data *nlsys.RtAttr) { data.AddRtAttr(nlsys.IFLA_BR_VLAN_FILTERING, flag(on)) })
+	return c.changeInfo("set VLAN filtering of bridge", bridge, "bridge", func(data *nlsys.RtAttr) {
+		data.AddRtAttr(nlsys.IFLA_BR_VLAN_FILTERING, flag(on))
 	})
 }
 
@@ -62,15 +60,16 @@ func (c *Conn) SetPromiscuous(l netlink.Link, on bool) error {
 // [ErrNotFound] if the link is not a port of a bridge.
 func (c *Conn) BridgePort(l netlink.Link) (BridgePort, error) {
 	const op = "get bridge port"
-	info, err := c.linkInfo(op, l)
+	attrs, err := c.attrsOf(op, l)
 	if err != nil {
 		return BridgePort{}, err
 	}
-	if string(nlmsg.Attrs(info).Get(nlsys.IFLA_INFO_SLAVE_KIND)) != "bridge\x00" {
+	info := attrs.Get(unix.IFLA_LINKINFO)
+	if string(info.Get(nlsys.IFLA_INFO_SLAVE_KIND)) != "bridge\x00" {
 		return BridgePort{}, &Error{Op: op, Object: describe(l), Err: unix.ENODEV}
 	}
 	number := func(kind uint16) (n int) {
-		for _, b := range nlmsg.Attrs(info).Get(nlsys.IFLA_INFO_SLAVE_DATA, kind) {
+		for _, b := range info.Get(nlsys.IFLA_INFO_SLAVE_DATA, kind) {
 			n = int(b)
 		}
 		return n
@@ -131,5 +130,51 @@ func (c *Conn) AddPortVLANs(l netlink.Link, v PortVLAN, last int) error {
 func (c *Conn) DelPortVLAN(l netlink.Link, id int) error {
 	return c.onLink("delete VLAN of bridge port", l, func(l netlink.Link) error {
 		return c.plain.BridgeVlanDel(l, uint16(id), false, false, false, true)
+	})
+}
+
+// ReadBridgeNetfilter reads a bridge in the namespace of the calling thread. With [ErrNotFound] it still returns the
+// host-wide state. A kernel that was built without br_netfilter has no options to set, so they count as enabled.
+func ReadBridgeNetfilter(bridge string) (BridgeNetfilter, error) {
+	c, err := Open()
+	if err != nil {
+		return BridgeNetfilter{}, err
+	}
+	defer c.Close()
+	ipv4, missing := c.Sysctl("net/bridge/bridge-nf-call-iptables")
+	ipv6, _ := c.Sysctl("net/bridge/bridge-nf-call-ip6tables")
+	state := BridgeNetfilter{Loaded: missing == nil, IPv4: ipv4 == "1", IPv6: ipv6 == "1"}
+	link, err := c.BriefLink(bridge)
+	if err != nil || link.Type() != "bridge" {
+		return state, err
+	}
+	attrs, err := c.attrsOf("get netfilter options of bridge", link)
+	if err != nil {
+		return state, err
+	}
+	options := attrs.Get(unix.IFLA_LINKINFO, unix.IFLA_INFO_DATA)
+	calls4 := !bytes.Equal(options.Get(unix.IFLA_BR_NF_CALL_IPTABLES), flag(false))
+	calls6 := !bytes.Equal(options.Get(unix.IFLA_BR_NF_CALL_IP6TABLES), flag(false))
+	state.Enabled = calls4 && calls6
+	state.IPv4 = state.IPv4 || state.Loaded && calls4
+	state.IPv6 = state.IPv6 || state.Loaded && calls6
+	return state, nil
+}
+
+// EnableBridgeNetfilter sets the options nf_call_iptables and nf_call_ip6tables of a bridge. Unlike the sysctls, they
+// leave the host's other bridges alone. They take effect as soon as br_netfilter is loaded.
+func EnableBridgeNetfilter(bridge string) error {
+	c, err := Open()
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	link, err := c.BriefLink(bridge)
+	if err != nil {
+		return err
+	}
+	return c.changeInfo("set netfilter options of bridge", link, "bridge", func(data *nlsys.RtAttr) {
+		data.AddRtAttr(unix.IFLA_BR_NF_CALL_IPTABLES, flag(true))
+		data.AddRtAttr(unix.IFLA_BR_NF_CALL_IP6TABLES, flag(true))
 	})
 }

@@ -26,9 +26,9 @@ type Device struct {
 func (c *Conn) AddDevice(d Device, in *netns.NS) error {
 	return c.write("add "+d.Kind+" link", d.Name, func() error {
 		return in.WithFd(func(fd int) error {
-			attrs := append(linkAttrs(d.Name, d.MTU, d.MAC), nlsys.NewRtAttr(unix.IFLA_NET_NS_FD, nlsys.Uint32Attr(uint32(fd))))
+			attrs := append(linkAttrs(d.Name, d.MTU, d.MAC), intAttr(unix.IFLA_NET_NS_FD, fd))
 			if d.Parent != 0 {
-				attrs = append(attrs, nlsys.NewRtAttr(unix.IFLA_LINK, nlsys.Uint32Attr(uint32(d.Parent))))
+				attrs = append(attrs, intAttr(unix.IFLA_LINK, d.Parent))
 			}
 			return c.newLink(d.Kind, attrs, d.encode)
 		})
@@ -54,10 +54,10 @@ func (d Device) encode(data *nlsys.RtAttr) {
 func (c *Conn) MoveLink(l netlink.Link, to *netns.NS, name string, index int) error {
 	return c.onLink("move link", l, func(l netlink.Link) error {
 		return to.WithFd(func(fd int) error {
-			target := nlsys.NewRtAttr(unix.IFLA_NET_NS_FD, nlsys.Uint32Attr(uint32(fd)))
+			target := intAttr(unix.IFLA_NET_NS_FD, fd)
 			named := nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name))
 			if index != 0 {
-				numbered := nlsys.NewRtAttr(unix.IFLA_NEW_IFINDEX, nlsys.Uint32Attr(uint32(index)))
+				numbered := intAttr(unix.IFLA_NEW_IFINDEX, index)
 				if err := c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, target, named, numbered); !errors.Is(err, unix.EBUSY) {
 					return err
 				}

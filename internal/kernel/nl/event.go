@@ -1,8 +1,11 @@
 package nl
 
 import (
+	"context"
 	"net/netip"
 	"strconv"
+
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
 // EventKind is the kind of object in an event.
@@ -22,24 +25,13 @@ const (
 
 // String returns the name of the kind.
 func (k EventKind) String() string {
-	switch k {
-	case LinkEvent:
-		return "link"
-	case AddrEvent:
-		return "address"
-	case RouteEvent:
-		return "route"
-	case NeighEvent:
-		return "neighbour"
-	case RuleEvent:
-		return "rule"
-	case NetconfEvent:
-		return "netconf"
-	case Overflow:
-		return "overflow"
-	default:
+	if k < LinkEvent || k > Overflow {
 		return "event " + strconv.Itoa(int(k))
 	}
+	return [...]string{
+		LinkEvent: "link", AddrEvent: "address", RouteEvent: "route", NeighEvent: "neighbour", RuleEvent: "rule",
+		NetconfEvent: "netconf", Overflow: "overflow",
+	}[k]
 }
 
 // Event reports a change. It does not contain the object: the object may have changed again
@@ -59,4 +51,36 @@ type Event struct {
 
 	// Gone is true if the object was deleted.
 	Gone bool
+}
+
+type viewKey struct{}
+
+// WithView returns a context that carries a view.
+func WithView(ctx context.Context, v *View) context.Context {
+	return context.WithValue(ctx, viewKey{}, v)
+}
+
+// ViewOf returns the view of a context, or nil. A nil view works too: it asks the kernel.
+func ViewOf(ctx context.Context) *View {
+	v, _ := ctx.Value(viewKey{}).(*View)
+	return v
+}
+
+// Watch passes events of these kinds to handle until ctx ends, and then returns nil. The first call has an [Overflow],
+// because anything may have changed before. A nil ns is the namespace of the calling thread.
+func Watch(ctx context.Context, ns *netns.NS, kinds []EventKind, handle func([]Event)) error {
+	s, err := ViewOf(ctx).Subscribe(ns, kinds...)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = s.Close() }()
+	events := []Event{{Kind: Overflow}}
+	for err == nil {
+		handle(events)
+		events, err = s.Receive(ctx)
+	}
+	if ctx.Err() != nil {
+		return nil
+	}
+	return err
 }

@@ -13,13 +13,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
-const (
-	// receiveBuffer is enough for some ten thousand events (in bytes); the kernel doubles it.
-	receiveBuffer = 8 << 20
-
-	// netconfIfindex is NETCONFA_IFINDEX of linux/netconf.h.
-	netconfIfindex = 1
-)
+// receiveBuffer is enough for some ten thousand events (in bytes); the kernel doubles it.
+const receiveBuffer = 8 << 20
 
 // An eventSocket receives the kernel's notifications. Calls of next must not overlap.
 type eventSocket struct {
@@ -73,11 +68,20 @@ func (s *eventSocket) control(fn func(fd int) error) error {
 
 // join adds kinds of events to those that the socket receives.
 func (s *eventSocket) join(kinds []EventKind) error {
+	groupsOf := map[EventKind][]int{
+		LinkEvent:    {unix.RTNLGRP_LINK},
+		AddrEvent:    {unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR},
+		RouteEvent:   {unix.RTNLGRP_IPV4_ROUTE, unix.RTNLGRP_IPV6_ROUTE},
+		NeighEvent:   {unix.RTNLGRP_NEIGH},
+		RuleEvent:    {unix.RTNLGRP_IPV4_RULE, unix.RTNLGRP_IPV6_RULE},
+		NetconfEvent: {unix.RTNLGRP_IPV4_NETCONF, unix.RTNLGRP_IPV6_NETCONF},
+		Overflow:     nil,
+	}
 	return s.control(func(fd int) error {
 		for _, kind := range kinds {
-			groups, err := kind.groups()
-			if err != nil {
-				return err
+			groups, known := groupsOf[kind]
+			if !known {
+				return fmt.Errorf("unknown kind of event: %v", kind)
 			}
 			for _, group := range groups {
 				if err := unix.SetsockoptInt(fd, unix.SOL_NETLINK, unix.NETLINK_ADD_MEMBERSHIP, group); err != nil {
@@ -87,28 +91,6 @@ func (s *eventSocket) join(kinds []EventKind) error {
 		}
 		return nil
 	})
-}
-
-// groups returns the multicast groups of netlink for a kind.
-func (k EventKind) groups() ([]int, error) {
-	switch k {
-	case LinkEvent:
-		return []int{unix.RTNLGRP_LINK}, nil
-	case AddrEvent:
-		return []int{unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR}, nil
-	case RouteEvent:
-		return []int{unix.RTNLGRP_IPV4_ROUTE, unix.RTNLGRP_IPV6_ROUTE}, nil
-	case NeighEvent:
-		return []int{unix.RTNLGRP_NEIGH}, nil
-	case RuleEvent:
-		return []int{unix.RTNLGRP_IPV4_RULE, unix.RTNLGRP_IPV6_RULE}, nil
-	case NetconfEvent:
-		return []int{unix.RTNLGRP_IPV4_NETCONF, unix.RTNLGRP_IPV6_NETCONF}, nil
-	case Overflow:
-		return nil, nil
-	default:
-		return nil, fmt.Errorf("unknown kind of event: %v", k)
-	}
 }
 
 // next passes the events of one datagram to take. It does not wait: without a datagram the error is EAGAIN.
@@ -156,9 +138,8 @@ func parseEvent(m nlmsg.Message) (Event, bool) {
 		}, true
 	case unix.RTM_NEWRULE, unix.RTM_DELRULE:
 		return Event{Kind: RuleEvent, Gone: m.Kind == unix.RTM_DELRULE}, true
-	case unix.RTM_NEWNETCONF, unix.RTM_DELNETCONF: // struct netconfmsg: one byte, padded
-		link := attrInt32(m.Data, unix.NLMSG_ALIGNTO, netconfIfindex)
-		return Event{Kind: NetconfEvent, Link: link, Gone: m.Kind == unix.RTM_DELNETCONF}, true
+	case unix.RTM_NEWNETCONF, unix.RTM_DELNETCONF:
+		return Event{Kind: NetconfEvent, Link: netconf(m.Data, netconfIndex), Gone: m.Kind == unix.RTM_DELNETCONF}, true
 	}
 	return Event{}, false
 }
@@ -171,7 +152,7 @@ func int32At(data []byte, at int) int {
 	return int(int32(binary.NativeEndian.Uint32(data[at:])))
 }
 
-// attrInt32 returns a 32-bit attribute after a header, or 0.
-func attrInt32(data []byte, header int, kind uint16) int {
-	return int32At(nlmsg.Attrs(data[min(header, len(data)):]).Get(kind), 0)
+// netconf returns an attribute after a struct netconfmsg, which is one padded byte, or 0.
+func netconf(data []byte, kind uint16) int {
+	return int32At(nlmsg.Attrs(data[min(unix.NLMSG_ALIGNTO, len(data)):]).Get(kind), 0)
 }

@@ -7,8 +7,6 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
-
-	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // AddClsact adds the qdisc clsact, which contains filters for both directions, to a link that lacks it. If the qdisc
@@ -66,26 +64,19 @@ func (c *Conn) ReplaceXDP(l netlink.Link, mode uint32, old, next int) error {
 	xdp.AddRtAttr(unix.IFLA_XDP_FD, nlsys.Uint32Attr(uint32(next)))
 	xdp.AddRtAttr(unix.IFLA_XDP_EXPECTED_FD, nlsys.Uint32Attr(uint32(old)))
 	xdp.AddRtAttr(unix.IFLA_XDP_FLAGS, nlsys.Uint32Attr(mode|unix.XDP_FLAGS_REPLACE))
-	return c.onLink("replace XDP program of link", l, func(l netlink.Link) error {
-		return c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, xdp)
-	})
+	return c.setLink("replace XDP program of link", l, xdp)
 }
 
 // XDP returns the ID of the XDP program of a link, or 0, and its mode as one of XDP_FLAGS_MODES.
 // It ignores a program that runs in the hardware, which can exist beside the other.
 func (c *Conn) XDP(l netlink.Link) (id, mode uint32, err error) {
-	answers, err := c.getLink(l.Attrs().Index)
-	if err != nil {
-		return 0, 0, &Error{Op: "read XDP program of link", Object: describe(l), Err: err}
-	}
-	for _, answer := range answers {
-		for kind, mode := range map[uint16]uint32{
-			unix.IFLA_XDP_DRV_PROG_ID: unix.XDP_FLAGS_DRV_MODE, unix.IFLA_XDP_SKB_PROG_ID: unix.XDP_FLAGS_SKB_MODE,
-		} {
-			if value := nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_XDP, kind); len(value) == 4 {
-				return nlsys.NativeEndian().Uint32(value), mode, nil
-			}
+	attrs, err := c.attrsOf("read XDP program of link", l)
+	for kind, mode := range map[uint16]uint32{
+		unix.IFLA_XDP_DRV_PROG_ID: unix.XDP_FLAGS_DRV_MODE, unix.IFLA_XDP_SKB_PROG_ID: unix.XDP_FLAGS_SKB_MODE,
+	} {
+		if value := attrs.Get(unix.IFLA_XDP, kind); len(value) == 4 {
+			return nlsys.NativeEndian().Uint32(value), mode, nil
 		}
 	}
-	return 0, 0, nil
+	return 0, 0, err
 }

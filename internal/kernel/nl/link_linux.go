@@ -98,14 +98,14 @@ type VXLANChange struct {
 
 // ChangeVXLAN changes a VXLAN device in place; its entries, addresses and routes stay.
 func (c *Conn) ChangeVXLAN(l netlink.Link, change VXLANChange) error {
-	return c.onLink("change vxlan link", l, func(l netlink.Link) error {
-		return c.changeInfo(l, "vxlan", change.encode)
-	})
+	return c.changeInfo("change vxlan link", l, "vxlan", change.encode)
 }
 
 // changeInfo changes the attributes that are specific to the kind of a link.
-func (c *Conn) changeInfo(l netlink.Link, kind string, encode func(data *nlsys.RtAttr)) error {
-	return c.changeLink(unix.RTM_NEWLINK, unix.AF_UNSPEC, l, kindInfo(kind, encode))
+func (c *Conn) changeInfo(op string, l netlink.Link, kind string, encode func(data *nlsys.RtAttr)) error {
+	return c.onLink(op, l, func(l netlink.Link) error {
+		return c.changeLink(unix.RTM_NEWLINK, unix.AF_UNSPEC, l, kindInfo(kind, encode))
+	})
 }
 
 func kindInfo(kind string, encode func(data *nlsys.RtAttr)) *nlsys.RtAttr {
@@ -117,13 +117,8 @@ func kindInfo(kind string, encode func(data *nlsys.RtAttr)) *nlsys.RtAttr {
 
 // newLink sends the request that creates a link.
 func (c *Conn) newLink(kind string, attrs []*nlsys.RtAttr, encode func(data *nlsys.RtAttr)) error {
-	req := nlsys.NewNetlinkRequest(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
-	req.AddData(nlsys.NewIfInfomsg(unix.AF_UNSPEC))
-	for _, attr := range append(attrs, kindInfo(kind, encode)) {
-		req.AddData(attr)
-	}
-	_, err := c.raw.ask(req)
-	return err
+	attrs = append(attrs, kindInfo(kind, encode))
+	return c.raw.tell(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL, linkHeader(unix.AF_UNSPEC, 0), attrs...)
 }
 
 // probe requests a link with an impossible name and an invalid attribute. It returns [errors.ErrUnsupported] if the
@@ -138,16 +133,8 @@ func (c *Conn) probe(kind string, attr int, invalid []byte, without unix.Errno) 
 	})
 }
 
-func (c *Conn) changeLink(kind, family int, l netlink.Link, attrs ...nlsys.NetlinkRequestData) error {
-	req := nlsys.NewNetlinkRequest(kind, unix.NLM_F_ACK)
-	msg := nlsys.NewIfInfomsg(family)
-	msg.Index = int32(l.Attrs().Index)
-	req.AddData(msg)
-	for _, attr := range attrs {
-		req.AddData(attr)
-	}
-	_, err := c.raw.ask(req)
-	return err
+func (c *Conn) changeLink(kind uint16, family int, l netlink.Link, attrs ...*nlsys.RtAttr) error {
+	return c.raw.tell(kind, 0, linkHeader(family, l.Attrs().Index), attrs...)
 }
 
 func (v VXLANChange) encode(data *nlsys.RtAttr) {
@@ -177,31 +164,23 @@ func (c *Conn) SetDown(l netlink.Link) error {
 
 func (c *Conn) switchLink(op string, l netlink.Link, up uint32) error {
 	return c.onLink(op, l, func(l netlink.Link) error {
-		req := nlsys.NewNetlinkRequest(unix.RTM_NEWLINK, unix.NLM_F_ACK)
-		req.AddData(&nlsys.IfInfomsg{IfInfomsg: unix.IfInfomsg{
-			Index: int32(l.Attrs().Index), Flags: up, Change: unix.IFF_UP,
-		}})
-		_, err := c.raw.ask(req)
-		return err
+		msg := nlsys.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(l.Attrs().Index), Flags: up, Change: unix.IFF_UP}}
+		return c.raw.tell(unix.RTM_NEWLINK, 0, msg.Serialize())
 	})
 }
 
 // setLink sets one attribute.
-func (c *Conn) setLink(op string, l netlink.Link, attr int, value []byte) error {
-	return c.onLink(op, l, func(l netlink.Link) error {
-		return c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, nlsys.NewRtAttr(attr, value))
-	})
+func (c *Conn) setLink(op string, l netlink.Link, attr *nlsys.RtAttr) error {
+	return c.onLink(op, l, func(l netlink.Link) error { return c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, attr) })
 }
 
 // SetNoLinkLocal prevents IPv6 from creating a link-local address on a link (addrgenmode none), even if /proc/sys is
 // read-only.
 func (c *Conn) SetNoLinkLocal(l netlink.Link) error {
 	const none = 1 // IN6_ADDR_GEN_MODE_NONE of linux/if_link.h
-	return c.onLink("keep link-local addresses from link", l, func(l netlink.Link) error {
-		families := nlsys.NewRtAttr(unix.IFLA_AF_SPEC, nil)
-		families.AddRtAttr(unix.AF_INET6, nil).AddRtAttr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{none})
-		return c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, families)
-	})
+	families := nlsys.NewRtAttr(unix.IFLA_AF_SPEC, nil)
+	families.AddRtAttr(unix.AF_INET6, nil).AddRtAttr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{none})
+	return c.setLink("keep link-local addresses from link", l, families)
 }
 
 // SetMTU sets the MTU in bytes.
@@ -213,7 +192,7 @@ func (c *Conn) SetMTU(l netlink.Link, mtu int) error {
 
 // SetMAC sets the hardware address.
 func (c *Conn) SetMAC(l netlink.Link, mac net.HardwareAddr) error {
-	return c.setLink(fmt.Sprintf("set MAC address %s on link", mac), l, unix.IFLA_ADDRESS, mac)
+	return c.setLink(fmt.Sprintf("set MAC address %s on link", mac), l, nlsys.NewRtAttr(unix.IFLA_ADDRESS, mac))
 }
 
 // SetName renames a link. Kernels before 6.2 refuse this while the link is up.
@@ -225,7 +204,7 @@ func (c *Conn) SetName(l netlink.Link, name string) error {
 
 // SetAlias sets the alias, a free text by which an owner can identify its links.
 func (c *Conn) SetAlias(l netlink.Link, alias string) error {
-	return c.setLink(fmt.Sprintf("set alias %q on link", alias), l, unix.IFLA_IFALIAS, []byte(alias))
+	return c.setLink(fmt.Sprintf("set alias %q on link", alias), l, nlsys.NewRtAttr(unix.IFLA_IFALIAS, []byte(alias)))
 }
 
 // SetMaster puts a link under a master: a bridge, bond or VRF.
@@ -235,7 +214,7 @@ func (c *Conn) SetMaster(l, master netlink.Link) error {
 	if err != nil {
 		return &Error{Op: op, Object: describe(l), Err: err}
 	}
-	return c.setLink(op, l, unix.IFLA_MASTER, nlsys.Uint32Attr(uint32(found.Attrs().Index)))
+	return c.setLink(op, l, intAttr(unix.IFLA_MASTER, found.Attrs().Index))
 }
 
 // SetNoMaster removes a link from its master; without a master it does nothing.

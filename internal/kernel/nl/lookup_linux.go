@@ -1,6 +1,7 @@
 package nl
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -67,14 +68,14 @@ func (c *Conn) linkByName(name string, decode linkDecoder) (link netlink.Link, e
 }
 
 func (c *Conn) lookup(decode linkDecoder, index int, attrs ...*nlsys.RtAttr) (netlink.Link, error) {
-	answers, err := c.getLink(index, attrs...)
-	if errors.Is(err, unix.ENODEV) || err == nil && len(answers) == 0 {
+	answer, err := c.getLink(index, attrs...)
+	if errors.Is(err, unix.ENODEV) {
 		return nil, errLinkNotFound
 	}
 	if err != nil {
 		return nil, err
 	}
-	return decode(answers[0])
+	return decode(answer)
 }
 
 // A linkDecoder decodes a struct ifinfomsg and its attributes.
@@ -86,7 +87,7 @@ func wholeLink(message []byte) (netlink.Link, error) { return netlink.LinkDeseri
 func briefLink(message []byte) (netlink.Link, error) {
 	header := nlsys.DeserializeIfInfomsg(message)
 	attrs := netlink.LinkAttrs{Index: int(header.Index), RawFlags: header.Flags}
-	var info []byte
+	var info nlmsg.Attrs
 	for kind, value := range nlmsg.Attrs(message[unix.SizeofIfInfomsg:]).All() {
 		switch kind {
 		case unix.IFLA_IFNAME:
@@ -107,50 +108,46 @@ func briefLink(message []byte) (netlink.Link, error) {
 			info = value
 		}
 	}
-	switch unix.ByteSliceToString(nlmsg.Attrs(info).Get(unix.IFLA_INFO_KIND)) {
+	switch unix.ByteSliceToString(info.Get(unix.IFLA_INFO_KIND)) {
 	case "veth":
 		return &netlink.Veth{LinkAttrs: attrs}, nil
 	case "bridge":
-		filters := slices.Equal(nlmsg.Attrs(info).Get(unix.IFLA_INFO_DATA, unix.IFLA_BR_VLAN_FILTERING), []byte{1})
+		filters := slices.Equal(info.Get(unix.IFLA_INFO_DATA, unix.IFLA_BR_VLAN_FILTERING), []byte{1})
 		return &netlink.Bridge{LinkAttrs: attrs, VlanFiltering: &filters}, nil
 	}
 	return wholeLink(message)
 }
 
-// linkInfo returns the attributes of a link that depend on its kind, or the attribute at the path below them;
-// nil if the kernel does not return it.
-func (c *Conn) linkInfo(op string, link netlink.Link, path ...uint16) ([]byte, error) {
-	found, err := c.resolve(link)
+// attrsOf returns the attributes of a link, for those that the library does not decode.
+func (c *Conn) attrsOf(op string, l netlink.Link) (nlmsg.Attrs, error) {
+	found, err := c.resolve(l)
 	if err != nil {
-		return nil, &Error{Op: op, Object: describe(link), Err: err}
+		return nil, &Error{Op: op, Object: describe(l), Err: err}
 	}
-	answers, err := c.getLink(found.Attrs().Index)
+	answer, err := c.getLink(found.Attrs().Index)
 	if err != nil {
-		return nil, &Error{Op: op, Object: describe(link), Err: err}
+		return nil, &Error{Op: op, Object: describe(l), Err: err}
 	}
-	for _, answer := range answers {
-		if value := nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(append([]uint16{unix.IFLA_LINKINFO},
-			path...)...); value != nil {
-			return value, nil
-		}
-	}
-	return nil, nil
+	return answer[unix.SizeofIfInfomsg:], nil
 }
 
-func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err error) {
-	req := nlsys.NewNetlinkRequest(unix.RTM_GETLINK, unix.NLM_F_ACK)
-	msg := nlsys.NewIfInfomsg(unix.AF_UNSPEC)
-	msg.Index = int32(index)
-	req.AddData(msg)
+// getLink returns a struct ifinfomsg and its attributes.
+func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) ([]byte, error) {
 	// RTEXT_FILTER_SKIP_STATS of linux/rtnetlink.h: the kernel would add up the counters of all CPUs
 	const skipCounters = 1 << 3
-	req.AddData(nlsys.NewRtAttr(unix.IFLA_EXT_MASK, nlsys.Uint32Attr(skipCounters)))
-	for _, attr := range attrs {
-		req.AddData(attr)
-	}
-	err = c.exchange(func() (err error) {
-		answers, err = c.raw.ask(req)
+	attrs = append(attrs, intAttr(unix.IFLA_EXT_MASK, skipCounters))
+	return c.get(unix.RTM_GETLINK, linkHeader(unix.AF_UNSPEC, index), attrs...)
+}
+
+// get asks for one object of a link.
+func (c *Conn) get(kind uint16, header []byte, attrs ...*nlsys.RtAttr) ([]byte, error) {
+	var answers [][]byte
+	err := c.exchange(func() (err error) {
+		answers, err = c.raw.ask(kind, unix.NLM_F_ACK, header, attrs...)
 		return err
 	})
-	return answers, err
+	if err != nil || len(answers) == 0 {
+		return nil, cmp.Or(err, errLinkNotFound)
+	}
+	return answers[0], nil
 }

@@ -9,6 +9,8 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // Neighbors returns the neighbour entries of a link, or of all links when ifindex is
@@ -37,22 +39,18 @@ func (c *Conn) FDB(ifindex int) ([]netlink.Neigh, error) {
 // BridgeFDB is [Conn.FDB] for a bridge and all its ports.
 func (c *Conn) BridgeFDB(bridge int) ([]netlink.Neigh, error) {
 	return dump(c, "list", fmt.Sprintf("forwarding entries of bridge %d", bridge), func() ([]netlink.Neigh, error) {
-		return c.dumpNeighbors(0, unix.AF_BRIDGE, nlsys.NewRtAttr(netlink.NDA_MASTER, nlsys.Uint32Attr(uint32(bridge))))
+		return c.dumpNeighbors(0, unix.AF_BRIDGE, intAttr(netlink.NDA_MASTER, bridge))
 	})
 }
 
 // dumpNeighbors builds the request itself: the kernel refuses the library's request
 // under strict checking, without which it dumps all links.
 func (c *Conn) dumpNeighbors(ifindex, family int, filters ...*nlsys.RtAttr) ([]netlink.Neigh, error) {
-	req := nlsys.NewNetlinkRequest(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
-	req.AddData(&netlink.Ndmsg{Family: uint8(family)})
 	if ifindex != 0 {
-		req.AddData(nlsys.NewRtAttr(netlink.NDA_IFINDEX, nlsys.Uint32Attr(uint32(ifindex))))
+		filters = append(filters, intAttr(netlink.NDA_IFINDEX, ifindex))
 	}
-	for _, filter := range filters {
-		req.AddData(filter)
-	}
-	messages, err := c.raw.ask(req)
+	header := netlink.Ndmsg{Family: uint8(family)}
+	messages, err := c.raw.ask(unix.RTM_GETNEIGH, unix.NLM_F_DUMP, header.Serialize(), filters...)
 	neighbors := make([]netlink.Neigh, 0, len(messages))
 	for _, m := range messages {
 		n, ok := parseNeighbor(m)
@@ -72,27 +70,23 @@ func parseNeighbor(m []byte) (netlink.Neigh, bool) {
 	}
 	n := netlink.Neigh{
 		Family:    int(m[0]),
-		LinkIndex: int(int32(binary.NativeEndian.Uint32(m[4:]))),
+		LinkIndex: int32At(m, 4),
 		State:     int(binary.NativeEndian.Uint16(m[8:])),
 		Flags:     int(m[10]),
 		Type:      int(m[11]),
 	}
-	attrs, err := nlsys.ParseRouteAttr(m[unix.SizeofNdMsg:])
-	if err != nil {
-		return netlink.Neigh{}, false
-	}
-	for _, a := range attrs {
-		switch a.Attr.Type {
+	for kind, value := range nlmsg.Attrs(m[unix.SizeofNdMsg:]).All() {
+		switch kind {
 		case netlink.NDA_DST:
-			n.IP = net.IP(a.Value)
+			n.IP = net.IP(value)
 		case netlink.NDA_LLADDR:
-			n.HardwareAddr = net.HardwareAddr(a.Value)
+			n.HardwareAddr = net.HardwareAddr(value)
 		case netlink.NDA_VLAN:
-			n.Vlan = int(binary.NativeEndian.Uint16(a.Value))
+			n.Vlan = int(binary.NativeEndian.Uint16(value))
 		case netlink.NDA_VNI:
-			n.VNI = int(binary.NativeEndian.Uint32(a.Value))
+			n.VNI = int(binary.NativeEndian.Uint32(value))
 		case netlink.NDA_MASTER:
-			n.MasterIndex = int(binary.NativeEndian.Uint32(a.Value))
+			n.MasterIndex = int(binary.NativeEndian.Uint32(value))
 		}
 	}
 	return n, true

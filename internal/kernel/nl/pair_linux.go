@@ -5,14 +5,12 @@ import (
 	"errors"
 	"math"
 	"net"
-	"slices"
 
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/netns"
-	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // Netkit describes a netkit pair in L2 mode for [Conn.AddLink], with the fields of a veth pair.
@@ -59,7 +57,7 @@ func encodePeer(peer *nlsys.RtAttr, v *netlink.Veth) {
 func linkAttrs(name string, mtu int, mac net.HardwareAddr) []*nlsys.RtAttr {
 	attrs := []*nlsys.RtAttr{nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name))}
 	if mtu > 0 {
-		attrs = append(attrs, nlsys.NewRtAttr(unix.IFLA_MTU, nlsys.Uint32Attr(uint32(mtu))))
+		attrs = append(attrs, intAttr(unix.IFLA_MTU, mtu))
 	}
 	if mac != nil {
 		attrs = append(attrs, nlsys.NewRtAttr(unix.IFLA_ADDRESS, mac))
@@ -81,33 +79,27 @@ func (c *Conn) Orphaned(end netlink.Link) (bool, error) {
 	case id == none: // both ends are in this namespace
 		return false, nil
 	default:
-		_, err = c.getLink(found.Attrs().ParentIndex, nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(id))))
+		_, err = c.getLink(found.Attrs().ParentIndex, intAttr(unix.IFLA_TARGET_NETNSID, id))
 		return errors.Is(err, unix.EINVAL), nil
 	}
 }
 
 // HadCarrier reports whether a link has had a carrier since its creation.
 func (c *Conn) HadCarrier(l netlink.Link) (bool, error) {
-	answers, err := c.getLink(l.Attrs().Index)
-	if err != nil {
-		return false, &Error{Op: "get link", Object: describe(l), Err: err}
-	}
-	return !slices.ContainsFunc(answers, func(answer []byte) bool { // a kernel before 4.16 lacks the count
-		return bytes.Equal(nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_CARRIER_UP_COUNT), make([]byte, 4))
-	}), nil
+	attrs, err := c.attrsOf("get link", l)
+	never := bytes.Equal(attrs.Get(unix.IFLA_CARRIER_UP_COUNT), make([]byte, 4)) // a kernel before 4.16 lacks the count
+	return err == nil && !never, err
 }
 
 // NamespaceID returns the number by which links of this namespace refer to another namespace, or -1 if it
 // does not have one.
 func (c *Conn) NamespaceID(other *netns.NS) (id int, err error) {
-	c.requests.RLock()
-	defer c.requests.RUnlock()
-	if c.closed {
-		return -1, errClosed
-	}
-	err = other.WithFd(func(fd int) (err error) {
-		id, err = c.plain.GetNetNsIdByFd(fd)
-		return err
+	id = -1
+	err = c.exchange(func() error {
+		return other.WithFd(func(fd int) (err error) {
+			id, err = c.plain.GetNetNsIdByFd(fd)
+			return err
+		})
 	})
 	return id, err
 }

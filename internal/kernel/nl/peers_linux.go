@@ -1,6 +1,7 @@
 package nl
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"math"
@@ -26,21 +27,19 @@ func (c *Conn) PeerAddrs(end netlink.Link) ([]netip.Addr, error) {
 			return nil, nil
 		}
 		for _, family := range []int{unix.AF_INET, unix.AF_INET6} {
-			req := nlsys.NewNetlinkRequest(unix.RTM_GETADDR, unix.NLM_F_DUMP)
-			req.AddData(nlsys.NewIfAddrmsg(family))
-			req.AddData(nlsys.NewRtAttr(unix.IFA_TARGET_NETNSID, nlsys.Uint32Attr(id)))
-			answers, err := c.raw.ask(req)
+			header := nlsys.NewIfAddrmsg(family).Serialize()
+			answers, err := c.raw.ask(unix.RTM_GETADDR, unix.NLM_F_DUMP, header, intAttr(unix.IFA_TARGET_NETNSID, int(id)))
 			if errors.Is(err, unix.EINVAL) { // the number has no namespace any more
 				break
 			}
 			for _, answer := range answers {
-				attrs := answer[unix.SizeofIfAddrmsg:]
-				if nlmsg.Attrs(attrs).Get(unix.IFA_TARGET_NETNSID) == nil { // the answer is about this namespace
+				attrs := nlmsg.Attrs(answer[unix.SizeofIfAddrmsg:])
+				if attrs.Get(unix.IFA_TARGET_NETNSID) == nil { // the answer is about this namespace
 					return nil, errors.ErrUnsupported
 				}
-				addr, ok := netip.AddrFromSlice(nlmsg.Attrs(attrs).Get(unix.IFA_LOCAL))
+				addr, ok := netip.AddrFromSlice(attrs.Get(unix.IFA_LOCAL))
 				if !ok {
-					addr, ok = netip.AddrFromSlice(nlmsg.Attrs(attrs).Get(unix.IFA_ADDRESS))
+					addr, ok = netip.AddrFromSlice(attrs.Get(unix.IFA_ADDRESS))
 				}
 				if ok && nlsys.DeserializeIfAddrmsg(answer).Scope == unix.RT_SCOPE_UNIVERSE {
 					addrs = append(addrs, addr)
@@ -57,12 +56,9 @@ func (c *Conn) PeerAddrs(end netlink.Link) ([]netip.Addr, error) {
 // Bridges returns the bridges, in the form of [Conn.BriefLink]; see [ErrPartial]. The kernel selects them.
 func (c *Conn) Bridges() ([]netlink.Link, error) {
 	return dump(c, "list", "bridges", func() (bridges []netlink.Link, _ error) {
-		req := nlsys.NewNetlinkRequest(unix.RTM_GETLINK, unix.NLM_F_DUMP)
-		req.AddData(nlsys.NewIfInfomsg(unix.AF_UNSPEC))
 		info := nlsys.NewRtAttr(unix.IFLA_LINKINFO, nil)
 		info.AddRtAttr(unix.IFLA_INFO_KIND, nlsys.ZeroTerminated("bridge"))
-		req.AddData(info)
-		answers, err := c.raw.ask(req)
+		answers, err := c.raw.ask(unix.RTM_GETLINK, unix.NLM_F_DUMP, linkHeader(unix.AF_UNSPEC, 0), info)
 		for _, answer := range answers {
 			// a kernel without bridges does not select
 			if link, err := briefLink(answer); err == nil && link.Type() == "bridge" {
@@ -108,4 +104,55 @@ func (c *Conn) PortIndexes(bridge string) ([]int, error) {
 		indexes[i] = int(index)
 	}
 	return slices.DeleteFunc(indexes, func(index int) bool { return index == 0 }), nil
+}
+
+// FarEnds is [View.FarEnds] without a snapshot.
+func (c *Conn) FarEnds(bridge string) ([]FarEnd, error) { return (*View)(nil).FarEnds(c, bridge, nil) }
+
+// FarEnds describes the ports of a bridge, which need not exist, and the pairs without a master that lead to other
+// namespaces. Each pair costs up to three requests, unless known has an earlier answer for its index. See [ErrPartial].
+func (v *View) FarEnds(c *Conn, bridge string, known map[int]FarEnd) (ends []FarEnd, _ error) {
+	links, err := v.Links(c)
+	if err != nil {
+		return nil, err
+	}
+	master := -1
+	if i := slices.IndexFunc(links, func(l netlink.Link) bool { return l.Attrs().Name == bridge }); i >= 0 {
+		master = links[i].Attrs().Index
+	}
+	for _, l := range links {
+		attrs := l.Attrs()
+		end := FarEnd{Name: attrs.Name, Index: attrs.Index, Port: attrs.MasterIndex == master, Opaque: true}
+		paired := (l.Type() == "veth" || l.Type() == "netkit") && uint32(attrs.NetNsID) != math.MaxUint32
+		last, isKnown := known[end.Index]
+		switch {
+		case !end.Port && (!paired || attrs.MasterIndex != 0):
+			continue
+		case !paired:
+		case isKnown && last.Port == end.Port:
+			end.Opaque, end.Addrs, end.MAC = last.Opaque, last.Addrs, last.MAC
+		default:
+			if err := c.readFarEnd(l, &end); err != nil {
+				return nil, err
+			}
+		}
+		ends = append(ends, end)
+	}
+	return ends, nil
+}
+
+func (c *Conn) readFarEnd(l netlink.Link, end *FarEnd) error {
+	addrs, err := c.PeerAddrs(l)
+	if errors.Is(err, ErrPartial) {
+		return err
+	}
+	end.Addrs, end.Opaque = addrs, err != nil
+	if !end.Port {
+		return nil
+	}
+	answer, err := c.getLink(l.Attrs().ParentIndex, intAttr(unix.IFLA_TARGET_NETNSID, l.Attrs().NetNsID))
+	if err == nil { // the pair may have ended
+		end.MAC = bytes.Clone(nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_ADDRESS))
+	}
+	return nil
 }

@@ -119,10 +119,9 @@ func (c *Conn) DelRoute(r *netlink.Route) error {
 
 func describeRoute(r *netlink.Route) string {
 	var b strings.Builder
-	switch {
-	case r.Dst != nil:
+	if r.Dst != nil {
 		b.WriteString(r.Dst.String())
-	default:
+	} else {
 		b.WriteString("default")
 	}
 	if r.Gw != nil {

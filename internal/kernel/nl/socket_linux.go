@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"os"
+	"slices"
 	"sync"
 	"time"
 
@@ -53,12 +54,30 @@ func (s *socket) scan(kind, flags uint16, body []byte, take func([]byte)) error 
 	return s.sock.Ask(kind, flags, body, take)
 }
 
-// ask is scan for a request of the library, and keeps the answers.
-func (s *socket) ask(req *nlsys.NetlinkRequest) (answers [][]byte, err error) {
-	err = s.scan(req.Type, req.Flags, req.Serialize()[unix.SizeofNlMsghdr:], func(body []byte) {
-		answers = append(answers, bytes.Clone(body))
-	})
+// ask is scan for a header with attributes, and keeps the answers.
+func (s *socket) ask(kind, flags uint16, header []byte, attrs ...*nlsys.RtAttr) (answers [][]byte, err error) {
+	request := slices.Clip(header)
+	for _, attr := range attrs {
+		request = append(request, attr.Serialize()...)
+	}
+	err = s.scan(kind, flags, request, func(body []byte) { answers = append(answers, bytes.Clone(body)) })
 	return answers, err
+}
+
+// tell is ask for a request that the kernel only acknowledges.
+func (s *socket) tell(kind, flags uint16, header []byte, attrs ...*nlsys.RtAttr) error {
+	_, err := s.ask(kind, flags|unix.NLM_F_ACK, header, attrs...)
+	return err
+}
+
+// intAttr returns an attribute of four bytes.
+func intAttr(kind, n int) *nlsys.RtAttr { return nlsys.NewRtAttr(kind, nlsys.Uint32Attr(uint32(n))) }
+
+// linkHeader returns a struct ifinfomsg.
+func linkHeader(family, index int) []byte {
+	msg := nlsys.NewIfInfomsg(family)
+	msg.Index = int32(index)
+	return msg.Serialize()
 }
 
 // begin sends the only request of a socket from another goroutine, because the kernel handles a request inside the call

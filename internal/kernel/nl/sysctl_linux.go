@@ -20,9 +20,8 @@ var errSysctlKey = errors.New("not a network setting: the key is a path below /p
 // Sysctl reads a setting of the namespace, such as "net/ipv4/ip_forward". White space
 // between its words is a single blank. For an absent setting the error matches
 // [ErrNotFound].
-func (c *Conn) Sysctl(key string) (string, error) {
-	var value string
-	err := c.ns.Call(func() error {
+func (c *Conn) Sysctl(key string) (value string, err error) {
+	err = c.ns.Call(func() error {
 		path, err := sysctlPath(key)
 		if err == nil {
 			value, err = readSysctl(path)
@@ -102,32 +101,21 @@ const (
 // It is faster than [Conn.Sysctl]: the kernel compares a path below /proc/sys/net with the same path of
 // every other namespace, which takes half a millisecond beside 500 containers.
 func (c *Conn) Forwards(family, index int) (bool, error) {
-	req := nlsys.NewNetlinkRequest(unix.RTM_GETNETCONF, unix.NLM_F_ACK)
-	req.AddRawData([]byte{byte(family), 0, 0, 0})
-	req.AddRawData(nlsys.NewRtAttr(netconfIndex, nlsys.Uint32Attr(uint32(index))).Serialize())
-	var answers [][]byte
-	err := c.exchange(func() (err error) {
-		answers, err = c.raw.ask(req)
-		return err
-	})
+	answer, err := c.get(unix.RTM_GETNETCONF, []byte{byte(family), 0, 0, 0}, intAttr(netconfIndex, index))
 	if err != nil {
 		return false, &Error{Op: "get forwarding of link", Object: fmt.Sprintf("with index %d", index), Err: err}
 	}
-	return slices.ContainsFunc(answers, func(answer []byte) bool {
-		return attrInt32(answer, 4, netconfForwarding) != 0
-	}), nil
+	return netconf(answer, netconfForwarding) != 0, nil
 }
 
 // Forwarding is [Conn.Forwards] for all links in one dump, by index; see [ErrPartial].
 func (c *Conn) Forwarding(family int) (map[int]bool, error) {
 	answers, err := dump(c, "list", "forwarding of links", func() ([][]byte, error) {
-		req := nlsys.NewNetlinkRequest(unix.RTM_GETNETCONF, unix.NLM_F_DUMP)
-		req.AddRawData([]byte{byte(family), 0, 0, 0})
-		return c.raw.ask(req)
+		return c.raw.ask(unix.RTM_GETNETCONF, unix.NLM_F_DUMP, []byte{byte(family), 0, 0, 0})
 	})
 	forwards := make(map[int]bool, len(answers))
 	for _, answer := range answers {
-		forwards[int(attrInt32(answer, 4, netconfIndex))] = attrInt32(answer, 4, netconfForwarding) != 0
+		forwards[netconf(answer, netconfIndex)] = netconf(answer, netconfForwarding) != 0
 	}
 	return forwards, err
 }
@@ -137,11 +125,9 @@ const netconfIndex, netconfForwarding = 1, 2 // NETCONFA_* of linux/netconf.h
 // SetARPNotify sets arp_notify of a link to 1, even if /proc/sys is read-only.
 func (c *Conn) SetARPNotify(l netlink.Link) error {
 	const arpNotify = 22 // IPV4_DEVCONF_ARP_NOTIFY of linux/ip.h
-	return c.onLink("set arp_notify of link", l, func(l netlink.Link) error {
-		families := nlsys.NewRtAttr(unix.IFLA_AF_SPEC, nil)
-		families.AddRtAttr(unix.AF_INET, nil).AddRtAttr(unix.IFLA_INET_CONF, nil).AddRtAttr(arpNotify, nlsys.Uint32Attr(1))
-		return c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, families)
-	})
+	families := nlsys.NewRtAttr(unix.IFLA_AF_SPEC, nil)
+	families.AddRtAttr(unix.AF_INET, nil).AddRtAttr(unix.IFLA_INET_CONF, nil).AddRtAttr(arpNotify, nlsys.Uint32Attr(1))
+	return c.setLink("set arp_notify of link", l, families)
 }
 
 // KeepAdvertisements preserves links that depend on router advertisements when IPv6
