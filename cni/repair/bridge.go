@@ -85,8 +85,6 @@ func (s bridgeState) missing(observed bridgeState) []netip.Prefix {
 // bridgeStore reads and changes the bridge in the kernel.
 type bridgeStore struct{ name, network string }
 
-var _ reconcile.Store[string, bridgeState] = bridgeStore{}
-
 // Observe implements [reconcile.Store].
 func (s bridgeStore) Observe(ctx context.Context) (map[string]bridgeState, error) {
 	host, err := netif.Current()
@@ -243,11 +241,7 @@ func (s bridgeStore) restoreGateways(host *netif.Namespace, want bridgeState) er
 	if err != nil {
 		return err
 	}
-	var routes []netif.Route
-	for _, subnet := range without(want.subnets, routed) {
-		routes = append(routes, netif.Route{Dst: subnet})
-	}
-	return host.Named(s.name).AddRoutesBeside(routes...)
+	return host.Named(s.name).AddRoutesBeside(routesTo(without(want.subnets, routed))...)
 }
 
 // restoreLinkLocal gives an interface with an IPv6 gateway a link-local address, which neighbor discovery needs.

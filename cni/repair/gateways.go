@@ -59,8 +59,6 @@ func (g *gateways) want(podCIDRs []netip.Prefix, trigger func(...reconcile.Targe
 // gatewayStore reads and changes the addresses in the kernel.
 type gatewayStore struct{ bridge string }
 
-var _ reconcile.Store[string, []netip.Prefix] = gatewayStore{}
-
 // Observe implements [reconcile.Store].
 func (s gatewayStore) Observe(context.Context) (map[string][]netip.Prefix, error) {
 	host, err := netif.Current()
@@ -69,10 +67,7 @@ func (s gatewayStore) Observe(context.Context) (map[string][]netip.Prefix, error
 	}
 	defer host.Close()
 	has, err := s.read(host)
-	if err != nil {
-		return nil, err
-	}
-	return map[string][]netip.Prefix{s.bridge: has}, nil
+	return map[string][]netip.Prefix{s.bridge: has}, err
 }
 
 // read returns the gateway addresses of the bridge, or nil if the plugin did not make the bridge.

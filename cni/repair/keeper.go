@@ -91,13 +91,12 @@ func (k *Keeper) SetConflist(conflist []byte, podCIDRs []netip.Prefix) {
 	k.plugins, k.madeFor = plugins, slices.Clone(podCIDRs)
 	k.marksPorts.Store(slices.ContainsFunc(plugins, func(p plugin) bool { return p.kind == "cnikit-bridge" }))
 	k.wantBridge()
-	k.podMTU.Replace(map[string]mtuRange{k.mtuKey(): {least: main.MTU, most: main.MTU, wanted: true}})
+	key := cmp.Or(k.config.Bridge, k.config.Network)
+	k.podMTU.Replace(map[string]mtuRange{key: {least: main.MTU, most: main.MTU, wanted: true}})
 	if k.routed.want(&addressing{main, main.subnets(), k.madeFor}) && k.trigger != nil {
 		k.trigger(k.routed)
 	}
 }
-
-func (k *Keeper) mtuKey() string { return cmp.Or(k.config.Bridge, k.config.Network) }
 
 func (k *Keeper) wantBridge() {
 	want := wantedBridge(k.plugins, k.config.Bridge, k.madeFor)
@@ -216,21 +215,16 @@ func (k *Keeper) Obstacles() error {
 // CheckBridge returns a [*cni.FieldError] if an interface of another kind has the name of the bridge. It returns nil if
 // it cannot read the interface, because the plugin will report that fault.
 func (k *Keeper) CheckBridge() error {
-	if link, found := lookUp(k.config.Bridge); found && link.Kind != "bridge" {
+	host, err := netif.Current()
+	if err != nil {
+		return nil
+	}
+	defer host.Close()
+	if link, err := host.Link(k.config.Bridge); err == nil && link.Kind != "bridge" {
 		return &cni.FieldError{
 			Key: "-bridge", Value: link.Name, Reason: fmt.Sprintf("is an interface of kind %q, not a bridge", link.Kind),
 			Fix: "use the name of a bridge, or an unused name",
 		}
 	}
 	return nil
-}
-
-func lookUp(name string) (link netif.Link, found bool) {
-	host, err := netif.Current()
-	if err != nil {
-		return link, false
-	}
-	defer host.Close()
-	link, err = host.Link(name)
-	return link, err == nil
 }

@@ -46,8 +46,6 @@ type mtuStore struct {
 	marked          *atomic.Bool // the plugin of the conflist marks its ports
 }
 
-var _ reconcile.Store[string, mtuRange] = mtuStore{}
-
 // Observe implements [reconcile.Store].
 func (s mtuStore) Observe(ctx context.Context) (map[string]mtuRange, error) {
 	host, err := netif.Current()
@@ -127,7 +125,9 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 			left = append(left, pod.Name)
 		}
 	}
-	for _, pattern := range append(mountedNamespaces(), "/proc/[0-9]*/ns/net") {
+	// Runtimes mount the namespaces of pods. A container with the host's processes reaches them through process 1.
+	patterns := []string{"/run/netns/*", "/var/run/netns/*", "/proc/1/root/run/netns/*", "/proc/[0-9]*/ns/net"}
+	for _, pattern := range patterns {
 		if len(left) == 0 {
 			break
 		}
@@ -143,12 +143,6 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 				"(component namespaces)", len(left), left[0], want.most))
 	}
 	return err
-}
-
-// mountedNamespaces returns the patterns of the paths at which runtimes mount the namespaces of pods.
-// A container with the host's processes reaches them through process 1.
-func mountedNamespaces() []string {
-	return []string{"/run/netns/*", "/var/run/netns/*", "/proc/1/root/run/netns/*"}
 }
 
 // Delete implements [reconcile.Store]. The key is always desired.

@@ -243,8 +243,6 @@ func routesTo(destinations []netip.Prefix) (routes []netif.Route) {
 // routedStore reads and changes the links in the kernel.
 type routedStore struct{ *routedPods }
 
-var _ reconcile.Store[string, faults] = routedStore{}
-
 // Observe implements [reconcile.Store]. It confirms a fault under the node's lock, because an ADD may be at work.
 func (s routedStore) Observe(ctx context.Context) (map[string]faults, error) {
 	host, err := netif.Current()

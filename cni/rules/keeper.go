@@ -163,7 +163,8 @@ type store struct{ k *Keeper }
 func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 	found := map[string]faults{}
 	err := s.k.onNode(func(n node) error {
-		if err := n.findFaults(ctx, found); err != nil || !anyFault(found) {
+		err := n.findFaults(ctx, found)
+		if err != nil || !slices.ContainsFunc(tables(), func(table string) bool { return found[table] != "" }) {
 			return err
 		}
 		unlock, err := n.Lock(ctx)
@@ -174,15 +175,6 @@ func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 		return n.findFaults(nl.WithView(ctx, nil), found) // without the snapshot
 	})
 	return found, err
-}
-
-func anyFault(found map[string]faults) bool {
-	for _, f := range found {
-		if f != "" {
-			return true
-		}
-	}
-	return false
 }
 
 // Apply implements [reconcile.Store].

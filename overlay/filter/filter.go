@@ -67,12 +67,8 @@ const (
 )
 
 func (c Config) withDefaults() Config {
-	if c.Network == "" {
-		c.Network = "cnikit"
-	}
-	if c.Linger == 0 {
-		c.Linger = tunnels.Linger
-	}
+	c.Network = cmp.Or(c.Network, "cnikit")
+	c.Linger = cmp.Or(c.Linger, tunnels.Linger)
 	return c
 }
 
@@ -122,7 +118,6 @@ type Backend struct {
 	cluster   cluster
 	firewall  firewall.Firewall
 	host      hostWatch
-	uplinks   uplinks
 	admitted  admissions
 	inspector inspector
 	flows     flows
@@ -132,6 +127,9 @@ type Backend struct {
 	self   atomic.Pointer[overlay.Peer] // the last own node; nil before the first topology
 	blocks atomic.Pointer[blocks]       // likewise
 	mu     sync.Mutex                   // orders the changes of rules
+
+	uplinks  atomic.Pointer[uplinks] // nil before the first update
+	updating sync.Mutex              // orders the updates of the uplinks
 }
 
 var (
@@ -170,7 +168,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f.tracking, f.trackedBy = t.tracking(c.Tracking)
 	f.accepts = c.AcceptForward
 	f.firewall.Skip = "cnikit_"
-	f.flows.woken = make(chan struct{}, 1)
+	f.flows.woken, f.flows.joined = make(chan struct{}, 1), map[netip.Addr]bool{}
 	f.tunnels = tunnels.NewSet(tunnels.ID(f.config.tunnel), 2*c.Linger)
 	store := &members{f: f}
 	f.members = reconcile.NewTable("filter addresses", store, reconcile.TableOptions[member, struct{}]{
@@ -282,9 +280,9 @@ func (f *Backend) wantRules() {
 }
 
 func (f *Backend) layout() layout {
-	uplinks, usual := f.uplinks.current()
+	links := cmp.Or(f.uplinks.Load(), &uplinks{})
 	return layout{
-		others: f.tunnels.Others(), uplinks: uplinks, uplink: usual, blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
+		others: f.tunnels.Others(), uplinks: links.names, uplink: links.usual, blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
 		address: cmp.Or(f.self.Load(), &overlay.Peer{}).Underlay, revision: f.host.facts().revision,
 	}
 }

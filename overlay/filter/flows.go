@@ -3,6 +3,7 @@ package filter
 import (
 	"context"
 	"errors"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -49,9 +50,6 @@ func (s *flows) afterRules() {
 func (s *flows) afterMembers(added []member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.joined == nil {
-		s.joined = map[netip.Addr]bool{}
-	}
 	for _, m := range added {
 		if m.group == blockGroup || m.group == podGroup {
 			s.joined[m.First], s.pending = true, true
@@ -66,7 +64,7 @@ func (s *flows) take(rested bool) (joined map[netip.Addr]bool, due bool) {
 	if !s.inForce || !s.pending || !s.urgent && !rested {
 		return nil, false
 	}
-	joined, s.joined, s.pending, s.urgent = s.joined, nil, false, false
+	joined, s.joined, s.pending, s.urgent = s.joined, map[netip.Addr]bool{}, false, false
 	return joined, true
 }
 
@@ -75,12 +73,7 @@ func (s *flows) putBack(joined map[netip.Addr]bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.pending = true
-	if s.joined == nil {
-		s.joined = map[netip.Addr]bool{}
-	}
-	for first := range joined {
-		s.joined[first] = true
-	}
+	maps.Copy(s.joined, joined)
 }
 
 // purgeFlows removes entries until ctx ends.

@@ -1,12 +1,12 @@
 package filter
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/cni/netif"
@@ -24,26 +24,8 @@ type link struct {
 // uplinks has the names of the links that do not lead to pods. The rules take every other link for the link of a pod,
 // so they hold for a pod that is newer than the last update.
 type uplinks struct {
-	updating sync.Mutex // orders the updates
-
-	mu    sync.Mutex
 	names []string // sorted
 	usual string   // the one on which packets of nodes are expected, or ""
-}
-
-func (u *uplinks) current() (names []string, usual string) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return u.names, u.usual
-}
-
-// replace reports whether the names have changed.
-func (u *uplinks) replace(names []string, usual string) bool {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	changed := !slices.Equal(u.names, names) || u.usual != usual
-	u.names, u.usual = names, usual
-	return changed
 }
 
 // marks reports whether a plugin has created the link with this alias for a pod of the network.
@@ -102,17 +84,22 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string,
 
 // updateUplinks updates the desired uplinks. After an error they stay as they are.
 func (f *Backend) updateUplinks(ctx context.Context) error {
-	f.uplinks.updating.Lock()
-	defer f.uplinks.updating.Unlock()
+	f.updating.Lock()
+	defer f.updating.Unlock()
 	if f.blocks.Load() == nil || f.tunnel.Port == 0 {
 		return nil
 	}
 	return f.withRoutes(func(r *routes) error {
 		all, err := r.allLinks(ctx)
-		if err == nil && f.uplinks.replace(f.selectUplinks(all, f.self.Load())) {
+		if err != nil {
+			return err
+		}
+		names, usual := f.selectUplinks(all, f.self.Load())
+		old := cmp.Or(f.uplinks.Swap(&uplinks{names, usual}), &uplinks{})
+		if !slices.Equal(old.names, names) || old.usual != usual {
 			f.wantRules()
 		}
-		return err
+		return nil
 	})
 }
 

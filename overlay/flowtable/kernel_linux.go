@@ -14,7 +14,6 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
-	"github.com/cnikit/cnikit/reconcile"
 )
 
 // kernel is the store of the table, the sysctls and the entries of the bridge.
@@ -30,8 +29,6 @@ type kernel struct {
 	zeroed bool         // the timeouts are ours, even if a firewall reload has removed the table since
 	known  *constraints // of the last complete readHost
 }
-
-var _ reconcile.Store[string, layout] = (*kernel)(nil)
 
 func newKernel(c Config) *kernel {
 	return &kernel{Config: c, keeper: nft.NewKeeper(c.NetNS, unix.NFPROTO_INET, c.table())}

@@ -61,19 +61,16 @@ func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
 func (f *Firewall) admissions(s *reader,
 	owner string, prefixes []netip.Prefix,
 ) (changes map[chainName]*nft.Batch, err error) {
-	hooked, err := f.list(s)
+	bases, err := f.bases(s)
 	if err != nil {
 		return nil, err
 	}
 	changes = map[chainName]*nft.Batch{}
-	for _, c := range hooked {
-		b, ok, err := s.base(c)
-		if err != nil {
-			return nil, err
-		}
-		if !ok || b.hook != nft.Forward {
+	for _, b := range bases {
+		if b.hook != nft.Forward {
 			continue
 		}
+		c := chainName{b.family, b.table, b.start}
 		var want []nft.Rule
 		if b.drops {
 			want = admissionsOf(c.family, owner, prefixes)

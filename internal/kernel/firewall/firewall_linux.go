@@ -272,7 +272,7 @@ func (s *reader) base(c chainName) (b base, ok bool, err error) {
 	}
 	sets := &tableSets{reader: s, table: c, sizes: map[string]int{}}
 	return base{
-		family: c.family, title: c.String(), start: c.name,
+		family: c.family, title: c.String(), table: c.table, start: c.name,
 		hook: header.Hook.At, nat: header.Hook.Type == "nat", drops: header.Drops,
 		rules: func(chain string, yield func(rule) bool) error {
 			var all []expression

@@ -126,12 +126,8 @@ func (l legacy) get(option int, buf []byte) error {
 		return err
 	}
 	defer unix.Close(fd) //nolint:errcheck // nothing was written
-	return getsockopt(fd, l.level, option, buf)
-}
-
-func getsockopt(fd, level, option int, buf []byte) error {
 	size := uint32(len(buf))
-	_, _, errno := unix.Syscall6(unix.SYS_GETSOCKOPT, uintptr(fd), uintptr(level), uintptr(option),
+	_, _, errno := unix.Syscall6(unix.SYS_GETSOCKOPT, uintptr(fd), uintptr(l.level), uintptr(option),
 		uintptr(unsafe.Pointer(&buf[0])), uintptr(unsafe.Pointer(&size)), 0)
 	if errno != 0 {
 		return errno

@@ -29,6 +29,7 @@ type base struct {
 	drops  bool // by its policy
 	legacy bool
 	title  string
+	table  string // of nftables
 	start  string // the argument of rules for this chain
 
 	// rules calls yield for the rules of a chain of the same table, until it returns false.

@@ -88,8 +88,9 @@ func (r overlapIndex) of(e element) []element {
 	return slices.DeleteFunc(slices.Clone(r[e.slot()]), func(o element) bool { return !e.overlaps(o) })
 }
 
-// Delete removes all elements of an attachment from the table. An unknown attachment is not an error.
-func (t *table) Delete(o Owner) error {
+// DeleteOwn removes all elements of an attachment from the table, but not the rules of the reference plugins. It does
+// not run iptables. An unknown attachment is not an error.
+func (t *table) DeleteOwn(o Owner) error {
 	if err := t.dropRecord(o.comment()); err != nil {
 		return err
 	}

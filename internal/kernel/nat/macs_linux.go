@@ -65,10 +65,7 @@ func (m *SourceMACs) Check(o Owner, port string, mac [6]byte) error {
 
 // Delete ends the restriction of an attachment, even if the reference plugin attached it.
 // An unknown attachment is not an error.
-func (m *SourceMACs) Delete(o Owner) error { return errors.Join(m.table.Delete(o), m.referenceMACs(o)) }
-
-// DeleteOwn is Delete for an attachment that the reference plugin did not create.
-func (m *SourceMACs) DeleteOwn(o Owner) error { return m.table.Delete(o) }
+func (m *SourceMACs) Delete(o Owner) error { return errors.Join(m.DeleteOwn(o), m.referenceMACs(o)) }
 
 func (m *SourceMACs) elements(o Owner, port string, mac [6]byte) []element {
 	name := nft.LinkName(port)

@@ -1,6 +1,7 @@
 package nat
 
 import (
+	"cmp"
 	"errors"
 	"net/netip"
 	"slices"
@@ -35,10 +36,7 @@ func Missing(tables ...string) map[string]bool {
 // OpenMasquerade opens the nftables table of that name, of the family inet; "" is "cnikit_masquerade". The first change
 // creates the missing parts of the table.
 func OpenMasquerade(name string) (*Masquerade, error) {
-	if name == "" {
-		name = MasqueradeTable
-	}
-	t, err := open(unix.NFPROTO_INET, name)
+	t, err := open(unix.NFPROTO_INET, cmp.Or(name, MasqueradeTable))
 	if err != nil {
 		return nil, err
 	}
@@ -98,11 +96,8 @@ func (m *Masquerade) Check(o Owner, addresses ...netip.Prefix) error {
 // Delete ends the masquerading of all addresses of an attachment, even if a reference plugin attached it. An unknown
 // attachment is not an error.
 func (m *Masquerade) Delete(o Owner) error {
-	return errors.Join(m.table.Delete(o), m.referenceMasquerade(o))
+	return errors.Join(m.DeleteOwn(o), m.referenceMasquerade(o))
 }
-
-// DeleteOwn is Delete for an attachment that no reference plugin created. It does not run iptables.
-func (m *Masquerade) DeleteOwn(o Owner) error { return m.table.Delete(o) }
 
 // masquerade adds the sets and rules.
 func (t *table) masquerade() {

@@ -27,34 +27,28 @@ type NS struct {
 // not exist and [ErrNotNetNS] if it is not a network namespace; both name the path.
 func Open(path string) (*NS, error) {
 	n, err := open(path)
-	if err != nil {
-		return nil, &fs.PathError{Op: "open network namespace", Path: path, Err: err}
+	if err == nil {
+		n.path = path
 	}
-	n.path = path
-	return n, nil
+	return n, err
 }
 
 // Current returns a handle on the network namespace of the calling thread. For a
 // goroutine that is not locked to its thread, this is the namespace of the process.
-func Current() (*NS, error) {
-	n, err := open(threadPath)
-	if err != nil {
-		return nil, &fs.PathError{Op: "open network namespace", Path: threadPath, Err: err}
-	}
-	return n, nil
-}
+func Current() (*NS, error) { return open(threadPath) }
 
 // open checks the open file, because the path may have changed before. With O_NONBLOCK,
 // a FIFO at path does not block the caller.
 func open(path string) (*NS, error) {
+	const op = "open network namespace"
 	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
 	if err != nil {
-		return nil, err
+		return nil, &fs.PathError{Op: op, Path: path, Err: err}
 	}
 	n := &NS{}
 	if err := n.identify(fd); err != nil {
 		_ = unix.Close(fd)
-		return nil, err
+		return nil, &fs.PathError{Op: op, Path: path, Err: err}
 	}
 	n.file = os.NewFile(uintptr(fd), path)
 	n.path = fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), fd)

@@ -26,20 +26,11 @@ func (g *Guard) Restrict(l Link) error {
 // so it does not undo the Restrict of a plugin that records its link first.
 func (g *Guard) Keep(list func() []Link) error {
 	return g.each(func(t *table) error {
-		wanted := map[string]Link{}
-		err := t.keep(func() map[string]Link {
-			clear(wanted)
-			for _, l := range list() {
-				if l.Bridged == t.bridged && len(l.Addresses) > 0 {
-					wanted[l.Name] = l
-				}
-			}
-			return wanted
-		})
+		needed, err := t.keep(list)
 		if k, ok := g.keepers.Load(t.bridged); ok && t.wrote {
 			k.(*nft.Keeper).Wrote()
 		}
-		if len(wanted) == 0 {
+		if !needed {
 			return ignoreUnsupported(err)
 		}
 		return err

@@ -148,25 +148,29 @@ func (t *table) restrict(l Link) error {
 	})
 }
 
-// keep sets the addresses of all interfaces. It calls want after it has read the table, so it does not undo a
-// concurrent restrict whose interface want returns by then. An empty result does not create the table.
-func (t *table) keep(want func() map[string]Link) error {
-	return ruleset.Converge(t.Conn, func() (out, in []ruleset.Element, _ error) {
+// keep sets the addresses of all interfaces. Unless the list has some for this table, it is not needed or created.
+func (t *table) keep(list func() []Link) (needed bool, err error) {
+	err = ruleset.Converge(t.Conn, func() (out, in []ruleset.Element, _ error) {
 		present, err := t.read(nil)
 		if err != nil {
 			return nil, nil, err
 		}
-		var wanted []element
-		for _, l := range want() {
-			wanted = append(wanted, t.elementsOf(l)...)
+		byName := map[string][]element{}
+		for _, l := range list() {
+			if l.Bridged == t.bridged && len(l.Addresses) > 0 {
+				byName[l.Name] = t.elementsOf(l)
+			}
 		}
-		if len(wanted) > 0 {
+		wanted := slices.Concat(slices.Collect(maps.Values(byName))...)
+		needed = len(wanted) > 0
+		if needed {
 			err = t.ensure()
 		}
 		out, in = except(present, wanted), except(wanted, present)
 		t.wrote = t.wrote || len(out)+len(in) > 0
 		return out, in, err
 	})
+	return needed, err
 }
 
 func (t *table) ensure() error {
