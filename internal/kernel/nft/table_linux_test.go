@@ -21,7 +21,7 @@ func TestRepeats(t *testing.T) {
 
 // The kernel may still resize the hash table while the test reads it.
 func TestGrowingSetIsReadWhole(t *testing.T) {
-	w := newWatched(t, 0).own
+	w := newWatched(t, 0).writer
 	const count = 6146 // just above three quarters of 8,192 buckets
 	want, rounds := Table{Active: true, Sets: map[string]Set{"set": addresses(count)}}, 1
 	if testenv.Everything(t) {

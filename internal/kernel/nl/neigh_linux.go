@@ -9,8 +9,6 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
-
-	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // Neighbors returns the neighbour entries of a link, or of all links when ifindex is
@@ -75,18 +73,22 @@ func parseNeighbor(m []byte) (netlink.Neigh, bool) {
 		Flags:     int(m[10]),
 		Type:      int(m[11]),
 	}
-	for kind, value := range nlmsg.Attrs(m[unix.SizeofNdMsg:]).All() {
-		switch kind {
+	attrs, err := nlsys.ParseRouteAttr(m[unix.SizeofNdMsg:])
+	if err != nil {
+		return netlink.Neigh{}, false
+	}
+	for _, a := range attrs {
+		switch a.Attr.Type {
 		case netlink.NDA_DST:
-			n.IP = net.IP(value)
+			n.IP = net.IP(a.Value)
 		case netlink.NDA_LLADDR:
-			n.HardwareAddr = net.HardwareAddr(value)
+			n.HardwareAddr = net.HardwareAddr(a.Value)
 		case netlink.NDA_VLAN:
-			n.Vlan = int(binary.NativeEndian.Uint16(value))
+			n.Vlan = int(binary.NativeEndian.Uint16(a.Value))
 		case netlink.NDA_VNI:
-			n.VNI = int(binary.NativeEndian.Uint32(value))
+			n.VNI = int(binary.NativeEndian.Uint32(a.Value))
 		case netlink.NDA_MASTER:
-			n.MasterIndex = int(binary.NativeEndian.Uint32(value))
+			n.MasterIndex = int(binary.NativeEndian.Uint32(a.Value))
 		}
 	}
 	return n, true
