@@ -139,16 +139,6 @@ type class struct {
 func (x *index) classify() {
 	known, classes := x.drafts, map[string]*class{}
 	x.drafts = map[*Policy]*draft{}
-	draftOf := func(p *Policy) *draft {
-		if x.drafts[p] == nil {
-			x.drafts[p] = known[p]
-			if known[p] == nil {
-				x.drafts[p] = newDraft(p)
-			}
-			x.drafts[p].ruleCount = 0
-		}
-		return x.drafts[p]
-	}
 	for a := range x.local {
 		namespace, pod := x.owner(a)
 		for d := range directions {
@@ -158,7 +148,7 @@ func (x *index) classify() {
 			}
 			c := &class{direction: d, pod: pod}
 			for _, p := range policies {
-				c.drafts = append(c.drafts, draftOf(p))
+				c.drafts = append(c.drafts, draftFor(p, x.drafts, known, newDraft))
 			}
 			key := c.key(namespace)
 			classes[key] = cmp.Or(classes[key], c)

@@ -175,14 +175,18 @@ func (x *index) measure(m *setCost) {
 	}
 }
 
-// countPod adds a pod to the set costs, or with the sign -1 removes it. After many changes it is cheaper to measure
-// again.
-func (x *index) countPod(pod *Pod, sign int) {
-	x.addresses += sign * len(pod.Addresses)
+// noteCostChange drops the costs after many changes, because then it is cheaper to measure again.
+func (x *index) noteCostChange() {
 	x.costChanges++
 	if x.costChanges > fewAddresses {
 		x.setCosts = nil
 	}
+}
+
+// countPod adds a pod to the set costs, or with the sign -1 removes it.
+func (x *index) countPod(pod *Pod, sign int) {
+	x.addresses += sign * len(pod.Addresses)
+	x.noteCostChange()
 	for _, m := range x.setCosts {
 		if m.depth == ofPolicy {
 			continue
@@ -197,10 +201,7 @@ func (x *index) countPod(pod *Pod, sign int) {
 
 // countNode is like countPod.
 func (x *index) countNode(n *Node, sign int) {
-	x.costChanges++
-	if x.costChanges > fewAddresses {
-		x.setCosts = nil
-	}
+	x.noteCostChange()
 	for _, m := range x.setCosts {
 		if m.depth > ofPolicy && len(m.query.nodes) > 0 {
 			m.countNode(n, sign)

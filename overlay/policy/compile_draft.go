@@ -26,6 +26,18 @@ type namedAllowRule struct {
 	port Port
 }
 
+// draftFor returns the draft of a policy in this compilation. It reuses the one of the last compilation, if any.
+func draftFor[P any](p *P, current, last map[*P]*draft, build func(*P) *draft) *draft {
+	if current[p] == nil {
+		current[p] = last[p]
+		if last[p] == nil {
+			current[p] = build(p)
+		}
+		current[p].ruleCount = 0
+	}
+	return current[p]
+}
+
 func newDraft(p *Policy) *draft {
 	d := &draft{policy: p, sets: map[string]*peerSet{}}
 	for at := range directions {

@@ -35,6 +35,7 @@ func newIndex(node string) *index {
 		node: node, pods: namespaced[Pod]{}, policies: namespaced[Policy]{}, namespaces: map[string]Labels{},
 		podsAt: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{},
 		last: map[string]*Pod{}, rules: &Rules{}, invalid: map[[2]string]error{}, clusterIndex: newClusterIndex(),
+		touched: map[netip.Addr]bool{},
 	}
 }
 
@@ -101,9 +102,6 @@ func (x *index) touch(a netip.Addr) {
 }
 
 func (x *index) note(a netip.Addr, reused bool) {
-	if x.touched == nil {
-		x.touched = map[netip.Addr]bool{}
-	}
 	x.touched[a] = x.touched[a] || reused
 }
 
@@ -155,13 +153,18 @@ func (x *index) deletePod(p Pod) {
 	}
 	x.pods.delete(p.Namespace, p.Name)
 	x.countPod(old, -1)
-	for _, a := range old.Addresses {
-		x.podsAt[a] = slices.DeleteFunc(x.podsAt[a], func(p *Pod) bool { return p == old })
-		if len(x.podsAt[a]) == 0 {
-			delete(x.podsAt, a)
+	unlist(x.podsAt, old, old.Addresses)
+	x.touchPod(old)
+}
+
+// unlist removes a pod or node from the lists of its addresses.
+func unlist[T any](at map[netip.Addr][]*T, object *T, addresses []netip.Addr) {
+	for _, a := range addresses {
+		at[a] = slices.DeleteFunc(at[a], func(other *T) bool { return other == object })
+		if len(at[a]) == 0 {
+			delete(at, a)
 		}
 	}
-	x.touchPod(old)
 }
 
 func (x *index) replacePods(all []Pod) {

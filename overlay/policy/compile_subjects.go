@@ -52,13 +52,19 @@ func (x *index) deleteClusterPolicy(p ClusterPolicy) {
 }
 
 func (x *index) replaceClusterPolicies(all []ClusterPolicy) {
-	unlisted := maps.Clone(x.clusterPolicies)
-	for _, p := range all {
-		delete(unlisted, p.Name)
-		x.setClusterPolicy(p)
+	replace(x.clusterPolicies, all, func(p ClusterPolicy) string { return p.Name }, x.setClusterPolicy,
+		x.deleteClusterPolicy)
+}
+
+// replace sets all objects, and removes the known ones that are not among them.
+func replace[T any](known map[string]*T, all []T, name func(T) string, set, remove func(T)) {
+	unlisted := maps.Clone(known)
+	for _, object := range all {
+		delete(unlisted, name(object))
+		set(object)
 	}
-	for _, p := range unlisted {
-		x.deleteClusterPolicy(*p)
+	for _, object := range unlisted {
+		remove(*object)
 	}
 }
 
@@ -81,24 +87,12 @@ func (x *index) deleteNode(n Node) {
 		return
 	}
 	delete(x.nodes, n.Name)
-	for _, a := range old.Addresses {
-		x.nodesAt[a] = slices.DeleteFunc(x.nodesAt[a], func(n *Node) bool { return n == old })
-		if len(x.nodesAt[a]) == 0 {
-			delete(x.nodesAt, a)
-		}
-	}
+	unlist(x.nodesAt, old, old.Addresses)
 	x.touchNode(old, -1)
 }
 
 func (x *index) replaceNodes(all []Node) {
-	unlisted := maps.Clone(x.nodes)
-	for _, n := range all {
-		delete(unlisted, n.Name)
-		x.setNode(n)
-	}
-	for _, n := range unlisted {
-		x.deleteNode(*n)
-	}
+	replace(x.nodes, all, func(n Node) string { return n.Name }, x.setNode, x.deleteNode)
 }
 
 // touchNode records that a node has come, or with the sign -1 that it has gone.

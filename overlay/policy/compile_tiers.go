@@ -35,14 +35,7 @@ func (x *index) classifyTiers() {
 		}
 		c := &tierClass{direction: d, subjects: subjects, pod: pod}
 		for _, s := range subjects {
-			if x.clusterDrafts[s.policy] == nil {
-				x.clusterDrafts[s.policy] = known[s.policy]
-				if known[s.policy] == nil {
-					x.clusterDrafts[s.policy] = newClusterDraft(s.policy)
-				}
-				x.clusterDrafts[s.policy].ruleCount = 0
-			}
-			c.drafts = append(c.drafts, x.clusterDrafts[s.policy])
+			c.drafts = append(c.drafts, draftFor(s.policy, x.clusterDrafts, known, newClusterDraft))
 		}
 		key := c.key()
 		classes[key] = cmp.Or(classes[key], c)

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/wait"
 )
@@ -114,7 +115,7 @@ func (e *Enforcer) noteUnlogged(err error) {
 // listen logs the packets of the group, and adds up the lost ones.
 func (e *Enforcer) listen(ctx context.Context, lost *atomic.Uint64) error {
 	var listener *nft.Listener
-	err := e.kernel.inside(func() (err error) {
+	err := netns.Within(e.config.NetNS, func() (err error) {
 		listener, err = nft.Listen(e.config.LogGroup)
 		return err
 	})

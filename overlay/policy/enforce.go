@@ -194,7 +194,7 @@ func (e *Enforcer) change(do func()) {
 	e.changed = make(chan struct{})
 	defer e.noteProblems()
 	touched := e.index.touched
-	e.index.touched = nil
+	e.index.touched = map[netip.Addr]bool{}
 	if len(e.missing) > 0 {
 		return
 	}

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
-	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
@@ -234,5 +233,3 @@ func (k *kernel) open(do func(*nft.Conn) error) error {
 	defer k.mu.Unlock()
 	return k.inetTable.Do(do)
 }
-
-func (k *kernel) inside(do func() error) error { return netns.Within(k.NetNS, do) }

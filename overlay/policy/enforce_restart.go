@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
@@ -90,7 +91,7 @@ func denyAllCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
 
 // inForce reports whether packets pass rules of the table.
 func (k *kernel) inForce() (found bool, err error) {
-	err = k.inside(func() (err error) {
+	err = netns.Within(k.NetNS, func() (err error) {
 		found, err = nft.HasRules(familyINet, k.table(), ingress.String(), egress.String())
 		return err
 	})
