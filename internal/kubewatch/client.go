@@ -81,7 +81,7 @@ func (c *client) renew() error {
 		return err
 	}
 	if c.rest != nil {
-		closeIdle(c.rest)
+		utilnet.CloseIdleConnectionsFor(c.rest.Client.Transport)
 	}
 	c.rest, c.ca = renewed, config.CAData
 	return nil
@@ -91,10 +91,8 @@ func (c *client) renew() error {
 func (c *client) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	closeIdle(c.rest)
+	utilnet.CloseIdleConnectionsFor(c.rest.Client.Transport)
 }
-
-func closeIdle(c *rest.RESTClient) { utilnet.CloseIdleConnectionsFor(c.Client.Transport) }
 
 // loadCA returns a copy of config with the current content of CAFile in CAData, unless CAData is set. Some versions of
 // client-go cache the file by its name. An empty file is an error, because client-go would trust the CAs of the system.

@@ -179,21 +179,15 @@ func (r *requests) classify(err error) (code, detail, fix string) {
 	return CodeError, " " + err.Error(), Again
 }
 
+// badCertificate includes the alert with which the API server refuses the client certificate.
 func badCertificate(err error) bool {
-	var (
-		verification *tls.CertificateVerificationError
-		authority    x509.UnknownAuthorityError
-		host         x509.HostnameError
-		invalid      x509.CertificateInvalidError
-		alert        tls.AlertError // the API server refuses the client certificate
-	)
-	return errors.As(err, &verification) || errors.As(err, &authority) || errors.As(err, &host) ||
-		errors.As(err, &invalid) || errors.As(err, &alert)
+	return errors.As(err, new(*tls.CertificateVerificationError)) || errors.As(err, new(x509.UnknownAuthorityError)) ||
+		errors.As(err, new(x509.HostnameError)) || errors.As(err, new(x509.CertificateInvalidError)) ||
+		errors.As(err, new(tls.AlertError))
 }
 
 // plain reports whether only one side speaks TLS.
 func plain(server string, err error) bool {
-	var header tls.RecordHeaderError
-	return errors.As(err, &header) || errors.Is(err, http.ErrSchemeMismatch) ||
+	return errors.As(err, new(tls.RecordHeaderError)) || errors.Is(err, http.ErrSchemeMismatch) ||
 		strings.HasPrefix(server, "http://") && apierrors.IsBadRequest(err)
 }

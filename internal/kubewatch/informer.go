@@ -1,7 +1,6 @@
 package kubewatch
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -62,9 +61,14 @@ func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
 			return i.stopped()
 		}
 		// HasSynced of the informer itself is true before the handler has seen the objects.
-		due := h.relisted() || !h.state().listed && registration.HasSynced()
+		first := !h.state().listed && registration.HasSynced()
+		due := first || h.relisted()
 		version := i.Informer.LastSyncResourceVersion()
-		if err := cmp.Or(h.state().wrongType, i.validate(due && !h.state().listed)); err != nil {
+		err := h.state().wrongType
+		if err == nil && first && i.Validate != nil {
+			err = i.Validate(i.Informer.GetStore().List())
+		}
+		if err != nil {
 			return fmt.Errorf("the informer for %s %w", i.Name, err)
 		}
 		if due {
@@ -87,13 +91,6 @@ func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
 		}
 	}
 	return nil
-}
-
-func (i Informed[O, P, T]) validate(first bool) error {
-	if !first || i.Validate == nil {
-		return nil
-	}
-	return i.Validate(i.Informer.GetStore().List())
 }
 
 func (i Informed[O, P, T]) stopped() error {

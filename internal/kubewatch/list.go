@@ -201,33 +201,30 @@ func unmarshalProtobuf(data []byte, into any) error {
 	return m.Unmarshal(data)
 }
 
-// header parses the start of a field, and returns the sizes of the header and of the value behind it.
-func header(data []byte) (number uint64, head int, size uint64, _ error) {
+// header reads the start of a field, and returns the sizes of the header and of the value behind it.
+func (l *listReader) header() (number uint64, head int, size uint64, _ error) {
+	data, err := l.r.Peek(maxHeader)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return 0, 0, 0, err
+	}
 	tag, head := binary.Uvarint(data)
 	if head <= 0 {
 		return 0, 0, 0, errProtobuf
 	}
 	switch value, n := binary.Uvarint(data[head:]); {
 	case tag&7 == wireFixed64:
-		return tag >> 3, head, 8, nil
+		size = 8
 	case tag&7 == wireFixed32:
-		return tag >> 3, head, 4, nil
+		size = 4
 	case tag&7 == wireVarint && n > 0:
-		return tag >> 3, head, uint64(n), nil
+		size = uint64(n)
 	case tag&7 == wireBytes && n > 0:
-		return tag >> 3, head + n, value, nil
+		head, size = head+n, value
+	default:
+		return 0, 0, 0, errProtobuf
 	}
-	return 0, 0, 0, errProtobuf
-}
-
-func (l *listReader) header() (number uint64, head int, size uint64, err error) {
-	data, err := l.r.Peek(maxHeader)
-	if err != nil && !errors.Is(err, io.EOF) {
-		return 0, 0, 0, err
-	}
-	number, head, size, err = header(data)
 	_, _ = l.r.Discard(head) // they are buffered
-	return number, head, size, err
+	return tag >> 3, head, size, nil
 }
 
 // value returns bytes that are valid until the next call.

@@ -41,27 +41,21 @@ func (w *Watcher[T]) Monitor() *Monitor { return &Monitor{requests: w.requests} 
 // Run asks until ctx ends. Two failed requests in a row are an outage.
 func (m *Monitor) Run(ctx context.Context) {
 	defer m.requests.client.close()
-	for failures := 0; ctx.Err() == nil; {
-		var err error
-		if m.silent() {
-			err = m.probe(ctx)
-			if err == nil {
-				m.reach(time.Now())
-			}
-		}
-		failures++
-		if err == nil {
-			failures = 0
-		}
-		if failures > 1 && ctx.Err() == nil {
+	for failing := false; ctx.Err() == nil; {
+		err := m.probe(ctx)
+		if err != nil && failing && ctx.Err() == nil {
 			m.fail(err)
 		}
+		failing = err != nil
 		wait.Sleep(ctx, probePause)
 	}
 }
 
 // probe returns the errors that an informer would get, too. Any other refusal shows that the server runs.
 func (m *Monitor) probe(ctx context.Context) error {
+	if !m.silent() {
+		return nil
+	}
 	err := m.requests.send(ctx, func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 		defer cancel()
@@ -72,6 +66,7 @@ func (m *Monitor) probe(ctx context.Context) error {
 		errors.As(err, &status) && status.Status().Code >= http.StatusInternalServerError {
 		return err
 	}
+	m.reach(time.Now())
 	return nil
 }
 

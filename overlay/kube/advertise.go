@@ -85,8 +85,12 @@ func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror
 		case <-w.wake:
 		}
 		sent, err := w.write(ctx, api, m)
-		if ctx.Err() == nil && (err != nil) != failing {
-			w.report(log, err)
+		changed := ctx.Err() == nil && (err != nil) != failing
+		if changed && err != nil {
+			log.Warn(w.failure, "error", err)
+		}
+		if changed && w.onError != nil {
+			w.onError(err)
 		}
 		failing = err != nil
 		failures++
@@ -101,15 +105,6 @@ func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror
 	}
 }
 
-func (w writer) report(log *slog.Logger, err error) {
-	if err != nil {
-		log.Warn(w.failure, "error", err)
-	}
-	if w.onError != nil {
-		w.onError(err)
-	}
-}
-
 // writeAnnotations patches the annotations that differ from the advertisement.
 func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (sent bool, _ error) {
 	a := s.advertised.Load()
@@ -120,12 +115,11 @@ func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (s
 	if invalid != nil {
 		invalid = fmt.Errorf("annotate Node %q: %w", a.Node, invalid)
 	}
-	version := m.versionOf(a.Node) // first: the Node must not be older
-	n, exists := m.get(a.Node)
+	n, last, exists := m.get(a.Node)
 	if !exists {
 		return false, invalid
 	}
-	annotations := s.missing(a, n, m.publicOf(a.Node))
+	annotations := s.missing(a, n, last.public)
 	if a.Data != nil {
 		maps.Copy(annotations, dataPatch(n.Data, valid))
 	}
@@ -134,7 +128,7 @@ func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (s
 		return false, invalid
 	}
 	sent, err := s.send(ctx, api, &api.annotated, change{
-		verb: "annotate", node: a.Node, version: version, field: "metadata.annotations", values: fmt.Sprint(annotations),
+		verb: "annotate", node: a.Node, version: last.version, field: "metadata.annotations", values: fmt.Sprint(annotations),
 		kind: types.MergePatchType, patch: object{"metadata": object{"annotations": annotations}}, wake: s.compare,
 	})
 	return sent, errors.Join(err, invalid)

@@ -15,7 +15,7 @@ import (
 // a sink that processes all nodes on each call would otherwise do so for each of thousands of nodes after an outage.
 const burst = 16
 
-// A mirror is a buffer between the watcher, which fills it, and Run, which empties it.
+// A mirror is the [kubewatch.Store] between the watcher, which fills it, and Run, which empties it.
 // It stores the Nodes of the API server and the names of undelivered Nodes, so that neither side waits for the other,
 // and its size is limited by the number of Nodes.
 type mirror struct {
@@ -46,13 +46,10 @@ func lastEventOf(n *corev1.Node, exists bool) lastEvent {
 // tombstones is the number of deleted Nodes above which the mirror forgets their versions.
 const tombstones = 1024
 
-var _ kubewatch.Store[*corev1.Node] = (*mirror)(nil)
-
 func newMirror(annotation string) *mirror {
 	return &mirror{reader: reader{annotation: annotation}, dirty: map[string]struct{}{}, last: map[string]lastEvent{}}
 }
 
-// Set is called with a new or changed Node.
 func (m *mirror) Set(n *corev1.Node) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -108,25 +105,20 @@ func (m *mirror) Replace(list []*corev1.Node, listed string) {
 		m.put(nodes, n)
 		m.last[n.Name] = lastEventOf(n, true)
 	}
-	m.handleMissing(nodes, kubewatch.Version(listed))
-}
-
-// handleMissing drops or keeps the Nodes that a list with the given version lacks. It is called with m.mu held.
-func (m *mirror) handleMissing(nodes map[string]overlay.Node, listed uint64) {
-	restored, present := kubewatch.Older(listed, m.version), slices.Collect(maps.Values(nodes))
+	version, present := kubewatch.Version(listed), slices.Collect(maps.Values(nodes))
 	kept := map[string]struct{}{}
 	for name, n := range m.nodes {
 		if _, ok := nodes[name]; ok {
 			continue
 		}
-		if _, before := m.kept[name]; before || restored {
+		if _, before := m.kept[name]; before || kubewatch.Older(version, m.version) {
 			nodes[name], kept[name] = n, struct{}{}
 			continue
 		}
 		m.dirty[name] = struct{}{}
 		m.synced = false // the sink must see that a list lacks them
 	}
-	m.version, m.kept, m.nodes = listed, kept, nodes
+	m.version, m.kept, m.nodes = version, kept, nodes
 	m.dropReplaced(present...)
 }
 
@@ -164,33 +156,12 @@ func claimsOf(n overlay.Node) (claims []claim) {
 	return claims
 }
 
-// get returns the Node of a name.
-func (m *mirror) get(name string) (overlay.Node, bool) {
+// get returns the Node of a name, and its last event. A kept Node exists here, but does not have an event.
+func (m *mirror) get(name string) (_ overlay.Node, _ lastEvent, exists bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	n, ok := m.nodes[name]
-	return n, ok
-}
-
-// condition returns the condition of a Node, and whether the API server has the Node.
-func (m *mirror) condition(name string) (condition, bool) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.last[name].condition, m.last[name].exists
-}
-
-// publicOf returns the text of the PublicAddressAnnotation of a Node.
-func (m *mirror) publicOf(name string) string {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.last[name].public
-}
-
-// versionOf returns the resource version of a Node, or 0.
-func (m *mirror) versionOf(name string) uint64 {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.last[name].version
+	n, exists := m.nodes[name]
+	return n, m.last[name], exists
 }
 
 // lost returns the names of the kept Nodes that are missing in the API server.

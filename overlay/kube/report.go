@@ -49,9 +49,9 @@ func (s *Source) writeCondition(ctx context.Context, api *nodes, m *mirror) (sen
 	if c.Unavailable {
 		want.status = corev1.ConditionTrue
 	}
-	version := m.versionOf(c.Node) // first: the condition must not be older
-	has, exists := m.condition(c.Node)
-	if !exists || has == want || has.status == want.status && !c.Unavailable {
+	_, last, _ := m.get(c.Node)
+	has := last.condition
+	if !last.exists || has == want || has.status == want.status && !c.Unavailable {
 		api.conditioned = lastPatch{}
 		return false, nil
 	}
@@ -64,9 +64,9 @@ func (s *Source) writeCondition(ctx context.Context, api *nodes, m *mirror) (sen
 	}
 	// The strategic patch leaves the conditions of the kubelet unchanged.
 	return s.send(ctx, api, &api.conditioned, change{
-		verb: "set the condition of", node: c.Node, version: version, field: "status.conditions", values: fmt.Sprint(want),
+		verb: "set the condition of", node: c.Node, version: last.version, field: "status.conditions",
 		kind: types.StrategicMergePatchType, patch: object{"status": object{"conditions": []object{fields}}},
-		wake: s.compareCondition,
+		values: fmt.Sprint(want), wake: s.compareCondition,
 	})
 }
 
@@ -153,7 +153,7 @@ func (s *Source) writeEvent(ctx context.Context, api *nodes, m *mirror) (sent bo
 	if !waits {
 		return false, nil
 	}
-	n, _ := m.get(e.Node)
+	n, _, _ := m.get(e.Node)
 	body, err := json.Marshal(e.object(cmp.Or(n.UID, e.Node))) // the kubelet uses the name, too
 	if err == nil {
 		err = api.client().Post().Namespace(metav1.NamespaceDefault).Resource("events").SetHeader("Content-Type",

@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -106,12 +107,8 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 	case o.Informer == nil:
 		return nil, errors.New("make a source of Kubernetes Nodes: the configuration of the API server is nil; use Config")
 	}
-	if o.Log == nil {
-		o.Log = slog.New(slog.DiscardHandler)
-	}
-	if o.AddressAnnotation == "" {
-		o.AddressAnnotation = AddressAnnotation
-	}
+	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
+	o.AddressAnnotation = cmp.Or(o.AddressAnnotation, AddressAnnotation)
 	o.AddressTypes = slices.Clone(o.AddressTypes)
 	for _, t := range o.AddressTypes {
 		if t != string(corev1.NodeInternalIP) && t != string(corev1.NodeExternalIP) {
@@ -198,7 +195,8 @@ func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 func (s *Source) newWatcher(m *mirror) (*kubewatch.Watcher[*corev1.Node], error) {
 	return kubewatch.New(s.config, kubewatch.Resource{
 		Version: "v1", Kind: "Node", Name: "nodes", Reader: "cnikit/overlay/kube",
-		Forbidden: `let a ClusterRole with the verbs get, list and watch on "nodes" of apiGroup "" be bound to this user by a ClusterRoleBinding`,
+		Forbidden: `let a ClusterRole with the verbs get, list and watch on "nodes" of apiGroup "" be bound to this user ` +
+			"by a ClusterRoleBinding",
 	}, m.reader.strip, s.opts.Log)
 }
 
@@ -299,6 +297,7 @@ func Config(kubeconfig string) (*rest.Config, error) {
 
 func inCluster() (*rest.Config, error) {
 	const doing = "read the ServiceAccount of the pod"
+	const mountFix = "give the pod a serviceAccountName and leave automountServiceAccountToken on, or name a kubeconfig"
 	if os.Getenv("KUBERNETES_SERVICE_HOST") == "" || os.Getenv("KUBERNETES_SERVICE_PORT") == "" {
 		return nil, fmt.Errorf("%s: KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set, as they are in a pod: "+
 			"run it in one, set both, or name a kubeconfig", doing)
@@ -312,6 +311,3 @@ func inCluster() (*rest.Config, error) {
 	}
 	return config, nil
 }
-
-// mountFix is the fix for missing files.
-const mountFix = "give the pod a serviceAccountName and leave automountServiceAccountToken on, or name a kubeconfig"

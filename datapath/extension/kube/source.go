@@ -22,6 +22,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Source delivers the DatapathExtensions of a cluster.
@@ -174,14 +175,7 @@ func (m *mirror) Delete(r *resource) bool { return m.change(func() { delete(m.re
 func (m *mirror) change(do func()) (undelivered bool) {
 	m.mu.Lock()
 	do()
-	list := m.extensions()
-	m.mu.Unlock()
-	m.deliver(list)
-	return false
-}
-
-// extensions is called with m.mu held.
-func (m *mirror) extensions() (list []extension.Extension) {
+	var list []extension.Extension
 	for _, name := range slices.Sorted(maps.Keys(m.resources)) {
 		spec := m.resources[name].Spec
 		list = append(list, extension.Extension{
@@ -190,7 +184,9 @@ func (m *mirror) extensions() (list []extension.Extension) {
 			Timeout: time.Duration(spec.TimeoutSeconds) * time.Second, UID: spec.UID, Link: spec.Link, Maps: spec.Maps,
 		})
 	}
-	return list
+	m.mu.Unlock()
+	m.deliver(list)
+	return false
 }
 
 // maxNodes limits the status, because each node receives each change. Half of the places are for failures.
@@ -198,13 +194,8 @@ const maxNodes = 100
 
 // keepReporting does not write during an interruption, when the known status may be outdated.
 func (m *mirror) keepReporting(ctx context.Context) {
-	tick := time.Tick(m.Interval/2 + 1 + rand.N(m.Interval))
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick:
-		}
+	pause := m.Interval/2 + 1 + rand.N(m.Interval)
+	for wait.Sleep(ctx, pause) {
 		if !m.interrupted.Load() {
 			m.report(ctx)
 		}

@@ -105,7 +105,10 @@ func (j *join) watchNodes(ctx context.Context) error {
 	}
 	q := &nodeQueue{queue: queue[policy.Node]{keyOf: func(n policy.Node) key { return key{name: n.Name} }}}
 	j.run.end(feed(ctx, q, func(failure kubewatch.Failure) {
-		j.nodes.deliver(func() { q.deliver(nodeSink{j.sink.Nodes, j}) }, failure)
+		j.nodes.deliver(func() {
+			listed := q.deliver(j.sink.Nodes)
+			j.nodesListed = j.nodesListed || listed
+		}, failure)
 	}))
 	return nil
 }
@@ -113,17 +116,6 @@ func (j *join) watchNodes(ctx context.Context) error {
 func (j *join) forgetNodes() {
 	j.sink.Nodes.Replace(nil)
 	j.nodesListed = false
-}
-
-// nodeSink records that the Nodes are listed. Its methods need join.mu.
-type nodeSink struct {
-	policy.Objects[policy.Node]
-	join *join
-}
-
-func (s nodeSink) Replace(all []policy.Node) {
-	s.Objects.Replace(all)
-	s.join.nodesListed = true
 }
 
 // A nodeQueue drops the updates that do not change labels or addresses, such as heartbeats.

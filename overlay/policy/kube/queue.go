@@ -58,8 +58,8 @@ func (q *queue[T]) add(c change[T]) bool {
 	return true
 }
 
-// deliver empties the queue. The sink is called without q.mu.
-func (q *queue[T]) deliver(sink policy.Objects[T]) {
+// deliver empties the queue, and reports whether it had a list. The sink is called without q.mu.
+func (q *queue[T]) deliver(sink policy.Objects[T]) (listed bool) {
 	q.mu.Lock()
 	p := q.pending
 	q.pending = pending[T]{}
@@ -81,4 +81,5 @@ func (q *queue[T]) deliver(sink policy.Objects[T]) {
 	if len(deleted) > 0 {
 		sink.Delete(deleted...)
 	}
+	return p.listed
 }
