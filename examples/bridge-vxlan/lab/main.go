@@ -33,10 +33,7 @@ func Main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // the first signal starts the clean-up, a second one ends the process
 	// The PATH of su may lack the directories of ip and bridge.
-	if err := os.Setenv("PATH", os.Getenv("PATH")+":/usr/sbin:/sbin"); err != nil {
-		fmt.Fprintln(os.Stderr, "cnikit-lab:", err)
-		os.Exit(exitCannotRun)
-	}
+	_ = os.Setenv("PATH", os.Getenv("PATH")+":/usr/sbin:/sbin") // fails only for an invalid name or value
 	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr, noHook))
 }
 
@@ -102,8 +99,6 @@ type options struct {
 
 // decimal is the value of a flag: a decimal integer. Package flag would read 010 as 8.
 type decimal int
-
-var _ flag.Value = (*decimal)(nil)
 
 // Set implements [flag.Value].
 func (d *decimal) Set(s string) error {

@@ -2,6 +2,7 @@ package image
 
 import (
 	"archive/tar"
+	"cmp"
 	"fmt"
 	"io"
 	"io/fs"
@@ -71,9 +72,7 @@ func Write(w io.Writer, i Image) error { return WriteAll(w, i) }
 func WriteAll(w io.Writer, images ...Image) error {
 	contents := make([]content, 0, len(images))
 	for _, i := range images {
-		if i.Architecture == "" {
-			i.Architecture = runtime.GOARCH
-		}
+		i.Architecture = cmp.Or(i.Architecture, runtime.GOARCH)
 		if err := i.validate(); err != nil {
 			return err
 		}

@@ -2,7 +2,7 @@ package image
 
 import (
 	"archive/tar"
-	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -49,34 +49,21 @@ func (l layer) addFile(f File) error {
 	if f.Mode&^fs.ModePerm != 0 {
 		return fmt.Errorf("mode %v is more than permissions; use the lowest nine bits", f.Mode)
 	}
-	if f.Mode == 0 {
-		f.Mode = defaultMode
+	size := int64(len(f.Content))
+	if f.From != "" {
+		switch info, err := os.Stat(f.From); {
+		case f.Content != nil:
+			return fmt.Errorf("it has both content and a file to take it from, %s; leave one out", f.From)
+		case err != nil:
+			return err
+		case !info.Mode().IsRegular():
+			return fmt.Errorf("%s is not a regular file", f.From)
+		default:
+			size = info.Size()
+		}
 	}
-	size, err := f.size()
-	if err != nil {
-		return err
-	}
-	return l.add(f.Path, entry{
-		header: tar.Header{Typeflag: tar.TypeReg, Mode: int64(f.Mode), Size: size}, from: f.From, content: f.Content,
-	})
-}
-
-// size returns the size in bytes.
-func (f File) size() (int64, error) {
-	switch {
-	case f.From == "":
-		return int64(len(f.Content)), nil
-	case f.Content != nil:
-		return 0, fmt.Errorf("it has both content and a file to take it from, %s; leave one out", f.From)
-	}
-	info, err := os.Stat(f.From)
-	switch {
-	case err != nil:
-		return 0, err
-	case !info.Mode().IsRegular():
-		return 0, fmt.Errorf("%s is not a regular file", f.From)
-	}
-	return info.Size(), nil
+	header := tar.Header{Typeflag: tar.TypeReg, Mode: int64(cmp.Or(f.Mode, defaultMode)), Size: size}
+	return l.add(f.Path, entry{header: header, from: f.From, content: f.Content})
 }
 
 // add adds an entry and its parent directories.
@@ -118,7 +105,7 @@ func (l layer) write(w io.Writer) error {
 
 func (e entry) writeContent(w io.Writer) error {
 	if e.from == "" {
-		_, err := io.Copy(w, bytes.NewReader(e.content))
+		_, err := w.Write(e.content)
 		return err
 	}
 	f, err := os.Open(e.from)

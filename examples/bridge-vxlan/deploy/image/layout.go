@@ -93,12 +93,12 @@ func writeLayout(tw *tar.Writer, images []content) error {
 	}
 	index := list{SchemaVersion: 2, MediaType: indexType}
 	var names []saved
-	blobs := map[string][]byte{}
+	files := map[string][]byte{} // all except the layers
 	layers := map[string]content{}
 	platforms := map[string][]descriptor{} // by Ref
 	for _, i := range images {
 		conf, manifest := describe(configType, i.config), describe(manifestType, i.manifest)
-		blobs[conf.path()], blobs[manifest.path()], layers[i.blob.path()] = i.config, i.manifest, i
+		files[conf.path()], files[manifest.path()], layers[i.blob.path()] = i.config, i.manifest, i
 		manifest.Platform = i.platform()
 		platforms[i.Ref] = append(platforms[i.Ref], manifest)
 		if len(platforms[i.Ref]) == 1 {
@@ -107,22 +107,17 @@ func writeLayout(tw *tar.Writer, images []content) error {
 	}
 	for _, name := range names {
 		ref := name.RepoTags[0]
-		index.Manifests = append(index.Manifests, indexEntry(ref, platforms[ref], blobs))
+		index.Manifests = append(index.Manifests, indexEntry(ref, platforms[ref], files))
 	}
-	for _, f := range []struct {
-		name    string
-		content []byte
-	}{
-		{"oci-layout", encode(map[string]string{"imageLayoutVersion": "1.0.0"})},
-		{"index.json", encode(index)},
-		{"manifest.json", encode(names)},
-	} {
-		if err := writeFile(tw, f.name, f.content); err != nil {
-			return fmt.Errorf("write %s: %w", f.name, err)
+	order := append([]string{"oci-layout", "index.json", "manifest.json"}, slices.Sorted(maps.Keys(files))...)
+	files["oci-layout"] = encode(map[string]string{"imageLayoutVersion": "1.0.0"})
+	files["index.json"], files["manifest.json"] = encode(index), encode(names)
+	for _, name := range order {
+		err := writeHeader(tw, name, int64(len(files[name])))
+		if err == nil {
+			_, err = tw.Write(files[name])
 		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(blobs)) {
-		if err := writeFile(tw, name, blobs[name]); err != nil {
+		if err != nil {
 			return fmt.Errorf("write %s: %w", name, err)
 		}
 	}
@@ -144,7 +139,11 @@ func measureAll(images []content) error {
 		} else if err := i.measure(); err != nil {
 			return fmt.Errorf("write image %s: %w", i.Ref, err)
 		}
-		i.config = encode(i.settings(i.diffID))
+		i.config = encode(config{
+			Created: "1970-01-01T00:00:00Z", platform: *i.platform(),
+			Config: process{Entrypoint: i.Entrypoint, Cmd: i.Cmd, Env: i.Env, Labels: i.Labels},
+			RootFS: rootFS{Type: "layers", DiffIDs: []string{i.diffID}},
+		})
 		conf := describe(configType, i.config)
 		i.manifest = encode(list{
 			SchemaVersion: 2, MediaType: manifestType, Config: &conf, Layers: []descriptor{i.blob},
@@ -169,14 +168,6 @@ func indexEntry(ref string, manifests []descriptor, blobs map[string][]byte) des
 	return d
 }
 
-func (i Image) settings(diffID string) config {
-	return config{
-		Created: "1970-01-01T00:00:00Z", platform: *i.platform(),
-		Config: process{Entrypoint: i.Entrypoint, Cmd: i.Cmd, Env: i.Env, Labels: i.Labels},
-		RootFS: rootFS{Type: "layers", DiffIDs: []string{diffID}},
-	}
-}
-
 func (i Image) platform() *platform { return &platform{Architecture: i.Architecture, OS: "linux"} }
 
 // path returns the path of a blob in the layout.
@@ -199,14 +190,8 @@ func encode(value any) []byte {
 	return data
 }
 
-func writeFile(tw *tar.Writer, name string, content []byte) error {
-	if err := tw.WriteHeader(&tar.Header{
-		Typeflag: tar.TypeReg, Name: name, Mode: 0o644, Size: int64(len(content)),
-	}); err != nil {
-		return err
-	}
-	_, err := tw.Write(content)
-	return err
+func writeHeader(tw *tar.Writer, name string, size int64) error {
+	return tw.WriteHeader(&tar.Header{Typeflag: tar.TypeReg, Name: name, Mode: 0o644, Size: size})
 }
 
 // measure sets blob and diffID. It writes the layer without storing it.
@@ -229,10 +214,7 @@ func (c content) writeLayer(blob, plain io.Writer) error {
 	if !c.Compress {
 		return c.layer.write(blob)
 	}
-	compressed, err := gzip.NewWriterLevel(blob, gzip.BestSpeed) // each layer is compressed twice
-	if err != nil {
-		return err
-	}
+	compressed, _ := gzip.NewWriterLevel(blob, gzip.BestSpeed) // a valid level; each layer is compressed twice
 	if err := c.layer.write(io.MultiWriter(compressed, plain)); err != nil {
 		return err
 	}
@@ -241,9 +223,7 @@ func (c content) writeLayer(blob, plain io.Writer) error {
 
 // writeBlob writes the measured layer.
 func (c content) writeBlob(tw *tar.Writer) error {
-	if err := tw.WriteHeader(&tar.Header{
-		Typeflag: tar.TypeReg, Name: c.blob.path(), Mode: 0o644, Size: c.blob.Size,
-	}); err != nil {
+	if err := writeHeader(tw, c.blob.path(), c.blob.Size); err != nil {
 		return err
 	}
 	sum := sha256.New()
