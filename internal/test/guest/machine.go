@@ -3,6 +3,7 @@ package guest
 import (
 	"archive/tar"
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/cnikit/cnikit/internal/test/guest/kernels"
 	"github.com/cnikit/cnikit/internal/test/guest/wire"
@@ -39,16 +41,16 @@ func (m *machine) run(ctx context.Context, initProgram string) (*Result, error) 
 	if err := writeImage(m.path(initrdFile), m.kernel, initProgram, m.options); err != nil {
 		return nil, fmt.Errorf("make the guest's file system: %w", err)
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, m.options.Timeout, fmt.Errorf("did not end within %v", m.options.Timeout))
+	timeout := cmp.Or(m.options.Timeout, 8*time.Minute)
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("did not end within %v", timeout))
 	defer cancel()
 	err := m.emulate(ctx)
-	result := &Result{Release: m.kernel.Release}
-	var errs []error
-	result.Console, errs = m.read(consoleFile, errs)
-	result.Output, errs = m.read(outputFile, errs)
-	report, errs := m.read(reportFile, errs)
+	console, consoleErr := os.ReadFile(m.path(consoleFile))
+	output, outputErr := os.ReadFile(m.path(outputFile))
+	report, reportErr := os.ReadFile(m.path(reportFile))
+	result := &Result{Release: m.kernel.Release, Console: console, Output: output}
 	if err == nil {
-		err = errors.Join(append(errs, result.parse(report))...)
+		err = errors.Join(consoleErr, outputErr, reportErr, result.parse(report))
 	}
 	if err != nil {
 		return nil, &Error{Release: result.Release, Err: err, Output: result.Output, Console: result.Console}
@@ -57,11 +59,6 @@ func (m *machine) run(ctx context.Context, initProgram string) (*Result, error) 
 }
 
 func (m *machine) path(name string) string { return filepath.Join(m.dir, name) }
-
-func (m *machine) read(name string, errs []error) ([]byte, []error) {
-	content, err := os.ReadFile(m.path(name))
-	return content, append(errs, err)
-}
 
 // emulate runs qemu until the machine has reported completely.
 func (m *machine) emulate(ctx context.Context) error {
@@ -93,9 +90,9 @@ func (m *machine) args() []string {
 	args := []string{
 		"-nodefaults", "-no-user-config", "-display", "none", "-no-reboot",
 		"-machine", "q35", "-accel", "tcg", "-cpu", "qemu64",
-		"-m", strconv.Itoa(m.options.Memory), "-smp", strconv.Itoa(m.options.CPUs),
+		"-m", strconv.Itoa(cmp.Or(m.options.Memory, 512)), "-smp", strconv.Itoa(cmp.Or(m.options.CPUs, 1)),
 		"-device", fmt.Sprintf("isa-debug-exit,iobase=%#x,iosize=1", wire.ExitPort),
-		"-kernel", m.kernel.Image(), "-initrd", m.path(initrdFile),
+		"-kernel", m.kernel.Image, "-initrd", m.path(initrdFile),
 		"-append", strings.Join([]string{
 			"console=ttyS0", "loglevel=5", "panic=-1", "oops=panic",
 			"no_timer_check", // counts the interrupts of a short time, in which a busy machine may not run the emulator

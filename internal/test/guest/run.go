@@ -39,7 +39,13 @@ func Sample(t testing.TB) []string { return Kernels(t) }
 // machine does not meet a requirement, the test is skipped, or fails in CI.
 func Run(t testing.TB, o Options) (*Result, error) {
 	t.Helper()
-	m := &machine{qemu: testenv.Guest(t), kernel: find(t, o.Kernel), dir: t.TempDir(), options: o.withDefaults()}
+	qemu := testenv.Guest(t)
+	if o.Kernel == "" {
+		t.Fatal("boot a guest: no kernel: set Options.Kernel to a line or a version, such as 6.12")
+	}
+	kernel, err := kernels.Find(o.Kernel)
+	testenv.Need(t, "another kernel", err)
+	m := &machine{qemu: qemu, kernel: kernel, dir: t.TempDir(), options: o}
 	return m.run(t.Context(), testenv.Build(t, initPackage))
 }
 
@@ -47,35 +53,17 @@ const initPackage = "github.com/cnikit/cnikit/internal/test/guest/init"
 
 // Boot is [Run] for a command, which runs in a directory of this module. The machine's files are in dir.
 func Boot(ctx context.Context, dir string, o Options) (*Result, error) {
-	cache, err := kernels.Dir()
+	kernel, err := kernels.Find(o.Kernel)
 	if err != nil {
 		return nil, err
 	}
-	kernel, err := kernels.Find(cache, o.Kernel)
-	if err != nil {
-		return nil, err
-	}
-	m := &machine{qemu: "qemu-system-x86_64", kernel: kernel, dir: dir, options: o.withDefaults()}
+	m := &machine{qemu: "qemu-system-x86_64", kernel: kernel, dir: dir, options: o}
 	build := exec.CommandContext(ctx, "go", "build", "-ldflags=-w", "-o", m.path("init"), initPackage)
 	build.Env = append(build.Environ(), "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("build %s: %w\n%s", initPackage, err, out)
 	}
 	return m.run(ctx, m.path("init"))
-}
-
-func find(t testing.TB, pattern string) *kernels.Kernel {
-	t.Helper()
-	if pattern == "" {
-		t.Fatal("boot a guest: no kernel: set Options.Kernel to a line or a version, such as 6.12")
-	}
-	dir, err := kernels.Dir()
-	if err != nil {
-		t.Fatal(err)
-	}
-	kernel, err := kernels.Find(dir, pattern)
-	testenv.Need(t, "another kernel", err)
-	return kernel
 }
 
 // Test runs tests of the package under test in a guest. It fails if one of them fails, or
@@ -128,19 +116,6 @@ type Options struct {
 	Host bool
 }
 
-func (o Options) withDefaults() Options {
-	if o.Memory == 0 {
-		o.Memory = 512
-	}
-	if o.CPUs == 0 {
-		o.CPUs = 1
-	}
-	if o.Timeout == 0 {
-		o.Timeout = 8 * time.Minute
-	}
-	return o
-}
-
 // Result is the report of a guest.
 type Result struct {
 	Release string            // of the kernel, as in uname -r
@@ -181,8 +156,6 @@ func lastLines(text []byte) string {
 		text = bytes.ToValidUTF8(text[len(text)-mostBytes:], nil)
 	}
 	lines := strings.Split(strings.ReplaceAll(string(text), "\r\n", "\n"), "\n")
-	if len(lines) > mostLines {
-		lines = lines[len(lines)-mostLines:]
-	}
+	lines = lines[max(len(lines)-mostLines, 0):]
 	return "\t" + strings.Join(lines, "\n\t")
 }

@@ -162,10 +162,7 @@ const (
 
 func BenchmarkPacketInstructions(b *testing.B) {
 	testenv.Tool(b, "qemu-system-x86_64")
-	dir, err := kernels.Dir()
-	if err == nil {
-		_, err = kernels.Find(dir, guestKernel)
-	}
+	_, err := kernels.Find(guestKernel)
 	testenv.Need(b, "another kernel", err)
 	selectRows(b) // a mistake shows before the boot
 	programs(b)   // the guest does not build

@@ -16,26 +16,23 @@ const Newest = "newest"
 // Kernel is a kernel in the cache.
 type Kernel struct {
 	Release string // as uname -r prints it
+	Image   string // the file for qemu
 
-	image, tree string // the tree is /lib/modules/RELEASE of its package
-}
-
-// Dir returns the directory of the cache: $CNIKIT_GUEST_CACHE, or a directory in the
-// user's cache directory.
-func Dir() (string, error) {
-	if dir := os.Getenv("CNIKIT_GUEST_CACHE"); dir != "" {
-		return dir, nil
-	}
-	cache, err := os.UserCacheDir()
-	if err != nil {
-		return "", fmt.Errorf("find the cache of kernels: %w; CNIKIT_GUEST_CACHE can name it", err)
-	}
-	return filepath.Join(cache, "cnikit", "guest"), nil
+	tree string // /lib/modules/RELEASE of its package
 }
 
 // Find returns the kernel of a line, such as 6.12 or [Newest]. If the cache lacks the
 // kernel, the error matches [fs.ErrNotExist] and names the command that downloads it.
-func Find(dir, line string) (*Kernel, error) {
+// The cache is $CNIKIT_GUEST_CACHE, or a directory in the user's cache directory.
+func Find(line string) (*Kernel, error) {
+	dir := os.Getenv("CNIKIT_GUEST_CACHE")
+	if dir == "" {
+		cache, err := os.UserCacheDir()
+		if err != nil {
+			return nil, fmt.Errorf("find the cache of kernels: %w; CNIKIT_GUEST_CACHE can name it", err)
+		}
+		dir = filepath.Join(cache, "cnikit", "guest")
+	}
 	modules := filepath.Join(dir, line, "lib", "modules")
 	releases, err := os.ReadDir(modules)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -50,11 +47,8 @@ func Find(dir, line string) (*Kernel, error) {
 			line, modules, len(releases), filepath.Join(dir, line))
 	}
 	release := releases[0].Name()
-	return &Kernel{Release: release, image: filepath.Join(dir, line, "image"), tree: filepath.Join(modules, release)}, nil
+	return &Kernel{Release: release, Image: filepath.Join(dir, line, "image"), tree: filepath.Join(modules, release)}, nil
 }
-
-// Image returns the path of the kernel's image for qemu.
-func (k *Kernel) Image() string { return k.image }
 
 // Modules returns the directory that is /lib/modules for the kernel.
 func (k *Kernel) Modules() string { return filepath.Dir(k.tree) }
