@@ -59,7 +59,6 @@ func (s *Server) Sent() int64 { return s.sent.Load() }
 type Behavior struct {
 	JSON     bool   // no protobuf
 	NoStream bool   // no streamed lists
-	PageSize int    // replaces the limit of a list
 	Hangs    bool   // no answers
 	Warning  string // in each answer
 

@@ -113,7 +113,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) error {
 	case c.kind.Kind == "":
 		return c.reply(c.Refuse(http.StatusNotFound))
 	case c.Verb == "list":
-		return c.list(b.PageSize)
+		return c.list()
 	case c.Verb == "watch":
 		return c.watch()
 	}
@@ -234,14 +234,14 @@ func (c *call) number(parameter string) int {
 	return n
 }
 
-func (c *call) list(pageSize int) error {
+func (c *call) list() error {
 	items, version := c.snapshot()
 	if c.ctx.Err() != nil {
 		return c.ended()
 	}
 	list, from := c.blank("List", version), c.number("continue")
 	items = items[min(from, len(items)):]
-	if limit := cmp.Or(pageSize, c.number("limit")); limit > 0 && limit < len(items) {
+	if limit := c.number("limit"); limit > 0 && limit < len(items) {
 		items = items[:limit]
 		list.(metav1.ListInterface).SetContinue(strconv.Itoa(from + limit))
 	}

@@ -32,6 +32,24 @@ func Build(t testing.TB, pkg string) string {
 	return built[0]
 }
 
+// BuildTest builds the test binary of the package under test without cgo, so that it is
+// static and runs in a guest, and returns its path. The binary is cached as in [Build].
+func BuildTest(t testing.TB) string {
+	t.Helper()
+	dir, done := buildDir(t, "tests of "+programKey(t, "."))
+	defer done()
+	path := filepath.Join(dir, "tests")
+	build := exec.Command(Tool(t, "go"), "test", "-c", "-o", path, ".")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0")
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("build the test binary: %v\n%s", err, out)
+	}
+	if _, err := os.Stat(path); err != nil {
+		t.Fatal("build the test binary: the package has no tests")
+	}
+	return path
+}
+
 // Peers builds programs of other projects, which the module internal/test/interop pins, without
 // cgo, and returns the directory that contains them under their own names. They are
 // cached as in [Build].

@@ -1,11 +1,8 @@
 package testenv
 
 import (
-	"errors"
 	"fmt"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"runtime"
 	"slices"
 	"testing"
@@ -67,35 +64,4 @@ func Since(t testing.TB, major, minor int, feature string) {
 	if Before(major, minor) {
 		t.Skipf("%s needs Linux %d.%d", feature, major, minor)
 	}
-}
-
-// Need declares a requirement that a fixture has tested: err is the result of the test,
-// nil if the requirement is met.
-func Need(t testing.TB, what string, err error) {
-	t.Helper()
-	if err != nil {
-		unmet(t, "the test needs %s: %v", what, err)
-	}
-}
-
-// BuildTest builds the test binary of the package under test without cgo, so that it is
-// static and runs in a guest, and returns its path. The binary is cached as in [Build].
-func BuildTest(t testing.TB) string {
-	t.Helper()
-	dir, done := buildDir(t, "tests of "+programKey(t, "."))
-	defer done()
-	path := filepath.Join(dir, "tests")
-	build := exec.Command(Tool(t, "go"), "test", "-c", "-o", path, ".")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0")
-	out, err := build.CombinedOutput()
-	if err == nil {
-		_, err = os.Stat(path)
-		if errors.Is(err, os.ErrNotExist) {
-			t.Fatal("build the test binary: the package has no tests")
-		}
-	}
-	if err != nil {
-		t.Fatalf("build the test binary: %v\n%s", err, out)
-	}
-	return path
 }

@@ -22,6 +22,15 @@ func unmet(t testing.TB, format string, args ...any) {
 	t.Skipf(format, args...)
 }
 
+// Need declares a requirement that a fixture has tested: err is the result of the test,
+// nil if the requirement is met.
+func Need(t testing.TB, what string, err error) {
+	t.Helper()
+	if err != nil {
+		unmet(t, "the test needs %s: %v", what, err)
+	}
+}
+
 // kernelTier skips a test of the kernel tier when only the unit tier is requested ("go
 // test -short"), even with CI=true.
 func kernelTier(t testing.TB) {
@@ -106,6 +115,16 @@ const (
 	VXLAN   Feature = "vxlan"
 )
 
+// Kernel declares that the test needs these features of the kernel. Each is tested in a temporary network namespace,
+// which needs capabilities: Kernel implies [NetAdmin].
+func Kernel(t testing.TB, features ...Feature) {
+	t.Helper()
+	NetAdmin(t)
+	for _, f := range features {
+		Need(t, "the kernel's "+string(f), Probe(f))
+	}
+}
+
 // Closed fails the test for each exported method of a closed handle that does not return
 // an error which matches [fs.ErrClosed]; it does not call the methods in exempt. It
 // calls each method with zero values where these are not nil, and again with the args
@@ -135,34 +154,26 @@ func Closed(t testing.TB, handle any, exempt []string, args ...any) {
 	}
 }
 
-// arguments returns the first of the values of each type, or else zero; with zero,
-// values replace only nil.
-func arguments(ctx context.Context, fn reflect.Type, values []any, zero bool) []reflect.Value {
-	arguments := make([]reflect.Value, 0, fn.NumIn())
+// arguments returns the first of the values of each type, or else zero; with zero, values replace only nil.
+func arguments(ctx context.Context, fn reflect.Type, values []any, zero bool) (given []reflect.Value) {
 	for i := range fn.NumIn() {
 		want := fn.In(i)
 		if fn.IsVariadic() && i == fn.NumIn()-1 {
 			if zero {
-				continue
+				break
 			}
 			want = want.Elem()
 		}
-		arguments = append(arguments, argument(ctx, want, values, zero))
-	}
-	return arguments
-}
-
-func argument(ctx context.Context, want reflect.Type, values []any, zero bool) reflect.Value {
-	if want == reflect.TypeFor[context.Context]() {
-		return reflect.ValueOf(ctx)
-	}
-	if kind := want.Kind(); zero && kind != reflect.Pointer && kind != reflect.Interface {
-		return reflect.Zero(want)
-	}
-	for _, value := range values {
-		if reflect.TypeOf(value).AssignableTo(want) {
-			return reflect.ValueOf(value)
+		nilable := want.Kind() == reflect.Pointer || want.Kind() == reflect.Interface
+		first := slices.IndexFunc(values, func(v any) bool { return reflect.TypeOf(v).AssignableTo(want) })
+		switch {
+		case want == reflect.TypeFor[context.Context]():
+			given = append(given, reflect.ValueOf(ctx))
+		case first < 0 || zero && !nilable:
+			given = append(given, reflect.Zero(want))
+		default:
+			given = append(given, reflect.ValueOf(values[first]))
 		}
 	}
-	return reflect.Zero(want)
+	return given
 }

@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"runtime"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -22,6 +23,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Root declares that the test creates network namespaces that are mounted at paths, and configures them.
@@ -31,8 +33,7 @@ func Root(t testing.TB) {
 	kernelTier(t)
 	dir, err := os.MkdirTemp("", "cnikit-probe-")
 	if errors.Is(err, fs.ErrPermission) { // the owner of the directory may be a part of the problem
-		unmet(t, "the test needs root (or unshare -rnm): %v", err)
-		return
+		Need(t, "root (or unshare -rnm)", err)
 	}
 	if err != nil {
 		t.Fatalf("make directory for probing: %v", err)
@@ -40,10 +41,7 @@ func Root(t testing.TB) {
 	defer func() { _ = os.Remove(dir) }()
 	path := filepath.Join(dir, "ns")
 	ns, err := netns.Create(path)
-	if err != nil {
-		unmet(t, "the test needs root (or unshare -rnm): %v", err)
-		return
-	}
+	Need(t, "root (or unshare -rnm)", err)
 	_ = ns.Close()
 	if err := netns.Remove(path); err != nil {
 		t.Fatalf("clean up after probing: %v", err)
@@ -56,10 +54,7 @@ func NetAdmin(t testing.TB) {
 	t.Helper()
 	kernelTier(t)
 	ns, err := netns.New()
-	if err != nil {
-		unmet(t, "the test needs root or a user namespace (unshare -rn): %v", err)
-		return
-	}
+	Need(t, "root or a user namespace (unshare -rn)", err)
 	_ = ns.Close()
 }
 
@@ -67,9 +62,7 @@ func NetAdmin(t testing.TB) {
 func BPF(t testing.TB) {
 	t.Helper()
 	kernelTier(t)
-	if err := loadProgram(); err != nil {
-		unmet(t, "the test needs root, to load eBPF programs: %v", err)
-	}
+	Need(t, "root, to load eBPF programs", loadProgram())
 }
 
 // WithoutPerfmon calls f on a thread that has only CAP_BPF and CAP_NET_ADMIN. The verifier then guards against leaks of
@@ -112,19 +105,6 @@ func loadProgram() error {
 	return unix.Close(int(fd))
 }
 
-// Kernel declares that the test needs these features of the kernel. Each is tested in a temporary network namespace,
-// which needs capabilities: Kernel implies [NetAdmin].
-func Kernel(t testing.TB, features ...Feature) {
-	t.Helper()
-	NetAdmin(t)
-	for _, f := range features {
-		if err := Probe(f); err != nil {
-			unmet(t, "the test needs the kernel's %s: %v", f, err)
-			return
-		}
-	}
-}
-
 // Probe creates a link of the kind in a temporary network namespace.
 func Probe(f Feature) error {
 	ns, err := netns.New()
@@ -137,15 +117,26 @@ func Probe(f Feature) error {
 		return err
 	}
 	defer conn.Close()
-	var parent int
+	attrs := netlink.NewLinkAttrs()
+	attrs.Name = "probe"
 	if f == IPVLAN || f == MACVLAN || f == VLAN {
-		if parent, err = addParent(conn); err != nil {
+		if attrs.ParentIndex, err = addParent(conn); err != nil {
 			return fmt.Errorf("parent for the probe: %w", err)
 		}
 	}
-	link, err := f.link(parent)
-	if err != nil {
-		return err
+	link, known := map[Feature]netlink.Link{
+		Bridge:  &netlink.Bridge{LinkAttrs: attrs},
+		Dummy:   &netlink.Dummy{LinkAttrs: attrs},
+		IFB:     &netlink.Ifb{LinkAttrs: attrs},
+		IPVLAN:  &netlink.IPVlan{LinkAttrs: attrs, Mode: netlink.IPVLAN_MODE_L2},
+		MACVLAN: &netlink.Macvlan{LinkAttrs: attrs, Mode: netlink.MACVLAN_MODE_BRIDGE},
+		Veth:    &netlink.Veth{LinkAttrs: attrs, PeerName: "peer"},
+		VLAN:    &netlink.Vlan{LinkAttrs: attrs, VlanId: 2},
+		VRF:     &netlink.Vrf{LinkAttrs: attrs, Table: 100},
+		VXLAN:   &netlink.Vxlan{LinkAttrs: attrs, VxlanId: 1, Port: 4789},
+	}[f]
+	if !known {
+		return fmt.Errorf("no probe for feature %q", string(f))
 	}
 	return conn.AddLink(link)
 }
@@ -161,35 +152,6 @@ func addParent(conn *nl.Conn) (int, error) {
 		return 0, err
 	}
 	return link.Attrs().Index, nil
-}
-
-// link returns a link of the kind that can be created.
-func (f Feature) link(parent int) (netlink.Link, error) {
-	attrs := netlink.NewLinkAttrs()
-	attrs.Name = "probe"
-	attrs.ParentIndex = parent
-	switch f {
-	case Bridge:
-		return &netlink.Bridge{LinkAttrs: attrs}, nil
-	case IFB:
-		return &netlink.Ifb{LinkAttrs: attrs}, nil
-	case Dummy:
-		return &netlink.Dummy{LinkAttrs: attrs}, nil
-	case IPVLAN:
-		return &netlink.IPVlan{LinkAttrs: attrs, Mode: netlink.IPVLAN_MODE_L2}, nil
-	case MACVLAN:
-		return &netlink.Macvlan{LinkAttrs: attrs, Mode: netlink.MACVLAN_MODE_BRIDGE}, nil
-	case Veth:
-		return &netlink.Veth{LinkAttrs: attrs, PeerName: "peer"}, nil
-	case VLAN:
-		return &netlink.Vlan{LinkAttrs: attrs, VlanId: 2}, nil
-	case VRF:
-		return &netlink.Vrf{LinkAttrs: attrs, Table: 100}, nil
-	case VXLAN:
-		return &netlink.Vxlan{LinkAttrs: attrs, VxlanId: 1, Port: 4789}, nil
-	default:
-		return nil, fmt.Errorf("no probe for feature %q", string(f))
-	}
 }
 
 // ownProcess is the environment variable with the name of the test that runs in a process of its own.
@@ -275,23 +237,14 @@ func Router(t testing.TB, ns *netns.NS, link string, prefix netip.Prefix) {
 	if err != nil {
 		t.Fatalf("start router on %s: %v", link, err)
 	}
-	stop, stopped := make(chan struct{}), make(chan struct{})
-	t.Cleanup(func() {
-		close(stop)
-		<-stopped
-		_ = unix.Close(fd)
-	})
-	go func() {
-		defer close(stopped)
-		for {
+	var sending sync.WaitGroup
+	t.Cleanup(sending.Wait)
+	sending.Go(func() {
+		defer func() { _ = unix.Close(fd) }()
+		for more := true; more; more = wait.Sleep(t.Context(), 100*time.Millisecond) {
 			_ = unix.Sendto(fd, advertisement(prefix), 0, &unix.SockaddrInet6{Addr: netip.IPv6LinkLocalAllNodes().As16()})
-			select {
-			case <-stop:
-				return
-			case <-time.After(100 * time.Millisecond):
-			}
 		}
-	}()
+	})
 }
 
 // advertisement returns a message without the checksum, which the kernel adds.

@@ -7,12 +7,8 @@ import (
 	"testing"
 )
 
-// Root always reports an unmet requirement on this platform.
-func Root(t testing.TB) {
-	t.Helper()
-	kernelTier(t)
-	unmet(t, "the test needs Linux")
-}
+// Root is like [NetAdmin].
+func Root(t testing.TB) { NetAdmin(t) }
 
 // NetAdmin always reports an unmet requirement on this platform.
 func NetAdmin(t testing.TB) {
@@ -21,19 +17,8 @@ func NetAdmin(t testing.TB) {
 	unmet(t, "the test needs Linux")
 }
 
-// Kernel always reports an unmet requirement on this platform.
-func Kernel(t testing.TB, _ ...Feature) {
-	t.Helper()
-	kernelTier(t)
-	unmet(t, "the test needs Linux")
-}
-
-// BPF always reports an unmet requirement on this platform.
-func BPF(t testing.TB) {
-	t.Helper()
-	kernelTier(t)
-	unmet(t, "the test needs Linux")
-}
+// BPF is like [NetAdmin].
+func BPF(t testing.TB) { NetAdmin(t) }
 
 // OwnUser always reports an unmet requirement on this platform.
 func OwnUser(t testing.TB) bool {
