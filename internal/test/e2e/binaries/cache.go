@@ -61,23 +61,16 @@ func (c *cache) add(ctx context.Context, p part, dir string) error {
 	if err := p.build(ctx, c.repository, tmp); err != nil {
 		return err
 	}
-	if err := c.commit(tmp, dir); err != nil {
+	syscall.Sync() // otherwise a program may be empty after a power loss
+	// An existing directory lacks programs.
+	if err := os.RemoveAll(dir); err != nil {
+		return err
+	}
+	if err := disk.Commit(tmp, dir); err != nil {
 		return err
 	}
 	fmt.Fprintf(c.log, "%s: built in %v\n", p.name, time.Since(began).Round(time.Second))
 	return nil
-}
-
-// commit renames tmp to the part's directory, and replaces a directory that lacks programs.
-func (c *cache) commit(tmp, dir string) error {
-	syscall.Sync() // otherwise a program may be empty after a power loss
-	if err := os.RemoveAll(dir); err != nil {
-		return err
-	}
-	if err := os.Rename(tmp, dir); err != nil {
-		return err
-	}
-	return disk.SyncDir(c.dir)
 }
 
 // prune removes the remains of killed builds and parts that were not used for a month. The caller
@@ -107,12 +100,13 @@ func unused(entry fs.DirEntry) bool {
 // key identifies the result of a build by all its inputs: the sources and checksums, the flags,
 // and the Go version of the build.
 func (p part) key(ctx context.Context, repository string) (string, error) {
-	toolchain, err := goVersion(ctx, filepath.Join(repository, p.module))
+	toolchain, err := goOutput(ctx, filepath.Join(repository, p.module), // its go line may require another Go
+		"env", "GOVERSION", "GOOS", "GOARCH", "GOAMD64", "GOARM64", "GOEXPERIMENT")
 	if err != nil {
 		return "", fmt.Errorf("ask for the Go that builds %s: %w", p.name, err)
 	}
 	sum := sha256.New()
-	for _, text := range [][]string{{p.name, p.module, toolchain}, flags(), p.packages, p.stamps, p.aliases} {
+	for _, text := range [][]string{{p.name, p.module, string(toolchain)}, flags(), p.packages, p.stamps, p.aliases} {
 		fmt.Fprintf(sum, "%q\n", text)
 	}
 	for _, input := range p.inputs {
@@ -126,19 +120,16 @@ func (p part) key(ctx context.Context, repository string) (string, error) {
 // keyBytes is the length of a key: more than enough to distinguish a few directories.
 const keyBytes = 8
 
-// goVersion returns the version and the target of the Go that builds a module. The module's go
-// line may require another version than the installed one.
-func goVersion(ctx context.Context, module string) (string, error) {
-	env := exec.CommandContext(ctx, "go", "env", "GOVERSION", "GOOS", "GOARCH", "GOAMD64", "GOARM64", "GOEXPERIMENT")
-	env.Dir = module
-	env.Env = buildEnv()
+// goOutput runs the go command in the directory of a module.
+func goOutput(ctx context.Context, module string, args ...string) ([]byte, error) {
+	cmd := exec.CommandContext(ctx, "go", args...)
 	var stderr strings.Builder
-	env.Stderr = &stderr
-	out, err := env.Output()
+	cmd.Dir, cmd.Env, cmd.Stderr = module, buildEnv(), &stderr
+	out, err := cmd.Output()
 	if err != nil {
-		return "", fmt.Errorf("%w\n%s", err, stderr.String())
+		return nil, fmt.Errorf("%w\n%s%s", err, out, &stderr)
 	}
-	return string(out), nil
+	return out, nil
 }
 
 // hashFiles adds the names and contents of a file, or of all files of a directory except tests.

@@ -1,6 +1,7 @@
 package binaries
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -52,10 +53,7 @@ func ensure(ctx context.Context, repository string, parts []part, o Options) (_ 
 	if err != nil {
 		return nil, err
 	}
-	c := &cache{repository: repository, dir: dir, log: o.Log}
-	if c.log == nil {
-		c.log = io.Discard
-	}
+	c := &cache{repository: repository, dir: dir, log: cmp.Or(o.Log, io.Discard)}
 	set := &Set{dirs: map[string]string{}}
 	var missing []part
 	for _, p := range parts {
@@ -117,9 +115,7 @@ func (c *cache) lock(ctx context.Context) (*os.File, error) {
 // cacheDir returns the absolute path of the cache, because each build runs in the directory of its
 // module.
 func cacheDir(dir, repository string) (string, error) {
-	if dir == "" {
-		dir = os.Getenv("CNIKIT_E2E_CACHE")
-	}
+	dir = cmp.Or(dir, os.Getenv("CNIKIT_E2E_CACHE"))
 	if dir != "" {
 		return filepath.Abs(dir)
 	}
@@ -254,17 +250,14 @@ func ClusterPolicyCRD(ctx context.Context) (version, file string, _ error) {
 	if err != nil {
 		return "", "", err
 	}
-	cmd := exec.CommandContext(ctx, "go", "mod", "download", "-json", "sigs.k8s.io/network-policy-api")
-	cmd.Dir, cmd.Env = filepath.Join(repository, clusterSuite), buildEnv()
-	var stderr strings.Builder
-	cmd.Stderr = &stderr
-	out, err := cmd.Output()
+	out, err := goOutput(ctx, filepath.Join(repository, clusterSuite),
+		"mod", "download", "-json", "sigs.k8s.io/network-policy-api")
 	var module struct{ Version, Dir string }
 	if err == nil {
 		err = json.Unmarshal(out, &module)
 	}
 	if err != nil {
-		return "", "", fmt.Errorf("go mod download: %w\n%s%s", err, out, &stderr)
+		return "", "", fmt.Errorf("go mod download: %w", err)
 	}
 	const definition = "config/crd/experimental/policy.networking.k8s.io_clusternetworkpolicies.yaml"
 	return module.Version, filepath.Join(module.Dir, definition), nil

@@ -1,6 +1,7 @@
 package binaries
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path"
@@ -38,52 +39,51 @@ func flags() []string {
 // allParts returns the parts that Ensure builds, in the order of building: the slow parts
 // come last, so that mistakes are found early.
 func allParts(repository string) ([]part, error) {
-	kubernetes, err := pinned(repository, components, "k8s.io/kubernetes")
-	if err != nil {
-		return nil, err
-	}
-	containerd, err := pinned(repository, components, "github.com/containerd/containerd/v2")
-	if err != nil {
-		return nil, err
-	}
-	old, err := pinned(repository, containerd16, "github.com/containerd/containerd")
-	if err != nil {
-		return nil, err
-	}
+	const (
+		containerd = "github.com/containerd/containerd"
+		plugins    = "github.com/containernetworking/plugins/plugins/"
+		images     = "k8s.io/kubernetes/test/images/"
+	)
+	kubernetes, kubernetesErr := pinned(repository, components, "k8s.io/kubernetes")
+	current, currentErr := pinned(repository, components, containerd+"/v2")
+	old, oldErr := pinned(repository, containerd16, containerd)
 	return []part{
 		ownPart("pause"),
 		ownPart("trace"),
-		janitorPart(),
-		pluginsPart(),
-		containerdPart("containerd-1.6", containerd16, "github.com/containerd/containerd", old),
-		containerdPart("containerd-2.4", components, "github.com/containerd/containerd/v2", containerd),
-		kubernetesPart(kubernetes),
-		suitePart(kubernetes),
-	}, nil
+		{
+			name: "janitor", module: e2e, packages: []string{"./cmd/janitor"},
+			inputs: []string{e2e + "/cmd/janitor", e2e + "/cluster/home", e2e + "/go.mod", e2e + "/go.sum"},
+		},
+		{
+			name: "cni", module: peers, inputs: []string{peers},
+			packages: []string{
+				plugins + "main/bridge", plugins + "ipam/host-local", plugins + "main/loopback", plugins + "meta/portmap",
+			},
+		},
+		containerdPart("containerd-1.6", containerd16, containerd, old),
+		containerdPart("containerd-2.4", components, containerd+"/v2", current),
+		{ // one program for all of Kubernetes: linking it once instead of seven times saves minutes
+			name: "kube", module: components, packages: []string{"./kube"}, inputs: componentInputs("kube"),
+			stamps: kubernetesStamps(kubernetes),
+			aliases: []string{
+				"etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kubectl", "kube-proxy",
+			},
+		},
+		{ // the end-to-end suite of Kubernetes, its runner, and the programs of its pods
+			name: "suite", module: components, inputs: componentInputs("coredns", "e2e.test"),
+			packages: []string{
+				"./coredns", "./e2e.test", "github.com/onsi/ginkgo/v2/ginkgo",
+				images + "agnhost", images + "regression-issue-74839",
+			},
+			stamps: kubernetesStamps(kubernetes),
+		},
+	}, cmp.Or(kubernetesErr, currentErr, oldErr)
 }
 
 // ownPart returns a program of this module that imports only the standard library: its
 // result does not depend on other files or modules.
 func ownPart(name string) part {
 	return part{name: name, module: e2e, packages: []string{"./" + name}, inputs: []string{e2e + "/" + name}}
-}
-
-// janitorPart returns a program of this module that has a package and a module to itself.
-func janitorPart() part {
-	return part{
-		name: "janitor", module: e2e, packages: []string{"./cmd/janitor"},
-		inputs: []string{e2e + "/cmd/janitor", e2e + "/cluster/home", e2e + "/go.mod", e2e + "/go.sum"},
-	}
-}
-
-func pluginsPart() part {
-	const plugins = "github.com/containernetworking/plugins/plugins/"
-	return part{
-		name: "cni", module: peers, inputs: []string{peers},
-		packages: []string{
-			plugins + "main/bridge", plugins + "ipam/host-local", plugins + "main/loopback", plugins + "meta/portmap",
-		},
-	}
 }
 
 func containerdPart(name, module, containerd, version string) part {
@@ -93,31 +93,6 @@ func containerdPart(name, module, containerd, version string) part {
 			containerd + "/cmd/containerd", containerd + "/cmd/containerd-shim-runc-v2", containerd + "/cmd/ctr",
 		},
 		stamps: []string{containerd + "/version.Version=" + version},
-	}
-}
-
-// kubernetesPart returns one program for all of Kubernetes: linking it once instead of seven
-// times saves minutes.
-func kubernetesPart(version string) part {
-	return part{
-		name: "kube", module: components, packages: []string{"./kube"}, inputs: componentInputs("kube"),
-		stamps: kubernetesStamps(version),
-		aliases: []string{
-			"etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kubectl", "kube-proxy",
-		},
-	}
-}
-
-// suitePart returns the end-to-end suite of Kubernetes, its runner, and the programs of its
-// pods.
-func suitePart(version string) part {
-	const images = "k8s.io/kubernetes/test/images/"
-	return part{
-		name: "suite", module: components, inputs: componentInputs("coredns", "e2e.test"),
-		packages: []string{
-			"./coredns", "./e2e.test", "github.com/onsi/ginkgo/v2/ginkgo", images + "agnhost", images + "regression-issue-74839",
-		},
-		stamps: kubernetesStamps(version),
 	}
 }
 

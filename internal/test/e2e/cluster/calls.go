@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"bufio"
 	"context"
 	"encoding/json"
 	"errors"
@@ -43,11 +42,6 @@ type Call struct {
 	Args        string `json:"-"` // CNI_ARGS
 }
 
-func (c *Call) readEnv() {
-	c.Command, c.ContainerID = c.Env["CNI_COMMAND"], c.Env["CNI_CONTAINERID"]
-	c.NetNS, c.IfName, c.Args = c.Env["CNI_NETNS"], c.Env["CNI_IFNAME"], c.Env["CNI_ARGS"]
-}
-
 // Calls returns the finished calls on this node since the cluster started, in the order of
 // their end. It omits calls that were killed with the node.
 func (n *Node) Calls(context.Context) ([]Call, error) {
@@ -60,7 +54,7 @@ func (n *Node) Calls(context.Context) ([]Call, error) {
 	}
 	defer func() { _ = f.Close() }()
 	var calls []Call
-	decoder := json.NewDecoder(bufio.NewReader(f))
+	decoder := json.NewDecoder(f)
 	for {
 		var c Call
 		err := decoder.Decode(&c)
@@ -70,19 +64,20 @@ func (n *Node) Calls(context.Context) ([]Call, error) {
 		if err != nil {
 			return nil, fmt.Errorf("read calls of %s: %w", n.options.Name, err)
 		}
-		c.readEnv()
+		c.Command, c.ContainerID = c.Env["CNI_COMMAND"], c.Env["CNI_CONTAINERID"]
+		c.NetNS, c.IfName, c.Args = c.Env["CNI_NETNS"], c.Env["CNI_IFNAME"], c.Env["CNI_ARGS"]
 		calls = append(calls, c)
 	}
 }
 
 // trace installs the wrapper in front of each plugin. The wrapper derives all paths from its
 // own: it runs /opt/cni/bin/NAME and appends to ../calls.
-func (n *Node) trace(plugins []string) error {
+func (n *Node) trace() error {
 	wrapper := filepath.Join(n.traceDir(), ".trace")
 	if err := copyProgram(n.cluster.Binaries.Path("trace"), wrapper); err != nil {
 		return fmt.Errorf("trace plugins of %s: %w", n.options.Name, err)
 	}
-	for _, name := range plugins {
+	for _, name := range append(tracedPlugins(), n.cluster.Plugins...) {
 		err := os.Link(wrapper, filepath.Join(n.traceDir(), name))
 		if err != nil && !errors.Is(err, fs.ErrExist) {
 			return fmt.Errorf("trace plugins of %s: %w", n.options.Name, err)

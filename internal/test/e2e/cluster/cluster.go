@@ -24,7 +24,8 @@ import (
 type Cluster struct {
 	options  Options
 	home     *home.Home
-	janitor  *janitor
+	janitor  *exec.Cmd
+	alive    io.Closer // the janitor's standard input, which ends with this process
 	groups   home.Hierarchies
 	group    *os.File // of the control plane
 	underlay *underlay
@@ -37,11 +38,10 @@ type Cluster struct {
 // if ctx ends, it removes the whole cluster. The end of ctx after Start has no effect on the
 // cluster.
 func Start(ctx context.Context, o Options) (*Cluster, error) {
-	o, err := o.complete()
-	if err != nil {
+	c := &Cluster{options: o.withDefaults()}
+	if err := c.options.check(); err != nil {
 		return nil, err
 	}
-	c := &Cluster{options: o}
 	if err := c.start(ctx); err != nil {
 		c.sayLogs()
 		if ctx.Err() != nil { // a killed command reports only the signal
@@ -56,8 +56,8 @@ func (c *Cluster) start(ctx context.Context) (err error) {
 	if c.groups, err = home.FindHierarchies(); err != nil {
 		return err
 	}
-	if c.janitor, err = startJanitor(c.options.Binaries.Path("janitor"), c.options.Dir); err != nil {
-		return err
+	if err := c.startJanitor(); err != nil {
+		return fmt.Errorf("start janitor: %w", err)
 	}
 	if c.home, err = home.Open(ctx, c.options.Dir, c.groups); err != nil {
 		return err
@@ -114,7 +114,7 @@ func (c *Cluster) boot(ctx context.Context) (err error) {
 		}
 		c.nodes = append(c.nodes, n)
 		steps = append(steps, func(context.Context) error {
-			if err := n.setUp(c.options.Plugins); err != nil {
+			if err := n.setUp(); err != nil {
 				return err
 			}
 			return n.boot(ctx)
@@ -130,7 +130,7 @@ func addrOf(node int) netip.Addr {
 }
 
 func (c *Cluster) join(ctx context.Context) error {
-	if err := c.control.join(ctx, c.underlay); err != nil {
+	if err := c.underlay.join(ctx, c.control.ns, netip.MustParseAddr(apiHost)); err != nil {
 		return err
 	}
 	for _, n := range c.nodes {
@@ -165,7 +165,7 @@ func (c *Cluster) startControl(ctx context.Context, serving chan<- struct{}) err
 
 func (c *Cluster) startNode(ctx context.Context, n *Node, images []string, serving <-chan struct{}) error {
 	began := time.Now()
-	if err := n.startRuntime(ctx); err != nil {
+	if err := n.StartContainerd(ctx); err != nil {
 		return err
 	}
 	if err := n.importImages(ctx, images); err != nil {
@@ -177,7 +177,7 @@ func (c *Cluster) startNode(ctx context.Context, n *Node, images []string, servi
 		if err := n.startProxy(ctx); err != nil {
 			return err
 		}
-		return n.startKubelet(ctx)
+		return n.StartKubelet(ctx)
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -233,7 +233,7 @@ func (c *Cluster) registered(ctx context.Context) error {
 		cidrs[n.Name] = len(n.Spec.PodCIDRs)
 	}
 	for _, n := range c.nodes {
-		if cidrs[n.Name()] < len(c.options.ClusterCIDRs) {
+		if cidrs[n.Name()] < 2 { // one of each family
 			return fmt.Errorf("node %s has %d Pod CIDRs", n.Name(), cidrs[n.Name()])
 		}
 	}
@@ -263,9 +263,14 @@ func (c *Cluster) Close(ctx context.Context) error {
 			return err
 		}
 	}
-	j := c.janitor
-	c.janitor = nil
-	return j.dismiss()
+	if c.janitor == nil || c.janitor.ProcessState != nil {
+		return nil
+	}
+	_ = c.alive.Close() // dismisses the janitor
+	if err := c.janitor.Wait(); err != nil {
+		return fmt.Errorf("end janitor: %w", err)
+	}
+	return nil
 }
 
 // Kubeconfig returns the path of a file with the configuration of an administrator. Its address
@@ -320,37 +325,18 @@ func (c *Cluster) say(format string, args ...any) {
 	fmt.Fprintf(c.options.Log, "cluster %s: %s\n", c.home.ID, fmt.Sprintf(format, args...))
 }
 
-// janitor is a process that cleans up if this process is killed. See the command janitor.
-type janitor struct {
-	cmd   *exec.Cmd
-	alive io.Closer // its standard input, which ends with this process
-}
-
-// startJanitor starts the janitor in a session of its own, so that a terminal cannot interrupt
-// it.
-func startJanitor(program, dir string) (*janitor, error) {
-	j := &janitor{cmd: exec.Command(program, dir)}
-	j.cmd.Dir, j.cmd.Env = "/", environ()
-	j.cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
-	stdin, err := j.cmd.StdinPipe()
-	if err != nil {
-		return nil, fmt.Errorf("start janitor: %w", err)
+// startJanitor starts the command janitor, which cleans up if this process is killed. It has a session of its own, so
+// that a terminal cannot interrupt it.
+func (c *Cluster) startJanitor() (err error) {
+	cmd := exec.Command(c.options.Binaries.Path("janitor"), c.options.Dir)
+	cmd.Dir, cmd.Env = "/", environ()
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	if c.alive, err = cmd.StdinPipe(); err != nil {
+		return err
 	}
-	j.alive = stdin
-	if err := j.cmd.Start(); err != nil {
-		return nil, fmt.Errorf("start janitor: %w", err)
+	if err := cmd.Start(); err != nil {
+		return err
 	}
-	return j, nil
-}
-
-// dismiss ends a janitor that is no longer needed.
-func (j *janitor) dismiss() error {
-	if j == nil {
-		return nil
-	}
-	_ = j.alive.Close()
-	if err := j.cmd.Wait(); err != nil {
-		return fmt.Errorf("end janitor: %w", err)
-	}
+	c.janitor = cmd
 	return nil
 }

@@ -5,12 +5,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"syscall"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const (
@@ -47,16 +48,7 @@ func (m *machine) startComponent(logs, name string, env []string, program string
 	return c, nil
 }
 
-// stop ends the component with SIGTERM, and if that fails, with SIGKILL.
-func (c *component) stop(ctx context.Context) error {
-	return c.end(ctx, syscall.SIGTERM)
-}
-
-// kill ends the component with SIGKILL.
-func (c *component) kill(ctx context.Context) error {
-	return c.end(ctx, syscall.SIGKILL)
-}
-
+// end sends a signal and waits for the end of the component. If that takes too long, it sends SIGKILL.
 func (c *component) end(ctx context.Context, s syscall.Signal) error {
 	if c == nil {
 		return nil
@@ -64,13 +56,11 @@ func (c *component) end(ctx context.Context, s syscall.Signal) error {
 	if err := c.cmd.Process.Signal(s); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return fmt.Errorf("stop %s: %w", c.name, err)
 	}
-	grace := time.NewTimer(stopGrace)
-	defer grace.Stop()
 	select {
 	case <-c.done:
 		return nil
 	case <-ctx.Done():
-	case <-grace.C:
+	case <-time.After(stopGrace):
 	}
 	_ = c.cmd.Process.Kill() // fails only when it has ended
 	<-c.done
@@ -93,22 +83,13 @@ func (c *component) failed() error {
 
 // tail returns the end of a file, from the start of a line.
 func tail(file string) []byte {
-	f, err := os.Open(file)
+	data, err := os.ReadFile(file)
 	if err != nil {
 		return []byte(err.Error())
 	}
-	defer func() { _ = f.Close() }()
-	info, err := f.Stat()
-	if err != nil {
-		return []byte(err.Error())
-	}
-	skipped := max(info.Size()-tailSize, 0)
-	data, err := io.ReadAll(io.NewSectionReader(f, skipped, tailSize))
-	if err != nil {
-		return []byte(err.Error())
-	}
-	if _, rest, cut := bytes.Cut(data, []byte("\n")); cut && skipped > 0 {
-		data = rest
+	if len(data) > tailSize {
+		data = data[len(data)-tailSize:]
+		data = data[bytes.IndexByte(data, '\n')+1:]
 	}
 	return data
 }
@@ -125,10 +106,8 @@ func await(ctx context.Context, what string, check func(context.Context) error, 
 				return fmt.Errorf("wait until %s: %w", what, failure)
 			}
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, pollInterval) {
 			return fmt.Errorf("wait until %s: %w (%w)", what, ctx.Err(), err)
-		case <-time.After(pollInterval):
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -10,6 +9,7 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+	"k8s.io/apimachinery/pkg/util/uuid"
 )
 
 // disk has the files that a node keeps when it is off: one directory for each kept directory of
@@ -75,7 +75,7 @@ func (d disk) mount() error {
 // mountSettings also sets a boot ID for the node.
 func (d disk) mountSettings() error {
 	files := settings()
-	files["kernel/random/boot_id"] = bootID()
+	files["kernel/random/boot_id"] = string(uuid.NewUUID())
 	for key, value := range files {
 		place := filepath.Join("/proc/sys", key)
 		file := d.path("/proc/sys/" + strings.ReplaceAll(key, "/", "."))
@@ -115,12 +115,4 @@ func clearRun() error {
 		}
 	}
 	return nil
-}
-
-// bootID returns a random UUID (RFC 9562, version 4).
-func bootID() string {
-	var b [16]byte
-	_, _ = rand.Read(b[:]) // never fails
-	b[6], b[8] = b[6]&0x0f|0x40, b[8]&0x3f|0x80
-	return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:])
 }

@@ -4,12 +4,13 @@ import (
 	"context"
 	"errors"
 	"os"
-	"path/filepath"
 	"syscall"
 )
 
 // KillAPIServer sends SIGKILL to the API server and waits for its end.
-func (c *Cluster) KillAPIServer(ctx context.Context) error { return c.control.api.kill(ctx) }
+func (c *Cluster) KillAPIServer(ctx context.Context) error {
+	return c.control.api.end(ctx, syscall.SIGKILL)
+}
 
 // StartAPIServer starts the API server after KillAPIServer and waits until it is ready.
 func (c *Cluster) StartAPIServer(ctx context.Context) error {
@@ -44,10 +45,10 @@ func (c *Cluster) BackUpStore(dir string) error {
 // empty directory all data are lost.
 func (c *Cluster) RestoreStore(ctx context.Context, dir string) error {
 	p := c.control
-	if err := p.etcd.kill(ctx); err != nil {
+	if err := p.etcd.end(ctx, syscall.SIGKILL); err != nil {
 		return err
 	}
-	if err := p.api.kill(ctx); err != nil {
+	if err := p.api.end(ctx, syscall.SIGKILL); err != nil {
 		return err
 	}
 	if err := os.RemoveAll(p.store()); err != nil {
@@ -61,5 +62,3 @@ func (c *Cluster) RestoreStore(ctx context.Context, dir string) error {
 	}
 	return p.awaitAPI(ctx, "/readyz")
 }
-
-func (p *controlPlane) store() string { return filepath.Join(p.dir, "etcd") }

@@ -3,9 +3,7 @@ package cluster
 import (
 	"context"
 	_ "embed"
-	"encoding/json"
 	"fmt"
-	"os"
 	"path/filepath"
 	"strings"
 )
@@ -13,13 +11,12 @@ import (
 // kubeletConfig returns a KubeletConfiguration for a shared machine: it does not affect
 // processes outside the node's own cgroup, does not evict pods because of their memory,
 // and does not add iptables rules. It works with versions 1 and 2 of cgroups.
-func (n *Node) kubeletConfig() ([]byte, error) {
-	type entry map[string]any
+func (n *Node) kubeletConfig() entry {
 	var dns []string
 	if n.cluster.DNS {
 		dns = []string{dnsService}
 	}
-	return json.MarshalIndent(entry{
+	return entry{
 		"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
 		"address": n.addr.String(), "healthzBindAddress": "127.0.0.1",
 		"authentication": entry{"anonymous": entry{"enabled": true}, "webhook": entry{"enabled": false}},
@@ -37,7 +34,7 @@ func (n *Node) kubeletConfig() ([]byte, error) {
 		"nodeStatusUpdateFrequency":   "1s", "nodeLeaseDurationSeconds": 4, "syncFrequency": "5s",
 		"eventRecordQPS": 50, "kubeAPIQPS": 100, "kubeAPIBurst": 200, "registryPullQPS": 0,
 		"shutdownGracePeriod": "0s",
-	}, "", "  ")
+	}
 }
 
 // addresses returns the InternalIPs of the Node.
@@ -49,14 +46,13 @@ func (n *Node) addresses() string {
 	return strings.Join(all, ",")
 }
 
-// startKubelet starts the kubelet, which registers the Node.
-func (n *Node) startKubelet(context.Context) (err error) {
-	config, err := n.kubeletConfig()
-	if err != nil {
+// StartKubelet starts the kubelet, which registers the Node. If the kubelet runs, it returns an error.
+func (n *Node) StartKubelet(context.Context) (err error) {
+	if err := n.canStart("kubelet", n.kubelet); err != nil {
 		return err
 	}
 	file := filepath.Join(n.dir, "kubelet.json")
-	if err := os.WriteFile(file, config, 0o644); err != nil {
+	if err := writeJSON(file, n.kubeletConfig()); err != nil {
 		return fmt.Errorf("start kubelet of %s: %w", n.options.Name, err)
 	}
 	n.kubelet, err = n.machine.startComponent(n.logs(), "kubelet", nil, n.cluster.Binaries.Path("kube/kubelet"),
@@ -94,8 +90,8 @@ func (n *Node) startProxy(ctx context.Context) error {
 
 // StartProxy starts kube-proxy on a node with LateProxy. If kube-proxy runs, it returns an error.
 func (n *Node) StartProxy(context.Context) (err error) {
-	if err := n.canStart(n.proxy); err != nil {
-		return fmt.Errorf("start kube-proxy of %s: %w", n.options.Name, err)
+	if err := n.canStart("kube-proxy", n.proxy); err != nil {
+		return err
 	}
 	// It must not write the limits of the connection table, which belong to the machine.
 	n.proxy, err = n.machine.startComponent(n.logs(), "kube-proxy", nil, n.cluster.Binaries.Path("kube/kube-proxy"),

@@ -84,11 +84,7 @@ func copyTree(from, to string) error {
 		if err != nil {
 			return err
 		}
-		relative, err := filepath.Rel(from, path)
-		if err != nil {
-			return err
-		}
-		switch target := filepath.Join(to, relative); {
+		switch target := filepath.Join(to, strings.TrimPrefix(path, from)); {
 		case entry.IsDir():
 			return os.MkdirAll(target, 0o755)
 		case !entry.Type().IsRegular():

@@ -170,9 +170,7 @@ func killChild(p *os.Process) error {
 }
 
 // environ returns the environment that a system's init sets for its services.
-func environ(more ...string) []string {
-	return append([]string{"PATH=" + systemPath, "HOME=/root"}, more...)
-}
+func environ() []string { return []string{"PATH=" + systemPath, "HOME=/root"} }
 
 const systemPath = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 

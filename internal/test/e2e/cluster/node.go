@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"syscall"
 
 	"golang.org/x/sys/unix"
 
@@ -43,7 +44,7 @@ type Node struct {
 
 // setUp creates the disk, which exists as long as the cluster, with the plugins that a
 // distribution would install.
-func (n *Node) setUp(plugins []string) (err error) {
+func (n *Node) setUp() (err error) {
 	if n.disk, err = newDisk(filepath.Join(n.dir, "disk")); err != nil {
 		return err
 	}
@@ -63,7 +64,7 @@ func (n *Node) setUp(plugins []string) (err error) {
 			return fmt.Errorf("set up %s: %w", n.options.Name, err)
 		}
 	}
-	return n.trace(append(plugins, tracedPlugins()...))
+	return n.trace()
 }
 
 // boot starts the machine and joins it to the underlay, without its services.
@@ -170,7 +171,7 @@ func (n *Node) Boot(ctx context.Context) error {
 		return fmt.Errorf("boot %s: it runs", n.options.Name)
 	}
 	for _, step := range []func(context.Context) error{
-		n.boot, n.join, n.startRuntime, n.startProxy, n.startKubelet,
+		n.boot, n.join, n.StartContainerd, n.startProxy, n.StartKubelet,
 	} {
 		if err := step(ctx); err != nil {
 			return fmt.Errorf("boot %s: %w", n.options.Name, err)
@@ -188,36 +189,19 @@ func (n *Node) Reboot(ctx context.Context) error {
 }
 
 // StopKubelet ends the kubelet. Its pods continue to run. Further calls do nothing.
-func (n *Node) StopKubelet(ctx context.Context) error { return n.kubelet.stop(ctx) }
-
-// StartKubelet starts the kubelet after StopKubelet. If the kubelet runs, it returns an
-// error.
-func (n *Node) StartKubelet(ctx context.Context) error {
-	if err := n.canStart(n.kubelet); err != nil {
-		return fmt.Errorf("start kubelet of %s: %w", n.options.Name, err)
-	}
-	return n.startKubelet(ctx)
-}
+func (n *Node) StopKubelet(ctx context.Context) error { return n.kubelet.end(ctx, syscall.SIGTERM) }
 
 // StopContainerd ends containerd. Its containers and their shims continue to run. Further
 // calls do nothing.
-func (n *Node) StopContainerd(ctx context.Context) error { return n.runtime.stop(ctx) }
+func (n *Node) StopContainerd(ctx context.Context) error { return n.runtime.end(ctx, syscall.SIGTERM) }
 
-// StartContainerd starts containerd after StopContainerd and waits until it answers. If
-// containerd runs, it returns an error.
-func (n *Node) StartContainerd(ctx context.Context) error {
-	if err := n.canStart(n.runtime); err != nil {
-		return fmt.Errorf("start containerd of %s: %w", n.options.Name, err)
-	}
-	return n.startRuntime(ctx)
-}
-
-func (n *Node) canStart(c *component) error {
+// canStart returns an error unless the node is on and a component does not run.
+func (n *Node) canStart(name string, c *component) error {
 	switch {
 	case n.machine == nil:
-		return ErrOff
+		return fmt.Errorf("start %s of %s: %w", name, n.options.Name, ErrOff)
 	case c.runs():
-		return errors.New("it runs")
+		return fmt.Errorf("start %s of %s: it runs", name, n.options.Name)
 	}
 	return nil
 }

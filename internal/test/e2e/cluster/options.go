@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -48,9 +49,6 @@ type Options struct {
 	Nodes    []NodeOptions // at least one, except with APIOnly
 	// APIOnly starts only etcd and the API server.
 	APIOnly bool
-	// ClusterCIDRs are the ranges of the Pod CIDRs, at most one of each family; a Node gets
-	// a /24 and a /64. Default: 10.244.0.0/16, fd00:10:244::/56.
-	ClusterCIDRs []string
 	// Proxy is the mode of kube-proxy: ProxyNFTables or ProxyIPTables. By default,
 	// kube-proxy does not run, and addresses of Services are not reachable.
 	Proxy string
@@ -95,71 +93,43 @@ type NodeOptions struct {
 	LateProxy bool
 }
 
-var nodeName = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?$`)
+// withDefaults returns a copy with the defaults.
+func (o Options) withDefaults() Options {
+	o.Log = cmp.Or(o.Log, io.Discard)
+	o.NodeGrace = cmp.Or(o.NodeGrace, defaultGrace)
+	o.Dir = cmp.Or(o.Dir, defaultDir)
+	o.Nodes = slices.Clone(o.Nodes)
+	for i, n := range o.Nodes {
+		o.Nodes[i].Containerd = cmp.Or(n.Containerd, Containerd24)
+	}
+	return o
+}
 
-// complete sets defaults and validates the options.
-func (o Options) complete() (Options, error) {
-	if o.Binaries == nil {
-		return o, errors.New("options of cluster: Binaries must specify where the components are, see package binaries")
+func (o Options) check() error {
+	switch {
+	case o.Binaries == nil:
+		return errors.New("options of cluster: Binaries must specify where the components are, see package binaries")
+	case (len(o.Nodes) == 0) != o.APIOnly || len(o.Nodes) > maxNodes:
+		return fmt.Errorf("options of cluster: Nodes has %d entries, want 1 to %d, or 0 with APIOnly", len(o.Nodes), maxNodes)
+	case !slices.Contains([]string{"", ProxyNFTables, ProxyIPTables}, o.Proxy):
+		return fmt.Errorf("options of cluster: Proxy is %q, want %q, %q or nothing", o.Proxy, ProxyNFTables, ProxyIPTables)
+	case o.DNS && o.Proxy == "":
+		return errors.New("options of cluster: DNS needs kube-proxy: pods ask it at the address of a Service; set Proxy")
+	case !filepath.IsAbs(o.Dir):
+		return fmt.Errorf("options of cluster: Dir %q is not absolute", o.Dir)
 	}
-	if (len(o.Nodes) == 0) != o.APIOnly || len(o.Nodes) > maxNodes {
-		return o, fmt.Errorf("options of cluster: Nodes has %d entries, want 1 to %d, or 0 with APIOnly",
-			len(o.Nodes), maxNodes)
-	}
-	if len(o.ClusterCIDRs) == 0 {
-		o.ClusterCIDRs = []string{"10.244.0.0/16", "fd00:10:244::/56"}
-	}
-	if o.Log == nil {
-		o.Log = io.Discard
-	}
-	if o.NodeGrace == 0 {
-		o.NodeGrace = defaultGrace
-	}
-	if err := o.checkServices(); err != nil {
-		return o, err
-	}
-	if o.Dir == "" {
-		o.Dir = defaultDir
-	}
-	if !filepath.IsAbs(o.Dir) {
-		return o, fmt.Errorf("options of cluster: Dir %q is not absolute", o.Dir)
-	}
-	nodes := make([]NodeOptions, 0, len(o.Nodes))
-	seen := map[string]bool{}
+	label, seen := regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?$`), map[string]bool{}
 	for _, n := range o.Nodes {
-		if n.Containerd == "" {
-			n.Containerd = Containerd24
-		}
-		if err := n.check(); err != nil {
-			return o, err
-		}
-		if seen[n.Name] {
-			return o, fmt.Errorf("options of cluster: two nodes are called %q", n.Name)
+		switch {
+		case !label.MatchString(n.Name):
+			return fmt.Errorf("options of cluster: node name %q is not a DNS label of at most 40 characters", n.Name)
+		case n.Containerd != Containerd24 && n.Containerd != Containerd16:
+			return fmt.Errorf("options of cluster: node %s wants containerd %q, there are %q and %q",
+				n.Name, n.Containerd, Containerd24, Containerd16)
+		case seen[n.Name]:
+			return fmt.Errorf("options of cluster: two nodes are called %q", n.Name)
 		}
 		seen[n.Name] = true
-		nodes = append(nodes, n)
-	}
-	o.Nodes = nodes
-	return o, nil
-}
-
-func (o Options) checkServices() error {
-	if !slices.Contains([]string{"", ProxyNFTables, ProxyIPTables}, o.Proxy) {
-		return fmt.Errorf("options of cluster: Proxy is %q, want %q, %q or nothing", o.Proxy, ProxyNFTables, ProxyIPTables)
-	}
-	if o.DNS && o.Proxy == "" {
-		return errors.New("options of cluster: DNS needs kube-proxy: pods ask it at the address of a Service; set Proxy")
-	}
-	return nil
-}
-
-func (n NodeOptions) check() error {
-	if !nodeName.MatchString(n.Name) {
-		return fmt.Errorf("options of cluster: node name %q is not a DNS label of at most 40 characters", n.Name)
-	}
-	if n.Containerd != Containerd24 && n.Containerd != Containerd16 {
-		return fmt.Errorf("options of cluster: node %s wants containerd %q, there are %q and %q",
-			n.Name, n.Containerd, Containerd24, Containerd16)
 	}
 	return nil
 }

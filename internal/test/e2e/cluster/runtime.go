@@ -77,9 +77,12 @@ disabled_plugins = [
 `, PauseImage, traceDir)
 }
 
-// startRuntime starts containerd and waits until it answers. containerd finds its shim,
-// which must have the same version, through PATH.
-func (n *Node) startRuntime(ctx context.Context) (err error) {
+// StartContainerd starts containerd and waits until it answers. If containerd runs, it returns an error.
+// containerd finds its shim, which must have the same version, through PATH.
+func (n *Node) StartContainerd(ctx context.Context) (err error) {
+	if err := n.canStart("containerd", n.runtime); err != nil {
+		return err
+	}
 	config := containerd24(n.traceDir())
 	if n.options.Containerd == Containerd16 {
 		config = containerd16(n.traceDir())

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 	"strings"
+	"sync"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
@@ -15,8 +16,8 @@ import (
 type underlay struct {
 	ns   *cnitest.Namespace
 	wire *cnitest.Underlay
-	dual bool          // IPv6, too
-	free chan struct{} // a token: Underlay is for one goroutine at a time
+	dual bool       // IPv6, too
+	mu   sync.Mutex // Underlay is for one goroutine at a time
 }
 
 const (
@@ -33,16 +34,14 @@ func newUnderlay(dual bool) (*underlay, error) {
 	if err != nil {
 		return nil, errors.Join(err, ns.Close())
 	}
-	u := &underlay{ns: ns, wire: wire, dual: dual, free: make(chan struct{}, 1)}
-	u.free <- struct{}{}
-	return u, nil
+	return &underlay{ns: ns, wire: wire, dual: dual}, nil
 }
 
 // join adds the addresses of a machine. The hardware address is derived from the first
 // address, so that the others recognise a restarted machine.
 func (u *underlay) join(ctx context.Context, member *cnitest.Namespace, addr netip.Addr) error {
-	<-u.free
-	defer func() { u.free <- struct{}{} }()
+	u.mu.Lock()
+	defer u.mu.Unlock()
 	bits := netip.MustParsePrefix(underlay4).Bits()
 	if err := u.wire.Join(ctx, member, underlayDevice, netip.PrefixFrom(addr, bits)); err != nil {
 		return err

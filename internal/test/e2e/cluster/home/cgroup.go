@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const cgroupRoot = "/sys/fs/cgroup"
@@ -93,48 +95,28 @@ func inheritCPUs(parent, dir string) error {
 	return nil
 }
 
-// find returns the cgroups whose name matches the pattern of [filepath.Match], in each
-// hierarchy.
-func (h Hierarchies) find(pattern string) ([]string, error) {
-	var found []string
-	for _, root := range h.All {
-		dirs, err := filepath.Glob(filepath.Join(root, pattern))
-		if err != nil {
-			return nil, err
-		}
-		found = append(found, dirs...)
-	}
-	return found, nil
-}
-
-// Remove kills the processes in the cgroups whose name matches the pattern, and removes the
+// Remove kills the processes in the cgroups whose name matches a pattern of [filepath.Match], and removes the
 // cgroups. If no cgroup matches, it succeeds.
 func (h Hierarchies) Remove(ctx context.Context, pattern string) error {
-	dirs, err := h.find(pattern)
-	if err != nil {
-		return err
-	}
 	var errs []error
-	for _, dir := range dirs {
-		errs = append(errs, untilGone(ctx, dir))
+	for _, root := range h.All {
+		dirs, err := filepath.Glob(filepath.Join(root, pattern))
+		errs = append(errs, err)
+		for _, dir := range dirs {
+			errs = append(errs, untilGone(ctx, dir))
+		}
 	}
 	return errors.Join(errs...)
 }
 
 // untilGone retries until the killed processes have ended.
 func untilGone(ctx context.Context, dir string) error {
-	const interval = 20 * time.Millisecond
-	for {
-		err := emptyAndRemove(dir)
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-ctx.Done():
+	for err := emptyAndRemove(dir); err != nil; err = emptyAndRemove(dir) {
+		if !wait.Sleep(ctx, 20*time.Millisecond) {
 			return fmt.Errorf("wait until %s is gone: %w (%w)", dir, ctx.Err(), err)
-		case <-time.After(interval):
 		}
 	}
+	return nil
 }
 
 // emptyAndRemove sends SIGKILL to the processes of a cgroup and its descendants, and removes
