@@ -45,7 +45,8 @@ func TestBandwidthIsChained(t *testing.T) {
 // A plugin that the runtime does not find would fail every pod.
 func TestBandwidthThatOtherMeansInstall(t *testing.T) {
 	t.Parallel()
-	const name, warning = "cnikit-bandwidth", "the bandwidth annotations of pods are ignored"
+	const name = "cnikit-bandwidth"
+	warning := finding("bandwidth-ignored", name)
 	h := newHost(t)
 	bin := h.path("opt", "cni", "bin")
 	require.NoError(t, os.Mkdir(h.path("opt"), 0o755))

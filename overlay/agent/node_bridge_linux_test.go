@@ -32,7 +32,7 @@ func (h *host) lock(t *testing.T) (unlock func()) {
 func TestTheBridgeIsKept(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
-	// without a periodic look: only events start a repair
+	// without a resync: only events start a repair
 	h.startReady(t, h.pluginFlags(t)...)
 	p := h.addPod(t, "pod")
 	outside := netip.MustParseAddr("192.0.2.1")
@@ -73,7 +73,6 @@ func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
 	h := c.hosts[0]
 	h.put(t, "template", strings.Replace(templateWith(portmapPlugin),
 		`"hairpinMode"`, `"promiscMode"`, 1))
-	h.do(t, "ip link set lo up")
 	h.do(t, "ip link add former up type bridge") // the plugin then adds a route to each pod
 	h.do(t, "ip addr add 10.244.1.1/24 dev former")
 	c.up(t, "-conflist-template", h.path("template"))
@@ -111,11 +110,11 @@ func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 	)
 	h.unwarned(t)
 	h.do(t, "ip addr del 10.244.1.1/24 dev cni0")
-	h.warned(t, "cni0: lacks the gateway addresses [10.244.1.1/24], so that pods are cut off")
+	h.warned(t, finding("foreign-bridge-damaged", "cni0", "[10.244.1.1/24]"))
 	h.do(t, "ip addr add 10.244.1.1/24 dev cni0")
 	h.unwarned(t)
 	h.do(t, "sysctl net.bridge.bridge-nf-call-iptables=0")
-	h.warned(t, "nf_call_iptables 1")
+	h.warned(t, finding("foreign-bridge-netfilter", "cni0", "nf_call_iptables 1"))
 	h.do(t, "ip link set cni0 down")
-	h.warned(t, "cni0: is down")
+	h.warned(t, finding("foreign-bridge-damaged", "cni0", "down"))
 }

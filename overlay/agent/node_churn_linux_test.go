@@ -54,7 +54,7 @@ type churn struct {
 	pause time.Duration // before node c leaves, and before each burst
 }
 
-// writesPerNode is the number of entries of a dual-stack peer: two routes, two neighbours, a
+// writesPerNode is the number of entries of a dual-stack peer: two routes, two neighbors, a
 // forwarding entry, and three elements of the filter.
 const writesPerNode = 8
 
@@ -64,7 +64,7 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 	a, proc := c.hosts[0], fmt.Sprint("/proc/", c.hosts[0].agent.Process.Pid)
 	// The CPU time omits the requests for metrics after the last write: each copies all peers.
 	cost := func() (cpu time.Duration, applied, deleted int) {
-		for last := -1; last != applied+deleted; a.status(t, isCalm) { // the echo comes before the deletes
+		for last := -1; last != applied+deleted; a.status(t, isSettled) { // the echo comes before the deletes
 			last = applied + deleted
 			time.Sleep(20 * step)
 			before, page := a.cpu(), a.serves(t, "/metrics", "reconcile_applied_total")

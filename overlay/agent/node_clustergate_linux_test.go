@@ -68,9 +68,9 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	r.api.putJSON("Namespace", `{"metadata":{"name":"plain","labels":{"tenant":"b"}}}`)
 	r.enforce()
 	web.reach(t, db.ips[0])
-	system.requireCutOff(t, r.add("plain/plain").ips[0], "in a namespace that was labelled meanwhile")
+	system.requireCutOff(t, r.add("plain/plain").ips[0], "in a namespace that was labeled meanwhile")
 
-	r.end(t)
+	r.stop(t)
 	r.api.Delete("customresourcedefinitions", clusterPolicyCRD)
 	r.enforce()
 	system.reach(t, db.ips[0])
@@ -87,21 +87,21 @@ func TestFirstListOfClusterPoliciesNeedsItsPermission(t *testing.T) {
 	r.enforce()
 	r.status(t, policiesHold)
 	system, db := r.add("system/system"), r.add("shop/db")
-	r.end(t)
+	r.stop(t)
 
 	r.extra = flags
 	r.api.forbid(func(r fakeapi.Request) bool { return r.Resource == "clusternetworkpolicies" })
 	r.enforce()
-	r.awaitWarning(t, "list clusternetworkpolicies", true)
+	r.awaitWarning(t, finding("policy-source-error", "", "list clusternetworkpolicies"), true)
 	require.NoFileExists(t, r.gatePath())
 	r.requireWaits("shop/web", rbacFix)
 	system.reach(t, db.ips[0]) // running pods are not denied while the policies are unknown
 
 	r.api.permit()
-	r.awaitWarning(t, rbacFix, false)
+	r.awaitWarning(t, policiesForbidden(), false)
 	web := r.add("shop/web")
 	system.requireCutOff(t, web.ips[0], "with the permission")
-	r.end(t)
+	r.stop(t)
 	marker := r.path("leases", ".cnikit-agent", "cnikit", "policy-cluster")
 	require.FileExists(t, marker)
 	require.NoError(t, errors.Join(system.del(t), db.del(t), web.del(t)))

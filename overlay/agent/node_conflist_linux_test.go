@@ -33,20 +33,18 @@ func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 	h := newHost(t, nodeA(), nodeB())
 	for want, path := range brokenTemplates(t, h) {
 		h.start(t, "-conflist-template", path, "-resync", "50ms")
-		r := h.status(t, notReady)
-		assert.Contains(t, r.Reason, `-conflist-template="`+path+`": `)
-		assert.Contains(t, r.Reason, want)
+		r := h.notReadyFor(t, finding("invalid-conflist", h.conflist(), path, want))
 		assert.Empty(t, r.Warnings, "it is the reason already")
 		assert.NoFileExists(t, h.conflist())
 		h.routes(t, []string{"10.244.2.0/24", "fd00:2::/64"}, nil)
-		h.end(t)
+		h.stop(t)
 		require.NoError(t, os.Remove(h.statusFile()))
 	}
 	const theirs = `{"cniVersion":"1.0.0","name":"theirs","plugins":[{"type":"theirs"}]}`
 	require.NoError(t, os.MkdirAll(h.path("net.d"), 0o755))
 	h.putConflist(t, theirs)
 	h.start(t, "-conflist-template", h.path("unreadable"), "-resync", "50ms")
-	assert.Contains(t, h.status(t, notReady).Reason, "-conflist-template=")
+	h.notReadyFor(t, finding("invalid-conflist", h.conflist(), h.path("unreadable")))
 	content := readText(t, h.conflist())
 	assert.Equal(t, theirs, content, "the pods of another network are not the agent's")
 }
@@ -62,11 +60,9 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 	before, err := os.Stat(h.conflist())
 	require.NoError(t, err)
 	for want, path := range brokenTemplates(t, h) {
-		h.end(t)
+		h.stop(t)
 		h.start(t, append([]string{"-conflist-template", path}, flags...)...)
-		r := h.status(t, func(r report) bool { return len(r.Warnings) > 0 && strings.Contains(r.Warnings[0], path) })
-		assert.True(t, r.Ready)
-		assert.Contains(t, r.Warnings[0], want)
+		h.warned(t, finding("invalid-conflist", h.conflist(), path, want))
 	}
 	assert.Equal(t, 4, strings.Count(h.log(),
 		`level=ERROR msg="cannot make a new conflist, so the existing file stays" error="-conflist-template=`),
@@ -97,7 +93,7 @@ func TestWithABadTemplateAConflistForOtherPodCIDRsWillNotDo(t *testing.T) {
 			bad := brokenTemplates(t, h)["is a directory"]
 			h.publish(t, nodeA())
 			h.startReady(t)
-			h.end(t)
+			h.stop(t)
 			if whileDown {
 				h.publish(t, recreated())
 			}
@@ -106,9 +102,7 @@ func TestWithABadTemplateAConflistForOtherPodCIDRsWillNotDo(t *testing.T) {
 				h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
 				h.publish(t, recreated())
 			}
-			reason := h.status(t, notReady).Reason
-			assert.Contains(t, reason, bad)
-			assert.Contains(t, reason, "; the conflist that is there is for the Pod CIDRs [10.244.1.0/24 fd00:1::/64]")
+			h.notReadyFor(t, finding("invalid-conflist", h.conflist(), bad, "[10.244.1.0/24 fd00:1::/64]"))
 			assert.FileExists(t, h.conflist(), "pods can be deleted")
 			h.publish(t, nodeA())
 			h.status(t, isReady)
@@ -131,7 +125,7 @@ func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
 	h.put(t, "template", templateWith(`{"type":"portmap"}`))
 	args := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("template")}
 	h.putPlugin(t, "portmap", `"0.4.0","1.0.0"`)
-	h.start(t, args...) // without a periodic look: only events start an update
+	h.start(t, args...) // without a resync: only events start an update
 	h.status(t, isReady)
 	h.awaitConflist(t, `"1.1.0"`, false)
 	assert.Contains(t, h.log(), `plugin \"portmap\" speaks no CNI 1.1.0`)
@@ -139,7 +133,7 @@ func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
 	h.awaitConflist(t, `"1.1.0"`, true)
 	require.NoError(t, os.Remove(h.path("bin", "portmap")))
 	h.awaitConflist(t, `"1.1.0"`, false)
-	h.end(t)
+	h.stop(t)
 
 	h.installConflist(t, append(args, "-pod-cidrs", "10.244.1.0/24")...)
 	h.awaitConflist(t, `"1.1.0"`, false)
@@ -157,7 +151,7 @@ func TestWithoutADirectoryOfPluginsOthersCountAsOld(t *testing.T) {
 	h.start(t, "-disable-gc")
 	h.awaitConflist(t, `"1.1.0"`, true)
 	h.awaitConflist(t, `"1.0.0"`, true)
-	h.end(t)
+	h.stop(t)
 	h.put(t, "template", templateWith(`{"type":"portmap"}`))
 	h.start(t, "-conflist-template", h.path("template"))
 	h.awaitConflist(t, `"1.1.0"`, false)
@@ -173,7 +167,7 @@ func TestHostPort(t *testing.T) {
 	require.NoError(t, dial(h.ns, "127.0.0.1:8080", patience))
 	require.NoError(t, p.check(t))
 	require.NoError(t, p.del(t))
-	h.end(t)
+	h.stop(t)
 	h.uninstall(t, exitOK)
 	require.Empty(t, before.Diff(h.state(t)))
 }

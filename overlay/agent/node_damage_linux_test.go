@@ -64,7 +64,7 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 			} else if tc.undo != "" {
 				run(tc.undo)
 			}
-			a.status(t, func(r report) bool { return isCalm(r) && len(r.Warnings) == 0 && r.MTU == 1450 })
+			a.status(t, func(r report) bool { return isSettled(r) && len(r.Warnings) == 0 && r.MTU == 1450 })
 			c.requireMesh(t)
 		})
 		a.shows(t, "nft list tables", "cnikit_overlay_cnikit", 1)
@@ -86,13 +86,14 @@ func TestAFullDiskIsAWarning(t *testing.T) {
 	flags, conflist := []string{"-conf-dir", disk, "-cache-file", disk + "/cache"}, "cat "+disk+"/10-cnikit.conflist"
 	h.publish(t, nodeA())
 	h.start(t, flags...)
-	h.status(t, isCalm)
-	h.end(t)
+	h.status(t, isSettled)
+	h.stop(t)
 	require.ErrorIs(t, os.WriteFile(disk+"/filler", make([]byte, 64<<10), 0o600), syscall.ENOSPC)
 
 	h.publish(t, nodeA(), nodeB())
 	h.start(t, append(flags, "-mtu=1400")...)
-	h.warned(t, "no space left", "no space left")
+	full := syscall.ENOSPC.Error()
+	h.warned(t, finding("target-failing", "conflist", full), finding("cache-error", "", full))
 	h.routes(t, nodeB().PodCIDRs, nil)
 	h.shows(t, conflist, `"mtu": 1450`, 1)
 	require.NoError(t, os.Remove(disk+"/filler"))
@@ -107,7 +108,7 @@ func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
 	c.nodes = append(c.nodes, absentNodes(20)...)
 	a := c.hosts[0]
 	a.publish(t, c.nodes...)
-	a.startPatient(t)
+	a.startWithLongTimeouts(t)
 	c.up(t)
 	swapped := slices.Clone(c.nodes[:4])
 	swapped[1].PodCIDRs, swapped[2].PodCIDRs = swapped[2].PodCIDRs, swapped[1].PodCIDRs

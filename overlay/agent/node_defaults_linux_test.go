@@ -21,7 +21,7 @@ func TestAHostWithTheSysctlsOfKind(t *testing.T) {
 	connect(t, client, server, "10.96.0.1:80").trips(t, 1)
 	require.Equal(t, "0\n", h.do(t, "sysctl -n net.bridge.bridge-nf-call-iptables"))
 	h.awaitSocket(t)
-	h.cli(t, exitOK, "check", "-host-root", h.dir)
+	h.check(t, exitOK)
 	h.unwarned(t)
 
 	h.do(t, "ip link set cni0 type bridge nf_call_iptables 0") // as an earlier release has left it
@@ -35,7 +35,7 @@ func TestAHealthyStartIsQuiet(t *testing.T) {
 	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-plugin=auto",
 		"-conflist-template", h.path("absent"))...)
 	h.serves(t, strictProbe, "200 OK")
-	h.status(t, isCalm)
+	h.status(t, isSettled)
 	log := h.log()
 	t.Log(log)
 	require.NotRegexp(t, "level=(WARN|ERROR)", log)
@@ -59,13 +59,13 @@ func TestANewNodeWithoutBridgeNetfilterUsesPTP(t *testing.T) {
 	api := newShopAPI(t, h)
 	h.startWithoutBridgeNetfilter(t, api, "-plugin=auto")
 	h.serves(t, strictProbe, "200 OK")
-	require.Regexp(t, "ptp.*br_netfilter", h.status(t, isCalm).Notes)
+	require.Regexp(t, "ptp.*br_netfilter", h.status(t, isSettled).Notes)
 	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	web.reach(t, db.ips[0])
 	other.requireCutOff(t, db.ips[0], "by its policy")
 	h.unwarned(t)
 
-	h.end(t)
+	h.stop(t)
 	h.startOn(t, api, "-plugin=auto") // the module was loaded meanwhile
 	h.serves(t, strictProbe, "200 OK")
 	require.Contains(t, readText(t, h.conflist()), "cnikit-ptp")
@@ -75,16 +75,19 @@ func TestABridgeWithoutBridgeNetfilterIsReported(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.startWithoutBridgeNetfilter(t, newShopAPI(t, h), "-plugin=bridge")
-	h.stopsRollout(t, "modprobe br_netfilter")
-	h.warned(t, "modprobe br_netfilter")
+	h.stopsRollout(t, finding("br-netfilter-missing", "br_netfilter", "modprobe br_netfilter"))
+	h.warned(t, finding("br-netfilter-missing", "br_netfilter"))
 }
 
 func TestCheckPassesDespiteAFaultThatCostsNoTraffic(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA())
 	h.start(t, "-cache-file=/proc/absent/topology")
-	h.status(t, isCalm)
-	h.warned(t, "/proc/absent/topology")
+	h.status(t, isSettled)
+	unwritable := finding("cache-error", "/proc/absent/topology")
+	h.warned(t, unwritable)
 	h.awaitSocket(t)
-	require.Regexp(t, "\nnote +agent .*/proc/absent/topology.*\nok +agent", h.cli(t, exitOK, "check", "-host-root", h.dir))
+	r := h.check(t, exitOK)
+	r.has(t, "note", "agent", unwritable)
+	r.has(t, "ok", "agent", cause{})
 }

@@ -32,7 +32,7 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 	sendDatagram(t, other.ns, netip.AddrPortFrom(db.ips[0], 5432), []byte{0})
 	require.NotContains(t, h.serves(t, "/metrics", "cnikit_policy_denied"+series+"1\n"), "cnikit_policy_audit")
 	h.logs(t, line("packet denied", 5432), 1)
-	h.end(t)
+	h.stop(t)
 
 	start("-network-policy-audit-namespaces=shop,new", 2)
 	h.serves(t, "/metrics", "cnikit_policy_audited"+series+"0\n", `cnikit_policy_audit_mode{pod_namespace="shop"} 1`)
@@ -42,7 +42,7 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 	other.reach(t, db.ips[1])
 	h.awaitSocket(t)
 	require.Regexp(t, "note: audit mode: .* namespaces new, shop\n", h.cli(t, 0, "status"))
-	h.end(t)
+	h.stop(t)
 
 	api.forbidPolicies() // audit mode ends without the lists
 	h.startOn(t, api, "-network-policy")
@@ -73,7 +73,7 @@ func testTakeOverOfPolicies(t *testing.T, old release) {
 	defer denied.Close()
 	go denied.Run(t.Context())
 	for _, r := range []release{this, old, this} {
-		h.end(t)
+		h.stop(t)
 		if r == old {
 			start(r)
 			h.shows(t, "nft list table inet cnikit_policy_cnikit", "log group", 0)

@@ -35,7 +35,6 @@ func newWireGuardCluster(t *testing.T) *cluster {
 	cnitest.NeedRoot(t)
 	c := newCluster(t, 2)
 	for _, h := range c.hosts {
-		h.do(t, "ip link set lo up")
 		h.flags = append(h.flags, "-hold-deletes=200ms", "-wireguard-key-file", h.keyFile())
 		if h.hasWireGuard(t) {
 			continue
@@ -121,11 +120,11 @@ func TestBackendChangesUnderTraffic(t *testing.T) {
 		requireMTU(t, mtu, c.pods...)
 	}
 	nothing := func(int) {}
-	require.NotContains(t, a.cli(t, exitFindings, "check", "-also-receive=wireguard"), "FAIL  sysctls")
+	require.Empty(t, a.check(t, exitFindings, "-also-receive=wireguard").of("fail", "sysctls"))
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		roll(1440, func(i int) {
 			if i == 0 {
-				require.Contains(t, a.cli(t, exitFindings, "check"), "1 of 1 nodes lack a usable key, such as b")
+				a.check(t, exitFindings).has(t, "fail", "options", finding("wireguard-peer-without-key", "b", "1 of 1"))
 				requireTooLarge(t, c.pods[1], c.pods[0], 1450)
 			}
 			c.publishKey(t, i, c.hosts[i].keyCommand(t, "public-key"))
@@ -177,10 +176,10 @@ func TestANodeThatEncryptsAloneWarns(t *testing.T) {
 	c.publishKeys(t)
 	b.start(t)
 	a.start(t, "-backend=wireguard", "-also-receive=vxlan")
-	const silence = "no other node has answered a handshake; let firewalls pass UDP port 51820"
+	silence := finding("wireguard-no-handshake", "", "51820")
 	a.awaitWarning(t, silence, true)
 	require.Contains(t, a.log(), "set -wireguard-pod-ranges")
-	require.Contains(t, a.cli(t, exitFindings, "check"), "pass ICMP and the UDP port of the encrypted tunnel")
+	a.check(t, exitFindings).has(t, "fail", "peers", finding("", "b", "encrypted tunnel"))
 	b.restart(t, "-also-receive=wireguard")
 	a.awaitWarning(t, silence, false)
 }
@@ -191,8 +190,7 @@ func TestCheckFindsAClosedPortBeforeTheChange(t *testing.T) {
 	c.publishKeys(t)
 	c.hosts[1].do(t, "iptables -I INPUT -p udp --dport 51820 -j DROP")
 	c.up(t, "-also-receive=wireguard")
-	require.Contains(t, c.hosts[1].cli(t, exitFindings, "check"),
-		"1 of 1 nodes do not answer a handshake, such as a; before -backend=wireguard, let firewalls pass UDP port 51820")
+	c.hosts[1].check(t, exitFindings).has(t, "fail", "options", finding("wireguard-no-handshake", "a", "1 of 1", "51820"))
 }
 
 func TestWireGuardAgent(t *testing.T) {
@@ -224,7 +222,7 @@ func TestWireGuardAgent(t *testing.T) {
 	c.requireRotation(t)
 
 	require.NoError(t, c.pods[0].del(t))
-	a.end(t)
+	a.stop(t)
 	flags := []string{"-wireguard-key-file", a.keyFile(), "-bin-dir=", "-wireguard-device", a.status(t, isReady).Device}
 	require.Contains(t, a.uninstall(t, exitOK, flags...), "removed interface "+flags[4])
 	require.NoFileExists(t, a.keyFile())
@@ -236,7 +234,7 @@ func (c *cluster) requireRotation(t *testing.T) {
 	a := c.hosts[0]
 	old, next := a.keyCommand(t, "public-key"), a.keyCommand(t, "rotate-key", "-wait=0")
 	require.NotEqual(t, old, next)
-	a.warned(t, next)
+	a.warned(t, finding("backend-data-unpublished", "", next))
 	code, stdout, stderr := execute(t, "rotate-key", "-wait=100ms", "-wireguard-key-file", a.keyFile())
 	require.Equal(t, []any{exitFailed, next + "\n"}, []any{code, stdout})
 	require.Contains(t, stderr, "the old key is still in use")
@@ -275,8 +273,9 @@ func TestWireGuardWithoutTheSteps(t *testing.T) {
 	if a.hasWireGuard(t) {
 		a.status(t, func(r report) bool { return len(r.Problems) == 1 && r.Problems[0].Kind == wireguard.NoKey })
 	} else {
-		a.status(t, func(r report) bool { return !r.Ready && strings.Contains(r.Reason, "modprobe wireguard") })
-		require.Contains(t, a.cli(t, exitFindings, "check"), "modprobe wireguard")
+		unavailable := finding("wireguard-unavailable", "", "modprobe wireguard")
+		a.awaitReason(t, unavailable)
+		a.check(t, exitFindings).has(t, "fail", "tunnel", unavailable)
 	}
 	a.shows(t, "ip link show type vxlan", "cnikit.5000", 0)
 	c.pods[0].requireCutOff(t, c.pods[1].ips[0], "the other node only has VXLAN")

@@ -100,7 +100,7 @@ func TestHostsExtensions(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, attachments, 6)
 
-	h.end(t)
+	h.stop(t)
 	h.start(t, plain...)
 	awaitNoFile(t, root)
 	client.reach(t, web.ips[1])
@@ -113,7 +113,6 @@ func TestEntrypointsAreRepairedOrReported(t *testing.T) {
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
 		Deny: true, Uniform: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}},
 	}).Serve)
-	h.do(t, "ip link set lo up")
 	h.startInMounts(t, "true", flags...)
 	h.awaitPlugins(t)
 	web := h.newPod(t, "web")
@@ -146,13 +145,12 @@ func TestEntrypointsAreRepairedOrReported(t *testing.T) {
 	require.NotContains(t, h.log(), "cannot repair")
 
 	other := foreign(t, toWeb(first))
-	h.awaitWarning(t, "the agent cannot repair the entrypoints of pod/web/eth0", true)
-	h.awaitWarning(t, fmt.Sprintf("detach the program %d with the tool", running()), true)
+	h.awaitWarning(t, finding("entrypoints-not-attached", "pod/web/eth0", fmt.Sprint("program ", running())), true)
 	h.serves(t, "/metrics", "cnikit_extension_attachments_broken 1")
 	require.ErrorContains(t, web.check(t), attach.ErrTaken.Error())
 
 	require.NoError(t, other.Close())
-	h.awaitWarning(t, "-extensions", false)
+	h.awaitWarning(t, finding("entrypoints-not-attached", ""), false)
 	require.Equal(t, first, running())
 	require.NoError(t, web.check(t))
 }

@@ -17,15 +17,15 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	} {
 		a.do(t, "iptables-nft "+rule)
 	}
-	a.do(t, "ip link set lo up")
 	start := func(h *host, flags ...string) {
 		h.publish(t, nodeA(), nodeB())
 		h.start(t, h.pluginFlags(t, flags...)...)
 	}
 	start(a, "-track-tunnel=never")
 	start(b)
-	a.warned(t, "or run the agent with -accept-forward", "or run the agent with -track-tunnel=auto")
-	a.end(t)
+	a.warned(t, finding("firewall-drops-pods", "", "-accept-forward"),
+		finding("firewall-drops-tunnel", "", "-track-tunnel=auto"))
+	a.stop(t)
 
 	start(a, "-accept-forward")
 	a.unwarned(t)
@@ -35,18 +35,20 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	a.serves(t, "/metrics", "cnikit_filter_tunnel_tracked 1", `cnikit_filter_dropped_packets_total{sender="unknown"} 0`)
 
 	b.do(t, "ip address add 192.0.2.22/24 dev eth0")
-	b.end(t)
+	b.stop(t)
 	b.do(t, "iptables -t nat -I POSTROUTING -o eth0 -j SNAT --to 192.0.2.22")
 	start(b, "-track-tunnel=always")
 	b.serves(t, "/metrics", "cnikit_filter_tunnel_tracked 1")
 	b.shows(t, "nft list ruleset", "notrack", 0)
 	q.requireCutOff(t, p.ips[0], "the source filter drops the translated address")
-	a.warned(t, "the source filter drops packets of the tunnel from addresses that do not belong to nodes: 192.0.2.22;")
-	assert.Regexp(t, `FAIL  filter .*192\.0\.2\.22.*\nnote  filter .*: [1-9]\d* by the source filter, 0 of pods`,
-		a.cli(t, exitFindings, "check", "-host-root", a.dir))
+	unknown := finding("unknown-tunnel-source", "", " 192.0.2.22;")
+	a.warned(t, unknown)
+	r := a.check(t, exitFindings)
+	r.has(t, "fail", "filter", unknown)
+	r.has(t, "note", "filter", finding("tunnel-drops", "", " 0 of pods"))
 
 	require.NoError(t, p.del(t))
-	a.end(t)
+	a.stop(t)
 	a.uninstall(t, exitOK)
 	assert.Equal(t, "-P FORWARD DROP\n", a.do(t, "iptables-nft -S FORWARD"))
 }

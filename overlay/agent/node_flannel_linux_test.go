@@ -6,7 +6,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -163,10 +162,11 @@ func TestFromFlannelAndBack(t *testing.T) {
 	long(t)
 	c := flannelCluster(t, 2, true)
 	a, b := c.hosts[0], c.hosts[1]
-	out := a.cli(t, exitFindings, "check", append(a.flags, "-topology", a.path("topology.json"), "-host-root", a.dir)...)
-	assert.Regexp(t, `FAIL +flannel .*flannel.1, flannel-v6.1, chain FLANNEL-POSTRTG.*from-flannel.yaml`, out)
-	assert.NotRegexp(t, `link delete|delete it`, out)
-	assert.Contains(t, out, "faults: 1\n")
+	r := a.check(t, exitFindings, a.fileFlags()...)
+	r.has(t, "fail", "flannel",
+		finding("flannel-present", "", "flannel.1, flannel-v6.1, chain FLANNEL-POSTRTG", "from-flannel.yaml"))
+	assert.NotRegexp(t, `link delete|delete it`, fmt.Sprint(findingsAt(r.Results, "fail", "note")))
+	assert.Equal(t, 1, r.Faults)
 
 	var young *pod
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
@@ -195,9 +195,7 @@ func TestFromFlannelAndBack(t *testing.T) {
 		b.do(t, "iptables -P FORWARD DROP")
 		b.kill(t)
 		b.start(t, "-flannel=remove")
-		b.status(t, func(r report) bool {
-			return slices.ContainsFunc(r.Warnings, func(w string) bool { return strings.Contains(w, "FLANNEL-FWD stays") })
-		})
+		b.awaitWarning(t, finding("flannel-blocked", "", "FLANNEL-FWD stays"), true)
 		b.step(t, "remove", podsLeft, "-accept-forward")
 		for _, h := range c.hosts {
 			assert.NotRegexp(t, `(?i)flannel`, h.do(t, "ip link")+h.do(t, "nft list ruleset")+h.do(t, "ls "+h.path("net.d")))
@@ -211,7 +209,7 @@ func TestFromFlannelAndBack(t *testing.T) {
 			c.startFlannel(t, i, true)
 			h.shows(t, "sysctl -n net.ipv4.conf.flannel/1.rp_filter", "2", 1)
 		}
-		a.end(t)
+		a.stop(t)
 		out := a.uninstall(t, exitFailed, "-flannel=beside")
 		require.Contains(t, out, "nothing is removed: flannel lacks 2 routes")
 		a.start(t, "-flannel=beside")
@@ -220,7 +218,7 @@ func TestFromFlannelAndBack(t *testing.T) {
 			h.sendsBy(t, c.pods[1-i], "flannel.1", "flannel-v6.1")
 		}
 		for _, h := range c.hosts {
-			h.end(t)
+			h.stop(t)
 			out = h.uninstall(t, exitOK, "-flannel=beside")
 			assert.Equal(t, h == a, strings.Contains(out, "kept plugins and host ports for 1 pods"), out)
 			assert.Equal(t, h == a, exists(h.path("bin/cnikit-bridge")))
@@ -246,16 +244,14 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 		b.do(t, "sysctl net.ipv4.conf.eth0.rp_filter=2")
 
 		a.start(t, "-flannel=bypass")
-		a.status(t, func(r report) bool {
-			return slices.ContainsFunc(r.Warnings, func(w string) bool { return strings.Contains(w, "stay in use") })
-		})
+		a.awaitWarning(t, finding("flannel-blocked", "", "stay in use"), true)
 		a.sendsBy(t, c.pods[1], "eth0")
 		b.awaitCheck(t, "does not use UDP port 8472 at 192.0.2.2")
 		a.do(t, "sysctl net.ipv4.conf.eth0.rp_filter=2")
 		a.sendsBy(t, c.pods[1], "cnikit.5000")
 		a.step(t, "beside", nextBypass)
 		a.sendsBy(t, c.pods[1], "eth0")
-		a.end(t)
+		a.stop(t)
 		assert.Contains(t, a.uninstall(t, exitOK, "-flannel=beside"), "removed interface cnikit.5000")
 		a.start(t, "-flannel=beside")
 		a.awaitCheck(t, nextBypass)

@@ -30,7 +30,7 @@ func (h *host) offloads(t *testing.T, pods int) (supported bool) {
 	h.status(t, func(r report) bool {
 		details, _ := r.Features["flowtable"].(map[string]any)
 		supported = details["unsupported"] == nil
-		return isCalm(r) && (!supported || details["pods"] == float64(pods))
+		return isSettled(r) && (!supported || details["pods"] == float64(pods))
 	})
 	return supported
 }
@@ -62,7 +62,7 @@ func TestFlowtableIsOptional(t *testing.T) {
 	h.restart(t, "-flowtable")
 	h.shows(t, "nft list tables", flowtableName, 1)
 	require.NoError(t, c.pods[0].del(t))
-	h.end(t)
+	h.stop(t)
 	h.uninstall(t, exitOK, "-bin-dir=")
 	require.Empty(t, h.do(t, "nft list tables"))
 }
@@ -222,7 +222,7 @@ func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
 	if h.offloads(t, 1) {
 		h.shows(t, "nft list tables", flowtableName, 1)
 	}
-	h.end(t)
+	h.stop(t)
 
 	before := h.do(t, "nft list tables")
 	h.put(t, "saved", "flush ruleset\n"+h.do(t, "nft list ruleset"))
@@ -278,7 +278,7 @@ func requireLimits(t *testing.T, limited, other *pod) {
 	} else {
 		limited.host.status(t, func(r report) bool {
 			omitted := r.Features["flowtable"].(map[string]any)["omitted"]
-			return isCalm(r) && omitted == map[string]float64{"both": 1, "reference": 2}[limited.name]
+			return isSettled(r) && omitted == map[string]float64{"both": 1, "reference": 2}[limited.name]
 		})
 	}
 	for _, way := range ways {

@@ -22,6 +22,8 @@ import (
 // rbacFix is in the error of an ADD that waits for policies which the agent may not read.
 const rbacFix = "add the verbs list and watch"
 
+func policiesForbidden() cause { return finding("policy-source-error", "", rbacFix) }
+
 // gateRig is a node with -network-policy alone. In the namespace "shop", only web may reach db.
 type gateRig struct {
 	*host
@@ -82,7 +84,7 @@ func (r *gateRig) restricts(pods ...*pod) {
 func (r *gateRig) startForbidden() {
 	r.api.forbidPolicies()
 	r.enforce()
-	r.awaitWarning(r.t, rbacFix, true)
+	r.awaitWarning(r.t, policiesForbidden(), true)
 }
 
 func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
@@ -131,7 +133,7 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			r.shows(t, "nft list set inet cnikit_policy_cnikit isolated_ingress_v4", second.ips[0].String(), 1)
 			vpn.requireCutOff(t, second.ips[0], "a pod that has started without the agent")
 			r.restricts(free, reuser, second)
-			r.end(t)
+			r.stop(t)
 			require.NoError(t, errors.Join(free.del(t), vpn.del(t), reuser.del(t), second.del(t)))
 			r.uninstall(t, exitOK)
 			require.NotRegexp(t, "policy|sources", r.do(t, "nft list tables"))
@@ -145,13 +147,13 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.run()
 	r.status(t, isReady)
 	old := r.add("free/old")
-	r.end(t)
+	r.stop(t)
 
 	r.startForbidden()
 	r.requireWaits("free/first", rbacFix)
 	r.api.permit()
 	r.restricts(old)
-	r.awaitWarning(t, rbacFix, false)
+	r.awaitWarning(t, policiesForbidden(), false)
 	web, db := r.add("shop/web"), r.add("shop/db")
 	r.do(t, "nft flush ruleset")
 	r.restricts(old, web, db)
@@ -169,11 +171,11 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.api.permit()
 	web.reach(t, db.ips[1])
 
-	r.end(t)
+	r.stop(t)
 	r.api.Delete("networkpolicies", "shop/db")
 	r.enforce()
 	r.shows(t, "nft list tables", "sources", 0)
-	r.end(t)
+	r.stop(t)
 	r.run()
 	awaitNoFile(t, gate)
 }

@@ -49,8 +49,8 @@ func serveCRI(t *testing.T) string {
 func gcHost(t *testing.T, flags ...string) *host {
 	h := newHost(t)
 	h.publish(t, member("a", "192.0.2.1", "10.207.13.0/24", "fd00:207:13::/64"))
-	h.start(t, append(flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-result-cache", h.path("libcni"))...)
-	h.status(t, isCalm)
+	h.start(t, h.pluginFlags(t, append(flags, "-result-cache", h.path("libcni"))...)...)
+	h.status(t, isSettled)
 	h.awaitSocket(t)
 	return h
 }
@@ -179,17 +179,13 @@ cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"
 func TestTheAgentCollectsAndChecks(t *testing.T) {
 	long(t)
 	h := gcHost(t, "-gc-interval=1s", "-check-interval=1s")
-	h.do(t, "ip link set lo up")
 	p := h.libcniPod(t, "cnikit", "live")
 	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
 	h.do(t, "touch -d yesterday "+h.path("leases/cnikit/10.207.13.9"))
 	h.serves(t, "/metrics", `cnikit_gc_results_total{result="deleted"} 1`, `cnikit_check_results_total{result="broken"} 0`)
 	assert.Len(t, h.leases(t), 2)
 	p.inside().do(t, "ip -4 addr flush dev eth0")
-	h.status(t, func(r report) bool {
-		return r.Ready && len(r.Warnings) == 1 &&
-			strings.HasPrefix(r.Warnings[0], "CHECK of network cnikit: broken: live/eth0")
-	})
+	h.warned(t, finding("pod-check-failed", "cnikit", "broken: live/eth0"))
 }
 
 // The base manifest mounts neither the socket of the runtime nor its cache, and its template is absent.

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
@@ -50,13 +51,13 @@ func TestRequiredHooksRunFirst(t *testing.T) {
 	long(t)
 	h := newHost(t)
 	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-policy=Always")
-	const overtaken = `the program "foreign" runs first on eth0, and can skip hooks with the policy Always; `
+	overtaken := func(values ...string) cause { return finding("bpf-program-ahead", "eth0", values...) }
 	if !hasTCX(t) {
 		other := foreign(t, attach.Clsact{NetNS: h.ns.Path(), Interface: h.index(t, "eth0")})
 		h.start(t, flags...)
-		h.awaitWarning(t, overtaken+"give its TC filter a priority above 155", true)
+		h.awaitWarning(t, overtaken(`"foreign"`, "priority above 155"), true)
 		require.NoError(t, other.Close())
-		h.awaitWarning(t, "runs first", false)
+		h.awaitWarning(t, overtaken(), false)
 		return
 	}
 	first := attach.TCX{NetNS: h.ns.Path(), Interface: h.index(t, "eth0"), Before: "*"}
@@ -70,11 +71,11 @@ func TestRequiredHooksRunFirst(t *testing.T) {
 	h.start(t, flags...)
 	requireFirst()
 	foreign(t, first)
-	h.awaitWarning(t, overtaken+"make its tool attach it last", true)
-	h.end(t)
+	h.awaitWarning(t, overtaken(`"foreign"`, "attach it last"), true)
+	h.stop(t)
 	h.start(t, flags...)
 	requireFirst()
-	h.awaitWarning(t, "runs first", false)
+	h.awaitWarning(t, overtaken(), false)
 }
 
 // Only a kernel without TCX has the conflict.
@@ -87,7 +88,7 @@ func TestHooksBesideBandwidth(t *testing.T) {
 	require.NoError(t, os.Symlink(imageDir(t)+"/"+portmapType, h.path("bin", "bandwidth"))) // it is not called
 	h.start(t, h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-conflist-template", h.path("template.json"))...)
 	h.hooked(t, extension.Attached, 1, "device")
-	h.awaitWarning(t, "the hooks of pods exclude the plugin bandwidth", !hasTCX(t))
+	h.awaitWarning(t, finding("bandwidth-plugin-conflict", ""), !hasTCX(t))
 }
 
 func TestAgentReportsItsOwnCgroup(t *testing.T) {
@@ -102,7 +103,7 @@ func TestAgentReportsItsOwnCgroup(t *testing.T) {
 	agent.Args = append([]string{agent.Args[0], "--cgroup"}, agent.Args[1:]...)
 	agent.SysProcAttr = &syscall.SysProcAttr{UseCgroupFD: true, CgroupFD: int(own.Fd())}
 	h.launch(t, agent)
-	h.awaitWarning(t, mounted+" is the agent's own cgroup", true)
+	h.awaitWarning(t, finding("extension-cgroup-invalid", mounted, "own cgroup"), true)
 }
 
 // The extension also checks the sections, by which the plugins for Cilium find entrypoints.
@@ -126,13 +127,12 @@ func TestRequiredExtensionWithoutHooks(t *testing.T) {
 		})
 	})
 	h.start(t, flags...)
-	const idle = `extension "idle" has the policy Always, but does not hook anything at the places pod,device,xdp; `
-	h.awaitWarning(t, idle+"unless it waits for the first pod", true)
+	h.awaitWarning(t, finding("extension-idle", "idle", "pod,device,xdp", "first pod"), true)
 	h.awaitPlugins(t)
 	h.addPod(t, "web")
-	h.awaitWarning(t, idle+"compare", true)
+	h.awaitWarning(t, finding("extension-idle", "idle", "pod,device,xdp", "compare"), true)
 	extensiontest.Start(t, socket, new(extensiontest.Extension).Serve)
-	h.awaitWarning(t, "does not hook anything", false)
+	h.awaitWarning(t, finding("extension-idle", ""), false)
 }
 
 func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
@@ -142,16 +142,15 @@ func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
 	h.start(t, h.pluginFlags(t)...)
 	h.awaitPlugins(t)
 	old := h.addPod(t, "old")
-	h.end(t)
+	h.stop(t)
 	h.start(t, flags...)
 	h.awaitConflist(t, "cnikit-notices", true)
 	h.hooked(t, extension.Attached, 1, "device")
 	h.awaitPlugins(t)
 	h.addPod(t, "new")
-	const bare = "hooks do not run for pods that started without this flag"
-	h.awaitWarning(t, bare+" (1, such as the pod at veth", true)
+	h.awaitWarning(t, finding("pods-without-hooks", netif.HostName("old", "eth0"), "(1,"), true)
 	require.NoError(t, old.del(t))
-	h.awaitWarning(t, bare, false)
+	h.awaitWarning(t, finding("pods-without-hooks", ""), false)
 }
 
 func TestStatusListsHooks(t *testing.T) {
@@ -188,12 +187,12 @@ func TestAdviceIsForOperators(t *testing.T) {
 	programs, err := attach.Programs(xdp)
 	require.NoError(t, err)
 	h.start(t, h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=xdp")...)
-	h.awaitWarning(t, fmt.Sprintf("detach the program %d with the tool that attached it, "+
-		"or remove the place from -extension-points", programs[0].ID), true)
+	program := fmt.Sprint("program ", programs[0].ID)
+	h.awaitWarning(t, finding("entrypoints-not-attached", "xdp", program, "-extension-points"), true)
 	require.Contains(t, h.log(), "detach the program")
 	require.NotContains(t, h.log(), "Takeover")
 	require.NoError(t, other.Close())
-	h.awaitWarning(t, "detach the program", false)
+	h.awaitWarning(t, finding("entrypoints-not-attached", ""), false)
 }
 
 func TestLimitForMaps(t *testing.T) {
@@ -208,7 +207,7 @@ func TestLimitForMaps(t *testing.T) {
 	h.awaitPlugins(t)
 	web := h.newPod(t, "web")
 	require.ErrorContains(t, web.add(t), "the limit is 1048576: make the maps smaller, or raise -extension-map-mib")
-	h.end(t)
+	h.stop(t)
 	h.start(t, append(flags, "-extension-map-mib=8")...)
 	require.Eventually(t, func() bool { return web.add(t) == nil }, patience, 10*step)
 }

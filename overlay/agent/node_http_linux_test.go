@@ -15,7 +15,6 @@ import (
 func TestTheAgentAnswers(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	h.do(t, "ip link set lo up")
 	busy := listen(t, h.ns, "tcp", defaultHTTP)
 	h.start(t, "-log-format", "json", "-conflist-template", h.path("absent"))
 	h.logs(t, "address already in use", 1)
@@ -29,7 +28,7 @@ func TestTheAgentAnswers(t *testing.T) {
 
 	h.publish(t, nodeA(), nodeB(), member("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))
 	h.serves(t, "/readyz", "200 OK\nok\n")
-	h.status(t, isCalm)
+	h.status(t, isSettled)
 	h.causeDrift(t)
 	h.serves(t, "/metrics", `peers{path="tunnel"} 1`, `problems{kind="duplicate-address"} 1`, "source_up 1")
 	assert.Regexp(t, `^node a: ready, device cnikit.5000, MTU 1450
@@ -55,12 +54,12 @@ $`, h.cli(t, exitOK, "status"))
 		assert.True(t, json.Valid([]byte(line)), line)
 	}
 	assert.Regexp(t, `(?s)node a: ready.*the agent does not answer`, h.cli(t, exitFailed, "status"))
-	h.raw(t, "{")
+	h.publishText(t, "{")
 	h.start(t, "-cache-file=")
 	h.serves(t, "/readyz", "503 ", "has not reconciled the node yet")
 	h.cli(t, exitOK, "ready")
 	h.awaitSocket(t)
-	h.end(t)
+	h.stop(t)
 	assert.NoFileExists(t, h.socket())
 }
 
@@ -79,7 +78,6 @@ func TestProbeFindsAFirewallBetweenNodes(t *testing.T) {
 	long(t)
 	c := newCluster(t, 3)
 	a, b := c.hosts[0], c.hosts[1]
-	a.do(t, "ip link set lo up")
 	c.up(t, "-probe-interval", "1s", "-probe-peers", "1")
 	for value, rule := range map[string]string{
 		"10.244.2.0": "iptables -I INPUT -p udp --dport 4789 -j DROP",

@@ -99,9 +99,7 @@ func TestTheConflistWaitsForThePlugins(t *testing.T) {
 	require.NoError(t, os.WriteFile(foreign, []byte("mine"), 0o755))
 	h.publish(t, nodeA())
 	h.start(t, h.pluginFlags(t, "-resync", "50ms")...)
-	reason := h.status(t, notReady).Reason
-	assert.Contains(t, reason, foreign)
-	assert.Contains(t, reason, "let it be replaced (cnikit-agent install -replace does)")
+	h.notReadyFor(t, finding("target-failing", "executables", foreign, "cnikit-agent install -replace"))
 	assert.NoFileExists(t, h.conflist())
 
 	require.NoError(t, os.Remove(foreign))

@@ -3,8 +3,6 @@ package agent_test
 import (
 	"os"
 	"path/filepath"
-	"slices"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -15,14 +13,6 @@ import (
 )
 
 const foreignScript = "#!/bin/sh\n"
-
-// awaitWarning waits until a warning contains a text, or until none does.
-func (h *host) awaitWarning(t *testing.T, text string, want bool) {
-	t.Helper()
-	h.status(t, func(r report) bool {
-		return r.Ready && slices.ContainsFunc(r.Warnings, func(w string) bool { return strings.Contains(w, text) }) == want
-	})
-}
 
 // runsLoopback makes the call of containerd.
 func (h *host) runsLoopback(t *testing.T) {
@@ -43,16 +33,16 @@ func TestAgentKeepsLoopbackUntilAnotherComes(t *testing.T) {
 	path := h.path("bin", loopbackType)
 	h.publish(t, nodeA())
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", image)
-	require.Empty(t, h.status(t, isCalm).Warnings)
+	require.Empty(t, h.status(t, isSettled).Warnings)
 	h.runsLoopback(t)
 	require.NotContains(t, readText(t, h.path("bin", ".cnikit-agent.cnikit-installed")), loopbackType,
 		"earlier agents read this record")
 
 	require.NoError(t, install.WriteFile(path, install.File{Content: []byte(foreignScript)}))
-	h.awaitWarning(t, "lacks an executable plugin loopback", true)
+	h.awaitWarning(t, finding("loopback-missing", loopbackType), true)
 	require.NoError(t, os.Chmod(path, 0o755))
-	h.awaitWarning(t, "loopback", false)
-	h.status(t, isCalm)
+	h.awaitWarning(t, finding("loopback-missing", ""), false)
+	h.status(t, isSettled)
 	h.install(t, exitOK, "-executables", image, "-replace")
 	require.Equal(t, foreignScript, readText(t, path))
 
@@ -96,29 +86,29 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 	require.NoError(t, os.Mkdir(h.path("opt"), 0o755))
 	h.publish(t, nodeA())
 	h.startInMounts(t, mount)
-	r := h.status(t, isCalm)
+	r := h.status(t, isSettled)
 	assert.Empty(t, r.Warnings, "the plugins may be anywhere")
 	assert.Contains(t, r.Features["hostPorts"], "hostPort of pods is ignored")
 	assert.NotContains(t, readText(t, h.conflist()), portmapType)
-	h.end(t)
+	h.stop(t)
 
 	h.install(t, exitOK, "-executables", imageDir(t), "-bin-dir", bin)
 	h.startInMounts(t, mount)
 	fileShows(t, h.conflist(), portmapType, 1)
-	for name, warning := range map[string]string{
-		portmapType: "hostPort of pods is ignored", loopbackType: "lacks an executable plugin loopback",
+	for name, warning := range map[string]cause{
+		portmapType: finding("host-ports-ignored", ""), loopbackType: finding("loopback-missing", ""),
 	} {
 		h.awaitWarning(t, warning, false)
 		require.NoError(t, os.Remove(filepath.Join(bin, name)))
 		h.awaitWarning(t, warning, true)
 	}
 	fileShows(t, h.conflist(), portmapType, 0)
-	h.end(t)
+	h.stop(t)
 
 	require.Error(t, h.inMounts(t, mount,
-		slices.Concat([]string{"check", "-topology", h.path("topology.json")}, h.flags)...).Run())
+		append([]string{"check"}, h.fileFlags()...)...).Run())
 	assert.Regexp(t,
-		`\nFAIL +plugins +/opt/cni/bin lacks an executable plugin loopback.*\nFAIL +plugins +hostPort of pods is ignored`,
+		`\nFAIL +plugins +/opt/cni/bin .*\[loopback-missing\]\nFAIL +plugins .*\[host-ports-ignored\]`,
 		h.log())
-	assert.Regexp(t, `\nnote +mounts +/var/run/netns is not on a shared mount`, h.log())
+	assert.Regexp(t, `\nnote +mounts +/var/run/netns .*\[private-netns-mount\]`, h.log())
 }

@@ -60,7 +60,7 @@ cnikit_wireguard_oldest_handshake_age_seconds 1
 cnikit_policy_audited_packets_total{direction="ingress",pod_namespace="shop"} 1
 `
 	damaged += `cnikit_policy_audit_mode{pod_namespace="shop"} 1` + "\n"
-	rules, err := filepath.Abs("../../examples/bridge-vxlan/deploy/monitoring/rules.yaml")
+	rules, err := filepath.Abs(example + "deploy/monitoring/rules.yaml")
 	require.NoError(t, err)
 	quiet, firing := []promtoolKeys{{"expr": "ALERTS", "eval_time": "1h"}}, []promtoolKeys{}
 	for _, m := range regexp.MustCompile(`alert: (\w+)`).FindAllStringSubmatch(readText(t, rules), -1) {
@@ -69,7 +69,7 @@ cnikit_policy_audited_packets_total{direction="ingress",pod_namespace="shop"} 1
 	var dashboard struct {
 		Panels []struct{ Targets []struct{ Expr string } }
 	}
-	require.NoError(t, json.Unmarshal([]byte(readText(t, "../../examples/bridge-vxlan/deploy/monitoring/dashboard.json")), &dashboard))
+	require.NoError(t, json.Unmarshal([]byte(readText(t, example+"deploy/monitoring/dashboard.json")), &dashboard))
 	for _, panel := range dashboard.Panels {
 		for _, target := range panel.Targets {
 			quiet = append(quiet,
@@ -91,8 +91,7 @@ cnikit_policy_audited_packets_total{direction="ingress",pod_namespace="shop"} 1
 func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	c := newCluster(t, 2).up(t)
 	a, b := c.hosts[0], c.hosts[1]
-	a.do(t, "ip link set lo up")
-	a.end(t)
+	a.stop(t)
 	a.start(t, "-probe-interval=1s", "-gc-interval=1h", "-check-interval=1h", "-result-cache", a.path("libcni"))
 	unsettled := regexp.MustCompile(`^$|"answered"\} 0|round_duration_seconds_count 0|state="failing".* [1-9]`)
 	for began := time.Now(); unsettled.MatchString(healthy); time.Sleep(10 * step) {
@@ -109,7 +108,7 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	a.publish(t, append(c.nodes, member("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))...)
 	a.serves(t, "/metrics", "unreachable_peers 1", `{kind="duplicate-address"} 1`, "cnikit_agent_warnings 1",
 		`addresses{family="ipv4",state="used"} 241`)
-	a.raw(t, "{")
+	a.publishText(t, "{")
 	a.do(t, "ip link del eth0")
 	return healthy, a.serves(t, "/metrics", "cnikit_agent_ready 0", "source_up 0",
 		`keys{state="failing",target="vxlan device"} 1`)

@@ -29,7 +29,7 @@ func (c *cluster) newSite(t *testing.T, number, mtu int) natSite {
 	router := joinHost(t, c.underlay, "router", fmt.Sprintf("192.0.2.%d/24", 10*number))
 	s := natSite{c, router, newUnderlay(t, mtu), number}
 	require.NoError(t, s.link.Join(t.Context(), router.ns, "eth1", netip.MustParsePrefix("172.16.0.1/24")))
-	require.NoError(t, router.ns.Do(func() error { return os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("1"), 0) }))
+	router.do(t, "sysctl net.ipv4.ip_forward=1")
 	return s
 }
 
@@ -55,8 +55,6 @@ func apart(n overlay.Node) overlay.Node {
 	return n
 }
 
-func isFlawless(r report) bool { return isCalm(r) && len(r.Problems)+len(r.Warnings) == 0 }
-
 // seenFrom returns the source address with which a datagram of a pod arrives at an address of a host.
 func (h *host) seenFrom(t *testing.T, p *pod, address string) string {
 	return deliver(t, p.ns, h.ns, netip.MustParseAddr(address), []byte("x")).String()
@@ -67,17 +65,17 @@ func TestANodeBehindNAT(t *testing.T) {
 	c := newCluster(t, 1)
 	a, b := c.hosts[0], c.newSite(t, 1, 1500).add(t, 2, "")
 	c.up(t)
-	a.status(t, isFlawless)
-	b.status(t, isFlawless)
+	a.status(t, isHealthy)
+	b.status(t, isHealthy)
 	requireMTU(t, 1450, c.pods...)
 	assert.Equal(t, "192.0.2.12", a.seenFrom(t, c.pods[1], "192.0.2.1"), "pods are masqueraded")
 	b.awaitSocket(t)
 	assert.Regexp(t, `\nb +172.16.0.2,public=192.0.2.12 .* self `, b.cli(t, exitOK, "status"))
 	assert.Contains(t, b.log(), "counts as behind NAT")
-	out := b.cli(t, exitOK, "check", "-host-root", b.dir)
-	assert.Regexp(t, "\nnote +nodes +.*192.0.2.12, so NAT must translate it to 172.16.0.2", out)
-	assert.Regexp(t, "\nok +peers +1 of 1 ", out)
-	assert.NotContains(t, out, "use entries of connection tracking")
+	r := b.check(t, exitOK)
+	r.has(t, "note", "nodes", finding("behind-nat", "", "192.0.2.12", "172.16.0.2"))
+	r.has(t, "ok", "peers", finding("", "", "1 of 1 "))
+	assert.False(t, finding("tunnel-tracked", "").in(r.of("note", "firewall")))
 
 	// It boots without its source, and gets its address late.
 	b.kill(t)
@@ -86,7 +84,7 @@ func TestANodeBehindNAT(t *testing.T) {
 	require.NoError(t, os.Remove(b.statusFile()))
 	require.NoError(t, os.Remove(b.path("topology.json")))
 	b.start(t)
-	b.status(t, func(r report) bool { return !r.Ready && strings.Contains(r.Reason, "no link of this node has") })
+	b.awaitReason(t, finding("underlay-address", ""))
 	b.do(t, "ip addr add 172.16.0.2/24 dev eth0")
 	b.do(t, "ip route add default via 172.16.0.1")
 	require.True(t, b.status(t, isReady).Stale)
@@ -102,6 +100,7 @@ func TestTwoSitesWithOnePrivateRange(t *testing.T) {
 	t.Parallel()
 	for _, direct := range firstOrAll(t, []string{"never", "same-link"}) {
 		t.Run(direct, func(t *testing.T) {
+			t.Parallel()
 			c := newCluster(t, 1)
 			east, west := c.newSite(t, 1, 1400), c.newSite(t, 2, 1400)
 			b, _, d := east.add(t, 2, "east"), east.add(t, 3, "east"), west.add(t, 2, "west")
@@ -109,7 +108,7 @@ func TestTwoSitesWithOnePrivateRange(t *testing.T) {
 			outsider := joinHost(t, west.link, "outsider", "172.16.0.3/24")
 			c.up(t, "-direct="+direct)
 			for _, h := range c.hosts {
-				h.status(t, isFlawless)
+				h.status(t, isHealthy)
 			}
 			requireMTU(t, 1350, c.pods[1:]...)
 			b.shows(t, "bridge fdb show dev cnikit.5000", "dst 172.16.0.3 ", 1) // IPv6 pods need the tunnel in any case
@@ -139,7 +138,7 @@ func TestKubernetesNodesBehindNAT(t *testing.T) {
 	a.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r.Problems), `"172.16.0.3": is private`) })
 	h.startOn(t, api.alsoOn(h), types, "-advertise", "-public-address=192.0.2.13")
 	for _, h := range c.hosts {
-		h.status(t, isFlawless)
+		h.status(t, isHealthy)
 		c.pods = append(c.pods, h.runPod(t, "first"))
 	}
 	c.pods[0].reach(t, c.pods[1].ips[0])
@@ -169,7 +168,7 @@ func testReachesNAT(t *testing.T, other release) {
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		h.takeOver(t, thisRelease(t), "conflist")
 		h.shows(t, "grep -r -l -F east "+h.path("leases"), "\n", 1)
-		h.end(t)
+		h.stop(t)
 		h.agent = nil
 		require.NoError(t, os.Remove(h.path("topology.json")))
 		h.takeOver(t, other, "conflist")

@@ -33,6 +33,7 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 		{"own Pod CIDR", 0, func(n *overlay.Node) { n.PodCIDRs = []string{"10.244.9.0/24", "fd00:1::/64"} }},
 	}) {
 		t.Run(tc.name, func(t *testing.T) {
+			t.Parallel()
 			nodes := []overlay.Node{nodeA(), nodeB(), absentNode(1)}
 			former := slices.Clone(nodes)
 			tc.former(&former[tc.node])
@@ -40,8 +41,8 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 			for h, nodes := range map[*host][]overlay.Node{h: nodes, earlier: former} {
 				h.publish(t, nodes...)
 				h.start(t)
-				h.status(t, isCalm)
-				h.end(t)
+				h.status(t, isSettled)
+				h.stop(t)
 			}
 			before := h.state(t)
 			require.NoError(t, os.Remove(h.path("topology.json")))
@@ -56,7 +57,7 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 			h.status(t, func(r report) bool { return r.Ready && len(r.Source) > 0 && r.Stale == (tc.node != 0) })
 			require.Empty(t, before.Diff(h.state(t)))
 			h.publish(t, nodes...)
-			h.status(t, func(r report) bool { return isCalm(r) && len(r.Source)+len(r.Warnings) == 0 })
+			h.status(t, func(r report) bool { return isSettled(r) && len(r.Source)+len(r.Warnings) == 0 })
 			require.Empty(t, before.Diff(h.state(t)))
 		})
 	}

@@ -13,16 +13,16 @@ func TestNodeAddressesOnTheLoopback(t *testing.T) {
 	t.Parallel()
 	for _, direct := range firstOrAll(t, []string{"always", "same-link"}) {
 		t.Run(direct, func(t *testing.T) {
+			t.Parallel()
 			c := newCluster(t, 2)
 			for i, h := range c.hosts {
 				c.nodes[i].Addresses = []string{fmt.Sprint("198.51.100.", i+1)}
-				h.do(t, "ip link set lo up")
 				h.do(t, fmt.Sprintf("ip addr add 198.51.100.%d/32 dev lo", i+1))
 				h.do(t, fmt.Sprintf("ip route add 198.51.100.%d via 192.0.2.%[1]d mtu 1400", 2-i))
 			}
 			requireMTU(t, 1350, c.up(t, "-direct="+direct).pods...)
 			if direct == "always" {
-				c.hosts[0].warned(t, "-direct=always: the node's address 198.51.100.1 is on the loopback")
+				c.hosts[0].warned(t, finding("not-direct", "198.51.100.1", "loopback"))
 			} else {
 				c.hosts[0].unwarned(t)
 			}
@@ -43,7 +43,7 @@ func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
 		h.status(t, func(r report) bool { return r.Ready && r.MTU == 1430 })
 	}
 	for _, h := range c.hosts {
-		h.status(t, func(r report) bool { return isCalm(r) && len(r.Problems)+len(r.Warnings) == 0 })
+		h.status(t, isHealthy)
 	}
 	c.requireMesh(t)
 }
@@ -53,8 +53,8 @@ func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
 	long(t)
 	c := newCluster(t, 2)
 	a := c.hosts[0]
-	a.filter(t, "all", "0")
-	a.filter(t, "eth0", "2")
+	a.setRPFilter(t, "all", "0")
+	a.setRPFilter(t, "eth0", "2")
 	server := c.up(t).pods[1]
 	listener := listen(t, server.ns, "tcp4", ":8080")
 	defer listener.Close()
@@ -73,7 +73,7 @@ func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
 		return conn.RemoteAddr().(*net.TCPAddr).IP.String()
 	}
 	require.Equal(t, "192.0.2.1", seenSource(), "a connection that works keeps its source")
-	a.filter(t, "eth0", "1")
+	a.setRPFilter(t, "eth0", "1")
 	a.shows(t, "nft list ruleset", "rp_filter", 1)
 	require.Equal(t, "10.244.1.0", seenSource())
 

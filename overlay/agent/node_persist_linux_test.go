@@ -26,10 +26,8 @@ import (
 func (h *host) guarded(t *testing.T, root string, more ...string) []string {
 	h.publish(t, nodeA())
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), new(extensiontest.Extension).Serve)
-	return append([]string{
-		"-bin-dir", h.path("bin"), "-executables", imageDir(t),
-		"-extensions=directory", "-extension-dir", h.path("x"), "-extension-link", "-bpf-dir", root,
-	}, more...)
+	flags := h.pluginFlags(t, "-extensions=directory", "-extension-dir", h.path("x"), "-extension-link", "-bpf-dir", root)
+	return append(flags, more...)
 }
 
 // inAgent runs a script in the mount namespace of the agent.
@@ -39,18 +37,18 @@ func (h *host) inAgent(t *testing.T, script string) {
 	require.NoError(t, err, "%s", out)
 }
 
-func TestExtensionsOnAnUnfitHost(t *testing.T) {
+func TestExtensionsOnAHostWithoutAUsableBPFFS(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]struct{ cover, warning, policy string }{
-		"no bpffs":             {"mount -t tmpfs none", "is not in a bpf file system", "Eventually"},
-		"no bpffs with Always": {"mount -t tmpfs none", "is not in a bpf file system", "Always"},
-		"read-only bpffs":      {"mount -t bpf -o ro bpf", "read-only file system", "BestEffort"},
+	for name, c := range map[string]struct{ cover, code, policy string }{
+		"no bpffs":             {"mount -t tmpfs none", "bpffs-missing", "Eventually"},
+		"no bpffs with Always": {"mount -t tmpfs none", "bpffs-missing", "Always"},
+		"read-only bpffs":      {"mount -t bpf -o ro bpf", "extensions-unavailable", "BestEffort"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			h, dir := newHost(t), extensiontest.BPFFS(t)
 			h.startInMounts(t, c.cover+" "+dir, h.guarded(t, dir+"/agent", "-extension-policy", c.policy)...)
-			h.awaitWarning(t, c.warning, true)
+			h.awaitWarning(t, finding(c.code, ""), true)
 			h.awaitPlugins(t)
 			web, brief := h.newPod(t, "web"), h.newPod(t, "brief")
 			if c.policy == "Always" {
@@ -64,8 +62,8 @@ func TestExtensionsOnAnUnfitHost(t *testing.T) {
 				require.NoError(t, web.add(t))
 			}
 			require.Len(t, h.hooked(t, extension.Attached, 1, "pod/web/eth0"), 3)
-			h.awaitWarning(t, "extension", false)
-			h.end(t)
+			h.awaitWarning(t, finding("", "", "extension"), false)
+			h.stop(t)
 		})
 	}
 }
@@ -76,7 +74,7 @@ func TestExtensionsWithoutTheirCgroup(t *testing.T) {
 	h, cgroup := newHost(t), emptyCgroup(t)
 	require.NoError(t, os.Remove(cgroup))
 	h.start(t, h.guarded(t, root, "-extension-cgroup", cgroup, "-extension-policy=Always")...)
-	h.awaitWarning(t, cgroup, true)
+	h.awaitWarning(t, finding("extension-cgroup-invalid", cgroup), true)
 	h.awaitPlugins(t)
 	h.addPod(t, "web")
 	require.NoError(t, os.Mkdir(cgroup, 0o755))
@@ -87,7 +85,7 @@ func TestExtensionsWithoutTheirCgroup(t *testing.T) {
 		}).Serve)
 		h.hooked(t, extension.Attached, 2+i, "socket")
 	}
-	h.awaitWarning(t, cgroup, false)
+	h.awaitWarning(t, finding("", "", cgroup), false)
 }
 
 func TestPodsStartWhileTheAgentCannotServe(t *testing.T) {
@@ -95,11 +93,11 @@ func TestPodsStartWhileTheAgentCannotServe(t *testing.T) {
 	h := newHost(t, nodeA())
 	h.put(t, "leases/.cnikit-agent", "")
 	h.start(t, h.pluginFlags(t, "-serve=ipam,notices")...)
-	h.awaitWarning(t, "-serve: ", true)
+	h.awaitWarning(t, finding("part-failed", "-serve"), true)
 	fileShows(t, h.conflist(), "agent.sock", 0)
 	web := h.addPod(t, "web")
 	require.NoError(t, os.Remove(h.path("leases", ".cnikit-agent")))
-	h.awaitWarning(t, "-serve: ", false)
+	h.awaitWarning(t, finding("part-failed", "-serve"), false)
 	fileShows(t, h.conflist(), "agent.sock", 1)
 	require.NoError(t, web.del(t))
 	require.Empty(t, h.leases(t))
@@ -116,7 +114,7 @@ func pinnedPrograms(t *testing.T, root string) (ids []ebpf.ProgramID) {
 		require.NoError(t, errors.Join(err, program.Close()))
 		id, _ := info.ID()
 		ids = append(ids, id)
-		require.Regexp(t, "^(from|to)_", info.Name, "an agent without bpffs recognises the programs by their names")
+		require.Regexp(t, "^(from|to)_", info.Name, "an agent without bpffs recognizes the programs by their names")
 	}
 	require.NotEmpty(t, ids)
 	return ids
@@ -139,8 +137,8 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 		},
 		"by uninstall after an agent without bpffs": func(t *testing.T, h *host, bpffs, _ string) {
 			h.startInMounts(t, at(t.TempDir()))
-			h.awaitWarning(t, "the eBPF programs of an earlier agent stay", true)
-			h.end(t)
+			h.awaitWarning(t, finding("", "", "programs of an earlier agent"), true)
+			h.stop(t)
 			require.Error(t, uninstall(t, h, at(t.TempDir())))
 			require.NoError(t, uninstall(t, h, at(bpffs)), h.log())
 		},
@@ -155,7 +153,7 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 			root, link := bpffs+"/cnikit", h.path("leases", ".cnikit-agent", "cnikit", "bpf")
 			h.start(t, h.guarded(t, root)...)
 			h.hooked(t, extension.Attached, 1, "overlay", "device")
-			h.end(t)
+			h.stop(t)
 			programs := pinnedPrograms(t, root)
 			require.NoError(t, errors.Join(os.Remove(link), os.Symlink("/host/bpf/cnikit", link))) // as with the component
 			remove(t, h, bpffs, link)
@@ -179,9 +177,9 @@ func TestPinsOfAPodThatEndedWithoutAHost(t *testing.T) {
 	h.awaitPlugins(t)
 	web := h.addPod(t, "web")
 	h.addPod(t, "stays")
-	h.end(t)
+	h.stop(t)
 	h.startInMounts(t, "mount -t tmpfs none "+filepath.Dir(root), flags...)
-	h.awaitWarning(t, "is not in a bpf file system", true)
+	h.awaitWarning(t, finding("bpffs-missing", ""), true)
 	h.awaitPlugins(t)
 	require.NoError(t, web.del(t))
 	h.inAgent(t, "umount "+filepath.Dir(root))

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"regexp"
-	"strings"
 	"testing"
 	"time"
 
@@ -50,22 +49,21 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 
 	api.forbidPolicies()
 	start("-network-policy")
-	warns := func(r report) bool { return strings.Contains(fmt.Sprint(r.Warnings), rbacFix) }
-	require.True(t, h.status(t, warns).Ready)
+	h.awaitWarning(t, policiesForbidden(), true)
 	require.ErrorContains(t, h.newPod(t, "late").add(t), rbacFix)
 	unchanged("without RBAC permissions")
 	api.permit()
-	h.status(t, func(r report) bool { return policiesHold(r) && !warns(r) })
+	h.status(t, func(r report) bool { return policiesHold(r) && !policiesForbidden().in(r.warnings()) })
 	unchanged("after the takeover")
 	h.awaitSocket(t)
 	require.Contains(t, h.cli(t, exitFindings, "plan", "-bridge=other"), "~ cnikit_policy_cnikit with")
-	h.end(t)
+	h.stop(t)
 
 	h.startOn(t, api, "-network-policy") // the records also count without notices
 	fileShows(t, h.conflist(), `"gate"`, 1)
 	h.status(t, policiesHold)
 	unchanged("with the gate")
-	h.end(t)
+	h.stop(t)
 
 	api.forbidPolicies() // a manifest without flag and permissions
 	start()
@@ -96,7 +94,7 @@ func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
 		h.status(t, func(r report) bool { return r.Ready && policiesHold(r) == on })
 		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.agent.Process.Pid))
 		require.NoError(t, err)
-		h.end(t)
+		h.stop(t)
 		cpu := h.agent.ProcessState.UserTime() + h.agent.ProcessState.SystemTime()
 		t.Logf("%d pods, policies %v: %s, CPU %v",
 			pods, on, regexp.MustCompile(`(VmHWM|RssAnon).*`).FindAll(status, -1), cpu.Round(time.Millisecond))

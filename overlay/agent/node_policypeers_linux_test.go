@@ -1,7 +1,6 @@
 package agent_test
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
@@ -24,15 +23,15 @@ func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
 
 	api.putJSON("NetworkPolicy",
 		`{"metadata":{"namespace":"shop","name":"db"},"spec":{"ingress":[{"from":[{"podSelector":{}}]}]}}`)
-	warns := func(r report) bool { return strings.Contains(fmt.Sprint(r.Warnings), "pods of other nodes: list pods") }
-	h.status(t, warns)
+	forbidden := finding("policy-source-error", "", "pods of other nodes: list pods")
+	h.awaitWarning(t, forbidden, true)
 	h.serves(t, "/metrics", "cnikit_policy_listed 0")
 	db := h.addAsKubelet(t, "db")
 	const list = "nft list table inet cnikit_policy_cnikit"
 	require.Contains(t, h.do(t, list), db.ips[0].String())
 
 	api.permit()
-	h.status(t, func(r report) bool { return !warns(r) })
+	h.awaitWarning(t, forbidden, false)
 	h.serves(t, "/metrics", "cnikit_policy_listed 1")
 	require.Eventually(t, func() bool { return strings.Contains(h.do(t, list), "10.244.2.77") }, patience, step)
 }

@@ -35,7 +35,7 @@ func TestCommandsDoNotPrintForeignTextRaw(t *testing.T) {
 	h.awaitSocket(t)
 	plain(exitOK, "status")
 	plain(exitOK, "status", "-json")
-	h.end(t)
+	h.stop(t)
 
 	flags := append(h.flags, "-topology", h.path("topology.json"))
 	h.put(t, "net.d/10-cnikit.conflist", fmt.Sprintf(`{%s: 1, %s`, quoted, readText(t, h.conflist())[1:]))

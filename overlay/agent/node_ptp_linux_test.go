@@ -41,7 +41,7 @@ func TestANodeKeepsItsPlugin(t *testing.T) {
 	c.publish(t)
 	old, fresh := c.hosts[0], c.hosts[1]
 	old.start(t)
-	old.status(t, isCalm)
+	old.status(t, isSettled)
 	earlier := old.runPod(t, "earlier")
 	old.restart(t, "-plugin=ptp", "-keep-plugin")
 	c.up(t, "-plugin=ptp", "-keep-plugin")
@@ -57,10 +57,10 @@ func TestRunningPodsDecideThePlugin(t *testing.T) {
 	for running, flags := range map[string][]string{"ptp": {"-plugin=auto"}, "bridge": {"-plugin=ptp", "-keep-plugin"}} {
 		c := newCluster(t, 1).up(t, "-plugin="+running)
 		h := c.hosts[0]
-		h.end(t)
+		h.stop(t)
 		h.do(t, "rm "+h.conflist()+" "+h.statusFile())
 		h.start(t, flags...)
-		require.Regexp(t, "plugin "+running, h.status(t, isCalm).Notes)
+		require.Regexp(t, "plugin "+running, h.status(t, isSettled).Notes)
 		h.runPod(t, "new").reach(t, c.pods[0].ips[0])
 	}
 }
@@ -70,17 +70,17 @@ func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	h := newHost(t, nodeA())
 	flags := h.pluginFlags(t)
 	h.start(t, append(flags, "-plugin=ptp")...)
-	h.status(t, isCalm)
+	h.status(t, isSettled)
 	old := h.runPod(t, "old")
-	h.end(t)
+	h.stop(t)
 
 	h.start(t, flags...)
-	h.warned(t, "pods of cnikit-ptp")
+	h.warned(t, finding("mixed-plugins", "", "cnikit-ptp"))
 	fileShows(t, h.conflist(), "cnikit-bridge", 1)
 	h.runPod(t, "new")
 	require.NoError(t, old.ns.Remove())
-	h.end(t)
+	h.stop(t)
 
 	h.start(t, append(flags, "-plugin=ptp")...)
-	h.warned(t, "cni0: is the bridge of another network")
+	h.warned(t, finding("former-bridge", "cni0"))
 }

@@ -85,7 +85,7 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 			young.reach(t, netip.MustParseAddr("fd00:7::1"))
 			require.NoError(t, young.check(t))
 
-			stranded := h.warned(t, "are cut off")[0]
+			stranded := h.warned(t, finding("stranded-pods", "")).Warnings[0]
 			assert.Contains(t, stranded, "old ("+old.ips[0].String())
 			assert.Contains(t, stranded, "kept ("+kept.ips[0].String())
 			assert.NotContains(t, stranded, "young")
@@ -114,8 +114,8 @@ func TestNoPodStartsFromAFormerPodCIDR(t *testing.T) {
 	api := newAPIServer(t, h, nodeA())
 	h.flags = append(h.flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
 	h.startOn(t, api)
-	h.status(t, isCalm)
-	h.end(t)
+	h.status(t, isSettled)
+	h.stop(t)
 	h.do(t, "rm "+h.statusFile())
 	h.do(t, "ip link del cnikit.5000")
 	api.put(recreated())

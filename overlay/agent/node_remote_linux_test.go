@@ -32,7 +32,7 @@ func TestServesAddressesAndNotices(t *testing.T) {
 	start("")
 	require.NoError(t, early.add(t))
 	require.NoDirExists(t, h.path("leases", ".cnikit-agent"))
-	h.end(t)
+	h.stop(t)
 
 	start("ipam,notices")
 	require.NoError(t, errors.Join(lost.add(t), served.add(t), served.check(t)))
@@ -50,5 +50,5 @@ func TestServesAddressesAndNotices(t *testing.T) {
 	require.Empty(t, recorded())
 	require.NoError(t, errors.Join(early.check(t), early.del(t), lost.del(t)))
 	require.Eventually(t, func() bool { return len(h.leases(t)) == 0 }, patience, step)
-	h.end(t)
+	h.stop(t)
 }

@@ -15,14 +15,17 @@ import (
 const strictProbe = "/readyz/strict"
 
 // stopsRollout waits until the strict probe fails for a cause, and requires that the node stays ready.
-func (h *host) stopsRollout(t *testing.T, cause string) {
+func (h *host) stopsRollout(t *testing.T, c cause) {
 	t.Helper()
 	h.serves(t, "/readyz", "200 OK")
-	h.serves(t, strictProbe, "503 ", cause)
+	h.status(t, func(r report) bool { return c.in(findingsAt(r.Findings, "blocker")) })
+	h.serves(t, strictProbe, append([]string{"503 "}, c.values...)...)
 	h.awaitSocket(t)
 	headline, _, _ := strings.Cut(h.cli(t, exitOK, "status"), "\n")
 	require.Contains(t, headline, ": degraded: ")
-	require.Contains(t, headline, cause)
+	for _, value := range c.values {
+		require.Contains(t, headline, value)
+	}
 }
 
 func TestARolloutWaitsForTheSources(t *testing.T) {
@@ -31,7 +34,7 @@ func TestARolloutWaitsForTheSources(t *testing.T) {
 	api := newShopAPI(t, h)
 	api.forbidPolicies()
 	h.startOn(t, api, "-network-policy")
-	h.stopsRollout(t, "NetworkPolicies")
+	h.stopsRollout(t, finding("rollout-blocked", "", "NetworkPolicies"))
 	api.permit()
 	h.serves(t, strictProbe, "200 OK")
 
@@ -42,9 +45,9 @@ func TestARolloutWaitsForTheSources(t *testing.T) {
 	require.Empty(t, r.Blockers, "a later outage")
 	h.serves(t, strictProbe, "200 OK")
 
-	h.end(t)
+	h.stop(t)
 	h.startOn(t, api)
-	h.stopsRollout(t, api.endpoint.Address)
+	h.stopsRollout(t, finding("", "", api.endpoint.Address))
 }
 
 func TestARolloutStopsWithoutThePermissionToWatch(t *testing.T) {
@@ -71,18 +74,18 @@ func TestARolloutStopsWithoutThePermissionToWatch(t *testing.T) {
 func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	h.do(t, "ip link set lo up")
 	h.publish(t, nodeA())
 	h.flags = append(h.flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("t"))
 	h.start(t)
-	for cause, template := range map[string]string{
-		"no pod can be attached": strings.Replace(install.BridgeTemplate, "{{json .BridgeType}}", `"absent"`, 1),
-		"-conflist-template":     "{{",
+	needsAbsent := strings.Replace(install.BridgeTemplate, "{{json .BridgeType}}", `"absent"`, 1)
+	for template, c := range map[string]cause{
+		needsAbsent: finding("plugin-missing", "", "absent"),
+		"{{":        finding("invalid-conflist", "", "-conflist-template"),
 	} {
 		h.serves(t, strictProbe, "200 OK")
 		h.put(t, "t", template)
 		h.restart(t)
-		h.stopsRollout(t, cause)
+		h.stopsRollout(t, c)
 		require.NoError(t, os.Remove(h.path("t")))
 		h.restart(t)
 	}
@@ -91,8 +94,7 @@ func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
 func TestAnAgentThatCannotFindItsNodeIsDegraded(t *testing.T) {
 	t.Parallel()
 	h := newCluster(t, 1).up(t).hosts[0]
-	h.do(t, "ip link set lo up")
-	h.end(t)
+	h.stop(t)
 	h.start(t, "-node=typo")
 	h.serves(t, strictProbe, "503 ", `"typo"`)
 	h.awaitSocket(t)
@@ -106,17 +108,17 @@ func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
 	c.up(t, "-also-receive=wireguard")
 	a, b := c.hosts[0], c.hosts[1]
 	replace := func(h *host, flags ...string) {
-		h.end(t)
+		h.stop(t)
 		h.start(t, flags...)
 	}
 	a.restart(t, "-backend=wireguard") // without the status file
-	a.stopsRollout(t, "skips a step")
+	a.stopsRollout(t, finding("rollout-blocked", "tunnel change", "skips a step"))
 	replace(a, "-backend=wireguard")
 	a.do(t, "iptables -A OUTPUT -d 10.244.2.0 -p tcp --dport 9")
 	require.Eventually(t, func() bool { // an attempt sends at most two SYNs, so one has failed by then
 		return regexp.MustCompile(`-c ([3-9]|\d\d+) \d+`).MatchString(a.do(t, "iptables -v -S OUTPUT 1"))
 	}, patience, 10*step)
-	a.stopsRollout(t, "skips a step")
+	a.stopsRollout(t, finding("rollout-blocked", "tunnel change", "skips a step"))
 
 	replace(a, "-also-receive=wireguard") // a rollback
 	a.serves(t, strictProbe, "200 OK")

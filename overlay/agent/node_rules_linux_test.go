@@ -58,7 +58,7 @@ func TestUninstallRemovesThePortsOfADeadPod(t *testing.T) {
 	h := newHost(t)
 	before := h.state(t)
 	p, server := serveHostPort(t, h)
-	h.end(t)
+	h.stop(t)
 	require.NoError(t, server.Close())
 	require.NoError(t, p.ns.Remove())
 	h.shows(t, "ip link show type veth", ": veth", 0)

@@ -19,7 +19,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-func TestAgentWritesTheConflistWhenTheTunnelStands(t *testing.T) {
+func TestAgentWritesTheConflistWhenTheTunnelIsUp(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA(), nodeB())
 	h.start(t)
@@ -34,12 +34,12 @@ func TestAgentWritesTheConflistWhenTheTunnelStands(t *testing.T) {
 	assert.Contains(t, h.state(t).String(), overlay.TunnelMAC("uid-b").String())
 }
 
-func TestAgentEndsWellAndLeavesItsWork(t *testing.T) {
+func TestAgentStopsCleanlyAndLeavesItsState(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA(), nodeB())
 	before := h.state(t)
 	h.startReady(t)
-	h.end(t)
+	h.stop(t)
 	assert.NotEmpty(t, before.Diff(h.state(t)))
 	assert.FileExists(t, h.conflist())
 	assert.True(t, h.status(t, isReady).Ready, "that the agent is not there does not make the node unready")
@@ -67,11 +67,11 @@ func TestTruncatedTopologyChangesNothing(t *testing.T) {
 func TestBadNodesAreNamed(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	thief := member("thief", "192.0.2.9", "10.244.2.0/24", "fd00:9::/64")
-	thief.Created = thief.Created.Add(time.Hour)
-	h.publish(t, nodeA(), nodeB(), thief,
-		member("crooked", "192.0.2.7", "10.244.7.0/33", "fd00:7::/64"),
-		overlay.Node{Name: "homeless", UID: "uid-h", PodCIDRs: []string{"10.244.8.0/24"}},
+	duplicate := member("duplicate", "192.0.2.9", "10.244.2.0/24", "fd00:9::/64")
+	duplicate.Created = duplicate.Created.Add(time.Hour)
+	h.publish(t, nodeA(), nodeB(), duplicate,
+		member("malformed", "192.0.2.7", "10.244.7.0/33", "fd00:7::/64"),
+		overlay.Node{Name: "addressless", UID: "uid-h", PodCIDRs: []string{"10.244.8.0/24"}},
 	)
 	h.start(t)
 	r := h.status(t, isReady)
@@ -80,9 +80,9 @@ func TestBadNodesAreNamed(t *testing.T) {
 		named[p.Node] = p.Message
 	}
 	assert.Len(t, named, 3)
-	assert.Contains(t, named["crooked"], "10.244.7.0/33")
-	assert.Contains(t, named["homeless"], "address")
-	assert.Contains(t, named["thief"], "10.244.2.0/24")
+	assert.Contains(t, named["malformed"], "10.244.7.0/33")
+	assert.Contains(t, named["addressless"], "address")
+	assert.Contains(t, named["duplicate"], "10.244.2.0/24")
 	h.routes(t, []string{"10.244.2.0/24"}, nil)
 	assert.Contains(t, h.state(t).String(), overlay.TunnelMAC("uid-b").String())
 }
@@ -129,20 +129,20 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 	assert.Empty(t, before.Diff(h.state(t)))
 	h.uninstall(t, exitOK, "-network", "other", "-vni", "7", "-conflist", "other.conflist",
 		"-bridge", "br7", "-status-file=")
-	h.end(t)
+	h.stop(t)
 	assert.Empty(t, h.locks(t))
 }
 
 // The new agent of an update does not need to wait for the old agent.
 func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 	long(t)
-	for name, end := range map[string]func(*host, testing.TB){"well": (*host).end, "killed": (*host).kill} {
+	for name, end := range map[string]func(*host, testing.TB){"stopped": (*host).stop, "killed": (*host).kill} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, nodeA())
 			h.startReady(t)
 			old := h.agent
-			h.startPatient(t)
+			h.startWithLongTimeouts(t)
 			young := h.agent
 			h.logs(t, "waits until the other agent ends", 1)
 			h.agent = old
@@ -150,13 +150,13 @@ func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 			h.logs(t, "ready: pods can be attached", 2)
 
 			h.agent = young
-			h.startPatient(t)
+			h.startWithLongTimeouts(t)
 			third := h.agent
 			h.logs(t, "waits until the other agent ends", 2)
 			h.agent = third
-			h.end(t) // while the new agent waits
+			h.stop(t) // while the new agent waits
 			h.agent = young
-			h.end(t)
+			h.stop(t)
 			h.uninstall(t, exitOK)
 			assert.Empty(t, h.locks(t))
 		})
@@ -209,15 +209,15 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 	h.routes(t, nil, []string{"10.244.2.0/24"})
 	require.NoError(t, install.WriteFile(h.path("bin", "cnikit-ipam"), install.File{Mode: 0o755}))
 	awaitText(t, step, contentOf(h.path("bin", "cnikit-ipam")), func(s string) bool { return s != "" })
-	h.end(t)
+	h.stop(t)
 }
 
 // Two nodes have a pod each. The pods reach each other when the source loses data or the host gets
 // routes, and the agent reports the fault.
 func TestWorkingStateStays(t *testing.T) {
 	long(t)
-	homeless := nodeB()
-	homeless.Addresses = nil
+	addressless := nodeB()
+	addressless.Addresses = nil
 	for name, c := range map[string]struct {
 		restart bool           // the change happens while the agent is down
 		nodes   []overlay.Node // remaining nodes; nil: all
@@ -226,7 +226,7 @@ func TestWorkingStateStays(t *testing.T) {
 		want    string // part of a problem
 	}{
 		"a peer without an address": {
-			nodes: []overlay.Node{nodeA(), homeless}, want: "the last known, 192.0.2.2, holds",
+			nodes: []overlay.Node{nodeA(), addressless}, want: "the last known, 192.0.2.2, holds",
 		},
 		"no nodes":                             {nodes: []overlay.Node{}, want: "is not among the nodes any more"},
 		"no nodes when the agent starts again": {restart: true, nodes: []overlay.Node{}, want: "is not among the nodes"},
@@ -254,7 +254,7 @@ func TestWorkingStateStays(t *testing.T) {
 			pods[0].reach(t, other)
 
 			if c.restart {
-				a.end(t)
+				a.stop(t)
 			}
 			a.do(t, c.run...)
 			if c.nodes != nil {

@@ -52,7 +52,7 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 	}
 	this := thisRelease(t)
 	h := restoreHost(t)
-	h.requireWhole(t)
+	h.requireIntact(t)
 	saved := map[string]any{}
 	for _, path := range []string{defaultStatus, h.conflist(), h.path("bin", ".cnikit-agent.cnikit-installed")} {
 		saved[path] = readJSON(t, path)
@@ -60,7 +60,7 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 	h.takeOver(t, this, "conflist")
 	fileShows(t, defaultStatus, `"device"`, 1)
 	h.runner.Path = []string{h.path("bin")}
-	h.requireWhole(t)
+	h.requireIntact(t)
 	for path, old := range saved {
 		requireKeys(t, path, old, readJSON(t, path))
 	}
@@ -69,7 +69,7 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 	h.routes(t, []string{"10.244.2.0/24", "10.244.4.0/24"}, []string{"10.244.3.0/24"})
 
 	h.deletePods(t)
-	h.end(t)
+	h.stop(t)
 	h.uninstall(t, exitOK, "-status-file", defaultStatus, "-data-dir", h.path("networks"))
 	require.NotContains(t, h.do(t, "ip -br link"), "cni")
 	require.Empty(t, h.do(t, "find "+h.path("bin")+" "+h.path("net.d")+" -type f"))
@@ -81,8 +81,8 @@ func (h savedHost) list(t *testing.T) *chain.List {
 	return list
 }
 
-// requireWhole reads results, leases and status, and checks all pods.
-func (h savedHost) requireWhole(t *testing.T) {
+// requireIntact reads results, leases and status, and checks all pods.
+func (h savedHost) requireIntact(t *testing.T) {
 	cached, err := h.runner.Cached(nil)
 	require.NoError(t, err)
 	var text strings.Builder

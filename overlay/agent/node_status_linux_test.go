@@ -19,21 +19,22 @@ func TestAgentReportsWhyItIsNotReady(t *testing.T) {
 	for name, c := range map[string]struct {
 		flags  []string
 		nodes  []overlay.Node
-		reason []string
+		reason cause
 	}{
 		"mtu beyond the underlay": {
 			flags: []string{"-mtu", "1500"}, nodes: []overlay.Node{nodeA()},
-			reason: []string{"mtu=1500", "1500", "use at most 1450"},
+			reason: finding("mtu-too-large", "eth0", "mtu=1500", "1450"),
 		},
 		"own node is not in the topology": {
-			nodes: []overlay.Node{nodeB()}, reason: []string{`node "a": is not among the nodes, which are "b"`},
+			nodes: []overlay.Node{nodeB()}, reason: finding("node-problem", "a", `which are "b"`),
 		},
 		"own node has no address": {
 			nodes:  []overlay.Node{{Name: "a", UID: "uid-a", PodCIDRs: []string{"10.244.1.0/24"}}},
-			reason: []string{`"a"`, "address"},
+			reason: finding("node-problem", "a", "address"),
 		},
 		"the address is another machine's": {
-			nodes: []overlay.Node{member("a", "192.0.2.77", "10.244.1.0/24", "fd00:1::/64")}, reason: []string{"192.0.2.77"},
+			nodes:  []overlay.Node{member("a", "192.0.2.77", "10.244.1.0/24", "fd00:1::/64")},
+			reason: finding("underlay-address", "192.0.2.77"),
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -41,10 +42,7 @@ func TestAgentReportsWhyItIsNotReady(t *testing.T) {
 			h := newHost(t)
 			h.publish(t, c.nodes...)
 			h.start(t, c.flags...)
-			r := h.status(t, notReady)
-			for _, want := range c.reason {
-				assert.Contains(t, r.Reason, want)
-			}
+			h.notReadyFor(t, c.reason)
 			assert.NoFileExists(t, h.conflist())
 			assert.NotContains(t, h.state(t).String(), "vxlan")
 		})
@@ -63,13 +61,13 @@ func TestReadinessIsLogged(t *testing.T) {
 			h.start(t, append([]string{"-resync", "20ms", "-conflist-template", h.path("template")}, flags...)...)
 			h.logsAfter(t, 0, `level=WARN msg="not ready" reason="-conflist-template=\"`+h.path("template")+
 				`\": result of template: parse network configuration: decode JSON: line 1, `)
-			h.end(t)
+			h.stop(t)
 			h.start(t, append([]string{"-resync", "20ms"}, flags...)...)
 			h.logsAfter(t, 0, `level=INFO msg="ready: pods can be attached"`)
 			before := len(h.log())
 			h.do(t, "ip link del cnikit.5000")
 			h.logsAfter(t, before, "msg=round")
-			h.end(t)
+			h.stop(t)
 			assert.Equal(t, 1, strings.Count(h.log(), "not ready"), "an unchanged state is logged once")
 			assert.Equal(t, 1, strings.Count(h.log(), "ready: pods"))
 		})
@@ -81,9 +79,7 @@ func TestAgentRefusesAnUnderlayTooNarrowForIPv6(t *testing.T) {
 	h := newHostOn(t, 1300)
 	h.publish(t, nodeA())
 	h.start(t)
-	assert.Equal(t, "the underlay's MTU of 1300 less 50 for the tunnel is 1250, and pods with IPv6 need 1280; "+
-		"raise it to 1330 or more, or give the nodes Pod CIDRs of IPv4 alone",
-		h.status(t, notReady).Reason)
+	h.notReadyFor(t, finding("pod-mtu", "", "1300", "1250", "1280", "1330"))
 	assert.NoFileExists(t, h.conflist())
 }
 
@@ -91,7 +87,7 @@ func TestAgentReportsAMissingTopology(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.start(t)
-	assert.Contains(t, h.status(t, notReady).Reason, "topology.json")
+	h.notReadyFor(t, finding("source-error", "", "topology.json"))
 	h.publish(t, nodeA())
 	h.status(t, isReady)
 }
@@ -99,7 +95,7 @@ func TestAgentReportsAMissingTopology(t *testing.T) {
 func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	h.raw(t,
+	h.publishText(t,
 		`{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":"10.244.1.0/24","addresses":["192.0.2.1"]},{"name":"b"}]}`)
 	h.start(t)
 	r := h.status(t, notReady)
@@ -107,7 +103,7 @@ func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 	assert.Equal(t, wrongType, r.Reason, "the own entry is the cause, not that the node is not there")
 	assert.Equal(t, []string{wrongType}, r.Source)
 
-	h.raw(t,
+	h.publishText(t,
 		`{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":["10.244.1.0/24"],"adresses":["192.0.2.1"]},{"uid":7}]}`)
 	r = h.status(t, func(r report) bool {
 		return strings.Contains(r.Reason, `key "adresses" is not known`) &&
@@ -116,7 +112,7 @@ func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 	assert.NotContains(t, r.Reason, "entry 2", "another node's entry is not a reason")
 	assert.Len(t, r.Source, 2)
 
-	h.raw(t, `{"version":1,"nodes":[{"name":7}]}`)
+	h.publishText(t, `{"version":1,"nodes":[{"name":7}]}`)
 	h.status(t, func(r report) bool {
 		return strings.Contains(r.Reason, "entry 1: name: want") &&
 			strings.Contains(r.Reason, `node "a": is not among the nodes`)
@@ -125,7 +121,7 @@ func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 	h.publish(t, nodeA())
 	h.status(t, func(r report) bool { return r.Ready && len(r.Source) == 0 })
 
-	h.raw(t, `{"version":1,`)
+	h.publishText(t, `{"version":1,`)
 	r = h.status(t, func(r report) bool { return len(r.Source) > 0 })
 	assert.True(t, r.Ready, "the nodes read before stay")
 	assert.Contains(t, r.Source[0], "line 1, column 13")
@@ -137,7 +133,7 @@ func TestTheConflistIsHeldBackIfTheInterfaceIsNotABridge(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA())
 	h.start(t, "-bridge", "eth0")
-	assert.Contains(t, h.status(t, notReady).Reason, `-bridge="eth0": is an interface of kind "veth", not a bridge; `)
+	h.notReadyFor(t, finding("bridge-unusable", "eth0", `"veth"`))
 	assert.NoFileExists(t, h.conflist())
 }
 
@@ -153,7 +149,7 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 			h.startReady(t, flags...)
 			p := h.addPod(t, "pod")
 			if whileDown {
-				h.end(t)
+				h.stop(t)
 			}
 			h.locked(t, func() { // otherwise the agent would make the bridge between the two commands
 				h.do(t, "ip link del cni0", "ip link add cni0 type veth peer name other")
@@ -161,8 +157,7 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 			if whileDown {
 				h.start(t, flags...)
 			}
-			const reason = `-bridge="cni0": is an interface of kind "veth", not a bridge`
-			assert.Contains(t, h.status(t, notReady).Reason, reason)
+			reason := h.notReadyFor(t, finding("bridge-unusable", "cni0", `"veth"`)).Reason
 			require.ErrorContains(t, h.runtimeStatus(t), reason)
 			require.ErrorContains(t, h.newPod(t, "late").add(t), "cni0")
 			require.NoError(t, p.del(t))
@@ -187,9 +182,9 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 	long(t)
 	for name, c := range map[string]struct{ broken, want string }{
-		"the tunnel is gone": {"ip link del cnikit.5000", "the tunnel device cnikit.5000 is not there"},
-		"the tunnel is down": {"ip link set cnikit.5000 down", "the tunnel device cnikit.5000 is down"},
-		"the tunnel stands":  {},
+		"the tunnel is gone": {"ip link del cnikit.5000", "is not there"},
+		"the tunnel is down": {"ip link set cnikit.5000 down", "is down"},
+		"the tunnel is up":   {},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -203,7 +198,7 @@ func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 			api.setSilent(true)
 			h.startOn(t, api, "-cache-file=")
 			if c.want != "" {
-				assert.Contains(t, h.status(t, notReady).Reason, c.want)
+				h.notReadyFor(t, finding("tunnel-down", "cnikit.5000", c.want))
 				return
 			}
 			rig.Await(t, "the agent sends a request", func() bool { return len(api.Requests()) > 0 })
@@ -215,7 +210,7 @@ func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 			assert.True(t, r.Ready, "nor is an API server that is down")
 			assert.Equal(t, before.PodCIDRs, r.PodCIDRs)
 			h.do(t, "ip link del cnikit.5000")
-			assert.Contains(t, h.status(t, notReady).Reason, "API server", "which could bring it back")
+			h.notReadyFor(t, apiServerDown()) // which could bring it back
 
 			api.setSilent(false)
 			api.put(nodeA())
@@ -235,7 +230,7 @@ func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
 	api := newAPIServer(t, h)
 	api.endpoint.Down()
 	h.startOn(t, api, "-cache-file=")
-	h.status(t, func(r report) bool { return !r.Ready && strings.Contains(r.Reason, "API server") })
+	h.awaitReason(t, apiServerDown())
 }
 
 // Plugins read the file with every STATUS, so it stays short in a large network.

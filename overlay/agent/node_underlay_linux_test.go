@@ -28,6 +28,7 @@ func TestPoliciesChooseAddressAndPath(t *testing.T) {
 		{"-direct=always", "192.0.2.N", routes, "10.244.2.0/24 via 192.0.2.2 dev eth0", 1450},
 	}) {
 		t.Run(tc.flag, func(t *testing.T) {
+			t.Parallel()
 			c := newCluster(t, 2)
 			for i := range c.nodes {
 				c.nodes[i].Addresses = strings.Fields(strings.ReplaceAll(tc.addresses, "N", fmt.Sprint(i+1)))
@@ -43,11 +44,11 @@ func requireMTU(t *testing.T, mtu int, pods ...*pod) {
 	t.Helper()
 	for _, p := range pods {
 		p.inside().shows(t, "ip link show eth0", fmt.Sprintf("mtu %d ", mtu), 1)
-		p.host.status(t, func(r report) bool { return isCalm(r) && r.MTU == mtu })
+		p.host.status(t, func(r report) bool { return isSettled(r) && r.MTU == mtu })
 	}
 	for i, from := range pods {
 		for _, ip := range pods[(i+1)%len(pods)].ips {
-			from.reach(t, ip) // a single packet is lost if the first neighbour solicitations are
+			from.reach(t, ip) // a single packet is lost if the first neighbor solicitations are
 			_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu, DontFragment: true, Timeout: patience})
 			require.NoError(t, err)
 			_, err = from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu + 1, DontFragment: true})
@@ -74,7 +75,7 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 	hidden := h.addPod(t, "hidden")
 	pods[0].inside().do(t, "ip link set eth0 mtu 1290")
 	h.do(t, "ip link set eth0 mtu 1500")
-	h.warned(t, "do not have the MTU 1450, and their namespaces are not visible")
+	h.warned(t, finding("pod-mtu", "", "1450", "not visible"))
 	pods[0].inside().shows(t, "ip link show eth0", "mtu 1290", 1)
 	master := map[string]string{"bridge": "master cni0"}[pluginOf(t)]
 	h.do(t, "ip link add vethother mtu 1480 "+master+" type veth peer name other")
@@ -103,6 +104,7 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 	}
 	for _, by := range firstOrAll(t, []string{"annotation", "file", "grace"}) {
 		t.Run(by, func(t *testing.T) {
+			t.Parallel()
 			c := newCluster(t, 2)
 			api := newAPIServer(t, c.hosts[0], c.nodes...)
 			apis := []*apiServer{api, api.alsoOn(c.hosts[1])}
@@ -114,7 +116,7 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 					return
 				}
 				h.start(t, flags...)
-				h.status(t, isCalm)
+				h.status(t, isSettled)
 				if by == "file" {
 					c.nodes[m.node].Tunnel = m.tunnel
 					c.publish(t)
@@ -127,10 +129,10 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 			requireNoLoss(t, c.pods[0], c.pods[1], func() {
 				for _, m := range firstOrAll(t, []move{{1, changed}, {1, old}, {0, changed}, {1, changed}, {0, old}, {1, old}}) {
 					h := c.hosts[m.node]
-					h.end(t)
+					h.stop(t)
 					require.NoError(t, os.Remove(h.statusFile()))
 					start(m)
-					h.status(t, isCalm)
+					h.status(t, isSettled)
 					h.shows(t, "ip -d link show type vxlan", "dstport 8472", 1)
 					c.requireMesh(t)
 				}
@@ -148,8 +150,7 @@ func TestAdvertisingReportsMissingPermissionsAndRestoresAnnotations(t *testing.T
 	api := newAPIServer(t, h, nodeA())
 	api.forbid(func(r fakeapi.Request) bool { return r.Verb == "patch" })
 	h.startOn(t, api, "-advertise", "-underlay-interface=eth0")
-	r := h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
-	require.Contains(t, r.Warnings[0], `the verb patch on "nodes/status"`)
+	h.warned(t, finding("advertise-failed", "", `patch on "nodes/status"`))
 	api.permit()
 	h.unwarned(t)
 	api.put(elsewhere)
@@ -161,7 +162,7 @@ func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
 	long(t)
 	c := newCluster(t, 2).up(t)
 	h := c.hosts[0]
-	h.end(t)
+	h.stop(t)
 	h.do(t, "ip link del cnikit.5000")
 	require.NoError(t, os.Remove(h.statusFile()))
 	api := newAPIServer(t, h, c.nodes...)
@@ -169,7 +170,7 @@ func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
 
 	h.startOn(t, api, "-cache-max-age=1ms")
 	h.logs(t, "old, more than 1ms", 1)
-	h.end(t)
+	h.stop(t)
 	h.startOn(t, api)
 	r := h.status(t, isReady)
 	require.True(t, r.Stale)
@@ -179,6 +180,6 @@ func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
 		api.setSilent(false)
 		api.endpoint.Down()
 		api.endpoint.Up()
-		require.Empty(t, h.status(t, isCalm).Problems)
+		require.Empty(t, h.status(t, isSettled).Problems)
 	})
 }

@@ -20,7 +20,7 @@ func TestUninstallRemovesEverything(t *testing.T) {
 	h.startReady(t, h.pluginFlags(t)...)
 	p := h.addPod(t, "pod")
 	require.NoError(t, p.del(t))
-	h.end(t)
+	h.stop(t)
 	foreign := h.path("bin", "loopback")
 	require.NoError(t, os.WriteFile(foreign, []byte("somebody else's"), 0o755))
 	other := h.path("net.d", "99-other.conflist")
@@ -59,7 +59,7 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 	before := h.state(t)
 	h.startReady(t, h.pluginFlags(t)...)
 	p := h.addPod(t, "pod")
-	h.end(t)
+	h.stop(t)
 	with := h.state(t)
 	refused := func(attached string) {
 		out := h.uninstall(t, exitFailed)
@@ -144,7 +144,7 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, nodeA())
 			h.startReady(t)
-			h.end(t)
+			h.stop(t)
 			c.there(t, h)
 			before := h.state(t)
 			out := h.uninstall(t, exitFailed)
@@ -184,7 +184,7 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
 	h.startReady(t, h.pluginFlags(t)...)
-	h.end(t)
+	h.stop(t)
 
 	unlock := h.lock(t) // ADD waits before it makes an interface
 	late := h.newPod(t, "late")
@@ -223,7 +223,7 @@ func TestTheConflistThatAKilledUninstallHasSetAside(t *testing.T) {
 	flags := h.pluginFlags(t)
 	h.startReady(t, flags...)
 	p := h.addPod(t, "pod")
-	h.end(t)
+	h.stop(t)
 
 	content := readText(t, h.conflist())
 	require.NoError(t, os.Rename(h.conflist(), h.aside()))
@@ -237,7 +237,7 @@ func TestTheConflistThatAKilledUninstallHasSetAside(t *testing.T) {
 	h.start(t, flags...)
 	awaitFile(t, h.conflist()) // an agent that starts writes its own
 	awaitNoFile(t, h.aside())
-	h.end(t)
+	h.stop(t)
 	require.NoError(t, p.del(t))
 
 	require.NoError(t, os.WriteFile(h.aside(), []byte("older"), 0o600))
@@ -250,7 +250,7 @@ func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
 	h.startReady(t)
-	h.end(t)
+	h.stop(t)
 	unlock := h.lock(t) // the wait cannot end before the signal
 	defer unlock()
 	cmd := h.command(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"),

@@ -52,7 +52,7 @@ func released(t *testing.T, commit string, folders ...string) release {
 // takeOver replaces the agent, and waits until the new one has observed the last of its targets.
 func (h *host) takeOver(t *testing.T, r release, last string) {
 	if h.agent != nil {
-		h.end(t)
+		h.stop(t)
 	}
 	logged := len(h.log())
 	agent := h.command(t, slices.Concat([]string{"run"}, h.flags,
@@ -91,7 +91,7 @@ func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 	defer monitor.Close()
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		h.takeOver(t, nextRelease(t), "conflist")
-		h.status(t, isCalm)
+		h.status(t, isSettled)
 	})
 	changes, err := monitor.Changes()
 	require.NoError(t, err)
@@ -179,7 +179,7 @@ func testTakeOverWithRules(t *testing.T, other release) {
 		}
 	}
 	require.NoError(t, c.pods[0].del(t))
-	h.end(t)
+	h.stop(t)
 	h.uninstall(t, exitOK)
 	require.Empty(t, h.do(t, "nft list tables"))
 }
@@ -193,13 +193,11 @@ func TestABrokenReleaseLeavesThePreviousPlugins(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
 	h.takeOver(t, thisRelease(t), "conflist")
-	h.status(t, isCalm)
+	h.status(t, isSettled)
 	files := []string{h.conflist(), h.path("bin", "cnikit-bridge"), h.path("bin", "cnikit-ipam")}
 	before := h.stamps(t, files...)
 	h.takeOver(t, nextRelease(t).with(t, "cnikit-ipam", func(b []byte) []byte { return b[:20] }), "status")
-	h.status(t, func(r report) bool {
-		return r.Ready && strings.Contains(fmt.Sprint(r.Warnings), "cnikit-ipam does not answer VERSION")
-	})
+	h.awaitWarning(t, finding("target-failing", "executables", "cnikit-ipam", "VERSION"), true)
 	require.Equal(t, before, h.stamps(t, files...))
 	h.addPod(t, "new")
 }
@@ -210,7 +208,7 @@ func TestASecondAgentNamesThePodOfTheFirst(t *testing.T) {
 	first := h.command(t, append([]string{"run"}, h.fileFlags()...)...)
 	first.Env = []string{"POD_NAME=cnikit-x7k2p"}
 	require.NoError(t, first.Start())
-	defer (&host{agent: first}).end(t)
+	defer (&host{agent: first}).stop(t)
 	h.status(t, isReady)
 	h.start(t)
 	h.logs(t, `agent="pod cnikit-x7k2p, since 2`, 1)

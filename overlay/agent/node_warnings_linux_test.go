@@ -5,7 +5,6 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -19,27 +18,12 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// filter sets the reverse path filter of an interface, "all" or "default".
-func (h *host) filter(t *testing.T, conf, value string) {
+// setRPFilter sets the reverse path filter of an interface, "all" or "default".
+func (h *host) setRPFilter(t *testing.T, conf, value string) {
 	t.Helper()
 	require.NoError(t, h.ns.Do(func() error {
 		return os.WriteFile(filepath.Join("/proc/sys/net/ipv4/conf", conf, "rp_filter"), []byte(value), 0)
 	}))
-}
-
-// warned waits until the status has one warning with each text and no others, and requires that the node is ready.
-// Earlier warnings may differ, because the agent also reads the host in the middle of a change.
-func (h *host) warned(t *testing.T, texts ...string) []string {
-	t.Helper()
-	r := h.status(t, func(r report) bool { return slices.EqualFunc(r.Warnings, texts, strings.Contains) })
-	assert.True(t, r.Ready)
-	return r.Warnings
-}
-
-// unwarned is like warned, for a status without warnings.
-func (h *host) unwarned(t *testing.T) {
-	t.Helper()
-	h.warned(t)
 }
 
 // With a warning, answers do not arrive; without a warning, they do.
@@ -48,7 +32,7 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 	a, b := newPair(t)
 	for _, h := range []*host{a, b} {
 		for _, conf := range []string{"all", "default", "eth0"} {
-			h.filter(t, conf, "0")
+			h.setRPFilter(t, conf, "0")
 		}
 		h.publish(t, nodeA(), nodeB())
 		h.start(t, h.pluginFlags(t, "-resync", "50ms", "-masquerade=false")...)
@@ -61,28 +45,27 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 	other := netip.MustParseAddr("192.0.2.2")
 	p.reach(t, other)
 
-	const atB = "eth0: its reverse path filter is strict and drops packets of pods of other nodes to addresses of this " +
-		"node; set sysctl net.ipv4.conf.eth0.rp_filter=2"
-	b.filter(t, "eth0", "1")
-	assert.Equal(t, []string{atB}, b.warned(t, atB))
+	strict := finding("strict-rp-filter", "eth0", "net.ipv4.conf.eth0.rp_filter=2")
+	b.setRPFilter(t, "eth0", "1")
+	atB := b.warned(t, strict).Warnings[0]
 	p.requireCutOff(t, other, "the filter is strict")
-	b.filter(t, "eth0", "2")
+	b.setRPFilter(t, "eth0", "2")
 	b.unwarned(t)
 	p.reach(t, other)
 
-	a.filter(t, "cnikit.5000", "1") // the agent repairs it
+	a.setRPFilter(t, "cnikit.5000", "1") // the agent repairs it
 	p.reach(t, other)
 
-	b.filter(t, "all", "1") // the default of some distributions
-	b.filter(t, "eth0", "0")
-	assert.Equal(t, []string{atB}, b.warned(t, atB))
+	b.setRPFilter(t, "all", "1") // the default of some distributions
+	b.setRPFilter(t, "eth0", "0")
+	b.warned(t, strict)
 	p.requireCutOff(t, other, "the filter is strict")
-	b.filter(t, "eth0", "2")
+	b.setRPFilter(t, "eth0", "2")
 	b.unwarned(t)
 	p.reach(t, other) // the greater value counts
 	p.reach(t, netip.MustParseAddr("10.244.2.0"))
 
-	b.end(t)
+	b.stop(t)
 	assert.Equal(t, 2, strings.Count(b.log(), `msg="this host needs attention" reason="`+atB+`"`), "once each time")
 	assert.Equal(t, 2, strings.Count(b.log(), `msg="this is over" reason="`+atB+`"`))
 }
@@ -96,7 +79,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 	outside := netip.MustParseAddr("192.0.2.9")
 	flags := a.pluginFlags(t)
 	for _, h := range []*host{a, b} {
-		h.filter(t, "all", "1")
+		h.setRPFilter(t, "all", "1")
 		h.publish(t, nodeA(), nodeB())
 		h.startReady(t, flags...)
 		h.unwarned(t)
@@ -108,7 +91,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 	a.kill(t)
 	p.reach(t, outside)
 	a.start(t, append(flags, "-masquerade=false")...)
-	a.warned(t, "reverse path filter is strict and drops packets of pods")
+	a.warned(t, finding("strict-rp-filter", "eth0"))
 	require.Eventually(t, func() bool {
 		_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: outside, Timeout: time.Second})
 		return errors.Is(err, cnitest.ErrNoReply)
@@ -119,11 +102,11 @@ func TestPodsReachTheWorld(t *testing.T) {
 func TestReversePathFiltersOfIPv6PodsDoNotMatter(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	h.filter(t, "all", "1")
+	h.setRPFilter(t, "all", "1")
 	n := nodeA()
 	h.publish(t, n)
 	h.start(t, "-masquerade=false")
-	h.warned(t, "reverse path filter is strict")
+	h.warned(t, finding("strict-rp-filter", "eth0"))
 	n.PodCIDRs = n.PodCIDRs[1:]
 	h.publish(t, n)
 	h.unwarned(t)
@@ -145,14 +128,13 @@ func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
 	h.unwarned(t)
 	for _, name := range []string{"05-other.conf", "10-cni.json", ".hidden.conflist"} {
 		path := put(name)
-		assert.Equal(t, []string{path + `: comes before 10-cnikit.conflist, and a runtime takes the first file by name, so that pods are not in network "cnikit"; ` +
-			"remove it, or give ours a name that comes before it (-conflist)"}, h.warned(t, path))
+		h.warned(t, finding("conflist-precedence", path))
 		require.NoError(t, os.Remove(path))
 		h.unwarned(t)
 	}
 	put("05-other.conflist")
 	put("06-other.conflist")
-	h.warned(t, "05-other.conflist: ") // the first file counts
+	h.warned(t, finding("conflist-precedence", h.path("net.d", "05-other.conflist"))) // the first file counts
 }
 
 func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
@@ -164,16 +146,13 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 	require.NoError(t, os.WriteFile(h.path("bin", "bridge"), nil, 0o644)) // not executable
 	h.start(t, h.pluginFlags(t,
 		"-conflist-template", h.path("template"), "-resync", "50ms")...)
-	missing := func(names string) string {
-		return h.conflist() + ": needs " + names + ", not in " + h.path("bin") +
-			", so that no pod can be attached; put the missing plugins there"
-	}
-	assert.Equal(t, []string{missing("bridge, host-local")}, h.warned(t, missing("bridge, host-local")))
+	missing := func(names string) cause { return finding("plugin-missing", h.conflist(), " needs "+names+", not in ") }
+	h.warned(t, missing("bridge, host-local"))
 	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o755))
-	h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) == 1 && r.Warnings[0] == missing("host-local") })
+	warning := h.warned(t, missing("host-local")).Warnings[0]
 	require.NoError(t, os.WriteFile(h.path("bin", "host-local"), nil, 0o755))
 	h.unwarned(t)
-	assert.Contains(t, h.log(), missing("host-local"))
+	assert.Contains(t, h.log(), warning)
 }
 
 // With a warning, pods do not reach the other node; without a warning, they do.
@@ -187,11 +166,11 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 	p, q := a.addPod(t, "p"), b.addPod(t, "q")
 	p.reach(t, q.ips[0])
 	for tool, by := range map[string]string{
-		"iptables-legacy": "the chain FORWARD of iptables-legacy: drops",
-		"iptables-nft":    "the policy of chain FORWARD in the nftables table ip filter: drops",
+		"iptables-legacy": "FORWARD of iptables-legacy",
+		"iptables-nft":    "FORWARD in the nftables table ip filter",
 	} {
 		a.do(t, tool+" -P FORWARD DROP")
-		a.warned(t, by)
+		a.warned(t, finding("firewall-drops-pods", "", by))
 		p.requireCutOff(t, q.ips[0], "the policy is to drop")
 		for _, rule := range []string{
 			"-N PODS", "-A PODS -s 10.244.0.0/16 -j ACCEPT", "-A PODS -d 10.244.0.0/16 -j ACCEPT", "-I FORWARD -j PODS",
@@ -201,7 +180,7 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 		a.unwarned(t)
 		p.reach(t, q.ips[0])
 	}
-	a.end(t)
+	a.stop(t)
 	assert.Equal(t, 2, strings.Count(a.log(), "this host needs attention"), "once each time")
 }
 
@@ -215,7 +194,7 @@ func TestAFullRangeIsReported(t *testing.T) {
 	h.startReady(t, h.pluginFlags(t, "-resync", "50ms")...)
 	h.unwarned(t)
 	p := h.addPod(t, "pod")
-	require.Equal(t, h.warned(t, "all addresses of pods are taken"), h.status(t, isReady).Blockers)
+	require.Equal(t, h.warned(t, finding("ip-range-full", "")).Warnings, h.status(t, isReady).Blockers)
 	require.NoError(t, h.runtimeStatus(t))
 	require.NoError(t, p.del(t))
 	h.unwarned(t)
@@ -227,7 +206,7 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 	h := newHost(t, nodeA())
 	flags := h.pluginFlags(t)
 	h.startReady(t, flags...)
-	h.end(t)
+	h.stop(t)
 
 	own := h.path("bin", "cnikit-ipam")
 	content, err := os.ReadFile(own)
@@ -236,8 +215,9 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 	// works, but is not recorded
 	require.NoError(t, install.WriteFile(own, install.File{Content: append(content, 0), Mode: 0o755}))
 	h.start(t, flags...)
-	h.warned(t, "executables is not as it should be")
-	h.status(t, func(r report) bool { return len(r.Blockers) == 1 && strings.HasPrefix(r.Blockers[0], "executables") })
+	outdated := finding("target-failing", "executables")
+	h.warned(t, outdated)
+	h.status(t, func(r report) bool { return len(r.Blockers) == 1 && outdated.in(findingsAt(r.Findings, "blocker")) })
 	h.addPod(t, "pod")
 	assert.NotContains(t, h.log(), "not ready")
 
@@ -264,12 +244,12 @@ func TestAgentWorksWithReadOnlySettings(t *testing.T) {
 		r := h.status(t, func(r report) bool { return r.Ready && (len(r.Warnings) > 0) == (forwards == "0") })
 		assert.FileExists(t, h.conflist())
 		if forwards == "0" {
-			assert.Contains(t, strings.Join(r.Warnings, " "), "ip_forward")
+			requireFinding(t, r.warnings(), finding("target-failing", "", "ip_forward"))
 			h.awaitSocket(t)
-			assert.Regexp(t, "FAIL  sysctls .*ip_forward.*read-only", h.cli(t, exitFindings, "check", "-host-root", h.dir))
+			h.check(t, exitFindings).has(t, "fail", "sysctls", finding("sysctl-read-only", "net/ipv4/ip_forward", "read-only"))
 		}
 		h.routes(t, []string{"10.244.2.0/24"}, nil)
-		h.end(t)
+		h.stop(t)
 		require.NoError(t, h.ns.Do(func() error { return unix.Unmount("/proc/sys", unix.MNT_DETACH) }))
 	}
 }

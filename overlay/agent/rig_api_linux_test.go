@@ -107,3 +107,5 @@ func (s *apiServer) permit() { s.Intercept(nil) }
 func (s *apiServer) setSilent(silent bool) { s.Behave(fakeapi.Behavior{Hangs: silent}) }
 
 func policiesHold(r report) bool { return r.Ready && r.Targets["policy rules"].Converged }
+
+func apiServerDown() cause { return finding("source-error", "", "API server") }

@@ -61,8 +61,8 @@ func (h *host) logsAfter(t testing.TB, offset int, text string) {
 // awaitConflist waits until the conflist contains a text, or lacks it.
 func (h *host) awaitConflist(t testing.TB, text string, want bool) {
 	t.Helper()
-	awaitText(t, step, contentOf(h.conflist()), func(s string) bool { return s != "" && strings.Contains(s, text) == want },
-		text, want)
+	wanted := func(s string) bool { return s != "" && strings.Contains(s, text) == want }
+	awaitText(t, step, contentOf(h.conflist()), wanted, text, want)
 }
 
 func awaitFile(t testing.TB, path string) {

@@ -3,9 +3,7 @@ package agent_test
 import (
 	"context"
 	"fmt"
-	"maps"
 	"os"
-	"slices"
 	"sync"
 	"testing"
 
@@ -55,7 +53,7 @@ func (c *cluster) up(t *testing.T, flags ...string) *cluster {
 		}
 	}
 	for _, h := range c.hosts {
-		h.status(t, isCalm)
+		h.status(t, isSettled)
 		c.pods = append(c.pods, h.runPod(t, "first"))
 	}
 	c.requireMesh(t)
@@ -71,13 +69,6 @@ func (c *cluster) requireMesh(t *testing.T) {
 			}
 		}
 	}
-}
-
-// isCalm reports whether the agent has nothing left to do.
-func isCalm(r report) bool {
-	return r.Ready && !r.Stale && !slices.ContainsFunc(slices.Collect(maps.Values(r.Targets)), func(t targetReport) bool {
-		return !t.Converged || len(t.Held) > 0
-	})
 }
 
 // requireNoLoss sends UDP between two pods, in both families, before, during and after an event.

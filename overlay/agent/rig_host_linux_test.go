@@ -2,7 +2,6 @@ package agent_test
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -30,8 +29,10 @@ import (
 // until the next request to an API server.
 const (
 	patience = time.Minute
-	step     = 10 * time.Millisecond // time between two looks
+	step     = 10 * time.Millisecond // time between two polls
 )
+
+const example = "../../examples/bridge-vxlan/"
 
 // These values are promises of the program.
 const (
@@ -42,26 +43,6 @@ const (
 	portmapType   = "cnikit-portmap"
 	loopbackType  = "loopback"
 )
-
-// report is the status file.
-type report struct {
-	Version              int
-	Node, Reason, Device string
-	Ready, Stale         bool
-	PodCIDRs             []netip.Prefix
-	MTU, Omitted         int
-	Source, Warnings     []string
-	Blockers, Notes      []string
-	Problems             []overlay.Problem
-	Targets              map[string]targetReport
-	Features             map[string]any
-}
-
-type targetReport struct {
-	Converged bool
-	Failing   map[string]string
-	Held      []string
-}
 
 // plugins returns the executables that the agent installs by default.
 func plugins() []string { return []string{"cnikit-bridge", "cnikit-ipam", portmapType, "cnikit-ptp"} }
@@ -125,7 +106,7 @@ func newNamespace(t testing.TB) *cnitest.Namespace {
 func joinHost(t testing.TB, underlay *cnitest.Underlay, node, addr string) *host {
 	ns := newNamespace(t)
 	require.NoError(t, underlay.Join(t.Context(), ns, "eth0", netip.MustParsePrefix(addr)))
-	h := &host{ns: ns, dir: t.TempDir(), run: newRunDir(t)}
+	h := &host{ns: ns, dir: newMemoryDir(t), run: newRunDir(t)}
 	t.Cleanup(func() {
 		for _, path := range h.locks(t) { // of killed agents
 			require.NoError(t, os.Remove(path))
@@ -139,6 +120,16 @@ func joinHost(t testing.TB, underlay *cnitest.Underlay, node, addr string) *host
 		h.flags = append(h.flags, "-plugin=ptp")
 	}
 	return h
+}
+
+// newMemoryDir makes a directory in a tmpfs, if the test may mount one. On a busy disk, the agent needs seconds to sync
+// the plugins that it installs.
+func newMemoryDir(t testing.TB) string {
+	dir := t.TempDir()
+	if syscall.Mount("tmpfs", dir, "tmpfs", 0, "mode=755") == nil {
+		t.Cleanup(func() { require.NoError(t, syscall.Unmount(dir, syscall.MNT_DETACH)) })
+	}
+	return dir
 }
 
 // newRunDir makes a directory in which plugins accept a status file. In a user namespace the test
@@ -197,8 +188,10 @@ func (h *host) pluginFlags(t testing.TB, flags ...string) []string {
 	return slices.Concat([]string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}, flags)
 }
 
-// startPatient starts an agent that holds deletes back, and waits for another agent, for longer than any test takes.
-func (h *host) startPatient(t testing.TB) { h.start(t, "-hold-deletes=1h", "-lock-timeout=1h") }
+// startWithLongTimeouts starts an agent that holds deletes back, and waits for another agent, for longer than any test takes.
+func (h *host) startWithLongTimeouts(t testing.TB) {
+	h.start(t, "-hold-deletes=1h", "-lock-timeout=1h")
+}
 
 // startOn starts the agent on an API server.
 func (h *host) startOn(t testing.TB, api *apiServer, flags ...string) {
@@ -223,8 +216,8 @@ func (h *host) launch(t testing.TB, agent *cnitest.Cmd) {
 	})
 }
 
-// end ends the agent with SIGTERM, as an init system does.
-func (h *host) end(t testing.TB) {
+// stop stops the agent with SIGTERM, as an init system does.
+func (h *host) stop(t testing.TB) {
 	require.NoError(t, h.agent.Process.Signal(syscall.SIGTERM))
 	require.NoError(t, h.agent.Wait(), "exit code 0")
 }
@@ -246,25 +239,6 @@ func (h *host) state(t testing.TB) cnitest.State {
 	})
 }
 
-// status waits until the status file satisfies a condition.
-func (h *host) status(t testing.TB, wanted func(report) bool) report {
-	t.Helper()
-	var r report
-	require.Eventually(t, func() bool {
-		data, err := os.ReadFile(h.statusFile())
-		if err != nil {
-			return false
-		}
-		r = report{}
-		require.NoError(t, json.Unmarshal(data, &r), "the status file is never seen in part")
-		return wanted(r)
-	}, patience, 5*time.Millisecond, "status is %+v", &r)
-	return r
-}
-
-func isReady(r report) bool  { return r.Ready }
-func notReady(r report) bool { return !r.Ready }
-
 func member(name, addr, cidr4, cidr6 string) overlay.Node {
 	return overlay.Node{
 		Name: name, UID: "uid-" + name, Created: time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC),
@@ -275,17 +249,17 @@ func member(name, addr, cidr4, cidr6 string) overlay.Node {
 func nodeA() overlay.Node { return member("a", "192.0.2.1", "10.244.1.0/24", "fd00:1::/64") }
 func nodeB() overlay.Node { return member("b", "192.0.2.2", "10.244.2.0/24", "fd00:2::/64") }
 
-// raw writes a topology file in place, as an editor might.
-func (h *host) raw(t testing.TB, content string) {
+// publishText writes a topology file in place, as an editor might.
+func (h *host) publishText(t testing.TB, content string) {
 	require.NoError(t, install.WriteFile(h.path("topology.json"), install.File{Content: []byte(content)}))
 }
 
 // imageDir makes a directory with the plugins, as in an image. The paths may be links, because the
 // agent installs the content.
 func imageDir(t testing.TB) string {
-	dir := t.TempDir()
+	dir, program := t.TempDir(), cnitest.Build(t, example+"cnikit-bridge")
 	for _, name := range plugins() {
-		require.NoError(t, os.Symlink(cnitest.Build(t, "../../examples/bridge-vxlan/cnikit-bridge"), filepath.Join(dir, name)))
+		require.NoError(t, os.Symlink(program, filepath.Join(dir, name)))
 	}
 	return dir
 }
@@ -342,5 +316,5 @@ func (h *host) restart(t testing.TB, flags ...string) report {
 	h.kill(t)
 	require.NoError(t, os.Remove(h.statusFile()))
 	h.start(t, flags...)
-	return h.status(t, isCalm)
+	return h.status(t, isSettled)
 }

@@ -25,12 +25,12 @@ func (h *host) recipe(t *testing.T) {
 func TestRecipesOfTheDeployment(t *testing.T) {
 	long(t)
 	cnitest.Tool(t, "iptables")
-	underlay := newUnderlay(t, 1500)
+	a, b := newPair(t)
 	nodes := []overlay.Node{
 		member("a", "192.0.2.1", "10.244.1.0/24", "fd00:244:0:1::/64"),
 		member("b", "192.0.2.2", "10.244.2.0/24", "fd00:244:0:2::/64"),
 	}
-	hosts := []*host{joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")}
+	hosts := []*host{a, b}
 	var pods []*pod
 	for _, h := range hosts {
 		h.do(t, "iptables -P FORWARD DROP")
