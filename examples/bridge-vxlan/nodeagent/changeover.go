@@ -131,7 +131,7 @@ func (c *changeover) Describe() overlay.Description {
 		Essential: sender.Essential,
 		Local:     slices.Concat(sender.Local, receiver.Essential, receiver.Local),
 
-		MTU: mtu, Warnings: sender.Warnings, Problems: w.Problems,
+		MTU: mtu, Findings: sender.Findings, ChecksRoutes: sender.ChecksRoutes, Problems: w.Problems,
 		Obstacles: func() error { return errors.Join(v.Obstacles(), w.Obstacles()) },
 		Advertise: func() (overlay.Parameters, map[string]string) {
 			tunnel, _ := v.Advertise()

@@ -2,6 +2,7 @@ package nodeagent
 
 import (
 	"errors"
+	"flag"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -26,12 +27,14 @@ var allFeatures = []string{
 	"-probe-interval=1m", "-gc-interval=1m", "-check-interval=1m", "-events", "-extensions=kube",
 }
 
+var updating = flag.Bool("update", false, "rewrite docs/reference.md")
+
 const sdk = "../../../overlay/"
 
 func TestReference(t *testing.T) {
 	cnitest.Need(t)
 	const file, update = "../../../docs/reference.md",
-		cnitest.GoldenUpdate + "=1 go test ./examples/bridge-vxlan/nodeagent -run TestReference"
+		"go test ./examples/bridge-vxlan/nodeagent -run TestReference -update"
 	page := "# Reference of cnikit-agent\n\nThis page is generated from the code by\n`" + update +
 		"`.\n[operations.md](operations.md) is the manual.\n"
 	_, list, _ := execute(t.Context(), "help")
@@ -55,7 +58,7 @@ func TestReference(t *testing.T) {
 		markdownTable("annotation | meaning",
 			sourceRows(t, sdk+"kube/*.go",
 				`// \w+Annotation(?:Prefix)? is (.*(?:\n\s*//.*)*)\n\s*(?:const )?\w+Annotation(?:Prefix)? += "(.*)"`, "`$2` | $1"))
-	if os.Getenv(cnitest.GoldenUpdate) != "" {
+	if *updating {
 		require.NoError(t, os.WriteFile(file, []byte(page), 0o644))
 	}
 	require.Equal(t, page, readText(t, file), "run "+update)
