@@ -178,8 +178,7 @@ func TestChainUndoOutlivesItsContext(t *testing.T) {
 		assert.Fail(t, "the request is cancelled", "%s", inv.Command)
 		return nil, nil
 	})
-	e := runHandler(ctx, cni.Chain(first, second), environment("ADD"), network("1.1.0")).failed(t)
-	assert.Equal(t, cni.CodeTryAgain, e.Code)
+	runHandler(ctx, cni.Chain(first, second), environment("ADD"), network("1.1.0")).failedWith(t, cni.CodeTryAgain)
 	assert.EqualError(t, deleted, "ran")
 }
 
@@ -361,15 +360,14 @@ func TestChainAsADelegate(t *testing.T) {
 
 func TestChainRefuses(t *testing.T) {
 	h, calls := chained(nil)
-	e := runHandler(t.Context(), h, nil, "").failed(t)
-	assert.Equal(t, cni.CodeInvalidEnvironment, e.Code)
-	assert.Contains(t, e.Msg, "CNI_COMMAND is missing; this is a CNI plugin")
+	e := runHandler(t.Context(), h, nil, "").failedWith(t, cni.CodeInvalidEnvironment,
+		"CNI_COMMAND is missing; this is a CNI plugin")
 	for _, name := range []string{"a", "b", "c"} {
 		assert.Contains(t, e.Details, "about "+name)
 	}
 	for _, command := range []string{"ADD", "DEL", "CHECK", "STATUS", "GC"} {
 		for _, stdin := range []string{``, `[]`, `{`, `{}{}`} {
-			assert.Equal(t, cni.CodeDecode, runHandler(t.Context(), h, environment(command), stdin).failed(t).Code)
+			runHandler(t.Context(), h, environment(command), stdin).failedWith(t, cni.CodeDecode)
 		}
 		e := runHandler(t.Context(), h, environment(command), `{"cni.dev/attachments":[]}`).failed(t)
 		assert.Equal(t, cni.Error{

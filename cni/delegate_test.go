@@ -70,8 +70,7 @@ func TestDelegateCommands(t *testing.T) {
 			fn := func(ctx context.Context, r *request) error { return c(ctx, r.Delegate("pool")) }
 			p.Del, p.Check, p.Status, p.GC = fn, fn, fn, fn
 			p.Add = func(ctx context.Context, r *request) (*cni.Result, error) { return &cni.Result{}, fn(ctx, r) }
-			e := run(p, environment(command), network("1.1.0")).failed(t)
-			assert.Equal(t, cni.CodeTryAgain, e.Code)
+			e := run(p, environment(command), network("1.1.0")).failedWith(t, cni.CodeTryAgain)
 			assert.Equal(t, fmt.Sprintf("plugin %q %s: later", "pool", command), e.Msg)
 		})
 	}
@@ -123,9 +122,7 @@ func TestDelegateAdd(t *testing.T) {
 				a.succeeded(t, `{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.5/24"}]}`)
 				return
 			}
-			e := a.failed(t)
-			assert.Equal(t, c.code, e.Code)
-			assert.Contains(t, e.Msg, c.want)
+			a.failedWith(t, c.code, c.want)
 		})
 	}
 }
@@ -143,8 +140,7 @@ func TestDelegateAddCancelled(t *testing.T) {
 	p := testPlugin()
 	p.Delegates = s
 	p.Add = func(ctx context.Context, r *request) (*cni.Result, error) { return r.Delegate("pool").Add(ctx) }
-	e := runContext(ctx, p, environment("ADD"), strings.NewReader(network("1.0.0"))).failed(t)
-	assert.Equal(t, cni.CodeTryAgain, e.Code)
+	runContext(ctx, p, environment("ADD"), strings.NewReader(network("1.0.0"))).failedWith(t, cni.CodeTryAgain)
 	assert.Equal(t, []string{"ADD pool", "DEL pool"}, s.calls, "scripted checks that the DEL could run")
 }
 
@@ -164,8 +160,7 @@ func TestDelegateAddThatCannotBeUndone(t *testing.T) {
 			p.Delegates = s
 			p.Add = func(ctx context.Context, r *request) (*cni.Result, error) { return r.Delegate("pool").Add(ctx) }
 			a := run(p, environment("ADD"), network("1.0.0"))
-			e := a.failed(t)
-			assert.Equal(t, cni.CodeNotAvailable, e.Code)
+			e := a.failedWith(t, cni.CodeNotAvailable)
 			assert.Equal(t, `plugin "pool" ADD: empty pool`, e.Msg, "the first error is reported")
 			if !fails {
 				assert.Empty(t, e.Details)
@@ -184,8 +179,7 @@ func TestDelegateName(t *testing.T) {
 		p := testPlugin()
 		p.Delegates = s
 		p.Del = func(ctx context.Context, r *request) error { return r.Delegate(name).Del(ctx) }
-		e := run(p, environment("DEL"), network("1.0.0")).failed(t)
-		assert.Equal(t, cni.CodeInvalidConfig, e.Code)
+		e := run(p, environment("DEL"), network("1.0.0")).failedWith(t, cni.CodeInvalidConfig)
 		assert.Contains(t, e.Msg, fmt.Sprintf("type of a delegate: %q", name))
 		assert.Empty(t, s.calls)
 	}
@@ -361,8 +355,7 @@ func TestDelegateOfAnotherVersion(t *testing.T) {
 	t.Run("it is asked once, also if nothing is in common", func(t *testing.T) {
 		x := &recorder{answer: aged("1.0.0")}
 		p := delegating(x, func(r *request) cni.Delegates { return cni.Delegates{r.Delegate("pool")} })
-		e := run(p, environment("ADD"), network("0.4.0")).failed(t)
-		assert.Equal(t, cni.CodeIncompatibleVersion, e.Code)
+		run(p, environment("ADD"), network("0.4.0")).failedWith(t, cni.CodeIncompatibleVersion)
 		assert.Equal(t, []string{"ADD eth0", "VERSION eth0", "DEL eth0"}, x.commands(), "an ADD gets no newer version")
 	})
 	t.Run("it is not asked when the request is cancelled", func(t *testing.T) {

@@ -199,8 +199,7 @@ func TestDelegateWithRefuses(t *testing.T) {
 		for _, command := range []string{"ADD", "DEL", "CHECK", "STATUS", "GC"} {
 			x := &recorder{}
 			a := run(delegating(x, one(o)), environment(command), network("1.1.0"))
-			e := a.failed(t)
-			assert.Equal(t, cni.CodeInvalidConfig, e.Code, e.Msg)
+			e := a.failedWith(t, cni.CodeInvalidConfig)
 			assert.Empty(t, e.Details, "there is nothing to undo")
 			assert.Empty(t, a.stderr)
 			assert.Contains(t, e.Msg, want)
@@ -306,8 +305,7 @@ func TestDelegatesAdd(t *testing.T) {
 			}
 			return answer(plugin, inv)
 		}}
-		e := run(delegating(x, three), environment("ADD"), network("1.1.0")).failed(t)
-		assert.Equal(t, cni.CodeTryAgain, e.Code)
+		run(delegating(x, three), environment("ADD"), network("1.1.0")).failedWith(t, cni.CodeTryAgain)
 		assert.Equal(t, []string{"ADD eth0", "ADD net1", "ADD net2", "DEL net2", "DEL net1", "DEL eth0"}, x.commands())
 		assert.NotContains(t, string(x.calls[3].Config), "prevResult", "it does not have a result")
 		assert.Contains(t, string(x.calls[4].Config),
@@ -383,7 +381,7 @@ func TestDelegateStatus(t *testing.T) {
 			for _, ds := range []func(*request) cni.Delegates{
 				three, func(r *request) cni.Delegates { return cni.Delegates{r.Delegate("pool")} },
 			} {
-				assert.Equal(t, c.code, run(delegating(x, ds), environment("STATUS"), network("1.1.0")).failed(t).Code)
+				run(delegating(x, ds), environment("STATUS"), network("1.1.0")).failedWith(t, c.code)
 			}
 		})
 	}

@@ -28,7 +28,7 @@ func TestHandlerVersion(t *testing.T) {
 	}
 	t.Run("malformed input", func(t *testing.T) {
 		for _, stdin := range []string{`{`, `[]`, `{"cniVersion":1}`} {
-			assert.Equal(t, cni.CodeDecode, run(testPlugin(), environment("VERSION"), stdin).failed(t).Code)
+			run(testPlugin(), environment("VERSION"), stdin).failedWith(t, cni.CodeDecode)
 		}
 	})
 	t.Run("the plugin's own versions, sorted", func(t *testing.T) {
@@ -36,7 +36,7 @@ func TestHandlerVersion(t *testing.T) {
 		p.Versions = []string{"1.0.0", "0.4.0"}
 		run(p, environment("VERSION"), "").succeeded(t, `{"cniVersion":"1.0.0","supportedVersions":["0.4.0","1.0.0"]}`)
 		assert.Equal(t, []string{"1.0.0", "0.4.0"}, p.Versions)
-		assert.Equal(t, cni.CodeIncompatibleVersion, run(p, environment("ADD"), network("1.1.0")).failed(t).Code)
+		run(p, environment("ADD"), network("1.1.0")).failedWith(t, cni.CodeIncompatibleVersion)
 	})
 }
 
@@ -56,8 +56,7 @@ func TestHandlerConfigurationVersion(t *testing.T) {
 					assert.Zero(t, a.code, a.stdout)
 					return
 				}
-				e := a.failed(t)
-				assert.Equal(t, cni.CodeIncompatibleVersion, e.Code)
+				e := a.failedWith(t, cni.CodeIncompatibleVersion)
 				assert.Equal(t, version, e.CNIVersion)
 				if !slices.Contains(cni.SupportedVersions(), version) {
 					assert.Contains(t, e.Msg, fmt.Sprintf("cniVersion=%q", version))
@@ -130,9 +129,7 @@ func TestHandlerRefusesConfiguration(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			for _, command := range []string{"ADD", "CHECK"} {
-				e := run(testPlugin(), environment(command), c.stdin).failed(t)
-				assert.Equal(t, c.code, e.Code)
-				assert.Contains(t, e.Msg, c.want)
+				run(testPlugin(), environment(command), c.stdin).failedWith(t, c.code, c.want)
 			}
 		})
 	}
@@ -332,9 +329,7 @@ func TestHandlerGC(t *testing.T) {
 				answer.succeeded(t, "")
 				return
 			}
-			e := answer.failed(t)
-			assert.Equal(t, cni.CodeInvalidConfig, e.Code)
-			assert.Contains(t, e.Msg, c.refused)
+			answer.failedWith(t, cni.CodeInvalidConfig, c.refused)
 		})
 	}
 }
@@ -417,13 +412,11 @@ func TestHandlerErrors(t *testing.T) {
 			assert.Equal(t, cni.Error{CNIVersion: "1.1.0", Code: cni.CodeNotAvailable, Msg: "x: pool is empty"}, e)
 
 			answerWith = func() error { return &cni.Error{Code: 8, Msg: "m"} }
-			e = run(p, environment(command), network("1.1.0")).failed(t)
-			assert.Equal(t, cni.CodeInternal, e.Code)
+			run(p, environment(command), network("1.1.0")).failedWith(t, cni.CodeInternal)
 
 			answerWith = func() error { panic(errors.New("boom")) }
 			a := run(p, environment(command), network("1.1.0"))
-			e = a.failed(t)
-			assert.Equal(t, cni.CodeInternal, e.Code)
+			e = a.failedWith(t, cni.CodeInternal)
 			assert.Equal(t, "panic: boom", e.Msg)
 			assert.Contains(t, e.Details, "handler_test.go:", "the place of the panic")
 			assert.Contains(t, a.stderr, "goroutine ", "the stack")
@@ -446,8 +439,7 @@ func TestHandlerStatus(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			p := testPlugin()
 			p.Status = func(context.Context, *request) error { return c.err }
-			e := run(p, environment("STATUS"), network("1.1.0")).failed(t)
-			assert.Equal(t, c.code, e.Code)
+			e := run(p, environment("STATUS"), network("1.1.0")).failedWith(t, c.code)
 			assert.Equal(t, c.err.Error(), e.Msg)
 		})
 	}

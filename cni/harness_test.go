@@ -125,6 +125,17 @@ func (a answer) failed(t *testing.T) cni.Error {
 	return e
 }
 
+// failedWith is like failed, and checks the code and words of the message.
+func (a answer) failedWith(t *testing.T, code cni.Code, words ...string) cni.Error {
+	t.Helper()
+	e := a.failed(t)
+	assert.Equal(t, code, e.Code, e.Msg)
+	for _, word := range words {
+		assert.Contains(t, e.Msg, word)
+	}
+	return e
+}
+
 func (a answer) succeeded(t *testing.T, stdout string) {
 	t.Helper()
 	assert.Zero(t, a.code, "exit code; stdout: %s", a.stdout)

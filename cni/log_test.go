@@ -82,7 +82,7 @@ func TestLogFile(t *testing.T) {
 		file := filepath.Join(t.TempDir(), "log")
 		for _, command := range []string{"ADD", "DEL", "CHECK", "STATUS", "GC"} {
 			a, log := runLogged(t, logged(cni.Errorf(cni.CodeTryAgain, "pool is empty")), command, file, `"info"`)
-			assert.Equal(t, cni.CodeTryAgain, a.failed(t).Code)
+			a.failedWith(t, cni.CodeTryAgain)
 			last := log[strings.LastIndex(log, "time="):]
 			assert.Contains(t, last, `level=ERROR msg="request failed" plugin=logged command=`+command)
 			assert.Contains(t, last, `code=11 error="pool is empty"`)

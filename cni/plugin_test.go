@@ -76,9 +76,7 @@ func TestRequirePrevResult(t *testing.T) {
 		"ADD":   `prevResult is missing; put the plugin "test" behind one that makes an interface`,
 		"CHECK": "prevResult is missing; CHECK needs the result of the ADD",
 	} {
-		e := run(p, environment(command), network("1.0.0")).failed(t)
-		assert.Equal(t, cni.CodeInvalidConfig, e.Code)
-		assert.Contains(t, e.Msg, want)
+		run(p, environment(command), network("1.0.0")).failedWith(t, cni.CodeInvalidConfig, want)
 	}
 	run(p, environment("ADD"), network("1.0.0", `"prevResult":{"cniVersion":"0.4.0","x":9007199254740993}`)).
 		succeeded(t, `{"cniVersion":"1.0.0","x":9007199254740993}`)

@@ -70,8 +70,7 @@ func TestProcessEnvironment(t *testing.T) {
 				assert.Zero(t, a.code, a.stdout)
 				return
 			}
-			e := a.failed(t)
-			assert.Equal(t, cni.CodeInvalidEnvironment, e.Code)
+			e := a.failedWith(t, cni.CodeInvalidEnvironment)
 			assert.Equal(t, "1.1.0", e.CNIVersion)
 			for _, part := range c.want {
 				assert.Contains(t, e.Msg, part)
@@ -84,9 +83,7 @@ func TestProcessWithoutCommand(t *testing.T) {
 	p := testPlugin()
 	p.About = "CNI test plugin v1"
 	a := runContext(context.Background(), p, nil, iotest.ErrReader(errors.New("standard input was read")))
-	e := a.failed(t)
-	assert.Equal(t, cni.CodeInvalidEnvironment, e.Code)
-	assert.Contains(t, e.Msg, "CNI_COMMAND is missing")
+	e := a.failedWith(t, cni.CodeInvalidEnvironment, "CNI_COMMAND is missing")
 	assert.Equal(t, "1.1.0", e.CNIVersion)
 	assert.Contains(t, a.stderr, "CNI test plugin v1\nCNI protocol versions supported: 0.1.0, 0.2.0")
 
@@ -103,8 +100,7 @@ func TestProcessInput(t *testing.T) {
 	})
 	t.Run("a stream is not read beyond the limit", func(t *testing.T) {
 		stdin := io.MultiReader(strings.NewReader(strings.Repeat(" ", 16<<20+1)), iotest.ErrReader(io.ErrNoProgress))
-		e := runContext(t.Context(), testPlugin(), environment("ADD"), stdin).failed(t)
-		assert.Equal(t, cni.CodeDecode, e.Code)
+		e := runContext(t.Context(), testPlugin(), environment("ADD"), stdin).failedWith(t, cni.CodeDecode)
 		assert.Equal(t, "read standard input: is larger than 16 MiB, the limit for a configuration", e.Msg)
 	})
 	t.Run("a stream that never ends does not outlast the context", func(t *testing.T) {
@@ -112,8 +108,7 @@ func TestProcessInput(t *testing.T) {
 		cancel()
 		open, writer := io.Pipe()
 		defer writer.Close()
-		e := runContext(ctx, testPlugin(), environment("ADD"), open).failed(t)
-		assert.Equal(t, cni.CodeTryAgain, e.Code)
+		runContext(ctx, testPlugin(), environment("ADD"), open).failedWith(t, cni.CodeTryAgain)
 	})
 }
 
@@ -168,8 +163,7 @@ func TestProcessOutput(t *testing.T) {
 			var out strings.Builder
 			h := handlerFunc(func(context.Context, cni.Invocation) ([]byte, error) { return []byte(c.doc), c.err })
 			process := cni.Process{Env: environment(c.command), Stdin: strings.NewReader(network("1.0.0")), Stdout: &out}
-			e := answer{code: process.Run(context.Background(), h), stdout: out.String()}.failed(t)
-			assert.Equal(t, cni.CodeInternal, e.Code)
+			e := answer{code: process.Run(context.Background(), h), stdout: out.String()}.failedWith(t, cni.CodeInternal)
 			assert.Equal(t, "1.0.0", e.CNIVersion)
 			assert.Contains(t, e.Msg, c.want)
 		})

@@ -67,8 +67,7 @@ func TestMainProgram(t *testing.T) {
 	})
 	t.Run("a panic is an error document, and undone", func(t *testing.T) {
 		cmd, stdout, stderr := x.add("panic")
-		e := answer{code: exitCode(t, cmd.Run()), stdout: stdout.String()}.failed(t)
-		assert.Equal(t, cni.CodeInternal, e.Code)
+		e := answer{code: exitCode(t, cmd.Run()), stdout: stdout.String()}.failedWith(t, cni.CodeInternal)
 		assert.Equal(t, "panic: boom", e.Msg)
 		assert.Contains(t, stderr.String(), "before the panic")
 		assert.Contains(t, stderr.String(), "main.add", "the stack")
@@ -156,8 +155,7 @@ func TestMainProgram(t *testing.T) {
 		var stderr bytes.Buffer
 		cmd.Stderr = &stderr
 		stdout, err := cmd.Output()
-		e := answer{code: exitCode(t, err), stdout: string(stdout)}.failed(t)
-		assert.Equal(t, cni.CodeInvalidEnvironment, e.Code)
+		answer{code: exitCode(t, err), stdout: string(stdout)}.failedWith(t, cni.CodeInvalidEnvironment)
 		assert.Contains(t, stderr.String(), "CNI plugin program\nCNI protocol versions supported: ")
 	})
 }

@@ -56,8 +56,7 @@ func TestNetNSGuard(t *testing.T) {
 		for _, command := range []string{"ADD", "CHECK"} {
 			t.Run(name+"/"+command+" is refused before the handler runs", func(t *testing.T) {
 				p, calls := guarded()
-				e := run(p, environment(command, "CNI_NETNS="+c.path), network("1.0.0")).failed(t)
-				assert.Equal(t, cni.CodeInvalidEnvironment, e.Code)
+				e := run(p, environment(command, "CNI_NETNS="+c.path), network("1.0.0")).failedWith(t, cni.CodeInvalidEnvironment)
 				assert.Contains(t, e.Msg, `CNI_NETNS="`+c.path+`" `+c.want)
 				assert.Empty(t, *calls)
 			})
@@ -96,9 +95,7 @@ func TestNetNSGuard(t *testing.T) {
 		loop := filepath.Join(dir, "loop")
 		require.NoError(t, os.Symlink(loop, loop))
 		p, calls := guarded()
-		e := run(p, environment("DEL", "CNI_NETNS="+loop), network("1.0.0")).failed(t)
-		assert.Equal(t, cni.CodeIO, e.Code)
-		assert.Contains(t, e.Msg, "CNI_NETNS")
+		run(p, environment("DEL", "CNI_NETNS="+loop), network("1.0.0")).failedWith(t, cni.CodeIO, "CNI_NETNS")
 		assert.Empty(t, *calls)
 	})
 }

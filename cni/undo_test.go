@@ -174,8 +174,7 @@ func TestHandlerUndo(t *testing.T) {
 				assert.Empty(t, order)
 				return
 			}
-			e := a.failed(t)
-			assert.Equal(t, c.code, e.Code, e.Msg)
+			a.failedWith(t, c.code)
 			assert.Equal(t, []string{"second", "first"}, order)
 		})
 	}

@@ -41,12 +41,7 @@ func requireBackoff(t *testing.T, at []time.Time, least, most time.Duration) {
 func TestBackoff(t *testing.T) {
 	subtests(t, rules{
 		{"key/tried again with doubling delays up to the limit, others go on", func(t *testing.T) {
-			f, tbl := one(nil)
-			hook, at := times("bad")
-			f.Before(hook)
-			f.Fail("bad", errBad)
-			r := start(t, quiet, tbl)
-			tbl.Set("bad", 1)
+			r, f, tbl, at := failingKey(t, quiet)
 			for i := range 600 {
 				tbl.Set("good", i)
 				pass(time.Second)
@@ -61,23 +56,15 @@ func TestBackoff(t *testing.T) {
 			require.ErrorIs(t, r.Status().Ready(0), errBad)
 		}},
 		{"key/the limit is kept", func(t *testing.T) {
-			f, tbl := one(nil)
-			hook, at := times("bad")
-			f.Before(hook)
-			f.Fail("bad", errBad)
 			o := quiet
 			o.BackoffMin, o.BackoffMax = time.Second, 5*time.Second
-			start(t, o, tbl)
-			tbl.Set("bad", 1)
+			_, _, _, at := failingKey(t, o)
 			pass(time.Hour)
 			require.Greater(t, len(*at), 3600/5)
 			requireBackoff(t, *at, time.Second, 5*time.Second)
 		}},
 		{"key/a new value is tried at once", func(t *testing.T) {
-			f, tbl := one(nil)
-			f.Fail("bad", errBad)
-			start(t, quiet, tbl)
-			tbl.Set("bad", 1)
+			_, f, tbl, _ := failingKey(t, quiet)
 			pass(time.Hour)
 			f.Fail("bad", nil)
 			tbl.Set("bad", 2)
@@ -85,10 +72,7 @@ func TestBackoff(t *testing.T) {
 			require.Equal(t, vals{"bad": 2}, f.Vals())
 		}},
 		{"key/no longer wanted, no longer tried", func(t *testing.T) {
-			f, tbl := one(nil)
-			f.Fail("bad", errBad)
-			r := start(t, quiet, tbl)
-			tbl.Set("bad", 1)
+			r, f, tbl, _ := failingKey(t, quiet)
 			pass(time.Hour)
 			tbl.Unset("bad")
 			pass(time.Second)
@@ -115,12 +99,7 @@ func TestBackoff(t *testing.T) {
 			require.Empty(t, f.Vals())
 		}},
 		{"key/a trigger brings it forward, a storm of them no faster than ten times the least delay", func(t *testing.T) {
-			f, tbl := one(nil)
-			hook, at := times("bad")
-			f.Before(hook)
-			f.Fail("bad", errBad)
-			r := start(t, quiet, tbl)
-			tbl.Set("bad", 1)
+			r, _, _, at := failingKey(t, quiet)
 			pass(time.Hour)
 			before := len(*at)
 			for range 1000 {
@@ -130,10 +109,7 @@ func TestBackoff(t *testing.T) {
 			require.InDelta(t, 10, len(*at)-before, 1)
 		}},
 		{"key/once it succeeded its past does not count against it", func(t *testing.T) {
-			f, tbl := one(nil)
-			f.Fail("bad", errBad)
-			r := start(t, quiet, tbl)
-			tbl.Set("bad", 1)
+			r, f, _, _ := failingKey(t, quiet)
 			pass(time.Hour)
 			f.Fail("bad", nil)
 			r.Trigger()

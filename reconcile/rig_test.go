@@ -106,3 +106,14 @@ func writes(calls []call) []call {
 	}
 	return w
 }
+
+// failingKey starts an engine whose store refuses the wanted key "bad". It returns the times of the attempts.
+func failingKey(t *testing.T, o reconcile.Options) (*rig, *fake, *table, *[]time.Time) {
+	f, tbl := one(nil)
+	hook, at := times("bad")
+	f.Before(hook)
+	f.Fail("bad", errBad)
+	r := start(t, o, tbl)
+	tbl.Set("bad", 1)
+	return r, f, tbl, at
+}

@@ -57,7 +57,7 @@ func TestAdd(t *testing.T) {
 	})
 	t.Run("forwarding", func(t *testing.T) {
 		for _, key := range []string{"net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"} {
-			value, err := n.nl.Sysctl(key)
+			value, err := n.Conn.Sysctl(key)
 			require.NoError(t, err)
 			require.Equal(t, "1", value, key)
 		}
@@ -99,12 +99,12 @@ func TestAddVariants(t *testing.T) {
 	})
 	t.Run("IPv4 only touches no IPv6", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
-		_, err := n.nl.SetSysctl("net/ipv6/conf/all/forwarding", "0")
+		_, err := n.Conn.SetSysctl("net/ipv6/conf/all/forwarding", "0")
 		require.NoError(t, err)
 		n.ipam.subnets = n.ipam.subnets[:1]
 		r := n.mustAdd(t, pod, "eth0", config())
 		require.Len(t, r.Routes, 1)
-		value, err := n.nl.Sysctl("net/ipv6/conf/all/forwarding")
+		value, err := n.Conn.Sysctl("net/ipv6/conf/all/forwarding")
 		require.NoError(t, err)
 		require.Equal(t, "0", value)
 	})
@@ -117,7 +117,7 @@ func TestAddVariants(t *testing.T) {
 	t.Run("no gateway leaves the bridge without addresses", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		n.mustAdd(t, pod, "eth0", config("isDefaultGateway", nil))
-		addrs, err := n.nl.Addrs(n.link(t, "cni0"), unix.AF_INET)
+		addrs, err := n.Conn.Addrs(n.link(t, "cni0"), unix.AF_INET)
 		require.NoError(t, err)
 		require.Empty(t, addrs)
 	})
@@ -131,7 +131,7 @@ func TestAddVariants(t *testing.T) {
 		r := n.mustAdd(t, pod, "eth0", config("isDefaultGateway", nil, "isGateway", true))
 		require.Len(t, r.Routes, 2)
 		require.False(t, r.Routes[0].GW.IsValid(), "the result of the IPAM plugin is not rewritten")
-		routes, err := pod.nl.Routes(&netlink.Route{}, netlink.RT_FILTER_TABLE, unix.AF_INET)
+		routes, err := pod.Conn.Routes(&netlink.Route{}, netlink.RT_FILTER_TABLE, unix.AF_INET)
 		require.NoError(t, err)
 		got := map[string]string{}
 		for _, route := range routes {
@@ -168,7 +168,7 @@ func TestAddVariants(t *testing.T) {
 			n, outside, pod := newNode(t), newSpace(t, "outside"), newSpace(t, "c1")
 			n.connect(t, outside, "192.0.2.1/24", "192.0.2.2/24")
 			require.NoError(t,
-				outside.nl.AddRoute(&netlink.Route{Dst: ipNet("10.1.0.0/24"), Gw: netip.MustParseAddr("192.0.2.1").AsSlice()}))
+				outside.Conn.AddRoute(&netlink.Route{Dst: ipNet("10.1.0.0/24"), Gw: netip.MustParseAddr("192.0.2.1").AsSlice()}))
 			before(t, n, pod)
 			n.mustAdd(t, pod, "eth0", config())
 			requireReach(t, pod, netip.MustParseAddr("192.0.2.2"), 10)
@@ -187,7 +187,7 @@ func TestAddVariants(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		for _, s := range []*space{n.space, pod} {
 			for _, name := range []string{"all", "default"} {
-				_, err := s.nl.SetSysctl("net/ipv6/conf/"+name+"/disable_ipv6", "1")
+				_, err := s.Conn.SetSysctl("net/ipv6/conf/"+name+"/disable_ipv6", "1")
 				require.NoError(t, err)
 			}
 		}
@@ -201,7 +201,7 @@ func TestAddVariants(t *testing.T) {
 			r.Routes = []cni.Route{{Dst: netip.MustParsePrefix("169.254.7.0/24"), Scope: &scope}}
 		}
 		n.mustAdd(t, pod, "eth0", config())
-		routes, err := pod.nl.Routes(&netlink.Route{Dst: ipNet("169.254.7.0/24")}, netlink.RT_FILTER_DST, unix.AF_INET)
+		routes, err := pod.Conn.Routes(&netlink.Route{Dst: ipNet("169.254.7.0/24")}, netlink.RT_FILTER_DST, unix.AF_INET)
 		require.NoError(t, err)
 		require.Len(t, routes, 1)
 		require.Nil(t, routes[0].Gw)
@@ -238,19 +238,19 @@ func TestAddVariants(t *testing.T) {
 	t.Run("mtu of an adopted bridge", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		br := n.addBridge(t, "br0")
-		require.NoError(t, n.nl.SetMTU(br, 1380))
+		require.NoError(t, n.Conn.SetMTU(br, 1380))
 		r := n.mustAdd(t, pod, "eth0", config("bridge", "br0"))
 		require.Equal(t, 1380, r.Interfaces[2].MTU)
 	})
 	t.Run("a higher mtu on an adopted bridge that follows its ports", func(t *testing.T) {
 		n := newNode(t)
 		br, old := n.addBridge(t, "cni0"), n.addLink(t, "old")
-		require.NoError(t, n.nl.SetMTU(old, 1400))
-		require.NoError(t, n.nl.SetMaster(old, br))
+		require.NoError(t, n.Conn.SetMTU(old, 1400))
+		require.NoError(t, n.Conn.SetMaster(old, br))
 		r := n.mustAdd(t, newSpace(t, "c1"), "eth0", config("mtu", 1450))
 		require.Equal(t, []int{1400, 1450}, []int{r.Interfaces[0].MTU, r.Interfaces[2].MTU})
 
-		require.NoError(t, n.nl.SetMTU(br, 1380))
+		require.NoError(t, n.Conn.SetMTU(br, 1380))
 		_, err := n.add(newSpace(t, "c2"), "eth0", config("mtu", 1450))
 		requireCode(t, err, cni.CodeInvalidConfig, "at most 1380")
 	})
@@ -285,7 +285,7 @@ func TestForceAddress(t *testing.T) {
 	n, pod := newNode(t), newSpace(t, "c1")
 	n.addBridge(t, "cni0", "10.1.0.99/24", "10.77.0.1/16", "fd00:1::99/64", "fd77::1/64")
 	n.mustAdd(t, pod, "eth0", config("forceAddress", true))
-	addrs, err := n.nl.Addrs(n.link(t, "cni0"), unix.AF_UNSPEC)
+	addrs, err := n.Conn.Addrs(n.link(t, "cni0"), unix.AF_UNSPEC)
 	require.NoError(t, err)
 	var got []string
 	for _, addr := range addrs {

@@ -31,45 +31,46 @@ func TestCheck(t *testing.T) {
 	}{
 		{rule: "right after ADD", act: func(*testing.T, *node, *space) {}},
 		{rule: "tolerates other MAC addresses", act: func(t *testing.T, n *node, pod *space) {
-			require.NoError(t, n.nl.SetMAC(n.link(t, host), net.HardwareAddr{2, 0, 0, 0, 0, 1}))
-			require.NoError(t, n.nl.SetMAC(n.link(t, "cni0"), net.HardwareAddr{2, 0, 0, 0, 0, 2}))
-			require.NoError(t, pod.nl.SetMAC(pod.link(t, "eth0"), net.HardwareAddr{2, 0, 0, 0, 0, 3}))
+			require.NoError(t, n.Conn.SetMAC(n.link(t, host), net.HardwareAddr{2, 0, 0, 0, 0, 1}))
+			require.NoError(t, n.Conn.SetMAC(n.link(t, "cni0"), net.HardwareAddr{2, 0, 0, 0, 0, 2}))
+			require.NoError(t, pod.Conn.SetMAC(pod.link(t, "eth0"), net.HardwareAddr{2, 0, 0, 0, 0, 3}))
 		}},
 		{rule: "address gone", act: func(t *testing.T, _ *node, pod *space) {
-			require.NoError(t, pod.nl.DelAddr(pod.link(t, "eth0"), &netlink.Addr{IPNet: ipNet("10.1.0.2/24")}))
+			require.NoError(t, pod.Conn.DelAddr(pod.link(t, "eth0"), &netlink.Addr{IPNet: ipNet("10.1.0.2/24")}))
 		}, words: []string{"10.1.0.2/24"}},
 		{rule: "route gone", act: func(t *testing.T, _ *node, pod *space) {
-			require.NoError(t, pod.nl.DelRoute(&netlink.Route{Dst: ipNet("::/0"), LinkIndex: pod.link(t, "eth0").Attrs().Index}))
+			require.NoError(t,
+				pod.Conn.DelRoute(&netlink.Route{Dst: ipNet("::/0"), LinkIndex: pod.link(t, "eth0").Attrs().Index}))
 		}, words: []string{"::/0"}},
 		{rule: "interface gone", act: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.DelLink(n.link(t, host)))
+			require.NoError(t, n.Conn.DelLink(n.link(t, host)))
 		}, words: []string{"eth0"}},
 		{rule: "bridge gone", act: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.DelLink(n.link(t, "cni0")))
+			require.NoError(t, n.Conn.DelLink(n.link(t, "cni0")))
 		}, words: []string{"cni0"}},
 		{rule: "bridge switched off", act: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.SetDown(n.link(t, "cni0")))
+			require.NoError(t, n.Conn.SetDown(n.link(t, "cni0")))
 		}, words: []string{"cni0", "switched off"}},
 		{rule: "bridge is another kind of link", act: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.DelLink(n.link(t, "cni0")))
+			require.NoError(t, n.Conn.DelLink(n.link(t, "cni0")))
 			n.addLink(t, "cni0")
 		}, words: []string{"cni0", "veth"}},
 		{rule: "no port of the bridge", act: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.SetNoMaster(n.link(t, host)))
+			require.NoError(t, n.Conn.SetNoMaster(n.link(t, host)))
 		}, words: []string{host, "not a port"}},
 		{rule: "port of another bridge", act: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.SetMaster(n.link(t, host), n.addBridge(t, "other")))
+			require.NoError(t, n.Conn.SetMaster(n.link(t, host), n.addBridge(t, "other")))
 		}, words: []string{host, "not a port"}},
 		{rule: "hairpin mode changed", act: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.SetBridgePort(n.link(t, host), nl.BridgePort{}))
+			require.NoError(t, n.Conn.SetBridgePort(n.link(t, host), nl.BridgePort{}))
 		}, words: []string{"hairpin", "false", "true"}},
 		{rule: "gateway address gone", act: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.DelAddr(n.link(t, "cni0"), &netlink.Addr{IPNet: ipNet("fd00:1::1/64")}))
+			require.NoError(t, n.Conn.DelAddr(n.link(t, "cni0"), &netlink.Addr{IPNet: ipNet("fd00:1::1/64")}))
 		}, words: []string{"cni0", "fd00:1::1/64"}},
 		{rule: "the node's end is renamed", act: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.SetDown(n.link(t, host)))
-			require.NoError(t, n.nl.SetName(n.link(t, host), "renamed"))
-			require.NoError(t, n.nl.SetUp(n.link(t, "renamed")))
+			require.NoError(t, n.Conn.SetDown(n.link(t, host)))
+			require.NoError(t, n.Conn.SetName(n.link(t, host), "renamed"))
+			require.NoError(t, n.Conn.SetUp(n.link(t, "renamed")))
 		}, words: []string{host}},
 		{rule: "lease gone", act: func(t *testing.T, n *node, _ *space) {
 			require.NoError(t, n.ipam.del(t.Context(), &fakeRequest{ContainerID: "c1", IfName: "eth0"}))
@@ -92,9 +93,9 @@ func TestCheck(t *testing.T) {
 	t.Run("the node's end belongs to another container", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		result := n.mustAdd(t, pod, "eth0", config())
-		require.NoError(t, n.nl.SetDown(n.link(t, host)))
-		require.NoError(t, n.nl.SetName(n.link(t, host), "renamed"))
-		require.NoError(t, n.nl.SetUp(n.link(t, "renamed")))
+		require.NoError(t, n.Conn.SetDown(n.link(t, host)))
+		require.NoError(t, n.Conn.SetName(n.link(t, host), "renamed"))
+		require.NoError(t, n.Conn.SetUp(n.link(t, "renamed")))
 		n.mustAdd(t, newSpace(t, "c1"), "eth0", config())
 		require.ErrorContains(t, n.check(pod, "eth0", config(), result), "not the other end")
 	})

@@ -123,7 +123,7 @@ func TestDelWithoutNamespace(t *testing.T) {
 		{"empty", func(*testing.T, *node, *space) string { return "" }, true},
 		{"absent", func(_ *testing.T, _ *node, pod *space) string {
 			path := pod.Path()
-			pod.close()
+			pod.Close()
 			return path + "0"
 		}, false},
 		{"a plain file", func(t *testing.T, _ *node, _ *space) string {
@@ -172,8 +172,8 @@ func TestDelForeign(t *testing.T) {
 		attrs := netlink.NewLinkAttrs()
 		attrs.Name = "vethforeign"
 		pair := &netlink.Veth{LinkAttrs: attrs}
-		pair.PeerName, pair.PeerNamespace = "eth0", netlink.NsFd(pod.nl.NS().Fd())
-		require.NoError(t, n.nl.AddLink(pair))
+		pair.PeerName, pair.PeerNamespace = "eth0", netlink.NsFd(pod.Conn.NS().Fd())
+		require.NoError(t, n.Conn.AddLink(pair))
 		require.NoError(t, n.del(pod, "eth0", config()))
 		require.NotNil(t, pod.link(t, "eth0"))
 	})
@@ -194,7 +194,7 @@ func TestDelForeign(t *testing.T) {
 	t.Run("ours without its mark is ours", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		n.mustAdd(t, pod, "eth0", config())
-		require.NoError(t, n.nl.SetAlias(n.hostEnd(t, pod, "eth0"), ""))
+		require.NoError(t, n.Conn.SetAlias(n.hostEnd(t, pod, "eth0"), ""))
 		require.NoError(t, n.del(pod, "eth0", config()))
 		require.Nil(t, pod.link(t, "eth0"))
 	})
@@ -202,8 +202,8 @@ func TestDelForeign(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		n.mustAdd(t, pod, "eth0", config())
 		host := n.hostEnd(t, pod, "eth0")
-		require.NoError(t, n.nl.SetDown(host))
-		require.NoError(t, n.nl.SetName(host, "renamed"))
+		require.NoError(t, n.Conn.SetDown(host))
+		require.NoError(t, n.Conn.SetName(host, "renamed"))
 		require.NoError(t, n.del(pod, "eth0", config()))
 		require.Nil(t, pod.link(t, "eth0"))
 		require.Zero(t, n.ipam.held())
@@ -252,11 +252,11 @@ func (n *node) predecessor(t *testing.T, pod *space, host string) map[string]any
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = host
 	pair := &netlink.Veth{LinkAttrs: attrs}
-	pair.PeerName, pair.PeerNamespace = "eth0", netlink.NsFd(pod.nl.NS().Fd())
-	require.NoError(t, n.nl.AddLink(pair))
-	require.NoError(t, n.nl.SetMaster(n.link(t, host), n.link(t, "cni0")))
-	require.NoError(t, n.nl.SetUp(n.link(t, host)))
-	require.NoError(t, pod.nl.SetUp(pod.link(t, "eth0")))
+	pair.PeerName, pair.PeerNamespace = "eth0", netlink.NsFd(pod.Conn.NS().Fd())
+	require.NoError(t, n.Conn.AddLink(pair))
+	require.NoError(t, n.Conn.SetMaster(n.link(t, host), n.link(t, "cni0")))
+	require.NoError(t, n.Conn.SetUp(n.link(t, host)))
+	require.NoError(t, pod.Conn.SetUp(pod.link(t, "eth0")))
 	lease, err := n.ipam.add(t.Context(), &fakeRequest{ContainerID: pod.id, IfName: "eth0"})
 	require.NoError(t, err)
 	prev := &cni.Result{Interfaces: []cni.Interface{
@@ -265,7 +265,7 @@ func (n *node) predecessor(t *testing.T, pod *space, host string) map[string]any
 		{Name: "eth0", Sandbox: pod.Path(), MAC: pod.link(t, "eth0").Attrs().HardwareAddr.String()},
 	}}
 	for _, ip := range lease.IPs {
-		require.NoError(t, pod.nl.ReplaceAddr(pod.link(t, "eth0"),
+		require.NoError(t, pod.Conn.ReplaceAddr(pod.link(t, "eth0"),
 			&netlink.Addr{IPNet: ipNet(ip.Address.String()), Flags: 2}))
 		inPod := 2
 		prev.IPs = append(prev.IPs, cni.IP{Address: ip.Address, Interface: &inPod})
@@ -295,7 +295,7 @@ func TestTakeover(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		c := n.predecessor(t, pod, "veth1a2b3c4d")
 		require.NoError(t, call(n, cni.CommandCheck, pod, pod.Path(), c))
-		require.NoError(t, n.nl.SetNoMaster(n.link(t, "veth1a2b3c4d")))
+		require.NoError(t, n.Conn.SetNoMaster(n.link(t, "veth1a2b3c4d")))
 		require.ErrorContains(t, call(n, cni.CommandCheck, pod, pod.Path(), c), "not a port")
 	})
 	for rule, edit := range map[string]func(n *node, c map[string]any) map[string]any{
@@ -358,7 +358,7 @@ func TestTakeover(t *testing.T) {
 	t.Run("DEL/without the namespace, and another has the interface's name", func(t *testing.T) {
 		n, pod, other := newNode(t), newSpace(t, "c1"), newSpace(t, "c2")
 		c := n.predecessor(t, pod, "veth1a2b3c4d")
-		require.NoError(t, n.nl.DelLink(n.link(t, "veth1a2b3c4d")))
+		require.NoError(t, n.Conn.DelLink(n.link(t, "veth1a2b3c4d")))
 		n.predecessor(t, other, "veth1a2b3c4d")
 		require.NoError(t, call(n, cni.CommandDel, pod, "", c))
 		require.NotNil(t, other.link(t, "eth0"))
@@ -367,7 +367,7 @@ func TestTakeover(t *testing.T) {
 	t.Run("DEL/of an interface that the node lent", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		c := n.predecessor(t, pod, "veth1a2b3c4d")
-		require.NoError(t, pod.nl.DelLink(pod.link(t, "eth0")))
+		require.NoError(t, pod.Conn.DelLink(pod.link(t, "eth0")))
 		pod.addBridge(t, "eth0")
 		require.ErrorContains(t, call(n, cni.CommandDel, pod, pod.Path(), c), "eth0 is a bridge")
 		require.NotNil(t, pod.link(t, "eth0"))
@@ -401,7 +401,7 @@ func TestGC(t *testing.T) {
 		}
 		n.mustAdd(t, foreign, "eth0", config("name", "podsibling"))
 		n.addBridge(t, "other")
-		require.NoError(t, n.nl.SetAlias(n.link(t, "other"), "cnikit:pods:stale:eth0"))
+		require.NoError(t, n.Conn.SetAlias(n.link(t, "other"), "cnikit:pods:stale:eth0"))
 		return n, valid, stale, foreign
 	}
 	t.Run("gc/keeps the valid", func(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 )
 
 func ipNet(s string) *net.IPNet {
@@ -80,7 +81,7 @@ func TestFailedAdd(t *testing.T) {
 			words: []string{"mtu=1279", "1280", "fd00:1::2"},
 		},
 		{rule: "mtu beyond the bridge", before: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.SetMTU(n.addBridge(t, "cni0"), 1400))
+			require.NoError(t, n.Conn.SetMTU(n.addBridge(t, "cni0"), 1400))
 		}, config: config("mtu", 1401), code: cni.CodeInvalidConfig, words: []string{"mtu=1401", "cni0", "at most 1400"}},
 		{rule: "mtu beyond an uplink", before: func(t *testing.T, n *node, pod *space) {
 			other := newSpace(t, "other")
@@ -89,7 +90,7 @@ func TestFailedAdd(t *testing.T) {
 			n.addUplink(t, "uplink", "cni0", 1450)
 		}, config: config("mtu", 1451), code: cni.CodeInvalidConfig, words: []string{"mtu=1451", "uplink", "1450"}},
 		{rule: "bridge too narrow for IPv6", before: func(t *testing.T, n *node, _ *space) {
-			require.NoError(t, n.nl.SetMTU(n.addBridge(t, "cni0"), 1200))
+			require.NoError(t, n.Conn.SetMTU(n.addBridge(t, "cni0"), 1200))
 		}, config: config(), code: cni.CodeInvalidConfig, words: []string{"1200", "1280"}},
 		{rule: "route with host bits", before: answerRoutes("192.0.2.7/24", ""), config: config(),
 			code: cni.CodeInvalidConfig, words: []string{"ipam.routes=", "192.0.2.7/24 has host bits set; write 192.0.2.0/24"}},
@@ -104,8 +105,8 @@ func TestFailedAdd(t *testing.T) {
 			}
 		}, config: config(), code: cni.CodeInternal, words: []string{"192.0.2.0/24"}},
 		{rule: "bridge is switched off, as is its IPv6", before: func(t *testing.T, n *node, pod *space) {
-			require.NoError(t, n.nl.SetDown(n.addBridge(t, "cni0")))
-			_, err := n.nl.SetSysctl("net/ipv6/conf/cni0/disable_ipv6", "1")
+			require.NoError(t, n.Conn.SetDown(n.addBridge(t, "cni0")))
+			_, err := n.Conn.SetSysctl("net/ipv6/conf/cni0/disable_ipv6", "1")
 			require.NoError(t, err)
 			answerRoutes("192.0.2.7/24", "")(t, n, pod)
 		}, config: config(), code: cni.CodeInvalidConfig, words: []string{"has host bits set"}},
@@ -163,7 +164,7 @@ func occupyDefault(t *testing.T, pod *space) {
 	t.Helper()
 	other := pod.addLink(t, "other")
 	require.NoError(t,
-		pod.nl.AddRoute(&netlink.Route{Dst: ipNet("0.0.0.0/0"), LinkIndex: other.Attrs().Index, Scope: netlink.SCOPE_LINK}))
+		pod.Conn.AddRoute(&netlink.Route{Dst: ipNet("0.0.0.0/0"), LinkIndex: other.Attrs().Index, Scope: netlink.SCOPE_LINK}))
 }
 
 func TestCancelledAdd(t *testing.T) {
@@ -194,9 +195,7 @@ func TestAddEnds(t *testing.T) {
 	require.Equal(t, 2*time.Minute, bridge.Plugin().Timeout)
 	n, pod := newNode(t), newSpace(t, "c1")
 	n.timeout = time.Second
-	handle, err := netif.Open(n.Path())
-	require.NoError(t, err)
-	defer handle.Close()
+	handle := plugintest.Open(t, n.Path())
 	unlock, err := handle.Lock(t.Context())
 	require.NoError(t, err)
 	defer unlock()

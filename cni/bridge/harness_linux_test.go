@@ -17,46 +17,25 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // space is a network namespace: a node or a container.
 type space struct {
-	*cnitest.Namespace
-	nl *nl.Conn
+	*rig.Host
 	id string // a container's
 }
 
-func newSpace(t *testing.T, id string) *space {
-	t.Helper()
-	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	s := &space{Namespace: ns, id: id}
-	require.NoError(t, ns.Do(func() (err error) {
-		s.nl, err = nl.Open()
-		return err
-	}))
-	t.Cleanup(s.close)
-	return s
-}
-
-// close closes the namespace, once.
-func (s *space) close() {
-	if s.nl != nil {
-		s.nl.Close()
-		_ = s.Close()
-		s.nl = nil
-	}
-}
+func newSpace(t *testing.T, id string) *space { return &space{plugintest.NewHost(t), id} }
 
 // link returns nil if the interface does not exist.
 func (s *space) link(t *testing.T, name string) netlink.Link {
 	t.Helper()
-	link, err := s.nl.Link(name)
+	link, err := s.Conn.Link(name)
 	if err != nil {
 		require.ErrorIs(t, err, nl.ErrNotFound)
 		return nil
@@ -72,8 +51,8 @@ func (s *space) addLink(t *testing.T, name string) netlink.Link {
 	attrs.Name = name
 	pair := &netlink.Veth{LinkAttrs: attrs}
 	pair.PeerName = name + "x"
-	require.NoError(t, s.nl.AddLink(pair))
-	require.NoError(t, s.nl.SetUp(s.link(t, name)))
+	require.NoError(t, s.Conn.AddLink(pair))
+	require.NoError(t, s.Conn.SetUp(s.link(t, name)))
 	return s.link(t, name)
 }
 
@@ -81,13 +60,13 @@ func (s *space) addBridge(t *testing.T, name string, addrs ...string) netlink.Li
 	t.Helper()
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = name
-	require.NoError(t, s.nl.AddLink(&netlink.Bridge{LinkAttrs: attrs}))
-	require.NoError(t, s.nl.SetUp(s.link(t, name)))
+	require.NoError(t, s.Conn.AddLink(&netlink.Bridge{LinkAttrs: attrs}))
+	require.NoError(t, s.Conn.SetUp(s.link(t, name)))
 	for _, addr := range addrs {
 		parsed, err := netlink.ParseAddr(addr)
 		require.NoError(t, err)
 		parsed.Flags = unix.IFA_F_NODAD
-		require.NoError(t, s.nl.ReplaceAddr(s.link(t, name), parsed))
+		require.NoError(t, s.Conn.ReplaceAddr(s.link(t, name), parsed))
 	}
 	return s.link(t, name)
 }
@@ -98,9 +77,9 @@ func (s *space) addUplink(t *testing.T, name, bridge string, mtu int) {
 	testenv.Kernel(t, testenv.VXLAN)
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = name
-	require.NoError(t, s.nl.AddLink(&netlink.Vxlan{LinkAttrs: attrs, VxlanId: 1, Port: 4789}))
-	require.NoError(t, s.nl.SetMTU(s.link(t, name), mtu))
-	require.NoError(t, s.nl.SetMaster(s.link(t, name), s.link(t, bridge)))
+	require.NoError(t, s.Conn.AddLink(&netlink.Vxlan{LinkAttrs: attrs, VxlanId: 1, Port: 4789}))
+	require.NoError(t, s.Conn.SetMTU(s.link(t, name), mtu))
+	require.NoError(t, s.Conn.SetMaster(s.link(t, name), s.link(t, bridge)))
 }
 
 // state returns the state that a failed ADD must restore: interfaces with their
@@ -108,24 +87,24 @@ func (s *space) addUplink(t *testing.T, name, bridge string, mtu int) {
 // asynchronously: link-local addresses, and routes to own and to multicast addresses.
 func (s *space) state(t *testing.T) []string {
 	t.Helper()
-	links, err := s.nl.Links()
+	links, err := s.Conn.Links()
 	require.NoError(t, err)
 	var lines []string
 	for _, link := range links {
 		a := link.Attrs()
-		noIPv6, _ := s.nl.Sysctl("net/ipv6/conf/" + a.Name + "/disable_ipv6") // absent where the MTU is too small for IPv6
+		noIPv6, _ := s.Conn.Sysctl("net/ipv6/conf/" + a.Name + "/disable_ipv6") // absent where the MTU is too small for IPv6
 		lines = append(lines, fmt.Sprintf("link %s %s %q %s mtu %d master %d up %t promiscuous %t without IPv6 %s",
 			a.Name, link.Type(), a.Alias, a.HardwareAddr, a.MTU,
 			a.MasterIndex, a.RawFlags&unix.IFF_UP != 0, a.RawFlags&unix.IFF_PROMISC != 0, noIPv6))
 	}
-	addrs, err := s.nl.Addrs(nil, unix.AF_UNSPEC)
+	addrs, err := s.Conn.Addrs(nil, unix.AF_UNSPEC)
 	require.NoError(t, err)
 	for _, addr := range addrs {
 		if addr.Scope != unix.RT_SCOPE_LINK {
 			lines = append(lines, fmt.Sprintf("address %s on %d", addr.IPNet, addr.LinkIndex))
 		}
 	}
-	routes, err := s.nl.Routes(&netlink.Route{}, netlink.RT_FILTER_TABLE, unix.AF_UNSPEC)
+	routes, err := s.Conn.Routes(&netlink.Route{}, netlink.RT_FILTER_TABLE, unix.AF_UNSPEC)
 	require.NoError(t, err)
 	for _, r := range routes {
 		derived := r.Table == unix.RT_TABLE_LOCAL || r.Dst != nil && (r.Dst.IP.IsLinkLocalUnicast() || r.Dst.IP.IsMulticast())
@@ -244,13 +223,8 @@ func address(t *testing.T, r *cni.Result, v6 bool) netip.Addr {
 
 func requireCode(t *testing.T, err error, code cni.Code, words ...string) {
 	t.Helper()
-	var e *cni.Error
-	require.ErrorAs(t, err, &e)
-	require.Equal(t, code, e.Code, e.Error())
-	for _, w := range words {
-		require.Contains(t, e.Error(), w)
-	}
-	require.NotContains(t, strings.ToLower(e.Error()), "undo", "an undo step failed")
+	plugintest.RequireCode(t, err, code, words...)
+	require.NotContains(t, strings.ToLower(err.Error()), "undo", "an undo step failed")
 }
 
 // size returns few for the short form of a test, and otherwise all.

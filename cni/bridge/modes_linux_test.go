@@ -16,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -77,7 +78,7 @@ func TestDelRemovesRulesThatAreNoLongerConfigured(t *testing.T) {
 func TestMasqueradeIsCollected(t *testing.T) {
 	n, pod := newNode(t), newSpace(t, "c1")
 	n.mustAdd(t, pod, "eth0", config("ipMasq", true))
-	pod.close()
+	pod.Close()
 	_, err := n.call(t.Context(), cni.Invocation{Command: cni.CommandGC}, config("cni.dev/valid-attachments", []any{}))
 	require.NoError(t, err)
 	require.Zero(t, n.rulesOf(t, pod))
@@ -112,10 +113,10 @@ func TestMACSpoofCheckAfterChange(t *testing.T) {
 	n, pod := newNode(t), newSpace(t, "c1")
 	checked := config("macspoofchk", true, "runtimeConfig", map[string]any{"mac": "02:00:00:00:00:05"})
 	r := n.mustAdd(t, pod, "eth0", checked)
-	require.NoError(t, pod.nl.SetMAC(pod.link(t, "eth0"), []byte{2, 0, 0, 0, 0, 6}))
+	require.NoError(t, pod.Conn.SetMAC(pod.link(t, "eth0"), []byte{2, 0, 0, 0, 0, 6}))
 	require.Regexp(t, `changed to 02:00:00:00:00:06.*02:00:00:00:00:05.*capability "mac"`,
 		n.check(pod, "eth0", checked, r))
-	require.NoError(t, pod.nl.SetMAC(pod.link(t, "eth0"), []byte{2, 0, 0, 0, 0, 5}))
+	require.NoError(t, pod.Conn.SetMAC(pod.link(t, "eth0"), []byte{2, 0, 0, 0, 0, 5}))
 	require.NoError(t, n.check(pod, "eth0", checked, r))
 	requireReach(t, pod, netip.MustParseAddr("10.1.0.1"), 10)
 }
@@ -143,7 +144,7 @@ func TestPromiscuousMode(t *testing.T) {
 	r := n.mustAdd(t, pod, "eth0", promiscuous)
 	require.NotZero(t, n.link(t, "cni0").Attrs().RawFlags&unix.IFF_PROMISC)
 	require.NoError(t, n.check(pod, "eth0", promiscuous, r))
-	require.NoError(t, n.nl.SetPromiscuous(n.link(t, "cni0"), false))
+	require.NoError(t, n.Conn.SetPromiscuous(n.link(t, "cni0"), false))
 	require.ErrorContains(t, n.check(pod, "eth0", promiscuous, r), "promiscuous")
 }
 
@@ -153,7 +154,7 @@ func TestDuplicateAddresses(t *testing.T) {
 	probe := config("enabledad", true, "hairpinMode", true) // its own probe comes back
 	n.ipam.subnets = parse("fd00:1::/64")
 	r := n.mustAdd(t, first, "eth0", probe)
-	addrs, err := first.nl.Addrs(first.link(t, "eth0"), unix.AF_INET6)
+	addrs, err := first.Conn.Addrs(first.link(t, "eth0"), unix.AF_INET6)
 	require.NoError(t, err)
 	for _, addr := range addrs {
 		require.Zero(t, addr.Flags&(unix.IFA_F_TENTATIVE|unix.IFA_F_DADFAILED), addr.String())
@@ -257,7 +258,7 @@ func TestGuestVLAN(t *testing.T) {
 	for _, pod := range []*space{a, b, plain, trunk, both} {
 		require.NoError(t, n.del(pod, "eth0", inVLAN))
 		if link := pod.link(t, "eth0"); link != nil {
-			require.NoError(t, n.nl.DelLink(n.hostEnd(t, pod, "eth0")))
+			require.NoError(t, n.Conn.DelLink(n.hostEnd(t, pod, "eth0")))
 		}
 	}
 	require.NoError(t, n.Do(func() error { return bridge.Cleanup(t.Context(), "cni0") }))
@@ -288,9 +289,7 @@ func TestGuestFailedVLAN(t *testing.T) {
 	_, err := n.add(pod, "eth0", config("vlan", 100))
 	requireCode(t, err, cni.CodeInvalidConfig, "has host bits set")
 	require.Equal(t, before, n.state(t))
-	handle, err := netif.Open(n.Path())
-	require.NoError(t, err)
-	defer handle.Close()
+	handle := plugintest.Open(t, n.Path())
 	link, err := handle.Link("cni0")
 	require.NoError(t, err)
 	require.False(t, link.VLANFiltering)

@@ -51,7 +51,7 @@ func TestParallelAdds(t *testing.T) {
 		}
 	}
 	require.Equal(t, count-count/3, n.ipam.held())
-	links, err := n.nl.Links()
+	links, err := n.Conn.Links()
 	require.NoError(t, err)
 	require.Len(t, links, 2+count-count/3, "lo, the bridge and a port for each")
 }
@@ -63,9 +63,9 @@ func TestFailureBesideSuccess(t *testing.T) {
 	for round := range size(t, 3, 20) {
 		n, failing, good := newNode(t), newSpace(t, "failing"), newSpace(t, "good")
 		n.ipam.spoil(failing)
-		events, err := nl.Subscribe(failing.nl.NS(), nl.LinkEvent) // the interface goes first
+		events, err := nl.Subscribe(failing.Conn.NS(), nl.LinkEvent) // the interface goes first
 		if round%3 > 0 {
-			events, err = nl.Subscribe(n.nl.NS(), nl.AddrEvent)
+			events, err = nl.Subscribe(n.Conn.NS(), nl.AddrEvent)
 		}
 		require.NoError(t, err)
 		n.ipam.before = func(a cni.Attachment) {
@@ -113,10 +113,10 @@ func TestReusedAddress(t *testing.T) {
 	index := n.link(t, "cni0").Attrs().Index
 	addrs := []string{"10.1.0.3", "fd00:1::3"}
 	for _, addr := range addrs {
-		require.NoError(t, n.nl.SetNeighbor(&netlink.Neigh{LinkIndex: index, IP: net.ParseIP(addr),
+		require.NoError(t, n.Conn.SetNeighbor(&netlink.Neigh{LinkIndex: index, IP: net.ParseIP(addr),
 			HardwareAddr: net.HardwareAddr{2, 9, 9, 9, 9, 9}, State: unix.NUD_REACHABLE}))
 	}
-	events, err := nl.Subscribe(n.nl.NS(), nl.NeighEvent)
+	events, err := nl.Subscribe(n.Conn.NS(), nl.NeighEvent)
 	require.NoError(t, err)
 	defer func() { _ = events.Close() }()
 	mac := n.mustAdd(t, pod, "eth0", config()).Interfaces[2].MAC
@@ -132,7 +132,7 @@ func TestReusedAddress(t *testing.T) {
 
 func (n *node) neighbour(t *testing.T, index int, addr string) string {
 	t.Helper()
-	entries, err := n.nl.Neighbors(index, unix.AF_UNSPEC)
+	entries, err := n.Conn.Neighbors(index, unix.AF_UNSPEC)
 	require.NoError(t, err)
 	for _, entry := range entries {
 		if entry.IP.Equal(net.ParseIP(addr)) {
@@ -182,7 +182,7 @@ func TestKilledFirstAdd(t *testing.T) {
 	for rule, fails := range map[string]bool{"the next ADD succeeds": false, "the next ADD fails": true} {
 		t.Run(rule, func(t *testing.T) {
 			n, pod := newNode(t), newSpace(t, "c1")
-			require.NoError(t, n.nl.SetAlias(n.addBridge(t, "cni0"), "cnikit:bridge:new"))
+			require.NoError(t, n.Conn.SetAlias(n.addBridge(t, "cni0"), "cnikit:bridge:new"))
 			if fails {
 				n.ipam.spoil(pod)
 				_, err := n.add(pod, "eth0", config())

@@ -110,9 +110,9 @@ func TestStatusOfTunnel(t *testing.T) {
 	requireCode(t, e.status(t, c), cni.CodeNotAvailable, "tunnel0 does not exist", "see whether the agent runs")
 	e.addUplink(t, "tunnel0", e.addBridge(t, "other").Attrs().Name, 1450)
 	requireCode(t, e.status(t, c), cni.CodeNotAvailable, "tunnel0 is down", "ip link set tunnel0 up")
-	require.NoError(t, e.nl.SetUp(e.link(t, "tunnel0")))
+	require.NoError(t, e.Conn.SetUp(e.link(t, "tunnel0")))
 	require.NoError(t, e.status(t, c))
-	require.NoError(t, e.nl.DelLink(e.link(t, "tunnel0")))
+	require.NoError(t, e.Conn.DelLink(e.link(t, "tunnel0")))
 	requireCode(t, e.status(t, c), cni.CodeNotAvailable, "tunnel0 does not exist")
 }
 

@@ -70,16 +70,16 @@ func TestAddressesThroughInterface(t *testing.T) {
 func TestForwardingOffByDefault(t *testing.T) {
 	n, outside, pod := newNode(t), newSpace(t, "outside"), newSpace(t, "c1")
 	for key, value := range map[string]string{"net/ipv4/ip_forward": "1", "net/ipv4/conf/default/forwarding": "0"} {
-		_, err := n.nl.SetSysctl(key, value)
+		_, err := n.Conn.SetSysctl(key, value)
 		require.NoError(t, err)
 	}
-	_, err := n.nl.SetSysctl("net/ipv4/conf/default/forwarding", "0") // the other key sets it
+	_, err := n.Conn.SetSysctl("net/ipv4/conf/default/forwarding", "0") // the other key sets it
 	require.NoError(t, err)
 	n.connect(t, outside, "192.0.2.1/24", "192.0.2.2/24")
 	require.NoError(t,
-		n.nl.AddRoute(&netlink.Route{Dst: ipNet("0.0.0.0/0"), Gw: netip.MustParseAddr("192.0.2.2").AsSlice()}))
+		n.Conn.AddRoute(&netlink.Route{Dst: ipNet("0.0.0.0/0"), Gw: netip.MustParseAddr("192.0.2.2").AsSlice()}))
 	require.NoError(t,
-		outside.nl.AddRoute(&netlink.Route{Dst: ipNet("10.1.0.0/24"), Gw: netip.MustParseAddr("192.0.2.1").AsSlice()}))
+		outside.Conn.AddRoute(&netlink.Route{Dst: ipNet("10.1.0.0/24"), Gw: netip.MustParseAddr("192.0.2.1").AsSlice()}))
 	n.mustAdd(t, pod, "eth0", config())
 	requireReach(t, pod, netip.MustParseAddr("192.0.2.2"), 10)
 }
@@ -91,15 +91,15 @@ func TestReadOnlySettings(t *testing.T) {
 	}
 	n, pod := newNode(t), newSpace(t, "c1")
 	n.ipam.subnets = parse("10.1.0.0/24")
-	_, err := n.nl.SetSysctl("net/ipv4/ip_forward", "0")
+	_, err := n.Conn.SetSysctl("net/ipv4/ip_forward", "0")
 	require.NoError(t, err)
-	testenv.ReadOnly(t, n.nl.NS(), "/proc/sys")
+	testenv.ReadOnly(t, n.Conn.NS(), "/proc/sys")
 	_, err = n.add(pod, "eth0", config())
 	requireCode(t, err, cni.CodeIO, "ip_forward", "read-only")
 	require.NoError(t, unix.Unmount("/proc/sys", unix.MNT_DETACH))
-	_, err = n.nl.SetSysctl("net/ipv4/ip_forward", "1")
+	_, err = n.Conn.SetSysctl("net/ipv4/ip_forward", "1")
 	require.NoError(t, err)
-	testenv.ReadOnly(t, n.nl.NS(), "/proc/sys")
+	testenv.ReadOnly(t, n.Conn.NS(), "/proc/sys")
 	n.mustAdd(t, pod, "eth0", config())
 	requireReach(t, pod, netip.MustParseAddr("10.1.0.1"), 10)
 }
@@ -120,12 +120,12 @@ func TestRestartAfterDeath(t *testing.T) {
 			attrs.Name = fmt.Sprint("other", i)
 			pair := &netlink.Veth{LinkAttrs: attrs}
 			pair.PeerName, pair.PeerNamespace = "eth0", netlink.NsFd(other.Fd())
-			require.NoError(t, n.nl.AddLink(pair))
+			require.NoError(t, n.Conn.AddLink(pair))
 		}
 		for _, other := range others {
 			require.NoError(t, other.Close())
 		}
-		pod.close()
+		pod.Close()
 		again := newSpace(t, "c1")
 		_, err := n.add(again, "eth0", config())
 		require.NoError(t, err, "round %d", round)
@@ -143,8 +143,8 @@ func TestRouterOnTheBridge(t *testing.T) {
 			n, router, pod := newNode(t), newSpace(t, "router"), newSpace(t, "c1")
 			n.addBridge(t, "cni0")
 			n.connect(t, router, "fd00:9::1/64", "fd00:9::2/64")
-			require.NoError(t, n.nl.SetMaster(n.link(t, "uplink"), n.link(t, "cni0")))
-			testenv.Router(t, router.nl.NS(), "eth0", netip.MustParsePrefix("fd00:1::/64"))
+			require.NoError(t, n.Conn.SetMaster(n.link(t, "uplink"), n.link(t, "cni0")))
+			testenv.Router(t, router.Conn.NS(), "eth0", netip.MustParsePrefix("fd00:1::/64"))
 			witness := newSpace(t, "witness")
 			n.ipam.before = func(cni.Attachment) { time.Sleep(300 * time.Millisecond) }
 			c := config("isDefaultGateway", nil, "ipam", map[string]any{"type": ipam})
@@ -153,7 +153,7 @@ func TestRouterOnTheBridge(t *testing.T) {
 			require.Eventually(t, func() bool { return len(witness.global6(t)) > 0 }, 20*time.Second, 50*time.Millisecond,
 				"a container without IPAM accepts router advertisements")
 			require.Len(t, pod.global6(t), 1)
-			routes, err := pod.nl.Routes(nil, 0, unix.AF_INET6)
+			routes, err := pod.Conn.Routes(nil, 0, unix.AF_INET6)
 			require.NoError(t, err)
 			for _, r := range routes {
 				require.NotEqual(t, netlink.RouteProtocol(unix.RTPROT_RA), r.Protocol, "%v", r)
@@ -164,7 +164,7 @@ func TestRouterOnTheBridge(t *testing.T) {
 
 func (s *space) global6(t *testing.T) (found []string) {
 	t.Helper()
-	addrs, err := s.nl.Addrs(s.link(t, "eth0"), unix.AF_INET6)
+	addrs, err := s.Conn.Addrs(s.link(t, "eth0"), unix.AF_INET6)
 	require.NoError(t, err)
 	for _, addr := range addrs {
 		if addr.Scope == unix.RT_SCOPE_UNIVERSE {
@@ -237,10 +237,10 @@ func (n *node) addHostEnd(t *testing.T, pod *space, alias string) netlink.Link {
 	attrs.Name = netif.HostName(pod.id, "eth0")
 	pair := &netlink.Veth{LinkAttrs: attrs}
 	pair.PeerName = "eth0"
-	pair.PeerNamespace = netlink.NsFd(pod.nl.NS().Fd())
-	require.NoError(t, n.nl.AddLink(pair))
+	pair.PeerNamespace = netlink.NsFd(pod.Conn.NS().Fd())
+	require.NoError(t, n.Conn.AddLink(pair))
 	link := n.hostEnd(t, pod, "eth0")
-	require.NoError(t, n.nl.SetAlias(link, alias))
+	require.NoError(t, n.Conn.SetAlias(link, alias))
 	return link
 }
 
@@ -255,17 +255,17 @@ func TestLiveAttachment(t *testing.T) {
 	}{
 		{"in use", func(*testing.T, *node, *space) {}, []string{"is in use", "DEL it first"}},
 		{"in use without carrier", func(t *testing.T, _ *node, first *space) {
-			require.NoError(t, first.nl.SetDown(first.link(t, "eth0")))
+			require.NoError(t, first.Conn.SetDown(first.link(t, "eth0")))
 		}, []string{"is in use"}},
 		{"of another network", func(t *testing.T, n *node, first *space) {
-			require.NoError(t, n.nl.SetAlias(n.hostEnd(t, first, "eth0"), "cnikit:storage:c1:eth0"))
+			require.NoError(t, n.Conn.SetAlias(n.hostEnd(t, first, "eth0"), "cnikit:storage:c1:eth0"))
 		}, []string{`"storage"`, "DEL it there"}},
 		{"of something else", func(t *testing.T, n *node, first *space) {
-			require.NoError(t, n.nl.SetAlias(n.hostEnd(t, first, "eth0"), "mine"))
+			require.NoError(t, n.Conn.SetAlias(n.hostEnd(t, first, "eth0"), "mine"))
 		}, []string{`"mine"`}},
 		{"of another network, off", func(t *testing.T, n *node, first *space) {
-			require.NoError(t, n.nl.SetAlias(n.hostEnd(t, first, "eth0"), "cnikit:storage:c1:eth0"))
-			require.NoError(t, n.nl.SetDown(n.hostEnd(t, first, "eth0")))
+			require.NoError(t, n.Conn.SetAlias(n.hostEnd(t, first, "eth0"), "cnikit:storage:c1:eth0"))
+			require.NoError(t, n.Conn.SetDown(n.hostEnd(t, first, "eth0")))
 		}, []string{`"storage"`}},
 	} {
 		t.Run(test.rule, func(t *testing.T) {

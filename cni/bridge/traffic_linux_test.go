@@ -17,6 +17,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 )
 
 // trafficTimeout is long, because tests of other packages may hold the kernel's lock on
@@ -101,7 +102,7 @@ func (s *space) requireAnswers(t *testing.T, name string, addr netip.Addr) {
 		groups, err = os.ReadFile("/proc/thread-self/net/igmp6")
 		return err
 	}))
-	addrs, err := s.nl.Addrs(s.link(t, name), unix.AF_INET6)
+	addrs, err := s.Conn.Addrs(s.link(t, name), unix.AF_INET6)
 	require.NoError(t, err)
 	linkLocal := 0
 	for _, addr := range addrs {
@@ -155,7 +156,7 @@ func TestFirstPacket(t *testing.T) {
 		n, outside, pod := newNode(t), newSpace(t, "outside"), newSpace(t, "c1")
 		n.connect(t, outside, "2001:db8::1/64", "2001:db8::2/64")
 		require.NoError(t,
-			outside.nl.AddRoute(&netlink.Route{Dst: ipNet("fd00:1::/64"), Gw: netip.MustParseAddr("2001:db8::1").AsSlice()}))
+			outside.Conn.AddRoute(&netlink.Route{Dst: ipNet("fd00:1::/64"), Gw: netip.MustParseAddr("2001:db8::1").AsSlice()}))
 		requireReach(t, outside, netip.MustParseAddr("2001:db8::1"), 10)
 		r := n.mustAdd(t, pod, "eth0", config())
 		start := time.Now()
@@ -167,13 +168,9 @@ func TestFirstPacket(t *testing.T) {
 // connect connects the node to a namespace outside of it.
 func (n *node) connect(t *testing.T, outside *space, own, other string) {
 	t.Helper()
-	here, err := netif.Open(n.Path())
-	require.NoError(t, err)
-	defer here.Close()
-	there, err := netif.Open(outside.Path())
-	require.NoError(t, err)
-	defer there.Close()
-	_, _, err = here.CreateVeth(netif.Veth{Name: "uplink", Peer: "eth0"}, there)
+	here := plugintest.Open(t, n.Path())
+	there := plugintest.Open(t, outside.Path())
+	_, _, err := here.CreateVeth(netif.Veth{Name: "uplink", Peer: "eth0"}, there)
 	require.NoError(t, err)
 	require.NoError(t, here.Named("uplink").AddAddresses(parse(own)...))
 	require.NoError(t, there.Named("eth0").AddAddresses(parse(other)...))

@@ -75,7 +75,7 @@ func testDel(t *testing.T, executed bool) {
 		l := abc(t, "1.1.0")
 		k := added(t, executed, l, failing)
 		err := k.Del(t.Context(), l, pod())
-		require.EqualError(t, err, "DEL network net: plugin scripted-b (plugins[1]): b is stuck")
+		requireFailureOfB(t, err, cni.CommandDel, "b is stuck")
 		require.Equal(t, []string{"DEL c", "DEL b"}, k.order())
 		cached, err := k.Cached(l)
 		require.NoError(t, err)
@@ -88,8 +88,7 @@ func testDel(t *testing.T, executed bool) {
 		err := k.Del(t.Context(), l, pod())
 		require.ErrorContains(t, err, "b is stuck")
 		require.ErrorContains(t, err, "a is stuck")
-		var theirs *cni.Error
-		require.ErrorAs(t, err, &theirs)
+		require.ErrorAs(t, err, new(*cni.Error))
 		require.Equal(t, []string{"DEL c", "DEL b", "DEL a"}, k.order())
 		cached, err := k.Cached(l)
 		require.NoError(t, err)

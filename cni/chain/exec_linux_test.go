@@ -87,8 +87,7 @@ func TestDeadline(t *testing.T) {
 	assert.Less(t, took, time.Minute)
 	require.ErrorIs(t, err, context.DeadlineExceeded)
 	require.ErrorContains(t, err, "ADD network net: plugin scripted-b (plugins[1]): no answer within 1s: ")
-	var rollback *RollbackError
-	require.NotErrorAs(t, err, &rollback)
+	require.NotErrorAs(t, err, new(*RollbackError))
 	order, err := os.ReadFile(filepath.Join(k.dir, "order"))
 	require.NoError(t, err)
 	assert.Equal(t, "ADD a\nADD b\nDEL b\nDEL a\n", string(order), "the plugin that hung is asked to clean up too")

@@ -21,7 +21,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-var update = flag.Bool("update", false, "rewrite the golden files")
+var _ = flag.Bool("update", false, "rewrite the golden files")
 
 // TestMain lets the test binary be a plugin: links to it whose name begins with "scripted-" are executed by the tests.
 func TestMain(m *testing.M) {
@@ -324,4 +324,14 @@ func both(t *testing.T, test func(t *testing.T, executed bool)) {
 	if testenv.Everything(t) {
 		t.Run("exec", func(t *testing.T) { test(t, true) })
 	}
+}
+
+// requireFailureOfB checks that err is the failure of the second plugin, with its message.
+func requireFailureOfB(t *testing.T, err error, command cni.Command, msg string) {
+	t.Helper()
+	var e *PluginError
+	require.ErrorAs(t, err, &e)
+	require.Equal(t, []any{command, "net", "scripted-b", 1}, []any{e.Command, e.Network, e.Plugin, e.Index})
+	require.EqualError(t, e.Err, msg)
+	require.EqualError(t, err, e.Error(), "nothing else has failed")
 }

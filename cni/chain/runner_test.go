@@ -74,15 +74,7 @@ func golden(t *testing.T, name string, got []byte) {
 	t.Helper()
 	var pretty bytes.Buffer
 	require.NoError(t, json.Indent(&pretty, got, "", "  "))
-	pretty.WriteByte('\n')
-	path := filepath.Join("testdata", name)
-	if *update {
-		require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o755))
-		require.NoError(t, os.WriteFile(path, pretty.Bytes(), 0o644))
-	}
-	want, err := os.ReadFile(path)
-	require.NoError(t, err)
-	assert.Equal(t, string(want), pretty.String())
+	testenv.Golden(t, filepath.Join("testdata", name), pretty.String()+"\n")
 }
 
 func TestRequestLastWordIsTheRuntimes(t *testing.T) {
@@ -224,7 +216,7 @@ func testCheck(t *testing.T, executed bool) {
 	t.Run("error/stops", func(t *testing.T) {
 		l := abc(t, "1.1.0")
 		k := added(t, executed, l, map[string]script{"a": nil, "b": {cni.CommandCheck: {Code: 100, Msg: "gone"}}, "c": nil})
-		require.EqualError(t, k.Check(t.Context(), l, pod()), "CHECK network net: plugin scripted-b (plugins[1]): gone")
+		requireFailureOfB(t, k.Check(t.Context(), l, pod()), cni.CommandCheck, "gone")
 		require.Equal(t, []string{"CHECK a", "CHECK b"}, k.order())
 	})
 	t.Run("absent/never added or deleted since", func(t *testing.T) {

@@ -71,30 +71,6 @@ func TestFlow(t *testing.T) {
 			})
 		})
 	}
-	t.Run("udp/lost packets are counted", func(t *testing.T) {
-		flow := start(t, cnitest.OpenUDP, a, b, second)
-		run(t, b, "ip", "link", "set", "eth0", "down")
-		sent := flow.Report().Sent
-		require.Eventually(t, func() bool { return flow.Report().Sent > sent+20 }, time.Minute, time.Millisecond)
-		run(t, b, "ip", "link", "set", "eth0", "up")
-		flow.more(t, 20)
-		report := flow.end()
-		require.GreaterOrEqual(t, report.Lost(), 20)
-		require.Greater(t, report.MaxGap, 20*flowInterval)
-		require.NoError(t, report.Err, "a datagram that is lost breaks nothing")
-	})
-	t.Run("tcp/a gap loses nothing", func(t *testing.T) {
-		flow := start(t, cnitest.OpenTCP, a, b, second)
-		run(t, b, "ip", "link", "set", "eth0", "down")
-		sent := flow.Report().Sent
-		require.Eventually(t, func() bool { return flow.Report().Sent > sent+20 }, time.Minute, time.Millisecond)
-		run(t, b, "ip", "link", "set", "eth0", "up")
-		flow.more(t, 20)
-		report := flow.end()
-		require.NoError(t, report.Err)
-		require.Zero(t, report.Lost())
-		require.Greater(t, report.MaxGap, 20*flowInterval)
-	})
 	t.Run("tcp/a reset is seen", func(t *testing.T) {
 		tool := testenv.Tool(t, "ss")
 		flow := start(t, cnitest.OpenTCP, a, b, second)
@@ -117,6 +93,31 @@ func TestFlowOpen(t *testing.T) {
 			flow, err := open(t.Context(), a, b, second, flowInterval)
 			require.NoError(t, err)
 			flow.Close()
+		})
+	}
+}
+
+// A link that is down for a while loses datagrams, and only delays a stream.
+func TestFlowAcrossGap(t *testing.T) {
+	t.Parallel()
+	for name, open := range map[string]opener{"udp": cnitest.OpenUDP, "tcp": cnitest.OpenTCP} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a, b := newPair(t, 1500)
+			flow := start(t, open, a, b, second)
+			run(t, b, "ip", "link", "set", "eth0", "down")
+			sent := flow.Report().Sent
+			require.Eventually(t, func() bool { return flow.Report().Sent > sent+20 }, time.Minute, time.Millisecond)
+			run(t, b, "ip", "link", "set", "eth0", "up")
+			flow.more(t, 20)
+			report := flow.end()
+			require.NoError(t, report.Err)
+			require.Greater(t, report.MaxGap, 20*flowInterval)
+			if name == "udp" {
+				require.GreaterOrEqual(t, report.Lost(), 20)
+			} else {
+				require.Zero(t, report.Lost())
+			}
 		})
 	}
 }

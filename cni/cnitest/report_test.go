@@ -7,8 +7,6 @@ import (
 	"errors"
 	"flag"
 	"io"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -17,21 +15,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-var update = flag.Bool("update", false, "rewrite the golden files")
-
-func golden(t *testing.T, name string, got []byte) {
-	t.Helper()
-	path := filepath.Join("testdata", name)
-	if *update {
-		require.NoError(t, os.MkdirAll("testdata", 0o755))
-		require.NoError(t, os.WriteFile(path, got, 0o644))
-	}
-	want, err := os.ReadFile(path)
-	require.NoError(t, err, "go test -update writes it")
-	require.Equal(t, string(want), string(got))
-}
+var _ = flag.Bool("update", false, "rewrite the golden files")
 
 // brokenReport has one outcome of each kind.
 func brokenReport() *cnitest.Report {
@@ -96,7 +83,7 @@ func TestReportAsText(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			var out bytes.Buffer
 			require.NoError(t, c.report.WriteText(&out, c.o))
-			golden(t, name, out.Bytes())
+			testenv.Golden(t, "testdata/"+name, out.String())
 		})
 	}
 }
@@ -147,7 +134,7 @@ func TestReportEscapesCICommands(t *testing.T) {
 func TestReportAsJSON(t *testing.T) {
 	var out bytes.Buffer
 	require.NoError(t, brokenReport().WriteJSON(&out))
-	golden(t, "report.json", out.Bytes())
+	testenv.Golden(t, "testdata/report.json", out.String())
 
 	var back struct {
 		Verdict cnitest.Verdict
@@ -165,7 +152,7 @@ func TestReportAsJSON(t *testing.T) {
 func TestReportAsJUnit(t *testing.T) {
 	var out bytes.Buffer
 	require.NoError(t, brokenReport().WriteJUnit(&out))
-	golden(t, "report.xml", out.Bytes())
+	testenv.Golden(t, "testdata/report.xml", out.String())
 
 	// tally has the common attributes of the JUnit schemas of CI systems.
 	type tally struct {

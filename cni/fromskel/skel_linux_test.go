@@ -27,7 +27,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-var update = flag.Bool("update", false, "write the differences into docs/compatibility.md")
+var _ = flag.Bool("update", false, "rewrite the golden files")
 
 const (
 	document      = "../../docs/compatibility.md"
@@ -43,7 +43,7 @@ const (
 func TestAgainstSkel(t *testing.T) {
 	testenv.NetAdmin(t)
 	w := newWorld(t)
-	cases, all := w.allCases(), *update || testenv.Scale(t, 1) > 1
+	cases, all := w.allCases(), testenv.Updating() || testenv.Scale(t, 1) > 1
 	if !all {
 		cases = slices.DeleteFunc(cases, func(c testCase) bool { return len(c.choices) > 2 })
 	}
@@ -66,20 +66,13 @@ func TestAgainstSkel(t *testing.T) {
 	for _, d := range differences {
 		lines = append(lines, d.String())
 	}
-	listed, replace := testenv.Section(t, document, documentBegin, documentEnd)
-	if *update {
-		replace(text.String())
-		require.NoError(t, os.WriteFile(record, []byte(strings.Join(lines, "\n")+"\n"), 0o600))
-		return
+	testenv.GoldenSection(t, document, documentBegin, documentEnd, text.String())
+	if all {
+		testenv.Golden(t, record, strings.Join(lines, "\n")+"\n")
 	}
-	assert.Equal(t, listed, text.String(), "%s lists other differences: go test ./cni/fromskel -update", document)
 	content, err := os.ReadFile(record)
 	require.NoError(t, err)
-	recorded := strings.Split(strings.TrimSpace(string(content)), "\n")
-	if all {
-		assert.Equal(t, recorded, lines, "%s has other outcomes: go test ./cni/fromskel -update", record)
-	}
-	assert.Subset(t, recorded, lines, "%s lacks outcomes: go test ./cni/fromskel -update", record)
+	assert.Subset(t, strings.Split(string(content), "\n"), lines, "%s lacks outcomes; run the test with -update", record)
 }
 
 // A difference is an answer to a command that differs between the three sides.

@@ -9,36 +9,24 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
 // space is a new network namespace.
 type space struct {
 	*netif.Namespace
-	ns   *cnitest.Namespace
+	ns   *rig.Host
 	path string
 	nl   *nl.Conn
 }
 
 func newSpace(t *testing.T) space {
-	t.Helper()
-	cnitest.Need(t, "veth")
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, ns.Close()) })
-	s := space{ns: ns, path: ns.Path()}
-	s.Namespace, err = netif.Open(s.path)
-	require.NoError(t, err)
-	t.Cleanup(s.Close)
-	require.NoError(t, s.Do(func() (err error) {
-		s.nl, err = nl.Open()
-		return err
-	}))
-	t.Cleanup(s.nl.Close)
-	return s
+	h := plugintest.NewHost(t)
+	return space{Namespace: plugintest.Open(t, h.Path()), ns: h, nl: h.Conn, path: h.Path()}
 }
 
 func (s space) rename(t *testing.T, from, to string) {

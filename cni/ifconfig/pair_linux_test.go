@@ -6,20 +6,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
 // The conformance test of examples/point-to-point covers CreatePair.
 func TestOnlyOwnPairsAreDeleted(t *testing.T) {
-	cnitest.Need(t, "veth")
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, ns.Close()) })
-	node, err := netif.Open(ns.Path())
-	require.NoError(t, err)
-	defer node.Close()
+	s := newSpace(t)
+	ns, node := s.ns, s.Namespace
 	marks := map[string]string{
 		"own": "mine:net:own:eth0", "valid": "mine:net:valid:eth0", "stale": "mine:net:stale:eth0", "killed": "",
 		"network": "mine:other:network:eth0", "plugin": "other:net:plugin:eth0",

@@ -7,7 +7,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
 )
@@ -43,13 +42,7 @@ func TestRoutesGetTheGatewayThatTheyLeaveOut(t *testing.T) {
 }
 
 func TestApply(t *testing.T) {
-	cnitest.Need(t, "veth")
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	defer ns.Close()
-	pod, err := netif.Open(ns.Path())
-	require.NoError(t, err)
-	defer pod.Close()
+	pod := newSpace(t).Namespace
 	result := &cni.Result{
 		IPs: []cni.IP{ip("10.1.0.5/24", "10.1.0.1")}, Routes: []cni.Route{{Dst: netip.MustParsePrefix("0.0.0.0/0")}},
 	}

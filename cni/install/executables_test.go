@@ -470,8 +470,7 @@ func TestNewExecutablesRefuses(t *testing.T) {
 			o := ExecutablesOptions{From: root + "/from", Names: []string{plugin}}
 			tc.change(&o)
 			_, err := NewExecutables("test", tc.dir, o)
-			var field *cni.FieldError
-			require.ErrorAs(t, err, &field)
+			require.ErrorAs(t, err, new(*cni.FieldError))
 			require.ErrorContains(t, err, tc.want)
 		})
 	}

@@ -181,8 +181,7 @@ func TestNewFilesRefuses(t *testing.T) {
 				tc.dir = `C:` + tc.dir
 			}
 			_, err := NewFiles("files", tc.dir, Options{Names: tc.names})
-			var field *cni.FieldError
-			require.ErrorAs(t, err, &field)
+			require.ErrorAs(t, err, new(*cni.FieldError))
 			require.ErrorContains(t, err, tc.want)
 		})
 	}

@@ -176,8 +176,7 @@ func TestTemplateRefuses(t *testing.T) {
 			_, err := render(t, strings.Replace(valid, tc.old, tc.new, 1), sample())
 			require.ErrorContains(t, err, tc.want)
 			if rule, _, _ := strings.Cut(tc.rule, "/"); rule != "template" && rule != "json" {
-				var field *cni.FieldError
-				require.ErrorAs(t, err, &field)
+				require.ErrorAs(t, err, new(*cni.FieldError))
 			}
 		})
 	}

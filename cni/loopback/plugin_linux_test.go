@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -14,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/loopback"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -24,13 +24,8 @@ type container struct {
 }
 
 func newContainer(t *testing.T) container {
-	cnitest.Need(t)
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = ns.Remove() })
-	links, err := netif.Open(ns.Path())
-	require.NoError(t, err)
-	t.Cleanup(links.Close)
+	ns := plugintest.NewHost(t).Namespace
+	links := plugintest.Open(t, ns.Path())
 	require.NoError(t, links.Named("lo").SetDown())
 	return container{ns, links}
 }
@@ -106,15 +101,8 @@ func TestCheckAndDel(t *testing.T) {
 
 func TestConformance(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	cases := "^(check|del)/"
-	if testenv.Everything(t) {
-		cases = ""
-	}
-	dir := t.TempDir()
-	require.NoError(t, os.Symlink(testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-loopback"),
-		filepath.Join(dir, "loopback")))
 	target, err := cnitest.KnownTarget("loopback", "")
 	require.NoError(t, err)
-	target.Path = []string{dir}
-	cnitest.Run(t, target, cnitest.Options{Run: cases, Strict: true, Parallel: true, Kills: testenv.Scale(t, 4)})
+	target.Path = plugintest.Path(t, "loopback=cnikit-loopback")
+	plugintest.Conform(t, target, "^(check|del)/", 4)
 }

@@ -137,8 +137,7 @@ func TestSetGateways(t *testing.T) {
 	t.Run("conflict changes nothing", func(t *testing.T) {
 		node := fresh(t, "fd00::9/48")
 		_, err := node.Named("cni0").SetGateways(parse(both...), false)
-		var conflict *netif.AddressConflict
-		require.ErrorAs(t, err, &conflict)
+		require.ErrorAs(t, err, new(*netif.AddressConflict))
 		require.Equal(t, []string{"fd00::9/48"}, addresses(t, node))
 	})
 	t.Run("force in the same subnet, and revert", func(t *testing.T) {

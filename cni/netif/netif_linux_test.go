@@ -9,35 +9,22 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
-	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
 // space is a new network namespace with handles of this package and of netlink.
 type space struct {
 	*netif.Namespace
-	ns *cnitest.Namespace
+	ns *rig.Host
 	nl *nl.Conn
 }
 
 func newSpace(t *testing.T) space {
-	t.Helper()
-	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = ns.Close() })
-	var conn *nl.Conn
-	require.NoError(t, ns.Do(func() (err error) {
-		conn, err = nl.Open()
-		return err
-	}))
-	t.Cleanup(conn.Close)
-	handle, err := netif.Open(ns.Path())
-	require.NoError(t, err)
-	t.Cleanup(handle.Close)
-	return space{Namespace: handle, ns: ns, nl: conn}
+	h := plugintest.NewHost(t)
+	return space{Namespace: plugintest.Open(t, h.Path()), ns: h, nl: h.Conn}
 }
 
 // link returns the interface from netlink.

@@ -81,7 +81,7 @@ func TestPortLeadsToTheInterfaceWithTheDefaultRoute(t *testing.T) {
 
 func (n *node) flows(t *testing.T, wanted func(conntrack.Flow) bool) (found []conntrack.Flow) {
 	t.Helper()
-	require.NoError(t, conntrack.Delete(n.ns, func(f conntrack.Flow) bool {
+	require.NoError(t, conntrack.Delete(n.ns.NS, func(f conntrack.Flow) bool {
 		if wanted(f) {
 			found = append(found, f)
 		}
@@ -156,9 +156,9 @@ func TestLoopbackIsOpenOnlyWithItsGuard(t *testing.T) {
 	step(cni.CommandDel, b, "0")
 
 	step(cni.CommandAdd, a, "1")
-	require.NoError(t, nft.Flush(n.ns))
+	require.NoError(t, nft.Flush(n.ns.NS))
 	step(cni.CommandDel, a, "1") // the note is lost, so the setting may be another program's
-	objects, err := nft.Objects(n.ns)
+	objects, err := nft.Objects(n.ns.NS)
 	require.NoError(t, err)
 	require.Contains(t, objects, nft.Object{Kind: nft.KindChain, Family: "inet", Table: "cnikit_hostports", Name: "input"})
 	step(cni.CommandAdd, a, "1")
@@ -169,7 +169,7 @@ func TestStatusLeavesNothing(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
 	n.must(t, cni.CommandStatus, nil)
-	objects, err := nft.Objects(n.ns)
+	objects, err := nft.Objects(n.ns.NS)
 	require.NoError(t, err)
 	require.Empty(t, objects)
 }

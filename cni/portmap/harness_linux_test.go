@@ -6,9 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
-	"net"
 	"net/netip"
 	"os"
 	"strings"
@@ -20,30 +18,23 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
-	"github.com/cnikit/cnikit/internal/kernel/netns"
-	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
 // space is a network namespace.
 type space struct {
-	ns *netns.NS
+	ns *rig.Host
 	*netif.Namespace
 	id     string
 	ifName string      // of a container; default eth0
 	result *cni.Result // of a container
-	stop   func()      // stops the servers
+
 }
 
 func newSpace(t testing.TB, id string) *space {
-	t.Helper()
-	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	ns, err := netns.New()
-	require.NoError(t, err)
-	handle, err := netif.Open(ns.Path())
-	require.NoError(t, err)
-	t.Cleanup(func() { handle.Close(); _ = ns.Close() })
-	require.NoError(t, handle.Named("lo").SetUp())
-	return &space{ns: ns, Namespace: handle, id: id}
+	h := plugintest.NewHost(t)
+	return &space{ns: h, Namespace: plugintest.Open(t, h.Path()), id: id}
 }
 
 func prefixes(list ...string) (all []netip.Prefix) {
@@ -191,70 +182,11 @@ func (n *node) must(t testing.TB, command cni.Command, c *space, configs ...map[
 
 const patience = time.Minute
 
-// serve answers on a port, over TCP and UDP, with the container's name and the client's address.
-func (s *space) serve(t *testing.T, port int) {
-	t.Helper()
-	require.NoError(t, s.ns.Do(func() error {
-		tcp, err := net.ListenTCP("tcp", &net.TCPAddr{Port: port})
-		if err != nil {
-			return err
-		}
-		udp, err := net.ListenUDP("udp", &net.UDPAddr{Port: port})
-		if err != nil {
-			return err
-		}
-		s.stop = func() { _, _ = tcp.Close(), udp.Close() }
-		t.Cleanup(s.stop)
-		answer := func(a net.Addr) []byte {
-			host, _, _ := net.SplitHostPort(a.String())
-			return []byte(s.id + " " + host)
-		}
-		go func() {
-			for {
-				conn, err := tcp.Accept()
-				if err != nil {
-					return
-				}
-				_, _ = conn.Write(answer(conn.RemoteAddr()))
-				_ = conn.Close()
-			}
-		}()
-		go func() {
-			for buf := make([]byte, 8); ; {
-				_, client, err := udp.ReadFrom(buf)
-				if err != nil {
-					return
-				}
-				_, _ = udp.WriteTo(answer(client), client)
-			}
-		}()
-		return nil
-	}))
+// serve answers on a port with the name of the container and the address of the client.
+func (s *space) serve(t *testing.T, port int) (stop func()) {
+	return plugintest.Serve(t, s.ns.Namespace, port, s.id+" ")
 }
 
-// ask returns the name of the server at an address, and the client address that it received.
-func (s *space) ask(network, addr string) (string, error) {
-	var conn net.Conn
-	err := s.ns.Do(func() (err error) {
-		conn, err = net.DialTimeout(network, addr, patience)
-		return err
-	})
-	if err != nil {
-		return "", err
-	}
-	defer conn.Close()
-	if network == "udp" {
-		if _, err := conn.Write([]byte("?")); err != nil {
-			return "", err
-		}
-	}
-	if err := conn.SetReadDeadline(time.Now().Add(patience)); err != nil {
-		return "", err
-	}
-	buf := make([]byte, 100)
-	read, err := conn.Read(buf)
-	if errors.Is(err, io.EOF) {
-		err = nil
-	}
-	return string(buf[:read]), err
+func (s *space) ask(network, address string) (string, error) {
+	return plugintest.Ask(s.ns.Namespace, network, address)
 }

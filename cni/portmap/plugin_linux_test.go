@@ -166,9 +166,9 @@ func TestUDPFollowsTheMapping(t *testing.T) {
 		n.must(t, cni.CommandDel, a)
 		answers("b")
 		n.must(t, cni.CommandDel, b)
-		n.serve(t, 8080)
+		stop := n.serve(t, 8080)
 		answers("node")
-		n.stop()
+		stop()
 	}
 }
 
@@ -260,7 +260,7 @@ func TestCleanUp(t *testing.T) {
 		return map[string]any{"cni.dev/valid-attachments": list}
 	}
 	n.must(t, cni.CommandAdd, a)
-	objects, err := nft.Objects(n.ns)
+	objects, err := nft.Objects(n.ns.NS)
 	require.NoError(t, err)
 	require.Empty(t, objects, "a container without ports")
 	n.must(t, cni.CommandDel, a)
@@ -328,7 +328,7 @@ func TestCheckFindsDamage(t *testing.T) {
 	_, err = n.call(cni.CommandCheck, a, mapped("8080:80"))
 	require.ErrorContains(t, err, "route_localnet of cni0 is 0; set it to 1")
 	n.must(t, cni.CommandAdd, a, mapped("8080:80"))
-	require.NoError(t, nft.Flush(n.ns))
+	require.NoError(t, nft.Flush(n.ns.NS))
 	_, err = n.call(cni.CommandCheck, a, mapped("8080:80"))
 	require.ErrorContains(t, err, "table cnikit_hostports")
 	n.must(t, cni.CommandStatus, nil)

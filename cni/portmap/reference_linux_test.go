@@ -47,7 +47,7 @@ func (n *node) reference(t *testing.T, program, tools string, command cni.Comman
 // rules counts the rules for containers in the node's chains, for all plugins.
 func (n *node) rules(t *testing.T) int {
 	t.Helper()
-	objects, err := nft.Objects(n.ns)
+	objects, err := nft.Objects(n.ns.NS)
 	require.NoError(t, err)
 	count := 0
 	if legacy, err := exec.LookPath("iptables-legacy-save"); err == nil { // if it is missing, the tests do not use it

@@ -29,7 +29,7 @@ func (n *node) flow(t *testing.T) {
 // tracks reports whether the node's connection tracking has a UDP flow to its port 8080.
 func (n *node) tracks(t *testing.T) (found bool) {
 	t.Helper()
-	require.NoError(t, conntrack.Delete(n.ns, func(f conntrack.Flow) bool {
+	require.NoError(t, conntrack.Delete(n.ns.NS, func(f conntrack.Flow) bool {
 		found = found || f.Protocol == unix.IPPROTO_UDP && f.Orig.Dst.Port() == 8080
 		return false
 	}))

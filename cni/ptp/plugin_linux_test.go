@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/netip"
-	"os"
 	"path/filepath"
 	"testing"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/ptp"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
@@ -128,9 +128,7 @@ func TestPTP(t *testing.T) {
 	})
 	t.Run("check", func(t *testing.T) {
 		require.NoError(t, l.check(t, "a", a, first))
-		node, err := netif.Open(l.node.Path())
-		require.NoError(t, err)
-		defer node.Close()
+		node := plugintest.Open(t, l.node.Path())
 		host, err := node.Interface(netif.HostName("a", "eth0"))
 		require.NoError(t, err)
 		own := netip.PrefixFrom(first.IPs[0].Address.Addr(), 32)
@@ -213,9 +211,7 @@ func TestNothingIsLeft(t *testing.T) {
 	}
 
 	t.Run("failed ADD", func(t *testing.T) {
-		node, err := netif.Open(l.node.Path())
-		require.NoError(t, err)
-		defer node.Close()
+		node := plugintest.Open(t, l.node.Path())
 		taken := netif.Route{Dst: netip.MustParsePrefix("10.1.0.3/32"), Via: world} // the next address
 		require.NoError(t, node.Named("uplink").AddRoutes(taken))
 		_, err = l.call(t, cni.CommandAdd, "a", a)
@@ -262,9 +258,7 @@ func TestChangeOfType(t *testing.T) {
 	l.plugin = other.Handler()
 	_, err := l.call(t, cni.CommandDel, "a", a)
 	require.NoError(t, err)
-	node, err := netif.Open(l.node.Path())
-	require.NoError(t, err)
-	defer node.Close()
+	node := plugintest.Open(t, l.node.Path())
 	host := netif.HostName("a", "eth0")
 	_, err = node.Link(host)
 	require.ErrorIs(t, err, netif.ErrNotFound)
@@ -279,17 +273,10 @@ func TestChangeOfType(t *testing.T) {
 
 func TestConformance(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	cases := "^check/"
-	if testenv.Everything(t) {
-		cases = ""
-	}
-	dir := t.TempDir()
-	require.NoError(t, os.Symlink(testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-ptp"),
-		filepath.Join(dir, "cnikit-ptp")))
 	target, err := cnitest.KnownTarget("cnikit-ptp", "cnikit-ipam")
 	require.NoError(t, err)
-	target.Path = []string{dir}
-	cnitest.Run(t, target, cnitest.Options{Run: cases, Strict: true, Parallel: true, Kills: testenv.Scale(t, 4)})
+	target.Path = plugintest.Path(t, "cnikit-ptp")
+	plugintest.Conform(t, target, "^check/", 4)
 }
 
 func ExamplePlugin() {

@@ -16,9 +16,9 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
@@ -195,9 +195,7 @@ func TestNoticePrecedesFirstPacket(t *testing.T) {
 
 // watchLinks returns notices that list the state of the kernel and of the pool.
 func watchLinks(t *testing.T, node *cnitest.Namespace, pool *ipam.Pool) *journal {
-	host, err := netif.Open(node.Path())
-	require.NoError(t, err)
-	t.Cleanup(host.Close)
+	host := plugintest.Open(t, node.Path())
 	j := &journal{events: make(chan string, 10)}
 	j.Dir = t.TempDir()
 	j.Added = func(_ context.Context, a server.Attachment) error {

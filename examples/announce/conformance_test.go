@@ -10,5 +10,9 @@ func TestConformance(t *testing.T) {
 	target := cnitest.Target{
 		Handler: plugin().Handler(), Config: []byte(`{"name": "net", "type": "announce"}`), Profile: cnitest.ProfileChained,
 	}
-	cnitest.Run(t, target, cnitest.Options{})
+	options := cnitest.Options{}
+	if cnitest.Scale(t, 1) == 1 { // CNIKIT_SCALE=2 runs all cases
+		options.Run = "^(chaining/.*|check/after-add|del/(repeated|leaves-nothing))$"
+	}
+	cnitest.Run(t, target, options)
 }

@@ -28,7 +28,11 @@ func TestConformance(t *testing.T) {
 	require.NoError(t, err)
 	target.Path = []string{t.TempDir()}
 	require.NoError(t, os.Symlink(cnitest.Build(t, "."), filepath.Join(target.Path[0], "bandwidth")))
-	cnitest.Run(t, target, cnitest.Options{Parallel: true, Strict: true, Kills: cnitest.Scale(t, 3)})
+	options := cnitest.Options{Parallel: true, Strict: true, Kills: cnitest.Scale(t, 3)}
+	if cnitest.Scale(t, 1) == 1 { // CNIKIT_SCALE=2 runs all cases
+		options.Run = "^(chaining/.*|check/after-add|del/(repeated|leaves-nothing)|gc/removes-stale)$"
+	}
+	cnitest.Run(t, target, options)
 }
 
 // lab is a node with the address 10.0.0.1 on "end", and a container with 10.0.0.2.

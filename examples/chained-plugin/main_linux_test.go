@@ -20,11 +20,15 @@ import (
 
 // The plugin passes the conformance kit.
 func TestConformance(t *testing.T) {
+	options := cnitest.Options{Parallel: true, Kills: 8}
+	if cnitest.Scale(t, 1) == 1 { // CNIKIT_SCALE=2 runs all cases
+		options.Run = "^(chaining/.*|check/after-add|del/(repeated|leaves-nothing)|gc/removes-stale|faults/state-torn)$"
+	}
 	cnitest.Run(t, cnitest.Target{
 		Path:    []string{executable(t, "chained-plugin", ".")},
 		Config:  []byte(`{"name": "net", "type": "chained-plugin", "stateDir": "{{dir}}", "settings": {"ipv4/conf/rp_filter": "2", "ipv4/conf/arp_notify": "1"}}`),
 		Profile: cnitest.ProfileChained,
-	}, cnitest.Options{Parallel: true, Kills: 8})
+	}, options)
 }
 
 // executable returns a directory with a program of this repository.

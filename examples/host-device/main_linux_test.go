@@ -30,7 +30,11 @@ func card(t *testing.T) string {
 
 func TestConformance(t *testing.T) {
 	conf := `{"name": "net", "type": "host-device", "device": "card0", ` + addresses(cnitest.Placeholder) + "}"
-	cnitest.Run(t, cnitest.Target{Handler: handler(), Config: []byte(conf), Setup: card(t)}, cnitest.Options{Strict: true})
+	options := cnitest.Options{Strict: true}
+	if cnitest.Scale(t, 1) == 1 { // CNIKIT_SCALE=2 runs all cases
+		options.Run = "leaves-nothing$|^(check/interface-gone|del/repeated|gc/removes-stale)$"
+	}
+	cnitest.Run(t, cnitest.Target{Handler: handler(), Config: []byte(conf), Setup: card(t)}, options)
 }
 
 // Kills need a process.
@@ -38,7 +42,7 @@ func TestKills(t *testing.T) {
 	cnitest.Run(t, cnitest.Target{
 		Path: []string{filepath.Dir(cnitest.Build(t, "."))}, Setup: card(t),
 		Config: []byte(`{"name": "net", "type": "host-device", "device": "card0"}`),
-	}, cnitest.Options{Strict: true, Run: "^faults/killed-"})
+	}, cnitest.Options{Strict: true, Run: "^faults/killed-", Kills: cnitest.Scale(t, 3)})
 }
 
 func TestEachKeySelectsTheInterface(t *testing.T) {

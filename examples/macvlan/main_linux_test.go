@@ -24,7 +24,11 @@ func handler() cni.Handler {
 func TestConformance(t *testing.T) {
 	cnitest.Need(t, "macvlan")
 	conf := `{"name": "net", "type": "macvlan", "master": "eth0", ` + addresses(cnitest.Placeholder) + "}"
-	cnitest.Run(t, cnitest.Target{Handler: handler(), Config: []byte(conf)}, cnitest.Options{Strict: true})
+	options := cnitest.Options{Strict: true}
+	if cnitest.Scale(t, 1) == 1 { // CNIKIT_SCALE=2 runs all cases
+		options.Run = "leaves-nothing$|^(check/interface-gone|del/repeated|gc/removes-stale)$"
+	}
+	cnitest.Run(t, cnitest.Target{Handler: handler(), Config: []byte(conf)}, options)
 }
 
 // Kills need a process.
@@ -33,7 +37,7 @@ func TestKills(t *testing.T) {
 	cnitest.Run(t, cnitest.Target{
 		Path:   []string{filepath.Dir(cnitest.Build(t, "."))},
 		Config: []byte(`{"name": "net", "type": "macvlan", "master": "eth0"}`),
-	}, cnitest.Options{Strict: true, Run: "^faults/killed-"})
+	}, cnitest.Options{Strict: true, Run: "^faults/killed-", Kills: cnitest.Scale(t, 3)})
 }
 
 func TestContainersAreOnTheMastersNetwork(t *testing.T) {

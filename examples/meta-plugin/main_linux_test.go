@@ -30,8 +30,8 @@ func entry(state string) string {
 // The plugin passes the conformance kit.
 func TestConformance(t *testing.T) {
 	options := cnitest.Options{Parallel: true, Kills: 8}
-	if !cnitest.Everything(t) { // each call starts several delegates
-		options.Run = "^(add|del|delegation)/"
+	if cnitest.Scale(t, 1) == 1 { // CNIKIT_SCALE=2 runs all cases
+		options.Run = "^(add/failure-leaves-nothing|del/leaves-nothing|delegation/(result|del|check|gc|undo))$"
 	}
 	cnitest.Run(t, cnitest.Target{
 		Path:    []string{plugins(t)},

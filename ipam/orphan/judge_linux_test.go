@@ -12,18 +12,13 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/ipam"
 )
 
 func open(t *testing.T) (*cnitest.Namespace, *netif.Namespace) {
-	t.Helper()
-	cnitest.Need(t, "veth")
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	links, err := netif.Open(ns.Path())
-	require.NoError(t, err)
-	t.Cleanup(func() { links.Close(); _ = ns.Close() })
-	return ns, links
+	h := plugintest.NewHost(t)
+	return h.Namespace, plugintest.Open(t, h.Path())
 }
 
 // attachment has an address that other tests on this machine do not use.

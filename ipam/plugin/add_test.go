@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/ipam"
 )
 
@@ -127,14 +128,13 @@ func TestAddRequested(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := n.call(t, cni.CommandAdd, "d", c.config, c.args)
-			requireCode(t, c.code, err)
-			assert.ErrorContains(t, err, c.want)
+			plugintest.RequireCode(t, err, c.code, c.want)
 			assert.Equal(t, before, n.files(t), "nothing stays behind")
 		})
 	}
 	t.Run("another than held", func(t *testing.T) {
 		_, err := n.call(t, cni.CommandAdd, "c", one, "IP=10.1.0.41")
-		requireCode(t, cni.CodeInvalidConfig, err)
+		plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 		assert.Equal(t, before, n.files(t))
 	})
 }
@@ -197,8 +197,7 @@ func TestConfigRefused(t *testing.T) {
 			config := n.config(c.ipam, others...)
 			for _, command := range []cni.Command{cni.CommandAdd, cni.CommandCheck, cni.CommandStatus} {
 				err := n.do(t, command, "a", config)
-				requireCode(t, cni.CodeInvalidConfig, err)
-				assert.ErrorContains(t, err, want)
+				plugintest.RequireCode(t, err, cni.CodeInvalidConfig, want)
 			}
 			assert.NoDirExists(t, n.dataDir)
 			if strings.Contains(want, "dataDir") {
@@ -217,8 +216,7 @@ func TestExclude(t *testing.T) {
 	assert.Equal(t, []string{"10.2.0.128/24", "10.1.0.3/24", "fd00::100/64"}, n.add(t, "a", config))
 	assert.Equal(t, []string{"10.2.0.129/24", "10.1.0.6/24", "fd00::101/64"}, n.add(t, "b", config))
 	_, err := n.call(t, cni.CommandAdd, "c", config, "IP=10.1.0.5")
-	requireCode(t, cni.CodeInvalidConfig, err)
-	assert.ErrorContains(t, err, "10.1.0.5")
+	plugintest.RequireCode(t, err, cni.CodeInvalidConfig, "10.1.0.5")
 }
 
 // An exclusion beside "ranges" applies to all ranges, including the runtime's.
@@ -251,8 +249,7 @@ func TestExcludeBesideRanges(t *testing.T) {
 	} {
 		n := newNetwork(t)
 		_, err := n.call(t, cni.CommandAdd, "a", n.config(`"exclude":["`+exclude+`"],`+ranges))
-		requireCode(t, cni.CodeInvalidConfig, err)
-		require.ErrorContains(t, err, want)
+		plugintest.RequireCode(t, err, cni.CodeInvalidConfig, want)
 		assert.NoDirExists(t, n.dataDir)
 	}
 	n := newNetwork(t)
@@ -266,7 +263,7 @@ func TestQuarantine(t *testing.T) {
 	require.Equal(t, []string{"10.1.0.2/30"}, n.add(t, "a", config))
 	require.NoError(t, n.do(t, cni.CommandDel, "a", config))
 	_, err := n.call(t, cni.CommandAdd, "b", config)
-	requireCode(t, cni.CodeNotAvailable, err)
+	plugintest.RequireCode(t, err, cni.CodeNotAvailable)
 	assert.Empty(t, n.leases(t))
 	assert.Equal(t, []string{"10.1.0.2/30"}, n.add(t, "c", config, "IP=10.1.0.2"), "an explicit request gets it")
 	require.NoError(t, n.do(t, cni.CommandDel, "c", config))
@@ -281,8 +278,7 @@ func TestRefuseDuplicate(t *testing.T) {
 	before := n.files(t)
 	for _, args := range []string{"", "IP=10.1.0.2", "IP=10.1.0.9"} {
 		_, err := n.call(t, cni.CommandAdd, "a", config, args)
-		requireCode(t, cni.CodeInvalidConfig, err)
-		assert.ErrorContains(t, err, "a/eth0")
+		plugintest.RequireCode(t, err, cni.CodeInvalidConfig, "a/eth0")
 		assert.Equal(t, before, n.files(t), "the first ADD keeps its leases")
 	}
 }
@@ -291,7 +287,7 @@ func TestAddRefused(t *testing.T) {
 	n := newNetwork(t)
 	t.Run("no range", func(t *testing.T) {
 		_, err := n.call(t, cni.CommandAdd, "a", n.config(""))
-		requireCode(t, cni.CodeInvalidConfig, err)
+		plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 		assert.ErrorContains(t, err,
 			`ipam.ranges=null: does not have a range to take an address from; add "subnet" or "ranges"`)
 	})
@@ -299,12 +295,12 @@ func TestAddRefused(t *testing.T) {
 		old := &network{n.handler, n.dataDir, "0.2.0"}
 		_, err := old.call(t, cni.CommandAdd,
 			"a", old.config(`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"10.2.0.0/24"}]]`))
-		requireCode(t, cni.CodeInvalidConfig, err)
+		plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 		assert.EqualError(t, err, "CNI version 0.2.0 does not support more than 1 address per family")
 	})
 	t.Run("resolvConf", func(t *testing.T) {
 		_, err := n.call(t, cni.CommandAdd, "a", n.config(`"subnet":"10.1.0.0/24","resolvConf":"/nowhere/resolv.conf"`))
-		requireCode(t, cni.CodeInvalidConfig, err)
+		plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 		assert.ErrorContains(t, err, `ipam.resolvConf="/nowhere/resolv.conf": open /nowhere/resolv.conf: no such file`)
 	})
 	assert.NoDirExists(t, n.dataDir)
@@ -313,9 +309,10 @@ func TestAddRefused(t *testing.T) {
 		require.NoError(t, n.do(t, cni.CommandStatus, "", config))
 		n.add(t, "a", config)
 		_, err := n.call(t, cni.CommandAdd, "b", config)
-		requireCode(t, cni.CodeNotAvailable, err)
-		assert.ErrorContains(t, err, "range set 1 (10.1.0.1-10.1.0.2): no free address: "+
-			"all 1 that may be handed out are taken (1 kept back as gateway, excluded, network or broadcast address);")
+		plugintest.RequireCode(t, err, cni.CodeNotAvailable)
+		var full *ipam.ExhaustedError
+		require.ErrorAs(t, err, &full)
+		assert.Equal(t, []any{1, uint64(1)}, []any{full.Set, full.Size})
 		assert.Equal(t, []string{"10.1.0.2", "fd00::2"}, n.leases(t))
 	})
 }
@@ -344,7 +341,7 @@ func TestAddUndo(t *testing.T) {
 			end = cancel
 			_, err := n.handler.Handle(ctx, cni.Invocation{Command: cni.CommandAdd, ContainerID: "a", IfName: "eth0",
 				NetNS: "/proc/self/ns/net", Config: []byte(n.config(dualStack))})
-			requireCode(t, cni.CodeTryAgain, err)
+			plugintest.RequireCode(t, err, cni.CodeTryAgain)
 			pool, err := ipam.NewPool(store, ipam.PoolOptions{}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}},
 				ipam.RangeSet{{Subnet: netip.MustParsePrefix("fd00:1::/64")}})
 			require.NoError(t, err)
@@ -413,7 +410,7 @@ func TestAddLoses(t *testing.T) {
 		return outrun{pool}, nil
 	}).Handler()
 	_, err = n.call(t, cni.CommandAdd, "a", n.config(`"subnet":"10.1.0.0/24"`))
-	requireCode(t, cni.CodeInvalidConfig, err)
+	plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 	leases, err := pool.Leases(t.Context(), ipam.Owner{ContainerID: "a", IfName: "eth0"})
 	require.NoError(t, err)
 	assert.Len(t, leases, 1)

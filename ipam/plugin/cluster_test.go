@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/ipam"
 )
 
@@ -69,7 +70,7 @@ func TestAnAllocatorFindsItsRanges(t *testing.T) {
 			}
 			old := &network{n.handler, n.dataDir, "0.2.0"}
 			_, err = old.call(t, cni.CommandAdd, "web", old.config(""))
-			requireCode(t, cni.CodeInvalidConfig, err)
+			plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 			assert.Empty(t, store.String(), "a result of this version does not have room for both addresses")
 
 			got := n.add(t, "web", n.config(`"pool":"blue"`))
@@ -80,7 +81,7 @@ func TestAnAllocatorFindsItsRanges(t *testing.T) {
 			}
 			require.NoError(t, check(got[1]))
 			require.NoError(t, check("192.0.2.2/24"), "of another plugin")
-			requireCode(t, CodeLeaseLost, check("10.2.0.99/24"))
+			plugintest.RequireCode(t, check("10.2.0.99/24"), CodeLeaseLost)
 			require.NoError(t, n.do(t, cni.CommandDel, "web", n.config("")))
 			assert.Empty(t, store.String())
 		})

@@ -1,13 +1,12 @@
 package plugin_test
 
 import (
-	"os"
-	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
@@ -20,9 +19,7 @@ func TestConformance(t *testing.T) {
 		testenv.Long(t)
 		target, err := cnitest.KnownTarget(plugin.Type, "")
 		require.NoError(t, err)
-		target.Path = []string{t.TempDir()}
-		program := testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/ipam")
-		require.NoError(t, os.Symlink(program, filepath.Join(target.Path[0], plugin.Type)))
+		target.Path = plugintest.Path(t, plugin.Type+"=ipam")
 		cnitest.Run(t, target, cnitest.Options{Strict: true, Parallel: true})
 	})
 	t.Run("handler", func(t *testing.T) {

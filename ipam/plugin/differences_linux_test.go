@@ -22,7 +22,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-var update = flag.Bool("update", false, "write the differences into docs/host-local.md")
+var _ = flag.Bool("update", false, "rewrite the golden files")
 
 const (
 	document      = "../../docs/host-local.md"
@@ -443,11 +443,5 @@ func TestDocumentListsDifferences(t *testing.T) {
 		fmt.Fprintf(&text, "\n### %s\n\n%s\n", d.title, d.text)
 	}
 	text.WriteString("\n")
-	was, replace := testenv.Section(t, document, documentBegin, documentEnd)
-	if *update {
-		replace(text.String())
-		return
-	}
-	assert.Equal(t, text.String(), was,
-		"%s is out of date; run: go test ./ipam/plugin -run TestDocumentListsDifferences -update", document)
+	testenv.GoldenSection(t, document, documentBegin, documentEnd, text.String())
 }

@@ -94,13 +94,6 @@ func (n *network) leases(t *testing.T) []string {
 	return names
 }
 
-func requireCode(t *testing.T, code cni.Code, err error) {
-	t.Helper()
-	var e *cni.Error
-	require.ErrorAs(t, err, &e)
-	require.Equal(t, code, e.Code, e.Msg)
-}
-
 func compact(t *testing.T, document []byte) string {
 	t.Helper()
 	var v any

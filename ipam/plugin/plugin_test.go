@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/ipam"
 )
 
@@ -32,12 +33,12 @@ func TestNew(t *testing.T) {
 			"a", n.config("", `"prevResult":{"cniVersion":"1.1.0","ips":[{"address":"192.0.2.1/24"},{"address":"`+addr+`"}]}`))
 	}
 	require.NoError(t, check("fd00:1::2/64"))
-	requireCode(t, CodeLeaseLost, check("fd00:1::3/64"))
+	plugintest.RequireCode(t, check("fd00:1::3/64"), CodeLeaseLost)
 	_, err = n.call(t, cni.CommandAdd, "b", n.config(dualStack))
-	requireCode(t, cni.CodeInvalidConfig, err)
+	plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 	require.ErrorContains(t, err, "cannot be used: plugin agent has ranges of its own; leave out all ranges")
 	require.NoError(t, n.do(t, cni.CommandDel, "a", config))
-	requireCode(t, CodeLeaseLost, check("fd00:1::2/64"))
+	plugintest.RequireCode(t, check("fd00:1::2/64"), CodeLeaseLost)
 }
 
 func TestDel(t *testing.T) {
@@ -77,7 +78,7 @@ func TestDel(t *testing.T) {
 	})
 	t.Run("del/a relative dataDir is nowhere", func(t *testing.T) {
 		relative := &network{n.handler, "networks", "1.1.0"}
-		requireCode(t, cni.CodeInvalidConfig, relative.do(t, cni.CommandDel, "a", relative.config("")))
+		plugintest.RequireCode(t, relative.do(t, cni.CommandDel, "a", relative.config("")), cni.CodeInvalidConfig)
 	})
 }
 
@@ -148,11 +149,11 @@ func TestTooManyForOldVersions(t *testing.T) {
 					require.NoError(t, err)
 					return
 				}
-				requireCode(t, cni.CodeInvalidConfig, err)
+				plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 				refusal := "CNI version " + version + " does not support more than 1 address per family"
 				assert.EqualError(t, err, refusal)
 				_, err = n.call(t, cni.CommandAdd, "a", n.config(c.ipam, c.other))
-				requireCode(t, cni.CodeInvalidConfig, err)
+				plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 				assert.EqualError(t, err, refusal)
 				assert.Len(t, n.leases(t), 2)
 			})
@@ -176,19 +177,17 @@ func TestCheck(t *testing.T) {
 		require.NoError(t, n.do(t, cni.CommandCheck, "a", n.config("", prev)), "without ranges")
 	})
 	t.Run("check/never added", func(t *testing.T) {
-		requireCode(t, CodeLeaseLost, n.do(t, cni.CommandCheck, "b", n.config(dualStack, prev)))
+		plugintest.RequireCode(t, n.do(t, cni.CommandCheck, "b", n.config(dualStack, prev)), CodeLeaseLost)
 	})
 	t.Run("check/one address lost", func(t *testing.T) {
 		lose(t, "fd00:1::2")
 		err := n.do(t, cni.CommandCheck, "a", n.config(dualStack, prev))
-		requireCode(t, CodeLeaseLost, err)
-		assert.ErrorContains(t, err, "a/eth0 has fd00:1::2/64, which it does not hold any more")
+		plugintest.RequireCode(t, err, CodeLeaseLost, "a/eth0 has fd00:1::2/64, which it does not hold any more")
 	})
 	t.Run("check/all lost", func(t *testing.T) {
 		lose(t, "10.1.0.2")
 		err := n.do(t, cni.CommandCheck, "a", n.config(dualStack, prev))
-		requireCode(t, CodeLeaseLost, err)
-		assert.ErrorContains(t, err, `a/eth0 does not hold an address of network "net" any more`)
+		plugintest.RequireCode(t, err, CodeLeaseLost, `a/eth0 does not hold an address of network "net" any more`)
 	})
 }
 
@@ -216,8 +215,7 @@ func TestStatus(t *testing.T) {
 	assert.NoDirExists(t, n.dataDir)
 	require.NoError(t, os.MkdirAll(filepath.Join(n.dataDir, "net", "lock"), 0o755))
 	err := n.do(t, cni.CommandStatus, "", n.config(dualStack))
-	requireCode(t, cni.CodeNotAvailable, err)
-	assert.ErrorContains(t, err, "net/lock is not a regular file; remove it")
+	plugintest.RequireCode(t, err, cni.CodeNotAvailable, "net/lock is not a regular file; remove it")
 }
 
 // A canceled query does not report a state of the addresses.
@@ -229,7 +227,7 @@ func TestStatusCancelled(t *testing.T) {
 		return waiting{pool, cancel}, err
 	}).Handler()
 	_, err := n.handler.Handle(ctx, cni.Invocation{Command: cni.CommandStatus, Config: []byte(n.config(dualStack))})
-	requireCode(t, cni.CodeTryAgain, err)
+	plugintest.RequireCode(t, err, cni.CodeTryAgain)
 }
 
 // waiting is an allocator whose caller cancels the wait for its store.
@@ -290,8 +288,7 @@ func TestStatusOfFullRange(t *testing.T) {
 			assert.Contains(t, logged, "level=WARN")
 
 			_, err = n.status(t, n.config(members+`,"notReadyWhenFull":true`))
-			requireCode(t, cni.CodeNotAvailable, err)
-			assert.ErrorContains(t, err, "no free address")
+			plugintest.RequireCode(t, err, cni.CodeNotAvailable, "no free address")
 
 			for _, text := range []string{config, `{"name":"net","plugins":[{"type":"first"},` + config + `]}`,
 				strings.Replace(config, "cnikit-ipam", "host-local", 1)} {

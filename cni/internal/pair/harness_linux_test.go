@@ -2,16 +2,13 @@ package pair_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -21,7 +18,8 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/cni/ptp"
-	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
 
@@ -31,20 +29,13 @@ var kinds = []string{"bridge", "ptp"}
 
 // space is a network namespace.
 type space struct {
-	*cnitest.Namespace
+	*rig.Host
 	links *netif.Namespace
 }
 
 func newSpace(t *testing.T) space {
-	t.Helper()
-	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	links, err := netif.Open(ns.Path())
-	require.NoError(t, err)
-	t.Cleanup(func() { links.Close(); _ = ns.Close() })
-	require.NoError(t, links.Named("lo").SetUp())
-	return space{ns, links}
+	h := plugintest.NewHost(t)
+	return space{h, plugintest.Open(t, h.Path())}
 }
 
 // pod is a container whose port 80 is at a port of the node.
@@ -154,46 +145,9 @@ func (n *node) uplink(t *testing.T) space {
 	return world
 }
 
-// serve answers at port 80, over TCP and UDP, with the address of the client.
-func (s space) serve(t *testing.T) {
-	t.Helper()
-	var tcp net.Listener
-	var udp net.PacketConn
-	require.NoError(t, s.Do(func() (err error) {
-		if tcp, err = net.Listen("tcp", ":80"); err == nil {
-			udp, err = net.ListenPacket("udp", ":80")
-		}
-		return err
-	}))
-	t.Cleanup(func() { _, _ = tcp.Close(), udp.Close() })
-	go func() {
-		for conn, err := tcp.Accept(); err == nil; conn, err = tcp.Accept() {
-			fmt.Fprint(conn, conn.RemoteAddr().(*net.TCPAddr).IP)
-			_ = conn.Close()
-		}
-	}()
-	go func() {
-		buf := make([]byte, 1)
-		for _, client, err := udp.ReadFrom(buf); err == nil; _, client, err = udp.ReadFrom(buf) {
-			_, _ = udp.WriteTo([]byte(client.(*net.UDPAddr).IP.String()), client)
-		}
-	}()
-}
+// serve answers at port 80 with the address of the client.
+func (s space) serve(t *testing.T) { plugintest.Serve(t, s.Namespace, 80, "") }
 
-// ask returns the answer of a server.
 func (s space) ask(network, address string) (string, error) {
-	var conn net.Conn
-	if err := s.Do(func() (err error) {
-		conn, err = net.DialTimeout(network, address, time.Minute)
-		return err
-	}); err != nil {
-		return "", err
-	}
-	defer conn.Close()
-	if network == "udp" {
-		fmt.Fprint(conn, "?")
-	}
-	buf, limited := make([]byte, 64), conn.SetDeadline(time.Now().Add(time.Minute))
-	size, err := conn.Read(buf)
-	return string(buf[:size]), errors.Join(limited, err)
+	return plugintest.Ask(s.Namespace, network, address)
 }

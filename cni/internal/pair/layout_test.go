@@ -94,8 +94,7 @@ func TestArrange(t *testing.T) {
 	} {
 		t.Run(rule, func(t *testing.T) {
 			_, err := bad.arrange(&cni.Result{IPs: []cni.IP{bad.IP}})
-			var field *cni.FieldError
-			require.ErrorAs(t, err, &field)
+			require.ErrorAs(t, err, new(*cni.FieldError))
 		})
 	}
 }
