@@ -106,7 +106,6 @@ func eachMember(data []byte, fn func(key string, value, member json.RawMessage) 
 	}
 }
 
-// memberOf returns an object with one member.
 func memberOf(key string, value json.RawMessage) []byte {
 	return ordered.Object{{Key: key, Value: value}}.Encode()
 }
@@ -346,7 +345,6 @@ func explainMismatch(e *json.UnmarshalTypeError) string {
 	return "has the wrong type: want " + nameKind(e.Type) + ", not " + e.Value
 }
 
-// nameKind returns the JSON name of a Go type.
 func nameKind(t reflect.Type) string {
 	switch {
 	case reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]()):

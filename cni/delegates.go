@@ -102,7 +102,6 @@ func (ds Delegates) GC(ctx context.Context) error {
 	return ds.all(ctx, calls)
 }
 
-// ownCall is a call and its delegate.
 type ownCall struct {
 	*Delegate
 	request delegateCall

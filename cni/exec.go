@@ -110,7 +110,6 @@ func (x Exec) Execute(ctx context.Context, plugin string, inv Invocation) ([]byt
 	return out, err
 }
 
-// run is one process of a plugin.
 type run struct {
 	cmd              *exec.Cmd
 	stdout           output

@@ -130,7 +130,6 @@ type NetNS struct {
 	Gone bool
 }
 
-// netnsKind is the kind of a path.
 type netnsKind int
 
 const (

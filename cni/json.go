@@ -60,7 +60,6 @@ func (o *object) addr(key string, a netip.Addr) {
 	}
 }
 
-// object adds an object.
 func (o *object) object(key string, inner *object) {
 	if inner.err != nil && o.err == nil {
 		o.err = fmt.Errorf("%s.%w", key, inner.err)

@@ -99,7 +99,6 @@ func versionDocument(config []byte, versions []string) ([]byte, error) {
 	}{version, versions})
 }
 
-// readVersions returns the versions in an answer to VERSION.
 func readVersions(out []byte) ([]string, error) {
 	f, err := readFields("", out)
 	if err != nil {

@@ -133,7 +133,6 @@ func (t *tree) add(addr netip.Addr) {
 	}
 }
 
-// remove removes addr from the set, if the set contains it.
 func (t *tree) remove(addr netip.Addr) {
 	r := t.holder(addr)
 	switch {

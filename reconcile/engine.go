@@ -179,7 +179,6 @@ func (e *Engine) pass(ctx context.Context, resync bool) *round {
 	return r
 }
 
-// finish publishes a round.
 func (e *Engine) finish(r *round) {
 	e.rounds++
 	r.logOmitted()

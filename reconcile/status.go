@@ -181,7 +181,6 @@ func (e KeyError) MarshalJSON() ([]byte, error) {
 	}{e.Target, e.Key, e.Tries, e.Retry, e.Err.Error()})
 }
 
-// round is a running round.
 type round struct {
 	Round
 	opts   Options

@@ -49,7 +49,6 @@ func call(ctx context.Context, timeout time.Duration, fn func(context.Context) e
 	return fn(ctx)
 }
 
-// panicError is a panic in a store.
 type panicError struct {
 	value any
 	stack []byte
@@ -105,7 +104,6 @@ func (t *Table[K, V]) refresh(ctx context.Context, r *round) bool {
 	return true
 }
 
-// observe calls the store.
 func (t *Table[K, V]) observe(ctx context.Context, timeout time.Duration) (view[K, V], error) {
 	var vals map[K]V
 	err := call(ctx, timeout, func(ctx context.Context) (err error) {

@@ -59,7 +59,6 @@ func (t *Table[K, V]) outstanding(r *round, changes []change[K, V], writes []Wri
 	return writes
 }
 
-// writeOne passes a batch of one write to the store.
 func (t *Table[K, V]) writeOne(ctx context.Context, writes []Write[K, V]) error {
 	w := writes[0]
 	if w.Op == Remove {

@@ -169,7 +169,6 @@ func (c Config) shared() pair.Config {
 	}
 }
 
-// bridge returns the name of the bridge, or its default.
 func (c Config) bridge() string {
 	if c.Bridge == "" {
 		return defaultBridge

@@ -64,7 +64,6 @@ func (c Config) explainFiltering(err error) error {
 	return err
 }
 
-// trunk decodes the key vlanTrunk.
 func (c Config) trunk() ([]netif.VLAN, error) {
 	var vlans []netif.VLAN
 	for i, raw := range c.VLANTrunk {

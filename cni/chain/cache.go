@@ -75,7 +75,6 @@ func (r Runner) cache() cache {
 
 func (c cache) path(k key) string { return filepath.Join(c.dir, k.fileName()) }
 
-// save stores r under k.
 func (c cache) save(k key, r record) error {
 	r.Version, r.Network, r.ContainerID, r.IfName = recordVersion, k.network, k.containerID, k.ifName
 	r.Args = r.args.String()

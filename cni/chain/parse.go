@@ -41,7 +41,6 @@ func parse(data []byte) (*List, error) {
 	return l, p.err()
 }
 
-// parseDropIn reads a file with one plugin.
 func parseDropIn(data []byte) (Plugin, error) {
 	o, err := parseDocument(data)
 	if err != nil {
@@ -86,7 +85,6 @@ func (p parser) record(err error, warning bool, path []string) {
 	*p.faults = append(*p.faults, fault{slices.Concat(p.path, path), fmt.Errorf("%s%w", p.prefix, err), warning})
 }
 
-// err returns the first fault that is not a warning.
 func (p parser) err() error {
 	for _, f := range *p.faults {
 		if !f.warning {

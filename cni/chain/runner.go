@@ -161,7 +161,6 @@ func (x run) pause(ctx context.Context, cause error) bool {
 	return wait.Sleep(ctx, length)
 }
 
-// attempt sends one request to a plugin.
 func (x run) attempt(ctx context.Context, plugin Plugin, p parameters) (json.RawMessage, error) {
 	config, err := x.list.request(plugin, p)
 	if err != nil {
@@ -181,7 +180,6 @@ func (x run) attempt(ctx context.Context, plugin Plugin, p parameters) (json.Raw
 	return result, nil
 }
 
-// execute calls the Executor within the time limit.
 func (x run) execute(ctx context.Context, plugin string, command cni.Command, config []byte) ([]byte, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("not started: %w", err)

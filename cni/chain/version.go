@@ -179,7 +179,6 @@ func builtIn(executor cni.Executor, plugin string) bool {
 	return false
 }
 
-// askVersions sends VERSION to a plugin.
 func (x run) askVersions(ctx context.Context, plugin string) ([]string, error) {
 	x = x.Runner.run(x.list, x.list.call())
 	if x.Timeout < 0 || x.Timeout > versionTimeout {

@@ -39,7 +39,6 @@ func (c suiteCase) suits(p Profile) bool {
 	return len(c.profiles) == 0 || slices.Contains(c.profiles, p)
 }
 
-// allCases joins the table and the code.
 func allCases() []suiteCase {
 	actions := caseActions()
 	var all []suiteCase

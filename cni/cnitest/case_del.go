@@ -33,7 +33,6 @@ func (p *caseEnv) baseline(a *attachment) (bystander *attachment, before State) 
 	return bystander, p.snapshot(bystander, a)
 }
 
-// nodeLinks returns the links of the node.
 func (p *caseEnv) nodeLinks() (links State) {
 	p.must(p.node.withConn(func(c *nl.Conn) (err error) {
 		links, _, err = linkState(c)

@@ -48,7 +48,6 @@ type invalidCall struct {
 	got    reply
 }
 
-// invalidCalls makes such calls.
 func (p *caseEnv) invalidCalls() []invalidCall {
 	garbage := p.newAddRequest()
 	garbage.stdin = []byte(`{"cniVersion": "`)

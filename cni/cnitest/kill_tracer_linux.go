@@ -278,7 +278,6 @@ func (t *tracer) stop(tid int, status unix.WaitStatus) error {
 	return ptrace(unix.PTRACE_SYSCALL, tid, 0, 0)
 }
 
-// register records a new thread.
 func (t *tracer) register(tid int) error {
 	if t.threads[tid] != nil {
 		return nil
@@ -386,7 +385,6 @@ func syscallInfo(tid int) (info, error) {
 	return i, nil
 }
 
-// processOf returns the process of a thread.
 func processOf(tid int) (int, error) {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", tid))
 	if errors.Is(err, os.ErrNotExist) {

@@ -230,7 +230,6 @@ func parseSNMP(text string, into map[string]uint64) {
 	}
 }
 
-// parseSNMP6 reads lines of a name and a value.
 func parseSNMP6(text string, into map[string]uint64) {
 	for line := range strings.Lines(text) {
 		fields := strings.Fields(line)

@@ -206,7 +206,6 @@ func (x *suite) note(format string, args ...any) {
 	}
 }
 
-// queryPlugin finds the plugin and requests its supported versions.
 func (x *suite) queryPlugin(ctx context.Context) error {
 	if n, err := NewNamespace(); err != nil {
 		return fmt.Errorf("%w: %w", errNoNamespaces, err)
@@ -262,7 +261,6 @@ func find(plugin string, dirs []string) (string, error) {
 	return "", fmt.Errorf("no executable %q in %s", plugin, strings.Join(dirs, ", "))
 }
 
-// delegates returns the types of the delegates in the configuration.
 func (x *suite) delegates() []string {
 	var types []string
 	for _, object := range delegations(x.net.plugin(), x.target.Profile) {
@@ -290,7 +288,6 @@ func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
 	return o
 }
 
-// runOnNode runs a case on a node of its own.
 func (x *suite) runOnNode(ctx context.Context, c suiteCase) (o Outcome) {
 	o = Outcome{CaseInfo: c.CaseInfo, Verdict: Kept}
 	p, err := x.newEnv(ctx, fmt.Sprintf("%03d", x.count.Add(1)))

@@ -118,7 +118,6 @@ func (p *caseEnv) keepFiles() {
 	p.note("the files and calls of %s are in %s", p.id, dir)
 }
 
-// killProcessesIn ends the remaining processes of a plugin in a namespace.
 func (p *caseEnv) killProcessesIn(n *Namespace) {
 	if _, err := n.EndProcesses(0); err != nil && !errors.Is(err, os.ErrClosed) {
 		p.note("a process that a plugin left could not be ended: %v", err)
@@ -127,7 +126,6 @@ func (p *caseEnv) killProcessesIn(n *Namespace) {
 
 func (p *caseEnv) stateDir() string { return filepath.Join(p.caseDir, "state") }
 
-// dirs returns the state directories of the plugin.
 func (p *caseEnv) dirs() []string { return append([]string{p.stateDir()}, p.target.Dirs...) }
 
 // fault records that the rule of the case is broken, and continues.
@@ -294,7 +292,6 @@ func (p *caseEnv) add(a *attachment) reply {
 	return r
 }
 
-// storeResult stores a valid result in the attachment.
 func (p *caseEnv) storeResult(a *attachment, r reply) {
 	if !r.succeeded() {
 		return
@@ -363,7 +360,6 @@ func (p *caseEnv) del(a *attachment) reply   { return p.do(p.request(cni.Command
 func (p *caseEnv) check(a *attachment) reply { return p.do(p.request(cni.CommandCheck, a)) }
 func (p *caseEnv) status() reply             { return p.do(p.request(cni.CommandStatus, nil)) }
 
-// gc runs GC with the list of valid attachments.
 func (p *caseEnv) gc(valid ...*attachment) reply { return p.do(p.gcRequest(valid...)) }
 
 func (p *caseEnv) file(name, content string) string {

@@ -86,7 +86,6 @@ func (m *mounts) do(node *Namespace, fn func() error) error {
 
 func (m *mounts) close() { _ = m.file.Close() }
 
-// readOnly makes the contents of the directories read-only.
 func readOnly(dirs []string) error {
 	for _, dir := range dirs {
 		if err := unix.Mount(dir, dir, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
@@ -132,7 +131,6 @@ func removeTree(dir string) error {
 	return os.RemoveAll(dir)
 }
 
-// unmountAll unmounts all mounts at a directory and below.
 func unmountAll(dir string) error {
 	points, err := mountPoints(dir)
 	if err != nil || len(points) == 0 {

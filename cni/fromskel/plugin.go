@@ -128,7 +128,6 @@ func commonVersions(info version.PluginInfo) []string {
 // overridden reads CNI_NETNS_OVERRIDE as skel does.
 func overridden(value string) bool { return value == "1" || strings.ToUpper(value) == "TRUE" }
 
-// call is one call of a callback.
 type call struct {
 	command cni.Command
 	args    skel.CmdArgs

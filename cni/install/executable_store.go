@@ -307,7 +307,6 @@ func (s *programs) change(ctx context.Context, do func(record) error) error {
 	return do(r)
 }
 
-// sweep removes left-over temporary files.
 func (s *programs) sweep() error {
 	names, err := s.present()
 	errs := []error{err}

@@ -98,7 +98,6 @@ func (r record) validate() error {
 	return nil
 }
 
-// write writes the record to disk.
 func (r record) write(path string) error {
 	text, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {
@@ -121,7 +120,6 @@ func (r record) ownershipOf(name string, p program) ownership {
 	return foreign
 }
 
-// hasProgram reports whether a program was installed under the name.
 func (r record) hasProgram(name string, p program) bool {
 	e := r.Files[name]
 	return e.Installing.is(p) || e.Installed.is(p)

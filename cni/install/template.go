@@ -177,7 +177,6 @@ func (t *Template) Render(n Network) ([]byte, error) {
 	return append(indent(conflist), '\n'), nil
 }
 
-// indent renders an object with indentation.
 func indent(o ordered.Object) []byte {
 	var text bytes.Buffer
 	_ = json.Indent(&text, o.Encode(), "", "  ") // an object that was parsed always encodes
@@ -226,7 +225,6 @@ func parseConflist(text []byte, network string) (ordered.Object, error) {
 	return conflist, err
 }
 
-// readObject returns the text of a list by its keys.
 func readObject(list *chain.List) (ordered.Object, error) {
 	text, err := list.MarshalJSON()
 	if err != nil {

@@ -40,7 +40,6 @@ type Versions struct {
 	known map[string]versionAnswer // by path
 }
 
-// versionAnswer is the answer of a plugin.
 type versionAnswer struct {
 	file     disk.Identity
 	asked    time.Time

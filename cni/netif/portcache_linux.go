@@ -56,5 +56,4 @@ func (n *Namespace) savePorts(bridge Link, cached []portAddress) {
 	_ = os.WriteFile(n.portsFile(bridge), data, 0o600) // the lock of an earlier ADD has made the directory
 }
 
-// forgetPorts removes the file of a bridge.
 func (n *Namespace) forgetPorts(bridge Link) { _ = os.Remove(n.portsFile(bridge)) }

@@ -149,7 +149,6 @@ func (n *Namespace) configuration(link netlink.Link) (c configuration, err error
 	return c, err
 }
 
-// restore adds the missing parts.
 func (n *Namespace) restore(link netlink.Link, c configuration) (err error) {
 	note := func(e error) { err = errors.Join(err, unlessGone(unlessThere(e))) }
 	for _, addr := range c.addrs {

@@ -10,7 +10,6 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
-// addrSet is a set of addresses of one family.
 type addrSet []nat.Range
 
 // within returns the part of the set that is in one of the ranges. The ranges must not
@@ -19,15 +18,9 @@ func (r addrSet) within(others ...nat.Range) addrSet {
 	var in addrSet
 	for _, a := range r {
 		for _, b := range others {
-			first, last := a.First, a.Last
-			if b.First.Compare(first) > 0 {
-				first = b.First
-			}
-			if b.Last.Compare(last) < 0 {
-				last = b.Last
-			}
-			if first.Compare(last) <= 0 {
-				in = append(in, nat.Range{First: first, Last: last})
+			if a.Overlaps(b) {
+				inside, _ := a.Split(b)
+				in = append(in, inside)
 			}
 		}
 	}
@@ -38,13 +31,14 @@ func (r addrSet) within(others ...nat.Range) addrSet {
 func (r addrSet) without(others ...nat.Range) addrSet {
 	for _, b := range others {
 		var outside addrSet
-		if below := b.First.Prev(); below.IsValid() {
-			outside = append(outside, nat.Range{First: familyOf(below).all.First, Last: below})
+		for _, a := range r {
+			parts := addrSet{a}
+			if a.Overlaps(b) {
+				_, parts = a.Split(b)
+			}
+			outside = append(outside, parts...)
 		}
-		if above := b.Last.Next(); above.IsValid() {
-			outside = append(outside, nat.Range{First: above, Last: familyOf(above).all.Last})
-		}
-		r = r.within(outside...)
+		r = outside
 	}
 	return r
 }

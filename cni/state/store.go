@@ -193,7 +193,6 @@ func (s *Store[T]) release(ctx context.Context, path string, gone bool) error {
 	return disk.Remove(path)
 }
 
-// list returns the names of the files in the directory.
 func (s *Store[T]) list() (files []string, err error) {
 	entries, err := os.ReadDir(s.options.Dir)
 	if err != nil && !missing(err) {

@@ -33,7 +33,6 @@ func Unmarshal(text []byte, into any) error {
 	).Replace(err.Error())}
 }
 
-// faultAt returns the offset of the invalid character.
 func faultAt(text []byte, syntax *json.SyntaxError) int {
 	last := max(0, min(int(syntax.Offset), len(text))-1)
 	if r, size := utf8.DecodeLastRune(text[:last+1]); r != utf8.RuneError { // Go 1.27 counts the whole character
@@ -42,7 +41,6 @@ func faultAt(text []byte, syntax *json.SyntaxError) int {
 	return last
 }
 
-// reworded is an error with another text.
 type reworded struct {
 	error
 	text string

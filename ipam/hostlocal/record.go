@@ -75,7 +75,6 @@ type record struct {
 // torn reports whether a crash left the record; its address is then free.
 func (r record) torn() bool { return r.empty && !r.young }
 
-// read reads an address file.
 func (t *tx) read(name string) (record, error) {
 	info, data, err := t.readFile(t.path(name))
 	if err != nil {

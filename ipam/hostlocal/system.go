@@ -32,7 +32,6 @@ type system interface {
 	SyncDir(dir string) error
 }
 
-// handle is an open file.
 type handle interface {
 	io.ReaderAt
 	io.WriterAt

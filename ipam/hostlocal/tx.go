@@ -245,14 +245,12 @@ func (t *tx) scan() (*index.Index, error) {
 	return index.Build(seen.leases, seen.torn, t.onDisk(), t.node)
 }
 
-// scanResult is the result of reading every address file.
 type scanResult struct {
 	leases []index.Lease // by ascending address
 	torn   time.Time     // time at which the first young empty file counts as torn
 	unread bool          // some files could not be read this time
 }
 
-// scanFiles reads every address file.
 func (t *tx) scanFiles() (s scanResult, err error) {
 	names, err := t.names()
 	if err != nil {

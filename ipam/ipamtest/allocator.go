@@ -76,7 +76,6 @@ func addRules() []allocatorRule {
 	}
 }
 
-// allocate returns the addresses of an owner.
 func allocate(ctx context.Context, a ipam.Allocator, o ipam.Owner, requested ...string) ([]netip.Addr, error) {
 	var opts ipam.Options
 	for _, text := range requested {

@@ -23,7 +23,6 @@ func same[E comparable](what string, got, want []E) error {
 	return expect(slices.Equal(got, want), "%s: got %v, want %v", what, got, want)
 }
 
-// failsWith checks that a call failed with the target error.
 func failsWith(what string, err, target error) error {
 	if err == nil {
 		return fmt.Errorf("%s succeeded, want %w", what, target)

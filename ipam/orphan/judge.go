@@ -91,7 +91,6 @@ func (n Network) paired() bool {
 	return slices.Contains([]string{"bridge", "ptp", "cnikit-bridge", "cnikit-ptp"}, n.Plugin)
 }
 
-// scanResult is the result of one scan of the host.
 type scanResult struct {
 	addresses map[netip.Addr]string // the namespace with each address
 	// the host's interface of each attachment of the network, also under its container alone

@@ -16,9 +16,14 @@ import (
 	"github.com/cnikit/cnikit/ipam"
 )
 
+// open does not use a rig.Host, whose further handle would reveal a hidden namespace.
 func open(t *testing.T) (*cnitest.Namespace, *netif.Namespace) {
-	h := plugintest.NewHost(t)
-	return h.Namespace, plugintest.Open(t, h.Path())
+	t.Helper()
+	cnitest.Need(t, "veth")
+	ns, err := cnitest.NewNamespace()
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = ns.Close() })
+	return ns, plugintest.Open(t, ns.Path())
 }
 
 // attachment has an address that other tests on this machine do not use.

@@ -71,7 +71,6 @@ func (s *search) behind(name string) bool {
 	return err == nil || errors.Is(err, netif.ErrNotFound)
 }
 
-// link is an interface with its addresses.
 type link struct {
 	netif.Link
 	addresses []netip.Prefix

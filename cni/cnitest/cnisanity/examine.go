@@ -82,7 +82,6 @@ func blocked(report *cnitest.Report) int {
 	return n
 }
 
-// announce prints the environment of the plugin.
 func (o *options) announce(t *target, stderr io.Writer) {
 	if unprivileged() {
 		fmt.Fprintln(stderr, "not root: the plugin is examined in a user namespace, in which it is root; "+
@@ -205,7 +204,6 @@ func (o *options) rerunCommand() string {
 	return strings.Join(words, " ")
 }
 
-// quoted quotes a word for the shell.
 func quoted(word string) string {
 	plain := func(r rune) bool {
 		return r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || strings.ContainsRune("-_./:=,+@%", r)
@@ -216,7 +214,6 @@ func quoted(word string) string {
 	return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
 }
 
-// terminal reports whether w is a terminal.
 func terminal(w io.Writer) bool {
 	file, ok := w.(*os.File)
 	if !ok {

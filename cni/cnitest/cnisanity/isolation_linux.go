@@ -46,7 +46,6 @@ func isInit() bool { return inside() && strings.HasSuffix(os.Getenv(marker), asF
 // unprivileged reports whether the process has privileges only in a user namespace.
 func unprivileged() bool { return strings.HasPrefix(os.Getenv(marker), asUser+" ") }
 
-// mountNamespace returns the mount namespace of the process.
 func mountNamespace() (string, error) { return os.Readlink("/proc/self/ns/mnt") }
 
 // child is the command that is executed again. It gets the configuration on its standard

@@ -46,7 +46,6 @@ func (o *options) writeList(stdout io.Writer) error {
 	return nil
 }
 
-// writeRules writes the rules with the numbers of a case.
 func writeRules(stdout io.Writer, c cnitest.CaseInfo) error {
 	for _, rule := range cnitest.Rules() {
 		if !slices.Contains(c.Rows, rule.Number) {

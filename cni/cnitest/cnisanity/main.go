@@ -56,7 +56,6 @@ func main() {
 	os.Exit(status)
 }
 
-// run runs the command and returns the exit status.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	o, err := parseOptions(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {

@@ -14,7 +14,6 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// options are the options of the command line.
 type options struct {
 	plugin, typ, conf, profile string
 	path, dirs, share          stringList
@@ -146,7 +145,6 @@ func (o *options) check() error {
 	return nil
 }
 
-// kit returns the options for the kit.
 func (o *options) kit(progress io.Writer) cnitest.Options {
 	return cnitest.Options{
 		Run: o.runs, Skip: o.skips, Seed: o.seed, Timeout: o.timeout, Budget: o.budget, Progress: progress, Strict: o.strict,

@@ -142,7 +142,6 @@ func (s Server) listen(ctx context.Context) (net.Listener, error) {
 	return wire.Listen(s.Socket)
 }
 
-// agent is a running [Server].
 type agent struct {
 	Server
 	queue    wire.Queue

@@ -49,12 +49,9 @@ func addFaults() map[string]fault {
 			return next(inv)
 		}),
 		"no-add-after-del": {on: "chained", handle: addOnce},
-		"one-interface-only": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if inv.IfName != "eth0" {
-				return nil, cni.Errorf(100, "a container has one interface")
-			}
-			return next(inv)
-		}),
+		"one-interface-only": refusing("bridge", cni.CommandAdd, func(inv cni.Invocation) bool {
+			return inv.IfName != "eth0"
+		}, "a container has one interface"),
 		"failed-add-leaves-link":  {on: "bridge", handle: leaveLink},
 		"failed-add-confuses-del": {on: "bridge", handle: rememberFailure},
 	}
@@ -254,8 +251,13 @@ func delServed(when func(cni.Invocation) bool) fault {
 
 // delChecked is a DEL of the chained plugin that fails unless a condition holds.
 func delChecked(when func(cni.Invocation) bool, complaint string) fault {
-	return around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-		if !when(inv) {
+	return refusing("chained", cni.CommandDel, func(inv cni.Invocation) bool { return !when(inv) }, complaint)
+}
+
+// refusing is a command that fails at once if a condition holds.
+func refusing(on string, command cni.Command, when func(cni.Invocation) bool, complaint string) fault {
+	return around(on, command, func(inv cni.Invocation, next serve) ([]byte, error) {
+		if when(inv) {
 			return nil, cni.Errorf(100, "%s", complaint)
 		}
 		return next(inv)

@@ -251,12 +251,9 @@ func believeStatus(ctx context.Context, inv cni.Invocation, next cni.Handler) ([
 
 func gcFaults() map[string]fault {
 	return map[string]fault{
-		"gc-fails-without-state": around("chained", cni.CommandGC, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if len(records(dataDir(inv))) == 0 {
-				return nil, cni.Errorf(100, "no state")
-			}
-			return next(inv)
-		}),
+		"gc-fails-without-state": refusing("chained", cni.CommandGC, func(inv cni.Invocation) bool {
+			return len(records(dataDir(inv))) == 0
+		}, "no state"),
 		"gc-prints": after(cni.CommandGC, func(c *call) {
 			if c.exit == 0 {
 				c.stdout = []byte("{}\n")

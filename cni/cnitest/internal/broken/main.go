@@ -58,7 +58,6 @@ type fault struct {
 	delegate func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error)
 }
 
-// faults returns all faults by name.
 func faults() map[string]fault {
 	all := map[string]fault{}
 	for _, group := range []map[string]fault{
@@ -113,7 +112,6 @@ func (c *call) serve(ctx context.Context, h cni.Handler) {
 	c.stdout, c.stderr = stdout.Bytes(), stderr.Bytes()
 }
 
-// command reports whether the call has one of the commands.
 func (c *call) command(commands ...cni.Command) bool {
 	return slices.Contains(commands, cni.Command(c.env["CNI_COMMAND"]))
 }
@@ -148,10 +146,8 @@ func marshal(value any) []byte {
 	return text
 }
 
-// config returns the configuration of the call.
 func (c *call) config() object { return parse(c.stdin) }
 
-// configure changes a key of the configuration.
 func (c *call) configure(key string, value any) {
 	if config := c.config(); config != nil {
 		config.set(key, value)

@@ -18,7 +18,6 @@ func masquerade(name string) error {
 	}})
 }
 
-// unmasquerade deletes the table.
 func unmasquerade(name string) error {
 	conn, err := nft.Open(nil, unix.NFPROTO_IPV4, name)
 	if err != nil {

@@ -56,7 +56,6 @@ func (x executor) Execute(ctx context.Context, plugin string, inv cni.Invocation
 	return x.delegate(ctx, plugin, inv, x.next)
 }
 
-// chainedConfig is the configuration of the chained plugin.
 type chainedConfig struct {
 	DataDir string `json:"dataDir"`
 }

@@ -288,7 +288,6 @@ func madeUp(key string, entry map[string]any) fault {
 	})
 }
 
-// eachIn changes the objects in a list.
 func eachIn(o object, key string, change func(map[string]any)) {
 	var list []map[string]any
 	decode(o[key], &list)

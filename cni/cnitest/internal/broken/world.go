@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -149,12 +148,10 @@ func otherEnd(inv cni.Invocation) bool {
 
 func previousFaults() map[string]fault {
 	return map[string]fault{
-		"empty-previous-fails": around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if r := previous(inv); r != nil && len(r.Interfaces) == 0 {
-				return nil, cni.Errorf(100, "prevResult has no interfaces")
-			}
-			return next(inv)
-		}),
+		"empty-previous-fails": refusing("chained", cni.CommandDel, func(inv cni.Invocation) bool {
+			r := previous(inv)
+			return r != nil && len(r.Interfaces) == 0
+		}, "prevResult has no interfaces"),
 		"previous-not-converted": around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
 			config := parse(inv.Config)
 			if v := parse(config["prevResult"]).text("cniVersion"); v != "" && v != config.text("cniVersion") {
@@ -207,13 +204,27 @@ func delegateFaults() map[string]fault {
 				defer cancel()
 				return next.Execute(ctx, plugin, inv)
 			}},
-		"noise-passed-on": {on: "bridge", process: func(c *call, serve func()) {
+		"noise-passed-on":           passNoiseOn(),
+		"unfinished-add-remembered": {on: "bridge", handle: rememberBegin},
+	}
+}
+
+// passNoiseOn is a bridge that prints a line of its own when it cannot decode the result of its delegate.
+func passNoiseOn() fault {
+	noisy := false
+	return fault{
+		on: "bridge",
+		delegate: func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error) {
+			out, err := next.Execute(ctx, plugin, inv)
+			noisy = noisy || err != nil && cni.AsError(err).Code == cni.CodeDecode
+			return out, err
+		},
+		process: func(c *call, serve func()) {
 			serve()
-			if c.command(cni.CommandAdd) && c.exit != 0 && bytes.Contains(c.stdout, []byte("read its result")) {
+			if c.command(cni.CommandAdd) && noisy {
 				c.stdout = append([]byte("this is a log line\n"), c.stdout...)
 			}
-		}},
-		"unfinished-add-remembered": {on: "bridge", handle: rememberBegin},
+		},
 	}
 }
 
@@ -275,12 +286,9 @@ func concurrencyFaults() map[string]fault {
 			time.Sleep(5 * overlap)
 			return next(inv)
 		}),
-		"del-of-many": around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if len(records(dataDir(inv))) > 12 {
-				return nil, cni.Errorf(100, "too many attachments")
-			}
-			return next(inv)
-		}),
+		"del-of-many": refusing("chained", cni.CommandDel, func(inv cni.Invocation) bool {
+			return len(records(dataDir(inv))) > 12
+		}, "too many attachments"),
 		"check-during-add-fails": {on: "chained", handle: checkAlone},
 		"del-races": around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
 			if !exists(recordOf(inv)) {

@@ -75,7 +75,6 @@ func clearFrom(chunk []byte, i int) int {
 	return i
 }
 
-// has reports whether an address is taken.
 func (b bitmap) has(n number) (bool, error) {
 	_, chunk, err := b.find(0, n)
 	return isSet(chunk, digit(0, n)), err
@@ -174,7 +173,6 @@ func (b bitmap) freeIn(level int, n number) (number, bool, error) {
 	return number{}, false, nil
 }
 
-// count returns the number of taken addresses from first to last.
 func (b bitmap) count(first, last number) (n uint64, err error) {
 	if last.minus(first)/chunkBits > uint64(b.table.count) {
 		err = b.table.each(false, func(chunk []byte) {

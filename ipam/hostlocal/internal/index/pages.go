@@ -132,7 +132,6 @@ func newPages(file File) *pages {
 	return &pages{file: file, loaded: map[uint32]*page{}, changed: map[uint32]bool{}}
 }
 
-// get returns a page for reading.
 func (ps *pages) get(number uint32) (*page, error) {
 	if p := ps.loaded[number]; p != nil {
 		return p, nil
@@ -162,7 +161,6 @@ func (ps *pages) edit(number uint32) (*page, error) {
 	return p, err
 }
 
-// flush writes the changed pages to the file.
 func (ps *pages) flush() error {
 	for number := range ps.changed {
 		p := ps.loaded[number]
