@@ -26,7 +26,7 @@ func ExampleState_Diff() {
 	}
 	fmt.Println(before.Diff(after))
 	// Output:
-	// + neighbor 10.1.2.0 dev eth0 mac 02:00:00:00:00:01
+	// + neighbour 10.1.2.0 dev eth0 mac 02:00:00:00:00:01
 	// - route ipv4 10.1.2.0/24 dev eth0 proto 155
 }
 
