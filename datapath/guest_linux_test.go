@@ -71,7 +71,7 @@ const lockdownMode = "CNIKIT_TEST_LOCKDOWN"
 
 // A kernel cannot leave lockdown, and cilium/ebpf caches the answer, so each mode has its own guests.
 func TestLockdownInGuests(t *testing.T) {
-	for _, kernel := range guest.Sample(t) {
+	for _, kernel := range guest.Kernels(t) {
 		for _, mode := range []string{"integrity", "confidentiality"} {
 			t.Run(kernel+"/"+mode, func(t *testing.T) {
 				t.Parallel()

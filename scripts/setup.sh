@@ -35,7 +35,7 @@ modules=(go.mod internal/test/interop/go.mod)
 guests= rules= helm=
 for tier; do
 	case $tier in
-	test) needed+=(clang:clang llvm-strip:llvm ping:iputils-ping nft:nftables) ;; # eBPF programs of tests, the reference plugins' suites
+	test) needed+=(strace:strace clang:clang llvm-strip:llvm ping:iputils-ping nft:nftables) ;; # eBPF programs of tests, the reference plugins' suites
 	e2e) # the rest is built, see internal/test/e2e/binaries
 		needed+=(runc:runc nsenter:util-linux setpriv:util-linux nft:nftables)
 		# programs for the pods of Kubernetes' own suite

@@ -52,7 +52,7 @@ func TestTableFindsItsRules(t *testing.T) {
 }
 
 func TestTableInGuests(t *testing.T) {
-	for _, kernel := range guest.Sample(t) {
+	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			modules := []string{"veth", "nft_chain_nat", "nft_masq", "nft_nat", "nft_ct", "nft_fib_inet"}
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it

@@ -52,7 +52,7 @@ func connectionsToNode(protocols ...Protocol) (all []connection) {
 }
 
 func TestInGuests(t *testing.T) {
-	for i, kernel := range guest.Sample(t) {
+	for i, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			modules := []string{"veth", "bridge", "nf_tables", "nft_ct", "nf_conntrack_netlink"}
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it

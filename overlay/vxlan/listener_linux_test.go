@@ -135,7 +135,7 @@ func TestInGuests(t *testing.T) {
 	}
 	files["/usr/sbin/ip"], err = os.ReadFile(ip)
 	require.NoError(t, err)
-	for _, kernel := range guest.Sample(t) {
+	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
 			// Like WSL2, this guest lacks nft_fib_inet. The filter around the backend must work all the same.

@@ -31,9 +31,6 @@ func Kernels(t testing.TB) []string {
 	return []string{Usual}
 }
 
-// Sample is [Kernels].
-func Sample(t testing.TB) []string { return Kernels(t) }
-
 // Run boots a kernel, runs the program to its end and returns the result. A failed program
 // is not an error: see [Result.Status]. A guest without a report is an [Error]. If this
 // machine does not meet a requirement, the test is skipped, or fails in CI.
