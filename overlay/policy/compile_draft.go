@@ -137,7 +137,7 @@ func (d *draft) setsOf(q query) (names []string) {
 	}
 	q.spans = nil
 	if len(q.peers) > 0 {
-		names = append(names, d.addSet("pods", q.String(), &peerSet{query: &q}))
+		names = append(names, d.addQuery("pods", q))
 	}
 	return names
 }
@@ -147,6 +147,10 @@ func (d *draft) addSet(kind, query string, g *peerSet) string {
 	name := nameFor(kind, query)
 	d.sets[name] = g
 	return name
+}
+
+func (d *draft) addQuery(kind string, q query) string {
+	return d.addSet(kind, q.String(), &peerSet{query: &q})
 }
 
 // String is equal for queries that are equal.

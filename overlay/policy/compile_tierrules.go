@@ -6,8 +6,6 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
-
-	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 // A sourceRule is a rule of a cluster policy as it is enforced.
@@ -58,7 +56,8 @@ func newClusterDraft(p *ClusterPolicy) *draft {
 
 // addClusterRule compiles a valid rule.
 func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
-	pods, nodes, spans := queriesOf(r.Peers)
+	peers, nodes := splitPeers(r.Peers)
+	q := newQuery("", peers)
 	var names []string
 	// Numbers come first, because a name that is not known matches all ports.
 	ports := slices.SortedStableFunc(slices.Values(r.Ports), func(a, b Port) int { return cmp.Compare(a.Name, b.Name) })
@@ -73,21 +72,17 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 			}
 		}
 	}
-	if len(spans) > 0 {
-		add(c, d.addSet("blocks", query{spans: spans}.String(), &peerSet{spans: spans}))
+	if len(q.spans) > 0 {
+		add(c, d.addSet("blocks", query{spans: q.spans}.String(), &peerSet{spans: q.spans}))
 	}
-	if len(nodes.nodes) > 0 {
-		add(c, d.addSet("nodes", nodes.String(), &peerSet{query: &nodes}))
+	if len(nodes) > 0 {
+		add(c, d.addQuery("nodes", query{nodes: nodes}))
 	}
-	if len(pods.peers) == 0 {
+	if len(q.peers) == 0 {
 		return
 	}
-	podsIn := func(s scope) string {
-		q := pods
-		q.scope, q.names = s, names
-		return d.addSet("pods", q.String(), &peerSet{query: &q})
-	}
-	hasLabels := slices.ContainsFunc(pods.peers, func(p Peer) bool { return len(p.Pods)+len(*p.Namespaces) > 0 })
+	podsIn := func(s scope) string { return d.addQuery("pods", query{peers: q.peers, scope: s, names: names}) }
+	hasLabels := slices.ContainsFunc(q.peers, func(p Peer) bool { return len(p.Pods)+len(*p.Namespaces) > 0 })
 	switch {
 	case at == egress && !slices.ContainsFunc(ports, func(p Port) bool { return p.Name == "" }):
 	case hasLabels && c.action == Deny:
@@ -101,7 +96,7 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 	if at == ingress {
 		return
 	}
-	names = d.addNamedRules(c, pods, ports)
+	names = d.addNamedRules(c, query{peers: q.peers, scope: sure}, ports)
 	if len(names) > 0 && c.action != Accept {
 		with := allowRule{set: podsIn(unresolved)}
 		d.tierRules[at] = append(d.tierRules[at], tierRule{sourceRule: c.failClosed(), with: with})
@@ -116,10 +111,8 @@ func (d *draft) addNamedRules(c sourceRule, pods query, ports []Port) (names []s
 		}
 		names = append(names, p.Name)
 		for _, protocol := range protocolsOf(p.Protocol) {
-			q := pods
-			q.port = Port{Protocol: protocol, Name: p.Name}
-			name := d.addSet("ports", q.String(), &peerSet{query: &q})
-			with := allowRule{set: name, protocol: protocol}
+			pods.port = Port{Protocol: protocol, Name: p.Name}
+			with := allowRule{set: d.addQuery("ports", pods), protocol: protocol}
 			d.tierRules[egress] = append(d.tierRules[egress], tierRule{sourceRule: c, with: with})
 		}
 	}
@@ -133,20 +126,20 @@ func protocolsOf(p Protocol) []Protocol {
 	return []Protocol{p}
 }
 
-func queriesOf(peers []ClusterPeer) (pods, nodes query, spans []nft.Range) {
-	pods.scope = sure
-	for _, p := range peers {
-		switch {
-		case p.Namespaces != nil:
-			pods.peers = append(pods.peers, Peer{Namespaces: p.Namespaces, Pods: p.Pods})
-		case p.Nodes != nil:
-			nodes.nodes = append(nodes.nodes, *p.Nodes)
+// splitPeers returns the pods and networks in the form of a [Policy], and the selectors of nodes.
+func splitPeers(all []ClusterPeer) (peers []Peer, nodes []Selector) {
+	for _, p := range all {
+		if p.Namespaces != nil {
+			peers = append(peers, Peer{Namespaces: p.Namespaces, Pods: p.Pods})
+		}
+		if p.Nodes != nil {
+			nodes = append(nodes, *p.Nodes)
 		}
 		for _, prefix := range p.Networks {
-			spans = append(spans, nft.RangeOf(prefix))
+			peers = append(peers, Peer{Block: &Block{Prefix: prefix}})
 		}
 	}
-	return pods, nodes, nft.Merge(spans)
+	return peers, nodes
 }
 
 // tierRulesFor returns the tier rules of an admitted cluster policy for a pod, which is nil if its labels are unknown.

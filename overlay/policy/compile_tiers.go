@@ -23,10 +23,6 @@ type tierClass struct {
 // chains.
 func (x *index) classifyTiers() {
 	known := x.clusterDrafts
-	x.clusterDrafts, x.tiered = nil, [directions]map[netip.Addr]tiers{}
-	if len(x.clusterPolicies) == 0 {
-		return
-	}
 	x.clusterDrafts, x.tiered = map[*ClusterPolicy]*draft{}, [directions]map[netip.Addr]tiers{{}, {}}
 	classes := map[string]*tierClass{}
 	classOf := func(d direction, pod *Pod, subjects []subject) *tierClass {

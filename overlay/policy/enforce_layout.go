@@ -151,16 +151,7 @@ func (l layout) next(r *Rules, c Config) layout {
 			Active: true, Chains: make(map[string]nft.Chain, len(l.Chains)), Sets: make(map[string]nft.Set, len(l.Sets)),
 		},
 	}
-	add := func(name string, build func() nft.Chain) {
-		if _, done := n.Chains[name]; done {
-			return
-		}
-		rules, known := l.Chains[name]
-		if !known {
-			rules = build()
-		}
-		n.Chains[name] = rules
-	}
+	add := func(name string, build func() nft.Chain) { n.addChain(l, name, build) }
 	for _, w := range packetPaths() {
 		add(w.String(), func() nft.Chain { return w.fixedChain(c) })
 		chainWriter{w, n, l}.addAll()
@@ -186,6 +177,18 @@ func (l layout) next(r *Rules, c Config) layout {
 	n.addSecondHooks()
 	maps.Copy(n.Sets, isolatedPorts{}.sets())
 	return n
+}
+
+// addChain adds a chain whose name determines its content. It builds the chain unless the last table has it.
+func (l layout) addChain(last layout, name string, build func() nft.Chain) {
+	if _, done := l.Chains[name]; done {
+		return
+	}
+	chain, known := last.Chains[name]
+	if !known {
+		chain = build()
+	}
+	l.Chains[name] = chain
 }
 
 // These are priorities of chains.

@@ -167,9 +167,7 @@ func (ev evaluation) candidates() []candidate {
 				RuleRef: RuleRef{p.tier(), p.Name, n, r.Name, r.Action}, cluster: p, ports: r.Ports,
 				invalid: cmp.Or(head.Validate(), r.validate()), refused: ev.refusalOf("", p.Name, true), doubtful: !s.sure,
 			}
-			for _, peer := range r.Peers {
-				c.addPeer(peer)
-			}
+			c.peers, c.nodes = splitPeers(r.Peers)
 			byTier[c.Tier] = append(byTier[c.Tier], c)
 		}
 	}
@@ -183,18 +181,6 @@ func (ev evaluation) candidates() []candidate {
 		}
 	}
 	return slices.Concat(byTier[Admin], byTier[""], byTier[Baseline])
-}
-
-func (c *candidate) addPeer(p ClusterPeer) {
-	if p.Namespaces != nil {
-		c.peers = append(c.peers, Peer{Namespaces: p.Namespaces, Pods: p.Pods})
-	}
-	if p.Nodes != nil {
-		c.nodes = append(c.nodes, *p.Nodes)
-	}
-	for _, prefix := range p.Networks {
-		c.peers = append(c.peers, Peer{Block: &Block{Prefix: prefix}})
-	}
 }
 
 func (ev evaluation) refusalOf(namespace, name string, cluster bool) error {
@@ -393,7 +379,7 @@ func (ev evaluation) nodeMisses(s Selector) []miss {
 	found := missed(foreign, "address", "the rule selects nodes, and %s does not belong to a known node", ev.peer.place())
 	for _, name := range slices.Sorted(maps.Keys(ev.nodes)) {
 		switch n := ev.nodes[name]; {
-		case !slices.Contains(normalize(n.Addresses), ev.peer.at):
+		case !slices.Contains(n.Addresses, ev.peer.at):
 		case s.matches(n.Labels):
 			return nil
 		default:

@@ -39,7 +39,7 @@ warning about the manifests turns 0 into 1; use it in CI.`
 type explainFlags struct {
 	flags *flag.FlagSet
 
-	files             paths
+	files             []string
 	namespace, family string
 	expect            string
 	asJSON, strict    bool
@@ -61,8 +61,8 @@ func explainCommand() agent.Command {
 
 func (x *explainFlags) define(f *flag.FlagSet) {
 	*x = explainFlags{flags: f}
-	f.Var(&x.files, "f", "read the manifests at this `path` instead of asking the agent: a file, a directory with all "+
-		"below it, or - for standard input; may be repeated")
+	f.Func("f", "read the manifests at this `path` instead of asking the agent: a file, a directory with all "+
+		"below it, or - for standard input; may be repeated", x.addFile)
 	f.StringVar(&x.namespace, "namespace", "default", "`name` of the namespace for pods and manifests without one")
 	f.StringVar(&x.namespace, "n", "default", "the same as -namespace `name`")
 	f.StringVar(&x.family, "family", "", "`name` of the only family: ipv4 or ipv6 (default: each that both ends have)")
@@ -190,19 +190,11 @@ func parseEnd(argument, value, namespace string) (policy.End, error) {
 	return policy.End{Namespace: namespace, Name: name}, nil
 }
 
-// paths is the value of the flag -f.
-type paths []string
-
-var _ flag.Value = (*paths)(nil)
-
-// Set implements [flag.Value].
-func (p *paths) Set(path string) error {
+// addFile takes a value of the flag -f.
+func (x *explainFlags) addFile(path string) error {
 	if path == "" {
 		return errors.New("it is empty; give a file, a directory or -")
 	}
-	*p = append(*p, path)
+	x.files = append(x.files, path)
 	return nil
 }
-
-// String implements [flag.Value].
-func (p *paths) String() string { return strings.Join(*p, " ") }
