@@ -368,6 +368,9 @@ func (a *agent) onRound(ctx context.Context, r reconcile.Round) {
 	}
 	a.faults.Set("underlay", text.Findings(underlay.CodeInterface, "", a.underlay.Follow(), a.underlay.NotDirect()))
 	a.underlay.Observe(ctx)
+	a.updating.Lock()
+	a.files.NoteRound(r, a.network.Engine.Status())
+	a.updating.Unlock()
 	a.refresh(ctx)
 }
 

@@ -142,14 +142,15 @@ func (s Settings) otherTypes(list *chain.List) []string {
 // MissingPlugins returns a warning if executables of the present conflist are not in -bin-dir. It
 // ignores the plugins that the agent installs.
 func (s Settings) MissingPlugins() reconcile.Findings {
-	if s.BinDir == "" {
+	present, _ := Read(s.Path()) // absent, or about to be replaced
+	return s.missingPlugins(present)
+}
+
+func (s Settings) missingPlugins(present File) reconcile.Findings {
+	if s.BinDir == "" || present.List == nil {
 		return nil
 	}
-	c, err := Read(s.Path())
-	if err != nil {
-		return nil // absent, or about to be replaced
-	}
-	missing := slices.DeleteFunc(s.otherTypes(c.List), func(name string) bool {
+	missing := slices.DeleteFunc(s.otherTypes(present.List), func(name string) bool {
 		return host.IsExecutable(filepath.Join(s.BinDir, name))
 	})
 	if len(missing) == 0 {

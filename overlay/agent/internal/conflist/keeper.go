@@ -37,6 +37,7 @@ type Keeper struct {
 	needed      []reconcile.Target
 	versions    *install.Versions
 
+	made           *rendering         // by the last call of Make; nil: it must render again
 	kept           []byte             // the present conflist; nil: not needed yet, or absent
 	versionsLogged string             // why the conflist lacks versions
 	portsIgnored   error              // why hostPort is ignored
@@ -44,6 +45,14 @@ type Keeper struct {
 	missing        reconcile.Findings // missing plugins, at the last refresh
 
 	usage atomic.Pointer[[]ipam.SetUsage]
+}
+
+// A rendering is a conflist with the values that it was made from.
+type rendering struct {
+	podCIDRs []netip.Prefix
+	mtu      int
+	serve    Services
+	content  []byte
 }
 
 // NewKeeper returns a keeper whose conflist waits for the given targets, and for the executables. It does not wait for
@@ -96,9 +105,24 @@ func (k *Keeper) Files(trigger func(...reconcile.Target)) map[string]func() {
 	return files
 }
 
+// NoteRound makes the next call of [Keeper.Make] render again if a round has observed the conflist or the plugins. The
+// other rounds are frequent, because each pod that starts causes several.
+func (k *Keeper) NoteRound(r reconcile.Round, engine reconcile.Status) {
+	for _, s := range engine.Targets {
+		ours := slices.ContainsFunc(k.Targets(), func(t reconcile.Target) bool { return t.Name() == s.Name })
+		if ours && (!s.Converged || !s.LastLook.Before(r.Started)) {
+			k.made = nil
+		}
+	}
+}
+
 // Make returns the conflist of the node. If it cannot make one, it returns the present conflist and sets
 // RenderErrors.
 func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, serve Services) ([]byte, error) {
+	if m := k.made; m != nil && slices.Equal(m.podCIDRs, podCIDRs) && m.mtu == mtu && m.serve == serve {
+		return m.content, nil
+	}
+	k.made = nil
 	content, err := k.Render(podCIDRs, mtu)
 	if err == nil {
 		content, err = k.withServices(content, serve)
@@ -119,6 +143,9 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 			"below 1.1.0 runtimes do not ask for the status of the network", "reason", mismatch)
 	}
 	k.versionsLogged, k.RenderErrors = mismatch, nil
+	if err == nil {
+		k.made = &rendering{podCIDRs, mtu, serve, content}
+	}
 	return content, nil
 }
 
@@ -171,8 +198,9 @@ func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 
 // Findings returns the faults of conflist and plugins that the keeper does not repair.
 func (k *Keeper) Findings(ctx context.Context, engine reconcile.Status) reconcile.Findings {
-	k.missing = append(k.MissingPlugins(), k.loopbackFindings(engine)...)
-	found := slices.Concat(k.fullRanges(ctx), k.Precedence(), k.missing, k.ignoredLimits())
+	present, _ := Read(k.Path()) // absent, or about to be replaced
+	k.missing = append(k.missingPlugins(present), k.loopbackFindings(engine)...)
+	found := slices.Concat(k.fullRanges(ctx, present), k.Precedence(), k.missing, k.ignoredLimits())
 	before := k.portsIgnored
 	k.portsIgnored = k.IgnoredPorts()
 	if !errors.Is(k.portsIgnored, ErrPluginsUnseen) {
@@ -205,18 +233,21 @@ const leasesTimeout = 250 * time.Millisecond
 
 // fullRanges returns a warning if new pods cannot get an address. The node stays ready: its pods
 // work, and Kubernetes would evict them. While the leases are locked, it returns the last result.
-func (k *Keeper) fullRanges(ctx context.Context) reconcile.Findings {
-	conflist := k.Own()
-	if conflist == nil {
+func (k *Keeper) fullRanges(ctx context.Context, present File) reconcile.Findings {
+	if present.List == nil || present.Name != k.Network {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, leasesTimeout)
 	defer cancel()
-	if usage, err := plugin.Usage(ctx, conflist); err == nil {
+	if usage, err := plugin.Usage(ctx, present.Text); err == nil {
 		k.usage.Store(&usage)
+		if !slices.ContainsFunc(usage, func(set ipam.SetUsage) bool { return set.Used+set.Resting >= set.Size }) {
+			k.full = nil
+			return nil
+		}
 	}
 	var full *ipam.ExhaustedError
-	switch err := plugin.CheckFree(ctx, conflist); {
+	switch err := plugin.CheckFree(ctx, present.Text); {
 	case errors.As(err, &full):
 		k.full = reconcile.Findings{{
 			Code: codeRangeFull, Subject: fmt.Sprint(full.Ranges),
