@@ -237,19 +237,19 @@ type requested struct {
 // plugin decides.
 func requestedMAC(r *cni.Request[Config]) ([6]byte, error) {
 	fromArgs, _ := r.Args.Get(argsMAC)
-	for _, door := range []struct{ key, value string }{
+	for _, source := range []struct{ key, value string }{
 		{"runtimeConfig.mac", r.Config.RuntimeConfig.MAC},
 		{"args.cni.mac", r.Config.Args.CNI.MAC},
 		{argsMAC, fromArgs},
 	} {
-		if door.value == "" {
+		if source.value == "" {
 			continue
 		}
-		mac, err := net.ParseMAC(door.value)
+		mac, err := net.ParseMAC(source.value)
 		if reason := macFault(mac, err); reason != "" {
-			bad := &cni.FieldError{Key: door.key, Value: door.value, Reason: reason,
+			bad := &cni.FieldError{Key: source.key, Value: source.value, Reason: reason,
 				Fix: "use one such as 02:00:00:00:00:05, or leave it out for a random one"}
-			if door.key == argsMAC {
+			if source.key == argsMAC {
 				return [6]byte{}, cni.Errorf(cni.CodeInvalidEnvironment, "CNI_ARGS: %w", bad)
 			}
 			return [6]byte{}, bad

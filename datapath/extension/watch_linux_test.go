@@ -193,7 +193,7 @@ func TestPointsAreRepaired(t *testing.T) {
 	awaitReady(point)
 
 	remove("eth")
-	foreign := add("stranger", 10)
+	foreign := add("outsider", 10)
 	awaitLost()
 	r.serve("guard", &script{Version: "2"})
 	r.eventually(func() bool { return r.status("a").Generation > 1 })

@@ -143,14 +143,14 @@ func TestHiddenContainer(t *testing.T) {
 	require.NoError(t, err)
 
 	// A visible pair elsewhere has the same indexes.
-	var strangers []*netif.Namespace
+	var outsiders []*netif.Namespace
 	for _, other := range []*cnitest.Namespace{n.pod(t), newNode(t).pod(t)} {
 		handle, err := netif.Open(other.Path())
 		require.NoError(t, err)
 		t.Cleanup(handle.Close)
-		strangers = append(strangers, handle)
+		outsiders = append(outsiders, handle)
 	}
-	_, _, err = strangers[0].CreateVeth(netif.Veth{Name: "veth0", Peer: "eth0"}, strangers[1])
+	_, _, err = outsiders[0].CreateVeth(netif.Veth{Name: "veth0", Peer: "eth0"}, outsiders[1])
 	require.NoError(t, err)
 
 	// As in a pod with the host's network, but without its processes.

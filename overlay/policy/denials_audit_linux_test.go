@@ -85,7 +85,7 @@ func TestOnlyKnownPodsOfTheNamespaceAreAudited(t *testing.T) {
 	r.enforce(c)
 	r.reach(true, addressesOf(outside), addressesOf(db), dbPort)
 	successor := podAt(db, "db")
-	successor.Name = "heir"
+	successor.Name = "successor"
 	for _, namespace := range []string{"y", "x"} {
 		successor.Namespace = namespace
 		r.Attach(attachmentOf(successor))

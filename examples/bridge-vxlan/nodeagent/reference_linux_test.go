@@ -50,7 +50,7 @@ func TestReference(t *testing.T) {
 	page += markdownTable("name | labels | meaning", metricRows(t))
 	page += "\n## Kinds of problems\n" + markdownTable("kind | meaning", slices.Concat(
 		sourceRows(t, sdk+"topology.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | $2"),
-		sourceRows(t, sdk+"wireguard/roster.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | with WireGuard: $2"),
+		sourceRows(t, sdk+"wireguard/peerindex.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | with WireGuard: $2"),
 		sourceRows(t, sdk+"agent/internal/probe/probe.go", `a kind of problem: (.*)\.\nconst \w+ = "(\w+)"`, "`$2` | $1")))
 	events := sourceRows(t, sdk+"agent/kube/kube.go", `= "(PodNetwork\w+)" +// (\w+): (.*)`, "`$1` | $2 | $3")
 	page += "\n## Events\n\nWith `-events`, on the agent's Node.\n" + markdownTable("reason | type | meaning", events)

@@ -104,7 +104,7 @@ func (s *suite) testPoliciesThroughUpgrade(t *testing.T, released string) {
 	out, err := apply.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	s.settled(t)
-	pods, strangers := s.runPods(t, "friend", s.nodes...), s.runPods(t, "stranger", s.nodes...)
+	pods, outsiders := s.runPods(t, "friend", s.nodes...), s.runPods(t, "outsider", s.nodes...)
 	out, err = s.cluster.Kubectl(t.Context(), "label", "pod", pods[0].name, pods[1].name, "friend=yes").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	policy := object(t,
@@ -114,7 +114,7 @@ func (s *suite) testPoliciesThroughUpgrade(t *testing.T, released string) {
 	s.apply(t, policy)
 	defer s.remove(t, policy)
 	passing := func() string {
-		for _, from := range strangers {
+		for _, from := range outsiders {
 			for _, to := range append(pods[0].ips[:2:2], pods[1].ips...) {
 				if _, err := from.ns.Ping(t.Context(), cnitest.Ping{To: to, Timeout: 200 * time.Millisecond}); err == nil {
 					return fmt.Sprint(from.name, " reaches ", to)
@@ -127,14 +127,14 @@ func (s *suite) testPoliciesThroughUpgrade(t *testing.T, released string) {
 	requireAllPairs(t, pods...)
 
 	requireUntouched(t, pods[0], pods[1], func() {
-		requireUntouched(t, strangers[0], strangers[1], func() {
+		requireUntouched(t, outsiders[0], outsiders[1], func() {
 			s.apply(t, manifest(t, "cnikit.yaml")...)
 			s.settled(t)
 		})
 	})
 	require.Empty(t, passing())
 	requireAllPairs(t, pods...)
-	requireAllPairs(t, strangers...)
+	requireAllPairs(t, outsiders...)
 }
 
 // knocks runs pods whose first act is a request to a server, and counts the requests that arrive.

@@ -316,19 +316,19 @@ func (o *migration) requireHostPort(t *testing.T, p *pod) {
 }
 
 // testPolicy isolates old pods from one pod.
-func (o *migration) testPolicy(t *testing.T, stranger, friend *pod, isolated ...*pod) {
+func (o *migration) testPolicy(t *testing.T, outsider, friend *pod, isolated ...*pod) {
 	o.run(t, "flannel policies")
-	o.shell(t, "kubectl label pod "+stranger.name+" stranger=yes")
+	o.shell(t, "kubectl label pod "+outsider.name+" outsider=yes")
 	policy := object(t, `{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy,
   metadata: {name: friends, namespace: default}, spec: {podSelector: {},
-    ingress: [{from: [{podSelector: {matchExpressions: [{key: stranger, operator: DoesNotExist}]}}]}]}}`)
+    ingress: [{from: [{podSelector: {matchExpressions: [{key: outsider, operator: DoesNotExist}]}}]}]}}`)
 	o.apply(t, policy)
 	defer o.remove(t, policy)
 	await(t, "the policy holds for old pods", func() string {
 		for _, p := range isolated {
 			for _, ip := range p.ips {
-				if _, err := stranger.ns.Ping(t.Context(), cnitest.Ping{To: ip, Timeout: time.Second}); err == nil {
-					return fmt.Sprint(stranger.name, " reaches ", ip)
+				if _, err := outsider.ns.Ping(t.Context(), cnitest.Ping{To: ip, Timeout: time.Second}); err == nil {
+					return fmt.Sprint(outsider.name, " reaches ", ip)
 				}
 			}
 		}

@@ -53,11 +53,11 @@ func (s *scene) testInformers() {
 		h.addPodWith(fmt.Sprintf("IgnoreUnknown=1;K8S_POD_NAMESPACE=%s;K8S_POD_NAME=%s;K8S_POD_UID=%s", namespace, pod, uid))
 	}
 	start(b, "server")
-	start(a, "stranger")
-	stranger := a.pod
+	start(a, "outsider")
+	outsider := a.pod
 	start(a, "member")
 	a.reach(b)
-	_, err := stranger.Ping(s.Context(), cnitest.Ping{To: b.ips[0], Timeout: 300 * time.Millisecond})
+	_, err := outsider.Ping(s.Context(), cnitest.Ping{To: b.ips[0], Timeout: 300 * time.Millisecond})
 	require.Error(s, err)
 	require.NotContains(s, a.log()+b.log(), "informer")
 

@@ -158,15 +158,15 @@ func (s *scene) testPublishedAddresses() {
 	}
 	s.admit(namespace, map[string]string{"app": "member"})
 	start(b, "server")
-	start(a, "stranger")
-	stranger := a.pod
+	start(a, "outsider")
+	outsider := a.pod
 	start(a, "member")
 	b.await(func() (bool, any) { // the policy is in force, and has the member
 		table := b.do("nft list ruleset")
 		return regexp.MustCompile(regexp.QuoteMeta(a.ips[0].String()) + `\b`).MatchString(table), table
 	})
 	a.reach(b)
-	_, err := stranger.Ping(s.Context(), cnitest.Ping{To: b.ips[0], Timeout: 300 * time.Millisecond})
+	_, err := outsider.Ping(s.Context(), cnitest.Ping{To: b.ips[0], Timeout: 300 * time.Millisecond})
 	require.Error(s, err)
 	require.NotContains(s, a.log(), "publish the addresses")
 }

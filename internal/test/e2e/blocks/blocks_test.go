@@ -259,7 +259,7 @@ func (s *scene) testReturn() {
 	require.EqualValues(s, 1, refused, "the empty block of a Node stays")
 
 	a.unregister()
-	require.NoError(s, b.add("heir"))
+	require.NoError(s, b.add("successor"))
 	require.ErrorContains(s, a.add("web"), `ipam.node="a": the cluster does not have a Node of this name`)
 	a.away.Store(true)
 	assert.Equal(s, cni.CodeTryAgain, cni.AsError(a.add("web")).Code, "the record does not have the block any more")
