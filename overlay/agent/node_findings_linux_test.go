@@ -19,12 +19,12 @@ var _ = flag.Bool("update", false, "rewrite the golden files")
 // newFaultyHost returns a ready node with three warnings, and a node with a problem.
 func newFaultyHost(t *testing.T) (*host, []cause) {
 	h := newHost(t, nodeA(), member("c", "192.0.2.3", "10.244.3.0/33", "fd00:3::/64"))
-	h.setRPFilter(t, "eth0", "1")
+	h.do(t, "ip route add 10.244.1.128/25 dev eth0")
 	h.put(t, "net.d/05-other.conf", "{}")
 	h.put(t, "template", templateWith(`{"type":"absent"}`))
 	h.start(t, h.pluginFlags(t, "-masquerade=false", "-conflist-template", h.path("template"))...)
 	causes := []cause{
-		finding("strict-rp-filter", "eth0"), finding("conflist-precedence", h.path("net.d", "05-other.conf")),
+		finding("conflicting-route", "10.244.1.128/25"), finding("conflist-precedence", h.path("net.d", "05-other.conf")),
 		finding("plugin-missing", h.conflist()),
 	}
 	h.status(t, isSettled)

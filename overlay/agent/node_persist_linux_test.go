@@ -74,7 +74,7 @@ func TestExtensionsWithoutTheirCgroup(t *testing.T) {
 	h, cgroup := newHost(t), emptyCgroup(t)
 	require.NoError(t, os.Remove(cgroup))
 	h.start(t, h.guarded(t, root, "-extension-cgroup", cgroup, "-extension-policy=Always")...)
-	h.awaitWarning(t, finding("extension-cgroup-invalid", cgroup), true)
+	h.awaitWarning(t, finding("entrypoints-not-attached", "socket", cgroup), true)
 	h.awaitPlugins(t)
 	h.addPod(t, "web")
 	require.NoError(t, os.Mkdir(cgroup, 0o755))

@@ -75,7 +75,7 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 	hidden := h.addPod(t, "hidden")
 	pods[0].inside().do(t, "ip link set eth0 mtu 1290")
 	h.do(t, "ip link set eth0 mtu 1500")
-	h.warned(t, finding("pod-mtu", "", "1450", "not visible"))
+	h.warned(t, finding("target-failing", "MTU of pods", "1450", "not visible"))
 	pods[0].inside().shows(t, "ip link show eth0", "mtu 1290", 1)
 	master := map[string]string{"bridge": "master cni0"}[pluginOf(t)]
 	h.do(t, "ip link add vethother mtu 1480 "+master+" type veth peer name other")

@@ -108,4 +108,4 @@ func (s *apiServer) setSilent(silent bool) { s.Behave(fakeapi.Behavior{Hangs: si
 
 func policiesHold(r report) bool { return r.Ready && r.Targets["policy rules"].Converged }
 
-func apiServerDown() cause { return finding("source-error", "", "API server") }
+func apiServerDown() cause { return finding("api-unreachable", "nodes") }

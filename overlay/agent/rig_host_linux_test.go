@@ -106,7 +106,7 @@ func newNamespace(t testing.TB) *cnitest.Namespace {
 func joinHost(t testing.TB, underlay *cnitest.Underlay, node, addr string) *host {
 	ns := newNamespace(t)
 	require.NoError(t, underlay.Join(t.Context(), ns, "eth0", netip.MustParsePrefix(addr)))
-	h := &host{ns: ns, dir: newMemoryDir(t), run: newRunDir(t)}
+	h := &host{ns: ns, dir: t.TempDir(), run: newRunDir(t)}
 	t.Cleanup(func() {
 		for _, path := range h.locks(t) { // of killed agents
 			require.NoError(t, os.Remove(path))
@@ -120,16 +120,6 @@ func joinHost(t testing.TB, underlay *cnitest.Underlay, node, addr string) *host
 		h.flags = append(h.flags, "-plugin=ptp")
 	}
 	return h
-}
-
-// newMemoryDir makes a directory in a tmpfs, if the test may mount one. On a busy disk, the agent needs seconds to sync
-// the plugins that it installs.
-func newMemoryDir(t testing.TB) string {
-	dir := t.TempDir()
-	if syscall.Mount("tmpfs", dir, "tmpfs", 0, "mode=755") == nil {
-		t.Cleanup(func() { require.NoError(t, syscall.Unmount(dir, syscall.MNT_DETACH)) })
-	}
-	return dir
 }
 
 // newRunDir makes a directory in which plugins accept a status file. In a user namespace the test

@@ -79,11 +79,14 @@ func (x *Host) run(ctx context.Context) error {
 		if stopSource == nil {
 			stopSource = x.standBy(ctx)
 		}
-		if err != nil {
-			err = fmt.Errorf("pods start without hooks, or wait for extensions with the policy Always: %w", err)
-			return x.finding(codeUnavailable, extensionsPart, err)
+		if err == nil {
+			return nil
 		}
-		return nil
+		err = fmt.Errorf("pods start without hooks, or wait for extensions with the policy Always: %w", err)
+		if !inBPFFS(x.opts.BPFDir) {
+			return x.finding(codeBPFFSMissing, x.opts.BPFDir, err)
+		}
+		return x.finding(codeUnavailable, extensionsPart, err)
 	})
 	return nil
 }

@@ -150,20 +150,15 @@ func Setting(key string) string {
 // HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel does not load it on demand.
 func HasBridgeNetfilter() bool { return Setting("net/bridge/bridge-nf-call-iptables") != "" }
 
-const (
-	codeNoBridgeNetfilter = "br-netfilter-missing"
-	netfilterMessage      = "br_netfilter is not loaded, so pods of this node cannot reach each other through a " +
-		"Service, and isolated pods do not start"
-	netfilterFix = "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d"
-
-	// NoBridgeNetfilter is the text of [BridgeNetfilterFinding].
-	NoBridgeNetfilter = netfilterMessage + "; " + netfilterFix
-)
+const codeNoBridgeNetfilter = "br-netfilter-missing"
 
 // BridgeNetfilterFinding returns the warning for a bridge without that module.
 func BridgeNetfilterFinding() reconcile.Finding {
 	return reconcile.Finding{
-		Code: codeNoBridgeNetfilter, Subject: "br_netfilter", Message: netfilterMessage, Fix: netfilterFix,
+		Code: codeNoBridgeNetfilter, Subject: "br_netfilter",
+		Message: "br_netfilter is not loaded, so pods of this node cannot reach each other through a Service, " +
+			"and isolated pods do not start",
+		Fix: "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d",
 	}
 }
 
