@@ -1,6 +1,7 @@
 package main
 
 import (
+	"os/exec"
 	"path/filepath"
 	"testing"
 
@@ -13,15 +14,23 @@ const conf = `{"name": "net", "type": "minimal-plugin", "dns": {"nameservers": [
 func TestConformance(t *testing.T) {
 	cnitest.Run(t, cnitest.Target{
 		Handler: plugin().Handler(), Config: []byte(conf), Profile: cnitest.ProfileChained,
-	}, cnitest.Options{Parallel: true})
+	}, cnitest.Options{})
 }
 
 // So does the executable, which is also killed, and called with a broken environment.
 func TestExecutable(t *testing.T) {
 	cnitest.Run(t, cnitest.Target{
 		Path: []string{build(t)}, Config: []byte(conf), Profile: cnitest.ProfileChained,
-	}, cnitest.Options{Parallel: true})
+	}, cnitest.Options{})
 }
 
 // build returns the directory that has the plugin under the name of its type.
-func build(t *testing.T) string { return filepath.Dir(cnitest.Build(t, ".")) }
+func build(t *testing.T) string {
+	t.Helper()
+	dir := t.TempDir()
+	cmd := exec.CommandContext(t.Context(), "go", "build", "-o", filepath.Join(dir, "minimal-plugin"), ".")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("build plugin: %v\n%s", err, out)
+	}
+	return dir
+}

@@ -229,9 +229,9 @@ func TestRoutingRuleIsReported(t *testing.T) {
 	require.NoError(t, a.Conn.AddRoute(route))
 	rule := netlink.NewRule()
 	rule.Table, rule.Priority = 52, 5270
-	a.In(func() error { return netlink.RuleAdd(rule) })
+	require.NoError(t, a.Conn.AddRule(rule, "of a VPN"))
 	a.reports("policy-route 10.0.0.0/8")
-	a.In(func() error { return netlink.RuleDel(rule) })
+	require.NoError(t, a.Conn.DelRule(rule, "of a VPN"))
 	a.reports()
 }
 

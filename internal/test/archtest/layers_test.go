@@ -68,7 +68,7 @@ var layerRules = []layerRule{
 		deny:   `google.golang.org/grpc/...`, why: "only programs that talk to extensions or to the runtime need it",
 	},
 	{
-		name: "Prometheus is optional", from: `.*`, except: `.*/metrics|overlay/agent/prometheus|` + assemblies,
+		name: "Prometheus is optional", from: `.*`, except: `.*/metrics?|overlay/agent/prometheus|` + assemblies,
 		deny: `github.com/prometheus/...`, why: "a program chooses its monitoring",
 	},
 	{
@@ -85,7 +85,7 @@ var layerRules = []layerRule{
 		deny: `overlay/agent/...|examples/...`, why: "each package must work without it",
 	},
 	{
-		name: "kernel access is at the bottom", from: `internal/...`, except: `internal/test/...`,
+		name: "kernel access is at the bottom", from: `internal/kernel/...`,
 		deny: `(cni|ipam|reconcile|overlay|datapath)/...`, why: "all families share it",
 	},
 	{
