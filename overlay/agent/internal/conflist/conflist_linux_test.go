@@ -141,7 +141,9 @@ func TestTheWaitForLockedLeasesIsLimited(t *testing.T) {
 		require.NoError(t, os.MkdirAll(leases, 0o700))
 		require.NoError(t, os.WriteFile(k.Path(), []byte(made(t, k, Services{})), 0o600))
 		require.NoError(t, os.WriteFile(filepath.Join(leases, "10.244.1.2"), []byte("pod\r\neth0"), 0o600))
-		full := k.fullRanges(t.Context())
+		present, err := Read(k.Path())
+		require.NoError(t, err)
+		full := k.fullRanges(t.Context(), present)
 		require.Len(t, full, 1)
 
 		lock, err := os.Create(filepath.Join(leases, "lock"))
@@ -149,11 +151,11 @@ func TestTheWaitForLockedLeasesIsLimited(t *testing.T) {
 		require.NoError(t, unix.Flock(int(lock.Fd()), unix.LOCK_EX))
 		began := time.Now()
 		require.NoError(t, os.Remove(filepath.Join(leases, "10.244.1.2")))
-		require.Equal(t, full, k.fullRanges(t.Context()), "the last warning stays")
+		require.Equal(t, full, k.fullRanges(t.Context(), present), "the last warning stays")
 		require.Less(t, time.Since(began), time.Second)
 
 		require.NoError(t, lock.Close())
-		require.Empty(t, k.fullRanges(t.Context()))
+		require.Empty(t, k.fullRanges(t.Context(), present))
 	})
 }
 
