@@ -122,7 +122,7 @@ linters:
         linters: [gochecknoglobals, gochecknoinits]
       # Constant tables, and in cni/fromskel the lock on the process's standard output.
       - linters: [gochecknoglobals]
-        text: ^(defaults|unservable|killedAdd|killedDel|forerunNetwork|otherNetwork|uplinkAddress|contexts|kindNames|compositionNames|magic|turn) is
+        text: ^(defaults|noDefaultReasons|killedAdd|killedDel|forerunNetwork|otherNetwork|uplinkAddress|contexts|kindNames|compositionNames|magic|callbackLock) is
       # The expected output of an example is as wide as the program prints it.
       - path: example\w*_test\.go
         linters: [lll]

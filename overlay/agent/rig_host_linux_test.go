@@ -178,7 +178,8 @@ func (h *host) pluginFlags(t testing.TB, flags ...string) []string {
 	return slices.Concat([]string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}, flags)
 }
 
-// startWithLongTimeouts starts an agent that holds deletes back, and waits for another agent, for longer than any test takes.
+// startWithLongTimeouts starts an agent that holds deletes back, and waits for another agent, for longer
+// than any test takes.
 func (h *host) startWithLongTimeouts(t testing.TB) {
 	h.start(t, "-hold-deletes=1h", "-lock-timeout=1h")
 }

@@ -22,6 +22,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 const logGroup = 77
@@ -218,7 +219,9 @@ func TestAGroupInUseIsAProblem(t *testing.T) {
 	r.start()
 	r.enforce(shop())
 	require.Eventually(t, func() bool { return len(r.Problems()) == 1 }, patience, silence)
-	found := requireProblem(t, r.Enforcer, codeNotLogged, "")
+	requireProblem(t, r.Enforcer, codeNotLogged, "")
+	var found reconcile.Finding
+	require.ErrorAs(t, r.Problems()[0], &found)
 	require.ErrorContains(t, found, "group 77 of nflog: another program uses it")
 	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort)

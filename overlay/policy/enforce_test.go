@@ -85,14 +85,14 @@ func enforcerOf(t testing.TB, c Cluster) *Enforcer {
 }
 
 // requireProblem requires that an enforcer has exactly one problem, and returns its finding.
-func requireProblem(t testing.TB, e *Enforcer, code, subject string) (f reconcile.Finding) {
+func requireProblem(t testing.TB, e *Enforcer, code, subject string) {
 	t.Helper()
+	var f reconcile.Finding
 	problems := e.Problems()
 	require.Len(t, problems, 1)
 	require.ErrorAs(t, problems[0], &f)
 	require.Equal(t, code, f.Code)
 	require.Equal(t, subject, f.Subject)
-	return f
 }
 
 func TestInvalidConfig(t *testing.T) {

@@ -34,8 +34,8 @@ func indexOf(t *testing.T, self overlay.Peer, peers ...overlay.Peer) *peerIndex 
 	return r
 }
 
-func (r *peerIndex) kinds() (all []string) {
-	for _, p := range r.sortedProblems() {
+func (x *peerIndex) kinds() (all []string) {
+	for _, p := range x.sortedProblems() {
 		all = append(all, p.Node+" "+p.Kind+" "+p.Other)
 	}
 	return all

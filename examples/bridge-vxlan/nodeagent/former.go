@@ -15,8 +15,8 @@ const (
 	codeFormerTunnel = "former-tunnel"
 )
 
-// A formerBackend is the backend that the flags do not name. It is a store whose only key is the backend's name, and whose
-// value is whether this host still has state of the backend.
+// A formerBackend is the backend that the flags do not name. It is a store whose only key is the backend's name,
+// and whose value is whether this host still has state of the backend.
 type formerBackend struct {
 	backend overlay.Backend
 	present func(context.Context) (bool, error)

@@ -29,9 +29,11 @@ func TestEachPacketGoesToTheNewestClaim(t *testing.T) {
 	p, random := unopenedPortMap(), rand.New(rand.NewPCG(1, 2))
 	someRange := func() Range {
 		first := random.IntN(hosts)
-		return []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0")), {host(first), host(first)}, {
-			host(first), host(first + random.IntN(hosts)),
-		}}[random.IntN(3)]
+		return []Range{
+			RangeOf(netip.MustParsePrefix("0.0.0.0/0")),
+			{First: host(first), Last: host(first)},
+			{First: host(first), Last: host(first + random.IntN(hosts))},
+		}[random.IntN(3)]
 	}
 	for round := range 500 {
 		var claims []element

@@ -69,7 +69,7 @@ func (p *PortMap) LoopbackTargets(network string) (targets []netip.Addr, _ error
 		switch {
 		case !ofNetwork(e.Comment):
 		case e.set == clients:
-			sources := Range{netip.AddrFrom4([4]byte(e.Key)), netip.AddrFrom4([4]byte(e.End))}
+			sources := Range{First: netip.AddrFrom4([4]byte(e.Key)), Last: netip.AddrFrom4([4]byte(e.End))}
 			if sources.Contains(loopback) {
 				masqueraded[netip.AddrFrom4([4]byte(e.Key[4:]))] = true
 			}

@@ -105,7 +105,7 @@ func TestDocsCheckFindsFaults(t *testing.T) {
 		{"internal without comment", with("internal/kernel/nl/nl.go", "package nl"), "internal/kernel/nl: no comment"},
 		{"internal needs no example", with("internal/kernel/nl/doc.go", "// Package nl talks.\npackage nl"), ""},
 		{"file with the name", with("internal/kernel/nl/nl.go", "// Package nl talks.\npackage nl"), ""},
-		{"another file", with("internal/kernel/nl/link.go", "// Package nl talks.\npackage nl"), "internal/kernel/nl: no comment"},
+		{"another file", with("internal/nl/link.go", "// Package nl talks.\npackage nl"), "internal/nl: no comment"},
 		{"program", with("examples/lab/main.go", "// Command lab runs.\npackage main"), ""},
 		{"program without comment", with("examples/lab/main.go", "package main"), "examples/lab: no comment"},
 	}

@@ -8,7 +8,8 @@ import (
 // tables returns the tables of the page. Each ratio is the cost of cnikit divided by the cost of the other side.
 // The counts keep the whole run below twelve minutes on two idle cores.
 func tables() []table {
-	const peers, vxlan, policy, packets = "internal/test/interop", "overlay/vxlan", "overlay/policy", "internal/test/packetcost"
+	const peers, packets = "internal/test/interop", "internal/test/packetcost"
+	const vxlan, policy = "overlay/vxlan", "overlay/policy"
 	return []table{
 		{"machine", nil, machine},
 		{"bridge", []benchmark{{peers, "BesideBridge|AtOnce", 1}}, bridge},
