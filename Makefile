@@ -117,7 +117,7 @@ e2e: components ## Run the tests on a real Kubernetes (root; RUN='TestKubernetes
 	$(GO) test -C internal/test/e2e -v -p 1 -count=1 -timeout 40m $(TESTFLAGS) . ./agent ./blocks ./chart
 
 .PHONY: conformance-k8s
-conformance-k8s: components ## Run Kubernetes' network cases, write docs/kubernetes-suite.md (root; WIDE=yes, POLICY=yes, PROXY=iptables).
+conformance-k8s: components ## Run Kubernetes' network cases, write docs/reference/kubernetes-results.md (root; WIDE=yes, POLICY=yes, PROXY=iptables).
 	CNIKIT_SUITE=$(CONFORMANCE) CNIKIT_SUITE_WIDE=$(WIDE) CNIKIT_SUITE_PROXY=$(PROXY) CNIKIT_SUITE_POLICY=$(POLICY) \
 		$(GO) test -C internal/test/e2e -v -count=1 -timeout 2h -run '^TestConformance$$' .
 
@@ -207,7 +207,7 @@ soak-release:
 	timeout 1h scripts/reproduce.sh
 
 .PHONY: conformance
-conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/conformance.md (root; CASES=regexp PLUGINS=regexp).
+conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/reference/conformance-results.md (root; CASES=regexp PLUGINS=regexp).
 	CNIKIT_SCALE=1 CNIKIT_CONFORMANCE=$(CONFORMANCE) CNIKIT_CONFORMANCE_CASES='$(CASES)' $(GO) test -v -count=1 -timeout 1h -run '^TestConformance$$/^of$$/$(PLUGINS)' ./cni/cnitest
 
 .PHONY: bench
@@ -216,7 +216,7 @@ bench: setup-bench ## Run the benchmarks (BENCH=regexp; BENCH=PacketTime or Pack
 	$(NEWGO) test -C internal/test/interop -run '^$$' -bench '$(BENCH)' -timeout 1h $(TESTFLAGS) .
 
 .PHONY: figures
-figures: setup-bench ## Run the main benchmarks, write the tables of docs/figures.md (root, an idle machine; 15 minutes).
+figures: setup-bench ## Run the main benchmarks, write the tables of docs/reference/benchmarks.md (root, an idle machine; 15 minutes).
 	$(GO) run ./internal/tools/figures
 
 .PHONY: fmt

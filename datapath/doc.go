@@ -49,5 +49,5 @@
 // the features of the kernel are an argument, [Features]. Programs that return no verdict about a packet or a socket
 // (tracing, LSM) cannot be entrypoints.
 //
-// docs/datapath.md has the limits, the reasons for the design, and the kernels that were tried.
+// docs/sdk/add-an-ebpf-hook.md has the limits, the reasons for the design, and the kernels that were tried.
 package datapath

@@ -25,7 +25,7 @@ generate() { # FILE FLAG...; the standard input is the first comment of the file
 }
 
 generate cnikit.yaml <<'END'
-# The bridge + VXLAN network of cnikit, on every Linux node: see docs/manifests.md.
+# The bridge + VXLAN network of cnikit, on every Linux node: see docs/run/install-without-helm.md.
 #
 #   kubectl apply -f cnikit.yaml
 #
@@ -35,7 +35,7 @@ generate cnikit.yaml <<'END'
 END
 
 generate uninstall.yaml --set uninstall=true <<'END'
-# Removes the network of cnikit from every Linux node. See docs/manifests.md for the
+# Removes the network of cnikit from every Linux node. See docs/run/install-without-helm.md for the
 # steps before. Each pod of this DaemonSet becomes ready when its node is clean.
 #
 #   kubectl delete --cascade=foreground -f cnikit.yaml
@@ -51,7 +51,7 @@ rights() { # FILE VALUE NAME; the policy comes first, so that the right never ex
 }
 
 rights advertise.yaml advertise advertise <<'END'
-# The right that the agent needs for its flag -advertise: see docs/network.md.
+# The right that the agent needs for its flag -advertise: see docs/run/configure.md.
 END
 rights components/advertise/rights.yaml advertise advertise </dev/null
 rights components/events/rights.yaml events events </dev/null

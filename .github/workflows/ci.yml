@@ -49,7 +49,7 @@ jobs:
           cache-dependency-path: internal/tools/release/**/go.sum
       - name: Run every command of the tutorial on kind
         run: |
-          awk '/^```/ { inside = /sh$/; next } inside' docs/tutorial.md >"$RUNNER_TEMP/tutorial.sh"
+          awk '/^```/ { inside = /sh$/; next } inside' docs/run/tutorial.md >"$RUNNER_TEMP/tutorial.sh"
           bash -euxo pipefail "$RUNNER_TEMP/tutorial.sh"
       - name: Show the pods and the agents' logs
         if: failure()

@@ -19,7 +19,7 @@
 // [Runner.Status] reports whether an ADD would work, [Runner.GC] removes stale resources, [Runner.Cached] lists the
 // attachments, and [Runner.Validate] reports every problem of a file. The executor may be a [cni.Builtin] with plugins
 // in the same process, for tests and for hosts that link their plugins. An [Observer] provides metrics and traces.
-// docs/runtime.md is the manual.
+// docs/sdk/run-plugins.md is the manual.
 //
 // # Promises
 //

@@ -404,10 +404,10 @@ func TestCacheSurvivesKill(t *testing.T) {
 	}
 }
 
-// TestManualHasEveryRule compares the table in docs/runtime.md with the rules of the specification and with the tests
+// TestManualHasEveryRule compares the table in the manual with the rules of the specification and with the tests
 // of this package.
 func TestManualHasEveryRule(t *testing.T) {
-	table, _ := testenv.Section(t, "../../docs/runtime.md", "<!-- rules: begin -->", "<!-- rules: end -->")
+	table, _ := testenv.Section(t, "../../docs/sdk/run-plugins.md", "<!-- rules: begin -->", "<!-- rules: end -->")
 	listed := map[string]bool{}
 	for _, row := range regexp.MustCompile(`(?m)^\| (\d[^|]*)`).FindAllStringSubmatch(table, -1) {
 		for span := range strings.SplitSeq(row[1], ",") {

@@ -39,7 +39,7 @@ func TestEveryCaseHasCode(t *testing.T) {
 
 func ciDocument(t *testing.T) string {
 	t.Helper()
-	document, err := os.ReadFile("../../docs/conformance-ci.md")
+	document, err := os.ReadFile("../../docs/sdk/test-a-plugin.md")
 	require.NoError(t, err)
 	return string(document)
 }

@@ -18,7 +18,7 @@ import (
 // These are the record of the last run, and the document that is generated from it.
 const (
 	recordFile   = "testdata/conformance.json"
-	documentFile = "../../docs/conformance.md"
+	documentFile = "../../docs/reference/conformance-results.md"
 )
 
 // conformance is the record: the verdict of each case for each plugin, without values that
@@ -128,7 +128,7 @@ func TestConformanceRecord(t *testing.T) {
 	document, err := os.ReadFile(documentFile)
 	require.NoError(t, err)
 	require.Equal(t, r.document(), string(document),
-		"docs/conformance.md does not match testdata/conformance.json: make conformance CASES='^$'")
+		"docs/reference/conformance-results.md does not match testdata/conformance.json: make conformance CASES='^$'")
 	var missing []string
 	for _, p := range r.Peers {
 		missing = append(missing, p.missing()...)

@@ -4,12 +4,12 @@
 //
 // A program changes one line, skel.PluginMainFuncs to [Main]. It gains the features of package
 // cni: exactly one JSON document on standard output, errors with a version, a check of the
-// namespace before the callback runs, and reports of panics and signals. docs/compatibility.md
+// namespace before the callback runs, and reports of panics and signals. docs/reference/skel-differences.md
 // lists the differences from skel, with reasons.
 //
 // [Plugin] returns the plugin as a value, whose functions can then be replaced, one
 // after the other, by functions that get a [cni.Request]. See
-// docs/migrating-from-skel.md.
+// docs/sdk/migrate-from-skel.md.
 //
 // # Arguments of callbacks
 //

@@ -17,7 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni/fromskel"
 )
 
-// This file is the plugin of docs/migrating-from-skel.md in all its stages.
+// This file is the plugin of docs/sdk/migrate-from-skel.md in all its stages.
 
 const about = "CNI plugin search v1.0.0"
 

@@ -65,7 +65,7 @@ func TestDescriptor(t *testing.T) {
 	assert.Equal(t, "after", shown())
 }
 
-// stages returns the main functions of the plugin of docs/migrating-from-skel.md, by
+// stages returns the main functions of the plugin of docs/sdk/migrate-from-skel.md, by
 // the name of the executable.
 func stages() map[string]func() {
 	return map[string]func(){

@@ -10,7 +10,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// docs/write-a-plugin.md shows the functions of this file.
+// docs/sdk/write-a-plugin.md shows the functions of this file.
 
 func TestSourceRoutingConforms(t *testing.T) {
 	cnitest.Run(t, cnitest.Target{

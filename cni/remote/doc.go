@@ -16,5 +16,5 @@
 // runs it later. Keep the socket on a disk, not below /run, so that these DELs survive a reboot.
 //
 // Plugin and agent must run as the same user, on Linux. The package does not link net/http, so that
-// plugins start fast. docs/remote.md has the protocol.
+// plugins start fast. docs/sdk/talk-to-an-agent.md has the protocol.
 package remote

@@ -42,5 +42,5 @@
 // the new one at the next.
 //
 // The package needs CAP_BPF and CAP_NET_ADMIN. Other network namespaces, names of foreign programs, Takeover, slots and
-// [OpenTemporary] also need CAP_SYS_ADMIN. docs/attach.md has all rules.
+// [OpenTemporary] also need CAP_SYS_ADMIN. docs/sdk/attach-a-program.md has all rules.
 package attach

@@ -38,5 +38,5 @@
 // The checks of a host protect it from faulty extensions. They are not a sandbox: a hook can read, change and drop
 // every packet, and linked code is loaded with the host's capabilities.
 //
-// Package extensiontest has a scripted host and a scripted extension. docs/extension.md has all rules.
+// Package extensiontest has a scripted host and a scripted extension. docs/sdk/write-an-extension.md has all rules.
 package extension

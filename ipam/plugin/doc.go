@@ -3,7 +3,7 @@
 //
 // [Plugin] returns the finished plugin, of type "cnikit-ipam". It uses the configuration and the
 // directory of the reference host-local plugin, see [Config], and adds exclusions, quarantine, and an
-// answer to STATUS. docs/host-local.md lists the differences. [New] serves any other allocator under a
+// answer to STATUS. docs/reference/host-local-differences.md lists the differences. [New] serves any other allocator under a
 // name of its own, [Over] an allocator that depends on the request. The program of a plugin
 // is one line, cni.Main(plugin.Plugin().Handler()); a built-in plugin is an entry of [cni.Builtin].
 //

@@ -317,7 +317,7 @@ func TestCheckFreeOfUnreadable(t *testing.T) {
 }
 
 func TestConfigurationOfTheManual(t *testing.T) {
-	text, err := os.ReadFile("../../docs/ipam.md")
+	text, err := os.ReadFile("../../docs/reference/ipam.md")
 	require.NoError(t, err)
 	_, block, found := strings.Cut(string(text), "```json\n")
 	require.True(t, found)

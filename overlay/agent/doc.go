@@ -12,7 +12,7 @@
 //	}
 //
 // It has the commands run, install, uninstall, status, plan, check, gc, ready, wait, version and help. [Run] is the
-// command run alone, for a program with a command line of its own. docs/agent.md is the guide.
+// command run alone, for a program with a command line of its own. docs/sdk/build-a-node-agent.md is the guide.
 //
 // # The command run
 //

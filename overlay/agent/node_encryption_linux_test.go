@@ -105,7 +105,7 @@ func (h *host) checkPasses(t *testing.T) {
 	}
 }
 
-// The steps of docs/encryption.md, one node after the other.
+// The steps of docs/run/encrypt-traffic.md, one node after the other.
 func TestBackendChangesUnderTraffic(t *testing.T) {
 	t.Parallel()
 	c := newWireGuardCluster(t).up(t)

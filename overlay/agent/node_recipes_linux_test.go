@@ -14,7 +14,7 @@ import (
 // recipe runs the firewall commands of the deployment's instructions.
 func (h *host) recipe(t *testing.T) {
 	t.Helper()
-	text, err := os.ReadFile("../../docs/hosts.md")
+	text, err := os.ReadFile("../../docs/run/prepare-hosts.md")
 	require.NoError(t, err)
 	commands := regexp.MustCompile(`(?m)^ip6?tables .*$`).FindAllString(string(text), -1)
 	require.NotEmpty(t, commands)

@@ -38,7 +38,7 @@
 //     such a tunnel is open to all hosts and pods.
 //
 // A backend without a description counts as VXLAN if its name contains "vxlan", or if its overhead and [Config] fit
-// VXLAN. Otherwise Config.Port takes the place of the description. docs/vxlan.md has the cases.
+// VXLAN. Otherwise Config.Port takes the place of the description. docs/design/vxlan.md has the cases.
 //
 // The rules also cover the [overlay.Parameters] that nodes advertise, up to five besides the own ones. Another port
 // without a VNI is closed only for the packets of pods to the addresses of nodes.

@@ -22,7 +22,7 @@
 //
 // Only TCP and UDP between pod IPs are offloaded, and only if the node routes them. An offload corrupts conntrack's
 // TCP state, so TCP with NAT and pods that package overlay/policy isolates are left out, and so is everything during a
-// tunnel change. Read the hazards in docs/flowtable.md before you use it.
+// tunnel change. Read the hazards in docs/run/use-the-flowtable.md before you use it.
 //
 // It needs Linux 6.1 with CONFIG_NFT_FLOW_OFFLOAD. On another kernel the keeper does nothing, and its [Status] has the
 // reason.

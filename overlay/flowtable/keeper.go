@@ -67,7 +67,7 @@ func (s Status) Findings() reconcile.Findings {
 		return reconcile.Findings{{Code: codePaused, Message: notOffloaded + s.Paused}}
 	case s.Omitted > 0:
 		message := fmt.Sprintf("the flowtable serves %d of %d pods", s.Pods, s.Pods+s.Omitted)
-		return reconcile.Findings{{Code: codeOmitsPods, Message: message, Fix: "see docs/flowtable.md"}}
+		return reconcile.Findings{{Code: codeOmitsPods, Message: message, Fix: "see docs/run/use-the-flowtable.md"}}
 	}
 	return nil
 }

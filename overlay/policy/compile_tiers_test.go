@@ -69,7 +69,7 @@ func TestFaultsOfClusterRulesFailClosed(t *testing.T) {
 			require.False(t, e.Rules().admits(other, db), want)
 			require.Equal(t, action == Accept, e.Rules().admits(outside, db), want)
 			require.True(t, e.Rules().admits(other, web), want)
-			require.ErrorContains(t, requireProblem(t, e, codeInvalidPolicy, "guard"), "ingress[0] "+effect+": "+want)
+			require.Contains(t, requireProblem(t, e, codeInvalidPolicy, "guard"), "ingress[0] "+effect+": "+want)
 			e.Sink().Policies.Replace(nil)
 			require.Len(t, e.Problems(), 1)
 			e.Sink().ClusterPolicies.Replace(nil)

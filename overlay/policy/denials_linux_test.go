@@ -22,7 +22,6 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/testenv"
-	"github.com/cnikit/cnikit/reconcile"
 )
 
 const logGroup = 77
@@ -219,10 +218,8 @@ func TestAGroupInUseIsAProblem(t *testing.T) {
 	r.start()
 	r.enforce(shop())
 	require.Eventually(t, func() bool { return len(r.Problems()) == 1 }, patience, silence)
-	requireProblem(t, r.Enforcer, codeNotLogged, "")
-	var found reconcile.Finding
-	require.ErrorAs(t, r.Problems()[0], &found)
-	require.ErrorContains(t, found, "group 77 of nflog: another program uses it")
+	found := requireProblem(t, r.Enforcer, codeNotLogged, "")
+	require.Contains(t, found, "group 77 of nflog: another program uses it")
 	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
 

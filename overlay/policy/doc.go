@@ -26,8 +26,8 @@
 // [Compile] is the pure part. It needs neither kernel nor Kubernetes, and returns [Rules] that can be
 // printed and queried. [Explain] returns the verdict for one connection, with the rule that decides it.
 //
-// The package identifies pods by their addresses, and does not detect forged ones. docs/policy.md and
-// docs/cluster-policy.md have the semantics, limits and costs.
+// The package identifies pods by their addresses, and does not detect forged ones. docs/run/network-policy.md and
+// docs/run/cluster-network-policy.md have the semantics, limits and costs.
 //
 // # Files
 //

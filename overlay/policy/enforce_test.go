@@ -84,8 +84,8 @@ func enforcerOf(t testing.TB, c Cluster) *Enforcer {
 	return e
 }
 
-// requireProblem requires that an enforcer has exactly one problem, and returns its finding.
-func requireProblem(t testing.TB, e *Enforcer, code, subject string) {
+// requireProblem requires that an enforcer has exactly one problem, and returns its text.
+func requireProblem(t testing.TB, e *Enforcer, code, subject string) string {
 	t.Helper()
 	var f reconcile.Finding
 	problems := e.Problems()
@@ -93,6 +93,7 @@ func requireProblem(t testing.TB, e *Enforcer, code, subject string) {
 	require.ErrorAs(t, problems[0], &f)
 	require.Equal(t, code, f.Code)
 	require.Equal(t, subject, f.Subject)
+	return f.Error()
 }
 
 func TestInvalidConfig(t *testing.T) {
@@ -121,7 +122,7 @@ func TestInvalidPoliciesAllowNothing(t *testing.T) {
 		c.Policies[0].Ingress.Allow = append(c.Policies[0].Ingress.Allow, rule)
 		e := enforcerOf(t, c)
 		require.Equal(t, Compile("here", shop()).String(), e.Rules().String())
-		require.ErrorContains(t, requireProblem(t, e, codeInvalidPolicy, "x/db"), "ingress[1] is omitted: "+want)
+		require.Contains(t, requireProblem(t, e, codeInvalidPolicy, "x/db"), "ingress[1] is omitted: "+want)
 	}
 	c := shop()
 	c.Policies[0].Pods = unknown

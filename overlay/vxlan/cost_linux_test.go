@@ -26,7 +26,7 @@ import (
 )
 
 // The benchmarks report the CPU time of the process, including the kernel's part and the garbage collector.
-// docs/figures.md has results.
+// docs/reference/benchmarks.md has results.
 
 const large = 10000
 

@@ -9,7 +9,7 @@
 //
 // Each node needs the public keys of the others in [overlay.Node].Data. Package overlay/agent publishes the values of
 // [overlay.Description].Advertise; for another source, [MakeKey] returns the key in advance. [Rotate] replaces it.
-// docs/wireguard.md says which packets are not encrypted, and who can replace a key.
+// docs/design/wireguard.md says which packets are not encrypted, and who can replace a key.
 //
 // # State on the node
 //

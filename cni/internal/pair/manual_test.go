@@ -16,7 +16,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-const manual = "../../../docs/bridge.md"
+const manual = "../../../docs/reference/plugins.md"
 
 func TestManualHasEveryKey(t *testing.T) {
 	assert.Equal(t, keysOf(reflect.TypeFor[bridge.Config](), ""), documented(t, "both", "bridge"), "bridge")

@@ -14,6 +14,6 @@
 // always before another request for the same attachment. If the agent is killed during a DEL, the DEL
 // runs again.
 //
-// The server needs Linux. Handlers run in the network namespace of the process. docs/remote.md has the
+// The server needs Linux. Handlers run in the network namespace of the process. docs/sdk/talk-to-an-agent.md has the
 // protocol.
 package server

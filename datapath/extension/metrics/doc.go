@@ -3,6 +3,6 @@
 //
 //	registry.MustRegister(metrics.NewCollector(host.Status), datapathmetrics.NewCollector(host.List))
 //
-// The names begin with cnikit_extension_; docs/extension.md lists them. The number of series does not grow with
+// The names begin with cnikit_extension_; docs/sdk/write-an-extension.md lists them. The number of series does not grow with
 // the attachments.
 package metrics

@@ -1,4 +1,4 @@
-# The bridge + VXLAN network of cnikit, on every Linux node: see docs/manifests.md.
+# The bridge + VXLAN network of cnikit, on every Linux node: see docs/run/install-without-helm.md.
 #
 #   kubectl apply -f cnikit.yaml
 #

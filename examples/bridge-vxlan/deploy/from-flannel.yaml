@@ -1,4 +1,4 @@
-# The values for a cluster that runs flannel, see docs/from-flannel.md. Copy the file, and add your own options.
+# The values for a cluster that runs flannel, see docs/run/migrate-from-flannel.md. Copy the file, and add your own options.
 
 flannel: beside
 

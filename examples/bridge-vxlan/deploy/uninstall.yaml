@@ -1,4 +1,4 @@
-# Removes the network of cnikit from every Linux node. See docs/manifests.md for the
+# Removes the network of cnikit from every Linux node. See docs/run/install-without-helm.md for the
 # steps before. Each pod of this DaemonSet becomes ready when its node is clean.
 #
 #   kubectl delete --cascade=foreground -f cnikit.yaml

@@ -1,7 +1,7 @@
 // Package nodeagent is the program cnikit-agent: package overlay/agent with the backends VXLAN and WireGuard, and
 // all features.
 //
-// docs/operations.md is the manual, and docs/reference.md lists commands, flags, metrics and exit codes.
+// docs/run/monitor.md is the manual, and docs/reference/agent.md lists commands, flags, metrics and exit codes.
 package nodeagent
 
 import (

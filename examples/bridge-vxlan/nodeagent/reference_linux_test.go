@@ -27,13 +27,13 @@ var allFeatures = []string{
 	"-probe-interval=1m", "-gc-interval=1m", "-check-interval=1m", "-events", "-extensions=kube",
 }
 
-var updating = flag.Bool("update", false, "rewrite docs/reference.md")
+var updating = flag.Bool("update", false, "rewrite docs/reference/agent.md")
 
 const sdk = "../../../overlay/"
 
 func TestReference(t *testing.T) {
 	cnitest.Need(t)
-	const file, update = "../../../docs/reference.md",
+	const file, update = "../../../docs/reference/agent.md",
 		"go test ./examples/bridge-vxlan/nodeagent -run TestReference -update"
 	page := "# Reference of cnikit-agent\n\nThis page is generated from the code by\n`" + update +
 		"`.\n[operations.md](operations.md) is the manual.\n"

@@ -120,7 +120,7 @@ func (t *tunnel) skippedStep() reconcile.Findings {
 		Code: codeSkippedStep, Subject: t.step().String(),
 		Message: fmt.Sprintf("%v skips a step of the tunnel change, so this node cannot reach the nodes that still have %v",
 			t.step(), previous),
-		Fix: "roll back and follow docs/encryption.md, or accept the outage with -interrupt-traffic " +
+		Fix: "roll back and follow docs/run/encrypt-traffic.md, or accept the outage with -interrupt-traffic " +
 			"(Helm value interruptTraffic)",
 	}}
 }

@@ -1,123 +1,191 @@
 package archtest
 
 import (
-	"fmt"
-	"go/ast"
-	"go/doc"
+	"io/fs"
+	"os"
 	"path"
+	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
+	"unicode/utf8"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
 
-func TestPackagesExplainThemselves(t *testing.T) {
-	report(t, checkDocs(source(t)))
+// textFiles returns the contents of the repository's text files, by their paths from its root.
+func textFiles(t *testing.T) map[string]string {
+	module := os.DirFS(root(t))
+	files := map[string]string{}
+	err := fs.WalkDir(module, ".", func(name string, d fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case slices.Contains([]string{".git", ".cache", "bin", "dist"}, name) && d.IsDir():
+			return fs.SkipDir
+		case !d.Type().IsRegular():
+			return nil
+		}
+		text, err := fs.ReadFile(module, name)
+		if utf8.Valid(text) {
+			files[name] = string(text)
+		}
+		return err
+	})
+	require.NoError(t, err)
+	return files
 }
 
-// checkDocs finds packages without a package comment in doc.go or in the file with their name, and public packages
-// without an example whose output is checked. Programs may have their comment in any
-// file.
-func checkDocs(src *tree) []string {
-	var findings []string
-	for _, p := range src.packages {
-		want, where := "Package "+path.Base(p.path)+" ", "doc.go"
-		if p.command() {
-			want, where = "Command ", ""
-		}
-		if !documented(p, want, where) {
-			findings = append(findings, fmt.Sprintf("%s: no comment that begins with %q above its package clause%s: "+
-				"describe its purpose, its limits, and where to start", p.path, want, in(where)))
-		}
-		if p.public() && !exemplary(p) {
-			findings = append(findings, fmt.Sprintf("%s: no Example with an // Output comment: "+
-				"show the shortest useful program that needs no root", p.path))
-		}
-	}
-	return findings
-}
-
-func in(where string) string {
-	if where == "" {
-		return ""
-	}
-	return " in " + where
-}
-
-func documented(p *pkg, want, where string) bool {
-	for _, f := range p.files {
-		name := path.Base(f.name)
-		if f.test || where != "" && name != where && name != path.Base(p.path)+".go" {
+// Go code in a document must be copied from code that compiles.
+func TestDocumentsShowCompiledCode(t *testing.T) {
+	files := textFiles(t)
+	code := codeOfExamples(files)
+	for name, text := range files {
+		if path.Ext(name) != ".md" {
 			continue
 		}
-		if strings.HasPrefix(f.ast.Doc.Text(), want) {
-			return true
+		for _, passage := range uncompiled(text, code) {
+			t.Errorf("%s shows code that is in no example: copy it from one, or make it one:\n%s", name, passage)
 		}
 	}
-	return false
 }
 
-func exemplary(p *pkg) bool {
-	var tests []*ast.File
-	for _, f := range p.files {
-		if f.test {
-			tests = append(tests, f.ast)
+// Messages, alerts and comments refer to pages too, by their path from the repository's root.
+func TestNoLinkIsBroken(t *testing.T) {
+	files := textFiles(t)
+	for name, text := range files {
+		targets := pagePath.FindAllString(text, -1)
+		if path.Ext(name) == ".md" {
+			targets = linksOf(name, text)
+		}
+		for _, target := range targets {
+			file, anchor, _ := strings.Cut(target, "#")
+			_, err := os.Stat(filepath.Join(root(t), file))
+			switch {
+			case err != nil:
+				t.Errorf("%s links to %s, which does not exist", name, file)
+			case anchor != "" && path.Ext(file) == ".md" && !slices.Contains(anchors(files[file]), anchor):
+				t.Errorf("%s links to %s, but that page has no such heading", name, target)
+			}
 		}
 	}
-	for _, example := range doc.Examples(tests...) {
-		if example.Output != "" || example.EmptyOutput {
-			return true
-		}
-	}
-	return false
 }
 
-func TestDocsCheckFindsFaults(t *testing.T) {
-	const example = "package ipam_test\nfunc Example() {\nfmt.Println(1)\n// Output: 1\n}\n"
-	good := map[string]string{
-		"ipam/doc.go":          "// Package ipam gives out addresses.\npackage ipam\n",
-		"ipam/example_test.go": example,
+func TestIndexesAreComplete(t *testing.T) {
+	const pages, examples = "docs/README.md", "examples/README.md"
+	files := textFiles(t)
+	for name := range files {
+		if strings.HasPrefix(name, "docs/") && path.Ext(name) == ".md" && name != pages {
+			assert.True(t, slices.Contains(linksOf(pages, files[pages]), name), "%s does not link to %s", pages, name)
+		}
 	}
-	with := func(name, src string) map[string]string {
-		files := map[string]string{name: src}
-		for n, s := range good {
-			if _, ok := files[n]; !ok {
-				files[n] = s
+	for _, p := range source(t).packages {
+		switch {
+		case path.Dir(p.path) == "examples":
+			assert.True(t, slices.Contains(linksOf(examples, files[examples]), p.path),
+				"%s does not link to %s", examples, p.path)
+		case p.public() && p.path != ".":
+			assert.True(t, strings.Contains(files["doc.go"], "/"+p.path+"]"), "doc.go does not link to %s", p.path)
+		}
+	}
+}
+
+// linksOf returns the targets of a page's links, as paths from the repository's root.
+func linksOf(page, text string) (targets []string) {
+	for _, to := range links(text) {
+		if strings.HasPrefix(to, "#") {
+			to = path.Base(page) + to
+		}
+		targets = append(targets, path.Join(path.Dir(page), to))
+	}
+	return targets
+}
+
+func TestLinks(t *testing.T) {
+	assert.Equal(t, []string{"b.go#c", "e", "#g"},
+		links("[a](b.go#c) [`d`](e) [f](#g) [h](https://i) `j[k](l)`\n```\nm[n](o)\n```\n"))
+}
+
+func TestAnchors(t *testing.T) {
+	assert.Equal(t, []string{"5000-nodes", "the-pods-bridge--vxlan", "br_netfilter", "x"},
+		anchors("# 5,000 Nodes\n## The pod's bridge + VXLAN\n```\n# comment\n```\n### `br_netfilter`\n"+`<a id="x">`))
+}
+
+var (
+	codeInText  = regexp.MustCompile("(?s)```.*?```|`[^`\n]*`")
+	codeBlock   = regexp.MustCompile("(?s)```.*?```")
+	link        = regexp.MustCompile(`\]\(([^):]+)\)`)
+	heading     = regexp.MustCompile(`(?m)^#+ (.*)`)
+	htmlAnchor  = regexp.MustCompile(`<a id="([^"]+)">`)
+	pagePath    = regexp.MustCompile(`\bdocs/[\w/-]+\.(md|yml|svg)(#[\w-]+)?`)
+	punctuation = regexp.MustCompile(`[^\pL\pN _-]`)
+)
+
+// anchors returns the names that GitHub gives to the headings of a document, and its explicit anchors.
+func anchors(document string) (names []string) {
+	for _, match := range heading.FindAllStringSubmatch(codeBlock.ReplaceAllString(document, ""), -1) {
+		words := punctuation.ReplaceAllString(strings.ToLower(match[1]), "")
+		names = append(names, strings.ReplaceAll(words, " ", "-"))
+	}
+	for _, match := range htmlAnchor.FindAllStringSubmatch(document, -1) {
+		names = append(names, match[1])
+	}
+	return names
+}
+
+// links returns the files, directories and headings that a document links to.
+func links(document string) (to []string) {
+	for _, match := range link.FindAllStringSubmatch(codeInText.ReplaceAllString(document, ""), -1) {
+		to = append(to, match[1])
+	}
+	return to
+}
+
+func TestUncompiledCodeIsFound(t *testing.T) {
+	code := squeeze("func f() {\n\tg(1)\n\n\th(2)\n}\n")
+	assert.Empty(t, uncompiled("```go\ng(1)\n```\nand\n```go\n\th(2)\n}\n```\n", code))
+	assert.Equal(t, []string{"g(2)"}, uncompiled("```go\ng(2)\n\nh(2)\n```\n", code))
+	assert.Empty(t, uncompiled("```\nnot go\n```\n", code))
+}
+
+var goBlock = regexp.MustCompile("(?s)```go\n(.*?)```")
+
+// uncompiled returns the passages of a document's Go blocks, split at blank lines, that
+// are not in the code. Indentation is ignored.
+func uncompiled(document, code string) (passages []string) {
+	for _, block := range goBlock.FindAllStringSubmatch(document, -1) {
+		for passage := range strings.SplitSeq(strings.TrimSpace(block[1]), "\n\n") {
+			if !strings.Contains(code, squeeze(passage)) {
+				passages = append(passages, passage)
 			}
 		}
-		return files
 	}
-	tests := []struct {
-		name  string
-		files map[string]string
-		want  string
-	}{
-		{"good", good, ""},
-		{"no comment", with("ipam/doc.go", "package ipam"), "no comment"},
-		{"comment of another", with("ipam/doc.go", "// Package ipal is.\npackage ipam"), "no comment"},
-		{"comment elsewhere", with("ipam/doc.go", "package ipam\n// Package ipam is.\n"), "no comment"},
-		{"no example", with("ipam/example_test.go", "package ipam_test"), "no Example"},
-		{
-			"example without output", with("ipam/example_test.go", strings.Replace(example, "// Output: 1", "", 1)),
-			"no Example",
-		},
-		{"internal without comment", with("internal/kernel/nl/nl.go", "package nl"), "internal/kernel/nl: no comment"},
-		{"internal needs no example", with("internal/kernel/nl/doc.go", "// Package nl talks.\npackage nl"), ""},
-		{"file with the name", with("internal/kernel/nl/nl.go", "// Package nl talks.\npackage nl"), ""},
-		{"another file", with("internal/nl/link.go", "// Package nl talks.\npackage nl"), "internal/nl: no comment"},
-		{"program", with("examples/lab/main.go", "// Command lab runs.\npackage main"), ""},
-		{"program without comment", with("examples/lab/main.go", "package main"), "examples/lab: no comment"},
+	return passages
+}
+
+// squeeze removes indentation and blank lines, and adds a line break around each line.
+func squeeze(code string) string {
+	var b strings.Builder
+	b.WriteByte('\n')
+	for line := range strings.Lines(code) {
+		line = strings.TrimSpace(line)
+		if line != "" {
+			b.WriteString(line + "\n")
+		}
 	}
-	for _, tt := range tests {
-		t.Run(tt.name, func(t *testing.T) {
-			findings := checkDocs(sample(t, tt.files))
-			if tt.want == "" {
-				assert.Empty(t, findings)
-				return
-			}
-			require.Len(t, findings, 1)
-			assert.Contains(t, findings[0], tt.want)
-		})
+	return b.String()
+}
+
+// codeOfExamples returns the squeezed text of all Example functions and example programs.
+func codeOfExamples(files map[string]string) string {
+	var b strings.Builder
+	for name, text := range files {
+		isExample := strings.HasPrefix(path.Base(name), "example") || strings.HasPrefix(name, "examples/")
+		if isExample && path.Ext(name) == ".go" {
+			b.WriteString(squeeze(text))
+		}
 	}
+	return b.String()
 }

@@ -36,7 +36,7 @@ const (
 	kubernetes  = `.*/kube|internal/kubewatch|overlay/agent/(policies|cri|internal/manifest)`
 )
 
-// layerRules are the rules of docs/architecture.md.
+// layerRules are the rules of docs/design/architecture.md.
 var layerRules = []layerRule{
 	{
 		name: "the core is pure", from: `cni|ipam|reconcile|overlay`,

@@ -77,10 +77,10 @@ func findingCodes(src *tree) (codes []string) {
 
 // A released code must stay, so the page also guards against a rename.
 func TestFindingCodesAreDocumented(t *testing.T) {
-	page, err := os.ReadFile(filepath.Join(root(t), "docs", "findings.md"))
+	page, err := os.ReadFile(filepath.Join(root(t), "docs/run/troubleshooting.md"))
 	require.NoError(t, err)
 	var documented []string
-	for _, row := range regexp.MustCompile("(?m)^\\| `([a-z0-9-]+)` \\|").FindAllSubmatch(page, -1) {
+	for _, row := range htmlAnchor.FindAllSubmatch(page, -1) {
 		documented = append(documented, string(row[1]))
 	}
 	assert.ElementsMatch(t, findingCodes(source(t)), documented)

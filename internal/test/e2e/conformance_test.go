@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	conformanceDocument = root + "/docs/kubernetes-suite.md"
+	conformanceDocument = root + "/docs/reference/kubernetes-results.md"
 	conformanceCases    = 47 // of the pinned Kubernetes version
 	policyCases         = 48 // without SCTP
 	sctpCases           = 3

@@ -22,7 +22,7 @@ import (
 
 // TestExtensions registers examples/datapath-extension by its resource, with the rights of the component.
 func TestExtensions(t *testing.T) {
-	require.Equal(t, manifest(t, "../../../../datapath/extension/kube/manifests.yaml"),
+	require.Equal(t, objectsIn(t, root+"/datapath/extension/kube/manifests.yaml"),
 		manifest(t, "components/extensions/manifests.yaml"))
 	requireMachine(t)
 	program := buildExtension(t)

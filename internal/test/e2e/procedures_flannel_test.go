@@ -34,7 +34,7 @@ type migration struct {
 	pods   []*pod   // all that run
 }
 
-// TestFromFlannel runs the commands of docs/from-flannel.md against flanneld, with its own manifest.
+// TestFromFlannel runs the commands of docs/run/migrate-from-flannel.md against flanneld, with its own manifest.
 func TestFromFlannel(t *testing.T) {
 	testenv.Soak(t, "flannel")
 	requireMachine(t)

@@ -22,7 +22,7 @@ import (
 
 // TestConfigurations runs typical configurations of other projects, with the reference
 // plugins and with this project's plugins in the places of bridge and host-local: both have
-// the same effect. Keys in the table of docs/bridge.md use other rules of the firewall.
+// the same effect. Keys in the table of docs/reference/plugins.md use other rules of the firewall.
 func TestConfigurations(t *testing.T) {
 	if !onNode(t) {
 		return
@@ -55,10 +55,10 @@ func TestConfigurations(t *testing.T) {
 	}
 }
 
-// filteringKeys returns the keys in the table of docs/bridge.md.
+// filteringKeys returns the keys in the table of docs/reference/plugins.md.
 func filteringKeys(t *testing.T) []string {
 	t.Helper()
-	table, _ := testenv.Section(t, "../../../docs/bridge.md", "<!-- rules: begin -->", "<!-- rules: end -->")
+	table, _ := testenv.Section(t, "../../../docs/reference/plugins.md", "<!-- rules: begin -->", "<!-- rules: end -->")
 	var keys []string
 	for _, row := range regexp.MustCompile("(?m)^\\| `[^|]*").FindAllString(table, -1) {
 		keys = append(keys, regexp.MustCompile(`\w+`).FindAllString(row, -1)...)

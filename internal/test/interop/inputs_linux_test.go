@@ -122,7 +122,7 @@ var routeAttribute = regexp.MustCompile(`^ipam\.routes\.(mtu|advmss|priority|tab
 
 // TestInputs sets each value that the reference plugins bridge and host-local accept: this
 // project's plugins have the same effect, or use other rules of the firewall that
-// docs/bridge.md lists.
+// docs/reference/plugins.md lists.
 func TestInputs(t *testing.T) {
 	if !onNode(t) {
 		return

@@ -1,5 +1,5 @@
 // Package packetcost measures the CPU that a packet between pods costs on the network of examples/bridge-vxlan,
-// relative to flannel. It has only benchmarks and their test; docs/figures.md has the results.
+// relative to flannel. It has only benchmarks and their test; docs/reference/benchmarks.md has the results.
 //
 //	go test ./internal/test/packetcost -run '^$' -bench PacketTime -benchtime 1x -rows policy,ptp
 //

@@ -1,4 +1,4 @@
-// Command figures runs the benchmarks behind docs/figures.md, and rewrites the tables of that page.
+// Command figures runs the benchmarks behind docs/reference/benchmarks.md, and rewrites the tables of that page.
 // Run it as root on an idle machine, with "make figures".
 //
 // The output of the benchmarks stays in internal/tools/figures/output.txt, and a test compares the page with that file.
@@ -20,7 +20,7 @@ import (
 
 // The paths are relative to the root of the module.
 const (
-	pageFile   = "docs/figures.md"
+	pageFile   = "docs/reference/benchmarks.md"
 	outputFile = "internal/tools/figures/output.txt"
 )
 

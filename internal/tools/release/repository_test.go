@@ -25,9 +25,9 @@ func TestNotes(t *testing.T) {
 	c := clone{t, t.TempDir()}
 	c.write("scripts/notes.sh", read(t, repository, "scripts/notes.sh"))
 	c.write("CHANGELOG.md", "# Changelog\n## v0.2.0 (not yet tagged)\nnew\n"+
-		"## v0.1.0 (2001-02-03)\n### Fix\n[a](docs/a.md#b) [c](https://c.example)\n## Before\nold\n")
+		"## v0.1.0 (2001-02-03)\n### Fix\n[a](d/a.md#b) [c](https://c.example)\n## Before\nold\n")
 	const url = "https://host.example/blob/v"
-	require.Equal(t, "### Fix\n[a]("+url+"/docs/a.md#b) [c](https://c.example)",
+	require.Equal(t, "### Fix\n[a]("+url+"/d/a.md#b) [c](https://c.example)",
 		execute(t, c.root, "scripts/notes.sh", "v0.1.0", url))
 	require.Equal(t, "new", execute(t, c.root, "scripts/notes.sh", "v0.2.0-rc.1", url))
 	for _, version := range []string{"v0.2.0", "v0.3.0"} {

@@ -203,7 +203,7 @@ func (idle idleness) findings(s extension.Status, places []extension.Kind, now t
 			continue
 		}
 		idle[e.Name] = cmp.Or(before[e.Name], now)
-		fix := "compare the entrypoints that it expects with docs/extension.md, " +
+		fix := "compare the entrypoints that it expects with docs/sdk/write-an-extension.md, " +
 			"or add its place with -extension-points or -extension-cgroup"
 		if !hasPods && slices.Contains(places, extension.Pod) {
 			if now.Sub(idle[e.Name]) >= withoutPods {

@@ -2,7 +2,7 @@
 // by package overlay/flowtable.
 //
 // A kernel without flowtables is not a fault: the agent logs the reason once, and shows it in its status.
-// docs/flowtable.md has the details.
+// docs/run/use-the-flowtable.md has the details.
 package flowtables
 
 import (
@@ -133,7 +133,7 @@ func (f *follower) notes() []string {
 	}
 	if !acceptsMissingDevices(f.release) {
 		notes = append(notes, "before Linux 6.16, a host that saves the whole output of nft list ruleset boots without "+
-			"its firewall, because the flowtable names pod interfaces; leave its table out, see docs/flowtable.md")
+			"its firewall, because the flowtable names pod interfaces; leave its table out, see docs/run/use-the-flowtable.md")
 	}
 	return notes
 }

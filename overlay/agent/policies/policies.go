@@ -6,10 +6,10 @@
 // the agent warns that new pods are unprotected until the kubelet reports their addresses. Faults are warnings, because
 // the rules in the kernel continue to work.
 //
-// The feature adds the command explain, and the isolated pods to the command status, see docs/denials.md.
+// The feature adds the command explain, and the isolated pods to the command status, see docs/run/explain-denials.md.
 //
 // The agent needs permission to list and watch pods, namespaces and networkpolicies. It uses the informers of
-// [kube.API] where the program has them. docs/policy.md and docs/cluster-policy.md have the details.
+// [kube.API] where the program has them. docs/run/network-policy.md and docs/run/cluster-network-policy.md have the details.
 package policies
 
 import (

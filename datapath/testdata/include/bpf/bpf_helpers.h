@@ -1,4 +1,4 @@
-/* Replaces libbpf's header if it is not installed. It has only the definitions that the hooks of docs/datapath.md need. */
+/* Replaces libbpf's header if it is not installed. It has only the definitions that the hooks of docs/sdk/add-an-ebpf-hook.md need. */
 #pragma once
 
 #define SEC(name) __attribute__((section(name), used))

@@ -29,7 +29,7 @@ apiServer:
 # The tunnel between nodes: vxlan, or wireguard, which encrypts. Agents that use WireGuard publish their public keys, so
 # they get the flag and the right of advertise.
 backend: vxlan
-# The other backend, while a running cluster changes; see docs/encryption.md for the three steps.
+# The other backend, while a running cluster changes; see docs/run/encrypt-traffic.md for the three steps.
 alsoReceive: ""
 # Allows an upgrade that skips one of these steps. Changed and unchanged nodes then do not reach each other.
 interruptTraffic: false
@@ -42,7 +42,7 @@ plugin: auto
 keepPlugin: true
 
 # Busy connections between pods skip most of the node's network stack, if the kernel has flowtables. The rules of the
-# host then see only some of their packets; see docs/flowtable.md.
+# host then see only some of their packets; see docs/run/use-the-flowtable.md.
 # Leave it off if your hosts save the whole output of "nft list ruleset": they may boot without their firewall.
 flowtable: false
 
@@ -67,7 +67,7 @@ extraVolumeMounts: [] # of the agent
 networkPolicy: true
 # With networkPolicy, agents also enforce ClusterNetworkPolicies while the cluster has their CRD; they may read all CRDs.
 clusterNetworkPolicy: true
-# Agents log the packets that policies deny, with the names of the pods, at a limited rate; see docs/denials.md.
+# Agents log the packets that policies deny, with the names of the pods, at a limited rate; see docs/run/explain-denials.md.
 policyLog: false
 # Audit mode: packets that policies would deny are counted and logged, and pass. policyAudit switches off all policies
 # of the cluster, policyAuditNamespaces the policies of some namespaces, such as [shop, staging].

@@ -1,4 +1,4 @@
-# Alerting rules for Prometheus: see docs/operations.md. The scrape job must have the name cnikit.
+# Alerting rules for Prometheus: see docs/run/monitor.md. The scrape job must have the name cnikit.
 # A fault that all agents see causes one alert.
 groups:
   - name: cnikit
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Both VXLAN and WireGuard are in use for {{ $value }} agents.
-          description: Their nodes still accept packets in clear. Finish the steps of docs/encryption.md.
+          description: Their nodes still accept packets in clear. Finish the steps of docs/run/encrypt-traffic.md.
       - alert: CnikitHooksLost
         expr: cnikit_extension_attachments_broken > 0
         for: 5m

@@ -1,4 +1,4 @@
-// Module flannel pins the flanneld from which the test of docs/from-flannel.md starts. Its Kubernetes libraries
+// Module flannel pins the flanneld from which the test of docs/run/migrate-from-flannel.md starts. Its Kubernetes libraries
 // are older than the other components', hence a module of its own; package binaries builds it.
 module github.com/cnikit/cnikit/internal/test/e2e/flannel
 

@@ -1,4 +1,4 @@
-// Package flannel takes a node over from flannel while its pods run, and gives it back. docs/from-flannel.md has the
+// Package flannel takes a node over from flannel while its pods run, and gives it back. docs/run/migrate-from-flannel.md has the
 // procedure.
 //
 // Both networks have the same Pod CIDRs, bridge and leases, and each has its own tunnel. A node receives from both
@@ -26,7 +26,7 @@ import (
 )
 
 // Page is the manual, for messages.
-const Page = "docs/from-flannel.md"
+const Page = "docs/run/migrate-from-flannel.md"
 
 // CodeBlocked is the code for the errors of a step.
 const CodeBlocked = "flannel-blocked"

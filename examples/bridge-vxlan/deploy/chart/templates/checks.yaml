@@ -22,7 +22,7 @@
 {{- $new := $.Values.backend }}
 {{- if and (ne $old $new) (not (and (has (print "-also-receive=" $new) $args) $.Values.alsoReceive)) }}
 {{- $steps := printf "alsoReceive=%s, then backend=%s,alsoReceive=%s, then alsoReceive=" $new $new $old }}
-{{- $way := printf "roll out %s (see docs/encryption.md), or set interruptTraffic=true" $steps }}
+{{- $way := printf "roll out %s (see docs/run/encrypt-traffic.md), or set interruptTraffic=true" $steps }}
 {{- fail (printf "backend: nodes with %s would not reach the nodes that still have %s; %s" $new $old $way) }}
 {{- end }}
 {{- end }}
