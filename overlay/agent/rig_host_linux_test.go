@@ -107,11 +107,14 @@ func joinHost(t testing.TB, underlay *cnitest.Underlay, node, addr string) *host
 	ns := newNamespace(t)
 	require.NoError(t, underlay.Join(t.Context(), ns, "eth0", netip.MustParsePrefix(addr)))
 	h := &host{ns: ns, dir: t.TempDir(), run: newRunDir(t)}
-	t.Cleanup(func() {
-		for _, path := range h.locks(t) { // of killed agents
-			require.NoError(t, os.Remove(path))
+	// A killed agent leaves its lock file, and the kernel reuses the inode by which the file names the namespace.
+	removeLocks := func() {
+		for _, path := range h.locks(t) {
+			require.NoError(t, os.RemoveAll(path))
 		}
-	})
+	}
+	removeLocks()
+	t.Cleanup(removeLocks)
 	h.flags = []string{
 		"-node", node, "-conf-dir", h.path("net.d"), "-data-dir", h.path("leases"),
 		"-status-file", h.statusFile(), "-resync", "-1s",

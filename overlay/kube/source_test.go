@@ -335,11 +335,14 @@ func TestNoAnswer(t *testing.T) {
 	t.Parallel()
 	t.Run("packets are lost", func(t *testing.T) {
 		t.Parallel()
-		config := &rest.Config{Host: "http://192.0.2.1", Dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			wait.Sleep(ctx, 2*time.Second) // a watch of less than a second is an error to the reflector
-			return nil, &net.OpError{Op: "dial", Net: "tcp", Err: os.ErrDeadlineExceeded}
-		}}
 		synctest.Test(t, func(t *testing.T) {
+			config := &rest.Config{Host: "http://192.0.2.1"}
+			config.Dial = func(context.Context, string, string) (net.Conn, error) {
+				// A watch of less than a second is an error to the reflector. A dial outlives its request,
+				// but must not outlive the test.
+				wait.Sleep(t.Context(), 2*time.Second)
+				return nil, &net.OpError{Op: "dial", Net: "tcp", Err: os.ErrDeadlineExceeded}
+			}
 			start(t, config, Options{}).requireError(kubewatch.CodeUnreachable, "watch nodes at http://192.0.2.1: dial tcp")
 		})
 	})

@@ -200,13 +200,7 @@ func statusFaults() map[string]fault {
 		"status-needs-path": before(cni.CommandStatus, func(c *call) bool {
 			return c.env["CNI_PATH"] != ""
 		}, "CNI_PATH is missing"),
-		"status-misses-delegate": around("bridge", cni.CommandStatus, func(inv cni.Invocation, next serve) ([]byte, error) {
-			_, err := next(inv)
-			if errors.Is(err, cni.ErrPluginNotFound) {
-				return nil, nil
-			}
-			return nil, err
-		}),
+		"status-misses-delegate":      replaceNotFound(cni.CommandStatus, nil),
 		"status-remembers-exhaustion": {on: "ipam", handle: rememberExhaustion},
 		"status-with-code-100": around("ipam", cni.CommandStatus, func(inv cni.Invocation, next serve) ([]byte, error) {
 			_, err := next(inv)

@@ -191,13 +191,7 @@ func deleteAll(r *cni.Result, but string) {
 
 func delegateFaults() map[string]fault {
 	return map[string]fault{
-		"missing-delegate-not-named": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
-			out, err := next(inv)
-			if errors.Is(err, cni.ErrPluginNotFound) {
-				return nil, cni.Errorf(100, "no addresses")
-			}
-			return out, err
-		}),
+		"missing-delegate-not-named": replaceNotFound(cni.CommandAdd, cni.Errorf(100, "no addresses")),
 		"impatient": {on: "bridge",
 			delegate: func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error) {
 				ctx, cancel := context.WithTimeout(ctx, 1900*time.Millisecond) // the slow one takes two seconds
@@ -207,6 +201,24 @@ func delegateFaults() map[string]fault {
 		"noise-passed-on":           passNoiseOn(),
 		"unfinished-add-remembered": {on: "bridge", handle: rememberBegin},
 	}
+}
+
+// replaceNotFound is a bridge that ends a command with another outcome when its delegate is not installed.
+func replaceNotFound(command cni.Command, outcome error) fault {
+	missing := false
+	f := around("bridge", command, func(inv cni.Invocation, next serve) ([]byte, error) {
+		out, err := next(inv)
+		if missing {
+			return nil, outcome
+		}
+		return out, err
+	})
+	f.delegate = func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error) {
+		out, err := next.Execute(ctx, plugin, inv)
+		missing = missing || errors.Is(err, cni.ErrPluginNotFound)
+		return out, err
+	}
+	return f
 }
 
 // passNoiseOn is a bridge that prints a line of its own when it cannot decode the result of its delegate.
