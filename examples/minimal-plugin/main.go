@@ -16,12 +16,8 @@ func main() { cni.Main(plugin().Handler()) }
 
 func plugin() cni.Plugin[config] {
 	return cni.Plugin[config]{
-		Type:   "minimal-plugin",
-		Add:    add,
-		Del:    cni.NoState[config],
-		Check:  cni.NoState[config],
-		Status: cni.Ready[config],
-		GC:     cni.NoState[config],
+		Type: "minimal-plugin", Add: add, Status: cni.Ready[config],
+		Del: cni.NoState[config], Check: cni.NoState[config], GC: cni.NoState[config],
 	}
 }
 

@@ -25,7 +25,7 @@ func TestImporterOfNetifPaysForNetlink(t *testing.T) {
 }
 
 // TestGetLeavesImportersVersions adds this module to one with client-go, controller-runtime and
-// netlink of an earlier year. README.md gives the reason for each module that is upgraded.
+// netlink of an earlier year. The docs give the reason for each module that is upgraded.
 func TestGetLeavesImportersVersions(t *testing.T) {
 	dir := t.TempDir()
 	fixture, err := os.ReadFile("testdata/importer.mod")
@@ -51,11 +51,11 @@ func TestGetLeavesImportersVersions(t *testing.T) {
 			lifted = append(lifted, required.Path)
 		}
 	}
-	readme, err := os.ReadFile(filepath.Join(root(t), "README.md"))
+	page, err := os.ReadFile(filepath.Join(root(t), "docs/reference/compatibility.md"))
 	require.NoError(t, err)
 	for _, module := range lifted {
-		assert.True(t, strings.Contains(string(readme), "`"+module+"`"),
-			"%s is lifted, and README.md gives no reason", module)
+		assert.True(t, strings.Contains(string(page), "`"+module+"`"),
+			"%s is lifted, and compatibility.md gives no reason", module)
 	}
 	assert.LessOrEqual(t, len(lifted), 7, "%v", lifted)
 }

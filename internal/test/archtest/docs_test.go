@@ -86,7 +86,7 @@ func TestIndexesAreComplete(t *testing.T) {
 		case path.Dir(p.path) == "examples":
 			assert.True(t, slices.Contains(linksOf(examples, files[examples]), p.path),
 				"%s does not link to %s", examples, p.path)
-		case p.public() && p.path != ".":
+		case p.public():
 			assert.True(t, strings.Contains(files["doc.go"], "/"+p.path+"]"), "doc.go does not link to %s", p.path)
 		}
 	}

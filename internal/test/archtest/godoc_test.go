@@ -21,7 +21,7 @@ func TestPackagesExplainThemselves(t *testing.T) {
 func checkDocs(src *tree) []string {
 	var findings []string
 	for _, p := range src.packages {
-		want, where := "Package "+path.Base(p.path)+" ", "doc.go"
+		want, where := "Package "+path.Base(path.Join(modulePath, p.path))+" ", "doc.go"
 		if p.command() {
 			want, where = "Command ", ""
 		}

@@ -104,6 +104,9 @@ func (p *pkg) command() bool {
 
 // public reports whether other modules may import p.
 func (p *pkg) public() bool {
+	if p.path == "." { // it only has the map of the packages
+		return false
+	}
 	return !p.command() && !strings.Contains("/"+p.path, "/internal/") && !strings.HasPrefix(p.path, "examples/")
 }
 
