@@ -130,7 +130,7 @@ func (c Client) explain(command cni.Command, err error) error {
 		code, fix, err = cni.CodeInvalidConfig, "", fmt.Errorf("is refused: %w", err)
 	case errors.Is(err, errAgentDown) && command == cni.CommandAdd:
 		fix += "; if it was uninstalled, install it again or remove its network " +
-			"(with cnikit's chart: uninstall=true, see docs/run/install.md#remove-it)"
+			"(with cnikit's chart: uninstall=true, see docs/run/uninstall.md)"
 	case !unserved(err):
 		return err
 	}

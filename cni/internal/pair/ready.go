@@ -74,7 +74,7 @@ func checkReport(file string) error {
 	if errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("the node agent has not reported yet: %s does not exist; "+
 			"see whether the agent runs on this node, and its log; if it was uninstalled, install it again or remove its "+
-			"network (with cnikit's chart: uninstall=true, see docs/run/install.md#remove-it)", file)
+			"network (with cnikit's chart: uninstall=true, see docs/run/uninstall.md)", file)
 	}
 	if err != nil {
 		return fmt.Errorf("the node agent's report cannot be read: %w; see whether the agent writes to that path", err)

@@ -24,7 +24,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-const flannelPage = "from-flannel.md"
+const flannelPage = "run/migrate-from-flannel.md"
 
 // migration is a cluster that changes from flannel.
 type migration struct {
