@@ -35,8 +35,8 @@ generate cnikit.yaml <<'END'
 END
 
 generate uninstall.yaml --set uninstall=true <<'END'
-# Removes the network of cnikit from every Linux node. See docs/run/install-without-helm.md for the
-# steps before. Each pod of this DaemonSet becomes ready when its node is clean.
+# Removes the network of cnikit from every Linux node. Drain the nodes first: see
+# docs/run/uninstall.md. Each pod of this DaemonSet becomes ready when its node is clean.
 #
 #   kubectl delete --cascade=foreground -f cnikit.yaml
 #   kubectl apply -f uninstall.yaml
@@ -46,12 +46,12 @@ generate uninstall.yaml --set uninstall=true <<'END'
 #
 END
 
-rights() { # FILE VALUE NAME; the policy comes first, so that the right never exists without it
+rights() { # FILE VALUE NAME; the policy comes first, so that the permission never exists without it
 	generate "$1" --set "$2=true" --show-only "templates/admission/$3.yaml" --show-only "templates/rights/$3.yaml"
 }
 
 rights advertise.yaml advertise advertise <<'END'
-# The right that the agent needs for its flag -advertise: see docs/run/configure.md.
+# The RBAC permission that the agent needs for -advertise: see docs/run/configure.md.
 END
 rights components/advertise/rights.yaml advertise advertise </dev/null
 rights components/events/rights.yaml events events </dev/null

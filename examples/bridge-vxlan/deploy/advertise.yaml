@@ -1,4 +1,4 @@
-# The right that the agent needs for its flag -advertise: see docs/run/configure.md.
+# The RBAC permission that the agent needs for -advertise: see docs/run/configure.md.
 # Generated from the chart by "make manifests".
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy

@@ -14,7 +14,7 @@ metadata:
   labels:
     app.kubernetes.io/name: cnikit
 ---
-# The agent reads the Pod CIDRs and addresses of all Nodes. Each option that writes to the API has
+# The agent reads the Pod CIDRs and addresses of all Nodes. Each feature that writes to the API has
 # its own role.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -147,7 +147,7 @@ spec:
             requests:
               cpu: 20m
               memory: 32Mi
-          # With the startup probe a roll-out continues at once; if it fails for an hour, a restart
+          # With the startup probe a rollout continues at once; if it fails for an hour, a restart
           # does no harm. The ports must be the port of the flag -http.
           #
           # "rollout undo" may restore a revision with exec probes, a privileged agent or a propagating

@@ -1,12 +1,12 @@
-# The values for a cluster that runs flannel, see docs/run/migrate-from-flannel.md. Copy the file, and add your own options.
+# Helm values for a cluster that runs flannel; see docs/run/migrate-from-flannel.md. Copy this file and add your own.
 
 flannel: beside
 
-# flannel ignores NetworkPolicies, so existing ones might cut off running pods. Turn this on after the change.
+# flannel ignores NetworkPolicies, so existing ones might cut off running pods. Turn this on after the migration.
 networkPolicy: false
 
-# Keep these flags after the change.
+# Keep these flags after the migration.
 extraArgs:
   - -network=cbr0 # the name in flannel's conflist: old and new pods share the leases
-  - -port=8472 # flannel's port, which your firewalls pass; the tunnels have different VNIs
+  - -port=8472 # flannel's port, which your firewalls already allow; the tunnels have different VNIs
   - -accept-forward # replaces flannel's rules in FORWARD

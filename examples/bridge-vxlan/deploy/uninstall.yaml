@@ -1,5 +1,5 @@
-# Removes the network of cnikit from every Linux node. See docs/run/install-without-helm.md for the
-# steps before. Each pod of this DaemonSet becomes ready when its node is clean.
+# Removes the network of cnikit from every Linux node. Drain the nodes first: see
+# docs/run/uninstall.md. Each pod of this DaemonSet becomes ready when its node is clean.
 #
 #   kubectl delete --cascade=foreground -f cnikit.yaml
 #   kubectl apply -f uninstall.yaml
@@ -81,9 +81,9 @@ spec:
           image: localhost/cnikit:dev
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
-          # Add the agent's changed options (-vni, -device, -network, -bridge, -conflist), and
-          # -bridge= if another plugin made the bridge. The log has the reason of a failure, and
-          # the removed things.
+          # Add the agent's changed flags (-vni, -device, -network, -bridge, -conflist), and
+          # -bridge= if another plugin made the bridge. The log says what was removed, or why
+          # it failed.
           command: [/bin/cnikit-agent, uninstall]
           resources:
             requests:

@@ -1,8 +1,8 @@
-# The values of the chart. A cluster has one release, and its objects always have the name cnikit. Install it into
-# kube-system, or into another namespace with the Pod Security level privileged.
+# Install one release per cluster, into kube-system or another namespace with the Pod Security level privileged. Its
+# objects are always named cnikit. See docs/run/install.md.
 #
-# To take over from kubectl, set the values of your components and add --take-ownership. Helm 4 also needs
-# --server-side=false, or kubectl still owns its fields, and they stay when you turn a value off.
+# To take over an install made with kubectl, set the values that match your components and add --take-ownership. Helm 4
+# also needs --server-side=false; otherwise kubectl still owns its fields, and they stay when you turn a value off.
 
 image:
   repository: localhost/cnikit
@@ -11,114 +11,115 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: [] # such as [{name: registry}]
 
-# Selects the directories of the nodes; files/distributions.yaml lists the names with their directories.
+# Selects the CNI directories on the nodes. files/distributions.yaml lists the choices.
 distribution: default
-# A directory that is set here replaces the directory of the distribution.
+# Overrides single directories of the distribution.
 directories:
   conflists: "" # conf_dir of containerd, network_dir of CRI-O
   plugins: "" # bin_dir of containerd, plugin_dirs of CRI-O
-  namespaces: "" # has the network namespaces of pods
-  containerd: "" # has containerd.sock; for gcContainerd
-  keys: "" # keeps the node's private key for WireGuard; it must survive a reboot
+  namespaces: "" # holds the pods' network namespaces
+  containerd: "" # holds containerd.sock, for gcContainerd
+  keys: "" # holds the WireGuard private key; must survive a reboot
 
-# The address of the API server that nodes use. Set it only if the cluster does not have kube-proxy.
+# The API server's address, as nodes reach it. Set it only if the cluster has no kube-proxy.
 apiServer:
   host: ""
   port: 6443
 
-# The tunnel between nodes: vxlan, or wireguard, which encrypts. Agents that use WireGuard publish their public keys, so
-# they get the flag and the right of advertise.
+# The tunnel between nodes: vxlan (unencrypted) or wireguard. WireGuard implies advertise and its RBAC permission,
+# because agents publish their public keys.
 backend: vxlan
-# The other backend, while a running cluster changes; see docs/run/encrypt-traffic.md for the three steps.
+# A second backend to accept while you switch a running cluster. docs/run/encrypt-traffic.md has the three steps.
 alsoReceive: ""
-# Allows an upgrade that skips one of these steps. Changed and unchanged nodes then do not reach each other.
+# Allows an upgrade that skips one of those steps. Updated nodes cannot reach the others until the rollout ends.
 interruptTraffic: false
 
-# bridge joins the pods of a node in a bridge, and needs the kernel module br_netfilter. ptp routes to each pod, which
-# costs less. auto gives a new node bridge, or ptp if the module is not loaded.
+# How pods are attached. bridge needs the kernel module br_netfilter. ptp routes to each pod, and costs slightly less.
+# auto gives a new node bridge, or ptp if the module is not loaded.
 plugin: auto
-# Pods of the two plugins on one node cannot reach each other, so each node keeps the plugin that it has, and a change
-# applies only to new nodes. false changes all nodes (with auto, to bridge); set it only while they have no pods.
+# Bridge and ptp pods on the same node cannot reach each other, so a changed plugin applies only to new nodes. false
+# switches all nodes (with auto, to bridge); set it only while they have no pods.
 keepPlugin: true
 
-# Busy connections between pods skip most of the node's network stack, if the kernel has flowtables. The rules of the
-# host then see only some of their packets; see docs/run/use-the-flowtable.md.
-# Leave it off if your hosts save the whole output of "nft list ruleset": they may boot without their firewall.
+# Offloads busy pod-to-pod connections, so that host firewall rules see only some of their packets. Leave it off if your
+# hosts save the whole output of "nft list ruleset": they may boot without a firewall. See
+# docs/run/use-the-flowtable.md.
 flowtable: false
 
-# Limits new pods by their annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth.
+# Applies the annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth to new pods.
 bandwidth: false
 
-# The step of a change from flannel with running pods: beside, bypass or remove. Begin with ../from-flannel.yaml.
+# The current step of a migration from flannel: beside, bypass or remove. See docs/run/migrate-from-flannel.md.
 flannel: ""
 
 # Replaces the default conflist; see package cni/install. Pass a file with --set-file conflistTemplate=FILE.
 # If it is empty, the agents read the key conflist.template of your own ConfigMap cnikit, if that exists.
 conflistTemplate: ""
 
-# Further flags of the agent, each as -name or -name=value, such as [-mtu=1400, -direct=same-link].
-# "cnikit-agent help run" lists them. The chart refuses a flag that has its own value here.
+# More agent flags, each as -name or -name=value, such as [-mtu=1400, -direct=same-link]. "cnikit-agent help run" lists
+# them. The chart rejects a flag that has its own value in this file.
 extraArgs: []
-extraEnv: [] # of the agent, such as [{name: GOMEMLIMIT, value: 200MiB}]
-extraVolumes: [] # of the agent's pod, for files that flags name
-extraVolumeMounts: [] # of the agent
+extraEnv: [] # for the agent, such as [{name: GOMEMLIMIT, value: 200MiB}]
+extraVolumes: [] # for files that flags refer to
+extraVolumeMounts: [] # for the agent
 
-# Agents enforce NetworkPolicies, and for that read all Pods, Namespaces and NetworkPolicies.
+# Enforces NetworkPolicies. Agents can then read all Pods, Namespaces and NetworkPolicies.
 networkPolicy: true
-# With networkPolicy, agents also enforce ClusterNetworkPolicies while the cluster has their CRD; they may read all CRDs.
+# With networkPolicy, also enforces ClusterNetworkPolicies if their CRD is installed. Agents can then read all CRDs.
 clusterNetworkPolicy: true
-# Agents log the packets that policies deny, with the names of the pods, at a limited rate; see docs/run/explain-denials.md.
+# Logs denied packets with pod names, at a limited rate. See docs/run/explain-denials.md.
 policyLog: false
-# Audit mode: packets that policies would deny are counted and logged, and pass. policyAudit switches off all policies
-# of the cluster, policyAuditNamespaces the policies of some namespaces, such as [shop, staging].
+# Audit mode counts and logs the packets that policies would deny, and lets them pass. policyAudit stops enforcement in
+# the whole cluster, policyAuditNamespaces only in some namespaces, such as [shop, staging].
 policyAudit: false
 policyAuditNamespaces: []
 
-# The next nine values are the kustomize components: gcContainerd is components/gc-containerd.
+# The next nine values are also kustomize components: gcContainerd, for example, is components/gc-containerd.
 
-# Agents publish port, VNI and MTU in annotations of their Node.
+# Publishes each node's port, VNI and MTU in Node annotations.
 advertise: false
-# Agents record Events of their Node.
+# Records Node Events for readiness and faults.
 events: false
-# Agents host the datapath extensions that resources of the kind DatapathExtension name. Turning it off deletes the
-# CustomResourceDefinition, and so all these resources.
+# Runs the eBPF extensions that DatapathExtension resources name. Turning this off deletes the CRD, and with it all
+# those resources.
 extensions: false
-# Agents delete forgotten attachments and run CHECK. Without namespaces, CHECK skips pods younger than the agent.
+# Deletes leaked attachments and runs CHECK. Without namespaces, CHECK skips pods that started after the agent.
 gc: false
-# With gc: the list of pods comes from containerd, whose socket gives control of all containers.
+# With gc, asks containerd which pods exist. Its socket gives control of all containers.
 gcContainerd: false
-# Agents serve their metrics on all addresses of the node, without authentication, and ping a sample of the other nodes.
+# Serves metrics on all node addresses, without authentication, and pings a sample of the other nodes.
 monitoring: false
-# Agents also see the network namespaces of pods that start after them. /run must be a shared mount on every node.
+# Lets agents see the network namespaces of pods that start after them. /run must be a shared mount on every node.
 namespaces: false
-# Agents keep the condition NetworkUnavailable of their Node.
+# Maintains each Node's NetworkUnavailable condition.
 nodeCondition: false
-# Agents publish the addresses of starting pods before the kubelet does. It needs networkPolicy.
+# Publishes the IPs of starting pods before the kubelet does. Needs networkPolicy.
 policyPublish: false
 
-# ValidatingAdmissionPolicies confine the rights of advertise, events, extensions, nodeCondition and policyPublish to
-# the agent's own node. They need Kubernetes 1.30. With false, each agent can write for all nodes, and create any Event.
+# ValidatingAdmissionPolicies confine the RBAC permissions of advertise, events, extensions, nodeCondition and
+# policyPublish to the agent's own node. They need Kubernetes 1.30. With false, each agent can write for all nodes and
+# create any Event.
 admissionPolicies: true
 
-# The TCP port of probes and metrics on each node.
+# The TCP port for probes and metrics on each node.
 httpPort: 9655
 
-# These two need the Prometheus operator, and monitoring. The labels are for the selectors of your Prometheus.
+# These two need monitoring and the Prometheus operator. Set the labels that your Prometheus selects.
 podMonitor:
   enabled: false
   labels: {}
-  interval: "" # such as 30s; default: the interval of Prometheus
+  interval: "" # such as 30s; default: Prometheus's own
 prometheusRule:
   enabled: false
   labels: {}
 
-# The number or share of nodes whose agents an upgrade replaces at once. Beyond 1,000 nodes use a number, such as 10.
+# How many agents an upgrade replaces at once. Beyond 1,000 nodes, use a number such as 10.
 maxUnavailable: 10%
 # The next three values are merged over their defaults in templates/_defaults.tpl; a list replaces the default list.
-updateStrategy: {} # of the DaemonSet, such as {type: OnDelete}; maxSurge must be 0, because a node runs only one agent
-securityContext: {} # of the agent's container, such as {appArmorProfile: {type: Unconfined}}
-initResources: {} # of the init container that installs the plugins, such as {limits: {memory: 128Mi}}
-resources: # of the agent
+updateStrategy: {} # such as {type: OnDelete}; maxSurge must be 0, because a node runs only one agent
+securityContext: {} # for the agent, such as {appArmorProfile: {type: Unconfined}}
+initResources: {} # for the init container that installs the plugins, such as {limits: {memory: 128Mi}}
+resources: # for the agent
   requests:
     cpu: 20m
     memory: 32Mi
@@ -131,10 +132,10 @@ affinity: {}
 podLabels: {}
 podAnnotations: {}
 
-# Replaces the agents by pods that remove the network from their nodes. Such a pod waits until the node does not have
-# attached pods, and is ready when the node is clean. "helm uninstall" alone leaves the network on the nodes.
+# Replaces the agents with pods that remove the network. Each waits until no pods on its node use the network, and is
+# ready once the node is clean. "helm uninstall" alone leaves the network in place. See docs/run/uninstall.md.
 #
 # With true, "helm uninstall" ends with a Job that removes the annotations cnikit.io/tunnel, cnikit.io/underlay-address,
-# cnikit.io/public-address and data.cnikit.io/* (also if you wrote them), and the agents' conditions of Nodes and Pods.
-# Skip it with --no-hooks, for example if the nodes cannot pull the image.
+# cnikit.io/public-address and data.cnikit.io/* (even if you wrote them), and the agents' Node and Pod conditions. Skip
+# it with --no-hooks, for example if nodes cannot pull the image.
 uninstall: false

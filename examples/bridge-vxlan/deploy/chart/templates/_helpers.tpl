@@ -109,7 +109,7 @@ subjects:
     namespace: {{ (first .).Release.Namespace }}
 {{- end }}
 
-{{/* One right of the agent. The argument is a list of the root, a name, a verb and a resource of the core group. */}}
+{{/* One RBAC permission of the agent. The argument is a list of the root, a name, a verb and a resource of the core group. */}}
 {{- define "cnikit.right" -}}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

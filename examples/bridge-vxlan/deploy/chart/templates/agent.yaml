@@ -156,7 +156,7 @@ spec:
           resources:
             {{- toYaml . | nindent 12 }}
           {{- end }}
-          # With the startup probe a roll-out continues at once; if it fails for an hour, a restart
+          # With the startup probe a rollout continues at once; if it fails for an hour, a restart
           # does no harm. The ports must be the port of the flag -http.
           #
           # "rollout undo" may restore a revision with exec probes, a privileged agent or a propagating

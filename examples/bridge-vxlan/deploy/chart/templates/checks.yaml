@@ -14,7 +14,7 @@
 {{- fail (printf "alsoReceive: %s is the backend already; name the other one, or set alsoReceive=" .Values.backend) }}
 {{- end }}
 
-{{- /* During a roll-out, the old and the new agents must each receive the packets of the others. */}}
+{{- /* During a rollout, the old and the new agents must each receive the packets of the others. */}}
 {{- if and .Release.IsUpgrade (not .Values.interruptTraffic) (not .Values.uninstall) }}
 {{- with lookup "apps/v1" "DaemonSet" .Release.Namespace "cnikit" }}
 {{- $args := (first .spec.template.spec.containers).args | default list }}
@@ -28,7 +28,7 @@
 {{- end }}
 {{- end }}
 
-{{- /* These flags also need a right, a volume, a probe or the container install. */}}
+{{- /* These flags also need an RBAC permission, a volume, a probe or the container install. */}}
 {{- $values := dict
   "advertise" "advertise" "events" "events" "node-condition" "nodeCondition" "network-policy" "networkPolicy"
   "network-policy-publish" "policyPublish" "plugin" "plugin" "bandwidth" "bandwidth" "http" "httpPort or monitoring"

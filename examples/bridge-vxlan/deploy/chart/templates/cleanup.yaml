@@ -55,7 +55,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   {{- include "cnikit.cleanup" $released | nindent 2 }}
     {{- if $released }}
-    helm.sh/hook-weight: "1" # after its rights
+    helm.sh/hook-weight: "1" # after its RBAC objects
     {{- end }}
 spec:
   template:

@@ -30,9 +30,9 @@ spec:
       initContainers: # repeated until it succeeds
         - name: uninstall
           {{- include "cnikit.image" . | nindent 10 }}
-          # Add the agent's changed options (-vni, -device, -network, -bridge, -conflist), and
-          # -bridge= if another plugin made the bridge. The log has the reason of a failure, and
-          # the removed things.
+          # Add the agent's changed flags (-vni, -device, -network, -bridge, -conflist), and
+          # -bridge= if another plugin made the bridge. The log says what was removed, or why
+          # it failed.
           command: [/bin/cnikit-agent, uninstall]
           {{- with $args }}
           args:

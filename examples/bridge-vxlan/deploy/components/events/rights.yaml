@@ -36,8 +36,8 @@ spec:
   policyName: cnikit-events
   validationActions: [Deny]
 ---
-# The Events of Nodes are in the namespace default, but kustomize would move a Role into the namespace of a
-# kustomization. The admission policy confines this right instead.
+# Node Events are in the default namespace, but kustomize would move a Role into the namespace of a
+# kustomization. The admission policy confines this permission instead.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

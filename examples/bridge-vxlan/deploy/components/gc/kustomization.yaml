@@ -1,5 +1,5 @@
-# Agents delete forgotten attachments and run CHECK, by the runtime's cache of results. Add the component namespaces:
-# without it, CHECK skips the pods that are younger than the agent.
+# Agents delete leaked attachments and run CHECK, using the runtime's result cache. Add the component namespaces:
+# without it, CHECK skips pods that started after the agent.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

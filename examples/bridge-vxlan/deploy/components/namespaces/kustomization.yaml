@@ -1,4 +1,4 @@
-# Agents also see the network namespaces of pods that start after them: for a changed MTU of the underlay, for GC and for
+# Agents also see the network namespaces of pods that start after them: for MTU changes, GC and
 # CHECK. The agent's pod then starts only on nodes whose /run is a shared mount, as systemd makes it.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

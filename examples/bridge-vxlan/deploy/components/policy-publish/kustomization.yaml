@@ -1,4 +1,4 @@
-# Agents publish the addresses of starting pods before the kubelet does. Needs Kubernetes 1.30.
+# Agents publish the IPs of starting pods before the kubelet does. Needs Kubernetes 1.30.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -6,7 +6,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   {{- include "cnikit.labels" . | nindent 2 }}
 ---
-# The agent reads the Pod CIDRs and addresses of all Nodes. Each option that writes to the API has
+# The agent reads the Pod CIDRs and addresses of all Nodes. Each feature that writes to the API has
 # its own role.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
