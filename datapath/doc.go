@@ -1,5 +1,6 @@
-// Package datapath adds hooks to the programs of an eBPF collection. It returns a new collection, in which each
-// hooked program (an entrypoint) runs pre hooks, the original program, post hooks and observers, in a fixed order.
+// Package datapath runs your eBPF code before or after existing programs, without changing their source. [NewPlan]
+// takes a collection and your hooks. In the collection that it builds, each hooked program (an entrypoint) runs pre
+// hooks, the original program, post hooks and observers, in a fixed order. Start with the [guide].
 //
 //	plan, err := datapath.NewPlan(spec, []datapath.Hook{
 //		{Owner: "acme", Name: "count", Entrypoint: "to_pod", Kind: datapath.Pre, Collection: counter, Program: "count"},
@@ -7,6 +8,8 @@
 //	…
 //	fmt.Print(plan) // the order, how each hook is composed, the effect of its verdicts, and the reasons
 //	collection, err := ebpf.NewCollection(plan.Build())
+//
+// [github.com/cnikit/cnikit/datapath/attach] loads a plan and replaces it under traffic.
 //
 // # Kinds of hooks
 //
@@ -27,13 +30,26 @@
 // nothing, or called as a function. Both ways work on kernels that refuse program extensions (freplace), and both
 // replace the hook and the entrypoint in one step. A hook of another process is a [Slot]: a function that does
 // nothing until a program extension replaces it. [NewPlan] chooses the cheapest way that the kernel's rules allow.
-// [Hook.Composition] forces one.
+// [Hook.Composition], [Options.PasteLimit] and [Options.CallOriginal] override that choice.
+//
+// An entrypoint with only pre hooks keeps its whole stack and its tail calls. Other loaders can read a built program
+// like one from an object file, but the builder removes their metadata from instructions, because it describes the
+// program without hooks.
 //
 // # Maps, variables and counters
 //
 // The maps and global variables of a hook become part of the built collection. [Plan.Maps] and [Plan.Variables]
 // return their names there. [Options.Counters] counts the verdicts of each hook, and [Plan.ReadCounters] reads them
 // from the loaded map [CountersMap].
+//
+// Counters cost one lookup per run, one addition per hook and 8 bytes of stack. XDP and TC programs add without a lock,
+// so a count may be lost under PREEMPT_RT.
+//
+//   - A hook that is a program of the instrumented collection shares all of its maps and variables.
+//   - Maps pinned by name keep their name, and equal names are one map. Their definitions must be equal, and only one
+//     may have initial contents. In the kernel, the names of a hook's other maps end in a hash, as in dropped_3fa9c1.
+//   - Entrypoints of different types or attach types can't share a PROG_ARRAY or its programs. Give each a copy.
+//   - Only one collection can provide a program's __kconfig variables.
 //
 // [Plan.Slots] lists the slots. To fill one, load an Extension whose AttachTarget is the loaded entrypoint and whose
 // AttachTo is the slot's function (link.AttachFreplace). A plan does not change: when hooks change, make a new one.
@@ -43,11 +59,31 @@
 // An [ExitHandler] lets the TC programs of other tools run after an entrypoint, and read and change its verdict. With
 // [Masks], one loaded program serves many interfaces and runs different hooks on each.
 //
+// A mask's key is the interface index; for XDP and netkit, that of the receiving interface. Each further interface
+// costs only its mask, so share a program unless interfaces need their own constants, maps or counters.
+//
+// Exit handlers have these corner cases:
+//
+//   - They need 16 bytes of stack, CAP_PERFMON because the map holds kernel addresses, and a kernel without PREEMPT_RT,
+//     where runs could overlap without nesting.
+//   - bpf_clone_redirect runs the programs on a copy. If programs in between end the list for 64 copies of a packet,
+//     its record is overwritten and the handler drops it.
+//   - For an entrypoint in a PROG_ARRAY, attach the handler after every caller. Callers get TCX_NEXT, so they must have
+//     no post hooks, observers or exit handler. NewPlan checks only the initial contents; name later entries in
+//     [Options.TailCalled]. The handler may have slots.
+//   - Packets that bypass the entrypoint, as they do while only the handler is attached, pass the handler without its
+//     hooks. But if programs in between ever end the list, records stay behind, and such a packet can be dropped or get
+//     an old verdict.
+//   - The kernel keeps one redirect target, so a later bpf_redirect replaces the entrypoint's, even in a nested run.
+//
 // # Limits
 //
 // The package turns specs into specs. It does not load, attach or compile programs, open files or query the kernel:
 // the features of the kernel are an argument, [Features]. Programs that return no verdict about a packet or a socket
 // (tracing, LSM) cannot be entrypoints.
 //
-// docs/sdk/add-an-ebpf-hook.md has the limits, the reasons for the design, and the kernels that were tried.
+// The [design] lists the verifier's limits and the tested kernels.
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/add-an-ebpf-hook.md
+// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/datapath.md
 package datapath

@@ -313,8 +313,8 @@ func TestExitHandlerAfterAbandonedRecords(t *testing.T) {
 // The program in the document reads and changes the stored verdict.
 func TestDocumentedProgramBeforeAnExitHandler(t *testing.T) {
 	testenv.BPF(t)
-	spec, err := ebpf.LoadCollectionSpec(compileLikeDocument(t, shownIn(t, "\n## Exit handlers\n",
-		"\n## Many interfaces\n", "c")))
+	source := shownIn(t, "../docs/reference/datapath-formats.md", "\n## Stored verdicts\n", "\n## Pins", "c")
+	spec, err := ebpf.LoadCollectionSpec(compileLikeDocument(t, source))
 	require.NoError(t, err)
 	onLists(t, func(t *testing.T, l *egressList) {
 		loaded, trace := observed(t, tcKind().spec(returning(tcDrop)))

@@ -22,7 +22,7 @@ import (
 )
 
 // These tests run on older and newer kernels: the tests for guests, and the tests of dispatchers again.
-// docs/sdk/add-an-ebpf-hook.md has the results.
+// testdata/kernels.md has the results.
 func TestInGuests(t *testing.T) {
 	// more seeds and rounds run only outside of guests
 	o := guest.Options{Env: []string{"CNIKIT_SCALE=1"}, Modules: []string{"sch_ingress", "cls_bpf"}}

@@ -142,7 +142,7 @@ func (k kind) checkAround(t *testing.T, composition datapath.Composition) {
 }
 
 const (
-	matrixDocument = "../docs/sdk/add-an-ebpf-hook.md"
+	matrixDocument = "testdata/kernels.md"
 	matrixBegin    = "<!-- support matrix: " +
 		"begin (written by CNIKIT_SCALE=2 go test ./datapath -run TestInGuests -update) -->\n"
 	matrixEnd = "<!-- support matrix: end -->"
@@ -186,7 +186,7 @@ func (s support) String() string {
 	}
 }
 
-// check compares docs/sdk/add-an-ebpf-hook.md with the results of the kernels that ran, and ignores all other columns.
+// check compares testdata/kernels.md with the results of the kernels that ran, and ignores all other columns.
 // -update writes all columns again.
 func (m matrix) check(t *testing.T, kernels []string) {
 	t.Helper()

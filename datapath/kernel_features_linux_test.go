@@ -276,13 +276,13 @@ func contents(t *testing.T, m *ebpf.Map) map[string]string {
 // shownInC returns the block of a language in the document's section about hooks in C.
 func shownInC(t *testing.T, language string) string {
 	t.Helper()
-	return shownIn(t, "\n## A hook in C\n", "\n## Order\n", language)
+	return shownIn(t, "../docs/sdk/add-an-ebpf-hook.md", "\n## A hook in C\n", "\n## Order\n", language)
 }
 
-// shownIn returns the first block in a language between two headings of the document.
-func shownIn(t *testing.T, begin, end, language string) string {
+// shownIn returns the first block in a language between two headings of a document.
+func shownIn(t *testing.T, document, begin, end, language string) string {
 	t.Helper()
-	section, _ := testenv.Section(t, matrixDocument, begin, end)
+	section, _ := testenv.Section(t, document, begin, end)
 	_, block, found := strings.Cut(section, "\n```"+language+"\n")
 	require.True(t, found, "the section has a block of %s", language)
 	block, _, found = strings.Cut(block, "```\n")

@@ -1,5 +1,6 @@
-// Package overlay models a network of nodes that reach each other's pods: the nodes, the usable nodes among them,
-// and the data that each node needs about its peers.
+// Package overlay is the core of a pod network: it turns a list of nodes into the peers that each node must reach, and
+// keeps a datapath in step with them. Use it to write your own backend or source of nodes. Start with [Run] and the
+// [guide].
 //
 // A [Source] delivers [Node] values with unparsed strings. [Plan] turns them into a [Topology]: the usable peers,
 // and a [Problem] for each unusable value. A [Backend] writes a topology to the data path as targets of one
@@ -17,5 +18,23 @@
 // is in a [Description]. Sources, sinks and backends may be wrapped: [Amend], [Flush], [Describe] and [Contradicted]
 // work with any implementation.
 //
-// The package uses neither the kernel nor Kubernetes. Backends and sources are in packages of their own.
+// The package uses neither the kernel nor Kubernetes. [github.com/cnikit/cnikit/overlay/vxlan] and
+// [github.com/cnikit/cnikit/overlay/wireguard] are ready-made backends, [github.com/cnikit/cnikit/overlay/file] and
+// [github.com/cnikit/cnikit/overlay/kube] are sources, and [github.com/cnikit/cnikit/overlay/agent] is a complete
+// daemon around them. The [design] explains how addresses are chosen and what happens when a source fails.
+//
+// # Problems
+//
+// One faulty node never affects the valid ones. A node with many invalid or conflicting pod CIDRs gets a [Problem] for
+// the first three, and the last of those counts the rest. [Agent.Problems] returns the problems of both planner and
+// backend; [Topology].Problems and [TrackerOptions].OnProblems have only the planner's.
+//
+// # Large networks
+//
+// Prefer [TrackerOptions].OnChange and [Tracker.Summary], because OnTopology and [Tracker.Topology] copy all peers.
+// After an error from the backend, the tracker sends whole topologies until one succeeds. Changes that arrive together
+// share a round, and the stored topology is synced at most five times a second.
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/write-a-backend.md
+// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/overlay.md
 package overlay

@@ -1,5 +1,5 @@
-// Package reconcile keeps state outside the program (kernel objects, files) equal to the state that the
-// program desires.
+// Package reconcile keeps external state, such as kernel objects or files, equal to what your program wants. You say
+// how to read and write one key, and it handles diffs, ordering, retries and drift.
 //
 // A [Store] reads the present state and changes one key at a time. A [Table] holds the desired state; callers change it
 // with Set, Unset and Replace, from any goroutine. An [Engine] compares the two and applies the differences:

@@ -1,5 +1,5 @@
-// Package attach loads a plan of package datapath, attaches its programs beside the programs of other tools, replaces
-// them without a gap, and recovers after a crash.
+// Package attach loads a [datapath.Plan], attaches its programs alongside those of other tools, replaces them without a
+// gap, and recovers after a crash. Start with [Open] and the [guide].
 //
 //	a, err := attach.Open(ctx, "/sys/fs/bpf/acme", "eth0")
 //	…
@@ -23,6 +23,22 @@
 // Programs of other tools do not change. In a list, your program runs before or after them. If a place for a single
 // program is taken, the error matches [ErrTaken], unless the field Takeover names that program.
 //
+// In a TCX or netkit list, Before and After name a neighbor by its name in the kernel. A replacement keeps its
+// position. If the neighbor has moved to the wrong side, the next activation that names the point restores the order.
+//
+// The kernel checks that a replacement replaces the expected program, except for Clsact and TailCall, where the package
+// reads before it writes. If another tool replaces your program, [Status] reports it, and that program is neither
+// replaced nor detached.
+//
+// An XDP link keeps the attach type of its first program, and SEC("xdp") means none before cilium/ebpf 0.21 and XDP
+// since. A new generation therefore gets the type of the active one. If a foreign link refuses a takeover, Apply loads
+// the plan again with the other type; after a refused Activate, the next Load does.
+//
+// An interface is identified by its index and the cookie of its network namespace, which an attachment doesn't keep
+// alive. If a point disappears, its interface moves to another namespace, or another tool detaches the program, Status
+// has [ErrGone]. Remove forgets such a point, and Activate(nil) omits it. An activation that names it attaches again if
+// it exists, and fails otherwise.
+//
 // # Generations
 //
 // An [Attachment] is a set of hook points that change together, with a directory in bpffs. Each plan that it loads is a
@@ -33,14 +49,59 @@
 //  3. [Generation.Activate] switches all hook points, or none if one fails. [Attachment.Rollback] switches them back.
 //  4. [Retire] waits until packets have left the old generation, and removes it.
 //
+// Activate switches exit handlers first, then array entries, then the other points. Last, it detaches the points that
+// the new generation lacks, in reverse order. It refuses an empty slot that would deny, and an entrypoint whose exit
+// handler isn't later in the same list.
+//
 // The process may be killed at any time. The programs keep running, and the next [Open] finishes the interrupted step.
 // [List] returns the [Status] of attachments to any process of the same user.
+//
+// One process at a time has an attachment open; another Open waits.
+//
+// # Maps
+//
+// A map is identified by its owner, its object (the hook's Collection) and its name there, so hooks can come, go and
+// move. An object continues the one that had one of its hooks, or else a hook of the same owner and name, or else the
+// only object that its owner has lost. In a new generation:
+//
+//   - A map with the same definition is kept.
+//   - A map with another MaxEntries is copied. It is refused if the entries don't fit, and for queues, ring buffers,
+//     socket maps, and values with timers or kptrs.
+//   - A map with another type, flags or layout is refused.
+//   - A map with other initial contents is new, and refused if it was written at run time.
+//   - Global variables are kept by name, and refused if their type changes. One that still has its initial value gets
+//     the new initial value.
+//   - A PROG_ARRAY without programs of the generation is kept. Other PROG_ARRAYs, and maps of maps with a new initial
+//     map, are new and inherit the entries set at run time; a program of the generation gives way to its successor.
+//   - Hook counters are kept if the hooks and their order are the same.
+//   - .rodata, .kconfig and the maps in [LoadOptions].Fresh are new.
+//   - Maps pinned by name or given in MapReplacements are up to the loader, and their pins outlive the attachment. Load
+//     refuses such a PROG_ARRAY with initial programs, which would run before the activation; fill it through
+//     [TailCall] points.
+//
+// Layouts are compared by BTF: the names, offsets, sizes and signs of fields count, but the names of types don't.
+// Without BTF, only sizes count. LoadOptions.Migrate converts or discards a refused map, once, in Load.
+// FreshIfIncompatible discards all such maps.
+//
+// The old programs write to a copied map until the switch, so Activate copies their changes before and after it. If
+// both versions have changed an entry, the new one's value stays.
 //
 // # Limits
 //
 // The kernel switches one hook point at a time: during Activate, a packet may meet the old generation at one point and
 // the new one at the next.
 //
+// While an entrypoint and its exit handler are added or removed, the handler runs alone for some milliseconds and may
+// drop packets. Replacing both in place loses none.
+//
+// Clsact, TailCall and takeovers of programs without a link are reached by path, and a path that is gone counts as a
+// point that is gone. Use paths that last, and without NetNS, call from the same namespace each time. The clsact qdisc
+// stays after the last filter, because another tool may add one at any time. An open Attachment doesn't restore lost
+// pins.
+//
 // The package needs CAP_BPF and CAP_NET_ADMIN. Other network namespaces, names of foreign programs, Takeover, slots and
-// [OpenTemporary] also need CAP_SYS_ADMIN. docs/sdk/attach-a-program.md has all rules.
+// [OpenTemporary] also need CAP_SYS_ADMIN. So do recovering from lost pins, and copying foreign programs or maps into a
+// new PROG_ARRAY or map of maps.
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/attach-a-program.md
 package attach

@@ -1,4 +1,4 @@
-// Package datapathtest helps to test eBPF programs, alone or as hooks: it builds packets, runs programs on them,
+// Package datapathtest lets you unit test eBPF programs, alone or as hooks. It builds packets, runs programs on them,
 // records the order in which programs ran, and compiles C.
 //
 //	frame := datapathtest.Packet(

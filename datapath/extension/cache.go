@@ -22,7 +22,7 @@ import (
 	"github.com/cnikit/cnikit/internal/document"
 )
 
-// The names below Options.Root. docs/sdk/write-an-extension.md describes the format.
+// The names below Options.Root. docs/reference/datapath-formats.md describes the format.
 const (
 	lockDir        = "lock"
 	attachmentsDir = "attachments"

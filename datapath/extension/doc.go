@@ -1,5 +1,6 @@
-// Package extension lets other processes add hooks to the eBPF programs of an agent. It has both sides of a protocol
-// that is, on the wire, the datapath plugin protocol of Cilium 1.20.
+// Package extension lets a separate process add eBPF hooks to a running agent. It implements both sides of Cilium
+// 1.20's datapath plugin protocol, so one extension serves Cilium and agents built with this package. Start with
+// [Serve] and the [guide].
 //
 // # Extensions
 //
@@ -17,6 +18,15 @@
 //		},
 //	})
 //
+// The collection that ConfigureCollection receives has no programs, PROG_ARRAYs, maps of maps with initial contents, or
+// HostMaps. If your object has such maps, assign to a struct without them. [Server].Spec without Object works only with
+// slots. To use your own loader, set Instrument instead of Object, and keep your maps yourself.
+//
+// During an upgrade, pods move to a copied map in turn. What the old hooks change meanwhile is copied when the last pod
+// has moved, except for entries that have also changed in the new map. Under Cilium, and for a migration, there is only
+// the first copy. A replaced process keeps its maps open until its context ends, because its hooks go on if the new
+// version is refused.
+//
 // # Hosts
 //
 // An agent runs a [Host], and passes its collections to [Host.Attach] instead of loading them.
@@ -33,10 +43,47 @@
 // An extension that is down or fails keeps its earlier hooks. If it does not have any, its [Policy] applies.
 // Either process may be killed at any time.
 //
+// For the policy Always, a cached answer must have seen all programs of the collection, and while Attach fails, changes
+// to other extensions wait. Cached programs for slots must cover all entrypoints that the Loader keeps. After a restart
+// or a changed registration, the host asks the extension again and reloads only the collections whose answers differ. A
+// plain Cilium plugin doesn't identify its code, so all collections with its hooks are reloaded.
+//
+// [Attachment].Aliases gives programs a second name, such as Cilium's. The host asks with the aliases first, and with
+// the real names if the extension fails or wants no hooks.
+//
+// # Sources
+//
+// [Static] is a fixed list, and [github.com/cnikit/cnikit/datapath/extension/kube] watches a custom resource.
+// [Directory] registers an extension while its subdirectory exists, and for 15 seconds after that, because systemd
+// removes it during a restart.
+//
+// Until every source has delivered its first list, attachments wait and running hooks stay. A source that fails later
+// keeps its last list. /run is empty after a reboot, so a Directory with the policy Always waits until its path exists;
+// to require particular extensions, name them in another source. After its start, a host keeps the maps of unregistered
+// extensions for a minute.
+//
+// # Repairs
+//
+// The host checks its directory every 500 ms, and each attachment's pins and hook points every two seconds. Each repair
+// is an event and a warning in the log. It can't repair a deleted or moved interface, a foreign program in its place, a
+// missing bpffs, or a directory that another host has locked. The attachment is then degraded, and Lost has the reason.
+// A new interface is recognized by name, never by index alone. The points of a recovered attachment aren't watched
+// before Attach.
+//
 // # Limits
 //
 // The checks of a host protect it from faulty extensions. They are not a sandbox: a hook can read, change and drop
 // every packet, and linked code is loaded with the host's capabilities.
 //
-// Package extensiontest has a scripted host and a scripted extension. docs/sdk/write-an-extension.md has all rules.
+// The kernel reports a program's target only until its first attachment. After that, and for the further slots of a
+// program that fills several, only the kernel's check of type and signature applies. A registration can't require a
+// name or a tag.
+//
+// Limits apply to each answer, so different Constants for each pod make the host keep a copy of a linked object for
+// each. The maps of a linked object count as the host's memory, and with slots as the extension's. The host verifies a
+// refused object again at every retry of every attachment, and follows each restart of an extension without delay.
+//
+// [github.com/cnikit/cnikit/datapath/extension/extensiontest] has a scripted host and a scripted extension.
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/write-an-extension.md
 package extension

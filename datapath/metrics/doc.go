@@ -1,4 +1,5 @@
-// Package metrics exports the status of package datapath/attach to Prometheus.
+// Package metrics exports the hook points, hooks and counters of [github.com/cnikit/cnikit/datapath/attach] to
+// Prometheus.
 //
 //	registry.MustRegister(metrics.NewCollector(func() ([]attach.Status, error) {
 //		return attach.List("/sys/fs/bpf/acme")

@@ -1,4 +1,5 @@
-// Package agent is a complete node agent for any backend, source of nodes and CNI plugin.
+// Package agent is the daemon of a pod network. It installs the CNI plugins, writes the conflist, programs the datapath
+// and reports its health, for any backend, source of nodes and plugin.
 //
 // A program is a [Config] and a call of [Main]:
 //
@@ -11,8 +12,8 @@
 //		})
 //	}
 //
-// It has the commands run, install, uninstall, status, plan, check, gc, ready, wait, version and help. [Run] is the
-// command run alone, for a program with a command line of its own. docs/sdk/build-a-node-agent.md is the guide.
+// That program has the commands run, install, uninstall, status, plan, check, gc, ready, wait, version and help. If you
+// have your own command line, call [Run], which is just the run command. The [guide] builds an agent step by step.
 //
 // # The command run
 //
@@ -30,6 +31,27 @@
 //
 // All parts share one subscription to the kernel's events, one snapshot of the links, and one poller of nftables.
 //
+// # What the backend's description controls
+//
+//   - Packets: only nodes reach the tunnel. Without it, a backend with an overhead needs -source-filter=false.
+//   - MTU: the MTU of pods. The default is that of the link with the node's address, less the overhead.
+//   - Essential: the conflist waits for these targets.
+//   - Device: STATUS fails while it is missing, and extensions can hook it.
+//   - Local, Findings, Warnings and Obstacles: appear in the status and in check. Without them, the agent only warns if
+//     the host doesn't forward.
+//   - ChecksRoutes: the backend reports conflicting routes in place of the agent.
+//   - Problems: appear in the status and the metrics.
+//   - Advertise: -advertise publishes the values. Otherwise the agent warns while the source lacks them.
+//   - TunnelAddresses: check and -probe-interval ping the other nodes.
+//
+// If a target's keys are network sysctls, such as net/ipv4/ip_forward, check also tests that it can write them.
+//
+// # Plugins
+//
+// With -bin-dir, the agent installs and repairs each plugin that the conflist names and that lies next to its
+// executable. It leaves a template's plugin alone if the operator installed it. Without -bin-dir, it assumes that
+// something else installs the plugins.
+//
 // # Findings
 //
 // A fault that the agent does not repair is a [reconcile.Finding] with a stable code. The status file, the commands
@@ -38,6 +60,19 @@
 //
 // # Features
 //
-// A [Feature] adds flags, targets, warnings or metrics. The packages below this one are features: kube, policies,
-// extensions, flowtables, prometheus and cri. This package does not link Kubernetes, eBPF, gRPC or Prometheus.
+// A [Feature] adds flags, commands, targets, warnings or metrics. The packages below this one are features: kube,
+// policies, extensions, flowtables, prometheus and cri. This package links none of Kubernetes, eBPF, gRPC or
+// Prometheus. A feature reports through its [Hooks]:
+//
+//   - Findings, or [Node.Warn], for a fault. It appears in the log, the status file and the status command.
+//   - MinorFindings for a fault that costs no traffic, and so doesn't fail check.
+//   - Blockers for a reason to stop a rollout, which fails /readyz/strict.
+//   - Notes for a state that isn't a fault, and Tables for a list that changes often.
+//   - Pages for monitoring. They are served on -http without authentication, and on the socket.
+//   - PrivatePages to answer your own commands, which read them from the socket with [Invocation.Get].
+//
+// Flag names must differ from those of every command. The uninstall command runs Configure with the defaults of all
+// flags except the ones in UninstallFlags.
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/build-a-node-agent.md
 package agent

@@ -1,5 +1,5 @@
-// Package file is a source of nodes for package overlay that does not need an API server: a JSON file, read at the
-// start and after each change.
+// Package file reads the nodes of an overlay from a JSON file, for networks without Kubernetes. [New] returns an
+// [overlay.Source] that reads the file at the start and after each change:
 //
 //	{
 //	  "version": 1,
@@ -25,7 +25,7 @@
 //	}
 //
 // The fields of a node have the same meaning as the fields of [overlay.Node]. [overlay.Plan] checks prefixes and
-// addresses, and reports an invalid value under the name of its node. Keys are case-sensitive; unknown and misspelt
+// addresses, and reports an invalid value under the name of its node. Keys are case-sensitive; unknown and misspelled
 // keys are reported.
 //
 // Entries of under 64 bytes cannot describe a node. After 10,000 of them, one error reports the number of

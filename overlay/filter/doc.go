@@ -1,4 +1,5 @@
-// Package filter adds the nftables rules that the pods and the tunnel of an overlay node need, in a table of its own.
+// Package filter adds masquerading to an overlay backend, and lets only other nodes send to its tunnel. Its nftables
+// rules live in a table of their own.
 //
 // [New] adds the rules to a backend. Use the result in place of that backend; it passes on changes of single peers,
 // comparisons and the description:
@@ -37,8 +38,15 @@
 //   - With an overhead but without a port, as for IPIP or GRE, New returns an error. [Config].SkipSources accepts that
 //     such a tunnel is open to all hosts and pods.
 //
-// A backend without a description counts as VXLAN if its name contains "vxlan", or if its overhead and [Config] fit
-// VXLAN. Otherwise Config.Port takes the place of the description. docs/design/vxlan.md has the cases.
+// For a backend without a description, the first matching rule applies:
+//
+//   - If its name contains "vxlan", it is VXLAN with [Config].Port and VNI, by default 4789 and 5000.
+//   - Unless its name contains "geneve", it is VXLAN if its overhead is 0, 50 or 70, and VNI is set or Port is 0, 4789
+//     or 8472. The same goes for any overhead above 50 if Port is one of those three, and Port or VNI is set.
+//   - If Port is set, every datagram to it belongs to the tunnel.
+//   - Otherwise New fails if the backend has an overhead, unless SkipSources is set.
+//
+// The description's Warnings report a guessed VXLAN whose device is missing.
 //
 // The rules also cover the [overlay.Parameters] that nodes advertise, up to five besides the own ones. Another port
 // without a VNI is closed only for the packets of pods to the addresses of nodes.
@@ -48,6 +56,17 @@
 // The table has a set of the links that do not lead to pods, and the rules drop packets of the tunnel from all other
 // links. So they hold for the first packet of a new pod, also while the program does not run. A plugin only has to
 // mark its link with a [netif.Owner] of [Config].Network before it sets the link up.
+//
+// For each link, the first matching rule decides whether it is in that set, called uplinks:
+//
+//   - No, if it is in [Config].Inside, is the backend's device, or has the network's alias.
+//   - Yes, if it is hardware, is the loopback, or has the node's address.
+//   - No, if one of its ports has the alias, or if it has an address in one of the node's pod CIDRs.
+//   - No, if it has no global address and is a bridge without ports, or a veth, netkit or tap that is down.
+//   - Yes otherwise.
+//
+// The rules see a bridge in place of its ports, so they can't tell pods from nodes if both share a bridge; see the
+// [design].
 //
 // # Order
 //
@@ -66,4 +85,6 @@
 // network, and [Config].AcceptForward adds rules to forward chains with the policy drop. Watch looks at the firewall
 // and the routes every two seconds, and less often the more rules and routes it has to read. Tables of iptables-legacy
 // above 8 MB are not read.
+//
+// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/vxlan.md#the-filter
 package filter

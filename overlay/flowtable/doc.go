@@ -1,5 +1,6 @@
-// Package flowtable lets the busy connections between pods skip most of the node's network stack, by a flowtable of
-// nftables. It works with any backend, and with any plugin that marks its pairs of links with a netif.Owner.
+// Package flowtable speeds up busy connections between pods with an nftables flowtable, which skips most of the node's
+// network stack. It works with any backend, and with any plugin that gives its links a
+// [github.com/cnikit/cnikit/cni/netif.Owner] alias.
 //
 // A [Keeper] is a target of the agent's engine:
 //
@@ -10,7 +11,7 @@
 //	go keeper.Watch(ctx, engine.Trigger)
 //	err = keeper.SetTopology(topology) // after each change
 //
-// Package overlay/agent/flowtables does this for an agent.
+// [github.com/cnikit/cnikit/overlay/agent/flowtables] does this for an agent.
 //
 // # Rules still hold
 //
@@ -22,8 +23,10 @@
 //
 // Only TCP and UDP between pod IPs are offloaded, and only if the node routes them. An offload corrupts conntrack's
 // TCP state, so TCP with NAT and pods that package overlay/policy isolates are left out, and so is everything during a
-// tunnel change. Read the hazards in docs/run/use-the-flowtable.md before you use it.
+// tunnel change. Read the hazards in the [guide] before you use it.
 //
 // It needs Linux 6.1 with CONFIG_NFT_FLOW_OFFLOAD. On another kernel the keeper does nothing, and its [Status] has the
 // reason.
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/run/use-the-flowtable.md
 package flowtable

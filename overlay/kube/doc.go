@@ -1,4 +1,4 @@
-// Package kube is a source of nodes for package overlay: the Nodes of a Kubernetes cluster.
+// Package kube reads the nodes of an overlay from the Kubernetes API. [New] returns an [overlay.Source]:
 //
 //	config, err := kube.Config("") // the ServiceAccount of the pod
 //	…
@@ -28,8 +28,24 @@
 //
 // # Informers
 //
-// A program that has an informer for Nodes passes it in [Options].Informer. The source then does not list or watch, and
-// works as before, including its writes. [Convert] serves a program that handles the events itself.
+// If you already have an informer for all Nodes, pass it in [Options].Informer, and the source won't list or watch; see
+// [your informers]. To handle the events yourself, use [Convert].
+//
+// Start the informer before or after Run. A factory that is already running needs another Start for a new informer. The
+// rest.Config is still used for writes and to detect outages. Tests may pass nil, and must give their Nodes a UID, a
+// pod CIDR and an InternalIP.
+//
+//   - The first Replace comes when the source's handler has seen every Node. OnError is called if that takes more than
+//     30 seconds. Resyncs deliver nothing.
+//   - If a later list lacks Nodes, the source collects events until they pause for half a second, for at most five
+//     seconds, and delivers one Replace, which the tracker can doubt.
+//   - If the informer is silent for 30 seconds, the source requests /version, and calls OnError after two failures. The
+//     error ends when the informer receives something, or a minute after the API server is back.
+//   - A transform must keep resourceVersion and the fields that Convert names. If a written annotation or condition
+//     never arrives, the source reports the transform to OnAdvertiseError or OnConditionError.
+//   - If the informer stops or has another type than *corev1.Node, Run returns an error, and the delivered nodes stay.
+//
+// Run removes its handler when it returns. It never changes the informer's objects, transform or error handler.
 //
 // # Cost
 //
@@ -47,4 +63,6 @@
 // warnings. Only failures to renew credentials (the token of a ServiceAccount, a client certificate in a file, the
 // output of a credential plugin) still go to klog alone. They also appear as errors of requests when the credentials
 // are needed. To redirect klog, too, call klog.SetSlogLogger.
+//
+// [your informers]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/build-a-node-agent.md#your-informers
 package kube

@@ -8,5 +8,7 @@
 // Labels never contain a node or a key, so the number of series does not grow with the network.
 // A scrape does not wait for a round and does not read the kernel.
 //
-// examples/bridge-vxlan/deploy has the list of metrics, alerting rules and a dashboard.
+// See [monitoring] for alerting rules and a dashboard.
+//
+// [monitoring]: https://github.com/cnikit/cnikit/blob/main/docs/run/monitor.md
 package metrics

@@ -1,6 +1,6 @@
-// Package overlaytest is the conformance kit for backends and sources of package overlay. [Backend] and [Source] check
-// an implementation in one call, with a subtest for each rule; see the examples. The package does not import an
-// assertion library. A case that waits for its subject fails after 30 seconds.
+// Package overlaytest is the conformance suite for an [overlay.Backend] or [overlay.Source] of your own. Call [Backend]
+// or [Source] from one test, and you get a subtest for each rule. The package imports no assertion library. A case that
+// waits for its subject fails after 30 seconds.
 //
 // # Backends
 //
@@ -33,7 +33,7 @@
 //
 // # Sources
 //
-// The cases for sources do not need rights. The groups are:
+// The cases for sources need no privileges. The groups are:
 //
 //   - first: the first call of the sink is Replace with all nodes, even if the list is empty.
 //   - fields: each field of [overlay.Node] arrives, and so does each change of a field.

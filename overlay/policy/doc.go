@@ -1,8 +1,9 @@
 // Package policy enforces Kubernetes' NetworkPolicies for the pods of one node, in nftables tables of its own.
 // It works with any network whose node routes or bridges the packets of pods.
 //
-// An [Enforcer] receives pods, namespaces and policies from a source, such as package overlay/policy/kube,
-// and is a target of the agent's engine:
+// An [Enforcer] receives pods, namespaces and policies from a source such as
+// [github.com/cnikit/cnikit/overlay/policy/kube], and runs in your engine.
+// [github.com/cnikit/cnikit/overlay/agent/policies] does this wiring for an agent:
 //
 //	enforcer, err := policy.New(policy.Config{Node: "node1", Bridge: "cni0"})
 //	…
@@ -26,8 +27,8 @@
 // [Compile] is the pure part. It needs neither kernel nor Kubernetes, and returns [Rules] that can be
 // printed and queried. [Explain] returns the verdict for one connection, with the rule that decides it.
 //
-// The package identifies pods by their addresses, and does not detect forged ones. docs/run/network-policy.md and
-// docs/run/cluster-network-policy.md have the semantics, limits and costs.
+// The package identifies pods by IP, and relies on [github.com/cnikit/cnikit/overlay/policy/guard] to stop spoofing.
+// The guides to [NetworkPolicy] and [ClusterNetworkPolicy] cover semantics and limits.
 //
 // # Files
 //
@@ -38,4 +39,7 @@
 //   - enforce*.go has the [Enforcer]. It lays the rules out as nftables tables, writes them and repairs them.
 //   - explain*.go evaluates one connection, and finds the reasons for its verdict.
 //   - denials*.go counts and logs denied packets, and has audit mode.
+//
+// [NetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md
+// [ClusterNetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/cluster-network-policy.md
 package policy

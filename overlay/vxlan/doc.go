@@ -12,6 +12,9 @@
 //	tracker := overlay.NewTracker(backend, overlay.TrackerOptions{…})
 //	// run source.Run(ctx, tracker), backend.Watch(ctx, engine.Trigger), engine.Run(ctx)
 //
+// [overlay.Run] does that wiring for you. Wrap the backend with [github.com/cnikit/cnikit/overlay/filter] to add
+// masquerading and protect the tunnel. The [design] has an overview and the limits.
+//
 // # State in the kernel
 //
 // The tunnel address of a node in a Pod CIDR is the network address of that CIDR
@@ -43,6 +46,29 @@
 // Behind NAT the device sends from the node's private address. The NAT must translate
 // one public address to it in both directions, and keep the destination port.
 //
+// # MTU
+//
+// The MTU of a path is the smallest of the route's mtu, its links' MTUs and, over IPv6, their net.ipv6.conf.LINK.mtu.
+// Unless [Config].MTU is set, the device follows these rules:
+//
+//   - If paths differ, the MTU stays while it fits at least one peer exactly. Otherwise it follows the widest path.
+//   - If a route is withdrawn, loses next hops or gives way to the default route, the earlier path counts until the
+//     route returns, one of its links is deleted, or the program restarts.
+//   - Without peers, the last peer's path counts, or else the link with the node's address.
+//   - With the address on the loopback and no route yet, an existing device keeps its MTU, and a new one follows the
+//     narrowest NIC.
+//   - The kernel limits the MTU to that of the link with the address, so give a dummy interface the MTU of the uplinks.
+//   - With IPv6 pods the MTU is at least 1280. On a narrower path, an IPv4 underlay fragments the tunnel's packets, and
+//     an IPv6 underlay loses them, with a warning.
+//
+// If a fixed MTU is too large for a path, an IPv4 underlay fragments. Over IPv6, the routes get the path's MTU.
+//
+// # Cost
+//
+// A changed node costs one route lookup besides its writes. A resync looks up 256 peers, and a change to an uplink or a
+// routing rule all of them. Another program's change causes a dump of that kind of entry; a change to the device or a
+// lost event causes a dump of all kinds.
+//
 // # Changing port or VNI
 //
 // A node sends with the [overlay.Parameters] that the receiver advertises. After a
@@ -60,4 +86,6 @@
 // [Backend.Warnings] reports other causes of lost packets. [Backend.Cleanup] removes
 // the marked state. Two backends in one namespace need different devices, VNIs and
 // route protocols.
+//
+// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/vxlan.md
 package vxlan

@@ -7,9 +7,9 @@
 //	…
 //	err = overlay.Run(ctx, source, backend, options)
 //
-// Each node needs the public keys of the others in [overlay.Node].Data. Package overlay/agent publishes the values of
-// [overlay.Description].Advertise; for another source, [MakeKey] returns the key in advance. [Rotate] replaces it.
-// docs/design/wireguard.md says which packets are not encrypted, and who can replace a key.
+// Each node needs the others' public keys in [overlay.Node].Data. [github.com/cnikit/cnikit/overlay/agent] publishes
+// them for you; with another source, [MakeKey] returns the key in advance. [Rotate] replaces it. Read the [design] to
+// learn which packets stay unencrypted and who can replace a key.
 //
 // # State on the node
 //
@@ -28,9 +28,40 @@
 // Routes and guard are independent: packets stay off the underlay if another program removes either one. All state
 // stays when the program ends. [Backend.Cleanup] removes it.
 //
+// # The key file
+//
+// [Config].KeyFile has the format of "wg genkey". If it is missing, the backend writes the device's key back, or
+// creates a key if there is no device. It resets loose permissions to 0600. It reports a damaged file and keeps the
+// device's key. If the file has another key, the backend uses and advertises that key immediately. Cleanup removes the
+// file.
+//
+// # Peers and endpoints
+//
+// A peer without a valid publicKey has the problem no-key or bad-key, and packets for its pods are dropped. A peer with
+// an invalid listenPort has the problem no-endpoint and can only dial out. So does the younger of two nodes that share
+// a public address and a port.
+//
+// WireGuard replies to the source of a peer's last packet, which the backend doesn't treat as drift:
+//
+//   - It never writes the endpoint of a node without a public address.
+//   - It keeps another port at the node's address while packets arrive at least every 35 seconds.
+//   - It repairs another address once. If that address returns, as from a node with several uplinks, it stays while the
+//     session lasts.
+//
+// WireGuard announces no changes, so Watch reads the device every two seconds plus 2 ms per peer. A starting node
+// repeats its handshake for 90 seconds with each peer that is down. Removing many peers takes longer than adding them,
+// because the kernel waits for each one's packets.
+//
+// # Kernels without WireGuard
+//
+// Obstacles and the target "wireguard device" return an error that matches [errors.ErrUnsupported], and blackholes and
+// guard still hold. [Config].Userspace runs wireguard-go instead.
+//
 // # Ownership
 //
 // The backend owns the device with its alias, the addresses and peers of that device, the routes with its protocol and
 // one of its two metrics, and its table. Two backends in one namespace need different devices, ports, key files,
 // networks and route protocols. A backend of package overlay/vxlan can run beside it, see [Config].ReceiveOnly.
+//
+// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/wireguard.md
 package wireguard

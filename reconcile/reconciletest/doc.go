@@ -1,3 +1,4 @@
-// Package reconciletest helps to test programs that use package reconcile: [Fake] is a store in memory with state,
-// faults and a text form, for tests of code that owns an engine; [CheckStore] checks the contract of your own store.
+// Package reconciletest helps you test code that uses [github.com/cnikit/cnikit/reconcile]. [CheckStore] checks that
+// your own store keeps the contract. [Fake] is an in-memory store with injectable faults, for testing code that owns an
+// engine.
 package reconciletest

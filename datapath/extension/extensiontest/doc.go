@@ -1,4 +1,5 @@
-// Package extensiontest tests both sides of the protocol of package extension, in any implementation.
+// Package extensiontest tests an extension or a host against the protocol of
+// [github.com/cnikit/cnikit/datapath/extension], whichever way it is implemented.
 //
 // [Run] is a scripted host. It drives an extension through both phases, and through the faults of hosts:
 //

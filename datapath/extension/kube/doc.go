@@ -11,4 +11,7 @@
 //
 // Apply manifests.yaml of this directory, bind its ClusterRole to the agent's ServiceAccount, and pass a [Source] to
 // the host. The package does not start extensions: each is a DaemonSet of its own.
+//
+// Every agent receives every change to the resource, so status.nodes is limited to about 100 nodes, with room for 50
+// failing ones. The entry of a deleted node stays until you remove it.
 package kube

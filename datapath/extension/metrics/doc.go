@@ -1,8 +1,18 @@
-// Package metrics exports the status of a host of extensions to Prometheus. Hook points, hooks and their counters come
-// from package datapath/metrics, which does not link gRPC. Register both:
+// Package metrics exports the status of an extension host to Prometheus. Hook points, hooks and their counters come
+// from [github.com/cnikit/cnikit/datapath/metrics], which doesn't link gRPC. Register both:
 //
 //	registry.MustRegister(metrics.NewCollector(host.Status), datapathmetrics.NewCollector(host.List))
 //
-// The names begin with cnikit_extension_; docs/sdk/write-an-extension.md lists them. The number of series does not grow with
-// the attachments.
+// All names begin with cnikit_extension_, and the number of series doesn't grow with the attachments:
+//
+//	up                   by extension and policy
+//	idle                 by extension: it has the policy Always and has answered, but has no hook
+//	call_seconds         by extension and phase
+//	call_failures_total  by extension and phase
+//	uses                 by extension and state: attached, unused, cached or omitted
+//	attachments          by state: ready, degraded, waiting or recovered
+//	attachments_broken   attachments with a fault that the host can't repair
+//	repairs_total
+//	loads_total
+//	source_failed
 package metrics

@@ -1,11 +1,12 @@
-// Package kube is a source for package overlay/policy: the Pods, Namespaces, NetworkPolicies and
-// ClusterNetworkPolicies of a Kubernetes cluster.
+// Package kube feeds a [policy.Enforcer] with the Pods, Namespaces, NetworkPolicies and ClusterNetworkPolicies of a
+// Kubernetes cluster.
 //
 //	source, err := kube.New(config, kube.Options{Node: node, Log: log})
 //	…
 //	err = source.Run(ctx, enforcer.Sink())
 //
-// Config of package overlay/kube returns a configuration. The program needs a ClusterRole with these rules:
+// [github.com/cnikit/cnikit/overlay/kube.Config] returns a client configuration. Your program needs a ClusterRole with
+// these RBAC rules:
 //
 //	rules:
 //	- {apiGroups: [""], resources: [pods, namespaces], verbs: [list, watch]}
@@ -21,11 +22,13 @@
 // With [Options.Node], the source watches the Pods of other nodes only while a policy needs them.
 // A [Publisher] announces the addresses of starting pods before the kubelet does.
 //
-// A program that has informers passes them in [Options.Informers], and the source does not list or watch these
-// resources. [Convert], [ConvertClusterPolicy], [ConvertPod], [ConvertNamespace] and [ConvertNode] serve a program that
-// handles the events itself.
+// If you already have informers, pass them in [Options.Informers], and the source won't list or watch those resources;
+// see [your informers]. To handle the events yourself, use [Convert], [ConvertClusterPolicy], [ConvertPod],
+// [ConvertNamespace] and [ConvertNode].
 //
 // The source does not store whole objects. It requests protobuf, and converts each object as soon as it is decoded,
 // also within a list. Streamed lists save memory in the API server. client-go before v0.35 requests them only with
 // KUBE_FEATURE_WatchListClient=true in the environment.
+//
+// [your informers]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/build-a-node-agent.md#your-informers
 package kube
