@@ -69,14 +69,17 @@ func ExampleHost() {
 	fmt.Println(host.Status(), err)
 }
 
+// This host requires a firewall, whose code it links, and also runs a meter while that works.
 func ExampleStatic() {
-	_, err := extension.NewHost(extension.Options{
+	host, err := extension.NewHost(extension.Options{
 		Root: "/sys/fs/bpf/acme",
 		Sources: []extension.Source{extension.Static{
 			{Name: "firewall.example.com", Socket: "/run/firewall.sock", Policy: extension.Always, Link: true},
-			{Name: "meter", Socket: "/run/meter.sock", Policy: "Sometimes"},
+			{Name: "meter", Socket: "/run/meter.sock", Policy: extension.Eventually},
 		}},
 	})
-	fmt.Println(err)
-	// Output: make host of extensions: extension "meter": the policy is "Sometimes": use Always, Eventually or BestEffort
+	if err != nil {
+		panic(err)
+	}
+	fmt.Println(host.Run(context.Background()))
 }

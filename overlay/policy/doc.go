@@ -28,7 +28,8 @@
 // printed and queried. [Explain] returns the verdict for one connection, with the rule that decides it.
 //
 // The package identifies pods by IP, and relies on [github.com/cnikit/cnikit/overlay/policy/guard] to stop spoofing.
-// The guides to [NetworkPolicy] and [ClusterNetworkPolicy] cover semantics and limits.
+// The guides to [NetworkPolicy] and [ClusterNetworkPolicy] show how to use policies, and the [design] covers semantics
+// and limits.
 //
 // # Files
 //
@@ -42,4 +43,5 @@
 //
 // [NetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md
 // [ClusterNetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/cluster-network-policy.md
+// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/policy.md
 package policy

@@ -1,11 +1,34 @@
 package vxlan_test
 
 import (
+	"context"
 	"fmt"
+	"log"
 	"net/netip"
 
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/file"
+	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 )
+
+// This program connects the nodes in a file with VXLAN, masquerades traffic that leaves the network, and protects
+// the tunnel.
+func Example() {
+	tunnel, err := vxlan.New(vxlan.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	backend, err := filter.New(tunnel, filter.Config{Network: "pods"})
+	if err != nil {
+		log.Fatal(err)
+	}
+	source := file.New("/etc/pods/topology.json", file.Options{})
+	options := overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}}}
+	if err := overlay.Run(context.Background(), source, backend, options); err != nil {
+		log.Fatal(err)
+	}
+}
 
 // New validates the configuration before any change, and the error contains a fix.
 func ExampleNew() {

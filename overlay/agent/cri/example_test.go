@@ -1,16 +1,22 @@
 package cri_test
 
 import (
-	"context"
-	"fmt"
+	"log"
 
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/cri"
+	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
-// The flag replaces the socket of the program.
+// This agent asks containerd for its pods. Operators can name another socket with -cri-socket.
 func Example() {
-	config := agent.Config{Features: []agent.Feature{cri.Feature("/run/containerd/containerd.sock")}} // and a backend
-	fmt.Println(agent.Run(context.Background(), config, "-cri-socket=tcp://runtime"))
-	// Output: -cri-socket="tcp://runtime": is not an absolute path; start it with a slash
+	backend, err := vxlan.New(vxlan.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	agent.Main(agent.Config{
+		Program:  "my-agent",
+		Backend:  backend,
+		Features: []agent.Feature{cri.Feature("/run/containerd/containerd.sock")},
+	})
 }

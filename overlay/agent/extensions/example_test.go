@@ -1,18 +1,27 @@
 package extensions_test
 
 import (
-	"context"
-	"fmt"
+	"log"
 
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/extensions"
+	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
-// This agent hosts the extensions that have a socket in a directory.
+// This agent hosts the extensions that have a socket in a directory, and requires each of them.
 func Example() {
-	hooks := extensions.New(extensions.Options{Source: "directory", Each: extension.Extension{Policy: extension.Always}})
-	config := agent.Config{Features: []agent.Feature{hooks.Feature()}} // and a backend
-	fmt.Println(agent.Run(context.Background(), config, "-extension-points=pod,wire"))
-	// Output: -extension-points="wire": is not a place; use pod, overlay, device or xdp
+	backend, err := vxlan.New(vxlan.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	hooks := extensions.New(extensions.Options{
+		Source: "directory",
+		Each:   extension.Extension{Policy: extension.Always},
+	})
+	agent.Main(agent.Config{
+		Program:  "my-agent",
+		Backend:  backend,
+		Features: []agent.Feature{hooks.Feature()},
+	})
 }

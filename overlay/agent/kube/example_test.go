@@ -3,6 +3,7 @@ package kube_test
 import (
 	"context"
 	"fmt"
+	"log"
 
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/client-go/rest"
@@ -11,14 +12,21 @@ import (
 
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
+	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
-// The fields of a cluster are the defaults of its flags.
+// This agent takes its nodes from Kubernetes and records Events. The fields of a Cluster are the defaults of its flags.
 func Example() {
+	backend, err := vxlan.New(vxlan.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
 	cluster := &kube.Cluster{Events: true}
-	config := agent.Config{Features: []agent.Feature{cluster.Feature()}} // and a backend
-	fmt.Println(agent.Run(context.Background(), config, "-source=file"))
-	// Output: -events and -node-condition: write to Kubernetes; give -source kube as well, or leave them out
+	agent.Main(agent.Config{
+		Program:  "my-agent",
+		Backend:  backend,
+		Features: []agent.Feature{cluster.Feature()},
+	})
 }
 
 // A program with informers returns them from Connect. All features share them.

@@ -1,21 +1,24 @@
 package policies_test
 
 import (
-	"context"
-	"fmt"
+	"log"
 
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/agent/policies"
+	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
-// Policies come from the cluster of the nodes.
+// This agent enforces the NetworkPolicies of the cluster that its nodes come from.
 func Example() {
-	cluster := &kube.Cluster{}
-	// and a backend
-	config := agent.Config{
-		Features: []agent.Feature{cluster.Feature(), policies.Feature(cluster, policies.Options{OwnNode: true})},
+	backend, err := vxlan.New(vxlan.Config{})
+	if err != nil {
+		log.Fatal(err)
 	}
-	fmt.Println(agent.Run(context.Background(), config, "-source=file"))
-	// Output: -network-policy: policies come from the Kubernetes API; use -source kube, or -network-policy=false
+	cluster := &kube.Cluster{}
+	agent.Main(agent.Config{
+		Program:  "my-agent",
+		Backend:  backend,
+		Features: []agent.Feature{cluster.Feature(), policies.Feature(cluster, policies.Options{})},
+	})
 }

@@ -1,17 +1,28 @@
 package prometheus_test
 
 import (
-	"fmt"
+	"log"
+	"time"
 
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/prometheus"
 	"github.com/cnikit/cnikit/overlay/metrics"
+	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
-// The page also has the collectors of the program.
+// This agent serves a metric of its own on /metrics, along with the built-in ones.
 func Example() {
-	answer := metrics.Func("mynet_answer", "A constant.", func(add metrics.Add) { add(42) })
-	config := agent.Config{Features: []agent.Feature{prometheus.Feature(answer)}} // and a backend
-	fmt.Println(config.Features[0].Name)
-	// Output: metrics
+	backend, err := vxlan.New(vxlan.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	started := time.Now()
+	uptime := metrics.Func("mynet_uptime_seconds", "Time since the agent started.", func(add metrics.Add) {
+		add(time.Since(started).Seconds())
+	})
+	agent.Main(agent.Config{
+		Program:  "my-agent",
+		Backend:  backend,
+		Features: []agent.Feature{prometheus.Feature(uptime)},
+	})
 }

@@ -2,9 +2,20 @@ package guard_test
 
 import (
 	"fmt"
+	"log"
+	"net/netip"
 
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
+
+// A plugin restricts a pod's link to the pod's addresses before it brings the link up.
+func ExampleGuard_Restrict() {
+	g := guard.Guard{Network: "pods"}
+	link := guard.Link{Name: "veth7", Bridged: true, Addresses: []netip.Addr{netip.MustParseAddr("10.244.1.5")}}
+	if err := g.Restrict(link); err != nil {
+		log.Fatal(err)
+	}
+}
 
 // The table shows which addresses each pod may use.
 func ExampleGuard_Table() {

@@ -1,0 +1,17 @@
+package kube_test
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/kube"
+)
+
+func TestEventsNeedTheKubeSource(t *testing.T) {
+	cluster := &kube.Cluster{Events: true}
+	config := agent.Config{Features: []agent.Feature{cluster.Feature()}}
+	require.EqualError(t, agent.Run(t.Context(), config, "-source=file"),
+		"-events and -node-condition: write to Kubernetes; give -source kube as well, or leave them out")
+}
