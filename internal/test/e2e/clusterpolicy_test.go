@@ -52,7 +52,10 @@ func TestClusterPolicyConformance(t *testing.T) {
 	if os.Getenv("CNIKIT_SUITE") == "write" {
 		document = []byte(r.Document(string(document)))
 		require.NoError(t, os.WriteFile(conformanceDocument, document, 0o644))
+		require.NoError(t, os.WriteFile(clusterPolicyRows, []byte(r.Rows()), 0o644))
 	}
+	rows, err := os.ReadFile(clusterPolicyRows)
+	require.NoError(t, err)
 	const outdated = "make soak-cluster-policy CONFORMANCE=write writes it"
 	assert.Contains(t, string(document), fmt.Sprintf("| %s | %s |", r.Suite, r.Kubernetes), outdated)
 	for name, outcome := range r.Outcomes {
@@ -60,7 +63,7 @@ func TestClusterPolicyConformance(t *testing.T) {
 			assert.Equal(t, conformance.Passed, outcome, name)
 		}
 		if !conformance.SendsSCTP(name) { // the others depend on the machine
-			assert.Contains(t, string(document), r.Row(name), outdated)
+			assert.Contains(t, string(rows), r.Row(name), outdated)
 		}
 	}
 	if !t.Failed() {

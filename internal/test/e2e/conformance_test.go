@@ -21,6 +21,8 @@ import (
 
 const (
 	conformanceDocument = root + "/docs/reference/kubernetes-results.md"
+	conformanceNames    = root + "/internal/test/e2e/conformance/testdata/cases.txt"
+	clusterPolicyRows   = root + "/internal/test/e2e/conformance/testdata/cluster-cases.txt"
 	conformanceCases    = 47 // of the pinned Kubernetes version
 	policyCases         = 48 // without SCTP
 	sctpCases           = 3
@@ -66,15 +68,23 @@ func TestConformance(t *testing.T) {
 	record(t, r)
 }
 
-// record writes the row of a run into the document, or compares it.
+// record writes or compares the row of a run in the document, and the names of the conformance cases.
 func record(t *testing.T, r conformance.Record) {
 	t.Helper()
 	old, err := os.ReadFile(conformanceDocument)
 	if os.Getenv("CNIKIT_SUITE") == "write" {
 		require.NoError(t, os.WriteFile(conformanceDocument, []byte(conformance.Document(string(old), r)), 0o644))
+		if r.Cases == "conformance" {
+			require.NoError(t, os.WriteFile(conformanceNames, []byte(r.Names()), 0o644))
+		}
 		return
 	}
 	require.NoError(t, err)
+	if r.Cases == "conformance" {
+		names, err := os.ReadFile(conformanceNames)
+		require.NoError(t, err)
+		assert.Equal(t, string(names), r.Names(), "make conformance-k8s writes it")
+	}
 	if strings.HasPrefix(r.Cases, "conformance") { // the number of other cases that skip themselves depends on the machine
 		assert.Equal(t, string(old), conformance.Document(string(old), r), "make conformance-k8s writes it")
 	}

@@ -67,19 +67,22 @@ type ClusterRecord struct {
 
 const (
 	clusterHeading = "\n## ClusterNetworkPolicy\n\n"
-	leftOutHeading = "\n## Left out of the wide run\n\n"
+	leftOutHeading = "\n## Limits\n\n"
 )
 
-const clusterHead = `The conformance suite of sigs.k8s.io/network-policy-api, with all its features, for
-[cluster policies](cluster-policy.md). ` + "`make soak-cluster-policy`" + ` runs it and checks these tables; with
-CONFORMANCE=write it writes them. The cases are unchanged, but a probe is repeated for a minute instead of ten seconds.
-If the kernel lacks SCTP, the cases that send any are not run, and the pods of the suite lack their servers for SCTP.
+const clusterHead = `[Cluster policies](../run/cluster-network-policy.md) are tested with the conformance suite of
+sigs.k8s.io/network-policy-api, with all its features. The cases are unchanged, but a probe retries for a minute instead
+of ten seconds. On a kernel without SCTP, the cases that send it are not run, and the pods have no SCTP servers.
+
+~make soak-cluster-policy~ checks this table and
+[the outcome of each case](../../internal/test/e2e/conformance/testdata/cluster-cases.txt); add ~CONFORMANCE=write~ to
+rewrite them.
 
 | suite | Kubernetes | passed | failed | not run |
 |---|---|---|---|---|
 `
 
-// Row returns the line of a case in the document.
+// Row returns the line of a case in [ClusterRecord.Rows].
 func (r ClusterRecord) Row(name string) string {
 	channel, outcome := "standard", r.Outcomes[name]
 	if regexp.MustCompile(experimentalCases).MatchString(name) {
@@ -91,17 +94,25 @@ func (r ClusterRecord) Row(name string) string {
 	return fmt.Sprintf("| %s | %s | %s |\n", name, channel, outcome)
 }
 
-// Document returns the document with the section of this run. The other sections are not changed.
-func (r ClusterRecord) Document(old string) string {
-	count, rows := map[string]int{}, strings.Builder{}
+// Rows returns the lines of all cases, as in testdata/cluster-cases.txt.
+func (r ClusterRecord) Rows() string {
+	var rows strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(r.Outcomes)) {
-		count[r.Outcomes[name]]++
 		rows.WriteString(r.Row(name))
 	}
+	return rows.String()
+}
+
+// Document returns the document with the section of this run. The other sections are not changed.
+func (r ClusterRecord) Document(old string) string {
+	count := map[string]int{}
+	for _, outcome := range r.Outcomes {
+		count[outcome]++
+	}
 	before, _, after := splitAtClusterSection(old)
-	return before + clusterHeading + clusterHead +
-		fmt.Sprintf("| %s | %s | %d | %d | %d |\n", r.Suite, r.Kubernetes, count[Passed], count[Failed], count[NotRun]) +
-		"\n| case | channel | outcome |\n|---|---|---|\n" + rows.String() + after
+	return before + clusterHeading + withBackticks(clusterHead) +
+		fmt.Sprintf("| %s | %s | %d | %d | %d |\n",
+			r.Suite, r.Kubernetes, count[Passed], count[Failed], count[NotRun]) + after
 }
 
 // splitAtClusterSection returns an empty section if the document lacks it.

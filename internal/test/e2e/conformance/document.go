@@ -9,18 +9,26 @@ import (
 	"github.com/cnikit/cnikit/internal/test/e2e/cluster"
 )
 
-//nolint:lll // the lines of a document
-const documentHead = `# Kubernetes' own end-to-end suite
+// In the texts of the document, ~ stands for a backtick.
+const (
+	documentHead = `# Kubernetes conformance results
 
-The network cases of Kubernetes' end-to-end suite, unchanged, on three nodes with [the bridge + VXLAN
-example](../examples/bridge-vxlan/deploy) as deployed by default, real kubelets, containerd, kube-proxy and CoreDNS. Every
-network for Kubernetes has to pass the conformance cases. ` + "`make conformance-k8s`" + ` writes this page from its runs, also
-those with WIDE=yes, POLICY=yes and PROXY=iptables.
-` + "`CNIKIT_SUITE=write make soak-ptp`" + ` writes the row of the chart with ` + "`plugin=ptp`" + `.
+These are the results of Kubernetes' own end-to-end network tests, unchanged, on the default deployment of
+[the bridge + VXLAN network](../../examples/bridge-vxlan/deploy). The cluster has three nodes with real kubelets,
+containerd, kube-proxy and CoreDNS. Every Kubernetes network must pass the conformance cases; the wide run adds all
+other network cases that can run here, and the policy run tests NetworkPolicy.
 
 | cases | Kubernetes | kube-proxy | passed | failed |
 |---|---|---|---|---|
 `
+	documentUsage = `
+To repeat a run and rewrite its row, run ~make conformance-k8s~ as root, optionally with ~WIDE=yes~, ~POLICY=yes~ or
+~PROXY=iptables~. For the ptp row, run ~CNIKIT_SUITE=write make soak-ptp~. The names of the conformance cases are in
+[cases.txt](../../internal/test/e2e/conformance/testdata/cases.txt).
+`
+)
+
+func withBackticks(text string) string { return strings.ReplaceAll(text, "~", "`") }
 
 // WithPTP names the conformance cases on the chart with plugin=ptp.
 const WithPTP = "conformance, with ptp"
@@ -59,25 +67,22 @@ func Document(old string, r Record) string {
 		}
 	}
 	_, section, _ := splitAtClusterSection(old)
-	s.WriteString(section)
-	s.WriteString(leftOutHeading + "| cases | reason |\n|---|---|\n")
+	s.WriteString(withBackticks(documentUsage) + section)
+	s.WriteString(leftOutHeading + "The wide run skips these cases:\n\n| cases | reason |\n|---|---|\n")
 	for _, skip := range Skipped() {
 		fmt.Fprintf(&s, "| `%s` | %s |\n", strings.ReplaceAll(skip.Pattern, "|", `\|`), skip.Reason)
 	}
-	s.WriteString("\n## Conformance cases\n\n")
-	if r.Cases != "conformance" {
-		_, list, _ := strings.Cut(old, "\n## Conformance cases\n\n")
-		return s.String() + list
-	}
+	return s.String()
+}
+
+// Names returns the sorted names of the cases, one on each line, as in testdata/cases.txt.
+func (r Record) Names() string {
 	var names []string
 	for _, o := range r.Outcomes {
-		names = append(names, o.Name)
+		names = append(names, o.Name+"\n")
 	}
 	slices.Sort(names)
-	for _, name := range names {
-		fmt.Fprintf(&s, "- %s\n", name)
-	}
-	return s.String()
+	return strings.Join(names, "")
 }
 
 // Skip describes skipped cases.
@@ -89,20 +94,20 @@ type Skip struct {
 // Skipped returns the network cases that cannot pass here, or that disturb others.
 func Skipped() []Skip {
 	return []Skip{
-		{`\[Feature:NetworkPolicy\]`, "the policy run has them"},
+		{`\[Feature:NetworkPolicy\]`, "covered by the policy run"},
 		{
 			`when ExternalTrafficPolicy changes`,
-			"a node that asks its own node port is masqueraded, and by the address of the tunnel when the pod is elsewhere: " +
-				"so with every overlay whose tunnel has an address",
+			"a node that calls its own node port is masqueraded to the tunnel's address if the pod is remote, " +
+				"as in every overlay whose tunnel has an address",
 		},
-		{`\[Feature:SCTPConnectivity\]`, "the kernel has to have SCTP"},
-		{`\[Feature:Networking-`, "asks for the internet"},
-		{`\[Feature:LoadBalancer\]|LoadBalancers`, "asks for the load balancer of a cloud"},
-		{`Provider:`, "asks for the machines of a cloud"},
-		{`\[Feature:KubeProxyNFAcct\]|\[Feature:LocalhostNodePorts\]`, "kube-proxy has it in its iptables mode alone"},
-		{`DNS configMap`, "replaces the DNS of the cluster, which other cases use"},
-		{`\[Feature:PerformanceDNS\]|iperf2`, "measures, for which it needs a machine to itself"},
-		{`\[Disruptive\]`, "stops components through ssh"},
-		{`\[Slow\]`, "takes longer than all others together"},
+		{`\[Feature:SCTPConnectivity\]`, "need a kernel with SCTP"},
+		{`\[Feature:Networking-`, "need the internet"},
+		{`\[Feature:LoadBalancer\]|LoadBalancers`, "need a cloud load balancer"},
+		{`Provider:`, "need cloud machines"},
+		{`\[Feature:KubeProxyNFAcct\]|\[Feature:LocalhostNodePorts\]`, "need kube-proxy's iptables mode"},
+		{`DNS configMap`, "replace the cluster DNS, which other cases use"},
+		{`\[Feature:PerformanceDNS\]|iperf2`, "benchmarks that need an idle machine"},
+		{`\[Disruptive\]`, "stop components over SSH"},
+		{`\[Slow\]`, "take longer than all others together"},
 	}
 }
