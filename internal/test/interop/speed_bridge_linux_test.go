@@ -30,7 +30,32 @@ type scenario struct {
 	pods       int // that are attached already
 }
 
-// BenchmarkBesideBridge attaches and deletes containers in four ways, in random turns, on one bridge:
+// BenchmarkAtOnce reports the time until 64 simultaneous ADDs on an empty node have ended, and then their DELs.
+// It comes first in this file, or it would run while the kernel removes the namespaces of BenchmarkBesideBridge.
+func BenchmarkAtOnce(b *testing.B) {
+	paths := bridgePaths(b)
+	pods := make([]*timedPod, 64)
+	for i := range pods {
+		pods[i] = &timedPod{number: i, ns: newNS(b)}
+	}
+	scenarios := []scenario{{name: "tmpfs", fs: "tmpfs"}, {name: "disk", fs: "disk"}}
+	var all []measurement
+	for _, s := range scenarios {
+		for name := range paths {
+			all = append(all, measurement{s.name, func(times samples) {
+				node := s.node(b, paths, name)
+				times.add(name+"-ADD", took(func() { atOnce(b, pods, node.add) }))
+				times.add(name+"-DEL", took(func() { atOnce(b, pods, node.del) }))
+			}})
+		}
+	}
+	times := interleave(3, all)
+	for _, s := range scenarios {
+		b.Run(s.name, times[s.name].report)
+	}
+}
+
+// BenchmarkBesideBridge attaches and deletes containers in four ways, on one bridge for each scenario:
 // with the reference plugins bridge and host-local, with this project's plugin, whose IPAM plugin is built in,
 // and with the bare netlink requests, from a running process and from a minimal executable.
 //
@@ -41,56 +66,33 @@ func BenchmarkBesideBridge(b *testing.B) {
 	paths, minimal := bridgePaths(b), cacheDir(b, "minimal")
 	command(b, "go", "build", "-o", filepath.Join(minimal, "bridge"), "./testdata/minimal")
 	minimal = installed(b, minimal)
-	for _, s := range []scenario{
+	scenarios := []scenario{
 		{name: "plain", fs: "tmpfs"},
 		{name: "disk", fs: "disk"},
 		{name: "ipMasq", fs: "tmpfs", masquerade: true},
 		{name: "500-pods", fs: "tmpfs", pods: 500},
-	} {
-		b.Run(s.name, func(b *testing.B) {
-			ours, reference := s.node(b, paths, "ours"), s.node(b, paths, "reference")
-			ours.fill(b, s.pods)
-			reference.ns = ours.ns
-			require.NoError(b, os.CopyFS(reference.leases, os.DirFS(ours.leases)))
-			ways := map[string]attacher{
-				"reference": reference, "ours": ours, "netlink": newBareNode(b, ours.ns),
-				"minimal": pluginNode{ns: ours.ns, path: minimal},
-			}
-			times := samples{}
-			for b.Loop() {
-				for range 6 * rounds {
-					times.round(b, ways)
-					_, start, err := ours.exec("VERSION", &timedPod{ns: ours.ns})
-					require.NoError(b, err)
-					times.add("start", start.wall)
-				}
-			}
-			times.report(b)
-		})
 	}
-}
-
-// BenchmarkAtOnce reports the time until 64 simultaneous ADDs on an empty node have ended, and then their DELs.
-func BenchmarkAtOnce(b *testing.B) {
-	paths := bridgePaths(b)
-	for _, fs := range []string{"tmpfs", "disk"} {
-		b.Run(fs, func(b *testing.B) {
-			pods := make([]*timedPod, 64)
-			for i := range pods {
-				pods[i] = &timedPod{number: i, ns: newNS(b)}
-			}
-			times := samples{}
-			for b.Loop() {
-				for range 3 {
-					for name := range paths {
-						node := scenario{fs: fs}.node(b, paths, name)
-						times.add(name+"-ADD", took(func() { atOnce(b, pods, node.add) }))
-						times.add(name+"-DEL", took(func() { atOnce(b, pods, node.del) }))
-					}
-				}
-			}
-			times.report(b)
-		})
+	var all []measurement
+	for _, s := range scenarios {
+		ours, reference := s.node(b, paths, "ours"), s.node(b, paths, "reference")
+		ours.fill(b, s.pods)
+		reference.ns = ours.ns
+		require.NoError(b, os.CopyFS(reference.leases, os.DirFS(ours.leases)))
+		for name, way := range map[string]attacher{
+			"reference": reference, "ours": ours, "netlink": newBareNode(b, ours.ns),
+			"minimal": pluginNode{ns: ours.ns, path: minimal},
+		} {
+			all = append(all, measurement{s.name, func(times samples) { times.attach(b, name, way) }})
+		}
+		all = append(all, measurement{s.name, func(times samples) {
+			_, start, err := ours.exec("VERSION", &timedPod{ns: ours.ns})
+			require.NoError(b, err)
+			times.add("start", start.wall)
+		}})
+	}
+	times := interleave(42, all)
+	for _, s := range scenarios {
+		b.Run(s.name, times[s.name].report)
 	}
 }
 
@@ -104,30 +106,24 @@ func atOnce(b *testing.B, pods []*timedPod, do func(*timedPod) (cost, error)) {
 	require.NoError(b, errors.Join(errs...))
 }
 
-// samples are measured times by name.
-type samples map[string][]time.Duration
-
-func (s samples) add(name string, d time.Duration) { s[name] = append(s[name], d) }
-
-func (s samples) round(b *testing.B, ways map[string]attacher) {
+// attach measures one ADD and its DEL.
+func (s samples) attach(b *testing.B, name string, way attacher) {
 	// The kernel's waits end at a tick of its clock. Without a random pause, each command would start at the same
 	// distance from one.
 	pause := func() { time.Sleep(rand.N(10 * time.Millisecond)) }
-	for name, way := range ways {
-		pod := &timedPod{ns: newNS(b)}
-		pause()
-		add, err := way.add(pod)
-		require.NoError(b, err)
-		pause()
-		del, err := way.del(pod)
-		require.NoError(b, err)
-		s.add(name+"-ADD", add.wall)
-		s.add(name+"-DEL", del.wall)
-		if add.cpu > 0 {
-			s.add(name+"-CPU", add.cpu+del.cpu)
-		} else {
-			s.add(name+"-announce", add.announce)
-		}
+	pod := &timedPod{ns: newNS(b)}
+	pause()
+	add, err := way.add(pod)
+	require.NoError(b, err)
+	pause()
+	del, err := way.del(pod)
+	require.NoError(b, err)
+	s.add(name+"-ADD", add.wall)
+	s.add(name+"-DEL", del.wall)
+	if add.cpu > 0 {
+		s.add(name+"-CPU", add.cpu+del.cpu)
+	} else {
+		s.add(name+"-announce", add.announce)
 	}
 }
 

@@ -3,6 +3,7 @@ package interop_test
 import (
 	"bytes"
 	"fmt"
+	"math/rand/v2"
 	"net/netip"
 	"os"
 	"os/exec"
@@ -19,11 +20,44 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
+// samples are measured times by name.
+type samples map[string][]time.Duration
+
+func (s samples) add(name string, d time.Duration) { s[name] = append(s[name], d) }
+
+// measurement adds times to the samples of one row of a table.
+type measurement struct {
+	row string
+	run func(samples)
+}
+
+// interleave runs all measurements in each round, in a new random order, and returns the samples by row. A first round
+// warms up and does not count.
+//
+// Rows that are measured one after the other cannot be compared: the speed of a machine drifts by more than they
+// differ, and each row pays for the kernel's cleanup after the one before it. So the benchmarks set up all rows, call
+// this function once, and use sub-benchmarks only to report; -benchtime does not change their rounds.
+func interleave(rounds int, all []measurement) map[string]samples {
+	times := map[string]samples{}
+	for _, m := range all {
+		m.run(samples{})
+		times[m.row] = samples{}
+	}
+	for range rounds {
+		for _, i := range rand.Perm(len(all)) {
+			all[i].run(times[all[i].row])
+		}
+	}
+	return times
+}
+
 // BenchmarkBesideHostLocal executes host-local and this project's IPAM plugin alternately, each in a directory of its
 // own with the same number of leases. It reports the medians in milliseconds, their ratio, and the additional time
 // of this project's plugin compared with the fewest leases. Separately it reports the costs that do not depend on the
 // plugin's work: the start of the process (this project's, answering VERSION), and making one file durable on the file
 // system, which this project's plugin does in ADD and host-local does not.
+//
+// CNIKIT_SCALE=2 adds directories with 1,000 and 60,000 leases.
 func BenchmarkBesideHostLocal(b *testing.B) {
 	testenv.NetAdmin(b)
 	ours := filepath.Join(buildOurs(b), "host-local")
@@ -32,35 +66,45 @@ func BenchmarkBesideHostLocal(b *testing.B) {
 	ns, err := netns.New()
 	require.NoError(b, err)
 	defer func() { _ = ns.Close() }()
+	sizes := []int{100, 10_000}
+	if testenv.Scale(b, 1) > 1 {
+		sizes = []int{100, 1_000, 10_000, 60_000}
+	}
+	var all []measurement
+	fewest := map[string]string{} // for each row, the one with the fewest leases
 	for _, fs := range []string{"tmpfs", "disk"} {
 		parent := parentOn(b, fs)
 		if parent == "" {
 			b.Logf("no directory is on %s", fs)
 			continue
 		}
-		fewest := map[string]time.Duration{} // this project's plugin, by operation
-		for _, leases := range []int{100, 1_000, 10_000, 60_000} {
-			b.Run(fmt.Sprintf("%s/%d", fs, leases), func(b *testing.B) {
-				pair := [2]contender{
-					{program: theirs, netns: ns.Path(), dataDir: dataDir(b, parent)},
-					{program: ours, netns: ns.Path(), dataDir: dataDir(b, parent)},
-				}
-				for _, c := range pair {
-					c.fill(b, leases)
-					c.exec(b, "ADD", "first") // builds the state that the first call needs
-					c.exec(b, "DEL", "first")
-				}
-				for _, op := range operations {
-					b.Run(op.name, func(b *testing.B) {
-						ours := compareSpeed(b, pair, op)
-						if fewest[op.name] == 0 {
-							fewest[op.name] = ours
-						}
-						b.ReportMetric(float64(ours)/float64(fewest[op.name]), "growth")
-					})
-				}
-			})
+		for _, leases := range sizes {
+			pair := [2]contender{
+				{program: theirs, netns: ns.Path(), dataDir: dataDir(b, parent)},
+				{program: ours, netns: ns.Path(), dataDir: dataDir(b, parent)},
+			}
+			for _, c := range pair {
+				c.fill(b, leases)
+			}
+			for _, op := range operations {
+				row := fmt.Sprintf("%s/%d/%s", fs, leases, op.name)
+				fewest[row] = fmt.Sprintf("%s/%d/%s", fs, sizes[0], op.name)
+				all = append(all, measurement{row, func(times samples) { times.compare(b, pair, op) }})
+			}
 		}
+	}
+	syscall.Sync() // or the first syncs of a lease would write the filled directories
+	times := interleave(14, all)
+	for _, m := range all {
+		b.Run(m.row, func(b *testing.B) {
+			ms := func(row, name string) float64 { return milliseconds(median(times[row][name])) }
+			b.ReportMetric(0, "ns/op")
+			for name := range times[m.row] {
+				b.ReportMetric(ms(m.row, name), name+"-ms")
+			}
+			b.ReportMetric(ms(m.row, "host-local")/ms(m.row, "ours"), "ratio")
+			b.ReportMetric(ms(m.row, "ours")/ms(fewest[m.row], "ours"), "growth")
+		})
 	}
 }
 
@@ -73,35 +117,15 @@ var operations = []operation{
 	{name: "DEL-unknown", command: "DEL"},
 }
 
-// In each round this project's plugin is executed several times for each run of host-local: a second of host-local
-// leaves cold caches to the next program.
-const (
-	rounds = 7
-	turns  = 3
-)
-
-// compareSpeed returns the median of this project's plugin.
-func compareSpeed(b *testing.B, pair [2]contender, op operation) time.Duration {
-	var times [2][]time.Duration
-	var starts, syncs []time.Duration
-	for b.Loop() {
-		for range rounds {
-			times[0] = append(times[0], pair[0].measure(b, op))
-			for range turns {
-				times[1] = append(times[1], pair[1].measure(b, op))
-			}
-			starts = append(starts, took(func() { pair[1].exec(b, "VERSION", "") }))
-			syncs = append(syncs, took(func() { makeDurable(b, pair[1].dataDir) }))
-		}
+// compare executes this project's plugin several times for one run of host-local, which leaves cold caches to the
+// next program.
+func (s samples) compare(b *testing.B, pair [2]contender, op operation) {
+	s.add("host-local", pair[0].measure(b, op))
+	for range 3 {
+		s.add("ours", pair[1].measure(b, op))
 	}
-	theirs, ours := median(times[0]), median(times[1])
-	b.ReportMetric(0, "ns/op") // of a whole round
-	b.ReportMetric(milliseconds(theirs), "host-local-ms")
-	b.ReportMetric(milliseconds(ours), "ours-ms")
-	b.ReportMetric(float64(theirs)/float64(ours), "ratio")
-	b.ReportMetric(milliseconds(median(starts)), "start-ms")
-	b.ReportMetric(milliseconds(median(syncs)), "fsync-ms")
-	return ours
+	s.add("start", took(func() { pair[1].exec(b, "VERSION", "") }))
+	s.add("fsync", took(func() { makeDurable(b, pair[1].dataDir) }))
 }
 
 // contender is an executable with a data directory.
