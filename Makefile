@@ -11,6 +11,7 @@ HELMFLAGS  ?=
 RUN        ?=
 TESTFLAGS  ?=
 BENCH      ?= .
+TABLES     ?=
 SOAK_SCALE ?= 20
 FUZZTIME   ?= 1m
 
@@ -216,8 +217,9 @@ bench: setup-bench ## Run the benchmarks (BENCH=regexp; BENCH=PacketTime or Pack
 	$(NEWGO) test -C internal/test/interop -run '^$$' -bench '$(BENCH)' -timeout 1h $(TESTFLAGS) .
 
 .PHONY: figures
-figures: setup-bench ## Run the main benchmarks, write the tables of docs/reference/benchmarks.md (root, an idle machine; 15 minutes).
-	$(GO) run ./internal/tools/figures
+figures: setup-bench ## Run the main benchmarks, write docs/reference/benchmarks.md and its charts (root, an idle machine; 15 minutes; TABLES=bridge,ipam).
+	$(GO) run ./internal/tools/figures -only '$(TABLES)'
+	$(NEWGO) run -C internal/tools/charts .
 
 .PHONY: fmt
 fmt: linter ## Format the code and sort its imports.
@@ -238,6 +240,7 @@ lint: linter ## Run golangci-lint (built from internal/tools/linters).
 	cd internal/test/e2e && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 	cd internal/test/cilium && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 	cd internal/test/interop && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/tools/charts && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 	cd internal/tools/release && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 
 .PHONY: linter

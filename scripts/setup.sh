@@ -41,7 +41,7 @@ for tier; do
 		# programs for the pods of Kubernetes' own suite
 		needed+=(busybox:busybox-static conntrack:conntrack curl:curl dig:bind9-dnsutils nc.openbsd:netcat-openbsd
 			socat:socat wget:wget)
-		modules+=(internal/test/cilium/go.mod internal/tools/release/go.mod internal/test/e2e/go.mod internal/test/e2e/*/go.mod)
+		modules+=(internal/test/cilium/go.mod internal/tools/{charts,release}/go.mod internal/test/e2e/go.mod internal/test/e2e/*/go.mod)
 		helm=yes
 		;;
 	rules) rules=yes ;;

@@ -63,7 +63,7 @@ start_build
 failed=0
 # The race detector would sleep for a second in each process.
 GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 test_sdk -race "$@" || failed=1
-for module in internal/test/{interop,cilium} internal/tools/{linters,release}; do
+for module in internal/test/{interop,cilium} internal/tools/{charts,linters,release}; do
 	test_module "$module" "$@" ./... || failed=1
 done
 await_build

@@ -3,6 +3,8 @@
 //
 // The output of the benchmarks stays in internal/tools/figures/output.txt, and a test compares the page with that file.
 // After a change of a table, -replay writes the page from the file without a new run.
+// With -only it repeats the benchmarks of some tables, on the same machine, and appends their output to the file.
+// Module internal/tools/charts then draws the charts from the page.
 package main
 
 import (
@@ -14,6 +16,7 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
+	"slices"
 	"strings"
 	"time"
 )
@@ -27,19 +30,20 @@ const (
 func main() {
 	quick := flag.Bool("quick", false, "run each benchmark once, to try the program; the figures are useless")
 	replay := flag.Bool("replay", false, "write the page from "+outputFile+", without a run")
+	only := flag.String("only", "", "measure only these `tables`, such as bridge,ipam; the page's comments name them")
 	flag.Parse()
-	if err := run(*quick, *replay); err != nil {
+	if err := run(*quick, *replay, *only); err != nil {
 		fmt.Fprintln(os.Stderr, "figures:", err)
 		os.Exit(1)
 	}
 }
 
-func run(quick, replay bool) error {
+func run(quick, replay bool, only string) error {
 	if _, err := os.Stat(pageFile); err != nil {
 		return fmt.Errorf("%w; run the program in the root of the repository", err)
 	}
 	if !replay {
-		if err := record(quick); err != nil {
+		if err := record(quick, only); err != nil {
 			return err
 		}
 	}
@@ -59,37 +63,68 @@ func run(quick, replay bool) error {
 }
 
 // record runs the benchmarks one after the other. It continues after a failure, so that the rest is not lost.
-func record(quick bool) error {
+func record(quick bool, only string) error {
+	chosen, err := choose(tables(), only)
+	if err != nil {
+		return err
+	}
 	if os.Geteuid() != 0 {
 		return errors.New("the benchmarks need network namespaces and eBPF; run the program as root")
 	}
-	file, err := os.Create(outputFile)
+	mode := os.O_TRUNC
+	if only != "" {
+		mode = os.O_APPEND
+	}
+	file, err := os.OpenFile(outputFile, os.O_WRONLY|os.O_CREATE|mode, 0o644)
 	if err != nil {
 		return err
 	}
 	out := io.MultiWriter(file, os.Stdout)
-	describeMachine(out, quick)
+	if only == "" {
+		describeMachine(out)
+	}
+	if quick {
+		fmt.Fprintln(out, "quick: true")
+	}
 	var failures []error
-	for _, t := range tables() {
+	for _, t := range chosen {
+		if only != "" {
+			fmt.Fprintf(out, "\nrepeated %s: %s\n", t.name, time.Now().Format(time.DateOnly))
+		}
 		for _, b := range t.benchmarks {
 			if quick {
 				b.count = 1
 			}
 			if err := b.run(out); err != nil {
-				failures = append(failures, fmt.Errorf("%s: %w; append the output of a repetition to %s, and use -replay",
-					b, err, outputFile))
+				failures = append(failures, fmt.Errorf("%s: %w; repeat it with -only %q", b, err, t.name))
 			}
 		}
 	}
 	return errors.Join(append(failures, file.Close())...)
 }
 
+// choose returns the tables that a comma-separated list names, or all for an empty list.
+func choose(all []table, list string) ([]table, error) {
+	if list == "" {
+		return all, nil
+	}
+	var chosen []table
+	for name := range strings.SplitSeq(list, ",") {
+		i := slices.IndexFunc(all, func(t table) bool { return t.name == name && len(t.benchmarks) > 0 })
+		if i < 0 {
+			return nil, fmt.Errorf("no measured table is named %q; see the comments in %s", name, pageFile)
+		}
+		chosen = append(chosen, all[i])
+	}
+	return chosen, nil
+}
+
 // describeMachine writes configuration lines of Go's format for benchmarks. The go command adds the processor.
-func describeMachine(out io.Writer, quick bool) {
+func describeMachine(out io.Writer) {
 	release, _ := os.ReadFile("/proc/sys/kernel/osrelease")
 	version, _, _ := strings.Cut(strings.TrimSpace(string(release)), "-")
-	fmt.Fprintf(out, "date: %s\nkernel: %s\ngo: %s\ncores: %d\nquick: %t\n",
-		time.Now().Format(time.DateOnly), cmp.Or(version, "unknown"), runtime.Version(), runtime.NumCPU(), quick)
+	fmt.Fprintf(out, "date: %s\nkernel: %s\ngo: %s\ncores: %d\n",
+		time.Now().Format(time.DateOnly), cmp.Or(version, "unknown"), runtime.Version(), runtime.NumCPU())
 }
 
 // benchmark is one call of "go test".

@@ -41,6 +41,25 @@ func TestRewrite(t *testing.T) {
 	require.ErrorContains(t, err, "<!-- add: end -->")
 }
 
+func TestChoose(t *testing.T) {
+	chosen, err := choose(tables(), "ipam,one node")
+	require.NoError(t, err)
+	require.Len(t, chosen, 2)
+	assert.Equal(t, "one node", chosen[1].name)
+	chosen, err = choose(tables(), "")
+	require.NoError(t, err)
+	assert.Len(t, chosen, len(tables()))
+	for _, list := range []string{"brigde", "bridge,", "summary"} {
+		_, err = choose(tables(), list)
+		require.ErrorContains(t, err, "no measured table", list)
+	}
+}
+
+func TestMachineNamesRepeatedTables(t *testing.T) {
+	rows := machine(parse("date: 2026-01-01\nrepeated ipam: 2026-01-02\nrepeated ipam: 2026-01-03\n"))
+	assert.Equal(t, "2026-01-01; ipam: 2026-01-03", rows[1][0])
+}
+
 func TestFigure(t *testing.T) {
 	for value, want := range map[float64]string{
 		0: "0", 0.00512: "0.0051", 0.5: "0.50", -0.25: "-0.25", 1: "1.00", 15.84: "15.8", 118.4: "118", 3100.7: "3101",

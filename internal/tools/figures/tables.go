@@ -11,9 +11,10 @@ func tables() []table {
 	const peers, packets = "internal/test/interop", "internal/test/packetcost"
 	const vxlan, policy = "overlay/vxlan", "overlay/policy"
 	return []table{
+		{"summary", nil, summary},
 		{"machine", nil, machine},
 		{"bridge", []benchmark{{peers, "BesideBridge|AtOnce", 1}}, bridge},
-		{"ipam", []benchmark{{peers, "BesideHostLocal/./^(100|10000)$", 2}}, ipam},
+		{"ipam", []benchmark{{peers, "BesideHostLocal", 1}}, ipam},
 		{"remote", []benchmark{{"cni/remote", "Add", 100}}, remote},
 		{"chain", []benchmark{{peers, "BesideLibcni", 100}}, chain},
 		{"peers", []benchmark{{vxlan, "FromNothing", 5}, {vxlan, "Resync", 15}}, allPeers},
@@ -38,23 +39,61 @@ func tables() []table {
 // variant is a row or a column: its text on the page, and its name in the benchmark.
 type variant struct{ text, name string }
 
+// summary is generated too, so that it cannot contradict the tables. Its lines fit into 120 columns.
+func summary(r *results) []row {
+	item := func(format string, values ...float64) row {
+		var figures []any
+		for _, value := range values {
+			figures = append(figures, figure(value))
+		}
+		return row{fmt.Sprintf(format, figures...)}
+	}
+	plain, leases := r.of("BesideBridge/plain"), r.of("BesideHostLocal/tmpfs/10000/ADD")
+	node, hooks := r.of("OneNode/all"), r.of("LivePath/32")
+	trip := func(network string) float64 { return r.of("PacketInstructions/" + network)("trip-ratio") }
+	return []row{
+		item("**Starting a pod:** ADD takes %s ms, %s times as long as with the reference plugins (%s with `ipMasq`).",
+			plain("ours-ADD-ms"), plain("ADD-ratio"), r.of("BesideBridge/ipMasq")("ADD-ratio")),
+		item("**IPAM:** with 10,000 leases, ADD takes %s ms, where host-local needs %s ms.",
+			leases("ours-ms"), leases("host-local-ms")),
+		item("**Large clusters:** a new node costs %s ms of CPU with 100 peers, and %s ms with 10,000.",
+			node("ms-add100"), node("ms-add10000")),
+		item("**eBPF:** with 32 hooks, a frame takes %s times as long as with a TCX list of separate programs.",
+			hooks("pasted-ns")/hooks("list-ns")),
+		item("**Packets:** without policies, a round trip takes %s times flannel's instructions (flowtable: %s).",
+			trip("across/no-policy"), trip("across/flowtable")),
+		item("**Slower with NetworkPolicy:** isolated pods need %s times flannel's instructions, %s on one node.",
+			trip("across/policy"), trip("local/policy")),
+		item("**Slower than libcni:** `cni/chain` takes %s times as long, and %s on a disk, where it syncs its cache.",
+			r.of("BesideLibcni/tmpfs")("ours/libcni"), r.of("BesideLibcni/disk")("ours/libcni")),
+		item("**Slower than bare cilium/ebpf:** replacing a TCX program with pins and checks takes %s times as long.",
+			r.of("Swap/tcx")("x-by-hand")),
+	}
+}
+
 func machine(r *results) []row {
 	c, counts := r.config, "as in the commands"
 	if c["quick"] == "true" {
 		counts = "**a trial with `-quick`: do not rely on these figures**"
 	}
+	date := c["date"]
+	for _, t := range tables() {
+		if day, ok := c["repeated "+t.name]; ok {
+			date += "; " + t.name + ": " + day
+		}
+	}
 	return []row{
 		{"date", "processor", "cores", "Linux", "Go", "repetitions"},
-		{c["date"], c["cpu"], c["cores"], c["kernel"], strings.TrimPrefix(c["go"], "go"), counts},
+		{date, c["cpu"], c["cores"], c["kernel"], strings.TrimPrefix(c["go"], "go"), counts},
 	}
 }
 
 func bridge(r *results) []row {
 	rows := []row{{"ms", "cnikit", "reference", "minimal", "netlink", "cnikit ÷ reference"}}
-	for _, op := range []variant{{"ADD", "ADD"}, {"DEL", "DEL"}, {"CPU of ADD and DEL", "CPU"}} {
+	for _, op := range []variant{{"ADD", "ADD"}, {"DEL", "DEL"}, {"ADD+DEL CPU", "CPU"}} {
 		for _, node := range []variant{
-			{"", "plain"}, {", leases on a disk", "disk"}, {" with `ipMasq`", "ipMasq"},
-			{" beside 500 containers", "500-pods"},
+			{"", "plain"}, {", on disk", "disk"}, {" with `ipMasq`", "ipMasq"},
+			{" with 500 pods", "500-pods"},
 		} {
 			m := r.of("BesideBridge/" + node.name)
 			ms := func(way string) float64 { return m(way + "-" + op.name + "-ms") }
@@ -66,21 +105,21 @@ func bridge(r *results) []row {
 				row{op.text + node.text, ms("ours"), ms("reference"), ms("minimal"), netlink, ms("ours") / ms("reference")})
 		}
 	}
-	for _, fs := range []variant{{"64 ADDs at once on an empty node", "tmpfs"}, {"the same, leases on a disk", "disk"}} {
+	for _, fs := range []variant{{"64 ADDs at once on an empty node", "tmpfs"}, {"the same, on disk", "disk"}} {
 		m := r.of("AtOnce/" + fs.name)
 		rows = append(rows, row{fs.text, m("ours-ADD-ms"), m("reference-ADD-ms"), "", "", m("ADD-ratio")})
 	}
 	plain, full := r.of("BesideBridge/plain"), r.of("BesideBridge/500-pods")
 	return append(rows,
-		row{"start and end of the process (VERSION)", plain("start-ms"), "", "", "", ""},
-		row{"announcement of an address", "", "", "", plain("netlink-announce-ms"), ""},
-		row{"the same beside 500 containers", "", "", "", full("netlink-announce-ms"), ""})
+		row{"process startup (VERSION)", plain("start-ms"), "", "", "", ""},
+		row{"gratuitous ARP", "", "", "", plain("netlink-announce-ms"), ""},
+		row{"the same with 500 pods", "", "", "", full("netlink-announce-ms"), ""})
 }
 
 func ipam(r *results) []row {
 	rows := []row{{"ms", "leases", "cnikit", "host-local", "cnikit ÷ host-local"}}
-	for _, fs := range []variant{{"", "tmpfs"}, {", on a disk", "disk"}} {
-		for _, op := range []variant{{"ADD", "ADD"}, {"DEL", "DEL"}, {"DEL of an unknown attachment", "DEL-unknown"}} {
+	for _, fs := range []variant{{"", "tmpfs"}, {", on disk", "disk"}} {
+		for _, op := range []variant{{"ADD", "ADD"}, {"DEL", "DEL"}, {"DEL, unknown ID", "DEL-unknown"}} {
 			for _, leases := range []variant{{"100", "100"}, {"10,000", "10000"}} {
 				m := r.of("BesideHostLocal/" + fs.name + "/" + leases.name + "/" + op.name)
 				ours, theirs := m("ours-ms"), m("host-local-ms")
@@ -99,12 +138,12 @@ func remote(r *results) []row {
 		{"everything in the agent", m("everything-ratio")},
 		{"addresses from the agent", m("ipam-ratio")},
 		{"addresses and a notice, which is additional work", m("notices-ratio")},
-		{"the limit: start of `thick-plugin`", m("start-ratio")},
+		{"lower bound: start of `thick-plugin`", m("start-ratio")},
 	}
 }
 
 func chain(r *results) []row {
-	rows := []row{{"cache", "cnikit ÷ libcni", "cnikit ÷ limit"}}
+	rows := []row{{"cache", "cnikit ÷ libcni", "cnikit ÷ lower bound"}}
 	for _, cache := range []variant{
 		{"tmpfs", "tmpfs"}, {"tmpfs, negotiated version, 110 other attachments", "tmpfs,negotiated,110pods"},
 		{"disk", "disk"},
@@ -145,7 +184,7 @@ func throughput(r *results) []row {
 		{"tunnel", "Gbit/s", "CPU for 100 MiB, ms", "CPU ÷ by hand"},
 		tunnel("cnikit", "backend", m("backend/hand")),
 		tunnel("by hand", "hand", ""),
-		tunnel("a second one by hand: the noise", "hand2", m("hand2/hand")),
+		tunnel("noise: a second one by hand", "hand2", m("hand2/hand")),
 		tunnel("cnikit with the filter", "all", m("all/handNAT")),
 		tunnel("by hand with masquerading", "handNAT", ""),
 	}
@@ -163,11 +202,10 @@ func packetTime(r *results) []row { return packetRows(r, "PacketTime", variant{"
 // packetRows has flannel's costs in thousands of the unit, and the ratios of the other rows.
 func packetRows(r *results, benchmark string, unit variant, more ...variant) []row {
 	networks := append([]variant{
-		{"a second flannel: the noise", "twin"}, {"without policies", "no-policy"},
-		{"**policies: the chart's defaults**", "policy"}, {"policies and ptp", "ptp"},
+		{"without policies", "no-policy"}, {"**with policies**", "policy"}, {"policies and ptp", "ptp"},
 	}, more...)
 	rows := []row{{"server", "÷ flannel", "round trip", "datagram", "stream", "connection"}}
-	for _, place := range []variant{{"another node", "across"}, {"by a Service", "service"}, {"same node", "local"}} {
+	for _, place := range []variant{{"another node", "across"}, {"via a Service", "service"}, {"same node", "local"}} {
 		add := func(first string, network variant, metric string, scale float64) {
 			m, cells := r.of(benchmark+"/"+place.name+"/"+network.name), row{first, network.text}
 			for _, load := range []string{"trip", "datagram", "stream", "connection"} {
@@ -176,11 +214,16 @@ func packetRows(r *results, benchmark string, unit variant, more ...variant) []r
 			rows = append(rows, cells)
 		}
 		add(place.text, variant{"*flannel, in " + unit.text + "*", "flannel"}, unit.name, 1000)
-		for _, network := range networks {
+		shown := networks
+		if place.name == "service" { // a Service changes only the ratios of the flowtable
+			shown = more
+		}
+		for _, network := range shown {
 			add("", network, "ratio", 1)
 		}
 		if place.name == "across" {
-			add("", variant{"the limit: node to node", "nodes"}, "ratio", 1)
+			add("", variant{"noise: a second flannel", "twin"}, "ratio", 1)
+			add("", variant{"lower bound: node to node", "nodes"}, "ratio", 1)
 		}
 	}
 	return rows
@@ -189,12 +232,12 @@ func packetRows(r *results, benchmark string, unit variant, more ...variant) []r
 func policyEvents(r *results) []row {
 	rows := []row{{"ms", "time, median", "CPU, mean"}}
 	for _, c := range []struct{ text, benchmark, name string }{
-		{"the limit: a bare transaction with one element", "Event", "limit"},
+		{"lower bound: a bare transaction with one element", "Event", "limit"},
 		{"a pod changes without an effect on rules", "Event", "status"},
 		{"a remote pod joins or leaves the set of all pods", "Event", "remote"},
-		{"a policy of a local pod comes or goes", "Event", "policy"},
-		{"an isolated local pod comes or goes", "Event", "local"},
-		{"it gets a used address, beside 50,000 connections (a small cluster)", "TrackedFlows", "local"},
+		{"a policy of a local pod is added or removed", "Event", "policy"},
+		{"an isolated local pod is added or removed", "Event", "local"},
+		{"it reuses an IP, beside 50,000 connections (a small cluster)", "TrackedFlows", "local"},
 	} {
 		m := r.of(c.benchmark)
 		rows = append(rows, row{c.text, m(c.name+"-µs") / 1000, m(c.name+"-cpu-µs") / 1000})
@@ -205,7 +248,7 @@ func policyEvents(r *results) []row {
 func policyStart(r *results) []row {
 	m := r.of("Start")
 	return []row{
-		{"without the kernel", "CPU, mean, ms", "heap for each pod, bytes"},
+		{"without the kernel", "CPU, mean, ms", "heap per pod, bytes"},
 		{"the first compilation", m("compile-cpu-µs") / 1000, m("B/pod")},
 	}
 }
@@ -239,8 +282,8 @@ func clusterPolicyPackets(r *results) []row {
 func clusterPolicyEvents(r *results) []row {
 	rows, m := []row{{"with 100 cluster policies", "CPU, mean, ms"}}, r.of("TierChange")
 	for _, event := range []variant{
-		{"a remote pod comes or goes", "remote"}, {"a local pod comes or goes", "local"},
-		{"a cluster policy comes or goes", "policy"},
+		{"a remote pod is added or removed", "remote"}, {"a local pod is added or removed", "local"},
+		{"a cluster policy is added or removed", "policy"},
 	} {
 		rows = append(rows, row{event.text, m(event.name+"-cpu-µs") / 1000})
 	}
@@ -263,7 +306,7 @@ func list(r *results) []row {
 	for _, way := range []variant{
 		{"a TCX list, one program for each hook", "list"}, {"dispatcher, pasted", "pasted"},
 		{"dispatcher, called", "called"}, {"pasted, shared", "shared"}, {"pasted, with an exit handler", "exit"},
-		{"the limit: without hooks", "bare"},
+		{"lower bound: without hooks", "bare"},
 	} {
 		ns := way.name + "-ns"
 		rows = append(rows, row{way.text, few(ns), few(ns) / few("list-ns"), many(ns), many(ns) / many("list-ns")})

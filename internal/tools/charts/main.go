@@ -1,0 +1,172 @@
+// Command charts draws the charts of docs/reference/benchmarks.md from the tables of that page, so it needs no
+// measurement of its own. "make figures" runs it last:
+//
+//	go run -C internal/tools/charts .
+package main
+
+import (
+	"bytes"
+	"fmt"
+	"image/color"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+
+	"gonum.org/v1/plot"
+	"gonum.org/v1/plot/font"
+	"gonum.org/v1/plot/plotter"
+	"gonum.org/v1/plot/text"
+	"gonum.org/v1/plot/vg"
+	"gonum.org/v1/plot/vg/draw"
+	"gonum.org/v1/plot/vg/vgsvg"
+)
+
+// The paths are relative to this module.
+const (
+	pageFile = "../../../docs/reference/benchmarks.md"
+	imageDir = "../../../docs/images/"
+)
+
+// chart has a group of bars for each row, and in it a bar for each column.
+type chart struct {
+	file, title, axis string
+	table             string   // its name in the comments of the page
+	rows              []string // a cell of each row; the first row that has it counts
+	columns           []string // at most three
+}
+
+func charts() []chart {
+	return []chart{
+		{
+			"bench-add.svg", "Attaching a pod to a bridge", "milliseconds (lower is better)", "bridge",
+			[]string{"ADD", "ADD, on disk", "ADD with `ipMasq`", "ADD with 500 pods"},
+			[]string{"cnikit", "reference", "minimal"},
+		},
+		{
+			"bench-packets.svg", "Traffic between pods on two nodes",
+			"instructions ÷ flannel's (below 1 is better than flannel)", "packet instructions",
+			[]string{"**with policies**", "policies and ptp", "without policies", "flowtable, without policies"},
+			[]string{"round trip", "stream", "connection"},
+		},
+		{
+			"bench-hooks.svg", "A frame through a veth pair and its eBPF hooks", "nanoseconds (lower is better)", "list",
+			[]string{
+				"a TCX list, one program for each hook", "dispatcher, called", "dispatcher, pasted",
+				"lower bound: without hooks",
+			},
+			[]string{"10 hooks, ns", "32 hooks, ns"},
+		},
+	}
+}
+
+func main() {
+	if err := run(); err != nil {
+		fmt.Fprintln(os.Stderr, "charts:", err)
+		os.Exit(1)
+	}
+}
+
+func run() error {
+	page, err := os.ReadFile(pageFile)
+	if err != nil {
+		return err
+	}
+	for _, c := range charts() {
+		svg, err := c.svg(string(page))
+		if err != nil {
+			return fmt.Errorf("%s: %w", c.file, err)
+		}
+		if err := os.WriteFile(imageDir+c.file, svg, 0o644); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// cell returns a cell of the chart's table.
+func (c chart) cell(page, row, column string) (string, error) {
+	_, table, _ := strings.Cut(page, "<!-- "+c.table+": begin -->\n")
+	table, _, _ = strings.Cut(table, "<!--")
+	head, body, _ := strings.Cut(table, "\n")
+	i := slices.Index(strings.Split(head, "|"), " "+column+" ")
+	for line := range strings.Lines(body) {
+		cells := strings.Split(line, "|")
+		if i >= 0 && i < len(cells) && slices.Contains(cells, " "+row+" ") {
+			return strings.TrimSpace(cells[i]), nil
+		}
+	}
+	return "", fmt.Errorf("table %q has no cell in row %q and column %q", c.table, row, column)
+}
+
+// bars returns the bars of a column, from the top down, and their values as the page prints them.
+func (c chart) bars(page, column string, width vg.Length) (*plotter.BarChart, *plotter.Labels, error) {
+	var values plotter.Values
+	var ends plotter.XYLabels
+	for _, row := range slices.Backward(c.rows) {
+		cell, err := c.cell(page, row, column)
+		if err != nil {
+			return nil, nil, err
+		}
+		value, err := strconv.ParseFloat(cell, 64)
+		if err != nil {
+			return nil, nil, err
+		}
+		ends.XYs = append(ends.XYs, plotter.XY{X: value, Y: float64(len(values))})
+		ends.Labels = append(ends.Labels, cell)
+		values = append(values, value)
+	}
+	bars, err := plotter.NewBarChart(values, width)
+	if err != nil {
+		return nil, nil, err
+	}
+	labels, err := plotter.NewLabels(ends)
+	return bars, labels, err
+}
+
+// svg draws the chart on an opaque background, so that it works on light and dark pages.
+func (c chart) svg(page string) ([]byte, error) {
+	const barWidth, margin, legendWidth = 13, 12, 90
+	sans := font.Font{Typeface: "Liberation", Variant: "Sans", Size: 10}
+	colors := []color.RGBA{{0, 114, 178, 255}, {230, 159, 0, 255}, {140, 149, 159, 255}} // safe for color blindness
+	p := plot.New()
+	p.Title.Text, p.X.Label.Text = c.title, c.axis
+	for i, column := range c.columns {
+		bars, labels, err := c.bars(page, column, barWidth)
+		if err != nil {
+			return nil, err
+		}
+		bars.Horizontal, bars.Color, bars.LineStyle.Width = true, colors[i], 0
+		bars.Offset = vg.Length(len(c.columns)-1-2*i) * barWidth / 2
+		labels.Offset = vg.Point{X: 4, Y: bars.Offset}
+		for j := range labels.TextStyle {
+			labels.TextStyle[j].Font, labels.TextStyle[j].YAlign = sans, -0.4
+		}
+		p.Add(bars, labels)
+		p.Legend.Add(column, bars)
+	}
+	var names []string
+	for _, row := range slices.Backward(c.rows) {
+		names = append(names, strings.NewReplacer("*", "", "`", "").Replace(row))
+	}
+	p.NominalY(names...)
+	for _, style := range []*text.Style{
+		&p.Title.TextStyle, &p.X.Label.TextStyle, &p.X.Tick.Label, &p.Y.Tick.Label, &p.Legend.TextStyle,
+	} {
+		style.Font = sans
+	}
+	p.Title.TextStyle.Font.Size, p.Title.Padding, p.X.Label.Padding, p.Y.Padding = 13, margin, 4, 6
+	p.Legend.Top, p.Legend.XOffs, p.Legend.Padding = true, legendWidth, 4
+	p.X.Tick.Marker = plot.ConstantTicks{{Label: "0"}} // each bar shows its value
+	p.BackgroundColor = nil
+
+	canvas := vgsvg.New(600, 290)
+	area := draw.New(canvas)
+	area.SetColor(color.RGBA{246, 248, 250, 255})
+	area.Fill(area.Rectangle.Path())
+	p.Draw(draw.Crop(area, margin, -margin-legendWidth, margin, -margin))
+	var out bytes.Buffer
+	_, err := canvas.WriteTo(&out)
+	// Few browsers have the library's font. These have the same widths.
+	return bytes.ReplaceAll(out.Bytes(), []byte("Liberation Sans"), []byte("Helvetica,Arial,sans-serif")), err
+}
