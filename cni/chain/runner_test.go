@@ -404,10 +404,17 @@ func TestCacheSurvivesKill(t *testing.T) {
 	}
 }
 
-// TestManualHasEveryRule compares the table in the manual with the rules of the specification and with the tests
-// of this package.
+// TestManualHasEveryRule checks the reference page, and the list of each rule's tests.
 func TestManualHasEveryRule(t *testing.T) {
-	table, _ := testenv.Section(t, "../../docs/sdk/run-plugins.md", "<!-- rules: begin -->", "<!-- rules: end -->")
+	for _, file := range []string{"../../docs/reference/runtime-rules.md", "testdata/rules.md"} {
+		t.Run(filepath.Base(file), func(t *testing.T) { checkRuleTable(t, file) })
+	}
+}
+
+// checkRuleTable compares the table in a document with the rules of the specification and the tests of this package.
+func checkRuleTable(t *testing.T, document string) {
+	t.Helper()
+	table, _ := testenv.Section(t, document, "<!-- rules: begin -->", "<!-- rules: end -->")
 	listed := map[string]bool{}
 	for _, row := range regexp.MustCompile(`(?m)^\| (\d[^|]*)`).FindAllStringSubmatch(table, -1) {
 		for span := range strings.SplitSeq(row[1], ",") {

@@ -258,19 +258,16 @@ func classes() []class {
 func commandClasses() []class {
 	return []class{{
 		"No command",
-		"It is an error (code 4), so that a script or runtime that forgot CNI_COMMAND does not take silence for success. " +
-			"Both print the about text on " +
-			"standard error.",
+		"An error (4), so that a caller that forgot `CNI_COMMAND` doesn't take silence for success.",
 		func(c testCase, _, _ outcome) bool { return c.command == "" || c.command == "(empty)" },
 	}, {
 		"VERSION reads its request",
-		"The answer to VERSION has the cniVersion of the request (specification, 5). " +
-			"skel does not read the request and always answers 1.1.0. " +
-			"A request is an error if it cannot be read, is not a JSON object, or has a cniVersion that is not a string.",
+		"The answer echoes the request's `cniVersion`, and a malformed request is an error. skel always answers " +
+			"1.1.0.",
 		func(c testCase, _, _ outcome) bool { return c.command == "VERSION" },
 	}, {
 		"A command that does not exist",
-		"It is refused with code 4, whatever else is wrong. skel looks at the configuration first.",
+		"Rejected first (4). skel checks the configuration first.",
 		func(c testCase, _, _ outcome) bool { return c.command == "UPDATE" || c.command == "add" },
 	}}
 }
@@ -278,41 +275,34 @@ func commandClasses() []class {
 func environmentClasses() []class {
 	return []class{{
 		"CNI_PATH is optional",
-		"The specification lets a runtime leave it out. " +
-			"A plugin without delegates has no use for it, and a DEL without it must clean up.",
+		"The specification lets runtimes omit it, and DEL must still clean up.",
 		func(c testCase, skel, ours outcome) bool {
 			return c.is(searchPath, "absent", "empty") && skel.code == "4" && ours.code != "4"
 		},
 	}, {
 		"The plugin's own namespace",
-		"skel compares the namespaces when the callback has done its work: " +
-			"an ADD has put an interface into the host and prints two documents, a DEL has " +
-			"removed one from the host; the code, 8, is not defined. " +
-			"Here an ADD and a CHECK are refused before, and on a DEL the namespace is " +
-			"gone: Netns is empty. CNI_NETNS_OVERRIDE switches this off, as it does for skel.",
+		"ADD and CHECK are rejected up front, and DEL gets an empty `Netns`. skel checks only after the " +
+			"callback has changed the host. `CNI_NETNS_OVERRIDE` disables the check in both.",
 		func(c testCase, _, _ outcome) bool { return c.is(netNS, "the host's") && !c.is(override, "set") },
 	}, {
 		"A path that is not a namespace",
-		"For skel a path that cannot be opened is a namespace other than the host's, and each callback deals with it. " +
-			"Here it is an error (code 4) of " +
-			"ADD and CHECK before the callback runs; on a DEL Netns is empty.",
+		"ADD and CHECK fail (4), and DEL gets an empty `Netns`. skel leaves this to the callback.",
 		when(netNS, "missing", "a file"),
 	}, {
 		"Interface names that the kernel cannot make",
-		"`all`, `default` and names with a `%` are refused on ADD, not on DEL.",
+		"ADD rejects `all`, `default` and names containing `%`; DEL accepts them.",
 		func(c testCase, _, _ outcome) bool { return c.command == "ADD" && c.is(ifName, "reserved") },
 	}, {
 		"CNI_ARGS that do not parse",
-		"They are an error that names the variable (code 4), but for a DEL, which goes on without them. " +
-			"skel leaves them to the callback.",
+		"An error (4), except that DEL continues without them. skel leaves this to the callback.",
 		when(arguments, "unparsable"),
 	}, {
 		"CNI_ARGS with empty pieces",
-		"`A=1;` is `A=1`. types.LoadArgs refuses the empty piece, so a callback gets the arguments without it.",
+		"`A=1;` is read as `A=1`, which `types.LoadArgs` accepts.",
 		when(arguments, "with a trailing semicolon"),
 	}, {
 		"CNI_ARGS with = in a value",
-		"A value may contain it. types.LoadArgs refuses such a value, and still does in a callback that uses it.",
+		"Accepted, though `types.LoadArgs` still rejects it in a callback.",
 		when(arguments, "with = in a value"),
 	}}
 }
@@ -320,9 +310,7 @@ func environmentClasses() []class {
 func configurationClasses() []class {
 	return []class{{
 		"Members of the wrong type",
-		"A name, type, cniVersion or list of attachments of the wrong type makes the configuration invalid (7), " +
-			"which is more specific than a failure to decode " +
-			"it (6); it is noticed before the version is.",
+		"A mistyped name, type, version or attachment list is invalid (7) rather than undecodable (6).",
 		func(c testCase, _, ours outcome) bool {
 			return ours.code == "7" &&
 				(c.is("version", "a number") ||
@@ -330,37 +318,33 @@ func configurationClasses() []class {
 		},
 	}, {
 		"A DEL of any version",
-		"An attachment must not outlive the version that it was made with: " +
-			"a DEL is served whatever the cniVersion of its configuration. A callback " +
-			"gets the configuration in the newest version that it speaks.",
+		"DEL runs whatever the `cniVersion`, so attachments can always be removed. A callback gets the newest " +
+			"version that it supports.",
 		func(c testCase, skel, _ outcome) bool {
 			return c.command == "DEL" && c.is("version", "1.0.5", "9.9.9", "not semver") && !skel.ran
 		},
 	}, {
 		"A cniVersion that is not a version",
-		"It is not supported (1). skel fails to decode it (6) where it compares versions.",
+		"Unsupported (1) rather than undecodable (6).",
 		when("version", "not semver"),
 	}, {
 		"null for a configuration",
-		"It is not a JSON object (6). For skel it is an object without a name (7).",
+		"Not a JSON object (6). skel sees an object without a name (7).",
 		when("stdin", "null"),
 	}, {
 		"GC without a list of valid attachments",
-		"Every attachment would be stale, even in running containers, so it is refused (7); null, which libcni sends for " +
-			"networks that the runtime attached nothing to, is answered with success, and nothing is removed. " +
-			"skel hands both to the callback.",
+		"Rejected (7), because every attachment would look stale. `null`, which libcni sends for unused " +
+			"networks, succeeds and removes nothing. skel passes both to the callback.",
 		func(c testCase, _, _ outcome) bool {
 			return c.command == "GC" && c.is("stdin", "without attachments", "with null for attachments", "with two nulls")
 		},
 	}, {
 		"A prevResult that cannot be read",
-		"It is an error of ADD and CHECK (6), because it cannot be handed on or compared with, " +
-			"even if the callback does not look at it. The other " +
-			"commands go on without it, also in a callback, where version.ParsePrevResult fails.",
+		"ADD and CHECK fail (6), even if the callback never reads it. Other commands continue without it.",
 		when("stdin", "with a bad prevResult", "with a list for prevResult"),
 	}, {
 		"A result without an address, before 0.3.0",
-		"These versions cannot express it, so it is an error (999).",
+		"An error (999), because those versions cannot express it.",
 		func(c testCase, skel, ours outcome) bool {
 			return c.command == "ADD" && skel.result != "" && ours.code == "999" &&
 				c.is("version", "0.1.0", "0.2.0", "absent", "empty") &&
@@ -368,8 +352,7 @@ func configurationClasses() []class {
 		},
 	}, {
 		"A prevResult of another version",
-		"It is read whatever its version. version.ParsePrevResult wants the version of the configuration, " +
-			"so a callback gets it converted.",
+		"Converted to the configuration's version, which `version.ParsePrevResult` requires.",
 		func(c testCase, _, _ outcome) bool {
 			return c.is("do", "parse prevResult") &&
 				c.is("stdin", "with a 0.2.0 prevResult", "with a 1.0.0 prevResult", "with a prevResult of 9.9.9",
@@ -377,15 +360,13 @@ func configurationClasses() []class {
 		},
 	}, {
 		"Cleaning up with a configuration that does not decode",
-		"DEL and GC of a cni.Plugin get the configuration without the members that do not decode; " +
-			"the callback of this test refuses it, as most do.",
+		"DEL and GC of a `cni.Plugin` run without the undecodable fields. Most skel callbacks fail.",
 		func(c testCase, _, ours outcome) bool {
 			return (c.command == "DEL" || c.command == "GC") && c.is("stdin", "with a list for do")
 		},
 	}, {
 		"A configuration that does not decode into the plugin's type",
-		"It is invalid (7), and the function does not run. The list of attachments is looked at for GC alone. " +
-			"The callback of this test decodes the configuration itself, and fails with 6.",
+		"Invalid (7), and the function doesn't run. Only GC reads the attachment list.",
 		when("stdin", "with a list for do", "with bad attachments", "with a number for a type"),
 	}}
 }
@@ -393,61 +374,54 @@ func configurationClasses() []class {
 func answerClasses() []class {
 	return []class{{
 		"A panic",
-		"It is an error of the plugin (999) that names the place. With skel the exit status is 2, without a document.",
+		"An error (999) that names the location. skel exits with status 2 and no document.",
 		when("do", "panic"),
 	}, {
 		"Text on standard output",
-		"Standard output is for a single document. Other text that a callback, " +
-			"a library or a child process prints there goes to standard error. skel " +
-			"leaves it where it is, and the runtime cannot read the result. " +
-			"That an ADD printed a result is seen among other text, log lines in JSON included.",
+		"Stray output, even from libraries and child processes, goes to standard error. With skel it corrupts " +
+			"the result.",
 		func(c testCase, _, ours outcome) bool {
 			return c.is("do", "print before", "print after", "log JSON") ||
 				c.command != "ADD" && ours.exit == 0 && isAboutPrinting(c)
 		},
 	}, {
 		"Two documents",
-		"One is printed. If the callback failed, it is the error, " +
-			"and a result that was printed before goes to standard error. Two results are an error " +
-			"(999), and the callback of DEL takes back the ADD.",
+		"Only one is printed: the error, if the callback failed. Two results are an error (999), and DEL rolls " +
+			"back the ADD.",
 		when("do", "print the result twice", "print the result and fail", "print an error and fail"),
 	}, {
 		"An error that is printed and not returned",
-		"An ADD that printed an error document and no result failed with that error. " +
-			"Here the exit status reports the failure too.",
+		"ADD fails with that error and a nonzero exit status.",
 		when("do", "print an error"),
 	}, {
 		"An ADD without a result",
-		"It is an error (999), and the callback of DEL takes back the ADD. " +
-			"With skel it succeeds and prints nothing, which a runtime cannot read. " +
-			"An empty object is a result, and gets its version.",
+		"An error (999), and DEL rolls back the ADD. skel succeeds silently. An empty object counts as a " +
+			"result.",
 		when("do", "no result", "print only text", "print an empty object"),
 	}, {
 		"A result that is malformed",
-		"It is an error (999) of the plugin that printed it, not of the runtime or the next plugin that has to read it.",
+		"An error (999) in the plugin that printed it, not in its reader.",
 		when("do", "print a bad result"),
 	}, {
 		"A result of another version",
-		"It is converted to the version of the configuration, which the specification wants.",
+		"Converted to the configuration's version.",
 		when("do", "print another version"),
 	}, {
 		"A callback that ends the process",
-		"Its result is lost. A runtime takes an ADD without a result for a failure, and calls DEL.",
+		"Its result is lost, so the runtime treats the ADD as failed and calls DEL.",
 		when("do", exits()...),
 	}, {
 		"Codes that are not defined",
-		"Codes below 100 belong to the specification. One that it does not define is reported as 999, " +
-			"with the original code in the details.",
+		"Undefined codes below 100 become 999, with the original in the details.",
 		when("do", "fail with code 0", "fail with code 8", "fail with code 9"),
 	}, {
 		"Errors of the system",
-		"A passing condition (EBUSY, EAGAIN, ENOBUFS and the like) is 11, which a runtime may try again; " +
-			"a failure of storage (ENOSPC, EROFS and " +
-			"the like) is 5. skel reports every error but a types.Error as 999.",
+		"Transient errors such as EBUSY become 11, and storage errors such as ENOSPC become 5. skel reports " +
+			"999.",
 		when("do", "fail with EBUSY", "fail with ENOSPC"),
 	}, {
 		"STATUS with an error of no code",
-		"The plugin is not available (50), the code that STATUS defines for this. For skel it is 999.",
+		"Reported as not available (50). skel reports 999.",
 		func(c testCase, _, ours outcome) bool { return c.command == "STATUS" && ours.code == "50" },
 	}}
 }

@@ -56,12 +56,11 @@ func TestAgainstSkel(t *testing.T) {
 	var text strings.Builder
 	differences := sorted(found)
 	for _, k := range classes() {
-		fmt.Fprintf(&text, "\n### %s\n\n%s\n", k.title, k.reason)
+		fmt.Fprintf(&text, "- **%s.** %s\n", k.title, k.reason)
 		if !slices.ContainsFunc(differences, func(d difference) bool { return d.class == k.title }) {
 			t.Errorf("no case is of class %q", k.title)
 		}
 	}
-	text.WriteString("\n")
 	var lines []string
 	for _, d := range differences {
 		lines = append(lines, d.String())

@@ -147,18 +147,18 @@ func TestDocumentsNameFlagsThatThereAre(t *testing.T) {
 	(&options{}).register(flags)
 	command := regexp.MustCompile(`cnisanity( -.*)`)
 	word := regexp.MustCompile(`(?:^|[ ` + "`" + `])-([a-z][a-z-]*)`)
-	docs, err := filepath.Glob("../../../docs/conformance*")
+	docs, err := filepath.Glob("../../../docs/*/conformance*")
 	require.NoError(t, err)
 	require.GreaterOrEqual(t, len(docs), 2)
 	found := map[string]bool{}
-	for _, file := range append(docs, "../../../README.md") {
+	for _, file := range append(docs, "../../../docs/sdk/test-a-plugin.md", "../../../README.md") {
 		text, err := os.ReadFile(file)
 		require.NoError(t, err)
 		for line := range strings.Lines(string(text)) {
 			code := ""
 			if m := command.FindStringSubmatch(line); m != nil {
 				code = m[1]
-			} else if filepath.Base(file) == "conformance-ci.md" && strings.Contains(line, "`-") {
+			} else if filepath.Base(file) == "test-a-plugin.md" && strings.Contains(line, "`-") {
 				code = line
 			}
 			for _, m := range word.FindAllStringSubmatch(code, -1) {

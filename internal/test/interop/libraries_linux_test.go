@@ -151,7 +151,8 @@ func (s *stage) call(ctx context.Context, verb string) {
 }
 
 // TestLibraries plays each scene with the three libraries and compares the transcripts with the table in
-// docs/sdk/run-plugins.md. A scene has a reason exactly if its transcripts differ. CNIKIT_LIBRARIES=write rewrites the table.
+// testdata/libraries.md, which docs/reference/runtime-rules.md summarizes. A scene has a reason exactly if its
+// transcripts differ. CNIKIT_LIBRARIES=write rewrites the table.
 func TestLibraries(t *testing.T) {
 	if !onNode(t) {
 		return
@@ -177,7 +178,7 @@ func TestLibraries(t *testing.T) {
 		}
 	}
 	table += "\n| case | all three |\n|---|---|\n" + strings.Join(alike, "")
-	documented, replace := testenv.Section(t, "../../../docs/sdk/run-plugins.md", "<!-- libraries: begin -->\n",
+	documented, replace := testenv.Section(t, "testdata/libraries.md", "<!-- libraries: begin -->\n",
 		"<!-- libraries: end -->")
 	if os.Getenv("CNIKIT_LIBRARIES") == "write" {
 		replace(table)
