@@ -1,83 +1,101 @@
-// Package bridge is a CNI plugin that attaches containers to a Linux bridge on the
-// node: each container gets one end of a veth or netkit pair, and the other end is a port
-// of the bridge. The plugin can make the bridge the gateway of the containers. An IPAM plugin
-// assigns the addresses.
+// Package bridge is a CNI plugin that attaches containers to a Linux bridge on the node: each container gets one end of
+// a veth or netkit pair, and the other end is a port of the bridge. The plugin can make the bridge the gateway of the
+// containers. An IPAM plugin assigns the addresses.
 //
-// [Plugin] is the finished plugin; a program passes it to cni.Main. Set its Delegates
-// to build an IPAM plugin into the same executable:
+// Pass the handler of [Plugin] to [cni.Main]. Set Delegates to build an IPAM plugin into the same executable:
 //
 //	p := bridge.Plugin()
 //	p.Delegates = cni.Executors{cni.Builtin{"cnikit-ipam": ipamplugin.Plugin().Handler()}, cni.Exec{}}
 //	cni.Main(p.Handler())
 //
-// [Config] is its configuration. The keys have the same meaning as in the reference plugin
-// "bridge". An "ipam" object that lacks only its type is refused; the reference plugin
-// ignores it. Unknown keys are ignored; an ADD logs a warning if a key looks like a known
-// key.
+// The [reference] lists the keys of [Config], which have the same meaning as in the reference plugin "bridge". An
+// "ipam" object that lacks only its type is refused; the reference plugin ignores it. Unknown keys are ignored; an ADD
+// logs a warning if a key looks like a known key.
 //
-// ADD configures everything while the container's link has no carrier, and switches the
-// node's end on last: packets do not pass before addresses and routes are complete. An
-// IPAM plugin that may send packets through the container's interface, as dhcp does, runs
-// when the interface is up and connected; these are all IPAM plugins but cnikit-ipam,
-// host-local and static. On a bridge with a spanning tree, ADD waits until the port
-// forwards, half a minute by default. The new addresses are then announced to the bridge,
-// so that neighbors update their entries. With IPv6, hairpin mode begins after that: the
-// container would log its own announcement as an address conflict.
+// # ADD
 //
-// ADD skips an address of the IPAM plugin that a container has without a lease, such as a
-// container of a former network; [netif.Namespace.Holders] has the rules. If the node routes
-// the subnet to another bridge, the container gets a route of its own.
+// ADD configures everything while the container's link has no carrier, and switches the node's end on last: packets do
+// not pass before addresses and routes are complete. An IPAM plugin that may send packets through the container's
+// interface, as dhcp does, runs when the interface is up and connected; these are all IPAM plugins but cnikit-ipam,
+// host-local and static. On a bridge with a spanning tree, ADD waits until the port forwards, half a minute by default.
+// The new addresses are then announced to the bridge, so that neighbors update their entries. With IPv6, hairpin mode
+// begins after that: the container would log its own announcement as an address conflict.
 //
-// The ranges of one range set in "ipam" form one network. The bridge gets the gateway of a range with its first
-// container, and keeps the gateways of the others.
+// A failed ADD undoes all its changes, and removes the bridge if no ADD has succeeded on it before. There are three
+// exceptions. Forwarding stays enabled, because the whole node shares it. The settings that depended on an address that
+// forceAddress replaced are lost, see [Config.ForceAddress]. Gateway addresses on an existing bridge stay if several
+// ADDs that need them fail together.
 //
-// A failed ADD undoes all its changes, and removes the bridge if no ADD has succeeded on
-// it before. There are three exceptions. Forwarding stays enabled, because the whole node
-// shares it. The settings that depended on an address that forceAddress replaced are
-// lost, see [Config.ForceAddress]. Gateway addresses on an existing bridge stay if
-// several ADDs that need them fail together.
+// ADD for a container and interface that are already attached is refused, also from another network namespace: run DEL
+// first. ADD replaces the remains of an ADD that was killed, and the link of a container that died.
 //
-// ADD for a container and interface that are already attached is refused, also from another
-// network namespace: run DEL first. ADD replaces the remains of an ADD that was killed, and
-// the link of a container that died.
+// After other plugins in a chain, the plugin adds its interfaces, addresses and routes to the previous result. An
+// existing interface named CNI_IFNAME is an error, as the specification requires.
 //
-// The container's interface has the MAC address that the runtime requests, in the order of
-// the reference plugin: runtimeConfig.mac, args.cni.mac, MAC in CNI_ARGS. A container with
-// IPv6 addresses from the IPAM plugin does not accept further addresses from router
-// advertisements.
+// The container's interface has the MAC address that the runtime requests, in the order of the reference plugin:
+// runtimeConfig.mac, args.cni.mac, MAC in CNI_ARGS. A container with IPv6 addresses from the IPAM plugin does not
+// accept further addresses from router advertisements.
 //
-// DEL needs neither the namespace nor the previous result: the name of the node's end is
-// derived from container ID and interface name. DEL deletes the interfaces that this plugin
-// created for the same network. It also deletes the interfaces of the plugin that served the
-// network before, if the previous result names them or they are ports of the bridge. The
-// address is released after the interface or the namespace is gone, also when another step
-// fails. The bridge and its gateway addresses stay, so that they do not change with the last
-// container; [Cleanup] removes them when a node is retired. GC deletes the interfaces of
-// attachments that are not in the runtime's list. Owner marks are link aliases,
-// "cnikit:NETWORK:CONTAINER:INTERFACE" on the node's end of a pair and "cnikit:bridge" on a
+// # DEL and GC
+//
+// DEL needs neither the namespace nor the previous result: the name of the node's end is derived from container ID and
+// interface name. DEL deletes the interfaces that this plugin created for the same network. It also deletes the
+// interfaces of the plugin that served the network before, if the previous result names them or they are ports of the
+// bridge. The address is released after the interface or the namespace is gone, also when another step fails. The
+// bridge and its gateway addresses stay, so that they do not change with the last container; [Cleanup] removes them
+// when a node is retired. GC deletes the interfaces of attachments that are not in the runtime's list. Ownership is
+// recorded in link aliases: "cnikit:NETWORK:CONTAINER:INTERFACE" on the node's end of a pair and "cnikit:bridge" on a
 // bridge, followed by ":new" until the first ADD succeeds; `ip link` shows them.
 //
-// Masquerading and the check of source MAC addresses are elements in two nftables tables,
-// cnikit_masquerade and cnikit_macs, with the attachment as comment. DEL and GC remove them
-// also when the configuration has changed.
+// Masquerading and the check of source MAC addresses are elements in two nftables tables, cnikit_masquerade and
+// cnikit_macs, with the attachment as comment. DEL and GC remove them also when the configuration has changed.
 //
-// CHECK verifies the container's interface, addresses and routes, the port, the bridge, its gateway
-// addresses and the firewall rules, and calls the IPAM plugin. MAC addresses may have changed, unless
-// macspoofchk has cut the container off for it. STATUS calls the IPAM plugin, and returns code 50 when
-// an interface that is not a bridge has the bridge's name, or when the kernel lacks a configured feature:
-// nftables, VLAN filtering or netkit.
+// # CHECK and STATUS
 //
-// If a node agent maintains the connections to other nodes, STATUS can include its state.
-// With [Config.ReadyFile] it returns code 50 while the agent has not reported since the
-// node started, or reports that it is not ready, with the agent's reason as the message;
-// with [Config.TunnelDevice] when that interface is missing or down. A kubelet shows the
-// message in the Node's Ready condition. STATUS does not fail only because the agent is
-// not running. The other commands ignore both keys, so that an outage of the overlay does
-// not make a promised ADD fail, and DEL always works. STATUS requires CNI 1.1.0: with a
-// runtime of an older version the keys have no effect, unless [Config.AddNeedsReady] extends
+// CHECK verifies the container's interface, addresses and routes, the port, the bridge, its gateway addresses and the
+// firewall rules, and calls the IPAM plugin. MAC addresses may have changed, unless macspoofchk has cut the container
+// off for it. STATUS calls the IPAM plugin, and returns code 50 when an interface that is not a bridge has the bridge's
+// name, or when the kernel lacks a configured feature: nftables, VLAN filtering or netkit.
+//
+// If a node agent maintains the connections to other nodes, STATUS can include its state. With [Config.ReadyFile] it
+// returns code 50 while the agent has not reported since the node started, or reports that it is not ready, with the
+// agent's reason as the message; with [Config.TunnelDevice] when that interface is missing or down. A kubelet shows the
+// message in the Node's Ready condition. STATUS does not fail only because the agent is not running. The other commands
+// ignore both keys, so that an outage of the overlay does not make a promised ADD fail, and DEL always works. STATUS
+// requires CNI 1.1.0: with a runtime of an older version the keys have no effect, unless [Config.AddNeedsReady] extends
 // them to ADD.
 //
-// Behind other plugins in a chain, the plugin adds its interfaces, addresses and routes
-// to the previous result. An existing interface named CNI_IFNAME is an error, as the
-// specification requires of plugins that create interfaces.
+// # Addresses in use
+//
+// Leases can be lost, and don't cover the containers of a former network. ADD therefore skips an address from the IPAM
+// plugin that is in use by:
+//
+//   - a container on the same bridge, and with vlan, in the same VLAN;
+//   - a container on another bridge that has an address in the subnet, if the node is the gateway and both bridges are
+//     in the same VRF or in none;
+//   - the node itself or a container that it has a route to, as with ptp, if the node is the gateway.
+//
+// Containers on a bridge without an address in the subnet don't count, so isolated networks can share addresses.
+// Neither do hosts behind an uplink, though enabledad finds those for IPv6. The check, [netif.Namespace.Holders], needs
+// Linux 4.20 and costs three requests for each port of another plugin. You can delete its cache,
+// /run/cnikit/netns-*.ports, at any time.
+//
+// If the node routes the subnet to the bridge of a former network, each new container gets a route of its own, which a
+// DEL with prevResult removes. Containers on the two bridges cannot reach each other.
+//
+// DEL flushes the container's conntrack entries, so that its flows don't reach the next owner of the address. It takes
+// the addresses from prevResult, the namespace or the ipMasq rules.
+//
+// # Several ranges
+//
+// The ranges of one range set in "ipam" form one network: the node routes between them, ipMasq keeps the source
+// address, and portIsolation doesn't apply. A container without a default route gets routes to the other ranges. The
+// bridge gets a range's gateway with its first container and, unlike the reference plugin, keeps the other gateways
+// even with forceAddress.
+//
+// After you add a range, running containers reach it by their default route, and ipMasq masquerades that traffic. After
+// you remove one, its gateway stays until forceAddress or an agent removes it. ADD warns about it, and fails if it has
+// to add a gateway next to it or if another program created the bridge.
+//
+// [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md
 package bridge

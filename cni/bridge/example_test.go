@@ -7,11 +7,21 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/ipam/plugin"
 )
+
+// This is the main function of a plugin executable with IPAM built in, for the configuration
+//
+//	{"type": "cnikit-bridge", "isDefaultGateway": true, "ipam": {"type": "cnikit-ipam", "subnet": "10.77.0.0/24"}}
+func ExamplePlugin() {
+	p := bridge.Plugin()
+	p.Delegates = cni.Executors{cni.Builtin{"cnikit-ipam": plugin.Plugin().Handler()}, cni.Exec{}}
+	cni.Main(p.Handler())
+}
 
 // An invalid configuration is refused before the plugin changes anything. The error contains the value, the
 // reason and the fix.
-func ExamplePlugin() {
+func ExamplePlugin_validation() {
 	_, err := bridge.Plugin().Handler().Handle(context.Background(), cni.Invocation{
 		Command: cni.CommandStatus,
 		Config: []byte(`{

@@ -1,11 +1,11 @@
-// Package chain is the runtime side of CNI: it reads network configurations and runs their plugins as section 3
-// of the specification describes. It is for programs that attach containers to networks: runtimes, laboratories,
-// tests of plugins. To write a plugin, use package cni.
+// Package chain is the runtime side of CNI: it reads network configurations and runs their plugins as section 3 of the
+// specification describes. Use it in container runtimes, meta plugins and tests; the [guide] shows how. To write a
+// plugin, use package [cni].
 //
 // # Where to start
 //
-// [LoadNetwork] finds a network in a configuration directory, [Load] reads one file, [Parse] one document;
-// each returns a [List]. A [Runner] runs it for an [Attachment]:
+// [LoadNetwork] finds a network in a configuration directory, [Load] reads one file, [Parse] one document; each returns
+// a [List]. A [Runner] runs it for an [Attachment]:
 //
 //	list, err := chain.LoadNetwork("/etc/cni/net.d", "pods")
 //	…
@@ -19,24 +19,23 @@
 // [Runner.Status] reports whether an ADD would work, [Runner.GC] removes stale resources, [Runner.Cached] lists the
 // attachments, and [Runner.Validate] reports every problem of a file. The executor may be a [cni.Builtin] with plugins
 // in the same process, for tests and for hosts that link their plugins. An [Observer] provides metrics and traces.
-// docs/sdk/run-plugins.md is the manual.
 //
-// # Promises
+// # Guarantees
 //
-//   - Requests follow the specification exactly: numbers and other values are never lost or reformatted,
-//     and only the runtime sets its own keys. Results are passed from plugin to plugin as the printed text,
-//     if they have the version of the list.
+//   - Requests follow the specification exactly: numbers and other values are never lost or reformatted, and only the
+//     runtime sets its own keys. Results are passed from plugin to plugin as the printed text, if they have the version
+//     of the list.
 //   - An ADD that fails undoes all its changes, or names the plugins that could not be undone ([RollbackError]).
 //   - A result is on disk before ADD returns, or the attachment is undone. After a killed process or a power failure,
 //     the old or the new state is on disk. File names are free of collisions and made of validated parts.
-//   - CHECK and DEL use the configuration and the parameters of the ADD. DEL and GC also find an ADD whose
-//     process was killed.
+//   - CHECK and DEL use the configuration and the parameters of the ADD. DEL and GC also find an ADD whose process was
+//     killed.
 //   - ADD replaces a cached attachment whose network namespace has ended, as after a reboot, and refuses any other.
 //   - Operations on one container run one after the other, and GC runs alone, across goroutines and processes.
 //   - DEL works without the cache, and without the namespace. CHECK never runs without a cached result.
-//   - A plugin cannot block for ever: each call has a deadline, and executables are ended with all their children.
-//   - The error of a plugin is returned whole: errors.As finds its [cni.Error], and [PluginError] has plugin,
-//     exit status and standard error.
+//   - A plugin cannot block forever: each call has a deadline, and executables are stopped with all their children.
+//   - The error of a plugin is returned whole: errors.As finds its [cni.Error], and [PluginError] has plugin, exit
+//     status and standard error.
 //
 // # Versions
 //
@@ -46,5 +45,9 @@
 // # Limits
 //
 // The package neither creates nor removes network namespaces. Its locks need flock(2); on Windows the caller must keep
-// operations apart. [Runner] has the rules for namespaces of the calling thread.
+// operations apart. [Runner] has the rules for namespaces of the calling thread. [Runtime rules] describes the cache
+// and the differences from other libraries.
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/run-plugins.md
+// [Runtime rules]: https://github.com/cnikit/cnikit/blob/main/docs/reference/runtime-rules.md
 package chain

@@ -1,42 +1,45 @@
-// Package cnitest has two parts: a conformance kit for CNI plugins, and fixtures for
-// tests of plugins and overlay networks on real network namespaces.
+// Package cnitest tests CNI plugins and overlay networks in real network namespaces, without a runtime or a cluster. It
+// has a conformance kit and fixtures for your own tests. Start with [Run] and the [guide]; "unshare -rnm go test" works
+// without root.
 //
 // # The conformance kit
 //
-// [Run] checks a plugin, an executable in any language or a [cni.Handler], against the
-// specification in a Go test; [Examine] does the same without package testing and returns
-// a [Report]. Command cnisanity is built on it. [Cases] lists the cases, [Rules] the rules
-// of the specification, and [KnownTarget] returns the configuration of a well-known
-// plugin. [Lifecycle] attaches one container for a unit test, [Golden] compares results,
-// and [Scripted] replaces a delegate or a plugin.
+// [Run] checks a plugin, an executable in any language or a [cni.Handler], against the specification in a Go test;
+// [Examine] does the same without package testing and returns a [Report]. The command
+// [github.com/cnikit/cnikit/cni/cnitest/cnisanity] is built on it. [Cases] lists the cases, [Rules] the rules of the
+// specification, and [KnownTarget] returns the configuration of a well-known plugin. [Lifecycle] attaches one container
+// for a unit test, [Golden] compares results, and [Scripted] replaces a delegate or a plugin.
+//
+// The kit skips the commands that the configuration's version lacks: STATUS and GC before 1.1.0, and CHECK before
+// 0.4.0. If a command hangs, one case waits for it and the others that need it are skipped. To exhaust an IPAM plugin
+// without host-local's keys, the kit narrows the prefixes in the configuration as far as the plugin accepts, and adds
+// containers until ADD fails. A link that ADD takes from the node must come back with its name and attributes.
 //
 // # The fixtures
 //
-// [NewNamespace] does not need root inside a user namespace; [CreateNamespace] creates a
-// namespace that other processes open by path. [Namespace.Do], [Namespace.Command] and
-// [Namespace.Executor] run code, processes and plugins inside, so that a test never
-// changes the machine's own network.
+// [NewNamespace] does not need root inside a user namespace; [CreateNamespace] creates a namespace that other processes
+// open by path. [Namespace.Do], [Namespace.Command] and [Namespace.Executor] run code, processes and plugins inside, so
+// that a test never changes the machine's own network.
 //
 //   - [Underlay] joins namespaces into one IPv4 network with a chosen MTU.
-//   - [Namespace.Ping], [Namespace.LargestPacket] and [Namespace.Counters] measure
-//     whether packets arrive, their largest size, and fragments.
+//   - [Namespace.Ping], [Namespace.LargestPacket] and [Namespace.Counters] measure whether packets arrive, their
+//     largest size, and fragments.
 //   - [Flow] keeps a UDP echo or a TCP stream running during an event, and counts losses.
-//   - [Namespace.State] returns the whole network state as text; [State.Diff] shows the
-//     effect of an operation, and leftovers.
+//   - [Namespace.State] returns the whole network state as text; [State.Diff] shows the effect of an operation, and
+//     leftovers.
 //   - [Namespace.Monitor] records every change that the kernel announces.
 //
-// The fixtures open their own sockets, so that ping, tcpdump and nft need not be
-// installed. They use the namespaces of the caller, and never write to the namespace of
-// the process. On other systems than Linux the package compiles, and functions that need
-// the kernel return an error that matches [errors.ErrUnsupported].
+// The fixtures open their own sockets, so that ping, tcpdump and nft need not be installed. They use the namespaces of
+// the caller, and never write to the namespace of the process. On other systems than Linux the package compiles, and
+// functions that need the kernel return an error that matches [errors.ErrUnsupported].
 //
 // # The files
 //
-// Files of the kit begin with suite (one run against a plugin), case (its cases by
-// group, and the tables cases.tsv and rules.tsv), kill (killed plugins) and report;
-// scripted.go also belongs to the kit. The fixtures are in namespace, needs, process,
-// underlay, ping, flow, state and monitor.
+// Files of the kit begin with suite (one run against a plugin), case (its cases by group, and the tables cases.tsv and
+// rules.tsv), kill (killed plugins) and report; scripted.go also belongs to the kit. The fixtures are in namespace,
+// needs, process, underlay, ping, flow, state and monitor.
 //
-// The package is for tests and demonstrations. For a container runtime, see package
-// cni/chain.
+// The package is for tests and demonstrations. For a container runtime, see [github.com/cnikit/cnikit/cni/chain].
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/test-a-plugin.md
 package cnitest

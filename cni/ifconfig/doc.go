@@ -1,14 +1,16 @@
-// Package ifconfig connects packages cni and netif: it gives a container its interface and takes it away,
-// finds the interfaces of earlier plugins, sets the addresses and routes of a result on an interface, and adds
-// interfaces to a result. Its functions undo their changes when the ADD fails. In a DEL they find renamed
-// interfaces, and leave another container alone that has got the path of the namespace.
+// Package ifconfig does the interface work that most plugins share: it creates and deletes a container's interface,
+// applies an IPAM result to it, and records it in the result. It connects packages [cni] and [netif], and the [guide]
+// shows it in use.
+//
+// Its functions undo their changes when ADD fails. In DEL they find renamed interfaces, and leave a container alone
+// that has reused the namespace's path. Choose them by the kind of interface:
 //
 //	the container's interface is   ADD           DEL            GC
 //	one end of a pair              CreatePair    DeletePair     DeleteStalePairs
 //	a macvlan, ipvlan or vlan      CreateLink    DeleteLink
 //	an interface of the node       BorrowLink    ReturnLinks    ReturnLinks
 //
-// A chained plugin calls [InContainer] and [HostEnd]. The ADD of a plugin with a pair needs little else than:
+// A chained plugin calls [InContainer] and [HostEnd]. The ADD of a plugin with a pair needs little more than this:
 //
 //	pair, err := ifconfig.CreatePair(r, "mine", netif.Veth{})
 //	…
@@ -20,5 +22,8 @@
 //	ifconfig.Record(result, r.NetNS.Path, pair.Container, pair.Host)
 //	return cni.MergeResults(r.PrevResult, result), nil
 //
-// The programs point-to-point, macvlan, host-device and static-route in examples are complete plugins.
+// For complete plugins, see point-to-point, macvlan, host-device and static-route in the [examples].
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/write-a-plugin.md
+// [examples]: https://github.com/cnikit/cnikit/tree/main/examples
 package ifconfig

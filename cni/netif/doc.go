@@ -1,6 +1,6 @@
 // Package netif creates and configures the interfaces of CNI plugins: bridges and their ports, veth pairs with one end
-// in a container, macvlans and their like, addresses, routes, routing rules, sysctls, forwarding and the announcement
-// of new addresses.
+// in a container, macvlans and similar links, addresses, routes, routing rules, sysctls, forwarding and the
+// announcement of new addresses.
 //
 // Start with a [Namespace]: [Current] returns the node's, [Open] the container's. An [Interface] is a handle on one of
 // its interfaces, and a [Link] a snapshot. Methods take and return types of the standard library.
@@ -13,18 +13,18 @@
 //		Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("10.244.1.1"),
 //	})
 //
-// A plugin marks its interfaces with an [Owner], so that DEL and GC find them.
+// Give your interfaces the alias of an [Owner], so that DEL and GC find them. In a plugin,
+// [github.com/cnikit/cnikit/cni/ifconfig] does that for you.
 //
 // A method that fails removes the interfaces, addresses, routes and rules that it created; [Namespace.WithUndo] undoes
 // the earlier calls, too. Creating an existing object and deleting an absent one succeed where the method documents it.
 // [Verify] compares an interface with its wanted state, for the CHECK command; [Interface.Routes] and [Route.Equal]
 // compare routes in every detail.
 //
-// For everything else, [Namespace.Netlink] provides a handle of github.com/vishvananda/netlink, [Namespace.WithFd] the
+// For everything else, [Namespace.Netlink] provides a [github.com/vishvananda/netlink.Handle], [Namespace.WithFd] the
 // descriptor of the namespace, and [Namespace.Do] runs any code inside.
 //
-// The package does not depend on the CNI protocol, on configurations or results, and does
-// not choose addresses or gateways. It works on Linux only;
-// elsewhere everything but the pure functions returns an error that matches
+// The package does not depend on the CNI protocol, on configurations or results, and does not choose addresses or
+// gateways. It works on Linux only; elsewhere everything but the pure functions returns an error that matches
 // [errors.ErrUnsupported].
 package netif

@@ -1,11 +1,11 @@
 // Package portmap is a CNI plugin that makes ports of containers reachable at ports of their node: hostPort in
-// Kubernetes, --publish elsewhere. It runs behind a plugin that attaches the containers, such as cni/bridge, and needs
-// the capability "portMappings":
+// Kubernetes, --publish elsewhere. It runs after a plugin that attaches the containers, such as
+// [github.com/cnikit/cnikit/cni/bridge], and needs the capability "portMappings":
 //
 //	{"type": "cnikit-portmap", "capabilities": {"portMappings": true}}
 //
-// [Plugin] is the finished plugin; a program passes it to cni.Main. [Config] is its configuration, with the keys of the
-// reference plugin "portmap". Conditions are refused unless they are for addresses.
+// Pass the handler of [Plugin] to [cni.Main]. The [reference] lists the keys of [Config], which are those of the
+// reference plugin "portmap". Conditions can match only addresses.
 //
 // A port answers at all addresses of the node, or at hostIP: from other machines, other containers, the container
 // itself, and the node, there also at 127.0.0.1, but not at ::1. For 127.0.0.1 the plugin switches route_localnet on
@@ -15,11 +15,11 @@
 //
 // # Claims
 //
-// The mappings are elements of sets in the nftables table "inet cnikit_hostports", with the attachment as comment;
-// `nft list table inet cnikit_hostports` shows them. If several containers claim a port at the same address,
-// the newest container gets it, so that a container that died without a DEL does not block the port.
-// An older container keeps the port at its other addresses, and gets all of it again when the newer one is deleted.
-// A container in several networks has its ports in the first one, or in a later one that has its default route.
+// The mappings are elements of sets in the nftables table "inet cnikit_hostports", with the attachment as comment; `nft
+// list table inet cnikit_hostports` shows them. If several containers claim a port at the same address, the newest
+// container gets it, so that a container that died without a DEL does not block the port. An older container keeps the
+// port at its other addresses, and gets all of it again when the newer one is deleted. A container in several networks
+// has its ports in the first one, or in a later one that has its default route.
 //
 // When a port changes its container, the flows that would bypass the new mapping are removed from the connection
 // tracking: flows of UDP to and from the port, and connections without an answer. When a container gets the address of
@@ -29,14 +29,17 @@
 // DEL needs neither runtimeConfig nor the previous result. If it fails or is killed before the UDP clients are removed,
 // the next DEL or GC removes them. DEL also removes the mappings that the reference plugin created for the container,
 // with iptables or nftables, so that a node can change to this plugin while containers run. In the other direction, the
-// reference plugin does not remove the mappings of this plugin. Its own mappings take precedence;
-// `nft delete table inet cnikit_hostports` removes the old ones when the last container of this plugin is gone.
+// reference plugin does not remove the mappings of this plugin. Its own mappings take precedence; `nft delete table
+// inet cnikit_hostports` removes the old ones when the last container of this plugin is gone.
 //
 // # Reloads of the firewall
 //
 // "nft flush ruleset" removes the mappings, and the rule that keeps containers away from the node's 127.0.0.1. A node
-// agent with package cni/rules restores both. Without one CHECK fails, and the containers must be restarted; the rule
-// returns with the next ADD or DEL of a container with ports. The output of "nft list ruleset" can be loaded again.
+// agent with [github.com/cnikit/cnikit/cni/rules] restores both. Without one CHECK fails, and the containers must be
+// restarted; the rule returns with the next ADD or DEL of a container with ports. The output of "nft list ruleset" can
+// be loaded again.
 //
 // STATUS fails if the kernel refuses the table, which needs Linux 5.6.
+//
+// [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md
 package portmap

@@ -3,8 +3,16 @@ package portmap_test
 import (
 	"fmt"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/portmap"
 )
+
+// This is the main function of a plugin executable, for the configuration
+//
+//	{"type": "cnikit-portmap", "capabilities": {"portMappings": true}}
+func ExamplePlugin() {
+	cni.Main(portmap.Plugin().Handler())
+}
 
 // A configuration of the reference plugin works unchanged. An invalid value is refused with a fix.
 func ExampleConfig_Validate() {

@@ -279,7 +279,7 @@ func TestConformance(t *testing.T) {
 	plugintest.Conform(t, target, "^check/", 4)
 }
 
-func ExamplePlugin() {
+func ExampleConfig_Validate() {
 	fmt.Println(ptp.Config{}.Validate())
 	// Output:
 	// ipam.type="": is missing: a container needs an address to be routed to; name the IPAM plugin, such as cnikit-ipam

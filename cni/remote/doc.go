@@ -1,20 +1,36 @@
-// Package remote is the side of a plugin that talks to a node agent over a Unix socket. Package
-// cni/remote/server is the side of the agent.
+// Package remote lets a plugin hand some or all of its work to a node agent, over a Unix socket. The agent uses
+// [github.com/cnikit/cnikit/cni/remote/server], and the [guide] shows both sides.
 //
 // A plugin that runs wholly in the agent is one line:
 //
 //	cni.Main(remote.Handler("/var/lib/example/agent/agent.sock"))
 //
-// A plugin may also configure the namespaces itself, so that the agent needs fewer privileges. It gets
-// addresses from the delegate [Client.IPAM] and the MTU from [Client.WithMTU], and reports attachments
-// to the delegate [Client.Notices].
+// A plugin may also configure the namespaces itself, so that the agent needs fewer privileges. It gets addresses from
+// the delegate [Client.IPAM] and the MTU from [Client.WithMTU], and reports attachments to the delegate
+// [Client.Notices].
 //
 // # Without the agent
 //
-// ADD and GC wait five seconds for the agent and then fail with code 11; CHECK and STATUS fail with code
-// 50, or 51 for a [Client.Vital] agent. DEL succeeds: it is stored beside the socket, and the agent
-// runs it later. Keep the socket on a disk, not below /run, so that these DELs survive a reboot.
+// ADD and GC wait five seconds for the agent and then fail with code 11; CHECK and STATUS fail with code 50, or 51 for
+// a [Client.Vital] agent. DEL succeeds: it is stored beside the socket, and the agent runs it later. Keep the socket on
+// a disk, not below /run, so that these DELs survive a reboot.
 //
-// Plugin and agent must run as the same user, on Linux. The package does not link net/http, so that
-// plugins start fast. docs/sdk/talk-to-an-agent.md has the protocol.
+// The plugin never repeats an ADD that a handler may have received. A handler's errors reach the runtime unchanged,
+// even for DEL, and a panic becomes code 999. Logs and the standard error of delegates stay in the agent.
+//
+// # The gate
+//
+// With [Client.GatedNotices], only the pods of namespaces that the [Gate] closes wait for an agent that is down; their
+// ADD then fails with code 11. Other pods, including those without K8S_POD_NAMESPACE, start after a call of the
+// function alone, a second late if the agent hangs. The other commands succeed without the agent, and DELs are not
+// queued.
+//
+// The plugin writes its record into "attachments" next to the socket before it reads the gate. If that fails, or the
+// gate is invalid, all pods wait. A plugin that predates gates sends plain notices.
+//
+// # Limits
+//
+// Plugin and agent must run as the same user, on Linux. The package avoids net/http, so that plugins start fast.
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/talk-to-an-agent.md
 package remote

@@ -1,16 +1,22 @@
-// Package repair lets a node agent keep the interfaces that plugins made for running pods. A plugin ends with its ADD,
-// so nothing else restores them after a network manager has removed an address or switched a link off.
+// Package repair lets a node agent repair the interfaces of running pods. A plugin exits after its ADD, so nothing else
+// restores them when a network manager removes an address or takes a link down. Start with [NewKeeper].
 //
-// The keeper finds the pods of a network by the marks on their interfaces, see [netif.Owner]. It
+// The keeper finds the pods of a network by the aliases of their interfaces, see [netif.Owner]. It
 //
-//   - restores the bridge of package bridge, with its gateway addresses, routes, forwarding, modes and ports;
+//   - restores the bridge of [github.com/cnikit/cnikit/cni/bridge], with its gateway addresses, routes, forwarding,
+//     modes and ports;
 //   - turns on that bridge's options nf_call_iptables and nf_call_ip6tables, which Services need;
-//   - restores the node's ends of the pods of package ptp, with their gateway addresses, routes and forwarding;
+//   - restores the node's ends of the pods of [github.com/cnikit/cnikit/cni/ptp], with their gateway addresses, routes
+//     and forwarding;
 //   - removes the gateways and routes of Pod CIDRs that the node no longer has, which cuts off their pods;
 //   - gives running pods the MTU of the conflist, whichever plugin has marked their pairs.
 //
 // It does not change the other settings of other plugins, a bridge of another program, or the link of an unfinished
 // ADD. It does not store anything: the conflist, the leases and the pods' namespaces have the facts after a restart.
+// For the reference bridge plugin, it only changes the MTU and warns about faults.
+//
+// To restore a lost ptp route after a restart, it takes the pod IP from the leases of cnikit-ipam or host-local.
+// Without a lease it takes the pod's only address of that family in the node's ranges, and warns if there are several.
 //
 // Add the targets of a [Keeper] to an engine, and run [Keeper.Watch] beside it. Call [Keeper.SetPodCIDRs] when the Pod
 // CIDRs of the node are known or change, and write the conflist once [Keeper.Essential] has converged. Then pass the

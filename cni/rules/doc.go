@@ -1,9 +1,9 @@
-// Package rules lets a node agent keep the nftables rules of the plugins bridge, ptp and portmap: host ports,
-// ipMasq and macspoofchk. A plugin ends with its ADD, so nothing else brings them back after "nft flush ruleset",
-// which each reload of nftables.service runs.
+// Package rules lets a node agent keep the nftables rules of the plugins bridge, ptp and portmap: host ports, ipMasq
+// and macspoofchk. A plugin exits after its ADD, so nothing else brings them back after "nft flush ruleset", which each
+// reload of nftables.service runs.
 //
-// Give the plugins a directory below /run in the key "rulesDir", and the same directory to a [Keeper].
-// Add its target to an engine, and run [Keeper.Watch] beside it. The keeper then
+// Give the plugins a directory below /run in the key "rulesDir", and the same directory to a [Keeper]. Add its target
+// to a [reconcile.Engine], and run [Keeper.Watch] beside it. The keeper then
 //
 //   - restores the rules of running containers from the records in that directory, within about half a second;
 //   - restores the rule that keeps containers away from the node's 127.0.0.1 while the bridge has route_localnet

@@ -1,6 +1,8 @@
-// Package hostlocal keeps leases on disk, in the directory of the reference host-local
-// plugin: a node can change from one plugin to the other, in both directions, while
-// containers run, and both may work at the same time.
+// Package hostlocal stores leases on disk in the format of the reference host-local plugin, so a node can switch
+// between the two while containers run, or use both at once. Start with [NewPool], as in the example; [New] returns
+// only the store.
+//
+// # The directory
 //
 // The directory of a network is <dataDir>/<network>:
 //
@@ -8,50 +10,46 @@
 //	last_reserved_ip.0   the address reserved last in range set 0
 //	lock                 taken with flock(2) by every writer
 //
-// An address is reserved by link(2) of a complete file: readers never see
-// an incomplete record, and a writer that ignores the lock cannot take the same address. The
-// file is prepared in <dataDir>/.cnikit/<network>, on the same file system; ".cnikit" is not
-// a valid network name. If the directory is a mount or a link to another file system, or hard
-// links are not supported, the file is created under its own name, as host-local does.
-// File and name are on disk before a call succeeds; see [Options] for the moment.
+// An address is reserved by link(2) of a complete file: readers never see an incomplete record, and a writer that
+// ignores the lock cannot take the same address. The file is prepared in <dataDir>/.cnikit/<network>, on the same file
+// system; ".cnikit" is not a valid network name. If the directory is a mount or a link to another file system, or hard
+// links are not supported, the file is created under its own name, as host-local does. File and name are on disk before
+// a call succeeds; see [Options] for the moment.
 //
 // # The index
 //
-// An index beside the prepared file lists the leases of each container and the free
-// addresses, so that the cost of a call does not depend on the number of leases. It is only a
-// hint: the files decide. The index is valid while the directory still has the modification
-// time that this package set, a random time in the past. After a change by another program,
-// an interrupted call, or a restart of the machine, the next call reads every file and builds
-// a new index. It also does so if the index is damaged, of another version, or removed. A
-// call never fails because of the index.
+// An index beside the prepared file lists the leases of each container and the free addresses, so that the cost of a
+// call does not depend on the number of leases. It is only a hint: the files decide. The index is valid while the
+// directory still has the modification time that this package set, a random time in the past. After a change by another
+// program, an interrupted call, or a restart of the machine, the next call reads every file and builds a new index. It
+// also does so if the index is damaged, of another version, or removed. A call never fails because of the index.
 //
-// Without an index every call reads every file, as host-local does. This is the case on other
-// systems than Linux, in a directory of another user, who alone may set its time, on a full
-// file system, and while a file of the directory cannot be read.
+// Without an index every call reads every file, as host-local does. This is the case on other systems than Linux, in a
+// directory of another user, who alone may set its time, on a full file system, and while a file of the directory
+// cannot be read.
 //
-// Changes by a writer that honors the lock are always detected. A change by a writer that
-// ignores it can be missed between two system calls; the next garbage collection detects it.
-// Garbage collection also detects a file whose text was changed in place, unless its lease is
-// read before.
+// Changes by a writer that honors the lock are always detected. A change by a writer that ignores it can be missed
+// between two system calls; the next garbage collection detects it. Garbage collection also detects a file whose text
+// was changed in place, unless its lease is read before.
 //
 // # Files of other programs
 //
-// Files whose name is not an address are ignored. An empty file, which a crash can
-// leave, is a free address once it is ten seconds old: it is replaced under the lock. A
-// record that names only a container, as old versions wrote it, counts for every interface of
-// the container. A file with other text keeps its address reserved until garbage collection.
-// A directory, a link or a file of more than 256 KiB keeps the address reserved until you
-// remove it; garbage collection and [Store.Damaged] report it. [Store.Stale] returns the
-// leases that are older than the machine's last start.
+// Files whose name is not an address are ignored. An empty file, which a crash can leave, is a free address once it is
+// ten seconds old: it is replaced under the lock. A record that names only a container, as old versions wrote it,
+// counts for every interface of the container. A file with other text keeps its address reserved until garbage
+// collection. A directory, a link or a file of more than 256 KiB keeps the address reserved until you remove it;
+// garbage collection and [Store.Damaged] report it. [Store.Stale] returns the leases that are older than the machine's
+// last start.
 //
 // # Quarantine
 //
-// The times of release, which let an address rest before it is assigned again, are kept in
-// the index for the time of Options.Rest: at least the Quarantine of every pool over the
-// store, which [ipam.NewPool] checks. Without an index addresses do not rest.
+// The times of release, which let an address rest before it is assigned again, are kept in the index for the time of
+// Options.Rest: at least the Quarantine of every pool over the store, which [ipam.NewPool] checks. Without an index
+// addresses do not rest.
 //
-// Start with [NewPool], see the example; [New] returns only the store. The package needs
-// flock; on systems without flock (Windows) writing returns an error that matches
-// errors.ErrUnsupported. Several machines must not share a directory, and a record does not have
-// the node or the pod of its owner.
+// # Limits
+//
+// The package needs flock; on systems without flock (Windows) writing returns an error that matches
+// errors.ErrUnsupported. Several machines must not share a directory, and a record does not have the node or the pod of
+// its owner.
 package hostlocal
