@@ -1,6 +1,7 @@
 package ipamtest
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -42,11 +43,7 @@ func Oracle(t testing.TB, s ipam.Store, o OracleOptions) {
 		}
 		w.pools = append(w.pools, pool)
 	}
-	steps := o.Steps
-	if steps == 0 {
-		steps = 1000
-	}
-	for n := range steps {
+	for n := range cmp.Or(o.Steps, 1000) {
 		if err := w.step(n); err != nil {
 			t.Fatalf("seed %d, step %d: %v\nthe operations before:\n%s", o.Seed, n, err, strings.Join(w.log, "\n"))
 		}

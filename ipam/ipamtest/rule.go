@@ -1,6 +1,7 @@
 package ipamtest
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -9,6 +10,37 @@ import (
 
 	"github.com/cnikit/cnikit/ipam"
 )
+
+// A trial is one run of a rule. Its steps record their failures and go on; they may run concurrently.
+type trial struct {
+	ctx context.Context
+
+	mu   sync.Mutex
+	errs []error
+}
+
+// try returns the failures of some steps.
+func try(ctx context.Context, steps func(*trial)) error {
+	t := &trial{ctx: ctx}
+	steps(t)
+	return errors.Join(t.errs...)
+}
+
+// note records the results of steps.
+func (t *trial) note(errs ...error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.errs = append(t.errs, errs...)
+}
+
+func (t *trial) expect(ok bool, format string, args ...any) { t.note(expect(ok, format, args...)) }
+
+// failed is for rules whose further steps would panic, or repeat the failure.
+func (t *trial) failed() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return errors.Join(t.errs...) != nil
+}
 
 // expect returns nil if ok, and an error of this text otherwise.
 func expect(ok bool, format string, args ...any) error {
@@ -31,16 +63,28 @@ func failsWith(what string, err, target error) error {
 }
 
 // runAtOnce calls fn n times at once and returns when all have returned.
-func runAtOnce(n int, fn func(i int) error) error {
-	errs := make([]error, n)
+func runAtOnce(n int, fn func(i int)) {
 	var all sync.WaitGroup
 	for i := range n {
-		all.Go(func() { errs[i] = fn(i) })
+		all.Go(func() { fn(i) })
 	}
 	all.Wait()
-	return errors.Join(errs...)
 }
 
 func owner(id string) ipam.Owner { return ipam.Owner{ContainerID: id, IfName: "eth0"} }
 
 func addr(text string) netip.Addr { return netip.MustParseAddr(text) }
+
+func addrs(texts ...string) (all []netip.Addr) {
+	for _, text := range texts {
+		all = append(all, addr(text))
+	}
+	return all
+}
+
+// distinct reports whether no address is in two lists, or twice in one.
+func distinct(lists [][]netip.Addr) bool {
+	all := slices.Concat(lists...)
+	slices.SortFunc(all, netip.Addr.Compare)
+	return len(slices.Compact(all)) == len(all)
+}

@@ -26,148 +26,190 @@ func Store(t *testing.T, fresh func(t *testing.T, rest time.Duration) ipam.Store
 	}
 }
 
-// storeRule is one rule of the contract. check gets a store of its own.
+// storeRule is one rule of the contract. It gets a store of its own.
 type storeRule struct {
 	name  string
 	rest  time.Duration
-	check func(ctx context.Context, s ipam.Store) error
+	steps func(storeTrial)
+}
+
+func (r storeRule) check(ctx context.Context, s ipam.Store) error {
+	return try(ctx, func(t *trial) { r.steps(storeTrial{t, s}) })
 }
 
 func storeRules() []storeRule {
-	return slices.Concat(reservationRules(), lookupRules(), lockRules(), restRules())
-}
-
-// update runs a function without a return value inside the store's lock.
-func update(fn func(tx ipam.Tx) error) func(context.Context, ipam.Store) error {
-	return func(ctx context.Context, s ipam.Store) error { return s.Update(ctx, fn) }
-}
-
-func reservationRules() []storeRule {
 	return []storeRule{
-		{name: "reserve/takes a free address", check: checkReserve},
-		{name: "reserve/refuses a taken address", check: checkReserveTaken},
-		{name: "release/frees the owner's address", check: checkRelease},
-		{name: "release/keeps another owner's address", check: checkReleaseOther},
-		{name: "release/absent is nil", check: update(func(tx ipam.Tx) error {
-			return tx.Release(addr("10.1.0.5"), owner("a"))
-		})},
-		{name: "last/returns the recorded address of each set", check: checkLast},
-		{name: "empty/reads as empty", check: checkEmpty},
+		{name: "reserve/takes a free address", steps: checkReserve},
+		{name: "reserve/refuses a taken address", steps: checkReserveTaken},
+		{name: "release/frees the owner's address", steps: checkRelease},
+		{name: "release/keeps another owner's address", steps: checkReleaseOther},
+		{name: "release/absent is nil", steps: func(t storeTrial) { t.release("10.1.0.5", owner("a")) }},
+		{name: "last/returns the recorded address of each set", steps: checkLast},
+		{name: "empty/reads as empty", steps: checkEmpty},
+
+		{name: "owned/by ascending address, of the interface alone", steps: checkOwned},
+		{name: "owned/with the records of the whole container", steps: checkOwnedWhole},
+		{name: "all/yields every reservation once", steps: checkAll},
+		{name: "all/ends when its user does", steps: checkAllEnds},
+		{name: "count/from the first to the last", steps: checkCount},
+		{name: "next/the lowest free address", steps: checkNext},
+		{name: "next/none is the zero address", steps: checkNextNone},
+		{name: "next/at the ends of the families", steps: checkNextEnds},
+		{name: "next/in huge ranges", steps: checkNextHuge},
+		{name: "next/sees the changes of the same update", steps: checkNextInUpdate},
+
+		{name: "update/returns the error and keeps the changes", steps: checkNoRollBack},
+		{name: "update/one at a time", steps: checkExclusive},
+		{name: "update/waits until the context ends", steps: checkWait},
+		{name: "view/not during an update", steps: checkViewWaits},
+		{name: "view/returns the error", steps: checkViewFails},
+
+		{name: "rest/next skips addresses released since", rest: time.Hour, steps: checkRestNext},
+		{name: "rest/next leaves out nothing before that", rest: time.Hour, steps: checkRestEnds},
+		{name: "rest/the zero time leaves out nothing", rest: time.Hour, steps: checkRestZero},
+		{name: "rest/an address that is reserved again does not rest", rest: time.Hour, steps: checkRestReserved},
+		{name: "rest/an address that the same update reserved does not rest", rest: time.Hour, steps: checkRestFresh},
+		{name: "rest/continues after an undone reservation", rest: time.Hour, steps: checkRestKept},
+		{name: "rest/counts, and returns the first release", rest: time.Hour, steps: checkResting},
+		{name: "rest/lasts from the last release", rest: time.Hour, steps: checkRestAgain},
+		{name: "rest/reports that times are kept", rest: time.Hour, steps: checkRestReported},
+		{name: "rest/does not report times that are not kept", steps: checkRestTrue},
 	}
 }
 
-func checkReserve(ctx context.Context, s ipam.Store) error {
-	var errs []error
-	for _, text := range []string{"10.1.0.5", "fd00::5"} {
-		errs = append(errs, reserve(ctx, s, text, owner("a")), holds(ctx, s, text, owner("a")))
-	}
-	return errors.Join(errs...)
+// A storeTrial has the steps of the rules for a store. Each takes the store's lock anew.
+type storeTrial struct {
+	*trial
+	s ipam.Store
 }
 
-func checkReserveTaken(ctx context.Context, s ipam.Store) error {
-	if err := reserve(ctx, s, "10.1.0.5", owner("a")); err != nil {
-		return err
-	}
-	err := s.Update(ctx, func(tx ipam.Tx) error {
-		for _, o := range []ipam.Owner{owner("b"), owner("a")} {
-			ok, err := tx.Reserve(addr("10.1.0.5"), o)
-			if err := errors.Join(err, expect(!ok, "a taken address was reserved again, for %s", o)); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	return errors.Join(err, holds(ctx, s, "10.1.0.5", owner("a")))
-}
-
-func checkRelease(ctx context.Context, s ipam.Store) error {
-	if err := errors.Join(reserve(ctx, s, "10.1.0.5", owner("a")), reserve(ctx, s, "10.1.0.6", owner("a"))); err != nil {
-		return err
-	}
-	if err := s.Update(ctx, func(tx ipam.Tx) error { return tx.Release(addr("10.1.0.5"), owner("a")) }); err != nil {
-		return err
-	}
-	if err := errors.Join(holds(ctx, s, "10.1.0.6", owner("a")), isFree(ctx, s, "10.1.0.5")); err != nil {
-		return err
-	}
-	return reserve(ctx, s, "10.1.0.5", owner("b"))
-}
-
-func checkReleaseOther(ctx context.Context, s ipam.Store) error {
-	if err := reserve(ctx, s, "10.1.0.5", owner("a")); err != nil {
-		return err
-	}
-	for _, o := range []ipam.Owner{owner("b"), {ContainerID: "a", IfName: "net1"}, {ContainerID: "a"}} {
-		if err := s.Update(ctx, func(tx ipam.Tx) error { return tx.Release(addr("10.1.0.5"), o) }); err != nil {
-			return err
-		}
-		if err := holds(ctx, s, "10.1.0.5", owner("a")); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func checkLast(ctx context.Context, s ipam.Store) error {
-	err := s.Update(ctx, func(tx ipam.Tx) error {
-		if err := tx.SetLast(0, addr("10.1.0.9")); err != nil {
-			return err
-		}
-		if err := tx.SetLast(2, addr("fd00::9")); err != nil {
-			return err
-		}
-		return tx.SetLast(0, addr("10.1.0.8"))
-	})
-	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
-		var got []netip.Addr
-		for set := range 3 {
-			last, err := tx.Last(set)
-			if err != nil {
-				return err
-			}
-			got = append(got, last)
-		}
-		return same("last of sets 0 to 2", got, []netip.Addr{addr("10.1.0.8"), {}, addr("fd00::9")})
+// view runs steps in a View. As in update, the store gets their failures as the error of its function.
+func (t storeTrial) view(steps func(reader)) {
+	t.note(t.s.View(t.ctx, func(tx ipam.ReadTx) error {
+		return try(t.ctx, func(inner *trial) { steps(reader{inner, tx}) })
 	}))
 }
 
-func checkEmpty(ctx context.Context, s ipam.Store) error {
-	return s.View(ctx, func(tx ipam.ReadTx) error {
-		_, taken, errGet := tx.Get(addr("10.1.0.5"))
-		owned, errOwned := tx.Owned(owner("a"))
-		last, errLast := tx.Last(0)
-		n, errCount := tx.Count(addr("0.0.0.0"), addr("255.255.255.255"))
-		next, errNext := tx.NextFree(addr("10.1.0.2"), addr("10.1.0.6"), time.Time{})
-		all, errAll := collect(tx)
-		return errors.Join(errGet, errOwned, errLast, errCount, errNext, errAll,
-			expect(!taken && len(owned) == 0 && !last.IsValid() && n == 0 && len(all) == 0, "an empty store has something"),
-			expect(next == addr("10.1.0.2"), "next free address of an empty store: got %s, want 10.1.0.2", next))
+func (t storeTrial) update(steps func(writer)) {
+	t.note(t.s.Update(t.ctx, func(tx ipam.Tx) error {
+		return try(t.ctx, func(inner *trial) { steps(writer{reader{inner, tx}, tx}) })
+	}))
+}
+
+func (t storeTrial) reserve(text string, o ipam.Owner) {
+	t.update(func(tx writer) { tx.reserve(text, o) })
+}
+func (t storeTrial) release(text string, o ipam.Owner) {
+	t.update(func(tx writer) { tx.release(text, o) })
+}
+
+// holds checks the owner of an address.
+func (t storeTrial) holds(text string, want ipam.Owner) {
+	t.view(func(tx reader) {
+		o, taken, err := tx.Get(addr(text))
+		tx.note(err, expect(taken && o == want, "%s: held by %s (taken: %t), want %s", text, o, taken, want))
 	})
+}
+
+// used reserves addresses and releases them in a later update.
+func (t storeTrial) used(texts ...string) {
+	for _, text := range texts {
+		t.reserve(text, owner("a"))
+	}
+	t.update(func(tx writer) {
+		for _, text := range texts {
+			tx.release(text, owner("a"))
+		}
+	})
+}
+
+// scatter reserves some addresses of both families.
+func (t storeTrial) scatter() {
+	t.update(func(tx writer) {
+		for _, text := range []string{
+			"10.1.0.2", "10.1.0.3", "10.1.0.5", "10.1.15.255", "10.1.16.0", "10.200.0.1", "fd00::2", "fd00::ffff:0:0:2",
+		} {
+			tx.reserve(text, owner(text))
+		}
+	})
+}
+
+// A lockedCall is a View or an Update that calls in when it has the lock.
+type lockedCall func(ctx context.Context, in func()) error
+
+func (t storeTrial) updating(ctx context.Context, in func()) error {
+	return t.s.Update(ctx, func(ipam.Tx) error { in(); return nil })
+}
+
+func (t storeTrial) viewing(ctx context.Context, in func()) error {
+	return t.s.View(ctx, func(ipam.ReadTx) error { in(); return nil })
+}
+
+// during makes a call during an update. It returns whether the call got the lock, and its error
+// after its context has ended.
+func (t storeTrial) during(call lockedCall) (letIn bool, _ error) {
+	entered, leave, left := make(chan struct{}), make(chan struct{}), make(chan error)
+	go func() { left <- t.updating(t.ctx, func() { close(entered); <-leave }) }()
+	<-entered
+	short, cancel := context.WithTimeout(t.ctx, 20*time.Millisecond)
+	defer cancel()
+	err := call(short, func() { letIn = true })
+	close(leave)
+	return letIn, errors.Join(err, <-left)
+}
+
+// A reader has the steps inside a View.
+type reader struct {
+	*trial
+	ipam.ReadTx
+}
+
+func (tx reader) ownedIs(o ipam.Owner, want ...ipam.Reservation) {
+	got, err := tx.Owned(o)
+	tx.note(err, same("owned by "+o.String(), got, want))
+}
+
+func (tx reader) allAre(want ...ipam.Reservation) {
+	got, err := collect(tx)
+	tx.note(err, same("all", got, want))
+}
+
+func (tx reader) countIs(first, last string, want uint64) {
+	n, err := tx.Count(addr(first), addr(last))
+	tx.note(err, expect(n == want, "count from %s to %s: got %d, want %d", first, last, n, want))
+}
+
+func (tx reader) nextIs(first, last, want string) { tx.nextSince(first, last, time.Time{}, want) }
+
+// nextSince checks NextFree; an empty want stands for the zero Addr.
+func (tx reader) nextSince(first, last string, rested time.Time, want string) {
+	wanted, _ := netip.ParseAddr(want)
+	got, err := tx.NextFree(addr(first), addr(last), rested)
+	tx.note(err, expect(got == wanted, "next free address from %s to %s: got %s, want %s", first, last, got, wanted))
+}
+
+func (tx reader) resting(first, last string, rested time.Time) (uint64, time.Time) {
+	n, oldest, err := tx.Resting(addr(first), addr(last), rested)
+	tx.note(err)
+	return n, oldest
+}
+
+// A writer has the steps inside an Update.
+type writer struct {
+	reader
+	write ipam.Tx
 }
 
 // reserve reserves an address that must be free.
-func reserve(ctx context.Context, s ipam.Store, text string, o ipam.Owner) error {
-	return s.Update(ctx, func(tx ipam.Tx) error { return reserveIn(tx, text, o) })
+func (tx writer) reserve(text string, o ipam.Owner) {
+	ok, err := tx.write.Reserve(addr(text), o)
+	tx.note(err, expect(ok || err != nil, "%s is free and was not reserved", text))
 }
 
-func reserveIn(tx ipam.Tx, text string, o ipam.Owner) error {
-	ok, err := tx.Reserve(addr(text), o)
-	return errors.Join(err, expect(ok || err != nil, "%s is free and was not reserved", text))
-}
+func (tx writer) release(text string, o ipam.Owner) { tx.note(tx.write.Release(addr(text), o)) }
 
-// holds checks the owner of an address in a View of its own.
-func holds(ctx context.Context, s ipam.Store, text string, want ipam.Owner) error {
-	return s.View(ctx, func(tx ipam.ReadTx) error {
-		o, taken, err := tx.Get(addr(text))
-		return errors.Join(err, expect(taken && o == want, "%s: held by %s (taken: %t), want %s", text, o, taken, want))
-	})
-}
-
-func isFree(ctx context.Context, s ipam.Store, text string) error {
-	return s.View(ctx, func(tx ipam.ReadTx) error {
-		o, taken, err := tx.Get(addr(text))
-		return errors.Join(err, expect(!taken, "%s: held by %s, want it free", text, o))
-	})
+func record(text string, o ipam.Owner) ipam.Reservation {
+	return ipam.Reservation{Address: addr(text), Owner: o}
 }
 
 // collect returns every reservation by ascending address.
@@ -185,275 +227,7 @@ func collect(tx ipam.ReadTx) ([]ipam.Reservation, error) {
 	return all, errors.Join(errs...)
 }
 
-func lookupRules() []storeRule {
-	return []storeRule{
-		{name: "owned/by ascending address, of the interface alone", check: checkOwned},
-		{name: "owned/with the records of the whole container", check: checkOwnedWhole},
-		{name: "all/yields every reservation once", check: checkAll},
-		{name: "all/ends when its user does", check: checkAllEnds},
-		{name: "count/from the first to the last", check: checkCount},
-		{name: "next/the lowest free address", check: checkNext},
-		{name: "next/none is the zero address", check: checkNextNone},
-		{name: "next/at the ends of the families", check: checkNextEnds},
-		{name: "next/in huge ranges", check: checkNextHuge},
-		{name: "next/sees the changes of the same update", check: checkNextInUpdate},
-	}
-}
-
-func checkOwned(ctx context.Context, s ipam.Store) error {
-	net1 := ipam.Owner{ContainerID: "a", IfName: "net1"}
-	err := errors.Join(
-		reserve(ctx, s, "fd00::1", owner("a")), reserve(ctx, s, "10.1.0.10", owner("a")),
-		reserve(ctx, s, "10.1.0.9", owner("a")),
-		reserve(ctx, s, "10.1.0.11", net1), reserve(ctx, s, "10.1.0.12", owner("b")))
-	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
-		return errors.Join(
-			ownedIs(tx, owner("a"), record("10.1.0.9", owner("a")), record("10.1.0.10", owner("a")),
-				record("fd00::1", owner("a"))),
-			ownedIs(tx, net1, record("10.1.0.11", net1)),
-			ownedIs(tx, owner("unknown")))
-	}))
-}
-
-func checkOwnedWhole(ctx context.Context, s ipam.Store) error {
-	whole := ipam.Owner{ContainerID: "a"}
-	err := errors.Join(reserve(ctx, s, "10.1.0.10", whole), reserve(ctx, s, "10.1.0.9", owner("a")))
-	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
-		return errors.Join(
-			ownedIs(tx, owner("a"), record("10.1.0.9", owner("a")), record("10.1.0.10", whole)),
-			ownedIs(tx, ipam.Owner{ContainerID: "a", IfName: "net1"}, record("10.1.0.10", whole)),
-			ownedIs(tx, owner("b")))
-	}))
-}
-
-func record(text string, o ipam.Owner) ipam.Reservation {
-	return ipam.Reservation{Address: addr(text), Owner: o}
-}
-
-func ownedIs(tx ipam.ReadTx, o ipam.Owner, want ...ipam.Reservation) error {
-	got, err := tx.Owned(o)
-	return errors.Join(err, same("owned by "+o.String(), got, want))
-}
-
-func checkAll(ctx context.Context, s ipam.Store) error {
-	want := []ipam.Reservation{
-		record("10.1.0.9", owner("a")), record("10.1.0.10", owner("b")), record("fd00::1", owner("a")),
-	}
-	var errs []error
-	for _, r := range want {
-		errs = append(errs, reserve(ctx, s, r.Address.String(), r.Owner))
-	}
-	errs = append(errs, s.View(ctx, func(tx ipam.ReadTx) error {
-		got, err := collect(tx)
-		return errors.Join(err, same("all", got, want))
-	}))
-	return errors.Join(errs...)
-}
-
-func checkAllEnds(ctx context.Context, s ipam.Store) error {
-	err := errors.Join(reserve(ctx, s, "10.1.0.9", owner("a")), reserve(ctx, s, "10.1.0.10", owner("b")))
-	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
-		calls := 0
-		tx.All()(func(ipam.Reservation, error) bool { calls++; return false })
-		return expect(calls == 1, "All yielded %d times, want it to stop after the first", calls)
-	}))
-}
-
-// scattered reserves some addresses of both families.
-func scattered(ctx context.Context, s ipam.Store) error {
-	return s.Update(ctx, func(tx ipam.Tx) error {
-		var errs []error
-		for _, text := range []string{
-			"10.1.0.2", "10.1.0.3", "10.1.0.5", "10.1.15.255", "10.1.16.0", "10.200.0.1", "fd00::2", "fd00::ffff:0:0:2",
-		} {
-			errs = append(errs, reserveIn(tx, text, owner(text)))
-		}
-		return errors.Join(errs...)
-	})
-}
-
-func checkCount(ctx context.Context, s ipam.Store) error {
-	if err := scattered(ctx, s); err != nil {
-		return err
-	}
-	return s.View(ctx, func(tx ipam.ReadTx) error {
-		return errors.Join(
-			countIs(tx, "10.1.0.2", "10.1.0.5", 3), countIs(tx, "10.1.0.3", "10.1.0.4", 1),
-			countIs(tx, "10.1.0.4", "10.1.0.4", 0),
-			countIs(tx, "10.1.0.5", "10.1.0.2", 0), countIs(tx, "10.1.0.0", "10.1.16.0", 5),
-			countIs(tx, "10.1.16.0", "10.255.255.255", 2),
-			countIs(tx, "0.0.0.0", "255.255.255.255", 6), countIs(tx, "fd00::", "fd00::ffff:ffff:ffff:ffff", 2),
-			countIs(tx, "::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", 2), countIs(tx, "fd00::3", "fd00::ffff:0:0:1", 0))
-	})
-}
-
-func countIs(tx ipam.ReadTx, first, last string, want uint64) error {
-	n, err := tx.Count(addr(first), addr(last))
-	return errors.Join(err, expect(n == want, "count from %s to %s: got %d, want %d", first, last, n, want))
-}
-
-func checkNext(ctx context.Context, s ipam.Store) error {
-	if err := scattered(ctx, s); err != nil {
-		return err
-	}
-	return s.View(ctx, func(tx ipam.ReadTx) error {
-		return errors.Join(
-			nextIs(tx, "10.1.0.1", "10.1.0.9", "10.1.0.1"), nextIs(tx, "10.1.0.2", "10.1.0.9", "10.1.0.4"),
-			nextIs(tx, "10.1.0.5", "10.1.0.9", "10.1.0.6"), nextIs(tx, "10.1.0.2", "10.1.0.4", "10.1.0.4"),
-			nextIs(tx, "10.1.15.255", "10.1.20.0", "10.1.16.1"), nextIs(tx, "fd00::2", "fd00::9", "fd00::3"))
-	})
-}
-
-func checkNextNone(ctx context.Context, s ipam.Store) error {
-	if err := scattered(ctx, s); err != nil {
-		return err
-	}
-	return s.View(ctx, func(tx ipam.ReadTx) error {
-		return errors.Join(nextIs(tx, "10.1.0.2", "10.1.0.3", ""), nextIs(tx, "10.1.0.5", "10.1.0.5", ""),
-			nextIs(tx, "10.1.15.255", "10.1.16.0", ""), nextIs(tx, "fd00::2", "fd00::2", ""),
-			nextIs(tx, "10.1.0.9", "10.1.0.8", ""))
-	})
-}
-
-func checkNextEnds(ctx context.Context, s ipam.Store) error {
-	const last4, last6 = "255.255.255.255", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"
-	err := errors.Join(reserve(ctx, s, last4, owner("a")), reserve(ctx, s, last6, owner("a")),
-		reserve(ctx, s, "0.0.0.0", owner("a")))
-	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
-		return errors.Join(nextIs(tx, last4, last4, ""), nextIs(tx, last6, last6, ""),
-			nextIs(tx, "0.0.0.0", last4, "0.0.0.1"),
-			nextIs(tx, "255.255.255.254", last4, "255.255.255.254"), countIs(tx, last4, last4, 1), countIs(tx, "::", last6, 1))
-	}))
-}
-
-func checkNextHuge(ctx context.Context, s ipam.Store) error {
-	if err := scattered(ctx, s); err != nil {
-		return err
-	}
-	return s.View(ctx, func(tx ipam.ReadTx) error {
-		return errors.Join(nextIs(tx, "fd00::2", "fdff:ffff::", "fd00::3"),
-			nextIs(tx, "fd00::ffff:0:0:2", "fdff:ffff::", "fd00::ffff:0:0:3"), nextIs(tx, "::", "fdff::", "::"))
-	})
-}
-
-func checkNextInUpdate(ctx context.Context, s ipam.Store) error {
-	return s.Update(ctx, func(tx ipam.Tx) error {
-		if err := errors.Join(reserveIn(tx, "10.1.0.2", owner("a")), reserveIn(tx, "10.1.0.3", owner("a"))); err != nil {
-			return err
-		}
-		if err := nextIs(tx, "10.1.0.2", "10.1.0.9", "10.1.0.4"); err != nil {
-			return err
-		}
-		if err := tx.Release(addr("10.1.0.2"), owner("a")); err != nil {
-			return err
-		}
-		return errors.Join(
-			nextIs(tx, "10.1.0.2", "10.1.0.9", "10.1.0.2"),
-			countIs(tx, "10.1.0.2", "10.1.0.9", 1),
-		)
-	})
-}
-
-func nextIs(tx ipam.ReadTx, first, last, want string) error {
-	return nextSince(tx, first, last, time.Time{}, want)
-}
-
-func nextSince(tx ipam.ReadTx, first, last string, rested time.Time, want string) error {
-	var wanted netip.Addr
-	if want != "" {
-		wanted = addr(want)
-	}
-	got, err := tx.NextFree(addr(first), addr(last), rested)
-	return errors.Join(err, expect(got == wanted, "next free address from %s to %s: got %s, want %s",
-		first, last, got, wanted))
-}
-
-func lockRules() []storeRule {
-	return []storeRule{
-		{name: "update/returns the error and keeps the changes", check: checkNoRollBack},
-		{name: "update/one at a time", check: checkExclusive},
-		{name: "update/waits until the context ends", check: checkWait},
-		{name: "view/not during an update", check: checkViewWaits},
-		{name: "view/returns the error", check: func(ctx context.Context, s ipam.Store) error {
-			boom := errors.New("boom")
-			return failsWith("View whose function fails", s.View(ctx, func(ipam.ReadTx) error { return boom }), boom)
-		}},
-	}
-}
-
-func checkNoRollBack(ctx context.Context, s ipam.Store) error {
-	boom := errors.New("boom")
-	err := s.Update(ctx, func(tx ipam.Tx) error {
-		return errors.Join(reserveIn(tx, "10.1.0.5", owner("a")), boom)
-	})
-	return errors.Join(failsWith("Update whose function fails", err, boom), holds(ctx, s, "10.1.0.5", owner("a")))
-}
-
-// checkExclusive starts an update during another one, and counts the reservations of many
-// concurrent updates.
-func checkExclusive(ctx context.Context, s ipam.Store) error {
-	letIn, _ := during(ctx, s, updateWith(s))
-	if letIn {
-		return errors.New("two updates run at once")
-	}
-	err := runAtOnce(8, func(i int) error {
-		for n := range 10 {
-			if err := reserve(ctx, s, fmt.Sprintf("10.1.%d.%d", i, n), owner("a")); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error { return countIs(tx, "10.1.0.0", "10.1.255.255", 80) }))
-}
-
-func checkWait(ctx context.Context, s ipam.Store) error {
-	letIn, err := during(ctx, s, updateWith(s))
-	if letIn {
-		return nil // which another rule forbids
-	}
-	return failsWith("Update during another one, whose context ends,", err, context.DeadlineExceeded)
-}
-
-func updateWith(s ipam.Store) func(context.Context, func()) error {
-	return func(ctx context.Context, in func()) error {
-		return s.Update(ctx, func(ipam.Tx) error { in(); return nil })
-	}
-}
-
-func checkViewWaits(ctx context.Context, s ipam.Store) error {
-	letIn, err := during(ctx, s, func(ctx context.Context, in func()) error {
-		return s.View(ctx, func(ipam.ReadTx) error { in(); return nil })
-	})
-	if letIn {
-		return errors.New("a view runs during an update")
-	}
-	return failsWith("View during an update, whose context ends,", err, context.DeadlineExceeded)
-}
-
-// wait is the time after which a call that waits for the lock is canceled.
-const wait = 20 * time.Millisecond
-
-// during makes a call during an update. It returns whether the call got the lock, and its error
-// after its context has ended.
-func during(ctx context.Context, s ipam.Store,
-	call func(ctx context.Context, in func()) error,
-) (letIn bool, err error) {
-	entered, leave := make(chan struct{}), make(chan struct{})
-	errUpdate := runAtOnce(2, func(i int) error {
-		if i == 0 {
-			return s.Update(ctx, func(ipam.Tx) error {
-				close(entered)
-				<-leave
-				return nil
-			})
-		}
-		<-entered
-		defer close(leave)
-		short, cancel := context.WithTimeout(ctx, wait)
-		defer cancel()
-		err = call(short, func() { letIn = true })
-		return nil
-	})
-	return letIn, errors.Join(err, errUpdate)
-}
+// These times stand for before and after all steps of the rules, whatever the precision
+// of the store.
+func longAgo() time.Time { return time.Now().Add(-30 * time.Minute) }
+func later() time.Time   { return time.Now().Add(30 * time.Minute) }

@@ -2,7 +2,6 @@ package ipamtest
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -28,23 +27,27 @@ func SharedStore(t *testing.T, fresh func(t *testing.T, rest time.Duration) (a, 
 	}
 }
 
-// sharedRule is one rule of the contract. check gets the stores of two nodes over a database of its own.
+// sharedRule is one rule of the contract. It gets the stores of two nodes over a database of its own.
 type sharedRule struct {
 	name  string
 	rest  time.Duration
-	check func(ctx context.Context, a, b ipam.Store) error
+	steps func(a, b storeTrial)
+}
+
+func (r sharedRule) check(ctx context.Context, a, b ipam.Store) error {
+	return try(ctx, func(t *trial) { r.steps(storeTrial{t, a}, storeTrial{t, b}) })
 }
 
 func sharedRules() []sharedRule {
 	return []sharedRule{
-		{name: "record/keeps node and pod", check: checkKeepsNode},
-		{name: "owned/of every node and pod", check: checkOwnedOfNodes},
-		{name: "release/keeps the address of another node", check: checkReleaseOfNode},
-		{name: "view/sees the changes of another node", check: checkSeesOthers},
-		{name: "reserve/refuses an address that another node took", check: checkReserveOfNodes},
-		{name: "update/one node at a time", check: checkOneNode},
-		{name: "rest/after a release by another node", rest: time.Hour, check: checkRestOfNodes},
-		{name: "pools/no address twice, and GC keeps to its node", check: checkPoolsOfNodes},
+		{name: "record/keeps node and pod", steps: checkKeepsNode},
+		{name: "owned/of every node and pod", steps: checkOwnedOfNodes},
+		{name: "release/keeps the address of another node", steps: checkReleaseOfNode},
+		{name: "view/sees the changes of another node", steps: checkSeesOthers},
+		{name: "reserve/refuses an address that another node took", steps: checkReserveOfNodes},
+		{name: "update/one node at a time", steps: checkOneNode},
+		{name: "rest/after a release by another node", rest: time.Hour, steps: checkRestOfNodes},
+		{name: "pools/no address twice, and GC keeps to its node", steps: checkPoolsOfNodes},
 	}
 }
 
@@ -53,129 +56,94 @@ func onNode(node string) ipam.Owner {
 	return ipam.Owner{ContainerID: "web", IfName: "eth0", Node: node, Pod: "default/web-" + node}
 }
 
-func release(ctx context.Context, s ipam.Store, text string, o ipam.Owner) error {
-	return s.Update(ctx, func(tx ipam.Tx) error { return tx.Release(addr(text), o) })
-}
-
-func checkKeepsNode(ctx context.Context, a, b ipam.Store) error {
+func checkKeepsNode(a, b storeTrial) {
 	want := []ipam.Reservation{
 		record("10.1.0.5", onNode("a")), record("10.1.0.6", owner("old")),
 		record("fd00::5", ipam.Owner{ContainerID: "db", IfName: "eth0", Node: "a.example.org"}),
 	}
 	for _, r := range want {
-		if err := reserve(ctx, a, r.Address.String(), r.Owner); err != nil {
-			return err
-		}
-		if err := holds(ctx, b, r.Address.String(), r.Owner); err != nil {
-			return err
-		}
+		a.reserve(r.Address.String(), r.Owner)
+		b.holds(r.Address.String(), r.Owner)
 	}
-	return b.View(ctx, func(tx ipam.ReadTx) error {
-		got, err := collect(tx)
-		return errors.Join(err, same("all", got, want))
+	b.view(func(tx reader) { tx.allAre(want...) })
+}
+
+func checkOwnedOfNodes(a, b storeTrial) {
+	a.reserve("10.1.0.5", onNode("a"))
+	b.reserve("10.1.0.6", onNode("b"))
+	b.view(func(tx reader) {
+		tx.ownedIs(owner("web"), record("10.1.0.5", onNode("a")), record("10.1.0.6", onNode("b")))
 	})
 }
 
-func checkOwnedOfNodes(ctx context.Context, a, b ipam.Store) error {
-	if err := errors.Join(reserve(ctx, a, "10.1.0.5", onNode("a")), reserve(ctx, b, "10.1.0.6", onNode("b"))); err != nil {
-		return err
-	}
-	return b.View(ctx, func(tx ipam.ReadTx) error {
-		return ownedIs(tx, owner("web"), record("10.1.0.5", onNode("a")), record("10.1.0.6", onNode("b")))
-	})
-}
-
-func checkReleaseOfNode(ctx context.Context, a, b ipam.Store) error {
-	if err := reserve(ctx, a, "10.1.0.5", onNode("a")); err != nil {
-		return err
-	}
+func checkReleaseOfNode(a, b storeTrial) {
+	a.reserve("10.1.0.5", onNode("a"))
 	other := onNode("a")
 	other.Node = "b"
-	if err := errors.Join(release(ctx, b, "10.1.0.5", other), release(ctx, b, "10.1.0.5", owner("web"))); err != nil {
-		return err
-	}
-	return holds(ctx, b, "10.1.0.5", onNode("a"))
+	b.release("10.1.0.5", other)
+	b.release("10.1.0.5", owner("web"))
+	b.holds("10.1.0.5", onNode("a"))
 }
 
 // checkSeesOthers reads before each change, so that a cache has the old state.
-func checkSeesOthers(ctx context.Context, a, b ipam.Store) error {
-	sees := func(next string, want ...ipam.Reservation) error {
-		return b.View(ctx, func(tx ipam.ReadTx) error {
-			_, taken, errGet := tx.Get(addr("10.1.0.5"))
-			all, errAll := collect(tx)
-			return errors.Join(errGet, errAll, expect(taken == (len(want) > 0), "10.1.0.5: taken is %t", taken),
-				same("all", all, want), ownedIs(tx, owner("a"), want...),
-				countIs(tx, "10.1.0.5", "10.1.0.9", uint64(len(want))), nextIs(tx, "10.1.0.5", "10.1.0.9", next))
+func checkSeesOthers(a, b storeTrial) {
+	sees := func(next string, want ...ipam.Reservation) {
+		b.view(func(tx reader) {
+			_, taken, err := tx.Get(addr("10.1.0.5"))
+			tx.note(err, expect(taken == (len(want) > 0), "10.1.0.5: taken is %t", taken))
+			tx.allAre(want...)
+			tx.ownedIs(owner("a"), want...)
+			tx.countIs("10.1.0.5", "10.1.0.9", uint64(len(want)))
+			tx.nextIs("10.1.0.5", "10.1.0.9", next)
 		})
 	}
-	if err := sees("10.1.0.5"); err != nil {
-		return err
-	}
-	if err := reserve(ctx, a, "10.1.0.5", owner("a")); err != nil {
-		return err
-	}
-	if err := sees("10.1.0.6", record("10.1.0.5", owner("a"))); err != nil {
-		return err
-	}
-	if err := release(ctx, a, "10.1.0.5", owner("a")); err != nil {
-		return err
-	}
-	return sees("10.1.0.5")
+	sees("10.1.0.5")
+	a.reserve("10.1.0.5", owner("a"))
+	sees("10.1.0.6", record("10.1.0.5", owner("a")))
+	a.release("10.1.0.5", owner("a"))
+	sees("10.1.0.5")
 }
 
-func checkReserveOfNodes(ctx context.Context, a, b ipam.Store) error {
-	if err := reserve(ctx, b, "10.1.0.4", owner("b")); err != nil {
-		return err
-	}
-	if err := reserve(ctx, a, "10.1.0.5", owner("a")); err != nil {
-		return err
-	}
-	err := b.Update(ctx, func(tx ipam.Tx) error {
-		ok, err := tx.Reserve(addr("10.1.0.5"), owner("b"))
-		return errors.Join(err, expect(!ok, "two nodes have reserved 10.1.0.5"))
+func checkReserveOfNodes(a, b storeTrial) {
+	b.reserve("10.1.0.4", owner("b"))
+	a.reserve("10.1.0.5", owner("a"))
+	b.update(func(tx writer) {
+		ok, err := tx.write.Reserve(addr("10.1.0.5"), owner("b"))
+		tx.note(err, expect(!ok, "two nodes have reserved 10.1.0.5"))
 	})
-	return errors.Join(err, holds(ctx, a, "10.1.0.4", owner("b")), holds(ctx, a, "10.1.0.5", owner("a")))
+	a.holds("10.1.0.4", owner("b"))
+	a.holds("10.1.0.5", owner("a"))
 }
 
-func checkOneNode(ctx context.Context, a, b ipam.Store) error {
-	letIn, err := during(ctx, a, updateWith(b))
-	if letIn {
-		return errors.New("the updates of two nodes run at once")
-	}
-	return failsWith("Update during the update of another node, whose context ends,", err, context.DeadlineExceeded)
+func checkOneNode(a, b storeTrial) {
+	letIn, err := a.during(b.updating)
+	b.expect(!letIn, "the updates of two nodes run at once")
+	b.note(failsWith("Update during the update of another node, whose context ends,", err, context.DeadlineExceeded))
 }
 
-func checkRestOfNodes(ctx context.Context, a, b ipam.Store) error {
-	if err := used(ctx, a, "10.1.0.2"); err != nil {
-		return err
-	}
-	return b.View(ctx, func(tx ipam.ReadTx) error { return nextSince(tx, "10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.3") })
+func checkRestOfNodes(a, b storeTrial) {
+	a.used("10.1.0.2")
+	b.view(func(tx reader) { tx.nextSince("10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.3") })
 }
 
 // checkPoolsOfNodes uses the same container IDs on both nodes.
-func checkPoolsOfNodes(ctx context.Context, a, b ipam.Store) error {
-	poolA, errA := ipam.NewPool(a, ipam.PoolOptions{Node: "a"}, set("10.1.0.0/24"))
-	poolB, errB := ipam.NewPool(b, ipam.PoolOptions{Node: "b"}, set("10.1.0.0/24"))
-	if err := errors.Join(errA, errB); err != nil {
-		return err
+func checkPoolsOfNodes(a, b storeTrial) {
+	t := a.trial
+	poolA, errA := ipam.NewPool(a.s, ipam.PoolOptions{Node: "a"}, set("10.1.0.0/24"))
+	poolB, errB := ipam.NewPool(b.s, ipam.PoolOptions{Node: "b"}, set("10.1.0.0/24"))
+	t.note(errA, errB)
+	if t.failed() {
+		return
 	}
 	const each = 8
+	nodes := []allocatorTrial{{t, poolA}, {t, poolB}}
 	got := make([][]netip.Addr, 2*each) // of a, then of b
 	id := func(i int) ipam.Owner { return owner(fmt.Sprint("c", i%each)) }
-	err := runAtOnce(len(got), func(i int) (err error) {
-		got[i], err = allocate(ctx, []*ipam.Pool{poolA, poolB}[i/each], id(i))
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	all := slices.SortedFunc(slices.Values(slices.Concat(got...)), netip.Addr.Compare)
-	if len(slices.Compact(all)) != len(got) {
-		return fmt.Errorf("addresses were given twice: %v", got)
-	}
-	errs := []error{poolA.Retain(ctx, nil)}
+	runAtOnce(len(got), func(i int) { got[i] = nodes[i/each].allocate(id(i)) })
+	t.expect(distinct(got) && len(slices.Concat(got...)) == len(got), "addresses were given twice: %v", got)
+	nodes[0].retain()
 	for i := range each {
-		errs = append(errs, has(ctx, poolA, id(i)), has(ctx, poolB, id(i), got[each+i]...))
+		nodes[0].has(id(i))
+		nodes[1].has(id(i), got[each+i]...)
 	}
-	return errors.Join(errs...)
 }
