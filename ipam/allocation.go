@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 )
 
@@ -109,20 +108,10 @@ func (a *allocation) present() ([]Lease, error) {
 		}
 	}
 	if missing == 0 && a.options.RefuseHeld {
-		return nil, fmt.Errorf("%w: %s has %s; delete its attachment first", ErrHeld, a.owner, addresses(leases))
+		addresses := render(leases, func(l Lease) string { return l.Address.Addr().String() }, ", ")
+		return nil, fmt.Errorf("%w: %s has %s; delete its attachment first", ErrHeld, a.owner, addresses)
 	}
 	return leases, nil
-}
-
-func addresses(leases []Lease) string {
-	var b strings.Builder
-	for i, l := range leases {
-		if i > 0 {
-			b.WriteString(", ")
-		}
-		b.WriteString(l.Address.Addr().String())
-	}
-	return b.String()
 }
 
 // held returns the lease that the owner already has in a set, or the zero Lease.

@@ -38,28 +38,17 @@ type ExhaustedError struct {
 // Error names the set, its counts and possible fixes.
 func (e *ExhaustedError) Error() string {
 	head := fmt.Sprintf("range set %d (%s): %v: ", e.Set, e.Ranges, ErrExhausted)
+	size, keptBack := fmt.Sprint(e.Size), ""
+	if e.KeptBack > 0 { // the size differs from the number of addresses between the ends of the ranges
+		size += " that may be handed out"
+		keptBack = fmt.Sprintf(" (%d kept back as gateway, excluded, network or broadcast address)", e.KeptBack)
+	}
 	if e.Resting == 0 {
-		return head + fmt.Sprintf("all %s are taken%s; release stale leases (GC) or widen the range", e.size(), e.keptBack())
+		return head + fmt.Sprintf("all %s are taken%s; release stale leases (GC) or widen the range", size, keptBack)
 	}
 	return head + fmt.Sprintf("of %s%s, %d are taken and %d rest in quarantine, the first until %s; "+
 		"wait, release stale leases (GC) or widen the range",
-		e.size(), e.keptBack(), e.Size-min(e.Size, e.Resting), e.Resting, e.Next.Format(time.RFC3339))
-}
-
-// size and keptBack explain a figure that differs from the number of addresses between the
-// ends of the ranges.
-func (e *ExhaustedError) size() string {
-	if e.KeptBack == 0 {
-		return fmt.Sprint(e.Size)
-	}
-	return fmt.Sprintf("%d that may be handed out", e.Size)
-}
-
-func (e *ExhaustedError) keptBack() string {
-	if e.KeptBack == 0 {
-		return ""
-	}
-	return fmt.Sprintf(" (%d kept back as gateway, excluded, network or broadcast address)", e.KeptBack)
+		size, keptBack, e.Size-min(e.Size, e.Resting), e.Resting, e.Next.Format(time.RFC3339))
 }
 
 // Is reports whether target is [ErrExhausted].

@@ -108,20 +108,12 @@ func (m *memory) Get(addr netip.Addr) (Owner, bool, error) {
 }
 
 // Owned implements [ReadTx].
-func (m *memory) Owned(o Owner) ([]Reservation, error) {
-	var owned []Reservation
-	whole := Owner{ContainerID: o.ContainerID}
-	for _, addr := range m.owned[whole] {
+func (m *memory) Owned(o Owner) (owned []Reservation, _ error) {
+	addrs := slices.Concat(m.owned[Owner{ContainerID: o.ContainerID}], m.owned[o.Attachment()])
+	slices.SortFunc(addrs, netip.Addr.Compare)
+	for _, addr := range slices.Compact(addrs) { // without an interface, both lists are the same
 		owned = append(owned, Reservation{Address: addr, Owner: m.owners[addr]})
 	}
-	o = o.Attachment()
-	if o == whole {
-		return owned, nil
-	}
-	for _, addr := range m.owned[o] {
-		owned = append(owned, Reservation{Address: addr, Owner: m.owners[addr]})
-	}
-	slices.SortFunc(owned, func(a, b Reservation) int { return a.Address.Compare(b.Address) })
 	return owned, nil
 }
 

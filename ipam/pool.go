@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 )
 
@@ -115,7 +114,8 @@ func (p *Pool) assign(requested []netip.Addr) ([]netip.Addr, error) {
 		}
 		set := slices.IndexFunc(p.spaces, func(s space) bool { return s.Contains(addr) })
 		if set < 0 {
-			return nil, fmt.Errorf("%w: %s is not in any range; request an address of %s", ErrNotAllocatable, addr, p.ranges())
+			return nil, fmt.Errorf("%w: %s is not in any range; request an address of %s",
+				ErrNotAllocatable, addr, render(p.spaces, space.String, " or "))
 		}
 		if wanted[set].IsValid() && wanted[set] != addr {
 			return nil, fmt.Errorf("%w: %s and %s are both requested of range set %d, which gives one address; "+
@@ -125,14 +125,6 @@ func (p *Pool) assign(requested []netip.Addr) ([]netip.Addr, error) {
 		wanted[set] = addr
 	}
 	return wanted, nil
-}
-
-func (p *Pool) ranges() string {
-	sets := make([]string, len(p.spaces))
-	for i, s := range p.spaces {
-		sets[i] = s.String()
-	}
-	return strings.Join(sets, " or ")
 }
 
 // refuse returns an error with the reason if a set contains an address that is never
@@ -266,13 +258,6 @@ func (p *Pool) Retain(ctx context.Context, valid []Owner) error {
 			keep[Owner{ContainerID: o.ContainerID}] = true
 		}
 	}
-	stale, err := p.stale(ctx, keep)
-	return errors.Join(err, p.free(ctx, "release stale", stale))
-}
-
-// stale returns the readable reservations of this node's owners that are not kept, and the errors
-// of unreadable ones.
-func (p *Pool) stale(ctx context.Context, keep map[Owner]bool) ([]Reservation, error) {
 	var stale []Reservation
 	err := p.store.View(ctx, func(tx ReadTx) error {
 		var errs []error
@@ -286,5 +271,5 @@ func (p *Pool) stale(ctx context.Context, keep map[Owner]bool) ([]Reservation, e
 		}
 		return errors.Join(errs...)
 	})
-	return stale, err
+	return errors.Join(err, p.free(ctx, "release stale", stale)) // despite unreadable records
 }

@@ -36,10 +36,15 @@ const noGateway = "none"
 // Empty texts mean the default, and the gateway "none" sets [Range].NoGateway. Errors are of
 // type [*RangeError].
 func ParseRange(subnet, start, end, gateway string) (Range, error) {
-	r, err := parseSubnet(subnet)
-	if err != nil {
-		return Range{}, err
+	if subnet == "" {
+		return Range{}, missingSubnet()
 	}
+	prefix, err := netip.ParsePrefix(subnet)
+	if err != nil {
+		return Range{}, &RangeError{Key: "subnet", Value: subnet, Reason: "is not a subnet in CIDR form",
+			Fix: "write an address with a prefix length, such as 10.1.0.0/16"}
+	}
+	r := Range{Subnet: prefix}
 	if gateway == noGateway {
 		r.NoGateway, gateway = true, ""
 	}
@@ -80,18 +85,6 @@ func ParseExclude(text string) (netip.Prefix, error) {
 			"write one such as 10.1.0.10 or 10.1.0.16/28")
 	}
 	return p, nil
-}
-
-func parseSubnet(text string) (Range, error) {
-	if text == "" {
-		return Range{}, missingSubnet()
-	}
-	subnet, err := netip.ParsePrefix(text)
-	if err != nil {
-		return Range{}, &RangeError{Key: "subnet", Value: text, Reason: "is not a subnet in CIDR form",
-			Fix: "write an address with a prefix length, such as 10.1.0.0/16"}
-	}
-	return Range{Subnet: subnet}, nil
 }
 
 func missingSubnet() error {
@@ -343,21 +336,19 @@ func (s RangeSet) Contains(addr netip.Addr) bool { return s.index(addr) >= 0 }
 
 // index returns the index of the range that contains addr, or -1.
 func (s RangeSet) index(addr netip.Addr) int {
-	for i, r := range s {
-		if r.Contains(addr) {
-			return i
-		}
-	}
-	return -1
+	return slices.IndexFunc(s, func(r Range) bool { return r.Contains(addr) })
 }
 
 // String renders the ranges separated by commas.
-func (s RangeSet) String() string {
-	parts := make([]string, len(s))
-	for i, r := range s {
-		parts[i] = r.String()
+func (s RangeSet) String() string { return render(s, Range.String, ",") }
+
+// render joins the texts of a list's elements.
+func render[E any](list []E, text func(E) string, separator string) string {
+	parts := make([]string, len(list))
+	for i, e := range list {
+		parts[i] = text(e)
 	}
-	return strings.Join(parts, ",")
+	return strings.Join(parts, separator)
 }
 
 // count returns the number of addresses from first to last, both included, at

@@ -141,10 +141,8 @@ func (s space) after(last netip.Addr) []segment {
 		return s.all()
 	}
 	upTo, behind := part(s.segments[at], last.Unmap())
-	order := slices.Concat(s.segments[at+1:]...)
-	order = append(behind, order...)
-	order = append(order, slices.Concat(s.segments[:at]...)...)
-	return append(order, upTo...)
+	later, earlier := slices.Concat(s.segments[at+1:]...), slices.Concat(s.segments[:at]...)
+	return slices.Concat(behind, later, earlier, upTo)
 }
 
 // part splits segments after addr.

@@ -84,10 +84,15 @@ func (u Usage) String() string {
 func (p *Pool) Usage(ctx context.Context) (Usage, error) {
 	var u Usage
 	err := p.store.View(ctx, func(tx ReadTx) error {
-		for i := range p.spaces {
-			set, err := p.setUsage(tx, i)
-			if err != nil {
-				return err
+		for n, s := range p.spaces {
+			var set SetUsage
+			for i, r := range s.RangeSet {
+				f, _, err := figures(tx, s.segments[i], p.quarantineStart())
+				if err != nil {
+					return fmt.Errorf("count leases of range set %d: %w", n, err)
+				}
+				set.Ranges = append(set.Ranges, RangeUsage{Figures: f, Range: r})
+				set.Figures = set.plus(f)
 			}
 			u.Sets = append(u.Sets, set)
 		}
@@ -99,19 +104,6 @@ func (p *Pool) Usage(ctx context.Context) (Usage, error) {
 		return err
 	})
 	return u, err
-}
-
-func (p *Pool) setUsage(tx ReadTx, set int) (u SetUsage, err error) {
-	s := p.spaces[set]
-	for i, r := range s.RangeSet {
-		f, _, err := figures(tx, s.segments[i], p.quarantineStart())
-		if err != nil {
-			return u, fmt.Errorf("count leases of range set %d: %w", set, err)
-		}
-		u.Ranges = append(u.Ranges, RangeUsage{Figures: f, Range: r})
-		u.Figures = u.plus(f)
-	}
-	return u, nil
 }
 
 // figures counts the addresses of segments. oldest is the time of the first release among the

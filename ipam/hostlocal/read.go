@@ -135,10 +135,7 @@ func (t *tx) Last(set int) (netip.Addr, error) {
 	if err != nil {
 		return netip.Addr{}, nil
 	}
-	addr, ok := addrOf(string(bytes.TrimSpace(data)))
-	if !ok {
-		return netip.Addr{}, nil
-	}
+	addr, _ := addrOf(string(bytes.TrimSpace(data)))
 	return addr, nil
 }
 

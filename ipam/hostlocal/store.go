@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"io/fs"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/flock"
@@ -146,7 +148,7 @@ func (s *Store) update(ctx context.Context, fn func(ipam.Tx) error) (*tx, error)
 	return t, err
 }
 
-// rollbackTimeout limits the wait for the lock in takeBack.
+// rollbackTimeout limits the wait for the lock in rollBack.
 const rollbackTimeout = 10 * time.Second
 
 // rollBack releases reservations that are not durable, even if ctx has ended.
@@ -317,4 +319,34 @@ func (t *tx) misnamed(name string) (Problem, bool) {
 		Reason: "is named like an address, but in another form, and does not reserve it",
 		Fix:    fmt.Sprintf("rename it to %s if it is a lease, or remove it", addr.Unmap().WithZone("")),
 	}, true
+}
+
+// lockPause is the longest pause between attempts. Dozens of plugins may wait, and more frequent
+// attempts would take the processors away from the holder.
+const lockPause = 32 * time.Millisecond
+
+// lockExclusive creates the lock file if necessary, as the reference plugin does.
+func lockExclusive(ctx context.Context, path string) (*os.File, error) {
+	return flock.Lock(ctx, lockPause, func() (*os.File, error) { return openLock(path, os.O_CREATE) })
+}
+
+// lockShared returns an error matching fs.ErrNotExist if the directory has not been
+// written yet.
+func lockShared(ctx context.Context, path string) (*os.File, error) {
+	return flock.RLock(ctx, lockPause, func() (*os.File, error) { return openLock(path, 0) })
+}
+
+// openLock opens a regular file, without waiting for the other end of a pipe.
+func openLock(path string, flag int) (*os.File, error) {
+	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK|flag, 0o750)
+	if err != nil && !errors.Is(err, syscall.EISDIR) {
+		return nil, fmt.Errorf("open lock: %w", err)
+	}
+	if err == nil {
+		if info, statErr := f.Stat(); statErr == nil && info.Mode().IsRegular() {
+			return f, nil
+		}
+		_ = f.Close()
+	}
+	return nil, fmt.Errorf("open lock: %s is not a regular file; remove it", path)
 }

@@ -219,15 +219,10 @@ func (t *tx) replaceIndex(image []byte) error {
 	}
 	path := t.store.indexPath() + ".new"
 	_ = t.sys().Remove(path) // of a crash
-	f, err := t.sys().Open(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-	if err != nil {
+	if err := t.write(path, image, false); err != nil {
 		return err
 	}
-	_, err = f.WriteAt(image, 0)
-	if err = errors.Join(err, f.Close()); err == nil {
-		err = t.sys().Rename(path, t.store.indexPath())
-	}
-	if err != nil {
+	if err := t.sys().Rename(path, t.store.indexPath()); err != nil {
 		return errors.Join(fmt.Errorf("write lease index: %w", err), t.sys().Remove(path))
 	}
 	return nil
@@ -235,27 +230,13 @@ func (t *tx) replaceIndex(image []byte) error {
 
 // scan builds an index in memory by reading every file.
 func (t *tx) scan() (*index.Index, error) {
-	seen, err := t.scanFiles()
+	names, err := t.names()
 	if err != nil {
 		return nil, err
 	}
-	if seen.unread {
-		t.stamp = time.Time{} // the next scan may read more
-	}
-	return index.Build(seen.leases, seen.torn, t.onDisk(), t.node)
-}
-
-type scanResult struct {
-	leases []index.Lease // by ascending address
-	torn   time.Time     // time at which the first young empty file counts as torn
-	unread bool          // some files could not be read this time
-}
-
-func (t *tx) scanFiles() (s scanResult, err error) {
-	names, err := t.names()
-	if err != nil {
-		return s, err
-	}
+	var leases []index.Lease
+	var torn time.Time // at which the first young empty file counts as torn
+	incomplete := false
 	for _, name := range names {
 		addr, ok := addrOf(name)
 		if !ok {
@@ -263,21 +244,23 @@ func (t *tx) scanFiles() (s scanResult, err error) {
 		}
 		r, err := t.read(name)
 		if outOfResources(err) {
-			return s, err
+			return nil, err
 		}
 		if errors.Is(err, fs.ErrNotExist) || err == nil && r.torn() {
 			continue
 		}
-		if old := r.written.Add(tornAge); r.empty && (s.torn.IsZero() || old.Before(s.torn)) {
-			s.torn = old
+		if old := r.written.Add(tornAge); r.empty && (torn.IsZero() || old.Before(torn)) {
+			torn = old
 		}
-		s.unread = s.unread || unread(err)
-		s.leases = append(s.leases, index.Lease{Addr: addr, Container: r.owner.ContainerID, Written: r.written})
+		incomplete = incomplete || unread(err)
+		leases = append(leases, index.Lease{Addr: addr, Container: r.owner.ContainerID, Written: r.written})
 	}
-	slices.SortFunc(s.leases, func(a, b index.Lease) int { return a.Addr.Compare(b.Addr) })
+	if incomplete {
+		t.stamp = time.Time{} // the next scan may read more
+	}
+	slices.SortFunc(leases, func(a, b index.Lease) int { return a.Addr.Compare(b.Addr) })
 	same := func(a, b index.Lease) bool { return a.Addr == b.Addr } // listed twice, being replaced meanwhile
-	s.leases = slices.CompactFunc(s.leases, same)
-	return s, nil
+	return index.Build(slices.CompactFunc(leases, same), torn, t.onDisk(), t.node)
 }
 
 // due reports whether the empty files that were young at the last look are torn now. It also
@@ -313,10 +296,7 @@ func newStamp(now, old time.Time, coarse bool) time.Time {
 			at = at.Truncate(coarsest)
 		}
 	}
-	if coarse {
-		return at.Round(0)
-	}
-	if at.Nanosecond()%10 == 0 {
+	if !coarse && at.Nanosecond()%10 == 0 {
 		at = at.Add(1) // one that keeps less than nanoseconds would keep this by chance, and not the next
 	}
 	return at.Round(0)

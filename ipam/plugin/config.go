@@ -266,16 +266,12 @@ func (p *setParser) locate(err error, set, i int) error {
 	return &cni.FieldError{Key: key + "." + re.Key, Value: re.Value, Reason: re.Reason, Fix: re.Fix}
 }
 
-func readResolvConf(path string) (cni.DNS, error) {
-	text, err := document.ReadFile(path, 1<<20)
-	return parseResolvConf(strings.TrimPrefix(string(text), "\ufeff")), err
-}
-
-// parseResolvConf reads the lines of a resolv.conf(5) that a result can contain. Like
+// readResolvConf reads the lines of a resolv.conf(5) that a result can contain. Like
 // host-local, it joins all search and options lines, although the resolver uses only the last
 // one.
-func parseResolvConf(text string) (dns cni.DNS) {
-	for line := range strings.Lines(text) {
+func readResolvConf(path string) (dns cni.DNS, _ error) {
+	text, err := document.ReadFile(path, 1<<20)
+	for line := range strings.Lines(strings.TrimPrefix(string(text), "\ufeff")) {
 		words := strings.Fields(line)
 		if len(words) < 2 {
 			continue
@@ -291,5 +287,5 @@ func parseResolvConf(text string) (dns cni.DNS) {
 			dns.Options = append(dns.Options, values...)
 		}
 	}
-	return dns
+	return dns, err
 }
