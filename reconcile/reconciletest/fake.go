@@ -1,12 +1,14 @@
 package reconciletest
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -15,9 +17,10 @@ import (
 // Remove), and fails on demand (Fail, Hide, Before). All methods are safe for concurrent use; overlapping calls by the
 // engine, which the contract forbids, panic.
 type Fake[K comparable, V any] struct {
+	busy atomic.Bool
+
 	mu     sync.Mutex
 	before func(ctx context.Context, c Call[K]) error
-	busy   bool
 	vals   map[K]V
 	fails  map[K]error
 	hidden map[K]bool
@@ -40,61 +43,36 @@ func NewFake[K comparable, V any](vals map[K]V) *Fake[K, V] {
 }
 
 // Observe implements [reconcile.Store].
-func (f *Fake[K, V]) Observe(ctx context.Context) (map[K]V, error) {
-	c := Call[K]{Op: "observe"}
-	f.begin(c)
-	defer f.end()
-	if err := f.fault(ctx, c); err != nil {
-		return nil, err
-	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	seen := maps.Clone(f.vals)
-	maps.DeleteFunc(seen, func(k K, _ V) bool { return f.hidden[k] })
-	if len(f.hidden) > 0 {
-		return seen, fmt.Errorf("observe: %w", reconcile.ErrPartial)
-	}
-	return seen, nil
+func (f *Fake[K, V]) Observe(ctx context.Context) (seen map[K]V, _ error) {
+	var partial error
+	err := f.call(ctx, Call[K]{Op: "observe"}, func() {
+		seen = maps.Clone(f.vals)
+		maps.DeleteFunc(seen, func(k K, _ V) bool { return f.hidden[k] })
+		if len(f.hidden) > 0 {
+			partial = fmt.Errorf("observe: %w", reconcile.ErrPartial)
+		}
+	})
+	return seen, cmp.Or(err, partial)
 }
 
 // Apply implements [reconcile.Store].
 func (f *Fake[K, V]) Apply(ctx context.Context, key K, desired V, _ *V) error {
-	c := Call[K]{Op: "apply", Key: key}
-	f.begin(c)
-	defer f.end()
-	if err := f.fault(ctx, c); err != nil {
-		return err
-	}
-	f.Put(key, desired)
-	return nil
+	return f.call(ctx, Call[K]{Op: "apply", Key: key}, func() { f.vals[key] = desired })
 }
 
 // Delete implements [reconcile.Store].
 func (f *Fake[K, V]) Delete(ctx context.Context, key K, _ V) error {
-	c := Call[K]{Op: "delete", Key: key}
-	f.begin(c)
-	defer f.end()
-	if err := f.fault(ctx, c); err != nil {
-		return err
-	}
-	f.Remove(key)
-	return nil
+	return f.call(ctx, Call[K]{Op: "delete", Key: key}, func() { delete(f.vals, key) })
 }
 
-// begin records a running call.
-func (f *Fake[K, V]) begin(c Call[K]) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.busy {
+// call records a call and, unless it has to fail, runs do with f.mu held.
+func (f *Fake[K, V]) call(ctx context.Context, c Call[K], do func()) error {
+	if f.busy.Swap(true) {
 		panic("reconciletest: calls of one store overlap")
 	}
-	f.busy = true
-	f.calls = append(f.calls, c)
-}
-
-// fault returns the error for a call.
-func (f *Fake[K, V]) fault(ctx context.Context, c Call[K]) error {
+	defer f.busy.Store(false)
 	f.mu.Lock()
+	f.calls = append(f.calls, c)
 	before := f.before
 	f.mu.Unlock()
 	if before != nil {
@@ -107,13 +85,11 @@ func (f *Fake[K, V]) fault(ctx context.Context, c Call[K]) error {
 	if err := f.fails[c.Key]; err != nil && c.Op != "observe" {
 		return err
 	}
-	return ctx.Err()
-}
-
-func (f *Fake[K, V]) end() {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.busy = false
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	do()
+	return nil
 }
 
 // Put makes key v, as another party would.
