@@ -1,6 +1,7 @@
 package overlay
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"maps"
 	"net"
@@ -172,8 +173,5 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 
 // comparePrefix orders IPv4 before IPv6, then by address, then by length.
 func comparePrefix(a, b netip.Prefix) int {
-	if c := a.Addr().Compare(b.Addr()); c != 0 {
-		return c
-	}
-	return a.Bits() - b.Bits()
+	return cmp.Or(a.Addr().Compare(b.Addr()), a.Bits()-b.Bits())
 }

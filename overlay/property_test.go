@@ -78,13 +78,14 @@ func TestPlanProperties(t *testing.T) {
 		for i := range nodes { // TestSiteProperties has them
 			nodes[i].Site = ""
 		}
-		want := plan(nodes, local, Policy{}, fewMACs, nil)
+		want := planInput{local: local}.plan(nodes, fewMACs, nil)
 		requireSound(t, want, local)
 
 		for range 5 {
 			shuffled := slices.Clone(nodes)
 			r.Shuffle(len(shuffled), func(i, j int) { shuffled[i], shuffled[j] = shuffled[j], shuffled[i] })
-			require.Equal(t, want, plan(shuffled, local, Policy{}, fewMACs, nil), "seed %d: the order must not matter", seed)
+			require.Equal(t, want, planInput{local: local}.plan(shuffled, fewMACs, nil),
+				"seed %d: the order must not matter", seed)
 		}
 		requireNoTrace(t, nodes, fewMACs)
 		requireAgreement(t, nodes, fewMACs)
@@ -141,13 +142,13 @@ func harmless(self *Peer, r netip.Prefix) bool {
 // requireNoTrace checks that an omitted node does not affect the others: without it the peers are the same.
 func requireNoTrace(t *testing.T, nodes []Node, mac func(string) MAC) {
 	t.Helper()
-	want := plan(nodes, Local{}, Policy{}, mac, nil)
+	want := planInput{}.plan(nodes, mac, nil)
 	isPeer := func(n Node) bool {
 		return slices.ContainsFunc(want.Peers, func(p Peer) bool { return p.Name == n.Name && p.UID == n.UID })
 	}
 	for i, n := range nodes {
 		if !isPeer(n) {
-			got := plan(slices.Delete(slices.Clone(nodes), i, i+1), Local{}, Policy{}, mac, nil)
+			got := planInput{}.plan(slices.Delete(slices.Clone(nodes), i, i+1), mac, nil)
 			require.Equal(t, want.Peers, got.Peers, "without %v", n)
 		}
 	}
@@ -156,9 +157,9 @@ func requireNoTrace(t *testing.T, nodes []Node, mac func(string) MAC) {
 // requireAgreement checks that every node computes the same peers in its family, including itself.
 func requireAgreement(t *testing.T, nodes []Node, mac func(string) MAC) {
 	t.Helper()
-	all := plan(nodes, Local{}, Policy{}, mac, nil).Peers
+	all := planInput{}.plan(nodes, mac, nil).Peers
 	for _, p := range all {
-		got := plan(nodes, Local{NodeName: p.Name}, Policy{}, mac, nil)
+		got := planInput{local: Local{NodeName: p.Name}}.plan(nodes, mac, nil)
 		require.Equal(t, p, *got.Self)
 		others := slices.DeleteFunc(slices.Clone(all), func(o Peer) bool {
 			return o.Name == p.Name || o.Underlay.Is4() != p.Underlay.Is4()
@@ -178,7 +179,7 @@ func TestPlanMACCollision(t *testing.T) {
 			Name: "old", UID: "2", Created: time.Unix(1, 0), PodCIDRs: []string{"10.1.2.0/24"}, Addresses: []string{"192.0.2.2"},
 		},
 	}
-	got := plan(nodes, Local{NodeName: "young"}, Policy{}, same, nil)
+	got := planInput{local: Local{NodeName: "young"}}.plan(nodes, same, nil)
 	require.Nil(t, got.Self)
 	require.Equal(t, "old", got.Peers[0].Name)
 	require.Equal(t, []Problem{{

@@ -92,14 +92,10 @@ func (t Topology) String() string {
 // The own node is behind NAT if the host lacks its address but has a private one, see [Node].Private. Peers of the own
 // site get their private addresses. A conflict of a private address within a site only costs the loser its site.
 func Plan(nodes []Node, local Local, policy Policy) Topology {
-	return plan(nodes, local, policy, TunnelMAC, nil)
+	return planInput{local: local, policy: policy}.plan(nodes, TunnelMAC, nil)
 }
 
 // plan is Plan with the Pod CIDRs that stay in use despite a host route.
-func plan(nodes []Node, local Local, policy Policy, mac func(uid string) MAC, inUse map[netip.Prefix]bool) Topology {
-	return planInput{local: local, policy: policy}.plan(nodes, mac, inUse)
-}
-
 func (input planInput) plan(nodes []Node, mac func(uid string) MAC, inUse map[netip.Prefix]bool) Topology {
 	cs, local := admit(nodes, input.policy.addresses(), mac), input.local
 	host := newHostSide(input, cs, inUse)

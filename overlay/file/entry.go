@@ -63,12 +63,12 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 			n.Data, badData = parseData(m.Value)
 			continue
 		}
-		reason, known := parseField(&n, m.Key, m.Value)
+		known, err := parseField(&n, m.Key, m.Value)
 		switch {
 		case !known:
 			unknown = append(unknown, m.Key)
-		case reason != "" && len(wrong) < mostReasons:
-			wrong = append(wrong, reason)
+		case err != nil && len(wrong) < mostReasons:
+			wrong = append(wrong, m.Key+err.Error())
 		}
 	}
 	used := len(wrong) == 0
@@ -100,9 +100,8 @@ func unknownKeys(keys []string) string {
 		"; use name, uid, created, podCIDRs, addresses, tunnel, data, private, site"
 }
 
-// parseField sets one field of n and returns the reason for an invalid value.
-func parseField(n *overlay.Node, key string, raw json.RawMessage) (reason string, known bool) {
-	var err error
+// parseField sets one field of n. The text of an error continues the key.
+func parseField(n *overlay.Node, key string, raw json.RawMessage) (known bool, err error) {
 	switch key {
 	case "name":
 		n.Name, err = parseText(raw)
@@ -123,12 +122,9 @@ func parseField(n *overlay.Node, key string, raw json.RawMessage) (reason string
 			err = fmt.Errorf(": write RFC 3339, such as 2025-03-01T12:00:00Z, not %s", brief(raw))
 		}
 	default:
-		return "", false
+		return false, nil
 	}
-	if err != nil {
-		return key + err.Error(), true
-	}
-	return "", true
+	return true, err
 }
 
 // maxText is the maximum length of a string in bytes. Problems with a node repeat its

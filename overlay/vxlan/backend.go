@@ -52,27 +52,27 @@ func New(c Config) (*Backend, error) {
 	b := &Backend{config: c, pods: &hostnet.PodIndex{}, want: &desired{}, tunnels: tunnels.NewSet(c.tunnel(), c.Linger)}
 	b.kernel = newKernel(c, b.pods, b.tunnels)
 	b.devices = reconcile.NewTable("vxlan device", deviceStore(b.kernel), reconcile.TableOptions[string, device]{
-		Equal: equal[device], Format: format[string, device],
+		Equal: equal[device],
 	})
 	b.sysctlStore = &hostnet.Sysctls{Connect: b.kernel.sysctlConn}
 	b.sysctls = reconcile.NewTable("vxlan sysctls", b.sysctlStore, reconcile.TableOptions[string, string]{
 		Equal: equal[string],
 	})
 	b.listeners = reconcile.NewTable("vxlan listener", listenerStore(b.kernel), reconcile.TableOptions[string, device]{
-		After: []reconcile.Target{b.devices}, Equal: equal[device], Format: format[string, device],
+		After: []reconcile.Target{b.devices}, Equal: equal[device],
 	})
 	device := []reconcile.Target{b.devices}
 	b.addresses = reconcile.NewTable("vxlan addresses", addressStore(b.kernel),
 		reconcile.TableOptions[netip.Prefix, hostnet.Address]{
-			Phase: 1, After: device, Equal: equal[hostnet.Address], Format: format[netip.Prefix, hostnet.Address],
+			Phase: 1, After: device, Equal: equal[hostnet.Address],
 		})
 	// A peer is built from its far end: a neighbor must not refer to a MAC address
 	// without a forwarding entry, nor a route to a missing neighbor.
 	b.fdb = fdbStore(b.kernel).Table("vxlan forwarding entries", reconcile.TableOptions[fdbKey, fdbEntry]{
-		Phase: 2, After: device, Equal: equal[fdbEntry], Format: format[fdbKey, fdbEntry],
+		Phase: 2, After: device, Equal: equal[fdbEntry],
 	})
 	b.neighbors = neighborStore(b.kernel).Table("vxlan neighbours", reconcile.TableOptions[ip, neighbor]{
-		Phase: 3, After: device, Equal: equal[neighbor], Format: format[ip, neighbor],
+		Phase: 3, After: device, Equal: equal[neighbor],
 	})
 	// Routes come after the addresses, but do not wait for all of them: an address that
 	// the kernel refuses would block the other family.
@@ -80,14 +80,12 @@ func New(c Config) (*Backend, error) {
 	// The routes of most nodes must not be deleted at once, even in a small network. The
 	// other state of a node is deleted after its routes.
 	b.routes = routeStore(b.kernel).Table("vxlan routes", reconcile.TableOptions[routeKey, route]{
-		Phase: 4, After: device, Equal: route.equal, Format: format[routeKey, route], DeleteFloor: -1,
+		Phase: 4, After: device, Equal: route.equal, DeleteFloor: -1,
 	})
 	return b, nil
 }
 
 func equal[V comparable](desired, observed V) bool { return desired == observed }
-
-func format[K comparable, V fmt.Stringer](k K, v V) string { return fmt.Sprintf("%v: %v", k, v) }
 
 // Name returns "vxlan".
 func (b *Backend) Name() string { return "vxlan" }

@@ -92,13 +92,7 @@ func (b *Backend) concerned(events []nl.Event) []reconcile.Target {
 			hit[t] = true
 		}
 	}
-	var targets []reconcile.Target
-	for _, t := range b.Targets() {
-		if hit[t] {
-			targets = append(targets, t)
-		}
-	}
-	return targets
+	return slices.DeleteFunc(b.Targets(), func(t reconcile.Target) bool { return !hit[t] })
 }
 
 // concernedBy includes changes that the kernel does not announce: a device that goes down

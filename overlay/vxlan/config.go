@@ -1,6 +1,7 @@
 package vxlan
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -71,24 +72,12 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	if c.VNI == 0 {
-		c.VNI = 5000
-	}
-	if c.Port == 0 {
-		c.Port = 4789
-	}
-	if c.Device == "" {
-		c.Device = fmt.Sprintf("cnikit.%d", c.VNI)
-	}
-	if c.RouteProtocol == 0 {
-		c.RouteProtocol = 155
-	}
-	if c.Network == "" {
-		c.Network = c.Device
-	}
-	if c.Linger == 0 {
-		c.Linger = tunnels.Linger
-	}
+	c.VNI = cmp.Or(c.VNI, 5000)
+	c.Port = cmp.Or(c.Port, 4789)
+	c.Device = cmp.Or(c.Device, fmt.Sprintf("cnikit.%d", c.VNI))
+	c.RouteProtocol = cmp.Or(c.RouteProtocol, 155)
+	c.Network = cmp.Or(c.Network, c.Device)
+	c.Linger = cmp.Or(c.Linger, tunnels.Linger)
 	return c
 }
 

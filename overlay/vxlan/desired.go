@@ -122,29 +122,20 @@ func unless(ofDevice, value int) int32 {
 
 // remove is the reverse of peer, for a peer that was added without an error.
 func (d *desired) remove(p overlay.Peer) {
-	release(d.mtus, p.Tunnel.MTU)
+	hostnet.Decrement(d.mtus, p.Tunnel.MTU)
 	for _, cidr := range p.PodCIDRs {
 		if r, ok := d.routes[keyFor(cidr)]; ok && !r.Direct {
 			delete(d.neighbors, r.Via)
 			if cidr.Addr().Is4() {
 				d.tunneled--
 			}
-			if release(d.users, p.MAC) {
+			hostnet.Decrement(d.users, p.MAC)
+			if d.users[p.MAC] == 0 {
 				delete(d.fdb, fdbKey{MAC: p.MAC})
 			}
 		}
 		delete(d.routes, keyFor(cidr))
 	}
-}
-
-// release decrements a count, and reports whether it has reached zero.
-func release[K comparable](counts map[K]int, key K) bool {
-	counts[key]--
-	if counts[key] > 0 {
-		return false
-	}
-	delete(counts, key)
-	return true
 }
 
 func keyFor(cidr netip.Prefix) routeKey { return newRouteKey(cidr, Metric(cidr), 0) }

@@ -63,7 +63,8 @@ func (s listeners) Apply(_ context.Context, name string, want device, _ *device)
 		err = s.ensure(conn, name, want)
 	}
 	if addr := s.address(); err == nil && addr.IsValid() {
-		return conn.WriteAddress(linkNamed(name), addressWrite{Key: addr, Op: reconcile.Create})
+		link := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: name}}
+		return conn.WriteAddress(link, addressWrite{Key: addr, Op: reconcile.Create})
 	}
 	return err
 }
@@ -71,10 +72,6 @@ func (s listeners) Apply(_ context.Context, name string, want device, _ *device)
 // Delete implements [reconcile.Store]. It keeps the device, which is a left-over for the store of devices when its
 // tunnel has ended.
 func (s listeners) Delete(context.Context, string, device) error { return nil }
-
-func linkNamed(name string) netlink.Link {
-	return &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: name}}
-}
 
 // listener returns the name of the wanted listener, "" without one.
 func (k *kernel) listener() string {

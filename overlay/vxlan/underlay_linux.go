@@ -143,10 +143,7 @@ func (k *kernel) mtu() int {
 	if err != nil || k.paths.readLinks(conn) != nil {
 		return 0
 	}
-	mtu, err := k.fit(conn, u)
-	if err != nil {
-		return 0
-	}
+	mtu, _ := k.fit(conn, u) // the device reports the error
 	return mtu
 }
 

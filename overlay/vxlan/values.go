@@ -77,12 +77,7 @@ type fdbKey struct {
 	Group ip // the destination, when MAC can have several
 }
 
-func (k fdbKey) String() string {
-	if k.Group != (ip{}) {
-		return k.MAC.String() + " at " + k.Group.String()
-	}
-	return k.MAC.String()
-}
+func (k fdbKey) String() string { return with(k.MAC.String(), k.Group != ip{}, "at "+k.Group.String()) }
 
 // fdbEntry is the destination of frames for a MAC address.
 type fdbEntry struct {

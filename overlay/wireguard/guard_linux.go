@@ -53,9 +53,9 @@ type guard struct {
 	table *nft.Keeper
 
 	// Only functions that open calls use these.
-	prefixSets map[prefixSet]bool // that the table has
-	present    map[guarded]bool   // likewise
-	intact     bool               // the table has the chain for its sets, and nothing else
+	prefixSets map[prefixSet]bool   // that the table has
+	present    map[guarded]struct{} // likewise
+	intact     bool                 // the table has the chain for its sets, and nothing else
 }
 
 // open calls do with the table, one call at a time, in the namespace of the backend's connection.
@@ -96,7 +96,7 @@ func (g *guard) observe(context.Context) (seen map[guarded]struct{}, err error) 
 		if err != nil {
 			return err
 		}
-		g.prefixSets, g.present = map[prefixSet]bool{}, map[guarded]bool{}
+		g.prefixSets, g.present = map[prefixSet]bool{}, map[guarded]struct{}{}
 		for name, set := range has.Sets {
 			if s, ok := parseSetName(name); ok {
 				g.note(s, set.Keys)
@@ -104,12 +104,8 @@ func (g *guard) observe(context.Context) (seen map[guarded]struct{}, err error) 
 			has.Sets[name] = nft.Set{Type: set.Type}
 		}
 		g.intact = has.Equal(g.layout(g.prefixSets))
-		if !g.intact && !g.k.config.ReceiveOnly {
-			return nil
-		}
-		seen = make(map[guarded]struct{}, len(g.present))
-		for element := range g.present {
-			seen[element] = struct{}{}
+		if g.intact || g.k.config.ReceiveOnly {
+			seen = maps.Clone(g.present)
 		}
 		return nil
 	})
@@ -123,7 +119,7 @@ func (g *guard) note(s prefixSet, keys []nft.Key) {
 		addr, _ := netip.AddrFromSlice([]byte(key.Bytes))
 		element := guarded{netip.PrefixFrom(addr, s.bits), s.own}
 		if network(element.Prefix) && setOf(element) == s {
-			g.present[element] = true
+			g.present[element] = struct{}{}
 		}
 	}
 }
@@ -142,7 +138,8 @@ func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struc
 			return g.delete(table.Batch(), elements)
 		}
 		for _, cidr := range g.k.wanted.own().PodCIDRs { // a range must not be in force before its exception
-			if own := (guarded{cidr, true}); !g.present[own] {
+			own := guarded{cidr, true}
+			if _, present := g.present[own]; !present {
 				elements = append(elements, own)
 			}
 		}
@@ -172,7 +169,7 @@ func (g *guard) add(b *nft.Batch, elements []guarded) error {
 	}
 	g.prefixSets, g.intact = prefixSets, true
 	for _, e := range elements {
-		g.present[e] = true
+		g.present[e] = struct{}{}
 	}
 	return nil
 }

@@ -51,6 +51,7 @@ type kernel struct {
 func newKernel(c Config, w *wanted) *kernel {
 	k := &kernel{config: c, wanted: w}
 	k.guard = &guard{k: k, table: nft.NewKeeper("", unix.NFPROTO_INET, c.table())}
+	k.endpoints.peers = map[wgtypes.Key]endpoint{}
 	k.handshaker.woken = make(chan struct{}, 1)
 	return k
 }

@@ -163,10 +163,7 @@ func (x *peerIndex) remove(name string) {
 	}
 	delete(x.nodes, name)
 	delete(x.problems, name)
-	x.mtus[p.Tunnel.MTU]--
-	if x.mtus[p.Tunnel.MTU] == 0 {
-		delete(x.mtus, p.Tunnel.MTU)
-	}
+	hostnet.Decrement(x.mtus, p.Tunnel.MTU)
 	x.pods.Change(overlay.Change{Removed: []overlay.Peer{p}})
 	removeName(x.byAddress, p.Underlay, name)
 	if key, ok := keyOf(p); ok {

@@ -146,7 +146,7 @@ func (e *endpoints) effective(p wgtypes.Peer, want netip.AddrPort) netip.AddrPor
 	if actual == want || !known.configured.IsValid() { // the latter after a restart
 		known.configured = want
 	}
-	e.set(p.PublicKey, known)
+	e.peers[p.PublicKey] = known
 	if roamed {
 		return known.configured // not the desired one, which may not be written yet
 	}
@@ -161,13 +161,6 @@ func (e *endpoints) wrote(key wgtypes.Key, to netip.AddrPort, before *peer) {
 		known.replaced = before.Endpoint
 	}
 	known.configured = to
-	e.set(key, known)
-}
-
-func (e *endpoints) set(key wgtypes.Key, known endpoint) {
-	if e.peers == nil {
-		e.peers = map[wgtypes.Key]endpoint{}
-	}
 	e.peers[key] = known
 }
 

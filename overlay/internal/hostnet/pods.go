@@ -42,7 +42,10 @@ func (p *PodIndex) Change(c overlay.Change) {
 	}
 	for _, peer := range c.Removed {
 		for _, cidr := range peer.PodCIDRs {
-			p.remove(cidr)
+			if _, known := p.owners[cidr]; known {
+				delete(p.owners, cidr)
+				Decrement(p.lengths, lengthOf(cidr))
+			}
 		}
 	}
 	p.add(c.Added)
@@ -59,14 +62,11 @@ func (p *PodIndex) add(peers []overlay.Peer) {
 	}
 }
 
-func (p *PodIndex) remove(cidr netip.Prefix) {
-	if _, known := p.owners[cidr]; !known {
-		return
-	}
-	delete(p.owners, cidr)
-	p.lengths[lengthOf(cidr)]--
-	if p.lengths[lengthOf(cidr)] == 0 {
-		delete(p.lengths, lengthOf(cidr))
+// Decrement lowers a count, and deletes it at zero.
+func Decrement[K comparable](counts map[K]int, key K) {
+	counts[key]--
+	if counts[key] <= 0 {
+		delete(counts, key)
 	}
 }
 
