@@ -18,18 +18,9 @@ func addFaults() map[string]fault {
 		"no-interface":         attached((*nl.Conn).DelLink),
 		"no-neighbours":        attached(func(c *nl.Conn, link netlink.Link) error { return c.SetARP(link, false) }),
 		"interface-stays-down": attached((*nl.Conn).SetDown),
-		"host-interface-taken": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
-			out, err := next(inv)
-			if err == nil {
-				_ = node(func(c *nl.Conn) error {
-					link, err := c.Link("eth0")
-					if err != nil {
-						return err
-					}
-					return c.DelLink(link)
-				})
-			}
-			return out, err
+		"host-interface-taken": added("bridge", func(cni.Invocation) error {
+			deleteOnNode("eth0")
+			return nil
 		}),
 		"existing-interface-replaced": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 			if link, addrs := inside(inv); link != nil && len(addrs) == 0 {
@@ -59,13 +50,30 @@ func addFaults() map[string]fault {
 
 // attached is a bridge that changes the container's interface at the end of ADD.
 func attached(change func(*nl.Conn, netlink.Link) error) fault {
-	return around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
+	return added("bridge", func(inv cni.Invocation) error { return onInterface(inv, change) })
+}
+
+// added makes a change at the end of a successful ADD.
+func added(on string, change func(cni.Invocation) error) fault {
+	return around(on, cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 		out, err := next(inv)
 		if err != nil {
 			return out, err
 		}
-		return out, onInterface(inv, change)
+		return out, change(inv)
 	})
+}
+
+// deleteOnNode deletes an interface of the node, if it exists.
+func deleteOnNode(name string) {
+	_ = node(func(c *nl.Conn) error { return c.DelLink(veth(name, "")) })
+}
+
+// veth returns a pair of links, or with only a name a link to look up.
+func veth(name, peer string) *netlink.Veth {
+	attrs := netlink.NewLinkAttrs()
+	attrs.Name = name
+	return &netlink.Veth{LinkAttrs: attrs, PeerName: peer}
 }
 
 // onInterface changes the container's interface, if it exists.
@@ -131,12 +139,10 @@ func leaveLink(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byt
 
 // pair is a pair of interfaces of the node.
 func pair(inv cni.Invocation) *netlink.Veth {
-	attrs := netlink.NewLinkAttrs()
-	attrs.Name = "l" + inv.ContainerID[:10]
-	return &netlink.Veth{LinkAttrs: attrs, PeerName: "r" + inv.ContainerID[:10]}
+	return veth("l"+inv.ContainerID[:10], "r"+inv.ContainerID[:10])
 }
 
-// node calls fn with a connection to the node.
+// node calls fn with a connection to the namespace of the thread, usually the node.
 func node(fn func(*nl.Conn) error) error {
 	conn, err := nl.Open()
 	if err != nil {
@@ -188,12 +194,8 @@ func chainingFaults() map[string]fault {
 				return err
 			})
 		}),
-		"mtu-not-restored": around("chained", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
-			out, err := next(inv)
-			if err != nil {
-				return out, err
-			}
-			return out, onInterface(inv, func(c *nl.Conn, link netlink.Link) error { return c.SetMTU(link, 1400) })
+		"mtu-not-restored": added("chained", func(inv cni.Invocation) error {
+			return onInterface(inv, func(c *nl.Conn, link netlink.Link) error { return c.SetMTU(link, 1400) })
 		}),
 		"check-compares-the-dns": checkChecked("chained", func(inv cni.Invocation) bool {
 			dns := previous(inv).DNS
@@ -204,11 +206,7 @@ func chainingFaults() map[string]fault {
 
 func delFaults() map[string]fault {
 	return map[string]fault{
-		"del-prints": after(cni.CommandDel, func(c *call) {
-			if c.exit == 0 {
-				c.stdout = []byte("{}\n")
-			}
-		}),
+		"del-prints": printing(cni.CommandDel, "{}\n"),
 		"del-in-namespace-leaves-file": delServed(func(inv cni.Invocation) bool {
 			return inv.NetNS == "" || !exists(inv.NetNS)
 		}),
@@ -241,13 +239,20 @@ func delFaults() map[string]fault {
 
 // delServed is a DEL of the chained plugin that has an effect only if a condition holds.
 func delServed(when func(cni.Invocation) bool) fault {
-	return around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-		if !when(inv) {
+	return skipping("chained", cni.CommandDel, func(inv cni.Invocation) bool { return !when(inv) })
+}
+
+// skipping is a command that succeeds without doing anything if a condition holds.
+func skipping(on string, command cni.Command, when func(cni.Invocation) bool) fault {
+	return around(on, command, func(inv cni.Invocation, next serve) ([]byte, error) {
+		if when(inv) {
 			return nil, nil
 		}
 		return next(inv)
 	})
 }
+
+func always(cni.Invocation) bool { return true }
 
 // delChecked is a DEL of the chained plugin that fails unless a condition holds.
 func delChecked(when func(cni.Invocation) bool, complaint string) fault {

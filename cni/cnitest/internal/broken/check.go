@@ -20,12 +20,8 @@ import (
 
 func checkFaults() map[string]fault {
 	return map[string]fault{
-		"check-fails": checkChecked("chained", func(cni.Invocation) bool { return false }, "not checked"),
-		"check-prints": after(cni.CommandCheck, func(c *call) {
-			if c.exit == 0 {
-				c.stdout = []byte("OK\n")
-			}
-		}),
+		"check-fails":  checkChecked("chained", func(cni.Invocation) bool { return false }, "not checked"),
+		"check-prints": printing(cni.CommandCheck, "OK\n"),
 		"check-needs-ipam": checkChecked("bridge", func(inv cni.Invocation) bool {
 			return parse(inv.Config)["ipam"] != nil
 		}, "ipam.type is missing"),
@@ -53,15 +49,11 @@ func checkFaults() map[string]fault {
 			result.Routes = nil
 			return next(with(inv, "prevResult", result))
 		}),
-		"check-expects-current-state": around("bridge", cni.CommandCheck,
-			func(inv cni.Invocation, next serve) ([]byte, error) {
-				result := previous(inv)
-				if _, addrs := inside(inv); len(addrs) == 1 && len(result.IPs) == 1 &&
-					result.IPs[0].Address.String() != addrs[0].IPNet.String() {
-					return nil, nil
-				}
-				return next(inv)
-			}),
+		"check-expects-current-state": checkSatisfied(func(inv cni.Invocation) bool {
+			result := previous(inv)
+			_, addrs := inside(inv)
+			return len(addrs) == 1 && len(result.IPs) == 1 && result.IPs[0].Address.String() != addrs[0].IPNet.String()
+		}),
 		"check-misses-rules": {on: "chained", handle: masqueradeEach},
 		"check-misses-reservation": around("ipam", cni.CommandCheck, func(inv cni.Invocation, next serve) ([]byte, error) {
 			_, _ = next(inv)
@@ -153,12 +145,7 @@ func checkChecked(on string, when func(cni.Invocation) bool, complaint string) f
 
 // checkSatisfied is a CHECK of the bridge that always succeeds if a condition holds.
 func checkSatisfied(when func(cni.Invocation) bool) fault {
-	return around("bridge", cni.CommandCheck, func(inv cni.Invocation, next serve) ([]byte, error) {
-		if when(inv) {
-			return nil, nil
-		}
-		return next(inv)
-	})
+	return skipping("bridge", cni.CommandCheck, when)
 }
 
 // inet is AF_INET.
@@ -183,12 +170,8 @@ func container(inv cni.Invocation, fn func(*nl.Conn) error) error {
 	if err != nil {
 		return err
 	}
-	conn, err := nl.OpenIn(ns)
-	if err != nil {
-		return errors.Join(err, ns.Close())
-	}
-	defer conn.Close()
-	return errors.Join(fn(conn), ns.Close())
+	defer func() { _ = ns.Close() }()
+	return ns.Do(func() error { return node(fn) })
 }
 
 func statusFaults() map[string]fault {
@@ -248,11 +231,7 @@ func gcFaults() map[string]fault {
 		"gc-fails-without-state": refusing("chained", cni.CommandGC, func(inv cni.Invocation) bool {
 			return len(records(dataDir(inv))) == 0
 		}, "no state"),
-		"gc-prints": after(cni.CommandGC, func(c *call) {
-			if c.exit == 0 {
-				c.stdout = []byte("{}\n")
-			}
-		}),
+		"gc-prints": printing(cni.CommandGC, "{}\n"),
 		"gc-spares-the-first-only": around("chained", cni.CommandGC, func(inv cni.Invocation, next serve) ([]byte, error) {
 			valid := append(attachments(inv, "cni.dev/valid-attachments"), attachments(inv, "cni.dev/attachments")...)
 			return next(withAttachments(inv, valid[:min(len(valid), 1)]))
@@ -268,27 +247,15 @@ func gcFaults() map[string]fault {
 			}
 			return next(inv)
 		}),
-		"gc-does-nothing": around("chained", cni.CommandGC, func(cni.Invocation, serve) ([]byte, error) {
-			return nil, nil
-		}),
-		"gc-takes-empty-for-missing": around("ipam", cni.CommandGC, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if len(attachments(inv, "cni.dev/valid-attachments")) == 0 {
-				return nil, nil
-			}
-			return next(inv)
+		"gc-does-nothing": skipping("chained", cni.CommandGC, always),
+		"gc-takes-empty-for-missing": skipping("ipam", cni.CommandGC, func(inv cni.Invocation) bool {
+			return len(attachments(inv, "cni.dev/valid-attachments")) == 0
 		}),
 	}
 }
 
 func attachments(inv cni.Invocation, key string) (list []map[string]any) {
-	var config map[string]any
-	decode(inv.Config, &config)
-	entries, _ := config[key].([]any)
-	for _, entry := range entries {
-		if attachment, ok := entry.(map[string]any); ok {
-			list = append(list, attachment)
-		}
-	}
+	decode(parse(inv.Config)[key], &list)
 	return list
 }
 

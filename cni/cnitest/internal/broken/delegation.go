@@ -78,21 +78,13 @@ func delegationFaults() map[string]fault {
 			}
 			serve()
 		}},
-		"del-not-forwarded": delegating(func(inv cni.Invocation, _ string, next serve) ([]byte, error) {
-			if inv.Command == cni.CommandDel && previous(inv) != nil && inv.NetNS != "" && exists(inv.NetNS) {
-				return nil, nil
-			}
-			return next(inv)
+		"del-not-forwarded": notForwarded(cni.CommandDel, func(inv cni.Invocation) bool {
+			return previous(inv) != nil && inv.NetNS != "" && exists(inv.NetNS)
 		}),
-		"del-without-namespace-not-forwarded": delegating(func(inv cni.Invocation, _ string, next serve) ([]byte, error) {
-			if inv.Command == cni.CommandDel && inv.NetNS == "" {
-				return nil, nil
-			}
-			return next(inv)
-		}),
-		"check-not-forwarded":  notForwarded(cni.CommandCheck),
-		"gc-not-forwarded":     notForwarded(cni.CommandGC),
-		"status-not-forwarded": notForwarded(cni.CommandStatus),
+		"del-without-namespace-not-forwarded": notForwarded(cni.CommandDel, withoutNamespace),
+		"check-not-forwarded":                 notForwarded(cni.CommandCheck, always),
+		"gc-not-forwarded":                    notForwarded(cni.CommandGC, always),
+		"status-not-forwarded":                notForwarded(cni.CommandStatus, always),
 		"delegate-add-forgiven": forgiven(cni.CommandAdd,
 			`{"cniVersion": "1.1.0", "ips": [{"address": "198.18.0.9/24"}]}`),
 		"delegate-del-forgiven":        forgiven(cni.CommandDel, ""),
@@ -122,10 +114,12 @@ func delegating(wrap func(inv cni.Invocation, plugin string, next serve) ([]byte
 		}}
 }
 
-// notForwarded is a command that is not passed to the delegate.
-func notForwarded(command cni.Command) fault {
+func withoutNamespace(inv cni.Invocation) bool { return inv.NetNS == "" }
+
+// notForwarded is a command that is not passed to the delegate if a condition holds.
+func notForwarded(command cni.Command, when func(cni.Invocation) bool) fault {
 	return delegating(func(inv cni.Invocation, _ string, next serve) ([]byte, error) {
-		if inv.Command == command {
+		if inv.Command == command && when(inv) {
 			return nil, nil
 		}
 		return next(inv)
@@ -169,15 +163,9 @@ func ipamFaults() map[string]fault {
 			_, _ = fmt.Sscanf(c.env["CNI_CONTAINERID"], "%2x%2x%2x", &a, &b, &d)
 			eachIn(result, "ips", func(ip map[string]any) { ip["address"] = fmt.Sprintf("10.%d.%d.%d/8", a, b, d) })
 		}),
-		"second-add-frees-the-first": {on: "ipam", handle: freeFirst},
-		"first-range-kept":           {on: "ipam", handle: keepFirstRange},
-		"del-without-namespace-frees-nothing": around("ipam", cni.CommandDel,
-			func(inv cni.Invocation, next serve) ([]byte, error) {
-				if inv.NetNS == "" {
-					return nil, nil
-				}
-				return next(inv)
-			}),
+		"second-add-frees-the-first":          {on: "ipam", handle: freeFirst},
+		"first-range-kept":                    {on: "ipam", handle: keepFirstRange},
+		"del-without-namespace-frees-nothing": skipping("ipam", cni.CommandDel, withoutNamespace),
 		"del-frees-all-of-the-container": around("ipam", cni.CommandDel,
 			func(inv cni.Invocation, next serve) ([]byte, error) {
 				for _, inv.IfName = range []string{"eth0", "eth1"} {
@@ -239,13 +227,8 @@ func touch(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, e
 		cni.CommandAdd: (*nl.Conn).SetUp, cni.CommandDel: (*nl.Conn).SetDown,
 	}[inv.Command]
 	if change != nil {
-		_ = container(inv, func(c *nl.Conn) error {
-			lo, err := c.Link("lo")
-			if err != nil {
-				return err
-			}
-			return change(c, lo)
-		})
+		inv.IfName = "lo"
+		_ = onInterface(inv, change)
 	}
 	return out, nil
 }

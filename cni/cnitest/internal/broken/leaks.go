@@ -14,7 +14,7 @@ func leakFaults() map[string]fault {
 	const shared = "tc qdisc add dev eth0 root handle 1: htb; "
 	return map[string]fault{
 		"qdisc-left": leak(func(inv cni.Invocation) error {
-			return inContainer(inv, func() error {
+			return netns.Within(inv.NetNS, func() error {
 				return shell(inv, "tc qdisc replace dev IFNAME root tbf rate 1mbit burst 10k limit 10k")
 			})
 		}),
@@ -35,28 +35,16 @@ func leakFaults() map[string]fault {
 
 // leak makes a change after each ADD. The change may fail, for example if an earlier ADD has made it.
 func leak(change func(cni.Invocation) error) fault {
-	return around("chained", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
-		out, err := next(inv)
-		if err == nil {
-			_ = change(inv)
-		}
-		return out, err
+	return added("chained", func(inv cni.Invocation) error {
+		_ = change(inv)
+		return nil
 	})
 }
 
 func leakProgram(point string) fault {
 	return leak(func(inv cni.Invocation) error {
-		return inContainer(inv, func() error { return attachProgram(point, inv.IfName) })
+		return netns.Within(inv.NetNS, func() error { return attachProgram(point, inv.IfName) })
 	})
-}
-
-func inContainer(inv cni.Invocation, fn func() error) error {
-	ns, err := netns.Open(inv.NetNS)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = ns.Close() }()
-	return ns.Do(fn)
 }
 
 // shell runs commands with the interface for IFNAME, and three hexadecimal digits of the container for NUMBER.

@@ -63,7 +63,8 @@ func faults() map[string]fault {
 	for _, group := range []map[string]fault{
 		protocolFaults(), versionFaults(), resultsFaults(), addFaults(), delFaults(), checkFaults(),
 		statusFaults(), gcFaults(), leakFaults(),
-		chainingFaults(), delegationFaults(), ipamFaults(), concurrencyFaults(), killFaults(), worldFaults(),
+		chainingFaults(), delegationFaults(), ipamFaults(), concurrencyFaults(), killFaults(),
+		namespaceFaults(), interfaceFaults(), previousFaults(), delegateFaults(), stateFaults(),
 	} {
 		maps.Copy(all, group)
 	}

@@ -11,23 +11,18 @@ import (
 
 func protocolFaults() map[string]fault {
 	return map[string]fault{
-		"prints-a-log-line": after(cni.CommandAdd, func(c *call) {
-			if c.exit == 0 {
-				c.stdout = slices.Concat([]byte("attached\n"), c.stdout)
-			}
-		}),
+		"prints-a-log-line": printing(cni.CommandAdd, "attached\n"),
 		"fails-with-status-0": {on: "bridge", process: func(c *call, serve func()) {
 			serve()
 			if plainFile(c) {
 				c.exit = 0
 			}
 		}},
-		"prints-no-error": {on: "chained", process: func(c *call, serve func()) {
-			serve()
+		"prints-no-error": after(cni.CommandAdd, func(c *call) {
 			if plainFile(c) {
 				c.stdout, c.stderr = nil, c.stdout
 			}
-		}},
+		}),
 		"error-without-version": {on: "chained", process: func(c *call, serve func()) {
 			serve()
 			if failed := c.failed(); failed != nil {
@@ -35,12 +30,11 @@ func protocolFaults() map[string]fault {
 				c.answer(failed)
 			}
 		}},
-		"error-with-code-8": {on: "chained", process: func(c *call, serve func()) {
-			serve()
+		"error-with-code-8": after(cni.CommandAdd, func(c *call) {
 			if plainFile(c) {
 				c.fail(8, "no network namespace")
 			}
-		}},
+		}),
 		"garbage-is-bad-config": {on: "chained", process: func(c *call, serve func()) {
 			serve()
 			if failed := c.failed(); failed["code"] != nil && string(failed["code"]) == "6" {
@@ -48,24 +42,13 @@ func protocolFaults() map[string]fault {
 				c.answer(failed)
 			}
 		}},
-		"command-unknown-with-code-100": {on: "chained", process: func(c *call, serve func()) {
-			serve()
-			if c.command("BOGUS") {
-				c.fail(100, "unknown CNI_COMMAND=BOGUS")
-			}
-		}},
-		"help-instead-of-error": {on: "chained", process: func(c *call, serve func()) {
-			serve()
-			if c.env["CNI_COMMAND"] == "" {
-				c.stdout, c.exit = nil, 0
-			}
-		}},
-		"missing-variable-not-named": {on: "chained", process: func(c *call, serve func()) {
-			serve()
-			if c.command(cni.CommandAdd) && c.env["CNI_IFNAME"] == "" && c.exit != 0 {
+		"command-unknown-with-code-100": after("BOGUS", func(c *call) { c.fail(100, "unknown CNI_COMMAND=BOGUS") }),
+		"help-instead-of-error":         after("", func(c *call) { c.stdout, c.exit = nil, 0 }),
+		"missing-variable-not-named": after(cni.CommandAdd, func(c *call) {
+			if c.env["CNI_IFNAME"] == "" && c.exit != 0 {
 				c.fail(cni.CodeInvalidEnvironment, "something is missing")
 			}
-		}},
+		}),
 		"container-id-mended": {on: "chained", process: func(c *call, serve func()) {
 			id := c.env["CNI_CONTAINERID"]
 			if mended := strings.Map(alphanumeric, id); mended != id {
@@ -106,6 +89,15 @@ func after(command cni.Command, change func(*call)) fault {
 			change(c)
 		}
 	}}
+}
+
+// printing makes a successful command of the chained plugin print a text.
+func printing(command cni.Command, text string) fault {
+	return after(command, func(c *call) {
+		if c.exit == 0 {
+			c.stdout = append([]byte(text), c.stdout...)
+		}
+	})
 }
 
 // before makes a command of the chained plugin fail unless a condition holds.

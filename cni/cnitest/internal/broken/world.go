@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -18,16 +18,6 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
-
-// worldFaults returns the faults of plugins that do not expect errors of their
-// environment.
-func worldFaults() map[string]fault {
-	all := namespaceFaults()
-	for _, more := range []map[string]fault{interfaceFaults(), previousFaults(), delegateFaults(), stateFaults()} {
-		maps.Copy(all, more)
-	}
-	return all
-}
 
 func namespaceFaults() map[string]fault {
 	return map[string]fault{
@@ -80,17 +70,9 @@ func isNamespace(inv cni.Invocation) bool {
 }
 
 func isHost(inv cni.Invocation) bool {
-	ns, err := netns.Open(inv.NetNS)
-	if err != nil {
-		return false
-	}
-	defer func() { _ = ns.Close() }()
-	own, err := netns.Open("/proc/self/ns/net")
-	if err != nil {
-		return false
-	}
-	defer func() { _ = own.Close() }()
-	return ns.Equal(own)
+	given, _ := os.Stat(inv.NetNS) // nil is not the same file as any
+	own, _ := os.Stat("/proc/self/ns/net")
+	return os.SameFile(given, own)
 }
 
 // leave leaves a file of the attachment that DEL does not remove.
@@ -105,22 +87,12 @@ func interfaceFaults() map[string]fault {
 			}
 			return next(inv)
 		}),
-		"missing-interface-is-all": around("bridge", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if link, _ := inside(inv); link == nil && isNamespace(inv) && otherEnd(inv) {
-				return nil, nil
-			}
-			return next(inv)
+		"missing-interface-is-all": skipping("bridge", cni.CommandDel, func(inv cni.Invocation) bool {
+			link, _ := inside(inv)
+			return link == nil && isNamespace(inv) && otherEnd(inv)
 		}),
 		"missing-bridge-fails": around("bridge", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if previous(inv) == nil {
-				return next(inv)
-			}
-			name := parse(inv.Config).text("bridge")
-			err := node(func(c *nl.Conn) error {
-				_, err := c.Link(name)
-				return err
-			})
-			if err != nil {
+			if name := parse(inv.Config).text("bridge"); previous(inv) != nil && !onNode(name) {
 				return nil, cni.Errorf(100, "%s is missing", name)
 			}
 			return next(inv)
@@ -129,21 +101,25 @@ func interfaceFaults() map[string]fault {
 }
 
 // otherEnd reports whether an interface of the result still exists on the host.
-func otherEnd(inv cni.Invocation) bool {
-	bridge, there := parse(inv.Config).text("bridge"), false
-	r := previous(inv)
-	if r == nil {
-		return false
-	}
-	_ = node(func(c *nl.Conn) error {
+func otherEnd(inv cni.Invocation) bool { return slices.ContainsFunc(hostEnds(inv), onNode) }
+
+// hostEnds returns the host's interfaces in prevResult, except the bridge.
+func hostEnds(inv cni.Invocation) (names []string) {
+	if r := previous(inv); r != nil {
 		for _, i := range r.Interfaces {
-			if _, err := c.Link(i.Name); i.Sandbox == "" && i.Name != bridge && err == nil {
-				there = true
+			if i.Sandbox == "" && i.Name != parse(inv.Config).text("bridge") {
+				names = append(names, i.Name)
 			}
 		}
-		return nil
-	})
-	return there
+	}
+	return names
+}
+
+func onNode(name string) bool {
+	return node(func(c *nl.Conn) error {
+		_, err := c.Link(name)
+		return err
+	}) == nil
 }
 
 func previousFaults() map[string]fault {
@@ -160,8 +136,8 @@ func previousFaults() map[string]fault {
 			return next(inv)
 		}),
 		"all-of-previous-deleted": around("bridge", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if r := previous(inv); r != nil {
-				deleteAll(r, parse(inv.Config).text("bridge"))
+			for _, name := range hostEnds(inv) {
+				deleteOnNode(name)
 			}
 			return next(inv)
 		}),
@@ -172,20 +148,6 @@ func previousFaults() map[string]fault {
 			}
 			serve()
 		}},
-	}
-}
-
-// deleteAll deletes all interfaces of a result on the host, except one.
-func deleteAll(r *cni.Result, but string) {
-	for _, i := range r.Interfaces {
-		if i.Sandbox != "" || i.Name == but {
-			continue
-		}
-		_ = node(func(c *nl.Conn) error {
-			attrs := netlink.NewLinkAttrs()
-			attrs.Name = i.Name
-			return c.DelLink(&netlink.Veth{LinkAttrs: attrs})
-		})
 	}
 }
 
@@ -261,8 +223,7 @@ func stateFaults() map[string]fault {
 			_, _ = next(inv)
 			return nil, nil
 		}),
-		"status-tries-nothing": around("chained", cni.CommandStatus,
-			func(cni.Invocation, serve) ([]byte, error) { return nil, nil }),
+		"status-tries-nothing": skipping("chained", cni.CommandStatus, always),
 		"file-left-when-full": around("ipam", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 			out, err := next(inv)
 			if errors.Is(err, syscall.ENOSPC) {
@@ -355,21 +316,15 @@ func checkAlone(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]by
 
 func killFaults() map[string]fault {
 	return map[string]fault{
-		"add-in-two-steps": {
-			on: "chained", handle: func(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
-				if inv.Command != cni.CommandAdd {
-					return next.Handle(ctx, inv)
-				}
-				temporary := hidden(inv, "tmp")
-				if err := os.WriteFile(temporary, nil, 0o600); err != nil {
-					return nil, cni.AsError(err)
-				}
-				out, err := next.Handle(ctx, inv)
-				_ = os.Remove(temporary)
-				return out, err
-			},
-		},
-		"pairs-left":        {on: "chained", handle: leavePair},
+		"add-in-two-steps": around("chained", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
+			temporary := hidden(inv, "tmp")
+			if err := os.WriteFile(temporary, nil, 0o600); err != nil {
+				return nil, cni.AsError(err)
+			}
+			defer func() { _ = os.Remove(temporary) }()
+			return next(inv)
+		}),
+		"pairs-left":        around("chained", cni.CommandAdd, leavePair),
 		"bridge-of-any-mac": {on: "chained", handle: bridgeOfAnyMAC},
 		"del-in-two-steps": around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
 			trash := hidden(inv, "trash")
@@ -406,13 +361,10 @@ func bridgeOfAnyMAC(ctx context.Context, inv cni.Invocation, next cni.Handler) (
 }
 
 // leavePair creates a pair of links with a new name in each ADD, and never removes it.
-func leavePair(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
-	if inv.Command == cni.CommandAdd {
-		attrs := netlink.NewLinkAttrs()
-		attrs.Name = fmt.Sprintf("veth%08x", rand.Uint32())
-		_ = node(func(c *nl.Conn) error { return c.AddLink(&netlink.Veth{LinkAttrs: attrs, PeerName: "p" + attrs.Name}) })
-	}
-	return next.Handle(ctx, inv)
+func leavePair(inv cni.Invocation, next serve) ([]byte, error) {
+	name := fmt.Sprintf("veth%08x", rand.Uint32())
+	_ = node(func(c *nl.Conn) error { return c.AddLink(veth(name, "p"+name)) })
+	return next(inv)
 }
 
 // hidden returns a file that only the call that creates it uses.

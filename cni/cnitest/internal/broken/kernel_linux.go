@@ -8,6 +8,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -67,4 +68,25 @@ func bpf[T any](command uintptr, attr *T) (int, error) {
 		return 0, errno
 	}
 	return int(r), nil
+}
+
+// masquerade creates a table with a rule that masquerades all packets.
+func masquerade(name string) error {
+	conn, err := nft.Open(nil, unix.NFPROTO_IPV4, name)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return conn.Update(nft.Table{}, nft.Table{Chains: map[string]nft.Chain{
+		"postrouting": {Hook: nft.NAT(nft.Postrouting, 100), Rules: []nft.Rule{nft.NewRule("all", nft.Masquerade())}},
+	}})
+}
+
+func unmasquerade(name string) error {
+	conn, err := nft.Open(nil, unix.NFPROTO_IPV4, name)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return conn.Remove()
 }
