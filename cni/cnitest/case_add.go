@@ -92,9 +92,7 @@ func addExisting(p *caseEnv) {
 	if got := p.add(a); got.exit == 0 {
 		p.broken("the container has an interface %s already, and ADD: %s", a.ifname, got)
 	}
-	if gone := p.gone(before, a); gone != "" {
-		p.broken("the container has an interface %s already; ADD fails, and takes away:\n%s", a.ifname, excerpt(gone))
-	}
+	p.mustNotDiffer(p.gone(before, a), "the container has an interface %s already; ADD fails, and takes away", a.ifname)
 }
 
 func addRepeated(p *caseEnv) {
@@ -102,9 +100,7 @@ func addRepeated(p *caseEnv) {
 	before := p.snapshot(a)
 	first := *a
 	got := p.add(a)
-	if gone := p.gone(before, a); gone != "" {
-		p.broken("the second ADD (%s) takes from the first attachment:\n%s", got, excerpt(gone))
-	}
+	p.mustNotDiffer(p.gone(before, a), "the second ADD (%s) takes from the first attachment", got)
 	if p.version < "0.4.0" {
 		return
 	}
@@ -149,9 +145,8 @@ func (p *caseEnv) lateFailure() (bystander, a *attachment, before State, got rep
 
 func addFailureLeavesNothing(p *caseEnv) {
 	bystander, a, before, got := p.lateFailure()
-	if diff := p.settled(before, bystander, a); diff != "" {
-		p.broken("ADD fails (%s), and the state differs (+ left behind, - removed):\n%s", got, excerpt(diff))
-	}
+	p.mustNotDiffer(p.settled(before, bystander, a),
+		"ADD fails (%s), and the state differs (+ left behind, - removed)", got)
 }
 
 func addFailureDel(p *caseEnv) {

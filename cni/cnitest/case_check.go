@@ -19,10 +19,7 @@ import (
 )
 
 func checkAfterAdd(p *caseEnv) {
-	a := p.attached()
-	if got := p.recordAnswer(p.check(a)); !got.succeeded() {
-		p.broken("CHECK after ADD: %s", got)
-	}
+	p.mustSucceed(p.recordAnswer(p.check(p.attached())), "CHECK after ADD")
 }
 
 func (p *caseEnv) checked() *attachment {
@@ -46,9 +43,7 @@ func checkWithoutAddresses(p *caseEnv) {
 	var attached []*attachment
 	checkAll := func(when string) {
 		for i, a := range attached {
-			if got := p.check(a); !got.succeeded() {
-				p.broken("without ipam, %s, CHECK of the existing attachment %d: %s", when, i+1, got)
-			}
+			p.mustSucceed(p.check(a), "without ipam, %s, CHECK of the existing attachment %d", when, i+1)
 		}
 	}
 	for range 3 {
@@ -174,13 +169,13 @@ func (a *attachment) made() *cni.Result {
 
 func checkInterfaceGone(p *caseEnv) {
 	a := p.checked()
-	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error { return c.DelLink(link) })
+	p.onInterface(a, (*nl.Conn).DelLink)
 	p.mustNotice(a, a.ifname+" is deleted from the container")
 }
 
 func checkInterfaceDown(p *caseEnv) {
 	a := p.checked()
-	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error { return c.SetDown(link) })
+	p.onInterface(a, (*nl.Conn).SetDown)
 	p.mustNotice(a, a.ifname+" in the container is down")
 }
 

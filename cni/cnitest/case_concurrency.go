@@ -1,6 +1,7 @@
 package cnitest
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -22,9 +23,7 @@ func (p *caseEnv) runAtOnce(requests []*request) []reply {
 		wait.Go(func() { replies[i], errs[i] = p.call(r) })
 	}
 	wait.Wait()
-	for _, err := range errs {
-		p.must(err)
-	}
+	p.must(cmp.Or(errs...))
 	return replies
 }
 
@@ -136,8 +135,8 @@ func runStorm(p *caseEnv) {
 		wait.Go(func() { errs[i] = p.runLifecycle(a, commands) })
 	}
 	wait.Wait()
-	if i := slices.IndexFunc(errs, func(err string) bool { return err != "" }); i >= 0 {
-		p.fault("%d containers at once: %s", concurrentPods, errs[i])
+	if first := cmp.Or(errs...); first != "" {
+		p.fault("%d containers at once: %s", concurrentPods, first)
 	}
 	p.nothingLeftByDEL(fmt.Sprintf("after ADD and DEL of %d containers at once", concurrentPods),
 		before, all[0], bystander)

@@ -9,12 +9,9 @@ import (
 )
 
 func delSucceeds(p *caseEnv) {
-	a := p.attached()
-	got := p.recordAnswer(p.del(a))
-	switch {
-	case !got.succeeded():
-		p.fault("DEL: %s", got)
-	case len(strings.TrimSpace(string(got.stdout))) > 0:
+	got := p.recordAnswer(p.del(p.attached()))
+	p.mustSucceed(got, "DEL")
+	if strings.TrimSpace(string(got.stdout)) != "" {
 		p.fault("DEL prints: %s", got)
 	}
 }
@@ -118,12 +115,8 @@ func delOneOfTwo(p *caseEnv) {
 	if got := p.add(second); !got.succeeded() {
 		p.skip("needs a second interface in the same container, and its ADD failed: %s", got)
 	}
-	if got := p.del(second); !got.succeeded() {
-		p.broken("DEL of the second interface, while the first is there: %s", got)
-	}
-	if gone := p.await(func() string { return p.gone(before, first) }); gone != "" {
-		p.broken("DEL of the second interface of a container takes away from the first:\n%s", excerpt(gone))
-	}
+	p.mustSucceed(p.del(second), "DEL of the second interface, while the first is there")
+	p.mustNotDiffer(p.lostSince(before, first), "DEL of the second interface of a container takes away from the first")
 }
 
 func (p *caseEnv) delGone(a *attachment) reply {
@@ -132,11 +125,7 @@ func (p *caseEnv) delGone(a *attachment) reply {
 	return p.do(r)
 }
 
-func delNoNamespace(p *caseEnv) {
-	if got := p.delGone(p.attached()); !got.succeeded() {
-		p.broken("DEL without CNI_NETNS: %s", got)
-	}
-}
+func delNoNamespace(p *caseEnv) { p.mustSucceed(p.delGone(p.attached()), "DEL without CNI_NETNS") }
 
 func delNoNamespaceLeavesNothing(p *caseEnv) {
 	delete(p.config, "ipMasq") // has a case of its own
@@ -150,7 +139,7 @@ func delNoNamespaceLeavesNothing(p *caseEnv) {
 	p.nothingLeft("after ADD and a DEL without namespace", before, a, bystander)
 }
 
-// baselineOutside is usual without the container of a, which is about to be removed.
+// baselineOutside is baseline without the container of a, which is about to be removed.
 func (p *caseEnv) baselineOutside(a *attachment) (bystander *attachment, before State) {
 	bystander = p.attached()
 	a.early = p.snapshot(bystander)
@@ -181,9 +170,7 @@ func delMasquerade(p *caseEnv) {
 		now := p.snapshot(bystander)
 		return linesWith(common(before.Diff(now), a.early.Diff(now)), "nft", true)
 	})
-	if left != "" {
-		p.broken("after ADD with ipMasq and a DEL without namespace, these are left:\n%s", excerpt(left))
-	}
+	p.mustNotDiffer(left, "after ADD with ipMasq and a DEL without namespace, these are left")
 }
 
 func delOptional(p *caseEnv) {

@@ -26,8 +26,8 @@ func delegationPath(p *caseEnv) {
 	p.broken("the second directory of CNI_PATH has the delegate %s, and ADD does not call it: %s", delegateType, got)
 }
 
-// delegateCalls returns the first ADD call of the delegate after an ADD of the plugin.
-func (p *caseEnv) delegateCalls(s *Scripted, r *request) Call {
+// delegateCall returns the first ADD call of the delegate after an ADD of the plugin.
+func (p *caseEnv) delegateCall(s *Scripted, r *request) Call {
 	p.needSuccess(p.do(r))
 	calls := p.calls(s, cni.CommandAdd)
 	if len(calls) == 0 {
@@ -39,7 +39,7 @@ func (p *caseEnv) delegateCalls(s *Scripted, r *request) Call {
 func delegationEnvironment(p *caseEnv) {
 	s := p.delegated(nil)
 	r := p.newAddRequest("CNI_ARGS=IgnoreUnknown=1;CNITEST=ab", "CNITEST_OTHER=is passed on")
-	call := p.delegateCalls(s, r)
+	call := p.delegateCall(s, r)
 	for _, entry := range p.environ(r) {
 		key, want, _ := strings.Cut(entry, "=")
 		if value, ok := call.Getenv(key); !ok || value != want {
@@ -52,7 +52,7 @@ func delegationConfiguration(p *caseEnv) {
 	s := p.delegated(nil)
 	r := p.newAddRequest()
 	r.config["cnitest.example/unknown"] = map[string]any{"deep": []any{"a", true, nil}}
-	call := p.delegateCalls(s, r)
+	call := p.delegateCall(s, r)
 	got, err := parseDocument(call.Stdin)
 	if err != nil {
 		p.broken("standard input of the delegate is not a JSON object: %s", shortened(string(call.Stdin)))

@@ -15,15 +15,6 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// unclear returns an answer that is neither a success nor a clear error, such as a crash, or "".
-func unclear(got reply) string {
-	_, _, failed := got.failure()
-	if got.exit == 0 && !got.timedOut || got.exit > 0 && failed {
-		return ""
-	}
-	return got.String()
-}
-
 // noNamespace is a value of CNI_NETNS that is not a namespace.
 type noNamespace struct{ what, path string }
 
@@ -35,7 +26,7 @@ func (p *caseEnv) noNamespaces() []noNamespace {
 	return []noNamespace{
 		{"leads nowhere", filepath.Join(p.caseDir, "nowhere")},
 		{"is a link that leads nowhere", lost},
-		{"is a plain file", p.file("plain", "")},
+		{"is a plain file", p.emptyFile("plain")},
 		{"is a directory", p.directory("directory")},
 	}
 }
@@ -92,9 +83,8 @@ func hostNamespaceDel(p *caseEnv) {
 	a := p.attached() // as eth0, which is also the name of the host's uplink
 	before := p.snapshot()
 	got := p.do(p.request(cni.CommandDel, a).with("CNI_NETNS=" + p.node.Path()))
-	if changed := p.changed(before, uplink); changed != "" {
-		p.broken("CNI_NETNS has become the host's own namespace; DEL (%s) changes the host:\n%s", got, excerpt(changed))
-	}
+	p.mustNotDiffer(p.changed(before, uplink),
+		"CNI_NETNS has become the host's own namespace; DEL (%s) changes the host", got)
 }
 
 func recycledNamespace(p *caseEnv) {
@@ -104,10 +94,8 @@ func recycledNamespace(p *caseEnv) {
 	p.removeNetns(a)
 	p.must(os.Symlink(other.ns.Path(), a.netns))
 	got := p.do(r)
-	if changed := p.changed(before, other.ns.name+":", other); changed != "" {
-		p.broken("CNI_NETNS leads to the namespace of another container by now; DEL (%s) changes it:\n%s",
-			got, excerpt(changed))
-	}
+	p.mustNotDiffer(p.changed(before, other.ns.name+":", other),
+		"CNI_NETNS leads to the namespace of another container by now; DEL (%s) changes it", got)
 }
 
 // changed returns the lines with the word that were removed or changed since an earlier state. It ignores new
@@ -125,9 +113,7 @@ func interfaceRemoved(p *caseEnv) {
 	bystander, before := p.baselineOutside(a)
 	p.needAdd(a)
 	p.onInterface(a, (*nl.Conn).DelLink)
-	if got := p.del(a); !got.succeeded() {
-		p.broken("the interface %s was removed, and DEL: %s", a.ifname, got)
-	}
+	p.mustSucceed(p.del(a), "the interface %s was removed, and DEL", a.ifname)
 	p.nothingLeftByDEL("the interface was removed, and DEL succeeded", before, a, bystander)
 }
 
@@ -144,9 +130,7 @@ func interfaceRenamed(p *caseEnv) {
 		}
 		return c.SetUp(link)
 	})
-	if got := p.del(a); !got.succeeded() {
-		p.broken("the interface %s was renamed, and DEL: %s", a.ifname, got)
-	}
+	p.mustSucceed(p.del(a), "the interface %s was renamed, and DEL", a.ifname)
 	p.nothingLeftByDEL("the interface was renamed, and DEL succeeded", before, a, bystander, a)
 }
 
@@ -257,9 +241,7 @@ func previousNonsense(p *caseEnv) {
 		for _, command := range commands {
 			r := p.request(command, a)
 			maps.Copy(r.config, previous)
-			if wrong := unclear(p.do(r)); wrong != "" {
-				p.fault("prevResult %s, and %s: %s", what, command, wrong)
-			}
+			p.expectClear(fmt.Sprintf("prevResult %s, and %s", what, command), p.do(r))
 		}
 	}
 	if got := p.del(a); !got.succeeded() {

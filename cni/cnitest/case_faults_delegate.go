@@ -63,8 +63,8 @@ func delegateMissing(p *caseEnv) {
 	a := p.container()
 	before := p.snapshot(bystander, a)
 	got := p.add(a)
-	if wrong := unclear(got); wrong != "" {
-		p.fault("the delegate is missing, and ADD: %s", wrong)
+	if !got.clear() {
+		p.fault("the delegate is missing, and ADD: %s", got)
 	} else if name := p.delegates()[0]; !strings.Contains(got.errorText(), name) {
 		p.fault("the delegate is missing, and the error of ADD does not name %s: %s", name, got)
 	}
@@ -93,7 +93,7 @@ func delegateNoisy(p *caseEnv) {
 	})
 	a := p.container()
 	got := p.add(a)
-	if got.document() == nil || got.exit != 0 && unclear(got) != "" {
+	if got.document() == nil || got.exit != 0 && !got.clear() {
 		p.fault("the delegate prints a line before its result, and ADD: %s", got)
 	}
 	if got := p.del(a); len(got.stdout) > 0 && got.document() == nil {
@@ -112,9 +112,7 @@ func delegateEnds(what, how string) func(*caseEnv) {
 		if got.exit == 0 {
 			p.broken("the delegate %s, and ADD: %s", what, got)
 		}
-		if wrong := unclear(got); wrong != "" {
-			p.fault("the delegate %s, and ADD: %s", what, wrong)
-		}
+		p.expectClear("the delegate "+what+", and ADD", got)
 		p.nothingLeft("the delegate "+what+", and ADD failed", before, a, bystander, a)
 	}
 }
@@ -129,8 +127,6 @@ func delegateHangs(p *caseEnv) {
 		p.skip("needs a plugin that waits for its delegate: %s", got)
 	}
 	p.path = p.target.Path
-	if got := p.del(a); !got.succeeded() {
-		p.broken("the delegate hung, both were killed, and DEL: %s", got)
-	}
+	p.mustSucceed(p.del(a), "the delegate hung, both were killed, and DEL")
 	p.nothingLeftByDEL("the delegate hung, both were killed, and DEL succeeded", before, a, bystander, a)
 }

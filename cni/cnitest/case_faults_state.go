@@ -57,9 +57,7 @@ func stateReadOnly(p *caseEnv) {
 func (p *caseEnv) callsReadOnly(old, a *attachment) bool {
 	before := p.snapshot(old, a)
 	got := p.add(a)
-	if wrong := unclear(got); wrong != "" {
-		p.fault("its directories are read-only, and ADD: %s", wrong)
-	}
+	p.expectClear("its directories are read-only, and ADD", got)
 	if got.exit == 0 {
 		return false
 	}
@@ -68,9 +66,7 @@ func (p *caseEnv) callsReadOnly(old, a *attachment) bool {
 			got, excerpt(diff))
 	}
 	got = p.del(old)
-	if wrong := unclear(got); wrong != "" {
-		p.fault("its directories are read-only, and DEL: %s", wrong)
-	}
+	p.expectClear("its directories are read-only, and DEL", got)
 	if names := p.recorded(old); got.exit == 0 && names != "" {
 		p.fault("its directories are read-only; DEL claims success, and files still name the container: %s", names)
 	}
@@ -137,9 +133,7 @@ func stateFull(p *caseEnv) {
 func (p *caseEnv) addWhenFull(dirs []string, a *attachment) {
 	before, unchanged := p.names(dirs), p.snapshot(a)
 	got := p.add(a)
-	if wrong := unclear(got); wrong != "" {
-		p.fault("the file system is full, and ADD: %s", wrong)
-	}
+	p.expectClear("the file system is full, and ADD", got)
 	if got.exit == 0 {
 		p.needSuccess(p.del(a))
 		p.skip("ADD succeeds although the file system is full")
@@ -245,9 +239,7 @@ func (p *caseEnv) callsWith(torn string, a, kept *attachment) (another *attachme
 	}
 	for _, r := range calls {
 		got := p.do(r)
-		if wrong := unclear(got); wrong != "" {
-			p.fault("%s, and %s: %s", torn, r.env["CNI_COMMAND"], wrong)
-		}
+		p.expectClear(torn+", and "+got.command, got)
 		if got.command == string(cni.CommandAdd) {
 			p.storeResult(another, got)
 		}

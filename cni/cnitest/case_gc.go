@@ -22,17 +22,13 @@ func gcKeepsValid(p *caseEnv) {
 	if got := p.gc(a, b); !got.succeeded() {
 		p.skip("needs GC to work; see gc/succeeds: %s", got)
 	}
-	if diff := p.settled(before, a, b); diff != "" {
-		p.broken("GC with all attachments in the list changes (- removes):\n%s", excerpt(diff))
-	}
+	p.mustNotDiffer(p.settled(before, a, b), "GC with all attachments in the list changes (- removes)")
 	p.needSuccess(p.gc(b)) // a is stale, b must not be affected
 	gone := p.await(func() string {
 		// the objects that came with b
 		return common(p.gone(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- "))
 	})
-	if gone != "" {
-		p.broken("GC with one of two attachments in the list takes from the listed one:\n%s", excerpt(gone))
-	}
+	p.mustNotDiffer(gone, "GC with one of two attachments in the list takes from the listed one")
 	if got := p.check(b); b.version >= "0.4.0" && !got.succeeded() && p.check(p.attached()).succeeded() {
 		p.broken("after GC with one of two attachments in the list, CHECK of the listed one: %s", got)
 	}
@@ -49,10 +45,9 @@ func gcOtherNetwork(p *caseEnv) {
 	r := p.gcRequest()
 	r.config["name"] = "another-" + p.net.name
 	p.needSuccess(p.do(r))
-	if gone := p.await(func() string { return p.gone(before, a) }); gone != "" {
-		p.broken("GC of the network %v, whose list is empty, takes from an attachment of the network %s:\n%s",
-			r.config["name"], p.net.name, excerpt(gone))
-	}
+	p.mustNotDiffer(p.lostSince(before, a),
+		"GC of the network %v, whose list is empty, takes from an attachment of the network %s",
+		r.config["name"], p.net.name)
 }
 
 func gcTagKey(p *caseEnv) {
@@ -60,12 +55,9 @@ func gcTagKey(p *caseEnv) {
 	before := p.snapshot(a)
 	r := p.gcRequest(a)
 	delete(r.config, "cni.dev/valid-attachments")
-	if got := p.do(r); !got.succeeded() {
-		p.broken(`GC with "cni.dev/attachments" alone: %s`, got)
-	}
-	if diff := p.settled(before, a); diff != "" {
-		p.broken("GC with \"cni.dev/attachments\" alone, which lists the only attachment, removes:\n%s", excerpt(diff))
-	}
+	p.mustSucceed(p.do(r), `GC with "cni.dev/attachments" alone`)
+	p.mustNotDiffer(p.settled(before, a),
+		`GC with "cni.dev/attachments" alone, which lists the only attachment, removes`)
 }
 
 func gcRemovesStale(p *caseEnv) {
@@ -86,10 +78,9 @@ func (p *caseEnv) collected(valid ...*attachment) reply {
 }
 
 func gcFreesAddresses(p *caseEnv) {
-	if got := p.collected(p.container()); !got.succeeded() { // the list contains another container
-		p.broken("an attachment had %s; its namespace is gone, GC does not list it and succeeds; "+
-			"the next ADD: %s", p.exhaustedAddress(), got)
-	}
+	p.mustSucceed(p.collected(p.container()), // the list contains another container
+		"an attachment had %s; its namespace is gone, GC does not list it and succeeds; the next ADD",
+		p.exhaustedAddress())
 }
 
 func gcEmptyList(p *caseEnv) {

@@ -107,10 +107,9 @@ func ipamFailureLeavesNothing(p *caseEnv) {
 	}
 	p.ranges(firstRange)
 	for given := range 5 { // .2 to .6
-		if got := p.add(p.container()); !got.succeeded() {
-			p.broken("all addresses of %s are taken, and ADD fails; then %s, which has 5 addresses, gives %d: %s",
-				smallSubnet, firstRange, given, got)
-		}
+		p.mustSucceed(p.add(p.container()),
+			"all addresses of %s are taken, and ADD fails; then %s, which has 5 addresses, gives %d",
+			smallSubnet, firstRange, given)
 	}
 }
 
@@ -140,9 +139,7 @@ func ipamHandsOff(p *caseEnv) {
 	a := p.container()
 	before := p.snapshot(a)
 	p.needAdd(a)
-	if changes := linesWith(before.Diff(p.snapshot(a)), "file", false); changes != "" {
-		p.broken("ADD changes:\n%s", excerpt(changes))
-	}
+	p.mustNotDiffer(linesWith(before.Diff(p.snapshot(a)), "file", false), "ADD changes")
 }
 
 // The following functions are the cases for a plugin without the keys of host-local.
@@ -172,9 +169,7 @@ func (p *caseEnv) keeps(pool *pool, a *attachment, step func() string) {
 	checks := !pool.finite && p.version >= "0.4.0" && p.check(a).succeeded()
 	what := step()
 	if checks {
-		if got := p.check(a); !got.succeeded() {
-			p.broken("after %s, CHECK of %s: %s", what, a, got)
-		}
+		p.mustSucceed(p.check(a), "after %s, CHECK of %s", what, a)
 	}
 	others, _ := p.fill(pool.rounds(), a)
 	if i := slices.IndexFunc(others, func(other *attachment) bool { return share(a, other) }); i >= 0 {

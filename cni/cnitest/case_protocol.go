@@ -49,13 +49,13 @@ type invalidCall struct {
 }
 
 func (p *caseEnv) invalidCalls() []invalidCall {
-	garbage := p.newAddRequest()
+	garbage, plain := p.newAddRequest(), p.emptyFile("no-namespace")
 	garbage.stdin = []byte(`{"cniVersion": "`)
 	return []invalidCall{
 		{"CNI_COMMAND=BOGUS", false, p.do(p.newAddRequest("CNI_COMMAND=BOGUS"))},
 		{"ADD with half a JSON object on standard input", true, p.do(garbage)},
 		{"ADD without CNI_CONTAINERID", false, p.do(p.newAddRequest("CNI_CONTAINERID"))},
-		{"ADD with a plain file as CNI_NETNS", false, p.do(p.newAddRequest("CNI_NETNS=" + p.file("no-namespace", "")))},
+		{"ADD with a plain file as CNI_NETNS", false, p.do(p.newAddRequest("CNI_NETNS=" + plain))},
 	}
 }
 
@@ -210,9 +210,8 @@ func protocolUnknownKeys(p *caseEnv) {
 func versionAnswers(p *caseEnv) {
 	got := p.do(p.versionRequest(p.version))
 	d := got.document()
+	p.mustSucceed(got, "VERSION")
 	switch {
-	case !got.succeeded():
-		p.broken("VERSION: %s", got)
 	case d == nil:
 		p.broken("VERSION did not print a single JSON object: %s", got)
 	case d.text("cniVersion") == "":

@@ -1,6 +1,7 @@
 package cnitest
 
 import (
+	"cmp"
 	_ "embed" // for the table
 	"slices"
 	"strconv"
@@ -52,11 +53,7 @@ func SectionTitle(section string) string {
 	}
 	var out []string
 	for part := range strings.SplitSeq(section, "/") {
-		title := titles[part]
-		if title == "" {
-			title = part
-		}
-		out = append(out, title)
+		out = append(out, cmp.Or(titles[part], part))
 	}
 	return strings.Join(out, "; ")
 }

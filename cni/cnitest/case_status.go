@@ -8,9 +8,7 @@ import (
 
 func statusIsReady(p *caseEnv) {
 	p.attached()
-	if got := p.recordAnswer(p.status()); !got.succeeded() {
-		p.broken("ADD succeeds, and STATUS: %s", got)
-	}
+	p.mustSucceed(p.recordAnswer(p.status()), "ADD succeeds, and STATUS")
 }
 
 func statusSilent(p *caseEnv) { p.silent(p.status()) }
@@ -72,10 +70,6 @@ func statusNotBinding(p *caseEnv) {
 	if got := p.status(); got.exit == 0 {
 		p.skip("needs a STATUS that fails; see status/exhausted")
 	}
-	if got := p.del(a); !got.succeeded() {
-		p.broken("DEL after a STATUS that failed: %s", got)
-	}
-	if got := p.add(p.container()); !got.succeeded() {
-		p.broken("ADD when there is an address again, after a STATUS that failed: %s", got)
-	}
+	p.mustSucceed(p.del(a), "DEL after a STATUS that failed")
+	p.mustSucceed(p.add(p.container()), "ADD when there is an address again, after a STATUS that failed")
 }

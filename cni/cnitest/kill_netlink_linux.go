@@ -3,15 +3,13 @@ package cnitest
 import (
 	"encoding/binary"
 	"fmt"
-	"net"
 	"strings"
 	"syscall"
 
 	"golang.org/x/sys/unix"
-)
 
-// routeNetlink is the protocol for network configuration (linux/netlink.h).
-const routeNetlink = 0
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
 
 // netlinkChanges returns the names of the requests that change state: "new link eth0",
 // "NFT_MSG_NEWCHAIN".
@@ -30,7 +28,7 @@ func netlinkChange(protocol int, m syscall.NetlinkMessage) string {
 	switch {
 	case kind < unix.NLMSG_MIN_TYPE, m.Header.Flags&unix.NLM_F_DUMP == unix.NLM_F_DUMP:
 		return ""
-	case protocol == routeNetlink && kind%4 != 2: // the third of every four types is a query
+	case protocol == unix.NETLINK_ROUTE && kind%4 != 2: // the third of every four types is a query
 		if kind&^3 == unix.RTM_NEWLINK && len(m.Data) >= unix.SizeofIfInfomsg {
 			return linkChange(m)
 		}
@@ -48,24 +46,22 @@ func netlinkChange(protocol int, m syscall.NetlinkMessage) string {
 
 // linkChange returns the operation and its link.
 func linkChange(m syscall.NetlinkMessage) string {
-	values := attributes(m.Data[unix.SizeofIfInfomsg:])
+	values := nlmsg.Attrs(m.Data[unix.SizeofIfInfomsg:])
 	w := words{verb(m.Header.Type), "link"}
 	if index := binary.NativeEndian.Uint32(m.Data[4:]); index != 0 {
 		w = append(w, fmt.Sprint(index))
 	}
-	if name := nameText(values[unix.IFLA_IFNAME]); name != "" {
+	if name := values.Get(unix.IFLA_IFNAME).Text(); name != "" {
 		w = append(w, name)
 	}
 	if binary.NativeEndian.Uint32(m.Data[12:])&unix.IFF_UP != 0 {
 		w = append(w, map[bool]string{true: "up", false: "down"}[m.Data[8]&unix.IFF_UP != 0])
 	}
-	if mac := values[unix.IFLA_ADDRESS]; mac != nil {
-		w.add("mac", net.HardwareAddr(mac).String())
-	}
-	if master := values[unix.IFLA_MASTER]; master != nil {
+	w.add("mac", macText(values.Get(unix.IFLA_ADDRESS)))
+	if master := values.Get(unix.IFLA_MASTER); master != nil {
 		w.add("master", numberText(master))
 	}
-	if values[unix.IFLA_NET_NS_FD] != nil || values[unix.IFLA_NET_NS_PID] != nil {
+	if values.Get(unix.IFLA_NET_NS_FD) != nil || values.Get(unix.IFLA_NET_NS_PID) != nil {
 		w = append(w, "to another namespace")
 	}
 	return w.String()

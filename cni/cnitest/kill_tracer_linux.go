@@ -10,6 +10,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"unsafe"
@@ -37,17 +38,14 @@ type thread struct {
 
 // traceOn runs [trace] on a thread that do chooses, such as a thread inside a namespace.
 func traceOn(ctx context.Context, do func(func() error) error, c command, at moment) (done *traced, err error) {
-	doErr := do(func() error {
+	err = do(func() (err error) {
 		if childless() {
 			done, err = trace(ctx, c, at)
 		} else { // this thread is in use, so do runs on another one
 			done, err = traceOn(ctx, do, c, at)
 		}
-		return nil
+		return err
 	})
-	if doErr != nil {
-		return nil, doErr
-	}
 	return done, err
 }
 
@@ -61,36 +59,37 @@ func childless() bool {
 // daemons. It needs a locked thread without children. The error matches [errors.ErrUnsupported] if tracing is
 // not possible here.
 func trace(ctx context.Context, c command, at moment) (*traced, error) {
-	if err := ctx.Err(); err != nil {
+	t := &tracer{at: at, threads: map[int]*thread{}}
+	if err := t.run(ctx, c); err != nil {
 		return nil, fmt.Errorf("trace %s: %w", c.path, err)
+	}
+	if t.done.killed {
+		return &t.done, nil
+	}
+	return &t.done, ctx.Err()
+}
+
+func (t *tracer) run(ctx context.Context, c command) error {
+	if err := ctx.Err(); err != nil {
+		return err
 	}
 	out, err := openStreams(c.stdin)
 	defer out.close()
 	if err != nil {
-		return nil, fmt.Errorf("trace %s: %w", c.path, err)
+		return err
 	}
-	t := &tracer{at: at, threads: map[int]*thread{}}
-	if t.leader, err = seized(c, out); err == nil {
-		err = t.follow(ctx)
+	if t.leader, err = seized(c, out); err != nil {
+		return err
 	}
-	if err != nil {
-		return nil, fmt.Errorf("trace %s: %w", c.path, err)
+	if err := t.follow(ctx); err != nil {
+		return err
 	}
-	t.done.exit = -1
-	if t.status.Exited() {
-		t.done.exit = t.status.ExitStatus()
+	t.done.exit = t.status.ExitStatus()
+	if t.done.stdout, err = out.read(1); err != nil {
+		return err
 	}
-	t.done.stdout, err = out.read(1)
-	if err == nil {
-		t.done.stderr, err = out.read(2)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("trace %s: %w", c.path, err)
-	}
-	if !t.done.killed {
-		err = ctx.Err()
-	}
-	return &t.done, err
+	t.done.stderr, err = out.read(2)
+	return err
 }
 
 // follow handles the stops of all threads. The end of the context ends the leader, whose end ends all other
@@ -347,11 +346,7 @@ func (t *tracer) call(tid int) error {
 // lock.
 func restarts(returned uint64) bool {
 	const sys, noIntr, noHand, block = 512, 513, 514, 516 // ERESTART…, linux/errno.h
-	switch -int64(returned) {
-	case sys, noIntr, noHand, block:
-		return true
-	}
-	return false
+	return slices.Contains([]int64{sys, noIntr, noHand, block}, -int64(returned))
 }
 
 // info is struct ptrace_syscall_info (linux/ptrace.h).

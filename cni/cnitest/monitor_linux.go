@@ -9,6 +9,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // monitorBuffer is the size of a socket's queue in bytes.
@@ -221,9 +223,9 @@ func shown(data []byte, l messageLayout) []string {
 	case unix.AF_BRIDGE: // an FDB, or a bridge port
 		out = append(out, "bridge")
 	}
-	values := attributes(data[l.header:])
+	values := nlmsg.Attrs(data[l.header:])
 	for _, a := range l.attrs {
-		if value, ok := values[a.kind]; ok {
+		if value := values.Get(a.kind); value != nil {
 			out = append(out, a.name+a.text(value))
 		}
 	}
@@ -231,20 +233,6 @@ func shown(data []byte, l messageLayout) []string {
 		out = append(out, "failed") // as the kernel announces an entry before its deletion
 	}
 	return out
-}
-
-func attributes(b []byte) map[uint16][]byte {
-	values := map[uint16][]byte{}
-	for len(b) >= unix.SizeofRtAttr {
-		length := int(binary.NativeEndian.Uint16(b))
-		if length < unix.SizeofRtAttr || length > len(b) {
-			break
-		}
-		kind := binary.NativeEndian.Uint16(b[2:]) &^ (unix.NLA_F_NESTED | unix.NLA_F_NET_BYTEORDER)
-		values[kind] = b[unix.SizeofRtAttr:length]
-		b = b[min((length+3)&^3, len(b)):]
-	}
-	return values
 }
 
 func nameText(b []byte) string { return strings.TrimRight(string(b), "\x00") }

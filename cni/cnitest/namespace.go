@@ -176,19 +176,12 @@ type executor struct {
 	next cni.Executor
 }
 
-var _ cni.Executor = executor{}
-
 // Execute implements [cni.Executor].
 func (e executor) Execute(ctx context.Context, plugin string, inv cni.Invocation) (out []byte, err error) {
-	// The errors of the plugin and of Do are kept apart: an error of the plugin must be
-	// returned unchanged.
-	doErr := e.node.Do(func() error {
+	err = e.node.Do(func() (err error) {
 		out, err = e.next.Execute(ctx, plugin, inv)
-		return nil
+		return err
 	})
-	if doErr != nil {
-		return nil, doErr
-	}
 	return out, err
 }
 

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"os/exec"
 	"time"
 )
 
@@ -34,3 +35,16 @@ func holders(uint64) []string { return nil }
 func (n *Namespace) attachedState() (State, error) { return nil, errors.ErrUnsupported }
 
 func isPin(string) bool { return false }
+
+type mounts struct{}
+
+func newMounts(*Namespace, func() error) (*mounts, error) { return nil, errors.ErrUnsupported }
+func (m *mounts) do(*Namespace, func() error) error       { return errors.ErrUnsupported }
+func (m *mounts) close()                                  {}
+func readOnly([]string) error                             { return errors.ErrUnsupported }
+func small([]string) error                                { return errors.ErrUnsupported }
+func isNoSpace(error) bool                                { return false }
+
+func ownGroup(*exec.Cmd) {}
+
+func removeTree(dir string) error { return os.RemoveAll(dir) }

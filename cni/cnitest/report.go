@@ -68,14 +68,10 @@ type Report struct {
 }
 
 // Count returns the number of cases with the verdict.
-func (r *Report) Count(v Verdict) int {
-	n := 0
-	for _, o := range r.Outcomes {
-		if o.Verdict == v {
-			n++
-		}
-	}
-	return n
+func (r *Report) Count(v Verdict) int { return len(r.with(v)) }
+
+func (r *Report) with(v Verdict) []Outcome {
+	return slices.DeleteFunc(slices.Clone(r.Outcomes), func(o Outcome) bool { return o.Verdict != v })
 }
 
 // Verdict summarizes the report: [Broken] if a "must" rule is broken, or with [Options.Strict] any rule, else
@@ -164,14 +160,7 @@ func (c CaseInfo) citation() string {
 
 // origin returns a remark for a rule whose text is not in version 1.1.0.
 func (r Rule) origin() string {
-	switch r.Source {
-	case "implied":
-		return ", implied"
-	case "main branch":
-		return ", only on the main branch"
-	default:
-		return ""
-	}
+	return map[string]string{"implied": ", implied", "main branch": ", only on the main branch"}[r.Source]
 }
 
 // WriteJSON writes the report as one JSON object: its fields, preceded by "verdict", the value of

@@ -20,11 +20,11 @@ func (r *Report) WriteJUnit(w io.Writer) error {
 		all.Suites = append(all.Suites, r.junitSuite(group))
 	}
 	data, err := xml.MarshalIndent(all, "", "  ")
-	if err != nil {
-		return fmt.Errorf("write report as JUnit: %w", err)
+	if err == nil {
+		data = bytes.ReplaceAll(data, []byte("##"), []byte("#&#35;")) // as in WriteJSON
+		_, err = fmt.Fprintf(w, "%s%s\n", xml.Header, data)
 	}
-	data = bytes.ReplaceAll(data, []byte("##"), []byte("#&#35;")) // as in WriteJSON
-	if _, err := fmt.Fprintf(w, "%s%s\n", xml.Header, data); err != nil {
+	if err != nil {
 		return fmt.Errorf("write report as JUnit: %w", err)
 	}
 	return nil

@@ -27,12 +27,8 @@ func (r *Report) WriteText(w io.Writer, o TextOptions) error {
 	t.head()
 	t.groups()
 	t.notes()
-	for _, v := range []Verdict{Broken, Warned, FailedToRun} {
-		for _, outcome := range r.Outcomes {
-			if outcome.Verdict == v {
-				t.finding(outcome)
-			}
-		}
+	for _, outcome := range r.findings() {
+		t.finding(outcome)
 	}
 	t.skips()
 	t.tail()
@@ -40,6 +36,11 @@ func (r *Report) WriteText(w io.Writer, o TextOptions) error {
 		return fmt.Errorf("write report: %w", err)
 	}
 	return nil
+}
+
+// findings returns the outcomes that need attention, the most serious first.
+func (r *Report) findings() []Outcome {
+	return slices.Concat(r.with(Broken), r.with(Warned), r.with(FailedToRun))
 }
 
 type text struct {
@@ -133,10 +134,7 @@ const namedSkips = 4
 func (t *text) skips() {
 	var reasons []string
 	cases := map[string][]string{}
-	for _, o := range t.report.Outcomes {
-		if o.Verdict != Skipped {
-			continue
-		}
+	for _, o := range t.report.with(Skipped) {
 		if cases[o.Reason] == nil {
 			reasons = append(reasons, o.Reason)
 		}
@@ -171,13 +169,9 @@ func (t *text) notes() {
 func (t *text) tail() {
 	v := t.report.Verdict()
 	fmt.Fprintf(t, "\n%s\n", t.verdict(v, t.report.summary()))
-	for _, v := range []Verdict{Broken, Warned, FailedToRun} {
-		for _, o := range t.report.Outcomes {
-			if o.Verdict == v {
-				fmt.Fprintf(t, "one case again: %s\n", o.raced(printable(t.again(o))))
-				return
-			}
-		}
+	if findings := t.report.findings(); len(findings) > 0 {
+		fmt.Fprintf(t, "one case again: %s\n", findings[0].raced(printable(t.again(findings[0]))))
+		return
 	}
 	fmt.Fprintf(t, "seed %d\n", t.report.Seed)
 }
@@ -204,7 +198,7 @@ func (t *text) paint(code, s string) string {
 	return "\x1b[" + code + "m" + s + "\x1b[0m"
 }
 
-// These sequences mark the start and the end of a text.
+// These are the indentation and the width of a text, in columns.
 const (
 	textIndent = 8
 	textWidth  = 100

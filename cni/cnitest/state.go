@@ -33,25 +33,9 @@ type State []string
 // State returns the state of the namespace and of all files below the directories. A directory that does not
 // exist is empty.
 func (n *Namespace) State(dirs ...string) (State, error) {
-	var s State
-	err := n.withConn(func(c *nl.Conn) (err error) {
-		s, err = networkState(c)
-		return err
-	})
+	s, err := n.kernelState()
 	if err != nil {
 		return nil, fmt.Errorf("look at %s: %w", n.name, err)
-	}
-	attached, err := n.attachedState()
-	if err != nil {
-		return nil, fmt.Errorf("look at %s: %w", n.name, err)
-	}
-	s = append(s, attached...)
-	objects, err := nft.Objects(n.ns)
-	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
-		return nil, fmt.Errorf("look at %s: %w", n.name, err)
-	}
-	for _, o := range objects {
-		s = append(s, "nft "+o.String())
 	}
 	files, err := fileState(dirs)
 	if err != nil {
@@ -60,6 +44,28 @@ func (n *Namespace) State(dirs ...string) (State, error) {
 	s = append(s, files...)
 	slices.Sort(s)
 	return s, nil
+}
+
+func (n *Namespace) kernelState() (s State, _ error) {
+	err := n.withConn(func(c *nl.Conn) (err error) {
+		s, err = networkState(c)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	attached, err := n.attachedState()
+	if err != nil {
+		return nil, err
+	}
+	objects, err := nft.Objects(n.ns)
+	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
+		return nil, err
+	}
+	for _, o := range objects {
+		s = append(s, "nft "+o.String())
+	}
+	return append(s, attached...), nil
 }
 
 // String returns the state, one object per line.

@@ -45,19 +45,6 @@ type Options struct {
 	Parallel bool
 }
 
-// filter returns a function that selects cases by their IDs.
-func (o Options) filter() (func(id string) bool, error) {
-	run, err := regexp.Compile(o.Run)
-	if err != nil {
-		return nil, fmt.Errorf("option Run: %w", err)
-	}
-	skip, err := regexp.Compile(o.Skip)
-	if err != nil {
-		return nil, fmt.Errorf("option Skip: %w", err)
-	}
-	return func(id string) bool { return run.MatchString(id) && (o.Skip == "" || !skip.MatchString(id)) }, nil
-}
-
 func rulesText(rows []int) string {
 	text := strings.Trim(strings.ReplaceAll(fmt.Sprint(rows), " ", ", "), "[]")
 	if len(rows) == 1 {
@@ -153,45 +140,51 @@ type suite struct {
 }
 
 func newSuite(ctx context.Context, target Target, o Options, within timer) (*suite, error) {
-	t, net, err := target.prepared()
-	if err != nil {
-		return nil, fmt.Errorf("examine plugin: %w", err)
-	}
-	wanted, err := o.filter()
-	if err != nil {
-		return nil, fmt.Errorf("examine plugin: %w", err)
-	}
-	if o.Timeout <= 0 {
-		o.Timeout = DefaultTimeout
-	}
-	if o.Parallel && len(t.Dirs) > 0 {
-		return nil, fmt.Errorf("examine plugin: option Parallel: cases share the directories %s; "+
-			"leave one of the two out, or have the configuration name %s",
-			strings.Join(t.Dirs, ", "), Placeholder)
-	}
 	x := &suite{
-		target: t, net: net, o: o, withTimeout: within, seed: o.Seed, killBudget: defaultKillBudget,
+		o: o, withTimeout: within, seed: cmp.Or(o.Seed, rand.Uint64()), killBudget: defaultKillBudget,
 		answers: answerLog{answered: map[string]bool{}, late: map[string]int{}},
 	}
-	if x.seed == 0 {
-		x.seed = rand.Uint64()
+	if o.Timeout <= 0 {
+		x.o.Timeout = DefaultTimeout
 	}
 	if o.Budget > 0 {
 		x.deadline = time.Now().Add(o.Budget)
 	}
-	for _, c := range allCases() {
-		if c.suits(t.Profile) && wanted(c.ID()) {
-			x.cases = append(x.cases, c)
-		}
-	}
-	if x.dir, err = os.MkdirTemp("", "cnitest-"); err != nil {
+	if err := x.plan(target); err != nil {
 		return nil, fmt.Errorf("examine plugin: %w", err)
 	}
 	if err := x.queryPlugin(ctx); err != nil {
 		x.close()
-		return nil, fmt.Errorf("examine plugin %s: %w", t.Plugin, err)
+		return nil, fmt.Errorf("examine plugin %s: %w", x.target.Plugin, err)
 	}
 	return x, nil
+}
+
+// plan checks the target and the options, selects the cases and creates their directory.
+func (x *suite) plan(target Target) (err error) {
+	if x.target, x.net, err = target.prepared(); err != nil {
+		return err
+	}
+	run, err := regexp.Compile(x.o.Run)
+	if err != nil {
+		return fmt.Errorf("option Run: %w", err)
+	}
+	skip, err := regexp.Compile(x.o.Skip)
+	if err != nil {
+		return fmt.Errorf("option Skip: %w", err)
+	}
+	if x.o.Parallel && len(x.target.Dirs) > 0 {
+		return fmt.Errorf("option Parallel: cases share the directories %s; "+
+			"leave one of the two out, or have the configuration name %s",
+			strings.Join(x.target.Dirs, ", "), Placeholder)
+	}
+	for _, c := range allCases() {
+		if c.suits(x.target.Profile) && run.MatchString(c.ID()) && (x.o.Skip == "" || !skip.MatchString(c.ID())) {
+			x.cases = append(x.cases, c)
+		}
+	}
+	x.dir, err = os.MkdirTemp("", "cnitest-")
+	return err
 }
 
 func (x *suite) close() { _ = removeTree(x.dir) } // the cases have already reported leftovers
@@ -224,9 +217,7 @@ func (x *suite) queryPlugin(ctx context.Context) error {
 	defer p.close()
 	err = catchAbort(func() {
 		for _, plugin := range p.net.plugins[:p.net.index] { // each case needs it, whatever its answer is
-			r := p.versionRequest("1.1.0")
-			r.plugin = plugin.text("type")
-			p.do(r)
+			p.askVersions(plugin.text("type"))
 		}
 		p.chooseVersion()
 		p.dropRefusedKeys()

@@ -287,10 +287,7 @@ func (r reply) succeeded() bool { return r.exit == 0 && !r.timedOut && !r.tooLon
 
 // document returns standard output if that is exactly one JSON object.
 func (r reply) document() document {
-	d, err := parseDocument(r.stdout)
-	if err != nil {
-		return nil
-	}
+	d, _ := parseDocument(r.stdout)
 	return d
 }
 
@@ -304,6 +301,12 @@ func (r reply) failure() (code int64, msg string, ok bool) {
 	}
 	code, err := number.Int64()
 	return code, msg, err == nil
+}
+
+// clear reports whether the answer is a success or an error document.
+func (r reply) clear() bool {
+	_, _, failed := r.failure()
+	return r.exit == 0 && !r.timedOut || r.exit > 0 && failed
 }
 
 // errorText returns the whole text of the error.

@@ -12,6 +12,7 @@ import (
 
 	files "github.com/cnikit/cnikit/internal/document"
 	naming "github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/internal/ordered"
 )
 
 // network has the plugin objects of a configuration; the plugin at index is tested.
@@ -47,16 +48,12 @@ func parseNetwork(config []byte, plugin string) (*network, error) {
 	if n.index < 0 {
 		return nil, fmt.Errorf("plugins does not have an entry of type %q", plugin)
 	}
-	return n, n.check()
-}
-
-func (n *network) check() error {
 	for i, p := range n.plugins {
 		if t := p.text("type"); naming.Plugin(t) != "" {
-			return fmt.Errorf("plugin %d has type %q, want the file name of an executable", i, t)
+			return nil, fmt.Errorf("plugin %d has type %q, want the file name of an executable", i, t)
 		}
 	}
-	return nil
+	return n, nil
 }
 
 // document is a JSON object whose numbers keep their text.
@@ -120,13 +117,8 @@ func (d document) replaced(old, with string) document {
 
 // encode renders the document; keys are sorted.
 func (d document) encode() []byte {
-	var buf bytes.Buffer
-	encoder := json.NewEncoder(&buf)
-	encoder.SetEscapeHTML(false)
-	if err := encoder.Encode(map[string]any(d)); err != nil {
-		return []byte("null") // it was decoded from JSON, or consists of values that can be encoded
-	}
-	return bytes.TrimSpace(buf.Bytes())
+	text, _ := ordered.Marshal(d) // it was decoded from JSON, or consists of values that can be encoded
+	return text
 }
 
 func (d document) keys() []string { return slices.Sorted(maps.Keys(d)) }

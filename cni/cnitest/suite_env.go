@@ -55,13 +55,6 @@ func (x *suite) newEnv(ctx context.Context, name string) (*caseEnv, error) {
 	if p.node, err = NewNamespace(); err != nil {
 		return nil, err
 	}
-	if err := addUplink(p.node); err != nil {
-		p.close()
-		return nil, err
-	}
-	if m, err := newMounts(p.node, func() error { return nil }); err == nil {
-		p.mounts = m
-	}
 	if err := p.setUp(); err != nil {
 		p.close()
 		return nil, err
@@ -69,8 +62,12 @@ func (x *suite) newEnv(ctx context.Context, name string) (*caseEnv, error) {
 	return p, nil
 }
 
-// setUp runs the target's command that prepares the node.
+// setUp gives the node its uplink and its mounts, and runs the target's command that prepares it.
 func (p *caseEnv) setUp() error {
+	if err := addUplink(p.node); err != nil {
+		return err
+	}
+	p.mounts, _ = newMounts(p.node, func() error { return nil }) // optional
 	if p.target.Setup == "" {
 		return nil
 	}
@@ -179,14 +176,18 @@ func (p *caseEnv) container() *attachment {
 	p.must(err)
 	n := &Namespace{name: fmt.Sprintf("container-%d", len(p.attachments)), ns: ns}
 	p.open = append(p.open, n)
-	sum := sha256.Sum256(fmt.Appendf(nil, "%s %d", p.caseDir, len(p.attachments)))
 	a := &attachment{
-		id: fmt.Sprintf("%x", sum), ifname: firstIfName, version: p.version, ns: n,
+		id: p.nextID(), ifname: firstIfName, version: p.version, ns: n,
 		netns: filepath.Join(p.caseDir, n.name), args: p.target.Args,
 	}
 	p.must(os.Symlink(n.Path(), a.netns))
 	p.attachments = append(p.attachments, a)
 	return a
+}
+
+// nextID returns the container ID of the next attachment.
+func (p *caseEnv) nextID() string {
+	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %d", p.caseDir, len(p.attachments))))
 }
 
 // secondInterface returns another interface of the same container.
@@ -211,6 +212,27 @@ func (p *caseEnv) newAddRequest(variables ...string) *request {
 // expectSuccess reports a call that fails.
 func (p *caseEnv) expectSuccess(what string, r *request) {
 	if got := p.do(r); !got.succeeded() {
+		p.fault("%s: %s", what, got)
+	}
+}
+
+// mustSucceed ends the case as broken if a call has failed. The format describes the call.
+func (p *caseEnv) mustSucceed(got reply, format string, args ...any) {
+	if !got.succeeded() {
+		p.broken("%s: %s", fmt.Sprintf(format, args...), got)
+	}
+}
+
+// mustNotDiffer ends the case as broken if a difference of two states is not empty. The format describes its cause.
+func (p *caseEnv) mustNotDiffer(diff, format string, args ...any) {
+	if diff != "" {
+		p.broken("%s:\n%s", fmt.Sprintf(format, args...), excerpt(diff))
+	}
+}
+
+// expectClear reports an answer that is neither a success nor a clear error, such as a crash.
+func (p *caseEnv) expectClear(what string, got reply) {
+	if !got.clear() {
 		p.fault("%s: %s", what, got)
 	}
 }
@@ -362,9 +384,9 @@ func (p *caseEnv) status() reply             { return p.do(p.request(cni.Command
 
 func (p *caseEnv) gc(valid ...*attachment) reply { return p.do(p.gcRequest(valid...)) }
 
-func (p *caseEnv) file(name, content string) string {
+func (p *caseEnv) emptyFile(name string) string {
 	path := filepath.Join(p.caseDir, name)
-	p.must(os.WriteFile(path, []byte(content), 0o600))
+	p.must(os.WriteFile(path, nil, 0o600))
 	return path
 }
 

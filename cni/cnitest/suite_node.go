@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"io/fs"
+	"maps"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -79,11 +80,11 @@ func (p *caseEnv) fakePreviousPlugin(a *attachment) error {
 	first[3] = byte(10 + p.fakedInterfaces)
 	addr, gateway := netip.PrefixFrom(netip.AddrFrom4(first), forerunNetwork.Bits()), forerunNetwork.Addr().Next()
 	r := cni.Result{
-		Interfaces: []cni.Interface{{Name: port}, {Name: a.ifname, Sandbox: a.netns}},
-		IPs:        []cni.IP{{Address: addr, Gateway: gateway, Interface: new(int)}},
+		Interfaces: []cni.Interface{{Name: port}},
 		DNS:        cni.DNS{Nameservers: []string{"198.51.100.53"}},
 	}
-	*r.IPs[0].Interface = 1
+	index := r.AddInterface(cni.Interface{Name: a.ifname, Sandbox: a.netns})
+	r.IPs = []cni.IP{{Address: addr, Gateway: gateway, Interface: index}}
 	if a.ifname == firstIfName { // one default route is enough
 		r.Routes = []cni.Route{{Dst: netip.MustParsePrefix("0.0.0.0/0"), GW: gateway}}
 	}
@@ -130,14 +131,12 @@ type inventory struct {
 func (p *caseEnv) inventory(n *Namespace) inventory {
 	inv := inventory{links: map[string]*netlink.LinkAttrs{}, addrs: map[string][]netip.Prefix{}}
 	p.must(n.withConn(func(c *nl.Conn) error {
-		links, err := c.Links()
+		_, links, err := linkState(c)
 		if err != nil {
 			return err
 		}
-		names := map[int]string{}
 		for _, link := range links {
-			inv.links[link.Attrs().Name] = link.Attrs()
-			names[link.Attrs().Index] = link.Attrs().Name
+			inv.links[link.Name] = &link
 		}
 		addrs, err := c.Addrs(nil, 0)
 		if err != nil {
@@ -145,7 +144,8 @@ func (p *caseEnv) inventory(n *Namespace) inventory {
 		}
 		for _, a := range addrs {
 			if prefix := inet.Prefix(a.IPNet); !prefix.Addr().IsLinkLocalUnicast() {
-				inv.addrs[names[a.LinkIndex]] = append(inv.addrs[names[a.LinkIndex]], prefix)
+				name := links[a.LinkIndex].Name
+				inv.addrs[name] = append(inv.addrs[name], prefix)
 			}
 		}
 		for _, family := range []int{afInet, afInet6} {
@@ -162,14 +162,8 @@ func (p *caseEnv) inventory(n *Namespace) inventory {
 
 // beyond returns the links that another inventory does not have, sorted.
 func (v inventory) beyond(other inventory) []string {
-	var names []string
-	for name := range v.links {
-		if other.links[name] == nil {
-			names = append(names, name)
-		}
-	}
-	slices.Sort(names)
-	return names
+	names := slices.Sorted(maps.Keys(v.links))
+	return slices.DeleteFunc(names, func(name string) bool { return other.links[name] != nil })
 }
 
 // route reports whether a route to a destination exists, through the gateway if that is valid.
@@ -322,6 +316,11 @@ func (p *caseEnv) gone(before State, containers ...*attachment) string {
 	return strings.Join(slices.DeleteFunc(gone, func(line string) bool { return !strings.HasPrefix(line, "- ") }), "\n")
 }
 
+// lostSince is gone after the kernel has had time to settle.
+func (p *caseEnv) lostSince(before State, containers ...*attachment) string {
+	return p.await(func() string { return p.gone(before, containers...) })
+}
+
 // common returns the lines that two differences share.
 func common(a, b string) string {
 	others := strings.Split(b, "\n")
@@ -333,9 +332,8 @@ func common(a, b string) string {
 func excerpt(lines string) string {
 	const limit = 12
 	all := strings.Split(lines, "\n")
-	rest := ""
 	if len(all) > limit {
-		all, rest = all[:limit], "\n  …"
+		all = append(all[:limit], "…")
 	}
-	return "  " + strings.Join(all, "\n  ") + rest
+	return "  " + strings.Join(all, "\n  ")
 }

@@ -1,6 +1,7 @@
 package cnitest
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -13,7 +14,7 @@ import (
 // support.
 func (p *caseEnv) chooseVersion() {
 	x := p.suite
-	answer := p.do(p.versionRequest("1.1.0"))
+	answer := p.askVersions(x.target.Plugin)
 	if answer.timedOut {
 		p.must(fmt.Errorf("VERSION got no answer within %s, so that nothing else is tried", x.o.Timeout))
 	}
@@ -22,9 +23,7 @@ func (p *caseEnv) chooseVersion() {
 	switch {
 	case len(x.versions) == 0:
 		x.note("VERSION lists no versions (%s); the requests have the version of the configuration, else 1.0.0", answer)
-		if x.version == "" {
-			x.version = "1.0.0"
-		}
+		x.version = cmp.Or(x.version, "1.0.0")
 		x.versions = []string{x.version}
 	case x.version == "":
 		x.version = newest(x.versions)
@@ -43,15 +42,19 @@ func (p *caseEnv) chooseVersion() {
 	}
 }
 
+func (p *caseEnv) askVersions(plugin string) reply {
+	r := p.versionRequest("1.1.0")
+	r.plugin = plugin
+	return p.do(r)
+}
+
 // limit returns the delegate whose newest supported version is the lowest, with that version.
 func (p *caseEnv) limit() (l versionLimit) {
 	for _, delegate := range p.delegates() {
 		if _, err := find(delegate, p.path); err != nil {
 			continue // the cases report it
 		}
-		r := p.versionRequest("1.1.0")
-		r.plugin = delegate
-		version := newest(slices.DeleteFunc(p.do(r).versions(), func(v string) bool {
+		version := newest(slices.DeleteFunc(p.askVersions(delegate).versions(), func(v string) bool {
 			return !slices.Contains(p.versions, v)
 		}))
 		if version != "" && (l.version == "" || version < l.version) {

@@ -1,8 +1,6 @@
 package cnitest
 
 import (
-	"crypto/sha256"
-	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
@@ -230,7 +228,7 @@ func (p *caseEnv) filler() *attachment {
 		p.fillerNetns = p.container()
 	}
 	a := *p.fillerNetns
-	a.id = fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %d", p.caseDir, len(p.attachments))))
+	a.id = p.nextID()
 	p.attachments = append(p.attachments, &a)
 	return &a
 }

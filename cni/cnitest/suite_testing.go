@@ -168,10 +168,10 @@ func (l *Lifecycle) Add() (*cni.Result, error) {
 }
 
 // Check runs CHECK with the result of the last ADD.
-func (l *Lifecycle) Check() error { return l.run(cni.CommandCheck) }
+func (l *Lifecycle) Check() error { return l.result(func() reply { return l.p.check(l.a) }) }
 
 // Del runs DEL with the result of the last ADD, if any.
-func (l *Lifecycle) Del() error { return l.run(cni.CommandDel) }
+func (l *Lifecycle) Del() error { return l.result(func() reply { return l.p.del(l.a) }) }
 
 // Status runs STATUS.
 func (l *Lifecycle) Status() error { return l.result(l.p.status) }
@@ -232,10 +232,6 @@ func (l *Lifecycle) runOnce() (*cni.Result, error) {
 		}
 	}
 	return result, nil
-}
-
-func (l *Lifecycle) run(command cni.Command) error {
-	return l.result(func() reply { return l.p.do(l.p.request(command, l.a)) })
 }
 
 func (l *Lifecycle) result(call func() reply) error {
@@ -316,16 +312,8 @@ func golden(r *cni.Result) ([]byte, error) {
 		}
 		iface.Sandbox = sandboxes.of("netns", iface.Sandbox)
 	}
-	text, err := json.Marshal(c)
-	if err != nil {
-		return nil, err
-	}
-	var out bytes.Buffer
-	if err := json.Indent(&out, text, "", "  "); err != nil {
-		return nil, err
-	}
-	out.WriteByte('\n')
-	return out.Bytes(), nil
+	text, err := json.MarshalIndent(c, "", "  ")
+	return append(text, '\n'), err
 }
 
 // names maps values to names, in the order of their occurrence.

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // examine runs the cases and writes the reports.
@@ -280,21 +281,12 @@ func (p *progress) runWith(ctx context.Context, work func() (*cnitest.Report, er
 
 // watch reports a case that takes long.
 func (p *progress) watch(ctx context.Context) {
-	tick := time.NewTicker(p.every)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-		}
+	for wait.Sleep(ctx, p.every) {
 		p.mu.Lock()
-		more := ""
 		if took := time.Since(p.since); p.line != "" && took >= 2*time.Second {
-			more = fmt.Sprintf(" (%ds)", int(took.Seconds()))
-		}
-		if p.line != "" {
-			p.show(more)
+			p.show(fmt.Sprintf(" (%ds)", int(took.Seconds())))
+		} else if p.line != "" {
+			p.show("")
 		}
 		p.mu.Unlock()
 	}

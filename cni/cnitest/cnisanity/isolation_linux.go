@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"os"
 	"os/exec"
@@ -47,14 +46,6 @@ func isInit() bool { return inside() && strings.HasSuffix(os.Getenv(marker), asF
 func unprivileged() bool { return strings.HasPrefix(os.Getenv(marker), asUser+" ") }
 
 func mountNamespace() (string, error) { return os.Readlink("/proc/self/ns/mnt") }
-
-// child is the command that is executed again. It gets the configuration on its standard
-// input, because the source of the configuration may be readable only once.
-type child struct {
-	args           []string
-	config         []byte
-	stdout, stderr io.Writer
-}
 
 // enter runs the command in namespaces of its own: for the network, mounts and processes,
 // and for users if it is not root. Processes stay in the machine's PID namespace if a new

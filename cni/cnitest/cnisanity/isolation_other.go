@@ -6,14 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 )
-
-type child struct {
-	args           []string
-	config         []byte
-	stdout, stderr io.Writer
-}
 
 func (child) enter(context.Context) (int, error) {
 	return unable, fmt.Errorf("plugins can be examined on Linux only: %w", errors.ErrUnsupported)

@@ -72,6 +72,14 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return status
 }
 
+// child is the command that is executed again. It gets the configuration on its standard
+// input, because the source of the configuration may be readable only once.
+type child struct {
+	args           []string
+	config         []byte
+	stdout, stderr io.Writer
+}
+
 func (o *options) run(ctx context.Context, args []string, stdout, stderr io.Writer) (int, error) {
 	if o.version {
 		return kept, writeVersion(stdout)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -44,10 +45,7 @@ func (o *options) target() (*target, error) {
 	if o.keep != "" {
 		t.share = append(t.share, o.keep)
 	}
-	t.Plugin = o.typ
-	if t.Plugin == "" {
-		t.Plugin = filepath.Base(executable)
-	}
+	t.Plugin = cmp.Or(o.typ, filepath.Base(executable))
 	for _, dir := range append(stringList{filepath.Dir(executable)}, o.path...) {
 		if dir, err = filepath.Abs(dir); err != nil {
 			return nil, err
@@ -59,10 +57,7 @@ func (o *options) target() (*target, error) {
 	if err := t.configure(o); err != nil {
 		return nil, err
 	}
-	if err := t.parameters(o); err != nil {
-		return nil, err
-	}
-	return t, nil
+	return t, t.parameters(o)
 }
 
 // configure reads the configuration, or uses the default of a well-known type.
@@ -204,12 +199,9 @@ func (t *target) parameters(o *options) error {
 		}
 	}
 	t.Dirs, t.Setup, t.Single = o.dirs, o.setup, o.single
-	if o.args != "" {
-		args, err := cni.ParseArgs(o.args)
-		if err != nil {
-			return fmt.Errorf("flag -args: %w", err)
-		}
-		t.Args = args
+	var err error
+	if t.Args, err = cni.ParseArgs(o.args); err != nil {
+		return fmt.Errorf("flag -args: %w", err)
 	}
 	if o.capabilities != "" {
 		if err := json.Unmarshal([]byte(o.capabilities), &t.Capabilities); err != nil {
@@ -254,10 +246,8 @@ func (t *target) link() error {
 
 // has reports whether the search path contains an executable of that name.
 func (t *target) has(name string) bool {
-	return slices.ContainsFunc(t.Path, func(dir string) bool {
-		info, err := os.Stat(filepath.Join(dir, name))
-		return err == nil && !info.IsDir() && info.Mode()&0o111 != 0
-	})
+	_, err := cni.FindPlugin(name, t.Path)
+	return err == nil
 }
 
 // hidden returns the directories of the machine that are hidden from the plugin: for
