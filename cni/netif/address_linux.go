@@ -112,21 +112,11 @@ func (i Interface) Addresses() ([]netip.Prefix, error) {
 // restore a deleted address; without it the host does not forward IPv6 packets to a
 // neighbor that it has to solicit.
 func (i Interface) LinkLocal() (netip.Addr, error) {
-	link, err := i.find()
-	if err != nil {
+	locals, err := i.LinkLocals()
+	if err != nil || len(locals) == 0 {
 		return netip.Addr{}, err
 	}
-	addrs, err := i.in.conn.LinkAddrs(link, unix.AF_INET6)
-	if err != nil {
-		return netip.Addr{}, err
-	}
-	for _, addr := range addrs {
-		if addr.Prefix.Addr().IsLinkLocalUnicast() {
-			return addr.Prefix.Addr(), nil
-		}
-	}
-	_, err = i.Link() // a missing interface does not have addresses either
-	return netip.Addr{}, err
+	return locals[0], nil
 }
 
 // LinkLocals returns all IPv6 link-local addresses of the interface, which [Interface.Addresses] omits.
@@ -301,10 +291,5 @@ func (i Interface) IgnoreAdvertisements() error {
 }
 
 func hasIPv6(addrs []netip.Prefix) bool {
-	for _, addr := range addrs {
-		if addr.Addr().Is6() {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(addrs, func(p netip.Prefix) bool { return p.Addr().Is6() })
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"slices"
 
 	"golang.org/x/sys/unix"
 )
@@ -43,7 +42,7 @@ func (i Interface) AnnounceChanges() error {
 	}
 	device := link.device()
 	has, err := i.in.addresses(device)
-	if err == nil && slices.ContainsFunc(has, func(p netip.Prefix) bool { return p.Addr().Is6() }) {
+	if err == nil && hasIPv6(has) {
 		_, err = i.SetSetting("ipv6/conf/ndisc_notify", "1")
 	}
 	if err == nil {

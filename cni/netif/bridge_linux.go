@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -38,17 +39,16 @@ func (n *Namespace) EnsureBridge(b Bridge) (link Link, created bool, err error) 
 	}
 	for range bridgeAttempts {
 		found, err := n.find(b.Name)
+		created = errors.Is(err, ErrNotFound)
 		switch {
 		case err == nil:
 			link, err = n.adoptBridge(found, b)
-		case errors.Is(err, ErrNotFound):
-			created = true
+		case created:
 			link, err = n.createBridge(b)
 		}
 		if err == nil {
 			return link, created, nil
 		}
-		created = false
 		if !errors.Is(err, ErrNotFound) && !errors.Is(err, nl.ErrNotFound) && !errors.Is(err, nl.ErrExists) {
 			return Link{}, false, err
 		}
@@ -123,11 +123,7 @@ func (n *Namespace) fixMAC(link netlink.Link, b Bridge) error {
 		return err
 	}
 	mac := link.Attrs().HardwareAddr
-	follows := len(ports) == 0
-	for _, port := range ports {
-		follows = follows || bytes.Equal(port.MAC, mac)
-	}
-	if !follows {
+	if len(ports) > 0 && !slices.ContainsFunc(ports, func(port Link) bool { return bytes.Equal(port.MAC, mac) }) {
 		return nil
 	}
 	if isZero(mac) { // a bridge that lost its last port
@@ -154,25 +150,27 @@ func (n *Namespace) DeleteBridge(name string) (gone bool, err error) {
 }
 
 // Ports returns the ports of the bridge.
-func (i Interface) Ports() ([]Link, error) {
-	link, err := i.find()
+func (i Interface) Ports() (ports []Link, _ error) {
+	bridge, err := i.findBridge()
 	if err != nil {
 		return nil, err
-	}
-	if link.Type() != "bridge" {
-		return nil, fmt.Errorf("%q is a %s: %w", i.Name(), link.Type(), ErrWrongKind)
 	}
 	all, err := i.in.Links()
-	if err != nil {
-		return nil, err
-	}
-	var ports []Link
 	for _, l := range all {
-		if l.Master == link.Attrs().Index {
+		if l.Master == bridge.Attrs().Index {
 			ports = append(ports, l)
 		}
 	}
-	return ports, nil
+	return ports, err
+}
+
+// findBridge is find for an interface that must be a bridge.
+func (i Interface) findBridge() (netlink.Link, error) {
+	link, err := i.find()
+	if err == nil && link.Type() != "bridge" {
+		return nil, fmt.Errorf("%q is a %s: %w", i.Name(), link.Type(), ErrWrongKind)
+	}
+	return link, err
 }
 
 // SetPort makes the interface a port of the bridge, with these settings. It succeeds if the
@@ -298,12 +296,9 @@ const forwardingTimeout = 65 * time.Second
 // bridge. The protocol prevents a new port from forwarding for twice the forward delay, half a
 // minute by default, which neither IFF_RUNNING nor IFF_LOWER_UP of the port shows.
 func (i Interface) SpanningTree() (bool, error) {
-	link, err := i.find()
+	link, err := i.findBridge()
 	if err != nil {
 		return false, err
-	}
-	if link.Type() != "bridge" {
-		return false, fmt.Errorf("%q is a %s: %w", i.Name(), link.Type(), ErrWrongKind)
 	}
 	return i.in.conn.SpanningTree(link)
 }

@@ -1,6 +1,7 @@
 package netif
 
 import (
+	"bytes"
 	"fmt"
 	"math"
 	"net"
@@ -66,11 +67,4 @@ func checkMTU(mtu int) error {
 	return nil
 }
 
-func isZero(mac net.HardwareAddr) bool {
-	for _, b := range mac {
-		if b != 0 {
-			return false
-		}
-	}
-	return true
-}
+func isZero(mac net.HardwareAddr) bool { return len(bytes.Trim(mac, "\x00")) == 0 }

@@ -204,5 +204,3 @@ func orZero(p *int) int {
 	}
 	return *p
 }
-
-var _ error = (*InvalidRoute)(nil)

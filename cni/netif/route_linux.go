@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -88,11 +89,8 @@ func (i Interface) DeleteRoutes(routes ...Route) error {
 		return nil
 	}
 	link, err := i.find()
-	if errors.Is(err, ErrNotFound) {
-		return nil
-	}
 	if err != nil {
-		return err
+		return unlessGone(err)
 	}
 	has, err := i.in.routesThrough(link)
 	if err != nil {
@@ -189,11 +187,6 @@ func (n *Namespace) conflict(route Route, h *netlink.Route) error {
 	return c
 }
 
-// routes returns the routes of all tables.
-func (n *Namespace) routes(family int) ([]netlink.Route, error) {
-	return n.conn.Routes(&netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE, family)
-}
-
 // routesThrough returns the routes of all tables through an interface. The kernel selects them: a node has a route to
 // each other node.
 func (n *Namespace) routesThrough(link netlink.Link) ([]netlink.Route, error) {
@@ -238,15 +231,8 @@ func kernelRoute(route Route, index int, subnets []netip.Prefix) *netlink.Route 
 // onLink returns true for an IPv6 link-local gateway: every interface has that subnet. An
 // IPv4 interface has the link-local subnet only after it was given such an address.
 func onLink(addr netip.Addr, subnets []netip.Prefix) bool {
-	if addr.Is6() && addr.IsLinkLocalUnicast() {
-		return true
-	}
-	for _, subnet := range subnets {
-		if subnet.Contains(addr) {
-			return true
-		}
-	}
-	return false
+	contains := func(subnet netip.Prefix) bool { return subnet.Contains(addr) }
+	return addr.Is6() && addr.IsLinkLocalUnicast() || slices.ContainsFunc(subnets, contains)
 }
 
 // routeOf is the reverse of kernelRoute, without defaults.
@@ -283,21 +269,14 @@ func kind(h *netlink.Route) string {
 	if len(h.MultiPath) > 0 {
 		return "multipath"
 	}
-	switch h.Type {
-	case unix.RTN_UNICAST:
-		return ""
-	case unix.RTN_LOCAL:
-		return "local"
-	case unix.RTN_BLACKHOLE:
-		return "blackhole"
-	case unix.RTN_UNREACHABLE:
-		return "unreachable"
-	case unix.RTN_PROHIBIT:
-		return "prohibit"
-	case unix.RTN_THROW:
-		return "throw"
+	name, known := map[int]string{
+		unix.RTN_UNICAST: "", unix.RTN_LOCAL: "local", unix.RTN_BLACKHOLE: "blackhole",
+		unix.RTN_UNREACHABLE: "unreachable", unix.RTN_PROHIBIT: "prohibit", unix.RTN_THROW: "throw",
+	}[h.Type]
+	if !known {
+		return fmt.Sprintf("type %d", h.Type)
 	}
-	return fmt.Sprintf("type %d", h.Type)
+	return name
 }
 
 // conflictsWith reports whether h prevents the kernel from adding r, or from ever using it.

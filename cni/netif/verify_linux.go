@@ -75,7 +75,7 @@ func (n *Namespace) verifyRoutes(ifName string, wanted []netip.Prefix) error {
 	if len(wanted) == 0 {
 		return nil
 	}
-	has, err := n.routes(unix.AF_UNSPEC)
+	has, err := n.conn.Routes(&netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE, unix.AF_UNSPEC)
 	if err != nil {
 		return err
 	}
