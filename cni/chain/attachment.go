@@ -1,6 +1,7 @@
 package chain
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -115,22 +116,9 @@ type call struct {
 }
 
 func newCall(l *List, a Attachment) (call, error) {
-	if err := checkList(l); err != nil {
-		return call{}, err
-	}
-	if err := checkIdentifier("containerID", a.ContainerID); err != nil {
-		return call{}, err
-	}
-	if err := checkIfName(a.IfName); err != nil {
-		return call{}, err
-	}
-	if err := checkNetNS(a.NetNS); err != nil {
-		return call{}, err
-	}
-	if err := checkArgs(a.Args); err != nil {
-		return call{}, err
-	}
 	capabilities, err := encodeCapabilities(a.Capabilities)
+	err = cmp.Or(checkList(l), checkIdentifier("containerID", a.ContainerID), checkIfName(a.IfName),
+		checkNetNS(a.NetNS), checkArgs(a.Args), err)
 	if err != nil {
 		return call{}, err
 	}
@@ -163,9 +151,7 @@ func (c call) fillFromCache(r *record) call {
 	if r == nil {
 		return c
 	}
-	if c.netns == "" {
-		c.netns = r.NetNS
-	}
+	c.netns = cmp.Or(c.netns, r.NetNS)
 	if c.args == nil {
 		c.args = r.args
 	}
@@ -174,10 +160,6 @@ func (c call) fillFromCache(r *record) call {
 	}
 	return c
 }
-
-// recycled reports whether path may now lead to another namespace, because process numbers are reused.
-// A deletion there could affect another container, and a plugin's DEL has to work without a namespace.
-func recycled(path string) bool { return strings.HasPrefix(path, "/proc/") }
 
 // LogValue makes the call readable in logs.
 func (c call) LogValue() slog.Value {

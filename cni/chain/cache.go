@@ -42,21 +42,26 @@ type record struct {
 
 // result returns the cached result as a document of the given version.
 func (r *record) result(version string) (json.RawMessage, error) {
-	raw := r.Result
-	if r.CNIVersion != version {
-		result, err := cni.ParseResult(raw, r.CNIVersion)
-		if err != nil {
-			return nil, fmt.Errorf("%w: result: %w", ErrDamaged, err)
-		}
-		if raw, err = result.Encode(version); err != nil {
-			return nil, fmt.Errorf("convert cached result to %s: %w", version, err)
-		}
-		return raw, nil
+	result, err := r.parsed()
+	if err != nil {
+		return nil, err
 	}
-	if _, err := cni.ParseResult(raw, version); err != nil {
-		return nil, fmt.Errorf("%w: result: %w", ErrDamaged, err)
+	if r.CNIVersion == version {
+		return r.Result, nil
+	}
+	raw, err := result.Encode(version)
+	if err != nil {
+		return nil, fmt.Errorf("convert cached result to %s: %w", version, err)
 	}
 	return raw, nil
+}
+
+func (r *record) parsed() (*cni.Result, error) {
+	result, err := cni.ParseResult(r.Result, r.CNIVersion)
+	if err != nil {
+		return nil, fmt.Errorf("%w: result: %w", ErrDamaged, err)
+	}
+	return result, nil
 }
 
 // cache stores each record in a file. A file is never visible in part, and is on disk before save returns.
@@ -213,7 +218,7 @@ func (c cache) entry(k key, name string) entry {
 	if e.err != nil {
 		return e
 	}
-	if found := e.record.key(); found.check() != nil || found.fileName() != name {
+	if found := e.record.key(); !found.valid() || found.fileName() != name {
 		e.record, e.err = nil, fmt.Errorf("%w: it describes %s", ErrDamaged, found)
 		return e
 	}
@@ -271,9 +276,6 @@ func (e entry) cached() Cached {
 		c.Err = ErrIncomplete
 		return c
 	}
-	c.Result, c.Err = cni.ParseResult(e.record.Result, e.record.CNIVersion)
-	if c.Err != nil {
-		c.Err = fmt.Errorf("%w: result: %w", ErrDamaged, c.Err)
-	}
+	c.Result, c.Err = e.record.parsed()
 	return c
 }

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/cnikit/cnikit/cni"
 )
@@ -188,5 +189,8 @@ func pathUsersOf(entries []entry) pathUsers {
 	return held
 }
 
-// mayBeReused reports whether path may now lead to the namespace of another container. Plugins then get no namespace.
-func (h pathUsers) mayBeReused(path string) bool { return recycled(path) || len(h[path]) > 1 }
+// mayBeReused reports whether path may now lead to the namespace of another container, as below /proc, where process
+// numbers are reused. A deletion there could affect that container, and a plugin's DEL has to work without a namespace.
+func (h pathUsers) mayBeReused(path string) bool {
+	return strings.HasPrefix(path, "/proc/") || len(h[path]) > 1
+}

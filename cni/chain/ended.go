@@ -29,7 +29,7 @@ type hostRefs struct {
 
 func (r *record) hostRefs() hostRefs {
 	f := hostRefs{netns: r.NetNS, identity: r.Identity, ifName: r.IfName}
-	result, err := cni.ParseResult(r.Result, r.CNIVersion)
+	result, err := r.parsed()
 	if err != nil { // the ADD is incomplete
 		return f
 	}

@@ -65,16 +65,12 @@ type RollbackError struct {
 }
 
 func (e *RollbackError) Error() string {
-	var b strings.Builder
-	fmt.Fprintf(&b, "%v; the rollback could not undo", e.Err)
-	for i, r := range e.Remain {
-		if i > 0 {
-			b.WriteByte(',')
-		}
-		fmt.Fprintf(&b, " %s (plugins[%d]: %v)", r.Plugin, r.Index, r.Err)
+	var plugins []string
+	for _, r := range e.Remain {
+		plugins = append(plugins, fmt.Sprintf(" %s (plugins[%d]: %v)", r.Plugin, r.Index, r.Err))
 	}
-	b.WriteString("; their resources may remain until a DEL of the attachment succeeds")
-	return b.String()
+	return fmt.Sprintf("%v; the rollback could not undo%s; "+
+		"their resources may remain until a DEL of the attachment succeeds", e.Err, strings.Join(plugins, ","))
 }
 
 // Unwrap returns the failure of the ADD, then the failures of the rollback.

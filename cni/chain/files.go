@@ -12,6 +12,7 @@ import (
 	"syscall"
 
 	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/names"
 )
 
 // key names a cached attachment.
@@ -56,23 +57,15 @@ func parseFileName(name string) (k key, ours bool) {
 	}
 	ifName, err := url.QueryUnescape(parts[2])
 	k = key{parts[0], parts[1], ifName}
-	if err != nil || k.check() != nil || k.fileName() != name {
+	if err != nil || !k.valid() || k.fileName() != name {
 		return key{}, false
 	}
 	return k, true
 }
 
-func (k key) check() error {
-	if err := checkIdentifier("name", k.network); err != nil {
-		return err
-	}
-	if err := checkIdentifier("containerID", k.containerID); err != nil {
-		return err
-	}
-	if err := checkIfName(k.ifName); err != nil {
-		return fmt.Errorf("cache key: %w", err)
-	}
-	return nil
+// valid reports whether the parts of a key follow the rules for names.
+func (k key) valid() bool {
+	return names.Identifier(k.network) == "" && names.Identifier(k.containerID) == "" && names.Interface(k.ifName) == ""
 }
 
 // temporaryPattern matches the files that writeFile has not renamed yet. They are hidden, and cache file names never

@@ -57,7 +57,7 @@ func (c libcniCache) listOf(containerID string) ([]entry, error) {
 		case errors.Is(err, ErrNotAttached): // deleted since the listing
 		case err != nil:
 			entries = append(entries, entry{file: path, err: err})
-		case r.key().check() != nil || c.path(r.key()) != path:
+		case !r.key().valid() || c.path(r.key()) != path:
 			entries = append(entries,
 				entry{file: path, err: fmt.Errorf("%w: %s does not name its attachment", ErrDamaged, path)})
 		default:
@@ -138,7 +138,7 @@ func (c multusCache) read(containerID string) ([]delegate, error) {
 	delegates := make([]delegate, len(items))
 	for i, item := range items {
 		delegates[i] = parseDelegate(containerID, i, item)
-		if delegates[i].key().check() != nil {
+		if !delegates[i].key().valid() {
 			return nil, nil
 		}
 	}

@@ -1,6 +1,7 @@
 package chain
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -82,12 +83,9 @@ func LoadNetwork(dir, name string) (*List, error) {
 	if err := checkIdentifier("name", name); err != nil {
 		return nil, fmt.Errorf("load network: %w", err)
 	}
-	lists, err := configFiles(dir, ".conflist")
-	if err != nil {
-		return nil, fmt.Errorf("load network %s: %w", name, err)
-	}
-	singles, err := configFiles(dir, ".conf", ".json")
-	if err != nil {
+	lists, listsErr := configFiles(dir, ".conflist")
+	singles, singlesErr := configFiles(dir, ".conf", ".json")
+	if err := cmp.Or(listsErr, singlesErr); err != nil {
 		return nil, fmt.Errorf("load network %s: %w", name, err)
 	}
 	var unclear []error

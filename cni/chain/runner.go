@@ -98,9 +98,7 @@ func (r Runner) run(l *List, c call) run {
 	if r.Executor == nil {
 		r.Executor = cni.Exec{}
 	}
-	if r.Timeout == 0 {
-		r.Timeout = DefaultTimeout
-	}
+	r.Timeout = cmp.Or(r.Timeout, DefaultTimeout)
 	if r.Env == nil {
 		r.Env = []string{"PATH=" + os.Getenv("PATH")}
 	}

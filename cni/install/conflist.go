@@ -124,7 +124,7 @@ func (n Network) validate(needsBridge bool) error {
 			"use a file there, such as /run/cnikit/status.json: its content must not survive a reboot",
 		},
 		{
-			"tunnelDevice", n.TunnelDevice, optional(n.TunnelDevice, names.NewInterface),
+			"tunnelDevice", n.TunnelDevice, unless(n.TunnelDevice == "", names.NewInterface(n.TunnelDevice)),
 			"use the name of the tunnel's device, up to 15 characters",
 		},
 		{"type", n.BridgeType, names.Plugin(n.BridgeType), "give its name without a path"},
@@ -138,13 +138,7 @@ func (n Network) validate(needsBridge bool) error {
 			return &cni.FieldError{Key: c.key, Value: c.value, Reason: c.reason, Fix: c.fix}
 		}
 	}
-	if err := n.validateSubnets(); err != nil {
-		return err
-	}
-	if err := n.validateMTU(); err != nil {
-		return err
-	}
-	return n.validateChained()
+	return cmp.Or(n.validateSubnets(), n.validateMTU(), n.validateChained())
 }
 
 func unless(ok bool, reason string) string {
@@ -152,14 +146,6 @@ func unless(ok bool, reason string) string {
 		return ""
 	}
 	return reason
-}
-
-// optional applies the rule to a value that is not empty.
-func optional(value string, rule func(string) string) string {
-	if value == "" {
-		return ""
-	}
-	return rule(value)
 }
 
 func (n Network) validateMTU() error {

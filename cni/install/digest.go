@@ -6,7 +6,6 @@ import (
 	"debug/buildinfo"
 	"encoding/hex"
 	"fmt"
-	"hash"
 	"io"
 	"io/fs"
 	"os"
@@ -74,17 +73,13 @@ func digest(ctx context.Context, path string) (digested, fs.FileInfo, error) {
 		return digested{}, nil, err
 	}
 	defer func() { _ = f.Close() }() // read only
-	h := newHash()
+	h := sha256.New()
 	if _, err := io.Copy(h, contextReader{ctx, f}); err != nil {
 		return digested{}, nil, fmt.Errorf("read %s: %w", path, err)
 	}
 	info, err := f.Stat()
-	return digested{digest: sumOf(h), version: versionOf(f)}, info, err
+	return digested{digest: hex.EncodeToString(h.Sum(nil)), version: versionOf(f)}, info, err
 }
-
-func newHash() hash.Hash { return sha256.New() }
-
-func sumOf(h hash.Hash) string { return hex.EncodeToString(h.Sum(nil)) }
 
 // versionOf returns the version and revision that a Go program was built from, "" for other files.
 func versionOf(r io.ReaderAt) string {

@@ -3,6 +3,8 @@ package install
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -263,12 +265,12 @@ func (s *programs) stage(ctx context.Context, name string, want program) (string
 		return "", err
 	}
 	defer func() { _ = source.Close() }() // read only
-	hash := newHash()
+	hash := sha256.New()
 	staged, err := disk.Stage(s.dir, "."+name+tempMark+"*", io.TeeReader(contextReader{ctx, source}, hash), executable)
 	if err != nil {
 		return "", err
 	}
-	if sumOf(hash) != want.digest {
+	if hex.EncodeToString(hash.Sum(nil)) != want.digest {
 		_ = os.Remove(staged) // the error counts
 		return "", fmt.Errorf("%s changed while it was copied; the next look tries again", source.Name())
 	}

@@ -86,9 +86,8 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 			Fix: "use a name without slashes that does not begin with a dot"}
 	}
 	for _, source := range o.Sources {
-		if !isPlain(source) {
-			return nil, &cni.FieldError{Key: "sources", Value: source, Reason: "is not a plain file name",
-				Fix: "use a name without slashes that does not begin with a dot"}
+		if err := checkPlain("sources", source); err != nil {
+			return nil, err
 		}
 	}
 	s := &programs{
@@ -124,13 +123,8 @@ func (e *Executables) Install(ctx context.Context) error {
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("install into %s: %w", s.dir, err)
 	}
-	return e.install(ctx, wanted, seen)
-}
-
-func (e *Executables) install(ctx context.Context, wanted, seen map[string]program) error {
-	s := e.store
 	r, err := s.readRecord()
-	errs := []error{err}
+	errs = []error{err}
 	var differ []string
 	for _, name := range s.names {
 		p, there := seen[name]
@@ -151,7 +145,8 @@ func (e *Executables) install(ctx context.Context, wanted, seen map[string]progr
 	for _, name := range differ {
 		errs = append(errs, s.Apply(ctx, name, wanted[name], nil))
 	}
-	if len(differ) > 0 || hasLeftover(seen) {
+	isLeftover := func(p program) bool { return p.standing == leftover }
+	if len(differ) > 0 || slices.ContainsFunc(slices.Collect(maps.Values(seen)), isLeftover) {
 		errs = append(errs, s.change(ctx, func(record) error { return s.sweep() }))
 	}
 	return errors.Join(errs...)
@@ -184,7 +179,7 @@ type program struct {
 	fault    error // why a wanted program is not available
 }
 
-// A standing is the relation of an observed program to the record.
+// An ownership is the relation of an observed program to the record.
 type ownership byte
 
 const (
@@ -238,15 +233,6 @@ func usable(info fs.FileInfo) error {
 			info.Mode(), executable)
 	}
 	return nil
-}
-
-func hasLeftover(seen map[string]program) bool {
-	for _, p := range seen {
-		if p.standing == leftover {
-			return true
-		}
-	}
-	return false
 }
 
 var (

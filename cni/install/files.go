@@ -2,6 +2,7 @@ package install
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -177,12 +178,7 @@ func (f File) Equal(o File) bool {
 // String describes the file by mode and size, for plans.
 func (f File) String() string { return fmt.Sprintf("%v, %d bytes", f.mode(), len(f.Content)) }
 
-func (f File) mode() fs.FileMode {
-	if f.Mode == 0 {
-		return 0o644
-	}
-	return f.Mode
-}
+func (f File) mode() fs.FileMode { return cmp.Or(f.Mode, 0o644) }
 
 // tempMark is in the name of every temporary file, after a dot and the name of the final file.
 // Runtimes read names that end in .conf, .conflist or .json; a temporary name ends in digits.
@@ -219,12 +215,19 @@ func newFolder(dir string, names []string) (folder, error) {
 		return folder{}, &cni.FieldError{Key: "names", Value: names, Reason: "is empty", Fix: "name every file to manage"}
 	}
 	for _, n := range names {
-		if !isPlain(n) {
-			return folder{}, &cni.FieldError{Key: "names", Value: n, Reason: "is not a plain file name",
-				Fix: "use a name without slashes that does not begin with a dot"}
+		if err := checkPlain("names", n); err != nil {
+			return folder{}, err
 		}
 	}
 	return folder{dir: filepath.Clean(dir), names: slices.Clone(names)}, nil
+}
+
+func checkPlain(key, name string) error {
+	if isPlain(name) {
+		return nil
+	}
+	return &cni.FieldError{Key: key, Value: name, Reason: "is not a plain file name",
+		Fix: "use a name without slashes that does not begin with a dot"}
 }
 
 // isPlain reports whether n is a file name without a directory that is not hidden.
@@ -242,19 +245,15 @@ func (f folder) list() ([]string, error) {
 	}
 	var names []string
 	for _, e := range entries {
-		if f.manages(e.Name()) {
+		name := e.Name()
+		if final, temporary := tempOf(name); temporary {
+			name = final
+		}
+		if slices.Contains(f.names, name) {
 			names = append(names, e.Name())
 		}
 	}
 	return names, nil
-}
-
-// manages reports whether a name is managed, or belongs to a temporary file of a managed name.
-func (f folder) manages(name string) bool {
-	if final, ok := tempOf(name); ok {
-		name = final
-	}
-	return slices.Contains(f.names, name)
 }
 
 // remove deletes a file, durably. It refuses a directory, which is always foreign.

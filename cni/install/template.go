@@ -138,7 +138,7 @@ func ParseTemplate(text string) (*Template, error) {
 		}}).
 		Parse(strings.TrimPrefix(text, "\ufeff"))
 	if err != nil {
-		return nil, fmt.Errorf("parse template: %w", withoutPrefix(err))
+		return nil, fmt.Errorf("parse template: %w", &templateError{err})
 	}
 	return &Template{parsed: parsed, usesBridge: regexp.MustCompile(`\.Bridge\b`).MatchString(text)}, nil
 }
@@ -165,7 +165,7 @@ func (t *Template) Render(n Network) ([]byte, error) {
 	var text bytes.Buffer
 	if err := t.parsed.Execute(&text, n); err != nil {
 		return nil, fmt.Errorf("execute template: %w; use the fields of Network and Subnet in package install",
-			withoutPrefix(err))
+			&templateError{err})
 	}
 	conflist, err := parseConflist(text.Bytes(), n.Name)
 	if err != nil {
@@ -185,8 +185,6 @@ func indent(o ordered.Object) []byte {
 
 // templateError is an error of package template with "line 3:7: …" for "template: conflist:3:7: …".
 type templateError struct{ err error }
-
-func withoutPrefix(err error) error { return &templateError{err} }
 
 func (e *templateError) Unwrap() error { return e.err }
 
