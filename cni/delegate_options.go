@@ -1,6 +1,7 @@
 package cni
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"slices"
@@ -89,15 +90,9 @@ func (d *Delegate) configure(request []byte) {
 		d.refuse("Config", d.options.Config, "is not a JSON object")
 		return
 	}
-	if d.plugin == "" {
-		d.plugin = config.Text("type")
-	}
-	if name := config.Text("name"); name != "" {
-		d.network = name
-	}
-	if version := ownVersion(config); version != "" {
-		d.version = version
-	}
+	d.plugin = cmp.Or(d.plugin, config.Text("type"))
+	d.network = cmp.Or(config.Text("name"), d.network)
+	d.version = cmp.Or(ownVersion(config), d.version)
 	own := config.Get("runtimeConfig")
 	config = slices.DeleteFunc(config, func(m ordered.Member) bool {
 		return strings.HasPrefix(strings.ToLower(m.Key), "cni.dev/")
@@ -130,11 +125,8 @@ func ownVersion(config ordered.Object) string {
 func runtimeConfig(capabilities json.RawMessage, request []byte) json.RawMessage {
 	var declared map[string]bool
 	_ = json.Unmarshal(capabilities, &declared) // a bad object counts as empty
-	config, err := readObject(request)
-	if err != nil {
-		return nil
-	}
-	given, err := readObject(config.Get("runtimeConfig"))
+	config, _ := ordered.Parse(request)         // decoded before
+	given, err := ordered.Parse(config.Get("runtimeConfig"))
 	if err != nil {
 		return nil
 	}

@@ -69,15 +69,15 @@ func (ds Delegates) Add(ctx context.Context) (*Result, error) {
 func (ds Delegates) Del(ctx context.Context) error {
 	calls := ds.calls(CommandDel)
 	slices.Reverse(calls)
-	return ds.all(ctx, calls)
+	return runAll(ctx, calls)
 }
 
 // Check runs CHECK forward and completely, each with its part of prevResult, and joins
 // the errors.
-func (ds Delegates) Check(ctx context.Context) error { return ds.all(ctx, ds.calls(CommandCheck)) }
+func (ds Delegates) Check(ctx context.Context) error { return runAll(ctx, ds.calls(CommandCheck)) }
 
 // Status runs STATUS forward and completely, and joins the errors.
-func (ds Delegates) Status(ctx context.Context) error { return ds.all(ctx, ds.calls(CommandStatus)) }
+func (ds Delegates) Status(ctx context.Context) error { return runAll(ctx, ds.calls(CommandStatus)) }
 
 // GC runs GC forward and completely, and joins the errors. Each delegate gets the valid
 // attachments of all delegates whose network has the same name.
@@ -99,7 +99,7 @@ func (ds Delegates) GC(ctx context.Context) error {
 	for i, d := range ds {
 		calls[i].request.valid, calls[i].request.derived = valid[d.network], true
 	}
-	return ds.all(ctx, calls)
+	return runAll(ctx, calls)
 }
 
 type ownCall struct {
@@ -122,7 +122,7 @@ func (ds Delegates) calls(command Command) []ownCall {
 	return calls
 }
 
-func (ds Delegates) all(ctx context.Context, calls []ownCall) error {
+func runAll(ctx context.Context, calls []ownCall) error {
 	var errs []error
 	for _, c := range calls {
 		_, err := c.run(ctx, c.request)

@@ -220,11 +220,8 @@ func (inv Invocation) environ() []string {
 }
 
 func isProtocolVariable(key string) bool {
-	switch key {
-	case "CNI_COMMAND", "CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME", "CNI_ARGS", "CNI_PATH":
-		return true
-	}
-	return false
+	variables := []string{"CNI_COMMAND", "CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME", "CNI_ARGS", "CNI_PATH"}
+	return slices.Contains(variables, key)
 }
 
 // FindPlugin returns the absolute path of the executable that [Exec] runs for a plugin: the

@@ -77,11 +77,7 @@ func (c Command) attaches() bool {
 func (c Command) isCleanup() bool { return c == CommandDel || c == CommandGC }
 
 func (c Command) known() bool {
-	switch c {
-	case CommandAdd, CommandDel, CommandCheck, CommandStatus, CommandGC, CommandVersion:
-		return true
-	}
-	return false
+	return c.attaches() || c == CommandStatus || c == CommandGC || c == CommandVersion
 }
 
 // Validate checks the environment: the command, its required variables and their format. All faults are reported in one

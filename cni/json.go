@@ -2,6 +2,7 @@ package cni
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -118,16 +119,9 @@ type fields struct {
 func readFields(path string, data []byte) (*fields, error) {
 	o, err := ordered.Parse(data)
 	if err != nil {
-		return nil, fmt.Errorf("%s: is %s, want an object", orDocument(path), describeJSON(data))
+		return nil, fmt.Errorf("%s: is %s, want an object", cmp.Or(path, "the document"), describeJSON(data))
 	}
 	return &fields{path: path, members: o.Map()}, nil
-}
-
-func orDocument(path string) string {
-	if path == "" {
-		return "the document"
-	}
-	return path
 }
 
 func (f *fields) at(key string) string {

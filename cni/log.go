@@ -92,18 +92,11 @@ func (r *requestLog) close(err *Error) {
 	_ = r.file.Close() // a request does not fail because of its log
 }
 
-// tee passes records to several handlers.
-type tee []slog.Handler
-
-var _ slog.Handler = tee(nil)
+// tee passes records to two handlers.
+type tee [2]slog.Handler
 
 func (t tee) Enabled(ctx context.Context, level slog.Level) bool {
-	for _, h := range t {
-		if h.Enabled(ctx, level) {
-			return true
-		}
-	}
-	return false
+	return t[0].Enabled(ctx, level) || t[1].Enabled(ctx, level)
 }
 
 func (t tee) Handle(ctx context.Context, record slog.Record) error {
@@ -117,17 +110,9 @@ func (t tee) Handle(ctx context.Context, record slog.Record) error {
 }
 
 func (t tee) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return t.each(func(h slog.Handler) slog.Handler { return h.WithAttrs(attrs) })
+	return tee{t[0].WithAttrs(attrs), t[1].WithAttrs(attrs)}
 }
 
 func (t tee) WithGroup(name string) slog.Handler {
-	return t.each(func(h slog.Handler) slog.Handler { return h.WithGroup(name) })
-}
-
-func (t tee) each(fn func(slog.Handler) slog.Handler) slog.Handler {
-	c := make(tee, len(t))
-	for i, h := range t {
-		c[i] = fn(h)
-	}
-	return c
+	return tee{t[0].WithGroup(name), t[1].WithGroup(name)}
 }

@@ -205,22 +205,19 @@ func CheckWith[C any](verify VerifyFunc) func(context.Context, *Request[C]) erro
 		if err != nil {
 			return err
 		}
-		return checkResult(ctx, prev, r.NetNS.Path, r.IfName, verify)
+		_, index := prev.Interface(r.IfName, r.NetNS.Path)
+		if index < 0 {
+			return Errorf(CodeInvalidConfig, "prevResult has no interface CNI_IFNAME=%q with sandbox CNI_NETNS=%q",
+				r.IfName, r.NetNS.Path)
+		}
+		var routes []netip.Prefix
+		for _, route := range prev.Routes {
+			routes = append(routes, route.Dst)
+		}
+		addrs := append(prev.Addresses(index), prev.Addresses(-1)...)
+		if err := verify(ctx, r.NetNS.Path, r.IfName, addrs, routes); err != nil {
+			return fmt.Errorf("check interface %s: %w", r.IfName, err)
+		}
+		return nil
 	}
-}
-
-func checkResult(ctx context.Context, prev *Result, netns, ifName string, verify VerifyFunc) error {
-	_, index := prev.Interface(ifName, netns)
-	if index < 0 {
-		return Errorf(CodeInvalidConfig, "prevResult has no interface CNI_IFNAME=%q with sandbox CNI_NETNS=%q", ifName, netns)
-	}
-	var routes []netip.Prefix
-	for _, route := range prev.Routes {
-		routes = append(routes, route.Dst)
-	}
-	addrs := append(prev.Addresses(index), prev.Addresses(-1)...)
-	if err := verify(ctx, netns, ifName, addrs, routes); err != nil {
-		return fmt.Errorf("check interface %s: %w", ifName, err)
-	}
-	return nil
 }

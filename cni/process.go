@@ -1,6 +1,7 @@
 package cni
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -143,12 +144,7 @@ func (p Process) Run(ctx context.Context, h Handler) int {
 // delegate wrote it.
 func reported(err error, inv Invocation) *Error {
 	e := AsError(err)
-	version := e.CNIVersion
-	if version == "" {
-		all := SupportedVersions()
-		version = peekVersion(inv.Config, all[len(all)-1])
-	}
-	e = e.report(version)
+	e = e.report(cmp.Or(e.CNIVersion, peekVersion(inv.Config, newestVersion())))
 	if inv.Command == CommandDel {
 		e.Msg, e.Details = inDelWords(e.Msg), inDelWords(e.Details)
 	}

@@ -1,6 +1,7 @@
 package cni
 
 import (
+	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -161,10 +162,7 @@ func parseResult(data []byte, version string) (*Result, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &Result{CNIVersion: f.text("cniVersion")}
-	if r.CNIVersion == "" {
-		r.CNIVersion = orOldest(version)
-	}
+	r := &Result{CNIVersion: cmp.Or(f.text("cniVersion"), orOldest(version))}
 	r.DNS = f.dns("dns")
 	if perFamily(r.CNIVersion) {
 		f.family(r, "ip4")

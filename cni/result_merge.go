@@ -1,6 +1,7 @@
 package cni
 
 import (
+	"cmp"
 	"encoding/json"
 	"net/netip"
 	"slices"
@@ -21,9 +22,7 @@ func MergeResults(results ...*Result) *Result {
 			continue
 		}
 		r = r.Clone()
-		if merged.CNIVersion == "" {
-			merged.CNIVersion = r.CNIVersion
-		}
+		merged.CNIVersion = cmp.Or(merged.CNIVersion, r.CNIVersion)
 		for i := range r.IPs {
 			if r.IPs[i].Interface != nil {
 				*r.IPs[i].Interface += len(merged.Interfaces)
@@ -69,9 +68,7 @@ func (r *Result) isGateway(dst netip.Prefix) bool {
 // settings share no memory with d and other.
 func (d DNS) Join(other DNS) DNS {
 	d, other = d.clone(), other.clone()
-	if d.Domain == "" {
-		d.Domain = other.Domain
-	}
+	d.Domain = cmp.Or(d.Domain, other.Domain)
 	d.Nameservers = joinTexts(d.Nameservers, other.Nameservers)
 	d.Search = joinTexts(d.Search, other.Search)
 	d.Options = joinTexts(d.Options, other.Options)

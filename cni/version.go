@@ -1,6 +1,7 @@
 package cni
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"log/slog"
@@ -32,12 +33,7 @@ func perFamily(version string) bool { return version == "0.1.0" || version == "0
 
 // orOldest returns the version of a document; the oldest version if the document has
 // none.
-func orOldest(version string) string {
-	if version == "" {
-		return "0.1.0"
-	}
-	return version
-}
+func orOldest(version string) string { return cmp.Or(version, "0.1.0") }
 
 // atLeast compares versions of SupportedVersions.
 func atLeast(version, minimum string) bool {
@@ -83,14 +79,12 @@ func versionDocument(config []byte, versions []string) ([]byte, error) {
 	version := versions[len(versions)-1]
 	if len(config) > 0 {
 		f, err := readFields("", config)
+		if err == nil {
+			version = cmp.Or(f.text("cniVersion"), version)
+			err = f.err
+		}
 		if err != nil {
 			return nil, Errorf(CodeDecode, "read request from standard input: %w", err)
-		}
-		if given := f.text("cniVersion"); given != "" {
-			version = given
-		}
-		if f.err != nil {
-			return nil, Errorf(CodeDecode, "read request from standard input: %w", f.err)
 		}
 	}
 	return json.Marshal(struct {
@@ -99,15 +93,14 @@ func versionDocument(config []byte, versions []string) ([]byte, error) {
 	}{version, versions})
 }
 
-func readVersions(out []byte) ([]string, error) {
+func readVersions(out []byte) (versions []string, _ error) {
 	f, err := readFields("", out)
+	if err == nil {
+		f.take("supportedVersions", &versions, "a list of strings")
+		err = f.err
+	}
 	if err != nil {
 		return nil, fmt.Errorf("read the answer to VERSION: %w", err)
-	}
-	var versions []string
-	f.take("supportedVersions", &versions, "a list of strings")
-	if f.err != nil {
-		return nil, fmt.Errorf("read the answer to VERSION: %w", f.err)
 	}
 	return versions, nil
 }

@@ -1,6 +1,7 @@
 package bridge
 
 import (
+	"cmp"
 	"encoding/json"
 	"maps"
 	"net"
@@ -128,17 +129,9 @@ func (c Config) Validate() error {
 		return &cni.FieldError{Key: "bridge", Value: c.Bridge, Reason: err.Error(),
 			Fix: "use up to 15 letters, digits, dots, dashes and underscores, such as " + defaultBridge}
 	}
-	for _, check := range []func() error{
-		func() error { return pair.CheckMTU(c.MTU, "leave it out to use the MTU of the bridge") },
-		c.shared().ValidateReady, c.IPAM.validate, func() error { return pair.CheckBackend(c.IPMasqBackend) },
-		func() error { return pair.CheckRulesDir(c.RulesDir) },
-		func() error { return pair.CheckLink(c.Link) }, c.validateVLANs, c.validateModes,
-	} {
-		if err := check(); err != nil {
-			return err
-		}
-	}
-	return nil
+	return cmp.Or(pair.CheckMTU(c.MTU, "leave it out to use the MTU of the bridge"), c.shared().ValidateReady(),
+		c.IPAM.validate(), pair.CheckBackend(c.IPMasqBackend), pair.CheckRulesDir(c.RulesDir), pair.CheckLink(c.Link),
+		c.validateVLANs(), c.validateModes())
 }
 
 // validateModes refuses pairs of keys that exclude each other, as the reference plugin does.
@@ -169,12 +162,7 @@ func (c Config) shared() pair.Config {
 	}
 }
 
-func (c Config) bridge() string {
-	if c.Bridge == "" {
-		return defaultBridge
-	}
-	return c.Bridge
-}
+func (c Config) bridge() string { return cmp.Or(c.Bridge, defaultBridge) }
 
 func (c Config) gateway() bool { return c.IsGateway || c.IsDefaultGateway }
 

@@ -1,6 +1,7 @@
 package bridge
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -29,11 +30,7 @@ func (c Config) gatewayName() string {
 // last, so that it takes precedence if the trunk contains it, too.
 func (c Config) portVLANs() []netif.VLAN {
 	trunk, _ := c.trunk() // was validated
-	access := c.VLAN
-	if access == 0 {
-		access = defaultVLAN
-	}
-	return append(trunk, netif.VLAN{ID: access, Access: true})
+	return append(trunk, netif.VLAN{ID: cmp.Or(c.VLAN, defaultVLAN), Access: true})
 }
 
 func (c Config) validateVLANs() error {

@@ -68,12 +68,7 @@ func describe(path string) (*cni.Result, error) {
 
 // addresses returns the addresses of lo. Package netif omits them, because their scope is the host.
 func addresses(path string) (found []netip.Prefix, err error) {
-	ns, err := netns.Open(path)
-	if err != nil {
-		return nil, err
-	}
-	defer ns.Close() //nolint:errcheck // nothing was written
-	err = ns.Do(func() error {
+	err = netns.Within(path, func() error {
 		link, err := net.InterfaceByName(lo)
 		if err != nil {
 			return err
@@ -103,10 +98,7 @@ func needed(r *request) bool {
 		return true
 	}
 	defer pod.Close()
-	var own cni.Interface
-	if r.PrevResult != nil {
-		own, _ = r.PrevResult.Interface(r.IfName, r.NetNS.Path)
-	}
+	own, _ := r.PrevResult.Interface(r.IfName, r.NetNS.Path)
 	links, err := pod.Links()
 	return err != nil || slices.ContainsFunc(links, func(l netif.Link) bool {
 		// the path may be in use again

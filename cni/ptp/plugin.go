@@ -1,6 +1,7 @@
 package ptp
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -65,19 +66,8 @@ func (c Config) Validate() error {
 			Fix: "name the IPAM plugin, such as cnikit-ipam",
 		}
 	}
-	if err := pair.CheckMTU(c.MTU, "leave it out for 1500"); err != nil {
-		return err
-	}
-	if err := pair.CheckLink(c.Link); err != nil {
-		return err
-	}
-	if err := pair.CheckRulesDir(c.RulesDir); err != nil {
-		return err
-	}
-	if err := c.shared().ValidateReady(); err != nil {
-		return err
-	}
-	return pair.CheckBackend(c.IPMasqBackend)
+	return cmp.Or(pair.CheckMTU(c.MTU, "leave it out for 1500"), pair.CheckLink(c.Link), pair.CheckRulesDir(c.RulesDir),
+		c.shared().ValidateReady(), pair.CheckBackend(c.IPMasqBackend))
 }
 
 func (c Config) shared() pair.Config {

@@ -391,8 +391,7 @@ func (s bridgeState) inUse(host *netif.Namespace, ports []netif.Link) bridgeStat
 	return s
 }
 
-// bridgeMark is the beginning of the alias of a bridge that the plugin made, see package
-// cni/bridge.
+// bridgeMark is the beginning of the alias of a bridge that the plugin made.
 const bridgeMark = bridge.Mark
 
 // attachedBy reports whether the plugin made the interface for a pod of the network.

@@ -96,14 +96,10 @@ func (l *Layout) addDefaultRoutes() {
 		if ip.Address.Addr().Is6() {
 			dst = netip.PrefixFrom(netip.IPv6Unspecified(), 0)
 		}
-		if !l.routeTo(dst) {
+		if !slices.ContainsFunc(l.Routes, func(r cni.Route) bool { return r.Dst.Masked() == dst }) {
 			l.Routes = append(l.Routes, cni.Route{Dst: dst, GW: ip.Gateway})
 		}
 	}
-}
-
-func (l *Layout) routeTo(dst netip.Prefix) bool {
-	return slices.ContainsFunc(l.Routes, func(r cni.Route) bool { return r.Dst.Masked() == dst })
 }
 
 // Addresses returns the addresses of the container, with the lengths of their subnets.

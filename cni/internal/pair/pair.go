@@ -228,7 +228,7 @@ func (a *Attachment) checkHostEnd(ctx context.Context) error {
 		if err == nil {
 			err = a.checkLeftover(old)
 		}
-		if err == nil || !errors.Is(err, errInUse) {
+		if !errors.Is(err, errInUse) {
 			return err
 		}
 		if !wait.Sleep(ctx, 20*time.Millisecond) {

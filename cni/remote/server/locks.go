@@ -32,7 +32,7 @@ func (t *keyLocks) take(ctx context.Context, key wire.Key) error {
 	}
 }
 
-// try takes the turn and returns nil, or returns the channel of a conflicting turn.
+// try takes the lock and returns nil, or returns the channel of a conflicting lock.
 func (t *keyLocks) try(key wire.Key) <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -143,7 +143,7 @@ func (a *agent) call(ctx context.Context, r wire.Request) (out []byte, err error
 	return a.service(r.Service)(ctx, r.Invocation)
 }
 
-// recoverPanic locks a panic into an error. It must be deferred.
+// recoverPanic turns a panic into an error. It must be deferred.
 func (a *agent) recoverPanic(err *error) {
 	if v := recover(); v != nil {
 		a.Log.Error("panic", "value", fmt.Sprint(v), "stack", string(debug.Stack()))
