@@ -11,6 +11,9 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
+// routeNetlink is the protocol for network configuration (linux/netlink.h).
+const routeNetlink = 0
+
 // netlinkChanges returns the names of the requests that change state: "new link eth0",
 // "NFT_MSG_NEWCHAIN".
 func netlinkChanges(protocol int, message []byte) (names []string) {
@@ -28,7 +31,7 @@ func netlinkChange(protocol int, m syscall.NetlinkMessage) string {
 	switch {
 	case kind < unix.NLMSG_MIN_TYPE, m.Header.Flags&unix.NLM_F_DUMP == unix.NLM_F_DUMP:
 		return ""
-	case protocol == unix.NETLINK_ROUTE && kind%4 != 2: // the third of every four types is a query
+	case protocol == routeNetlink && kind%4 != 2: // the third of every four types is a query
 		if kind&^3 == unix.RTM_NEWLINK && len(m.Data) >= unix.SizeofIfInfomsg {
 			return linkChange(m)
 		}

@@ -28,12 +28,12 @@ func TestNetlinkChanges(t *testing.T) {
 		message  []byte
 		want     []string
 	}{
-		{unix.NETLINK_ROUTE, netlinkRequest(16, 5, append(make([]byte, 16), name...)...), []string{"new link eth0"}},
-		{unix.NETLINK_ROUTE, netlinkRequest(19, 5, link...), []string{"set link 7 up"}},
-		{unix.NETLINK_ROUTE, netlinkRequest(18, 0x305, link...), nil},
-		{unix.NETLINK_ROUTE, netlinkRequest(24, 0x605, 2, 24, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0), []string{"new route"}},
-		{unix.NETLINK_ROUTE, netlinkRequest(105, 5, make([]byte, 8)...), []string{"delete next hop"}},
-		{unix.NETLINK_ROUTE, netlinkRequest(2, 0), nil},
+		{routeNetlink, netlinkRequest(16, 5, append(make([]byte, 16), name...)...), []string{"new link eth0"}},
+		{routeNetlink, netlinkRequest(19, 5, link...), []string{"set link 7 up"}},
+		{routeNetlink, netlinkRequest(18, 0x305, link...), nil},
+		{routeNetlink, netlinkRequest(24, 0x605, 2, 24, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0), []string{"new route"}},
+		{routeNetlink, netlinkRequest(105, 5, make([]byte, 8)...), []string{"delete next hop"}},
+		{routeNetlink, netlinkRequest(2, 0), nil},
 		{
 			unix.NETLINK_NETFILTER, append(netlinkRequest(0x10, 1, 0, 0, 0, 10), netlinkRequest(10<<8, 1, 2, 0, 0, 0)...),
 			[]string{"NFT_MSG_NEWTABLE"},
@@ -46,7 +46,7 @@ func TestNetlinkChanges(t *testing.T) {
 		{unix.NETLINK_GENERIC, netlinkRequest(16, 1), nil},
 		{unix.NETLINK_GENERIC, netlinkRequest(0x1c, 1), []string{"generic netlink message 0x1c"}},
 		{4, netlinkRequest(20, 1), nil},
-		{unix.NETLINK_ROUTE, netlinkRequest(16, 5, append(make([]byte, 16), name...)...)[:30], nil},
+		{routeNetlink, netlinkRequest(16, 5, append(make([]byte, 16), name...)...)[:30], nil},
 	} {
 		require.Equal(t, c.want, netlinkChanges(c.protocol, c.message), "%d %x", c.protocol, c.message)
 	}
