@@ -5,7 +5,6 @@ import (
 	"flag"
 	"io"
 	"strings"
-	"time"
 
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -40,14 +39,9 @@ type Invocation struct {
 	socket string
 }
 
-// pageTimeout leaves a page the time to ask the API server.
-const pageTimeout = 30 * time.Second
-
 // Get requests one of the [Hooks].PrivatePages of the running agent, such as "/leases?pod=web", and decodes its JSON.
 // If the page answers with another status than 200, its text is the error. Get waits for at most 30 seconds.
 func (i *Invocation) Get(ctx context.Context, page string, into any) error {
-	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
-	defer cancel()
 	return status.Get(ctx, i.socket, page, into)
 }
 

@@ -18,7 +18,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
@@ -208,9 +207,8 @@ func (o *options) validateRun() error {
 
 func (o *options) validateSource() error {
 	if o.Node == "" {
-		return &cni.FieldError{Key: "-node", Value: o.Node, Reason: "is empty",
-			Fix: "give this node's name among the nodes, or set the environment variable NODE_NAME; see \"" + o.Program +
-				" help run\""}
+		return cli.Invalid("-node", o.Node, "is empty", "give this node's name among the nodes, "+
+			`or set the environment variable NODE_NAME; see "`+o.Program+` help run"`)
 	}
 	return cli.Absolute("-topology", o.topology)
 }

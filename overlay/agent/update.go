@@ -39,7 +39,11 @@ func (a *agent) refresh(ctx context.Context) {
 	a.updating.Lock()
 	defer a.updating.Unlock()
 	a.wantConflist(ctx)
-	a.advertise()
+	for _, h := range a.hooks {
+		if h.Advertise != nil {
+			h.Advertise(a.advertisement())
+		}
+	}
 	known := a.known()
 	links, _ := host.Snapshot(ctx) // the targets report the error
 	a.reporter.SetWarnings(a.warnings(ctx, known, links), a.advisories())
@@ -195,12 +199,4 @@ func (a *agent) advertisement() Advertisement {
 		ad.Tunnel, ad.Data = a.facts.Advertise()
 	}
 	return ad
-}
-
-func (a *agent) advertise() {
-	for _, h := range a.hooks {
-		if h.Advertise != nil {
-			h.Advertise(a.advertisement())
-		}
-	}
 }

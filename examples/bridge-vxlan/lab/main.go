@@ -51,11 +51,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer, before ho
 	if err == nil {
 		err = opts.requirements(ctx)
 	}
-	if err != nil {
-		fmt.Fprintln(stderr, "cnikit-lab:", err)
-		return exitCannotRun
+	var unlock func()
+	if err == nil {
+		unlock, err = lockDir(opts.dir())
 	}
-	unlock, err := lockDir(opts.dir())
 	if err != nil {
 		fmt.Fprintln(stderr, "cnikit-lab:", err)
 		return exitCannotRun

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"strings"
 
-	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/internal/advice"
 )
 
@@ -67,13 +66,6 @@ type advised struct {
 
 func (e *advised) Error() string { return e.text }
 func (e *advised) Unwrap() error { return e.cause }
-
-// health changes the errors of extensions, which a source may publish.
-func (a adviser) health(all []extension.Health) {
-	for i, e := range all {
-		all[i].Err, all[i].LastError = a.error(e.Err), a.error(e.LastError)
-	}
-}
 
 // advisedLog is the log for the host of extensions.
 type advisedLog struct {

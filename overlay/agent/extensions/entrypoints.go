@@ -214,15 +214,6 @@ func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
 	return x.adviser.error(err)
 }
 
-func (x *Host) watchDevices(ctx context.Context) error {
-	node, err := netif.Current()
-	if err != nil {
-		return err
-	}
-	defer node.Close()
-	return node.Watch(ctx, func() { wait.Notify(x.moved) })
-}
-
 // followDevices keeps the entrypoints of the node on its current devices.
 func (x *Host) followDevices(ctx context.Context, host *extension.Host) error {
 	attached := map[extension.Kind]netif.Link{}

@@ -19,7 +19,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/internal/wait"
@@ -116,32 +115,24 @@ func (x *Host) define(f *flag.FlagSet) {
 func (x *Host) configure(c *agent.Config) error {
 	switch {
 	case x.opts.Source != "" && !slices.Contains(x.sources(), x.opts.Source):
-		return &cni.FieldError{
-			Key: "-extensions", Value: x.opts.Source, Reason: "is not a source", Fix: "use " + strings.Join(x.sources(), " or "),
-		}
+		return cli.Invalid("-extensions", x.opts.Source, "is not a source",
+			"use "+strings.Join(x.sources(), " or "))
 	case x.opts.Source != sourceDirectory && (x.opts.Each.Policy != "" || x.opts.Each.Link):
-		return &cni.FieldError{
-			Key: "-extensions", Value: x.opts.Source, Reason: "does not use -extension-policy and -extension-link",
-			Fix: "use directory, or omit them",
-		}
+		return cli.Invalid("-extensions", x.opts.Source, "does not use -extension-policy and -extension-link",
+			"use directory, or omit them")
 	case x.opts.Source == "":
 		return nil
 	case !slices.Contains([]extension.Policy{"", extension.Always, extension.Eventually, extension.BestEffort},
 		x.opts.Each.Policy):
-		return &cni.FieldError{
-			Key: "-extension-policy", Value: x.opts.Each.Policy, Reason: "is not a policy",
-			Fix: "use Always, Eventually or BestEffort",
-		}
+		return cli.Invalid("-extension-policy", x.opts.Each.Policy, "is not a policy",
+			"use Always, Eventually or BestEffort")
 	case x.opts.MapMiB < 1 || x.opts.MapMiB > maxMapMiB:
-		return &cni.FieldError{
-			Key: "-extension-map-mib", Value: x.opts.MapMiB, Reason: "is out of range", Fix: fmt.Sprint("use 1 to ", maxMapMiB),
-		}
+		return cli.Invalid("-extension-map-mib", x.opts.MapMiB, "is out of range",
+			fmt.Sprint("use 1 to ", maxMapMiB))
 	}
 	for _, kind := range x.kinds() {
 		if !slices.Contains([]extension.Kind{extension.Pod, extension.Overlay, extension.Device, extension.XDP}, kind) {
-			return &cni.FieldError{
-				Key: "-extension-points", Value: kind, Reason: "is not a place", Fix: "use pod, overlay, device or xdp",
-			}
+			return cli.Invalid("-extension-points", kind, "is not a place", "use pod, overlay, device or xdp")
 		}
 	}
 	x.opts.BPFDir = filepath.Clean(cmp.Or(x.opts.BPFDir, defaultBPFDir(c.Network)))
@@ -149,7 +140,7 @@ func (x *Host) configure(c *agent.Config) error {
 		"-bpf-dir": x.opts.BPFDir, "-extension-dir": x.opts.Dir, "-extension-cgroup": cmp.Or(x.opts.Cgroup, "/"),
 	} {
 		if !filepath.IsAbs(path) {
-			return &cni.FieldError{Key: name, Value: path, Reason: "is not an absolute path", Fix: "begin it with a slash"}
+			return cli.Invalid(name, path, "is not an absolute path", "begin it with a slash")
 		}
 	}
 	c.Serve.Notices = true

@@ -11,6 +11,8 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/wait"
+	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -130,7 +132,7 @@ func (x *Host) runHost(ctx context.Context, started func()) error {
 		x.lacksTCX.Store(support.TCX != nil)
 		x.host.Store(host)
 		started()
-		start(x.watchDevices)
+		start(func(ctx context.Context) error { return nodehost.Watch(ctx, func() { wait.Notify(x.moved) }) })
 		start(func(ctx context.Context) error { return x.followHazards(ctx, host) })
 		start(func(ctx context.Context) error { return x.followDevices(ctx, host) })
 		start(func(ctx context.Context) error { return x.followPods(ctx, host) })

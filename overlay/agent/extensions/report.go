@@ -16,7 +16,9 @@ import (
 func (x *Host) Status() (s extension.Status) {
 	if host := x.host.Load(); host != nil {
 		s = host.Status()
-		x.adviser.health(s.Extensions)
+		for i, e := range s.Extensions { // a source may publish these errors
+			s.Extensions[i].Err, s.Extensions[i].LastError = x.adviser.error(e.Err), x.adviser.error(e.LastError)
+		}
 		return s
 	}
 	if list := x.registered.Load(); list != nil {

@@ -39,7 +39,8 @@ func Feature(o Options) agent.Feature {
 		Start: func(n *agent.Node) (agent.Hooks, error) {
 			off := agent.Hooks{Run: func(ctx context.Context) error { return remove(ctx, n.Config()) }}
 			switch {
-			case on && isMigrating(migration):
+			case on && migration != nil && slices.Contains([]string{"beside", "bypass"}, migration.Value.String()):
+				// Replies may take flannel's routes. At the last step, which may stay set, none do.
 				off.Notes = func() []string { return []string{migrating} }
 			case on:
 				return start(n)
@@ -48,11 +49,6 @@ func Feature(o Options) agent.Feature {
 		},
 		Uninstall: remove,
 	}
-}
-
-// isMigrating reports whether replies may take flannel's routes. At the last step, which may stay set, none do.
-func isMigrating(step *flag.Flag) bool {
-	return step != nil && slices.Contains([]string{"beside", "bypass"}, step.Value.String())
 }
 
 func remove(ctx context.Context, c agent.Config) error {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
@@ -65,7 +66,8 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 	}
 	p.gate = newGate(n, p.enforcer, o.Routers)
 	return agent.Hooks{
-		Targets: p.enforcer.Targets(), Files: p.gate.files(), Run: p.run, Plan: p.plan,
+		Targets: p.enforcer.Targets(), Run: p.run, Plan: p.plan,
+		Files:    map[string]func(){remote.GatePath(p.gate.socket): p.gate.trigger},
 		PodAdded: p.podAdded, PodRemoved: p.podRemoved,
 		Findings: p.findings, MinorFindings: p.minorFindings, Blockers: p.blockers,
 		PrivatePages: explainPages(p), Tables: p.isolatedPods,

@@ -1,6 +1,7 @@
 package policies
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,12 +15,12 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/policy"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
@@ -60,8 +61,7 @@ type gate struct {
 	restricted  map[string]guard.Link // last written to the anti-spoofing tables
 	restrictErr error                 // of that write
 
-	closedMu sync.Mutex  // for readers that must not wait
-	closed   remote.Gate // from the file until the policies are listed
+	closed atomic.Pointer[remote.Gate] // from the file until the policies are listed; only writers hold mu
 }
 
 func newGate(n *agent.Node, enforcer *policy.Enforcer, trusted []string) *gate {
@@ -79,20 +79,12 @@ func (g *gate) trigger() { wait.Notify(g.stale) }
 
 // gatedNamespaces returns the namespaces whose pods must wait for the agent. Its field Closed is nil while they are
 // unknown.
-func (g *gate) gatedNamespaces() remote.Gate {
-	g.closedMu.Lock()
-	defer g.closedMu.Unlock()
-	return g.closed
-}
+func (g *gate) gatedNamespaces() remote.Gate { return *cmp.Or(g.closed.Load(), new(remote.Gate)) }
 
 // setGatedNamespaces reports whether they have changed.
 func (g *gate) setGatedNamespaces(now remote.Gate) bool {
-	g.closedMu.Lock()
-	defer g.closedMu.Unlock()
-	changed := g.closed.Closed == nil || !slices.Equal(g.closed.Closed, now.Closed) ||
-		!slices.Equal(g.closed.Open, now.Open)
-	g.closed = remote.Gate{Closed: append([]string{}, now.Closed...), Open: now.Open, Trusted: g.trusted}
-	return changed
+	old := g.closed.Swap(&remote.Gate{Closed: append([]string{}, now.Closed...), Open: now.Open, Trusted: g.trusted})
+	return old == nil || !slices.Equal(old.Closed, now.Closed) || !slices.Equal(old.Open, now.Open)
 }
 
 func (g *gate) known() bool       { return g.gatedNamespaces().Closed != nil }
@@ -126,20 +118,9 @@ func (g *gate) load() {
 	g.pods.load()
 }
 
-func (g *gate) files() map[string]func() {
-	return map[string]func(){remote.GatePath(g.socket): g.trigger}
-}
-
 // run returns when ctx ends. Links also report the pods that start without the agent's answer, and the end of all pods.
 func (g *gate) run(ctx context.Context) error {
-	ns, err := netif.Current()
-	if err != nil {
-		return err
-	}
-	defer ns.Close()
-	watchLinks := func(ctx context.Context) error {
-		return ns.Watch(ctx, func() { wait.Notify(g.podsChanged) })
-	}
+	watchLinks := func(ctx context.Context) error { return host.Watch(ctx, func() { wait.Notify(g.podsChanged) }) }
 	watchTables := func(ctx context.Context) error { return g.guard.Watch(ctx, g.trigger) }
 	return wait.Together(ctx, watchLinks, watchTables, g.syncOnDemand)
 }

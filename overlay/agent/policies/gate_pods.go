@@ -92,12 +92,7 @@ func (l *localPods) save() error {
 // After an error the pods stay.
 func (l *localPods) refresh(ctx context.Context, newLink string) error {
 	recorded := l.records.byLink() // first, so that the links are at least as new
-	ns, err := netif.Current()
-	if err != nil {
-		return err
-	}
-	defer ns.Close()
-	links, err := l.links(ctx, ns, newLink)
+	links, err := l.links(ctx, newLink)
 	if err != nil {
 		return err
 	}
@@ -113,8 +108,11 @@ func (l *localPods) refresh(ctx context.Context, newLink string) error {
 			pod.Attachment = attachmentOf(r)
 		} else if owner, ok := host.Owner(l.config.Network, link); ok && link.Paired() &&
 			link.Carrier && len(pod.Addresses) == 0 {
-			leased := leases()[cni.Attachment{ContainerID: owner.ContainerID, IfName: owner.IfName}]
-			pod.Addresses = addressesBehind(ns, link, leased)
+			// The leases come first, because a pod with CAP_NET_ADMIN may have given itself further addresses.
+			pod.Addresses = leases()[cni.Attachment{ContainerID: owner.ContainerID, IfName: owner.IfName}]
+			if len(pod.Addresses) == 0 {
+				pod.Addresses = host.PodAddresses(link.Name)
+			}
 		}
 		if pod.ID != "" || len(pod.Addresses) > 0 {
 			found[link.Name] = pod
@@ -126,13 +124,13 @@ func (l *localPods) refresh(ctx context.Context, newLink string) error {
 
 // links returns the snapshot of the links. It asks the kernel for newLink, because its pod is about to send, and the
 // kernel does not announce all changes of a link that is down.
-func (l *localPods) links(ctx context.Context, ns *netif.Namespace, newLink string) ([]netif.Link, error) {
-	links, err := ns.Snapshot(nl.WithView(ctx, l.view.Load()))
+func (l *localPods) links(ctx context.Context, newLink string) ([]netif.Link, error) {
+	links, err := host.Snapshot(nl.WithView(ctx, l.view.Load()))
 	if err != nil || newLink == "" {
 		return links, err
 	}
 	links = slices.DeleteFunc(links, func(link netif.Link) bool { return link.Name == newLink })
-	link, err := ns.Link(newLink)
+	link, err := host.Link(newLink)
 	if errors.Is(err, netif.ErrNotFound) {
 		return links, nil
 	}
@@ -146,15 +144,6 @@ func (l *localPods) leases(ctx context.Context) map[cni.Attachment][]netip.Addr 
 		return nil
 	}
 	return gc.Leases(ctx, c.List)
-}
-
-// addressesBehind prefers the leases, because a pod with CAP_NET_ADMIN may have given itself further addresses.
-func addressesBehind(ns *netif.Namespace, link netif.Link, leases []netip.Addr) []netip.Addr {
-	if len(leases) > 0 {
-		return leases
-	}
-	addrs, _ := ns.PeerAddresses(link.Name) // the next refresh tries again
-	return addrs
 }
 
 // updateStandings notes the isolation of each pod, and reports whether any has changed.

@@ -187,12 +187,7 @@ func (p *Prefixes) Set(s string) error {
 }
 
 // String implements [flag.Value].
-func (p *Prefixes) String() string {
-	if len(*p) == 0 {
-		return ""
-	}
-	return strings.Trim(fmt.Sprint([]netip.Prefix(*p)), "[]")
-}
+func (p *Prefixes) String() string { return strings.Trim(fmt.Sprint([]netip.Prefix(*p)), "[]") }
 
 // Invalid returns the error for the value of a flag.
 func Invalid(flag string, value any, reason, fix string) error {

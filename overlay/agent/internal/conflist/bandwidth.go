@@ -16,20 +16,10 @@ func (s Settings) withBandwidth(conflist []byte) ([]byte, error) {
 	if !s.Bandwidth || s.ignoredLimits() != nil {
 		return conflist, nil
 	}
-	var list map[string]json.RawMessage
-	var plugins []json.RawMessage
-	if err := json.Unmarshal(conflist, &list); err != nil {
-		return nil, err
-	}
-	if err := json.Unmarshal(list["plugins"], &plugins); err != nil {
-		return nil, err
-	}
-	if slices.ContainsFunc(plugins, limitsBandwidth) {
-		return conflist, nil
-	}
-	plugins = append(plugins, []byte(`{"type":"`+bandwidthType+`","capabilities":{"bandwidth":true}}`))
-	list["plugins"], _ = json.Marshal(plugins) // was decoded before
-	return json.MarshalIndent(list, "", "  ")
+	return editList(conflist, func(plugins []json.RawMessage) ([]json.RawMessage, bool) {
+		ours := []byte(`{"type":"` + bandwidthType + `","capabilities":{"bandwidth":true}}`)
+		return append(plugins, ours), !slices.ContainsFunc(plugins, limitsBandwidth)
+	})
 }
 
 func limitsBandwidth(plugin json.RawMessage) bool {

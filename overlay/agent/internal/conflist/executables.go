@@ -134,11 +134,6 @@ func (s Settings) RemoveExecutables(ctx context.Context) error {
 	return executables.Cleanup(ctx)
 }
 
-// otherTypes returns the executables that a conflist needs besides the ones that the agent installs.
-func (s Settings) otherTypes(list *chain.List) []string {
-	return slices.DeleteFunc(list.PluginTypes(), func(name string) bool { return slices.Contains(s.bundled, name) })
-}
-
 // MissingPlugins returns a warning if executables of the present conflist are not in -bin-dir. It
 // ignores the plugins that the agent installs.
 func (s Settings) MissingPlugins() reconcile.Findings {
@@ -150,8 +145,8 @@ func (s Settings) missingPlugins(present File) reconcile.Findings {
 	if s.BinDir == "" || present.List == nil {
 		return nil
 	}
-	missing := slices.DeleteFunc(s.otherTypes(present.List), func(name string) bool {
-		return host.IsExecutable(filepath.Join(s.BinDir, name))
+	missing := slices.DeleteFunc(present.PluginTypes(), func(name string) bool {
+		return slices.Contains(s.bundled, name) || host.IsExecutable(filepath.Join(s.BinDir, name))
 	})
 	if len(missing) == 0 {
 		return nil

@@ -139,14 +139,6 @@ func isNetworkFile(e fs.DirEntry) bool {
 	return !e.IsDir() && slices.Contains([]string{".conf", ".conflist", ".json"}, filepath.Ext(e.Name()))
 }
 
-func (s Settings) hasOtherNetworks() (bool, error) {
-	entries, err := os.ReadDir(s.Dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return false, nil
-	}
-	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return isNetworkFile(e) && e.Name() != s.Name }), err
-}
-
 // asideSuffix ends the name of the conflist during uninstall. A runtime may have begun to attach a pod with the
 // conflist, and cannot delete this pod without it. So uninstall first renames the conflist to a name that runtimes do
 // not read, and restores it if such a pod appears. If uninstall is killed, the next one restores it.

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"io/fs"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -114,11 +116,11 @@ func (s Settings) RemoveLoopback(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	others, err := s.hasOtherNetworks()
-	if err != nil {
+	entries, err := os.ReadDir(s.Dir)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if others {
+	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return isNetworkFile(e) && e.Name() != s.Name }) {
 		return target.Disown(ctx)
 	}
 	return target.Cleanup(ctx)

@@ -113,27 +113,32 @@ func (s Settings) withAgentKeys(conflist []byte) ([]byte, error) {
 	})
 }
 
-// editPlugins calls edit for each plugin. It keeps the text of a conflist that edit does not change.
+// editPlugins calls edit for each plugin.
 func editPlugins(conflist []byte, edit func(plugin map[string]json.RawMessage) (changed bool)) ([]byte, error) {
+	return editList(conflist, func(plugins []map[string]json.RawMessage) ([]map[string]json.RawMessage, bool) {
+		changed := false
+		for _, plugin := range plugins {
+			changed = edit(plugin) || changed
+		}
+		return plugins, changed
+	})
+}
+
+// editList replaces the plugins of a conflist. It keeps the text of a conflist that edit does not change.
+func editList[P any](conflist []byte, edit func([]P) (_ []P, changed bool)) ([]byte, error) {
 	var list map[string]json.RawMessage
-	var plugins []map[string]json.RawMessage
+	var plugins []P
 	if err := json.Unmarshal(conflist, &list); err != nil {
 		return nil, err
 	}
 	if err := json.Unmarshal(list["plugins"], &plugins); err != nil {
 		return nil, err
 	}
-	found := false
-	for _, plugin := range plugins {
-		found = edit(plugin) || found
-	}
-	if !found {
+	plugins, changed := edit(plugins)
+	if !changed {
 		return conflist, nil
 	}
-	var err error
-	if list["plugins"], err = json.Marshal(plugins); err != nil {
-		return nil, err
-	}
+	list["plugins"], _ = json.Marshal(plugins) // was decoded before
 	return json.MarshalIndent(list, "", "  ")
 }
 

@@ -12,7 +12,6 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/cni/install"
-	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
@@ -49,13 +48,6 @@ func findConflist(dir string) *Conflist {
 		}
 	}
 	return nil
-}
-
-func (f *Conflist) remove() error {
-	if f == nil {
-		return nil
-	}
-	return removeFile(f.Path)
 }
 
 func removeFile(path string) error {
@@ -104,21 +96,14 @@ func (c Config) removeFiles(ctx context.Context, oldPods int) error {
 
 // containers returns the IDs of the containers with a lease.
 func (c Config) containers(ctx context.Context) (map[string]bool, error) {
-	store, err := hostlocal.New(c.Files.DataDir, c.Files.Network, hostlocal.Options{})
-	if err != nil {
-		return nil, err
-	}
-	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
-	defer cancel()
+	leases, err := host.Leases(ctx, c.Files.DataDir, c.Files.Network)
 	ids := map[string]bool{}
-	return ids, store.View(ctx, func(tx ipam.ReadTx) error {
-		for lease, err := range tx.All() {
-			if err == nil && host.IsPlain(lease.Owner.ContainerID) { // a damaged lease does not have an owner
-				ids[lease.Owner.ContainerID] = true
-			}
+	for _, lease := range leases {
+		if host.IsPlain(lease.Owner.ContainerID) {
+			ids[lease.Owner.ContainerID] = true
 		}
-		return nil
-	})
+	}
+	return ids, err
 }
 
 // CanHandBack returns an error unless flannel can attach pods, and the node sends all packets by flannel's routes.

@@ -224,8 +224,10 @@ func (c Config) Apply(ctx context.Context, t overlay.Topology, carries bool) (St
 			return s, err
 		}
 	}
-	// The conflist goes after the routes, because host-gw does not have another sign.
-	return s, errors.Join(s.Conflist.remove(), c.removeFiles(ctx, s.OldPods), c.adopt(s))
+	if s.Conflist != nil { // it goes after the routes, because host-gw does not have another sign
+		err = removeFile(s.Conflist.Path)
+	}
+	return s, errors.Join(err, c.removeFiles(ctx, s.OldPods), c.adopt(s))
 }
 
 // adopt marks the bridge after flannel's last pod, so that the agent repairs it and uninstall removes it. An earlier

@@ -16,7 +16,6 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/ipam/orphan"
@@ -131,11 +130,10 @@ func incompleteReason(list *chain.List, all []*attachment) string {
 	if !listed && !first.Ours() {
 		return "the runtime does not list any pod of the network"
 	}
-	master := slices.IndexFunc(links, func(l netif.Link) bool {
-		return strings.HasSuffix(first.Type, "bridge") && l.Name == first.Bridge
-	})
+	master, bridged := host.Named(links, first.Bridge)
+	bridged = bridged && strings.HasSuffix(first.Type, "bridge")
 	for _, link := range links {
-		if master >= 0 && link.Master == links[master].Index && link.Paired() && link.Alias == "" && !explained[link.Name] {
+		if bridged && link.Master == master.Index && link.Paired() && link.Alias == "" && !explained[link.Name] {
 			return "the port " + link.Name + " does not belong to a known pod"
 		}
 	}
@@ -153,24 +151,13 @@ func leaseDirs(list *chain.List) (dirs []string) {
 }
 
 func (all inventory) addLeases(ctx context.Context, dir, network string) error {
-	store, err := hostlocal.New(dir, network, hostlocal.Options{})
-	if err != nil {
-		return err
+	leases, err := host.Leases(ctx, dir, network)
+	for _, lease := range leases {
+		a := all.of(lease.Owner.ContainerID, lease.Owner.IfName)
+		a.leases = append(a.leases, lease.Address)
+		slices.SortFunc(a.leases, netip.Addr.Compare)
+		a.noteFile(dir, network, lease.Address.String())
 	}
-	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
-	defer cancel()
-	err = store.View(ctx, func(tx ipam.ReadTx) error {
-		for lease, err := range tx.All() {
-			if err != nil || lease.Owner.ContainerID == "" {
-				continue // a DEL needs an owner
-			}
-			a := all.of(lease.Owner.ContainerID, lease.Owner.IfName)
-			a.leases = append(a.leases, lease.Address)
-			slices.SortFunc(a.leases, netip.Addr.Compare)
-			a.noteFile(dir, network, lease.Address.String())
-		}
-		return nil
-	})
 	if errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Errorf("read the leases in %s: %w; look for a plugin that hangs, and end it",
 			filepath.Join(dir, network), err)
@@ -182,7 +169,7 @@ func (all inventory) addLeases(ctx context.Context, dir, network string) error {
 func (all inventory) addLinks(network string) error {
 	links, err := host.Links()
 	for _, link := range links {
-		if o, ok := netif.ParseOwner(link.Alias); ok && o.Network == network {
+		if o, ok := host.Owner(network, link); ok {
 			all.of(o.ContainerID, o.IfName).linked = true
 		}
 	}

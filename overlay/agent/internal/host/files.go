@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/ipam"
+	"github.com/cnikit/cnikit/ipam/hostlocal"
 )
 
 // IsExecutable reports whether a path is a regular file that may be executed.
@@ -47,6 +49,25 @@ func RemoveFile(ctx context.Context, path string) error {
 		return err
 	}
 	return files.Cleanup(ctx)
+}
+
+// Leases returns the leases of a network in the format of host-local. It omits the damaged ones, which have no owner.
+func Leases(ctx context.Context, dir, network string) (all []ipam.Reservation, _ error) {
+	store, err := hostlocal.New(dir, network, hostlocal.Options{})
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, AskTimeout)
+	defer cancel()
+	err = store.View(ctx, func(tx ipam.ReadTx) error {
+		for lease, err := range tx.All() {
+			if err == nil && lease.Owner.ContainerID != "" {
+				all = append(all, lease)
+			}
+		}
+		return nil
+	})
+	return all, err
 }
 
 // A Mount is a line of /proc/self/mountinfo, see proc_pid_mountinfo(5).

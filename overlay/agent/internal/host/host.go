@@ -35,6 +35,16 @@ func Snapshot(ctx context.Context) ([]netif.Link, error) {
 	return read(func(ns *netif.Namespace) ([]netif.Link, error) { return ns.Snapshot(ctx) })
 }
 
+// Watch calls changed after each change of the node's links, until ctx ends.
+func Watch(ctx context.Context, changed func()) error {
+	ns, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer ns.Close()
+	return ns.Watch(ctx, changed)
+}
+
 // Named returns the link of a list that has a name.
 func Named(links []netif.Link, name string) (netif.Link, bool) {
 	if i := slices.IndexFunc(links, func(link netif.Link) bool { return link.Name == name }); i >= 0 {

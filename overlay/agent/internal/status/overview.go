@@ -89,8 +89,6 @@ func (c *Changes) rowOf(p overlay.Peer, path string) Node {
 
 // Ask returns the overview of the agent that listens on a socket.
 func Ask(ctx context.Context, socket string) (v Overview, err error) {
-	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
-	defer cancel()
 	err = Get(ctx, socket, "/status", &v)
 	v.upgrade()
 	return v, err
@@ -101,6 +99,8 @@ func Get(ctx context.Context, socket, page string, into any) error {
 	if socket == "" {
 		return errors.New("the socket of the agent is not known; give -socket or -status-file")
 	}
+	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
+	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://agent"+page, nil)
 	if err != nil {
 		return err

@@ -78,7 +78,16 @@ const fewReasons = 3
 // MissingNodeReasons returns why the topology lacks the local node, or does not exist. Errors of the source come
 // first, because they cause the rest.
 func (f Facts) MissingNodeReasons() reconcile.Findings {
-	own, others, lost := f.splitSourceErrors()
+	var own, others reconcile.Findings
+	lost := false // the node's entry in the topology file cannot be used at all
+	for _, err := range f.SourceErrors {
+		var entry *file.EntryError
+		if errors.As(err, &entry) && entry.Node == f.Node {
+			own, lost = append(own, SourceFindings(err)...), lost || !entry.Used
+		} else {
+			others = append(others, SourceFindings(err)...)
+		}
+	}
 	if lost {
 		return own
 	}
@@ -98,21 +107,6 @@ func (f Facts) MissingNodeReasons() reconcile.Findings {
 	return slices.Concat(others[:min(len(others), fewReasons)], absent)
 }
 
-// splitSourceErrors returns the errors of the local node's entry in the topology file, and the other
-// errors of the source. lost reports that the entry cannot be used at all.
-func (f Facts) splitSourceErrors() (own, others reconcile.Findings, lost bool) {
-	for _, err := range f.SourceErrors {
-		var entry *file.EntryError
-		if errors.As(err, &entry) && entry.Node == f.Node {
-			own = append(own, SourceFindings(err)...)
-			lost = lost || !entry.Used
-			continue
-		}
-		others = append(others, SourceFindings(err)...)
-	}
-	return own, others, lost
-}
-
 // SourceFindings returns the errors of a source as findings.
 func SourceFindings(errs ...error) reconcile.Findings {
 	return text.Findings(CodeSourceError, "", errs...)
@@ -127,8 +121,4 @@ func ProblemFinding(p overlay.Problem) reconcile.Finding {
 func SourceDown(errs []error) bool {
 	var entry *file.EntryError
 	return len(errs) > 0 && !errors.As(errs[0], &entry)
-}
-
-func stale(t overlay.Topology) bool {
-	return slices.ContainsFunc(t.Problems, func(p overlay.Problem) bool { return p.Kind == overlay.Stale })
 }

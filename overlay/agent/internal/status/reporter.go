@@ -122,7 +122,7 @@ func (r *Reporter) inherited(f Facts) Report {
 
 // addSource adds the errors of the source and the problems of its nodes.
 func (r *Report) addSource(f Facts) {
-	r.Stale = stale(f.Topology)
+	r.Stale = slices.ContainsFunc(f.Topology.Problems, func(p overlay.Problem) bool { return p.Kind == overlay.Stale })
 	r.Set(FromSource, SourceFindings(f.SourceErrors...))
 	r.Problems = append([]overlay.Problem{}, Shorten(f.Topology.Problems, &r.Omitted)...)
 }

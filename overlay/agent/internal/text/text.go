@@ -73,13 +73,13 @@ func List(text string) []string {
 // Causes returns a line for each error, also for joined ones.
 func Causes(errs ...error) []string { return Findings("", "", errs...).Strings() }
 
-// Flatten returns the errors that [errors.Join] has joined.
+// Flatten returns the errors that [errors.Join] has joined. An error that adds text to its parts stays whole.
 func Flatten(err error) []error {
 	var joined interface{ Unwrap() []error }
 	switch {
 	case err == nil:
 		return nil
-	case !errors.As(err, &joined) || !isJoin(err, joined.Unwrap()):
+	case !errors.As(err, &joined) || err.Error() != fmt.Sprint(errors.Join(joined.Unwrap()...)):
 		return []error{err}
 	}
 	var errs []error
@@ -87,13 +87,4 @@ func Flatten(err error) []error {
 		errs = append(errs, Flatten(e)...)
 	}
 	return errs
-}
-
-// isJoin reports whether the text of an error is only the text of its parts.
-func isJoin(err error, parts []error) bool {
-	var texts []string
-	for _, e := range parts {
-		texts = append(texts, e.Error())
-	}
-	return err.Error() == strings.Join(texts, "\n")
 }
