@@ -28,13 +28,13 @@ func checkCommand(o *options) cli.Command {
 	var asJSON bool
 	return o.inherit(cli.Command{
 		Name:  "check",
-		About: "look for faults of this host, before the installation or for a bug report",
+		About: "check this host, before installing or for a bug report",
 		Text: `
-Checks permissions, kernel, nodes, tunnel port, MTU, sysctls, routes, firewall, the
-directories of the runtime, remains of other CNIs, and the running agent. If the agent is
-ready, it pings up to 100 other nodes on the path of pods. It prints a line for each cause,
-with its fix and its code: FAIL breaks the network, note may matter. It does not change the
-host, but the kernel may load modules. Paste the whole output into a bug report.`,
+Checks permissions, kernel, nodes, tunnel port, MTU, sysctls, routes, firewall, runtime
+directories, leftovers of other CNIs, and the running agent. If the agent is ready, it pings up
+to 100 other nodes over the pod network. Each cause gets a line with its fix and code: FAIL
+breaks the network, note may matter. It changes nothing, though the kernel may load modules.
+Paste the whole output into bug reports.`,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateRun); err != nil {
 				return err
@@ -58,7 +58,7 @@ host, but the kernel may load modules. Paste the whole output into a bug report.
 		},
 	}, func(f *flag.FlagSet) {
 		f.StringVar(&d.HostRoot, "host-root", "/",
-			"`directory` with the root of the host, for the configuration of the runtime")
+			"the host's root `directory`, for reading the runtime's configuration")
 		if f.Lookup("json") == nil { // a feature may have taken the name first
 			f.BoolVar(&asJSON, "json", false, "print the results as JSON")
 		}

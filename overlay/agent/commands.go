@@ -22,24 +22,21 @@ import (
 func runCommand(o *options) cli.Command {
 	return cli.Command{
 		Name: "run", Usage: "-node name [flags]",
-		About: "keep routes, conflist and plugins as they should be, until it is ended",
+		About: "keep routes, conflist and plugins in sync until stopped",
 		Text: `
-Keeps the pod network of this node in line with the list of nodes. It repairs changes by
-other programs: the paths to other nodes, the interfaces and rules of pods, the conflist,
-and with -bin-dir the plugins. The network keeps working when the agent ends.
+Keeps this node's pod network in sync with the list of nodes, and repairs outside changes to
+routes, pod interfaces, rules, the conflist and, with -bin-dir, the plugins. The network keeps
+working when the agent stops. If its source is unreachable, the agent starts from -cache-file
+and reports the nodes as stale. A host runs one agent per network.
 
-An agent that cannot reach its source starts with the nodes in -cache-file, and reports
-them as stale. Only one agent of a network runs on a host.
+The JSON status file, which the plugins read for STATUS, says whether pods can be attached
+("ready"), why not ("reason"), and what the agent cannot repair ("warnings"; "findings" adds the
+codes). Kubernetes evicts pods from an unready node, so a node is unready only if it has no Pod
+CIDR, address, tunnel, plugins or conflist. Other causes of packet loss are warnings.
 
-The status file shows in JSON whether pods can be attached ("ready"), why not ("reason"),
-and the faults that the agent cannot repair ("warnings"); "findings" has each with its code.
-The plugins read it for STATUS. Kubernetes evicts the pods of a node that is not ready,
-so that state is only for a node that lacks a Pod CIDR, an address, a tunnel, plugins or a
-conflist. Other causes of lost packets are warnings.
-
-If the template is invalid, an existing conflist stays, with a warning. The conflist lists
-the versions of CNI that all its plugins support. The agent asks the plugins in -bin-dir;
-another plugin counts as older than 1.1.0.`,
+An invalid template causes a warning and leaves the existing conflist in place. The conflist
+lists the CNI versions that all its plugins support; a plugin outside -bin-dir counts as older
+than 1.1.0.`,
 		Flags: o.runFlags,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateRun, host.CheckPrivileges, o.checkExecutables); err != nil {
@@ -54,8 +51,8 @@ func (o *options) checkExecutables() error { return o.files.CheckExecutables() }
 
 const inheritedFlags = `
 
-It has the flags of run. Without -node it takes the flags of the running agent first, if
-one answers; a given flag then replaces the agent's value, or adds to its list.`
+Accepts the flags of run. Without -node it starts from the running agent's flags; yours replace
+those values or extend their lists.`
 
 // inherit makes a command take the flags of run, before its own.
 func (o *options) inherit(c cli.Command, own func(*flag.FlagSet)) cli.Command {
@@ -97,27 +94,27 @@ func installCommand(o *options) cli.Command {
 	var podCIDRs cli.Prefixes
 	return cli.Command{
 		Name: "install", Usage: "[flags]",
-		About: "put the plugins, and if asked a conflist, on this host once",
+		About: "install the plugins, and optionally a conflist, once",
 		Text: `
-Copies the plugins of the conflist into the directory from which the runtime executes them,
-each whole or not at all. Equal files are not written. Files of other programs stay, with
-an error. The previous plugins stay unless all new ones answer VERSION. The plugin loopback,
-which containerd needs, is installed only if another program does not have that name.
+Atomically copies each of the conflist's plugins to the runtime's plugin directory, skipping
+identical files. Another program's file stays, with an error. The old plugins stay unless all
+new ones answer VERSION. The loopback plugin, which containerd needs, is installed only if no
+other program provides it.
 
-With -pod-cidrs it also writes a conflist, for a host without an agent. An existing file is
-replaced only if it is a conflist of the same network; otherwise nothing is installed.`,
+With -pod-cidrs it also writes a conflist, for a host without an agent. If that file exists and
+is not this network's conflist, nothing is installed.`,
 		Flags: func(f *cli.Flags) {
 			e := &o.Executables
 			f.Group(pluginsTitle, o.executablesFlag, func(f *flag.FlagSet) {
-				f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir),
-					"`directory` from which the runtime executes plugins")
+				f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir), "the runtime's plugin `directory`")
 				f.BoolVar(&o.files.Replace, "replace", false, "replace files of other programs, except loopback")
 			})
 			f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
-				f.Var(&podCIDRs, "pod-cidrs", "write a conflist with these `prefixes` for pods, such as 10.1.2.0/24,fd00:1:2::/64")
-				f.Var((*cli.Number)(&o.MTU), "mtu", "MTU of pods in `bytes` (default: the plugin's)")
+				f.Var(&podCIDRs, "pod-cidrs",
+					"write a conflist with these pod `prefixes`, such as 10.1.2.0/24,fd00:1:2::/64")
+				f.Var((*cli.Number)(&o.MTU), "mtu", "pod MTU in `bytes` (default: the plugin's)")
 				f.StringVar(&o.StatusFile, "status-file", "",
-					"`file` below /run that STATUS reads, and that an agent has to keep (default: none)")
+					"`file` under /run that STATUS reads; an agent must maintain it (default: none)")
 				f.StringVar(&o.files.Device, "device", "", "`name` of a device without which STATUS fails (default: none)")
 			})
 		},
@@ -168,16 +165,15 @@ func statusCommand(o *options) cli.Command {
 		Name: "status", Usage: "[flags]",
 		About: "print the state of the running agent, and a table of the nodes",
 		Text: `
-Prints readiness and faults of this node, and a line for each node: name, addresses, Pod
-CIDRs, path, the time since the agent saw it change, and the kinds of its problems. Then
-it prints the tables of optional features, such as extensions and their hooks. If the agent
-does not answer, it prints the status file and fails.
+Prints this node's readiness and faults, a table of nodes (addresses, Pod CIDRs, path, time
+since the last change, problems), and the tables of optional features such as extensions. If the
+agent does not answer, it prints the status file and fails.
 
-"degraded" in the first line means that the node stays ready, but /readyz/strict fails: the
-agent has not reached its sources yet, or some new pods cannot start.`,
+"degraded" in the first line means that the node is ready but /readyz/strict fails: the agent
+has not reached its sources yet, or some new pods cannot start.`,
 		Flags: func(f *cli.Flags) {
 			f.Group(ownTitle, o.statusFlag, o.socketFlag, func(f *flag.FlagSet) {
-				f.BoolVar(&asJSON, "json", false, "print JSON, which also has the details of optional features")
+				f.BoolVar(&asJSON, "json", false, "print JSON, including details of optional features")
 			})
 		},
 		Run: func(ctx context.Context, f *cli.Flags) error {
@@ -205,20 +201,19 @@ agent has not reached its sources yet, or some new pods cannot start.`,
 }
 
 func (o *options) statusFlag(f *flag.FlagSet) {
-	f.StringVar(&o.StatusFile, "status-file", o.StatusFile, "`file` that the agent keeps")
+	f.StringVar(&o.StatusFile, "status-file", o.StatusFile, "the agent's status `file`")
 }
 
 func gcCommand(o *options) cli.Command {
 	return o.inherit(cli.Command{
 		Name:  "gc",
-		About: "delete the attachments that the runtime has forgotten, and free their addresses",
+		About: "delete attachments that the runtime has forgotten, and free their IPs",
 		Text: `
-Compares leases, interfaces and cached results with the pods of the runtime, and runs DEL
-for each attachment that the runtime does not list. It keeps an attachment that is younger
-than -gc-grace or whose network namespace still exists, and skips networks with disableGC.
-It does not delete anything if the list cannot be read whole. Without -cri-socket the cached
-results are the list, so a pod that has ended without a DEL still counts. Without both,
--dry-run still shows the leases that lack an interface.`,
+Compares leases, interfaces and cached results with the runtime's pods, and runs DEL for each
+attachment that the runtime does not list. It keeps attachments that are younger than -gc-grace
+or still have a network namespace, skips networks with disableGC, and deletes nothing if the
+list is incomplete. Without -cri-socket the cached results are the list, so a pod that ended
+without a DEL still counts. With neither, -dry-run still shows leases that have no interface.`,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f); err != nil {
 				return err
@@ -232,18 +227,18 @@ results are the list, so a pod that has ended without a DEL still counts. Withou
 	}, func(f *flag.FlagSet) {
 		f.BoolVar(&o.gc.DryRun, "dry-run", false, "only print the stale attachments")
 		f.BoolVar(&o.gc.Check, "check", false, "also run CHECK for each running pod")
-		f.BoolVar(&o.gc.Exclusive, "exclusive", false, "also send GC to the plugins, for state that only they can find; "+
-			"a pod that starts meanwhile loses its network, so stop the kubelet first")
+		f.BoolVar(&o.gc.Exclusive, "exclusive", false, "also send GC to the plugins, for state that only they know; "+
+			"stop the kubelet first, or starting pods lose their network")
 	})
 }
 
 func readyCommand(o *options) cli.Command {
 	return cli.Command{
 		Name: "ready", Usage: "[flags]",
-		About: "report by the exit code whether the node is ready, for probes",
+		About: "exit with 0 if the node is ready, for probes",
 		Text: `
-Exits with 0 and prints nothing when the status file shows that pods can be attached; else
-it exits with 1 and prints the reason. It is for probes in an image without a shell.`,
+Exits silently with 0 if the status file shows that pods can be attached; otherwise prints the
+reason and exits with 1. Use it for probes in an image without a shell.`,
 		Flags: func(f *cli.Flags) { f.Group(ownTitle, o.statusFlag) },
 		Run: func(context.Context, *cli.Flags) error {
 			if o.StatusFile == "" {
@@ -260,10 +255,10 @@ it exits with 1 and prints the reason. It is for probes in an image without a sh
 func waitCommand() cli.Command {
 	return cli.Command{
 		Name:  "wait",
-		About: "do nothing until it is ended, for the pods that uninstall",
+		About: "sleep until stopped, for the uninstall pods",
 		Text: `
-Does nothing until it is ended, and then exits with 0. A pod of a DaemonSet has to keep
-running after its work, and the image does not have another program for that.`,
+Sleeps until stopped, then exits with 0. It keeps a DaemonSet's pod running after its work is
+done, because the image has no sleep command.`,
 		Run: func(ctx context.Context, _ *cli.Flags) error {
 			<-ctx.Done()
 			return nil
@@ -276,8 +271,7 @@ func versionCommand(o *options) cli.Command {
 		Name:  "version",
 		About: "print the version and the commit",
 		Text: `
-Prints version, Go release and platform, and the commit when the program was built in a
-clone.`,
+Prints the version, Go release, platform and, if built in a clone, the commit.`,
 		Run: func(context.Context, *cli.Flags) error {
 			_, err := fmt.Fprintln(o.stdout, o.build)
 			return err

@@ -22,13 +22,13 @@ import (
 const flannelPause = 100 * time.Millisecond
 
 func (o *options) flannelFlag(f *flag.FlagSet) {
-	f.Var(&o.flannel, "flannel", "`step` of a change from flannel with running pods: beside sends by flannel's routes, "+
-		"bypass by ours, remove deletes flannel from the node; see "+flannel.Page)
+	f.Var(&o.flannel, "flannel", "`step` of a live migration: beside uses flannel's routes, bypass uses ours, remove "+
+		"deletes flannel from the node; see "+flannel.Page)
 }
 
 func (o *options) handBackFlag(f *flag.FlagSet) {
-	f.Var(&o.flannel, "flannel", "the `step` beside leaves running pods and their bridge to flannel; "+
-		"plugins and host ports stay while pods of ours run")
+	f.Var(&o.flannel, "flannel", "the `step` beside hands running pods and their bridge back to flannel; plugins and "+
+		"host ports stay while our pods run")
 }
 
 func (o *options) flannelConfig() flannel.Config {

@@ -17,11 +17,10 @@ import (
 func planCommand(o *options) cli.Command {
 	return o.inherit(cli.Command{
 		Name:  "plan",
-		About: "print the changes that run would make on this node, without making them",
+		About: "preview the changes that run would make on this node",
 		Text: `
-Reads the nodes once, compares them with this host, and prints a line for each thing that
-run would create (+), change (~) or delete (-). It works beside a running agent, so
-"plan -mtu 1400" shows the effect of a flag before a roll-out.`,
+Reads the nodes once and prints what run would create (+), change (~) or delete (-) on this
+host. It works beside a running agent, so "plan -mtu 1400" previews a flag before a rollout.`,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateRun, host.CheckPrivileges, o.checkExecutables); err != nil {
 				return err

@@ -33,21 +33,19 @@ func uninstallCommand(o *options) cli.Command {
 		Name: "uninstall", Usage: "[flags]",
 		About: "undo run and install on this host",
 		Text: `
-Removes, in this order, the conflist, the tunnel with its routes, rules and key, the bridge, the
-status file, the host ports of pods that ended without a DEL, the stored topology, and the plugins.
-It prints a line for each file and interface, except the key. Our loopback stays if the node has
-another network. It can be repeated.
-End the agent first: as long as one of the network runs on this host, nothing is removed.
+Removes, in this order: the conflist, the tunnel with its routes, rules and key, the bridge, the
+status file, host ports of pods that ended without a DEL, the stored topology, and the plugins.
+It prints each file and interface except the key, and is safe to repeat. Our loopback plugin
+stays if the node has another network.
 
-The conflist is ours when it has the name of -network, whatever else is in it; tunnel and bridge
-when they have our mark; a plugin when it is recorded, and it is removed if it is
-unchanged. The files of -status-file and -cache-file are taken for ours.
+It recognizes our conflist by the -network name, tunnel and bridge by their alias, and plugins
+by their record; modified plugins stay. It assumes that -status-file and -cache-file are ours.
 
-As long as pods are attached, nothing is removed: a runtime needs conflist and plugins to
-delete them. When one is attached while the conflist is removed, that is put back. Nor is
-anything removed when conflist or bridge belong to another program, unless an empty flag
-leaves them out. After any other error, everything that does not depend on it is removed;
-the plugins go only when all the rest is gone.`,
+Nothing is removed while the network's agent runs or pods are attached, because the runtime
+needs the conflist and plugins to delete them. If a pod appears meanwhile, the conflist is
+restored. A conflist or bridge of another program also blocks removal, unless an empty flag
+skips it. After any other error, the independent steps still run; the plugins go only when
+everything else is gone.`,
 		Flags: o.uninstallFlags,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateUninstall, host.CheckPrivileges); err != nil {
@@ -63,9 +61,9 @@ func (o *options) uninstallFlags(f *cli.Flags) {
 		e := &o.Executables
 		f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir),
 			"`directory` with the installed plugins; empty: leave them there")
-		f.StringVar(&o.StatusFile, "status-file", o.StatusFile, "`file` that the agent kept; empty: none")
-		f.StringVar(&o.DataDir, "data-dir", o.DataDir, "`directory` of the address leases, which stay")
-		f.Lookup("bridge").Usage += "; empty: leave it, for one that another plugin made"
+		f.StringVar(&o.StatusFile, "status-file", o.StatusFile, "the agent's status `file`; empty: none")
+		f.StringVar(&o.DataDir, "data-dir", o.DataDir, "`directory` of the IP leases, which stay")
+		f.Lookup("bridge").Usage += "; empty: leave it, if another plugin created it"
 		f.Lookup("conflist").Usage += "; empty: leave it"
 	})
 	for _, feature := range o.Features {

@@ -31,13 +31,11 @@ func cleanupCommand() agent.Command {
 		Name:  "cleanup",
 		About: "remove the annotations and conditions of this network from the cluster",
 		Help: `
-Removes the annotations and conditions of this network from all Nodes and Pods of a cluster,
-and prints them. It first waits until the DaemonSet of the agents and its pods are gone. It
-can be repeated. The Job cnikit-cleanup runs it in uninstall.yaml, and after "helm uninstall"
-of a release with uninstall=true.`,
+Waits until the agents' DaemonSet and pods are gone, then removes and prints this network's
+annotations and conditions on all Nodes and Pods. It is safe to repeat. The cnikit-cleanup Job
+runs it in uninstall.yaml, and after "helm uninstall" of a release with uninstall=true.`,
 		Flags: func(f *flag.FlagSet) {
-			f.StringVar(&kubeconfig, "kubeconfig", "",
-				"`file` that describes how to reach the API (default: the service account of the pod)")
+			f.StringVar(&kubeconfig, "kubeconfig", "", "kubeconfig `file` (default: the pod's service account)")
 			f.StringVar(&namespace, "namespace", metav1.NamespaceSystem, "`name` of the agents' namespace")
 			f.DurationVar(&wait, "wait", 2*time.Minute, "fail if agents still exist after this `duration`")
 		},

@@ -33,8 +33,8 @@ const (
 )
 
 func keyFlag(f *flag.FlagSet, path *string) {
-	f.StringVar(path, "wireguard-key-file", "", "`file` with the private key of this node, which the agent makes "+
-		"(default: "+wireguard.DefaultKeyFile+", or wireguard-NETWORK.key there for another -network)")
+	f.StringVar(path, "wireguard-key-file", "", "private key `file`, which the agent creates (default: "+
+		""+wireguard.DefaultKeyFile+", or wireguard-NETWORK.key there for another -network)")
 }
 
 // keyFile gives each network a key of its own, because an agent that returns to VXLAN removes the file.
@@ -70,11 +70,11 @@ func publicKeyCommand() agent.Command {
 	var k keyFlags
 	return agent.Command{
 		Name:  "public-key",
-		About: "print the public key of this node for WireGuard",
+		About: "print this node's WireGuard public key",
 		Help: `
-Prints the public key that other nodes need, and makes the private key if this node does not
-have one. With -source file, put the output into the node's "data" as "` + wireguard.PublicKeyData + `".
-An agent with -advertise publishes it by itself. During a rotation it is the next key.`,
+Prints this node's public key (the next one during a rotation), and creates the private key if
+there is none. An agent with -advertise publishes it automatically. With -source file, put it
+into the node's "data" as "` + wireguard.PublicKeyData + `".`,
 		Flags: k.define,
 		Run: func(_ context.Context, stdout io.Writer) error {
 			path, err := k.path()
@@ -96,16 +96,16 @@ func rotateKeyCommand() agent.Command {
 	var limit time.Duration
 	return agent.Command{
 		Name:  "rotate-key",
-		About: "replace the key of this node for WireGuard",
+		About: "rotate this node's WireGuard key",
 		Help: `
-Makes the next private key, prints its public key, and waits until the running agent uses it.
-The agent changes when its source has that key for this node, so the old key stays in use
-while the API server is away. With -source file, put the printed key into the file of every
-node. Repeating the command before the change prints the same key.`,
+Creates the next private key, prints its public key, and waits until the running agent uses it.
+The agent switches once its source has that key, so the old one stays in use while the API
+server is down. With -source file, put the printed key into every node's file. Until the switch,
+repeating the command prints the same key.`,
 		Flags: func(f *flag.FlagSet) {
 			k.define(f)
 			f.DurationVar(&limit, "wait", time.Minute,
-				"fail if the agent has not changed within this `duration`; 0: do not wait")
+				"fail if the agent has not switched within this `duration`; 0: do not wait")
 		},
 		Run: func(ctx context.Context, stdout io.Writer) error {
 			path, err := k.path()

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -35,12 +36,14 @@ func TestReference(t *testing.T) {
 	cnitest.Need(t)
 	const file, update = "../../../docs/reference/agent.md",
 		"go test ./examples/bridge-vxlan/nodeagent -run TestReference -update"
-	page := "# Reference of cnikit-agent\n\nThis page is generated from the code by\n`" + update +
-		"`.\n[operations.md](operations.md) is the manual.\n"
+	page := "# cnikit-agent reference\n\n<!-- Generated from the code. To update it, run: " + update + " -->\n\n" +
+		"Look up commands, flags, exit codes, metrics, Events and annotations here. For everyday use, see\n" +
+		"[Monitor](../run/monitor.md) and [Configure](../run/configure.md).\n"
+	described := map[string]string{}
 	_, list, _ := execute(t.Context(), "help")
 	for _, command := range regexp.MustCompile(`(?m)^  ([a-z][a-z-]+) `).FindAllStringSubmatch(list, -1) {
 		if name := command[1]; name != "help" {
-			page += commandSection(t, name)
+			page += commandSection(t, name, described)
 		}
 	}
 	page += "\n## Exit codes\n" + markdownTable("code | meaning",
@@ -54,7 +57,7 @@ func TestReference(t *testing.T) {
 		sourceRows(t, sdk+"agent/internal/probe/probe.go", `a kind of problem: (.*)\.\nconst \w+ = "(\w+)"`, "`$2` | $1")))
 	events := sourceRows(t, sdk+"agent/kube/kube.go", `= "(PodNetwork\w+)" +// (\w+): (.*)`, "`$1` | $2 | $3")
 	page += "\n## Events\n\nWith `-events`, on the agent's Node.\n" + markdownTable("reason | type | meaning", events)
-	page += "\n## Annotations of Nodes\n\n[network.md](network.md#addresses-and-paths) explains their use.\n" +
+	page += "\n## Annotations of Nodes\n\n[Configure](../run/configure.md) explains their use.\n" +
 		markdownTable("annotation | meaning",
 			sourceRows(t, sdk+"kube/*.go",
 				`// \w+Annotation(?:Prefix)? is (.*(?:\n\s*//.*)*)\n\s*(?:const )?\w+Annotation(?:Prefix)? += "(.*)"`, "`$2` | $1"))
@@ -78,25 +81,37 @@ func markdownTable(head string, rows []string) string {
 		"\n| " + strings.Join(rows, " |\n| ") + " |\n"
 }
 
-// commandSection turns the help of a command into text and tables.
-func commandSection(t *testing.T, name string) string {
+// commandSection turns the help of a command into text and tables. A flag that an earlier command has with the same
+// help only gets a link; described has the first command of each row.
+func commandSection(t *testing.T, name string, described map[string]string) string {
 	_, help, _ := execute(t.Context(), "help", name)
 	parts := regexp.MustCompile(`\n\n.*:\n  -`).FindAllStringIndex(help, -1)
 	parts = append(parts, []int{len(help)})
 	_, about, _ := strings.Cut(help[:parts[0][0]], "\n")
 	section := fmt.Sprintf("\n## %s\n%s\n", name, strings.TrimRight(about, "\n"))
 	oneFlag := regexp.MustCompile(`(?m)^  (-.*)\n\s+(.*?)(?: \(default "?([^"\n]*)"?\))?$`)
+	shared := map[string][]string{} // by the earlier command
 	for i, part := range parts[:len(parts)-1] {
 		title, flags, _ := strings.Cut(help[part[0]+2:parts[i+1][0]], ":\n")
+		found := oneFlag.FindAllStringSubmatch(flags, -1)
+		require.Len(t, found, strings.Count("\n"+flags, "\n  -"), title)
 		var rows []string
-		for _, m := range oneFlag.FindAllStringSubmatch(flags, -1) {
-			rows = append(rows, fmt.Sprintf("`%s` | %s | %s", m[1], m[3], strings.ReplaceAll(m[2], "|", `\|`)))
+		for _, m := range found {
+			meaning, inWords, _ := strings.Cut(strings.ReplaceAll(m[2], "|", `\|`), " (default: ")
+			row := fmt.Sprintf("`%s` | %s | %s", m[1], m[3]+strings.TrimSuffix(inWords, ")"), meaning)
+			if first, ok := described[row]; ok {
+				shared[first] = append(shared[first], "`"+strings.Fields(m[1])[0]+"`")
+				continue
+			}
+			rows, described[row] = append(rows, row), name
 		}
-		require.Len(t, rows, strings.Count("\n"+flags, "\n  -"), title)
-		if len(parts) > 2 {
+		if len(parts) > 2 && len(rows) > 0 {
 			section += "\n### " + title + "\n"
 		}
 		section += markdownTable("flag | default | meaning", rows)
+	}
+	for _, first := range slices.Sorted(maps.Keys(shared)) {
+		section += fmt.Sprintf("\nAs in [%s](#%[1]s): %s.\n", first, strings.Join(shared[first], ", "))
 	}
 	return section
 }

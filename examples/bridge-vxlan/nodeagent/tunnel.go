@@ -59,11 +59,11 @@ func (t *tunnel) feature() agent.Feature {
 		Name: "tunnel", Title: "Tunnel",
 		Flags: func(f *flag.FlagSet) {
 			t.flags = f
-			f.StringVar(&t.backend, "backend", t.backend, "`kind` of tunnel to other nodes: vxlan, or wireguard, which encrypts")
+			f.StringVar(&t.backend, "backend", t.backend, "`kind` of tunnel: vxlan, or wireguard to encrypt")
 			f.StringVar(&t.alsoReceive, "also-receive", "",
-				"also accept the packets of the other `kind` of tunnel, while a running cluster changes its -backend")
+				"also accept the other `kind` of tunnel while a running cluster changes -backend")
 			f.BoolVar(&t.interruptTraffic, "interrupt-traffic", false,
-				"let a rollout continue although it changes -backend without the steps of -also-receive")
+				"let a rollout change -backend without the -also-receive steps")
 			f.BoolVar(&t.minimumMTU, "minimum-mtu", false, "give pods the smallest MTU that any node advertises")
 		},
 		UninstallFlags: func(*flag.FlagSet) { t.uninstalling = true },
@@ -81,8 +81,7 @@ func (t *tunnel) vxlanFlags() agent.Feature {
 	}
 	return agent.Feature{Title: "VXLAN", UninstallFlags: device, Flags: func(f *flag.FlagSet) {
 		device(f)
-		f.Var((*number)(&t.plain.Port), "port",
-			"`number` of the tunnel's UDP port; to change it, see -advertise and -tunnel-grace")
+		f.Var((*number)(&t.plain.Port), "port", "UDP port `number`; to change it, see -advertise and -tunnel-grace")
 	}}
 }
 
@@ -95,11 +94,11 @@ func (t *tunnel) wireguardFlags() agent.Feature {
 	}
 	return agent.Feature{Title: "WireGuard", UninstallFlags: device, Flags: func(f *flag.FlagSet) {
 		device(f)
-		f.Var((*number)(&c.Port), "wireguard-port", "`number` of the UDP port on which this node receives")
-		f.Var((*prefixes)(&c.PodRanges), "wireguard-pod-ranges", "`prefixes` that contain all Pod CIDRs and nothing else, "+
-			"separated by commas; packets to them are dropped while their node is not known, and do not leave in clear")
-		f.DurationVar(&c.Keepalive, "wireguard-keepalive", 0, "`duration` between packets to idle nodes, in whole "+
-			"seconds; 0s: 25s behind NAT and with -also-receive=wireguard, otherwise none")
+		f.Var((*number)(&c.Port), "wireguard-port", "UDP port `number` that this node listens on")
+		f.Var((*prefixes)(&c.PodRanges), "wireguard-pod-ranges", "comma-separated `prefixes` covering all Pod CIDRs "+
+			"and nothing else; traffic for unknown nodes is dropped instead of leaving unencrypted")
+		f.DurationVar(&c.Keepalive, "wireguard-keepalive", 0, "`duration` between keepalives, in whole seconds; 0s: "+
+			"25s behind NAT or with -also-receive=wireguard, otherwise none")
 		f.StringVar(&c.Userspace, "wireguard-userspace", "",
 			"`path` of wireguard-go, for a kernel without WireGuard (default: the kernel's device)")
 	}}

@@ -97,19 +97,19 @@ func (x *Host) sources() []string {
 func (x *Host) define(f *flag.FlagSet) {
 	o := &x.opts
 	f.StringVar(&o.Source, "extensions", o.Source, "`source` of extensions, "+strings.Join(x.sources(), " or ")+
-		", which implies -serve=notices; empty: the agent does not load eBPF programs")
+		"; implies -serve=notices; empty: load no eBPF programs")
 	f.StringVar(&o.Dir, "extension-dir", o.Dir, "`directory` with a socket NAME/plugin.sock for each extension")
 	f.StringVar((*string)(&o.Each.Policy), "extension-policy", string(o.Each.Policy),
-		"`policy` for the source directory: Always, Eventually or BestEffort (default: Eventually)")
+		"`policy` with -extensions=directory: Always, Eventually or BestEffort (default: Eventually)")
 	f.BoolVar(&o.Each.Link, "extension-link", o.Each.Link,
-		"for the source directory: link the code of extensions, and load it with the agent's capabilities")
+		"with -extensions=directory: link extensions' code and load it with the agent's capabilities")
 	f.Var((*cli.Number)(&o.MapMiB), "extension-map-mib",
-		"limit in `MiB` for the maps of each linked extension when they are full; the agent's cgroup pays for them")
+		"limit in `MiB` for each linked extension's maps when full; charged to the agent's cgroup")
 	f.StringVar(&x.points, "extension-points", x.points,
-		"`places` for hooks, separated by commas: pod, overlay, and on the underlay device and xdp")
-	f.StringVar(&o.Cgroup, "extension-cgroup", o.Cgroup, "cgroup2 `directory` whose calls of connect get hooks")
+		"comma-separated `places` for hooks: pod, overlay, and on the underlay device and xdp")
+	f.StringVar(&o.Cgroup, "extension-cgroup", o.Cgroup, "cgroup2 `directory` whose connect calls get hooks")
 	f.StringVar(&o.BPFDir, "bpf-dir", o.BPFDir,
-		"`directory` in bpffs for the programs and their hooks (default: /sys/fs/bpf/cnikit-NETWORK)")
+		"bpffs `directory` for programs and hooks (default: /sys/fs/bpf/cnikit-NETWORK)")
 }
 
 func (x *Host) configure(c *agent.Config) error {

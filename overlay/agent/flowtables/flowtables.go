@@ -33,8 +33,8 @@ func Feature(o Options) agent.Feature {
 		Name: "flowtable", Title: "Flowtable",
 		Flags: func(f *flag.FlagSet) {
 			migration = f.Lookup("flannel")
-			f.BoolVar(&on, "flowtable", on, "let busy connections between pods skip most of the node's network stack, "+
-				"if the kernel has flowtables; the rules of the host then see only some of their packets")
+			f.BoolVar(&on, "flowtable", on, "let busy pod-to-pod connections skip most of the network stack, if the "+
+				"kernel has flowtables; host rules then see only some of their packets")
 		},
 		Start: func(n *agent.Node) (agent.Hooks, error) {
 			off := agent.Hooks{Run: func(ctx context.Context) error { return remove(ctx, n.Config()) }}

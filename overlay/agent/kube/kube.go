@@ -120,21 +120,20 @@ type feature struct {
 
 func (k *feature) define(f *flag.FlagSet) {
 	k.flags = f
-	f.StringVar(&k.kind, "source", k.kind, "`kind` of source of the nodes: kube for the Nodes of the API, or file")
-	f.StringVar(&k.Kubeconfig, "kubeconfig", k.Kubeconfig,
-		"`file` that describes how to reach the API (default: the service account of the pod)")
+	f.StringVar(&k.kind, "source", k.kind, "`kind` of node source: kube (the Kubernetes API) or file")
+	f.StringVar(&k.Kubeconfig, "kubeconfig", k.Kubeconfig, "kubeconfig `file` (default: the pod's service account)")
 	f.StringVar(&k.types, "address-types", k.types,
-		"`types` of a Node's addresses, separated by commas, in order of preference: InternalIP, ExternalIP")
+		"comma-separated Node address `types`, preferred first: InternalIP, ExternalIP")
 	f.StringVar(&k.SiteLabel, "site-label", cmp.Or(k.SiteLabel, overlaykube.SiteLabel),
-		"`key` of the label with the site of a Node; Nodes of one site reach each other at their private addresses")
-	f.StringVar(&k.PublicAddress, "public-address", k.PublicAddress, "`address` by which other sites reach this Node "+
-		"behind NAT, or none if it only dials out; needs -advertise (default: the annotation stays as it is)")
-	f.BoolVar(&k.Advertise, "advertise", k.Advertise, "publish the tunnel's port, VNI and MTU, and the data of "+
-		"the backend, in annotations of this Node; needs the right patch on nodes/status")
+		"`key` of the Node label that names its site; Nodes within a site use their private addresses")
+	f.StringVar(&k.PublicAddress, "public-address", k.PublicAddress, "public `address` of this Node behind NAT, or "+
+		"none if it only dials out; needs -advertise (default: keep the annotation)")
+	f.BoolVar(&k.Advertise, "advertise", k.Advertise,
+		"publish the tunnel's port, VNI, MTU and backend data as Node annotations; needs RBAC patch on nodes/status")
 	f.BoolVar(&k.Events, "events", k.Events,
-		"record Events of this Node; needs the right create on events in the namespace default")
+		"record Events on this Node; needs RBAC create on events in the default namespace")
 	f.BoolVar(&k.Condition, "node-condition", k.Condition,
-		"keep the condition NetworkUnavailable of this Node; needs the right patch on nodes/status")
+		"maintain the Node's NetworkUnavailable condition; needs RBAC patch on nodes/status")
 }
 
 func (k *feature) configure(c *agent.Config) error {

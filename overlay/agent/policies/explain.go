@@ -20,20 +20,19 @@ import (
 )
 
 const explainHelp = `
-Prints whether the policies allow a connection: for each direction the verdict and the rule
-that decides, and for a denial the nearest rule and why it does not match.
+Prints whether the policies allow a connection: each direction's verdict and deciding rule and,
+for a denial, the nearest rule and why it does not match.
 
-FROM and TO are pods, as namespace/name, or addresses. PORT is a number (80), a number with
-a protocol (53/udp, 9000/sctp), the name of a port of TO, or icmp.
+FROM and TO are pods (namespace/name) or IP addresses. PORT is a number (80), a number and
+protocol (53/udp, 9000/sctp), a named port of TO, or icmp.
 
-Without -f it asks the running agent. The verdict for a pod of another node is a prediction.
-With -f it reads manifests, and needs neither root nor a cluster. A workload stands for its
-pods there; write namespace/kind/name if two have the same name.
+By default it asks the running agent, whose verdict for another node's pod is a prediction. With
+-f it reads manifests and needs neither root nor a cluster. A workload then stands for its pods;
+write namespace/kind/name if two share a name.
 
-It exits with 0 if the connection passes, with 2 if it is denied in any family, and with 1
-if the input is invalid or the verdict is unknown. With -expect denied, it exits with 0 if
-the connection is denied in each family, and with 2 if it passes in any. With -strict, a
-warning about the manifests turns 0 into 1; use it in CI.`
+It exits with 0 if the connection passes, 2 if any IP family is denied, and 1 for invalid input
+or an unknown verdict. With -expect denied, 0 means that every family is denied, and 2 that one
+passes. Use -strict in CI: it turns 0 into 1 if the manifests cause a warning.`
 
 // explainFlags are the flags of the command explain.
 type explainFlags struct {
@@ -61,19 +60,20 @@ func explainCommand() agent.Command {
 
 func (x *explainFlags) define(f *flag.FlagSet) {
 	*x = explainFlags{flags: f}
-	f.Func("f", "read the manifests at this `path` instead of asking the agent: a file, a directory with all "+
-		"below it, or - for standard input; may be repeated", x.addFile)
-	f.StringVar(&x.namespace, "namespace", "default", "`name` of the namespace for pods and manifests without one")
+	f.Func("f",
+		"read manifests from this `path`: a file, a directory tree, or - for standard input; repeatable", x.addFile)
+	f.StringVar(&x.namespace, "namespace", "default", "namespace `name` for pods and manifests without one")
 	f.StringVar(&x.namespace, "n", "default", "the same as -namespace `name`")
-	f.StringVar(&x.family, "family", "", "`name` of the only family: ipv4 or ipv6 (default: each that both ends have)")
-	f.StringVar(&x.expect, "expect", string(policy.Allowed), "`verdict` for the exit code 0: allowed or denied")
+	f.StringVar(&x.family, "family", "",
+		"check only this IP `family`: ipv4 or ipv6 (default: all that both ends have)")
+	f.StringVar(&x.expect, "expect", string(policy.Allowed), "`verdict` that exits with 0: allowed or denied")
 	f.BoolVar(&x.asJSON, "json", false, "print JSON")
 	f.BoolVar(&x.strict, "strict", false, "with -f: fail if there is a warning")
-	f.Var(&x.podCIDRs, "pod-cidrs", "with -f: `prefixes` that have the addresses of pods without one "+
-		"(default: the Pod CIDRs of the Nodes in the manifests, or "+usualPodCIDR4+" and "+usualPodCIDR6+")")
-	f.BoolVar(&x.ownNode, "network-policy-own-node", true, "with -f: the agents have this flag, as in the deployment")
-	f.BoolVar(&x.audit, "network-policy-audit", false, "with -f: the agents have this flag")
-	f.Var(&x.audited, "network-policy-audit-namespaces", "with -f: the agents have this flag with these `namespaces`")
+	f.Var(&x.podCIDRs, "pod-cidrs", "with -f: `prefixes` assumed for pods without an IP (default: the Pod CIDRs of "+
+		"the manifests' Nodes, or "+usualPodCIDR4+" and "+usualPodCIDR6+")")
+	f.BoolVar(&x.ownNode, "network-policy-own-node", true, "with -f: assume this agent flag, as in the deployment")
+	f.BoolVar(&x.audit, "network-policy-audit", false, "with -f: assume this agent flag")
+	f.Var(&x.audited, "network-policy-audit-namespaces", "with -f: assume this agent flag with these `namespaces`")
 }
 
 func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) error {

@@ -68,16 +68,16 @@ type settings struct {
 }
 
 func (s *settings) define(f *flag.FlagSet) {
-	f.BoolVar(&s.on, "network-policy", s.on, "enforce NetworkPolicies from the first packet of a pod; "+
-		"needs -source kube, and the rights list and watch on pods, namespaces and networkpolicies")
+	f.BoolVar(&s.on, "network-policy", s.on, "enforce NetworkPolicies from a pod's first packet; needs -source kube, "+
+		"and RBAC list and watch on pods, namespaces and networkpolicies")
 	f.BoolVar(&s.OwnNode, "network-policy-own-node", s.OwnNode,
-		"apply policies for egress also to connections from a pod to its own node")
+		"also apply egress policies to connections from a pod to its own node")
 	f.BoolVar(&s.Cluster, "network-policy-cluster", s.Cluster, "with -network-policy, also enforce "+
-		"ClusterNetworkPolicies; needs the rights list and watch on clusternetworkpolicies and customresourcedefinitions")
-	f.Var((*namespaces)(&s.Routers), "network-policy-routers", "`namespaces` whose pods route for others, "+
-		"separated by commas; these pods may send from any address, and so bypass all policies")
+		"ClusterNetworkPolicies; needs RBAC list and watch on clusternetworkpolicies and customresourcedefinitions")
+	f.Var((*namespaces)(&s.Routers), "network-policy-routers",
+		"comma-separated `namespaces` of router pods, which may send from any address and so bypass all policies")
 	f.BoolVar(&s.Publish, "network-policy-publish", s.Publish,
-		"publish the addresses of a starting pod before the kubelet does; needs the right patch on pods/status")
+		"publish a starting pod's IPs before the kubelet does; needs RBAC patch on pods/status")
 	s.defineDenials(f)
 }
 
@@ -153,13 +153,13 @@ const defaultLogGroup = 9655
 func (s *settings) defineDenials(f *flag.FlagSet) {
 	s.LogGroup, s.Audit.Namespaces = cmp.Or(s.LogGroup, defaultLogGroup), slices.Clone(s.Audit.Namespaces)
 	f.BoolVar(&s.Log, "network-policy-log", s.Log,
-		"log denied packets with the names of their pods, at the level info and at a limited rate")
+		"log denied packets with their pod names, rate-limited, at level info")
 	f.Var((*logGroup)(&s.LogGroup), "network-policy-log-group",
-		"the `group` of nflog for that log; other programs of the node must not use it")
+		"nflog `group` for that log; no other program on the node may use it")
 	f.BoolVar(&s.Audit.All, "network-policy-audit", s.Audit.All,
-		"do not enforce any policy: count and log the packets that would be denied, and let them pass")
+		"enforce no policy: count and log packets that would be denied, but let them pass")
 	f.Var((*namespaces)(&s.Audit.Namespaces), "network-policy-audit-namespaces",
-		"the same for the pods of these `namespaces`, separated by commas; the denials of the tier Admin still hold")
+		"audit only these comma-separated `namespaces`; Admin tier denials still apply")
 }
 
 func (o Options) audits() bool { return o.Audit.All || len(o.Audit.Namespaces) > 0 }

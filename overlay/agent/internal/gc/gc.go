@@ -45,17 +45,15 @@ type Settings struct {
 
 // Flags defines the flags of a running agent.
 func (s *Settings) Flags(f *flag.FlagSet) {
-	f.Var((*cli.Interval)(&s.Every), "gc-interval", "`duration` between searches for attachments that the runtime has "+
-		"forgotten, see the command gc (default: never)")
+	f.Var((*cli.Interval)(&s.Every), "gc-interval", "`duration` between runs of gc (default: never)")
 	f.Var((*cli.Interval)(&s.CheckEvery), "check-interval",
 		"`duration` between CHECKs of all running pods; failures become warnings (default: never)")
 	s.Grace = 10 * time.Minute
 	f.Var((*cli.Interval)(&s.Grace), "gc-grace",
-		"keep a new attachment for this `duration`, because runtimes list a pod only after it has started")
-	f.StringVar(&s.Networks, "gc-networks", "",
-		"`names` of the networks for GC and CHECK, separated by commas (default: the -network)")
+		"keep new attachments for this `duration`, because runtimes list a pod only once it has started")
+	f.StringVar(&s.Networks, "gc-networks", "", "comma-separated network `names` for GC and CHECK (default: -network)")
 	f.StringVar(&s.Caches, "result-cache", "/var/lib/cni,/var/lib/cni/multus",
-		"`directories` in which the runtime caches the results of ADD, separated by commas")
+		"comma-separated `directories` where the runtime caches ADD results")
 }
 
 // Validate returns an error for the first invalid flag.

@@ -33,11 +33,11 @@ type Settings struct {
 // Flags defines the flags of the settings.
 func (s *Settings) Flags(f *flag.FlagSet) {
 	f.StringVar(&s.Family, "underlay-family", "prefer-ipv4",
-		"address `family` between nodes, the same on all of them: prefer-ipv4, prefer-ipv6, ipv4 or ipv6")
-	f.Var(&s.Within, "underlay-cidrs", "reach each node at its address in these `prefixes`, separated by commas, "+
-		"in order of preference (default: its first address)")
-	f.StringVar(&s.Link, "underlay-interface", "", "`name` of the interface that leads to the other nodes; "+
-		"the agent advertises its addresses, or else uses its subnets as -underlay-cidrs")
+		"address `family` between nodes, the same everywhere: prefer-ipv4, prefer-ipv6, ipv4 or ipv6")
+	f.Var(&s.Within, "underlay-cidrs", "reach each node at its address in these comma-separated `prefixes`, "+
+		"preferred first (default: its first address)")
+	f.StringVar(&s.Link, "underlay-interface", "", "`name` of the interface to other nodes; the agent advertises its "+
+		"addresses, or else uses its subnets as -underlay-cidrs")
 	f.StringVar(&s.Direct, "direct", "never",
 		"`when` packets bypass the tunnel, the same on all nodes: never, same-link or always")
 }
