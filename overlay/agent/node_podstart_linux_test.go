@@ -50,16 +50,16 @@ func (h *host) cpu() time.Duration {
 // time that it uses when it is idle. The Pod CIDR limits -benchtime to 140x.
 func BenchmarkPodStart(b *testing.B) {
 	h, addPod := newBusyHost(b, 110, func(h *host, flags ...string) { h.startAgent(b, flags...) })
+	time.Sleep(3 * aftermath) // the agent catches up with the first pods, and collects their garbage
 	before := h.cpu()
-	time.Sleep(aftermath)
-	idleShare := float64(h.cpu()-before) / float64(aftermath)
-
-	before = h.cpu()
 	for b.Loop() {
 		addPod()
 		time.Sleep(aftermath)
 	}
-	used := float64(h.cpu()-before) - idleShare*float64(b.Elapsed())
+	after := h.cpu()
+	time.Sleep(3 * aftermath)
+	idleShare := float64(h.cpu()-after) / float64(3*aftermath)
+	used := float64(after-before) - idleShare*float64(b.Elapsed())
 	b.ReportMetric(used/float64(time.Millisecond)/float64(b.N), "cpu-ms/op")
 	b.ReportMetric(idleShare*1000, "idle-cpu-ms/s")
 	b.ReportMetric(0, "ns/op")
