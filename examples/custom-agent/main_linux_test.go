@@ -136,7 +136,8 @@ func TestFromTheStartToUninstall(t *testing.T) {
 	for _, n := range []*node{one, two} {
 		require.Eventually(t, func() bool {
 			page := n.get("/metrics")
-			return strings.Contains(page, "cnikit_agent_ready 1") && strings.Contains(page, "cnikit_policy_listed 1")
+			_, err := n.command(t, "ready", "-status-file", n.statusFile) // the file follows the metric by one round
+			return err == nil && strings.Contains(page, "cnikit_agent_ready 1") && strings.Contains(page, "cnikit_policy_listed 1")
 		}, patience, step)
 	}
 

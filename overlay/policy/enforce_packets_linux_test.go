@@ -52,22 +52,22 @@ func connectionsToNode(protocols ...Protocol) (all []connection) {
 }
 
 func TestInGuests(t *testing.T) {
-	for i, kernel := range guest.Kernels(t) {
+	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			modules := []string{"veth", "bridge", "nf_tables", "nft_ct", "nf_conntrack_netlink"}
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
 			more := []string{"br_netfilter", "nft_meta_bridge", "sctp"}
-			if kernel == "6.1" { // later it is a part of nf_tables
+			withoutMore := "^TestGuestWithoutBridgeNetfilter$"
+			if kernel == "6.1" { // later kernels have counters as a part of nf_tables
 				more = append(more, "nft_objref")
+				withoutMore = "^TestGuestWithout(BridgeNetfilter|Counters)$"
 			}
 			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|"+
 				"TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestOnlyTheOwnBridgeIsFiltered|"+
 				"TestGuestWithoutLog)$", guest.Options{Kernel: kernel, Modules: append(modules, more...)})
-			if i == 0 {
-				guest.Test(t, "^TestGuestWithout(BridgeNetfilter|Counters)$", guest.Options{Kernel: kernel, Modules: modules})
-			}
+			guest.Test(t, withoutMore, guest.Options{Kernel: kernel, Modules: modules})
 		})
 	}
 }
