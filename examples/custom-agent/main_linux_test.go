@@ -135,9 +135,11 @@ func TestFromTheStartToUninstall(t *testing.T) {
 	one, two := startNode(t, underlay, 1), startNode(t, underlay, 2)
 	for _, n := range []*node{one, two} {
 		require.Eventually(t, func() bool {
+			if _, err := n.command(t, "ready", "-status-file", n.statusFile); err != nil {
+				return false // the plugin needs the file, which follows the metric by one round
+			}
 			page := n.get("/metrics")
-			_, err := n.command(t, "ready", "-status-file", n.statusFile) // the file follows the metric by one round
-			return err == nil && strings.Contains(page, "cnikit_agent_ready 1") && strings.Contains(page, "cnikit_policy_listed 1")
+			return strings.Contains(page, "cnikit_agent_ready 1") && strings.Contains(page, "cnikit_policy_listed 1")
 		}, patience, step)
 	}
 

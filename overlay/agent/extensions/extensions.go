@@ -2,7 +2,8 @@
 // with eBPF, by the protocol of package datapath/extension.
 //
 // The kernel forwards the packets of the network, so the agent attaches programs that pass everything and exist only
-// for their hooks. A pod gets them before its first packet. docs/sdk/write-an-extension.md has the details. Start with [New].
+// for their hooks. A pod gets them before its first packet. docs/sdk/write-an-extension.md has the details.
+// Start with [New].
 package extensions
 
 import (

@@ -9,7 +9,8 @@
 // The feature adds the command explain, and the isolated pods to the command status, see docs/run/explain-denials.md.
 //
 // The agent needs permission to list and watch pods, namespaces and networkpolicies. It uses the informers of
-// [kube.API] where the program has them. docs/run/network-policy.md and docs/run/cluster-network-policy.md have the details.
+// [kube.API] where the program has them. docs/run/network-policy.md and docs/run/cluster-network-policy.md
+// have the details.
 package policies
 
 import (

@@ -1,5 +1,5 @@
-// Package flannel takes a node over from flannel while its pods run, and gives it back. docs/run/migrate-from-flannel.md has the
-// procedure.
+// Package flannel takes a node over from flannel while its pods run, and gives it back.
+// docs/run/migrate-from-flannel.md has the procedure.
 //
 // Both networks have the same Pod CIDRs, bridge and leases, and each has its own tunnel. A node receives from both
 // tunnels and sends through one, so nodes in neighboring steps reach each other. The package does not store anything:
