@@ -41,6 +41,9 @@ func newBusyHost(t testing.TB, pods int, start func(h *host, flags ...string)) (
 // seconds after the ADD. No condition tells that the agent will stay idle.
 const aftermath = 3 * time.Second
 
+// forwardDelay is the time after which a bridge reports a new port once more.
+const forwardDelay = 15 * time.Second
+
 // cpu returns the CPU time of the agent's threads.
 func (h *host) cpu() time.Duration {
 	return time.Duration(total(fmt.Sprintf("/proc/%d/task/*/schedstat", h.agent.Process.Pid), `^(\d+)`))
@@ -50,16 +53,17 @@ func (h *host) cpu() time.Duration {
 // time that it uses when it is idle. The Pod CIDR limits -benchtime to 140x.
 func BenchmarkPodStart(b *testing.B) {
 	h, addPod := newBusyHost(b, 110, func(h *host, flags ...string) { h.startAgent(b, flags...) })
-	time.Sleep(3 * aftermath) // the agent catches up with the first pods, and collects their garbage
-	before := h.cpu()
+	time.Sleep(forwardDelay)
+	settled := h.cpu()
+	time.Sleep(forwardDelay)
+	before, began := h.cpu(), time.Now()
+	idleShare := float64(before-settled) / float64(forwardDelay)
 	for b.Loop() {
 		addPod()
 		time.Sleep(aftermath)
 	}
-	after := h.cpu()
-	time.Sleep(3 * aftermath)
-	idleShare := float64(h.cpu()-after) / float64(3*aftermath)
-	used := float64(after-before) - idleShare*float64(b.Elapsed())
+	time.Sleep(forwardDelay)
+	used := float64(h.cpu()-before) - idleShare*float64(time.Since(began))
 	b.ReportMetric(used/float64(time.Millisecond)/float64(b.N), "cpu-ms/op")
 	b.ReportMetric(idleShare*1000, "idle-cpu-ms/s")
 	b.ReportMetric(0, "ns/op")

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"iter"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -83,11 +84,17 @@ type Socket struct {
 	Seq      uint32 // of the last request
 	Received int    // bytes of all answers
 
-	in, out []byte
+	out []byte
 }
 
+// A buffer holds the largest datagram that the kernel sends.
+type buffer [64 << 10]byte
+
+// buffers are shared, because an agent opens dozens of short-lived sockets for each pod.
+var buffers = sync.Pool{New: func() any { return new(buffer) }}
+
 // NewSocket returns a closed socket.
-func NewSocket() *Socket { return &Socket{FD: -1, in: make([]byte, 64<<10)} }
+func NewSocket() *Socket { return &Socket{FD: -1} }
 
 // Open opens the socket in the namespace of the calling thread, where it stays. Close it after an error, too.
 func (s *Socket) Open(protocol int) (err error) {
@@ -116,14 +123,17 @@ func (s *Socket) Queue(kind, flags uint16, body func([]byte) []byte) {
 }
 
 // Exchange sends the queued requests, and passes all answers to take, up to the final answer to the last request.
+// take must not keep a message's data.
 func (s *Socket) Exchange(take func(Message)) error {
 	requests := s.out
 	s.out = s.out[:0]
 	if err := s.send(requests); err != nil {
 		return err
 	}
+	in := buffers.Get().(*buffer)
+	defer buffers.Put(in)
 	for {
-		n, err := unix.Read(s.FD, s.in)
+		n, err := unix.Read(s.FD, in[:])
 		if errors.Is(err, unix.EINTR) {
 			continue
 		}
@@ -132,7 +142,7 @@ func (s *Socket) Exchange(take func(Message)) error {
 			return err
 		}
 		s.Received += n
-		for m := range Messages(s.in[:n]) {
+		for m := range Messages(in[:n]) {
 			take(m)
 			if m.Seq == s.Seq && m.Final() {
 				return nil
@@ -186,9 +196,11 @@ func (s *Socket) send(datagram []byte) error {
 
 // drain empties the queue, and returns the first error in it.
 func (s *Socket) drain() error {
+	in := buffers.Get().(*buffer)
+	defer buffers.Put(in)
 	var first, lost error
 	for {
-		n, _, err := unix.Recvfrom(s.FD, s.in, unix.MSG_DONTWAIT)
+		n, _, err := unix.Recvfrom(s.FD, in[:], unix.MSG_DONTWAIT)
 		switch {
 		case errors.Is(err, unix.EAGAIN):
 			return cmp.Or(first, lost)
@@ -198,7 +210,7 @@ func (s *Socket) drain() error {
 		case err != nil:
 			return err
 		}
-		for m := range Messages(s.in[:n]) {
+		for m := range Messages(in[:n]) {
 			if first == nil && m.Final() {
 				first = m.Err()
 			}
