@@ -25,7 +25,7 @@ func (t *table) members() (map[member]struct{}, error) { return nil, errors.ErrU
 
 func (t *table) hasMembers(group) (bool, error) { return false, errors.ErrUnsupported }
 
-func (t *table) change([]member, bool) error { return errors.ErrUnsupported }
+func (t *table) change([]member, bool) (bool, error) { return false, errors.ErrUnsupported }
 
 func (t *table) uplinks() ([]string, error) { return nil, errors.ErrUnsupported }
 

@@ -62,8 +62,11 @@ func (s *members) change(all []member, remove bool) error {
 			return nil
 		}
 	}
-	s.displaced = true
-	return s.f.open(layout{}, func(t *table) error { return t.change(all, remove) })
+	return s.f.open(layout{}, func(t *table) error {
+		displaced, err := t.change(all, remove)
+		s.displaced = s.displaced || displaced
+		return err
+	})
 }
 
 // Apply implements [reconcile.Store].

@@ -120,8 +120,8 @@ func ranges(elements []nft.Element, intervals bool) (all []nft.Range) {
 }
 
 // change adds or removes members, a few hundred in one transaction. Existing and missing members are not an error.
-// Other members that overlap new members are removed.
-func (t *table) change(members []member, remove bool) error {
+// Other members that overlap new members are removed; displaced reports whether that may have happened.
+func (t *table) change(members []member, remove bool) (displaced bool, _ error) {
 	var there map[member]struct{}
 	for part := range slices.Chunk(members, ruleset.MaxElements/2) {
 		stale := there == nil
@@ -133,16 +133,17 @@ func (t *table) change(members []member, remove bool) error {
 			}
 			stale = true // if the transaction fails
 			in, out := difference(there, part, remove)
+			displaced = displaced || !remove && len(out) > 0
 			b.Declare(nft.Table{Sets: t.Sets})
 			ruleset.Queue(elementsOf(out), b.DeleteElements)
 			ruleset.Queue(elementsOf(in), b.AddElements)
 			return nil
 		})
 		if err != nil {
-			return err
+			return displaced, err
 		}
 	}
-	return nil
+	return displaced, nil
 }
 
 // difference returns the members that a change has to add and to remove.

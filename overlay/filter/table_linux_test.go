@@ -51,6 +51,24 @@ func TestTableFindsItsRules(t *testing.T) {
 	require.True(t, inForce)
 }
 
+// After a displacement, each removal reads all members, which is slow in a large cluster.
+func TestOnlyOverlappingMembersDisplaceOthers(t *testing.T) {
+	c := tableConfig{network: "net"}
+	conn, err := nft.Open(rig.NewHost(t).NS, familyInet, c.name())
+	require.NoError(t, err)
+	defer conn.Close()
+	displaces := func(first, last string, remove bool) bool {
+		m := member{exemptGroup, nft.Range{First: netip.MustParseAddr(first), Last: netip.MustParseAddr(last)}}
+		displaced, err := newTable(conn, c).change([]member{m}, remove)
+		require.NoError(t, err)
+		return displaced
+	}
+	require.False(t, displaces("10.0.0.0", "10.0.0.255", false), "the first write creates the sets")
+	require.False(t, displaces("10.0.2.0", "10.0.2.255", false))
+	require.False(t, displaces("10.0.2.0", "10.0.2.255", true))
+	require.True(t, displaces("10.0.0.0", "10.0.1.255", false))
+}
+
 func TestTableInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
