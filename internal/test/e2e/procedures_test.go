@@ -211,6 +211,7 @@ func (o *operator) lookAtAgents(t *testing.T) {
 	o.vars["NODE"] = n.Name()
 	require.Contains(t, o.run(t, "look"), "Running")
 	require.Contains(t, o.retry(t, "commands"), "nothing to do")
+	require.Contains(t, o.retry(t, "check a node"), "peers")
 	require.Contains(t, o.runOn(t, "look on the node", n, "."), "vxlan id 5000")
 	require.Contains(t, o.runOn(t, "profiles", n, "."), "goroutine ")
 	require.FileExists(t, filepath.Join(o.dir, "cpu.pprof"))

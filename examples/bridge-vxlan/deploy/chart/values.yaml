@@ -57,7 +57,7 @@ flannel: ""
 conflistTemplate: ""
 
 # More agent flags, each as -name or -name=value, such as [-mtu=1400, -direct=same-link]. "cnikit-agent help run" lists
-# them. The chart rejects a flag that has its own value in this file.
+# them. If a flag has its own value in this file, set that value instead.
 extraArgs: []
 extraEnv: [] # for the agent, such as [{name: GOMEMLIMIT, value: 200MiB}]
 extraVolumes: [] # for files that flags refer to
