@@ -1,7 +1,10 @@
 // Package nodeagent is the program cnikit-agent: package overlay/agent with the backends VXLAN and WireGuard, and
 // all features.
 //
-// docs/run/monitor.md is the manual, and docs/reference/agent.md lists commands, flags, metrics and exit codes.
+// See [Monitor the network], and the [reference] of commands, flags, metrics and exit codes.
+//
+// [Monitor the network]: https://github.com/cnikit/cnikit/blob/main/docs/run/monitor.md
+// [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/agent.md
 package nodeagent
 
 import (

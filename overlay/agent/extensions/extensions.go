@@ -2,8 +2,9 @@
 // with eBPF, by the protocol of package datapath/extension.
 //
 // The kernel forwards the packets of the network, so the agent attaches programs that pass everything and exist only
-// for their hooks. A pod gets them before its first packet. docs/sdk/write-an-extension.md has the details.
-// Start with [New].
+// for their hooks. A pod gets them before its first packet. Start with [New], and see [Write an extension].
+//
+// [Write an extension]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/write-an-extension.md
 package extensions
 
 import (

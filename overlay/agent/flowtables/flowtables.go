@@ -2,7 +2,9 @@
 // by package overlay/flowtable.
 //
 // A kernel without flowtables is not a fault: the agent logs the reason once, and shows it in its status.
-// docs/run/use-the-flowtable.md has the details.
+// [Use the flowtable] lists its hazards.
+//
+// [Use the flowtable]: https://github.com/cnikit/cnikit/blob/main/docs/run/use-the-flowtable.md
 package flowtables
 
 import (

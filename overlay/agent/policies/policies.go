@@ -6,11 +6,14 @@
 // the agent warns that new pods are unprotected until the kubelet reports their addresses. Faults are warnings, because
 // the rules in the kernel continue to work.
 //
-// The feature adds the command explain, and the isolated pods to the command status, see docs/run/explain-denials.md.
+// The feature adds the [explain command], and the isolated pods to the status command.
 //
 // The agent needs permission to list and watch pods, namespaces and networkpolicies. It uses the informers of
-// [kube.API] where the program has them. docs/run/network-policy.md and docs/run/cluster-network-policy.md
-// have the details.
+// [kube.API] where the program has them. See the guides to [NetworkPolicy] and [ClusterNetworkPolicy].
+//
+// [explain command]: https://github.com/cnikit/cnikit/blob/main/docs/run/explain-denials.md
+// [NetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md
+// [ClusterNetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/cluster-network-policy.md
 package policies
 
 import (
