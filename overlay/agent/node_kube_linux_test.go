@@ -29,7 +29,7 @@ func TestAgentOutlivesTheAPIServer(t *testing.T) {
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)
-	h.status(t, isReady)
+	h.status(t, isSettled)
 	before := h.state(t)
 
 	api.endpoint.Down()
@@ -65,14 +65,14 @@ func TestANodeThatIsDeletedKeepsItsDataPath(t *testing.T) {
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)
-	h.status(t, isReady)
+	h.status(t, isSettled)
 	before := h.state(t)
 	api.Delete("nodes", "a")
 	h.notReadyFor(t, finding("node-problem", "a", `which are "b"`))
 	assert.FileExists(t, h.conflist())
 	assert.Empty(t, before.Diff(h.state(t)))
 	api.put(nodeA())
-	h.status(t, isReady)
+	h.status(t, isSettled)
 	assert.Empty(t, before.Diff(h.state(t)))
 }
 
