@@ -95,13 +95,15 @@ func TestChanges(t *testing.T) {
 		}},
 		{"the last value counts/a key that went back is not written", func(t *testing.T) {
 			f, tbl := one(vals{"a": 1})
-			start(t, quiet, tbl)
+			r := start(t, quiet, tbl)
 			f.Calls()
+			r.newRounds()
 			tbl.Set("a", 2)
 			tbl.Unset("a")
 			tbl.Set("a", 1)
 			pass(time.Second)
 			require.Empty(t, f.Calls())
+			require.Len(t, r.newRounds(), 1, "OnRound learns that the table has converged again")
 		}},
 		{"coalescing/changes within the delay make one round", func(t *testing.T) {
 			f, tbl := one(nil)

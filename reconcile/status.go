@@ -187,7 +187,7 @@ type round struct {
 	resync bool
 	// of this round's back-offs: keys that failed together are retried together, after one observation
 	jitter float64
-	active bool           // a store was called, or deletes were held
+	active bool           // a desired value changed, a store was called, or deletes were held
 	warned map[string]int // failures to log, by target
 	lowest *int           // deletes of lower phases have to wait; nil: none
 }

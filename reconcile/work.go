@@ -111,6 +111,8 @@ func (t *Table[K, V]) take(r *round) {
 	t.changed, t.triggered = nil, false
 	t.published.Converged = t.published.Converged && len(changed) == 0 // until the round has applied them
 	t.mu.Unlock()
+	// Status has reported these keys as not converged, so OnRound must follow, even if they need no write.
+	r.active = r.active || len(changed) > 0
 	if triggered {
 		t.retrySooner(r)
 	}

@@ -68,6 +68,7 @@ type agent struct {
 	sourceErrors []error
 	notReady     reconcile.Findings // why no conflist could attach pods
 	mtu          int                // of pods, at the last update
+	receiving    bool               // the backend's essential targets had converged at the last refresh
 	stranded     strandedPods
 	hostBlockers reconcile.Findings // of the last refresh
 }
@@ -362,7 +363,7 @@ func (a *agent) onRound(ctx context.Context, r reconcile.Round) {
 			h.OnRound(r)
 		}
 	}
-	if r.Looks == 0 {
+	if r.Looks == 0 && !a.tunnelCameUp() {
 		a.updateStatus()
 		return
 	}

@@ -31,6 +31,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
+	"github.com/cnikit/cnikit/reconcile/reconciletest"
 )
 
 // TestMain runs the agent of testConfig if the first argument is "agent", because an agent works in the namespace
@@ -84,6 +85,38 @@ func (k *keyed) Describe() overlay.Description {
 	}
 }
 
+// flapping is a backend whose desired tunnel changes and changes back with each topology, so that it converges without
+// a call of its store. It advertises the data of the own node.
+type flapping struct {
+	plain
+	device *reconcile.Table[string, int]
+	data   atomic.Value
+}
+
+func newFlapping() *flapping {
+	store := reconciletest.NewFake(map[string]int{})
+	return &flapping{device: reconcile.NewTable("device", store, reconcile.TableOptions[string, int]{})}
+}
+
+func (f *flapping) Targets() []reconcile.Target { return []reconcile.Target{f.device} }
+
+func (f *flapping) SetTopology(t overlay.Topology) error {
+	if t.Self != nil {
+		f.data.Store(t.Self.Data)
+		f.device.Set("port", 2)
+		f.device.Replace(map[string]int{"port": 1})
+	}
+	return nil
+}
+
+func (f *flapping) Describe() overlay.Description {
+	advertise := func() (overlay.Parameters, map[string]string) {
+		data, _ := f.data.Load().(map[string]string)
+		return overlay.Parameters{}, data
+	}
+	return overlay.Description{Essential: f.Targets(), Advertise: advertise}
+}
+
 // testConfig has the flags -backend, and -publish for a feature that shows the advertisement in its details.
 func testConfig() Config {
 	var kind string
@@ -96,7 +129,7 @@ func testConfig() Config {
 		},
 		Configure: func(c *Config) error {
 			c.Backend = map[string]overlay.Backend{
-				"": plain{}, "plain": plain{}, "ipip": plain{20}, "keyed": &keyed{plain: plain{60}},
+				"": plain{}, "plain": plain{}, "ipip": plain{20}, "keyed": &keyed{plain: plain{60}}, "flapping": newFlapping(),
 			}[kind]
 			return nil
 		},
@@ -118,7 +151,8 @@ func testConfig() Config {
 // testNode is the node "a" at 192.0.2.1, on a link with the MTU 1500.
 type testNode struct {
 	*rig.Host
-	dir string
+	dir      string
+	topology string // outside dir, where a change would make the agent observe its status file
 }
 
 func newTestNode(t *testing.T) testNode {
@@ -126,7 +160,7 @@ func newTestNode(t *testing.T) testNode {
 	dir, err := os.MkdirTemp("/run", "cnikit-agent-test-")
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	n := testNode{rig.NewHost(t), dir}
+	n := testNode{rig.NewHost(t), dir, t.TempDir() + "/nodes"}
 	underlay, _ := rig.NewUnderlay(t, 1500)
 	n.Join(underlay, "192.0.2.1/24")
 	n.publish(t, nil)
@@ -135,7 +169,7 @@ func newTestNode(t *testing.T) testNode {
 
 // publish writes two nodes with the same data.
 func (n testNode) publish(t *testing.T, data map[string]string) {
-	require.NoError(t, file.Write(n.dir+"/nodes", []overlay.Node{
+	require.NoError(t, file.Write(n.topology, []overlay.Node{
 		{Name: "a", UID: "a", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.1.1.0/24"}, Data: data},
 		{Name: "b", UID: "b", Addresses: []string{"192.0.2.2"}, PodCIDRs: []string{"10.1.2.0/24"}, Data: data},
 	}))
@@ -146,7 +180,7 @@ func (n testNode) command(t *testing.T, name string, flags ...string) *cnitest.C
 	require.NoError(t, err)
 	args := []string{"agent", name, "-conf-dir", n.dir + "/conf", "-data-dir", n.dir, "-status-file", n.dir + "/status"}
 	if name != "uninstall" {
-		args = append(args, "-node=a", "-topology", n.dir+"/nodes", "-resync=-1s")
+		args = append(args, "-node=a", "-topology", n.topology, "-resync=-1s")
 	}
 	return n.Command(t.Context(), self, append(args, flags...)...)
 }
@@ -255,6 +289,17 @@ func TestDataAndProblemsOfABackend(t *testing.T) {
 	r = n.await(t, func(r status.Report) bool { return r.Features["own"] == "own" && len(r.Warnings) > 0 })
 	assert.Equal(t, reconcile.Findings{{Code: codeFeature, Subject: "own", Message: "a hook may call the node"}},
 		r.Of(status.Warning))
+}
+
+func TestATunnelThatNeedsNoRepairIsAdvertised(t *testing.T) {
+	t.Parallel()
+	n := newTestNode(t)
+	n.start(t, "-backend=flapping", "-publish")
+	for _, key := range []string{"one", "two", "three", "four"} {
+		n.publish(t, map[string]string{"key": key})
+		n.await(t, func(r status.Report) bool { return r.Features["own"] == key })
+		time.Sleep(50 * time.Millisecond) // the agent observes the file that it has written, which would hide the fault
+	}
 }
 
 func TestPodsOfAPluginWithoutMarks(t *testing.T) {

@@ -41,6 +41,7 @@ func (a *agent) refresh(ctx context.Context) {
 	}
 	a.updating.Lock()
 	defer a.updating.Unlock()
+	a.receiving = a.converged(a.facts.Essential...)
 	a.wantConflist(ctx)
 	for _, h := range a.hooks {
 		if h.Advertise != nil {
@@ -63,6 +64,14 @@ func (a *agent) followMTU(ctx context.Context) {
 	if changed {
 		a.refresh(ctx)
 	}
+}
+
+// tunnelCameUp reports whether the tunnel works now, but did not at the last refresh. It can converge
+// without an observation, and the advertisement must not wait for the next resync.
+func (a *agent) tunnelCameUp() bool {
+	a.updating.Lock()
+	defer a.updating.Unlock()
+	return !a.receiving && a.converged(a.facts.Essential...)
 }
 
 // updateStatus is the part of refresh that other nodes affect.
@@ -198,7 +207,7 @@ func (a *agent) advertises() bool {
 // advertisement has the values of the backend as soon as the node receives with them.
 func (a *agent) advertisement() Advertisement {
 	ad := Advertisement{Addresses: a.underlay.Addresses()}
-	if a.facts.Advertise != nil && a.mtu != 0 && a.converged(a.facts.Essential...) {
+	if a.facts.Advertise != nil && a.mtu != 0 && a.receiving {
 		ad.Tunnel, ad.Data = a.facts.Advertise()
 	}
 	return ad
