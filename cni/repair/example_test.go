@@ -2,7 +2,7 @@ package repair_test
 
 import (
 	"context"
-	"log"
+	"fmt"
 	"net/netip"
 	"os"
 	"os/signal"
@@ -18,12 +18,12 @@ func Example() {
 	network := install.Network{Name: "pods", Bridge: "cni0", Subnets: []install.Subnet{{Prefix: podCIDRs[0]}}}
 	conflist, err := install.Conflist(network)
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	keeper := repair.NewKeeper(repair.Config{Network: network.Name, Bridge: network.Bridge})
 	engine, err := reconcile.New(reconcile.Options{Targets: keeper.Targets()})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	keeper.SetPodCIDRs(podCIDRs, engine.Trigger)
 	keeper.SetConflist(conflist, podCIDRs)
@@ -32,11 +32,11 @@ func Example() {
 	defer stop()
 	go func() {
 		if err := keeper.Watch(ctx, engine.Trigger); err != nil {
-			log.Print(err)
+			fmt.Println(err)
 			stop()
 		}
 	}()
 	if err := engine.Run(ctx); err != nil {
-		log.Print(err)
+		fmt.Println(err)
 	}
 }

@@ -2,7 +2,7 @@ package rules_test
 
 import (
 	"context"
-	"log"
+	"fmt"
 	"os"
 	"os/signal"
 
@@ -15,22 +15,22 @@ func Example() {
 	// The conflist has {"type": "cnikit-portmap", "rulesDir": "/run/pods/rules", …}.
 	keeper, err := rules.NewKeeper(rules.Config{Network: "pods", Bridge: "cni0", Dir: "/run/pods/rules"})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	engine, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{keeper.Target()}})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
 	go func() {
 		if err := keeper.Watch(ctx, engine.Trigger); err != nil {
-			log.Print(err)
+			fmt.Println(err)
 			stop()
 		}
 	}()
 	if err := engine.Run(ctx); err != nil {
-		log.Print(err)
+		fmt.Println(err)
 	}
 }

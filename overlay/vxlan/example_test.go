@@ -3,7 +3,6 @@ package vxlan_test
 import (
 	"context"
 	"fmt"
-	"log"
 	"net/netip"
 
 	"github.com/cnikit/cnikit/overlay"
@@ -17,16 +16,16 @@ import (
 func Example() {
 	tunnel, err := vxlan.New(vxlan.Config{})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	backend, err := filter.New(tunnel, filter.Config{Network: "pods"})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	source := file.New("/etc/pods/topology.json", file.Options{})
 	options := overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}}}
 	if err := overlay.Run(context.Background(), source, backend, options); err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 }
 

@@ -91,7 +91,7 @@ type Socket struct {
 type buffer [64 << 10]byte
 
 // buffers are shared, because an agent opens dozens of short-lived sockets for each pod.
-var buffers = sync.Pool{New: func() any { return new(buffer) }}
+var buffers = sync.Pool{New: func() any { return new(buffer) }} //nolint:gochecknoglobals // it holds no state
 
 // NewSocket returns a closed socket.
 func NewSocket() *Socket { return &Socket{FD: -1} }

@@ -76,15 +76,15 @@ func machine(r *results) []row {
 	if c["quick"] == "true" {
 		counts = "**a trial with `-quick`: do not rely on these figures**"
 	}
-	date := c["date"]
+	dates := []string{c["date"]}
 	for _, t := range tables() {
 		if day, ok := c["repeated "+t.name]; ok {
-			date += "; " + t.name + ": " + day
+			dates = append(dates, t.name+": "+day)
 		}
 	}
 	return []row{
 		{"date", "processor", "cores", "Linux", "Go", "repetitions"},
-		{date, c["cpu"], c["cores"], c["kernel"], strings.TrimPrefix(c["go"], "go"), counts},
+		{strings.Join(dates, "; "), c["cpu"], c["cores"], c["kernel"], strings.TrimPrefix(c["go"], "go"), counts},
 	}
 }
 

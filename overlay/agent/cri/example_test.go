@@ -1,8 +1,6 @@
 package cri_test
 
 import (
-	"log"
-
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/cri"
 	"github.com/cnikit/cnikit/overlay/vxlan"
@@ -12,7 +10,7 @@ import (
 func Example() {
 	backend, err := vxlan.New(vxlan.Config{})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	agent.Main(agent.Config{
 		Program:  "my-agent",

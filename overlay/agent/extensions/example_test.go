@@ -1,8 +1,6 @@
 package extensions_test
 
 import (
-	"log"
-
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/extensions"
@@ -13,7 +11,7 @@ import (
 func Example() {
 	backend, err := vxlan.New(vxlan.Config{})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	hooks := extensions.New(extensions.Options{
 		Source: "directory",

@@ -3,7 +3,6 @@ package flowtables_test
 import (
 	"flag"
 	"fmt"
-	"log"
 
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/flowtables"
@@ -14,7 +13,7 @@ import (
 func Example() {
 	backend, err := vxlan.New(vxlan.Config{})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	agent.Main(agent.Config{
 		Program:  "my-agent",

@@ -3,7 +3,6 @@ package kube_test
 import (
 	"context"
 	"fmt"
-	"log"
 
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/client-go/rest"
@@ -19,7 +18,7 @@ import (
 func Example() {
 	backend, err := vxlan.New(vxlan.Config{})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	cluster := &kube.Cluster{Events: true}
 	agent.Main(agent.Config{

@@ -1,8 +1,6 @@
 package policies_test
 
 import (
-	"log"
-
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/agent/policies"
@@ -13,7 +11,7 @@ import (
 func Example() {
 	backend, err := vxlan.New(vxlan.Config{})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	cluster := &kube.Cluster{}
 	agent.Main(agent.Config{

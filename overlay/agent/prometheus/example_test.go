@@ -1,7 +1,6 @@
 package prometheus_test
 
 import (
-	"log"
 	"time"
 
 	"github.com/cnikit/cnikit/overlay/agent"
@@ -14,7 +13,7 @@ import (
 func Example() {
 	backend, err := vxlan.New(vxlan.Config{})
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	started := time.Now()
 	uptime := metrics.Func("mynet_uptime_seconds", "Time since the agent started.", func(add metrics.Add) {

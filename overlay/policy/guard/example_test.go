@@ -2,7 +2,6 @@ package guard_test
 
 import (
 	"fmt"
-	"log"
 	"net/netip"
 
 	"github.com/cnikit/cnikit/overlay/policy/guard"
@@ -13,7 +12,7 @@ func ExampleGuard_Restrict() {
 	g := guard.Guard{Network: "pods"}
 	link := guard.Link{Name: "veth7", Bridged: true, Addresses: []netip.Addr{netip.MustParseAddr("10.244.1.5")}}
 	if err := g.Restrict(link); err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 }
 
