@@ -62,8 +62,8 @@ func TestDocumentNamesNetworks(t *testing.T) {
 
 func TestDocumentNamesLimits(t *testing.T) {
 	document := ciDocument(t)
-	require.Contains(t, document, fmt.Sprintf("without it, that is %.0f seconds", DefaultTimeout.Seconds()))
-	require.Contains(t, document, fmt.Sprintf("with `-v` only one that is longer than %d bytes", seenLimit))
+	require.Contains(t, document, fmt.Sprintf("the default is %.0f seconds", DefaultTimeout.Seconds()))
+	require.Contains(t, document, fmt.Sprintf("to %d bytes with `-v`", seenLimit))
 
 	whole, long := strings.Repeat("x", seenLimit), strings.Repeat("x", seenLimit-1)+"éé"
 	require.Contains(t, reply{stdout: []byte(whole)}.String(), "stdout "+whole)
