@@ -360,11 +360,12 @@ func TestChainAsADelegate(t *testing.T) {
 
 func TestChainRefuses(t *testing.T) {
 	h, calls := chained(nil)
-	e := runHandler(t.Context(), h, nil, "").failedWith(t, cni.CodeInvalidEnvironment,
+	e := runHandler(t.Context(), h, environment(""), "").failedWith(t, cni.CodeInvalidEnvironment,
 		"CNI_COMMAND is missing; this is a CNI plugin")
 	for _, name := range []string{"a", "b", "c"} {
 		assert.Contains(t, e.Details, "about "+name)
 	}
+	assert.Equal(t, answer{stderr: e.Details + "\n"}, runHandler(t.Context(), h, nil, ""))
 	for _, command := range []string{"ADD", "DEL", "CHECK", "STATUS", "GC"} {
 		for _, stdin := range []string{``, `[]`, `{`, `{}{}`} {
 			runHandler(t.Context(), h, environment(command), stdin).failedWith(t, cni.CodeDecode)

@@ -25,8 +25,11 @@ import (
 // without work of their own. Plugin is a value without state and safe for concurrent
 // use if its functions are.
 type Plugin[C any] struct {
-	Type  string // the name of the executable
-	About string // one line for users who run the executable by hand
+	Type string // the name of the executable
+
+	// About is one line for users who run the executable by hand. Nomad takes its first word that
+	// is a version, or else the newest of Versions, for the version of the plugin.
+	About string
 
 	Add func(context.Context, *Request[C]) (*Result, error)
 

@@ -114,14 +114,21 @@ type Process struct {
 // writes exactly one JSON document to Stdout: the result, which only ADD and VERSION
 // have, or an error document. It returns the exit code, 0 for success.
 //
-// Without CNI_COMMAND, Stdin is not read, and a user at a terminal gets an explanation
-// on Stderr. Invocation.Log writes to Stderr. More than 16 MiB on Stdin are refused.
+// Without CNI_COMMAND, Stdin is not read, and the plugin describes itself on Stderr. That
+// is an error only if a variable names an attachment; otherwise the caller is a person, or
+// a runtime such as Nomad that looks for a version, and Stdout stays empty.
+//
+// Invocation.Log writes to Stderr. More than 16 MiB on Stdin are refused.
 func (p Process) Run(ctx context.Context, h Handler) int {
 	p = p.withDefaults()
 	inv := p.invocation()
 	doc, err := p.serve(ctx, h, &inv)
 	if err != nil {
 		failed := reported(err, inv)
+		if asksForDescription(inv) && failed.Code == CodeInvalidEnvironment && failed.Details != "" {
+			fmt.Fprintln(p.Stderr, failed.Details)
+			return 0
+		}
 		doc, _ = json.Marshal(failed) // strings and a number
 		if inv.Command == "" {
 			fmt.Fprintf(p.Stderr, "%s\n%s\n", failed.Msg, failed.Details)
@@ -137,6 +144,12 @@ func (p Process) Run(ctx context.Context, h Handler) int {
 		return 1
 	}
 	return 0
+}
+
+// asksForDescription reports whether the caller set no variable of the protocol. CNI_PATH
+// doesn't count, because Nomad and users of cnitool have it in their own environment.
+func asksForDescription(inv Invocation) bool {
+	return inv.Command == "" && inv.ContainerID == "" && inv.NetNS == "" && inv.IfName == "" && inv.Args == ""
 }
 
 // reported returns the error in the form for the runtime; most errors already have it. The

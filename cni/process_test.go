@@ -80,15 +80,28 @@ func TestProcessEnvironment(t *testing.T) {
 }
 
 func TestProcessWithoutCommand(t *testing.T) {
+	const description = "CNI test plugin v1\nCNI protocol versions supported: " +
+		"0.1.0, 0.2.0, 0.3.0, 0.3.1, 0.4.0, 1.0.0, 1.1.0\n"
 	p := testPlugin()
 	p.About = "CNI test plugin v1"
-	a := runContext(context.Background(), p, nil, iotest.ErrReader(errors.New("standard input was read")))
-	e := a.failedWith(t, cni.CodeInvalidEnvironment, "CNI_COMMAND is missing")
-	assert.Equal(t, "1.1.0", e.CNIVersion)
-	assert.Contains(t, a.stderr, "CNI test plugin v1\nCNI protocol versions supported: 0.1.0, 0.2.0")
+	call := func(env ...string) answer {
+		return runContext(t.Context(), p, env, iotest.ErrReader(errors.New("standard input was read")))
+	}
+
+	for _, env := range []string{"HOME=/root", "CNI_PATH=/opt/cni/bin", "CNI_COMMAND=", "CNI_CONF_DIR=/etc"} {
+		assert.Equal(t, answer{stderr: description}, call(env), "only the description with %s", env)
+	}
+	for _, env := range []string{"CNI_CONTAINERID=c", "CNI_NETNS=/run/netns/c", "CNI_IFNAME=eth0", "CNI_ARGS=A=1"} {
+		a := call(env)
+		e := a.failedWith(t, cni.CodeInvalidEnvironment, "CNI_COMMAND is missing")
+		assert.Equal(t, "1.1.0", e.CNIVersion)
+		assert.Contains(t, a.stderr, description)
+	}
 
 	p.About = ""
-	assert.Contains(t, run(p, nil, "").stderr, "CNI plugin test\n")
+	assert.Contains(t, call().stderr, "CNI plugin test\n")
+	p.Add = nil
+	call().failedWith(t, cni.CodeInternal)
 }
 
 func TestProcessInput(t *testing.T) {

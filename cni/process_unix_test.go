@@ -155,7 +155,8 @@ func TestMainProgram(t *testing.T) {
 		var stderr bytes.Buffer
 		cmd.Stderr = &stderr
 		stdout, err := cmd.Output()
-		answer{code: exitCode(t, err), stdout: string(stdout)}.failedWith(t, cni.CodeInvalidEnvironment)
+		require.NoError(t, err)
+		assert.Empty(t, stdout)
 		assert.Contains(t, stderr.String(), "CNI plugin program\nCNI protocol versions supported: ")
 	})
 }
@@ -180,7 +181,7 @@ func TestMainServesThePluginThatItIsCalledBy(t *testing.T) {
 		require.NoError(t, err)
 		assert.Equal(t, programResult, stdout)
 		_, stderr, err := call(name, "")
-		require.Error(t, err)
+		require.NoError(t, err)
 		assert.Contains(t, stderr, "CNI plugin "+name)
 	}
 	stdout, _, err := call("agent", "")

@@ -258,7 +258,8 @@ func classes() []class {
 func commandClasses() []class {
 	return []class{{
 		"No command",
-		"An error (4), so that a caller that forgot `CNI_COMMAND` doesn't take silence for success.",
+		"An error (4) if other variables name an attachment, so that a caller that forgot `CNI_COMMAND` doesn't " +
+			"take silence for success. Without them, both describe the plugin and exit with 0.",
 		func(c testCase, _, _ outcome) bool { return c.command == "" || c.command == "(empty)" },
 	}, {
 		"VERSION reads its request",

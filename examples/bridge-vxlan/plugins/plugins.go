@@ -92,7 +92,9 @@ func Main() {
 			fmt.Println(describeBuild())
 			return
 		}
-		fmt.Fprintln(os.Stderr, describeBuild()) // as the reference plugins do
+		// Nomad takes the first version in the output, and wants a release of at least 0.4.0.
+		versions := cni.SupportedVersions()
+		fmt.Fprintf(os.Stderr, "CNI %s plugin %s\n", versions[len(versions)-1], describeBuild())
 	}
 	runtime.GOMAXPROCS(1) // the steps are sequential, and further threads only cost wake-ups
 	all := All()

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -39,7 +40,8 @@ func TestProgramsOfPlugins(t *testing.T) {
 		require.Contains(t, string(out), `"1.1.0"`)
 
 		out, err = exec.CommandContext(t.Context(), program).CombinedOutput() // as a person runs it
-		require.Error(t, err)
+		require.NoError(t, err)
+		require.Equal(t, "1.1.0", firstVersion(out), "Nomad places bridge jobs only with 0.4.0 or later: %s", out)
 		require.Contains(t, string(out), map[string]string{
 			"cnikit-bridge": "bridge", "cnikit-ipam": "address", "cnikit-ptp": "routes", "cnikit-portmap": "ports",
 			"cnikit-loopback": "interface lo", "cnikit-bandwidth": "limits the bandwidth",
@@ -47,19 +49,29 @@ func TestProgramsOfPlugins(t *testing.T) {
 	}
 }
 
+// firstVersion returns the first word that is a version.
+func firstVersion(output []byte) string {
+	words := strings.Fields(string(output))
+	at := slices.IndexFunc(words, regexp.MustCompile(`^v?\d+(\.\d+)*([-+][-+.\w]+)?$`).MatchString)
+	if at < 0 {
+		return ""
+	}
+	return words[at]
+}
+
 func TestVersion(t *testing.T) {
 	program := cnitest.Build(t, "../cnikit-bridge")
-	want := `^cnikit-bridge \S+ go1\S+ linux/` + runtime.GOARCH + "\n"
+	want := `cnikit-bridge \S+ go1\S+ linux/` + runtime.GOARCH + "\n"
 	for _, arg := range []string{"version", "-version", "--version"} {
 		out, err := exec.CommandContext(t.Context(), program, arg).Output()
 		require.NoError(t, err)
-		require.Regexp(t, want+"$", string(out))
+		require.Regexp(t, "^"+want+"$", string(out))
 	}
 
 	var stderr strings.Builder
 	byHand := exec.CommandContext(t.Context(), program)
 	byHand.Stderr = &stderr
-	require.Error(t, byHand.Run())
+	require.NoError(t, byHand.Run())
 	require.Regexp(t, want, stderr.String())
 
 	byRuntime := exec.CommandContext(t.Context(), program, "version")
