@@ -61,7 +61,13 @@ func runKit(t *testing.T, options func(*testing.T, *apiServer) Options) {
 func asAPINode(n overlay.Node) *corev1.Node {
 	node := &corev1.Node{Spec: corev1.NodeSpec{PodCIDRs: n.PodCIDRs}}
 	node.Name, node.UID, node.CreationTimestamp = n.Name, types.UID(n.UID), metav1.NewTime(n.Created)
-	for _, a := range n.Addresses {
+	internal := n.Addresses
+	if n.Private != nil {
+		internal = n.Private
+		metav1.SetMetaDataAnnotation(&node.ObjectMeta, PublicAddressAnnotation, n.Addresses[0])
+		metav1.SetMetaDataLabel(&node.ObjectMeta, SiteLabel, n.Site)
+	}
+	for _, a := range internal {
 		address := corev1.NodeAddress{Type: corev1.NodeInternalIP, Address: a}
 		node.Status.Addresses = append(node.Status.Addresses, address)
 	}

@@ -8,14 +8,15 @@ import (
 	"maps"
 	"slices"
 	"sync/atomic"
-	"time"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // An agent is one process of a node. Unlike [overlay.Agent] it calls its backend in the namespace of the node, and
-// passes only whole topologies, so that a fault of ChangePeers fails only the case for ChangePeers.
+// passes only whole topologies, so that a fault of ChangePeers fails only the case for ChangePeers. Its engine has no
+// periodic resync, which would hide faults that last a minute in production.
 type agent struct {
 	*namespace
 	backend     overlay.Backend
@@ -25,8 +26,9 @@ type agent struct {
 
 	running, watching *task
 	writes            atomic.Int64
-	topology          *overlay.Topology // the last one
-	refusal           error             // of the last topology
+	failedWrite       atomic.Pointer[reconcile.KeyError] // the last one, even if a retry has succeeded
+	topology          *overlay.Topology                  // the last one
+	refusal           error                              // of the last topology
 	closed            bool
 }
 
@@ -41,13 +43,20 @@ func newAgent(n *node, fresh func(Host) overlay.Backend) *agent {
 	})
 	a.Cleanup(a.close)
 	engine, err := reconcile.New(reconcile.Options{
-		Targets: targets, Resync: time.Second, Coalesce: -1, MaxDeleteShare: 1,
-		BackoffMin: 5 * time.Millisecond, BackoffMax: 100 * time.Millisecond,
-		OnRound: func(r reconcile.Round) { a.writes.Add(int64(r.Applied + r.Deleted)) },
+		Targets: targets, Resync: -1, Coalesce: -1, MaxDeleteShare: 1, OnRound: a.count,
 	})
 	a.must(err, "create an engine for the targets")
 	a.engine = engine
 	return a
+}
+
+func (a *agent) count(r reconcile.Round) {
+	a.writes.Add(int64(r.Applied + r.Deleted))
+	for _, failed := range r.Failed {
+		if failed.Key != "" {
+			a.failedWrite.Store(&failed)
+		}
+	}
 }
 
 // do calls fn in the namespace.
@@ -68,7 +77,8 @@ func (a *agent) runEngine() {
 	})
 }
 
-// pause calls fn while the engine does not run.
+// pause calls fn while the engine does not run. The engine then starts with a resync, so pause is only for changes that
+// a backend may leave to one.
 func (a *agent) pause(fn func()) {
 	a.Helper()
 	a.must(a.end(a.running), "run the engine")
@@ -76,9 +86,10 @@ func (a *agent) pause(fn func()) {
 	a.runEngine()
 }
 
-// halt ends the engine and Watch; the backend stays usable. The error of Watch has a case of its own.
+// halt ends the engine and Watch; the backend stays usable. What Watch returns then has a case of its own.
 func (a *agent) halt() {
 	a.Helper()
+	a.verify()
 	_ = a.end(a.watching)
 	a.must(a.end(a.running), "run the engine")
 }
@@ -90,10 +101,10 @@ func (a *agent) close() {
 	}
 }
 
-// deliver passes a topology to the backend unless it already has it. A backend may refuse peers that have not
-// advertised yet, so an error only counts if it stays.
+// deliver passes a topology to the backend unless it has had it: like a tracker, it does not retry. A backend may
+// refuse peers that have not advertised yet, so only the error for the last topology counts.
 func (a *agent) deliver(t overlay.Topology) {
-	if a.topology != nil && a.topology.Equal(t) && a.refusal == nil {
+	if a.topology != nil && a.topology.Equal(t) {
 		return
 	}
 	a.topology = &t
@@ -108,7 +119,8 @@ func (a *agent) plan() (plan reconcile.Plan) {
 	return plan
 }
 
-// unsettled returns nil if the backend has accepted its topology and the node equals the desired state.
+// unsettled returns nil if the backend has accepted its topology and the engine has no work left. It does not observe,
+// because a store may learn from an observation that it would not get in production.
 func (a *agent) unsettled() error {
 	if a.refusal != nil {
 		return fmt.Errorf("SetTopology: %w", a.refusal)
@@ -118,11 +130,45 @@ func (a *agent) unsettled() error {
 	if err := a.engine.Wait(ctx); err != nil {
 		return err
 	}
-	if plan := a.plan(); !plan.Empty() {
-		a.engine.Trigger() // instead of waiting for the resync
-		return fmt.Errorf("writes are still due:\n%v", plan)
+	status := a.engine.Status()
+	if !status.BusySince.IsZero() { // Wait returns before the deletes
+		return errors.New("the round of the engine has not ended")
+	}
+	return failure(status)
+}
+
+// failure returns the first failed call of a store that has not succeeded since.
+func failure(s reconcile.Status) error {
+	for _, target := range s.Targets {
+		if len(target.Failing) > 0 {
+			return target.Failing[0]
+		}
 	}
 	return nil
+}
+
+// outstanding observes the node, and returns nil if it equals the desired state.
+func (a *agent) outstanding() error {
+	if plan := a.plan(); !plan.Empty() {
+		return fmt.Errorf("these writes are due, and an agent would find them only at its next resync:\n%v", plan)
+	}
+	return nil
+}
+
+// verify checks that a settled engine has reached the desired state, and that the agent would still run.
+func (a *agent) verify() {
+	a.Helper()
+	a.eventually("reach the desired state", a.outstanding)
+	if a.watching.ended() {
+		a.must(a.watching.err, "Watch has failed, which stops an agent")
+	}
+}
+
+// steadyState returns the state of a node after any work that Watch has caused.
+func (n *node) steadyState() cnitest.State {
+	n.Helper()
+	n.agent.verify()
+	return n.state()
 }
 
 // advertise takes the values that the backend publishes, and returns an error until they are final.

@@ -37,12 +37,16 @@ func backendRules() []backendRule {
 		{name: "watch/returns nil when its context ends", check: checkWatch},
 		{name: "restart/does not write", check: checkRestart},
 		{name: "restart/removes a peer that left meanwhile", check: checkRestartAfterLeave},
+		{name: "plan/does not write", check: checkPlan},
+		{name: "errors/of a write reach the engine", check: checkFailedWrite},
+		{name: "errors/not for deleting what is absent", check: checkAbsentDelete},
+		{name: "errors/of Cleanup are returned", check: checkFailedCleanup},
 		{name: "foreign state/stays", check: checkForeignState},
 		{name: "cleanup/leaves nothing", check: checkCleanup},
 		{name: "cleanup/works in a new process", check: checkCleanupInNewProcess},
 		{name: "cleanup/of nothing is nil", check: checkCleanupOfNothing},
 
-		{name: "description/names targets of the backend", check: described(checkTargets)},
+		{name: "description/names targets of the backend", check: checkTargets},
 		{name: "description/names the device", check: described(checkDevice)},
 		{name: "description/matches the packets", check: described(checkWire)},
 		{name: "description/tunnel addresses answer", check: described(checkTunnelAddresses)},
@@ -66,5 +70,11 @@ func (r backendRule) run(e caseEnv, o BackendOptions, fresh func(Host) overlay.B
 	if len(families) == 0 {
 		e.Skip("BackendOptions.OnlyIPv4 is set")
 	}
-	r.check(newNetwork(e, families, fresh))
+	w := newNetwork(e, families, fresh)
+	r.check(w)
+	for _, n := range w.listed {
+		if n.agent != nil && !n.agent.running.ended() {
+			n.agent.verify()
+		}
+	}
 }

@@ -63,6 +63,9 @@ func TestBrokenBackendsFailTheirRules(t *testing.T) {
 			}
 		})
 	}
+	for _, fault := range routerFaults() {
+		broken = append(broken, fault.fails)
+	}
 	for _, r := range backendRules() {
 		require.Contains(t, broken, r.name, "a rule without a backend that breaks it")
 	}
@@ -153,7 +156,7 @@ func peerFaults() []backendFault {
 		},
 		{
 			name: "keeps all peers", fails: []string{"peer/is removed after it leaves"},
-			says: "+ route ipv4 10.1.3.0/24",
+			says: "+ route ipv4 10.1.3.0/25",
 			do: func(s *subject) {
 				all := map[string]overlay.Peer{}
 				s.alter = func(t *overlay.Topology) {
@@ -169,7 +172,7 @@ func peerFaults() []backendFault {
 			do: sticks(func(p *overlay.Peer, first overlay.Peer) { p.Underlay = first.Underlay }),
 		},
 		{
-			name: "ignores new Pod CIDRs", fails: []string{"peer/takes over a Pod CIDR"}, says: "ping 10.1.99.2",
+			name: "ignores new Pod CIDRs", fails: []string{"peer/takes over a Pod CIDR"}, says: "ping 10.1.1.130",
 			do: sticks(func(p *overlay.Peer, first overlay.Peer) {
 				if len(p.PodCIDRs) > len(first.PodCIDRs) {
 					p.PodCIDRs = first.PodCIDRs
@@ -213,7 +216,7 @@ func peerFaults() []backendFault {
 		},
 		{
 			name: "drops the peers without the own node", fails: []string{"self/nil keeps the state"},
-			says: "- route ipv4 10.1.2.0/24",
+			says: "- route ipv4 10.1.2.0/25",
 			do: func(s *subject) {
 				s.alter = func(t *overlay.Topology) {
 					if t.Self == nil {
@@ -273,7 +276,7 @@ func stateFaults() []backendFault {
 		},
 		{
 			name: "keeps the peers of the last process", fails: []string{"restart/removes a peer that left meanwhile"},
-			says: "+ route ipv4 10.1.3.0/24", do: inheritsPeers,
+			says: "+ route ipv4 10.1.3.0/25", do: inheritsPeers,
 		},
 		{
 			name: "removes a foreign link", fails: []string{"foreign state/stays"}, says: "link other0",

@@ -20,7 +20,10 @@ func described(check func(w *network, a, b *node, d overlay.Description)) func(*
 	}
 }
 
-func checkTargets(w *network, a, _ *node, d overlay.Description) {
+// checkTargets also applies to a backend without a description.
+func checkTargets(w *network) {
+	a, _ := w.pair()
+	d := a.agent.description
 	var targets, again []reconcile.Target
 	a.agent.do(func() { targets, again = a.agent.backend.Targets(), a.agent.backend.Targets() })
 	if !slices.Equal(targets, again) {
@@ -36,7 +39,7 @@ func checkTargets(w *network, a, _ *node, d overlay.Description) {
 func checkDevice(w *network, a, b *node, d overlay.Description) {
 	name := d.Device
 	if name == "" {
-		name = uplink
+		name = a.host.Uplink
 	}
 	device, err := a.conn.Link(name)
 	w.must(err, "find Description.Device")
@@ -58,7 +61,7 @@ func checkWire(w *network, a, b *node, d overlay.Description) {
 	}
 	want := b.agent.description.Packets // a packet has the port of its receiver
 	for _, cidr := range b.podCIDRs {
-		p := largest(w.capture(a, uplink, podOf(cidr), size))
+		p := largest(w.capture(a, a.host.Uplink, podOf(cidr), size))
 		matches := p.port == want.Port && p.port != 0 && (want.VNI == 0 || p.vni == want.VNI)
 		if want == (overlay.Packets{}) {
 			matches = p.to == podOf(cidr)
@@ -123,7 +126,7 @@ func checkMTU(w *network) {
 		w.Fatalf("the MTU is %d and Overhead is %d, but the underlay has the MTU %d", mtu, overhead, underlayMTU)
 	}
 	for _, cidr := range b.podCIDRs {
-		p := largest(w.capture(a, uplink, podOf(cidr), mtu))
+		p := largest(w.capture(a, a.host.Uplink, podOf(cidr), mtu))
 		if p.fragment {
 			w.Fatalf("a packet of %d bytes, the MTU of pods, leaves in fragments; Overhead is %d", mtu, overhead)
 		}

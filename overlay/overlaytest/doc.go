@@ -6,7 +6,11 @@
 //
 // Each case builds nodes with one pod each from network namespaces on one link, and runs a backend and an engine on
 // each node. As an agent does, it passes the values of [overlay.Description].Advertise to the other nodes. The nodes
-// forward packets, as they do after a plugin has attached a pod. The groups of cases are:
+// forward packets, as they do after a plugin has attached a pod. Interface names and Pod CIDR sizes vary.
+//
+// The kit doesn't repair what an agent would leave broken until its next resync, a minute later. It never repeats
+// SetTopology, and runs one resync only on a node whose kernel state it has changed. At the end of each case the plan
+// of each engine must be empty, and Watch must not have failed. The groups of cases are:
 //
 //   - packets: pods reach each other on IPv4, IPv6 and dual-stack nodes.
 //   - mtu: a packet with the MTU of pods passes without fragments, and grows by exactly Overhead.
@@ -16,6 +20,9 @@
 //   - drift, watch: the kit deletes and changes the links, addresses, routes, neighbors and forwarding entries that
 //     the backend has added, and flushes nftables. The engine repairs the node, after Watch or after a resync.
 //   - restart: a new process does not write to a sound node, and removes peers that have left.
+//   - plan: SetTopology and Observe do not change the node.
+//   - errors: when the kernel refuses a write, the store or Cleanup returns an error. Deleting what is absent
+//     is no error.
 //   - foreign state, cleanup: the backend removes all its state, and only that. Sysctls may stay.
 //   - description: the [overlay.Description] agrees with the targets, the kernel and the packets on the underlay.
 //

@@ -66,7 +66,7 @@ type damage struct {
 func checkDeletedState(w *network) {
 	w.withstand([]damage{
 		{"its routes were deleted", func(n *node, own objects) error { return each(own.routes, n.conn.DelRoute) }},
-		{"its neighbours were deleted", func(n *node, own objects) error {
+		{"its neighbors were deleted", func(n *node, own objects) error {
 			return each(own.neighbors, n.conn.DelNeighbor)
 		}},
 		{"its forwarding entries were deleted", func(n *node, own objects) error {
@@ -98,7 +98,7 @@ func checkChangedState(w *network) {
 				return n.conn.ReplaceRoute(r)
 			})
 		}},
-		{"its neighbours got other MAC addresses", func(n *node, own objects) error {
+		{"its neighbors got other MAC addresses", func(n *node, own objects) error {
 			return each(own.neighbors, func(e *netlink.Neigh) error {
 				e.HardwareAddr = net.HardwareAddr{2, 0, 0, 0, 0, spare}
 				return n.conn.SetNeighbor(e)
@@ -128,11 +128,11 @@ func (w *network) withstand(damages []damage) {
 	a, b := w.node(), w.node()
 	bare := a.objects()
 	w.join(a, b)
-	want := a.state()
+	want := a.steadyState()
 	for _, d := range damages {
 		a.agent.pause(func() { w.must(d.do(a, a.objects().since(bare)), "cause drift: "+d.name) })
-		w.settle()
 		w.eventually("repair the node after "+d.name, func() error { return a.differs(want) })
+		w.settle()
 		w.connected(a, b)
 	}
 }

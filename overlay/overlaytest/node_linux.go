@@ -16,11 +16,10 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
+// The kit avoids the values that a backend may assume: an MTU of 1500, an uplink eth0, and Pod CIDRs of /24 and /64.
 const (
-	uplink = "eth0" // of nodes and of pods
-	inside = "pod0" // the node's end of the link to its pod
-
-	underlayMTU = 1460 // not 1500, which a backend may assume
+	underlayMTU = 1460
+	podLink     = "eth0"
 )
 
 // A family is 4 or 6. Its methods are the address plan of the kit.
@@ -35,7 +34,7 @@ const (
 func (f family) address(n int) netip.Prefix { return f.prefix("192.0.2.%d/24", "2001:db8::%d/64", n) }
 
 // podCIDR returns the Pod CIDR with this number.
-func (f family) podCIDR(n int) netip.Prefix { return f.prefix("10.1.%d.0/24", "fd00:1:%d::/64", n) }
+func (f family) podCIDR(n int) netip.Prefix { return f.prefix("10.1.%d.0/25", "fd00:1:%d::/80", n) }
 
 func (f family) prefix(format4, format6 string, n int) netip.Prefix {
 	if f == ipv6 {
@@ -149,6 +148,7 @@ type node struct {
 func newNode(e caseEnv, underlay *cnitest.Underlay, number int, families []family) *node {
 	name := fmt.Sprintf("node-%c", 'a'+number-1)
 	n := &node{namespace: newNamespace(e), pod: newNamespace(e), uid: "uid-" + name}
+	uplink, inside := fmt.Sprint("ens", number), fmt.Sprint("pod", number)
 	n.host = Host{Name: name, NetNS: n.ns.Path(), Uplink: uplink, Inside: inside, Dir: e.TempDir()}
 	n.set("net/ipv4/ip_forward", "1")
 	if slices.Contains(families, ipv6) {
@@ -163,15 +163,15 @@ func newNode(e caseEnv, underlay *cnitest.Underlay, number int, families []famil
 	}
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name, attrs.MTU = inside, underlayMTU
-	pair := &netlink.Veth{LinkAttrs: attrs, PeerName: uplink, PeerNamespace: netlink.NsFd(n.pod.conn.NS().Fd())}
+	pair := &netlink.Veth{LinkAttrs: attrs, PeerName: podLink, PeerNamespace: netlink.NsFd(n.pod.conn.NS().Fd())}
 	e.must(n.conn.AddLink(pair), "attach a pod")
 	if slices.Contains(families, ipv6) { // a link that has just come up can lose the first neighbor request
 		n.set("net/ipv6/neigh/"+uplink+"/retrans_time_ms", "50")
 		n.set("net/ipv6/neigh/"+inside+"/retrans_time_ms", "50")
-		n.pod.set("net/ipv6/neigh/"+uplink+"/retrans_time_ms", "50")
+		n.pod.set("net/ipv6/neigh/"+podLink+"/retrans_time_ms", "50")
 	}
 	e.must(n.conn.SetUp(n.link(inside)), "attach a pod")
-	e.must(n.pod.conn.SetUp(n.pod.link(uplink)), "attach a pod")
+	e.must(n.pod.conn.SetUp(n.pod.link(podLink)), "attach a pod")
 	n.renumber(number, families)
 	for _, f := range families {
 		cidr := f.podCIDR(number)
@@ -184,26 +184,26 @@ func newNode(e caseEnv, underlay *cnitest.Underlay, number int, families []famil
 // renumber replaces the addresses of the node.
 func (n *node) renumber(number int, families []family) {
 	for _, a := range n.addresses {
-		n.deleteAddress(uplink, a)
+		n.deleteAddress(n.host.Uplink, a)
 	}
 	n.addresses = nil
 	for _, f := range families {
-		n.addAddress(uplink, f.address(number))
+		n.addAddress(n.host.Uplink, f.address(number))
 		n.addresses = append(n.addresses, f.address(number))
 	}
 }
 
 // gain gives the node a Pod CIDR.
 func (n *node) gain(cidr netip.Prefix) {
-	n.addAddress(inside, netip.PrefixFrom(gatewayOf(cidr), cidr.Bits()))
-	n.pod.addAddress(uplink, netip.PrefixFrom(podOf(cidr), cidr.Bits()))
+	n.addAddress(n.host.Inside, netip.PrefixFrom(gatewayOf(cidr), cidr.Bits()))
+	n.pod.addAddress(podLink, netip.PrefixFrom(podOf(cidr), cidr.Bits()))
 	n.podCIDRs = append(n.podCIDRs, cidr)
 }
 
 // lose undoes gain.
 func (n *node) lose(cidr netip.Prefix) {
-	n.deleteAddress(inside, netip.PrefixFrom(gatewayOf(cidr), cidr.Bits()))
-	n.pod.deleteAddress(uplink, netip.PrefixFrom(podOf(cidr), cidr.Bits()))
+	n.deleteAddress(n.host.Inside, netip.PrefixFrom(gatewayOf(cidr), cidr.Bits()))
+	n.pod.deleteAddress(podLink, netip.PrefixFrom(podOf(cidr), cidr.Bits()))
 	n.podCIDRs = slices.DeleteFunc(n.podCIDRs, func(p netip.Prefix) bool { return p == cidr })
 }
 

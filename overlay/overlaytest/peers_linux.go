@@ -2,6 +2,7 @@ package overlaytest
 
 import (
 	"fmt"
+	"net/netip"
 	"slices"
 
 	"github.com/cnikit/cnikit/overlay"
@@ -21,7 +22,7 @@ func checkJoin(w *network) {
 
 func checkLeave(w *network) {
 	a, b := w.pair()
-	before := a.state()
+	before := a.steadyState()
 	c := w.node()
 	w.join(c)
 	w.leave(c)
@@ -41,21 +42,27 @@ func checkLeave(w *network) {
 
 func checkNewAddress(w *network) {
 	a, b := w.pair()
-	b.renumber(spare, w.families)
+	b.agent.pause(func() { // the kernel drops routes together with the address, which is drift on this node only
+		b.renumber(spare, w.families)
+		b.agent.deliver(b.topology(w.list()))
+	})
 	w.settle()
 	w.connected(a, b)
 }
 
 func checkMovedPodCIDR(w *network) {
 	a, b, c := w.node(), w.node(), w.node()
+	moved := func(f family) netip.Prefix { // of another size, and in the same /24 or /64 as that of node-a
+		return f.prefix("10.1.%d.128/26", "fd00:1:%d:0:1::/96", 1)
+	}
 	for _, f := range w.families {
-		b.gain(f.podCIDR(spare))
+		b.gain(moved(f))
 	}
 	w.join(a, b, c)
 	w.reaches(a, b)
 	for _, f := range w.families {
-		b.lose(f.podCIDR(spare))
-		c.gain(f.podCIDR(spare))
+		b.lose(moved(f))
+		c.gain(moved(f))
 	}
 	w.settle()
 	w.connected(a, b, c)
@@ -87,7 +94,7 @@ func checkSilentPeer(w *network) {
 
 func checkNilSelf(w *network) {
 	a, b := w.pair()
-	before := a.state()
+	before := a.steadyState()
 	absent := a.topology([]overlay.Node{b.listing()})
 	a.agent.deliver(absent)
 	w.must(retry(patience, a.agent.unsettled), "converge without the own node")
@@ -127,6 +134,7 @@ func checkChanges(w *network) {
 		change := difference(a.agent.topology.Peers, next.Peers)
 		w.must(a.ns.Do(func() error { return backend.ChangePeers(change) }), "ChangePeers after "+what)
 		w.must(retry(patience, a.agent.unsettled), "converge after "+what)
+		a.agent.verify()
 		a.agent.pause(func() {
 			a.agent.deliver(next)
 			w.must(a.agent.refusal, "SetTopology after "+what)

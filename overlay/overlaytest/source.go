@@ -38,8 +38,9 @@ func sourceRules() []sourceRule {
 		{"first/may be empty", func(f *feed) { checkFirst(f, nil) }},
 		{"fields/arrive", checkFields},
 		{"fields/change", checkFieldChanges},
+		{"fields/of a node behind NAT", checkSiteFields},
 		{"node/is added", func(f *feed) { f.follow(numbered(1, 2), numbered(1, 3), numbered(1, 4)) }},
-		{"node/is deleted", func(f *feed) { f.follow(numbered(1, 3), numbered(1, 2), numbered(2, 2), nil) }},
+		{"node/is deleted", func(f *feed) { f.follow(numbered(1, 3), numbered(1, 2), numbered(2, 2), nil, numbered(1, 2)) }},
 		{"node/stays while it changes", checkChangeInPlace},
 		{"node/many change at once", func(f *feed) { f.follow(numbered(1, 50), numbered(26, 100)) }},
 		{"node/an invalid one does not hide others", checkInvalidNode},
@@ -136,7 +137,7 @@ func numbered(first, last int) (nodes []overlay.Node) {
 	return nodes
 }
 
-// complete returns a node with every field. Its lists are not sorted, because their order is a preference.
+// complete returns a node with every field but those for NAT. Its lists are not sorted, because their order is a preference.
 func complete() overlay.Node {
 	return overlay.Node{
 		Name: "complete", UID: "uid-complete", Created: time.Date(2025, 3, 1, 12, 0, 0, 0, time.UTC),
@@ -154,6 +155,7 @@ func checkFirst(f *feed, list []overlay.Node) {
 		f.Fatalf("the first call is %s, want Replace", calls[0].method)
 	}
 	f.must(calls[0].differs(list), "the first Replace marks the list as complete")
+	f.change("deliver the second list", append(list, numbered(601, 602)...)...)
 }
 
 func checkFields(f *feed) { f.follow([]overlay.Node{complete()}) }
@@ -177,17 +179,29 @@ func checkFieldChanges(f *feed) {
 	f.change("remove Tunnel and Data", n)
 }
 
-// checkChangeInPlace refuses Delete and then Upsert: a round between the two would interrupt the traffic of the node.
+func checkSiteFields(f *feed) {
+	n := numbered(1, 1)[0]
+	n.Private, n.Site = []string{"172.16.0.1"}, "east"
+	f.follow([]overlay.Node{n})
+	n.Private = []string{"172.16.0.2"}
+	f.change("change Private", n)
+	n.Site = "west"
+	f.change("change Site", n)
+}
+
+// checkChangeInPlace refuses a node that is missing for a moment: a round at that moment would interrupt its traffic.
 func checkChangeInPlace(f *feed) {
 	list := numbered(1, 2)
 	f.follow(list)
 	before, _ := f.sink.history()
 	list[1].Addresses = []string{"192.0.2.10"}
 	f.change("change an address", list...)
+	f.change("add other nodes", append(list, numbered(3, 4)...)...)
+	f.change("delete other nodes", list...)
 	calls, _ := f.sink.history()
 	for _, c := range calls[len(before):] {
-		if len(c.nodes) < len(list) {
-			f.Fatalf("%s removed a node that has only changed; use Upsert alone", c.method)
+		if c.nodes[list[0].Name].Name == "" || c.nodes[list[1].Name].Name == "" {
+			f.Fatalf("%s removed a node that is still listed; use Upsert alone for a change", c.method)
 		}
 	}
 }

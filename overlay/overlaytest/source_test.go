@@ -104,6 +104,22 @@ func sourceFaults() []sourceFault {
 				return slices.EqualFunc(old, list, func(o, n overlay.Node) bool { o.Data = n.Data; return o.Equal(n) })
 			})
 		}},
+		{"does not compare the site", []string{"fields/of a node behind NAT"}, "change Site", func(m *memory) {
+			m.misses(func(old, list []overlay.Node) bool {
+				return slices.EqualFunc(old, list, func(o, n overlay.Node) bool { o.Site = n.Site; return o.Equal(n) })
+			})
+		}},
+		{"stops at an empty list", []string{"first/may be empty", "node/is deleted"}, "lacks", func(m *memory) {
+			m.misses(func(old, _ []overlay.Node) bool { return len(old) == 0 })
+		}},
+		{"starts anew after a deletion", []string{"node/stays while it changes"}, "still listed", func(m *memory) {
+			m.next = func(sink overlay.Sink, old, list []overlay.Node) {
+				if len(list) < len(old) {
+					sink.Replace(nil)
+				}
+				sink.Replace(list)
+			}
+		}},
 		{"misses new nodes", []string{
 			"node/is added", "node/an invalid one does not hide others", tracker, wrapped,
 			"sink/gets one call at a time", "end/does not deliver afterwards",

@@ -49,7 +49,7 @@ func checkRestart(w *network) {
 
 func checkRestartAfterLeave(w *network) {
 	a, b := w.pair()
-	before := a.state()
+	before := a.steadyState()
 	c := w.node()
 	w.join(c)
 	w.stop(a)
@@ -58,6 +58,24 @@ func checkRestartAfterLeave(w *network) {
 	w.settle()
 	w.eventually("return to the state before node-c joined", func() error { return a.differs(before) })
 	w.connected(a, b)
+}
+
+// idle returns a new node whose backend has a topology with a peer, and the state of the node before the topology. Its
+// engine does not run.
+func (w *network) idle() (*node, cnitest.State) {
+	w.Helper()
+	a, b := w.node(), w.node()
+	w.join(b)
+	a.agent = newAgent(a, w.fresh)
+	bare := a.state()
+	a.agent.deliver(a.topology(append(w.list(), a.listing())))
+	return a, bare
+}
+
+func checkPlan(w *network) {
+	a, bare := w.idle()
+	a.agent.plan()
+	w.must(a.differs(bare), "keep the state during SetTopology and Observe")
 }
 
 func checkForeignState(w *network) {
@@ -96,7 +114,7 @@ func (w *network) addForeignState(n *node) {
 	for _, link := range links {
 		w.must(n.conn.AddLink(link), step)
 	}
-	index := n.link(uplink).Attrs().Index
+	index := n.link(n.host.Uplink).Attrs().Index
 	for _, f := range w.families {
 		n.addAddress("other0", f.prefix("198.51.100.%d/24", "2001:db8:1::%d/64", 1))
 		router, peer := f.address(spare).Addr().AsSlice(), f.address(2).Addr().AsSlice()
