@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"reflect"
+	"slices"
 
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -17,29 +19,26 @@ type Sample[K comparable, V any] struct {
 }
 
 // CheckStore checks that a store meets the contract of [reconcile.Store] and returns all violations, each with the name
-// of its rule. It creates, changes and deletes only the sample's key.
+// of its rule. It creates, changes and deletes only the sample's key, and checks that other keys stay. As
+// under an engine, the context of each call ends when the call returns.
 func CheckStore[K comparable, V any](ctx context.Context, s reconcile.Store[K, V], sample Sample[K, V]) error {
 	if sample.Equal == nil {
 		sample.Equal = func(a, b V) bool { return reflect.DeepEqual(a, b) }
 	}
 	c := &checker[K, V]{ctx: ctx, store: s, Sample: sample}
-	c.gone("observe/absent")
-	c.ok("delete/absent is nil", s.Delete(ctx, c.Key, c.First))
-	c.ok("apply/creates", s.Apply(ctx, c.Key, c.First, nil))
-	c.is("apply/creates", c.First)
-	c.ok("apply/is idempotent", s.Apply(ctx, c.Key, c.First, &c.First))
-	c.is("apply/is idempotent", c.First)
-	c.ok("apply/changes", s.Apply(ctx, c.Key, c.Second, &c.First))
-	c.is("apply/changes", c.Second)
-	c.ok("apply/changes an unobserved value", s.Apply(ctx, c.Key, c.First, nil))
-	c.is("apply/changes an unobserved value", c.First)
+	others := slices.Collect(maps.Keys(c.gone("observe/absent")))
+	c.delete("delete/absent is nil", c.First)
+	c.apply("apply/creates", c.First, nil)
+	c.apply("apply/is idempotent", c.First, &c.First)
+	c.apply("apply/changes", c.Second, &c.First)
+	c.apply("apply/changes an unobserved value", c.First, nil)
 	c.fresh()
-	c.ok("delete/removes a value that changed meanwhile", s.Delete(ctx, c.Key, c.Second))
-	c.gone("delete/removes a value that changed meanwhile")
-	c.ok("apply/creates again in spite of a stale observation", s.Apply(ctx, c.Key, c.First, &c.First))
-	c.is("apply/creates again in spite of a stale observation", c.First)
-	c.ok("delete/removes", s.Delete(ctx, c.Key, c.First))
-	c.gone("delete/removes")
+	c.delete("delete/removes a value that changed meanwhile", c.Second)
+	c.apply("apply/creates again in spite of a stale observation", c.First, &c.First)
+	c.delete("delete/removes", c.First)
+	c.write("delete/needs no observation after Apply", c.First, nil)
+	c.delete("delete/needs no observation after Apply", c.First)
+	c.stay(others)
 	return errors.Join(c.errs...)
 }
 
@@ -60,8 +59,19 @@ func (c *checker[K, V]) ok(rule string, err error) {
 	}
 }
 
-func (c *checker[K, V]) is(rule string, want V) {
-	got, there := c.observe(rule)
+func (c *checker[K, V]) call(fn func(context.Context) error) error {
+	ctx, cancel := context.WithCancel(c.ctx)
+	defer cancel()
+	return fn(ctx)
+}
+
+func (c *checker[K, V]) write(rule string, want V, observed *V) {
+	c.ok(rule, c.call(func(ctx context.Context) error { return c.store.Apply(ctx, c.Key, want, observed) }))
+}
+
+func (c *checker[K, V]) apply(rule string, want V, observed *V) {
+	c.write(rule, want, observed)
+	got, there := c.observe(rule)[c.Key]
 	switch {
 	case !there:
 		c.fail(rule, "%v is not observed", c.Key)
@@ -70,26 +80,54 @@ func (c *checker[K, V]) is(rule string, want V) {
 	}
 }
 
-func (c *checker[K, V]) gone(rule string) {
-	if got, there := c.observe(rule); there {
+func (c *checker[K, V]) delete(rule string, observed V) {
+	c.ok(rule, c.call(func(ctx context.Context) error { return c.store.Delete(ctx, c.Key, observed) }))
+	c.gone(rule)
+}
+
+// gone returns the observation.
+func (c *checker[K, V]) gone(rule string) map[K]V {
+	vals := c.observe(rule)
+	if got, there := vals[c.Key]; there {
 		c.fail(rule, "%v is observed as %v, but should be absent", c.Key, got)
+	}
+	return vals
+}
+
+func (c *checker[K, V]) stay(keys []K) {
+	const rule = "other keys/stay"
+	vals := c.observe(rule)
+	for _, key := range keys {
+		if _, there := vals[key]; !there && key != c.Key {
+			c.fail(rule, "%v is no longer observed", key)
+		}
 	}
 }
 
-func (c *checker[K, V]) observe(rule string) (V, bool) {
-	vals, err := c.store.Observe(c.ctx)
+// partialTries limits the repetitions of a partial observation, which is not a fault.
+const partialTries = 10
+
+func (c *checker[K, V]) observe(rule string) (vals map[K]V) {
+	err := reconcile.ErrPartial
+	for try := 0; try < partialTries && errors.Is(err, reconcile.ErrPartial); try++ {
+		err = c.call(func(ctx context.Context) (err error) {
+			vals, err = c.store.Observe(ctx)
+			return err
+		})
+	}
 	c.ok(rule, err)
-	v, ok := vals[c.Key]
-	return v, ok
+	return vals
 }
 
 // fresh checks that the caller may keep and change the map that Observe returned.
 func (c *checker[K, V]) fresh() {
 	const rule = "observe/returns a map of its own"
-	vals, err := c.store.Observe(c.ctx)
-	c.ok(rule, err)
+	vals := c.observe(rule)
 	clear(vals)
-	if _, there := c.observe(rule); !there {
+	if _, there := c.observe(rule)[c.Key]; !there {
 		c.fail(rule, "a change of the returned map changed the store")
+	}
+	if len(vals) > 0 {
+		c.fail(rule, "the next observation changed the returned map")
 	}
 }

@@ -3,6 +3,7 @@ package reconciletest_test
 import (
 	"context"
 	"errors"
+	"maps"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -19,6 +20,36 @@ func TestCheckStoreAcceptsTheFake(t *testing.T) {
 	f := reconciletest.NewFake(map[string]int{"other": 7})
 	require.NoError(t, reconciletest.CheckStore(t.Context(), f, sample()))
 	require.Equal(t, map[string]int{"other": 7}, f.Vals())
+}
+
+func TestCheckStoreRepeatsAPartialObservation(t *testing.T) {
+	b, calls := broken{Fake: reconciletest.NewFake[string, int](nil)}, 0
+	b.observe = func() (map[string]int, error) {
+		calls++
+		if calls%2 == 1 {
+			return nil, reconcile.ErrPartial
+		}
+		return b.Vals(), nil
+	}
+	require.NoError(t, reconciletest.CheckStore(t.Context(), b, sample()))
+}
+
+// connected keeps the context of its first call, as a connection that is opened on demand might.
+type connected struct {
+	*reconciletest.Fake[string, int]
+	closed func() error
+}
+
+func (c *connected) Observe(ctx context.Context) (map[string]int, error) {
+	if c.closed == nil {
+		c.closed = ctx.Err
+	}
+	return c.Vals(), c.closed()
+}
+
+func TestCheckStoreEndsTheContextOfEachCall(t *testing.T) {
+	store := &connected{Fake: reconciletest.NewFake[string, int](nil)}
+	require.ErrorIs(t, reconciletest.CheckStore(t.Context(), store, sample()), context.Canceled)
 }
 
 // broken is a correct store with one method replaced.
@@ -62,6 +93,28 @@ func TestCheckStoreNamesTheBrokenRule(t *testing.T) {
 			b.observe = func() (map[string]int, error) { return shared, nil }
 			b.apply = func(k string, v int, _ *int) error { shared[k] = v; return nil }
 			b.delete = func(k string, _ int) error { delete(shared, k); return nil }
+		}},
+		{"observe/returns a map of its own", func(b *broken) {
+			reused := map[string]int{}
+			b.observe = func() (map[string]int, error) {
+				clear(reused)
+				maps.Copy(reused, b.Vals())
+				return reused, nil
+			}
+		}},
+		{"delete/needs no observation after Apply", func(b *broken) {
+			var handles map[string]int
+			b.observe = func() (map[string]int, error) { handles = b.Vals(); return b.Vals(), nil }
+			b.delete = func(k string, _ int) error {
+				if _, known := handles[k]; known {
+					b.Remove(k)
+				}
+				return nil
+			}
+		}},
+		{"other keys/stay", func(b *broken) {
+			b.Put("other", 7)
+			b.delete = func(k string, _ int) error { b.Remove(k); b.Remove("other"); return nil }
 		}},
 		{"apply/creates", func(b *broken) { b.apply = func(string, int, *int) error { return nil } }},
 		{"apply/changes", func(b *broken) {
