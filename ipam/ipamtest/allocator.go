@@ -37,7 +37,7 @@ func (r allocatorRule) check(ctx context.Context, a ipam.Allocator) error {
 
 func allocatorRules() []allocatorRule {
 	return []allocatorRule{
-		{"add/one address of every set, in their order", dual(), checkAdd},
+		{"add/one address of every set, in their order", reversed(), checkAdd},
 		{"add/no address twice", dual(), checkAddOthers},
 		{"add/the same owner gets the same leases", dual(), checkAddAgain},
 		{"add/interfaces of a container are owners of their own", dual(), checkAddInterfaces},
@@ -64,7 +64,7 @@ func allocatorRules() []allocatorRule {
 		{"del/frees every lease", small(), checkDel},
 		{"del/of an owner without leases is nil", dual(), checkDelUnknown},
 		{"del/keeps the leases of other owners", dual(), checkDelOthers},
-		{"leases/by ascending address, with their subnets", dual(), checkLeases},
+		{"leases/by ascending address, with their subnets", reversed(), checkLeases},
 		{"leases/of an owner without any is not an error", dual(), func(t allocatorTrial) { t.has(owner("a")) }},
 		{"gc/keeps valid leases and frees the rest", dual(), checkRetain},
 		{"gc/an empty list frees everything", dual(), checkRetainNone},
@@ -87,6 +87,13 @@ func set(subnets ...string) (s ipam.RangeSet) {
 // dual returns range sets for 13 owners.
 func dual() []ipam.RangeSet {
 	return []ipam.RangeSet{set("10.1.0.0/28"), set("fd00::/64")}
+}
+
+// reversed returns range sets in descending order, with an IPv4 gateway that is not the default.
+func reversed() []ipam.RangeSet {
+	sets := dual()
+	sets[0][0].Gateway = addr("10.1.0.14")
+	return []ipam.RangeSet{sets[1], sets[0]}
 }
 
 // small returns range sets that are exhausted after 3 owners: the second set has 10.2.0.2 to
@@ -136,6 +143,7 @@ func (t allocatorTrial) attempt(o ipam.Owner, requested ...string) ([]ipam.Lease
 func (t allocatorTrial) lease(o ipam.Owner, requested ...string) []ipam.Lease {
 	leases, err := t.attempt(o, requested...)
 	t.allocated(o, err)
+	t.expect(err != nil || len(leases) > 0, "Allocate for %s returned neither leases nor an error", o)
 	return leases
 }
 

@@ -94,13 +94,15 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 	faults := map[string]func(a *brokenAllocator){
 		"add/one address of every set, in their order": func(a *brokenAllocator) { // without gateways
 			a.after(func(_ ipam.Owner, _ ipam.Options, leases []ipam.Lease) ([]ipam.Lease, error) {
-				leases[0].Gateway = netip.Addr{}
+				for i := range leases {
+					leases[i].Gateway = netip.Addr{}
+				}
 				return leases, nil
 			})
 			a.leases = func(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error) {
 				leases, err := a.Pool.Leases(ctx, o)
-				if len(leases) > 0 {
-					leases[0].Gateway = netip.Addr{}
+				for i := range leases {
+					leases[i].Gateway = netip.Addr{}
 				}
 				return leases, err
 			}

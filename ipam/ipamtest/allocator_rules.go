@@ -16,13 +16,13 @@ func checkAdd(t allocatorTrial) {
 	if t.failed() {
 		return
 	}
-	v4, v6 := leases[0], leases[1]
+	v6, v4 := leases[0], leases[1]
 	t.expect(v4.Address.Masked() == netip.MustParsePrefix("10.1.0.0/28"),
-		"first address: got %s, want one of 10.1.0.0/28 with its prefix length", v4.Address)
+		"second address: got %s, want one of 10.1.0.0/28 with its prefix length", v4.Address)
 	t.expect(v6.Address.Masked() == netip.MustParsePrefix("fd00::/64"),
-		"second address: got %s, want one of fd00::/64 with its prefix length", v6.Address)
-	t.expect(v4.Gateway == addr("10.1.0.1") && v6.Gateway == addr("fd00::1"),
-		"gateways: got %s and %s, want 10.1.0.1 and fd00::1", v4.Gateway, v6.Gateway)
+		"first address: got %s, want one of fd00::/64 with its prefix length", v6.Address)
+	t.expect(v4.Gateway == addr("10.1.0.14") && v6.Gateway == addr("fd00::1"),
+		"gateways: got %s and %s, want 10.1.0.14 and fd00::1", v4.Gateway, v6.Gateway)
 	t.expect(v4.Owner == owner("a") && v6.Owner == owner("a"), "owners: got %s and %s, want a/eth0", v4.Owner, v6.Owner)
 }
 
@@ -233,10 +233,12 @@ func checkDelUnknown(t allocatorTrial) {
 }
 
 func checkDelOthers(t allocatorTrial) {
-	t.allocate(owner("a"))
-	held := t.allocate(owner("aa"))
-	t.release(owner("a"))
-	t.has(owner("aa"), held...)
+	for _, o := range [][2]ipam.Owner{{owner("a"), owner("aa")}, {longOwner("a"), longOwner("b")}} {
+		t.allocate(o[0])
+		held := t.allocate(o[1])
+		t.release(o[0])
+		t.has(o[1], held...)
+	}
 }
 
 func checkLeases(t allocatorTrial) {

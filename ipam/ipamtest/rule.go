@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/cnikit/cnikit/ipam"
@@ -72,6 +73,9 @@ func runAtOnce(n int, fn func(i int)) {
 }
 
 func owner(id string) ipam.Owner { return ipam.Owner{ContainerID: id, IfName: "eth0"} }
+
+// longOwner has an ID of 64 characters, as runtimes use. Only the last one tells such owners apart.
+func longOwner(last string) ipam.Owner { return owner(strings.Repeat("0", 63) + last) }
 
 func addr(text string) netip.Addr { return netip.MustParseAddr(text) }
 

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -145,17 +146,26 @@ func (t storeTrial) viewing(ctx context.Context, in func()) error {
 	return t.s.View(ctx, func(ipam.ReadTx) error { in(); return nil })
 }
 
+// patience is the time limit for a call whose context has ended. Only a failing rule takes that long.
+const patience = 30 * time.Second
+
 // during makes a call during an update. It returns whether the call got the lock, and its error
 // after its context has ended.
-func (t storeTrial) during(call lockedCall) (letIn bool, _ error) {
-	entered, leave, left := make(chan struct{}), make(chan struct{}), make(chan error)
-	go func() { left <- t.updating(t.ctx, func() { close(entered); <-leave }) }()
-	<-entered
-	short, cancel := context.WithTimeout(t.ctx, 20*time.Millisecond)
-	defer cancel()
-	err := call(short, func() { letIn = true })
-	close(leave)
-	return letIn, errors.Join(err, <-left)
+func (t storeTrial) during(call lockedCall) (letIn bool, err error) {
+	t.note(t.updating(t.ctx, func() {
+		short, cancel := context.WithTimeout(t.ctx, 20*time.Millisecond)
+		defer cancel()
+		var entered atomic.Bool
+		returned := make(chan error, 1)
+		go func() { returned <- call(short, func() { entered.Store(true) }) }()
+		select {
+		case err = <-returned:
+		case <-time.After(patience):
+			err = fmt.Errorf("still waiting after %v", patience)
+		}
+		letIn = entered.Load()
+	}))
+	return letIn, err
 }
 
 // A reader has the steps inside a View.

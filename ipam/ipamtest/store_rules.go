@@ -83,11 +83,12 @@ func checkOwned(t storeTrial) {
 	t.reserve("10.1.0.10", a)
 	t.reserve("10.1.0.9", a)
 	t.reserve("10.1.0.11", net1)
-	t.reserve("10.1.0.12", owner("b"))
+	t.reserve("10.1.0.12", longOwner("b"))
 	t.view(func(tx reader) {
+		tx.ownedIs(longOwner("b"), record("10.1.0.12", longOwner("b")))
 		tx.ownedIs(a, record("10.1.0.9", a), record("10.1.0.10", a), record("fd00::1", a))
 		tx.ownedIs(net1, record("10.1.0.11", net1))
-		tx.ownedIs(owner("unknown"))
+		tx.ownedIs(longOwner("c"))
 	})
 }
 
