@@ -52,12 +52,16 @@ func Run(t *testing.T, s Subject) {
 			s.Attachments = append(s.Attachments, Datapath(kind))
 		}
 	}
+	support, _ := attach.Probe() // if it fails, BPFFS names what is missing
+	if s.SkipLinked && support.Freplace != nil {
+		t.Skipf("no case can run: Subject.SkipLinked is set, and %v", support.Freplace)
+	}
 	for _, mode := range []string{"linked", "slots", "plain"} {
 		t.Run(mode, func(t *testing.T) {
 			if mode == "linked" && s.SkipLinked || mode == "plain" && s.SkipPlain {
 				t.Skip("the subject does not support this host")
 			}
-			if support, _ := attach.Probe(); mode != "linked" && support.Freplace != nil {
+			if mode != "linked" && support.Freplace != nil {
 				t.Skip(support.Freplace)
 			}
 			for _, c := range scripts() {
@@ -156,6 +160,7 @@ func play(t *testing.T, s Subject, mode string, c script) error {
 	if c.restart {
 		stopRelay()
 		stop()
+		leaveSocket(r.socket)
 		Start(t, r.socket, s.Serve)
 		Start(t, registered.Socket, r.serve)
 	}
@@ -163,6 +168,15 @@ func play(t *testing.T, s Subject, mode string, c script) error {
 		s.Check(t, h)
 	}
 	return err
+}
+
+// leaveSocket creates the file that a killed process leaves, unless it exists.
+func leaveSocket(path string) {
+	if l, err := net.ListenUnix("unix", &net.UnixAddr{Name: path}); err == nil {
+		l.SetUnlinkOnClose(false)
+		_ = l.Close()
+		_ = os.Chtimes(path, time.Time{}, time.Unix(1, 0)) // so that Start tells it from a new one with the same inode
+	}
 }
 
 func attachAll(ctx context.Context, h *extension.Host, attachments []extension.Attachment) error {
@@ -252,12 +266,13 @@ func (r *relay) Instrument(ctx context.Context, request *wire.InstrumentRequest)
 	return response, r.call(ctx, wire.Instrument, request, response)
 }
 
-// Check passes reports on. The health of the subject shows in the other calls.
+// Check passes health checks on, because a host does not call an extension that hangs in them or is unavailable.
 func (r *relay) Check(ctx context.Context, request *wire.CheckRequest) (*wire.CheckResponse, error) {
-	if request.Report != nil && !r.plain {
-		_ = r.call(ctx, wire.Check, request, &wire.CheckResponse{})
+	response := &wire.CheckResponse{}
+	if r.plain {
+		return response, nil
 	}
-	return &wire.CheckResponse{}, nil
+	return response, r.call(ctx, wire.Check, request, response)
 }
 
 // strip removes the additions to Cilium's protocol from a message, and ignores other values.

@@ -3,6 +3,7 @@ package extensiontest
 import (
 	"context"
 	"maps"
+	"os"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -10,6 +11,9 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/datapath/extension"
@@ -34,12 +38,34 @@ func TestKitFindsFaults(t *testing.T) {
 			}
 		}}).Serve(ctx, socket)
 	}
+	unhealthy := func(ctx context.Context, socket string) error {
+		refuse := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			if _, check := request.(*wire.CheckRequest); check {
+				return nil, status.Error(codes.Unavailable, "not serving")
+			}
+			return next(ctx, request)
+		}
+		return extension.Serve(ctx, extension.Server{
+			Socket: socket, Object: []byte(object), Prepare: new(Extension).prepare,
+			GRPC: []grpc.ServerOption{grpc.ChainUnaryInterceptor(refuse)},
+		})
+	}
+	var restarted atomic.Bool
+	keepsOldSocket := func(ctx context.Context, socket string) error {
+		if _, err := os.Stat(socket); restarted.Swap(true) && err == nil {
+			return (&Extension{Hooks: []extension.Hook{}}).Serve(ctx, socket) // an error would stop this test
+		}
+		defer func() { _ = os.Remove(socket) }()
+		return new(Extension).Serve(ctx, socket)
+	}
 	for _, c := range []struct {
 		script, finding string
 		serve           func(context.Context, string) error
 	}{
 		{"concurrent loads", "does not have hooks", (&Extension{Hooks: []extension.Hook{}}).Serve},
 		{"restart", "scripted failure", failsAfterRestart},
+		{"restart", "does not have hooks", keepsOldSocket},
+		{"concurrent loads", "not serving", unhealthy},
 		{"empty requests", "did not survive", diesInInstrument},
 	} {
 		script := scripts()[slices.IndexFunc(scripts(), func(s script) bool { return s.name == c.script })]
