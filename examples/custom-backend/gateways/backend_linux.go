@@ -83,8 +83,9 @@ func (kernel) Apply(ctx context.Context, cidr netip.Prefix, via netip.Addr, _ *n
 	return netlink.RouteReplace(route(cidr, via))
 }
 
-func (kernel) Delete(_ context.Context, cidr netip.Prefix, via netip.Addr) error {
-	if err := netlink.RouteDel(route(cidr, via)); !errors.Is(err, syscall.ESRCH) {
+// Delete names no gateway, because it may have changed since the last observation.
+func (kernel) Delete(_ context.Context, cidr netip.Prefix, _ netip.Addr) error {
+	if err := netlink.RouteDel(route(cidr, netip.Addr{})); !errors.Is(err, syscall.ESRCH) {
 		return err
 	}
 	return nil
