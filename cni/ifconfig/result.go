@@ -26,7 +26,7 @@ func Apply(i netif.Interface, r *cni.Result) error {
 
 // Routes returns the routes of a result in the form for the kernel. A route without a gateway
 // gets the first gateway of its family, unless its destination is the subnet of an address, or
-// its scope is the link.
+// its scope is the link. The gateways 0.0.0.0 and "::" also stand for a destination on the link.
 func Routes(r *cni.Result) []netif.Route {
 	const link = 253 // RT_SCOPE_LINK; the greater ones are narrower
 	routes := make([]netif.Route, len(r.Routes))

@@ -20,7 +20,7 @@ const (
 // Route is a route of a container. A zero or nil field stands for its default.
 type Route struct {
 	Dst      netip.Prefix
-	Via      netip.Addr // the zero Addr: Dst is on the link
+	Via      netip.Addr // the zero Addr, 0.0.0.0 or "::": Dst is on the link
 	MTU      int        // bytes; 0: the MTU of the interface
 	AdvMSS   int        // bytes; 0: from the MTU
 	Priority int        // lower wins; 0: the kernel's default for the family (IPv4 0, IPv6 1024)
@@ -50,6 +50,9 @@ func (r *Route) UnmarshalJSON(data []byte) error {
 	return nil
 }
 
+// hasGateway returns false for 0.0.0.0, by which DHCP marks a route on the link (RFC 3442).
+func (r Route) hasGateway() bool { return r.Via.IsValid() && !r.Via.IsUnspecified() }
+
 // Equal reports whether the kernel treats both as one route: an omitted default equals an
 // explicit one.
 func (r Route) Equal(other Route) bool { return r.explicit() == other.explicit() }
@@ -58,7 +61,7 @@ func (r Route) Equal(other Route) bool { return r.explicit() == other.explicit()
 func (r Route) String() string {
 	var b strings.Builder
 	b.WriteString(r.Dst.String())
-	if r.Via.IsValid() {
+	if r.hasGateway() {
 		fmt.Fprintf(&b, " via %s", r.Via)
 	}
 	has, usual := r.explicit(), Route{Dst: r.Dst, Via: r.Via}.explicit()
@@ -87,7 +90,10 @@ type explicitRoute struct {
 }
 
 func (r Route) explicit() explicitRoute {
-	e := explicitRoute{dst: r.Dst, via: r.Via, mtu: r.MTU, advMSS: r.AdvMSS, priority: r.Priority, table: mainTable}
+	e := explicitRoute{dst: r.Dst, mtu: r.MTU, advMSS: r.AdvMSS, priority: r.Priority, table: mainTable}
+	if r.hasGateway() {
+		e.via = r.Via
+	}
 	if r.Table != nil && *r.Table != 0 {
 		e.table = *r.Table
 	}
@@ -100,7 +106,7 @@ func (r Route) explicit() explicitRoute {
 	switch {
 	case r.Scope != nil:
 		e.scope = *r.Scope
-	case r.Via.IsValid():
+	case r.hasGateway():
 		e.scope = globalScope
 	default:
 		e.scope = linkScope
@@ -163,14 +169,14 @@ func (r Route) checkDst() *InvalidRoute {
 func (r Route) checkVia() *InvalidRoute {
 	bad := &InvalidRoute{Field: "Via", Value: r.Via}
 	switch {
-	case !r.Via.IsValid():
+	case !r.hasGateway():
 		return nil
 	case r.Via.Zone() != "":
 		bad.Reason, bad.Fix = "names an interface",
 			"write "+r.Via.WithZone("").String()+": the route has an interface of its own"
 	case r.Via.Is4() != r.Dst.Addr().Is4():
 		bad.Reason, bad.Fix = fmt.Sprintf("is not of the address family of %s", r.Dst), "use a gateway of the same family"
-	case r.Via.IsUnspecified(), r.Via.IsMulticast():
+	case r.Via.IsMulticast():
 		bad.Reason, bad.Fix = "is not the address of a gateway", "leave it out for a destination on the link"
 	default:
 		return nil

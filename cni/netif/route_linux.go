@@ -219,7 +219,7 @@ func kernelRoute(route Route, index int, subnets []netip.Prefix) *netlink.Route 
 		Protocol:  unix.RTPROT_BOOT,
 		Type:      unix.RTN_UNICAST,
 	}
-	if route.Via.IsValid() {
+	if route.hasGateway() {
 		r.Gw = route.Via.AsSlice()
 		if !onLink(route.Via, subnets) {
 			r.SetFlag(netlink.FLAG_ONLINK)

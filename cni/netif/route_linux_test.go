@@ -424,3 +424,22 @@ func (s space) defaultGateways(t *testing.T) (gateways []string) {
 	}
 	return gateways
 }
+
+// DHCP, and configurations whose routes would otherwise get the default gateway, write such gateways.
+func TestUnspecifiedGatewayMeansOnTheLink(t *testing.T) {
+	node, pod := newSpace(t), newSpace(t)
+	plug(t, node, pod, "veth1", "10.1.0.2/24", "fd00::2/64")
+	eth0 := pod.Named("eth0")
+	for _, dst := range parse("10.77.0.0/16", "fd77::/48") {
+		route := netif.Route{Dst: dst, Via: netip.PrefixFrom(dst.Addr(), 0).Masked().Addr()}
+		require.Equal(t, dst.String(), route.String())
+		require.NoError(t, eth0.AddRoutes(route, route))
+		has, err := eth0.Routes()
+		require.NoError(t, err)
+		require.Contains(t, has, netif.Route{Dst: dst})
+		require.NoError(t, eth0.DeleteRoutes(route))
+		has, err = eth0.Routes()
+		require.NoError(t, err)
+		require.NotContains(t, has, netif.Route{Dst: dst})
+	}
+}

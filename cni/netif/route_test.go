@@ -56,7 +56,7 @@ func TestRouteValidate(t *testing.T) {
 			"gateway with a zone", netif.Route{Dst: v6, Via: addr("fe80::1%eth0")},
 			"gw=fe80::1%eth0: names an interface; write fe80::1:",
 		},
-		{"gateway unspecified", netif.Route{Dst: v4, Via: addr("0.0.0.0")}, "gw=0.0.0.0: is not the address of a gateway"},
+		{"gateway multicast", netif.Route{Dst: v4, Via: addr("224.0.0.1")}, "gw=224.0.0.1: is not the address of a gateway"},
 		{"gateway multicast", netif.Route{Dst: v6, Via: addr("ff02::1")}, "gw=ff02::1: is not the address of a gateway"},
 		{"MTU", netif.Route{Dst: v4, MTU: 65521}, "mtu=65521: is not within 0 to 65520; leave it out"},
 		{"AdvMSS", netif.Route{Dst: v4, AdvMSS: 65496}, "advmss=65496: is not within 0 to 65495"},

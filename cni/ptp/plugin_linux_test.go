@@ -180,6 +180,25 @@ func TestTwoLinks(t *testing.T) {
 	reach(t, l.node, second.IPs[0].Address.Addr())
 }
 
+// A route on the link to the container's own subnet must not replace the one through the node.
+func TestRoutesWithUnspecifiedGateway(t *testing.T) {
+	l, a, b := newLab(t), newNamespace(t), newNamespace(t)
+	ipam := json.RawMessage(fmt.Sprintf(`{"type": "cnikit-ipam", "dataDir": %q,
+		"ranges": [[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd01::/64"}]],
+		"routes": [{"dst": "10.1.0.0/24", "gw": "0.0.0.0"}, {"dst": "fd01::/64", "gw": "::"},
+			{"dst": "10.77.0.0/16", "gw": "0.0.0.0"}, {"dst": "fd77::/48", "gw": "::"}]}`, l.leases))
+	first := l.add(t, "a", a, "ipam", ipam)
+	for _, ip := range l.add(t, "b", b, "ipam", ipam).IPs {
+		reach(t, a, ip.Address.Addr())
+	}
+	routes, err := plugintest.Open(t, a.Path()).Named("eth0").Routes()
+	require.NoError(t, err)
+	for _, dst := range []string{"10.77.0.0/16", "fd77::/48"} {
+		require.Contains(t, routes, netif.Route{Dst: netip.MustParsePrefix(dst)})
+	}
+	require.NoError(t, l.check(t, "a", a, first))
+}
+
 // check passes the result on as a runtime does.
 func (l *lab) check(t *testing.T, id string, pod *cnitest.Namespace, r *cni.Result) error {
 	t.Helper()

@@ -160,7 +160,8 @@ func (l *Layout) kernelRoutes() []netif.Route {
 	routes := l.Routes
 	if l.offLink {
 		routes = slices.DeleteFunc(slices.Clone(routes), func(r cni.Route) bool {
-			return !r.GW.IsValid() && slices.ContainsFunc(l.IPs, func(ip cni.IP) bool { return ip.Address.Masked() == r.Dst })
+			direct := !r.GW.IsValid() || r.GW.IsUnspecified()
+			return direct && slices.ContainsFunc(l.IPs, func(ip cni.IP) bool { return ip.Address.Masked() == r.Dst })
 		})
 	}
 	return ifconfig.Routes(&cni.Result{IPs: l.IPs, Routes: routes})
