@@ -34,7 +34,9 @@ func (i Interface) Announce(addrs ...netip.Addr) error {
 // interface runs and has its addresses; earlier, the first announcement is lost without an error.
 //
 // AnnounceChanges is faster than [Interface.Announce], which waits for the kernel to close a
-// socket, but it removes the neighbor entries of the interface, including permanent ones.
+// socket, but it removes the neighbor entries of the interface, including permanent ones. It falls back
+// to Announce if the driver does not take a MAC address, as with ipvlan.
+// An interface without ARP has nothing to announce.
 func (i Interface) AnnounceChanges() error {
 	link, err := i.Link()
 	if err != nil {
@@ -51,7 +53,22 @@ func (i Interface) AnnounceChanges() error {
 	if err != nil {
 		return fmt.Errorf("announce addresses of %q: %w", link.Name, err)
 	}
-	return i.in.conn.SetMAC(device, link.MAC) // the same address, which the kernel treats as a change
+	if err := i.in.conn.SetMAC(device, link.MAC); err == nil { // the same address, which the kernel treats as a change
+		return nil
+	}
+	return i.announceIfUseful(has)
+}
+
+func (i Interface) announceIfUseful(has []netip.Prefix) error {
+	link, err := i.find()
+	if err != nil || link.Attrs().RawFlags&unix.IFF_NOARP != 0 {
+		return err
+	}
+	addrs := make([]netip.Addr, len(has))
+	for k, prefix := range has {
+		addrs[k] = prefix.Addr()
+	}
+	return i.Announce(addrs...)
 }
 
 // sendFrames writes through a packet socket, which belongs to the namespace in which it was

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
@@ -11,7 +12,11 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // TestAnnounce uses a neighbor with an entry for an earlier owner of the address.
@@ -101,4 +106,35 @@ func TestAnnounceErrors(t *testing.T) {
 	require.ErrorContains(t, pod.Named("none").Announce(netip.MustParseAddr("10.1.0.2")), "none")
 	pod.addLink(t, "off")
 	require.ErrorIs(t, pod.Named("off").Announce(netip.MustParseAddr("10.1.0.2")), unix.ENETDOWN)
+}
+
+func TestAnnounceInGuest(t *testing.T) {
+	guest.Test(t, "^TestGuestAnnounce", guest.Options{Kernel: guest.Usual, Modules: []string{"bridge", "veth", "ipvlan"}})
+}
+
+// The driver of ipvlan does not take a MAC address. In mode l2 its addresses are at the MAC address of the parent.
+func TestGuestAnnounceOnIPVLAN(t *testing.T) {
+	testenv.InGuest(t)
+	for _, mode := range []string{"l2", "l3", "l3s"} {
+		node, pod, neighbor := newSpace(t), newSpace(t), newSpace(t)
+		parent, port, err := node.CreateVeth(netif.Veth{Name: "parent", Peer: "port"}, neighbor.Namespace)
+		require.NoError(t, err)
+		node.ns.Up("parent")
+		neighbor.ns.Up("port", "10.1.0.3/24", "fd00::3/64")
+		_, err = node.CreateLink(netif.Device{Kind: "ipvlan", Name: "eth0", Parent: "parent", Mode: mode}, pod.Namespace)
+		require.NoError(t, err)
+		pod.ns.Up("eth0", "10.1.0.2/24", "fd00::2/64")
+		require.NoError(t, pod.Named("eth0").WaitRunning(t.Context()))
+		require.NoError(t, neighbor.Named("port").WaitRunning(t.Context()))
+		addrs := []string{"10.1.0.2", "fd00::2"}
+		for _, addr := range addrs {
+			require.NoError(t, neighbor.nl.SetNeighbor(&netlink.Neigh{LinkIndex: port.Index, IP: net.ParseIP(addr),
+				HardwareAddr: net.HardwareAddr{2, 9, 9, 9, 9, 9}, State: unix.NUD_REACHABLE}))
+		}
+		require.NoError(t, pod.Named("eth0").AnnounceChanges(), mode)
+		rig.Await(t, "the neighbor has learned the addresses", func() bool {
+			stale := func(addr string) bool { return macOf(t, neighbor, port.Index, addr) != parent.MAC.String() }
+			return mode != "l2" || !slices.ContainsFunc(addrs, stale)
+		})
+	}
 }
