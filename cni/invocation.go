@@ -121,8 +121,8 @@ type NetNS struct {
 	Path string // CNI_NETNS
 
 	// Gone is true for a DEL without a usable namespace: the path is empty, absent, not a
-	// network namespace, or the plugin's own. An ADD or CHECK is refused then; STATUS and
-	// GC do not have a namespace.
+	// network namespace, or the plugin's own. An ADD or CHECK is refused then. It is
+	// always true for GC, so that a cleanup can serve both. STATUS does not have a namespace.
 	Gone bool
 }
 
@@ -140,6 +140,7 @@ const (
 func guardNetNS(inv Invocation, allowOwn bool) (NetNS, error) {
 	ns := NetNS{Path: inv.NetNS}
 	if !inv.Command.attaches() {
+		ns.Gone = inv.Command == CommandGC
 		return ns, nil
 	}
 	if ns.Path == "" {

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"os"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -13,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/state"
 )
 
 // call runs a command of a plugin on the node.
@@ -32,6 +35,11 @@ func call(t *testing.T, node space, p cni.Plugin[config], command cni.Command, r
 // Each of two routers reaches the container from an address that is not on the link. The answers need
 // the default route of the interface at which the request arrived.
 func TestSourceRoutingAnswersThroughBothInterfaces(t *testing.T) {
+	t.Run("both networks have a default route", func(t *testing.T) { testSourceRouting(t, 2) })
+	t.Run("only the first has one", func(t *testing.T) { testSourceRouting(t, 1) })
+}
+
+func testSourceRouting(t *testing.T, withDefaultRoute int) {
 	pod, p := newSpace(t), netip.MustParsePrefix
 	routers, requests := []space{newSpace(t), newSpace(t)}, make([]*request, 2)
 	for n, router := range routers {
@@ -44,7 +52,9 @@ func TestSourceRoutingAnswersThroughBothInterfaces(t *testing.T) {
 			ip.Interface = new(int)
 			*ip.Interface = 1
 			r.PrevResult.IPs = append(r.PrevResult.IPs, ip)
-			r.PrevResult.Routes = append(r.PrevResult.Routes, cni.Route{Dst: p(family[2])})
+			if n < withDefaultRoute {
+				r.PrevResult.Routes = append(r.PrevResult.Routes, cni.Route{Dst: p(family[2])})
+			}
 			require.NoError(t, port.AddAddressesWith(netif.AddressOptions{OffLink: true},
 				netip.PrefixFrom(ip.Gateway, ip.Address.Bits())))
 		}
@@ -55,6 +65,12 @@ func TestSourceRoutingAnswersThroughBothInterfaces(t *testing.T) {
 		}
 		requests[n] = r
 	}
+	require.NoError(t, call(t, routers[1], sourceRouting(), cni.CommandAdd, requests[1]))
+	require.NoError(t, call(t, routers[1], sourceRouting(), cni.CommandDel, requests[1]))
+	routes, err := pod.Named("net1").Routes()
+	require.NoError(t, err)
+	require.False(t, slices.ContainsFunc(routes, func(r netif.Route) bool { return r.Priority == lastResort }), routes)
+
 	require.NoError(t, call(t, routers[1], sourceRouting(), cni.CommandAdd, requests[1]))
 	for n, router := range routers {
 		for _, ip := range requests[n].PrevResult.IPs {
@@ -91,4 +107,32 @@ func TestFailedAddIsUndone(t *testing.T) {
 	end, err := node.nl.Link("port")
 	require.NoError(t, err)
 	require.Equal(t, 5000, end.Attrs().TxQLen)
+}
+
+// One Release function serves DEL and GC, which does not have a namespace.
+func TestReleaseOfStateInGC(t *testing.T) {
+	node, pod, dir := newSpace(t), newSpace(t), t.TempDir()
+	store := func(r *request) *state.Store[config] {
+		return state.Of(r, state.Options[config]{Dir: dir, Release: func(context.Context, cni.Attachment, config) error {
+			if _, err := ifconfig.HostEnd(r, node.Namespace); !errors.Is(err, netif.ErrNotFound) || !r.NetNS.Gone {
+				return fmt.Errorf("the attachment does not count as gone: %w", err)
+			}
+			return ifconfig.InContainer(r, func(*netif.Namespace, netif.Interface) error { return errors.New("called") })
+		}})
+	}
+	p := sourceRouting()
+	p.Add = func(_ context.Context, r *request) (*cni.Result, error) { return r.PrevResult, store(r).Save(config{}) }
+	p.GC = func(ctx context.Context, r *request) error { return store(r).Sweep(ctx) }
+	r := attach(t, node, pod, netif.Veth{Name: "port", Peer: "eth0"})
+	for _, inherited := range []string{"", pod.path} {
+		require.NoError(t, call(t, node, p, cni.CommandAdd, r))
+		_, err := p.Handler().Handle(t.Context(), cni.Invocation{
+			Command: cni.CommandGC, NetNS: inherited, IfName: "eth0",
+			Config: []byte(`{"cniVersion": "1.1.0", "name": "net", "cni.dev/valid-attachments": []}`),
+		})
+		require.NoError(t, err)
+		left, err := os.ReadDir(dir)
+		require.NoError(t, err)
+		require.Empty(t, left)
+	}
 }

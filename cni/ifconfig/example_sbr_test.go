@@ -31,6 +31,8 @@ func sourceRouting() cni.Plugin[config] {
 // table gives each interface a table of its own, above the kernel's 253 to 255.
 func table(i netif.Interface) int { return 1000 + i.Index() }
 
+func inTable(r netif.Route, i netif.Interface) bool { return r.Table != nil && *r.Table == table(i) }
+
 // rules asks the kernel for the addresses, because a result need not say which interface has them.
 func rules(i netif.Interface) (rules []netif.Rule, err error) {
 	addresses, err := i.Addresses()
@@ -39,6 +41,23 @@ func rules(i netif.Interface) (rules []netif.Rule, err error) {
 		rules = append(rules, netif.Rule{Priority: 1000, From: from, Table: table(i)})
 	}
 	return rules, err
+}
+
+// lastResort is the priority of defaultRoutes. The network's own default route wins, and DEL recognizes them.
+const lastResort = 65535
+
+// defaultRoutes leads the packets of each rule to the gateway of its address, because the network may lack a default
+// route. They would otherwise fall through to the main table, and leave by another interface.
+func defaultRoutes(result *cni.Result, rules []netif.Rule) (routes []netif.Route) {
+	for _, rule := range rules {
+		for _, ip := range result.IPs {
+			if ip.Address.Addr() == rule.From.Addr() && ip.Gateway.IsValid() {
+				all := netip.PrefixFrom(ip.Gateway, 0).Masked()
+				routes = append(routes, netif.Route{Dst: all, Via: ip.Gateway, Priority: lastResort, Table: &rule.Table})
+			}
+		}
+	}
+	return routes
 }
 
 func add(_ context.Context, r *request) (*cni.Result, error) {
@@ -54,13 +73,24 @@ func add(_ context.Context, r *request) (*cni.Result, error) {
 		if err := pod.AddRules(want...); err != nil {
 			return err
 		}
-		return i.MoveRoutes(0, table(i)) // if this fails, the rules are deleted
+		if err := i.AddRoutesBeside(defaultRoutes(result, want)...); err != nil {
+			return err
+		}
+		return i.MoveRoutes(0, table(i)) // if this fails, the other steps are undone
 	})
 }
 
 // del finds the rules by their table, because it may come without a previous result.
 func del(_ context.Context, r *request) error {
 	return ifconfig.InContainer(r, func(pod *netif.Namespace, i netif.Interface) error {
+		routes, err := i.Routes()
+		if err != nil {
+			return err
+		}
+		routes = slices.DeleteFunc(routes, func(r netif.Route) bool { return r.Priority != lastResort || !inTable(r, i) })
+		if err := i.DeleteRoutes(routes...); err != nil {
+			return err
+		}
 		if err := i.MoveRoutes(table(i), 0); err != nil {
 			return err
 		}
@@ -73,6 +103,10 @@ func del(_ context.Context, r *request) error {
 }
 
 func check(_ context.Context, r *request) error {
+	result, err := r.RequirePrevResult()
+	if err != nil {
+		return err
+	}
 	return ifconfig.InContainer(r, func(pod *netif.Namespace, i netif.Interface) error {
 		want, wantErr := rules(i)
 		has, hasErr := pod.Rules()
@@ -85,7 +119,12 @@ func check(_ context.Context, r *request) error {
 				return fmt.Errorf("the rule %q is gone", rule)
 			}
 		}
-		if !slices.ContainsFunc(routes, func(r netif.Route) bool { return r.Table != nil && *r.Table == table(i) }) {
+		for _, route := range defaultRoutes(result, want) {
+			if !slices.ContainsFunc(routes, route.Equal) {
+				return fmt.Errorf("the route %q is gone", route)
+			}
+		}
+		if !slices.ContainsFunc(routes, func(r netif.Route) bool { return inTable(r, i) }) {
 			return fmt.Errorf("table %d has lost its routes", table(i))
 		}
 		return nil

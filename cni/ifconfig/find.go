@@ -17,7 +17,8 @@ import (
 //
 // A DEL also finds a renamed interface. It succeeds without calling fn if the namespace or the interface is gone, or
 // if CNI_NETNS leads to another container by now. It recognizes the interface by the mark of a [netif.Owner] on either
-// end, else by the MAC address of either end in the previous result, and without those by its name.
+// end, else by the MAC address of either end in the previous result, and without those by its name. A GC does not
+// have a namespace, so it succeeds without calling fn.
 func InContainer[C any](r *cni.Request[C], fn func(pod *netif.Namespace, i netif.Interface) error) error {
 	node, err := netif.Current()
 	if err != nil {
@@ -25,7 +26,7 @@ func InContainer[C any](r *cni.Request[C], fn func(pod *netif.Namespace, i netif
 	}
 	defer node.Close()
 	pod, link, err := openContainer(r, node)
-	if errors.Is(err, netif.ErrNotFound) && r.Command == cni.CommandDel {
+	if errors.Is(err, netif.ErrNotFound) && (r.Command == cni.CommandDel || r.Command == cni.CommandGC) {
 		return nil
 	}
 	if err != nil {
@@ -45,7 +46,7 @@ func InContainer[C any](r *cni.Request[C], fn func(pod *netif.Namespace, i netif
 // another container, takes the pair that the previous result lists with name and MAC address.
 //
 // The error matches [netif.ErrNotFound] if the pair does not exist, and [netif.ErrWrongKind] if the
-// container's interface is not a veth or netkit pair that leads to the node. Neither is a fault in a DEL.
+// container's interface is not a veth or netkit pair that leads to the node. Neither is a fault in DEL or GC.
 func HostEnd[C any](r *cni.Request[C], node *netif.Namespace) (netif.Interface, error) {
 	pod, link, err := openContainer(r, node)
 	if errors.Is(err, netif.ErrNotFound) && r.Command == cni.CommandDel {

@@ -27,8 +27,9 @@ type Options[T any] struct {
 	Dir string
 
 	// Release reverts the changes of an ADD. It runs when the ADD fails, at DEL and at GC, and must succeed if the
-	// changes were made in part or not at all. The file stays until Release succeeds. A GC request does not name a
-	// namespace. Default: only the file is removed.
+	// changes were made in part or not at all. The file stays until Release succeeds. In a GC the namespace counts
+	// as gone, so ifconfig.InContainer does nothing, and only the argument names the attachment.
+	// Default: only the file is removed.
 	Release func(ctx context.Context, a cni.Attachment, value T) error
 
 	// Version is written to each file; default 1, which is also the version of a file without one. Raise it only if an
