@@ -16,7 +16,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// A newer container takes only the addresses and the clients that it claims.
+// A narrow claim has the addresses and the clients that it names, whether it comes before or after a wide one.
 func TestNarrowClaimLeavesTheRest(t *testing.T) {
 	t.Parallel()
 	for name, narrow := range map[string][]map[string]any{
@@ -46,6 +46,15 @@ func TestNarrowClaimLeavesTheRest(t *testing.T) {
 			n.must(t, cni.CommandDel, b)
 			require.Equal(t, "aa", servers())
 			require.Equal(t, before, n.rules(t))
+
+			n.must(t, cni.CommandDel, a)
+			n.must(t, cni.CommandAdd, b, narrow...)
+			n.must(t, cni.CommandAdd, a, mapped("8080:80"))
+			require.Equal(t, "ab", servers())
+			n.must(t, cni.CommandCheck, a, mapped("8080:80"))
+			n.must(t, cni.CommandCheck, b, narrow...)
+			n.must(t, cni.CommandDel, b)
+			require.Equal(t, "aa", servers())
 		})
 	}
 }

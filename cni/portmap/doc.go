@@ -16,10 +16,11 @@
 // # Claims
 //
 // The mappings are elements of sets in the nftables table "inet cnikit_hostports", with the attachment as comment; `nft
-// list table inet cnikit_hostports` shows them. If several containers claim a port at the same address, the newest
-// container gets it, so that a container that died without a DEL does not block the port. An older container keeps the
-// port at its other addresses, and gets all of it again when the newer one is deleted. A container in several networks
-// has its ports in the first one, or in a later one that has its default route.
+// list table inet cnikit_hostports` shows them. If several containers claim a port, the narrowest claim wins: a port at
+// one hostIP stays there when another container takes it at all addresses, in either order. Of equal claims the newest
+// wins, and ADD withdraws the narrower claim of a container of its network whose address is gone, so that a container
+// that died without a DEL does not block the port. When the winner is deleted, the next claim takes effect. A container
+// in several networks has its ports in the first one, or in a later one that has its default route.
 //
 // When a port changes its container, the flows that would bypass the new mapping are removed from the connection
 // tracking: flows of UDP to and from the port, and connections without an answer. When a container gets the address of

@@ -132,6 +132,7 @@ func (n node) publish(ctx context.Context, r *request, targets []nat.Target) err
 			return n.change(ctx, n.retireUnused)
 		})
 	})
+	n.ports.Vacant = func(addr netip.Addr) bool { return n.vacant(addr, targets) }
 	return n.change(ctx, func() error {
 		if err := n.ports.Add(owner(r), targets...); err != nil {
 			return err
@@ -148,6 +149,18 @@ func (n node) publish(ctx context.Context, r *request, targets []nat.Target) err
 		}
 		return n.openLoopback(targets)
 	})
+}
+
+// vacant reports whether no container has an address. It trusts the search only if that finds the new container.
+func (n node) vacant(addr netip.Addr, targets []nat.Target) bool {
+	at := slices.IndexFunc(targets, func(t nat.Target) bool { return t.Addr.Is4() == addr.Is4() })
+	holderOf, err := n.Holders(netif.Reach{Routed: true})
+	if err != nil || at < 0 {
+		return false
+	}
+	own, _ := holderOf(targets[at].Addr) // the zero Link after an error
+	other, err := holderOf(addr)
+	return own.Index != 0 && other.Index == 0 && err == nil
 }
 
 // hostEnd returns the node's end of the container's interface, or the zero value if that is not a pair.

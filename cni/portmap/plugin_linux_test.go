@@ -172,12 +172,36 @@ func TestUDPFollowsTheMapping(t *testing.T) {
 	}
 }
 
-// A container that died without a DEL had one address of the node, and the next one claims all addresses, or the other
-// way round.
+// A container that died without a DEL had the port at one address of the node, and the next one claims all addresses.
+func TestDeadContainerDoesNotKeepANarrowPort(t *testing.T) {
+	t.Parallel()
+	n := newNode(t)
+	dead, alive := n.container(t, "a", "10.1.0.5/24"), n.container(t, "b", "10.1.0.6/24")
+	wide := n.container(t, "c", "10.1.0.7/24")
+	alive.serve(t, 80)
+	wide.serve(t, 80)
+	n.must(t, cni.CommandAdd, dead, mapped("192.0.2.1:8080:80", "192.0.2.1:8080:80/udp"))
+	n.must(t, cni.CommandAdd, alive, mapped("192.0.2.2:8080:80", "192.0.2.2:8080:80/udp"))
+	require.NoError(t, n.DeleteLink("vetha"))
+	n.must(t, cni.CommandAdd, wide, mapped("8080:80", "8080:80/udp"))
+	for addr, want := range map[string]string{"192.0.2.1:8080": "c", "192.0.2.2:8080": "b"} {
+		for _, protocol := range []string{"tcp", "udp"} {
+			got, err := n.world.ask(protocol, addr)
+			require.NoError(t, err)
+			require.Equal(t, want+" 192.0.2.9", got)
+		}
+	}
+	for _, c := range []*space{dead, alive, wide} {
+		n.must(t, cni.CommandDel, c)
+	}
+	require.Zero(t, n.rules(t))
+}
+
+// The next container claims the same addresses as one that may have died without a DEL, or fewer.
 func TestNewestHasThePort(t *testing.T) {
 	t.Parallel()
 	for name, ports := range map[string][2]string{
-		"to all": {"192.0.2.1:8080:80", "8080:80"}, "to one": {"8080:80", "192.0.2.1:8080:80"},
+		"alike at one": {"192.0.2.1:8080:80", "192.0.2.1:8080:80"}, "to one": {"8080:80", "192.0.2.1:8080:80"},
 		"alike": {"8080:80", "8080:80"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/binary"
+	"math"
 	"net/netip"
 	"slices"
 	"strings"
@@ -13,7 +14,7 @@ import (
 )
 
 // A claim is an element of a set that packets do not use: a mapping with its order of arrival after the key.
-// Each packet belongs to the claim with the highest order that matches it, and settle writes the mappings for that.
+// Each packet belongs to the first claim by compareClaims that matches it, and settle writes the mappings for that.
 
 const (
 	serviceSize = 8 // bytes of protocol and port in a key
@@ -81,7 +82,7 @@ func containerOf(comment string) string {
 	return container
 }
 
-// settle assigns each port to the newest attachment that claims it.
+// settle assigns each port to the attachment with the best claim.
 func (p *PortMap) settle() error { return p.converge(p.unsettled) }
 
 // unsettled returns the mappings without a valid claim, and the missing mappings.
@@ -98,12 +99,10 @@ func (p *PortMap) unsettled() (over, missing []element, err error) {
 	return except(there, wanted), except(wanted, there), nil
 }
 
-// mappings returns the parts of the claims that newer claims leave. A mapping for one address does not take anything
+// mappings returns the parts of the claims that better claims leave. A mapping for one address does not take anything
 // from a wider one, because the rules look for it first.
 func (p *PortMap) mappings(claims []element) (all []element) {
-	slices.SortFunc(claims, func(a, b element) int {
-		return cmp.Or(cmp.Compare(b.order(), a.order()), strings.Compare(a.set.Name, b.set.Name), bytes.Compare(a.Key, b.Key))
-	})
+	slices.SortFunc(claims, compareClaims)
 	narrow, wide := map[slot]bool{}, map[slot][]area{}
 	for _, c := range claims {
 		m, sets := c.mapping(), p.families[ruleset.FamilyOf(c.container())]
@@ -131,6 +130,31 @@ func (p *PortMap) mappings(claims []element) (all []element) {
 		}
 	}
 	return all
+}
+
+// compareClaims sorts the claims of each port: for the fewest addresses of the node first, then for the fewest clients,
+// then the newest. A wide claim would otherwise leave nothing to a narrow one of a running container.
+func compareClaims(a, b element) int {
+	service := func(e element) []byte { return e.Key[len(e.Key)-orderSize-serviceSize:][:serviceSize] }
+	if order := bytes.Compare(service(a), service(b)); order != 0 {
+		return order
+	}
+	x, y := a.mapping().area(), b.mapping().area()
+	return cmp.Or(cmp.Compare(width(x.at), width(y.at)), cmp.Compare(width(x.from), width(y.from)),
+		cmp.Compare(b.order(), a.order()), strings.Compare(a.set.Name, b.set.Name), bytes.Compare(a.Key, b.Key))
+}
+
+// width measures a range. One that reaches an end of its family is a part of "all addresses except some", and counts
+// as all.
+func width(r Range) (w float64) {
+	if r.First.IsUnspecified() || !r.Last.Next().IsValid() {
+		return math.Inf(1)
+	}
+	first, last := r.First.As16(), r.Last.As16()
+	for i := range first {
+		w = w*256 + float64(int(last[i])-int(first[i]))
+	}
+	return w
 }
 
 // An area has the sources and the destinations of the packets of a mapping.

@@ -23,8 +23,8 @@ func host(n int) netip.Addr {
 	return netip.AddrFrom4([4]byte{10, byte(n >> 16), byte(n >> 8), byte(n)})
 }
 
-// The model: a packet belongs to the newest claim that matches it.
-func TestEachPacketGoesToTheNewestClaim(t *testing.T) {
+// The model: a packet belongs to the narrowest claim that matches it, and of equal ones to the newest.
+func TestEachPacketGoesToTheBestClaim(t *testing.T) {
 	const hosts = 6
 	p, random := unopenedPortMap(), rand.New(rand.NewPCG(1, 2))
 	someRange := func() Range {
@@ -35,6 +35,7 @@ func TestEachPacketGoesToTheNewestClaim(t *testing.T) {
 			{First: host(first), Last: host(first + random.IntN(hosts))},
 		}[random.IntN(3)]
 	}
+	count := func(r Range) int { return int(r.Last.As4()[3]) - int(r.First.As4()[3]) }
 	for round := range 500 {
 		var claims []element
 		for i := range 1 + random.IntN(5) {
@@ -49,9 +50,11 @@ func TestEachPacketGoesToTheNewestClaim(t *testing.T) {
 			from, to := host(n/(hosts+1)), host(n%(hosts+1))
 			matches := func(e element) bool { return e.area().from.Contains(from) && e.area().at.Contains(to) }
 			var want, got string
+			var narrowest []int
 			for _, c := range claims {
-				if matches(c.mapping()) {
-					want = c.Comment
+				size := []int{count(c.mapping().area().at), count(c.mapping().area().from)}
+				if matches(c.mapping()) && (want == "" || slices.Compare(size, narrowest) <= 0) {
+					want, narrowest = c.Comment, size
 				}
 			}
 			// the rules have the reverse order

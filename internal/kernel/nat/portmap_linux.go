@@ -14,10 +14,15 @@ import (
 )
 
 // PortMap forwards packets from ports of the node to containers. If several containers claim a port at
-// the same address, the newest one gets it. When that is deleted, the previous one gets the port again.
+// the same address, the narrowest claim gets it, and of equal ones the newest. When that is deleted, the next gets it.
 // Make changes inside [PortMap.Change].
 type PortMap struct {
 	*table
+
+	// Vacant reports whether certainly no container has an address. Add asks only about the containers of the network
+	// whose claims beat a new one, and withdraws these claims if they are dead. nil: never.
+	Vacant func(netip.Addr) bool
+
 	families   [2]portSets
 	tombstones map[tombstone]bool // for finish
 }
@@ -79,15 +84,34 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 	if err := p.dropRecords(gone.owners); err != nil {
 		return err
 	}
-	own := o.comment()
+	own, dead := o.comment(), p.deadRivals(o, elements, claims)
 	err = p.withdraw(func(e element) bool {
-		return gone.has(e) || e.Comment == own && !isMapping(e.set) && !wanted[e.identity()]
+		return gone.has(e) || dead[e.identity()] || e.Comment == own && !isMapping(e.set) && !wanted[e.identity()]
 	})
 	if err != nil {
 		return err
 	}
 	p.added = elements
 	return errors.Join(p.put(elements), p.settle())
+}
+
+// deadRivals returns the claims by which containers that died without a DEL would keep a part of the new ports.
+func (p *PortMap) deadRivals(o Owner, elements, claims []element) map[identity]bool {
+	dead, ofOthers := map[identity]bool{}, stale(o.Network, []Owner{o})
+	own := map[service][]element{}
+	for _, e := range elements {
+		if isClaim(e.set) {
+			port := serviceOf(e.mapping().Key)
+			own[port] = append(own[port], e)
+		}
+	}
+	for _, c := range claims {
+		beats := slices.ContainsFunc(own[serviceOf(c.mapping().Key)], func(e element) bool { return compareClaims(c, e) < 0 })
+		if beats && ofOthers(c.Comment) && p.Vacant != nil && p.Vacant(c.container()) {
+			dead[c.identity()] = true
+		}
+	}
+	return dead
 }
 
 // HasStale reports whether [PortMap.DeleteStale] would remove elements. It may overlap with changes by other handles.
