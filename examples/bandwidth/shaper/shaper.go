@@ -12,11 +12,15 @@
 // end of the veth or netkit pair. A filter leads egress through an ifb device with a second bucket. That filter comes
 // last in a clsact qdisc that it shares with other programs, so their filters and TCX programs see each packet once.
 // A program that returns a final verdict there, such as TC_ACT_OK, also exempts the packet from the egress limit.
+//
+// A node can switch from the reference plugin while containers run: CHECK accepts its limits, and DEL deletes its
+// device.
 package shaper
 
 import (
 	"context"
 	"crypto/sha256"
+	"crypto/sha512"
 	"encoding/base32"
 	"errors"
 	"fmt"
@@ -111,6 +115,7 @@ type shaping struct {
 	end             netif.Link // of the pair, on the node
 	ifb             string
 	ingress, egress bucket
+	ofReference     bool // the reference plugin has installed them
 }
 
 // withShaping calls fn unless the attachment is without limits.
@@ -134,15 +139,15 @@ func withShaping(r *request, fn func(shaping) error) (err error) {
 	return fn(s)
 }
 
-func add(ctx context.Context, r *request) (*cni.Result, error) {
+func add(_ context.Context, r *request) (*cni.Result, error) {
 	result, err := r.RequirePrevResult()
 	if err != nil {
 		return nil, err
 	}
 	return result, withShaping(r, func(s shaping) error {
 		if s.verify() != nil { // a repeated ADD leaves limits that work
-			r.Undo("limit bandwidth", func(ctx context.Context) error { return del(ctx, r) })
-			if err := del(ctx, r); err != nil { // the remains of a killed ADD
+			r.Undo("limit bandwidth", func(context.Context) error { return remove(r) })
+			if err := remove(r); err != nil { // the remains of a killed ADD
 				return err
 			}
 			if err := s.install(); err != nil {
@@ -162,11 +167,21 @@ func check(_ context.Context, r *request) error {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return err
 	}
-	return withShaping(r, shaping.verify)
+	return withShaping(r, func(s shaping) error {
+		err := s.verify()
+		s.ifb, s.ofReference = referenceIFB(r), true
+		if err != nil && s.verify() != nil {
+			return err
+		}
+		return nil
+	})
 }
 
 // del does not depend on the limits, because a runtime need not repeat them.
-func del(_ context.Context, r *request) error {
+func del(_ context.Context, r *request) error { return remove(r, referenceIFB(r)) }
+
+// remove deletes the limits of the attachment, and further devices.
+func remove(r *request, devices ...string) error {
 	node, err := netif.Current()
 	if err != nil {
 		return err
@@ -179,7 +194,11 @@ func del(_ context.Context, r *request) error {
 	if err != nil && !errors.Is(err, netif.ErrNotFound) && !errors.Is(err, netif.ErrWrongKind) {
 		return err
 	}
-	return node.DeleteLink(ifbName(r.Network, r.ContainerID, r.IfName))
+	err = node.DeleteLink(ifbName(r.Network, r.ContainerID, r.IfName))
+	for _, name := range devices {
+		err = errors.Join(err, node.DeleteLink(name))
+	}
+	return err
 }
 
 // gc deletes the devices of stale attachments. Their other objects went with their pairs.
@@ -203,6 +222,11 @@ func gc(_ context.Context, r *request) error {
 // later, and node agents take a link with such a mark for the link of a pod.
 func ifbName(network, containerID, ifName string) string {
 	return ifbPrefix(network) + digest(containerID + "/" + ifName)[:8]
+}
+
+// referenceIFB returns the name of the device that the reference plugin creates for the container.
+func referenceIFB(r *request) string {
+	return fmt.Sprintf("bwp%x", sha512.Sum512([]byte(r.Network+r.ContainerID)))[:15]
 }
 
 func ifbPrefix(network string) string { return "bw" + digest(network)[:5] }

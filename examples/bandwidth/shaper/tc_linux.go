@@ -99,7 +99,7 @@ func (s shaping) verify() error {
 			list, err := h.QdiscList(linkAt(link.Index))
 			if err == nil && b.rate != 0 && !slices.ContainsFunc(list, func(q netlink.Qdisc) bool {
 				tbf, ok := q.(*netlink.Tbf)
-				return ok && tbf.Handle == tbfHandle && tbf.Rate == b.rate/8
+				return ok && (tbf.Handle == tbfHandle || s.ofReference) && tbf.Rate == b.rate/8
 			}) {
 				return fmt.Errorf("%s does not have the limit of %d bit/s", link.Name, b.rate)
 			}
@@ -115,7 +115,7 @@ func (s shaping) verify() error {
 		filters, err := h.FilterList(linkAt(s.end.Index), netlink.HANDLE_MIN_INGRESS)
 		if err == nil && (!ifb.Up || !slices.ContainsFunc(filters, func(f netlink.Filter) bool {
 			u32, ok := f.(*netlink.U32)
-			return ok && u32.Priority == priority && u32.RedirIndex == ifb.Index
+			return ok && (u32.Priority == priority || s.ofReference) && u32.RedirIndex == ifb.Index
 		})) {
 			err = fmt.Errorf("the packets from %s do not pass through %s", s.end.Name, s.ifb)
 		}
