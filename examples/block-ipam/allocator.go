@@ -142,12 +142,12 @@ func (a *allocator) refresh(ctx context.Context, tx ipam.Tx) ([]netip.Prefix, er
 			continue
 		}
 		a.log.Warn("another node has a block of this node; delete the pods that have its addresses here", "block", block)
-		if err := tx.Release(block.Addr(), a.holder()); err != nil {
+		if err := tx.Release(block.Addr(), a.holder(hostBitsOf(block))); err != nil {
 			return nil, err
 		}
 	}
 	for _, block := range own {
-		if _, err := tx.Reserve(block.Addr(), a.holder()); err != nil {
+		if _, err := tx.Reserve(block.Addr(), a.holder(hostBitsOf(block))); err != nil {
 			return nil, fmt.Errorf("record block %s: %w", block, err)
 		}
 	}
@@ -156,15 +156,23 @@ func (a *allocator) refresh(ctx context.Context, tx ipam.Tx) ([]netip.Prefix, er
 
 // recorded returns the blocks in the record. The API replaces unreadable entries.
 func (a *allocator) recorded(tx ipam.ReadTx) (blocks []netip.Prefix) {
-	entries, _ := tx.Owned(a.holder())
-	for _, e := range entries {
-		blocks = append(blocks, blockOf(e.Address))
+	for hostBits := leastHostBits; hostBits <= mostHostBits; hostBits++ {
+		entries, _ := tx.Owned(a.holder(hostBits))
+		for _, e := range entries {
+			blocks = append(blocks, blockOf(e.Address, hostBits))
+		}
 	}
-	return blocks
+	return sorted(blocks)
 }
 
-// holder names the node in the record, so that a copy of the disk does not give its blocks to another node.
-func (a *allocator) holder() ipam.Owner { return ipam.Owner{ContainerID: a.api.node, IfName: "block"} }
+// holder names the node in the record, so that a copy of the disk does not give its blocks to another node. It
+// also has the size of a block below 64 addresses.
+func (a *allocator) holder(hostBits int) ipam.Owner {
+	if hostBits == mostHostBits {
+		return ipam.Owner{ContainerID: a.api.node, IfName: "block"}
+	}
+	return ipam.Owner{ContainerID: a.api.node, IfName: fmt.Sprint("block", 1<<hostBits)}
+}
 
 func sorted(blocks []netip.Prefix) []netip.Prefix {
 	slices.SortFunc(blocks, func(a, b netip.Prefix) int { return a.Addr().Compare(b.Addr()) })

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"math/bits"
 	"net/netip"
 	"slices"
 	"strings"
@@ -25,13 +26,14 @@ const (
 	blocksPath = "/apis/" + apiVersion + "/addressblocks"
 	nodesPath  = "/api/v1/nodes"
 
-	// hostBits is the same for all blocks, so that blocks that overlap have the same name.
-	hostBits = 6
+	// A block has 4 to 64 addresses.
+	leastHostBits, mostHostBits = 2, 6
 	// guesses is the number of blocks that a node tries before it lists the blocks of the whole cluster.
 	guesses = 8
 )
 
-// addressBlock is the custom resource. Its name is its first address, so the API server lets only one node create it.
+// addressBlock is the custom resource. Its name follows from its addresses, so the API server lets only one node
+// create it.
 type addressBlock struct {
 	metav1.TypeMeta   `json:",inline"`
 	metav1.ObjectMeta `json:"metadata"`
@@ -44,32 +46,50 @@ type spec struct {
 	Network string       `json:"network"`
 }
 
-func blockOf(addr netip.Addr) netip.Prefix {
+func blockOf(addr netip.Addr, hostBits int) netip.Prefix {
 	return netip.PrefixFrom(addr, addr.BitLen()-hostBits).Masked()
 }
 
+func hostBitsOf(block netip.Prefix) int { return block.Addr().BitLen() - block.Bits() }
+
 func nameOf(block netip.Prefix) string {
-	return strings.ReplaceAll(block.Addr().StringExpanded(), ":", "-")
+	name := strings.ReplaceAll(block.Addr().StringExpanded(), ":", "-")
+	if hostBitsOf(block) == mostHostBits {
+		return name
+	}
+	return fmt.Sprint(name, "-", block.Bits())
+}
+
+// hostBitsFor returns the size of new blocks: the configured one, or the largest that gives more than 16 blocks.
+func (a *api) hostBitsFor(r ipam.Range) int {
+	if a.blockSize != 0 {
+		return bits.TrailingZeros(a.blockSize)
+	}
+	var beyondFirst uint
+	for addr := r.Start; addr != r.End && beyondFirst < 16<<mostHostBits; addr = addr.Next() {
+		beyondFirst++
+	}
+	return max(leastHostBits, bits.Len(beyondFirst/16)-1)
 }
 
 // api is the Kubernetes API for one node and network.
 type api struct {
 	client        *rest.RESTClient
 	node, network string
+	blockSize     uint // addresses; 0: by the range
 }
 
-func connect(kubeconfig, node, network string) (*api, error) {
-	a := &api{node: node, network: network}
+func (a *api) connect(kubeconfig string) error {
 	config, err := clientcmd.BuildConfigFromFlags("", kubeconfig)
 	if err == nil {
 		config.Timeout, config.QPS = 30*time.Second, -1
 		a.client, err = rest.UnversionedRESTClientFor(dynamic.ConfigFor(config))
 	}
 	if err != nil {
-		return nil, &cni.FieldError{Key: "ipam.kubeconfig", Value: kubeconfig, Reason: err.Error(),
+		return &cni.FieldError{Key: "ipam.kubeconfig", Value: kubeconfig, Reason: err.Error(),
 			Fix: "name the kubeconfig of the kubelet"}
 	}
-	return a, nil
+	return nil
 }
 
 // claim gives the node one more block of a set, beside its own.
@@ -88,12 +108,12 @@ func (a *api) claim(ctx context.Context, set ipam.RangeSet, own []netip.Prefix) 
 
 // claimFree creates a block of a range, and reports whether one was free.
 func (a *api) claimFree(ctx context.Context, r ipam.Range, own []netip.Prefix) (bool, error) {
-	bits := blockOf(r.Start).Bits()
+	length := r.Start.BitLen() - a.hostBitsFor(r)
 	candidates, err := ipam.NewBlocks(ipam.Range{
-		Subnet: netip.PrefixFrom(r.Start, min(bits, r.Subnet.Bits())).Masked(), Start: r.Start, End: r.End,
+		Subnet: netip.PrefixFrom(r.Start, min(length, r.Subnet.Bits())).Masked(), Start: r.Start, End: r.End,
 		// A smaller exclusion leaves the rest of its block usable.
-		Exclude: slices.DeleteFunc(slices.Clone(r.Exclude), func(x netip.Prefix) bool { return x.Bits() > bits }),
-	}, ipam.BlockOptions{Bits: bits, Spread: true})
+		Exclude: slices.DeleteFunc(slices.Clone(r.Exclude), func(x netip.Prefix) bool { return x.Bits() > length }),
+	}, ipam.BlockOptions{Bits: length, Spread: true})
 	if err != nil {
 		return false, err
 	}
@@ -138,6 +158,7 @@ func (a *api) takeOver(ctx context.Context, set ipam.RangeSet) (bool, error) {
 		if nodes[b.Spec.Node] || b.Spec.Node == a.node || len(within(set, b.Spec.Block)) == 0 {
 			continue
 		}
+		b.Spec.Node = a.node
 		// The resourceVersion lets only one node succeed.
 		if ok, err := a.write(ctx, a.client.Put().AbsPath(blocksPath, b.Name), b); ok || err != nil {
 			return ok, err
@@ -148,13 +169,35 @@ func (a *api) takeOver(ctx context.Context, set ipam.RangeSet) (bool, error) {
 
 // create reports whether the block was free.
 func (a *api) create(ctx context.Context, block netip.Prefix) (bool, error) {
-	b := addressBlock{ObjectMeta: metav1.ObjectMeta{Name: nameOf(block)}, Spec: spec{Block: block}}
+	if hostBitsOf(block) < mostHostBits {
+		if ok, err := a.split(ctx, block); !ok {
+			return false, err
+		}
+	}
+	return a.post(ctx, nameOf(block), spec{Block: block, Node: a.node})
+}
+
+// split reports whether the 64 addresses around a smaller block are divided into blocks of its size, and divides them
+// if they are free. A marker with the name of the large block records that, so blocks of two sizes never overlap.
+func (a *api) split(ctx context.Context, block netip.Prefix) (bool, error) {
+	large := blockOf(block.Addr(), mostHostBits)
+	marker := spec{Block: netip.PrefixFrom(large.Addr(), block.Bits()), Node: "(split)"}
+	if ok, err := a.post(ctx, nameOf(large), marker); ok || err != nil {
+		return ok, err
+	}
+	var list struct{ Items []addressBlock }
+	err := a.get(ctx, blocksPath, "application/json", fields.OneTermEqualSelector("metadata.name", nameOf(large)), &list)
+	return err == nil && len(list.Items) == 1 && list.Items[0].Spec.Block == marker.Block, err
+}
+
+func (a *api) post(ctx context.Context, name string, s spec) (bool, error) {
+	b := addressBlock{ObjectMeta: metav1.ObjectMeta{Name: name}, Spec: s}
 	return a.write(ctx, a.client.Post().AbsPath(blocksPath), b)
 }
 
-// write stores a block for this node. It returns false if another node was faster.
+// write stores a block of this network. It returns false if another node was faster.
 func (a *api) write(ctx context.Context, r *rest.Request, b addressBlock) (bool, error) {
-	b.APIVersion, b.Kind, b.Spec.Node, b.Spec.Network = apiVersion, "AddressBlock", a.node, a.network
+	b.APIVersion, b.Kind, b.Spec.Network = apiVersion, "AddressBlock", a.network
 	body, err := json.Marshal(b)
 	if err == nil {
 		err = r.SetHeader("Content-Type", "application/json").Body(body).Do(ctx).Error()
@@ -176,12 +219,13 @@ func (a *api) own(ctx context.Context) (blocks []netip.Prefix, _ error) {
 	return sorted(blocks), err
 }
 
-// list omits an object whose name is not its block, because a second object could have the same addresses.
+// list omits markers, and other objects whose name is not their block: a second object could have the same addresses.
 func (a *api) list(ctx context.Context, s fields.Selector) ([]addressBlock, error) {
 	var list struct{ Items []addressBlock }
 	err := a.get(ctx, blocksPath, "application/json", s, &list)
 	return slices.DeleteFunc(list.Items, func(b addressBlock) bool {
-		return b.Name != nameOf(b.Spec.Block) || b.Spec.Block != blockOf(b.Spec.Block.Addr())
+		block, size := b.Spec.Block, hostBitsOf(b.Spec.Block)
+		return b.Name != nameOf(block) || block != block.Masked() || size < leastHostBits || size > mostHostBits
 	}), err
 }
 

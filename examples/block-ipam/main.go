@@ -1,6 +1,6 @@
 // Command block-ipam is an IPAM plugin for clusters without Pod CIDRs on their Nodes. All nodes have the same
-// ranges. A node claims blocks of 64 addresses in the Kubernetes API when it needs them, and keeps the leases on
-// its disk. README.md describes how to install it.
+// ranges. A node claims blocks of up to 64 addresses in the Kubernetes API when it needs them, and keeps the leases
+// on its disk. README.md describes how to install it.
 package main
 
 import (
@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -30,6 +31,7 @@ type config struct {
 	IPAM struct {
 		Kubeconfig string `json:"kubeconfig"` // default: the file of the kubelet, where kubeadm puts it
 		Node       string `json:"node"`       // default: the host name in lower case, as with the kubelet
+		BlockSize  uint   `json:"blockSize"`  // addresses; default: 64, and less in a small range
 	} `json:"ipam"`
 }
 
@@ -53,10 +55,13 @@ func open(r *cni.Request[plugin.Config], sets []ipam.RangeSet) (ipam.Allocator, 
 	}
 	var c config
 	if err := json.Unmarshal(r.RawConfig, &c); err != nil {
-		return nil, cni.Errorf(cni.CodeInvalidConfig, "read ipam.kubeconfig and ipam.node: %w", err)
+		return nil, cni.Errorf(cni.CodeInvalidConfig, "read ipam.kubeconfig, ipam.node and ipam.blockSize: %w", err)
+	}
+	if !slices.Contains([]uint{0, 4, 8, 16, 32, 64}, c.IPAM.BlockSize) {
+		return nil, &cni.FieldError{Key: "ipam.blockSize", Value: c.IPAM.BlockSize,
+			Reason: "is not the size of a block", Fix: "use 4, 8, 16, 32 or 64 addresses, or leave it out"}
 	}
 	host, _ := os.Hostname() // without a name, the Node is not found
-	node := cmp.Or(c.IPAM.Node, strings.ToLower(host))
-	a.api, err = connect(cmp.Or(c.IPAM.Kubeconfig, "/etc/kubernetes/kubelet.conf"), node, r.Network)
-	return a, err
+	a.api = &api{node: cmp.Or(c.IPAM.Node, strings.ToLower(host)), network: r.Network, blockSize: c.IPAM.BlockSize}
+	return a, a.api.connect(cmp.Or(c.IPAM.Kubeconfig, "/etc/kubernetes/kubelet.conf"))
 }

@@ -94,7 +94,8 @@ func TestPacketsReachAContainer(t *testing.T) {
 func TestRefusedConfigurations(t *testing.T) {
 	for keys, want := range map[string]string{
 		`"subnet": "10.88.0.0/16", "kubeconfig": "/nowhere"`: `ipam.kubeconfig="/nowhere"`,
-		`"subnet": "10.88.0.0/16", "node": 1`:                "read ipam.kubeconfig and ipam.node",
+		`"subnet": "10.88.0.0/16", "node": 1`:                "read ipam.kubeconfig, ipam.node",
+		`"subnet": "10.88.0.0/16", "blockSize": 26`:          "ipam.blockSize=26",
 		`"kubeconfig": "/nowhere"`:                           "ipam.ranges=null",
 	} {
 		call := cni.Invocation{

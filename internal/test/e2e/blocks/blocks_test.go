@@ -41,6 +41,7 @@ func TestAPIServer(t *testing.T) {
 	s.run("the API server is away", (*scene).testAway)
 	s.run("a lost disk, a new Node of the same name, a lost block", (*scene).testLosses)
 	s.run("a former node returns", (*scene).testReturn)
+	s.run("small blocks beside a large one", (*scene).testSmall)
 	s.run("many blocks", (*scene).testMany)
 }
 
@@ -51,8 +52,9 @@ type scene struct {
 	core    typed.CoreV1Interface
 	plugin  string
 
-	ranges string
-	nodes  []*node
+	ranges    string
+	blockSize int // 0: the default
+	nodes     []*node
 }
 
 func start(t *testing.T) *scene {
@@ -82,7 +84,7 @@ func start(t *testing.T) *scene {
 
 func (s *scene) run(name string, scenario func(*scene)) {
 	s.Run(name, func(t *testing.T) {
-		s := &scene{T: t, cluster: s.cluster, core: s.core, plugin: s.plugin}
+		s := &scene{T: t, cluster: s.cluster, core: s.core, plugin: s.plugin, blockSize: 64}
 		require.NoError(t, s.core.Nodes().DeleteCollection(t.Context(), metav1.DeleteOptions{}, metav1.ListOptions{}))
 		s.deleteBlocks()
 		scenario(s)
@@ -267,6 +269,24 @@ func (s *scene) testReturn() {
 	a.register()
 	require.ErrorContains(s, a.add("web"), "all other blocks of 10.244.0.62-10.244.0.65 belong to other nodes")
 	assert.Equal(s, 3, s.verify())
+}
+
+func (s *scene) testSmall() {
+	s.ranges = `[[{"subnet": "10.244.0.0/24"}]]`
+	require.NoError(s, s.join("large").add("web"))
+	s.blockSize = 0
+	for i := range 8 {
+		s.join(fmt.Sprint("small", i))
+	}
+	_, refused := s.wave("pod", 1, s.nodes...)
+	require.Zero(s, refused)
+	seen := map[netip.Addr]bool{}
+	for _, n := range s.nodes {
+		for _, addrs := range n.pods {
+			seen[addrs[0]] = true
+		}
+	}
+	assert.Len(s, seen, 1+9)
 }
 
 // testMany fills a range except for one block. With the scale 20 it has the blocks of 5,000 nodes.

@@ -127,8 +127,8 @@ func (n *node) call(command cni.Command, pod string) ([]byte, error) {
 		"CNI_COMMAND=" + string(command), "CNI_CONTAINERID=" + pod, "CNI_IFNAME=eth0", "CNI_NETNS=/proc/self/ns/net",
 	}
 	cmd.Stdin = bytes.NewReader(fmt.Appendf(nil, `{"cniVersion": "1.1.0", "name": "pods", "type": "ptp", "ipam": {
-		"type": "block-ipam", "node": %q, "kubeconfig": %q, "dataDir": %q, "ranges": %s}}`,
-		n.name, filepath.Join(n.dir, "kubeconfig"), n.disk(), n.ranges))
+		"type": "block-ipam", "node": %q, "kubeconfig": %q, "dataDir": %q, "ranges": %s, "blockSize": %d}}`,
+		n.name, filepath.Join(n.dir, "kubeconfig"), n.disk(), n.ranges, n.blockSize))
 	var out bytes.Buffer
 	cmd.Stdout = &out
 	if err := cmd.Start(); err != nil {
