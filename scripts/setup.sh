@@ -35,7 +35,9 @@ modules=(go.mod internal/test/interop/go.mod)
 guests= rules= helm=
 for tier; do
 	case $tier in
-	test) needed+=(strace:strace clang:clang llvm-strip:llvm ping:iputils-ping nft:nftables) ;; # eBPF programs of tests, the reference plugins' suites
+	test) # eBPF programs of tests, the reference plugins' suites, a DHCP server (dnsmasq-base has no service)
+		needed+=(strace:strace clang:clang llvm-strip:llvm ping:iputils-ping nft:nftables dnsmasq:dnsmasq-base)
+		;;
 	e2e) # the rest is built, see internal/test/e2e/binaries
 		needed+=(runc:runc nsenter:util-linux setpriv:util-linux nft:nftables)
 		# programs for the pods of Kubernetes' own suite

@@ -41,8 +41,10 @@
 // DEL needs neither the namespace nor the previous result: the name of the node's end is derived from container ID and
 // interface name. DEL deletes the interfaces that this plugin created for the same network. It also deletes the
 // interfaces of the plugin that served the network before, if the previous result names them or they are ports of the
-// bridge. The address is released after the interface or the namespace is gone, also when another step fails. The
-// bridge and its gateway addresses stay, so that they do not change with the last container; [Cleanup] removes them
+// bridge. The address is released after the interface or the namespace is gone, also when another step fails; only
+// dhcp runs first, because it sends its release through the interface.
+//
+// The bridge and its gateway addresses stay, so that they do not change with the last container; [Cleanup] removes them
 // when a node is retired. GC deletes the interfaces of attachments that are not in the runtime's list. Ownership is
 // recorded in link aliases: "cnikit:NETWORK:CONTAINER:INTERFACE" on the node's end of a pair and "cnikit:bridge" on a
 // bridge, followed by ":new" until the first ADD succeeds; `ip link` shows them.

@@ -10,7 +10,8 @@
 //	a macvlan, ipvlan or vlan      CreateLink    DeleteLink
 //	an interface of the node       BorrowLink    ReturnLinks    ReturnLinks
 //
-// A chained plugin calls [InContainer] and [HostEnd]. The ADD of a plugin with a pair needs little more than this:
+// [Detach] combines the function for DEL with the IPAM plugin's. A chained plugin calls [InContainer] and [HostEnd].
+// The ADD of a plugin with a pair needs little more than this:
 //
 //	pair, err := ifconfig.CreatePair(r, "mine", netif.Veth{})
 //	…

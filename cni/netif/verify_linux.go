@@ -12,9 +12,12 @@ import (
 	"github.com/cnikit/cnikit/internal/inet"
 )
 
-// Verify compares an interface of the namespace at path netns with its wanted state: both ends
-// are up, it has the addresses without a duplicate on the link, and the namespace has
+// Verify compares an interface of the namespace at path netns with its wanted state: it is
+// up, it has the addresses without a duplicate on the link, and the namespace has
 // routes to the destinations. The error lists every fault.
+//
+// The other end of a pair must be up, too. Any other interface may lack a carrier, which ADD did not give it:
+// a NIC may be on standby or still negotiating. So may a pair that was borrowed from the node, and has an alias for it.
 //
 // Verify tolerates the changes of later plugins: the MAC address, the MTU, further addresses
 // and routes, and the gateway, interface, table and priority of a route. An IPv6 address that
@@ -41,7 +44,7 @@ func verifyLink(link Link) error {
 	switch {
 	case !link.Up:
 		return fmt.Errorf("interface %q is switched off", link.Name)
-	case !link.Carrier:
+	case !link.Carrier && link.Paired() && link.Alias == "":
 		return fmt.Errorf("interface %q has no carrier: its other end is switched off", link.Name)
 	}
 	return nil

@@ -1,5 +1,5 @@
 // Command host-device is a CNI plugin that moves an interface of the node into a container, and back
-// at DEL. One of the reference plugin's keys selects the interface:
+// at DEL. The reference plugin's keys select the interface:
 //
 //	{"type": "host-device", "device": "eth1", "ipam": {…}}
 //
@@ -9,13 +9,14 @@ package main
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -33,13 +34,20 @@ func plugin() cni.Plugin[config] {
 // mark names the plugin on each borrowed interface, so that DEL and GC find it.
 const mark = "host-device"
 
+const (
+	pciDevices       = "/sys/bus/pci/devices"
+	auxiliaryDevices = "/sys/bus/auxiliary/devices" // subfunctions of a NIC
+)
+
 type config struct {
-	Device     string   `json:"device"`     // the name
+	Device     string   `json:"device"`     // the name, or an alternative name
 	HWAddr     string   `json:"hwaddr"`     // the MAC address
 	KernelPath string   `json:"kernelpath"` // the directory of the device in /sys
 	PCIBusID   string   `json:"pciBusID"`   // such as 0000:00:1f.6
 	IPAM       cni.IPAM `json:"ipam"`       // default: no addresses
 	DNS        cni.DNS  `json:"dns"`
+
+	UseInterfaceNetwork bool `json:"useInterfaceNetwork"` // refused
 
 	RuntimeConfig struct {
 		DeviceID string `json:"deviceID"` // from a device plugin; replaces the other keys
@@ -48,32 +56,64 @@ type config struct {
 
 type request = cni.Request[config]
 
-// selector returns the test for the interface, and its description.
+// Validate runs before ADD, CHECK and STATUS.
+func (c config) Validate() error {
+	if !c.UseInterfaceNetwork {
+		return nil
+	}
+	return &cni.FieldError{Key: "useInterfaceNetwork", Value: true, Unsupported: true,
+		Reason: "is not supported", Fix: `list the interface's addresses and routes under "ipam", with the type static`}
+}
+
+// selector returns the test for the interface, and its description. The interface must match all keys that are set.
 func (c config) selector() (match func(netif.Link) bool, key string, err error) {
-	switch pci := cmp.Or(c.RuntimeConfig.DeviceID, c.PCIBusID); {
-	case c.RuntimeConfig.DeviceID != "", pci != "" && c.Device+c.HWAddr+c.KernelPath == "":
-		return below(filepath.Join("/sys/bus/pci/devices", pci)), "PCI device " + pci, nil
-	case c.KernelPath != "" && c.Device+c.HWAddr+pci == "":
-		return below(c.KernelPath), "kernelpath " + c.KernelPath, nil
-	case c.Device != "" && c.HWAddr+c.KernelPath+pci == "":
-		return func(l netif.Link) bool { return l.Name == c.Device }, "device " + c.Device, nil
-	case c.HWAddr != "" && c.Device+c.KernelPath+pci == "":
+	if id := c.RuntimeConfig.DeviceID; id != "" {
+		return below(filepath.Join(pciDevices, id), filepath.Join(auxiliaryDevices, id)), "device ID " + id, nil
+	}
+	tests := map[string]func(netif.Link) bool{}
+	if c.Device != "" {
+		tests["device "+c.Device] = named(c.Device)
+	}
+	if c.HWAddr != "" {
 		mac, err := net.ParseMAC(c.HWAddr)
 		if err != nil {
 			return nil, "", &cni.FieldError{Key: "hwaddr", Value: c.HWAddr,
 				Reason: "is not a MAC address", Fix: "write 02:00:00:00:00:01"}
 		}
-		return func(l netif.Link) bool { return bytes.Equal(l.MAC, mac) }, "hwaddr " + c.HWAddr, nil
+		tests["hwaddr "+c.HWAddr] = func(l netif.Link) bool { return bytes.Equal(l.MAC, mac) }
 	}
-	return nil, "", cni.Errorf(cni.CodeInvalidConfig, "set exactly one of device, hwaddr, kernelpath and pciBusID")
+	if c.KernelPath != "" {
+		tests["kernelpath "+c.KernelPath] = below(c.KernelPath)
+	}
+	if c.PCIBusID != "" {
+		tests["pciBusID "+c.PCIBusID] = below(filepath.Join(pciDevices, c.PCIBusID))
+	}
+	keys := slices.Sorted(maps.Keys(tests))
+	if len(keys) == 0 {
+		return nil, "", cni.Errorf(cni.CodeInvalidConfig, "set one of device, hwaddr, kernelpath and pciBusID")
+	}
+	return func(l netif.Link) bool {
+		return !slices.ContainsFunc(keys, func(key string) bool { return !tests[key](l) })
+	}, strings.Join(keys, " and "), nil
 }
 
-// below selects the interfaces of a device in /sys. A virtio NIC has them one directory further down.
-func below(device string) func(netif.Link) bool {
+// named selects an interface by its name, or by an alternative name, which only the kernel resolves.
+func named(name string) func(netif.Link) bool {
+	var found netif.Link
+	if node, err := netif.Current(); err == nil { // BorrowLink reports the error
+		defer node.Close()
+		found, _ = node.Link(name)
+	}
+	return func(l netif.Link) bool { return l.Name == name || found.Name != name && l.Index == found.Index }
+}
+
+// below selects the interfaces of devices in /sys. A virtio NIC has them one directory further down.
+func below(devices ...string) func(netif.Link) bool {
 	indexes := map[string]bool{}
-	for _, pattern := range []string{"net/*/ifindex", "virtio*/net/*/ifindex"} {
-		files, _ := filepath.Glob(filepath.Join(device, pattern)) // after an error, no interface matches
-		for _, file := range files {
+	for _, device := range devices {
+		direct, _ := filepath.Glob(filepath.Join(device, "net/*/ifindex")) // after an error, no interface matches
+		virtio, _ := filepath.Glob(filepath.Join(device, "virtio*/net/*/ifindex"))
+		for _, file := range slices.Concat(direct, virtio) {
 			index, _ := os.ReadFile(file)
 			indexes[strings.TrimSpace(string(index))] = true
 		}
@@ -107,12 +147,8 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	return cni.MergeResults(r.PrevResult, result), err
 }
 
-// del keeps the address while the interface may still have it.
 func del(ctx context.Context, r *request) error {
-	if err := ifconfig.ReturnLinks(ctx, r, mark); err != nil {
-		return err
-	}
-	return toIPAM(ctx, r, (*cni.Delegate).Del)
+	return ifconfig.Detach(ctx, r, r.Config.IPAM.Type, func() error { return ifconfig.ReturnLinks(ctx, r, mark) })
 }
 
 func check(ctx context.Context, r *request) error {

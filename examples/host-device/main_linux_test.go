@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -53,8 +54,15 @@ func TestEachKeySelectsTheInterface(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, os.MkdirAll(filepath.Join(sys, "virtio0/net/eth1"), 0o755))
 	require.NoError(t, os.WriteFile(filepath.Join(sys, "virtio0/net/eth1/ifindex"), fmt.Appendln(nil, was.Index), 0o644))
-	for key, value := range map[string]any{"device": "eth1", "hwaddr": was.MAC, "kernelpath": sys} {
-		keys := fmt.Sprintf("%q: %q, %s", key, value, ipam)
+	const long = "enp0s20f0u1u2u3i4"
+	out, err := node.ns.Command(t.Context(), cnitest.Tool(t, "ip"),
+		"link", "property", "add", "dev", "eth1", "altname", "enp0s9", "altname", long).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	for _, keys := range []string{
+		`"device": "eth1"`, `"device": "enp0s9"`, fmt.Sprintf(`"device": %q`, long), fmt.Sprintf(`"kernelpath": %q`, sys),
+		fmt.Sprintf(`"hwaddr": %q`, was.MAC), fmt.Sprintf(`"device": "eth1", "hwaddr": %q`, was.MAC),
+	} {
+		keys += ", " + ipam
 		out, err := node.call(t, cni.CommandAdd, "a", pod, keys)
 		require.NoError(t, err)
 		router.reaches(t, out)
@@ -65,12 +73,13 @@ func TestEachKeySelectsTheInterface(t *testing.T) {
 		require.Equal(t, []any{was.MAC, "", true}, []any{has.MAC, has.Alias, has.Up})
 	}
 	for keys, words := range map[string]string{
-		ipam:                                     "set exactly one of",
-		`"device": "eth1", "pciBusID": "x"`:      "set exactly one of",
+		ipam:                                "set one of",
+		`"device": "eth1", "pciBusID": "x"`: "device eth1 and pciBusID x: no such interface",
+		`"device": "eth1", "useInterfaceNetwork": true`: "useInterfaceNetwork=true: is not supported",
 		`"device": "none"`:                       "device none: no such interface",
 		`"device": "lo"`:                         "cannot leave",
 		`"hwaddr": "x"`:                          "is not a MAC address",
-		`"runtimeConfig": {"deviceID": "x:0.0"}`: "PCI device x:0.0: no such interface",
+		`"runtimeConfig": {"deviceID": "x:0.0"}`: "device ID x:0.0: no such interface",
 	} {
 		_, err := node.call(t, cni.CommandAdd, "a", pod, keys)
 		require.ErrorContains(t, err, words)
@@ -78,6 +87,27 @@ func TestEachKeySelectsTheInterface(t *testing.T) {
 	lo, err := node.Link("lo")
 	require.NoError(t, err)
 	require.Empty(t, lo.Alias, "a failed ADD removes its mark")
+}
+
+// CRI-O sends CHECK right after ADD, when a NIC may still be negotiating.
+func TestWithoutCarrier(t *testing.T) {
+	cnitest.Need(t, "veth")
+	node, router := wire(t)
+	require.NoError(t, router.Named("port").SetDown())
+	pod, keys := newSpace(t), `"device": "eth1", `+addresses(t.TempDir())
+	out, err := node.call(t, cni.CommandAdd, "a", pod, keys)
+	require.NoError(t, err)
+	keys += `, "prevResult": ` + string(out)
+	require.Eventually(t, func() bool {
+		link, err := pod.Link("eth0")
+		return err == nil && !link.Carrier
+	}, cnitest.DefaultTimeout, 10*time.Millisecond)
+	_, err = node.call(t, cni.CommandCheck, "a", pod, keys)
+	require.NoError(t, err)
+
+	require.NoError(t, pod.Named("eth0").SetDown())
+	_, err = node.call(t, cni.CommandCheck, "a", pod, keys)
+	require.ErrorContains(t, err, "switched off")
 }
 
 // space is a network namespace.

@@ -112,12 +112,8 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	return cni.MergeResults(r.PrevResult, result), err
 }
 
-// del keeps the address while the interface may still have it.
 func del(ctx context.Context, r *request) error {
-	if err := ifconfig.DeleteLink(r, mark); err != nil {
-		return err
-	}
-	return toIPAM(ctx, r, (*cni.Delegate).Del)
+	return ifconfig.Detach(ctx, r, r.Config.IPAM.Type, func() error { return ifconfig.DeleteLink(r, mark) })
 }
 
 func check(ctx context.Context, r *request) error {

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -73,6 +74,27 @@ func TestBadConfiguration(t *testing.T) {
 		_, err := node.call(t, cni.CommandAdd, "a", pod, keys)
 		require.ErrorContains(t, err, words)
 	}
+}
+
+// CRI-O sends CHECK right after ADD, when a NIC may still be negotiating.
+func TestWithoutCarrier(t *testing.T) {
+	cnitest.Need(t, "veth", "macvlan")
+	node, router := wire(t)
+	require.NoError(t, router.Named("port").SetDown())
+	pod, keys := newSpace(t), `"master": "eth1", `+addresses(t.TempDir())
+	out, err := node.call(t, cni.CommandAdd, "a", pod, keys)
+	require.NoError(t, err)
+	keys += `, "prevResult": ` + string(out)
+	require.Eventually(t, func() bool {
+		link, err := pod.Link("eth0")
+		return err == nil && !link.Carrier
+	}, cnitest.DefaultTimeout, 10*time.Millisecond)
+	_, err = node.call(t, cni.CommandCheck, "a", pod, keys)
+	require.NoError(t, err)
+
+	require.NoError(t, pod.Named("eth0").SetDown())
+	_, err = node.call(t, cni.CommandCheck, "a", pod, keys)
+	require.ErrorContains(t, err, "switched off")
 }
 
 // space is a network namespace.

@@ -70,12 +70,8 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 
 func alone(addr netip.Addr) netip.Prefix { return netip.PrefixFrom(addr, addr.BitLen()) }
 
-// del keeps the address while the link may still have it.
 func del(ctx context.Context, r *request) error {
-	if err := ifconfig.DeletePair(r, mark); err != nil {
-		return err
-	}
-	return r.Delegate(r.Config.IPAM.Type).Del(ctx)
+	return ifconfig.Detach(ctx, r, r.Config.IPAM.Type, func() error { return ifconfig.DeletePair(r, mark) })
 }
 
 func check(ctx context.Context, r *request) error {

@@ -5,47 +5,51 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// Del deletes the pair, then releases the address: never while the address is still in use,
-// but always when the container can no longer use it. served reports whether a node's end
-// without a mark is connected in the same way as the plugin connects its own, because the
+// Del deletes the pair, its rules and its connections, and releases the address in the order of
+// ifconfig.Detach: always when the container can no longer use it. served reports whether a node's
+// end without a mark is connected in the same way as the plugin connects its own, because the
 // reference plugin, which may have served the network before, does not set marks.
 func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool) error {
-	var err error
+	var freeing sync.WaitGroup
+	defer freeing.Wait()
+	var others error // do not keep the address
 	addrs := a.addresses()
-	if host, ok := a.markedEnd(); ok && host.DeleteThen(func() { err = a.release(ctx, addrs) }) == nil {
-		return err
-	}
-	cut, err := a.deletePair(served)
-	if !cut && !a.netns.Gone {
-		return err
-	}
-	return errors.Join(err, a.release(ctx, a.unused(addrs)))
+	err := a.detach(ctx, func() error {
+		if !a.deleteMarkedEnd(&freeing) {
+			cut, err := a.deletePair(served)
+			if !cut && !a.netns.Gone {
+				return err
+			}
+			others, addrs = err, a.unused(addrs)
+		}
+		others = errors.Join(others, a.deleteRules(ctx), a.notify.run(ctx, (*cni.Delegate).Del))
+		a.flushConntrack(addrs)
+		return nil
+	})
+	return errors.Join(others, err)
 }
 
-// markedEnd returns the node's end in the usual case, in which it has the name and the mark of the attachment.
-func (a *Attachment) markedEnd() (_ netif.Interface, ok bool) {
+// deleteMarkedEnd handles the usual case, in which the node's end has the name and the mark of the attachment, and
+// reports whether the pair is gone. The kernel needs milliseconds more to free it, for which freeing waits.
+func (a *Attachment) deleteMarkedEnd(freeing *sync.WaitGroup) bool {
 	link, err := a.Node.Link(a.HostName())
-	o, marked := a.ownerOf(link)
-	return a.Node.On(link), err == nil && marked && o == a.Owner && link.Paired()
-}
-
-// release removes the rules, the connections and the address of an attachment without a link.
-// It continues after errors.
-func (a *Attachment) release(ctx context.Context, addrs []netip.Addr) error {
-	err := errors.Join(a.deleteRules(ctx), a.notify.run(ctx, (*cni.Delegate).Del))
-	a.flushConntrack(addrs)
-	if a.delegate == nil {
-		return err
+	if o, marked := a.ownerOf(link); err != nil || !marked || o != a.Owner || !link.Paired() {
+		return false
 	}
-	return errors.Join(err, a.delegate.Del(ctx))
+	gone := make(chan bool, 1)
+	freeing.Go(func() {
+		defer close(gone)
+		_ = a.Node.On(link).DeleteThen(func() { gone <- true }) // deletePair tries again, and reports the error
+	})
+	return <-gone
 }
 
 // deletePair deletes the pair through any end that exists. cut is true if the container has

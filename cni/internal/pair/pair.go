@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/wait"
 )
@@ -65,6 +66,7 @@ type Attachment struct {
 	netns    *cni.NetNS
 	prev     *cni.Result
 	undo     func(what string, fn func(context.Context) error)
+	detach   func(ctx context.Context, remove func() error) error
 	delegate *cni.Delegate // nil: none
 	notify   notifier      // nil: none
 	rules    *rules        // once they are needed
@@ -83,6 +85,7 @@ func For[C any](r *cni.Request[C], c Config) (*Attachment, error) {
 		notify: newNotifier(r, c.Notify),
 		Owner:  netif.Owner{Plugin: c.Mark, Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName},
 	}
+	a.detach = func(ctx context.Context, remove func() error) error { return ifconfig.Detach(ctx, r, c.IPAM, remove) }
 	if c.IPAM != "" {
 		a.delegate = r.Delegate(c.IPAM)
 	}
