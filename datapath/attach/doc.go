@@ -24,7 +24,9 @@
 // program is taken, the error matches [ErrTaken], unless the field Takeover names that program.
 //
 // In a TCX or netkit list, Before and After name a neighbor by its name in the kernel. A replacement keeps its
-// position. If the neighbor has moved to the wrong side, the next activation that names the point restores the order.
+// position, and a rollback returns to it. If the neighbor has moved to the wrong side, the next activation that names
+// the point restores the order, but fails rather than fall behind a third tool's program, which could end the run.
+// Before "*" moves to the front again. After "*" doesn't move to the end again, and an exit handler never moves forward.
 //
 // The kernel checks that a replacement replaces the expected program, except for Clsact and TailCall, where the package
 // reads before it writes. If another tool replaces your program, [Status] reports it, and that program is neither

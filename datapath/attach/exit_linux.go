@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"maps"
 	"strings"
-
-	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // checkHandler refuses an entrypoint without its exit handler, because it would let every packet pass.
@@ -60,20 +58,17 @@ func (g *Generation) checkRole(r *record) error {
 // checkAnchor refuses a new link for an entrypoint if its anchor has moved behind the exit handler.
 func (g *Generation) checkAnchor(r *record, l list, entries []entry) error {
 	handler := g.manifest.Programs[r.program].Handler
-	id := g.manifest.Programs[handler].ID
-	switch {
-	case handler == "":
-		return nil
-	case indexOf(entries, id) < 0:
-		return fmt.Errorf("the exit handler %q is not in the list: attach it first", handler)
-	case l.before == "*" || l.before == naming.Kernel(handler):
+	if handler == "" {
 		return nil
 	}
-	sameSide, err := l.inOrder(entries, id)
-	if err == nil && sameSide == (l.before != "") {
-		err = fmt.Errorf(
-			`the anchor of %q is missing or behind its exit handler: attach the anchor first, and the handler with After "*"`,
-			r.program)
+	limit := indexOf(entries, g.manifest.Programs[handler].ID)
+	if limit < 0 {
+		return fmt.Errorf("the exit handler %q is not in the list: attach it first", handler)
+	}
+	i, err := l.index(entries)
+	if i > limit {
+		return fmt.Errorf(
+			`the anchor of %q is behind its exit handler: attach the anchor first, and the handler with After "*"`, r.program)
 	}
 	return err
 }

@@ -125,17 +125,19 @@ func (p *place) claim(g *Generation) error {
 		placed := indexOf(entries, p.running) >= 0 // a link follows its interface to another namespace
 		l, isList := s.(list)
 		if isList && placed && p.link != nil && p.owner() != nil && p.owner() != g {
-			if placed, err = l.inOrder(entries, p.running); err != nil {
-				return err
-			}
+			placed, err = p.stays(g, l, entries)
 		}
-		if placed {
+		if isList && !placed && err == nil {
+			l.behind = p.ahead
+			s, err = l, g.checkAnchor(p.record, l, entries)
+		}
+		switch {
+		case errors.Is(err, fs.ErrNotExist):
+			return p.claim(g) // a program of the list was replaced after the query
+		case err != nil:
+			return err
+		case placed:
 			return p.swap(g)
-		}
-		if isList {
-			if err := g.checkAnchor(p.record, l, entries); err != nil {
-				return err
-			}
 		}
 		return g.with(p.key, func(next labeled) error { return p.attach(s, next) })
 	})

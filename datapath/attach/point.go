@@ -49,7 +49,7 @@ type TCX struct {
 
 	// Before and After name the program before or after which the new program runs, such as Cilium's
 	// "cil_from_netdev". Only the first 15 characters count, because the kernel keeps no more. "*" means all
-	// programs. At most one of the two fields is set.
+	// programs; for After, those that are there at first. At most one of the two fields is set.
 	Before, After string
 
 	Takeover ebpf.ProgramID // see [Point]

@@ -20,22 +20,27 @@ type record struct {
 	key     string // of the point's site
 	point   Point
 	program string
+	ahead   []string // for a rollback: the entries of its list up to the program, when the point was released
+}
+
+// storedRecord is the JSON of a record. The key is the name of its file.
+type storedRecord[P any] struct {
+	Program, Kind string
+	Point         P
+	Ahead         []string `json:",omitempty"`
 }
 
 // records are records by key.
 type records map[string]*record
 
-// MarshalJSON omits the key, which is the name of the file.
+// MarshalJSON implements [json.Marshaler].
 func (r *record) MarshalJSON() ([]byte, error) {
-	return json.Marshal(map[string]any{"Program": r.program, "Kind": reflect.TypeOf(r.point).Name(), "Point": r.point})
+	return json.Marshal(storedRecord[Point]{r.program, reflect.TypeOf(r.point).Name(), r.point, r.ahead})
 }
 
 // UnmarshalJSON fails for an unknown kind, so that an older version does not remove the generation of such a point.
 func (r *record) UnmarshalJSON(data []byte) (err error) {
-	var stored struct {
-		Program, Kind string
-		Point         json.RawMessage
-	}
+	var stored storedRecord[json.RawMessage]
 	if err := json.Unmarshal(data, &stored); err != nil {
 		return err
 	}
@@ -46,7 +51,7 @@ func (r *record) UnmarshalJSON(data []byte) (err error) {
 	if decode == nil {
 		return fmt.Errorf("unknown kind of hook point %q: use the version that attached it", stored.Kind)
 	}
-	r.program = stored.Program
+	r.program, r.ahead = stored.Program, stored.Ahead
 	r.point, err = decode(stored.Point)
 	return err
 }

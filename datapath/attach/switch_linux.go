@@ -119,6 +119,9 @@ func (g *Generation) releaseOwn() error {
 				}
 				waited = true
 			}
+			if g.state == Replaced { // without the note, a rollback uses the position of the point
+				_ = p.visit(func(s site) error { return p.notePosition(g, s) })
+			}
 			return p.release()
 		})
 		if err != nil {

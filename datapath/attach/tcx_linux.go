@@ -22,6 +22,7 @@ type list struct {
 	device        device
 	attachType    ebpf.AttachType
 	before, after string
+	behind        []string // if not nil, the entries to follow in place of the anchor; see [record]
 }
 
 func (t TCX) list(d device) list {
@@ -29,7 +30,7 @@ func (t TCX) list(d device) list {
 	if t.Egress {
 		attachType = ebpf.AttachTCXEgress
 	}
-	return list{"tcx-" + direction(t.Egress), d, attachType, naming.Kernel(t.Before), naming.Kernel(t.After)}
+	return list{"tcx-" + direction(t.Egress), d, attachType, naming.Kernel(t.Before), naming.Kernel(t.After), nil}
 }
 
 func (n Netkit) list(d device) list {
@@ -37,7 +38,7 @@ func (n Netkit) list(d device) list {
 	if n.Peer {
 		attachType = ebpf.AttachNetkitPeer
 	}
-	return list{"netkit-" + n.end(), d, attachType, naming.Kernel(n.Before), naming.Kernel(n.After)}
+	return list{"netkit-" + n.end(), d, attachType, naming.Kernel(n.Before), naming.Kernel(n.After), nil}
 }
 
 func (l list) visit(fn func(site) error) error {
@@ -77,9 +78,22 @@ func (l list) linkOf(e entry) (link.Link, error) {
 }
 
 func (l list) attach(next labeled) (attached link.Link, err error) {
-	options := link.TCXOptions{Interface: l.device.index, Program: next.Program, Attach: l.attachType}
-	if options.Anchor, options.ExpectedRevision, err = l.anchor(); err != nil {
+	entries, revision, err := query(l.device.index, l.attachType)
+	if err != nil {
 		return nil, err
+	}
+	i, err := l.index(entries)
+	if errors.Is(err, fs.ErrNotExist) {
+		return l.attach(next) // the anchor may have been replaced after the query
+	}
+	if err != nil {
+		return nil, err
+	}
+	options := link.TCXOptions{
+		Interface: l.device.index, Program: next.Program, Attach: l.attachType, Anchor: link.Head(), ExpectedRevision: revision,
+	}
+	if i > 0 {
+		options.Anchor = link.AfterProgramByID(entries[i-1].program)
 	}
 	if l.isNetkit() {
 		attached, err = link.AttachNetkit(link.NetkitOptions(options))
@@ -87,7 +101,7 @@ func (l list) attach(next labeled) (attached link.Link, err error) {
 		attached, err = link.AttachTCX(options)
 	}
 	switch {
-	case errors.Is(err, unix.ESTALE), errors.Is(err, fs.ErrNotExist) && options.ExpectedRevision != 0:
+	case errors.Is(err, unix.ESTALE), errors.Is(err, fs.ErrNotExist) && i > 0:
 		return l.attach(next) // the list changed after it was read
 	case errors.Is(err, unix.EEXIST):
 		err = fmt.Errorf("the program is already at another place of the list: remove it there, or load a new generation: %w",
@@ -98,60 +112,51 @@ func (l list) attach(next labeled) (attached link.Link, err error) {
 	return attached, err
 }
 
-// anchor returns the neighbor of a new program, and the revision of the list in which it was found.
-func (l list) anchor() (link.Anchor, uint64, error) {
+// index returns the index at which a new program belongs. The error matches [fs.ErrNotExist] if a program of the list
+// was unloaded in the meantime.
+func (l list) index(entries []entry) (int, error) {
 	name := l.before + l.after
 	switch {
 	case l.before == "*":
-		return link.Head(), 0, nil
+		return 0, nil
+	case l.behind != nil:
+		return behindLast(entries, func(e entry) bool {
+			return slices.Contains(l.behind, e.linkMark()) || slices.Contains(l.behind, e.programMark())
+		}), nil
 	case name == "" || name == "*":
-		return nil, 0, nil
+		return len(entries), nil
 	}
-	entries, revision, err := query(l.device.index, l.attachType)
-	if err != nil {
-		return nil, 0, err
+	all, err := neighbors(entries)
+	isAnchor := func(n neighbor) bool { return n.is(name) }
+	switch {
+	case err != nil:
+		return 0, err
+	case len(all) < len(entries):
+		return 0, fs.ErrNotExist
+	case !slices.ContainsFunc(all, isAnchor):
+		var names []string
+		for _, n := range all {
+			names = append(names, n.Name)
+		}
+		return 0, fmt.Errorf("%w %q to run next to: attach it first, or name one of %v", errNoAnchor, name, names)
+	case l.before != "":
+		return slices.IndexFunc(all, isAnchor), nil
 	}
-	programs, err := neighbors(l.fromAnchorSide(entries))
-	if err != nil {
-		return nil, 0, err
-	}
-	var names []string
-	for _, p := range programs {
-		switch {
-		case !p.is(name):
-			names = append(names, p.Name)
-		case l.after != "":
-			return link.AfterProgramByID(p.ID), revision, nil
-		default:
-			return link.BeforeProgramByID(p.ID), revision, nil
+	return behindLast(all, isAnchor), nil
+}
+
+// behindLast returns the index after the last element that matches, or 0.
+func behindLast[E any](all []E, matches func(E) bool) int {
+	for i, e := range slices.Backward(all) {
+		if matches(e) {
+			return i + 1
 		}
 	}
-	if len(programs) < len(entries) {
-		return l.anchor() // the neighbor may have been replaced after the query
-	}
-	return nil, 0, fmt.Errorf("%w %q to run next to: attach it first, or name one of %v", errNoAnchor, name, names)
+	return 0
 }
 
-// fromAnchorSide returns the entries in the order in which our program has to precede its anchors.
-func (l list) fromAnchorSide(entries []entry) []entry {
-	if l.after != "" {
-		entries = slices.Clone(entries)
-		slices.Reverse(entries)
-	}
-	return entries
-}
-
-// inOrder reports whether a program of the list is still on the right side of its anchors.
-func (l list) inOrder(entries []entry, id ebpf.ProgramID) (bool, error) {
-	name := l.before + l.after
-	entries = l.fromAnchorSide(entries)
-	ahead := entries[:indexOf(entries, id)]
-	if name == "" || name == "*" {
-		return name == "" || len(ahead) == 0, nil
-	}
-	programs, err := neighbors(ahead)
-	return !slices.ContainsFunc(programs, func(p neighbor) bool { return p.is(name) }), err
-}
+func (e entry) linkMark() string    { return fmt.Sprint("link ", e.link) }
+func (e entry) programMark() string { return fmt.Sprint("program ", e.program) }
 
 func indexOf(entries []entry, id ebpf.ProgramID) int {
 	return slices.IndexFunc(entries, func(e entry) bool { return e.program == id })
