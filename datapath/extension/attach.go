@@ -71,7 +71,7 @@ func (h *Host) Attach(ctx context.Context, want Attachment) error {
 func (h *Host) Wait(ctx context.Context, name string) error {
 	for {
 		h.mu.Lock()
-		a, changed := h.attachments[name], h.changed
+		a, changed, end := h.attachments[name], h.changed, h.end.Load()
 		if a == nil {
 			h.mu.Unlock()
 			return fmt.Errorf("wait for attachment %q: %w", name, fs.ErrNotExist)
@@ -83,8 +83,8 @@ func (h *Host) Wait(ctx context.Context, name string) error {
 		}
 		select {
 		case <-changed:
-		case <-h.ended:
-			return fmt.Errorf("wait for attachment %q: %w", name, errEnded)
+		case <-end.done:
+			return fmt.Errorf("wait for attachment %q: %w", name, end.err)
 		case <-ctx.Done():
 			return fmt.Errorf("wait for attachment %q: %w", name, errors.Join(ctx.Err(), s.Err))
 		}
@@ -152,7 +152,7 @@ func (h *Host) Inspect(ctx context.Context, name string) (attach.Status, error) 
 }
 
 var (
-	errEnded = fmt.Errorf("the host has ended: %w", fs.ErrClosed)
+	errEnded = fmt.Errorf("the host does not run: %w", fs.ErrClosed)
 	errGone  = errors.New("the attachment is gone")
 )
 
@@ -160,13 +160,13 @@ var (
 func (h *Host) do(ctx context.Context, verb, name string, fn func(context.Context, *attachment) error) error {
 	err := errGone
 	for errors.Is(err, errGone) {
-		l := lookup{name, make(chan *attachment, 1)}
+		l, end := lookup{name, make(chan *attachment, 1)}, h.end.Load()
 		select {
 		case h.lookups <- l:
 			a := <-l.found
 			err = a.do(ctx, func(ctx context.Context) error { return fn(ctx, a) })
-		case <-h.ended:
-			err = errEnded
+		case <-end.done:
+			err = end.err
 		case <-ctx.Done():
 			err = ctx.Err()
 		}

@@ -81,10 +81,10 @@ type Host struct {
 	repairs  atomic.Uint64
 	overdue  sync.Map // the abandoned loads that still run, by their linked extensions
 
-	ran          atomic.Bool
+	taken        atomic.Bool // Run runs, or has ended without an error
+	end          atomic.Pointer[ending]
 	running      sync.WaitGroup
 	lookups      chan lookup   // served by Run
-	ended        chan struct{} // closed when Run has returned
 	listed       chan struct{} // closed when all sources have delivered
 	started      time.Time
 	reloadTokens chan struct{} // limits the loads that extensions cause
@@ -98,6 +98,12 @@ type Host struct {
 	clients     []*client       // by name; replaced, never changed
 	attachments map[string]*attachment
 	changed     chan struct{} // closed and replaced when the status of an attachment changes
+}
+
+// ending is the end of one call of Run.
+type ending struct {
+	done chan struct{}
+	err  error // for the methods of the host; set before done is closed
 }
 
 // lookup asks Run for the attachment with a name.
@@ -120,14 +126,16 @@ func NewHost(o Options) (*Host, error) {
 	if len(o.Sources) == 0 {
 		o.Sources = []Source{Static{}}
 	}
-	return &Host{
+	h := &Host{
 		opts: o,
 		root: &root{path: o.Root}, cache: newCache(filepath.Join(o.Root, cacheDir)),
-		lookups: make(chan lookup), ended: make(chan struct{}), listed: make(chan struct{}),
+		lookups: make(chan lookup), listed: make(chan struct{}),
 		reloadTokens: make(chan struct{}, parallelLoads),
 		lists:        map[int][]Extension{}, sourceErrs: make([]error, len(o.Sources)), attachments: map[string]*attachment{},
 		seen: map[string]bool{}, changed: make(chan struct{}),
-	}, nil
+	}
+	h.end.Store(&ending{done: make(chan struct{})})
+	return h, nil
 }
 
 func (o Options) check() error {
@@ -159,18 +167,32 @@ func (h *Host) path(names ...string) string {
 
 // Run runs the host until ctx ends, and then returns nil. Programs and hooks stay, and the next host with the same Root
 // recovers them; it waits until this one has ended. Run fails only if it cannot use Root or eBPF, never because of an
-// extension or a source. A host runs once.
+// extension or a source.
+//
+// After a failure, [Host.Status] and the other methods report its cause, and Run can be called again, as an agent does
+// with Hooks.Run. Once Run has returned nil, the host has ended for good.
 func (h *Host) Run(ctx context.Context) error {
-	if h.ran.Swap(true) {
+	if h.taken.Swap(true) {
 		return errors.New("run host of extensions: it has run before: make a new host")
 	}
-	defer close(h.ended)
-	if err := h.run(ctx); err != nil && ctx.Err() == nil {
-		return fmt.Errorf("run host of extensions: %w", err)
+	end := h.end.Load()
+	if end.err != nil {
+		end = &ending{done: make(chan struct{})}
+		h.end.Store(end)
 	}
-	return nil
+	defer close(end.done)
+	err := h.run(ctx)
+	if err == nil || ctx.Err() != nil {
+		end.err = errEnded
+		return nil
+	}
+	end.err = fmt.Errorf("%w: %s", errEnded, err.Error()) // it must not look like a missing attachment
+	h.change(func() { h.rootErr = err })
+	h.taken.Store(false)
+	return fmt.Errorf("run host of extensions: %w", err)
 }
 
+// run can fail only before it has changed the state of the host.
 func (h *Host) run(ctx context.Context) error {
 	defer h.root.unlock()
 	if err := h.root.lock(ctx); err != nil {
@@ -220,6 +242,7 @@ func (h *Host) recover(ctx context.Context) error {
 	if err := h.root.makeDirs(); err != nil {
 		return err
 	}
+	h.change(func() { h.rootErr = nil })
 	unread := h.cache.read(h.opts.Limits)
 	found, err := h.List()
 	for _, s := range found {

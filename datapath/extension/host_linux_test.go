@@ -291,6 +291,31 @@ func TestMisuse(t *testing.T) {
 	require.ErrorIs(t, r.attach("a"), fs.ErrClosed)
 }
 
+// An agent calls Run again after an error, for example until the node has its bpffs.
+func TestRunAgainAfterAFailure(t *testing.T) {
+	t.Parallel()
+	bpffs, link := extensiontest.BPFFS(t), t.TempDir()+"/bpf"
+	require.NoError(t, os.Symlink(t.TempDir(), link))
+	h := must(extension.NewHost(extension.Options{Root: link + "/host"}))(t)
+	const cause = "not in a bpf file system"
+	for range 2 {
+		require.ErrorContains(t, h.Run(t.Context()), cause)
+		require.ErrorContains(t, h.Status().Err, cause)
+		require.ErrorContains(t, h.Attach(t.Context(), pod("a")), cause)
+	}
+	require.NoError(t, os.Remove(link))
+	require.NoError(t, os.Symlink(bpffs, link))
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	ended := make(chan error)
+	go func() { ended <- h.Run(ctx) }()
+	require.Eventually(t, func() bool { return h.Attach(ctx, pod("a")) == nil }, 2*time.Minute, 10*time.Millisecond)
+	require.NoError(t, h.Status().Err)
+	stop()
+	require.NoError(t, <-ended)
+	require.ErrorContains(t, h.Run(t.Context()), "has run before")
+}
+
 // Attach, Detach, upgrades and the removal of entries overlap.
 func TestFlappingExtension(t *testing.T) {
 	t.Parallel()

@@ -83,6 +83,7 @@ func (r *root) restore(ctx context.Context) (restored bool, err error) {
 func (r *root) unlock() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	defer func() { r.locks = nil }()
 	if _, err := os.Stat(filepath.Join(r.path, lockDir)); err == nil && !r.locked() {
 		return // Close would remove the lock of another host
 	}

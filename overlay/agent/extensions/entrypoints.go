@@ -138,7 +138,7 @@ func (x *Host) podRemoved(ctx context.Context, pod server.Attachment) error {
 
 // followPods attaches the pods that the host lacks, and removes the pins of pods that have ended without the host
 // or without a DEL.
-func (x *Host) followPods(ctx context.Context, host *extension.Host) error {
+func (x *Host) followPods(ctx context.Context, host *extension.Host) {
 	for {
 		asked := map[string]bool{}
 		for _, a := range host.Status().Attachments {
@@ -157,7 +157,7 @@ func (x *Host) followPods(ctx context.Context, host *extension.Host) error {
 			}
 		}
 		if !wait.Sleep(ctx, status.QuickRetry) {
-			return nil
+			return
 		}
 	}
 }
@@ -215,7 +215,7 @@ func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
 }
 
 // followDevices keeps the entrypoints of the node on its current devices.
-func (x *Host) followDevices(ctx context.Context, host *extension.Host) error {
+func (x *Host) followDevices(ctx context.Context, host *extension.Host) {
 	attached := map[extension.Kind]netif.Link{}
 	for _, kind := range []extension.Kind{extension.Overlay, extension.Device, extension.XDP, extension.Socket} {
 		if slices.Contains(x.places(), kind) {
@@ -237,7 +237,7 @@ func (x *Host) followDevices(ctx context.Context, host *extension.Host) error {
 		}
 		select {
 		case <-ctx.Done():
-			return nil
+			return
 		case <-x.moved:
 		case <-again:
 		}

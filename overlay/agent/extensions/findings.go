@@ -111,8 +111,7 @@ func (x *Host) firstRefusal() reconcile.Findings {
 }
 
 // followHazards looks for the reasons why hooks do not run although their last load has succeeded.
-func (x *Host) followHazards(ctx context.Context, host *extension.Host) error {
-	defer x.hazards.Store(nil)
+func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 	idle, bare := idleness{}, bareLinks{}
 	for {
 		s := host.Status()
@@ -122,7 +121,7 @@ func (x *Host) followHazards(ctx context.Context, host *extension.Host) error {
 			x.node.Refresh()
 		}
 		if !wait.Sleep(ctx, status.QuickRetry) {
-			return nil
+			return
 		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
@@ -59,57 +60,8 @@ func (x *Host) retry(ctx context.Context, part string, run func(context.Context)
 
 const extensionsPart = "-extensions" // its name in warnings
 
-// run starts hosts until one works. Meanwhile it runs the source itself, because its policies decide whether
-// pods may start.
+// run runs the host, and once that works, the parts that give it attachments.
 func (x *Host) run(ctx context.Context) error {
-	tried := sync.OnceFunc(func() { close(x.tried) })
-	var stopSource func()
-	endStandby := func() {
-		if stopSource != nil {
-			stopSource()
-			stopSource = nil
-		}
-	}
-	defer endStandby()
-	x.retry(ctx, extensionsPart, func(ctx context.Context) error {
-		defer tried()
-		err := x.runHost(ctx, func() {
-			tried()
-			endStandby()
-			x.node.Warn(extensionsPart, nil)
-		})
-		if stopSource == nil {
-			stopSource = x.standBy(ctx)
-		}
-		if err == nil {
-			return nil
-		}
-		err = fmt.Errorf("pods start without hooks, or wait for extensions with the policy Always: %w", err)
-		if !inBPFFS(x.opts.BPFDir) {
-			return x.finding(codeBPFFSMissing, x.opts.BPFDir, err)
-		}
-		return x.finding(codeUnavailable, extensionsPart, err)
-	})
-	return nil
-}
-
-// standBy runs the source without a host.
-func (x *Host) standBy(ctx context.Context) (stop func()) {
-	const part = "list of extensions"
-	ctx, cancel := context.WithCancel(ctx)
-	var running sync.WaitGroup
-	running.Go(func() {
-		x.retry(ctx, part, func(ctx context.Context) error { return x.list.Run(ctx, func([]extension.Extension) {}) })
-	})
-	return func() {
-		cancel()
-		running.Wait()
-		x.node.Warn(part, nil)
-	}
-}
-
-// runHost runs a new host until ctx ends or a part fails. It calls started when the host takes attachments.
-func (x *Host) runHost(ctx context.Context, started func()) error {
 	host, err := extension.NewHost(extension.Options{
 		Root: x.opts.BPFDir, Sources: []extension.Source{x.list}, Limits: extension.Limits{MapBytes: x.opts.MapMiB << 20},
 		Log:     slog.New(advisedLog{x.config.Log.Handler(), x.adviser}),
@@ -118,25 +70,67 @@ func (x *Host) runHost(ctx context.Context, started func()) error {
 	if err != nil {
 		return err
 	}
-	if err := recordRoot(ctx, x.config, x.opts.BPFDir); err != nil {
-		return err
-	}
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer x.host.Store(nil)
 	var running sync.WaitGroup
-	start := func(run func(context.Context) error) { running.Go(func() { cancel(run(ctx)) }) }
-	start(host.Run)
-	// the answer of a host that runs
-	if _, err := host.Inspect(ctx, string(extension.Pod)); errors.Is(err, fs.ErrNotExist) {
-		support, _ := attach.Probe() // it has worked for the host
-		x.lacksTCX.Store(support.TCX != nil)
-		x.host.Store(host)
-		started()
-		start(func(ctx context.Context) error { return nodehost.Watch(ctx, func() { wait.Notify(x.moved) }) })
-		start(func(ctx context.Context) error { return x.followHazards(ctx, host) })
-		start(func(ctx context.Context) error { return x.followDevices(ctx, host) })
-		start(func(ctx context.Context) error { return x.followPods(ctx, host) })
+	defer running.Wait()
+	failing, recovered := context.WithCancel(ctx)
+	defer recovered()
+	tried := sync.OnceFunc(func() {
+		close(x.tried)
+		running.Go(func() { x.standBy(failing) })
+	})
+	running.Go(func() {
+		x.retry(ctx, extensionsPart, func(ctx context.Context) error {
+			defer tried()
+			return x.runHost(ctx, host)
+		})
+	})
+	for !answers(ctx, host) {
+		if !wait.Sleep(ctx, 100*time.Millisecond) {
+			return nil
+		}
 	}
-	running.Wait()
-	return context.Cause(ctx)
+	support, _ := attach.Probe() // it has worked for the host
+	x.lacksTCX.Store(support.TCX != nil)
+	x.host.Store(host)
+	defer x.host.Store(nil)
+	recovered()
+	tried()
+	x.node.Warn(extensionsPart, nil)
+	running.Go(func() { x.followHazards(ctx, host) })
+	running.Go(func() { x.followDevices(ctx, host) })
+	running.Go(func() { x.followPods(ctx, host) })
+	x.retry(ctx, "devices of extensions", func(ctx context.Context) error {
+		return nodehost.Watch(ctx, func() { wait.Notify(x.moved) })
+	})
+	return nil
+}
+
+func (x *Host) runHost(ctx context.Context, host *extension.Host) error {
+	err := recordRoot(ctx, x.config, x.opts.BPFDir)
+	if err == nil {
+		err = host.Run(ctx)
+	}
+	if err == nil {
+		return nil
+	}
+	err = fmt.Errorf("pods start without hooks, or wait for extensions with the policy Always: %w", err)
+	if !inBPFFS(x.opts.BPFDir) {
+		return x.finding(codeBPFFSMissing, x.opts.BPFDir, err)
+	}
+	return x.finding(codeUnavailable, extensionsPart, err)
+}
+
+// answers asks for an attachment that never exists.
+func answers(ctx context.Context, host *extension.Host) bool {
+	_, err := host.Inspect(ctx, string(extension.Pod))
+	return errors.Is(err, fs.ErrNotExist)
+}
+
+// standBy runs the source while the host cannot, because its policies decide whether pods may start.
+func (x *Host) standBy(ctx context.Context) {
+	const part = "list of extensions"
+	if ctx.Err() == nil {
+		x.retry(ctx, part, func(ctx context.Context) error { return x.list.Run(ctx, func([]extension.Extension) {}) })
+		x.node.Warn(part, nil)
+	}
 }
