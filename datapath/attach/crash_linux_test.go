@@ -19,6 +19,7 @@ import (
 	"github.com/cilium/ebpf/pin"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/internal/crash"
@@ -27,12 +28,12 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-// agent is the job of a child process. It runs in the near namespace, so that all its system calls are on one thread.
+// agent is the job of a child process. It runs in the near namespace.
 type agent struct {
 	Paths    paths
 	Design   design
 	Job      string
-	Traced   bool
+	WaitAt   int            // the step before which it waits for the end of its standard input
 	Other    int            // a second interface
 	Takeover ebpf.ProgramID // of the clsact filter that the agent adds
 }
@@ -78,8 +79,11 @@ func runAgent(text string) error {
 		return err
 	}
 	l, err := ag.Design.loader()
-	if err == nil && ag.Traced {
-		err = crash.StopAtSteps()
+	if err == nil {
+		_, err = crash.Before(ag.WaitAt, func() {
+			fmt.Print("waiting")
+			_, _ = io.Copy(io.Discard, os.Stdin)
+		}, unix.SYS_SENDTO) // netlink requests
 	}
 	if err != nil {
 		return err
@@ -108,17 +112,19 @@ func runAgent(text string) error {
 // interrupt runs the agent, and calls fn while the agent is stopped before a change. It reports whether the agent has
 // that many steps, and returns its error message. The caller's goroutine is locked to its thread.
 func (ag agent) interrupt(t *testing.T, step int, fn func(*os.Process)) (reached bool, message string) {
-	ag.Traced = true
+	ag.WaitAt = step + 1
 	var stderr strings.Builder
 	cmd := child(string(must(json.Marshal(ag))(t)))
 	cmd.Stderr = &stderr
-	require.NoError(t, crash.Trace(cmd, func() {
-		if step == 0 {
-			reached = true
-			fn(cmd.Process)
-		}
-		step--
-	}))
+	resume, output := must(cmd.StdinPipe())(t), must(cmd.StdoutPipe())(t)
+	require.NoError(t, cmd.Start())
+	defer kill(cmd.Process)
+	reached = failure(output.Read(make([]byte, 16))) == nil
+	if reached {
+		fn(cmd.Process)
+	}
+	require.NoError(t, resume.Close())
+	_ = cmd.Wait() // the message has its error
 	return reached, stderr.String()
 }
 

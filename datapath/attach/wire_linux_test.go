@@ -7,7 +7,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"syscall"
@@ -29,12 +28,6 @@ import (
 // childRole is the environment variable that makes the test binary a child process of a test.
 const childRole = "CNIKIT_ATTACH_CHILD"
 
-func init() {
-	if os.Getenv(childRole) != "" {
-		runtime.LockOSThread() // the parent traces only the first thread
-	}
-}
-
 func TestMain(m *testing.M) {
 	var err error
 	switch role := os.Getenv(childRole); role {
@@ -53,7 +46,7 @@ func TestMain(m *testing.M) {
 
 func child(role string) *exec.Cmd {
 	cmd := exec.Command("/proc/self/exe")
-	// Signals for preemption can arrive faster than a slow tracer passes them on.
+	// A signal for preemption would restart a step, which then counts twice.
 	cmd.Env = append(os.Environ(), childRole+"="+role, "GORACE=atexit_sleep_ms=0", "GODEBUG=asyncpreemptoff=1")
 	return cmd
 }

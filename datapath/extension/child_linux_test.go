@@ -65,7 +65,7 @@ func (c child) run(ctx context.Context, attr *syscall.SysProcAttr) error {
 
 func (c child) main() error {
 	ctx := context.Background()
-	step, err := crash.KillAt(c.KillAt)
+	step, err := crash.Before(c.KillAt, crash.Kill)
 	if err != nil {
 		return err
 	}
