@@ -156,7 +156,8 @@ func foreignNotes(ins *asm.Instruction) (keys []any) {
 		if key.Kind() != reflect.Interface {
 			break
 		}
-		if !strings.Contains(key.Elem().Type().PkgPath(), "github.com/cilium/ebpf") {
+		t := key.Elem().Type()
+		if !strings.Contains(t.PkgPath(), "github.com/cilium/ebpf") && t != reflect.TypeFor[naming.Origin]() {
 			keys = append(keys, reflect.NewAt(key.Type(), key.Addr().UnsafePointer()).Elem().Interface())
 		}
 		note = field(note, nextField)

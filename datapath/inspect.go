@@ -126,7 +126,8 @@ func callsBackLater(fn *function, i int) bool {
 		case ins.IsBuiltinCall():
 			return asm.BuiltinFunc(ins.Constant) == asm.FnTimerSetCallback
 		case ins.IsKfuncCall():
-			return ins.Reference() == "bpf_wq_set_callback_impl" || ins.Reference() == "bpf_wq_set_callback"
+			return strings.HasPrefix(ins.Reference(), "bpf_wq_set_callback") ||
+				strings.HasPrefix(ins.Reference(), "bpf_task_work_schedule")
 		}
 	}
 	return false

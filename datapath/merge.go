@@ -47,6 +47,9 @@ func (m *merger) instructions(entry *ebpf.ProgramSpec,
 	to := slices.Clone(from)
 	for i := range to {
 		ins := &to[i]
+		if ins.IsLoadFromMap() || ins.IsLoadOfFunctionPointer() {
+			ins.Metadata.Set(naming.Origin{}, m.prefix)
+		}
 		if !ins.IsLoadFromMap() || ins.Reference() == "" {
 			continue
 		}

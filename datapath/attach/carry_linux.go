@@ -141,11 +141,18 @@ func (data *carriedData) carry(spec *ebpf.CollectionSpec, next manifest,
 			continue
 		}
 		m, err := data.from.openOld(oldKey)
+		redirects := false
+		if err == nil && wanted {
+			redirects, err = data.from.redirectsToOwn(key, m)
+		}
 		switch stored := data.from.manifest.Maps[oldKey]; {
+		case errors.Is(err, ebpf.ErrMapIncompatible) && target.Migrates(key) && o.Migrate[key] == nil:
+			_ = m.Map.Close()
 		case err != nil:
+			_ = m.Map.Close()
 			mapstate.Close(old)
 			return err
-		case wanted && isTable(spec.Maps[key]):
+		case wanted && isTable(spec.Maps[key]), redirects && stored.Contents == next.Maps[key].Contents:
 			data.tables[key] = &table{from: m.Map, stored: stored, disposable: target.Migrates(key) && o.Migrate[key] == nil}
 			delete(target.Keys, name)
 		case key == oldKey && startsEmpty(key, stored, next.Maps[key], m):
@@ -180,6 +187,32 @@ func (g *Generation) openOld(key string) (mapstate.Old, error) {
 func startsEmpty(key string, stored, next storedMap, old mapstate.Old) bool {
 	return stored.Contents != next.Contents && (key == datapath.CountersMap ||
 		old.Observed && (len(old.Variables) == 0 || old.SameVariables(*next.Definition)))
+}
+
+// checkTimers covers the maps that are outside the rule for one object, and that only the loaded collection shows:
+// those that are pinned, fresh, or shared with another object.
+func (data *carriedData) checkTimers(next manifest, o LoadOptions) error {
+	if data.from == nil {
+		return nil
+	}
+	old := map[ebpf.MapID]*mapstate.Definition{}
+	for _, stored := range data.from.manifest.Maps {
+		old[stored.ID] = stored.Definition
+	}
+	kept := func(key string) bool { return old[next.Maps[key].ID] != nil }
+	for _, key := range slices.Sorted(maps.Keys(next.Maps)) {
+		before, d := old[next.Maps[key].ID], next.Maps[key].Definition
+		if t := data.tables[key]; t != nil { // a new one inherits its inner maps
+			before = t.stored.Definition
+		}
+		if before == nil || d == nil || o.Collection.MapReplacements[key] != nil {
+			continue
+		}
+		if err := mapstate.CheckTimers(*before, *d, kept); err != nil {
+			return fmt.Errorf("keep map %q: %w: name it in LoadOptions.Fresh, or remove its pin if it has one", key, err)
+		}
+	}
+	return nil
 }
 
 // migrate calls the owner's functions. It runs after the load, so they see only maps whose programs are valid.

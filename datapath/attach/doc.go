@@ -74,16 +74,22 @@
 //   - Global variables are kept by name, and refused if their type changes. One that still has its initial value gets
 //     the new initial value.
 //   - A PROG_ARRAY without programs of the generation is kept. Other PROG_ARRAYs, and maps of maps with a new initial
-//     map, are new and inherit the entries set at run time; a program of the generation gives way to its successor.
+//     map, are new and inherit the entries set at run time; a program of the generation gives way to its successor,
+//     and is refused if it has none.
+//   - The same goes for a DEVMAP or CPUMAP with programs of the generation. It is refused if it is an inner map from
+//     run time, and a DEVMAP also if an XDP point has NetNS, because its interfaces may be there.
+//   - A map with a bpf_timer, bpf_wq or bpf_task_work, at any depth, goes on calling the old program. So it is refused
+//     if any callback of its object has other code or constants, or uses a map or data section that is not kept.
 //   - Hook counters are kept if the hooks and their order are the same.
 //   - .rodata, .kconfig and the maps in [LoadOptions].Fresh are new.
-//   - Maps pinned by name or given in MapReplacements are up to the loader, and their pins outlive the attachment. Load
-//     refuses such a PROG_ARRAY with initial programs, which would run before the activation; fill it through
-//     [TailCall] points.
+//   - Maps pinned by name or given in MapReplacements are up to the loader, and their pins outlive the attachment. The
+//     rule for timers covers pinned maps, too. Load refuses such a PROG_ARRAY with initial programs, which would run before
+//     the activation; fill it through [TailCall] points.
 //
 // Layouts are compared by BTF: the names, offsets, sizes and signs of fields count, but the names of types don't.
 // Without BTF, only sizes count. LoadOptions.Migrate converts or discards a refused map, once, in Load.
-// FreshIfIncompatible discards all such maps.
+// FreshIfIncompatible discards all such maps. The timers of a new map are not started, so also reset any variable in
+// which the program has noted that they are.
 //
 // The old programs write to a copied map until the switch, so Activate copies their changes before and after it. If
 // both versions have changed an entry, the new one's value stays.
@@ -95,6 +101,9 @@
 //
 // While an entrypoint and its exit handler are added or removed, the handler runs alone for some milliseconds and may
 // drop packets. Replacing both in place loses none.
+//
+// Programs that you attach yourself, for example to a SOCKMAP, or put into a map that is up to the loader, are not
+// replaced.
 //
 // Clsact, TailCall and takeovers of programs without a link are reached by path, and a path that is gone counts as a
 // point that is gone. Use paths that last, and without NetNS, call from the same namespace each time. The clsact qdisc

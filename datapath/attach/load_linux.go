@@ -53,7 +53,14 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 	g := &Generation{
 		Number: a.last, Collection: collection, a: a, state: Loaded, manifest: m, records: records{}, carried: carried,
 	}
-	if err = errors.Join(g.describe(plan, spec), carried.migrate(o)); err == nil {
+	err = g.describe(plan, spec)
+	if err == nil {
+		err = carried.checkTimers(g.manifest, o)
+	}
+	if err == nil {
+		err = carried.migrate(o)
+	}
+	if err == nil {
 		err = os.Mkdir(g.path(), 0o700)
 	}
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"syscall"
 
 	"github.com/cilium/ebpf"
@@ -14,8 +15,9 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 )
 
-// table is a map of the previous generation whose entries may be a part of that generation: a PROG_ARRAY, or a map of
-// maps with initial contents. If they are, the next generation gets a new map with the changes made at run time.
+// table is a map of the previous generation whose entries may be a part of that generation: a PROG_ARRAY, a map of maps
+// with initial contents, or a DEVMAP or CPUMAP with its programs.
+// If they are, the next generation gets a new map with the changes made at run time.
 type table struct {
 	from       *ebpf.Map
 	stored     storedMap
@@ -23,8 +25,9 @@ type table struct {
 	copied     tableEntries // from at the last copy
 }
 
-// tableEntries has the IDs of programs or maps, by key in hexadecimal.
-type tableEntries map[string]uint32
+// tableEntries has the IDs of programs or maps, by key in hexadecimal. For a DEVMAP or CPUMAP, the upper half is the
+// interface or the size of the queue.
+type tableEntries map[string]uint64
 
 func isTable(m *ebpf.MapSpec) bool {
 	return m.Type == ebpf.ProgramArray ||
@@ -34,9 +37,68 @@ func isTable(m *ebpf.MapSpec) bool {
 func readTable(m *ebpf.Map) (tableEntries, error) {
 	all := tableEntries{}
 	return all, mapstate.Each(m, func(key, value []byte) error {
-		all[hex.EncodeToString(key)] = binary.NativeEndian.Uint32(value)
+		entry := uint64(binary.NativeEndian.Uint32(value))
+		if isRedirect(m) {
+			entry = entry<<32 | uint64(binary.NativeEndian.Uint32(value[4:]))
+		}
+		all[hex.EncodeToString(key)] = entry
 		return nil
 	})
+}
+
+// isRedirect reports whether a map has targets of XDP_REDIRECT that can each have a program.
+func isRedirect(m *ebpf.Map) bool {
+	return (m.Type() == ebpf.DevMap || m.Type() == ebpf.DevMapHash || m.Type() == ebpf.CPUMap) && m.ValueSize() == 8
+}
+
+// redirectsToOwn reports whether a DEVMAP or CPUMAP runs programs of the generation. It refuses the map if their
+// successors cannot take their places.
+func (g *Generation) redirectsToOwn(key string, old mapstate.Old) (bool, error) {
+	refuse := func(reason string) error {
+		return fmt.Errorf("keep map %q: it runs programs of the previous generation %s: %w: "+
+			"name it in LoadOptions.Fresh, and fill the new map", key, reason, ebpf.ErrMapIncompatible)
+	}
+	own, err := g.runsOwn(old.Map, old.Inner)
+	if !own || err != nil {
+		return false, err
+	}
+	if old.Inner != "" {
+		return false, refuse("in an inner map")
+	}
+	for _, r := range g.records { // the kernel looks an interface up in the namespace of the caller
+		if _, isXDP := r.point.(XDP); isXDP && !inCallersNamespace(r.point) && old.Map.Type() != ebpf.CPUMap {
+			return false, refuse("at interfaces that may be in another network namespace")
+		}
+	}
+	return true, nil
+}
+
+// runsOwn also looks into the inner maps that were added at run time. inner is as in [mapstate.Definition].
+func (g *Generation) runsOwn(m *ebpf.Map, inner string) (bool, error) {
+	nested := strings.HasPrefix(inner, "DevMap") || strings.HasPrefix(inner, "CPUMap")
+	if !nested && !isRedirect(m) {
+		return false, nil
+	}
+	present, err := readTable(m)
+	for _, entry := range present {
+		own := !nested && g.manifest.programName(uint32(entry)) != ""
+		if nested && !g.manifest.hasMap(ebpf.MapID(entry)) {
+			m, err = ebpf.NewMapFromID(ebpf.MapID(entry))
+			if err != nil {
+				return false, fmt.Errorf("open an inner map, which needs CAP_SYS_ADMIN: %w", err)
+			}
+			own, err = g.runsOwn(m, "")
+			_ = m.Close()
+		}
+		if own || err != nil {
+			return own, err
+		}
+	}
+	return false, err
+}
+
+func (m manifest) hasMap(id ebpf.MapID) bool {
+	return slices.ContainsFunc(slices.Collect(maps.Values(m.Maps)), func(s storedMap) bool { return s.ID == id })
 }
 
 // programName returns the name of a program of the generation, or "".
@@ -65,7 +127,8 @@ func (data *carriedData) keepTables(spec *ebpf.CollectionSpec, next manifest) er
 		if err != nil {
 			return fmt.Errorf("read map %q: %w", key, err)
 		}
-		if m.Compatible(t.from) == nil && t.stored.Contents == next.Maps[key].Contents && data.independent(spec, m, present) {
+		same := m.Compatible(t.from) == nil && t.stored.Contents == next.Maps[key].Contents
+		if same && !isRedirect(t.from) && data.independent(spec, m, present) {
 			data.maps[key], data.kept[key], m.Contents = t.from, true, nil // the loader must not write to a map that is in use
 		}
 	}
@@ -81,7 +144,7 @@ func (data *carriedData) independent(spec *ebpf.CollectionSpec, m *ebpf.MapSpec,
 	}
 	for name, old := range data.from.manifest.Programs { // an array serves one type of programs
 		if p := spec.Programs[name]; p != nil && (p.Type != old.Type || p.AttachType != old.AttachType) ||
-			slices.Contains(slices.Collect(maps.Values(present)), uint32(old.ID)) {
+			slices.Contains(slices.Collect(maps.Values(present)), uint64(old.ID)) {
 			return false
 		}
 	}
@@ -92,6 +155,9 @@ func (data *carriedData) independent(spec *ebpf.CollectionSpec, m *ebpf.MapSpec,
 func (data *carriedData) initial(key string, loaded *ebpf.Map) (tableEntries, error) {
 	if data.kept[key] {
 		return data.tables[key].stored.Initial, nil
+	}
+	if isRedirect(loaded) { // earlier versions could not read its entries
+		return nil, nil
 	}
 	return readTable(loaded)
 }
@@ -129,12 +195,12 @@ func (t *table) copyTo(g *Generation, key string, old manifest) error {
 // manifests of earlier versions do not have them, so there the new map shows which entries belong to the code.
 func (t *table) initialEntries(present, next tableEntries, old manifest) tableEntries {
 	initial := maps.Clone(present)
-	maps.DeleteFunc(initial, func(k string, id uint32) bool {
+	maps.DeleteFunc(initial, func(k string, id uint64) bool {
 		switch {
-		case t.stored.Definition != nil:
+		case t.stored.Definition != nil, isRedirect(t.from):
 			return t.stored.Initial[k] != id
 		case t.from.Type() == ebpf.ProgramArray:
-			return len(next) == 0 || old.programName(id) == ""
+			return len(next) == 0 || old.programName(uint32(id)) == ""
 		}
 		return next[k] == 0
 	})
@@ -142,24 +208,48 @@ func (t *table) initialEntries(present, next tableEntries, old manifest) tableEn
 }
 
 // setEntry replaces a program of the old generation by its successor, which has the present hooks.
-func (g *Generation) setEntry(to *ebpf.Map, hexKey string, id uint32, old manifest) error {
+func (g *Generation) setEntry(to *ebpf.Map, hexKey string, entry uint64, old manifest) error {
 	key, _ := hex.DecodeString(hexKey)
-	name := old.programName(id)
-	_, continued := g.manifest.Programs[name]
 	var err error
 	switch {
-	case id == 0:
+	case entry == 0:
 		return except(to.Delete(key), ebpf.ErrKeyNotExist, syscall.E2BIG)
-	case continued && to.Type() == ebpf.ProgramArray:
-		var p *ebpf.Program
-		if p, err = g.openProgram(name); err == nil {
-			err = errors.Join(to.Put(key, p), p.Close())
-		}
+	case to.Type() == ebpf.ArrayOfMaps || to.Type() == ebpf.HashOfMaps:
+		err = mapstate.Put(to, key, binary.NativeEndian.AppendUint32(nil, uint32(entry)))
+	case uint32(entry) == 0:
+		err = to.Put(key, [2]uint32{uint32(entry >> 32)})
 	default:
-		err = mapstate.Put(to, key, binary.NativeEndian.AppendUint32(nil, id))
+		var p *ebpf.Program
+		p, err = g.successor(uint32(entry), old)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = p.Close() }()
+		var value any = p
+		if isRedirect(to) {
+			value = [2]uint32{uint32(entry >> 32), uint32(p.FD())}
+		}
+		err = to.Put(key, value)
 	}
 	if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.EINVAL) {
 		return fmt.Errorf("%w: %w", err, ebpf.ErrMapIncompatible)
 	}
 	return err
+}
+
+// successor opens the program that continues one of the old generation, or else the foreign program itself.
+func (g *Generation) successor(id uint32, old manifest) (*ebpf.Program, error) {
+	name := old.programName(id)
+	if _, continued := g.manifest.Programs[name]; continued {
+		return g.openProgram(name)
+	}
+	if name != "" {
+		return nil, fmt.Errorf("an entry would go on running %q, which the new collection lacks: %w",
+			name, ebpf.ErrMapIncompatible)
+	}
+	p, err := ebpf.NewProgramFromID(ebpf.ProgramID(id))
+	if err != nil {
+		return nil, fmt.Errorf("open an entry, which needs CAP_SYS_ADMIN: %w", err)
+	}
+	return p, nil
 }

@@ -202,6 +202,38 @@ func TestBothRefusedMapsNeedAMigration(t *testing.T) {
 	require.ErrorIs(t, r.health("remote").LastError, advice.MigrateMap)
 }
 
+// The timers in an extension's maps would go on running the callbacks of the previous version.
+func TestUpgradeWithTimers(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, extension.Options{})
+	version := func(flags ...string) extension.Server {
+		s := server(compile(t, "../../attach/testdata/timers.c", flags...), "limit")
+		s.HostMaps = nil
+		return s
+	}
+	upgrade := func(s extension.Server) error {
+		p := &process{}
+		s.OnReport = func(_ context.Context, report extension.Report) { p.report.Store(&report) }
+		r.serveOwn("limiter", s)
+		return r.outcome(p)
+	}
+	refills := func() {
+		for range 10 {
+			r.eventually(func() bool { return !slices.Contains([]int{drop, 7}, r.verdict("a")) })
+		}
+	}
+	r.serveOwn("limiter", version())
+	r.register(extension.Extension{Name: "limiter", Policy: extension.Always})
+	require.NoError(t, r.attach("a"))
+	refills()
+	require.ErrorContains(t, upgrade(version("-DMORE")), `previous version of ".bss"`)
+	require.ErrorContains(t, upgrade(version("-DSTEP=2")), "previous code")
+	refills()
+	require.NoError(t, upgrade(version("-DDENIAL=7")))
+	require.NoError(t, r.attach("b"))
+	refills()
+}
+
 func TestBothPodComesAndGoes(t *testing.T) {
 	t.Parallel()
 	r, p := counting(t)

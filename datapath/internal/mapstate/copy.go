@@ -86,8 +86,6 @@ func Each(m *ebpf.Map, fn func(key, value []byte) error) error {
 
 // Put writes a value as [Each] has returned it. An ID needs CAP_SYS_ADMIN.
 func Put(m *ebpf.Map, key, value []byte) error {
-	var object interface{ Close() error }
-	var err error
 	switch m.Type() {
 	case ebpf.PerCPUHash, ebpf.PerCPUArray, ebpf.LRUCPUHash:
 		var values [][]byte
@@ -95,18 +93,15 @@ func Put(m *ebpf.Map, key, value []byte) error {
 			values = append(values, padded[:m.ValueSize()])
 		}
 		return m.Put(key, values)
-	case ebpf.ProgramArray:
-		object, err = ebpf.NewProgramFromID(ebpf.ProgramID(binary.NativeEndian.Uint32(value)))
 	case ebpf.ArrayOfMaps, ebpf.HashOfMaps:
-		object, err = ebpf.NewMapFromID(ebpf.MapID(binary.NativeEndian.Uint32(value)))
-	default:
-		return m.Put(key, value)
+		inner, err := ebpf.NewMapFromID(ebpf.MapID(binary.NativeEndian.Uint32(value)))
+		if err != nil {
+			return fmt.Errorf("open an entry, which needs CAP_SYS_ADMIN: %w", err)
+		}
+		defer func() { _ = inner.Close() }()
+		return m.Put(key, inner)
 	}
-	if err != nil {
-		return fmt.Errorf("open an entry, which needs CAP_SYS_ADMIN: %w", err)
-	}
-	defer func() { _ = object.Close() }()
-	return m.Put(key, object)
+	return m.Put(key, value)
 }
 
 // entryCopier copies a map to one with another number of entries.

@@ -22,6 +22,8 @@ type Definition struct {
 	Inner      string     `json:",omitempty"` // type and sizes of the inner maps; Key and Value are theirs
 	Contents   string     `json:",omitempty"` // digest of the initial entries
 	Variables  []Variable `json:",omitempty"` // of a data section
+	Callbacks  string     `json:",omitempty"` // of a map with timers: digest of the code that they may run
+	Uses       []string   `json:"-"`          // keys of the maps that this code writes or reads, with the map itself
 	Observed   bool       `json:"-"`          // it is from the kernel, which does not have initial values
 }
 
@@ -54,6 +56,9 @@ func Define(spec *ebpf.CollectionSpec, key string) Definition {
 		sum.add(m.Type, encode(kv.Key), encode(kv.Value))
 	}
 	d.Contents = sum.String()
+	if types.haveTimers() {
+		d.Callbacks, d.Uses = callbacksOf(spec, key)
+	}
 	return d
 }
 
@@ -151,6 +156,21 @@ type layouts map[btf.Type]string
 // kernelOwned marks a layout with a field that a process cannot copy, such as a timer.
 const kernelOwned = "!"
 
+// isTimer reports whether a struct holds a callback, and with it the program that has set the callback.
+func isTimer(t *btf.Struct) bool {
+	return t.Name == "bpf_timer" || t.Name == "bpf_wq" || t.Name == "bpf_task_work"
+}
+
+// haveTimers reports whether any type that was described has a timer, at any depth.
+func (l layouts) haveTimers() bool {
+	for t := range l {
+		if s, ok := btf.UnderlyingType(t).(*btf.Struct); ok && isTimer(s) {
+			return true
+		}
+	}
+	return false
+}
+
 func (l layouts) of(t btf.Type) string {
 	const longest = 400
 	if t == nil {
@@ -195,7 +215,7 @@ func (l layouts) describe(t btf.Type) string {
 	case *btf.Union:
 		return l.members(t.Members)
 	case *btf.Struct:
-		if slices.Contains([]string{"bpf_timer", "bpf_wq", "bpf_task_work", "bpf_list_head", "bpf_rb_root"}, t.Name) {
+		if isTimer(t) || t.Name == "bpf_list_head" || t.Name == "bpf_rb_root" {
 			return t.Name + kernelOwned
 		}
 		return l.members(t.Members)

@@ -45,11 +45,15 @@ type copier interface{ run() error }
 // closes only the result. A refusal matches [ebpf.ErrMapIncompatible].
 func Carry(old map[string]Old, next Next) (*Handover, error) {
 	h := &Handover{Maps: map[string]*ebpf.Map{}, Kept: map[string]bool{}, Previous: map[string]*ebpf.Map{}, old: old}
+	definitions, results := map[string]Definition{}, map[string]error{}
+	for name, key := range next.Keys {
+		definitions[name] = Define(next.Spec, key)
+		results[name] = h.carry(name, definitions[name], next)
+	}
+	h.refuseTimers(next, definitions, results)
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(next.Keys)) {
-		key := next.Keys[name]
-		err := h.carry(name, next)
-		switch {
+		switch key, err := next.Keys[name], results[name]; {
 		case err == nil:
 		case !errors.Is(err, ebpf.ErrMapIncompatible):
 			errs = append(errs, fmt.Errorf("keep map %q: %w", key, err))
@@ -76,9 +80,27 @@ func refuse(format string, values ...any) error {
 	return fmt.Errorf("%s: %w", fmt.Sprintf(format, values...), ebpf.ErrMapIncompatible)
 }
 
-func (h *Handover) carry(name string, next Next) (err error) {
+// refuseTimers applies [CheckTimers] to the maps that have passed. Each refusal may affect the timers of another map.
+func (h *Handover) refuseTimers(next Next, definitions map[string]Definition, results map[string]error) {
+	carried := slices.Collect(maps.Values(next.Keys))
+	kept := func(key string) bool { return h.Kept[key] || !slices.Contains(carried, key) }
+	for _, name := range slices.Sorted(maps.Keys(next.Keys)) {
+		if results[name] != nil || h.old[name].Map == nil {
+			continue
+		}
+		results[name] = CheckTimers(h.old[name].Definition, definitions[name], kept)
+		if key := next.Keys[name]; results[name] != nil {
+			_ = h.Maps[key].Close()
+			delete(h.Maps, key)
+			delete(h.Kept, key)
+			h.refuseTimers(next, definitions, results)
+		}
+	}
+}
+
+func (h *Handover) carry(name string, d Definition, next Next) (err error) {
 	key, old := next.Keys[name], h.old[name]
-	d, spec := Define(next.Spec, key), next.Spec.Maps[key]
+	spec := next.Spec.Maps[key]
 	switch {
 	case len(d.Variables) > 0 && (old.Map == nil || len(old.Variables) > 0):
 		return h.carrySection(old, d, next.Spec, key)

@@ -18,6 +18,10 @@ func Prefix(entrypoint, owner, hook string) string {
 	return Reserved + Unambiguous(entrypoint) + "__" + Unambiguous(owner) + "__" + Unambiguous(hook) + "__"
 }
 
+// Origin is the key of metadata that the linker adds to loads of maps and of function pointers. Its value is the
+// [Prefix] of the collection that the instruction comes from.
+type Origin struct{}
+
 // Map returns the name of a map in the built collection. The name of a data section keeps its beginning, by which the
 // loader recognizes it.
 func Map(prefix, name string) string {
