@@ -47,10 +47,11 @@ func (m *merger) instructions(entry *ebpf.ProgramSpec,
 	to := slices.Clone(from)
 	for i := range to {
 		ins := &to[i]
-		if ins.IsLoadFromMap() || ins.IsLoadOfFunctionPointer() {
+		namesMap := ins.IsLoadFromMap() && ins.Reference() != ""
+		if namesMap || ins.IsLoadOfFunctionPointer() {
 			ins.Metadata.Set(naming.Origin{}, m.prefix)
 		}
-		if !ins.IsLoadFromMap() || ins.Reference() == "" {
+		if !namesMap {
 			continue
 		}
 		if err := m.mapNamed(entry, ins.Reference(), names); err != nil {

@@ -19,7 +19,9 @@ func limiter(t *testing.T, flags string) *ebpf.CollectionSpec {
 }
 
 func limitHook(owner, name string, object *ebpf.CollectionSpec) datapath.Hook {
-	return datapath.Hook{Owner: owner, Name: name, Entrypoint: "p", Kind: datapath.Pre, Collection: object, Program: "limit"}
+	return datapath.Hook{
+		Owner: owner, Name: name, Entrypoint: "p", Kind: datapath.Pre, Collection: object, Program: "limit",
+	}
 }
 
 func hooked(t *testing.T, hooks ...datapath.Hook) *datapath.Plan {
@@ -91,7 +93,8 @@ func TestTimersWithFreshPinnedAndSharedMaps(t *testing.T) {
 	a, plan := temporary(t), bare(t, limiter(t, ""))
 	must(a.Apply(plan, nil))(t)
 	refused(a.Load(plan, attach.LoadOptions{Fresh: []string{".bss"}}))
-	requireRefills(t, must(a.Load(plan, attach.LoadOptions{Fresh: []string{".bss", "clocks"}}))(t).Collection.Programs["limit"])
+	g := must(a.Load(plan, attach.LoadOptions{Fresh: []string{".bss", "clocks"}}))(t)
+	requireRefills(t, g.Collection.Programs["limit"])
 
 	a, pins := temporary(t), attach.LoadOptions{}
 	pins.Collection.Maps.PinPath = bpffs(t)
@@ -210,7 +213,9 @@ func TestProgramsWithoutASuccessorAreRefused(t *testing.T) {
 
 	a, spec = temporary(t), redirecting(ebpf.CPUMap)
 	template := spec.Maps["targets"]
-	spec.Maps["targets"] = &ebpf.MapSpec{Type: ebpf.ArrayOfMaps, KeySize: 4, ValueSize: 4, MaxEntries: 1, InnerMap: template}
+	spec.Maps["targets"] = &ebpf.MapSpec{
+		Type: ebpf.ArrayOfMaps, KeySize: 4, ValueSize: 4, MaxEntries: 1, InnerMap: template,
+	}
 	inner := must(ebpf.NewMap(template))(t)
 	defer inner.Close()
 	require.NoError(t, must(a.Apply(bare(t, spec), nil))(t).Collection.Maps["targets"].Put(uint32(0), inner))

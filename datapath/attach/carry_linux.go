@@ -199,7 +199,10 @@ func (data *carriedData) checkTimers(next manifest, o LoadOptions) error {
 	for _, stored := range data.from.manifest.Maps {
 		old[stored.ID] = stored.Definition
 	}
-	kept := func(key string) bool { return old[next.Maps[key].ID] != nil }
+	kept := func(key string) bool {
+		stored, loaded := next.Maps[key]
+		return !loaded || old[stored.ID] != nil
+	}
 	for _, key := range slices.Sorted(maps.Keys(next.Maps)) {
 		before, d := old[next.Maps[key].ID], next.Maps[key].Definition
 		if t := data.tables[key]; t != nil { // a new one inherits its inner maps

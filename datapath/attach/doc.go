@@ -26,7 +26,7 @@
 // In a TCX or netkit list, Before and After name a neighbor by its name in the kernel. A replacement keeps its
 // position, and a rollback returns to it. If the neighbor has moved to the wrong side, the next activation that names
 // the point restores the order, but fails rather than fall behind a third tool's program, which could end the run.
-// Before "*" moves to the front again. After "*" doesn't move to the end again, and an exit handler never moves forward.
+// Before "*" moves to the front again, but After "*" keeps its position. An exit handler never moves forward.
 //
 // The kernel checks that a replacement replaces the expected program, except for Clsact and TailCall, where the package
 // reads before it writes. If another tool replaces your program, [Status] reports it, and that program is neither
@@ -82,9 +82,9 @@
 //     if any callback of its object has other code or constants, or uses a map or data section that is not kept.
 //   - Hook counters are kept if the hooks and their order are the same.
 //   - .rodata, .kconfig and the maps in [LoadOptions].Fresh are new.
-//   - Maps pinned by name or given in MapReplacements are up to the loader, and their pins outlive the attachment. The
-//     rule for timers covers pinned maps, too. Load refuses such a PROG_ARRAY with initial programs, which would run before
-//     the activation; fill it through [TailCall] points.
+//   - Maps pinned by name or given in MapReplacements are up to the loader, and their pins outlive the attachment. Load
+//     refuses such a PROG_ARRAY with initial programs, which would run before the activation; fill it through
+//     [TailCall] points. The rule for timers applies to pinned maps, too.
 //
 // Layouts are compared by BTF: the names, offsets, sizes and signs of fields count, but the names of types don't.
 // Without BTF, only sizes count. LoadOptions.Migrate converts or discards a refused map, once, in Load.

@@ -90,7 +90,8 @@ func (l list) attach(next labeled) (attached link.Link, err error) {
 		return nil, err
 	}
 	options := link.TCXOptions{
-		Interface: l.device.index, Program: next.Program, Attach: l.attachType, Anchor: link.Head(), ExpectedRevision: revision,
+		Interface: l.device.index, Program: next.Program, Attach: l.attachType,
+		Anchor: link.Head(), ExpectedRevision: revision,
 	}
 	if i > 0 {
 		options.Anchor = link.AfterProgramByID(entries[i-1].program)
