@@ -137,7 +137,8 @@ func numbered(first, last int) (nodes []overlay.Node) {
 	return nodes
 }
 
-// complete returns a node with every field but those for NAT. Its lists are not sorted, because their order is a preference.
+// complete returns a node with every field but Private and Site. Its lists are not sorted, because their order is a
+// preference.
 func complete() overlay.Node {
 	return overlay.Node{
 		Name: "complete", UID: "uid-complete", Created: time.Date(2025, 3, 1, 12, 0, 0, 0, time.UTC),
