@@ -78,7 +78,7 @@ func TestNetNSGuard(t *testing.T) {
 				p, calls := guarded()
 				p.Status, p.GC = p.Del, p.Del
 				run(p, environment(command, "CNI_NETNS="+path), network("1.1.0")).succeeded(t, "")
-				assert.Equal(t, []cni.NetNS{{Path: path}}, *calls)
+				assert.Equal(t, []cni.NetNS{{Path: path, Gone: command == "GC"}}, *calls)
 			}
 		})
 	}

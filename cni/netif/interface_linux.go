@@ -33,22 +33,15 @@ func (i Interface) Delete() error {
 	return i.in.conn.DelLink(link)
 }
 
-// DeleteThen deletes the interface, and calls next on the calling goroutine as soon as the
-// interface is gone, or if it did not exist. It does not call next if the deletion fails. next
-// may use the Namespace.
-//
-// The kernel needs some 30 ms more to free an interface, and DeleteThen waits for that. On
-// Linux 6.2 and newer, next runs during the wait; on older kernels after it.
-func (i Interface) DeleteThen(next func()) error {
+// BeginDelete is [Interface.Delete] that returns as soon as the interface is gone. The kernel
+// needs some 30 ms more to free it, which other work can use. Call freed afterwards, also after
+// an error, to wait for that. Before Linux 6.2, BeginDelete itself waits.
+func (i Interface) BeginDelete() (freed func(), err error) {
 	link, err := i.find()
-	if errors.Is(err, ErrNotFound) {
-		next()
-		return nil
-	}
 	if err != nil {
-		return err
+		return func() {}, unlessGone(err)
 	}
-	return i.in.conn.DelLinkThen(link, next)
+	return i.in.conn.BeginDelLink(link)
 }
 
 // SetUp sets the interface up.

@@ -170,3 +170,14 @@ func TestMethodsThatTakeAName(t *testing.T) {
 	require.ErrorIs(t, node.SetUp("none"), netif.ErrNotFound)
 	require.NoError(t, errors.Join(node.DeleteRoutes("none", to), node.DeleteAddresses("none", addrs...)))
 }
+
+func TestDeleteThen(t *testing.T) {
+	s := newSpace(t)
+	s.addLink(t, "eth0")
+	for _, state := range []string{"present", "absent"} {
+		var left []string
+		require.NoError(t, s.Named("eth0").DeleteThen(func() { left = s.names(t) }), state)
+		require.Equal(t, []string{"lo"}, left, state)
+	}
+	require.Error(t, s.Named("lo").DeleteThen(func() { t.Error("next was called after an error") }))
+}

@@ -152,7 +152,7 @@ func (i Interface) SetVLANs(bool, ...VLAN) error { return errUnsupported }
 
 func (i Interface) WaitProbed(context.Context, ...netip.Addr) error { return errUnsupported }
 
-func (i Interface) DeleteThen(func()) error { return errUnsupported }
+func (i Interface) BeginDelete() (func(), error) { return func() {}, errUnsupported }
 
 func (i Interface) AnnounceChanges() error { return errUnsupported }
 

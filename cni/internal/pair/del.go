@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
@@ -18,12 +17,14 @@ import (
 // end without a mark is connected in the same way as the plugin connects its own, because the
 // reference plugin, which may have served the network before, does not set marks.
 func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool) error {
-	var freeing sync.WaitGroup
-	defer freeing.Wait()
+	freed := func() {}
+	defer func() { freed() }()
 	var others error // do not keep the address
 	addrs := a.addresses()
 	err := a.detach(ctx, func() error {
-		if !a.deleteMarkedEnd(&freeing) {
+		var gone bool
+		freed, gone = a.deleteMarkedEnd()
+		if !gone {
 			cut, err := a.deletePair(served)
 			if !cut && !a.netns.Gone {
 				return err
@@ -38,18 +39,14 @@ func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool)
 }
 
 // deleteMarkedEnd handles the usual case, in which the node's end has the name and the mark of the attachment, and
-// reports whether the pair is gone. The kernel needs milliseconds more to free it, for which freeing waits.
-func (a *Attachment) deleteMarkedEnd(freeing *sync.WaitGroup) bool {
+// reports whether the pair is gone. freed is that of [netif.Interface.BeginDelete].
+func (a *Attachment) deleteMarkedEnd() (freed func(), gone bool) {
 	link, err := a.Node.Link(a.HostName())
 	if o, marked := a.ownerOf(link); err != nil || !marked || o != a.Owner || !link.Paired() {
-		return false
+		return func() {}, false
 	}
-	gone := make(chan bool, 1)
-	freeing.Go(func() {
-		defer close(gone)
-		_ = a.Node.On(link).DeleteThen(func() { gone <- true }) // deletePair tries again, and reports the error
-	})
-	return <-gone
+	freed, err = a.Node.On(link).BeginDelete()
+	return freed, err == nil // deletePair tries again, and reports the error
 }
 
 // deletePair deletes the pair through any end that exists. cut is true if the container has

@@ -276,25 +276,34 @@ func TestDeletingTheAbsentIsNil(t *testing.T) {
 	}
 }
 
-func TestDelLinkThen(t *testing.T) {
+func delLinkThen(c *nl.Conn, link netlink.Link, next func()) error {
+	freed, err := c.BeginDelLink(link)
+	defer freed()
+	if err == nil {
+		next()
+	}
+	return err
+}
+
+func TestBeginDelLink(t *testing.T) {
 	c := open(t)
 	link := pair(t, c, "a0")
 	for _, state := range []string{"present", "absent"} {
 		var seen []netlink.Link
-		require.NoError(t, c.DelLinkThen(link, func() { seen, _ = c.Links() }), state)
+		require.NoError(t, delLinkThen(c, link, func() { seen, _ = c.Links() }), state)
 		assert.False(t, slices.ContainsFunc(seen, func(l netlink.Link) bool { return l.Type() == "veth" }),
 			"%s: both ends are gone before next", state)
 		assert.NotEmpty(t, seen, "%s: next was called", state)
 	}
 	never := func() { t.Error("next was called after an error") }
-	require.ErrorIs(t, c.DelLinkThen(byName("lo"), never), unix.EOPNOTSUPP)
+	require.ErrorIs(t, delLinkThen(c, byName("lo"), never), unix.EOPNOTSUPP)
 	require.ErrorIs(t, nl.BeginUnsendable(), unix.EMSGSIZE,
 		"a request that was not sent does not have an answer to wait for")
 	c.Close()
-	require.ErrorIs(t, c.DelLinkThen(link, never), fs.ErrClosed)
+	require.ErrorIs(t, delLinkThen(c, link, never), fs.ErrClosed)
 }
 
-func TestDelLinkThenUsesTheKernelsWait(t *testing.T) {
+func TestBeginDelLinkUsesTheKernelsWait(t *testing.T) {
 	c := open(t)
 	var host unix.Utsname
 	require.NoError(t, unix.Uname(&host))
@@ -310,7 +319,7 @@ func TestDelLinkThenUsesTheKernelsWait(t *testing.T) {
 	var during bool
 	for try := 0; try == 0 || echoes && !during; try++ { // on a busy machine the wait may end first
 		require.Less(t, try, 50, "next never ran while the kernel was busy with the request")
-		require.NoError(t, c.DelLinkThen(pair(t, c, "a0"), func() {
+		require.NoError(t, delLinkThen(c, pair(t, c, "a0"), func() {
 			time.Sleep(time.Millisecond) // an acknowledgement would be followed by the return of Sendto
 			during = sending()
 		}))

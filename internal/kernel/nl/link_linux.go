@@ -64,12 +64,11 @@ func (c *Conn) DelLink(l netlink.Link) error {
 	return err
 }
 
-// DelLinkThen is [Conn.DelLink] that calls next as soon as the link is gone, and not after an error.
-// It returns when next has returned and the kernel has freed the link, which takes some 30 ms more.
-// Before Linux 6.2, next is called after that wait.
-func (c *Conn) DelLinkThen(l netlink.Link, next func()) error {
-	freed := func() {}
-	err := c.onLink("delete link", l, func(l netlink.Link) (err error) {
+// BeginDelLink is [Conn.DelLink] that returns as soon as the link is gone. Call freed, also after an error: it waits
+// until the kernel has freed the link, which takes some 30 ms more. Before Linux 6.2, BeginDelLink itself waits.
+func (c *Conn) BeginDelLink(l netlink.Link) (freed func(), err error) {
+	freed = func() {}
+	err = c.onLink("delete link", l, func(l netlink.Link) (err error) {
 		s := newSocket()
 		if err := c.ns.Call(s.open); err != nil {
 			s.Close()
@@ -80,12 +79,10 @@ func (c *Conn) DelLinkThen(l netlink.Link, next func()) error {
 		freed, err = s.begin(req)
 		return err
 	})
-	defer freed()
-	if err != nil && !absent(err) {
-		return err
+	if absent(err) {
+		return freed, nil
 	}
-	next()
-	return nil
+	return freed, err
 }
 
 // VXLANChange has the values that [Conn.ChangeVXLAN] can change while the device works; zero values are not changed.
