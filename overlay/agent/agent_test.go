@@ -89,12 +89,6 @@ func TestOnlyAnAdvertisedMTUChangesTheOwn(t *testing.T) {
 	assert.True(t, changesMTU(overlay.Change{Removed: peers(1400)}))
 }
 
-func TestATakenFlagIsAnError(t *testing.T) {
-	own := Feature{Name: "mine", Flags: func(f *flag.FlagSet) { f.Int("mtu", 0, "") }}
-	err := Run(t.Context(), Config{Features: []Feature{own}})
-	require.ErrorContains(t, err, `flags of "mine": run flag redefined: mtu`)
-}
-
 func TestUninstallDoesNotNeedTheFlagsOfRun(t *testing.T) {
 	var rack string
 	configured := func(_ *Config) error { return fmt.Errorf("rack %q", rack) }

@@ -59,9 +59,7 @@ Paste the whole output into bug reports.`,
 	}, func(f *flag.FlagSet) {
 		f.StringVar(&d.HostRoot, "host-root", "/",
 			"the host's root `directory`, for reading the runtime's configuration")
-		if f.Lookup("json") == nil { // a feature may have taken the name first
-			f.BoolVar(&asJSON, "json", false, "print the results as JSON")
-		}
+		f.BoolVar(&asJSON, "json", false, "print the results as JSON")
 	})
 }
 

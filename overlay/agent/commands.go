@@ -58,6 +58,7 @@ those values or extend their lists.`
 func (o *options) inherit(c cli.Command, own func(*flag.FlagSet)) cli.Command {
 	c.Usage, c.Text, c.Defaults = "[flags]", c.Text+inheritedFlags, o.agentFlags
 	c.Flags = func(f *cli.Flags) {
+		o.flags = f
 		o.runFlags(f)
 		f.Hide()
 		f.Group(ownTitle, own)
@@ -86,6 +87,10 @@ func (o *options) agentFlags(ctx context.Context, given map[string]string) []str
 	if v.Pod != "" && v.Pod != os.Getenv("POD_NAME") {
 		fmt.Fprintf(o.stderr, "%s: the agent's flags have the paths of its pod %s; run this there, or give -kubeconfig, "+
 			"and -conf-dir, -bin-dir and -conflist-template where the host's differ\n", o.Program, text.Word(v.Pod))
+	}
+	if o.flags.Replaced("node") {
+		o.Node = v.Node
+		return v.Flags
 	}
 	return append([]string{"-node=" + v.Node}, v.Flags...)
 }
@@ -222,6 +227,7 @@ without a DEL still counts. With neither, -dry-run still shows leases that have 
 			if err != nil {
 				return err
 			}
+			o.gc.DryRun = f.Lookup("dry-run").Value.String() == "true" // the program's flag of that name counts, too
 			return o.gc.Print(ctx, o.stdout)
 		},
 	}, func(f *flag.FlagSet) {
@@ -318,14 +324,17 @@ func (i *Invocation) Get(ctx context.Context, page string, into any) error {
 func (o *options) command(c Command) cli.Command {
 	line := cli.Command{
 		Name: c.Name, Usage: "[flags]", About: c.About, Text: c.Help,
-		Flags: func(f *cli.Flags) { f.Group(ownTitle, c.Flags) },
+		Flags: func(f *cli.Flags) { f.ProgramGroup(ownTitle, c.Flags) },
 		Run:   func(ctx context.Context, _ *cli.Flags) error { return c.Run(ctx, o.stdout) },
 	}
 	if c.Execute == nil {
 		return line
 	}
 	line.Usage, line.Arguments = "[flags] "+strings.Join(c.Arguments, " "), c.Arguments
-	line.Flags = func(f *cli.Flags) { f.Group(ownTitle, c.Flags, o.statusFlag, o.socketFlag) }
+	line.Flags = func(f *cli.Flags) {
+		f.ProgramGroup(ownTitle, c.Flags)
+		f.Group(ownTitle, o.statusFlag, o.socketFlag)
+	}
 	line.Run = func(ctx context.Context, f *cli.Flags) error {
 		o.parsed(f)
 		if err := o.validateStatus(); err != nil {

@@ -53,7 +53,7 @@ type Config struct {
 	Sandboxes func(context.Context) (map[string]bool, error)
 
 	Features []Feature
-	Commands []Command    // besides the ones of every agent; each replaces a feature's command of its name
+	Commands []Command    // each replaces a command of its name, of every agent or of a feature
 	Log      *slog.Logger // default: standard error, with -log-format and -log-level
 }
 
@@ -127,7 +127,8 @@ func Execute(ctx context.Context, c Config, args []string, stdout, stderr io.Wri
 func Run(ctx context.Context, c Config, flags ...string) error {
 	o := newOptions(c, os.Stdout, os.Stderr)
 	defer o.closeBackend()
-	return o.program().Dispatch(ctx, append([]string{"run"}, flags...))
+	only := cli.Program{Name: o.Program, Commands: []cli.Command{runCommand(o)}, Stdout: o.stdout, Stderr: o.stderr}
+	return only.Dispatch(ctx, append([]string{"run"}, flags...))
 }
 
 func (o *options) program() cli.Program {
@@ -141,13 +142,16 @@ func (o *options) program() cli.Program {
 	}
 	for _, feature := range o.Features {
 		for _, c := range feature.Commands {
-			if !slices.ContainsFunc(o.Commands, func(own Command) bool { return own.Name == c.Name }) {
-				p.Commands = append(p.Commands, o.command(c))
-			}
+			p.Commands = append(p.Commands, o.command(c))
 		}
 	}
 	for _, c := range o.Commands {
-		p.Commands = append(p.Commands, o.command(c))
+		i := slices.IndexFunc(p.Commands, func(other cli.Command) bool { return other.Name == c.Name })
+		if i < 0 {
+			p.Commands = append(p.Commands, o.command(c))
+		} else {
+			p.Commands[i] = o.command(c)
+		}
 	}
 	return p
 }

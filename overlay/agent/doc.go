@@ -71,8 +71,8 @@
 //   - Pages for monitoring. They are served on -http without authentication, and on the socket.
 //   - PrivatePages to answer your own commands, which read them from the socket with [Invocation.Get].
 //
-// Flag names must differ from those of every command. The uninstall command runs Configure with the defaults of all
-// flags except the ones in UninstallFlags.
+// A flag of your own replaces a flag of the same name in this package or in its features, so a later release cannot
+// take the name from you. The replaced flag keeps its default.
 //
 // [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/build-a-node-agent.md
 package agent

@@ -16,7 +16,7 @@ import (
 )
 
 // A Feature is an optional part of an agent. Any function may be nil. A value serves one call of [Main], [Execute] or
-// [Run], because its flags are its state.
+// [Run], because its flags are its state. The functions that define them may be called more than once.
 type Feature struct {
 	Name  string // in warnings, and the key of its details in the status file
 	Title string // heading of its flags in the help; default: Name

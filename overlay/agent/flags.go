@@ -51,7 +51,7 @@ func (o *options) runFlags(f *cli.Flags) {
 	f.Group(gcTitle, o.gc.Flags)
 	f.Group(timingTitle, o.timingFlags)
 	for _, feature := range o.Features {
-		f.Group(cmp.Or(feature.Title, feature.Name, ownTitle), feature.Flags)
+		f.ProgramGroup(cmp.Or(feature.Title, feature.Name, ownTitle), feature.Flags)
 	}
 }
 

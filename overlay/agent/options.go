@@ -35,7 +35,7 @@ import (
 type options struct {
 	Config
 	stdout, stderr io.Writer
-	flags          *cli.Flags // after parsing
+	flags          *cli.Flags // of the command
 	build          string     // the line of the command version
 
 	files    conflist.Settings

@@ -70,7 +70,7 @@ func (o *options) uninstallFlags(f *cli.Flags) {
 		if feature.Flags != nil {
 			feature.Flags(flag.NewFlagSet("", flag.ContinueOnError)) // sets their defaults
 		}
-		f.Group(cmp.Or(feature.Title, feature.Name, ownTitle), feature.UninstallFlags)
+		f.ProgramGroup(cmp.Or(feature.Title, feature.Name, ownTitle), feature.UninstallFlags)
 	}
 }
 

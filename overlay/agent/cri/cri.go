@@ -23,10 +23,10 @@ import (
 func Feature(socket string) agent.Feature {
 	return agent.Feature{
 		Name: "cri", Title: "Forgotten pods",
-		Flags: func(f *flag.FlagSet) {
+		Flags: cli.Yielding(func(f *flag.FlagSet) {
 			f.StringVar(&socket, "cri-socket", socket, "`path` of the CRI socket for listing pods, such as "+
 				"/run/containerd/containerd.sock; empty: use -result-cache")
-		},
+		}),
 		Configure: func(c *agent.Config) error {
 			path := strings.TrimPrefix(socket, "unix://")
 			if path == "" {

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/flowtable"
 	"github.com/cnikit/cnikit/reconcile"
@@ -33,11 +34,11 @@ func Feature(o Options) agent.Feature {
 	var migration *flag.Flag
 	return agent.Feature{
 		Name: "flowtable", Title: "Flowtable",
-		Flags: func(f *flag.FlagSet) {
+		Flags: cli.Yielding(func(f *flag.FlagSet) {
 			migration = f.Lookup("flannel")
 			f.BoolVar(&on, "flowtable", on, "let busy pod-to-pod connections skip most of the network stack, if the "+
 				"kernel has flowtables; host rules then see only some of their packets")
-		},
+		}),
 		Start: func(n *agent.Node) (agent.Hooks, error) {
 			off := agent.Hooks{Run: func(ctx context.Context) error { return remove(ctx, n.Config()) }}
 			switch {

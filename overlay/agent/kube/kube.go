@@ -98,7 +98,9 @@ func (c *Cluster) Feature() agent.Feature {
 	if c.Disabled {
 		k.kind = "file"
 	}
-	return agent.Feature{Name: "kube", Title: "Kubernetes", Flags: k.define, Configure: k.configure, Start: k.start}
+	return agent.Feature{
+		Name: "kube", Title: "Kubernetes", Flags: cli.Yielding(k.define), Configure: k.configure, Start: k.start,
+	}
 }
 
 const (

@@ -60,7 +60,7 @@ func Feature(cluster *kube.Cluster, o Options) agent.Feature {
 	s.Routers = slices.Clone(s.Routers) // the flag appends
 	return agent.Feature{
 		Name: "policies", Title: "NetworkPolicy",
-		Flags: s.define, Configure: s.configure, Start: s.start, Check: s.check, Uninstall: remove,
+		Flags: cli.Yielding(s.define), Configure: s.configure, Start: s.start, Check: s.check, Uninstall: remove,
 		Commands: []agent.Command{explainCommand()},
 	}
 }

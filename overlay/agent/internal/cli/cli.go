@@ -74,9 +74,9 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
-	f := c.newFlags()
-	if f.clash != nil {
-		return f.clash
+	f, err := c.newFlags()
+	if err != nil {
+		return err
 	}
 	if given, ok := f.peek(args); ok && c.Defaults != nil {
 		args = append(c.Defaults(ctx, given), args...)
@@ -114,14 +114,6 @@ func (p Program) find(name string) (Command, error) {
 	return Command{}, fmt.Errorf("command %q: is not known; use %s or help", name, strings.Join(known, ", "))
 }
 
-func (c Command) newFlags() *Flags {
-	f := &Flags{FlagSet: quietSet(c.Name)}
-	if c.Flags != nil {
-		c.Flags(f)
-	}
-	return f
-}
-
 // help prints the list of commands, or the help of one command.
 func (p Program) help(args []string) error {
 	switch {
@@ -132,9 +124,11 @@ func (p Program) help(args []string) error {
 		if err != nil {
 			return err
 		}
-		f := c.newFlags()
-		p.helpOf(c, f)
-		return f.clash
+		f, err := c.newFlags()
+		if err == nil {
+			p.helpOf(c, f)
+		}
+		return err
 	}
 	fmt.Fprintf(p.Stdout, "%s %s\n\nUsage: %[1]s [command] [flags]\n\nCommands:\n", p.Name, p.About)
 	for _, c := range p.Commands {

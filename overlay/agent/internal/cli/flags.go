@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"maps"
 	"net/netip"
 	"path/filepath"
 	"slices"
@@ -16,14 +17,88 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
-// Flags are the flags of a command, grouped by subject.
+// Flags are the flags of a command, grouped by subject. A flag of the program replaces the SDK's flag of its name, so
+// that a new flag of the SDK cannot break a program. The SDK's flag then keeps its default.
 type Flags struct {
 	*flag.FlagSet
 	Arguments []string // as parsed
 	Values    []string // of the arguments that [Command].Arguments names
 
-	groups []group
-	clash  error // of a name that two groups define
+	groups   []group
+	sdk      *flag.FlagSet   // the SDK's flags, also the replaced ones
+	replaced map[string]bool // by name
+}
+
+// output discards what a set prints, and leads from a set to its Flags, because a feature receives only the set.
+type output struct {
+	io.Writer
+	flags *Flags
+}
+
+// newFlags defines the flags of a command. Package flag cannot remove a flag, so it starts again after each clash.
+func (c Command) newFlags() (*Flags, error) {
+	replaced := map[string]bool{}
+	for {
+		f := &Flags{FlagSet: quietSet(c.Name), sdk: quietSet(c.Name), replaced: replaced}
+		f.SetOutput(output{io.Discard, f})
+		f.sdk.SetOutput(f.Output())
+		name := f.firstClash(c.Flags)
+		switch {
+		case name == "":
+			return f, nil
+		case replaced[name]:
+			return nil, fmt.Errorf("flag -%s: the program defines it twice; rename one, or remove a repeated feature", name)
+		}
+		replaced[name] = true
+	}
+}
+
+// firstClash calls define, and returns the first name that it defines twice, or "".
+func (f *Flags) firstClash(define func(*Flags)) (name string) {
+	defer func() {
+		fault := recover()
+		_, name, _ = strings.Cut(fmt.Sprint(fault), "flag redefined: ")
+		if fault != nil && name == "" {
+			panic(fault)
+		}
+	}()
+	if define != nil {
+		define(f)
+	}
+	return ""
+}
+
+// Yielding marks the flags of a function as the SDK's. Each feature of the SDK needs it.
+func Yielding(define func(*flag.FlagSet)) func(*flag.FlagSet) {
+	return func(set *flag.FlagSet) {
+		out, ok := set.Output().(output)
+		if !ok {
+			define(set)
+			return
+		}
+		for _, one := range added(out.flags.sdk, define) {
+			if !out.flags.Replaced(one.Name) {
+				copyFlag(set, one)
+			}
+		}
+	}
+}
+
+// Replaced reports whether the program has taken the name of one of the SDK's flags.
+func (f *Flags) Replaced(name string) bool { return f.replaced[name] }
+
+// added calls define, and returns the new flags of the set.
+func added(set *flag.FlagSet, define func(*flag.FlagSet)) (all []*flag.Flag) {
+	earlier := map[string]bool{}
+	set.VisitAll(func(one *flag.Flag) { earlier[one.Name] = true })
+	define(set)
+	set.VisitAll(func(one *flag.Flag) { all = append(all, one) })
+	return slices.DeleteFunc(all, func(one *flag.Flag) bool { return earlier[one.Name] })
+}
+
+func copyFlag(to *flag.FlagSet, one *flag.Flag) {
+	to.Var(one.Value, one.Name, one.Usage)
+	to.Lookup(one.Name).DefValue = one.DefValue
 }
 
 type group struct {
@@ -38,35 +113,29 @@ func quietSet(name string) *flag.FlagSet {
 	return f
 }
 
-// Group lists the flags that the functions define under a title, which an earlier group may have, too.
+// Group defines flags of the SDK, and lists them under a title, which an earlier group may have, too.
 func (f *Flags) Group(title string, define ...func(*flag.FlagSet)) {
-	defer func() {
-		fault := recover()
-		if message, ok := fault.(string); ok && strings.Contains(message, "flag redefined") {
-			f.clash = fmt.Errorf("flags of %q: %s; the agent or another feature has that name, so choose another one",
-				title, message)
-		} else if fault != nil {
-			panic(fault)
+	f.ProgramGroup(title, Yielding(func(set *flag.FlagSet) {
+		for _, add := range define {
+			if add != nil {
+				add(set)
+			}
 		}
-	}()
-	earlier := map[string]bool{}
-	f.VisitAll(func(one *flag.Flag) { earlier[one.Name] = true })
-	for _, add := range define {
-		if add != nil {
-			add(f.FlagSet)
-		}
+	}))
+}
+
+// ProgramGroup is like Group, for the flags of a feature or command that may be the program's. define may be nil.
+func (f *Flags) ProgramGroup(title string, define func(*flag.FlagSet)) {
+	if define == nil {
+		return
 	}
-	f.VisitAll(func(one *flag.Flag) {
-		if earlier[one.Name] {
-			return
-		}
+	for _, one := range added(f.FlagSet, define) {
 		i := slices.IndexFunc(f.groups, func(g group) bool { return g.title == title })
 		if i < 0 {
 			i, f.groups = len(f.groups), append(f.groups, group{title, quietSet(title)})
 		}
-		f.groups[i].flags.Var(one.Value, one.Name, one.Usage)
-		f.groups[i].flags.Lookup(one.Name).DefValue = one.DefValue
-	})
+		copyFlag(f.groups[i].flags, one)
+	}
 }
 
 // Hide omits the present groups from the help.
@@ -90,7 +159,8 @@ func (f *Flags) parse(args []string, n int) error {
 	}
 }
 
-// peek returns the values in the arguments by name, without setting a flag. It reports whether they can be parsed.
+// peek returns the values in the arguments by name, except for replaced flags, and sets nothing. It reports whether
+// the arguments can be parsed.
 func (f *Flags) peek(args []string) (given map[string]string, ok bool) {
 	given, twin := map[string]string{}, quietSet(f.Name())
 	f.VisitAll(func(one *flag.Flag) {
@@ -103,12 +173,16 @@ func (f *Flags) peek(args []string) (given map[string]string, ok bool) {
 			return nil
 		})
 	})
-	return given, twin.Parse(args) == nil
+	err := twin.Parse(args)
+	maps.DeleteFunc(given, func(name, _ string) bool { return f.Replaced(name) })
+	return given, err == nil
 }
 
-// Given reports whether the arguments had a flag.
+// Given reports whether the arguments had a flag of the SDK.
 func Given(f *flag.FlagSet, name string) (given bool) {
-	f.Visit(func(one *flag.Flag) { given = given || one.Name == name })
+	if out, ok := f.Output().(output); ok && !out.flags.Replaced(name) {
+		out.flags.Visit(func(one *flag.Flag) { given = given || one.Name == name })
+	}
 	return given
 }
 
