@@ -120,6 +120,7 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 	} else { // unless the tunnel has the fault
 		d.Fail("pods", a.notReady...)
 	}
+	d.Fail("plugins", a.files.RenderErrors...)
 	a.checkKernel(d, plan)
 	a.checkRoutes(d)
 	if o.Source == nil { // hosts with a topology file have neither Services nor policies

@@ -58,7 +58,6 @@ those values or extend their lists.`
 func (o *options) inherit(c cli.Command, own func(*flag.FlagSet)) cli.Command {
 	c.Usage, c.Text, c.Defaults = "[flags]", c.Text+inheritedFlags, o.agentFlags
 	c.Flags = func(f *cli.Flags) {
-		o.flags = f
 		o.runFlags(f)
 		f.Hide()
 		f.Group(ownTitle, own)
@@ -124,8 +123,11 @@ is not this network's conflist, nothing is installed.`,
 			})
 		},
 		Run: func(ctx context.Context, f *cli.Flags) error {
-			o.parsed(f)
-			o.choosePlugin()
+			statusFile := o.StatusFile
+			if err := o.configureByDefaults(f); err != nil {
+				o.Log.Warn("a feature is not configured, so its settings may be missing", "error", err)
+			}
+			o.StatusFile = statusFile // only the flag says that an agent keeps one
 			if err := o.loadFiles(ctx); err != nil {
 				return err
 			}
@@ -182,7 +184,7 @@ has not reached its sources yet, or some new pods cannot start.`,
 			})
 		},
 		Run: func(ctx context.Context, f *cli.Flags) error {
-			o.parsed(f)
+			_ = o.configureByDefaults(f) // run reports it
 			if err := o.validateStatus(); err != nil {
 				return err
 			}
@@ -227,7 +229,8 @@ without a DEL still counts. With neither, -dry-run still shows leases that have 
 			if err != nil {
 				return err
 			}
-			o.gc.DryRun = f.Lookup("dry-run").Value.String() == "true" // the program's flag of that name counts, too
+			dry := f.Lookup("dry-run").Value.String() // if the program has replaced the flag, it still must not delete
+			o.gc.DryRun = dry != "" && dry != "false"
 			return o.gc.Print(ctx, o.stdout)
 		},
 	}, func(f *flag.FlagSet) {
@@ -246,7 +249,8 @@ func readyCommand(o *options) cli.Command {
 Exits silently with 0 if the status file shows that pods can be attached; otherwise prints the
 reason and exits with 1. Use it for probes in an image without a shell.`,
 		Flags: func(f *cli.Flags) { f.Group(ownTitle, o.statusFlag) },
-		Run: func(context.Context, *cli.Flags) error {
+		Run: func(_ context.Context, f *cli.Flags) error {
+			_ = o.configureByDefaults(f) // run reports it
 			if o.StatusFile == "" {
 				return cli.Invalid("-status-file", "", "is empty", "name the file that the agent keeps")
 			}

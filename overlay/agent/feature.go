@@ -25,9 +25,9 @@ type Feature struct {
 	UninstallFlags func(*flag.FlagSet) // defines flags of uninstall
 	Commands       []Command           // follow the commands of every agent; they exist even if the feature is off
 
-	// Configure runs after the flags of these commands are parsed. It validates its own flags, and may change the
-	// configuration, for example set the backend. For uninstall the other flags have their defaults, and an error
-	// counts only if the feature has UninstallFlags.
+	// Configure runs after the flags are parsed. It validates its own flags, and may change the configuration, for
+	// example set the backend. It also runs for uninstall, install, status and ready, where the flags that the command
+	// lacks have their defaults. There an error counts only for uninstall, and only if the feature has UninstallFlags.
 	Configure func(*Config) error
 
 	// Start connects the feature to an agent; a feature that is off returns zero hooks. It must not change the host:

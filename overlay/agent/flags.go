@@ -30,6 +30,7 @@ const (
 
 // runFlags defines the flags of run.
 func (o *options) runFlags(f *cli.Flags) {
+	o.flags, o.hasRunFlags = f, true
 	f.Group(nodesTitle, o.sourceFlags, o.cacheFlag)
 	f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
 		f.Lookup("conflist").Usage += "; replaces an existing file"

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"log/slog"
@@ -36,6 +37,7 @@ type options struct {
 	Config
 	stdout, stderr io.Writer
 	flags          *cli.Flags // of the command
+	hasRunFlags    bool       // and so the flags of all features
 	build          string     // the line of the command version
 
 	files    conflist.Settings
@@ -90,9 +92,6 @@ func (o *options) parsed(f *cli.Flags) {
 	if !o.given("socket") && o.StatusFile != "" {
 		o.socket = o.StatusFile + ".sock"
 	}
-	if !o.given("cache-file") { // not a valid name of a network, so it does not collide with leases
-		o.cache.Path = filepath.Join(o.DataDir, ".cnikit-topology-"+o.Network)
-	}
 }
 
 // configure completes the values of a command that needs the backend, lets the features change them, and returns the
@@ -105,9 +104,16 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	}
 	o.Filter.Tracking = filter.Tracking(tracking)
 	o.Filter.SkipMasquerade, o.Filter.SkipSources = !o.masquerade, !o.sourceFilter
-	o.choosePlugin()
-	if err := o.configureFeatures(); err != nil {
+	ignored, err := o.configureFeatures()
+	if err != nil {
 		return err
+	}
+	if o.Backend == nil {
+		return cmp.Or(ignored,
+			errors.New("the agent does not have a backend; set Config.Backend, or let the Configure of a feature set it"))
+	}
+	if !o.given("cache-file") { // not a valid name of a network, so it does not collide with leases
+		o.cache.Path = filepath.Join(o.DataDir, ".cnikit-topology-"+o.Network)
 	}
 	facts, described := overlay.Describe(o.Backend)
 	if described && facts.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
@@ -122,24 +128,51 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	return firstError(checks...)
 }
 
-// configureFeatures does not let a feature stop uninstall over flags that this command does not have.
-func (o *options) configureFeatures() error {
-	var ignored error
+// configureFeatures lets the features change the configuration. A feature cannot stop a command that lacks its flags,
+// because nobody could correct them; the first such error is returned as ignored.
+func (o *options) configureFeatures() (ignored, err error) {
+	o.choosePlugin()
+	chosen, command := o.Conflist, o.flags.Name()
 	for _, feature := range o.Features {
 		if feature.Configure == nil {
 			continue
 		}
 		err := feature.Configure(&o.Config)
-		if err != nil && (o.flags.Name() != "uninstall" || feature.UninstallFlags != nil) {
-			return err
+		if err != nil && (o.hasRunFlags || command == "uninstall" && feature.UninstallFlags != nil) {
+			return nil, err
 		}
 		ignored = cmp.Or(ignored, err)
 	}
-	if o.Backend == nil {
-		return cmp.Or(ignored,
-			errors.New("the agent does not have a backend; set Config.Backend, or let the Configure of a feature set it"))
+	if o.Conflist != chosen {
+		o.choosePlugin()
 	}
-	return nil
+	return ignored, nil
+}
+
+// configureByDefaults is configure for a command that has no flags of features. Its own flags win, because they may
+// repeat what a flag of a feature has told the running agent. The error is that of a feature, and not fatal.
+func (o *options) configureByDefaults(f *cli.Flags) error {
+	o.parsed(f)
+	given := map[string]string{}
+	f.Visit(func(one *flag.Flag) { given[one.Name] = one.Value.String() })
+	o.setFeatureDefaults()
+	err, _ := o.configureFeatures()
+	for name, value := range given {
+		if f.Lookup(name).Value.String() != value {
+			_ = f.Set(name, value) // it was parsed before
+		}
+	}
+	o.choosePlugin() // -plugin may be "auto" again
+	return err
+}
+
+// setFeatureDefaults gives the flags of the features their defaults, for a command that lacks them.
+func (o *options) setFeatureDefaults() {
+	for _, feature := range o.Features {
+		if feature.Flags != nil {
+			feature.Flags(flag.NewFlagSet("", flag.ContinueOnError))
+		}
+	}
 }
 
 // loadFiles completes the settings of conflist and executables.

@@ -66,10 +66,8 @@ func (o *options) uninstallFlags(f *cli.Flags) {
 		f.Lookup("bridge").Usage += "; empty: leave it, if another plugin created it"
 		f.Lookup("conflist").Usage += "; empty: leave it"
 	})
+	o.setFeatureDefaults()
 	for _, feature := range o.Features {
-		if feature.Flags != nil {
-			feature.Flags(flag.NewFlagSet("", flag.ContinueOnError)) // sets their defaults
-		}
 		f.ProgramGroup(cmp.Or(feature.Title, feature.Name, ownTitle), feature.UninstallFlags)
 	}
 }

@@ -129,6 +129,7 @@ func (f *Flags) ProgramGroup(title string, define func(*flag.FlagSet)) {
 	if define == nil {
 		return
 	}
+	defer f.SetOutput(f.sdk.Output()) // in case define changes it
 	for _, one := range added(f.FlagSet, define) {
 		i := slices.IndexFunc(f.groups, func(g group) bool { return g.title == title })
 		if i < 0 {

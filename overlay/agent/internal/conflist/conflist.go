@@ -75,6 +75,7 @@ type Settings struct {
 	keys         []Keys       // of a sample of the conflist
 	bundled      []string     // the executables that the agent installs
 	replaceable  []string     // the ones among them that the operator may have installed instead
+	unusable     error        // why a wanted template does not tell the plugins
 	ownTemplate  bool         // of the program, not of an operator
 	portsRefused func() error // runs once: a trial delays the commits of other programs
 }
@@ -87,6 +88,7 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	if s.TemplateFile != "" {
 		if template, err := install.LoadTemplate(s.TemplateFile); errors.Is(err, fs.ErrNotExist) {
 			log.Info("no template for the conflist there, so it is the default", "path", s.TemplateFile)
+			s.unusable = s.ofTemplate(err)
 		} else {
 			s.Template, s.BadTemplate, s.ownTemplate = template, s.ofTemplate(err), false
 		}
@@ -99,7 +101,11 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 		s.types = append(s.types, bandwidthType)
 	}
 	required := s.types
-	if sample, ok := s.sample(); ok {
+	sample, err := s.sample()
+	if err != nil { // the template is to blame, not an image without the default plugins
+		s.unusable, required = err, nil
+	}
+	if sample.List != nil {
 		s.types, s.keys = sample.PluginTypes(), KeysOf(sample.Text)
 		required = slices.DeleteFunc([]string{BridgeType, plugin.Type}, func(t string) bool {
 			return !slices.Contains(s.types, t)
@@ -127,21 +133,27 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 
 func (s Settings) defaultType() string { return "cnikit-" + s.Plugin }
 
-// sample renders the template for made-up Pod CIDRs, in the families that it accepts. If the template is invalid, it
-// returns the present conflist, which stays in force.
-func (s Settings) sample() (File, bool) {
+// sample renders the template for made-up Pod CIDRs, in the families that it accepts. If that fails, it returns the
+// error and the present conflist, which stays in force. The file is zero without either.
+func (s Settings) sample() (File, error) {
 	if s.Template == nil && s.BadTemplate == nil {
-		return File{}, false
+		return File{}, nil
 	}
+	var faults []error
 	both := []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("2001:db8::/64")}
 	for _, podCIDRs := range [][]netip.Prefix{both[:1], both, both[1:]} {
-		if content, err := s.Render(podCIDRs, 0); err == nil {
+		content, err := s.Render(podCIDRs, 0)
+		if err == nil {
 			list, err := chain.Parse(content)
-			return File{list, content}, err == nil
+			return File{list, content}, err
 		}
+		faults = append(faults, err)
 	}
 	present, err := Read(s.Path())
-	return present, err == nil && present.Name == s.Network
+	if err != nil || present.Name != s.Network {
+		present = File{}
+	}
+	return present, faults[1] // with both families, a missing one does not hide the mistake
 }
 
 // First returns the keys of the first plugin of the conflist, which makes the interface of a pod.

@@ -46,8 +46,17 @@ func (s Settings) CheckExecutables() error {
 	if len(lacks) == 0 {
 		return nil
 	}
-	return cli.Invalid("-executables", s.From, "lacks "+strings.Join(lacks, " and "),
+	return s.lacks(lacks)
+}
+
+// lacks returns the error for missing sources. A fault of the template comes first, because it may be the cause.
+func (s Settings) lacks(names []string) error {
+	err := cli.Invalid("-executables", s.From, "lacks "+strings.Join(names, " and "),
 		"give the directory that has the plugins")
+	if s.unusable != nil {
+		return fmt.Errorf("%w; without the template, %w", s.unusable, err)
+	}
+	return err
 }
 
 // Explain adds the flag that replaces a foreign executable to an error.
@@ -89,6 +98,9 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 		return err
 	}
 	log.Info("plugins are in place", "directory", s.BinDir, "names", s.bundled)
+	if s.unusable != nil && s.Template != nil && !errors.Is(s.unusable, fs.ErrNotExist) {
+		log.Warn("the plugins of the template may be missing", "reason", s.unusable)
+	}
 	if err := s.installLoopback(ctx); err != nil { // other runtimes work without it
 		log.Warn("the plugin loopback is not installed", "reason", err)
 	}
@@ -115,8 +127,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 
 func (s Settings) installPlugins(ctx context.Context) error {
 	if len(s.bundled) == 0 {
-		return cli.Invalid("-executables", s.From, "lacks "+strings.Join(s.types, " and "),
-			"give the directory that has the plugins")
+		return s.lacks(s.types)
 	}
 	if err := s.CheckExecutables(); err != nil {
 		return err
