@@ -104,8 +104,9 @@ type Passage struct {
 //
 // The plugin writes and removes the records itself, in the directory "attachments" beside the socket;
 // use it as Dir of server.Notices. The agent still gets ADD, DEL and GC if it answers within a second. If it does not
-// accept the ADD of another pod, the plugin calls alone instead, which may be nil. So the agent must read the records
-// when an interface changes, and after it has closed a namespace. CHECK and STATUS succeed, and a DEL is not queued.
+// accept the ADD of another pod, the plugin calls alone instead, which may be nil; only server.CodeRefused fails it. So
+// the agent must read the records when an interface changes, and after it has closed a namespace. CHECK and STATUS
+// succeed, and a DEL is not queued.
 func (c Client) GatedNotices(alone func(context.Context, Passage) error) cni.Handler {
 	return gated{c, alone}
 }
@@ -129,10 +130,7 @@ func (g gated) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
 	n.request.Env = c.allowed(inv.Env)
 	return cni.Plugin[struct{}]{
 		Type: "notices", AllowHostNetNS: true, Add: n.add, Check: cni.NoState[struct{}], Status: cni.Ready[struct{}],
-		Del: func(ctx context.Context, r *cni.Request[struct{}]) error {
-			own := n.request.Key()
-			return n.forget(ctx, r, func(key wire.Key) bool { return key == own })
-		},
+		Del: n.del,
 		GC: func(ctx context.Context, r *cni.Request[struct{}]) error { return n.forget(ctx, r, wire.Stale(r)) },
 	}.Handler().Handle(ctx, wire.InOwnNetNS(inv))
 }
@@ -151,9 +149,7 @@ func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result,
 		return nil, err
 	}
 	record := wire.Describe(r, n.request.NetNS)
-	r.Undo("record of the attachment", func(context.Context) error {
-		return n.records.Remove(func(key wire.Key) bool { return key == n.request.Key() })
-	})
+	r.Undo("record of the attachment", func(ctx context.Context) error { return n.del(ctx, r) })
 	why := wire.MakeDir(n.client.Socket)
 	if why == nil {
 		why = n.records.Write(record)
@@ -164,8 +160,8 @@ func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result,
 	if why != nil {
 		return r.PrevResult, n.wait(ctx, why)
 	}
-	if n.offer(ctx) == nil {
-		return r.PrevResult, nil
+	if err := n.offer(ctx); err == nil || cni.AsError(err).Code == wire.CodeRefused {
+		return r.PrevResult, err
 	}
 	p, why := n.agentReason(record) // the agent may have closed the namespace meanwhile
 	switch {
@@ -175,6 +171,12 @@ func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result,
 		return r.PrevResult, nil
 	}
 	return r.PrevResult, n.alone(ctx, p)
+}
+
+// del also undoes an ADD, for which the agent may have prepared something.
+func (n notice) del(ctx context.Context, r *cni.Request[struct{}]) error {
+	n.request.Command = cni.CommandDel
+	return n.forget(ctx, r, func(key wire.Key) bool { return key == n.request.Key() })
 }
 
 // agentReason returns the reason why a pod needs the agent, if it does.

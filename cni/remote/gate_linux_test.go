@@ -124,6 +124,27 @@ func TestGateAsksARunningAgent(t *testing.T) {
 	r.requireRecords()
 }
 
+func TestARefusalFailsAPodThatTheGateLetsPass(t *testing.T) {
+	for name, closed := range map[string][]string{"open": nil, "closed": {"shop"}} {
+		t.Run(name, func(t *testing.T) {
+			r, removed := newGateRig(t), make(chan server.Attachment, 1)
+			r.notices.Added = func(context.Context, server.Attachment) error {
+				return cni.Errorf(server.CodeRefused, "not this one")
+			}
+			r.notices.Removed = func(_ context.Context, a server.Attachment) error {
+				removed <- a
+				return nil
+			}
+			start(t, r.client, server.Server{Notices: r.notices})
+			r.shut(closed...)
+			require.ErrorContains(t, r.call(add, withResult), "not this one")
+			require.Empty(t, r.passed)
+			require.Equal(t, podA(), <-removed, "Removed follows every Added")
+			r.requireRecords()
+		})
+	}
+}
+
 func TestGateThatCannotBeWrittenIsRemoved(t *testing.T) {
 	r := newGateRig(t)
 	r.shut()

@@ -126,6 +126,7 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 	if o.Source == nil { // hosts with a topology file have neither Services nor policies
 		d.Note("bridge", o.netfilterFindings()...)
 	}
+	d.Fail("options", a.skippedHooks()...)
 	d.Note("options", a.notes()...)
 	links, _ := host.Links() // the line of the state has the cause
 	faults = a.podFindings(ctx, links)

@@ -84,7 +84,10 @@ type Executables struct {
 type Services struct {
 	IPAM    bool // the agent assigns addresses
 	Notices bool // each pod waits for [Hooks].PodAdded before its first packet
-	Gate    bool // only the pods wait that a remote.Gate names; a feature must write it
+
+	// Gate makes only the pods wait that a remote.Gate names. One feature must write it, and watch it in [Hooks].Files.
+	// For other pods PodAdded has a second, and only an error of another feature fails the ADD.
+	Gate bool
 }
 
 // withDefaults returns the defaults of the flags.

@@ -53,8 +53,9 @@ type Hooks struct {
 	// Plan replaces Run in the commands plan and check: it fills the targets and returns.
 	Plan func(context.Context) error
 
-	// These follow the pods, if [Config].Serve has Notices or Gate; see [server.Notices]. PodAdded runs before the first
-	// packet of a pod, and for each running pod when the agent starts.
+	// These follow the pods, see [server.Notices]. They need Notices in [Config].Serve, which Configure can set; the
+	// agent warns otherwise. PodAdded runs before the first packet of a pod, where an error fails the ADD, and for each
+	// running pod when the agent starts.
 	PodAdded, PodRemoved, PodCheck func(context.Context, server.Attachment) error
 	// Optional reports whether pods may start without PodAdded while the agent cannot serve plugins; nil: they may not.
 	Optional func() bool

@@ -36,6 +36,7 @@ const (
 	codeStrandedPods       = "stranded-pods"
 	codeMixedPlugins       = "mixed-plugins"
 	codeUnmarkedLinks      = "unmarked-links"
+	codeHooksSkipped = "pod-hooks-skipped"
 	codePluginChoice       = "plugin-choice"
 	codeUnknownSource      = "unknown-tunnel-source"
 	codeHTTPPortBusy       = "http-port-busy"
@@ -77,7 +78,7 @@ func (a *agent) warnings(ctx context.Context, known status.Facts, links []netif.
 	for _, h := range a.hooks {
 		found = slices.Concat(found, call(h.Findings), h.lines(codeFeature, h.Warnings))
 	}
-	return append(found, a.faults.All()...)
+	return slices.Concat(found, a.skippedHooks(), a.faults.All())
 }
 
 // advisories returns the faults that cost no traffic.

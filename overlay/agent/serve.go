@@ -14,6 +14,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
@@ -182,16 +183,59 @@ func (a *agent) readyForPods(context.Context) error {
 
 // podAdded runs before the first packet of a pod, and for each running pod at the start of the agent.
 func (a *agent) podAdded(ctx context.Context, pod server.Attachment) (err error) {
+	refused := false
 	for _, h := range a.hooks {
 		if h.PodAdded != nil {
-			err = errors.Join(err, h.PodAdded(ctx, pod))
+			fault := h.PodAdded(ctx, pod)
+			err, refused = errors.Join(err, fault), refused || a.refusesAtGate(ctx, h, fault)
 		}
+	}
+	if refused {
+		return cni.Errorf(server.CodeRefused, "%w", err)
 	}
 	if err == nil {
 		a.log.Info("pod attached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID,
 			"link", pod.Link, "addresses", pod.Addresses)
 	}
 	return err
+}
+
+// refusesAtGate reports whether an error of PodAdded also stops a pod that the gate lets pass. A doubt does not: the
+// hook ran out of time, or is optional and not ready. The feature that keeps the gate has spoken through it.
+func (a *agent) refusesAtGate(ctx context.Context, h started, err error) bool {
+	if err == nil || !conflist.Services(a.opts.Serve).Gated() || a.keepsGate(h) {
+		return false
+	}
+	return ctx.Err() == nil && (h.Optional == nil || cni.AsError(err).Code != cni.CodeTryAgain)
+}
+
+func (a *agent) keepsGate(h started) bool {
+	return h.Files[remote.GatePath(conflist.Socket(a.opts.DataDir, a.opts.Network))] != nil
+}
+
+// skippedHooks names the features whose pod hooks the plugins skip. The agent does not switch notices on for them,
+// because every new pod would then depend on it.
+func (a *agent) skippedHooks() (found reconcile.Findings) {
+	for _, h := range a.hooks {
+		var message string
+		switch serve := a.opts.Serve; {
+		case serve.Notices, serve.Gate && a.keepsGate(h):
+		case h.PodAdded == nil && h.PodRemoved == nil && h.PodCheck == nil:
+		case !serve.Gate:
+			message = "its hooks for pods are never called"
+		case h.PodCheck != nil:
+			message = "its hook PodCheck is never called"
+		case h.PodAdded != nil && !call(h.Optional):
+			message = "pods that the gate lets pass start without its hook PodAdded while the agent is down or slow"
+		}
+		if message != "" {
+			found = append(found, reconcile.Finding{
+				Code: codeHooksSkipped, Subject: h.node.name, Message: h.node.name + ": " + message,
+				Fix: "give -serve=notices, or set Config.Serve.Notices in the program",
+			})
+		}
+	}
+	return found
 }
 
 // podRemoved runs after the last packet of a pod.

@@ -21,6 +21,10 @@ import (
 // CodeNotRecorded is the code of CHECK for an attachment without a record.
 const CodeNotRecorded cni.Code = 101
 
+// CodeRefused in an error of [Notices].Added also fails the ADD of a pod that a remote.Gate lets pass. After any other
+// error the plugin attaches such a pod alone.
+const CodeRefused = wire.CodeRefused
+
 // Attachment is the record of an interface of a container. Its JSON form is the content of its file.
 type Attachment struct {
 	Network     string `json:"network"`

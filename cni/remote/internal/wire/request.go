@@ -38,6 +38,9 @@ const TimeoutHeader = "Cni-Timeout"
 // MaxBody is the limit for a configuration and for an answer, in bytes.
 const MaxBody = 16 << 20
 
+// CodeRefused is server.CodeRefused, for plugins, which do not link that package.
+const CodeRefused cni.Code = 102
+
 // NodeFacts is the answer of the service [Node].
 type NodeFacts struct {
 	MTU int `json:"mtu,omitempty"`
