@@ -3,11 +3,8 @@ package install
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"maps"
 	"os"
@@ -75,6 +72,9 @@ func (s *programs) sources(ctx context.Context) map[string]program {
 }
 
 func (s *programs) sourcePath(name string) string {
+	if filepath.IsAbs(s.aliases[name]) {
+		return s.aliases[name]
+	}
 	return filepath.Join(s.from, cmp.Or(s.aliases[name], name))
 }
 
@@ -197,7 +197,10 @@ func (s *programs) ask(ctx context.Context, names []string) error {
 		return nil
 	}
 	for _, name := range names {
-		if _, err := askVersions(ctx, s.from, filepath.Base(s.sourcePath(name))); err != nil {
+		if filepath.IsAbs(s.aliases[name]) {
+			continue
+		}
+		if _, err := askVersions(ctx, nil, s.from, filepath.Base(s.sourcePath(name))); err != nil {
 			return fmt.Errorf("install into %s: %s does not answer VERSION: %w; the installed programs stay; "+
 				"use a release that runs on this host",
 				s.dir, s.sourcePath(name), err)
@@ -215,7 +218,7 @@ func (s *programs) put(ctx context.Context, name string, want program, old *prog
 	if err := s.ask(ctx, asked); err != nil {
 		return err
 	}
-	staged, err := s.stage(ctx, name, want)
+	staged, err := s.stage(ctx, name, want, r)
 	if err != nil {
 		return fmt.Errorf("install %s: %w", s.path(name), err)
 	}
@@ -252,29 +255,6 @@ func (s *programs) commit(ctx context.Context, staged, name string, r record) er
 		return disk.Remove(staged)
 	}
 	return disk.Commit(staged, s.path(name))
-}
-
-// stage copies the source into a temporary file beside its destination: containerd does not notice a file that is moved
-// in from another directory, and a rename does not cross file systems.
-func (s *programs) stage(ctx context.Context, name string, want program) (string, error) {
-	if err := s.step("stage"); err != nil {
-		return "", err
-	}
-	source, err := os.Open(s.sourcePath(name))
-	if err != nil {
-		return "", err
-	}
-	defer func() { _ = source.Close() }() // read only
-	hash := sha256.New()
-	staged, err := disk.Stage(s.dir, "."+name+tempMark+"*", io.TeeReader(contextReader{ctx, source}, hash), executable)
-	if err != nil {
-		return "", err
-	}
-	if hex.EncodeToString(hash.Sum(nil)) != want.digest {
-		_ = os.Remove(staged) // the error counts
-		return "", fmt.Errorf("%s changed while it was copied; the next look tries again", source.Name())
-	}
-	return staged, nil
 }
 
 func (s *programs) finish(name string, r record) error {

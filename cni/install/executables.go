@@ -26,7 +26,8 @@ type ExecutablesOptions struct {
 	// program only if all sources answer, so that a broken release leaves the previous one whole.
 	Plugins bool
 
-	// Sources has the file name in From of each program that is installed under another name.
+	// Sources has the file name in From of each program that is installed under another name. An absolute path, such as
+	// /proc/self/exe, names a file elsewhere, which is not asked for VERSION.
 	Sources map[string]string
 
 	// Fallback means that the programs are wanted only where no other program has their names.
@@ -50,6 +51,9 @@ type ExecutablesOptions struct {
 // A program that differs is installed by rename, so that a runtime executes the old or the new program, and running
 // processes continue with the old one. The source is always wanted, also after a rollback to an older version.
 // The engine reads the sources on every observation, and follows symbolic links there.
+//
+// Programs whose sources are one file are installed as hard links, which take no room and are regular files to earlier
+// releases. The names of the reference plugins get copies, because other installers overwrite them in place.
 //
 // The file ".OWNER.cnikit-installed" in the directory records the installed programs and their versions.
 // If a recorded program was changed, the engine repairs it and Cleanup removes it. Another file of the name,
@@ -86,7 +90,7 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 			Fix: "use a name without slashes that does not begin with a dot"}
 	}
 	for _, source := range o.Sources {
-		if err := checkPlain("sources", source); err != nil {
+		if err := checkPlain("sources", source); err != nil && !filepath.IsAbs(source) {
 			return nil, err
 		}
 	}

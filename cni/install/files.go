@@ -181,7 +181,7 @@ func (f File) String() string { return fmt.Sprintf("%v, %d bytes", f.mode(), len
 func (f File) mode() fs.FileMode { return cmp.Or(f.Mode, 0o644) }
 
 // tempMark is in the name of every temporary file, after a dot and the name of the final file.
-// Runtimes read names that end in .conf, .conflist or .json; a temporary name ends in digits.
+// Runtimes read names that end in .conf, .conflist or .json; a temporary name ends in random text.
 const tempMark = ".cnikit-tmp-"
 
 // tempOf returns the final name of a temporary file, and false for any other name.

@@ -33,6 +33,9 @@ func assumedVersions() []string {
 // Versions determines which versions of the CNI specification the plugins of a conflist support, by executing them with
 // the command VERSION. An answer is cached while the file does not change. It is safe for concurrent use.
 type Versions struct {
+	// Builtin has plugins that are asked in this process instead of their files. Set it before the first use.
+	Builtin cni.Builtin
+
 	dir func(plugin string) string
 	now func() time.Time // time.Now but in tests
 
@@ -105,6 +108,9 @@ func (v *Versions) Agree(ctx context.Context, conflist []byte) ([]byte, []error)
 
 // ask returns the versions of a plugin; with an error, the versions that it is assumed to support.
 func (v *Versions) ask(ctx context.Context, plugin string) ([]string, error) {
+	if v.Builtin[plugin] != nil {
+		return askVersions(ctx, v.Builtin, "", plugin)
+	}
 	dir := v.dir(plugin)
 	if dir == "" {
 		return assumedVersions(),
@@ -123,7 +129,7 @@ func (v *Versions) ask(ctx context.Context, plugin string) ([]string, error) {
 		return known.versions, known.err
 	}
 	known = versionAnswer{file: file, asked: v.now()}
-	known.versions, known.err = askVersions(ctx, dir, plugin)
+	known.versions, known.err = askVersions(ctx, nil, dir, plugin)
 	if known.err != nil {
 		known.versions = assumedVersions()
 		known.err = fmt.Errorf("plugin %q does not answer VERSION: %w", plugin, known.err)
@@ -134,10 +140,11 @@ func (v *Versions) ask(ctx context.Context, plugin string) ([]string, error) {
 	return known.versions, known.err
 }
 
-func askVersions(ctx context.Context, dir, plugin string) ([]string, error) {
+func askVersions(ctx context.Context, builtin cni.Builtin, dir, plugin string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, versionTimeout)
 	defer cancel()
-	out, err := cni.Exec{Grace: 100 * time.Millisecond, Stderr: io.Discard}.Execute(ctx, plugin, cni.Invocation{
+	executor := cni.Executors{builtin, cni.Exec{Grace: 100 * time.Millisecond, Stderr: io.Discard}}
+	out, err := executor.Execute(ctx, plugin, cni.Invocation{
 		Command: cni.CommandVersion, Path: []string{dir}, Config: []byte(`{"cniVersion":"1.0.0"}`),
 	})
 	if err != nil {

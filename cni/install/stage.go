@@ -1,0 +1,68 @@
+package install
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+
+	"github.com/cnikit/cnikit/internal/disk"
+)
+
+// stage copies the source into a temporary file beside its destination: containerd does not notice a file that is moved
+// in from another directory, and a rename does not cross file systems.
+func (s *programs) stage(ctx context.Context, name string, want program, r record) (string, error) {
+	if err := s.step("stage"); err != nil {
+		return "", err
+	}
+	if staged, ok := s.stageLink(ctx, name, want, r); ok {
+		return staged, nil
+	}
+	source, err := os.Open(s.sourcePath(name))
+	if err != nil {
+		return "", err
+	}
+	defer func() { _ = source.Close() }() // read only
+	hash := sha256.New()
+	staged, err := disk.Stage(s.dir, "."+name+tempMark+"*", io.TeeReader(contextReader{ctx, source}, hash), executable)
+	if err != nil {
+		return "", err
+	}
+	if hex.EncodeToString(hash.Sum(nil)) != want.digest {
+		_ = os.Remove(staged) // the error counts
+		return "", fmt.Errorf("%s changed while it was copied; the next look tries again", source.Name())
+	}
+	return staged, nil
+}
+
+// stageLink makes the temporary file a hard link to an installed program of the same source, if there is one.
+func (s *programs) stageLink(ctx context.Context, name string, want program, r record) (staged string, ok bool) {
+	if s.fallback || isCommonName(name) {
+		return "", false
+	}
+	source, _ := os.Stat(s.sourcePath(name)) // the copy reports the error
+	for _, twin := range s.names {
+		twinSource, _ := os.Stat(s.sourcePath(twin))
+		if isCommonName(twin) || !os.SameFile(source, twinSource) {
+			continue
+		}
+		there, _ := s.inspect(ctx, twin, r) // nil after an error
+		if there != nil && there.standing == ours && want.equal(*there) {
+			staged = s.path("." + name + tempMark + rand.Text())
+			return staged, os.Link(s.path(twin), staged) == nil // some file systems lack links
+		}
+	}
+	return "", false
+}
+
+// isCommonName reports whether other packages install a program of this name. Their cp would write through a link.
+func isCommonName(name string) bool {
+	return slices.Contains([]string{
+		"bandwidth", "bridge", "dhcp", "dummy", "firewall", "flannel", "host-device", "host-local", "ipvlan", "loopback",
+		"macvlan", "portmap", "ptp", "sbr", "static", "tap", "tuning", "vlan", "vrf",
+	}, name)
+}
