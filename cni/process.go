@@ -64,9 +64,16 @@ func growStack(at int) byte {
 // several plugins through links with their names. Under any other name it calls otherwise, such as the main
 // function of a node agent, unless a runtime calls the program. If otherwise is nil, it fails with an error
 // that lists the names.
+//
+// containerd runs the type loopback for each pod, so a plugin such as cnikit-loopback also serves that name.
 func (b Builtin) Main(otherwise func()) {
 	name := strings.TrimSuffix(filepath.Base(os.Args[0]), ".exe")
 	h, ok := b[name]
+	for plugin, other := range b {
+		if !ok && name == "loopback" && strings.HasSuffix(plugin, "-loopback") {
+			h, ok = other, true
+		}
+	}
 	switch {
 	case ok:
 		Main(h)

@@ -131,7 +131,7 @@ func (g gated) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
 	return cni.Plugin[struct{}]{
 		Type: "notices", AllowHostNetNS: true, Add: n.add, Check: cni.NoState[struct{}], Status: cni.Ready[struct{}],
 		Del: n.del,
-		GC: func(ctx context.Context, r *cni.Request[struct{}]) error { return n.forget(ctx, r, wire.Stale(r)) },
+		GC:  func(ctx context.Context, r *cni.Request[struct{}]) error { return n.forget(ctx, r, wire.Stale(r)) },
 	}.Handler().Handle(ctx, wire.InOwnNetNS(inv))
 }
 

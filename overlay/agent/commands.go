@@ -32,7 +32,8 @@ and reports the nodes as stale. A host runs one agent per network.
 The JSON status file, which the plugins read for STATUS, says whether pods can be attached
 ("ready"), why not ("reason"), and what the agent cannot repair ("warnings"; "findings" adds the
 codes). Kubernetes evicts pods from an unready node, so a node is unready only if it has no Pod
-CIDR, address, tunnel, plugins or conflist. Other causes of packet loss are warnings.
+CIDR, address, tunnel, source filter, plugins or conflist. Other causes of packet loss are
+warnings.
 
 An invalid template causes a warning and leaves the existing conflist in place. The conflist
 lists the CNI versions that all its plugins support; a plugin outside -bin-dir counts as older

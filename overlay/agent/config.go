@@ -12,10 +12,12 @@ import (
 	"slices"
 	"syscall"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
@@ -45,6 +47,10 @@ type Config struct {
 	Executables Executables
 	Serve       Services // -serve
 
+	// Plugins are linked into this program, so that one file is agent and plugins. The agent installs that file under
+	// each of their names, and serves the plugin when it is executed by that name.
+	Plugins cni.Builtin
+
 	DataDir    string // -data-dir: for leases and the stored topology; default /var/lib/cni/networks
 	StatusFile string // -status-file: below /run; default /run/NETWORK/status.json
 
@@ -73,8 +79,8 @@ type Conflist struct {
 	Template *install.Template
 }
 
-// Executables describes the plugins that the agent installs and repairs: each one that the conflist names and that
-// From has. If the operator has installed a plugin of a template, that file stays.
+// Executables describes the plugins that the agent installs and repairs: [Config].Plugins, and each one that the
+// conflist names and that From has. If the operator has installed a plugin of a template, that file stays.
 type Executables struct {
 	Dir  string // -bin-dir; default: none for run, and /opt/cni/bin for install and uninstall
 	From string // -executables; default: the directory of the program
@@ -105,6 +111,15 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
+// servePlugin ends the process if it was executed as one of the plugins. Arguments are for the agent, so the program
+// may have the name of a plugin; only the search for loopback passes one to a plugin.
+func (c Config) servePlugin() {
+	asPlugin := os.Getenv("CNI_COMMAND") != "" || len(os.Args) == 1 || os.Args[0] == conflist.LoopbackType
+	if len(c.Plugins) > 0 && asPlugin {
+		c.Plugins.Main(func() {})
+	}
+}
+
 // Main is the whole program: it executes the command in the arguments of the process, and exits.
 func Main(c Config) {
 	if os.Getenv("GOGC") == "" { // the agent is mostly idle, and its memory is reserved on every node
@@ -120,6 +135,7 @@ func Main(c Config) {
 // Execute runs the command in args, which do not include the name of the program. It returns the exit code: 0, 1 after
 // an error, or 2 if the command has printed something that needs attention.
 func Execute(ctx context.Context, c Config, args []string, stdout, stderr io.Writer) int {
+	c.servePlugin()
 	o := newOptions(c, stdout, stderr)
 	defer o.closeBackend()
 	return o.program().Execute(ctx, args)
@@ -128,6 +144,7 @@ func Execute(ctx context.Context, c Config, args []string, stdout, stderr io.Wri
 // Run is the command run with the given flags: it keeps this node until ctx ends, and then returns nil. It returns an
 // error if the configuration is invalid or the agent cannot continue. The network stays in both cases.
 func Run(ctx context.Context, c Config, flags ...string) error {
+	c.servePlugin()
 	o := newOptions(c, os.Stdout, os.Stderr)
 	defer o.closeBackend()
 	only := cli.Program{Name: o.Program, Commands: []cli.Command{runCommand(o)}, Stdout: o.stdout, Stderr: o.stderr}

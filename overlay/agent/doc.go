@@ -21,10 +21,10 @@
 // rules of running pods (cni/repair, cni/rules), the executables, the conflist and the status file are targets of one
 // engine. The agent can be killed at any time: the network stays, and the next agent takes it over without a write.
 //
-// Pods can be attached when the conflist exists. The agent writes it when the essential targets of the backend and the
-// plugins are in place, and then keeps the status file up to date. The conflist names this file, so that STATUS of the
-// plugin returns the agent's report, even if the agent does not run any more. The file is below /run, because a node
-// does not have a tunnel after a boot.
+// Pods can be attached when the conflist exists. The agent writes it when the essential targets of the backend, the
+// source filter and the plugins are in place, and then keeps the status file up to date. The conflist names this file,
+// so that STATUS of the plugin returns the agent's report, even if the agent does not run any more. The file is below
+// /run, because a node does not have a tunnel after a boot.
 //
 // A Node that is deleted and created again usually gets other Pod CIDRs. The agent then moves backend, bridge and
 // conflist to them. Old pods lose their gateway, but can still be deleted.
@@ -50,7 +50,7 @@
 //
 // With -bin-dir, the agent installs and repairs each plugin that the conflist names and that lies next to its
 // executable. It leaves a template's plugin alone if the operator installed it. Without -bin-dir, it assumes that
-// something else installs the plugins.
+// something else installs the plugins. A program that is also its plugins declares them in [Config].Plugins.
 //
 // # Findings
 //

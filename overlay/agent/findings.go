@@ -36,7 +36,7 @@ const (
 	codeStrandedPods       = "stranded-pods"
 	codeMixedPlugins       = "mixed-plugins"
 	codeUnmarkedLinks      = "unmarked-links"
-	codeHooksSkipped = "pod-hooks-skipped"
+	codeHooksSkipped       = "pod-hooks-skipped"
 	codePluginChoice       = "plugin-choice"
 	codeUnknownSource      = "unknown-tunnel-source"
 	codeHTTPPortBusy       = "http-port-busy"

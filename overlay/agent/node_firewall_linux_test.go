@@ -1,10 +1,15 @@
 package agent_test
 
 import (
+	"io"
+	"os"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // Node a has the firewall of a host with Docker, and a stateful INPUT chain.
@@ -51,4 +56,33 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	a.stop(t)
 	a.uninstall(t, exitOK)
 	assert.Equal(t, "-P FORWARD DROP\n", a.do(t, "iptables-nft -S FORWARD"))
+}
+
+// Without the table, the first pods could send to the tunnel.
+func TestTheFirstConflistWaitsForTheSourceFilter(t *testing.T) {
+	t.Parallel()
+	testenv.Since(t, 5, 13, "a table with an owner")
+	h := newHost(t, nodeA(), nodeB())
+	owner := h.ns.Command(t.Context(), cnitest.Tool(t, "nft"), "-i")
+	commands, err := owner.StdinPipe()
+	require.NoError(t, err)
+	require.NoError(t, owner.Start())
+	_, err = io.WriteString(commands, "add table inet cnikit_overlay_cnikit { flags owner; }\n")
+	require.NoError(t, err)
+	require.Eventually(t, func() bool { return h.do(t, "nft list tables") != "" }, patience, step)
+
+	h.start(t, "-resync", "50ms")
+	h.notReadyFor(t, finding("target-failing", "filter addresses"))
+	require.NoFileExists(t, h.conflist())
+	h.stop(t)
+
+	h.startReady(t, "-source-filter=false")
+	h.stop(t)
+	require.NoError(t, os.Remove(h.statusFile()))
+	h.start(t, "-resync", "50ms")
+	h.warned(t, finding("target-failing", "filter addresses")) // a node with a conflist stays ready
+
+	require.NoError(t, commands.Close())
+	require.NoError(t, owner.Wait())
+	require.Empty(t, h.restart(t).Warnings)
 }

@@ -187,7 +187,7 @@ func (o *options) loadFiles(ctx context.Context) error {
 	s, c := &o.files, o.Conflist
 	s.Program, s.Network, s.DataDir, s.StatusFile = o.Program, o.Network, o.DataDir, o.StatusFile
 	s.Dir, s.Name, s.Plugin, s.Bridge, s.Template = c.Dir, c.Name, c.Plugin, c.Bridge, c.Template
-	s.BinDir, s.From = o.Executables.Dir, o.Executables.From
+	s.BinDir, s.From, s.Builtin = o.Executables.Dir, o.Executables.From, o.Plugins
 	if o.StatusFile != "" {
 		s.RunDir = filepath.Dir(o.StatusFile)
 	}

@@ -26,6 +26,13 @@ func execute(t *testing.T, c Config, args ...string) (code int, output string) {
 	return code, out.String()
 }
 
+// configureRun is the command run without the agent.
+func configureRun(t *testing.T, o *options) error {
+	p := o.program()
+	p.Commands[0].Run = func(ctx context.Context, f *cli.Flags) error { return o.configure(ctx, f, o.validateRun) }
+	return p.Dispatch(t.Context(), nil)
+}
+
 // imageWith returns a directory with plugins that answer only VERSION.
 func imageWith(t *testing.T, names ...string) string {
 	dir := t.TempDir()
@@ -90,9 +97,7 @@ func TestDerivedValuesFollowWhatAFeatureConfigures(t *testing.T) {
 		c.Network, c.DataDir, c.Conflist.Plugin = "own", "/var/lib/own", "auto"
 		return nil
 	}}}}, t.Output(), t.Output())
-	p := o.program()
-	p.Commands[0].Run = func(ctx context.Context, f *cli.Flags) error { return o.configure(ctx, f, o.validateRun) }
-	require.NoError(t, p.Dispatch(t.Context(), nil))
+	require.NoError(t, configureRun(t, o))
 	assert.Equal(t, "/var/lib/own/.cnikit-topology-own", o.cache.Path)
 }
 
@@ -136,4 +141,13 @@ func TestAnAbsentTemplateExplainsMissingPlugins(t *testing.T) {
 	_, out := execute(t, Config{}, "install", "-conflist-template", "/absent/template",
 		"-executables", imageWith(t, "acme"), "-bin-dir", t.TempDir())
 	assert.Regexp(t, `-conflist-template="/absent/template": .* lacks cnikit-bridge`, out)
+}
+
+func TestGCHonorsADryRunFlagOfTheProgram(t *testing.T) {
+	n := newTestNode(t)
+	own := Feature{Flags: func(f *flag.FlagSet) { f.Bool("dry-run", false, "") }}
+	o := newOptions(Config{Node: "a", Backend: plain{}, Features: []Feature{own}}, t.Output(), t.Output())
+	args := []string{"gc", "-node=a", "-dry-run", "-conf-dir", n.dir, "-data-dir", n.dir, "-result-cache", n.dir}
+	_ = n.Do(func() error { return o.program().Dispatch(t.Context(), args) }) // the node has no conflist
+	require.True(t, o.gc.DryRun)
 }

@@ -142,7 +142,7 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 	if a.rules, err = o.newRulesKeeper(); err != nil {
 		return err
 	}
-	essential := append(slices.Clone(a.facts.Essential), a.pods.Essential())
+	essential := append(slices.Concat(a.facts.Essential, a.sourceFilter()), a.pods.Essential())
 	if a.files, err = conflist.NewKeeper(ctx, o.files, a.log, essential); err != nil {
 		return err
 	}
@@ -154,6 +154,16 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 		Names: []string{filepath.Base(o.StatusFile)}, MakeDir: true, Phase: statusPhase,
 	})
 	return err
+}
+
+// sourceFilter returns the targets that protect the tunnel, also from the first pod.
+func (a *agent) sourceFilter() []reconcile.Target {
+	if a.opts.Filter.SkipSources || a.facts.Packets.Port == 0 || a.facts.Authenticated {
+		return nil
+	}
+	return slices.DeleteFunc(a.backend.Targets(), func(t reconcile.Target) bool {
+		return t.Name() != "filter addresses" && t.Name() != "filter rules"
+	})
 }
 
 // explainFilter replaces the fix for a tunnel that the filter cannot protect with one that names the flag.

@@ -8,6 +8,7 @@ import (
 	"flag"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -35,8 +36,11 @@ import (
 )
 
 // TestMain runs the agent of testConfig if the first argument is "agent", because an agent works in the namespace
-// of its process.
+// of its process. Under another name, the test is the program of runProgram.
 func TestMain(m *testing.M) {
+	if !strings.Contains(filepath.Base(os.Args[0]), ".test") {
+		runProgram()
+	}
 	if len(os.Args) > 1 && os.Args[1] == "agent" {
 		os.Args = os.Args[1:]
 		Main(testConfig())
@@ -153,6 +157,7 @@ type testNode struct {
 	*rig.Host
 	dir      string
 	topology string // outside dir, where a change would make the agent observe its status file
+	program  string // empty: the agent of testConfig
 }
 
 func newTestNode(t *testing.T) testNode {
@@ -160,7 +165,7 @@ func newTestNode(t *testing.T) testNode {
 	dir, err := os.MkdirTemp("/run", "cnikit-agent-test-")
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	n := testNode{rig.NewHost(t), dir, t.TempDir() + "/nodes"}
+	n := testNode{Host: rig.NewHost(t), dir: dir, topology: t.TempDir() + "/nodes"}
 	underlay, _ := rig.NewUnderlay(t, 1500)
 	n.Join(underlay, "192.0.2.1/24")
 	n.publish(t, nil)
@@ -181,6 +186,9 @@ func (n testNode) command(t *testing.T, name string, flags ...string) *cnitest.C
 	args := []string{"agent", name, "-conf-dir", n.dir + "/conf", "-data-dir", n.dir, "-status-file", n.dir + "/status"}
 	if name != "uninstall" {
 		args = append(args, "-node=a", "-topology", n.topology, "-resync=-1s")
+	}
+	if n.program != "" {
+		self, args = n.program, args[1:]
 	}
 	return n.Command(t.Context(), self, append(args, flags...)...)
 }

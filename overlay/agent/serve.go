@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/http"
 	"os"
@@ -28,23 +29,27 @@ import (
 // servePart is the name of the socket for plugins in warnings.
 const servePart = "-serve"
 
-// publicRoutes returns the pages that any process of the node may read.
-func (a *agent) publicRoutes() *http.ServeMux {
-	mux := http.NewServeMux()
-	mux.Handle("GET /healthz", web.Verdict(a.health))
-	mux.Handle("GET /readyz", web.Verdict(a.readiness))
-	mux.Handle("GET /readyz/strict", web.Verdict(a.strictReadiness))
+// pages returns the pages that any process of the node may read, and further ones. Of equal patterns the last counts,
+// so a feature can replace a page of the agent.
+func (a *agent) pages(further map[string]http.Handler) *http.ServeMux {
+	pages := map[string]http.Handler{
+		"GET /healthz": web.Verdict(a.health), "GET /readyz": web.Verdict(a.readiness),
+		"GET /readyz/strict": web.Verdict(a.strictReadiness),
+	}
 	for _, h := range a.hooks {
-		for pattern, page := range h.Pages {
-			mux.Handle(pattern, page)
-		}
+		maps.Copy(pages, h.Pages)
+	}
+	maps.Copy(pages, further)
+	mux := http.NewServeMux()
+	for pattern, page := range pages {
+		mux.Handle(pattern, page)
 	}
 	return mux
 }
 
 func (a *agent) serveHTTP(ctx context.Context) error {
 	if address := a.opts.httpAddress; address != "" {
-		web.Serve(ctx, a.log, "http", a.publicRoutes(), func() (net.Listener, error) {
+		web.Serve(ctx, a.log, "http", a.pages(nil), func() (net.Listener, error) {
 			listener, err := net.Listen("tcp", address)
 			a.portBusy.Store(errors.Is(err, syscall.EADDRINUSE))
 			return listener, err
@@ -63,15 +68,12 @@ func (o *options) busyPort() reconcile.Finding {
 
 func (a *agent) serveControl(ctx context.Context) error {
 	if path := a.opts.socket; path != "" {
-		mux := a.publicRoutes()
-		mux.HandleFunc("GET /status", a.serveOverview)
-		web.AddProfiles(mux)
+		private := web.Profiles()
 		for _, h := range a.hooks {
-			for pattern, page := range h.PrivatePages {
-				mux.Handle(pattern, page)
-			}
+			maps.Copy(private, h.PrivatePages)
 		}
-		web.Serve(ctx, a.log, "socket", mux, func() (net.Listener, error) { return web.ListenPrivately(path) })
+		private["GET /status"] = http.HandlerFunc(a.serveOverview) // the other commands need it
+		web.Serve(ctx, a.log, "socket", a.pages(private), func() (net.Listener, error) { return web.ListenPrivately(path) })
 	}
 	return nil
 }

@@ -11,6 +11,7 @@ import (
 	"errors"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"path/filepath"
 	"slices"
@@ -64,7 +65,8 @@ type Settings struct {
 	TemplateFile string            // replaces Template, if it exists
 	BadTemplate  error             // why that file is invalid
 
-	BinDir, From string // BinDir is empty if other means install the plugins
+	BinDir, From string      // BinDir is empty if other means install the plugins
+	Builtin      cni.Builtin // the plugins whose source is this program
 	Replace      bool
 
 	// addNeedsReady is set under an agent. The conflist outlasts a reboot, after which the machine may be another Node
@@ -75,6 +77,7 @@ type Settings struct {
 	keys         []Keys       // of a sample of the conflist
 	bundled      []string     // the executables that the agent installs
 	replaceable  []string     // the ones among them that the operator may have installed instead
+	inside       []string     // the IPAM plugins that are built into their plugins, and have no file
 	unusable     error        // why a wanted template does not tell the plugins
 	ownTemplate  bool         // of the program, not of an operator
 	portsRefused func() error // runs once: a trial delays the commits of other programs
@@ -117,11 +120,12 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	if s.BinDir == "" {
 		return
 	}
+	s.inside = s.builtInIPAM(ctx)
 	// These and ptp also serve the pods of an earlier or a later conflist.
 	usual := []string{BridgeType, plugin.Type, portmapType}
-	for _, name := range slices.Concat(usual, s.types, []string{PTPType}) {
-		wanted := slices.Contains(required, name) || host.IsExecutable(filepath.Join(s.From, name))
-		if !wanted || name == LoopbackType || slices.Contains(s.bundled, name) {
+	for _, name := range slices.Concat(usual, s.types, []string{PTPType}, slices.Sorted(maps.Keys(s.Builtin))) {
+		wanted := slices.Contains(required, name) || host.IsExecutable(s.source(name))
+		if !wanted || name == LoopbackType || s.provides(name) {
 			continue
 		}
 		s.bundled = append(s.bundled, name)

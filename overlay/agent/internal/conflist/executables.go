@@ -3,8 +3,10 @@ package conflist
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"log/slog"
 	"net/netip"
@@ -18,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/loopback"
+	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -31,6 +34,46 @@ const (
 	conflistPhase    = 10
 )
 
+// self is the running program, even after an upgrade has replaced its file.
+const self = "/proc/self/exe"
+
+// source returns the file from which the agent installs a plugin.
+func (s Settings) source(name string) string {
+	if s.Builtin[name] != nil {
+		return self
+	}
+	return filepath.Join(s.From, name)
+}
+
+// provides reports whether a plugin comes with the agent's executables.
+func (s Settings) provides(name string) bool {
+	return slices.Contains(s.bundled, name) || slices.Contains(s.inside, name)
+}
+
+// builtInIPAM asks the plugins that the agent installs about IPAM plugins without a file. A plugin must pass STATUS on
+// to its IPAM plugin, so one that succeeds has it built in.
+func (s Settings) builtInIPAM(ctx context.Context) (found []string) {
+	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
+	defer cancel()
+	s.StatusFile, s.Device = "", "" // the answer must not depend on an agent
+	sample, _ := s.sample()         // empty without a template
+	_, _ = editPlugins(sample.Text, func(config map[string]json.RawMessage) bool {
+		config["cniVersion"], config["name"] = ordered.Quote("1.1.0"), ordered.Quote(s.Network)
+		text, _ := json.Marshal(config) // was decoded before
+		keys := KeysOf(text)[0]
+		ipam := keys.IPAM.Type
+		if ipam == "" || host.IsExecutable(s.source(ipam)) || host.HasFile(s.BinDir, ipam) {
+			return false
+		}
+		status := cni.Invocation{Command: cni.CommandStatus, Config: text, Path: []string{s.From}}
+		if _, err := (cni.Executors{s.Builtin, cni.Exec{Stderr: io.Discard}}).Execute(ctx, keys.Type, status); err == nil {
+			found = append(found, ipam)
+		}
+		return false
+	})
+	return found
+}
+
 // CheckExecutables returns an error if the directory lacks the plugins, such as the directory of an
 // agent that was built alone.
 func (s Settings) CheckExecutables() error {
@@ -39,7 +82,7 @@ func (s Settings) CheckExecutables() error {
 	}
 	var lacks []string
 	for _, name := range s.bundled {
-		if _, err := os.Stat(filepath.Join(s.From, name)); errors.Is(err, fs.ErrNotExist) {
+		if _, err := os.Stat(s.source(name)); errors.Is(err, fs.ErrNotExist) {
 			lacks = append(lacks, name)
 		}
 	}
@@ -72,9 +115,13 @@ func (s Settings) Explain(err error) error {
 
 // newExecutables returns the target for the plugins in the directory from which runtimes execute them.
 func (s Settings) newExecutables() (*install.Executables, error) {
+	sources := map[string]string{}
+	for name := range s.Builtin {
+		sources[name] = self
+	}
 	e, err := install.NewExecutables("executables", s.BinDir, install.ExecutablesOptions{
 		From: s.From, Names: s.bundled, Yielding: s.replaceable, Replace: s.Replace, Owner: s.Program,
-		Plugins: true, Phase: executablesPhase,
+		Sources: sources, Plugins: true, Phase: executablesPhase,
 	})
 	var field *cni.FieldError
 	if errors.As(err, &field) {
@@ -161,7 +208,7 @@ func (s Settings) missingPlugins(present File) reconcile.Findings {
 		return nil
 	}
 	missing := slices.DeleteFunc(present.PluginTypes(), func(name string) bool {
-		return slices.Contains(s.bundled, name) || host.IsExecutable(filepath.Join(s.BinDir, name))
+		return s.provides(name) || host.IsExecutable(filepath.Join(s.BinDir, name))
 	})
 	if len(missing) == 0 {
 		return nil
@@ -212,13 +259,26 @@ func (s Settings) otherPlugins() (paths []string) {
 // newVersions returns a reader of plugin versions. It executes the agent's own plugins in their source directory,
 // because they are installed at the same time as the conflist.
 func (s Settings) newVersions() *install.Versions {
-	return install.NewVersions(func(plugin string) string {
+	ours := func(plugin string) bool {
 		inPlace := slices.Contains(s.replaceable, plugin) && host.HasFile(s.BinDir, plugin)
-		if slices.Contains(s.bundled, plugin) && !inPlace {
+		return slices.Contains(s.bundled, plugin) && !inPlace
+	}
+	versions := install.NewVersions(func(plugin string) string {
+		if ours(plugin) {
 			return s.From
 		}
 		return s.BinDir
 	})
+	versions.Builtin = cni.Builtin{}
+	for name, handler := range s.Builtin {
+		if ours(name) {
+			versions.Builtin[name] = handler
+		}
+	}
+	for _, name := range s.inside {
+		versions.Builtin[name] = plugin.Plugin().Handler() // it has answered STATUS, so it is as new as ours
+	}
+	return versions
 }
 
 // commonVersions keeps the versions in a conflist that all its plugins support: a runtime uses the highest one, and a
@@ -240,7 +300,7 @@ func (s Settings) commonVersions(ctx context.Context, versions *install.Versions
 // only a fallback. It has a record of its own, because earlier agents would remove it, or fail at uninstall after it
 // was replaced.
 
-// newLoopback returns the target that installs a file of -executables as loopback.
+// newLoopback returns the target that installs a file as loopback.
 func (s Settings) newLoopback(source string) (*install.Executables, error) {
 	return install.NewExecutables(LoopbackType, s.BinDir, install.ExecutablesOptions{
 		From: s.From, Names: []string{LoopbackType}, Sources: map[string]string{LoopbackType: source},
@@ -248,22 +308,35 @@ func (s Settings) newLoopback(source string) (*install.Executables, error) {
 	})
 }
 
-// loopbackSource returns the file of -executables that is the plugin under the name loopback, or "". It reads the text
-// that a plugin prints without CNI_COMMAND, because an earlier cnikit-bridge answers VERSION under any name.
+// loopbackSource returns the path of a file that is the plugin under the name loopback, or "".
 func (s Settings) loopbackSource(ctx context.Context) string {
 	if s.BinDir == "" {
 		return ""
 	}
-	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
-	defer cancel()
-	for _, name := range []string{"cnikit-loopback", BridgeType, PTPType} {
-		cmd := exec.CommandContext(ctx, filepath.Join(s.From, name))
-		cmd.Args[0], cmd.Env = LoopbackType, []string{}
-		if output, _ := cmd.CombinedOutput(); bytes.Contains(output, []byte(loopback.Plugin().About)) {
-			return name
+	if len(s.Builtin) > 0 && askAsLoopback(ctx, self, "supportedVersions", "CNI_COMMAND=VERSION") {
+		return self
+	}
+	for _, name := range []string{"cnikit-loopback", BridgeType, PTPType, LoopbackType} {
+		path := filepath.Join(s.From, name)
+		// An agent with plugins refuses VERSION under a wrong name, but an earlier cnikit-bridge answers under any.
+		if askAsLoopback(ctx, path, "supportedVersions", "CNI_COMMAND=VERSION") &&
+			askAsLoopback(ctx, path, loopback.Plugin().About) {
+			return path
 		}
 	}
 	return ""
+}
+
+// askAsLoopback reports whether a file prints a text when it is executed as loopback. Plugins ignore the argument,
+// which keeps a file that is also an agent from starting.
+func askAsLoopback(ctx context.Context, path, want string, env ...string) bool {
+	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, path, "-help")
+	cmd.Args[0], cmd.Env = LoopbackType, append([]string{}, env...)
+	cmd.Stdin = strings.NewReader(`{"cniVersion":"1.0.0"}`)
+	output, _ := cmd.CombinedOutput() // earlier plugins fail after their description
+	return bytes.Contains(output, []byte(want))
 }
 
 // installLoopback returns an error only if the directory still lacks the plugin.

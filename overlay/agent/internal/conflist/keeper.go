@@ -192,7 +192,9 @@ func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 			return false
 		}
 	}
-	missing := func(name string) bool { return !host.IsExecutable(filepath.Join(s.BinDir, name)) }
+	missing := func(name string) bool {
+		return !slices.Contains(s.inside, name) && !host.IsExecutable(filepath.Join(s.BinDir, name))
+	}
 	return s.BinDir == "" || !slices.ContainsFunc(c.PluginTypes(), missing)
 }
 

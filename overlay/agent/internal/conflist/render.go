@@ -239,7 +239,7 @@ func (s Settings) noPortmap() error {
 			return ErrPluginsUnseen
 		}
 	}
-	if !host.HasPlugin("/", dirs, portmapType) {
+	if !slices.Contains(s.bundled, portmapType) && !host.HasPlugin("/", dirs, portmapType) {
 		return reconcile.Finding{
 			Code: codeHostPortsIgnored, Message: text.Cell(dirs) + " lacks " + portmapType, Fix: "put it there",
 		}

@@ -98,11 +98,13 @@ func UnixTransport(path string) *http.Transport {
 	}}
 }
 
-// AddProfiles adds the pages of pprof. Package net/http/pprof would add them to http.DefaultServeMux of every program
+// Profiles returns the pages of pprof. Package net/http/pprof would add them to http.DefaultServeMux of every program
 // that imports the agent.
-func AddProfiles(mux *http.ServeMux) {
-	mux.HandleFunc("GET /debug/pprof/profile", serveCPUProfile)
-	mux.HandleFunc("GET /debug/pprof/{name...}", serveProfile)
+func Profiles() map[string]http.Handler {
+	return map[string]http.Handler{
+		"GET /debug/pprof/profile":   http.HandlerFunc(serveCPUProfile),
+		"GET /debug/pprof/{name...}": http.HandlerFunc(serveProfile),
+	}
 }
 
 func serveProfile(w http.ResponseWriter, r *http.Request) {
