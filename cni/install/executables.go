@@ -52,7 +52,7 @@ type ExecutablesOptions struct {
 // processes continue with the old one. The source is always wanted, also after a rollback to an older version.
 // The engine reads the sources on every observation, and follows symbolic links there.
 //
-// Programs whose sources are one file are installed as hard links, which take no room and are regular files to earlier
+// Programs whose sources are one file are installed as hard links, which take no space and are regular files to earlier
 // releases. The names of the reference plugins get copies, because other installers overwrite them in place.
 //
 // The file ".OWNER.cnikit-installed" in the directory records the installed programs and their versions.

@@ -80,7 +80,7 @@ func TestTheFirstConflistWaitsForTheSourceFilter(t *testing.T) {
 	h.stop(t)
 	require.NoError(t, os.Remove(h.statusFile()))
 	h.start(t, "-resync", "50ms")
-	h.warned(t, finding("target-failing", "filter addresses")) // a node with a conflist stays ready
+	h.awaitWarning(t, finding("target-failing", "filter addresses"), true) // a node with a conflist stays ready
 
 	require.NoError(t, commands.Close())
 	require.NoError(t, owner.Wait())
