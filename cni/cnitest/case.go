@@ -77,7 +77,7 @@ func table(text string, columns int) [][]string {
 
 func caseActions() map[string]func(*caseEnv) {
 	actions := map[string]func(*caseEnv){
-		"protocol/result":             protocolResult,
+		"protocol/result":             varied(protocolResult),
 		"protocol/exit-status":        protocolExit,
 		"protocol/error":              protocolError,
 		"protocol/error-version":      protocolErrorVersion,
@@ -100,25 +100,26 @@ func caseActions() map[string]func(*caseEnv) {
 		"version/known":       versionsKnown,
 
 		"results/newer-keys":  resultsNewerKeys,
-		"results/interfaces":  resultsInterfaces,
+		"results/interfaces":  varied(resultsInterfaces),
 		"results/sandbox":     resultsSandbox,
 		"results/addresses":   resultsAddresses,
 		"results/routes":      resultsRoutes,
 		"results/abbreviated": resultsAbbreviated,
 		"results/dns":         resultsDNS,
 
-		"add/creates-interface":      addCreates,
+		"add/creates-interface":      varied(addCreates),
 		"add/interface-up":           addUp,
 		"add/reachable":              addReachable,
 		"add/existing-interface":     addExisting,
 		"add/repeated":               addRepeated,
 		"add/after-del":              addAfterDel,
+		"add/valid-names":            addValidNames,
 		"add/second-interface":       addSecond,
 		"add/failure-leaves-nothing": addFailureLeavesNothing,
 		"add/failure-del":            addFailureDel,
 
 		"del/succeeds":                    delSucceeds,
-		"del/leaves-nothing":              delLeavesNothing,
+		"del/leaves-nothing":              varied(delLeavesNothing),
 		"del/repeated":                    delRepeated,
 		"del/never-added":                 delNeverAdded,
 		"del/one-of-two":                  delOneOfTwo,
@@ -128,7 +129,7 @@ func caseActions() map[string]func(*caseEnv) {
 		"del/no-previous-result":          delNoPreviousResult,
 		"del/optional-variables":          delOptional,
 
-		"check/after-add":         checkAfterAdd,
+		"check/after-add":         varied(checkAfterAdd),
 		"check/silent":            checkSilent,
 		"check/without-addresses": checkWithoutAddresses,
 		"check/changed-by-others": checkChangedByOthers,
@@ -138,6 +139,7 @@ func caseActions() map[string]func(*caseEnv) {
 		"check/route-gone":        checkRouteGone,
 		"check/expectation":       checkExpectation,
 		"check/rules-gone":        checkRulesGone,
+		"check/settings-undone":   checkSettingsUndone,
 		"check/reservation-gone":  checkReservationGone,
 
 		"status/ready":            statusIsReady,
@@ -150,10 +152,10 @@ func caseActions() map[string]func(*caseEnv) {
 
 		"gc/succeeds":        gcSucceeds,
 		"gc/silent":          gcSilent,
-		"gc/keeps-valid":     gcKeepsValid,
+		"gc/keeps-valid":     varied(gcKeepsValid),
 		"gc/other-network":   gcOtherNetwork,
 		"gc/tag-key":         gcTagKey,
-		"gc/removes-stale":   gcRemovesStale,
+		"gc/removes-stale":   varied(gcRemovesStale),
 		"gc/frees-addresses": gcFreesAddresses,
 		"gc/empty-list":      gcEmptyList,
 
@@ -223,6 +225,42 @@ func caseActions() map[string]func(*caseEnv) {
 		actions["results/"+v] = resultsVersion(v)
 	}
 	return actions
+}
+
+// values are the parameters of the calls that a plugin could hard-code.
+type values struct {
+	ifname, network string
+	id              string // a format for the digests of the container and of the case, and the container's number
+	netns           string // a format for the name of the namespace
+}
+
+// vary runs a part of a case on a new node with other values, and names them in its findings.
+func (p *caseEnv) vary(what string, v values, part func(*caseEnv)) {
+	p.onNewNode("varied", func(q *caseEnv) {
+		defer func() {
+			if len(q.faults) > 0 {
+				q.faults[0] = "with " + what + ": " + q.faults[0]
+			}
+		}()
+		q.values = v
+		part(q)
+	})
+}
+
+// varied repeats a case that has passed with the values of a secondary network, and with paths like /proc/PID/ns/net.
+func varied(run func(*caseEnv)) func(*caseEnv) {
+	return func(p *caseEnv) {
+		run(p)
+		v := p.values
+		v.netns = "%s/ns/net"
+		// The configuration of a chained plugin may name the interface.
+		if p.target.Profile != ProfileChained || !strings.Contains(string(p.config.encode()), firstIfName) {
+			v.ifname = otherIfName
+		}
+		if len(p.faults) == 0 {
+			p.vary("CNI_IFNAME="+v.ifname+" and CNI_NETNS=…/ns/net", v, run)
+		}
+	}
 }
 
 // unmet returns the reason why the target does not meet a need, or "". A version is a need, too.

@@ -3,6 +3,9 @@ package cnitest
 import (
 	"context"
 	"fmt"
+	"net"
+	"net/netip"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -22,14 +25,17 @@ func addCreates(p *caseEnv) {
 }
 
 func addUp(p *caseEnv) {
+	a := p.container()
+	p.prepare(a)
 	host := p.inventory(p.node)
-	a := p.attached()
-	p.onInterface(a, func(_ *nl.Conn, link netlink.Link) error {
-		if link.Attrs().RawFlags&1 == 0 { // IFF_UP
-			p.fault("after ADD, %s is down", a.ifname)
-		}
-		return nil
-	})
+	p.needAdd(a)
+	_, listed := a.lists(a.ifname, true)
+	switch link := p.inventory(a.ns).links[a.ifname]; {
+	case link == nil && (listed || p.target.Profile != ProfileChained):
+		p.blocked("needs "+a.ifname+" in the container", "add/creates-interface")
+	case link != nil && link.Flags&net.FlagUp == 0:
+		p.fault("after ADD, %s is down", a.ifname)
+	}
 	for _, name := range host.beyond(p.inventory(p.node)) {
 		if !strings.Contains(string(p.config.encode()), strconv.Quote(name)) {
 			p.fault("ADD takes %s away from the host, whose own interface it is and which the configuration does not name", name)
@@ -55,6 +61,7 @@ func addReachable(p *caseEnv) {
 	for _, addr := range addrs {
 		// a short timeout, because the plugin may isolate the node
 		if p.reaches(p.node, Ping{To: addr, Timeout: time.Second}) == nil {
+			p.forwardsTo(addr)
 			continue
 		}
 		if other == nil {
@@ -68,6 +75,24 @@ func addReachable(p *caseEnv) {
 			p.fault("no packet reaches %s of the container, neither from the node (%v) nor from another container (%v)",
 				addr, fromNode, err)
 		}
+	}
+}
+
+// forwardsTo reports an address that only the node reaches, because it does not forward. A plugin may isolate its
+// containers in other ways.
+func (p *caseEnv) forwardsTo(addr netip.Addr) {
+	var forwarding []byte
+	p.must(p.node.Do(func() (err error) {
+		forwarding, err = os.ReadFile(forwardingFile)
+		return err
+	}))
+	if p.target.Single || !addr.Is4() || string(forwarding) != "0\n" {
+		return
+	}
+	if err := p.reaches(p.attached().ns, Ping{To: addr}); err != nil {
+		p.advice = "Enable forwarding in ADD. If an agent does that, " +
+			"examine the plugin with -setup 'sysctl net.ipv4.ip_forward=1' (Target.Setup)."
+		p.fault("the node reaches %s, but it does not forward, and another container does not reach it: %v", addr, err)
 	}
 }
 
@@ -125,6 +150,19 @@ func (p *caseEnv) delBefore(a *attachment) {
 		p.inside(a, func(c *nl.Conn) error { return c.DelLink(veth(a.ifname, "")) })
 	}
 	a.prepared, a.previous, a.result, a.parsed = false, nil, nil, nil
+}
+
+// addValidNames uses IDs that are short and begin alike, as those of cnitool do.
+func addValidNames(p *caseEnv) {
+	v := p.values
+	v.id, v.network = "P%.3[2]x_.-%[3]d", "Net_1.longer-than-an-interface-name"
+	p.vary("container IDs such as P0a1b2c_.-0 and P0a1b2c_.-1, and the network "+v.network, v, func(q *caseEnv) {
+		a := q.container()
+		bystander, before := q.baseline(a)
+		q.needAdd(a)
+		q.needSuccess(q.del(a))
+		q.nothingLeftByDEL("after ADD and DEL", before, a, bystander, a)
+	})
 }
 
 func addSecond(p *caseEnv) {
@@ -192,7 +230,7 @@ func (p *caseEnv) keepsPrevious(a *attachment) {
 		p.skip("the result of the plugin before cannot be read: %v", err)
 	}
 	inside := p.inventory(a.ns) // a plugin may remove the work of other plugins if its result omits it, too
-	previous.Routes = slices.DeleteFunc(previous.Routes, func(r cni.Route) bool { return !inside.route(r.Dst, r.GW) })
+	previous.Routes = slices.DeleteFunc(previous.Routes, func(r cni.Route) bool { return len(inside.routesLike(r)) == 0 })
 	if lost := lost(previous, a.parsed); len(lost) > 0 {
 		p.broken("prevResult has %s, the result has not: %s", strings.Join(lost, ", "), a.parsed)
 	}
@@ -211,8 +249,7 @@ func chainingBehind(p *caseEnv) {
 	p.must(p.fakePreviousPlugin(&before))
 	a.previous = before.previous
 	delete(a.previous, "routes")
-	got := p.add(a)
-	if !got.succeeded() || a.parsed == nil {
+	if got := p.add(a); !got.succeeded() || a.parsed == nil {
 		p.attached() // skips the case if the usual ADD fails, too
 		p.broken("ADD with the prevResult of a plugin that made net0: %s", got)
 	}

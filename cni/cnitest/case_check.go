@@ -3,6 +3,7 @@ package cnitest
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"os"
@@ -123,7 +124,9 @@ func (p *caseEnv) onInterface(a *attachment, change func(*nl.Conn, netlink.Link)
 		return change(c, link)
 	})
 	if errors.Is(err, nl.ErrNotFound) || errors.Is(err, syscall.ENETDOWN) {
-		p.skip("needs %s in the container, and up; see add/creates-interface and add/interface-up: %v", a.ifname, err)
+		reason := fmt.Sprintf("needs %s in the container, and up: %v", a.ifname, err)
+		p.skipIfReported(abort{reason: reason}, "add/creates-interface", "add/interface-up", "results/addresses")
+		p.skip("%s", reason) // a chained plugin has replaced it, and its result says so
 	}
 	p.must(err)
 }
@@ -140,11 +143,17 @@ func (a *attachment) inContainer(ip cni.IP) bool {
 	return ip.Interface == nil || a.parsed.Interfaces[*ip.Interface].Sandbox != ""
 }
 
+// inGuest reports whether an interface is in a virtual machine, whose ID is its sandbox. The kit cannot look there.
+func (a *attachment) inGuest(iface cni.Interface) bool {
+	return iface.Sandbox != "" && !strings.HasPrefix(iface.Sandbox, "/") && iface.Name != a.ifname
+}
+
 // addresses returns the container's own addresses, without loopback and link-local addresses, which are
-// the same everywhere.
+// the same everywhere. It returns each once: a result may repeat one for the interface of a virtual machine.
 func (a *attachment) addresses() (addrs []netip.Addr) {
 	for _, ip := range a.parsed.IPs {
-		if addr := ip.Address.Addr(); a.inContainer(ip) && !addr.IsLoopback() && !addr.IsLinkLocalUnicast() {
+		addr := ip.Address.Addr()
+		if a.inContainer(ip) && !addr.IsLoopback() && !addr.IsLinkLocalUnicast() && !slices.Contains(addrs, addr) {
 			addrs = append(addrs, addr)
 		}
 	}
@@ -158,7 +167,7 @@ func (a *attachment) made() *cni.Result {
 		before = previous
 	}
 	own.IPs = slices.DeleteFunc(own.IPs, func(ip cni.IP) bool {
-		return !a.inContainer(ip) ||
+		return !a.inContainer(ip) || ip.Interface != nil && a.inGuest(own.Interfaces[*ip.Interface]) ||
 			slices.ContainsFunc(before.IPs, func(old cni.IP) bool { return old.Address == ip.Address })
 	})
 	own.Routes = slices.DeleteFunc(own.Routes, func(r cni.Route) bool {
@@ -198,22 +207,12 @@ func checkRouteGone(p *caseEnv) {
 	if len(made) == 0 {
 		p.skip("the result has no route of this plugin")
 	}
-	dst, deleted := made[0].Dst, false
-	p.inside(a, func(c *nl.Conn) error {
-		family := afInet
-		if dst.Addr().Is6() {
-			family = afInet6
-		}
-		list, err := c.Routes(&netlink.Route{}, 0, family)
-		for _, route := range list {
-			if err == nil && destination(route, dst.Addr()) == dst.Masked() {
-				err, deleted = c.DelRoute(&route), true
-			}
-		}
-		return err
-	})
-	if !deleted {
-		p.skip("the route to %s of the result is not there; see results/routes", dst)
+	dst, routes := made[0].Dst, p.inventory(a.ns).routesLike(made[0])
+	if len(routes) == 0 {
+		p.blocked(fmt.Sprintf("the route to %s of the result is not there", dst), "results/routes")
+	}
+	for _, route := range routes {
+		p.inside(a, func(c *nl.Conn) error { return c.DelRoute(&route) })
 	}
 	p.mustNotice(a, "the route to "+dst.String()+" is deleted from the container")
 }
@@ -223,14 +222,18 @@ func checkExpectation(p *caseEnv) {
 	if !slices.ContainsFunc(a.parsed.IPs, a.inContainer) {
 		p.skip("the result has no address")
 	}
-	r := p.request(cni.CommandCheck, a)
+	r, other := p.request(cni.CommandCheck, a), ""
 	for _, entry := range r.config.list("prevResult", "ips") {
-		if ip, ok := entry.(map[string]any); ok && strings.Contains(document(ip).text("address"), ".") {
-			ip["address"] = "203.0.113.7/24"
+		if ip, ok := entry.(map[string]any); ok {
+			other = "2001:db8::7/64"
+			if strings.Contains(document(ip).text("address"), ".") {
+				other = "203.0.113.7/24"
+			}
+			ip["address"] = other
 		}
 	}
-	p.expectFailure(fmt.Sprintf("prevResult lists for %s the address 203.0.113.7/24, which it does not have, and CHECK",
-		a.ifname), r)
+	p.expectFailure(fmt.Sprintf("prevResult lists for %s the address %s, which it does not have, and CHECK",
+		a.ifname, other), r)
 }
 
 func checkRulesGone(p *caseEnv) {
@@ -244,6 +247,24 @@ func checkRulesGone(p *caseEnv) {
 	}
 	p.must(nft.Flush(p.node.ns))
 	p.mustNotice(a, "all rules are deleted from the node's nf_tables")
+}
+
+func checkSettingsUndone(p *caseEnv) {
+	a := p.container()
+	p.prepare(a)
+	before := p.settings(a)
+	p.needAdd(a)
+	p.needSuccess(p.check(a))
+	now := p.settings(a)
+	// The MTU of IPv6 follows that of the link.
+	maps.DeleteFunc(now, func(path, value string) bool { return before[path] == value || strings.HasSuffix(path, "/mtu") })
+	if len(now) == 0 {
+		p.skip("ADD changes no sysctl of the container's interface")
+	}
+	for path := range now {
+		p.must(a.ns.Do(func() error { return os.WriteFile(path, []byte(before[path]), 0) }))
+	}
+	p.mustNotice(a, strings.Join(slices.Sorted(maps.Keys(now)), ", ")+" in the container is as before ADD")
 }
 
 func checkReservationGone(p *caseEnv) {

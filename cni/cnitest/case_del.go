@@ -50,47 +50,24 @@ func (p *caseEnv) needReturned(moved State) {
 	diff := p.await(func() string {
 		return moved.Diff(slices.DeleteFunc(p.nodeLinks(), func(line string) bool { return !hasLink(moved, line) }))
 	})
-	switch {
-	case diff == "":
-	case p.id == "del/leaves-nothing":
-		p.broken("ADD takes a link from the node, and DEL does not return it as it was (- before, + after):\n%s",
-			excerpt(diff))
-	default:
-		p.skip("needs a DEL that returns the link that ADD has moved; see del/leaves-nothing")
+	if diff != "" {
+		p.skipIfReported(abort{reason: "needs a DEL that returns the link that ADD has moved"}, "del/leaves-nothing")
 	}
+	p.mustNotDiffer(diff, "ADD takes a link from the node, and DEL does not return it as it was (- before, + after)")
 }
 
 func delLeavesNothing(p *caseEnv) {
-	for _, left := range p.addAndDel() {
-		p.fault("after ADD and DEL: %s", left)
-	}
-}
-
-// addAndDel adds and deletes a container, and returns its remains.
-func (p *caseEnv) addAndDel() []string {
 	a := p.container()
 	bystander, before := p.baseline(a)
 	p.needAdd(a)
 	p.needSuccess(p.del(a))
-	return p.leftovers(before, a, bystander, a)
+	p.nothingLeft("after ADD and DEL", before, a, bystander, a)
 }
 
 func delRepeated(p *caseEnv) {
 	a := p.attached()
 	p.needSuccess(p.del(a))
 	p.expectSuccess("the second DEL", p.request(cni.CommandDel, a))
-}
-
-// needRepeatedDEL skips a case if a repeated DEL failed and the plugin fails on every repeated DEL.
-// Other findings of the case still count.
-func (p *caseEnv) needRepeatedDEL() {
-	p.onNewNode("repeated", func(q *caseEnv) {
-		delRepeated(q)
-		if len(q.faults) > 0 {
-			q.faults = nil
-			q.skip("needs a second DEL of an attachment to work; see del/repeated")
-		}
-	})
 }
 
 func delNeverAdded(p *caseEnv) {
@@ -112,9 +89,7 @@ func delOneOfTwo(p *caseEnv) {
 	first := p.attached()
 	before := p.snapshot(first)
 	second := p.secondInterface(first)
-	if got := p.add(second); !got.succeeded() {
-		p.skip("needs a second interface in the same container, and its ADD failed: %s", got)
-	}
+	p.mayRefuse(p.add(second), "a second interface in the same container")
 	p.mustSucceed(p.del(second), "DEL of the second interface, while the first is there")
 	p.mustNotDiffer(p.lostSince(before, first), "DEL of the second interface of a container takes away from the first")
 }
@@ -135,7 +110,7 @@ func delNoNamespaceLeavesNothing(p *caseEnv) {
 	r := p.request(cni.CommandDel, a).with("CNI_NETNS")
 	p.removeNetns(a)
 	p.needOutside(before, a, bystander)
-	p.needSuccess(p.do(r))
+	p.needSuccess(p.do(r), "del/no-namespace")
 	p.nothingLeft("after ADD and a DEL without namespace", before, a, bystander)
 }
 
@@ -159,13 +134,11 @@ func delMasquerade(p *caseEnv) {
 	p.config["ipMasq"] = true
 	a := p.container()
 	bystander, before := p.baselineOutside(a)
-	if got := p.add(a); !got.succeeded() {
-		p.skip("the plugin does not attach with ipMasq: %s", got)
-	}
+	p.mayRefuse(p.add(a), "ipMasq")
 	if !strings.Contains(before.Diff(p.snapshot(bystander)), "+ node: nft ") {
 		p.skip("ADD with ipMasq adds no rule that nf_tables shows")
 	}
-	p.needSuccess(p.delGone(a))
+	p.needSuccess(p.delGone(a), "del/no-namespace")
 	left := p.await(func() string {
 		now := p.snapshot(bystander)
 		return linesWith(common(before.Diff(now), a.early.Diff(now)), "nft", true)
@@ -178,6 +151,6 @@ func delOptional(p *caseEnv) {
 		p.withoutDelegates()
 	}
 	for _, variable := range []string{"CNI_ARGS", "CNI_PATH"} {
-		p.expectSuccess("DEL without "+variable, p.request(cni.CommandDel, p.attached()).with(variable))
+		p.expectOptional(variable, p.request(cni.CommandDel, p.attached()))
 	}
 }

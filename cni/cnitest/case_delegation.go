@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/vishvananda/netlink"
+
 	"github.com/cnikit/cnikit/cni"
 )
 
@@ -20,8 +22,8 @@ func delegationPath(p *caseEnv) {
 	}
 	slices.Reverse(p.path[:2])
 	if first := p.add(p.container()); len(p.calls(s, cni.CommandAdd)) == 0 {
-		p.skip("needs a plugin that calls the delegate that the configuration names; "+
-			"ADD with a delegate of type %s does not call it, whichever directory of CNI_PATH has it: %s", delegateType, first)
+		p.mayRefuse(first, "a delegate of type "+delegateType)
+		p.broken("the configuration names the delegate %s, and ADD succeeds without calling it: %s", delegateType, first)
 	}
 	p.broken("the second directory of CNI_PATH has the delegate %s, and ADD does not call it: %s", delegateType, got)
 }
@@ -31,7 +33,7 @@ func (p *caseEnv) delegateCall(s *Scripted, r *request) Call {
 	p.needSuccess(p.do(r))
 	calls := p.calls(s, cni.CommandAdd)
 	if len(calls) == 0 {
-		p.skip("needs an ADD that calls its delegate each time")
+		p.broken("ADD succeeds without calling its delegate")
 	}
 	return calls[0]
 }
@@ -67,7 +69,14 @@ func delegationConfiguration(p *caseEnv) {
 
 func delegationResult(p *caseEnv) {
 	p.delegated(nil)
-	p.applied(p.attached(), delegateAddress)
+	dst := netip.MustParsePrefix("203.0.113.0/24")
+	p.script(answer(delegateResult(p.version, []cni.Route{{Dst: dst}}, delegateAddress)))
+	a := p.attached()
+	p.applied(a, delegateAddress)
+	covers := func(r netlink.Route) bool { return destination(r).Contains(dst.Addr()) } // a default route will do
+	if !slices.ContainsFunc(p.inventory(a.ns).routes, covers) {
+		p.fault("the delegate gave a route to %s, and no route of the container leads there", dst)
+	}
 }
 
 // delegationFamilies returns an address of each family. A plugin may refuse an address, but must not drop it.
@@ -75,9 +84,8 @@ func delegationFamilies(p *caseEnv) {
 	p.delegated(nil)
 	p.script(answer(delegateResult(p.version, nil, delegateAddress, delegateAddress6)))
 	a := p.container()
-	if got := p.add(a); !got.succeeded() || a.parsed == nil {
-		p.skip("needs a plugin that takes an IPv4 and an IPv6 address at once: %s", got)
-	}
+	p.mayRefuse(p.add(a), "an IPv4 and an IPv6 address at once")
+	p.needResult(a)
 	p.applied(a, delegateAddress, delegateAddress6)
 }
 
@@ -165,7 +173,7 @@ func delegationFails(command cni.Command) func(*caseEnv) {
 			got = p.forwarded(command, a)
 		}
 		if len(p.calls(s, command)) == 0 {
-			p.skip("the delegate's %s is not called; see delegation/%s", command, strings.ToLower(string(command)))
+			p.blocked(fmt.Sprintf("the delegate's %s is not called", command), "delegation/"+strings.ToLower(string(command)))
 		}
 		switch {
 		case got.exit == 0:
@@ -179,7 +187,7 @@ func delegationFails(command cni.Command) func(*caseEnv) {
 func delegationAddErrorDel(p *caseEnv) {
 	s := p.delegated(map[cni.Command]Reply{cni.CommandAdd: p.failureReply()})
 	if got := p.add(p.container()); got.exit == 0 {
-		p.skip("needs an ADD that fails with its delegate; see delegation/add-error")
+		p.blocked("needs an ADD that fails with its delegate", "delegation/add-error")
 	}
 	if len(p.calls(s, cni.CommandDel)) == 0 {
 		p.broken("the delegate's ADD failed; %s", p.record(s))
@@ -236,8 +244,11 @@ func (p *caseEnv) delegated(replies map[cni.Command]Reply) *Scripted {
 	s := p.script(answer(delegateResult(p.version, nil, trialAddress)))
 	trial := p.container()
 	if got := p.add(trial); len(p.calls(s, cni.CommandAdd)) == 0 {
-		p.skip("needs a plugin that calls the delegate that the configuration names; "+
-			"ADD with a delegate of type %s, which CNI_PATH has, does not call it: %s", delegateType, got)
+		p.mayRefuse(got, "a delegate of type "+delegateType)
+		if p.target.Profile == ProfileChained {
+			p.skip("ADD does not call the delegate that the configuration names")
+		}
+		p.blocked("needs an ADD that calls the delegate that the configuration names", "delegation/search-path")
 	}
 	if p.target.Single {
 		p.needSuccess(p.del(trial))

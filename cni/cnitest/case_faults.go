@@ -44,7 +44,7 @@ func addWithoutNamespaceLeavesNothing(p *caseEnv) {
 		a := p.container()
 		before := p.snapshot(bystander)
 		if got := p.do(p.request(cni.CommandAdd, a).with("CNI_NETNS=" + no.path)); got.exit == 0 {
-			p.skip("needs an ADD that fails; see no-namespace")
+			p.blocked("needs an ADD that fails if CNI_NETNS "+no.what, "faults/no-namespace")
 		}
 		p.nothingLeft(fmt.Sprintf("CNI_NETNS %s, and ADD failed", no.what), before, a, bystander)
 	}

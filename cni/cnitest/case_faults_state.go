@@ -1,6 +1,7 @@
 package cnitest
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -8,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/cnikit/cnikit/cni"
 )
@@ -73,9 +75,19 @@ func (p *caseEnv) callsReadOnly(old, a *attachment) bool {
 	return true
 }
 
-// recorded returns the files that name a container, without the files of earlier plugins.
+// recorded returns the files that name a container, without the files of earlier plugins. Logs and databases do not
+// count: a journal or a free page keeps the ID of a deleted record.
 func (p *caseEnv) recorded(a *attachment) string {
-	files := slices.DeleteFunc(p.mentions(a), func(file string) bool { return slices.Contains(a.mentioned, file) })
+	files := slices.DeleteFunc(p.mentions(a), func(file string) bool {
+		if slices.Contains(a.mentioned, file) {
+			return true
+		}
+		if strings.Contains(file, a.id) {
+			return false
+		}
+		content, _ := os.ReadFile(strings.ReplaceAll(file, Placeholder, p.stateDir())) // mentions has read it
+		return strings.HasSuffix(file, ".log") || bytes.Contains(content, []byte{0}) || !utf8.Valid(content)
+	})
 	return strings.Join(files, ", ")
 }
 
@@ -115,7 +127,7 @@ func fill(dirs []string) error {
 func stateFull(p *caseEnv) {
 	p.withMounts(small, func() {
 		dirs := p.existing()
-		p.attached() // shared objects exist after it
+		p.mayRefuse(p.add(p.container()), "a file system of 1 MB") // shared objects exist after it
 		a := p.container()
 		p.prepare(a)
 		p.must(p.inNode(func() error { return fill(dirs) }))
@@ -138,7 +150,7 @@ func (p *caseEnv) addWhenFull(dirs []string, a *attachment) {
 		p.needSuccess(p.del(a))
 		p.skip("ADD succeeds although the file system is full")
 	}
-	diff := p.await(func() string { return linesWith(unchanged.Diff(p.snapshot(a)), "file", false) })
+	diff := p.await(func() string { return linesWith(leftBehind(unchanged, p.snapshot(a)), "file", false) })
 	if diff != "" {
 		p.fault("the file system is full; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
 			got, excerpt(diff))

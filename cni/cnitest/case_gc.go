@@ -1,12 +1,17 @@
 package cnitest
 
-import "strings"
+import (
+	"strings"
+
+	"github.com/cnikit/cnikit/cni"
+)
 
 func gcSucceeds(p *caseEnv) {
 	if got := p.recordAnswer(p.gc()); !got.succeeded() {
 		p.fault("GC on a fresh node: %s", got)
 	}
 	p.expectSuccess("GC with the only attachment in the list", p.gcRequest(p.attached()))
+	p.expectSuccess("GC with an attachment that is not in the list", p.gcRequest())
 }
 
 func gcSilent(p *caseEnv) {
@@ -19,9 +24,7 @@ func gcKeepsValid(p *caseEnv) {
 	alone := p.snapshot(a)
 	b := p.attached()
 	before := p.snapshot(a, b)
-	if got := p.gc(a, b); !got.succeeded() {
-		p.skip("needs GC to work; see gc/succeeds: %s", got)
-	}
+	p.needSuccess(p.gc(a, b))
 	p.mustNotDiffer(p.settled(before, a, b), "GC with all attachments in the list changes (- removes)")
 	p.needSuccess(p.gc(b)) // a is stale, b must not be affected
 	gone := p.await(func() string {
@@ -53,11 +56,12 @@ func gcOtherNetwork(p *caseEnv) {
 func gcTagKey(p *caseEnv) {
 	a := p.attached()
 	before := p.snapshot(a)
-	r := p.gcRequest(a)
-	delete(r.config, "cni.dev/valid-attachments")
-	p.mustSucceed(p.do(r), `GC with "cni.dev/attachments" alone`)
-	p.mustNotDiffer(p.settled(before, a),
-		`GC with "cni.dev/attachments" alone, which lists the only attachment, removes`)
+	for _, key := range []string{"cni.dev/valid-attachments", "cni.dev/attachments"} {
+		r := p.request(cni.CommandGC, nil)
+		r.config[key] = p.gcRequest(a).config[key]
+		p.mustSucceed(p.do(r), "GC with %q alone", key)
+		p.mustNotDiffer(p.settled(before, a), "GC with %q alone, which lists the only attachment, removes", key)
+	}
 }
 
 func gcRemovesStale(p *caseEnv) {
@@ -89,7 +93,7 @@ func gcEmptyList(p *caseEnv) {
 	}
 	p.needSuccess(p.gc(p.container()))
 	if got := p.add(p.container()); !got.succeeded() {
-		p.skip("needs a GC that frees addresses; see gc/frees-addresses")
+		p.blocked("needs a GC that frees addresses", "gc/frees-addresses")
 	}
 	p.broken(`GC with "cni.dev/valid-attachments": [] frees nothing, with another attachment in the list it does`)
 }

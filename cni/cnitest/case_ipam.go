@@ -1,7 +1,6 @@
 package cnitest
 
 import (
-	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
@@ -12,80 +11,65 @@ import (
 // firstRange has five addresses besides the gateway's.
 const firstRange = "10.89.1.0/29"
 
-func ipamDistinct(p *caseEnv) {
+// smallPool configures a pool that a case can use up quickly. For the keys of host-local, it has these subnets.
+func (p *caseEnv) smallPool(subnets ...string) *pool {
 	if !p.hostLocal() {
-		poolDistinct(p)
-		return
+		return p.distinctPool()
 	}
-	p.ranges(firstRange)
-	all := []*attachment{p.attached(), p.attached(), p.attached(), p.attached()}
+	p.ranges(subnets...)
+	return &pool{finite: true, prefixes: []netip.Prefix{netip.MustParsePrefix(subnets[0])}}
+}
+
+// ipamDistinct uses the pool up, because a plugin may start over at its end.
+func ipamDistinct(p *caseEnv) {
+	var pool *pool
+	if p.hostLocal() {
+		pool = p.smallPool(firstRange)
+	} else {
+		pool = p.usePool()
+	}
+	all := []*attachment{p.attached(), p.attached()}
+	more, _ := p.fill(pool.rounds(), all...)
+	all = append(all, more...)
 	p.distinct(all)
-	for _, a := range all {
-		for _, addr := range a.addresses() {
-			if !netip.MustParsePrefix(firstRange).Contains(addr) {
-				p.fault("%s is not in %s", addr, firstRange)
-			}
-		}
+	if addrs := outside(pool.prefixes, all); len(pool.prefixes) > 0 && len(addrs) > 0 {
+		p.fault("%s is not in %v", addrs[0], pool.prefixes)
 	}
 }
 
-// reassigned adds containers until the range is full, and returns an address that was assigned twice, or
-// "".
-func (p *caseEnv) reassigned(has []netip.Addr) string {
-	for range 8 {
-		a := p.container()
-		if got := p.add(a); !got.succeeded() || a.parsed == nil {
-			break
-		}
-		for _, addr := range a.addresses() {
-			if slices.Contains(has, addr) {
-				return addr.String()
-			}
-		}
-	}
-	return ""
-}
-
-// addressRequest is a way to ask for an address.
-type addressRequest struct {
-	how    string
-	change func(r *request, address netip.Prefix)
-}
-
-func addressRequests() []addressRequest {
-	return []addressRequest{
-		{"no request for ", func(*request, netip.Prefix) {}},
-		{"CNI_ARGS=IP=", func(r *request, address netip.Prefix) {
+// addressRequests returns the ways to ask for an address; the first is not to ask.
+func addressRequests() []func(*request, netip.Prefix) {
+	return []func(*request, netip.Prefix){
+		func(*request, netip.Prefix) {},
+		func(r *request, address netip.Prefix) {
 			r.env["CNI_ARGS"] = strings.TrimSuffix("IgnoreUnknown=1;IP="+address.Addr().String()+";"+
 				strings.TrimPrefix(strings.TrimPrefix(r.env["CNI_ARGS"], "IgnoreUnknown=1"), ";"), ";")
-		}},
-		{"runtimeConfig.ips ", func(r *request, address netip.Prefix) {
+		},
+		func(r *request, address netip.Prefix) {
 			r.config["runtimeConfig"] = map[string]any{"ips": []any{address.String()}}
-		}},
-		{"args.cni.ips ", func(r *request, address netip.Prefix) {
+		},
+		func(r *request, address netip.Prefix) {
 			r.config["args"] = map[string]any{"cni": map[string]any{"ips": []any{address.Addr().String()}}}
-		}},
+		},
 	}
 }
 
+// ipamSecondAdd uses two ranges, so that a request for an address can succeed in one and fail in the other.
 func ipamSecondAdd(p *caseEnv) {
-	if !p.hostLocal() {
-		poolSecondAdd(p)
-		return
+	pool := p.smallPool(firstRange, "10.89.2.0/29")
+	a := p.attached()
+	if len(a.parsed.IPs) == 0 {
+		p.blocked("needs a result with an address", "results/abbreviated")
 	}
-	for i, ask := range addressRequests() {
-		p.ranges(fmt.Sprintf("10.89.%d.0/29", 10+2*i), fmt.Sprintf("10.89.%d.0/29", 11+2*i))
-		a := p.attached()
-		has := a.addresses()
-		address := fmt.Sprintf("10.89.%d.6", 10+2*i) // the last address of the first range
-		r := p.request(cni.CommandAdd, a)
-		ask.change(r, netip.MustParsePrefix(address+"/29"))
-		got := p.do(r)
-		if given := p.reassigned(has); given != "" {
-			p.broken("after a second ADD of the attachment (with %s%s: %s), "+
-				"%s is given to another container while the first one has it", ask.how, address, got, given)
+	has := a.parsed.IPs[0].Address
+	p.keeps(pool, a, func() string {
+		for _, ask := range addressRequests() {
+			r := p.request(cni.CommandAdd, a)
+			ask(r, netip.PrefixFrom(has.Addr().Next(), has.Bits()))
+			p.needAnswer(p.do(r))
 		}
-	}
+		return "further ADDs of the attachment, with and without a request for " + has.Addr().Next().String()
+	})
 }
 
 func ipamFailureLeavesNothing(p *caseEnv) {
@@ -101,9 +85,8 @@ func ipamFailureLeavesNothing(p *caseEnv) {
 	if got.exit == 0 {
 		p.skip("needs an ADD that fails because one of two ranges is full: %s", got)
 	}
-	if left := p.mentions(a); len(left) > 0 {
-		p.broken("all addresses of %s are taken, and ADD fails; files still name the container: %s",
-			smallSubnet, strings.Join(left, ", "))
+	if left := p.recorded(a); left != "" {
+		p.broken("all addresses of %s are taken, and ADD fails; files still name the container: %s", smallSubnet, left)
 	}
 	p.ranges(firstRange)
 	for given := range 5 { // .2 to .6
@@ -115,24 +98,20 @@ func ipamFailureLeavesNothing(p *caseEnv) {
 
 func ipamDelFrees(p *caseEnv) {
 	a := p.exhaust()
-	p.needSuccess(p.delGone(a))
+	p.needSuccess(p.delGone(a), "del/no-namespace")
 	p.expectSuccess("after a DEL without namespace of the container that had "+p.exhaustedAddress()+", ADD",
 		p.newAddRequest())
 }
 
 func ipamDelOwn(p *caseEnv) {
-	if !p.hostLocal() {
-		poolDelOwn(p)
-		return
-	}
-	p.ranges(firstRange)
+	pool := p.smallPool(firstRange)
 	a := p.attached()
 	second := p.secondInterface(a)
-	p.needAdd(second)
-	p.needSuccess(p.del(second))
-	if address := p.reassigned(a.addresses()); address != "" {
-		p.broken("after DEL of %s, %s of %s, which is still there, is given to another container", second, address, a)
-	}
+	p.mayRefuse(p.add(second), "a second interface in the same container") // add/second-interface reports it
+	p.keeps(pool, a, func() string {
+		p.needSuccess(p.del(second))
+		return "DEL of " + second.String()
+	})
 }
 
 func ipamHandsOff(p *caseEnv) {
@@ -140,19 +119,6 @@ func ipamHandsOff(p *caseEnv) {
 	before := p.snapshot(a)
 	p.needAdd(a)
 	p.mustNotDiffer(linesWith(before.Diff(p.snapshot(a)), "file", false), "ADD changes")
-}
-
-// The following functions are the cases for a plugin without the keys of host-local.
-
-func poolDistinct(p *caseEnv) {
-	pool := p.usePool()
-	first := p.attached()
-	all, _ := p.fill(pool.rounds(), first)
-	all = append(all, first)
-	p.distinct(all)
-	if addrs := outside(pool.prefixes, all); len(pool.prefixes) > 0 && len(addrs) > 0 {
-		p.fault("%s is not in %v", addrs[0], pool.prefixes)
-	}
 }
 
 // rounds returns the number of ADDs in which an address that is free by mistake should be assigned.
@@ -173,40 +139,14 @@ func (p *caseEnv) keeps(pool *pool, a *attachment, step func() string) {
 	}
 	others, _ := p.fill(pool.rounds(), a)
 	if i := slices.IndexFunc(others, func(other *attachment) bool { return share(a, other) }); i >= 0 {
+		p.skipIfReported(abort{reason: "needs an address of its own for each container"}, "ipam/distinct")
 		p.broken("after %s, another container gets %v while %s has %v", what, others[i].addresses(), a, a.addresses())
 	}
 }
 
-func poolSecondAdd(p *caseEnv) {
-	pool := p.distinctPool()
-	a := p.attached()
-	if len(a.parsed.IPs) == 0 {
-		p.skip("the result does not have an address")
-	}
-	has := a.parsed.IPs[0].Address
-	p.keeps(pool, a, func() string {
-		for _, ask := range addressRequests() {
-			r := p.request(cni.CommandAdd, a)
-			ask.change(r, netip.PrefixFrom(has.Addr().Next(), has.Bits()))
-			p.needAnswer(p.do(r))
-		}
-		return "further ADDs of the attachment, with and without a request for " + has.Addr().Next().String()
-	})
-}
-
-func poolDelOwn(p *caseEnv) {
-	pool := p.distinctPool()
-	a := p.attached()
-	second := p.secondInterface(a)
-	p.needAdd(second)
-	p.keeps(pool, a, func() string {
-		p.needSuccess(p.del(second))
-		return "DEL of " + second.String()
-	})
-}
-
-// poolFailureLeavesNothing counts the addresses that remain in the other pools when the last one is exhausted, with
-// and without further ADDs that fail. With a single pool it can only look at the files.
+// poolFailureLeavesNothing is the case for a plugin without the keys of host-local. It counts the addresses that remain
+// in the other pools when the last one is exhausted, with and without further ADDs that fail. With a single pool it can
+// only look at the files.
 func poolFailureLeavesNothing(p *caseEnv) {
 	const failures = 3
 	remaining := func(q *caseEnv, failures int) int {
@@ -216,8 +156,8 @@ func poolFailureLeavesNothing(p *caseEnv) {
 			if got := q.needAnswer(q.add(a)); got.succeeded() {
 				q.skip("needs an ADD that fails because the pool is exhausted: %s", got)
 			}
-			if left := q.mentions(a); len(left) > 0 {
-				q.broken("all addresses are taken, and ADD fails; files still name the container: %s", strings.Join(left, ", "))
+			if left := q.recorded(a); left != "" {
+				q.broken("all addresses are taken, and ADD fails; files still name the container: %s", left)
 			}
 		}
 		q.config = q.known.pool.wide

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -159,7 +160,8 @@ func TestNotLookedAtIsNotKept(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := examineAttaching(t, c.h, "^("+strings.Join(c.cases, "|")+")$")
+			r := examineAttaching(t, c.h, "^(protocol/result|add/creates-interface|"+strings.Join(c.cases, "|")+")$")
+			r.Outcomes = slices.DeleteFunc(r.Outcomes, func(o cnitest.Outcome) bool { return !slices.Contains(c.cases, o.ID()) })
 			assert.ElementsMatch(t, c.cases, verdicts(r, cnitest.Skipped), "%+v", r.Outcomes)
 		})
 	}
@@ -178,6 +180,8 @@ func TestPluginsThatAcceptOnlyASubnet(t *testing.T) {
 			return out, err
 		case m == nil, bytes.Contains(inv.Config, []byte("ranges")):
 			return nil, cni.Errorf(cni.CodeInvalidConfig, "there is no subnet")
+		case given.Load() == 6:
+			return nil, cni.Errorf(100, "the subnet is full")
 		}
 		return fmt.Appendf(nil, `{"cniVersion": "1.1.0", "ips": [{"address": "%s.%d/29"}]}`, m[1], given.Add(1)), nil
 	}}

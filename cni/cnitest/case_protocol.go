@@ -11,11 +11,15 @@ import (
 )
 
 func protocolResult(p *caseEnv) {
-	got := p.recordAnswer(p.add(p.container()))
+	a := p.container()
+	if p.values.ifname == firstIfName { // nothing can be examined without the earlier plugins, so this is not a skip
+		p.must(catchAbort(func() { p.prepare(a) }))
+	}
+	got := p.recordAnswer(p.add(a))
 	switch {
 	case !got.succeeded():
 		p.hintPrevResult(got)
-		if !got.timedOut {
+		if !got.timedOut && a.ifname == uplink {
 			p.onNewNode("renamed", (*caseEnv).withoutUplink)
 		}
 		p.broken("ADD: %s", got)
@@ -67,7 +71,7 @@ func (p *caseEnv) errors() []invalidCall {
 		return !ok || m.got.exit == 0
 	})
 	if len(reported) == 0 {
-		p.skip("needs a call that fails with an error object; see protocol/error")
+		p.blocked("needs a call that fails with an error object", "protocol/exit-status", "protocol/error")
 	}
 	return reported
 }
@@ -89,7 +93,7 @@ func protocolExit(p *caseEnv) {
 func protocolError(p *caseEnv) {
 	failed := slices.DeleteFunc(p.invalidCalls(), func(m invalidCall) bool { return m.got.exit == 0 })
 	if len(failed) == 0 {
-		p.skip("needs a call that fails; see protocol/exit-status")
+		p.blocked("needs a call that fails", "protocol/exit-status")
 	}
 	for _, m := range failed {
 		if _, msg, ok := m.got.failure(); !ok || msg == "" {
@@ -101,7 +105,7 @@ func protocolError(p *caseEnv) {
 func protocolErrorVersion(p *caseEnv) {
 	for _, m := range p.errors() {
 		if v := m.got.document().text("cniVersion"); v != p.version && !m.unread {
-			p.fault("%s: the configuration has cniVersion %q, the error %q: %s", m.what, p.version, v, m.got)
+			p.faultOrSkel(v == "", "%s: the configuration has cniVersion %q, the error %q: %s", m.what, p.version, v, m.got)
 		}
 	}
 }
@@ -130,8 +134,18 @@ func protocolUnknownCommand(p *caseEnv) {
 	p.refusal("CNI_COMMAND=BOGUS", "CNI_COMMAND", p.do(p.newAddRequest("CNI_COMMAND=BOGUS")))
 }
 
+// protocolNoCommand accepts a description if no variable is set: people and Nomad call a plugin like that.
 func protocolNoCommand(p *caseEnv) {
-	p.refusal("without CNI_COMMAND", "CNI_COMMAND", p.do(p.newAddRequest("CNI_COMMAND")))
+	if got := p.do(p.request("", nil).with("CNI_COMMAND", "CNI_PATH")); !got.succeeded() {
+		p.refusal("without any variable", "CNI_COMMAND", got)
+	}
+	const what = "with the other variables of ADD, and without CNI_COMMAND"
+	got := p.do(p.newAddRequest("CNI_COMMAND"))
+	if got.succeeded() {
+		p.faultOrSkel(true, "%s: is not refused: %s", what, got)
+		return
+	}
+	p.refusal(what, "CNI_COMMAND", got)
 }
 
 // refusal reports an answer without code 4 or without the name of the variable.
@@ -189,7 +203,7 @@ func protocolArguments(p *caseEnv) {
 func protocolOptional(p *caseEnv) {
 	p.attached()
 	for _, variable := range []string{"CNI_ARGS", "CNI_PATH"} {
-		p.expectSuccess("ADD without "+variable, p.newAddRequest(variable))
+		p.expectOptional(variable, p.newAddRequest())
 	}
 }
 
@@ -231,10 +245,10 @@ func versionEchoes(p *caseEnv) {
 	for _, v := range p.versions {
 		got := p.do(p.versionRequest(v))
 		if !got.succeeded() || got.document() == nil {
-			p.skip("VERSION does not answer; see version/answer")
+			p.blocked(fmt.Sprintf("needs an answer to VERSION with cniVersion %q: %s", v, got), "version/answer")
 		}
 		if answer := got.document().text("cniVersion"); answer != v {
-			p.fault("VERSION with cniVersion %q answers cniVersion %q", v, answer)
+			p.faultOrSkel(true, "VERSION with cniVersion %q answers cniVersion %q", v, answer)
 		}
 	}
 }
@@ -266,7 +280,7 @@ func versionUnsupported(p *caseEnv) {
 func versionsKnown(p *caseEnv) {
 	listed := p.do(p.versionRequest(p.version)).versions()
 	if len(listed) == 0 {
-		p.skip("VERSION lists no versions; see version/answer")
+		p.blocked("VERSION lists no versions", "version/answer")
 	}
 	for i, v := range listed {
 		if known := cni.SupportedVersions(); !slices.Contains(known, v) {

@@ -28,13 +28,18 @@ func resultsVersion(v string) func(*caseEnv) {
 			p.broken("ADD in version %s: %s", v, got)
 		}
 		if got.document() == nil {
-			p.skip("standard output is not a single JSON object; see protocol/result")
+			p.blocked("standard output is not a single JSON object: "+got.String(), "protocol/result")
 		}
 		for _, fault := range resultFaults(got.document(), v) {
 			p.fault("%s", fault)
 		}
 		if len(p.faults) > 0 {
 			p.broken("the result: %s", shortened(string(got.stdout)))
+		}
+		if v >= "0.4.0" {
+			if got := p.needAnswer(p.check(a)); !got.succeeded() && p.check(p.attached()).succeeded() {
+				p.fault("CHECK in version %s: %s", v, got)
+			}
 		}
 		if got := p.recordAnswer(p.del(a)); !got.succeeded() {
 			p.fault("DEL in version %s: %s", v, got)
@@ -78,7 +83,7 @@ func resultsInterfaces(p *caseEnv) {
 	host, inside := p.inventory(p.node), p.inventory(a.ns)
 	p.needAdd(a)
 	if len(a.parsed.Interfaces) == 0 && len(p.inventory(a.ns).beyond(inside)) == 0 {
-		p.skip("needs an ADD that makes an interface; see add/creates-interface")
+		p.blocked("needs an ADD that makes an interface", "add/creates-interface")
 	}
 	for _, place := range []struct {
 		what          string
@@ -101,7 +106,7 @@ func resultsInterfaces(p *caseEnv) {
 			}
 		}
 		for _, iface := range a.parsed.Interfaces {
-			if (iface.Sandbox != "") == place.in && place.after.links[iface.Name] == nil {
+			if (iface.Sandbox != "") == place.in && place.after.links[iface.Name] == nil && !a.inGuest(iface) {
 				p.fault("the result lists %s, which is not %s", iface.Name, place.what)
 			}
 		}
@@ -113,6 +118,7 @@ func resultsSandbox(p *caseEnv) {
 	host, inside := p.inventory(p.node), p.inventory(a.ns)
 	for _, iface := range a.parsed.Interfaces {
 		switch {
+		case a.inGuest(iface):
 		case iface.Sandbox != "" && iface.Sandbox != a.netns:
 			p.fault("the sandbox of %s is %q, and CNI_NETNS was %q", iface.Name, iface.Sandbox, a.netns)
 		case iface.Sandbox != "" && inside.links[iface.Name] == nil && host.links[iface.Name] != nil:
@@ -134,7 +140,7 @@ func resultsAddresses(p *caseEnv) {
 		name := a.ifname
 		if ip.Interface != nil {
 			iface := a.parsed.Interfaces[*ip.Interface]
-			if iface.Sandbox == "" {
+			if iface.Sandbox == "" || a.inGuest(iface) {
 				continue // addresses outside of the container may be listed
 			}
 			name = iface.Name
@@ -158,12 +164,13 @@ func resultsAddresses(p *caseEnv) {
 
 func resultsRoutes(p *caseEnv) {
 	a := p.attached()
-	if len(a.parsed.Routes) == 0 {
-		p.skip("the result has no route")
+	made := a.made().Routes
+	if len(made) == 0 {
+		p.skip("the result has no route of this plugin")
 	}
 	inside := p.inventory(a.ns)
-	for _, route := range a.parsed.Routes {
-		if !inside.route(route.Dst, route.GW) {
+	for _, route := range made {
+		if len(inside.routesLike(route)) == 0 {
 			p.fault("the result lists a route to %s via %s, which is not in the container", route.Dst, route.GW)
 		}
 	}

@@ -7,7 +7,9 @@ import (
 )
 
 func statusIsReady(p *caseEnv) {
+	first := p.recordAnswer(p.status()) // a runtime waits for it before the first ADD
 	p.attached()
+	p.mustSucceed(first, "the first ADD on a node succeeds, and STATUS before it")
 	p.mustSucceed(p.recordAnswer(p.status()), "ADD succeeds, and STATUS")
 }
 
@@ -15,7 +17,7 @@ func statusSilent(p *caseEnv) { p.silent(p.status()) }
 
 func statusEnvironment(p *caseEnv) {
 	p.needSuccess(p.status())
-	p.expectSuccess("STATUS with CNI_COMMAND alone", p.request(cni.CommandStatus, nil).with("CNI_PATH"))
+	p.expectOptional("CNI_PATH", p.request(cni.CommandStatus, nil))
 }
 
 func statusDelegateMissing(p *caseEnv) {

@@ -192,7 +192,20 @@ func (p peer) examine(t *testing.T, path []string) *cnitest.Report {
 
 func (p peer) examineHere(t *testing.T, path []string, cases string) (*cnitest.Report, error) {
 	// the machine may be busy
-	return cnitest.Examine(t.Context(), p.target(t, path), cnitest.Options{Run: cases, Seed: 1, Timeout: time.Minute})
+	o := cnitest.Options{Skip: others(cases), Seed: 1, Timeout: time.Minute}
+	return cnitest.Examine(t.Context(), p.target(t, path), o)
+}
+
+// others returns an expression for the cases that another does not match. Skipping them, instead of leaving them out,
+// gives the rest the verdicts of a whole run.
+func others(cases string) string {
+	var ids []string
+	for _, c := range cnitest.Cases("") {
+		if !regexp.MustCompile(cases).MatchString(c.ID()) {
+			ids = append(ids, regexp.QuoteMeta(c.ID()))
+		}
+	}
+	return "^(" + strings.Join(ids, "|") + ")$"
 }
 
 // examineInGuest runs cnisanity on a kernel that has the module of the plugin.
@@ -213,7 +226,8 @@ func (p peer) examineInGuest(t *testing.T, path []string, cases string) (*cnites
 		Memory: 1024, Timeout: 45 * time.Minute,
 		Program: testenv.Build(t, "./cnisanity"),
 		Args: []string{
-			"-plugin", "/plugins/" + p.name, "-run", cases, "-seed", "1", "-timeout", "5m", "-json", "/out/report.json",
+			"-plugin", "/plugins/" + p.name, "-skip", others(cases), "-seed", "1", "-timeout", "5m",
+			"-json", "/out/report.json",
 		},
 	})
 	if err != nil {
@@ -279,7 +293,7 @@ func knownFaults() []knownFault {
 		},
 		{
 			"a second ADD that fails frees the addresses of the first", "host-local", "ipam/second-add",
-			"is given to another container while the first one has it",
+			"another container gets [10.89.",
 		},
 		{
 			"the host's namespace is refused too late", "bridge", "faults/host-namespace",
@@ -307,7 +321,7 @@ func TestKnownFaults(t *testing.T) {
 			require.Len(t, report.Outcomes, 1)
 			o := report.Outcomes[0]
 			want := cnitest.Broken
-			if o.Strength != cnitest.Must {
+			if o.Strength != cnitest.Must || o.Inherited {
 				want = cnitest.Warned
 			}
 			require.Equal(t, want, o.Verdict, "%s%s", o.Seen, o.Reason)
@@ -334,6 +348,37 @@ func TestNetworkForOneContainer(t *testing.T) {
 	for _, o := range report.Outcomes {
 		assert.Equal(t, want[o.ID()], o.Verdict, "%s: %s%s", o.ID(), o.Seen, o.Reason)
 	}
+}
+
+// TestSkelIsNamed checks that the faults of skel are warnings that follow the plugin's own findings, and that the same
+// faults count in a plugin that does not inherit them.
+func TestSkelIsNamed(t *testing.T) {
+	t.Parallel()
+	testenv.NetAdmin(t)
+	ids := []string{
+		"protocol/error-version", "protocol/no-command", "protocol/optional-variables", "version/echo",
+		"del/optional-variables", "status/environment",
+	}
+	p := named(t, "host-local")
+	r, err := cnitest.Examine(t.Context(), p.target(t, peerDirs(t, p)),
+		cnitest.Options{Run: "^(gc/tag-key|" + strings.Join(ids, "|") + ")$", Strict: true, Timeout: time.Minute})
+	require.NoError(t, err)
+	assert.Equal(t, ids, verdicts(r, cnitest.Warned))
+	assert.Equal(t, []string{"gc/tag-key"}, verdicts(r, cnitest.Broken))
+	for _, o := range r.Outcomes {
+		assert.Equal(t, o.Verdict == cnitest.Warned, o.Inherited, o.ID())
+		assert.Equal(t, o.Inherited, strings.Contains(o.Fix, "skel"), o.ID())
+	}
+
+	r.Outcomes[len(ids)].Verdict = cnitest.Warned // as without Strict
+	var text strings.Builder
+	require.NoError(t, r.WriteText(&text, cnitest.TextOptions{}))
+	assert.Regexp(t, "(?s)WARNED gc/tag-key.*WARNED protocol/error-version.*as far as skel does", text.String())
+
+	r, err = cnitest.Examine(t.Context(), brokenTarget(t, "chained", "add-needs-path"),
+		cnitest.Options{Run: "^protocol/optional-variables$", Timeout: time.Minute})
+	require.NoError(t, err)
+	assert.Equal(t, cnitest.Broken, r.Verdict())
 }
 
 // TestDaemonKeepsNamespace checks that such a daemon is not a failure of the kit.

@@ -89,8 +89,14 @@ func (p *recordedPeer) take(r *cnitest.Report, from string) {
 			continue
 		}
 		p.Verdicts[o.ID()] = o.Verdict
+		if o.Inherited {
+			p.Verdicts[o.ID()] = inherited
+		}
 	}
 }
+
+// inherited is the verdict of the record for a warning that comes from skel.
+const inherited cnitest.Verdict = "inherited"
 
 // races reports whether a verdict may depend on timing: the case has concurrent calls or
 // reaches only some of the moments, and the plugin is not from this module, whose plugins must
@@ -153,7 +159,7 @@ func TestFindingsAreConfirmed(t *testing.T) {
 	require.NoError(t, err)
 	for _, p := range readRecord(t).Peers {
 		for id, verdict := range p.Verdicts {
-			if lost(verdict) {
+			if lost(verdict) || verdict == inherited {
 				require.Contains(t, string(script), id, p.Plugin)
 			}
 		}
@@ -185,6 +191,7 @@ func (r *conformance) document() string {
 	r.summary(&s)
 	r.findings(&s, `Broken "must" rules`, cnitest.Broken, len(r.Peers))
 	r.findings(&s, `Broken "should" rules`, cnitest.Warned, 3)
+	r.findings(&s, "Inherited from skel", inherited, 3)
 	r.findings(&s, "Cases that failed to run", cnitest.FailedToRun, len(r.Peers))
 	s.WriteString(documentTail)
 	return s.String()
@@ -199,21 +206,22 @@ func (r *conformance) summary(s *strings.Builder) {
 	must, should := cases[cnitest.Must], cases[cnitest.Should]
 	fmt.Fprintf(s, "\nThe suite has %d cases: %d for \"must\" rules and %d for \"should\" rules.\n",
 		must+should, must, should)
-	s.WriteString("\n| Plugin | Passed | Broken \"must\" | Broken \"should\" |\n|---|---|---|---|\n")
+	s.WriteString("\n| Plugin | Passed | Broken \"must\" | Broken \"should\" | From skel |\n|---|---|---|---|---|\n")
 	for _, p := range r.Peers {
 		name := p.Plugin
 		if p.From != ours {
 			name += " " + p.From[strings.LastIndex(p.From, " ")+1:] // the version
 		}
 		if p.Unable != "" {
-			fmt.Fprintf(s, "| %s | not tested: %s | | |\n", name, p.Unable)
+			fmt.Fprintf(s, "| %s | not tested: %s | | | |\n", name, p.Unable)
 			continue
 		}
 		n := map[cnitest.Verdict]int{}
 		for _, verdict := range p.Verdicts {
 			n[verdict]++
 		}
-		fmt.Fprintf(s, "| %s | %d | %d | %d |\n", name, n[cnitest.Kept], n[cnitest.Broken], n[cnitest.Warned])
+		fmt.Fprintf(s, "| %s | %d | %d | %d | %d |\n",
+			name, n[cnitest.Kept], n[cnitest.Broken], n[cnitest.Warned], n[inherited])
 	}
 }
 

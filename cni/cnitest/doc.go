@@ -11,8 +11,8 @@
 // for a unit test, [Golden] compares results, and [Scripted] replaces a delegate or a plugin.
 //
 // The kit skips the commands that the configuration's version lacks: STATUS and GC before 1.1.0, and CHECK before
-// 0.4.0. If a command hangs, one case waits for it and the others that need it are skipped. To exhaust an IPAM plugin
-// without host-local's keys, the kit narrows the prefixes in the configuration as far as the plugin accepts, and adds
+// 0.4.0. A call that fails or hangs skips a case only if another case reports it. To exhaust an IPAM plugin without
+// host-local's keys, the kit narrows the prefixes in the configuration as far as the plugin accepts, and adds
 // containers until ADD fails. A link that ADD takes from the node must come back with its name and attributes.
 //
 // # The fixtures

@@ -31,8 +31,8 @@ func (p *caseEnv) onNewNode(name string, part func(q *caseEnv)) {
 	q, err := p.suite.newEnv(p.ctx, filepath.Base(p.caseDir)+"-"+name)
 	p.must(err)
 	defer q.close()
-	defer func() { p.faults = append(p.faults, q.faults...) }()
-	q.id, q.path, q.config, q.random = p.id, p.path, p.config, p.random
+	defer func() { p.faults, p.advice = append(p.faults, q.faults...), cmp.Or(p.advice, q.advice) }()
+	q.id, q.path, q.config, q.random, q.values = p.id, p.path, p.config, p.random, p.values
 	part(q)
 }
 
@@ -194,7 +194,7 @@ func (p *caseEnv) cleansUp(a *attachment, before State, plan killPlan) string {
 	}
 	a.result, a.parsed = nil, nil
 	left := func() string {
-		lines := strings.Split(before.Diff(p.snapshot(a)), "\n")
+		lines := strings.Split(leftBehind(before, p.snapshot(a)), "\n")
 		return strings.Join(slices.DeleteFunc(lines, func(line string) bool {
 			return line == "" || plan.remains[p.objectKey(line)]
 		}), "\n")

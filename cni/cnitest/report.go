@@ -26,9 +26,9 @@ type Verdict string
 const (
 	Kept        Verdict = "kept"          // passed
 	Broken      Verdict = "broken"        // failed: a "must" rule is broken, or with [Options.Strict] any rule
-	Warned      Verdict = "warned"        // a "should" rule is broken
+	Warned      Verdict = "warned"        // a "should" rule is broken, or see [Outcome.Inherited]
 	Skipped     Verdict = "skipped"       // does not apply here; Reason has the reason
-	FailedToRun Verdict = "failed to run" // the kit failed, or a plugin that answered earlier hangs
+	FailedToRun Verdict = "failed to run" // the kit failed, or a call did and no case of the run reports it
 )
 
 // CaseInfo describes a case.
@@ -51,6 +51,10 @@ type Outcome struct {
 	Seen    string        `json:"seen,omitempty"`   // the observation that breaks the rule, with values
 	Reason  string        `json:"reason,omitempty"` // why it was skipped or failed to run
 	Took    time.Duration `json:"took"`             // nanoseconds
+
+	// Inherited marks a fault of skel, the library that the plugin is built on. Its author cannot fix it, so the
+	// verdict is [Warned], for a "must" rule and with [Options.Strict] too.
+	Inherited bool `json:"inherited,omitempty"`
 
 	// FailedCall is the call, such as "bridge ADD", that the case needed and that failed or hung; "" if there is none.
 	FailedCall string `json:"-"`
@@ -114,6 +118,9 @@ func (r *Report) sentence() string {
 	case FailedToRun:
 		return "was not examined in full"
 	case Warned:
+		if slices.ContainsFunc(r.Outcomes, func(o Outcome) bool { return o.Inherited && o.Strength == Must }) {
+			return "keeps the mandatory rules as far as skel does, with warnings"
+		}
 		return "keeps the mandatory rules, with warnings"
 	case Kept:
 		return "keeps the specification"

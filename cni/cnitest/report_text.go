@@ -38,9 +38,11 @@ func (r *Report) WriteText(w io.Writer, o TextOptions) error {
 	return nil
 }
 
-// findings returns the outcomes that need attention, the most serious first.
+// findings returns the outcomes that need attention, the most serious first and the inherited ones last.
 func (r *Report) findings() []Outcome {
-	return slices.Concat(r.with(Broken), r.with(Warned), r.with(FailedToRun))
+	own := slices.DeleteFunc(r.with(Warned), func(o Outcome) bool { return o.Inherited })
+	inherited := slices.DeleteFunc(r.with(Warned), func(o Outcome) bool { return !o.Inherited })
+	return slices.Concat(r.with(Broken), own, r.with(FailedToRun), inherited)
 }
 
 type text struct {

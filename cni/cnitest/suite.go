@@ -30,7 +30,7 @@ type Options struct {
 	Timeout   time.Duration // of one call of the plugin; default [DefaultTimeout]
 	Budget    time.Duration // cases do not start after it; 0: no limit
 	Progress  io.Writer     // gets a line before each case; nil: none
-	Strict    bool          // a broken "should" rule is [Broken], not [Warned]
+	Strict    bool          // a broken "should" rule is [Broken], not [Warned], unless it is inherited
 	// directory for the files and calls of each case whose verdict is not [Kept]; "": they are removed
 	Keep string
 
@@ -123,7 +123,8 @@ type suite struct {
 	o             Options
 	withTimeout   timer
 	cases         []suiteCase
-	dir           string // has a directory for each case
+	omitted       []string // the cases that Options.Run leaves out, and Options.Skip does not name
+	dir           string   // has a directory for each case
 	versions      []string
 	version       string // of the requests, unless a case chooses another
 	versionReason string // why it is not the newest version of the plugin; "" if it is
@@ -134,6 +135,7 @@ type suite struct {
 	count         atomic.Int64
 	answers       answerLog
 	known         knownPool
+	outcomes      sync.Map // by ID; a case may have run early, for another one
 
 	mu    sync.Mutex // for the following fields, and Options.Progress
 	notes []string
@@ -179,8 +181,12 @@ func (x *suite) plan(target Target) (err error) {
 			strings.Join(x.target.Dirs, ", "), Placeholder)
 	}
 	for _, c := range allCases() {
-		if c.suits(x.target.Profile) && run.MatchString(c.ID()) && (x.o.Skip == "" || !skip.MatchString(c.ID())) {
+		switch {
+		case !c.suits(x.target.Profile), x.o.Skip != "" && skip.MatchString(c.ID()):
+		case run.MatchString(c.ID()):
 			x.cases = append(x.cases, c)
+		default:
+			x.omitted = append(x.omitted, c.ID())
 		}
 	}
 	x.dir, err = os.MkdirTemp("", "cnitest-")
@@ -261,6 +267,10 @@ func (x *suite) delegates() []string {
 }
 
 func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
+	if known, ok := x.outcomes.Load(c.ID()); ok {
+		o, _ := known.(Outcome)
+		return o
+	}
 	began := time.Now()
 	o := Outcome{CaseInfo: c.CaseInfo, Verdict: Skipped}
 	for _, need := range c.needs {
@@ -276,6 +286,7 @@ func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
 		o.Verdict = Warned
 	}
 	o.Seen, o.Reason, o.Took = printable(o.Seen), printable(o.Reason), time.Since(began)
+	x.outcomes.Store(c.ID(), o)
 	return o
 }
 
@@ -295,6 +306,10 @@ func (x *suite) runOnNode(ctx context.Context, c suiteCase) (o Outcome) {
 			o.Verdict, o.Reason, o.FailedCall = end.verdict, end.reason, end.call
 		default:
 			panic(end)
+		}
+		if len(p.inherited) > 0 && o.Verdict != FailedToRun {
+			o = Outcome{CaseInfo: c.CaseInfo, Verdict: Warned, Seen: strings.Join(p.inherited, "\n"), Inherited: true}
+			o.Fix = skelFix
 		}
 		if len(p.faults) > 0 {
 			o = Outcome{CaseInfo: c.CaseInfo, Verdict: Broken, Seen: strings.Join(p.faults, "\n")}

@@ -78,7 +78,7 @@ func (p *caseEnv) derive(plugin document, command cni.Command, a *attachment) *r
 	}
 	r.config = plugin.replaced(Placeholder, p.stateDir())
 	p.keepOut(r.config)
-	r.config["cniVersion"], r.config["name"] = p.version, p.net.name
+	r.config["cniVersion"], r.config["name"] = p.version, p.values.network
 	if a == nil {
 		return r
 	}

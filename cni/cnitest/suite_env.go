@@ -29,11 +29,13 @@ type caseEnv struct {
 	path    []string // CNI_PATH
 	config  document // of the plugin, as written; the placeholder is replaced for each request
 	random  *rand.Rand
+	values  values
 	faults  []string
 	failed  bool    // the case could not be run
 	advice  string  // the first part of the fix, before the fix of the case
 	mounts  *mounts // nil: the mounts of this process
 
+	inherited       []string // faults that the author of a plugin on skel cannot fix
 	attachments     []*attachment
 	fillerNetns     *attachment // has the namespace of the fillers
 	deleteOnClose   bool        // close deletes the attachments
@@ -47,6 +49,7 @@ func (x *suite) newEnv(ctx context.Context, name string) (*caseEnv, error) {
 		suite: x, ctx: ctx, caseDir: filepath.Join(x.dir, name), path: x.target.Path,
 		config: x.net.plugin().clone(),
 		random: rand.New(rand.NewPCG(x.seed, 0)),
+		values: values{ifname: firstIfName, network: x.net.name, id: "%[1]x", netns: "%s"},
 	}
 	if err := os.MkdirAll(p.stateDir(), 0o755); err != nil {
 		return nil, err
@@ -67,6 +70,8 @@ func (p *caseEnv) setUp() error {
 	if err := addUplink(p.node); err != nil {
 		return err
 	}
+	// A namespace inherits this from the machine, which must not do the plugin's work. /proc/sys may be read-only.
+	_ = p.node.Do(func() error { return os.WriteFile(forwardingFile, []byte("0"), 0) })
 	p.mounts, _ = newMounts(p.node, func() error { return nil }) // optional
 	if p.target.Setup == "" {
 		return nil
@@ -94,7 +99,7 @@ func (p *caseEnv) close() {
 	if p.mounts != nil {
 		p.mounts.close()
 	}
-	if p.o.Keep != "" && (p.failed || len(p.faults) > 0) {
+	if p.o.Keep != "" && (p.failed || len(p.faults)+len(p.inherited) > 0) {
 		p.keepFiles()
 	}
 	if err := removeTree(p.caseDir); err != nil {
@@ -168,7 +173,7 @@ type attachment struct {
 	mentioned []string // files that name the container because of these plugins
 }
 
-func (a *attachment) String() string { return a.id[:12] + "/" + a.ifname }
+func (a *attachment) String() string { return fmt.Sprintf("%.12s/%s", a.id, a.ifname) }
 
 // container creates a namespace and returns an attachment that has not been added yet.
 func (p *caseEnv) container() *attachment {
@@ -177,9 +182,10 @@ func (p *caseEnv) container() *attachment {
 	n := &Namespace{name: fmt.Sprintf("container-%d", len(p.attachments)), ns: ns}
 	p.open = append(p.open, n)
 	a := &attachment{
-		id: p.nextID(), ifname: firstIfName, version: p.version, ns: n,
-		netns: filepath.Join(p.caseDir, n.name), args: p.target.Args,
+		id: p.nextID(), ifname: p.values.ifname, version: p.version, ns: n,
+		netns: filepath.Join(p.caseDir, fmt.Sprintf(p.values.netns, n.name)), args: p.target.Args,
 	}
+	p.must(os.MkdirAll(filepath.Dir(a.netns), 0o755))
 	p.must(os.Symlink(n.Path(), a.netns))
 	p.attachments = append(p.attachments, a)
 	return a
@@ -187,7 +193,9 @@ func (p *caseEnv) container() *attachment {
 
 // nextID returns the container ID of the next attachment.
 func (p *caseEnv) nextID() string {
-	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %d", p.caseDir, len(p.attachments))))
+	n := len(p.attachments)
+	return fmt.Sprintf(p.values.id, sha256.Sum256(fmt.Appendf(nil, "%s %d", p.caseDir, n)),
+		sha256.Sum256([]byte(p.caseDir)), n)
 }
 
 // secondInterface returns another interface of the same container.
@@ -310,6 +318,10 @@ const netnsRemovalTimeout = 30 * time.Second
 // add runs ADD, after the plugins before the tested one.
 func (p *caseEnv) add(a *attachment) reply {
 	r := p.do(p.request(cni.CommandAdd, a))
+	code, _, _ := r.failure()
+	if a.ifname == otherIfName && code == 4 && strings.Contains(r.errorText(), "CNI_IFNAME") {
+		p.mayRefuse(r, "CNI_IFNAME="+otherIfName)
+	}
 	p.storeResult(a, r)
 	return r
 }
@@ -343,41 +355,6 @@ func (p *caseEnv) recordAnswer(r reply) reply {
 	return r
 }
 
-// needAdd runs ADD for a case that tests another command.
-func (p *caseEnv) needAdd(a *attachment) {
-	got := p.add(a)
-	p.hintPrevResult(got)
-	p.needSuccess(got)
-	if a.parsed == nil {
-		p.skip("needs an ADD with a result that can be read; see protocol/result and results: %v", a.parseErr)
-	}
-}
-
-// needAnswer skips the case when a call that it does not test gets no answer.
-func (p *caseEnv) needAnswer(r reply) reply {
-	p.recordAnswer(r)
-	if !r.timedOut {
-		return r
-	}
-	if _, hangs := p.answers.status(r.what()); hangs {
-		panic(p.hung(r))
-	}
-	panic(callFailed(r))
-}
-
-// callFailed skips a case that needs the call.
-func callFailed(r reply) abort {
-	reason := fmt.Sprintf("needs %s to work, and it failed: %s", r.what(), r)
-	return abort{verdict: Skipped, reason: reason, call: r.what()}
-}
-
-// needSuccess skips the case when a call that it does not test has failed.
-func (p *caseEnv) needSuccess(r reply) {
-	if !p.needAnswer(r).succeeded() {
-		panic(callFailed(r))
-	}
-}
-
 func (p *caseEnv) del(a *attachment) reply   { return p.do(p.request(cni.CommandDel, a)) }
 func (p *caseEnv) check(a *attachment) reply { return p.do(p.request(cni.CommandCheck, a)) }
 func (p *caseEnv) status() reply             { return p.do(p.request(cni.CommandStatus, nil)) }
@@ -407,9 +384,7 @@ func (p *caseEnv) withoutDelegates() {
 		p.skip("needs a plugin without a delegate, and the configuration names %s outside of ipam", left[0].text("type"))
 	}
 	a := p.container()
-	if got := p.add(a); !got.succeeded() {
-		p.skip("the plugin does not attach without a delegate: %s", got)
-	}
+	p.mayRefuse(p.add(a), "a configuration without a delegate")
 	p.del(a)
 }
 

@@ -59,7 +59,10 @@ func connect(c *nl.Conn, name string, addr netip.Prefix, defaultRoute bool) erro
 	})
 }
 
-const firstIfName = "eth0"
+// These are the usual name of a container's interface, which the node has too, and one that no plugin would guess.
+const firstIfName, otherIfName = "eth0", "data7"
+
+const forwardingFile = "/proc/sys/net/ipv4/ip_forward"
 
 // The kit uses networks from the range for benchmarks, RFC 2544: plugins use the prefixes of RFC 5737 in
 // their examples, and tests in their configurations.
@@ -83,9 +86,12 @@ func (p *caseEnv) fakePreviousPlugin(a *attachment) error {
 		Interfaces: []cni.Interface{{Name: port}},
 		DNS:        cni.DNS{Nameservers: []string{"198.51.100.53"}},
 	}
+	if p.values.ifname == otherIfName { // the container's interface is not always the second
+		r.AddInterface(cni.Interface{Name: uplink})
+	}
 	index := r.AddInterface(cni.Interface{Name: a.ifname, Sandbox: a.netns})
 	r.IPs = []cni.IP{{Address: addr, Gateway: gateway, Interface: index}}
-	if a.ifname == firstIfName { // one default route is enough
+	if a.ifname == p.values.ifname { // one default route is enough
 		r.Routes = []cni.Route{{Dst: netip.MustParsePrefix("0.0.0.0/0"), GW: gateway}}
 	}
 	outside := func(c *nl.Conn) error {
@@ -98,8 +104,8 @@ func (p *caseEnv) fakePreviousPlugin(a *attachment) error {
 		return startQuiet(c, port)
 	}
 	inside := func(c *nl.Conn) error {
-		r.Interfaces[1].MAC = mac(c, a.ifname)
-		return connect(c, a.ifname, addr, a.ifname == firstIfName)
+		r.Interfaces[*index].MAC = mac(c, a.ifname)
+		return connect(c, a.ifname, addr, a.ifname == p.values.ifname)
 	}
 	if err := p.node.withConn(outside); err != nil {
 		return fmt.Errorf("make an interface for the plugin to work on: %w", err)
@@ -149,7 +155,7 @@ func (p *caseEnv) inventory(n *Namespace) inventory {
 			}
 		}
 		for _, family := range []int{afInet, afInet6} {
-			routes, err := c.Routes(&netlink.Route{}, 0, family)
+			routes, err := c.Routes(&netlink.Route{}, netlink.RT_FILTER_TABLE, family)
 			if err != nil {
 				return err
 			}
@@ -166,20 +172,27 @@ func (v inventory) beyond(other inventory) []string {
 	return slices.DeleteFunc(names, func(name string) bool { return other.links[name] != nil })
 }
 
-// route reports whether a route to a destination exists, through the gateway if that is valid.
-func (v inventory) route(dst netip.Prefix, gateway netip.Addr) bool {
-	return slices.ContainsFunc(v.routes, func(r netlink.Route) bool {
-		return destination(r, dst.Addr()) == dst.Masked() && (!gateway.IsValid() || inet.Addr(r.Gw) == gateway)
+// routesLike returns the routes that match a route of a result: in its table, and through its gateway if it has one.
+func (v inventory) routesLike(want cni.Route) []netlink.Route {
+	table := mainTable
+	if want.Table != nil && *want.Table != 0 {
+		table = *want.Table
+	}
+	anyGateway := !want.GW.IsValid() || want.GW.IsUnspecified()
+	return slices.DeleteFunc(slices.Clone(v.routes), func(r netlink.Route) bool {
+		return r.Table != table || destination(r) != want.Dst.Masked() || !anyGateway && inet.Addr(r.Gw) != want.GW
 	})
 }
 
-// destination returns the destination of a route. A default route without a destination has the family of
-// like.
-func destination(r netlink.Route, like netip.Addr) netip.Prefix {
-	if r.Dst != nil {
+// destination returns the destination of a route, which a default route may lack.
+func destination(r netlink.Route) netip.Prefix {
+	switch {
+	case r.Dst != nil:
 		return inet.Prefix(r.Dst)
+	case r.Family == afInet6:
+		return netip.PrefixFrom(netip.IPv6Unspecified(), 0)
 	}
-	return netip.PrefixFrom(like, 0).Masked()
+	return netip.PrefixFrom(netip.IPv4Unspecified(), 0)
 }
 
 // settleTimeout is the time in which the kernel should finish the work of a plugin.
@@ -200,15 +213,46 @@ func (p *caseEnv) snapshot(containers ...*attachment) (all State) {
 	add("node: ", p.node, p.dirs()...)
 	for _, a := range containers {
 		add(a.ns.name+": ", a.ns)
+		for path, value := range p.settings(a) {
+			all = append(all, a.ns.name+": sysctl "+strings.TrimPrefix(path, "/proc/sys/")+" "+value)
+		}
 	}
 	slices.Sort(all)
 	return all
 }
 
+// settings returns the sysctls of the container's interface by path, for a chained plugin. For the others, they end
+// with the interface.
+func (p *caseEnv) settings(a *attachment) map[string]string {
+	settings := map[string]string{}
+	if p.target.Profile != ProfileChained {
+		return settings
+	}
+	p.must(a.ns.Do(func() error {
+		paths, err := filepath.Glob("/proc/sys/net/ipv[46]/conf/" + a.ifname + "/*")
+		for _, path := range paths {
+			if value, err := os.ReadFile(path); err == nil { // some cannot be read
+				settings[path] = strings.TrimSpace(string(value))
+			}
+		}
+		return err
+	}))
+	return settings
+}
+
+// loopbackUp matches the difference for a container whose loopback interface was set up.
+var loopbackUp = regexp.MustCompile(`(?m)^- container\S+ link lo .*[^p]\n\+ container\S+ link lo .* up$\n?`)
+
+// leftBehind returns the difference of two states. A loopback interface that stays up is not a leak: every runtime
+// sets it up.
+func leftBehind(before, now State) string {
+	return strings.TrimSpace(loopbackUp.ReplaceAllString(before.Diff(now), ""))
+}
+
 // kernelManaged matches objects that depend on others, or appear with the first "up", and the tables that
 // iptables creates on every query, and never removes.
 var kernelManaged = regexp.MustCompile(
-	`^addr (127\.0\.0\.1/8|::1/128) dev lo scope 254$|^addr fe80:|^route ipv6 (fe80|ff00):| table 255|` +
+	`^addr (127\.0\.0\.1/8|::1/128) dev lo scope 254$|^addr fe80:|^route ipv6 (fe80:|ff00:|::1/128 )| table 255|` +
 		`^nft table ip6? (filter|nat|mangle|raw|security)$`)
 
 // volatileParts matches parts that may differ without a relevant change: the content of a file, MTU and MAC
@@ -217,7 +261,7 @@ var volatileParts = regexp.MustCompile(`^(file \S+ \S+) .*|^(link \S+ bridge) mt
 
 // settled returns the difference to an earlier state, after the kernel has had time to settle.
 func (p *caseEnv) settled(before State, containers ...*attachment) string {
-	return p.await(func() string { return before.Diff(p.snapshot(containers...)) })
+	return p.await(func() string { return leftBehind(before, p.snapshot(containers...)) })
 }
 
 // await repeats a query until it returns "", for at most the settling time.
@@ -265,11 +309,8 @@ func (p *caseEnv) nothingLeftByDEL(what string, before State, a *attachment, con
 	if len(left) == 0 {
 		return
 	}
-	p.onNewNode("usual", func(q *caseEnv) {
-		if len(q.addAndDel()) > 0 {
-			q.skip("needs a DEL that leaves nothing in the absence of faults; see del/leaves-nothing")
-		}
-	})
+	p.skipIfReported(abort{reason: "needs a DEL that leaves nothing in the absence of faults"},
+		"del/succeeds", "del/leaves-nothing")
 	for _, text := range left {
 		p.fault("%s: %s", what, text)
 	}
@@ -287,7 +328,7 @@ func (p *caseEnv) leftovers(before State, a *attachment, containers ...*attachme
 // rest describes the difference of two states, without the objects of earlier plugins, which may exist or
 // not.
 func (p *caseEnv) rest(before State, a *attachment, now State) (left []string) {
-	diff := before.Diff(now)
+	diff := leftBehind(before, now)
 	if a.early != nil {
 		diff = common(diff, a.early.Diff(now))
 	}

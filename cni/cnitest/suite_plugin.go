@@ -138,7 +138,7 @@ func (x *suite) unanswered(r reply) abort {
 	return abort{verdict: Skipped, reason: reason, call: r.what()}
 }
 
-// hung ends the case that finds a hanging call. If that call has no case of its own, the case fails to run.
+// hung ends the case whose call got no answer. Unless the case about that call reports it, this one fails to run.
 func (x *suite) hung(r reply) abort {
 	end := x.unanswered(r)
 	if answered, _ := x.answers.status(r.what()); answered || x.caseFor(r) == "" {
@@ -149,10 +149,7 @@ func (x *suite) hung(r reply) abort {
 
 // caseFor returns the case of this run that fails if the call does not answer.
 func (x *suite) caseFor(r reply) string {
-	id := map[cni.Command]string{
-		cni.CommandAdd: "protocol/result", cni.CommandDel: "del/succeeds", cni.CommandCheck: "check/after-add",
-		cni.CommandStatus: "status/ready", cni.CommandGC: "gc/succeeds",
-	}[cni.Command(r.command)]
+	id := basicCase(r.command)
 	if r.plugin == x.target.Plugin && slices.ContainsFunc(x.cases, func(c suiteCase) bool { return c.ID() == id }) {
 		return id
 	}
@@ -190,6 +187,33 @@ func (p *caseEnv) occupy(r *request) func(reply) error {
 			o.names = slices.Delete(o.names, own, own+1)
 		}
 		return nil
+	}
+}
+
+// skelFix is the fix for a fault that a plugin inherits.
+const skelFix = "none in the plugin: this comes from skel, the package of github.com/containernetworking/cni " +
+	"that it is built on, and runtimes tolerate it; github.com/cnikit/cnikit/cni/fromskel runs the same " +
+	"callbacks without it"
+
+// faultOrSkel is fault for an observation that every plugin on skel shows if typical is true.
+func (p *caseEnv) faultOrSkel(typical bool, format string, args ...any) {
+	if typical && (len(p.inherited) > 0 || p.usesSkel()) {
+		p.inherited = append(p.inherited, fmt.Sprintf(format, args...))
+		return
+	}
+	p.fault(format, args...)
+}
+
+// usesSkel recognizes skel by the way in which it refuses a call before any callback runs.
+func (p *caseEnv) usesSkel() bool {
+	got := p.do(p.request(cni.CommandCheck, nil))
+	return strings.HasPrefix(got.errorText(), "required env variables")
+}
+
+// expectOptional reports a call that fails without a variable. skel demands CNI_PATH.
+func (p *caseEnv) expectOptional(variable string, r *request) {
+	if got := p.do(r.with(variable)); !got.succeeded() {
+		p.faultOrSkel(variable == "CNI_PATH", "%s without %s: %s", got.command, variable, got)
 	}
 }
 

@@ -86,11 +86,11 @@ func TestBlamesThePluginForItsInterface(t *testing.T) {
 		"down": {switchedOff(), "add/interface-up", []string{"check/changed-by-others"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := examineAttaching(t, c.h, "^(add/(creates|interface-up)|check/|faults/interface)")
+			r := examineAttaching(t, c.h, "^(add/(creates|interface-up)|del/leaves|check/|faults/interface)")
 			assert.Empty(t, verdicts(r, cnitest.FailedToRun))
 			assert.Contains(t, caught(r), c.about)
 			for _, id := range c.skipped {
-				assert.Contains(t, skipped(r, id), "see add/creates-interface and add/interface-up", id)
+				assert.Contains(t, skipped(r, id), "see "+c.about, id)
 			}
 		})
 	}
@@ -112,10 +112,10 @@ func TestBlamesAResultThatCannotBeRead(t *testing.T) {
 	t.Parallel()
 	const result = `{"cniVersion": "1.1.0", "ips": {"address": "10.1.2.3/24"}}`
 	h := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{cni.CommandAdd: {Stdout: result}}}
-	r := examineAttaching(t, h, "^(del/repeated|add/creates-interface)$")
+	r := examineAttaching(t, h, "^(results/1.1.0|del/repeated|add/creates-interface)$")
 	for _, id := range []string{"del/repeated", "add/creates-interface"} {
 		assert.Regexp(t,
-			"needs an ADD with a result that can be read; see protocol/result and results: .*ips", skipped(r, id))
+			"needs an ADD with a result that can be read: .*ips.*; see results/1.1.0$", skipped(r, id))
 	}
 }
 
@@ -176,8 +176,8 @@ func TestLateAnswerIsNotAFailure(t *testing.T) {
 		Handler: patient{attaching(), sign},
 	}, cnitest.Options{Run: "^(protocol/result|status/delegate-missing)$", Seed: 1}, sign)
 	require.NoError(t, err)
-	assert.Contains(t, skipped(r, "status/delegate-missing"),
-		"needs attaching ADD to work, and it failed: no answer within")
+	assert.Equal(t, []string{"status/delegate-missing"}, verdicts(r, cnitest.FailedToRun))
+	assert.Contains(t, r.Outcomes[1].Reason, "no answer within")
 }
 
 // mute is a plugin that answers VERSION, and by default ADD; it does not answer COMMANDS.
@@ -267,15 +267,15 @@ func TestHangWithoutItsOwnCase(t *testing.T) {
 	assert.LessOrEqual(t, len(calls), 4, "%v", calls)
 }
 
-// TestHangsAllOfASudden checks that one call without an answer may be the machine's fault,
-// but three consecutive ones are the plugin's, whose run is then incomplete.
+// TestHangsAllOfASudden checks that a call without an answer makes the run incomplete, and that
+// no case waits after three consecutive ones.
 func TestHangsAllOfASudden(t *testing.T) {
 	t.Parallel()
-	const afterOne = `$([ $CNI_COMMAND = ADD ] && ! mkdir "$0.added" 2>/dev/null && echo ADD)`
-	r, calls := examineMute(t, afterOne, cnitest.Options{Run: "^(protocol/result|del/)"})
+	const afterTwo = `$([ $CNI_COMMAND$CNI_IFNAME = ADDeth0 ] && ! mkdir "$0.added" 2>/dev/null && echo ADD)`
+	r, calls := examineMute(t, afterTwo, cnitest.Options{Run: "^(protocol/result|del/)"})
 	assert.Contains(t, verdicts(r, cnitest.Kept), "protocol/result")
-	assert.Equal(t, 1, r.Count(cnitest.FailedToRun))
-	assert.Equal(t, []string{"ADD", "ADD", "ADD", "ADD"},
+	assert.Equal(t, 3, r.Count(cnitest.FailedToRun))
+	assert.Equal(t, []string{"ADD", "ADD", "ADD", "ADD", "ADD"},
 		slices.DeleteFunc(calls, func(c string) bool { return c != "ADD" }))
 }
 
@@ -384,7 +384,7 @@ func TestChainedPluginExaminedAsAnother(t *testing.T) {
 	}
 
 	r = examine("PrevResult is missing", "^del/succeeds$", cnitest.ProfileMeta)
-	require.Equal(t, cnitest.Skipped, r.Outcomes[0].Verdict)
+	require.Equal(t, cnitest.FailedToRun, r.Outcomes[0].Verdict)
 	assert.Equal(t, []string{hint + "."}, r.Notes, "also when the case that looks at ADD is not run")
 
 	assert.Empty(t, examine("no address is left", "^protocol/result$", "").Notes)

@@ -58,14 +58,19 @@ func (x *suite) logSummary(t *testing.T, outcomes []Outcome) {
 	for _, note := range x.notes {
 		t.Log(note)
 	}
-	var warned []string
+	var warned, inherited []string
 	for _, o := range outcomes {
-		if o.Verdict == Warned {
+		if o.Inherited {
+			inherited = append(inherited, o.ID())
+		} else if o.Verdict == Warned {
 			warned = append(warned, o.ID())
 		}
 	}
 	if len(warned) > 0 {
 		t.Logf("warned, which Options.Strict makes a failure: %s", strings.Join(warned, ", "))
+	}
+	if len(inherited) > 0 {
+		t.Logf("warned, because of skel: %s", strings.Join(inherited, ", "))
 	}
 }
 

@@ -44,7 +44,7 @@ scripted='"type": "bridge", "bridge": "br0", "isGateway": true, "ipam": {"type":
 title "version/echo: asked with 0.4.0, it answers with its newest version"
 show "$(echo '{"cniVersion": "0.4.0"}' | CNI_COMMAND=VERSION "$CNI_PATH/bridge" | cut -c 1-24)"
 title "protocol/no-command: exit status 0, and no error object"
-show "$("$CNI_PATH/bridge" 2>/dev/null </dev/null; echo "exit status $?")"
+show "$(CNI_CONTAINERID=a "$CNI_PATH/bridge" 2>/dev/null </dev/null; echo "exit status $?")"
 title "protocol/error-version: the error has no cniVersion"
 call BOGUS a "$bridge"
 title "protocol/optional-variables, del/optional-variables, status/environment: CNI_PATH is demanded"
@@ -141,6 +141,9 @@ call ADD a "$bandwidth, \"prevResult\": $(cat a.result)"; call DEL a "$bandwidth
 title "del/no-namespace-leaves-nothing: tuning keeps a file of the container"
 tuning='"type": "tuning", "mtu": 1400, "dataDir": "/mnt/tuning"'
 forerun a; call ADD a "$tuning, $previous"; call DEL a "$tuning" CNI_NETNS=; show "files: $(ls tuning)"
+title "del/leaves-nothing: tuning does not restore a sysctl"
+tuning='"type": "tuning", "sysctl": {"net.ipv4.conf.eth0.arp_filter": "1"}, "dataDir": "/mnt/tuning"'
+forerun a; call ADD a "$tuning, $previous"; call DEL a "$tuning"; show "arp_filter: $(ip netns exec a cat /proc/sys/net/ipv4/conf/eth0/arp_filter)"
 title "del/one-of-two: DEL of eth1 removes the rules of eth0, and loopback switches lo off"
 portmap='"type": "portmap", "runtimeConfig": {"portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]}'
 forerun a; call ADD a "$portmap, $previous"; call DEL a "$portmap" CNI_IFNAME=eth1; show "rules for port 8080: $(iptables -t nat -S | grep -c 8080)"

@@ -41,8 +41,11 @@ func addFaults() map[string]fault {
 		}),
 		"no-add-after-del": {on: "chained", handle: addOnce},
 		"one-interface-only": refusing("bridge", cni.CommandAdd, func(inv cni.Invocation) bool {
-			return inv.IfName != "eth0"
+			return inv.IfName == "eth1"
 		}, "a container has one interface"),
+		"id-of-hex-digits": refusing("chained", cni.CommandAdd, func(inv cni.Invocation) bool {
+			return len(inv.ContainerID) != 64
+		}, "the container ID is too short"),
 		"failed-add-leaves-link":  {on: "bridge", handle: leaveLink},
 		"failed-add-confuses-del": {on: "bridge", handle: rememberFailure},
 	}

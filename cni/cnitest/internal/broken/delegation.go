@@ -101,7 +101,7 @@ func singleAddresses(c *nl.Conn, link netlink.Link) error {
 	addrs, err := c.Addrs(link, inet)
 	for _, addr := range addrs {
 		single := netlink.Addr{IPNet: &net.IPNet{IP: addr.IP, Mask: net.CIDRMask(32, 32)}}
-		err = errors.Join(err, c.DelAddr(link, &addr), c.ReplaceAddr(link, &single))
+		err = errors.Join(err, c.ReplaceAddr(link, &single), c.DelAddr(link, &addr)) // in this order the routes stay
 	}
 	return err
 }
@@ -168,7 +168,7 @@ func ipamFaults() map[string]fault {
 		"del-without-namespace-frees-nothing": skipping("ipam", cni.CommandDel, withoutNamespace),
 		"del-frees-all-of-the-container": around("ipam", cni.CommandDel,
 			func(inv cni.Invocation, next serve) ([]byte, error) {
-				for _, inv.IfName = range []string{"eth0", "eth1"} {
+				for _, inv.IfName = range []string{inv.IfName, "eth0"} {
 					if _, err := next(inv); err != nil {
 						return nil, err
 					}

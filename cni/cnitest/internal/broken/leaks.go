@@ -18,6 +18,10 @@ func leakFaults() map[string]fault {
 				return shell(inv, "tc qdisc replace dev IFNAME root tbf rate 1mbit burst 10k limit 10k")
 			})
 		}),
+		"setting-forgotten": leak(func(inv cni.Invocation) error {
+			const set = "echo 1 >/proc/sys/net/ipv4/conf/IFNAME/arp_notify"
+			return netns.Within(inv.NetNS, func() error { return shell(inv, set) })
+		}),
 		"class-left": leak(func(inv cni.Invocation) error {
 			return shell(inv, shared+"tc class add dev eth0 parent 1: classid 1:1NUMBER htb rate 1mbit")
 		}),

@@ -1,0 +1,121 @@
+package cnitest
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/cnikit/cnikit/cni"
+)
+
+// A failure may skip a case only if another case reports it, so that one fault gives one finding, and never none.
+
+// basicCase returns the case about the plain form of a command.
+func basicCase(command string) string {
+	return map[cni.Command]string{
+		cni.CommandAdd: "protocol/result", cni.CommandDel: "del/succeeds", cni.CommandCheck: "check/after-add",
+		cni.CommandStatus: "status/ready", cni.CommandGC: "gc/succeeds", cni.CommandVersion: "version/answer",
+	}[cni.Command(command)]
+}
+
+// waiting is the key of a context for a case that waits for the outcome of another, which must not ask it in turn.
+type waiting string
+
+// skipIfReported ends the case if one of the other cases has a finding; it runs them if necessary. If Options.Run
+// leaves that case out, the report would not show the finding, so this case fails to run.
+func (p *caseEnv) skipIfReported(end abort, others ...string) {
+	ctx := context.WithValue(p.ctx, waiting(p.id), true)
+	omitted := ""
+	for _, c := range allCases() {
+		if !slices.Contains(others, c.ID()) || !c.suits(p.target.Profile) || ctx.Value(waiting(c.ID())) != nil {
+			continue
+		}
+		if o := p.runCase(ctx, c); o.Verdict == Kept || o.Verdict == Skipped || o.Inherited {
+			continue
+		}
+		if !slices.Contains(p.omitted, c.ID()) {
+			panic(abort{Skipped, end.reason + "; see " + c.ID(), end.call})
+		}
+		omitted = cmp.Or(omitted, c.ID())
+	}
+	if omitted != "" {
+		panic(abort{FailedToRun, end.reason + "; see " + omitted + ", which this run leaves out", end.call})
+	}
+}
+
+// blocked ends a case whose precondition has failed. Unless one of the other cases reports that, this case does.
+func (p *caseEnv) blocked(reason string, others ...string) {
+	p.skipIfReported(abort{reason: reason}, others...)
+	p.advice = "This step works in simpler cases; remove the cause of its failure here."
+	p.broken("%s", reason)
+}
+
+// needAnswer ends the case when a call that it does not test gets no answer.
+func (p *caseEnv) needAnswer(r reply) reply {
+	if p.recordAnswer(r).timedOut {
+		panic(p.hung(r))
+	}
+	return r
+}
+
+// needSuccess ends the case when a call that it does not test has failed. The others are the cases about this form
+// of the call, besides its basic case.
+func (p *caseEnv) needSuccess(r reply, others ...string) {
+	if p.needAnswer(r).succeeded() {
+		return
+	}
+	end := abort{verdict: FailedToRun, reason: fmt.Sprintf("needs %s to work, and it failed: %s", r.what(), r)}
+	end.call = r.what()
+	if r.plugin != p.target.Plugin {
+		panic(end)
+	}
+	add := r.command == string(cni.CommandAdd)
+	if add && slices.ContainsFunc(p.attachments, func(a *attachment) bool { return a.parsed != nil }) {
+		others = append(others, "concurrency/add") // it reports a network that has room for only one
+	}
+	p.skipIfReported(end, append(others, "protocol/result", basicCase(r.command))...)
+	if add && p.reconfigured() {
+		p.mayRefuse(r, "the configuration of this case")
+	}
+	p.blocked(end.reason)
+}
+
+// reconfigured reports whether the case has changed the configuration, the delegates or the pool.
+func (p *caseEnv) reconfigured() bool {
+	same := bytes.Equal(p.config.encode(), p.net.plugin().encode()) && slices.Equal(p.path, p.target.Path)
+	return !same || p.deleteOnClose
+}
+
+// mayRefuse skips the case if ADD refuses something that a plugin need not support. A crash is not a refusal.
+func (p *caseEnv) mayRefuse(got reply, what string) {
+	if p.needAnswer(got).succeeded() {
+		return
+	}
+	reason := fmt.Sprintf("needs an ADD that accepts %s: %s", what, got)
+	if !got.clear() {
+		p.blocked(reason, "protocol/result", "protocol/error")
+	}
+	p.skip("%s", reason)
+}
+
+// needAdd runs ADD for a case that tests another command.
+func (p *caseEnv) needAdd(a *attachment) {
+	got := p.add(a)
+	p.hintPrevResult(got)
+	p.needSuccess(got)
+	p.needResult(a)
+}
+
+func (p *caseEnv) needResult(a *attachment) {
+	if a.parsed == nil {
+		p.blocked(fmt.Sprintf("needs an ADD with a result that can be read: %v", a.parseErr),
+			"protocol/result", "results/"+a.version)
+	}
+}
+
+// needRepeatedDEL skips the case if the plugin fails on every repeated DEL. Other findings of the case still count.
+func (p *caseEnv) needRepeatedDEL() {
+	p.skipIfReported(abort{reason: "needs a second DEL of an attachment to work"}, "del/succeeds", "del/repeated")
+}
