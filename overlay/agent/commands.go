@@ -125,15 +125,16 @@ is not this network's conflist, nothing is installed.`,
 		},
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			statusFile := o.StatusFile
-			if err := o.configureByDefaults(f); err != nil {
-				o.Log.Warn("a feature is not configured, so its settings may be missing", "error", err)
-			}
+			ignored := o.configureByDefaults(f)
 			o.StatusFile = statusFile // only the flag says that an agent keeps one
 			if err := o.loadFiles(ctx); err != nil {
 				return err
 			}
 			if err := o.validateInstall(podCIDRs); err != nil {
 				return err
+			}
+			if ignored != nil {
+				o.Log.Warn("a feature is not configured, so its settings may be missing", "error", ignored)
 			}
 			err := o.files.Install(ctx, podCIDRs, o.MTU, o.Log)
 			if errors.Is(err, fs.ErrPermission) {

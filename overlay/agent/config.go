@@ -160,18 +160,23 @@ func (o *options) program() cli.Program {
 		},
 		Stdout: o.stdout, Stderr: o.stderr,
 	}
-	for _, feature := range o.Features {
-		for _, c := range feature.Commands {
-			p.Commands = append(p.Commands, o.command(c))
-		}
-	}
-	for _, c := range o.Commands {
+	// add lets a command replace one of the first n.
+	add := func(c Command, n int) {
 		i := slices.IndexFunc(p.Commands, func(other cli.Command) bool { return other.Name == c.Name })
 		if i < 0 {
 			p.Commands = append(p.Commands, o.command(c))
-		} else {
+		} else if i < n {
 			p.Commands[i] = o.command(c)
 		}
+	}
+	standard := len(p.Commands)
+	for _, feature := range o.Features {
+		for _, c := range feature.Commands {
+			add(c, standard)
+		}
+	}
+	for _, c := range o.Commands {
+		add(c, len(p.Commands))
 	}
 	return p
 }

@@ -23,7 +23,7 @@ type Feature struct {
 
 	Flags          func(*flag.FlagSet) // defines flags of run, plan, check and gc
 	UninstallFlags func(*flag.FlagSet) // defines flags of uninstall
-	Commands       []Command           // follow the commands of every agent; they exist even if the feature is off
+	Commands       []Command           // join or replace the commands of every agent, even if the feature is off
 
 	// Configure runs after the flags are parsed. It validates its own flags, and may change the configuration, for
 	// example set the backend. It also runs for uninstall, install, status and ready, where the flags that the command

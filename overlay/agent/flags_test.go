@@ -102,3 +102,9 @@ func TestACommandOfTheProgramReplacesOneOfTheSDK(t *testing.T) {
 		assert.ErrorContains(t, agent.Run(t.Context(), c, "-source=none"), "-source", "Run is always the agent")
 	}
 }
+
+func TestACommandOfAFeatureReplacesAStandardOne(t *testing.T) {
+	version := agent.Command{Name: "version", Run: func(context.Context, io.Writer) error { return errors.New("mine") }}
+	c := agent.Config{Program: "own", Features: []agent.Feature{{Commands: []agent.Command{version}}}}
+	assert.Equal(t, "own: mine\n", outputOf(t, c, "version"))
+}

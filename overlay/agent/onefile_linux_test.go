@@ -251,4 +251,3 @@ func TestAPageOfAFeatureMayHaveAPatternOfTheAgent(t *testing.T) {
 	require.NoError(t, err)
 	assert.Equal(t, "a", overview.Node)
 }
-

@@ -152,10 +152,10 @@ func (o *options) configureFeatures() (ignored, err error) {
 // configureByDefaults is configure for a command that has no flags of features. Its own flags win, because they may
 // repeat what a flag of a feature has told the running agent. The error is that of a feature, and not fatal.
 func (o *options) configureByDefaults(f *cli.Flags) error {
+	o.setFeatureDefaults()
 	o.parsed(f)
 	given := map[string]string{}
 	f.Visit(func(one *flag.Flag) { given[one.Name] = one.Value.String() })
-	o.setFeatureDefaults()
 	err, _ := o.configureFeatures()
 	for name, value := range given {
 		if f.Lookup(name).Value.String() != value {
@@ -166,13 +166,10 @@ func (o *options) configureByDefaults(f *cli.Flags) error {
 	return err
 }
 
-// setFeatureDefaults gives the flags of the features their defaults, for a command that lacks them.
+// setFeatureDefaults gives the flags of the features their defaults, for a command that lacks them. Features may look
+// up the other flags of run, so these are defined on a copy of the options.
 func (o *options) setFeatureDefaults() {
-	for _, feature := range o.Features {
-		if feature.Flags != nil {
-			feature.Flags(flag.NewFlagSet("", flag.ContinueOnError))
-		}
-	}
+	_, _ = runCommand(newOptions(o.Config, o.stdout, o.stderr)).NewFlags() // run reports a clash
 }
 
 // loadFiles completes the settings of conflist and executables.

@@ -54,7 +54,10 @@ func TestInstallSeesWhatAFeatureConfigures(t *testing.T) {
 	c := Config{Features: []Feature{
 		{Configure: func(*Config) error { return errors.New("-license is missing") }},
 		{
-			Flags: func(f *flag.FlagSet) { f.StringVar(&kind, "kind", "acme", "") },
+			Flags: func(f *flag.FlagSet) {
+				f.StringVar(&kind, "kind", "acme", "")
+				f.Lookup("resync").Usage += "; install lacks this flag"
+			},
 			Configure: func(c *Config) (err error) {
 				c.Network, c.StatusFile, c.Conflist.Dir = "configured", "/run/configured/status", dir
 				c.Conflist.Template, err = install.ParseTemplate(

@@ -88,7 +88,8 @@ func New(o Options) *Host {
 func (x *Host) Feature() agent.Feature {
 	return agent.Feature{
 		Name: "extensions", Title: "Datapath extensions",
-		Flags: cli.Yielding(x.define), Configure: x.configure, Start: x.start, Check: x.check, Uninstall: uninstallEntrypoints,
+		Flags: cli.Yielding(x.define), Configure: x.configure, Start: x.start, Check: x.check,
+		Uninstall: uninstallEntrypoints,
 	}
 }
 

@@ -74,7 +74,7 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
-	f, err := c.newFlags()
+	f, err := c.NewFlags()
 	if err != nil {
 		return err
 	}
@@ -124,7 +124,7 @@ func (p Program) help(args []string) error {
 		if err != nil {
 			return err
 		}
-		f, err := c.newFlags()
+		f, err := c.NewFlags()
 		if err == nil {
 			p.helpOf(c, f)
 		}

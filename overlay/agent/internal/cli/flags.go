@@ -35,8 +35,8 @@ type output struct {
 	flags *Flags
 }
 
-// newFlags defines the flags of a command. Package flag cannot remove a flag, so it starts again after each clash.
-func (c Command) newFlags() (*Flags, error) {
+// NewFlags defines the flags of a command. Package flag cannot remove a flag, so it starts again after each clash.
+func (c Command) NewFlags() (*Flags, error) {
 	replaced := map[string]bool{}
 	for {
 		f := &Flags{FlagSet: quietSet(c.Name), sdk: quietSet(c.Name), replaced: replaced}
