@@ -104,6 +104,7 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	}
 	o.Filter.Tracking = filter.Tracking(tracking)
 	o.Filter.SkipMasquerade, o.Filter.SkipSources = !o.masquerade, !o.sourceFilter
+	flagDataDir := o.DataDir
 	ignored, err := o.configureFeatures()
 	if err != nil {
 		return err
@@ -112,8 +113,8 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 		return cmp.Or(ignored,
 			errors.New("the agent does not have a backend; set Config.Backend, or let the Configure of a feature set it"))
 	}
-	if !o.given("cache-file") { // not a valid name of a network, so it does not collide with leases
-		o.cache.Path = filepath.Join(o.DataDir, ".cnikit-topology-"+o.Network)
+	if !o.given("cache-file") {
+		o.cache.Path = o.defaultCache(flagDataDir)
 	}
 	facts, described := overlay.Describe(o.Backend)
 	if described && facts.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
@@ -126,6 +127,16 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	o.gc.Network, o.gc.ConfDir, o.gc.BinDir = o.Network, o.Conflist.Dir, o.Executables.Dir
 	o.gc.DataDir, o.gc.Sandboxes = o.DataDir, o.Sandboxes
 	return firstError(checks...)
+}
+
+// defaultCache returns the path of the stored topology. Earlier releases ignored a DataDir that a feature had set, so
+// their file in flagDataDir stays in use.
+func (o *options) defaultCache(flagDataDir string) string {
+	name := ".cnikit-topology-" + o.Network // not a valid name of a network, so it does not collide with leases
+	if !host.HasFile(o.DataDir, name) && host.HasFile(flagDataDir, name) {
+		return filepath.Join(flagDataDir, name)
+	}
+	return filepath.Join(o.DataDir, name)
 }
 
 // configureFeatures lets the features change the configuration. A feature cannot stop a command that lacks its flags,

@@ -104,6 +104,19 @@ func TestDerivedValuesFollowWhatAFeatureConfigures(t *testing.T) {
 	assert.Equal(t, "/var/lib/own/.cnikit-topology-own", o.cache.Path)
 }
 
+func TestATopologyThatAnEarlierReleaseStoredStaysInUse(t *testing.T) {
+	stored := filepath.Join(t.TempDir(), ".cnikit-topology-own")
+	require.NoError(t, os.WriteFile(stored, nil, 0o600))
+	move := Feature{Configure: func(c *Config) error {
+		c.DataDir = t.TempDir()
+		return nil
+	}}
+	c := Config{Node: "a", Network: "own", DataDir: filepath.Dir(stored), Backend: plain{}, Features: []Feature{move}}
+	o := newOptions(c, t.Output(), t.Output())
+	require.NoError(t, configureRun(t, o))
+	assert.Equal(t, stored, o.cache.Path)
+}
+
 // The image lacks the default plugins, which the template does not want.
 func TestEachCommandNamesTheMistakeInATemplate(t *testing.T) {
 	t.Parallel()
