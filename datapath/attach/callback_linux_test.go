@@ -33,7 +33,7 @@ func requireRefills(t *testing.T, p *ebpf.Program) {
 	t.Helper()
 	passed := 0
 	for deadline := time.Now().Add(time.Minute); passed < 10; {
-		if int32(datapathtest.Run(t, p, make([]byte, 64)).Verdict) == -1 {
+		if datapathtest.Run(t, p, make([]byte, 64)).Verdict == -1 {
 			passed++
 		}
 		require.True(t, time.Now().Before(deadline), "only %d packets have passed", passed)
