@@ -89,12 +89,10 @@ func (l list) attach(next labeled) (attached link.Link, err error) {
 	if err != nil {
 		return nil, err
 	}
-	options := link.TCXOptions{
-		Interface: l.device.index, Program: next.Program, Attach: l.attachType,
-		Anchor: link.Head(), ExpectedRevision: revision,
-	}
+	// The head needs no revision. netkit would refuse the one that it reports for a list that has become empty.
+	options := link.TCXOptions{Interface: l.device.index, Program: next.Program, Attach: l.attachType, Anchor: link.Head()}
 	if i > 0 {
-		options.Anchor = link.AfterProgramByID(entries[i-1].program)
+		options.Anchor, options.ExpectedRevision = link.AfterProgramByID(entries[i-1].program), revision
 	}
 	if l.isNetkit() {
 		attached, err = link.AttachNetkit(link.NetkitOptions(options))
