@@ -157,7 +157,8 @@ func TestNoticePrecedesFirstPacket(t *testing.T) {
 		{"ptp", "1.1.0", "cnikit-ipam", "a", []string{added, removed}},
 		{"bridge", "0.2.0", "cnikit-ipam", "a", []string{added, removed}},
 		{"bridge", "1.1.0", "dhcp", "a", []string{
-			"added up=false mtu=1410 addresses=0", "added up=true mtu=1410 addresses=1", removed,
+			"added up=false mtu=1410 addresses=0", "added up=true mtu=1410 addresses=1",
+			"removed link=false leases=0", // dhcp sends its release through the link
 		}},
 		{"bridge", "1.1.0", "cnikit-ipam", "refused", []string{added, "removed link=true leases=1"}},
 	} {
