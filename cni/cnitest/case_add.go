@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -81,12 +80,12 @@ func addReachable(p *caseEnv) {
 // forwardsTo reports an address that only the node reaches, because it does not forward. A plugin may isolate its
 // containers in other ways.
 func (p *caseEnv) forwardsTo(addr netip.Addr) {
-	var forwarding []byte
-	p.must(p.node.Do(func() (err error) {
-		forwarding, err = os.ReadFile(forwardingFile)
+	var forwarding string
+	p.must(p.node.withConn(func(c *nl.Conn) (err error) {
+		forwarding, err = c.Sysctl(forwardingSysctl)
 		return err
 	}))
-	if p.target.Single || !addr.Is4() || string(forwarding) != "0\n" {
+	if p.target.Single || !addr.Is4() || forwarding != "0" {
 		return
 	}
 	if err := p.reaches(p.attached().ns, Ping{To: addr}); err != nil {

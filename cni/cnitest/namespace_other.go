@@ -34,6 +34,8 @@ func holders(uint64) []string { return nil }
 
 func (n *Namespace) attachedState() (State, error) { return nil, errors.ErrUnsupported }
 
+func (n *Namespace) linkSysctls(string) (map[string]string, error) { return nil, errors.ErrUnsupported }
+
 func isPin(string) bool { return false }
 
 type mounts struct{}

@@ -5,8 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
+	"strings"
 
 	"golang.org/x/sys/unix"
 
@@ -19,6 +22,20 @@ type stateReader struct {
 	route *nlmsg.Socket
 	names map[uint32]string // of the links, by index
 	lines State
+}
+
+// linkSysctls returns the sysctls of a link by path.
+func (n *Namespace) linkSysctls(name string) (map[string]string, error) {
+	settings := map[string]string{}
+	return settings, n.Do(func() error {
+		paths, err := filepath.Glob("/proc/sys/net/ipv[46]/conf/" + name + "/*")
+		for _, path := range paths {
+			if value, err := os.ReadFile(path); err == nil { // some cannot be read
+				settings[path] = strings.TrimSpace(string(value))
+			}
+		}
+		return err
+	})
 }
 
 // attachedState returns traffic control, eBPF programs, alternative names, next hops, proxy entries, IPsec and ipsets.

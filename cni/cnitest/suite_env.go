@@ -71,7 +71,10 @@ func (p *caseEnv) setUp() error {
 		return err
 	}
 	// A namespace inherits this from the machine, which must not do the plugin's work. /proc/sys may be read-only.
-	_ = p.node.Do(func() error { return os.WriteFile(forwardingFile, []byte("0"), 0) })
+	_ = p.node.withConn(func(c *nl.Conn) error {
+		_, err := c.SetSysctl(forwardingSysctl, "0")
+		return err
+	})
 	p.mounts, _ = newMounts(p.node, func() error { return nil }) // optional
 	if p.target.Setup == "" {
 		return nil

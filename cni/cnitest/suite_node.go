@@ -62,7 +62,7 @@ func connect(c *nl.Conn, name string, addr netip.Prefix, defaultRoute bool) erro
 // These are the usual name of a container's interface, which the node has too, and one that no plugin would guess.
 const firstIfName, otherIfName = "eth0", "data7"
 
-const forwardingFile = "/proc/sys/net/ipv4/ip_forward"
+const forwardingSysctl = "net/ipv4/ip_forward"
 
 // The kit uses networks from the range for benchmarks, RFC 2544: plugins use the prefixes of RFC 5737 in
 // their examples, and tests in their configurations.
@@ -224,19 +224,11 @@ func (p *caseEnv) snapshot(containers ...*attachment) (all State) {
 // settings returns the sysctls of the container's interface by path, for a chained plugin. For the others, they end
 // with the interface.
 func (p *caseEnv) settings(a *attachment) map[string]string {
-	settings := map[string]string{}
 	if p.target.Profile != ProfileChained {
-		return settings
+		return nil
 	}
-	p.must(a.ns.Do(func() error {
-		paths, err := filepath.Glob("/proc/sys/net/ipv[46]/conf/" + a.ifname + "/*")
-		for _, path := range paths {
-			if value, err := os.ReadFile(path); err == nil { // some cannot be read
-				settings[path] = strings.TrimSpace(string(value))
-			}
-		}
-		return err
-	}))
+	settings, err := a.ns.linkSysctls(a.ifname)
+	p.must(err)
 	return settings
 }
 

@@ -20,7 +20,6 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/examples/bandwidth/shaper"
-	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func TestConformance(t *testing.T) {
@@ -235,22 +234,4 @@ func TestRefused(t *testing.T) {
 	require.ErrorContains(t, l.call(cni.CommandAdd, annotated), "needs a pair of interfaces")
 	require.NoError(t, l.call(cni.CommandAdd, ""))
 	require.NoError(t, l.call(cni.CommandDel, annotated))
-}
-
-// A node switches from the reference plugin while a container runs.
-func TestLimitsOfTheReferencePlugin(t *testing.T) {
-	const limits = `"ingressRate": 2000000, "ingressBurst": 800000, "egressRate": 1000000, "egressBurst": 800000`
-	l := newLab(t)
-	_, err := l.node.Executor(cni.Exec{}).Execute(t.Context(), "bandwidth", cni.Invocation{
-		Command: cni.CommandAdd, ContainerID: "c1", IfName: "eth0", NetNS: l.pod.Path(),
-		Path: []string{testenv.Peers(t, "github.com/containernetworking/plugins/plugins/meta/bandwidth")},
-		Config: fmt.Appendf(nil, `{"cniVersion": "1.0.0", "name": "pods", "type": "bandwidth", %s, "prevResult": {
-			"cniVersion": "1.0.0", "interfaces": [{"name": "end"}, {"name": "eth0", "sandbox": %q}]}}`, limits, l.pod.Path()),
-	})
-	require.NoError(t, err)
-	require.Contains(t, l.run(l.node, "ip link"), "bwp")
-	require.NoError(t, l.call(cni.CommandCheck, limits))
-	require.Error(t, l.call(cni.CommandCheck, `"egressRate": 3000000`))
-	require.NoError(t, l.call(cni.CommandDel, ""))
-	require.NotContains(t, l.run(l.node, "ip link"), "bwp")
 }

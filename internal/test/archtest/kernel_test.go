@@ -30,6 +30,7 @@ var kernelExceptions = map[string]string{
 	"cni/netif/netif_other.go":                          "the signature of Namespace.Netlink",
 	"examples/bandwidth/shaper/tc_linux.go":             "shows the way from netif to netlink",
 	"examples/custom-backend/gateways/backend_linux.go": "a reader cannot import internal/kernel/nl",
+	"overlay/overlaytest/router_linux_test.go":          "a backend as its author would write it",
 	"overlay/vxlan/cost_linux_test.go":                  "the bare library is the peer of the benchmarks",
 }
 
