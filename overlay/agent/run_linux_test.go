@@ -38,7 +38,9 @@ import (
 // TestMain runs the agent of testConfig if the first argument is "agent", because an agent works in the namespace
 // of its process. Under another name, the test is the program of runProgram.
 func TestMain(m *testing.M) {
-	if !strings.Contains(filepath.Base(os.Args[0]), ".test") {
+	// In a guest, or in namespaces of its own, the test binary has another name, but always a flag of the tests.
+	testFlag := len(os.Args) > 1 && strings.HasPrefix(os.Args[1], "-test.")
+	if !testFlag && !strings.Contains(filepath.Base(os.Args[0]), ".test") {
 		runProgram()
 	}
 	if len(os.Args) > 1 && os.Args[1] == "agent" {
