@@ -66,7 +66,10 @@ func (m *SourceMACs) Add(Owner, string, [6]byte) error { return errUnsupported }
 
 func (m *SourceMACs) Check(Owner, string, [6]byte) error { return errUnsupported }
 
-type PortMap struct{ Masquerade }
+type PortMap struct {
+	Masquerade
+	Vacant func(netip.Addr) bool
+}
 
 func OpenPortMap() (*PortMap, error) { return nil, errUnsupported }
 
