@@ -262,7 +262,12 @@ func TestJudgeDoesNotGrowWithOtherObjects(t *testing.T) {
 		runtime.ReadMemStats(&after)
 		return after.TotalAlloc - before.TotalAlloc
 	}
+	// The race detector empties a sync.Pool at random, which adds receive buffers of 64 KiB to some runs.
 	first := allocated(1)
+	for range 4 {
+		f, cache = new(firewall.Firewall), new(firewall.Cache)
+		first = min(first, allocated(1))
+	}
 	require.Less(t, cache.Rest, time.Second, "the set is not read")
 	require.Less(t, first, uint64(count*32), "the chains are not kept")
 	listed, unchanged := f.ListedAt(), allocated(1)
