@@ -68,12 +68,7 @@ func growStack(at int) byte {
 // containerd runs the type loopback for each pod, so a plugin such as cnikit-loopback also serves that name.
 func (b Builtin) Main(otherwise func()) {
 	name := strings.TrimSuffix(filepath.Base(os.Args[0]), ".exe")
-	h, ok := b[name]
-	for plugin, other := range b {
-		if !ok && name == "loopback" && strings.HasSuffix(plugin, "-loopback") {
-			h, ok = other, true
-		}
-	}
+	h, ok := b.forExecutable(name)
 	switch {
 	case ok:
 		Main(h)
@@ -82,6 +77,20 @@ func (b Builtin) Main(otherwise func()) {
 	default:
 		Main(misnamed{name, slices.Sorted(maps.Keys(b))})
 	}
+}
+
+// forExecutable returns the plugin that an executable of that name serves. If several could serve loopback, ADD and DEL
+// must agree on one, so it is the first by name.
+func (b Builtin) forExecutable(name string) (Handler, bool) {
+	if h, ok := b[name]; ok || name != "loopback" {
+		return h, ok
+	}
+	for _, plugin := range slices.Sorted(maps.Keys(b)) {
+		if strings.HasSuffix(plugin, "-loopback") {
+			return b[plugin], true
+		}
+	}
+	return nil, false
 }
 
 // misnamed is the handler of an executable whose name is not one of its plugins.

@@ -86,3 +86,24 @@ func TestDelIsTriedAgain(t *testing.T) {
 		})
 	})
 }
+
+func TestThePluginOfAnExecutable(t *testing.T) {
+	first, second, exact := &failing{}, &failing{}, &failing{}
+	for _, c := range []struct {
+		plugins    Builtin
+		executable string
+		want       Handler
+	}{
+		{Builtin{"b-loopback": second, "a-loopback": first}, "b-loopback", second},
+		{Builtin{"b-loopback": second, "a-loopback": first}, "loopback", first},
+		{Builtin{"a-loopback": first, "loopback": exact}, "loopback", exact},
+		{Builtin{"a-bridge": first}, "loopback", nil},
+		{Builtin{"a-bridge": first}, "bridge", nil},
+	} {
+		for range 20 { // the order of a map varies
+			got, ok := c.plugins.forExecutable(c.executable)
+			assert.Equal(t, c.want != nil, ok, c.executable)
+			assert.True(t, c.want == got, "%s among %v", c.executable, c.plugins)
+		}
+	}
+}
