@@ -343,6 +343,7 @@ func brokenPlugins() []brokenPlugin {
 		b("bridge", "namespace-not-looked-at", "faults/no-namespace", "protocol/exit-status"),
 		b("bridge", "namespace-looked-at-late", "faults/no-namespace-leaves-nothing"),
 		b("chained", "lost-namespace-fails", "faults/lost-namespace"),
+		b("bridge", "lost-namespace-leaks", "faults/lost-namespace"),
 		b("bridge", "host-refused-late", "faults/host-namespace"),
 		b("bridge", "host-interface-deleted", "faults/host-namespace-del"),
 		b("bridge", "any-interface-deleted", "faults/recycled-namespace"),

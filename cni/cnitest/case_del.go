@@ -136,7 +136,7 @@ func delMasquerade(p *caseEnv) {
 	bystander, before := p.baselineOutside(a)
 	p.mayRefuse(p.add(a), "ipMasq")
 	if !strings.Contains(before.Diff(p.snapshot(bystander)), "+ node: nft ") {
-		p.skip("ADD with ipMasq adds no rule that nf_tables shows")
+		p.skip("ipMasq adds no nftables rule: the plugin ignores that key, or uses legacy iptables")
 	}
 	p.needSuccess(p.delGone(a), "del/no-namespace")
 	left := p.await(func() string {

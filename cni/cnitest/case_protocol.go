@@ -105,7 +105,7 @@ func protocolError(p *caseEnv) {
 func protocolErrorVersion(p *caseEnv) {
 	for _, m := range p.errors() {
 		if v := m.got.document().text("cniVersion"); v != p.version && !m.unread {
-			p.faultOrSkel(v == "", "%s: the configuration has cniVersion %q, the error %q: %s", m.what, p.version, v, m.got)
+			p.faultOrSkel(v == "", "%s: the error's cniVersion is %q instead of %q: %s", m.what, v, p.version, m.got)
 		}
 	}
 }

@@ -387,7 +387,7 @@ func (p *caseEnv) withoutDelegates() {
 		p.skip("needs a plugin without a delegate, and the configuration names %s outside of ipam", left[0].text("type"))
 	}
 	a := p.container()
-	p.mayRefuse(p.add(a), "a configuration without a delegate")
+	p.mayRefuse(p.add(a), "the configuration without its ipam section")
 	p.del(a)
 }
 

@@ -39,6 +39,12 @@ func namespaceFaults() map[string]fault {
 			}
 			return next(inv)
 		}),
+		"lost-namespace-leaks": around("bridge", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
+			if inv.NetNS != "" && !isNamespace(inv) {
+				return nil, nil // without releasing the address
+			}
+			return next(inv)
+		}),
 		"host-refused-late": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 			if isHost(inv) {
 				leave(inv)
