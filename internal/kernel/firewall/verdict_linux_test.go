@@ -264,7 +264,7 @@ func TestJudgeDoesNotGrowWithOtherObjects(t *testing.T) {
 	}
 	// The race detector empties a sync.Pool at random, which adds receive buffers of 64 KiB to some runs.
 	first := allocated(1)
-	for range 4 {
+	for range 9 {
 		f, cache = new(firewall.Firewall), new(firewall.Cache)
 		first = min(first, allocated(1))
 	}
