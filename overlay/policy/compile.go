@@ -44,6 +44,7 @@ type Cluster struct {
 	Pods       []Pod
 	Namespaces []Namespace
 	Policies   []Policy
+	PodCIDRs   []PodCIDR // optional; without them, only the addresses of Pods count as pods
 
 	ClusterPolicies []ClusterPolicy
 	Nodes           []Node // only the peers of cluster policies need them
@@ -58,6 +59,7 @@ func indexOf(node string, c Cluster) *index {
 	x.replacePods(c.Pods)
 	x.replaceNamespaces(c.Namespaces)
 	x.replacePolicies(c.Policies)
+	x.replacePodCIDRs(c.PodCIDRs)
 	x.replaceNodes(c.Nodes)
 	x.replaceClusterPolicies(c.ClusterPolicies)
 	return x

@@ -22,6 +22,7 @@ type index struct {
 	dirty []netip.Addr // their peer sets may have changed since
 	stale bool         // the chains may have changed since
 
+	cidrIndex
 	clusterIndex
 	budget
 	classes       []*class            // of the local pods
@@ -35,7 +36,7 @@ func newIndex(node string) *index {
 		node: node, pods: namespaced[Pod]{}, policies: namespaced[Policy]{}, namespaces: map[string]Labels{},
 		podsAt: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{},
 		last: map[string]*Pod{}, rules: &Rules{}, invalid: map[[2]string]error{}, clusterIndex: newClusterIndex(),
-		touched: map[netip.Addr]bool{},
+		touched: map[netip.Addr]bool{}, cidrIndex: newCIDRIndex(),
 	}
 }
 

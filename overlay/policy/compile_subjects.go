@@ -57,7 +57,7 @@ func (x *index) replaceClusterPolicies(all []ClusterPolicy) {
 }
 
 // replace sets all objects, and removes the known ones that are not among them.
-func replace[T any](known map[string]*T, all []T, name func(T) string, set, remove func(T)) {
+func replace[K comparable, T any](known map[K]*T, all []T, name func(T) K, set, remove func(T)) {
 	unlisted := maps.Clone(known)
 	for _, object := range all {
 		delete(unlisted, name(object))

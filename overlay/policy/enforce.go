@@ -33,6 +33,10 @@ type Config struct {
 	// ClusterPolicies says that the source also delivers cluster policies and nodes, see [Sink].
 	ClusterPolicies bool
 
+	// PodCIDRs says that the program also delivers the Pod CIDRs of all nodes, see [Sink]. Without them, a cluster policy
+	// cannot deny a pod before the source has delivered its address.
+	PodCIDRs bool
+
 	// Audit selects the pods whose denied packets pass, after they are counted and logged; nil: none.
 	Audit *Audit
 
@@ -88,6 +92,9 @@ func New(c Config) (*Enforcer, error) {
 	if c.ClusterPolicies {
 		e.missing = append(e.missing, "cluster policies", "nodes")
 	}
+	if c.PodCIDRs {
+		e.missing = append(e.missing, "Pod CIDRs")
+	}
 	e.problemsChanged = make(chan struct{}, 1)
 	e.kernel = newKernel(c)
 	e.kernel.desired, e.kernel.report = e.Rules, e.record
@@ -130,6 +137,11 @@ type Sink struct {
 	// before this policy, because a rule cannot deny a peer that is not known.
 	ClusterPolicies Objects[ClusterPolicy]
 	Nodes           Objects[Node]
+
+	// PodCIDRs is nil without [Config].PodCIDRs. The program that assigns or routes them delivers them, not the source
+	// of the other objects. A peer that selects all pods then needs only the pods with addresses outside these ranges,
+	// unless its rule has a named port for egress.
+	PodCIDRs Objects[PodCIDR]
 }
 
 // Objects receives one kind of objects. Its methods are safe for concurrent use and do no I/O.
@@ -156,6 +168,9 @@ func (e *Enforcer) Sink() Sink {
 			e, "cluster policies", x.replaceClusterPolicies, x.setClusterPolicy, x.deleteClusterPolicy,
 		}
 		sink.Nodes = objects[Node]{e, "nodes", x.replaceNodes, x.setNode, x.deleteNode}
+	}
+	if e.config.PodCIDRs {
+		sink.PodCIDRs = objects[PodCIDR]{e, "Pod CIDRs", x.replacePodCIDRs, x.setPodCIDR, x.deletePodCIDR}
 	}
 	return sink
 }

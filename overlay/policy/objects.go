@@ -41,6 +41,23 @@ type Namespace struct {
 	Labels Labels
 }
 
+// A PodCIDR is a range from which the pods of a node get their addresses. Its Prefix identifies it.
+//
+// Each address in it, except the reserved ones, counts as a pod even if the source has not delivered one there.
+// Such a pod has unknown labels: it matches a peer that selects all pods, and other rules of cluster policies fail
+// closed.
+type PodCIDR struct {
+	Prefix netip.Prefix
+
+	// Node is empty if the range only may have pods, such as after the deletion of its node. Rules then fail closed for
+	// its unknown addresses, and none allows them as pods.
+	Node string
+
+	// Reserved has the addresses of the node itself in the range, such as its gateway and its tunnel address.
+	// They count as addresses of the [Node].
+	Reserved []netip.Addr
+}
+
 // Labels are the immutable labels of an object. Equal labels share their memory. The zero value is empty.
 type Labels struct {
 	packed unique.Handle[string] // keys and values, each after four bytes with its length
