@@ -28,6 +28,10 @@ type Resource struct {
 	Fields               string // a field selector
 	Newest               bool   // the first list must not come from a cache that lags
 
+	// Urgent reports whether somebody waits for the objects. While it does, a failed request is repeated within four
+	// seconds. It may be nil.
+	Urgent func() bool
+
 	Reader              string // the calling package, for the user agent
 	Forbidden, NotFound string // the fixes for these answers; NotFound has a default
 }
@@ -105,7 +109,13 @@ func (w *Watcher[T]) Run(ctx context.Context, store Store[T], deliver func(Failu
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer cancel()
-	running.Go(func() { reflector.RunWithContext(ctx) })
+	running.Go(func() {
+		for again := true; again; again = r.backOff(ctx) {
+			if err := reflector.ListAndWatchWithContext(ctx); err != nil {
+				cache.DefaultWatchErrorHandler(ctx, reflector, err)
+			}
+		}
+	})
 
 	deadline, late := time.After(Late), false
 	for {

@@ -18,7 +18,7 @@ import (
 
 const (
 	listTimeout = 2 * time.Minute  // of one list, and of a pause in a streamed list; the API server stops after one minute
-	longOutage  = 30 * time.Second // by then the back-off of the reflector spreads the requests of the nodes
+	longOutage  = 30 * time.Second // by then the back-off spreads the requests of the nodes
 	watchGrace  = 30 * time.Second // after the end time that a watch requests from the API server
 )
 
@@ -35,6 +35,8 @@ type requests struct {
 	watched bool // since the last list
 	cut     bool // the last request was a streamed list that ended early
 	broken  int  // the number of watches in a row that ended at once or with an error
+	failed  bool // the last watch has failed, and is resumed after a pause
+	backoff backoff
 }
 
 // request returns a request for the resource. The client does not repeat it, because each failure must be recorded.
@@ -110,14 +112,29 @@ func (r *requests) watch(ctx context.Context, o metav1.ListOptions) (watch.Inter
 	if o.SendInitialEvents != nil && *o.SendInitialEvents {
 		return r.streamList(ctx, o)
 	}
+	for !r.failed || r.backOff(ctx) {
+		r.failed = false
+		s, err := r.startWatch(ctx, o, resumed)
+		if err == nil {
+			return s, nil
+		}
+		if err := r.interrupted(ctx, err); err != nil {
+			return nil, err
+		}
+		resumed = true
+	}
+	return nil, ctx.Err()
+}
+
+func (r *requests) startWatch(ctx context.Context, o metav1.ListOptions, resumed bool) (*stream, error) {
 	if resumed {
 		if err := r.checkVersion(ctx, o.ResourceVersion); err != nil {
-			return nil, r.interrupted(ctx, err)
+			return nil, err
 		}
 	}
 	s, err := r.open(ctx, o)
 	if err != nil {
-		return nil, r.interrupted(ctx, err)
+		return nil, err
 	}
 	go s.run(func() { s.relayWatch(o.ResourceVersion, resumed) })
 	return s, nil
@@ -154,9 +171,9 @@ func (r *requests) streamList(ctx context.Context, o metav1.ListOptions) (watch.
 	}
 }
 
-// interrupted records the failure of a watch, and returns the error for the reflector. After a long outage
-// the watch is not resumed: a restored API server may already have passed the version by other events.
-// An overloaded one is spared the lists of all nodes.
+// interrupted records the failure of a watch. It returns nil if the watch is to be resumed, and otherwise the error for
+// the reflector. After a long outage the watch is not resumed: a restored API server may already have passed the
+// version by other events. An overloaded one is spared the lists of all nodes.
 func (r *requests) interrupted(ctx context.Context, err error) error {
 	if expired(err) || ctx.Err() != nil {
 		return err
@@ -165,13 +182,11 @@ func (r *requests) interrupted(ctx context.Context, err error) error {
 	failure.Interrupted = temporary(err)
 	lasted := r.health.fail(failure)
 	if apierrors.IsTooManyRequests(err) || failure.Interrupted && lasted < longOutage {
-		return resumeLater(err)
+		r.failed = true
+		return nil
 	}
 	return listAgain(err)
 }
-
-// resumeLater returns an error after which the reflector backs off and resumes the watch.
-func resumeLater(err error) error { return apierrors.NewTooManyRequests(err.Error(), 0) }
 
 // listAgain returns an error after which the reflector lists.
 func listAgain(err error) error { return apierrors.NewInternalError(err) }

@@ -6,6 +6,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -34,6 +35,7 @@ type answer = fakeapi.Reply
 type server struct {
 	api     *fakeapi.Server
 	streams bool
+	urgent  atomic.Bool
 
 	mu       sync.Mutex
 	answer   func(request string) *answer // nil, or a nil result: the ordinary answer
@@ -130,6 +132,7 @@ func (s *server) recordFailures() func(Failure) {
 func (s *server) start(t *testing.T) *server {
 	s.serve(t)
 	resource := Resource{Version: "v1", Kind: "Pod", Name: "pods", Namespaced: true, Newest: true, Forbidden: "add rights"}
+	resource.Urgent = s.urgent.Load
 	name := func(p *corev1.Pod) (string, bool) { return p.Name, p.Name != "unwanted" }
 	f, err := New(s.api.Config(), resource, name, slog.New(slog.DiscardHandler))
 	require.NoError(t, err)
