@@ -25,11 +25,12 @@ import (
 // These are the times for which an ADD waits for the rules of its pod.
 const (
 	policyTimeout  = 20 * time.Second
+	sourceTimeout  = 6 * time.Second        // of these, for a failed source to try again
 	releaseTimeout = 300 * time.Millisecond // in a namespace without policies; then the pod starts all the same
 )
 
-// planInterval is the time between two checks of the command plan for complete lists.
-const planInterval = 50 * time.Millisecond
+// pollInterval is the time between two checks of the source by a caller that waits for it.
+const pollInterval = 50 * time.Millisecond
 
 // policies connects source, enforcer and gate.
 type policies struct {
@@ -41,6 +42,7 @@ type policies struct {
 
 	sourceErr, peersErr atomic.Pointer[error] // of the source; a new pod does not wait for the Pods of other nodes
 	peersMissing        atomic.Bool
+	waiting             atomic.Int32 // the number of ADDs in awaitSource
 
 	listedAt   time.Time // when blockers first saw all lists; zero before
 	unfiltered bool      // at the last refresh, the pods were on a bridge without br_netfilter
@@ -144,6 +146,7 @@ func (p *policies) run(ctx context.Context) error {
 	p.gate.start(ctx)
 	source := policykube.Options{
 		OnError: p.note(&p.sourceErr),
+		Waiting: func() bool { return p.waiting.Load() > 0 },
 		OnPeers: func(missing bool, err error) {
 			p.peersMissing.Store(missing)
 			p.note(&p.peersErr)(err)
@@ -181,7 +184,7 @@ func (p *policies) plan(ctx context.Context) error {
 	defer fail(nil)
 	following.Go(func() { fail(p.runSource(ctx, p.enforcer.Sink(), policykube.Options{OnError: fail})) })
 	for p.enforcer.Rules() == nil {
-		if !wait.Sleep(ctx, planInterval) {
+		if !wait.Sleep(ctx, pollInterval) {
 			return context.Cause(ctx)
 		}
 	}
@@ -219,15 +222,29 @@ func (p *policies) await(ctx context.Context, pod server.Attachment) error {
 	if p.gated() && p.gate.isOpen(pod.PodNamespace) {
 		return p.release(ctx, attachmentOf(pod))
 	}
-	if sourceErr := noted(&p.sourceErr); sourceErr != nil {
-		return cni.Errorf(cni.CodeTryAgain, "the NetworkPolicies of the pod may have changed: %v", sourceErr)
-	}
 	limited, cancel := context.WithTimeout(ctx, policyTimeout)
 	defer cancel()
+	if err := p.awaitSource(limited); err != nil {
+		return cni.Errorf(cni.CodeTryAgain, "the NetworkPolicies of the pod may have changed: %v", err)
+	}
 	if err := p.enforcer.Wait(limited, attachmentOf(pod)); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v; see the warnings of the agent", err)
 	}
 	return p.gate.readmit(pod.Link) // the first list of policies may have come meanwhile
+}
+
+// awaitSource shortens the back-off of a failed source, and returns its error unless it recovers in time.
+func (p *policies) awaitSource(ctx context.Context) error {
+	p.waiting.Add(1)
+	defer p.waiting.Add(-1)
+	ctx, cancel := context.WithTimeout(ctx, sourceTimeout)
+	defer cancel()
+	for {
+		err := noted(&p.sourceErr)
+		if err == nil || !wait.Sleep(ctx, pollInterval) {
+			return err
+		}
+	}
 }
 
 // release frees the addresses of a pod without policies from the rules for their earlier owner.

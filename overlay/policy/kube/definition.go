@@ -98,7 +98,7 @@ func (l *latestAPI) Delete(servedAPI) bool             { return l.Set(servedAPI{
 func (j *join) addClusterPolicies() error {
 	resource := kubewatch.Resource{
 		Group: "apiextensions.k8s.io", Kind: "CustomResourceDefinition", Name: "customresourcedefinitions",
-		Fields: "metadata.name=" + definitionName,
+		Fields: "metadata.name=" + definitionName, Urgent: j.run.opts.Waiting,
 	}
 	watcher, err := newWatcher(j.run.Source, resource, servedAPIOf)
 	if err != nil {
@@ -173,6 +173,7 @@ func (j *join) watchVersion(ctx context.Context, version string, final func(erro
 	defer cancel()
 	resource := kubewatch.Resource{
 		Group: clusterGroup, Version: version, Kind: "ClusterNetworkPolicy", Name: clusterPlural,
+		Urgent:   j.run.opts.Waiting,
 		NotFound: "the CRD " + definitionName + " may have just changed; " + kubewatch.Again,
 	}
 	report := func(failure kubewatch.Failure) { j.run.report(clusterPlural, failure) }

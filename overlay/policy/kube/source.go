@@ -32,6 +32,11 @@ type Options struct {
 	// Calls do not overlap.
 	OnError func(error)
 
+	// Waiting reports whether a pod waits for the source to recover. While it does, failed requests for policies,
+	// Namespaces and this node's Pods are repeated every two to four seconds, unless the API server is overloaded or has
+	// sent a Retry-After. It must not block, and may be nil.
+	Waiting func() bool
+
 	// Node is the name of this node. With it, the source watches the Pods of other nodes only while a policy needs them,
 	// and for five more minutes. Without it, the source always watches all Pods. The following fields need Node.
 	Node string
@@ -188,6 +193,7 @@ func into[T any](sink policy.Objects[T]) func(*queue[T]) {
 func add[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Resource, informer cache.SharedInformer,
 	convert func(P) (T, bool), keyOf func(T) key, deliver func(*queue[T]),
 ) error {
+	resource.Urgent = r.opts.Waiting
 	feed, err := newFeed(r, resource, informer, convert)
 	if err != nil {
 		return err
