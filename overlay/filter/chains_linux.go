@@ -168,7 +168,7 @@ func (t *table) selectTunnels(from, to ruleset.Chain) {
 // excludePods drops the packets of pods to this node, and through it to any destination but pods. Every link that
 // is not an uplink counts as the link of a pod, so the rules do not change for a new pod.
 func (t *table) excludePods(toNode, through ruleset.Chain) {
-	drop := slices.Concat(nft.Counter(), nft.Drop())
+	drop := nft.Drop()
 	for i, f := range ruleset.Families() {
 		for _, to := range t.pods(i, f.Dest) {
 			through.Rule("pass packets to "+to.comment, f.Only(), to.matches(), nft.Return())
@@ -203,7 +203,7 @@ func (t *table) excludeUnknownSources(toNode ruleset.Chain) {
 	for _, f := range ruleset.Families() {
 		unknown := slices.Concat(f.Only(), nft.NotIn(nodeGroup.set(f), f.Source))
 		toNode.Rule("record unknown nodes", unknown, nft.Remember(unknownSourcesSet+f.Name, f.Source))
-		toNode.Rule(dropUnknownSources, unknown, nft.Counter(), nft.Drop())
+		toNode.Rule(dropUnknownSources, unknown, nft.Drop())
 	}
 }
 

@@ -80,7 +80,7 @@ func (n *node) addProbe(t *testing.T) {
 			nft.NewRule("TCP", nft.Is(nft.Protocol, unix.IPPROTO_TCP), nft.Counter()),
 			nft.NewRule("UDP", nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Counter()),
 			nft.NewRule("invalid", nft.Is(nft.Protocol, unix.IPPROTO_TCP), nft.Has(nft.State, stateInvalid),
-				nft.Counter(), nft.Drop()),
+				nft.Drop()),
 		}},
 	}}))
 	n.Sysctl("net/netfilter/nf_conntrack_acct", "1")

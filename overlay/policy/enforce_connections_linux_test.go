@@ -302,11 +302,11 @@ func TestSavedRulesMeanTheSame(t *testing.T) {
 			}
 			r.settle()
 			r.stop()
-			saved, file := r.run("nft", "list ruleset"), filepath.Join(t.TempDir(), "ruleset")
+			saved, file := r.run("nft", "--stateless", "list ruleset"), filepath.Join(t.TempDir(), "ruleset")
 			r.must(os.WriteFile(file, []byte("flush ruleset\n"+saved), 0o600))
 			before := r.read()
 			r.run("nft", "-f", file)
-			require.Equal(t, saved, r.run("nft", "list ruleset"))
+			require.Equal(t, saved, r.run("nft", "--stateless", "list ruleset"))
 			for name, keys := range r.read().Sets {
 				require.True(t, keys.Type.Ranges || slices.Equal(keys.Keys, before.Sets[name].Keys), name)
 			}

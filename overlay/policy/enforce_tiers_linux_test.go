@@ -33,10 +33,10 @@ func TestSavedTiersMeanTheSame(t *testing.T) {
 			return r.kernel.makeBridgeCallRules()
 		}))
 		require.True(t, r.read().Equal(r.want.Table))
-		saved, file := r.run("nft", "list ruleset"), filepath.Join(t.TempDir(), "ruleset")
+		saved, file := r.run("nft", "--stateless", "list ruleset"), filepath.Join(t.TempDir(), "ruleset")
 		r.must(os.WriteFile(file, []byte("flush ruleset\n"+saved), 0o600))
 		r.run("nft", "-f", file)
-		require.Equal(t, saved, r.run("nft", "list ruleset"))
+		require.Equal(t, saved, r.run("nft", "--stateless", "list ruleset"))
 		r.require(connections(TCP, UDP), m.allows)
 	}
 }

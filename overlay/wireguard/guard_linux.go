@@ -82,7 +82,7 @@ func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 		if s.own {
 			rules = append(rules, nft.NewRule("pods of this node", match, nft.Accept()))
 		} else {
-			rules = append(rules, nft.NewRule("never in clear", match, nft.Counter(), nft.Drop()))
+			rules = append(rules, nft.NewRule("never in clear", match, nft.Drop()))
 		}
 	}
 	chain := nft.Chain{Hook: nft.Filter(nft.Postrouting, 0), Rules: rules}

@@ -22,7 +22,7 @@ func OpenSourceMACs() (*SourceMACs, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.Needs = "the family bridge of nf_tables"
+	t.Needs = "the family bridge of nf_tables, and the module nft_counter"
 	ports, sources := t.set("ports", false, nft.InLink), t.set("sources", false, nft.InLink, nft.SourceMAC)
 	t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw)).Rule("drop foreign sources",
 		nft.In(ports.Name, nft.InLink), nft.NotIn(sources.Name, nft.InLink, nft.SourceMAC), nft.Drop())

@@ -33,7 +33,7 @@ func OpenPortMap() (*PortMap, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.Needs = "Linux 5.6 with the modules nft_chain_nat, nft_nat, nft_masq, nft_ct and nft_fib_inet"
+	t.Needs = "Linux 5.6 with the modules nft_chain_nat, nft_nat, nft_masq, nft_ct, nft_counter and nft_fib_inet"
 	p := &PortMap{table: t, tombstones: map[tombstone]bool{}}
 	p.layOut()
 	return p, nil

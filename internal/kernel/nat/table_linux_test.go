@@ -64,6 +64,32 @@ func TestTry(t *testing.T) {
 	})
 }
 
+// Containers pass CHECK before an ADD or an agent has added the counters to the rules of an earlier release.
+func TestRulesWithoutCountersAreAcceptedAndReplaced(t *testing.T) {
+	onNewNode(t, func(table *table) {
+		old := map[string]nft.Chain{}
+		for name, chain := range table.Chains {
+			chain.Rules = slices.Clone(chain.Rules)
+			for i, r := range chain.Rules {
+				chain.Rules[i] = r.Uncounted()
+			}
+			old[name] = chain
+		}
+		require.NoError(t, ruleset.Change(table.Conn, func(b *nft.Batch) error {
+			b.Declare(nft.Table{Sets: table.Sets, Chains: old})
+			return nil
+		}))
+		drops := table.Conn.Name != MasqueradeTable
+		for _, current := range []bool{!drops, true} {
+			require.NoError(t, table.complete())
+			inForce, err := table.InForce()
+			require.NoError(t, err)
+			require.Equal(t, current, inForce, table.Conn.Name)
+			require.NoError(t, table.ensure())
+		}
+	})
+}
+
 // A container of the first release passes CHECK before an ADD or an agent has replaced the rules, and keeps its ports.
 func TestReleasedRulesAreAcceptedAndReplaced(t *testing.T) {
 	p := openOnNewNode(t, OpenPortMap)

@@ -113,8 +113,10 @@ const (
 // Accept ends the base chain.
 func Accept() Expr { return immediate(unix.NFT_REG_VERDICT, verdict(VerdictAccept, "")) }
 
-// Drop drops the packet without an answer.
-func Drop() Expr { return immediate(unix.NFT_REG_VERDICT, verdict(VerdictDrop, "")) }
+// Drop drops the packet without an answer. It includes a [Counter], so that no rule loses packets without a trace.
+func Drop() Expr {
+	return append(Counter(), immediate(unix.NFT_REG_VERDICT, verdict(VerdictDrop, ""))...)
+}
 
 // Return continues in the calling chain, or applies the policy.
 func Return() Expr { return immediate(unix.NFT_REG_VERDICT, verdict(unix.NFT_RETURN, "")) }

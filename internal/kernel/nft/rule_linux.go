@@ -66,6 +66,17 @@ func (r Rule) Packets() (n uint64) {
 	return n
 }
 
+// Uncounted returns the rule without its counters.
+func (r Rule) Uncounted() Rule {
+	var kept Expr
+	for kind, x := range nlmsg.Attrs(r.expressions).All() {
+		if x.Get(unix.NFTA_EXPR_NAME).Text() != "counter" {
+			kept = append(kept, nlmsg.Nest(kind, x)...)
+		}
+	}
+	return NewRule(r.Comment, kept)
+}
+
 // Word returns the index of the first word of a register: four registers of 16 bytes, and each word, have numbers.
 func Word(register nlmsg.Attrs) int {
 	n := int(register.Number())

@@ -20,7 +20,7 @@ func TestRulesAreEqualByTheirExpressions(t *testing.T) {
 		parts []nft.Expr
 	}{
 		{"accept", []nft.Expr{nft.Accept()}},
-		{"drop", []nft.Expr{nft.Drop()}},
+		{"counter drop", []nft.Expr{nft.Drop()}},
 		{"counter return", []nft.Expr{nft.Counter(), nft.Return()}},
 		{"jump other", []nft.Expr{nft.Jump("other")}},
 		{"goto other", []nft.Expr{nft.Goto("other")}},

@@ -83,9 +83,13 @@ func (t *Table) surplus() (names []string, err error) {
 
 // Differing returns the name of the first chain whose rules are not among the rules of a table, or "".
 func Differing(chains map[string]nft.Chain, rules []nft.Rule) string {
+	return differingBy(nft.Rule.Equal, chains, rules)
+}
+
+func differingBy(equal func(a, b nft.Rule) bool, chains map[string]nft.Chain, rules []nft.Rule) string {
 	for _, name := range slices.Sorted(maps.Keys(chains)) {
 		there := slices.DeleteFunc(slices.Clone(rules), func(r nft.Rule) bool { return r.Chain != name })
-		if !slices.EqualFunc(chains[name].Rules, there, nft.Rule.Equal) {
+		if !slices.EqualFunc(chains[name].Rules, there, equal) {
 			return name
 		}
 	}
@@ -93,13 +97,15 @@ func Differing(chains map[string]nft.Chain, rules []nft.Rule) string {
 }
 
 // DamagedChain returns "" if the table has its rules or those of an earlier release, otherwise a chain that differs.
+// It ignores counters, because earlier releases dropped packets without them.
 func (t *Table) DamagedChain() (string, error) {
 	rules, err := t.Conn.Rules("")
 	if err != nil {
 		return "", err
 	}
-	name := Differing(t.Chains, rules)
-	if name != "" && t.Released != nil && Differing(t.Released(), rules) == "" {
+	sameEffect := func(a, b nft.Rule) bool { return a.Equal(b) || a.Uncounted().Equal(b.Uncounted()) }
+	name := differingBy(sameEffect, t.Chains, rules)
+	if name != "" && t.Released != nil && differingBy(sameEffect, t.Released(), rules) == "" {
 		return "", nil
 	}
 	return name, nil

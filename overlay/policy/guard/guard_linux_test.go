@@ -229,11 +229,11 @@ func TestTableIsReadableAndRepaired(t *testing.T) {
 		r.keep()
 		require.Empty(r, r.nft("", "list", "ruleset"))
 		r.keep(r.link)
-		saved := r.nft("", "list", "ruleset")
+		saved := r.nft("", "--stateless", "list", "ruleset")
 		r.nft("flush ruleset\n"+saved, "-f", "-")
 		r.requireRestricted()
 		r.keep(r.link)
-		require.Equal(r, saved, r.nft("", "list", "ruleset"))
+		require.Equal(r, saved, r.nft("", "--stateless", "list", "ruleset"))
 
 		ctx, cancel := context.WithCancel(r.Context())
 		changed, ended := make(chan bool, 100), make(chan error)
@@ -247,7 +247,7 @@ func TestTableIsReadableAndRepaired(t *testing.T) {
 			r.nft(damage, "-f", "-")
 			<-changed
 			r.keep(r.link)
-			require.Equal(r, saved, r.nft("", "list", "ruleset"), damage)
+			require.Equal(r, saved, r.nft("", "--stateless", "list", "ruleset"), damage)
 		}
 		cancel()
 		rig.Must(r, <-ended)
@@ -274,6 +274,6 @@ func TestReleaseTakesAddressesOutOfAllSets(t *testing.T) {
 
 func TestInGuests(t *testing.T) {
 	// nf_tables needs the first, but modules.dep omits it
-	modules := []string{"crc32c_generic", "veth", "bridge", "nf_tables", "nft_meta_bridge"}
+	modules := []string{"crc32c_generic", "veth", "bridge", "nf_tables", "nft_meta_bridge", "nft_counter"}
 	guest.Test(t, "^TestLinkAdmitsOnlyItsAddresses$", guest.Options{Kernel: guest.Oldest, Modules: modules})
 }

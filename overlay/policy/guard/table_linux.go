@@ -53,7 +53,7 @@ func newTable(conn *nft.Conn, bridged bool) *table {
 	t.Sets[sourceSet6] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Source6)}
 	if bridged {
 		t.Sets[targetSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Target6)}
-		t.Needs = "the family bridge of nf_tables, and the module nft_meta_bridge"
+		t.Needs = "the family bridge of nf_tables, and the modules nft_meta_bridge and nft_counter"
 	}
 	t.addRules()
 	return t
