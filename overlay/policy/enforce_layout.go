@@ -157,7 +157,7 @@ func (l layout) next(r *Rules, c Config) layout {
 		chainWriter{w, n, l}.addAll()
 	}
 	add(anonymous, func() nft.Chain { return anonymousChain(c) })
-	if c.OwnNode {
+	if c.OwnNode && len(r.isolated[egress]) > 0 {
 		add("to_node", func() nft.Chain { return inputChain(c) })
 		add("from_node", outputChain)
 	}
@@ -174,9 +174,25 @@ func (l layout) next(r *Rules, c Config) layout {
 	}
 	n.addBridge(c.Bridge)
 	n.addDenials(c, add)
+	n.setForwardHooks()
 	n.addSecondHooks()
 	maps.Copy(n.Sets, isolatedPorts{}.sets())
 	return n
+}
+
+// setForwardHooks hooks the fixed chains only while a pod is isolated, because each hook costs every packet.
+//
+// The chains stay without their hooks. Their rules keep connection tracking on, which must know the client of each
+// connection that is open at the first isolation. They also tell a starting enforcer that the table was not flushed.
+// Both are hooked together: after a rollback, the enforcer would replace the whole table to hook the other one.
+func (l layout) setForwardHooks() {
+	var hook nft.Hook
+	if l.rules.isolatesAny() {
+		hook = nft.Filter(nft.Forward, 0)
+	}
+	for d := range directions {
+		l.Chains[d.String()] = nft.Chain{Hook: hook, Rules: l.Chains[d.String()].Rules}
+	}
 }
 
 // addChain adds a chain whose name determines its content. It builds the chain unless the last table has it.
@@ -241,7 +257,7 @@ func (w packetPath) fixedChain(c Config) nft.Chain {
 				nft.NotIn(bridges, nft.InLink)),
 			rule("bridges without known ports", nft.Goto(anonymous), nft.In(closedBridges, nft.OutLink)))
 	}
-	return nft.Chain{Hook: nft.Filter(nft.Forward, 0), Rules: append(rules, w.verdicts(c)...)}
+	return nft.Chain{Rules: append(rules, w.verdicts(c)...)}
 }
 
 // verdicts returns the rules that decide by the address of the pod. The frequent outcomes come first.

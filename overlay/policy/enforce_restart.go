@@ -89,7 +89,7 @@ func denyAllCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
 	return c
 }
 
-// inForce reports whether packets pass rules of the table.
+// inForce reports whether the table has its rules. They lack hooks if no pod is isolated.
 func (k *kernel) inForce() (found bool, err error) {
 	err = netns.Within(k.NetNS, func() (err error) {
 		found, err = nft.HasRules(familyINet, k.table(), ingress.String(), egress.String())

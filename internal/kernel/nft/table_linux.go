@@ -93,7 +93,7 @@ func (c *Conn) readSets() (map[string]Set, error) {
 }
 
 // Update writes the difference between two contents of the table. It replaces the whole table if from is not active, or
-// declares an object in another way. Either is one transaction.
+// has another type for a set, or a chain that drops by its policy. Either is one transaction.
 func (c *Conn) Update(from, to Table) error {
 	b := c.Batch()
 	if from.leadsTo(to) {
@@ -111,7 +111,7 @@ func (c *Conn) Update(from, to Table) error {
 // leadsTo reports whether the table can be changed in place.
 func (t Table) leadsTo(to Table) bool {
 	for name, have := range t.Chains {
-		if want, ok := to.Chains[name]; ok && (want.Hook != have.Hook || have.Drops) {
+		if _, ok := to.Chains[name]; ok && have.Drops {
 			return false
 		}
 	}
@@ -123,12 +123,18 @@ func (t Table) leadsTo(to Table) bool {
 	return t.Active
 }
 
-// create creates the new counters, chains and sets.
+// create creates the new counters, chains and sets. The kernel cannot change the hook of a chain, so such a chain is
+// replaced. Of two hooks with the same priority the later one runs first, so their order must not vary.
 func (b *Batch) create(from, to Table) {
 	b.addCounters(from, to)
-	for name, c := range to.Chains {
-		if _, ok := from.Chains[name]; !ok {
-			b.addChain(unix.NLM_F_EXCL, name, c.Hook)
+	for _, name := range slices.Sorted(maps.Keys(to.Chains)) {
+		hook := to.Chains[name].Hook
+		switch have, exists := from.Chains[name]; {
+		case !exists:
+			b.addChain(unix.NLM_F_EXCL, name, hook)
+		case have.Hook != hook:
+			b.DeleteChain(name)
+			b.addChain(unix.NLM_F_EXCL, name, hook)
 		}
 	}
 	for name, s := range to.Sets {
