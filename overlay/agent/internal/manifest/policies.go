@@ -8,13 +8,16 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
+	apivalidation "k8s.io/apimachinery/pkg/api/validation"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/util/intstr"
 	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 )
@@ -23,7 +26,11 @@ const (
 	networkingGroup = networkingv1.GroupName
 	clusterGroup    = "policy.networking.k8s.io"
 
-	maxPriority = 1000 // of a ClusterNetworkPolicy
+	// These are limits of a ClusterNetworkPolicy.
+	maxPriority = 1000
+	maxItems    = 25
+	maxRuleName = 100
+	domainName  = `^(\*\.)?([a-zA-Z0-9]([-\w]*[a-zA-Z0-9])?\.)+[a-zA-Z0-9]([-\w]*[a-zA-Z0-9])?\.?$`
 )
 
 // checkKind reports whether an object can be converted by its kind. A policy that is skipped for a typo in its header
@@ -88,10 +95,12 @@ func (r *reader) networkPolicy(m manifest) (any, error) {
 	}
 	p.Namespace = m.namespace
 	v := validator{manifest: m}
+	v.metadata(p.ObjectMeta)
 	v.spec(p.Spec)
 	if len(v.faults) > 0 {
 		return nil, errors.Join(v.faults...)
 	}
+	r.warnings = append(r.warnings, v.warnings...)
 	converted := policykube.Convert(&p)
 	if err := converted.Validate(); err != nil {
 		r.warn("%s: %v", m.at(""), err)
@@ -105,8 +114,15 @@ func (r *reader) networkPolicy(m manifest) (any, error) {
 
 // clusterPolicy refuses each fault except domainNames, which are valid in the API, and fail closed in the agent.
 func (r *reader) clusterPolicy(m manifest) (any, error) {
-	if err := m.strict(&outline{}); err != nil {
+	var object outline
+	if err := m.strict(&object); err != nil {
 		return nil, err
+	}
+	v := validator{manifest: m}
+	v.metadata(object.ObjectMeta)
+	v.clusterObject("spec", object.Spec)
+	if len(v.faults) > 0 {
+		return nil, errors.Join(v.faults...)
 	}
 	// A bad priority and domainNames are set aside, so that Validate finds the other faults.
 	fields := runtime.DeepCopyJSON(m.fields)
@@ -141,7 +157,7 @@ func replaceBadPriority(spec map[string]any) (bad any) {
 	return bad
 }
 
-// replaceDomainNames removes the domainNames of each peer. A peer without another field then selects all pods.
+// replaceDomainNames removes the domainNames of each peer. It then selects all nodes, which lack named ports, too.
 func replaceDomainNames(spec map[string]any) {
 	for _, rule := range objectsIn(spec["egress"]) {
 		for _, peer := range objectsIn(rule["to"]) {
@@ -149,9 +165,7 @@ func replaceDomainNames(spec map[string]any) {
 				continue
 			}
 			delete(peer, "domainNames")
-			if len(peer) == 0 {
-				peer["namespaces"] = map[string]any{}
-			}
+			peer["nodes"] = map[string]any{}
 		}
 	}
 }
@@ -167,10 +181,11 @@ func objectsIn(list any) (objects []map[string]any) {
 	return objects
 }
 
-// A validator finds the values of a NetworkPolicy that the API server refuses.
+// A validator finds the values of a policy that the API server refuses.
 type validator struct {
 	manifest
-	faults []error
+	faults   []error
+	warnings []string
 }
 
 func (v *validator) check(ok bool, path, format string, args ...any) {
@@ -180,7 +195,16 @@ func (v *validator) check(ok bool, path, format string, args ...any) {
 	}
 }
 
+func (v *validator) metadata(meta metav1.ObjectMeta) {
+	meta.Namespace, meta.ManagedFields = v.namespace, nil // the server rewrites the latter
+	for _, err := range apivalidation.ValidateObjectMeta(&meta, v.namespace != "", apivalidation.NameIsDNSSubdomain,
+		field.NewPath("metadata")) {
+		v.check(false, err.Field, "%s", err.ErrorBody())
+	}
+}
+
 func (v *validator) spec(s networkingv1.NetworkPolicySpec) {
+	v.check(len(s.PolicyTypes) <= 2, "spec.policyTypes", "has %d items; name each direction once", len(s.PolicyTypes))
 	v.selector("spec.podSelector", &s.PodSelector)
 	for i, t := range s.PolicyTypes {
 		v.check(t == networkingv1.PolicyTypeIngress || t == networkingv1.PolicyTypeEgress,
@@ -217,10 +241,15 @@ func (v *validator) rule(path, key string, peers []networkingv1.NetworkPolicyPee
 	}
 }
 
-// block accepts leading zeros, as the API server did until Kubernetes 1.33. The agent omits such a rule.
+// block accepts leading zeros and host bits, as the API server did before Kubernetes 1.36 and still does in existing
+// policies. The agent omits a rule with leading zeros.
 func (v *validator) block(path string, b *networkingv1.IPBlock) {
 	parse := func(path, cidr string) netip.Prefix {
 		p, err := netip.ParsePrefix(cidr)
+		if p != p.Masked() {
+			v.warnings = append(v.warnings,
+				v.errorf("", "%s: is %s, which Kubernetes 1.36 and later refuse; write %v", path, cidr, p.Masked()).Error())
+		}
 		if err != nil {
 			p, err = netip.ParsePrefix(regexp.MustCompile(`\b0+(\d)`).ReplaceAllString(cidr, "$1"))
 		}
@@ -251,5 +280,58 @@ func (v *validator) port(path string, p networkingv1.NetworkPolicyPort) {
 	if p.EndPort != nil {
 		v.check(numbered && *p.EndPort >= p.Port.IntVal && validation.IsValidPortNum(int(*p.EndPort)) == nil,
 			path+".endPort", "is %d; give port a number, and use one from there to 65535", *p.EndPort)
+	}
+}
+
+// clusterObject checks the rules of the CRD that the agent does not need, and that Validate therefore lacks. In that
+// schema, a key has the same rules wherever it appears. The API server takes null for a missing field.
+func (v *validator) clusterObject(path string, object map[string]any) {
+	for _, key := range slices.Sorted(maps.Keys(object)) {
+		path := path + "." + key
+		switch value := object[key].(type) {
+		case string:
+			length := utf8.RuneCountInString(value)
+			v.check(key != "name" || length <= maxRuleName, path, "has %d characters; use at most %d", length, maxRuleName)
+		case []any:
+			v.clusterList(path, key, value)
+		case map[string]any:
+			switch key {
+			case "namespaces", "nodes", "namespaceSelector", "podSelector":
+				continue // their keys are labels
+			case "pods":
+				v.check(value["podSelector"] != nil, path, "lacks podSelector; write podSelector: {} for all pods")
+			case "tcp", "udp", "sctp":
+				v.check(value["destinationPort"] != nil, path, "lacks destinationPort; use the range 1 to 65535 for all")
+			case "range":
+				start, isNumber := value["start"].(int64)
+				v.check(!isNumber || value["end"] != start, path, "starts and ends at %d; use number instead", start)
+			}
+			v.clusterObject(path, value)
+		}
+	}
+}
+
+func (v *validator) clusterList(path, key string, items []any) {
+	v.check(len(items) > 0 || !slices.Contains([]string{"protocols", "networks", "domainNames"}, key), path,
+		"is empty; add an item, or leave it out")
+	if len(items) > maxItems {
+		v.check(false, path, "has %d items; use at most %d, and add another rule or policy", len(items), maxItems)
+		return
+	}
+	for i, item := range items {
+		at := fmt.Sprintf("%s[%d]", path, i)
+		switch item := item.(type) {
+		case map[string]any:
+			maps.DeleteFunc(item, func(_ string, value any) bool { return value == nil })
+			v.check(len(item) <= 1 || !slices.Contains([]string{"from", "to", "protocols"}, key), at,
+				"has %d fields; start each with a dash", len(item))
+			v.clusterObject(at, item)
+		case string:
+			v.check(slices.Index(items, any(item)) == i, path, "has %s twice; remove one", item)
+			prefix, _ := netip.ParsePrefix(item) // Validate reports an invalid one
+			v.check(prefix == prefix.Masked(), at, "is %s; write %v", item, prefix.Masked())
+			v.check(key != "domainNames" || regexp.MustCompile(domainName).MatchString(item), at,
+				"is %q; write a name such as example.com or *.example.com", item)
+		}
 	}
 }
