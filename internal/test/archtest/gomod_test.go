@@ -26,6 +26,8 @@ var lowest = map[string]struct{ version, reason string }{
 	"github.com/stretchr/testify":         {"v1.10.0", "client-go"},
 	"github.com/vishvananda/netlink":      {"v1.3.0", "RouteListFilteredIter"},
 	"golang.org/x/sys":                    {"v0.37.0", "cilium/ebpf"},
+	"golang.org/x/text":                   {"v0.30.0", "golang.org/x/net"},
+	"sigs.k8s.io/yaml":                    {"v1.4.0", "client-go"},
 	"google.golang.org/grpc":              {"v1.64.1", "NewClient, without the monolithic module genproto"},
 	"google.golang.org/protobuf":          {"v1.36.5", "client-go"},
 	"k8s.io/api":                          {"v0.33.0", "client-go"},

@@ -2,6 +2,7 @@ package manifest
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,14 +14,19 @@ import (
 	"slices"
 	"strings"
 
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 	kjson "k8s.io/apimachinery/pkg/util/json"
 	"k8s.io/apimachinery/pkg/util/yaml"
+	goyaml "sigs.k8s.io/yaml/goyaml.v2"
 
 	"github.com/cnikit/cnikit/internal/document"
 )
 
-// maxFile is the maximum size of a file, in bytes.
-const maxFile = 1 << 30
+const (
+	maxFile      = 1 << 30 // bytes
+	maxExpansion = 8 << 20 // bytes that YAML aliases may add to all files together
+)
 
 // Read returns the objects in files, and in the directories below paths. The path "-" is stdin. Objects without a
 // namespace get the given one. As with kubectl apply, a later object replaces an earlier one of its name.
@@ -28,64 +34,99 @@ const maxFile = 1 << 30
 func Read(paths []string, stdin io.Reader, namespace string) (*Objects, error) {
 	r := newReader(namespace)
 	for _, path := range paths {
-		if path != "-" {
+		if path == "-" {
+			r.fail(r.readStream("standard input", stdin, true))
+		} else {
 			r.fail(r.readPath(path))
-			continue
-		}
-		data, err := io.ReadAll(io.LimitReader(stdin, maxFile+1))
-		switch {
-		case err != nil:
-			r.fail(fmt.Errorf("read standard input: %w", err))
-		case len(data) > maxFile:
-			r.fail(errors.New("read standard input: is larger than 1 GiB; select fewer objects"))
-		case len(bytes.TrimSpace(data)) == 0: // the command before the pipe has failed
-			r.fail(errors.New("read standard input: is empty; pipe manifests into it, or leave out -f -"))
-		default:
-			r.readFile("standard input", data)
 		}
 	}
 	return r.finish()
 }
 
-// readPath reads a file of any name, or the manifests below a directory without the hidden ones.
-func (r *reader) readPath(root string) error {
-	info, err := os.Stat(root)
+// readPath reads a file of any name, or a directory. It waits for the writer of a pipe, which may be a slow kubectl.
+func (r *reader) readPath(path string) error {
+	if isKustomization(filepath.Base(path)) {
+		return errKustomization(filepath.Dir(path))
+	}
+	f, err := os.Open(path)
 	if err != nil {
 		return fmt.Errorf("read manifests: %w", err)
 	}
-	read := func(path string) error {
-		data, err := document.ReadFile(path, maxFile)
-		if err == nil {
-			r.readFile(path, data)
-		}
-		return err
+	defer f.Close() //nolint:errcheck // nothing was written
+	info, err := f.Stat()
+	switch {
+	case err != nil:
+		return fmt.Errorf("read manifests: %w", err)
+	case info.IsDir():
+		return r.readTree(path)
 	}
-	if !info.IsDir() {
-		return read(root)
-	}
-	found := false
-	err = fs.WalkDir(os.DirFS(root), ".", func(name string, entry fs.DirEntry, err error) error {
-		path := filepath.Join(root, name)
-		switch {
-		case err != nil:
-			return fmt.Errorf("read manifests in %s: %w", root, err)
-		case name != "." && strings.HasPrefix(entry.Name(), ".") && entry.IsDir():
-			return fs.SkipDir
-		case entry.IsDir() || strings.HasPrefix(entry.Name(), "."):
-			return nil
-		case slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(filepath.Ext(name))):
-			found = true
-			return read(path)
-		}
-		if target, err := os.Stat(path); err == nil && target.IsDir() {
-			r.warn("%s: is a link to a directory, and is skipped; name it with a flag of its own", path)
-		}
-		return nil
-	})
-	if err == nil && !found {
+	return r.readStream(path, f, !info.Mode().IsRegular())
+}
+
+// readTree refuses a tree without manifests, which is probably the wrong one.
+func (r *reader) readTree(root string) error {
+	files, faults := r.files, len(r.faults)
+	err := r.readDirectory(root)
+	if err == nil && r.files == files && len(r.faults) == faults {
 		return fmt.Errorf("read manifests in %s: does not have files that end in .yaml, .yml or .json", root)
 	}
 	return err
+}
+
+// readDirectory reads the manifests below a directory, without the hidden ones.
+func (r *reader) readDirectory(root string) error {
+	entries, err := os.ReadDir(root)
+	if err != nil {
+		return fmt.Errorf("read manifests: %w", err)
+	}
+	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return isKustomization(e.Name()) }) {
+		return errKustomization(root)
+	}
+	for _, entry := range entries {
+		path, extension := filepath.Join(root, entry.Name()), filepath.Ext(entry.Name())
+		switch target, err := os.Stat(path); {
+		case strings.HasPrefix(entry.Name(), "."):
+		case entry.IsDir():
+			r.fail(r.readDirectory(path))
+		case err == nil && target.IsDir():
+			r.warn("%s: is a link to a directory, and is skipped; name it with a flag of its own", path)
+		case slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(extension)):
+			if extension != strings.ToLower(extension) {
+				r.warn("%s: kubectl skips this file in a directory; write %s in lower case", path, extension)
+			}
+			r.fail(r.readPath(path))
+		}
+	}
+	return nil
+}
+
+func isKustomization(name string) bool {
+	return slices.Contains([]string{"kustomization.yaml", "kustomization.yml", "Kustomization"}, name)
+}
+
+// errKustomization refuses a directory whose files kustomize may leave out, patch or move to another namespace.
+func errKustomization(dir string) error {
+	return fmt.Errorf("%s: has a kustomization, which decides what is deployed; "+
+		"render it: kubectl kustomize %[1]s | ... explain -f - ...", dir)
+}
+
+// readStream decodes the text as kubectl does. An empty pipe means that the command before it has failed.
+func (r *reader) readStream(name string, in io.Reader, pipe bool) error {
+	r.files++
+	decoded := transform.NewReader(in, unicode.BOMOverride(unicode.UTF8.NewDecoder()))
+	data, err := io.ReadAll(io.LimitReader(decoded, maxFile+1))
+	switch {
+	case err != nil:
+		return fmt.Errorf("read %s: %w", name, err)
+	case len(data) > maxFile:
+		return fmt.Errorf("read %s: is larger than 1 GiB; select fewer objects", name)
+	case pipe && len(bytes.TrimSpace(data)) == 0:
+		return fmt.Errorf("read %s: is empty; check the command that writes the manifests", name)
+	case bytes.IndexByte(data, 0) >= 0:
+		return fmt.Errorf("%s: is not text in UTF-8, or in UTF-16 with a byte order mark; save it as UTF-8", name)
+	}
+	r.readText(name, data)
+	return nil
 }
 
 // A source is one document of a file.
@@ -111,11 +152,15 @@ func (s source) at(key string) string {
 	return fmt.Sprintf("%s:%d", s.file, s.line+bytes.Count(s.text[:found[0][1]], []byte("\n")))
 }
 
-func (r *reader) readFile(name string, data []byte) {
-	data = bytes.TrimPrefix(data, []byte("\ufeff"))
-	if bytes.IndexByte(data, 0) >= 0 {
-		r.fail(fmt.Errorf("%s: is not text in UTF-8; convert it, for example from UTF-16", name))
-		return
+func (r *reader) readText(name string, data []byte) {
+	if bytes.Contains(data, []byte("\r---")) {
+		r.warn("%s: kubectl skips all but the first document if lines end in CR; save it with LF or CRLF", name)
+	}
+	if bytes.IndexByte(data, '\r') >= 0 {
+		data = []byte(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(string(data)))
+	}
+	if regexp.MustCompile(`\n\.\.\.\s+(#.*\s+)*[\w{]`).Match(data) {
+		r.warn("%s: kubectl skips a document that follows a line with ...; start it with ---", name)
 	}
 	for _, s := range split(name, data) {
 		if s.isJSON() {
@@ -184,6 +229,9 @@ func (r *reader) readJSON(s source) error {
 func (s source) hasPolicy() bool { return bytes.Contains(s.text, []byte("NetworkPolicy")) }
 
 func (r *reader) readYAML(s source) error {
+	if err := r.limitAliases(s); err != nil {
+		return err
+	}
 	// A repeated key hides rules, or a whole object if the line with --- is missing. A merge may repeat keys.
 	parse := yaml.Unmarshal
 	if s.hasPolicy() && !bytes.Contains(s.text, []byte("<<:")) {
@@ -206,4 +254,47 @@ func (r *reader) readYAML(s source) error {
 		return fmt.Errorf("%s: is not a manifest: %w", s.at(""), err)
 	}
 	return fmt.Errorf("%s: is not YAML: %s", s.file, reason)
+}
+
+// limitAliases refuses a document before the conversion to JSON copies the value of each alias. The parser limits only
+// the number of values, not their length.
+func (r *reader) limitAliases(s source) error {
+	if !regexp.MustCompile(`&[\w-]`).Match(s.text) || !regexp.MustCompile(`\*[\w-]`).Match(s.text) {
+		return nil
+	}
+	var size expandedSize
+	if err := goyaml.Unmarshal(s.text, &size); size < 0 {
+		return fmt.Errorf("%s: %w", s.at(""), err)
+	}
+	expansion := r.expansion + max(0, size-expandedSize(len(s.text)))
+	if expansion > maxExpansion {
+		return fmt.Errorf("%s: aliases expand the manifests by more than %d MiB; use fewer of them", s.at(""),
+			maxExpansion>>20)
+	}
+	r.expansion = expansion
+	return nil
+}
+
+// An expandedSize is about the length of a YAML value without aliases, or -1 if the parser refuses to expand them.
+type expandedSize int64
+
+// UnmarshalYAML tries each kind of value, and keeps none of the text.
+func (n *expandedSize) UnmarshalYAML(decode func(any) error) error {
+	var scalar string
+	var list []expandedSize
+	var object map[*expandedSize]expandedSize // pointers keep keys of one length apart
+	for _, into := range []any{&scalar, &list, &object} {
+		if err := decode(into); err != nil && !errors.As(err, new(*goyaml.TypeError)) {
+			*n = -1
+			return err
+		}
+	}
+	*n = expandedSize(len(scalar) + len(list) + 1)
+	for _, item := range list {
+		*n += item
+	}
+	for key, value := range object {
+		*n += *cmp.Or(key, new(expandedSize)) + value // a null key is nil
+	}
+	return nil
 }

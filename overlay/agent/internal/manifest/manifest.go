@@ -73,6 +73,8 @@ type reader struct {
 	objects   map[header]kept
 	faults    []error
 	warnings  []string
+	files     int          // read so far
+	expansion expandedSize // by aliases, so far
 }
 
 // A kept object is converted.

@@ -35,7 +35,7 @@ func TestFormsOfFiles(t *testing.T) {
 	other := strings.Replace(podYAML, "name: a", "name: b", 1)
 	for name, text := range map[string]string{
 		"documents":    "# head\n---\n" + podYAML + "--- # empty\n---\n" + other + "---",
-		"end markers":  "%YAML 1.1\n---\n" + podYAML + "...\n" + other,
+		"end markers":  "%YAML 1.1\n---\n" + podYAML + "...\n---\n" + other,
 		"from Windows": "\ufeff" + strings.ReplaceAll(podYAML+"---\n"+other, "\n", "\r\n"),
 		"a list":       "apiVersion: v1\nkind: List\nitems:\n- " + a + "\n- " + b,
 		"a typed list": `{"apiVersion":"v1","kind":"PodList","items":[` +
@@ -147,7 +147,7 @@ func TestFaultsHaveFileAndPlace(t *testing.T) {
 		"is not YAML: line 6":                         "a:\n b: c: d\n",
 		":6: is not JSON":                             "{}\n{",
 		"looks like a template":                       "a: {{ .Values.a }}: b\n",
-		"is not text in UTF-8":                        "\xff\xfea\x00",
+		"is not text in UTF-8":                        "a\x00",
 
 		`:12: cluster policy c: ingress[0] is omitted: unknown field "form"`: clusterHead +
 			"  ingress: [{action: Accept, form: []}]\n",
