@@ -20,12 +20,14 @@ import (
 // Late is the time after which a missing first list is a failure.
 const Late = 30 * time.Second
 
-// A Resource describes the objects to watch, in all namespaces.
+// A Resource describes the objects to watch.
 type Resource struct {
 	Group, Version, Kind string
 	Name                 string // in the path, such as "pods"
 	Namespaced           bool
-	Fields               string // a field selector
+	Namespace            string // empty: all
+	Fields, Labels       string // selectors
+	Few                  bool   // do not stream the list, for which the API server walks all objects of the resource
 	Newest               bool   // the first list must not come from a cache that lags
 
 	// Urgent reports whether somebody waits for the objects. While it does, a failed request is repeated within four

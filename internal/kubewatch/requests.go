@@ -41,8 +41,9 @@ type requests struct {
 
 // request returns a request for the resource. The client does not repeat it, because each failure must be recorded.
 func (r *requests) request(o metav1.ListOptions) *rest.Request {
-	o.FieldSelector = r.Fields
-	return r.client.get().Get().Resource(r.Name).VersionedParams(&o, r.client.params).MaxRetries(0)
+	o.FieldSelector, o.LabelSelector = r.Fields, r.Labels
+	request := r.client.get().Get().NamespaceIfScoped(r.Namespace, r.Namespace != "")
+	return request.Resource(r.Name).VersionedParams(&o, r.client.params).MaxRetries(0)
 }
 
 // send calls do with the context for one request, after the last Retry-After has passed.
@@ -149,6 +150,9 @@ var errCut = errors.New("the streamed list ended before it was complete")
 func (r *requests) streamList(ctx context.Context, o metav1.ListOptions) (watch.Interface, error) {
 	if r.cut {
 		return nil, errCut
+	}
+	if r.Few {
+		return nil, errors.New("a plain list costs the API server less")
 	}
 	for {
 		s, err := r.open(ctx, o)
