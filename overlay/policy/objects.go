@@ -125,6 +125,9 @@ func Match(labels map[string]string) (s Selector) {
 	return s
 }
 
+// Matches reports whether labels meet all requirements.
+func (s Selector) Matches(l Labels) bool { return s.matches(l) }
+
 func (s Selector) matches(l Labels) bool {
 	for _, r := range s {
 		value, found := l.Get(r.Key)
