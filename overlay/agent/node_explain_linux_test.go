@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -32,13 +33,17 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 	api.putJSON("Pod", localPod("web"),
 		shopPod("db", `"nodeName":"a","containers":[{"ports":[{"name":"sql","containerPort":5432}]}]`, ""),
 		shopPod("far", `"nodeName":"b"`, `"podIPs":[{"ip":"10.244.2.7"},{"ip":"fd00:2::7"}]`),
+		shopPod("edge", `"nodeName":"b","containers":[{"ports":[{"containerPort":80,"hostPort":8080}]}]`, ""),
 		shopPod("proxy", `"nodeName":"b","hostNetwork":true`, `"podIPs":[{"ip":"192.0.2.2"}]`))
 	api.putJSON("NetworkPolicy",
 		`{"metadata":{"namespace":"shop","name":"db"},"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[
 			{"from":[{"ipBlock":{"cidr":"10.244.0.0/16","except":["10.244.2.0/29"]}}],"ports":[{"port":"sql"}]},
 			{"from":[{"ipBlock":{"cidr":"fd00::/16"}}],"ports":[{"port":22}]}]}}`,
 		`{"metadata":{"namespace":"shop","name":"far"},"spec":{"podSelector":{"matchLabels":{"app":"far"}}}}`)
-	h.startOn(t, api, h.pluginFlags(t, "-network-policy")...)
+	agent := h.command(t, slices.Concat([]string{"run"}, h.flags,
+		h.pluginFlags(t, "-network-policy", "-source", "kube", "-kubeconfig", api.endpoint.Kubeconfig()))...)
+	agent.Env = append(agent.Env, "KUBERNETES_PORT_443_TCP_ADDR=10.43.0.1")
+	h.launch(t, agent)
 	h.status(t, policiesHold)
 	h.awaitSocket(t)
 	fileShows(t, h.conflist(), `"gate"`, 1)
@@ -65,6 +70,13 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 	assert.Contains(t, explain(exitFindings, "web fd00:2::7 80"), "ingress denied (predicted): pod shop/far is isolated")
 	assert.Contains(t, explain(1, "web 10.244.2.99 80"), "ingress unknown")
 	assert.Contains(t, explain(1, "web absent 80"), "pod shop/absent: is not known")
+	assert.Contains(t, explain(0, "pod/web shop/po/db sql -family=ipv4"), "to pod shop/db")
+	assert.Contains(t, explain(1, "deploy/web db sql"), "shop/deploy/web: the running agent reads neither workloads")
+	assert.Contains(t, explain(1, "web 10.43.7.7 80"), "may be the address of a Service")
+	assert.Contains(t, explain(0, "web 10.44.7.7 80"), "this holds unless a Service")
+	assert.Contains(t, explain(1, "web 192.0.2.2 30080"), "may be a NodePort")
+	assert.Contains(t, explain(1, "web 192.0.2.2 8080"), "is a hostPort for 80/tcp of shop/edge")
+	assert.Contains(t, explain(0, "web 192.0.2.1 8080"), "policies do not apply to a node")
 
 	assert.Regexp(t, fmt.Sprintf(`\nISOLATED POD .*\nshop/db +%v,%v +db +- +enforce\n`, db.ips[0], db.ips[1]),
 		h.cli(t, 0, "status"))
@@ -75,5 +87,6 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 
 	api.forbidPolicies() // the watches continue
 	assert.Contains(t, explain(1, "web 10.244.2.7 80"), "cannot ask the API server for pods: it answers 403")
+	assert.Contains(t, explain(1, "web 192.0.2.1 8080"), "may be a hostPort")
 	assert.Contains(t, explain(exitFindings, "web db 80"), "nearest rule")
 }

@@ -12,6 +12,8 @@ import (
 	"os"
 	"strings"
 
+	"k8s.io/apimachinery/pkg/util/validation"
+
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/manifest"
@@ -91,7 +93,7 @@ func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) erro
 	var answer policy.Explanation
 	var warnings []string
 	if len(x.files) > 0 {
-		answer, warnings, err = x.fromFiles(q)
+		answer, warnings, err = x.fromFiles(ctx, q)
 	} else if err = x.refuseFlagsOfFiles(); err == nil {
 		err = call.Get(ctx, explainPage+"?"+values.Encode(), &answer)
 	}
@@ -101,18 +103,53 @@ func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) erro
 	if errors.Is(err, os.ErrNotExist) && len(x.files) == 0 {
 		return fmt.Errorf("%w; without an agent, give manifests with -f", err)
 	}
+	if err != nil && len(x.files) > 0 {
+		return linePerFault(err)
+	}
 	if err != nil {
 		return err
 	}
 	if x.asJSON {
 		err = json.NewEncoder(call.Stdout).Encode(answer)
 	} else {
+		escapeTexts(&answer)
 		_, err = fmt.Fprint(call.Stdout, answer)
 	}
 	if err = cmp.Or(err, x.judge(answer)); err == nil && x.strict && len(warnings) > 0 {
 		return errors.New("-strict: the verdict has warnings; remove their causes")
 	}
 	return err
+}
+
+// linePerFault escapes the line breaks in names, which would look like further faults.
+func linePerFault(err error) error {
+	var faults []error
+	for _, fault := range text.Flatten(err) {
+		faults = append(faults, errors.New(text.OneLine(fault.Error())))
+	}
+	return errors.Join(faults...)
+}
+
+// escapeTexts escapes the line breaks in names, which would look like further verdicts. Policies have valid names.
+func escapeTexts(e *policy.Explanation) {
+	escape := func(texts ...*string) {
+		for _, s := range texts {
+			*s = text.OneLine(*s)
+		}
+	}
+	for i := range e.Connections {
+		c := &e.Connections[i]
+		escape(&c.From.Namespace, &c.From.Name, &c.From.Node, &c.Egress.Reason)
+		escape(&c.To.Namespace, &c.To.Name, &c.To.Node, &c.Ingress.Reason)
+		for _, mismatches := range [][]policy.Mismatch{c.Egress.Mismatches, c.Ingress.Mismatches} {
+			for j := range mismatches {
+				escape(&mismatches[j].Text)
+			}
+		}
+	}
+	for i := range e.Notes {
+		escape(&e.Notes[i])
+	}
 }
 
 // judge returns nil if each family has the expected verdict.
@@ -141,14 +178,33 @@ func (x *explainFlags) refuseFlagsOfFiles() error {
 	return nil
 }
 
-func (x *explainFlags) fromFiles(q policy.Question) (_ policy.Explanation, warnings []string, _ error) {
-	objects, err := manifest.Read(x.files, os.Stdin, x.namespace)
+func (x *explainFlags) fromFiles(ctx context.Context, q policy.Question) (policy.Explanation, []string, error) {
+	objects, err := x.read(ctx)
 	if err != nil {
 		return policy.Explanation{}, nil, err
 	}
 	q.OwnNode, q.Audit = x.ownNode, &policy.Audit{All: x.audit, Namespaces: x.audited}
-	e, err := newScenario(objects, x.podCIDRs).explainAll(q)
+	s := newScenario(objects, x.podCIDRs)
+	q.From, q.To = s.resolveKind(q.From, x.namespace), s.resolveKind(q.To, x.namespace)
+	e, err := s.explainAll(q)
 	return e, objects.Warnings, err
+}
+
+// read returns when ctx ends, so that Ctrl-C works while a pipe or a terminal is silent.
+func (x *explainFlags) read(ctx context.Context) (*manifest.Objects, error) {
+	var objects *manifest.Objects
+	done, stdin := make(chan error, 1), os.Stdin
+	go func() {
+		var err error
+		objects, err = manifest.Read(x.files, stdin, x.namespace)
+		done <- err
+	}()
+	select {
+	case err := <-done:
+		return objects, err
+	case <-ctx.Done():
+		return nil, fmt.Errorf("read manifests: %w", context.Cause(ctx))
+	}
 }
 
 // parseQuestion reads the arguments, in the command and again in the agent.
@@ -157,7 +213,7 @@ func parseQuestion(v url.Values) (q policy.Question, err error) {
 	if !known {
 		return q, fmt.Errorf("-family=%q: is not known; use ipv4 or ipv6", v.Get("family"))
 	}
-	if name := v.Get("namespace"); name == "" || strings.Contains(name, "/") {
+	if name := v.Get("namespace"); validation.IsDNS1123Label(name) != nil {
 		return q, fmt.Errorf("-namespace=%q: is not the name of a namespace; use one such as default", name)
 	}
 	q.Port, q.Family = v.Get("port"), family

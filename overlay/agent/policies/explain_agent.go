@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/netip"
 	"net/url"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -41,7 +42,7 @@ func explainPages(p *policies) map[string]http.Handler {
 			err = errors.New("the agent does not enforce policies; run it with -network-policy, or give manifests with -f")
 		}
 		if err == nil {
-			answer, err = p.explain(r.Context(), q)
+			answer, err = p.explain(r.Context(), q, r.URL.Query().Get("namespace"))
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
@@ -56,14 +57,15 @@ func explainPages(p *policies) map[string]http.Handler {
 // of other nodes while no policy needs them.
 type lookup struct {
 	*policies
-	topology overlay.Topology
-	nodes    nodeList
-	others   []policy.Pod
-	failure  error // of the API
+	namespace string // of the flag
+	topology  overlay.Topology
+	nodes     nodeList
+	others    []policy.Pod
+	failure   error // of the API
 }
 
-func (p *policies) explain(ctx context.Context, q policy.Question) (policy.Explanation, error) {
-	l := &lookup{policies: p, topology: p.node.Topology()}
+func (p *policies) explain(ctx context.Context, q policy.Question, namespace string) (policy.Explanation, error) {
+	l := &lookup{policies: p, namespace: namespace, topology: p.node.Topology()}
 	l.nodes = l.findNodes()
 	from, fromErr := l.complete(ctx, &q.From)
 	to, toErr := l.complete(ctx, &q.To)
@@ -84,6 +86,7 @@ func (p *policies) explain(ctx context.Context, q policy.Question) (policy.Expla
 		e.Notes = append(e.Notes, l.failure.Error())
 	}
 	l.nodes.annotate(&e)
+	l.frontends(ctx, e.Connections[0].To).qualify(&e)
 	for _, gap := range p.enforcementGaps() {
 		e.Notes = append(e.Notes, text.OneLine(gap.Error()))
 	}
@@ -91,6 +94,19 @@ func (p *policies) explain(ctx context.Context, q policy.Question) (policy.Expla
 		e.Notes = append(e.Notes, "the agent has not listed the pods of other nodes yet, so selectors do not match them")
 	}
 	return e, nil
+}
+
+// frontends does without Services, which the agent may not read.
+func (l *lookup) frontends(ctx context.Context, to policy.End) frontends {
+	// The kubelet sets this variable. KUBERNETES_SERVICE_HOST is often replaced by another address of the API server.
+	f := frontends{nodes: l.nodes, apiIPs: []string{os.Getenv("KUBERNETES_PORT_443_TCP_ADDR")}}
+	if to.HostNetwork && to.Name == "" {
+		for _, p := range l.list(ctx, "", "spec.nodeName", to.Node) {
+			f.pods = append(f.pods, &p)
+		}
+		f.podsErr = l.failure
+	}
+	return f
 }
 
 // findNodes returns the own node first, with all addresses of this host.
@@ -118,9 +134,12 @@ func (l *lookup) complete(ctx context.Context, end *policy.End) (*corev1.Pod, er
 		l.locate(ctx, end)
 		return nil, nil
 	}
-	if strings.Contains(end.Name, "/") {
-		return nil, fmt.Errorf("%s/%s: the running agent does not read workloads; name a pod, or give manifests with -f",
-			end.Namespace, end.Name)
+	if kind, name, qualified := strings.Cut(end.Name, "/"); qualified {
+		if kindOf(kind) != "Pod" {
+			return nil, fmt.Errorf("%s/%s: the running agent reads neither workloads nor Services; "+
+				"name a pod, or give manifests with -f", end.Namespace, end.Name)
+		}
+		end.Name = name
 	}
 	for _, p := range l.list(ctx, end.Namespace, "metadata.name", end.Name) {
 		switch {
@@ -138,6 +157,10 @@ func (l *lookup) complete(ctx context.Context, end *policy.End) (*corev1.Pod, er
 			}
 		}
 		return &p, nil
+	}
+	if other, possible := asKind(*end, l.namespace); possible && l.failure == nil {
+		*end = other
+		return l.complete(ctx, end)
 	}
 	return nil, nil
 }

@@ -133,6 +133,7 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 	}
 	e.Notes = append(e.Notes, s.notes...)
 	s.nodes.annotate(&e)
+	s.frontends().qualify(&e)
 	return e, nil
 }
 
@@ -287,9 +288,6 @@ func (s *scenario) cluster() policy.Cluster {
 	return c
 }
 
-// usualServiceCIDR is the default of kubeadm.
-const usualServiceCIDR = "10.96.0.0/12"
-
 // warnOfAddresses warns if the verdict does not hold for the question without assumed Pod CIDRs.
 func (s *scenario) warnOfAddresses(e policy.Explanation, anywhere policy.Question) {
 	if other, err := policy.Explain(s.cluster(), anywhere); err == nil {
@@ -364,29 +362,32 @@ func (s *scenario) hasPod(namespace string, selector policy.Selector) bool {
 		slices.ContainsFunc(s.Workloads, func(w manifest.Workload) bool { return matches(w.Namespace, w.Template.Labels) })
 }
 
-// warnOfServices warns if the question seems to have the address or the port of a Service. to is nil for an address.
+// frontends lets each workload stand for a pod, which any node may have.
+func (s *scenario) frontends() frontends {
+	f := frontends{nodes: s.nodes, services: s.Services, pods: slices.Clone(s.Pods)}
+	for _, w := range s.Workloads {
+		name := metav1.ObjectMeta{Namespace: w.Namespace, Name: w.Name}
+		f.pods = append(f.pods, &corev1.Pod{ObjectMeta: name, Spec: w.Template.Spec})
+	}
+	for _, service := range s.Services {
+		if service.Namespace == metav1.NamespaceDefault && service.Name == "kubernetes" {
+			f.apiIPs = append([]string{service.Spec.ClusterIP}, service.Spec.ClusterIPs...)
+		}
+	}
+	return f
+}
+
+// warnOfServices warns if the question seems to have the port of a Service. to is nil for an address.
 func (s *scenario) warnOfServices(e policy.Explanation, to *corev1.Pod) {
 	c := e.Connections[0]
-	if to == nil {
-		if c.To.Name == "" && !c.To.HostNetwork && netip.MustParsePrefix(usualServiceCIDR).Contains(c.To.Address) {
-			s.warn("%v is in the usual range of Services, whose addresses policies do not see", c.To.Address)
-		}
+	isAsked := func(p corev1.ContainerPort) bool { return formatPort(p.ContainerPort, p.Protocol) == c.Port }
+	if to == nil || slices.ContainsFunc(portsOf(to), isAsked) {
 		return
-	}
-	format := func(port any, protocol corev1.Protocol) string {
-		return strings.ToLower(fmt.Sprint(port, "/", cmp.Or(protocol, corev1.ProtocolTCP)))
-	}
-	for _, container := range slices.Concat(to.Spec.InitContainers, to.Spec.Containers) {
-		for _, p := range container.Ports {
-			if format(p.ContainerPort, p.Protocol) == c.Port {
-				return
-			}
-		}
 	}
 	for _, service := range s.Services {
 		for _, p := range service.Spec.Ports {
-			target := format(p.TargetPort.String(), p.Protocol)
-			if serves(service, to.Namespace, to.Labels) && format(p.Port, p.Protocol) == c.Port &&
+			target := formatPort(p.TargetPort.String(), p.Protocol)
+			if serves(service, to.Namespace, to.Labels) && formatPort(p.Port, p.Protocol) == c.Port &&
 				target != c.Port && p.TargetPort.String() != "0" {
 				s.warn("%s is a port of the Service %s/%s, and policies see its targetPort; ask for %s", c.Port,
 					service.Namespace, service.Name, target)

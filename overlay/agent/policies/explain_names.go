@@ -1,10 +1,8 @@
 package policies
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
-	"net/netip"
 	"path"
 	"slices"
 	"strconv"
@@ -21,17 +19,9 @@ import (
 // refuseService returns an error for the address of a Service, with a pod behind it.
 func (s *scenario) refuseService(to policy.End) error {
 	for _, service := range s.Services {
-		addresses := slices.Concat([]string{service.Spec.ClusterIP}, service.Spec.ClusterIPs, service.Spec.ExternalIPs)
-		for _, ingress := range service.Status.LoadBalancer.Ingress {
-			addresses = append(addresses, ingress.IP)
-		}
-		isIt := func(text string) bool {
-			a, err := netip.ParseAddr(text)
-			return err == nil && a == to.Address
-		}
 		// Some load balancers list the addresses of the nodes.
 		hasIt := func(n nodeInfo) bool { return n.has(to.Address) }
-		if slices.ContainsFunc(addresses, isIt) && !slices.ContainsFunc(s.nodes, hasIt) {
+		if listens(service, to.Address) && !slices.ContainsFunc(s.nodes, hasIt) {
 			return fmt.Errorf("address %v: belongs to the Service %s/%s; %s", to.Address, service.Namespace, service.Name,
 				s.hintFor(service))
 		}
@@ -67,8 +57,36 @@ func (s *scenario) hintFor(service *corev1.Service) string {
 	if target == "0" {
 		target = fmt.Sprint(port.Port)
 	}
-	return fmt.Sprintf("%s, such as %s/%s %s/%s", hint, service.Namespace, names[0], target,
-		strings.ToLower(string(cmp.Or(port.Protocol, corev1.ProtocolTCP))))
+	return fmt.Sprintf("%s, such as %s/%s %s", hint, service.Namespace, names[0], formatPort(target, port.Protocol))
+}
+
+// kindOf returns the kind for one of kubectl's spellings, such as deploy or deployments.apps, or "".
+func kindOf(word string) string {
+	word = strings.TrimSuffix(strings.TrimSuffix(strings.ToLower(word), ".apps"), ".batch")
+	for kind, short := range map[string]string{
+		"Pod": "po", "Deployment": "deploy", "StatefulSet": "sts", "DaemonSet": "ds", "ReplicaSet": "rs",
+		"ReplicationController": "rc", "Job": "job", "CronJob": "cj", "Service": "svc",
+	} {
+		if word == short || strings.EqualFold(strings.TrimSuffix(word, "s"), kind) {
+			return kind
+		}
+	}
+	return ""
+}
+
+// asKind reads an end such as deploy/web as kubectl does, and reports whether that is possible.
+func asKind(end policy.End, namespace string) (policy.End, bool) {
+	return policy.End{Namespace: namespace, Name: end.Namespace + "/" + end.Name},
+		kindOf(end.Namespace) != "" && end.Namespace != namespace && !strings.Contains(end.Name, "/")
+}
+
+// resolveKind takes the first part of an end for a kind, unless a namespace of that name has the pod.
+func (s *scenario) resolveKind(end policy.End, namespace string) policy.End {
+	other, possible := asKind(end, namespace)
+	if pod, workloads := s.find(end); possible && pod == nil && workloads == nil {
+		return other
+	}
+	return end
 }
 
 // find returns the pod that an end names, or else the workloads.
@@ -78,7 +96,7 @@ func (s *scenario) find(end policy.End) (_ *corev1.Pod, found []manifest.Workloa
 		kind, name = "", end.Name
 	}
 	is := func(k, namespace, n string) bool {
-		return (kind == "" || strings.EqualFold(kind, k)) && namespace == end.Namespace && n == name
+		return (kind == "" || kindOf(kind) == k) && namespace == end.Namespace && n == name
 	}
 	for _, p := range s.Pods {
 		if is("Pod", p.Namespace, p.Name) && p.Kind != standIn {
@@ -140,7 +158,7 @@ func (s *scenario) errMissing(end policy.End, name string) error {
 	}
 	for _, service := range s.Services {
 		inDNS := strings.HasPrefix(name+".", service.Name+"."+service.Namespace+".")
-		if inDNS || service.Name == name && slices.Contains([]string{service.Namespace, "svc", "service"}, end.Namespace) {
+		if inDNS || service.Name == name && service.Namespace == end.Namespace {
 			hint = "it is a Service, and " + s.hintFor(service)
 		}
 	}
@@ -169,7 +187,7 @@ func hasOrdinal(w manifest.Workload, n int) bool {
 
 // pairs returns the ends with each StatefulSet replaced by its pods, and at least one pair.
 func (s *scenario) pairs(from, to policy.End) (all [][2]policy.End) {
-	plain := func(e policy.End) string { return e.Namespace + "/" + strings.TrimPrefix(e.Name, "pod/") }
+	plain := func(e policy.End) string { return e.Namespace + "/" + path.Base(e.Name) }
 	for _, a := range s.replicas(from) {
 		for _, b := range s.replicas(to) {
 			if a.Name == "" || plain(a) != plain(b) {

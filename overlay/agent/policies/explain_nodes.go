@@ -1,7 +1,6 @@
 package policies
 
 import (
-	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -100,14 +99,14 @@ func portOn(p *corev1.Pod, port string) string {
 	for _, c := range p.Spec.Containers {
 		for _, named := range c.Ports {
 			if named.Name == port && port != "" {
-				return fmt.Sprint(named.ContainerPort, "/", cmp.Or(named.Protocol, corev1.ProtocolTCP))
+				return formatPort(named.ContainerPort, named.Protocol)
 			}
 		}
 	}
 	return port
 }
 
-// annotate adds the notes on translated addresses, which only the user can resolve.
+// annotate adds a note on the source address of a node, which only the user can choose.
 func (all nodeList) annotate(e *policy.Explanation) {
 	from, to := e.Connections[0].From, e.Connections[0].To
 	sender := all.named(from.Node)
@@ -118,14 +117,5 @@ func (all nodeList) annotate(e *policy.Explanation) {
 			note += "; ask for " + strings.ReplaceAll(text.Cell(addresses), ",", " or ")
 		}
 		e.Notes = append(e.Notes, note)
-	}
-	switch shared := netip.MustParsePrefix("100.64.0.0/10"); {
-	case to.Name != "", e.Connections[0].Ingress.Verdict == policy.Unknown:
-	case to.HostNetwork:
-		e.Notes = append(e.Notes, "for a hostPort or a NodePort, policies see the pod behind it; ask for that pod")
-	case all.find(func(s nodeInfo) bool { return s.hasPodAt(to.Address) }).name != "":
-	case to.Address.IsPrivate() || shared.Contains(to.Address):
-		e.Notes = append(e.Notes, fmt.Sprintf("if %v is the address of a Service, policies see the pod behind it; "+
-			"ask for that pod and its targetPort", to.Address))
 	}
 }

@@ -53,7 +53,7 @@ func TestExplainTheManifestsOfARepository(t *testing.T) {
 		"web web 80":                        {2, "to pod shop/web#2"},
 		"web 203.0.113.9 443":               {0, "by egress[0] of NetworkPolicy shop/web"},
 		"web 2001:db8::1 443":               {2, "does not have 2001:db8::1"},
-		"web 10.96.7.7 443":                 {2, "if 10.96.7.7 is the address of a Service"},
+		"web 10.96.7.7 443":                 {1, "10.96.7.7 may be the address of a Service"},
 		"db web 80":                         {2, "assumed to be in 10.244.0.0/16"},
 		"db web 80 -pod-cidrs=192.0.2.0/25": {0, "allowed"},
 		"db web 80 -pod-cidrs=192.0.0.0/16": {1, "it depends on the address of pod shop/db-0"},
@@ -119,9 +119,9 @@ func TestExplainDoesNotSucceedOnAGuess(t *testing.T) {
 
 			"10.244.3.3 db 22 -expect denied":         {1, "the address is in the Pod CIDRs"},
 			"db fd00:10:244::9 22":                    {1, "the address is in the Pod CIDRs"},
-			"db 10.244.3.3 22 -pod-cidrs=10.1.0.0/16": {0, "allowed"},
+			"10.244.3.3 db 22 -pod-cidrs=10.1.0.0/16": {2, "denied"},
 
-			"db 10.96.0.10 53/udp":                              {1, "usual range of Services"},
+			"db 10.96.0.10 53/udp":                              {1, "may be the address of a Service"},
 			"db web 80 -expect denied":                          {1, "the addresses of the pods, which are assumed"},
 			"db web 80 -expect denied -pod-cidrs=10.244.0.0/16": {0, "denied"},
 		},
