@@ -130,8 +130,8 @@ func (b *Batch) DeleteElements(set string, elements ...Element) {
 	b.elements(unix.NFT_MSG_DELSETELEM, 0, set, elements)
 }
 
-// flushSet deletes all elements of a set.
-func (b *Batch) flushSet(set string) { b.add(unix.NFT_MSG_DELSETELEM, 0, setName(set)) }
+// FlushSet deletes all elements of a set.
+func (b *Batch) FlushSet(set string) { b.add(unix.NFT_MSG_DELSETELEM, 0, setName(set)) }
 
 func (b *Batch) elements(kind, flags uint16, set string, elements []Element) {
 	for len(elements) > 0 {

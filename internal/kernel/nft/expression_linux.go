@@ -81,13 +81,26 @@ func DNAT(family byte, set string, fields ...Field) Expr {
 }
 
 // SNAT translates the source to an address of the family.
-func SNAT(family byte, to netip.Addr) Expr {
+func SNAT(family byte, to netip.Addr) Expr { return snat(family, to, nil) }
+
+// RandomSNAT is [SNAT] with a random port, so that connections of different clients do not race for the same one.
+func RandomSNAT(family byte, to netip.Addr) Expr {
+	return snat(family, to, nlmsg.Number(unix.NFTA_NAT_FLAGS, unix.NF_NAT_RANGE_PROTO_RANDOM_FULLY))
+}
+
+func snat(family byte, to netip.Addr, more []byte) Expr {
 	address := immediate(register, nlmsg.Bytes(unix.NFTA_DATA_VALUE, to.AsSlice()))
-	return append(address, translate(unix.NFT_NAT_SNAT, family, nil)...)
+	return append(address, translate(unix.NFT_NAT_SNAT, family, more)...)
 }
 
 // Masquerade translates the source to an address of the output interface.
 func Masquerade() Expr { return expr("masq") }
+
+// ClearMark clears bits of the packet's mark.
+func ClearMark(bits uint32) Expr {
+	store := expr("meta", nlmsg.Number(unix.NFTA_META_KEY, unix.NFT_META_MARK), nlmsg.Number(unix.NFTA_META_SREG, register))
+	return slices.Concat(load(Mark), mask(register, binary.NativeEndian.AppendUint32(nil, ^bits)), store)
+}
 
 // Counter counts packets for [Rule.Packets].
 func Counter() Expr { return expr("counter") }
@@ -201,6 +214,7 @@ func (f Field) origin() origin {
 		PacketType:      {name: "meta", key: unix.NFT_META_PKTTYPE},
 		InLink:          {name: "meta", key: unix.NFT_META_IIFNAME},
 		OutLink:         {name: "meta", key: unix.NFT_META_OIFNAME},
+		InIndex:         {name: "meta", key: unix.NFT_META_IIF},
 		InLinkType:      {name: "meta", key: unix.NFT_META_IIFTYPE},
 		EtherType:       {name: "meta", key: unix.NFT_META_PROTOCOL},
 		Mark:            {name: "meta", key: unix.NFT_META_MARK},

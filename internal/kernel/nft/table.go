@@ -85,6 +85,7 @@ const (
 	PacketType
 	InLink     // the name, see [LinkName]
 	OutLink    // likewise
+	InIndex    // four bytes; 0 for a packet of the host itself, and after routing for all packets before Linux 5.5
 	InLinkType // two bytes in the order of the host
 	EtherType
 	Mark

@@ -153,7 +153,7 @@ func (b *Batch) fill(from, to Table) {
 		}
 		// The ends of a range cannot change separately, nor can a comment.
 		if len(have.Keys) > 0 && (want.Type.Ranges || !maps.Equal(have.Comments, want.Comments)) {
-			b.flushSet(name)
+			b.FlushSet(name)
 			have.Keys = nil
 		}
 		removed, added := difference(have.Keys, want.Keys)
@@ -181,7 +181,7 @@ func (b *Batch) prune(from, to Table) {
 			continue
 		}
 		if s.Type.Counts { // before Linux 6.4, the counters of a deleted map stay in use until the commit
-			b.flushSet(name)
+			b.FlushSet(name)
 		}
 		b.add(unix.NFT_MSG_DELSET, 0, setName(name))
 	}
