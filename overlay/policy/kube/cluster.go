@@ -86,7 +86,10 @@ func withhold(p policy.ClusterPolicy, listed kinds) policy.ClusterPolicy {
 // reviewWithheld passes the policies again when a list has come or gone. The sink does not act before the start, and
 // the start waits for the needed lists.
 func (j *join) reviewWithheld() {
-	listed := kinds{j.pods.listed() || !j.started, j.nodes.listed() || !j.started}
+	listed := kinds{
+		pods:  !j.started || j.listed(scope{}) || j.coverage == covered, // rules fail closed in the Pod CIDRs
+		nodes: !j.started || j.listed(scope{nodes: true}),
+	}
 	if listed == j.cluster.assumed {
 		return
 	}
@@ -97,25 +100,18 @@ func (j *join) reviewWithheld() {
 }
 
 // watchNodes returns when ctx ends.
-func (j *join) watchNodes(ctx context.Context) error {
-	feed, err := newFeed(j.run, kubewatch.Resource{Kind: "Node", Name: "nodes"}, j.run.opts.Informers.Nodes,
+func (w *watch) watchNodes(ctx context.Context) error {
+	r := w.join.run
+	feed, err := newFeed(r, kubewatch.Resource{Kind: "Node", Name: "nodes"}, r.opts.Informers.Nodes,
 		func(n *corev1.Node) (policy.Node, bool) { return ConvertNode(n), true })
 	if err != nil {
 		return err
 	}
 	q := &nodeQueue{queue: queue[policy.Node]{keyOf: func(n policy.Node) key { return key{name: n.Name} }}}
-	j.run.end(feed(ctx, q, func(failure kubewatch.Failure) {
-		j.nodes.deliver(func() {
-			listed := q.deliver(j.sink.Nodes)
-			j.nodesListed = j.nodesListed || listed
-		}, failure)
+	r.end(feed(ctx, q, func(failure kubewatch.Failure) {
+		w.deliver(func() bool { return q.deliver(w.join.sink.Nodes) }, failure)
 	}))
 	return nil
-}
-
-func (j *join) forgetNodes() {
-	j.sink.Nodes.Replace(nil)
-	j.nodesListed = false
 }
 
 // A nodeQueue drops the updates that do not change labels or addresses, such as heartbeats.

@@ -19,7 +19,8 @@
 //	- {apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [list, watch]}
 //	- {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
 //
-// With [Options.Node], the source watches the Pods of other nodes only while a policy needs them.
+// With [Options.Node], the source watches only those Pods of other nodes that the policies of this node's pods need: by
+// namespace or by label, or all Pods if that would take more than 32 watches.
 // A [Publisher] announces the addresses of starting pods before the kubelet does.
 //
 // If you already have informers, pass them in [Options.Informers], and the source won't list or watch those resources;

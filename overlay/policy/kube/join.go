@@ -1,7 +1,6 @@
 package kube
 
 import (
-	"context"
 	"errors"
 	"maps"
 	"net/netip"
@@ -11,51 +10,56 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 
-	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-const reviewPause = 2 * time.Second // between two checks of unverified addresses
+// maxHold limits the time for which a new local pod waits for the lists of its peers.
+const maxHold = 2 * time.Second
 
-// A join makes one stream of pods out of two watches. The first has the pods of this node, and the second,
-// which runs on demand, the pods of the other nodes. No pod is in both, so their order does not matter. A name can be
-// in both while a StatefulSet moves its pod; the pod of this node then wins, because it may need isolation.
+// A join makes one stream of pods out of several watches. The first has the pods of this node, and the others,
+// which run on demand, have pods of other nodes. No pod is on both sides, so their order does not matter. A name can be
+// on both while a StatefulSet moves its pod; the pod of this node then wins, because it may need isolation.
 //
-// The policies of both kinds pass the join, because they decide which watches on demand run.
+// Policies and namespaces pass the join, because they decide which watches on demand run.
 type join struct {
-	run  *run
-	sink policy.Sink
-
-	pods, nodes *demand // for the pods of other nodes, and for the Nodes
+	run     *run
+	sink    policy.Sink
+	began   time.Time
+	changed chan struct{} // of capacity 1: a watch may have to start or end
 
 	mu         sync.Mutex // also held during calls of the sink
-	own        side
-	peers      side
-	needs      needs        // nil until the policies are listed
+	own        localPods
+	held       map[key]time.Time // the new local pods that the sink does not get yet, with the deadline
+	peers      peerPods
 	started    bool         // the sink has had a list of pods
 	unverified map[key]bool // the pods whose published addresses are outside the Pod CIDRs of their node
 
+	policies    map[string]map[string]policy.Policy // by namespace and name
+	needs       needs                               // nil until the policies are listed
 	cluster     clusterState
-	nodesListed bool
+	namespaces  map[string]policy.Namespace // nil until they are listed
+	selected    map[string][]string         // a cache of selectNamespaces
+	cidrs       []netip.Prefix              // of this node
+	coverage    coverage
+	demand      demand // of all local pods
+	demandStale bool
+
+	watches map[scope]*watch
+	crowded bool // the demand has too many scopes for a watch of each
 
 	reportedMissing bool // the arguments of the last OnPeers
 	reportedCauses  [2]string
 }
 
 func newJoin(r *run, sink policy.Sink) *join {
-	j := &join{run: r, sink: sink, unverified: map[key]bool{}, cluster: clusterState{assumed: kinds{true, true}}}
-	j.own.join, j.peers.join = j, j
-	j.pods = &demand{
-		join: j, name: "pods of other nodes", changed: make(chan struct{}, 1), forget: j.forgetPeers,
-		needed: func() bool { return len(j.needs) > 0 || j.cluster.needs.pods },
-		listed: func() bool { return j.peers.pods != nil },
+	j := &join{
+		run: r, sink: sink, began: time.Now(), changed: make(chan struct{}, 1), held: map[key]time.Time{},
+		unverified: map[key]bool{}, cluster: clusterState{assumed: kinds{true, true}}, selected: map[string][]string{},
+		watches: map[scope]*watch{},
 	}
-	j.nodes = &demand{
-		join: j, name: "nodes as peers", changed: make(chan struct{}, 1), forget: j.forgetNodes,
-		needed: func() bool { return j.cluster.needs.nodes && sink.Nodes != nil },
-		listed: func() bool { return j.nodesListed },
-	}
+	j.own.join = j
+	j.peers = peerPods{join: j, pods: map[key]*entry{}, left: map[key]departure{}}
 	return j
 }
 
@@ -66,42 +70,39 @@ func (j *join) ownPod(p *corev1.Pod) (*entry, bool) {
 	return entryOf(p)
 }
 
-func (j *join) peerPod(p *corev1.Pod) (*entry, bool) {
-	e, wanted := entryOf(p)
-	return e, wanted && e.Node != j.run.opts.Node
-}
-
-// A side has the pods of one watch. Its methods need join.mu.
-type side struct {
+// localPods has the pods of this node. Its methods need join.mu.
+type localPods struct {
 	join *join
 	pods map[key]*entry // nil until they are listed
 }
 
-func (s *side) Replace(all []*entry) {
-	old := s.pods
-	s.pods = make(map[key]*entry, len(all))
+func (s *localPods) Replace(all []*entry) {
+	gone := maps.Clone(s.pods)
 	for _, e := range all {
-		s.pods[entryKey(e)] = e
+		delete(gone, entryKey(e))
 	}
-	changed := slices.Collect(maps.Keys(s.pods))
-	for k := range old {
-		if s.pods[k] == nil {
-			changed = append(changed, k)
-		}
+	if s.pods == nil {
+		s.pods = map[key]*entry{}
 	}
-	s.join.pass(changed)
+	s.Set(all...)
+	s.Delete(slices.Collect(maps.Values(gone))...)
 }
 
-func (s *side) Set(entries ...*entry) {
+func (s *localPods) Set(entries ...*entry) {
 	var changed []key
 	for _, e := range entries {
-		s.pods[entryKey(e)] = e
-		changed = append(changed, entryKey(e))
+		k := entryKey(e)
+		if old := s.pods[k]; (old == nil || old.UID != e.UID) && s.join.awaitsPeers(e) {
+			s.join.held[k] = time.Now().Add(maxHold)
+			s.join.wakeAfter(maxHold)
+		}
+		s.pods[k] = e
+		changed = append(changed, k)
 	}
 	s.join.pass(changed)
 }
 
-func (s *side) Delete(entries ...*entry) {
+func (s *localPods) Delete(entries ...*entry) {
 	var changed []key
 	for _, e := range entries {
 		if k := entryKey(e); s.pods[k] != nil {
@@ -110,6 +111,24 @@ func (s *side) Delete(entries ...*entry) {
 		}
 	}
 	s.join.pass(changed)
+}
+
+// awaitsPeers reports whether a local pod has not started, and would be denied connections for lack of a list. To hold
+// it back delays its ADD, but not its isolation: an enforcer isolates an attached pod that it has not received.
+func (j *join) awaitsPeers(e *entry) bool {
+	return j.started && len(e.Addresses) == 0 && j.lacks(j.demandOf(e))
+}
+
+// release delivers the held pods that need not wait any longer.
+func (j *join) release() {
+	var due []key
+	for k, deadline := range j.held {
+		if e := j.own.pods[k]; e == nil || !time.Now().Before(deadline) || !j.awaitsPeers(e) {
+			delete(j.held, k)
+			due = append(due, k)
+		}
+	}
+	j.pass(due)
 }
 
 // pass delivers the present state of some names.
@@ -138,7 +157,7 @@ func (j *join) pass(changed []key) {
 func (j *join) pod(k key) (_ policy.Pod, exists bool) {
 	delete(j.unverified, k)
 	e := j.own.pods[k]
-	if e == nil {
+	if _, held := j.held[k]; held || e == nil {
 		e = j.peers.pods[k]
 	}
 	if e == nil {
@@ -148,48 +167,56 @@ func (j *join) pod(k key) (_ policy.Pod, exists bool) {
 	if e.published == nil || j.run.opts.PodCIDRs == nil {
 		return pod, true
 	}
-	prefixes := j.run.opts.PodCIDRs(e.Node)
-	for _, a := range e.published.addresses {
-		if !slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
-			j.unverified[k] = true
-			return pod, true
-		}
+	if !within(j.run.opts.PodCIDRs(e.Node), e.published.addresses) {
+		j.unverified[k] = true
+		return pod, true
 	}
 	pod.Addresses, pod.Since = e.published.addresses, e.published.since
 	return pod, true
 }
 
 // recheckUnverified checks published addresses again, because a Node can arrive after its Pods.
-func (j *join) recheckUnverified(ctx context.Context) {
-	for wait.Sleep(ctx, reviewPause) {
-		j.mu.Lock()
-		var accepted []key
-		for _, k := range slices.Collect(maps.Keys(j.unverified)) {
-			j.pod(k)
-			if !j.unverified[k] {
-				accepted = append(accepted, k)
-			}
+func (j *join) recheckUnverified() {
+	var accepted []key
+	for _, k := range slices.Collect(maps.Keys(j.unverified)) {
+		j.pod(k)
+		if !j.unverified[k] {
+			accepted = append(accepted, k)
 		}
-		j.pass(accepted)
-		j.mu.Unlock()
 	}
+	j.pass(accepted)
 }
 
-// change runs a change of the fields, and then starts the sink or calls OnPeers if that is due.
+// change runs a change of the fields, and then starts the sink or reports the state of the watches if that is due.
 func (j *join) change(do func()) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	do()
-	missing := j.pods.missing() || j.nodes.missing()
-	listed := j.needs != nil && (j.cluster.policies != nil || j.sink.ClusterPolicies == nil)
-	if !j.started && j.own.pods != nil && listed && !missing {
+	listed := j.own.pods != nil && j.namespaces != nil && j.needs != nil &&
+		(j.cluster.policies != nil || j.sink.ClusterPolicies == nil)
+	if listed && j.demandStale {
+		j.coverage = j.findCoverage()
+		j.demand, j.demandStale = j.demandOf(slices.Collect(maps.Values(j.own.pods))...), false
+		wait.Notify(j.changed)
+	}
+	missing := j.lacks(j.demand)
+	if !j.started && listed && !missing {
 		j.start()
 	}
 	j.reviewWithheld()
-	causes := [2]string{j.pods.failure.Cause, j.nodes.failure.Cause}
-	if onPeers := j.run.opts.OnPeers; onPeers != nil && (missing != j.reportedMissing || causes != j.reportedCauses) {
+	j.release()
+	j.report(missing)
+}
+
+func (j *join) report(missing bool) {
+	pods, nodes := j.failure(false), j.failure(true)
+	causes, onPeers := [2]string{pods.Cause, nodes.Cause}, j.run.opts.OnPeers
+	if onPeers == nil {
+		j.run.report(otherPods, pods)
+		j.run.report(peerNodes, nodes)
+	} else if missing != j.reportedMissing || causes != j.reportedCauses {
 		j.reportedMissing, j.reportedCauses = missing, causes
-		onPeers(missing, errors.Join(j.pods.failure.Err, j.nodes.failure.Err))
+		onPeers(missing, errors.Join(pods.Err, nodes.Err))
 	}
 }
 
@@ -206,7 +233,7 @@ func (j *join) start() {
 			all = append(all, pod)
 		}
 	}
-	if j.sink.Nodes != nil && !j.nodesListed {
+	if j.sink.Nodes != nil && !j.listed(scope{nodes: true}) {
 		j.sink.Nodes.Replace(nil)
 	}
 	j.sink.Pods.Replace(all)
@@ -216,6 +243,7 @@ func (j *join) start() {
 func (j *join) deliverOwn(q *queue[*entry]) {
 	j.change(func() {
 		q.deliver(&j.own)
+		j.demandStale = true
 		if p := j.run.opts.Publisher; p != nil {
 			p.change(func() { p.pods = maps.Clone(j.own.pods) })
 		}
@@ -230,8 +258,8 @@ func (j *join) deliverPolicies(q *queue[policy.Policy]) {
 func (j *join) changePolicies(do func()) {
 	j.change(func() {
 		do()
-		wait.Notify(j.pods.changed)
-		wait.Notify(j.nodes.changed)
+		clear(j.selected)
+		j.demandStale = true
 		if p := j.run.opts.Publisher; p != nil {
 			needed := j.needs.namespaces()
 			needed[anyNamespace] = needed[anyNamespace] || j.cluster.needs.pods
@@ -240,78 +268,26 @@ func (j *join) changePolicies(do func()) {
 	})
 }
 
-// watchPeers returns when ctx ends.
-func (j *join) watchPeers(ctx context.Context) error {
-	feed, err := newFeed(j.run, podResource(), j.run.opts.Informers.Pods, j.peerPod)
-	if err != nil {
-		return err
-	}
-	q := &queue[*entry]{keyOf: entryKey}
-	j.run.end(feed(ctx, q, func(failure kubewatch.Failure) {
-		j.pods.deliver(func() { q.deliver(&j.peers) }, failure)
-	}))
-	return nil
-}
-
-func (j *join) forgetPeers() {
-	j.peers.Replace(nil)
-	j.peers.pods = nil
-}
-
-// needs has the policies that need pods of other nodes, each with the namespace of these pods or with anyNamespace.
-type needs map[key]string
-
-const anyNamespace = ""
-
-func (n needs) set(p policy.Policy) {
-	k := policyKey(p)
-	delete(n, k)
-	for _, isolation := range []*policy.Isolation{p.Ingress, p.Egress} {
-		if isolation == nil {
-			continue
-		}
-		for _, rule := range isolation.Allow {
-			// The destination defines the number of a named port, also if a block selects it.
-			named := isolation == p.Egress && slices.ContainsFunc(rule.Ports, func(p policy.Port) bool { return p.Name != "" })
-			if named && len(rule.Peers) == 0 {
-				n[k] = anyNamespace
-				return
-			}
-			for _, peer := range rule.Peers {
-				switch {
-				case peer.Namespaces != nil, peer.Block != nil && named:
-					n[k] = anyNamespace
-					return
-				case peer.Block == nil:
-					n[k] = p.Namespace
-				}
-			}
-		}
-	}
-}
-
-func (n needs) namespaces() map[string]bool {
-	set := map[string]bool{}
-	for _, namespace := range n {
-		set[namespace] = true
-	}
-	return set
-}
-
-// policySink passes policies to the sink, and records their needs. Its methods need join.mu.
+// policySink passes policies to the sink, and records them. Its methods need join.mu.
 type policySink struct{ *join }
 
 func (s policySink) Replace(all []policy.Policy) {
 	s.sink.Policies.Replace(all)
-	s.needs = needs{}
-	for _, p := range all {
-		s.needs.set(p)
-	}
+	s.policies, s.needs = map[string]map[string]policy.Policy{}, needs{}
+	s.record(all)
 }
 
 func (s policySink) Set(policies ...policy.Policy) {
 	s.sink.Policies.Set(policies...)
+	s.record(policies)
+}
+
+func (s policySink) record(policies []policy.Policy) {
 	for _, p := range policies {
+		if s.policies[p.Namespace] == nil {
+			s.policies[p.Namespace] = map[string]policy.Policy{}
+		}
+		s.policies[p.Namespace][p.Name] = p
 		s.needs.set(p)
 	}
 }
@@ -320,5 +296,42 @@ func (s policySink) Delete(policies ...policy.Policy) {
 	s.sink.Policies.Delete(policies...)
 	for _, p := range policies {
 		delete(s.needs, policyKey(p))
+		delete(s.policies[p.Namespace], p.Name)
+		if len(s.policies[p.Namespace]) == 0 {
+			delete(s.policies, p.Namespace)
+		}
+	}
+}
+
+func (j *join) deliverNamespaces(q *queue[policy.Namespace]) {
+	j.change(func() {
+		q.deliver(namespaceSink{j})
+		clear(j.selected)
+		j.demandStale = true
+	})
+}
+
+// namespaceSink passes namespaces to the sink, and records them. Its methods need join.mu.
+type namespaceSink struct{ *join }
+
+func (s namespaceSink) Replace(all []policy.Namespace) {
+	s.sink.Namespaces.Replace(all)
+	s.namespaces = make(map[string]policy.Namespace, len(all))
+	for _, n := range all {
+		s.namespaces[n.Name] = n
+	}
+}
+
+func (s namespaceSink) Set(namespaces ...policy.Namespace) {
+	s.sink.Namespaces.Set(namespaces...)
+	for _, n := range namespaces {
+		s.namespaces[n.Name] = n
+	}
+}
+
+func (s namespaceSink) Delete(namespaces ...policy.Namespace) {
+	s.sink.Namespaces.Delete(namespaces...)
+	for _, n := range namespaces {
+		delete(s.namespaces, n.Name)
 	}
 }

@@ -98,15 +98,15 @@ func TestLaterListDoesNotDelayIsolation(t *testing.T) {
 		c.hold(allPods, true)
 		c.put(apiPolicy("shop", fromPods))
 		require.Equal(c, 1, c.policies)
+		c.put(apiPod("new", "a", "10.0.0.2"))
 		c.delete(allPods, "shop/old")
-		c.put(apiPod("new", "a"))
-		c.has("new@a")
+		c.has("new@a 10.0.0.2")
 
 		c.pass(time.Minute)
 		// The outdated list arrives, and its watch never sees these changes.
 		c.api.Hold(func(r fakeapi.Request) bool { return r.Verb == "watch" && streamOf(r) == allPods })
 		c.pass(0)
-		c.has("new@a", "web@b")
+		c.has("new@a 10.0.0.2", "web@b")
 		require.Equal(c, []string{
 			"true <nil>", "true pods of other nodes: list pods at http://127.0.0.1: the first list is not comple", "false <nil>",
 		}, reports)
@@ -116,6 +116,7 @@ func TestLaterListDoesNotDelayIsolation(t *testing.T) {
 func TestErrorsOfPeersGoToOnErrorByDefault(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		var last error
+		c.put(apiPod("db", "a"))
 		c.start(Options{OnError: func(err error) { last = err }})
 		c.hold(allPods, true)
 		c.put(apiPolicy("shop", fromPods))
@@ -133,6 +134,7 @@ func TestNameMovesBetweenNodes(t *testing.T) {
 		for _, nodes := range []string{"ab", "ba", "bab", "aba", "baba"} {
 			inCluster(t, func(c *cluster) {
 				c.put(apiPolicy("shop", fromPods))
+				c.put(apiPod("stays", "a"))
 				c.put(apiPod("db", nodes[:1]))
 				c.start(Options{})
 				c.hold(lagging, true)
@@ -142,12 +144,12 @@ func TestNameMovesBetweenNodes(t *testing.T) {
 				}
 				last := nodes[len(nodes)-1:]
 				if last == "a" && lagging == allPods {
-					c.has("db@a")
+					c.has("stays@a", "db@a")
 				}
 				c.hold(lagging, false)
-				c.has("db@" + last)
+				c.has("stays@a", "db@"+last)
 				c.delete(allPods, "shop/db")
-				c.has()
+				c.has("stays@a")
 			})
 		}
 	}

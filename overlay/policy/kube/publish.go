@@ -40,7 +40,9 @@ const (
 type entry struct {
 	policy.Pod
 	objectUID types.UID    // differs from UID for a static pod
+	version   uint64       // of the object
 	published *publication // nil unless the condition is in effect
+	ended     bool         // the sandbox that had the addresses
 }
 
 type publication struct {
@@ -52,8 +54,9 @@ func entryKey(e *entry) key { return podKey(e.Pod) }
 
 func entryOf(p *corev1.Pod) (*entry, bool) {
 	pod, wanted := ConvertPod(p)
-	e := &entry{Pod: pod, objectUID: p.UID}
+	e := &entry{Pod: pod, objectUID: p.UID, version: kubewatch.Version(p.ResourceVersion)}
 	for _, c := range p.Status.Conditions {
+		e.ended = e.ended || c.Type == corev1.PodReadyToStartContainers && c.Status == corev1.ConditionFalse
 		if c.Type != addressCondition || c.Status != corev1.ConditionTrue {
 			continue
 		}
@@ -160,7 +163,7 @@ func (p *Publisher) due() (writes []write) {
 }
 
 // unreported returns the first address of each family in the latest attachment of a pod, unless the status has one
-// of its addresses.
+// of its addresses for a running sandbox.
 func (p *Publisher) unreported(e *entry) (addresses []netip.Addr) {
 	for _, a := range p.attachments {
 		if a.Namespace != e.Namespace || a.Name != e.Name || a.UID != "" && e.UID != "" && a.UID != e.UID {
@@ -168,7 +171,7 @@ func (p *Publisher) unreported(e *entry) (addresses []netip.Addr) {
 		}
 		addresses = nil
 		for _, address := range a.Addresses {
-			if slices.Contains(e.Addresses, address) {
+			if !e.ended && slices.Contains(e.Addresses, address) {
 				return nil
 			}
 			if !slices.ContainsFunc(addresses, func(b netip.Addr) bool { return b.Is4() == address.Is4() }) {

@@ -150,6 +150,7 @@ func TestPublisherBacksOff(t *testing.T) {
 func TestReadersVerifyPublishedAddresses(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		c.put(apiPolicy("shop", fromPods))
+		c.put(apiPod("db", "a"))
 		c.put(published(apiPod("good", "b"), "10.0.0.2 fd00::2"))
 		c.put(published(apiPod("reported", "b", "10.0.0.3"), "10.0.0.4"))
 		c.put(published(apiPod("outdated", "b", "10.0.0.5"), "10.0.0.6 instead of 10.0.0.7"))
@@ -163,7 +164,7 @@ func TestReadersVerifyPublishedAddresses(t *testing.T) {
 			}
 			return podCIDRs(node)
 		}})
-		others := []string{"reported@b 10.0.0.3", "outdated@b 10.0.0.5", "foreign@b", "many@b", "text@b"}
+		others := []string{"db@a", "reported@b 10.0.0.3", "outdated@b 10.0.0.5", "foreign@b", "many@b", "text@b"}
 		c.has(append(others, "good@b")...)
 		known.Store(true)
 		c.pass(reviewPause)

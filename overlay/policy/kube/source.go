@@ -37,8 +37,9 @@ type Options struct {
 	// sent a Retry-After. It must not block, and may be nil.
 	Waiting func() bool
 
-	// Node is the name of this node. With it, the source watches the Pods of other nodes only while a policy needs them,
-	// and for five more minutes. Without it, the source always watches all Pods. The following fields need Node.
+	// Node is the name of this node. With it, the source watches only those Pods of other nodes that the policies of this
+	// node's pods need, and for five more minutes. Without it, the source always watches all Pods. The following fields
+	// need Node.
 	Node string
 
 	// OnPeers is called when the state of the Pods of other nodes, or of the Nodes, changes: missing is true while a
@@ -47,7 +48,8 @@ type Options struct {
 	OnPeers func(missing bool, err error)
 
 	// PodCIDRs returns the prefixes of a node's pods. With it, the source reads the addresses that a [Publisher] has
-	// written, if they are inside these prefixes. It must not block.
+	// written, if they are inside these prefixes. If the sink also takes Pod CIDRs and this node's pods are inside them,
+	// a peer that selects all pods needs no watch. It must not block.
 	PodCIDRs func(node string) []netip.Prefix
 
 	// Publisher receives the Pods of this node and the needs of the policies. It may be nil.
@@ -93,7 +95,8 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // delivered together.
 //
 // With [Options.Node], the first list of Pods has all that the policies need. A later policy that needs the Pods of
-// other nodes is delivered at once, and so denies these pods until they are listed.
+// other nodes is delivered at once, and so denies these pods until they are listed. A new pod of this node that has no
+// address yet is delivered when its peers are listed, or after two seconds.
 //
 // If the sink takes cluster policies, Run needs [Options.Node] and a configuration. It delivers an empty list while the
 // CRD of ClusterNetworkPolicy is absent, and notices at once when that changes. A CRD that does not serve v1beta1 or
@@ -115,11 +118,7 @@ func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	r := &run{Source: s, cancel: cancel, failures: map[string]kubewatch.Failure{}}
-	err := cmp.Or(
-		r.addMonitor(),
-		r.addPodsAndPolicies(sink),
-		add(r, namespaceResource(), s.opts.Informers.Namespaces, namespaceOf, namespaceKey, into(sink.Namespaces)),
-	)
+	err := cmp.Or(r.addMonitor(), r.addResources(sink))
 	if err == nil {
 		var running sync.WaitGroup
 		for _, loop := range r.loops {
@@ -156,7 +155,7 @@ func podResource() kubewatch.Resource {
 	}
 }
 
-func (r *run) addPodsAndPolicies(sink policy.Sink) error {
+func (r *run) addResources(sink policy.Sink) error {
 	policies := kubewatch.Resource{
 		Group: networkingv1.GroupName, Kind: "NetworkPolicy", Name: "networkpolicies", Namespaced: true,
 	}
@@ -167,12 +166,11 @@ func (r *run) addPodsAndPolicies(sink policy.Sink) error {
 	}
 	if r.opts.Node == "" {
 		return cmp.Or(add(r, podResource(), informers.Pods, ConvertPod, podKey, into(sink.Pods)),
-			add(r, policies, informers.NetworkPolicies, policyOf, policyKey, into(sink.Policies)))
+			add(r, policies, informers.NetworkPolicies, policyOf, policyKey, into(sink.Policies)),
+			add(r, namespaceResource(), informers.Namespaces, namespaceOf, namespaceKey, into(sink.Namespaces)))
 	}
 	j := newJoin(r, sink)
-	r.loops = append(r.loops, j.recheckUnverified,
-		func(ctx context.Context) { j.pods.run(ctx, j.watchPeers) },
-		func(ctx context.Context) { j.nodes.run(ctx, j.watchNodes) })
+	r.loops = append(r.loops, j.keepWatches)
 	if sink.ClusterPolicies != nil {
 		if err := j.addClusterPolicies(); err != nil {
 			return err
@@ -180,8 +178,10 @@ func (r *run) addPodsAndPolicies(sink policy.Sink) error {
 	}
 	own := podResource()
 	own.Fields += ",spec.nodeName=" + fields.EscapeValue(r.opts.Node)
+	own.Few = true
 	return cmp.Or(add(r, own, cmp.Or(informers.NodePods, informers.Pods), j.ownPod, entryKey, j.deliverOwn),
-		add(r, policies, informers.NetworkPolicies, policyOf, policyKey, j.deliverPolicies))
+		add(r, policies, informers.NetworkPolicies, policyOf, policyKey, j.deliverPolicies),
+		add(r, namespaceResource(), informers.Namespaces, namespaceOf, namespaceKey, j.deliverNamespaces))
 }
 
 // into returns a function that empties a queue into a sink.

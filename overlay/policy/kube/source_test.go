@@ -48,9 +48,11 @@ func (s *script) note(a ...any) {
 }
 
 // ignored is the sink for the other resources.
-type ignored[T any] struct{ policy.Objects[T] }
+type ignored[T any] struct{}
 
 func (ignored[T]) Replace([]T) {}
+func (ignored[T]) Set(...T)    {}
+func (ignored[T]) Delete(...T) {}
 
 func (s *script) Replace(all []policy.Pod)  { s.note("replace", len(all)) }
 func (s *script) Set(pods ...policy.Pod)    { s.noteEach("set", pods) }

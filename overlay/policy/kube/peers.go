@@ -1,0 +1,124 @@
+package kube
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+
+	"github.com/cnikit/cnikit/internal/kubewatch"
+)
+
+// peerPods merges the watches for pods of other nodes. They may overlap, and any of them may lag. A pod stays while a
+// watch has it, and does not return to an older version. Its methods need join.mu.
+type peerPods struct {
+	join *join
+	pods map[key]*entry
+	left map[key]departure
+}
+
+// A departure says that a pod has left a watch, so that its earlier versions in other watches are outdated.
+type departure struct {
+	version uint64
+	at      time.Time
+}
+
+// update passes on the changes of some names.
+func (p *peerPods) update(names []key) {
+	var changed []key
+	for _, k := range names {
+		var newest *entry
+		for _, w := range p.join.watches {
+			if e := w.pods[k]; e != nil && (newest == nil || e.version > newest.version) {
+				newest = e
+			}
+		}
+		switch {
+		case newest == p.pods[k]:
+			continue
+		case newest == nil:
+			delete(p.pods, k)
+		case kubewatch.Older(newest.version, p.left[k].version):
+			continue
+		default:
+			p.pods[k] = newest
+		}
+		changed = append(changed, k)
+	}
+	p.join.pass(changed)
+}
+
+// forgetDepartures drops those that have at least an age.
+func (p *peerPods) forgetDepartures(age time.Duration) {
+	var names []key
+	for k, d := range p.left {
+		if time.Since(d.at) >= age {
+			delete(p.left, k)
+			names = append(names, k)
+		}
+	}
+	p.update(names)
+}
+
+// watchPods returns when ctx ends.
+func (w *watch) watchPods(ctx context.Context) error {
+	r, resource := w.join.run, podResource()
+	resource.Namespace, resource.Labels, resource.Few = w.namespace, w.labels, w.isSmall()
+	feed, err := newFeed(r, resource, r.opts.Informers.Pods, w.peerPod)
+	if err != nil {
+		return err
+	}
+	q := &queue[*entry]{keyOf: entryKey}
+	r.end(feed(ctx, q, func(failure kubewatch.Failure) {
+		w.deliver(func() bool { return q.deliver(w) }, failure)
+	}))
+	return nil
+}
+
+func (w *watch) peerPod(p *corev1.Pod) (*entry, bool) {
+	e, wanted := entryOf(p)
+	if e.ended && w.isSmall() { // the next owner of the addresses may be in no watch, and must not inherit the rules
+		e.Addresses = nil
+	}
+	return e, wanted && e.Node != w.join.run.opts.Node
+}
+
+func (w *watch) Replace(all []*entry) {
+	old := w.pods
+	w.pods = make(map[key]*entry, len(all))
+	for _, e := range all {
+		w.pods[entryKey(e)] = e
+		delete(old, entryKey(e))
+	}
+	w.join.peers.update(slices.AppendSeq(slices.Collect(maps.Keys(w.pods)), maps.Keys(old)))
+	if w.isListed() { // the versions may be lower now, after a restore of etcd
+		w.join.peers.forgetDepartures(0)
+	}
+}
+
+func (w *watch) Set(entries ...*entry) {
+	var names []key
+	for _, e := range entries {
+		w.pods[entryKey(e)] = e
+		names = append(names, entryKey(e))
+	}
+	w.join.peers.update(names)
+}
+
+func (w *watch) Delete(entries ...*entry) {
+	var names []key
+	for _, e := range entries {
+		k := entryKey(e)
+		if w.pods[k] == nil {
+			continue
+		}
+		delete(w.pods, k)
+		names = append(names, k)
+		if left := w.join.peers.left; len(w.join.watches) > 1 && e.version > left[k].version {
+			left[k] = departure{e.version, time.Now()}
+		}
+	}
+	w.join.peers.update(names)
+}

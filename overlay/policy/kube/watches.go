@@ -1,0 +1,229 @@
+package kube
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/wait"
+)
+
+const (
+	linger   = 5 * time.Minute  // of an unwanted watch: a policy or pod that comes back must not cost a list
+	handover = 30 * time.Second // for a watch to catch up after its list, before it replaces another
+
+	reviewPause = 2 * time.Second        // between two checks of the Pod CIDRs
+	startPause  = 100 * time.Millisecond // the same while those of this node are awaited
+)
+
+// These name the objects in messages.
+const (
+	otherPods = "pods of other nodes"
+	peerNodes = "nodes as peers"
+)
+
+// A watch runs only while policies need it. Its fields need join.mu.
+type watch struct {
+	scope
+	join *join
+	stop context.CancelFunc
+
+	pods     map[key]*entry
+	listed   time.Time // zero before the first list
+	unwanted time.Time // since when; zero while it is wanted
+	failure  kubewatch.Failure
+}
+
+func (s scope) name() string {
+	if s.nodes {
+		return peerNodes
+	}
+	return otherPods
+}
+
+func (w *watch) isListed() bool { return !w.listed.IsZero() }
+
+func (w *watch) isExpired() bool { return !w.unwanted.IsZero() && time.Since(w.unwanted) >= linger }
+
+// serves reports whether a watch that meets a condition has listed all objects of a scope.
+func (j *join) serves(s scope, meets func(*watch) bool) bool {
+	return slices.ContainsFunc(s.supersets(), func(whole scope) bool {
+		w := j.watches[whole]
+		return w != nil && w.isListed() && meets(w)
+	})
+}
+
+func (j *join) listed(s scope) bool { return j.serves(s, (*watch).isListed) }
+
+// lacks reports whether a demand is not met.
+func (j *join) lacks(d demand) bool {
+	for s := range d.scopes {
+		if !j.listed(s) {
+			return true
+		}
+	}
+	return d.usesCIDRs && j.coverage == undecided
+}
+
+// failure returns one of the failures of the watches for Pods or for Nodes, with the same cause each time.
+func (j *join) failure(nodes bool) (f kubewatch.Failure) {
+	for _, w := range j.watches {
+		if w.nodes == nodes && w.failure.Cause > f.Cause {
+			f = w.failure
+		}
+	}
+	return f
+}
+
+func (j *join) wakeAfter(d time.Duration) { time.AfterFunc(d, func() { wait.Notify(j.changed) }) }
+
+// keepWatches starts and ends the watches on demand, until ctx ends.
+func (j *join) keepWatches(ctx context.Context) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	for ctx.Err() == nil {
+		pause := reviewPause
+		j.change(func() {
+			j.recheckUnverified()
+			j.peers.forgetDepartures(linger)
+			j.demandStale = j.demandStale || j.findCoverage() != j.coverage
+			if j.coverage == undecided && j.demand.usesCIDRs {
+				pause = startPause
+			}
+			wanted := j.wanted()
+			j.endWatches(ctx, wanted)
+			for s := range wanted {
+				if j.watches[s] == nil && !j.serves(s, func(w *watch) bool { return !w.isExpired() }) {
+					j.startWatch(ctx, s, &running)
+				}
+			}
+		})
+		select {
+		case <-ctx.Done():
+		case <-j.changed:
+		case <-time.After(pause):
+		}
+	}
+}
+
+// wanted returns the scopes that should have a watch.
+func (j *join) wanted() map[scope]bool {
+	cost := j.demand.cost()
+	j.crowded = cost > maxWatches || j.crowded && cost > maxWatches*3/4 // each crossing costs a list of all Pods
+	if !j.crowded && !j.demand.scopes[scope{}] {
+		return j.demand.scopes
+	}
+	wanted := map[scope]bool{{}: true}
+	// The list of all Pods takes long, so small watches serve new pods meanwhile.
+	bridge := j.started && !j.listed(scope{}) && cost <= 2*maxWatches
+	for s := range j.demand.scopes {
+		if bridge || s.nodes {
+			wanted[s] = true
+		}
+	}
+	return wanted
+}
+
+func (j *join) startWatch(ctx context.Context, s scope, running *sync.WaitGroup) {
+	w := &watch{scope: s, join: j}
+	w.log(ctx, "a policy needs further objects; watching them")
+	ctx, w.stop = context.WithCancel(ctx)
+	j.watches[s] = w
+	run := w.watchPods
+	if s.nodes {
+		run = w.watchNodes
+	}
+	running.Go(func() {
+		retryStart(ctx, run, func(f kubewatch.Failure) { w.deliver(func() bool { return false }, f) })
+	})
+}
+
+// endWatches ends the watches that have lingered enough. If short-lived pods leave many, the oldest end early.
+func (j *join) endWatches(ctx context.Context, wanted map[scope]bool) {
+	var unwanted []*watch
+	for s, w := range j.watches {
+		if wanted[s] {
+			w.unwanted = time.Time{}
+			continue
+		}
+		if w.unwanted.IsZero() {
+			w.unwanted = time.Now()
+			j.wakeAfter(linger)
+		}
+		unwanted = append(unwanted, w)
+	}
+	slices.SortFunc(unwanted, func(a, b *watch) int { return a.unwanted.Compare(b.unwanted) })
+	for _, w := range unwanted {
+		surplus := len(j.watches) > 2*maxWatches && w.isSmall()
+		if (w.isExpired() || surplus) && w.isReplaced() {
+			w.log(ctx, "the policies do not need these objects; the watch has ended")
+			w.end()
+		}
+	}
+}
+
+func (s scope) isSmall() bool { return s.namespace != "" || s.labels != "" }
+
+// isReplaced reports whether other watches have taken over what the demand needs from w.
+func (w *watch) isReplaced() bool {
+	successor := func(other *watch) bool {
+		return other != w && other.failure.Err == nil && time.Since(other.listed) >= handover
+	}
+	for s := range w.join.demand.scopes {
+		if w.isListed() && slices.Contains(s.supersets(), w.scope) && !w.join.serves(s, successor) {
+			return false
+		}
+	}
+	return true
+}
+
+// end removes the objects that no other watch has from the sink.
+func (w *watch) end() {
+	w.stop()
+	delete(w.join.watches, w.scope)
+	if w.nodes {
+		w.join.sink.Nodes.Replace(nil)
+	}
+	w.join.peers.update(slices.Collect(maps.Keys(w.pods)))
+}
+
+func (w *watch) log(ctx context.Context, message string) {
+	level := slog.LevelInfo
+	if w.isSmall() {
+		level = slog.LevelDebug
+	}
+	w.join.run.opts.Log.Log(ctx, level, message, "objects", w.name(), "namespace", w.namespace, "labels", w.labels)
+}
+
+// deliver records the state of the watch. empty empties its queue, and reports whether that had a list.
+func (w *watch) deliver(empty func() bool, failure kubewatch.Failure) {
+	if failure.Err != nil {
+		failure.Err = fmt.Errorf("%s: %w", w.name(), failure.Err)
+	}
+	w.join.change(func() {
+		if w.join.watches[w.scope] != w { // it has ended
+			return
+		}
+		w.failure = failure
+		listed := empty()
+		if listed && !w.isListed() {
+			w.listed = time.Now()
+			wait.Notify(w.join.changed)
+		}
+	})
+}
+
+// retryStart repeats a watch that cannot start, because the files of the configuration were readable before.
+func retryStart(ctx context.Context, watch func(context.Context) error, report func(kubewatch.Failure)) {
+	for err := watch(ctx); err != nil; err = watch(ctx) {
+		report(kubewatch.Failure{Err: fmt.Errorf("start a watch: %w; %s", err, kubewatch.Again), Cause: err.Error()})
+		if !wait.Sleep(ctx, kubewatch.Late) {
+			return
+		}
+	}
+}

@@ -1,0 +1,173 @@
+package kube
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	corev1 "k8s.io/api/core/v1"
+
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+func TestNewPodWaitsBrieflyForItsPeers(t *testing.T) {
+	for name, end := range map[string]func(*cluster){
+		"list":     func(c *cluster) { c.holdScopes() },
+		"deadline": func(c *cluster) { c.pass(time.Millisecond) },
+		"address":  func(c *cluster) { c.report("db", "10.0.0.2") },
+	} {
+		inCluster(t, func(c *cluster) {
+			c.api.Put(apiPolicy("shop", fromPods), apiPolicy("other", fromPods))
+			v := c.startView(Options{})
+			c.holdScopes("shop")
+			c.put(apiPod("db", "a"))
+			c.put(labeled("other/bystander", "a", ""))
+			c.pass(maxHold - time.Millisecond)
+			require.Equal(c, "other/bystander", v.pods.String(), name)
+			end(c)
+			require.Equal(c, "other/bystander shop/db", v.pods.String(), name)
+		})
+	}
+}
+
+// tenant adds the namespace nI, whose policy admits its own pods, with a pod on the nodes "a" and "b".
+func (c *cluster) tenant(i int) {
+	namespace := fmt.Sprint("n", i)
+	c.api.Put(apiPolicy(namespace, fromPods), labeled(namespace+"/far", "b", ""), labeled(namespace+"/near", "a", ""))
+	c.pass(0)
+}
+
+func TestManyWatchesBecomeOneWithoutAGap(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.put(labeled("unrelated/far", "b", ""))
+		for i := range maxWatches {
+			c.tenant(i)
+		}
+		v := c.startView(Options{})
+		require.Len(c, c.scopes(), maxWatches)
+
+		c.holdScopes("*")
+		c.tenant(maxWatches)
+		require.Len(c, v.pods.all(), 2*(maxWatches+1), "a small watch serves the new pod meanwhile")
+		c.put(labeled("n0/late", "b", ""))
+		c.delete(allPods, "n1/far")
+		c.api.Hold(func(r fakeapi.Request) bool { return scopeOf(r) == "*" && r.Verb == "watch" })
+		c.pass(0)
+		require.Contains(c, v.pods.objects, "unrelated/far")
+		require.Contains(c, v.pods.objects, "n0/late", "the outdated list does not remove a pod")
+		require.NotContains(c, v.pods.objects, "n1/far", "nor does it bring one back")
+		c.holdScopes()
+		c.pass(linger)
+		require.Equal(c, []string{"*"}, c.scopes())
+
+		lists := c.lists()[allPods]
+		c.delete(allPods, "n0/near")
+		c.pass(2 * linger)
+		require.Equal(c, lists, c.lists()[allPods], "a count around the limit costs no lists")
+
+		for i := range maxWatches {
+			c.delete(allPods, fmt.Sprintf("n%d/near", i))
+		}
+		last := fmt.Sprint("n", maxWatches)
+		c.holdScopes(last)
+		c.pass(linger + time.Minute)
+		require.Equal(c, []string{"*"}, c.scopes(), "its successor has no list yet")
+		c.holdScopes()
+		c.pass(handover + reviewPause)
+		require.Equal(c, []string{last}, c.scopes())
+		require.Equal(c, last+"/far "+last+"/near", v.pods.String())
+	})
+}
+
+func TestCrowdedNodeStartsWithOneList(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		for i := range maxWatches + 1 {
+			c.tenant(i)
+		}
+		c.startView(Options{})
+		require.Equal(c, 1, c.lists()[allPods])
+	})
+}
+
+func TestShortLivedPodsLeaveFewWatches(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.startView(Options{})
+		for i := range 3 * maxWatches {
+			c.tenant(i)
+			c.delete(allPods, fmt.Sprintf("n%d/near", i))
+			c.pass(time.Second)
+		}
+		require.Len(c, c.scopes(), 2*maxWatches)
+		require.NotContains(c, c.scopes(), "*")
+		require.NotContains(c, c.scopes(), "n0")
+	})
+}
+
+// overlapping starts the watches "shop" and "* app in (web)".
+func (c *cluster) overlapping() *view {
+	c.api.Put(apiPod("db", "a"), apiPolicy("shop", from(`{"podSelector":{}}`, webAnywhere)),
+		labeled("shop/far", "b", "", "app=web"))
+	v := c.startView(Options{})
+	require.Len(c, c.scopes(), 2)
+	return v
+}
+
+func TestLaggingWatchDoesNotBringBackOldLabels(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		v := c.overlapping()
+		c.holdScopes("shop")
+		c.put(labeled("shop/far", "b", "", "app=web", "step=2"))
+		c.put(labeled("shop/far", "b", "", "step=3"))
+		require.Equal(c, policy.NewLabels(labelMap([]string{"app=web", "step=2"})), v.pods.objects["shop/far"].Labels)
+		c.holdScopes()
+		require.Equal(c, policy.NewLabels(labelMap([]string{"step=3"})), v.pods.objects["shop/far"].Labels)
+		c.delete(allPods, "shop/far")
+		require.Equal(c, "shop/db", v.pods.String())
+	})
+}
+
+func TestOverlappingWatchesFollowARestore(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		v := c.overlapping()
+		restore := c.api.Backup()
+		c.put(labeled("shop/lost", "b", "", "app=web"))
+		c.delete(allPods, "shop/far")
+		require.Equal(c, "shop/db shop/lost", v.pods.String())
+		c.pass(time.Minute)
+		restore()
+		c.api.EndWatches(errors.New("connection reset"))
+		c.pass(time.Minute)
+		require.Equal(c, "shop/db shop/far", v.pods.String())
+	})
+}
+
+func withoutSandbox(p *corev1.Pod) *corev1.Pod {
+	p.Status.Conditions = append(p.Status.Conditions,
+		corev1.PodCondition{Type: corev1.PodReadyToStartContainers, Status: corev1.ConditionFalse})
+	return p
+}
+
+// After a reboot, a Pod lists its former address until it has a new sandbox. The new owner may be in no watch.
+func TestAddressOfAnEndedSandboxIsNoPeer(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(apiPolicy("shop", fromPods), withoutSandbox(apiPod("db", "a", "10.0.0.2")),
+			withoutSandbox(apiPod("gone", "b", "10.0.0.3")),
+			withoutSandbox(published(apiPod("back", "b", "10.0.0.4"), "10.0.0.4 instead of 10.0.0.4")))
+		c.publish(attachment("db", "10.0.0.2"))
+		c.has("db@a 10.0.0.2", "gone@b", "back@b 10.0.0.4")
+		// The fake's patch also removes the kubelet's condition, as the report of the new sandbox would.
+		c.wrote("db: 10.0.0.2 instead of 10.0.0.2", "db: withdrawn")
+	})
+}
+
+func TestPublisherServesThePoliciesOfOtherNodes(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(apiPod("web", "a"), apiPolicy("elsewhere", from(everyPod)))
+		c.publish(attachment("web", "10.0.0.2"))
+		c.wrote("web: 10.0.0.2")
+		require.Empty(c, c.scopes())
+	})
+}
