@@ -37,6 +37,9 @@ import (
 // long tier, so its result is also precomputed as a [portTree] (compile_porttree.go), which finds the range of the port
 // and then looks the peer up in sets that are derived from the peer sets (compile_setexpr.go).
 //
+// With Pod CIDRs, "all pods" is mostly a set of ranges, and a Deny also holds for pods that are not known yet
+// (compile_cidrs.go).
+//
 // Whatever is invalid, unknown or too large fails closed: it may deny a connection, but never allows one.
 
 // A Cluster has all objects that affect the rules of a node.
@@ -62,6 +65,7 @@ func indexOf(node string, c Cluster) *index {
 	x.replacePodCIDRs(c.PodCIDRs)
 	x.replaceNodes(c.Nodes)
 	x.replaceClusterPolicies(c.ClusterPolicies)
+	x.updateRanges()
 	return x
 }
 
@@ -71,6 +75,7 @@ const fewAddresses = 512
 // compile returns the current rules. They share unchanged parts with the previous rules, and are the same pointer after
 // a change that does not concern this node.
 func (x *index) compile() *Rules {
+	x.updateRanges()
 	next := &Rules{isolated: x.rules.isolated, sets: maps.Clone(x.rules.sets), refused: x.rules.refused}
 	if x.stale {
 		x.classify()
@@ -150,7 +155,7 @@ func (x *index) classify() {
 			}
 			c := &class{direction: d, pod: pod}
 			for _, p := range policies {
-				c.drafts = append(c.drafts, draftFor(p, x.drafts, known, newDraft))
+				c.drafts = append(c.drafts, draftFor(p, x.drafts, known, x.ranges.newDraft))
 			}
 			key := c.key(namespace)
 			classes[key] = cmp.Or(classes[key], c)
@@ -224,9 +229,7 @@ func (r *Rules) chainOf(c *class, chains map[string]*chain) *chain {
 		for _, g := range d.allowRulesFor(c.direction, c.pod) {
 			allowRules = append(allowRules, g)
 			policies = append(policies, policy)
-			if g.set != "" {
-				r.sets[g.set] = d.sets[g.set]
-			}
+			d.sets.copyTo(r.sets, g.set)
 		}
 	}
 	sorted := sortAllowRules(slices.Clone(allowRules))

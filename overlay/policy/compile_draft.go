@@ -11,7 +11,8 @@ type draft struct {
 	policy     *Policy
 	allowRules [directions][]allowRule
 	named      []namedAllowRule // for ingress; the numbers depend on the pod
-	sets       map[string]*peerSet
+	sets       peerSets
+	ranges     podRanges
 
 	// A cluster policy has tier rules in place of allow rules, and its policy has only the name.
 	cluster   *ClusterPolicy
@@ -38,8 +39,8 @@ func draftFor[P any](p *P, current, last map[*P]*draft, build func(*P) *draft) *
 	return current[p]
 }
 
-func newDraft(p *Policy) *draft {
-	d := &draft{policy: p, sets: map[string]*peerSet{}}
+func (r podRanges) newDraft(p *Policy) *draft {
+	d := &draft{policy: p, sets: peerSets{}, ranges: r}
 	for at := range directions {
 		if isolation := p.isolation(at); isolation != nil {
 			for _, rule := range mergeRules(isolation.Allow) {
@@ -137,7 +138,7 @@ func (d *draft) setsOf(q query) (names []string) {
 	}
 	q.spans = nil
 	if len(q.peers) > 0 {
-		names = append(names, d.addQuery("pods", q))
+		names = append(names, d.podSets(q)...)
 	}
 	return names
 }

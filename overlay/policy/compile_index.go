@@ -88,11 +88,16 @@ func precedence(a, b *Pod) int {
 	return -1
 }
 
+// markDirty records that the peer sets may have changed at some addresses.
+func (x *index) markDirty(addresses ...netip.Addr) {
+	if len(x.dirty) <= fewAddresses {
+		x.dirty = append(x.dirty, addresses...)
+	}
+}
+
 // touch records a change of the owner of an address.
 func (x *index) touch(a netip.Addr) {
-	if len(x.dirty) <= fewAddresses {
-		x.dirty = append(x.dirty, a)
-	}
+	x.markDirty(a)
 	if _, pod := x.owner(a); x.attached[a] != nil || pod != nil && pod.Node == x.node {
 		x.local[a], x.stale = true, true
 		x.note(a, false)
@@ -158,9 +163,9 @@ func (x *index) deletePod(p Pod) {
 	x.touchPod(old)
 }
 
-// unlist removes a pod or node from the lists of its addresses.
-func unlist[T any](at map[netip.Addr][]*T, object *T, addresses []netip.Addr) {
-	for _, a := range addresses {
+// unlist removes an object from some lists, such as those of its addresses.
+func unlist[K comparable, T any](at map[K][]*T, object *T, keys []K) {
+	for _, a := range keys {
 		at[a] = slices.DeleteFunc(at[a], func(other *T) bool { return other == object })
 		if len(at[a]) == 0 {
 			delete(at, a)

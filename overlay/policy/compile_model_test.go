@@ -39,6 +39,9 @@ func (s Sink) replace(c Cluster) {
 	s.Pods.Replace(c.Pods)
 	s.Namespaces.Replace(c.Namespaces)
 	s.Policies.Replace(c.Policies)
+	if s.PodCIDRs != nil {
+		s.PodCIDRs.Replace(c.PodCIDRs)
+	}
 	if s.ClusterPolicies != nil {
 		s.Nodes.Replace(c.Nodes)
 		s.ClusterPolicies.Replace(c.ClusterPolicies)
@@ -85,12 +88,14 @@ type model struct {
 
 	clusterPolicies map[string]ClusterPolicy // only for a sink that takes them
 	nodes           map[string]Node
+	cidrs           map[string]PodCIDR // likewise
 }
 
 func newModel(seed int, sink Sink) *model {
 	m := &model{
 		rand.New(rand.NewPCG(uint64(seed), 0)), map[string]Pod{}, map[string]Namespace{}, map[string]Policy{},
 		map[Labels]map[string]string{}, 0, map[string]ClusterPolicy{}, map[string]Node{},
+		map[string]PodCIDR{},
 	}
 	for range 20 {
 		m.step(sink)
@@ -112,14 +117,17 @@ func (m *model) cluster() Cluster {
 	return Cluster{
 		Pods: slices.Collect(maps.Values(m.pods)), Namespaces: slices.Collect(maps.Values(m.namespaces)),
 		Policies: slices.Collect(maps.Values(m.policies)), Nodes: slices.Collect(maps.Values(m.nodes)),
-		ClusterPolicies: slices.Collect(maps.Values(m.clusterPolicies)),
+		ClusterPolicies: slices.Collect(maps.Values(m.clusterPolicies)), PodCIDRs: slices.Collect(maps.Values(m.cidrs)),
 	}
 }
 
-// step changes one object, and sometimes also a node or a cluster policy.
+// step changes one object, and sometimes also a node, a cluster policy or a Pod CIDR.
 func (m *model) step(sink Sink) {
 	if sink.ClusterPolicies != nil && m.IntN(2) == 0 {
 		m.stepCluster(sink)
+	}
+	if sink.PodCIDRs != nil && m.IntN(3) == 0 {
+		m.stepCIDRs(sink)
 	}
 	switch namespace := pick(m, "x", "y"); m.IntN(5) {
 	case 0:
@@ -256,6 +264,9 @@ func (m *model) isPeer(p Peer, namespace string, a netip.Addr) bool {
 		return p.Block.Prefix.Contains(a) &&
 			!slices.ContainsFunc(p.Block.Except, func(e netip.Prefix) bool { return e.Contains(a) })
 	}
+	if p.Namespaces != nil && len(*p.Namespaces)+len(p.Pods) == 0 && m.isInPodCIDR(a) == fullMatch {
+		return true
+	}
 	pod := m.owner(a)
 	inside := pod.Namespace == namespace
 	if n, known := m.namespaces[pod.Namespace]; p.Namespaces != nil {
@@ -282,8 +293,8 @@ func rounds(t *testing.T, few, many int) int {
 
 func TestRulesEqualTheNaiveEvaluator(t *testing.T) {
 	all, denied, total := connections(TCP, UDP, SCTP), 0, 0
-	for seed := range rounds(t, 4, 100) {
-		e, err := New(Config{Node: "here"})
+	for seed := range rounds(t, 8, 200) {
+		e, err := New(Config{Node: "here", PodCIDRs: seed%2 == 1})
 		require.NoError(t, err)
 		m := newModel(seed, e.Sink())
 		for range 20 {

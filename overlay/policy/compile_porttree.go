@@ -37,7 +37,7 @@ type treePlan struct {
 	anyPort  *setExpr
 	segments []segment
 	exprs    map[string]*setExpr // of the segments, by name
-	sets     map[string]*peerSet // of the tier rules, without members
+	sets     peerSets            // of the tier rules, without members
 
 	whole bool // the segments are within the limits
 }
@@ -71,12 +71,10 @@ func planTrees(chains map[string]*tierChain, sets map[string]*peerSet, known map
 	return plans
 }
 
-func newTreePlan(tierRules []tierRule, sets map[string]*peerSet) *treePlan {
+func newTreePlan(tierRules []tierRule, sets peerSets) *treePlan {
 	p := &treePlan{exprs: map[string]*setExpr{}, sets: map[string]*peerSet{}}
 	for _, s := range tierRules {
-		if s.with.set != "" {
-			p.sets[s.with.set] = sets[s.with.set]
-		}
+		sets.copyTo(p.sets, s.with.set)
 	}
 	p.anyPort = exprFor(Pass, termsForAnyPort(tierRules), map[string]*setExpr{})
 	return p
@@ -203,8 +201,11 @@ func (x *index) costOfExpr(f *setExpr, sets map[string]*peerSet) cost {
 		} else if t.set != "" {
 			bounds += 2 * len(sets[t.set].spans)
 		}
+		if t.set != "" && sets[t.set].without == nodeAddresses {
+			members += len(x.reserved)
+		}
 	}
-	size := bounds + min(members, x.addresses+len(x.nodesAt))
+	size := bounds + min(members, x.countHoles(knownAddresses))
 	return cost{setCount: 1, elements: size, comparisons: members + size*len(f.terms)}
 }
 

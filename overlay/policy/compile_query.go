@@ -15,6 +15,9 @@ type query struct {
 	spans     []nft.Range
 	port      Port // with a name, the query selects this port at each address
 
+	outside []nft.Range // it omits the pods in these ranges
+	holes   holes       // in place of all other fields
+
 	// Only cluster policies have these.
 	scope scope
 	names []string   // of ports, for the scope unresolved
@@ -75,6 +78,9 @@ func (s search) isEmpty() bool {
 
 // has reports whether the search selects an address of a pod, which is nil if the source has not delivered it.
 func (s search) has(pod *Pod, a netip.Addr) bool {
+	if covers(s.outside, a) {
+		return false
+	}
 	if s.scope != ofKnownPods {
 		return s.inScope(pod)
 	}
@@ -98,7 +104,7 @@ func (s search) appendMembers(members []netip.AddrPort, pod *Pod, a netip.Addr) 
 
 // appendMembers appends the members that a query has at an address.
 func (x *index) appendMembers(members []netip.AddrPort, q *query, a netip.Addr) []netip.AddrPort {
-	if len(q.nodes) > 0 && slices.ContainsFunc(x.nodesAt[a], q.selectsNode) {
+	if q.holes != "" && x.isHole(q.holes, a) || len(q.nodes) > 0 && slices.ContainsFunc(x.nodesAt[a], q.selectsNode) {
 		return append(members, netip.AddrPortFrom(a, 0))
 	}
 	namespace, pod := x.owner(a)
@@ -130,6 +136,11 @@ func (x *index) fill(q *query) *peerSet {
 	}
 	if len(q.nodes) > 0 {
 		for a := range x.nodesAt {
+			members = x.appendMembers(members, q, a)
+		}
+	}
+	if q.holes != "" {
+		for _, a := range x.holeCandidates(q.holes) {
 			members = x.appendMembers(members, q, a)
 		}
 	}

@@ -15,8 +15,8 @@ import (
 // Rules are the compiled policies of one node. They are immutable.
 type Rules struct {
 	isolated [directions]map[netip.Addr]*chain
-	sets     map[string]*peerSet // by name
-	refused  []refusal           // sorted
+	sets     peerSets
+	refused  []refusal // sorted
 
 	owners   map[netip.Addr]owner // of all addresses of this node's pods
 	comments [directions]map[netip.Addr]string
@@ -116,7 +116,7 @@ func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bo
 func (r *Rules) passes(d direction, protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
 	pod, peer := d.sides(from, to.Addr())
 	matches := func(g allowRule) bool {
-		return g.hasPort(protocol, to.Port()) && (g.set == "" || r.sets[g.set].has(peer, to.Port()))
+		return g.hasPort(protocol, to.Port()) && (g.set == "" || r.sets.has(g.set, peer, to.Port()))
 	}
 	c := r.isolated[d][pod]
 	if c == nil {
@@ -173,6 +173,36 @@ type peerSet struct {
 	query   *query           // nil for ranges
 	members []netip.AddrPort // sorted; the port is 0 unless the query names one
 	spans   []nft.Range      // sorted, with gaps between them
+	without holes            // the peer set with the addresses that the spans lack; "": none
+
+	// role is set if the name depends on the Pod CIDRs. It stays the same when they change.
+	role string
+}
+
+// peerSets has peer sets by name.
+type peerSets map[string]*peerSet
+
+// has is like [peerSet.has], but also knows the holes.
+func (all peerSets) has(name string, a netip.Addr, port uint16) bool {
+	return all[name].has(a, port) && all.hasAddress(name, a)
+}
+
+// hasAddress is like has, for any port.
+func (all peerSets) hasAddress(name string, a netip.Addr) bool {
+	g := all[name]
+	if g == nil {
+		return false
+	}
+	i, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, 0), netip.AddrPort.Compare)
+	return i < len(g.members) && g.members[i].Addr() == a || covers(g.spans, a) && !all.hasAddress(string(g.without), a)
+}
+
+// copyTo adds a peer set and its holes to others. The name "" has no effect.
+func (all peerSets) copyTo(others peerSets, name string) {
+	if g := all[name]; g != nil {
+		others[name] = g
+		all.copyTo(others, string(g.without))
+	}
 }
 
 func (g *peerSet) hasPorts() bool { return g.query != nil && g.query.port.Name != "" }
@@ -183,12 +213,6 @@ func (g *peerSet) has(a netip.Addr, port uint16) bool {
 	}
 	_, found := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, port), netip.AddrPort.Compare)
 	return found || covers(g.spans, a)
-}
-
-// hasAddress is like has, for any port.
-func (g *peerSet) hasAddress(a netip.Addr) bool {
-	i, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, 0), netip.AddrPort.Compare)
-	return i < len(g.members) && g.members[i].Addr() == a || covers(g.spans, a)
 }
 
 func (g *peerSet) String() string {
@@ -202,6 +226,9 @@ func (g *peerSet) String() string {
 	}
 	for _, s := range g.spans {
 		fmt.Fprint(&text, " ", s)
+	}
+	if g.without != "" {
+		fmt.Fprint(&text, " without ", g.without)
 	}
 	return text.String()
 }

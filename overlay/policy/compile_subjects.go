@@ -14,7 +14,8 @@ type clusterIndex struct {
 	ordered         []*ClusterPolicy // by precedence; nil after a change
 	faults          map[string]error // by the name of the policy
 
-	nodes         map[string]*Node
+	listedNodes   map[string]*Node // as delivered
+	nodes         map[string]*Node // also with the reserved addresses of their Pod CIDRs
 	nodesAt       map[netip.Addr][]*Node
 	clusterDrafts map[*ClusterPolicy]*draft
 	tiered        [directions]map[netip.Addr]tiers // of the local addresses
@@ -26,7 +27,7 @@ type clusterIndex struct {
 func newClusterIndex() clusterIndex {
 	return clusterIndex{
 		clusterPolicies: map[string]*ClusterPolicy{}, faults: map[string]error{},
-		nodes: map[string]*Node{}, nodesAt: map[netip.Addr][]*Node{},
+		listedNodes: map[string]*Node{}, nodes: map[string]*Node{}, nodesAt: map[netip.Addr][]*Node{},
 	}
 }
 
@@ -68,13 +69,18 @@ func replace[K comparable, T any](known map[K]*T, all []T, name func(T) K, set, 
 	}
 }
 
-func (x *index) setNode(n Node) {
+func (x *index) setNode(listed Node) {
+	n := listed
 	n.Addresses = normalize(n.Addresses)
+	for _, c := range x.cidrsOf[n.Name] {
+		n.Addresses = append(n.Addresses, c.Reserved...)
+	}
 	if reflect.DeepEqual(x.nodes[n.Name], &n) {
+		x.listedNodes[n.Name] = &listed
 		return
 	}
 	x.deleteNode(n)
-	x.nodes[n.Name] = &n
+	x.listedNodes[n.Name], x.nodes[n.Name] = &listed, &n
 	for _, a := range n.Addresses {
 		x.nodesAt[a] = append(x.nodesAt[a], &n)
 	}
@@ -86,6 +92,7 @@ func (x *index) deleteNode(n Node) {
 	if old == nil {
 		return
 	}
+	delete(x.listedNodes, n.Name)
 	delete(x.nodes, n.Name)
 	unlist(x.nodesAt, old, old.Addresses)
 	x.touchNode(old, -1)
@@ -98,9 +105,7 @@ func (x *index) replaceNodes(all []Node) {
 // touchNode records that a node has come, or with the sign -1 that it has gone.
 func (x *index) touchNode(n *Node, sign int) {
 	x.countNode(n, sign)
-	if len(x.dirty) <= fewAddresses {
-		x.dirty = append(x.dirty, n.Addresses...)
-	}
+	x.markDirty(n.Addresses...)
 }
 
 // selectsNode reports whether a query has the addresses of a node.

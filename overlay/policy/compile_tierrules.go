@@ -14,10 +14,15 @@ type sourceRule struct {
 	index  int // in the rules of the direction
 	action Action
 	closed bool // it denies because of a fault, a doubt or the budget
+
+	ofUnknownPods bool // the doubt is an address without a known owner
 }
 
 // failClosed returns the source rule for the connections that it only may match. Do not call it for Accept.
-func (c sourceRule) failClosed() sourceRule { return sourceRule{c.policy, c.index, Deny, true} }
+func (c sourceRule) failClosed() sourceRule {
+	c.action, c.closed = Deny, true
+	return c
+}
 
 // A tierRule is the part of a source rule for one peer set and one port. The first one that matches ends its tier.
 type tierRule struct {
@@ -39,14 +44,14 @@ func (s tierRule) describe(d direction) string {
 }
 
 // newClusterDraft compiles the rules of a cluster policy.
-func newClusterDraft(p *ClusterPolicy) *draft {
-	d := &draft{policy: &Policy{Name: p.Name}, cluster: p, sets: map[string]*peerSet{}}
+func (r podRanges) newClusterDraft(p *ClusterPolicy) *draft {
+	d := &draft{policy: &Policy{Name: p.Name}, cluster: p, sets: peerSets{}, ranges: r}
 	for at := range directions {
-		for i, r := range p.rules(at) {
-			switch c := (sourceRule{policy: p, index: i, action: r.Action}); {
-			case r.validate() == nil:
-				d.addClusterRule(at, c, r)
-			case r.Action != Accept:
+		for i, rule := range p.rules(at) {
+			switch c := (sourceRule{policy: p, index: i, action: rule.Action}); {
+			case rule.validate() == nil:
+				d.addClusterRule(at, c, rule)
+			case rule.Action != Accept:
 				d.tierRules[at] = append(d.tierRules[at], tierRule{sourceRule: c.failClosed()})
 			}
 		}
@@ -64,11 +69,13 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 	if len(ports) == 0 {
 		ports = []Port{{}}
 	}
-	add := func(c sourceRule, set string) {
-		for _, p := range ports {
-			if p.Name == "" || at == ingress {
-				with := allowRule{set, p.Protocol, p.Number, max(p.Number, p.End)}
-				d.tierRules[at] = append(d.tierRules[at], tierRule{c, with, p.Name})
+	add := func(c sourceRule, sets ...string) {
+		for _, set := range sets {
+			for _, p := range ports {
+				if p.Name == "" || at == ingress {
+					with := allowRule{set, p.Protocol, p.Number, max(p.Number, p.End)}
+					d.tierRules[at] = append(d.tierRules[at], tierRule{c, with, p.Name})
+				}
 			}
 		}
 	}
@@ -81,25 +88,34 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 	if len(q.peers) == 0 {
 		return
 	}
-	podsIn := func(s scope) string { return d.addQuery("pods", query{peers: q.peers, scope: s, names: names}) }
-	hasLabels := slices.ContainsFunc(q.peers, func(p Peer) bool { return len(p.Pods)+len(*p.Namespaces) > 0 })
+	podsIn := func(s scope) query { return query{peers: q.peers, scope: s, names: names} }
+	unknown := c.failClosed()
+	unknown.ofUnknownPods = true
+	unknownPods := func() []string { return d.rangeSets("unknown_pods", d.ranges.possible, knownAddresses) }
+	hasLabels := slices.ContainsFunc(q.peers, func(p Peer) bool { return !p.selectsAllPods() })
 	switch {
 	case at == egress && !slices.ContainsFunc(ports, func(p Port) bool { return p.Name == "" }):
-	case hasLabels && c.action == Deny:
-		add(c, podsIn(possible))
-	case hasLabels && c.action == Pass:
-		add(c, podsIn(sure))
-		add(c.failClosed(), podsIn(doubtful))
+	case c.action == Accept:
+		add(c, d.podSets(podsIn(sure))...)
+	case !hasLabels || len(d.ranges.sure) > 0 && slices.ContainsFunc(q.peers, Peer.selectsAllPods):
+		add(c, d.podSets(podsIn(sure))...)
+		add(unknown, d.rangeSets("doubtful_pods", d.ranges.doubtful, knownAddresses)...)
+	case c.action == Deny:
+		add(c, d.addQuery("pods", podsIn(possible)))
+		add(unknown, unknownPods()...)
 	default:
-		add(c, podsIn(sure))
+		add(c, d.addQuery("pods", podsIn(sure)))
+		add(c.failClosed(), d.addQuery("pods", podsIn(doubtful)))
+		add(unknown, unknownPods()...)
 	}
 	if at == ingress {
 		return
 	}
 	names = d.addNamedRules(c, query{peers: q.peers, scope: sure}, ports)
 	if len(names) > 0 && c.action != Accept {
-		with := allowRule{set: podsIn(unresolved)}
-		d.tierRules[at] = append(d.tierRules[at], tierRule{sourceRule: c.failClosed(), with: with})
+		ports = []Port{{}} // the numbers of these pods are not known
+		add(c.failClosed(), d.addQuery("pods", podsIn(unresolved)))
+		add(unknown, unknownPods()...)
 	}
 }
 
@@ -195,6 +211,9 @@ func (x *index) clusterRule(
 		g := x.clusterDrafts[s.policy].sets[s.with.set]
 		if g != nil && g.query != nil {
 			g = &peerSet{query: g.query, members: x.appendMembers(nil, g.query, peer)}
+		}
+		if g != nil && g.without != "" && x.isHole(g.without, peer) {
+			continue
 		}
 		if s.with.hasPort(protocol, to.Port()) && (g == nil || g.has(peer, to.Port())) {
 			if g != nil && g.query != nil && g.query.scope == possible {

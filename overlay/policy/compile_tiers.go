@@ -31,7 +31,7 @@ func (x *index) classifyTiers() {
 		}
 		c := &tierClass{direction: d, subjects: subjects, pod: pod}
 		for _, s := range subjects {
-			c.drafts = append(c.drafts, draftFor(s.policy, x.clusterDrafts, known, newClusterDraft))
+			c.drafts = append(c.drafts, draftFor(s.policy, x.clusterDrafts, known, x.ranges.newClusterDraft))
 		}
 		key := c.key()
 		classes[key] = cmp.Or(classes[key], c)
@@ -92,9 +92,15 @@ func (c *tierClass) tierRules() (tierRules []tierRule) {
 		}
 	}
 	if i := slices.IndexFunc(tierRules, func(s tierRule) bool { return s.with == allowRule{} }); i >= 0 {
-		return tierRules[:i+1]
+		tierRules = tierRules[:i+1]
 	}
-	return tierRules
+	// Most rules have a step for unknown pods, which an earlier step often covers.
+	seen := map[allowRule]bool{}
+	return slices.DeleteFunc(tierRules, func(s tierRule) bool {
+		covered := s.ofUnknownPods && (seen[s.with] || seen[allowRule{set: s.with.set}])
+		seen[s.with] = true
+		return covered
+	})
 }
 
 // A tierChain has the rules of one tier. Its name derives from its content, as for a [chain].
@@ -234,8 +240,6 @@ func (l layers) content() (names string) {
 
 func (x *index) addSets(r *Rules, tierRules []tierRule) {
 	for _, s := range tierRules {
-		if s.with.set != "" {
-			r.sets[s.with.set] = x.clusterDrafts[s.policy].sets[s.with.set]
-		}
+		x.clusterDrafts[s.policy].sets.copyTo(r.sets, s.with.set)
 	}
 }

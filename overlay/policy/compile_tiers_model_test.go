@@ -101,10 +101,10 @@ func (m *model) firstRule(c connection, d direction, tier Tier, pod Pod, peer ne
 		for i, r := range [directions][]ClusterRule{ingress: p.Ingress, egress: p.Egress}[d] {
 			switch min(selects, m.matchRule(r, c, d, peer)) {
 			case fullMatch:
-				return &sourceRule{&p, i, r.Action, false}
+				return &sourceRule{policy: &p, index: i, action: r.Action}
 			case maybeMatch:
 				if r.Action != Accept {
-					return &sourceRule{&p, i, Deny, true}
+					return &sourceRule{policy: &p, index: i, action: Deny, closed: true}
 				}
 			case noMatch:
 			}
@@ -130,10 +130,10 @@ func (m *model) matchRule(r ClusterRule, c connection, d direction, peer netip.A
 	}
 	for _, p := range r.Peers {
 		if p.Namespaces != nil {
-			found = max(found, m.matchPod(*p.Namespaces, p.Pods, m.owner(peer)))
+			found = max(found, m.matchPod(*p.Namespaces, p.Pods, m.owner(peer)), m.matchByCIDR(p, peer))
 		}
 		for _, n := range m.nodes {
-			if p.Nodes != nil && m.matches(*p.Nodes, n.Labels) && slices.Contains(n.Addresses, peer) {
+			if p.Nodes != nil && m.matches(*p.Nodes, n.Labels) && m.isOfNode(n, peer) {
 				found = fullMatch
 			}
 		}
@@ -146,6 +146,9 @@ func (m *model) matchRule(r ClusterRule, c connection, d direction, peer netip.A
 		return m.isPort(p, c) || p.Name != "" && d == egress && found == maybeMatch // on all ports of a doubtful peer
 	}) {
 		return found
+	}
+	if d == egress && m.isUnknownPod(peer) && slices.ContainsFunc(r.Ports, func(p Port) bool { return p.Name != "" }) {
+		return maybeMatch
 	}
 	return noMatch
 }
@@ -160,7 +163,11 @@ func (r *Rules) portTreeResult(s *tierChain, peer netip.Addr, c connection) Acti
 	}
 	in := func(name string) bool { return name != "" && r.sets[name].has(peer, 0) }
 	for _, f := range append([]*setExpr{s.portTree.anyPort}, at.exprs[:]...) {
-		if f != nil && ((f.everywhere || in(f.ranges)) && !in(f.except) || in(f.also)) {
+		if f == nil {
+			continue
+		}
+		wider := f.hasWider && in(string(knownAddresses)) && (f.widerRanges == "" || in(f.widerRanges))
+		if (f.everywhere || in(f.ranges) || wider) && !in(f.except) || in(f.also) {
 			return f.result
 		}
 	}
@@ -195,8 +202,8 @@ func (r *Rules) checkPortTrees(t *testing.T, d direction, c connection, want nai
 
 func TestTiersEqualTheNaiveEvaluator(t *testing.T) {
 	all, seen := connections(TCP, UDP, SCTP), map[string]int{}
-	for seed := range rounds(t, 6, 20) {
-		e := enforcerOf(t, Cluster{ClusterPolicies: []ClusterPolicy{}})
+	for seed := range rounds(t, 12, 60) {
+		e := enforcerOf(t, emptyCluster(seed%2 == 1))
 		m := newModel(seed, e.Sink())
 		for range 15 {
 			m.step(e.Sink())

@@ -128,9 +128,15 @@ func (w chainWriter) matching(g allowRule, comment string, then nft.Expr) (rules
 	}
 	peers := w.rules.sets[g.set]
 	for _, f := range families() {
-		if _, peer := w.ends(f); !peers.lacks(f) {
-			rules = append(rules, rule(comment, then, ports, f.only, nft.In(g.set+f.suffix, peers.fields(peer, w.port())...)))
+		if peers.lacks(f) {
+			continue
 		}
+		_, peer := w.ends(f)
+		isPeer := nft.In(g.set+f.suffix, peers.fields(peer, w.port())...)
+		if peers.without != "" {
+			isPeer = append(isPeer, nft.NotIn(string(peers.without)+f.suffix, peer)...)
+		}
+		rules = append(rules, rule(comment, then, ports, f.only, isPeer))
 	}
 	return rules
 }
@@ -230,11 +236,27 @@ func (w packetPath) conditions(f *setExpr) (all []nft.Expr) {
 		if f.everywhere || f.ranges != "" && !f.sets[f.ranges].lacks(family) {
 			all = append(all, slices.Concat(family.only, inRanges, unlessExcepted))
 		}
+		if f.hasWider && (f.widerRanges == "" || !f.sets[f.widerRanges].lacks(family)) {
+			all = append(all, slices.Concat(family.only, f.forKnown(family, peer, unlessExcepted)))
+		}
 		if f.also != "" {
 			all = append(all, slices.Concat(family.only, nft.In(f.also+family.suffix, peer)))
 		}
 	}
 	return all
+}
+
+// forKnown returns the condition for the wider ranges of an expression.
+func (f *setExpr) forKnown(family family, peer nft.Field, unlessExcepted nft.Expr) nft.Expr {
+	isKnown := nft.In(string(knownAddresses)+family.suffix, peer)
+	condition := slices.Concat(isKnown, unlessExcepted)
+	if f.except != "" && f.result == Accept { // it has no second pass, and a commit may delete the pod from both sets
+		condition = append(condition, isKnown...)
+	}
+	if f.widerRanges != "" {
+		condition = append(condition, nft.In(f.widerRanges+family.suffix, peer)...)
+	}
+	return condition
 }
 
 // comments returns a comment for each isolated address, with its pod and the policies that apply to it.

@@ -78,7 +78,9 @@ func (r *Rules) admits(from, to int) bool {
 }
 
 func enforcerOf(t testing.TB, c Cluster) *Enforcer {
-	e, err := New(Config{Node: "here", Bridge: "br0", ClusterPolicies: c.ClusterPolicies != nil})
+	e, err := New(Config{
+		Node: "here", Bridge: "br0", ClusterPolicies: c.ClusterPolicies != nil, PodCIDRs: c.PodCIDRs != nil,
+	})
 	require.NoError(t, err)
 	e.Sink().replace(c)
 	return e

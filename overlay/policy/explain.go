@@ -78,11 +78,11 @@ func (x *index) excerpt(pod, peer endpoint) (c Cluster) {
 		}
 	}
 	c.Policies, c.ClusterPolicies = copies(x.policies[pod.Namespace]), copies(x.clusterPolicies)
-	c.Nodes = copies(x.nodes)
+	c.Nodes, c.PodCIDRs = copies(x.listedNodes), copies(x.cidrs)
 	return c
 }
 
-func copies[T any](objects map[string]*T) (all []T) {
+func copies[K comparable, T any](objects map[K]*T) (all []T) {
 	for _, object := range objects {
 		all = append(all, *object)
 	}
@@ -276,12 +276,14 @@ func (ev evaluation) boundaries() (boundaries []netip.Addr) {
 			}
 		}
 	}
-	for _, n := range ev.nodes {
-		for _, a := range n.Addresses {
-			if ev.peer.HostNetwork {
-				boundaries = append(boundaries, a, a.Next())
-			}
-		}
+	if !ev.peer.HostNetwork {
+		return boundaries
+	}
+	for a := range ev.nodesAt {
+		boundaries = append(boundaries, a, a.Next())
+	}
+	for _, s := range ev.ranges.possible {
+		boundaries = append(boundaries, s.Last.Next())
 	}
 	return boundaries
 }
@@ -291,21 +293,16 @@ func (ev evaluation) free(p endpoint, boundaries []netip.Addr, taken netip.Addr)
 	for _, s := range p.spans {
 		boundaries = append(boundaries, s.First)
 	}
-	ofNodes := map[netip.Addr]bool{}
-	for _, n := range ev.nodes {
-		for _, a := range n.Addresses {
-			ofNodes[a] = !p.HostNetwork
-		}
-	}
 	isTaken := func(a netip.Addr) bool {
 		namespace, owner := ev.owner(a)
-		return a == taken || ofNodes[a] || owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
+		ofNode := ev.nodesAt[a] != nil || ev.reserved[a] != nil
+		return a == taken || ofNode && !p.HostNetwork || owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
 	}
 	for _, a := range boundaries {
 		for a.IsValid() && (a.IsUnspecified() || a == netip.IPv6Loopback() || isTaken(a)) {
 			a = a.Next()
 		}
-		if a.IsGlobalUnicast() && covers(p.spans, a) {
+		if a.IsGlobalUnicast() && covers(p.spans, a) && (!p.HostNetwork || !ev.isUnknownPod(a)) {
 			found = append(found, a)
 		}
 	}

@@ -122,7 +122,12 @@ func (e *explainer) byAddress(end End, a netip.Addr) endpoint {
 			return p
 		}
 	}
-	p.Node, p.inPodCIDR = end.Node, slices.ContainsFunc(end.Within, func(p netip.Prefix) bool { return p.Contains(a) })
+	if cidrs := e.known.reserved[a]; cidrs != nil {
+		p.Node, p.HostNetwork = cidrs[0].Node, true
+		return p
+	}
+	within := slices.ContainsFunc(end.Within, func(p netip.Prefix) bool { return p.Contains(a) })
+	p.Node, p.inPodCIDR = end.Node, within || e.known.isUnknownPod(a)
 	return p
 }
 

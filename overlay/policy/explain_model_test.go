@@ -61,8 +61,8 @@ func (c connection) question() Question {
 // The enforcer has facts for the pods of "here", and predicts the others.
 func TestExplanationsEqualTheNaiveEvaluator(t *testing.T) {
 	all, seen := connections(TCP, UDP, SCTP), map[string]bool{}
-	for seed := range rounds(t, 12, 12) {
-		enforcer := enforcerOf(t, Cluster{ClusterPolicies: []ClusterPolicy{}})
+	for seed := range rounds(t, 18, 24) {
+		enforcer := enforcerOf(t, emptyCluster(seed >= 12))
 		sink := enforcer.Sink()
 		if seed%2 == 0 { // cluster policies would hide most of the others
 			sink.ClusterPolicies = nil
@@ -73,9 +73,15 @@ func TestExplanationsEqualTheNaiveEvaluator(t *testing.T) {
 			c := pick(m, all...)
 			live, err := enforcer.Explain(c.question())
 			require.NoError(t, err)
-			for _, e := range []Explanation{explained(t, m.cluster(), c.question()), live} {
+			for i, e := range []Explanation{explained(t, m.cluster(), c.question()), live} {
 				for d, got := range [directions]Decision{ingress: e.Connections[0].Ingress, egress: e.Connections[0].Egress} {
-					require.Equal(t, m.expected(c, direction(d)), Decision{Verdict: got.Verdict, Passed: got.Passed, Rule: got.Rule},
+					want := m.expected(c, direction(d))
+					pod, peer := direction(d).sides(c.from, c.to.Addr())
+					enforced := i == 1 && m.owner(pod).Node == "here"
+					if m.isUnknownPod(pod) || m.isUnknownPod(peer) && m.owner(pod).Name != "" && !enforced {
+						want = Decision{Verdict: Unknown} // the pod's own node may know more
+					}
+					require.Equal(t, want, Decision{Verdict: got.Verdict, Passed: got.Passed, Rule: got.Rule},
 						"seed %d: %v of %v:\n%v", seed, direction(d), c, e)
 					require.Equal(t, got.Nearest != nil, len(got.Mismatches) > 0)
 					rule := cmp.Or(got.Rule, &RuleRef{})
@@ -86,13 +92,13 @@ func TestExplanationsEqualTheNaiveEvaluator(t *testing.T) {
 			m.requireSoundWithoutAddress(t, c)
 		}
 	}
-	require.Len(t, seen, 11, "each action of each tier has decided: %v", seen)
+	require.Len(t, seen, 12, "each action of each tier has decided: %v", seen)
 }
 
 // requireSoundWithoutAddress takes the addresses from the client. A verdict must then hold for its real address, too.
 func (m *model) requireSoundWithoutAddress(t *testing.T, c connection) {
 	cluster, q, client := m.cluster(), c.question(), m.owner(c.from)
-	if client.Name == "" ||
+	if client.Name == "" || m.anyCIDR(func(p PodCIDR) bool { return slices.Contains(p.Reserved, c.from) }) ||
 		slices.ContainsFunc(cluster.Nodes, func(n Node) bool { return slices.Contains(n.Addresses, c.from) }) {
 		return
 	}

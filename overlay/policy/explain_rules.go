@@ -196,6 +196,9 @@ func (ev evaluation) whyClosed(c candidate) string {
 	if err := cmp.Or(c.invalid, c.refused); err != nil {
 		return err.Error()
 	}
+	if ev.isUnknownPod(ev.peer.at) && !c.doubtful {
+		return fmt.Sprintf("%v is in a Pod CIDR, and the node has not received a pod with this address", ev.peer.at)
+	}
 	return "the node has not received the labels of a pod or of a namespace yet"
 }
 
@@ -349,7 +352,9 @@ func (ev evaluation) blockMisses(b *Block) []miss {
 func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
 	namespace, pod := ev.owner(ev.peer.at)
 	switch {
-	case pod == nil && ev.peer.isPod():
+	case p.selectsAllPods() && covers(ev.ranges.sure, ev.peer.at) && !ev.isHole(nodeAddresses, ev.peer.at):
+		return nil
+	case pod == nil && (ev.peer.isPod() || ev.isUnknownPod(ev.peer.at)):
 		return missed(medium, "unknown", "the node has not received %s with its address from the API yet", ev.peer.short())
 	case pod == nil && ev.peer.HostNetwork:
 		return missed(foreign, "address", "selectors of pods do not match %s, which has the address of a node; "+

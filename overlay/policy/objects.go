@@ -41,7 +41,8 @@ type Namespace struct {
 	Labels Labels
 }
 
-// A PodCIDR is a range from which the pods of a node get their addresses. Its Prefix identifies it.
+// A PodCIDR is a range from which the pods of a node get their addresses. Its Prefix identifies it, and one with
+// an invalid Prefix is ignored.
 //
 // Each address in it, except the reserved ones, counts as a pod even if the source has not delivered one there.
 // Such a pod has unknown labels: it matches a peer that selects all pods, and other rules of cluster policies fail
@@ -49,8 +50,8 @@ type Namespace struct {
 type PodCIDR struct {
 	Prefix netip.Prefix
 
-	// Node is empty if the range only may have pods, such as after the deletion of its node. Rules then fail closed for
-	// its unknown addresses, and none allows them as pods.
+	// Node is empty if the range only may have pods, such as one that overlaps another network. Rules then fail closed
+	// for its unknown addresses, and none allows them as pods.
 	Node string
 
 	// Reserved has the addresses of the node itself in the range, such as its gateway and its tunnel address.
