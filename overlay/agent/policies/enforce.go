@@ -40,6 +40,9 @@ type policies struct {
 	gate      *gate
 	publisher *policykube.Publisher // nil without Options.Publish
 
+	topologyChanged chan struct{}
+	podCIDRs        podCIDRs
+
 	sourceErr, peersErr atomic.Pointer[error] // of the source; a new pod does not wait for the Pods of other nodes
 	peersMissing        atomic.Bool
 	waiting             atomic.Int32 // the number of ADDs in awaitSource
@@ -49,10 +52,10 @@ type policies struct {
 }
 
 func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Hooks, err error) {
-	c, p := n.Config(), &policies{node: n, cluster: cluster}
+	c, p := n.Config(), &policies{node: n, cluster: cluster, topologyChanged: make(chan struct{}, 1)}
 	p.enforcer, err = policy.New(o.withDenials(policy.Config{
 		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log,
-		ClusterPolicies: o.Cluster,
+		ClusterPolicies: o.Cluster, PodCIDRs: true,
 	}))
 	if err != nil {
 		return agent.Hooks{}, err
@@ -75,6 +78,7 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 		PrivatePages: explainPages(p), Tables: p.isolatedPods,
 		Optional: func() bool { return p.gated() && p.gate.idle() },
 		OnStatus: func(agent.Status, *agent.Status) { wait.Notify(p.gate.reported) },
+		OnChange: func(overlay.Change) { wait.Notify(p.topologyChanged) },
 		Notes:    o.auditNotes,
 		Metrics: append(denialMetrics(p.enforcer, o), agent.Metric{
 			Name: "cnikit_policy_listed", Read: p.readListed,
@@ -152,7 +156,7 @@ func (p *policies) run(ctx context.Context) error {
 			p.note(&p.peersErr)(err)
 		},
 	}
-	return wait.Together(ctx, p.gate.run, p.publish,
+	return wait.Together(ctx, p.gate.run, p.publish, p.followPodCIDRs,
 		func(ctx context.Context) error { return p.runSource(ctx, p.gate.sink(), source) },
 		func(ctx context.Context) error { return p.enforcer.Watch(ctx, p.node.Trigger) },
 		func(ctx context.Context) error {
@@ -178,6 +182,7 @@ func (p *policies) plan(ctx context.Context) error {
 	if err := p.gate.attach(ctx, ""); err != nil {
 		return err
 	}
+	p.enforcer.Sink().PodCIDRs.Replace(p.podCIDRs.update(p.node.Topology(), time.Now()))
 	var following sync.WaitGroup
 	defer following.Wait()
 	ctx, fail := context.WithCancelCause(ctx)

@@ -1,0 +1,54 @@
+package agent_test
+
+import (
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// startTenantNodes runs two agents with a policy of the tier Admin for the namespace shop.
+func startTenantNodes(t *testing.T, rules string) (a, b *host, api *apiServer) {
+	a, b = newPair(t)
+	api = newAPIServer(t, a, nodeA(), nodeB())
+	api.putJSON("Namespace", `{"metadata":{"name":"shop","labels":{"tenant":"red"}}}`, `{"metadata":{"name":"blue"}}`)
+	api.putJSON("Pod", localPod("db"), shopPod("web", `"nodeName":"b"`, ""))
+	api.putJSON("CustomResourceDefinition", `{"metadata":{"name":"`+clusterPolicyCRD+`"},
+		"spec":{"versions":[{"name":"v1beta1","served":true}]},
+		"status":{"conditions":[{"type":"Established","status":"True"}]}}`)
+	api.putJSON("ClusterNetworkPolicy", `{"metadata":{"name":"red"},"spec":{"tier":"Admin","priority":1,
+		"subject":{"namespaces":{"matchLabels":{"tenant":"red"}}},`+rules+`}}`)
+	a.startOn(t, api, a.pluginFlags(t, "-network-policy", "-network-policy-cluster")...)
+	b.startOn(t, api.alsoOn(b), b.pluginFlags(t)...)
+	a.status(t, policiesHold)
+	b.status(t, func(r report) bool { return r.Ready })
+	return a, b, api
+}
+
+func TestDenyHoldsBeforeTheKubeletReportsAPod(t *testing.T) {
+	t.Parallel()
+	a, b, api := startTenantNodes(t, `"ingress":[
+		{"action":"Pass","from":[{"namespaces":{"matchLabels":{"tenant":"red"}}}]},
+		{"action":"Deny","from":[{"namespaces":{}}]}]`)
+	db, web, job := a.addAsKubelet(t, "db"), b.addPod(t, "web"), b.addPod(t, "job")
+	api.putJSON("Pod", shopPod("web", `"nodeName":"b"`,
+		`"podIPs":[{"ip":"`+web.ips[0].String()+`"},{"ip":"`+web.ips[1].String()+`"}]`))
+	for _, ip := range db.ips {
+		web.await(t, ip)
+		job.requireCutOff(t, ip, "without a report")
+		(&pod{host: b, ns: b.ns}).reach(t, ip) // a node is not a pod, although it sends from its Pod CIDR
+	}
+}
+
+func TestDeniedNodeIsClosedAtItsGatewayAndTunnel(t *testing.T) {
+	t.Parallel()
+	a, b, api := startTenantNodes(t, `"egress":[{"action":"Deny","to":[{"nodes":{}}]}]`)
+	db, web, free := a.addAsKubelet(t, "db"), b.addPod(t, "web"), a.newPod(t, "free").named("blue/free")
+	api.putJSON("Pod", `{"metadata":{"namespace":"blue","name":"free"},"spec":{"nodeName":"a"}}`)
+	require.NoError(t, free.add(t))
+	db.await(t, web.ips[0])
+	for _, address := range []string{"10.244.2.0", "10.244.2.1", "fd00:2::", "fd00:2::1"} {
+		free.await(t, netip.MustParseAddr(address))
+		db.requireCutOff(t, netip.MustParseAddr(address), "at an address of the node")
+	}
+}
