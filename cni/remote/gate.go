@@ -33,6 +33,7 @@ type Gate struct {
 	Closed  []string `json:"closed"`            // the namespaces whose pods wait for the agent
 	Open    []string `json:"open,omitempty"`    // the exceptions from [AllNamespaces]
 	Trusted []string `json:"trusted,omitempty"` // namespaces; only the agent and its plugin give them a meaning
+	Audit   bool     `json:"audit,omitempty"`   // the agent enforces no policy; likewise
 }
 
 // Closes reports whether the pods of a namespace wait for the agent. [AllNamespaces] does not include the empty name,
@@ -75,7 +76,7 @@ func ReadGate(socket string) (Gate, error) {
 // the outdated file.
 func (g Gate) Write(socket string) error {
 	if old, err := ReadGate(socket); err == nil && slices.Equal(old.Closed, g.Closed) &&
-		slices.Equal(old.Open, g.Open) && slices.Equal(old.Trusted, g.Trusted) {
+		slices.Equal(old.Open, g.Open) && slices.Equal(old.Trusted, g.Trusted) && old.Audit == g.Audit {
 		return nil
 	}
 	g.Closed = append([]string{}, g.Closed...)           // not null

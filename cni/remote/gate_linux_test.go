@@ -168,6 +168,8 @@ func TestGateClosesAllNamespacesWithExceptions(t *testing.T) {
 	write(remote.Gate{Closed: all, Open: []string{"shop"}}, `{"version":2,"closed":["*"],"open":["shop"]}`)
 	require.NoError(t, r.call(add, withResult))
 	write(remote.Gate{Closed: []string{"bank"}}, `{"version":1,"closed":["bank"]}`) // as older plugins read it
+	write(remote.Gate{Closed: []string{"bank"}, Audit: true}, `{"version":1,"closed":["bank"],"audit":true}`)
+	write(remote.Gate{Closed: []string{"bank"}}, `{"version":1,"closed":["bank"]}`)
 
 	require.True(t, remote.Gate{Closed: []string{"*", "shop"}, Open: []string{"shop"}}.Closes("shop"))
 	require.False(t, remote.Gate{Closed: all}.Closes(""))

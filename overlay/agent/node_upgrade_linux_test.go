@@ -120,7 +120,9 @@ func TestReleasesTakeOverFromEachOther(t *testing.T) {
 		t.Run("policies", func(t *testing.T) { testTakeOverOfPolicies(t, other) })
 	})
 	t.Run("4992cb1f42", func(t *testing.T) {
-		testTakeOverWithRules(t, released(t, "4992cb1f42", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap"))
+		other := released(t, "4992cb1f42", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
+		t.Run("counters", func(t *testing.T) { testTakeOverOfCounters(t, other) })
 	})
 }
 

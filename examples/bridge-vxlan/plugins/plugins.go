@@ -44,7 +44,7 @@ func All() cni.Builtin {
 
 // admit does the work of an agent with -network-policy for a pod whose namespace does not have policies.
 func admit(_ context.Context, p remote.Passage) error {
-	g := guard.Guard{Network: p.Network}
+	g := guard.Guard{Network: p.Network, Audit: p.Gate.Audit}
 	if err := g.Release(p.Addresses...); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%w", err)
 	}

@@ -69,7 +69,7 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 			return agent.Hooks{}, err
 		}
 	}
-	p.gate = newGate(n, p.enforcer, o.Routers)
+	p.gate = newGate(n, p.enforcer, o)
 	return agent.Hooks{
 		Targets: p.enforcer.Targets(), Run: p.run, Plan: p.plan,
 		Files:    map[string]func(){remote.GatePath(p.gate.socket): p.gate.trigger},

@@ -23,6 +23,7 @@ const (
 	codeNoNotices    = "plugin-without-notices"
 	codeGateError    = "policy-gate-error"
 	codeAntiSpoofing = "anti-spoofing-failed"
+	codeSpoofing     = "spoofed-packets"
 	codeNotPublished = "pod-ip-not-published"
 )
 
@@ -41,9 +42,10 @@ func (p *policies) findings() reconcile.Findings {
 	return slices.Concat(p.enforcementGaps(), p.pluginFindings(), faults)
 }
 
+// minorFindings includes spoofing, because any tenant can cause it: it must not fail the check of a node.
 func (p *policies) minorFindings() reconcile.Findings {
 	_, missingModules := splitProblems(p.enforcer.Problems())
-	return missingModules
+	return slices.Concat(missingModules, p.gate.spoofingFindings())
 }
 
 // splitProblems sets apart the missing kernel modules for counters and log. Policies hold without them.

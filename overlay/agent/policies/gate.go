@@ -23,6 +23,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/policy"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // These are the times between two syncs of the gate.
@@ -61,14 +62,16 @@ type gate struct {
 	restricted  map[string]guard.Link // last written to the anti-spoofing tables
 	restrictErr error                 // of that write
 
+	spoofing atomic.Pointer[reconcile.Findings] // about the pods whose packets these tables refuse
+
 	closed atomic.Pointer[remote.Gate] // from the file until the policies are listed; only writers hold mu
 }
 
-func newGate(n *agent.Node, enforcer *policy.Enforcer, trusted []string) *gate {
+func newGate(n *agent.Node, enforcer *policy.Enforcer, o Options) *gate {
 	c := n.Config()
 	return &gate{
 		node: n, config: c, socket: conflist.Socket(c.DataDir, c.Network),
-		enforcer: enforcer, guard: guard.Guard{Network: c.Network}, trusted: trusted,
+		enforcer: enforcer, guard: guard.Guard{Network: c.Network, Audit: o.Audit.All}, trusted: o.Routers,
 		tiered: enforcer.Sink().ClusterPolicies != nil,
 		pods:   localPods{config: c, records: records{dir: conflist.RecordsDir(c.DataDir, c.Network)}},
 		stale:  make(chan struct{}, 1), podsChanged: make(chan struct{}, 1), reported: make(chan struct{}, 1),
@@ -83,7 +86,9 @@ func (g *gate) gatedNamespaces() remote.Gate { return *cmp.Or(g.closed.Load(), n
 
 // setGatedNamespaces reports whether they have changed.
 func (g *gate) setGatedNamespaces(now remote.Gate) bool {
-	old := g.closed.Swap(&remote.Gate{Closed: append([]string{}, now.Closed...), Open: now.Open, Trusted: g.trusted})
+	old := g.closed.Swap(&remote.Gate{
+		Closed: append([]string{}, now.Closed...), Open: now.Open, Trusted: g.trusted, Audit: g.guard.Audit,
+	})
 	return old == nil || !slices.Equal(old.Closed, now.Closed) || !slices.Equal(old.Open, now.Open)
 }
 
@@ -122,7 +127,7 @@ func (g *gate) load() {
 func (g *gate) run(ctx context.Context) error {
 	watchLinks := func(ctx context.Context) error { return host.Watch(ctx, func() { wait.Notify(g.podsChanged) }) }
 	watchTables := func(ctx context.Context) error { return g.guard.Watch(ctx, g.trigger) }
-	return wait.Together(ctx, watchLinks, watchTables, g.syncOnDemand)
+	return wait.Together(ctx, watchLinks, watchTables, g.watchSpoofing, g.syncOnDemand)
 }
 
 // syncOnDemand returns nil when ctx ends.

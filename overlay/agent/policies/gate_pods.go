@@ -40,6 +40,14 @@ func (p *localPod) link(name string) guard.Link {
 	return guard.Link{Name: name, Bridged: p.Bridged, Addresses: p.Addresses}
 }
 
+// describe returns namespace and name, or the link of a pod whose record lacks them.
+func (p *localPod) describe(link string) string {
+	if p.Name == "" {
+		return link
+	}
+	return p.Namespace + "/" + p.Name
+}
+
 // localPods has the pods of this node, and keeps them in a file for the next agent.
 type localPods struct {
 	config  agent.Config

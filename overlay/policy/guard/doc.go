@@ -9,4 +9,6 @@
 // A restricted port of a bridge also drops ARP and neighbor advertisements for other addresses, router advertisements,
 // redirects, frames with a VLAN tag, and protocols besides IP and ARP. It admits any address of fe80::/64,
 // duplicate address detection and MLD. It does not check MAC addresses; the key "macspoofchk" of cni/bridge does.
+//
+// The rules count the packets that they refuse, and [Guard.Spoofing] names the links that send them.
 package guard

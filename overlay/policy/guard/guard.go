@@ -11,6 +11,10 @@ import (
 type Guard struct {
 	Network string // as in policy.Config; default "cnikit"
 
+	// Audit lets all packets pass, and only counts those that the rules refuse. It holds for all links of the network, so
+	// the agent and its plugins must agree on it.
+	Audit bool
+
 	keepers sync.Map // of Watch, by Link.Bridged
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 
 	"golang.org/x/sys/unix"
 
@@ -35,6 +36,20 @@ func (g *Guard) Keep(list func() []Link) error {
 		}
 		return err
 	})
+}
+
+// Spoofing returns the sorted names of the links whose packets were refused within the last minute. It omits packets
+// that nobody misses: those without a source address, redirects, and protocols besides IP and ARP.
+func (g *Guard) Spoofing() (links []string, _ error) {
+	err := g.each(func(t *table) error {
+		elements, err := t.Conn.Elements(spoofingSet)
+		for _, e := range elements {
+			links = append(links, unix.ByteSliceToString(e.Key))
+		}
+		return ignoreUnsupported(err)
+	})
+	slices.Sort(links)
+	return links, err
 }
 
 // Remove removes the tables with the addresses. Missing tables are not an error.
@@ -86,7 +101,7 @@ func (g *Guard) open(bridged bool, do func(*table) error) error {
 	conn, err := nft.Open(nil, familyOf(bridged), g.Table())
 	if err == nil {
 		defer conn.Close()
-		err = do(newTable(conn, bridged))
+		err = do(newTable(conn, bridged, g.Audit))
 	}
 	if err != nil {
 		return fmt.Errorf("keep the source addresses of pods: %w", err)

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/guest"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
@@ -124,10 +125,14 @@ func newFixture(t *testing.T, bridged bool) *fixture {
 	return r
 }
 
-// arrives sends a frame. It takes a short silence for a drop, so a slow machine cannot make a test fail.
-func (r *fixture) arrives(f frame) bool {
+func (r *fixture) send(f frame) {
 	_, err := unix.Write(r.pod, slices.Concat([]byte{255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 2}, f))
 	rig.Must(r, err)
+}
+
+// arrives sends a frame. It takes a short silence for a drop, so a slow machine cannot make a test fail.
+func (r *fixture) arrives(f frame) bool {
+	r.send(f)
 	fd, end := r.receivers[0], f[len(f)-22:]
 	if !r.link.Bridged {
 		fd, end = r.receivers[int(binary.BigEndian.Uint16(f))], f[len(f)-4:]
@@ -224,14 +229,119 @@ func TestLinkAdmitsOnlyItsAddresses(t *testing.T) {
 	})
 }
 
+func (r *fixture) spoofing() (links []string) {
+	r.Helper()
+	r.node.In(func() (err error) {
+		links, err = r.Spoofing()
+		return err
+	})
+	return links
+}
+
+// forgetSpoofing does what the kernel does after a minute.
+func (r *fixture) forgetSpoofing() {
+	family := "inet"
+	if r.link.Bridged {
+		family = "bridge"
+	}
+	r.nft("", "flush", "set", family, r.Table(), "spoofing")
+}
+
+// refused returns the packets that have reached the verdict for refused packets.
+func (r *fixture) refused() (packets uint64) {
+	family := byte(unix.NFPROTO_INET)
+	if r.link.Bridged {
+		family = unix.NFPROTO_BRIDGE
+	}
+	r.node.In(func() error {
+		conn, err := nft.Open(nil, family, r.Table())
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		rules, err := conn.Rules("")
+		for _, rule := range rules {
+			if !rule.JumpsTo("reported") {
+				packets += rule.Packets()
+			}
+		}
+		return err
+	})
+	return packets
+}
+
+// requireRefused sends a frame, and waits until the rules have counted it.
+func (r *fixture) requireRefused(f frame, what string) {
+	r.Helper()
+	before := r.refused()
+	r.send(f)
+	rig.Await(r, what+" is counted", func() bool { return r.refused() > before })
+}
+
+func TestSpoofingNamesTheLinkButIgnoresNoise(t *testing.T) {
+	forEachKind(t, func(r *fixture) {
+		require.Empty(r, r.spoofing(), "without tables")
+		usual := []frame{
+			ipv4(own4), data6(own6), arp(own4), arp("0.0.0.0"), icmp("::", 135, own6), icmp("::", 133, "::"),
+			icmp(linkLocal, 133, "::"), withOptions("::", 143, "::"), withOptions(linkLocal, 131, "ff02::1:ff00:2"),
+		}
+		noise := map[string]frame{"IPv4 without a source": ipv4("0.0.0.0"), "IPv6 without a source": data6("::")}
+		spoofed := map[string]frame{"IPv4": ipv4(other4), "IPv6": data6(other6)}
+		if r.link.Bridged {
+			noise["LLDP"] = slices.Concat(be(unix.ETH_P_LLDP), make([]byte, 46))
+			noise["redirect"] = icmp(linkLocal, 137, own6)
+			spoofed["ARP"], spoofed["advertisement"] = arp(other4), icmp(own6, 136, other6)
+			spoofed["router advertisement"] = icmp(linkLocal, 134, own6)
+			spoofed["tag"] = tagged(unix.ETH_P_8021Q, ipv4(own4))
+		}
+		r.keep(r.link)
+		for _, f := range usual {
+			r.send(f)
+		}
+		require.Zero(r, r.refused())
+		for what, f := range noise {
+			r.requireRefused(f, what)
+			require.Empty(r, r.spoofing(), what)
+		}
+		for what, f := range spoofed {
+			r.requireRefused(f, what)
+			counted := r.refused()
+			r.keep(r.link)
+			require.Equal(r, counted, r.refused(), "Keep leaves the counters alone")
+			require.Equal(r, []string{"port"}, r.spoofing(), what)
+			require.Contains(r, r.nft("", "list", "ruleset"), `"port" expires`)
+			r.forgetSpoofing()
+			require.Empty(r, r.spoofing(), what)
+		}
+	})
+}
+
+func TestAuditOnlyCounts(t *testing.T) {
+	forEachKind(t, func(r *fixture) {
+		r.Audit = true
+		r.keep(r.link)
+		require.NotContains(r, r.nft("", "list", "ruleset"), "drop")
+		r.passes(true, ipv4(other4), "another IPv4 address")
+		r.passes(true, data6(other6), "another IPv6 address")
+		require.GreaterOrEqual(r, r.refused(), uint64(2))
+		require.Equal(r, []string{"port"}, r.spoofing())
+
+		r.Audit = false
+		r.keep(r.link)
+		r.requireRestricted()
+	})
+}
+
 func TestTableIsReadableAndRepaired(t *testing.T) {
 	forEachKind(t, func(r *fixture) {
 		r.keep()
 		require.Empty(r, r.nft("", "list", "ruleset"))
 		r.keep(r.link)
 		saved := r.nft("", "--stateless", "list", "ruleset")
-		r.nft("flush ruleset\n"+saved, "-f", "-")
+		r.requireRefused(ipv4(other4), "another address")
+		r.nft("flush ruleset\n"+r.nft("", "list", "ruleset"), "-f", "-")
 		r.requireRestricted()
+		r.forgetSpoofing()
 		r.keep(r.link)
 		require.Equal(r, saved, r.nft("", "--stateless", "list", "ruleset"))
 

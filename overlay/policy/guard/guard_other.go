@@ -17,6 +17,9 @@ func (g *Guard) Restrict(Link) error { return errUnsupported }
 // Keep is not supported on this platform.
 func (g *Guard) Keep(func() []Link) error { return errUnsupported }
 
+// Spoofing is not supported on this platform.
+func (g *Guard) Spoofing() ([]string, error) { return nil, errUnsupported }
+
 // Remove is not supported on this platform.
 func (g *Guard) Remove() error { return errUnsupported }
 

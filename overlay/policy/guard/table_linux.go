@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -29,6 +30,14 @@ const (
 	sourceSet4 = "sources4"
 	sourceSet6 = "sources6"
 	targetSet  = "targets6" // of neighbor advertisements; only for the ports of bridges
+
+	spoofingSet = "spoofing" // the kernel adds the interfaces whose packets it refuses
+)
+
+// These are the limits of spoofingSet. It has one element for each interface, so a pod cannot crowd out the others.
+const (
+	spoofingTime = time.Minute
+	mostSpoofing = 4096
 )
 
 // A table drops the packets of an interface whose source is not one of its addresses.
@@ -46,26 +55,36 @@ func familyOf(bridged bool) byte {
 }
 
 // newTable describes the table. It does not create it.
-func newTable(conn *nft.Conn, bridged bool) *table {
+func newTable(conn *nft.Conn, bridged, audit bool) *table {
 	t := &table{Table: ruleset.New(conn), bridged: bridged}
 	t.Sets[portSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
 	t.Sets[sourceSet4] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Source4)}
 	t.Sets[sourceSet6] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Source6)}
+	t.Sets[spoofingSet] = nft.Set{Type: nft.SetType{Timeout: spoofingTime, Size: mostSpoofing}.Of(nft.InLink)}
 	if bridged {
 		t.Sets[targetSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Target6)}
 		t.Needs = "the family bridge of nf_tables, and the modules nft_meta_bridge and nft_counter"
 	}
-	t.addRules()
+	t.addRules(audit)
 	return t
 }
 
-func (t *table) addRules() {
+func (t *table) addRules(audit bool) {
 	const port = nft.InLink
 	pass, refuse := nft.Accept(), nft.Drop()
+	if audit {
+		refuse = slices.Concat(nft.Counter(), pass)
+	}
+	reported := t.Chain("reported", nft.Hook{})
+	reported.Rule("record the interface", nft.Remember(spoofingSet, port)) // a rule ends if the set is full
+	reported.Rule("refused", refuse)
+	report := slices.Concat(nft.Counter(), nft.Goto(reported.Name))
+
 	only4, only6 := ruleset.Families()[0].Only(), ruleset.Families()[1].Only()
 	if t.bridged {
 		only4, only6 = nft.Is(nft.FrameType, 0x08, 0x00), nft.Is(nft.FrameType, 0x86, 0xdd)
 	}
+	arp := nft.Is(nft.FrameType, 0x08, 0x06)
 	icmp := slices.Concat(only6, nft.Is(nft.Protocol, unix.IPPROTO_ICMPV6))
 	linkLocal := nft.RangeOf(netip.MustParsePrefix("fe80::/64"))
 	first, last := linkLocal.First.AsSlice(), linkLocal.Last.AsSlice()
@@ -76,18 +95,17 @@ func (t *table) addRules() {
 		others()
 	} else {
 		// The last rule is not enough: after nft(8) has read the rules back, they match the packet behind a tag.
-		c.Rule("VLAN tags", nft.Is(nft.FrameType, 0x81, 0x00), nft.In(portSet, port), refuse)
-		c.Rule("service VLAN tags", nft.Is(nft.FrameType, 0x88, 0xa8), nft.In(portSet, port), refuse)
+		c.Rule("VLAN tags", nft.Is(nft.FrameType, 0x81, 0x00), nft.In(portSet, port), report)
+		c.Rule("service VLAN tags", nft.Is(nft.FrameType, 0x88, 0xa8), nft.In(portSet, port), report)
 	}
 	c.Rule("own IPv4 addresses", only4, nft.In(sourceSet4, port, nft.Source4), pass)
 	if t.bridged { // most frames of a bridge are, and have left after one look-up
 		others()
-		arp := nft.Is(nft.FrameType, 0x08, 0x06)
 		c.Rule("ARP for own addresses", arp, nft.In(sourceSet4, port, nft.ARPSender), pass)
 		c.Rule("ARP probes", arp, nft.Is(nft.ARPSender, 0, 0, 0, 0), pass)
 		c.Rule("advertisements of other addresses", icmp, nft.Is(nft.ICMPType, neighborAdvertisement),
-			nft.IsNot(nft.Target6Prefix, first[:2]...), nft.NotIn(targetSet, port, nft.Target6), refuse)
-		c.Rule("router advertisements", icmp, nft.Is(nft.ICMPType, routerAdvertisement), refuse)
+			nft.IsNot(nft.Target6Prefix, first[:2]...), nft.NotIn(targetSet, port, nft.Target6), report)
+		c.Rule("router advertisements", icmp, nft.Is(nft.ICMPType, routerAdvertisement), report)
 		c.Rule("redirects", icmp, nft.Is(nft.ICMPType, redirect), refuse)
 	}
 	c.Rule("own IPv6 addresses", only6, nft.In(sourceSet6, port, nft.Source6), pass)
@@ -96,7 +114,13 @@ func (t *table) addRules() {
 	c.Rule("DAD and MLD", unspecified,
 		nft.Between(nft.ICMPType, []byte{listenerReport}, []byte{neighborSolicitation}), pass)
 	c.Rule("MLDv2", unspecified, nft.Is(nft.ICMPType, listenerReport2), pass)
-	c.Rule("other sources", refuse)
+
+	c.Rule("other IPv4 addresses", only4, nft.IsNot(nft.Source4, 0, 0, 0, 0), report)
+	c.Rule("other IPv6 addresses", only6, nft.IsNot(nft.Source6, make([]byte, 16)...), report)
+	if t.bridged {
+		c.Rule("ARP for other addresses", arp, report)
+	}
+	c.Rule("other sources", refuse) // such as DHCP and LLDP, which pods send without needing an answer
 }
 
 // An element is an element of one of the sets.
@@ -123,6 +147,9 @@ func (t *table) elementsOf(l Link) (all []element) {
 // they are also deleted before their addresses.
 func (t *table) read(prefix []byte) (all []element, _ error) {
 	for _, set := range slices.Sorted(maps.Keys(t.Sets)) {
+		if set == spoofingSet {
+			continue
+		}
 		elements, err := t.Conn.Elements(set)
 		if err != nil {
 			return nil, err

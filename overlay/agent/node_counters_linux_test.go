@@ -1,0 +1,79 @@
+package agent_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+// uncountedDrops returns the rules and chains of a ruleset that drop or reject packets without a counter, and the
+// tables that drop with one.
+func uncountedDrops(ruleset string) (uncounted, tables []string) {
+	var table string
+	for line := range strings.Lines(ruleset) {
+		rule, _, _ := strings.Cut(line, ` comment "`)
+		words := strings.Fields(strings.NewReplacer(";", " ", ",", " ").Replace(rule))
+		switch {
+		case len(words) > 2 && words[0] == "table":
+			table = words[1] + " " + words[2]
+		case !slices.Contains(words, "drop") && !slices.Contains(words, "reject"):
+		case slices.Contains(words, "counter"):
+			tables = append(tables, table)
+		default:
+			uncounted = append(uncounted, table+": "+strings.TrimSpace(line))
+		}
+	}
+	return uncounted, slices.Compact(tables)
+}
+
+// requireCountedDrops waits until the tables drop packets, and no rule of the host does so without a counter.
+func (h *host) requireCountedDrops(t *testing.T, tables ...string) {
+	t.Helper()
+	require.EventuallyWithT(t, func(c *assert.CollectT) {
+		ruleset, err := h.ns.Command(t.Context(), "nft", "list", "ruleset").Output()
+		require.NoError(c, err)
+		uncounted, dropping := uncountedDrops(string(ruleset))
+		require.Empty(c, uncounted)
+		require.Subset(c, dropping, tables)
+	}, patience, 5*step)
+}
+
+func TestEveryDropHasACounter(t *testing.T) {
+	t.Parallel()
+	const template = `{"cniVersion":"1.1.0","name":"cnikit","plugins":[{"type":"cnikit-%s","ipMasq":true,%s
+		"ipam":{"type":"cnikit-ipam","dataDir":%q,"ranges":[[{"subnet":"10.244.1.0/24"}],[{"subnet":"fd00:1::/64"}]]}},
+		{"type":"cnikit-portmap","capabilities":{"portMappings":true}}]}`
+	for _, c := range []struct {
+		plugin, keys string
+		tables       []string
+	}{
+		{"bridge", `"isGateway":true,"macspoofchk":true,`, []string{
+			"bridge cnikit_sources_cnikit", "bridge cnikit_policy_cnikit", "bridge cnikit_macs",
+		}},
+		{"ptp", "", []string{"inet cnikit_sources_cnikit"}},
+	} {
+		t.Run(c.plugin, func(t *testing.T) {
+			t.Parallel()
+			r := newClusterRig(t)
+			r.put(t, "template", fmt.Sprintf(template, c.plugin, c.keys, r.path("leases")))
+			r.runWithPolicies("-conflist-template", r.path("template"), "-network-policy-own-node",
+				"-network-policy-log", "-network-policy-audit-namespaces=new")
+			db := r.newPod(t, "db").named("shop/db")
+			db.mapPort(8080, 80)
+			require.NoError(t, db.add(t))
+			r.requireCountedDrops(t,
+				append(c.tables, "inet cnikit_overlay_cnikit", "inet cnikit_policy_cnikit", "inet cnikit_hostports")...)
+		})
+	}
+	t.Run("wireguard", func(t *testing.T) {
+		t.Parallel()
+		c := newWireGuardCluster(t)
+		c.publishKeys(t)
+		c.up(t, "-backend=wireguard")
+		c.hosts[0].requireCountedDrops(t, "inet cnikit_wireguard_cnikit")
+	})
+}

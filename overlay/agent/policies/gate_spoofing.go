@@ -1,0 +1,58 @@
+package policies
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// spoofingInterval is the time between two reads of the links with refused packets. The kernel does not announce them.
+const spoofingInterval = 5 * time.Second
+
+// spoofingFindings returns the last result of watchSpoofing.
+func (g *gate) spoofingFindings() reconcile.Findings {
+	return *cmp.Or(g.spoofing.Load(), new(reconcile.Findings))
+}
+
+// watchSpoofing returns nil when ctx ends.
+func (g *gate) watchSpoofing(ctx context.Context) error {
+	for wait.Tick(ctx, spoofingInterval) {
+		if found := g.findSpoofing(); !slices.Equal(found, g.spoofingFindings()) {
+			g.spoofing.Store(&found)
+			g.node.Refresh()
+		}
+	}
+	return nil
+}
+
+// findSpoofing returns a finding for each restricted pod whose packets the anti-spoofing tables have refused lately.
+func (g *gate) findSpoofing() (found reconcile.Findings) {
+	if !g.hasPolicies() {
+		return nil
+	}
+	links, _ := g.guard.Spoofing() // sync reports tables that cannot be read
+	outcome := "are dropped"
+	if g.guard.Audit {
+		outcome = "would be dropped without audit mode"
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for _, link := range links {
+		pod := g.pods.byLink[link]
+		if pod == nil || g.mayRoute(pod) {
+			continue
+		}
+		name := pod.describe(link)
+		found = append(found, reconcile.Finding{
+			Code: codeSpoofing, Subject: name,
+			Message: "the pod " + name + " sends packets for addresses or VLANs that are not its own, and these " + outcome,
+			Fix: "if it is a router that may bypass all policies, such as a VPN gateway, " +
+				"add its namespace to -network-policy-routers (the Helm value policyRouters)",
+		})
+	}
+	return found
+}
