@@ -34,6 +34,11 @@ alsoReceive: ""
 # Allows an upgrade that skips one of those steps. Updated nodes cannot reach the others until the rollout ends.
 interruptTraffic: false
 
+# Routes pod traffic without the tunnel, which saves CPU and bypasses no rule: never, same-link (to nodes on the same
+# subnet) or always. It needs nodes on one layer 2 segment that forwards any source address. Most clouds drop such
+# packets, and pods on different nodes then cannot talk. Not with backend wireguard. See docs/run/configure.md.
+directRoutes: never
+
 # How pods are attached. bridge needs the kernel module br_netfilter. ptp routes to each pod, and costs slightly less.
 # auto gives a new node bridge, or ptp if the module is not loaded.
 plugin: auto
@@ -56,7 +61,7 @@ flannel: ""
 # If it is empty, the agents read the key conflist.template of your own ConfigMap cnikit, if that exists.
 conflistTemplate: ""
 
-# More agent flags, each as -name or -name=value, such as [-mtu=1400, -direct=same-link]. "cnikit-agent help run" lists
+# More agent flags, each as -name or -name=value, such as [-mtu=1400, -accept-forward]. "cnikit-agent help run" lists
 # them. If a flag has its own value in this file, set that value instead.
 extraArgs: []
 extraEnv: [] # for the agent, such as [{name: GOMEMLIMIT, value: 200MiB}]
@@ -73,6 +78,9 @@ policyLog: false
 # the whole cluster, policyAuditNamespaces only in some namespaces, such as [shop, staging].
 policyAudit: false
 policyAuditNamespaces: []
+# Once the cluster has any policy, a pod can send only from its own IPs. List the namespaces of pods that route for
+# others, such as VPN gateways: [vpn]. All pods there can spoof any address, and so bypass all policies.
+policyRouters: []
 
 # The next nine values are also kustomize components: gcContainerd, for example, is components/gc-containerd.
 

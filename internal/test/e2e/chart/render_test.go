@@ -142,6 +142,24 @@ func TestValues(t *testing.T) {
 			[]string{"-network-policy-log", "-network-policy-audit", "-network-policy-audit-namespaces=shop,new"})
 		require.NotContains(s, s.read("cnikit.yaml"), "-network-policy-audit")
 	})
+	s.run("routers", func(s tools) {
+		require.Contains(s, s.pod("policyRouters={vpn,vms}").Containers[0].Args, "-network-policy-routers=vpn,vms")
+		require.NotContains(s, s.read("cnikit.yaml"), "-network-policy-routers")
+	})
+	s.run("direct routes", func(s tools) {
+		for values, want := range map[string][]string{
+			"directRoutes=never":                        {},
+			"directRoutes=null":                         {}, // as with the reused values of an earlier chart
+			"directRoutes=same-link":                    {"-direct=same-link"},
+			"directRoutes=always,alsoReceive=wireguard": {"-direct=always"},
+			"extraArgs={-direct=same-link}":             {"-direct=same-link"},
+		} {
+			args := s.pod(values).Containers[0].Args
+			args = slices.DeleteFunc(args, func(arg string) bool { return !strings.HasPrefix(arg, "-direct") })
+			require.Equal(s, want, args, values)
+		}
+		require.NotContains(s, s.read("cnikit.yaml"), "-direct")
+	})
 	s.run("bandwidth", func(s tools) {
 		pod := s.daemonSet(s.template("--set=bandwidth=true"), "cnikit").Spec.Template.Spec
 		require.Equal(s, []string{"-bandwidth"}, pod.InitContainers[0].Args)
@@ -249,6 +267,11 @@ func TestBadValues(t *testing.T) {
 		"updateStrategy.type=Recreate,updateStrategy.rollingUpdate.maxSurge=1,securityContext=a,initResources=b": {
 			"/updateStrategy/type", "/maxSurge", "/securityContext", "/initResources",
 		},
+		"directRoutes=same-link,extraArgs={-direct=never}": {
+			`"-direct=never" would override`,
+		},
+		"directRoutes=always,backend=wireguard":  {"would bypass the encryption"},
+		"directRoutes=true,policyRouters={*}":    {"/directRoutes", "'same-link'", "/policyRouters/0"},
 		"podMonitor.enabled=true":                {"also set monitoring=true"},
 		"policyPublish=true,networkPolicy=false": {"also set networkPolicy=true"},
 		"policyAudit=true,networkPolicy=false":   {"policyAudit: needs agents"},

@@ -68,6 +68,9 @@ spec:
             {{- with .Values.policyAuditNamespaces }}
             - -network-policy-audit-namespaces={{ join "," . }}
             {{- end }}
+            {{- with .Values.policyRouters }}
+            - -network-policy-routers={{ join "," . }}
+            {{- end }}
             {{- if .Values.clusterNetworkPolicy }}
             - -network-policy-cluster
             {{- end }}
@@ -94,6 +97,9 @@ spec:
             {{- end }}
             {{- with .Values.alsoReceive }}
             - -also-receive={{ . }}
+            {{- end }}
+            {{- if ne (.Values.directRoutes | default "never") "never" }}
+            - -direct={{ .Values.directRoutes }}
             {{- end }}
             {{- if .Values.interruptTraffic }}
             - -interrupt-traffic

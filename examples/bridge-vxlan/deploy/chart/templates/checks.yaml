@@ -13,6 +13,17 @@
 {{- if eq .Values.backend (.Values.alsoReceive | default "") }}
 {{- fail (printf "alsoReceive: %s is the backend already; name the other one, or set alsoReceive=" .Values.backend) }}
 {{- end }}
+{{- $direct := .Values.directRoutes | default "never" }}
+{{- if ne $direct "never" }}
+{{- if eq .Values.backend "wireguard" }}
+{{- fail (printf "directRoutes: %s would bypass the encryption of backend=wireguard; set directRoutes=never" $direct) }}
+{{- end }}
+{{- range .Values.extraArgs }}
+{{- if eq (splitList "=" . | first | trimAll "-") "direct" }}
+{{- fail (printf "extraArgs: %q would override directRoutes=%s; remove it" . $direct) }}
+{{- end }}
+{{- end }}
+{{- end }}
 
 {{- /* During a rollout, the old and the new agents must each receive the packets of the others. */}}
 {{- if and .Release.IsUpgrade (not .Values.interruptTraffic) (not .Values.uninstall) }}
