@@ -10,7 +10,6 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/apimachinery/pkg/labels"
 
 	"github.com/cnikit/cnikit/overlay/agent/internal/manifest"
 	"github.com/cnikit/cnikit/overlay/policy"
@@ -142,7 +141,6 @@ func (s *scenario) end(asked policy.End, p *corev1.Pod, sends bool) policy.End {
 	switch {
 	case p == nil:
 		s.nodes.mark(&asked)
-		s.markGateway(&asked)
 		if !asked.HostNetwork {
 			asked.Within = s.knownPodCIDRs("")
 			if len(asked.Within) == 0 {
@@ -168,15 +166,23 @@ func (s *scenario) end(asked policy.End, p *corev1.Pod, sends bool) policy.End {
 	return hostEnd(p, addresses)
 }
 
-// markGateway adds the node to an end with the address of its gateway, which follows the first one of a Pod CIDR.
-func (s *scenario) markGateway(end *policy.End) {
-	n := s.nodes.find(func(n nodeInfo) bool { return slices.Contains(n.tunnelAddresses(), end.Address.Prev()) })
-	if n.name != "" && !slices.ContainsFunc(s.Pods, func(p *corev1.Pod) bool {
+// nodeCIDRs returns the Pod CIDRs of the Nodes. In a dump of another network, a pod may have a reserved address.
+func (s *scenario) nodeCIDRs() (all []policy.PodCIDR) {
+	taken := map[netip.Addr]bool{}
+	for _, p := range s.Pods {
 		pod, _ := policykube.ConvertPod(p)
-		return slices.Contains(pod.Addresses, end.Address)
-	}) {
-		end.Node, end.HostNetwork = n.name, true
+		for _, a := range pod.Addresses {
+			taken[a] = true
+		}
 	}
+	for _, n := range s.nodes {
+		for _, cidr := range n.podCIDRs {
+			c := podCIDROf(n.name, cidr, n.addresses...)
+			c.Reserved = slices.DeleteFunc(c.Reserved, func(a netip.Addr) bool { return taken[a] })
+			all = append(all, c)
+		}
+	}
+	return all
 }
 
 func prefixes(texts ...string) (all []netip.Prefix) {
@@ -269,6 +275,7 @@ func bareNamespace(name string) policy.Namespace {
 // cluster adds the missing Namespaces.
 func (s *scenario) cluster() policy.Cluster {
 	c := policy.Cluster{Policies: s.Policies, ClusterPolicies: s.ClusterPolicies, Namespaces: slices.Clone(s.Namespaces)}
+	c.PodCIDRs = s.nodeCIDRs()
 	known := map[string]bool{}
 	for _, n := range c.Namespaces {
 		known[n.Name] = true
@@ -349,15 +356,10 @@ func (s *scenario) warnOfIdlePolicies(e policy.Explanation) {
 // hasPod reports whether a selector may match a pod or a workload of a namespace.
 func (s *scenario) hasPod(namespace string, selector policy.Selector) bool {
 	ofControllers := []string{podNameLabel, podIndexLabel, "job-name", "batch.kubernetes.io/job-name"}
-	var l metav1.LabelSelector
-	for _, r := range selector {
-		if !slices.Contains(ofControllers, r.Key) { // a template lacks these
-			l.MatchExpressions = append(l.MatchExpressions,
-				metav1.LabelSelectorRequirement{Key: r.Key, Operator: metav1.LabelSelectorOperator(r.Operator), Values: r.Values})
-		}
-	}
-	parsed, err := metav1.LabelSelectorAsSelector(&l)
-	matches := func(n string, l labels.Set) bool { return n == namespace && (err != nil || parsed.Matches(l)) }
+	selector = slices.DeleteFunc(slices.Clone(selector), func(r policy.Requirement) bool {
+		return slices.Contains(ofControllers, r.Key) // a template lacks these
+	})
+	matches := func(n string, l map[string]string) bool { return n == namespace && selector.Matches(policy.NewLabels(l)) }
 	return slices.ContainsFunc(s.Pods, func(p *corev1.Pod) bool { return matches(p.Namespace, p.Labels) }) ||
 		slices.ContainsFunc(s.Workloads, func(w manifest.Workload) bool { return matches(w.Namespace, w.Template.Labels) })
 }

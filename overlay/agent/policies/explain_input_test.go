@@ -109,3 +109,13 @@ func TestExplainCanBeInterruptedWhileAPipeIsSilent(t *testing.T) {
 	c := agent.Config{Features: []agent.Feature{Feature(nil, Options{Disabled: true})}}
 	assert.Equal(t, 1, agent.Execute(ctx, c, strings.Fields("explain -f - web db 80"), io.Discard, io.Discard))
 }
+
+func TestExplainKnowsThePodCIDRsOfNodes(t *testing.T) {
+	requireOutcomes(t, shop+" -f testdata/cluster", map[string]outcome{
+		"db 10.244.1.0 22":    {2, `Deny by egress[0] "ssh"`},
+		"db 10.244.1.1 22":    {2, `Deny by egress[0] "ssh"`},
+		"db 10.244.2.1 22":    {0, "to node b"},
+		"db-0 db-1 22":        {2, "egress allowed"}, // a pod without an address does not get one of its node
+		"10.244.2.9 web-x 80": {1, "unknown"},
+	})
+}
