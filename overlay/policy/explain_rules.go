@@ -351,7 +351,12 @@ func (ev evaluation) blockMisses(b *Block) []miss {
 
 func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
 	namespace, pod := ev.owner(ev.peer.at)
+	if pod == nil && ev.peer.pod != nil { // a source omits the pods that no rule of this node selects
+		found = ev.labelMisses(p, ofPolicy, ev.peer.Namespace, ev.peer.pod)
+	}
 	switch {
+	case found != nil:
+		return found
 	case p.selectsAllPods() && covers(ev.ranges.sure, ev.peer.at) && !ev.isHole(nodeAddresses, ev.peer.at):
 		return nil
 	case pod == nil && (ev.peer.isPod() || ev.isUnknownPod(ev.peer.at)):
@@ -364,6 +369,10 @@ func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
 	case pod == nil:
 		return missed(foreign, "address", "the rule selects pods, and %s does not belong to a known pod", ev.peer.place())
 	}
+	return ev.labelMisses(p, ofPolicy, namespace, pod)
+}
+
+func (ev evaluation) labelMisses(p Peer, ofPolicy, namespace string, pod *Pod) (found []miss) {
 	switch labels, known := ev.namespaces[namespace]; {
 	case ev.reaches(&query{namespace: ofPolicy}, p, namespace):
 	case p.Namespaces == nil:
