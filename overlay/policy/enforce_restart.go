@@ -46,7 +46,7 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 	}
 	config := e.config
 	config.Audit = nil // denyAllCluster lacks the pods that it spares
-	config.ClusterPolicies = false
+	config.ClusterPolicies, config.PodCIDRs = false, false
 	interim, err := New(config)
 	if err != nil {
 		return false, err

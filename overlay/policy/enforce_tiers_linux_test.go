@@ -144,7 +144,7 @@ func TestDenyKeepsTheExemptions(t *testing.T) {
 }
 
 func TestShutClosesThePodsOfClusterPolicies(t *testing.T) {
-	r := newTestNode(t, withTiers).wire(TCP, UDP)
+	r := newTestNode(t, withTiers, withCIDRs).wire(TCP, UDP)
 	r.enforce(guarded(ClusterRule{Action: Deny, Peers: podsOf(app("other"))}))
 	last := r.standings(db, web)
 	r.stop()
