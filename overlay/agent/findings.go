@@ -39,6 +39,7 @@ const (
 	codeHooksSkipped       = "pod-hooks-skipped"
 	codePluginChoice       = "plugin-choice"
 	codeUnknownSource      = "unknown-tunnel-source"
+	codeUntranslated       = "untranslated-client"
 	codeHTTPPortBusy       = "http-port-busy"
 	codePingNotPermitted   = "ping-not-permitted"
 

@@ -112,6 +112,8 @@ func (o *options) firewallFlags(f *flag.FlagSet) {
 		"masquerade pod traffic to destinations outside the cluster, including nodes")
 	f.Var((*cli.Prefixes)(&c.KeepSource), "keep-source",
 		"do not masquerade traffic to these comma-separated `prefixes`")
+	f.BoolVar(&c.TranslateSources, "translate-sources", c.TranslateSources, "give the tunnel address to connections "+
+		"from nodes and routed clients to remote pods; always on with WireGuard, and by default with -flannel")
 	f.BoolVar(&o.sourceFilter, "source-filter", o.sourceFilter, "accept tunnel packets only from other nodes")
 	f.StringVar(&o.tracking, "track-tunnel", o.tracking,
 		"`when` conntrack sees tunnel packets: always, never, or auto (while the host's firewall or NAT needs it)")

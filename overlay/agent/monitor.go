@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"io/fs"
 	mathrand "math/rand/v2"
+	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -218,18 +220,19 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 			// After an error the last results stay; the targets report rules that cannot be read.
 			found, _ := a.firewalls()
 			drops, _ := a.backend.Drops()
-			a.warn("firewall", append(found, unknownSources(drops)...))
+			a.warn("firewall", slices.Concat(found, unknownSources(drops), untranslatedClients(drops)))
 		}
 		return nil
 	}
 	return Hooks{Run: run, Metrics: []Metric{
 		{
 			Name: "cnikit_filter_dropped_packets_total", Labels: []string{"sender"},
-			Help: "Packets to the tunnel that the agent's rules have dropped, by sender: unknown or pod.",
+			Help: "Packets to the tunnel that the agent's rules have dropped, by sender: unknown, pod or client.",
 			Read: func(add func(float64, ...string)) {
 				if drops, err := a.backend.Drops(); err == nil {
 					add(float64(drops.OfUnknownSources), "unknown")
 					add(float64(drops.OfPods), "pod")
+					add(float64(drops.OfClients), "client")
 				}
 			},
 		},
@@ -258,22 +261,41 @@ func (a *agent) firewalls() (found reconcile.Findings, err error) {
 
 // unknownSources returns a finding if the source filter has dropped packets lately.
 func unknownSources(drops filter.Drops) reconcile.Findings {
-	const named = 3
 	if len(drops.Sources) == 0 {
 		return nil
-	}
-	var senders []string
-	for _, addr := range drops.Sources[:min(len(drops.Sources), named)] {
-		senders = append(senders, addr.String())
-	}
-	if len(drops.Sources) > named {
-		senders = append(senders, "and more")
 	}
 	return reconcile.Findings{{
 		Code: codeUnknownSource, Subject: "source filter",
 		Message: "the source filter drops packets of the tunnel from addresses that do not belong to nodes: " +
-			strings.Join(senders, ", "),
+			someOf(drops.Sources),
 		Fix: "if a router translates the address of a node, make the result its public address, " +
 			"or run the agent with -source-filter=false",
 	}}
+}
+
+// untranslatedClients returns a finding if routed clients have lately been refused the tunnel address.
+func untranslatedClients(drops filter.Drops) reconcile.Findings {
+	if len(drops.Untranslated) == 0 {
+		return nil
+	}
+	return reconcile.Findings{{
+		Code: codeUntranslated, Subject: "routed clients",
+		Message: "routed clients may not reach the pods of other nodes, because the policies are not listed yet, or an " +
+			"ingress rule allows this node's tunnel address but not these clients: " + someOf(drops.Untranslated),
+		Fix: "route each Pod CIDR to its own node, or let each ingress ipBlock that contains the tunnel address " +
+			"contain the clients, too",
+	}}
+}
+
+// someOf names the first few addresses.
+func someOf(all []netip.Addr) string {
+	const named = 3
+	var some []string
+	for _, addr := range all[:min(len(all), named)] {
+		some = append(some, addr.String())
+	}
+	if len(all) > named {
+		some = append(some, "and more")
+	}
+	return strings.Join(some, ", ")
 }

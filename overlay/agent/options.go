@@ -120,6 +120,9 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	if described && facts.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
 		o.underlay.Direct = "always" // the backend does not have a tunnel
 	}
+	if o.flannel != "" && facts.TunnelAddresses && facts.Device != "" && !o.given("translate-sources") {
+		o.Filter.TranslateSources = true // as flannel does
+	}
 	o.files.Device, o.files.Masqueraded = facts.Device, !o.Filter.SkipMasquerade
 	if err := o.loadFiles(ctx); err != nil {
 		return err

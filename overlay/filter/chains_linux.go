@@ -14,8 +14,8 @@ import (
 
 const dropUnknownSources = "drop tunnel packets of unknown nodes"
 
-// layOut adds the chains. Earlier releases rewrite only these chains, so another chain at a hook would stay in force
-// after a rollback.
+// layOut adds the chains. Earlier releases rewrite only the ones named here, so another chain at a hook stays in force
+// after a rollback, and must be harmless then.
 //
 // Each packet of a pod passes seven of these chains on its way to another node, and a look-up in a set costs about half
 // a percent of that way. So the usual packets leave each chain at its first rules.
@@ -47,6 +47,7 @@ func (t *table) layOut() {
 			t.excludeUnknownSources(toNode)
 		}
 	}
+	t.translateOthers(post)
 	if !t.config.keepSources {
 		t.masquerade(post)
 	}
@@ -207,16 +208,7 @@ func (t *table) excludeUnknownSources(toNode ruleset.Chain) {
 	}
 }
 
-// kubeProxyMark is on the packets that kube-proxy masquerades. Its own rule has to see them, because it also clears the
-// mark, which the outer packet would inherit.
-const kubeProxyMark = 0x4000
-
 func (t *table) masquerade(post ruleset.Chain) {
-	if node := t.config.masqueradedNode; node.IsValid() {
-		post.Rule("let replies to the node pass its strict rp_filter", ruleset.Families()[0].Only(),
-			nft.Is(nft.Source4, node.AsSlice()...), nft.Is(nft.OutLink, nft.LinkName(t.config.device)...),
-			nft.Lacks(nft.Mark, kubeProxyMark), nft.Masquerade())
-	}
 	for i, f := range ruleset.Families() {
 		for _, to := range t.pods(i, f.Dest) {
 			post.Rule("keep the source of packets to "+to.comment, f.Only(), to.matches(), nft.Return())
@@ -238,18 +230,14 @@ func (t *table) followRoutes(post ruleset.Chain, family int) {
 	if len(routes) == 0 {
 		return
 	}
-	var others nft.Expr
-	for _, of := range t.pods(family, f.Source) {
-		others = append(others, nft.NotIn(of.set, of.key)...)
-	}
-	post.Rule("keep the source of packets that are not of pods", f.Only(), others, nft.Return())
+	post.Rule("keep the source of packets that are not of pods", f.Only(), t.notOfPods(family), nft.Return())
 	for _, r := range routes {
 		to := f.Only()
 		if r.To.Bits() > 0 {
 			to = append(to, nft.Within(f.Dest, r.To)...)
 		}
 		post.Rule("use the source of the route to "+r.To.String(),
-			to, nft.Is(nft.OutLink, nft.LinkName(r.Link)...), translateSource(f, r.Source))
+			to, leavesOn(r.Link), translateSource(f, r.Source))
 	}
 }
 
@@ -279,6 +267,14 @@ func (t *table) pods(family int, address nft.Field) []podLookup {
 	return all
 }
 
+// notOfPods matches the packets of a family whose source is outside of all Pod CIDRs.
+func (t *table) notOfPods(family int) (others nft.Expr) {
+	for _, of := range t.pods(family, ruleset.Families()[family].Source) {
+		others = append(others, nft.NotIn(of.set, of.key)...)
+	}
+	return others
+}
+
 // inGroup matches packets of a family whose address is in a group.
 func inGroup(g group, f ruleset.Family, address nft.Field) nft.Expr {
 	return slices.Concat(f.Only(), nft.In(g.set(f), address))
@@ -286,6 +282,9 @@ func inGroup(g group, f ruleset.Family, address nft.Field) nft.Expr {
 
 // arrivesOn matches packets from a link.
 func arrivesOn(link string) nft.Expr { return nft.Is(nft.InLink, nft.LinkName(link)...) }
+
+// leavesOn matches packets to a link.
+func leavesOn(link string) nft.Expr { return nft.Is(nft.OutLink, nft.LinkName(link)...) }
 
 // toPort matches packets to the port of the tunnel.
 func (u udpTunnel) toPort() nft.Expr {

@@ -15,8 +15,9 @@
 //   - Packets from pods to addresses outside of the cluster get the source address that the node's own packets have:
 //     the source of their route in the main table, or else an address of its interface. Pods of all nodes see each
 //     other's addresses, and so do the destinations in [Config].KeepSource. Other nodes are outside.
-//   - On a node whose uplink has a strict rp_filter, connections from the node's address to remote pods get the
-//     tunnel's address. Their replies would otherwise bypass the tunnel, and be dropped.
+//   - With [Config].TranslateSources or an encrypted tunnel, connections that enter the tunnel and are not of pods get
+//     the tunnel's address, so that their replies return through it. Otherwise only those of the node's address do,
+//     on a node whose uplink has a strict rp_filter, which would drop the replies.
 //   - The node accepts packets of the tunnel only from the other nodes of the topology: from their public addresses,
 //     and in the own site also from their private ones.
 //   - Pods cannot send packets of the tunnel, with any source address, except to other pods.
@@ -77,7 +78,8 @@
 //
 // While [Backend.Watch] runs, it removes the entries of conntrack that contradict the rules: of flows that left the
 // cluster before the masquerading was in force, and of flows that were masqueraded before their destination was a
-// member. TCP and SCTP connections that have got an answer stay.
+// member. TCP and SCTP connections that have got an answer stay. It also ends the connections that enter an encrypted
+// tunnel untranslated, and those of clients that [Config].Clients no longer allows.
 //
 // # The firewall of the host
 //

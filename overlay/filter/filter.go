@@ -47,6 +47,16 @@ type Config struct {
 	SkipMasquerade bool           // all destinations do
 	SkipSources    bool           // accept packets of the tunnel from any address, and a tunnel without a UDP port
 
+	// TranslateSources gives the tunnel address to connections that enter the tunnel and are not of pods: those of the
+	// node's other addresses, and of clients that the network routes through the node. Their replies then return through
+	// the tunnel. It needs [overlay.Description].TunnelAddresses, and is always on for such a backend that is Encrypted.
+	TranslateSources bool
+	// Clients limits the routed clients that take a tunnel address, to ranges from a first to a last address; nil: all.
+	// With policies, return the clients that cannot gain by it, as the method Alike of overlay/policy.Enforcer does.
+	// After an empty result the kernel keeps its last ranges, and has none after a reboot. Watch calls it four times
+	// a second for each family.
+	Clients func(tunnel netip.Addr) [][2]netip.Addr
+
 	Tracking Tracking // of the packets of the tunnel; default [TrackWhenNeeded]
 
 	// AcceptForward keeps rules that accept packets from and to the Pod CIDRs of the node at the end of each forward
@@ -123,6 +133,10 @@ type Backend struct {
 	flows     flows
 	lacksFIB  func() bool // runs once, because a trial delays the commits of other programs
 
+	translates     bool
+	clientsOf      func(netip.Addr) [][2]netip.Addr
+	limitedClients atomic.Pointer[[]nft.Range] // its last answer
+
 	view   atomic.Pointer[nl.View]      // of Watch
 	self   atomic.Pointer[overlay.Peer] // the last own node; nil before the first topology
 	blocks atomic.Pointer[blocks]       // likewise
@@ -145,12 +159,16 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 		return nil, fmt.Errorf("configure filter: %w", err)
 	}
 	c = c.withDefaults()
-	if d, _ := overlay.Describe(b); d.Authenticated {
-		c.SkipSources = true
-	}
+	d, _ := overlay.Describe(b)
+	c.SkipSources = c.SkipSources || d.Authenticated
 	t, err := tunnelOf(b, c)
 	if err != nil {
 		return nil, fmt.Errorf("configure filter: %w", err)
+	}
+	translatable := d.TunnelAddresses && d.Device != ""
+	if c.TranslateSources && !translatable {
+		return nil, fmt.Errorf("configure filter: translateSources=true: backend %s does not describe a device with "+
+			"tunnel addresses; leave it off", b.Name())
 	}
 	inside := slices.Clone(c.Inside)
 	if t.device != "" && !slices.Contains(inside, t.device) {
@@ -158,8 +176,9 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	}
 	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exempt(c.KeepSource), config: tableConfig{
 		network: c.Network, tunnel: udpTunnel(t.Packets), inside: inside,
-		keepSources: c.SkipMasquerade, admitAll: c.SkipSources,
+		keepSources: c.SkipMasquerade, admitAll: c.SkipSources, encrypted: d.Encrypted,
 	}}
+	f.translates, f.clientsOf = c.TranslateSources || d.Encrypted && translatable, c.Clients
 	f.keeper = nft.NewKeeper(c.NetNS, familyInet, f.config.name())
 	if f.encapsulates() {
 		f.described = t.Packets
@@ -284,6 +303,7 @@ func (f *Backend) layout() layout {
 	return layout{
 		others: f.tunnels.Others(), uplinks: links.names, uplink: links.usual, blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
 		address: cmp.Or(f.self.Load(), &overlay.Peer{}).Underlay, revision: f.host.facts().revision,
+		translatedTo: f.translatedTo(), clients: f.clients(),
 	}
 }
 
@@ -332,8 +352,11 @@ func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	if f.tunnel.Port != 0 {
 		loops = append(loops, f.watchLinks)
 	}
-	if !f.config.keepSources {
+	if !f.config.keepSources || f.translates {
 		loops = append(loops, f.purgeFlows)
+	}
+	if f.translates && f.clientsOf != nil {
+		loops = append(loops, f.pollClients)
 	}
 	return wait.Together(ctx, loops...)
 }
@@ -356,7 +379,7 @@ func (f *Backend) open(l layout, do func(*table) error) error {
 	host := f.host.facts()
 	c.blockBits, c.address, c.uplink, c.sources = l.blocks, l.address, l.uplink, host.sources
 	c.trackInput, c.trackOutput = host.arriving != "", host.leaving != ""
-	c.device, c.masqueradedNode = f.tunnel.device, host.masqueradedNode
+	c.device, c.masqueradedNode, c.translatedTo = f.tunnel.device, host.masqueradedNode, l.translatedTo
 	for _, id := range l.others {
 		if id.VNI == 0 {
 			c.peerPorts = append(c.peerPorts, id.Port)

@@ -31,6 +31,10 @@ func (t *table) uplinks() ([]string, error) { return nil, errors.ErrUnsupported 
 
 func (t *table) setUplinks([]string) error { return errors.ErrUnsupported }
 
+func (t *table) clients() ([]nft.Range, error) { return nil, errors.ErrUnsupported }
+
+func (t *table) setClients([]nft.Range) error { return errors.ErrUnsupported }
+
 func (t *table) drops() (Drops, error) { return Drops{}, errors.ErrUnsupported }
 
 func (t *table) InForce() (bool, error) { return false, errors.ErrUnsupported }

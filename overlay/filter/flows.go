@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
@@ -108,6 +109,7 @@ func (f *Backend) purgeFlows(ctx context.Context) error {
 func (f *Backend) deleteOutdated(joined map[netip.Addr]bool, former []sourceRoute) (count int, err error) {
 	err = f.withRoutes(func(r *routes) error {
 		c := flowCheck{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, isLocal: r.isLocal}
+		c.masquerades, c.encrypted, c.clients = !f.config.keepSources, f.translates && f.config.encrypted, f.clients()
 		if c.nodes == nil {
 			return nil
 		}
@@ -131,6 +133,10 @@ type flowCheck struct {
 	joined  map[netip.Addr]bool
 	lost    []netip.Addr // former sources of routes that the host no longer has
 	isLocal func(netip.Addr) bool
+
+	masquerades bool
+	encrypted   bool        // the tunnel, which other sources enter only with the tunnel address
+	clients     []nft.Range // that may take it; nil: unknown, or none is translated
 }
 
 // outdated reports whether the rules would give the flow of a pod another source. A connection that has worked stays,
@@ -140,6 +146,8 @@ func (c flowCheck) outdated(flow conntrack.Flow) bool {
 	from, seenAs, to := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr(), flow.Reply.Src.Addr()
 	switch {
 	case !c.isPod(from):
+		return c.mistranslated(flow)
+	case !c.masquerades:
 		return false
 	case slices.Contains(c.lost, seenAs):
 		return true
@@ -151,4 +159,19 @@ func (c flowCheck) outdated(flow conntrack.Flow) bool {
 	}
 	exempt := slices.ContainsFunc(c.exempt, singleMember(exemptGroup, to).overlaps)
 	return seenAs == from && !exempt && !c.isLocal(to)
+}
+
+// mistranslated reports whether a flow that is not of a pod must not go on with its source. That ends a connection, but
+// its replies would stay unencrypted, the peer would drop its requests, or it would pass a new policy.
+func (c flowCheck) mistranslated(flow conntrack.Flow) bool {
+	from, seenAs := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr()
+	cidr, toPod := c.podCIDR(flow.Reply.Src.Addr())
+	switch {
+	case !toPod || slices.Contains(c.self.PodCIDRs, cidr):
+		return false
+	case seenAs == from:
+		return c.encrypted
+	}
+	direct := flow.Orig.Dst == flow.Reply.Src // kube-proxy translates the clients of Services
+	return direct && c.clients != nil && c.isPod(seenAs) && !has(c.clients, from) && !c.isLocal(from)
 }

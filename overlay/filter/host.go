@@ -109,7 +109,7 @@ func (f *Backend) checkHost() bool {
 // and a strict rp_filter on the uplink drops them.
 func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
 	strict := func(p overlay.Peer) bool { return r.hasStrictRPFilter(r.to(p.Underlay).link) }
-	if f.tunnel.device == "" || !slices.ContainsFunc(n.samples[0], strict) {
+	if f.translates || f.tunnel.device == "" || !slices.ContainsFunc(n.samples[0], strict) {
 		return netip.Addr{}
 	}
 	return n.self.Address(netip.IPv4Unspecified())

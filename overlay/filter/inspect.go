@@ -21,10 +21,13 @@ import (
 type Drops struct {
 	OfUnknownSources uint64 // by the source filter
 	OfPods           uint64
+	OfClients        uint64 // of Untranslated, at the entry of an encrypted tunnel
 
 	// Sources has the senders that the source filter has dropped in the last minute and that are still not nodes:
 	// up to 64 of each family, sorted.
 	Sources []netip.Addr
+	// Untranslated likewise has the routed clients that [Config].Clients still keeps from the tunnel address.
+	Untranslated []netip.Addr
 }
 
 // Drops reads the counters from the kernel. They are 0 without the rules.
@@ -35,7 +38,8 @@ func (f *Backend) Drops() (Drops, error) {
 		return err
 	})
 	d.Sources = slices.DeleteFunc(d.Sources, func(a netip.Addr) bool { return f.config.admitAll || f.cluster.isNode(a) })
-	slices.SortFunc(d.Sources, netip.Addr.Compare)
+	clients := f.clients()
+	d.Untranslated = slices.DeleteFunc(d.Untranslated, func(a netip.Addr) bool { return !f.translates || has(clients, a) })
 	return d, err
 }
 

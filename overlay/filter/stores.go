@@ -91,15 +91,22 @@ type layout struct {
 	address  netip.Addr // of the own node
 	revision int        // of the [hostFacts]
 	damaged  bool
+
+	translatedTo []netip.Prefix
+	clients      []nft.Range // like uplinks
 }
 
 func (l layout) equal(have layout) bool {
-	return l.sameRules(have) && (l.uplinks == nil || slices.Equal(l.uplinks, have.uplinks))
+	return l.sameRules(have) && l.sameClients(have) && (l.uplinks == nil || slices.Equal(l.uplinks, have.uplinks))
+}
+
+func (l layout) sameClients(have layout) bool {
+	return l.clients == nil || slices.Equal(l.clients, have.clients)
 }
 
 func (l layout) sameRules(o layout) bool {
 	return l.damaged == o.damaged && l.blocks == o.blocks && l.address == o.address && l.revision == o.revision &&
-		l.uplink == o.uplink && slices.Equal(l.others, o.others)
+		l.uplink == o.uplink && slices.Equal(l.others, o.others) && slices.Equal(l.translatedTo, o.translatedTo)
 }
 
 // Observe implements [reconcile.Store].
@@ -109,6 +116,9 @@ func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
 	have := s.f.layout()
 	err := s.f.open(have, func(t *table) (err error) {
 		if have.uplinks, err = t.uplinks(); err != nil {
+			return err
+		}
+		if have.clients, err = t.clients(); err != nil {
 			return err
 		}
 		right, err := t.InForce()
@@ -130,6 +140,12 @@ func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) err
 			if err := t.setUplinks(want.uplinks); err != nil {
 				return err
 			}
+		}
+		if !want.sameClients(*cmp.Or(have, &layout{})) {
+			if err := t.setClients(want.clients); err != nil {
+				return err
+			}
+			defer s.f.flows.afterRules()
 		}
 		if have != nil && have.sameRules(want) { // new rules would reset the counters
 			return nil

@@ -30,8 +30,11 @@ type tableConfig struct {
 	trackInput, trackOutput bool          // tunnel packets
 	sources                 []sourceRoute // the first one that matches a packet applies
 
+	translatedTo []netip.Prefix // the Pod CIDRs of the node, if sources that are not pods take their first addresses
+	encrypted    bool           // the tunnel; its peers refuse such sources
+
 	// Connections from masqueradedNode, an IPv4 address of the node, take the address of device if they leave through
-	// it. Their replies then return through the tunnel. It may be invalid.
+	// it. Their replies then return through the tunnel. It is invalid with translatedTo, and may be so without.
 	masqueradedNode netip.Addr
 	device          string
 }

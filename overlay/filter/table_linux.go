@@ -40,13 +40,17 @@ func newTable(conn *nft.Conn, c tableConfig) *table {
 		for _, g := range groups() {
 			t.Sets[g.set(f)] = nft.Set{Type: nft.SetType{Ranges: g.hasRanges()}.Of(f.Source)}
 		}
-		recent := nft.SetType{Timeout: unknownSourceTime, Size: mostUnknownSources}
-		t.Sets[unknownSourcesSet+f.Name] = nft.Set{Type: recent.Of(f.Source)}
+		t.Sets[unknownSourcesSet+f.Name] = recentSources(f)
 	}
 	t.Sets[uplinksSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
 	t.Sets[learnedSet] = nft.Set{Type: nft.SetType{Timeout: learnedTime, Size: mostLearned}.Of(nft.InLink)}
 	t.layOut()
 	return t
+}
+
+// recentSources returns a set to which rules add sources.
+func recentSources(f ruleset.Family) nft.Set {
+	return nft.Set{Type: nft.SetType{Timeout: unknownSourceTime, Size: mostUnknownSources}.Of(f.Source)}
 }
 
 // lacksFIB reports whether the kernel refuses rules that look up a route, as the kernel of WSL2 does.
@@ -228,20 +232,33 @@ func (t *table) drops() (d Drops, err error) {
 		return d, err
 	}
 	for _, r := range rules {
-		if r.Comment == dropUnknownSources {
+		switch r.Comment {
+		case dropUnknownSources:
 			d.OfUnknownSources += r.Packets()
-		} else {
+		case dropUntranslated:
+			d.OfClients += r.Packets()
+		default:
 			d.OfPods += r.Packets()
 		}
 	}
+	if d.Sources, err = t.recorded(unknownSourcesSet); err != nil {
+		return d, err
+	}
+	d.Untranslated, err = t.recorded(untranslatedSet)
+	return d, err
+}
+
+// recorded returns the addresses in the sets of both families, sorted.
+func (t *table) recorded(sets string) (all []netip.Addr, err error) {
 	for _, f := range ruleset.Families() {
-		elements, err := t.Conn.Elements(unknownSourcesSet + f.Name)
+		elements, err := t.Conn.Elements(sets + f.Name)
 		if err != nil {
-			return d, err
+			return nil, err
 		}
 		for _, r := range ranges(elements, false) {
-			d.Sources = append(d.Sources, r.First)
+			all = append(all, r.First)
 		}
 	}
-	return d, nil
+	slices.SortFunc(all, netip.Addr.Compare)
+	return all, nil
 }

@@ -239,22 +239,12 @@ func covers(spans []nft.Range, a netip.Addr) bool {
 }
 
 // spans returns the addresses of a block without its exceptions.
-func (b *Block) spans() (kept []nft.Range) {
+func (b *Block) spans() []nft.Range {
 	var holes []nft.Range
 	for _, p := range b.Except {
 		if p.Overlaps(b.Prefix) {
 			holes = append(holes, nft.RangeOf(p))
 		}
 	}
-	rest := nft.RangeOf(b.Prefix)
-	for _, hole := range nft.Merge(holes) {
-		if rest.First.Less(hole.First) {
-			kept = append(kept, nft.Range{First: rest.First, Last: hole.First.Prev()})
-		}
-		if !hole.Last.Less(rest.Last) {
-			return kept
-		}
-		rest.First = hole.Last.Next()
-	}
-	return append(kept, rest)
+	return without(nft.RangeOf(b.Prefix), holes)
 }

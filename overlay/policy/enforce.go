@@ -10,6 +10,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -75,6 +76,8 @@ type Enforcer struct {
 	failure error         // of the last write, or of a later read that failed
 	changed chan struct{} // closed with the next change of these fields
 
+	unlike map[netip.Addr][]nft.Range // for Alike, since the last change of a policy
+
 	problems        []error
 	unlogged        error         // why denied packets are not in the log
 	problemsChanged chan struct{} // has a value after a change of problems
@@ -95,7 +98,7 @@ func New(c Config) (*Enforcer, error) {
 	if c.PodCIDRs {
 		e.missing = append(e.missing, "Pod CIDRs")
 	}
-	e.problemsChanged = make(chan struct{}, 1)
+	e.problemsChanged, e.unlike = make(chan struct{}, 1), map[netip.Addr][]nft.Range{}
 	e.kernel = newKernel(c)
 	e.kernel.desired, e.kernel.report = e.Rules, e.record
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
@@ -187,6 +190,7 @@ func (o objects[T]) Delete(objects ...T) { o.each(objects, o.delete) }
 
 func (o objects[T]) each(objects []T, do func(T)) {
 	o.e.change(func() {
+		o.e.outdateAlike(o.kind)
 		for _, object := range objects {
 			do(object)
 		}
@@ -195,6 +199,7 @@ func (o objects[T]) each(objects []T, do func(T)) {
 
 func (o objects[T]) Replace(all []T) {
 	o.e.change(func() {
+		o.e.outdateAlike(o.kind)
 		o.replace(all)
 		o.e.missing = slices.DeleteFunc(o.e.missing, func(kind string) bool { return kind == o.kind })
 	})

@@ -138,6 +138,8 @@ func (t *tunnel) configure(a *agent.Config) error {
 		return err
 	}
 	a.Filter.Linger, a.Backend = linger, t.both.sender()
+	// Connections that begin a step before the node sends with WireGuard then survive that change.
+	a.Filter.TranslateSources = a.Filter.TranslateSources || t.uses(byWireGuard)
 	if t.alsoReceive == "" && !t.uninstalling {
 		return nil
 	}

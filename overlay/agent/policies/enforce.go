@@ -51,7 +51,8 @@ type policies struct {
 	unfiltered bool      // at the last refresh, the pods were on a bridge without br_netfilter
 }
 
-func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Hooks, err error) {
+func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
+	cluster, o := s.cluster, s.Options
 	c, p := n.Config(), &policies{node: n, cluster: cluster, topologyChanged: make(chan struct{}, 1)}
 	p.enforcer, err = policy.New(o.withDenials(policy.Config{
 		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log,
@@ -60,6 +61,7 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 	if err != nil {
 		return agent.Hooks{}, err
 	}
+	s.enforcer = p.enforcer
 	if o.Publish {
 		api, err := cluster.API()
 		if err != nil {

@@ -22,6 +22,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -69,6 +70,8 @@ type settings struct {
 	Options
 	cluster *kube.Cluster
 	on      bool
+
+	enforcer *policy.Enforcer // from the start of the feature on, which precedes the filter's Watch
 }
 
 func (s *settings) define(f *flag.FlagSet) {
@@ -95,12 +98,15 @@ func (s *settings) configure(c *agent.Config) error {
 			"give -network-policy as well, or leave it out")
 	}
 	c.Serve.Gate = c.Serve.Gate || s.on
+	if s.on && !s.Audit.All {
+		c.Filter.Clients = func(tunnel netip.Addr) [][2]netip.Addr { return s.enforcer.Alike(tunnel) }
+	}
 	return nil
 }
 
 func (s *settings) start(n *agent.Node) (agent.Hooks, error) {
 	if s.on {
-		return startEnforcing(n, s.cluster, s.Options)
+		return s.startEnforcing(n)
 	}
 	// The rules of an earlier agent would isolate the next pods with the same addresses.
 	return agent.Hooks{PrivatePages: explainPages(nil), Run: func(ctx context.Context) error {

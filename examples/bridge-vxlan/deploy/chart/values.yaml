@@ -33,6 +33,9 @@ backend: vxlan
 alsoReceive: ""
 # Allows an upgrade that skips one of those steps. Updated nodes cannot reach the others until the rollout ends.
 interruptTraffic: false
+# Gives the tunnel address to connections from nodes and routed clients to the pods of other nodes, so that the replies
+# return through the tunnel. Always on with WireGuard and during a migration from flannel. See docs/run/configure.md.
+translateSources: false
 
 # Routes pod traffic without the tunnel, which saves CPU and bypasses no rule: never, same-link (to nodes on the same
 # subnet) or always. It needs nodes on one layer 2 segment that forwards any source address. Most clouds drop such

@@ -101,6 +101,9 @@ spec:
             {{- if ne (.Values.directRoutes | default "never") "never" }}
             - -direct={{ .Values.directRoutes }}
             {{- end }}
+            {{- if .Values.translateSources }}
+            - -translate-sources
+            {{- end }}
             {{- if .Values.interruptTraffic }}
             - -interrupt-traffic
             {{- end }}

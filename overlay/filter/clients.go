@@ -1,0 +1,63 @@
+package filter
+
+import (
+	"cmp"
+	"context"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/wait"
+)
+
+// mostClientRanges limits the ranges of [Config].Clients in each family, which tenants can multiply with a policy.
+// The clients beyond it are not translated.
+const mostClientRanges = 200
+
+// translatedTo returns the Pod CIDRs whose tunnel addresses other sources take.
+func (f *Backend) translatedTo() []netip.Prefix {
+	if self := f.self.Load(); self != nil && f.translates {
+		return self.PodCIDRs
+	}
+	return nil
+}
+
+// clients returns the routed clients that may take a tunnel address, sorted. It is nil while they are unknown.
+func (f *Backend) clients() (all []nft.Range) {
+	if f.clientsOf != nil {
+		return *cmp.Or(f.limitedClients.Load(), &all)
+	}
+	for _, own := range f.translatedTo() {
+		all = append(all, nft.RangeOf(netip.PrefixFrom(own.Addr(), 0)))
+	}
+	return nft.Merge(all)
+}
+
+// askClients is clients with the current answer of [Config].Clients.
+func (f *Backend) askClients() (all []nft.Range) {
+	for _, own := range f.translatedTo() {
+		answer := f.clientsOf(own.Addr())
+		if len(answer) == 0 {
+			return nil
+		}
+		for _, ends := range answer[:min(len(answer), mostClientRanges)] {
+			all = append(all, nft.Range{First: ends[0], Last: ends[1]})
+		}
+	}
+	return nft.Merge(all)
+}
+
+// pollClients follows [Config].Clients until ctx ends.
+func (f *Backend) pollClients(ctx context.Context) error {
+	for wait.Tick(ctx, tick/4) {
+		if now := f.askClients(); !slices.Equal(now, f.clients()) {
+			f.limitedClients.Store(&now)
+			f.wantRules()
+		}
+	}
+	return nil
+}
+
+func has(all []nft.Range, a netip.Addr) bool {
+	return slices.ContainsFunc(all, func(r nft.Range) bool { return r.Contains(a) })
+}
