@@ -88,7 +88,7 @@ func measurePolicies(b *testing.B, s *podCluster) {
 			return regexp.MustCompile(regexp.QuoteMeta(s.pod(pod).Status.PodIP) + `\b`).MatchString(table)
 		}
 		require.True(b, has(0), "a pod of this node")
-		require.Equal(b, s.peer.IPBlock == nil, has(1), "a pod of its namespace on another node")
+		require.Equal(b, s.peer.PodSelector != nil, has(1), "a pod of its namespace on another node")
 	}
 }
 
@@ -194,8 +194,8 @@ func (s *podCluster) restart(loseHistory bool) {
 // during a second.
 func (s *podCluster) awaitRest(b *testing.B, pid int) {
 	watches := 5 // Nodes, the own Pods, Namespaces, NetworkPolicies, and the CRD of cluster policies
-	if s.peer != nil && s.peer.IPBlock == nil {
-		watches++
+	if s.peer != nil && s.peer.PodSelector != nil {
+		watches += podsPerNode // each in another namespace
 	}
 	busy := func() float64 { return cpuTime(pid) + procSum(pid, "task/*/schedstat", `^\d+ (\d+)`) }
 	require.Eventually(b, func() bool {
