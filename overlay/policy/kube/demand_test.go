@@ -258,13 +258,19 @@ func TestPartialWatchesGiveTheSameVerdicts(t *testing.T) {
 	for seed := range uint64(20) {
 		inCluster(t, func(c *cluster) {
 			g := generator{rand.New(rand.NewPCG(seed, 0))}
+			var o Options
+			var cidrs []policy.PodCIDR
+			if seed%4 > 0 {
+				o.PodCIDRs = cidrOf
+				cidrs = []policy.PodCIDR{{Prefix: cidrOf("a")[0], Node: "a"}, {Prefix: cidrOf("b")[0], Node: "b"}}
+			}
 			for i := range randomNamespaces {
 				c.api.Put(g.namespace(i))
 			}
 			for i := range randomPods {
 				c.api.Put(g.pod(i))
 			}
-			v := c.startView(Options{})
+			v := c.startView(o)
 			for round := range 12 {
 				scopes := c.scopes()
 				c.holdScopes(slices.DeleteFunc(scopes, func(string) bool { return g.IntN(2) == 0 })...)
@@ -276,7 +282,7 @@ func TestPartialWatchesGiveTheSameVerdicts(t *testing.T) {
 
 				partial := policy.Cluster{
 					Pods: v.pods.all(), Namespaces: v.namespaces.all(), Policies: v.policies.all(),
-					ClusterPolicies: v.tiers.all(),
+					ClusterPolicies: v.tiers.all(), PodCIDRs: cidrs,
 				}
 				whole := partial
 				whole.Pods = nil
