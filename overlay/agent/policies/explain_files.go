@@ -359,7 +359,9 @@ func (s *scenario) hasPod(namespace string, selector policy.Selector) bool {
 	selector = slices.DeleteFunc(slices.Clone(selector), func(r policy.Requirement) bool {
 		return slices.Contains(ofControllers, r.Key) // a template lacks these
 	})
-	matches := func(n string, l map[string]string) bool { return n == namespace && selector.Matches(policy.NewLabels(l)) }
+	matches := func(n string, l map[string]string) bool {
+		return n == namespace && selector.Matches(policy.NewLabels(l))
+	}
 	return slices.ContainsFunc(s.Pods, func(p *corev1.Pod) bool { return matches(p.Namespace, p.Labels) }) ||
 		slices.ContainsFunc(s.Workloads, func(w manifest.Workload) bool { return matches(w.Namespace, w.Template.Labels) })
 }

@@ -37,7 +37,8 @@ func (f frontends) qualify(e *policy.Explanation) {
 			c.Port, c.To.Address))
 		return
 	}
-	e.Verdict, c.Verdict, c.Ingress = policy.Unknown, policy.Unknown, policy.Decision{Verdict: policy.Unknown, Reason: doubt}
+	e.Verdict, c.Verdict = policy.Unknown, policy.Unknown
+	c.Ingress = policy.Decision{Verdict: policy.Unknown, Reason: doubt}
 	e.Notes = append(e.Notes, "in both directions, policies see the pod behind a Service or a hostPort; "+
 		"ask for that pod and its own port")
 }
