@@ -20,9 +20,31 @@ import (
 )
 
 const (
-	policyFlag    = "-network-policy"
+	ptpFlag       = "-plugin=ptp"
+	directFlag    = "-direct=same-link"
 	flowtableFlag = "-flowtable"
 )
+
+// chartFlags returns the flags of a default installation, except for its paths.
+func chartFlags() []string {
+	return []string{
+		"-source=kube", "-network-policy", "-network-policy-own-node", "-network-policy-cluster", "-plugin=auto",
+	}
+}
+
+func TestAgentsHaveTheDefaultsOfTheChart(t *testing.T) {
+	manifest, err := os.ReadFile("../../../examples/bridge-vxlan/deploy/cnikit.yaml")
+	require.NoError(t, err)
+	_, container, _ := strings.Cut(string(manifest), "command: [/bin/cnikit-agent, run]")
+	args, _, _ := strings.Cut(container, "env:")
+	var flags []string
+	for line := range strings.Lines(args) {
+		if item, ok := strings.CutPrefix(strings.TrimSpace(line), "- "); ok && !strings.Contains(item, "=/") {
+			flags = append(flags, item)
+		}
+	}
+	require.ElementsMatch(t, flags, chartFlags())
+}
 
 // programs returns the paths of the agent, and of the executable that is each plugin.
 func programs(t testing.TB) (agent, plugins string) {
@@ -35,7 +57,15 @@ func programs(t testing.TB) (agent, plugins string) {
 	return filepath.Join(dir, "cnikit-agent"), filepath.Join(dir, "cnikit-bridge")
 }
 
-// agents returns the set-up of a row with these flags. The agents run until the test ends.
+// isolated adds a policy to the set-up of a row.
+func isolated(setUp func(*cluster)) func(*cluster) {
+	return func(c *cluster) {
+		c.isolated = true
+		setUp(c)
+	}
+}
+
+// agents returns the set-up of a row with the chart's flags and these. The agents run until the test ends.
 func agents(flags ...string) func(*cluster) {
 	return func(c *cluster) {
 		agent, plugins := programs(c.t)
@@ -43,17 +73,20 @@ func agents(flags ...string) func(*cluster) {
 		for _, name := range []string{"cnikit-bridge", "cnikit-ptp", "cnikit-ipam"} {
 			require.NoError(c.t, os.Symlink(plugins, filepath.Join(bin, name)))
 		}
-		c.isolated, c.offloads = slices.Contains(flags, policyFlag), slices.Contains(flags, flowtableFlag)
+		c.direct, c.offloads = slices.Contains(flags, directFlag), slices.Contains(flags, flowtableFlag)
 		var attach []func()
 		for _, n := range c.nodes {
 			dir, err := os.MkdirTemp("/run", "cnikit-cost-") // the agent refuses a status file elsewhere
 			require.NoError(c.t, err)
 			c.t.Cleanup(func() { _ = os.RemoveAll(dir) })
-			ended := c.startAgent(n, agent, dir, slices.Concat(flags, strings.Fields(*agentFlag)))
+			ended := c.startAgent(n, agent, dir, slices.Concat(chartFlags(), flags, strings.Fields(*agentFlag)))
 			attach = append(attach, func() {
 				c.await("an agent is ready", func() bool {
 					require.False(c.t, ended.Load(), "an agent has ended")
 					return statusIn(dir).Ready
+				})
+				c.await("an agent has written its rules for policies", func() bool {
+					return strings.Contains(n.feed(nil, "nft", "list tables"), "inet cnikit_policy_")
 				})
 				n.attachPods(bin, dir)
 				c.await("the flowtable has all pods", func() bool {
@@ -74,7 +107,7 @@ func (c *cluster) startAgent(n *node, program, dir string, flags []string) (ende
 	kubeconfig := fakeapi.New(c.t, c.objects()...).Listen(n.ns.Do).Kubeconfig()
 	var log strings.Builder
 	command := n.ns.Command(c.t.Context(), program, append([]string{
-		"run", "-node", n.name(), "-source=kube", "-kubeconfig", kubeconfig, "-http=",
+		"run", "-node", n.name(), "-kubeconfig", kubeconfig, "-http=",
 		"-conf-dir", in("conf"), "-data-dir", dir, "-status-file", in("status.json"),
 	}, flags...)...)
 	command.Stdout, command.Stderr = &log, &log
@@ -131,7 +164,7 @@ func (n *node) attachPods(bin, dir string) {
 	}
 }
 
-// objects returns the objects of the cluster. Its policy isolates all pods in both directions.
+// objects returns the objects of the cluster. Its policy, if it has one, isolates all pods in both directions.
 func (c *cluster) objects() []fakeapi.Object {
 	object := func(namespace, name, rest string) string {
 		return fmt.Sprintf(`{"metadata": {"namespace": %q, "name": %q, "uid": %[2]q,
@@ -146,11 +179,15 @@ func (c *cluster) objects() []fakeapi.Object {
 				"status": {"phase": "Running", "podIPs": [{"ip": "%v"}]}`, n.name(), n.address(firstPod+i))))
 		}
 	}
+	all := slices.Concat(fakeapi.Parse("Node", nodes...), fakeapi.Parse("Pod", pods...),
+		fakeapi.Parse("Namespace", object("", "default", `"spec": {}`)))
+	if !c.isolated {
+		return all
+	}
 	ports := fmt.Sprintf(`[{"protocol": "TCP", "port": %d, "endPort": %d},
 		{"protocol": "UDP", "port": %[1]d, "endPort": %[2]d}]`, firstPort, lastPort)
 	policy := object("default", "isolate", fmt.Sprintf(`"spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"],
 		"ingress": [{"from": [{"podSelector": {}}], "ports": %s}],
 		"egress": [{"to": [{"podSelector": {}}, {"ipBlock": {"cidr": "192.0.2.0/24"}}], "ports": %[1]s}]}`, ports))
-	return slices.Concat(fakeapi.Parse("Node", nodes...), fakeapi.Parse("Pod", pods...),
-		fakeapi.Parse("Namespace", object("", "default", `"spec": {}`)), fakeapi.Parse("NetworkPolicy", policy))
+	return append(all, fakeapi.Parse("NetworkPolicy", policy)...)
 }

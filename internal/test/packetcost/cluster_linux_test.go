@@ -37,6 +37,7 @@ type cluster struct {
 	port  int // the last one in use
 
 	isolated    bool   // a policy selects all pods
+	direct      bool   // packets between the nodes bypass the tunnel
 	offloads    bool   // to a flowtable
 	unsupported string // the reason why this kernel cannot run the row
 }
@@ -138,6 +139,10 @@ func (c *cluster) paths() []*path {
 	c.await("a pod reaches its neighbour", func() bool { return client.seenBy(near, nearAddr, firstPort) == own })
 	c.await("a Service works", func() bool { return client.seenBy(far, serviceAddress(usedService), firstPort) == own })
 	c.await("masquerading works", func() bool { return client.seenBy(b.host, b.addr, firstPort) == a.addr })
+	for n, remote := range map[*node]netip.Addr{a: farAddr, b: own} {
+		route := n.feed(nil, "ip", "route", "get", remote.String())
+		require.Equal(c.t, c.direct, strings.Contains(route, " dev eth0 "), "row %s: %s", c.row, route)
+	}
 	if c.isolated {
 		c.await("the first node denies", func() bool { return !client.seenBy(near, nearAddr, lastPort+1).IsValid() })
 		c.await("the second node denies", func() bool { return !a.seenBy(far, farAddr, firstPort).IsValid() })

@@ -44,11 +44,16 @@ func rows() []row {
 	return []row{
 		{baseRow, (*cluster).likeFlannel},
 		{"twin", (*cluster).likeFlannel}, // shows the error of the method
-		{"no-policy", agents()},
-		{"policy", agents(policyFlag)}, // the chart's defaults
-		{"ptp", agents(policyFlag, "-plugin=ptp")},
+		{"default", agents()},
+		{"ptp", agents(ptpFlag)},
+		{"isolated", isolated(agents())},
+		{"isolated-ptp", isolated(agents(ptpFlag))},
 		{"flowtable", agents(flowtableFlag)}, // it leaves isolated pods out
-		{"flowtable-ptp", agents(flowtableFlag, "-plugin=ptp")},
+		{"flowtable-ptp", agents(flowtableFlag, ptpFlag)},
+		{"host-gw", (*cluster).likeHostGateway},
+		{"direct", agents(directFlag)},
+		{"direct-ptp", agents(directFlag, ptpFlag)},
+		{"direct-isolated-ptp", isolated(agents(directFlag, ptpFlag))},
 		{nodesRow, func(*cluster) {}},
 	}
 }

@@ -1,14 +1,17 @@
 // Package packetcost measures the CPU that a packet between pods costs on the network of examples/bridge-vxlan,
 // relative to flannel. It has only benchmarks and their test; docs/reference/benchmarks.md has the results.
 //
-//	go test ./internal/test/packetcost -run '^$' -bench PacketTime -benchtime 1x -rows policy,ptp
+//	go test ./internal/test/packetcost -run '^$' -bench PacketTime -benchtime 1x -rows default,isolated
 //
 // # Method
 //
 // Each row has two nodes of its own on a veth pair, with br_netfilter and rules like kube-proxy's for 100 Services.
-// The agent and the plugins of this tree set them up, except in the rows that are the bounds. One thread holds both
-// ends of a connection. Virtual links deliver a packet inside the sender's system call, so the CPU time of that thread
-// is the cost of the whole path. The rows take turns in short rounds, and a figure is the median of the rounds' ratios.
+// The agent and the plugins of this tree set them up with the chart's defaults, except in the rows that are the bounds.
+// Only the rows with "isolated" in their names have a policy.
+//
+// One thread holds both ends of a connection. Virtual links deliver a packet inside the sender's system call, so the
+// CPU time of that thread is the cost of the whole path. The rows take turns in short rounds, and a figure is the
+// median of the rounds' ratios.
 //
 // BenchmarkPacketTime runs on this machine, without the rows that its kernel cannot run. It fails on a kernel that
 // does not charge the time of soft interrupts to the thread (CONFIG_IRQ_TIME_ACCOUNTING). BenchmarkPacketInstructions

@@ -62,19 +62,34 @@ func (c *cluster) likeFlannel() {
 				mac(n), n.addr),
 			fmt.Sprintf("address add %v/32 dev flannel.1", n.cidr.Addr()),
 			fmt.Sprintf("neighbour add %v lladdr %s dev flannel.1", peer.cidr.Addr(), mac(peer)),
-			fmt.Sprintf("route add %v via %v dev flannel.1 onlink", peer.cidr, peer.cidr.Addr()),
-			"link add cni0 address 02:00:00:00:01:00 up type bridge",
-			fmt.Sprintf("address add %v/24 dev cni0", n.address(gateway)))
+			fmt.Sprintf("route add %v via %v dev flannel.1 onlink", peer.cidr, peer.cidr.Addr()))
 		n.feed(nil, "bridge", "fdb", "add", mac(peer), "dev", "flannel.1", "dst", peer.addr.String())
-		n.iptables(flannelRules(n.cidr.String()))
-		for k := range n.podCount() {
-			pod, link := newHost(c.t), fmt.Sprint("pod", k)
-			n.ip("link add "+link+" mtu 1450 master cni0 up type veth peer name eth0 mtu 1450 netns "+pod.ns.Path(),
-				"link set "+link+" type bridge_slave hairpin on")
-			pod.ip("link set eth0 up", fmt.Sprintf("address add %v/24 dev eth0", n.address(firstPod+k)),
-				fmt.Sprint("route add default via ", n.address(gateway)))
-			n.pods = append(n.pods, pod)
-		}
+		n.addFlannelPods(1450)
+	}
+}
+
+// likeHostGateway does the same for flannel's backend host-gw.
+func (c *cluster) likeHostGateway() {
+	c.direct = true
+	for i, n := range c.nodes {
+		peer := c.nodes[1-i]
+		n.ip(fmt.Sprintf("route add %v via %v dev eth0", peer.cidr, peer.addr))
+		n.addFlannelPods(1500)
+	}
+}
+
+// addFlannelPods adds the bridge, the rules and the pods, which are the same with each backend.
+func (n *node) addFlannelPods(mtu int) {
+	n.ip("link add cni0 address 02:00:00:00:01:00 up type bridge",
+		fmt.Sprintf("address add %v/24 dev cni0", n.address(gateway)))
+	n.iptables(flannelRules(n.cidr.String()))
+	for k := range n.podCount() {
+		pod, link := newHost(n.t), fmt.Sprint("pod", k)
+		n.ip(fmt.Sprintf("link add %s mtu %d master cni0 up type veth peer name eth0 mtu %[2]d netns %s",
+			link, mtu, pod.ns.Path()), "link set "+link+" type bridge_slave hairpin on")
+		pod.ip("link set eth0 up", fmt.Sprintf("address add %v/24 dev eth0", n.address(firstPod+k)),
+			fmt.Sprint("route add default via ", n.address(gateway)))
+		n.pods = append(n.pods, pod)
 	}
 }
 
