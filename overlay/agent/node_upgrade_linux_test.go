@@ -123,6 +123,7 @@ func TestReleasesTakeOverFromEachOther(t *testing.T) {
 		other := released(t, "4992cb1f42", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
 		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
 		t.Run("counters", func(t *testing.T) { testTakeOverOfCounters(t, other) })
+		t.Run("hooks", func(t *testing.T) { testTakeOverOfHooks(t, other) })
 	})
 }
 
