@@ -252,10 +252,13 @@ func (w packetPath) fixedChain(c Config) nft.Chain {
 	}
 	rules := []nft.Rule{rule("replies", nft.Goto(packetPath{w.direction, true}.String()), isReply())}
 	if w.direction == ingress {
+		// The cheap tests spare unicast IPv4 the look-up: its addresses always identify the pods.
+		closed := nft.In(closedBridges, nft.OutLink)
 		rules = append(rules,
 			rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(enforcedBridges, nft.OutLink),
 				nft.NotIn(bridges, nft.InLink)),
-			rule("bridges without known ports", nft.Goto(anonymous), nft.In(closedBridges, nft.OutLink)))
+			rule("bridges without known ports", nft.Goto(anonymous), isMulticast(), closed),
+			rule("bridges without known ports", nft.Goto(anonymous), isIPv6(), closed))
 	}
 	return nft.Chain{Rules: append(rules, w.verdicts(c)...)}
 }
@@ -267,9 +270,7 @@ func (w packetPath) fixedChain(c Config) nft.Chain {
 func (w packetPath) verdicts(c Config) (rules []nft.Rule) {
 	for _, f := range families() {
 		pod, _ := w.ends(f)
-		rules = append(rules,
-			rule("not isolated", nft.Accept(), f.only, nft.NotIn(f.isolated(w.direction), pod)),
-			rule("exceptions of the pod", nft.VerdictMap(f.chains(w), pod), f.only))
+		rules = append(rules, w.notIsolated(f), rule("exceptions of the pod", nft.VerdictMap(f.chains(w), pod), f.only))
 	}
 	rules = append(rules, w.denial(c, w.unenforced)...)
 	for _, f := range families() {
@@ -277,6 +278,11 @@ func (w packetPath) verdicts(c Config) (rules []nft.Rule) {
 		rules = append(rules, rule("isolated pods", nft.Drop(), f.only, nft.In(f.isolated(w.direction), pod)))
 	}
 	return rules
+}
+
+func (w packetPath) notIsolated(f family) nft.Rule {
+	pod, _ := w.ends(f)
+	return rule("not isolated", nft.Accept(), f.only, nft.NotIn(f.isolated(w.direction), pod))
 }
 
 // anonymous is the name of anonymousChain.
@@ -300,7 +306,11 @@ func inputChain(c Config) nft.Chain {
 	const comment = "link-local addresses of isolated pods"
 	ethernet := nft.Is(nft.InLinkType, binary.NativeEndian.AppendUint16(nil, 1)...)
 	rules := slices.Concat(
-		[]nft.Rule{rule("connections of the node", nft.Accept(), isReply()), discovery(isIPv6(), routerSolicitation)},
+		[]nft.Rule{
+			rule("connections of the node", nft.Accept(), isReply()),
+			packetPath{egress, false}.notIsolated(families()[0]), // such as the tunnel; IPv6 may be link-local
+			discovery(isIPv6(), routerSolicitation),
+		},
 		related(),
 		[]nft.Rule{
 			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(egressLinks, nft.InLink)),

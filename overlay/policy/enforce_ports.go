@@ -69,6 +69,8 @@ func (d isolatedPorts) portTable() nft.Table {
 		},
 		Chains: map[string]nft.Chain{
 			"ports": {Hook: nft.Filter(nft.Forward, beforeBrNetfilter), Rules: []nft.Rule{
+				rule("unicast IPv4", nft.Accept(), ipv4, // most frames, which then need no look-up
+					nft.IsNot(nft.PacketType, packetBroadcast), nft.IsNot(nft.PacketType, packetMulticast)),
 				rule("from isolated pods", nft.Goto("isolated"), nft.In("egress_ports", nft.InLink)),
 				rule("to isolated pods", nft.Goto("isolated"), nft.In("ingress_ports", nft.OutLink)),
 			}},
