@@ -188,12 +188,12 @@ func TestOnlyIsolatedPodsLoseMulticast(t *testing.T) {
 func TestPortsAreRepaired(t *testing.T) {
 	r := newTestNode(t).wire()
 	r.enforce(shop())
-	saved := r.run("nft", "list table bridge cnikit_policy_cnikit")
+	saved := r.run("nft", "--stateless", "list table bridge cnikit_policy_cnikit")
 	r.run("nft", "delete table bridge cnikit_policy_cnikit")
 	require.Eventually(t, func() bool {
 		return strings.Contains(r.run("nft", "list tables"), "bridge")
 	}, patience, silence)
-	require.Len(t, r.run("nft", "list table bridge cnikit_policy_cnikit"), len(saved))
+	require.Len(t, r.run("nft", "--stateless", "list table bridge cnikit_policy_cnikit"), len(saved))
 
 	node, port := r.node.Conn, r.node.Link("port0") // a new sandbox has another port, and the same rules
 	r.must(node.SetDown(port), node.SetName(port, "next"))
