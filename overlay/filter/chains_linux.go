@@ -153,11 +153,15 @@ func (t *table) selectPeerPorts(from, to ruleset.Chain) {
 // joined before the hooks, so it also passes on a first fragment that ends before the VNI.
 func (t *table) selectTunnels(from, to ruleset.Chain) {
 	check := nft.Goto(to.Name)
-	for _, u := range t.tunnels() {
+	forgeable := t.tunnels()
+	if t.config.authenticated {
+		forgeable = t.config.others
+	}
+	for _, u := range forgeable {
 		from.Rule(u.comment("check tunnel packets"), u.packets(), check)
 	}
 	var ports []int
-	for _, u := range t.tunnels() {
+	for _, u := range forgeable {
 		if u.VNI != 0 && !slices.Contains(ports, u.Port) {
 			ports = append(ports, u.Port)
 			from.Rule("pass other packets to the port", u.toPort(), nft.IsNot(nft.VNI, u.vni()...), nft.Accept())
@@ -214,10 +218,26 @@ func (t *table) masquerade(post ruleset.Chain) {
 			post.Rule("keep the source of packets to "+to.comment, f.Only(), to.matches(), nft.Return())
 		}
 		post.Rule("keep the source of packets to set "+exemptGroup.set(f), inGroup(exemptGroup, f, f.Dest), nft.Return())
+		t.reservePort(post, i)
 		t.followRoutes(post, i)
 		for _, of := range t.pods(i, f.Source) {
 			post.Rule("masquerade the rest", f.Only(), of.matches(), nft.Masquerade())
 		}
+	}
+}
+
+// reservePort keeps masquerading from giving the tunnel's port to a pod that sends from that port to a node.
+// Connection tracking would then pass that node's tunnel packets to the pod.
+func (t *table) reservePort(post ruleset.Chain, family int) {
+	f, own := ruleset.Families()[family], t.config.address
+	if !t.config.authenticated || !own.IsValid() || ruleset.FamilyOf(own) != family {
+		return
+	}
+	fromPort := slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP),
+		nft.Is(nft.SourcePort, portBytes(t.config.tunnel.Port)...))
+	for _, of := range t.pods(family, f.Source) {
+		post.Rule("keep the port of the tunnel from "+of.comment, fromPort, inGroup(nodeGroup, f, f.Dest), of.matches(),
+			nft.RandomSNAT(f.Proto, own))
 	}
 }
 

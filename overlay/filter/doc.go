@@ -33,8 +33,8 @@
 //   - With a port and a VNI they are VXLAN. Other VXLAN networks and other protocols can share the port.
 //   - With only a port, every datagram to it belongs to the tunnel. Pods then cannot reach that port outside of the
 //     cluster either.
-//   - A tunnel that is [overlay.Description].Authenticated, as WireGuard is, protects itself: the rules act as with
-//     [Config].SkipSources.
+//   - A tunnel that is [overlay.Description].Authenticated, as WireGuard is, protects itself: all hosts and pods may
+//     send to its port. Masquerading does not give that port to a pod's packets for other nodes.
 //   - Without a port and without an overhead, the backend does not have a tunnel, and the rules only masquerade.
 //   - With an overhead but without a port, as for IPIP or GRE, New returns an error. [Config].SkipSources accepts that
 //     such a tunnel is open to all hosts and pods.
@@ -84,9 +84,9 @@
 // # The firewall of the host
 //
 // An accept in one table does not undo a drop in another. [Backend.Obstacles] names the chains that drop packets of the
-// network, and [Config].AcceptForward adds rules to forward chains with the policy drop. Watch looks at the firewall
-// and the routes every two seconds, and less often the more rules and routes it has to read. Tables of iptables-legacy
-// above 8 MB are not read.
+// network or redirect the port of the tunnel, and [Config].AcceptForward adds rules to forward chains with the policy
+// drop. Watch looks at the firewall and the routes every two seconds, and less often the more rules and routes it has
+// to read. Tables of iptables-legacy above 8 MB are not read.
 //
 // [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/vxlan.md#the-filter
 package filter

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
@@ -176,7 +177,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	}
 	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exempt(c.KeepSource), config: tableConfig{
 		network: c.Network, tunnel: udpTunnel(t.Packets), inside: inside,
-		keepSources: c.SkipMasquerade, admitAll: c.SkipSources, encrypted: d.Encrypted,
+		keepSources: c.SkipMasquerade, admitAll: c.SkipSources, authenticated: d.Authenticated, encrypted: d.Encrypted,
 	}}
 	f.translates, f.clientsOf = c.TranslateSources || d.Encrypted && translatable, c.Clients
 	f.keeper = nft.NewKeeper(c.NetNS, familyInet, f.config.name())
@@ -186,7 +187,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f.lacksFIB = sync.OnceValue(lacksFIB)
 	f.tracking, f.trackedBy = t.tracking(c.Tracking)
 	f.accepts = c.AcceptForward
-	f.firewall.Skip = "cnikit_"
+	f.firewall.Skip, f.firewall.Except = "cnikit_", nat.PortsTable
 	f.flows.woken, f.flows.joined = make(chan struct{}, 1), map[netip.Addr]bool{}
 	f.tunnels = tunnels.NewSet(tunnels.ID(f.config.tunnel), 2*c.Linger)
 	store := &members{f: f}

@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -132,6 +133,7 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 	if len(all.tunneled) > 0 && f.encapsulates() {
 		in, out := f.tunnelPackets(all.nodes, all.routes)
 		all.packets = append(all.packets, in, untracked(in), out, untracked(out))
+		all.packets = append(all.packets, translatable(in, in.DstPort), translatable(in, clientPort+1))
 	}
 	pending := f.admissionPending()
 	results, err := f.firewall.Evaluate(cache, all.packets)
@@ -142,6 +144,7 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 	if tunnel := results[pods:]; len(tunnel) > 0 {
 		found = slices.Concat(found, f.tunnelObstacles("from", tunnel[0], tunnel[1]),
 			f.tunnelObstacles("to", tunnel[2], tunnel[3]))
+		found = append(found, f.portObstacles(tunnel[4], tunnel[5])...)
 		chain, reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out)
 		if chain != "" && f.tracking == TrackNever {
 			finding := reconcile.Finding{
@@ -153,6 +156,27 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 		}
 	}
 	return found, nil
+}
+
+// translatable returns the packet of one peer to a port, for the chains that translate addresses.
+func translatable(p firewall.Packet, port uint16) firewall.Packet {
+	p.Src, p.Peers, p.DstPort, p.FollowNAT = p.Peers[0], nil, port, true
+	return p
+}
+
+// portObstacles returns the chain that redirects the arriving packets of the tunnel, which it can only do if they are
+// tracked. A chain that may also translate another port probably just has rules that cannot be evaluated.
+func (f *Backend) portObstacles(tunnel, otherPort firewall.Result) []Obstacle {
+	if tunnel.DNAT == "" || tunnel.DNAT == otherPort.DNAT || f.host.facts().arriving == "" {
+		return nil
+	}
+	finding := reconcile.Finding{
+		Code: hostnet.CodePortTaken, Subject: tunnel.DNAT,
+		Message: fmt.Sprintf("%s: redirects UDP port %d of this node, so the tunnel loses the packets of other nodes",
+			tunnel.DNAT, f.config.tunnel.Port),
+		Fix: "give the hostPort, Service or NAT rule another port, or move the tunnel to one",
+	}
+	return []Obstacle{{Message: finding.Error(), Finding: finding}}
 }
 
 // tunnelObstacles returns the chains that drop the packets from or to the peers.

@@ -25,6 +25,8 @@ type tableConfig struct {
 	admitAll    bool        // accept tunnel packets from any address
 	noFIB       bool        // without nft_fib_inet, a new uplink passes tunnel packets only after [table.setUplinks]
 
+	authenticated bool // tunnel verifies its senders, so pods may use its port
+
 	address                 netip.Addr    // at which the node receives tunnel packets
 	uplink                  string        // the member of the set of uplinks that has address; may be empty
 	trackInput, trackOutput bool          // tunnel packets

@@ -68,6 +68,9 @@ func (e *evaluation) run(x *expression) {
 		e.load(x.attrs[unix.NFTA_PAYLOAD_DREG], e.payload(x))
 	case "fib":
 		e.load(x.attrs[unix.NFTA_FIB_DREG], e.route(x))
+	case "numgen": // its first number stands for all, so that kube-proxy's choice leads to an endpoint
+		e.require(perhaps)
+		e.load(x.attrs[unix.NFTA_NG_DREG], native(x.number(unix.NFTA_NG_OFFSET)))
 	case "bitwise":
 		e.bitwise(x)
 	case "cmp":

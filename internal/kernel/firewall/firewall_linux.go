@@ -36,7 +36,8 @@ func Drops(ns *netns.NS, p Packet) (by string, err error) {
 // Its memory does not grow with the chains, rules and set elements of nftables. Its methods use the namespace of the
 // calling thread, which must always be the same, and are safe for concurrent use.
 type Firewall struct {
-	Skip string // the beginning of the names of tables to ignore; "": none
+	Skip   string // the beginning of the names of tables to ignore; "": none
+	Except string // the name of such a table that counts all the same
 
 	mu     sync.Mutex
 	hooked []chainName // the base chains
@@ -202,7 +203,7 @@ func (f *Firewall) list(s *reader) (hooked []chainName, err error) {
 	if f.listed.generation == s.generation {
 		return f.hooked, nil
 	}
-	active, summary, err := s.tables(f.Skip)
+	active, summary, err := s.tables(f.Skip, f.Except)
 	if err != nil {
 		return nil, err
 	}
@@ -249,13 +250,13 @@ const largeTable = 500
 
 // tables returns the tables that are in force, and a text that changes with them and with the number of chains
 // in small ones.
-func (s *reader) tables(skip string) (active map[chainName]bool, summary string, err error) {
+func (s *reader) tables(skip, except string) (active map[chainName]bool, summary string, err error) {
 	tables, err := s.conn.List(unix.NFT_MSG_GETTABLE)
 	active = map[chainName]bool{}
 	var all strings.Builder
 	for _, m := range tables {
 		name, header := m.Get(unix.NFTA_TABLE_NAME).Text(), nft.DecodeHeader(m.Attrs)
-		if skip != "" && strings.HasPrefix(name, skip) || header.Dormant {
+		if skip != "" && strings.HasPrefix(name, skip) && name != except || header.Dormant {
 			continue
 		}
 		active[chainName{family: m.Family, table: name}] = true

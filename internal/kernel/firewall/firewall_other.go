@@ -9,7 +9,7 @@ import (
 
 // This file has only the parts that portable code names. The Linux files document them.
 
-type Firewall struct{ Skip string }
+type Firewall struct{ Skip, Except string }
 
 func (f *Firewall) Evaluate(*Cache, []Packet) ([]Result, error) { return nil, errors.ErrUnsupported }
 

@@ -223,6 +223,8 @@ func (p *probe) connection(key uint32) []byte {
 	switch key {
 	case unix.NFT_CT_STATE:
 		return native(p.state())
+	case unix.NFT_CT_PROTOCOL:
+		return []byte{p.protocol()}
 	case unix.NFT_CT_DIRECTION:
 		return []byte{byte(bit(p.Reply, 1))}
 	case unix.NFT_CT_STATUS:

@@ -1,0 +1,102 @@
+package filter_test
+
+import (
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nat"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/filter"
+)
+
+const vpnPort = 51820
+
+func newAuthenticatedSite(t *testing.T) *site {
+	b := describe(60, vpnPort, 0)
+	b.description.Authenticated = true
+	return newSiteOf(t, b, filter.Config{})
+}
+
+func TestPodsMayUseThePortOfAnAuthenticatedTunnel(t *testing.T) {
+	t.Parallel()
+	s, x := newAuthenticatedSite(t), []byte("x")
+	sidecar := listen(t, s.a.pod, "", vpnPort)
+	for _, addr := range []string{outside4, outside6} {
+		server := listen(t, s.outside, addr, vpnPort)
+		sender, _ := exchange(t, sidecar, server, x)
+		_, err := server.WriteToUDPAddrPort(x, sender)
+		require.NoError(t, err)
+		receives(t, sidecar, "the answer of "+addr)
+	}
+
+	sender, _ := exchange(t, sidecar, listen(t, s.b.ns, "192.0.2.2", vpnPort), x)
+	if sender.Port() == vpnPort { // a random port may be any
+		sender, _ = exchange(t, sidecar, listen(t, s.b.ns, "192.0.2.2", 0), x)
+	}
+	require.NotEqualValues(t, vpnPort, sender.Port(), "the pod would get the tunnel packets of the peer")
+
+	s.b.peer.Tunnel = overlay.Parameters{Port: 4789, VNI: 5000}
+	s.setNodes(s.a, s.b)
+	s.a.dropsAsOfPod("VXLAN to a node that still accepts it", func() { send(t, s.a.pod, "192.0.2.2", 4789, x) })
+}
+
+func TestARedirectionOfThePortIsAnObstacle(t *testing.T) {
+	t.Parallel()
+	a := newAuthenticatedSite(t).a
+	requireTaken := func(by string) {
+		t.Helper()
+		a.backend.ExpireObstacles()
+		found, err := a.backend.Obstacles("pod", "")
+		require.NoError(t, err)
+		if by == "" {
+			require.Empty(t, found)
+			return
+		}
+		require.Len(t, found, 1)
+		require.Equal(t, "port-taken", found[0].Finding.Code)
+		require.Contains(t, found[0].Finding.Subject, by)
+	}
+
+	anywhere := []nat.Range{nat.RangeOf(netip.MustParsePrefix("0.0.0.0/0"))}
+	only := func(cidr string) []nat.Range { return []nat.Range{nat.RangeOf(netip.MustParsePrefix(cidr))} }
+	nodes, otherAddress := only("192.0.2.0/24"), only("192.0.2.77/32")
+	for _, test := range []struct {
+		mapping nat.PortMapping
+		by      string
+	}{
+		{nat.PortMapping{Protocol: unix.IPPROTO_UDP, Port: vpnPort, From: anywhere, At: anywhere}, nat.PortsTable},
+		{nat.PortMapping{Protocol: unix.IPPROTO_TCP, Port: vpnPort, From: anywhere, At: anywhere}, ""},
+		{nat.PortMapping{Protocol: unix.IPPROTO_UDP, Port: vpnPort, From: nodes, At: anywhere}, nat.PortsTable},
+		{nat.PortMapping{Protocol: unix.IPPROTO_UDP, Port: vpnPort, From: anywhere, At: otherAddress}, ""},
+	} {
+		test.mapping.To = 53
+		target := nat.Target{Addr: netip.MustParseAddr(a.addr(0)), Ports: []nat.PortMapping{test.mapping}}
+		require.NoError(t, a.ns.Do(func() error {
+			ports, err := nat.OpenPortMap()
+			if err != nil {
+				return err
+			}
+			defer ports.Close()
+			return ports.Add(nat.Owner{Network: "cnikit", ContainerID: "vpn", IfName: "eth0"}, target)
+		}))
+		requireTaken(test.by)
+		a.ns.Run("nft delete table inet " + nat.PortsTable)
+	}
+
+	a.ns.Exec(`table ip kube-proxy {
+		chain endpoint { meta l4proto udp dnat to 10.244.1.2:53; }
+		chain service { numgen random mod 1 vmap { 0 : goto endpoint }; }
+		map nodeports { type inet_proto . inet_service : verdict; elements = { udp . 30053 : goto service }; }
+		chain pre { type nat hook prerouting priority -100; fib daddr type local meta l4proto . th dport vmap @nodeports; }
+	}`, "nft", "-f", "-")
+	requireTaken("")
+	a.ns.Exec("add element ip kube-proxy nodeports { udp . 51820 : goto service }", "nft", "-f", "-")
+	requireTaken("kube-proxy")
+	a.ns.Run("nft delete table ip kube-proxy")
+
+	a.ns.Run("iptables -t nat -A PREROUTING -p udp --dport 51820 -j DNAT --to-destination 10.244.1.2")
+	requireTaken("PREROUTING")
+}
