@@ -1,0 +1,53 @@
+package agent_test
+
+import (
+	"fmt"
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/rig"
+)
+
+// The policy is in a namespace without pods on node a, which translates the client.
+func TestARoutedClientDoesNotPassAPolicyAsTheNode(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	a, b, client := c.hosts[0], c.hosts[1], c.hosts[2]
+	c.nodes = c.nodes[:2]
+	c.publish(t)
+	client.do(t, "ip route add 10.244.0.0/16 via 192.0.2.1")
+	client.do(t, "ip route add fd00:2::/64 via 2001:db8::1")
+	api := newAPIServer(t, a, c.nodes...)
+	a.startOn(t, api, "-network-policy", "-translate-sources")
+	b.start(t)
+	a.status(t, policiesHold)
+	b.status(t, isSettled)
+	server := b.runPod(t, "server")
+	for _, h := range []*host{a, b} {
+		h.setRPFilter(t, "all", "2")
+	}
+	requireSources := func(want ...string) {
+		for family, ip := range server.ips {
+			rig.Await(t, "the pod sees "+want[family], func() bool {
+				return deliver(t, client.ns, server.ns, ip, []byte("x")) == netip.MustParseAddr(want[family])
+			})
+		}
+	}
+	allow := func(blocks string) {
+		api.putJSON("NetworkPolicy", fmt.Sprintf(
+			`{"metadata":{"namespace":"shop","name":"db"},"spec":{"ingress":[{"from":[%s]}]}}`, blocks))
+	}
+	requireSources("10.244.1.0", "fd00:1::")
+
+	allow(`{"ipBlock":{"cidr":"0.0.0.0/0","except":["192.0.2.3/32"]}},{"ipBlock":{"cidr":"fd00::/8"}}`)
+	requireSources("192.0.2.3", "2001:db8::3")
+	refused := finding("untranslated-client", "", "192.0.2.3")
+	a.awaitWarning(t, refused, true)
+
+	allow(`{"ipBlock":{"cidr":"0.0.0.0/0","except":["192.0.2.4/32"]}},{"podSelector":{}}`)
+	requireSources("10.244.1.0", "fd00:1::")
+	a.awaitWarning(t, refused, false)
+	require.Contains(t, a.cli(t, exitOK, "plan"), "nothing to do")
+}
