@@ -142,3 +142,19 @@ func TestCostOfPodCIDRsOnManyNodes(t *testing.T) {
 		}
 	}
 }
+
+// The sets of a port tree would exceed their budget if each listed the known pods.
+func TestUnknownPodsLeaveThePortTreeSmall(t *testing.T) {
+	c := large(5000)
+	c.ClusterPolicies = hundred()
+	c.PodCIDRs = []PodCIDR{
+		{netip.MustParsePrefix("10.128.0.0/16"), "a", nil}, {netip.MustParsePrefix("fd01::/64"), "a", nil},
+	}
+	rules := Compile("here", c)
+	require.NotNil(t, rules.isolated[ingress][c.Pods[0].Addresses[0]].admin.portTree.segments)
+	for name, g := range rules.sets {
+		if g.query != nil && g.query.expr != nil {
+			require.LessOrEqual(t, len(g.members), 100*5*2, "%s: only the addresses that the policies select", name)
+		}
+	}
+}

@@ -1,11 +1,14 @@
 package policy
 
 import (
+	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 )
 
 func TestPacketsWithPodCIDRsEqualTheNaiveEvaluator(t *testing.T) {
@@ -55,4 +58,30 @@ func TestSavedPodCIDRsMeanTheSame(t *testing.T) {
 	require.Equal(t, saved, r.run("nft", "--stateless", "list ruleset"))
 	r.reach(false, addressesOf(outside), addressesOf(db), dbPort)
 	r.reach(true, addressesOf(farWeb), addressesOf(db), dbPort)
+}
+
+// A sender is denied by its labels while it is known, and otherwise as an unknown pod. It sends all the time.
+func TestNoPacketPassesWhileAPodComesAndGoes(t *testing.T) {
+	deny := ClusterRule{Action: Deny, Peers: podsOf(app("web"))}
+	accept := ClusterRule{Action: Accept, Peers: networks("10.0.0.0/16")}
+	for name, denials := range map[string]int{"rule by rule": 1, "port tree": shortTier} {
+		t.Run(name, func(t *testing.T) {
+			r, c := newTestNode(t, withTiers, withCIDRs).wire(UDP), tenants()
+			from, to := addressesOf(farWeb)[0], netip.AddrPortFrom(addressesOf(db)[0], dbPort+100)
+			r.enforce(c)
+			r.flow(from, to.Addr())
+			c.ClusterPolicies[0].Ingress = append(slices.Repeat([]ClusterRule{deny}, denials), accept)
+			r.enforce(c)
+			server := r.socket(r.at[to.Addr()], UDP, to.Addr(), to.Port())
+			defer unix.Close(server)
+			r.must(unix.SetNonblock(server, true))
+			p, pods := r.dial(connection{UDP, from, to}), r.Sink().Pods
+			defer unix.Close(p.fd)
+			p.flood(rounds(t, 6, 40), func(round int) {
+				[]func(...Pod){pods.Delete, pods.Set}[round%2](podAt(farWeb, "web"))
+				r.settle()
+			})
+			require.False(t, probe{fd: server}.answered(silence))
+		})
+	}
 }
