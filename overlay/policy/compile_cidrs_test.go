@@ -137,7 +137,8 @@ func TestCostOfPodCIDRsOnManyNodes(t *testing.T) {
 
 		before = e.want.Table
 		e.Sink().PodCIDRs.Set(nodeCIDRs(stride * 5000)...)
-		if count, _ = changedKeys(before, e.want.Table); stride == 1 {
+		count, _ = changedKeys(before, e.want.Table)
+		if stride == 1 {
 			require.Less(t, count, 100, "a new node")
 		}
 	}
