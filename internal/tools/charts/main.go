@@ -46,7 +46,7 @@ func charts() []chart {
 		{
 			"bench-packets.svg", "Traffic between pods on two nodes",
 			"instructions ÷ flannel's (below 1 is better than flannel)", "packet instructions",
-			[]string{"**with policies**", "policies and ptp", "without policies", "flowtable, without policies"},
+			[]string{"isolated pods", "**defaults**", "ptp", "flowtable", "direct routes", "flannel's host-gw"},
 			[]string{"round trip", "stream", "connection"},
 		},
 		{
@@ -160,7 +160,7 @@ func (c chart) svg(page string) ([]byte, error) {
 	p.X.Tick.Marker = plot.ConstantTicks{{Label: "0"}} // each bar shows its value
 	p.BackgroundColor = nil
 
-	canvas := vgsvg.New(600, 290)
+	canvas := vgsvg.New(600, vg.Length(50+60*len(c.rows)))
 	area := draw.New(canvas)
 	area.SetColor(color.RGBA{246, 248, 250, 255})
 	area.Fill(area.Rectangle.Path())

@@ -2,11 +2,12 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 )
 
 // tables returns the tables of the page. Each ratio is the cost of cnikit divided by the cost of the other side.
-// The counts keep the whole run below twelve minutes on two idle cores.
+// The counts keep the whole run below fifteen minutes on two idle cores.
 func tables() []table {
 	const peers, packets = "internal/test/interop", "internal/test/packetcost"
 	const vxlan, policy = "overlay/vxlan", "overlay/policy"
@@ -60,10 +61,12 @@ func summary(r *results) []row {
 			node("ms-add100"), node("ms-add10000")),
 		item("**eBPF:** with 32 hooks, a frame takes %s times as long as with a TCX list of separate programs.",
 			hooks("pasted-ns")/hooks("list-ns")),
-		item("**Packets:** without policies, a round trip takes %s times flannel's instructions (flowtable: %s).",
-			trip("across/no-policy"), trip("across/flowtable")),
+		item("**Packets:** by default, a round trip takes %s times flannel's instructions (ptp: %s, flowtable: %s).",
+			trip("across/default"), trip("across/ptp"), trip("across/flowtable")),
+		item("**Direct routes:** without the tunnel, that ratio is %s (ptp: %s). Flannel's host-gw has %s.",
+			trip("across/direct"), trip("across/direct-ptp"), trip("across/host-gw")),
 		item("**Slower with NetworkPolicy:** isolated pods need %s times flannel's instructions, %s on one node.",
-			trip("across/policy"), trip("local/policy")),
+			trip("across/isolated"), trip("local/isolated")),
 		item("**Slower than libcni:** `cni/chain` takes %s times as long, and %s on a disk, where it syncs its cache.",
 			r.of("BesideLibcni/tmpfs")("ours/libcni"), r.of("BesideLibcni/disk")("ours/libcni")),
 		item("**Slower than bare cilium/ebpf:** replacing a TCX program with pins and checks takes %s times as long.",
@@ -192,18 +195,26 @@ func throughput(r *results) []row {
 
 func packetInstructions(r *results) []row {
 	return packetRows(r, "PacketInstructions", variant{"1,000 instructions", "instructions"},
-		variant{"flowtable, without policies", "flowtable"},
-		variant{"flowtable and ptp, without policies", "flowtable-ptp"})
+		variant{"flowtable", "flowtable"}, variant{"flowtable, ptp", "flowtable-ptp"})
 }
 
 // packetTime omits the flowtable, which not every machine has.
 func packetTime(r *results) []row { return packetRows(r, "PacketTime", variant{"µs", "ns"}) }
 
 // packetRows has flannel's costs in thousands of the unit, and the ratios of the other rows.
-func packetRows(r *results, benchmark string, unit variant, more ...variant) []row {
-	networks := append([]variant{
-		{"without policies", "no-policy"}, {"**with policies**", "policy"}, {"policies and ptp", "ptp"},
-	}, more...)
+func packetRows(r *results, benchmark string, unit variant, flowtables ...variant) []row {
+	everywhere := append([]variant{
+		{"**defaults**", "default"}, {"ptp", "ptp"}, {"isolated pods", "isolated"}, {"isolated pods, ptp", "isolated-ptp"},
+	}, flowtables...)
+	networks := map[string][]variant{
+		"across": slices.Concat(everywhere, []variant{
+			{"direct routes", "direct"}, {"direct routes, ptp", "direct-ptp"},
+			{"direct routes, isolated pods, ptp", "direct-isolated-ptp"}, {"flannel's host-gw", "host-gw"},
+			{"noise: a second flannel", "twin"}, {"lower bound: node to node", "nodes"},
+		}),
+		"service": flowtables, // a Service changes only their ratios
+		"local":   everywhere,
+	}
 	rows := []row{{"server", "÷ flannel", "round trip", "datagram", "stream", "connection"}}
 	for _, place := range []variant{{"another node", "across"}, {"via a Service", "service"}, {"same node", "local"}} {
 		add := func(first string, network variant, metric string, scale float64) {
@@ -214,16 +225,8 @@ func packetRows(r *results, benchmark string, unit variant, more ...variant) []r
 			rows = append(rows, cells)
 		}
 		add(place.text, variant{"*flannel, in " + unit.text + "*", "flannel"}, unit.name, 1000)
-		shown := networks
-		if place.name == "service" { // a Service changes only the ratios of the flowtable
-			shown = more
-		}
-		for _, network := range shown {
+		for _, network := range networks[place.name] {
 			add("", network, "ratio", 1)
-		}
-		if place.name == "across" {
-			add("", variant{"noise: a second flannel", "twin"}, "ratio", 1)
-			add("", variant{"lower bound: node to node", "nodes"}, "ratio", 1)
 		}
 	}
 	return rows
