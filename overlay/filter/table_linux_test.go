@@ -18,6 +18,8 @@ func TestTableFindsItsRules(t *testing.T) {
 		network: "net", tunnel: udpTunnel{Port: 4789, VNI: 5000}, others: []udpTunnel{{Port: 8472, VNI: 1}},
 		blockBits: [2]int{24, 64}, inside: []string{"cni0"}, address: netip.MustParseAddr("192.0.2.1"),
 		uplink: "eth0", peerPorts: []int{51820}, masqueradedNode: netip.MustParseAddr("192.0.2.1"), device: "tunnel",
+		translatedTo:  []netip.Prefix{netip.MustParsePrefix("10.244.1.0/24"), netip.MustParsePrefix("fd00:1::/64")},
+		authenticated: true, encrypted: true,
 		sources: []sourceRoute{
 			{Link: "eth0", To: netip.MustParsePrefix("192.0.2.0/24")},
 			{Link: "eth0", To: netip.MustParsePrefix("0.0.0.0/0"), Source: netip.MustParseAddr("198.51.100.1")},
@@ -46,6 +48,19 @@ func TestTableFindsItsRules(t *testing.T) {
 	uplinks, err := table.uplinks()
 	require.NoError(t, err)
 	require.Equal(t, []string{"eth0", "lo"}, uplinks)
+	var most []nft.Range
+	for _, a := range []netip.Addr{netip.MustParseAddr("10.0.0.0"), netip.MustParseAddr("fd00::")} {
+		for range mostClientRanges {
+			most, a = append(most, nft.Range{First: a, Last: a}), a.Next().Next()
+		}
+	}
+	all := []nft.Range{nft.RangeOf(netip.MustParsePrefix("0.0.0.0/0")), nft.RangeOf(netip.MustParsePrefix("::/0"))}
+	for _, want := range [][]nft.Range{all, most, most[1:], all} {
+		require.NoError(t, table.setClients(want))
+		clients, err := table.clients()
+		require.NoError(t, err)
+		require.Equal(t, want, clients)
+	}
 	inForce, err = table.InForce()
 	require.NoError(t, err)
 	require.True(t, inForce)

@@ -166,6 +166,10 @@ func TestValues(t *testing.T) {
 		require.Contains(s, pod.Containers[0].Args, "-bandwidth")
 		require.NotContains(s, s.read("cnikit.yaml"), "-bandwidth")
 	})
+	s.run("translateSources", func(s tools) {
+		require.Contains(s, s.pod("translateSources=true").Containers[0].Args, "-translate-sources")
+		require.NotContains(s, s.read("cnikit.yaml"), "-translate-sources")
+	})
 	s.run("flowtable", func(s tools) {
 		require.Contains(s, s.pod("flowtable=true").Containers[0].Args, "-flowtable")
 		require.NotContains(s, s.read("cnikit.yaml"), "-flowtable")
