@@ -89,6 +89,7 @@ func measurePolicies(b *testing.B, s *podCluster) {
 		}
 		require.True(b, has(0), "a pod of this node")
 		require.Equal(b, s.peer.PodSelector != nil, has(1), "a pod of its namespace on another node")
+		require.Equal(b, s.peer.NamespaceSelector != nil, strings.Contains(table, "all_pods"), "the Pod CIDRs")
 	}
 }
 
