@@ -63,6 +63,9 @@
 //
 // If a fixed MTU is too large for a path, an IPv4 underlay fragments. Over IPv6, the routes get the path's MTU.
 //
+// If a router of an IPv6 underlay answers "packet too big", the routes to that peer get the reported MTU within two
+// seconds. They keep it until the program restarts, or the peer's address or uplink changes.
+//
 // # Cost
 //
 // A changed node costs one route lookup besides its writes. A resync looks up 256 peers, and a change to an uplink or a

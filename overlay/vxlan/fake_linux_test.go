@@ -310,6 +310,8 @@ func (k *fakeKernel) RouteFor(dst, _ netip.Addr) (nl.Route, error) {
 	return r, k.call(func() error { return nil })
 }
 
+func (k *fakeKernel) EachLearnedMTU(func(netip.Addr, int)) error { return nil }
+
 func (k *fakeKernel) WriteRoutes(op nl.Op, all []nl.Route) (errs []error) {
 	for _, r := range all {
 		errs = append(errs, k.write(func() error { return k.writeRoute(op, r) }))

@@ -33,6 +33,7 @@ type paths struct {
 	from     netip.Addr // the own address at the last look-up
 	known    map[string]path
 	last     string                 // a peer that has left, and stays known until there is another one
+	tightest string                 // the peer with the least learned MTU that the kernel still has
 	nexthops map[string]*nexthop    // by their String
 	uplinks  map[int]hostnet.Uplink // the links of the nexthops, by index
 	mtu      int                    // of the device, as last chosen or found; 0: unknown
@@ -53,6 +54,9 @@ type path struct {
 	// usual is now, or the nexthop before a fault, see [nexthop.degradesTo]. The MTU of the device depends on it, so
 	// that it does not follow each flap of a link or a routing daemon.
 	usual *nexthop
+	// learned is the MTU that a router has reported; 0: none. It lasts as long as the nexthop. The kernel forgets it
+	// after ten minutes, and learning it again would stall connections each time.
+	learned int
 }
 
 // A nexthop is the part of a route that many peers have in common.
@@ -246,7 +250,7 @@ func (p *paths) lookUp(conn netConn, on links, name string, to netip.Addr) error
 		next.usual = old.usual
 	}
 	// The routes of a new peer are not written yet.
-	p.changed = p.changed || known && p.narrowest(old.now, old.usual) != p.narrowest(next.now, next.usual)
+	p.changed = p.changed || known && p.width(old) != p.width(next)
 	p.set(name, next)
 	return nil
 }
@@ -346,6 +350,40 @@ func (p *paths) readLinks(conn netConn) error {
 	return nil
 }
 
+// learn reads the MTUs that the routers of an IPv6 underlay have reported. Nobody fragments the tunnel's packets there,
+// and the kernel ignores a learned MTU when it forwards, so pods only hear of it once it is on our routes.
+func (p *paths) learn(conn netConn) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !p.from.Is6() {
+		return nil
+	}
+	reported := map[netip.Addr]int{}
+	err := conn.EachLearnedMTU(func(to netip.Addr, mtu int) { reported[to] = hostnet.LesserMTU(reported[to], mtu) })
+	if err != nil && !errors.Is(err, nl.ErrPartial) { // the next call finds the rest
+		return err
+	}
+	p.inputMu.Lock()
+	defer p.inputMu.Unlock()
+	tightest := ""
+	for _, to := range slices.SortedFunc(maps.Keys(reported), netip.Addr.Compare) {
+		name := p.names[to]
+		known := p.known[name]
+		if known.to != to {
+			continue
+		}
+		p.changed = p.changed || known.learned != reported[to]
+		known.learned = reported[to]
+		p.known[name] = known
+		if tightest == "" || known.learned < p.known[tightest].learned {
+			tightest = name
+		}
+	}
+	p.changed = p.changed || tightest != p.tightest
+	p.tightest = tightest
+	return nil
+}
+
 // linksOf returns the sorted links of some nexthops. It is called with p.mu held.
 func (p *paths) linksOf(wanted func(*nexthop) bool) []int {
 	links := map[int]bool{}
@@ -394,6 +432,10 @@ func (p *paths) narrowest(nexthops ...*nexthop) (mtu int) {
 func (p *paths) to(name string) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	known := p.known[name]
-	return p.narrowest(known.now, known.usual)
+	return p.width(p.known[name])
+}
+
+// width returns the MTU of a path, 0 if it is unknown. It is called with p.mu held.
+func (p *paths) width(of path) int {
+	return hostnet.LesserMTU(p.narrowest(of.now, of.usual), of.learned)
 }

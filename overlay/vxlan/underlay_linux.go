@@ -17,7 +17,7 @@ const (
 	// sampled is the number of peers that an observation looks up, while events announce the changes of routes.
 	sampled = 256
 
-	// pollIPv6 is the time between two reads of the IPv6 MTU of the uplinks, which changes without an event.
+	// pollIPv6 is the time between two reads of the IPv6 MTUs of uplinks and paths, which change without an event.
 	pollIPv6 = 2 * time.Second
 
 	minIPv4MTU = 576
@@ -57,7 +57,10 @@ func (k *kernel) refreshPaths(conn netConn, on links) error {
 		k.paths.invalidateAll()
 	}
 	k.paths.invalidateSome(sampled)
-	return k.paths.measure(conn, on)
+	if err := k.paths.measure(conn, on); err != nil {
+		return err
+	}
+	return k.paths.learn(conn)
 }
 
 // followPaths calls changed after a change of the paths that concerns the targets, until ctx ends.
@@ -73,7 +76,7 @@ func (k *kernel) followPaths(ctx context.Context, conn netConn, changed func()) 
 			return
 		case <-k.paths.wake:
 		case <-poll:
-			poll, err = nil, k.paths.readLinks(conn)
+			poll, err = nil, errors.Join(k.paths.readLinks(conn), k.paths.learn(conn))
 		}
 		err = errors.Join(err, k.paths.measure(conn, k.seen()))
 		if k.paths.takeChange() || err != nil { // the observation reports the error
@@ -258,6 +261,9 @@ func (k *kernel) tooNarrow() reconcile.Findings {
 			link = p.uplinks[hop.links[i]].Name
 			limit = "the link to other nodes, " + link + ","
 		}
+	}
+	if learned := p.known[p.tightest].learned; learned != 0 && learned < outer {
+		outer, link, limit = learned, p.tightest, fmt.Sprintf("the path to node %q", p.tightest)
 	}
 	overhead := overheadOver(self.Underlay)
 	podsHaveIPv6 := hostnet.TunnelAddress(self, netip.IPv6Unspecified()).IsValid()

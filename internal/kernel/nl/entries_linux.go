@@ -56,6 +56,20 @@ func (b *Bulk) EachRoute(family, table int, take func(*Route)) error {
 	})
 }
 
+// EachLearnedMTU calls take for each IPv6 address whose path MTU the kernel has learned from an ICMP error and not yet
+// forgotten, once for each next hop; see [ErrPartial].
+func (b *Bulk) EachLearnedMTU(take func(to netip.Addr, mtu int)) error {
+	request := make([]byte, unix.SizeofRtMsg)
+	request[0] = unix.AF_INET6
+	binary.NativeEndian.PutUint32(request[8:], unix.RTM_F_CLONED)
+	return b.dump("route cache", unix.RTM_GETROUTE, request, func(m []byte) {
+		var r Route
+		if cached := !r.decode(m); cached && r.MTU != 0 {
+			take(r.Dst.Addr(), r.MTU)
+		}
+	})
+}
+
 // RouteFor returns the entry of the routing tables that the host's own packets from src to dst match, with all its next
 // hops and without a learned MTU. If they cannot be sent, the error matches [ErrNotFound].
 func (b *Bulk) RouteFor(dst, src netip.Addr) (Route, error) {

@@ -114,30 +114,44 @@ func (c *Conn) WriteAddress(link netlink.Link, w reconcile.Write[netip.Prefix, A
 	}
 	if w.Key.Addr().Is6() {
 		addr.Flags = unix.IFA_F_NODAD // detection would make it unusable for a second, although nobody could answer
-	} else if err := c.EndBroadcast(w.Key.Addr()); err != nil {
+	}
+	if err := c.EndBroadcast(w.Key.Addr()); err != nil {
 		return err
 	}
 	return c.ReplaceAddr(link, addr)
 }
 
-// EndBroadcast removes the broadcast routes for a tunnel address, which is the lowest address of a Pod CIDR.
+// EndBroadcast removes the broadcast or anycast routes for a tunnel address, the lowest address of a Pod CIDR.
 //
 // Linux before 5.14 has such a route for each IPv4 subnet, such as that of the pods' bridge. If the route is older than
-// the tunnel address, it takes precedence, and the kernel refuses the address as the source of routes.
+// the tunnel address, it takes precedence, and the kernel refuses the address as the source of routes. Every kernel
+// that forwards has the anycast route of an IPv6 subnet. If that is older, the node sends itself no "packet too big".
 func (c *Conn) EndBroadcast(addr netip.Addr) error {
-	filter := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_BROADCAST}
-	routes, err := c.RoutesWhere(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, netlink.FAMILY_V4,
+	filter, family := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_BROADCAST}, netlink.FAMILY_V4
+	if addr.Is6() {
+		filter.Type, family = unix.RTN_ANYCAST, netlink.FAMILY_V6
+	}
+	routes, err := c.RoutesWhere(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, family,
 		func(r netlink.Route) bool { return inet.Prefix(r.Dst).Addr() == addr })
 	if err != nil {
 		return err
 	}
 	for _, route := range routes {
+		if addr.Is6() && !c.isOwnBridge(route.LinkIndex) { // nothing could restore the route of a foreign link
+			continue
+		}
 		route.Flags = 0 // the kernel reports a link that is down there
 		if err := c.DelRoute(&route); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// isOwnBridge reports whether a link has the alias of the bridges of package cni/bridge.
+func (c *Conn) isOwnBridge(index int) bool {
+	link, err := c.BriefLinkByIndex(index)
+	return err == nil && link.Attrs().Alias == "cnikit:bridge"
 }
 
 // EachMainRoute passes the routes of the main table to take, in both families.
