@@ -24,6 +24,7 @@ type cluster struct {
 type nodes struct {
 	self     overlay.Peer
 	tunneled []netip.Addr   // the addresses of the peers behind the tunnel, sorted
+	inSite   []netip.Addr   // those of them that are in the own site
 	podCIDRs []netip.Prefix // of all nodes, sorted
 	samples  [2][]overlay.Peer
 }
@@ -104,6 +105,7 @@ func (c *cluster) nodes() *nodes {
 		c.sorted = sortPeers(*c.self, c.peers)
 	}
 	n := &nodes{self: *c.self, tunneled: slices.Clone(c.sorted.tunneled), podCIDRs: slices.Clone(c.sorted.podCIDRs)}
+	n.inSite = slices.Clone(c.sorted.inSite)
 	for path, all := range c.sorted.names {
 		count := min(len(all), mostSamples)
 		for i := range count {
@@ -120,6 +122,7 @@ type sortedPeers struct {
 	underlayBits int         // of the own address
 	names        [2][]string // of peers behind the tunnel, and of direct ones
 	tunneled     []netip.Addr
+	inSite       []netip.Addr
 	podCIDRs     []netip.Prefix
 }
 
@@ -131,6 +134,7 @@ func sortPeers(self overlay.Peer, peers map[string]overlay.Peer) *sortedPeers {
 	slices.Sort(s.names[0])
 	slices.Sort(s.names[1])
 	slices.SortFunc(s.tunneled, netip.Addr.Compare)
+	slices.SortFunc(s.inSite, netip.Addr.Compare)
 	slices.SortFunc(s.podCIDRs, comparePrefixes)
 	return s
 }
@@ -146,6 +150,9 @@ func (s *sortedPeers) edit(p overlay.Peer, op listOp) {
 	default:
 		s.names[0] = editList(s.names[0], p.Name, op, strings.Compare)
 		s.tunneled = editList(s.tunneled, p.Underlay, op, netip.Addr.Compare)
+		if p.Private {
+			s.inSite = editList(s.inSite, p.Underlay, op, netip.Addr.Compare)
+		}
 	}
 }
 

@@ -153,6 +153,12 @@ func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving firewall
 	leaving = arriving
 	arriving.Path, arriving.In, arriving.Dst = firewall.Input, link, n.self.Underlay
 	leaving.Path, leaving.Out, leaving.Src, leaving.FollowNAT = firewall.Output, link, n.self.Underlay, true
+	switch dialsOut := n.self.Private && !n.self.Public.IsValid(); {
+	case dialsOut && len(n.inSite) > 0: // only these can dial this node
+		arriving.Peers = n.inSite
+	case dialsOut:
+		arriving.Reply = true
+	}
 	return arriving, leaving
 }
 
