@@ -32,6 +32,14 @@ func (h *host) hasWireGuard(t *testing.T) bool {
 
 // newWireGuardCluster returns two hosts that can run both backends. wireguard-go stands in for a missing device.
 func newWireGuardCluster(t *testing.T) *cluster {
+	c := newWireGuardClusterWithoutRanges(t)
+	for _, h := range c.hosts {
+		h.flags = append(h.flags, "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24")
+	}
+	return c
+}
+
+func newWireGuardClusterWithoutRanges(t *testing.T) *cluster {
 	cnitest.NeedRoot(t)
 	c := newCluster(t, 2)
 	for _, h := range c.hosts {
@@ -178,7 +186,6 @@ func TestANodeThatEncryptsAloneWarns(t *testing.T) {
 	a.start(t, "-backend=wireguard", "-also-receive=vxlan")
 	silence := finding("wireguard-no-handshake", "", "51820")
 	a.awaitWarning(t, silence, true)
-	require.Contains(t, a.log(), "set -wireguard-pod-ranges")
 	a.check(t, exitFindings).has(t, "fail", "peers", finding("", "b", "encrypted tunnel"))
 	b.restart(t, "-also-receive=wireguard")
 	a.awaitWarning(t, silence, false)

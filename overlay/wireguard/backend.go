@@ -31,6 +31,7 @@ type Backend struct {
 	wanted *wanted
 	kernel *kernel
 
+	silences    silences
 	sysctlStore *hostnet.Sysctls
 
 	start      *reconcile.Table[string, string] // always empty
@@ -172,9 +173,17 @@ func (b *Backend) findings() reconcile.Findings {
 }
 
 func (b *Backend) problems() []overlay.Problem {
+	unanswered := b.silences.unanswered()
 	b.wanted.RLock()
 	defer b.wanted.RUnlock()
-	return b.wanted.sortedProblems()
+	found := b.wanted.sortedProblems()
+	for key := range unanswered {
+		if p, ok := b.wanted.peers[key]; ok {
+			found = append(found, noHandshake(p))
+		}
+	}
+	slices.SortStableFunc(found, func(a, b overlay.Problem) int { return cmp.Compare(a.Node, b.Node) })
+	return found
 }
 
 func (b *Backend) advertise() (overlay.Parameters, map[string]string) {

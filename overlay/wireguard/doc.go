@@ -39,7 +39,8 @@
 //
 // A peer without a valid publicKey has the problem no-key or bad-key, and packets for its pods are dropped. A peer with
 // an invalid listenPort has the problem no-endpoint and can only dial out. So does the younger of two nodes that share
-// a public address and a port.
+// a public address and a port. A peer without a session that has not answered for a minute has the problem
+// no-handshake, and the backend keeps dialing it.
 //
 // WireGuard replies to the source of a peer's last packet, which the backend doesn't treat as drift:
 //

@@ -30,6 +30,7 @@ const (
 	BadKey       = "bad-key"       // the key is not 32 bytes in base64
 	DuplicateKey = "duplicate-key" // an older node has the key
 	NoEndpoint   = "no-endpoint"   // the port is invalid or taken, or neither of two nodes has a public address
+	NoHandshake  = "no-handshake"  // the node has no session, and has not answered for a minute
 )
 
 // A peerIndex computes the desired state from the nodes. The cost of a change depends only on the changed nodes and on

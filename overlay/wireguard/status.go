@@ -38,6 +38,9 @@ type PeerStatus struct {
 	Handshake time.Time `json:"handshake,omitzero"`
 	Received  int64     `json:"received"` // bytes
 	Sent      int64     `json:"sent"`     // bytes
+
+	// Unanswered means that the peer is not idle, but has the problem [NoHandshake]. It needs [Backend.Watch].
+	Unanswered bool `json:"unanswered,omitempty"`
 }
 
 // Status reads the key files and the device. A missing file or device is not an error.
@@ -50,6 +53,7 @@ func (b *Backend) Status() (Status, error) {
 	if err != nil {
 		return Status{}, err
 	}
+	unanswered := b.silences.unanswered()
 	b.wanted.RLock()
 	defer b.wanted.RUnlock()
 	peers := make(map[string]PeerStatus, len(b.wanted.nodes))
@@ -64,6 +68,7 @@ func (b *Backend) Status() (Status, error) {
 			peers[want.Node] = PeerStatus{
 				Node: want.Node, PublicKey: peers[want.Node].PublicKey, Endpoint: endpointOf(p.Endpoint),
 				Handshake: p.LastHandshakeTime, Received: p.ReceiveBytes, Sent: p.TransmitBytes,
+				Unanswered: unanswered[p.PublicKey],
 			}
 		}
 	}

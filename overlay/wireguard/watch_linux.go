@@ -23,7 +23,8 @@ const (
 
 // Watch implements [overlay.Backend]. It follows the kernel's events for links, addresses, routes and rules. WireGuard
 // and nftables are polled: a changed key file is found within a second, and a changed key, port or peer of the device
-// within 2 s plus 2 ms for each peer. Watch also starts the handshakes with new peers.
+// within 2 s plus 2 ms for each peer. Watch also starts the handshakes with new peers, and finds the peers that do not
+// answer.
 func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	if err := b.watch(ctx, trigger); err != nil && ctx.Err() == nil {
 		return fmt.Errorf("watch wireguard: %w", err)
@@ -141,6 +142,11 @@ func (b *Backend) drifted() (targets []reconcile.Target) {
 	for i := 0; i < len(has.peers) && !differs; i++ {
 		want, ok := b.wanted.peer(has.peers[i].PublicKey)
 		differs = !ok || !want.equal(k.observed(has.peers[i]))
+	}
+	if err == nil {
+		retry, changed := b.silences.observe(has.peers, time.Now())
+		k.handshaker.request(retry...)
+		differs = differs || changed // an agent reads the problems after a round
 	}
 	if differs {
 		targets = append(targets, b.peers)

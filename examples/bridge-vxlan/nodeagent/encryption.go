@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net/netip"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -14,6 +15,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 	"github.com/cnikit/cnikit/reconcile"
@@ -30,6 +32,7 @@ const (
 
 	codePeerWithoutKey = "wireguard-peer-without-key"
 	codeNoHandshake    = "wireguard-no-handshake"
+	codeNoPodRange     = "wireguard-no-pod-range"
 )
 
 func keyFlag(f *flag.FlagSet, path *string) {
@@ -238,14 +241,30 @@ func (t *tunnel) checkHandshakes(context.Context, agent.Config) error {
 	)
 }
 
+// missingRanges returns a finding if the pod ranges do not cover a Pod CIDR of this node. They then lack a family, or a
+// part of the cluster.
+func (t *tunnel) missingRanges(self *overlay.Peer) reconcile.Findings {
+	if self == nil {
+		return nil
+	}
+	for _, cidr := range self.PodCIDRs {
+		covers := func(r netip.Prefix) bool { return r.Bits() <= cidr.Bits() && r.Contains(cidr.Addr()) }
+		if !slices.ContainsFunc(t.encrypted.PodRanges, covers) {
+			return reconcile.Findings{{
+				Code: codeNoPodRange, Subject: cidr.String(),
+				Message: fmt.Sprintf("no pod range covers %v, so packets for the pods of an unknown or deleted node "+
+					"leave as cleartext", cidr),
+				Fix: "set the Helm value podRanges, or -wireguard-pod-ranges, to all pod ranges of the cluster",
+			}}
+		}
+	}
+	return nil
+}
+
 // awaitHandshake warns while none of the peers has ever answered, which is more likely a fault of this node than of all
-// others. Single silent peers may be down; the metrics count them. It also logs that the ranges of pods are missing.
+// others. Single silent peers may be down; the backend reports them as problems.
 func (t *tunnel) awaitHandshake(ctx context.Context, n *agent.Node) error {
 	const subject = "-backend=wireguard"
-	if len(t.encrypted.PodRanges) == 0 {
-		n.Config().Log.Warn("packets for the pods of a node that is not in the topology leave in clear; " +
-			"set -wireguard-pod-ranges to the ranges of the cluster")
-	}
 	for again, since := time.Tick(time.Second), time.Now(); ; {
 		s, _ := t.status() // the target of the device reports the error
 		if slices.ContainsFunc(s.Peers, func(p wireguard.PeerStatus) bool { return !p.Handshake.IsZero() }) {

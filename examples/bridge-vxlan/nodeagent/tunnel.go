@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/overlay/wireguard"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // The values of -backend and -also-receive.
@@ -237,6 +238,7 @@ func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 	}
 	if t.backend == byWireGuard {
 		h.Run = func(ctx context.Context) error { return t.awaitHandshake(ctx, n) }
+		h.MinorFindings = func() reconcile.Findings { return t.missingRanges(n.Self()) }
 	}
 	h.Details = t.details
 	h.Tables = func() []agent.Table { return t.tables(n.Config().Node) }

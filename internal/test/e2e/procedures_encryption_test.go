@@ -8,12 +8,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/e2e/cluster"
 )
 
 // testEncryption changes a running network to WireGuard and back, and then installs one with WireGuard.
 func (o *operator) testEncryption(t *testing.T) {
 	o.vars["VALUES"] = o.provideWireGuard(t)
 	defer delete(o.vars, "VALUES")
+	o.vars["POD_RANGES"] = cluster.PodRanges
 	o.run(t, "install")
 	o.settled(t)
 	pods := o.runPods(t, "steady", o.nodes...)
@@ -31,6 +33,7 @@ func (o *operator) testEncryption(t *testing.T) {
 		o.requirePath(t, pods, wireguardDevice)
 		o.run(t, "end vxlan")
 		o.checkAllNodes(t)
+		o.requirePodRanges(t)
 	})
 	for _, n := range o.nodes {
 		require.Empty(t, shellOn(t, n, "ip link show type vxlan; ss -Huln sport = 4789"))
@@ -55,6 +58,7 @@ func (o *operator) testEncryption(t *testing.T) {
 	o.run(t, "install with wireguard")
 	o.settled(t)
 	o.checkAllNodes(t)
+	o.requirePodRanges(t)
 	pods = o.runPods(t, "encrypted", o.nodes...)
 	expectMTU(t, wireguardMTU, pods)
 	requireAllPairs(t, pods...)
@@ -90,6 +94,17 @@ func (o *operator) requirePath(t *testing.T, pods []*pod, device string) {
 	for i, p := range pods {
 		for _, ip := range pods[1-i].ips {
 			require.Contains(t, shellOn(t, p.node, "ip route get "+ip.String()), " dev "+device+" ")
+		}
+	}
+}
+
+// requirePodRanges checks that packets for unknown nodes are dropped.
+func (o *operator) requirePodRanges(t *testing.T) {
+	t.Helper()
+	for _, n := range o.nodes {
+		routes := shellOn(t, n, "ip -4 route; ip -6 route")
+		for cidr := range strings.SplitSeq(cluster.PodRanges, ",") {
+			require.Contains(t, routes, "blackhole "+cidr)
 		}
 	}
 }

@@ -55,9 +55,9 @@ func TestConformanceOverWireGuard(t *testing.T) {
 		Proxy: cluster.ProxyNFTables, DNS: true, DualStack: true, SuiteImages: true, NodeGrace: time.Minute,
 	})
 	o := s.newOperator(t, root)
-	o.vars["VALUES"] = s.provideWireGuard(t)
+	o.vars["VALUES"], o.vars["POD_RANGES"] = s.provideWireGuard(t), cluster.PodRanges
 	o.shell(t, `"$(scripts/helm.sh)" install cnikit examples/bridge-vxlan/deploy/chart -n kube-system \
-		-f "$VALUES" --set backend=wireguard`)
+		-f "$VALUES" --set backend=wireguard --set "podRanges={$POD_RANGES}"`)
 	s.settled(t)
 	s.awaitDNS(t)
 	for _, n := range s.nodes {

@@ -28,7 +28,7 @@ func NewCollector(status func() (wireguard.Status, error)) prometheus.Collector 
 	return &collector{
 		status: status,
 		peers: prometheus.NewDesc(prefix+"peers", "Other nodes by state: connected (handshake within three minutes), "+
-			"idle (older handshake), no_handshake or no_key.", []string{"state"}, nil),
+			"idle (older handshake), no_handshake (none, or no answer any more) or no_key.", []string{"state"}, nil),
 		age: prometheus.NewDesc(prefix+"oldest_handshake_age_seconds",
 			"Time since the last handshake, of the peer for which it is longest; idle peers do not renew theirs.", nil, nil),
 		pending: prometheus.NewDesc(prefix+"rotation_pending",
@@ -59,7 +59,7 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 		switch age := time.Since(p.Handshake); {
 		case p.PublicKey == "":
 			counts["no_key"]++
-		case p.Handshake.IsZero():
+		case p.Handshake.IsZero() || p.Unanswered:
 			counts["no_handshake"]++
 		case age < session:
 			counts["connected"]++

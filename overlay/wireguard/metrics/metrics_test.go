@@ -22,6 +22,7 @@ func ExampleNewCollector() {
 			{Node: "c", PublicKey: "c"},
 			{Node: "d"},
 			{Node: "e"},
+			{Node: "f", PublicKey: "f", Handshake: time.Now().Add(-10 * time.Minute), Unanswered: true},
 		}}, nil
 	}
 	registry := prometheus.NewRegistry()
@@ -44,7 +45,7 @@ func ExampleNewCollector() {
 	// cnikit_wireguard_oldest_handshake_age_seconds 6e+02
 	// cnikit_wireguard_peers connected 1
 	// cnikit_wireguard_peers idle 1
-	// cnikit_wireguard_peers no_handshake 1
+	// cnikit_wireguard_peers no_handshake 2
 	// cnikit_wireguard_peers no_key 2
 	// cnikit_wireguard_rotation_pending 0
 }

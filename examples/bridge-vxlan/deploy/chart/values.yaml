@@ -29,6 +29,9 @@ apiServer:
 # The tunnel between nodes: vxlan (unencrypted) or wireguard. WireGuard implies advertise and its RBAC permission,
 # because agents publish their public keys.
 backend: vxlan
+# The cluster's pod ranges, such as [10.244.0.0/16, "fd00:10:244::/56"]. Set them for WireGuard: it then drops packets
+# for the pods of an unknown or deleted Node, which would otherwise leave unencrypted.
+podRanges: []
 # A second backend to accept while you switch a running cluster. docs/run/encrypt-traffic.md has the three steps.
 alsoReceive: ""
 # Allows an upgrade that skips one of those steps. Updated nodes cannot reach the others until the rollout ends.

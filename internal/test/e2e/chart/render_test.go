@@ -214,7 +214,9 @@ func TestValues(t *testing.T) {
 	})
 	s.run("WireGuard", func(s tools) {
 		for values, flags := range map[string][]string{
-			"backend=wireguard":                   {"-backend=wireguard"},
+			"backend=wireguard": {"-backend=wireguard"},
+			"backend=wireguard,podRanges={10.244.0.0/16,fd00::/56}": {"-wireguard-pod-ranges=10.244.0.0/16,fd00::/56"},
+
 			"alsoReceive=wireguard":               {"-also-receive=wireguard"},
 			"backend=wireguard,alsoReceive=vxlan": {"-backend=wireguard", "-also-receive=vxlan"},
 		} {
@@ -281,6 +283,7 @@ func TestBadValues(t *testing.T) {
 		"policyAudit=true,networkPolicy=false":   {"policyAudit: needs agents"},
 		"policyAuditNamespaces={*}":              {"/policyAuditNamespaces/0"},
 		"backend=ipsec":                          {"/backend"},
+		"podRanges={10.244.0.0}":                 {"podRanges"},
 		"alsoReceive=vxlan":                      {"is the backend already"},
 		"extraArgs={-backend=wireguard}":         {"set the value backend"},
 		"bandwidth=10M":                          {"/bandwidth"},

@@ -19,6 +19,9 @@ import (
 
 // The underlay is 192.0.2.0/24 (RFC 5737), and for IPv6 a part of 2001:db8::/32 (RFC 3849): the control plane has the
 // first address, the nodes have the addresses from firstNode on.
+// PodRanges are the ranges from which a Node gets a /24 and a /64.
+const PodRanges = "10.244.0.0/16,fd00:10:244::/56"
+
 const (
 	apiHost   = "192.0.2.1"
 	apiPort   = 6443
@@ -26,7 +29,6 @@ const (
 	underlay6 = "2001:db8:192::/64"
 	firstNode = 11
 
-	clusterCIDRs   = "10.244.0.0/16,fd00:10:244::/56" // a Node gets a /24 and a /64
 	serviceCIDRs   = "10.96.0.0/16,fd00:10:96::/108"
 	firstService4  = "10.96.0.1"
 	firstService6  = "fd00:10:96::1"
@@ -165,7 +167,7 @@ func (p *controlPlane) startControllers() (err error) {
 	}
 	p.controller, err = p.component("kube-controller-manager", append([]string{
 		"--cert-dir=" + p.path("controller-certs"),
-		"--allocate-node-cidrs", "--cluster-cidr=" + clusterCIDRs,
+		"--allocate-node-cidrs", "--cluster-cidr=" + PodRanges,
 		"--service-cluster-ip-range=" + serviceCIDRs,
 		"--service-account-private-key-file=" + p.path("apiserver.key"),
 		"--root-ca-file=" + p.path("apiserver.crt"),

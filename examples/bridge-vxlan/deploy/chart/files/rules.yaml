@@ -60,7 +60,7 @@ groups:
           summary: Another program keeps changing {{ $labels.target }} at {{ $labels.instance }}.
           description: Tell the host's network manager to ignore cnikit's interfaces. See docs/run/prepare-hosts.md.
       - alert: CnikitNodeProblems
-        expr: max by (job, kind) (cnikit_overlay_problems{kind!~"stale|unreachable"}) > 0
+        expr: max by (job, kind) (cnikit_overlay_problems{kind!~"stale|unreachable|no-handshake"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -78,7 +78,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: WireGuard peers have never answered {{ $value }} agents.
+          summary: WireGuard peers do not answer {{ $value }} agents.
           description: A node is down, or a firewall drops the WireGuard port. Run cnikit-agent status to see which nodes.
       - alert: CnikitKeyRotationPending
         expr: cnikit_wireguard_rotation_pending == 1

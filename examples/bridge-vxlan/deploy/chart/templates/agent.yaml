@@ -95,6 +95,9 @@ spec:
             {{- if ne .Values.backend "vxlan" }}
             - -backend={{ .Values.backend }}
             {{- end }}
+            {{- with .Values.podRanges }}
+            - -wireguard-pod-ranges={{ join "," . }}
+            {{- end }}
             {{- with .Values.alsoReceive }}
             - -also-receive={{ . }}
             {{- end }}
