@@ -32,9 +32,9 @@ func checkCommand(o *options) cli.Command {
 		Text: `
 Checks permissions, kernel, nodes, tunnel port, MTU, sysctls, routes, firewall, runtime
 directories, leftovers of other CNIs, and the running agent. If the agent is ready, it pings up
-to 100 other nodes over the pod network. Each cause gets a line with its fix and code: FAIL
-breaks the network, note may matter. It changes nothing, though the kernel may load modules.
-Paste the whole output into bug reports.`,
+to 100 other nodes over the pod network, with small and full-size packets. Each cause gets a
+line with its fix and code: FAIL breaks the network, note may matter. It changes nothing, though
+the kernel may load modules. Paste the whole output into bug reports.`,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateRun); err != nil {
 				return err
@@ -81,7 +81,7 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 	v, err := status.Ask(ctx, o.socket)
 	var pinged []overlay.Peer
 	if facts.TunnelAddresses {
-		pinged = d.Peers(ctx, topology, probe.Port(facts), err == nil && v.Ready)
+		pinged = d.Peers(ctx, topology, probe.Port(facts), v.Report)
 	} else if len(topology.Peers) > 0 {
 		d.Notef("peers", doctor.CodeSkipped,
 			"are not pinged, because the backend %s does not give nodes addresses on the path of pods", o.Backend.Name())

@@ -29,6 +29,7 @@ const (
 	CodeKernelUnsupported = "kernel-unsupported"
 	codePeerUnreachable   = "peer-unreachable"
 	codeTunnelBlocked     = "tunnel-blocked"
+	codeNarrowPath        = "narrow-path"
 	codePermissionDenied  = "permission-denied"
 	codeSysctlReadOnly    = "sysctl-read-only"
 	codeRuntimeDirectory  = "runtime-directory"
@@ -257,9 +258,9 @@ func (d *Doctor) leftovers() {
 	}
 }
 
-// Peers looks for firewalls between the nodes, and returns the nodes that it has pinged. port is the port of the
-// tunnel, or 0.
-func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, ready bool) []overlay.Peer {
+// Peers looks for firewalls and narrow paths between the nodes, and returns the nodes that it has pinged. port is the
+// port of the tunnel, or 0; agent is the report of the running agent, or zero.
+func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, agent status.Report) []overlay.Peer {
 	sample := slices.DeleteFunc(slices.Clone(t.Peers), func(peer overlay.Peer) bool {
 		return t.Self == nil || !probe.ShareFamily(*t.Self, peer)
 	})
@@ -267,7 +268,7 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, ready 
 	if len(sample) == 0 {
 		return nil
 	}
-	if !ready {
+	if !agent.Ready {
 		d.Notef("peers", CodeSkipped,
 			"are not pinged, so a firewall that drops %s is not found; run this again when the agent is ready",
 			probe.Packets(port))
@@ -301,7 +302,40 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, ready 
 	}
 	d.Check("peers", fmt.Sprintf("%d of %d pinged nodes answer on the path of pods", len(sample)-len(down), len(sample)),
 		append(fault(codeTunnelBlocked, blocked, "answer only on the underlay", "its agent is ready"), unanswered...)...)
+	silent := slices.Concat(blocked, down)
+	answering := slices.DeleteFunc(slices.Clone(sample), func(peer overlay.Peer) bool {
+		return slices.ContainsFunc(silent, func(other overlay.Peer) bool { return other.Name == peer.Name })
+	})
+	d.pathMTU(ctx, *t.Self, answering, agent.MTU)
 	return sample
+}
+
+// pathMTU checks that the paths to peers carry the largest packets of pods.
+func (d *Doctor) pathMTU(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu int) {
+	const minIPv6MTU = 1280 // also the least MTU of WireGuard
+	if len(peers) == 0 || mtu == 0 {
+		return
+	}
+	switch narrow := probe.Narrow(ctx, self, peers, mtu); {
+	case ctx.Err() != nil:
+	case len(narrow) == 0:
+		d.OK("path MTU", fmt.Sprintf("packets of %d bytes pass to the nodes that answer", mtu))
+	case narrow[0].Bytes == 0:
+		d.Notef("path MTU", CodeSkipped, "is not known, because too many pings to %q are lost", narrow[0].Node)
+	default:
+		w := narrow[0]
+		fix := fmt.Sprintf("raise the MTU of the network between the nodes by %d", mtu-w.Bytes)
+		if w.Bytes >= minIPv6MTU {
+			fix = fmt.Sprintf("run all agents with -mtu=%d, or %s", w.Bytes, fix)
+		} else {
+			fix += fmt.Sprintf(", or, with VXLAN and only IPv4 pods, run all agents with -mtu=%d", w.Bytes)
+		}
+		d.Fail("path MTU", reconcile.Finding{
+			Code: codeNarrowPath, Subject: w.Node, Fix: fix,
+			Message: fmt.Sprintf("pods have an MTU of %d, but packets above %d bytes are lost between this node and %q",
+				mtu, w.Bytes, w.Node),
+		})
+	}
 }
 
 // Agent prints the findings of the running agent, and the peers that only its own probes have found unreachable.

@@ -3,11 +3,8 @@
 package probe
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"crypto/rand"
-	"encoding/binary"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -17,7 +14,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -158,21 +154,34 @@ func Packets(port int) string {
 	return fmt.Sprint("UDP port ", port)
 }
 
-// firstSilent pings one tunnel address of each common family, and returns the first without an answer.
-func (p *Prober) firstSilent(ctx context.Context, self, peer overlay.Peer) netip.Addr {
+// A path leads from an address of this node to one of a peer.
+type path struct{ from, to netip.Addr }
+
+// podPaths returns the path between two tunnel addresses for each common family.
+func podPaths(self, peer overlay.Peer) (paths []path) {
 	for _, six := range []bool{false, true} {
 		inFamily := func(cidr netip.Prefix) bool { return cidr.Addr().Is6() == six }
 		from, to := slices.IndexFunc(self.PodCIDRs, inFamily), slices.IndexFunc(peer.PodCIDRs, inFamily)
-		if from >= 0 && to >= 0 && !p.answers(ctx, self.PodCIDRs[from].Addr(), peer.PodCIDRs[to].Addr()) {
-			return peer.PodCIDRs[to].Addr()
+		if from >= 0 && to >= 0 {
+			paths = append(paths, path{self.PodCIDRs[from].Addr(), peer.PodCIDRs[to].Addr()})
+		}
+	}
+	return paths
+}
+
+// firstSilent pings one tunnel address of each common family, and returns the first without an answer.
+func (p *Prober) firstSilent(ctx context.Context, self, peer overlay.Peer) netip.Addr {
+	for _, on := range podPaths(self, peer) {
+		if !p.answers(ctx, on, smallPacket) {
+			return on.to
 		}
 	}
 	return netip.Addr{}
 }
 
-func (p *Prober) answers(ctx context.Context, from, to netip.Addr) (answered bool) {
+func (p *Prober) answers(ctx context.Context, on path, size int) (answered bool) {
 	for try := 0; try < probeTries && !answered && ctx.Err() == nil; try++ {
-		took, err := ping(from, to)
+		took, err := ping(on, size)
 		p.mu.Lock()
 		answered = err == nil
 		if answered {
@@ -200,13 +209,7 @@ func (p *Prober) Counts() Counts {
 }
 
 // ShareFamily reports whether two nodes have Pod CIDRs of one family.
-func ShareFamily(a, b overlay.Peer) bool {
-	return slices.ContainsFunc(a.PodCIDRs, func(own netip.Prefix) bool {
-		return slices.ContainsFunc(b.PodCIDRs, func(other netip.Prefix) bool {
-			return own.Addr().Is6() == other.Addr().Is6()
-		})
-	})
-}
+func ShareFamily(a, b overlay.Peer) bool { return len(podPaths(a, b)) > 0 }
 
 // Silent returns the peers that do not answer on the path of pods. Blocked ones answer on the underlay.
 func Silent(ctx context.Context, self overlay.Peer, peers []overlay.Peer) (blocked, down []overlay.Peer) {
@@ -216,7 +219,7 @@ func Silent(ctx context.Context, self overlay.Peer, peers []overlay.Peer) (block
 	for i, peer := range peers {
 		probes.Go(func() {
 			silent[i] = p.firstSilent(ctx, self, peer).IsValid()
-			up[i] = !silent[i] || peer.Underlay.IsValid() && p.answers(ctx, self.Underlay, peer.Underlay)
+			up[i] = !silent[i] || peer.Underlay.IsValid() && p.answers(ctx, path{self.Underlay, peer.Underlay}, smallPacket)
 		})
 	}
 	probes.Wait()
@@ -228,31 +231,4 @@ func Silent(ctx context.Context, self overlay.Peer, peers []overlay.Peer) (block
 		}
 	}
 	return blocked, down
-}
-
-// ping sends an echo request (RFC 792, RFC 4443) and returns the time until the reply.
-func ping(from, to netip.Addr) (time.Duration, error) {
-	network, request, reply := "ip4:1", byte(8), byte(0)
-	if to.Is6() {
-		network, request, reply = "ip6:58", 128, 129
-	}
-	socket, err := net.DialIP(network, &net.IPAddr{IP: from.AsSlice()}, &net.IPAddr{IP: to.AsSlice()})
-	if err != nil {
-		return 0, err
-	}
-	defer socket.Close() //nolint:errcheck // nothing is buffered
-	packet := append([]byte{request, 0, 0, 0}, rand.Text()[:20]...)
-	binary.BigEndian.PutUint16(packet[2:], inet.Checksum(packet)) // the kernel replaces it for IPv6
-	began := time.Now()
-	if err := socket.SetDeadline(began.Add(probeTimeout)); err != nil {
-		return 0, err
-	}
-	_, err = socket.Write(packet)
-	for got := make([]byte, 128); err == nil; {
-		var n int
-		if n, _, err = socket.ReadFrom(got); n == len(packet) && got[0] == reply && bytes.Equal(got[4:n], packet[4:]) {
-			return time.Since(began), nil
-		}
-	}
-	return 0, err
 }

@@ -1,0 +1,94 @@
+package probe
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/overlay"
+)
+
+const (
+	mostMeasured = 10 // paths, so that the pings do not congest a slow link
+	mostRounds   = 100
+	roundTime    = 100 * time.Millisecond
+
+	// proof is the number of replies of one size, without a larger one, that makes it the limit. Each round has a
+	// larger packet, so at any rate of random loss the odds of a false limit are one in a million.
+	proof = 20
+)
+
+// A Width is the size of the largest packet that passes between this node and a peer.
+type Width struct {
+	Node  string
+	Bytes int // 0: too many pings are lost to tell
+}
+
+// Narrow sends packets of the pods' MTU on the path of pods, and measures some of the paths that lose them. It returns
+// those that are narrower, the narrowest first and the unknown ones last.
+func Narrow(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu int) (found []Width) {
+	var p Prober
+	var probes sync.WaitGroup
+	results := make(chan Width, mostMeasured)
+	turns := make(chan struct{}, mostMeasured)
+	for _, peer := range peers {
+		for _, on := range podPaths(self, peer) {
+			probes.Go(func() {
+				if p.answers(ctx, on, mtu) {
+					return
+				}
+				select {
+				case turns <- struct{}{}:
+					results <- Width{peer.Name, measure(ctx, on, mtu)}
+				default:
+				}
+			})
+		}
+	}
+	probes.Wait()
+	close(results)
+	for w := range results {
+		if w.Bytes < mtu {
+			found = append(found, w)
+		}
+	}
+	slices.SortFunc(found, func(a, b Width) int {
+		return cmp.Or(cmp.Compare(cmp.Or(a.Bytes, mtu), cmp.Or(b.Bytes, mtu)), cmp.Compare(a.Node, b.Node))
+	})
+	return found
+}
+
+func measure(ctx context.Context, on path, mtu int) int {
+	e, err := openEcho(on, mtu)
+	if err != nil {
+		return 0
+	}
+	defer e.close()
+	return largestPassing(ctx, mtu, e.exchange)
+}
+
+// largestPassing returns the largest size up to mtu that gets a reply, or 0 if it cannot tell. Only a reply moves the
+// search on, so lost and late packets delay it but do not mislead it.
+func largestPassing(ctx context.Context, mtu int, exchange func(sizes []int) (replies []int)) int {
+	passes, confirmed := smallPacket, 0
+	for round := 0; round < mostRounds && ctx.Err() == nil; round++ {
+		sizes := []int{mtu}
+		for step := 1; passes+step < mtu; step *= 4 {
+			sizes = append(sizes, passes+step)
+		}
+		// The known size goes last, so that a full queue or a rate limit does not favor it.
+		for _, size := range exchange(append(sizes, passes)) {
+			if size > passes {
+				passes, confirmed = size, 0
+			} else if size == passes {
+				confirmed++
+			}
+		}
+		if passes == mtu || confirmed >= proof {
+			return passes
+		}
+	}
+	return 0
+}
