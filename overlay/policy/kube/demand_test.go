@@ -339,7 +339,8 @@ func randomPodName(i int) string { return fmt.Sprintf("n%d/p%d", i%randomNamespa
 func (g generator) pod(i int) fakeapi.Object {
 	node := g.pick("a", "b", "b", "b")
 	p := labeled(randomPodName(i), node, fmt.Sprintf("10.0.%d.%d", node[0]-'a', i+2), g.labels()...)
-	p.Spec.Containers = []corev1.Container{{Ports: []corev1.ContainerPort{{Name: "http", ContainerPort: 80 + g.Int32N(2)}}}}
+	port := corev1.ContainerPort{Name: "http", ContainerPort: 80 + g.Int32N(2)}
+	p.Spec.Containers = []corev1.Container{{Ports: []corev1.ContainerPort{port}}}
 	return p
 }
 
