@@ -27,6 +27,7 @@ func needsOf(r policy.ClusterRule) (k kinds) {
 // clusterState is the part of a join for cluster policies.
 type clusterState struct {
 	policies map[string]policy.ClusterPolicy // nil until they are listed
+	held     hold[policy.ClusterPolicy]
 	needs    kinds
 	assumed  kinds // the complete lists for which the sink has the policies
 }
@@ -36,11 +37,11 @@ type clusterSink struct{ *join }
 
 func (s clusterSink) Replace(all []policy.ClusterPolicy) {
 	s.cluster.policies = map[string]policy.ClusterPolicy{}
-	s.sink.ClusterPolicies.Replace(s.record(all))
+	s.cluster.held.Replace(s.record(all))
 }
 
 func (s clusterSink) Set(policies ...policy.ClusterPolicy) {
-	s.sink.ClusterPolicies.Set(s.record(policies)...)
+	s.cluster.held.Set(s.record(policies)...)
 }
 
 func (s clusterSink) Delete(policies ...policy.ClusterPolicy) {
@@ -48,7 +49,7 @@ func (s clusterSink) Delete(policies ...policy.ClusterPolicy) {
 		delete(s.cluster.policies, p.Name)
 	}
 	s.record(nil)
-	s.sink.ClusterPolicies.Delete(policies...)
+	s.cluster.held.Delete(policies...)
 }
 
 // record returns the policies in their form for the sink.
@@ -96,6 +97,7 @@ func (j *join) reviewWithheld() {
 	j.cluster.assumed = listed
 	if len(j.cluster.policies) > 0 {
 		clusterSink{j}.Set(slices.Collect(maps.Values(j.cluster.policies))...)
+		j.cluster.held.release(j, j.sink.ClusterPolicies)
 	}
 }
 

@@ -182,7 +182,7 @@ func (j *join) watchVersion(ctx context.Context, version string, final func(erro
 		if err != nil {
 			return err
 		}
-		q := &queue[policy.ClusterPolicy]{keyOf: func(p policy.ClusterPolicy) key { return key{name: p.Name} }}
+		q := &queue[policy.ClusterPolicy]{keyOf: clusterPolicyKey}
 		return watcher.Feed(ctx, q, func(failure kubewatch.Failure) {
 			if final(failure.Err) {
 				cancel()

@@ -14,9 +14,6 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// maxHold limits the time for which a new local pod waits for the lists of its peers.
-const maxHold = 2 * time.Second
-
 // A join makes one stream of pods out of several watches. The first has the pods of this node, and the others,
 // which run on demand, have pods of other nodes. No pod is on both sides, so their order does not matter. A name can be
 // on both while a StatefulSet moves its pod; the pod of this node then wins, because it may need isolation.
@@ -35,15 +32,16 @@ type join struct {
 	started    bool         // the sink has had a list of pods
 	unverified map[key]bool // the pods whose published addresses are outside the Pod CIDRs of their node
 
-	policies    map[string]map[string]policy.Policy // by namespace and name
-	needs       needs                               // nil until the policies are listed
-	cluster     clusterState
-	namespaces  map[string]policy.Namespace // nil until they are listed
-	selected    map[string][]string         // a cache of selectNamespaces
-	cidrs       []netip.Prefix              // of this node
-	coverage    coverage
-	demand      demand // of all local pods
-	demandStale bool
+	policies     map[string]map[string]policy.Policy // by namespace and name
+	heldPolicies hold[policy.Policy]
+	needs        needs // nil until the policies are listed
+	cluster      clusterState
+	namespaces   map[string]policy.Namespace // nil until they are listed
+	selected     map[string][]string         // a cache of selectNamespaces
+	cidrs        []netip.Prefix              // of this node
+	coverage     coverage
+	demand       demand // of all local pods
+	demandStale  bool
 
 	watches map[scope]*watch
 	crowded bool // the demand has too many scopes for a watch of each
@@ -59,6 +57,7 @@ func newJoin(r *run, sink policy.Sink) *join {
 		watches: map[scope]*watch{},
 	}
 	j.own.join = j
+	j.heldPolicies.queue.keyOf, j.cluster.held.queue.keyOf = policyKey, clusterPolicyKey
 	j.peers = peerPods{join: j, pods: map[key]*entry{}, left: map[key]departure{}}
 	return j
 }
@@ -92,7 +91,11 @@ func (s *localPods) Set(entries ...*entry) {
 	var changed []key
 	for _, e := range entries {
 		k := entryKey(e)
-		if old := s.pods[k]; (old == nil || old.UID != e.UID) && s.join.awaitsPeers(e) {
+		isNew := s.pods[k] == nil || s.pods[k].UID != e.UID
+		if isNew {
+			s.join.heldPolicies.awaited = nil // a pod must not start before its NetworkPolicies
+		}
+		if isNew && s.join.awaitsPeers(e) {
 			s.join.held[k] = time.Now().Add(maxHold)
 			s.join.wakeAfter(maxHold)
 		}
@@ -195,10 +198,14 @@ func (j *join) change(do func()) {
 	listed := j.own.pods != nil && j.namespaces != nil && j.needs != nil &&
 		(j.cluster.policies != nil || j.sink.ClusterPolicies == nil)
 	if listed && j.demandStale {
+		earlier := j.demand
 		j.coverage = j.findCoverage()
 		j.demand, j.demandStale = j.demandOf(slices.Collect(maps.Values(j.own.pods))...), false
+		j.holdPolicies(earlier)
 		wait.Notify(j.changed)
 	}
+	j.heldPolicies.release(j, j.sink.Policies)
+	j.cluster.held.release(j, j.sink.ClusterPolicies)
 	missing := j.lacks(j.demand)
 	if !j.started && listed && !missing {
 		j.start()
@@ -272,13 +279,13 @@ func (j *join) changePolicies(do func()) {
 type policySink struct{ *join }
 
 func (s policySink) Replace(all []policy.Policy) {
-	s.sink.Policies.Replace(all)
+	s.heldPolicies.Replace(all)
 	s.policies, s.needs = map[string]map[string]policy.Policy{}, needs{}
 	s.record(all)
 }
 
 func (s policySink) Set(policies ...policy.Policy) {
-	s.sink.Policies.Set(policies...)
+	s.heldPolicies.Set(policies...)
 	s.record(policies)
 }
 
@@ -293,7 +300,7 @@ func (s policySink) record(policies []policy.Policy) {
 }
 
 func (s policySink) Delete(policies ...policy.Policy) {
-	s.sink.Policies.Delete(policies...)
+	s.heldPolicies.Delete(policies...)
 	for _, p := range policies {
 		delete(s.needs, policyKey(p))
 		delete(s.policies[p.Namespace], p.Name)

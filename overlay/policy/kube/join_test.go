@@ -97,8 +97,8 @@ func TestLaterListDoesNotDelayIsolation(t *testing.T) {
 		})
 		c.hold(allPods, true)
 		c.put(apiPolicy("shop", fromPods))
-		require.Equal(c, 1, c.policies)
 		c.put(apiPod("new", "a", "10.0.0.2"))
+		require.Equal(c, 1, c.policies)
 		c.delete(allPods, "shop/old")
 		c.has("new@a 10.0.0.2")
 

@@ -8,9 +8,10 @@ import (
 
 type key struct{ namespace, name string }
 
-func podKey(p policy.Pod) key             { return key{p.Namespace, p.Name} }
-func namespaceKey(n policy.Namespace) key { return key{name: n.Name} }
-func policyKey(p policy.Policy) key       { return key{p.Namespace, p.Name} }
+func podKey(p policy.Pod) key                     { return key{p.Namespace, p.Name} }
+func namespaceKey(n policy.Namespace) key         { return key{name: n.Name} }
+func policyKey(p policy.Policy) key               { return key{p.Namespace, p.Name} }
+func clusterPolicyKey(p policy.ClusterPolicy) key { return key{name: p.Name} }
 
 // A queue has the undelivered list of a resource and the last undelivered change of each object, so that a busy cluster
 // does not outrun the sink.
@@ -56,6 +57,12 @@ func (q *queue[T]) add(c change[T]) bool {
 	p.index[k] = len(p.changes)
 	p.changes = append(p.changes, c)
 	return true
+}
+
+func (q *queue[T]) isEmpty() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return !q.pending.listed && len(q.pending.changes) == 0
 }
 
 // deliver empties the queue, and reports whether it had a list. The sink is called without q.mu.

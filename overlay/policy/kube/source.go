@@ -94,9 +94,9 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // Run delivers the complete list of each kind, and then each change. Changes that arrive while the sink works are
 // delivered together.
 //
-// With [Options.Node], the first list of Pods has all that the policies need. A later policy that needs the Pods of
-// other nodes is delivered at once, and so denies these pods until they are listed. A new pod of this node that has no
-// address yet is delivered when its peers are listed, or after two seconds.
+// With [Options.Node], the first list of Pods has all that the policies need. Later, a policy that needs further Pods,
+// or a pod of this node that has no address yet, is delivered when these are listed. That wait ends after two seconds,
+// or 30 for a cluster policy, and the rules then deny the missing pods.
 //
 // If the sink takes cluster policies, Run needs [Options.Node] and a configuration. It delivers an empty list while the
 // CRD of ClusterNetworkPolicy is absent, and notices at once when that changes. A CRD that does not serve v1beta1 or

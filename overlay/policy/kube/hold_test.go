@@ -1,0 +1,63 @@
+package kube
+
+import (
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestPolicyWaitsBrieflyForItsPeers(t *testing.T) {
+	for name, end := range map[string]func(*cluster){
+		"list":     func(c *cluster) { c.holdScopes() },
+		"deadline": func(c *cluster) { c.pass(time.Millisecond) },
+		"new pod":  func(c *cluster) { c.put(labeled("shop/new", "a", "")) },
+	} {
+		inCluster(t, func(c *cluster) {
+			c.api.Put(apiPod("db", "a", "10.0.0.2"), apiPod("web", "b", "10.0.1.2"), apiPolicy("shop", denyAll))
+			v := c.startView(Options{})
+			c.holdScopes("shop")
+			successor := apiPolicy("shop", fromPods)
+			successor.Name = "successor"
+			c.put(successor)
+			c.delete(policies, "shop/p")
+			c.pass(maxHold - time.Millisecond)
+			require.Equal(c, "shop/p", v.policies.String(), name)
+			end(c)
+			require.Equal(c, "shop/successor", v.policies.String(), name)
+		})
+	}
+}
+
+func TestPolicyDoesNotWaitForAFailedList(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.put(apiPod("db", "a", "10.0.0.2"))
+		v := c.startView(Options{})
+		c.do(func() { c.refused["/shop/pods"] = http.StatusForbidden })
+		c.put(apiPolicy("shop", fromPods))
+		require.Equal(c, "shop/p", v.policies.String())
+	})
+}
+
+// A Deny with labels denies every pod that is not listed.
+func TestDenyWaitsForTheListOfAllPods(t *testing.T) {
+	const all, team = `{"namespaces":{}}`, `{"namespaces":{"matchLabels":{"team":"x"}}}`
+	for name, end := range map[string]func(*cluster){
+		"list":     func(c *cluster) { c.holdScopes() },
+		"deadline": func(c *cluster) { c.pass(time.Millisecond) },
+	} {
+		inCluster(t, func(c *cluster) {
+			c.api.Put(apiNamespace("shop"), apiPod("db", "a", "10.0.0.2"))
+			v := c.startView(Options{PodCIDRs: cidrOf})
+			c.holdScopes("*")
+			c.put(apiTier(all, "Deny", team))
+			c.put(apiPolicy("shop", denyAll))
+			require.Equal(c, "shop/p", v.policies.String(), "it needs no list")
+			c.pass(maxClusterHold - time.Millisecond)
+			require.Empty(c, v.tiers.all(), name)
+			end(c)
+			require.Len(c, v.tiers.all(), 1, name)
+		})
+	}
+}
