@@ -178,7 +178,7 @@ func selecting(policies map[string]*Policy, pod *Pod, d direction) (found []*Pol
 		case p.isolation(d) == nil:
 		case pod == nil || p.Pods.validate() != nil:
 			isolated = true
-		case p.Pods.matches(pod.Labels):
+		case p.Pods.Matches(pod.Labels):
 			isolated = true
 			if len(p.isolation(d).Allow) > 0 {
 				found = append(found, p)

@@ -49,7 +49,7 @@ func (x *index) reaches(q *query, p Peer, namespace string) bool {
 		return namespace == q.namespace
 	}
 	labels, known := x.namespaces[namespace]
-	return (known || len(*p.Namespaces) == 0) && p.Namespaces.matches(labels)
+	return (known || len(*p.Namespaces) == 0) && p.Namespaces.Matches(labels)
 }
 
 // A search is a query within one namespace.
@@ -85,7 +85,7 @@ func (s search) has(pod *Pod, a netip.Addr) bool {
 		return s.inScope(pod)
 	}
 	return pod != nil && (s.all || covers(s.spans, a) ||
-		slices.ContainsFunc(s.selectors, func(s Selector) bool { return s.matches(pod.Labels) }))
+		slices.ContainsFunc(s.selectors, func(s Selector) bool { return s.Matches(pod.Labels) }))
 }
 
 // appendMembers appends the members that the search has at an address of a pod.

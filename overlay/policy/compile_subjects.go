@@ -110,7 +110,7 @@ func (x *index) touchNode(n *Node, sign int) {
 
 // selectsNode reports whether a query has the addresses of a node.
 func (q *query) selectsNode(n *Node) bool {
-	return slices.ContainsFunc(q.nodes, func(s Selector) bool { return s.matches(n.Labels) })
+	return slices.ContainsFunc(q.nodes, func(s Selector) bool { return s.Matches(n.Labels) })
 }
 
 // A match is the result of a comparison with labels that may be unknown. A rule that only may match must not
@@ -127,7 +127,7 @@ func (s Selector) match(l Labels, known bool) match {
 	switch {
 	case len(s) > 0 && !known:
 		return maybeMatch
-	case s.matches(l):
+	case s.Matches(l):
 		return fullMatch
 	}
 	return noMatch

@@ -383,7 +383,7 @@ func (ev evaluation) labelMisses(p Peer, ofPolicy, namespace string, pod *Pod) (
 	default:
 		found = missed(medium, "namespace-labels", "%s", p.Namespaces.unmet(labels, "namespace "+namespace))
 	}
-	if !p.Pods.matches(pod.Labels) {
+	if !p.Pods.Matches(pod.Labels) {
 		found = append(found, missed(medium, "pod-labels", "%s", p.Pods.unmet(pod.Labels, "pod "+namespace+"/"+pod.Name))...)
 	}
 	return found
@@ -394,7 +394,7 @@ func (ev evaluation) nodeMisses(s Selector) []miss {
 	for _, name := range slices.Sorted(maps.Keys(ev.nodes)) {
 		switch n := ev.nodes[name]; {
 		case !slices.Contains(n.Addresses, ev.peer.at):
-		case s.matches(n.Labels):
+		case s.Matches(n.Labels):
 			return nil
 		default:
 			found = missed(medium, "node-labels", "%s", s.unmet(n.Labels, "node "+name))
@@ -407,7 +407,7 @@ func (ev evaluation) nodeMisses(s Selector) []miss {
 func (s Selector) unmet(l Labels, object string) string {
 	var needs, has []string
 	for _, r := range s {
-		if (Selector{r}).matches(l) {
+		if (Selector{r}).Matches(l) {
 			continue
 		}
 		need := map[Operator]string{Exists: "the label " + r.Key, DoesNotExist: "the absence of " + r.Key}[r.Operator]

@@ -127,9 +127,7 @@ func Match(labels map[string]string) (s Selector) {
 }
 
 // Matches reports whether labels meet all requirements.
-func (s Selector) Matches(l Labels) bool { return s.matches(l) }
-
-func (s Selector) matches(l Labels) bool {
+func (s Selector) Matches(l Labels) bool {
 	for _, r := range s {
 		value, found := l.Get(r.Key)
 		if r.Operator == In || r.Operator == NotIn {

@@ -101,7 +101,7 @@ func (p ClusterPolicy) Validate() error {
 
 // MaySelect reports whether the policy has rules, and may select pods of a namespace.
 func (p ClusterPolicy) MaySelect(n Namespace) bool {
-	return len(p.Ingress)+len(p.Egress) > 0 && (p.validateSubject() != nil || p.Namespaces.matches(n.Labels))
+	return len(p.Ingress)+len(p.Egress) > 0 && (p.validateSubject() != nil || p.Namespaces.Matches(n.Labels))
 }
 
 // tier returns the tier in which the policy is enforced.
