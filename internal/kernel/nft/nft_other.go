@@ -53,6 +53,8 @@ func NewRule(comment string, _ ...Expr) Rule { return Rule{Comment: comment} }
 
 func Is(Field, ...byte) Expr { return nil }
 
+func IsNot(Field, ...byte) Expr { return nil }
+
 func AtLeast(Field, ...byte) Expr { return nil }
 
 func Between(_ Field, _, _ []byte) Expr { return nil }
