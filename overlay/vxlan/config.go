@@ -69,6 +69,10 @@ type Config struct {
 	// advertisements, unless accept_ra of their links is 2. The backend sets accept_ra
 	// first, and does not enable IPv6 forwarding if it cannot.
 	SkipForwarding bool
+
+	// SkipChecksumOffload keeps the checksum offload of the device off, for network cards and NAT that corrupt the
+	// checksums of tunneled packets. Without it the backend leaves that setting alone.
+	SkipChecksumOffload bool
 }
 
 func (c Config) withDefaults() Config {

@@ -85,6 +85,13 @@ func (s devices) describe(conn netConn, v *netlink.Vxlan, u hostnet.Uplink) (dev
 			d.Underlay = parent.Attrs().Name
 		}
 	}
+	if s.k.config.SkipChecksumOffload {
+		on, err := conn.ChecksumOffload(v.Name)
+		if err != nil && !errors.Is(err, nl.ErrNotFound) {
+			return device{}, err
+		}
+		d.Offloads = on
+	}
 	mode, err := conn.Sysctl(addrGenMode(v.Name))
 	if err != nil && !errors.Is(err, nl.ErrNotFound) { // IPv6 is missing, or the link was deleted
 		return device{}, err
@@ -190,6 +197,7 @@ func (s devices) create(conn netConn, name string, want device, u hostnet.Uplink
 	}
 	made := want
 	made.Down, made.Unmarked, made.LinkLocal = true, true, true
+	made.Offloads = s.k.config.SkipChecksumOffload
 	return &made, nil
 }
 
@@ -238,6 +246,7 @@ func (s devices) change(conn netConn, name string, want, have device, u hostnet.
 			return conn.ChangeVXLAN(link, nl.VXLANChange{Local: want.Local, Device: u.Index, LearningOff: true})
 		}},
 		{have.NoARP, func() error { return conn.SetARP(link, true) }},
+		{have.Offloads, func() error { return conn.DisableChecksumOffload(name) }},
 		{have.MTU != want.MTU, func() error { return conn.SetMTU(link, mtu) }},
 		{have.Down, func() error { return s.up(conn, link, want) }},
 	} {

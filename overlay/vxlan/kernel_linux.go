@@ -165,6 +165,8 @@ type netConn interface {
 	AddLink(netlink.Link) error
 	DelLink(netlink.Link) error
 	ChangeVXLAN(netlink.Link, nl.VXLANChange) error
+	ChecksumOffload(link string) (bool, error)
+	DisableChecksumOffload(link string) error
 	SetAlias(netlink.Link, string) error
 	SetARP(netlink.Link, bool) error
 	SetDown(netlink.Link) error

@@ -23,6 +23,7 @@ type device struct {
 	NoARP     bool   // does not resolve addresses, not even with permanent neighbors
 	Unmarked  bool   // lacks the backend's alias
 	LinkLocal bool   // creates an IPv6 link-local address for itself
+	Offloads  bool   // checksums, despite SkipChecksumOffload
 	Bare      bool   // a listener that lacks its address
 	Odd       string // other settings that should not exist
 }
@@ -42,6 +43,7 @@ func (d device) String() string {
 	s = with(s, d.NoARP, "noarp")
 	s = with(s, d.Unmarked, "unmarked")
 	s = with(s, d.LinkLocal, "link-local")
+	s = with(s, d.Offloads, "checksum offload")
 	s = with(s, d.Bare, "without address")
 	return with(s, d.Odd != "", d.Odd)
 }

@@ -77,7 +77,7 @@ func TestHelpIsTheSameEverywhere(t *testing.T) {
 	t.Setenv("NODE_NAME", "worker-7")
 	_, there, _ := execute(t.Context(), "help", "run")
 	assert.Equal(t, here, there)
-	assert.Contains(t, there, "\nVXLAN:\n  -device name\n")
+	assert.Contains(t, there, "\nVXLAN:\n  -checksum-offload\n")
 }
 
 func TestWait(t *testing.T) {

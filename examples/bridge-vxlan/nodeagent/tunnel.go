@@ -37,6 +37,7 @@ type tunnel struct {
 	backend, alsoReceive string
 	minimumMTU           bool
 	interruptTraffic     bool
+	checksumOffload      bool
 	plain                vxlan.Config
 	encrypted            wireguard.Config
 
@@ -83,6 +84,8 @@ func (t *tunnel) vxlanFlags() agent.Feature {
 	return agent.Feature{Title: "VXLAN", UninstallFlags: device, Flags: func(f *flag.FlagSet) {
 		device(f)
 		f.Var((*number)(&t.plain.Port), "port", "UDP port `number`; to change it, see -advertise and -tunnel-grace")
+		f.BoolVar(&t.checksumOffload, "checksum-offload", true,
+			"false keeps the device's checksum offload off, for NICs and NAT that corrupt tunneled packets")
 	}}
 }
 
@@ -114,6 +117,7 @@ func (t *tunnel) configure(a *agent.Config) error {
 	}
 	v, w := t.plain, t.encrypted
 	v.Network, v.MTU, v.MinimumMTU = a.Network, a.MTU, t.minimumMTU
+	v.SkipChecksumOffload = !t.checksumOffload
 	v.Masqueraded = !a.Filter.SkipMasquerade && !coversHost(a.Filter.KeepSource, a.Conflist.Bridge)
 	w.Network, w.KeyFile = a.Network, keyFile(w.KeyFile, a.Network)
 	if t.uses(byWireGuard) {
