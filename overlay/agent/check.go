@@ -70,7 +70,7 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 		d.LinkKinds(facts.DeviceKind)
 		topology = o.checkNetwork(ctx, d)
 	}
-	d.Host(ctx)
+	d.Host()
 	o.checkPlugin(d)
 	d.Note("options", text.Findings(codePingNotPermitted, "NET_RAW", o.checkProbes())...)
 	for _, feature := range o.Features {
@@ -90,9 +90,10 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 		d.Notef("agent", codeAgentNotRunning,
 			"does not answer, which is normal before the installation; otherwise see its log")
 		o.checkPort(d)
-		return
+	} else {
+		d.Agent(v, pinged)
 	}
-	d.Agent(v, pinged)
+	d.Migration(ctx)
 }
 
 // checkNetwork runs the checks that need the desired state. It returns the topology, unless this host cannot have a

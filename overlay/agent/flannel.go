@@ -14,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/agent/internal/web"
+	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -33,10 +34,59 @@ func (o *options) handBackFlag(f *flag.FlagSet) {
 
 func (o *options) flannelConfig() flannel.Config {
 	facts, _ := overlay.Describe(o.Backend)
+	offload := o.flags.Lookup("checksum-offload") // the program defines the flags of its backend
 	return flannel.Config{
 		Step: o.flannel, Files: o.files, DeviceKind: facts.DeviceKind, Port: facts.Packets.Port,
-		AcceptForward: o.Filter.AcceptForward,
+		VNI: facts.Packets.VNI, AcceptForward: o.Filter.AcceptForward,
+		MTU: o.MTU, Offloads: offload != nil && offload.Value.String() == "true", KeepSource: o.Filter.KeepSource,
+		Masquerade: flannel.Choice{On: !o.Filter.SkipMasquerade, Given: o.given("masquerade")},
 	}
+}
+
+// A flannelGate keeps the nodes from the backend until flannel's settings have been compared with the own node. The
+// network does not change before the backend has a topology.
+type flannelGate struct {
+	*filter.Backend
+	admit func(overlay.Topology) error
+}
+
+// SetTopology implements [overlay.Backend].
+func (g *flannelGate) SetTopology(t overlay.Topology) error {
+	if err := g.admit(t); err != nil {
+		return err
+	}
+	return g.Backend.SetTopology(t)
+}
+
+// AcceptsChanges implements [overlay.IncrementalBackend].
+func (g *flannelGate) AcceptsChanges(b overlay.Backend) bool {
+	return b == overlay.Backend(g) && g.Backend.AcceptsChanges(g.Backend)
+}
+
+// gatedBackend returns the backend for the tracker. It ends the agent if the step would lose a setting of flannel.
+func (a *agent) gatedBackend(ctx context.Context) overlay.Backend {
+	if a.opts.flannel == "" || a.dry {
+		return a.backend
+	}
+	return &flannelGate{a.backend, func(t overlay.Topology) error {
+		if a.admitted.Load() || t.Self == nil {
+			return nil
+		}
+		_, err := a.observeFlannel(ctx, t)
+		stored := slices.ContainsFunc(t.Problems, func(p overlay.Problem) bool { return p.Kind == overlay.Stale })
+		if err != nil && !stored { // otherwise the source may still deliver a corrected node
+			a.fail(err)
+		}
+		a.admitted.Store(err == nil)
+		return err
+	}}
+}
+
+// observeFlannel also returns the obstacles of the step.
+func (a *agent) observeFlannel(ctx context.Context, t overlay.Topology) (flannel.State, error) {
+	c := a.opts.flannelConfig()
+	state, err := c.Observe(ctx, t)
+	return state, errors.Join(err, c.Obstacles(state))
 }
 
 // startFlannel refuses a step that would cut off running pods. The command check prints these reasons itself.
@@ -44,15 +94,14 @@ func (a *agent) startFlannel(ctx context.Context, n *Node) (Hooks, error) {
 	if a.opts.flannel == "" || a.dry {
 		return Hooks{}, nil
 	}
-	c := a.opts.flannelConfig()
-	state, err := c.Observe(ctx, overlay.Topology{})
-	if err := errors.Join(err, c.Obstacles(state)); err != nil {
+	state, err := a.observeFlannel(ctx, overlay.Topology{})
+	if err != nil {
 		return Hooks{}, err
 	}
 	a.migrating.Store(state.Found())
 	stale := make(chan struct{}, 1)
 	watch := func(ctx context.Context) error { return flannel.Watch(ctx, func() { wait.Notify(stale) }) }
-	keep := func(ctx context.Context) error { return a.keepStep(ctx, n, c, stale) }
+	keep := func(ctx context.Context) error { return a.keepStep(ctx, n, a.opts.flannelConfig(), stale) }
 	return Hooks{
 		Run:     func(ctx context.Context) error { return wait.Together(ctx, watch, keep) },
 		OnRound: func(reconcile.Round) { wait.Notify(stale) },
@@ -69,6 +118,9 @@ func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale c
 			return nil
 		case <-stale:
 		case <-again:
+		}
+		if !a.admitted.Load() { // a round follows the first topology
+			continue
 		}
 		state, err := c.Apply(ctx, n.Topology(), a.converged(needed...))
 		again = nil

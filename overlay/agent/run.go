@@ -48,6 +48,7 @@ type agent struct {
 	pods     *repair.Keeper
 	rules    *rules.Keeper
 	hooks    []started
+	fail     context.CancelCauseFunc // ends run with an error
 
 	faults      status.Faults
 	minorFaults status.Faults // cost no traffic
@@ -55,6 +56,7 @@ type agent struct {
 	desired     atomic.Pointer[[]byte] // the conflist
 	portBusy    atomic.Bool            // of -http
 	migrating   atomic.Bool            // -flannel is given, and the node has parts of flannel
+	admitted    atomic.Bool            // -flannel is given, and the own node agrees with flannel's settings
 	refreshes   chan struct{}
 	restored    chan struct{} // closed when podAdded has run for the recorded pods
 
@@ -98,7 +100,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	if !dry && o.Source != nil && a.hasJustBooted(ctx) {
 		cache.Wait = bootPatience
 	}
-	a.network, err = overlay.NewAgent(source, a.backend, overlay.RunOptions{
+	a.network, err = overlay.NewAgent(source, a.gatedBackend(ctx), overlay.RunOptions{
 		Tracker: overlay.TrackerOptions{
 			Local:      overlay.Local{NodeName: o.Node},
 			Policy:     o.underlay.Policy(o.underlay.Within),
@@ -245,6 +247,7 @@ func (a *agent) run(ctx context.Context) error {
 	}
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
+	a.fail = fail
 	a.refresh(ctx)
 	var parts sync.WaitGroup
 	for name, run := range a.parts() {

@@ -167,12 +167,11 @@ func (d *Doctor) Routes(found reconcile.Findings) {
 }
 
 // Host checks the runtime, the plugins, the mounts, and the remains of other networks.
-func (d *Doctor) Host(ctx context.Context) {
+func (d *Doctor) Host() {
 	d.runtime()
 	d.plugins()
 	d.namespaces()
 	d.leftovers()
-	d.flannel(ctx)
 }
 
 func (d *Doctor) runtime() {

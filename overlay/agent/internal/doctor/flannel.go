@@ -2,13 +2,16 @@ package doctor
 
 import (
 	"context"
-	"slices"
+	"net/netip"
 
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
 )
+
+// keepValues is part of the last advice, because -translate-sources is on by default only with -flannel.
+const keepValues = "and keep the preset's other values, including translateSources"
 
 // flannelState is the result of the search for flannel.
 type flannelState struct {
@@ -31,9 +34,9 @@ func (d *Doctor) pending(format string, args ...any) {
 	d.Notef("flannel", codeFlannelPending, format, args...)
 }
 
-// flannel names the next step of a change from flannel. It never advises a change of one node: the other nodes may
-// still send to its devices.
-func (d *Doctor) flannel(ctx context.Context) {
+// Migration names the next step of a change from flannel, and must follow all other checks. It never advises a change
+// of one node: the other nodes may still send to its devices.
+func (d *Doctor) Migration(ctx context.Context) {
 	if d.observed == nil {
 		d.observeFlannel(ctx, overlay.Topology{})
 	}
@@ -55,12 +58,11 @@ func (d *Doctor) flannel(ctx context.Context) {
 	case s.Leading > 0:
 		d.pending("%d routes of flannel are still in use; wait for the agent, or see its warnings", s.Leading)
 	case !s.Found() && s.OldPods > 0:
-		d.pending("is gone, but %d of its pods run; set flannel= when no node has any", s.OldPods)
+		d.pending("is gone, but %d of its pods run; set flannel= when no node has any, %s", s.OldPods, keepValues)
 	case !s.Found():
-		d.OK("flannel", "is gone, with all its pods; set flannel= when all nodes say so")
+		d.OK("flannel", "is gone, with all its pods; set flannel= when all nodes say so, "+keepValues)
 	case c.Step == flannel.Bypass:
-		d.OK("flannel", "does not carry packets of this node; "+
-			"next, when all nodes say so: delete flannel's DaemonSet, then set flannel=remove")
+		d.bypass()
 	default:
 		d.pending("is not removed yet: %v; see that flanneld is gone, and that the agent has no faults", s.State)
 	}
@@ -87,6 +89,19 @@ func (d *Doctor) unplanned() {
 	}
 }
 
+// bypass advises deleting flannel only if nothing depends on it, and nothing suggests a step back.
+func (d *Doctor) bypass() {
+	switch err := d.Flannel.Dependents(d.observed.State); {
+	case err != nil:
+		d.pending("is still needed: %s", text.OneLine(err.Error()))
+	case d.Faults > 0:
+		d.pending("is bypassed; keep it until the faults above are fixed, or go back to flannel=beside")
+	default:
+		d.OK("flannel", "does not carry packets of this node; "+
+			"next, when all nodes say so: delete flannel's DaemonSet, then set flannel=remove")
+	}
+}
+
 func (d *Doctor) beside() {
 	s := d.observed
 	switch {
@@ -97,7 +112,10 @@ func (d *Doctor) beside() {
 		d.pending("lacks routes to %d Pod CIDRs, so our tunnel carries their packets; "+
 			"before you go back, restart flanneld on all nodes", s.Missing)
 	}
-	if s.Port != d.Flannel.Port || !slices.Contains(s.Sources, s.self.Underlay) {
+	for _, cidr := range s.NewFamilies() {
+		d.pending("has no subnet for the Pod CIDR %v, so only new pods get addresses of that family", cidr)
+	}
+	if !s.SendsFrom(netip.AddrPortFrom(s.self.Underlay, uint16(d.Flannel.Port))) {
 		d.pending("does not use UDP port %d at %v, as our tunnel does; let firewalls pass it before the next step",
 			d.Flannel.Port, s.self.Underlay)
 	}

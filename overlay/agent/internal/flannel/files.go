@@ -7,9 +7,12 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
@@ -23,9 +26,12 @@ const pluginType = "flannel"
 type Conflist struct {
 	Path       string `json:"-"`
 	Name, Type string
-	Delegate   struct{ Type, Bridge string }
-	IPAM       struct{ Type, DataDir string }
-	Plugins    []Conflist
+	Delegate   struct {
+		Type, Bridge string
+		MTU          int
+	}
+	IPAM    struct{ Type, DataDir string }
+	Plugins []Conflist
 }
 
 // findConflist returns the first file of a directory that begins with flannel's plugin, or nil.
@@ -64,6 +70,39 @@ func (c Config) recordsDir() string { return filepath.Join(filepath.Dir(c.Files.
 // subnetFile is /run/flannel/subnet.env by default.
 func (c Config) subnetFile() string {
 	return filepath.Join(filepath.Dir(c.Files.RunDir), pluginType, "subnet.env")
+}
+
+// env has the values of subnet.env. They are zero without that file, as before flanneld has started.
+type env struct {
+	networks, subnets []netip.Prefix
+	mtu               int
+	keepsSources      bool
+}
+
+func readEnv(path string) (e env) {
+	text, _ := os.ReadFile(path)
+	for line := range strings.FieldsSeq(string(text)) {
+		switch key, value, _ := strings.Cut(line, "="); key {
+		case "FLANNEL_NETWORK", "FLANNEL_IPV6_NETWORK":
+			e.networks = appendPrefixes(e.networks, value)
+		case "FLANNEL_SUBNET", "FLANNEL_IPV6_SUBNET":
+			e.subnets = appendPrefixes(e.subnets, value)
+		case "FLANNEL_MTU":
+			e.mtu, _ = strconv.Atoi(value)
+		case "FLANNEL_IPMASQ":
+			e.keepsSources = value == "false"
+		}
+	}
+	return e
+}
+
+func appendPrefixes(to []netip.Prefix, list string) []netip.Prefix {
+	for text := range strings.SplitSeq(list, ",") {
+		if p, err := netip.ParsePrefix(text); err == nil {
+			to = append(to, p.Masked())
+		}
+	}
+	return to
 }
 
 // removeFiles removes the records of deleted pods, and the plugin after the last record. CRI-O deletes a pod with the

@@ -60,8 +60,13 @@ type Config struct {
 	Step          Step
 	Files         conflist.Settings
 	DeviceKind    string // of our tunnel
-	Port          int    // of our tunnel
+	Port, VNI     int    // of our tunnel
 	AcceptForward bool   // the agent's rules replace flannel's in a chain with the policy drop
+
+	MTU        int            // -mtu, or 0
+	Offloads   bool           // our device offloads checksums, and a flag can change that
+	Masquerade Choice         // -masquerade
+	KeepSource []netip.Prefix // -keep-source
 }
 
 // A State has the parts of flannel on this node.
@@ -75,10 +80,9 @@ type State struct {
 	Leading int // flannel's routes that the kernel prefers to ours
 	Missing int // Pod CIDRs without such a route
 
-	Port    int          // of its VXLAN devices
-	Sources []netip.Addr // of these devices
-	Strict  []string     // links of its direct routes that have a strict reverse path filter
+	Strict []string // links of its direct routes that have a strict reverse path filter
 
+	settings
 	bridge  netif.Link
 	leading map[netip.Prefix]bool
 }
@@ -106,6 +110,7 @@ func (c Config) Observe(ctx context.Context, t overlay.Topology) (State, error) 
 	}
 	s.Conflist, s.Rules = findConflist(c.Files.Dir), findRules()
 	if s.Found() {
+		s.self, s.env = t.Self, readEnv(c.subnetFile())
 		err = s.readRoutes(podCIDRs(t))
 	}
 	return s, err
@@ -165,8 +170,11 @@ func (c Config) Unsupported(s State) error {
 
 // Obstacles returns the reasons why the agent must not start with this step, joined.
 func (c Config) Obstacles(s State) error {
-	if c.Step != Beside && c.Step != Bypass {
+	switch c.Step {
+	case "":
 		return nil
+	case Remove:
+		return c.lostSettings(s)
 	}
 	if c.DeviceKind != "vxlan" {
 		return fmt.Errorf("-flannel=%s needs the backend vxlan; change the backend after -flannel=remove", c.Step)
@@ -174,7 +182,7 @@ func (c Config) Obstacles(s State) error {
 	if err := c.Unsupported(s); err != nil || s.Conflist == nil {
 		return err
 	}
-	return c.mismatches(*s.Conflist)
+	return errors.Join(c.mismatches(*s.Conflist), c.lostSettings(s))
 }
 
 // mismatches compares the names that old and new pods have to share.

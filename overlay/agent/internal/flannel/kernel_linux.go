@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -78,13 +79,9 @@ func (s State) isDevice(index int) bool {
 
 func (s *State) readRoutes(cidrs map[netip.Addr]netip.Prefix) error {
 	return withKernel(func(k kernel) error {
-		for _, device := range s.Devices {
-			link, _ := k.LinkByIndex(device.Index) // it may have been deleted
-			if v, ok := link.(*netlink.Vxlan); ok {
-				s.Port, s.Sources = v.Port, append(s.Sources, inet.Addr(v.SrcAddr))
-			}
-		}
-		leading, _, err := k.routes(cidrs)
+		leading, behind, err := k.routes(cidrs)
+		s.readTunnels(k, slices.Concat(leading, behind))
+		err = errors.Join(err, s.readStrangers(k, cidrs))
 		s.leading = map[netip.Prefix]bool{}
 		direct := map[int]bool{}
 		for _, r := range leading {
@@ -93,7 +90,12 @@ func (s *State) readRoutes(cidrs map[netip.Addr]netip.Prefix) error {
 				direct[r.Link] = true
 			}
 		}
-		s.Leading, s.Missing = len(s.leading), len(cidrs)-len(s.leading)
+		s.Leading = len(s.leading)
+		for _, cidr := range cidrs {
+			if !s.leading[cidr] && s.env.hasFamily(cidr) {
+				s.Missing++
+			}
+		}
 		for index := range direct {
 			if link, gone := k.LinkByIndex(index); gone == nil && k.isStrict(link.Attrs().Name) {
 				s.Strict = append(s.Strict, link.Attrs().Name)
@@ -101,6 +103,52 @@ func (s *State) readRoutes(cidrs map[netip.Addr]netip.Prefix) error {
 		}
 		slices.Sort(s.Strict)
 		return err
+	})
+}
+
+// readTunnels reads flannel's VXLAN devices, and its links to other nodes. Any may have been deleted.
+func (s *State) readTunnels(k kernel, routes []nl.Route) {
+	uplinks := map[int]bool{}
+	for _, device := range s.Devices {
+		link, _ := k.LinkByIndex(device.Index)
+		if v, ok := link.(*netlink.Vxlan); ok {
+			offloads, err := k.ChecksumOffload(v.Name)
+			s.tunnels = append(s.tunnels, tunnel{
+				name: v.Name, port: v.Port, vni: v.VxlanId, mtu: v.MTU, source: inet.Addr(v.SrcAddr), gbp: v.GBP,
+				noOffload: err == nil && !offloads,
+			})
+			uplinks[v.VtepDevIndex] = true
+		}
+	}
+	if len(s.Devices) == 0 {
+		for _, r := range routes {
+			uplinks[r.Link] = true
+		}
+	}
+	for _, index := range slices.Sorted(maps.Keys(uplinks)) {
+		if link, gone := k.LinkByIndex(index); gone == nil {
+			s.uplinks = append(s.uplinks, link.Attrs().Name)
+		}
+	}
+}
+
+// readStrangers finds the routes into flannel's networks that do not lead to the pods of a node. Our own routes and
+// those of routing daemons have higher protocols.
+func (s *State) readStrangers(k kernel, cidrs map[netip.Addr]netip.Prefix) error {
+	if s.self == nil {
+		return nil
+	}
+	pods := slices.Concat(s.self.PodCIDRs, slices.Collect(maps.Values(cidrs)))
+	return k.eachRoute(func(r nl.Route) {
+		asLong := func(subnet netip.Prefix) bool { return subnet.Bits() == r.Dst.Bits() }
+		switch {
+		case r.Protocol > unix.RTPROT_STATIC || r.Metric == demoted || cidrs[r.Dst.Addr()] == r.Dst:
+		case !covers(s.env.networks, r.Dst) || slices.ContainsFunc(pods, r.Dst.Overlaps):
+		case s.isDevice(r.Link) || len(s.Devices) == 0 && likeFlannels(r) && slices.ContainsFunc(s.env.subnets, asLong):
+			s.orphans = append(s.orphans, r.Dst)
+		default:
+			s.neighbors = append(s.neighbors, r.Dst)
+		}
 	})
 }
 

@@ -1,0 +1,186 @@
+package agent_test
+
+import (
+	"cmp"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+)
+
+// flannelEnv is subnet.env of node a.
+const flannelEnv = `FLANNEL_NETWORK=10.244.0.0/16
+FLANNEL_SUBNET=10.244.1.1/24
+FLANNEL_IPV6_NETWORK=fd00::/16
+FLANNEL_IPV6_SUBNET=fd00:1::1/64
+FLANNEL_MTU=1450
+FLANNEL_IPMASQ=true
+`
+
+func (h *host) subnetEnv() string { return filepath.Join(h.run, "flannel", "subnet.env") }
+
+func (h *host) putSubnetEnv(t *testing.T, text string) {
+	require.NoError(t, os.MkdirAll(filepath.Dir(h.subnetEnv()), 0o700))
+	require.NoError(t, os.WriteFile(h.subnetEnv(), []byte(text), 0o600))
+}
+
+func (h *host) netlink(t *testing.T) (conn *nl.Conn) {
+	require.NoError(t, h.ns.Do(func() (err error) { conn, err = nl.Open(); return err }))
+	t.Cleanup(conn.Close)
+	return conn
+}
+
+// A flannelSetting is a difference from flannel's defaults.
+type flannelSetting struct {
+	name      string
+	env       []string // a text of subnet.env, and its replacement
+	conflist  []string // likewise
+	device    []string // likewise, in the command that adds flannel.1
+	before    string   // commands
+	noOffload bool
+
+	named string // in the refusal
+	fix   string // flags; empty: none helps
+	mtu   int    // of pods after the fix, unless it is 1450
+}
+
+func flannelSettings() []flannelSetting {
+	const second = "ip link add eth1 up type veth peer name eth2\nip link set eth2 up\nip addr add 198.51.100.1/24 dev eth1"
+	return []flannelSetting{
+		{name: "MTU", env: []string{"1450", "1350"}, named: "give -mtu=1350", fix: "-mtu=1350", mtu: 1350},
+		{name: "MTU of the device", device: []string{" up ", " up mtu 1400 "}, named: "give -mtu=1400", fix: "-mtu=1380", mtu: 1380},
+		{
+			name: "MTU of the conflist", conflist: []string{`"ipam"`, `"delegate": {"mtu": 1300}, "ipam"`},
+			named: "give -mtu=1300", fix: "-mtu=1300", mtu: 1300,
+		},
+		{name: "no masquerading", env: []string{"true", "false"}, named: "give -masquerade=false", fix: "-masquerade=false"},
+		{name: "masquerading by others", env: []string{"true", "false"}, named: "-masquerade=true", fix: "-masquerade=true"},
+		{
+			name: "IPv4 network", before: "ip route add 10.244.128.0/20 via 192.0.2.9",
+			named: "give -keep-source=10.244.128.0/20", fix: "-keep-source=10.244.0.0/16",
+		},
+		{
+			name: "IPv6 network", before: "ip addr add fd00:99::1/64 dev eth0 nodad",
+			named: "give -keep-source=fd00:99::/64", fix: "-keep-source=fd00:99::/64",
+		},
+		{name: "IPv4 subnet", env: []string{"10.244.1.1", "10.244.7.1"}, named: "subnet 10.244.7.0/24 is not"},
+		{name: "IPv6 subnet", env: []string{"fd00:1::1", "fd00:7::1"}, named: "subnet fd00:7::/64 is not"},
+		{name: "port", device: []string{"8472", "8473"}, named: "give -port=8473", fix: "-port=8473"},
+		{name: "VNI", device: []string{"id 1", "id 5000"}, named: "-vni=5000: flannel.1 has it", fix: "-vni=5001"},
+		{name: "GBP", device: []string{"nolearning", "nolearning gbp"}, named: "flannel.1 has GBP", fix: "-port=4789"},
+		{
+			name: "underlay", before: second, device: []string{"192.0.2.1 dev eth0", "198.51.100.1 dev eth1"},
+			named: "give -underlay-interface=eth1", fix: "-underlay-interface=eth1",
+		},
+		{name: "checksum offload", noOffload: true, named: "give -checksum-offload=false", fix: "-checksum-offload=false"},
+	}
+}
+
+// newHost returns node a, alone with flannel.
+func (s flannelSetting) newHost(t *testing.T) *host {
+	n := nodeA()
+	n.Addresses = append(n.Addresses, "198.51.100.1")
+	h := newHost(t, n)
+	h.flags = append(h.flags, "-port=8472")
+	h.putFlannel(t, strings.NewReplacer(s.conflist...).Replace(flannelConflist))
+	h.putSubnetEnv(t, strings.NewReplacer(s.env...).Replace(flannelEnv))
+	h.script(t, "%s", s.before)
+	h.do(t, strings.NewReplacer(s.device...).Replace(
+		"ip link add flannel.1 up type vxlan id 1 dstport 8472 local 192.0.2.1 dev eth0 nolearning"))
+	if s.noOffload {
+		require.NoError(t, h.netlink(t).DisableChecksumOffload("flannel.1"))
+	}
+	return h
+}
+
+func TestASettingOfFlannelIsNamedBeforeAnyChange(t *testing.T) {
+	t.Parallel()
+	for i, s := range firstOrAll(t, flannelSettings()) {
+		t.Run(s.name, func(t *testing.T) {
+			t.Parallel()
+			h := s.newHost(t)
+			before := h.state(t)
+			flag := "-flannel=" + []string{"beside", "bypass", "remove"}[i%3]
+			h.start(t, flag)
+			require.ErrorAs(t, h.agent.Wait(), new(*exec.ExitError))
+			assert.Contains(t, h.log(), s.named)
+			assert.Empty(t, before.Diff(h.state(t)))
+			assert.NoFileExists(t, h.conflist())
+			assert.FileExists(t, h.subnetEnv())
+			h.check(t, exitFindings, h.fileFlags(flag)...).has(t, "fail", "flannel", finding("flannel-blocked", "", s.named))
+			if s.fix == "" {
+				return
+			}
+
+			h.start(t, "-flannel=remove", s.fix)
+			awaitNoFile(t, h.subnetEnv())
+			r := h.status(t, isReady)
+			assert.Equal(t, cmp.Or(s.mtu, 1450), r.MTU)
+			offloads, err := h.netlink(t).ChecksumOffload(r.Device)
+			require.NoError(t, err)
+			assert.Equal(t, !s.noOffload, offloads)
+		})
+	}
+}
+
+func TestChecksumOffloadStaysOff(t *testing.T) {
+	long(t)
+	h := newHost(t, nodeA())
+	conn := h.netlink(t)
+	isOff := func() bool {
+		on, err := conn.ChecksumOffload("cnikit.5000")
+		return err == nil && !on
+	}
+	h.startReady(t)
+	require.False(t, isOff())
+	h.restart(t, "-checksum-offload=false")
+	require.Eventually(t, isOff, patience, step, "on a present device")
+	h.do(t, "ip link del cnikit.5000")
+	require.Eventually(t, isOff, patience, step, "on a new device")
+	h.restart(t)
+	require.True(t, isOff(), "an operator may have turned it off")
+}
+
+// A refused agent has stored the node that it has refused.
+func TestACorrectedNodeEndsARefusal(t *testing.T) {
+	long(t)
+	h := flannelSetting{}.newHost(t)
+	h.publish(t, member("a", "192.0.2.1", "10.244.7.0/24", "fd00:1::/64"))
+	h.start(t, "-flannel=beside")
+	require.Error(t, h.agent.Wait())
+	require.NoError(t, os.Remove(h.path("topology.json")))
+	h.start(t, "-flannel=beside")
+	h.logs(t, "topology refused", 1)
+	h.publish(t, nodeA())
+	h.awaitConflist(t, "10.244.1.0/24", true)
+}
+
+func TestCheckKeepsFlannelWhileItIsNeeded(t *testing.T) {
+	long(t)
+	c := flannelCluster(t, 2, true)
+	a, b := c.hosts[0], c.hosts[1]
+	a.putSubnetEnv(t, "FLANNEL_NETWORK=10.244.0.0/16\nFLANNEL_SUBNET=10.244.1.1/24\n")
+	a.step(t, "beside", "no subnet for the Pod CIDR fd00:1::/64")
+	a.kill(t)
+	a.start(t, "-flannel=bypass")
+	a.sendsBy(t, c.pods[1], "cnikit.5000")
+	a.status(t, isSettled)
+	r := a.check(t, exitFindings) // node b does not receive from our tunnel
+	r.has(t, "note", "flannel", finding("flannel-pending", "", "keep it"))
+	assert.Empty(t, r.of("ok", "flannel"))
+
+	b.step(t, "beside", nextBypass)
+	a.do(t, "ip route add 10.244.9.0/24 via 10.244.9.0 dev flannel.1 onlink")
+	a.awaitCheck(t, "only flannel routes 10.244.9.0/24")
+	a.do(t, "ip route del 10.244.9.0/24")
+	a.awaitCheck(t, nextRemove)
+
+	require.NoError(t, a.netlink(t).DisableChecksumOffload("flannel-v6.1"))
+	a.awaitCheck(t, "give -checksum-offload=false")
+}
