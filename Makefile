@@ -185,6 +185,7 @@ soak-conformance:
 soak-kubernetes:
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check WIDE=yes
 soak-wireguard: components
+	CNIKIT_SCALE=2 $(GO) test -v -count=1 -timeout 20m -run '^TestTraffic$$/^wireguard$$' ./overlay/agent
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestConformanceOverWireGuard$$' .
 soak-ptp: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestConformanceWithPTP$$' .
@@ -203,6 +204,7 @@ soak-outages: components
 soak-procedures: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestProcedures$$' $(TESTFLAGS) .
 soak-flannel: components
+	CNIKIT_SCALE=2 $(GO) test -v -count=1 -timeout 20m -run '^TestTraffic$$/^flannel$$' ./overlay/agent
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
 soak-release:
 	timeout 1h scripts/reproduce.sh

@@ -4,12 +4,9 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
-	"encoding/binary"
-	"net"
 	"net/netip"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -79,26 +76,13 @@ func (c *cluster) publishKey(t *testing.T, i int, key string) {
 // sendsUnencrypted sends a secret in both families and directions, and reports whether the underlay has seen it.
 func (c *cluster) sendsUnencrypted(t *testing.T) bool {
 	t.Helper()
-	var tap int
-	require.NoError(t, c.hosts[0].ns.Do(func() error {
-		link, err := net.InterfaceByName("eth0")
-		require.NoError(t, err)
-		tap, err = syscall.Socket(syscall.AF_PACKET, syscall.SOCK_RAW|syscall.SOCK_NONBLOCK|syscall.SOCK_CLOEXEC, 0)
-		require.NoError(t, err)
-		all := binary.NativeEndian.Uint16([]byte{0, syscall.ETH_P_ALL})
-		return syscall.Bind(tap, &syscall.SockaddrLinklayer{Protocol: all, Ifindex: link.Index})
-	}))
-	defer syscall.Close(tap)
-	secret, seen, frame := []byte(rand.Text()), false, make([]byte, 1<<16)
+	tap, secret := c.hosts[0].openTap(t), []byte(rand.Text())
 	for i, from := range c.pods {
 		for _, ip := range c.pods[1-i].ips {
 			deliver(t, from.ns, c.pods[1-i].ns, ip, secret)
-			for n, err := syscall.Read(tap, frame); err == nil; n, err = syscall.Read(tap, frame) {
-				seen = seen || bytes.Contains(frame[:n], secret)
-			}
 		}
 	}
-	return seen
+	return bytes.Contains(tap.end(), secret)
 }
 
 // checkPasses repeats the command check until it does not find a fault.
@@ -111,57 +95,6 @@ func (h *host) checkPasses(t *testing.T) {
 		}
 		require.Less(t, time.Since(began), patience, "%s", out)
 	}
-}
-
-// The steps of docs/run/encrypt-traffic.md, one node after the other.
-func TestBackendChangesUnderTraffic(t *testing.T) {
-	t.Parallel()
-	c := newWireGuardCluster(t).up(t)
-	a := c.hosts[0]
-	bare := a.do(t, "ip -o link", "ip route", "nft list tables")
-	roll := func(mtu int, between func(i int), flags ...string) {
-		for i, h := range c.hosts {
-			h.restart(t, flags...)
-			between(i)
-			c.requireMesh(t)
-		}
-		requireMTU(t, mtu, c.pods...)
-	}
-	nothing := func(int) {}
-	require.Empty(t, a.check(t, exitFindings, "-also-receive=wireguard").of("fail", "sysctls"))
-	requireNoLoss(t, c.pods[0], c.pods[1], func() {
-		roll(1440, func(i int) {
-			if i == 0 {
-				a.check(t, exitFindings).has(t, "fail", "options", finding("wireguard-peer-without-key", "b", "1 of 1"))
-				requireTooLarge(t, c.pods[1], c.pods[0], 1450)
-			}
-			c.publishKey(t, i, c.hosts[i].keyCommand(t, "public-key"))
-		}, "-also-receive=wireguard")
-		for _, h := range c.hosts {
-			h.checkPasses(t)
-		}
-		require.True(t, c.sendsUnencrypted(t))
-		roll(1440, nothing, "-backend=wireguard", "-also-receive=vxlan")
-		require.False(t, c.sendsUnencrypted(t))
-		require.Regexp(t, `~ vxlan is set up => vxlan is removed`, a.cli(t, exitFindings, "plan", "-also-receive="))
-		roll(1440, nothing, "-backend=wireguard")
-		require.False(t, c.sendsUnencrypted(t))
-		for _, h := range c.hosts {
-			require.Empty(t, h.do(t, "ip link show type vxlan"))
-			require.NotContains(t, h.do(t, "ss -Huln"), ":4789")
-			h.unwarned(t)
-		}
-
-		roll(1440, nothing, "-backend=wireguard", "-also-receive=vxlan")
-		require.False(t, c.sendsUnencrypted(t))
-		roll(1440, nothing, "-also-receive=wireguard")
-		require.True(t, c.sendsUnencrypted(t))
-		roll(1450, nothing)
-	})
-	now := a.do(t, "ip -o link", "ip route", "nft list tables")
-	require.Equal(t, strings.Count(bare, "\n"), strings.Count(now, "\n"), "before:\n%s\nnow:\n%s", bare, now)
-	require.NoFileExists(t, a.keyFile())
-	a.unwarned(t)
 }
 
 // requireTooLarge requires that the sender of a packet learns of a smaller MTU, and lets it forget that again.

@@ -51,10 +51,15 @@ type flannelSetting struct {
 }
 
 func flannelSettings() []flannelSetting {
-	const second = "ip link add eth1 up type veth peer name eth2\nip link set eth2 up\nip addr add 198.51.100.1/24 dev eth1"
+	const second = `ip link add eth1 up type veth peer name eth2
+		ip link set eth2 up
+		ip addr add 198.51.100.1/24 dev eth1`
 	return []flannelSetting{
 		{name: "MTU", env: []string{"1450", "1350"}, named: "give -mtu=1350", fix: "-mtu=1350", mtu: 1350},
-		{name: "MTU of the device", device: []string{" up ", " up mtu 1400 "}, named: "give -mtu=1400", fix: "-mtu=1380", mtu: 1380},
+		{
+			name: "MTU of the device", device: []string{" up ", " up mtu 1400 "},
+			named: "give -mtu=1400", fix: "-mtu=1380", mtu: 1380,
+		},
 		{
 			name: "MTU of the conflist", conflist: []string{`"ipam"`, `"delegate": {"mtu": 1300}, "ipam"`},
 			named: "give -mtu=1300", fix: "-mtu=1300", mtu: 1300,

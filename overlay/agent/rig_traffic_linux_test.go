@@ -1,0 +1,206 @@
+package agent_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+)
+
+// A tap records the frames of a host's eth0.
+type tap int
+
+func (h *host) openTap(t *testing.T) tap {
+	var fd int
+	require.NoError(t, h.ns.Do(func() error {
+		link, err := net.InterfaceByName("eth0")
+		if err != nil {
+			return err
+		}
+		fd, err = syscall.Socket(syscall.AF_PACKET, syscall.SOCK_RAW|syscall.SOCK_NONBLOCK|syscall.SOCK_CLOEXEC, 0)
+		if err != nil {
+			return err
+		}
+		all := binary.NativeEndian.Uint16([]byte{0, syscall.ETH_P_ALL})
+		return syscall.Bind(fd, &syscall.SockaddrLinklayer{Protocol: all, Ifindex: link.Index})
+	}))
+	require.NoError(t, syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_RCVBUFFORCE, 128<<20))
+	return tap(fd)
+}
+
+// end closes the tap, and returns all its frames.
+func (fd tap) end() (frames []byte) {
+	defer syscall.Close(int(fd))
+	frame := make([]byte, 1<<16)
+	for n, err := syscall.Read(int(fd), frame); err == nil; n, err = syscall.Read(int(fd), frame) {
+		frames = append(frames, frame[:n]...)
+	}
+	return frames
+}
+
+// The echo servers listen on echoPort. They precede each answer with the client's address, in 16 bytes.
+const (
+	echoPort   = 80
+	echoHeader = 16
+)
+
+// serveEcho answers TCP and UDP until the test ends.
+func serveEcho(t *testing.T, ns *cnitest.Namespace, ips []netip.Addr) {
+	for _, ip := range ips {
+		at := netip.AddrPortFrom(ip, echoPort)
+		listener := listen(t, ns, "tcp", at.String())
+		go func() {
+			for conn, err := listener.Accept(); err == nil; conn, err = listener.Accept() {
+				go echoStream(t, conn)
+			}
+		}()
+		var socket *net.UDPConn
+		require.NoError(t, ns.Do(func() (err error) {
+			socket, err = net.ListenUDP("udp", net.UDPAddrFromAddrPort(at))
+			return err
+		}))
+		t.Cleanup(func() { _ = socket.Close() })
+		go echoDatagrams(socket)
+	}
+}
+
+// echoStream answers messages that begin with their length.
+func echoStream(t *testing.T, conn net.Conn) {
+	defer conn.Close()
+	defer context.AfterFunc(t.Context(), func() { _ = conn.Close() })()
+	client := conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().As16()
+	for {
+		var size uint16
+		if binary.Read(conn, binary.BigEndian, &size) != nil {
+			return
+		}
+		message := make([]byte, size)
+		if _, err := io.ReadFull(conn, message); err != nil {
+			return
+		}
+		_, _ = conn.Write(append(client[:], message...)) // the next read fails, too
+	}
+}
+
+func echoDatagrams(socket *net.UDPConn) {
+	message := make([]byte, 1<<16)
+	for {
+		n, from, err := socket.ReadFromUDPAddrPort(message)
+		if err != nil {
+			return
+		}
+		client := from.Addr().As16()
+		_, _ = socket.WriteToUDPAddrPort(append(client[:], message[:n]...), from) // the client repeats its question
+	}
+}
+
+// An echoClient is a connection to an echo server.
+type echoClient struct {
+	net.Conn
+	asked atomic.Uint32
+}
+
+func dialEcho(ns *cnitest.Namespace, network string, from netip.Addr, to netip.AddrPort, limit time.Duration,
+) (*echoClient, error) {
+	dialer := net.Dialer{Timeout: limit, KeepAlive: -1, LocalAddr: &net.TCPAddr{IP: from.AsSlice()}}
+	if network == "udp" {
+		dialer.LocalAddr = &net.UDPAddr{IP: from.AsSlice()}
+	}
+	c := &echoClient{}
+	return c, ns.Do(func() (err error) {
+		c.Conn, err = dialer.Dial(network, to.String())
+		return err
+	})
+}
+
+// abort closes the connection without retransmissions, which a later tap would record.
+func (c *echoClient) abort() {
+	if stream, ok := c.Conn.(*net.TCPConn); ok {
+		_ = stream.SetLinger(0)
+	}
+	if c.Conn != nil {
+		_ = c.Close()
+	}
+}
+
+// ask sends a text, repeated to about a size, and returns the source that the server has seen.
+func (c *echoClient) ask(text string, size int, limit time.Duration) (netip.Addr, error) {
+	message := fmt.Appendf(bytes.Repeat([]byte(text), max(1, size/len(text))), "%d", c.asked.Add(1))
+	answer := make([]byte, echoHeader+len(message))
+	exchange := c.exchangeInStream
+	if _, ok := c.Conn.(*net.UDPConn); ok {
+		exchange = c.exchangeDatagrams
+	}
+	if err := exchange(message, answer, time.Now().Add(limit)); err != nil {
+		return netip.Addr{}, fmt.Errorf("%d bytes: %w", len(message), err)
+	}
+	return netip.AddrFrom16([echoHeader]byte(answer)).Unmap(), nil
+}
+
+func (c *echoClient) exchangeInStream(message, answer []byte, deadline time.Time) error {
+	if err := c.SetDeadline(deadline); err != nil {
+		return err
+	}
+	if _, err := c.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(message))), message...)); err != nil {
+		return err
+	}
+	if _, err := io.ReadFull(c, answer); err != nil {
+		return err
+	}
+	if !bytes.Equal(answer[echoHeader:], message) {
+		return errors.New("the answer differs")
+	}
+	return nil
+}
+
+// exchangeDatagrams repeats the message, because one is lost when the sender learns the MTU of a path, or when the
+// kernel ends an outdated translation.
+func (c *echoClient) exchangeDatagrams(message, answer []byte, deadline time.Time) error {
+	for time.Now().Before(deadline) {
+		if err := c.SetDeadline(time.Now().Add(20 * step)); err != nil {
+			return err
+		}
+		_, err := c.Write(message)
+		for err == nil {
+			var n int
+			if n, err = c.Read(answer); n == len(answer) && bytes.Equal(answer[echoHeader:], message) {
+				return nil
+			}
+		}
+		if !errors.Is(err, os.ErrDeadlineExceeded) && !errors.Is(err, syscall.EMSGSIZE) && !errors.Is(err, syscall.EPERM) {
+			return err
+		}
+	}
+	return os.ErrDeadlineExceeded
+}
+
+// kubeProxy has the rules of kube-proxy that do not depend on a Service.
+const kubeProxy = `table inet proxy {
+	chain services {}
+	chain prerouting { type nat hook prerouting priority -100; jump services; }
+	chain output { type nat hook output priority -100; jump services; }
+	chain postrouting {
+		type nat hook postrouting priority 100
+		meta mark & 0x4000 != 0 meta mark set meta mark ^ 0x4000 masquerade fully-random
+	}
+	chain forward { type filter hook forward priority 0; ct state invalid drop; }
+}`
+
+func (h *host) loadRules(t *testing.T, format string, args ...any) {
+	t.Helper()
+	h.put(t, "rules.nft", fmt.Sprintf(format, args...)+"\n")
+	h.do(t, "nft -f "+h.path("rules.nft"))
+}
