@@ -43,8 +43,9 @@ type join struct {
 	demand       demand // of all local pods
 	demandStale  bool
 
-	watches map[scope]*watch
-	crowded bool // the demand has too many scopes for a watch of each
+	watches   map[scope]*watch
+	deadlines []time.Time // of holds and unwanted watches
+	crowded   bool        // the demand has too many scopes for a watch of each
 
 	reportedMissing bool // the arguments of the last OnPeers
 	reportedCauses  [2]string

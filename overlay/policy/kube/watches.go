@@ -80,7 +80,11 @@ func (j *join) failure(nodes bool) (f kubewatch.Failure) {
 	return f
 }
 
-func (j *join) wakeAfter(d time.Duration) { time.AfterFunc(d, func() { wait.Notify(j.changed) }) }
+// wakeAfter makes keepWatches run at a deadline.
+func (j *join) wakeAfter(d time.Duration) {
+	j.deadlines = append(j.deadlines, time.Now().Add(d))
+	wait.Notify(j.changed)
+}
 
 // keepWatches starts and ends the watches on demand, until ctx ends.
 func (j *join) keepWatches(ctx context.Context) {
@@ -94,6 +98,10 @@ func (j *join) keepWatches(ctx context.Context) {
 			j.demandStale = j.demandStale || j.findCoverage() != j.coverage
 			if j.coverage == undecided && j.demand.usesCIDRs {
 				pause = startPause
+			}
+			j.deadlines = slices.DeleteFunc(j.deadlines, func(at time.Time) bool { return time.Until(at) <= 0 })
+			for _, at := range j.deadlines {
+				pause = min(pause, time.Until(at))
 			}
 			wanted := j.wanted()
 			j.endWatches(ctx, wanted)
