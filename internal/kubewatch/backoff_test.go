@@ -23,13 +23,14 @@ func TestAnUrgentWatcherRecoversWithinSeconds(t *testing.T) {
 
 func TestUrgencyCausesNoStorm(t *testing.T) {
 	const window = 10 * time.Minute
+	after20 := http.Header{"Retry-After": {"20"}}
 	for name, c := range map[string]struct {
 		answer *answer
 		pause  time.Duration // the least on average
 	}{
 		"unreachable": {&answer{Err: syscall.ECONNREFUSED}, urgentPause},
 		"overloaded":  {refusal(http.StatusTooManyRequests, "TooManyRequests"), maxPause},
-		"Retry-After": {&answer{Code: http.StatusServiceUnavailable, Header: http.Header{"Retry-After": {"20"}}}, 20 * time.Second},
+		"Retry-After": {&answer{Code: http.StatusServiceUnavailable, Header: after20}, 20 * time.Second},
 	} {
 		eachWay(t, name, func(t *testing.T, s *server) {
 			s.urgent.Store(true)

@@ -98,7 +98,8 @@ func Masquerade() Expr { return expr("masq") }
 
 // ClearMark clears bits of the packet's mark.
 func ClearMark(bits uint32) Expr {
-	store := expr("meta", nlmsg.Number(unix.NFTA_META_KEY, unix.NFT_META_MARK), nlmsg.Number(unix.NFTA_META_SREG, register))
+	store := expr("meta",
+		nlmsg.Number(unix.NFTA_META_KEY, unix.NFT_META_MARK), nlmsg.Number(unix.NFTA_META_SREG, register))
 	return slices.Concat(load(Mark), mask(register, binary.NativeEndian.AppendUint32(nil, ^bits)), store)
 }
 

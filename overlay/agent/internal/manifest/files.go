@@ -107,7 +107,7 @@ func isKustomization(name string) bool {
 // errKustomization refuses a directory whose files kustomize may leave out, patch or move to another namespace.
 func errKustomization(dir string) error {
 	return fmt.Errorf("%s: has a kustomization, which decides what is deployed; "+
-		"render it: kubectl kustomize %[1]s | ... explain -f - ...", dir)
+		"render it, as in \"kubectl kustomize %[1]s | ... explain -f -\"", dir)
 }
 
 // readStream decodes the text as kubectl does. An empty pipe means that the command before it has failed.
