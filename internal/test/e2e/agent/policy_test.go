@@ -19,6 +19,7 @@ import (
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
+	utilrand "k8s.io/apimachinery/pkg/util/rand"
 	typed "k8s.io/client-go/kubernetes/typed/core/v1"
 	networking "k8s.io/client-go/kubernetes/typed/networking/v1"
 	"k8s.io/client-go/rest"
@@ -171,7 +172,7 @@ func (s *scene) testPublishedAddresses() {
 	require.NotContains(s, a.log(), "publish the addresses")
 }
 
-// testCostOfPolicies prints the cost of an agent with streamed lists. The cluster has 10 Nodes and 300 Pods
+// testCostOfPolicies prints the cost of an agent. The cluster has 10 Nodes and 300 Pods
 // times CNIKIT_SCALE.
 func (s *scene) testCostOfPolicies() {
 	const namespace, podsPerNode = "cost", 30
@@ -183,7 +184,7 @@ func (s *scene) testCostOfPolicies() {
 		creating.Go(func() {
 			for i := range podsPerNode {
 				p := newPod(fmt.Sprintf("p%d-%d", node, i), node)
-				p.Annotations = map[string]string{"bulk": strings.Repeat("x", 3500)}
+				p.Annotations = map[string]string{"bulk": utilrand.String(3500)} // the server compresses lists
 				p, err := s.core.Pods(namespace).Create(s.Context(), p, metav1.CreateOptions{})
 				if assert.NoError(s, err) {
 					p.Status.PodIP = fmt.Sprintf("10.244.%d.%d", node, i+2)
