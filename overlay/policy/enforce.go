@@ -137,7 +137,7 @@ type Sink struct {
 	Policies   Objects[Policy]
 
 	// These are nil without [Config].ClusterPolicies. Deliver the nodes and pods that a cluster policy selects as peers
-	// before this policy, because a rule cannot deny a peer that is not known.
+	// before this policy, because a rule cannot deny an unknown peer outside of the Pod CIDRs.
 	ClusterPolicies Objects[ClusterPolicy]
 	Nodes           Objects[Node]
 

@@ -76,8 +76,8 @@ func (g *Guard) Watch(ctx context.Context, changed func()) error {
 }
 
 // Release takes addresses out of the table of a policy.Enforcer: they are no longer isolated, and no longer count as
-// pods that a rule allows. Call it only for a pod that no policy selects. A running enforcer undoes it, unless it has
-// the pod by then.
+// pods that a rule selects by labels. Call it only for a pod that no policy selects. A running enforcer undoes it,
+// unless it has the pod by then.
 func (g *Guard) Release(addrs ...netip.Addr) error {
 	w, err := nft.Open(nil, unix.NFPROTO_INET, "cnikit_policy_"+cmp.Or(g.Network, "cnikit"))
 	if err != nil {

@@ -27,7 +27,6 @@ func needsOf(r policy.ClusterRule) (k kinds) {
 // clusterState is the part of a join for cluster policies.
 type clusterState struct {
 	policies map[string]policy.ClusterPolicy // nil until they are listed
-	held     hold[policy.ClusterPolicy]
 	needs    kinds
 	assumed  kinds // the complete lists for which the sink has the policies
 }
@@ -37,11 +36,11 @@ type clusterSink struct{ *join }
 
 func (s clusterSink) Replace(all []policy.ClusterPolicy) {
 	s.cluster.policies = map[string]policy.ClusterPolicy{}
-	s.cluster.held.Replace(s.record(all))
+	s.hold.clusterPolicies.Replace(s.record(all))
 }
 
 func (s clusterSink) Set(policies ...policy.ClusterPolicy) {
-	s.cluster.held.Set(s.record(policies)...)
+	s.hold.clusterPolicies.Set(s.record(policies)...)
 }
 
 func (s clusterSink) Delete(policies ...policy.ClusterPolicy) {
@@ -49,7 +48,7 @@ func (s clusterSink) Delete(policies ...policy.ClusterPolicy) {
 		delete(s.cluster.policies, p.Name)
 	}
 	s.record(nil)
-	s.cluster.held.Delete(policies...)
+	s.hold.clusterPolicies.Delete(policies...)
 }
 
 // record returns the policies in their form for the sink.
@@ -97,7 +96,7 @@ func (j *join) reviewWithheld() {
 	j.cluster.assumed = listed
 	if len(j.cluster.policies) > 0 {
 		clusterSink{j}.Set(slices.Collect(maps.Values(j.cluster.policies))...)
-		j.cluster.held.release(j, j.sink.ClusterPolicies)
+		j.releasePolicies()
 	}
 }
 

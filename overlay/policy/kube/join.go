@@ -32,16 +32,16 @@ type join struct {
 	started    bool         // the sink has had a list of pods
 	unverified map[key]bool // the pods whose published addresses are outside the Pod CIDRs of their node
 
-	policies     map[string]map[string]policy.Policy // by namespace and name
-	heldPolicies hold[policy.Policy]
-	needs        needs // nil until the policies are listed
-	cluster      clusterState
-	namespaces   map[string]policy.Namespace // nil until they are listed
-	selected     map[string][]string         // a cache of selectNamespaces
-	cidrs        []netip.Prefix              // of this node
-	coverage     coverage
-	demand       demand // of all local pods
-	demandStale  bool
+	policies    map[string]map[string]policy.Policy // by namespace and name
+	hold        hold
+	needs       needs // nil until the policies are listed
+	cluster     clusterState
+	namespaces  map[string]policy.Namespace // nil until they are listed
+	selected    map[string][]string         // a cache of selectNamespaces
+	cidrs       []netip.Prefix              // of this node
+	coverage    coverage
+	demand      demand // of all local pods
+	demandStale bool
 
 	watches   map[scope]*watch
 	deadlines []time.Time // of holds and unwanted watches
@@ -58,7 +58,7 @@ func newJoin(r *run, sink policy.Sink) *join {
 		watches: map[scope]*watch{},
 	}
 	j.own.join = j
-	j.heldPolicies.queue.keyOf, j.cluster.held.queue.keyOf = policyKey, clusterPolicyKey
+	j.hold.policies.queue.keyOf, j.hold.clusterPolicies.queue.keyOf = policyKey, clusterPolicyKey
 	j.peers = peerPods{join: j, pods: map[key]*entry{}, left: map[key]departure{}}
 	return j
 }
@@ -92,13 +92,8 @@ func (s *localPods) Set(entries ...*entry) {
 	var changed []key
 	for _, e := range entries {
 		k := entryKey(e)
-		isNew := s.pods[k] == nil || s.pods[k].UID != e.UID
-		if isNew {
-			s.join.heldPolicies.awaited = nil // a pod must not start before its NetworkPolicies
-		}
-		if isNew && s.join.awaitsPeers(e) {
-			s.join.held[k] = time.Now().Add(maxHold)
-			s.join.wakeAfter(maxHold)
+		if old := s.pods[k]; old == nil || old.UID != e.UID {
+			s.join.holdPod(e)
 		}
 		s.pods[k] = e
 		changed = append(changed, k)
@@ -115,24 +110,6 @@ func (s *localPods) Delete(entries ...*entry) {
 		}
 	}
 	s.join.pass(changed)
-}
-
-// awaitsPeers reports whether a local pod has not started, and would be denied connections for lack of a list. To hold
-// it back delays its ADD, but not its isolation: an enforcer isolates an attached pod that it has not received.
-func (j *join) awaitsPeers(e *entry) bool {
-	return j.started && len(e.Addresses) == 0 && j.lacks(j.demandOf(e))
-}
-
-// release delivers the held pods that need not wait any longer.
-func (j *join) release() {
-	var due []key
-	for k, deadline := range j.held {
-		if e := j.own.pods[k]; e == nil || !time.Now().Before(deadline) || !j.awaitsPeers(e) {
-			delete(j.held, k)
-			due = append(due, k)
-		}
-	}
-	j.pass(due)
 }
 
 // pass delivers the present state of some names.
@@ -205,14 +182,13 @@ func (j *join) change(do func()) {
 		j.holdPolicies(earlier)
 		wait.Notify(j.changed)
 	}
-	j.heldPolicies.release(j, j.sink.Policies)
-	j.cluster.held.release(j, j.sink.ClusterPolicies)
+	j.releasePolicies()
 	missing := j.lacks(j.demand)
 	if !j.started && listed && !missing {
 		j.start()
 	}
 	j.reviewWithheld()
-	j.release()
+	j.releasePods()
 	j.report(missing)
 }
 
@@ -280,13 +256,13 @@ func (j *join) changePolicies(do func()) {
 type policySink struct{ *join }
 
 func (s policySink) Replace(all []policy.Policy) {
-	s.heldPolicies.Replace(all)
+	s.hold.policies.Replace(all)
 	s.policies, s.needs = map[string]map[string]policy.Policy{}, needs{}
 	s.record(all)
 }
 
 func (s policySink) Set(policies ...policy.Policy) {
-	s.heldPolicies.Set(policies...)
+	s.hold.policies.Set(policies...)
 	s.record(policies)
 }
 
@@ -301,7 +277,7 @@ func (s policySink) record(policies []policy.Policy) {
 }
 
 func (s policySink) Delete(policies ...policy.Policy) {
-	s.heldPolicies.Delete(policies...)
+	s.hold.policies.Delete(policies...)
 	for _, p := range policies {
 		delete(s.needs, policyKey(p))
 		delete(s.policies[p.Namespace], p.Name)

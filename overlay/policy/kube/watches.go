@@ -80,10 +80,12 @@ func (j *join) failure(nodes bool) (f kubewatch.Failure) {
 	return f
 }
 
-// wakeAfter makes keepWatches run at a deadline.
-func (j *join) wakeAfter(d time.Duration) {
-	j.deadlines = append(j.deadlines, time.Now().Add(d))
+// wakeAfter makes keepWatches run at a deadline, and returns it.
+func (j *join) wakeAfter(d time.Duration) time.Time {
+	deadline := time.Now().Add(d)
+	j.deadlines = append(j.deadlines, deadline)
 	wait.Notify(j.changed)
+	return deadline
 }
 
 // keepWatches starts and ends the watches on demand, until ctx ends.
