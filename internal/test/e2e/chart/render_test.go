@@ -283,6 +283,7 @@ func TestBadValues(t *testing.T) {
 		"policyAudit=true,networkPolicy=false":   {"policyAudit: needs agents"},
 		"policyAuditNamespaces={*}":              {"/policyAuditNamespaces/0"},
 		"backend=ipsec":                          {"/backend"},
+		"podRanges={10.444.0.0/16,10.0.0.0/33}":  {"/podRanges/0", "/podRanges/1"},
 		"podRanges={10.244.0.0}":                 {"podRanges"},
 		"alsoReceive=vxlan":                      {"is the backend already"},
 		"extraArgs={-backend=wireguard}":         {"set the value backend"},
