@@ -53,6 +53,8 @@ type Description struct {
 	// Warnings is Findings as text, each line with its fix. A backend needs only one of the two. If it has both, Warnings
 	// decides which lines count, so that a wrapper may replace it alone.
 	Warnings func() []string
+	// MinorFindings returns the faults that cost no traffic.
+	MinorFindings func() reconcile.Findings
 	// Problems returns the peers that the backend cannot use as they are, for example without a key in their data.
 	Problems func() []Problem
 	// Advertise returns the values that this node publishes as soon as the essential targets have converged.

@@ -111,6 +111,13 @@ func TestTheWarningsOfABackendDecideWhichFindingsCount(t *testing.T) {
 	assert.Equal(t, reconcile.Findings{{Code: codeBackend, Subject: "own", Message: "added"}, kept}, a.backendFindings())
 }
 
+func TestTheMinorFindingsOfABackendAreAdvisories(t *testing.T) {
+	minor := reconcile.Findings{{Code: "minor"}}
+	a := &agent{}
+	a.facts.MinorFindings = func() reconcile.Findings { return minor }
+	assert.Equal(t, minor, a.advisories())
+}
+
 type named struct{ overlay.Backend }
 
 func (named) Name() string { return "own" }

@@ -39,6 +39,7 @@
 //   - Device: STATUS fails while it is missing, and extensions can hook it.
 //   - Local, Findings, Warnings and Obstacles: appear in the status and in check. Without them, the agent only warns if
 //     the host doesn't forward.
+//   - MinorFindings: appear there as advisories.
 //   - ChecksRoutes: the backend reports conflicting routes in place of the agent.
 //   - Problems: appear in the status and the metrics.
 //   - Advertise: -advertise publishes the values. Otherwise the agent warns while the source lacks them.

@@ -87,7 +87,7 @@ func (a *agent) advisories() (found reconcile.Findings) {
 	for _, h := range a.hooks {
 		found = slices.Concat(found, call(h.MinorFindings), h.lines(codeFeature, h.Advisories))
 	}
-	return append(found, a.minorFaults.All()...)
+	return slices.Concat(found, call(a.facts.MinorFindings), a.minorFaults.All())
 }
 
 // notes returns the states that are not faults.

@@ -114,6 +114,8 @@ func (b *Backend) Describe() overlay.Description {
 		Local:     []reconcile.Target{b.listeners, b.sysctls, b.addresses},
 
 		MTU: b.MTU, Obstacles: b.Obstacles, Findings: b.findings, Warnings: b.Warnings,
+		MinorFindings: b.kernel.minorFindings,
+
 		Advertise: func() (overlay.Parameters, map[string]string) { return b.Tunnel(), nil },
 	}
 }

@@ -64,7 +64,8 @@
 // If a fixed MTU is too large for a path, an IPv4 underlay fragments. Over IPv6, the routes get the path's MTU.
 //
 // If a router of an IPv6 underlay answers "packet too big", the routes to that peer get the reported MTU within two
-// seconds. They keep it until the program restarts, or the peer's address or uplink changes.
+// seconds. They keep it for an hour after the kernel has forgotten it, unless the program restarts, or the peer's
+// address or uplink changes. Meanwhile, [overlay.Description].MinorFindings names the peer.
 //
 // # Cost
 //

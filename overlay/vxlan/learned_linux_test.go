@@ -47,6 +47,10 @@ func TestPodsLearnANarrowPathOverIPv6(t *testing.T) {
 	assert.NotContains(t, a.Run("ip route show 10.244.3.0/24"), "mtu", "another peer")
 	a.keeps(1430)
 	a.reports()
+	advice := a.backend.Describe().MinorFindings()
+	require.Len(t, advice, 1)
+	assert.Equal(t, "mtu-too-large node2", brief(advice[0]))
+	assert.Contains(t, advice[0].Fix, "mtu=1330")
 
 	a.restart(vxlan.Config{}, topology(a, b, router))
 	assert.Zero(t, a.backend.Writes())
@@ -54,9 +58,11 @@ func TestPodsLearnANarrowPathOverIPv6(t *testing.T) {
 	a.Run("ip -6 route flush cache")
 	a.settled()
 	assert.Contains(t, a.Run("ip route show 10.244.2.0/24"), " mtu lock 1330", "after the kernel has forgotten it")
+	assert.Equal(t, advice, a.backend.Describe().MinorFindings())
 
 	a.restart(vxlan.Config{}, topology(a, b, router))
 	assert.NotContains(t, a.Run("ip route show 10.244.2.0/24"), "mtu")
+	assert.Empty(t, a.backend.Describe().MinorFindings())
 }
 
 func TestALearnedPathThatIsTooNarrowForIPv6IsNamed(t *testing.T) {
@@ -64,6 +70,7 @@ func TestALearnedPathThatIsTooNarrowForIPv6IsNamed(t *testing.T) {
 	a, b, _ := newNarrowFabric(t, 1300)
 	a.learns(b, 1230)
 	assert.Regexp(t, "MTU of 1300 .* above 1230 .* to 1350", a.reports("mtu-too-large node2")[0].Error())
+	assert.Empty(t, a.backend.Describe().MinorFindings(), "the warning says it")
 	a.Run("ip -6 route flush cache")
 	a.settled()
 	a.reports()

@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -54,10 +55,14 @@ type path struct {
 	// usual is now, or the nexthop before a fault, see [nexthop.degradesTo]. The MTU of the device depends on it, so
 	// that it does not follow each flap of a link or a routing daemon.
 	usual *nexthop
-	// learned is the MTU that a router has reported; 0: none. It lasts as long as the nexthop. The kernel forgets it
-	// after ten minutes, and learning it again would stall connections each time.
+	// learned is the MTU that a router has reported; 0: none. It also ends with the nexthop.
 	learned int
+	expires time.Time
 }
+
+// keepLearned is the time for which a learned MTU outlasts the kernel's, which ends after ten minutes. Learning it
+// again stalls connections, but one report must not narrow a path for good.
+const keepLearned = time.Hour
 
 // A nexthop is the part of a route that many peers have in common.
 type nexthop struct {
@@ -365,7 +370,7 @@ func (p *paths) learn(conn netConn) error {
 	}
 	p.inputMu.Lock()
 	defer p.inputMu.Unlock()
-	tightest := ""
+	now, tightest := time.Now(), ""
 	for _, to := range slices.SortedFunc(maps.Keys(reported), netip.Addr.Compare) {
 		name := p.names[to]
 		known := p.known[name]
@@ -373,10 +378,16 @@ func (p *paths) learn(conn netConn) error {
 			continue
 		}
 		p.changed = p.changed || known.learned != reported[to]
-		known.learned = reported[to]
+		known.learned, known.expires = reported[to], now.Add(keepLearned)
 		p.known[name] = known
 		if tightest == "" || known.learned < p.known[tightest].learned {
 			tightest = name
+		}
+	}
+	for name, known := range p.known {
+		if known.learned != 0 && now.After(known.expires) {
+			known.learned = 0
+			p.known[name], p.changed = known, true
 		}
 	}
 	p.changed = p.changed || tightest != p.tightest

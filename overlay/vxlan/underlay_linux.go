@@ -1,6 +1,7 @@
 package vxlan
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -290,4 +291,27 @@ func (k *kernel) tooNarrow() reconcile.Findings {
 		f.Fix = fmt.Sprintf("use at most %d, or 0 to follow the underlay", most)
 	}
 	return reconcile.Findings{f}
+}
+
+// minorFindings names the peer with the least learned MTU, if that lowers the MTU of its routes and is not a warning.
+func (k *kernel) minorFindings() reconcile.Findings {
+	p := k.paths
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	overhead := overheadOver(p.from)
+	peer, outer := "", cmp.Or(k.config.MTU, p.mtu)+overhead
+	for name, known := range p.known {
+		if known.learned != 0 && (known.learned < outer || known.learned == outer && name < peer) {
+			peer, outer = name, known.learned
+		}
+	}
+	if peer == "" || len(k.tooNarrow()) > 0 {
+		return nil
+	}
+	return reconcile.Findings{{
+		Code: hostnet.CodeMTU, Subject: peer,
+		Message: fmt.Sprintf("a router has reported an MTU of %d on the path to node %q, which limits the routes to its "+
+			"pods for about an hour", outer, peer),
+		Fix: fmt.Sprintf("if that recurs, widen the path or use mtu=%d", max(outer-overhead, hostnet.MinIPv6MTU)),
+	}}
 }

@@ -134,6 +134,8 @@ func (c *changeover) Describe() overlay.Description {
 		Local:     slices.Concat(sender.Local, receiver.Essential, receiver.Local),
 
 		MTU: mtu, Findings: sender.Findings, ChecksRoutes: sender.ChecksRoutes, Problems: w.Problems,
+		MinorFindings: sender.MinorFindings,
+
 		Obstacles: func() error { return errors.Join(v.Obstacles(), w.Obstacles()) },
 		Advertise: func() (overlay.Parameters, map[string]string) {
 			tunnel, _ := v.Advertise()
