@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"net"
 	"net/netip"
+	"slices"
 )
 
 // Addr converts an address, IPv4 to its short form. The result is invalid for nil.
@@ -39,6 +40,16 @@ func Last(p netip.Prefix) netip.Addr {
 	}
 	last, _ := netip.AddrFromSlice(bytes)
 	return last
+}
+
+// Covers reports whether outer contains all of inner.
+func Covers(outer, inner netip.Prefix) bool {
+	return outer.Bits() <= inner.Bits() && outer.Contains(inner.Addr())
+}
+
+// AnyCovers reports whether one of the prefixes contains all of inner.
+func AnyCovers(outer []netip.Prefix, inner netip.Prefix) bool {
+	return slices.ContainsFunc(outer, func(p netip.Prefix) bool { return Covers(p, inner) })
 }
 
 // Checksum returns the Internet checksum of RFC 1071.

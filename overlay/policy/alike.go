@@ -76,7 +76,7 @@ func (r Rule) unlike(node netip.Addr) []nft.Range {
 			allowed = append(allowed, peer.Block.spans()...)
 		}
 	}
-	if !slices.ContainsFunc(allowed, func(s nft.Range) bool { return s.Contains(node) }) {
+	if !nft.Covers(nft.Merge(allowed), node) {
 		return nil
 	}
 	return othersThan(allowed, node)
@@ -97,7 +97,7 @@ func (r ClusterRule) unlike(node netip.Addr) []nft.Range {
 			matched = append(matched, nft.RangeOf(network))
 		}
 	}
-	if slices.ContainsFunc(matched, func(s nft.Range) bool { return s.Contains(node) }) {
+	if nft.Covers(nft.Merge(matched), node) {
 		return othersThan(matched, node)
 	}
 	return matched

@@ -104,7 +104,7 @@ func (x *index) updateRanges() {
 
 // isUnknownPod reports whether an address is in a Pod CIDR, and has no known owner.
 func (x *index) isUnknownPod(a netip.Addr) bool {
-	return covers(x.ranges.possible, a) && !x.isHole(knownAddresses, a)
+	return nft.Covers(x.ranges.possible, a) && !x.isHole(knownAddresses, a)
 }
 
 // holes names a peer set with the addresses that some ranges lack.

@@ -78,13 +78,13 @@ func (s search) isEmpty() bool {
 
 // has reports whether the search selects an address of a pod, which is nil if the source has not delivered it.
 func (s search) has(pod *Pod, a netip.Addr) bool {
-	if covers(s.outside, a) {
+	if nft.Covers(s.outside, a) {
 		return false
 	}
 	if s.scope != ofKnownPods {
 		return s.inScope(pod)
 	}
-	return pod != nil && (s.all || covers(s.spans, a) ||
+	return pod != nil && (s.all || nft.Covers(s.spans, a) ||
 		slices.ContainsFunc(s.selectors, func(s Selector) bool { return s.Matches(pod.Labels) }))
 }
 

@@ -194,7 +194,8 @@ func (all peerSets) hasAddress(name string, a netip.Addr) bool {
 		return false
 	}
 	i, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, 0), netip.AddrPort.Compare)
-	return i < len(g.members) && g.members[i].Addr() == a || covers(g.spans, a) && !all.hasAddress(string(g.without), a)
+	return i < len(g.members) && g.members[i].Addr() == a ||
+		nft.Covers(g.spans, a) && !all.hasAddress(string(g.without), a)
 }
 
 // copyTo adds a peer set and its holes to others. The name "" has no effect.
@@ -212,7 +213,7 @@ func (g *peerSet) has(a netip.Addr, port uint16) bool {
 		port = 0
 	}
 	_, found := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, port), netip.AddrPort.Compare)
-	return found || covers(g.spans, a)
+	return found || nft.Covers(g.spans, a)
 }
 
 func (g *peerSet) String() string {
@@ -231,11 +232,6 @@ func (g *peerSet) String() string {
 		fmt.Fprint(&text, " without ", g.without)
 	}
 	return text.String()
-}
-
-func covers(spans []nft.Range, a netip.Addr) bool {
-	i, _ := slices.BinarySearchFunc(spans, a, func(s nft.Range, a netip.Addr) int { return s.Last.Compare(a) })
-	return i < len(spans) && !a.Less(spans[i].First)
 }
 
 // spans returns the addresses of a block without its exceptions.

@@ -74,7 +74,7 @@ func (f *setExpr) holds(terms []term, has func(set string) bool) bool {
 
 // holdsByRanges evaluates some terms for an address that is not of a pod or node.
 func (f *setExpr) holdsByRanges(terms []term, sets peerSets, a netip.Addr) bool {
-	return f.holds(terms, func(name string) bool { return covers(sets[name].spans, a) })
+	return f.holds(terms, func(name string) bool { return nft.Covers(sets[name].spans, a) })
 }
 
 // solve declares the peer sets of the expression, once.

@@ -302,7 +302,7 @@ func (ev evaluation) free(p endpoint, boundaries []netip.Addr, taken netip.Addr)
 		for a.IsValid() && (a.IsUnspecified() || a == netip.IPv6Loopback() || isTaken(a)) {
 			a = a.Next()
 		}
-		if a.IsGlobalUnicast() && covers(p.spans, a) && (!p.HostNetwork || !ev.isUnknownPod(a)) {
+		if a.IsGlobalUnicast() && nft.Covers(p.spans, a) && (!p.HostNetwork || !ev.isUnknownPod(a)) {
 			found = append(found, a)
 		}
 	}

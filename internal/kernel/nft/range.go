@@ -49,6 +49,12 @@ func Merge(ranges []Range) (merged []Range) {
 	return merged
 }
 
+// Covers reports whether one of the ranges has an address. They must be sorted and disjoint, as after [Merge].
+func Covers(ranges []Range, a netip.Addr) bool {
+	i, _ := slices.BinarySearchFunc(ranges, a, func(r Range, a netip.Addr) int { return r.Last.Compare(a) })
+	return i < len(ranges) && !a.Less(ranges[i].First)
+}
+
 // RangeKeys returns the keys of a set for the merged ranges of one family, whose addresses have so many bits.
 func RangeKeys(ranges []Range, bits int) (keys []Key) {
 	for _, r := range ranges {

@@ -222,7 +222,7 @@ func (w *ruleWalk) inTable(rule netlink.Rule) (found []conflict) {
 			return
 		}
 		cidr := w.pods.lowestIn(r.Dst, func(cidr netip.Prefix) bool {
-			return cidr.Overlaps(to) && !coveredBy(w.settled, cidr) && w.foreign(r, cidr)
+			return cidr.Overlaps(to) && !inet.AnyCovers(w.settled, cidr) && w.foreign(r, cidr)
 		})
 		if cidr.IsValid() {
 			found = addConflict(found, conflict{route: *r, cidr: cidr, rule: rule.Priority})
@@ -232,8 +232,4 @@ func (w *ruleWalk) inTable(rule netlink.Rule) (found []conflict) {
 		return nil
 	}
 	return found
-}
-
-func coveredBy(outer []netip.Prefix, inner netip.Prefix) bool {
-	return slices.ContainsFunc(outer, func(p netip.Prefix) bool { return covers(p, inner) })
 }

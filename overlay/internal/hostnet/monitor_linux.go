@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
@@ -226,7 +227,7 @@ func (s *routeScan) adopt(r nl.Route) {
 // conflicting returns the foreign routes of the main table that take packets for pods.
 func (s *routeScan) conflicting() []nl.Route {
 	for _, r := range s.unattributed {
-		if r.Dst == s.pods.Remote(r.Dst) && !coveredBy(s.summary, r.Dst) {
+		if r.Dst == s.pods.Remote(r.Dst) && !inet.AnyCovers(s.summary, r.Dst) {
 			s.adopt(r) // the backend may use a router, or several devices
 		}
 	}
@@ -245,5 +246,5 @@ func (s *routeScan) conflicting() []nl.Route {
 // foreignInTable is a [RouteFilter]. If the main table has no route to a Pod CIDR, the backend may use another table.
 func (s *routeScan) foreignInTable(r *nl.Route, cidr netip.Prefix) bool {
 	_, known := s.own[cidr]
-	return (known || coveredBy(s.summary, cidr)) && !s.leadsToPeer(r, cidr)
+	return (known || inet.AnyCovers(s.summary, cidr)) && !s.leadsToPeer(r, cidr)
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -118,15 +119,11 @@ func (p *PodIndex) routed(dst netip.Prefix) netip.Prefix {
 // local returns the own Pod CIDR that contains a destination or equals it, else the zero prefix.
 func (p *PodIndex) local(dst netip.Prefix) netip.Prefix {
 	for _, cidr := range p.Self().PodCIDRs {
-		if covers(cidr, dst) {
+		if inet.Covers(cidr, dst) {
 			return cidr
 		}
 	}
 	return netip.Prefix{}
-}
-
-func covers(outer, inner netip.Prefix) bool {
-	return outer.Bits() <= inner.Bits() && outer.Contains(inner.Addr())
 }
 
 // Affected reports whether a route to dst may redirect packets of pods. Routes to single pods of this node do not
