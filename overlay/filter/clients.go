@@ -57,7 +57,3 @@ func (f *Backend) pollClients(ctx context.Context) error {
 	}
 	return nil
 }
-
-func has(all []nft.Range, a netip.Addr) bool {
-	return slices.ContainsFunc(all, func(r nft.Range) bool { return r.Contains(a) })
-}

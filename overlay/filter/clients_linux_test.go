@@ -178,6 +178,17 @@ func TestOnlyAllowedClientsAreTranslated(t *testing.T) {
 	require.Equal(t, s.a.tunnelAddress(0), seenAs(t, s.outside, beyond4, s.b))
 }
 
+// A tenant can change the clients with a policy, and each removal reads all flows.
+func TestNewClientsWaitForTheRestOfTheLastRemoval(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, filter.Config{TranslateSources: true})
+	s.a.stop()
+	atOnce, afterRest, err := s.a.backend.WriteClients(t.Context(), netip.MustParsePrefix("192.0.2.0/24"))
+	require.NoError(t, err)
+	require.False(t, atOnce)
+	require.True(t, afterRest)
+}
+
 func TestOlderConnectionsKeepTheirSourceUntilTheTunnelEncrypts(t *testing.T) {
 	t.Parallel()
 	s := newRoutedSite(t, filter.Config{})

@@ -1,10 +1,27 @@
 package filter
 
-import "time"
+import (
+	"context"
+	"net/netip"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+)
 
 // ExpireObstacles makes the next call of Obstacles read the firewall again.
 func (f *Backend) ExpireObstacles() {
 	f.inspector.mu.Lock()
 	defer f.inspector.mu.Unlock()
 	f.inspector.due = time.Time{}
+}
+
+// WriteClients changes only the clients of a stopped backend, and reports when that makes a removal of flows due.
+func (f *Backend) WriteClients(ctx context.Context, clients netip.Prefix) (atOnce, afterRest bool, err error) {
+	f.flows.take(true)
+	have, want := f.layout(), f.layout()
+	want.clients = []nft.Range{nft.RangeOf(clients)}
+	err = rules{f}.Apply(ctx, "", want, &have)
+	_, atOnce = f.flows.take(false)
+	_, afterRest = f.flows.take(true)
+	return atOnce, afterRest, err
 }

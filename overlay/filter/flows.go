@@ -27,7 +27,7 @@ type flows struct {
 }
 
 // restPerFlow is about 200 times the time to read an entry. All entries have to be read, so a removal for new nodes
-// waits for the rest of the last one.
+// or clients waits for the rest of the last one.
 const restPerFlow = 500 * time.Microsecond
 
 // afterObservation covers an earlier process that ended between its write and its removal, and a table that was
@@ -46,6 +46,13 @@ func (s *flows) afterRules() {
 	defer s.mu.Unlock()
 	s.inForce, s.pending, s.urgent = true, true, true
 	wait.Notify(s.woken)
+}
+
+// afterClients is not urgent, because a tenant can change the clients at will.
+func (s *flows) afterClients() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.pending = true
 }
 
 func (s *flows) afterMembers(added []member) {
@@ -173,5 +180,5 @@ func (c flowCheck) mistranslated(flow conntrack.Flow) bool {
 		return c.encrypted
 	}
 	direct := flow.Orig.Dst == flow.Reply.Src // kube-proxy translates the clients of Services
-	return direct && c.clients != nil && c.isPod(seenAs) && !has(c.clients, from) && !c.isLocal(from)
+	return direct && c.clients != nil && c.isPod(seenAs) && !nft.Covers(c.clients, from) && !c.isLocal(from)
 }

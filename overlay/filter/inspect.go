@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/internal/kernel/nat"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
@@ -40,7 +41,9 @@ func (f *Backend) Drops() (Drops, error) {
 	})
 	d.Sources = slices.DeleteFunc(d.Sources, func(a netip.Addr) bool { return f.config.admitAll || f.cluster.isNode(a) })
 	clients := f.clients()
-	d.Untranslated = slices.DeleteFunc(d.Untranslated, func(a netip.Addr) bool { return !f.translates || has(clients, a) })
+	d.Untranslated = slices.DeleteFunc(d.Untranslated, func(a netip.Addr) bool {
+		return !f.translates || nft.Covers(clients, a)
+	})
 	return d, err
 }
 
