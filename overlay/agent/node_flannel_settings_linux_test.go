@@ -134,6 +134,15 @@ func TestASettingOfFlannelIsNamedBeforeAnyChange(t *testing.T) {
 	}
 }
 
+// With DirectRouting, flannel has its device and routes over the uplink.
+func TestADirectRouteOfFlannelWithoutANodeDoesNotStopTheAgent(t *testing.T) {
+	t.Parallel()
+	h := flannelSetting{before: "ip route add 10.244.9.0/24 via 192.0.2.9"}.newHost(t)
+	h.start(t, "-flannel=bypass")
+	h.status(t, isSettled)
+	h.check(t, exitOK).has(t, "note", "flannel", finding("flannel-pending", "", "only flannel routes 10.244.9.0/24"))
+}
+
 func TestChecksumOffloadStaysOff(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())

@@ -143,8 +143,8 @@ func (s *State) readStrangers(k kernel, cidrs map[netip.Addr]netip.Prefix) error
 		asLong := func(subnet netip.Prefix) bool { return subnet.Bits() == r.Dst.Bits() }
 		switch {
 		case r.Protocol > unix.RTPROT_STATIC || r.Metric == demoted || cidrs[r.Dst.Addr()] == r.Dst:
-		case !covers(s.env.networks, r.Dst) || slices.ContainsFunc(pods, r.Dst.Overlaps):
-		case s.isDevice(r.Link) || len(s.Devices) == 0 && likeFlannels(r) && slices.ContainsFunc(s.env.subnets, asLong):
+		case !inet.AnyCovers(s.env.networks, r.Dst) || slices.ContainsFunc(pods, r.Dst.Overlaps):
+		case s.isDevice(r.Link) || likeFlannels(r) && slices.ContainsFunc(s.env.subnets, asLong): // host-gw, DirectRouting
 			s.orphans = append(s.orphans, r.Dst)
 		default:
 			s.neighbors = append(s.neighbors, r.Dst)

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"slices"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
@@ -35,13 +36,6 @@ type tunnel struct {
 	port, vni, mtu int
 	source         netip.Addr
 	gbp, noOffload bool
-}
-
-// covers reports whether one of the prefixes contains all of p.
-func covers(prefixes []netip.Prefix, p netip.Prefix) bool {
-	return slices.ContainsFunc(prefixes, func(outer netip.Prefix) bool {
-		return outer.Bits() <= p.Bits() && outer.Contains(p.Addr())
-	})
 }
 
 // hasFamily reports whether flannel's pods may have addresses of the family of p.
@@ -92,7 +86,7 @@ func (c Config) compareSources(s State) error {
 			"or -masquerade=true if its plugin or another program does, with their exceptions in -keep-source")
 	}
 	for _, p := range s.neighbors {
-		if c.Masquerade.On && !covers(c.KeepSource, p) {
+		if c.Masquerade.On && !inet.AnyCovers(c.KeepSource, p) {
 			return fmt.Errorf("-keep-source: flannel does not masquerade packets to %v, which is in its network; "+
 				"give -keep-source=%[1]v", p)
 		}
