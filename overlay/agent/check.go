@@ -194,9 +194,9 @@ func (a *agent) checkFirewall(d *doctor.Doctor) {
 		return // the line of the state has the cause
 	}
 	d.Fail("filter", unknownSources(drops)...)
-	counters := fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d of pods",
-		drops.OfUnknownSources, drops.OfPods)
-	if drops.OfUnknownSources+drops.OfPods > 0 {
+	counters := fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d of pods, %d of routed clients",
+		drops.OfUnknownSources, drops.OfPods, drops.OfClients)
+	if drops.OfUnknownSources+drops.OfPods+drops.OfClients > 0 {
 		d.Notef("filter", codeTunnelDrops, "%s", counters)
 	} else {
 		d.OK("filter", counters)

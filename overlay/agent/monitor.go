@@ -220,7 +220,12 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 			// After an error the last results stay; the targets report rules that cannot be read.
 			found, _ := a.firewalls()
 			drops, _ := a.backend.Drops()
-			a.warn("firewall", slices.Concat(found, unknownSources(drops), untranslatedClients(drops)))
+			a.warn("firewall", slices.Concat(found, unknownSources(drops)))
+			if a.facts.Encrypted { // only such a tunnel drops them
+				a.warn("clients", untranslatedClients(drops))
+			} else {
+				a.advise("clients", untranslatedClients(drops))
+			}
 		}
 		return nil
 	}

@@ -45,6 +45,7 @@ func TestARoutedClientDoesNotPassAPolicyAsTheNode(t *testing.T) {
 	requireSources("192.0.2.3", "2001:db8::3")
 	refused := finding("untranslated-client", "", "192.0.2.3")
 	a.awaitWarning(t, refused, true)
+	requireFinding(t, findingsAt(a.status(t, isReady).Findings, "advisory"), refused)
 
 	allow(`{"ipBlock":{"cidr":"0.0.0.0/0","except":["192.0.2.4/32"]}},{"podSelector":{}}`)
 	requireSources("10.244.1.0", "fd00:1::")
