@@ -17,11 +17,11 @@ import (
 	"k8s.io/client-go/util/cert"
 )
 
-// The underlay is 192.0.2.0/24 (RFC 5737), and for IPv6 a part of 2001:db8::/32 (RFC 3849): the control plane has the
-// first address, the nodes have the addresses from firstNode on.
 // PodRanges are the ranges from which a Node gets a /24 and a /64.
 const PodRanges = "10.244.0.0/16,fd00:10:244::/56"
 
+// The underlay is 192.0.2.0/24 (RFC 5737), and for IPv6 a part of 2001:db8::/32 (RFC 3849): the control plane has the
+// first address, the nodes have the addresses from firstNode on.
 const (
 	apiHost   = "192.0.2.1"
 	apiPort   = 6443
