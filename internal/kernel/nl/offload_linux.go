@@ -38,7 +38,7 @@ func (c *Conn) ethtool(link string, value *ethtoolValue) error {
 		if err != nil {
 			return err
 		}
-		defer unix.Close(fd)
+		defer func() { _ = unix.Close(fd) }() // nothing is buffered
 		_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(fd), unix.SIOCETHTOOL, uintptr(unsafe.Pointer(&request)))
 		if errno != 0 {
 			return errno
