@@ -111,6 +111,18 @@ func TestTheWarningsOfABackendDecideWhichFindingsCount(t *testing.T) {
 	assert.Equal(t, reconcile.Findings{{Code: codeBackend, Subject: "own", Message: "added"}, kept}, a.backendFindings())
 }
 
+func TestAFaultThatEndsWhileItIsReadIsNotReportedWithoutItsCode(t *testing.T) {
+	faults := reconcile.Findings{{Code: "ends", Message: "is strict"}, {Code: "stays", Message: "is down"}}
+	a := &agent{backend: &filter.Backend{Backend: named{}}}
+	a.facts.Findings = func() reconcile.Findings { return faults }
+	a.facts.Warnings = func() []string {
+		lines := faults.Strings()
+		faults = faults[len(faults)-1:]
+		return lines
+	}
+	assert.Equal(t, reconcile.Findings{{Code: "stays", Message: "is down"}}, a.backendFindings())
+}
+
 func TestTheMinorFindingsOfABackendAreAdvisories(t *testing.T) {
 	minor := reconcile.Findings{{Code: "minor"}}
 	a := &agent{}

@@ -129,13 +129,18 @@ func (a *agent) backendFindings() reconcile.Findings {
 	if a.facts.Warnings == nil {
 		return call(a.facts.Findings)
 	}
-	found := text.Lines(codeBackend, a.backend.Name(), a.facts.Warnings()...)
-	if len(found) == 0 {
+	lines := a.facts.Warnings()
+	if len(lines) == 0 {
 		return nil
 	}
-	for _, coded := range call(a.facts.Findings) {
-		if i := slices.Index(found.Strings(), coded.Error()); i >= 0 {
-			found[i] = coded
+	coded := call(a.facts.Findings)
+	if a.facts.Findings != nil && !slices.Equal(lines, coded.Strings()) {
+		lines = a.facts.Warnings() // a fault that has just ended would count without its code
+	}
+	found := text.Lines(codeBackend, a.backend.Name(), lines...)
+	for _, f := range coded {
+		if i := slices.Index(lines, f.Error()); i >= 0 {
+			found[i] = f
 		}
 	}
 	return found
