@@ -2,9 +2,12 @@ package agent_test
 
 import (
 	"net/netip"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
 // startTenantNodes runs two agents with a policy of the tier Admin for the namespace shop.
@@ -38,6 +41,36 @@ func TestDenyHoldsBeforeTheKubeletReportsAPod(t *testing.T) {
 		job.requireCutOff(t, ip, "without a report")
 		(&pod{host: b, ns: b.ns}).reach(t, ip) // a node is not a pod, although it sends from its Pod CIDR
 	}
+}
+
+// The Deny would hit every pod of another node until the agent has listed them.
+func TestRelabeledNamespaceLosesNoAllowedPacket(t *testing.T) {
+	t.Parallel()
+	a, b, api := startTenantNodes(t, `"ingress":[]`)
+	db, web, job := a.addAsKubelet(t, "db"), b.addPod(t, "web"), b.addPod(t, "job")
+	for name, p := range map[string]*pod{"web": web, "job": job} {
+		api.putJSON("Pod", shopPod(name, `"nodeName":"b"`,
+			`"podIPs":[{"ip":"`+p.ips[0].String()+`"},{"ip":"`+p.ips[1].String()+`"}]`))
+	}
+	api.putJSON("ClusterNetworkPolicy", `{"metadata":{"name":"green"},"spec":{"tier":"Admin","priority":2,
+		"subject":{"namespaces":{"matchLabels":{"tenant":"green"}}},"ingress":[{"action":"Deny",
+		"from":[{"pods":{"namespaceSelector":{},"podSelector":{"matchLabels":{"app":"job"}}}}]}]}}`)
+	api.Hold(func(r fakeapi.Request) bool {
+		return r.Resource == "pods" && !strings.Contains(r.Query.Get("fieldSelector"), "spec.nodeName=a")
+	})
+	for _, ip := range db.ips {
+		web.await(t, ip)
+	}
+	requireNoLoss(t, web, db, func() {
+		api.putJSON("Namespace", `{"metadata":{"name":"shop","labels":{"tenant":"green"}}}`)
+		a.serves(t, "/metrics", "cnikit_policy_listed 0")
+		requireNoLoss(t, job, db, func() {}) // the old rules are in force
+		api.Hold(nil)
+		require.Eventually(t, func() bool {
+			return strings.Contains(a.do(t, "nft list table inet cnikit_policy_cnikit"), job.ips[0].String())
+		}, patience, step)
+	})
+	job.requireCutOff(t, db.ips[0], "the Deny is in force")
 }
 
 func TestDeniedNodeIsClosedAtItsGatewayAndTunnel(t *testing.T) {

@@ -96,7 +96,7 @@ func (j *join) reviewWithheld() {
 	j.cluster.assumed = listed
 	if len(j.cluster.policies) > 0 {
 		clusterSink{j}.Set(slices.Collect(maps.Values(j.cluster.policies))...)
-		j.releasePolicies()
+		j.releaseChanges()
 	}
 }
 

@@ -37,8 +37,9 @@ func (s scope) supersets() []scope {
 
 // A demand has the objects that the rules of some local pods need.
 type demand struct {
-	scopes    map[scope]bool
-	usesCIDRs bool // the Pod CIDRs take the place of a watch
+	scopes         map[scope]bool
+	usesCIDRs      bool // the Pod CIDRs take the place of a watch
+	deniesUnlisted bool // a rule fails closed for each unknown pod
 }
 
 // cost counts a watch in all namespaces several times, because the API server tests each change of any Pod for it.
@@ -122,7 +123,8 @@ func (s *survey) addClusterPolicy(p policy.ClusterPolicy, pods []*entry) {
 				s.addEveryPod(false)
 			case !applies:
 			case denies && len(*peer.Namespaces)+len(peer.Pods) > 0:
-				s.addAll() // the rule fails closed for each unknown pod
+				s.found.deniesUnlisted = true
+				s.addAll()
 			default:
 				s.addPeer(*peer.Namespaces, peer.Pods, named)
 			}

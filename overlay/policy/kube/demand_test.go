@@ -278,7 +278,7 @@ func TestPartialWatchesGiveTheSameVerdicts(t *testing.T) {
 					c.do(func() { g.change(c.api) })
 				}
 				c.holdScopes()
-				c.pass([]time.Duration{0, 0, linger}[g.IntN(3)])
+				c.pass([]time.Duration{transit, transit, linger}[g.IntN(3)])
 
 				partial := policy.Cluster{
 					Pods: v.pods.all(), Namespaces: v.namespaces.all(), Policies: v.policies.all(),

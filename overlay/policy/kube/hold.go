@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -14,12 +15,14 @@ const (
 	longHold = kubewatch.Late // where a Deny would hit every pod that is not listed
 )
 
-// A hold keeps changes of policies from the sink until the Pods that they need are listed, because the new rules would
-// deny these pods meanwhile. The old rules stay in force. Later changes of either kind wait too, so that a policy is
-// not deleted before its successor. It needs join.mu.
+// A hold keeps changes of policies, of namespaces and of the labels of local pods from the sink until the Pods that
+// they need are listed, because the new rules would deny these pods meanwhile. The old rules stay in force. Later
+// changes wait too, so that no pod loses a policy before it has the next one. It needs join.mu.
 type hold struct {
 	policies        deferred[policy.Policy]
 	clusterPolicies deferred[policy.ClusterPolicy]
+	namespaces      deferred[policy.Namespace]
+	oldLabels       map[key]policy.Labels // of the relabeled local pods, as the sink has them
 
 	awaited []scope
 	until   time.Time
@@ -42,20 +45,23 @@ func (d *deferred[T]) Delete(objects ...T) {
 	}
 }
 
-// holdPolicies makes the undelivered changes wait for the scopes that they have added to an earlier demand.
-func (j *join) holdPolicies(earlier demand) {
+// holdChanges makes the undelivered changes wait for the lists that the rules in force did not need.
+func (j *join) holdChanges(earlier demand) {
 	h := &j.hold
+	relabeled := len(h.oldLabels) > 0 || !h.namespaces.queue.isEmpty()
 	denies := !h.clusterPolicies.queue.isEmpty() && j.coverage == covered // without Pod CIDRs it misses unknown pods
-	if !j.started || !denies && h.policies.queue.isEmpty() {
+	if !j.started || !relabeled && !denies && h.policies.queue.isEmpty() {
 		return
 	}
 	var added []scope
 	for s := range j.demand.scopes {
-		if !s.nodes && !earlier.scopes[s] {
+		inForce := earlier.scopes[s] && len(j.held) == 0 // or else it may be the demand of a held pod
+		if !s.nodes && !inForce && !j.listed(s) {
 			added = append(added, s)
 		}
 	}
 	if len(added) > 0 && len(h.awaited) == 0 { // further changes do not prolong the wait
+		denies = denies || relabeled && j.demand.deniesUnlisted
 		h.until = j.wakeAfter(holdFor(denies && slices.Contains(added, scope{})))
 	}
 	h.awaited = append(h.awaited, added...)
@@ -68,21 +74,46 @@ func holdFor(deniesUnlisted bool) time.Duration {
 	return maxHold
 }
 
-// releasePolicies delivers the changes unless they have to wait. A failed list is not worth waiting for.
-func (j *join) releasePolicies() {
+// releaseChanges delivers the changes unless they have to wait. A failed list is not worth waiting for.
+func (j *join) releaseChanges() {
 	h := &j.hold
 	lacking := slices.ContainsFunc(h.awaited, func(s scope) bool { return j.demand.scopes[s] && !j.listed(s) })
 	if lacking && time.Now().Before(h.until) && j.failure(false).Err == nil {
 		return
 	}
 	h.awaited = nil
-	h.clusterPolicies.queue.deliver(j.sink.ClusterPolicies)
-	h.policies.queue.deliver(j.sink.Policies)
+
+	// The sink may act after any call, so policies come before the labels and go after them.
+	clusterPolicies, policies := h.clusterPolicies.queue.take(), h.policies.queue.take()
+	clusterPolicies.set(j.sink.ClusterPolicies)
+	policies.set(j.sink.Policies)
+	h.namespaces.queue.deliver(j.sink.Namespaces)
+	relabeled := slices.Collect(maps.Keys(h.oldLabels))
+	clear(h.oldLabels)
+	j.pass(relabeled)
+	clusterPolicies.delete(j.sink.ClusterPolicies)
+	policies.delete(j.sink.Policies)
 }
 
-// holdPod is called for a new local pod. It ends a hold of policies, because the pod must not start before them.
+// holdLabels is called when a local pod gets other labels.
+func (j *join) holdLabels(old *entry) {
+	k := entryKey(old)
+	_, isNew := j.held[k]
+	_, isHeld := j.hold.oldLabels[k]
+	if !isNew && !isHeld {
+		j.hold.oldLabels[k] = old.Labels
+	}
+}
+
+// holdPod is called for a new local pod. It ends a hold of policies or namespaces, because the pod must not start
+// before them.
 func (j *join) holdPod(e *entry) {
-	j.hold.awaited = nil
+	h := &j.hold
+	delete(h.oldLabels, entryKey(e))
+	if !h.policies.queue.isEmpty() || !h.clusterPolicies.queue.isEmpty() || !h.namespaces.queue.isEmpty() {
+		h.awaited = nil
+		j.releaseChanges()
+	}
 	if j.awaitsPeers(e) {
 		needsAll := j.coverage == covered && j.demandOf(e).scopes[scope{}]
 		j.held[entryKey(e)] = j.wakeAfter(holdFor(needsAll))

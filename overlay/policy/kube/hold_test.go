@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/overlay/policy"
 )
 
 func TestPolicyWaitsBrieflyForItsPeers(t *testing.T) {
@@ -77,3 +79,93 @@ func TestFirstPodUnderADenyWaitsForTheListOfAllPods(t *testing.T) {
 		require.Equal(c, "shop/db shop/web", v.pods.String())
 	})
 }
+
+// Under its new labels, the pod would deny the peers that are not listed yet.
+func TestRelabeledPodWaitsBrieflyForItsPeers(t *testing.T) {
+	for name, end := range map[string]func(*cluster){
+		"list":     func(c *cluster) { c.holdScopes() },
+		"deadline": func(c *cluster) { c.pass(time.Millisecond) },
+	} {
+		inCluster(t, func(c *cluster) {
+			c.api.Put(labeled("shop/db", "a", "10.0.0.2", "app=db"),
+				apiPolicy("shop", `{`+webPods+`,"ingress":[{"from":[{"podSelector":{}}]}]}`))
+			v := c.startView(Options{})
+			c.holdScopes("shop")
+			c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
+			c.put(labeled("shop/db", "a", "10.0.0.3", "app=web", "step=2"))
+			c.put(labeled("other/bystander", "a", ""))
+			c.pass(maxHold - time.Millisecond)
+			require.Equal(c, "other/bystander shop/db", v.pods.String(), name)
+			require.Equal(c, labelsOf("app=db"), v.pods.objects["shop/db"].Labels, name)
+			require.Equal(c, "10.0.0.3", v.pods.objects["shop/db"].Addresses[0].String(), "only the labels wait")
+			end(c)
+			require.Equal(c, labelsOf("app=web", "step=2"), v.pods.objects["shop/db"].Labels, name)
+		})
+	}
+}
+
+func TestRelabeledPodWaitsForAListThatANewPodHasRequested(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(labeled("shop/db", "a", "10.0.0.2"),
+			apiPolicy("shop", `{`+webPods+`,"ingress":[{"from":[{"podSelector":{}}]}]}`))
+		v := c.startView(Options{})
+		c.holdScopes("shop")
+		c.put(labeled("shop/new", "a", "", "app=web"))
+		c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
+		require.Equal(c, labelsOf(), v.pods.objects["shop/db"].Labels)
+		c.holdScopes()
+		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+	})
+}
+
+func TestSuccessorOfAPodDoesNotGetItsHeldLabels(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(labeled("shop/db", "a", "10.0.0.2", "app=db"),
+			apiPolicy("shop", `{`+webPods+`,"ingress":[{"from":[{"podSelector":{}}]}]}`))
+		v := c.startView(Options{})
+		c.holdScopes("shop")
+		c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
+		successor := labeled("shop/db", "a", "10.0.0.3", "app=web")
+		successor.UID = "successor"
+		c.put(successor)
+		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+	})
+}
+
+func TestRelabeledNamespaceWaitsForTheListOfAllPods(t *testing.T) {
+	for name, end := range map[string]func(*cluster){
+		"list":     func(c *cluster) { c.holdScopes() },
+		"deadline": func(c *cluster) { c.pass(time.Millisecond) },
+		"new pod":  func(c *cluster) { c.put(labeled("shop/new", "a", "")) },
+	} {
+		inCluster(t, func(c *cluster) {
+			c.api.Put(apiNamespace("shop"), apiPod("db", "a", "10.0.0.2"), apiTier(inTeamX, "Deny", inTeamX))
+			v := c.startView(Options{PodCIDRs: cidrOf})
+			before := v.namespaces.objects["shop"]
+			c.holdScopes("*")
+			c.put(apiNamespace("shop", "team=x"))
+			c.pass(longHold - time.Millisecond)
+			require.Equal(c, before, v.namespaces.objects["shop"], name)
+			end(c)
+			require.Equal(c, ConvertNamespace(apiNamespace("shop", "team=x")), v.namespaces.objects["shop"], name)
+		})
+	}
+}
+
+// Without its new policy, the pod would be unprotected.
+func TestLabelsDoNotOvertakeAHeldPolicy(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(labeled("shop/db", "a", "10.0.0.2", "app=db"), labeled("other/busy", "a", "10.0.0.3"))
+		v := c.startView(Options{})
+		c.holdScopes("other")
+		c.put(apiPolicy("other", fromPods))
+		c.put(apiPolicy("shop", `{`+webPods+`}`))
+		c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
+		require.Equal(c, labelsOf("app=db"), v.pods.objects["shop/db"].Labels)
+		c.holdScopes()
+		require.Equal(c, "other/p shop/p", v.policies.String())
+		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+	})
+}
+
+func labelsOf(labels ...string) policy.Labels { return policy.NewLabels(labelMap(labels)) }

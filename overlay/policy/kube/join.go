@@ -59,7 +59,8 @@ func newJoin(r *run, sink policy.Sink) *join {
 	}
 	j.own.join = j
 	j.hold.policies.queue.keyOf, j.hold.clusterPolicies.queue.keyOf = policyKey, clusterPolicyKey
-	j.peers = peerPods{join: j, pods: map[key]*entry{}, left: map[key]departure{}}
+	j.hold.namespaces.queue.keyOf, j.hold.oldLabels = namespaceKey, map[key]policy.Labels{}
+	j.peers = peerPods{join: j, pods: map[key]*entry{}, left: map[key]departure{}, moving: map[key]time.Time{}}
 	return j
 }
 
@@ -94,6 +95,8 @@ func (s *localPods) Set(entries ...*entry) {
 		k := entryKey(e)
 		if old := s.pods[k]; old == nil || old.UID != e.UID {
 			s.join.holdPod(e)
+		} else if old.Labels != e.Labels {
+			s.join.holdLabels(old)
 		}
 		s.pods[k] = e
 		changed = append(changed, k)
@@ -106,6 +109,7 @@ func (s *localPods) Delete(entries ...*entry) {
 	for _, e := range entries {
 		if k := entryKey(e); s.pods[k] != nil {
 			delete(s.pods, k)
+			delete(s.join.hold.oldLabels, k)
 			changed = append(changed, k)
 		}
 	}
@@ -145,6 +149,9 @@ func (j *join) pod(k key) (_ policy.Pod, exists bool) {
 		return policy.Pod{Namespace: k.namespace, Name: k.name}, false
 	}
 	pod := e.Pod
+	if labels, held := j.hold.oldLabels[k]; held {
+		pod.Labels = labels
+	}
 	if e.published == nil || j.run.opts.PodCIDRs == nil {
 		return pod, true
 	}
@@ -179,10 +186,10 @@ func (j *join) change(do func()) {
 		earlier := j.demand
 		j.coverage = j.findCoverage()
 		j.demand, j.demandStale = j.demandOf(slices.Collect(maps.Values(j.own.pods))...), false
-		j.holdPolicies(earlier)
+		j.holdChanges(earlier)
 		wait.Notify(j.changed)
 	}
-	j.releasePolicies()
+	j.releaseChanges()
 	missing := j.lacks(j.demand)
 	if !j.started && listed && !missing {
 		j.start()
@@ -299,7 +306,7 @@ func (j *join) deliverNamespaces(q *queue[policy.Namespace]) {
 type namespaceSink struct{ *join }
 
 func (s namespaceSink) Replace(all []policy.Namespace) {
-	s.sink.Namespaces.Replace(all)
+	s.hold.namespaces.Replace(all)
 	s.namespaces = make(map[string]policy.Namespace, len(all))
 	for _, n := range all {
 		s.namespaces[n.Name] = n
@@ -307,14 +314,14 @@ func (s namespaceSink) Replace(all []policy.Namespace) {
 }
 
 func (s namespaceSink) Set(namespaces ...policy.Namespace) {
-	s.sink.Namespaces.Set(namespaces...)
+	s.hold.namespaces.Set(namespaces...)
 	for _, n := range namespaces {
 		s.namespaces[n.Name] = n
 	}
 }
 
 func (s namespaceSink) Delete(namespaces ...policy.Namespace) {
-	s.sink.Namespaces.Delete(namespaces...)
+	s.hold.namespaces.Delete(namespaces...)
 	for _, n := range namespaces {
 		delete(s.namespaces, n.Name)
 	}

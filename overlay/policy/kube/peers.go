@@ -14,9 +14,10 @@ import (
 // peerPods merges the watches for pods of other nodes. They may overlap, and any of them may lag. A pod stays while a
 // watch has it, and does not return to an older version. Its methods need join.mu.
 type peerPods struct {
-	join *join
-	pods map[key]*entry
-	left map[key]departure
+	join   *join
+	pods   map[key]*entry
+	left   map[key]departure
+	moving map[key]time.Time // the pods that stay without a watch, with the deadline
 }
 
 // A departure says that a pod has left a watch, so that its earlier versions in other watches are outdated.
@@ -35,8 +36,9 @@ func (p *peerPods) update(names []key) {
 				newest = e
 			}
 		}
+		_, moving := p.moving[k]
 		switch {
-		case newest == p.pods[k]:
+		case newest == p.pods[k], newest == nil && moving:
 			continue
 		case newest == nil:
 			delete(p.pods, k)
@@ -44,6 +46,7 @@ func (p *peerPods) update(names []key) {
 			continue
 		default:
 			p.pods[k] = newest
+			delete(p.moving, k)
 		}
 		changed = append(changed, k)
 	}
@@ -56,6 +59,33 @@ func (p *peerPods) forgetDepartures(age time.Duration) {
 	for k, d := range p.left {
 		if time.Since(d.at) >= age {
 			delete(p.left, k)
+			names = append(names, k)
+		}
+	}
+	p.update(names)
+}
+
+// awaitArrival keeps a pod that has left a watch if its new labels may bring it into another one, which may lag. The
+// API server does not say whether it was relabeled or deleted.
+func (p *peerPods) awaitArrival(e *entry, from *watch) {
+	k := entryKey(e)
+	if _, moving := p.moving[k]; moving || from.labels == "" || e.Terminating {
+		return
+	}
+	for _, w := range p.join.watches {
+		if w != from && w.labels != "" && (w.namespace == "" || w.namespace == e.Namespace) {
+			p.moving[k] = p.join.wakeAfter(transit)
+			return
+		}
+	}
+}
+
+// dropOverdue removes the pods that have not arrived in another watch.
+func (p *peerPods) dropOverdue() {
+	var names []key
+	for k, deadline := range p.moving {
+		if !time.Now().Before(deadline) {
+			delete(p.moving, k)
 			names = append(names, k)
 		}
 	}
@@ -92,6 +122,9 @@ func (w *watch) Replace(all []*entry) {
 		w.pods[entryKey(e)] = e
 		delete(old, entryKey(e))
 	}
+	for _, e := range old {
+		w.join.peers.awaitArrival(e, w)
+	}
 	w.join.peers.update(slices.AppendSeq(slices.Collect(maps.Keys(w.pods)), maps.Keys(old)))
 	if w.isListed() { // the versions may be lower now, after a restore of etcd
 		w.join.peers.forgetDepartures(0)
@@ -114,6 +147,7 @@ func (w *watch) Delete(entries ...*entry) {
 		if w.pods[k] == nil {
 			continue
 		}
+		w.join.peers.awaitArrival(e, w)
 		delete(w.pods, k)
 		names = append(names, k)
 		if left := w.join.peers.left; len(w.join.watches) > 1 && e.version > left[k].version {

@@ -65,28 +65,44 @@ func (q *queue[T]) isEmpty() bool {
 	return !q.pending.listed && len(q.pending.changes) == 0
 }
 
-// deliver empties the queue, and reports whether it had a list. The sink is called without q.mu.
-func (q *queue[T]) deliver(sink policy.Objects[T]) (listed bool) {
+// take empties the queue.
+func (q *queue[T]) take() pending[T] {
 	q.mu.Lock()
+	defer q.mu.Unlock()
 	p := q.pending
 	q.pending = pending[T]{}
-	q.mu.Unlock()
+	return p
+}
+
+// deliver empties the queue, and reports whether it had a list. The sink is called without q.mu.
+func (q *queue[T]) deliver(sink policy.Objects[T]) (listed bool) {
+	p := q.take()
+	p.set(sink) // first, so that a policy and its successor leave no gap
+	p.delete(sink)
+	return p.listed
+}
+
+// set delivers the list and the new or changed objects.
+func (p pending[T]) set(sink policy.Objects[T]) {
 	if p.listed {
 		sink.Replace(p.all)
 	}
-	var set, deleted []T
-	for _, c := range p.changes {
-		if c.deleted {
-			deleted = append(deleted, c.object)
-		} else {
-			set = append(set, c.object)
-		}
+	if changed := p.objects(false); len(changed) > 0 {
+		sink.Set(changed...)
 	}
-	if len(set) > 0 { // first, so that a policy and its successor leave no gap
-		sink.Set(set...)
-	}
-	if len(deleted) > 0 {
+}
+
+func (p pending[T]) delete(sink policy.Objects[T]) {
+	if deleted := p.objects(true); len(deleted) > 0 {
 		sink.Delete(deleted...)
 	}
-	return p.listed
+}
+
+func (p pending[T]) objects(deleted bool) (found []T) {
+	for _, c := range p.changes {
+		if c.deleted == deleted {
+			found = append(found, c.object)
+		}
+	}
+	return found
 }

@@ -16,6 +16,7 @@ import (
 const (
 	linger   = 5 * time.Minute  // of an unwanted watch: a policy or pod that comes back must not cost a list
 	handover = 30 * time.Second // for a watch to catch up after its list, before it replaces another
+	transit  = time.Second      // for a relabeled pod to arrive in another watch
 
 	reviewPause = 2 * time.Second        // between two checks of the Pod CIDRs
 	startPause  = 100 * time.Millisecond // the same while those of this node are awaited
@@ -105,6 +106,7 @@ func (j *join) keepWatches(ctx context.Context) {
 			for _, at := range j.deadlines {
 				pause = min(pause, time.Until(at))
 			}
+			j.peers.dropOverdue() // after the deadlines, so that none passes unseen
 			wanted := j.wanted()
 			j.endWatches(ctx, wanted)
 			for s := range wanted {

@@ -8,9 +8,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
-	"github.com/cnikit/cnikit/overlay/policy"
 )
 
 func TestNewPodWaitsBrieflyForItsPeers(t *testing.T) {
@@ -121,10 +121,41 @@ func TestLaggingWatchDoesNotBringBackOldLabels(t *testing.T) {
 		c.holdScopes("shop")
 		c.put(labeled("shop/far", "b", "", "app=web", "step=2"))
 		c.put(labeled("shop/far", "b", "", "step=3"))
-		require.Equal(c, policy.NewLabels(labelMap([]string{"app=web", "step=2"})), v.pods.objects["shop/far"].Labels)
+		require.Equal(c, labelsOf("app=web", "step=2"), v.pods.objects["shop/far"].Labels)
 		c.holdScopes()
-		require.Equal(c, policy.NewLabels(labelMap([]string{"step=3"})), v.pods.objects["shop/far"].Labels)
+		require.Equal(c, labelsOf("step=3"), v.pods.objects["shop/far"].Labels)
 		c.delete(allPods, "shop/far")
+		require.Equal(c, "shop/db", v.pods.String())
+	})
+}
+
+func TestPeerThatMovesBetweenWatchesIsNeverMissing(t *testing.T) {
+	const dbAnywhere = `{"namespaceSelector":{},"podSelector":{"matchLabels":{"app":"db"}}}`
+	inCluster(t, func(c *cluster) {
+		terminating := labeled("one/terminating", "b", "", "app=web")
+		terminating.DeletionTimestamp = &metav1.Time{Time: time.Now()}
+		c.api.Put(apiPod("db", "a"), apiPolicy("shop", from(webAnywhere, dbAnywhere)), terminating,
+			labeled("one/moves", "b", "", "app=web"), labeled("one/leaves", "b", "", "app=web"))
+		v := c.startView(Options{})
+		c.holdScopes("* app in (db)")
+		c.put(labeled("one/moves", "b", "", "app=db"))
+		c.put(labeled("one/leaves", "b", ""))
+		c.delete(allPods, "one/terminating")
+		c.pass(transit - time.Millisecond)
+		require.Equal(c, "one/leaves one/moves shop/db", v.pods.String())
+		c.holdScopes()
+		require.Equal(c, labelsOf("app=db"), v.pods.objects["one/moves"].Labels)
+		c.pass(time.Millisecond)
+		require.Equal(c, "one/moves shop/db", v.pods.String())
+	})
+}
+
+func TestPeerThatNoOtherWatchCanGetGoesAtOnce(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(apiPod("db", "a"), apiPolicy("shop", from(`{"podSelector":{}}`, webAnywhere)),
+			labeled("one/far", "b", "", "app=web"))
+		v := c.startView(Options{})
+		c.put(labeled("one/far", "b", ""))
 		require.Equal(c, "shop/db", v.pods.String())
 	})
 }
