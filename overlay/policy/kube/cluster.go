@@ -35,12 +35,21 @@ type clusterState struct {
 type clusterSink struct{ *join }
 
 func (s clusterSink) Replace(all []policy.ClusterPolicy) {
+	s.keepOrder()
 	s.cluster.policies = map[string]policy.ClusterPolicy{}
 	s.hold.clusterPolicies.Replace(s.record(all))
 }
 
 func (s clusterSink) Set(policies ...policy.ClusterPolicy) {
+	s.keepOrder()
 	s.hold.clusterPolicies.Set(s.record(policies)...)
+}
+
+// keepOrder delivers held labels first, because an edited policy may not select the old ones any more.
+func (s clusterSink) keepOrder() {
+	if s.hold.hasLabels() {
+		s.endHold()
+	}
 }
 
 func (s clusterSink) Delete(policies ...policy.ClusterPolicy) {

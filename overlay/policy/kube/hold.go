@@ -28,6 +28,8 @@ type hold struct {
 	until   time.Time
 }
 
+func (h *hold) hasLabels() bool { return len(h.oldLabels) > 0 || !h.namespaces.queue.isEmpty() }
+
 // deferred is a queue in the form of a sink.
 type deferred[T any] struct{ queue queue[T] }
 
@@ -48,7 +50,7 @@ func (d *deferred[T]) Delete(objects ...T) {
 // holdChanges makes the undelivered changes wait for the lists that the rules in force did not need.
 func (j *join) holdChanges(earlier demand) {
 	h := &j.hold
-	relabeled := len(h.oldLabels) > 0 || !h.namespaces.queue.isEmpty()
+	relabeled := h.hasLabels()
 	denies := !h.clusterPolicies.queue.isEmpty() && j.coverage == covered // without Pod CIDRs it misses unknown pods
 	if !j.started || !relabeled && !denies && h.policies.queue.isEmpty() {
 		return
@@ -95,7 +97,21 @@ func (j *join) releaseChanges() {
 	policies.delete(j.sink.Policies)
 }
 
-// holdLabels is called when a local pod gets other labels.
+// endHold delivers the changes at once.
+func (j *join) endHold() {
+	j.hold.awaited = nil
+	j.releaseChanges()
+}
+
+// endHoldForPod ends a hold of policies or namespaces, because a new pod must not start before them.
+func (j *join) endHoldForPod() {
+	h := &j.hold
+	if !h.policies.queue.isEmpty() || !h.clusterPolicies.queue.isEmpty() || !h.namespaces.queue.isEmpty() {
+		j.endHold()
+	}
+}
+
+// holdLabels is called when a running local pod gets other labels.
 func (j *join) holdLabels(old *entry) {
 	k := entryKey(old)
 	_, isNew := j.held[k]
@@ -105,15 +121,10 @@ func (j *join) holdLabels(old *entry) {
 	}
 }
 
-// holdPod is called for a new local pod. It ends a hold of policies or namespaces, because the pod must not start
-// before them.
+// holdPod is called for a local pod that is new, or gets other labels before it starts.
 func (j *join) holdPod(e *entry) {
-	h := &j.hold
-	delete(h.oldLabels, entryKey(e))
-	if !h.policies.queue.isEmpty() || !h.clusterPolicies.queue.isEmpty() || !h.namespaces.queue.isEmpty() {
-		h.awaited = nil
-		j.releaseChanges()
-	}
+	delete(j.hold.oldLabels, entryKey(e))
+	j.endHoldForPod()
 	if j.awaitsPeers(e) {
 		needsAll := j.coverage == covered && j.demandOf(e).scopes[scope{}]
 		j.held[entryKey(e)] = j.wakeAfter(holdFor(needsAll))
@@ -134,6 +145,9 @@ func (j *join) releasePods() {
 			delete(j.held, k)
 			due = append(due, k)
 		}
+	}
+	if slices.ContainsFunc(due, func(k key) bool { return j.own.pods[k] != nil }) {
+		j.endHoldForPod()
 	}
 	j.pass(due)
 }

@@ -87,8 +87,7 @@ func TestRelabeledPodWaitsBrieflyForItsPeers(t *testing.T) {
 		"deadline": func(c *cluster) { c.pass(time.Millisecond) },
 	} {
 		inCluster(t, func(c *cluster) {
-			c.api.Put(labeled("shop/db", "a", "10.0.0.2", "app=db"),
-				apiPolicy("shop", `{`+webPods+`,"ingress":[{"from":[{"podSelector":{}}]}]}`))
+			c.api.Put(labeled("shop/db", "a", "10.0.0.2", "app=db"), apiPolicy("shop", webFromPods))
 			v := c.startView(Options{})
 			c.holdScopes("shop")
 			c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
@@ -106,8 +105,7 @@ func TestRelabeledPodWaitsBrieflyForItsPeers(t *testing.T) {
 
 func TestRelabeledPodWaitsForAListThatANewPodHasRequested(t *testing.T) {
 	inCluster(t, func(c *cluster) {
-		c.api.Put(labeled("shop/db", "a", "10.0.0.2"),
-			apiPolicy("shop", `{`+webPods+`,"ingress":[{"from":[{"podSelector":{}}]}]}`))
+		c.api.Put(labeled("shop/db", "a", "10.0.0.2"), apiPolicy("shop", webFromPods))
 		v := c.startView(Options{})
 		c.holdScopes("shop")
 		c.put(labeled("shop/new", "a", "", "app=web"))
@@ -120,8 +118,7 @@ func TestRelabeledPodWaitsForAListThatANewPodHasRequested(t *testing.T) {
 
 func TestSuccessorOfAPodDoesNotGetItsHeldLabels(t *testing.T) {
 	inCluster(t, func(c *cluster) {
-		c.api.Put(labeled("shop/db", "a", "10.0.0.2", "app=db"),
-			apiPolicy("shop", `{`+webPods+`,"ingress":[{"from":[{"podSelector":{}}]}]}`))
+		c.api.Put(labeled("shop/db", "a", "10.0.0.2", "app=db"), apiPolicy("shop", webFromPods))
 		v := c.startView(Options{})
 		c.holdScopes("shop")
 		c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
@@ -167,5 +164,66 @@ func TestLabelsDoNotOvertakeAHeldPolicy(t *testing.T) {
 		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
 	})
 }
+
+func TestHeldPodDoesNotStartBeforeALaterPolicy(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(apiPolicy("shop", fromPods))
+		v := c.startView(Options{})
+		c.holdScopes("shop")
+		c.put(apiPod("db", "a"))
+		c.pass(maxHold / 2)
+		later := apiPolicy("shop", denyAll)
+		later.Name = "later"
+		c.put(later)
+		c.pass(maxHold / 2)
+		require.Equal(c, "shop/db", v.pods.String())
+		require.Equal(c, "shop/later shop/p", v.policies.String())
+	})
+}
+
+func TestPodDoesNotStartUnderItsOldLabels(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(labeled("shop/db", "a", ""), apiPolicy("shop", webFromPods))
+		v := c.startView(Options{})
+		c.holdScopes("shop")
+		c.put(labeled("shop/db", "a", "", "app=web"))
+		require.Empty(c, v.pods.String())
+		c.holdScopes()
+		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+	})
+}
+
+// In the other order, no policy would select the pod for a moment.
+func TestNarrowedPolicyDoesNotOvertakeHeldLabels(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		wide := apiPolicy("shop", denyAll)
+		wide.Name = "wide"
+		c.api.Put(labeled("shop/db", "a", "10.0.0.2"), apiPolicy("shop", webFromPods), wide)
+		v := c.startView(Options{})
+		c.holdScopes("shop")
+		c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
+		narrow := apiPolicy("shop", `{`+webPods+`}`)
+		narrow.Name = "wide"
+		c.put(narrow)
+		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+	})
+}
+
+func TestUnchangedNamespaceHoldsNoPolicy(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(apiNamespace("shop"), apiTier(everywhere, "Deny", inTeamX))
+		v := c.startView(Options{PodCIDRs: cidrOf})
+		c.holdScopes("*")
+		c.put(apiPod("db", "a"))
+		annotated := apiNamespace("shop")
+		annotated.Annotations = map[string]string{"owner": "sales"}
+		c.put(annotated)
+		c.put(apiPolicy("shop", denyAll))
+		c.pass(maxHold)
+		require.Equal(c, "shop/p", v.policies.String())
+	})
+}
+
+const webFromPods = `{` + webPods + `,"ingress":[{"from":[{"podSelector":{}}]}]}`
 
 func labelsOf(labels ...string) policy.Labels { return policy.NewLabels(labelMap(labels)) }

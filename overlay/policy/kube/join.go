@@ -93,9 +93,10 @@ func (s *localPods) Set(entries ...*entry) {
 	var changed []key
 	for _, e := range entries {
 		k := entryKey(e)
-		if old := s.pods[k]; old == nil || old.UID != e.UID {
+		switch old := s.pods[k]; {
+		case old == nil, old.UID != e.UID, old.Labels != e.Labels && len(e.Addresses) == 0:
 			s.join.holdPod(e)
-		} else if old.Labels != e.Labels {
+		case old.Labels != e.Labels:
 			s.join.holdLabels(old)
 		}
 		s.pods[k] = e
@@ -263,12 +264,21 @@ func (j *join) changePolicies(do func()) {
 type policySink struct{ *join }
 
 func (s policySink) Replace(all []policy.Policy) {
+	if len(s.hold.oldLabels) > 0 { // as in Set
+		s.endHold()
+	}
 	s.hold.policies.Replace(all)
 	s.policies, s.needs = map[string]map[string]policy.Policy{}, needs{}
 	s.record(all)
 }
 
 func (s policySink) Set(policies ...policy.Policy) {
+	for k := range s.hold.oldLabels { // they go first, because an edited policy may not select them any more
+		if slices.ContainsFunc(policies, func(p policy.Policy) bool { return p.Namespace == k.namespace }) {
+			s.endHold()
+			break
+		}
+	}
 	s.hold.policies.Set(policies...)
 	s.record(policies)
 }
@@ -314,9 +324,11 @@ func (s namespaceSink) Replace(all []policy.Namespace) {
 }
 
 func (s namespaceSink) Set(namespaces ...policy.Namespace) {
-	s.hold.namespaces.Set(namespaces...)
 	for _, n := range namespaces {
-		s.namespaces[n.Name] = n
+		if s.namespaces[n.Name] != n { // or else it would look like new labels to the hold
+			s.namespaces[n.Name] = n
+			s.hold.namespaces.Set(n)
+		}
 	}
 }
 

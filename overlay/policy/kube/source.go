@@ -94,9 +94,10 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // Run delivers the complete list of each kind, and then each change. Changes that arrive while the sink works are
 // delivered together.
 //
-// With [Options.Node], the first list of Pods has all that the policies need. Later, a policy that needs further Pods,
-// or a pod of this node that has no address yet, is delivered when these are listed. That wait ends after two seconds,
-// or up to 30 for the list of all Pods, and the rules then deny the missing pods.
+// With [Options.Node], the first list of Pods has all that the policies need. Later, a change that needs further Pods
+// is delivered when these are listed: a policy, a pod of this node that has no address yet, or new labels of a local
+// pod or of a namespace. That wait ends after two seconds, or up to 30 for the list of all Pods, and the rules
+// then deny the missing pods.
 //
 // If the sink takes cluster policies, Run needs [Options.Node] and a configuration. It delivers an empty list while the
 // CRD of ClusterNetworkPolicy is absent, and notices at once when that changes. A CRD that does not serve v1beta1 or

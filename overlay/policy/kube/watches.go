@@ -93,11 +93,15 @@ func (j *join) wakeAfter(d time.Duration) time.Time {
 func (j *join) keepWatches(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
+	var swept time.Time
 	for ctx.Err() == nil {
 		pause := reviewPause
 		j.change(func() {
 			j.recheckUnverified()
-			j.peers.forgetDepartures(linger)
+			if time.Since(swept) >= reviewPause { // each moving pod wakes this loop
+				j.peers.forgetDepartures(linger)
+				swept = time.Now()
+			}
 			j.demandStale = j.demandStale || j.findCoverage() != j.coverage
 			if j.coverage == undecided && j.demand.usesCIDRs {
 				pause = startPause
