@@ -65,7 +65,6 @@ func indexOf(node string, c Cluster) *index {
 	x.replacePodCIDRs(c.PodCIDRs)
 	x.replaceNodes(c.Nodes)
 	x.replaceClusterPolicies(c.ClusterPolicies)
-	x.updateRanges()
 	return x
 }
 
@@ -75,7 +74,7 @@ const fewAddresses = 512
 // compile returns the current rules. They share unchanged parts with the previous rules, and are the same pointer after
 // a change that does not concern this node.
 func (x *index) compile() *Rules {
-	x.updateRanges()
+	x.outdateDrafts()
 	next := &Rules{isolated: x.rules.isolated, sets: maps.Clone(x.rules.sets), refused: x.rules.refused}
 	if x.stale {
 		x.classify()
@@ -155,7 +154,7 @@ func (x *index) classify() {
 			}
 			c := &class{direction: d, pod: pod}
 			for _, p := range policies {
-				c.drafts = append(c.drafts, draftFor(p, x.drafts, known, x.ranges.newDraft))
+				c.drafts = append(c.drafts, draftFor(p, x.drafts, known, x.newDraft))
 			}
 			key := c.key(namespace)
 			classes[key] = cmp.Or(classes[key], c)

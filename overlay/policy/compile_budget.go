@@ -50,7 +50,7 @@ func (c cost) share(limit cost) (scarcest resource, part float64) {
 // limits grow with the cluster, so that a namespace can always have some lists of all pods.
 func (x *index) limits() (namespace, node cost) {
 	namespace = cost{
-		ruleCount: 5000, setCount: 1000, elements: 100_000 + 4*(x.addresses+len(x.reserved)),
+		ruleCount: 5000, setCount: 1000, elements: 100_000 + 4*(x.addresses+x.reserved),
 		comparisons: 10_000_000 + 100*x.addresses + 1000*len(x.namespaces),
 	}
 	return namespace,

@@ -21,16 +21,15 @@ import (
 type cidrIndex struct {
 	cidrs    map[netip.Prefix]*PodCIDR
 	cidrsOf  map[string][]*PodCIDR // by node
-	reserved map[netip.Addr][]*PodCIDR
+	lengths  []int                 // of all prefixes so far; a network has only a few
+	reserved int                   // the number of reserved addresses
 
-	ranges      podRanges
-	rangesStale bool
+	merged  *podRanges // nil after a change
+	drafted *podRanges // as the drafts contain them; nil if none does
 }
 
 func newCIDRIndex() cidrIndex {
-	return cidrIndex{
-		cidrs: map[netip.Prefix]*PodCIDR{}, cidrsOf: map[string][]*PodCIDR{}, reserved: map[netip.Addr][]*PodCIDR{},
-	}
+	return cidrIndex{cidrs: map[netip.Prefix]*PodCIDR{}, cidrsOf: map[string][]*PodCIDR{}}
 }
 
 // podRanges are the merged Pod CIDRs.
@@ -40,39 +39,53 @@ type podRanges struct {
 	digest         string      // for the names of their peer sets, because ranges never change in the kernel
 }
 
+func (c PodCIDR) key() netip.Prefix { return c.Prefix.Masked() }
+
 func (x *index) setPodCIDR(c PodCIDR) {
-	c.Reserved = normalize(c.Reserved)
-	old := x.cidrs[c.Prefix]
+	c.Reserved = slices.DeleteFunc(normalize(c.Reserved), func(a netip.Addr) bool { return !c.Prefix.Contains(a) })
+	old := x.cidrs[c.key()]
 	if !c.Prefix.IsValid() || old != nil && old.Node == c.Node && slices.Equal(old.Reserved, c.Reserved) {
 		return
 	}
 	x.deletePodCIDR(c)
-	x.cidrs[c.Prefix] = &c
+	x.cidrs[c.key()] = &c
 	x.cidrsOf[c.Node] = append(x.cidrsOf[c.Node], &c)
-	for _, a := range c.Reserved {
-		x.reserved[a] = append(x.reserved[a], &c)
+	x.reserved += len(c.Reserved)
+	if !slices.Contains(x.lengths, c.Prefix.Bits()) {
+		x.lengths = append(x.lengths, c.Prefix.Bits())
 	}
 	x.touchPodCIDR(&c)
 }
 
 func (x *index) deletePodCIDR(c PodCIDR) {
-	old := x.cidrs[c.Prefix]
+	old := x.cidrs[c.key()]
 	if old == nil {
 		return
 	}
-	delete(x.cidrs, c.Prefix)
+	delete(x.cidrs, c.key())
 	unlist(x.cidrsOf, old, []string{old.Node})
-	unlist(x.reserved, old, old.Reserved)
+	x.reserved -= len(old.Reserved)
 	x.touchPodCIDR(old)
 }
 
 func (x *index) replacePodCIDRs(all []PodCIDR) {
-	replace(x.cidrs, all, func(c PodCIDR) netip.Prefix { return c.Prefix }, x.setPodCIDR, x.deletePodCIDR)
+	replace(x.cidrs, all, PodCIDR.key, x.setPodCIDR, x.deletePodCIDR)
+}
+
+// reserving returns a Pod CIDR that has reserved an address, or nil.
+func (x *index) reserving(a netip.Addr) *PodCIDR {
+	for _, bits := range x.lengths {
+		c := x.cidrs[netip.PrefixFrom(a, bits).Masked()]
+		if c != nil && slices.Contains(c.Reserved, a) {
+			return c
+		}
+	}
+	return nil
 }
 
 // touchPodCIDR records that a Pod CIDR has come or gone.
 func (x *index) touchPodCIDR(c *PodCIDR) {
-	x.rangesStale = true
+	x.merged = nil
 	x.noteCostChange()
 	x.markDirty(c.Reserved...)
 	if n := x.listedNodes[c.Node]; n != nil {
@@ -80,12 +93,13 @@ func (x *index) touchPodCIDR(c *PodCIDR) {
 	}
 }
 
-// updateRanges merges the Pod CIDRs after a change. The drafts contain the ranges, so other ranges need new drafts.
-func (x *index) updateRanges() {
-	if !x.rangesStale {
-		return
+// ranges merges the Pod CIDRs on demand, because most policies do not need them.
+func (x *index) ranges() *podRanges {
+	if x.merged != nil {
+		return x.merged
 	}
-	var sure, doubtful []nft.Range
+	var doubtful []nft.Range
+	sure := make([]nft.Range, 0, len(x.cidrs))
 	for prefix, c := range x.cidrs {
 		if c.Node == "" {
 			doubtful = append(doubtful, nft.RangeOf(prefix))
@@ -94,17 +108,27 @@ func (x *index) updateRanges() {
 		}
 	}
 	sure, doubtful = nft.Merge(sure), nft.Merge(doubtful)
-	if !slices.Equal(sure, x.ranges.sure) || !slices.Equal(doubtful, x.ranges.doubtful) {
-		digest := nameFor("", fmt.Sprint(sure, doubtful))
-		x.ranges = podRanges{sure, doubtful, nft.Merge(slices.Concat(sure, doubtful)), digest}
-		x.drafts, x.clusterDrafts, x.stale = nil, nil, true
+	digest := nameFor("", fmt.Sprint(sure, doubtful))
+	x.merged = &podRanges{sure, doubtful, nft.Merge(slices.Concat(sure, doubtful)), digest}
+	return x.merged
+}
+
+// rangesForDraft is ranges, and notes that a draft depends on them.
+func (x *index) rangesForDraft() *podRanges {
+	x.drafted = x.ranges()
+	return x.drafted
+}
+
+// outdateDrafts drops the drafts if one of them contains ranges that have changed.
+func (x *index) outdateDrafts() {
+	if x.drafted != nil && x.drafted.digest != x.ranges().digest {
+		x.drafts, x.clusterDrafts, x.drafted, x.stale = nil, nil, nil, true
 	}
-	x.rangesStale = false
 }
 
 // isUnknownPod reports whether an address is in a Pod CIDR, and has no known owner.
 func (x *index) isUnknownPod(a netip.Addr) bool {
-	return nft.Covers(x.ranges.possible, a) && !x.isHole(knownAddresses, a)
+	return nft.Covers(x.ranges().possible, a) && !x.isHole(knownAddresses, a)
 }
 
 // holes names a peer set with the addresses that some ranges lack.
@@ -119,14 +143,17 @@ func (x *index) isHole(kind holes, a netip.Addr) bool {
 	namespace, pod := x.owner(a)
 	isPod := namespace != "" || pod != nil
 	if kind == nodeAddresses {
-		return !isPod && x.reserved[a] != nil
+		return !isPod && x.reserving(a) != nil
 	}
-	return isPod || x.reserved[a] != nil || x.nodesAt[a] != nil
+	return isPod || x.reserving(a) != nil || x.nodesAt[a] != nil
 }
 
 // holeCandidates returns the addresses that may be holes, some of them twice.
 func (x *index) holeCandidates(kind holes) []netip.Addr {
-	all := slices.Collect(maps.Keys(x.reserved))
+	all := make([]netip.Addr, 0, x.countHoles(kind))
+	for _, c := range x.cidrs {
+		all = append(all, c.Reserved...)
+	}
 	if kind == knownAddresses {
 		all = slices.AppendSeq(all, maps.Keys(x.nodesAt))
 		all = slices.AppendSeq(all, maps.Keys(x.podsAt))
@@ -138,9 +165,9 @@ func (x *index) holeCandidates(kind holes) []netip.Addr {
 func (x *index) countHoles(kind holes) int {
 	switch kind {
 	case nodeAddresses:
-		return len(x.reserved)
+		return x.reserved
 	case knownAddresses:
-		return len(x.reserved) + len(x.nodesAt) + x.addresses
+		return x.reserved + len(x.nodesAt) + x.addresses
 	}
 	return 0
 }
@@ -150,15 +177,20 @@ func (p Peer) selectsAllPods() bool {
 	return p.Namespaces != nil && len(*p.Namespaces)+len(p.Pods) == 0
 }
 
+// hasAllPods reports whether a query selects all pods, and the Pod CIDRs can stand for them.
+func (d *draft) hasAllPods(q query) bool {
+	return slices.ContainsFunc(q.peers, Peer.selectsAllPods) && len(d.ranges().sure) > 0
+}
+
 // podSets returns the peer sets that together have the pods of a query.
 func (d *draft) podSets(q query) []string {
-	if len(d.ranges.sure) == 0 || !slices.ContainsFunc(q.peers, Peer.selectsAllPods) {
+	if !d.hasAllPods(q) {
 		return []string{d.addQuery("pods", q)}
 	}
-	others := &query{peers: []Peer{{Namespaces: &Selector{}}}, scope: min(q.scope, sure), outside: d.ranges.sure}
+	others := &query{peers: []Peer{{Namespaces: &Selector{}}}, scope: min(q.scope, sure), outside: d.ranges().sure}
 	role := fmt.Sprint("other_pods", others.scope)
-	return append(d.rangeSets("all_pods", d.ranges.sure, nodeAddresses),
-		d.addSet("pods", role+d.ranges.digest, &peerSet{query: others, role: role}))
+	return append(d.rangeSets("all_pods", d.ranges().sure, nodeAddresses),
+		d.addSet("pods", role+d.ranges().digest, &peerSet{query: others, role: role}))
 }
 
 // rangeSets returns the peer set for some of the ranges, unless these are empty.
@@ -167,5 +199,5 @@ func (d *draft) rangeSets(role string, spans []nft.Range, without holes) []strin
 		return nil
 	}
 	d.sets[string(without)] = &peerSet{query: &query{holes: without}}
-	return []string{d.addSet(role, d.ranges.digest, &peerSet{spans: spans, without: without, role: role})}
+	return []string{d.addSet(role, d.ranges().digest, &peerSet{spans: spans, without: without, role: role})}
 }

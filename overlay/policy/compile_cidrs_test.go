@@ -144,6 +144,25 @@ func TestCostOfPodCIDRsOnManyNodes(t *testing.T) {
 	}
 }
 
+func TestPodCIDRsAreMergedOnlyForPoliciesThatNeedThem(t *testing.T) {
+	c := tenants()
+	denial := c.ClusterPolicies
+	c.ClusterPolicies = []ClusterPolicy{}
+	c.Policies = []Policy{{Namespace: "x", Ingress: &Isolation{[]Rule{{Peers: []Peer{{Pods: app("web")}}}}}}}
+	e := enforcerOf(t, c)
+	before := e.Rules()
+	e.Sink().PodCIDRs.Set(nodeCIDRs(0)...)
+	require.Same(t, before, e.Rules())
+	require.Nil(t, e.index.merged)
+
+	e.Sink().Policies.Replace(nil)
+	require.True(t, reachesDB(e, "10.64.0.9"))
+	e.Sink().ClusterPolicies.Replace(denial)
+	require.False(t, reachesDB(e, "10.64.0.9"), "the first rules of a Deny have the earlier Pod CIDRs")
+	e.Sink().PodCIDRs.Set(nodeCIDRs(1)...)
+	require.False(t, reachesDB(e, "10.64.1.9"))
+}
+
 // The sets of a port tree would exceed their budget if each listed the known pods.
 func TestUnknownPodsLeaveThePortTreeSmall(t *testing.T) {
 	c := large(5000)

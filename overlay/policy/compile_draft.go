@@ -12,7 +12,7 @@ type draft struct {
 	allowRules [directions][]allowRule
 	named      []namedAllowRule // for ingress; the numbers depend on the pod
 	sets       peerSets
-	ranges     podRanges
+	ranges     func() *podRanges // only while the draft is built
 
 	// A cluster policy has tier rules in place of allow rules, and its policy has only the name.
 	cluster   *ClusterPolicy
@@ -39,8 +39,8 @@ func draftFor[P any](p *P, current, last map[*P]*draft, build func(*P) *draft) *
 	return current[p]
 }
 
-func (r podRanges) newDraft(p *Policy) *draft {
-	d := &draft{policy: p, sets: peerSets{}, ranges: r}
+func (x *index) newDraft(p *Policy) *draft {
+	d := &draft{policy: p, sets: peerSets{}, ranges: x.rangesForDraft}
 	for at := range directions {
 		if isolation := p.isolation(at); isolation != nil {
 			for _, rule := range mergeRules(isolation.Allow) {

@@ -202,7 +202,7 @@ func (x *index) costOfExpr(f *setExpr, sets map[string]*peerSet) cost {
 			bounds += 2 * len(sets[t.set].spans)
 		}
 		if t.set != "" && sets[t.set].without == nodeAddresses {
-			members += len(x.reserved)
+			members += x.reserved
 		}
 	}
 	size := bounds + min(members, x.countHoles(knownAddresses))

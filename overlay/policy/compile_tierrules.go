@@ -44,8 +44,8 @@ func (s tierRule) describe(d direction) string {
 }
 
 // newClusterDraft compiles the rules of a cluster policy.
-func (r podRanges) newClusterDraft(p *ClusterPolicy) *draft {
-	d := &draft{policy: &Policy{Name: p.Name}, cluster: p, sets: peerSets{}, ranges: r}
+func (x *index) newClusterDraft(p *ClusterPolicy) *draft {
+	d := &draft{policy: &Policy{Name: p.Name}, cluster: p, sets: peerSets{}, ranges: x.rangesForDraft}
 	for at := range directions {
 		for i, rule := range p.rules(at) {
 			switch c := (sourceRule{policy: p, index: i, action: rule.Action}); {
@@ -91,15 +91,15 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 	podsIn := func(s scope) query { return query{peers: q.peers, scope: s, names: names} }
 	unknown := c.failClosed()
 	unknown.ofUnknownPods = true
-	unknownPods := func() []string { return d.rangeSets("unknown_pods", d.ranges.possible, knownAddresses) }
+	unknownPods := func() []string { return d.rangeSets("unknown_pods", d.ranges().possible, knownAddresses) }
 	hasLabels := slices.ContainsFunc(q.peers, func(p Peer) bool { return !p.selectsAllPods() })
 	switch {
 	case at == egress && !slices.ContainsFunc(ports, func(p Port) bool { return p.Name == "" }):
 	case c.action == Accept:
 		add(c, d.podSets(podsIn(sure))...)
-	case !hasLabels || len(d.ranges.sure) > 0 && slices.ContainsFunc(q.peers, Peer.selectsAllPods):
+	case !hasLabels || d.hasAllPods(q):
 		add(c, d.podSets(podsIn(sure))...)
-		add(unknown, d.rangeSets("doubtful_pods", d.ranges.doubtful, knownAddresses)...)
+		add(unknown, d.rangeSets("doubtful_pods", d.ranges().doubtful, knownAddresses)...)
 	case c.action == Deny:
 		add(c, d.addQuery("pods", podsIn(possible)))
 		add(unknown, unknownPods()...)

@@ -31,7 +31,7 @@ func (x *index) classifyTiers() {
 		}
 		c := &tierClass{direction: d, subjects: subjects, pod: pod}
 		for _, s := range subjects {
-			c.drafts = append(c.drafts, draftFor(s.policy, x.clusterDrafts, known, x.ranges.newClusterDraft))
+			c.drafts = append(c.drafts, draftFor(s.policy, x.clusterDrafts, known, x.newClusterDraft))
 		}
 		key := c.key()
 		classes[key] = cmp.Or(classes[key], c)

@@ -282,7 +282,7 @@ func (ev evaluation) boundaries() (boundaries []netip.Addr) {
 	for a := range ev.nodesAt {
 		boundaries = append(boundaries, a, a.Next())
 	}
-	for _, s := range ev.ranges.possible {
+	for _, s := range ev.ranges().possible {
 		boundaries = append(boundaries, s.Last.Next())
 	}
 	return boundaries
@@ -295,7 +295,7 @@ func (ev evaluation) free(p endpoint, boundaries []netip.Addr, taken netip.Addr)
 	}
 	isTaken := func(a netip.Addr) bool {
 		namespace, owner := ev.owner(a)
-		ofNode := ev.nodesAt[a] != nil || ev.reserved[a] != nil
+		ofNode := ev.nodesAt[a] != nil || ev.reserving(a) != nil
 		return a == taken || ofNode && !p.HostNetwork || owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
 	}
 	for _, a := range boundaries {

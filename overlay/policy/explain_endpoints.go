@@ -122,8 +122,8 @@ func (e *explainer) byAddress(end End, a netip.Addr) endpoint {
 			return p
 		}
 	}
-	if cidrs := e.known.reserved[a]; cidrs != nil {
-		p.Node, p.HostNetwork = cidrs[0].Node, true
+	if cidr := e.known.reserving(a); cidr != nil {
+		p.Node, p.HostNetwork = cidr.Node, true
 		return p
 	}
 	within := slices.ContainsFunc(end.Within, func(p netip.Prefix) bool { return p.Contains(a) })

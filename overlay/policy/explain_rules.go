@@ -357,7 +357,7 @@ func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
 	switch {
 	case found != nil:
 		return found
-	case p.selectsAllPods() && nft.Covers(ev.ranges.sure, ev.peer.at) && !ev.isHole(nodeAddresses, ev.peer.at):
+	case p.selectsAllPods() && nft.Covers(ev.ranges().sure, ev.peer.at) && !ev.isHole(nodeAddresses, ev.peer.at):
 		return nil
 	case pod == nil && (ev.peer.isPod() || ev.isUnknownPod(ev.peer.at)):
 		return missed(medium, "unknown", "the node has not received %s with its address from the API yet", ev.peer.short())

@@ -55,7 +55,7 @@ type PodCIDR struct {
 	Node string
 
 	// Reserved has the addresses of the node itself in the range, such as its gateway and its tunnel address.
-	// They count as addresses of the [Node].
+	// They count as addresses of the [Node]. One outside of the range is ignored.
 	Reserved []netip.Addr
 }
 
