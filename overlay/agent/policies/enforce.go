@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"net/netip"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -128,17 +127,10 @@ func (p *policies) runSource(ctx context.Context, sink policy.Sink, o policykube
 
 // podCIDRsOf returns nil for a node that is unknown or unusable.
 func (p *policies) podCIDRsOf(node string) []netip.Prefix {
-	t := p.node.Topology()
-	if t.Self != nil && t.Self.Name == node {
-		return t.Self.PodCIDRs
+	if self := p.node.Self(); self != nil && self.Name == node {
+		return self.PodCIDRs
 	}
-	i, found := slices.BinarySearchFunc(t.Peers, node, func(p overlay.Peer, name string) int {
-		return cmp.Compare(p.Name, name)
-	})
-	if !found {
-		return nil
-	}
-	return t.Peers[i].PodCIDRs
+	return peerOf(p.node.Topology(), node).PodCIDRs
 }
 
 // run starts the source after the recorded pods are attached. Otherwise the first update could release a pod whose
@@ -184,7 +176,7 @@ func (p *policies) plan(ctx context.Context) error {
 	if err := p.gate.attach(ctx, ""); err != nil {
 		return err
 	}
-	p.enforcer.Sink().PodCIDRs.Replace(p.podCIDRs.update(p.node.Topology(), time.Now()))
+	p.podCIDRs.deliver(p.enforcer.Sink().PodCIDRs, p.node.Topology(), time.Now())
 	var following sync.WaitGroup
 	defer following.Wait()
 	ctx, fail := context.WithCancelCause(ctx)

@@ -1,6 +1,7 @@
 package policies
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"net/netip"
@@ -22,7 +23,7 @@ func (p *policies) followPodCIDRs(ctx context.Context) error {
 	for {
 		var expiry <-chan time.Time
 		if t := p.node.Topology(); isComplete(t) {
-			sink.Replace(p.podCIDRs.update(t, time.Now()))
+			p.podCIDRs.deliver(sink, t, time.Now())
 			if len(p.podCIDRs.leftAt) > 0 {
 				expiry = time.After(formerCIDRTime)
 			}
@@ -43,44 +44,56 @@ func isComplete(t overlay.Topology) bool {
 	return t.Self != nil && !slices.ContainsFunc(t.Problems, isStale)
 }
 
-// podCIDRs has the current and the former Pod CIDRs.
+// podCIDRs delivers the current and the former Pod CIDRs. It keeps no copy of them, but compares topologies.
 type podCIDRs struct {
-	all    map[netip.Prefix]policy.PodCIDR
+	last   *overlay.Topology          // nil before the first delivery
 	leftAt map[netip.Prefix]time.Time // of the former ones
 }
 
-// update returns the Pod CIDRs for a new topology, which must have the own node.
-func (c *podCIDRs) update(t overlay.Topology, now time.Time) []policy.PodCIDR {
-	all, leftAt := podCIDRsIn(t), map[netip.Prefix]time.Time{}
+// deliver passes the changes since the last topology to a sink. The topology must have the own node.
+func (c *podCIDRs) deliver(sink policy.Objects[policy.PodCIDR], t overlay.Topology, now time.Time) {
+	last := c.last
+	c.last = &t
+	if last == nil {
+		c.leftAt = map[netip.Prefix]time.Time{}
+		sink.Replace(slices.Collect(maps.Values(podCIDRsIn(t, overlay.Topology{}))))
+		return
+	}
+	before, changed := podCIDRsIn(*last, t), podCIDRsIn(t, *last)
+	for prefix := range before {
+		c.leftAt[prefix] = now
+	}
 	var added []netip.Prefix
-	for prefix := range all {
-		if _, known := c.all[prefix]; !known || !c.leftAt[prefix].IsZero() {
+	for prefix := range changed {
+		delete(c.leftAt, prefix) // it has stayed, or is back
+		if _, known := before[prefix]; !known {
 			added = append(added, prefix)
 		}
 	}
-	for prefix, former := range c.all {
-		left, hasLeft := c.leftAt[prefix]
-		if !hasLeft {
-			left = now
+	var expired []policy.PodCIDR
+	for prefix, left := range c.leftAt {
+		switch {
+		case now.Sub(left) >= formerCIDRTime:
+			delete(c.leftAt, prefix)
+			expired = append(expired, policy.PodCIDR{Prefix: prefix})
+		case slices.ContainsFunc(added, prefix.Overlaps): // a pod of the new node may get the former gateway
+			changed[prefix] = policy.PodCIDR{Prefix: prefix}
 		}
-		if _, current := all[prefix]; current || now.Sub(left) >= formerCIDRTime {
-			continue
-		}
-		if slices.ContainsFunc(added, prefix.Overlaps) { // a pod of the new node may get the former gateway
-			former = policy.PodCIDR{Prefix: prefix}
-		}
-		all[prefix], leftAt[prefix] = former, left
 	}
-	c.all, c.leftAt = all, leftAt
-	return slices.Collect(maps.Values(all))
+	sink.Set(slices.Collect(maps.Values(changed))...)
+	sink.Delete(expired...)
 }
 
-// podCIDRsIn omits the nodes that the planner has rejected for the whole network, because no node routes to their pods.
+// podCIDRsIn returns the Pod CIDRs of a topology, without those of the peers that are the same in another one.
+//
+// It omits the nodes that the planner has rejected for the whole network, because no node routes to their pods.
 // A range that only this host does not use may have pods and other hosts.
-func podCIDRsIn(t overlay.Topology) map[netip.Prefix]policy.PodCIDR {
-	all := make(map[netip.Prefix]policy.PodCIDR, 2*len(t.Peers))
+func podCIDRsIn(t, other overlay.Topology) map[netip.Prefix]policy.PodCIDR {
+	all := map[netip.Prefix]policy.PodCIDR{}
 	for _, p := range t.Problems {
-		if prefix, err := netip.ParsePrefix(p.Value); err == nil && p.Kind == overlay.HostOverlap {
+		prefix, err := netip.ParsePrefix(p.Value)
+		inUse := slices.Contains(peerOf(t, p.Node).PodCIDRs, prefix)
+		if err == nil && p.Kind == overlay.HostOverlap && !inUse {
 			all[prefix] = policy.PodCIDR{Prefix: prefix}
 		}
 	}
@@ -91,9 +104,22 @@ func podCIDRsIn(t overlay.Topology) map[netip.Prefix]policy.PodCIDR {
 	}
 	add(*t.Self)
 	for _, node := range t.Peers {
-		add(node)
+		if !node.Equal(peerOf(other, node.Name)) {
+			add(node)
+		}
 	}
 	return all
+}
+
+// peerOf returns the zero value for a node that is not among the peers.
+func peerOf(t overlay.Topology, node string) overlay.Peer {
+	i, found := slices.BinarySearchFunc(t.Peers, node, func(p overlay.Peer, name string) int {
+		return cmp.Compare(p.Name, name)
+	})
+	if !found {
+		return overlay.Peer{}
+	}
+	return t.Peers[i]
 }
 
 // podCIDROf reserves the addresses at which a node itself receives packets: its tunnel address, its gateway, the

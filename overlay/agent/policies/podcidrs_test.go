@@ -3,12 +3,14 @@ package policies
 import (
 	"fmt"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/policy"
 )
 
 func nodeWith(name, address string, cidrs ...string) overlay.Node {
@@ -20,13 +22,38 @@ func topologyOf(others ...overlay.Node) overlay.Topology {
 	return overlay.Plan(append(others, nodeWith("a", "192.0.2.1", "10.0.1.0/24")), local, overlay.Policy{})
 }
 
+// cidrSink stores Pod CIDRs, and counts the deliveries.
+type cidrSink struct {
+	all       map[netip.Prefix]policy.PodCIDR
+	delivered int
+}
+
+func (s *cidrSink) Replace(all []policy.PodCIDR) {
+	s.all = map[netip.Prefix]policy.PodCIDR{}
+	s.Set(all...)
+}
+
+func (s *cidrSink) Set(cidrs ...policy.PodCIDR) {
+	s.delivered += len(cidrs)
+	for _, c := range cidrs {
+		s.all[c.Prefix] = c
+	}
+}
+
+func (s *cidrSink) Delete(cidrs ...policy.PodCIDR) {
+	for _, c := range cidrs {
+		delete(s.all, c.Prefix)
+	}
+}
+
 func TestPodCIDRsFollowTheTopology(t *testing.T) {
 	var cidrs podCIDRs
-	now := time.Now()
+	sink, now := &cidrSink{}, time.Now()
 	requireAfter := func(topology overlay.Topology, want ...string) {
 		t.Helper()
 		var got []string
-		for _, c := range cidrs.update(topology, now) {
+		cidrs.deliver(sink, topology, now)
+		for _, c := range sink.all {
 			got = append(got, fmt.Sprint(c))
 		}
 		require.ElementsMatch(t, append(want, "{10.0.1.0/24 a [10.0.1.0 10.0.1.1 10.0.1.255]}"), got)
@@ -44,6 +71,33 @@ func TestPodCIDRsFollowTheTopology(t *testing.T) {
 	requireAfter(reused, c4, c6)
 
 	requireAfter(topologyOf(nodeWith("d", "192.0.2.4", "172.17.4.0/24")), c4, c6, "{172.17.4.0/24  []}")
+}
+
+func TestPodCIDRsInUseOutliveAnOverlapWithTheHost(t *testing.T) {
+	var cidrs podCIDRs
+	sink, now := &cidrSink{}, time.Now()
+	plain := topologyOf(nodeWith("b", "192.0.2.2", "10.0.2.0/24"))
+	overlapped := plain
+	overlapped.Problems = []overlay.Problem{{Node: "b", Kind: overlay.HostOverlap, Value: "10.0.2.0/24"}}
+	for _, topology := range []overlay.Topology{plain, overlapped, plain, plain, topologyOf(), plain, plain} {
+		cidrs.deliver(sink, topology, now)
+		require.Equal(t, "b", sink.all[netip.MustParsePrefix("10.0.2.0/24")].Node)
+		now = now.Add(formerCIDRTime)
+	}
+}
+
+func TestOnlyChangedPodCIDRsAreDelivered(t *testing.T) {
+	var nodes []overlay.Node
+	for i := range 100 {
+		nodes = append(nodes, nodeWith(fmt.Sprint("n", i), fmt.Sprint("192.0.2.", 2+i), fmt.Sprintf("10.1.%d.0/24", i)))
+	}
+	var cidrs podCIDRs
+	sink := &cidrSink{}
+	cidrs.deliver(sink, topologyOf(slices.Clone(nodes[1:])...), time.Now())
+	sink.delivered = 0
+	cidrs.deliver(sink, topologyOf(nodes...), time.Now())
+	require.Len(t, sink.all, 101)
+	require.Equal(t, 2, sink.delivered, "the new node and the own one")
 }
 
 func TestOnlyACompleteTopologyHasThePodCIDRs(t *testing.T) {
