@@ -49,7 +49,7 @@ func TestDataComeFromAnnotations(t *testing.T) {
 
 func TestUnchangedDataAreNotCopied(t *testing.T) {
 	r, n := &reader{annotation: AddressAnnotation}, withData(values{"a": "1", "b": "2"})
-	old, _ := r.read(n, overlay.Node{})
+	old := r.read(n, overlay.Node{})
 	require.Zero(t, testing.AllocsPerRun(10, func() { r.read(n, old) }))
 }
 
@@ -70,7 +70,7 @@ func TestOnlyDifferentDataAreAdvertised(t *testing.T) {
 		{nil, values{"a": "1", "b/c": "2"}, `{"data.cnikit.io/a":"1"}`, `Node "a": data "b/c": is not a valid key`},
 		{values{"a": "1"}, values{"a": "1", "b": strings.Repeat("x", 1025)}, "", `data "b": its value has 1025 bytes`},
 	} {
-		d.mirror.Replace([]*corev1.Node{withData(tc.has)}, "1")
+		d.mirror.replaceNodes("1", withData(tc.has))
 		d.Advertise(Advertisement{Node: "a", Data: tc.want})
 		clear(tc.want) // the caller may reuse its map
 		sent, err := d.writeAnnotations(t.Context(), d.api, d.mirror)

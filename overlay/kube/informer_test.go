@@ -149,7 +149,7 @@ func TestPatchIsNotRepeatedWhileTheInformerLags(t *testing.T) {
 	source, err := New(a.config(), Options{Informer: a.informer()})
 	require.NoError(t, err)
 	m := newMirror(AddressAnnotation)
-	m.Replace([]*corev1.Node{a.Get("nodes", "a").(*corev1.Node)}, "2")
+	m.replaceNodes("2", a.Get("nodes", "a").(*corev1.Node))
 	watcher, err := source.newWatcher(m)
 	require.NoError(t, err)
 	api := &nodes{client: watcher.Client}

@@ -19,9 +19,8 @@ const burst = 16
 // It stores the Nodes of the API server and the names of undelivered Nodes, so that neither side waits for the other,
 // and its size is limited by the number of Nodes.
 type mirror struct {
-	reader reader
-
 	mu     sync.Mutex
+	reader reader
 	nodes  map[string]overlay.Node // nil until the list is complete
 	dirty  map[string]struct{}     // names of undelivered Nodes
 	synced bool                    // Replace is not due: the first one is delivered, and later lists were complete
@@ -39,8 +38,10 @@ type lastEvent struct {
 	exists    bool
 }
 
-func lastEventOf(n *corev1.Node, exists bool) lastEvent {
-	return lastEvent{kubewatch.Version(n.ResourceVersion), conditionOf(n), n.Annotations[PublicAddressAnnotation], exists}
+// A nodeEvent has the parts of a Node that the mirror uses. It is never changed.
+type nodeEvent struct {
+	overlay.Node
+	last lastEvent
 }
 
 // tombstones is the number of deleted Nodes above which the mirror forgets their versions.
@@ -50,23 +51,33 @@ func newMirror(annotation string) *mirror {
 	return &mirror{reader: reader{annotation: annotation}, dirty: map[string]struct{}{}, last: map[string]lastEvent{}}
 }
 
-func (m *mirror) Set(n *corev1.Node) (changed bool) {
+// convert returns the event of a Node. An unchanged Node shares its memory with the stored one, because the watcher
+// holds a whole list before it calls Replace.
+func (m *mirror) convert(n *corev1.Node) (_ *nodeEvent, wanted bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	node := m.reader.read(n, m.nodes[n.Name])
+	last := lastEvent{kubewatch.Version(n.ResourceVersion), conditionOf(n), n.Annotations[PublicAddressAnnotation], true}
+	return &nodeEvent{node, last}, true
+}
+
+func (m *mirror) Set(n *nodeEvent) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	before := m.last[n.Name].condition
 	if !m.recordEvent(n, true) {
 		return false
 	}
-	if _, back := m.kept[n.Name]; m.put(m.nodes, n) || back {
+	if _, back := m.kept[n.Name]; m.put(m.nodes, n.Node) || back {
 		delete(m.kept, n.Name)
-		m.dropReplaced(m.nodes[n.Name])
+		m.dropReplaced(n)
 		return true
 	}
 	return m.last[n.Name].condition != before
 }
 
 // Delete is called with the last state of a deleted Node.
-func (m *mirror) Delete(n *corev1.Node) (changed bool) {
+func (m *mirror) Delete(n *nodeEvent) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if len(m.last) > len(m.nodes)+tombstones {
@@ -82,8 +93,9 @@ func (m *mirror) Delete(n *corev1.Node) (changed bool) {
 }
 
 // recordEvent reports false if a later event of the name has overtaken this one. It is called with m.mu held.
-func (m *mirror) recordEvent(n *corev1.Node, exists bool) bool {
-	now := lastEventOf(n, exists)
+func (m *mirror) recordEvent(n *nodeEvent, exists bool) bool {
+	now := n.last
+	now.exists = exists
 	if kubewatch.Older(now.version, m.last[n.Name].version) {
 		return false
 	}
@@ -93,7 +105,7 @@ func (m *mirror) recordEvent(n *corev1.Node, exists bool) bool {
 
 // Replace is called with a complete list. A missing Node was deleted unobserved, unless the list is older than an
 // earlier answer: then the API server has lost the Node, as after a restore from a backup, and the mirror keeps it.
-func (m *mirror) Replace(list []*corev1.Node, listed string) {
+func (m *mirror) Replace(list []*nodeEvent, listed string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	nodes := make(map[string]overlay.Node, len(list))
@@ -102,10 +114,10 @@ func (m *mirror) Replace(list []*corev1.Node, listed string) {
 		if old, ok := m.nodes[n.Name]; ok {
 			nodes[n.Name] = old
 		}
-		m.put(nodes, n)
-		m.last[n.Name] = lastEventOf(n, true)
+		m.put(nodes, n.Node)
+		m.last[n.Name] = n.last
 	}
-	version, present := kubewatch.Version(listed), slices.Collect(maps.Values(nodes))
+	version := kubewatch.Version(listed)
 	kept := map[string]struct{}{}
 	for name, n := range m.nodes {
 		if _, ok := nodes[name]; ok {
@@ -119,17 +131,17 @@ func (m *mirror) Replace(list []*corev1.Node, listed string) {
 		m.synced = false // the sink must see that a list lacks them
 	}
 	m.version, m.kept, m.nodes = version, kept, nodes
-	m.dropReplaced(present...)
+	m.dropReplaced(list...)
 }
 
 // dropReplaced drops kept Nodes whose addresses or Pod CIDRs now belong to other Nodes. It is called with m.mu held.
-func (m *mirror) dropReplaced(present ...overlay.Node) {
+func (m *mirror) dropReplaced(present ...*nodeEvent) {
 	if len(m.kept) == 0 {
 		return
 	}
 	taken := map[claim]bool{}
 	for _, n := range present {
-		for _, c := range claimsOf(n) {
+		for _, c := range claimsOf(n.Node) {
 			taken[c] = true
 		}
 	}
@@ -172,13 +184,11 @@ func (m *mirror) lost() []string {
 }
 
 // put stores n in nodes, and reports whether it differs from the old one. It is called with m.mu held.
-func (m *mirror) put(nodes map[string]overlay.Node, n *corev1.Node) bool {
-	old, ok := nodes[n.Name]
-	read, same := m.reader.read(n, old)
-	if ok && same {
+func (m *mirror) put(nodes map[string]overlay.Node, n overlay.Node) bool {
+	if old, ok := nodes[n.Name]; ok && old.Equal(n) {
 		return false
 	}
-	nodes[n.Name] = read
+	nodes[n.Name] = n
 	m.dirty[n.Name] = struct{}{}
 	return true
 }

@@ -15,6 +15,24 @@ import (
 	"github.com/cnikit/cnikit/reconcile/reconciletest"
 )
 
+func (m *mirror) setNode(n *corev1.Node) {
+	event, _ := m.convert(n)
+	m.Set(event)
+}
+
+func (m *mirror) deleteNode(n *corev1.Node) {
+	event, _ := m.convert(n)
+	m.Delete(event)
+}
+
+func (m *mirror) replaceNodes(version string, nodes ...*corev1.Node) {
+	list := make([]*nodeEvent, len(nodes))
+	for i, n := range nodes {
+		list[i], _ = m.convert(n)
+	}
+	m.Replace(list, version)
+}
+
 // owners is the part of a backend that writes the name of each peer under its Pod CIDRs.
 type owners struct {
 	overlay.Backend
@@ -43,13 +61,13 @@ func TestADeliveryIsProgrammedAtOnceAndWhole(t *testing.T) {
 		go func() { ended <- a.Engine.Run(t.Context()) }()
 		t.Cleanup(func() { require.NoError(t, <-ended) })
 		m := newMirror(AddressAnnotation)
-		m.Replace([]*corev1.Node{apiNode("a", 1), apiNode("b", 2)}, "1")
+		m.replaceNodes("1", apiNode("a", 1), apiNode("b", 2))
 		m.deliver(a.Tracker)
 		time.Sleep(time.Second)
 		store.Calls()
 
-		m.Delete(apiNode("b", 2))
-		m.Set(apiNode("renamed", 2))
+		m.deleteNode(apiNode("b", 2))
+		m.setNode(apiNode("renamed", 2))
 		m.deliver(a.Tracker)
 		synctest.Wait()
 		require.Equal(t, map[string]string{"10.0.2.0/24": "renamed"}, store.Vals())
@@ -86,16 +104,16 @@ func TestAWrappedSinkLosesNothing(t *testing.T) {
 				got, _ := tracker.Topology()
 				return got
 			}
-			m.Replace([]*corev1.Node{apiNode("a", 100)}, "1")
+			m.replaceNodes("1", apiNode("a", 100))
 			deliver()
 
 			for i := range burst + 1 {
-				m.Set(apiNode(fmt.Sprint("n", i), 1+i))
+				m.setNode(apiNode(fmt.Sprint("n", i), 1+i))
 			}
 			require.Len(t, deliver().Peers, burst, "the filter sees a burst")
 			require.Equal(t, 2, changes, "which is one change")
-			m.Set(apiNode("n1", 50))
-			m.Delete(apiNode("n2", 3))
+			m.setNode(apiNode("n1", 50))
+			m.deleteNode(apiNode("n2", 3))
 			require.Len(t, deliver().Peers, burst-1)
 
 			m.Replace(nil, "2")

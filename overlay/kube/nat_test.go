@@ -39,8 +39,7 @@ func TestReadBehindNAT(t *testing.T) {
 	} {
 		n := translated(values{AddressAnnotation: tc.underlay, PublicAddressAnnotation: tc.public})
 		r := reader{annotation: AddressAnnotation, types: strings.Fields(tc.types)}
-		stripped, _ := r.strip(n)
-		got, _ := r.read(stripped, overlay.Node{})
+		got := r.read(n, overlay.Node{})
 		if !strings.Contains(tc.public, ":4789") {
 			require.Zero(t, testing.AllocsPerRun(3, func() { r.read(n, got) }), "a heartbeat of %+v", tc)
 		}
@@ -75,7 +74,7 @@ func TestThePublicAddressIsAdvertisedOnce(t *testing.T) {
 		has[PublicAddressAnnotation] = public
 		n := translated(has)
 		n.ResourceVersion = strconv.Itoa(len(public) + 1)
-		d.mirror.Replace([]*corev1.Node{n}, n.ResourceVersion)
+		d.mirror.replaceNodes(n.ResourceVersion, n)
 		sent, err := d.writeAnnotations(t.Context(), d.api, d.mirror)
 		require.NoError(t, err)
 		require.Equal(t, public != "192.0.2.9", sent)
@@ -94,9 +93,9 @@ func TestAnotherSiteDoesNotEndALostNode(t *testing.T) {
 		return n
 	}
 	m := newMirror(AddressAnnotation)
-	m.Replace([]*corev1.Node{node("a", 1, "x"), node("b", 2, "y")}, "9")
-	m.Replace([]*corev1.Node{node("a", 1, "x")}, "5")
+	m.replaceNodes("9", node("a", 1, "x"), node("b", 2, "y"))
+	m.replaceNodes("5", node("a", 1, "x"))
 	require.Equal(t, []string{"b"}, m.lost())
-	m.Set(node("c", 3, "y"))
+	m.setNode(node("c", 3, "y"))
 	require.Empty(t, m.lost())
 }

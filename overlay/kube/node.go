@@ -7,7 +7,6 @@ import (
 	"strings"
 
 	corev1 "k8s.io/api/core/v1"
-	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -22,11 +21,10 @@ import (
 // updates that do not matter, such as heartbeats.
 func Convert(n *corev1.Node, o Options) overlay.Node {
 	r := reader{annotation: cmp.Or(o.AddressAnnotation, AddressAnnotation), types: o.AddressTypes, label: o.SiteLabel}
-	node, _ := r.read(n, overlay.Node{})
-	return node
+	return r.read(n, overlay.Node{})
 }
 
-// A reader converts a Node of the API to a node of the overlay. Only strip is safe for concurrent use.
+// A reader converts a Node of the API to a node of the overlay. It is not safe for concurrent use.
 type reader struct {
 	annotation string   // with the addresses
 	types      []string // of the addresses in the status; empty: InternalIP
@@ -35,9 +33,9 @@ type reader struct {
 	scratch [2][]string // for the addresses of one Node
 }
 
-// read returns n as a node of the overlay, and whether it equals old. It allocates only if they differ, so that a
+// read returns n as a node of the overlay. If that equals old, it returns old and allocates nothing, so that a
 // heartbeat only costs a comparison.
-func (r *reader) read(n *corev1.Node, old overlay.Node) (read overlay.Node, same bool) {
+func (r *reader) read(n *corev1.Node, old overlay.Node) overlay.Node {
 	seen := overlay.Node{
 		Name: n.Name, UID: string(n.UID), Created: n.CreationTimestamp.UTC(),
 		PodCIDRs: podCIDRs(n), Tunnel: n.Annotations[TunnelAnnotation], Site: n.Labels[cmp.Or(r.label, SiteLabel)],
@@ -45,11 +43,11 @@ func (r *reader) read(n *corev1.Node, old overlay.Node) (read overlay.Node, same
 	seen.Addresses, seen.Private = r.addresses(n)
 	seen.Data = data(n, old.Data)
 	if seen.Equal(old) {
-		return old, true
+		return old
 	}
 	seen.PodCIDRs, seen.Addresses = slices.Clone(seen.PodCIDRs), slices.Clone(seen.Addresses)
 	seen.Private = append([]string(nil), seen.Private...)
-	return seen, false
+	return seen
 }
 
 // data returns the data of n: nil if it does not have any, and old if they are equal.
@@ -163,28 +161,4 @@ func conditionOf(n *corev1.Node) condition {
 	}
 	c := n.Status.Conditions[i]
 	return condition{c.Status, c.Reason, c.Message}
-}
-
-// strip returns a Node with only the fields that the mirror uses, without references that keep the rest of n in memory.
-func (r *reader) strip(n *corev1.Node) (_ *corev1.Node, wanted bool) {
-	stripped := &corev1.Node{
-		ObjectMeta: metav1.ObjectMeta{
-			Name: n.Name, UID: n.UID, ResourceVersion: n.ResourceVersion, CreationTimestamp: n.CreationTimestamp,
-		},
-		Spec:   corev1.NodeSpec{PodCIDR: n.Spec.PodCIDR, PodCIDRs: n.Spec.PodCIDRs},
-		Status: corev1.NodeStatus{Addresses: n.Status.Addresses},
-	}
-	if i := slices.IndexFunc(n.Status.Conditions, isNetworkCondition); i >= 0 {
-		stripped.Status.Conditions = []corev1.NodeCondition{n.Status.Conditions[i]}
-	}
-	for key, value := range n.Annotations {
-		if key == r.annotation || key == PublicAddressAnnotation || key == TunnelAnnotation ||
-			strings.HasPrefix(key, DataAnnotationPrefix) {
-			metav1.SetMetaDataAnnotation(&stripped.ObjectMeta, key, value)
-		}
-	}
-	if label := cmp.Or(r.label, SiteLabel); n.Labels[label] != "" {
-		metav1.SetMetaDataLabel(&stripped.ObjectMeta, label, n.Labels[label])
-	}
-	return stripped, true
 }

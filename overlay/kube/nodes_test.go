@@ -167,15 +167,10 @@ func TestRead(t *testing.T) {
 				tt.want(&want)
 			}
 			r := reader{annotation: AddressAnnotation}
-			got, same := r.read(n, overlay.Node{})
-			require.False(t, same)
+			got := r.read(n, overlay.Node{})
 			require.Equal(t, want, got)
 			require.Empty(t, got.PodCIDRs[len(got.PodCIDRs):cap(got.PodCIDRs)])
-
-			stripped, _ := r.strip(n)
-			again, same := r.read(stripped, got)
-			require.True(t, same, "the fields in use are not stripped")
-			require.Equal(t, want, again)
+			require.Equal(t, want, r.read(n, got))
 		})
 	}
 }
@@ -183,26 +178,18 @@ func TestRead(t *testing.T) {
 func TestReadCopies(t *testing.T) {
 	n := apiNode("a", 1)
 	r := reader{annotation: AddressAnnotation}
-	a, _ := r.read(n, overlay.Node{})
-	_, _ = r.read(apiNode("b", 2), overlay.Node{})
+	a := r.read(n, overlay.Node{})
+	r.read(apiNode("b", 2), overlay.Node{})
 	n.Spec.PodCIDRs[0] = "changed"
 	require.Equal(t, overlayNode("a", 1), a)
 }
 
-func TestStripDropsTheRest(t *testing.T) {
-	n := realNode(1)
-	r := reader{annotation: AddressAnnotation}
-	got, _ := r.strip(n)
-	require.Less(t, got.Size(), 400)
-	require.Equal(t, n.ResourceVersion, got.ResourceVersion)
-}
-
-func TestHeartbeatAllocatesNothing(t *testing.T) {
+func TestHeartbeatAllocatesOnlyItsEvent(t *testing.T) {
 	m := newMirror(AddressAnnotation)
 	n := realNode(1)
 	n.Annotations[AddressAnnotation] = "198.51.100.7,2001:db8::7"
-	m.Replace([]*corev1.Node{n}, "1")
-	require.Zero(t, testing.AllocsPerRun(100, func() { m.Set(n) }))
+	m.replaceNodes("1", n)
+	require.LessOrEqual(t, testing.AllocsPerRun(100, func() { m.setNode(n) }), 1.0)
 }
 
 func TestReadAddressTypesAndTunnel(t *testing.T) {
@@ -212,8 +199,7 @@ func TestReadAddressTypesAndTunnel(t *testing.T) {
 		{Type: corev1.NodeInternalIP, Address: "192.0.2.1"}, {Type: corev1.NodeExternalIP, Address: "2001:db8::1"},
 	}
 	r := reader{annotation: AddressAnnotation, types: []string{"ExternalIP", "InternalIP"}}
-	stripped, _ := r.strip(n)
-	got, _ := r.read(stripped, overlay.Node{})
+	got := r.read(n, overlay.Node{})
 	require.Equal(t, []string{"2001:db8::1", "192.0.2.1"}, got.Addresses)
 	require.Equal(t, "port=8472", got.Tunnel)
 }
@@ -224,11 +210,11 @@ func TestATrackerGetsABurstAsOneChange(t *testing.T) {
 		changes = append(changes, len(c.Removed), len(c.Added))
 	}})
 	m := newMirror(AddressAnnotation)
-	m.Replace([]*corev1.Node{apiNode("gone", 1)}, "1")
+	m.replaceNodes("1", apiNode("gone", 1))
 	m.deliver(tracker)
-	m.Delete(apiNode("gone", 1))
+	m.deleteNode(apiNode("gone", 1))
 	for i := range burst {
-		m.Set(apiNode(string(rune('a'+i)), i+1))
+		m.setNode(apiNode(string(rune('a'+i)), i+1))
 	}
 	m.deliver(tracker)
 	require.Equal(t, []int{0, 1, 1, burst}, changes)

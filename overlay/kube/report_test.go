@@ -57,7 +57,7 @@ func TestOnlyADifferentConditionIsWritten(t *testing.T) {
 	} {
 		n := apiNode("a", 1)
 		n.Status.Conditions = []corev1.NodeCondition{{Type: corev1.NodeNetworkUnavailable, Status: tc.has, Reason: "Old"}}
-		d.mirror.Replace([]*corev1.Node{n}, "1")
+		d.mirror.replaceNodes("1", n)
 		d.SetCondition(tc.want)
 		sent, err := d.writeCondition(t.Context(), d.api, d.mirror)
 		require.NoError(t, err)

@@ -116,7 +116,7 @@ func heap() uint64 {
 func BenchmarkHeartbeat(b *testing.B) {
 	m := newMirror(AddressAnnotation)
 	n := realNode(1)
-	m.Replace([]*corev1.Node{n}, "1")
+	m.replaceNodes("1", n)
 	data, err := n.Marshal()
 	require.NoError(b, err)
 	b.Run("decode", func(b *testing.B) {
@@ -130,8 +130,7 @@ func BenchmarkHeartbeat(b *testing.B) {
 	b.Run("compare", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
-			stripped, _ := m.reader.strip(n)
-			m.Set(stripped)
+			m.setNode(n)
 		}
 	})
 }

@@ -163,7 +163,7 @@ func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 	mirror := newMirror(s.opts.AddressAnnotation)
 	mirror.reader.types, mirror.reader.label = s.opts.AddressTypes, s.opts.SiteLabel
 	api := &nodes{server: s.server}
-	var watcher *kubewatch.Watcher[*corev1.Node]
+	var watcher *kubewatch.Watcher[*nodeEvent]
 	if s.config != nil {
 		var err error
 		if watcher, err = s.newWatcher(mirror); err != nil {
@@ -182,8 +182,8 @@ func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 	if s.opts.Informer == nil {
 		return watcher.Feed(ctx, mirror, r.deliver)
 	}
-	informed := kubewatch.Informed[corev1.Node, *corev1.Node, *corev1.Node]{
-		Informer: s.opts.Informer, Name: "nodes", Convert: mirror.reader.strip,
+	informed := kubewatch.Informed[corev1.Node, *corev1.Node, *nodeEvent]{
+		Informer: s.opts.Informer, Name: "nodes", Convert: mirror.convert,
 	}
 	if watcher != nil {
 		informed.Monitor = watcher.Monitor()
@@ -192,12 +192,12 @@ func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 	return informed.Run(ctx, mirror, r.deliver)
 }
 
-func (s *Source) newWatcher(m *mirror) (*kubewatch.Watcher[*corev1.Node], error) {
+func (s *Source) newWatcher(m *mirror) (*kubewatch.Watcher[*nodeEvent], error) {
 	return kubewatch.New(s.config, kubewatch.Resource{
 		Version: "v1", Kind: "Node", Name: "nodes", Reader: "cnikit/overlay/kube",
 		Forbidden: `let a ClusterRole with the verbs get, list and watch on "nodes" of apiGroup "" be bound to this user ` +
 			"by a ClusterRoleBinding",
-	}, m.reader.strip, s.opts.Log)
+	}, m.convert, s.opts.Log)
 }
 
 // run is the state of one Run.
