@@ -125,7 +125,8 @@ func (p *planner) result(name string) result {
 		v := p.host.resolve(c)
 		r.problems = append(r.problems, v.problems...)
 		if !v.rejected {
-			r.peer = &v.Peer
+			peer := v.Peer // a pointer into v would keep the whole verdict in memory
+			r.peer = &peer
 		}
 	}
 	if len(namesakes) == 0 && name == p.host.local.NodeName {
