@@ -25,19 +25,24 @@ func (v *verdict) reject(p Problem) {
 	v.rejected = true
 }
 
+func (v *verdict) equal(o *verdict) bool {
+	return v.Peer.Equal(o.Peer) && v.position == o.position && v.rejected == o.rejected &&
+		slices.Equal(v.problems, o.problems)
+}
+
 // A candidate is a node that may become a peer.
 type candidate struct {
-	verdict         // among the older nodes
-	parsed  verdict // without other nodes
-	node    Node
-	serial  uint64 // orders equal nodes
-	roams   bool   // see Policy.Roaming
+	*verdict          // among the older nodes; the same as parsed unless there is a conflict
+	parsed   *verdict // without other nodes; never changed
+	node     *Node    // shared with the nodeIndex
+	serial   uint64   // orders equal nodes
+	roams    bool     // see Policy.Roaming
 }
 
 // byAge orders by creation time, then UID, then name. A node without a creation time counts as the youngest.
 // The remaining fields are compared so that the order of the input never matters.
 func byAge(a, b *candidate) int {
-	x, y := &a.node, &b.node
+	x, y := a.node, b.node
 	switch {
 	case a == b:
 		return 0
@@ -57,11 +62,15 @@ func byAge(a, b *candidate) int {
 // evaluate decides on a candidate after all older ones, so that in a conflict the older node wins on every node of the
 // network and a new node never replaces it. A rejected candidate does not conflict with others.
 func (s *claims) evaluate(c *candidate) {
-	c.verdict = c.parsed
+	draft := *c.parsed
+	c.verdict = &draft
 	s.identity(c)
 	s.addresses(c)
 	s.podCIDRs(c)
 	c.rejected = c.rejected || len(c.PodCIDRs) == 0
+	if c.verdict.equal(c.parsed) { // as for most nodes, which then keep one copy
+		c.verdict = c.parsed
+	}
 }
 
 func (s *claims) identity(c *candidate) {
@@ -93,7 +102,7 @@ func (s *claims) addresses(c *candidate) {
 	const distinct = "give each node its own, or put the distinct one first"
 	public := func(o *candidate) bool {
 		if o.Underlay == c.Underlay {
-			return !c.roams || !c.mayShare(&o.verdict)
+			return !c.roams || !c.mayShare(o.verdict)
 		}
 		return o.Alternate == c.Underlay || inSite(o, c.Underlay)
 	}

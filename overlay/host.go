@@ -29,7 +29,7 @@ func newHostSide(v planInput, cs []*candidate, inUse map[netip.Prefix]bool) *hos
 	h := &hostSide{planInput: v, inUse: inUse}
 	for _, c := range cs {
 		if c.Name == v.local.NodeName && !c.rejected {
-			h.own, h.self = c.verdict, c.Peer
+			h.own, h.self = *c.verdict, c.Peer
 			h.locate(c)
 		}
 	}
@@ -50,7 +50,7 @@ func newHostSide(v planInput, cs []*candidate, inUse map[netip.Prefix]bool) *hos
 
 // resolve returns the verdict on c for this host.
 func (h *hostSide) resolve(c *candidate) verdict {
-	v := c.verdict
+	v := *c.verdict
 	if v.rejected {
 		return v
 	}
@@ -59,13 +59,13 @@ func (h *hostSide) resolve(c *candidate) verdict {
 		h.ownAddress(&v)
 		h.ownSite(&v)
 	} else {
-		h.family(&v, c.node)
+		h.family(&v, *c.node)
 		h.route(&v)
 	}
 	if !v.rejected {
 		h.podCIDRs(&v)
 	}
-	v.Tunnel = v.Tunnel.or(h.roll.assume(c.node))
+	v.Tunnel = v.Tunnel.or(h.roll.assume(*c.node))
 	if v.Name == h.local.NodeName {
 		v.Tunnel = v.Tunnel.or(h.left)
 	}
@@ -98,7 +98,7 @@ func (h *hostSide) family(v *verdict, n Node) {
 // podCIDRs drops the Pod CIDRs that are valid in the network, but not on this host.
 func (h *hostSide) podCIDRs(v *verdict) {
 	var found problemList
-	v.PodCIDRs = slices.DeleteFunc(slices.Clone(v.PodCIDRs), func(p netip.Prefix) bool {
+	kept := slices.DeleteFunc(slices.Clone(v.PodCIDRs), func(p netip.Prefix) bool {
 		i := slices.IndexFunc(h.taken, p.Overlaps)
 		if i < 0 {
 			return false
@@ -110,6 +110,9 @@ func (h *hostSide) podCIDRs(v *verdict) {
 		found.add(v.Name, HostOverlap, p.String(), "", "overlaps %s, which this host reaches otherwise; %s", h.taken[i], fix)
 		return !h.inUse[p]
 	})
+	if len(kept) < len(v.PodCIDRs) { // otherwise the peer shares the slice with its candidate
+		v.PodCIDRs = kept
+	}
 	v.note(found.problems()...)
 	v.rejected = len(v.PodCIDRs) == 0
 }

@@ -113,10 +113,11 @@ type parser struct {
 func newParser(mac func(uid string) MAC) parser { return parser{mac: mac, special: special()} }
 
 // parse returns a candidate that is not admitted yet.
-func (r *parser) parse(n Node, policy AddressPolicy) *candidate {
+func (r *parser) parse(n *Node, policy AddressPolicy) *candidate {
 	r.serial++
-	parsed := r.check(n, policy)
-	return &candidate{verdict: verdict{rejected: true}, parsed: parsed, node: n, serial: r.serial, roams: policy.roaming}
+	parsed := r.check(*n, policy)
+	pending := verdict{rejected: true}
+	return &candidate{verdict: &pending, parsed: &parsed, node: n, serial: r.serial, roams: policy.roaming}
 }
 
 // check checks a node without the other nodes.

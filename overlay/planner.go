@@ -43,14 +43,14 @@ func newPlanner(mac func(uid string) MAC) *planner {
 	return &planner{parser: newParser(mac), claims: newClaims(), touched: map[string]struct{}{}}
 }
 
-// change replaces all nodes of some names. A name without nodes is deleted.
+// change replaces all nodes of some names. A name without nodes is deleted. It keeps the slices.
 func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
 	var added, removed, affected []*candidate
 	for name, namesakes := range nodes {
 		p.touched[name] = struct{}{}
 		removed = append(removed, p.claims.names[name]...)
-		for _, n := range namesakes {
-			added = append(added, p.parser.parse(n, policy))
+		for i := range namesakes {
+			added = append(added, p.parser.parse(&namesakes[i], policy))
 		}
 	}
 	slices.SortFunc(removed, byAge)

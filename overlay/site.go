@@ -87,7 +87,7 @@ func (h *hostSide) locate(c *candidate) {
 // sendsFrom returns the address of the own node on this host: the public one, or else the first private one that the
 // host has. If it has none, the result is the address that the backend reports as missing.
 func (h *hostSide) sendsFrom(c *candidate) netip.Addr {
-	public, private := c.Underlay, h.policy.addresses().private(c.node, c.parsed.PodCIDRs)
+	public, private := c.Underlay, h.policy.addresses().private(*c.node, c.parsed.PodCIDRs)
 	if c.site != "" {
 		private = private[:min(len(private), 1)] // the other nodes of the site expect this one
 	}

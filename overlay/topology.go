@@ -126,7 +126,7 @@ func admit(nodes []Node, policy AddressPolicy, mac func(uid string) MAC) []*cand
 	cs, parser, admitted := make([]*candidate, len(nodes)), newParser(mac), newClaims()
 	for i, n := range nodes {
 		n.Data = maps.Clone(n.Data) // the peer shares it
-		cs[i] = parser.parse(n, policy)
+		cs[i] = parser.parse(&n, policy)
 		admitted.learn(cs[i])
 	}
 	slices.SortFunc(cs, byAge)
