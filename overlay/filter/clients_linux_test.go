@@ -30,7 +30,7 @@ func (n *node) tunnelAddress(family int) string { return n.peer.PodCIDRs[family]
 func seenAs(t *testing.T, from *rig.Host, addr string, to *node) string {
 	t.Helper()
 	family := netip.MustParseAddr(addr).BitLen() / 128
-	sender, _ := exchange(t, listen(t, from, addr, 0), listen(t, to.pod, to.addr(family), 0), []byte("x"))
+	sender := mustExchange(t, listen(t, from, addr, 0), listen(t, to.pod, to.addr(family), 0))
 	return sender.Addr().String()
 }
 
@@ -99,13 +99,13 @@ func TestConnectionsOfKubeProxySurviveAnotherDeviceAndLoseTheirMark(t *testing.T
 	var senders [2]netip.AddrPort
 	for family := range 2 {
 		clients[family], servers[family] = listen(t, s.outside, "", 0), listen(t, s.b.pod, s.b.addr(family), 80)
-		senders[family], _ = exchange(t, clients[family], servers[family], []byte("x"))
+		senders[family] = mustExchange(t, clients[family], servers[family])
 		require.Equal(t, s.a.tunnelAddress(family), senders[family].Addr().String())
 	}
 	s.a.ns.IP("link del cnikit.5000")
 	s.a.settled()
 	for family := range 2 {
-		sender, _ := exchange(t, clients[family], servers[family], []byte("x"))
+		sender := mustExchange(t, clients[family], servers[family])
 		require.Equal(t, senders[family], sender)
 	}
 }
@@ -148,7 +148,7 @@ func TestOnlyAllowedClientsAreTranslated(t *testing.T) {
 	require.Equal(t, []netip.Addr{netip.MustParseAddr(outside4), netip.MustParseAddr(outside6)}, drops.Untranslated)
 
 	allowed.set(addresses...)
-	s.a.eventually("translation", func() bool { return seenAs(t, s.outside, outside6, s.b) != outside6 })
+	s.a.eventually("translation", func() bool { return seenAs(t, s.outside, outside6, s.b) == s.a.tunnelAddress(1) })
 	drops, err = s.a.backend.Drops()
 	require.NoError(t, err)
 	require.Zero(t, len(drops.Untranslated)+int(drops.OfClients))
@@ -158,7 +158,7 @@ func TestOnlyAllowedClientsAreTranslated(t *testing.T) {
 	s.a.start(c)
 	s.setNodes(s.a, s.b)
 	for family := range addresses {
-		sender, _ := exchange(t, clients[family], servers[family], []byte("x"))
+		sender := mustExchange(t, clients[family], servers[family])
 		require.Equal(t, s.a.tunnelAddress(family), sender.Addr().String(), "a restart keeps the last clients")
 	}
 
@@ -176,6 +176,30 @@ func TestOnlyAllowedClientsAreTranslated(t *testing.T) {
 		return err == nil && drops.OfClients == 2 && drops.OfPods == 0
 	})
 	require.Equal(t, s.a.tunnelAddress(0), seenAs(t, s.outside, beyond4, s.b))
+}
+
+// An agent may end between the write of fewer clients and the removal of their flows.
+func TestFlowsOfFormerClientsEndAfterARestart(t *testing.T) {
+	t.Parallel()
+	var allowed allowedClients
+	allowed.set(outside4, outside6)
+	c := filter.Config{TranslateSources: true, Clients: allowed.of}
+	s := newRoutedSite(t, c)
+	s.a.eventually("translation", func() bool { return seenAs(t, s.outside, outside4, s.b) == s.a.tunnelAddress(0) })
+	client, server := listen(t, s.outside, outside4, 0), listen(t, s.b.pod, s.b.addr(0), 0)
+	require.Equal(t, s.a.tunnelAddress(0), mustExchange(t, client, server).Addr().String())
+
+	s.a.stop()
+	_, _, err := s.a.backend.WriteClients(t.Context(), netip.MustParsePrefix(beyond4+"/32"),
+		netip.MustParsePrefix(beyond6+"/128"))
+	require.NoError(t, err)
+	allowed.set()
+	s.a.start(c)
+	s.setNodes(s.a, s.b)
+	s.a.eventually("a removal without clients", func() bool { return !s.a.backend.RemovalPending() })
+
+	allowed.set(beyond4, beyond6)
+	s.a.eventuallyFrom(outside4, client, server)
 }
 
 // A tenant can change the clients with a policy, and each removal reads all flows.
@@ -196,7 +220,7 @@ func TestOlderConnectionsKeepTheirSourceUntilTheTunnelEncrypts(t *testing.T) {
 	addresses := []string{"192.0.2.100", "2001:db8::100"}
 	requireKept := func(to []*net.UDPConn) {
 		for family, addr := range addresses {
-			sender, _ := exchange(t, clients[family], to[family], []byte("x"))
+			sender := mustExchange(t, clients[family], to[family])
 			require.Equal(t, addr, sender.Addr().String())
 		}
 	}

@@ -16,12 +16,22 @@ func (f *Backend) ExpireObstacles() {
 }
 
 // WriteClients changes only the clients of a stopped backend, and reports when that makes a removal of flows due.
-func (f *Backend) WriteClients(ctx context.Context, clients netip.Prefix) (atOnce, afterRest bool, err error) {
+func (f *Backend) WriteClients(ctx context.Context, clients ...netip.Prefix) (atOnce, afterRest bool, err error) {
 	f.flows.take(true)
 	have, want := f.layout(), f.layout()
-	want.clients = []nft.Range{nft.RangeOf(clients)}
+	want.clients = nil
+	for _, p := range clients {
+		want.clients = append(want.clients, nft.RangeOf(p))
+	}
 	err = rules{f}.Apply(ctx, "", want, &have)
 	_, atOnce = f.flows.take(false)
 	_, afterRest = f.flows.take(true)
 	return atOnce, afterRest, err
+}
+
+// RemovalPending reports whether a removal of flows has yet to start.
+func (f *Backend) RemovalPending() bool {
+	f.flows.mu.Lock()
+	defer f.flows.mu.Unlock()
+	return !f.flows.inForce || f.flows.pending
 }

@@ -30,6 +30,17 @@ func exchange(t *testing.T, from, to *net.UDPConn, data []byte) (netip.AddrPort,
 	return netip.AddrPortFrom(sender.Addr().Unmap(), sender.Port()), err == nil
 }
 
+// mustExchange sends a datagram that has to arrive, and returns its source.
+func mustExchange(t *testing.T, from, to *net.UDPConn) netip.AddrPort {
+	t.Helper()
+	_, err := from.WriteTo([]byte("x"), to.LocalAddr())
+	require.NoError(t, err)
+	require.NoError(t, to.SetDeadline(time.Now().Add(rig.Patience)))
+	_, sender, err := to.ReadFromUDPAddrPort(make([]byte, 128))
+	require.NoError(t, err)
+	return netip.AddrPortFrom(sender.Addr().Unmap(), sender.Port())
+}
+
 // podsConnect waits until datagrams pass between the pods in both directions.
 func (s *site) podsConnect(why string) {
 	s.t.Helper()
