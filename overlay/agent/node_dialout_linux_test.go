@@ -11,8 +11,8 @@ func TestANodeThatDialsOutNeedsNoOpenPort(t *testing.T) {
 	c.publishKeys(t)
 	c.up(t, "-backend=wireguard")
 	b.awaitSocket(t)
-	b.check(t, exitOK).has(t, "ok", "firewall", cause{})
 	b.unwarned(t)
+	b.check(t, exitOK).has(t, "ok", "firewall", cause{})
 
 	closed := finding("firewall-drops-tunnel", "", "51820")
 	b.do(t, "iptables -I INPUT -p udp -j DROP")

@@ -169,8 +169,9 @@ func TestACorrectedNodeEndsARefusal(t *testing.T) {
 	h.start(t, "-flannel=beside")
 	require.Error(t, h.agent.Wait())
 	require.NoError(t, os.Remove(h.path("topology.json")))
+	logged := len(h.log())
 	h.start(t, "-flannel=beside")
-	h.logs(t, "topology refused", 1)
+	h.logsAfter(t, logged, "topology refused")
 	h.publish(t, nodeA())
 	h.awaitConflist(t, "10.244.1.0/24", true)
 }

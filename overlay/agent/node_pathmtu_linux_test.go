@@ -37,6 +37,7 @@ func TestCheckNamesTheSizeThatPasses(t *testing.T) {
 			}
 			a := c.up(t, "-backend="+k.backend).hosts[0]
 			a.awaitSocket(t)
+			a.unwarned(t)
 			a.check(t, exitOK).has(t, "ok", "path MTU", finding("", "", fmt.Sprint(k.mtu)))
 
 			c.hosts[1].do(t, "nft add table netdev wire; add chain netdev wire in "+

@@ -152,6 +152,9 @@ func publishesKey(t *testing.T, m *matrix, node int, last bool) {
 		h.check(t, exitFindings).has(t, "fail", "options",
 			finding("wireguard-peer-without-key", m.nodes[other].Name, "1 of 1"))
 		require.Empty(t, m.hosts[other].check(t, exitFindings, "-also-receive=wireguard").of("fail", "sysctls"))
+		for _, routes := range []string{"ip -4 route", "ip -6 route"} {
+			m.hosts[other].shows(t, routes, fmt.Sprint("mtu lock ", m.stages[node].mtu), 1)
+		}
 		requireTooLarge(t, m.pods[other], m.pods[node], 1450)
 	}
 	m.publishKey(t, node, h.keyCommand(t, "public-key"))

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -39,7 +40,11 @@ type matrix struct {
 	cells           []cell
 	established     [][]connection // by cell, the oldest first
 	whole           bool           // keep the connections of all stages, and not only the oldest and the newest
+	ports           atomic.Int32   // that clients have used
 }
+
+// nextPort returns a client's port. One that the kernel picks may be the tunnel's, or still have a conntrack entry.
+func (m *matrix) nextPort() int { return 10000 + int(m.ports.Add(1)) }
 
 func (j journey) newMatrix(t *testing.T) *matrix {
 	first := j.stages[0]
@@ -278,7 +283,7 @@ func (m *matrix) tryNew(t *testing.T, i int, moment string) bool {
 	}
 	var err error
 	var seen netip.Addr
-	if c.echoClient, err = dialEcho(c.ns, c.network, c.source, c.destination, limit); err == nil {
+	if c.echoClient, err = dialEcho(c.ns, c.network, c.source, m.nextPort(), c.destination, limit); err == nil {
 		seen, err = c.exchange(limit)
 	}
 	assert.Equal(t, limited, err != nil, "%s: new %v: error %v", moment, c.cell, err)

@@ -113,11 +113,11 @@ type echoClient struct {
 	asked atomic.Uint32
 }
 
-func dialEcho(ns *cnitest.Namespace, network string, from netip.Addr, to netip.AddrPort, limit time.Duration,
+func dialEcho(ns *cnitest.Namespace, network string, from netip.Addr, port int, to netip.AddrPort, limit time.Duration,
 ) (*echoClient, error) {
-	dialer := net.Dialer{Timeout: limit, KeepAlive: -1, LocalAddr: &net.TCPAddr{IP: from.AsSlice()}}
+	dialer := net.Dialer{Timeout: limit, KeepAlive: -1, LocalAddr: &net.TCPAddr{IP: from.AsSlice(), Port: port}}
 	if network == "udp" {
-		dialer.LocalAddr = &net.UDPAddr{IP: from.AsSlice()}
+		dialer.LocalAddr = &net.UDPAddr{IP: from.AsSlice(), Port: port}
 	}
 	c := &echoClient{}
 	return c, ns.Do(func() (err error) {
