@@ -285,6 +285,7 @@ func TestBadValues(t *testing.T) {
 		"backend=ipsec":                          {"/backend"},
 		"podRanges={10.444.0.0/16,10.0.0.0/33}":  {"/podRanges/0", "/podRanges/1"},
 		"podRanges={10.244.0.0}":                 {"podRanges"},
+		"backend=wireguard,podRanges={}":         {"podRanges: has an empty", "$POD_RANGES", "--cluster-cidr"},
 		"alsoReceive=vxlan":                      {"is the backend already"},
 		"extraArgs={-backend=wireguard}":         {"set the value backend"},
 		"bandwidth=10M":                          {"/bandwidth"},

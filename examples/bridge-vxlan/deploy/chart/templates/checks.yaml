@@ -13,6 +13,11 @@
 {{- if eq .Values.backend (.Values.alsoReceive | default "") }}
 {{- fail (printf "alsoReceive: %s is the backend already; name the other one, or set alsoReceive=" .Values.backend) }}
 {{- end }}
+{{- /* The schema lets this pass, because its message would only show a pattern. */}}
+{{- if has "" (.Values.podRanges | default list) }}
+{{- $fix := "set it to the controller manager's --cluster-cidr, such as 10.244.0.0/16" }}
+{{- fail (printf "podRanges: has an empty range, as when $POD_RANGES is unset; %s" $fix) }}
+{{- end }}
 {{- $direct := .Values.directRoutes | default "never" }}
 {{- if ne $direct "never" }}
 {{- if eq .Values.backend "wireguard" }}
