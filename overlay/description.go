@@ -14,6 +14,9 @@ type DescribedBackend interface {
 // without a tunnel. Any function may be nil; all may be called from any goroutine, and may read the kernel.
 type Description struct {
 	Packets Packets // between nodes
+	// SecondPort is the UDP port of another tunnel on which the node receives, as during a change of the backend;
+	// 0: none. That tunnel must verify its senders: package overlay/filter keeps its port free, but drops nothing.
+	SecondPort int
 
 	Device     string // name of the interface that leads to the pods of other nodes; empty: the underlay does
 	DeviceKind string // of that interface, as in "ip link add type vxlan"

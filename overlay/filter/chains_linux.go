@@ -218,7 +218,10 @@ func (t *table) masquerade(post ruleset.Chain) {
 			post.Rule("keep the source of packets to "+to.comment, f.Only(), to.matches(), nft.Return())
 		}
 		post.Rule("keep the source of packets to set "+exemptGroup.set(f), inGroup(exemptGroup, f, f.Dest), nft.Return())
-		t.reservePort(post, i)
+		if t.config.authenticated {
+			t.reservePort(post, i, t.config.tunnel.Port)
+		}
+		t.reservePort(post, i, t.config.secondPort)
 		t.followRoutes(post, i)
 		for _, of := range t.pods(i, f.Source) {
 			post.Rule("masquerade the rest", f.Only(), of.matches(), nft.Masquerade())
@@ -226,15 +229,14 @@ func (t *table) masquerade(post ruleset.Chain) {
 	}
 }
 
-// reservePort keeps masquerading from giving the tunnel's port to a pod that sends from that port to a node.
+// reservePort keeps masquerading from giving a tunnel's port to a pod that sends from that port to a node.
 // Connection tracking would then pass that node's tunnel packets to the pod.
-func (t *table) reservePort(post ruleset.Chain, family int) {
+func (t *table) reservePort(post ruleset.Chain, family, port int) {
 	f, own := ruleset.Families()[family], t.config.address
-	if !t.config.authenticated || !own.IsValid() || ruleset.FamilyOf(own) != family {
+	if port == 0 || !own.IsValid() || ruleset.FamilyOf(own) != family {
 		return
 	}
-	fromPort := slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP),
-		nft.Is(nft.SourcePort, portBytes(t.config.tunnel.Port)...))
+	fromPort := slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Is(nft.SourcePort, portBytes(port)...))
 	for _, of := range t.pods(family, f.Source) {
 		post.Rule("keep the port of the tunnel from "+of.comment, fromPort, inGroup(nodeGroup, f, f.Dest), of.matches(),
 			nft.RandomSNAT(f.Proto, own))

@@ -34,7 +34,8 @@
 //   - With only a port, every datagram to it belongs to the tunnel. Pods then cannot reach that port outside of the
 //     cluster either.
 //   - A tunnel that is [overlay.Description].Authenticated, as WireGuard is, protects itself: all hosts and pods may
-//     send to its port. Masquerading does not give that port to a pod's packets for other nodes.
+//     send to its port. Masquerading does not give that port to a pod's packets for other nodes. The same goes for
+//     [overlay.Description].SecondPort.
 //   - Without a port and without an overhead, the backend does not have a tunnel, and the rules only masquerade.
 //   - With an overhead but without a port, as for IPIP or GRE, New returns an error. [Config].SkipSources accepts that
 //     such a tunnel is open to all hosts and pods.

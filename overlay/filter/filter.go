@@ -176,7 +176,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 		inside = append(inside, t.device)
 	}
 	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exempt(c.KeepSource), config: tableConfig{
-		network: c.Network, tunnel: udpTunnel(t.Packets), inside: inside,
+		network: c.Network, tunnel: udpTunnel(t.Packets), secondPort: t.secondPort, inside: inside,
 		keepSources: c.SkipMasquerade, admitAll: c.SkipSources, authenticated: d.Authenticated, encrypted: d.Encrypted,
 	}}
 	f.translates, f.clientsOf = c.TranslateSources || d.Encrypted && translatable, c.Clients

@@ -14,7 +14,6 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/overlay"
-	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -91,7 +90,7 @@ type inspector struct {
 // Obstacles evaluates the rules of nftables, iptables-nft and iptables-legacy for packets of the tunnel,
 // between pods, from pods to the outside, to host ports if there are any, and from nodes to pods.
 // podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes.
-// A rule that cannot be evaluated is assumed to let packets pass.
+// A rule that cannot be evaluated is assumed to let packets pass. It also looks for IPVS services on the tunnel's port.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
 // to the other nodes. An empty podLink is unknown.
@@ -119,9 +118,11 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 			all.addFamily(cidr)
 		}
 		found, err := f.obstacles(&i.cache, &all)
-		if err == nil {
-			i.found = found
+		if err != nil {
+			return err
 		}
+		services, err := f.virtualServices(n.self)
+		i.found = slices.Concat(found, services)
 		return err
 	})
 	i.due = time.Now().Add(i.cache.Rest)
@@ -136,18 +137,18 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 	if len(all.tunneled) > 0 && f.encapsulates() {
 		in, out := f.tunnelPackets(all.nodes, all.routes)
 		all.packets = append(all.packets, in, untracked(in), out, untracked(out))
-		all.packets = append(all.packets, translatable(in, in.DstPort), translatable(in, clientPort+1))
 	}
+	ports := len(all.packets)
+	all.packets = append(all.packets, f.portPackets(all.nodes, all.routes)...)
 	pending := f.admissionPending()
 	results, err := f.firewall.Evaluate(cache, all.packets)
 	if err != nil {
 		return nil, err
 	}
 	found := f.podObstacles(all, results[:pods], pending || f.admissionPending())
-	if tunnel := results[pods:]; len(tunnel) > 0 {
+	if tunnel := results[pods:ports]; len(tunnel) > 0 {
 		found = slices.Concat(found, f.tunnelObstacles("from", tunnel[0], tunnel[1]),
 			f.tunnelObstacles("to", tunnel[2], tunnel[3]))
-		found = append(found, f.portObstacles(tunnel[4], tunnel[5])...)
 		chain, reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out)
 		if chain != "" && f.tracking == TrackNever {
 			finding := reconcile.Finding{
@@ -158,28 +159,7 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 			found = append(found, Obstacle{Message: finding.Error(), Option: "Tracking", Finding: finding})
 		}
 	}
-	return found, nil
-}
-
-// translatable returns the packet of one peer to a port, for the chains that translate addresses.
-func translatable(p firewall.Packet, port uint16) firewall.Packet {
-	p.Src, p.Peers, p.DstPort, p.FollowNAT = p.Peers[0], nil, port, true
-	return p
-}
-
-// portObstacles returns the chain that redirects the arriving packets of the tunnel, which it can only do if they are
-// tracked. A chain that may also translate another port probably just has rules that cannot be evaluated.
-func (f *Backend) portObstacles(tunnel, otherPort firewall.Result) []Obstacle {
-	if tunnel.DNAT == "" || tunnel.DNAT == otherPort.DNAT || f.host.facts().arriving == "" {
-		return nil
-	}
-	finding := reconcile.Finding{
-		Code: hostnet.CodePortTaken, Subject: tunnel.DNAT,
-		Message: fmt.Sprintf("%s: redirects UDP port %d of this node, so the tunnel loses the packets of other nodes",
-			tunnel.DNAT, f.config.tunnel.Port),
-		Fix: "give the hostPort, Service or NAT rule another port, or move the tunnel to one",
-	}
-	return []Obstacle{{Message: finding.Error(), Finding: finding}}
+	return append(found, redirectingChains(all.packets[ports:], results[ports:])...), nil
 }
 
 // tunnelObstacles returns the chains that drop the packets from or to the peers.

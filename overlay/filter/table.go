@@ -26,6 +26,7 @@ type tableConfig struct {
 	noFIB       bool        // without nft_fib_inet, a new uplink passes tunnel packets only after [table.setUplinks]
 
 	authenticated bool // tunnel verifies its senders, so pods may use its port
+	secondPort    int  // of another tunnel that does; 0: none
 
 	address                 netip.Addr    // at which the node receives tunnel packets
 	uplink                  string        // the member of the set of uplinks that has address; may be empty

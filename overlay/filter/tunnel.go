@@ -27,6 +27,7 @@ const (
 // A tunnel has the facts of the wrapped backend that the rules depend on.
 type tunnel struct {
 	overlay.Packets        // zero: the rules do not protect a tunnel
+	secondPort      int    // see [overlay.Description]
 	device          string // empty: unknown, or the backend does not have one
 	guessed         bool   // the backend does not have a description
 }
@@ -37,7 +38,7 @@ func tunnelOf(b overlay.Backend, c Config) (tunnel, error) {
 		return tunnel{}, errors.New("the backend is nil; pass the backend that needs the rules")
 	}
 	d, described := overlay.Describe(b)
-	t := tunnel{Packets: d.Packets, device: d.Device, guessed: !described}
+	t := tunnel{Packets: d.Packets, secondPort: d.SecondPort, device: d.Device, guessed: !described}
 	if !described {
 		t.Packets = guess(b, c)
 	} else if err := c.agrees(d); err != nil {
@@ -70,6 +71,9 @@ func (c Config) agrees(d overlay.Description) error {
 	}
 	if p.Port == 0 && p.VNI != 0 {
 		return fmt.Errorf("description: vni=%d without a port; set Packets.Port", p.VNI)
+	}
+	if d.SecondPort < 0 || d.SecondPort > 65535 {
+		return fmt.Errorf("description: secondPort=%d: not a UDP port; use 1 to 65535, or 0", d.SecondPort)
 	}
 	differs := func(key string, configured, described int) error {
 		if configured == 0 || configured == described {

@@ -43,6 +43,8 @@ func describe(overhead, port, vni int) described {
 func TestNewProtectsOrRefusesABackend(t *testing.T) {
 	other, err := vxlan.New(vxlan.Config{Port: 8472, VNI: 7})
 	require.NoError(t, err)
+	badSecond := describe(50, 4789, 5000)
+	badSecond.description.SecondPort = 65536
 	type embedding struct{ overlay.Backend }
 	type config = filter.Config
 	for name, test := range map[string]struct {
@@ -57,6 +59,7 @@ func TestNewProtectsOrRefusesABackend(t *testing.T) {
 		"another VNI":        {backend: other, config: config{VNI: 5000}, refusal: "vni=5000 contradicts vni=7"},
 		"a port":             {backend: describe(60, 51820, 0), port: 51820},
 		"a VNI for a port":   {backend: describe(60, 51820, 0), config: config{VNI: 1}, refusal: "vni=0"},
+		"a bad second port":  {backend: badSecond, refusal: "secondPort=65536"},
 		"no tunnel":          {backend: describe(0, 0, 0)},
 		"a port for none":    {backend: describe(0, 0, 0), config: config{Port: 1}, refusal: "port=0"},
 		"IPIP":               {backend: describe(20, 0, 0), refusal: "set SkipSources"},

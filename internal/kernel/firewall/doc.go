@@ -3,4 +3,5 @@
 //
 // [Drops] finds the rule that drops one forwarded packet. [Firewall.Evaluate] handles many packets repeatedly, at a
 // cost that is limited on hosts with large rulesets. [Firewall.Admit] adds rules that replace a policy drop.
+// [HasVirtualService] asks IPVS, which takes packets without a rule.
 package firewall

@@ -18,3 +18,5 @@ func (f *Firewall) Admits(*Cache, string, []netip.Prefix) (bool, error) {
 }
 
 func (f *Firewall) Admit(string, []netip.Prefix) error { return errors.ErrUnsupported }
+
+func HasVirtualService(netip.AddrPort) (bool, error) { return false, errors.ErrUnsupported }

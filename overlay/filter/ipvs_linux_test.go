@@ -1,0 +1,94 @@
+package filter_test
+
+import (
+	"encoding/binary"
+	"net/netip"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/overlay/filter"
+)
+
+func TestIPVSInGuests(t *testing.T) {
+	for _, kernel := range append(guest.Kernels(t), guest.Oldest) {
+		t.Run(kernel, func(t *testing.T) {
+			guest.Test(t, "^TestAVirtualServiceOnAPortIsAnObstacle$", guest.Options{Kernel: kernel, Host: true})
+		})
+	}
+}
+
+// These are commands of linux/ip_vs.h.
+const (
+	addService    = 1
+	deleteService = 3
+)
+
+// ipvs adds or deletes a virtual service.
+func (n *node) ipvs(command byte, protocol uint16, address string) {
+	n.t.Helper()
+	at, family := netip.MustParseAddrPort(address), uint16(unix.AF_INET)
+	if at.Addr().Is6() {
+		family = unix.AF_INET6
+	}
+	order := binary.NativeEndian
+	var attrs []byte
+	for kind, value := range map[uint16][]byte{
+		1: order.AppendUint16(nil, family), 2: order.AppendUint16(nil, protocol), 3: at.Addr().AsSlice(),
+		4: binary.BigEndian.AppendUint16(nil, at.Port()), 6: []byte("rr\x00"),
+		7: make([]byte, 8), 8: make([]byte, 4), 9: order.AppendUint32(nil, 32), // flags, timeout and netmask
+	} {
+		attrs = nlmsg.Put(attrs, kind, value)
+	}
+	s := nlmsg.NewSocket()
+	defer s.Close()
+	require.NoError(n.t, n.ns.Do(func() error { return s.Open(unix.NETLINK_GENERIC) }))
+	ask := func(kind uint16, command byte, attrs []byte) (answer nlmsg.Attrs) {
+		take := func(body []byte) { answer = slices.Clone(body[unix.GENL_HDRLEN:]) }
+		require.NoError(n.t, s.Ask(kind, unix.NLM_F_ACK, append([]byte{command, 1, 0, 0}, attrs...), take))
+		return answer
+	}
+	ipvs := ask(unix.GENL_ID_CTRL, unix.CTRL_CMD_GETFAMILY, nlmsg.Text(unix.CTRL_ATTR_FAMILY_NAME, "IPVS"))
+	ask(order.Uint16(ipvs.Get(unix.CTRL_ATTR_FAMILY_ID)), command, nlmsg.Nest(1, attrs))
+}
+
+func TestAVirtualServiceOnAPortIsAnObstacle(t *testing.T) {
+	testenv.InGuest(t)
+	b := describe(60, 4789, 5000)
+	b.description.SecondPort = vpnPort
+	s := newSiteOf(t, b, filter.Config{})
+	a := s.a
+	a.peer.Public = netip.MustParseAddr("2001:db8::1")
+	s.setNodes(a, s.b)
+
+	a.requireTaken("")
+	require.NoDirExists(t, "/sys/module/ip_vs")
+	a.ns.Run("modprobe ip_vs_rr")
+	a.ipvs(addService, unix.IPPROTO_TCP, "192.0.2.1:51820")
+	a.ipvs(addService, unix.IPPROTO_UDP, "192.0.2.1:30053")
+	a.ipvs(addService, unix.IPPROTO_UDP, "10.96.0.7:51820")   // a cluster IP
+	s.b.ipvs(addService, unix.IPPROTO_UDP, "192.0.2.1:51820") // in another namespace
+	a.requireTaken("")
+	s.b.ipvs(deleteService, unix.IPPROTO_UDP, "192.0.2.1:51820") // it would take the packets that b sends
+
+	for _, address := range []string{"192.0.2.1:4789", "192.0.2.1:51820", "[2001:db8::1]:51820"} {
+		at := netip.MustParseAddrPort(address)
+		peer, tunnel := listen(t, s.b.ns, "", 0), listen(t, a.ns, at.Addr().String(), int(at.Port()))
+		arrives := func() bool {
+			_, ok := exchange(t, peer, tunnel, frame(a, 5000, 9, "x"))
+			return ok
+		}
+		a.ipvs(addService, unix.IPPROTO_UDP, address)
+		a.requireTaken(address)
+		require.False(t, arrives(), address)
+
+		a.ipvs(deleteService, unix.IPPROTO_UDP, address)
+		a.requireTaken("")
+		a.eventually("packets to "+address, arrives)
+	}
+}

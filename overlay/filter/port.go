@@ -1,0 +1,82 @@
+package filter
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/internal/kernel/firewall"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// portTaken returns the obstacle of something that redirects a port on which the node receives a tunnel.
+func portTaken(by string, port uint16) Obstacle {
+	finding := reconcile.Finding{
+		Code: hostnet.CodePortTaken, Subject: by,
+		Message: fmt.Sprintf("%s: redirects UDP port %d of this node, so the tunnel loses the packets of other nodes",
+			by, port),
+		Fix: "give the hostPort, Service or NAT rule another port, or move the tunnel to one",
+	}
+	return Obstacle{Message: finding.Error(), Finding: finding}
+}
+
+// portPackets returns a pair of packets for each port that a chain can redirect, which needs connection tracking:
+// one of the tunnel, and the same to another port.
+func (f *Backend) portPackets(n *nodes, r *routes) (pairs []firewall.Packet) {
+	in, _ := f.tunnelPackets(n, r)
+	if len(in.Peers) > 0 && f.encapsulates() && f.host.facts().arriving != "" {
+		pairs = append(pairs, translatable(in, in.DstPort), translatable(in, clientPort+1))
+	}
+	if len(in.Peers) == 0 && len(n.samples[1]) > 0 { // the second tunnel need not use direct paths
+		in.Peers = []netip.Addr{n.samples[1][0].Underlay}
+	}
+	if len(in.Peers) > 0 && f.tunnel.secondPort != 0 {
+		in.SrcPort, in.Data = 0, nil
+		pairs = append(pairs, translatable(in, uint16(f.tunnel.secondPort)), translatable(in, clientPort+1))
+	}
+	return pairs
+}
+
+// translatable returns the packet of one peer to a port, for the chains that translate addresses.
+func translatable(p firewall.Packet, port uint16) firewall.Packet {
+	p.Src, p.Peers, p.DstPort, p.FollowNAT = p.Peers[0], nil, port, true
+	return p
+}
+
+// redirectingChains returns the obstacles in the results for [Backend.portPackets]. A chain that may also translate
+// another port probably just has rules that cannot be evaluated.
+func redirectingChains(pairs []firewall.Packet, results []firewall.Result) (found []Obstacle) {
+	for i := 0; i < len(pairs); i += 2 {
+		if chain := results[i].DNAT; chain != "" && chain != results[i+1].DNAT {
+			found = append(found, portTaken(chain, pairs[i].DstPort))
+		}
+	}
+	return found
+}
+
+// virtualServices returns the services of IPVS on the ports of the tunnels. These also take untracked packets.
+func (f *Backend) virtualServices(self overlay.Peer) (found []Obstacle, _ error) {
+	ports := []int{f.tunnel.secondPort}
+	if f.encapsulates() {
+		ports = append(ports, f.tunnel.Port)
+	}
+	addresses := addressesOf(self)
+	for _, addr := range slices.Compact(addresses[:]) {
+		for _, port := range ports {
+			if port == 0 || !addr.IsValid() {
+				continue
+			}
+			at := netip.AddrPortFrom(addr, uint16(port))
+			taken, err := firewall.HasVirtualService(at)
+			if err != nil {
+				return found, err
+			}
+			if taken {
+				found = append(found, portTaken("the IPVS service "+at.String(), at.Port()))
+			}
+		}
+	}
+	return found, nil
+}
