@@ -115,6 +115,7 @@ func (c *changeover) Cleanup(ctx context.Context) error {
 func (c *changeover) Close() error { return errors.Join(c.vxlan.Close(), c.wireguard.Close()) }
 
 // Describe names the packets of VXLAN in both states, because only these need the protection of the filter.
+// The port of WireGuard only has to stay free.
 func (c *changeover) Describe() overlay.Description {
 	v, w, sender := c.vxlan.Describe(), c.wireguard.Describe(), c.sender().Describe()
 	receiver := w
@@ -126,8 +127,8 @@ func (c *changeover) Describe() overlay.Description {
 		return min(own, cmp.Or(receiver.MTU(), own))
 	}
 	return overlay.Description{
-		Packets: v.Packets, Device: sender.Device, DeviceKind: sender.DeviceKind, TunnelAddresses: true,
-		Encrypted: sender.Encrypted,
+		Packets: v.Packets, SecondPort: w.Packets.Port,
+		Device: sender.Device, DeviceKind: sender.DeviceKind, TunnelAddresses: true, Encrypted: sender.Encrypted,
 
 		// A receiver that fails is a warning: pods still work.
 		Essential: sender.Essential,

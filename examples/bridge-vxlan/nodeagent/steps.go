@@ -118,10 +118,10 @@ func (t *tunnel) skippedStep() reconcile.Findings {
 	}
 	return reconcile.Findings{{
 		Code: codeSkippedStep, Subject: t.step().String(),
-		Message: fmt.Sprintf("%v skips a step of the tunnel change, so this node cannot reach the nodes that still have %v",
-			t.step(), previous),
-		Fix: "roll back and follow docs/run/encrypt-traffic.md, or accept the outage with -interrupt-traffic " +
-			"(Helm value interruptTraffic)",
+		Message: fmt.Sprintf("an earlier agent of this node was started with %v, so %v skips a step of the tunnel change "+
+			"and cannot reach any node that still has those flags", previous, t.step()),
+		Fix: "if they never worked on any node, wait until most peers answer; otherwise roll back and follow " +
+			"docs/run/encrypt-traffic.md, or accept the outage with -interrupt-traffic (Helm value interruptTraffic)",
 	}}
 }
 
