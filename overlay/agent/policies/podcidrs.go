@@ -81,7 +81,9 @@ func (c *podCIDRs) deliver(sink policy.Objects[policy.PodCIDR], t overlay.Topolo
 		}
 	}
 	sink.Set(slices.Collect(maps.Values(changed))...)
-	sink.Delete(expired...)
+	if len(expired) > 0 { // each call compiles the rules
+		sink.Delete(expired...)
+	}
 }
 
 // podCIDRsIn returns the Pod CIDRs of a topology, without those of the peers that are the same in another one.
