@@ -16,7 +16,11 @@ import (
 )
 
 func TestIPVSInGuests(t *testing.T) {
-	for _, kernel := range append(guest.Kernels(t), guest.Oldest) {
+	kernels := guest.Kernels(t)
+	if testenv.Scale(t, 1) > 1 {
+		kernels = append(kernels, guest.Oldest)
+	}
+	for _, kernel := range kernels {
 		t.Run(kernel, func(t *testing.T) {
 			guest.Test(t, "^TestAVirtualServiceOnAPortIsAnObstacle$", guest.Options{Kernel: kernel, Host: true})
 		})

@@ -49,15 +49,15 @@ func podsMayUseThePort(t *testing.T, s *site) {
 	sidecar := listen(t, s.a.pod, "", vpnPort)
 	for _, addr := range []string{outside4, outside6} {
 		server := listen(t, s.outside, addr, vpnPort)
-		sender, _ := exchange(t, sidecar, server, x)
+		sender := mustExchange(t, sidecar, server)
 		_, err := server.WriteToUDPAddrPort(x, sender)
 		require.NoError(t, err)
 		receives(t, sidecar, "the answer of "+addr)
 	}
 
-	sender, _ := exchange(t, sidecar, listen(t, s.b.ns, "192.0.2.2", vpnPort), x)
+	sender := mustExchange(t, sidecar, listen(t, s.b.ns, "192.0.2.2", vpnPort))
 	if sender.Port() == vpnPort { // a random port may be any
-		sender, _ = exchange(t, sidecar, listen(t, s.b.ns, "192.0.2.2", 0), x)
+		sender = mustExchange(t, sidecar, listen(t, s.b.ns, "192.0.2.2", 0))
 	}
 	require.NotEqualValues(t, vpnPort, sender.Port(), "the pod would get the tunnel packets of the peer")
 
