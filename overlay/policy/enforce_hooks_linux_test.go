@@ -1,10 +1,13 @@
 package policy
 
 import (
+	"fmt"
 	"net/netip"
+	"regexp"
 	"slices"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -93,6 +96,40 @@ func TestNoPacketPassesWhileHooksChange(t *testing.T) {
 		r.enforce(ingressShop())
 	})
 	require.False(t, p.answered(silence))
+}
+
+// The kernel empties the maps of a deleted table before it unhooks the chains.
+func TestNoAllowedPacketIsLostWhenIsolationEnds(t *testing.T) {
+	for name, end := range map[string]func(*testNode){
+		"last policy": func(r *testNode) { r.enforce(openShop()) },
+		"cleanup": func(r *testNode) {
+			r.stop()
+			r.must(Cleanup(t.Context(), r.config))
+			r.start()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newTestNode(t, ownNode).wire(UDP)
+			r.enforce(shop())
+			client, server := addressesOf(farWeb)[0], addressesOf(db)[0]
+			r.flow(client, server)
+			r.run("nft", fmt.Sprintf(`table ip witness {
+				chain before { type filter hook forward priority -1; ip saddr %[1]v udp dport %[2]d counter; }
+				chain after { type filter hook forward priority 1; ip saddr %[1]v udp dport %[2]d counter; }
+			}`, client, dbPort))
+			p := r.dial(connection{UDP, client, netip.AddrPortFrom(server, dbPort)})
+			defer unix.Close(p.fd)
+			for range rounds(t, 5, 20) {
+				r.enforce(shop())
+				p.flood(1, func(int) { end(r) })
+			}
+			require.EventuallyWithT(t, func(c *assert.CollectT) { // the last packet may be between the two
+				counts := regexp.MustCompile(`packets [1-9]\d*`).FindAllString(r.run("nft", "list table ip witness"), -1)
+				require.Len(c, counts, 2)
+				require.Equal(c, counts[0], counts[1])
+			}, patience, silence)
+		})
+	}
 }
 
 // An agent assumes the worst for a pod whose standing it has not stored.

@@ -151,10 +151,18 @@ func elementsOf(keys []Key, comments map[string]string) []Element {
 }
 
 // Remove deletes the table. A missing table is not an error.
+//
+// The rules go first, in their own transaction. A deleted chain keeps its rules until the kernel unhooks it, but the
+// maps are empty by then, so it would drop the packets that they accept.
 func (c *Conn) Remove() error {
-	b := c.Batch()
-	b.DeleteTable()
-	if err := b.Commit(); !errors.Is(err, unix.ENOENT) {
+	rules, table := c.Batch(), c.Batch()
+	rules.add(unix.NFT_MSG_DELRULE, 0)
+	table.DeleteTable()
+	err := rules.Commit()
+	if err == nil {
+		err = table.Commit()
+	}
+	if !errors.Is(err, unix.ENOENT) {
 		return err
 	}
 	return nil

@@ -54,7 +54,9 @@ func Flush(ns *netns.NS) error {
 		return err
 	}
 	defer all.Close()
-	return all.Remove()
+	b := all.Batch()
+	b.DeleteTable()
+	return b.Commit()
 }
 
 // A dump has the request for a kind of objects, and the attribute with their names.
