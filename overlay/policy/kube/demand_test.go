@@ -62,6 +62,12 @@ func (r *record[T]) all() []T {
 	return slices.Collect(maps.Values(r.objects))
 }
 
+func (r *record[T]) get(name string) T {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.objects[name]
+}
+
 // scopeOf returns "NAMESPACE LABELS" for a request for the Pods of other nodes, with "*" for all namespaces.
 func scopeOf(r fakeapi.Request) string {
 	if streamOf(r) != allPods {

@@ -95,10 +95,10 @@ func TestRelabeledPodWaitsBrieflyForItsPeers(t *testing.T) {
 			c.put(labeled("other/bystander", "a", ""))
 			c.pass(maxHold - time.Millisecond)
 			require.Equal(c, "other/bystander shop/db", v.pods.String(), name)
-			require.Equal(c, labelsOf("app=db"), v.pods.objects["shop/db"].Labels, name)
-			require.Equal(c, "10.0.0.3", v.pods.objects["shop/db"].Addresses[0].String(), "only the labels wait")
+			require.Equal(c, labelsOf("app=db"), v.pods.get("shop/db").Labels, name)
+			require.Equal(c, "10.0.0.3", v.pods.get("shop/db").Addresses[0].String(), "only the labels wait")
 			end(c)
-			require.Equal(c, labelsOf("app=web", "step=2"), v.pods.objects["shop/db"].Labels, name)
+			require.Equal(c, labelsOf("app=web", "step=2"), v.pods.get("shop/db").Labels, name)
 		})
 	}
 }
@@ -110,9 +110,9 @@ func TestRelabeledPodWaitsForAListThatANewPodHasRequested(t *testing.T) {
 		c.holdScopes("shop")
 		c.put(labeled("shop/new", "a", "", "app=web"))
 		c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
-		require.Equal(c, labelsOf(), v.pods.objects["shop/db"].Labels)
+		require.Equal(c, labelsOf(), v.pods.get("shop/db").Labels)
 		c.holdScopes()
-		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+		require.Equal(c, labelsOf("app=web"), v.pods.get("shop/db").Labels)
 	})
 }
 
@@ -125,7 +125,7 @@ func TestSuccessorOfAPodDoesNotGetItsHeldLabels(t *testing.T) {
 		successor := labeled("shop/db", "a", "10.0.0.3", "app=web")
 		successor.UID = "successor"
 		c.put(successor)
-		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+		require.Equal(c, labelsOf("app=web"), v.pods.get("shop/db").Labels)
 	})
 }
 
@@ -138,13 +138,13 @@ func TestRelabeledNamespaceWaitsForTheListOfAllPods(t *testing.T) {
 		inCluster(t, func(c *cluster) {
 			c.api.Put(apiNamespace("shop"), apiPod("db", "a", "10.0.0.2"), apiTier(inTeamX, "Deny", inTeamX))
 			v := c.startView(Options{PodCIDRs: cidrOf})
-			before := v.namespaces.objects["shop"]
+			before := v.namespaces.get("shop")
 			c.holdScopes("*")
 			c.put(apiNamespace("shop", "team=x"))
 			c.pass(longHold - time.Millisecond)
-			require.Equal(c, before, v.namespaces.objects["shop"], name)
+			require.Equal(c, before, v.namespaces.get("shop"), name)
 			end(c)
-			require.Equal(c, ConvertNamespace(apiNamespace("shop", "team=x")), v.namespaces.objects["shop"], name)
+			require.Equal(c, ConvertNamespace(apiNamespace("shop", "team=x")), v.namespaces.get("shop"), name)
 		})
 	}
 }
@@ -158,10 +158,10 @@ func TestLabelsDoNotOvertakeAHeldPolicy(t *testing.T) {
 		c.put(apiPolicy("other", fromPods))
 		c.put(apiPolicy("shop", `{`+webPods+`}`))
 		c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
-		require.Equal(c, labelsOf("app=db"), v.pods.objects["shop/db"].Labels)
+		require.Equal(c, labelsOf("app=db"), v.pods.get("shop/db").Labels)
 		c.holdScopes()
 		require.Equal(c, "other/p shop/p", v.policies.String())
-		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+		require.Equal(c, labelsOf("app=web"), v.pods.get("shop/db").Labels)
 	})
 }
 
@@ -189,7 +189,7 @@ func TestPodDoesNotStartUnderItsOldLabels(t *testing.T) {
 		c.put(labeled("shop/db", "a", "", "app=web"))
 		require.Empty(c, v.pods.String())
 		c.holdScopes()
-		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+		require.Equal(c, labelsOf("app=web"), v.pods.get("shop/db").Labels)
 	})
 }
 
@@ -205,7 +205,7 @@ func TestNarrowedPolicyDoesNotOvertakeHeldLabels(t *testing.T) {
 		narrow := apiPolicy("shop", `{`+webPods+`}`)
 		narrow.Name = "wide"
 		c.put(narrow)
-		require.Equal(c, labelsOf("app=web"), v.pods.objects["shop/db"].Labels)
+		require.Equal(c, labelsOf("app=web"), v.pods.get("shop/db").Labels)
 	})
 }
 
