@@ -138,7 +138,7 @@ func (c *echoClient) abort() {
 
 // ask sends a text, repeated to about a size, and returns the source that the server has seen.
 func (c *echoClient) ask(text string, size int, limit time.Duration) (netip.Addr, error) {
-	message := fmt.Appendf(bytes.Repeat([]byte(text), max(1, size/len(text))), "%d", c.asked.Add(1))
+	message := fmt.Appendf(bytes.Repeat([]byte(text), max(1, size/len(text))), "%d.", c.asked.Add(1))
 	answer := make([]byte, echoHeader+len(message))
 	exchange := c.exchangeInStream
 	if _, ok := c.Conn.(*net.UDPConn); ok {
@@ -167,16 +167,18 @@ func (c *echoClient) exchangeInStream(message, answer []byte, deadline time.Time
 }
 
 // exchangeDatagrams repeats the message, because one is lost when the sender learns the MTU of a path, or when the
-// kernel ends an outdated translation.
+// kernel ends an outdated translation. The last byte differs each time: wireguard-go sends a checksum of 0 as it is,
+// and not as 0xffff, so IPv6 would drop every copy of such a datagram.
 func (c *echoClient) exchangeDatagrams(message, answer []byte, deadline time.Time) error {
-	for time.Now().Before(deadline) {
+	last := len(message) - 1
+	for ; time.Now().Before(deadline); message[last]++ {
 		if err := c.SetDeadline(time.Now().Add(20 * step)); err != nil {
 			return err
 		}
 		_, err := c.Write(message)
 		for err == nil {
 			var n int
-			if n, err = c.Read(answer); n == len(answer) && bytes.Equal(answer[echoHeader:], message) {
+			if n, err = c.Read(answer); n == len(answer) && bytes.HasPrefix(answer[echoHeader:], message[:last]) {
 				return nil
 			}
 		}
