@@ -77,7 +77,7 @@ func (s *suite) awaitPod(t *testing.T, name string) *pod {
 			return err.Error()
 		}
 		if o.Status.Phase != core.PodRunning || len(o.Status.PodIPs) != 2 {
-			return fmt.Sprintf("%s with addresses %v", o.Status.Phase, o.Status.PodIPs)
+			return fmt.Sprintf("%s with addresses %v, message %q", o.Status.Phase, o.Status.PodIPs, o.Status.Message)
 		}
 		p.uid, p.node, p.ips = string(o.UID), s.cluster.Node(o.Spec.NodeName), nil
 		for _, ip := range o.Status.PodIPs {

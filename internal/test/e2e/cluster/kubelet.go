@@ -9,8 +9,8 @@ import (
 )
 
 // kubeletConfig returns a KubeletConfiguration for a shared machine: it does not affect
-// processes outside the node's own cgroup, does not evict pods because of their memory,
-// and does not add iptables rules. It works with versions 1 and 2 of cgroups.
+// processes outside the node's own cgroup, and does not add iptables rules. It works with
+// versions 1 and 2 of cgroups.
 func (n *Node) kubeletConfig() entry {
 	var dns []string
 	if n.cluster.DNS {
@@ -27,9 +27,8 @@ func (n *Node) kubeletConfig() entry {
 		"staticPodPath":            "/etc/kubernetes/manifests",
 		"failSwapOn":               false, "oomScoreAdj": 0, "makeIPTablesUtilChains": false,
 		"resolvConf": "", "maxPods": 110, "clusterDNS": dns, "clusterDomain": "cluster.local",
-		"evictionHard": entry{
-			"memory.available": "50Mi", "nodefs.available": "1%", "nodefs.inodesFree": "1%", "imagefs.available": "1%",
-		},
+		// The disk is the machine's, so evicting pods would not free it. One threshold replaces all the defaults.
+		"evictionHard":                entry{"memory.available": "50Mi"},
 		"imageGCHighThresholdPercent": 100,
 		"nodeStatusUpdateFrequency":   "1s", "nodeLeaseDurationSeconds": 4, "syncFrequency": "5s",
 		"eventRecordQPS": 50, "kubeAPIQPS": 100, "kubeAPIBurst": 200, "registryPullQPS": 0,
