@@ -41,9 +41,22 @@ func (s *scene) createNamespace(namespace string) {
 	require.NoError(s, err)
 	s.Cleanup(func() {
 		ctx := context.WithoutCancel(s.Context())
-		assert.NoError(s, s.core.Pods(namespace).DeleteCollection(ctx, *metav1.NewDeleteOptions(0), metav1.ListOptions{}))
+		assert.NoError(s, deletePods(ctx, s.core.Pods(namespace)))
 		assert.NoError(s, s.policies(namespace).DeleteCollection(ctx, metav1.DeleteOptions{}, metav1.ListOptions{}))
 	})
+}
+
+// deletePods deletes all Pods page by page, because the server ends a request after a minute.
+func deletePods(ctx context.Context, pods typed.PodInterface) error {
+	for {
+		if err := pods.DeleteCollection(ctx, *metav1.NewDeleteOptions(0), metav1.ListOptions{Limit: 200}); err != nil {
+			return err
+		}
+		left, err := pods.List(ctx, metav1.ListOptions{Limit: 1})
+		if err != nil || len(left.Items) == 0 {
+			return err
+		}
+	}
 }
 
 func (s *scene) policies(namespace string) networking.NetworkPolicyInterface {
