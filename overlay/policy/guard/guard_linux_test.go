@@ -309,7 +309,8 @@ func TestSpoofingNamesTheLinkButIgnoresNoise(t *testing.T) {
 			r.keep(r.link)
 			require.Equal(r, counted, r.refused(), "Keep leaves the counters alone")
 			require.Equal(r, []string{"port"}, r.spoofing(), what)
-			require.Contains(r, r.nft("", "list", "ruleset"), `"port" expires`)
+			// Older kernels repeat the set's timeout in each element.
+			require.Regexp(r, `"port" (timeout 1m )?expires`, r.nft("", "list", "ruleset"))
 			r.forgetSpoofing()
 			require.Empty(r, r.spoofing(), what)
 		}
