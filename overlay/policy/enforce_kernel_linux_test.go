@@ -123,6 +123,9 @@ func TestDriftIsRepaired(t *testing.T) {
 		"add element" + table + chain.allowRules[2].set + "_v4 { * }",
 		"flush ruleset\n" + saved, // administrators save and load rulesets
 	} {
+		if strings.Contains(damage, "{ * }") && testenv.Before(5, 13) { // the kernel has no catch-all elements
+			continue
+		}
 		r.run("nft", damage)
 		require.Eventually(t, func() bool { return r.read().Equal(want.Table) }, patience, 5*time.Millisecond, damage)
 		require.Len(t, r.run("nft", "list ruleset"), len(saved), damage) // the order of objects varies

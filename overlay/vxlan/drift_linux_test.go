@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 )
@@ -102,6 +103,9 @@ func TestDriftIsRepairedByEvents(t *testing.T) {
 	} {
 		t.Run(k.name, func(t *testing.T) {
 			t.Parallel()
+			if strings.HasSuffix(k.name, " renamed") {
+				testenv.Since(t, 6, 2, "renaming a link that is up")
+			}
 			f := newFabric(t, 3)
 			f.start(vxlan.Config{})
 			n := f.nodes[0]
