@@ -4,6 +4,7 @@ import (
 	"net"
 	"net/netip"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -25,6 +26,8 @@ type Host struct {
 	Conn  *nl.Conn
 	Addrs []netip.Addr // of a pod
 	Port  netlink.Link // of a pod: the node's end of its veth pair
+
+	peers sync.Map // by the name of a link from [Host.Veth], the *Host with its other end
 }
 
 // NewHost returns a new namespace with its loopback up, and without duplicate address detection.
@@ -122,7 +125,8 @@ func (h *Host) Link(name string) netlink.Link {
 	return link
 }
 
-// Up sets a link up, and adds addresses such as "10.1.0.1/24".
+// Up sets a link up, and adds addresses such as "10.1.0.1/24". If that completes a pair from [Host.Veth], both ends
+// pass packets when Up returns.
 func (h *Host) Up(name string, addrs ...string) netlink.Link {
 	h.T.Helper()
 	link := h.Link(name)
@@ -131,7 +135,27 @@ func (h *Host) Up(name string, addrs ...string) netlink.Link {
 		addr := &netlink.Addr{IPNet: inet.IPNet(netip.MustParsePrefix(text)), Flags: unix.IFA_F_NODAD}
 		Must(h.T, h.Conn.ReplaceAddr(link, addr))
 	}
+	if peer, ok := h.peers.Load(name); ok {
+		h.awaitRunning(link.Attrs().Index)
+		peer.(*Host).awaitRunning(link.Attrs().ParentIndex)
+	}
 	return link
+}
+
+// awaitRunning waits until a link with a carrier passes packets, and its bridge too. The kernel activates a link in the
+// background, and drops what is sent before.
+func (h *Host) awaitRunning(index int) {
+	h.T.Helper()
+	var attrs *netlink.LinkAttrs
+	Await(h.T, "a link is running", func() bool {
+		link, err := h.Conn.BriefLinkByIndex(index)
+		Must(h.T, err)
+		attrs = link.Attrs()
+		return attrs.RawFlags&unix.IFF_LOWER_UP == 0 || attrs.RawFlags&unix.IFF_RUNNING != 0
+	})
+	if attrs.MasterIndex != 0 {
+		h.awaitRunning(attrs.MasterIndex)
+	}
 }
 
 // Gateways adds default routes.
@@ -148,6 +172,8 @@ func (h *Host) Veth(name string, to *Host, peer string) {
 	Must(h.T, h.Conn.AddLink(&netlink.Veth{
 		LinkAttrs: netlink.LinkAttrs{Name: name, TxQLen: -1}, PeerName: peer, PeerNamespace: netlink.NsFd(to.NS.Fd()),
 	}))
+	h.peers.Store(name, to)
+	to.peers.Store(peer, h)
 }
 
 // Bridge adds a bridge for pods. Its MAC address is set, because it would otherwise change with the ports.
