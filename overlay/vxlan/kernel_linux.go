@@ -178,7 +178,7 @@ type netConn interface {
 
 	Addresses(netlink.Link) (map[netip.Prefix]hostnet.Address, error)
 	WriteAddress(netlink.Link, addressWrite) error
-	EndBroadcast(netip.Addr) error
+	DemoteBroadcast(netip.Addr) error
 	EachLearnedMTU(take func(to netip.Addr, mtu int)) error
 
 	DelRoute(*netlink.Route) error

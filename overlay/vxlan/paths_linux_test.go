@@ -212,9 +212,14 @@ func TestLoopbackWithoutRoutes(t *testing.T) {
 // The kernel itself adds this route before Linux 5.14.
 func TestBroadcastRouteDoesNotHideTheTunnelAddress(t *testing.T) {
 	f := newFabric(t, 3)
-	f.nodes[0].Run("ip route replace broadcast 10.244.1.0 dev pod table local proto kernel scope link src 10.244.1.1")
+	n := f.nodes[0]
+	const broadcast = "ip route show table local type broadcast 10.244.1.0"
+	n.Run("ip route replace broadcast 10.244.1.0 dev pod table local proto kernel scope link src 10.244.1.1")
+	before := n.Run(broadcast)
+	require.NotEmpty(t, before)
 	f.start(vxlan.Config{})
 	allReach(f.nodes...)
+	assert.Equal(t, before, n.Run(broadcast), "the route belongs to another link")
 }
 
 // The test of the agent in examples/bridge-vxlan shows that no packets are lost.

@@ -237,13 +237,14 @@ func (s *routes) retry(conn netConn, op nl.Op, r nl.Route, err error) error {
 	return err
 }
 
-// claimSource reports whether the kernel accepts the tunnel address as a source now; see [hostnet.Conn.EndBroadcast].
+// claimSource reports whether the kernel now accepts the tunnel address as a source;
+// see [hostnet.Conn.DemoteBroadcast].
 func claimSource(conn netConn, addr netip.Addr) bool {
 	found, err := conn.RouteFor(addr, addr)
 	if err != nil || found.Type != unix.RTN_BROADCAST {
 		return err == nil && found.Type == unix.RTN_LOCAL // after an earlier route of the same batch
 	}
-	return conn.EndBroadcast(addr) == nil
+	return conn.DemoteBroadcast(addr) == nil
 }
 
 func (s *routes) remove(writes []routeWrite) error {

@@ -67,7 +67,7 @@ func (k *kernel) writeRoutes(_ context.Context, writes []reconcile.Write[netip.P
 	})
 	for _, w := range writes {
 		if w.Desired.Src.Is4() && errors.Is(w.Err, unix.EINVAL) {
-			return errors.Join(err, c.EndBroadcast(w.Desired.Src)) // for the next attempt
+			return errors.Join(err, c.DemoteBroadcast(w.Desired.Src)) // for the next attempt
 		}
 	}
 	return err

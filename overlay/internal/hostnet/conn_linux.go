@@ -112,40 +112,66 @@ func (c *Conn) WriteAddress(link netlink.Link, w reconcile.Write[netip.Prefix, A
 	if err != nil || w.Op == reconcile.Remove {
 		return err
 	}
-	if w.Key.Addr().Is6() {
-		addr.Flags = unix.IFA_F_NODAD // detection would make it unusable for a second, although nobody could answer
+	if w.Key.Addr().Is4() {
+		if err := c.ReplaceAddr(link, addr); err != nil {
+			return err
+		}
+		return c.DemoteBroadcast(w.Key.Addr())
 	}
-	if err := c.EndBroadcast(w.Key.Addr()); err != nil {
+	addr.Flags = unix.IFA_F_NODAD // detection would make it unusable for a second, although nobody could answer
+	if err := c.endAnycast(w.Key.Addr()); err != nil {
 		return err
 	}
 	return c.ReplaceAddr(link, addr)
 }
 
-// EndBroadcast removes the broadcast or anycast routes for a tunnel address, the lowest address of a Pod CIDR.
+// DemoteBroadcast moves the broadcast routes for an IPv4 tunnel address behind the local route of that address.
 //
-// Linux before 5.14 has such a route for each IPv4 subnet, such as that of the pods' bridge. If the route is older than
-// the tunnel address, it takes precedence, and the kernel refuses the address as the source of routes. Every kernel
-// that forwards has the anycast route of an IPv6 subnet. If that is older, the node sends itself no "packet too big".
-func (c *Conn) EndBroadcast(addr netip.Addr) error {
-	filter, family := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_BROADCAST}, netlink.FAMILY_V4
-	if addr.Is6() {
-		filter.Type, family = unix.RTN_ANYCAST, netlink.FAMILY_V6
-	}
-	routes, err := c.RoutesWhere(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, family,
-		func(r netlink.Route) bool { return inet.Prefix(r.Dst).Addr() == addr })
+// Linux before 5.14 has such a route for the lowest address of each subnet, such as that of the pods' bridge. If the
+// route is older than the tunnel address, it takes precedence, and the kernel refuses the address as a source.
+func (c *Conn) DemoteBroadcast(addr netip.Addr) error {
+	routes, err := c.localRoutes(addr, unix.RTN_BROADCAST, netlink.FAMILY_V4)
 	if err != nil {
 		return err
 	}
 	for _, route := range routes {
-		if addr.Is6() && !c.isOwnBridge(route.LinkIndex) { // nothing could restore the route of a foreign link
+		if err := c.DelRoute(&route); err != nil {
+			return err
+		}
+		if err := c.AppendRoute(&route); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// endAnycast removes the anycast route for an IPv6 tunnel address. A kernel that forwards has one for the lowest
+// address of each subnet. If it is older than the tunnel address, the node sends itself no "packet too big".
+func (c *Conn) endAnycast(addr netip.Addr) error {
+	routes, err := c.localRoutes(addr, unix.RTN_ANYCAST, netlink.FAMILY_V6)
+	if err != nil {
+		return err
+	}
+	for _, route := range routes {
+		if !c.isOwnBridge(route.LinkIndex) { // nothing could restore the route of a foreign link
 			continue
 		}
-		route.Flags = 0 // the kernel reports a link that is down there
 		if err := c.DelRoute(&route); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// localRoutes returns the local table's routes of one type for an address, in a form that can be written again.
+func (c *Conn) localRoutes(addr netip.Addr, routeType, family int) ([]netlink.Route, error) {
+	filter := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Type: routeType}
+	routes, err := c.RoutesWhere(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, family,
+		func(r netlink.Route) bool { return inet.Prefix(r.Dst).Addr() == addr })
+	for i := range routes {
+		routes[i].Flags = 0 // the kernel reports a link that is down there
+	}
+	return routes, err
 }
 
 // isOwnBridge reports whether a link has the alias of the bridges of package cni/bridge.
