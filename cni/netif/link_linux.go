@@ -104,6 +104,8 @@ func linkOf(link netlink.Link) Link {
 	}
 	if f.Paired() {
 		f.Peer = attrs.ParentIndex
+		// Older kernels also set the flag while the state of a new pair is unknown, and it cannot send yet.
+		f.Running = attrs.OperState == netlink.OperUp
 	}
 	if bridge, ok := link.(*netlink.Bridge); ok {
 		f.VLANFiltering = bridge.VlanFiltering != nil && *bridge.VlanFiltering

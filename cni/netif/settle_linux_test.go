@@ -2,12 +2,15 @@ package netif_test
 
 import (
 	"context"
+	"fmt"
 	"net/netip"
 	"os"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/netif"
 )
 
 func TestWaitRunning(t *testing.T) {
@@ -20,6 +23,24 @@ func TestWaitRunning(t *testing.T) {
 	require.ErrorIs(t, err, context.DeadlineExceeded)
 	require.ErrorContains(t, err, "veth1")
 	require.ErrorContains(t, node.Named("none").WaitRunning(t.Context()), "none")
+}
+
+// Older kernels call a new veth pair running before it can send. Parallel pairs delay the kernel's background work.
+func TestFirstPacketPassesAfterWaitRunning(t *testing.T) {
+	for i := range 20 {
+		t.Run(fmt.Sprint(i), func(t *testing.T) {
+			t.Parallel()
+			node, pod := newSpace(t), newSpace(t)
+			_, _, err := node.CreateVeth(netif.Veth{Name: "veth1", Peer: "eth0"}, pod.Namespace)
+			require.NoError(t, err)
+			require.NoError(t, pod.Named("eth0").AddAddresses(parse("10.1.0.2/24")...))
+			require.NoError(t, node.Named("veth1").AddAddresses(parse("10.1.0.1/24")...))
+			require.NoError(t, pod.Named("eth0").SetUp())
+			require.NoError(t, node.Named("veth1").SetUp())
+			require.NoError(t, pod.Named("eth0").WaitRunning(t.Context()))
+			pod.ns.Broadcast(node.ns, "10.1.0.255")
+		})
+	}
 }
 
 func TestWaitAnswering(t *testing.T) {

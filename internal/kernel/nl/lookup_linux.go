@@ -17,7 +17,7 @@ import (
 func (c *Conn) Link(name string) (netlink.Link, error) { return c.named(name, wholeLink) }
 
 // BriefLink is [Conn.Link] for a fraction of the memory. The link may have only its type, index, name, alias,
-// MAC address, MTU, RawFlags, master, parent and VlanFiltering.
+// MAC address, MTU, RawFlags, OperState, master, parent and VlanFiltering.
 func (c *Conn) BriefLink(name string) (netlink.Link, error) { return c.named(name, briefLink) }
 
 func (c *Conn) named(name string, decode linkDecoder) (netlink.Link, error) {
@@ -100,6 +100,8 @@ func briefLink(message []byte) (netlink.Link, error) {
 			}
 		case unix.IFLA_MTU:
 			attrs.MTU = int32At(value, 0)
+		case unix.IFLA_OPERSTATE:
+			attrs.OperState = netlink.LinkOperState(value[0])
 		case unix.IFLA_MASTER:
 			attrs.MasterIndex = int32At(value, 0)
 		case unix.IFLA_LINK:

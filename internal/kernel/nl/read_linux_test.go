@@ -236,7 +236,8 @@ func TestBriefLinksAgreeWithWholeOnes(t *testing.T) {
 		bridge, _ := l.(*netlink.Bridge)
 		filters := bridge != nil && bridge.VlanFiltering != nil && *bridge.VlanFiltering
 		return []any{
-			l.Type(), a.Index, a.Name, a.Alias, a.HardwareAddr, a.MTU, a.RawFlags, a.MasterIndex, a.ParentIndex, filters,
+			l.Type(), a.Index, a.Name, a.Alias, a.HardwareAddr, a.MTU, a.RawFlags, a.OperState, a.MasterIndex,
+			a.ParentIndex, filters,
 		}
 	}
 	links, err := c.Links()

@@ -151,6 +151,9 @@ func (h *Host) awaitRunning(index int) {
 		link, err := h.Conn.BriefLinkByIndex(index)
 		Must(h.T, err)
 		attrs = link.Attrs()
+		if link.Type() == "veth" && attrs.OperState == netlink.OperUnknown { // older kernels call that running
+			return attrs.RawFlags&unix.IFF_LOWER_UP == 0
+		}
 		return attrs.RawFlags&unix.IFF_LOWER_UP == 0 || attrs.RawFlags&unix.IFF_RUNNING != 0
 	})
 	if attrs.MasterIndex != 0 {
@@ -237,6 +240,27 @@ func (h *Host) Reach(addrs ...netip.Addr) {
 			return err
 		})
 	}
+}
+
+// Broadcast sends one IPv4 datagram to a broadcast address, and fails the test unless it arrives at the other host.
+func (h *Host) Broadcast(to *Host, addr string) {
+	h.T.Helper()
+	const port = 999
+	var receiver, sender *net.UDPConn
+	to.In(func() (err error) {
+		receiver, err = net.ListenUDP("udp4", &net.UDPAddr{Port: port})
+		return err
+	})
+	defer func() { _ = receiver.Close() }()
+	h.In(func() (err error) {
+		sender, err = net.DialUDP("udp4", nil, &net.UDPAddr{IP: net.ParseIP(addr), Port: port})
+		return err
+	})
+	defer func() { _ = sender.Close() }()
+	_, err := sender.Write([]byte("x"))
+	Must(h.T, err, receiver.SetDeadline(time.Now().Add(Patience)))
+	_, err = receiver.Read(make([]byte, 1))
+	Must(h.T, err)
 }
 
 // NewUnderlay returns a network for [Host.Join], and the host that has its bridge.

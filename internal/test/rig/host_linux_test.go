@@ -2,9 +2,7 @@ package rig
 
 import (
 	"fmt"
-	"net"
 	"testing"
-	"time"
 )
 
 func TestBridgedAndRoutedPodsReachEachOther(t *testing.T) {
@@ -28,31 +26,10 @@ func TestFirstPacketPassesANewLink(t *testing.T) {
 			a.Veth("eth0", b, "eth0")
 			a.Up("eth0", "192.0.2.1/24")
 			b.Up("eth0", "192.0.2.2/24")
-			broadcast(a, b, "192.0.2.255")
+			a.Broadcast(b, "192.0.2.255")
 
 			a.Bridge("cni0", "10.1.0.1/24")
-			broadcast(a, a.Pod("pod1", "cni0", "10.1.0.2/24"), "10.1.0.255")
+			a.Broadcast(a.Pod("pod1", "cni0", "10.1.0.2/24"), "10.1.0.255")
 		})
 	}
-}
-
-// broadcast sends one datagram, which must arrive.
-func broadcast(from, to *Host, addr string) {
-	t := from.T
-	t.Helper()
-	var receiver, sender *net.UDPConn
-	to.In(func() (err error) {
-		receiver, err = net.ListenUDP("udp4", &net.UDPAddr{Port: 999})
-		return err
-	})
-	defer func() { _ = receiver.Close() }()
-	from.In(func() (err error) {
-		sender, err = net.DialUDP("udp4", nil, &net.UDPAddr{IP: net.ParseIP(addr), Port: 999})
-		return err
-	})
-	defer func() { _ = sender.Close() }()
-	_, err := sender.Write([]byte("x"))
-	Must(t, err, receiver.SetDeadline(time.Now().Add(Patience)))
-	_, err = receiver.Read(make([]byte, 1))
-	Must(t, err)
 }
