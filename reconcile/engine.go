@@ -140,8 +140,8 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 }
 
 // Wait blocks until the state equals the desired state at the time of the call or later: the engine runs,
-// every target has converged, and no delete is held back. If ctx ends first, the error has the first reason why not.
-// Wait may be called before Run.
+// every target has converged, and no delete is held back or under way. If ctx ends first, the error has the first
+// reason why not. Wait may be called before Run.
 func (e *Engine) Wait(ctx context.Context) error {
 	for {
 		e.mu.Lock()

@@ -41,6 +41,8 @@ type TargetStatus struct {
 
 	Failing []KeyError `json:"failing,omitempty"` // sorted by key; an error without a key concerns the observation itself
 	Held    []string   `json:"held,omitempty"`    // keys whose deletion is held back, by the guard or by the order, sorted
+
+	deleting bool // the current round has yet to make its deletes
 }
 
 // Ready returns nil if the engine runs and every target has converged, else the first reason why not. Failing and held
@@ -63,11 +65,14 @@ func (s Status) Ready(maxAge time.Duration) error {
 	return nil
 }
 
-// reconciled is like Ready, but also returns an error for held deletes.
+// reconciled is like Ready, but also returns an error for deletes that are held or under way.
 func (s Status) reconciled() error {
 	for _, t := range s.Targets {
 		if len(t.Held) > 0 {
 			return fmt.Errorf("target %s: %d deletes are held back", t.Name, len(t.Held))
+		}
+		if t.deleting {
+			return fmt.Errorf("target %s: deletes are under way", t.Name)
 		}
 	}
 	return s.Ready(0)
@@ -115,7 +120,7 @@ func (t *Table[K, V]) publish() {
 	w := &t.work
 	s := TargetStatus{
 		Converged: w.converged, Waiting: w.waiting, Observed: len(w.seen.vals), Repaired: w.repaired,
-		LastLook: w.lastLook, LastSuccess: w.lastSuccess,
+		LastLook: w.lastLook, LastSuccess: w.lastSuccess, deleting: len(w.doomed) > 0,
 	}
 	if w.lookTries > 0 {
 		s.Failing = append(s.Failing, w.lookError)

@@ -88,7 +88,10 @@ func (t *Table[K, V]) applies(ctx context.Context, r *round) {
 func (t *Table[K, V]) deletes(ctx context.Context, r *round) {
 	w := &t.work
 	if len(w.doomed) > 0 {
-		defer t.publish()
+		defer func() {
+			w.doomed = nil
+			t.publish()
+		}()
 	}
 	if r.deletesBlocked(t.opts.Phase) {
 		t.pause(r)

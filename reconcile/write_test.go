@@ -52,6 +52,24 @@ func TestBatchesIsolateAFailingKeyAndHeldDeletesWait(t *testing.T) {
 	})
 }
 
+func TestWaitIncludesTheDeletesOfARound(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, tbl := one(vals{"a": 1, "b": 2})
+		r := start(t, reconcile.Options{}, tbl)
+		f.Before(func(_ context.Context, c call) error {
+			if c == remove("b") {
+				time.Sleep(2 * time.Second)
+			}
+			return nil
+		})
+		tbl.Replace(vals{"a": 1})
+		pass(time.Second)
+		require.NoError(t, r.Status().Ready(0), "no key is missing")
+		require.NoError(t, r.Wait(t.Context()))
+		require.Equal(t, vals{"a": 1}, f.Vals())
+	})
+}
+
 func TestInterruptedRoundDoesNotConverge(t *testing.T) {
 	for _, desired := range []vals{{"a": 1}, {"a": 1, "b": 2}} {
 		synctest.Test(t, func(t *testing.T) {
