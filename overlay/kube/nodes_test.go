@@ -3,6 +3,7 @@ package kube
 import (
 	"fmt"
 	"io"
+	"log/slog"
 	"slices"
 	"testing"
 
@@ -103,6 +104,34 @@ func TestRestoredAPIServer(t *testing.T) {
 		r.requireUpsert(overlayNode("e", 3))
 		r.requireGood()
 	})
+}
+
+// upsertHook is a sink that calls a function after each Upsert.
+type upsertHook struct {
+	overlay.Sink
+	after func()
+}
+
+func (h upsertHook) Upsert(n overlay.Node) {
+	h.Sink.Upsert(n)
+	h.after()
+}
+
+func TestOnGoodFollowsTheDeleteOfTheLastLostNode(t *testing.T) {
+	m, good := newMirror(AddressAnnotation), false
+	r := run{
+		Source: &Source{opts: Options{Log: slog.New(slog.DiscardHandler), OnGood: func() { good = true }}},
+		sink:   upsertHook{overlay.NewTracker(nil, overlay.TrackerOptions{}), func() { m.setNode(apiNode("new b", 2)) }},
+		mirror: m,
+	}
+	m.replaceNodes("9", apiNode("a", 1), apiNode("b", 2))
+	m.replaceNodes("5", apiNode("a", 1))
+	r.deliver(kubewatch.Failure{})
+	m.setNode(apiNode("c", 3))
+	r.deliver(kubewatch.Failure{})
+	require.False(t, good, "b was replaced during the delivery, and the sink still has it")
+	r.deliver(kubewatch.Failure{})
+	require.True(t, good)
 }
 
 func TestRead(t *testing.T) {

@@ -210,8 +210,9 @@ type run struct {
 
 // deliver delivers changes, then a new failure or its end, and wakes the writers.
 func (r *run) deliver(failure kubewatch.Failure) {
+	lost := r.mirror.lost() // first: the failure lasts until the sink has seen its end
 	r.mirror.deliver(r.sink)
-	if lost := r.mirror.lost(); failure.Err == nil && len(lost) > 0 {
+	if failure.Err == nil && len(lost) > 0 {
 		failure = restoreFailure(r.server, lost)
 	}
 	switch {
