@@ -53,7 +53,7 @@ func (f *Backend) pollClients(ctx context.Context) error {
 		if now := f.askClients(); !slices.Equal(now, f.clients()) {
 			f.limitedClients.Store(&now)
 			f.wantRules()
-			f.flows.afterClients() // the kernel may have them already, from an agent that ended before its removal
+			f.flows.schedule() // the kernel may have them already, from an agent that ended before its removal
 		}
 	}
 	return nil

@@ -48,8 +48,9 @@ func (s *flows) afterRules() {
 	wait.Notify(s.woken)
 }
 
-// afterClients is not urgent, because a tenant can change the clients at will.
-func (s *flows) afterClients() {
+// schedule requests a removal that waits for the rest of the last one. It is not urgent, because a tenant can
+// change the clients at will.
+func (s *flows) schedule() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.pending = true
@@ -89,7 +90,8 @@ func (f *Backend) purgeFlows(ctx context.Context) error {
 	ticker := time.NewTicker(tick)
 	defer ticker.Stop()
 	var rested time.Time
-	var sources []sourceRoute // at the last removal
+	var sources []netip.Addr // of the routes, at the last removal
+	var retired []netip.Addr // earlier sources, which flows keep as long as the host has them
 	for {
 		select {
 		case <-ctx.Done():
@@ -97,33 +99,48 @@ func (f *Backend) purgeFlows(ctx context.Context) error {
 		case <-ticker.C:
 		case <-f.flows.woken:
 		}
+		if len(f.lostAddresses(retired)) > 0 {
+			f.flows.schedule()
+		}
 		joined, due := f.flows.take(time.Now().After(rested))
 		if !due {
 			continue
 		}
-		current := f.host.facts().sources
-		count, err := f.deleteOutdated(joined, sources)
+		current := f.host.facts().sourceAddresses()
+		inUse := slices.Concat(sources, retired)
+		lost := f.lostAddresses(inUse)
+		count, err := f.deleteOutdated(joined, lost)
 		rested = time.Now().Add(2*tick + time.Duration(count)*restPerFlow)
 		if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 			f.flows.putBack(joined)
 			continue
 		}
 		sources = current
+		retired = slices.DeleteFunc(inUse, func(a netip.Addr) bool {
+			return slices.Contains(current, a) || slices.Contains(lost, a)
+		})
 	}
 }
 
+// lostAddresses returns those of the addresses that the host no longer has.
+func (f *Backend) lostAddresses(addrs []netip.Addr) (lost []netip.Addr) {
+	if len(addrs) == 0 {
+		return nil
+	}
+	_ = f.withRoutes(func(r *routes) error { // the next tick tries again
+		lost = slices.DeleteFunc(slices.Clone(addrs), r.isLocal)
+		return nil
+	})
+	return lost
+}
+
 // deleteOutdated removes the outdated entries, and returns the number of all entries.
-func (f *Backend) deleteOutdated(joined map[netip.Addr]bool, former []sourceRoute) (count int, err error) {
+func (f *Backend) deleteOutdated(joined map[netip.Addr]bool, lost []netip.Addr) (count int, err error) {
 	err = f.withRoutes(func(r *routes) error {
-		c := flowCheck{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, isLocal: r.isLocal}
+		c := flowCheck{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, lost: lost, isLocal: r.isLocal}
 		c.masquerades, c.encrypted, c.clients = !f.config.keepSources, f.translates && f.config.encrypted, f.clients()
 		if c.nodes == nil {
 			return nil
-		}
-		for _, route := range former {
-			if route.Source.IsValid() && !r.isLocal(route.Source) {
-				c.lost = append(c.lost, route.Source)
-			}
 		}
 		return conntrack.Delete(nil, func(flow conntrack.Flow) bool {
 			count++

@@ -24,6 +24,16 @@ type hostFacts struct {
 	revision          int        // counts the changes after the first check
 }
 
+// sourceAddresses returns the addresses that the rules name as sources.
+func (h hostFacts) sourceAddresses() (addrs []netip.Addr) {
+	for _, route := range h.sources {
+		if route.Source.IsValid() {
+			addrs = append(addrs, route.Source)
+		}
+	}
+	return addrs
+}
+
 // hostWatch finds the facts. Events cannot report their changes: iptables-legacy does not have any, and a listener
 // makes the kernel keep a message for each object in the transactions of other programs.
 type hostWatch struct {

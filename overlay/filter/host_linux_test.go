@@ -365,6 +365,14 @@ func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {
 	s.a.ns.IP("address add 198.18.0.2/32 dev eth0", "route replace default via "+outside4+" src 198.18.0.2",
 		"address del 198.18.0.1/32 dev eth0")
 	s.a.eventuallyFrom("198.18.0.2", pod, server)
+
+	s.a.ns.IP("address add 198.18.0.3/32 dev eth0", "route replace default via "+outside4+" src 198.18.0.3")
+	s.a.eventually("new flows with the new source", func() bool {
+		return source(t, s.a.pod, s.outside, beyond4) == "198.18.0.3"
+	})
+	s.a.eventuallyFrom("198.18.0.2", pod, server) // the host still has the address
+	s.a.ns.IP("address del 198.18.0.2/32 dev eth0")
+	s.a.eventuallyFrom("198.18.0.3", pod, server)
 }
 
 // A routing protocol gives each of its routes the address on the loopback as source.

@@ -145,7 +145,7 @@ func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) err
 			if err := t.setClients(want.clients); err != nil {
 				return err
 			}
-			s.f.flows.afterClients()
+			s.f.flows.schedule()
 		}
 		if have != nil && have.sameRules(want) { // new rules would reset the counters
 			return nil
