@@ -109,7 +109,7 @@ func (s *namespace) state() cnitest.State {
 }
 
 // formerBroadcast reports whether a line of a state is the broadcast route that Linux before 5.14 has for the first
-// address of a Pod CIDR. A backend must remove it to use that address for its tunnel.
+// address of a Pod CIDR. A backend may remove it, because it hides that address of a tunnel.
 func formerBroadcast(words []string) bool {
 	return len(words) > 2 && words[0] == "route" && strings.HasSuffix(words[2], ".0/32") &&
 		strings.Contains(strings.Join(words, " "), " type 3 table 255 ")

@@ -130,6 +130,10 @@ func (c *Conn) WriteAddress(link netlink.Link, w reconcile.Write[netip.Prefix, A
 // Linux before 5.14 has such a route for the lowest address of each subnet, such as that of the pods' bridge. If the
 // route is older than the tunnel address, it takes precedence, and the kernel refuses the address as a source.
 func (c *Conn) DemoteBroadcast(addr netip.Addr) error {
+	taken, err := c.RouteTo(addr)
+	if err == nil && len(taken) > 0 && taken[0].Type == unix.RTN_LOCAL {
+		return nil
+	}
 	routes, err := c.localRoutes(addr, unix.RTN_BROADCAST, netlink.FAMILY_V4)
 	if err != nil {
 		return err
