@@ -44,6 +44,7 @@ func newWireGuardClusterWithoutRanges(t *testing.T) *cluster {
 		if h.hasWireGuard(t) {
 			continue
 		}
+		h.userspaceWireGuard = true
 		userspace := filepath.Join(testenv.Peers(t, "golang.zx2c4.com/wireguard"), "wireguard")
 		device := "wg" + rand.Text()[:10] // the hosts share the directory of the sockets
 		h.flags = append(h.flags, "-wireguard-device", device, "-wireguard-userspace", userspace)

@@ -67,6 +67,8 @@ type host struct {
 	run   string   // a directory below /run
 	flags []string // flags of the command run, without the source
 	agent *cnitest.Cmd
+
+	userspaceWireGuard bool
 }
 
 // newHost returns the host of node a. It has a topology file if there are nodes.

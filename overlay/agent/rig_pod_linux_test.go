@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
@@ -47,7 +48,23 @@ func (p *pod) add(t testing.TB) error {
 		for _, ip := range result.IPs {
 			p.ips = append(p.ips, ip.Address.Addr())
 		}
+		if p.host.userspaceWireGuard {
+			return p.computeChecksums()
+		}
 		return nil
+	})
+}
+
+// computeChecksums turns the pod's checksum offload off. wireguard-go would send a UDP checksum of 0 as it is, and
+// IPv6 drops such a datagram.
+func (p *pod) computeChecksums() error {
+	return p.ns.Do(func() error {
+		conn, err := nl.Open()
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		return conn.DisableChecksumOffload("eth0")
 	})
 }
 
