@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -115,6 +116,8 @@ func TestFlowsThatAreOlderThanTheMapping(t *testing.T) {
 			conn, err := net.DialUDP("udp4", &net.UDPAddr{Port: port}, &net.UDPAddr{IP: net.IPv4(192, 0, 2, 9), Port: 5060})
 			require.NoError(t, err)
 			_, err = conn.Write([]byte("?"))
+			require.NoError(t, errors.Join(err, conn.SetDeadline(time.Now().Add(patience))))
+			_, err = conn.Read(make([]byte, 64)) // a later answer would begin a new flow
 			require.NoError(t, errors.Join(err, conn.Close()))
 		}
 		return nil

@@ -111,9 +111,10 @@ func TestGateAsksARunningAgent(t *testing.T) {
 	require.Len(t, r.passed, 1)
 	r.requireRecords(podA())
 
+	prepared := r.client.Socket + ".next" // a write syncs, which can take longer than the plugin waits
+	require.NoError(t, remote.Gate{Closed: []string{"shop"}}.Write(prepared))
 	answers <- func() error {
-		gate := remote.Gate{Closed: []string{"shop"}}
-		if err := gate.Write(r.client.Socket); err != nil {
+		if err := os.Rename(remote.GatePath(prepared), remote.GatePath(r.client.Socket)); err != nil {
 			return err
 		}
 		return refuse()

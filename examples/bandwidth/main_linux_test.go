@@ -19,6 +19,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/examples/bandwidth/shaper"
 )
 
@@ -54,6 +55,10 @@ func newLab(t *testing.T) lab {
 	l.run(l.node, "ip link add end type veth peer eth0 netns "+l.pod.Path(), "ip addr add 10.0.0.1/24 dev end",
 		"ip link set end addrgenmode none up")
 	l.run(l.pod, "ip addr add 10.0.0.2/24 dev eth0", "ip link set eth0 addrgenmode none up")
+	node, err := netif.Open(l.node.Path())
+	require.NoError(t, err)
+	defer node.Close()
+	require.NoError(t, node.Named("end").WaitRunning(t.Context())) // the kernel adds a route at that time
 	return l
 }
 

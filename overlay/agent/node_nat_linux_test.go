@@ -167,7 +167,8 @@ func testReachesNAT(t *testing.T, other release) {
 	c.up(t)
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		h.takeOver(t, thisRelease(t), "conflist")
-		h.shows(t, "grep -r -l -F east "+h.path("leases"), "\n", 1)
+		stored := contentOf(h.path("leases", ".cnikit-topology-cnikit"))
+		awaitText(t, step, stored, func(s string) bool { return strings.Contains(s, "east") }, "the site east")
 		h.stop(t)
 		h.agent = nil
 		require.NoError(t, os.Remove(h.path("topology.json")))

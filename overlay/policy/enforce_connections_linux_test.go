@@ -59,7 +59,7 @@ func (r *testNode) udpFlows(from, to []netip.Addr, port uint16) (all []*udpFlow)
 func (t *udpFlow) passes(from int, within time.Duration) bool {
 	t.mark++
 	data := make([]byte, 1)
-	for began := time.Now(); time.Since(began) < within; {
+	for began := time.Now(); ; {
 		_ = unix.Sendto(t.fds[from], []byte{t.mark}, 0, t.peers[from])
 		awaitInput(t.fds[1-from], time.Millisecond)
 		for {
@@ -71,8 +71,10 @@ func (t *udpFlow) passes(from int, within time.Duration) bool {
 				return true
 			}
 		}
+		if time.Since(began) >= within {
+			return false
+		}
 	}
-	return false
 }
 
 func waitFor(arrival bool) time.Duration {

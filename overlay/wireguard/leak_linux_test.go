@@ -295,7 +295,7 @@ func TestPodRangesCoverUnknownNodes(t *testing.T) {
 			a.deleteRoutes()
 			w.linger()
 			assert.Zero(t, w.clear.Load())
-			assert.NoError(t, ping(a.Host, a.pods[0], 0), "the node's own pod")
+			rig.Retry(t, "the node reaches its own pod", func() error { return ping(a.Host, a.pods[0], 0) })
 		})
 	}
 }
