@@ -1,12 +1,16 @@
 package orphan
 
 import (
+	"context"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
+	"os"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -64,8 +68,8 @@ func TestEvidence(t *testing.T) {
 }
 
 // Only a socket keeps the container's namespace, so that it is as hidden as without the host's processes and mounts.
+// A parallel scan would reveal it by its own descriptor.
 func TestHiddenContainer(t *testing.T) {
-	t.Parallel()
 	host, node := open(t)
 	pod, inside := open(t)
 	hidden, gone := attachment("hidden", "eth0"), attachment("gone", "eth0")
@@ -83,4 +87,37 @@ func TestHiddenContainer(t *testing.T) {
 
 	require.Equal(t, []State{InUse, Orphan}, states(t, host, Network{Plugin: "bridge"}, hidden, gone))
 	require.Equal(t, []State{InUse, Unknown}, states(t, host, Network{Plugin: "macvlan"}, hidden, gone))
+}
+
+// Any process may close a descriptor of a namespace, and reuse its number, while the scan looks at it.
+func TestReusedDescriptorDoesNotFailTheScan(t *testing.T) {
+	pod, _ := open(t)
+	ns, err := os.Open(pod.Path())
+	require.NoError(t, err)
+	defer ns.Close()
+	other, err := os.Open(os.DevNull)
+	require.NoError(t, err)
+	defer other.Close()
+	reused, err := os.Open(pod.Path())
+	require.NoError(t, err)
+	defer reused.Close()
+	path := fmt.Sprint("/proc/self/fd/", reused.Fd())
+	var stat unix.Stat_t
+	require.NoError(t, unix.Stat(path, &stat))
+	name := fmt.Sprintf("net:[%d]", stat.Ino)
+
+	var flipping sync.WaitGroup
+	ctx, stop := context.WithCancel(t.Context())
+	defer flipping.Wait()
+	defer stop()
+	flipping.Go(func() {
+		for ctx.Err() == nil {
+			assert.NoError(t, unix.Dup3(int(other.Fd()), int(reused.Fd()), unix.O_CLOEXEC))
+			assert.NoError(t, unix.Dup3(int(ns.Fd()), int(reused.Fd()), unix.O_CLOEXEC))
+		}
+	})
+	for range 500 {
+		s := search{namespaces: map[string]bool{}, found: map[netip.Addr]string{}}
+		require.NoError(t, s.add(name, path))
+	}
 }

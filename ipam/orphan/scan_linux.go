@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/ipam"
@@ -238,6 +240,9 @@ func (s *search) mounted(process string) error {
 		return err
 	}
 	table, err := os.ReadFile(process + "/mountinfo")
+	if errors.Is(err, unix.EINVAL) { // the process is exiting
+		return nil
+	}
 	if err != nil {
 		return err
 	}
@@ -260,16 +265,21 @@ func (s *search) add(name, path string) error {
 	if !strings.HasPrefix(name, "net:[") || s.namespaces[name] {
 		return nil
 	}
-	info, err := os.Stat(path)
+	file, err := os.OpenFile(path, unix.O_PATH, 0) // it keeps the file, whatever becomes of the path
+	if err != nil {
+		return err
+	}
+	defer func() { _ = file.Close() }()
+	info, err := file.Stat()
 	if err != nil {
 		return err
 	}
 	if stat, ok := info.Sys().(*syscall.Stat_t); !ok || name != fmt.Sprintf("net:[%d]", stat.Ino) {
 		return nil
 	}
-	links, err := s.read(path)
+	links, err := s.read(fmt.Sprint("/proc/self/fd/", file.Fd()))
 	if err != nil {
-		return err
+		return fmt.Errorf("read %s: %w", path, err)
 	}
 	s.namespaces[name] = true
 	for _, l := range links {
