@@ -340,6 +340,7 @@ func checkRestAgain(t storeTrial) {
 	for start := time.Now(); time.Since(start) < time.Millisecond; {
 		t.used("10.1.0.2")
 	}
+	t.used("10.1.0.2") // a stalled process may have skipped the loop
 	twice := released()
 	t.expect(twice.After(once), "the first release noted is %s, and after another one it is %s", once, twice)
 }

@@ -1,6 +1,7 @@
 package ipamtest
 
 import (
+	"context"
 	"net/netip"
 	"slices"
 	"testing"
@@ -59,7 +60,10 @@ func TestSharedStoreCatchesEachFault(t *testing.T) {
 			}
 		},
 		"update/one node at a time": func(s *brokenStore) { // the lock is local
-			s.update = ipam.NewMemory(ipam.MemoryOptions{}).Update
+			local := ipam.NewMemory(ipam.MemoryOptions{})
+			s.update = func(ctx context.Context, fn func(ipam.Tx) error) error {
+				return local.Update(context.WithoutCancel(ctx), fn) // it also enters after a stall
+			}
 		},
 		"rest/after a release by another node": func(s *brokenStore) {
 			s.next = func(tx ipam.Tx, first, last netip.Addr, _ time.Time) (netip.Addr, error) {
