@@ -71,7 +71,7 @@ func (s Status) reconciled() error {
 		if len(t.Held) > 0 {
 			return fmt.Errorf("target %s: %d deletes are held back", t.Name, len(t.Held))
 		}
-		if t.deleting {
+		if t.deleting && s.Running {
 			return fmt.Errorf("target %s: deletes are under way", t.Name)
 		}
 	}
