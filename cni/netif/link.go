@@ -22,7 +22,7 @@ type Link struct {
 
 	Up      bool // administratively up (IFF_UP)
 	Carrier bool // the other end is on, too (IFF_LOWER_UP)
-	Running bool // ready to pass packets (IFF_RUNNING)
+	Running bool // ready to pass packets (IFF_RUNNING; for a pair, the operational state "up")
 
 	Promiscuous   bool // receives the frames for all addresses (IFF_PROMISC)
 	VLANFiltering bool // bridge: filters by VLAN

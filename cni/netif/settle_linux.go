@@ -21,7 +21,7 @@ import (
 // (RTNL).
 const settleTimeout = 20 * time.Second
 
-// WaitRunning waits until the interface is ready to pass packets (IFF_RUNNING). The
+// WaitRunning waits until the interface is ready to pass packets ([Link].Running). The
 // kernel sets that state in the background after both ends of a veth pair were switched
 // on. A bridge is running when one of its ports forwards; a port of a bridge may be
 // running without forwarding, see [Interface.WaitForwarding]. WaitRunning fails when ctx

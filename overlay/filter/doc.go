@@ -80,7 +80,8 @@
 // While [Backend.Watch] runs, it removes the entries of conntrack that contradict the rules: of flows that left the
 // cluster before the masquerading was in force, and of flows that were masqueraded before their destination was a
 // member. TCP and SCTP connections that have got an answer stay. It also ends the connections that enter an encrypted
-// tunnel untranslated, and those of clients that [Config].Clients no longer allows.
+// tunnel untranslated, those of clients that [Config].Clients no longer allows, and those whose source the host has
+// lost. It knows only the sources that routes had since Watch began.
 //
 // # The firewall of the host
 //

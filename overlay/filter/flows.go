@@ -27,7 +27,7 @@ type flows struct {
 }
 
 // restPerFlow is about 200 times the time to read an entry. All entries have to be read, so a removal for new nodes
-// or clients waits for the rest of the last one.
+// or clients, or for a lost address, waits for a pause after the last one.
 const restPerFlow = 500 * time.Microsecond
 
 // afterObservation covers an earlier process that ended between its write and its removal, and a table that was
@@ -48,8 +48,8 @@ func (s *flows) afterRules() {
 	wait.Notify(s.woken)
 }
 
-// schedule requests a removal that waits for the rest of the last one. It is not urgent, because a tenant can
-// change the clients at will.
+// schedule requests a removal after the pause that follows the last one, so that a tenant who keeps changing the
+// clients cannot keep the agent busy.
 func (s *flows) schedule() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -164,7 +164,7 @@ type flowCheck struct {
 }
 
 // outdated reports whether the rules would give the flow of a pod another source. A connection that has worked stays,
-// because it would not survive that.
+// because it would not survive that, unless the host has lost its source.
 func (c flowCheck) outdated(flow conntrack.Flow) bool {
 	const tcp, sctp = 6, 132
 	from, seenAs, to := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr(), flow.Reply.Src.Addr()

@@ -131,7 +131,7 @@ func (a *agent) unsettled() error {
 		return err
 	}
 	status := a.engine.Status()
-	if !status.BusySince.IsZero() { // Wait returns before the deletes
+	if !status.BusySince.IsZero() { // a round may be reading the host
 		return errors.New("the round of the engine has not ended")
 	}
 	return failure(status)
