@@ -268,6 +268,8 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 	require.NoError(t, c.pods[0].del(t))
 	assert.Empty(t, a.leases(t))
 	a.awaitCheck(t, "is gone, with all its pods")
+	// DEL frees the lease last, without an event. This link stands in for the resync, which is off.
+	a.do(t, "ip link add resync type bridge", "ip link del resync")
 	require.Eventually(t, func() bool { return !exists(a.path("flannel/old")) && !exists(a.path("bin/flannel")) },
 		patience, step)
 	a.shows(t, "ip link show cni0", "alias cnikit:bridge", 1)

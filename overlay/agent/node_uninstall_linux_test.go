@@ -165,10 +165,8 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
 	long(t)
 	h := newHost(t)
-	content, err := os.ReadFile(agentProgram(t))
-	require.NoError(t, err)
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
-	require.NoError(t, os.WriteFile(h.path("bin", "cnikit-agent"), content, 0o755))
+	h.do(t, "cp "+agentProgram(t)+" "+h.path("bin", "cnikit-agent")) // a fork could keep our own file open for writing
 	out, err := h.ns.Command(t.Context(), h.path("bin", "cnikit-agent"), "uninstall",
 		"-cache-file=", "-bin-dir", h.path("bin"),
 		"-conf-dir", h.path("net.d"), "-status-file", h.statusFile()).CombinedOutput()

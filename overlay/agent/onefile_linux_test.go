@@ -109,7 +109,11 @@ func (n testNode) attach(t *testing.T, list *chain.List, id, ifName string) erro
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = pod.Close() })
 	runner := chain.Runner{Path: []string{n.bin()}, CacheDir: n.dir + "/cache", Executor: n.Executor(cni.Exec{})}
-	_, err = runner.Add(t.Context(), list, chain.Attachment{ContainerID: id, NetNS: pod.Path(), IfName: ifName})
+	attachment := chain.Attachment{ContainerID: id, NetNS: pod.Path(), IfName: ifName}
+	_, err = runner.Add(t.Context(), list, attachment)
+	if errors.Is(err, chain.ErrAttached) { // by an earlier attempt
+		return errors.Join(err, runner.Del(t.Context(), list, attachment))
+	}
 	return err
 }
 

@@ -322,6 +322,7 @@ func TestPodsOfAPluginWithoutMarks(t *testing.T) {
 
 	stop := n.start(t, "-conflist-template", template)
 	n.Run("ip link add pod0 up type veth peer name pod1; ip route add 10.1.1.2 dev pod0")
+	n.Run("ip link add pod2 up type veth peer name pod3") // the agent looks after a link's event, but not after a route's
 	n.await(t, warns(codeUnmarkedLinks, "ptp"))
 	stop()
 	out, err := n.command(t, "uninstall", "-bin-dir=").CombinedOutput()

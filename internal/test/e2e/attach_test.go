@@ -78,7 +78,13 @@ func (s *suite) testThirty(t *testing.T) {
 	}
 	s.deleteDeployment(t, "thirty")
 	for _, n := range s.nodes {
-		await(t, n.Name()+" is as before", func() string { return before[n].diff(look(t, n)) })
+		await(t, n.Name()+" is as before", func() string {
+			network, err := n.Namespace().State()
+			if err != nil { // the deletions interrupt its dumps
+				return err.Error()
+			}
+			return before[n].diff(tracesOf(t, n, network))
+		})
 	}
 }
 
@@ -136,6 +142,11 @@ func look(t *testing.T, n *cluster.Node) traces {
 	t.Helper()
 	network, err := n.Namespace().State()
 	require.NoError(t, err)
+	return tracesOf(t, n, network)
+}
+
+func tracesOf(t *testing.T, n *cluster.Node, network cnitest.State) traces {
+	t.Helper()
 	return traces{network, leases(t, n.Path("/var/lib/cni/networks")), files(t, n.Path("/var/lib/cni/results"))}
 }
 

@@ -2,6 +2,7 @@ package fakeapi
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -11,6 +12,8 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"syscall"
+	"time"
 
 	"k8s.io/client-go/rest"
 )
@@ -71,8 +74,13 @@ func (s *Server) must(err error) {
 
 func (e *Endpoint) bind() (listener net.Listener) {
 	e.api.must(e.inside(func() (err error) {
-		listener, err = net.Listen("tcp", e.Address)
-		return err
+		for began := time.Now(); ; time.Sleep(time.Millisecond) {
+			listener, err = net.Listen("tcp", e.Address)
+			// After Down, a child process of another test keeps the former listener from its fork to its exec.
+			if !errors.Is(err, syscall.EADDRINUSE) || time.Since(began) > time.Minute {
+				return err
+			}
+		}
 	}))
 	return listener
 }
