@@ -38,6 +38,19 @@ func TestSpanningTreeBridge(t *testing.T) {
 	requireReach(t, pod, netip.MustParseAddr("10.1.0.1"), 1)
 }
 
+// With VLAN support, some kernels give a new bridge a local forwarding entry only for VLAN 1.
+func TestEmptyBridgeWithoutLocalEntry(t *testing.T) {
+	t.Parallel()
+	n, pod := newNode(t), newSpace(t, "c1")
+	bridge := n.addBridge(t, "cni0").Attrs()
+	require.NoError(t, n.Conn.DelFDB(&netlink.Neigh{
+		LinkIndex: bridge.Index, HardwareAddr: bridge.HardwareAddr, Flags: netlink.NTF_SELF,
+	}))
+	n.mustAdd(t, pod, "eth0", config())
+	requireReach(t, pod, netip.MustParseAddr("10.1.0.1"), 1)
+	require.Equal(t, bridge.HardwareAddr, n.link(t, "cni0").Attrs().HardwareAddr)
+}
+
 // TestAddressesThroughInterface uses an IPAM plugin that asks a server on the link.
 func TestAddressesThroughInterface(t *testing.T) {
 	dhcp := config("ipam", map[string]any{"type": "dhcp"})

@@ -127,7 +127,14 @@ func (n *Namespace) fixMAC(link netlink.Link, b Bridge) error {
 		return nil
 	}
 	if isZero(mac) { // a bridge that lost its last port
-		mac = randomMAC()
+		return n.conn.SetMAC(link, randomMAC())
+	}
+	if len(ports) == 0 {
+		// Some kernels add the untagged local entry only when the address changes. Without it the bridge is unreachable.
+		local := &netlink.Neigh{LinkIndex: link.Attrs().Index, HardwareAddr: mac}
+		if err := n.conn.SetFDB(local); err != nil {
+			return err
+		}
 	}
 	return n.conn.SetMAC(link, mac)
 }

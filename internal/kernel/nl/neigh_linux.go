@@ -109,7 +109,7 @@ func (c *Conn) DelNeighbor(n *netlink.Neigh) error {
 	return c.del("delete neighbour", describeNeighbor(n), func() error { return c.plain.NeighDel(n) })
 }
 
-// SetFDB adds a forwarding entry of a VXLAN device, or replaces the destination of an
+// SetFDB adds a forwarding entry of a VXLAN device or a bridge, or replaces the destination of an
 // entry with the same unicast MAC address; state 0 means permanent.
 func (c *Conn) SetFDB(n *netlink.Neigh) error {
 	entry := fdbEntry(n)
