@@ -1,0 +1,137 @@
+// Command cnikit-init starts a project: a Go module with code, tests, a README, a Makefile and a CI workflow, and with
+// a Dockerfile and a manifest if it runs on a cluster.
+//
+//	go run github.com/cnikit/cnikit/examples/cnikit-init@main KIND MODULE [DIR]
+//
+// KIND is plugin, network or extension. MODULE is the path of the new module, such as example.com/acme/mynet. Its last
+// element is the project's name, and the default of DIR. That folder must be new, or empty apart from .git.
+//
+// The code is a copy of an example from the same version of cnikit, and the project requires that version. If the
+// command is built in a clone, the project uses the clone through a replace directive.
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+)
+
+const usage = `usage: cnikit-init KIND MODULE [DIR]
+
+KIND    plugin     a CNI plugin
+        network    a pod network for Kubernetes, with its own backend and NetworkPolicy
+        extension  an eBPF hook for the pods of a running network
+MODULE  the path of the new Go module, such as example.com/acme/mynet; its last element is the project's name
+DIR     a new or empty folder; default: the name
+`
+
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	code := execute(ctx, os.Args[1:], os.Stdout, os.Stderr)
+	stop()
+	os.Exit(code)
+}
+
+// execute returns the exit code.
+func execute(ctx context.Context, args []string, stdout, stderr io.Writer) int {
+	has := func(words ...string) bool {
+		return slices.ContainsFunc(args, func(arg string) bool { return slices.Contains(words, arg) })
+	}
+	if has("-h", "-help", "--help") {
+		fmt.Fprint(stdout, usage)
+		return 0
+	}
+	if len(args) < 2 || len(args) > 3 || has("") {
+		fmt.Fprint(stderr, usage)
+		return 2
+	}
+	if err := generate(ctx, args, stdout); err != nil {
+		fmt.Fprintln(stderr, "cnikit-init:", err)
+		return 1
+	}
+	return 0
+}
+
+func generate(ctx context.Context, args []string, stdout io.Writer) error {
+	p, err := newProject(args[0], args[1])
+	if err != nil {
+		return err
+	}
+	p.Dir = p.Name
+	if len(args) == 3 {
+		p.Dir = args[2]
+	}
+	if err := checkEmpty(p.Dir); err != nil {
+		return err
+	}
+	if p.Source, err = findSource(ctx); err != nil {
+		return err
+	}
+
+	// The go command may fail or be interrupted, so the project is completed elsewhere.
+	stage, err := os.MkdirTemp("", "cnikit-init-")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(stage) }()
+	fmt.Fprintf(stdout, "Creating %s and downloading its dependencies...\n", p.Module)
+	if err := p.write(ctx, stage); err != nil {
+		return fmt.Errorf("%w\nnothing was written to %s", err, p.Dir)
+	}
+	if err := publish(stage, p.Dir); err != nil {
+		return err
+	}
+	return p.render(stdout, "next-steps.tmpl")
+}
+
+// checkEmpty accepts a missing folder, an empty one, and a repository without files.
+func checkEmpty(dir string) error {
+	if strings.HasPrefix(dir, "-") {
+		return fmt.Errorf("folder %q: looks like a flag, and there are none; write ./%s if you mean a folder", dir, dir)
+	}
+	if info, err := os.Stat(dir); err == nil && !info.IsDir() {
+		return fmt.Errorf("folder %q: is a file; name a new or empty folder as the third argument", dir)
+	}
+	entries, err := os.ReadDir(dir)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("%w; name a new or empty folder as the third argument", err)
+	}
+	for _, entry := range entries {
+		if entry.Name() != ".git" {
+			return fmt.Errorf("folder %q: already has %s; name a new or empty folder as the third argument",
+				dir, entry.Name())
+		}
+	}
+	return nil
+}
+
+// publish copies all of the project to dir, or none of it. A rename would not do, because dir may be the working
+// directory, have a repository, or be on another file system.
+func publish(stage, dir string) error {
+	if err := checkEmpty(dir); err != nil { // again, because the download may have taken minutes
+		return err
+	}
+	entries, err := os.ReadDir(stage)
+	if err != nil {
+		return err
+	}
+	_, missing := os.Lstat(dir)
+	if err = os.CopyFS(dir, os.DirFS(stage)); err == nil {
+		return nil
+	}
+	for _, entry := range entries {
+		_ = os.RemoveAll(filepath.Join(dir, entry.Name()))
+	}
+	if missing != nil {
+		_ = os.Remove(dir)
+	}
+	return fmt.Errorf("write folder %q: %w", dir, err)
+}
