@@ -49,6 +49,9 @@ type Config struct {
 
 	// Plugins are linked into this program, so that one file is agent and plugins. The agent installs that file under
 	// each of their names, and serves the plugin when it is executed by that name.
+	//
+	// The default conflist uses PROGRAM-bridge, -ptp, -portmap and -bandwidth, if they are here, instead of ours. The
+	// first two should have cnikit-ipam built in.
 	Plugins cni.Builtin
 
 	DataDir    string // -data-dir: for leases and the stored topology; default /var/lib/cni/networks

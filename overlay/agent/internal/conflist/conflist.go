@@ -101,7 +101,7 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 		s.keys[0].Bridge = s.Bridge
 	}
 	if s.Bandwidth {
-		s.types = append(s.types, bandwidthType)
+		s.types = append(s.types, s.typeOf(bandwidthType))
 	}
 	required := s.types
 	sample, err := s.sample()
@@ -121,9 +121,12 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 		return
 	}
 	s.inside = s.builtInIPAM(ctx)
+	if s.startsWithOwn() && !host.IsExecutable(s.source(plugin.Type)) {
+		s.inside = append(s.inside, plugin.Type)
+	}
 	// These and ptp also serve the pods of an earlier or a later conflist.
-	usual := []string{BridgeType, plugin.Type, portmapType}
-	for _, name := range slices.Concat(usual, s.types, []string{PTPType}, slices.Sorted(maps.Keys(s.Builtin))) {
+	usual := []string{s.typeOf(BridgeType), plugin.Type, s.typeOf(portmapType)}
+	for _, name := range slices.Concat(usual, s.types, []string{s.typeOf(PTPType)}, slices.Sorted(maps.Keys(s.Builtin))) {
 		wanted := slices.Contains(required, name) || host.IsExecutable(s.source(name))
 		if !wanted || name == LoopbackType || s.provides(name) {
 			continue
@@ -135,7 +138,21 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	}
 }
 
-func (s Settings) defaultType() string { return "cnikit-" + s.Plugin }
+func (s Settings) defaultType() string { return s.typeOf("cnikit-" + s.Plugin) }
+
+// typeOf returns the program's own name for one of our plugins, such as mynet-ptp for cnikit-ptp, or else ours.
+func (s Settings) typeOf(ours string) string {
+	if own := s.Program + strings.TrimPrefix(ours, "cnikit"); s.Builtin[own] != nil {
+		return own
+	}
+	return ours
+}
+
+// startsWithOwn reports whether the first plugin is the program's own bridge or ptp.
+func (s Settings) startsWithOwn() bool {
+	first := s.First()
+	return !first.Ours() && (first.Type == s.typeOf(BridgeType) || first.Type == s.typeOf(PTPType))
+}
 
 // sample renders the template for made-up Pod CIDRs, in the families that it accepts. If that fails, it returns the
 // error and the present conflist, which stays in force. The file is zero without either.

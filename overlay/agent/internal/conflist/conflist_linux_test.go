@@ -15,6 +15,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/portmap"
 )
 
 var podCIDRs = []netip.Prefix{netip.MustParsePrefix("10.244.1.0/30")}
@@ -132,6 +135,43 @@ func TestTheNamedPluginsAreBrought(t *testing.T) {
 		brought(templateOf(`{"type":"mine"},{"type":"tuning"}`), "bridge"))
 	dualStack := templateOf(`{"type":"mine","six":{{json (index .Subnets 1).Prefix}}}`)
 	assert.Equal(t, []string{"cnikit-ipam", "mine", PTPType}, brought(dualStack, "bridge"))
+}
+
+// withOwn declares plugins with the name of the program.
+func withOwn(t *testing.T, kinds ...string) func(*Settings) {
+	return func(s *Settings) {
+		s.BinDir, s.From, s.Builtin = t.TempDir(), t.TempDir(), cni.Builtin{}
+		for _, kind := range kinds {
+			s.Builtin["agent-"+kind] = portmap.Plugin().Handler() // only VERSION is called
+		}
+	}
+}
+
+func TestTheProgramsOwnPluginsReplaceOurs(t *testing.T) {
+	for _, kind := range []string{"bridge", "ptp"} {
+		k := newKeeper(t, "", withOwn(t, kind, "portmap", "bandwidth"), func(s *Settings) {
+			s.Plugin, s.Bandwidth = kind, true
+			require.NoError(t, os.WriteFile(filepath.Join(s.BinDir, "cnikit-ipam"), nil, 0o700)) // of another network
+		})
+		k.portsRefused = func() error { return nil }
+		own := []string{"agent-" + kind, "agent-portmap", "agent-bandwidth"}
+		require.NoError(t, k.CheckExecutables())
+		assert.ElementsMatch(t, own, k.bundled)
+
+		content := made(t, k, Services{})
+		var types []string
+		for _, plugin := range KeysOf([]byte(content)) {
+			types = append(types, plugin.Type)
+		}
+		assert.Equal(t, own, types)
+		assert.Contains(t, content, `"rulesDir"`, "the agent restores host ports")
+		assert.Contains(t, content, `"1.1.0"`)
+	}
+}
+
+func TestOurPluginsServeWhereTheProgramHasNone(t *testing.T) {
+	k := newKeeper(t, "", withOwn(t, "ptp"))
+	assert.Equal(t, []string{BridgeType, "cnikit-ipam", "agent-ptp"}, k.bundled)
 }
 
 func TestTheWaitForLockedLeasesIsLimited(t *testing.T) {

@@ -242,9 +242,9 @@ func (s Settings) otherPlugins() (paths []string) {
 			if !s.Installed("/", []string{dir}) {
 				continue
 			}
-			names = []string{portmapType, LoopbackType}
+			names = []string{s.typeOf(portmapType), LoopbackType}
 			if s.Bandwidth {
-				names = append(names, bandwidthType)
+				names = append(names, s.typeOf(bandwidthType))
 			}
 		}
 		for _, name := range names {

@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
@@ -23,7 +24,7 @@ import (
 func (s Settings) pods(podCIDRs []netip.Prefix, mtu int) install.Network {
 	network := install.Network{
 		Name: s.Network, Bridge: s.Bridge, MTU: mtu, DataDir: s.DataDir, ReadyFile: s.StatusFile,
-		TunnelDevice: s.Device, AddNeedsReady: s.addNeedsReady, DisableGC: s.DisableGC,
+		TunnelDevice: s.Device, AddNeedsReady: s.addNeedsReady, DisableGC: s.DisableGC, BridgeType: s.typeOf(BridgeType),
 	}
 	for _, cidr := range podCIDRs {
 		network.Subnets = append(network.Subnets, install.Subnet{Prefix: cidr})
@@ -52,7 +53,7 @@ func (s Settings) render(network install.Network) ([]byte, error) {
 		return content, s.ofTemplate(err)
 	}
 	if s.noPortmap() == nil {
-		network.Chained = []json.RawMessage{[]byte(`{"type":"` + portmapType + `","capabilities":{"portMappings":true}}`)}
+		network.Chained = []json.RawMessage{chained(s.typeOf(portmapType), "portMappings")}
 	}
 	content, err := s.renderDefault(network)
 	if err != nil {
@@ -61,11 +62,16 @@ func (s Settings) render(network install.Network) ([]byte, error) {
 	return content, nil
 }
 
+// chained returns the configuration of a plugin with one capability.
+func chained(plugin, capability string) json.RawMessage {
+	return fmt.Appendf(nil, `{"type":%s,"capabilities":{%q:true}}`, ordered.Quote(plugin), capability)
+}
+
 func (s Settings) renderDefault(network install.Network) ([]byte, error) {
 	if s.Plugin == "bridge" {
 		return install.Conflist(network)
 	}
-	template, err := install.ParseTemplate(install.PTPTemplate)
+	template, err := install.ParseTemplate(strings.Replace(install.PTPTemplate, PTPType, s.typeOf(PTPType), 1))
 	if err != nil {
 		return nil, err
 	}
@@ -104,7 +110,8 @@ func (s Settings) withAgentKeys(conflist []byte) ([]byte, error) {
 		text, _ := json.Marshal(plugin) // was decoded before
 		_ = json.Unmarshal(text, &keys) // a key of another form belongs to another plugin
 		ours := Keys{Type: keys.Type}.Ours()
-		if keys.Type == portmapType || ours && (keys.IPMasq || keys.MACSpoofChk) { // it writes rules
+		ports := keys.Type == portmapType || keys.Type == s.typeOf(portmapType)
+		if ports || ours && (keys.IPMasq || keys.MACSpoofChk) { // it writes rules
 			plugin["rulesDir"], changed = dir, true
 		}
 		if ours && bytes.Equal(plugin["readyFile"], statusFile) && plugin["addNeedsReady"] == nil {
@@ -239,9 +246,9 @@ func (s Settings) noPortmap() error {
 			return ErrPluginsUnseen
 		}
 	}
-	if !slices.Contains(s.bundled, portmapType) && !host.HasPlugin("/", dirs, portmapType) {
+	if name := s.typeOf(portmapType); !slices.Contains(s.bundled, name) && !host.HasPlugin("/", dirs, name) {
 		return reconcile.Finding{
-			Code: codeHostPortsIgnored, Message: text.Cell(dirs) + " lacks " + portmapType, Fix: "put it there",
+			Code: codeHostPortsIgnored, Message: text.Cell(dirs) + " lacks " + name, Fix: "put it there",
 		}
 	}
 	return s.portsRefused()
@@ -281,7 +288,7 @@ func (s Settings) withBandwidth(conflist []byte) ([]byte, error) {
 		return conflist, nil
 	}
 	return editList(conflist, func(plugins []json.RawMessage) ([]json.RawMessage, bool) {
-		ours := []byte(`{"type":"` + bandwidthType + `","capabilities":{"bandwidth":true}}`)
+		ours := chained(s.typeOf(bandwidthType), "bandwidth")
 		return append(plugins, ours), !slices.ContainsFunc(plugins, limitsBandwidth)
 	})
 }
@@ -301,13 +308,13 @@ func (s Settings) ignoredLimits() reconcile.Findings {
 	if !s.Bandwidth || s.BinDir != "" {
 		return nil
 	}
-	dirs := s.pluginDirs()
-	if !host.HasPlugin("/", dirs, s.defaultType()) || host.HasPlugin("/", dirs, bandwidthType) {
+	dirs, name := s.pluginDirs(), s.typeOf(bandwidthType)
+	if !host.HasPlugin("/", dirs, s.defaultType()) || host.HasPlugin("/", dirs, name) {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: codeBandwidthIgnored, Subject: bandwidthType,
-		Message: fmt.Sprintf("the bandwidth annotations of pods are ignored: %s lacks %s", text.Cell(dirs), bandwidthType),
+		Code: codeBandwidthIgnored, Subject: name,
+		Message: fmt.Sprintf("the bandwidth annotations of pods are ignored: %s lacks %s", text.Cell(dirs), name),
 		Fix:     "put it there",
 	}}
 }
