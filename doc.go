@@ -1,6 +1,10 @@
 // Package cnikit is a Go SDK for CNI plugins, overlay networks and eBPF datapaths. This package has no code; it maps
 // the packages that do. Each of them works alone and links only its own dependencies.
 //
+// To start a project of the kind plugin, network or extension, run:
+//
+//	go run github.com/cnikit/cnikit/examples/cnikit-init@main plugin example.com/acme/myplugin
+//
 // If you are new, read [Concepts], then [Write a plugin] or [Build a node agent]. The [examples] are complete programs.
 //
 // # Plugins
