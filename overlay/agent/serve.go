@@ -83,6 +83,7 @@ func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 		Report: a.lastReport(), Build: a.opts.build, Pod: os.Getenv("POD_NAME"), Flags: a.opts.flags.Arguments,
 		Nodes: a.changes.Nodes(a.wholeTopology()),
 	}
+	v.Starting = v.Inherited
 	for _, h := range a.hooks {
 		for _, t := range call(h.Tables) {
 			v.Tables = append(v.Tables, status.Table(t))

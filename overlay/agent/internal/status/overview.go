@@ -31,6 +31,9 @@ type Overview struct {
 	Flags  []string `json:"flags,omitempty"`
 	Nodes  []Node   `json:"nodes,omitempty"`  // sorted by name
 	Tables []Table  `json:"tables,omitempty"` // of features
+
+	// Starting means that the report is still that of an earlier agent.
+	Starting bool `json:"starting,omitempty"`
 }
 
 // A Node is a row in the table of the nodes.
