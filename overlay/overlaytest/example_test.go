@@ -4,6 +4,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/overlay/overlaytest"
@@ -41,6 +42,25 @@ func ExampleSource() {
 				}
 			}
 		})
+	}
+	// Output:
+}
+
+// The author of an agent checks that pods on two nodes talk, also after a crash.
+func ExampleNodes() {
+	_ = func(t *testing.T) {
+		nodes := overlaytest.Nodes(t, 2, cnitest.Build(t, "."))
+		flags := []string{"-topology", overlaytest.TopologyFile}
+		for _, n := range nodes {
+			n.Start(flags...)
+		}
+		client, server := nodes[0].AddPod("shop/client"), nodes[1].AddPod("shop/server")
+		client.Reach(server)
+
+		nodes[1].Kill()
+		nodes[1].Start(flags...)
+		client.Reach(server)
+		client.Reach(nodes[1].AddPod("shop/new"))
 	}
 	// Output:
 }

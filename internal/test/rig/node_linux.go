@@ -1,0 +1,144 @@
+package rig
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
+)
+
+// NewNode returns a node with addresses on an underlay, as for [Host.Join].
+func NewNode(t testing.TB, underlay *cnitest.Underlay, addrs ...string) *Node {
+	t.Helper()
+	n := &Node{NS: NewNamespace(t), Dir: t.TempDir()}
+	handle, err := cnitest.OpenNamespace(n.NS.Path())
+	Must(t, err)
+	h := HostOf(t, handle)
+	defer h.Close()
+	h.Join(underlay, addrs...)
+
+	// The log is not directly in Dir: in a directory above a watched file, each line would wake the agent.
+	n.LogFile = filepath.Join(n.Dir, "var/log/agent.log")
+	t.Cleanup(func() {
+		log, err := os.ReadFile(n.LogFile)
+		if err == nil && t.Failed() {
+			t.Logf("log of the agent at %s:\n%s", addrs[0], log)
+		}
+	})
+	return n
+}
+
+func dieWithThread(cmd *exec.Cmd) {
+	cmd.SysProcAttr = cmp.Or(cmd.SysProcAttr, &syscall.SysProcAttr{})
+	cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL
+}
+
+// privateDirs returns the directories in which agents and plugins keep their files. Their parents are covered as a
+// whole, because a mount point such as /opt/cni would have to be created on the machine.
+func privateDirs() []string { return []string{"/etc", "/opt", "/run", "/var/lib", "/var/log"} }
+
+// Isolate gives the processes of the node their own /etc, /opt, /run, /var/lib and /var/log, which are below Dir and
+// start empty, and their own /sys.
+func (n *Node) Isolate(t testing.TB) {
+	t.Helper()
+	work, err := os.Getwd()
+	Must(t, err)
+	cache, _ := os.UserCacheDir() // without one, cnitest.Build uses the temporary directory
+	kept := []string{
+		filepath.Dir(filepath.Dir(n.Dir)), // has the temporary directories of all tests
+		work, filepath.Join(cache, "cnikit"),
+		"/etc/alternatives", "/etc/ld.so.cache", "/etc/protocols", // for tools such as iptables
+	}
+	var mounts *os.File
+	err = n.NS.Do(func() (err error) {
+		runtime.LockOSThread() // once more than Do, so that this thread is not reused
+		if err := unix.Unshare(unix.CLONE_NEWNS); err != nil {
+			return err
+		}
+		if err := cover(n.Dir, kept); err != nil {
+			return err
+		}
+		mounts, err = os.Open("/proc/thread-self/ns/mnt")
+		return err
+	})
+	if errors.Is(err, fs.ErrPermission) {
+		testenv.Need(t, "a mount namespace for each node", err)
+	}
+	Must(t, err)
+	t.Cleanup(func() { _ = mounts.Close() })
+	n.enterMounts = func() error {
+		runtime.LockOSThread() // as above
+		if err := unix.Unshare(unix.CLONE_FS); err != nil {
+			return err
+		}
+		if err := unix.Setns(int(mounts.Fd()), unix.CLONE_NEWNS); err != nil {
+			return fmt.Errorf("enter the node's mounts: %w", err)
+		}
+		return unix.Chdir(work)
+	}
+}
+
+// cover mounts the private directories of root in the thread's new mount namespace. The kept paths stay visible.
+func cover(root string, kept []string) error {
+	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
+		return fmt.Errorf("make the mounts private: %w", err)
+	}
+	slices.Sort(kept) // parents first
+	for _, dir := range privateDirs() {
+		if err := os.MkdirAll(root+dir, 0o755); err != nil {
+			return err
+		}
+		for _, path := range kept {
+			if !strings.HasPrefix(path, dir+"/") {
+				continue
+			}
+			if err := keep(path, root+path); err != nil {
+				return err
+			}
+		}
+		if err := bind(root+dir, dir); err != nil {
+			return err
+		}
+	}
+	// A user namespace may lack the permission for these, and then cannot pin eBPF objects either.
+	_ = unix.Mount("sysfs", "/sys", "sysfs", unix.MS_NOSUID|unix.MS_NODEV|unix.MS_NOEXEC, "")
+	_ = unix.Mount("bpf", "/sys/fs/bpf", "bpf", 0, "")
+	return nil
+}
+
+// keep mounts a file or directory, if it exists, at a new path.
+func keep(path, at string) error {
+	info, err := os.Stat(path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil
+	case err == nil && info.IsDir():
+		err = os.MkdirAll(at, 0o755)
+	case err == nil:
+		err = os.WriteFile(at, nil, 0o600)
+	}
+	if err != nil {
+		return err
+	}
+	return bind(path, at)
+}
+
+func bind(from, to string) error {
+	if err := unix.Mount(from, to, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
+		return fmt.Errorf("mount %s on %s: %w", from, to, err)
+	}
+	return nil
+}

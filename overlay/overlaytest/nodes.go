@@ -1,0 +1,299 @@
+package overlaytest
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/file"
+)
+
+// TopologyFile is the path of a file on each [Node] that lists all nodes, for the agent's flag -topology. The node's
+// first [Node.Start] writes it. To change the topology later, pass its [Node.Path] to [file.Write].
+const TopologyFile = "/etc/overlaytest/topology.json"
+
+// A container runtime looks here by default.
+const (
+	confDir = "/etc/cni/net.d"
+	binDir  = "/opt/cni/bin"
+)
+
+// mostNodes is the limit of the address plan.
+const mostNodes = 254
+
+// A Node is a machine for an agent that is built on package overlay/agent. It has its own network, and its own /etc,
+// /opt, /run, /sys, /var/lib and /var/log, so the agent and its plugins use their default paths. Files of the test stay
+// visible in its working directory, its temporary directories and the cache of [cnitest.Build].
+//
+// The methods of nodes and pods fail the test instead of returning an error, so call them from its goroutine. The test
+// also fails if an agent ends by itself. A failed test shows the log of each agent, which is /var/log/agent.log.
+type Node struct {
+	overlay.Node // its entry in [TopologyFile]; a test may change it before it starts the first agent
+
+	Program string // the agent's executable; change it to test an upgrade
+
+	// Namespace is the node's network, with the interface eth0. Use it for servers, packets and kernel state. Programs
+	// that it starts would see the machine's directories.
+	Namespace *cnitest.Namespace
+
+	cluster *cluster
+	machine *rig.Node
+	agent   *rig.Process // nil while none should run
+}
+
+// A cluster has what the nodes of one test share.
+type cluster struct {
+	caseEnv
+	runArgs []string // the first arguments of each agent
+	nodes   []*Node
+}
+
+// Nodes returns count nodes on one link, whose agents do not run yet. They are named node1, node2 and so on, and have
+// addresses and Pod CIDRs of both families. Everything is removed when the test ends.
+//
+// program is the agent's executable, usually from [cnitest.Build]. It installs the plugins from its own directory, or
+// else the executables given here, under their file names.
+//
+// The test needs Linux, and root or a user namespace; otherwise it is skipped as by [cnitest.Need].
+func Nodes(t testing.TB, count int, program string, plugins ...string) []*Node {
+	t.Helper()
+	if count < 1 || count > mostNodes {
+		t.Fatalf("count=%d: is out of range; use 1 to %d nodes", count, mostNodes)
+	}
+	cnitest.Need(t, "bridge", "veth")
+	c := &cluster{caseEnv: caseEnv{TB: t, limit: rig.Patience}}
+	c.runArgs = []string{"run", "-bin-dir", binDir}
+	if len(plugins) > 0 {
+		c.runArgs = append(c.runArgs, "-executables", c.image(plugins))
+	}
+	c.addNodes(count, program)
+	return c.nodes
+}
+
+// image returns a directory with links to executables. The agent installs their content.
+func (c *cluster) image(executables []string) string {
+	c.Helper()
+	dir := c.TempDir()
+	for _, path := range executables {
+		path, err := filepath.Abs(path)
+		c.must(err, "find a plugin")
+		c.must(os.Symlink(path, filepath.Join(dir, filepath.Base(path))), "offer a plugin")
+	}
+	return dir
+}
+
+// requireAgents stops the test if an agent has ended by itself.
+func (c *cluster) requireAgents() {
+	c.Helper()
+	for _, n := range c.nodes {
+		if err := n.crash(); err != nil {
+			c.Fatal(err)
+		}
+	}
+}
+
+func (n *Node) crash() error {
+	if n.agent == nil || !n.agent.Ended() {
+		return nil
+	}
+	return fmt.Errorf("the agent of %s has ended by itself: %v", n.Name, n.agent.ProcessState)
+}
+
+// await is like eventually, but gives up as soon as an agent has ended.
+func (c *cluster) await(step string, check func() error) {
+	c.Helper()
+	c.eventually(step, func() error {
+		c.requireAgents()
+		return check()
+	})
+}
+
+// Path returns the path at which the test reads and writes a file of the node, such as "/etc/cni/net.d".
+func (n *Node) Path(name string) string { return filepath.Join(n.machine.Dir, name) }
+
+// Start starts the agent's command run with $NODE_NAME, -bin-dir=/opt/cni/bin and the given flags. It waits until the
+// commands status and ready report that the node is ready and not degraded, as a rollout does.
+//
+// After [Node.Stop] or [Node.Kill], Start restarts the agent on the same files, and the flags may differ.
+func (n *Node) Start(flags ...string) {
+	c := n.cluster
+	c.Helper()
+	if n.agent != nil {
+		c.Fatalf("the agent of %s has been started; call Stop or Kill first", n.Name)
+	}
+	c.must(n.writeTopology(), "write "+TopologyFile)
+	cmd := n.machine.Logged(c, n.Program, slices.Concat(c.runArgs, flags)...)
+	cmd.Env = n.environment()
+	n.agent = n.machine.Launch(c, cmd)
+	c.Cleanup(func() { // before Launch kills the agent
+		if err := n.crash(); err != nil && !c.Failed() {
+			c.Error(err)
+		}
+		n.agent = nil
+	})
+	c.await("wait until "+n.Name+" is ready", n.ready)
+}
+
+func (n *Node) environment() []string { return append(os.Environ(), "NODE_NAME="+n.Name) }
+
+// writeTopology leaves an existing file, which the test may have changed.
+func (n *Node) writeTopology() error {
+	path := n.Path(TopologyFile)
+	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	var all []overlay.Node
+	for _, other := range n.cluster.nodes {
+		all = append(all, other.Node)
+	}
+	return file.Write(path, all)
+}
+
+// ready asks the running agent first, because the status file may be that of an earlier one.
+func (n *Node) ready() error {
+	out, err := n.Run("status", "-json")
+	if err != nil {
+		return fmt.Errorf("%w\n%s", err, out)
+	}
+	var report struct {
+		Starting bool
+		Blockers []string
+	}
+	if err := json.Unmarshal([]byte(out), &report); err != nil {
+		return fmt.Errorf("read the output of status -json: %w", err)
+	}
+	if len(report.Blockers) > 0 {
+		return fmt.Errorf("degraded: %s", strings.Join(report.Blockers, "; "))
+	}
+	if report.Starting {
+		return errors.New("the agent still shows the report of the earlier one")
+	}
+	_, err = n.Run("ready") // plugins read the file, which is written a round later
+	return err
+}
+
+// Stop ends the agent with SIGTERM, and requires the exit code 0.
+func (n *Node) Stop() {
+	n.cluster.Helper()
+	n.takeAgent().Stop(n.cluster)
+}
+
+// Kill ends the agent with SIGKILL.
+func (n *Node) Kill() {
+	n.cluster.Helper()
+	n.takeAgent().Kill(n.cluster)
+}
+
+func (n *Node) takeAgent() *rig.Process {
+	n.cluster.Helper()
+	n.cluster.requireAgents()
+	agent := n.agent
+	if agent == nil {
+		n.cluster.Fatalf("the agent of %s does not run; call Start first", n.Name)
+	}
+	n.agent = nil
+	return agent
+}
+
+// Run runs a command of the agent on the node, such as "status" or "uninstall", and returns its standard output. For
+// another exit code than 0, the error wraps an [*exec.ExitError] and has the command's standard error.
+func (n *Node) Run(args ...string) (string, error) {
+	c := n.cluster
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Context()), c.limit) // a cleanup may call Run
+	defer cancel()
+	var stdout, stderr strings.Builder
+	cmd := exec.CommandContext(ctx, n.Program, args...)
+	cmd.Env, cmd.Stdout, cmd.Stderr = n.environment(), &stdout, &stderr
+	err := n.machine.Do(cmd.Run)
+	if err != nil {
+		err = fmt.Errorf("%s on %s: %w: %s", strings.Join(args, " "), n.Name, err, strings.TrimSpace(stderr.String()))
+	}
+	return stdout.String(), err
+}
+
+// A Pod is a network namespace that is attached to a [Node].
+type Pod struct {
+	*cnitest.Namespace
+	IPs []netip.Addr // from the result of ADD
+
+	node       *Node
+	attachment chain.Attachment
+}
+
+// AddPod attaches a new pod as a container runtime does: with one ADD, by the first conflist in /etc/cni/net.d and the
+// plugins in /opt/cni/bin. If name is like "shop/web", the plugins get this Kubernetes namespace and pod name.
+func (n *Node) AddPod(name string) *Pod {
+	c := n.cluster
+	c.Helper()
+	c.requireAgents()
+	p := &Pod{Namespace: rig.NewNamespace(c), node: n}
+	p.attachment = chain.Attachment{
+		ContainerID: strings.ToLower(rand.Text()), NetNS: p.Path(), IfName: "eth0", Args: rig.KubeletArgs(name),
+	}
+	step := fmt.Sprintf("add the pod %s to %s", name, n.Name)
+	c.must(os.Symlink(p.Path(), p.entry()), step)
+	ips, err := rig.Attach(c, n.runner(), n.conflist(), p.attachment)
+	c.must(err, step)
+	p.IPs = ips
+	return p
+}
+
+// entry returns the path by which the agent finds the pod's namespace.
+func (p *Pod) entry() string { return p.node.Path("/run/netns/" + p.attachment.ContainerID) }
+
+func (n *Node) runner() chain.Runner {
+	return n.machine.Runner(n.cluster, binDir, n.Path(chain.DefaultCacheDir))
+}
+
+func (n *Node) conflist() *chain.List {
+	c := n.cluster
+	c.Helper()
+	names, _ := fs.Glob(os.DirFS(n.Path(confDir)), "*.conflist") // the pattern is valid
+	if len(names) == 0 {
+		c.Fatalf("%s has no conflist in %s; start its agent, with that directory as -conf-dir", n.Name, confDir)
+	}
+	list, err := chain.Load(n.Path(confDir + "/" + names[0]))
+	c.must(err, "read the conflist of "+n.Name)
+	return list
+}
+
+// Reach waits until each IP of the other pod answers a ping. It waits because a ready node may not have its routes
+// yet. For a single packet use [cnitest.Namespace.Ping], and to count losses [cnitest.OpenUDP].
+func (p *Pod) Reach(other *Pod) {
+	c := p.node.cluster
+	c.Helper()
+	if len(other.IPs) == 0 {
+		c.Fatalf("the pod on %s has no IP", other.node.Name)
+	}
+	for _, ip := range other.IPs {
+		c.await(fmt.Sprintf("ping %v on %s from a pod on %s", ip, other.node.Name, p.node.Name), func() error {
+			_, err := p.Ping(c.Context(), cnitest.Ping{To: ip, Timeout: 200 * time.Millisecond})
+			return err
+		})
+	}
+}
+
+// Delete detaches the pod with one DEL, and removes its namespace.
+func (p *Pod) Delete() {
+	n, c := p.node, p.node.cluster
+	c.Helper()
+	step := "delete a pod of " + n.Name
+	c.must(n.runner().Del(context.WithoutCancel(c.Context()), n.conflist(), p.attachment), step)
+	c.must(os.Remove(p.entry()), step)
+	c.must(p.Remove(), step)
+}

@@ -1,0 +1,5 @@
+//go:build !linux
+
+package overlaytest
+
+func (c *cluster) addNodes(int, string) { c.Fatal("nodes need Linux") }
