@@ -173,10 +173,16 @@ func (o *options) program() cli.Program {
 		}
 	}
 	standard := len(p.Commands)
+	var commands, yielding []Command
 	for _, feature := range o.Features {
-		for _, c := range feature.Commands {
-			add(c, standard)
+		if feature.Name == "kube" { // features of programs may have had its command cleanup first
+			yielding = append(yielding, feature.Commands...)
+		} else {
+			commands = append(commands, feature.Commands...)
 		}
+	}
+	for _, c := range append(commands, yielding...) {
+		add(c, standard)
 	}
 	for _, c := range o.Commands {
 		add(c, len(p.Commands))

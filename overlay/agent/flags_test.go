@@ -108,3 +108,9 @@ func TestACommandOfAFeatureReplacesAStandardOne(t *testing.T) {
 	c := agent.Config{Program: "own", Features: []agent.Feature{{Commands: []agent.Command{version}}}}
 	assert.Equal(t, "own: mine\n", outputOf(t, c, "version"))
 }
+
+func TestAFeatureOfTheProgramKeepsItsCommandCleanup(t *testing.T) {
+	cleanup := agent.Command{Name: "cleanup", Run: func(context.Context, io.Writer) error { return errors.New("mine") }}
+	c := agent.Config{Program: "own", Features: append(sdkFeatures(), agent.Feature{Commands: []agent.Command{cleanup}})}
+	assert.Equal(t, "own: mine\n", outputOf(t, c, "cleanup"))
+}

@@ -119,9 +119,9 @@ func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (s
 	if !exists {
 		return false, invalid
 	}
-	annotations := s.missing(a, n, last.public)
+	annotations := m.reader.keys.missing(a, n, last.public)
 	if a.Data != nil {
-		maps.Copy(annotations, dataPatch(n.Data, valid))
+		maps.Copy(annotations, m.reader.keys.dataPatch(n.Data, valid))
 	}
 	if len(annotations) == 0 {
 		api.annotated = lastPatch{}
@@ -135,16 +135,16 @@ func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (s
 }
 
 // dataPatch returns the annotations that change the data of a Node. A merge patch removes a key by null.
-func dataPatch(has, want map[string]string) object {
+func (k keys) dataPatch(has, want map[string]string) object {
 	annotations := object{}
 	for key := range has {
 		if _, stays := want[key]; !stays {
-			annotations[DataAnnotationPrefix+key] = nil
+			annotations[k.data+key] = nil
 		}
 	}
 	for key, value := range want {
 		if old, ok := has[key]; !ok || old != value {
-			annotations[DataAnnotationPrefix+key] = value
+			annotations[k.data+key] = value
 		}
 	}
 	return annotations
@@ -152,13 +152,13 @@ func dataPatch(has, want map[string]string) object {
 
 // missing returns the annotations for tunnel and addresses that the advertised Node lacks. public is the text
 // of its PublicAddressAnnotation.
-func (s *Source) missing(a *Advertisement, n overlay.Node, public string) object {
+func (k keys) missing(a *Advertisement, n overlay.Node, public string) object {
 	annotations := object{}
 	if tunnel := a.Tunnel.String(); tunnel != "" && tunnel != n.Tunnel {
-		annotations[TunnelAnnotation] = tunnel
+		annotations[k.tunnel] = tunnel
 	}
 	if a.Public != "" && a.Public != public {
-		annotations[PublicAddressAnnotation] = a.Public
+		annotations[k.public] = a.Public
 	}
 	has := n.Addresses
 	if strings.TrimSpace(public) != "" {
@@ -169,7 +169,7 @@ func (s *Source) missing(a *Advertisement, n overlay.Node, public string) object
 		addresses = append(addresses, addr.String())
 	}
 	if addresses != nil && !slices.Equal(addresses, has) {
-		annotations[s.opts.AddressAnnotation] = strings.Join(addresses, ",")
+		annotations[k.address] = strings.Join(addresses, ",")
 	}
 	return annotations
 }

@@ -48,7 +48,7 @@ func TestDataComeFromAnnotations(t *testing.T) {
 }
 
 func TestUnchangedDataAreNotCopied(t *testing.T) {
-	r, n := &reader{annotation: AddressAnnotation}, withData(values{"a": "1", "b": "2"})
+	r, n := &reader{keys: keysOf(Options{})}, withData(values{"a": "1", "b": "2"})
 	old := r.read(n, overlay.Node{})
 	require.Zero(t, testing.AllocsPerRun(10, func() { r.read(n, old) }))
 }

@@ -18,6 +18,9 @@
 // [DataAnnotationPrefix]. The source writes to the API only after [Source.Advertise], [Source.SetCondition] or
 // [Source.Record], which name the RBAC permissions that they need.
 //
+// The keys of these annotations contain "cnikit.io". Give your network its own [Options].AnnotationPrefix, or it shares
+// them with every other network of the cluster that has none.
+//
 // The program needs the verbs get, list and watch on nodes, which only a ClusterRole can grant:
 //
 //	apiVersion: rbac.authorization.k8s.io/v1

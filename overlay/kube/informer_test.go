@@ -148,7 +148,7 @@ func TestPatchIsNotRepeatedWhileTheInformerLags(t *testing.T) {
 	a := newAPIServer(t, behavior{}, apiNode("a", 1))
 	source, err := New(a.config(), Options{Informer: a.informer()})
 	require.NoError(t, err)
-	m := newMirror(AddressAnnotation)
+	m := newMirror(Options{})
 	m.replaceNodes("2", a.Get("nodes", "a").(*corev1.Node))
 	watcher, err := source.newWatcher(m)
 	require.NoError(t, err)

@@ -47,8 +47,8 @@ type nodeEvent struct {
 // tombstones is the number of deleted Nodes above which the mirror forgets their versions.
 const tombstones = 1024
 
-func newMirror(annotation string) *mirror {
-	return &mirror{reader: reader{annotation: annotation}, dirty: map[string]struct{}{}, last: map[string]lastEvent{}}
+func newMirror(o Options) *mirror {
+	return &mirror{reader: newReader(o), dirty: map[string]struct{}{}, last: map[string]lastEvent{}}
 }
 
 // convert returns the event of a Node. An unchanged Node shares its memory with the stored one, because the watcher
@@ -57,7 +57,7 @@ func (m *mirror) convert(n *corev1.Node) (_ *nodeEvent, wanted bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	node := m.reader.read(n, m.nodes[n.Name])
-	last := lastEvent{kubewatch.Version(n.ResourceVersion), conditionOf(n), n.Annotations[PublicAddressAnnotation], true}
+	last := lastEvent{kubewatch.Version(n.ResourceVersion), conditionOf(n), n.Annotations[m.reader.keys.public], true}
 	return &nodeEvent{node, last}, true
 }
 

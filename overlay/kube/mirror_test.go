@@ -60,7 +60,7 @@ func TestADeliveryIsProgrammedAtOnceAndWhole(t *testing.T) {
 		ended := make(chan error)
 		go func() { ended <- a.Engine.Run(t.Context()) }()
 		t.Cleanup(func() { require.NoError(t, <-ended) })
-		m := newMirror(AddressAnnotation)
+		m := newMirror(Options{})
 		m.replaceNodes("1", apiNode("a", 1), apiNode("b", 2))
 		m.deliver(a.Tracker)
 		time.Sleep(time.Second)
@@ -98,7 +98,7 @@ func TestAWrappedSinkLosesNothing(t *testing.T) {
 			tracker := overlay.NewTracker(nil, overlay.TrackerOptions{
 				Local: overlay.Local{NodeName: "a"}, OnChange: func(overlay.Change) { changes++ },
 			})
-			m := newMirror(AddressAnnotation)
+			m := newMirror(Options{})
 			deliver := func() overlay.Topology {
 				m.deliver(wrap(tracker))
 				got, _ := tracker.Topology()

@@ -38,7 +38,7 @@ func TestReadBehindNAT(t *testing.T) {
 		{public: "192.0.2.9:4789", addresses: "192.0.2.9:4789", private: internal},
 	} {
 		n := translated(values{AddressAnnotation: tc.underlay, PublicAddressAnnotation: tc.public})
-		r := reader{annotation: AddressAnnotation, types: strings.Fields(tc.types)}
+		r := newReader(Options{AddressTypes: strings.Fields(tc.types)})
 		got := r.read(n, overlay.Node{})
 		if !strings.Contains(tc.public, ":4789") {
 			require.Zero(t, testing.AllocsPerRun(3, func() { r.read(n, got) }), "a heartbeat of %+v", tc)
@@ -92,7 +92,7 @@ func TestAnotherSiteDoesNotEndALostNode(t *testing.T) {
 		n.Annotations = values{AddressAnnotation: "192.0.2." + strconv.Itoa(i) + ",172.16.0.1"}
 		return n
 	}
-	m := newMirror(AddressAnnotation)
+	m := newMirror(Options{})
 	m.replaceNodes("9", node("a", 1, "x"), node("b", 2, "y"))
 	m.replaceNodes("5", node("a", 1, "x"))
 	require.Equal(t, []string{"b"}, m.lost())

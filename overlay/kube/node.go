@@ -8,40 +8,56 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay"
 )
 
 // Convert returns a Node in the form for package overlay, as a [Source] with these options delivers it. It uses only
-// AddressAnnotation, AddressTypes and SiteLabel of o. It does not change n, and the result does not share slices or
-// maps with n.
+// AnnotationPrefix, AddressAnnotation, AddressTypes and SiteLabel of o. It does not change n, and the result does not
+// share slices or maps with n.
 //
 // It reads name, UID and creationTimestamp; spec.podCIDRs, or else spec.podCIDR; the annotation with the addresses, or
 // else status.addresses; [PublicAddressAnnotation]; the label with the site; [TunnelAnnotation]; and the annotations
 // with [DataAnnotationPrefix]. It does not check the values; [overlay.Plan] does. Use [overlay.Node.Equal] to skip
 // updates that do not matter, such as heartbeats.
 func Convert(n *corev1.Node, o Options) overlay.Node {
-	r := reader{annotation: cmp.Or(o.AddressAnnotation, AddressAnnotation), types: o.AddressTypes, label: o.SiteLabel}
+	r := newReader(o)
 	return r.read(n, overlay.Node{})
+}
+
+// keys are the annotations and the label of one network.
+type keys struct {
+	address, public, tunnel, site string
+	data                          string // the beginning of each key
+}
+
+func keysOf(o Options) keys {
+	p := kubewatch.Prefix(o.AnnotationPrefix)
+	return keys{
+		address: cmp.Or(o.AddressAnnotation, p.Key(AddressAnnotation)), public: p.Key(PublicAddressAnnotation),
+		tunnel: p.Key(TunnelAnnotation), data: p.Key(DataAnnotationPrefix), site: cmp.Or(o.SiteLabel, SiteLabel),
+	}
 }
 
 // A reader converts a Node of the API to a node of the overlay. It is not safe for concurrent use.
 type reader struct {
-	annotation string   // with the addresses
-	types      []string // of the addresses in the status; empty: InternalIP
-	label      string   // with the site; empty: SiteLabel
+	keys  keys
+	types []string // of the addresses in the status; empty: InternalIP
 
 	scratch [2][]string // for the addresses of one Node
 }
+
+func newReader(o Options) reader { return reader{keys: keysOf(o), types: o.AddressTypes} }
 
 // read returns n as a node of the overlay. If that equals old, it returns old and allocates nothing, so that a
 // heartbeat only costs a comparison.
 func (r *reader) read(n *corev1.Node, old overlay.Node) overlay.Node {
 	seen := overlay.Node{
 		Name: n.Name, UID: string(n.UID), Created: n.CreationTimestamp.UTC(),
-		PodCIDRs: podCIDRs(n), Tunnel: n.Annotations[TunnelAnnotation], Site: n.Labels[cmp.Or(r.label, SiteLabel)],
+		PodCIDRs: podCIDRs(n), Tunnel: n.Annotations[r.keys.tunnel], Site: n.Labels[r.keys.site],
 	}
 	seen.Addresses, seen.Private = r.addresses(n)
-	seen.Data = data(n, old.Data)
+	seen.Data = r.data(n, old.Data)
 	if seen.Equal(old) {
 		return old
 	}
@@ -51,10 +67,10 @@ func (r *reader) read(n *corev1.Node, old overlay.Node) overlay.Node {
 }
 
 // data returns the data of n: nil if it does not have any, and old if they are equal.
-func data(n *corev1.Node, old map[string]string) map[string]string {
+func (r *reader) data(n *corev1.Node, old map[string]string) map[string]string {
 	count, same := 0, true
 	for annotation, value := range n.Annotations {
-		if key, ok := strings.CutPrefix(annotation, DataAnnotationPrefix); ok {
+		if key, ok := strings.CutPrefix(annotation, r.keys.data); ok {
 			before, had := old[key]
 			count, same = count+1, same && had && before == value
 		}
@@ -67,7 +83,7 @@ func data(n *corev1.Node, old map[string]string) map[string]string {
 	}
 	values := make(map[string]string, count)
 	for annotation, value := range n.Annotations {
-		if key, ok := strings.CutPrefix(annotation, DataAnnotationPrefix); ok {
+		if key, ok := strings.CutPrefix(annotation, r.keys.data); ok {
 			values[key] = value
 		}
 	}
@@ -76,8 +92,8 @@ func data(n *corev1.Node, old map[string]string) map[string]string {
 
 // addresses returns the addresses of n and its private ones, which are valid until the next call.
 func (r *reader) addresses(n *corev1.Node) (addresses, private []string) {
-	addresses, private = appendList(r.scratch[0][:0], n.Annotations[r.annotation]), r.scratch[1][:0]
-	public, annotated := strings.TrimSpace(n.Annotations[PublicAddressAnnotation]), len(addresses) > 0
+	addresses, private = appendList(r.scratch[0][:0], n.Annotations[r.keys.address]), r.scratch[1][:0]
+	public, annotated := strings.TrimSpace(n.Annotations[r.keys.public]), len(addresses) > 0
 	internal := string(corev1.NodeInternalIP)
 	types := r.types
 	if len(types) == 0 {

@@ -118,7 +118,7 @@ func (h upsertHook) Upsert(n overlay.Node) {
 }
 
 func TestOnGoodFollowsTheDeleteOfTheLastLostNode(t *testing.T) {
-	m, good := newMirror(AddressAnnotation), false
+	m, good := newMirror(Options{}), false
 	r := run{
 		Source: &Source{opts: Options{Log: slog.New(slog.DiscardHandler), OnGood: func() { good = true }}},
 		sink:   upsertHook{overlay.NewTracker(nil, overlay.TrackerOptions{}), func() { m.setNode(apiNode("new b", 2)) }},
@@ -195,7 +195,7 @@ func TestRead(t *testing.T) {
 			if tt.want != nil {
 				tt.want(&want)
 			}
-			r := reader{annotation: AddressAnnotation}
+			r := newReader(Options{})
 			got := r.read(n, overlay.Node{})
 			require.Equal(t, want, got)
 			require.Empty(t, got.PodCIDRs[len(got.PodCIDRs):cap(got.PodCIDRs)])
@@ -206,7 +206,7 @@ func TestRead(t *testing.T) {
 
 func TestReadCopies(t *testing.T) {
 	n := apiNode("a", 1)
-	r := reader{annotation: AddressAnnotation}
+	r := newReader(Options{})
 	a := r.read(n, overlay.Node{})
 	r.read(apiNode("b", 2), overlay.Node{})
 	n.Spec.PodCIDRs[0] = "changed"
@@ -214,7 +214,7 @@ func TestReadCopies(t *testing.T) {
 }
 
 func TestHeartbeatAllocatesOnlyItsEvent(t *testing.T) {
-	m := newMirror(AddressAnnotation)
+	m := newMirror(Options{})
 	n := realNode(1)
 	n.Annotations[AddressAnnotation] = "198.51.100.7,2001:db8::7"
 	m.replaceNodes("1", n)
@@ -227,7 +227,7 @@ func TestReadAddressTypesAndTunnel(t *testing.T) {
 	n.Status.Addresses = []corev1.NodeAddress{
 		{Type: corev1.NodeInternalIP, Address: "192.0.2.1"}, {Type: corev1.NodeExternalIP, Address: "2001:db8::1"},
 	}
-	r := reader{annotation: AddressAnnotation, types: []string{"ExternalIP", "InternalIP"}}
+	r := newReader(Options{AddressTypes: []string{"ExternalIP", "InternalIP"}})
 	got := r.read(n, overlay.Node{})
 	require.Equal(t, []string{"2001:db8::1", "192.0.2.1"}, got.Addresses)
 	require.Equal(t, "port=8472", got.Tunnel)
@@ -238,7 +238,7 @@ func TestATrackerGetsABurstAsOneChange(t *testing.T) {
 	tracker := overlay.NewTracker(nil, overlay.TrackerOptions{OnChange: func(c overlay.Change) {
 		changes = append(changes, len(c.Removed), len(c.Added))
 	}})
-	m := newMirror(AddressAnnotation)
+	m := newMirror(Options{})
 	m.replaceNodes("1", apiNode("gone", 1))
 	m.deliver(tracker)
 	m.deleteNode(apiNode("gone", 1))

@@ -34,7 +34,7 @@ func newWriteFixture(t *testing.T) *writeFixture {
 	var err error
 	d.Source, err = New(server.Config(), Options{})
 	require.NoError(t, err)
-	d.mirror = newMirror(AddressAnnotation)
+	d.mirror = newMirror(Options{})
 	watcher, err := d.newWatcher(d.mirror)
 	require.NoError(t, err)
 	d.api = &nodes{client: watcher.Client}

@@ -114,7 +114,7 @@ func heap() uint64 {
 
 // BenchmarkHeartbeat measures the two steps of a heartbeat.
 func BenchmarkHeartbeat(b *testing.B) {
-	m := newMirror(AddressAnnotation)
+	m := newMirror(Options{})
 	n := realNode(1)
 	m.replaceNodes("1", n)
 	data, err := n.Marshal()

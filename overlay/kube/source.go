@@ -57,6 +57,9 @@ type Options struct {
 	// delivered by then.
 	OnGood func()
 
+	// AnnotationPrefix is a DNS name such as "mynet.example.com" that replaces "cnikit.io" in all annotations that the
+	// source reads and writes. Each network of a cluster needs its own. [SiteLabel] describes the Node, and stays.
+	AnnotationPrefix string
 	// AddressAnnotation is the annotation of a Node with its addresses on the network between the nodes, separated by
 	// commas, the preferred one first; default [AddressAnnotation]. It replaces the InternalIPs of the Node's status,
 	// which are used for a Node whose annotation is missing or empty.
@@ -108,7 +111,9 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 		return nil, errors.New("make a source of Kubernetes Nodes: the configuration of the API server is nil; use Config")
 	}
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
-	o.AddressAnnotation = cmp.Or(o.AddressAnnotation, AddressAnnotation)
+	if err := kubewatch.Prefix(o.AnnotationPrefix).Validate(); err != nil {
+		return nil, fmt.Errorf("make a source of Kubernetes Nodes: %w", err)
+	}
 	o.AddressTypes = slices.Clone(o.AddressTypes)
 	for _, t := range o.AddressTypes {
 		if t != string(corev1.NodeInternalIP) && t != string(corev1.NodeExternalIP) {
@@ -160,8 +165,7 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 }
 
 func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
-	mirror := newMirror(s.opts.AddressAnnotation)
-	mirror.reader.types, mirror.reader.label = s.opts.AddressTypes, s.opts.SiteLabel
+	mirror := newMirror(s.opts)
 	api := &nodes{server: s.server}
 	var watcher *kubewatch.Watcher[*nodeEvent]
 	if s.config != nil {

@@ -29,7 +29,7 @@ func Main(version string) { agent.Main(config(version)) }
 
 // config has all features, and each is off until a flag asks for it.
 func config(version string) agent.Config {
-	cluster := &kube.Cluster{Disabled: true}
+	cluster := &kube.Cluster{Disabled: true, AgentSelector: "app.kubernetes.io/name=cnikit"}
 	tunnel := newTunnel()
 	var hooks *extensions.Host
 	fromCluster := func(n *agent.Node, dir string) (extension.Source, error) {
@@ -45,7 +45,7 @@ func config(version string) agent.Config {
 	return agent.Config{
 		Program:  "cnikit-agent",
 		Version:  version,
-		Commands: []agent.Command{cleanupCommand(), publicKeyCommand(), rotateKeyCommand()},
+		Commands: []agent.Command{publicKeyCommand(), rotateKeyCommand()},
 		Features: []agent.Feature{
 			tunnel.feature(),
 			tunnel.stepGuard(),

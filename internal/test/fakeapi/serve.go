@@ -25,6 +25,7 @@ import (
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/runtime/serializer/protobuf"
+	"k8s.io/apimachinery/pkg/types"
 	utilruntime "k8s.io/apimachinery/pkg/util/runtime"
 )
 
@@ -357,7 +358,8 @@ func (c *call) single() *Reply {
 	case c.Verb == "patch":
 		old, err := runtime.DefaultUnstructuredConverter.ToUnstructured(o.DeepCopyObject())
 		utilruntime.Must(err)
-		o = c.put(&unstructured.Unstructured{Object: merge(old, body.Object)})
+		strategic := c.Header.Get("Content-Type") == string(types.StrategicMergePatchType)
+		o = c.put(&unstructured.Unstructured{Object: merge(old, body.Object, strategic)})
 	case c.Verb == "delete":
 		c.delete(k)
 	case c.Verb != "get":
@@ -367,8 +369,8 @@ func (c *call) single() *Reply {
 	return &Reply{Body: string(c.encode(c.versioned(o)))}
 }
 
-// merge applies a JSON merge patch (RFC 7386). A strategic merge patch is treated alike, so it replaces lists.
-func merge(object, patch map[string]any) map[string]any {
+// merge applies a JSON merge patch (RFC 7386). A strategic merge patch is treated alike, except for conditions.
+func merge(object, patch map[string]any, strategic bool) map[string]any {
 	if object == nil {
 		object = map[string]any{}
 	}
@@ -378,10 +380,32 @@ func merge(object, patch map[string]any) map[string]any {
 			delete(object, name)
 		case map[string]any:
 			inner, _ := object[name].(map[string]any)
-			object[name] = merge(inner, value)
+			object[name] = merge(inner, value, strategic)
+		case []any:
+			if name == "conditions" && strategic {
+				old, _ := object[name].([]any)
+				value = mergeConditions(old, value)
+			}
+			object[name] = value
 		default:
 			object[name] = value
 		}
 	}
 	return object
+}
+
+// mergeConditions merges by the type.
+func mergeConditions(all, patch []any) []any {
+	for _, p := range patch {
+		p := p.(map[string]any)
+		i := slices.IndexFunc(all, func(c any) bool { return c.(map[string]any)["type"] == p["type"] })
+		if i < 0 {
+			i, all = len(all), append(all, map[string]any{})
+		}
+		all[i] = merge(all[i].(map[string]any), p, true)
+		if p["$patch"] == "delete" {
+			all = slices.Delete(all, i, i+1)
+		}
+	}
+	return all
 }

@@ -20,7 +20,11 @@ func Example() {
 	if err != nil {
 		panic(err)
 	}
-	cluster := &kube.Cluster{Events: true}
+	cluster := &kube.Cluster{
+		AnnotationPrefix: "mynet.example.com",            // keeps its annotations apart from other networks'
+		AgentSelector:    "app.kubernetes.io/name=mynet", // the command cleanup waits until these pods are gone
+		Events:           true,
+	}
 	agent.Main(agent.Config{
 		Program:  "my-agent",
 		Backend:  backend,

@@ -3,6 +3,17 @@
 //
 // The source needs the RBAC verbs get, list and watch on nodes. Start with [Cluster]; a program that has informers
 // returns them from its Connect.
+//
+// The feature adds the command cleanup, which removes the network's annotations and conditions after its agents are
+// gone. It needs a ClusterRole with list on nodes, pods and daemonsets, and patch on nodes/status and pods/status.
+//
+// # Several networks in a cluster
+//
+// Give each network its own [Cluster].AnnotationPrefix before its first release. After a later change, old and new
+// agents do not see each other's addresses, tunnels and keys, and operators must set their annotations again.
+//
+// Some things describe the Node, and so have no prefix. All networks read the same label for the site, unless
+// SiteLabel names another. A Node has one condition NetworkUnavailable, so only one network may set Condition.
 package kube
 
 import (
@@ -19,6 +30,7 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -31,6 +43,13 @@ import (
 // A Cluster has the settings for the Kubernetes API. They are the defaults of the flags in the comments, and take their
 // values. The zero value reads the Nodes with the service account of the pod.
 type Cluster struct {
+	// AnnotationPrefix is a DNS name such as "mynet.example.com" that replaces "cnikit.io" in the annotations of Nodes
+	// and in the condition of Pods. Without it the network shares these with the reference network.
+	AnnotationPrefix string
+	// AgentSelector (-selector of cleanup) matches the labels of the agents' DaemonSet and pods, such as
+	// "app.kubernetes.io/name=mynet". cleanup waits until they are gone, and removes nothing without a selector.
+	AgentSelector string
+
 	Kubeconfig   string   // -kubeconfig: absolute path; default: the service account
 	AddressTypes []string // -address-types: of the addresses of a Node, the preferred one first; default InternalIP
 	SiteLabel    string   // -site-label: the label of a Node with its site; default cnikit.io/site
@@ -91,6 +110,8 @@ func (c *Cluster) API() (api API, err error) {
 	return api, err
 }
 
+func (c *Cluster) prefix() kubewatch.Prefix { return kubewatch.Prefix(c.AnnotationPrefix) }
+
 // Feature returns the feature, which reads and sets the fields of c. If the configuration has a source already, that
 // one stays, and the cluster only serves other features.
 func (c *Cluster) Feature() agent.Feature {
@@ -100,6 +121,7 @@ func (c *Cluster) Feature() agent.Feature {
 	}
 	return agent.Feature{
 		Name: "kube", Title: "Kubernetes", Flags: cli.Yielding(k.define), Configure: k.configure, Start: k.start,
+		Commands: []agent.Command{c.cleanupCommand()},
 	}
 }
 
@@ -160,7 +182,7 @@ func (k *feature) validate() error {
 			return fmt.Errorf("-%s: has no meaning with -source %s; leave out one of the two", other, k.kind)
 		}
 	}
-	if err := k.validatePublic(); err != nil {
+	if err := cmp.Or(k.prefix().Validate(), k.validatePublic()); err != nil {
 		return err
 	}
 	switch {
@@ -187,7 +209,7 @@ func (k *feature) validatePublic() error {
 			"write it like 203.0.113.1 or 203.0.113.1,2001:db8::1, or use none")
 	case !k.Advertise:
 		return errors.New("-public-address: the other nodes must learn it; give -advertise as well, " +
-			"or set the annotation " + overlaykube.PublicAddressAnnotation + " of the Node instead")
+			"or set the annotation " + k.prefix().Key(overlaykube.PublicAddressAnnotation) + " of the Node instead")
 	}
 	return nil
 }
@@ -205,7 +227,7 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 		}
 	}
 	k.source, err = overlaykube.New(api.Config, overlaykube.Options{
-		Informer: api.Nodes, SiteLabel: k.SiteLabel,
+		Informer: api.Nodes, SiteLabel: k.SiteLabel, AnnotationPrefix: k.AnnotationPrefix,
 		Log: log, OnError: onError, OnGood: func() { onError(nil) }, AddressTypes: k.AddressTypes,
 		OnAdvertiseError: k.onAdvertiseError,
 		OnEventError:     onWrite("events"),
@@ -251,12 +273,21 @@ const (
 	reasonWarning  = "PodNetworkHostWarning" // Warning: This host may lose packets, and the agent cannot repair that.
 )
 
+// conditionReason marks the reason of the condition with the network, so that cleanup removes only its own.
+func conditionReason(p kubewatch.Prefix, reason string) string {
+	if p.IsDefault() {
+		return reason
+	}
+	return string(p) + "/" + reason
+}
+
 // report turns a status into Events and the condition. A restart does not repeat Events.
 func (k *feature) report(now agent.Status, before *agent.Status) {
 	events := k.eventsOf(now)
 	if k.Condition {
 		k.source.SetCondition(overlaykube.Condition{
-			Node: k.name, Unavailable: !now.Ready, Reason: events[0].Reason, Message: events[0].Message,
+			Node: k.name, Unavailable: !now.Ready, Reason: conditionReason(k.prefix(), events[0].Reason),
+			Message: events[0].Message,
 		})
 	}
 	var recorded []overlaykube.Event

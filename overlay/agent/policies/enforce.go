@@ -115,6 +115,7 @@ func (p *policies) runSource(ctx context.Context, sink policy.Sink, o policykube
 		return err
 	}
 	o.Node, o.PodCIDRs, o.Publisher = p.node.Config().Node, p.podCIDRsOf, p.publisher
+	o.AnnotationPrefix = p.cluster.AnnotationPrefix
 	o.Informers = policykube.Informers{
 		Pods: api.Pods, NodePods: api.NodePods, Namespaces: api.Namespaces, NetworkPolicies: api.NetworkPolicies,
 	}

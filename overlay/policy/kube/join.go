@@ -68,7 +68,7 @@ func (j *join) ownPod(p *corev1.Pod) (*entry, bool) {
 	if p.Spec.NodeName != j.run.opts.Node { // an informer may have all Pods of the cluster
 		return &entry{Pod: policy.Pod{Namespace: p.Namespace, Name: p.Name}}, false
 	}
-	return entryOf(p)
+	return j.run.entryOf(p)
 }
 
 // localPods has the pods of this node. Its methods need join.mu.

@@ -108,7 +108,7 @@ func (w *watch) watchPods(ctx context.Context) error {
 }
 
 func (w *watch) peerPod(p *corev1.Pod) (*entry, bool) {
-	e, wanted := entryOf(p)
+	e, wanted := w.join.run.entryOf(p)
 	if e.ended && w.isSmall() { // the next owner of the addresses may be in no watch, and must not inherit the rules
 		e.Addresses = nil
 	}

@@ -25,10 +25,7 @@ import (
 // The message of the condition has the addresses of a pod. For a replaced sandbox, the addresses that the status still
 // lists follow: "10.244.1.7 fd00::7 instead of 10.244.1.5 fd00::5". So the kubelet's next report ends the effect of the
 // condition without a write. Unlike an annotation, a condition cannot be set by the author of a Pod.
-const (
-	addressCondition = "cnikit.io/Addresses"
-	insteadOf        = " instead of "
-)
+const insteadOf = " instead of "
 
 const (
 	writeTimeout = 10 * time.Second
@@ -39,10 +36,11 @@ const (
 // An entry is a pod with the addresses of its status.
 type entry struct {
 	policy.Pod
-	objectUID types.UID    // differs from UID for a static pod
-	version   uint64       // of the object
-	published *publication // nil unless the condition is in effect
-	ended     bool         // the sandbox that had the addresses
+	condition corev1.PodConditionType // with the published addresses
+	objectUID types.UID               // differs from UID for a static pod
+	version   uint64                  // of the object
+	published *publication            // nil unless the condition is in effect
+	ended     bool                    // the sandbox that had the addresses
 }
 
 type publication struct {
@@ -52,12 +50,12 @@ type publication struct {
 
 func entryKey(e *entry) key { return podKey(e.Pod) }
 
-func entryOf(p *corev1.Pod) (*entry, bool) {
+func (s *Source) entryOf(p *corev1.Pod) (*entry, bool) {
 	pod, wanted := ConvertPod(p)
-	e := &entry{Pod: pod, objectUID: p.UID, version: kubewatch.Version(p.ResourceVersion)}
+	e := &entry{Pod: pod, condition: s.condition, objectUID: p.UID, version: kubewatch.Version(p.ResourceVersion)}
 	for _, c := range p.Status.Conditions {
 		e.ended = e.ended || c.Type == corev1.PodReadyToStartContainers && c.Status == corev1.ConditionFalse
-		if c.Type != addressCondition || c.Status != corev1.ConditionTrue {
+		if c.Type != e.condition || c.Status != corev1.ConditionTrue {
 			continue
 		}
 		text, outdated, _ := strings.Cut(c.Message, insteadOf)
@@ -85,9 +83,9 @@ func parseAddresses(text string) (addresses []netip.Addr) {
 	return addresses
 }
 
-// A Publisher writes the addresses of starting pods to the condition cnikit.io/Addresses of their Pods.
-// The kubelet reports them only after the postStart hooks, so a hook that waits for an isolated pod of another node
-// would wait for ever.
+// A Publisher writes the addresses of starting pods to the condition cnikit.io/Addresses of their Pods, see
+// [Options.AnnotationPrefix]. The kubelet reports them only after the postStart hooks, so a hook that waits for an
+// isolated pod of another node would wait for ever.
 //
 // It writes once for each sandbox, and only if a policy may select the pod as a peer. It withdraws addresses whose
 // sandbox has ended before the kubelet's report. It needs the verb patch on pods/status, and a running [Source] that
@@ -186,7 +184,7 @@ func (p *Publisher) unreported(e *entry) (addresses []netip.Addr) {
 // 30 to 60 seconds, but not before a Retry-After has passed. It calls onError, unless that is nil, with each failure,
 // and with nil when all is written again. It returns an error only if the configuration cannot be used.
 func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
-	watcher, err := newWatcher(p.source, podResource(), entryOf) // only for its client, which reads a replaced CA
+	watcher, err := newWatcher(p.source, podResource(), p.source.entryOf) // only for its client, which rereads the CA
 	if err != nil {
 		return fmt.Errorf("publish the addresses of pods: %w", err)
 	}
@@ -271,7 +269,7 @@ func (w *writer) patch(ctx context.Context, due write) error {
 		status, reason = corev1.ConditionFalse, "Detached"
 	}
 	condition := map[string]any{
-		"type": addressCondition, "status": status, "reason": reason, "message": due.message,
+		"type": due.pod.condition, "status": status, "reason": reason, "message": due.message,
 		"lastTransitionTime": metav1.Now(),
 	}
 	body, err := json.Marshal(map[string]any{

@@ -19,7 +19,9 @@ func podCIDRs(string) []netip.Prefix {
 }
 
 func published(p *corev1.Pod, message string) *corev1.Pod {
-	p.Status.Conditions = []corev1.PodCondition{{Type: addressCondition, Status: corev1.ConditionTrue, Message: message}}
+	p.Status.Conditions = []corev1.PodCondition{
+		{Type: "cnikit.io/Addresses", Status: corev1.ConditionTrue, Message: message},
+	}
 	return p
 }
 
@@ -85,6 +87,30 @@ func TestPublishedAddressesFollowTheSandbox(t *testing.T) {
 		p.Attach(attachment("web", "10.0.0.5")) // the DEL was missed
 		c.wrote("web: withdrawn")
 		c.has("web@a 10.0.0.5")
+	})
+}
+
+func TestAnotherNetworkHasItsOwnCondition(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.put(apiPolicy("shop", fromPods))
+		c.put(published(apiPod("web", "a"), "10.0.0.9"))
+		c.put(published(apiPod("far", "b"), "10.0.0.8"))
+		p, err := NewPublisher(c.config())
+		require.NoError(c, err)
+		c.background(func(ctx context.Context) error { return p.Run(ctx, nil) })
+		c.start(Options{Publisher: p, PodCIDRs: podCIDRs, AnnotationPrefix: "mynet.example.com"})
+		c.wrote()
+		c.has("web@a", "far@b")
+
+		p.Attach(attachment("web", "10.0.0.2"))
+		c.wrote("web: 10.0.0.2")
+		c.has("web@a 10.0.0.2", "far@b")
+		messages := map[string]string{}
+		for _, condition := range c.api.Get("pods", "shop/web").(*corev1.Pod).Status.Conditions {
+			messages[string(condition.Type)] = condition.Message
+		}
+		require.Equal(c,
+			map[string]string{"cnikit.io/Addresses": "10.0.0.9", "mynet.example.com/Addresses": "10.0.0.2"}, messages)
 	})
 }
 

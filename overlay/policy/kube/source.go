@@ -11,6 +11,7 @@ import (
 	"slices"
 	"sync"
 
+	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	"k8s.io/apimachinery/pkg/fields"
 	"k8s.io/client-go/rest"
@@ -54,12 +55,18 @@ type Options struct {
 
 	// Publisher receives the Pods of this node and the needs of the policies. It may be nil.
 	Publisher *Publisher
+
+	// AnnotationPrefix replaces "cnikit.io" in the condition that the source reads and its Publisher writes. Use the
+	// value of package overlay/kube's option.
+	AnnotationPrefix string
 }
 
 // A Source delivers the objects of a cluster.
 type Source struct {
 	config *rest.Config // may be nil with informers
 	opts   Options
+
+	condition corev1.PodConditionType // of a Publisher
 }
 
 // New returns a source that reads from the API server of cfg. It does no I/O. cfg is copied.
@@ -87,8 +94,12 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 		return nil, errors.New("make a source of NetworkPolicies: Node is empty, and OnPeers, " +
 			"PodCIDRs and Publisher need it; use the name of this node")
 	}
+	prefix := kubewatch.Prefix(o.AnnotationPrefix)
+	if err := prefix.Validate(); err != nil {
+		return nil, fmt.Errorf("make a source of NetworkPolicies: %w", err)
+	}
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
-	return &Source{cfg, o}, nil
+	return &Source{cfg, o, corev1.PodConditionType(prefix.Key(kubewatch.AddressCondition))}, nil
 }
 
 // Run delivers the complete list of each kind, and then each change. Changes that arrive while the sink works are

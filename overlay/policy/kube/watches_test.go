@@ -189,8 +189,9 @@ func TestAddressOfAnEndedSandboxIsNoPeer(t *testing.T) {
 			withoutSandbox(published(apiPod("back", "b", "10.0.0.4"), "10.0.0.4 instead of 10.0.0.4")))
 		c.publish(attachment("db", "10.0.0.2"))
 		c.has("db@a 10.0.0.2", "gone@b", "back@b 10.0.0.4")
-		// The fake's patch also removes the kubelet's condition, as the report of the new sandbox would.
-		c.wrote("db: 10.0.0.2 instead of 10.0.0.2", "db: withdrawn")
+		c.wrote("db: 10.0.0.2 instead of 10.0.0.2")
+		c.put(published(apiPod("db", "a", "10.0.0.2"), "10.0.0.2 instead of 10.0.0.2")) // the kubelet reports the sandbox
+		c.wrote("db: withdrawn")
 	})
 }
 

@@ -1,4 +1,4 @@
-package nodeagent
+package kube
 
 import (
 	"fmt"
@@ -36,8 +36,9 @@ contexts: [{name: c, context: {cluster: c}}]
 clusters: [{name: c, cluster: {server: %q}}]`, server.URL), 0o600))
 
 	var out strings.Builder
-	c, err := newCleaner(kubeconfig, &out)
+	c, err := newCleaner(&Cluster{Kubeconfig: kubeconfig}, &out)
 	require.NoError(t, err)
-	require.ErrorContains(t, c.run(t.Context(), "kube-system", 0), "1 of 3 nodes are not cleaned, such as nodes/refused")
+	err = c.run(t.Context(), agents{"kube-system", "app=mynet"}, 0)
+	require.ErrorContains(t, err, "1 of 3 nodes are not cleaned, such as nodes/refused")
 	require.Equal(t, `nodes/last: removed annotation cnikit.io/tunnel="vni=1"`+"\n", out.String())
 }

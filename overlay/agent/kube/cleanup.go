@@ -1,4 +1,4 @@
-package nodeagent
+package kube
 
 import (
 	"context"
@@ -19,54 +19,75 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/rest"
 
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	overlaykube "github.com/cnikit/cnikit/overlay/kube"
 )
 
-// cleanupCommand belongs to the deployment and not to package agent, because it depends on the labels of the manifests.
-func cleanupCommand() agent.Command {
-	var kubeconfig, namespace string
+// referenceSelector matches the agents of the reference network, which have the default prefix.
+const referenceSelector = "app.kubernetes.io/name=cnikit"
+
+func (c *Cluster) cleanupCommand() agent.Command {
+	var own agents
 	var wait time.Duration
 	return agent.Command{
 		Name:  "cleanup",
 		About: "remove the annotations and conditions of this network from the cluster",
 		Help: `
 Waits until the agents' DaemonSet and pods are gone, then removes and prints this network's
-annotations and conditions on all Nodes and Pods. It is safe to repeat. The cnikit-cleanup Job
-runs it in uninstall.yaml, and after "helm uninstall" of a release with uninstall=true.`,
+annotations and conditions on all Nodes and Pods. It is safe to repeat. Keys with cnikit.io
+also stay while any namespace has agents with the label ` + referenceSelector + `.`,
 		Flags: func(f *flag.FlagSet) {
-			f.StringVar(&kubeconfig, "kubeconfig", "", "kubeconfig `file` (default: the pod's service account)")
-			f.StringVar(&namespace, "namespace", metav1.NamespaceSystem, "`name` of the agents' namespace")
+			f.StringVar(&c.Kubeconfig, "kubeconfig", c.Kubeconfig, "kubeconfig `file` (default: the pod's service account)")
+			f.StringVar(&own.namespace, "namespace", metav1.NamespaceSystem, "`name` of the agents' namespace")
+			f.StringVar(&own.selector, "selector", c.AgentSelector, "label `selector` of the agents' DaemonSet and pods")
 			f.DurationVar(&wait, "wait", 2*time.Minute, "fail if agents still exist after this `duration`")
 		},
 		Run: func(ctx context.Context, stdout io.Writer) error {
-			c, err := newCleaner(kubeconfig, stdout)
+			if own.selector == "" {
+				return cli.Invalid("-selector", "", "is empty, so running agents cannot be found",
+					"give their label, such as app.kubernetes.io/name=mynet, or set Cluster.AgentSelector in the program")
+			}
+			cleaner, err := newCleaner(c, stdout)
 			if err != nil {
 				return err
 			}
-			return c.run(ctx, namespace, wait)
+			return cleaner.run(ctx, own, wait)
 		},
 	}
+}
+
+// agents selects the DaemonSets and pods of a network.
+type agents struct {
+	namespace string // empty: all
+	selector  string
 }
 
 // A cleaner removes the values that agents have written to the API.
 type cleaner struct {
-	api *rest.RESTClient
-	out io.Writer
+	api    *rest.RESTClient
+	prefix kubewatch.Prefix
+	out    io.Writer
 }
 
-func newCleaner(kubeconfig string, out io.Writer) (cleaner, error) {
-	config, err := overlaykube.Config(kubeconfig)
+func newCleaner(c *Cluster, out io.Writer) (cleaner, error) {
+	if err := c.prefix().Validate(); err != nil {
+		return cleaner{}, err
+	}
+	access, err := c.API()
 	if err != nil {
 		return cleaner{}, err
 	}
+	config := rest.CopyConfig(access.Config)
+	config.ContentConfig = rest.ContentConfig{} // JSON, whatever the program prefers
 	scheme := runtime.NewScheme()
 	metav1.AddToGroupVersion(scheme, corev1.SchemeGroupVersion) // to decode the errors of the server
 	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	config.QPS = -1 // the cleaner sends one request at a time
 	config.Timeout = time.Minute
 	api, err := rest.UnversionedRESTClientFor(config)
-	return cleaner{api: api, out: out}, err
+	return cleaner{api: api, prefix: c.prefix(), out: out}, err
 }
 
 // apiObject has the fields that the cleaner reads of a Node, a Pod or a DaemonSet.
@@ -82,22 +103,26 @@ type apiObject struct {
 	}
 }
 
-func (c cleaner) run(ctx context.Context, namespace string, wait time.Duration) error {
-	if err := c.awaitEndOfAgents(ctx, namespace, wait); err != nil {
+func (c cleaner) run(ctx context.Context, own agents, wait time.Duration) error {
+	users := []agents{own}
+	if c.prefix.IsDefault() {
+		users = append(users, agents{selector: referenceSelector})
+	}
+	if err := c.awaitEndOfAgents(ctx, users, wait); err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
-	return errors.Join(c.clean(ctx, "nodes", leftoversOfNode), c.clean(ctx, "pods", leftoversOfPod))
+	return errors.Join(c.clean(ctx, "nodes", c.leftoversOfNode), c.clean(ctx, "pods", c.leftoversOfPod))
 }
 
 // awaitEndOfAgents protects running pods: without the annotations, an agent would change the paths to other nodes.
-func (c cleaner) awaitEndOfAgents(ctx context.Context, namespace string, wait time.Duration) error {
+func (c cleaner) awaitEndOfAgents(ctx context.Context, users []agents, wait time.Duration) error {
 	for deadline := time.Now().Add(wait); ; {
-		agent, err := c.findAgent(ctx, namespace)
+		obstacle, err := c.findAgent(ctx, users)
 		switch {
-		case err != nil || agent == "":
+		case err != nil || obstacle == "":
 			return err
 		case !time.Now().Before(deadline):
-			return fmt.Errorf("%s still exists in the namespace %s; delete the DaemonSet of the agents first", agent, namespace)
+			return errors.New(obstacle)
 		}
 		select {
 		case <-ctx.Done():
@@ -107,15 +132,34 @@ func (c cleaner) awaitEndOfAgents(ctx context.Context, namespace string, wait ti
 	}
 }
 
-// findAgent returns a DaemonSet or a pod of the agents, or "". An object past the time of its deletion does not count,
-// because the pod of a lost node stays in the API.
-func (c cleaner) findAgent(ctx context.Context, namespace string) (agent string, _ error) {
+// findAgent describes a DaemonSet or a pod that uses the keys, or returns "". The first users are this network's.
+func (c cleaner) findAgent(ctx context.Context, users []agents) (obstacle string, _ error) {
+	for _, user := range users {
+		found, err := c.find(ctx, user)
+		switch {
+		case err != nil:
+			return "", err
+		case found != "" && user.selector != users[0].selector:
+			return found + ", and uses the keys with " + kubewatch.DefaultPrefix +
+				"; leave them to that network, and give this one its own Cluster.AnnotationPrefix", nil
+		case found != "":
+			return found + "; delete the DaemonSet of the agents first", nil
+		}
+	}
+	return "", nil
+}
+
+// find does not count an object past the time of its deletion, because the pod of a lost node stays in the API.
+func (c cleaner) find(ctx context.Context, a agents) (agent string, _ error) {
 	for _, kind := range []struct{ api, resource string }{{"/apis/apps/v1", "daemonsets"}, {"/api/v1", "pods"}} {
-		path := kind.api + "/namespaces/" + namespace + "/" + kind.resource
-		err := c.list(ctx, path, "app.kubernetes.io/name=cnikit", func(o apiObject) {
+		path := kind.api + "/" + kind.resource
+		if a.namespace != "" {
+			path = kind.api + "/namespaces/" + a.namespace + "/" + kind.resource
+		}
+		err := c.list(ctx, path, a.selector, func(o apiObject) {
 			deleted := o.Metadata.DeletionTimestamp != nil && time.Now().After(*o.Metadata.DeletionTimestamp)
 			if !deleted && o.Status.Phase != corev1.PodFailed && o.Status.Phase != corev1.PodSucceeded {
-				agent = kind.resource + "/" + o.Metadata.Name
+				agent = kind.resource + "/" + o.Metadata.Name + " still exists in the namespace " + o.Metadata.Namespace
 			}
 		})
 		if err != nil || agent != "" {
@@ -158,27 +202,30 @@ type leftovers struct {
 }
 
 // leftoversOfNode omits a condition with another reason, which belongs to a cloud provider or another network.
-func leftoversOfNode(node apiObject) leftovers {
+func (c cleaner) leftoversOfNode(node apiObject) leftovers {
+	p := c.prefix
+	keys := []string{
+		p.Key(overlaykube.TunnelAnnotation), p.Key(overlaykube.AddressAnnotation), p.Key(overlaykube.PublicAddressAnnotation),
+	}
+	reasons := []string{conditionReason(p, reasonReady), conditionReason(p, reasonNotReady)}
 	m := leftovers{annotations: map[string]string{}}
 	for key, value := range node.Metadata.Annotations {
-		if key == overlaykube.TunnelAnnotation || key == overlaykube.AddressAnnotation ||
-			key == overlaykube.PublicAddressAnnotation || strings.HasPrefix(key, overlaykube.DataAnnotationPrefix) {
+		if slices.Contains(keys, key) || strings.HasPrefix(key, p.Key(overlaykube.DataAnnotationPrefix)) {
 			m.annotations[key] = value
 		}
 	}
-	for _, c := range node.Status.Conditions {
-		if c.Type == string(corev1.NodeNetworkUnavailable) &&
-			slices.Contains([]string{"PodNetworkReady", "PodNetworkNotReady"}, c.Reason) {
-			m.condition = c.Type
+	for _, condition := range node.Status.Conditions {
+		if condition.Type == string(corev1.NodeNetworkUnavailable) && slices.Contains(reasons, condition.Reason) {
+			m.condition = condition.Type
 		}
 	}
 	return m
 }
 
-func leftoversOfPod(pod apiObject) (m leftovers) {
-	for _, c := range pod.Status.Conditions {
-		if c.Type == "cnikit.io/Addresses" {
-			m.condition = c.Type
+func (c cleaner) leftoversOfPod(pod apiObject) (m leftovers) {
+	for _, condition := range pod.Status.Conditions {
+		if condition.Type == c.prefix.Key(kubewatch.AddressCondition) {
+			m.condition = condition.Type
 		}
 	}
 	return m
