@@ -169,7 +169,7 @@ func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
 }
 
 func statusCommand(o *options) cli.Command {
-	var asJSON bool
+	var asJSON, brief bool
 	return cli.Command{
 		Name: "status", Usage: "[flags]",
 		About: "print the state of the running agent, and a table of the nodes",
@@ -183,6 +183,7 @@ has not reached its sources yet, or some new pods cannot start.`,
 		Flags: func(f *cli.Flags) {
 			f.Group(ownTitle, o.statusFlag, o.socketFlag, func(f *flag.FlagSet) {
 				f.BoolVar(&asJSON, "json", false, "print JSON, including details of optional features")
+				f.BoolVar(&brief, "brief", false, "omit the tables, which grow with the cluster")
 			})
 		},
 		Run: func(ctx context.Context, f *cli.Flags) error {
@@ -200,6 +201,9 @@ has not reached its sources yet, or some new pods cannot start.`,
 				err = fmt.Errorf("%w; the output is its last report", err)
 			} else if !v.Ready {
 				err = cli.Findings("the node is not ready")
+			}
+			if brief {
+				v.Nodes, v.Tables = nil, nil
 			}
 			if asJSON {
 				return cmp.Or(json.NewEncoder(o.stdout).Encode(v), err)

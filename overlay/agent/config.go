@@ -159,7 +159,7 @@ func (o *options) program() cli.Program {
 		Name: o.Program, About: "keeps the pod network of one node in line with the list of nodes.",
 		Commands: []cli.Command{
 			runCommand(o), installCommand(o), uninstallCommand(o), statusCommand(o), planCommand(o), checkCommand(o),
-			gcCommand(o), readyCommand(o), waitCommand(), versionCommand(o),
+			gcCommand(o), readyCommand(o), waitCommand(), echoCommand(o), versionCommand(o),
 		},
 		Stdout: o.stdout, Stderr: o.stderr,
 	}

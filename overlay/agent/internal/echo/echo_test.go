@@ -1,0 +1,61 @@
+package echo
+
+import (
+	"io"
+	"net"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+// server passes each connection to handle, and returns its address.
+func server(t *testing.T, handle func(net.Conn)) string {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	t.Cleanup(func() { listener.Close() })
+	go func() {
+		for {
+			conn, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			go handle(conn)
+		}
+	}()
+	return listener.Addr().String()
+}
+
+func TestTryTellsLargePacketsFromSmallOnes(t *testing.T) {
+	good := server(t, func(conn net.Conn) { mirror(t.Context(), conn) })
+	narrow := server(t, func(conn net.Conn) {
+		_, _ = io.CopyN(conn, conn, 1)
+		conn.Close()
+	})
+	mute := server(t, func(conn net.Conn) { conn.Close() })
+	results := Try(t.Context(), []string{good, narrow, mute}, []string{"127.0.0.1"}, time.Minute)
+	assert.Equal(t, Result{Connected: true}, results[good])
+	assert.True(t, results[narrow].Connected)
+	assert.NotEmpty(t, results[narrow].Error)
+	assert.False(t, results[mute].Connected)
+	assert.NotEmpty(t, results[mute].Error)
+	assert.Equal(t, Result{Addresses: []string{"127.0.0.1"}}, results["127.0.0.1"])
+}
+
+func TestTryGivesUp(t *testing.T) {
+	assert.NotEmpty(t, Try(t.Context(), []string{"127.0.0.1:0"}, nil, time.Millisecond)["127.0.0.1:0"].Error)
+}
+
+func TestServeEndsByItself(t *testing.T) {
+	require.NoError(t, Serve(t.Context(), []string{"127.0.0.1:0", "127.0.0.1:0"}, time.Millisecond))
+	require.Error(t, Serve(t.Context(), []string{"127.0.0.1:0", "no port"}, time.Hour))
+}
+
+func TestFullSegmentFillsTheLink(t *testing.T) {
+	links, err := net.Interfaces()
+	require.NoError(t, err)
+	require.NotZero(t, links[0].Flags&net.FlagLoopback)
+	assert.Equal(t, links[0].MTU-52, fullSegment(net.IPv4(127, 0, 0, 1)))
+}
