@@ -23,6 +23,8 @@ var lowest = map[string]struct{ version, reason string }{
 	"github.com/fsnotify/fsnotify":        {"v1.6.0", "Event.Has"},
 	"github.com/go-logr/logr":             {"v1.4.2", "client-go"},
 	"github.com/prometheus/client_golang": {"v1.19.0", "the first that does not link golang_protobuf_extensions"},
+	"github.com/spf13/pflag":              {"v1.0.7", "cilium/ebpf"},
+	"k8s.io/klog/v2":                      {"v2.130.1", "client-go"},
 	"github.com/stretchr/testify":         {"v1.10.0", "client-go"},
 	"github.com/vishvananda/netlink":      {"v1.3.0", "RouteListFilteredIter"},
 	"golang.org/x/sys":                    {"v0.37.0", "cilium/ebpf"},

@@ -1,0 +1,194 @@
+package main
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+	"sync"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/serializer"
+	"k8s.io/apimachinery/pkg/util/httpstream"
+	_ "k8s.io/client-go/plugin/pkg/client/auth/oidc" // as in kubectl
+	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/clientcmd"
+	"k8s.io/client-go/tools/remotecommand"
+	"k8s.io/client-go/util/exec"
+)
+
+// concurrency limits the requests in flight.
+const concurrency = 32
+
+// api is the connection to the API server. A REST client does, because a clientset would link every API group.
+// The server's errors pass unchanged: they name a missing RBAC permission.
+type api struct {
+	config    *rest.Config
+	client    *rest.RESTClient
+	namespace string // of -n or the context
+
+	stream func(ctx context.Context, exec *url.URL, stdout, stderr io.Writer) error // tests replace it
+}
+
+func (a *api) connect(o *options) (err error) {
+	rules := clientcmd.NewDefaultClientConfigLoadingRules()
+	rules.ExplicitPath = o.kubeconfig
+	loader := clientcmd.NewNonInteractiveDeferredLoadingClientConfig(rules, &o.overrides)
+	a.config, err = loader.ClientConfig()
+	if clientcmd.IsEmptyConfig(err) {
+		return errors.New("no cluster is configured; set KUBECONFIG, or give --kubeconfig")
+	}
+	if err != nil {
+		return err
+	}
+	a.namespace, _, err = loader.Namespace()
+	if err != nil {
+		return err
+	}
+	scheme := runtime.NewScheme()
+	metav1.AddToGroupVersion(scheme, corev1.SchemeGroupVersion) // for errors
+	a.config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
+	a.config.APIPath, a.config.GroupVersion = "/api", &corev1.SchemeGroupVersion
+	a.config.QPS, a.config.Burst = 50, 100
+	a.config.Timeout = cmp.Or(a.config.Timeout, o.timeout)
+	a.config.WarningHandler = rest.NoWarnings{}
+	a.client, err = rest.RESTClientFor(a.config)
+	return err
+}
+
+func (a *api) get(namespace, resource string) *rest.Request {
+	return a.client.Get().NamespaceIfScoped(namespace, namespace != "").Resource(resource)
+}
+
+func (a *api) post(namespace, resource string) *rest.Request {
+	return a.client.Post().NamespaceIfScoped(namespace, namespace != "").Resource(resource)
+}
+
+// receive sends a request, and decodes the answer.
+func receive(ctx context.Context, request *rest.Request, into any) error {
+	result := request.Do(ctx)
+	if err := result.Error(); err != nil {
+		return err
+	}
+	body, _ := result.Raw() // its error is the one above
+	return json.Unmarshal(body, into)
+}
+
+// send sends an object, and updates it from the answer.
+func send(ctx context.Context, request *rest.Request, object any) error {
+	body, err := json.Marshal(object)
+	if err != nil {
+		return err
+	}
+	return receive(ctx, request.SetHeader("Content-Type", "application/json").Body(body), object)
+}
+
+// list reads a list in pages. An empty namespace stands for all.
+func list[T any](ctx context.Context, a *api, namespace, resource, labels, fields string) (all []T, err error) {
+	for next := ""; ; {
+		var page struct {
+			Metadata metav1.ListMeta
+			Items    []T
+		}
+		request := a.get(namespace, resource).Param("limit", "500").Param("continue", next).
+			Param("labelSelector", labels).Param("fieldSelector", fields)
+		if err := receive(ctx, request, &page); err != nil {
+			return nil, fmt.Errorf("list %s: %w", resource, err)
+		}
+		all, next = append(all, page.Items...), page.Metadata.Continue
+		if next == "" {
+			return all, nil
+		}
+	}
+}
+
+// A program is an agent's executable in a container.
+type program struct{ namespace, pod, container, path string }
+
+// An output is what a command has printed.
+type output struct {
+	stdout, stderr []byte
+	code           int
+}
+
+// failure returns the command's own words.
+func (o output) failure() error {
+	return errors.New(cmp.Or(strings.TrimSpace(string(o.stderr)), fmt.Sprint("exit code ", o.code)))
+}
+
+// decode reads the JSON of a command that has worked, with or without findings.
+func (o output) decode(into any) error {
+	if o.code != exitOK && o.code != exitFault || len(o.stdout) == 0 {
+		return o.failure()
+	}
+	return json.Unmarshal(o.stdout, into)
+}
+
+// exec runs a command in a container. It fails only if the command has not run to its end.
+func (a *api) exec(ctx context.Context, timeout time.Duration, in program, args ...string) (output, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no answer within %v", timeout))
+	defer cancel()
+	request := a.post(in.namespace, "pods").Name(in.pod).SubResource("exec").Timeout(0).
+		Param("container", in.container).Param("stdout", "true").Param("stderr", "true").Param("command", in.path)
+	for _, arg := range args {
+		request.Param("command", arg)
+	}
+	var stdout, stderr bytes.Buffer
+	done := make(chan error, 1) // SPDY's handshake ignores ctx
+	go func() { done <- a.stream(ctx, request.URL(), &stdout, &stderr) }()
+	var err error
+	select {
+	case err = <-done:
+	case <-ctx.Done():
+	}
+	var exit exec.CodeExitError
+	if err = cmp.Or(context.Cause(ctx), err); err != nil && !errors.As(err, &exit) {
+		return output{}, fmt.Errorf("exec: %w", err)
+	}
+	return output{stdout.Bytes(), stderr.Bytes(), exit.Code}, nil
+}
+
+// remoteCommand uses WebSocket, and SPDY where a server or a proxy refuses that, as kubectl does.
+func (a *api) remoteCommand(ctx context.Context, exec *url.URL, stdout, stderr io.Writer) error {
+	websocket, err := remotecommand.NewWebSocketExecutor(a.config, http.MethodGet, exec.String())
+	if err != nil {
+		return err
+	}
+	spdy, err := remotecommand.NewSPDYExecutor(a.config, http.MethodPost, exec)
+	if err != nil {
+		return err
+	}
+	either, err := remotecommand.NewFallbackExecutor(websocket, spdy, func(err error) bool {
+		return httpstream.IsUpgradeFailure(err) || httpstream.IsHTTPSProxyError(err)
+	})
+	if err != nil {
+		return err
+	}
+	return either.StreamWithContext(ctx, remotecommand.StreamOptions{Stdout: stdout, Stderr: stderr})
+}
+
+// each calls visit concurrently for the items, and starts no call after ctx has ended.
+func each[T any](ctx context.Context, items []T, visit func(T)) {
+	var running sync.WaitGroup
+	slots := make(chan struct{}, concurrency)
+	for _, item := range items {
+		slots <- struct{}{}
+		if ctx.Err() != nil {
+			break
+		}
+		running.Go(func() {
+			visit(item)
+			<-slots
+		})
+	}
+	running.Wait()
+}

@@ -1,0 +1,188 @@
+package main
+
+import (
+	"archive/tar"
+	"cmp"
+	"compress/gzip"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+)
+
+// An archive is a tar file whose texts are redacted and escaped. Calls of add may be concurrent.
+type archive struct {
+	secrets *regexp.Regexp
+
+	mu  sync.Mutex
+	tar *tar.Writer
+	err error
+}
+
+// secretPattern matches what is never wanted in a bug report. Our agent prints none of it, but another's may. The
+// first group stays. Flags count as secret by their name, or because their value comes from the pod's environment.
+func secretPattern(nodes []*node) *regexp.Regexp {
+	names := []string{`(?:token|secret|password|passwd|credentials?|(?:private|api|preshared)[_-]?key)`}
+	for _, n := range nodes {
+		words := commandLine(n.container)
+		for i, word := range words {
+			if !strings.Contains(word, "$(") {
+				continue
+			}
+			if i > 0 && !strings.HasPrefix(word, "-") {
+				word = words[i-1]
+			}
+			name, _, _ := strings.Cut(strings.TrimLeft(word, "-"), "=")
+			names = append(names, "-"+regexp.QuoteMeta(name))
+		}
+	}
+	slices.Sort(names)
+	const (
+		assigned = `(?:=(?:\\?")?|\\?" ?[:,] ?\\?"|: )` // as a flag, in a log, in JSON or in YAML
+		value    = `[^\s"\\]+`
+		pem      = `-----BEGIN [A-Z ]*PRIVATE KEY-----(?:[\w\s+/=]|\\n)*`
+		jwt      = `eyJ[\w-]+\.[\w-]+\.[\w-]+`
+	)
+	keys := strings.Join(slices.Compact(names), "|")
+	return regexp.MustCompile(pem + `|` + jwt + `|(?i:((?:` + keys + `)` + assigned + `|bearer )(?:` + pem + `|` + value + `))` +
+		`|(://)[^\s/:@"]+:[^\s/@"]+`)
+}
+
+func (a *archive) add(name, text string) {
+	text = escape(a.secrets.ReplaceAllString(text, "${1}${2}REDACTED"), "\n\t")
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	err := a.tar.WriteHeader(&tar.Header{
+		Name: "cnikit-dump/" + name, Mode: 0o600, Size: int64(len(text)), ModTime: time.Now(),
+	})
+	if err == nil {
+		_, err = a.tar.Write([]byte(text))
+	}
+	a.err = cmp.Or(a.err, err)
+}
+
+func (a *archive) addJSON(name string, value any) {
+	var text strings.Builder
+	if err := printJSON(&text, value); err != nil {
+		text.WriteString(err.Error())
+	}
+	a.add(name, text.String())
+}
+
+// dump succeeds if it has written the archive, whatever the state of the network.
+func (p *plugin) dump(ctx context.Context) (int, error) {
+	name := cmp.Or(p.file, time.Now().UTC().Format("cnikit-dump-20060102-150405.tar.gz"))
+	file, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return 0, fmt.Errorf("%w; name a new file with --file", err)
+	}
+	compressed := gzip.NewWriter(file)
+	a := &archive{tar: tar.NewWriter(compressed)}
+	skipped, err := p.collect(ctx, a)
+	if err = cmp.Or(err, a.err, a.tar.Close(), compressed.Close(), file.Close()); err != nil {
+		return 0, errors.Join(err, os.Remove(name))
+	}
+	if p.output == "json" {
+		return exitOK, printJSON(p.stdout, map[string]any{"file": name, "skipped": skipped})
+	}
+	var g page
+	for _, text := range skipped {
+		g.line("Skipped: %s", text)
+	}
+	g.line("Wrote %s. It has the names and addresses of nodes and pods, so read it before you share it.", name)
+	_, err = fmt.Fprint(p.stdout, g.String())
+	return exitOK, err
+}
+
+func (p *plugin) collect(ctx context.Context, a *archive) (skipped []string, err error) {
+	p.say("Asking the agents")
+	r, err := p.survey(ctx)
+	if err != nil {
+		return nil, err
+	}
+	nodes := p.sample(r, r.Nodes, "check and logs")
+	a.secrets = secretPattern(r.Nodes)
+	p.say("Collecting checks and logs")
+	each(ctx, nodes, func(n *node) {
+		if err := p.collectNode(ctx, a, n); err != nil {
+			r.skip("a part of %s: %v", n.Name, err)
+		}
+	})
+	r.conclude()
+	a.add("status.txt", r.text(false))
+	a.addJSON("status.json", r)
+	a.add("version.txt", build()+"\n")
+	return r.Skipped, ctx.Err()
+}
+
+// collectNode adds what it can get, and returns the first error. It copies only chosen fields of objects, because
+// others, such as annotations, may hold a pod's environment.
+func (p *plugin) collectNode(ctx context.Context, a *archive, n *node) (first error) {
+	dir := "node-" + url.QueryEscape(n.Name) + "/"
+	spec, status := n.object.Spec, n.object.Status
+	a.addJSON(dir+"node.json", map[string]any{
+		"podCIDRs": spec.PodCIDRs, "taints": spec.Taints,
+		"addresses": status.Addresses, "conditions": status.Conditions, "nodeInfo": status.NodeInfo,
+	})
+	if n.pod == nil {
+		return nil
+	}
+	containers := slices.Concat(n.pod.Status.InitContainerStatuses, n.pod.Status.ContainerStatuses)
+	containers = filter(containers, func(s corev1.ContainerStatus) bool { return n.runsAgentImage(s.Name) })
+	a.addJSON(dir+"pod.json", map[string]any{
+		"name": n.Agent, "image": n.container.Image, "conditions": n.pod.Status.Conditions, "containers": containers,
+	})
+	if n.condition().Status == corev1.ConditionUnknown {
+		return errors.New("the kubelet does not report")
+	}
+	for _, s := range containers {
+		name := dir + "log-" + url.QueryEscape(s.Name)
+		if s.State.Waiting == nil {
+			first = cmp.Or(first, p.collectLog(ctx, a, name+".txt", n, s.Name, false))
+		}
+		if s.LastTerminationState.Terminated != nil {
+			first = cmp.Or(first, p.collectLog(ctx, a, name+"-previous.txt", n, s.Name, true))
+		}
+	}
+	if !n.reachable() {
+		return first
+	}
+	for name, line := range map[string][]string{
+		"status.txt": {"status"}, "status.json": {"status", "-json"}, "check.txt": {"check"},
+	} {
+		out, err := p.ask(ctx, n, line[0], line[1:]...)
+		if err != nil {
+			return err
+		}
+		if out.code != exitOK && out.code != exitFault {
+			first = cmp.Or(first, out.failure())
+		}
+		a.add(dir+name, string(out.stdout))
+	}
+	return first
+}
+
+// runsAgentImage tells the agent and its installer from sidecars, whose logs are not ours to share.
+func (n *node) runsAgentImage(container string) bool {
+	return slices.ContainsFunc(slices.Concat(n.pod.Spec.InitContainers, n.pod.Spec.Containers),
+		func(c corev1.Container) bool { return c.Name == container && c.Image == n.container.Image })
+}
+
+func (p *plugin) collectLog(ctx context.Context, a *archive, name string, n *node, container string, prior bool) error {
+	result := p.get(n.pod.Namespace, "pods").Name(n.Agent).SubResource("log").Param("container", container).
+		Param("previous", fmt.Sprint(prior)).Param("tailLines", "10000").Do(ctx)
+	if err := result.Error(); err != nil {
+		return err
+	}
+	text, _ := result.Raw() // its error is the one above
+	a.add(name, string(text))
+	return nil
+}

@@ -1,0 +1,187 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+
+	corev1 "k8s.io/api/core/v1"
+)
+
+// entrypoint is the path of a container's executable if its pod does not name it.
+const entrypoint = "/proc/1/exe"
+
+// A node is a Linux node with its agent.
+type node struct {
+	Name    string `json:"name"`
+	Ready   bool   `json:"ready"`           // the Node's condition
+	Agent   string `json:"agent,omitempty"` // the name of the pod
+	Version string `json:"version,omitempty"`
+	Backend string `json:"backend,omitempty"`
+	MTU     int    `json:"mtu,omitempty"`
+
+	object    *corev1.Node
+	pod       *corev1.Pod      // nil: the node has no agent
+	container corev1.Container // of the agent
+	answered  bool
+	old       bool // the agent lacks finding codes, check -json and echo
+}
+
+// nodeList returns the selected Linux nodes, sorted by name.
+func (p *plugin) nodeList(ctx context.Context) ([]*node, error) {
+	pods, err := list[corev1.Pod](ctx, &p.api, p.agentNamespace, "pods", p.selector, "")
+	if err != nil {
+		return nil, err
+	}
+	if len(pods) == 0 {
+		return nil, fmt.Errorf("no pod in namespace %s has the labels %s; install the network, or give --agent-namespace "+
+			"and --selector", p.agentNamespace, p.selector)
+	}
+	agents := map[string]*corev1.Pod{}
+	for i, pod := range pods { // a rollout may leave two on a node
+		if other := agents[pod.Spec.NodeName]; other == nil || other.DeletionTimestamp != nil || podReady(&pod) {
+			agents[pod.Spec.NodeName] = &pods[i]
+		}
+	}
+	objects, err := list[corev1.Node](ctx, &p.api, "", "nodes", p.nodeSelector, "")
+	if err != nil {
+		return nil, err
+	}
+	var nodes []*node
+	for _, object := range objects {
+		linux := cmp.Or(object.Labels[corev1.LabelOSStable], "linux") == "linux"
+		if linux && (len(p.nodes) == 0 || slices.Contains(p.nodes, object.Name)) {
+			nodes = append(nodes, newNode(&object, agents[object.Name]))
+		}
+	}
+	for _, name := range p.nodes {
+		if named(nodes, name) == nil {
+			return nil, fmt.Errorf("--nodes: %q is not a selected Linux node; see kubectl get nodes", name)
+		}
+	}
+	if len(nodes) == 0 {
+		return nil, fmt.Errorf("--node-selector=%q: selects no Linux node; see kubectl get nodes", p.nodeSelector)
+	}
+	slices.SortFunc(nodes, byName)
+	return nodes, nil
+}
+
+func newNode(object *corev1.Node, agent *corev1.Pod) *node {
+	n := &node{Name: object.Name, object: object, pod: agent}
+	n.Ready = n.condition().Status == corev1.ConditionTrue
+	if agent != nil {
+		n.Agent, n.container = agent.Name, agentContainer(agent)
+	}
+	return n
+}
+
+// agentContainer returns the container called agent, or else the one with the command run, or else the first.
+func agentContainer(pod *corev1.Pod) corev1.Container {
+	all := pod.Spec.Containers
+	i := slices.IndexFunc(all, func(c corev1.Container) bool { return c.Name == "agent" })
+	if i < 0 {
+		i = slices.IndexFunc(all, func(c corev1.Container) bool { return slices.Contains(commandLine(c), "run") })
+	}
+	return all[max(i, 0)]
+}
+
+func commandLine(c corev1.Container) []string { return slices.Concat(c.Command, c.Args) }
+
+func byName(a, b *node) int { return cmp.Compare(a.Name, b.Name) }
+
+func named(nodes []*node, name string) *node {
+	if i := slices.IndexFunc(nodes, func(n *node) bool { return n.Name == name }); i >= 0 {
+		return nodes[i]
+	}
+	return nil
+}
+
+// condition returns the condition Ready.
+func (n *node) condition() corev1.NodeCondition {
+	for _, c := range n.object.Status.Conditions {
+		if c.Type == corev1.NodeReady {
+			return c
+		}
+	}
+	return corev1.NodeCondition{Status: corev1.ConditionUnknown, Message: "the kubelet has not reported"}
+}
+
+// reachable reports whether the kubelet is alive and runs the agent.
+func (n *node) reachable() bool {
+	runs := func(s corev1.ContainerStatus) bool { return s.Name == n.container.Name && s.State.Running != nil }
+	return n.pod != nil && n.condition().Status != corev1.ConditionUnknown &&
+		slices.ContainsFunc(n.pod.Status.ContainerStatuses, runs)
+}
+
+func (n *node) executable() string {
+	if len(n.container.Command) == 0 {
+		return entrypoint
+	}
+	return n.container.Command[0]
+}
+
+// ask runs a command of a node's agent, with the flags by which it finds the running agent.
+func (p *plugin) ask(ctx context.Context, n *node, command string, args ...string) (output, error) {
+	line, words := []string{command}, commandLine(n.container)
+	for i, word := range words {
+		name, _, hasValue := strings.Cut(strings.TrimLeft(word, "-"), "=")
+		switch {
+		case name != "status-file" && name != "socket":
+		case hasValue:
+			line = append(line, word)
+		case i+1 < len(words):
+			line = append(line, word, words[i+1])
+		}
+	}
+	in := program{n.pod.Namespace, n.pod.Name, n.container.Name, n.executable()}
+	return p.exec(ctx, p.timeout, in, append(line, args...)...)
+}
+
+// sample chooses nodes for a job: those with faults first, and the rest at random, so that further runs cover others.
+func (p *plugin) sample(r *report, nodes []*node, job string) []*node {
+	size, faulty := max(p.maxNodes, len(p.nodes)), r.faultyNodes()
+	if len(nodes) <= size {
+		return nodes
+	}
+	r.skip("%s on %d of %d nodes; for a larger sample, raise --max-nodes", job, len(nodes)-size, len(nodes))
+	var first, rest []*node
+	for _, i := range rand.Perm(len(nodes)) {
+		if n := nodes[i]; faulty[n.Name] {
+			first = append(first, n)
+		} else {
+			rest = append(rest, n)
+		}
+	}
+	chosen := append(first, rest...)[:size]
+	slices.SortFunc(chosen, byName)
+	return chosen
+}
+
+func podReady(pod *corev1.Pod) bool {
+	return slices.ContainsFunc(pod.Status.Conditions, func(c corev1.PodCondition) bool {
+		return c.Type == corev1.PodReady && c.Status == corev1.ConditionTrue
+	})
+}
+
+// podTrouble returns Kubernetes' reason why a pod is not ready, with the last words of a container that has failed.
+func podTrouble(pod *corev1.Pod) string {
+	for _, s := range slices.Concat(pod.Status.InitContainerStatuses, pod.Status.ContainerStatuses) {
+		if s.Ready {
+			continue
+		}
+		text := "container " + s.Name + " is not ready"
+		if waiting := s.State.Waiting; waiting != nil {
+			text = join(": ", "container "+s.Name, waiting.Reason, waiting.Message)
+		}
+		if last := cmp.Or(s.State.Terminated, s.LastTerminationState.Terminated); last != nil {
+			text += fmt.Sprintf("; it exited with %d (%s)", last.ExitCode, last.Reason)
+			lines := strings.Split(strings.TrimSpace(last.Message), "\n")
+			text = join("\n", text, strings.Join(lines[max(len(lines)-3, 0):], "\n"))
+		}
+		return text
+	}
+	return join(": ", string(pod.Status.Phase), pod.Status.Reason, pod.Status.Message)
+}

@@ -1,0 +1,163 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+)
+
+// The levels that this program assigns or tells apart. Any other level of an agent is a fault too.
+const (
+	levelNotReady = "not-ready"
+	levelWarning  = "warning"
+	levelUnknown  = "unknown" // the agent could not be asked
+	levelAdvisory = "advisory"
+)
+
+// A finding is what an agent or Kubernetes says about a node.
+type finding struct {
+	Level   string `json:"level"`
+	Code    string `json:"code"`
+	Message string `json:"message"`
+	Fix     string `json:"fix,omitempty"`
+}
+
+// A severity orders findings, the worst first.
+type severity int
+
+const (
+	fault severity = iota
+	doubt
+	harmless
+)
+
+func (f finding) severity() severity {
+	switch f.Level {
+	case levelAdvisory:
+		return harmless
+	case levelUnknown:
+		return doubt
+	}
+	return fault
+}
+
+// An instance is a finding on one node.
+type instance struct {
+	Node string `json:"node"`
+	finding
+}
+
+// A group has the findings with one code and severity. The first stands for all.
+type group struct {
+	finding
+	Nodes     []string   `json:"nodes"`
+	Instances []instance `json:"instances"`
+}
+
+// A report is the result of status or test. Calls of add, skip and miss may be concurrent.
+type report struct {
+	Result   string   `json:"result"` // healthy, faulty or unknown
+	Nodes    []*node  `json:"nodes"`
+	Findings []group  `json:"findings"`
+	Skipped  []string `json:"skipped"`
+	Probes   []*probe `json:"probes,omitempty"`
+	Suspects []string `json:"suspects,omitempty"` // the nodes that the failed probes have in common
+
+	selected map[string]bool // the names of Nodes
+
+	mu         sync.Mutex
+	found      map[instance]bool
+	incomplete bool
+}
+
+func newReport(nodes []*node) *report {
+	r := &report{Nodes: nodes, Skipped: []string{}, selected: map[string]bool{}, found: map[instance]bool{}}
+	for _, n := range nodes {
+		r.selected[n.Name] = true
+	}
+	return r
+}
+
+func (r *report) add(node string, found ...finding) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, f := range found {
+		r.found[instance{node, f}] = true
+	}
+}
+
+// skip notes something that a healthy result does not need.
+func (r *report) skip(format string, args ...any) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.Skipped = append(r.Skipped, fmt.Sprintf(format, args...))
+}
+
+// miss notes something that should have been tried, so the result cannot be healthy.
+func (r *report) miss(format string, args ...any) {
+	r.skip(format, args...)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.incomplete = true
+}
+
+func (r *report) faultyNodes() map[string]bool {
+	faulty := map[string]bool{}
+	for one := range r.found {
+		if one.severity() != harmless {
+			faulty[one.Node] = true
+		}
+	}
+	return faulty
+}
+
+// conclude groups the findings, sets the result, and returns the exit code.
+func (r *report) conclude() int {
+	r.Findings = grouped(r.found)
+	worst := harmless
+	if len(r.Findings) > 0 {
+		worst = r.Findings[0].severity()
+	}
+	switch {
+	case worst == fault || slices.ContainsFunc(r.Probes, (*probe).failed):
+		r.Result = "faulty"
+		return exitFault
+	case worst == doubt || r.incomplete:
+		r.Result = "unknown"
+		return exitUnknown
+	}
+	r.Result = "healthy"
+	return exitOK
+}
+
+func grouped(found map[instance]bool) []group {
+	byCause := func(a, b finding) int {
+		return cmp.Or(cmp.Compare(a.severity(), b.severity()), cmp.Compare(a.Code, b.Code))
+	}
+	sorted := slices.SortedFunc(maps.Keys(found), func(a, b instance) int {
+		return cmp.Or(byCause(a.finding, b.finding), cmp.Compare(a.Node, b.Node), cmp.Compare(a.Message, b.Message))
+	})
+	groups := []group{}
+	for i, one := range sorted {
+		if i == 0 || byCause(sorted[i-1].finding, one.finding) != 0 {
+			groups = append(groups, group{finding: one.finding})
+		}
+		g := &groups[len(groups)-1]
+		if len(g.Nodes) == 0 || sorted[i-1].Node != one.Node {
+			g.Nodes = append(g.Nodes, one.Node)
+		}
+		g.Instances = append(g.Instances, one)
+	}
+	return groups
+}
+
+func nodeNames(nodes []*node, matches func(*node) bool) (names []string) {
+	for _, n := range nodes {
+		if matches(n) {
+			names = append(names, n.Name)
+		}
+	}
+	return names
+}

@@ -1,0 +1,203 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	corev1 "k8s.io/api/core/v1"
+	"k8s.io/apimachinery/pkg/types"
+)
+
+// The codes for what Kubernetes knows, and those of the agents that this program assigns too.
+const (
+	codeNodeNotReady     = "node-not-ready"
+	codeAgentMissing     = "agent-missing"
+	codeAgentNotReady    = "agent-not-ready"
+	codeAgentUnreachable = "agent-unreachable"
+	codePodNotStarted    = "pod-not-started"
+	codeNodeProblem      = "node-problem"
+	codeUnknown          = "unknown"
+)
+
+// agentStatus is the output of the agent's status -json.
+type agentStatus struct {
+	Build, Device string
+	MTU           int
+	Findings      []finding
+	Problems      []struct{ Node, Message string }
+	Features      struct{ Tunnel struct{ Backend string } }
+
+	// Old agents have only these texts.
+	Reason           string
+	Source, Warnings []string
+	Targets          map[string]struct{ Failing map[string]string }
+}
+
+func (p *plugin) status(ctx context.Context) (int, error) {
+	r, err := p.survey(ctx)
+	if err != nil {
+		return 0, err
+	}
+	if p.runCheck {
+		each(ctx, p.sample(r, filter(r.Nodes, func(n *node) bool { return n.answered }), "check"), func(n *node) {
+			p.check(ctx, r, n)
+		})
+	}
+	return p.print(ctx, r)
+}
+
+// survey asks Kubernetes and all agents.
+func (p *plugin) survey(ctx context.Context) (*report, error) {
+	nodes, err := p.nodeList(ctx)
+	if err != nil {
+		return nil, err
+	}
+	r := newReport(nodes)
+	each(ctx, nodes, func(n *node) {
+		r.add(n.Name, n.kubernetesFindings()...)
+		if n.reachable() {
+			p.surveyAgent(ctx, r, n)
+		}
+	})
+	if err := p.findStuckPods(ctx, r, ""); err != nil {
+		r.skip("pods that cannot start: %v", err)
+	}
+	if old := nodeNames(nodes, func(n *node) bool { return n.old }); len(old) > 0 {
+		r.skip("codes of findings on %s: the agent is too old", some(old))
+	}
+	return r, ctx.Err()
+}
+
+func (n *node) kubernetesFindings() (found []finding) {
+	if c := n.condition(); !n.Ready {
+		found = append(found, finding{
+			Level: levelNotReady, Code: codeNodeNotReady, Message: join(": ", c.Reason, c.Message),
+			Fix: "see docs/run/troubleshooting.md#a-node-is-not-ready",
+		})
+	}
+	switch {
+	case n.pod == nil:
+		found = append(found, finding{
+			Level: levelNotReady, Code: codeAgentMissing, Message: "the node has no agent pod",
+			Fix: "check the DaemonSet's Events, node selector and tolerations, or exclude the node with --node-selector",
+		})
+	case n.condition().Status == corev1.ConditionUnknown: // the pod's status is outdated
+	case !podReady(n.pod) || !n.reachable():
+		found = append(found, finding{
+			Level: levelNotReady, Code: codeAgentNotReady, Message: podTrouble(n.pod),
+			Fix: fmt.Sprintf("read kubectl -n %s logs %s --all-containers", n.pod.Namespace, n.Agent),
+		})
+	}
+	return found
+}
+
+func (p *plugin) surveyAgent(ctx context.Context, r *report, n *node) {
+	s, err := p.agentStatus(ctx, n)
+	if err != nil {
+		r.add(n.Name, unreachable(err))
+		return
+	}
+	n.answered, n.Version, n.Backend, n.MTU = true, s.Build, cmp.Or(s.Features.Tunnel.Backend, s.Device), s.MTU
+	r.add(n.Name, s.Findings...)
+	for _, problem := range s.Problems { // many agents see the same one
+		f := finding{Level: levelAdvisory, Code: codeNodeProblem, Message: problem.Message}
+		about := cmp.Or(problem.Node, n.Name)
+		if r.selected[about] {
+			f.Level = levelWarning
+		}
+		r.add(about, f)
+	}
+}
+
+func unreachable(err error) finding {
+	return finding{Level: levelUnknown, Code: codeAgentUnreachable, Message: err.Error()}
+}
+
+// agentStatus also finds out whether the agent is old: it then refuses -brief.
+func (p *plugin) agentStatus(ctx context.Context, n *node) (s agentStatus, err error) {
+	out, err := p.ask(ctx, n, "status", "-json", "-brief")
+	refused := err == nil && len(out.stdout) == 0
+	if refused {
+		out, err = p.ask(ctx, n, "status", "-json")
+	}
+	if err = cmp.Or(err, out.decode(&s)); err != nil {
+		return s, err
+	}
+	n.old = refused
+	if s.Findings == nil {
+		s.Findings = s.textFindings()
+	}
+	return s, nil
+}
+
+func (s agentStatus) textFindings() (found []finding) {
+	texts := slices.Concat([]string{s.Reason}, s.Source, s.Warnings)
+	for name, target := range s.Targets {
+		for key, failure := range target.Failing {
+			texts = append(texts, fmt.Sprintf("%s %s: %s", name, key, failure))
+		}
+	}
+	for _, text := range texts {
+		if text != "" {
+			found = append(found, finding{Level: levelWarning, Code: codeUnknown, Message: text})
+		}
+	}
+	return found
+}
+
+// check adds the faults that an agent's check finds. It costs a list of all Nodes, and pings.
+func (p *plugin) check(ctx context.Context, r *report, n *node) {
+	args := []string{"-json"}
+	if n.old {
+		args = nil
+	}
+	out, err := p.ask(ctx, n, "check", args...)
+	if err == nil && n.old && out.code != exitUnknown {
+		if out.code == exitFault {
+			r.add(n.Name, finding{Level: levelWarning, Code: codeUnknown, Message: "check fails:\n" + string(out.stdout)})
+		}
+		return
+	}
+	var checked struct{ Results []finding }
+	if err = cmp.Or(err, out.decode(&checked)); err != nil {
+		r.add(n.Name, unreachable(err))
+	}
+	for _, f := range checked.Results {
+		if f.Level == "fail" {
+			f.Level = levelWarning
+			r.add(n.Name, f)
+		}
+	}
+}
+
+// findStuckPods reports the pods that still wait for a sandbox after a failure, as with a wrong plugin directory,
+// which no agent can see. An empty namespace stands for all.
+func (p *plugin) findStuckPods(ctx context.Context, r *report, namespace string) error {
+	events, err := list[corev1.Event](ctx, &p.api, namespace, "events", "", "reason=FailedCreatePodSandBox")
+	if err != nil || len(events) == 0 {
+		return err
+	}
+	slices.SortFunc(events, func(a, b corev1.Event) int { return a.LastTimestamp.Compare(b.LastTimestamp.Time) })
+	latest := map[types.UID]string{}
+	for _, event := range events {
+		latest[event.InvolvedObject.UID] = event.Message
+	}
+	pods, err := list[corev1.Pod](ctx, &p.api, namespace, "pods", "", "status.phase=Pending")
+	stuck := map[string]string{} // one pod stands for its node
+	for _, pod := range pods {
+		ordinary := !pod.Spec.HostNetwork && pod.Spec.RuntimeClassName == nil // others fail for reasons of their own
+		waits := pod.Status.PodIP == "" && pod.DeletionTimestamp == nil
+		if message := latest[pod.UID]; message != "" && ordinary && waits && r.selected[pod.Spec.NodeName] {
+			stuck[pod.Spec.NodeName] = fmt.Sprintf("pod %s/%s: %s", pod.Namespace, pod.Name, message)
+		}
+	}
+	for name, message := range stuck {
+		r.add(name, finding{
+			Level: levelNotReady, Code: codePodNotStarted, Message: message,
+			Fix: "see docs/run/troubleshooting.md#a-pod-does-not-start",
+		})
+	}
+	return err
+}

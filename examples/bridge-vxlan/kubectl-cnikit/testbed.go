@@ -1,0 +1,233 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+	networkingv1 "k8s.io/api/networking/v1"
+	"k8s.io/apimachinery/pkg/api/resource"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/util/intstr"
+)
+
+const (
+	networkingAPI = "/apis/networking.k8s.io/v1"
+
+	testName  = "cnikit-test"
+	testLabel = "cnikit.io/test" // on the namespace, so that cluster policies can admit the test
+
+	// The test's NetworkPolicy closes one port, and leaves the other open as a control.
+	mainPort    = 8080
+	controlPort = 8081
+
+	podLifetime  = 30 * time.Minute // in case this program is killed
+	mostServices = 20               // each costs an IP, and work on every node
+	pollInterval = 500 * time.Millisecond
+)
+
+// A site is a node with its two test pods.
+type site struct {
+	*node
+	client, server *corev1.Pod
+	service        *corev1.Service // of the server; nil beyond mostServices
+	unexplained    error           // why the agent does not explain connections
+}
+
+// A testbed is a temporary namespace with pods on some nodes.
+type testbed struct {
+	*plugin
+	report *report
+	space  corev1.Namespace
+	sites  []*site
+}
+
+// createNamespace finishes even after Ctrl-C, because only the answer tells which namespace to delete.
+func (t *testbed) createNamespace(ctx context.Context) error {
+	t.space.GenerateName = testName + "-"
+	t.space.Labels = map[string]string{testLabel: "true", "pod-security.kubernetes.io/enforce": "restricted"}
+	return send(context.WithoutCancel(ctx), t.post("", "namespaces"), &t.space)
+}
+
+func (t *testbed) deleteNamespace(ctx context.Context) {
+	t.say("Deleting namespace %s", t.space.Name)
+	request := t.client.Delete().Resource("namespaces").Name(t.space.Name)
+	if err := request.Do(context.WithoutCancel(ctx)).Error(); err != nil {
+		t.say("warning: %v; run kubectl delete namespace %s", err, t.space.Name)
+		t.report.miss("the cleanup of namespace %s", t.space.Name)
+	}
+}
+
+// populate creates the pods and Services.
+func (t *testbed) populate(ctx context.Context, nodes []*node) error {
+	// The namespace gets its default account only later.
+	account := &corev1.ServiceAccount{ObjectMeta: metav1.ObjectMeta{Name: testName}}
+	if t.copyPullSecrets {
+		account.ImagePullSecrets = nodes[0].pod.Spec.ImagePullSecrets
+	}
+	for _, secret := range account.ImagePullSecrets {
+		if err := t.copySecret(ctx, secret.Name); err != nil {
+			return err
+		}
+	}
+	if err := send(ctx, t.post(t.space.Name, "serviceaccounts"), account); err != nil {
+		return err
+	}
+	for i, n := range nodes {
+		s := &site{node: n, client: t.newPod(n, fmt.Sprint("client-", i)), server: t.newPod(n, fmt.Sprint("server-", i))}
+		if i < mostServices && !t.skipServices {
+			s.service = newService(s.server)
+		}
+		t.sites = append(t.sites, s)
+	}
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	create := func(resource string, object any) {
+		if err := send(ctx, t.post(t.space.Name, resource), object); err != nil {
+			fail(fmt.Errorf("create %s: %w", resource, err))
+		}
+	}
+	each(ctx, t.sites, func(s *site) {
+		create("pods", s.client)
+		create("pods", s.server)
+		if s.service != nil {
+			create("services", s.service)
+		}
+	})
+	return context.Cause(ctx)
+}
+
+func (t *testbed) copySecret(ctx context.Context, name string) error {
+	var secret corev1.Secret
+	if err := receive(ctx, t.get(t.agentNamespace, "secrets").Name(name), &secret); err != nil {
+		return err
+	}
+	secret.ObjectMeta = metav1.ObjectMeta{Name: name}
+	return send(ctx, t.post(t.space.Name, "secrets"), &secret)
+}
+
+// newPod returns a pod for the restricted Pod Security level. The node already has the agent's image.
+func (t *testbed) newPod(n *node, name string) *corev1.Pod {
+	listen := fmt.Sprintf("-listen=:%d,:%d", mainPort, controlPort)
+	container := corev1.Container{
+		Name: "echo", Image: cmp.Or(t.image, n.container.Image), ImagePullPolicy: corev1.PullIfNotPresent,
+		Args:                     []string{"echo", listen, "-timeout=" + podLifetime.String()},
+		TerminationMessagePolicy: corev1.TerminationMessageFallbackToLogsOnError,
+		Resources: corev1.ResourceRequirements{ // full nodes must admit it
+			Requests: corev1.ResourceList{corev1.ResourceMemory: resource.Quantity{}},
+			Limits:   corev1.ResourceList{corev1.ResourceMemory: resource.MustParse("256Mi")},
+		},
+		SecurityContext: &corev1.SecurityContext{
+			RunAsNonRoot: pointer(true), RunAsUser: pointer[int64](65534),
+			AllowPrivilegeEscalation: pointer(false), ReadOnlyRootFilesystem: pointer(true),
+			Capabilities:   &corev1.Capabilities{Drop: []corev1.Capability{"ALL"}},
+			SeccompProfile: &corev1.SeccompProfile{Type: corev1.SeccompProfileTypeRuntimeDefault},
+		},
+	}
+	if path := t.executableOn(n); path != entrypoint {
+		container.Command = []string{path}
+	}
+	return &corev1.Pod{
+		ObjectMeta: metav1.ObjectMeta{Name: name, Labels: map[string]string{testLabel: name}},
+		Spec: corev1.PodSpec{
+			NodeName: n.Name, Containers: []corev1.Container{container}, RestartPolicy: corev1.RestartPolicyNever,
+			Tolerations:        []corev1.Toleration{{Operator: corev1.TolerationOpExists}},
+			ServiceAccountName: testName, AutomountServiceAccountToken: pointer(false), EnableServiceLinks: pointer(false),
+			TerminationGracePeriodSeconds: pointer[int64](1),
+		},
+	}
+}
+
+func (t *testbed) executableOn(n *node) string {
+	if t.image != "" {
+		return entrypoint
+	}
+	return n.executable()
+}
+
+// newService returns a Service with one pod, so that a failure has one path.
+func newService(pod *corev1.Pod) *corev1.Service {
+	return &corev1.Service{
+		ObjectMeta: metav1.ObjectMeta{Name: pod.Name},
+		Spec: corev1.ServiceSpec{
+			Selector: map[string]string{testLabel: pod.Name}, Ports: []corev1.ServicePort{{Port: mainPort}},
+			IPFamilyPolicy: pointer(corev1.IPFamilyPolicyPreferDualStack),
+		},
+	}
+}
+
+// createPolicy closes all ports but the control. It names no peers, so agents need not watch other nodes' pods.
+func (t *testbed) createPolicy(ctx context.Context) error {
+	open := []networkingv1.NetworkPolicyPort{{Port: pointer(intstr.FromInt32(controlPort))}}
+	policy := &networkingv1.NetworkPolicy{
+		ObjectMeta: metav1.ObjectMeta{Name: testName},
+		Spec:       networkingv1.NetworkPolicySpec{Ingress: []networkingv1.NetworkPolicyIngressRule{{Ports: open}}},
+	}
+	return send(ctx, t.post(t.space.Name, "networkpolicies").AbsPath(networkingAPI), policy)
+}
+
+// awaitPods waits for the pods, and drops the sites where they do not start.
+func (t *testbed) awaitPods(ctx context.Context) error {
+	starting := func(pod *corev1.Pod) bool { return pod.Status.Phase != corev1.PodFailed && !podReady(pod) }
+	for end := time.Now().Add(2 * t.timeout); ; {
+		if err := t.refreshPods(ctx); err != nil {
+			return err
+		}
+		waiting := slices.ContainsFunc(t.sites, func(s *site) bool { return starting(s.client) || starting(s.server) })
+		if !waiting || !pause(ctx, end) {
+			break
+		}
+	}
+	var lacking []string
+	var example *corev1.Pod
+	t.sites = slices.DeleteFunc(t.sites, func(s *site) bool {
+		for _, pod := range []*corev1.Pod{s.client, s.server} {
+			if !podReady(pod) {
+				lacking, example = append(lacking, s.Name), cmp.Or(example, pod)
+				return true
+			}
+		}
+		return false
+	})
+	if example == nil {
+		return nil
+	}
+	t.report.miss("%s, where the test pods did not start: %s", some(lacking), podTrouble(example))
+	if example.Status.PodIP != "" && !t.copyPullSecrets && t.hasPullSecrets() {
+		t.report.skip("the agents' pull secrets; to use them, add --copy-pull-secrets")
+	}
+	return t.findStuckPods(ctx, t.report, t.space.Name)
+}
+
+func (t *testbed) hasPullSecrets() bool {
+	return slices.ContainsFunc(t.report.Nodes, func(n *node) bool {
+		return n.pod != nil && len(n.pod.Spec.ImagePullSecrets) > 0
+	})
+}
+
+func (t *testbed) refreshPods(ctx context.Context) error {
+	pods, err := list[corev1.Pod](ctx, &t.api, t.space.Name, "pods", "", "")
+	current := map[string]corev1.PodStatus{}
+	for _, pod := range pods {
+		current[pod.Name] = pod.Status
+	}
+	for _, s := range t.sites {
+		s.client.Status, s.server.Status = current[s.client.Name], current[s.server.Name]
+	}
+	return err
+}
+
+// pause waits a moment, and reports whether there is time for another attempt.
+func pause(ctx context.Context, end time.Time) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(pollInterval):
+		return time.Now().Before(end)
+	}
+}
+
+func pointer[T any](value T) *T { return &value }

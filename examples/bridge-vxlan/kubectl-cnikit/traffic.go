@@ -1,0 +1,294 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+// How long probes keep trying. Only failures take that long, and denials.
+const (
+	podPatience     = 8 * time.Second
+	servicePatience = 20 * time.Second // kube-proxy and DNS must learn of the Service
+	denialPatience  = 3 * time.Second
+)
+
+// test is the command that sends traffic.
+func (p *plugin) test(ctx context.Context) (int, error) {
+	p.say("Asking the agents")
+	r, err := p.survey(ctx)
+	if err != nil {
+		return 0, err
+	}
+	nodes, old := p.testNodes(r)
+	if len(nodes) > 0 {
+		t := &testbed{plugin: p, report: r}
+		if err := t.run(ctx, nodes); err != nil {
+			r.miss("the rest of the test: %v", err)
+		}
+	} else {
+		r.miss("all traffic, because no node can run the test pods")
+	}
+	r.Suspects = suspects(r.Probes)
+	doubtful := append(old, filter(nodes, func(n *node) bool { return slices.Contains(r.Suspects, n.Name) })...)
+	if len(doubtful) > 0 && ctx.Err() == nil {
+		doubtful = p.sample(r, doubtful, "check")
+		p.say("Running check on %s", some(nodeNames(doubtful, func(*node) bool { return true })))
+		each(ctx, doubtful, func(n *node) { p.check(ctx, r, n) })
+	}
+	return p.print(ctx, r)
+}
+
+// testNodes chooses the nodes for test pods. It also returns those whose image is too old for them.
+func (p *plugin) testNodes(r *report) (chosen, old []*node) {
+	nodes := slices.Clone(r.Nodes)
+	omit := func(note func(string, ...any), reason string, matches func(*node) bool) {
+		if names := nodeNames(nodes, matches); len(names) > 0 {
+			note("pods on %s: %s", some(names), reason)
+		}
+		nodes = slices.DeleteFunc(nodes, matches)
+	}
+	omit(r.miss, "the node is not ready, or its agent does not answer", func(n *node) bool {
+		return !n.Ready || !n.answered
+	})
+	omit(r.skip, "the node is cordoned; to include it, name it in --nodes", func(n *node) bool {
+		return n.object.Spec.Unschedulable && len(p.nodes) == 0
+	})
+	tooOld := func(n *node) bool { return n.old && p.image == "" }
+	old = filter(nodes, tooOld)
+	omit(r.miss, "the agent's image lacks the command echo; give a newer one with --image", tooOld)
+	return p.sample(r, nodes, "pods"), old
+}
+
+func (t *testbed) run(ctx context.Context, nodes []*node) error {
+	if err := t.createNamespace(ctx); err != nil {
+		return err
+	}
+	defer t.deleteNamespace(ctx)
+	defer t.noteSkippedProbes()
+	t.say("Starting %d pods in namespace %s", 2*len(nodes), t.space.Name)
+	if err := t.populate(ctx, nodes); err != nil {
+		return err
+	}
+	if err := t.awaitPods(ctx); err != nil || len(t.sites) == 0 {
+		return err
+	}
+	if len(t.sites) == 1 {
+		t.report.skip("traffic between nodes, because only one has test pods")
+	}
+	// Later probes use only paths that work, so that one fault is not reported five times.
+	paths := t.tryPods(ctx)
+	if len(paths) == 0 {
+		return nil
+	}
+	if t.skipServices {
+		t.report.skip("Services and DNS, because of --skip-services")
+		return t.tryPolicy(ctx, paths)
+	}
+	t.tryServices(ctx, paths)
+	return errors.Join(t.tryDNS(ctx), t.tryPolicy(ctx, paths))
+}
+
+// tryPods returns the probes that have connected.
+func (t *testbed) tryPods(ctx context.Context) []*probe {
+	t.say("Trying pod to pod, with small and full-size packets")
+	probes := podProbes(t.sites)
+	if len(probes) == 0 {
+		t.report.miss("all traffic, because the test pods have no IPs")
+	}
+	t.try(ctx, probes, attempt{"-to", podPatience, mainTarget, func(one *probe, results []echoResult) {
+		one.Error = results[0].failure()
+		one.connected = results[0].Connected
+	}})
+	var transfers []*probe
+	for _, one := range filter(probes, func(one *probe) bool { return one.connected }) {
+		transfer := one.next(kindTransfer)
+		transfer.Error, one.Error = one.Error, ""
+		transfers = append(transfers, transfer)
+	}
+	each(ctx, filter(probes, (*probe).failed), func(one *probe) {
+		t.excuseDenial(ctx, one, t.space.Name+"/"+one.to.server.Name, fmt.Sprint(mainPort))
+	})
+	t.report.Probes = slices.Concat(probes, transfers)
+	return filter(transfers, (*probe).passed)
+}
+
+func mainTarget(one *probe) []string { return []string{one.target(mainPort)} }
+
+func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
+	t.say("Trying Services")
+	var probes []*probe
+	for _, path := range filter(paths, func(path *probe) bool { return path.to.service != nil }) {
+		for _, ip := range path.to.service.Spec.ClusterIPs {
+			if address, err := netip.ParseAddr(ip); err == nil && familyOf(address) == path.Family {
+				one := path.next(kindService)
+				one.address = address
+				probes = append(probes, one)
+			}
+		}
+	}
+	t.try(ctx, probes, attempt{"-to", servicePatience, mainTarget, func(one *probe, results []echoResult) {
+		one.Error = results[0].failure()
+	}})
+	t.report.Probes = append(t.report.Probes, probes...)
+}
+
+// tryDNS lets each client look up its own node's Service.
+func (t *testbed) tryDNS(ctx context.Context) error {
+	const labels = "k8s-app=kube-dns"
+	servers, err := list[corev1.Pod](ctx, &t.api, "kube-system", "pods", labels, "")
+	switch {
+	case err != nil:
+		return err
+	case len(servers) == 0:
+		t.report.skip("DNS, because no pod in kube-system has the label %s", labels)
+		return nil
+	case slices.ContainsFunc(t.report.Probes, (*probe).failed):
+		t.report.skip("DNS, because it needs the paths that have failed")
+		return nil
+	}
+	t.say("Trying DNS")
+	var probes []*probe
+	for _, service := range t.report.Probes {
+		if service.Kind == kindService && service.from == service.to {
+			one := service.next(kindDNS)
+			one.To = ""
+			probes = append(probes, one)
+		}
+	}
+	name := func(one *probe) []string { return []string{one.to.service.Name + "." + t.space.Name + ".svc"} }
+	t.try(ctx, probes, attempt{"-resolve", servicePatience, name, func(one *probe, results []echoResult) {
+		if r := results[0]; !slices.Contains(r.Addresses, one.address.String()) {
+			one.Error = cmp.Or(r.Error, fmt.Sprintf("%s is %v, not %v", name(one)[0], r.Addresses, one.address))
+		}
+	}})
+	each(ctx, filter(probes, (*probe).failed), func(one *probe) {
+		t.excuseDenial(ctx, one, "kube-system/"+servers[0].Name, "53/udp")
+	})
+	t.report.Probes = append(t.report.Probes, probes...)
+	return nil
+}
+
+// tryPolicy closes the port that has just worked, and waits until it fails while the control port still answers.
+func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
+	enforcing := t.enforcingSites(ctx)
+	var probes []*probe
+	for _, path := range filter(paths, func(path *probe) bool { return enforcing[path.to] }) {
+		probes = append(probes, path.next(kindPolicy))
+	}
+	if len(probes) == 0 {
+		return nil
+	}
+	var existing struct{ Items []struct{} }
+	err := receive(ctx, t.get("", "networkpolicies").AbsPath(networkingAPI).Param("limit", "1"), &existing)
+	if err != nil {
+		return err
+	}
+	if len(existing.Items) == 0 && !t.firstPolicy {
+		t.report.skip("NetworkPolicy, because a cluster's first one turns on anti-spoofing, which cuts off pods that " +
+			"route for others; if there are none, add --first-policy")
+		return nil
+	}
+	t.say("Trying a NetworkPolicy")
+	if err := t.createPolicy(ctx); err != nil {
+		return err
+	}
+	both := func(one *probe) []string { return []string{one.target(mainPort), one.target(controlPort)} }
+	round := attempt{"-to", denialPatience, both, func(one *probe, results []echoResult) {
+		one.connected = results[0].Connected
+		if one.connected {
+			one.Error = "the policy denies " + one.target(mainPort) + ", but it still answers"
+		} else if failure := results[1].failure(); failure != "" {
+			one.Error = "the policy allows " + one.target(controlPort) + ", but it fails: " + failure
+		}
+	}}
+	pending := probes
+	for end := time.Now().Add(t.timeout / 2); ; {
+		t.try(ctx, pending, round)
+		pending = filter(pending, (*probe).failed)
+		if len(pending) == 0 || !pause(ctx, end) {
+			break
+		}
+	}
+	each(ctx, pending, func(one *probe) { t.excusePolicy(ctx, one) })
+	t.report.Probes = append(t.report.Probes, probes...)
+	return nil
+}
+
+// enforcingSites returns the sites whose agent can explain a connection, which it can only if it enforces policies.
+func (t *testbed) enforcingSites(ctx context.Context) map[*site]bool {
+	each(ctx, t.sites, func(s *site) {
+		_, s.unexplained = t.explanation(ctx, s.node, t.space.Name, s.client.Name, s.server.Name, fmt.Sprint(mainPort))
+	})
+	enforcing, others := map[*site]bool{}, map[string][]string{}
+	for _, s := range t.sites {
+		switch err := s.unexplained; {
+		case err == nil:
+			enforcing[s] = true
+		case errors.As(err, new(refusal)):
+			others[err.Error()] = append(others[err.Error()], s.Name)
+		default:
+			t.report.add(s.Name, unreachable(err))
+		}
+	}
+	for _, reason := range slices.Sorted(maps.Keys(others)) {
+		t.report.skip("NetworkPolicy on %s: %s", some(others[reason]), reason)
+	}
+	return enforcing
+}
+
+// verdict returns what the agent of a node says about a probe's connection, or nothing if it cannot say.
+func (t *testbed) verdict(ctx context.Context, n *node, one *probe, to, port string) policy.Connection {
+	e, err := t.explanation(ctx, n, t.space.Name, "-family="+strings.ToLower(one.Family), one.from.client.Name, to, port)
+	if err != nil {
+		return policy.Connection{}
+	}
+	return e.Connections[0]
+}
+
+// excuseDenial withdraws a failure that the cluster's own policies demand.
+func (t *testbed) excuseDenial(ctx context.Context, one *probe, to, port string) {
+	c := t.verdict(ctx, one.to.node, one, to, port)
+	for _, d := range []policy.Decision{c.Egress, c.Ingress} {
+		if d.Verdict == policy.Denied {
+			one.Skipped = fmt.Sprintf("%s; allow traffic in namespaces with the label %s", d.Reason, testLabel)
+		}
+	}
+}
+
+// excusePolicy withdraws a failure if audit mode or a cluster policy overrides the test's NetworkPolicy.
+func (t *testbed) excusePolicy(ctx context.Context, one *probe) {
+	if !one.connected {
+		t.excuseDenial(ctx, one, one.to.server.Name, fmt.Sprint(controlPort))
+		return
+	}
+	d := t.verdict(ctx, one.to.node, one, one.to.server.Name, fmt.Sprint(mainPort)).Ingress
+	if d.Verdict == policy.Audited || d.Verdict == policy.Allowed && d.Rule != nil && d.Rule.Tier == policy.Admin {
+		one.Skipped, one.optional = fmt.Sprintf("the connection is %s: %s", d.Verdict, d.Reason), true
+	}
+}
+
+// noteSkippedProbes adds a line for each kind of probe that has proved nothing.
+func (t *testbed) noteSkippedProbes() {
+	for _, kind := range kinds() {
+		skipped := filter(t.report.Probes, func(one *probe) bool { return one.Kind == kind && one.Skipped != "" })
+		if len(skipped) == 0 {
+			continue
+		}
+		note := t.report.skip
+		if slices.ContainsFunc(skipped, func(one *probe) bool { return !one.optional }) {
+			note = t.report.miss
+		}
+		note("%d %s probes, such as from %s: %s", len(skipped), kind, skipped[0].From, skipped[0].Skipped)
+	}
+}

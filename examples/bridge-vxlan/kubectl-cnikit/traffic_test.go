@@ -1,0 +1,215 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	corev1 "k8s.io/api/core/v1"
+)
+
+const deletion = "DELETE /api/v1/namespaces/" + testSpace
+
+// cut lets the connections between a node and others end with a result.
+func cut(node string, result echoResult) func(from, to string, _ netip.AddrPort) *echoResult {
+	return func(from, to string, _ netip.AddrPort) *echoResult {
+		if (from == node) != (to == node) {
+			return &result
+		}
+		return nil
+	}
+}
+
+func answers(command string, out *output) func(context.Context, string, []string) *output {
+	return func(_ context.Context, _ string, args []string) *output {
+		if args[0] == command {
+			return out
+		}
+		return nil
+	}
+}
+
+func failedKinds(a answer) (kinds []string) {
+	for _, one := range a.Probes {
+		if one.failed() {
+			kinds = append(kinds, one.Kind)
+		}
+	}
+	return slices.Compact(kinds)
+}
+
+func TestHealthyCluster(t *testing.T) {
+	c := newCluster(3)
+	code, stdout, _ := c.run(t.Context(), t, "test")
+	assert.Equal(t, exitOK, code)
+	golden(t, "test-healthy.txt", stdout)
+	assert.Equal(t, deletion, c.writes[len(c.writes)-1])
+	spec := c.pods[0].Spec
+	assert.False(t, *spec.AutomountServiceAccountToken)
+	assert.Equal(t, "cnikit:1", spec.Containers[0].Image)
+	assert.Equal(t, []string{"/bin/agent"}, spec.Containers[0].Command)
+}
+
+func TestOnlyTheBadNodeIsBlamedAndChecked(t *testing.T) {
+	c := newCluster(3)
+	c.network = cut("node2", echoResult{Error: "i/o timeout"})
+	c.agent = answers("check", prints(`{"results":[{"level":"ok","message":"fine"},
+		{"level":"fail","code":"tunnel-blocked","message":"nodes answer only on the underlay","fix":"open the port"}]}`, 2))
+	code, stdout, _ := c.run(t.Context(), t, "test")
+	assert.Equal(t, exitFault, code)
+	golden(t, "test-blocked.txt", stdout)
+}
+
+func TestEachKindOfProbeFindsItsFault(t *testing.T) {
+	isService := func(a netip.AddrPort) bool { return strings.HasPrefix(a.String(), "[fd00:96:") }
+	when := func(r echoResult, broken func(from, to string, a netip.AddrPort) bool) func(*cluster) {
+		return func(c *cluster) {
+			c.network = func(from, to string, a netip.AddrPort) *echoResult {
+				return map[bool]*echoResult{true: &r}[broken(from, to, a)]
+			}
+		}
+	}
+	lost := echoResult{Error: "i/o timeout"}
+	for name, spoil := range map[string]func(*cluster){
+		"pod/inbound":   when(lost, func(from, to string, _ netip.AddrPort) bool { return from != to && to == "node2" }),
+		"pod/no result": func(c *cluster) { c.network = cut("node2", echoResult{}) },
+		"transfer":      func(c *cluster) { c.network = cut("node2", echoResult{Connected: true, Error: "i/o timeout"}) },
+		"service/IPv6":  when(lost, func(from, _ string, a netip.AddrPort) bool { return from == "node2" && isService(a) }),
+		"dns":           when(lost, func(from, _ string, a netip.AddrPort) bool { return from == "node2" && !a.IsValid() }),
+		"policy/open": when(echoResult{Connected: true}, func(_, to string, _ netip.AddrPort) bool {
+			return to == "node2"
+		}),
+		"policy/control": when(lost, func(_, to string, a netip.AddrPort) bool {
+			return to == "node2" && a.Port() == controlPort
+		}),
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := newCluster(7)
+			spoil(c)
+			a := c.report(t, exitFault, "test", "--timeout=5s", "--request-timeout=1m")
+			kind, _, _ := strings.Cut(name, "/")
+			assert.Equal(t, []string{kind}, failedKinds(a))
+			assert.Equal(t, []string{"node2"}, a.Suspects)
+		})
+	}
+}
+
+func TestPolicyMayTakeTime(t *testing.T) {
+	c, late := newCluster(1), 2
+	c.network = func(_, _ string, a netip.AddrPort) *echoResult {
+		if c.isolated && a.Port() == mainPort && late > 0 {
+			late--
+			return &echoResult{Connected: true}
+		}
+		return nil
+	}
+	c.report(t, exitOK, "test")
+	assert.Zero(t, late)
+}
+
+func TestPolicyIsSkipped(t *testing.T) {
+	for reason, prepare := range map[string]func(*cluster){
+		"--first-policy": func(c *cluster) { c.policies = 0 },
+		"does not enforce": func(c *cluster) {
+			c.agent = answers("explain", &output{stderr: []byte("does not enforce"), code: 1})
+		},
+	} {
+		c := newCluster(2)
+		prepare(c)
+		assert.Contains(t, c.report(t, exitOK, "test").Skipped[0], reason)
+		assert.False(t, c.isolated)
+	}
+}
+
+func TestAuditModeIsNoFault(t *testing.T) {
+	t.Parallel()
+	c := newCluster(2)
+	c.network = func(_, to string, _ netip.AddrPort) *echoResult {
+		return map[bool]*echoResult{true: {Connected: true}}[to != ""]
+	}
+	c.agent = answers("explain", prints(`{"connections":[{"ingress":{"verdict":"audited"}}]}`, 0))
+	assert.Contains(t, c.report(t, exitOK, "test", "--timeout=5s", "--request-timeout=1m").Skipped[0], "audited")
+}
+
+func TestClusterPolicyIsNotBlamedOnNodes(t *testing.T) {
+	c := newCluster(3)
+	c.network = func(string, string, netip.AddrPort) *echoResult { return &echoResult{Error: "i/o timeout"} }
+	c.agent = answers("explain", prints(`{"connections":[{"egress":{"verdict":"denied","reason":"default-deny"}}]}`, 2))
+	a := c.report(t, exitUnknown, "test")
+	assert.Empty(t, a.Suspects)
+	assert.Contains(t, a.Skipped[0], "default-deny")
+}
+
+func TestPodsThatDoNotStart(t *testing.T) {
+	for want, events := range map[int][]corev1.Event{
+		exitFault:   {{InvolvedObject: corev1.ObjectReference{UID: "uid"}, Message: "failed to find plugin"}},
+		exitUnknown: nil,
+	} {
+		c := newCluster(3)
+		c.events = events
+		c.start = func(pod *corev1.Pod) {
+			if pod.Spec.NodeName == "node3" {
+				pod.Status = corev1.PodStatus{Phase: corev1.PodFailed}
+			}
+		}
+		a := c.report(t, want, "test")
+		assert.Len(t, a.nodesByCode()[codePodNotStarted], len(events))
+		assert.Contains(t, a.Skipped[0], "node3")
+		assert.NotEmpty(t, a.Probes)
+	}
+}
+
+func TestNodesWithoutTestPods(t *testing.T) {
+	c := newCluster(4)
+	c.nodes[0].Spec.Unschedulable = true
+	c.nodes[1].Labels = map[string]string{corev1.LabelOSStable: "windows"}
+	c.agents = slices.Delete(c.agents, 1, 2)
+	assert.Contains(t, c.report(t, exitOK, "test").Skipped[0], "node1")
+	assert.Len(t, c.pods, 4)
+}
+
+func TestCostIsLinear(t *testing.T) {
+	c := newCluster(1200)
+	a := c.report(t, exitOK, "test")
+	assert.Len(t, c.pods, 20)
+	assert.Len(t, c.execs, 1200+5*10)
+	assert.Contains(t, a.Skipped[0], "1190 of 1200")
+
+	var sites []*site
+	for i := range 5000 {
+		pod := &corev1.Pod{Status: corev1.PodStatus{PodIPs: []corev1.PodIP{{IP: "10.0.0.1"}}}}
+		sites = append(sites, &site{node: &node{Name: fmt.Sprint(i)}, client: pod, server: pod})
+	}
+	assert.Len(t, podProbes(sites), 5*5000)
+}
+
+func TestCleanup(t *testing.T) {
+	t.Run("after Ctrl-C", func(t *testing.T) {
+		c := newCluster(2)
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		c.start = func(*corev1.Pod) { cancel() }
+		code, stdout, _ := c.run(ctx, t, "test")
+		assert.Equal(t, exitUnknown, code)
+		assert.Empty(t, stdout)
+		assert.Contains(t, c.writes, deletion)
+	})
+	t.Run("after a refusal", func(t *testing.T) {
+		c := newCluster(2)
+		c.forbidden = "POST services"
+		assert.Contains(t, c.report(t, exitUnknown, "test").Skipped[0], "cannot POST services")
+		assert.Contains(t, c.writes, deletion)
+	})
+	t.Run("not without a namespace", func(t *testing.T) {
+		c := newCluster(2)
+		c.forbidden = "POST namespaces"
+		c.report(t, exitUnknown, "test")
+		require.Len(t, c.writes, 1)
+	})
+}
