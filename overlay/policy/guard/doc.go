@@ -3,8 +3,7 @@
 //
 // A [Guard] restricts the host end of a pod's link to that pod's addresses, and removes a reused address from the rules
 // for its previous owner. The package doesn't link the engine, so a plugin can do both while the node agent is down.
-// The plugin calls [Guard.Restrict] and [Guard.Release] before it brings a link up, and the agent calls [Guard.Keep]
-// after each change.
+// [Notices] is that plugin, to chain behind any other. The agent calls [Guard.Keep] after each change.
 //
 // A restricted port of a bridge also drops ARP and neighbor advertisements for other addresses, router advertisements,
 // redirects, frames with a VLAN tag, and protocols besides IP and ARP. It admits any address of fe80::/64,

@@ -4,8 +4,16 @@ import (
 	"fmt"
 	"net/netip"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
+
+// This is the whole plugin. A conflist names it behind the plugin that creates the interface:
+//
+//	"plugins": [{"type": "bridge", …}, {"type": "acme-notices", "notify": "cnikit-notices"}]
+func ExampleNotices() {
+	cni.Main(guard.Notices())
+}
 
 // A plugin restricts a pod's link to the pod's addresses before it brings the link up.
 func ExampleGuard_Restrict() {
