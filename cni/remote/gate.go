@@ -105,9 +105,13 @@ type Passage struct {
 //
 // The plugin writes and removes the records itself, in the directory "attachments" beside the socket;
 // use it as Dir of server.Notices. The agent still gets ADD, DEL and GC if it answers within a second. If it does not
-// accept the ADD of another pod, the plugin calls alone instead, which may be nil; only server.CodeRefused fails it. So
-// the agent must read the records when an interface changes, and after it has closed a namespace. CHECK and STATUS
-// succeed, and a DEL is not queued.
+// accept the ADD of another pod, the plugin calls alone instead; only server.CodeRefused fails it. So the agent must
+// read the records when an interface changes, and after it has closed a namespace. CHECK and STATUS succeed, and a DEL
+// is not queued.
+//
+// alone must do what the agent would have done, such as taking a reused address out of the rules for its last owner.
+// If it is nil, all pods wait for the agent while the gate closes any namespace. For NetworkPolicies, use the finished
+// plugin [github.com/cnikit/cnikit/overlay/policy/guard.Notices].
 func (c Client) GatedNotices(alone func(context.Context, Passage) error) cni.Handler {
 	return gated{c, alone}
 }
@@ -188,6 +192,9 @@ func (n notice) agentReason(r wire.Record) (Passage, error) {
 	}
 	if gate.Closes(r.PodNamespace) {
 		return Passage{}, fmt.Errorf("the agent protects the namespace %s", r.PodNamespace)
+	}
+	if n.alone == nil && len(gate.Closed) > 0 {
+		return Passage{}, errors.New("it protects some namespaces, and the plugin cannot do that alone")
 	}
 	p := Passage{Gate: gate, Network: r.Network, Namespace: r.PodNamespace, Link: r.Link}
 	for _, a := range r.Addresses {

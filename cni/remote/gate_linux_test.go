@@ -95,6 +95,23 @@ func TestGateFailsClosed(t *testing.T) {
 	require.Empty(t, r.passed)
 }
 
+// Nothing would take the pod's address out of the rules for its last owner.
+func TestPodsWaitIfThePluginCannotWorkAlone(t *testing.T) {
+	r := newGateRig(t)
+	attach := func() error {
+		inv := invocation(add, "a", withResult, withGate)
+		inv.Args = podArgs
+		_, err := hasty(r.client).GatedNotices(nil).Handle(t.Context(), inv)
+		return err
+	}
+	r.shut("bank")
+	requireCode(t, attach(), cni.CodeTryAgain, "alone")
+	r.requireRecords()
+	r.shut()
+	require.NoError(t, attach())
+	r.requireRecords(podA())
+}
+
 func TestGateAsksARunningAgent(t *testing.T) {
 	r, answers := newGateRig(t), make(chan func() error, 2)
 	r.notices.Added = func(context.Context, server.Attachment) error { return (<-answers)() }
