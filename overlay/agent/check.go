@@ -211,10 +211,11 @@ func (o *options) checkPlugin(d *doctor.Doctor) {
 	case first.Ours() || host.CountPods(o.Network, links) > 0:
 	case first.Bridge != "":
 		d.Notef("plugins", codeUnmarkedLinks,
-			"unless %s marks the links of its pods, the agent does not repair them or the bridge, "+
-				"and cannot tie their addresses to them for NetworkPolicies", first.Type)
+			"unless %s marks the links of its pods, the agent does not repair them or the bridge%s",
+			first.Type, o.unreported())
 	default:
-		d.Notef("plugins", codeUnmarkedLinks, "unless %s marks the links of its pods, %s", first.Type, unmarked)
+		d.Notef("plugins", codeUnmarkedLinks, "unless %s marks the links of its pods, %s%s",
+			first.Type, unmarked, o.unreported())
 	}
 }
 

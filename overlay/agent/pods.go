@@ -79,8 +79,16 @@ func (o *options) netfilterFindings() reconcile.Findings {
 }
 
 // unmarked lists the protections that need marked links.
-const unmarked = "the agent does not repair their links and routes, does not give them a changed MTU, " +
-	"and cannot tie their addresses to them for NetworkPolicies"
+const unmarked = "the agent does not repair their links and routes, and does not give them a changed MTU"
+
+// unreported continues a list of such protections with those for which a notice is enough.
+func (o *options) unreported() string {
+	if o.files.SendsNotices() {
+		return ""
+	}
+	return "; without the chained plugin " + conflist.NoticesType +
+		", it cannot tie their addresses to them for NetworkPolicies either"
+}
 
 // pluginFindings names the running pods that the agent cannot protect, or that do not fit the present plugin.
 func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
@@ -104,8 +112,9 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 	if link := host.UnmarkedPod(links, self.PodCIDRs); link != "" {
 		return reconcile.Findings{{
 			Code: codeUnmarkedLinks, Subject: first.Type,
-			Message: fmt.Sprintf("the plugin %s does not mark the links of its pods, so %s", first.Type, unmarked),
-			Fix:     "use a plugin that marks them, such as cnikit-ptp",
+			Message: fmt.Sprintf("the plugin %s does not mark the links of its pods, so %s%s",
+				first.Type, unmarked, a.opts.unreported()),
+			Fix: "use a plugin that marks them, such as cnikit-ptp",
 		}}
 	}
 	return nil

@@ -88,7 +88,7 @@ func (p *policies) pluginFindings() reconcile.Findings {
 	return reconcile.Findings{{
 		Code:    codeNoNotices,
 		Message: "new pods are not isolated until the kubelet reports their addresses",
-		Fix:     `use cnikit-bridge or cnikit-ptp without another "notify" in -conflist-template`,
+		Fix:     `add {"type": "` + conflist.NoticesType + `"} behind the first plugin of the conflist's template`,
 	}}
 }
 

@@ -2,9 +2,10 @@
 // ClusterNetworkPolicies, from the first packet of a pod.
 //
 // Pods of namespaces without policies start without the agent and the API server. All other pods wait until their
-// rules are in force. That needs a plugin that sends notices, such as cnikit-bridge or cnikit-ptp; with another plugin
-// the agent warns that new pods are unprotected until the kubelet reports their addresses. Faults are warnings, because
-// the rules in the kernel continue to work.
+// rules are in force. That needs a plugin that sends notices, as cnikit-bridge and cnikit-ptp do. Behind another
+// plugin, chain [github.com/cnikit/cnikit/overlay/policy/guard.Notices]; otherwise the agent warns that new pods are
+// unprotected until the kubelet reports their addresses. Faults are warnings, because the rules in the kernel continue
+// to work.
 //
 // The feature adds the [explain command], and the isolated pods to the status command.
 //

@@ -33,7 +33,7 @@ const (
 	PTPType       = "cnikit-ptp"
 	portmapType   = "cnikit-portmap"
 	bandwidthType = "cnikit-bandwidth"
-	NoticesType   = "cnikit-notices" // a delegate that is built into the first two
+	NoticesType   = "cnikit-notices" // chained, or a delegate that is built into the first two
 	LoopbackType  = "loopback"
 )
 

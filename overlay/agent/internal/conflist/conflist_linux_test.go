@@ -121,6 +121,23 @@ func TestServicesNeedPluginsThatUseThem(t *testing.T) {
 	require.Contains(t, made(t, k, Services{Notices: true}), "agent.sock")
 }
 
+func TestTheChainedPluginForNoticesIsKnownUnderAnyType(t *testing.T) {
+	for plugin, known := range map[string]bool{
+		`{"type":"cnikit-notices"}`:                          true,
+		`{"type":"agent-notices"}`:                           true,
+		`{"type":"report","notify":"cnikit-notices"}`:        true,
+		`{"type":"other-notices","agent":{"socket":"/its"}}`: false,
+	} {
+		k := newKeeper(t, templateOf(`{"type":"bridge"},`+plugin))
+		assert.Equal(t, known, k.SendsNotices(), plugin)
+		content := made(t, k, Services{Gate: true})
+		for _, text := range []string{`"gate"`, "agent.sock", `"cnikit-notices"`} {
+			assert.Equal(t, known, strings.Contains(content, text), "%s in %s", text, content)
+		}
+		assert.NotContains(t, made(t, k, Services{}), "agent.sock")
+	}
+}
+
 func TestTheNamedPluginsAreBrought(t *testing.T) {
 	from := t.TempDir()
 	for _, name := range []string{"cnikit-ipam", PTPType, "mine", "unnamed"} {

@@ -286,7 +286,7 @@ func (s Settings) newVersions() *install.Versions {
 // and other plugins count as older.
 func (s Settings) commonVersions(ctx context.Context, versions *install.Versions, conflist []byte) ([]byte, error) {
 	foreign := func(name string) bool {
-		return !slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType}, name)
+		return !slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType, NoticesType}, name)
 	}
 	if list, err := chain.Parse(conflist); err == nil && s.BinDir == "" &&
 		!slices.ContainsFunc(list.PluginTypes(), foreign) {

@@ -55,6 +55,7 @@ func Subnets(conflist []byte) (subnets []netip.Prefix) {
 // Keys has the keys of a plugin that the agent reads.
 type Keys struct {
 	Type, Bridge string
+	Notify       any // another plugin may give it any form
 
 	IPAM struct {
 		Type, DataDir string

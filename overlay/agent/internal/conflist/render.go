@@ -169,12 +169,13 @@ func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) 
 		return nil, fmt.Errorf("-serve=ipam: the conflist does not use %s; "+
 			"name it in ipam.type of the template, or do not serve ipam", plugin.Type)
 	}
-	if serve.Notices && !s.connect(members, useNotices) {
+	if serve.Notices && !s.connect(members, s.useNotices) {
 		return nil,
-			errors.New(`-serve=notices: the conflist does not have cnikit-bridge or cnikit-ptp without another "notify"; ` +
-				"change the template, or do not serve notices")
+			errors.New(`-serve=notices: the conflist does not have a plugin that sends notices; ` +
+				`add {"type": "` + NoticesType + `"} behind the first plugin of the template, or do not serve notices`)
 	}
-	gated := serve.Gated() && s.connect(members, serve.useGate)
+	useGate := func(config map[string]any) bool { return s.useGate(config, serve) }
+	gated := serve.Gated() && s.connect(members, useGate)
 	if !gated && !serve.IPAM && !serve.Notices {
 		return conflist, nil
 	}
@@ -183,13 +184,13 @@ func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) 
 
 // useGate uses only keys that released plugins accept: after a rollback, a runtime deletes a pod with the
 // conflist of its ADD.
-func (s Services) useGate(config map[string]any) bool {
-	if !useNotices(config) {
+func (s Settings) useGate(config map[string]any, serve Services) bool {
+	if !s.useNotices(config) {
 		return false
 	}
 	settings := agentSettings(config)
 	settings["gate"] = true
-	if !s.IPAM {
+	if !serve.IPAM {
 		settings["skipMTU"] = true
 	}
 	return true
@@ -224,13 +225,26 @@ func useIPAM(config map[string]any) bool {
 	return true
 }
 
-// useNotices also accepts another plugin, if the template says that it sends notices.
-func useNotices(config map[string]any) bool {
-	if config["notify"] == nil && (config["type"] == BridgeType || config["type"] == PTPType) {
-		config["notify"] = NoticesType
+func (s Settings) useNotices(config map[string]any) bool {
+	plugin, _ := config["type"].(string)
+	if !s.sendsNotices(Keys{Type: plugin, Notify: config["notify"]}) {
+		return false
 	}
-	return config["notify"] == NoticesType
+	config["notify"] = NoticesType
+	return true
 }
+
+// sendsNotices accepts a plugin of any type, if the template says that it sends notices. The end of a type is not
+// enough, because another project's plugin may report to its own agent.
+func (s Settings) sendsNotices(k Keys) bool {
+	if k.Notify != nil {
+		return k.Notify == NoticesType
+	}
+	return k.Ours() || k.Type == NoticesType || k.Type == s.Program+"-notices"
+}
+
+// SendsNotices reports whether a plugin of the conflist can report its pods to the agent.
+func (s Settings) SendsNotices() bool { return slices.ContainsFunc(s.keys, s.sendsNotices) }
 
 // ErrPluginsUnseen is not worth a warning: the node may be healthy, and its pods may not use host ports.
 var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins; " +
