@@ -74,7 +74,7 @@ func knownProfile(plugin string) Profile {
 	case "host-local", "static", "dhcp", "whereabouts", "cnikit-ipam":
 		return ProfileIPAM
 	case "loopback", "portmap", "cnikit-portmap", "tuning", "firewall", "bandwidth", "sbr", "vrf", "route-override",
-		"cnikit-bandwidth", "istio-cni", "linkerd-cni", "egress-cni":
+		"cnikit-bandwidth", "cnikit-notices", "istio-cni", "linkerd-cni", "egress-cni":
 		return ProfileChained
 	case "multus", "multus-shim", "flannel":
 		return ProfileMeta

@@ -17,7 +17,7 @@ import (
 func programs(t testing.TB) string {
 	dir, plugins := t.TempDir(), testenv.Build(t, "../../examples/bridge-vxlan/cnikit-bridge")
 	for name, program := range map[string]string{
-		"cnikit-bridge": plugins, "cnikit-ipam": plugins,
+		"cnikit-bridge": plugins, "cnikit-ipam": plugins, "cnikit-notices": plugins,
 		"thick-plugin": testenv.Build(t, "../../examples/thick-plugin"),
 		"testagent":    testenv.Build(t, "./internal/testagent"),
 	} {
@@ -53,6 +53,7 @@ func TestConformance(t *testing.T) {
 			Profile: cnitest.ProfileChained, Config: []byte(`{"type":"notices",` + agent + `}`),
 			Handler: remote.Client{}.Notices(),
 		},
+		"guard": {Profile: cnitest.ProfileChained, Config: []byte(`{"type":"cnikit-notices",` + agent + `}`)},
 		"bridge": {Profile: cnitest.ProfileInterface,
 			Config: []byte(`{"type":"cnikit-bridge","isDefaultGateway":true,"notify":"cnikit-notices",` + agent +
 				`,"ipam":{"remote":true,` + ranges + `}}`)},

@@ -27,6 +27,7 @@ RUN { [ -n "${NEWEST}" ] || cd internal/tools/release/pins; } && from=github.com
 RUN ln -s cnikit-bridge /out/cnikit-bandwidth
 RUN ln -s cnikit-bridge /out/cnikit-ipam
 RUN ln -s cnikit-bridge /out/cnikit-loopback
+RUN ln -s cnikit-bridge /out/cnikit-notices
 RUN ln -s cnikit-bridge /out/cnikit-portmap
 RUN ln -s cnikit-bridge /out/cnikit-ptp
 

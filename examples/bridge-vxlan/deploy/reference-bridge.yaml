@@ -9,6 +9,9 @@
 # cni/install; json writes a value with its quotes. With forceAddress the plugin replaces the
 # gateways if a Node is created again with other Pod CIDRs. The template uses only the first Pod CIDR
 # of each family, because the reference bridge keeps one IPv4 gateway.
+#
+# cnikit-notices lets NetworkPolicies protect a pod from its first packet. The agent installs it.
+# Its key "notify" keeps it working after a rollback to an agent that does not know its type.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -43,6 +46,7 @@ data:
               {{- end}}
             ]
           }
-        }
+        },
+        {"type": "cnikit-notices", "notify": "cnikit-notices"}
       ]
     }

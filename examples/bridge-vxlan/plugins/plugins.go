@@ -3,7 +3,6 @@ package plugins
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -14,7 +13,6 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/loopback"
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/remote"
@@ -29,7 +27,8 @@ import (
 func All() cni.Builtin {
 	agent := remote.Client{}
 	ipam := addresses{local: plugin.Plugin().Handler(), remote: agent.IPAM()}
-	delegates := cni.Executors{cni.Builtin{"cnikit-ipam": ipam, "cnikit-notices": agent.GatedNotices(admit)}, cni.Exec{}}
+	notices := guard.Notices()
+	delegates := cni.Executors{cni.Builtin{"cnikit-ipam": ipam, "cnikit-notices": notices}, cni.Exec{}}
 	bridge, ptp := bridge.Plugin(), ptp.Plugin()
 	bridge.Delegates, ptp.Delegates = delegates, delegates
 	return cni.Builtin{
@@ -39,31 +38,8 @@ func All() cni.Builtin {
 		"cnikit-portmap":   portmap.Plugin().Handler(),
 		"cnikit-loopback":  loopback.Plugin().Handler(),
 		"cnikit-bandwidth": shaper.Handler(),
+		"cnikit-notices":   notices,
 	}
-}
-
-// admit does the work of an agent with -network-policy for a pod whose namespace does not have policies.
-func admit(_ context.Context, p remote.Passage) error {
-	g := guard.Guard{Network: p.Network, Audit: p.Gate.Audit}
-	if err := g.Release(p.Addresses...); err != nil {
-		return cni.Errorf(cni.CodeTryAgain, "%w", err)
-	}
-	if len(p.Gate.Closed) == 0 || slices.Contains(p.Gate.Trusted, p.Namespace) {
-		return nil
-	}
-	node, err := netif.Current()
-	if err != nil {
-		return err
-	}
-	defer node.Close()
-	link, err := node.Link(p.Link)
-	if err == nil {
-		err = g.Restrict(guard.Link{Name: link.Name, Bridged: link.Master != 0, Addresses: p.Addresses})
-	}
-	if err != nil && !errors.Is(err, errors.ErrUnsupported) { // the agent warns of such a kernel
-		return cni.Errorf(cni.CodeTryAgain, "%w", err)
-	}
-	return nil
 }
 
 // addresses is cnikit-ipam: it runs in the agent if ipam.remote is true.
