@@ -12,8 +12,9 @@
 //		})
 //	}
 //
-// That program has the commands run, install, uninstall, status, plan, check, gc, ready, wait, version and help. If you
-// have your own command line, call [Run], which is just the run command. The [guide] builds an agent step by step.
+// That program has the commands run, install, uninstall, status, plan, check, gc, ready, wait, echo, version and help.
+// If you have your own command line, call [Run], which is just the run command. The [guide] builds an agent step by
+// step.
 //
 // # The command run
 //

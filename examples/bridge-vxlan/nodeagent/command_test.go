@@ -36,7 +36,7 @@ func TestProgram(t *testing.T) {
 		"help/of nothing": {
 			[]string{"help", "me"}, 1, "",
 			"cnikit-agent: command \"me\": is not known; use run, install, uninstall, status, plan, check, gc, " +
-				"ready, wait, version, explain, cleanup, public-key, rotate-key or help\n",
+				"ready, wait, echo, version, explain, cleanup, public-key, rotate-key or help\n",
 		},
 		"help/of too much": {
 			[]string{"help", "run", "install"}, 1, "", "cnikit-agent: argument \"install\": is one too many; name one command\n",
@@ -44,7 +44,7 @@ func TestProgram(t *testing.T) {
 		"an unknown command is reported": {
 			[]string{"remove"}, 1, "",
 			"cnikit-agent: command \"remove\": is not known; " +
-				"use run, install, uninstall, status, plan, check, gc, ready, wait, version, explain, cleanup, " +
+				"use run, install, uninstall, status, plan, check, gc, ready, wait, echo, version, explain, cleanup, " +
 				"public-key, rotate-key or help\n",
 		},
 		"run is the default": {
