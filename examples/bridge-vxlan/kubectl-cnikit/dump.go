@@ -28,9 +28,9 @@ type archive struct {
 }
 
 // secretPattern matches what is never wanted in a bug report. Our agent prints none of it, but another's may. The
-// first group stays. Flags count as secret by their name, or because their value comes from the pod's environment.
+// groups stay. Flags count as secret by their name, or because their value comes from the pod's environment.
 func secretPattern(nodes []*node) *regexp.Regexp {
-	names := []string{`(?:token|secret|password|passwd|credentials?|(?:private|api|preshared)[_-]?key)`}
+	names := []string{`(?:token|secret|password|passwd|credentials?|(?:private|api|preshared)[_-]?key|key-data)`}
 	for _, n := range nodes {
 		words := commandLine(n.container)
 		for i, word := range words {
@@ -45,19 +45,23 @@ func secretPattern(nodes []*node) *regexp.Regexp {
 		}
 	}
 	slices.Sort(names)
+	name := `(?:` + strings.Join(slices.Compact(names), "|") + `)`
 	const (
-		assigned = `(?:=(?:\\?")?|\\?" ?[:,] ?\\?"|: )` // as a flag, in a log, in JSON or in YAML
-		value    = `[^\s"\\]+`
-		pem      = `-----BEGIN [A-Z ]*PRIVATE KEY-----(?:[\w\s+/=]|\\n)*`
-		jwt      = `eyJ[\w-]+\.[\w-]+\.[\w-]+`
+		lines = `(?:[\w\s+/=|]|\\n)*` // also in JSON, or quoted in a report
+		pem   = `-----BEGIN [A-Z ]*PRIVATE KEY-----` + lines
 	)
-	keys := strings.Join(slices.Compact(names), "|")
-	return regexp.MustCompile(pem + `|` + jwt + `|(?i:((?:` + keys + `)` + assigned + `|bearer )(?:` + pem + `|` + value + `))` +
-		`|(://)[^\s/:@"]+:[^\s/@"]+`)
+	return regexp.MustCompile(`(?i)` + strings.Join([]string{
+		pem,
+		lines + `-----END [A-Z ]*PRIVATE KEY-----`,                      // the tail of a log may lack the first line
+		`eyJ[\w-]+\.[\w-]+\.[\w-]+`,                                     // a JSON web token
+		`(://)[^\s/:@"]+:[^\s/@"]+`,                                     // a URL with a password
+		`(` + name + `(?:=|\\?" ?[:,] ?)\\?")(?:` + pem + `|[^"\\\n]+)`, // a quoted value in a log or in JSON
+		`(` + name + `(?:=|: )|bearer )(?:` + pem + `|[^\s"\\]+)`,
+	}, "|"))
 }
 
 func (a *archive) add(name, text string) {
-	text = escape(a.secrets.ReplaceAllString(text, "${1}${2}REDACTED"), "\n\t")
+	text = escape(a.secrets.ReplaceAllString(text, "${1}${2}${3}REDACTED"), "\n\t")
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	err := a.tar.WriteHeader(&tar.Header{

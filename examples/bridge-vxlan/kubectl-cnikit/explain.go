@@ -16,9 +16,9 @@ import (
 type refusal struct{ error }
 
 // explanation runs explain on a node. The result has at least one connection.
-func (p *plugin) explanation(ctx context.Context, n *node, namespace string, args ...string) (policy.Explanation, error) {
+func (p *plugin) explanation(ctx context.Context, n *node, space string, args ...string) (policy.Explanation, error) {
 	var e policy.Explanation
-	out, err := p.ask(ctx, n, "explain", append([]string{"-json", "-namespace=" + namespace}, args...)...)
+	out, err := p.ask(ctx, n, "explain", append([]string{"-json", "-namespace=" + space}, args...)...)
 	if err != nil {
 		return e, err
 	}
@@ -40,17 +40,22 @@ func (p *plugin) explain(ctx context.Context, args []string) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	source, sourceNotes := p.askEnd(ctx, nodes, e.Connections[0].From.Node, e, args)
-	target, targetNotes := source, []string(nil)
-	if to := e.Connections[0].To.Node; to != e.Connections[0].From.Node {
-		target, targetNotes = p.askEnd(ctx, nodes, to, e, args)
-	}
-	e = merge(source, target)
-	e.Notes = slices.Concat(e.Notes, sourceNotes, targetNotes)
+	var answers []policy.Explanation
+	var notes []string
 	code := exitOK
-	for _, c := range e.Connections {
-		code = max(code, map[policy.Verdict]int{policy.Unknown: exitUnknown, policy.Denied: exitFault}[c.Verdict])
+	for _, name := range slices.Compact([]string{e.Connections[0].From.Node, e.Connections[0].To.Node}) {
+		answer, faults, err := p.askEnd(ctx, nodes, name, e, args)
+		if err != nil {
+			answer, code = e, exitUnknown
+			faults = []string{fmt.Sprintf("the agent on %s has not confirmed this: %v", name, err)}
+		}
+		answers, notes = append(answers, answer), append(notes, faults...)
 	}
+	e = merge(answers[0], answers[len(answers)-1])
+	for _, note := range notes {
+		e.Notes = append(e.Notes, escape(note, ""))
+	}
+	code = max(code, map[policy.Verdict]int{policy.Unknown: exitUnknown, policy.Denied: exitFault}[e.Verdict])
 	if p.output == "json" {
 		return code, printJSON(p.stdout, e)
 	}
@@ -70,30 +75,26 @@ func (p *plugin) firstExplanation(ctx context.Context, nodes []*node, args []str
 	return e, err
 }
 
-// askEnd returns the answer of an end's node, and its faults as notes. Without an answer, the prediction stays.
+// askEnd returns the answer of an end's node, and its faults, which may keep it from enforcing that answer.
 func (p *plugin) askEnd(
 	ctx context.Context, nodes []*node, name string, prediction policy.Explanation, args []string,
-) (e policy.Explanation, notes []string) {
+) (e policy.Explanation, faults []string, err error) {
 	if name == "" { // the end is outside the cluster
-		return prediction, nil
+		return prediction, nil, nil
 	}
 	n := named(nodes, name)
-	err := errors.New("it does not run, or the node is not selected")
-	if n != nil && n.reachable() {
-		e, err = p.explanation(ctx, n, p.namespace, args...)
+	if n == nil || !n.reachable() {
+		return e, nil, errors.New("it does not run, or the node is not selected")
 	}
-	if err == nil && len(e.Connections) != len(prediction.Connections) {
-		err = errors.New("it sees other IP families")
+	e, err = p.explanation(ctx, n, p.namespace, args...)
+	if err != nil || len(e.Connections) != len(prediction.Connections) {
+		return e, nil, cmp.Or(err, errors.New("it sees other IP families"))
 	}
-	if err != nil {
-		note := fmt.Sprintf("the agent on %s has not confirmed this: %v", name, err)
-		return prediction, []string{escape(note, "")}
-	}
-	s, _ := p.agentStatus(ctx, n) // the verdict stands without it
+	s, err := p.agentStatus(ctx, n)
 	for _, f := range filter(s.Findings, func(f finding) bool { return f.severity() == fault }) {
-		notes = append(notes, escape(fmt.Sprintf("%s has the fault %s: %s", name, f.Code, f.Message), ""))
+		faults = append(faults, fmt.Sprintf("%s has the fault %s: %s", name, f.Code, f.Message))
 	}
-	return e, notes
+	return e, faults, err
 }
 
 // merge takes egress from the source's agent, and ingress from the target's. It keeps the notes that they share,
@@ -103,7 +104,7 @@ func merge(source, target policy.Explanation) policy.Explanation {
 	for i, c := range source.Connections {
 		c.To, c.Ingress = target.Connections[i].To, target.Connections[i].Ingress
 		c.Verdict = worse(c.Egress.Verdict, c.Ingress.Verdict)
-		e.Verdict = worse(cmp.Or(e.Verdict, c.Verdict), c.Verdict)
+		e.Verdict = worse(e.Verdict, c.Verdict)
 		e.Connections = append(e.Connections, c)
 	}
 	e.Notes = filter(source.Notes, func(note string) bool { return slices.Contains(target.Notes, note) })

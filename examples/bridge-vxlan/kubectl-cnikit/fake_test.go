@@ -103,7 +103,7 @@ func (c *cluster) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		c.writes = append(c.writes, r.Method+" "+r.URL.Path)
 	}
 	switch {
-	case call == c.forbidden:
+	case call == c.forbidden, call == "GET exec":
 		w.WriteHeader(http.StatusForbidden)
 		fmt.Fprintf(w, `{"kind":"Status","apiVersion":"v1","status":"Failure","code":403,"message":"cannot %s"}`, call)
 	case call == "GET nodes":
@@ -164,8 +164,6 @@ func (c *cluster) stream(ctx context.Context, u *url.URL, stdout, stderr io.Writ
 	c.mu.Unlock()
 	out := c.agent(ctx, node, line[1:])
 	switch {
-	case c.forbidden == "POST exec":
-		return fmt.Errorf("cannot %s", c.forbidden)
 	case out != nil:
 	case line[1] == "echo":
 		out = c.echo(node, line[2])

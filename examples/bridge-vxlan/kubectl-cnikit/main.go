@@ -73,7 +73,7 @@ func (o *options) flags() *pflag.FlagSet {
 	clientcmd.BindOverrideFlags(&o.overrides, f, names)
 	f.VisitAll(func(one *pflag.Flag) { one.Hidden = one.Name != "context" && one.Name != "namespace" })
 	f.StringVar(&o.kubeconfig, "kubeconfig", "", "kubeconfig `file`")
-	f.StringVar(&o.agentNamespace, "agent-namespace", "", "namespace of the agents, also for explain (default kube-system)")
+	f.StringVar(&o.agentNamespace, "agent-namespace", "", "the agents' namespace, also for explain (default kube-system)")
 	f.StringVarP(&o.selector, "selector", "l", "app.kubernetes.io/name=cnikit", "`labels` of the agents' pods")
 	f.StringSliceVar(&o.nodes, "nodes", nil, "only the nodes with these `names`")
 	f.StringVar(&o.nodeSelector, "node-selector", "", "only the nodes with these `labels`")

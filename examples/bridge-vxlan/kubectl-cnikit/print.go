@@ -251,7 +251,7 @@ func (g *page) probes(probes []*probe) {
 		g.line("%-9s %s", kind+":", cmp.Or(strings.Join(counts, ", "), "not tried"))
 		failed := filter(probes, func(one *probe) bool { return one.Kind == kind && one.failed() })
 		for _, one := range failed[:min(len(failed), mostExamples)] {
-			g.line("  %s: %s", join(" to ", one.From, one.To), one.Error)
+			g.line("  %s, %s: %s", join(" to ", one.From, one.To), one.Family, one.Error)
 		}
 	}
 }

@@ -41,9 +41,7 @@ func (p *plugin) status(ctx context.Context) (int, error) {
 		return 0, err
 	}
 	if p.runCheck {
-		each(ctx, p.sample(r, filter(r.Nodes, func(n *node) bool { return n.answered }), "check"), func(n *node) {
-			p.check(ctx, r, n)
-		})
+		p.checkNodes(ctx, r, filter(r.Nodes, func(n *node) bool { return n.answered }))
 	}
 	return p.print(ctx, r)
 }
@@ -147,7 +145,11 @@ func (s agentStatus) textFindings() (found []finding) {
 	return found
 }
 
-// check adds the faults that an agent's check finds. It costs a list of all Nodes, and pings.
+// checkNodes adds the faults that the agents' check finds. It takes a sample, because each check lists all Nodes.
+func (p *plugin) checkNodes(ctx context.Context, r *report, nodes []*node) {
+	each(ctx, p.sample(r, nodes, "check"), func(n *node) { p.check(ctx, r, n) })
+}
+
 func (p *plugin) check(ctx context.Context, r *report, n *node) {
 	args := []string{"-json"}
 	if n.old {

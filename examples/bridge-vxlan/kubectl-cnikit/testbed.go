@@ -181,31 +181,30 @@ func (t *testbed) awaitPods(ctx context.Context) error {
 			break
 		}
 	}
-	var lacking []string
-	var example *corev1.Pod
-	t.sites = slices.DeleteFunc(t.sites, func(s *site) bool {
-		for _, pod := range []*corev1.Pod{s.client, s.server} {
-			if !podReady(pod) {
-				lacking, example = append(lacking, s.Name), cmp.Or(example, pod)
-				return true
-			}
-		}
-		return false
-	})
-	if example == nil {
+	idle := filter(t.sites, func(s *site) bool { return s.unreadyPod() != nil })
+	if len(idle) == 0 {
 		return nil
 	}
-	t.report.miss("%s, where the test pods did not start: %s", some(lacking), podTrouble(example))
-	if example.Status.PodIP != "" && !t.copyPullSecrets && t.hasPullSecrets() {
-		t.report.skip("the agents' pull secrets; to use them, add --copy-pull-secrets")
+	var names []string
+	for _, s := range idle {
+		names = append(names, s.Name)
 	}
+	t.report.miss("pods on %s, which did not start: %s", some(names), podTrouble(idle[0].unreadyPod()))
+	if len(idle[0].pod.Spec.ImagePullSecrets) > 0 && !t.copyPullSecrets {
+		t.report.skip("the agents' pull secrets; if the image cannot be pulled, add --copy-pull-secrets")
+	}
+	t.sites = filter(t.sites, func(s *site) bool { return s.unreadyPod() == nil })
 	return t.findStuckPods(ctx, t.report, t.space.Name)
 }
 
-func (t *testbed) hasPullSecrets() bool {
-	return slices.ContainsFunc(t.report.Nodes, func(n *node) bool {
-		return n.pod != nil && len(n.pod.Spec.ImagePullSecrets) > 0
-	})
+func (s *site) unreadyPod() *corev1.Pod {
+	switch {
+	case !podReady(s.client):
+		return s.client
+	case !podReady(s.server):
+		return s.server
+	}
+	return nil
 }
 
 func (t *testbed) refreshPods(ctx context.Context) error {

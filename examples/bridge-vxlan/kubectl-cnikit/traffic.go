@@ -42,9 +42,8 @@ func (p *plugin) test(ctx context.Context) (int, error) {
 	r.Suspects = suspects(r.Probes)
 	doubtful := append(old, filter(nodes, func(n *node) bool { return slices.Contains(r.Suspects, n.Name) })...)
 	if len(doubtful) > 0 && ctx.Err() == nil {
-		doubtful = p.sample(r, doubtful, "check")
-		p.say("Running check on %s", some(nodeNames(doubtful, func(*node) bool { return true })))
-		each(ctx, doubtful, func(n *node) { p.check(ctx, r, n) })
+		p.say("Asking the agents to check their nodes")
+		p.checkNodes(ctx, r, doubtful)
 	}
 	return p.print(ctx, r)
 }
@@ -61,9 +60,10 @@ func (p *plugin) testNodes(r *report) (chosen, old []*node) {
 	omit(r.miss, "the node is not ready, or its agent does not answer", func(n *node) bool {
 		return !n.Ready || !n.answered
 	})
-	omit(r.skip, "the node is cordoned; to include it, name it in --nodes", func(n *node) bool {
-		return n.object.Spec.Unschedulable && len(p.nodes) == 0
-	})
+	cordoned := func(n *node) bool { return n.object.Spec.Unschedulable }
+	if len(p.nodes) == 0 && len(filter(nodes, cordoned)) < len(nodes) { // a test pod would hold up a drain
+		omit(r.skip, "the node is cordoned; to include it, name it in --nodes", cordoned)
+	}
 	tooOld := func(n *node) bool { return n.old && p.image == "" }
 	old = filter(nodes, tooOld)
 	omit(r.miss, "the agent's image lacks the command echo; give a newer one with --image", tooOld)

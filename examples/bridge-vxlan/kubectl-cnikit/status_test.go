@@ -1,0 +1,176 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	corev1 "k8s.io/api/core/v1"
+)
+
+func crashLoop(pod *corev1.Pod, message string) {
+	pod.Status.Conditions = nil
+	pod.Status.ContainerStatuses = []corev1.ContainerStatus{{
+		Name:  "agent",
+		State: corev1.ContainerState{Waiting: &corev1.ContainerStateWaiting{Reason: "CrashLoopBackOff"}},
+		LastTerminationState: corev1.ContainerState{
+			Terminated: &corev1.ContainerStateTerminated{ExitCode: 1, Reason: "Error", Message: message},
+		},
+	}}
+}
+
+func TestOneFaultOnManyNodesIsOneEntry(t *testing.T) {
+	c := newCluster(504)
+	c.agent = func(_ context.Context, node string, _ []string) *output {
+		return prints(fmt.Sprintf(`{"build":"v1","device":"net0","mtu":1450,"findings":[
+			{"level":"warning","code":"firewall-drops-pods","message":"FORWARD drops pods of %s","fix":"accept them"},
+			{"level":"advisory","code":"tunnel-tracked","message":"the tunnel is tracked"}],
+			"problems":[{"node":"windows1","message":"windows1 has no Pod CIDR"}]}`, node), 0)
+	}
+	crashLoop(&c.agents[0], "-mtu=1: is too small\n")
+	c.nodes[1].Status.Conditions[0] = corev1.NodeCondition{
+		Type: corev1.NodeReady, Status: corev1.ConditionUnknown, Message: "Kubelet stopped posting node status.",
+	}
+	c.agents = slices.Delete(c.agents, 2, 4)
+	code, stdout, _ := c.run(t.Context(), t, "status")
+	assert.Equal(t, exitFault, code)
+	golden(t, "status.txt", stdout)
+	assert.Len(t, c.execs, 500)
+	assert.Empty(t, c.writes)
+}
+
+func TestAdvisoriesAreHealthy(t *testing.T) {
+	c := newCluster(2)
+	c.agent = answers("status", prints(`{"findings":[{"level":"advisory","code":"tunnel-tracked"}]}`, 0))
+	assert.Equal(t, "healthy", c.report(t, exitOK, "status").Result)
+}
+
+func TestStatusRunsCheckOnRequest(t *testing.T) {
+	c := newCluster(2)
+	c.agent = answers("check", prints(`{"results":[{"level":"fail","code":"narrow-path"}]}`, 2))
+	c.report(t, exitOK, "status")
+	assert.Len(t, c.report(t, exitFault, "status", "--check").nodesByCode()["narrow-path"], 2)
+}
+
+func TestSilentAgentIsUnknown(t *testing.T) {
+	c := newCluster(1)
+	c.agent = func(context.Context, string, []string) *output {
+		<-t.Context().Done() // like a handshake that ignores its deadline
+		return nil
+	}
+	a := c.report(t, exitUnknown, "status", "--timeout=1ms", "--request-timeout=1m")
+	assert.Equal(t, map[string][]string{codeAgentUnreachable: {"node1"}}, a.nodesByCode())
+}
+
+func TestLastReportOfStoppedAgentIsNotHealthy(t *testing.T) {
+	c := newCluster(1)
+	c.agent = answers("status", prints(healthyStatus, 1))
+	c.report(t, exitUnknown, "status")
+}
+
+// This test uses the real executor.
+func TestRefusalsNameThePermission(t *testing.T) {
+	for call, want := range map[string]int{"GET nodes": exitUnknown, "POST exec": exitUnknown, "GET events": exitOK} {
+		c := newCluster(2)
+		c.forbidden = call
+		server := httptest.NewServer(c)
+		defer server.Close()
+		config := filepath.Join(t.TempDir(), "kubeconfig")
+		require.NoError(t, os.WriteFile(config, nil, 0o600))
+		var out bytes.Buffer
+		p := &plugin{stdout: &out, stderr: &out}
+		p.stream = c.stream
+		if call == "POST exec" {
+			p.stream = p.remoteCommand
+		}
+		assert.Equal(t, want, p.run(t.Context(), []string{"status", "--kubeconfig", config, "-s", server.URL}), call)
+		assert.Equal(t, 1, strings.Count(out.String(), "cannot "+call), out.String())
+	}
+}
+
+func TestTextFromTheClusterIsEscaped(t *testing.T) {
+	const hostile = "a\x1b[2J\u009b\u202e\r\nHealthy: b"
+	quoted, err := json.Marshal(hostile)
+	require.NoError(t, err)
+	c := newCluster(3)
+	crashLoop(&c.agents[0], hostile)
+	c.agent = func(_ context.Context, _ string, args []string) *output {
+		return prints(strings.ReplaceAll(map[string]string{
+			"status":  `{"build":X,"device":X,"findings":[{"code":X,"message":X,"fix":X}]}`,
+			"explain": `{"connections":[{"from":{"name":X,"node":"node2"},"egress":{"reason":X}}],"notes":[X]}`,
+			"echo":    `{"10.244.0.2:8080":{"error":X}}`,
+		}[args[0]], "X", string(quoted)), 0)
+	}
+	for _, line := range []string{"status", "status -o json", "test", "explain a b 80", "explain a b 80 -o json"} {
+		_, stdout, stderr := c.run(t.Context(), t, strings.Fields(line)...)
+		assert.Contains(t, stdout, `\u202e`, line)
+		assert.False(t, strings.ContainsAny(stdout+stderr, "\x1b\u009b\u202e\r"), line)
+		assert.NotContains(t, stdout+stderr, "\nHealthy", line)
+		assert.Equal(t, strings.HasSuffix(line, "json"), json.Valid([]byte(stdout)), line)
+	}
+}
+
+func TestOldAgents(t *testing.T) {
+	status, check := testdata(t, "4992cb1f42-status.json"), testdata(t, "4992cb1f42-check.txt")
+	c := newCluster(2)
+	c.agent = func(_ context.Context, _ string, args []string) *output {
+		switch strings.Join(args, " ") {
+		case "status -json":
+			return prints(status, 0)
+		case "check":
+			return prints(check, 2)
+		case "status -json -brief", "check -json":
+			return &output{stderr: []byte("cnikit-agent: flag provided but not defined"), code: 1}
+		}
+		return nil
+	}
+	code, stdout, _ := c.run(t.Context(), t, "test")
+	assert.Equal(t, exitFault, code)
+	golden(t, "test-old.txt", stdout)
+	assert.Empty(t, c.writes)
+
+	status, c.agent = healthyStatus, func(_ context.Context, _ string, args []string) *output {
+		return map[string]*output{"-brief": {code: 1}}[args[len(args)-1]]
+	}
+	c.report(t, exitOK, "status")
+	c.report(t, exitUnknown, "test")
+	assert.NotEmpty(t, c.report(t, exitOK, "test", "--image=new").Probes)
+	assert.Equal(t, "new", c.pods[0].Spec.Containers[0].Image)
+}
+
+func TestAgentIsFoundByItsPodSpec(t *testing.T) {
+	c := newCluster(1)
+	c.agents[0].Spec.Containers = []corev1.Container{
+		{Name: "sidecar", Command: []string{"/proxy"}},
+		{Name: "net", Args: []string{"run", "--status-file", "/run/a", "-mtu=1400", "-socket=/run/b"}},
+	}
+	c.agents[0].Status.ContainerStatuses[0].Name = "net"
+	c.report(t, exitOK, "-l", "app=net", "status", "-n", "net")
+	want := []string{entrypoint, "status", "--status-file", "/run/a", "-socket=/run/b", "-json", "-brief"}
+	assert.Equal(t, [][]string{want}, c.execs)
+}
+
+func TestBadCommandLines(t *testing.T) {
+	for line, want := range map[string]string{
+		"": "is not known", "stat": `"stat"`, "status node1": "--nodes", "explain a b": "PORT", "test --bad": "--bad",
+		"status -o yaml": "yaml", "test --max-nodes=0": "--max-nodes", "test --timeout=0": "--timeout",
+		"status --selector=": "--selector", "status --nodes=node1,node9": "node9",
+	} {
+		code, stdout, stderr := newCluster(1).run(t.Context(), t, strings.Fields(line)...)
+		assert.Equal(t, exitUnknown, code, line)
+		assert.Empty(t, stdout, line)
+		assert.Contains(t, stderr, want, line)
+	}
+	code, _, stderr := newCluster(0).run(t.Context(), t, "status")
+	assert.Equal(t, exitUnknown, code)
+	assert.Contains(t, stderr, "--selector")
+}
