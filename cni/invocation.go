@@ -147,6 +147,10 @@ func guardNetNS(inv Invocation, allowOwn bool) (NetNS, error) {
 		ns.Gone = true
 		return ns, nil
 	}
+	if ns.Path == names.NoNetNS { // it cannot lead to a wrong namespace
+		ns.Gone = inv.Command == CommandDel
+		return ns, nil
+	}
 	kind, err := inspectNetNS(ns.Path)
 	if err != nil {
 		return ns, Errorf(codeOfNetNSError(err), "look at CNI_NETNS=%q: %w", ns.Path, err)

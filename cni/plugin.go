@@ -55,7 +55,7 @@ type Plugin[C any] struct {
 	Versions       []string      // of the specification; default SupportedVersions
 	Timeout        time.Duration // of one call, without its undo steps; 0: no limit
 	Delegates      Executor      // finds delegates; default Exec{}
-	AllowHostNetNS bool          // serve requests for the plugin's own namespace
+	AllowHostNetNS bool          // serve requests for the plugin's own namespace; cnitest.Invoke works without it
 
 	// Log returns the log file of a request, in addition to standard error; default: no
 	// file. It gets the configuration as far as it decodes, which may be invalid. The

@@ -1,6 +1,6 @@
 // Package cnitest tests CNI plugins and overlay networks in real network namespaces, without a runtime or a cluster. It
 // has a conformance kit and fixtures for your own tests. Start with [Run] and the [guide]; "unshare -rnm go test" works
-// without root.
+// without root. [Invoke] calls the logic of a plugin without any namespace, on every platform.
 //
 // # The conformance kit
 //
@@ -36,8 +36,8 @@
 // # The files
 //
 // Files of the kit begin with suite (one run against a plugin), case (its cases by group, and the tables cases.tsv and
-// rules.tsv), kill (killed plugins) and report; scripted.go also belongs to the kit. The fixtures are in namespace,
-// needs, process, underlay, ping, flow, state and monitor.
+// rules.tsv), kill (killed plugins) and report; scripted.go also belongs to the kit. The fixtures are in invoke,
+// namespace, needs, process, underlay, ping, flow, state and monitor.
 //
 // The package is for tests and demonstrations. For a container runtime, see [github.com/cnikit/cnikit/cni/chain].
 //

@@ -24,6 +24,8 @@ func (m *Monitor) Changes() ([]Change, error) {
 // Close closes the resources of [Namespace.Monitor].
 func (m *Monitor) Close() {}
 
+func mayChangeNetwork() bool { return false }
+
 func icmpSocket(netip.Addr, bool) (*os.File, error) {
 	return nil, fmt.Errorf("open raw socket: %w", errors.ErrUnsupported)
 }

@@ -104,3 +104,10 @@ func socketIn(fd string, inode uint64) bool {
 	var stat unix.Stat_t
 	return unix.Fstat(ns, &stat) == nil && stat.Ino == inode
 }
+
+// mayChangeNetwork reports whether the calling thread has CAP_NET_ADMIN, or cannot tell.
+func mayChangeNetwork() bool {
+	var sets [2]unix.CapUserData
+	err := unix.Capget(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &sets[0])
+	return err != nil || sets[0].Effective&(1<<unix.CAP_NET_ADMIN) != 0
+}

@@ -6,13 +6,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/loopback"
 )
 
 func TestStatusNeedsNothing(t *testing.T) {
-	_, err := loopback.Plugin().Handler().Handle(t.Context(), cni.Invocation{
-		Command: cni.CommandStatus,
-		Config:  []byte(`{"cniVersion": "1.1.0", "name": "cni-loopback", "type": "loopback"}`),
-	})
+	_, err := cnitest.Invoke(t, loopback.Plugin().Handler(), cni.Invocation{Command: cni.CommandStatus})
 	require.NoError(t, err)
 }

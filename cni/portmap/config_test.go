@@ -1,13 +1,13 @@
 package portmap_test
 
 import (
-	"context"
 	"errors"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/portmap"
 )
 
@@ -22,10 +22,8 @@ func TestInvalidValues(t *testing.T) {
 		`"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, "protocol": "icmp"}]}`: `runtimeConfig.portMappings[0].protocol="icmp": has no ports that can be mapped; use tcp, udp or sctp`,
 		`"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, "hostIP": "1.2.3"}]}`:  `runtimeConfig.portMappings[0].hostIP="1.2.3": is not an IP address; use an address of the node, or leave it out for all`,
 	} {
-		_, err := portmap.Plugin().Handler().Handle(context.Background(), cni.Invocation{
-			Command: cni.CommandStatus,
-			Config:  []byte(`{"cniVersion": "1.1.0", "name": "pods", "type": "cnikit-portmap", ` + members + `}`),
-		})
+		status := cni.Invocation{Command: cni.CommandStatus, Config: []byte("{" + members + "}")}
+		_, err := cnitest.Invoke(t, portmap.Plugin().Handler(), status)
 		var field *cni.FieldError
 		require.True(t, errors.As(err, &field), "%s: %v", members, err)
 		require.Contains(t, field.Error(), want)

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/state"
 )
 
@@ -93,18 +94,15 @@ func TestLifeOfAValue(t *testing.T) {
 func TestFailedAdd(t *testing.T) {
 	g := newRig(t)
 	add := func(name string, outcome error) error {
-		_, err := cni.Plugin[struct{}]{
+		_, err := cnitest.Invoke(t, cni.Plugin[struct{}]{
 			Add: func(_ context.Context, r *request) (*cni.Result, error) {
 				require.NoError(t, state.Of(r, g.Options).Save(value{"draft"}))
 				require.NoError(t, state.Of(r, g.Options).Save(value{name}))
 				return &cni.Result{}, outcome
 			},
 			Del: cni.NoState[struct{}], Check: cni.NoState[struct{}], GC: cni.NoState[struct{}],
-			Status: cni.Ready[struct{}], AllowHostNetNS: true,
-		}.Handler().Handle(t.Context(), cni.Invocation{
-			Command: cni.CommandAdd, ContainerID: "c1", IfName: "eth0", NetNS: "/proc/self/ns/net",
-			Config: []byte(`{"cniVersion": "1.1.0", "name": "net", "type": "t"}`),
-		})
+			Status: cni.Ready[struct{}],
+		}.Handler(), cni.Invocation{Config: []byte(`{"name": "net", "type": "t"}`)})
 		return err
 	}
 	failure := errors.New("failure")

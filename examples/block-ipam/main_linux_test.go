@@ -98,15 +98,12 @@ func TestRefusedConfigurations(t *testing.T) {
 		`"subnet": "10.88.0.0/16", "blockSize": 26`:          "ipam.blockSize=26",
 		`"kubeconfig": "/nowhere"`:                           "ipam.ranges=null",
 	} {
-		call := cni.Invocation{
-			Command: cni.CommandAdd, ContainerID: "web", IfName: "eth0", NetNS: "/proc/self/ns/net",
-			Config: fmt.Appendf(nil, `{"cniVersion": "1.1.0", "name": "net", "ipam": {"dataDir": %q, %s}}`, t.TempDir(), keys),
-		}
-		_, err := handler().Handle(t.Context(), call)
+		call := cni.Invocation{Config: fmt.Appendf(nil, `{"ipam": {"dataDir": %q, %s}}`, t.TempDir(), keys)}
+		_, err := cnitest.Invoke(t, handler(), call)
 		require.ErrorContains(t, err, want)
 		assert.Equal(t, cni.CodeInvalidConfig, cni.AsError(err).Code)
 		call.Command = cni.CommandDel
-		_, err = handler().Handle(t.Context(), call)
+		_, err = cnitest.Invoke(t, handler(), call)
 		require.NoError(t, err, keys)
 	}
 }

@@ -7,6 +7,10 @@ import (
 	"unicode/utf8"
 )
 
+// NoNetNS is the CNI_NETNS of a test without a container. Nothing can be created below /dev/null, and the last part
+// explains the error of a plugin that opens it.
+const NoNetNS = "/dev/null/cnitest.Invoke-has-no-network-namespace"
+
 // maxInterface is IFNAMSIZ without the terminating zero, in bytes.
 const maxInterface = 15
 

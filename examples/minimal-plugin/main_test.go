@@ -1,0 +1,33 @@
+package main
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/cnitest"
+)
+
+// These tests need neither root nor Linux.
+
+func TestAddPutsItsNameServersFirst(t *testing.T) {
+	config := `{"dns": {"nameservers": ["192.0.2.53"]}, "prevResult": {"dns": {"nameservers": ["192.0.2.54"]}}}`
+	result, err := cnitest.Invoke(t, plugin().Handler(), cni.Invocation{Config: []byte(config)})
+	require.NoError(t, err)
+	require.Equal(t, []string{"192.0.2.53", "192.0.2.54"}, result.DNS.Nameservers)
+}
+
+func TestAddKeepsThePreviousResult(t *testing.T) {
+	const prev = `{"cniVersion": "1.1.0", "interfaces": [{"name": "eth0", "sandbox": "/n", "unknown": 1}],
+		"ips": [{"interface": 0, "address": "10.0.0.5/24"}], "dns": {"domain": "example.org"}}`
+	result, err := cnitest.Invoke(t, plugin().Handler(), cni.Invocation{Config: []byte(`{"prevResult": ` + prev + `}`)})
+	require.NoError(t, err)
+	require.JSONEq(t, prev, result.String())
+}
+
+func TestAddNeedsAnEarlierPlugin(t *testing.T) {
+	_, err := cnitest.Invoke(t, plugin().Handler(), cni.Invocation{})
+	require.Error(t, err)
+	require.Equal(t, cni.CodeInvalidConfig, cni.AsError(err).Code)
+}
