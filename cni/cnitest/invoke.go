@@ -17,16 +17,16 @@ import (
 const NoNetNS = known.NoNetNS
 
 // Invoke calls a plugin without a container, so it works without root and on any platform. The call takes the same path
-// as a runtime's: the handler decodes and validates the configuration, prevResult and runtimeConfig, and undoes a failed
-// ADD. Invoke returns the result of an ADD, nil for other commands, or the plugin's error as a [*cni.Error].
+// as a runtime's: the handler decodes and validates the configuration, prevResult and runtimeConfig, and undoes a
+// failed ADD. Invoke returns the result of an ADD, nil for other commands, or the plugin's error as a [*cni.Error].
 //
 // By default it runs ADD for the interface eth0 of the container "c1", and logs to the test. The configuration needs
 // only the plugin's own keys: cniVersion defaults to the newest, name to "test", type to "plugin", and the valid
 // attachments of a GC to none. For an IPAM result, put a [Scripted] into the plugin's Delegates.
 //
 // Invoke is not a fake kernel. The test fails if the plugin returns an error from opening [NoNetNS], which is gone for
-// DEL; use a [Lifecycle] for such a plugin. With root, the handler runs in an empty network namespace, so that it cannot
-// change the machine's network or dial its loopback. Goroutines that it starts are outside of that namespace.
+// DEL; use a [Lifecycle] for such a plugin. With root, the handler runs in an empty network namespace, so that it
+// cannot change the machine's network or dial its loopback. Goroutines that it starts are outside of that namespace.
 func Invoke(t testing.TB, plugin cni.Handler, inv cni.Invocation) (*cni.Result, error) {
 	t.Helper()
 	if inv.NetNS != "" && inv.NetNS != NoNetNS {

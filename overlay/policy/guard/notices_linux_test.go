@@ -51,7 +51,8 @@ func (r *chainRig) add(namespace, version, result string, later ...string) (*cni
 		"mine": guard.Notices(), "failing": &cnitest.Scripted{},
 	})}
 	return runner.Add(r.Context(), list, chain.Attachment{
-		ContainerID: "c", NetNS: r.pod.NS.Path(), IfName: "eth0", Args: cni.Args{{Key: "K8S_POD_NAMESPACE", Value: namespace}},
+		ContainerID: "c", NetNS: r.pod.NS.Path(), IfName: "eth0",
+		Args: cni.Args{{Key: "K8S_POD_NAMESPACE", Value: namespace}},
 	})
 }
 
@@ -160,7 +161,8 @@ func TestNoticesConformWithoutAnAgent(t *testing.T) {
 				options.Run = "^del/leaves-nothing$"
 			}
 			cnitest.Run(t, cnitest.Target{
-				Handler: guard.Notices(), Profile: cnitest.ProfileChained, Config: []byte(`{"type": "mine", "agent": ` + agent + `}`),
+				Handler: guard.Notices(), Profile: cnitest.ProfileChained,
+				Config: []byte(`{"type": "mine", "agent": ` + agent + `}`),
 			}, options)
 		})
 	}
