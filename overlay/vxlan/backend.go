@@ -62,16 +62,17 @@ func New(c Config) (*Backend, error) {
 		After: []reconcile.Target{b.devices}, Equal: equal[device],
 	})
 	device := []reconcile.Target{b.devices}
-	b.addresses = reconcile.NewTable("vxlan addresses", addressStore(b.kernel),
+	entries := b.kernel.entries()
+	b.addresses = reconcile.NewTable("vxlan addresses", entries.Addresses(),
 		reconcile.TableOptions[netip.Prefix, hostnet.Address]{
 			Phase: 1, After: device, Equal: equal[hostnet.Address],
 		})
 	// A peer is built from its far end: a neighbor must not refer to a MAC address
 	// without a forwarding entry, nor a route to a missing neighbor.
-	b.fdb = fdbStore(b.kernel).Table("vxlan forwarding entries", reconcile.TableOptions[fdbKey, fdbEntry]{
+	b.fdb = entries.FDB().Table("vxlan forwarding entries", reconcile.TableOptions[fdbKey, fdbEntry]{
 		Phase: 2, After: device, Equal: equal[fdbEntry],
 	})
-	b.neighbors = neighborStore(b.kernel).Table("vxlan neighbours", reconcile.TableOptions[ip, neighbor]{
+	b.neighbors = entries.Neighbors().Table("vxlan neighbours", reconcile.TableOptions[ip, neighbor]{
 		Phase: 3, After: device, Equal: equal[neighbor],
 	})
 	// Routes come after the addresses, but do not wait for all of them: an address that
@@ -201,7 +202,7 @@ func checkSelf(self overlay.Peer) error {
 			Fix: "give the node an address without a zone or a mapping",
 		}
 	}
-	if !unicast(self.MAC) {
+	if !hostnet.Unicast(self.MAC) {
 		return &FieldError{
 			Key: "mac", Value: self.MAC, Reason: "not a unicast address", Fix: "derive it by overlay.TunnelMAC",
 		}

@@ -51,9 +51,9 @@ type present struct {
 func (b *Backend) observe(ctx context.Context) (present, error) {
 	s, errs := present{lengths: map[int]bool{}}, make([]error, 5)
 	s.devices, errs[0] = deviceStore(b.kernel).Observe(ctx)
-	s.addresses, errs[1] = addressStore(b.kernel).Observe(ctx)
-	s.neighbors, errs[2] = neighborStore(b.kernel).Observe(ctx)
-	s.fdb, errs[3] = fdbStore(b.kernel).Observe(ctx)
+	s.addresses, errs[1] = b.kernel.entries().Addresses().Observe(ctx)
+	s.neighbors, errs[2] = b.kernel.entries().Neighbors().Observe(ctx)
+	s.fdb, errs[3] = b.kernel.entries().FDB().Observe(ctx)
 	s.routes, errs[4] = routeStore(b.kernel).Observe(ctx)
 	for key := range s.routes {
 		s.lengths[int(key.Bits)] = true

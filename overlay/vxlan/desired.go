@@ -140,8 +140,6 @@ func (d *desired) remove(p overlay.Peer) {
 
 func keyFor(cidr netip.Prefix) routeKey { return newRouteKey(cidr, Metric(cidr), 0) }
 
-func unicast(mac overlay.MAC) bool { return mac != overlay.MAC{} && mac[0]&1 == 0 }
-
 // plain reports whether the kernel would return the address in the same form.
 func plain(a netip.Addr) bool { return a.IsValid() && !a.Is4In6() && a.Zone() == "" }
 
@@ -165,12 +163,12 @@ func (d *desired) check(self, p overlay.Peer) error {
 			p.Underlay, family)
 	case p.Underlay == self.Underlay:
 		return fmt.Errorf("underlay address %v: it is our own; give each node its own", p.Underlay)
-	case !unicast(p.MAC):
+	case !hostnet.Unicast(p.MAC):
 		return fmt.Errorf("tunnel MAC address %v: not a unicast address; derive it by overlay.TunnelMAC", p.MAC)
 	case p.MAC == self.MAC:
 		return fmt.Errorf("tunnel MAC address %v: it is our own; the nodes must have different UIDs", p.MAC)
 	}
-	if other, taken := d.fdb[fdbKey{MAC: p.MAC}]; taken && other.Dst.addr() != p.Underlay {
+	if other, taken := d.fdb[fdbKey{MAC: p.MAC}]; taken && other.Dst.Addr() != p.Underlay {
 		return fmt.Errorf("tunnel MAC address %v: the peer at %v has it; the nodes must have different UIDs",
 			p.MAC, other.Dst)
 	}
@@ -187,7 +185,7 @@ func (d *desired) check(self, p overlay.Peer) error {
 func (d *desired) taken(key routeKey, via ip) bool {
 	_, route := d.routes[key]
 	_, neighbor := d.neighbors[via]
-	_, own := d.addresses[hostnet.HostPrefix(key.Dst.addr())]
+	_, own := d.addresses[hostnet.HostPrefix(key.Dst.Addr())]
 	return route || neighbor || own
 }
 

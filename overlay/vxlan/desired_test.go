@@ -203,7 +203,7 @@ func TestMetricsAreSpread(t *testing.T) {
 
 func TestIPKeepsEveryFormOfAddress(t *testing.T) {
 	assert.Equal(t, ip{}, ipOf(netip.Addr{}))
-	assert.False(t, ip{}.addr().IsValid())
+	assert.False(t, ip{}.Addr().IsValid())
 	for _, text := range []string{"0.0.0.0", "192.0.2.1", "::", "::ffff:192.0.2.1", "fd00::1"} {
 		assert.Equal(t, text, ipOf(netip.MustParseAddr(text)).String())
 	}

@@ -78,13 +78,13 @@ func (b *Backend) ApplyBlindly(ctx context.Context, t overlay.Topology) error {
 	if err := applyAll(ctx, b.sysctlStore, d.sysctls); err != nil {
 		return err
 	}
-	if err := applyAll(ctx, addressStore(b.kernel), d.addresses); err != nil {
+	if err := applyAll(ctx, b.kernel.entries().Addresses(), d.addresses); err != nil {
 		return err
 	}
-	if err := applyAll(ctx, neighborStore(b.kernel), d.neighbors); err != nil {
+	if err := applyAll(ctx, b.kernel.entries().Neighbors(), d.neighbors); err != nil {
 		return err
 	}
-	if err := applyAll(ctx, fdbStore(b.kernel), d.fdb); err != nil {
+	if err := applyAll(ctx, b.kernel.entries().FDB(), d.fdb); err != nil {
 		return err
 	}
 	return applyAll(ctx, routeStore(b.kernel), d.routes)

@@ -139,9 +139,20 @@ func (k *kernel) onDevice() (netConn, links, error) {
 	conn, err := k.connect()
 	on := k.seen()
 	if err == nil && on.tunnel == 0 {
-		err = &nl.Error{Op: "find device", Object: k.config.Device, Err: nl.ErrNotFound}
+		err = hostnet.NoDevice(k.config.Device)
 	}
 	return conn, on, err
+}
+
+func (k *kernel) entries() hostnet.Entries {
+	return hostnet.Entries{Device: k.config.Device, Find: func(write bool) (hostnet.EntryConn, int, error) {
+		conn, err := k.connect()
+		if err != nil || write {
+			return conn, k.seen().tunnel, err
+		}
+		index, _, err := k.device(conn)
+		return conn, index, err
+	}}
 }
 
 // macOf returns the zero MAC for other kinds of addresses.
@@ -157,6 +168,8 @@ func macOf(addr []byte) overlay.MAC {
 type netConn interface {
 	hostnet.Reader
 	hostnet.SysctlConn
+	hostnet.EntryConn
+	hostnet.RouteConn
 	PortInUse(network string, port int) bool
 
 	Link(name string) (netlink.Link, error)
@@ -176,16 +189,8 @@ type netConn interface {
 	SetNoLinkLocal(netlink.Link) error
 	SetUp(netlink.Link) error
 
-	Addresses(netlink.Link) (map[netip.Prefix]hostnet.Address, error)
-	WriteAddress(netlink.Link, addressWrite) error
-	DemoteBroadcast(netip.Addr) error
 	EachLearnedMTU(take func(to netip.Addr, mtu int)) error
-
 	DelRoute(*netlink.Route) error
-	RouteFor(dst, src netip.Addr) (nl.Route, error)
-	WriteRoutes(nl.Op, []nl.Route) []error
-	EachNeighbor(family, link int, take func(*nl.Neighbor)) error
-	WriteNeighbors(nl.Op, []nl.Neighbor) []error
 
 	// events returns all changes except those by WriteRoutes and WriteNeighbors.
 	events(context.Context) (subscription, error)

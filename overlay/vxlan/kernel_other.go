@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/batch"
@@ -31,6 +30,7 @@ func (k *kernel) strictFilters() []string                 { return nil }
 func (k *kernel) findings() reconcile.Findings            { return nil }
 func (k *kernel) minorFindings() reconcile.Findings       { return nil }
 func (k *kernel) sysctlConn() (hostnet.SysctlConn, error) { return nil, errUnsupported }
+func (k *kernel) entries() hostnet.Entries                { return hostnet.Entries{} }
 func (k *kernel) close() error                            { return nil }
 
 // unsupported returns the store of all targets on this platform.
@@ -38,12 +38,7 @@ func unsupported[K comparable, V any]() batch.Store[K, V] { return batch.Failing
 
 func deviceStore(*kernel) batch.Store[string, device]   { return unsupported[string, device]() }
 func listenerStore(*kernel) batch.Store[string, device] { return unsupported[string, device]() }
-func addressStore(*kernel) batch.Store[netip.Prefix, hostnet.Address] {
-	return unsupported[netip.Prefix, hostnet.Address]()
-}
-func neighborStore(*kernel) batch.Store[ip, neighbor] { return unsupported[ip, neighbor]() }
-func fdbStore(*kernel) batch.Store[fdbKey, fdbEntry]  { return unsupported[fdbKey, fdbEntry]() }
-func routeStore(*kernel) batch.Store[routeKey, route] { return unsupported[routeKey, route]() }
+func routeStore(*kernel) batch.Store[routeKey, route]   { return unsupported[routeKey, route]() }
 
 // Obstacles is not supported on this platform.
 func (b *Backend) Obstacles() error { return errUnsupported }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 
 	"github.com/vishvananda/netlink"
@@ -169,7 +168,7 @@ func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*route
 		switch {
 		case err != nil:
 		case s.taken[w.Key]:
-			w.Err = duplicateRoute(w.Key)
+			w.Err = hostnet.RouteTaken(w.Key.prefix(), int(w.Key.Metric))
 		case exists != nil && !own[w.Key]: // the dump may have missed a foreign route
 			w.Err = exists
 		case w.Observed != nil && w.Observed.Odd&^onAnotherLink != 0:
@@ -177,15 +176,6 @@ func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*route
 		}
 		return w.Err != nil
 	})
-}
-
-func duplicateRoute(key routeKey) error {
-	return reconcile.Finding{
-		Code: hostnet.CodeDuplicateRoute, Subject: key.prefix().String(),
-		Message: fmt.Sprintf("route to %v: a route that is not ours has this destination and metric %d",
-			key.prefix(), key.Metric),
-		Fix: "remove it, or give it another metric",
-	}
 }
 
 // purge deletes one of the backend's routes with a key that may have several. The request is not part of a batch,
@@ -202,7 +192,7 @@ func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 	s.buffer = s.buffer[:0]
 	for _, w := range writes {
 		r := s.anyRoute(w.Key)
-		r.Gateway, r.Src = w.Desired.Via.addr(), w.Desired.Src.addr()
+		r.Gateway, r.Src = w.Desired.Via.Addr(), w.Desired.Src.Addr()
 		r.MTU = int(w.Desired.mtuOn(int32(on.mtu), s.k.routeMTU(r.Dst, on.mtu)))
 		r.Link = on.parent
 		if !w.Desired.Direct {
@@ -210,41 +200,9 @@ func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 		}
 		s.buffer = append(s.buffer, r)
 	}
-	for i, err := range conn.WriteRoutes(op, s.buffer) {
-		if err != nil {
-			err = s.retry(conn, op, s.buffer[i], err)
-		}
+	for i, err := range hostnet.SendRoutes(conn, op, s.buffer) {
 		writes[i].Err = err
 	}
-}
-
-// retry repeats a write whose gateway or source the kernel has refused.
-func (s *routes) retry(conn netConn, op nl.Op, r nl.Route, err error) error {
-	write := func(op nl.Op, r nl.Route) error { return conn.WriteRoutes(op, []nl.Route{r})[0] }
-	switch {
-	case !r.OnLink && r.Link != 0 && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)):
-		r.OnLink = true // a direct peer in another subnet of the same link
-		return write(op, r)
-	case r.OnLink && r.Gateway.Is6() && errors.Is(err, unix.EINVAL):
-		// Many kernels refuse an IPv6 gateway that they reach over another link, if only by the route that is to be replaced.
-		step := nl.Route{Dst: netip.PrefixFrom(r.Gateway, 128), Link: r.Link, Metric: metricIPv6, Protocol: r.Protocol}
-		if refused := write(nl.Add, step); refused == nil || errors.Is(refused, nl.ErrExists) {
-			return errors.Join(write(op, r), write(nl.Delete, step))
-		}
-	case r.Src.Is4() && errors.Is(err, unix.EINVAL) && claimSource(conn, r.Src):
-		return write(op, r)
-	}
-	return err
-}
-
-// claimSource reports whether the kernel now accepts the tunnel address as a source;
-// see [hostnet.Conn.DemoteBroadcast].
-func claimSource(conn netConn, addr netip.Addr) bool {
-	found, err := conn.RouteFor(addr, addr)
-	if err != nil || found.Type != unix.RTN_BROADCAST {
-		return err == nil && found.Type == unix.RTN_LOCAL // after an earlier route of the same batch
-	}
-	return conn.DemoteBroadcast(addr) == nil
 }
 
 func (s *routes) remove(writes []routeWrite) error {
@@ -255,7 +213,7 @@ func (s *routes) remove(writes []routeWrite) error {
 	all := make([]nl.Route, len(writes))
 	for i, w := range writes {
 		all[i] = s.anyRoute(w.Key)
-		all[i].Gateway = w.Observed.Via.addr()
+		all[i].Gateway = w.Observed.Via.Addr()
 	}
 	for i, err := range conn.WriteRoutes(nl.Delete, all) {
 		if err == nil && writes[i].Observed.Odd == twice {

@@ -35,71 +35,28 @@ func (d device) changeable(o device) bool {
 
 func (d device) String() string {
 	s := fmt.Sprintf("vni %d port %d local %v mac %v", d.VNI, d.Port, d.Local, d.MAC)
-	s = with(s, d.MTU == 0, "mtu auto")
-	s = with(s, d.MTU != 0, fmt.Sprintf("mtu %d", d.MTU))
-	s = with(s, d.Underlay != "", "dev "+d.Underlay)
-	s = with(s, d.Learning, "learning")
-	s = with(s, d.Down, "down")
-	s = with(s, d.NoARP, "noarp")
-	s = with(s, d.Unmarked, "unmarked")
-	s = with(s, d.LinkLocal, "link-local")
-	s = with(s, d.Offloads, "checksum offload")
-	s = with(s, d.Bare, "without address")
-	return with(s, d.Odd != "", d.Odd)
+	s = hostnet.With(s, d.MTU == 0, "mtu auto")
+	s = hostnet.With(s, d.MTU != 0, fmt.Sprintf("mtu %d", d.MTU))
+	s = hostnet.With(s, d.Underlay != "", "dev "+d.Underlay)
+	s = hostnet.With(s, d.Learning, "learning")
+	s = hostnet.With(s, d.Down, "down")
+	s = hostnet.With(s, d.NoARP, "noarp")
+	s = hostnet.With(s, d.Unmarked, "unmarked")
+	s = hostnet.With(s, d.LinkLocal, "link-local")
+	s = hostnet.With(s, d.Offloads, "checksum offload")
+	s = hostnet.With(s, d.Bare, "without address")
+	return hostnet.With(s, d.Odd != "", d.Odd)
 }
 
-// ip is a [netip.Addr] without a zone. Unlike netip.Addr it does not contain a pointer, so the garbage collector skips
-// the tables of peers, which are also half as large.
-type ip struct {
-	bytes [16]byte
-	bits  uint8 // 0: invalid
-}
+// These are the values of [hostnet.Entries].
+type (
+	ip       = hostnet.IP
+	neighbor = hostnet.Neighbor
+	fdbKey   = hostnet.FDBKey
+	fdbEntry = hostnet.FDBEntry
+)
 
-func ipOf(a netip.Addr) ip { return ip{a.As16(), uint8(a.BitLen())} }
-
-func (i ip) addr() netip.Addr {
-	a, _ := netip.AddrFromSlice(i.bytes[16-i.bits/8:])
-	return a
-}
-
-func (i ip) String() string { return i.addr().String() }
-
-// neighbor maps a tunnel address, its key, to a MAC address.
-type neighbor struct {
-	MAC     overlay.MAC
-	Dynamic bool // not permanent
-}
-
-func (n neighbor) String() string { return with("at "+n.MAC.String(), n.Dynamic, "dynamic") }
-
-// fdbKey identifies a forwarding entry. The kernel stores one destination per unicast
-// MAC address, and several for a group or the all-zero address.
-type fdbKey struct {
-	MAC   overlay.MAC
-	Group ip // the destination, when MAC can have several
-}
-
-func (k fdbKey) String() string { return with(k.MAC.String(), k.Group != ip{}, "at "+k.Group.String()) }
-
-// fdbEntry is the destination of frames for a MAC address.
-type fdbEntry struct {
-	Port, VNI int32 // 0: as the device
-	Dst       ip
-	Dynamic   bool // learned, or not permanent
-}
-
-func (e fdbEntry) String() string {
-	s := with("at "+e.Dst.String(), e.Dynamic, "dynamic")
-	return with(with(s, e.Port != 0, fmt.Sprintf("port %d", e.Port)), e.VNI != 0, fmt.Sprintf("vni %d", e.VNI))
-}
-
-// with adds a word if on is true.
-func with(s string, on bool, word string) string {
-	if on {
-		return s + " " + word
-	}
-	return s
-}
+func ipOf(a netip.Addr) ip { return hostnet.IPOf(a) }
 
 // routeKey identifies a route: the kernel has one per destination, metric and (IPv4)
 // type of service.
@@ -113,7 +70,7 @@ func newRouteKey(dst netip.Prefix, metric, tos int) routeKey {
 	return routeKey{Dst: ipOf(dst.Addr()), Bits: uint8(dst.Bits()), Metric: uint32(metric), TOS: uint8(tos)}
 }
 
-func (k routeKey) prefix() netip.Prefix { return netip.PrefixFrom(k.Dst.addr(), int(k.Bits)) }
+func (k routeKey) prefix() netip.Prefix { return netip.PrefixFrom(k.Dst.Addr(), int(k.Bits)) }
 
 func (k routeKey) String() string {
 	switch {
@@ -159,7 +116,7 @@ func (r route) String() string {
 		path = overlay.Direct
 	}
 	s := fmt.Sprintf("%v via %v src %v", path, r.Via, r.Src)
-	return with(with(s, r.MTU != 0, fmt.Sprintf("mtu %d", r.MTU)), r.Odd != 0, r.Odd.String())
+	return hostnet.With(hostnet.With(s, r.MTU != 0, fmt.Sprintf("mtu %d", r.MTU)), r.Odd != 0, r.Odd.String())
 }
 
 // routeFlaws is a set of properties that a route should not have.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"net/netip"
 	"slices"
 	"sync"
@@ -40,9 +39,7 @@ type kernel struct {
 	// write, such as the removal of a new file.
 	keyWritten atomic.Bool
 
-	mu     sync.Mutex
-	conn   *hostnet.Conn
-	closed bool
+	dialer hostnet.Dialer
 
 	controlling sync.Mutex
 	control     *wgctrl.Client // nil: not open
@@ -58,11 +55,9 @@ func newKernel(c Config, w *wanted) *kernel {
 
 func (k *kernel) stores() stores {
 	return stores{
-		devices: batch.Store[string, device]{Read: k.observeDevices, Write: each(k, k.writeDevice)},
-		keys:    batch.Store[string, identity]{Read: k.observeKey, Write: each(k, k.writeKey)},
-		addresses: batch.Store[netip.Prefix, hostnet.Address]{
-			Read: k.observeAddresses, Write: each(k, k.writeAddress),
-		},
+		devices:    batch.Store[string, device]{Read: k.observeDevices, Write: each(k, k.writeDevice)},
+		keys:       batch.Store[string, identity]{Read: k.observeKey, Write: each(k, k.writeKey)},
+		addresses:  hostnet.Entries{Device: k.config.Device, Find: k.findDevice}.Addresses(),
 		peers:      batch.Store[wgtypes.Key, peer]{Read: k.observePeers, Write: k.writePeers},
 		routes:     batch.Store[netip.Prefix, route]{Read: k.observeRoutes, Write: k.writeRoutes},
 		blackholes: batch.Store[netip.Prefix, blackhole]{Read: k.observeBlackholes, Write: k.writeBlackholes},
@@ -83,37 +78,18 @@ func each[K comparable, V any](k *kernel,
 	}
 }
 
-// connect returns the connection, opened when it is first needed.
-func (k *kernel) connect() (*hostnet.Conn, error) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if k.closed {
-		return nil, fmt.Errorf("wireguard backend: %w", fs.ErrClosed)
-	}
-	if k.conn != nil {
-		return k.conn, nil
-	}
-	var err error
-	k.conn, err = hostnet.Dial(k.config.NetNS)
-	return k.conn, err
-}
+func (k *kernel) connect() (*hostnet.Conn, error) { return k.dialer.Connect(k.config.NetNS) }
 
 func (k *kernel) sysctlConn() (hostnet.SysctlConn, error) { return k.connect() }
 
 func (k *kernel) close() {
-	k.mu.Lock()
-	c := k.conn
-	k.conn, k.closed = nil, true
-	k.mu.Unlock()
 	k.controlling.Lock()
 	defer k.controlling.Unlock()
 	if k.control != nil {
 		_ = k.control.Close()
 		k.control = nil
 	}
-	if c != nil {
-		c.Close()
-	}
+	k.dialer.Close()
 }
 
 // controlled calls do with the client for WireGuard. It opens a new client after an error, because a client does not
@@ -195,7 +171,7 @@ func (k *kernel) device() (*hostnet.Conn, netlink.Link, error) {
 func (k *kernel) present() (*hostnet.Conn, netlink.Link, error) {
 	c, link, err := k.device()
 	if err == nil && link == nil {
-		err = &nl.Error{Op: "find device", Object: k.config.Device, Err: nl.ErrNotFound}
+		err = hostnet.NoDevice(k.config.Device)
 	}
 	return c, link, err
 }
@@ -307,21 +283,10 @@ func (k *kernel) findings() (found reconcile.Findings) {
 	return append(found, k.conflicts.Findings()...)
 }
 
-func (k *kernel) observeAddresses(context.Context) (map[netip.Prefix]hostnet.Address, error) {
+func (k *kernel) findDevice(bool) (hostnet.EntryConn, int, error) {
 	c, link, err := k.device()
 	if link == nil {
-		return nil, err
+		return nil, 0, err
 	}
-	seen, err := c.Addresses(link)
-	return seen, hostnet.Partial(err)
-}
-
-func (k *kernel) writeAddress(_ context.Context, c *hostnet.Conn,
-	w reconcile.Write[netip.Prefix, hostnet.Address],
-) error {
-	_, link, err := k.present()
-	if err != nil {
-		return err
-	}
-	return c.WriteAddress(link, w)
+	return c, link.Attrs().Index, nil
 }

@@ -4,6 +4,7 @@ package batch
 import (
 	"context"
 	"errors"
+	"maps"
 
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -26,6 +27,15 @@ func Failing[K comparable, V any](err error) Store[K, V] {
 func (s Store[K, V]) Table(name string, o reconcile.TableOptions[K, V]) *reconcile.Table[K, V] {
 	o.Batch = s.Write
 	return reconcile.NewTable(name, s, o)
+}
+
+// Without returns a store that does not observe some entries, so that the engine never deletes them.
+func (s Store[K, V]) Without(foreign func(K, V) bool) Store[K, V] {
+	return Store[K, V]{Write: s.Write, Read: func(ctx context.Context) (map[K]V, error) {
+		seen, err := s.Read(ctx)
+		maps.DeleteFunc(seen, foreign)
+		return seen, err
+	}}
 }
 
 // Observe implements [reconcile.Store].

@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"net/netip"
+	"sync"
 	"sync/atomic"
 
 	"github.com/vishvananda/netlink"
@@ -62,6 +64,36 @@ func Dial(path string) (*Conn, error) {
 func (c *Conn) Close() {
 	c.Conn.Close()
 	c.Bulk.Close()
+}
+
+// A Dialer opens a connection when it is first needed. It is safe for concurrent use.
+type Dialer struct {
+	mu     sync.Mutex
+	conn   *Conn
+	closed bool
+}
+
+// Connect returns the connection; see [Dial]. After Close, the error matches [fs.ErrClosed].
+func (d *Dialer) Connect(path string) (_ *Conn, err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.closed {
+		return nil, fmt.Errorf("connection of the backend: %w", fs.ErrClosed)
+	}
+	if d.conn == nil {
+		d.conn, err = Dial(path)
+	}
+	return d.conn, err
+}
+
+// Close closes the connection for good.
+func (d *Dialer) Close() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.conn != nil {
+		d.conn.Close()
+	}
+	d.conn, d.closed = nil, true
 }
 
 // Events subscribes to all changes of these kinds, except the writes of c.Bulk. From now on c uses the view of ctx.

@@ -22,6 +22,15 @@ const (
 	CodePortTaken       = "port-taken"
 )
 
+// RouteTaken reports a foreign route that a write would replace.
+func RouteTaken(dst netip.Prefix, metric int) error {
+	return reconcile.Finding{
+		Code: CodeDuplicateRoute, Subject: dst.String(),
+		Message: fmt.Sprintf("route to %v: a route that is not ours has this destination and metric %d", dst, metric),
+		Fix:     "remove it, or give it another metric",
+	}
+}
+
 // DuplicateRoute returns the Pod CIDR if f reports another network's route to it, else the zero prefix.
 func DuplicateRoute(f reconcile.Finding) netip.Prefix {
 	if f.Code != CodeDuplicateRoute {

@@ -5,9 +5,11 @@ package hostnet
 import (
 	"context"
 	"errors"
+	"net/netip"
 	"time"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -28,3 +30,21 @@ func (*RouteMonitor) Run(context.Context, func()) error { return errors.ErrUnsup
 
 // Scan is not supported on this platform.
 func (*RouteMonitor) Scan() error { return errors.ErrUnsupported }
+
+// Entries are not supported on this platform.
+type Entries struct{}
+
+// Addresses returns a store that fails.
+func (Entries) Addresses() batch.Store[netip.Prefix, Address] {
+	return batch.Failing[netip.Prefix, Address](errors.ErrUnsupported)
+}
+
+// Neighbors returns a store that fails.
+func (Entries) Neighbors() batch.Store[IP, Neighbor] {
+	return batch.Failing[IP, Neighbor](errors.ErrUnsupported)
+}
+
+// FDB returns a store that fails.
+func (Entries) FDB() batch.Store[FDBKey, FDBEntry] {
+	return batch.Failing[FDBKey, FDBEntry](errors.ErrUnsupported)
+}

@@ -1,0 +1,57 @@
+package hostnet
+
+import (
+	"errors"
+	"net/netip"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+)
+
+// RouteConn is the part of [Conn] for [SendRoutes].
+type RouteConn interface {
+	WriteRoutes(nl.Op, []nl.Route) []error
+	RouteFor(dst, src netip.Addr) (nl.Route, error)
+	DemoteBroadcast(netip.Addr) error
+}
+
+// SendRoutes adds or replaces routes to pods, and returns one result for each.
+func SendRoutes(conn RouteConn, op nl.Op, routes []nl.Route) []error {
+	errs := conn.WriteRoutes(op, routes)
+	for i, err := range errs {
+		if err != nil {
+			errs[i] = retryRoute(conn, op, routes[i], err)
+		}
+	}
+	return errs
+}
+
+// retryRoute repeats a write whose gateway or source the kernel has refused.
+func retryRoute(conn RouteConn, op nl.Op, r nl.Route, err error) error {
+	write := func(op nl.Op, r nl.Route) error { return conn.WriteRoutes(op, []nl.Route{r})[0] }
+	switch {
+	case !r.OnLink && r.Link != 0 && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)):
+		r.OnLink = true // a direct peer in another subnet of the same link
+		return write(op, r)
+	case r.OnLink && r.Gateway.Is6() && errors.Is(err, unix.EINVAL):
+		// Many kernels refuse an IPv6 gateway that they reach over another link, if only by the route that is to be replaced.
+		step := nl.Route{Dst: netip.PrefixFrom(r.Gateway, 128), Link: r.Link, Metric: 1024, Protocol: r.Protocol}
+		if refused := write(nl.Add, step); refused == nil || errors.Is(refused, nl.ErrExists) {
+			return errors.Join(write(op, r), write(nl.Delete, step))
+		}
+	case r.Src.Is4() && errors.Is(err, unix.EINVAL) && claimSource(conn, r.Src):
+		return write(op, r)
+	}
+	return err
+}
+
+// claimSource reports whether the kernel now accepts the tunnel address as a source;
+// see [Conn.DemoteBroadcast].
+func claimSource(conn RouteConn, addr netip.Addr) bool {
+	found, err := conn.RouteFor(addr, addr)
+	if err != nil || found.Type != unix.RTN_BROADCAST {
+		return err == nil && found.Type == unix.RTN_LOCAL // after an earlier route of the same batch
+	}
+	return conn.DemoteBroadcast(addr) == nil
+}
