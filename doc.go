@@ -45,6 +45,7 @@
 //   - [github.com/cnikit/cnikit/overlay] defines nodes, peers, sources and backends.
 //   - [github.com/cnikit/cnikit/overlay/kube] reads nodes from Kubernetes.
 //   - [github.com/cnikit/cnikit/overlay/file] reads nodes from a file.
+//   - [github.com/cnikit/cnikit/overlay/routed] builds a backend from a description of your tunnel.
 //   - [github.com/cnikit/cnikit/overlay/vxlan] is the VXLAN backend.
 //   - [github.com/cnikit/cnikit/overlay/wireguard] is the encrypting backend.
 //   - [github.com/cnikit/cnikit/overlay/filter] masquerades pod traffic and protects the tunnel.

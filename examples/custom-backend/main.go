@@ -13,7 +13,6 @@ import (
 	"os"
 	"os/signal"
 	"syscall"
-	"time"
 
 	"github.com/cnikit/cnikit/examples/custom-backend/gateways"
 	"github.com/cnikit/cnikit/overlay"
@@ -44,6 +43,6 @@ func run(ctx context.Context, args []string) error {
 			Local:      overlay.Local{NodeName: args[0]},
 			OnProblems: func(problems []overlay.Problem) { log.Warn("problems changed", "now", problems) },
 		},
-		Engine: reconcile.Options{Resync: time.Second, Log: log},
+		Engine: reconcile.Options{Log: log},
 	})
 }

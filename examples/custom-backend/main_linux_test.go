@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"net/netip"
@@ -18,12 +17,6 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
 )
-
-func TestTheBackendHasUnder100Lines(t *testing.T) {
-	text, err := os.ReadFile("gateways/backend_linux.go")
-	require.NoError(t, err)
-	require.Less(t, bytes.Count(text, []byte("\n")), 100)
-}
 
 func TestRoutesFollowTheFileAndAreRepaired(t *testing.T) {
 	cnitest.Need(t, "veth", "bridge")

@@ -10,6 +10,6 @@ import (
 func ExampleNew() {
 	backend := gateways.New()
 	description, described := overlay.Describe(backend)
-	fmt.Println(backend.Name(), backend.Overhead(), described, description.Packets)
-	// Output: gateways 0 true {0 0}
+	fmt.Println(backend.Name(), backend.Overhead(), described, description.Packets == overlay.Packets{})
+	// Output: gateways 0 true true
 }

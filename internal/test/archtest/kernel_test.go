@@ -22,16 +22,15 @@ var harmless = []string{"NewLinkAttrs", "NewIPNet", "ParseAddr", "ParseIPNet", "
 var kernelExceptions = map[string]string{
 	"cni/cnitest/monitor_linux.go": "an independent witness: " +
 		"it joins the kernel's notifications and sends nothing",
-	"cni/cnitest/state_linux.go":                        "an independent witness: it only reads",
-	"cni/cnitest/state_linux_test.go":                   "creates an ipset, which internal/kernel/nl does not",
-	"cni/ifconfig/example_linux_test.go":                "shows Namespace.Netlink",
-	"cni/netif/namespace_linux.go":                      "Namespace.Netlink passes a handle to its caller",
-	"cni/netif/namespace_linux_test.go":                 "tests Namespace.Netlink",
-	"cni/netif/netif_other.go":                          "the signature of Namespace.Netlink",
-	"examples/bandwidth/shaper/tc_linux.go":             "shows the way from netif to netlink",
-	"examples/custom-backend/gateways/backend_linux.go": "a reader cannot import internal/kernel/nl",
-	"overlay/overlaytest/router_linux_test.go":          "a backend as its author would write it",
-	"overlay/vxlan/cost_linux_test.go":                  "the bare library is the peer of the benchmarks",
+	"cni/cnitest/state_linux.go":               "an independent witness: it only reads",
+	"cni/cnitest/state_linux_test.go":          "creates an ipset, which internal/kernel/nl does not",
+	"cni/ifconfig/example_linux_test.go":       "shows Namespace.Netlink",
+	"cni/netif/namespace_linux.go":             "Namespace.Netlink passes a handle to its caller",
+	"cni/netif/namespace_linux_test.go":        "tests Namespace.Netlink",
+	"cni/netif/netif_other.go":                 "the signature of Namespace.Netlink",
+	"examples/bandwidth/shaper/tc_linux.go":    "shows the way from netif to netlink",
+	"overlay/overlaytest/router_linux_test.go": "a backend as its author would write it",
+	"overlay/vxlan/cost_linux_test.go":         "the bare library is the peer of the benchmarks",
 }
 
 func TestOnlyNLTalksToTheKernelsNetworkConfiguration(t *testing.T) {

@@ -1,0 +1,280 @@
+package routed
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"hash/fnv"
+	"net/netip"
+	"reflect"
+	"regexp"
+	"slices"
+	"sync"
+
+	"github.com/vishvananda/netlink"
+
+	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// Config describes a backend. Its functions must not do I/O, and may be called from any goroutine.
+type Config struct {
+	// Name is the name of the backend, and marks its device: up to 63 letters, digits, "-", "_" and ".".
+	Name string
+	// RouteProtocol is the protocol and the metric of the routes, from 5 to 255. Choose one that no other program on
+	// the node uses; see /etc/iproute2/rt_protos.
+	RouteProtocol int
+
+	// NextHop returns the gateway for a Pod CIDR of a peer. Without a device, it must be on a link of the node.
+	// With a device, it can be any address, and a MAC address other than zero makes it a permanent neighbor. A VXLAN
+	// device also learns that the MAC address is at the peer's Underlay.
+	//
+	// After an error, the Pod CIDR gets no route. The error, which should name the fix, becomes an [overlay.Problem] of
+	// the kind "no-next-hop". A gateway that is not on a link becomes one of the kind "off-link".
+	NextHop func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error)
+
+	// Device returns a new value for the tunnel device of the own node, such as a [netlink.Iptun]; nil: the backend has
+	// no tunnel. The backend sets its name to Description.Device, and its MTU.
+	Device func(self overlay.Peer) netlink.Link
+	// Overhead is the number of bytes that the tunnel adds to a packet over IPv4. Over IPv6, the backend adds 20.
+	Overhead int
+	// Description needs Device, DeviceKind and Packets for a tunnel. The backend sets TunnelAddresses, and adds its own
+	// targets and problems.
+	Description overlay.Description
+}
+
+func (c Config) validate() error {
+	var errs []error
+	refuse := func(bad bool, key string, value any, reason string) {
+		if bad {
+			errs = append(errs, fmt.Errorf("%s=%#v: %s", key, value, reason))
+		}
+	}
+	d := c.Description
+	refuse(!regexp.MustCompile(`^[\w.-]{1,63}$`).MatchString(c.Name), "Name", c.Name,
+		`not a name; use 1 to 63 letters, digits, "-", "_" and "."`)
+	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "RouteProtocol", c.RouteProtocol,
+		"reserved or out of range; use 5 to 255")
+	refuse(c.NextHop == nil, "NextHop", nil, "missing; return the gateway for a Pod CIDR")
+	refuse(c.Overhead < 0, "Overhead", c.Overhead, "negative; use the size of the tunnel's headers")
+	if c.Device == nil {
+		refuse(d.Device != "" || c.Overhead > 0, "Device", nil,
+			"missing; return the tunnel device, or leave Description.Device and Overhead out")
+		return errors.Join(errs...)
+	}
+	reason := names.Interface(d.Device)
+	refuse(reason != "", "Description.Device", d.Device, reason+"; name the tunnel device")
+	refuse(d.DeviceKind == "", "Description.DeviceKind", "", `missing; name it as in "ip link add type ipip"`)
+	return errors.Join(errs...)
+}
+
+// A route leads to a Pod CIDR.
+type route struct {
+	via, src netip.Addr
+	odd      bool // an observed route has other settings
+}
+
+func (r route) String() string {
+	s := hostnet.With("via "+r.via.String(), r.src.IsValid(), "src "+r.src.String())
+	return hostnet.With(s, r.odd, "with other settings")
+}
+
+// A hop is a desired route.
+type hop struct {
+	route
+	node string
+}
+
+type backend struct {
+	config Config
+	kernel kernel
+
+	devices   *reconcile.Table[string, string]
+	sysctls   *reconcile.Table[string, string]
+	addresses *reconcile.Table[netip.Prefix, hostnet.Address]
+	fdb       *reconcile.Table[hostnet.FDBKey, hostnet.FDBEntry]
+	neighbors *reconcile.Table[hostnet.IP, hostnet.Neighbor]
+	routes    *reconcile.Table[netip.Prefix, route]
+
+	sysctlStore *hostnet.Sysctls
+	targets     []reconcile.Target
+	resolving   []reconcile.Target // the targets for neighbors and forwarding entries
+
+	mu       sync.Mutex
+	self     overlay.Peer // the last own node
+	hops     map[netip.Prefix]hop
+	unusable []overlay.Problem           // the errors of NextHop
+	offLink  map[netip.Prefix]netip.Addr // the gateways that the kernel has refused
+}
+
+// New checks the configuration and returns the backend. It does no I/O. On other platforms than Linux, the backend
+// fails with [errors.ErrUnsupported].
+func New(c Config) (overlay.Backend, error) {
+	if err := c.validate(); err != nil {
+		return nil, fmt.Errorf("configure backend: %w", err)
+	}
+	b := &backend{config: c, offLink: map[netip.Prefix]netip.Addr{}}
+	var after []reconcile.Target
+	if c.Device != nil {
+		b.devices = b.deviceStore().Table(c.Name+" device", reconcile.TableOptions[string, string]{})
+		after = []reconcile.Target{b.devices}
+		b.addEntries(after)
+	}
+	b.sysctlStore = &hostnet.Sysctls{Connect: b.sysctlConn}
+	b.sysctls = reconcile.NewTable(c.Name+" sysctls", b.sysctlStore, reconcile.TableOptions[string, string]{After: after})
+	b.routes = b.routeStore().Table(c.Name+" routes", reconcile.TableOptions[netip.Prefix, route]{
+		Phase: 4, After: after, DeleteFloor: -1, Equal: func(desired, observed route) bool { return desired == observed },
+	})
+	b.targets = append(b.targets, b.sysctls, b.routes)
+	return b, nil
+}
+
+// addEntries orders the tables so that no entry refers to a missing one. The device may resolve further addresses
+// by itself.
+func (b *backend) addEntries(device []reconcile.Target) {
+	name, entries := b.config.Name, b.entries()
+	b.addresses = entries.Addresses().Table(name+" addresses",
+		reconcile.TableOptions[netip.Prefix, hostnet.Address]{Phase: 1, After: device})
+	b.fdb = entries.FDB().
+		Without(func(k hostnet.FDBKey, e hostnet.FDBEntry) bool { return e.Dynamic || !hostnet.Unicast(k.MAC) }).
+		Table(name+" forwarding entries", reconcile.TableOptions[hostnet.FDBKey, hostnet.FDBEntry]{Phase: 2, After: device})
+	b.neighbors = entries.Neighbors().
+		Without(func(_ hostnet.IP, n hostnet.Neighbor) bool { return n.Dynamic }).
+		Table(name+" neighbors", reconcile.TableOptions[hostnet.IP, hostnet.Neighbor]{Phase: 3, After: device})
+	b.resolving = []reconcile.Target{b.neighbors}
+	if b.config.Description.DeviceKind == "vxlan" {
+		b.resolving = append(b.resolving, b.fdb)
+	}
+	b.targets = append([]reconcile.Target{b.devices, b.addresses}, b.resolving...)
+}
+
+func (b *backend) Name() string                { return b.config.Name }
+func (b *backend) Targets() []reconcile.Target { return slices.Clone(b.targets) }
+
+func (b *backend) own() overlay.Peer {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.self
+}
+
+func (b *backend) Overhead() int {
+	if b.config.Overhead > 0 && b.own().Underlay.Is6() {
+		return b.config.Overhead + 20
+	}
+	return b.config.Overhead
+}
+
+func (b *backend) Describe() overlay.Description {
+	d := b.config.Description
+	d.Local, d.Problems = append(slices.Clip(d.Local), b.sysctls), b.problems
+	if b.config.Device == nil {
+		d.Local = append(d.Local, b.routes) // this host may be the one on the wrong link
+		return d
+	}
+	d.Essential, d.Local = append(slices.Clip(d.Essential), b.devices), append(d.Local, b.addresses)
+	d.TunnelAddresses = true
+	return d
+}
+
+func (b *backend) SetTopology(t overlay.Topology) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if t.Self != nil {
+		b.self = *t.Self
+		b.self.PodCIDRs = slices.Clone(b.self.PodCIDRs)
+	}
+	if len(b.self.PodCIDRs) == 0 {
+		return nil
+	}
+	sysctls := hostnet.WantedSysctls(b.self, true)
+	if name := b.config.Description.Device; name != "" {
+		link := b.config.Device(b.self)
+		if link == nil {
+			return fmt.Errorf("set topology: Device of backend %s returned nil; return the tunnel device", b.Name())
+		}
+		sysctls = hostnet.WantedSysctls(b.self, true, name)
+		b.devices.Replace(map[string]string{name: b.alias(link)})
+		b.addresses.Replace(hostnet.WantedAddresses(b.self))
+	}
+	b.sysctlStore.Want(sysctls)
+	b.sysctls.Replace(sysctls)
+	b.setPeers(t.Peers)
+	return nil
+}
+
+// mark returns the beginning of the alias of the backend's devices.
+func (b *backend) mark() string { return "cnikit routed " + b.Name() + " " }
+
+// alias ends with a digest of the settings, which the kernel reports in another form for each kind of device. It omits
+// zero fields, so that a newer netlink library does not cause a new device.
+func (b *backend) alias(link netlink.Link) string {
+	digest, settings := fnv.New64a(), reflect.Indirect(reflect.ValueOf(link))
+	for _, f := range reflect.VisibleFields(settings.Type()) {
+		if v, err := settings.FieldByIndexErr(f.Index); err == nil && f.IsExported() && !f.Anonymous && !v.IsZero() {
+			fmt.Fprintln(digest, f.Name, reflect.Indirect(v))
+		}
+	}
+	return fmt.Sprintf("%s%s %x", b.mark(), link.Type(), digest.Sum64())
+}
+
+func (b *backend) setPeers(peers []overlay.Peer) {
+	routes := make(map[netip.Prefix]route, len(b.hops))
+	neighbors, fdb := map[hostnet.IP]hostnet.Neighbor{}, map[hostnet.FDBKey]hostnet.FDBEntry{}
+	b.hops, b.unusable = make(map[netip.Prefix]hop, len(b.hops)), nil
+	for _, p := range peers {
+		for _, cidr := range p.PodCIDRs {
+			src := hostnet.TunnelAddress(b.self, cidr.Addr())
+			if b.config.Device == nil {
+				src = netip.Addr{}
+			} else if !src.IsValid() {
+				continue // the own node has no pods of this family
+			}
+			via, mac, err := b.config.NextHop(p, cidr)
+			if err == nil && (!via.IsValid() || via.Zone() != "" || via.Is4() && cidr.Addr().Is6()) {
+				err = fmt.Errorf("gateway %v: not usable; give the node an address in the family of its pods", via)
+			}
+			if err != nil {
+				b.unusable = append(b.unusable, problem(p.Name, "no-next-hop", cidr, err.Error()))
+				continue
+			}
+			routes[cidr] = route{via: via, src: src}
+			b.hops[cidr] = hop{routes[cidr], p.Name}
+			if mac != (overlay.MAC{}) {
+				neighbors[hostnet.IPOf(via)] = hostnet.Neighbor{MAC: mac}
+				fdb[hostnet.FDBKey{MAC: mac}] = hostnet.FDBEntry{Dst: hostnet.IPOf(p.Underlay)}
+			}
+		}
+	}
+	if b.config.Device != nil {
+		b.fdb.Replace(fdb)
+		b.neighbors.Replace(neighbors)
+	}
+	b.routes.Replace(routes)
+}
+
+func problem(node, kind string, cidr netip.Prefix, reason string) overlay.Problem {
+	message := fmt.Sprintf("node %q: pod CIDR %q: %s", node, cidr, reason)
+	return overlay.Problem{Node: node, Kind: kind, Value: cidr.String(), Message: message}
+}
+
+func (b *backend) problems() (all []overlay.Problem) {
+	if others := b.config.Description.Problems; others != nil {
+		all = slices.Clone(others())
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	all = append(all, b.unusable...)
+	for cidr, via := range b.offLink {
+		if b.hops[cidr].via != via {
+			delete(b.offLink, cidr)
+			continue
+		}
+		reason := fmt.Sprintf("its gateway %v is not on a link of this node; "+
+			"put all nodes into one subnet, or use a backend with a tunnel", via)
+		all = append(all, problem(b.hops[cidr].node, "off-link", cidr, reason))
+	}
+	slices.SortFunc(all, func(p, q overlay.Problem) int { return cmp.Compare(p.Message, q.Message) })
+	return all
+}

@@ -1,0 +1,243 @@
+package routed_test
+
+import (
+	"context"
+	"io"
+	"net/netip"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/overlaytest"
+	"github.com/cnikit/cnikit/overlay/routed"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// The example gateways runs the kit without a device.
+func TestConformance(t *testing.T) {
+	cnitest.Need(t, "vxlan")
+	overlaytest.Backend(t, overlaytest.BackendOptions{}, func(t *testing.T, _ overlaytest.Host) overlay.Backend {
+		return tunnel(t, 7)
+	})
+}
+
+func tunnel(t *testing.T, vni int) overlay.Backend {
+	b, err := newVXLAN(vni)
+	require.NoError(t, err)
+	return b
+}
+
+func gateways(t *testing.T) overlay.Backend {
+	b, err := routed.New(direct())
+	require.NoError(t, err)
+	return b
+}
+
+// A host is node1.
+type host struct {
+	*testing.T
+	ns *cnitest.Namespace
+}
+
+func namespace(t *testing.T) *cnitest.Namespace {
+	ns, err := cnitest.NewNamespace()
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = ns.Remove() })
+	return ns
+}
+
+func newHost(t *testing.T) host {
+	cnitest.Need(t, "bridge", "veth", "vxlan")
+	h := host{t, namespace(t)}
+	underlay, err := cnitest.NewUnderlay(namespace(t), 1500)
+	require.NoError(t, err)
+	require.NoError(t, underlay.Join(t.Context(), h.ns, "eth0", netip.MustParsePrefix("192.0.2.1/24")))
+	h.ip("addr add 2001:db8::1/64 dev eth0 nodad")
+	h.ip("route add default via 192.0.2.254")
+	h.ip("-6 route add default via 2001:db8::fe")
+	return h
+}
+
+func (h host) try(args string) (string, error) {
+	out, err := h.ns.Command(h.Context(), cnitest.Tool(h.T, "ip"), strings.Fields(args)...).CombinedOutput()
+	return string(out), err
+}
+
+func (h host) ip(args string) string {
+	h.Helper()
+	out, err := h.try(args)
+	require.NoError(h, err, out)
+	return out
+}
+
+func (h host) eventually(check func(*assert.CollectT)) {
+	h.Helper()
+	require.EventuallyWithT(h, check, time.Minute, 20*time.Millisecond)
+}
+
+func (h host) shows(args, want string) {
+	h.Helper()
+	h.eventually(func(c *assert.CollectT) {
+		out, _ := h.try(args)
+		assert.Contains(c, out, want)
+	})
+}
+
+// run runs a backend without a periodic resync, until stop or the end of the test.
+func (h host) run(b overlay.Backend, peers ...overlay.Node) (engine *reconcile.Engine, stop func()) {
+	engine, err := reconcile.New(reconcile.Options{Targets: b.Targets(), Resync: -1, MaxDeleteShare: 1})
+	require.NoError(h, err)
+	require.NoError(h, b.SetTopology(topology(peers...)))
+	ctx, cancel := context.WithCancel(h.Context())
+	var running sync.WaitGroup
+	running.Go(func() { assert.NoError(h, h.ns.Do(func() error { return engine.Run(ctx) })) })
+	running.Go(func() { assert.NoError(h, h.ns.Do(func() error { return b.Watch(ctx, engine.Trigger) })) })
+	stop = func() {
+		cancel()
+		running.Wait()
+	}
+	h.Cleanup(func() {
+		stop()
+		assert.NoError(h, b.(io.Closer).Close())
+	})
+	return engine, stop
+}
+
+func (h host) converge(engine *reconcile.Engine) {
+	h.Helper()
+	ctx, cancel := context.WithTimeout(h.Context(), time.Minute)
+	defer cancel()
+	require.NoError(h, engine.Wait(ctx))
+}
+
+func (h host) fails(engine *reconcile.Engine, code string) {
+	h.Helper()
+	h.eventually(func(c *assert.CollectT) {
+		var found reconcile.Finding
+		for _, target := range engine.Status().Targets {
+			for _, failed := range target.Failing {
+				assert.ErrorAs(c, failed, &found)
+			}
+		}
+		assert.Equal(c, code, found.Code)
+	})
+}
+
+func (h host) cleanUp(b overlay.Backend) {
+	require.NoError(h, h.ns.Do(func() error { return b.Cleanup(h.Context()) }))
+}
+
+func TestRoutesWithTheMarkAreAdopted(t *testing.T) {
+	h := newHost(t)
+	h.ip("route add 10.1.2.0/24 via 192.0.2.2 proto 156 metric 156")
+	h.ip("route add fd00:2::/64 via 2001:db8::2 proto 156 metric 156")
+	h.ip("route add 10.1.3.0/24 via 192.0.2.3 proto 156 metric 156")
+	h.ip("route add 10.1.4.0/24 via 192.0.2.4 proto 156 metric 500")
+	b := gateways(t)
+	engine, stop := h.run(b, member(2))
+	h.converge(engine)
+	stop()
+	require.NotContains(t, h.ip("route"), "10.1.3.0")
+	require.Contains(t, h.ip("route"), "10.1.4.0")
+
+	h.ip("route replace 10.1.2.0/24 via 192.0.2.2 proto 156 metric 156")
+	h.ip("route replace fd00:2::/64 via 2001:db8::2 proto 156 metric 156")
+	plan, err := engine.Plan(t.Context())
+	require.NoError(t, err)
+	require.True(t, plan.Empty(), plan)
+}
+
+func TestAPeerOnAnotherLinkIsAProblem(t *testing.T) {
+	h, b, far := newHost(t), gateways(t), member(3)
+	far.Addresses = []string{"198.51.100.3", "2001:db8:1::3"}
+	reports := func(want ...string) {
+		h.eventually(func(c *assert.CollectT) { assert.Equal(c, want, problems(b)) })
+	}
+	engine, _ := h.run(b, member(2), far)
+	reports("off-link node3 10.1.3.0/24", "off-link node3 fd00:3::/64")
+	require.Error(t, engine.Status().Ready(0))
+	h.shows("route", "10.1.2.0/24 via 192.0.2.2")
+
+	h.ip("addr add 198.51.100.1/24 dev eth0")
+	reports("off-link node3 fd00:3::/64")
+	require.NoError(t, b.SetTopology(topology(member(2))))
+	reports()
+}
+
+func TestAForeignRouteWithTheMetricStays(t *testing.T) {
+	h, b := newHost(t), gateways(t)
+	engine, stop := h.run(b, member(2))
+	h.converge(engine)
+	h.ip("route replace 10.1.2.0/24 via 192.0.2.9 metric 156")
+	h.fails(engine, "duplicate-route")
+	stop()
+	h.cleanUp(b)
+	require.Contains(t, h.ip("route"), "10.1.2.0/24 via 192.0.2.9")
+}
+
+func TestAForeignDeviceWithTheNameStays(t *testing.T) {
+	h, b := newHost(t), tunnel(t, 7)
+	h.ip("link add mynet0 type vxlan id 7 dstport 4790")
+	h.ip("addr add 203.0.113.1/32 dev mynet0")
+	before := h.ip("addr show mynet0")
+	engine, stop := h.run(b, member(2))
+	h.fails(engine, "device-taken")
+	stop()
+	h.cleanUp(b)
+	require.Equal(t, before, h.ip("addr show mynet0"))
+}
+
+func TestWatchRepairsDrift(t *testing.T) {
+	h := newHost(t)
+	engine, _ := h.run(tunnel(t, 7), member(2))
+	mac := overlay.TunnelMAC("1").String()
+	for _, drift := range [][3]string{
+		{"link del mynet0", "-6 route", "fd00:2::/64 via fd00:2:: dev mynet0"},
+		{"link set mynet0 address 02:00:00:00:00:09", "link show mynet0", mac},
+		{"link set eth0 mtu 1400", "link show mynet0", "mtu 1350"},
+		{"addr del 10.1.1.0/32 dev mynet0", "route", "src 10.1.1.0"},
+		{"route del 10.1.2.0/24", "route", "10.1.2.0/24"},
+		{"neigh del 10.1.2.0 dev mynet0", "neigh", "10.1.2.0 dev mynet0 lladdr"},
+	} {
+		h.shows(drift[1], strings.Replace(drift[2], "1350", "1450", 1))
+		h.converge(engine)
+		h.ip(drift[0])
+		h.shows(drift[1], drift[2])
+	}
+}
+
+func TestOtherSettingsReplaceTheDevice(t *testing.T) {
+	h := newHost(t)
+	engine, stop := h.run(tunnel(t, 7), member(2))
+	h.converge(engine)
+	stop()
+	engine, _ = h.run(tunnel(t, 8), member(2))
+	h.converge(engine)
+	require.Contains(t, h.ip("-d link show mynet0"), "vxlan id 8")
+	require.Contains(t, h.ip("route"), "10.1.2.0/24 via 10.1.2.0 dev mynet0")
+}
+
+func TestTheDeviceOfAKilledProcessIsReplaced(t *testing.T) {
+	h := newHost(t)
+	h.ip("link add newd471443f type vxlan id 7 dstport 4790")
+	engine, _ := h.run(tunnel(t, 7), member(2))
+	h.converge(engine)
+	require.NotContains(t, h.ip("link"), "newd471443f")
+}
+
+func TestResolvedNeighborsStay(t *testing.T) {
+	h := newHost(t)
+	engine, stop := h.run(tunnel(t, 7), member(2))
+	h.converge(engine)
+	stop()
+	h.ip("neigh add 10.1.9.0 lladdr 02:00:00:00:00:09 nud stale dev mynet0")
+	plan, err := engine.Plan(t.Context())
+	require.NoError(t, err)
+	require.True(t, plan.Empty(), plan)
+}

@@ -1,0 +1,86 @@
+package routed_test
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/routed"
+)
+
+func direct() routed.Config {
+	return routed.Config{
+		Name: "direct", RouteProtocol: 156,
+		NextHop: func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error) {
+			return peer.Address(cidr.Addr()), overlay.MAC{}, nil
+		},
+	}
+}
+
+// member returns a dual-stack node on the common link.
+func member(n int) overlay.Node {
+	return overlay.Node{
+		Name: fmt.Sprint("node", n), UID: fmt.Sprint(n),
+		Addresses: []string{fmt.Sprint("192.0.2.", n), fmt.Sprint("2001:db8::", n)},
+		PodCIDRs:  []string{fmt.Sprintf("10.1.%d.0/24", n), fmt.Sprintf("fd00:%d::/64", n)},
+	}
+}
+
+// topology is the view of node1.
+func topology(peers ...overlay.Node) overlay.Topology {
+	return overlay.Plan(append(peers, member(1)), overlay.Local{NodeName: "node1"}, overlay.Policy{})
+}
+
+func problems(b overlay.Backend) (all []string) {
+	d, _ := overlay.Describe(b)
+	for _, p := range d.Problems() {
+		all = append(all, fmt.Sprint(p.Kind, " ", p.Node, " ", p.Value))
+	}
+	return all
+}
+
+func TestNewNamesTheBadField(t *testing.T) {
+	device := func(overlay.Peer) netlink.Link { return &netlink.Iptun{} }
+	for want, spoil := range map[string]func(*routed.Config){
+		`Name=""`:                   func(c *routed.Config) { c.Name = "" },
+		`Name="a b"`:                func(c *routed.Config) { c.Name = "a b" },
+		"RouteProtocol=2":           func(c *routed.Config) { c.RouteProtocol = 2 },
+		"RouteProtocol=256":         func(c *routed.Config) { c.RouteProtocol = 256 },
+		"NextHop=<nil>":             func(c *routed.Config) { c.NextHop = nil },
+		"Overhead=-1":               func(c *routed.Config) { c.Overhead = -1 },
+		"Device=<nil>":              func(c *routed.Config) { c.Overhead = 20 },
+		`Description.Device=""`:     func(c *routed.Config) { c.Device = device },
+		`Description.DeviceKind=""`: func(c *routed.Config) { c.Device, c.Description.Device = device, "ipip0" },
+	} {
+		c := direct()
+		spoil(&c)
+		_, err := routed.New(c)
+		assert.ErrorContains(t, err, want)
+	}
+}
+
+func TestPeersWithoutANextHopAreProblems(t *testing.T) {
+	c := direct()
+	usual := c.NextHop
+	c.NextHop = func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error) {
+		if peer.Name == "node2" && cidr.Addr().Is4() {
+			return netip.Addr{}, overlay.MAC{}, errors.New("no key; start its agent")
+		}
+		return usual(peer, cidr)
+	}
+	c.Description.Problems = func() []overlay.Problem { return []overlay.Problem{{Kind: "own", Node: "n", Value: "v"}} }
+	b, err := routed.New(c)
+	require.NoError(t, err)
+	onlyIPv4 := member(3)
+	onlyIPv4.Addresses = onlyIPv4.Addresses[:1]
+	require.NoError(t, b.SetTopology(topology(member(2), onlyIPv4, member(4))))
+	require.Equal(t, []string{"own n v", "no-next-hop node2 10.1.2.0/24", "no-next-hop node3 fd00:3::/64"}, problems(b))
+	require.NoError(t, b.SetTopology(topology(member(3))))
+	require.Equal(t, []string{"own n v"}, problems(b))
+}

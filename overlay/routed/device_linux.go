@@ -1,0 +1,182 @@
+package routed
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"net"
+	"net/netip"
+	"strings"
+
+	"github.com/vishvananda/netlink"
+
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// newName is the name of a device until it has its alias, which the kernel does not take with a new link. A killed
+// process thus leaves no device whose owner is in doubt.
+func (b *backend) newName() string {
+	return fmt.Sprintf("new%08x", crc32.ChecksumIEEE([]byte(b.mark())))
+}
+
+func (b *backend) owns(l netlink.Link) bool {
+	return strings.HasPrefix(l.Attrs().Alias, b.mark()) || l.Attrs().Name == b.newName()
+}
+
+// findDevice returns the connection, and the index of the backend's device or 0.
+func (b *backend) findDevice() (*hostnet.Conn, int, error) {
+	conn, err := b.connect()
+	if err != nil || b.config.Device == nil {
+		return conn, 0, err
+	}
+	link, err := conn.BriefLink(b.config.Description.Device)
+	if err != nil && !errors.Is(err, nl.ErrNotFound) {
+		return nil, 0, err
+	}
+	index := 0
+	if err == nil && b.owns(link) {
+		index = link.Attrs().Index
+	}
+	b.kernel.device.Store(int64(index))
+	return conn, index, nil
+}
+
+func (b *backend) findUnderlay(conn *hostnet.Conn) (hostnet.Uplink, error) {
+	u, err := hostnet.FindUnderlay(conn, b.own().Underlay, int(b.kernel.device.Load()))
+	b.kernel.underlay.Store(int64(u.Index))
+	return u, err
+}
+
+// mtu returns the MTU that the device must have, or 0 while no link has the node's address.
+func (b *backend) mtu(conn *hostnet.Conn) (int, error) {
+	u, err := b.findUnderlay(conn)
+	if err != nil || u.Index == 0 {
+		return 0, err
+	}
+	self := b.own()
+	u, err = hostnet.LikelyUplink(conn, u, self.Underlay)
+	mtu := hostnet.InnerMTU(u.UsableMTU, b.Overhead())
+	if hostnet.TunnelAddress(self, netip.IPv6Unspecified()).IsValid() {
+		mtu = max(mtu, hostnet.MinIPv6MTU)
+	}
+	return mtu, err
+}
+
+// deviceStore has the backend's devices by name. A value is the alias, followed by any flaws.
+func (b *backend) deviceStore() batch.Store[string, string] {
+	return batch.Store[string, string]{Read: b.observeDevices, Write: b.writeDevices}
+}
+
+func (b *backend) observeDevices(context.Context) (map[string]string, error) {
+	conn, _, err := b.findDevice()
+	if err != nil {
+		return nil, err
+	}
+	mtu, err := b.mtu(conn)
+	if err != nil {
+		return nil, err
+	}
+	links, err := conn.Links()
+	seen := map[string]string{}
+	for _, l := range links {
+		if has := l.Attrs(); b.owns(l) {
+			s := hostnet.With(has.Alias, has.Flags&net.FlagUp == 0, "down")
+			s = hostnet.With(s, mtu != 0 && has.MTU != mtu, fmt.Sprint("mtu ", has.MTU))
+			seen[has.Name] = hostnet.With(s, b.missingMAC(l) != nil, "mac "+has.HardwareAddr.String())
+		}
+	}
+	return seen, hostnet.Partial(err)
+}
+
+// missingMAC returns the desired MAC address if the link has another one, as after udev has seen a new link.
+func (b *backend) missingMAC(l netlink.Link) net.HardwareAddr {
+	self := b.own()
+	if b.config.Device == nil || len(self.PodCIDRs) == 0 {
+		return nil
+	}
+	if mac := b.config.Device(self).Attrs().HardwareAddr; !bytes.Equal(mac, l.Attrs().HardwareAddr) {
+		return mac
+	}
+	return nil
+}
+
+func (b *backend) writeDevices(_ context.Context, writes []reconcile.Write[string, string]) error {
+	conn, err := b.connect()
+	if err != nil {
+		return err
+	}
+	for i, w := range writes {
+		if w.Op == reconcile.Remove {
+			writes[i].Err = b.removeLinks(conn, func(has *netlink.LinkAttrs) bool { return has.Name == w.Key })
+		} else {
+			writes[i].Err = b.applyDevice(conn, w.Key)
+		}
+	}
+	return nil
+}
+
+func (b *backend) removeLinks(conn *hostnet.Conn, selected func(*netlink.LinkAttrs) bool) error {
+	links, err := conn.Links()
+	for _, l := range links {
+		if b.owns(l) && selected(l.Attrs()) {
+			err = errors.Join(err, conn.DelLink(l))
+		}
+	}
+	return err
+}
+
+// applyDevice changes a device with the desired settings in place. It first removes the backend's other devices, which
+// may hold the tunnel's address or port.
+func (b *backend) applyDevice(conn *hostnet.Conn, name string) error {
+	self := b.own()
+	mtu, err := b.mtu(conn)
+	if err != nil {
+		return err
+	}
+	if mtu == 0 {
+		return hostnet.NoUnderlay(self.Underlay).Finding()
+	}
+	link, err := conn.Link(name)
+	if err == nil && !b.owns(link) {
+		return hostnet.NameTaken(name, link.Type()).Finding()
+	}
+	want := b.config.Device(self)
+	alias := b.alias(want)
+	outdated := func(has *netlink.LinkAttrs) bool { return has.Name != name || has.Alias != alias }
+	if err := b.removeLinks(conn, outdated); err != nil {
+		return err
+	}
+	link, err = conn.Link(name)
+	if errors.Is(err, nl.ErrNotFound) {
+		link, err = want, b.create(conn, want, name, alias)
+	}
+	if err != nil {
+		return err
+	}
+	if mac := b.missingMAC(link); mac != nil {
+		if err := conn.SetMAC(link, mac); err != nil {
+			return err
+		}
+	}
+	if err := conn.SetMTU(link, mtu); err != nil {
+		return err
+	}
+	return conn.SetUp(link)
+}
+
+func (b *backend) create(conn *hostnet.Conn, link netlink.Link, name, alias string) error {
+	attrs := link.Attrs()
+	attrs.Name, attrs.Flags = b.newName(), attrs.Flags&^net.FlagUp // a link that is up may refuse another name
+	if err := conn.AddLink(link); err != nil {
+		return err
+	}
+	if err := conn.SetAlias(link, alias); err != nil {
+		return err
+	}
+	return conn.SetName(link, name)
+}
