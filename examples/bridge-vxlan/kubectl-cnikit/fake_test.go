@@ -17,6 +17,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -42,6 +43,8 @@ type cluster struct {
 	log         string
 	forbidden   string // a method and the last element of a path
 
+	policyPatience time.Duration
+
 	agent   func(ctx context.Context, node string, args []string) *output // nil result: the healthy answer
 	network func(from, to string, address netip.AddrPort) *echoResult     // nil result: as the policy says
 	start   func(*corev1.Pod)                                             // may spoil a new pod
@@ -57,7 +60,8 @@ type cluster struct {
 
 func newCluster(size int) *cluster {
 	c := &cluster{
-		policies: 1, dns: []corev1.Pod{{ObjectMeta: metav1.ObjectMeta{Name: "coredns"}}},
+		policyPatience: time.Nanosecond,
+		policies:       1, dns: []corev1.Pod{{ObjectMeta: metav1.ObjectMeta{Name: "coredns"}}},
 		owners: map[string]string{}, services: map[string][]string{},
 		agent:   func(context.Context, string, []string) *output { return nil },
 		network: func(string, string, netip.AddrPort) *echoResult { return nil },
@@ -210,7 +214,7 @@ func (c *cluster) run(ctx context.Context, t *testing.T, args ...string) (code i
 	config := filepath.Join(t.TempDir(), "kubeconfig")
 	require.NoError(t, os.WriteFile(config, nil, 0o600))
 	var out, errs bytes.Buffer
-	p := &plugin{stdout: &out, stderr: &errs}
+	p := &plugin{stdout: &out, stderr: &errs, policyPatience: c.policyPatience}
 	p.stream = c.stream
 	code = p.run(ctx, append([]string{"--kubeconfig", config, "--server", server.URL}, args...))
 	return code, out.String(), errs.String()

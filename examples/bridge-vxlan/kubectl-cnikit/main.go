@@ -110,6 +110,7 @@ type plugin struct {
 	api
 	stdout, stderr io.Writer
 	color          bool
+	policyPatience time.Duration // tests shorten it; 0: half of --timeout
 }
 
 func main() {

@@ -138,7 +138,7 @@ func TestOldAgents(t *testing.T) {
 	golden(t, "test-old.txt", stdout)
 	assert.Empty(t, c.writes)
 
-	status, c.agent = healthyStatus, func(_ context.Context, _ string, args []string) *output {
+	c.agent = func(_ context.Context, _ string, args []string) *output {
 		return map[string]*output{"-brief": {code: 1}}[args[len(args)-1]]
 	}
 	c.report(t, exitOK, "status")

@@ -213,7 +213,7 @@ func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 		}
 	}}
 	pending := probes
-	for end := time.Now().Add(t.timeout / 2); ; {
+	for end := time.Now().Add(cmp.Or(t.policyPatience, t.timeout/2)); ; {
 		t.try(ctx, pending, round)
 		pending = filter(pending, (*probe).failed)
 		if len(pending) == 0 || !pause(ctx, end) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -92,7 +93,7 @@ func TestEachKindOfProbeFindsItsFault(t *testing.T) {
 			t.Parallel()
 			c := newCluster(7)
 			spoil(c)
-			a := c.report(t, exitFault, "test", "--timeout=5s", "--request-timeout=1m")
+			a := c.report(t, exitFault, "test")
 			kind, _, _ := strings.Cut(name, "/")
 			assert.Equal(t, []string{kind}, failedKinds(a))
 			assert.Equal(t, []string{"node2"}, a.Suspects)
@@ -102,6 +103,7 @@ func TestEachKindOfProbeFindsItsFault(t *testing.T) {
 
 func TestPolicyMayTakeTime(t *testing.T) {
 	c, late := newCluster(1), 2
+	c.policyPatience = time.Hour
 	c.network = func(_, _ string, a netip.AddrPort) *echoResult {
 		if c.isolated && a.Port() == mainPort && late > 0 {
 			late--
@@ -134,7 +136,7 @@ func TestAuditModeIsNoFault(t *testing.T) {
 		return map[bool]*echoResult{true: {Connected: true}}[to != ""]
 	}
 	c.agent = answers("explain", prints(`{"connections":[{"ingress":{"verdict":"audited"}}]}`, 0))
-	assert.Contains(t, c.report(t, exitOK, "test", "--timeout=5s", "--request-timeout=1m").Skipped[0], "audited")
+	assert.Contains(t, c.report(t, exitOK, "test").Skipped[0], "audited")
 }
 
 func TestClusterPolicyIsNotBlamedOnNodes(t *testing.T) {
