@@ -33,10 +33,10 @@ func (n *Node) prepare() {
 	for _, dir := range []string{filepath.Dir(TopologyFile), "/run/netns"} {
 		c.must(os.MkdirAll(n.Path(dir), 0o755), "prepare a node")
 	}
-	// A new namespace inherits this from the machine, which would hide an agent that does not forward.
-	c.must(n.Namespace.Do(func() error {
-		return os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("0"), 0)
-	}), "prepare a node")
+	// A new namespace may inherit these from the machine, which would hide an agent that does not forward.
+	for _, setting := range []string{"/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"} {
+		c.must(n.Namespace.Do(func() error { return os.WriteFile(setting, []byte("0"), 0) }), "prepare a node")
+	}
 	c.Cleanup(func() { // an agent's children survive it
 		_, err := n.Namespace.EndProcesses(0)
 		c.must(err, "clean up")

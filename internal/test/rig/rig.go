@@ -1,7 +1,7 @@
-// Package rig builds networks of namespaces for the kernel tests of this module, and runs engines in them. Its
-// functions fail the test instead of returning errors, and undo their work when the test ends.
+// Package rig builds networks of namespaces for the kernel tests of this module, and runs engines and agents in
+// them. Its functions fail the test instead of returning errors, and undo their work when the test ends.
 //
-// Only [Host.Run], [Host.IP] and [Host.Exec] start other programs, so everything else works in guests, too.
+// Only [Host.Run], [Host.IP] and [Host.Exec] start the machine's tools, so everything else works in guests, too.
 package rig
 
 import (
