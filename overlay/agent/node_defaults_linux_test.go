@@ -50,7 +50,7 @@ func (h *host) startWithoutBridgeNetfilter(t *testing.T, api *apiServer, flags .
 		agentProgram(t), "run", "-source=kube", "-kubeconfig", api.endpoint.Kubeconfig(), "-network-policy",
 		"-bin-dir", h.path("bin"), "-executables", imageDir(t),
 	}
-	h.launch(t, h.logged(t, cnitest.Tool(t, "unshare"), slices.Concat(hide, run, h.flags, flags)...))
+	h.launch(t, h.node.Logged(t, cnitest.Tool(t, "unshare"), slices.Concat(hide, run, h.flags, flags)...))
 }
 
 func TestANewNodeWithoutBridgeNetfilterUsesPTP(t *testing.T) {

@@ -199,7 +199,7 @@ func TestLimitForMaps(t *testing.T) {
 	long(t)
 	h := newHost(t)
 	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod", "-extension-policy=Always")
-	example := h.logged(t, cnitest.Build(t, "github.com/cnikit/cnikit/examples/datapath-extension"),
+	example := h.node.Logged(t, cnitest.Build(t, "github.com/cnikit/cnikit/examples/datapath-extension"),
 		"-socket", h.path("x", "ports", extension.SocketName), "-pods=65536")
 	h.launch(t, example)
 	awaitFile(t, h.path("x", "ports", extension.SocketName))

@@ -75,7 +75,7 @@ func TestAPodStartCostsFewLinkDumps(t *testing.T) {
 	_, addPod := newBusyHost(t, 10, func(h *host, flags ...string) {
 		// With -D the agent is the child of the test, and strace ends with it.
 		traced := []string{"-D", "-f", "-qq", "-e", "trace=sendto,sendmsg", "-o", trace, agentProgram(t), "run"}
-		h.launch(t, h.logged(t, cnitest.Tool(t, "strace"), slices.Concat(traced, h.flags, flags)...))
+		h.launch(t, h.node.Logged(t, cnitest.Tool(t, "strace"), slices.Concat(traced, h.flags, flags)...))
 	})
 	linkDump := regexp.MustCompile(`nlmsg_type=(RTM_GETLINK|0x12 ).{0,60}(DUMP|0x300)`)
 	dumps := func() int { return len(linkDump.FindAllString(readText(t, trace), -1)) }

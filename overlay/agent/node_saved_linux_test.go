@@ -39,9 +39,7 @@ func restoreHost(t *testing.T) savedHost {
 		"install -D "+h.path("status.json")+" "+defaultStatus,
 	)
 	h.flags = []string{"-node", "node-a", "-conf-dir", h.path("net.d"), "-data-dir", h.path("networks")}
-	h.runner = chain.Runner{
-		Path: []string{imageDir(t)}, CacheDir: h.path("chain"), Executor: h.ns.Executor(cni.Exec{Stderr: t.Output()}),
-	}
+	h.runner = h.node.Runner(t, imageDir(t), h.path("chain"))
 	return h
 }
 

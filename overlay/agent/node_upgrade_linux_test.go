@@ -210,8 +210,7 @@ func TestASecondAgentNamesThePodOfTheFirst(t *testing.T) {
 	h := newHost(t, nodeA())
 	first := h.command(t, append([]string{"run"}, h.fileFlags()...)...)
 	first.Env = []string{"POD_NAME=cnikit-x7k2p"}
-	require.NoError(t, first.Start())
-	defer (&host{agent: first}).stop(t)
+	defer h.node.Launch(t, first).Stop(t)
 	h.status(t, isReady)
 	h.start(t)
 	h.logs(t, `agent="pod cnikit-x7k2p, since 2`, 1)

@@ -18,7 +18,6 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/loopback"
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/remote"
@@ -105,12 +104,9 @@ func (n testNode) bin() string { return filepath.Dir(n.topology) + "-bin" }
 
 // attach runs the ADD of a new pod.
 func (n testNode) attach(t *testing.T, list *chain.List, id, ifName string) error {
-	pod, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = pod.Close() })
-	runner := chain.Runner{Path: []string{n.bin()}, CacheDir: n.dir + "/cache", Executor: n.Executor(cni.Exec{})}
-	attachment := chain.Attachment{ContainerID: id, NetNS: pod.Path(), IfName: ifName}
-	_, err = runner.Add(t.Context(), list, attachment)
+	runner := n.machine.Runner(t, n.bin(), n.dir+"/cache")
+	attachment := chain.Attachment{ContainerID: id, NetNS: rig.NewNamespace(t).Path(), IfName: ifName}
+	_, err := runner.Add(t.Context(), list, attachment)
 	if errors.Is(err, chain.ErrAttached) { // by an earlier attempt
 		return errors.Join(err, runner.Del(t.Context(), list, attachment))
 	}

@@ -49,7 +49,7 @@ func fileShows(t testing.TB, path, text string, times int) {
 // logs is like shows, for the log.
 func (h *host) logs(t testing.TB, text string, times int) {
 	t.Helper()
-	fileShows(t, h.logFile(), text, times)
+	fileShows(t, h.node.LogFile, text, times)
 }
 
 // logsAfter waits until the log has a text after an offset.

@@ -29,9 +29,8 @@ func newCluster(t *testing.T, size int) *cluster {
 		n := member(string(rune('a'+i-1)), fmt.Sprint("192.0.2.", i), fmt.Sprintf("10.244.%d.0/24", i),
 			fmt.Sprintf("fd00:%d::/64", i))
 		n.Addresses = append(n.Addresses, fmt.Sprint("2001:db8::", i))
-		h := joinHost(t, c.underlay, n.Name, n.Addresses[0]+"/24")
-		h.do(t, "ip addr add "+n.Addresses[1]+"/64 dev eth0 nodad")
-		h.do(t, fmt.Sprintf("ip addr add fe80::%d/64 dev eth0 nodad", i)) // the source of solicitations for forwarded packets
+		linkLocal := fmt.Sprintf("fe80::%d/64", i) // the source of solicitations for forwarded packets
+		h := joinHost(t, c.underlay, n.Name, n.Addresses[0]+"/24", n.Addresses[1]+"/64", linkLocal)
 		require.NoError(t, os.Symlink(imageDir(t), h.path("bin")))
 		c.hosts, c.nodes = append(c.hosts, h), append(c.nodes, n)
 	}

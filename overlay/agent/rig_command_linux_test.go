@@ -5,9 +5,7 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -71,18 +69,7 @@ func execute(t testing.TB, args ...string) (code int, stdout, stderr string) {
 
 // command prepares the program, with its output in the log.
 func (h *host) command(t testing.TB, args ...string) *cnitest.Cmd {
-	return h.logged(t, agentProgram(t), args...)
-}
-
-// logged is like command, for any program.
-func (h *host) logged(t testing.TB, program string, args ...string) *cnitest.Cmd {
-	cmd := h.ns.Command(context.WithoutCancel(t.Context()), program, args...)
-	require.NoError(t, os.MkdirAll(filepath.Dir(h.logFile()), 0o700))
-	log, err := os.OpenFile(h.logFile(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = log.Close() })
-	cmd.Stdout, cmd.Stderr = log, log
-	return cmd
+	return h.node.Logged(t, agentProgram(t), args...)
 }
 
 func agentProgram(t testing.TB) string {
@@ -91,7 +78,7 @@ func agentProgram(t testing.TB) string {
 
 // inMounts prepares the program in a mount namespace of its own, after a script.
 func (h *host) inMounts(t testing.TB, script string, args ...string) *cnitest.Cmd {
-	return h.logged(t, cnitest.Tool(t, "unshare"),
+	return h.node.Logged(t, cnitest.Tool(t, "unshare"),
 		append([]string{"--mount", "sh", "-ec", script + `; exec "$@"`, "sh", agentProgram(t)}, args...)...)
 }
 

@@ -16,7 +16,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
@@ -60,13 +59,15 @@ func pluginOf(t testing.TB) string {
 	return "bridge"
 }
 
-// host is a namespace with an address on an underlay, and the directories of an agent.
+// host is a node with the directories of an agent. Unlike the nodes of package overlaytest, it shares the test's
+// mounts and gives its paths as flags, so that tests can use the machine's locks and make mounts of their own.
 type host struct {
+	node  *rig.Node
 	ns    *cnitest.Namespace
 	dir   string
 	run   string   // a directory below /run
 	flags []string // flags of the command run, without the source
-	agent *cnitest.Cmd
+	agent *rig.Process
 
 	userspaceWireGuard bool
 }
@@ -96,19 +97,10 @@ func newUnderlay(t testing.TB, mtu int) *cnitest.Underlay {
 	return underlay
 }
 
-// newNamespace differs from rig.NewHost: it has the kernel's defaults, and no socket keeps it alive after Remove.
-func newNamespace(t testing.TB) *cnitest.Namespace {
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = ns.Remove() })
-	return ns
-}
-
 // joinHost makes a node's host on a shared underlay.
-func joinHost(t testing.TB, underlay *cnitest.Underlay, node, addr string) *host {
-	ns := newNamespace(t)
-	require.NoError(t, underlay.Join(t.Context(), ns, "eth0", netip.MustParsePrefix(addr)))
-	h := &host{ns: ns, dir: t.TempDir(), run: newRunDir(t)}
+func joinHost(t testing.TB, underlay *cnitest.Underlay, node string, addrs ...string) *host {
+	n := rig.NewNode(t, underlay, addrs...)
+	h := &host{node: n, ns: n.NS, dir: n.Dir, run: newRunDir(t)}
 	// A killed agent leaves its lock file, and the kernel reuses the inode by which the file names the namespace.
 	removeLocks := func() {
 		for _, path := range h.locks(t) {
@@ -151,9 +143,6 @@ func (h *host) locks(t testing.TB) []string {
 
 func (h *host) statusFile() string { return filepath.Join(h.run, "status", "a.json") }
 
-// logFile has a directory of its own: in a directory above a watched file, each line would wake the agent.
-func (h *host) logFile() string { return h.path("log", "agent") }
-
 func (h *host) conflist() string { return h.path("net.d", "10-cnikit.conflist") }
 
 func (h *host) path(parts ...string) string {
@@ -164,7 +153,7 @@ func (h *host) publish(t testing.TB, nodes ...overlay.Node) {
 	require.NoError(t, file.Write(h.path("topology.json"), nodes))
 }
 
-func (h *host) log() string { return contentOf(h.logFile())() }
+func (h *host) log() string { return contentOf(h.node.LogFile)() }
 
 // start starts the agent on the topology file.
 func (h *host) start(t testing.TB, flags ...string) {
@@ -198,31 +187,11 @@ func (h *host) startAgent(t testing.TB, flags ...string) {
 	h.launch(t, h.command(t, slices.Concat([]string{"run"}, h.flags, flags)...))
 }
 
-func (h *host) launch(t testing.TB, agent *cnitest.Cmd) {
-	h.agent = agent
-	require.NoError(t, agent.Start())
-	t.Cleanup(func() {
-		if agent.ProcessState == nil {
-			_ = agent.Process.Kill()
-			_ = agent.Wait()
-		}
-		if t.Failed() {
-			t.Log(h.log())
-		}
-	})
-}
+func (h *host) launch(t testing.TB, agent *cnitest.Cmd) { h.agent = h.node.Launch(t, agent) }
 
-// stop stops the agent with SIGTERM, as an init system does.
-func (h *host) stop(t testing.TB) {
-	require.NoError(t, h.agent.Process.Signal(syscall.SIGTERM))
-	require.NoError(t, h.agent.Wait(), "exit code 0")
-}
+func (h *host) stop(t testing.TB) { h.agent.Stop(t) }
 
-// kill ends the agent with SIGKILL.
-func (h *host) kill(t testing.TB) {
-	require.NoError(t, h.agent.Process.Kill())
-	require.Error(t, h.agent.Wait())
-}
+func (h *host) kill(t testing.TB) { h.agent.Kill(t) }
 
 // state returns the state of the host as text, without the link-local addresses and their routes,
 // because the kernel adds these with a delay.
@@ -265,9 +234,7 @@ func imageDir(t testing.TB) string {
 func (h *host) runtime(t testing.TB, fn func(chain.Runner, *chain.List) error) error {
 	list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
 	require.NoError(t, err)
-	return fn(chain.Runner{
-		Path: []string{h.path("bin")}, CacheDir: h.path("cache"), Executor: h.ns.Executor(cni.Exec{Stderr: t.Output()}),
-	}, list)
+	return fn(h.node.Runner(t, h.path("bin"), h.path("cache")), list)
 }
 
 // runtimeStatus returns the error of STATUS.

@@ -92,11 +92,9 @@ const far4, far6 = "192.0.2.22", "2001:db8::22"
 
 // surround adds kube-proxy's rules, node a's second addresses, and the hosts outside of the cluster.
 func (m *matrix) surround(t *testing.T) {
-	m.outside = joinHost(t, m.underlay, "outside", "192.0.2.9/24")
-	m.routed = joinHost(t, m.underlay, "routed", "192.0.2.8/24")
-	m.outside.do(t, "ip addr add 2001:db8::9/64 dev eth0 nodad")
+	m.outside = joinHost(t, m.underlay, "outside", "192.0.2.9/24", "2001:db8::9/64")
+	m.routed = joinHost(t, m.underlay, "routed", "192.0.2.8/24", "2001:db8::8/64")
 	m.routed.script(t, `
-		ip addr add 2001:db8::8/64 dev eth0 nodad
 		ip route add default via 192.0.2.1
 		ip route add default via 2001:db8::1
 		sysctl net.ipv4.conf.all.rp_filter=2`)

@@ -3,7 +3,6 @@ package agent_test
 import (
 	"net"
 	"net/netip"
-	"strings"
 	"testing"
 	"time"
 
@@ -28,7 +27,7 @@ type pod struct {
 }
 
 func (h *host) newPod(t testing.TB, name string) *pod {
-	return &pod{host: h, ns: newNamespace(t), name: name}
+	return &pod{host: h, ns: rig.NewNamespace(t), name: name}
 }
 
 func (p *pod) attachment() chain.Attachment {
@@ -40,14 +39,11 @@ func (p *pod) attachment() chain.Attachment {
 
 func (p *pod) add(t testing.TB) error {
 	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error {
-		result, err := r.Add(t.Context(), l, p.attachment())
+		ips, err := rig.Attach(t, r, l, p.attachment())
 		if err != nil {
 			return err
 		}
-		p.ips = nil
-		for _, ip := range result.IPs {
-			p.ips = append(p.ips, ip.Address.Addr())
-		}
+		p.ips = ips
 		if p.host.userspaceWireGuard {
 			return p.computeChecksums()
 		}
@@ -116,10 +112,7 @@ func sendDatagram(t testing.TB, from *cnitest.Namespace, to netip.AddrPort, payl
 
 // named gives the pod the arguments of a kubelet for "namespace/name".
 func (p *pod) named(name string) *pod {
-	namespace, name, _ := strings.Cut(name, "/")
-	p.args = cni.Args{
-		{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: namespace}, {Key: "K8S_POD_NAME", Value: name},
-	}
+	p.args = rig.KubeletArgs(name)
 	return p
 }
 

@@ -12,9 +12,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -157,6 +155,7 @@ func testConfig() Config {
 // testNode is the node "a" at 192.0.2.1, on a link with the MTU 1500.
 type testNode struct {
 	*rig.Host
+	machine  *rig.Node
 	dir      string
 	topology string // outside dir, where a change would make the agent observe its status file
 	program  string // empty: the agent of testConfig
@@ -168,6 +167,7 @@ func newTestNode(t *testing.T) testNode {
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	n := testNode{Host: rig.NewHost(t), dir: dir, topology: t.TempDir() + "/nodes"}
+	n.machine = &rig.Node{NS: n.Namespace}
 	underlay, _ := rig.NewUnderlay(t, 1500)
 	n.Join(underlay, "192.0.2.1/24")
 	n.publish(t, nil)
@@ -198,13 +198,8 @@ func (n testNode) command(t *testing.T, name string, flags ...string) *cnitest.C
 func (n testNode) start(t *testing.T, flags ...string) (stop func()) {
 	cmd := n.command(t, "run", flags...)
 	cmd.Stderr = t.Output()
-	require.NoError(t, cmd.Start())
-	stop = sync.OnceFunc(func() {
-		_ = cmd.Process.Signal(syscall.SIGTERM)
-		_ = cmd.Wait()
-	})
-	t.Cleanup(stop)
-	return stop
+	agent := n.machine.Launch(t, cmd)
+	return func() { agent.Stop(t) }
 }
 
 // await waits until the status file satisfies a condition.
