@@ -69,7 +69,7 @@
 //   - [github.com/cnikit/cnikit/cni/cnitest] checks a plugin against the specification, and has namespace fixtures.
 //   - [github.com/cnikit/cnikit/cni/cnitest/cnisanity] is that check as a command, for plugins in any language.
 //   - [github.com/cnikit/cnikit/ipam/ipamtest] tests your lease store.
-//   - [github.com/cnikit/cnikit/overlay/overlaytest] tests your backend or source.
+//   - [github.com/cnikit/cnikit/overlay/overlaytest] tests your backend, source or agent.
 //   - [github.com/cnikit/cnikit/reconcile/reconciletest] tests your target.
 //   - [github.com/cnikit/cnikit/datapath/datapathtest] has fixtures for hooks.
 //   - [github.com/cnikit/cnikit/datapath/extension/extensiontest] has a scripted host and a scripted extension.
