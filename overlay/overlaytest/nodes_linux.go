@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -33,10 +34,12 @@ func (n *Node) prepare() {
 	for _, dir := range []string{filepath.Dir(TopologyFile), "/run/netns"} {
 		c.must(os.MkdirAll(n.Path(dir), 0o755), "prepare a node")
 	}
+	handle, err := cnitest.OpenNamespace(n.Namespace.Path())
+	c.must(err, "prepare a node")
+	host := rig.HostOf(c, handle)
 	// A new namespace may inherit these from the machine, which would hide an agent that does not forward.
-	for _, setting := range []string{"/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"} {
-		c.must(n.Namespace.Do(func() error { return os.WriteFile(setting, []byte("0"), 0) }), "prepare a node")
-	}
+	host.Sysctl("net/ipv4/ip_forward", "0")
+	host.Sysctl("net/ipv6/conf/all/forwarding", "0")
 	c.Cleanup(func() { // an agent's children survive it
 		_, err := n.Namespace.EndProcesses(0)
 		c.must(err, "clean up")
