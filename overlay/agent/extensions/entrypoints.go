@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -25,14 +24,14 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 )
 
-// entrypoints returns the programs for a place. The kernel forwards the packets of this network, so the programs pass
-// everything and exist only for their hooks.
+// entrypoints returns the programs for a place. Those that [Options].Programs lacks pass everything, and exist only
+// for their hooks.
 func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attachment {
 	var points attach.Points
 	var aliases map[string]string
-	place := string(kind)
-	if kind == extension.Overlay && x.config.Backend.Name() == "wireguard" {
-		kind = extension.WireGuard // its packets lack the Ethernet header that hooks for an overlay read
+	place := kind
+	if kind == extension.Overlay {
+		kind = x.tunnelKind()
 	}
 	switch kind {
 	case extension.XDP:
@@ -50,10 +49,21 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 	if kind == extension.XDP {
 		spec.Programs["xdp"].Flags = xdpFlags(link.MTU)
 	}
-	return extension.Attachment{
-		Name: place, Context: extension.Context{Kind: kind, Interface: link.Name}, Spec: spec, Points: points,
+	a := extension.Attachment{
+		Name: string(place), Context: extension.Context{Kind: kind, Interface: link.Name}, Spec: spec, Points: points,
 		Aliases: aliases, Plan: datapath.Options{Counters: true},
 	}
+	if x.hasProgram(place) {
+		x.addPrograms(&a)
+	}
+	return a
+}
+
+func (x *Host) tunnelKind() extension.Kind {
+	if x.config.Backend.Name() == "wireguard" {
+		return extension.WireGuard // its packets lack the Ethernet header that hooks for an overlay read
+	}
+	return extension.Overlay
 }
 
 // xdpFlags returns BPF_F_XDP_HAS_FRAGS for jumbo frames, which drivers do not keep in one buffer.
@@ -88,8 +98,7 @@ func (x *Host) awaitHost(ctx context.Context) (*extension.Host, error) {
 	}
 }
 
-// podAdded lets a pod start without its entrypoints, unless an extension is required. It gets them when
-// that is possible.
+// podAdded lets a pod start without its entrypoints, unless they are required. It gets them when that is possible.
 func (x *Host) podAdded(ctx context.Context, pod server.Attachment) error {
 	if !slices.Contains(x.kinds(), extension.Pod) {
 		return x.podRemoved(ctx, pod)
@@ -106,6 +115,8 @@ func (x *Host) podAdded(ctx context.Context, pod server.Attachment) error {
 	switch {
 	case err == nil || !x.required() && !errors.As(err, new(*extension.Error)):
 		return nil
+	case host == nil && x.hasProgram(extension.Pod):
+		return cni.Errorf(cni.CodeTryAgain, "the eBPF programs for pods are not loaded, see the warnings of the agent")
 	case host == nil:
 		return cni.Errorf(cni.CodeTryAgain, "an extension may have the policy Always, and %v", err)
 	case errors.Is(err, extension.ErrUnavailable):
@@ -201,7 +212,7 @@ func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
 	if err != nil {
 		return err
 	}
-	for _, name := range slices.Sorted(maps.Values(x.entrypoints(extension.Pod, netif.Link{}).Points)) {
+	for _, name := range []string{"from_pod", "to_pod"} {
 		if !slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return p.Program == name }) {
 			s.Points = append(s.Points, attach.PointStatus{Program: name, Err: attach.ErrGone})
 		}

@@ -4,6 +4,9 @@
 // The kernel forwards the packets of the network, so the agent attaches programs that pass everything and exist only
 // for their hooks. A pod gets them before its first packet. Start with [New], and see [Write an extension].
 //
+// To run eBPF programs of your own instead, set [Options].Programs, and see [Attach a program].
+//
+// [Attach a program]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/attach-a-program.md#in-a-node-agent
 // [Write an extension]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/write-an-extension.md
 package extensions
 
@@ -20,6 +23,8 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+
+	"github.com/cilium/ebpf"
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
@@ -40,7 +45,7 @@ const maxMapMiB = min(1<<20, math.MaxInt>>20)
 // Options are the defaults of the flags in the comments.
 type Options struct {
 	// Source is -extensions: "directory" for the sockets in Dir, or a key of Sources. With an empty one the feature is
-	// off, and removes the programs of an earlier agent.
+	// off, and removes the programs of an earlier agent. If Programs is set, they stay, and only the hooks are removed.
 	Source string
 	// Sources has the constructors of further sources by name, such as package datapath/extension/kube. dir is Dir.
 	Sources map[string]func(n *agent.Node, dir string) (extension.Source, error)
@@ -51,12 +56,26 @@ type Options struct {
 	Cgroup string              // -extension-cgroup: directory of cgroup2 whose calls of connect get hooks; default none
 	BPFDir string              // -bpf-dir: in a bpffs; default /sys/fs/bpf/cnikit-NETWORK
 	MapMiB int                 // -extension-map-mib: the limit for the full maps of each linked object; default 64
+
+	// Programs is the agent's own datapath. The key of each program is its entrypoint:
+	//
+	//   - from_pod and to_pod, at the node's end of each pod's link
+	//   - from_overlay and to_overlay at the backend's device, or with WireGuard from_wireguard and to_wireguard
+	//   - from_device, to_device and xdp, at the interface with the node's address
+	//   - connect4 and connect6, at Cgroup
+	//
+	// Any other program must be in a PROG_ARRAY. These places count in addition to Points, and no flag detaches the
+	// programs. A pod does not start without its programs, and a rollout stops at a node that cannot attach them.
+	// Programs implies -serve=notices. [Host.Map] returns the maps. Do not change the collection after the Configure of
+	// the features.
+	Programs *ebpf.CollectionSpec
 }
 
 // A Host runs the extensions of one agent. Its methods are safe for concurrent use.
 type Host struct {
 	opts   Options
 	points string // the flag
+	flags  *flag.FlagSet
 
 	node    *agent.Node
 	config  agent.Config
@@ -64,6 +83,9 @@ type Host struct {
 	adviser adviser
 	moved   chan struct{} // the devices may have changed
 	tried   chan struct{} // closed when the first host runs or has failed
+
+	shared map[string]*ebpf.Map // of Options.Programs; set once
+	loaded chan struct{}        // closed when shared is set
 
 	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
 	registered atomic.Pointer[[]extension.Extension] // the last list of the source; nil: unknown
@@ -77,7 +99,10 @@ type Host struct {
 // New returns a host for [Host.Feature]. It does not do I/O.
 func New(o Options) *Host {
 	o.Dir, o.MapMiB = cmp.Or(o.Dir, "/run/cnikit/extensions"), cmp.Or(o.MapMiB, 64)
-	x := &Host{opts: o, points: "pod,overlay,device", moved: make(chan struct{}, 1), tried: make(chan struct{})}
+	x := &Host{
+		opts: o, points: "pod,overlay,device",
+		moved: make(chan struct{}, 1), tried: make(chan struct{}), loaded: make(chan struct{}),
+	}
 	if len(o.Points) > 0 {
 		x.points = text.Cell(o.Points)
 	}
@@ -98,9 +123,10 @@ func (x *Host) sources() []string {
 }
 
 func (x *Host) define(f *flag.FlagSet) {
+	x.flags = f
 	o := &x.opts
 	f.StringVar(&o.Source, "extensions", o.Source, "`source` of extensions, "+strings.Join(x.sources(), " or ")+
-		"; implies -serve=notices; empty: load no eBPF programs")
+		"; implies -serve=notices; empty: run no extensions")
 	f.StringVar(&o.Dir, "extension-dir", o.Dir, "`directory` with a socket NAME/plugin.sock for each extension")
 	f.StringVar((*string)(&o.Each.Policy), "extension-policy", string(o.Each.Policy),
 		"`policy` with -extensions=directory: Always, Eventually or BestEffort (default: Eventually)")
@@ -115,7 +141,13 @@ func (x *Host) define(f *flag.FlagSet) {
 		"bpffs `directory` for programs and hooks (default: /sys/fs/bpf/cnikit-NETWORK)")
 }
 
+// on reports whether the agent attaches any programs.
+func (x *Host) on() bool { return x.opts.Source != "" || x.opts.Programs != nil }
+
 func (x *Host) configure(c *agent.Config) error {
+	if x.opts.Source == "" && !cli.Given(x.flags, "extension-policy") && !cli.Given(x.flags, "extension-link") {
+		x.opts.Each = extension.Extension{} // the program's defaults must not keep an operator from turning extensions off
+	}
 	switch {
 	case x.opts.Source != "" && !slices.Contains(x.sources(), x.opts.Source):
 		return cli.Invalid("-extensions", x.opts.Source, "is not a source",
@@ -123,7 +155,7 @@ func (x *Host) configure(c *agent.Config) error {
 	case x.opts.Source != sourceDirectory && (x.opts.Each.Policy != "" || x.opts.Each.Link):
 		return cli.Invalid("-extensions", x.opts.Source, "does not use -extension-policy and -extension-link",
 			"use directory, or omit them")
-	case x.opts.Source == "":
+	case !x.on():
 		return nil
 	case !slices.Contains([]extension.Policy{"", extension.Always, extension.Eventually, extension.BestEffort},
 		x.opts.Each.Policy):
@@ -150,23 +182,31 @@ func (x *Host) configure(c *agent.Config) error {
 	return nil
 }
 
+// kinds returns the places at links: those for extensions, and those of [Options].Programs.
 func (x *Host) kinds() (kinds []extension.Kind) {
-	for _, name := range text.List(x.points) {
-		kinds = append(kinds, extension.Kind(name))
+	if x.opts.Source != "" {
+		for _, name := range text.List(x.points) {
+			kinds = append(kinds, extension.Kind(name))
+		}
+	}
+	for _, kind := range []extension.Kind{extension.Pod, extension.Overlay, extension.Device, extension.XDP} {
+		if x.hasProgram(kind) && !slices.Contains(kinds, kind) {
+			kinds = append(kinds, kind)
+		}
 	}
 	return kinds
 }
 
 // places returns kinds, and the cgroup.
 func (x *Host) places() []extension.Kind {
-	if x.opts.Cgroup != "" {
+	if x.opts.Cgroup != "" && (x.opts.Source != "" || x.hasProgram(extension.Socket)) {
 		return append(x.kinds(), extension.Socket)
 	}
 	return x.kinds()
 }
 
 func (x *Host) check(context.Context, agent.Config) error {
-	if x.opts.Source == "" {
+	if !x.on() {
 		return nil
 	}
 	var found reconcile.Findings
@@ -199,12 +239,19 @@ func (x *Host) check(context.Context, agent.Config) error {
 }
 
 func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
-	x.node, x.config, x.adviser = n, n.Config(), newAdviser(x.opts.Source)
-	var source extension.Source = extension.Directory{Path: x.opts.Dir, Each: x.opts.Each}
+	x.node, x.config, x.adviser = n, n.Config(), newAdviser(x.opts)
+	if !x.on() {
+		return agent.Hooks{Run: func(ctx context.Context) error { return removeEntrypoints(ctx, x.config) }}, nil
+	}
+	if err := x.validatePrograms(); err != nil {
+		return agent.Hooks{}, fmt.Errorf("extensions.Options.Programs: %w", err)
+	}
+	var source extension.Source
 	switch x.opts.Source {
 	case "":
-		return agent.Hooks{Run: func(ctx context.Context) error { return removeEntrypoints(ctx, x.config) }}, nil
+		source = extension.Static{}
 	case sourceDirectory:
+		source = extension.Directory{Path: x.opts.Dir, Each: x.opts.Each}
 	default:
 		if source, err = x.opts.Sources[x.opts.Source](n, x.opts.Dir); err != nil {
 			return agent.Hooks{}, err

@@ -114,6 +114,7 @@ func (x *Host) firstRefusal() reconcile.Findings {
 func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 	idle, bare := idleness{}, bareLinks{}
 	for {
+		x.node.Warn(programsDir, x.restorePrograms(ctx))
 		s := host.Status()
 		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lost(s), x.podsWithoutHooks(ctx, s, bare),
 			x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))
@@ -124,6 +125,14 @@ func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 			return
 		}
 	}
+}
+
+// restorePrograms pins the shared maps again, which the next agent would otherwise lose.
+func (x *Host) restorePrograms(ctx context.Context) error {
+	if err := x.keepPrograms(ctx); err != nil {
+		return x.finding(codePinsLost, x.opts.BPFDir, err)
+	}
+	return nil
 }
 
 // hasHooks reports whether the hooks of an extension run at a place.
@@ -157,7 +166,7 @@ type bareLinks map[string]bool
 func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare bareLinks) reconcile.Findings {
 	before := maps.Clone(bare)
 	clear(bare)
-	if len(s.Extensions) == 0 || !slices.Contains(x.kinds(), extension.Pod) {
+	if len(s.Extensions) == 0 && !x.hasProgram(extension.Pod) || !slices.Contains(x.kinds(), extension.Pod) {
 		return nil
 	}
 	links, _ := nodehost.Snapshot(ctx) // the next check repeats it
@@ -177,11 +186,14 @@ func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare ba
 		return nil
 	}
 	link := slices.Min(slices.Collect(maps.Keys(before)))
+	fault := "-extensions: hooks do not run for pods that started without this flag"
+	if x.hasProgram(extension.Pod) {
+		fault = "the agent's eBPF programs do not run for pods whose plugin has sent no notice"
+	}
 	return reconcile.Findings{{
 		Code: codePodsWithoutHooks, Subject: link,
-		Message: fmt.Sprintf("-extensions: hooks do not run for pods that started without this flag "+
-			"(%d, such as the pod at %s)", len(before), link),
-		Fix: "create these pods again",
+		Message: fmt.Sprintf("%s (%d, such as the pod at %s)", fault, len(before), link),
+		Fix:     "create these pods again",
 	}}
 }
 

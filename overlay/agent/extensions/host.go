@@ -37,18 +37,20 @@ func (s recordingSource) Run(ctx context.Context, deliver func([]extension.Exten
 	return s.x.finding(codeSourceFailed, s.x.opts.Source, err)
 }
 
-// neverRequired reports whether the flags exclude the policy Always.
+// neverRequired reports whether the agent has no programs for pods, and the flags exclude the policy Always.
 func (x *Host) neverRequired() bool {
-	return x.opts.Source == sourceDirectory && x.opts.Each.Policy != extension.Always
+	return !x.hasProgram(extension.Pod) &&
+		(x.opts.Source == "" || x.opts.Source == sourceDirectory && x.opts.Each.Policy != extension.Always)
 }
 
-// required reports whether an extension has the policy Always, or may have it.
+// required reports whether a pod needs its entrypoints: they are the agent's own programs, or an extension has the
+// policy Always, or may have it.
 func (x *Host) required() bool {
 	if x.neverRequired() {
 		return false
 	}
 	list := x.registered.Load()
-	return list == nil || slices.ContainsFunc(*list, func(e extension.Extension) bool {
+	return x.hasProgram(extension.Pod) || list == nil || slices.ContainsFunc(*list, func(e extension.Extension) bool {
 		return !slices.Contains([]extension.Policy{"", extension.Eventually, extension.BestEffort}, e.Policy)
 	})
 }
@@ -108,12 +110,19 @@ func (x *Host) run(ctx context.Context) error {
 func (x *Host) runHost(ctx context.Context, host *extension.Host) error {
 	err := recordRoot(ctx, x.config, x.opts.BPFDir)
 	if err == nil {
+		err = x.keepPrograms(ctx)
+	}
+	if err == nil {
 		err = host.Run(ctx)
 	}
 	if err == nil {
 		return nil
 	}
-	err = fmt.Errorf("pods start without hooks, or wait for extensions with the policy Always: %w", err)
+	effect := "pods start without hooks, or wait for extensions with the policy Always"
+	if x.opts.Programs != nil {
+		effect = "the agent's eBPF programs are not loaded, and those of an earlier agent stay"
+	}
+	err = fmt.Errorf("%s: %w", effect, err)
 	if !inBPFFS(x.opts.BPFDir) {
 		return x.finding(codeBPFFSMissing, x.opts.BPFDir, err)
 	}

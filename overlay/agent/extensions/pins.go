@@ -97,6 +97,11 @@ func removePins(ctx context.Context, root string) error {
 	if err != nil && ctx.Err() == nil && onlyDirectories(root) {
 		return os.RemoveAll(root)
 	}
+	if err != nil {
+		return err
+	}
+	err = os.RemoveAll(filepath.Join(root, programsDir))
+	_ = os.Remove(root) // it may be a mount point, or have foreign pins
 	return err
 }
 
@@ -111,12 +116,10 @@ func onlyDirectories(root string) bool {
 
 // entrypointsLoaded reports whether the kernel may have entrypoints of any agent. It does not after a reboot.
 func entrypointsLoaded() bool {
-	names := []string{
-		"from_pod", "to_pod", "from_overlay", "to_overlay", "from_device", "to_device", "xdp", "connect4", "connect6",
-	}
+	places := entrypointPlaces()
 	id, err := ebpf.ProgramGetNextID(0)
 	for ; err == nil; id, err = ebpf.ProgramGetNextID(id) {
-		if slices.Contains(names, programNameOf(id)) {
+		if places[programNameOf(id)] != "" {
 			return true
 		}
 	}

@@ -44,13 +44,14 @@ func (x *Host) Attachments() ([]attach.Status, error) {
 }
 
 func (x *Host) blockers() []string {
-	switch {
-	case x.registered.Load() == nil:
+	if x.registered.Load() == nil {
 		return []string{"this agent has not received the list of extensions yet"}
-	case x.required() && slices.Contains(x.kinds(), extension.Pod):
-		return awaitedExtensions(x.Status())
 	}
-	return nil
+	found := x.awaitedPrograms()
+	if x.required() && slices.Contains(x.kinds(), extension.Pod) {
+		found = append(found, awaitedExtensions(x.Status())...)
+	}
+	return found
 }
 
 // awaitedExtensions names the required extensions that are down and have no earlier answer in use.
@@ -168,7 +169,7 @@ type adviser map[error]string
 
 const omitPlace = "or remove the place from -extension-points"
 
-func newAdviser(source string) adviser {
+func newAdviser(o Options) adviser {
 	a := adviser{
 		advice.CgroupPath:    "-extension-cgroup is not in a cgroup2 file system",
 		advice.JoinPrograms:  "detach programs of other tools, " + omitPlace,
@@ -180,8 +181,12 @@ func newAdviser(source string) adviser {
 		advice.GrantMap:      "the entrypoints of the agent do not have maps",
 		advice.MigrateMap:    "run the version of the extension that made the map, or one that converts it",
 		advice.RaiseMapLimit: "raise -extension-map-mib",
+		advice.MigrateOnLoad: "give it a new name in the agent's programs",
 	}
-	if source == sourceDirectory {
+	if o.Programs != nil {
+		a[advice.GrantMap] = "grant it by spec.maps in its DatapathExtension, or by Options.Each.Maps in the agent"
+	}
+	if o.Source == sourceDirectory {
 		a[advice.AllowLink] = "run the agent with -extension-link"
 		a[advice.AllowUID] = "run it as root, or as the user of the agent"
 	}

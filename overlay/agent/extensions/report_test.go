@@ -14,7 +14,7 @@ import (
 )
 
 func TestAdviceForOperatorsKeepsTheCause(t *testing.T) {
-	err := newAdviser("kube").error(errors.Join(
+	err := newAdviser(Options{Source: "kube"}).error(errors.Join(
 		fmt.Errorf("%w: %w", fs.ErrPermission, advice.AllowLink), advice.Takeover(7), advice.Takeover(8),
 	))
 	assert.EqualError(t, err, "permission denied: set spec.link in its DatapathExtension\n"+
@@ -62,7 +62,7 @@ func TestTableMarksARefusedVersion(t *testing.T) {
 }
 
 func TestBandwidthConflict(t *testing.T) {
-	x, chained := New(Options{}), []byte(`{"plugins": [{"type": "bridge"}, {"type": "bandwidth"}]}`)
+	x, chained := New(Options{Source: sourceDirectory}), []byte(`{"plugins": [{"type": "bridge"}, {"type": "bandwidth"}]}`)
 	assert.Empty(t, x.bandwidthConflict(chained))
 	x.lacksTCX.Store(true)
 	assert.Equal(t, codeBandwidthConflict, x.bandwidthConflict(chained)[0].Code)

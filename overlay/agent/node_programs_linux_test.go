@@ -1,0 +1,145 @@
+package agent_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+)
+
+// A firewall is a host whose agent has eBPF programs of its own. They drop the packets of the pod denied.
+type firewall struct {
+	*host
+	root                 string
+	web, allowed, denied *pod
+	counter              string // the page of the pod denied
+}
+
+func newFirewall(t *testing.T, flags ...string) *firewall {
+	f := &firewall{host: newHost(t, nodeA()), root: extensiontest.BPFFS(t) + "/agent"}
+	require.NoError(t, os.Mkdir(f.path("x"), 0o755))
+	f.runAgent(t, flags...)
+	f.serves(t, "/readyz/strict", "200 OK")
+	f.awaitPlugins(t)
+	f.web, f.allowed, f.denied = f.addPod(t, "web"), f.addPod(t, "allowed"), f.addPod(t, "denied")
+	f.denied.reach(t, f.web.ips[0])
+	f.counter = fmt.Sprint("/denied/", f.index(t, netif.HostName("denied", "eth0")))
+	f.serves(t, f.counter+"?add", "error=<nil>")
+	f.requireFiltering(t)
+	f.serves(t, f.counter, "first=true second=false")
+	return f
+}
+
+func (f *firewall) runAgent(t *testing.T, flags ...string) {
+	args := f.fileFlags(f.pluginFlags(t, "-bpf-dir", f.root, "-extension-dir", f.path("x"))...)
+	f.launch(t, f.node.Logged(t, cnitest.Build(t, "./testdata/firewall"), slices.Concat([]string{"run"}, args, flags)...))
+}
+
+// replaceAgent waits until the new agent has attached its programs to the running pods.
+func (f *firewall) replaceAgent(t *testing.T, flags ...string) {
+	f.kill(t)
+	require.NoError(t, os.Remove(f.statusFile()))
+	f.runAgent(t, flags...)
+	f.serves(t, "/readyz/strict", "200 OK")
+	f.status(t, func(r report) bool {
+		places, _ := r.Features["extensions"].(map[string]any)
+		return !slices.ContainsFunc([]string{"web", "allowed", "denied"}, func(name string) bool {
+			place, _ := places["pod/"+name+"/eth0"].(map[string]any)
+			return place["state"] != string(extension.Ready)
+		})
+	})
+}
+
+func (f *firewall) requireFiltering(t *testing.T) {
+	t.Helper()
+	f.allowed.reach(t, f.web.ips[0])
+	f.denied.requireCutOff(t, f.web.ips[0], "the agent's program drops it")
+}
+
+func TestOwnProgramsAreUpgradedWithoutAGap(t *testing.T) {
+	t.Parallel()
+	f := newFirewall(t, "-extensions=")
+	f.unwarned(t)
+
+	flow, err := cnitest.OpenUDP(t.Context(), f.denied.ns, f.web.ns, f.web.ips[0], step/10)
+	require.NoError(t, err)
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	leaked := make(chan cnitest.FlowReport, 1)
+	go func() { leaked <- flow.Run(ctx) }()
+	requireNoLoss(t, f.allowed, f.web, func() { f.replaceAgent(t, "-extensions=", "-release=second") })
+	f.requireFiltering(t)
+	f.serves(t, f.counter, "first=true second=true")
+	stop()
+	require.Zero(t, (<-leaked).Back)
+
+	late := f.addPod(t, "late")
+	f.serves(t, fmt.Sprint("/denied/", f.index(t, netif.HostName("late", "eth0")), "?add"), "error=<nil>")
+	late.requireCutOff(t, f.web.ips[0], "a new pod has the same map")
+
+	require.NoError(t, os.RemoveAll(f.root+"/programs"))
+	f.shows(t, "find "+f.root+" -path */programs/*-active -maxdepth 2", "-active", 1)
+	f.replaceAgent(t, "-extensions=", "-release=second")
+	f.serves(t, f.counter, "first=true second=true")
+
+	require.NoError(t, errors.Join(late.check(t), late.del(t), f.web.del(t), f.allowed.del(t), f.denied.del(t)))
+	f.stop(t)
+	f.uninstall(t, exitOK)
+	require.NoDirExists(t, f.root)
+}
+
+func TestOwnProgramsThatDoNotLoadStopTheRollout(t *testing.T) {
+	t.Parallel()
+	f := newFirewall(t)
+	for release, text := range map[string]string{"unsafe": "invalid mem access", "incompatible": "give it a new name"} {
+		f.kill(t)
+		f.runAgent(t, "-release="+release)
+		f.awaitWarning(t, finding("extensions-unavailable", "", text), true)
+		f.serves(t, "/readyz/strict", "503", "has not loaded its eBPF programs")
+		f.requireFiltering(t)
+		f.awaitPlugins(t)
+		require.Equal(t, cni.CodeTryAgain, cni.AsError(f.newPod(t, release).add(t)).Code)
+	}
+	f.replaceAgent(t)
+	f.serves(t, f.counter, "first=true")
+	f.requireFiltering(t)
+}
+
+func TestExtensionsHookOwnPrograms(t *testing.T) {
+	t.Parallel()
+	f := newFirewall(t)
+	socket, pods := f.path("x", "guard", extension.SocketName), []string{"pod/allowed/eth0", "pod/denied/eth0"}
+	meter := &extensiontest.Extension{Hooks: []extension.Hook{
+		{Entrypoint: "from_pod", Kind: datapath.Pre}, {Entrypoint: "from_pod", Kind: datapath.Post},
+	}}
+	stop := extensiontest.Start(t, socket, meter.Serve)
+	f.hooked(t, extension.Attached, 2, pods...)
+	runs := meter.Runs()
+	f.requireFiltering(t)
+	require.GreaterOrEqual(t, meter.Runs(), runs+4, "two hooks for each of two packets")
+
+	stop()
+	f.awaitWarning(t, finding("extension-down", "guard"), true)
+	require.Regexp(t, `guard +Eventually .* down`, f.cli(t, exitOK, "status"))
+	f.requireFiltering(t)
+
+	deny := &extensiontest.Extension{Deny: true, Hooks: meter.Hooks[:1]}
+	extensiontest.Start(t, socket, deny.Serve)
+	f.hooked(t, extension.Attached, 3, pods...)
+	f.allowed.requireCutOff(t, f.web.ips[0], "the hook drops it")
+
+	f.replaceAgent(t, "-extensions=")
+	f.requireFiltering(t)
+	f.unwarned(t)
+}
