@@ -140,7 +140,7 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 		err = errors.Join(err,
 			fmt.Errorf("%d pods, such as the pod at %s, do not have the MTU %d, and their namespaces are not visible; "+
 				"restart the agent's pod, or create them again, or give the agent /var/run/netns with mount propagation "+
-				"(component namespaces)", len(left), left[0], want.most))
+				"(with cnikit's manifests: the component namespaces)", len(left), left[0], want.most))
 	}
 	return err
 }

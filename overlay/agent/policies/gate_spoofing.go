@@ -51,7 +51,7 @@ func (g *gate) findSpoofing() (found reconcile.Findings) {
 			Code: codeSpoofing, Subject: name,
 			Message: "the pod " + name + " sends packets for addresses or VLANs that are not its own, and these " + outcome,
 			Fix: "if it is a router that may bypass all policies, such as a VPN gateway, " +
-				"add its namespace to -network-policy-routers (the Helm value policyRouters)",
+				"add its namespace to -network-policy-routers (with cnikit's chart: policyRouters)",
 		})
 	}
 	return found

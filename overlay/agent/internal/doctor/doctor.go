@@ -147,7 +147,7 @@ func (d *Doctor) Sysctls(plan reconcile.Plan, newLinks []string, forwards bool) 
 			if err := host.Writable(filepath.Join(d.ProcSys, c.Key)); err != nil {
 				faults = append(faults, reconcile.Finding{
 					Code: codeSysctlReadOnly, Subject: c.Key, Message: fmt.Sprintf("cannot set %s: %v", c.Text, err),
-					Fix: "set it on the host, or mount /proc/sys/net as cnikit.yaml does",
+					Fix: "set it on the host, or mount the host's /proc/sys/net writable in the agent's container",
 				})
 			}
 		}
@@ -233,7 +233,8 @@ func (d *Doctor) namespaces() {
 			Code: codePrivateMount, Subject: dir,
 			Message: dir + " is not on a shared mount, so an agent in a container sees only the namespaces of pods that are " +
 				"older than it: GC and CHECK skip later pods, and these get a new MTU when the agent's pod restarts",
-			Fix: "the component namespaces lifts the limit, after mount --make-rshared /run on each node",
+			Fix: "run mount --make-rshared /run on each node, and mount the directory with the propagation HostToContainer " +
+				"(with cnikit's manifests: the component namespaces)",
 		})
 	}
 }
