@@ -36,7 +36,7 @@
 //   - [github.com/cnikit/cnikit/overlay/agent/policies] adds NetworkPolicy and ClusterNetworkPolicy.
 //   - [github.com/cnikit/cnikit/overlay/agent/prometheus] adds metrics.
 //   - [github.com/cnikit/cnikit/overlay/agent/flowtables] adds the nftables fast path.
-//   - [github.com/cnikit/cnikit/overlay/agent/extensions] adds eBPF hooks from other processes.
+//   - [github.com/cnikit/cnikit/overlay/agent/extensions] attaches your eBPF programs, and hooks from other processes.
 //   - [github.com/cnikit/cnikit/overlay/agent/cri] asks the container runtime which pods exist.
 //
 // The agent is built from packages that you can also use directly:
