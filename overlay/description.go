@@ -71,6 +71,10 @@ type Packets struct {
 	// VNI is the network identifier, if the packets have a VXLAN header; then other networks can share the port.
 	// With 0, every datagram to the port belongs to the tunnel.
 	VNI int
+	// Protocol is the IP protocol of a tunnel without ports, such as 4 for IPIP or 47 for GRE; Port and VNI must then
+	// be 0. Every packet of the protocol belongs to the tunnel. 41, IPv6 in IP, includes 4, because such devices (sit,
+	// ip6tnl) may carry both families.
+	Protocol int
 }
 
 // Describe returns the description of a backend, and whether it has one. A backend that wraps another one passes

@@ -17,7 +17,6 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/doctor"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
-	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
@@ -81,7 +80,7 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 	v, err := status.Ask(ctx, o.socket)
 	var pinged []overlay.Peer
 	if facts.TunnelAddresses {
-		pinged = d.Peers(ctx, topology, probe.Port(facts), v.Report)
+		pinged = d.Peers(ctx, topology, facts, v.Report)
 	} else if len(topology.Peers) > 0 {
 		d.Notef("peers", doctor.CodeSkipped,
 			"are not pinged, because the backend %s does not give nodes addresses on the path of pods", o.Backend.Name())
@@ -183,7 +182,7 @@ func (a *agent) checkFirewall(d *doctor.Doctor) {
 	found, err := a.firewalls()
 	found = append(found, text.Findings(codeFirewallUnreadable, "", err)...)
 	d.Check("firewall", "is not known to drop packets of the tunnel or of pods", found...)
-	if a.facts.Packets.Port == 0 {
+	if a.facts.Packets == (overlay.Packets{}) {
 		return
 	}
 	if reason := a.backend.Tracked(); reason != "" {

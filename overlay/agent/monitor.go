@@ -117,7 +117,7 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 	if a.opts.probeEvery == 0 {
 		return Hooks{}, nil
 	}
-	p := &probe.Prober{Size: a.opts.probePeers, Port: probe.Port(a.facts), Log: a.log}
+	p := &probe.Prober{Size: a.opts.probePeers, Backend: a.facts, Log: a.log}
 	run := func(ctx context.Context) error {
 		if err := a.opts.checkProbes(); errors.Is(err, fs.ErrPermission) {
 			a.advise("probe", text.Findings(codePingNotPermitted, "NET_RAW", err))

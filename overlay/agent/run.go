@@ -160,7 +160,7 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 
 // sourceFilter returns the targets that protect the tunnel, also from the first pod.
 func (a *agent) sourceFilter() []reconcile.Target {
-	if a.opts.Filter.SkipSources || a.facts.Packets.Port == 0 || a.facts.Authenticated {
+	if a.opts.Filter.SkipSources || a.facts.Packets == (overlay.Packets{}) || a.facts.Authenticated {
 		return nil
 	}
 	return slices.DeleteFunc(a.backend.Targets(), func(t reconcile.Target) bool {
@@ -176,7 +176,7 @@ func (o *options) explainFilter(err error) error {
 	}
 	open.Fix = "set Port to its UDP port"
 	if _, described := overlay.Describe(o.Backend); described {
-		open.Fix = "name its UDP port in Description.Packets"
+		open.Fix = "name its UDP port or IP protocol in Description.Packets"
 	}
 	open.Fix += ", or give -source-filter=false to leave the tunnel open to all hosts and pods"
 	return fmt.Errorf("configure filter: %w", open)

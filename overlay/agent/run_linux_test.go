@@ -61,6 +61,13 @@ func (plain) Watch(ctx context.Context, _ func(...reconcile.Target)) error {
 	return nil
 }
 
+// portless is a backend with a GRE tunnel.
+type portless struct{ plain }
+
+func (portless) Describe() overlay.Description {
+	return overlay.Description{Packets: overlay.Packets{Protocol: 47}}
+}
+
 // keyed is a backend with a UDP tunnel that needs a key of each peer.
 type keyed struct {
 	plain
@@ -134,6 +141,7 @@ func testConfig() Config {
 		Configure: func(c *Config) error {
 			c.Backend = map[string]overlay.Backend{
 				"": plain{}, "plain": plain{}, "ipip": plain{20}, "keyed": &keyed{plain: plain{60}}, "flapping": newFlapping(),
+				"gre": portless{plain{24}},
 			}[kind]
 			return nil
 		},
@@ -275,6 +283,19 @@ func TestAnOpenTunnelNeedsAFlag(t *testing.T) {
 
 	n.start(t, "-backend=ipip", "-source-filter=false", "-mtu=1490")
 	require.Contains(t, n.await(t, func(r status.Report) bool { return r.Reason != "" }).Reason, "use 1480 or less")
+}
+
+func TestATunnelWithoutPortsIsProtected(t *testing.T) {
+	t.Parallel()
+	n := newTestNode(t)
+	n.start(t, "-backend=gre")
+	require.Equal(t, 1476, n.await(t, func(r status.Report) bool { return r.Ready }).MTU)
+	require.Contains(t, n.Run("nft list ruleset"), "check tunnel packets, protocol 47")
+
+	n.Exec("table ip host { chain in { type filter hook input priority 0; ip protocol gre drop; }; }", "nft", "-f", "-")
+	n.await(t, func(r status.Report) bool {
+		return slices.ContainsFunc(r.Warnings, func(w string) bool { return strings.Contains(w, "accept IP protocol 47") })
+	})
 }
 
 func TestDataAndProblemsOfABackend(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 )
 
 const dropUnknownSources = "drop tunnel packets of unknown nodes"
@@ -29,7 +30,7 @@ func (t *table) layOut() {
 	// These chains receive the packets to any of the tunnels.
 	toNode, through := t.Chain("tunnel_input", nft.Hook{}), t.Chain("tunnel_forward", nft.Hook{})
 
-	if t.config.tunnel != (udpTunnel{}) {
+	if t.config.tunnel != (tunnelID{}) {
 		t.passOtherPorts(prerouting, input, forward)
 		if !t.config.trackOutput {
 			t.passOtherPorts(output)
@@ -54,29 +55,40 @@ func (t *table) layOut() {
 	t.OmitEmpty(prerouting, output, input, forward)
 }
 
-func (t *table) tunnels() []udpTunnel {
-	return append([]udpTunnel{t.config.tunnel}, t.config.others...)
-}
-
-// ports returns the ports of all tunnels, sorted.
-func (t *table) ports() []int {
-	ports := slices.Clone(t.config.peerPorts)
-	for _, u := range t.tunnels() {
-		ports = append(ports, u.Port)
+func (t *table) tunnels() []tunnelID {
+	all := []tunnelID{t.config.tunnel}
+	if t.config.tunnel.Protocol == tunnels.IPv6InIP {
+		all = append(all, tunnelID{Protocol: tunnels.IPv4InIP})
 	}
-	slices.Sort(ports)
-	return slices.Compact(ports)
+	return append(all, t.config.others...)
 }
 
-// passOtherPorts accepts the packets that the later rules of the chains cannot match. It does not test the protocol,
-// because the kernel compares two bytes of a packet without a call.
+// entrances returns the ports of all tunnels, sorted, or their protocols.
+func (t *table) entrances() (all []tunnelID) {
+	for _, port := range t.config.peerPorts {
+		all = append(all, tunnelID{Port: port})
+	}
+	for _, u := range t.tunnels() {
+		all = append(all, tunnelID{Port: u.Port, Protocol: u.Protocol})
+	}
+	slices.SortStableFunc(all, func(a, b tunnelID) int { return a.Port - b.Port })
+	return slices.Compact(all)
+}
+
+// passOtherPorts accepts the packets that the later rules of the chains cannot match. It does not test the protocol
+// of a port, because the kernel compares two bytes of a packet without a call.
 func (t *table) passOtherPorts(chains ...ruleset.Chain) {
 	var others nft.Expr
-	for _, port := range t.ports() {
-		others = append(others, nft.IsNot(nft.Port, portBytes(port)...)...)
+	comment := "pass packets to other ports"
+	for _, u := range t.entrances() {
+		other := nft.IsNot(nft.Port, portBytes(u.Port)...)
+		if u.Protocol != 0 {
+			comment, other = "pass packets of other protocols", nft.IsNot(nft.Protocol, byte(u.Protocol))
+		}
+		others = append(others, other...)
 	}
 	for _, c := range chains {
-		c.Rule("pass packets to other ports", others, nft.Accept())
+		c.Rule(comment, others, nft.Accept())
 	}
 }
 
@@ -99,7 +111,10 @@ func (t *table) passNodes(input ruleset.Chain) {
 	input.Rule("pass packets of nodes from uplinks", ofNode, nft.In(uplinksSet, nft.InLink), isNode, nft.Accept())
 }
 
-func (u udpTunnel) comment(what string) string {
+func (u tunnelID) comment(what string) string {
+	if u.Protocol != 0 {
+		return fmt.Sprintf("%s, protocol %d", what, u.Protocol)
+	}
 	if u.VNI == 0 {
 		return fmt.Sprintf("%s, port %d", what, u.Port)
 	}
@@ -130,10 +145,9 @@ func (t *table) learnUplinks(prerouting ruleset.Chain) {
 		prerouting.Rule("pass packets from "+link, arrivesOn(link), nft.Accept())
 	}
 	f := ruleset.Families()[ruleset.FamilyOf(t.config.address)]
-	for _, port := range t.ports() {
-		u := udpTunnel{Port: port}
+	for _, u := range t.entrances() {
 		ofNode := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), inGroup(nodeGroup, f, f.Source))
-		prerouting.Rule(u.comment("learn new uplinks"), u.toPort(), ofNode,
+		prerouting.Rule(u.comment("learn new uplinks"), u.packets(), ofNode,
 			nft.IsNot(nft.ReverseLink, 0, 0, 0, 0), nft.Remember(learnedSet, nft.InLink))
 	}
 }
@@ -142,7 +156,7 @@ func (t *table) learnUplinks(prerouting ruleset.Chain) {
 func (t *table) selectPeerPorts(from, to ruleset.Chain) {
 	check := nft.Goto(to.Name)
 	for _, port := range t.config.peerPorts {
-		u := udpTunnel{Port: port}
+		u := tunnelID{Port: port}
 		for _, f := range ruleset.Families() {
 			from.Rule(u.comment("check packets to nodes"), u.toPort(), inGroup(nodeGroup, f, f.Dest), check)
 		}
@@ -309,23 +323,26 @@ func arrivesOn(link string) nft.Expr { return nft.Is(nft.InLink, nft.LinkName(li
 func leavesOn(link string) nft.Expr { return nft.Is(nft.OutLink, nft.LinkName(link)...) }
 
 // toPort matches packets to the port of the tunnel.
-func (u udpTunnel) toPort() nft.Expr {
+func (u tunnelID) toPort() nft.Expr {
 	return slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Is(nft.Port, portBytes(u.Port)...))
 }
 
 func portBytes(port int) []byte { return binary.BigEndian.AppendUint16(nil, uint16(port)) }
 
 // packets matches packets of the tunnel. Other networks may use the port of a VXLAN network.
-func (u udpTunnel) packets() nft.Expr {
+func (u tunnelID) packets() nft.Expr {
+	if u.Protocol != 0 {
+		return nft.Is(nft.Protocol, byte(u.Protocol))
+	}
 	if u.VNI == 0 {
 		return u.toPort()
 	}
 	return slices.Concat(u.toPort(), nft.Is(nft.VNI, u.vni()...))
 }
 
-func (u udpTunnel) vni() []byte { return binary.BigEndian.AppendUint32(nil, uint32(u.VNI))[1:] }
+func (u tunnelID) vni() []byte { return binary.BigEndian.AppendUint32(nil, uint32(u.VNI))[1:] }
 
 // longEnough matches datagrams to the port that have room for a header of VXLAN.
-func (u udpTunnel) longEnough() nft.Expr {
+func (u tunnelID) longEnough() nft.Expr {
 	return slices.Concat(u.toPort(), nft.AtLeast(nft.UDPLength, 0, 16))
 }

@@ -36,9 +36,11 @@
 //   - A tunnel that is [overlay.Description].Authenticated, as WireGuard is, protects itself: all hosts and pods may
 //     send to its port. Masquerading does not give that port to a pod's packets for other nodes. The same goes for
 //     [overlay.Description].SecondPort.
-//   - Without a port and without an overhead, the backend does not have a tunnel, and the rules only masquerade.
-//   - With an overhead but without a port, as for IPIP or GRE, New returns an error. [Config].SkipSources accepts that
-//     such a tunnel is open to all hosts and pods.
+//   - With a protocol, as for IPIP or GRE, every packet of it belongs to the tunnel. The node then can't use that
+//     protocol with other hosts, and pods can use it only with each other, even if the tunnel is Authenticated.
+//   - Without any of these and without an overhead, the backend does not have a tunnel, and the rules only masquerade.
+//   - With only an overhead, New returns an error. [Config].SkipSources accepts that such a tunnel is open to all hosts
+//     and pods.
 //
 // For a backend without a description, the first matching rule applies:
 //

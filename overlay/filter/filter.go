@@ -46,7 +46,7 @@ type Config struct {
 
 	KeepSource     []netip.Prefix // destinations outside of the cluster that receive packets with the addresses of pods
 	SkipMasquerade bool           // all destinations do
-	SkipSources    bool           // accept packets of the tunnel from any address, and a tunnel without a UDP port
+	SkipSources    bool           // accept packets of the tunnel from any address, and a tunnel of unknown packets
 
 	// TranslateSources gives the tunnel address to connections that enter the tunnel and are not of pods: those of the
 	// node's other addresses, and of clients that the network routes through the node. Their replies then return through
@@ -176,8 +176,10 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 		inside = append(inside, t.device)
 	}
 	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exempt(c.KeepSource), config: tableConfig{
-		network: c.Network, tunnel: udpTunnel(t.Packets), secondPort: t.secondPort, inside: inside,
-		keepSources: c.SkipMasquerade, admitAll: c.SkipSources, authenticated: d.Authenticated, encrypted: d.Encrypted,
+		network: c.Network, tunnel: tunnelID(t.Packets), secondPort: t.secondPort, inside: inside,
+		keepSources: c.SkipMasquerade, admitAll: c.SkipSources, encrypted: d.Encrypted,
+		// Without ports, masquerading could not keep a pod's packets apart, and would pass a node's packets to that pod.
+		authenticated: d.Authenticated && t.Protocol == 0,
 	}}
 	f.translates, f.clientsOf = c.TranslateSources || d.Encrypted && translatable, c.Clients
 	f.keeper = nft.NewKeeper(c.NetNS, familyInet, f.config.name())
@@ -189,7 +191,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f.accepts = c.AcceptForward
 	f.firewall.Skip, f.firewall.Except = "cnikit_", nat.PortsTable
 	f.flows.woken, f.flows.joined = make(chan struct{}, 1), map[netip.Addr]bool{}
-	f.tunnels = tunnels.NewSet(tunnels.ID(f.config.tunnel), 2*c.Linger)
+	f.tunnels = tunnels.NewSet(tunnels.ID{Port: t.Port, VNI: t.VNI}, 2*c.Linger)
 	store := &members{f: f}
 	f.members = reconcile.NewTable("filter addresses", store, reconcile.TableOptions[member, struct{}]{
 		Batch: store.write, Equal: func(_, _ struct{}) bool { return true },
@@ -350,7 +352,7 @@ func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 			return nil
 		},
 	}
-	if f.tunnel.Port != 0 {
+	if f.tunnel.known() {
 		loops = append(loops, f.watchLinks)
 	}
 	if !f.config.keepSources || f.translates {
@@ -386,7 +388,7 @@ func (f *Backend) open(l layout, do func(*table) error) error {
 			c.peerPorts = append(c.peerPorts, id.Port)
 			continue
 		}
-		c.others = append(c.others, udpTunnel(id))
+		c.others = append(c.others, tunnelID{Port: id.Port, VNI: id.VNI})
 		c.inside = append(slices.Clip(c.inside), id.Device())
 	}
 	return f.keeper.Do(func(conn *nft.Conn) error {

@@ -155,7 +155,7 @@ const clientPort = 40000
 // tunnelPackets returns the tracked packets of the tunnel from and to all peers.
 func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving firewall.Packet) {
 	t, link := f.config.tunnel, r.linkTo(n.samples[0])
-	arriving = firewall.Packet{Peers: n.tunneled, UDP: true, DstPort: uint16(t.Port)}
+	arriving = firewall.Packet{Peers: n.tunneled, UDP: true, DstPort: uint16(t.Port), Protocol: byte(t.Protocol)}
 	if t.VNI != 0 { // source port and content of other tunnels are unknown
 		arriving.SrcPort = clientPort
 		arriving.Data = binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)

@@ -14,6 +14,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -137,6 +139,10 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 	if len(all.tunneled) > 0 && f.encapsulates() {
 		in, out := f.tunnelPackets(all.nodes, all.routes)
 		all.packets = append(all.packets, in, untracked(in), out, untracked(out))
+		if in.Protocol == tunnels.IPv6InIP && hostnet.TunnelAddress(all.self, netip.IPv4Unspecified()).IsValid() {
+			in.Protocol, out.Protocol = tunnels.IPv4InIP, tunnels.IPv4InIP
+			all.packets = append(all.packets, in, untracked(in), out, untracked(out))
+		}
 	}
 	ports := len(all.packets)
 	all.packets = append(all.packets, f.portPackets(all.nodes, all.routes)...)
@@ -146,7 +152,7 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 		return nil, err
 	}
 	found := f.podObstacles(all, results[:pods], pending || f.admissionPending())
-	if tunnel := results[pods:ports]; len(tunnel) > 0 {
+	for tunnel := range slices.Chunk(results[pods:ports], 4) {
 		found = slices.Concat(found, f.tunnelObstacles("from", tunnel[0], tunnel[1]),
 			f.tunnelObstacles("to", tunnel[2], tunnel[3]))
 		chain, reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out)
@@ -159,6 +165,12 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 			found = append(found, Obstacle{Message: finding.Error(), Option: "Tracking", Finding: finding})
 		}
 	}
+	seen := map[Obstacle]bool{} // a chain may drop both protocols of a tunnel
+	found = slices.DeleteFunc(found, func(o Obstacle) bool {
+		repeated := seen[o]
+		seen[o] = true
+		return repeated
+	})
 	return append(found, redirectingChains(all.packets[ports:], results[ports:])...), nil
 }
 
@@ -170,7 +182,7 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.
 	}
 	for _, b := range blocks {
 		packets := fmt.Sprintf("of the tunnel %s other nodes, such as %v", direction, b.Peer)
-		fix := fmt.Sprintf("accept UDP port %d %s the addresses of all nodes", f.config.tunnel.Port, direction)
+		fix := fmt.Sprintf("accept %s %s the addresses of all nodes", tunnels.Name(f.tunnel.Packets), direction)
 		var option string
 		if !slices.ContainsFunc(tracked.Blocks, func(other firewall.Block) bool { return other.By == b.By }) {
 			fix, option = fix+", also for untracked packets", "Tracking"

@@ -86,7 +86,7 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string,
 func (f *Backend) updateUplinks(ctx context.Context) error {
 	f.updating.Lock()
 	defer f.updating.Unlock()
-	if f.blocks.Load() == nil || f.tunnel.Port == 0 {
+	if f.blocks.Load() == nil || !f.tunnel.known() {
 		return nil
 	}
 	return f.withRoutes(func(r *routes) error {

@@ -26,14 +26,14 @@ func portTaken(by string, port uint16) Obstacle {
 // one of the tunnel, and the same to another port.
 func (f *Backend) portPackets(n *nodes, r *routes) (pairs []firewall.Packet) {
 	in, _ := f.tunnelPackets(n, r)
-	if len(in.Peers) > 0 && f.encapsulates() && f.host.facts().arriving != "" {
+	if len(in.Peers) > 0 && in.DstPort != 0 && f.encapsulates() && f.host.facts().arriving != "" {
 		pairs = append(pairs, translatable(in, in.DstPort), translatable(in, clientPort+1))
 	}
 	if len(in.Peers) == 0 && len(n.samples[1]) > 0 { // the second tunnel need not use direct paths
 		in.Peers = []netip.Addr{n.samples[1][0].Underlay}
 	}
 	if len(in.Peers) > 0 && f.tunnel.secondPort != 0 {
-		in.SrcPort, in.Data = 0, nil
+		in.SrcPort, in.Data, in.Protocol = 0, nil, 0
 		pairs = append(pairs, translatable(in, uint16(f.tunnel.secondPort)), translatable(in, clientPort+1))
 	}
 	return pairs

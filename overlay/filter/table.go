@@ -9,21 +9,21 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// A udpTunnel is the UDP port and the VNI of a VXLAN network. With VNI 0 it has every datagram to the port. The zero
-// value means that the overlay does not have a tunnel.
-type udpTunnel struct{ Port, VNI int }
+// A tunnelID selects the packets of a tunnel, as [overlay.Packets] does. The zero value means that the overlay does not
+// have a tunnel.
+type tunnelID struct{ Port, VNI, Protocol int }
 
 // tableConfig configures the rules of a node in an overlay.
 type tableConfig struct {
 	network     string // in the name of the table
-	tunnel      udpTunnel
-	others      []udpTunnel // that some nodes use while port or VNI change
-	peerPorts   []int       // of tunnels without a VNI on which only other nodes receive
-	blockBits   [2]int      // prefix length of blockGroup, for IPv4 and IPv6; 0: the family has no blocks
-	inside      []string    // interfaces that lead to pods
-	keepSources bool        // do not masquerade
-	admitAll    bool        // accept tunnel packets from any address
-	noFIB       bool        // without nft_fib_inet, a new uplink passes tunnel packets only after [table.setUplinks]
+	tunnel      tunnelID
+	others      []tunnelID // that some nodes use while port or VNI change
+	peerPorts   []int      // of tunnels without a VNI on which only other nodes receive
+	blockBits   [2]int     // prefix length of blockGroup, for IPv4 and IPv6; 0: the family has no blocks
+	inside      []string   // interfaces that lead to pods
+	keepSources bool       // do not masquerade
+	admitAll    bool       // accept tunnel packets from any address
+	noFIB       bool       // without nft_fib_inet, a new uplink passes tunnel packets only after [table.setUplinks]
 
 	authenticated bool // tunnel verifies its senders, so pods may use its port
 	secondPort    int  // of another tunnel that does; 0: none

@@ -15,7 +15,7 @@ import (
 // If the kernel's form of a rule counted as a change, an agent would write its rules for ever.
 func TestTableFindsItsRules(t *testing.T) {
 	c := tableConfig{
-		network: "net", tunnel: udpTunnel{Port: 4789, VNI: 5000}, others: []udpTunnel{{Port: 8472, VNI: 1}},
+		network: "net", tunnel: tunnelID{Port: 4789, VNI: 5000}, others: []tunnelID{{Port: 8472, VNI: 1}},
 		blockBits: [2]int{24, 64}, inside: []string{"cni0"}, address: netip.MustParseAddr("192.0.2.1"),
 		uplink: "eth0", peerPorts: []int{51820}, masqueradedNode: netip.MustParseAddr("192.0.2.1"), device: "tunnel",
 		translatedTo:  []netip.Prefix{netip.MustParsePrefix("10.244.1.0/24"), netip.MustParsePrefix("fd00:1::/64")},
@@ -27,7 +27,7 @@ func TestTableFindsItsRules(t *testing.T) {
 		},
 	}
 	for i := range 4 { // up to the most rules that a Backend asks for, which must fit into one transaction
-		c.others, c.inside = append(c.others, udpTunnel{Port: 9000 + i, VNI: 1}),
+		c.others, c.inside = append(c.others, tunnelID{Port: 9000 + i, VNI: 1}),
 			append(c.inside, fmt.Sprint("a", i), fmt.Sprint("b", i))
 	}
 	for i := range 29 {

@@ -32,6 +32,8 @@ type tunnel struct {
 	guessed         bool   // the backend does not have a description
 }
 
+func (t tunnel) known() bool { return t.Packets != overlay.Packets{} }
+
 // tunnelOf compares a backend with the configuration. It refuses a tunnel that the rules cannot protect.
 func tunnelOf(b overlay.Backend, c Config) (tunnel, error) {
 	if b == nil {
@@ -44,15 +46,15 @@ func tunnelOf(b overlay.Backend, c Config) (tunnel, error) {
 	} else if err := c.agrees(d); err != nil {
 		return t, fmt.Errorf("backend %s: %w", b.Name(), err)
 	}
-	if t.Port == 0 && b.Overhead() > 0 && !c.SkipSources {
-		way := "name its UDP port in Description.Packets"
+	if !t.known() && b.Overhead() > 0 && !c.SkipSources {
+		way := "name its UDP port or IP protocol in Description.Packets"
 		if !described {
 			way = "set Port to its UDP port"
 		}
 		return t, reconcile.Finding{
 			Code: codeUnprotectedTunnel, Subject: b.Name(),
-			Message: fmt.Sprintf("backend %s adds %d bytes to packets, but the rules can only protect a tunnel on a "+
-				"known UDP port", b.Name(), b.Overhead()),
+			Message: fmt.Sprintf("backend %s adds %d bytes to packets, but the rules can only protect a tunnel with a "+
+				"known UDP port or IP protocol", b.Name(), b.Overhead()),
 			Fix: way + ", or set SkipSources to leave the tunnel open to all hosts and pods",
 		}
 	}
@@ -72,6 +74,9 @@ func (c Config) agrees(d overlay.Description) error {
 	if p.Port == 0 && p.VNI != 0 {
 		return fmt.Errorf("description: vni=%d without a port; set Packets.Port", p.VNI)
 	}
+	if err := checkProtocol(p); err != nil {
+		return fmt.Errorf("description: protocol=%d: %w", p.Protocol, err)
+	}
 	if d.SecondPort < 0 || d.SecondPort > 65535 {
 		return fmt.Errorf("description: secondPort=%d: not a UDP port; use 1 to 65535, or 0", d.SecondPort)
 	}
@@ -83,6 +88,22 @@ func (c Config) agrees(d overlay.Description) error {
 			key, configured, described)
 	}
 	return errors.Join(differs("port", c.Port, p.Port), differs("vni", c.VNI, p.VNI))
+}
+
+func checkProtocol(p overlay.Packets) error {
+	essential := []int{1, 6, 17, 58, 132} // ICMP, TCP, UDP, ICMPv6 and SCTP
+	extensions := []int{43, 44, 51, 60}   // of IPv6; the rules see the protocol behind them
+	switch {
+	case p.Protocol < 0 || p.Protocol > 254:
+		return errors.New("not an IP protocol; use 1 to 254, such as 4 for IPIP")
+	case slices.Contains(essential, p.Protocol):
+		return errors.New("hosts and pods need this protocol; for a tunnel over UDP, set only Packets.Port")
+	case slices.Contains(extensions, p.Protocol):
+		return errors.New("an extension header; name the protocol that follows it")
+	case p.Protocol != 0 && p.Port != 0:
+		return fmt.Errorf("contradicts port=%d; set only one of them", p.Port)
+	}
+	return nil
 }
 
 // guess returns the packets of a backend without a description. If in doubt, it selects the whole port, which also
@@ -107,7 +128,7 @@ func guess(b overlay.Backend, c Config) overlay.Packets {
 // tracking returns the condition for connection tracking, and its reason if that is TrackAlways.
 func (t tunnel) tracking(configured Tracking) (Tracking, string) {
 	switch {
-	case t.Port == 0:
+	case !t.known():
 		return TrackNever, ""
 	case configured == TrackAlways:
 		return TrackAlways, "the configuration asks for it"
@@ -120,7 +141,7 @@ func (t tunnel) tracking(configured Tracking) (Tracking, string) {
 // encapsulates reports whether the backend sends the packets that the rules protect. A backend without a description
 // and without an overhead has the rules for VXLAN only as a precaution.
 func (f *Backend) encapsulates() bool {
-	return f.tunnel.Port != 0 && (!f.tunnel.guessed || f.tunnel.VNI == 0 || f.Overhead() > 0)
+	return f.tunnel.known() && (!f.tunnel.guessed || f.tunnel.VNI == 0 || f.Overhead() > 0)
 }
 
 // Describe implements [overlay.DescribedBackend]: it adds the targets of the rules to the description of the wrapped

@@ -2,6 +2,7 @@ package filter_test
 
 import (
 	"context"
+	"fmt"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -89,6 +90,26 @@ func TestNewProtectsOrRefusesABackend(t *testing.T) {
 			require.Equal(t, overlay.Packets{Port: test.port, VNI: test.vni}, f.Describe().Packets)
 		})
 	}
+}
+
+func describeProtocol(protocol int) described {
+	return described{plain{"own", 20}, overlay.Description{Packets: overlay.Packets{Protocol: protocol}}}
+}
+
+func TestNewChecksTheProtocol(t *testing.T) {
+	for _, protocol := range []int{4, 41, 47, 50} {
+		f, err := filter.New(describeProtocol(protocol), filter.Config{})
+		require.NoError(t, err)
+		require.Equal(t, overlay.Packets{Protocol: protocol}, f.Describe().Packets)
+	}
+	for _, protocol := range []int{-1, 1, 6, 17, 44, 51, 58, 255, 260} {
+		_, err := filter.New(describeProtocol(protocol), filter.Config{})
+		require.ErrorContains(t, err, fmt.Sprint("description: protocol=", protocol))
+	}
+	both := describeProtocol(4)
+	both.description.Packets.Port = 9
+	_, err := filter.New(both, filter.Config{})
+	require.ErrorContains(t, err, "protocol=4: contradicts port=9")
 }
 
 func TestTheRefusalOfAnOpenTunnelIsAFinding(t *testing.T) {

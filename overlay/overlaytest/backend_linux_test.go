@@ -351,6 +351,10 @@ func descriptionFaults() []backendFault {
 			name: "describes another VNI", fails: wire, says: "VNI 5000",
 			do: packets(overlay.Packets{Port: 4789, VNI: 1}),
 		},
+		{
+			name: "describes another protocol", fails: wire, says: "IP protocol 17",
+			do: packets(overlay.Packets{Protocol: 4}),
+		},
 		{name: "conceals its tunnel", fails: wire, says: "to 192.0.2.2", do: packets(overlay.Packets{})},
 		{
 			name: "does not answer pings", fails: []string{"description/tunnel addresses answer"},

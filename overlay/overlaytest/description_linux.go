@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -62,9 +63,15 @@ func checkWire(w *network, a, b *node, d overlay.Description) {
 	want := b.agent.description.Packets // a packet has the port of its receiver
 	for _, cidr := range b.podCIDRs {
 		p := largest(w.capture(a, a.host.Uplink, podOf(cidr), size))
-		matches := p.port == want.Port && p.port != 0 && (want.VNI == 0 || p.vni == want.VNI)
-		if want == (overlay.Packets{}) {
+		var matches bool
+		switch {
+		case want == overlay.Packets{}:
 			matches = p.to == podOf(cidr)
+		case want.Protocol != 0:
+			sibling := want.Protocol == tunnels.IPv6InIP && p.protocol == tunnels.IPv4InIP
+			matches = want.Port == 0 && want.VNI == 0 && (p.protocol == want.Protocol || sibling)
+		default:
+			matches = p.port == want.Port && p.port != 0 && (want.VNI == 0 || p.vni == want.VNI)
 		}
 		if !matches {
 			w.Fatalf("Description.Packets is %+v, but a packet to %v leaves as %v", want, podOf(cidr), p)

@@ -197,6 +197,9 @@ func parsePacket(b []byte) packet {
 		p.to, p.protocol = netip.AddrFrom16([16]byte(b[24:])), int(b[6])
 		p.fragment = p.protocol == unix.IPPROTO_FRAGMENT
 		payload = b[40:]
+		if p.protocol == unix.IPPROTO_DSTOPTS && len(payload) > 0 { // the encapsulation limit of a tunnel (RFC 2473)
+			p.protocol, payload = int(payload[0]), nil
+		}
 	default:
 		return packet{}
 	}

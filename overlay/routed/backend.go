@@ -58,12 +58,13 @@ func (c Config) validate() error {
 	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "RouteProtocol", c.RouteProtocol,
 		"reserved or out of range; use 5 to 255")
 	refuse(c.NextHop == nil, "NextHop", nil, "missing; return the gateway for a Pod CIDR")
-	refuse(c.Overhead < 0, "Overhead", c.Overhead, "negative; use the size of the tunnel's headers")
 	if c.Device == nil {
-		refuse(d.Device != "" || c.Overhead > 0, "Device", nil,
+		refuse(d.Device != "" || c.Overhead != 0, "Device", nil,
 			"missing; return the tunnel device, or leave Description.Device and Overhead out")
 		return errors.Join(errs...)
 	}
+	// Without an overhead, package overlay/filter would accept a tunnel whose packets are not described.
+	refuse(c.Overhead <= 0, "Overhead", c.Overhead, "not positive; use the size of the tunnel's headers")
 	reason := names.Interface(d.Device)
 	refuse(reason != "", "Description.Device", d.Device, reason+"; name the tunnel device")
 	refuse(d.DeviceKind == "", "Description.DeviceKind", "", `missing; name it as in "ip link add type ipip"`)

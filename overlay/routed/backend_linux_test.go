@@ -217,6 +217,8 @@ func TestOtherSettingsReplaceTheDevice(t *testing.T) {
 	engine, stop := h.run(tunnel(t, 7), member(2))
 	h.converge(engine)
 	stop()
+	require.Contains(t, h.ip("link show mynet0"), "alias cnikit routed mynet vxlan ec92526c49258f50",
+		"another digest would replace all devices during an upgrade")
 	engine, _ = h.run(tunnel(t, 8), member(2))
 	h.converge(engine)
 	require.Contains(t, h.ip("-d link show mynet0"), "vxlan id 8")

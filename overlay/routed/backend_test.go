@@ -53,7 +53,7 @@ func TestNewNamesTheBadField(t *testing.T) {
 		"RouteProtocol=2":           func(c *routed.Config) { c.RouteProtocol = 2 },
 		"RouteProtocol=256":         func(c *routed.Config) { c.RouteProtocol = 256 },
 		"NextHop=<nil>":             func(c *routed.Config) { c.NextHop = nil },
-		"Overhead=-1":               func(c *routed.Config) { c.Overhead = -1 },
+		"Overhead=0":                func(c *routed.Config) { c.Device = device },
 		"Device=<nil>":              func(c *routed.Config) { c.Overhead = 20 },
 		`Description.Device=""`:     func(c *routed.Config) { c.Device = device },
 		`Description.DeviceKind=""`: func(c *routed.Config) { c.Device, c.Description.Device = device, "ipip0" },

@@ -29,6 +29,26 @@ func newVXLAN(vni int) (overlay.Backend, error) {
 	})
 }
 
+// newIPIP returns a backend for IPv4 whose tunnel has no ports.
+func newIPIP() (overlay.Backend, error) {
+	return routed.New(routed.Config{
+		Name: "ipip", RouteProtocol: 203, Overhead: 20,
+		Description: overlay.Description{Device: "ipip0", DeviceKind: "ipip", Packets: overlay.Packets{Protocol: 4}},
+		Device: func(self overlay.Peer) netlink.Link {
+			return &netlink.Iptun{Local: self.Underlay.AsSlice()}
+		},
+		NextHop: func(peer overlay.Peer, _ netip.Prefix) (netip.Addr, overlay.MAC, error) {
+			return peer.Underlay, overlay.MAC{}, nil // a device without a remote address sends to the gateway
+		},
+	})
+}
+
+func Example_ipip() {
+	backend, err := newIPIP()
+	fmt.Println(backend.Name(), backend.Overhead(), err)
+	// Output: ipip 20 <nil>
+}
+
 func Example() {
 	backend, err := newVXLAN(7)
 	if err != nil {

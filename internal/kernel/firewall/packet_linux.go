@@ -56,6 +56,9 @@ func newProbe(p Packet, indexOf func(link string) uint32) *probe {
 		b.segment = append(b.segment, 0, 0, 0, 1, 0, 0, 0, 0, 0x50, b.tcpFlags(), 0xff, 0xff, 0, 0, 0, 0)
 	}
 	b.segment = append(b.segment, p.Data...)
+	if p.Protocol != 0 {
+		b.segment = nil // unknown
+	}
 	if p.is4() {
 		b.header = append([]byte{0x45, 0, 0, 120, 0, 1, 0x40, 0, 63, b.protocol(), 0, 0}, make([]byte, 2*4)...)
 	} else {
@@ -82,6 +85,9 @@ func (p *probe) family() byte {
 }
 
 func (p *probe) protocol() byte {
+	if p.Protocol != 0 {
+		return p.Protocol
+	}
 	if p.UDP {
 		return unix.IPPROTO_UDP
 	}

@@ -16,6 +16,7 @@ type Packet struct {
 	Peers []netip.Addr
 
 	UDP              bool   // otherwise TCP
+	Protocol         byte   // replaces both, for a protocol without ports
 	SrcPort, DstPort uint16 // 0 is unknown
 	Data             []byte // the beginning of the payload
 

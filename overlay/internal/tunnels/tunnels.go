@@ -19,6 +19,23 @@ const Linger = 30 * time.Second
 // most limits the tunnels in use, so that nodes with absurd advertisements do not cause thousands of rules.
 const most = 6
 
+// These are IP protocols. A tunnel that describes the second may also use the first.
+const (
+	IPv4InIP = 4
+	IPv6InIP = 41
+)
+
+// Name returns the packets that a firewall must pass for a tunnel.
+func Name(p overlay.Packets) string {
+	switch p.Protocol {
+	case 0:
+		return fmt.Sprint("UDP port ", p.Port)
+	case IPv6InIP:
+		return fmt.Sprint("IP protocols ", IPv4InIP, " and ", IPv6InIP)
+	}
+	return fmt.Sprint("IP protocol ", p.Protocol)
+}
+
 // An ID identifies a tunnel. VNI 0 means that it is not VXLAN, and port 0 that it does not use UDP.
 type ID struct{ Port, VNI int }
 

@@ -258,9 +258,11 @@ func (d *Doctor) leftovers() {
 	}
 }
 
-// Peers looks for firewalls and narrow paths between the nodes, and returns the nodes that it has pinged. port is the
-// port of the tunnel, or 0; agent is the report of the running agent, or zero.
-func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, agent status.Report) []overlay.Peer {
+// Peers looks for firewalls and narrow paths between the nodes, and returns the nodes that it has pinged. agent is the
+// report of the running agent, or zero.
+func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.Description,
+	agent status.Report,
+) []overlay.Peer {
 	sample := slices.DeleteFunc(slices.Clone(t.Peers), func(peer overlay.Peer) bool {
 		return t.Self == nil || !probe.ShareFamily(*t.Self, peer)
 	})
@@ -271,7 +273,7 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, agent 
 	if !agent.Ready {
 		d.Notef("peers", CodeSkipped,
 			"are not pinged, so a firewall that drops %s is not found; run this again when the agent is ready",
-			probe.Packets(port))
+			probe.Packets(backend))
 		return nil
 	}
 	if d.observed != nil && d.observed.Leading > 0 {
@@ -293,7 +295,8 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, agent 
 		return reconcile.Findings{{
 			Code: code, Subject: peers[0].Name,
 			Message: fmt.Sprintf("%d of %d pinged nodes %s, such as %q", len(peers), len(sample), symptom, peers[0].Name),
-			Fix:     fmt.Sprintf("let firewalls pass %s, and see whether %s", probe.Traffic(*t.Self, peers[0], port), other),
+			Fix: fmt.Sprintf("let firewalls pass %s, and see whether %s",
+				probe.Traffic(*t.Self, peers[0], backend), other),
 		}}
 	}
 	unanswered := fault(codePeerUnreachable, down, "do not answer at all", "the node is up")

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 )
 
 // Unreachable is a kind of problem: the node does not answer the pings of -probe-interval from this node.
@@ -30,9 +31,9 @@ const (
 
 // A Prober pings samples of the peers. Its methods are safe for concurrent use.
 type Prober struct {
-	Size int // of a sample
-	Port int // of the tunnel, for messages; 0: none
-	Log  *slog.Logger
+	Size    int                 // of a sample
+	Backend overlay.Description // for messages
+	Log     *slog.Logger
 
 	mu     sync.Mutex
 	silent map[string]overlay.Problem // by node
@@ -104,54 +105,41 @@ func (p *Prober) probe(ctx context.Context, self, peer overlay.Peer) {
 	}
 	line := fmt.Sprintf("node %q: tunnel address %q: does not answer pings; "+
 		"see whether the node is up, and whether firewalls pass %s",
-		peer.Name, silent, Traffic(self, peer, p.Port))
+		peer.Name, silent, Traffic(self, peer, p.Backend))
 	p.silent[peer.Name] = overlay.Problem{Node: peer.Name, Kind: Unreachable, Value: silent.String(), Message: line}
 	if !before {
 		p.Log.Warn("node is unreachable", "node", peer.Name, "reason", line)
 	}
 }
 
-// encrypted stands for the port of an encrypted tunnel. The parameters of nodes do not have that port, and a backend
-// that changes its kind of tunnel describes the port of the other kind.
-const encrypted = -1
-
-// Port returns the argument for [Traffic] and [Packets].
-func Port(d overlay.Description) int {
-	if d.Encrypted {
-		return encrypted
-	}
-	return d.Packets.Port
-}
-
-// Traffic names the packets that firewalls must pass for a probe. port is the port of the tunnel, or 0.
-func Traffic(self, peer overlay.Peer, port int) string {
-	switch {
-	case port == encrypted:
-	case peer.Path == overlay.Direct:
-		port = 0
-	default:
-		port = cmp.Or(peer.Tunnel.Port, port)
+// Traffic names the packets that firewalls must pass for a probe.
+func Traffic(self, peer overlay.Peer, d overlay.Description) string {
+	if peer.Path == overlay.Direct && !d.Encrypted {
+		d.Packets = overlay.Packets{}
+	} else {
+		d.Packets.Port = cmp.Or(peer.Tunnel.Port, d.Packets.Port)
 	}
 	switch {
 	case !peer.Underlay.IsValid():
 		own := cmp.Or(self.Public, self.Underlay)
-		return fmt.Sprintf("%s from that node, which only dials out, to %v", Packets(port), own)
+		return fmt.Sprintf("%s from that node, which only dials out, to %v", Packets(d), own)
 	case self.Public.IsValid() && !peer.Private:
 		return fmt.Sprintf("ICMP and %s between %v and %v (nodes behind one NAT may need a common site)",
-			Packets(port), self.Public, peer.Underlay)
+			Packets(d), self.Public, peer.Underlay)
 	}
-	return fmt.Sprintf("ICMP and %s between %v and %v", Packets(port), self.Underlay, peer.Underlay)
+	return fmt.Sprintf("ICMP and %s between %v and %v", Packets(d), self.Underlay, peer.Underlay)
 }
 
-// Packets names the packets of a tunnel with a port, or with 0 the packets of a direct path.
-func Packets(port int) string {
-	switch port {
-	case 0:
-		return "the addresses of pods"
-	case encrypted:
+// Packets names the packets of a backend. The parameters of nodes do not have the port of an encrypted tunnel, and
+// a backend that changes its kind of tunnel describes the port of the other kind.
+func Packets(d overlay.Description) string {
+	switch {
+	case d.Encrypted && d.Packets.Protocol == 0:
 		return "the UDP port of the encrypted tunnel"
+	case d.Packets == overlay.Packets{}:
+		return "the addresses of pods"
 	}
-	return fmt.Sprint("UDP port ", port)
+	return tunnels.Name(d.Packets)
 }
 
 // A path leads from an address of this node to one of a peer.

@@ -10,6 +10,18 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
+func TestTrafficNamesThePacketsOfTheBackend(t *testing.T) {
+	for want, d := range map[string]overlay.Description{
+		"the addresses of pods":                {},
+		"UDP port 4789":                        {Packets: overlay.Packets{Port: 4789}},
+		"the UDP port of the encrypted tunnel": {Packets: overlay.Packets{Port: 4789}, Encrypted: true},
+		"IP protocol 50":                       {Packets: overlay.Packets{Protocol: 50}, Encrypted: true},
+		"IP protocols 4 and 41":                {Packets: overlay.Packets{Protocol: 41}},
+	} {
+		assert.Contains(t, Traffic(overlay.Peer{}, overlay.Peer{Path: overlay.Tunnel}, d), want)
+	}
+}
+
 func TestSamplesAreSmallAndReachAllPeers(t *testing.T) {
 	var peers []overlay.Peer
 	for i := range 100 {
