@@ -76,8 +76,8 @@ func nameOf(module string) (string, error) {
 		fault = fmt.Sprintf("the name %q is longer than %d characters", name, maxLength)
 	case name == "cnikit", strings.HasPrefix(name, "cnikit-"), name == "loopback":
 		fault = fmt.Sprintf("the name %q would collide with cnikit's own files on a node", name)
-	case name == "vendor", slices.Contains(yamlWords, name):
-		fault = fmt.Sprintf("the name %q has a special meaning in Go or YAML", name)
+	case name == "vendor", name == "uninstall", slices.Contains(yamlWords, name):
+		fault = fmt.Sprintf("the name %q has a special meaning in the project's files", name)
 	default:
 		return name, nil
 	}
@@ -92,13 +92,8 @@ func (p *project) write(ctx context.Context, dir string) error {
 	if err := p.writeTemplates(dir); err != nil {
 		return err
 	}
-	if err := p.copyExample(p.example, dir); err != nil {
+	if err := p.copyExamples(dir); err != nil {
 		return err
-	}
-	for _, pkg := range p.packages {
-		if err := p.copyExample(pkg, filepath.Join(dir, path.Base(pkg))); err != nil {
-			return err
-		}
 	}
 	return p.requireSource(ctx, dir)
 }
@@ -129,6 +124,15 @@ func (p *project) render(w io.Writer, name string) error {
 		return err
 	}
 	return t.Execute(w, p)
+}
+
+func (p *project) copyExamples(dir string) error {
+	for _, pkg := range p.packages {
+		if err := p.copyExample(pkg, filepath.Join(dir, path.Base(pkg))); err != nil {
+			return err
+		}
+	}
+	return p.copyExample(p.example, dir)
 }
 
 // copyExample copies the sources of an example under the project's names. A clone may also have build output there.

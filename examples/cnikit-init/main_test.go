@@ -1,0 +1,260 @@
+package main
+
+import (
+	"bytes"
+	"fmt"
+	"go/format"
+	"io/fs"
+	"maps"
+	"os"
+	"os/exec"
+	"path"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	appsv1 "k8s.io/api/apps/v1"
+	"sigs.k8s.io/yaml"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+)
+
+// cnikitInit runs the command in this process.
+func cnikitInit(t *testing.T, args ...string) (code int, output string) {
+	t.Setenv("GOSUMDB", "off") // for the modules that only the tests of our dependencies import
+	var out strings.Builder
+	return execute(t.Context(), args, &out, &out), out.String()
+}
+
+func omitLong(t *testing.T) bool {
+	if cnitest.Everything(t) {
+		return false
+	}
+	t.Log("not run: the test is long, and needs CNIKIT_SCALE=1 or CI=true")
+	return true
+}
+
+func generated(t *testing.T, kind, module string) (dir string) {
+	t.Helper()
+	dir = filepath.Join(t.TempDir(), "my projects", "new")
+	code, out := cnikitInit(t, kind, module, dir)
+	require.Zero(t, code, out)
+	require.Contains(t, out, "make test")
+	return dir
+}
+
+func command(t *testing.T, dir string, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
+	cmd.Dir = dir
+	cmd.Env = append(cmd.Environ(), "CGO_ENABLED=0", "GOWORK=off")
+	return cmd
+}
+
+func run(t *testing.T, dir string, args ...string) string {
+	t.Helper()
+	out, err := command(t, dir, args...).CombinedOutput()
+	require.NoError(t, err, "%v: %s", args, out)
+	return string(out)
+}
+
+func filesIn(t *testing.T, dir string) map[string]string {
+	files, folder := map[string]string{}, os.DirFS(dir)
+	require.NoError(t, fs.WalkDir(folder, ".", func(name string, entry fs.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return err
+		}
+		content, err := fs.ReadFile(folder, name)
+		files[name] = string(content)
+		return err
+	}))
+	return files
+}
+
+func TestProjects(t *testing.T) {
+	// The longest name, and a path whose imports sort after cnikit's.
+	const name = "a-name-with-thirty-two-letters-1"
+	const module = "zeta.example/Acme/" + name + "/v2"
+	for kind, own := range map[string][]string{
+		"plugin":    nil,
+		"network":   {"Dockerfile", "gateways/conformance_test.go"},
+		"extension": {"Dockerfile", name + ".yaml", "bpf/ports.c"},
+	} {
+		t.Run(kind, func(t *testing.T) {
+			dir := generated(t, kind, module)
+			files := filesIn(t, dir)
+			assert.Subset(t, slices.Collect(maps.Keys(files)), append(own,
+				"main.go", "go.mod", "go.sum", "README.md", "Makefile", ".gitignore", ".github/workflows/test.yml"))
+			for file, content := range files {
+				checkFile(t, file, content)
+			}
+
+			t.Run("go", func(t *testing.T) {
+				if kind != "plugin" && omitLong(t) {
+					return
+				}
+				// The kits cache programs by their path, which is never the same here. Go's own cache is still shared.
+				t.Setenv("GOCACHE", strings.TrimSpace(run(t, dir, "go", "env", "GOCACHE")))
+				t.Setenv("XDG_CACHE_HOME", t.TempDir())
+				run(t, dir, "go", "vet", "./...")
+				short := testing.Short() || !cnitest.Everything(t)
+				run(t, dir, "go", "test", "-vet=off", "-count=1", fmt.Sprint("-short=", short), "./...")
+			})
+			t.Run("make", func(t *testing.T) { checkMakefile(t, dir, name, files) })
+		})
+	}
+}
+
+func checkFile(t *testing.T, file, content string) {
+	const leftovers = `minimal-plugin|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
+		`\b156\b|\b9700\b|<no value>`
+	if !slices.Contains([]string{".mod", ".sum", ".o"}, path.Ext(file)) {
+		assert.Empty(t, regexp.MustCompile(leftovers).FindAllString(file+" "+content, -1), file)
+	}
+	if path.Ext(file) == ".go" {
+		formatted, err := format.Source([]byte(content))
+		require.NoError(t, err)
+		assert.True(t, bytes.Equal(formatted, []byte(content)), "gofmt would change %s", file)
+	}
+}
+
+// checkMakefile ensures that README, Makefile, workflow, Dockerfile and manifest agree.
+func checkMakefile(t *testing.T, dir, name string, files map[string]string) {
+	tool := cnitest.Tool(t, "make")
+	named := regexp.MustCompile(`(?m)(?:^|&& |run: |` + "`" + `)make ([a-z-]+)`)
+	for _, match := range named.FindAllStringSubmatch(files["README.md"]+files[".github/workflows/test.yml"], -1) {
+		run(t, dir, tool, "-n", match[1])
+	}
+	if files[name+".yaml"] == "" {
+		return
+	}
+	image := "localhost/" + name + ":dev"
+	assert.Regexp(t, `(?s)-o bin/`+name+` .* -t `+image+` `, run(t, dir, tool, "-n", "image"))
+	assert.Contains(t, files["Dockerfile"], "COPY bin/"+name+" ")
+	assert.Contains(t, run(t, dir, tool, "-n", "deploy", "IMAGE=other"), "s|"+image+"|other|")
+	images := regexp.MustCompile(`image: (\S+)`).FindAllStringSubmatch(files[name+".yaml"], -1)
+	require.NotEmpty(t, images)
+	for _, match := range images {
+		assert.Equal(t, image, match[1])
+	}
+}
+
+func TestExtensionAcceptsItsManifest(t *testing.T) {
+	manifest, err := os.ReadFile("../datapath-extension/datapath-extension.yaml")
+	require.NoError(t, err)
+	_, document, _ := bytes.Cut(manifest, []byte("\n---\n"))
+	var set appsv1.DaemonSet
+	require.NoError(t, yaml.UnmarshalStrict(document, &set))
+	container := set.Spec.Template.Spec.Containers[0]
+	run(t, ".", slices.Concat([]string{cnitest.Build(t, "../datapath-extension")}, container.Args, []string{"-h"})...)
+	assert.Contains(t, container.Args, "-socket="+container.VolumeMounts[0].MountPath+"/plugin.sock")
+	assert.Contains(t, container.Args, "-http=:"+container.ReadinessProbe.HTTPGet.Port.String())
+}
+
+func TestNetworksDiffer(t *testing.T) {
+	for _, module := range []string{"example.com/acme/red", "example.com/acme/blue"} {
+		p, err := newProject("network", module)
+		require.NoError(t, err)
+		all := strings.Join(slices.Collect(maps.Values(filesIn(t, generated(t, "network", module)))), "")
+		for _, own := range []string{fmt.Sprint("mark = ", p.Mark)} {
+			assert.True(t, strings.Contains(all, own), "no file has %q", own)
+		}
+	}
+	marks := map[int]bool{}
+	for i := range 2000 {
+		p, err := newProject("network", fmt.Sprint("example.com/net", i))
+		require.NoError(t, err)
+		require.True(t, p.Mark >= 100 && p.Mark < 150 || p.Mark >= 200 && p.Mark < 250, p.Mark)
+		require.True(t, p.Port >= 20000 && p.Port < 30000, p.Port)
+		marks[p.Mark] = true
+	}
+	assert.Len(t, marks, 100)
+}
+
+func TestBadArgumentsWriteNothing(t *testing.T) {
+	work, temp := t.TempDir(), t.TempDir()
+	t.Chdir(work)
+	t.Setenv("TMPDIR", temp)
+	for _, c := range []struct{ args, want string }{
+		{"", "usage:"},
+		{"plugin", "usage:"},
+		{"plugin example.com/a dir more", "usage:"},
+		{"agent example.com/a", "use plugin, network or extension"},
+		{"plugin example.com/a -force", "looks like a flag"},
+		{"plugin mynet", "is not a domain followed by a path"},
+		{"plugin example.com", "is not a domain"},
+		{"plugin ../a", "is not a domain"},
+		{"plugin https://example.com/a", "is not a domain"},
+		{"plugin example.com/a/", "is not a domain"},
+		{"plugin example.com/a@v1", "is not a domain"},
+		{"plugin example.com/../a", "malformed"},
+		{"plugin example.com/a/v1", "major version"},
+		{"plugin example.com/nul", "Windows"},
+		{"plugin github.com/cnikit/cnikit/a", "belongs to cnikit"},
+		{"network example.com/MyNet", `"MyNet" must have only lowercase`},
+		{"network example.com/my_net", "must have only"},
+		{"network example.com/my.net", "must have only"},
+		{"network example.com/6net", "must have only"},
+		{"network example.com/net-", "must have only"},
+		{"network example.com/v2", "must have only"},
+		{"network example.com/" + strings.Repeat("a", 33), "longer than 32"},
+		{"network example.com/cnikit", "would collide"},
+		{"plugin example.com/cnikit-ptp", "would collide"},
+		{"network example.com/loopback", "would collide"},
+		{"extension example.com/off", "special meaning"},
+		{"network example.com/vendor", "special meaning"},
+		{"network example.com/uninstall", "special meaning"},
+	} {
+		code, out := cnikitInit(t, strings.Fields(c.args)...)
+		assert.NotZero(t, code, c.args)
+		assert.Contains(t, out, c.want, c.args)
+	}
+	assertEmpty(t, work, temp)
+}
+
+func assertEmpty(t *testing.T, dirs ...string) {
+	t.Helper()
+	for _, dir := range dirs {
+		entries, err := os.ReadDir(dir)
+		require.NoError(t, err)
+		assert.Empty(t, entries)
+	}
+}
+
+func TestFailedDownloadWritesNothing(t *testing.T) {
+	work, temp := t.TempDir(), t.TempDir()
+	t.Setenv("GOMODCACHE", t.TempDir())
+	t.Setenv("GOPROXY", "off")
+	t.Setenv("TMPDIR", temp)
+	code, out := cnikitInit(t, "plugin", "example.com/a", filepath.Join(work, "parent", "a"))
+	assert.Equal(t, 1, code)
+	assert.Regexp(t, `(?s)go mod tidy: .*GOPROXY=off.*nothing was written`, out)
+	assertEmpty(t, work, temp)
+}
+
+func TestFolders(t *testing.T) {
+	t.Chdir(t.TempDir())
+	kept := map[string]string{"used/.env": "a", "file": "b", "repository/.git/HEAD": "c", "go.work": "go 1.25.0\n"}
+	for file, content := range kept {
+		require.NoError(t, writeFile(file, []byte(content)))
+	}
+	for dir, want := range map[string]string{"used": "already has .env", "file": "is a file", ".": "already has"} {
+		code, out := cnikitInit(t, "plugin", "example.com/a", dir)
+		assert.Equal(t, 1, code)
+		assert.Regexp(t, want+".*name a new or empty folder", out)
+	}
+	assert.Equal(t, kept, filesIn(t, "."))
+
+	code, out := cnikitInit(t, "plugin", "example.com/a/v3")
+	require.Zero(t, code, out)
+	assert.FileExists(t, "a/main.go")
+
+	t.Chdir("repository")
+	code, out = cnikitInit(t, "plugin", "example.com/a", ".")
+	require.Zero(t, code, out)
+	assert.FileExists(t, "main.go")
+	assert.FileExists(t, ".git/HEAD")
+}
