@@ -89,14 +89,12 @@ func (m *machine) emulate(ctx context.Context) error {
 func (m *machine) args() []string {
 	args := []string{
 		"-nodefaults", "-no-user-config", "-display", "none", "-no-reboot",
-		"-machine", "q35", "-accel", "tcg", "-cpu", "qemu64,+rdrand",
+		"-machine", "q35", "-accel", "tcg", "-cpu", "qemu64",
 		"-m", strconv.Itoa(cmp.Or(m.options.Memory, 512)), "-smp", strconv.Itoa(cmp.Or(m.options.CPUs, 1)),
 		"-device", fmt.Sprintf("isa-debug-exit,iobase=%#x,iosize=1", wire.ExitPort),
 		"-kernel", m.kernel.Image, "-initrd", m.path(initrdFile),
 		"-append", strings.Join([]string{
 			"console=ttyS0", "loglevel=5", "panic=-1", "oops=panic",
-			// Without a seed, getrandom(2) fails for minutes on old kernels, and a DHCP client waits for it.
-			"random.trust_cpu=on",
 			"no_timer_check", // counts the interrupts of a short time, in which a busy machine may not run the emulator
 		}, " "),
 	}

@@ -57,6 +57,9 @@ func run() error {
 	if err := raiseLoopback(); err != nil {
 		return fmt.Errorf("set loopback up: %w", err)
 	}
+	if err := seedRandom(); err != nil {
+		return fmt.Errorf("seed the random numbers: %w", err)
+	}
 	exit, err := os.OpenFile("/dev/port", os.O_RDWR, 0) // before the program: in lockdown the kernel refuses it
 	if err != nil {
 		return err
@@ -254,4 +257,16 @@ func raiseLoopback() error {
 	}
 	request.SetUint16(unix.IFF_UP | unix.IFF_RUNNING)
 	return unix.IoctlIfreq(socket, unix.SIOCSIFFLAGS, request)
+}
+
+// seedRandom tells the kernel that it has enough entropy. Old kernels would collect it for minutes, while a DHCP
+// client polls getrandom(2). Nothing in a guest is secret.
+func seedRandom() error {
+	device, err := unix.Open("/dev/random", unix.O_WRONLY|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = unix.Close(device) }()
+	const bits = 512
+	return unix.IoctlSetPointerInt(device, unix.RNDADDTOENTCNT, bits)
 }
