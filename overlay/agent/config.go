@@ -51,7 +51,7 @@ type Config struct {
 	// each of their names, and serves the plugin when it is executed by that name.
 	//
 	// The default conflist uses PROGRAM-bridge, -ptp, -portmap and -bandwidth, if they are here, instead of ours. The
-	// first two should have cnikit-ipam built in.
+	// first two should have cnikit-ipam built in. PROGRAM-notices is chained if no other plugin sends notices.
 	Plugins cni.Builtin
 
 	DataDir    string // -data-dir: for leases and the stored topology; default /var/lib/cni/networks

@@ -176,14 +176,34 @@ func TestTheProgramsOwnPluginsReplaceOurs(t *testing.T) {
 		assert.ElementsMatch(t, own, k.bundled)
 
 		content := made(t, k, Services{})
-		var types []string
-		for _, plugin := range KeysOf([]byte(content)) {
-			types = append(types, plugin.Type)
-		}
-		assert.Equal(t, own, types)
+		assert.Equal(t, own, typesOf(content))
 		assert.Contains(t, content, `"rulesDir"`, "the agent restores host ports")
 		assert.Contains(t, content, `"1.1.0"`)
 	}
+}
+
+func TestTheProgramsPluginForNoticesIsChainedOnce(t *testing.T) {
+	for plugins, want := range map[string]string{
+		`{"type":"mine"},{"type":"tuning"}`:                          "mine agent-notices tuning",
+		`{"type":"mine"},{"type":"tuning"},{"type":"agent-notices"}`: "mine tuning agent-notices",
+		`{"type":"cnikit-ptp"}`:                                      "cnikit-ptp",
+	} {
+		k := newKeeper(t, templateOf(plugins), withOwn(t, "notices"))
+		assert.True(t, k.SendsNotices())
+		assert.JSONEq(t, templateOf(plugins), made(t, k, Services{}))
+		for _, serve := range []Services{{Gate: true}, {Notices: true}} {
+			content := made(t, k, serve)
+			assert.Equal(t, want, strings.Join(typesOf(content), " "))
+			assert.Equal(t, 1, strings.Count(content, `"socket"`))
+		}
+	}
+}
+
+func typesOf(conflist string) (types []string) {
+	for _, plugin := range KeysOf([]byte(conflist)) {
+		types = append(types, plugin.Type)
+	}
+	return types
 }
 
 func TestOurPluginsServeWhereTheProgramHasNone(t *testing.T) {

@@ -165,6 +165,10 @@ func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) 
 		return nil, err
 	}
 	members, _ := list["plugins"].([]any)
+	if (serve.Notices || serve.Gate) && s.chainsNotices() {
+		members = slices.Insert(members, 1, any(map[string]any{"type": s.typeOf(NoticesType)})) // before host ports open
+		list["plugins"] = members
+	}
 	if serve.IPAM && !s.connect(members, useIPAM) {
 		return nil, fmt.Errorf("-serve=ipam: the conflist does not use %s; "+
 			"name it in ipam.type of the template, or do not serve ipam", plugin.Type)
@@ -244,7 +248,14 @@ func (s Settings) sendsNotices(k Keys) bool {
 }
 
 // SendsNotices reports whether a plugin of the conflist can report its pods to the agent.
-func (s Settings) SendsNotices() bool { return slices.ContainsFunc(s.keys, s.sendsNotices) }
+func (s Settings) SendsNotices() bool {
+	return s.chainsNotices() || slices.ContainsFunc(s.keys, s.sendsNotices)
+}
+
+// chainsNotices reports whether the conflist needs the program's own plugin for notices.
+func (s Settings) chainsNotices() bool {
+	return s.typeOf(NoticesType) != NoticesType && !slices.ContainsFunc(s.keys, s.sendsNotices)
+}
 
 // ErrPluginsUnseen is not worth a warning: the node may be healthy, and its pods may not use host ports.
 var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins; " +
