@@ -176,6 +176,7 @@ func (p *project) names() *strings.Replacer {
 	switch p.Kind {
 	case "network":
 		pairs = append(pairs, "mark = 156", "mark = "+strconv.Itoa(p.Mark), "9700", strconv.Itoa(p.Port))
+		pairs = append(pairs, `"routed"`, "name", "/run/routed", "/run/"+p.Name) // the example's released name
 	case "extension":
 		pairs = append(pairs, "/extensions/ports/", "/extensions/"+p.Name+"/")
 	}

@@ -1,11 +1,9 @@
-// Command custom-agent is a complete node agent for Kubernetes with a backend of its own: it routes between the nodes
-// of one link, and attaches pods with cnikit-ptp. It enforces NetworkPolicies, serves metrics, and has all commands of
-// package overlay/agent:
+// Command custom-agent is a pod network for Kubernetes in one executable: the node agent and its CNI plugins. It routes
+// between the nodes of one link, enforces NetworkPolicies, serves metrics, and has all commands of package
+// overlay/agent. The manifest custom-agent.yaml runs it on every node. To try it on one:
 //
-//	custom-agent run -node worker-1 -kubeconfig /etc/kubernetes/admin.conf -bin-dir /opt/cni/bin
+//	custom-agent run -node worker-1 -kubeconfig /etc/kubernetes/admin.conf
 //	custom-agent status
-//
-// The plugins cnikit-ptp, cnikit-ipam and cnikit-portmap of examples/bridge-vxlan belong into its directory.
 package main
 
 import (
@@ -16,13 +14,18 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/prometheus"
 )
 
+// name keeps the plugins and annotations of this network apart from those of others.
+const name = "custom-agent"
+
 func main() {
-	cluster := &kube.Cluster{}
+	cluster := &kube.Cluster{AnnotationPrefix: name, AgentSelector: "app.kubernetes.io/name=" + name}
 	agent.Main(agent.Config{
-		Program:  "custom-agent",
-		Network:  "routed",
-		Backend:  gateways.New(),
-		Conflist: agent.Conflist{Plugin: "ptp"},
+		Program:     name,
+		Network:     "routed",
+		Backend:     gateways.New(), // all nodes must be on one link
+		Plugins:     plugins(),
+		Conflist:    agent.Conflist{Plugin: "ptp"},
+		Executables: agent.Executables{Dir: "/opt/cni/bin"},
 		Features: []agent.Feature{
 			cluster.Feature(),
 			policies.Feature(cluster, policies.Options{}),

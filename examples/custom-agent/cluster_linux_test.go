@@ -1,0 +1,250 @@
+package main
+
+// This file imports an internal package, so cnikit-init does not copy it into a project.
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/overlay/overlaytest"
+)
+
+const conflistFile = "/etc/cni/net.d/10-routed.conflist"
+
+// newAPIServer has the nodes, and a namespace whose pods on the second one refuse all connections.
+func newAPIServer(t *testing.T, nodes []*overlaytest.Node) *fakeapi.Server {
+	api := fakeapi.New(t)
+	for _, n := range nodes {
+		api.Put(fakeapi.Parse("Node", fmt.Sprintf(`{"metadata": {"name": %q, "uid": %q}, "spec": {"podCIDRs": [%q]},
+			"status": {"addresses": [{"type": "InternalIP", "address": %q}]}}`,
+			n.Name, n.UID, n.PodCIDRs[0], n.Addresses[0]))...)
+	}
+	api.Put(fakeapi.Parse("Namespace", `{"metadata": {"name": "open"}}`, `{"metadata": {"name": "closed"}}`)...)
+	api.Put(fakeapi.Parse("Pod",
+		`{"metadata": {"name": "pod", "namespace": "closed"}, "spec": {"nodeName": "node2"}}`)...)
+	api.Put(fakeapi.Parse("NetworkPolicy",
+		`{"metadata": {"name": "deny", "namespace": "closed"}, "spec": {"policyTypes": ["Ingress"]}}`)...)
+	return api
+}
+
+// join starts the agent of a node with an API server.
+func join(n *overlaytest.Node, api *fakeapi.Server, flags ...string) {
+	n.Start(append(flags, "-kubeconfig", api.Listen(n.Namespace.Do).Kubeconfig())...)
+}
+
+// newCluster returns two nodes whose agents have the flags.
+func newCluster(t *testing.T, flags ...string) (one, two *overlaytest.Node) {
+	nodes := overlaytest.Nodes(t, 2, cnitest.Build(t, "."))
+	api := newAPIServer(t, nodes)
+	for _, n := range nodes {
+		join(n, api, flags...)
+	}
+	return nodes[0], nodes[1]
+}
+
+// requirePolicy starts an isolated pod and an open one on the second node. The API never has their IPs.
+func requirePolicy(t *testing.T, one, two *overlaytest.Node) (open, closed *overlaytest.Pod) {
+	t.Helper()
+	client, open := one.AddPod("open/pod"), two.AddPod("open/pod")
+	client.Reach(open)
+	closed = two.AddPod("closed/pod")
+	_, err := client.Ping(t.Context(), cnitest.Ping{To: closed.IPs[0], Timeout: time.Second})
+	require.ErrorIs(t, err, cnitest.ErrNoReply, "the policy holds")
+	closed.Reach(open)
+	return open, closed
+}
+
+// await polls in the test's goroutine, because the methods of nodes may fail the test.
+func await(t *testing.T, what string, holds func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(2 * time.Minute); !holds(); time.Sleep(20 * time.Millisecond) {
+		require.True(t, time.Now().Before(deadline), "waiting until %s", what)
+	}
+}
+
+func pluginTypes(t *testing.T, n *overlaytest.Node) []string {
+	list, err := chain.Load(n.Path(conflistFile))
+	require.NoError(t, err)
+	return list.PluginTypes()
+}
+
+func get(n *overlaytest.Node, page string) string {
+	dial := func(_ context.Context, network, address string) (conn net.Conn, _ error) {
+		err := n.Namespace.Do(func() (err error) { conn, err = net.Dial(network, address); return err })
+		return conn, err
+	}
+	transport := &http.Transport{DisableKeepAlives: true, DialContext: dial}
+	answer, err := (&http.Client{Transport: transport}).Get("http://127.0.0.1:9655" + page)
+	if err != nil {
+		return err.Error()
+	}
+	defer answer.Body.Close()
+	body, _ := io.ReadAll(answer.Body)
+	return string(body)
+}
+
+func TestTheAgentHasUnder100Lines(t *testing.T) {
+	lines := 0
+	for _, file := range []string{"main.go", "plugins.go"} {
+		source, err := os.ReadFile(file)
+		require.NoError(t, err)
+		lines += bytes.Count(source, []byte("\n"))
+	}
+	require.Less(t, lines, 100)
+}
+
+func TestFromTheStartToUninstall(t *testing.T) {
+	one, two := newCluster(t)
+	for _, n := range []*overlaytest.Node{one, two} {
+		await(t, "the metrics show a ready agent", func() bool {
+			page := get(n, "/metrics")
+			return strings.Contains(page, "cnikit_agent_ready 1") && strings.Contains(page, "cnikit_policy_listed 1")
+		})
+	}
+	open, closed := requirePolicy(t, one, two)
+
+	out, err := two.Run("status")
+	require.NoError(t, err, out)
+	assert.Regexp(t, `^node node2: ready, MTU 1460\n\nNAME .*\nnode1 +192.0.2.1 +10.1.1.0/25 +direct `, out)
+	out, err = two.Run("check", "-host-root", t.TempDir())
+	require.NoError(t, err, out)
+	assert.Contains(t, out, "is ready: custom-agent")
+	out, err = two.Run("plan")
+	require.NoError(t, err, out)
+
+	two.Stop()
+	_, err = two.Run("uninstall")
+	require.ErrorContains(t, err, "2 interfaces of pods")
+	open.Delete()
+	closed.Delete()
+	requireUninstall(t, two)
+}
+
+func TestThePluginsOfAnotherNetworkStay(t *testing.T) {
+	nodes := overlaytest.Nodes(t, 1, cnitest.Build(t, "."))
+	n, others := nodes[0], []string{"cnikit-ipam", "cnikit-portmap", "cnikit-ptp"}
+	bin := n.Path("/opt/cni/bin")
+	require.NoError(t, os.MkdirAll(bin, 0o755))
+	for _, other := range others {
+		require.NoError(t, os.WriteFile(filepath.Join(bin, other), []byte("other"), 0o755))
+	}
+	join(n, newAPIServer(t, nodes))
+	n.AddPod("open/pod").Delete()
+	assert.Subset(t, pluginTypes(t, n), []string{name + "-ptp", name + "-notices", name + "-portmap"})
+	await(t, "loopback is installed", func() bool {
+		_, err := os.Stat(filepath.Join(bin, "loopback"))
+		return err == nil
+	})
+
+	n.Stop()
+	_, err := n.Run("uninstall")
+	require.NoError(t, err)
+	left, err := os.ReadDir(bin)
+	require.NoError(t, err)
+	require.Len(t, left, len(others))
+	for _, other := range others {
+		content, err := os.ReadFile(filepath.Join(bin, other))
+		require.NoError(t, err)
+		assert.Equal(t, "other", string(content))
+	}
+}
+
+func TestPoliciesHoldWithAnotherMainPlugin(t *testing.T) {
+	nodes := overlaytest.Nodes(t, 2, cnitest.Build(t, "."),
+		cnitest.Build(t, "../point-to-point"), cnitest.Build(t, "../bridge-vxlan/cnikit-ipam"))
+	template := filepath.Join(t.TempDir(), "template")
+	require.NoError(t, os.WriteFile(template, []byte(`{"cniVersion": "1.1.0", "name": {{json .Name}}, "plugins": [{
+		"type": "point-to-point",
+		"ipam": {"type": "cnikit-ipam", "subnet": {{json (index .Subnets 0).Prefix}}, "routes": [{"dst": "0.0.0.0/0"}]}
+	}]}`), 0o600))
+	api := newAPIServer(t, nodes)
+	for _, n := range nodes {
+		join(n, api, "-conflist-template", template)
+	}
+	requirePolicy(t, nodes[0], nodes[1])
+}
+
+func TestTheAgentCanAssignTheIPs(t *testing.T) {
+	one, two := newCluster(t, "-serve=ipam,notices")
+	open, _ := requirePolicy(t, one, two)
+	open.Delete()
+
+	config := fmt.Appendf(nil, `{"cniVersion": "1.1.0", "name": "routed", "agent": {"socket": %q},
+		"ipam": {"remote": true, "subnet": "10.1.1.0/25"}}`, filepath.Join(t.TempDir(), "absent"))
+	_, err := addresses{}.Handle(t.Context(), cni.Invocation{Command: cni.CommandStatus, Config: config})
+	require.ErrorContains(t, err, "absent", "the plugin asks the agent")
+}
+
+// The generated Makefile ends a deployment with check.
+func TestANodeOnAnotherLinkFailsTheCheck(t *testing.T) {
+	nodes := overlaytest.Nodes(t, 2, cnitest.Build(t, "."))
+	nodes[1].Addresses = []string{"198.51.100.2"}
+	join(nodes[0], newAPIServer(t, nodes))
+	await(t, "the check names the lost pods", func() bool {
+		out, err := nodes[0].Run("check", "-host-root", t.TempDir())
+		return err != nil && regexp.MustCompile(`(?m)^FAIL .*10\.1\.2\.0/25.* not on a link`).MatchString(out)
+	})
+}
+
+// The runtime deletes a pod with the conflist of the moment, or with the one of its ADD.
+func TestPodsOfTheLastReleaseStayAndCanBeDeleted(t *testing.T) {
+	if !cnitest.Everything(t) {
+		t.Log("not run: the test is long, and needs CNIKIT_SCALE=1 or CI=true")
+		return
+	}
+	released := t.TempDir()
+	const build = `git -C ../.. archive 4992cb1f42 | tar -xC "$0"; cd "$0"; mkdir bin
+		CGO_ENABLED=0 go build -ldflags=-w -o bin ./examples/custom-agent ./examples/bridge-vxlan/cnikit-ptp
+		ln bin/cnikit-ptp bin/cnikit-ipam; ln bin/cnikit-ptp bin/cnikit-portmap`
+	output, err := exec.CommandContext(t.Context(), "sh", "-ec", build, released).CombinedOutput()
+	require.NoError(t, err, "the test needs a clone with the whole history (git fetch --unshallow)\n%s", output)
+
+	program := filepath.Join(t.TempDir(), name)
+	require.NoError(t, os.Symlink(filepath.Join(released, "bin", name), program))
+	nodes := overlaytest.Nodes(t, 2, program)
+	one, two, api := nodes[0], nodes[1], newAPIServer(t, nodes)
+	join(one, api)
+	join(two, api)
+	open, closed := requirePolicy(t, one, two)
+	require.Contains(t, pluginTypes(t, two), "cnikit-ptp")
+
+	two.Stop()
+	require.NoError(t, os.Remove(program))
+	require.NoError(t, os.Symlink(cnitest.Build(t, "."), program))
+	join(two, api)
+	await(t, "the conflist is new", func() bool { return slices.Contains(pluginTypes(t, two), name+"-ptp") })
+	assert.FileExists(t, two.Path("/opt/cni/bin/cnikit-ptp"))
+	newcomer := two.AddPod("open/newcomer")
+	newcomer.Reach(open)
+	one.AddPod("open/client").Reach(open)
+	_, err = newcomer.Ping(t.Context(), cnitest.Ping{To: closed.IPs[0], Timeout: time.Second})
+	require.ErrorIs(t, err, cnitest.ErrNoReply, "the policy still holds")
+
+	for _, pod := range []*overlaytest.Pod{open, closed, newcomer} {
+		lease := two.Path("/var/lib/cni/networks/routed/" + pod.IPs[0].String())
+		require.FileExists(t, lease)
+		pod.Delete()
+		require.NoFileExists(t, lease)
+	}
+	two.Stop()
+	requireUninstall(t, two)
+}

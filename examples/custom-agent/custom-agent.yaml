@@ -1,0 +1,92 @@
+# Runs the network on every Linux node. The Nodes need Pod CIDRs, and must all be on one link.
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: custom-agent, namespace: kube-system}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: custom-agent}
+rules: # "custom-agent help run" names the flags that need more
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [pods, namespaces], verbs: [list, watch]}
+  - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: custom-agent}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: custom-agent}
+subjects:
+  - {kind: ServiceAccount, name: custom-agent, namespace: kube-system}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: custom-agent
+  namespace: kube-system
+  labels: {app.kubernetes.io/name: custom-agent}
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: custom-agent}
+  minReadySeconds: 5 # a version that fails soon after its start stops the rollout
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 10%} # running pods keep their network without the agent
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: custom-agent}
+    spec:
+      serviceAccountName: custom-agent
+      priorityClassName: system-node-critical
+      hostNetwork: true
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations:
+        - operator: Exists
+      initContainers: null # so that applying this file undoes uninstall.yaml
+      containers:
+        - name: agent
+          image: localhost/custom-agent:dev
+          terminationMessagePolicy: FallbackToLogsOnError
+          command: [/bin/custom-agent]
+          args: [run, "-http=127.0.0.1:9700"]
+          env: # without kube-proxy, also set KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
+            - name: CNIKIT_PROC_SYS # a container's own /proc/sys is read-only
+              value: /host/proc/sys
+          resources:
+            requests: {cpu: 20m, memory: 32Mi}
+          readinessProbe: # stops a rollout at the first node that cannot start pods
+            httpGet: {host: 127.0.0.1, port: 9700, path: /readyz/strict}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          livenessProbe: # fails only if the agent hangs
+            httpGet: {host: 127.0.0.1, port: 9700, path: /healthz}
+            periodSeconds: 30
+            timeoutSeconds: 10
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            seccompProfile: {type: RuntimeDefault}
+            seLinuxOptions: {type: spc_t} # other types may not write to the node's directories
+            capabilities:
+              drop: [ALL]
+              add:
+                - NET_ADMIN # for interfaces, routes, nftables and sysctls
+                - SYS_ADMIN # to enter network namespaces
+                - NET_RAW # to read iptables
+                - DAC_OVERRIDE # /opt/cni/bin may belong to the user that unpacked it
+          volumeMounts:
+            - {name: plugins, mountPath: /opt/cni/bin}
+            - {name: conflists, mountPath: /etc/cni/net.d}
+            - {name: leases, mountPath: /var/lib/cni/networks}
+            - {name: status, mountPath: /run/routed}
+            - {name: locks, mountPath: /run/cnikit}
+            - {name: sysctls, mountPath: /host/proc/sys/net}
+            - {name: namespaces, mountPath: /var/run/netns, readOnly: true} # to change the MTU of running pods
+      volumes:
+        - {name: plugins, hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}}
+        - {name: conflists, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}
+        - {name: leases, hostPath: {path: /var/lib/cni/networks, type: DirectoryOrCreate}}
+        - {name: status, hostPath: {path: /run/routed, type: DirectoryOrCreate}}
+        - {name: locks, hostPath: {path: /run/cnikit, type: DirectoryOrCreate}}
+        - {name: sysctls, hostPath: {path: /proc/sys/net, type: Directory}}
+        - {name: namespaces, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
