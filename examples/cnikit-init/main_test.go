@@ -80,7 +80,7 @@ func TestProjects(t *testing.T) {
 	const module = "zeta.example/Acme/" + name + "/v2"
 	for kind, own := range map[string][]string{
 		"plugin":    nil,
-		"network":   {"Dockerfile", "gateways/conformance_test.go"},
+		"network":   {"Dockerfile", name + ".yaml", "gateways/conformance_test.go"},
 		"extension": {"Dockerfile", name + ".yaml", "bpf/ports.c"},
 	} {
 		t.Run(kind, func(t *testing.T) {
@@ -91,6 +91,9 @@ func TestProjects(t *testing.T) {
 			for file, content := range files {
 				checkFile(t, file, content)
 			}
+			tests, err := filepath.Glob(filepath.Join(dir, "*_test.go"))
+			require.NoError(t, err)
+			assert.NotEmpty(t, tests, "the program has tests, and not only its packages")
 
 			t.Run("go", func(t *testing.T) {
 				if kind != "plugin" && omitLong(t) {
@@ -110,7 +113,7 @@ func TestProjects(t *testing.T) {
 
 func checkFile(t *testing.T, file, content string) {
 	const leftovers = `minimal-plugin|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
-		`\b156\b|\b9700\b|<no value>`
+		`"routed|run/routed|\b156\b|\b9700\b|<no value>`
 	if !slices.Contains([]string{".mod", ".sum", ".o"}, path.Ext(file)) {
 		assert.Empty(t, regexp.MustCompile(leftovers).FindAllString(file+" "+content, -1), file)
 	}
@@ -128,7 +131,7 @@ func checkMakefile(t *testing.T, dir, name string, files map[string]string) {
 	for _, match := range named.FindAllStringSubmatch(files["README.md"]+files[".github/workflows/test.yml"], -1) {
 		run(t, dir, tool, "-n", match[1])
 	}
-	if files[name+".yaml"] == "" {
+	if files["Dockerfile"] == "" {
 		return
 	}
 	image := "localhost/" + name + ":dev"
@@ -159,7 +162,7 @@ func TestNetworksDiffer(t *testing.T) {
 		p, err := newProject("network", module)
 		require.NoError(t, err)
 		all := strings.Join(slices.Collect(maps.Values(filesIn(t, generated(t, "network", module)))), "")
-		for _, own := range []string{fmt.Sprint("mark = ", p.Mark)} {
+		for _, own := range []string{fmt.Sprint("mark = ", p.Mark), fmt.Sprint(":", p.Port), "/run/" + p.Name} {
 			assert.True(t, strings.Contains(all, own), "no file has %q", own)
 		}
 	}
