@@ -28,7 +28,7 @@ func (p *caseEnv) withMounts(mount func([]string) error, part func()) {
 	if err != nil {
 		p.skip("needs the right to mount: %v", err)
 	}
-	defer m.close()
+	defer m.Close()
 	defer func() { p.mounts = usual }()
 	p.mounts = m
 	part()

@@ -9,6 +9,8 @@ import (
 	"os"
 	"os/exec"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
 // Monitor needs Linux.
@@ -40,14 +42,11 @@ func (n *Namespace) linkSysctls(string) (map[string]string, error) { return nil,
 
 func isPin(string) bool { return false }
 
-type mounts struct{}
+func newMounts(*Namespace, func() error) (*netns.Mounts, error) { return nil, errors.ErrUnsupported }
 
-func newMounts(*Namespace, func() error) (*mounts, error) { return nil, errors.ErrUnsupported }
-func (m *mounts) do(*Namespace, func() error) error       { return errors.ErrUnsupported }
-func (m *mounts) close()                                  {}
-func readOnly([]string) error                             { return errors.ErrUnsupported }
-func small([]string) error                                { return errors.ErrUnsupported }
-func isNoSpace(error) bool                                { return false }
+func readOnly([]string) error { return errors.ErrUnsupported }
+func small([]string) error    { return errors.ErrUnsupported }
+func isNoSpace(error) bool    { return false }
 
 func ownGroup(*exec.Cmd) {}
 

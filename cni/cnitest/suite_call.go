@@ -363,7 +363,7 @@ func (p *caseEnv) inNode(fn func() error) error {
 	if p.mounts == nil {
 		return p.node.Do(fn)
 	}
-	return p.mounts.do(p.node, fn)
+	return p.mounts.Do(fn)
 }
 
 // notExecuted explains an error of execve(2), which is the same for a missing file and a missing interpreter.

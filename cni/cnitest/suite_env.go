@@ -31,9 +31,9 @@ type caseEnv struct {
 	random  *rand.Rand
 	values  values
 	faults  []string
-	failed  bool    // the case could not be run
-	advice  string  // the first part of the fix, before the fix of the case
-	mounts  *mounts // nil: the mounts of this process
+	failed  bool          // the case could not be run
+	advice  string        // the first part of the fix, before the fix of the case
+	mounts  *netns.Mounts // nil: the mounts of this process
 
 	inherited       []string // faults that the author of a plugin on skel cannot fix
 	attachments     []*attachment
@@ -100,7 +100,7 @@ func (p *caseEnv) close() {
 		_ = n.Close()
 	}
 	if p.mounts != nil {
-		p.mounts.close()
+		p.mounts.Close()
 	}
 	if p.o.Keep != "" && (p.failed || len(p.faults)+len(p.inherited) > 0) {
 		p.keepFiles()

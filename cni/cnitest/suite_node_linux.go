@@ -7,40 +7,22 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
-// mounts is a mount namespace for the processes of one case.
-type mounts struct{ file *os.File }
-
 // newMounts copies the mounts of this process, so that fn can change them, with a /sys that shows the devices
-// of the node if the kernel allows it. It needs root privileges, at least in a user namespace.
-func newMounts(node *Namespace, fn func() error) (*mounts, error) {
-	m := &mounts{}
-	err := node.Do(func() error {
-		runtime.LockOSThread() // once more than Do, so that this thread is not reused
-		if err := unix.Unshare(unix.CLONE_NEWNS); err != nil {
-			return fmt.Errorf("new mount namespace: %w", err)
-		}
-		err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, "")
-		if err == nil {
-			showDevices()
-			err = fn()
-		}
-		if err == nil {
-			m.file, err = os.Open("/proc/thread-self/ns/mnt")
-		}
-		return err
+// of the node if the kernel allows it.
+func newMounts(node *Namespace, fn func() error) (*netns.Mounts, error) {
+	return netns.NewMounts(node.Do, func() error {
+		showDevices()
+		return fn()
 	})
-	if err != nil {
-		return nil, fmt.Errorf("mounts of its own for the plugin: %w", err)
-	}
-	return m, nil
 }
 
 // showDevices mounts a /sys for the network namespace of the thread, and on it the mounts of the old one.
@@ -69,22 +51,6 @@ func showDevices() {
 		_ = unix.Close(fd)
 	}
 }
-
-// do runs fn in the node with these mounts.
-func (m *mounts) do(node *Namespace, fn func() error) error {
-	return node.Do(func() error {
-		runtime.LockOSThread() // as in newMounts
-		if err := unix.Unshare(unix.CLONE_FS); err != nil {
-			return err
-		}
-		if err := unix.Setns(int(m.file.Fd()), unix.CLONE_NEWNS); err != nil {
-			return fmt.Errorf("enter mount namespace: %w", err)
-		}
-		return fn()
-	})
-}
-
-func (m *mounts) close() { _ = m.file.Close() }
 
 func readOnly(dirs []string) error {
 	for _, dir := range dirs {

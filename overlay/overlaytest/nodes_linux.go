@@ -5,7 +5,6 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -23,25 +22,13 @@ func (c *cluster) addNodes(count int, program string) {
 			Addresses: []string{address4.Addr().String(), address6.Addr().String()},
 			PodCIDRs:  []string{ipv4.podCIDR(i).String(), ipv6.podCIDR(i).String()},
 		}}
-		n.prepare()
+		for _, dir := range []string{filepath.Dir(TopologyFile), "/run/netns"} {
+			c.must(os.MkdirAll(n.Path(dir), 0o755), "prepare a node")
+		}
+		c.Cleanup(func() { // an agent's children survive it
+			_, err := machine.NS.EndProcesses(0)
+			c.must(err, "clean up")
+		})
 		c.nodes = append(c.nodes, n)
 	}
-}
-
-func (n *Node) prepare() {
-	c := n.cluster
-	c.Helper()
-	for _, dir := range []string{filepath.Dir(TopologyFile), "/run/netns"} {
-		c.must(os.MkdirAll(n.Path(dir), 0o755), "prepare a node")
-	}
-	handle, err := cnitest.OpenNamespace(n.Namespace.Path())
-	c.must(err, "prepare a node")
-	host := rig.HostOf(c, handle)
-	// A new namespace may inherit these from the machine, which would hide an agent that does not forward.
-	host.Sysctl("net/ipv4/ip_forward", "0")
-	host.Sysctl("net/ipv6/conf/all/forwarding", "0")
-	c.Cleanup(func() { // an agent's children survive it
-		_, err := n.Namespace.EndProcesses(0)
-		c.must(err, "clean up")
-	})
 }

@@ -34,3 +34,9 @@ func (n *NS) Close() error { return nil }
 func (n *NS) Do(func() error) error { return errUnsupported }
 
 func (n *NS) Call(func() error) error { return errUnsupported }
+
+type Mounts struct{}
+
+func (m *Mounts) Do(func() error) error { return errUnsupported }
+
+func (m *Mounts) Close() {}

@@ -17,7 +17,8 @@ type Node struct {
 	Dir     string // for its files
 	LogFile string // of its agents; a failed test shows it
 
-	enterMounts func() error // nil: the node has the machine's directories
+	// Do calls a function on a thread in the node. Processes that it starts stay there.
+	Do func(func() error) error
 }
 
 // NewNamespace returns a namespace that ends with the test. Unlike a [Host] it has the kernel's defaults, and no socket
@@ -28,18 +29,6 @@ func NewNamespace(t testing.TB) *cnitest.Namespace {
 	Must(t, err)
 	t.Cleanup(func() { _ = ns.Remove() })
 	return ns
-}
-
-// Do calls fn on a thread in the node. Processes that fn starts stay there.
-func (n *Node) Do(fn func() error) error {
-	return n.NS.Do(func() error {
-		if n.enterMounts != nil {
-			if err := n.enterMounts(); err != nil {
-				return err
-			}
-		}
-		return fn()
-	})
 }
 
 // Logged prepares a program whose output goes to the log.

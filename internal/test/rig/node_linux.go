@@ -8,7 +8,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"syscall"
@@ -17,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -24,10 +24,14 @@ import (
 func NewNode(t testing.TB, underlay *cnitest.Underlay, addrs ...string) *Node {
 	t.Helper()
 	n := &Node{NS: NewNamespace(t), Dir: t.TempDir()}
+	n.Do = n.NS.Do
 	handle, err := cnitest.OpenNamespace(n.NS.Path())
 	Must(t, err)
 	h := HostOf(t, handle)
 	defer h.Close()
+	// A new namespace may inherit these from the machine, which would hide an agent that does not forward.
+	h.Sysctl("net/ipv4/ip_forward", "0")
+	h.Sysctl("net/ipv6/conf/all/forwarding", "0")
 	h.Join(underlay, addrs...)
 
 	// The log is not directly in Dir: in a directory above a watched file, each line would wake the agent.
@@ -62,40 +66,24 @@ func (n *Node) Isolate(t testing.TB) {
 		work, filepath.Join(cache, "cnikit"),
 		"/etc/alternatives", "/etc/ld.so.cache", "/etc/protocols", // for tools such as iptables
 	}
-	var mounts *os.File
-	err = n.NS.Do(func() (err error) {
-		runtime.LockOSThread() // once more than Do, so that this thread is not reused
-		if err := unix.Unshare(unix.CLONE_NEWNS); err != nil {
-			return err
-		}
-		if err := cover(n.Dir, kept); err != nil {
-			return err
-		}
-		mounts, err = os.Open("/proc/thread-self/ns/mnt")
-		return err
-	})
+	mounts, err := netns.NewMounts(n.NS.Do, func() error { return cover(n.Dir, kept) })
 	if errors.Is(err, fs.ErrPermission) {
 		testenv.Need(t, "a mount namespace for each node", err)
 	}
 	Must(t, err)
-	t.Cleanup(func() { _ = mounts.Close() })
-	n.enterMounts = func() error {
-		runtime.LockOSThread() // as above
-		if err := unix.Unshare(unix.CLONE_FS); err != nil {
-			return err
-		}
-		if err := unix.Setns(int(mounts.Fd()), unix.CLONE_NEWNS); err != nil {
-			return fmt.Errorf("enter the node's mounts: %w", err)
-		}
-		return unix.Chdir(work)
+	t.Cleanup(mounts.Close)
+	n.Do = func(fn func() error) error {
+		return mounts.Do(func() error {
+			if err := unix.Chdir(work); err != nil {
+				return fmt.Errorf("enter %s on the node: %w", work, err)
+			}
+			return fn()
+		})
 	}
 }
 
 // cover mounts the private directories of root in the thread's new mount namespace. The kept paths stay visible.
 func cover(root string, kept []string) error {
-	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
-		return fmt.Errorf("make the mounts private: %w", err)
-	}
 	slices.Sort(kept) // parents first
 	for _, dir := range privateDirs() {
 		if err := os.MkdirAll(root+dir, 0o755); err != nil {

@@ -1,0 +1,56 @@
+package netns
+
+import (
+	"fmt"
+	"os"
+	"runtime"
+
+	"golang.org/x/sys/unix"
+)
+
+// Mounts is a mount namespace that belongs to a network namespace.
+type Mounts struct {
+	inNetwork func(func() error) error
+	file      *os.File
+}
+
+// NewMounts copies the mounts of this process, and calls prepare to change the copy. No mount propagates between the
+// two. inNetwork is [NS.Do] of the network namespace. It needs root privileges, at least in a user namespace.
+func NewMounts(inNetwork func(func() error) error, prepare func() error) (*Mounts, error) {
+	m := &Mounts{inNetwork: inNetwork}
+	err := inNetwork(func() (err error) {
+		runtime.LockOSThread() // once more than Do, so that this thread is not reused
+		if err := unix.Unshare(unix.CLONE_NEWNS); err != nil {
+			return err
+		}
+		if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
+			return err
+		}
+		if err := prepare(); err != nil {
+			return err
+		}
+		m.file, err = os.Open("/proc/thread-self/ns/mnt")
+		return err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("new mount namespace: %w", err)
+	}
+	return m, nil
+}
+
+// Do runs fn in both namespaces, with / as its working directory.
+func (m *Mounts) Do(fn func() error) error {
+	return m.inNetwork(func() error {
+		runtime.LockOSThread() // as in NewMounts
+		if err := unix.Unshare(unix.CLONE_FS); err != nil {
+			return err
+		}
+		if err := unix.Setns(int(m.file.Fd()), unix.CLONE_NEWNS); err != nil {
+			return fmt.Errorf("enter mount namespace: %w", err)
+		}
+		return fn()
+	})
+}
+
+// Close closes the handle. The namespace ends with its last process.
+func (m *Mounts) Close() { _ = m.file.Close() }
