@@ -98,7 +98,8 @@ func hostEnd(r *request) (string, error) {
 }
 
 // describe returns a result with only the pod's link and addresses. As for runtimes, an address belongs to the pod if
-// the previous result gives it the name of the pod's interface, or no interface.
+// the previous result gives it the name of the pod's interface, or no interface. [cni.ParseResult] has checked the
+// indices.
 func describe(r *request, link string) *cni.Result {
 	prev, result := r.PrevResult, &cni.Result{}
 	if link != "" {

@@ -106,6 +106,16 @@ func TestNoticesFindLinkAndAddressesBehindAnyResult(t *testing.T) {
 	}
 }
 
+func TestNoticesRefuseAnInterfaceIndexOutOfRange(t *testing.T) {
+	for _, index := range []int{-1, 1} {
+		config := fmt.Appendf(nil, `{"agent": {"socket": %q}, "prevResult": {"interfaces": [{"name": "eth0"}],
+			"ips": [{"interface": %d, "address": "10.1.0.2/24"}]}}`, filepath.Join(t.TempDir(), "s"), index)
+		_, err := cnitest.Invoke(t, guard.Notices(), cni.Invocation{Config: config})
+		require.ErrorContains(t, err, "ips[0].interface")
+		require.Equal(t, cni.CodeDecode, cni.AsError(err).Code)
+	}
+}
+
 func TestNoticesLeaveNoRecordAfterAFailure(t *testing.T) {
 	r := newChainRig(t)
 	_, err := r.add("bank", "1.1.0", bareResult)
