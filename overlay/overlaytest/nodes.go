@@ -37,8 +37,8 @@ const (
 const mostNodes = 254
 
 // A Node is a machine for an agent that is built on package overlay/agent. It has its own network, and its own /etc,
-// /opt, /run, /sys, /var/lib and /var/log, so the agent and its plugins use their default paths. Files of the test stay
-// visible in its working directory, its temporary directories and the cache of [cnitest.Build].
+// /opt, /run, /sys, /var/lib and /var/log, so the agent and its plugins use their default paths. They can still read
+// the test's working directory and the cache of [cnitest.Build], and write to its temporary directories.
 //
 // The methods of nodes and pods fail the test instead of returning an error, so call them from its goroutine. The test
 // also fails if an agent ends by itself. A failed test shows the log of each agent, which is /var/log/agent.log.
@@ -67,7 +67,8 @@ type cluster struct {
 // addresses and Pod CIDRs of both families. Everything is removed when the test ends.
 //
 // program is the agent's executable, usually from [cnitest.Build]. It installs the plugins from its own directory, or
-// else the executables given here, under their file names.
+// else the executables given here, under their file names. A node does not see the machine's /opt/cni/bin, so copy a
+// plugin from there to a temporary directory first.
 //
 // The test needs Linux, and root or a user namespace; otherwise it is skipped as by [cnitest.Need].
 func Nodes(t testing.TB, count int, program string, plugins ...string) []*Node {

@@ -87,6 +87,19 @@ func TestANodeHasDirectoriesOfItsOwn(t *testing.T) {
 	assert.Regexp(t, `^node2\n0\n`, out)
 }
 
+// Tools on a node need these files of the machine.
+func TestANodeCannotChangeTheMachinesSettings(t *testing.T) {
+	t.Parallel()
+	n := Nodes(t, 1, "/bin/sh")[0]
+	for _, path := range []string{"/etc/alternatives", "/etc/ld.so.cache", "/etc/protocols"} {
+		_, absent := os.Stat(path)
+		_, err := n.Run("-c", `test -r "$0"`, path)
+		assert.Equal(t, absent == nil, err == nil, "%s is readable", path)
+		_, err = n.Run("-c", `test ! -w "$0"`, path)
+		assert.NoError(t, err, "%s is writable", path)
+	}
+}
+
 // A loggedTrial also records errors and the log.
 type loggedTrial struct {
 	*trial

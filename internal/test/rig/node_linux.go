@@ -60,13 +60,13 @@ func (n *Node) Isolate(t testing.TB) {
 	t.Helper()
 	work, err := os.Getwd()
 	Must(t, err)
-	cache, _ := os.UserCacheDir() // without one, cnitest.Build uses the temporary directory
+	cache, _ := os.UserCacheDir()             // without one, cnitest.Build uses the temporary directory
+	temp := filepath.Dir(filepath.Dir(n.Dir)) // has the temporary directories of all tests
 	kept := []string{
-		filepath.Dir(filepath.Dir(n.Dir)), // has the temporary directories of all tests
-		work, filepath.Join(cache, "cnikit"),
+		temp, work, filepath.Join(cache, "cnikit"),
 		"/etc/alternatives", "/etc/ld.so.cache", "/etc/protocols", // for tools such as iptables
 	}
-	mounts, err := netns.NewMounts(n.NS.Do, func() error { return cover(n.Dir, kept) })
+	mounts, err := netns.NewMounts(n.NS.Do, func() error { return cover(n.Dir, kept, temp) })
 	if errors.Is(err, fs.ErrPermission) {
 		testenv.Need(t, "a mount namespace for each node", err)
 	}
@@ -82,8 +82,9 @@ func (n *Node) Isolate(t testing.TB) {
 	}
 }
 
-// cover mounts the private directories of root in the thread's new mount namespace. The kept paths stay visible.
-func cover(root string, kept []string) error {
+// cover mounts the private directories of root in the thread's new mount namespace. The kept paths stay visible, but
+// only one of them stays writable.
+func cover(root string, kept []string, writable string) error {
 	slices.Sort(kept) // parents first
 	for _, dir := range privateDirs() {
 		if err := os.MkdirAll(root+dir, 0o755); err != nil {
@@ -93,7 +94,7 @@ func cover(root string, kept []string) error {
 			if !strings.HasPrefix(path, dir+"/") {
 				continue
 			}
-			if err := keep(path, root+path); err != nil {
+			if err := keep(path, root+path, path == writable); err != nil {
 				return err
 			}
 		}
@@ -108,7 +109,7 @@ func cover(root string, kept []string) error {
 }
 
 // keep mounts a file or directory, if it exists, at a new path.
-func keep(path, at string) error {
+func keep(path, at string, writable bool) error {
 	info, err := os.Stat(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -121,7 +122,19 @@ func keep(path, at string) error {
 	if err != nil {
 		return err
 	}
-	return bind(path, at)
+	if err := bind(path, at); err != nil || writable {
+		return err
+	}
+	// A user namespace must not drop the other restrictions of a mount, and mount_setattr(2) needs Linux 5.12.
+	var old unix.Statfs_t
+	if err := unix.Statfs(at, &old); err != nil {
+		return err
+	}
+	restrictions := uintptr(old.Flags) & (unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC)
+	if err := unix.Mount("", at, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_RDONLY|restrictions, ""); err != nil {
+		return fmt.Errorf("make %s read-only: %w", path, err)
+	}
+	return nil
 }
 
 func bind(from, to string) error {
