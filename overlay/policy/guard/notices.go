@@ -90,7 +90,7 @@ func hostEnd(r *request) (string, error) {
 	switch gate, gateErr := remote.ReadGate(r.Config.Agent.Socket); {
 	case gateErr != nil && r.Config.Agent.Gate: // otherwise the agent may not enforce policies at all
 		return "", cni.Errorf(cni.CodeTryAgain, "the pod waits for the node agent: %w", gateErr)
-	case gate.Closes(namespace):
+	case gate.Closes(namespace) && !gate.Audit:
 		return "", cni.Errorf(cni.CodeInvalidConfig, "the policies of the namespace %s cannot protect the pod: %w; "+
 			"attach it with a plugin that creates a veth or netkit pair, such as bridge or ptp", namespace, err)
 	}

@@ -158,6 +158,12 @@ func TestNoticesForAPodWithoutALinkToTheNode(t *testing.T) {
 	require.NoError(t, err)
 	require.Empty(t, r.records()[0].Link)
 	require.Empty(t, r.node.Run("nft list tables"))
+
+	require.NoError(t, remote.Gate{Closed: []string{"bank"}, Audit: true}.Write(r.socket))
+	r.agent = fmt.Sprintf(`{"socket": %q, "gate": true, "wait": "1m"}`, r.socket)
+	rig.Background(t, server.Server{Socket: r.socket, Notices: r.notices()}.Run)
+	_, err = r.add("bank", "1.1.0", result)
+	require.NoError(t, err, "an audit refuses nothing")
 }
 
 // Package remote runs the kit with an agent.
