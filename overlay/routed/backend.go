@@ -9,6 +9,7 @@ import (
 	"reflect"
 	"regexp"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/vishvananda/netlink"
@@ -41,7 +42,7 @@ type Config struct {
 	// Overhead is the number of bytes that the tunnel adds to a packet over IPv4. Over IPv6, the backend adds 20.
 	Overhead int
 	// Description needs Device, DeviceKind and Packets for a tunnel. The backend sets TunnelAddresses, and adds its own
-	// targets and problems.
+	// targets and problems. It refuses Encrypted, because it does not drop the packets that miss the device.
 	Description overlay.Description
 }
 
@@ -58,16 +59,19 @@ func (c Config) validate() error {
 	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "RouteProtocol", c.RouteProtocol,
 		"reserved or out of range; use 5 to 255")
 	refuse(c.NextHop == nil, "NextHop", nil, "missing; return the gateway for a Pod CIDR")
+	refuse(d.Encrypted, "Description.Encrypted", true, "packets without a route to the device would leave unencrypted; "+
+		"wrap the backend in one that drops them, and set it in the wrapper's Describe")
 	if c.Device == nil {
 		refuse(d.Device != "" || c.Overhead != 0, "Device", nil,
 			"missing; return the tunnel device, or leave Description.Device and Overhead out")
 		return errors.Join(errs...)
 	}
-	// Without an overhead, package overlay/filter would accept a tunnel whose packets are not described.
 	refuse(c.Overhead <= 0, "Overhead", c.Overhead, "not positive; use the size of the tunnel's headers")
 	reason := names.Interface(d.Device)
 	refuse(reason != "", "Description.Device", d.Device, reason+"; name the tunnel device")
 	refuse(d.DeviceKind == "", "Description.DeviceKind", "", `missing; name it as in "ip link add type ipip"`)
+	refuse(d.Packets.Port == 0 && d.Packets.Protocol == 0, "Description.Packets", d.Packets,
+		"does not describe a tunnel; set its UDP Port or its IP Protocol")
 	return errors.Join(errs...)
 }
 
@@ -182,26 +186,43 @@ func (b *backend) Describe() overlay.Description {
 func (b *backend) SetTopology(t overlay.Topology) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if t.Self != nil {
-		b.self = *t.Self
-		b.self.PodCIDRs = slices.Clone(b.self.PodCIDRs)
-	}
-	if len(b.self.PodCIDRs) == 0 {
+	self := *cmp.Or(t.Self, &b.self)
+	if len(self.PodCIDRs) == 0 {
 		return nil
 	}
-	sysctls := hostnet.WantedSysctls(b.self, true)
-	if name := b.config.Description.Device; name != "" {
-		link := b.config.Device(b.self)
-		if link == nil {
-			return fmt.Errorf("set topology: Device of backend %s returned nil; return the tunnel device", b.Name())
+	sysctls := hostnet.WantedSysctls(self, true)
+	var alias string
+	if b.config.Device != nil {
+		link := b.config.Device(self)
+		if err := b.config.checkDevice(link); err != nil {
+			return fmt.Errorf("set topology of backend %s: %w", b.Name(), err)
 		}
-		sysctls = hostnet.WantedSysctls(b.self, true, name)
-		b.devices.Replace(map[string]string{name: b.alias(link)})
-		b.addresses.Replace(hostnet.WantedAddresses(b.self))
+		sysctls, alias = hostnet.WantedSysctls(self, true, b.config.Description.Device), b.alias(link)
+	}
+	want := b.config.desire(self, t.Peers)
+	self.PodCIDRs = slices.Clone(self.PodCIDRs)
+	b.self, b.hops, b.unusable = self, want.hops, want.unusable
+	if b.config.Device != nil {
+		b.devices.Replace(map[string]string{b.config.Description.Device: alias})
+		b.addresses.Replace(hostnet.WantedAddresses(self))
+		b.fdb.Replace(want.fdb)
+		b.neighbors.Replace(want.neighbors)
 	}
 	b.sysctlStore.Want(sysctls)
 	b.sysctls.Replace(sysctls)
-	b.setPeers(t.Peers)
+	b.routes.Replace(want.routes)
+	return nil
+}
+
+// checkDevice accepts the kinds that other tunnels become over IPv6, such as ip6gre for gre, or ip6tnl for sit.
+func (c Config) checkDevice(link netlink.Link) error {
+	if link == nil {
+		return errors.New("function Device returned nil; return the tunnel device")
+	}
+	if kind := link.Type(); kind != c.Description.DeviceKind && !strings.HasPrefix(kind, "ip6") {
+		return fmt.Errorf("Description.DeviceKind=%q: Device returned the kind %q; name that kind",
+			c.Description.DeviceKind, kind)
+	}
 	return nil
 }
 
@@ -220,39 +241,45 @@ func (b *backend) alias(link netlink.Link) string {
 	return fmt.Sprintf("%s%s %x", b.mark(), link.Type(), digest.Sum64())
 }
 
-func (b *backend) setPeers(peers []overlay.Peer) {
-	routes := make(map[netip.Prefix]route, len(b.hops))
-	neighbors, fdb := map[hostnet.IP]hostnet.Neighbor{}, map[hostnet.FDBKey]hostnet.FDBEntry{}
-	b.hops, b.unusable = make(map[netip.Prefix]hop, len(b.hops)), nil
+// desired has the entries for some peers.
+type desired struct {
+	routes    map[netip.Prefix]route
+	neighbors map[hostnet.IP]hostnet.Neighbor
+	fdb       map[hostnet.FDBKey]hostnet.FDBEntry
+	hops      map[netip.Prefix]hop
+	unusable  []overlay.Problem
+}
+
+func (c Config) desire(self overlay.Peer, peers []overlay.Peer) desired {
+	d := desired{
+		routes: make(map[netip.Prefix]route, len(peers)), hops: make(map[netip.Prefix]hop, len(peers)),
+		neighbors: map[hostnet.IP]hostnet.Neighbor{}, fdb: map[hostnet.FDBKey]hostnet.FDBEntry{},
+	}
 	for _, p := range peers {
 		for _, cidr := range p.PodCIDRs {
-			src := hostnet.TunnelAddress(b.self, cidr.Addr())
-			if b.config.Device == nil {
+			src := hostnet.TunnelAddress(self, cidr.Addr())
+			if c.Device == nil {
 				src = netip.Addr{}
 			} else if !src.IsValid() {
 				continue // the own node has no pods of this family
 			}
-			via, mac, err := b.config.NextHop(p, cidr)
+			via, mac, err := c.NextHop(p, cidr)
 			if err == nil && (!via.IsValid() || via.Zone() != "" || via.Is4() && cidr.Addr().Is6()) {
 				err = fmt.Errorf("gateway %v: not usable; give the node an address in the family of its pods", via)
 			}
 			if err != nil {
-				b.unusable = append(b.unusable, problem(p.Name, "no-next-hop", cidr, err.Error()))
+				d.unusable = append(d.unusable, problem(p.Name, "no-next-hop", cidr, err.Error()))
 				continue
 			}
-			routes[cidr] = route{via: via, src: src}
-			b.hops[cidr] = hop{routes[cidr], p.Name}
+			d.routes[cidr] = route{via: via, src: src}
+			d.hops[cidr] = hop{d.routes[cidr], p.Name}
 			if mac != (overlay.MAC{}) {
-				neighbors[hostnet.IPOf(via)] = hostnet.Neighbor{MAC: mac}
-				fdb[hostnet.FDBKey{MAC: mac}] = hostnet.FDBEntry{Dst: hostnet.IPOf(p.Underlay)}
+				d.neighbors[hostnet.IPOf(via)] = hostnet.Neighbor{MAC: mac}
+				d.fdb[hostnet.FDBKey{MAC: mac}] = hostnet.FDBEntry{Dst: hostnet.IPOf(p.Underlay)}
 			}
 		}
 	}
-	if b.config.Device != nil {
-		b.fdb.Replace(fdb)
-		b.neighbors.Replace(neighbors)
-	}
-	b.routes.Replace(routes)
+	return d
 }
 
 func problem(node, kind string, cidr netip.Prefix, reason string) overlay.Problem {

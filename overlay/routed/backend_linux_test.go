@@ -2,8 +2,10 @@ package routed_test
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net/netip"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -179,6 +181,96 @@ func TestAForeignRouteWithTheMetricStays(t *testing.T) {
 	stop()
 	h.cleanUp(b)
 	require.Contains(t, h.ip("route"), "10.1.2.0/24 via 192.0.2.9")
+}
+
+func TestAChangedRouteIsNeverAbsent(t *testing.T) {
+	h, b, moved := newHost(t), gateways(t), member(2)
+	engine, _ := h.run(b, moved)
+	h.converge(engine)
+	monitor, err := h.ns.Monitor()
+	require.NoError(t, err)
+	defer monitor.Close()
+	moved.Addresses = member(9).Addresses
+	require.NoError(t, b.SetTopology(topology(moved)))
+	h.shows("route", "10.1.2.0/24 via 192.0.2.9")
+	h.shows("-6 route", "fd00:2::/64 via 2001:db8::9")
+	changes, err := monitor.Changes()
+	require.NoError(t, err)
+	require.Contains(t, fmt.Sprint(changes), "new route")
+	require.NotContains(t, fmt.Sprint(changes), "delete route")
+}
+
+func TestAChangeSparesAForeignRouteBeforeOurs(t *testing.T) {
+	h, b := newHost(t), gateways(t)
+	h.ip("route add 10.1.2.0/24 via 192.0.2.8 metric 156")
+	h.ip("route append 10.1.2.0/24 via 192.0.2.9 proto 156 metric 156")
+	engine, _ := h.run(b, member(2))
+	h.fails(engine, "duplicate-route")
+	require.Contains(t, h.ip("route"), "10.1.2.0/24 via 192.0.2.8")
+}
+
+func TestFurtherRoutesWithTheMarkAreRemoved(t *testing.T) {
+	h := newHost(t)
+	for _, via := range []string{"7", "8", "2"} {
+		h.ip("route append 10.1.2.0/24 via 192.0.2." + via + " proto 156 metric 156")
+		h.ip("route append 10.1.3.0/24 via 192.0.2." + via + " proto 156 metric 156")
+		h.ip("route append fd00:2::/64 via 2001:db8::" + via + " proto 156 metric 156")
+	}
+	engine, _ := h.run(gateways(t), member(2), member(3))
+	h.converge(engine)
+	via := regexp.MustCompile(`via (\S+)`).FindAllString(h.ip("route show proto 156")+h.ip("-6 route show proto 156"), -1)
+	require.Equal(t, []string{"via 192.0.2.2", "via 192.0.2.3", "via 2001:db8::2", "via 2001:db8::3"}, via)
+}
+
+func TestAnOlderTopologyIsContradicted(t *testing.T) {
+	moved, recreated, part, self := member(2), member(2), member(2), member(1)
+	moved.Addresses, recreated.UID, part.PodCIDRs = member(9).Addresses, "former", []string{"10.1.2.128/25"}
+	self.Addresses = member(9).Addresses
+	otherAddress, otherPods := topology(), topology()
+	otherAddress.Self = overlay.Plan([]overlay.Node{self}, overlay.Local{NodeName: "node1"}, overlay.Policy{}).Self
+	otherPods.Self.PodCIDRs = []netip.Prefix{netip.MustParsePrefix("10.1.9.0/24")}
+	for _, hasDevice := range []bool{false, true} {
+		fresh := gateways
+		if hasDevice {
+			fresh = func(t *testing.T) overlay.Backend { return tunnel(t, 7) }
+		}
+		h, next := newHost(t), fresh(t)
+		t.Cleanup(func() { assert.NoError(t, next.(io.Closer).Close()) })
+		contradicted := func(stored overlay.Topology) string {
+			var names []string
+			require.NoError(t, h.ns.Do(func() (err error) {
+				names, err = overlay.Contradicted(t.Context(), next, stored)
+				return err
+			}))
+			return strings.Join(names, " ")
+		}
+		assert.Empty(t, contradicted(topology(member(2))), "after a reboot")
+		engine, stop := h.run(fresh(t), member(2), member(3))
+		h.converge(engine)
+		stop()
+		assert.Empty(t, contradicted(topology(member(2), member(4))))
+		assert.Empty(t, contradicted(overlay.Topology{}))
+		assert.Equal(t, "node2", contradicted(topology(moved, member(3))))
+		assert.Equal(t, "node2", contradicted(topology(part, member(3))))
+		if hasDevice {
+			assert.Equal(t, "node2", contradicted(topology(recreated, member(3))))
+			assert.Equal(t, "node1", contradicted(otherAddress))
+			assert.Equal(t, "node1", contradicted(otherPods))
+		}
+	}
+}
+
+func TestTheDeviceFollowsTheOwnAddress(t *testing.T) {
+	h, b, moved := newHost(t), tunnel(t, 7), topology(member(2))
+	engine, _ := h.run(b, member(2))
+	h.converge(engine)
+	moved.Self.Underlay = netip.MustParseAddr("192.0.2.9")
+	require.NoError(t, b.SetTopology(moved))
+	h.fails(engine, "underlay-address")
+	require.Contains(t, h.ip("-d link show mynet0"), "local 192.0.2.1 ", "a working device stays")
+	h.ip("addr add 192.0.2.9/24 dev eth0")
+	h.shows("-d link show mynet0", "local 192.0.2.9 ")
+	h.shows("route", "10.1.2.0/24 via 10.1.2.0 dev mynet0")
 }
 
 func TestAForeignDeviceWithTheNameStays(t *testing.T) {

@@ -57,11 +57,31 @@ func TestNewNamesTheBadField(t *testing.T) {
 		"Device=<nil>":              func(c *routed.Config) { c.Overhead = 20 },
 		`Description.Device=""`:     func(c *routed.Config) { c.Device = device },
 		`Description.DeviceKind=""`: func(c *routed.Config) { c.Device, c.Description.Device = device, "ipip0" },
+		"Description.Packets=":      func(c *routed.Config) { c.Device, c.Description.Packets.VNI = device, 7 },
+		"Encrypted=true":            func(c *routed.Config) { c.Description.Encrypted = true },
 	} {
 		c := direct()
 		spoil(&c)
 		_, err := routed.New(c)
 		assert.ErrorContains(t, err, want)
+	}
+}
+
+func TestADeviceOfAnotherKindIsRefused(t *testing.T) {
+	for link, want := range map[netlink.Link]string{
+		&netlink.Vxlan{}: `DeviceKind="sit": Device returned the kind "vxlan"`, nil: "Device returned nil",
+		&netlink.Sittun{}: "", &netlink.Ip6tnl{}: "",
+	} {
+		c := direct()
+		c.Device, c.Overhead = func(overlay.Peer) netlink.Link { return link }, 20
+		c.Description = overlay.Description{Device: "sit1", DeviceKind: "sit", Packets: overlay.Packets{Protocol: 41}}
+		b, err := routed.New(c)
+		require.NoError(t, err)
+		if err := b.SetTopology(topology()); want == "" {
+			assert.NoError(t, err)
+		} else {
+			assert.ErrorContains(t, err, want)
+		}
 	}
 }
 

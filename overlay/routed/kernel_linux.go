@@ -54,7 +54,11 @@ func (b *backend) observeRoutes(context.Context) (map[netip.Prefix]route, error)
 			return
 		}
 		odd := r.Type != unix.RTN_UNICAST || r.Encapsulated || r.Tuned || r.MTU != 0
-		seen[r.Dst] = route{via: r.Gateway, src: r.Src, odd: odd || b.config.Device != nil && r.Link != device}
+		have := route{via: r.Gateway, src: r.Src, odd: odd || b.config.Device != nil && r.Link != device}
+		if first, twice := seen[r.Dst]; twice && first != have { // an identical route is a repetition by the dump
+			have.odd = true
+		}
+		seen[r.Dst] = have
 	})
 	return seen, hostnet.Partial(err)
 }
@@ -64,45 +68,77 @@ func (b *backend) writeRoutes(_ context.Context, writes []reconcile.Write[netip.
 	if err != nil {
 		return err
 	}
-	for i := range writes {
-		w := &writes[i]
-		r := nl.Route{Dst: w.Key, Protocol: b.config.RouteProtocol, Metric: b.config.RouteProtocol}
-		switch {
-		case w.Op == reconcile.Remove:
-			w.Err = deleteRoute(conn, r)
-		case device == 0 && b.config.Device != nil:
-			w.Err = hostnet.NoDevice(b.config.Description.Device)
-		default:
-			r.Gateway, r.Src, r.Link, r.OnLink = w.Desired.via, w.Desired.src, device, device != 0
-			w.Err = b.setRoute(conn, r)
+	if writes[0].Op == reconcile.Remove {
+		for i, w := range writes {
+			writes[i].Err = b.deleteRoute(conn, w.Key)
 		}
+		return nil
+	}
+	if device == 0 && b.config.Device != nil {
+		return hostnet.NoDevice(b.config.Description.Device)
+	}
+	var present map[netip.Prefix][]int // read once, and only for a route that exists
+	for i, w := range writes {
+		r := b.anyRoute(w.Key)
+		r.Gateway, r.Src, r.Link, r.OnLink = w.Desired.via, w.Desired.src, device, device != 0
+		refused := hostnet.SendRoutes(conn, nl.Add, []nl.Route{r})[0]
+		if errors.Is(refused, nl.ErrExists) && present == nil {
+			present, err = b.protocols(conn)
+		}
+		if err != nil {
+			return err
+		}
+		if errors.Is(refused, nl.ErrExists) && len(present[w.Key]) > 0 {
+			refused = b.replaceRoute(conn, r, present[w.Key])
+		}
+		writes[i].Err = b.noteOffLink(r, refused)
 	}
 	return nil
 }
 
-// deleteRoute names no gateway, because it may have changed since the last observation.
-func deleteRoute(conn *hostnet.Conn, r nl.Route) error {
-	return conn.WriteRoutes(nl.Delete, []nl.Route{{Dst: r.Dst, Protocol: r.Protocol, Metric: r.Metric}})[0]
+// anyRoute matches the backend's route with any gateway, which may have changed since the last observation.
+func (b *backend) anyRoute(dst netip.Prefix) nl.Route {
+	return nl.Route{Dst: dst, Protocol: b.config.RouteProtocol, Metric: b.config.RouteProtocol}
 }
 
-// setRoute changes a route by deleting and adding it, once the kernel has accepted the gateway. A replacement would
-// affect the first route with that destination and metric, whoever owns it.
-func (b *backend) setRoute(conn *hostnet.Conn, r nl.Route) error {
-	add := func() error { return hostnet.SendRoutes(conn, nl.Add, []nl.Route{r})[0] }
-	err := add()
-	if errors.Is(err, nl.ErrExists) {
-		if err := deleteRoute(conn, r); err != nil {
+func (b *backend) deleteRoute(conn *hostnet.Conn, dst netip.Prefix) error {
+	return conn.WriteRoutes(nl.Delete, []nl.Route{b.anyRoute(dst)})[0]
+}
+
+// protocols returns the protocols of the routes with the backend's metric, by destination.
+func (b *backend) protocols(conn *hostnet.Conn) (map[netip.Prefix][]int, error) {
+	all := map[netip.Prefix][]int{}
+	err := hostnet.EachMainRoute(conn, func(r *nl.Route) {
+		if r.Metric == b.config.RouteProtocol && r.TOS == 0 {
+			all[r.Dst] = append(all[r.Dst], r.Protocol)
+		}
+	})
+	if errors.Is(err, nl.ErrPartial) { // a busy node may never have a complete dump
+		return all, nil
+	}
+	return all, err
+}
+
+// replaceRoute changes a route in one step, so that no packet takes the default route. The kernel replaces the first
+// route with that destination and metric, whoever owns it, so all present ones must have the backend's protocol.
+func (b *backend) replaceRoute(conn *hostnet.Conn, r nl.Route, present []int) error {
+	if slices.ContainsFunc(present, func(protocol int) bool { return protocol != r.Protocol }) {
+		return hostnet.RouteTaken(r.Dst, r.Metric)
+	}
+	for range present[1:] {
+		if err := b.deleteRoute(conn, r.Dst); err != nil {
 			return err
 		}
-		err = add()
 	}
+	return hostnet.SendRoutes(conn, nl.Set, []nl.Route{r})[0]
+}
+
+// noteOffLink records whether a write has failed because of its gateway, and returns its error.
+func (b *backend) noteOffLink(r nl.Route, err error) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	delete(b.offLink, r.Dst)
-	switch {
-	case errors.Is(err, nl.ErrExists):
-		return hostnet.RouteTaken(r.Dst, r.Metric)
-	case !r.OnLink && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)):
+	if !r.OnLink && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)) {
 		b.offLink[r.Dst] = r.Gateway
 		return fmt.Errorf("the gateway is not on a link of this node: %w", err)
 	}
