@@ -42,7 +42,7 @@ type Config struct {
 	// Overhead is the number of bytes that the tunnel adds to a packet over IPv4. Over IPv6, the backend adds 20.
 	Overhead int
 	// Description needs Device, DeviceKind and Packets for a tunnel. The backend sets TunnelAddresses, and adds its own
-	// targets and problems. It refuses Encrypted, because it does not drop the packets that miss the device.
+	// targets, problems and findings. It refuses Encrypted, because it does not drop the packets that miss the device.
 	Description overlay.Description
 }
 
@@ -179,8 +179,15 @@ func (b *backend) Describe() overlay.Description {
 		return d
 	}
 	d.Essential, d.Local = append(slices.Clip(d.Essential), b.devices), append(d.Local, b.addresses)
-	d.TunnelAddresses = true
+	d.TunnelAddresses, d.Findings = true, b.findings
 	return d
+}
+
+func (b *backend) findings() reconcile.Findings {
+	if others := b.config.Description.Findings; others != nil {
+		return slices.Concat(others(), b.underlayFindings())
+	}
+	return b.underlayFindings()
 }
 
 func (b *backend) SetTopology(t overlay.Topology) error {

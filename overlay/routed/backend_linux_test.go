@@ -273,6 +273,25 @@ func TestTheDeviceFollowsTheOwnAddress(t *testing.T) {
 	h.shows("route", "10.1.2.0/24 via 10.1.2.0 dev mynet0")
 }
 
+func TestALostUnderlayIsAFinding(t *testing.T) {
+	h, b := newHost(t), tunnel(t, 7)
+	d, _ := overlay.Describe(b)
+	require.NotNil(t, d.Findings)
+	require.Empty(t, d.Findings(), "before the first topology")
+	engine, _ := h.run(b, member(2))
+	h.converge(engine)
+	for _, fault := range [][2]string{
+		{"link set eth0 down", "underlay-down"}, {"addr del 192.0.2.1/24 dev eth0", "underlay-address"},
+	} {
+		h.ip(fault[0])
+		h.eventually(func(c *assert.CollectT) {
+			found := d.Findings()
+			require.Len(c, found, 1)
+			assert.Equal(c, fault[1], found[0].Code)
+		})
+	}
+}
+
 func TestAForeignDeviceWithTheNameStays(t *testing.T) {
 	h, b := newHost(t), tunnel(t, 7)
 	h.ip("link add mynet0 type vxlan id 7 dstport 4790")

@@ -52,6 +52,23 @@ func (b *backend) findUnderlay(conn *hostnet.Conn) (hostnet.Uplink, error) {
 	return u, err
 }
 
+// underlayFindings returns the reasons why a converged device loses packets. The device reports errors.
+func (b *backend) underlayFindings() reconcile.Findings {
+	own := b.own().Underlay
+	if !own.IsValid() {
+		return nil
+	}
+	conn, err := b.connect()
+	if err != nil {
+		return nil
+	}
+	u, err := b.findUnderlay(conn)
+	if err != nil {
+		return nil
+	}
+	return hostnet.UnderlayFindings(own, u)
+}
+
 // mtu returns the MTU that the device must have, or 0 while no link has the node's address.
 func (b *backend) mtu(conn *hostnet.Conn) (int, error) {
 	u, err := b.findUnderlay(conn)
@@ -69,7 +86,7 @@ func (b *backend) mtu(conn *hostnet.Conn) (int, error) {
 
 // deviceStore has the backend's devices by name. A value is the alias, followed by any flaws.
 func (b *backend) deviceStore() batch.Store[string, string] {
-	return batch.Store[string, string]{Read: b.observeDevices, Write: b.writeDevices}
+	return batch.Store[string, string]{Read: b.observeDevices, Write: batch.Each(b.connect, b.writeDevice)}
 }
 
 func (b *backend) observeDevices(context.Context) (map[string]string, error) {
@@ -105,19 +122,11 @@ func (b *backend) missingMAC(l netlink.Link) net.HardwareAddr {
 	return nil
 }
 
-func (b *backend) writeDevices(_ context.Context, writes []reconcile.Write[string, string]) error {
-	conn, err := b.connect()
-	if err != nil {
-		return err
+func (b *backend) writeDevice(_ context.Context, conn *hostnet.Conn, w reconcile.Write[string, string]) error {
+	if w.Op == reconcile.Remove {
+		return b.removeLinks(conn, func(has *netlink.LinkAttrs) bool { return has.Name == w.Key })
 	}
-	for i, w := range writes {
-		if w.Op == reconcile.Remove {
-			writes[i].Err = b.removeLinks(conn, func(has *netlink.LinkAttrs) bool { return has.Name == w.Key })
-		} else {
-			writes[i].Err = b.applyDevice(conn, w.Key)
-		}
-	}
-	return nil
+	return b.applyDevice(conn, w.Key)
 }
 
 func (b *backend) removeLinks(conn *hostnet.Conn, selected func(*netlink.LinkAttrs) bool) error {

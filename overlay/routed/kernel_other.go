@@ -21,6 +21,7 @@ func (*backend) Watch(context.Context, func(...reconcile.Target)) error { return
 func (*backend) Cleanup(context.Context) error                          { return errUnsupported }
 func (*backend) Close() error                                           { return nil }
 func (*backend) sysctlConn() (hostnet.SysctlConn, error)                { return nil, errUnsupported }
+func (*backend) underlayFindings() reconcile.Findings                   { return nil }
 func (*backend) entries() hostnet.Entries                               { return hostnet.Entries{} }
 
 func (*backend) deviceStore() batch.Store[string, string] {

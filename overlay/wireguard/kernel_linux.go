@@ -55,26 +55,13 @@ func newKernel(c Config, w *wanted) *kernel {
 
 func (k *kernel) stores() stores {
 	return stores{
-		devices:    batch.Store[string, device]{Read: k.observeDevices, Write: each(k, k.writeDevice)},
-		keys:       batch.Store[string, identity]{Read: k.observeKey, Write: each(k, k.writeKey)},
+		devices:    batch.Store[string, device]{Read: k.observeDevices, Write: batch.Each(k.connect, k.writeDevice)},
+		keys:       batch.Store[string, identity]{Read: k.observeKey, Write: batch.Each(k.connect, k.writeKey)},
 		addresses:  hostnet.Entries{Device: k.config.Device, Find: k.findDevice}.Addresses(),
 		peers:      batch.Store[wgtypes.Key, peer]{Read: k.observePeers, Write: k.writePeers},
 		routes:     batch.Store[netip.Prefix, route]{Read: k.observeRoutes, Write: k.writeRoutes},
 		blackholes: batch.Store[netip.Prefix, blackhole]{Read: k.observeBlackholes, Write: k.writeBlackholes},
 		guard:      batch.Store[guarded, struct{}]{Read: k.guard.observe, Write: k.guard.write},
-	}
-}
-
-// each returns a function that writes a batch key by key.
-func each[K comparable, V any](k *kernel,
-	write func(context.Context, *hostnet.Conn, reconcile.Write[K, V]) error,
-) func(context.Context, []reconcile.Write[K, V]) error {
-	return func(ctx context.Context, writes []reconcile.Write[K, V]) error {
-		c, err := k.connect()
-		for i := 0; err == nil && i < len(writes); i++ {
-			writes[i].Err = write(ctx, c, writes[i])
-		}
-		return err
 	}
 }
 
@@ -273,12 +260,8 @@ func (k *kernel) findings() (found reconcile.Findings) {
 	if err != nil || !own.IsValid() {
 		return nil
 	}
-	switch u, err := k.underlay(c); {
-	case err != nil: // the device reports it
-	case u.Index == 0:
-		found = append(found, hostnet.NoUnderlay(own).Finding())
-	default:
-		found = hostnet.DownLinks(u)
+	if u, err := k.underlay(c); err == nil { // the device reports the error
+		found = hostnet.UnderlayFindings(own, u)
 	}
 	return append(found, k.conflicts.Findings()...)
 }

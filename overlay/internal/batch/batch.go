@@ -23,6 +23,19 @@ func Failing[K comparable, V any](err error) Store[K, V] {
 	}
 }
 
+// Each returns a function that writes a batch key by key, over one connection.
+func Each[C any, K comparable, V any](connect func() (C, error),
+	write func(context.Context, C, reconcile.Write[K, V]) error,
+) func(context.Context, []reconcile.Write[K, V]) error {
+	return func(ctx context.Context, writes []reconcile.Write[K, V]) error {
+		conn, err := connect()
+		for i := 0; err == nil && i < len(writes); i++ {
+			writes[i].Err = write(ctx, conn, writes[i])
+		}
+		return err
+	}
+}
+
 // Table returns a table that writes to s in batches.
 func (s Store[K, V]) Table(name string, o reconcile.TableOptions[K, V]) *reconcile.Table[K, V] {
 	o.Batch = s.Write

@@ -107,6 +107,14 @@ func isNIC(link netlink.Link) bool {
 	return slices.Contains([]string{"device", "bond", "team", "vlan", "macvlan", "ipvlan"}, link.Type())
 }
 
+// UnderlayFindings returns the reasons why a result of [FindUnderlay] does not carry packets.
+func UnderlayFindings(own netip.Addr, u Uplink) reconcile.Findings {
+	if u.Index == 0 {
+		return reconcile.Findings{NoUnderlay(own).Finding()}
+	}
+	return DownLinks(u)
+}
+
 // DownLinks returns a finding for each of the links to the other nodes that is down or has no carrier.
 func DownLinks(uplinks ...Uplink) (found reconcile.Findings) {
 	which := "the link"
