@@ -127,7 +127,7 @@ unit: ## Run the tests that need no root.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel release
+SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel generated release
 
 # These parts run the kernel tier in guests: soak-oldest-cni, soak-middle-cni and so on.
 AREAS   := cnitest cni datapath overlay agent rest
@@ -206,6 +206,8 @@ soak-procedures: components
 soak-flannel: components
 	CNIKIT_SCALE=2 $(GO) test -v -count=1 -timeout 20m -run '^TestTraffic$$/^flannel$$' ./overlay/agent
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
+soak-generated: components
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestGeneratedNetwork$$' $(TESTFLAGS) .
 soak-release:
 	timeout 1h scripts/reproduce.sh
 

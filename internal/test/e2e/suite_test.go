@@ -61,9 +61,16 @@ func requireMachine(t *testing.T) {
 // failure the logs stay.
 func start(t *testing.T, o cluster.Options) *suite {
 	t.Helper()
+	o.Images = append(o.Images, imageOf(t, root))
+	return startWithoutImage(t, o)
+}
+
+// startWithoutImage is start for a network other than ours.
+func startWithoutImage(t *testing.T, o cluster.Options) *suite {
+	t.Helper()
 	set, err := binaries.Ensure(t.Context(), binaries.Options{Log: t.Output()})
 	require.NoError(t, err)
-	o.Binaries, o.Images, o.Log = set, append(o.Images, imageOf(t, root)), t.Output()
+	o.Binaries, o.Log = set, t.Output()
 	began := time.Now()
 	c, err := cluster.Start(t.Context(), o)
 	require.NoError(t, err)
