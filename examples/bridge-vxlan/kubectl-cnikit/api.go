@@ -125,9 +125,11 @@ func (o output) failure() error {
 	return errors.New(cmp.Or(strings.TrimSpace(string(o.stderr)), fmt.Sprint("exit code ", o.code)))
 }
 
-// decode reads the JSON of a command that has worked, with or without findings.
+// worked reports whether the command has done its job, with or without findings.
+func (o output) worked() bool { return o.code == exitOK || o.code == exitFault }
+
 func (o output) decode(into any) error {
-	if o.code != exitOK && o.code != exitFault || len(o.stdout) == 0 {
+	if !o.worked() || len(o.stdout) == 0 {
 		return o.failure()
 	}
 	return json.Unmarshal(o.stdout, into)

@@ -20,17 +20,17 @@ import (
 
 // An archive is a tar file whose texts are redacted and escaped. Calls of add may be concurrent.
 type archive struct {
-	secrets *regexp.Regexp
+	secrets []*regexp.Regexp
 
 	mu  sync.Mutex
 	tar *tar.Writer
 	err error
 }
 
-// secretPattern matches what is never wanted in a bug report. Our agent prints none of it, but another's may. The
-// groups stay. Flags count as secret by their name, or because their value comes from the pod's environment.
-func secretPattern(nodes []*node) *regexp.Regexp {
-	names := []string{`(?:token|secret|password|passwd|credentials?|(?:private|api|preshared)[_-]?key|key-data)`}
+// secretPatterns match what is never wanted in a bug report, after a first group that stays. Our agent prints none of
+// it, but another's may. Flags count as secret by their name, or because their value comes from the pod's environment.
+func secretPatterns(nodes []*node) (patterns []*regexp.Regexp) {
+	var flags []string
 	for _, n := range nodes {
 		words := commandLine(n.container)
 		for i, word := range words {
@@ -41,27 +41,36 @@ func secretPattern(nodes []*node) *regexp.Regexp {
 				word = words[i-1]
 			}
 			name, _, _ := strings.Cut(strings.TrimLeft(word, "-"), "=")
-			names = append(names, "-"+regexp.QuoteMeta(name))
+			flags = append(flags, "-"+regexp.QuoteMeta(name))
 		}
 	}
-	slices.Sort(names)
-	name := `(?:` + strings.Join(slices.Compact(names), "|") + `)`
+	slices.Sort(flags)
 	const (
+		words = `token|secret|password|passwd|credentials?|(?:private|secret|access|api|preshared)[_-]?key|key-data`
 		lines = `(?:[\w\s+/=|]|\\n)*` // also in JSON, or quoted in a report
-		pem   = `-----BEGIN [A-Z ]*PRIVATE KEY-----` + lines
+		rest  = `(?:[^"\\\n]|\\.)+`   // of a line or a quoted string
 	)
-	return regexp.MustCompile(`(?i)` + strings.Join([]string{
-		pem,
-		lines + `-----END [A-Z ]*PRIVATE KEY-----`,                      // the tail of a log may lack the first line
-		`eyJ[\w-]+\.[\w-]+\.[\w-]+`,                                     // a JSON web token
-		`(://)[^\s/:@"]+:[^\s/@"]+`,                                     // a URL with a password
-		`(` + name + `(?:=|\\?" ?[:,] ?)\\?")(?:` + pem + `|[^"\\\n]+)`, // a quoted value in a log or in JSON
-		`(` + name + `(?:=|: )|bearer )(?:` + pem + `|[^\s"\\]+)`,
-	}, "|"))
+	flag := strings.Join(append(slices.Compact(flags), `-(?:`+words+`)`), "|")
+	name := `(?:` + words + `|` + flag + `)`
+	for _, pattern := range []string{
+		`()-----BEGIN [A-Z ]*PRIVATE KEY-----` + lines,
+		`()` + lines + `-----END [A-Z ]*PRIVATE KEY-----`, // the tail of a log may lack the first line
+		`()eyJ[\w-]+\.[\w-]+\.[\w-]+`,                     // a JSON web token
+		`(://)[^\s/:@"]+:[^\s/@"]+`,                       // a URL with a password
+		`(` + name + `(?:=|\\?" ?[:,] ?)\\?")` + rest,     // a quoted value in a log or in JSON
+		`(` + name + `(?:=|: )|bearer )[^\s"\\]+`,
+		`((?:` + flag + `)=)` + rest, // a value may have spaces; last, because it swallows later names
+	} {
+		patterns = append(patterns, regexp.MustCompile(`(?i)`+pattern))
+	}
+	return patterns
 }
 
 func (a *archive) add(name, text string) {
-	text = escape(a.secrets.ReplaceAllString(text, "${1}${2}${3}REDACTED"), "\n\t")
+	for _, secret := range a.secrets {
+		text = secret.ReplaceAllString(text, "${1}REDACTED")
+	}
+	text = escape(text, "\n\t")
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	err := a.tar.WriteHeader(&tar.Header{
@@ -113,7 +122,7 @@ func (p *plugin) collect(ctx context.Context, a *archive) (skipped []string, err
 		return nil, err
 	}
 	nodes := p.sample(r, r.Nodes, "check and logs")
-	a.secrets = secretPattern(r.Nodes)
+	a.secrets = secretPatterns(r.Nodes)
 	p.say("Collecting checks and logs")
 	each(ctx, nodes, func(n *node) {
 		if err := p.collectNode(ctx, a, n); err != nil {
@@ -139,8 +148,7 @@ func (p *plugin) collectNode(ctx context.Context, a *archive, n *node) (first er
 	if n.pod == nil {
 		return nil
 	}
-	containers := slices.Concat(n.pod.Status.InitContainerStatuses, n.pod.Status.ContainerStatuses)
-	containers = filter(containers, func(s corev1.ContainerStatus) bool { return n.runsAgentImage(s.Name) })
+	containers := ownContainers(n.pod)
 	a.addJSON(dir+"pod.json", map[string]any{
 		"name": n.Agent, "image": n.container.Image, "conditions": n.pod.Status.Conditions, "containers": containers,
 	})
@@ -166,18 +174,12 @@ func (p *plugin) collectNode(ctx context.Context, a *archive, n *node) (first er
 		if err != nil {
 			return err
 		}
-		if out.code != exitOK && out.code != exitFault {
+		if !out.worked() {
 			first = cmp.Or(first, out.failure())
 		}
 		a.add(dir+name, string(out.stdout))
 	}
 	return first
-}
-
-// runsAgentImage tells the agent and its installer from sidecars, whose logs are not ours to share.
-func (n *node) runsAgentImage(container string) bool {
-	return slices.ContainsFunc(slices.Concat(n.pod.Spec.InitContainers, n.pod.Spec.Containers),
-		func(c corev1.Container) bool { return c.Name == container && c.Image == n.container.Image })
 }
 
 func (p *plugin) collectLog(ctx context.Context, a *archive, name string, n *node, container string, prior bool) error {

@@ -49,11 +49,14 @@ func TestDumpHasNoSecrets(t *testing.T) {
 	pod.Spec.Containers[0].Env = []corev1.EnvVar{{Name: "A", Value: "SESAME"}}
 	pod.Spec.Containers[0].Args = []string{"-login=$(A)", "-pin", "$(A)"}
 	pod.Spec.Containers = append(pod.Spec.Containers, corev1.Container{Name: "sidecar", Image: "other"})
-	pod.Status.ContainerStatuses = append(pod.Status.ContainerStatuses, corev1.ContainerStatus{Name: "sidecar"})
+	crashLoop(pod, "SESAME")
+	pod.Status.ContainerStatuses[0].Name = "sidecar"
+	pod.Status.ContainerStatuses = append(pod.Status.ContainerStatuses, c.agents[1].Status.ContainerStatuses...)
 	crashLoop(&c.agents[1], key)
 	c.log = "kept \x1b[2J " + key + ` eyJSESAME.a.b Bearer SESAME password="a SESAME" https://a:SESAME@b token: SESAME` +
-		" privateKey=" + key + " -login=SESAME"
-	c.agent = answers("status", prints(`{"flags":["-login=SESAME","-pin","SESAME","-token","SESAME","-mtu=1400"]}`, 0))
+		" privateKey=" + key + " secret_access_key=SESAME -login=open SESAME"
+	c.agent = answers("status", prints(`{"flags":["-login=a \"SESAME","-pin","a\"SESAME","-token","SESAME",`+
+		`"-mtu=1400"]}`, 0))
 	name := filepath.Join(t.TempDir(), "dump.tar.gz")
 	code, _, stderr := c.run(t.Context(), t, "dump", "--file", name)
 	require.Equal(t, exitOK, code, stderr)

@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -90,6 +91,15 @@ func agentContainer(pod *corev1.Pod) corev1.Container {
 
 func commandLine(c corev1.Container) []string { return slices.Concat(c.Command, c.Args) }
 
+func (n *node) String() string { return n.Name }
+
+func names[T fmt.Stringer](nodes []T) (all []string) {
+	for _, n := range nodes {
+		all = append(all, n.String())
+	}
+	return all
+}
+
 func byName(a, b *node) int { return cmp.Compare(a.Name, b.Name) }
 
 func named(nodes []*node, name string) *node {
@@ -125,6 +135,10 @@ func (n *node) executable() string {
 
 // ask runs a command of a node's agent, with the flags by which it finds the running agent.
 func (p *plugin) ask(ctx context.Context, n *node, command string, args ...string) (output, error) {
+	shared := n.pod.Spec.HostPID || n.pod.Spec.ShareProcessNamespace != nil && *n.pod.Spec.ShareProcessNamespace
+	if shared && n.executable() == entrypoint {
+		return output{}, errors.New("process 1 is not the agent; name its executable in the container's command")
+	}
 	line, words := []string{command}, commandLine(n.container)
 	for i, word := range words {
 		name, _, hasValue := strings.Cut(strings.TrimLeft(word, "-"), "=")
@@ -160,15 +174,31 @@ func (p *plugin) sample(r *report, nodes []*node, job string) []*node {
 	return chosen
 }
 
-func podReady(pod *corev1.Pod) bool {
-	return slices.ContainsFunc(pod.Status.Conditions, func(c corev1.PodCondition) bool {
-		return c.Type == corev1.PodReady && c.Status == corev1.ConditionTrue
-	})
+// readiness returns the condition Ready, whose message names the containers that are not.
+func readiness(pod *corev1.Pod) corev1.PodCondition {
+	for _, c := range pod.Status.Conditions {
+		if c.Type == corev1.PodReady {
+			return c
+		}
+	}
+	return corev1.PodCondition{}
+}
+
+func podReady(pod *corev1.Pod) bool { return readiness(pod).Status == corev1.ConditionTrue }
+
+// ownContainers returns the states of the containers with the agent's image. Sidecars' words are not ours to share.
+func ownContainers(pod *corev1.Pod) []corev1.ContainerStatus {
+	own := map[string]bool{}
+	for _, c := range slices.Concat(pod.Spec.InitContainers, pod.Spec.Containers) {
+		own[c.Name] = c.Image == agentContainer(pod).Image
+	}
+	all := slices.Concat(pod.Status.InitContainerStatuses, pod.Status.ContainerStatuses)
+	return filter(all, func(s corev1.ContainerStatus) bool { return own[s.Name] })
 }
 
 // podTrouble returns Kubernetes' reason why a pod is not ready, with the last words of a container that has failed.
 func podTrouble(pod *corev1.Pod) string {
-	for _, s := range slices.Concat(pod.Status.InitContainerStatuses, pod.Status.ContainerStatuses) {
+	for _, s := range ownContainers(pod) {
 		if s.Ready {
 			continue
 		}
@@ -183,5 +213,5 @@ func podTrouble(pod *corev1.Pod) string {
 		}
 		return text
 	}
-	return join(": ", string(pod.Status.Phase), pod.Status.Reason, pod.Status.Message)
+	return join(": ", string(pod.Status.Phase), pod.Status.Reason, pod.Status.Message, readiness(pod).Message)
 }

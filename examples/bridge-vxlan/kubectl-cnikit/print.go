@@ -147,8 +147,8 @@ func (r *report) text(color bool) string {
 }
 
 func (g *page) summary(nodes []*node) {
-	ready := nodeNames(nodes, func(n *node) bool { return n.Ready })
-	agents := nodeNames(nodes, func(n *node) bool { return n.reachable() && podReady(n.pod) })
+	ready := filter(nodes, func(n *node) bool { return n.Ready })
+	agents := filter(nodes, func(n *node) bool { return n.reachable() && podReady(n.pod) })
 	g.line("Nodes:    %d of %d ready", len(ready), len(nodes))
 	g.line("Agents:   %d of %d ready", len(agents), len(nodes))
 	g.line("Version:  %s", tally(nodes, func(n *node) string { return n.Version }))

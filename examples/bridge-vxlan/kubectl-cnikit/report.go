@@ -152,12 +152,3 @@ func grouped(found map[instance]bool) []group {
 	}
 	return groups
 }
-
-func nodeNames(nodes []*node, matches func(*node) bool) (names []string) {
-	for _, n := range nodes {
-		if matches(n) {
-			names = append(names, n.Name)
-		}
-	}
-	return names
-}

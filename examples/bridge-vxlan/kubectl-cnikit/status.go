@@ -62,8 +62,8 @@ func (p *plugin) survey(ctx context.Context) (*report, error) {
 	if err := p.findStuckPods(ctx, r, ""); err != nil {
 		r.skip("pods that cannot start: %v", err)
 	}
-	if old := nodeNames(nodes, func(n *node) bool { return n.old }); len(old) > 0 {
-		r.skip("codes of findings on %s: the agent is too old", some(old))
+	if old := filter(nodes, func(n *node) bool { return n.old }); len(old) > 0 {
+		r.skip("codes of findings on %s: the agent is too old", some(names(old)))
 	}
 	return r, ctx.Err()
 }
@@ -156,7 +156,7 @@ func (p *plugin) check(ctx context.Context, r *report, n *node) {
 		args = nil
 	}
 	out, err := p.ask(ctx, n, "check", args...)
-	if err == nil && n.old && out.code != exitUnknown {
+	if err == nil && n.old && out.worked() {
 		if out.code == exitFault {
 			r.add(n.Name, finding{Level: levelWarning, Code: codeUnknown, Message: "check fails:\n" + string(out.stdout)})
 		}

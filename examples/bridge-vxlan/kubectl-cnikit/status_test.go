@@ -147,6 +147,28 @@ func TestOldAgents(t *testing.T) {
 	assert.Equal(t, "new", c.pods[0].Spec.Containers[0].Image)
 }
 
+func TestKilledCheckIsNotHealthy(t *testing.T) {
+	for _, old := range []bool{false, true} {
+		c := newCluster(1)
+		c.agent = func(_ context.Context, _ string, args []string) *output {
+			if args[0] == "check" {
+				return prints("{}", 137)
+			}
+			return map[bool]*output{true: {code: 1}}[old && slices.Contains(args, "-brief")]
+		}
+		c.report(t, exitUnknown, "status", "--check")
+	}
+}
+
+func TestOnlyTheAgentIsExecuted(t *testing.T) {
+	c := newCluster(2)
+	c.agents[0].Spec.HostPID, c.agents[1].Spec.ShareProcessNamespace = true, pointer(true)
+	c.report(t, exitOK, "status")
+	c.execs, c.agents[0].Spec.Containers[0].Command, c.agents[1].Spec.Containers[0].Command = nil, nil, nil
+	c.report(t, exitUnknown, "status")
+	assert.Empty(t, c.execs, "process 1 is the host's init, or pause")
+}
+
 func TestAgentIsFoundByItsPodSpec(t *testing.T) {
 	c := newCluster(1)
 	c.agents[0].Spec.Containers = []corev1.Container{

@@ -185,11 +185,7 @@ func (t *testbed) awaitPods(ctx context.Context) error {
 	if len(idle) == 0 {
 		return nil
 	}
-	var names []string
-	for _, s := range idle {
-		names = append(names, s.Name)
-	}
-	t.report.miss("pods on %s, which did not start: %s", some(names), podTrouble(idle[0].unreadyPod()))
+	t.report.miss("pods on %s, which did not start: %s", some(names(idle)), podTrouble(idle[0].unreadyPod()))
 	if len(idle[0].pod.Spec.ImagePullSecrets) > 0 && !t.copyPullSecrets {
 		t.report.skip("the agents' pull secrets; if the image cannot be pulled, add --copy-pull-secrets")
 	}

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -52,8 +51,8 @@ func (p *plugin) test(ctx context.Context) (int, error) {
 func (p *plugin) testNodes(r *report) (chosen, old []*node) {
 	nodes := slices.Clone(r.Nodes)
 	omit := func(note func(string, ...any), reason string, matches func(*node) bool) {
-		if names := nodeNames(nodes, matches); len(names) > 0 {
-			note("pods on %s: %s", some(names), reason)
+		if omitted := filter(nodes, matches); len(omitted) > 0 {
+			note("pods on %s: %s", some(names(omitted)), reason)
 		}
 		nodes = slices.DeleteFunc(nodes, matches)
 	}
@@ -127,6 +126,9 @@ func mainTarget(one *probe) []string { return []string{one.target(mainPort)} }
 
 func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
 	t.say("Trying Services")
+	if size := len(t.sites); size > mostServices {
+		t.report.skip("Services and DNS on %d of %d nodes; to choose the nodes, use --nodes", size-mostServices, size)
+	}
 	var probes []*probe
 	for _, path := range filter(paths, func(path *probe) bool { return path.to.service != nil }) {
 		for _, ip := range path.to.service.Spec.ClusterIPs {
@@ -183,7 +185,7 @@ func (t *testbed) tryDNS(ctx context.Context) error {
 func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 	enforcing := t.enforcingSites(ctx)
 	var probes []*probe
-	for _, path := range filter(paths, func(path *probe) bool { return enforcing[path.to] }) {
+	for _, path := range filter(paths, func(path *probe) bool { return slices.Contains(enforcing, path.to) }) {
 		probes = append(probes, path.next(kindPolicy))
 	}
 	if len(probes) == 0 {
@@ -226,25 +228,19 @@ func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 }
 
 // enforcingSites returns the sites whose agent can explain a connection, which it can only if it enforces policies.
-func (t *testbed) enforcingSites(ctx context.Context) map[*site]bool {
+// A cluster may do without policies, but not on some of its nodes.
+func (t *testbed) enforcingSites(ctx context.Context) []*site {
 	each(ctx, t.sites, func(s *site) {
 		_, s.unexplained = t.explanation(ctx, s.node, t.space.Name, s.client.Name, s.server.Name, fmt.Sprint(mainPort))
 	})
-	enforcing, others := map[*site]bool{}, map[string][]string{}
-	for _, s := range t.sites {
-		switch err := s.unexplained; {
-		case err == nil:
-			enforcing[s] = true
-		case errors.As(err, new(refusal)):
-			others[err.Error()] = append(others[err.Error()], s.Name)
-		default:
-			t.report.add(s.Name, unreachable(err))
+	if others := filter(t.sites, func(s *site) bool { return s.unexplained != nil }); len(others) > 0 {
+		note := t.report.skip
+		if slices.ContainsFunc(t.sites, func(s *site) bool { return !errors.As(s.unexplained, new(refusal)) }) {
+			note = t.report.miss
 		}
+		note("NetworkPolicy on %s: %v", some(names(others)), others[0].unexplained)
 	}
-	for _, reason := range slices.Sorted(maps.Keys(others)) {
-		t.report.skip("NetworkPolicy on %s: %s", some(others[reason]), reason)
-	}
-	return enforcing
+	return filter(t.sites, func(s *site) bool { return s.unexplained == nil })
 }
 
 // verdict returns what the agent of a node says about a probe's connection, or nothing if it cannot say.

@@ -129,6 +129,19 @@ func TestPolicyIsSkipped(t *testing.T) {
 	}
 }
 
+func TestOneNodeWithoutPoliciesIsNotHealthy(t *testing.T) {
+	c := newCluster(3)
+	c.agent = func(_ context.Context, node string, args []string) *output {
+		return map[bool]*output{true: {code: 1}}[node == "node2" && args[0] == "explain"]
+	}
+	assert.Contains(t, c.report(t, exitUnknown, "test").Skipped[0], "NetworkPolicy on node2")
+}
+
+func TestNodesWithoutServicesAreNamed(t *testing.T) {
+	a := newCluster(22).report(t, exitOK, "test", "--max-nodes=22")
+	assert.Contains(t, strings.Join(a.Skipped, "\n"), "Services and DNS on 2 of 22 nodes")
+}
+
 func TestAuditModeIsNoFault(t *testing.T) {
 	t.Parallel()
 	c := newCluster(2)
