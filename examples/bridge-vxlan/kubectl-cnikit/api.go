@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
-	"sync"
 	"time"
 
 	corev1 "k8s.io/api/core/v1"
@@ -24,6 +23,7 @@ import (
 	"k8s.io/client-go/tools/clientcmd"
 	"k8s.io/client-go/tools/remotecommand"
 	"k8s.io/client-go/util/exec"
+	"k8s.io/client-go/util/workqueue"
 )
 
 // concurrency limits the requests in flight.
@@ -73,13 +73,19 @@ func (a *api) post(namespace, resource string) *rest.Request {
 	return a.client.Post().NamespaceIfScoped(namespace, namespace != "").Resource(resource)
 }
 
+// read sends a request, and returns the answer.
+func read(ctx context.Context, request *rest.Request) ([]byte, error) {
+	result := request.Do(ctx)
+	body, _ := result.Raw() // its error lacks the server's message
+	return body, result.Error()
+}
+
 // receive sends a request, and decodes the answer.
 func receive(ctx context.Context, request *rest.Request, into any) error {
-	result := request.Do(ctx)
-	if err := result.Error(); err != nil {
+	body, err := read(ctx, request)
+	if err != nil {
 		return err
 	}
-	body, _ := result.Raw() // its error is the one above
 	return json.Unmarshal(body, into)
 }
 
@@ -180,17 +186,5 @@ func (a *api) remoteCommand(ctx context.Context, exec *url.URL, stdout, stderr i
 
 // each calls visit concurrently for the items, and starts no call after ctx has ended.
 func each[T any](ctx context.Context, items []T, visit func(T)) {
-	var running sync.WaitGroup
-	slots := make(chan struct{}, concurrency)
-	for _, item := range items {
-		slots <- struct{}{}
-		if ctx.Err() != nil {
-			break
-		}
-		running.Go(func() {
-			visit(item)
-			<-slots
-		})
-	}
-	running.Wait()
+	workqueue.ParallelizeUntil(ctx, concurrency, len(items), func(i int) { visit(items[i]) })
 }

@@ -136,32 +136,28 @@ func (p *plugin) collect(ctx context.Context, a *archive) (skipped []string, err
 	return r.Skipped, ctx.Err()
 }
 
-// collectNode adds what it can get, and returns the first error. It copies only chosen fields of objects, because
-// others, such as annotations, may hold a pod's environment.
+// collectNode adds what it can get, and returns the first error. It copies no objects, because they may hold a pod's
+// environment, even in annotations.
 func (p *plugin) collectNode(ctx context.Context, a *archive, n *node) (first error) {
 	dir := "node-" + url.QueryEscape(n.Name) + "/"
-	spec, status := n.object.Spec, n.object.Status
-	a.addJSON(dir+"node.json", map[string]any{
-		"podCIDRs": spec.PodCIDRs, "taints": spec.Taints,
-		"addresses": status.Addresses, "conditions": status.Conditions, "nodeInfo": status.NodeInfo,
-	})
-	if n.pod == nil {
-		return nil
+	a.addJSON(dir+"versions.json", map[string]any{"image": n.container.Image, "node": n.object.Status.NodeInfo})
+	if n.pod == nil || n.condition().Status == corev1.ConditionUnknown {
+		return errors.New("it has no agent, or its kubelet does not report")
 	}
-	containers := ownContainers(n.pod)
-	a.addJSON(dir+"pod.json", map[string]any{
-		"name": n.Agent, "image": n.container.Image, "conditions": n.pod.Status.Conditions, "containers": containers,
-	})
-	if n.condition().Status == corev1.ConditionUnknown {
-		return errors.New("the kubelet does not report")
+	addLog := func(name, container string, previous bool) {
+		text, err := read(ctx, p.get(n.pod.Namespace, "pods").Name(n.Agent).SubResource("log").
+			Param("container", container).Param("previous", fmt.Sprint(previous)).Param("tailLines", "10000"))
+		if err == nil {
+			a.add(dir+url.QueryEscape(name), string(text))
+		}
+		first = cmp.Or(first, err)
 	}
-	for _, s := range containers {
-		name := dir + "log-" + url.QueryEscape(s.Name)
+	for _, s := range ownContainers(n.pod) {
 		if s.State.Waiting == nil {
-			first = cmp.Or(first, p.collectLog(ctx, a, name+".txt", n, s.Name, false))
+			addLog("log-"+s.Name+".txt", s.Name, false)
 		}
 		if s.LastTerminationState.Terminated != nil {
-			first = cmp.Or(first, p.collectLog(ctx, a, name+"-previous.txt", n, s.Name, true))
+			addLog("log-"+s.Name+"-previous.txt", s.Name, true)
 		}
 	}
 	if !n.reachable() {
@@ -180,15 +176,4 @@ func (p *plugin) collectNode(ctx context.Context, a *archive, n *node) (first er
 		a.add(dir+name, string(out.stdout))
 	}
 	return first
-}
-
-func (p *plugin) collectLog(ctx context.Context, a *archive, name string, n *node, container string, prior bool) error {
-	result := p.get(n.pod.Namespace, "pods").Name(n.Agent).SubResource("log").Param("container", container).
-		Param("previous", fmt.Sprint(prior)).Param("tailLines", "10000").Do(ctx)
-	if err := result.Error(); err != nil {
-		return err
-	}
-	text, _ := result.Raw() // its error is the one above
-	a.add(name, string(text))
-	return nil
 }

@@ -63,10 +63,10 @@ func TestDumpHasNoSecrets(t *testing.T) {
 
 	files := unpack(t, name)
 	assert.Equal(t, []string{
-		"node-..%2F..%2Fx/node.json",
-		"node-node1/check.txt", "node-node1/log-agent.txt", "node-node1/node.json", "node-node1/pod.json",
-		"node-node1/status.json", "node-node1/status.txt",
-		"node-node2/log-agent-previous.txt", "node-node2/node.json", "node-node2/pod.json",
+		"node-..%2F..%2Fx/versions.json",
+		"node-node1/check.txt", "node-node1/log-agent.txt",
+		"node-node1/status.json", "node-node1/status.txt", "node-node1/versions.json",
+		"node-node2/log-agent-previous.txt", "node-node2/versions.json",
 		"status.json", "status.txt", "version.txt",
 	}, slices.Sorted(maps.Keys(files)))
 	for name, text := range files {

@@ -65,7 +65,7 @@ func (p *plugin) explain(ctx context.Context, args []string) (int, error) {
 
 func (p *plugin) firstExplanation(ctx context.Context, nodes []*node, args []string) (e policy.Explanation, err error) {
 	err = errors.New("no agent is ready; see kubectl cnikit status")
-	ready := filter(nodes, func(n *node) bool { return n.reachable() && podReady(n.pod) })
+	ready := filter(nodes, (*node).agentReady)
 	for _, n := range ready[:min(len(ready), 3)] {
 		e, err = p.explanation(ctx, n, p.namespace, args...)
 		if err == nil || errors.As(err, new(refusal)) {

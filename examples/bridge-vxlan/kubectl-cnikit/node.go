@@ -79,13 +79,10 @@ func newNode(object *corev1.Node, agent *corev1.Pod) *node {
 	return n
 }
 
-// agentContainer returns the container called agent, or else the one with the command run, or else the first.
+// agentContainer returns the container called agent, or else the first.
 func agentContainer(pod *corev1.Pod) corev1.Container {
 	all := pod.Spec.Containers
 	i := slices.IndexFunc(all, func(c corev1.Container) bool { return c.Name == "agent" })
-	if i < 0 {
-		i = slices.IndexFunc(all, func(c corev1.Container) bool { return slices.Contains(commandLine(c), "run") })
-	}
 	return all[max(i, 0)]
 }
 
@@ -125,6 +122,9 @@ func (n *node) reachable() bool {
 	return n.pod != nil && n.condition().Status != corev1.ConditionUnknown &&
 		slices.ContainsFunc(n.pod.Status.ContainerStatuses, runs)
 }
+
+// agentReady reports whether the agent runs, and passes its probe.
+func (n *node) agentReady() bool { return n.reachable() && podReady(n.pod) }
 
 func (n *node) executable() string {
 	if len(n.container.Command) == 0 {

@@ -148,7 +148,7 @@ func (r *report) text(color bool) string {
 
 func (g *page) summary(nodes []*node) {
 	ready := filter(nodes, func(n *node) bool { return n.Ready })
-	agents := filter(nodes, func(n *node) bool { return n.reachable() && podReady(n.pod) })
+	agents := filter(nodes, (*node).agentReady)
 	g.line("Nodes:    %d of %d ready", len(ready), len(nodes))
 	g.line("Agents:   %d of %d ready", len(agents), len(nodes))
 	g.line("Version:  %s", tally(nodes, func(n *node) string { return n.Version }))

@@ -3,11 +3,14 @@ package main
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
 	"strings"
 	"time"
+
+	corev1 "k8s.io/api/core/v1"
 )
 
 // The kinds of probes, and their IP families.
@@ -49,11 +52,21 @@ func (p *probe) next(kind string) *probe {
 	return &probe{Kind: kind, Family: p.Family, From: p.From, To: p.To, from: p.from, to: p.to, address: p.address}
 }
 
-func familyOf(a netip.Addr) string {
-	if a.Is4() {
-		return ipv4
+// addressOf returns the address of a family, which is invalid if there is none.
+func addressOf(family string, ips []string) netip.Addr {
+	for _, ip := range ips {
+		if address, err := netip.ParseAddr(ip); err == nil && address.Is4() == (family == ipv4) {
+			return address
+		}
 	}
-	return ipv6
+	return netip.Addr{}
+}
+
+func podIPs(pod *corev1.Pod) (ips []string) {
+	for _, ip := range pod.Status.PodIPs {
+		ips = append(ips, ip.IP)
+	}
+	return ips
 }
 
 // podProbes pairs each site with itself and with its two neighbors on either side of a ring. That is every pair of up
@@ -67,26 +80,16 @@ func podProbes(sites []*site) (probes []*probe) {
 		slices.Sort(peers)
 		for _, j := range slices.Compact(peers) {
 			to := sites[j]
-			for _, ip := range to.server.Status.PodIPs {
-				address, err := netip.ParseAddr(ip.IP)
-				if err == nil && from.has(familyOf(address)) {
-					path := probe{Family: familyOf(address), From: from.Name, To: to.Name, from: from, to: to, address: address}
+			for _, family := range []string{ipv4, ipv6} {
+				address := addressOf(family, podIPs(to.server))
+				if address.IsValid() && addressOf(family, podIPs(from.client)).IsValid() {
+					path := probe{Family: family, From: from.Name, To: to.Name, from: from, to: to, address: address}
 					probes = append(probes, path.next(kindPod))
 				}
 			}
 		}
 	}
 	return probes
-}
-
-// has reports whether the client has an address of the family.
-func (s *site) has(family string) bool {
-	for _, ip := range s.client.Status.PodIPs {
-		if address, err := netip.ParseAddr(ip.IP); err == nil && familyOf(address) == family {
-			return true
-		}
-	}
-	return false
 }
 
 // An echoResult is what the agent's command echo prints for an address or a name.
@@ -104,16 +107,38 @@ func (r echoResult) failure() string {
 	return cmp.Or(r.Error, "echo has printed no result")
 }
 
-// An attempt describes one round of probes.
-type attempt struct {
-	flag     string        // of echo, for the targets
-	patience time.Duration // for each step
-	targets  func(*probe) []string
-	judge    func(*probe, []echoResult) // gets one result for each target
+// targets returns the name that echo looks up, or the addresses that it connects to.
+func (p *probe) targets() []string {
+	switch p.Kind {
+	case kindDNS:
+		return []string{p.to.service.Name + "." + p.to.server.Namespace + ".svc"}
+	case kindPolicy:
+		return []string{p.target(mainPort), p.target(controlPort)}
+	}
+	return []string{p.target(mainPort)}
 }
 
-// try runs the probes, with one exec for each client.
-func (t *testbed) try(ctx context.Context, probes []*probe, a attempt) {
+// judge sets the outcome from echo's results.
+func (p *probe) judge(results map[string]echoResult) {
+	targets := p.targets()
+	r := results[targets[0]]
+	p.connected = r.Connected
+	switch {
+	case p.Kind == kindDNS:
+		if !slices.Contains(r.Addresses, p.address.String()) {
+			p.Error = cmp.Or(r.Error, fmt.Sprintf("%s is %v, not %v", targets[0], r.Addresses, p.address))
+		}
+	case p.Kind != kindPolicy:
+		p.Error = r.failure()
+	case r.Connected:
+		p.Error = "the policy denies " + targets[0] + ", but it still answers"
+	case results[targets[1]].failure() != "":
+		p.Error = "the policy allows " + targets[1] + ", but it fails: " + results[targets[1]].failure()
+	}
+}
+
+// try runs probes, with one exec for each client. flag passes their targets to echo, and patience limits each step.
+func (t *testbed) try(ctx context.Context, probes []*probe, flag string, patience time.Duration) {
 	byClient := map[*site][]*probe{}
 	for _, one := range probes {
 		byClient[one.from] = append(byClient[one.from], one)
@@ -121,24 +146,20 @@ func (t *testbed) try(ctx context.Context, probes []*probe, a attempt) {
 	each(ctx, slices.Collect(maps.Keys(byClient)), func(s *site) {
 		var targets []string
 		for _, one := range byClient[s] {
-			targets = append(targets, a.targets(one)...)
+			targets = append(targets, one.targets()...)
 		}
 		in := program{t.space.Name, s.client.Name, "echo", t.executableOn(s.node)}
-		out, err := t.exec(ctx, t.timeout+2*a.patience, in,
-			"echo", a.flag+"="+strings.Join(slices.Compact(targets), ","), "-timeout="+a.patience.String())
+		out, err := t.exec(ctx, t.timeout+2*patience, in,
+			"echo", flag+"="+strings.Join(slices.Compact(targets), ","), "-timeout="+patience.String())
 		var results map[string]echoResult
 		err = cmp.Or(err, out.decode(&results))
 		for _, one := range byClient[s] {
 			one.Error, one.Skipped = "", ""
 			if err != nil {
 				one.Skipped = err.Error()
-				continue
+			} else {
+				one.judge(results)
 			}
-			var own []echoResult
-			for _, target := range a.targets(one) {
-				own = append(own, results[target])
-			}
-			a.judge(one, own)
 		}
 	})
 }

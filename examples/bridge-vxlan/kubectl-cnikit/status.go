@@ -82,7 +82,7 @@ func (n *node) kubernetesFindings() (found []finding) {
 			Fix: "check the DaemonSet's Events, node selector and tolerations, or exclude the node with --node-selector",
 		})
 	case n.condition().Status == corev1.ConditionUnknown: // the pod's status is outdated
-	case !podReady(n.pod) || !n.reachable():
+	case !n.agentReady():
 		found = append(found, finding{
 			Level: levelNotReady, Code: codeAgentNotReady, Message: podTrouble(n.pod),
 			Fix: fmt.Sprintf("read kubectl -n %s logs %s --all-containers", n.pod.Namespace, n.Agent),

@@ -173,9 +173,8 @@ func TestAgentIsFoundByItsPodSpec(t *testing.T) {
 	c := newCluster(1)
 	c.agents[0].Spec.Containers = []corev1.Container{
 		{Name: "sidecar", Command: []string{"/proxy"}},
-		{Name: "net", Args: []string{"run", "--status-file", "/run/a", "-mtu=1400", "-socket=/run/b"}},
+		{Name: "agent", Args: []string{"run", "--status-file", "/run/a", "-mtu=1400", "-socket=/run/b"}},
 	}
-	c.agents[0].Status.ContainerStatuses[0].Name = "net"
 	c.report(t, exitOK, "-l", "app=net", "status", "-n", "net")
 	want := []string{entrypoint, "status", "--status-file", "/run/a", "-socket=/run/b", "-json", "-brief"}
 	assert.Equal(t, [][]string{want}, c.execs)

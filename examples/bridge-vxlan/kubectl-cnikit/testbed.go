@@ -12,6 +12,7 @@ import (
 	"k8s.io/apimachinery/pkg/api/resource"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/util/intstr"
+	"k8s.io/apimachinery/pkg/util/wait"
 )
 
 const (
@@ -170,16 +171,22 @@ func (t *testbed) createPolicy(ctx context.Context) error {
 }
 
 // awaitPods waits for the pods, and drops the sites where they do not start.
-func (t *testbed) awaitPods(ctx context.Context) error {
-	starting := func(pod *corev1.Pod) bool { return pod.Status.Phase != corev1.PodFailed && !podReady(pod) }
-	for end := time.Now().Add(2 * t.timeout); ; {
-		if err := t.refreshPods(ctx); err != nil {
-			return err
-		}
-		waiting := slices.ContainsFunc(t.sites, func(s *site) bool { return starting(s.client) || starting(s.server) })
-		if !waiting || !pause(ctx, end) {
-			break
-		}
+func (t *testbed) awaitPods(ctx context.Context) (err error) {
+	starting := func(pod corev1.Pod) bool { return pod.Status.Phase != corev1.PodFailed && !podReady(&pod) }
+	var pods []corev1.Pod
+	poll(ctx, 2*t.timeout, func() bool {
+		pods, err = list[corev1.Pod](ctx, &t.api, t.space.Name, "pods", "", "")
+		return err != nil || !slices.ContainsFunc(pods, starting)
+	})
+	if err != nil {
+		return err
+	}
+	current := map[string]corev1.PodStatus{}
+	for _, pod := range pods {
+		current[pod.Name] = pod.Status
+	}
+	for _, s := range t.sites {
+		s.client.Status, s.server.Status = current[s.client.Name], current[s.server.Name]
 	}
 	idle := filter(t.sites, func(s *site) bool { return s.unreadyPod() != nil })
 	if len(idle) == 0 {
@@ -203,26 +210,10 @@ func (s *site) unreadyPod() *corev1.Pod {
 	return nil
 }
 
-func (t *testbed) refreshPods(ctx context.Context) error {
-	pods, err := list[corev1.Pod](ctx, &t.api, t.space.Name, "pods", "", "")
-	current := map[string]corev1.PodStatus{}
-	for _, pod := range pods {
-		current[pod.Name] = pod.Status
-	}
-	for _, s := range t.sites {
-		s.client.Status, s.server.Status = current[s.client.Name], current[s.server.Name]
-	}
-	return err
-}
-
-// pause waits a moment, and reports whether there is time for another attempt.
-func pause(ctx context.Context, end time.Time) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(pollInterval):
-		return time.Now().Before(end)
-	}
+// poll calls done until it returns true or the time is over, and at least once. The caller sees what remains undone.
+func poll(ctx context.Context, limit time.Duration, done func() bool) {
+	condition := func(context.Context) (bool, error) { return done(), nil }
+	_ = wait.PollUntilContextTimeout(ctx, pollInterval, limit, true, condition)
 }
 
 func pointer[T any](value T) *T { return &value }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -105,10 +104,7 @@ func (t *testbed) tryPods(ctx context.Context) []*probe {
 	if len(probes) == 0 {
 		t.report.miss("all traffic, because the test pods have no IPs")
 	}
-	t.try(ctx, probes, attempt{"-to", podPatience, mainTarget, func(one *probe, results []echoResult) {
-		one.Error = results[0].failure()
-		one.connected = results[0].Connected
-	}})
+	t.try(ctx, probes, "-to", podPatience)
 	var transfers []*probe
 	for _, one := range filter(probes, func(one *probe) bool { return one.connected }) {
 		transfer := one.next(kindTransfer)
@@ -122,8 +118,6 @@ func (t *testbed) tryPods(ctx context.Context) []*probe {
 	return filter(transfers, (*probe).passed)
 }
 
-func mainTarget(one *probe) []string { return []string{one.target(mainPort)} }
-
 func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
 	t.say("Trying Services")
 	if size := len(t.sites); size > mostServices {
@@ -131,17 +125,13 @@ func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
 	}
 	var probes []*probe
 	for _, path := range filter(paths, func(path *probe) bool { return path.to.service != nil }) {
-		for _, ip := range path.to.service.Spec.ClusterIPs {
-			if address, err := netip.ParseAddr(ip); err == nil && familyOf(address) == path.Family {
-				one := path.next(kindService)
-				one.address = address
-				probes = append(probes, one)
-			}
+		one := path.next(kindService)
+		one.address = addressOf(path.Family, path.to.service.Spec.ClusterIPs)
+		if one.address.IsValid() {
+			probes = append(probes, one)
 		}
 	}
-	t.try(ctx, probes, attempt{"-to", servicePatience, mainTarget, func(one *probe, results []echoResult) {
-		one.Error = results[0].failure()
-	}})
+	t.try(ctx, probes, "-to", servicePatience)
 	t.report.Probes = append(t.report.Probes, probes...)
 }
 
@@ -168,12 +158,7 @@ func (t *testbed) tryDNS(ctx context.Context) error {
 			probes = append(probes, one)
 		}
 	}
-	name := func(one *probe) []string { return []string{one.to.service.Name + "." + t.space.Name + ".svc"} }
-	t.try(ctx, probes, attempt{"-resolve", servicePatience, name, func(one *probe, results []echoResult) {
-		if r := results[0]; !slices.Contains(r.Addresses, one.address.String()) {
-			one.Error = cmp.Or(r.Error, fmt.Sprintf("%s is %v, not %v", name(one)[0], r.Addresses, one.address))
-		}
-	}})
+	t.try(ctx, probes, "-resolve", servicePatience)
 	each(ctx, filter(probes, (*probe).failed), func(one *probe) {
 		t.excuseDenial(ctx, one, "kube-system/"+servers[0].Name, "53/udp")
 	})
@@ -205,23 +190,12 @@ func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 	if err := t.createPolicy(ctx); err != nil {
 		return err
 	}
-	both := func(one *probe) []string { return []string{one.target(mainPort), one.target(controlPort)} }
-	round := attempt{"-to", denialPatience, both, func(one *probe, results []echoResult) {
-		one.connected = results[0].Connected
-		if one.connected {
-			one.Error = "the policy denies " + one.target(mainPort) + ", but it still answers"
-		} else if failure := results[1].failure(); failure != "" {
-			one.Error = "the policy allows " + one.target(controlPort) + ", but it fails: " + failure
-		}
-	}}
 	pending := probes
-	for end := time.Now().Add(cmp.Or(t.policyPatience, t.timeout/2)); ; {
-		t.try(ctx, pending, round)
+	poll(ctx, cmp.Or(t.policyPatience, t.timeout/2), func() bool {
+		t.try(ctx, pending, "-to", denialPatience)
 		pending = filter(pending, (*probe).failed)
-		if len(pending) == 0 || !pause(ctx, end) {
-			break
-		}
-	}
+		return len(pending) == 0
+	})
 	each(ctx, pending, func(one *probe) { t.excusePolicy(ctx, one) })
 	t.report.Probes = append(t.report.Probes, probes...)
 	return nil
