@@ -40,6 +40,10 @@ b +192.0.2.2 +10.244.2.0/24,fd00:2::/64 +tunnel +\w+s +-
 c +- +- +none +- +duplicate-address
 $`, h.cli(t, exitOK, "status"))
 	assert.Contains(t, h.cli(t, exitOK, "status", "-json"), `{"version":1,"node":"a"`)
+	brief := h.cli(t, exitOK, "status", "-json", "-brief") // for kubectl-cnikit
+	assert.Contains(t, brief, `"problems":[{`)
+	assert.NotContains(t, brief, `"nodes":`)
+	assert.JSONEq(t, `{"127.0.0.1":{"addresses":["127.0.0.1"]}}`, h.exits(t, exitOK, "echo", "-resolve=127.0.0.1"))
 
 	h.serves(t, "/debug/pprof/goroutine", "404 ")
 	h.serves(t, "/status", "404 ")
