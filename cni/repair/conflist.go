@@ -61,6 +61,12 @@ func attacher(plugins []plugin, bridge string) plugin {
 	return plugins[max(i, 0)]
 }
 
+// marksPorts reports whether the plugin is package bridge. A program may install it as NAME-bridge; then the key
+// readyFile, which other bridge plugins lack, tells it from a stranger's.
+func (p plugin) marksPorts() bool {
+	return p.kind == "cnikit-bridge" || strings.HasSuffix(p.kind, "-bridge") && p.ReadyFile != ""
+}
+
 // subnets returns the subnets of the ranges.
 func (p plugin) subnets() (all []netip.Prefix) {
 	for _, r := range p.ranges {

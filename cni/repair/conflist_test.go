@@ -36,6 +36,24 @@ func TestWantedBridge(t *testing.T) {
 	}
 }
 
+// If the plugin marks its ports, one without a mark belongs to another program, and keeps its MTU.
+func TestPluginsThatMarkTheirPorts(t *testing.T) {
+	t.Parallel()
+	bridge, port := netif.Link{Index: 2, Alias: bridgeMark}, netif.Link{Name: "veth0", Master: 2}
+	for conflist, isPod := range map[string]bool{
+		`{"type": "cnikit-bridge"}`:                       false,
+		`{"type": "mynet-bridge", "readyFile": "/ready"}`: false,
+		`{"type": "acme-bridge"}`:                         true,
+		`{"type": "bridge", "readyFile": "/ready"}`:       true,
+	} {
+		k := NewKeeper(Config{Network: "pods", Bridge: "cni0"})
+		k.SetConflist([]byte(conflist), nil)
+		store := mtuStore{"cni0", "pods", &k.marksPorts}
+		assert.Equal(t, isPod, store.isPod(port, bridge), conflist)
+		assert.True(t, store.isPod(port, netif.Link{Index: 2}), "%s has not made the bridge", conflist)
+	}
+}
+
 // A port that joins the bridge again keeps the settings that isolate its pod.
 func TestWantedPorts(t *testing.T) {
 	t.Parallel()

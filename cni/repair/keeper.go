@@ -48,7 +48,7 @@ type Keeper struct {
 	madeFor []netip.Prefix            // its Pod CIDRs that the node still has
 	trigger func(...reconcile.Target) // of Watch
 
-	marksPorts atomic.Bool                 // the conflist has cnikit-bridge
+	marksPorts atomic.Bool                 // the conflist has our bridge plugin
 	wanted     atomic.Pointer[bridgeState] // nil before the first conflist
 }
 
@@ -89,7 +89,7 @@ func (k *Keeper) SetConflist(conflist []byte, podCIDRs []netip.Prefix) {
 	k.setting.Lock()
 	defer k.setting.Unlock()
 	k.plugins, k.madeFor = plugins, slices.Clone(podCIDRs)
-	k.marksPorts.Store(slices.ContainsFunc(plugins, func(p plugin) bool { return p.kind == "cnikit-bridge" }))
+	k.marksPorts.Store(slices.ContainsFunc(plugins, plugin.marksPorts))
 	k.wantBridge()
 	key := cmp.Or(k.config.Bridge, k.config.Network)
 	k.podMTU.Replace(map[string]mtuRange{key: {least: main.MTU, most: main.MTU, wanted: true}})

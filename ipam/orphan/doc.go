@@ -11,7 +11,8 @@
 //   - no network namespace has an address of its container. Judge reads the namespaces that have a process, an open
 //     file or a mount, and those at the other end of the host's veth and netkit pairs;
 //   - no pair of the host leads to a namespace that the caller cannot see, which shows that it may miss others, too.
-//     For the plugins bridge and ptp it is enough that the kernel shows the addresses behind the pair.
+//     For the plugins bridge and ptp it is enough that the kernel shows the addresses behind the pair. This
+//     includes NAME-bridge and NAME-ptp, if the host has a marked pair of the network.
 //
 // Judge changes nothing, and reads neither leases nor caches. Read the leases first and the runtime's list after them,
 // in the order of an ADD; then free an orphan by a DEL, or with Release of an [ipam.Tx]. Run it as root in the host's

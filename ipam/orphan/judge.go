@@ -86,11 +86,6 @@ func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict,
 	return verdicts, nil
 }
 
-// paired reports whether the plugin connects each container to the host by a pair.
-func (n Network) paired() bool {
-	return slices.Contains([]string{"bridge", "ptp", "cnikit-bridge", "cnikit-ptp"}, n.Plugin)
-}
-
 type scanResult struct {
 	addresses map[netip.Addr]string // the namespace with each address
 	// the host's interface of each attachment of the network, also under its container alone

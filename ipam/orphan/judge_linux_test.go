@@ -86,7 +86,15 @@ func TestHiddenContainer(t *testing.T) {
 	require.NoError(t, pod.Close())
 
 	require.Equal(t, []State{InUse, Orphan}, states(t, host, Network{Plugin: "bridge"}, hidden, gone))
-	require.Equal(t, []State{InUse, Unknown}, states(t, host, Network{Plugin: "macvlan"}, hidden, gone))
+
+	// A program's own name for one of our plugins counts only with the proof of a marked pair.
+	require.NoError(t, node.Named("veth0").SetAlias("cnikit-ptp:pods:hidden:eth0"))
+	for n, want := range map[[2]string]State{
+		{"pods", "mynet-bridge"}: Orphan, {"pods", "mynet-ptp"}: Orphan,
+		{"pods", "macvlan"}: Unknown, {"other", "acme-ptp"}: Unknown,
+	} {
+		require.Equal(t, []State{InUse, want}, states(t, host, Network{Name: n[0], Plugin: n[1]}, hidden, gone), n)
+	}
 }
 
 // Any process may close a descriptor of a namespace, and reuse its number, while the scan looks at it.

@@ -49,6 +49,7 @@ func scan(n Network) (scanResult, error) {
 		return scanResult{}, err
 	}
 	seen := scanResult{addresses: s.found, marks: map[ipam.Owner]string{}}
+	paired := n.paired(own)
 	for _, l := range own {
 		if o, marked := netif.ParseOwner(l.Alias); marked && o.Network == n.Name {
 			seen.marks[ipam.Owner{ContainerID: o.ContainerID, IfName: o.IfName}] = l.Name
@@ -57,11 +58,24 @@ func scan(n Network) (scanResult, error) {
 		if !l.Paired() || s.reached[l.Index] {
 			continue
 		}
-		if shown := s.behind(l.Name); (!shown || !n.paired()) && !l.isUplink(n.Subnets) {
+		if shown := s.behind(l.Name); (!shown || !paired) && !l.isUplink(n.Subnets) {
 			seen.hidden = l.Name
 		}
 	}
 	return seen, nil
+}
+
+// paired reports whether the plugin connects each container to the host by a pair. A name such as mynet-ptp may be a
+// stranger's, so it counts only if one of the links is a marked pair of the network.
+func (n Network) paired(links []link) bool {
+	if slices.Contains([]string{"bridge", "ptp", "cnikit-bridge", "cnikit-ptp"}, n.Plugin) {
+		return true
+	}
+	named := strings.HasSuffix(n.Plugin, "-bridge") || strings.HasSuffix(n.Plugin, "-ptp")
+	return named && slices.ContainsFunc(links, func(l link) bool {
+		owner, marked := netif.ParseOwner(l.Alias)
+		return marked && owner.Network == n.Name && l.Paired()
+	})
 }
 
 // behind notes the addresses at the other end of a pair of the host, and reports whether the kernel shows them.
