@@ -148,6 +148,9 @@ func (s Settings) typeOf(ours string) string {
 	return ours
 }
 
+// Is reports whether a type names one of our plugins, by our name or by the program's.
+func (s Settings) Is(kind, ours string) bool { return kind == ours || kind == s.typeOf(ours) }
+
 // startsWithOwn reports whether the first plugin is the program's own bridge or ptp.
 func (s Settings) startsWithOwn() bool {
 	first := s.First()

@@ -64,6 +64,20 @@ func TestPodsWaitForTheAgentAfterAReboot(t *testing.T) {
 	assert.NotContains(t, made(t, newKeeper(t, templateOf(older+`,"addNeedsReady":false}`)), Services{}), key)
 }
 
+func TestTheProgramsNamesForOurPluginsGetTheSameKeys(t *testing.T) {
+	const plugins = `{"type":"NAME-bridge","ipMasq":true,"readyFile":{{json .ReadyFile}}},{"type":"NAME-bandwidth"}`
+	handler := portmap.Plugin().Handler()
+	for name, ours := range map[string]bool{"cnikit": true, "agent": true, "acme": false} {
+		k := newKeeper(t, templateOf(strings.ReplaceAll(plugins, "NAME", name)), func(s *Settings) {
+			s.Builtin, s.Bandwidth = cni.Builtin{"agent-bridge": handler, "agent-bandwidth": handler}, true
+		})
+		content := made(t, k, Services{})
+		assert.Equal(t, ours, strings.Contains(content, "rulesDir"), content)
+		assert.Equal(t, ours, strings.Contains(content, "addNeedsReady"), content)
+		assert.Equal(t, ours, strings.Count(content, `-bandwidth"`) == 1, content)
+	}
+}
+
 func TestATemplateReplacesTheDefault(t *testing.T) {
 	require.Contains(t, made(t, newKeeper(t, ""), Services{}), BridgeType, "a ConfigMap may be optional")
 

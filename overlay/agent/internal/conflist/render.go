@@ -109,9 +109,8 @@ func (s Settings) withAgentKeys(conflist []byte) ([]byte, error) {
 		}
 		text, _ := json.Marshal(plugin) // was decoded before
 		_ = json.Unmarshal(text, &keys) // a key of another form belongs to another plugin
-		ours := Keys{Type: keys.Type}.Ours()
-		ports := keys.Type == portmapType || keys.Type == s.typeOf(portmapType)
-		if ports || ours && (keys.IPMasq || keys.MACSpoofChk) { // it writes rules
+		ours := s.Is(keys.Type, BridgeType) || s.Is(keys.Type, PTPType)
+		if s.Is(keys.Type, portmapType) || ours && (keys.IPMasq || keys.MACSpoofChk) { // it writes rules
 			plugin["rulesDir"], changed = dir, true
 		}
 		if ours && bytes.Equal(plugin["readyFile"], statusFile) && plugin["addNeedsReady"] == nil {
@@ -314,17 +313,17 @@ func (s Settings) withBandwidth(conflist []byte) ([]byte, error) {
 	}
 	return editList(conflist, func(plugins []json.RawMessage) ([]json.RawMessage, bool) {
 		ours := chained(s.typeOf(bandwidthType), "bandwidth")
-		return append(plugins, ours), !slices.ContainsFunc(plugins, limitsBandwidth)
+		return append(plugins, ours), !slices.ContainsFunc(plugins, s.limitsBandwidth)
 	})
 }
 
-func limitsBandwidth(plugin json.RawMessage) bool {
+func (s Settings) limitsBandwidth(plugin json.RawMessage) bool {
 	var keys struct {
 		Type         string
 		Capabilities struct{ Bandwidth bool }
 	}
 	_ = json.Unmarshal(plugin, &keys) // a key of another form belongs to another plugin
-	return keys.Capabilities.Bandwidth || keys.Type == bandwidthType || keys.Type == "bandwidth"
+	return keys.Capabilities.Bandwidth || s.Is(keys.Type, bandwidthType) || keys.Type == "bandwidth"
 }
 
 // ignoredLimits returns a warning if other means install the plugins, and have omitted the one for bandwidth: it would

@@ -241,7 +241,8 @@ func (c Config) Apply(ctx context.Context, t overlay.Topology, carries bool) (St
 // adopt marks the bridge after flannel's last pod, so that the agent repairs it and uninstall removes it. An earlier
 // mark would exclude these pods from changes of the MTU.
 func (c Config) adopt(s State) error {
-	if s.bridge.Kind != "bridge" || s.bridge.Alias != "" || s.OldPods > 0 || c.Files.First().Type != conflist.BridgeType {
+	ours := c.Files.Is(c.Files.First().Type, conflist.BridgeType)
+	if s.bridge.Kind != "bridge" || s.bridge.Alias != "" || s.OldPods > 0 || !ours {
 		return nil
 	}
 	ns, err := netif.Current()

@@ -16,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/ipam/orphan"
@@ -127,7 +128,7 @@ func incompleteReason(list *chain.List, all []*attachment) string {
 			}
 		}
 	}
-	if !listed && !first.Ours() {
+	if !listed && !marksLinks(first, list.Name, links) {
 		return "the runtime does not list any pod of the network"
 	}
 	master, bridged := host.Named(links, first.Bridge)
@@ -138,6 +139,13 @@ func incompleteReason(list *chain.List, all []*attachment) string {
 		}
 	}
 	return ""
+}
+
+// marksLinks reports whether each pod of a plugin shows as a marked link. A name such as mynet-ptp may be a stranger's,
+// so it counts only if the network has such a link.
+func marksLinks(p conflist.Keys, network string, links []netif.Link) bool {
+	named := strings.HasSuffix(p.Type, "-bridge") || strings.HasSuffix(p.Type, "-ptp")
+	return p.Ours() || named && host.CountPods(network, links) > 0
 }
 
 // leaseDirs returns the data directories of the IPAM plugins that use the format of host-local.

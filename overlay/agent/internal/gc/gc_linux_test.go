@@ -11,6 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
 
@@ -21,6 +23,15 @@ func TestCheckSkipsANamespaceThatIsNotMounted(t *testing.T) {
 	result, reason := Settings{}.checkOne(t.Context(), &chain.List{}, &attachment{cached: &chain.Cached{}, netns: netns})
 	require.Equal(t, resultSkipped, result)
 	require.Contains(t, reason, "not mounted")
+}
+
+func TestAnotherNameOfOurPluginsNeedsAMarkedLink(t *testing.T) {
+	links := []netif.Link{{Alias: "cnikit-ptp:pods:web:eth0"}}
+	for kind, want := range map[string]bool{"mynet-ptp": true, "mynet-bridge": true, "bridge": false, "macvlan": false} {
+		require.Equal(t, want, marksLinks(conflist.Keys{Type: kind}, "pods", links), kind)
+		require.False(t, marksLinks(conflist.Keys{Type: kind}, "other", links), kind)
+	}
+	require.True(t, marksLinks(conflist.Keys{Type: conflist.PTPType}, "pods", nil))
 }
 
 func TestTheWaitForLockedLeasesIsLimited(t *testing.T) {
