@@ -67,7 +67,7 @@ setup-e2e: # only root can run that tier
 .PHONY: build
 build: setup ## Build every executable into bin/.
 	@mkdir -p $(BIN)
-	CGO_ENABLED=0 $(GO) build -o $(BIN)/ ./examples/bridge-vxlan/cnikit-* ./examples/datapath-extension ./examples/inspect-leases ./examples/run-network
+	CGO_ENABLED=0 $(GO) build -o $(BIN)/ ./examples/bridge-vxlan/cnikit-* ./examples/bridge-vxlan/kubectl-cnikit ./examples/datapath-extension ./examples/inspect-leases ./examples/run-network
 	CGO_ENABLED=0 $(NEWGO) build -C internal/test/interop -o $(CURDIR)/$(BIN)/cnitool github.com/containernetworking/cni/cnitool
 
 .PHONY: lab
@@ -88,8 +88,8 @@ release: releaser ## Write the files of a release to dist/ (VERSION=v0.1.0; REGI
 	@$(CACHE)/release dist $(RELEASE_FLAGS)
 image: releaser ## Write the image to cnikit.tar, and with REGISTRY=host/path push it (ARCH=amd64).
 	@$(CACHE)/release image $(IMAGE_FLAGS)
-deploy: releaser ## Build, push and install the network into the current cluster (REGISTRY=host/path, or kind; VALUES=file).
-	@$(CACHE)/release deploy $(IMAGE_FLAGS) -namespace "$${NAMESPACE:-kube-system}" -values "$$VALUES" -- $(HELMFLAGS)
+deploy: releaser ## Build, push, install and test the network in the current cluster (REGISTRY=host/path, or kind; VALUES=file; SKIP_TEST=yes).
+	@$(CACHE)/release deploy $(IMAGE_FLAGS) -namespace "$${NAMESPACE:-kube-system}" -values "$$VALUES" -skip-test "$$SKIP_TEST" -- $(HELMFLAGS)
 releaser:
 	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools/release -o $(CURDIR)/$(CACHE)/release .
 
@@ -127,7 +127,7 @@ unit: ## Run the tests that need no root.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel generated release
+SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel generated kubectl release
 
 # These parts run the kernel tier in guests: soak-oldest-cni, soak-middle-cni and so on.
 AREAS   := cnitest cni datapath overlay agent rest
@@ -208,6 +208,8 @@ soak-flannel: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
 soak-generated: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestGeneratedNetwork$$' $(TESTFLAGS) .
+soak-kubectl: components
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKubectl$$' $(TESTFLAGS) .
 soak-release:
 	timeout 1h scripts/reproduce.sh
 

@@ -29,6 +29,7 @@ arch=$(go env GOHOSTARCH)
 mkdir bin image
 tar -xzf "cnikit-plugins-$version-linux-$arch.tar.gz" -C bin
 tar -xzf "cnisanity-$version-linux-$arch.tar.gz" -C bin
+tar -xzf "kubectl-cnikit-$version-linux-$arch.tar.gz" -C bin
 tar -xf "cnikit-image-$version.tar" -C image
 for blob in image/blobs/sha256/*; do # the layer with the same plugins has the agent of this architecture
 	if tar -xOf "$blob" bin/cnikit-bridge 2>/dev/null | cmp -s - bin/cnikit-bridge; then
@@ -39,7 +40,7 @@ bin/cnikit-agent version | grep -F " $version "
 for program in bin/cnisanity bin/cnikit-{bridge,ipam,loopback,portmap,ptp}; do
 	"$program" -version | grep -F " $version "
 done
-go version -m bin/cnikit-agent | awk '$1 == "dep" { print $2, $3 }' | while read -r module; do
-	grep -qF "$module" ../internal/tools/release/pins/go.mod || { echo "the agent has $module, which is not pinned" && exit 1; }
+go version -m bin/cnikit-agent bin/kubectl-cnikit | awk '$1 == "dep" { print $2, $3 }' | while read -r module; do
+	grep -qF "$module" ../internal/tools/release/pins/go.mod || { echo "a program has $module, which is not pinned" && exit 1; }
 done
 echo "both runs gave the same files"

@@ -36,6 +36,20 @@ func main() {
 	println(info.Main.Version)
 }
 `
+	// kubectlPlugin leaves its work to the stand-in for kubectl.
+	kubectlPlugin = `package main
+
+import (
+	"os"
+	"syscall"
+
+	_ "example.com/dependency"
+)
+
+func main() {
+	panic(syscall.Exec("/usr/bin/env", append([]string{"env", "kubectl", "cnikit"}, os.Args[1:]...), os.Environ()))
+}
+`
 	plugins = `package plugins
 
 func All() map[string]bool { return map[string]bool{"cnikit-bridge": true, "cnikit-ptp": true} }
@@ -56,6 +70,7 @@ func newClone(t *testing.T) clone {
 	for _, p := range []string{agentPackage, pluginPackage, sanityPackage} {
 		c.write(strings.TrimPrefix(p, module)+"/main.go", program)
 	}
+	c.write(strings.TrimPrefix(kubectlPackage, module)+"/main.go", kubectlPlugin)
 	c.write("examples/bridge-vxlan/plugins/plugins.go", plugins)
 	c.write("dependency/go.mod", "module example.com/dependency\n")
 	c.write("dependency/doc.go", "package dependency\n")

@@ -6,16 +6,18 @@ import (
 	"encoding/json"
 	"fmt"
 	"regexp"
+	"runtime"
 	"slices"
 	"strings"
+	"time"
 )
 
 // clientSide makes Helm 4 patch objects as Helm 3 does. Its server-side apply refuses to change a field that kubectl
 // has patched. Helm records the choice, so later upgrades of the release need no flag that Helm 3 lacks.
 const clientSide = "--server-side=false"
 
-// deploy builds the image, brings it to the nodes, and installs or upgrades the chart. It examines cluster and values
-// first, because the build takes minutes.
+// deploy builds the image, brings it to the nodes, installs or upgrades the chart, and tests the network. It examines
+// cluster and values first, because the build takes minutes.
 func (j *job) deploy(ctx context.Context) error {
 	c, err := j.examine(ctx)
 	if err != nil {
@@ -34,6 +36,11 @@ func (j *job) deploy(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if !j.skipTest {
+		if _, err := j.compile(ctx, platform{runtime.GOOS, runtime.GOARCH}, j.path("bin"), kubectlPackage); err != nil {
+			return err
+		}
+	}
 	if j.registry != "" {
 		err = j.push(ctx, image)
 	} else {
@@ -49,7 +56,7 @@ func (j *job) deploy(ctx context.Context) error {
 	return j.awaitRelease(ctx, c, helm)
 }
 
-// awaitRelease waits for the agents, or for the pods that remove the network.
+// awaitRelease waits for the agents and tests their network, or waits for the pods that remove the network.
 func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
 	out, err := j.output(ctx, helm, "status", "cnikit", "--kube-context", c.context, "-n", j.namespace, "--output=json")
 	if err != nil {
@@ -64,9 +71,13 @@ func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
 		return fmt.Errorf("read helm status: %w", err)
 	}
 	if release.Config.Uninstall {
-		return rollout{j, c.context, "cnikit-uninstall"}.await(ctx)
+		_, err := rollout{j, c.context, "cnikit-uninstall"}.await(ctx)
+		return err
 	}
-	err = rollout{j, c.context, "cnikit"}.await(ctx)
+	updated, err := rollout{j, c.context, "cnikit"}.await(ctx)
+	if updated && !j.skipTest {
+		err = j.test(ctx, c)
+	}
 	if err == nil || release.Version == 1 {
 		return err
 	}
@@ -74,6 +85,28 @@ func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
 		"  %s --kube-context %s -n %s rollback cnikit %d %s\n"+
 		"If that revision was broken too, choose an earlier one from \"helm history\"",
 		err, helm, c.context, j.namespace, release.Version-1, clientSide)
+}
+
+// test runs "kubectl cnikit test". On a first install, the Nodes and then the DNS pods become ready after the agents.
+func (j *job) test(ctx context.Context, c cluster) error {
+	fmt.Fprintln(j.stdout, "testing the network; SKIP_TEST=yes omits this")
+	for _, objects := range [][2]string{{"nodes", "kubernetes.io/os=linux"}, {"pods", "k8s-app=kube-dns"}} {
+		limited, cancel := context.WithTimeout(ctx, time.Minute) // kubectl's own timeout may apply to each object
+		// The test reports what stays unready.
+		_, _ = j.output(limited, "kubectl", "--context", c.context, "--namespace=kube-system",
+			"wait", objects[0], "--selector="+objects[1], "--for=condition=Ready", "--timeout=1m")
+		cancel()
+	}
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	// Ctrl-C reaches the test through the terminal. A second signal would end it before it has deleted its namespace.
+	cmd := j.command(context.WithoutCancel(ctx), j.path("bin/kubectl-cnikit"),
+		"test", "--context", c.context, "-n", j.namespace, "--copy-pull-secrets")
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("the agents are installed, but their test has not passed (%w); to repeat it, run:\n  %s", err, cmd)
+	}
+	return nil
 }
 
 // cluster is the target of deploy.

@@ -61,7 +61,7 @@ func withCluster(t *testing.T, kubeContext, nodes string) (clone, string) {
 // changes returns the calls since the last look that change the cluster.
 func changes(t *testing.T, tools string) (calls []string) {
 	for call := range strings.Lines(read(t, tools, "calls")) {
-		if !regexp.MustCompile(` get | config | status |--dry-run`).MatchString(call) {
+		if !regexp.MustCompile(` get | config | status | wait |--dry-run`).MatchString(call) {
 			calls = append(calls, strings.TrimSpace(call))
 		}
 	}
@@ -110,13 +110,15 @@ func TestDeployPushes(t *testing.T) {
 		"helm upgrade --install cnikit " + chartDir + " --kube-context production --namespace net --create-namespace " +
 			"--set-string image.repository=" + registry + "/cnikit,image.tag=" + tag +
 			",image.digest= --values mine.yaml --reset-values --server-side=false --set gc=true",
+		"kubectl cnikit test --context production -n net --copy-pull-secrets",
 	}, calls)
 	require.Equal(t, []string{"amd64", "arm64"}, pullPlatforms(t, registry+"/cnikit:"+tag))
 }
 
 func TestDeployLoadsIntoKind(t *testing.T) {
 	c, tools := withCluster(t, "kind-two", "amd64 amd64")
-	c.must("deploy")
+	c.must("deploy", "-skip-test=yes")
+	require.NoDirExists(t, filepath.Join(c.root, "bin"))
 	calls := changes(t, tools)
 	require.Len(t, calls, 2)
 	require.Regexp(t, `^kind load image-archive \S+ --name two$`, calls[0])
@@ -152,6 +154,7 @@ func TestDeployRefusesBeforeItChangesTheCluster(t *testing.T) {
 		"bad values":        {variable: "FAIL", value: "helm *", want: "refused by the stand-in"},
 		"bad version":       {flag: "-version=1", want: `VERSION="1"`},
 		"bad architecture":  {flag: "-arch=amd64,", want: `ARCH="amd64,"`},
+		"bad switch":        {flag: "-skip-test=maybe", want: "set SKIP_TEST to yes or no"},
 		"missing programs":  {flag: "-programs=absent", want: "PROGRAMS=absent"},
 	} {
 		t.Run(name, func(t *testing.T) {

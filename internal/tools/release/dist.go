@@ -28,7 +28,7 @@ func (j *job) dist(ctx context.Context) error {
 		return errors.New("VERSION is missing; run \"make release VERSION=v0.1.0\"")
 	}
 	j.arch = architectures
-	image, err := j.buildImage(ctx, sanityPackage)
+	image, err := j.buildImage(ctx)
 	if err != nil {
 		return err
 	}
@@ -36,7 +36,7 @@ func (j *job) dist(ctx context.Context) error {
 	if files["cnikit-image-"+j.version+".tar"], err = os.ReadFile(image.file); err != nil {
 		return err
 	}
-	if err := j.addArchives(files, image); err != nil {
+	if err := j.addArchives(ctx, files, image); err != nil {
 		return err
 	}
 	if err := j.addChart(ctx, files, image); err != nil {
@@ -60,6 +60,27 @@ func (j *job) dist(ctx context.Context) error {
 	return nil
 }
 
+// executable is a program of a release, built for one platform.
+type executable struct {
+	pkg      string
+	platform platform
+	dir      string
+}
+
+func (e executable) name() string { return path.Base(e.pkg) }
+func (e executable) file() string { return filepath.Join(e.dir, e.name()) }
+
+// tools lists the programs that are not in the image. Each gets an archive of its own.
+func (j *job) tools() (all []executable) {
+	for arch := range strings.SplitSeq(j.arch, ",") {
+		all = append(all,
+			executable{sanityPackage, platform{"linux", arch}, j.bin(arch)},
+			executable{kubectlPackage, platform{"linux", arch}, j.bin(arch)},
+			executable{kubectlPackage, platform{"darwin", arch}, filepath.Join(j.work, "darwin", arch)})
+	}
+	return all
+}
+
 func (j *job) replaceDist(files map[string][]byte) error {
 	dir := filepath.Join(j.work, "dist")
 	if err := os.Mkdir(dir, 0o755); err != nil {
@@ -76,11 +97,16 @@ func (j *job) replaceDist(files map[string][]byte) error {
 	return os.Rename(dir, j.path("dist"))
 }
 
-// addArchives adds the plugins and cnisanity of each architecture. The plugins are the files of the image without
+// addArchives adds the plugins and the tools of each platform. The plugins are the files of the image without
 // the agent. They are not in a directory, so that tar unpacks them into /opt/cni/bin and keeps its permissions.
-func (j *job) addArchives(files map[string][]byte, image built) error {
+func (j *job) addArchives(ctx context.Context, files map[string][]byte, image built) error {
 	license, err := os.ReadFile(j.path("LICENSE"))
 	if err != nil {
+		return err
+	}
+	add := func(name string, p platform, a archive) (err error) {
+		a["LICENSE"] = member{content: license}
+		files[fmt.Sprintf("%s-%s-%s-%s.tar.gz", name, j.version, p.os, p.arch)], err = a.pack()
 		return err
 	}
 	content, _, err := openImage(image.file, j.work)
@@ -93,17 +119,20 @@ func (j *job) addArchives(files map[string][]byte, image built) error {
 			return err
 		}
 		delete(plugins, path.Base(agentPackage))
-		sanity, err := os.ReadFile(filepath.Join(j.bin(arch), "cnisanity"))
+		if err := add("cnikit-plugins", platform{"linux", arch}, plugins); err != nil {
+			return err
+		}
+	}
+	for _, tool := range j.tools() {
+		if _, err := j.compile(ctx, tool.platform, tool.dir, tool.pkg); err != nil {
+			return err
+		}
+		program, err := os.ReadFile(tool.file())
 		if err != nil {
 			return err
 		}
-		for name, a := range map[string]archive{
-			"cnikit-plugins": plugins, "cnisanity": {"cnisanity": {content: sanity, program: true}},
-		} {
-			a["LICENSE"] = member{content: license}
-			if files[fmt.Sprintf("%s-%s-linux-%s.tar.gz", name, j.version, arch)], err = a.pack(); err != nil {
-				return err
-			}
+		if err := add(tool.name(), tool.platform, archive{tool.name(): {content: program, program: true}}); err != nil {
+			return err
 		}
 	}
 	return nil

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"runtime/debug"
 	"strings"
 	"syscall"
 	"testing"
@@ -51,8 +52,10 @@ func TestDist(t *testing.T) {
 			"cnikit-plugins-v0.1.0-linux-amd64.tar.gz", "cnikit-plugins-v0.1.0-linux-arm64.tar.gz",
 			"cnikit-v0.1.0.cdx.json", "cnikit.yaml",
 			"cnisanity-v0.1.0-linux-amd64.tar.gz", "cnisanity-v0.1.0-linux-arm64.tar.gz",
+			"kubectl-cnikit-v0.1.0-darwin-amd64.tar.gz", "kubectl-cnikit-v0.1.0-darwin-arm64.tar.gz",
+			"kubectl-cnikit-v0.1.0-linux-amd64.tar.gz", "kubectl-cnikit-v0.1.0-linux-arm64.tar.gz",
 		}, names(t, dist))
-		require.Equal(t, 8, strings.Count(execute(t, dist, "sha256sum", "--check", "SHA256SUMS"), ": OK"))
+		require.Equal(t, 12, strings.Count(execute(t, dist, "sha256sum", "--check", "SHA256SUMS"), ": OK"))
 		require.Empty(t, c.git("status", "--porcelain"))
 		require.Empty(t, names(t, filepath.Join(c.root, ".cache")))
 	})
@@ -73,6 +76,19 @@ func TestDist(t *testing.T) {
 					require.Equal(t, "v0.1.0", execute(t, dir, file))
 				}
 			}
+		}
+	})
+	t.Run("the kubectl plugin is built for each platform", func(t *testing.T) {
+		for _, p := range []platform{{"linux", "amd64"}, {"linux", "arm64"}, {"darwin", "amd64"}, {"darwin", "arm64"}} {
+			dir := t.TempDir()
+			execute(t, dir, "tar", "-xzf", filepath.Join(dist, "kubectl-cnikit-v0.1.0-"+p.os+"-"+p.arch+".tar.gz"))
+			require.Equal(t, []string{"LICENSE", "kubectl-cnikit"}, names(t, dir))
+			execute(t, dir, "test", "-x", "kubectl-cnikit")
+			info, err := buildinfo.ReadFile(filepath.Join(dir, "kubectl-cnikit"))
+			require.NoError(t, err)
+			require.Equal(t, "v0.1.0", info.Main.Version)
+			require.Equal(t, "v1.2.0", info.Deps[0].Version)
+			require.Subset(t, info.Settings, []debug.BuildSetting{{Key: "GOOS", Value: p.os}, {Key: "GOARCH", Value: p.arch}})
 		}
 	})
 	t.Run("chart and manifest name the image", func(t *testing.T) {
@@ -97,11 +113,11 @@ func TestDist(t *testing.T) {
 		for _, component := range *bom.Components {
 			components[component.BOMRef] = component
 		}
-		require.Len(t, components, 2*3+2)
+		require.Len(t, components, 2*5+2)
 		require.Contains(t, components, "pkg:golang/example.com/dependency@v1.2.0")
 		sum := sha256.Sum256([]byte(read(t, extract(t, dist, "arm64"), "cnikit-bridge")))
 		require.Equal(t, fmt.Sprintf("%x", sum), (*components["linux/arm64/cnikit-bridge"].Hashes)[0].Value)
-		require.Len(t, *bom.Dependencies, 2*3+1)
+		require.Len(t, *bom.Dependencies, 2*5+1)
 		for _, d := range *bom.Dependencies {
 			require.NotEmpty(t, *d.Dependencies)
 			for _, ref := range *d.Dependencies {

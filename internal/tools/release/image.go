@@ -22,12 +22,18 @@ const (
 	pinsDir = "internal/tools/release/pins"
 	mkimage = "./examples/bridge-vxlan/deploy/mkimage"
 
-	agentPackage  = module + "/examples/bridge-vxlan/cnikit-agent"
-	pluginPackage = module + "/examples/bridge-vxlan/cnikit-bridge" // contains every plugin
-	sanityPackage = module + "/cni/cnitest/cnisanity"
+	agentPackage   = module + "/examples/bridge-vxlan/cnikit-agent"
+	pluginPackage  = module + "/examples/bridge-vxlan/cnikit-bridge" // contains every plugin
+	sanityPackage  = module + "/cni/cnitest/cnisanity"
+	kubectlPackage = module + "/examples/bridge-vxlan/kubectl-cnikit"
 
 	architectures = "amd64,arm64" // of a release
 )
+
+// platform is the target of a build, in Go's names.
+type platform struct{ os, arch string }
+
+func (p platform) String() string { return p.os + "/" + p.arch }
 
 // built is an image in a file.
 type built struct{ file, repository, tag string }
@@ -67,9 +73,9 @@ func (j *job) push(ctx context.Context, image built) error {
 	return err
 }
 
-// buildImage builds the programs of the image and further packages, and writes the image. Without a version, the tag
-// follows the content, because a node does not pull a tag that it already has.
-func (j *job) buildImage(ctx context.Context, further ...string) (built, error) {
+// buildImage builds the programs of the image, and writes the image. Without a version, the tag follows the content,
+// because a node does not pull a tag that it already has.
+func (j *job) buildImage(ctx context.Context) (built, error) {
 	image := built{
 		file: filepath.Join(j.work, "image.tar"), repository: cmp.Or(j.registry, "localhost") + "/cnikit", tag: j.version,
 	}
@@ -83,9 +89,17 @@ func (j *job) buildImage(ctx context.Context, further ...string) (built, error) 
 	if j.programs == "" {
 		j.programs = filepath.Join(j.work, "bin")
 		version = j.stamp(ctx)
-		toolchain, err := j.compile(ctx, version, append([]string{agentPackage, pluginPackage}, further...))
-		if err != nil {
-			return built{}, err
+		archs := strings.Split(j.arch, ",")
+		if slices.Contains(archs, "") {
+			return built{}, fmt.Errorf("ARCH=%q: has an empty name; write it as %s", j.arch, architectures)
+		}
+		var toolchain string
+		for _, arch := range archs {
+			var err error
+			toolchain, err = j.compile(ctx, platform{"linux", arch}, j.bin(arch), agentPackage, pluginPackage)
+			if err != nil {
+				return built{}, err
+			}
 		}
 		env = append(env, "GOTOOLCHAIN="+toolchain) // the output of gzip depends on the version
 	}
@@ -171,28 +185,27 @@ func (j *job) bin(arch string) string {
 	return filepath.Join(dir, arch)
 }
 
-// compile builds packages with the pinned Go and the pinned dependencies. It overrides the settings of the user that
-// would change the result, and returns the name of that Go.
-func (j *job) compile(ctx context.Context, stamp string, packages []string) (string, error) {
-	archs := strings.Split(j.arch, ",")
-	if slices.Contains(archs, "") {
-		return "", fmt.Errorf("ARCH=%q: has an empty name; write it as %s", j.arch, architectures)
-	}
+// compile builds packages into dir with the pinned Go and the pinned dependencies. It overrides the settings of the
+// user that would change the result, and returns the name of that Go.
+func (j *job) compile(ctx context.Context, p platform, dir string, packages ...string) (string, error) {
+	stamp := j.stamp(ctx)
 	modFile, toolchain, err := j.writeModule(stamp)
 	if err != nil {
 		return "", err
 	}
-	for _, arch := range archs {
-		fmt.Fprintf(j.stdout, "building %s for linux/%s with %s\n", stamp, arch, toolchain)
-		args := []string{"build", "-C", pinsDir, "-modfile", modFile, "-ldflags=-s -w", "-o", j.bin(arch) + "/"}
-		cmd := j.command(ctx, "go", append(args, packages...)...)
-		cmd.Env = append(os.Environ(), "GOTOOLCHAIN="+toolchain, "GOFLAGS=-trimpath -buildvcs=false -mod=readonly",
-			"GOOS=linux", "GOARCH="+arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0",
-			"GOWORK=off", "GOEXPERIMENT=", "GOFIPS140=off")
-		if err := cmd.Run(); err != nil {
-			return "", fmt.Errorf("build for linux/%s: %w; if the messages above ask for an update of go.mod, run \"make tidy\"",
-				arch, err)
-		}
+	var names []string
+	for _, name := range packages {
+		names = append(names, filepath.Base(name))
+	}
+	fmt.Fprintf(j.stdout, "building %s %s for %s with %s\n", strings.Join(names, ", "), stamp, p, toolchain)
+	args := []string{"build", "-C", pinsDir, "-modfile", modFile, "-ldflags=-s -w", "-o", dir + "/"}
+	cmd := j.command(ctx, "go", append(args, packages...)...)
+	cmd.Env = append(os.Environ(), "GOTOOLCHAIN="+toolchain, "GOFLAGS=-trimpath -buildvcs=false -mod=readonly",
+		"GOOS="+p.os, "GOARCH="+p.arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0",
+		"GOWORK=off", "GOEXPERIMENT=", "GOFIPS140=off")
+	if err := cmd.Run(); err != nil {
+		return "", fmt.Errorf("build for %s: %w; if the messages above ask for an update of go.mod, run \"make tidy\"",
+			p, err)
 	}
 	return toolchain, nil
 }

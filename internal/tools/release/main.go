@@ -3,7 +3,7 @@
 //
 //	release dist FLAGS                 writes the files of a release to dist/
 //	release image FLAGS                writes cnikit.tar, and pushes it if a registry is named
-//	release deploy FLAGS [-- HELM...]  installs the network into the cluster of the current kubeconfig
+//	release deploy FLAGS [-- HELM...]  installs the network into the cluster of the current kubeconfig, and tests it
 //	release push FILE IMAGE            pushes an image file of mkimage or of a release, and prints the digest
 //	release registry ADDRESS           serves an empty registry on loopback for tests, and prints its address
 //
@@ -49,6 +49,7 @@ type job struct {
 	namespace string
 	values    string // a file for helm
 	helmFlags []string
+	skipTest  bool
 }
 
 func run(ctx context.Context, root string, args []string, stdout, stderr io.Writer) error {
@@ -88,6 +89,13 @@ func (j *job) parse(command string, args []string) error {
 	if command == "deploy" {
 		f.StringVar(&j.namespace, "namespace", "kube-system", "NAMESPACE of the agents")
 		f.StringVar(&j.values, "values", "", "file with VALUES of the chart")
+		f.Func("skip-test", "SKIP_TEST: yes omits the test of the network", func(value string) error {
+			j.skipTest = value == "yes"
+			if !j.skipTest && value != "" && value != "no" {
+				return errors.New("set SKIP_TEST to yes or no")
+			}
+			return nil
+		})
 	}
 	if err := f.Parse(args); err != nil {
 		return err

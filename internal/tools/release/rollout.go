@@ -39,8 +39,9 @@ type progress struct {
 	Available  int `json:"numberAvailable"`
 }
 
-// await returns nil when the rollout is complete, and its cause when it has stalled.
-func (r rollout) await(ctx context.Context) error {
+// await reports whether all pods are updated, which the strategy OnDelete leaves to the user. If the rollout stalls,
+// the error has the cause.
+func (r rollout) await(ctx context.Context) (updated bool, err error) {
 	seen := map[progress]bool{} // a pod that flaps makes no progress
 	progressed, active := time.Now(), time.Now()
 	for {
@@ -51,7 +52,7 @@ func (r rollout) await(ctx context.Context) error {
 			progressed, active = time.Now(), time.Now()
 			done := r.report(ds)
 			if done {
-				return nil
+				return ds.Status.Updated >= ds.Status.Desired, nil
 			}
 		}
 		pause := time.Second
@@ -64,12 +65,12 @@ func (r rollout) await(ctx context.Context) error {
 			if time.Since(active) >= stallLimit || time.Since(progressed) >= pullLimit {
 				stalled := fmt.Errorf("the rollout of %s has made no progress for %v:\n%s",
 					r.name, time.Since(progressed).Round(time.Second), r.causes(ctx, pods))
-				return errors.Join(stalled, err, listErr)
+				return false, errors.Join(stalled, err, listErr)
 			}
 		}
 		select {
 		case <-ctx.Done():
-			return ctx.Err()
+			return false, ctx.Err()
 		case <-time.After(pause):
 		}
 	}
@@ -80,7 +81,8 @@ func (r rollout) report(ds daemonSet) bool {
 	s := ds.Status
 	fmt.Fprintf(r.job.stdout, "%s: %d of %d nodes updated, %d ready\n", r.name, s.Updated, s.Desired, s.Available)
 	if ds.Spec.UpdateStrategy.Type == "OnDelete" && s.Updated < s.Scheduled {
-		fmt.Fprintln(r.job.stdout, "updateStrategy is OnDelete: delete the agent's pod on each node to update it")
+		fmt.Fprintln(r.job.stdout, "updateStrategy is OnDelete: delete the agent's pod on each node to update it, "+
+			"then run \"kubectl cnikit test\"")
 		return true
 	}
 	return s.Updated >= s.Desired && s.Available >= s.Desired

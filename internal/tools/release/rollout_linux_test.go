@@ -31,10 +31,11 @@ func setPod(t *testing.T, state string) {
 
 // stalledJob returns a job whose rollout stands at the first node.
 func stalledJob(t *testing.T) *job {
-	withStandIns(t)
+	tools := clone{t, withStandIns(t)}
+	tools.write("bin/kubectl-cnikit", "#!/bin/sh\nexec kubectl cnikit \"$@\"\n")
 	setProgress(t, "RollingUpdate", 1, 19)
 	setPod(t, running)
-	return &job{stdout: io.Discard, namespace: "net"}
+	return &job{root: tools.root, stdout: io.Discard, namespace: "net"}
 }
 
 func TestStalledRolloutNamesItsCause(t *testing.T) {
@@ -96,11 +97,28 @@ func TestSlowRolloutSucceeds(t *testing.T) {
 	})
 }
 
+func TestRolloutEndsWithATest(t *testing.T) {
+	j := stalledJob(t)
+	setProgress(t, "RollingUpdate", 20, 20)
+	await := func() error { return j.awaitRelease(t.Context(), cluster{context: "c"}, "helm") }
+
+	t.Setenv("FAIL", "* wait *") // a node is down, and the cluster has no DNS
+	require.NoError(t, await())
+	require.Regexp(t, `wait nodes .*\n.* wait pods .*\nkubectl cnikit test .*\n$`, read(t, j.root, "calls"))
+
+	t.Setenv("FAIL", "kubectl cnikit *")
+	require.Regexp(t, `(?s)are installed.*bin/kubectl-cnikit test --context c -n net .* rollback cnikit 6 `, await())
+
+	t.Setenv("RELEASE", `{"version": 7, "config": {"uninstall": true}}`)
+	require.NoError(t, await(), "there is no network to test")
+}
+
 func TestOnDeleteWaitsOnlyForNewPods(t *testing.T) {
 	j := stalledJob(t)
 	synctest.Test(t, func(t *testing.T) {
 		setProgress(t, "OnDelete", 0, 20)
 		require.NoError(t, j.awaitRelease(t.Context(), cluster{}, "helm"))
+		require.Empty(t, changes(t, j.root), "a test would say nothing about the new agents")
 		setProgress(t, "OnDelete", 20, 0)
 		require.ErrorContains(t, j.awaitRelease(t.Context(), cluster{}, "helm"), "no progress")
 	})

@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"maps"
 	"os"
-	"path"
-	"path/filepath"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -24,24 +22,28 @@ func (j *job) sbom() ([]byte, error) {
 	release.Licenses = &cdx.Licenses{{License: &cdx.License{ID: "Apache-2.0"}}}
 	release.Pedigree = &cdx.Pedigree{Commits: &[]cdx.Commit{{UID: j.commit}}}
 
+	executables := j.tools()
+	for arch := range strings.SplitSeq(j.arch, ",") {
+		for _, p := range []string{agentPackage, pluginPackage} {
+			executables = append(executables, executable{p, platform{"linux", arch}, j.bin(arch)})
+		}
+	}
 	components := map[string]cdx.Component{}
 	var programs []string
 	var graph []cdx.Dependency
-	for arch := range strings.SplitSeq(j.arch, ",") {
-		for _, p := range []string{agentPackage, pluginPackage, sanityPackage} {
-			program, libraries, err := describeProgram(filepath.Join(j.bin(arch), path.Base(p)), arch)
-			if err != nil {
-				return nil, err
-			}
-			var linked []string
-			for _, l := range libraries {
-				components[l.BOMRef] = l
-				linked = append(linked, l.BOMRef)
-			}
-			components[program.BOMRef] = program
-			programs = append(programs, program.BOMRef)
-			graph = append(graph, cdx.Dependency{Ref: program.BOMRef, Dependencies: &linked})
+	for _, e := range executables {
+		program, libraries, err := describeProgram(e)
+		if err != nil {
+			return nil, err
 		}
+		var linked []string
+		for _, l := range libraries {
+			components[l.BOMRef] = l
+			linked = append(linked, l.BOMRef)
+		}
+		components[program.BOMRef] = program
+		programs = append(programs, program.BOMRef)
+		graph = append(graph, cdx.Dependency{Ref: program.BOMRef, Dependencies: &linked})
 	}
 	graph = append(graph, cdx.Dependency{Ref: release.BOMRef, Dependencies: &programs})
 	sorted := slices.SortedFunc(maps.Values(components),
@@ -55,18 +57,18 @@ func (j *job) sbom() ([]byte, error) {
 }
 
 // describeProgram returns a program and its modules, which include the standard library.
-func describeProgram(file, arch string) (cdx.Component, []cdx.Component, error) {
-	content, err := os.ReadFile(file)
+func describeProgram(e executable) (cdx.Component, []cdx.Component, error) {
+	content, err := os.ReadFile(e.file())
 	if err != nil {
 		return cdx.Component{}, nil, err
 	}
 	info, err := buildinfo.Read(bytes.NewReader(content))
 	if err != nil {
-		return cdx.Component{}, nil, fmt.Errorf("read %s: %w", file, err)
+		return cdx.Component{}, nil, fmt.Errorf("read %s: %w", e.file(), err)
 	}
-	name := filepath.Base(file)
 	program := cdx.Component{
-		BOMRef: "linux/" + arch + "/" + name, Type: cdx.ComponentTypeApplication, Name: name, Version: info.Main.Version,
+		BOMRef: e.platform.String() + "/" + e.name(), Type: cdx.ComponentTypeApplication,
+		Name: e.name(), Version: info.Main.Version,
 		Hashes: &[]cdx.Hash{{Algorithm: cdx.HashAlgoSHA256, Value: fmt.Sprintf("%x", sha256.Sum256(content))}},
 	}
 	libraries := []cdx.Component{library("stdlib", strings.TrimPrefix(info.GoVersion, "go"))}

@@ -12,6 +12,7 @@ tool (
 	github.com/cnikit/cnikit/cni/cnitest/cnisanity
 	github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-agent
 	github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-bridge
+	github.com/cnikit/cnikit/examples/bridge-vxlan/kubectl-cnikit
 )
 
 require (
@@ -26,10 +27,12 @@ require (
 	github.com/fxamacker/cbor/v2 v2.9.4 // indirect
 	github.com/go-logr/logr v1.4.4 // indirect
 	github.com/google/go-cmp v0.7.0 // indirect
+	github.com/gorilla/websocket v1.5.4-0.20250319132907-e064f32e3674 // indirect
 	github.com/josharian/native v1.1.0 // indirect
 	github.com/mdlayher/genetlink v1.3.2 // indirect
 	github.com/mdlayher/netlink v1.7.2 // indirect
 	github.com/mdlayher/socket v0.5.1 // indirect
+	github.com/moby/spdystream v0.5.1 // indirect
 	github.com/munnerz/goautoneg v0.0.0-20191010083416-a7dc8b61c822 // indirect
 	github.com/pmezard/go-difflib v1.0.1-0.20181226105442-5d4384ee4fb2 // indirect
 	github.com/prometheus/client_golang v1.25.0 // indirect
@@ -60,6 +63,7 @@ require (
 	k8s.io/client-go v0.38.0 // indirect
 	k8s.io/cri-api v0.38.0 // indirect
 	k8s.io/klog/v2 v2.140.0 // indirect
+	k8s.io/streaming v0.38.0 // indirect
 	k8s.io/utils v0.0.0-20260626114624-be93311217bd // indirect
 	sigs.k8s.io/json v0.0.0-20250730193827-2d320260d730 // indirect
 	sigs.k8s.io/randfill v1.0.0 // indirect
