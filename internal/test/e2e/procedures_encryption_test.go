@@ -80,12 +80,7 @@ func expectMTU(t *testing.T, mtu int, pods []*pod) {
 // checkAllNodes repeats the block, because the first handshakes may take some seconds.
 func (o *operator) checkAllNodes(t *testing.T) {
 	t.Helper()
-	await(t, "check passes on all nodes", func() string {
-		if out := o.run(t, "check all nodes"); strings.Contains(out, "has faults") {
-			return out
-		}
-		return ""
-	})
+	o.retry(t, "check all nodes")
 }
 
 // requirePath checks the device through which two pods send to each other.
@@ -119,7 +114,8 @@ func (o *operator) requireNoWireGuard(t *testing.T) {
 
 // rotateKey replaces the key of one node under traffic, and prints the gap.
 func (o *operator) rotateKey(t *testing.T, from, to *pod) {
-	o.vars["NODE"] = to.node.Name()
+	o.vars["POD"] = strings.TrimSpace(o.shell(t,
+		"kubectl -n kube-system get pods -o name -l "+agentLabel+" --field-selector spec.nodeName="+to.node.Name()))
 	before := o.run(t, "public keys")
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()

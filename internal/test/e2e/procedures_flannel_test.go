@@ -129,9 +129,12 @@ func (o *migration) migrate(t *testing.T) {
 	o.requireFlows(t, old, func() {
 		o.run(t, "flannel beside")
 		o.awaitStep(t, flannelCarries, o.links...)
+		o.awaitNoTestNamespace(t)
 		young = o.addPods(t, "young")
-		for _, n := range o.nodes {
-			require.Len(t, o.calls(t, n, bridgePlugin, "ADD"), 1, n.Name())
+		for _, p := range young {
+			calls := o.calls(t, p.node, bridgePlugin, "ADD")
+			require.NotEmpty(t, calls, p.name)
+			require.Contains(t, calls[len(calls)-1].Args, "K8S_POD_NAME="+p.name)
 		}
 		requireStreams(t, slices.Concat(old, young))
 		requireUntouched(t, young[0], old[1], func() { o.advance(t) })

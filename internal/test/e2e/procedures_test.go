@@ -40,6 +40,8 @@ func TestProcedures(t *testing.T) {
 	o := s.newOperator(t, t.TempDir())
 	o.clone(t)
 	o.startRegistry(t)
+	o.vars["GOBIN"] = o.tools
+	o.run(t, "install plugin")
 	scenarios := []struct {
 		name string
 		run  func(*testing.T)
@@ -162,9 +164,8 @@ func (o *operator) testHelm(t *testing.T) {
 	require.Regexp(t, `(?s)node1 +NotReady.*node1 +10\.244\.`, o.run(t, "bare nodes"))
 	o.shell(t, "kubectl label --overwrite namespace kube-system pod-security.kubernetes.io/enforce=baseline")
 	o.run(t, "pod security")
-	o.run(t, "install")
+	require.Contains(t, o.run(t, "install"), "all probes passed")
 	require.Contains(t, o.agents(t, "image"), o.vars["REGISTRY"]+"/cnikit:")
-	o.retry(t, "verify")
 	o.followTutorial(t)
 
 	pods := o.runPods(t, "steady", o.nodes...)
@@ -178,7 +179,7 @@ func (o *operator) testHelm(t *testing.T) {
 
 		version := o.commit(t)
 		out := o.run(t, "upgrade")
-		require.Contains(t, out, version)
+		require.Regexp(t, "Version: .*"+version, out)
 		require.Equal(t, options, o.agents(t, "args"))
 		require.NotEqual(t, before, o.agents(t, "image"))
 		o.vars["REVISION"] = find(t, `(?m)^(\d+)\s.*\sdeployed\s`, out)
@@ -199,7 +200,7 @@ func (o *operator) testHelm(t *testing.T) {
 }
 
 func (o *operator) followTutorial(t *testing.T) {
-	require.Regexp(t, `node\d .* tunnel `, o.run(t, "ready nodes"))
+	require.Contains(t, o.run(t, "ready nodes"), "all probes passed")
 	o.run(t, "two pods")
 	second := o.shell(t, "kubectl get pods -l app=talk -o jsonpath='{.items[1].metadata.name}'")
 	require.Equal(t, second+"\n", o.run(t, "talk"))
@@ -209,9 +210,10 @@ func (o *operator) followTutorial(t *testing.T) {
 func (o *operator) lookAtAgents(t *testing.T) {
 	n := o.nodes[1]
 	o.vars["NODE"] = n.Name()
-	require.Contains(t, o.run(t, "look"), "Running")
+	require.Contains(t, o.run(t, "look"), "2 of 2 ready")
 	require.Contains(t, o.retry(t, "commands"), "nothing to do")
-	require.Contains(t, o.retry(t, "check a node"), "peers")
+	require.Contains(t, o.run(t, "test the network"), "all probes passed")
+	require.Contains(t, o.run(t, "dump"), ".tar.gz")
 	require.Contains(t, o.runOn(t, "look on the node", n, "."), "vxlan id 5000")
 	require.Contains(t, o.runOn(t, "profiles", n, "."), "goroutine ")
 	require.FileExists(t, filepath.Join(o.dir, "cpu.pprof"))
