@@ -207,7 +207,7 @@ soak-flannel: components
 	CNIKIT_SCALE=2 $(GO) test -v -count=1 -timeout 20m -run '^TestTraffic$$/^flannel$$' ./overlay/agent
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
 soak-generated: components
-	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestGeneratedNetwork$$' $(TESTFLAGS) .
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestGenerated' $(TESTFLAGS) .
 soak-kubectl: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKubectl$$' $(TESTFLAGS) .
 soak-release:

@@ -31,7 +31,7 @@ type generated struct{ *operator }
 func TestGeneratedNetwork(t *testing.T) {
 	testenv.Soak(t, "generated")
 	requireMachine(t)
-	project := generateNetwork(t)
+	project := generateProject(t, "network", "mynet")
 	s := startWithoutImage(t, cluster.Options{
 		Nodes: []cluster.NodeOptions{{Name: "node1", Containerd: cluster.Containerd16, Minimal: true}, {Name: "node2"}},
 		Proxy: cluster.ProxyNFTables, DNS: true, DualStack: true, NodeGrace: time.Minute,
@@ -52,11 +52,11 @@ func TestGeneratedNetwork(t *testing.T) {
 	}
 }
 
-// generateNetwork returns the folder of the network mynet, after all of "make image" but Docker's part.
-func generateNetwork(t *testing.T) string {
-	project := filepath.Join(t.TempDir(), "mynet")
+// generateProject returns the folder of a new project, after all of "make image" but Docker's part.
+func generateProject(t *testing.T, kind, name string) string {
+	project := filepath.Join(t.TempDir(), name)
 	author := &operator{dir: root, tools: t.TempDir(), vars: map[string]string{"PROJECT": project}}
-	author.shell(t, `go run ./examples/cnikit-init network example.com/acme/mynet "$PROJECT"
+	author.shell(t, `go run ./examples/cnikit-init `+kind+` example.com/acme/`+name+` "$PROJECT"
 		umask 077; make -C "$PROJECT" image DOCKER=true`)
 	return project
 }
@@ -66,16 +66,18 @@ func assembleImage(t *testing.T, project string) string {
 	dockerfile, err := os.ReadFile(filepath.Join(project, "Dockerfile"))
 	require.NoError(t, err)
 	_, steps, _ := strings.Cut(string(dockerfile), "FROM scratch\n")
-	require.Equal(t, "COPY bin/mynet /bin/mynet\nENV PATH=/bin\nENTRYPOINT [\"/bin/mynet\"]\n", steps)
-	program := filepath.Join(project, "bin/mynet")
+	name := filepath.Base(project)
+	inImage := "/bin/" + name
+	require.Equal(t, fmt.Sprintf("COPY bin/%s %s\nENV PATH=/bin\nENTRYPOINT [%[2]q]\n", name, inImage), steps)
+	program := filepath.Join(project, "bin", name)
 	info, err := os.Stat(program)
 	require.NoError(t, err)
 
-	f, err := os.Create(filepath.Join(t.TempDir(), "mynet.tar"))
+	f, err := os.Create(filepath.Join(t.TempDir(), "image.tar"))
 	require.NoError(t, err)
 	require.NoError(t, image.Write(f, image.Image{
-		Ref: "localhost/mynet:dev", Env: []string{"PATH=/bin"}, Entrypoint: []string{"/bin/mynet"},
-		Files: []image.File{{Path: "/bin/mynet", From: program, Mode: info.Mode().Perm()}},
+		Ref: "localhost/" + name + ":dev", Env: []string{"PATH=/bin"}, Entrypoint: []string{inImage},
+		Files: []image.File{{Path: inImage, From: program, Mode: info.Mode().Perm()}},
 	}))
 	require.NoError(t, f.Close())
 	return f.Name()
