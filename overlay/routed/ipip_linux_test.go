@@ -26,7 +26,8 @@ import (
 // TestInGuests does not depend on this machine's kernel, which may lack IPIP.
 func TestInGuests(t *testing.T) {
 	guest.Test(t, "^TestIPIP", guest.Options{
-		Kernel: guest.Usual, // its nf_tables needs the first module, but modules.dep omits it
+		Timeout: 20 * time.Minute, // the whole suite takes more than six on a busy machine
+		Kernel:  guest.Usual,      // its nf_tables needs the first module, but modules.dep omits it
 		Modules: []string{
 			"crc32c_generic", "veth", "bridge", "ipip", "nft_chain_nat", "nft_masq", "nft_nat", "nft_ct", "nft_fib_inet",
 		},
