@@ -113,7 +113,7 @@ func TestProjects(t *testing.T) {
 
 func checkFile(t *testing.T, file, content string) {
 	const leftovers = `minimal-plugin|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
-		`"routed|run/routed|\b156\b|\b9700\b|<no value>`
+		`"routed|"cnikit\.io"|run/routed|\b156\b|\b9700\b|<no value>`
 	if !slices.Contains([]string{".mod", ".sum", ".o"}, path.Ext(file)) {
 		assert.Empty(t, regexp.MustCompile(leftovers).FindAllString(file+" "+content, -1), file)
 	}

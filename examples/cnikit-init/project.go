@@ -176,7 +176,8 @@ func (p *project) names() *strings.Replacer {
 	switch p.Kind {
 	case "network":
 		pairs = append(pairs, "mark = 156", "mark = "+strconv.Itoa(p.Mark), "9700", strconv.Itoa(p.Port))
-		pairs = append(pairs, `"routed"`, "name", "/run/routed", "/run/"+p.Name) // the example's released name
+		// The example keeps the network's name and the prefix with which it was released.
+		pairs = append(pairs, `"routed"`, "name", "/run/routed", "/run/"+p.Name, `"cnikit.io"`, "name")
 	case "extension":
 		pairs = append(pairs, "/extensions/ports/", "/extensions/"+p.Name+"/")
 	}

@@ -14,11 +14,13 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/prometheus"
 )
 
-// name keeps the plugins and annotations of this network apart from those of others.
-const name = "custom-agent"
+const (
+	name   = "custom-agent" // keeps the plugins of this network apart from those of others
+	prefix = "cnikit.io"    // of its annotations on Nodes; two networks in one cluster need different ones
+)
 
 func main() {
-	cluster := &kube.Cluster{AnnotationPrefix: name, AgentSelector: "app.kubernetes.io/name=" + name}
+	cluster := &kube.Cluster{AnnotationPrefix: prefix, AgentSelector: "app.kubernetes.io/name=" + name}
 	agent.Main(agent.Config{
 		Program:     name,
 		Network:     "routed",
