@@ -63,6 +63,15 @@ func TestKubectl(t *testing.T) {
 	}
 }
 
+// testKubectl is the short form of TestKubectl, on a cluster without kube-proxy and DNS.
+func (s *suite) testKubectl(t *testing.T) {
+	s.installed(t)
+	o := s.newOperator(t, root)
+	o.buildPlugin(t)
+	o.plugin(t, exitHealthy, "test --skip-services --first-policy")
+	o.awaitNoTestNamespace(t)
+}
+
 // buildPlugin uses the flags of mkimage, to share its build cache.
 func (o *operator) buildPlugin(t *testing.T) {
 	tree, err := filepath.Abs(root)

@@ -161,6 +161,7 @@ func TestKubernetes(t *testing.T) {
 		{"bandwidth/annotated pods are limited", (*suite).testBandwidth},
 		{"template/reference bridge and host-local", (*suite).testReferenceBridge},
 		{"tunnel/port, VNI and MTU change under traffic", (*suite).testTunnelChanged},
+		{"kubectl/its test passes", (*suite).testKubectl},
 		{"uninstall/nothing is left", (*suite).testUninstall},
 	} {
 		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(s, t) }) {
