@@ -65,6 +65,7 @@ flannel: ""
 
 # Replaces the default conflist; see package cni/install. Pass a file with --set-file conflistTemplate=FILE.
 # If it is empty, the agents read the key conflist.template of your own ConfigMap cnikit, if that exists.
+# Chain cnikit-notices behind another project's plugin, so that policies protect new pods. See docs/run/configure.md.
 conflistTemplate: ""
 
 # More agent flags, each as -name or -name=value, such as [-mtu=1400, -accept-forward]. "cnikit-agent help run" lists
