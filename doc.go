@@ -1,7 +1,7 @@
 // Package cnikit is a Go SDK for CNI plugins, overlay networks and eBPF datapaths. This package has no code; it maps
 // the packages that do. Each of them works alone and links only its own dependencies.
 //
-// To start a project of the kind plugin, network or extension, run:
+// To start a project, run this with plugin, network or extension as the first argument:
 //
 //	go run github.com/cnikit/cnikit/examples/cnikit-init@main plugin example.com/acme/myplugin
 //
@@ -66,8 +66,8 @@
 //
 // # Testing
 //
-//   - [github.com/cnikit/cnikit/cni/cnitest] checks a plugin against the specification, and has namespace fixtures.
-//   - [github.com/cnikit/cnikit/cni/cnitest/cnisanity] is that check as a command, for plugins in any language.
+//   - [github.com/cnikit/cnikit/cni/cnitest] has the conformance suite for plugins, and fixtures for your own tests.
+//   - [github.com/cnikit/cnikit/cni/cnitest/cnisanity] is that suite as a command, for plugins in any language.
 //   - [github.com/cnikit/cnikit/ipam/ipamtest] tests your lease store.
 //   - [github.com/cnikit/cnikit/overlay/overlaytest] tests your backend, source or agent.
 //   - [github.com/cnikit/cnikit/reconcile/reconciletest] tests your target.
