@@ -116,6 +116,28 @@ func TestOwnProgramsThatDoNotLoadStopTheRollout(t *testing.T) {
 	f.requireFiltering(t)
 }
 
+func TestOwnProgramsFilterAtTheTunnelAndByXDP(t *testing.T) {
+	t.Parallel()
+	a, b := newPair(t)
+	a.publish(t, nodeA(), nodeB())
+	b.publish(t, nodeA(), nodeB())
+	f := &firewall{host: a, root: extensiontest.BPFFS(t) + "/agent"}
+	f.runAgent(t, "-extensions=", "-release=underlay")
+	b.startReady(t, b.pluginFlags(t)...)
+	b.awaitPlugins(t)
+	f.serves(t, "/readyz/strict", "200 OK")
+	f.awaitPlugins(t)
+	web, client := f.addPod(t, "web"), b.addPod(t, "client")
+	for _, link := range []string{"cnikit.5000", "eth0"} {
+		client.await(t, web.ips[0])
+		counter := fmt.Sprint("/denied/", f.index(t, link))
+		f.serves(t, counter+"?add", "error=<nil>")
+		client.requireCutOff(t, web.ips[0], "the program at "+link+" drops it")
+		f.serves(t, counter, "first=true")
+		f.serves(t, counter+"?delete", "key does not exist")
+	}
+}
+
 func TestExtensionsHookOwnPrograms(t *testing.T) {
 	t.Parallel()
 	f := newFirewall(t)

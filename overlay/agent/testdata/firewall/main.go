@@ -37,7 +37,7 @@ func main() {
 	agent.Main(agent.Config{Program: "cnikit-agent", Backend: backend, Features: []agent.Feature{hooks.Feature(), own}})
 }
 
-// denied prints the counter of a link, and creates it for the parameter "add".
+// denied prints the counter of a link, and creates or deletes it for the parameter "add" or "delete".
 func denied(hooks *extensions.Host) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		m, err := hooks.Map(r.Context(), "denied")
@@ -50,6 +50,9 @@ func denied(hooks *extensions.Host) http.HandlerFunc {
 		var drops uint64
 		if r.URL.Query().Has("add") {
 			_ = m.Update(uint32(link), drops, ebpf.UpdateNoExist)
+		}
+		if r.URL.Query().Has("delete") {
+			_ = m.Delete(uint32(link))
 		}
 		err = m.Lookup(uint32(link), &drops)
 		fmt.Fprintf(w, "error=%v first=%t second=%t", err, drops&(second-1) > 0, drops >= second)
@@ -74,7 +77,17 @@ func programs(release string) ebpf.CollectionSpec {
 	program := func(code ...asm.Instruction) *ebpf.ProgramSpec {
 		return &ebpf.ProgramSpec{Name: "any", Type: ebpf.SchedCLS, License: "GPL", Instructions: code}
 	}
-	return ebpf.CollectionSpec{
+	filter := func(link int16, drop, pass int32) *ebpf.ProgramSpec {
+		return program(
+			asm.LoadMem(asm.R6, asm.R1, link, asm.Word), asm.StoreMem(asm.RFP, -4, asm.R6, asm.Word),
+			asm.LoadMapPtr(asm.R1, 0).WithReference("denied"), asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, -4),
+			asm.FnMapLookupElem.Call(), check,
+			asm.Mov.Imm(asm.R1, amount), asm.StoreXAdd(asm.R0, asm.R1, asm.DWord),
+			asm.Mov.Imm(asm.R0, drop), asm.Return(),
+			asm.Mov.Imm(asm.R0, pass).WithSymbol("pass"), asm.Return(),
+		)
+	}
+	spec := ebpf.CollectionSpec{
 		Maps: map[string]*ebpf.MapSpec{"denied": counters, "calls": {
 			Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 1,
 			Contents: []ebpf.MapKV{{Key: uint32(0), Value: "filter"}},
@@ -85,14 +98,14 @@ func programs(release string) ebpf.CollectionSpec {
 				asm.LoadMapPtr(asm.R2, 0).WithReference("calls"), asm.Mov.Imm(asm.R3, 0), asm.FnTailCall.Call(),
 				asm.Mov.Imm(asm.R0, shot), asm.Return(),
 			),
-			"filter": program(
-				asm.LoadMem(asm.R6, asm.R1, ifindex, asm.Word), asm.StoreMem(asm.RFP, -4, asm.R6, asm.Word),
-				asm.LoadMapPtr(asm.R1, 0).WithReference("denied"), asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, -4),
-				asm.FnMapLookupElem.Call(), check,
-				asm.Mov.Imm(asm.R1, amount), asm.StoreXAdd(asm.R0, asm.R1, asm.DWord),
-				asm.Mov.Imm(asm.R0, shot), asm.Return(),
-				asm.Mov.Imm(asm.R0, next).WithSymbol("pass"), asm.Return(),
-			),
+			"filter": filter(ifindex, shot, next),
 		},
 	}
+	if release == "underlay" {
+		const ingressIfindex, drop, pass = 12, 1, 2
+		xdp := filter(ingressIfindex, drop, pass)
+		xdp.Type = ebpf.XDP
+		spec.Programs["xdp"], spec.Programs["from_overlay"] = xdp, filter(ifindex, shot, next)
+	}
+	return spec
 }
