@@ -142,12 +142,6 @@ func (a *agent) withoutFlannel(found reconcile.Findings) reconcile.Findings {
 	})
 }
 
-// yieldsToFlannel reports whether one of our routes fails only because the first step prefers flannel's. For IPv6
-// both have the same metric.
-func (a *agent) yieldsToFlannel(f reconcile.Finding) bool {
-	return a.opts.flannel == flannel.Beside && a.migrating.Load() && hostnet.DuplicateRoute(f).IsValid()
-}
-
 // handBack is uninstall on a node whose pods continue with flannel. It can be repeated after any error.
 func (r removal) handBack(ctx context.Context) error {
 	c := r.flannelConfig()

@@ -241,8 +241,6 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 	require.NoError(t, os.WriteFile(subnet, nil, 0o600))
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		b.step(t, "beside", "set sysctl net.ipv4.conf.eth0.rp_filter=2")
-		yielding := b.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r.Targets), "is not ours") })
-		assert.NotContains(t, fmt.Sprint(yielding.Findings), "is not ours", "flannel's IPv6 route is no fault")
 		b.do(t, "sysctl net.ipv4.conf.eth0.rp_filter=2")
 
 		a.start(t, "-flannel=bypass")

@@ -94,7 +94,6 @@ func (a *agent) known() status.Facts {
 		Needed:      names(a.files.Needed()),
 		Attaches:    func() bool { return t.Self != nil && a.files.Attaches(t.Self.PodCIDRs) },
 		Explain:     a.files.Explain,
-		Expected:    a.yieldsToFlannel,
 	}
 }
 

@@ -103,7 +103,7 @@ func (r *Reporter) report(f Facts, reasons reconcile.Findings) Report {
 	}
 	now.Set(Warning, warnings)
 	now.Set(Advisory, r.advisories)
-	r.addTargets(&now, f)
+	r.addTargets(&now, f.Engine)
 	return now
 }
 
@@ -130,8 +130,7 @@ func (r *Report) addSource(f Facts) {
 }
 
 // addTargets omits the status file itself: its content must not depend on whether it was written.
-func (r *Reporter) addTargets(now *Report, f Facts) {
-	s := f.Engine
+func (r *Reporter) addTargets(now *Report, s reconcile.Status) {
 	if r.converged == nil {
 		r.converged = map[string]bool{}
 	}
@@ -151,8 +150,7 @@ func (r *Reporter) addTargets(now *Report, f Facts) {
 			one.Failing[e.Key] = e.Err.Error()
 			found := failure(t.Name, fmt.Errorf("%s %s: %w", t.Name, e.Key, e.Err))
 			covers := func(w reconcile.Finding) bool { return w.Subject == t.Name || text.SameCause(w, found) }
-			expected := f.Expected != nil && f.Expected(found)
-			if !expected && !slices.ContainsFunc(warnings, covers) {
+			if !slices.ContainsFunc(warnings, covers) {
 				now.add(FromTarget, reconcile.Findings{found})
 			}
 		}
@@ -202,8 +200,6 @@ type Facts struct {
 	Local    []string          // names of the other targets whose failures concern this host
 	Attaches func() bool       // reports whether the present state attaches pods, even if an update of it fails
 	Explain  func(error) error // adds the fix to the failure of a target
-
-	Expected func(reconcile.Finding) bool // reports whether the failure of a target is no fault; may be nil
 }
 
 // notReady returns the reasons why pods cannot be attached. settled is false while the engine has not yet tried.
