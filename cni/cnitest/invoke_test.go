@@ -15,13 +15,14 @@ import (
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
 
-// The body of a test that needs neither root nor Linux. The plugin here is cnikit-ipam.
+// A test that needs neither root nor Linux. The plugin here is cnikit-ipam.
 func ExampleInvoke() {
-	var t *testing.T // of your test
-	config := fmt.Appendf(nil, `{"ipam": {"subnet": "10.1.0.0/24", "dataDir": %q}}`, t.TempDir())
-	result, err := cnitest.Invoke(t, plugin.Plugin().Handler(), cni.Invocation{Config: config})
-	if err != nil || result.IPs[0].Address.String() != "10.1.0.2/24" {
-		t.Fatal(result, err)
+	_ = func(t *testing.T) {
+		config := fmt.Appendf(nil, `{"ipam": {"subnet": "10.1.0.0/24", "dataDir": %q}}`, t.TempDir())
+		result, err := cnitest.Invoke(t, plugin.Plugin().Handler(), cni.Invocation{Config: config})
+		if err != nil || result.IPs[0].Address.String() != "10.1.0.2/24" {
+			t.Fatal(result, err)
+		}
 	}
 }
 
