@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
 	"strings"
@@ -45,7 +46,8 @@ func (a *api) connect(o *options) (err error) {
 	loader := clientcmd.NewNonInteractiveDeferredLoadingClientConfig(rules, &o.overrides)
 	a.config, err = loader.ClientConfig()
 	if clientcmd.IsEmptyConfig(err) {
-		return errors.New("no cluster is configured; set KUBECONFIG, or give --kubeconfig")
+		return fmt.Errorf("kubeconfig %s: is missing or selects no cluster; name another in KUBECONFIG or --kubeconfig",
+			strings.Join(rules.GetLoadingPrecedence(), ", "))
 	}
 	if err != nil {
 		return err
@@ -76,6 +78,10 @@ func (a *api) post(namespace, resource string) *rest.Request {
 // read sends a request, and returns the answer.
 func read(ctx context.Context, request *rest.Request) ([]byte, error) {
 	result := request.Do(ctx)
+	var failure *net.OpError
+	if errors.As(result.Error(), &failure) {
+		return nil, fmt.Errorf("the API server at %s cannot be reached: %w", request.URL().Host, failure.Err)
+	}
 	body, _ := result.Raw() // its error lacks the server's message
 	return body, result.Error()
 }

@@ -38,6 +38,7 @@ const (
 type cluster struct {
 	nodes       []corev1.Node
 	agents, dns []corev1.Pod
+	waiting     []corev1.Pod // of other namespaces
 	events      []corev1.Event
 	policies    int
 	log         string
@@ -67,6 +68,7 @@ func newCluster(size int) *cluster {
 		network: func(string, string, netip.AddrPort) *echoResult { return nil },
 		start:   func(*corev1.Pod) {},
 	}
+	c.dns[0].Status.Conditions = []corev1.PodCondition{{Type: corev1.PodReady, Status: corev1.ConditionTrue}}
 	for i := range size {
 		n := corev1.Node{ObjectMeta: metav1.ObjectMeta{Name: fmt.Sprint("node", i+1)}}
 		n.Status.Conditions = []corev1.NodeCondition{{Type: corev1.NodeReady, Status: corev1.ConditionTrue}}
@@ -122,6 +124,10 @@ func (c *cluster) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		servePage(w, r, c.dns)
 	case call == "GET pods" && r.FormValue("labelSelector") != "":
 		servePage(w, r, c.agents)
+	case r.URL.Path == "/api/v1/pods":
+		servePage(w, r, c.waiting)
+	case call == "GET pods" && r.FormValue("fieldSelector") == "status.phase=Pending":
+		servePage(w, r, filter(c.pods, func(pod corev1.Pod) bool { return pod.Status.Phase == corev1.PodPending }))
 	case call == "GET pods":
 		servePage(w, r, c.pods)
 	case call == "POST namespaces":

@@ -42,7 +42,7 @@ Usage: kubectl cnikit COMMAND [flags]
   dump                  write an archive for a bug report
   version               print the version of this plugin
 
-Exit codes: 0 healthy or allowed, 2 faulty or denied, 1 could not find out.
+Exit codes: 0 healthy, passed or allowed, 2 faulty or denied, 1 could not find out.
 
 Flags:
 %s

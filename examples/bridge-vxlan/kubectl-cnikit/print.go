@@ -131,6 +131,7 @@ func (r *report) text(color bool) string {
 	for _, text := range r.Skipped {
 		g.line("Skipped: %s", text)
 	}
+	warnings := len(filter(r.Findings, func(one group) bool { return one.severity() == warning }))
 	switch {
 	case r.Result == "unknown":
 		g.heading(yellow, "Unknown:", "no fault was found, but not everything could be checked.")
@@ -138,6 +139,10 @@ func (r *report) text(color bool) string {
 		g.heading(red, "Faulty:", "the failures point to %s.", some(r.Suspects))
 	case r.Result == "faulty":
 		g.heading(red, "Faulty:", "see %s.", cmp.Or(some(slices.Sorted(maps.Keys(r.faultyNodes()))), "above"))
+	case warnings == 1:
+		g.heading(yellow, "Passed:", "traffic passed, with 1 warning.")
+	case warnings > 1:
+		g.heading(yellow, "Passed:", "traffic passed, with %d warnings.", warnings)
 	case len(r.Probes) > 0:
 		g.heading(green, "Healthy:", "all probes passed.")
 	default:
@@ -177,6 +182,8 @@ func (g *page) group(one group) {
 	switch one.severity() {
 	case doubt:
 		color, word = yellow, "UNKNOWN"
+	case warning:
+		color, word = yellow, "WARNING"
 	case harmless:
 		color, word = yellow, "NOTE"
 	}

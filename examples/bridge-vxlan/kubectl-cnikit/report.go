@@ -8,7 +8,7 @@ import (
 	"sync"
 )
 
-// The levels that this program assigns or tells apart. Any other level of an agent is a fault too.
+// The levels that this program assigns or tells apart. Any other level of an agent counts as a warning.
 const (
 	levelNotReady = "not-ready"
 	levelWarning  = "warning"
@@ -22,6 +22,8 @@ type finding struct {
 	Code    string `json:"code"`
 	Message string `json:"message"`
 	Fix     string `json:"fix,omitempty"`
+
+	tolerated bool // by test, because no probe has failed
 }
 
 // A severity orders findings, the worst first.
@@ -30,15 +32,18 @@ type severity int
 const (
 	fault severity = iota
 	doubt
+	warning
 	harmless
 )
 
 func (f finding) severity() severity {
-	switch f.Level {
-	case levelAdvisory:
+	switch {
+	case f.Level == levelAdvisory:
 		return harmless
-	case levelUnknown:
+	case f.Level == levelUnknown:
 		return doubt
+	case f.Level != levelNotReady && f.tolerated:
+		return warning
 	}
 	return fault
 }
@@ -103,10 +108,20 @@ func (r *report) miss(format string, args ...any) {
 	r.incomplete = true
 }
 
+// tolerateWarnings keeps the warnings found so far from deciding the result.
+func (r *report) tolerateWarnings() {
+	found := map[instance]bool{}
+	for one := range r.found {
+		one.tolerated = true
+		found[one] = true
+	}
+	r.found = found
+}
+
 func (r *report) faultyNodes() map[string]bool {
 	faulty := map[string]bool{}
 	for one := range r.found {
-		if one.severity() != harmless {
+		if one.severity() < warning {
 			faulty[one.Node] = true
 		}
 	}

@@ -175,11 +175,16 @@ func (p *plugin) check(ctx context.Context, r *report, n *node) {
 }
 
 // findStuckPods reports the pods that still wait for a sandbox after a failure, as with a wrong plugin directory,
-// which no agent can see. An empty namespace stands for all.
+// which no agent can see. An empty namespace stands for all; those pods may only be waiting for the kubelet's
+// next attempt. The test's own pods have had their time, so they need no Event.
 func (p *plugin) findStuckPods(ctx context.Context, r *report, namespace string) error {
 	events, err := list[corev1.Event](ctx, &p.api, namespace, "events", "", "reason=FailedCreatePodSandBox")
-	if err != nil || len(events) == 0 {
+	if err != nil || len(events) == 0 && namespace == "" {
 		return err
+	}
+	level, withoutEvent := levelWarning, ""
+	if namespace != "" {
+		level, withoutEvent = levelNotReady, "has got no IP"
 	}
 	slices.SortFunc(events, func(a, b corev1.Event) int { return a.LastTimestamp.Compare(b.LastTimestamp.Time) })
 	latest := map[types.UID]string{}
@@ -191,13 +196,14 @@ func (p *plugin) findStuckPods(ctx context.Context, r *report, namespace string)
 	for _, pod := range pods {
 		ordinary := !pod.Spec.HostNetwork && pod.Spec.RuntimeClassName == nil // others fail for reasons of their own
 		waits := pod.Status.PodIP == "" && pod.DeletionTimestamp == nil
-		if message := latest[pod.UID]; message != "" && ordinary && waits && r.selected[pod.Spec.NodeName] {
+		message := cmp.Or(latest[pod.UID], withoutEvent)
+		if message != "" && ordinary && waits && r.selected[pod.Spec.NodeName] {
 			stuck[pod.Spec.NodeName] = fmt.Sprintf("pod %s/%s: %s", pod.Namespace, pod.Name, message)
 		}
 	}
 	for name, message := range stuck {
 		r.add(name, finding{
-			Level: levelNotReady, Code: codePodNotStarted, Message: message,
+			Level: level, Code: codePodNotStarted, Message: message,
 			Fix: "see docs/run/troubleshooting.md#a-pod-does-not-start",
 		})
 	}

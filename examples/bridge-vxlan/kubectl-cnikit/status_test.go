@@ -195,3 +195,22 @@ func TestBadCommandLines(t *testing.T) {
 	assert.Equal(t, exitUnknown, code)
 	assert.Contains(t, stderr, "--selector")
 }
+
+func TestConnectionErrorsNameTheCause(t *testing.T) {
+	t.Setenv("KUBERNETES_SERVICE_HOST", "")
+	t.Setenv("KUBERNETES_MASTER", "")
+	config := filepath.Join(t.TempDir(), "nope")
+	t.Setenv("KUBECONFIG", config)
+	server := httptest.NewServer(nil)
+	server.Close()
+	host := server.Listener.Addr().String()
+	for want, args := range map[string][]string{
+		"kubeconfig " + config + ": is missing":            {"status"},
+		"the API server at " + host + " cannot be reached": {"status", "-s", server.URL},
+	} {
+		var out bytes.Buffer
+		p := &plugin{stdout: &out, stderr: &out}
+		assert.Equal(t, exitUnknown, p.run(t.Context(), args))
+		assert.Contains(t, out.String(), want)
+	}
+}

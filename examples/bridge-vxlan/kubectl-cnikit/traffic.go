@@ -38,6 +38,9 @@ func (p *plugin) test(ctx context.Context) (int, error) {
 		r.miss("all traffic, because no node can run the test pods")
 	}
 	r.Suspects = suspects(r.Probes)
+	if len(r.Suspects) == 0 {
+		r.tolerateWarnings()
+	}
 	doubtful := append(old, filter(nodes, func(n *node) bool { return slices.Contains(r.Suspects, n.Name) })...)
 	if len(doubtful) > 0 && ctx.Err() == nil {
 		p.say("Asking the agents to check their nodes")
@@ -139,6 +142,7 @@ func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
 func (t *testbed) tryDNS(ctx context.Context) error {
 	const labels = "k8s-app=kube-dns"
 	servers, err := list[corev1.Pod](ctx, &t.api, "kube-system", "pods", labels, "")
+	ready := slices.IndexFunc(servers, func(pod corev1.Pod) bool { return podReady(&pod) })
 	switch {
 	case err != nil:
 		return err
@@ -147,6 +151,9 @@ func (t *testbed) tryDNS(ctx context.Context) error {
 		return nil
 	case slices.ContainsFunc(t.report.Probes, (*probe).failed):
 		t.report.skip("DNS, because it needs the paths that have failed")
+		return nil
+	case ready < 0:
+		t.report.skip("DNS, because no server is ready: pod kube-system/%s: %s", servers[0].Name, podTrouble(&servers[0]))
 		return nil
 	}
 	t.say("Trying DNS")
@@ -160,7 +167,7 @@ func (t *testbed) tryDNS(ctx context.Context) error {
 	}
 	t.try(ctx, probes, "-resolve", servicePatience)
 	each(ctx, filter(probes, (*probe).failed), func(one *probe) {
-		t.excuseDenial(ctx, one, "kube-system/"+servers[0].Name, "53/udp")
+		t.excuseDenial(ctx, one, "kube-system/"+servers[ready].Name, "53/udp")
 	})
 	t.report.Probes = append(t.report.Probes, probes...)
 	return nil

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
+	"k8s.io/apimachinery/pkg/types"
 )
 
 const deletion = "DELETE /api/v1/namespaces/" + testSpace
@@ -46,7 +47,7 @@ func failedKinds(a answer) (kinds []string) {
 
 func TestHealthyCluster(t *testing.T) {
 	c := newCluster(3)
-	code, stdout, _ := c.run(t.Context(), t, "test")
+	code, stdout, _ := c.run(t.Context(), t, "test", "-n", "kube-system", "--copy-pull-secrets") // as make deploy does
 	assert.Equal(t, exitOK, code)
 	golden(t, "test-healthy.txt", stdout)
 	assert.Equal(t, deletion, c.writes[len(c.writes)-1])
@@ -155,29 +156,89 @@ func TestAuditModeIsNoFault(t *testing.T) {
 func TestClusterPolicyIsNotBlamedOnNodes(t *testing.T) {
 	c := newCluster(3)
 	c.network = func(string, string, netip.AddrPort) *echoResult { return &echoResult{Error: "i/o timeout"} }
-	c.agent = answers("explain", prints(`{"connections":[{"egress":{"verdict":"denied","reason":"default-deny"}}]}`, 2))
+	c.agent = func(_ context.Context, _ string, args []string) *output {
+		return map[string]*output{
+			"explain": prints(`{"connections":[{"egress":{"verdict":"denied","reason":"default-deny"}}]}`, 2),
+			"status":  prints(`{"findings":[{"level":"warning","code":"kube-proxy-ipvs"}]}`, 0),
+		}[args[0]]
+	}
 	a := c.report(t, exitUnknown, "test")
 	assert.Empty(t, a.Suspects)
 	assert.Contains(t, a.Skipped[0], "default-deny")
 }
 
 func TestPodsThatDoNotStart(t *testing.T) {
-	for want, events := range map[int][]corev1.Event{
-		exitFault:   {{InvolvedObject: corev1.ObjectReference{UID: "uid"}, Message: "failed to find plugin"}},
-		exitUnknown: nil,
+	for name, test := range map[string]struct {
+		status corev1.PodStatus
+		events []corev1.Event
+		want   int
+	}{
+		"sandbox fails":   {corev1.PodStatus{Phase: corev1.PodPending}, sandboxFailure("uid"), exitFault},
+		"sandbox hangs":   {corev1.PodStatus{Phase: corev1.PodPending}, nil, exitFault},
+		"image is absent": {corev1.PodStatus{Phase: corev1.PodPending, PodIP: "10.244.0.3"}, nil, exitUnknown},
+		"node is full":    {corev1.PodStatus{Phase: corev1.PodFailed}, nil, exitUnknown},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := newCluster(3)
+			c.events = test.events
+			c.start = func(pod *corev1.Pod) {
+				if pod.Spec.NodeName == "node3" {
+					pod.Status = test.status
+				}
+			}
+			a := c.report(t, test.want, "test", "--timeout=2s", "--request-timeout=1m")
+			assert.Equal(t, test.want == exitFault, slices.Equal(a.nodesByCode()[codePodNotStarted], []string{"node3"}))
+			assert.Contains(t, a.Skipped[0], "node3")
+			assert.NotEmpty(t, a.Probes)
+		})
+	}
+}
+
+func sandboxFailure(pod types.UID) []corev1.Event {
+	return []corev1.Event{{InvolvedObject: corev1.ObjectReference{UID: pod}, Message: "failed to find plugin"}}
+}
+
+func TestOtherPodsThatWaitAreAWarning(t *testing.T) {
+	c := newCluster(2)
+	c.waiting, c.events = make([]corev1.Pod, 1), sandboxFailure("other")
+	c.waiting[0].UID, c.waiting[0].Spec.NodeName = "other", "node1"
+	c.report(t, exitFault, "status")
+	assert.Equal(t, []string{"node1"}, c.report(t, exitOK, "test").nodesByCode()[codePodNotStarted])
+}
+
+func TestWarningsFailOnlyStatus(t *testing.T) {
+	c := newCluster(2)
+	c.agent = answers("status", prints(`{"findings":[{"level":"warning","code":"kube-proxy-ipvs"},
+		{"level":"target","code":"deletes-held"},{"level":"advisory","code":"tunnel-tracked"}]}`, 0))
+	c.report(t, exitFault, "status")
+	code, stdout, _ := c.run(t.Context(), t, "test")
+	assert.Equal(t, exitOK, code)
+	assert.Regexp(t, `(?s)WARNING kube-proxy-ipvs on node1, node2.*\nPassed: traffic passed, with 2 warnings.\n$`, stdout)
+}
+
+func TestUnreadinessFailsAlthoughTrafficPasses(t *testing.T) {
+	for code, spoil := range map[string]func(*cluster){
+		codeNodeNotReady:  func(c *cluster) { c.nodes[0].Status.Conditions[0].Status = corev1.ConditionFalse },
+		codeAgentMissing:  func(c *cluster) { c.agents = c.agents[1:] },
+		codeAgentNotReady: func(c *cluster) { crashLoop(&c.agents[0], "") },
+		"own": func(c *cluster) {
+			c.agent = answers("status", prints(`{"findings":[{"level":"not-ready","code":"own"}]}`, 0))
+		},
 	} {
 		c := newCluster(3)
-		c.events = events
-		c.start = func(pod *corev1.Pod) {
-			if pod.Spec.NodeName == "node3" {
-				pod.Status = corev1.PodStatus{Phase: corev1.PodFailed}
-			}
-		}
-		a := c.report(t, want, "test")
-		assert.Len(t, a.nodesByCode()[codePodNotStarted], len(events))
-		assert.Contains(t, a.Skipped[0], "node3")
-		assert.NotEmpty(t, a.Probes)
+		spoil(c)
+		a := c.report(t, exitFault, "test")
+		assert.Contains(t, a.nodesByCode(), code)
+		assert.Empty(t, failedKinds(a))
 	}
+}
+
+func TestDNSWithoutReadyServerIsSkipped(t *testing.T) {
+	c := newCluster(2)
+	c.dns[0].Status = corev1.PodStatus{Phase: corev1.PodPending}
+	c.network = cut("", echoResult{Error: "i/o timeout"}) // lookups go to no node
+	assert.Contains(t, c.report(t, exitOK, "test").Skipped[0], "no server is ready: pod kube-system/coredns: Pending")
 }
 
 func TestNodesWithoutTestPods(t *testing.T) {

@@ -68,7 +68,7 @@ func (s *suite) testKubectl(t *testing.T) {
 	s.installed(t)
 	o := s.newOperator(t, root)
 	o.buildPlugin(t)
-	o.plugin(t, exitHealthy, "test --skip-services --first-policy")
+	require.Contains(t, o.plugin(t, exitHealthy, "test --skip-services --first-policy"), "Healthy:")
 	o.awaitNoTestNamespace(t)
 }
 
@@ -175,7 +175,8 @@ func (o *operator) testReleasedAgents(t *testing.T, tree string) {
 
 func (o *operator) testHealthy(t *testing.T) {
 	o.awaitStatus(t, exitHealthy)
-	o.plugin(t, exitHealthy, "test")
+	// These are the flags of make deploy, which would also succeed if the test could not run.
+	require.Contains(t, o.plugin(t, exitHealthy, "test -n kube-system --copy-pull-secrets"), "Healthy:")
 	r := o.report(t, exitHealthy, "test --first-policy")
 	assert.Empty(t, r.Skipped)
 	tried := map[string]bool{}
