@@ -16,6 +16,9 @@ import (
 // has patched. Helm records the choice, so later upgrades of the release need no flag that Helm 3 lacks.
 const clientSide = "--server-side=false"
 
+// exitFault is the exit code of kubectl-cnikit for a faulty network.
+const exitFault = 2
+
 // deploy builds the image, brings it to the nodes, installs or upgrades the chart, and tests the network. It examines
 // cluster and values first, because the build takes minutes.
 func (j *job) deploy(ctx context.Context) error {
@@ -103,9 +106,16 @@ func (j *job) test(ctx context.Context, c cluster) error {
 	// Ctrl-C reaches the test through the terminal. A second signal would end it before it has deleted its namespace.
 	cmd := j.command(context.WithoutCancel(ctx), j.path("bin/kubectl-cnikit"),
 		"test", "--context", c.context, "-n", j.namespace, "--copy-pull-secrets")
-	if err := cmd.Run(); err != nil {
-		return fmt.Errorf("the agents are installed, but their test has not passed (%w); to repeat it, run:\n  %s", err, cmd)
+	err := cmd.Run()
+	switch {
+	case err == nil || ctx.Err() != nil:
+		return ctx.Err()
+	case cmd.ProcessState.ExitCode() == exitFault:
+		return fmt.Errorf("the release is installed, but its test has found a fault; SKIP_TEST=yes omits the test. "+
+			"To repeat it, run:\n  %s", cmd)
 	}
+	fmt.Fprintf(j.stdout, "the installation succeeded, but the test could not run in full (%v); "+
+		"to repeat it, run:\n  %s\n", err, cmd)
 	return nil
 }
 

@@ -20,6 +20,7 @@ call="${0##*/} $*"
 echo "$call" >>"${0%/*}/calls"
 case $call in
 $FAIL) echo "refused by the stand-in" >&2; exit 1 ;;
+"kubectl cnikit "*) exit "${VERDICT:-0}" ;;
 "kubectl config current-context") echo "$CONTEXT" ;;
 *" get nodes "*) echo "$NODES" ;;
 *" get daemonset kindnet "*) printf %s "$KINDNET" ;;

@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"io"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -102,12 +103,21 @@ func TestRolloutEndsWithATest(t *testing.T) {
 	setProgress(t, "RollingUpdate", 20, 20)
 	await := func() error { return j.awaitRelease(t.Context(), cluster{context: "c"}, "helm") }
 
+	var out strings.Builder
+	j.stdout = &out
+
 	t.Setenv("FAIL", "* wait *") // a node is down, and the cluster has no DNS
 	require.NoError(t, await())
 	require.Regexp(t, `wait nodes .*\n.* wait pods .*\nkubectl cnikit test .*\n$`, read(t, j.root, "calls"))
+	require.NotContains(t, out.String(), "could not run")
 
-	t.Setenv("FAIL", "kubectl cnikit *")
-	require.Regexp(t, `(?s)are installed.*bin/kubectl-cnikit test --context c -n net .* rollback cnikit 6 `, await())
+	t.Setenv("VERDICT", "1")
+	require.NoError(t, await())
+	require.Contains(t, out.String(), "the installation succeeded, but the test could not run")
+
+	t.Setenv("VERDICT", "2")
+	require.Regexp(t, `(?s)is installed.*SKIP_TEST=yes.*bin/kubectl-cnikit test --context c -n net .* rollback cnikit 6 `,
+		await())
 
 	t.Setenv("RELEASE", `{"version": 7, "config": {"uninstall": true}}`)
 	require.NoError(t, await(), "there is no network to test")
