@@ -21,7 +21,7 @@ const (
 	Pod       Kind = "pod"       // TC programs on the node's end of a pod's link; Cilium's LXC
 	Device    Kind = "device"    // TC programs on an interface of the node; Cilium's Host
 	Overlay   Kind = "overlay"   // TC programs on a tunnel device
-	WireGuard Kind = "wireguard" // TC programs on a WireGuard device
+	WireGuard Kind = "wireguard" // TC programs on a tunnel device without Ethernet headers, such as WireGuard
 	XDP       Kind = "xdp"       // the XDP program of an interface
 	Socket    Kind = "socket"    // programs of a cgroup
 )

@@ -59,9 +59,11 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 	return a
 }
 
+// tunnelKind is WireGuard for each device whose packets lack the Ethernet header that hooks for an overlay read.
 func (x *Host) tunnelKind() extension.Kind {
-	if x.config.Backend.Name() == "wireguard" {
-		return extension.WireGuard // its packets lack the Ethernet header that hooks for an overlay read
+	switch facts, _ := overlay.Describe(x.config.Backend); facts.DeviceKind {
+	case "wireguard", "tuntap", "ipip", "sit", "ip6tnl", "gre", "ip6gre", "vti", "vti6", "xfrm", "bareudp":
+		return extension.WireGuard
 	}
 	return extension.Overlay
 }

@@ -60,7 +60,7 @@ type Options struct {
 	// Programs is the agent's own datapath. The key of each program is its entrypoint:
 	//
 	//   - from_pod and to_pod, at the node's end of each pod's link
-	//   - from_overlay and to_overlay at the backend's device, or with WireGuard from_wireguard and to_wireguard
+	//   - from_overlay and to_overlay at the backend's device, or from_wireguard and to_wireguard if it lacks Ethernet
 	//   - from_device, to_device and xdp, at the interface with the node's address
 	//   - connect4 and connect6, at Cgroup
 	//
