@@ -165,6 +165,7 @@ func TestNetworksDiffer(t *testing.T) {
 		for _, own := range []string{fmt.Sprint("mark = ", p.Mark), fmt.Sprint(":", p.Port), "/run/" + p.Name} {
 			assert.True(t, strings.Contains(all, own), "no file has %q", own)
 		}
+		assert.False(t, strings.Contains(all, "func Example"), "an example would fail once the backend has a tunnel")
 	}
 	marks := map[int]bool{}
 	for i := range 2000 {
@@ -206,7 +207,11 @@ func TestBadArgumentsWriteNothing(t *testing.T) {
 		{"network example.com/" + strings.Repeat("a", 33), "longer than 32"},
 		{"network example.com/cnikit", "would collide"},
 		{"plugin example.com/cnikit-ptp", "would collide"},
-		{"network example.com/loopback", "would collide"},
+		{"network example.com/loopback", "would collide with the files of a well-known plugin"},
+		{"plugin example.com/a/bridge", "well-known plugin"},
+		{"plugin example.com/host-local/v2", "well-known plugin"},
+		{"plugin example.com/dhcp", "well-known plugin"},
+		{"network example.com/flannel", "well-known plugin"},
 		{"extension example.com/off", "special meaning"},
 		{"network example.com/vendor", "special meaning"},
 		{"network example.com/uninstall", "special meaning"},
@@ -216,6 +221,15 @@ func TestBadArgumentsWriteNothing(t *testing.T) {
 		assert.Contains(t, out, c.want, c.args)
 	}
 	assertEmpty(t, work, temp)
+}
+
+func TestTheNamesOfKnownPluginsAreTaken(t *testing.T) {
+	for _, name := range cnitest.KnownTypes() {
+		_, err := newProject("plugin", "example.com/"+name)
+		assert.ErrorContains(t, err, "would collide", name)
+	}
+	_, err := newProject("extension", "example.com/firewall")
+	assert.NoError(t, err)
 }
 
 func assertEmpty(t *testing.T, dirs ...string) {

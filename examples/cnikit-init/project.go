@@ -53,16 +53,20 @@ func newProject(kind, module string) (*project, error) {
 		return nil, fmt.Errorf("kind %q: is unknown; use plugin, network or extension", kind)
 	}
 	var err error
-	p.Name, err = nameOf(module)
+	p.Name, err = nameOf(kind, module)
 	return p, err
 }
 
 // nameOf returns the last element of a module path, without a major version. It must suit a file, a plugin type, a
 // network and a Kubernetes object alike. The go command checks the finer rules of a path later.
-func nameOf(module string) (string, error) {
+func nameOf(kind, module string) (string, error) {
 	const maxLength = 32 // a socket's path has the name, and at most 107 bytes
 	name := path.Base(regexp.MustCompile(`/v[0-9]+$`).ReplaceAllString(module, ""))
 	yamlWords := []string{"y", "n", "yes", "no", "on", "off", "true", "false", "null"}
+	plugins := []string{
+		"bandwidth", "bridge", "dhcp", "dummy", "firewall", "flannel", "host-device", "host-local", "ipvlan", "loopback",
+		"macvlan", "portmap", "ptp", "route-override", "sbr", "static", "tap", "tuning", "vlan", "vrf",
+	}
 	fault := ""
 	switch {
 	case !regexp.MustCompile(`^[a-z0-9][a-z0-9-]*(\.[a-z0-9-]+)+(/[\w.~-]+)+$`).MatchString(module):
@@ -74,8 +78,10 @@ func nameOf(module string) (string, error) {
 			"and start with a letter", name)
 	case len(name) > maxLength:
 		fault = fmt.Sprintf("the name %q is longer than %d characters", name, maxLength)
-	case name == "cnikit", strings.HasPrefix(name, "cnikit-"), name == "loopback":
+	case name == "cnikit", strings.HasPrefix(name, "cnikit-"):
 		fault = fmt.Sprintf("the name %q would collide with cnikit's own files on a node", name)
+	case kind != "extension" && slices.Contains(plugins, name): // an extension installs no program on a node
+		fault = fmt.Sprintf("the name %q would collide with the files of a well-known plugin on a node", name)
 	case name == "vendor", name == "uninstall", slices.Contains(yamlWords, name):
 		fault = fmt.Sprintf("the name %q has a special meaning in the project's files", name)
 	default:
@@ -148,7 +154,8 @@ func (p *project) copyExample(example, dir string) error {
 		if err != nil {
 			return err
 		}
-		if strings.HasSuffix(file, "_test.go") && internalImport.Match(content) { // another module cannot build it
+		// An example's output pins what the author will change, and another module cannot import internal packages.
+		if file == "example_test.go" || strings.HasSuffix(file, "_test.go") && internalImport.Match(content) {
 			return nil
 		}
 		if path.Ext(file) != ".o" {
