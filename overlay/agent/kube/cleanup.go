@@ -36,8 +36,9 @@ func (c *Cluster) cleanupCommand() agent.Command {
 		About: "remove the annotations and conditions of this network from the cluster",
 		Help: `
 Waits until the agents' DaemonSet and pods are gone, then removes and prints this network's
-annotations and conditions on all Nodes and Pods. It is safe to repeat. Keys with cnikit.io
-also stay while any namespace has agents with the label ` + referenceSelector + `.`,
+annotations and conditions on all Nodes and Pods. It is safe to repeat. If the keys have the
+prefix cnikit.io, it also waits for agents with the label ` + referenceSelector + ` in any
+namespace. If agents remain after -wait, it fails and removes nothing.`,
 		Flags: func(f *flag.FlagSet) {
 			f.StringVar(&c.Kubeconfig, "kubeconfig", c.Kubeconfig, "kubeconfig `file` (default: the pod's service account)")
 			f.StringVar(&own.namespace, "namespace", metav1.NamespaceSystem, "`name` of the agents' namespace")
