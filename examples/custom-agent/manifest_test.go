@@ -31,7 +31,8 @@ func agentContainer(t *testing.T) corev1.Container {
 	return corev1.Container{}
 }
 
-func TestTheAgentAcceptsTheArgumentsOfTheManifest(t *testing.T) {
+// With -help the agent only parses the flags. The tests that need root run it with their values.
+func TestTheAgentKnowsTheFlagsOfTheManifest(t *testing.T) {
 	args := append(agentContainer(t).Args, "-help")
 	out, err := exec.CommandContext(t.Context(), cnitest.Build(t, "."), args...).CombinedOutput()
 	require.NoError(t, err, "%s", out)

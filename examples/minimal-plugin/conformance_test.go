@@ -19,6 +19,7 @@ func TestConformance(t *testing.T) {
 
 // So does the executable, which is also killed, and called with a broken environment.
 func TestExecutable(t *testing.T) {
+	cnitest.Need(t) // skip before the build
 	cnitest.Run(t, cnitest.Target{
 		Path: []string{build(t)}, Config: []byte(conf), Profile: cnitest.ProfileChained,
 	}, cnitest.Options{})
