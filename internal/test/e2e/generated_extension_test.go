@@ -10,7 +10,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-// TestGeneratedExtension follows the README of a generated extension. Its pod is ready only if the agent runs its hooks.
+// TestGeneratedExtension follows a generated extension's README. Its pod is ready only if the agent runs its hooks.
 func TestGeneratedExtension(t *testing.T) {
 	testenv.Soak(t, "generated")
 	requireMachine(t)
