@@ -94,6 +94,7 @@ func (o *operator) run(t *testing.T, name string) string {
 	began := time.Now()
 	out := o.shell(t, o.text(t, name))
 	t.Logf("%s, %q: after %v\n%s", o.blocks[name].page, name, time.Since(began).Round(time.Second), out)
+	require.NotContains(t, out, "the test could not run", "make deploy has shown nothing about the network")
 	return out
 }
 
