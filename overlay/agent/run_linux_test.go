@@ -175,7 +175,7 @@ func newTestNode(t *testing.T) testNode {
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	n := testNode{Host: rig.NewHost(t), dir: dir, topology: t.TempDir() + "/nodes"}
-	n.machine = &rig.Node{NS: n.Namespace}
+	n.machine = &rig.Node{NS: n.Namespace, Do: n.Namespace.Do}
 	underlay, _ := rig.NewUnderlay(t, 1500)
 	n.Join(underlay, "192.0.2.1/24")
 	n.publish(t, nil)
