@@ -19,7 +19,7 @@ func referencePlugins() []string { return []string{"bridge", "host-local", "loop
 // node starts.
 func tracedPlugins() []string {
 	return append(referencePlugins(), "cnikit-bridge", "cnikit-ptp", "cnikit-ipam", "cnikit-portmap",
-		"cnikit-bandwidth", "bandwidth", "firewall", "tuning")
+		"cnikit-bandwidth", "cnikit-notices", "bandwidth", "firewall", "tuning")
 }
 
 // Call is a call of a CNI plugin by the runtime or by a delegating plugin. Its JSON form is
