@@ -55,6 +55,27 @@ func (c Client) Handler() cni.Handler { return service{c, wire.Plugin} }
 // types that plugin sets the link up before it asks for addresses.
 func (c Client) IPAM() cni.Handler { return service{c, wire.IPAM} }
 
+// IPAMOr returns an IPAM plugin that is [Client.IPAM] if the configuration has "ipam": {"remote": true}, and local
+// otherwise. A node agent with -serve=ipam writes that key into its conflist.
+func (c Client) IPAMOr(local cni.Handler) cni.Handler { return eitherIPAM{local, c.IPAM()} }
+
+type eitherIPAM struct{ local, remote cni.Handler }
+
+func (e eitherIPAM) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
+	var config struct{ IPAM struct{ Remote any } }
+	_ = json.Unmarshal(inv.Config, &config) // the local plugin reports invalid JSON
+	inAgent, ok := config.IPAM.Remote.(bool)
+	switch {
+	case inAgent:
+		return e.remote.Handle(ctx, inv)
+	case !ok && config.IPAM.Remote != nil && inv.Command == cni.CommandAdd: // DEL must still succeed
+		return nil, cni.AsError(&cni.FieldError{
+			Key: "ipam.remote", Value: config.IPAM.Remote, Reason: "is not true or false", Fix: "correct it, or leave it out",
+		})
+	}
+	return e.local.Handle(ctx, inv)
+}
+
 // Notices returns a chained plugin that reports attachments to the agent. As the delegate in the key
 // "notify" of cni/bridge and cni/ptp it runs before the link goes up. As a member of a list it works
 // behind any plugin, but after the link is up.

@@ -151,6 +151,23 @@ func TestMTU(t *testing.T) {
 	requireCode(t, call(t, hasty(newClient(t)).WithMTU(&recorder{}), add, "a"), 11, "is away")
 }
 
+func TestTheConfigurationChoosesTheIPAM(t *testing.T) {
+	c, inAgent, local := newClient(t), &recorder{}, &recorder{}
+	start(t, c, server.Server{IPAM: inAgent})
+	either := c.IPAMOr(local)
+
+	require.NoError(t, call(t, either, add, "a", `"ipam":{"remote":true}`))
+	require.Len(t, inAgent.invocations(), 1)
+	require.Empty(t, local.invocations())
+
+	require.NoError(t, call(t, either, add, "b", `"ipam":{"remote":false}`))
+	require.NoError(t, call(t, either, add, "c", `"ipam":{}`))
+	requireCode(t, call(t, either, add, "d", `"ipam":{"remote":"true"}`), 7, `ipam.remote="true": is not true or false`)
+	require.NoError(t, call(t, either, del, "d", `"ipam":{"remote":"true"}`))
+	require.Len(t, inAgent.invocations(), 1)
+	require.Len(t, local.invocations(), 3)
+}
+
 func TestBadConfiguration(t *testing.T) {
 	for _, test := range []struct {
 		member, text string

@@ -189,8 +189,8 @@ func TestTheAgentCanAssignTheIPs(t *testing.T) {
 	open.Delete()
 
 	config := fmt.Appendf(nil, `{"cniVersion": "1.1.0", "name": "routed", "agent": {"socket": %q},
-		"ipam": {"remote": true, "subnet": "10.1.1.0/25"}}`, filepath.Join(t.TempDir(), "absent"))
-	_, err := addresses{}.Handle(t.Context(), cni.Invocation{Command: cni.CommandStatus, Config: config})
+		"ipam": {"type": "cnikit-ipam", "remote": true, "subnet": "10.1.1.0/25"}}`, filepath.Join(t.TempDir(), "absent"))
+	_, err := plugins()[name+"-ptp"].Handle(t.Context(), cni.Invocation{Command: cni.CommandStatus, Config: config})
 	require.ErrorContains(t, err, "absent", "the plugin asks the agent")
 }
 

@@ -1,8 +1,6 @@
 package plugins
 
 import (
-	"context"
-	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -26,7 +24,7 @@ import (
 // "notify": "cnikit-notices", and for "ipam": {"remote": true}.
 func All() cni.Builtin {
 	agent := remote.Client{}
-	ipam := addresses{local: plugin.Plugin().Handler(), remote: agent.IPAM()}
+	ipam := agent.IPAMOr(plugin.Plugin().Handler())
 	notices := guard.Notices()
 	delegates := cni.Executors{cni.Builtin{"cnikit-ipam": ipam, "cnikit-notices": notices}, cni.Exec{}}
 	bridge, ptp := bridge.Plugin(), ptp.Plugin()
@@ -40,24 +38,6 @@ func All() cni.Builtin {
 		"cnikit-bandwidth": shaper.Handler(),
 		"cnikit-notices":   notices,
 	}
-}
-
-// addresses is cnikit-ipam: it runs in the agent if ipam.remote is true.
-type addresses struct{ local, remote cni.Handler }
-
-func (a addresses) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
-	var config struct{ IPAM struct{ Remote any } }
-	_ = json.Unmarshal(inv.Config, &config) // the plugin reports a fault
-	inAgent, ok := config.IPAM.Remote.(bool)
-	switch {
-	case inAgent:
-		return a.remote.Handle(ctx, inv)
-	case !ok && config.IPAM.Remote != nil && inv.Command == cni.CommandAdd:
-		return nil, cni.AsError(&cni.FieldError{
-			Key: "ipam.remote", Value: config.IPAM.Remote, Reason: "is not true or false", Fix: "correct it, or leave it out",
-		})
-	}
-	return a.local.Handle(ctx, inv)
 }
 
 // Main serves the plugin with the name of the executable: a plugin of [All], or the reference
