@@ -198,6 +198,7 @@ has not reached its sources yet, or some new pods cannot start.`,
 				if unread != nil {
 					return err
 				}
+				v.Silent = true
 				err = fmt.Errorf("%w; the output is its last report", err)
 			} else if !v.Ready {
 				err = cli.Findings("the node is not ready")

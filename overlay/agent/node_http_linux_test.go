@@ -57,7 +57,7 @@ $`, h.cli(t, exitOK, "status"))
 	for line := range strings.Lines(h.log()) {
 		assert.True(t, json.Valid([]byte(line)), line)
 	}
-	assert.Regexp(t, `(?s)node a: ready.*the agent does not answer`, h.cli(t, exitFailed, "status"))
+	assert.Regexp(t, `(?s)node a: unknown; last report: ready.*the agent does not answer`, h.cli(t, exitFailed, "status"))
 	h.publishText(t, "{")
 	h.start(t, "-cache-file=")
 	h.serves(t, "/readyz", "503 ", "has not reconciled the node yet")

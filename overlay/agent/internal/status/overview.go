@@ -34,6 +34,9 @@ type Overview struct {
 
 	// Starting means that the report is still that of an earlier agent.
 	Starting bool `json:"starting,omitempty"`
+
+	// Silent means that the agent does not answer, and the report is from its status file.
+	Silent bool `json:"-"`
 }
 
 // A Node is a row in the table of the nodes.
@@ -133,7 +136,11 @@ func refusal(answer *http.Response) error {
 
 // Print writes the overview for people.
 func (v Overview) Print(to io.Writer) error {
-	fmt.Fprintf(to, "node %s: %s\n", text.Word(v.Node), v.headline())
+	headline := v.headline()
+	if v.Silent {
+		headline = "unknown; last report: " + headline
+	}
+	fmt.Fprintf(to, "node %s: %s\n", text.Word(v.Node), headline)
 	for _, f := range v.Of(FromSource, Warning, Advisory, FromTarget) {
 		fmt.Fprintln(to, "warning:", text.Coded(f))
 	}
