@@ -54,6 +54,7 @@ type cluster struct {
 	pods     []corev1.Pod      // of the test
 	owners   map[string]string // the nodes of IPs and of pods
 	services map[string][]string
+	bodies   map[string]string // of the other objects, by method and resource
 	isolated bool
 	writes   []string
 	execs    [][]string
@@ -63,7 +64,7 @@ func newCluster(size int) *cluster {
 	c := &cluster{
 		policyPatience: time.Nanosecond,
 		policies:       1, dns: []corev1.Pod{{ObjectMeta: metav1.ObjectMeta{Name: "coredns"}}},
-		owners: map[string]string{}, services: map[string][]string{},
+		owners: map[string]string{}, services: map[string][]string{}, bodies: map[string]string{},
 		agent:   func(context.Context, string, []string) *output { return nil },
 		network: func(string, string, netip.AddrPort) *echoResult { return nil },
 		start:   func(*corev1.Pod) {},
@@ -118,6 +119,11 @@ func (c *cluster) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		servePage(w, r, c.events)
 	case call == "GET networkpolicies":
 		servePage(w, r, make([]struct{}, c.policies))
+	case r.URL.Path == "/api/v1/namespaces/kube-system/secrets/registry":
+		fmt.Fprint(w, `{"metadata":{"name":"registry","namespace":"kube-system","uid":"1","resourceVersion":"2",
+			"annotations":{"a":"b"}},"type":"kubernetes.io/dockerconfigjson","data":{".dockerconfigjson":"e30="}}`)
+	case call == "GET absent":
+		http.NotFound(w, r)
 	case call == "GET log":
 		fmt.Fprint(w, c.log)
 	case call == "GET pods" && r.FormValue("labelSelector") == "k8s-app=kube-dns":
@@ -142,6 +148,8 @@ func (c *cluster) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		_ = json.NewEncoder(w).Encode(s)
 	default:
 		c.isolated = c.isolated || call == "POST networkpolicies"
+		body, _ := io.ReadAll(r.Body)
+		c.bodies[call] = string(body)
 		fmt.Fprint(w, "{}")
 	}
 }

@@ -9,6 +9,7 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	"k8s.io/apimachinery/pkg/api/resource"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/util/intstr"
@@ -103,7 +104,12 @@ func (t *testbed) populate(ctx context.Context, nodes []*node) error {
 
 func (t *testbed) copySecret(ctx context.Context, name string) error {
 	var secret corev1.Secret
-	if err := receive(ctx, t.get(t.agentNamespace, "secrets").Name(name), &secret); err != nil {
+	err := receive(ctx, t.get(t.agentNamespace, "secrets").Name(name), &secret)
+	if apierrors.IsNotFound(err) { // the kubelet does without it, too
+		t.report.skip("pull secret %s/%s, which does not exist", t.agentNamespace, name)
+		return nil
+	}
+	if err != nil {
 		return err
 	}
 	secret.ObjectMeta = metav1.ObjectMeta{Name: name}

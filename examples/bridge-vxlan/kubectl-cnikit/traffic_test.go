@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -12,6 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
 )
 
@@ -248,6 +250,36 @@ func TestNodesWithoutTestPods(t *testing.T) {
 	c.agents = slices.Delete(c.agents, 1, 2)
 	assert.Contains(t, c.report(t, exitOK, "test").Skipped[0], "node1")
 	assert.Len(t, c.pods, 4)
+}
+
+func TestPullSecretsAreCopiedOnRequest(t *testing.T) {
+	private := func() *cluster {
+		c := newCluster(1)
+		c.agents[0].Spec.ImagePullSecrets = []corev1.LocalObjectReference{{Name: "registry"}}
+		return c
+	}
+	c := private()
+	c.report(t, exitOK, "test")
+	assert.NotContains(t, c.bodies, "POST secrets")
+
+	c = private()
+	c.report(t, exitOK, "test", "--copy-pull-secrets")
+	assert.Contains(t, c.writes, "POST /api/v1/namespaces/"+testSpace+"/secrets")
+	assert.Contains(t, c.bodies["POST serviceaccounts"], `"imagePullSecrets":[{"name":"registry"}]`)
+	var copied corev1.Secret
+	require.NoError(t, json.Unmarshal([]byte(c.bodies["POST secrets"]), &copied))
+	assert.Equal(t, corev1.Secret{
+		ObjectMeta: metav1.ObjectMeta{Name: "registry"}, Type: corev1.SecretTypeDockerConfigJson,
+		Data: map[string][]byte{corev1.DockerConfigJsonKey: []byte("{}")},
+	}, copied)
+}
+
+// The kubelet, too, ignores a pull secret that does not exist.
+func TestMissingPullSecretDoesNotStopTheTest(t *testing.T) {
+	c := newCluster(1)
+	c.agents[0].Spec.ImagePullSecrets = []corev1.LocalObjectReference{{Name: "absent"}}
+	a := c.report(t, exitOK, "test", "--copy-pull-secrets")
+	assert.Contains(t, a.Skipped[0], "pull secret kube-system/absent")
 }
 
 func TestCostIsLinear(t *testing.T) {
