@@ -27,8 +27,11 @@ import (
 	"k8s.io/client-go/util/workqueue"
 )
 
-// concurrency limits the requests in flight.
-const concurrency = 32
+// These limit the requests in flight.
+const (
+	concurrency      = 32
+	checkConcurrency = 10 // each check of an agent lists all Nodes
+)
 
 // api is the connection to the API server. A REST client does, because a clientset would link every API group.
 // The server's errors pass unchanged: they name a missing RBAC permission.
@@ -192,5 +195,9 @@ func (a *api) remoteCommand(ctx context.Context, exec *url.URL, stdout, stderr i
 
 // each calls visit concurrently for the items, and starts no call after ctx has ended.
 func each[T any](ctx context.Context, items []T, visit func(T)) {
-	workqueue.ParallelizeUntil(ctx, concurrency, len(items), func(i int) { visit(items[i]) })
+	eachAtMost(ctx, concurrency, items, visit)
+}
+
+func eachAtMost[T any](ctx context.Context, atOnce int, items []T, visit func(T)) {
+	workqueue.ParallelizeUntil(ctx, atOnce, len(items), func(i int) { visit(items[i]) })
 }

@@ -124,7 +124,7 @@ func (p *plugin) collect(ctx context.Context, a *archive) (skipped []string, err
 	nodes := p.sample(r, r.Nodes, "check and logs")
 	a.secrets = secretPatterns(r.Nodes)
 	p.say("Collecting checks and logs")
-	each(ctx, nodes, func(n *node) {
+	eachAtMost(ctx, checkConcurrency, nodes, func(n *node) {
 		if err := p.collectNode(ctx, a, n); err != nil {
 			r.skip("a part of %s: %v", n.Name, err)
 		}

@@ -147,7 +147,7 @@ func (s agentStatus) textFindings() (found []finding) {
 
 // checkNodes adds the faults that the agents' check finds. It takes a sample, because each check lists all Nodes.
 func (p *plugin) checkNodes(ctx context.Context, r *report, nodes []*node) {
-	each(ctx, p.sample(r, nodes, "check"), func(n *node) { p.check(ctx, r, n) })
+	eachAtMost(ctx, checkConcurrency, p.sample(r, nodes, "check"), func(n *node) { p.check(ctx, r, n) })
 }
 
 func (p *plugin) check(ctx context.Context, r *report, n *node) {

@@ -10,7 +10,9 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -59,6 +61,25 @@ func TestStatusRunsCheckOnRequest(t *testing.T) {
 	c.agent = answers("check", prints(`{"results":[{"level":"fail","code":"narrow-path"}]}`, 2))
 	c.report(t, exitOK, "status")
 	assert.Len(t, c.report(t, exitFault, "status", "--check").nodesByCode()["narrow-path"], 2)
+}
+
+func TestChecksSpareTheAPIServer(t *testing.T) {
+	for _, command := range [][]string{{"status", "--check"}, {"dump", "--file", filepath.Join(t.TempDir(), "dump")}} {
+		var running, started atomic.Int32
+		c := newCluster(40)
+		c.agent = func(_ context.Context, _ string, args []string) *output {
+			if args[0] == "check" {
+				started.Add(1)
+				assert.LessOrEqual(t, int(running.Add(1)), checkConcurrency)
+				time.Sleep(20 * time.Millisecond) // lets the checks overlap
+				running.Add(-1)
+			}
+			return nil
+		}
+		code, _, stderr := c.run(t.Context(), t, append(command, "--max-nodes=5000")...)
+		assert.Equal(t, exitOK, code, stderr)
+		assert.EqualValues(t, 40, started.Load())
+	}
 }
 
 func TestSilentAgentIsUnknown(t *testing.T) {
