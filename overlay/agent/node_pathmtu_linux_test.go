@@ -3,6 +3,8 @@ package agent_test
 import (
 	"fmt"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 func TestCheckNamesTheSizeThatPasses(t *testing.T) {
@@ -52,4 +54,17 @@ func TestCheckNamesTheSizeThatPasses(t *testing.T) {
 			a.check(t, exitOK).has(t, "ok", "path MTU", finding("", "", fmt.Sprint(k.passes)))
 		})
 	}
+}
+
+// The agent refuses an MTU below 1280, so that advice would stop the rollout.
+func TestCheckAdvisesOnlyAnMTUThatTheAgentAccepts(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 2).up(t)
+	a := c.hosts[0]
+	a.awaitSocket(t)
+	c.hosts[1].do(t, "nft add table netdev wire; add chain netdev wire in "+
+		"{ type filter hook ingress device eth0 priority 0; }; add rule netdev wire in meta length > 1200 drop")
+	found := a.check(t, exitFindings).of("fail", "path MTU")
+	require.Len(t, found, 1)
+	require.Equal(t, "raise the MTU of the network between the nodes by 300", found[0].Fix)
 }

@@ -315,7 +315,7 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 
 // pathMTU checks that the paths to peers carry the largest packets of pods.
 func (d *Doctor) pathMTU(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu int) {
-	const minIPv6MTU = 1280 // also the least MTU of WireGuard
+	const leastMTU = 1280 // that the backends accept, because IPv6 needs it
 	if len(peers) == 0 || mtu == 0 {
 		return
 	}
@@ -328,10 +328,8 @@ func (d *Doctor) pathMTU(ctx context.Context, self overlay.Peer, peers []overlay
 	default:
 		w := narrow[0]
 		fix := fmt.Sprintf("raise the MTU of the network between the nodes by %d", mtu-w.Bytes)
-		if w.Bytes >= minIPv6MTU {
+		if w.Bytes >= leastMTU {
 			fix = fmt.Sprintf("run all agents with -mtu=%d, or %s", w.Bytes, fix)
-		} else {
-			fix += fmt.Sprintf(", or, with VXLAN and only IPv4 pods, run all agents with -mtu=%d", w.Bytes)
 		}
 		d.Fail("path MTU", reconcile.Finding{
 			Code: codeNarrowPath, Subject: w.Node, Fix: fix,
