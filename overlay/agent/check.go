@@ -206,16 +206,12 @@ func (a *agent) checkFirewall(d *doctor.Doctor) {
 func (o *options) checkPlugin(d *doctor.Doctor) {
 	first := o.files.First()
 	links, _ := host.Links() // the check of the permissions reports the cause
-	switch {
-	case first.Ours() || host.CountPods(o.Network, links) > 0:
-	case first.Bridge != "":
-		d.Notef("plugins", codeUnmarkedLinks,
-			"unless %s marks the links of its pods, the agent does not repair them or the bridge%s",
-			first.Type, o.unreported())
-	default:
-		d.Notef("plugins", codeUnmarkedLinks, "unless %s marks the links of its pods, %s%s",
-			first.Type, unmarked, o.unreported())
+	if first.Ours() || host.CountPods(o.Network, links) > 0 {
+		return
 	}
+	d.Notef("plugins", codeUnmarkedLinks,
+		"the agent does not repair what %s has set up, and changes the MTU of pods only if that plugin marks their links%s",
+		first.Type, o.unreported())
 }
 
 func (o *options) checkPort(d *doctor.Doctor) {

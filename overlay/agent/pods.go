@@ -78,10 +78,7 @@ func (o *options) netfilterFindings() reconcile.Findings {
 	return reconcile.Findings{host.BridgeNetfilterFinding()}
 }
 
-// unmarked lists the protections that need marked links.
-const unmarked = "the agent does not repair their links and routes, and does not give them a changed MTU"
-
-// unreported continues a list of such protections with those for which a notice is enough.
+// unreported continues a message about unmarked links with the protection for which a notice is enough.
 func (o *options) unreported() string {
 	if o.files.SendsNotices() {
 		return ""
@@ -112,8 +109,8 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 	if link := host.UnmarkedPod(links, self.PodCIDRs); link != "" {
 		return reconcile.Findings{{
 			Code: codeUnmarkedLinks, Subject: first.Type,
-			Message: fmt.Sprintf("the plugin %s does not mark the links of its pods, so %s%s",
-				first.Type, unmarked, a.opts.unreported()),
+			Message: fmt.Sprintf("the plugin %s does not mark the links of its pods, so the agent cannot change their MTU%s",
+				first.Type, a.opts.unreported()),
 			Fix: "use a plugin that marks them, such as cnikit-ptp",
 		}}
 	}
