@@ -148,7 +148,7 @@ func TestMTU(t *testing.T) {
 		require.NoError(t, call(t, test.client.WithMTU(r), test.command, "a", test.given))
 		require.Equal(t, invocation(test.command, "a", test.want), r.invocations()[0])
 	}
-	requireCode(t, call(t, hasty(newClient(t)).WithMTU(&recorder{}), add, "a"), 11, "is away")
+	requireCode(t, call(t, hasty(newClient(t)).WithMTU(&recorder{}), add, "a"), 11, "is unreachable")
 }
 
 func TestTheConfigurationChoosesTheIPAM(t *testing.T) {

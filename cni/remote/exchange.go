@@ -19,7 +19,7 @@ import (
 
 // These errors follow the words "the node agent".
 var (
-	errAgentDown = errors.New("is away")
+	errAgentDown = errors.New("is unreachable")
 	errLater     = errors.New("is not ready")
 	errLost      = errors.New("did not answer") // a handler may have run
 	errUnknown   = errors.New("does not have the service")

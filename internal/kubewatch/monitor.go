@@ -156,7 +156,7 @@ func (h *informerHealth) current(p progress) (f Failure) {
 	case !p.listed && time.Since(h.began) >= Late:
 		f = Failed(reconcile.Finding{
 			Code: CodeLate, Subject: h.name, Message: fmt.Sprintf("the informer for %s has not synced after %v", h.name, Late),
-			Fix: "check that the program starts it and has the rights list and watch, and see the log of client-go",
+			Fix: "check that the program starts it and has the RBAC verbs list and watch, and see the log of client-go",
 		})
 	}
 	return f

@@ -86,7 +86,7 @@ func blocked(report *cnitest.Report) int {
 func (o *options) announce(t *target, stderr io.Writer) {
 	if unprivileged() {
 		fmt.Fprintln(stderr, "not root: the plugin is examined in a user namespace, in which it is root; "+
-			"cases that need more rights are skipped, with the reason")
+			"cases that need more privileges are skipped, with the reason")
 	}
 	if o.conf == "" && o.verbose {
 		fmt.Fprintf(stderr, "configuration: %s\n", t.Config)

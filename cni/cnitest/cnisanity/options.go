@@ -113,7 +113,7 @@ func (o *options) register(flags *flag.FlagSet) {
 	flags.StringVar(&o.junit, "junit", "",
 		"write the report for CI systems to the `file`; - is standard output, instead of the report for people")
 	flags.BoolVar(&o.strict, "strict", false, "count a broken rule that should be kept like one that must be kept")
-	flags.BoolVar(&o.verbose, "v", false, "print every case, and long documents in full; with -list, print the rules")
+	flags.BoolVar(&o.verbose, "v", false, "print every case, and more of long documents; with -list, print the rules")
 	flags.BoolVar(&o.plain, "no-color", false,
 		"do not use colors, and print a line of progress every few seconds; the default without a terminal")
 }

@@ -135,7 +135,7 @@ func (x *Host) define(f *flag.FlagSet) {
 	f.Var((*cli.Number)(&o.MapMiB), "extension-map-mib",
 		"limit in `MiB` for each linked extension's maps when full; charged to the agent's cgroup")
 	f.StringVar(&x.points, "extension-points", x.points,
-		"comma-separated `places` for hooks: pod, overlay, and on the underlay device and xdp")
+		"comma-separated `places` for hooks: pod, overlay, device (TC on the underlay) and xdp (XDP there)")
 	f.StringVar(&o.Cgroup, "extension-cgroup", o.Cgroup, "cgroup2 `directory` whose connect calls get hooks")
 	f.StringVar(&o.BPFDir, "bpf-dir", o.BPFDir,
 		"bpffs `directory` for programs and hooks (default: /sys/fs/bpf/cnikit-NETWORK)")
