@@ -63,8 +63,8 @@ func (c conflict) finding(conn Reader, pods *PodIndex) reconcile.Finding {
 	switch {
 	case c.route.Table != unix.RT_TABLE_MAIN:
 		code = CodePolicyRoute
-		fix = fmt.Sprintf(`have the main table asked first, as by "ip rule add to %v lookup main priority %d"`,
-			c.cidr, max(c.rule-1, 1))
+		fix = fmt.Sprintf("have the main table asked first for the cluster's whole pod range; for that node alone, "+
+			`"ip rule add to %v lookup main priority %d" does it`, c.cidr, max(c.rule-1, 1))
 	case c.route.Dst == c.cidr && c.route.Gateway.IsValid():
 		code = CodeDuplicateRoute
 	}
