@@ -39,7 +39,8 @@ func explainPages(p *policies) map[string]http.Handler {
 		var answer policy.Explanation
 		q, err := parseQuestion(r.URL.Query())
 		if p == nil {
-			err = errors.New("the agent does not enforce policies; run it with -network-policy, or give manifests with -f")
+			err = errors.New("the agent does not enforce policies; run it with -network-policy, " +
+				"or give manifests to its own explain with -f")
 		}
 		if err == nil {
 			answer, err = p.explain(r.Context(), q, r.URL.Query().Get("namespace"))
@@ -137,7 +138,7 @@ func (l *lookup) complete(ctx context.Context, end *policy.End) (*corev1.Pod, er
 	if kind, name, qualified := strings.Cut(end.Name, "/"); qualified {
 		if kindOf(kind) != "Pod" {
 			return nil, fmt.Errorf("%s/%s: the running agent reads neither workloads nor Services; "+
-				"name a pod, or give manifests with -f", end.Namespace, end.Name)
+				"name a pod, or give manifests to the agent's own explain with -f", end.Namespace, end.Name)
 		}
 		end.Name = name
 	}
