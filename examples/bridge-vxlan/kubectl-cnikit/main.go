@@ -104,6 +104,20 @@ func (o *options) validate() error {
 	return nil
 }
 
+// misplacedFlag refuses a flag of another command, which would have no effect.
+func misplacedFlag(f *pflag.FlagSet, command string) (err error) {
+	owners := map[string]string{
+		"image": "test", "copy-pull-secrets": "test", "first-policy": "test", "skip-services": "test",
+		"check": "status", "file": "dump",
+	}
+	f.Visit(func(given *pflag.Flag) {
+		if owner, ok := owners[given.Name]; ok && owner != command {
+			err = fmt.Errorf("--%s: belongs to %s, not to %s; leave it out", given.Name, owner, command)
+		}
+	})
+	return err
+}
+
 // A plugin is one run of the program.
 type plugin struct {
 	options
@@ -147,7 +161,7 @@ func (p *plugin) dispatch(ctx context.Context, args []string) (int, error) {
 		"explain": func(ctx context.Context) (int, error) { return p.explain(ctx, f.Args()[1:]) },
 	}[name]
 	switch {
-	case p.help || name == "help":
+	case p.help || name == "help" || len(args) == 0:
 		_, err := fmt.Fprintf(p.stdout, usage, f.FlagUsages())
 		return exitOK, err
 	case name == "version":
@@ -163,7 +177,7 @@ func (p *plugin) dispatch(ctx context.Context, args []string) (int, error) {
 		p.agentNamespace = cmp.Or(p.agentNamespace, p.overrides.Context.Namespace)
 	}
 	p.agentNamespace = cmp.Or(p.agentNamespace, "kube-system")
-	if err := p.validate(); err != nil {
+	if err := cmp.Or(misplacedFlag(f, name), p.validate()); err != nil {
 		return 0, err
 	}
 	if err := p.connect(&p.options); err != nil {

@@ -137,6 +137,9 @@ func (r *report) text(color bool) string {
 		g.heading(yellow, "Unknown:", "no fault was found, but not everything could be checked.")
 	case len(r.Suspects) > 0:
 		g.heading(red, "Faulty:", "the failures point to %s.", some(r.Suspects))
+		if len(r.faultyNodes()) == 0 {
+			g.line("No agent knows the cause; look up the symptom in docs/run/troubleshooting.md.")
+		}
 	case r.Result == "faulty":
 		g.heading(red, "Faulty:", "see %s.", cmp.Or(some(slices.Sorted(maps.Keys(r.faultyNodes()))), "above"))
 	case warnings == 1:

@@ -201,11 +201,18 @@ func TestAgentIsFoundByItsPodSpec(t *testing.T) {
 	assert.Equal(t, [][]string{want}, c.execs)
 }
 
+func TestNoArgumentsPrintTheHelp(t *testing.T) {
+	var out bytes.Buffer
+	assert.Equal(t, exitOK, (&plugin{stdout: &out}).run(t.Context(), nil))
+	assert.Contains(t, out.String(), "Usage: kubectl cnikit COMMAND")
+}
+
 func TestBadCommandLines(t *testing.T) {
 	for line, want := range map[string]string{
-		"": "is not known", "stat": `"stat"`, "status node1": "--nodes", "explain a b": "PORT", "test --bad": "--bad",
+		"-n a": "is not known", "stat": `"stat"`, "status node1": "--nodes", "explain a b": "PORT", "test --bad": "--bad",
 		"status -o yaml": "yaml", "test --max-nodes=0": "--max-nodes", "test --timeout=0": "--timeout",
 		"status --selector=": "--selector", "status --nodes=node1,node9": "node9",
+		"status --file x": "--file: belongs to dump", "test --check": "--check: belongs to status",
 	} {
 		code, stdout, stderr := newCluster(1).run(t.Context(), t, strings.Fields(line)...)
 		assert.Equal(t, exitUnknown, code, line)

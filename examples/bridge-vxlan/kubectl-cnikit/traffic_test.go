@@ -69,6 +69,14 @@ func TestOnlyTheBadNodeIsBlamedAndChecked(t *testing.T) {
 	golden(t, "test-blocked.txt", stdout)
 }
 
+func TestAFailureWithoutAFindingHasANextStep(t *testing.T) {
+	c := newCluster(3)
+	c.network = cut("node2", echoResult{Error: "i/o timeout"})
+	code, stdout, _ := c.run(t.Context(), t, "test")
+	assert.Equal(t, exitFault, code)
+	assert.Contains(t, stdout, "point to node2.\nNo agent knows the cause; look up the symptom in docs/run/")
+}
+
 func TestEachKindOfProbeFindsItsFault(t *testing.T) {
 	isService := func(a netip.AddrPort) bool { return strings.HasPrefix(a.String(), "[fd00:96:") }
 	when := func(r echoResult, broken func(from, to string, a netip.AddrPort) bool) func(*cluster) {
