@@ -144,6 +144,7 @@ func (o *migration) migrate(t *testing.T) {
 	})
 	o.testPolicy(t, young[1], young[2], old[0], old[1])
 
+	// A rare loss of a packet or two here is flanneld's race: it announces its node before its new devices are up.
 	if o.tunnel {
 		o.requireFlows(t, []*pod{old[0], young[1], old[2]}, func() { o.goBack(t) })
 	} else { // flanneld deletes our routes before it writes its own
