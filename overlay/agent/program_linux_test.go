@@ -90,7 +90,7 @@ func TestStatusAndReadySeeWhatAFeatureConfigures(t *testing.T) {
 	code, out := execute(t, c, "ready")
 	assert.Zero(t, code, out)
 	_, out = execute(t, c, "status")
-	assert.Contains(t, out, "node a: ready")
+	assert.Contains(t, out, "last report: ready", "it reads the file, since this agent has another socket")
 	code, _ = execute(t, c, "ready", "-status-file", n.dir+"/other")
 	assert.NotZero(t, code, "the flag wins")
 }
