@@ -70,7 +70,7 @@ func TestChecksSpareTheAPIServer(t *testing.T) {
 		c.agent = func(_ context.Context, _ string, args []string) *output {
 			if args[0] == "check" {
 				started.Add(1)
-				assert.LessOrEqual(t, int(running.Add(1)), checkConcurrency)
+				assert.LessOrEqual(t, int(running.Add(1)), 10, "the documented limit")
 				time.Sleep(20 * time.Millisecond) // lets the checks overlap
 				running.Add(-1)
 			}
