@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -315,7 +316,6 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 
 // pathMTU checks that the paths to peers carry the largest packets of pods.
 func (d *Doctor) pathMTU(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu int) {
-	const leastMTU = 1280 // that the backends accept, because IPv6 needs it
 	if len(peers) == 0 || mtu == 0 {
 		return
 	}
@@ -328,7 +328,7 @@ func (d *Doctor) pathMTU(ctx context.Context, self overlay.Peer, peers []overlay
 	default:
 		w := narrow[0]
 		fix := fmt.Sprintf("raise the MTU of the network between the nodes by %d", mtu-w.Bytes)
-		if w.Bytes >= leastMTU {
+		if w.Bytes >= hostnet.MinIPv6MTU { // the backends refuse less
 			fix = fmt.Sprintf("run all agents with -mtu=%d, or %s", w.Bytes, fix)
 		}
 		d.Fail("path MTU", reconcile.Finding{
