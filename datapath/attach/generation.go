@@ -12,7 +12,7 @@ import (
 // LoadOptions change how [Attachment.Load] loads a plan. The zero value loads with cilium/ebpf and keeps the maps.
 type LoadOptions struct {
 	// Collection is passed to the loader. Load adds the maps of the active generation to a copy of its MapReplacements;
-	// the caller's entries take precedence.
+	// the caller's entries take precedence. Without a Cache, all loads of the process share one.
 	Collection ebpf.CollectionOptions
 
 	// Loader loads the built collection, and has to use the MapReplacements. The generation owns the result. The default

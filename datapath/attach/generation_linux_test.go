@@ -160,6 +160,31 @@ func TestOwnLoader(t *testing.T) {
 	assert.Equal(t, []string{"shared"}, files(t, w.Root))
 }
 
+// Parsing the kernel's BTF for each pod would cost many times more than the rest of its load.
+func TestLoadsShareTheKernelsTypes(t *testing.T) {
+	cacheOf := func(own *btf.Cache) (used *btf.Cache) {
+		must(temporary(t).Load(bare(t, single(ebpf.SchedCLS, "tcx", tcx.guard(-1))), attach.LoadOptions{
+			Collection: ebpf.CollectionOptions{Cache: own},
+			Loader: func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
+				used = o.Cache
+				return ebpf.NewCollectionWithOptions(spec, o)
+			},
+		}))(t)
+		return used
+	}
+
+	const loads = 10
+	caches := map[*btf.Cache]bool{}
+	for range loads {
+		caches[cacheOf(nil)] = true
+	}
+	assert.False(t, caches[nil])
+	assert.Less(t, len(caches), loads, "only a module that another test loads may replace the cache")
+
+	own := btf.NewCache()
+	assert.Same(t, own, cacheOf(own))
+}
+
 func TestLoadNamesRefusedHook(t *testing.T) {
 	a := temporary(t)
 	bad := single(ebpf.SchedCLS, "bad", asm.Instructions{asm.LoadMem(asm.R0, asm.R1, 4000, asm.Word), asm.Return()})

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 // Load loads a plan as a new generation and pins it. Hook points do not change. If the verifier refuses a hook,
@@ -128,9 +129,14 @@ func (o LoadOptions) load(spec *ebpf.CollectionSpec, carried map[string]*ebpf.Ma
 			return nil, err
 		}
 	}
+
 	options := o.Collection
+	if options.Cache == nil {
+		options.Cache = bpf.KernelTypes()
+	}
 	options.MapReplacements = maps.Clone(clones)
 	maps.Copy(options.MapReplacements, o.Collection.MapReplacements)
+
 	if o.Loader == nil {
 		return ebpf.NewCollectionWithOptions(spec, options)
 	}

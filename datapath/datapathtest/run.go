@@ -9,6 +9,7 @@ import (
 
 	"github.com/cilium/ebpf"
 
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -16,7 +17,7 @@ import (
 // with the whole log.
 func Load(t testing.TB, spec *ebpf.CollectionSpec) *ebpf.Collection {
 	t.Helper()
-	collection, err := ebpf.NewCollection(spec)
+	collection, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{Cache: bpf.KernelTypes()})
 	if err != nil {
 		var refused *ebpf.VerifierError
 		if errors.As(err, &refused) {

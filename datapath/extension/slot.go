@@ -100,7 +100,8 @@ func openMap(o *wire.Object) (m *ebpf.Map, err error) {
 func (l *Loaded) Load(spec *ebpf.CollectionSpec, replacements map[string]*ebpf.Map) error {
 	rest := withoutVariables(spec)
 	rest.Programs = tailCalled(spec)
-	c, err := ebpf.NewCollectionWithOptions(rest, ebpf.CollectionOptions{MapReplacements: replacements})
+	options := ebpf.CollectionOptions{MapReplacements: replacements, Cache: bpf.KernelTypes()}
+	c, err := ebpf.NewCollectionWithOptions(rest, options)
 	if err != nil {
 		return err
 	}
@@ -159,7 +160,7 @@ func (s *Slot) newProgram(spec *ebpf.ProgramSpec) (*ebpf.Program, error) {
 	if function := s.request.AttachTarget.GetBtfId(); function != 0 && errors.Is(err, fs.ErrPermission) {
 		return loadForFunction(spec, function)
 	}
-	return ebpf.NewProgram(spec)
+	return bpf.NewProgram(spec)
 }
 
 // Fill hands a program of the type Extension to the host. The caller can close it afterwards.

@@ -152,7 +152,7 @@ func relocate(instructions []*asm.Instruction, order binary.ByteOrder, types *bt
 	if len(instructions) == 0 {
 		return nil
 	}
-	kernel, err := btf.LoadKernelSpec()
+	kernel, err := bpf.KernelTypes().Kernel()
 	if err != nil {
 		return err
 	}

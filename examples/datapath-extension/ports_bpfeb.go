@@ -19,6 +19,18 @@ type portsPod struct {
 	Dropped uint64
 }
 
+// Names of all BPF objects in the ELF.
+//
+// Used for safe lookups in a Collection or CollectionSpec.
+const (
+	portsMapDropped   = "dropped"
+	portsMapPackets   = "packets"
+	portsMapPods      = "pods"
+	portsProgFilter   = "filter"
+	portsVarDryRun    = "dry_run"
+	portsVarUntracked = "untracked"
+)
+
 // loadPorts returns the embedded CollectionSpec for ports.
 func loadPorts() (*ebpf.CollectionSpec, error) {
 	reader := bytes.NewReader(_PortsBytes)
@@ -39,7 +51,7 @@ func loadPorts() (*ebpf.CollectionSpec, error) {
 //	*portsMaps
 //
 // See ebpf.CollectionSpec.LoadAndAssign documentation for details.
-func loadPortsObjects(obj interface{}, opts *ebpf.CollectionOptions) error {
+func loadPortsObjects(obj any, opts *ebpf.CollectionOptions) error {
 	spec, err := loadPorts()
 	if err != nil {
 		return err
