@@ -17,53 +17,94 @@ import (
 	"github.com/cnikit/cnikit/internal/disk"
 )
 
-// mtimeGranularity is the time within which two changes of a file may leave the same times: file times advance with the
-// kernel's tick, on some file systems in steps of a second.
-const mtimeGranularity = 2 * time.Second
+// granularity returns the time within which two changes of a file may leave the same ctime. File times advance with the
+// kernel's tick, and on some file systems in whole seconds.
+func granularity(ctime time.Time) time.Duration {
+	if ctime.Nanosecond() == 0 {
+		return 2 * time.Second
+	}
+	return 100 * time.Millisecond
+}
 
-// A digester returns digests of files, and caches them while inode, size and times stay the same.
-// It is safe for concurrent use.
+// A digester hashes each file once, however many names it has. It is safe for concurrent use.
+//
+// It works in passes: an observation and the changes that follow from it. A digest outlives its pass only while the
+// file's ctime proves that nothing has changed. Within a pass, size and mtime must do, because our own links and
+// renames change the ctime; the next pass finds whatever that misses.
 type digester struct {
 	now func() time.Time // time.Now but in tests
 
-	mu    sync.Mutex
-	known map[string]digested // by path
+	mu       sync.Mutex
+	current  map[disk.Identity]digested // the files of this pass, by their identity without ctime
+	previous map[disk.Identity]digested // the same for the pass before
 }
 
 // digested is the cached part of a program.
 type digested struct {
-	ident           disk.Identity
 	digest, version string
+	proof           disk.Identity // the file's full identity; zero if its times were too recent to rely on
 }
 
-func newDigester() *digester { return &digester{now: time.Now, known: map[string]digested{}} }
+func newDigester() *digester { return &digester{now: time.Now, current: map[disk.Identity]digested{}} }
+
+// beginPass makes the digester check each file's ctime again. It forgets the files that the last pass did not read.
+func (d *digester) beginPass() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	d.previous = d.current
+	d.current = map[disk.Identity]digested{}
+}
 
 // read returns the regular file at path as a program. info comes from an earlier stat.
 func (d *digester) read(ctx context.Context, path string, info fs.FileInfo) (program, error) {
-	p := program{mode: modeOf(info), size: info.Size()}
-	id, ok := disk.Identify(info)
-	if ok {
-		d.mu.Lock()
-		known := d.known[path]
-		d.mu.Unlock()
-		if known.ident == id {
-			p.digest, p.version = known.digest, known.version
-			return p, nil
+	id, _ := disk.Identify(info) // zero on other systems, and then never cached
+	content, cached := d.lookup(id)
+	if !cached {
+		var err error
+		if content, err = d.hash(ctx, path, id); err != nil {
+			return program{}, err
 		}
 	}
-	settled := ok && d.now().Sub(id.Changed()) > mtimeGranularity
-	content, after, err := digest(ctx, path)
+	return program{mode: modeOf(info), size: info.Size(), digest: content.digest, version: content.version}, nil
+}
+
+func (d *digester) lookup(id disk.Identity) (digested, bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	key := id.WithoutCtime()
+	if content, ok := d.previous[key]; ok && content.proof == id {
+		d.current[key] = content
+	}
+	content, ok := d.current[key]
+	return content, ok
+}
+
+// hash reads a file, and caches its digest unless it has changed meanwhile.
+func (d *digester) hash(ctx context.Context, path string, before disk.Identity) (digested, error) {
+	settled := d.now().Sub(before.Changed()) > granularity(before.Changed())
+	content, info, err := digest(ctx, path)
 	if err != nil {
-		return program{}, err
+		return digested{}, err
 	}
-	if now, _ := disk.Identify(after); settled && now == id {
-		content.ident = id
-		d.mu.Lock()
-		d.known[path] = content
-		d.mu.Unlock()
+
+	if settled {
+		content.proof = before
 	}
-	p.digest, p.version = content.digest, content.version
-	return p, nil
+	if after, _ := disk.Identify(info); after == before {
+		d.remember(info, content)
+	}
+	return content, nil
+}
+
+func (d *digester) remember(info fs.FileInfo, content digested) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	if id, ok := disk.Identify(info); ok {
+		d.current[id.WithoutCtime()] = content
+	}
 }
 
 // digest reads a file, and returns its information from after the reading.

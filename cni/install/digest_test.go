@@ -22,6 +22,7 @@ func TestDigester(t *testing.T) {
 		t.Helper()
 		info, err := os.Lstat(path)
 		require.NoError(t, err)
+		d.beginPass()
 		p, err := d.read(t.Context(), path, info)
 		require.NoError(t, err)
 		return p
@@ -43,9 +44,10 @@ func TestDigester(t *testing.T) {
 		put(t, path, "hello", 0o640)
 		d := later()
 		read(t, d)
-		known := d.known[path]
-		known.digest = "remembered"
-		d.known[path] = known
+		for id, known := range d.current {
+			known.digest = "remembered"
+			d.current[id] = known
+		}
 		require.Equal(t, "remembered", read(t, d).digest)
 	})
 	t.Run("one that did is, whatever its times and size claim", func(t *testing.T) {
@@ -71,9 +73,11 @@ func TestDigester(t *testing.T) {
 			require.NoError(t, err)
 			d := newDigester()
 			id, _ := disk.Identify(info)
-			d.now = func() time.Time { return id.Changed().Add(mtimeGranularity) }
+			d.now = func() time.Time { return id.Changed().Add(granularity(id.Changed())) }
 			read(t, d)
-			require.Empty(t, d.known)
+			d.beginPass()
+			_, cached := d.lookup(id)
+			require.False(t, cached)
 		})
 	t.Run("ends with its context", func(t *testing.T) {
 		info, err := os.Lstat(path)

@@ -40,6 +40,7 @@ var _ reconcile.Store[string, program] = (*programs)(nil)
 
 // Observe implements [reconcile.Store]. It also looks at the sources, which are the wanted state.
 func (s *programs) Observe(ctx context.Context) (map[string]program, error) {
+	s.digests.beginPass()
 	sources := s.sources(ctx)
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -328,6 +329,8 @@ func (s *programs) uninstall(ctx context.Context, r record, names []string) erro
 	if r.damage != nil {
 		return s.uninstallUnknown(r)
 	}
+
+	s.digests.beginPass() // never delete a file on the strength of its mtime
 	before := maps.Clone(r.Files)
 	var errs []error
 	var retired []string

@@ -118,6 +118,7 @@ func (e *Executables) Watch(ctx context.Context, trigger func(...reconcile.Targe
 // after another error some programs may be installed, each of them complete.
 func (e *Executables) Install(ctx context.Context) error {
 	s := e.store
+	s.digests.beginPass()
 	wanted := s.sources(ctx)
 	seen, err := s.observe(ctx)
 	errs := []error{err}

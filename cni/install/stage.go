@@ -36,6 +36,10 @@ func (s *programs) stage(ctx context.Context, name string, want program, r recor
 		_ = os.Remove(staged) // the error counts
 		return "", fmt.Errorf("%s changed while it was copied; the next look tries again", source.Name())
 	}
+
+	if info, err := os.Stat(staged); err == nil { // so that its other names can link to it without hashing it again
+		s.digests.remember(info, digested{digest: want.digest, version: want.version})
+	}
 	return staged, nil
 }
 

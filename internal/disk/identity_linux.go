@@ -27,3 +27,9 @@ func Identify(info fs.FileInfo) (Identity, bool) {
 
 // Changed returns the time of the last change of the file.
 func (i Identity) Changed() time.Time { return time.Unix(0, int64(i.Ctime)) }
+
+// WithoutCtime returns the part of the identity that stays when the file is linked or renamed.
+func (i Identity) WithoutCtime() Identity {
+	i.Ctime = 0
+	return i
+}

@@ -15,3 +15,6 @@ func Identify(fs.FileInfo) (Identity, bool) { return Identity{}, false }
 
 // Changed returns the zero time.
 func (Identity) Changed() time.Time { return time.Time{} }
+
+// WithoutCtime returns the identity unchanged.
+func (i Identity) WithoutCtime() Identity { return i }
