@@ -6,7 +6,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -115,6 +117,9 @@ func TestRareInstructions(t *testing.T) {
 		return ins
 	}
 	since := map[string]int{"fourth instruction set": 6, "may_goto": 9, "ordered loads and stores": 15} // Linux 6.N
+	if runtime.GOARCH != "amd64" {                                                                      // only that JIT takes the long jump before it became official
+		since["long jump"] = 6
+	}
 	for _, c := range []struct {
 		name   string
 		pasted bool
@@ -160,7 +165,9 @@ func TestRareInstructions(t *testing.T) {
 		)},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			testenv.Since(t, 6, since[c.name], "the instruction")
+			if minor, isNew := since[c.name]; isNew {
+				testenv.Since(t, 6, minor, "the eBPF feature "+strconv.Quote(c.name))
+			}
 			spec := k.spec(c.code)
 			spec.Programs["entry"].License = "GPL"
 			compareAll(t, featured{kind: k, original: spec, hook: spec, pastable: c.pasted})

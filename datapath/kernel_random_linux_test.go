@@ -11,7 +11,6 @@ import (
 	"github.com/cilium/ebpf/asm"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
@@ -214,9 +213,7 @@ func entries(t *testing.T, m *ebpf.Map) map[string][]byte {
 // hostFeatures returns the features of the kernel that runs the tests.
 func hostFeatures(t testing.TB) datapath.Features {
 	t.Helper()
-	var uname unix.Utsname
-	require.NoError(t, unix.Uname(&uname))
-	features, err := datapath.KernelFeatures(unix.ByteSliceToString(uname.Release[:]))
+	features, err := datapath.KernelFeatures(testenv.Release())
 	require.NoError(t, err)
 	return features
 }

@@ -3,7 +3,7 @@
 # into the user's cache. It needs no rights, and the machine's package lists stay as they
 # are. A kernel in the cache stays, too, unless it lacks modules: remove its directory to fetch a newer one.
 #
-#	scripts/kernels.sh LINE...    5.10, 6.1, 6.12, 6.18 or newest
+#	scripts/kernels.sh LINE...    5.10, 6.1, 6.12, 6.18 or newest; 6.1-arm64 and 6.12-arm64 come with programs
 set -euo pipefail
 umask 022
 cache=${CNIKIT_GUEST_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/cnikit/guest}
@@ -16,10 +16,10 @@ die() {
 suite() { # of Debian, which has the line
 	case $1 in
 	5.10) echo bullseye ;;
-	6.1) echo bookworm ;;
-	6.12) echo trixie ;;
+	6.1 | 6.1-arm64) echo bookworm ;;
+	6.12 | 6.12-arm64) echo trixie ;;
 	6.18 | newest) echo trixie-backports ;;
-	*) die "unknown kernel $1: the lines are 5.10, 6.1, 6.12, 6.18 and newest" ;;
+	*) die "unknown kernel $1: the lines are 5.10, 6.1, 6.12, 6.18, newest, 6.1-arm64 and 6.12-arm64" ;;
 	esac
 }
 
@@ -35,21 +35,22 @@ source_of() { # the line of sources.list(5) for a suite
 	local uri keys=/usr/share/keyrings/debian-archive-keyring.gpg
 	uri=$(archive)
 	[ -e "$keys" ] && keys=" signed-by=$keys" || keys=
-	echo "deb [arch=amd64 target=Packages$keys] $uri $1 main"
+	echo "deb [arch=$arch target=Packages$keys] $uri $1 main"
 }
 
 download() { # the packages of a line's newest kernel, into the current directory
-	local line=$1 apt=$PWD/apt names version release
+	local line=${1%-arm64} apt=$PWD/apt names version release
 	mkdir -p "$apt"/{lists,cache/archives}/partial
 	echo "${CNIKIT_GUEST_SOURCE:-$(source_of "$(suite "$line")")}" >"$apt/sources.list"
 	# apt's own user may not enter these directories; signatures and digests are checked.
-	local options=(-qq -o "Dir::Etc::sourcelist=$apt/sources.list" -o Dir::Etc::sourceparts=-
+	options=(-qq -o "Dir::Etc::sourcelist=$apt/sources.list" -o Dir::Etc::sourceparts=-
 		-o "Dir::State::lists=$apt/lists" -o "Dir::Cache=$apt/cache" -o Acquire::Languages=none
-		-o Acquire::Retries=3 -o APT::Update::Error-Mode=any -o APT::Sandbox::User=root)
+		-o Acquire::Retries=3 -o APT::Update::Error-Mode=any -o APT::Sandbox::User=root
+		-o "APT::Architecture=$arch" -o "APT::Architectures=$arch" -o Dir::State::status=/dev/null)
 	apt-get "${options[@]}" update
 	names=$(apt-cache "${options[@]}" pkgnames linux-)
 	[ "$line" = newest ] && version='[0-9]+\.[0-9]+' || version=${line//./\\.}
-	for release in $(sed -nE "s/^linux-image-($version\.[0-9]+(-[0-9]+)?(\+[a-z0-9.~]+)?-amd64)$/\1/p" <<<"$names" | sort -rV); do
+	for release in $(sed -nE "s/^linux-image-($version\.[0-9]+(-[0-9]+)?(\+[a-z0-9.~]+)?-$arch)$/\1/p" <<<"$names" | sort -rV); do
 		# Since 7.1 the image is empty and a kernel has several packages.
 		mapfile -t packages < <(grep -xE "linux-(image|binary|modules|base)-${release//[.+]/\\&}" <<<"$names")
 		# The list has names of packages, too, that the archive lacks.
@@ -58,6 +59,19 @@ download() { # the packages of a line's newest kernel, into the current director
 		return
 	done
 	die "the archive has no kernel $line"
+}
+
+# This machine's programs do not run on another architecture, so such a kernel gets a /usr of its own. The packages are
+# only unpacked, which needs no emulator, but leaves the links of update-alternatives(1) to us.
+unpack_programs() { # DIRECTORY, after download
+	local deb name
+	apt-get "${options[@]}" -y install --download-only --no-install-recommends bash clang coreutils dash dnsmasq-base \
+		findutils grep iproute2 iptables iputils-ping kmod mount nftables procps sed strace util-linux >/dev/null
+	mkdir -p programs/usr/{bin,sbin,lib}
+	ln -s usr/{bin,sbin,lib} programs/
+	for deb in apt/cache/archives/*.deb; do dpkg-deb --fsys-tarfile "$deb" | tar -x --keep-directory-symlink -C programs; done
+	for name in {iptables,ip6tables}{,-save,-restore}; do ln -s xtables-nft-multi "programs/usr/sbin/$name"; done
+	mv programs/usr "$1"
 }
 
 # Unpacking its own image takes an emulated machine longer than the rest of its boot, so the
@@ -80,22 +94,23 @@ modules='kernel/((arch|crypto|lib|net|fs/(9p|fscache|netfs|overlayfs)|drivers/vi
 cached() { [ "$(cat "$cache/$1/selection" 2>/dev/null)" = "$modules" ]; }
 
 fetch() { # one line, whose directory appears when it is complete
-	local line=$1 work deb tree
+	local line=$1 arch=amd64 work deb tree options
+	[[ $line != *-arm64 ]] || arch=arm64
 	work=$(mktemp -d "$cache/.fetching-XXXXXX")
 	cd "$work"
 	echo "kernels: fetching Linux $line from Debian" >&2
 	download "$line"
-	mkdir -p files/lib kernel
+	mkdir -p files/lib "done"
+	[ $arch = amd64 ] || unpack_programs "$work/done"
 	mkdir files/usr && ln -s ../lib files/usr/lib # packages and depmod use either
 	for deb in *.deb; do dpkg-deb --fsys-tarfile "$deb" | tar -x --keep-directory-symlink -C files; done
 	cd files
 	mv -f boot/vmlinuz-* image 2>/dev/null || mv lib/modules/*/vmlinuz image
-	unpack_image
+	[ $arch != amd64 ] || unpack_image
 	tree=$(echo lib/modules/*)
 	(cd "$tree" && find kernel -regextype posix-extended -type f ! -regex "$modules" -delete &&
 		find kernel -name '*.ko.xz' -exec xz --decompress {} +)
 	PATH=$PATH:/usr/sbin:/sbin depmod --basedir "$PWD" "${tree##*/}"
-	mkdir "$work/done"
 	mv image lib "$work/done"
 	echo "$modules" >"$work/done/selection"
 	chmod 755 "$work/done"

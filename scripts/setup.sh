@@ -6,6 +6,8 @@
 #	                               e2e: helm, and the programs of the e2e tier's nodes
 #	                               rules: promtool, for the tests of alerts and dashboard
 #	                               guest: the emulator and the kernel of the guest tier
+#	                               arm64: the emulator for arm64 guests
+#	                               image: buildah, for the Dockerfile
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -31,12 +33,14 @@ links_c() { # gcc with the C library's headers: the race detector needs cgo
 }
 
 needed=(git:git ip:iproute2 bridge:iproute2 unshare:util-linux mount:mount iptables:iptables)
-modules=(go.mod internal/test/interop/go.mod)
+modules=(go.mod)
 guests= rules= helm=
 for tier; do
 	case $tier in
 	test) # eBPF programs of tests, the reference plugins' suites, a DHCP server (dnsmasq-base has no service)
 		needed+=(strace:strace clang:clang llvm-strip:llvm ping:iputils-ping nft:nftables dnsmasq:dnsmasq-base)
+		needed+=(sysctl:procps setpriv:util-linux)
+		modules+=(internal/test/interop/go.mod)
 		;;
 	e2e) # the rest is built, see internal/test/e2e/binaries
 		needed+=(runc:runc nsenter:util-linux setpriv:util-linux nft:nftables)
@@ -47,10 +51,12 @@ for tier; do
 		helm=yes
 		;;
 	rules) rules=yes ;;
+	arm64) needed+=(qemu-system-aarch64:qemu-system-arm) ;;
+	image) needed+=(buildah:buildah busybox:busybox-static) ;;
 	guest) # amd64 alone; elsewhere its tests report that
 		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod busybox:busybox-static)
 		;;
-	*) die "unknown tier $tier: leave it out, or use test, e2e, rules or guest" ;;
+	*) die "unknown tier $tier: leave it out, or use test, e2e, rules, guest, arm64 or image" ;;
 	esac
 done
 

@@ -10,7 +10,16 @@ log=$cache/e2e-build.log
 packages=$(($(getconf _NPROCESSORS_ONLN) + 1)) # at once
 build=
 
-finish() { # ends a build that is no longer needed; finished programs stay
+# Package testenv adds a line for each test that this machine cannot run.
+CNIKIT_SKIPS=$(mktemp)
+export CNIKIT_SKIPS
+
+finish() {
+	echo "tests that this machine ($(uname -sr)) could not run: $(grep -c '' "$CNIKIT_SKIPS")"
+	sort "$CNIKIT_SKIPS" | uniq -c | sort -rn
+	rm -f "$CNIKIT_SKIPS"
+
+	# End a build that is no longer needed. Finished programs stay.
 	[ -n "$build" ] || return 0
 	kill -TERM -- "-$build" 2>/dev/null || true
 	wait "$build" || true
@@ -41,9 +50,9 @@ await_build() {
 }
 
 # Tests wait for the kernel more than they compute, so more of them run at once than there are
-# processors. "make lint" runs vet.
+# processors. "make lint" runs vet. GOGC speeds up the compiler, and must not reach the tests.
 test_sdk() {
-	"$go" test -vet=off -count=1 -timeout 30m -p "$packages" -parallel 4 "$@" ./...
+	GOGC=400 "$go" test -exec 'env -u GOGC' -vet=off -count=1 -timeout 30m -p "$packages" -parallel 4 "$@" ./...
 }
 
 # The nested modules run other programs, which the race detector would not see.
@@ -53,6 +62,7 @@ test_module() { # DIRECTORY ARGUMENT...
 }
 
 if [ "${CI:-}" != true ]; then
+	packages=$((packages + 2)) # without the long tests and the race detector, tests wait even more
 	CGO_ENABLED=0 test_sdk "$@" # like "make lab", so that both share the build cache
 	echo "The other tests: CNIKIT_SCALE=1 make test (with the long ones), make guest (another kernel),"
 	echo "make e2e (Kubernetes), make soak (full size). CI=true make test adds the race detector."

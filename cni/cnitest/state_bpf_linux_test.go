@@ -47,7 +47,7 @@ func seen(t *testing.T, change func(*Namespace) bool, dirs ...string) string {
 }
 
 func TestStateSeesPins(t *testing.T) {
-	testenv.BPF(t)
+	testenv.RealRoot(t)
 	if !testenv.OwnMounts(t) {
 		return
 	}
@@ -68,7 +68,7 @@ func TestStateSeesPins(t *testing.T) {
 
 func TestStateSeesProgramsOfTheNamespace(t *testing.T) {
 	testenv.NetAdmin(t)
-	testenv.BPF(t)
+	testenv.RealRoot(t)
 	program := attachable(t, unix.BPF_PROG_TYPE_SK_LOOKUP, unix.BPF_SK_LOOKUP)
 	require.Regexp(t, `^\+ bpf sk_lookup name left tag \w+$`, seen(t, func(n *Namespace) bool {
 		fd, ok := bpf(unix.BPF_LINK_CREATE, &[3]uint32{program, uint32(n.ns.Fd()), unix.BPF_SK_LOOKUP})

@@ -26,8 +26,9 @@ func TestStateSeesIPSets(t *testing.T) {
 
 // The report names a program that is left, and its place.
 func TestLeftProgramsAreNamed(t *testing.T) {
+	testenv.Long(t)
 	testenv.Kernel(t, testenv.Veth)
-	testenv.BPF(t)
+	testenv.RealRoot(t)
 	for point, want := range map[string]string{
 		"xdp": "bpf xdp/generic dev eth0", "tcx": "bpf tcx/ingress dev eth0",
 		"tc": "filter bpf dev eth0 parent egress priority 1 protocol 0x0003 id 0x1",

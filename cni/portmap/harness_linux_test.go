@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // space is a network namespace.
@@ -56,6 +57,11 @@ type node struct {
 func (n *node) filterBridge(t *testing.T, on bool) {
 	t.Helper()
 	n.hairpin = on
+	if !on && !testenv.HasBridgeNetfilter() {
+		return
+	}
+
+	testenv.BridgeNetfilter(t)
 	value := map[bool]string{true: "1", false: "0"}[on]
 	require.NoError(t, n.ns.Do(func() error {
 		return errors.Join(os.WriteFile("/proc/sys/net/bridge/bridge-nf-call-iptables", []byte(value), 0o644),

@@ -115,7 +115,12 @@ func checkTakeover(t *testing.T, w *wire, k kind, foreign *ebpf.Program, exclusi
 		require.Equal(t, "foreign "+k.String(), names(t, w.point(k)))
 	}
 	require.NoError(t, a.Detach())
-	require.ErrorContains(t, failure(a.Apply(plan, w.failing(attach.Points{w.takeover(k, id): k.String()}))), `"absent"`)
+	err := failure(a.Apply(plan, w.failing(attach.Points{w.takeover(k, id): k.String()})))
+	if must(attach.Probe())(t).TCX == nil {
+		require.ErrorContains(t, err, `"absent"`)
+	} else { // the failing point is a TCX one
+		require.ErrorIs(t, err, errors.ErrUnsupported)
+	}
 	require.Equal(t, []attach.Program{{ID: id, Name: "foreign"}}, must(attach.Programs(w.point(k)))(t))
 	restored()
 
@@ -264,6 +269,8 @@ func TestXDPRefusals(t *testing.T) {
 	run(t, w.far, "ip link set eth1 mtu 9000")
 	run(t, w.near, "ip link add other index 77 type veth")
 	require.ErrorContains(t, apply(0, 0, ebpf.AttachXDP), "handles frags")
+
+	testenv.Since(t, 6, 3, "BPF_F_XDP_DEV_BOUND_ONLY")
 	require.ErrorContains(t, apply(bound, 77, ebpf.AttachXDP), "bound to another device")
 	require.NoError(t, apply(bound, uint32(w.Index), ebpf.AttachXDP))
 	require.NoError(t, apply(frags, 0, ebpf.AttachXDP))

@@ -2,8 +2,6 @@ package attach_test
 
 import (
 	"errors"
-	"os"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -22,7 +20,7 @@ func TestProbe(t *testing.T) {
 	t.Log(s)
 	require.NoError(t, errors.Join(s.XDP, s.Cgroup, s.TailCalls))
 	assert.Contains(t, s.String(), "\nXDP: supported\n")
-	assert.Equal(t, testenv.Probe("netkit") == nil, s.Netkit == nil, "netkit devices can be created")
+	assert.Equal(t, testenv.Probe(testenv.Netkit) == nil, s.Netkit == nil, "netkit devices can be created")
 	assert.Equal(t, s.Freplace == nil, s.Features.Freplace)
 	for _, missing := range []error{s.TCX, s.Netkit, s.Freplace} {
 		if missing != nil {
@@ -39,7 +37,7 @@ func TestGuestProbe(t *testing.T) {
 	s, err := attach.Probe()
 	require.NoError(t, err)
 	require.NoError(t, errors.Join(s.XDP, s.Cgroup, s.TailCalls, s.Freplace))
-	old := strings.HasPrefix(os.Getenv("CNIKIT_GUEST"), "6.1.")
+	old := testenv.Before(6, 6)
 	assert.Equal(t, datapath.Features{Freplace: true, SmallFrames: !old}, s.Features)
 	if old {
 		assert.ErrorContains(t, s.TCX, "needs Linux 6.6")

@@ -95,7 +95,7 @@ func TestTimeGrowsWithTheProgram(t *testing.T) {
 	testenv.BPF(t)
 	var long asm.Instructions
 	for range 4000 {
-		long = append(long, asm.Mov.Imm(asm.R0, 2), asm.BSwap(asm.R0, asm.DWord))
+		long = append(long, asm.Mov.Imm(asm.R0, 2), asm.HostTo(asm.BE, asm.R0, asm.DWord))
 	}
 	least := func(insns ...asm.Instruction) time.Duration {
 		program := datapathtest.Load(t, xdp(insns...)).Programs["entry"]

@@ -46,7 +46,7 @@ func TestInGuests(t *testing.T) {
 
 // inGuest reports whether TestInGuests runs the test: alone, and with slots.
 func inGuest() bool {
-	return os.Getenv("CNIKIT_GUEST") != "" && os.Getenv(testenv.KernelVariable) == ""
+	return os.Getenv("CNIKIT_GUEST") != ""
 }
 
 const (

@@ -8,13 +8,13 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // The plan shows the order, with the firewall's pre hook after the meter's. The original passes the short packet and a
 // post hook reflects it; a pre hook drops the long packet.
 func TestRun(t *testing.T) {
-	cnitest.NeedRoot(t)
+	testenv.BPF(t)
 	var out strings.Builder
 	require.NoError(t, run(&out))
 	order := regexp.MustCompile(`(?m)^  (pre|original|post|observer) +\S+`).FindAllString(out.String(), -1)

@@ -7,11 +7,12 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func TestRun(t *testing.T) {
-	cnitest.NeedRoot(t)
+	testenv.BPF(t)
+	testenv.Since(t, 6, 6, "TCX")
 	var out strings.Builder
 	require.NoError(t, run(t.Context(), &out))
 	assert.Equal(t, `generation 1

@@ -137,8 +137,9 @@ func TestAddRefusesALiveAttachment(t *testing.T) {
 			m.edit(change)
 			assert.Contains(t, m.add(1, "one", 9090), "already attached")
 			assert.Contains(t, m.add(1, "two", 9090), "already attached")
-			require.NoError(t, m.web.Command(t.Context(), cnitest.Tool(t, "ip"), "link", "set", "eth0",
-				"down", "name", "renamed").Run())
+			ip := cnitest.Tool(t, "ip") // in two steps: before Linux 6.2, the link must be down already
+			require.NoError(t, m.web.Command(t.Context(), ip, "link", "set", "eth0", "down").Run())
+			require.NoError(t, m.web.Command(t.Context(), ip, "link", "set", "eth0", "name", "renamed").Run())
 			assert.Contains(t, m.add(1, "one", 9090), "already attached")
 			m.newNamespace() // the old one has lost only its path
 			assert.Contains(t, m.add(1, "one", 9090), "already attached")

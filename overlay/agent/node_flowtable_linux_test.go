@@ -20,6 +20,8 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 const flowtableName = "cnikit_flowtable_cnikit"
@@ -67,12 +69,15 @@ func TestFlowtableIsOptional(t *testing.T) {
 	require.Empty(t, h.do(t, "nft list tables"))
 }
 
-// inGuest reports whether a test of offloaded connections is to run: with "make soak-flowtable", in a guest whose
-// kernel has flowtables and whose clock counts instructions.
-func inGuest(t *testing.T) bool {
+// needOffload declares a test of offloaded connections. "make soak-flowtable" runs these in a guest.
+func needOffload(t *testing.T) {
 	cnitest.Need(t)
-	release := os.Getenv("CNIKIT_GUEST")
-	return release != "" && !strings.HasPrefix(release, "5.")
+	testenv.Long(t)
+	testenv.Since(t, 6, 1, "the flowtable")
+
+	const rules = "table inet t { flowtable f { hook ingress priority 0; }; chain c { flow add @f; }; }"
+	probe := rig.NewNamespace(t).Command(t.Context(), cnitest.Tool(t, "nft"), rules)
+	testenv.Optional(t, "flowtables", probe.Run())
 }
 
 // A stream is a TCP connection whose two ends the test holds.
@@ -158,9 +163,7 @@ func (s stream) requireForwarded(t *testing.T, h *host) {
 }
 
 func TestFlowtableBesideOtherFeatures(t *testing.T) {
-	if !inGuest(t) {
-		return
-	}
+	needOffload(t)
 	c := newCluster(t, 2)
 	a, b := c.hosts[0], c.hosts[1]
 	meter := &extensiontest.Extension{}
@@ -291,9 +294,7 @@ func requireLimits(t *testing.T, limited, other *pod) {
 }
 
 func TestFlowtableEndsADeniedConnectionInTime(t *testing.T) {
-	if !inGuest(t) {
-		return
-	}
+	needOffload(t)
 	c := newCluster(t, 1).up(t, "-flowtable", "-plugin=ptp")
 	h := c.hosts[0]
 	server := h.runPod(t, "server")
@@ -310,9 +311,7 @@ func TestFlowtableEndsADeniedConnectionInTime(t *testing.T) {
 }
 
 func TestFlowtableLeavesOutIsolatedPods(t *testing.T) {
-	if !inGuest(t) {
-		return
-	}
+	needOffload(t)
 	h := newHost(t)
 	h.startOn(t, newShopAPI(t, h), h.pluginFlags(t, "-serve=notices", "-network-policy", "-plugin=ptp", "-flowtable")...)
 	h.status(t, policiesHold)
@@ -323,9 +322,7 @@ func TestFlowtableLeavesOutIsolatedPods(t *testing.T) {
 }
 
 func TestFlowtableDuringAChangeOfTheTunnel(t *testing.T) {
-	if !inGuest(t) {
-		return
-	}
+	needOffload(t)
 	c := newWireGuardCluster(t)
 	a, b := c.hosts[0], c.hosts[1]
 	c.publishKeys(t)

@@ -162,7 +162,7 @@ func CheckKernel() error {
 	table := layout{lacks: lacksCounters}.next(rules, k.Config).Table // the rules do not depend on counters
 	if err := k.open(func(w *nft.Conn) error { return w.Try(table) }); err != nil {
 		return newProblem(codeKernelUnsupported, "", fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w", err),
-			"they need Linux 6.1 with nf_tables and nft_ct")
+			"they need Linux 5.10 with nf_tables and nft_ct")
 	}
 	return nil
 }

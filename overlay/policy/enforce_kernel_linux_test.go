@@ -73,7 +73,7 @@ func TestPodsChangeOnlyElements(t *testing.T) {
 }
 
 func TestLargeTransaction(t *testing.T) {
-	testenv.BPF(t) // outside of user namespaces, where net.core.wmem_max does not limit a transaction
+	testenv.RealRoot(t) // outside of user namespaces, where net.core.wmem_max does not limit a transaction
 	r, c := newTestNode(t), large(min(rounds(t, 200, 10000), 50000))
 	r.enforce(c)
 	require.True(t, r.read().Equal(tableFor(c).Table))
@@ -134,6 +134,7 @@ func TestDriftIsRepaired(t *testing.T) {
 
 // The rules keep their comments, so only the listing of nft(8) shows the result.
 func TestEditedRulesAreRepaired(t *testing.T) {
+	testenv.Long(t)
 	r := newTestNode(t)
 	r.enforce(shop())
 	// the order of objects varies

@@ -81,7 +81,9 @@ func TestGuestSCTP(t *testing.T) {
 
 func TestGuestWithoutBridgeNetfilter(t *testing.T) {
 	testenv.InGuest(t)
-	r := newTestNode(t).wire(TCP, UDP)
+	r := newTestNode(t)
+	r.withoutBridgeNetfilter = true
+	r.wire(TCP, UDP)
 	require.ErrorContains(t, CheckBridges(), "load the module br_netfilter")
 	r.enforce(Cluster{Pods: shop().Pods})
 	r.Sink().replace(shop())

@@ -35,6 +35,8 @@ type testNode struct {
 	stop    func()
 	options []func(*Config)
 	port    uint16 // the last source port; a reused one could match a tracked connection
+
+	withoutBridgeNetfilter bool // the test is about the missing module
 }
 
 func (r *testNode) must(errs ...error) {
@@ -119,6 +121,9 @@ func linkLocalOf(host int) netip.Addr { return netip.MustParseAddr(fmt.Sprint("f
 // wire adds the hosts, with servers on all ports.
 func (r *testNode) wire(protocols ...Protocol) *testNode {
 	testenv.Kernel(r, testenv.Bridge, testenv.Veth)
+	if r.config.Bridge != "" && !r.withoutBridgeNetfilter {
+		testenv.BridgeNetfilter(r)
+	}
 	r.node.Forward()
 	for host := range hosts {
 		bridge := fmt.Sprint("br", host/localHosts*localHosts)

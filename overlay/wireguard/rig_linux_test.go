@@ -30,10 +30,10 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// baseConfig selects the kernel's device in a guest, and wireguard-go on any other kernel.
+// baseConfig selects the kernel's device if there is one, and wireguard-go otherwise.
 func baseConfig(t testing.TB) wireguard.Config {
 	testenv.Root(t)
-	if os.Getenv("CNIKIT_GUEST") != "" || os.Getenv("CNIKIT_WIREGUARD") == "kernel" {
+	if testenv.Probe(testenv.WireGuard) == nil {
 		return wireguard.Config{}
 	}
 	tun, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)

@@ -173,16 +173,16 @@ func TestSuggestedConfigurations(t *testing.T) {
 // TestNameAlone checks that a name without a path does not refer to a file in the
 // working directory.
 func TestNameAlone(t *testing.T) {
-	t.Chdir(programs(t, "bridge"))
+	t.Chdir(programs(t, "bridge", "only-here")) // the machine may have a bridge in the default directories
 	require.NoError(t, os.Mkdir("macvlan", 0o755))
 	empty, dir := t.TempDir(), programs(t, "bridge", "macvlan")
 	t.Setenv("CNI_PATH", empty)
 	for _, name := range []string{"bridge", "macvlan"} {
 		require.Equal(t, filepath.Join(dir, name), targetOf(t, "-plugin", name, "-path", dir).executable)
 	}
-	o, err := parseOptions([]string{"-plugin", "bridge", "-path", empty}, nil)
+	o, err := parseOptions([]string{"-plugin", "only-here", "-path", empty}, nil)
 	require.NoError(t, err)
 	_, err = o.target()
-	require.EqualError(t, err, "flag -plugin: bridge: not found in "+empty+", "+empty+
-		", /opt/cni/bin, /usr/lib/cni, /usr/libexec/cni; for the file in the working directory write ./bridge")
+	require.EqualError(t, err, "flag -plugin: only-here: not found in "+empty+", "+empty+
+		", /opt/cni/bin, /usr/lib/cni, /usr/libexec/cni; for the file in the working directory write ./only-here")
 }

@@ -2,9 +2,7 @@ package pair_test
 
 import (
 	"errors"
-	"os"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 
@@ -131,9 +129,7 @@ func TestNetkit(t *testing.T) {
 		n.keys = netkit
 		a, b := newPod(t, 8080), newPod(t, 8081)
 		before, status := n.state(t, a), n.run(cni.CommandStatus, a)
-		if release := os.Getenv("CNIKIT_GUEST"); release != "" {
-			require.Equal(t, strings.HasPrefix(release, "6.1."), status != nil, "%v", status)
-		}
+		require.Equal(t, testenv.Probe(testenv.Netkit) != nil, status != nil, "%v", status)
 		if status != nil {
 			for code, err := range map[cni.Code]error{
 				cni.CodeNotAvailable: status, cni.CodeInvalidConfig: n.run(cni.CommandAdd, a),

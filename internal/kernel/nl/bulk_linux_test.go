@@ -64,7 +64,7 @@ func TestBulkReportsEachResult(t *testing.T) {
 
 // The foreign event follows more own events than one Receive reads.
 func TestBulkHidesOnlyItsOwnEvents(t *testing.T) {
-	testenv.BPF(t) // only real root gets a queue for so many events
+	testenv.RealRoot(t) // only real root gets a queue for so many events
 	c, b, link := bulk(t)
 	s, err := b.Subscribe(c.NS(), nl.NeighEvent, nl.RouteEvent)
 	require.NoError(t, err)

@@ -171,13 +171,15 @@ func TestEachLayerRuleFindsAFault(t *testing.T) {
 	}
 }
 
-// An example that needs an internal package shows a gap in the API. Its tests may use only the fake API server.
+// An example that needs an internal package shows a gap in the API. Its tests may use only the fake API server,
+// and testenv to say when they are skipped.
 func TestExamplesImportOnlyPublicPackages(t *testing.T) {
 	src := source(t)
 	src.each(func(p *pkg, f *file) {
 		for _, spec := range f.ast.Imports {
 			own, internal := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), modulePath+"/internal/")
-			if internal && strings.HasPrefix(p.path, "examples/") && (!f.test || own != "test/fakeapi") {
+			allowed := f.test && (own == "test/fakeapi" || own == "test/testenv")
+			if internal && strings.HasPrefix(p.path, "examples/") && !allowed {
 				t.Error(src.at(spec.Pos(), "a reader who copies the example cannot import internal/"+own))
 			}
 		}

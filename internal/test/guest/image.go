@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/test/guest/kernels"
 	"github.com/cnikit/cnikit/internal/test/guest/wire"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // writeImage writes the guest's initial file system to a file.
@@ -21,9 +22,10 @@ func writeImage(file string, kernel *kernels.Kernel, initProgram string, o Optio
 		if err != nil {
 			return err
 		}
-		run.Host, root = &wire.Host{Dir: dir, Modules: kernel.Modules()}, wire.Upper
+		run.Host, root = &wire.Host{Dir: dir, Modules: kernel.Modules(), Usr: kernel.Usr}, wire.Upper
 		caches := inherited("PATH", "HOME", "XDG_CACHE_HOME", "GOCACHE", "GOFLAGS", "GOMODCACHE", "GOPATH")
-		run.Env = slices.Concat(run.Env, caches, []string{"CGO_ENABLED=0", "GOPROXY=off"})
+		noBuilds := []string{"CGO_ENABLED=0", "GOPROXY=off", testenv.PrebuiltVariable + "=1"} // each would take minutes
+		run.Env = slices.Concat(run.Env, caches, noBuilds)
 		o.Modules = append([]string{"virtio_pci", "9pnet_virtio", "9p", "overlay"}, o.Modules...)
 	}
 	run.Env = append(run.Env, o.Env...)

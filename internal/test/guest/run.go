@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-// Oldest is the oldest kernel on which the overlay, masquerading and host ports are tested.
+// Oldest is the oldest kernel on which the overlay, policies, masquerading and host ports are tested.
 // [Kernels] omits it, because the datapath needs a newer one.
 const Oldest = "5.10"
 
@@ -49,14 +49,19 @@ func Run(t testing.TB, o Options) (*Result, error) {
 const initPackage = "github.com/cnikit/cnikit/internal/test/guest/init"
 
 // Boot is [Run] for a command, which runs in a directory of this module. The machine's files are in dir.
+// Unlike Run, it also boots kernels for arm64.
 func Boot(ctx context.Context, dir string, o Options) (*Result, error) {
 	kernel, err := kernels.Find(o.Kernel)
 	if err != nil {
 		return nil, err
 	}
 	m := &machine{qemu: "qemu-system-x86_64", kernel: kernel, dir: dir, options: o}
+	if kernel.Arch == "arm64" {
+		m.qemu = "qemu-system-aarch64"
+	}
+
 	build := exec.CommandContext(ctx, "go", "build", "-ldflags=-w", "-o", m.path("init"), initPackage)
-	build.Env = append(build.Environ(), "CGO_ENABLED=0")
+	build.Env = append(build.Environ(), "CGO_ENABLED=0", "GOARCH="+kernel.Arch)
 	if out, err := build.CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("build %s: %w\n%s", initPackage, err, out)
 	}
@@ -101,6 +106,7 @@ type Options struct {
 	Env     []string          // NAME=value, in addition to the variables of every guest
 	Files   map[string][]byte // files for the program, by absolute path; all are executable
 	Modules []string          // kernel modules; their dependencies are loaded with them
+	Cmdline []string          // further parameters of the kernel
 	Memory  int               // MiB; 0 is 512
 	CPUs    int               // 0 is 1, which is the fastest
 	// from the start of the machine to its end; 0 is 8 minutes, as busy machines take ten times as long

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -22,12 +23,9 @@ import (
 // incomplete executable is never visible.
 func Build(t testing.TB, pkg string) string {
 	t.Helper()
-	dir, done := buildDir(t, programKey(t, pkg))
-	defer done()
-	buildOnce(t, dir, ".", nil, pkg)
-	built, err := filepath.Glob(filepath.Join(dir, "*"))
-	if err != nil || len(built) != 1 {
-		t.Fatalf("build %s: want one executable in %s, have %q (%v)", pkg, dir, built, err)
+	built := buildPrograms(t, programKey(t, pkg), ".", nil, pkg)
+	if len(built) != 1 {
+		t.Fatalf("build %s: want one executable, have %q", pkg, built)
 	}
 	return built[0]
 }
@@ -56,10 +54,38 @@ func BuildTest(t testing.TB) string {
 func Peers(t testing.TB, pkgs ...string) string {
 	t.Helper()
 	peers := filepath.Dir(above(t, filepath.Join("internal", "test", "interop", "go.mod")))
-	dir, done := buildDir(t, peers+" "+strings.Join(pkgs, " "))
-	defer done()
-	buildOnce(t, dir, peers, []string{"GOTOOLCHAIN=auto"}, pkgs...) // the programs may need a newer Go
-	return dir
+	env := []string{"GOTOOLCHAIN=auto"} // the programs may need a newer Go
+	return filepath.Dir(buildPrograms(t, peers+" "+strings.Join(pkgs, " "), peers, env, pkgs...)[0])
+}
+
+// These variables let one machine build the programs for the tests of another, which shares its cache.
+const (
+	// AlsoBuildVariable names a further GOARCH for which [Build] and [Peers] build.
+	AlsoBuildVariable = "CNIKIT_ALSO_BUILD"
+	// PrebuiltVariable makes them trust the cache while it is set.
+	PrebuiltVariable = "CNIKIT_PREBUILT"
+)
+
+// buildPrograms builds programs into the directory of a key, and returns their paths.
+func buildPrograms(t testing.TB, key, from string, env []string, pkgs ...string) []string {
+	t.Helper()
+	buildFor := func(arch string) []string {
+		t.Helper()
+		dir, done := buildDir(t, arch+" "+key)
+		defer done()
+
+		buildOnce(t, dir, from, append([]string{"GOARCH=" + arch}, env...), pkgs...)
+		built, err := filepath.Glob(filepath.Join(dir, "*"))
+		if err != nil || len(built) == 0 {
+			t.Fatalf("build %s: no executable in %s (%v)", strings.Join(pkgs, " "), dir, err)
+		}
+		return built
+	}
+
+	if arch := os.Getenv(AlsoBuildVariable); arch != "" {
+		buildFor(arch)
+	}
+	return buildFor(runtime.GOARCH)
 }
 
 // upToDate has the directories that this process has built into.
@@ -70,13 +96,13 @@ var upToDate sync.Map //nolint:gochecknoglobals // tests do not share another va
 func buildOnce(t testing.TB, dir, from string, env []string, pkgs ...string) {
 	t.Helper()
 	_, built := upToDate.Load(dir)
-	built = built || inGuest() // by its host: the go command would take minutes there
+	built = built || os.Getenv(PrebuiltVariable) != ""
 	if present, _ := os.ReadDir(dir); built && len(present) == len(pkgs) {
 		return
 	}
 	build := exec.Command(Tool(t, "go"),
 		append([]string{"build", "-C", from, "-ldflags=-w", "-o", dir + string(filepath.Separator)}, pkgs...)...)
-	build.Env = append(append(os.Environ(), "CGO_ENABLED=0"), env...)
+	build.Env = append(append(os.Environ(), "CGO_ENABLED=0", "GOGC=400"), env...) // memory for speed
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build %s: %v\n%s", strings.Join(pkgs, " "), err, out)
 	}

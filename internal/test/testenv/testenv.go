@@ -3,6 +3,7 @@ package testenv
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"os/exec"
@@ -10,6 +11,7 @@ import (
 	"reflect"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 )
 
@@ -19,7 +21,23 @@ func unmet(t testing.TB, format string, args ...any) {
 	if os.Getenv("CI") == "true" {
 		t.Fatalf("with CI=true every test must run, but: "+format, args...)
 	}
-	t.Skipf(format, args...)
+	skip(t, fmt.Sprintf(format, args...))
+}
+
+// SkipsVariable names a file that gets a line for each test that this machine cannot run, with the reason.
+// go test prints skips only with -v, so scripts/test.sh counts these lines.
+const SkipsVariable = "CNIKIT_SKIPS"
+
+// skip skips a test that was asked for, but that this machine cannot run.
+func skip(t testing.TB, reason string) {
+	t.Helper()
+	firstLine, _, _ := strings.Cut(reason, "\n")
+	// A child process of a test may run as a user who cannot open the file.
+	if file, err := os.OpenFile(os.Getenv(SkipsVariable), os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600); err == nil {
+		fmt.Fprintln(file, firstLine)
+		_ = file.Close()
+	}
+	t.Skip(reason)
 }
 
 // Need declares a requirement that a fixture has tested: err is the result of the test,
@@ -109,10 +127,13 @@ const (
 	IFB     Feature = "ifb"
 	IPVLAN  Feature = "ipvlan"
 	MACVLAN Feature = "macvlan"
+	Netkit  Feature = "netkit"
 	Veth    Feature = "veth"
 	VLAN    Feature = "vlan"
 	VRF     Feature = "vrf"
 	VXLAN   Feature = "vxlan"
+
+	WireGuard Feature = "wireguard"
 )
 
 // Kernel declares that the test needs these features of the kernel. Each is tested in a temporary network namespace,

@@ -58,11 +58,19 @@ func NetAdmin(t testing.TB) {
 	_ = ns.Close()
 }
 
-// BPF declares that the test loads eBPF programs. It needs root, outside user namespaces.
-func BPF(t testing.TB) {
+// RealRoot declares that the test needs root outside user namespaces, as for loading any eBPF program.
+func RealRoot(t testing.TB) {
 	t.Helper()
 	kernelTier(t)
-	Need(t, "root, to load eBPF programs", loadProgram())
+	Need(t, "root, to load eBPF programs", loadProgram(""))
+}
+
+// BPF declares that the test loads the programs of package datapath. It needs [RealRoot] and the eBPF of Linux 6.1.
+func BPF(t testing.TB) {
+	t.Helper()
+	RealRoot(t)
+	const callNewestHelper = "\x85\x00\x00\x00\xd0\x00\x00\x00" // bpf_ktime_get_tai_ns
+	Probed(t, 6, 1, "the eBPF datapath", loadProgram(callNewestHelper))
 }
 
 // WithoutPerfmon calls f on a thread that has only CAP_BPF and CAP_NET_ADMIN. The verifier then guards against leaks of
@@ -87,18 +95,24 @@ func WithoutPerfmon(t testing.TB, f func()) {
 	runtime.UnlockOSThread()
 }
 
-// loadProgram loads the shortest XDP program and closes it. The kernel identifies the attributes by position (union
-// bpf_attr, BPF_PROG_LOAD).
-func loadProgram() error {
+// loadProgram loads an XDP program that begins with some instructions, and closes it. The kernel identifies the
+// attributes by position (union bpf_attr, BPF_PROG_LOAD).
+func loadProgram(first string) error {
 	const instructions = "\xb7\x00\x00\x00\x00\x00\x00\x00" + "\x95\x00\x00\x00\x00\x00\x00\x00" // r0 = 0; exit
-	code, license := []byte(instructions), []byte("MIT\x00")
+	code, license := []byte(first+instructions), []byte("MIT\x00")
+	var pinner runtime.Pinner // a growing stack would move them
+	defer pinner.Unpin()
+	pinner.Pin(&code[0])
+	pinner.Pin(&license[0])
+
 	attr := struct {
 		programType, count uint32
 		code, license      uint64
-	}{unix.BPF_PROG_TYPE_XDP, 2, uint64(uintptr(unsafe.Pointer(&code[0]))), uint64(uintptr(unsafe.Pointer(&license[0])))}
+	}{
+		unix.BPF_PROG_TYPE_XDP, uint32(len(code) / 8),
+		uint64(uintptr(unsafe.Pointer(&code[0]))), uint64(uintptr(unsafe.Pointer(&license[0]))),
+	}
 	fd, _, errno := unix.Syscall(unix.SYS_BPF, unix.BPF_PROG_LOAD, uintptr(unsafe.Pointer(&attr)), unsafe.Sizeof(attr))
-	runtime.KeepAlive(code)
-	runtime.KeepAlive(license)
 	if errno != 0 {
 		return fmt.Errorf("load program: %w", errno)
 	}
@@ -134,6 +148,9 @@ func Probe(f Feature) error {
 		VLAN:    &netlink.Vlan{LinkAttrs: attrs, VlanId: 2},
 		VRF:     &netlink.Vrf{LinkAttrs: attrs, Table: 100},
 		VXLAN:   &netlink.Vxlan{LinkAttrs: attrs, VxlanId: 1, Port: 4789},
+
+		Netkit:    nl.Netkit{Veth: &netlink.Veth{LinkAttrs: attrs, PeerName: "peer"}},
+		WireGuard: &netlink.Wireguard{LinkAttrs: attrs},
 	}[f]
 	if !known {
 		return fmt.Errorf("no probe for feature %q", string(f))
@@ -179,6 +196,33 @@ func OwnMounts(t testing.TB) bool {
 	return own(t, Root, &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS})
 }
 
+// OwnProcess is [OwnUser] for a test that changes its whole process, as [ForbidSetns] does. The process has a network
+// namespace of its own.
+func OwnProcess(t testing.TB) bool {
+	t.Helper()
+	return own(t, NetAdmin, &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET})
+}
+
+// ForbidSetns makes setns(2) and unshare(2) fail for the rest of the process's life, as they do in a container without
+// CAP_SYS_ADMIN. A seccomp filter reaches all threads at once, which capset(2) does not.
+func ForbidSetns(t testing.TB) {
+	t.Helper()
+	const equals = unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K
+	filter := []unix.SockFilter{
+		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}, // the number of the system call
+		{Code: equals, K: unix.SYS_SETNS, Jt: 2},
+		{Code: equals, K: unix.SYS_UNSHARE, Jt: 1},
+		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
+		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ERRNO | uint32(unix.EPERM)},
+	}
+	program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
+	_, _, errno := unix.Syscall(unix.SYS_SECCOMP,
+		unix.SECCOMP_SET_MODE_FILTER, unix.SECCOMP_FILTER_FLAG_TSYNC, uintptr(unsafe.Pointer(&program)))
+	if errno != 0 {
+		Need(t, "seccomp filters", errno)
+	}
+}
+
 func own(t testing.TB, needs func(testing.TB), attr *syscall.SysProcAttr) bool {
 	t.Helper()
 	if os.Getenv(ownProcess) == t.Name() {
@@ -194,6 +238,9 @@ func own(t testing.TB, needs func(testing.TB), attr *syscall.SysProcAttr) bool {
 	if cmd.Process == nil {
 		unmet(t, "the test needs namespaces of its own: %v", err)
 		return false
+	}
+	if err == nil && strings.Contains(string(out), "--- SKIP: "+t.Name()+" (") {
+		t.Skipf("in namespaces of its own:\n%s", out)
 	}
 	if err != nil || !strings.Contains(string(out), "--- PASS: "+t.Name()) {
 		t.Fatalf("in namespaces of its own: %v\n%s", err, out)

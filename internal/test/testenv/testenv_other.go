@@ -17,6 +17,9 @@ func NetAdmin(t testing.TB) {
 	unmet(t, "the test needs Linux")
 }
 
+// RealRoot is like [NetAdmin].
+func RealRoot(t testing.TB) { NetAdmin(t) }
+
 // BPF is like [NetAdmin].
 func BPF(t testing.TB) { NetAdmin(t) }
 

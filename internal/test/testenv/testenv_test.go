@@ -1,6 +1,7 @@
 package testenv_test
 
 import (
+	"errors"
 	"flag"
 	"os"
 	"os/exec"
@@ -31,7 +32,13 @@ func TestSubject(t *testing.T) {
 	case "root":
 		testenv.Root(t)
 	case "bpf":
-		testenv.BPF(t)
+		testenv.RealRoot(t)
+	case "too old":
+		testenv.Probed(t, 99, 0, "teleporting", errors.ErrUnsupported)
+	case "backport":
+		testenv.Probed(t, 99, 0, "teleporting", nil)
+	case "overdue":
+		testenv.Probed(t, 2, 6, "teleporting", errors.ErrUnsupported)
 	case "scale":
 		testenv.Scale(t, 1)
 	case "long":
@@ -57,7 +64,7 @@ func run(t *testing.T, ci, name string, through ...string) string {
 	t.Helper()
 	args := append(through, os.Args[0], "-test.run=^TestSubject$", "-test.v")
 	child := exec.Command(args[0], args[1:]...)
-	child.Env = append(os.Environ(), "CI="+ci, subject+"="+name)
+	child.Env = append(os.Environ(), "CI="+ci, subject+"="+name, testenv.SkipsVariable+"=")
 	out, err := child.CombinedOutput()
 	if strings.Contains(string(out), "--- FAIL") {
 		require.Error(t, err)
@@ -91,6 +98,21 @@ func TestUnmetNeeds(t *testing.T) {
 	t.Run("broken build/always failed", func(t *testing.T) {
 		assert.Contains(t, run(t, "", "build"), "--- FAIL: TestSubject")
 	})
+}
+
+func TestTheRunningKernelDecides(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Setenv("CNIKIT_GUEST", "")
+	skips := filepath.Join(t.TempDir(), "skips")
+	counted := []string{"env", testenv.SkipsVariable + "=" + skips}
+
+	assert.Contains(t, run(t, "true", "too old", counted...), "--- SKIP: TestSubject")
+	assert.Contains(t, run(t, "true", "backport", counted...), "went on")
+	assert.Contains(t, run(t, "", "overdue", counted...), "--- FAIL: TestSubject")
+
+	reasons, err := os.ReadFile(skips)
+	require.NoError(t, err)
+	assert.Equal(t, "teleporting needs Linux 99.0\n", string(reasons))
 }
 
 // Without rights the kernel tier is skipped, or fails in CI; -short always skips it.
@@ -129,8 +151,9 @@ func TestKernelFeatures(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth, testenv.VXLAN)
 	for _, f := range []testenv.Feature{testenv.Dummy, testenv.IPVLAN, testenv.MACVLAN, testenv.VLAN, testenv.VRF} {
 		t.Run(string(f), func(t *testing.T) {
-			t.Setenv("CI", "") // not every kernel has them, which is not a failure of testenv
-			testenv.Kernel(t, f)
+			if err := testenv.Probe(f); err != nil { // not every kernel has them
+				require.ErrorIs(t, err, errors.ErrUnsupported)
+			}
 		})
 	}
 }
@@ -173,6 +196,7 @@ func TestBuildTestKeepsPackagesApart(t *testing.T) {
 
 // TestBuildAtOnce checks that a process can run the executable while others build it.
 func TestBuildAtOnce(t *testing.T) {
+	testenv.Long(t)
 	path := testenv.Build(t, "./testdata/hello")
 	for range 3 {
 		require.NoError(t, os.Remove(path))
@@ -197,6 +221,7 @@ func TestBuildAtOnce(t *testing.T) {
 }
 
 func TestPeers(t *testing.T) {
+	testenv.Long(t)
 	dir := testenv.Peers(t, "github.com/containernetworking/plugins/plugins/main/loopback")
 	entries, err := os.ReadDir(dir)
 	require.NoError(t, err)
@@ -230,6 +255,7 @@ func TestEverything(t *testing.T) {
 		assert.Equal(t, tt.want, testenv.Everything(t), "CI=%s CNIKIT_SCALE=%s", tt.ci, tt.scale)
 	}
 	t.Setenv("CNIKIT_SCALE", "")
+	t.Setenv(testenv.NoGuestsVariable, "")
 	assert.Contains(t, run(t, "", "guest"), "make guest", "guests belong to everything")
 	assert.Contains(t, run(t, "", "long"), "--- SKIP")
 	assert.Contains(t, run(t, "true", "long"), "went on")

@@ -60,7 +60,7 @@ func run() error {
 	if err := seedRandom(); err != nil {
 		return fmt.Errorf("seed the random numbers: %w", err)
 	}
-	exit, err := os.OpenFile("/dev/port", os.O_RDWR, 0) // before the program: in lockdown the kernel refuses it
+	leave, err := prepareExit()
 	if err != nil {
 		return err
 	}
@@ -71,7 +71,7 @@ func run() error {
 	if err := report(status); err != nil {
 		return fmt.Errorf("report: %w", err)
 	}
-	return leave(exit)
+	return leave()
 }
 
 // execute runs the program and returns its exit status. It does not wait for orphans: the
@@ -121,11 +121,21 @@ func environment(tmp string) []string {
 	}
 }
 
-// leave ends the machine through qemu's device, on a thread without other work.
-func leave(port *os.File) error {
-	runtime.LockOSThread()
-	_, err := port.WriteAt([]byte{wire.ExitValue}, wire.ExitPort)
-	return fmt.Errorf("the machine did not end: %w", err)
+// prepareExit returns the function that ends the machine. It runs before the program, which may lock the kernel down.
+func prepareExit() (leave func() error, err error) {
+	if runtime.GOARCH != "amd64" {
+		return func() error { return unix.Reboot(unix.LINUX_REBOOT_CMD_POWER_OFF) }, nil
+	}
+
+	port, err := os.OpenFile("/dev/port", os.O_RDWR, 0)
+	if err != nil {
+		return nil, err
+	}
+	return func() error {
+		runtime.LockOSThread() // a thread without other work
+		_, err := port.WriteAt([]byte{wire.ExitValue}, wire.ExitPort)
+		return fmt.Errorf("the machine did not end: %w", err)
+	}, nil
 }
 
 // openPort opens a serial port that transmits bytes unchanged.
@@ -195,14 +205,20 @@ func mountAll(tmp string) error {
 // of the first process, so the kernel finds the host's modprobe.
 func enterHost(host *wire.Host) error {
 	const lower, work, root = "/lower", "/work", "/new"
-	for _, m := range []struct {
+	type mount struct {
 		what, where, kind, options string
 		flags                      uintptr
-	}{
+	}
+	mounts := []mount{
 		{wire.HostTag, lower, "9p", "trans=virtio,version=9p2000.L,cache=loose,msize=512000", unix.MS_RDONLY},
 		{"overlay", root, "overlay", "lowerdir=" + lower + ",upperdir=" + wire.Upper + ",workdir=" + work, 0},
-		{lower + host.Modules, root + "/lib/modules", "", "", unix.MS_BIND},
-	} {
+	}
+	if host.Usr != "" {
+		mounts = append(mounts, mount{root + host.Usr, root + "/usr", "", "", unix.MS_BIND})
+	}
+	mounts = append(mounts, mount{lower + host.Modules, root + "/lib/modules", "", "", unix.MS_BIND})
+
+	for _, m := range mounts {
 		if err := errors.Join(os.MkdirAll(m.where, 0o755), os.MkdirAll(work, 0o755)); err != nil {
 			return err
 		}

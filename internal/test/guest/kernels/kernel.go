@@ -17,11 +17,13 @@ const Newest = "newest"
 type Kernel struct {
 	Release string // as uname -r prints it
 	Image   string // the file for qemu
+	Arch    string // as GOARCH
+	Usr     string // a directory with programs for it, to mount at /usr; empty if the host's own run on it
 
 	tree string // /lib/modules/RELEASE of its package
 }
 
-// Find returns the kernel of a line, such as 6.12 or [Newest]. If the cache lacks the
+// Find returns the kernel of a line, such as 6.12, 6.12-arm64 or [Newest]. If the cache lacks the
 // kernel, the error matches [fs.ErrNotExist] and names the command that downloads it.
 // The cache is $CNIKIT_GUEST_CACHE, or a directory in the user's cache directory.
 func Find(line string) (*Kernel, error) {
@@ -47,7 +49,14 @@ func Find(line string) (*Kernel, error) {
 			line, modules, len(releases), filepath.Join(dir, line))
 	}
 	release := releases[0].Name()
-	return &Kernel{Release: release, Image: filepath.Join(dir, line, "image"), tree: filepath.Join(modules, release)}, nil
+	k := &Kernel{
+		Release: release, Image: filepath.Join(dir, line, "image"), Arch: "amd64", tree: filepath.Join(modules, release),
+	}
+	if strings.HasSuffix(line, "-arm64") {
+		k.Arch = "arm64"
+		k.Usr = filepath.Join(dir, line, "usr")
+	}
+	return k, nil
 }
 
 // Modules returns the directory that is /lib/modules for the kernel.

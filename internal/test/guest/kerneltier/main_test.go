@@ -18,7 +18,7 @@ func goTest(t *testing.T, kernel, pkg string, tests ...string) (string, error) {
 	testenv.Guest(t)
 	cmd := exec.CommandContext(t.Context(), testenv.Tool(t, "go"), "test", "-exec", testenv.Build(t, "."),
 		"-vet=off", "-ldflags=-w", "-v", "-run", "^("+strings.Join(tests, "|")+")$", "github.com/cnikit/cnikit/"+pkg)
-	cmd.Env = append(cmd.Environ(), "CGO_ENABLED=0", "CNIKIT_SCALE=1", testenv.KernelVariable+"="+kernel)
+	cmd.Env = append(cmd.Environ(), "CGO_ENABLED=0", "CNIKIT_SCALE=1", kernelVariable+"="+kernel)
 	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
@@ -40,6 +40,18 @@ func TestOldestKernelInGuests(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A sample of "make soak-middle-datapath": tests find out by themselves what the kernel has and lacks.
+func TestTestsFollowTheKernel(t *testing.T) {
+	out, err := goTest(t, guest.Usual, "datapath", "TestRareInstructions")
+	require.NoError(t, err, out)
+	assert.Contains(t, out, "--- PASS: TestRareInstructions/may_goto (")
+	assert.Contains(t, out, `skipped 1: the eBPF feature "ordered loads and stores" needs Linux 6.15`)
+
+	out, err = goTest(t, guest.Usual, "datapath/attach", "TestProbe")
+	require.NoError(t, err, out)
+	assert.Contains(t, out, "--- PASS: TestProbe (")
 }
 
 func TestAFailureInTheGuestFails(t *testing.T) {

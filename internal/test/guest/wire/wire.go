@@ -26,7 +26,8 @@ const Status = "status"
 
 // ExitPort is the port of qemu's isa-debug-exit device, with which the first process ends
 // the machine after it has written the whole report: a machine that ends in another way
-// has not reported. qemu's own exit status is then twice the value plus one.
+// has not reported. qemu's own exit status is then twice the value plus one. On arm64, which lacks
+// the device, the first process powers the machine off.
 const (
 	ExitPort  = 0xf4
 	ExitValue = 0x2a
@@ -34,7 +35,7 @@ const (
 
 // These are variables of the program's environment.
 const (
-	// ReleaseVariable is set in a guest, and only there: the kernel's release.
+	// ReleaseVariable is set in a guest, unless command kerneltier hides it: the kernel's release.
 	ReleaseVariable = "CNIKIT_GUEST"
 	// OutVariable has the name of the directory whose files are returned.
 	OutVariable = "CNIKIT_GUEST_OUT"
@@ -52,4 +53,5 @@ type Run struct {
 type Host struct {
 	Dir     string // the working directory
 	Modules string // the kernel's /lib/modules
+	Usr     string // replaces the host's /usr; empty: none
 }

@@ -1,0 +1,70 @@
+package testenv
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// Release returns the version of the running Linux, as "uname -r" prints it, or "" on another system.
+func Release() string {
+	release, _ := os.ReadFile("/proc/sys/kernel/osrelease")
+	return strings.TrimSpace(string(release))
+}
+
+// Before reports whether the running kernel is older than a version. Such a kernel may still have a later feature as a
+// backport, so don't assert that it lacks one.
+func Before(major, minor int) bool {
+	have := make([]int, 2)
+	_, err := fmt.Sscanf(Release(), "%d.%d", &have[0], &have[1])
+	return err == nil && slices.Compare(have, []int{major, minor}) < 0
+}
+
+// Since declares that the test needs a feature that came with a version of Linux. On an older kernel it is skipped,
+// even with CI=true. Prefer [Probed] if the feature is easy to try.
+func Since(t testing.TB, major, minor int, feature string) {
+	t.Helper()
+	if Before(major, minor) {
+		skip(t, fmt.Sprintf("%s needs Linux %d.%d", feature, major, minor))
+	}
+}
+
+// Probed is [Since] for a feature that the caller has tried, with the result err. The test also runs on an older
+// kernel that has the feature, and fails on a newer one that lacks it.
+func Probed(t testing.TB, major, minor int, feature string, err error) {
+	t.Helper()
+	if err == nil {
+		return
+	}
+
+	Since(t, major, minor, feature)
+	t.Fatalf("Linux %s must have %s: %v", Release(), feature, err)
+}
+
+// Optional declares that the test needs a feature that any kernel may be built without; err is the result of trying it.
+// Without it the test is skipped, even with CI=true, so a guest must run the test too.
+func Optional(t testing.TB, feature string, err error) {
+	t.Helper()
+	if err != nil {
+		skip(t, "the kernel lacks "+feature)
+	}
+}
+
+// HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel doesn't load it on demand, and
+// neither do tests: the machine's firewall would start to filter its bridges.
+func HasBridgeNetfilter() bool {
+	_, err := os.Stat(filepath.Join("/proc/sys", "net/bridge"))
+	return err == nil
+}
+
+// BridgeNetfilter declares that the test needs br_netfilter.
+func BridgeNetfilter(t testing.TB) {
+	t.Helper()
+	NetAdmin(t)
+	if !HasBridgeNetfilter() {
+		unmet(t, "the test needs the module br_netfilter; load it with modprobe")
+	}
+}
