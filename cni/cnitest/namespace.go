@@ -27,7 +27,8 @@ type Namespace struct {
 
 // NewNamespace creates an anonymous network namespace with its loopback up. The
 // namespace exists until the handle is closed and the last process in it has ended. It
-// works without root inside a user namespace.
+// works without root inside a user namespace. Forwarding, rp_filter and promote_secondaries are off, whatever
+// the machine's settings are; the same holds for [CreateNamespace].
 func NewNamespace() (*Namespace, error) {
 	ns, err := netns.New()
 	if err != nil {
@@ -59,11 +60,24 @@ func OpenNamespace(path string) (*Namespace, error) {
 
 // started brings the loopback up, and removes the namespace if that fails.
 func started(n *Namespace) (*Namespace, error) {
-	err := n.withConn(func(c *nl.Conn) error { return c.SetUp(veth("lo", "")) })
+	err := n.withConn(func(c *nl.Conn) error {
+		resetInheritedSysctls(c)
+		return c.SetUp(veth("lo", ""))
+	})
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("start network namespace %s: %w", n.name, err), n.Remove())
 	}
 	return n, nil
+}
+
+// resetInheritedSysctls restores the kernel's defaults for the IPv4 settings that systemd, distributions and Docker
+// change. A new namespace copies them from the machine, so a test could pass on one machine and fail on the next.
+func resetInheritedSysctls(c *nl.Conn) {
+	for _, setting := range []string{"forwarding", "rp_filter", "promote_secondaries"} {
+		for _, link := range []string{"all", "default"} {
+			_, _ = c.SetSysctl("net/ipv4/conf/"+link+"/"+setting, "0") // /proc/sys may be read-only in a container
+		}
+	}
 }
 
 // FindNamespaces returns the paths of the namespaces mounted in dir whose name starts
