@@ -2,6 +2,7 @@ package lab
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
@@ -10,6 +11,10 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+	"github.com/cilium/ebpf/features"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/datapath/attach"
@@ -21,6 +26,8 @@ const (
 
 	countedPort, droppedPort = 53, 69
 )
+
+var errOldKernel = errors.New("eBPF extensions need Linux 6.1, and this kernel is older")
 
 // prepareExtensions returns the flags that make the agent of a node a host of extensions. It returns none if the
 // machine cannot run the extension.
@@ -44,13 +51,18 @@ func (o options) extensionsSupported() error {
 	if _, err := exec.LookPath(filepath.Join(o.bin, extensionProgram)); err != nil {
 		return err
 	}
+
+	// This helper came with Linux 6.1. Unlike the version, it also recognizes a vendor's backport.
+	if errors.Is(features.HaveProgramHelper(ebpf.SchedCLS, asm.FnKtimeGetTaiNs), ebpf.ErrNotSupported) {
+		return errOldKernel
+	}
 	_, err := attach.Probe()
 	return err
 }
 
 func (l *lab) hostExtension(ctx context.Context) error {
 	if err := l.extensionsSupported(); err != nil {
-		l.say("omitted: %v", err)
+		l.say("skipped: %v", err)
 		return nil
 	}
 	n, start := l.nodes[l.nodeCount], time.Now()

@@ -33,10 +33,16 @@ func TestLab(t *testing.T) {
 
 	t.Run("passes", func(t *testing.T) {
 		r := newRun(t, bin, "pass")
+		extension := "port 69 was dropped"
+		if lacksExtensions(t, bin) {
+			extension = "skipped: eBPF extensions need Linux 6.1"
+		}
 		code := r.run(t, func(_ context.Context, step string, l *lab) error {
 			if step == "leave" {
 				requireNoFragments(t, l)
 				requireCNIToolWorks(t, l)
+			}
+			if step == "leave" && !lacksExtensions(t, bin) {
 				requireExtensionSurvives(t, l)
 			}
 			return nil
@@ -44,7 +50,7 @@ func TestLab(t *testing.T) {
 		require.Equal(t, exitOK, code, "%s", r.output())
 		for _, want := range []string{
 			"node3 ", "node1-pod2 ", "30 pairs of pods in both families, none lost", "1450 bytes",
-			"UDP echo, IPv4 ", "TCP stream, IPv6 ", "node4 is ready", "port 69 was dropped",
+			"UDP echo, IPv4 ", "TCP stream, IPv6 ", "node4 is ready", extension,
 			"gone from the other nodes", "as it was before its agent ran", "done: every step",
 		} {
 			require.Contains(t, r.output(), want)
@@ -62,6 +68,17 @@ func TestLab(t *testing.T) {
 	t.Run("interrupted", func(t *testing.T) { testInterrupted(t, bin) })
 	t.Run("killed", func(t *testing.T) { testKilled(t, bin) })
 	t.Run("kept and taken down", func(t *testing.T) { testKept(t, bin) })
+}
+
+// lacksExtensions reports whether the kernel is too old for the step "extension".
+func lacksExtensions(t *testing.T, bin string) bool {
+	if !errors.Is(options{bin: bin}.extensionsSupported(), errOldKernel) {
+		return false
+	}
+	release, err := os.ReadFile("/proc/sys/kernel/osrelease")
+	require.NoError(t, err)
+	require.Regexp(t, `^([45]|6\.0)\.`, string(release), "this kernel must run extensions")
+	return true
 }
 
 // TestLabWithWireGuard runs the lab on a kernel with the device, as in make soak-middle-agent. Another kernel gets the

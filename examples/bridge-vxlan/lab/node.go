@@ -90,7 +90,11 @@ func (n *node) path(names ...string) string {
 }
 
 // state returns everything that the agent and the plugins may change on the node.
-func (n *node) state() (cnitest.State, error) { return n.ns.State(n.path("conf")) }
+func (n *node) state() (cnitest.State, error) {
+	state, err := n.ns.State(n.path("conf"))
+	// Before Linux 6.6, hooks are filters in this qdisc. They must go, but it stays, because other tools may share it.
+	return slices.DeleteFunc(state, func(line string) bool { return strings.HasPrefix(line, "qdisc clsact ") }), err
+}
 
 // overlayState returns the state of the tunnel and the conflist. The kernel changes the interfaces of pods for some
 // seconds after their ADD.
