@@ -4,10 +4,8 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -100,27 +98,17 @@ func explainDevice(d Device, err error) error {
 }
 
 // CheckKind returns an error if the kernel cannot create interfaces of a kind: "bridge", "veth" or "vxlan".
-// It creates one in a temporary network namespace, which may load a module.
+// It needs CAP_NET_ADMIN and creates nothing, but the kernel may load a module.
 func CheckKind(kind string) error {
-	attrs := netlink.NewLinkAttrs()
-	attrs.Name = "probe"
-	link := map[string]netlink.Link{
-		"bridge": &netlink.Bridge{LinkAttrs: attrs},
-		"veth":   &netlink.Veth{LinkAttrs: attrs, PeerName: "peer"},
-		"vxlan":  &netlink.Vxlan{LinkAttrs: attrs, VxlanId: 1},
-	}[kind]
-	if link == nil {
+	if kind != "bridge" && kind != "veth" && kind != "vxlan" {
 		return fmt.Errorf("kind %q: is not known; use bridge, veth or vxlan", kind)
 	}
-	ns, err := netns.New()
-	if err != nil {
-		return err
-	}
-	defer func() { _ = ns.Close() }()
-	conn, err := nl.OpenIn(ns)
+
+	conn, err := nl.Open()
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	return conn.AddLink(link)
+
+	return conn.ProbeKind(kind)
 }

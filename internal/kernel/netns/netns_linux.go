@@ -1,12 +1,14 @@
 package netns
 
 import (
+	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"runtime"
 	"runtime/debug"
 
+	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
 )
 
@@ -26,33 +28,44 @@ type NS struct {
 // /run/netns/blue, or /proc/PID/ns/net. The error matches [fs.ErrNotExist] if path does
 // not exist and [ErrNotNetNS] if it is not a network namespace; both name the path.
 func Open(path string) (*NS, error) {
-	n, err := open(path)
-	if err == nil {
-		n.path = path
+	// netns.GetFromPath would block forever on a FIFO.
+	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
+	if err != nil {
+		return nil, openError(path, err)
 	}
-	return n, err
+
+	n, err := adopt(fd, path)
+	if err != nil {
+		return nil, err
+	}
+	n.path = path
+	return n, nil
 }
 
 // Current returns a handle on the network namespace of the calling thread. For a
 // goroutine that is not locked to its thread, this is the namespace of the process.
-func Current() (*NS, error) { return open(threadPath) }
-
-// open checks the open file, because the path may have changed before. With O_NONBLOCK,
-// a FIFO at path does not block the caller.
-func open(path string) (*NS, error) {
-	const op = "open network namespace"
-	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
+func Current() (*NS, error) {
+	handle, err := netns.GetFromPath(threadPath)
 	if err != nil {
-		return nil, &fs.PathError{Op: op, Path: path, Err: err}
+		return nil, openError(threadPath, err)
 	}
-	n := &NS{}
+	return adopt(int(handle), threadPath)
+}
+
+// adopt takes ownership of a descriptor. It checks the open file instead of the path, which may have changed.
+func adopt(fd int, path string) (*NS, error) {
+	n := &NS{path: fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), fd)}
 	if err := n.identify(fd); err != nil {
 		_ = unix.Close(fd)
-		return nil, &fs.PathError{Op: op, Path: path, Err: err}
+		return nil, openError(path, err)
 	}
+
 	n.file = os.NewFile(uintptr(fd), path)
-	n.path = fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), fd)
 	return n, nil
+}
+
+func openError(path string, err error) error {
+	return &fs.PathError{Op: "open network namespace", Path: path, Err: err}
 }
 
 func (n *NS) identify(fd int) error {
@@ -118,6 +131,9 @@ func (n *NS) Close() error { return n.file.Close() }
 // made in parallel. A panic in fn, and the Goexit of testing.T.FailNow, continue in the
 // caller.
 //
+// Only the process's own namespace can be entered without CAP_SYS_ADMIN. For another one the error then matches
+// [fs.ErrPermission], which says nothing about what is inside.
+//
 // A thread that cannot return to its own namespace (which belongs to a user namespace
 // in which the process has no rights) is ended, never reused.
 func (n *NS) Do(fn func() error) error {
@@ -132,16 +148,32 @@ func (n *NS) Do(fn func() error) error {
 // Call is [NS.Do] for a function that does not change its thread. If the calling thread is in
 // the namespace already, fn runs there: a change of threads costs more than most requests.
 func (n *NS) Call(fn func() error) error {
-	var here unix.Stat_t
-	if unix.Stat(threadPath, &here) != nil || here.Ino != n.inode {
+	if !n.isCurrent() {
 		return n.Do(fn)
 	}
 	return n.WithFd(func(int) error { return fn() })
 }
 
+// isCurrent reports whether the calling thread is in the namespace.
+func (n *NS) isCurrent() bool {
+	var here unix.Stat_t
+	return unix.Stat(threadPath, &here) == nil && here.Ino == n.inode
+}
+
 // enter moves the calling thread to the namespace.
 func (n *NS) enter() error {
-	if err := n.WithFd(func(fd int) error { return unix.Setns(fd, unix.CLONE_NEWNET) }); err != nil {
+	err := n.WithFd(func(fd int) error {
+		// setns(2) needs CAP_SYS_ADMIN even if the thread stays where it is.
+		if n.isCurrent() {
+			return nil
+		}
+		return netns.Set(netns.NsHandle(fd))
+	})
+
+	switch {
+	case errors.Is(err, unix.EPERM):
+		return fmt.Errorf("enter network namespace %s, which needs CAP_SYS_ADMIN: %w", n.path, err)
+	case err != nil:
 		return fmt.Errorf("enter network namespace %s: %w", n.path, err)
 	}
 	return nil

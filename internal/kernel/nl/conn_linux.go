@@ -42,7 +42,7 @@ var errClosed = fmt.Errorf("handle on the network namespace: %w", fs.ErrClosed)
 // Open opens the network namespace of the calling thread.
 func Open() (*Conn, error) {
 	c := &Conn{raw: newSocket()}
-	if err := c.open(); err != nil { // without setns, which needs CAP_SYS_ADMIN
+	if err := c.open(); err != nil {
 		c.Close()
 		return nil, fmt.Errorf("open route netlink: %w", err)
 	}

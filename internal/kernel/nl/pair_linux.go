@@ -29,6 +29,20 @@ func (c *Conn) ProbeNetkit() error {
 // anything.
 func (c *Conn) ProbeWireGuard() error { return c.probe("wireguard", 0, nil, unix.EOPNOTSUPP) }
 
+// ProbeKind returns [errors.ErrUnsupported] if the kernel cannot create links of a kind. It creates none, but the
+// kernel may load the kind's module.
+func (c *Conn) ProbeKind(kind string) error {
+	return c.exchange(func() error {
+		// The kernel looks for the driver before it rejects the MAC address or the name. The name alone would not do:
+		// veth registers the peer first, and everyone would see it come and go.
+		err := c.newLink(kind, linkAttrs("/", 0, []byte{1}), func(*nlsys.RtAttr) {})
+		if errors.Is(err, unix.EINVAL) {
+			return nil
+		}
+		return err
+	})
+}
+
 // addVeth builds the request itself: the way to omit the queue length of the peer depends on the version
 // of the library.
 func (c *Conn) addVeth(v *netlink.Veth) error {
