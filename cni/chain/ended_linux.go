@@ -67,7 +67,7 @@ func (f hostRefs) namespaceEnded(next string) bool {
 			continue
 		}
 		found, err := f.at(path, byMAC)
-		if found {
+		if found || errors.Is(err, unix.EPERM) { // a namespace that we cannot enter may be the container's
 			return false
 		}
 		seen[name] = err == nil

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
@@ -125,6 +126,8 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 			left = append(left, pod.Name)
 		}
 	}
+	wrong := len(left)
+
 	// Runtimes mount the namespaces of pods. A container with the host's processes reaches them through process 1.
 	patterns := []string{"/run/netns/*", "/var/run/netns/*", "/proc/1/root/run/netns/*", "/proc/[0-9]*/ns/net"}
 	for _, pattern := range patterns {
@@ -136,11 +139,17 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 		left, failed = host.ResizePairs(want.most, left, paths)
 		err = errors.Join(err, failed)
 	}
+
+	if errors.Is(err, fs.ErrPermission) { // one message instead of one for each pod
+		return fmt.Errorf("%d pods do not have the MTU %d, and the agent cannot enter their namespaces: %w; "+
+			"create them again, or give the agent CAP_SYS_ADMIN (with cnikit's manifests: the value or component namespaces)",
+			wrong, want.most, fs.ErrPermission)
+	}
 	if len(left) > 0 {
 		err = errors.Join(err,
 			fmt.Errorf("%d pods, such as the pod at %s, do not have the MTU %d, and their namespaces are not visible; "+
-				"restart the agent's pod, or create them again, or give the agent /var/run/netns with mount propagation "+
-				"(with cnikit's manifests: the component namespaces)", len(left), left[0], want.most))
+				"create them again, or give the agent CAP_SYS_ADMIN and /var/run/netns with mount propagation "+
+				"(with cnikit's manifests: the value or component namespaces)", len(left), left[0], want.most))
 	}
 	return err
 }

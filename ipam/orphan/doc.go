@@ -12,7 +12,9 @@
 //     file or a mount, and those at the other end of the host's veth and netkit pairs;
 //   - no pair of the host leads to a namespace that the caller cannot see, which shows that it may miss others, too.
 //     For the plugins bridge and ptp it is enough that the kernel shows the addresses behind the pair. This
-//     includes NAME-bridge and NAME-ptp, if the host has a marked pair of the network.
+//     includes NAME-bridge and NAME-ptp, if the host has a marked pair of the network;
+//   - the caller may enter its namespace, if that still exists, which needs CAP_SYS_ADMIN. For other plugins than those
+//     above, the caller must be able to enter every namespace that it finds.
 //
 // Judge changes nothing, and reads neither leases nor caches. Read the leases first and the runtime's list after them,
 // in the order of an ADD; then free an orphan by a DEL, or with Release of an [ipam.Tx]. Run it as root in the host's

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net/netip"
 	"slices"
 	"time"
@@ -91,6 +92,8 @@ type scanResult struct {
 	// the host's interface of each attachment of the network, also under its container alone
 	marks  map[ipam.Owner]string
 	hidden string // an interface of the host whose other end was not found
+
+	forbidden string // the path of a namespace that may be a container's, and that this process may not enter
 }
 
 // classify sets the verdicts that are still unknown.
@@ -104,18 +107,35 @@ func (s scanResult) classify(attachments []Attachment, verdicts []Verdict) {
 		}
 	}
 	for i, a := range attachments {
-		switch {
-		case verdicts[i].State != Unknown:
-		case s.marks[a.Owner] != "":
-			verdicts[i] = Verdict{InUse, "its interface " + s.marks[a.Owner] + " exists"}
-		case a.NetNS != "" && errors.Is(netif.CheckVacant(a.NetNS, a.IfName), netif.ErrExists):
-			verdicts[i] = Verdict{InUse, "the namespace " + a.NetNS + " has its interface"}
-		case alive[a.ContainerID] != "":
-			verdicts[i] = Verdict{InUse, alive[a.ContainerID]}
-		case s.hidden != "":
-			verdicts[i].Reason = s.hidden + " leads to a container that cannot be seen from here"
-		default:
-			verdicts[i] = Verdict{State: Orphan}
+		if verdicts[i].State == Unknown {
+			verdicts[i] = s.verdict(a, alive[a.ContainerID])
 		}
 	}
+}
+
+// verdict judges one attachment. addressInUse says where an address of its container was found, if anywhere.
+func (s scanResult) verdict(a Attachment, addressInUse string) Verdict {
+	if link := s.marks[a.Owner]; link != "" {
+		return Verdict{InUse, "its interface " + link + " exists"}
+	}
+
+	forbidden := s.forbidden
+	if a.NetNS != "" {
+		switch err := netif.CheckVacant(a.NetNS, a.IfName); {
+		case errors.Is(err, netif.ErrExists):
+			return Verdict{InUse, "the namespace " + a.NetNS + " has its interface"}
+		case errors.Is(err, fs.ErrPermission):
+			forbidden = a.NetNS
+		}
+	}
+
+	switch {
+	case addressInUse != "":
+		return Verdict{InUse, addressInUse}
+	case s.hidden != "":
+		return Verdict{Unknown, s.hidden + " leads to a container that cannot be seen from here"}
+	case forbidden != "":
+		return Verdict{Unknown, "the namespace " + forbidden + " cannot be entered without CAP_SYS_ADMIN"}
+	}
+	return Verdict{State: Orphan}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/test/plugintest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam"
 )
 
@@ -128,4 +129,31 @@ func TestReusedDescriptorDoesNotFailTheScan(t *testing.T) {
 		s := search{namespaces: map[string]bool{}, found: map[netip.Addr]string{}}
 		require.NoError(t, s.add(name, path))
 	}
+}
+
+// The container has no pair, like one of macvlan, so only its own namespace shows that it is alive.
+func TestAForbiddenNamespaceIsNotGone(t *testing.T) {
+	if !testenv.OwnProcess(t) {
+		return
+	}
+	host, err := cnitest.OpenNamespace("/proc/self/ns/net")
+	require.NoError(t, err)
+	defer host.Close()
+	pod, inside := open(t)
+	alive := attachment("alive", "eth0")
+	require.NoError(t, inside.Named("lo").AddAddresses(netip.PrefixFrom(alive.Addresses[0], 128)))
+	byPath := attachment("named", "eth0")
+	byPath.NetNS = pod.Path()
+	testenv.ForbidSetns(t)
+
+	judge := func(plugin string, a Attachment) State { // Judge would wait for the doubt to clear
+		seen, err := scan(Network{Name: "pods", Plugin: plugin})
+		require.NoError(t, err)
+		verdicts := make([]Verdict, 1)
+		seen.classify([]Attachment{a}, verdicts)
+		return verdicts[0].State
+	}
+	assert.Equal(t, Unknown, judge("macvlan", alive))
+	assert.Equal(t, Unknown, judge("bridge", byPath))
+	assert.Equal(t, []State{Orphan}, states(t, host, Network{Name: "pods", Plugin: "bridge"}, attachment("gone", "eth0")))
 }

@@ -50,6 +50,9 @@ func scan(n Network) (scanResult, error) {
 	}
 	seen := scanResult{addresses: s.found, marks: map[ipam.Owner]string{}}
 	paired := n.paired(own)
+	if !paired { // otherwise the host's pairs show the addresses of every container
+		seen.forbidden = s.forbidden
+	}
 	for _, l := range own {
 		if o, marked := netif.ParseOwner(l.Alias); marked && o.Network == n.Name {
 			seen.marks[ipam.Owner{ContainerID: o.ContainerID, IfName: o.IfName}] = l.Name
@@ -152,6 +155,7 @@ type search struct {
 	host       *netif.Namespace
 	reached    map[int]bool // the host's interfaces whose other end was found, by index
 	own        []netip.Addr // addresses of the host
+	forbidden  string       // the path of a namespace that this process may not enter
 }
 
 // note keeps the first place of an address, which has the best name.
@@ -292,6 +296,9 @@ func (s *search) add(name, path string) error {
 		return nil
 	}
 	links, err := s.read(fmt.Sprint("/proc/self/fd/", file.Fd()))
+	if errors.Is(err, fs.ErrPermission) {
+		s.forbidden = path
+	}
 	if err != nil {
 		return fmt.Errorf("read %s: %w", path, err)
 	}

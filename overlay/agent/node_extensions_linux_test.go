@@ -101,6 +101,7 @@ func TestHostsExtensions(t *testing.T) {
 	require.Len(t, attachments, 6)
 
 	h.stop(t)
+	h.sysAdmin = false // as when the kustomize component is removed
 	h.start(t, plain...)
 	awaitNoFile(t, root)
 	client.reach(t, web.ips[1])

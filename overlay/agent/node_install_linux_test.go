@@ -62,8 +62,8 @@ func TestPrivilegesAreNeeded(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "closed")
 	require.NoError(t, os.Mkdir(dir, 0o500))
 	for want, args := range map[string][]string{
-		"run as root (CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x0000000000000000)": {"run", "-node", "a"},
-		"not permitted to configure the network: run as root ":                               {"uninstall"},
+		"run as root (CAP_NET_ADMIN; this process has 0x0000000000000000)": {"run", "-node", "a"},
+		"not permitted to configure the network: run as root ":             {"uninstall"},
 		"permission denied; run as root, or as the owner of the directories": {
 			"install", "-bin-dir", filepath.Join(dir, "bin"), "-executables", imageDir(t),
 		},

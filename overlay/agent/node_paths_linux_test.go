@@ -32,8 +32,11 @@ func TestNodeAddressesOnTheLoopback(t *testing.T) {
 
 func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, 2).up(t)
-	for i, h := range c.hosts {
+	c := newCluster(t, 2)
+	for _, h := range c.hosts {
+		h.sysAdmin = true // the MTU of the running pods drops
+	}
+	for i, h := range c.up(t).hosts {
 		c.nodes[i].Addresses = c.nodes[i].Addresses[1:]
 		c.publish(t)
 		h.status(t, func(r report) bool {

@@ -38,7 +38,7 @@ func (h *host) inAgent(t *testing.T, script string) {
 }
 
 func TestExtensionsOnAHostWithoutAUsableBPFFS(t *testing.T) {
-	t.Parallel()
+	long(t)
 	for name, c := range map[string]struct{ cover, code, policy string }{
 		"no bpffs":             {"mount -t tmpfs none", "bpffs-missing", "Eventually"},
 		"no bpffs with Always": {"mount -t tmpfs none", "bpffs-missing", "Always"},
@@ -69,7 +69,7 @@ func TestExtensionsOnAHostWithoutAUsableBPFFS(t *testing.T) {
 }
 
 func TestExtensionsWithoutTheirCgroup(t *testing.T) {
-	t.Parallel()
+	long(t)
 	root := extensiontest.BPFFS(t) + "/agent"
 	h, cgroup := newHost(t), emptyCgroup(t)
 	require.NoError(t, os.Remove(cgroup))
@@ -89,7 +89,7 @@ func TestExtensionsWithoutTheirCgroup(t *testing.T) {
 }
 
 func TestPodsStartWhileTheAgentCannotServe(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h := newHost(t, nodeA())
 	h.put(t, "leases/.cnikit-agent", "")
 	h.start(t, h.pluginFlags(t, "-serve=ipam,notices")...)
@@ -122,7 +122,7 @@ func pinnedPrograms(t *testing.T, root string) (ids []ebpf.ProgramID) {
 
 // Each pod sees the node's bpffs at another path, or not at all.
 func TestPinsGoWithTheirFlag(t *testing.T) {
-	t.Parallel()
+	long(t)
 	at := func(bpffs string) string {
 		return fmt.Sprintf("mount -t tmpfs none /sys/fs; mkdir /sys/fs/bpf; mount --bind %q /sys/fs/bpf", bpffs)
 	}
@@ -190,9 +190,10 @@ func TestPinsOfAPodThatEndedWithoutAHost(t *testing.T) {
 }
 
 func TestUninstallAfterOptionsWereOnAndOff(t *testing.T) {
-	t.Parallel()
+	long(t)
 	root := extensiontest.BPFFS(t) + "/agent"
 	h := newHost(t)
+	h.do(t, "tc qdisc add dev eth0 clsact") // hooks need it before Linux 6.6, and leave it for other tools
 	before := h.state(t)
 	h.start(t, h.guarded(t, root, "-serve=ipam,notices", "-gc-interval=1s", "-check-interval=1s", "-probe-interval=1s",
 		"-extension-points=pod,overlay,device,xdp")...)
@@ -202,6 +203,7 @@ func TestUninstallAfterOptionsWereOnAndOff(t *testing.T) {
 	require.NoError(t, errors.Join(queued.del(t), lost.ns.Remove()))
 	h.shows(t, "ip link show master cni0", "master cni0", 0)
 
+	h.sysAdmin = false // as in uninstall.yaml
 	h.uninstall(t, exitOK)
 	require.Empty(t, before.Diff(h.state(t)))
 	require.NoDirExists(t, root)

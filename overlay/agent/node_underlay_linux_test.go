@@ -60,8 +60,10 @@ func requireMTU(t *testing.T, mtu int, pods ...*pod) {
 
 func TestRunningPodsFollowTheMTU(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, 1).up(t)
-	h, pods := c.hosts[0], c.pods
+	c := newCluster(t, 1)
+	h := c.hosts[0]
+	h.sysAdmin = true
+	pods := c.up(t).pods
 	for _, mtu := range firstOrAll(t, []int{1350, 8950}) {
 		h.do(t, fmt.Sprint("ip link set eth0 mtu ", mtu+50))
 		fileShows(t, h.conflist(), fmt.Sprint(`"mtu": `, mtu), 1)

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -26,7 +27,8 @@ func (h *host) output(t testing.TB, program string, args ...string) (string, int
 // exits runs cnikit-agent, requires an exit code, and returns the output.
 func (h *host) exits(t testing.TB, want int, args ...string) string {
 	t.Helper()
-	out, code := h.output(t, agentProgram(t), args...)
+	command := h.confined(t, args)
+	out, code := h.output(t, command[0], command[1:]...)
 	require.Equal(t, want, code, out)
 	return out
 }
@@ -74,6 +76,23 @@ func (h *host) command(t testing.TB, args ...string) *cnitest.Cmd {
 
 func agentProgram(t testing.TB) string {
 	return cnitest.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-agent")
+}
+
+// confined returns a command line that runs the program with the chart's capabilities. Like the chart, it allows more
+// only for the flags that need them, or for the value namespaces.
+func (h *host) confined(t testing.TB, args []string) []string {
+	command := append([]string{agentProgram(t)}, args...)
+	needsMore := regexp.MustCompile(
+		`^gc$|^-(extensions|gc-interval|check|also-receive|interrupt-traffic|flannel|mtu|minimum-mtu|underlay-)`)
+	if slices.ContainsFunc(args, needsMore.MatchString) {
+		h.sysAdmin = true // the chart keeps it too, until the image changes
+	}
+	if h.sysAdmin {
+		return command
+	}
+
+	const capabilities = "--bounding-set=-all,+net_admin,+net_raw,+dac_override"
+	return append([]string{cnitest.Tool(t, "setpriv"), "--inh-caps=-all", capabilities}, command...)
 }
 
 // inMounts prepares the program in a mount namespace of its own, after a script.

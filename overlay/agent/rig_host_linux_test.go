@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
 )
@@ -70,6 +71,7 @@ type host struct {
 	agent *rig.Process
 
 	userspaceWireGuard bool
+	sysAdmin           bool // the agent may enter pods
 }
 
 // newHost returns the host of node a. It has a topology file if there are nodes.
@@ -99,6 +101,10 @@ func newUnderlay(t testing.TB, mtu int) *cnitest.Underlay {
 
 // joinHost makes a node's host on a shared underlay.
 func joinHost(t testing.TB, underlay *cnitest.Underlay, node string, addrs ...string) *host {
+	if pluginOf(t) == "bridge" { // without the module, such a node is rightly never healthy
+		testenv.BridgeNetfilter(t)
+	}
+
 	n := rig.NewNode(t, underlay, addrs...)
 	h := &host{node: n, ns: n.NS, dir: n.Dir, run: newRunDir(t)}
 	// A killed agent leaves its lock file, and the kernel reuses the inode by which the file names the namespace.
@@ -184,7 +190,8 @@ func (h *host) startOn(t testing.TB, api *apiServer, flags ...string) {
 }
 
 func (h *host) startAgent(t testing.TB, flags ...string) {
-	h.launch(t, h.command(t, slices.Concat([]string{"run"}, h.flags, flags)...))
+	command := h.confined(t, slices.Concat([]string{"run"}, h.flags, flags))
+	h.launch(t, h.node.Logged(t, command[0], command[1:]...))
 }
 
 func (h *host) launch(t testing.TB, agent *cnitest.Cmd) { h.agent = h.node.Launch(t, agent) }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cilium/ebpf"
 
+	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
@@ -92,7 +93,12 @@ func removeEntrypoints(ctx context.Context, c agent.Config) error {
 func removePins(ctx context.Context, root string) error {
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
-	err := extension.Remove(ctx, root)
+
+	remove := extension.Remove
+	if _, err := attach.Probe(); errors.Is(err, fs.ErrPermission) {
+		remove = removeWithoutBPF
+	}
+	err := remove(ctx, root)
 	// a kernel that refuses bpf(2) has let the agent get that far
 	if err != nil && ctx.Err() == nil && onlyDirectories(root) {
 		return os.RemoveAll(root)

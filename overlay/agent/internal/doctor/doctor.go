@@ -233,7 +233,7 @@ func (d *Doctor) namespaces() {
 		d.Note("mounts", reconcile.Finding{
 			Code: codePrivateMount, Subject: dir,
 			Message: dir + " is not on a shared mount, so an agent in a container sees only the namespaces of pods that are " +
-				"older than it: GC and CHECK skip later pods, and these get a new MTU when the agent's pod restarts",
+				"older than it: GC and CHECK skip later pods, and these keep their MTU when the network's changes",
 			Fix: "run mount --make-rshared /run on each node, and mount the directory with the propagation HostToContainer " +
 				"(with cnikit's manifests: the component namespaces)",
 		})

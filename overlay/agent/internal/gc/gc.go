@@ -12,6 +12,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -231,7 +232,7 @@ func (s Settings) collectOne(
 		return resultKept, ": it may be in use, because " + doubt + "; check -result-cache and -cri-socket"
 	case a.verdict.State != orphan.Orphan:
 		return resultKept, ": it may be in use, because " + a.verdict.Reason +
-			"; run gc on the node, or give the agent the processes of the host (hostPID)"
+			"; run gc on the node, or give the agent the processes of the host (hostPID) and CAP_SYS_ADMIN"
 	case s.DryRun:
 		return resultStale, ""
 	}
@@ -278,10 +279,15 @@ func (s Settings) checkOne(ctx context.Context, list *chain.List, a *attachment)
 	if a.cached == nil || a.netns == "" {
 		return resultSkipped, ": its cached result or its namespace is not known"
 	}
-	if !host.IsNamespace(a.netns) {
+
+	switch err := host.CheckNamespace(a.netns); {
+	case errors.Is(err, fs.ErrPermission):
+		return resultFailed, fmt.Sprintf(": %v; add that capability (with cnikit's chart: the value gc)", err)
+	case err != nil:
 		return resultSkipped,
 			": its namespace " + a.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
 	}
+
 	switch err := s.runner().Check(ctx, list,
 		chain.Attachment{ContainerID: a.ContainerID, IfName: a.IfName, NetNS: a.netns}); {
 	case err == nil:

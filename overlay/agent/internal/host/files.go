@@ -108,12 +108,8 @@ func mountID(path string) string {
 	return strings.TrimSpace(id)
 }
 
-// Numbers of capabilities (linux/capability.h): for links and routes, and for setns(2), which
-// package netif also uses for the host's namespace.
-const (
-	capNetAdmin = 12
-	capSysAdmin = 21
-)
+// capNetAdmin is the number of CAP_NET_ADMIN in linux/capability.h.
+const capNetAdmin = 12
 
 // CheckPrivileges returns an error if the program may not configure the network. If it cannot find
 // out, it returns nil, and the kernel reports the error later.
@@ -133,10 +129,8 @@ func privileged(mask string) error {
 	if err != nil {
 		return nil
 	}
-	const needed = 1<<capNetAdmin | 1<<capSysAdmin
-	if bits&needed != needed {
-		return fmt.Errorf("not permitted to configure the network: run as root "+
-			"(CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x%s)", mask)
+	if bits&(1<<capNetAdmin) == 0 {
+		return fmt.Errorf("not permitted to configure the network: run as root (CAP_NET_ADMIN; this process has 0x%s)", mask)
 	}
 	return nil
 }

@@ -172,11 +172,13 @@ func BridgeNetfilterFinding() reconcile.Finding {
 	}
 }
 
-// IsNamespace is false for the empty file that a later namespace is in a mount without propagation.
-func IsNamespace(path string) bool {
+// CheckNamespace returns an error if the agent cannot enter a pod's namespace. Without CAP_SYS_ADMIN it matches
+// [io/fs.ErrPermission]. In a mount without propagation, the path of a later pod is only an empty file.
+func CheckNamespace(path string) error {
 	ns, err := netif.Open(path)
-	if err == nil {
-		ns.Close()
+	if err != nil {
+		return err
 	}
-	return err == nil
+	ns.Close()
+	return nil
 }

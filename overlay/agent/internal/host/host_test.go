@@ -15,7 +15,7 @@ func TestPrivileges(t *testing.T) {
 	for mask, ok := range map[string]bool{
 		"000001ffffffffff": true,
 		"0000000000201000": true,
-		"0000000000001000": false,
+		"0000000000001000": true,
 		"0000000000200000": false,
 		"0000000000000000": false,
 		"what is this":     true, // the kernel will report it
@@ -24,7 +24,7 @@ func TestPrivileges(t *testing.T) {
 	}
 	require.EqualError(t, privileged("0000000000000000"),
 		"not permitted to configure the network: run as root "+
-			"(CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x0000000000000000)")
+			"(CAP_NET_ADMIN; this process has 0x0000000000000000)")
 }
 
 func TestFindRuntime(t *testing.T) {

@@ -1,0 +1,35 @@
+package agent_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+)
+
+// Most tests run the agent without CAP_SYS_ADMIN; see confined. Here it also sees a pod's namespace, as with the chart.
+func TestAPodThatTheAgentCannotEnterIsReportedAndKept(t *testing.T) {
+	cnitest.NeedRoot(t)
+	t.Parallel()
+	c := newCluster(t, 1).up(t)
+	h, pod := c.hosts[0], c.pods[0]
+	h.stop(t)
+
+	// The agent's own /run keeps only the status, so that the pod's mount stays off the machine.
+	mounts := `mkdir "$0"; mount -t tmpfs none "$0"; mkdir -p "$0/netns" "$0/${1#/run/}"; touch "$0/netns/pod"
+		mount --bind "$1" "$0/${1#/run/}"; mount --bind "$2" "$0/netns/pod"; mount --rbind "$0" /run; shift 2; exec "$@"`
+	container := []string{"--mount", "sh", "-ec", mounts, h.path("run"), h.run, pod.ns.Path()}
+	agent := h.confined(t, append([]string{"run"}, h.fileFlags()...))
+	h.launch(t, h.node.Logged(t, cnitest.Tool(t, "unshare"), slices.Concat(container, agent)...))
+
+	h.do(t, "ip link set eth0 mtu 1400")
+	h.warned(t, finding("target-failing", "MTU of pods", "1350", "cannot enter", "CAP_SYS_ADMIN"))
+	h.serves(t, "/readyz", "200")
+	h.addPod(t, "new").reach(t, pod.ips[0])
+	require.Len(t, h.leases(t), 4)
+
+	require.NoError(t, pod.del(t))
+	h.unwarned(t)
+}
