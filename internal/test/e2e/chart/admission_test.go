@@ -76,6 +76,10 @@ func (s tools) testAdmission() {
 	manifest := s.kustomize(namespace, s.components()...)
 	s.kubectl(manifest, "apply", "-f", "-")
 	ownPod, farPod := s.createPod(namespace, "cnikit", "own"), s.createPod(namespace, "cnikit", "far")
+	defer func() { // they count as running agents, for which a later cleanup would wait
+		now := *metav1.NewDeleteOptions(0)
+		require.NoError(s, s.core.Pods(namespace).DeleteCollection(s.Context(), now, metav1.ListOptions{}))
+	}()
 	agent, unbound := s.as(s.token(namespace, "cnikit", ownPod)), s.as(s.token(namespace, "cnikit", nil))
 
 	s.run("Nodes", func(s tools) { s.testNodes(agent, unbound) })
