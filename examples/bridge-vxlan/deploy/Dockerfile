@@ -9,7 +9,7 @@
 # newer one.
 ARG GO_IMAGE=golang:1
 
-FROM --platform=${BUILDPLATFORM:-linux} ${GO_IMAGE} AS build
+FROM --platform=$BUILDPLATFORM ${GO_IMAGE} AS build
 WORKDIR /src
 COPY . .
 ENV CGO_ENABLED=0 GOTOOLCHAIN=auto GOFLAGS="-trimpath -buildvcs=false -mod=mod"
