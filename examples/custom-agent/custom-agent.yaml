@@ -67,11 +67,12 @@ spec:
             allowPrivilegeEscalation: false
             seccompProfile: {type: RuntimeDefault}
             seLinuxOptions: {type: spc_t} # other types may not write to the node's directories
+            # To load eBPF programs, run CHECK or change the MTU of running pods, the agent needs more than these.
+            # See "Pod network namespaces" in cnikit's docs/run/prepare-hosts.md.
             capabilities:
               drop: [ALL]
               add:
                 - NET_ADMIN # for interfaces, routes, nftables and sysctls
-                - SYS_ADMIN # to enter network namespaces
                 - NET_RAW # to read iptables
                 - DAC_OVERRIDE # /opt/cni/bin may belong to the user that unpacked it
           volumeMounts:
@@ -81,7 +82,7 @@ spec:
             - {name: status, mountPath: /run/routed}
             - {name: locks, mountPath: /run/cnikit}
             - {name: sysctls, mountPath: /host/proc/sys/net}
-            - {name: namespaces, mountPath: /var/run/netns, readOnly: true} # to change the MTU of running pods
+            - {name: namespaces, mountPath: /var/run/netns, readOnly: true} # of running pods, to change their MTU
       volumes:
         - {name: plugins, hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}}
         - {name: conflists, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}

@@ -175,7 +175,6 @@ spec:
               drop: [ALL]
               add:
                 - NET_ADMIN # for interfaces, routes, nftables and sysctls
-                - SYS_ADMIN # for setns(2), also into the node's own namespace
                 - NET_RAW # to announce a repaired bridge, to read iptables, and for -probe-interval
                 - DAC_OVERRIDE # /opt/cni/bin may belong to the user that unpacked it
             seLinuxOptions:
@@ -232,7 +231,7 @@ spec:
           hostPath:
             path: /proc/sys/net
             type: Directory
-        - name: namespaces # of pods older than the agent, for a change of the MTU; see the component namespaces
+        - name: namespaces # of pods older than the agent; entering them needs SYS_ADMIN, see the component namespaces
           hostPath:
             path: /run/netns
             type: DirectoryOrCreate

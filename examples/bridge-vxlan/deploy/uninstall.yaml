@@ -96,7 +96,6 @@ spec:
               drop: [ALL]
               add:
                 - NET_ADMIN # to delete interfaces and routes
-                - SYS_ADMIN # for setns(2), also into the node's own namespace
                 - DAC_OVERRIDE # directories may belong to the user that unpacked plugins there
             seLinuxOptions:
               type: spc_t

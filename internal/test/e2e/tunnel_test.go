@@ -55,6 +55,8 @@ func (s *suite) rollOut(t *testing.T, tunnel string, flags ...any) {
 	require.NoError(t, err)
 	agent := containers[0].(map[string]any)
 	agent["args"] = append(agent["args"].([]any), flags...)
+	capabilities := agent["securityContext"].(map[string]any)["capabilities"].(map[string]any)
+	capabilities["add"] = append(capabilities["add"].([]any), "SYS_ADMIN") // as the chart does while -mtu changes
 	require.NoError(t, unstructured.SetNestedSlice(ds.Object, containers, path...))
 	s.apply(t, ds)
 	s.settled(t)

@@ -96,15 +96,17 @@ advertise: false
 # Records Node Events for readiness and faults.
 events: false
 # Runs the eBPF extensions that DatapathExtension resources name. Turning this off deletes the CRD, and with it all
-# those resources.
+# those resources. Adds the capability SYS_ADMIN.
 extensions: false
-# Deletes leaked attachments and runs CHECK. Without namespaces, CHECK skips pods that started after the agent.
+# Deletes leaked attachments and runs CHECK. Without namespaces, CHECK skips pods that started after the agent. Adds
+# the capability SYS_ADMIN.
 gc: false
 # With gc, asks containerd which pods exist. Its socket gives control of all containers.
 gcContainerd: false
 # Serves metrics on all node addresses, without authentication, and pings a sample of the other nodes.
 monitoring: false
-# Lets agents see the network namespaces of pods that start after them. /run must be a shared mount on every node.
+# Lets agents enter the network namespaces of all pods, so that running pods follow any change of the MTU. Adds the
+# capability SYS_ADMIN. /run must be a shared mount on every node.
 namespaces: false
 # Maintains each Node's NetworkUnavailable condition.
 nodeCondition: false

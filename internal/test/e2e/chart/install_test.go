@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -124,7 +125,7 @@ func (s tools) undo(former *appsv1.DaemonSet) {
 // of the old revision it has to remove.
 func (s tools) testApplyAfterUndo() {
 	current := s.read("cnikit.yaml")
-	for _, commit := range []string{"e52adee288", "515930f15a", "4992cb1f42"} {
+	for _, commit := range []string{"e52adee288", "515930f15a", "4992cb1f42", "891295216a"} {
 		s.apply(s.released(commit))
 		former := s.agents()
 		s.apply(current)
@@ -172,12 +173,22 @@ func (s tools) testReleasedChart() {
 	after := s.agents().Spec
 	require.Equal(s, before.UpdateStrategy, after.UpdateStrategy)
 	require.Equal(s, before.Template.Spec.InitContainers, after.Template.Spec.InitContainers)
-	require.Equal(s, before.Template.Spec.Containers[0].SecurityContext, after.Template.Spec.Containers[0].SecurityContext)
+	was, is := before.Template.Spec.Containers[0].SecurityContext, after.Template.Spec.Containers[0].SecurityContext
+	slices.Sort(was.Capabilities.Add)
+	slices.Sort(is.Capabilities.Add)
+	require.Equal(s, was, is, "the old image does not start without SYS_ADMIN")
 
 	s.output(s.helm("upgrade", "cnikit", s.chart, "--reset-then-reuse-values", "--set=updateStrategy.type=OnDelete"))
 	after = s.agents().Spec
 	require.NotContains(s, after.Template.Spec.Containers[0].Args, "-flowtable")
 	require.Equal(s, appsv1.OnDeleteDaemonSetStrategyType, after.UpdateStrategy.Type)
+
+	s.output(s.helm("upgrade", "cnikit", s.chart, "--set=uninstall=true"))
+	require.Contains(s, s.output(s.helm("get", "manifest", "cnikit")), "- SYS_ADMIN", "nor does its uninstaller")
+	require.Contains(s, s.output(s.helm("upgrade", "cnikit", s.chart, "--reset-values")), "until you change the image")
+	s.output(s.helm("upgrade", "cnikit", s.chart, "--set=image.tag=newer"))
+	require.False(s, hasSysAdmin(s.agents().Spec.Template.Spec))
+
 	s.output(s.helm("uninstall", "cnikit"))
 	s.requireNothingLeft()
 }

@@ -89,6 +89,31 @@ func hostPaths(ds appsv1.DaemonSet) map[string]string {
 	return paths
 }
 
+func hasSysAdmin(pod corev1.PodSpec) bool {
+	return slices.ContainsFunc(slices.Concat(pod.InitContainers, pod.Containers), func(c corev1.Container) bool {
+		return slices.Contains(c.SecurityContext.Capabilities.Add, "SYS_ADMIN")
+	})
+}
+
+func TestOnlySomeValuesAddSysAdmin(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	for values, want := range map[string]bool{
+		"image.tag=v2": false,
+		"backend=wireguard,bandwidth=true,flowtable=true,monitoring=true": false,
+		"extraArgs={-port=4799,-accept-forward}":                          false,
+
+		"extensions=true": true, "gc=true": true, "namespaces=true": true, "extraArgs={--check-interval=1h}": true,
+
+		// These change the MTU of running pods.
+		"alsoReceive=wireguard": true, "flannel=beside": true, "backend=wireguard,interruptTraffic=true": true,
+		"extraArgs={-port=4799,-mtu=1400}": true, "extraArgs={-minimum-mtu}": true,
+	} {
+		require.Equal(t, want, hasSysAdmin(s.pod(values)), values)
+	}
+	require.False(t, hasSysAdmin(s.daemonSet(s.template("--set=uninstall=true"), "cnikit-uninstall").Spec.Template.Spec))
+}
+
 func TestValues(t *testing.T) {
 	t.Parallel()
 	s := newTools(t)

@@ -30,11 +30,18 @@ capabilities:
   drop: [ALL]
   add:
     - NET_ADMIN # for interfaces, routes, nftables and sysctls
-    - SYS_ADMIN # for setns(2), also into the node's own namespace
     - NET_RAW # to announce a repaired bridge, to read iptables, and for -probe-interval
     - DAC_OVERRIDE # /opt/cni/bin may belong to the user that unpacked it
     {{- if .Values.extensions }}
-    - CHOWN # for extensions of other users; SYS_ADMIN includes BPF and PERFMON
+    - CHOWN # for extensions of other users
+    {{- end }}
+    {{- /* One entry for each reason, as the kustomize components add them. */}}
+    {{- range include "cnikit.sysAdminReasons" . | fromYamlArray }}
+    - SYS_ADMIN # {{ . }}
+    {{- else }}
+    {{- if include "cnikit.keepsSysAdmin" . }}
+    - SYS_ADMIN # until the image changes
+    {{- end }}
     {{- end }}
 seLinuxOptions:
   type: spc_t

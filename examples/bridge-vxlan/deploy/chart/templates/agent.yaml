@@ -235,7 +235,7 @@ spec:
           hostPath:
             path: /proc/sys/net
             type: Directory
-        - name: namespaces # of pods older than the agent, for a change of the MTU; see the component namespaces
+        - name: namespaces # of pods older than the agent; entering them needs SYS_ADMIN, see the component namespaces
           hostPath:
             path: {{ toYaml $directories.namespaces }}
             type: DirectoryOrCreate

@@ -49,7 +49,9 @@ spec:
               drop: [ALL]
               add:
                 - NET_ADMIN # to delete interfaces and routes
-                - SYS_ADMIN # for setns(2), also into the node's own namespace
+                {{- if include "cnikit.keepsSysAdmin" . }}
+                - SYS_ADMIN # the image may need it
+                {{- end }}
                 - DAC_OVERRIDE # directories may belong to the user that unpacked plugins there
             seLinuxOptions:
               type: spc_t

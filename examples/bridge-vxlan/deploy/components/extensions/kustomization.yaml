@@ -16,7 +16,10 @@ patches:
         value: -bpf-dir=/host/bpf/cnikit # the default profiles of AppArmor forbid writes below /sys/fs/bpf
       - op: add
         path: /spec/template/spec/containers/0/securityContext/capabilities/add/-
-        value: CHOWN # for extensions of other users; SYS_ADMIN includes BPF and PERFMON
+        value: CHOWN # for extensions of other users
+      - op: add
+        path: /spec/template/spec/containers/0/securityContext/capabilities/add/-
+        value: SYS_ADMIN # to load eBPF programs
       - op: add
         path: /spec/template/spec/containers/0/volumeMounts/-
         value: {name: bpf, mountPath: /host/bpf}

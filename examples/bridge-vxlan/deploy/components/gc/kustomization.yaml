@@ -12,6 +12,9 @@ patches:
         path: /spec/template/spec/containers/0/args/-
         value: -check-interval=1h
       - op: add
+        path: /spec/template/spec/containers/0/securityContext/capabilities/add/-
+        value: SYS_ADMIN # to enter pods for GC and CHECK
+      - op: add
         path: /spec/template/spec/containers/0/volumeMounts/-
         value: {name: results, mountPath: /var/lib/cni/results}
       - op: add
