@@ -7,7 +7,8 @@
 // element is the project's name, and the default of DIR. That folder must be new, or empty apart from .git.
 //
 // The code is a copy of an example from the same version of cnikit, and the project requires that version. If the
-// command is built in a clone, the project uses the clone through a replace directive.
+// command is built in a clone, the project uses the clone through a replace directive. The other dependencies start
+// at the versions in cnikit's released programs, as far as the installed Go can build them.
 package main
 
 import (

@@ -21,6 +21,7 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // cnikitInit runs the command in this process.
@@ -28,14 +29,6 @@ func cnikitInit(t *testing.T, args ...string) (code int, output string) {
 	t.Setenv("GOSUMDB", "off") // for the modules that only the tests of our dependencies import
 	var out strings.Builder
 	return execute(t.Context(), args, &out, &out), out.String()
-}
-
-func omitLong(t *testing.T) bool {
-	if cnitest.Everything(t) {
-		return false
-	}
-	t.Log("not run: the test is long, and needs CNIKIT_SCALE=1 or CI=true")
-	return true
 }
 
 func generated(t *testing.T, kind, module string) (dir string) {
@@ -91,20 +84,18 @@ func TestProjects(t *testing.T) {
 			for file, content := range files {
 				checkFile(t, file, content)
 			}
+			checkPins(t, files["go.mod"])
 			tests, err := filepath.Glob(filepath.Join(dir, "*_test.go"))
 			require.NoError(t, err)
 			assert.NotEmpty(t, tests, "the program has tests, and not only its packages")
 
 			t.Run("go", func(t *testing.T) {
-				if kind != "plugin" && omitLong(t) {
-					return
-				}
+				testenv.Long(t) // with its own versions of the dependencies, a project shares no compiled code
 				// The kits cache programs by their path, which is never the same here. Go's own cache is still shared.
 				t.Setenv("GOCACHE", strings.TrimSpace(run(t, dir, "go", "env", "GOCACHE")))
 				t.Setenv("XDG_CACHE_HOME", t.TempDir())
 				run(t, dir, "go", "vet", "./...")
-				short := testing.Short() || !cnitest.Everything(t)
-				run(t, dir, "go", "test", "-vet=off", "-count=1", fmt.Sprint("-short=", short), "./...")
+				run(t, dir, "go", "test", "-vet=off", "-count=1", fmt.Sprint("-short=", testing.Short()), "./...")
 			})
 			t.Run("make", func(t *testing.T) { checkMakefile(t, dir, name, files) })
 		})

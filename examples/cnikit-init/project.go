@@ -27,6 +27,7 @@ var templates embed.FS
 type project struct {
 	Kind, Module, Name, Dir string
 	Source                  source
+	HeldBack                []string // the pins that need a newer Go, as path@version
 
 	// A network claims these on each node. They derive from the module path, so that two networks rarely share one.
 	Mark int // protocol and metric of its routes; neither routing daemons nor cnikit's backends use these ranges
@@ -207,8 +208,7 @@ func (p *project) requireSource(ctx context.Context, dir string) error {
 	if _, err := goCommand(ctx, dir, edit...); err != nil {
 		return err
 	}
-	_, err = goCommand(ctx, dir, "mod", "tidy")
-	return err
+	return p.requirePins(ctx, dir)
 }
 
 func writeFile(file string, content []byte) error {

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 const program = cnikit + "/examples/cnikit-init"
@@ -50,9 +51,7 @@ func fileURL(dir string) string {
 // TestSources runs the command in each way that a user may get it. The made-up version of cnikit stays in a module
 // cache of its own, and the user's cache serves the dependencies. Only plugins are generated, since they have few.
 func TestSources(t *testing.T) {
-	if omitLong(t) {
-		return
-	}
+	testenv.Long(t)
 	fromClone := generated(t, "plugin", "example.com/a") // this downloads the dependencies
 	dependencies := fileURL(filepath.Join(strings.TrimSpace(run(t, ".", "go", "env", "GOMODCACHE")), "cache/download"))
 	t.Setenv("GIT_CONFIG_GLOBAL", os.DevNull)
