@@ -174,9 +174,10 @@ func testTakeOverWithRules(t *testing.T, other release) {
 	}, works)
 
 	require.NoError(t, lasting.del(t))
-	rules := h.do(t, "nft list ruleset")
 	for _, p := range append(passing, lasting) {
-		require.NotContains(t, rules, p.name)
+		// A DEL with the cached conflist of 515930f15a lacks rulesDir, so it leaves the agent's record. The agent may
+		// then restore the rules, until it sees the pod's link go.
+		h.shows(t, "nft list ruleset", p.name, 0)
 		for _, node := range c.nodes[0].Addresses {
 			require.ErrorIs(t, outside.connectToPortOf(p, node), syscall.ECONNREFUSED, p.name)
 		}
