@@ -11,6 +11,7 @@ import (
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -21,7 +22,7 @@ import (
 // The only key is the name of the bridge. The target considers only addresses that the plugin could
 // have set, on a bridge that the plugin made. Addresses of the present Pod CIDRs are optional.
 type gateways struct {
-	*reconcile.Table[string, []netip.Prefix]
+	opaque.Table[string, []netip.Prefix]
 	bridge string
 
 	mu      sync.Mutex

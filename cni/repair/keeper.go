@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -39,8 +40,8 @@ type Keeper struct {
 	config   Config
 	gateways *gateways
 	store    bridgeStore
-	bridge   *reconcile.Table[string, bridgeState]
-	podMTU   *reconcile.Table[string, mtuRange]
+	bridge   opaque.Table[string, bridgeState]
+	podMTU   opaque.Table[string, mtuRange]
 	routed   *routedPods
 
 	setting sync.Mutex                // keeps the targets at the same conflist

@@ -14,13 +14,14 @@ import (
 
 	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // routedPods is the target that keeps the node's ends of the pods of package ptp as the plugin made them. Its only key
 // is the name of the network.
 type routedPods struct {
-	*reconcile.Table[string, faults]
+	opaque.Table[string, faults]
 	network string
 	addrs   atomic.Pointer[addressing]
 	unknown atomic.Pointer[reconcile.Finding] // the first pod whose routes cannot be restored

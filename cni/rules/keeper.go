@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -30,7 +31,7 @@ type Config struct {
 // A Keeper keeps the rules of one network. Its methods are safe for concurrent use.
 type Keeper struct {
 	config Config
-	target *reconcile.Table[string, faults]
+	target opaque.Table[string, faults]
 	tables map[string]*nft.Keeper // only watch them: package nat opens its own connections
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
@@ -118,9 +119,9 @@ type Backend struct {
 	tunnel  tunnel
 	exempt  []member
 	tunnels *tunnels.Set
-	members *reconcile.Table[member, struct{}]
-	rules   *reconcile.Table[string, layout]
-	forward *reconcile.Table[string, admission]
+	members opaque.Table[member, struct{}]
+	rules   opaque.Table[string, layout]
+	forward opaque.Table[string, admission]
 
 	described overlay.Packets // for a backend without a description
 	tracking  Tracking

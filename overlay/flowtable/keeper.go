@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -77,7 +78,7 @@ func (s Status) Findings() reconcile.Findings {
 type Keeper struct {
 	config Config
 	kernel *kernel
-	table  *reconcile.Table[string, layout]
+	table  opaque.Table[string, layout]
 
 	updating sync.Mutex // orders the updates, and guards the next two fields
 	network  *network   // nil before the first topology

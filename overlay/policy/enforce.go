@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -66,7 +67,7 @@ func (c Config) table() string { return "cnikit_policy_" + cmp.Or(c.Network, "cn
 type Enforcer struct {
 	config Config
 	kernel *kernel
-	table  *reconcile.Table[string, layout] // has one key, because an update is one transaction
+	table  opaque.Table[string, layout] // has one key, because an update is one transaction
 
 	mu      sync.Mutex
 	index   *index

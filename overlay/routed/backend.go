@@ -15,7 +15,9 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -96,12 +98,12 @@ type backend struct {
 	config Config
 	kernel kernel
 
-	devices   *reconcile.Table[string, string]
-	sysctls   *reconcile.Table[string, string]
-	addresses *reconcile.Table[netip.Prefix, hostnet.Address]
-	fdb       *reconcile.Table[hostnet.FDBKey, hostnet.FDBEntry]
-	neighbors *reconcile.Table[hostnet.IP, hostnet.Neighbor]
-	routes    *reconcile.Table[netip.Prefix, route]
+	devices   opaque.Table[string, string]
+	sysctls   opaque.Table[string, string]
+	addresses opaque.Table[netip.Prefix, hostnet.Address]
+	fdb       opaque.Table[hostnet.FDBKey, hostnet.FDBEntry]
+	neighbors opaque.Table[hostnet.IP, hostnet.Neighbor]
+	routes    opaque.Table[netip.Prefix, route]
 
 	sysctlStore *hostnet.Sysctls
 	targets     []reconcile.Target
@@ -123,13 +125,13 @@ func New(c Config) (overlay.Backend, error) {
 	b := &backend{config: c, offLink: map[netip.Prefix]netip.Addr{}}
 	var after []reconcile.Target
 	if c.Device != nil {
-		b.devices = b.deviceStore().Table(c.Name+" device", reconcile.TableOptions[string, string]{})
+		b.devices = batch.Table(c.Name+" device", b.deviceStore(), reconcile.TableOptions[string, string]{})
 		after = []reconcile.Target{b.devices}
 		b.addEntries(after)
 	}
 	b.sysctlStore = &hostnet.Sysctls{Connect: b.sysctlConn}
 	b.sysctls = reconcile.NewTable(c.Name+" sysctls", b.sysctlStore, reconcile.TableOptions[string, string]{After: after})
-	b.routes = b.routeStore().Table(c.Name+" routes", reconcile.TableOptions[netip.Prefix, route]{
+	b.routes = batch.Table(c.Name+" routes", b.routeStore(), reconcile.TableOptions[netip.Prefix, route]{
 		Phase: 4, After: after, DeleteFloor: -1, Equal: func(desired, observed route) bool { return desired == observed },
 	})
 	b.targets = append(b.targets, b.sysctls, b.routes)
@@ -140,14 +142,15 @@ func New(c Config) (overlay.Backend, error) {
 // by itself.
 func (b *backend) addEntries(device []reconcile.Target) {
 	name, entries := b.config.Name, b.entries()
-	b.addresses = entries.Addresses().Table(name+" addresses",
+	b.addresses = batch.Table(name+" addresses", entries.Addresses(),
 		reconcile.TableOptions[netip.Prefix, hostnet.Address]{Phase: 1, After: device})
-	b.fdb = entries.FDB().
-		Without(func(k hostnet.FDBKey, e hostnet.FDBEntry) bool { return e.Dynamic || !hostnet.Unicast(k.MAC) }).
-		Table(name+" forwarding entries", reconcile.TableOptions[hostnet.FDBKey, hostnet.FDBEntry]{Phase: 2, After: device})
-	b.neighbors = entries.Neighbors().
-		Without(func(_ hostnet.IP, n hostnet.Neighbor) bool { return n.Dynamic }).
-		Table(name+" neighbors", reconcile.TableOptions[hostnet.IP, hostnet.Neighbor]{Phase: 3, After: device})
+	fdb := entries.FDB().
+		Without(func(k hostnet.FDBKey, e hostnet.FDBEntry) bool { return e.Dynamic || !hostnet.Unicast(k.MAC) })
+	b.fdb = batch.Table(name+" forwarding entries", fdb,
+		reconcile.TableOptions[hostnet.FDBKey, hostnet.FDBEntry]{Phase: 2, After: device})
+	neighbors := entries.Neighbors().Without(func(_ hostnet.IP, n hostnet.Neighbor) bool { return n.Dynamic })
+	b.neighbors = batch.Table(name+" neighbors", neighbors,
+		reconcile.TableOptions[hostnet.IP, hostnet.Neighbor]{Phase: 3, After: device})
 	b.resolving = []reconcile.Target{b.neighbors}
 	if b.config.Description.DeviceKind == "vxlan" {
 		b.resolving = append(b.resolving, b.fdb)

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
@@ -23,13 +24,13 @@ type Backend struct {
 
 	sysctlStore *hostnet.Sysctls
 
-	devices   *reconcile.Table[string, device]
-	listeners *reconcile.Table[string, device]
-	addresses *reconcile.Table[netip.Prefix, hostnet.Address]
-	sysctls   *reconcile.Table[string, string]
-	neighbors *reconcile.Table[ip, neighbor]
-	fdb       *reconcile.Table[fdbKey, fdbEntry]
-	routes    *reconcile.Table[routeKey, route]
+	devices   opaque.Table[string, device]
+	listeners opaque.Table[string, device]
+	addresses opaque.Table[netip.Prefix, hostnet.Address]
+	sysctls   opaque.Table[string, string]
+	neighbors opaque.Table[ip, neighbor]
+	fdb       opaque.Table[fdbKey, fdbEntry]
+	routes    opaque.Table[routeKey, route]
 
 	mu    sync.Mutex
 	self  *overlay.Peer
@@ -69,10 +70,10 @@ func New(c Config) (*Backend, error) {
 		})
 	// A peer is built from its far end: a neighbor must not refer to a MAC address
 	// without a forwarding entry, nor a route to a missing neighbor.
-	b.fdb = entries.FDB().Table("vxlan forwarding entries", reconcile.TableOptions[fdbKey, fdbEntry]{
+	b.fdb = batch.Table("vxlan forwarding entries", entries.FDB(), reconcile.TableOptions[fdbKey, fdbEntry]{
 		Phase: 2, After: device, Equal: equal[fdbEntry],
 	})
-	b.neighbors = entries.Neighbors().Table("vxlan neighbours", reconcile.TableOptions[ip, neighbor]{
+	b.neighbors = batch.Table("vxlan neighbours", entries.Neighbors(), reconcile.TableOptions[ip, neighbor]{
 		Phase: 3, After: device, Equal: equal[neighbor],
 	})
 	// Routes come after the addresses, but do not wait for all of them: an address that
@@ -80,7 +81,7 @@ func New(c Config) (*Backend, error) {
 	//
 	// The routes of most nodes must not be deleted at once, even in a small network. The
 	// other state of a node is deleted after its routes.
-	b.routes = routeStore(b.kernel).Table("vxlan routes", reconcile.TableOptions[routeKey, route]{
+	b.routes = batch.Table("vxlan routes", routeStore(b.kernel), reconcile.TableOptions[routeKey, route]{
 		Phase: 4, After: device, Equal: route.equal, DeleteFloor: -1,
 	})
 	return b, nil

@@ -13,6 +13,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
@@ -34,15 +35,15 @@ type Backend struct {
 	silences    silences
 	sysctlStore *hostnet.Sysctls
 
-	start      *reconcile.Table[string, string] // always empty
-	devices    *reconcile.Table[string, device]
-	keys       *reconcile.Table[string, identity]
-	sysctls    *reconcile.Table[string, string]
-	addresses  *reconcile.Table[netip.Prefix, hostnet.Address]
-	peers      *reconcile.Table[wgtypes.Key, peer]
-	routes     *reconcile.Table[netip.Prefix, route]
-	blackholes *reconcile.Table[netip.Prefix, blackhole]
-	guard      *reconcile.Table[guarded, struct{}]
+	start      opaque.Table[string, string] // always empty
+	devices    opaque.Table[string, device]
+	keys       opaque.Table[string, identity]
+	sysctls    opaque.Table[string, string]
+	addresses  opaque.Table[netip.Prefix, hostnet.Address]
+	peers      opaque.Table[wgtypes.Key, peer]
+	routes     opaque.Table[netip.Prefix, route]
+	blackholes opaque.Table[netip.Prefix, blackhole]
+	guard      opaque.Table[guarded, struct{}]
 }
 
 var (
@@ -91,34 +92,34 @@ func New(c Config) (*Backend, error) {
 	// This target comes first in a round and last in SetTopology, so the others join the same round. Otherwise a round
 	// that has passed the routes could write the guard.
 	nothing := batch.Store[string, string]{Read: func(context.Context) (map[string]string, error) { return nil, nil }}
-	b.start = nothing.Table("wireguard start", reconcile.TableOptions[string, string]{Phase: -1})
+	b.start = batch.Table("wireguard start", nothing, reconcile.TableOptions[string, string]{Phase: -1})
 	start := []reconcile.Target{b.start}
-	b.devices = s.devices.Table("wireguard device", reconcile.TableOptions[string, device]{After: start})
+	b.devices = batch.Table("wireguard device", s.devices, reconcile.TableOptions[string, device]{After: start})
 	device := []reconcile.Target{b.devices}
-	b.keys = s.keys.Table("wireguard key", reconcile.TableOptions[string, identity]{Phase: 1, After: device})
+	b.keys = batch.Table("wireguard key", s.keys, reconcile.TableOptions[string, identity]{Phase: 1, After: device})
 	b.sysctlStore = &hostnet.Sysctls{Connect: b.kernel.sysctlConn}
 	b.sysctls = reconcile.NewTable("wireguard sysctls", b.sysctlStore, reconcile.TableOptions[string, string]{
 		Phase: 1, After: device,
 	})
-	b.addresses = s.addresses.Table("wireguard addresses", reconcile.TableOptions[netip.Prefix, hostnet.Address]{
+	b.addresses = batch.Table("wireguard addresses", s.addresses, reconcile.TableOptions[netip.Prefix, hostnet.Address]{
 		Phase: 1, After: device,
 	})
-	b.peers = s.peers.Table("wireguard peers", reconcile.TableOptions[wgtypes.Key, peer]{
+	b.peers = batch.Table("wireguard peers", s.peers, reconcile.TableOptions[wgtypes.Key, peer]{
 		Phase: 3, After: device, Equal: peer.equal,
 	})
 	floor := -1 // most nodes must not lose their routes at once, even in a small network
 	if c.ReceiveOnly {
 		floor = math.MaxInt // that is the purpose, and the other backend is waiting
 	}
-	b.routes = s.routes.Table("wireguard routes", reconcile.TableOptions[netip.Prefix, route]{
+	b.routes = batch.Table("wireguard routes", s.routes, reconcile.TableOptions[netip.Prefix, route]{
 		Phase: 4, After: device, Equal: route.equal, DeleteFloor: floor,
 	})
 	// These two do not wait for the device, which they stand in for. They follow the routes, so that they do not drop
 	// the packets of another backend before the device takes over, nor after it has handed over.
-	b.blackholes = s.blackholes.Table("wireguard blackholes", reconcile.TableOptions[netip.Prefix, blackhole]{
+	b.blackholes = batch.Table("wireguard blackholes", s.blackholes, reconcile.TableOptions[netip.Prefix, blackhole]{
 		Phase: 5, After: start, DeleteFloor: floor,
 	})
-	b.guard = s.guard.Table("wireguard guard", reconcile.TableOptions[guarded, struct{}]{
+	b.guard = batch.Table("wireguard guard", s.guard, reconcile.TableOptions[guarded, struct{}]{
 		Phase: 5, After: start, DeleteFloor: floor, Format: func(g guarded, _ struct{}) string { return g.String() },
 		Equal: func(_, _ struct{}) bool { return true },
 	})

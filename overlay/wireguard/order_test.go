@@ -22,9 +22,10 @@ func TestTheFirstTopologyDoesNotJoinARunningRound(t *testing.T) {
 	self := overlay.Peer{
 		Name: "a", Underlay: netip.MustParseAddr("192.0.2.1"), PodCIDRs: []netip.Prefix{netip.MustParsePrefix("10.1.1.0/24")},
 	}
-	midway := batch.Store[string, string]{Read: func(context.Context) (map[string]string, error) {
+	store := batch.Store[string, string]{Read: func(context.Context) (map[string]string, error) {
 		return nil, b.SetTopology(overlay.Topology{Self: &self})
-	}}.Table("midway", reconcile.TableOptions[string, string]{Phase: 2})
+	}}
+	midway := batch.Table("midway", store, reconcile.TableOptions[string, string]{Phase: 2})
 	midway.Replace(nil)
 
 	ctx, stop := context.WithCancel(t.Context())

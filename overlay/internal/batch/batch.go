@@ -6,6 +6,7 @@ import (
 	"errors"
 	"maps"
 
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -36,8 +37,9 @@ func Each[C any, K comparable, V any](connect func() (C, error),
 	}
 }
 
-// Table returns a table that writes to s in batches.
-func (s Store[K, V]) Table(name string, o reconcile.TableOptions[K, V]) *reconcile.Table[K, V] {
+// Table returns a table that writes to s in batches. As a method, it would be compiled again in every package that can
+// reach a Store; see package opaque.
+func Table[K comparable, V any](name string, s Store[K, V], o reconcile.TableOptions[K, V]) *reconcile.Table[K, V] {
 	o.Batch = s.Write
 	return reconcile.NewTable(name, s, o)
 }
@@ -87,7 +89,7 @@ func (s Store[K, V]) writeAll(ctx context.Context, writes ...reconcile.Write[K, 
 }
 
 // Amend copies some keys of a desired state to its table, and removes those that the state lacks.
-func Amend[K comparable, V any](table *reconcile.Table[K, V], want map[K]V, keys []K) {
+func Amend[K comparable, V any](table opaque.Table[K, V], want map[K]V, keys []K) {
 	changed := make(map[K]V, len(keys))
 	for _, key := range keys {
 		if v, ok := want[key]; ok {

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -31,7 +32,7 @@ type Keeper struct {
 	RenderErrors reconcile.Findings // why a new conflist cannot be made, while the present one still works
 
 	log         *slog.Logger
-	target      *install.Files
+	target      opaque.Table[string, install.File]
 	executables *install.Executables // nil: other means install the plugins
 	loopback    *install.Executables // nil: the agent does not bring it
 	needed      []reconcile.Target

@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
@@ -25,8 +26,8 @@ import (
 // concurrently.
 type Reporter struct {
 	Node, Device string
-	Path         string         // of the status file
-	File         *install.Files // the target of Path; nil: no status file
+	Path         string                             // of the status file
+	File         opaque.Table[string, install.File] // the target of Path; nil: no status file
 	Log          *slog.Logger
 
 	// Share may add to each report, also to an unchanged one. before is the last report, of an earlier agent too, or nil.
