@@ -43,11 +43,10 @@ const (
 // invocations of the plugins. Every difference is listed with its reason; an unlisted difference fails, and so does a
 // listed difference that does not occur.
 func TestLikeLibcni(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	peer := buildLibcni(t)
-	if testenv.Everything(t) {
-		t.Run("commands", func(t *testing.T) { compareCommands(t, peer) })
-	}
+	t.Run("commands", func(t *testing.T) { compareCommands(t, peer) })
 	t.Run("parse", func(t *testing.T) { compareParse(t, peer) })
 }
 

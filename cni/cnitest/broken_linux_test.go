@@ -89,14 +89,14 @@ func TestBrokenPlugins(t *testing.T) {
 	for _, b := range brokenPlugins() {
 		group, _, _ := strings.Cut(b.cases[0], "/")
 		first := !tried[group]
-		if !first && !b.odd && !testenv.Everything(t) {
+		if !first && !testenv.Everything(t) {
 			continue
 		}
 		tried[group] = true
 		t.Run(b.fault, func(t *testing.T) {
 			t.Parallel()
 			if strings.HasSuffix(b.fault, "-program-left") {
-				testenv.BPF(t)
+				testenv.RealRoot(t)
 			}
 			if b.fault == "tcx-program-left" {
 				testenv.Since(t, 6, 6, "TCX")

@@ -410,6 +410,7 @@ exit $status
 // TestNoAddressIsGivenTwice checks that the kit's own delegate does not cause findings, and
 // does not hide any.
 func TestNoAddressIsGivenTwice(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
 	target := brokenTarget(t, "bridge", "")

@@ -118,6 +118,7 @@ func (p *poolPlugin) Handle(ctx context.Context, inv cni.Invocation) ([]byte, er
 }
 
 func TestIPAMWithItsOwnKeys(t *testing.T) {
+	testenv.Long(t)
 	testenv.NetAdmin(t)
 	const all = `^(status/(exhausted|not-binding)|gc/(frees-addresses|empty-list)|ipam/([^h].*))$`
 	dual := []string{"10.64.0.0/16", "fd00:64::/48"}

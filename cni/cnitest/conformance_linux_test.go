@@ -333,6 +333,7 @@ func TestKnownFaults(t *testing.T) {
 
 // TestNetworkForOneContainer checks that a lack of room is not a finding, and that it does not hide other faults.
 func TestNetworkForOneContainer(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	cnitest.Need(t, "veth")
 	want := map[string]cnitest.Verdict{
@@ -353,6 +354,7 @@ func TestNetworkForOneContainer(t *testing.T) {
 // TestSkelIsNamed checks that the faults of skel are warnings that follow the plugin's own findings, and that the same
 // faults count in a plugin that does not inherit them.
 func TestSkelIsNamed(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	testenv.NetAdmin(t)
 	ids := []string{

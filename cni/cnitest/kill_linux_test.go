@@ -59,6 +59,7 @@ var (
 )
 
 func TestKilledADD(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	const add = "echo ID >DIR/new-ID; mv DIR/new-ID DIR/ID"
 	o := outcome(t, filing(t, add, "rm -f DIR/ID DIR/new-ID"), killsADD)
@@ -102,6 +103,7 @@ func TestKills(t *testing.T) {
 }
 
 func TestKilledDEL(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	const add = "touch DIR/lease-ID DIR/ID"
 	o := outcome(t, filing(t, add, "[ -e DIR/ID ] && rm -f DIR/lease-ID; rm -f DIR/ID"), killsDEL)
@@ -114,6 +116,7 @@ func TestKilledDEL(t *testing.T) {
 
 // TestKilledWithoutTracing covers systems that refuse ptrace.
 func TestKilledWithoutTracing(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	x, err := newSuite(t.Context(), filing(t, "touch DIR/ID; sleep 1000", "rm -f DIR/ID"),
 		Options{Seed: 1}, context.WithTimeout)

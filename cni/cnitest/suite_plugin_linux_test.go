@@ -73,6 +73,7 @@ func skipped(r *cnitest.Report, id string) string {
 }
 
 func TestBlamesThePluginForItsInterface(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
 		h       cni.Handler
@@ -239,6 +240,7 @@ func TestHangingADD(t *testing.T) {
 
 // TestHangingDEL checks that cases without a DEL still run.
 func TestHangingDEL(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	r, calls := examineMute(t, "DEL", cnitest.Options{Run: "^(protocol|add|del|concurrency)/"})
 	assert.Contains(t, caught(r), "del/succeeds")
@@ -282,6 +284,7 @@ func TestHangsAllOfASudden(t *testing.T) {
 // TestConfigurationsOfOlderVersions checks that the cases for later versions are skipped,
 // and that a plugin of the version passes the others.
 func TestConfigurationsOfOlderVersions(t *testing.T) {
+	testenv.Long(t)
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
 	o := cnitest.Options{
 		Run: "^(results|status|gc)/|^check/silent$|^delegation/(gc|status|result)|" +

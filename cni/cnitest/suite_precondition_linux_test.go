@@ -221,6 +221,7 @@ func TestEarlierPluginFails(t *testing.T) {
 
 // TestHardCodedValues checks that the kit varies the parameters of each command.
 func TestHardCodedValues(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	eth0 := func(inv *cni.Invocation) { inv.IfName = "eth0" }
 	replace := func(old, with string) func(*cni.Invocation) {
@@ -258,6 +259,7 @@ func TestHardCodedValues(t *testing.T) {
 
 // TestKitDoesNotHelp checks that the kit does not do the plugin's work, and compares the result with the container.
 func TestKitDoesNotHelp(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	withoutForwarding := afterAdd(func(cni.Invocation, *cni.Result) error {
 		return os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("0"), 0)
@@ -304,6 +306,7 @@ func journal(name, separator string) cnitest.Target {
 
 // TestNoFalseAlarms runs plugins that are unusual and correct.
 func TestNoFalseAlarms(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	guest := afterAdd(func(inv cni.Invocation, r *cni.Result) error {
 		ip := r.IPs[0]

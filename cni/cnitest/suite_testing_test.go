@@ -167,6 +167,7 @@ func TestLifecycle(t *testing.T) {
 // TestVanishNamesOpenHandles checks that the error names handles that the test forgot to
 // close.
 func TestVanishNamesOpenHandles(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	for want, open := range map[string]func(n *cnitest.Namespace) (io.Closer, error){
 		"a handle on it": func(n *cnitest.Namespace) (io.Closer, error) { return cnitest.OpenNamespace(n.Path()) },

@@ -41,6 +41,7 @@ const (
 // with its reason, every class has a difference, and the outcomes match the record. Except in
 // "make soak" the test only makes calls with at most two unusual values.
 func TestAgainstSkel(t *testing.T) {
+	testenv.Long(t)
 	testenv.NetAdmin(t)
 	w := newWorld(t)
 	cases, all := w.allCases(), testenv.Updating() || testenv.Scale(t, 1) > 1
@@ -49,10 +50,7 @@ func TestAgainstSkel(t *testing.T) {
 	}
 	t.Logf("%d calls", len(cases))
 	found := w.compare(t, cases)
-	t.Run("executed", func(t *testing.T) {
-		testenv.Long(t)
-		w.testProcesses(t, found)
-	})
+	t.Run("executed", func(t *testing.T) { w.testProcesses(t, found) })
 	var text strings.Builder
 	differences := sorted(found)
 	for _, k := range classes() {

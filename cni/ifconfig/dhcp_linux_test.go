@@ -28,6 +28,7 @@ func daemon(t *testing.T, on *rig.Host, program string, args ...string) (pid int
 
 // The reference plugin dhcp gets a lease from dnsmasq, with routes on the link, and DEL gives it back.
 func TestWithDHCP(t *testing.T) {
+	testenv.Long(t)
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth, testenv.MACVLAN)
 	dnsmasq := testenv.Tool(t, "dnsmasq")
 	peers := testenv.Peers(t, "github.com/containernetworking/plugins/plugins/ipam/dhcp")

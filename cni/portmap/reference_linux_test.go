@@ -68,15 +68,12 @@ func (n *node) rules(t *testing.T) int {
 
 // TestChange changes plugins while containers run, in both directions.
 func TestChange(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	testenv.Tool(t, "iptables")
 	testenv.Tool(t, "nft")
 	program := filepath.Join(testenv.Peers(t, "github.com/containernetworking/plugins/plugins/meta/portmap"), "portmap")
-	backends := []string{"nftables"}
-	if testenv.Everything(t) {
-		backends = append(backends, "iptables", "iptables-legacy")
-	}
-	for _, backend := range backends {
+	for _, backend := range []string{"nftables", "iptables", "iptables-legacy"} {
 		t.Run(backend, func(t *testing.T) {
 			tools := t.TempDir()
 			if backend == "iptables-legacy" {

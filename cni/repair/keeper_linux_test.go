@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/cni/repair"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/reconcile"
@@ -44,6 +45,7 @@ func (n *node) damages(p *pod) map[string]func() {
 func TestDamageIsRepaired(t *testing.T) { onNode(t, repairsDamage, "bridge", "ptp") }
 
 func TestDamageIsRepairedWithASharedView(t *testing.T) {
+	testenv.Long(t)
 	onNode(t, func(t *testing.T, n *node) {
 		var err error
 		n.view, err = nl.OpenView()

@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/rules"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
@@ -53,6 +54,7 @@ func TestFlushRightAfterTheFirstContainer(t *testing.T) {
 
 // The firewall is reloaded while the agent is down, and containers come and go before it returns.
 func TestChangesWithoutTheKeeper(t *testing.T) {
+	testenv.Long(t)
 	forEachKind(t, func(t *testing.T, n *node) {
 		a, deleted, dead := n.attach("a", 8080), n.attach("deleted", 8081), n.attach("dead", 8082)
 		a.serve(80)

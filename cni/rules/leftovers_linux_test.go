@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // An administrator saves the ruleset, and loads it at each reload and boot.
@@ -32,6 +33,7 @@ func TestSavedRulesetMeansTheSame(t *testing.T) {
 }
 
 func TestRulesetFromBeforeTheBootDoesNoHarm(t *testing.T) {
+	testenv.Long(t)
 	forEachKind(t, func(t *testing.T, before *node) {
 		before.attach("old", 8080)
 		boot := func() *node {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 )
@@ -77,6 +78,7 @@ func TestSmallRangeServesManyNodes(t *testing.T) {
 }
 
 func TestBlocksOfSeveralSizesNeverOverlap(t *testing.T) {
+	testenv.Long(t)
 	c := newCluster(t)
 	sizes := []int{64, 16, 4, 16}
 	for node, size := range sizes {

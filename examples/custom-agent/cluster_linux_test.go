@@ -25,6 +25,7 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/overlaytest"
 )
 
@@ -140,6 +141,7 @@ func TestFromTheStartToUninstall(t *testing.T) {
 }
 
 func TestThePluginsOfAnotherNetworkStay(t *testing.T) {
+	testenv.Long(t)
 	nodes := overlaytest.Nodes(t, 1, cnitest.Build(t, "."))
 	n, others := nodes[0], []string{"cnikit-ipam", "cnikit-portmap", "cnikit-ptp"}
 	bin := n.Path("/opt/cni/bin")
@@ -169,6 +171,7 @@ func TestThePluginsOfAnotherNetworkStay(t *testing.T) {
 }
 
 func TestPoliciesHoldWithAnotherMainPlugin(t *testing.T) {
+	testenv.Long(t)
 	nodes := overlaytest.Nodes(t, 2, cnitest.Build(t, "."),
 		cnitest.Build(t, "../point-to-point"), cnitest.Build(t, "../bridge-vxlan/cnikit-ipam"))
 	template := filepath.Join(t.TempDir(), "template")
@@ -184,6 +187,7 @@ func TestPoliciesHoldWithAnotherMainPlugin(t *testing.T) {
 }
 
 func TestTheAgentCanAssignTheIPs(t *testing.T) {
+	testenv.Long(t)
 	one, two := newCluster(t, "-serve=ipam,notices")
 	open, _ := requirePolicy(t, one, two)
 	open.Delete()
@@ -196,6 +200,7 @@ func TestTheAgentCanAssignTheIPs(t *testing.T) {
 
 // The generated Makefile ends a deployment with check.
 func TestANodeOnAnotherLinkFailsTheCheck(t *testing.T) {
+	testenv.Long(t)
 	nodes := overlaytest.Nodes(t, 2, cnitest.Build(t, "."))
 	nodes[1].Addresses = []string{"198.51.100.2"}
 	join(nodes[0], newAPIServer(t, nodes))
@@ -207,10 +212,7 @@ func TestANodeOnAnotherLinkFailsTheCheck(t *testing.T) {
 
 // The runtime deletes a pod with the conflist of the moment, or with the one of its ADD.
 func TestPodsOfTheLastReleaseStayAndCanBeDeleted(t *testing.T) {
-	if !cnitest.Everything(t) {
-		t.Log("not run: the test is long, and needs CNIKIT_SCALE=1 or CI=true")
-		return
-	}
+	testenv.Long(t)
 	released := t.TempDir()
 	const build = `git -C ../.. archive 4992cb1f42 | tar -xC "$0"; cd "$0"; mkdir bin
 		CGO_ENABLED=0 go build -ldflags=-w -o bin ./examples/custom-agent ./examples/bridge-vxlan/cnikit-ptp

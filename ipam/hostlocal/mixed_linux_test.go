@@ -24,6 +24,7 @@ import (
 // with four, share a directory, and are killed at random. An address never has two
 // owners, and no address is lost.
 func TestMixedProcesses(t *testing.T) {
+	testenv.Long(t)
 	testenv.Root(t) // of the kernel tier, because it builds a program of another project
 	const inFlight, theirs = 6, 4
 	dataDir, claims := fastDir(t), fastDir(t)

@@ -66,9 +66,6 @@ func TestInputs(t *testing.T) {
 	ours, theirs := executables(t)
 	add := call{name: "ADD", command: cni.CommandAdd, id: "new"}
 	versions := cni.SupportedVersions()
-	if !testenv.Everything(t) {
-		versions = versions[len(versions)-1:]
-	}
 	for _, version := range versions {
 		without := setup{name: "nothing", ipam: `"subnet":"10.1.0.0/24"`, version: version}.run(t, theirs, add)
 		for key, in := range inputs {

@@ -34,6 +34,7 @@ type executable struct {
 // executables returns the plugin of this package and the reference plugin, with a data
 // directory each and a namespace that both accept.
 func executables(t *testing.T) (ours, theirs executable) {
+	testenv.Long(t) // the reference plugin compiles its own versions of our dependencies
 	t.Helper()
 	testenv.NetAdmin(t)
 	own := testenv.Build(t, "../../examples/bridge-vxlan/ipam")

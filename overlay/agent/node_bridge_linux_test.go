@@ -68,7 +68,7 @@ func TestTheBridgeIsKept(t *testing.T) {
 }
 
 func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
-	t.Parallel()
+	long(t)
 	c := newCluster(t, 1)
 	h := c.hosts[0]
 	h.put(t, "template", strings.Replace(templateWith(portmapPlugin),

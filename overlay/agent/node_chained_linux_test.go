@@ -9,7 +9,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -35,16 +34,13 @@ func referenceBridgeTemplate(t *testing.T) string {
 
 // The API server never has the IPs of the pods, as before the kubelet's report.
 func TestPoliciesProtectThePodsOfReferencePlugins(t *testing.T) {
-	t.Parallel()
+	long(t)
 	const ptp = `{"cniVersion": "0.4.0", "name": "cnikit", "plugins": [{"type": "ptp", "ipam": {"type": "host-local",
 		"dataDir": {{json .DataDir}}, "ranges": [[{"subnet": "10.244.1.0/24"}], [{"subnet": "fd00:1::/64"}]],
 		"routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}]}}, {"type": "cnikit-notices", "agent": {"wait": "1s"}}]}`
 	for kind, template := range map[string]string{"bridge": referenceBridgeTemplate(t), "ptp": ptp} {
 		t.Run(kind, func(t *testing.T) {
 			t.Parallel()
-			if kind == "ptp" && !cnitest.Everything(t) {
-				return
-			}
 			r := newChainedRig(t, template)
 			r.runWithPolicies()
 			free, web, db := r.add("free/free"), r.add("shop/web"), r.add("shop/db")
@@ -64,9 +60,6 @@ func TestPoliciesProtectThePodsOfReferencePlugins(t *testing.T) {
 			reuser.reach(t, free.ips[0])
 			reuser.requireCutOff(t, db.ips[0], "with the address of an allowed pod")
 			reuser.requireCutOff(t, db.ips[1], "with the address of an allowed pod")
-			if !cnitest.Everything(t) {
-				return
-			}
 			r.requireWaits("shop/web", "protects the namespace shop")
 			require.Len(t, r.leases(t), 6, "the runtime has deleted the pod that waits")
 

@@ -72,7 +72,7 @@ func TestCheckPassesBeforeAndAfterTheInstallation(t *testing.T) {
 }
 
 func TestCheckFindsABlockedTunnelPort(t *testing.T) {
-	t.Parallel()
+	long(t)
 	c := newCluster(t, 3).up(t)
 	a := c.hosts[0]
 	a.awaitSocket(t)

@@ -12,7 +12,7 @@ import (
 
 // The policy is in a namespace without pods on node a, which translates the client.
 func TestARoutedClientDoesNotPassAPolicyAsTheNode(t *testing.T) {
-	t.Parallel()
+	long(t)
 	c := newCluster(t, 3)
 	a, b, client := c.hosts[0], c.hosts[1], c.hosts[2]
 	c.nodes = c.nodes[:2]

@@ -7,7 +7,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
@@ -39,7 +38,7 @@ func (r *gateRig) gatePath() string {
 }
 
 func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
-	t.Parallel()
+	long(t)
 	r := newClusterRig(t)
 	r.enforce()
 	r.status(t, policiesHold)
@@ -57,9 +56,6 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	r.requireWaits("plain/plain", rbacFix) // the namespace may have got the label
 	r.requireWaits("created/meanwhile", rbacFix)
 	r.add("system/late").reach(t, system.ips[0])
-	if !cnitest.Everything(t) {
-		return
-	}
 
 	r.kill(t)
 	r.add("system/alone").reach(t, system.ips[1])

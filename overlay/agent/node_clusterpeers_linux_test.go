@@ -29,7 +29,7 @@ func startTenantNodes(t *testing.T, rules string) (a, b *host, api *apiServer) {
 }
 
 func TestDenyHoldsBeforeTheKubeletReportsAPod(t *testing.T) {
-	t.Parallel()
+	long(t)
 	a, b, api := startTenantNodes(t, `"ingress":[
 		{"action":"Pass","from":[{"namespaces":{"matchLabels":{"tenant":"red"}}}]},
 		{"action":"Deny","from":[{"namespaces":{}}]}]`)
@@ -45,7 +45,7 @@ func TestDenyHoldsBeforeTheKubeletReportsAPod(t *testing.T) {
 
 // The Deny would hit every pod of another node until the agent has listed them.
 func TestRelabeledNamespaceLosesNoAllowedPacket(t *testing.T) {
-	t.Parallel()
+	long(t)
 	a, b, api := startTenantNodes(t, `"ingress":[]`)
 	db, web, job := a.addAsKubelet(t, "db"), b.addPod(t, "web"), b.addPod(t, "job")
 	for name, p := range map[string]*pod{"web": web, "job": job} {
@@ -74,7 +74,7 @@ func TestRelabeledNamespaceLosesNoAllowedPacket(t *testing.T) {
 }
 
 func TestDeniedNodeIsClosedAtItsGatewayAndTunnel(t *testing.T) {
-	t.Parallel()
+	long(t)
 	a, b, api := startTenantNodes(t, `"egress":[{"action":"Deny","to":[{"nodes":{}}]}]`)
 	db, web, free := a.addAsKubelet(t, "db"), b.addPod(t, "web"), a.newPod(t, "free").named("blue/free")
 	api.putJSON("Pod", `{"metadata":{"namespace":"blue","name":"free"},"spec":{"nodeName":"a"}}`)

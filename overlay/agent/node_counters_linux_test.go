@@ -43,7 +43,7 @@ func (h *host) requireCountedDrops(t *testing.T, tables ...string) {
 }
 
 func TestEveryDropHasACounter(t *testing.T) {
-	t.Parallel()
+	long(t)
 	const template = `{"cniVersion":"1.1.0","name":"cnikit","plugins":[{"type":"cnikit-%s","ipMasq":true,%s
 		"ipam":{"type":"cnikit-ipam","dataDir":%q,"ranges":[[{"subnet":"10.244.1.0/24"}],[{"subnet":"fd00:1::/64"}]]}},
 		{"type":"cnikit-portmap","capabilities":{"portMappings":true}}]}`

@@ -12,7 +12,7 @@ import (
 )
 
 func TestDenialsAreInMetricsAndLog(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h := newHost(t)
 	api := newShopAPI(t, h)
 	start := func(flag string, listeners int) {

@@ -3,7 +3,7 @@ package agent_test
 import "testing"
 
 func TestANodeThatDialsOutNeedsNoOpenPort(t *testing.T) {
-	t.Parallel()
+	long(t)
 	c := newWireGuardCluster(t)
 	b := c.hosts[1]
 	c.nodes[1].Addresses, c.nodes[1].Private = nil, c.nodes[1].Addresses[:1]

@@ -8,7 +8,7 @@ import (
 )
 
 func TestWireGuardWarnsUntilItHasAllPodRanges(t *testing.T) {
-	t.Parallel()
+	long(t)
 	c := newWireGuardClusterWithoutRanges(t)
 	a := c.hosts[0]
 	a.do(t, "ip route add default via 192.0.2.2")

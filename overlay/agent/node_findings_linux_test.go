@@ -36,7 +36,7 @@ func newFaultyHost(t *testing.T) (*host, []cause) {
 }
 
 func TestCodesAppearInEveryOutput(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h, causes := newFaultyHost(t)
 	var status report
 	require.NoError(t, json.Unmarshal([]byte(h.cli(t, exitOK, "status", "-json")), &status))
@@ -53,7 +53,7 @@ func TestCodesAppearInEveryOutput(t *testing.T) {
 
 // The other tests assert codes. These files show what an operator reads.
 func TestWording(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h, _ := newFaultyHost(t)
 	// The build, the flags, and the kernel's modules and mounts differ between machines.
 	local := regexp.MustCompile(`(?m)^(.*, kernel |flags: |note +(kernel|mounts) ).*\n`)

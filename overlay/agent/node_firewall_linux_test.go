@@ -14,7 +14,7 @@ import (
 
 // Node a has the firewall of a host with Docker, and a stateful INPUT chain.
 func TestTheAgentBesideAFirewall(t *testing.T) {
-	t.Parallel()
+	long(t)
 	a, b := newPair(t)
 	for _, rule := range []string{
 		"-P FORWARD DROP", "-A INPUT -i lo -j ACCEPT", "-A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT",
@@ -60,7 +60,7 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 
 // Without the table, the first pods could send to the tunnel.
 func TestTheFirstConflistWaitsForTheSourceFilter(t *testing.T) {
-	t.Parallel()
+	long(t)
 	testenv.Since(t, 5, 13, "a table with an owner")
 	h := newHost(t, nodeA(), nodeB())
 	owner := h.ns.Command(t.Context(), cnitest.Tool(t, "nft"), "-i")

@@ -233,7 +233,7 @@ func TestFromFlannelAndBack(t *testing.T) {
 }
 
 func TestFromFlannelWithHostGW(t *testing.T) {
-	t.Parallel()
+	long(t)
 	c := flannelCluster(t, 2, false)
 	a, b := c.hosts[0], c.hosts[1]
 	subnet := filepath.Join(a.run, "flannel", "subnet.env")

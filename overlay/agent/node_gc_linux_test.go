@@ -94,7 +94,7 @@ func TestGCByTheListOfTheRuntime(t *testing.T) {
 
 // The lab is such a runtime.
 func TestGCByTheCacheOfPackageChain(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h := gcHost(t, "-gc-grace=0s")
 	h.addPod(t, "live")
 	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")

@@ -21,7 +21,7 @@ func (h *host) lockLeases(t *testing.T) (unlock func()) {
 }
 
 func TestAnAgentFollowsTheNodesWhileTheLeasesAreLocked(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h := newHost(t, nodeA())
 	h.start(t)
 	h.status(t, isSettled)

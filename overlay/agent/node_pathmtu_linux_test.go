@@ -8,8 +8,8 @@ import (
 )
 
 func TestCheckNamesTheSizeThatPasses(t *testing.T) {
-	t.Parallel()
-	for _, k := range firstOrAll(t, []struct {
+	long(t)
+	for _, k := range []struct {
 		name, backend    string
 		overIPv6, onlyV6 bool // underlay, pods
 		mtu, passes      int
@@ -18,7 +18,7 @@ func TestCheckNamesTheSizeThatPasses(t *testing.T) {
 		{"VXLAN with IPv6 only", "vxlan", true, true, 1430, 1366},
 		{"WireGuard", "wireguard", false, true, 1440, 1376},
 		{"WireGuard over IPv6", "wireguard", true, false, 1420, 1344}, // it pads packets to 16 bytes
-	}) {
+	} {
 		t.Run(k.name, func(t *testing.T) {
 			t.Parallel()
 			newNodes := func(t *testing.T) *cluster { return newCluster(t, 2) }
@@ -58,7 +58,7 @@ func TestCheckNamesTheSizeThatPasses(t *testing.T) {
 
 // The agent refuses an MTU below 1280, so that advice would stop the rollout.
 func TestCheckAdvisesOnlyAnMTUThatTheAgentAccepts(t *testing.T) {
-	t.Parallel()
+	long(t)
 	c := newCluster(t, 2).up(t)
 	a := c.hosts[0]
 	a.awaitSocket(t)

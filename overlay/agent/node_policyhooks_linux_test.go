@@ -11,7 +11,7 @@ import (
 const listPolicyTable = "nft list table inet cnikit_policy_cnikit"
 
 func TestPoliciesHaveNoHooksUntilTheyAreUsed(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h := newHost(t)
 	api := newShopAPI(t, h)
 	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-network-policy-own-node")...)

@@ -10,7 +10,7 @@ import (
 )
 
 func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA())
 	api.putJSON("Pod", localPod("db"), shopPod("web", `"nodeName":"b"`, `"podIPs":[{"ip":"10.244.2.77"}]`))

@@ -68,7 +68,7 @@ func (f *firewall) requireFiltering(t *testing.T) {
 }
 
 func TestOwnProgramsAreUpgradedWithoutAGap(t *testing.T) {
-	t.Parallel()
+	long(t)
 	f := newFirewall(t, "-extensions=")
 	f.unwarned(t)
 
@@ -100,7 +100,7 @@ func TestOwnProgramsAreUpgradedWithoutAGap(t *testing.T) {
 }
 
 func TestOwnProgramsThatDoNotLoadStopTheRollout(t *testing.T) {
-	t.Parallel()
+	long(t)
 	f := newFirewall(t)
 	for release, text := range map[string]string{"unsafe": "invalid mem access", "incompatible": "give it a new name"} {
 		f.kill(t)
@@ -117,7 +117,7 @@ func TestOwnProgramsThatDoNotLoadStopTheRollout(t *testing.T) {
 }
 
 func TestOwnProgramsFilterAtTheTunnelAndByXDP(t *testing.T) {
-	t.Parallel()
+	long(t)
 	a, b := newPair(t)
 	a.publish(t, nodeA(), nodeB())
 	b.publish(t, nodeA(), nodeB())
@@ -139,7 +139,7 @@ func TestOwnProgramsFilterAtTheTunnelAndByXDP(t *testing.T) {
 }
 
 func TestExtensionsHookOwnPrograms(t *testing.T) {
-	t.Parallel()
+	long(t)
 	f := newFirewall(t)
 	socket, pods := f.path("x", "guard", extension.SocketName), []string{"pod/allowed/eth0", "pod/denied/eth0"}
 	meter := &extensiontest.Extension{Hooks: []extension.Hook{

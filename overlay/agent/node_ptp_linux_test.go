@@ -66,7 +66,7 @@ func TestRunningPodsDecideThePlugin(t *testing.T) {
 }
 
 func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h := newHost(t, nodeA())
 	flags := h.pluginFlags(t)
 	h.start(t, append(flags, "-plugin=ptp")...)

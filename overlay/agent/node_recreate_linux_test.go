@@ -109,7 +109,7 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 
 // Conflist and stored topology outlast a reboot, and the API server answers later than the agent starts.
 func TestNoPodStartsFromAFormerPodCIDR(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA())
 	h.flags = append(h.flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t))

@@ -29,7 +29,7 @@ func (h *host) stopsRollout(t *testing.T, c cause) {
 }
 
 func TestARolloutWaitsForTheSources(t *testing.T) {
-	t.Parallel()
+	long(t)
 	h := newHost(t)
 	api := newShopAPI(t, h)
 	api.forbidPolicies()

@@ -27,7 +27,7 @@ func (r *gateRig) runWithPolicies(flags ...string) {
 }
 
 func TestAPodWithSpoofedPacketsIsNamed(t *testing.T) {
-	t.Parallel()
+	long(t)
 	r := newGateRig(t)
 	r.runWithPolicies("-network-policy-audit-namespaces=vpn,free")
 	gateway, client, site := r.addGateway()

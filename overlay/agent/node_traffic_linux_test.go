@@ -17,7 +17,7 @@ import (
 // TestTraffic crosses each kind of traffic with each stage of a cluster, and with the moments in which only one node
 // has reached the next stage. Clients are on or behind node a, and the serving pod is on node b.
 func TestTraffic(t *testing.T) {
-	t.Parallel()
+	long(t)
 	var (
 		vxlan      = stage{name: "VXLAN", mtu: 1450}
 		translated = stage{name: "translating VXLAN", flags: "-translate-sources", mtu: 1450, translates: true}
@@ -50,8 +50,6 @@ func TestTraffic(t *testing.T) {
 		t.Run(j.name, func(t *testing.T) {
 			if part, _, _ := strings.Cut(j.name, "/"); !j.sample {
 				testenv.Soak(t, part)
-			} else if part == "flannel" {
-				testenv.Long(t)
 			}
 			t.Parallel()
 			j.run(t)

@@ -24,6 +24,7 @@ import (
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -143,6 +144,7 @@ func acmeTemplate(t *testing.T, ipam string) string {
 
 // The agent even has the name of one of its plugins.
 func TestOneFileIsAgentAndPlugins(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	n, flags := newProgramNode(t, "acme")
 	stop := n.start(t, flags...)
@@ -170,6 +172,7 @@ func TestOneFileIsAgentAndPlugins(t *testing.T) {
 }
 
 func TestABuiltInIPAMPluginNeedsNoFile(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	for name, image := range map[string][]string{"declared": nil, "undeclared": {"acme", "cnikit-loopback"}} {
 		t.Run(name, func(t *testing.T) {
@@ -205,6 +208,7 @@ echo '{"supportedVersions": ["1.0.0"]}'
 }
 
 func TestRefusalsAndSkippedHooks(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	for flag, want := range map[string]struct {
 		fail, start []string

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 )
@@ -119,6 +120,7 @@ func TestATopologyThatAnEarlierReleaseStoredStaysInUse(t *testing.T) {
 
 // The image lacks the default plugins, which the template does not want.
 func TestEachCommandNamesTheMistakeInATemplate(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	for mistake, plugin := range map[string]string{
 		"PodMtu":   `{"type": "acme", "mtu": {{.PodMtu}}}`,

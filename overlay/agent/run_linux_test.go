@@ -24,6 +24,7 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/doctor"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -286,6 +287,7 @@ func TestAnOpenTunnelNeedsAFlag(t *testing.T) {
 }
 
 func TestATunnelWithoutPortsIsProtected(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	n := newTestNode(t)
 	n.start(t, "-backend=gre")

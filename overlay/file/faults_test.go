@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -50,6 +51,7 @@ func (r *reader) load(t *testing.T, entries string) uint64 {
 }
 
 func TestFaultsCostAboutAsMuchAsValidNodes(t *testing.T) {
+	testenv.Long(t)
 	const valid = `{"name":"n#","uid":"u#","podCIDRs":["11.@.0/24"],"addresses":["12.0.@"]}`
 	good := repeat(valid)
 	cost := func(t *testing.T, entries string) uint64 {

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/vxlan"
@@ -180,6 +181,7 @@ func TestOnlyAllowedClientsAreTranslated(t *testing.T) {
 
 // An agent may end between the write of fewer clients and the removal of their flows.
 func TestFlowsOfFormerClientsEndAfterARestart(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	var allowed allowedClients
 	allowed.set(outside4, outside6)

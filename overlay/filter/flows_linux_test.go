@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
@@ -88,6 +89,7 @@ func connect(t *testing.T, from, to *rig.Host, addr string) (client, server net.
 
 // The kernel itself ends a masqueraded flow only if its interface changes.
 func TestFlowsToANewPeerLoseTheirMasquerading(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
 	s.outside.IP("address add 10.244.9.2/32 dev lo")

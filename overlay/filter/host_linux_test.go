@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
@@ -166,6 +167,7 @@ func TestDropsAreCountedAndAreNotDrift(t *testing.T) {
 }
 
 func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	for name, test := range map[string]struct{ rules, reason string }{
 		"INPUT": {
@@ -204,6 +206,7 @@ func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
 }
 
 func TestTheTunnelIsNotTrackedWithoutNeed(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
 	s.a.ns.Run("iptables -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; iptables -P INPUT DROP")
@@ -221,6 +224,7 @@ func TestTheTunnelIsNotTrackedWithoutNeed(t *testing.T) {
 
 // The node's address is on the loopback, and only a translated one passes the link.
 func TestTheTunnelFollowsSourceNAT(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{SkipSources: true})
 	s.b.ns.Run("iptables -A INPUT -s 192.0.2.1 -j DROP")
@@ -230,6 +234,8 @@ func TestTheTunnelFollowsSourceNAT(t *testing.T) {
 }
 
 func TestObstaclesNameEachPath(t *testing.T) {
+	testenv.Long(t)
+	testenv.BridgeNetfilter(t)
 	t.Parallel()
 	for rules, want := range map[string]string{
 		"iptables -P FORWARD DROP": "policy of chain FORWARD in the nftables table ip filter: " +
@@ -341,6 +347,7 @@ func TestAcceptForward(t *testing.T) {
 }
 
 func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
 	second := rig.NewHost(t)
@@ -377,6 +384,7 @@ func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {
 
 // A routing protocol gives each of its routes the address on the loopback as source.
 func TestManyRoutesNeedFewRules(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	s := newSite(t, filter.Config{})
 	commands := []string{"address add 198.18.0.1/32 dev lo", "route del default"}

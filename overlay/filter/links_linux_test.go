@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
@@ -140,6 +141,7 @@ func TestPodsDoNotReachTheTunnelAtAGatewayOnADirectPath(t *testing.T) {
 
 // Node 3 is behind another veth of node 1, which does not have an address. Node 1 forwards its packets to node 2.
 func TestPacketsOfNodesPassOnAnyUplink(t *testing.T) {
+	testenv.Long(t)
 	for family, addrs := range underlays() {
 		t.Run(family, func(t *testing.T) {
 			s := newLooseSite(t, filter.Config{}, addrs)

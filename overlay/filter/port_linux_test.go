@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nat"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
@@ -70,6 +71,7 @@ func podsMayUseThePort(t *testing.T, s *site) {
 }
 
 func TestARedirectionOfThePortIsAnObstacle(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	withAuthenticatedTunnels(t, aRedirectionIsAnObstacle)
 }

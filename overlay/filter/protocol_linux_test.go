@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
@@ -43,6 +44,7 @@ func passesIP(t *testing.T, from, to *rig.Host, addr string, protocol int) {
 }
 
 func TestOnlyNodesSendTheProtocolOfATunnel(t *testing.T) {
+	testenv.Long(t)
 	for _, test := range []struct {
 		described, sent int
 		config          filter.Config

@@ -15,11 +15,13 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 func TestABackendThatNeedsTheDataOfItsPeersPasses(t *testing.T) {
+	testenv.Long(t)
 	cnitest.Need(t, "vxlan")
 	t.Parallel()
 	Backend(t, BackendOptions{OnlyIPv4: true}, func(t *testing.T, h Host) overlay.Backend {
@@ -37,6 +39,7 @@ func TestABackendThatNeedsTheDataOfItsPeersPasses(t *testing.T) {
 // TestBrokenBackendsFailTheirRules runs the groups of the rules that a fault breaks, and with CNIKIT_SCALE above 1
 // all groups.
 func TestBrokenBackendsFailTheirRules(t *testing.T) {
+	testenv.Long(t)
 	cnitest.Need(t, "bridge", "veth", "vxlan")
 	t.Parallel()
 	group := func(rule string) string { name, _, _ := strings.Cut(rule, "/"); return name }
@@ -56,7 +59,7 @@ func TestBrokenBackendsFailTheirRules(t *testing.T) {
 				switch {
 				case slices.Contains(fault.fails, r.name):
 					mustFail(t, fault.says, run)
-				case group(r.name) == group(fault.fails[0]) && cnitest.Everything(t),
+				case group(r.name) == group(fault.fails[0]),
 					cnitest.Scale(t, 1) > 1 && !fault.pervasive:
 					mustPass(t, r.name, run)
 				}

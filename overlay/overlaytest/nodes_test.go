@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
 )
@@ -31,6 +32,7 @@ func referenceNodes(t testing.TB, count int) []*Node {
 }
 
 func TestNodesFromTheStartToUninstall(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	nodes := referenceNodes(t, 2)
 	one, two := nodes[0], nodes[1]
@@ -117,6 +119,7 @@ func crash(t *testing.T, n *Node) {
 }
 
 func TestAFailedTestShowsTheLogAndLeavesNoProcess(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	referenceNodes(t, 1) // skips or builds outside the trials
 	const crashed, ready = "the agent of node1 has ended by itself", "ready: pods can be attached"

@@ -14,6 +14,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -165,6 +166,7 @@ func routerFaults() []routerFault {
 }
 
 func TestABackendThatLeavesDriftToTheResyncPasses(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	Backend(t, BackendOptions{OnlyIPv4: true}, func(*testing.T, Host) overlay.Backend { return newRouter() })
 }

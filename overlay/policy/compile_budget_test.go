@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func rulesOf(n int, rule func(i int) Rule) *Isolation {
@@ -87,6 +89,7 @@ func TestLimitsFollowThePods(t *testing.T) {
 }
 
 func TestSetCostsEqualANewMeasurement(t *testing.T) {
+	testenv.Long(t)
 	for seed := range 20 {
 		e := enforcerOf(t, Cluster{})
 		m := newModel(seed, e.Sink())

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // cidrsOf returns the Pod CIDRs around a host, whose first two addresses belong to the node.
@@ -165,6 +166,7 @@ func TestPodCIDRsAreMergedOnlyForPoliciesThatNeedThem(t *testing.T) {
 
 // The sets of a port tree would exceed their budget if each listed the known pods.
 func TestUnknownPodsLeaveThePortTreeSmall(t *testing.T) {
+	testenv.Long(t)
 	c := large(5000)
 	c.ClusterPolicies = hundred()
 	c.PodCIDRs = []PodCIDR{

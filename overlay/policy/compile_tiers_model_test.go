@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func withTiers(c *Config) { c.ClusterPolicies = true }
@@ -201,6 +203,7 @@ func (r *Rules) checkPortTrees(t *testing.T, d direction, c connection, want nai
 }
 
 func TestTiersEqualTheNaiveEvaluator(t *testing.T) {
+	testenv.Long(t)
 	all, seen := connections(TCP, UDP, SCTP), map[string]int{}
 	for seed := range rounds(t, 12, 60) {
 		e := enforcerOf(t, emptyCluster(seed%2 == 1))

@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // allowingRule returns the first rule of a namespace's policies that allows a direction, by name and index.
@@ -60,6 +62,7 @@ func (c connection) question() Question {
 
 // The enforcer has facts for the pods of "here", and predicts the others.
 func TestExplanationsEqualTheNaiveEvaluator(t *testing.T) {
+	testenv.Long(t)
 	all, seen := connections(TCP, UDP, SCTP), map[string]bool{}
 	for seed := range rounds(t, 18, 24) {
 		enforcer := enforcerOf(t, emptyCluster(seed >= 12))

@@ -7,11 +7,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
 // The engine runs during ChangePeers. A round that saw only the first deletes would not hold them back.
 func TestARoundNeverSeesAPartOfAMassRemoval(t *testing.T) {
+	testenv.Long(t)
 	synctest.Test(t, func(t *testing.T) {
 		m := &model{t: t, self: testPeer(1), config: Config{}.withDefaults(), coalesce: -1}
 		m.kernel = newFakeKernel(1, m.self.Underlay)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
@@ -39,6 +40,7 @@ func (n *node) learns(to *node, mtu int) {
 }
 
 func TestPodsLearnANarrowPathOverIPv6(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	a, b, router := newNarrowFabric(t, 1400)
 	a.learns(b, 1330)
@@ -66,6 +68,7 @@ func TestPodsLearnANarrowPathOverIPv6(t *testing.T) {
 }
 
 func TestALearnedPathThatIsTooNarrowForIPv6IsNamed(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	a, b, _ := newNarrowFabric(t, 1300)
 	a.learns(b, 1230)

@@ -134,6 +134,7 @@ func TestDeviceKeepsItsKey(t *testing.T) {
 }
 
 func TestRotationGap(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	c, a, b := pair(t)
 	var gaps []time.Duration

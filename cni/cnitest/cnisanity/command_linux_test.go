@@ -103,6 +103,7 @@ func withoutCapabilities(t *testing.T, cmd *exec.Cmd) {
 const quick = "^(version/|del/succeeds$|del/repeated$)"
 
 func TestExaminesGoodPlugins(t *testing.T) {
+	testenv.Long(t)
 	here := install(t, nil)
 	for _, plugin := range []string{"cnikit-bridge", "cnikit-ipam"} {
 		t.Run(plugin, func(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/ptp"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
 
@@ -74,6 +75,7 @@ func (n *node) unmark(t *testing.T, p *pod) {
 }
 
 func TestAddressOfFormerNetwork(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	for _, vias := range [][2]string{
 		{"cni0", "cni0"}, {"old0", "cni0"}, {"ptp", "cni0"}, {"cni0", "ptp"}, {"ptp", "ptp"},
@@ -181,6 +183,7 @@ func TestLostLeases(t *testing.T) {
 }
 
 func TestRequestsDoNotGrowWithContainers(t *testing.T) {
+	testenv.Long(t)
 	eachKind(t, func(t *testing.T, n *node) {
 		const round = 8 // ADDs, within which the cache of the ports is written
 		var most [4]int

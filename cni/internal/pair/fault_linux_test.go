@@ -46,6 +46,7 @@ func TestFaultInAdd(t *testing.T) {
 // TestFaultInDel does the same for DEL: the attachment is gone after the first DEL that succeeds, and another
 // one is intact.
 func TestFaultInDel(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	for _, name := range []string{"bridge", "ptp", "portmap"} {
 		t.Run(name, func(t *testing.T) {

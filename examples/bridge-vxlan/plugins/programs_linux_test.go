@@ -14,11 +14,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // "go install" names a program by its folder, so each plugin has a folder, and each program serves
 // its plugin.
 func TestProgramsOfPlugins(t *testing.T) {
+	testenv.Long(t)
 	folders, err := filepath.Glob("../cnikit-*")
 	require.NoError(t, err)
 	for i := range folders {

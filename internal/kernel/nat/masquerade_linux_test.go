@@ -324,6 +324,7 @@ func BenchmarkAdd(b *testing.B) {
 
 // TestMasqueradeOfReference deletes a container that the reference plugin attached.
 func TestMasqueradeOfReference(t *testing.T) {
+	testenv.Long(t)
 	testenv.Tool(t, "nft")
 	testenv.Tool(t, "iptables")
 	const plugins = "github.com/containernetworking/plugins/plugins/"
