@@ -32,6 +32,12 @@ NESTED := $(wildcard internal/*/*/go.mod internal/*/*/*/go.mod)
 # A clone that root builds for another owner has no readable version stamp.
 export GOFLAGS ?= -buildvcs=false
 
+# In a fresh clone, the lab and the tests spend half of their time building, which is faster without debug information.
+# CI shares its build cache with other commands instead.
+ifneq ($(CI),true)
+lab test: GOFLAGS += -gcflags=all=-dwarf=false
+endif
+
 .PHONY: help
 help: ## List the targets.
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 17
@@ -60,18 +66,29 @@ setup-soak: setup-test setup-guest # more kernels
 	@scripts/setup.sh rules
 	@scripts/kernels.sh 5.10 6.1 6.18 newest
 
+.PHONY: setup-arm64
+setup-arm64: setup-guest
+	@scripts/setup.sh arm64
+	@scripts/kernels.sh $(KERNEL)
+
 .PHONY: setup-e2e
 setup-e2e: # only root can run that tier
 	@if [ "$$(id -u)" = 0 ]; then scripts/setup.sh e2e; else scripts/setup.sh; fi
 
+LAB_PROGRAMS := $(addprefix ./examples/bridge-vxlan/cnikit-,lab agent bridge ipam) ./examples/datapath-extension
+
 .PHONY: build
-build: setup ## Build every executable into bin/.
-	@mkdir -p $(BIN)
+build: cnitool ## Build every executable into bin/.
 	CGO_ENABLED=0 $(GO) build -o $(BIN)/ ./examples/bridge-vxlan/cnikit-* ./examples/bridge-vxlan/kubectl-cnikit ./examples/datapath-extension ./examples/inspect-leases ./examples/run-network
+
+.PHONY: cnitool
+cnitool: setup
 	CGO_ENABLED=0 $(NEWGO) build -C internal/test/interop -o $(CURDIR)/$(BIN)/cnitool github.com/containernetworking/cni/cnitool
 
+# A lab that stays up suggests commands with cnitool.
 .PHONY: lab
-lab: build ## Run the three-node cluster on this machine (root; LABFLAGS='-keep ...').
+lab: setup $(if $(findstring -keep,$(LABFLAGS)),cnitool) ## Run the three-node cluster on this machine (root; LABFLAGS='-keep ...').
+	CGO_ENABLED=0 GOGC=400 $(GO) build -ldflags=-w -o $(BIN)/ $(LAB_PROGRAMS)
 	$(BIN)/cnikit-lab -bin $(BIN) $(LABFLAGS)
 
 PINS := internal/tools/release/pins
@@ -96,7 +113,11 @@ releaser:
 # Indirect dependencies follow as needed, because their newest versions need not fit together.
 pins: ## Pin the newest Go and the newest dependencies for releases.
 	$(NEWGO) -C $(PINS) get toolchain@latest $$($(GO) list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all)
-	$(NEWGO) -C $(PINS) mod tidy
+	$(MAKE) tidy
+
+.PHONY: vulncheck
+vulncheck: ## Look for known vulnerabilities in the released programs (VULNDB=URL of another database).
+	scripts/vulncheck.sh
 
 .PHONY: test
 test: setup-test ## Run the tests (root; RUN=regexp; CNIKIT_SCALE=1 adds the long ones, CI=true also the race detector and a cluster).
@@ -127,7 +148,7 @@ unit: ## Run the tests that need no root.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel generated kubectl release
+SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel generated kubectl release dockerfile arm64 bare
 
 # These parts run the kernel tier in guests: soak-oldest-cni, soak-middle-cni and so on.
 AREAS   := cnitest cni datapath overlay agent rest
@@ -141,34 +162,42 @@ soak-ipam:     PACKAGES = ./ipam/...
 soak-agent:    PACKAGES = ./overlay/agent/...
 soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam|overlay/agent)(/|$$)')
 
-# The datapath needs Linux 6.1, and so do the agent's extensions. Three examples need 6.6.
+# Tests skip what a kernel is too old for. Before Linux 6.1 that is the whole datapath.
 soak-oldest-%:        KERNEL = 5.10
 soak-oldest-datapath: KERNEL = 6.1
 soak-middle-%:        KERNEL = 6.12
-soak-oldest-agent:    override TESTFLAGS += -skip '^Test(Lab.*|HostsExtensions)$$'
-TCX_EXAMPLES := count-and-drop redirect-packets trace-verdicts
-BPF_PACKAGES := ./datapath/... ./examples/datapath-extension ./examples/order-hooks
+BPF_PACKAGES := ./datapath/... $(addprefix ./examples/,datapath-extension order-hooks count-and-drop redirect-packets trace-verdicts)
 
-soak-oldest-cnitest soak-middle-cnitest: PACKAGES = ./cni/cnitest/...
-soak-oldest-cni soak-middle-cni:         PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
-soak-oldest-datapath:                    PACKAGES = $(BPF_PACKAGES)
-soak-middle-datapath:                    PACKAGES = $(BPF_PACKAGES) $(TCX_EXAMPLES:%=./examples/%)
-soak-oldest-overlay soak-middle-overlay: PACKAGES = $$($(GO) list ./overlay/... | grep -v /overlay/agent)
-soak-oldest-agent soak-middle-agent:     PACKAGES = ./overlay/agent/... ./examples/bridge-vxlan/...
-soak-oldest-rest soak-middle-rest:       PACKAGES = $$($(GO) list ./... | grep -vxFf <($(GO) list \
-	./cni/... ./overlay/... ./examples/bridge-vxlan/... $(BPF_PACKAGES) $(TCX_EXAMPLES:%=./examples/%)))
+soak-oldest-cnitest soak-middle-cnitest:   PACKAGES = ./cni/cnitest/...
+soak-oldest-cni soak-middle-cni:           PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
+soak-oldest-datapath soak-middle-datapath: PACKAGES = $(BPF_PACKAGES)
+soak-oldest-overlay soak-middle-overlay:   PACKAGES = $$($(GO) list ./overlay/... | grep -v /overlay/agent)
+soak-oldest-agent soak-middle-agent:       PACKAGES = ./overlay/agent/... ./examples/bridge-vxlan/...
+soak-oldest-rest soak-middle-rest:         PACKAGES = $$($(GO) list ./... | grep -vxFf <($(GO) list \
+	./cni/... ./overlay/... ./examples/bridge-vxlan/... $(BPF_PACKAGES)))
+
+# These two leave out the long tests, as "make test" does. bare is Debian 12 as it comes, without br_netfilter.
+GUEST_ENV = CI=true
+soak-bare:  KERNEL = 6.1
+soak-bare:  GUEST_ENV = CI= CNIKIT_MACHINE=bare
+soak-bare:  PACKAGES = ./...
+soak-arm64: KERNEL = 6.12-arm64
+soak-arm64: GUEST_ENV = CI=
+soak-arm64: PACKAGES = ./examples/bridge-vxlan/lab ./datapath ./datapath/attach ./datapath/extension \
+	$(addprefix ./cni/,bridge ptp portmap loopback internal/pair) ./ipam/plugin ./overlay/vxlan ./overlay/policy/...
 
 .PHONY: soak soak-parts $(SOAK:%=soak-%)
 soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20); make soak-PART runs one part.
 soak-parts: ## List the parts of soak.
 	@echo $(SOAK)
 
-$(filter-out soak-release soak-newest,$(SOAK:%=soak-%)): setup-soak
+$(filter-out soak-release soak-dockerfile soak-newest,$(SOAK:%=soak-%)): setup-soak
 soak-cnitest soak-cni soak-datapath soak-ipam soak-agent soak-rest:
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 timeout 1h $(GO) test -race -count=1 -timeout 1h $(TESTFLAGS) $(PACKAGES)
-$(KERNELS:%=soak-%):
+soak-arm64: setup-arm64
+$(KERNELS:%=soak-%) soak-bare soak-arm64:
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
-	CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -exec $(CURDIR)/$(CACHE)/kerneltier -p 2 -timeout 1h $(TESTFLAGS) $(PACKAGES)
+	$(GUEST_ENV) CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier -p 2 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-newest:
 	scripts/newest.sh
 soak-e2e: e2e
@@ -212,6 +241,9 @@ soak-kubectl: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKubectl$$' $(TESTFLAGS) .
 soak-release:
 	timeout 1h scripts/reproduce.sh
+soak-dockerfile:
+	@scripts/setup.sh image
+	timeout 1h scripts/dockerfile.sh
 
 .PHONY: conformance
 conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/reference/conformance-results.md (root; CASES=regexp PLUGINS=regexp).
@@ -267,9 +299,11 @@ $(CROSS):
 	GOGC=400 CGO_ENABLED=0 GOOS=$(@D) GOARCH=$(@F) $(GO) vet $(UNOPTIMISED) ./...
 
 .PHONY: tidy
-tidy: ## Tidy go.mod and go.sum of every module.
+tidy: ## Tidy go.mod and go.sum of every module, and copy the pins for cnikit-init.
 	$(GO) mod tidy
 	@set -e; for mod in $(NESTED); do $(NEWGO) -C $$(dirname $$mod) mod tidy; done
+	$(NEWGO) -C $(PINS) list -m -f '{{if not .Replace}}{{.Path}}@{{.Version}} go{{or .GoVersion 1}}{{end}}' \
+		$$(awk '/indirect/ { print $$1 }' $(PINS)/go.mod) >examples/cnikit-init/pins.txt
 
 .PHONY: clean
 clean: ## Remove the built files.

@@ -36,6 +36,20 @@ jobs:
           kernels: ${{ contains(matrix.sections, 'tests') && '6.12' || '' }}
           command: bash .ci/run setup ${{ matrix.sections }} clean
 
+  arm64:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          fetch-depth: 0 # upgrades start from the released commits
+          persist-credentials: false
+      - uses: ./.github/actions/run
+        with:
+          cache: arm64
+          # Guests need amd64. "make test" would add a cluster and the race detector, which the other job covers.
+          command: make lab && scripts/setup.sh test rules && CNIKIT_NO_GUESTS=1 CGO_ENABLED=0 go test -timeout 30m ./...
+
   tutorial:
     runs-on: ubuntu-24.04 # it has Docker, kind and kubectl
     timeout-minutes: 30

@@ -1,5 +1,5 @@
-# Runs each part of "make soak" every night. These tests are long, or follow the releases of other projects, so they do
-# not gate a change.
+# Runs each part of "make soak" and govulncheck every night. These are long, or follow the releases of other projects,
+# so they do not gate a change.
 name: soak
 
 on:
@@ -23,6 +23,19 @@ jobs:
       - id: list
         run: echo "parts=$(make -s soak-parts | jq -Rc 'split(" ")')" >>"$GITHUB_OUTPUT"
 
+  vulncheck:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
+        with:
+          go-version: stable
+          cache: false
+      - run: make vulncheck
+
   soak:
     needs: parts
     runs-on: ubuntu-24.04
@@ -40,5 +53,5 @@ jobs:
       - uses: ./.github/actions/run
         with:
           cache: lab tests # as in ci.yml
-          kernels: 5.10 6.1 6.12 6.18 newest
+          kernels: 5.10 6.1 6.12 6.18 newest ${{ matrix.part == 'arm64' && '6.12-arm64' || '' }}
           command: make soak-${{ matrix.part }}
