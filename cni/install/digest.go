@@ -30,7 +30,7 @@ func granularity(ctime time.Time) time.Duration {
 //
 // It works in passes: an observation and the changes that follow from it. A digest outlives its pass only while the
 // file's ctime proves that nothing has changed. Within a pass, size and mtime must do, because our own links and
-// renames change the ctime; the next pass finds whatever that misses.
+// renames change the ctime. A write during the pass that keeps both goes unnoticed until the next one.
 type digester struct {
 	now func() time.Time // time.Now but in tests
 

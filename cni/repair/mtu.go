@@ -148,7 +148,8 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 	if len(left) > 0 {
 		err = errors.Join(err,
 			fmt.Errorf("%d pods, such as the pod at %s, do not have the MTU %d, and their namespaces are not visible; "+
-				"create them again, or give the agent CAP_SYS_ADMIN and /var/run/netns with mount propagation "+
+				"create them again, or restart the agent's pod if it has CAP_SYS_ADMIN, "+
+				"or give it that capability and /var/run/netns with mount propagation "+
 				"(with cnikit's manifests: the value or component namespaces)", len(left), left[0], want.most))
 	}
 	return err

@@ -67,8 +67,7 @@ spec:
             allowPrivilegeEscalation: false
             seccompProfile: {type: RuntimeDefault}
             seLinuxOptions: {type: spc_t} # other types may not write to the node's directories
-            # To load eBPF programs, run CHECK or change the MTU of running pods, the agent needs more than these.
-            # See "Pod network namespaces" in cnikit's docs/run/prepare-hosts.md.
+            # To load eBPF programs, run CHECK or change the MTU of running pods, add CAP_SYS_ADMIN.
             capabilities:
               drop: [ALL]
               add:
@@ -82,7 +81,7 @@ spec:
             - {name: status, mountPath: /run/routed}
             - {name: locks, mountPath: /run/cnikit}
             - {name: sysctls, mountPath: /host/proc/sys/net}
-            - {name: namespaces, mountPath: /var/run/netns, readOnly: true} # of running pods, to change their MTU
+            - {name: namespaces, mountPath: /var/run/netns, readOnly: true} # of running pods; see the capabilities
       volumes:
         - {name: plugins, hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}}
         - {name: conflists, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}

@@ -81,7 +81,7 @@ func removeEntrypoints(ctx context.Context, c agent.Config) error {
 		err = removePins(ctx, visible)
 	} else if entrypointsLoaded() {
 		err = fmt.Errorf("the eBPF programs of an earlier agent stay, because %s is not in a bpf file system here; "+
-			"mount the node's /sys/fs/bpf, or reboot, or remove %s if they are gone", root, pinsLink(c))
+			"mount the node's /sys/fs/bpf, or remove %s if they are gone, as after a reboot", root, pinsLink(c))
 	}
 	if err != nil {
 		return err
@@ -120,7 +120,8 @@ func onlyDirectories(root string) bool {
 	}) == nil
 }
 
-// entrypointsLoaded reports whether the kernel may have entrypoints of any agent. It does not after a reboot.
+// entrypointsLoaded reports whether the kernel may have entrypoints of any agent. It does not after a reboot, but
+// only a process with CAP_SYS_ADMIN can tell.
 func entrypointsLoaded() bool {
 	places := entrypointPlaces()
 	id, err := ebpf.ProgramGetNextID(0)
