@@ -1,6 +1,7 @@
 package agent_test
 
 import (
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -31,8 +32,12 @@ func TestAHostWithTheSysctlsOfKind(t *testing.T) {
 func TestAHealthyStartIsQuiet(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
+	onDisk, err := os.MkdirTemp("/var/tmp", "cnikit-test-") // /tmp may be a tmpfs, of which the agent warns
+	require.NoError(t, err)
+	t.Cleanup(func() { os.RemoveAll(onDisk) })
+
 	api := newShopAPI(t, h)
-	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-plugin=auto",
+	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-plugin=auto", "-data-dir", onDisk,
 		"-conflist-template", h.path("absent"))...)
 	h.serves(t, strictProbe, "200 OK")
 	h.status(t, isSettled)
