@@ -117,7 +117,9 @@ func TestRareInstructions(t *testing.T) {
 		return ins
 	}
 	since := map[string]int{"fourth instruction set": 6, "may_goto": 9, "ordered loads and stores": 15} // Linux 6.N
-	if runtime.GOARCH != "amd64" {                                                                      // only that JIT takes the long jump before it became official
+
+	// Only amd64 runs the long jump on kernels from before it became official.
+	if runtime.GOARCH != "amd64" {
 		since["long jump"] = 6
 	}
 	for _, c := range []struct {
