@@ -138,6 +138,7 @@ func child(t *testing.T, as string, env ...string) *exec.Cmd {
 
 func TestMissingKernel(t *testing.T) {
 	testenv.Guest(t)
+	t.Setenv(testenv.SkipsVariable, "") // the child's skip is not this machine's
 	empty := "CNIKIT_GUEST_CACHE=" + t.TempDir()
 	out, err := child(t, "missing", "CI=", "CNIKIT_SCALE=1", empty).CombinedOutput()
 	require.NoError(t, err, string(out))
