@@ -18,7 +18,8 @@ ln -s busybox "$dir/base/bin/sh"
 ln -s busybox "$dir/base/bin/ln"
 base=$(buildah from scratch)
 buildah copy --quiet "$base" "$dir/base" /
-buildah config --env PATH=/go/bin:/bin --env GOMODCACHE=/modules --env GOCACHE=/cache --env GOPROXY=off "$base"
+buildah config --env PATH=/go/bin:/bin --env GOMODCACHE=/modules --env GOCACHE=/cache --env GOPROXY=off \
+	--env GOPATH=/gopath "$base"
 buildah commit --quiet "$base" localhost/golang
 
 buildah build --pull-never -f examples/bridge-vxlan/deploy/Dockerfile -t localhost/cnikit \
