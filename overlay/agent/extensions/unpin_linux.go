@@ -8,10 +8,11 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"github.com/vishvananda/netlink"
 
-	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/internal/flock"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -22,11 +23,19 @@ func removeWithoutBPF(ctx context.Context, root string) error {
 	if _, err := os.Stat(root); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	lock, err := attach.Open(ctx, root, "lock") // a running host holds it
+
+	// A running host holds this lock. attach.Open would take it too, but calls bpf(2).
+	lockDir := filepath.Join(root, "lock")
+	lock, err := flock.Lock(ctx, 50*time.Millisecond, func() (*os.File, error) {
+		if err := os.MkdirAll(lockDir, 0o700); err != nil {
+			return nil, err
+		}
+		return os.Open(lockDir)
+	})
 	if err != nil {
 		return err
 	}
-	defer lock.Close() //nolint:errcheck // it has no programs
+	defer flock.Unlock(lock)
 
 	conn, err := nl.Open()
 	if err != nil {
@@ -42,7 +51,7 @@ func removeWithoutBPF(ctx context.Context, root string) error {
 		}
 	}
 
-	for _, dir := range []string{"attachments", "operations", "cache"} {
+	for _, dir := range []string{"attachments", "operations", "cache", "lock"} {
 		if err := os.RemoveAll(filepath.Join(root, dir)); err != nil {
 			return err
 		}
