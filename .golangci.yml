@@ -92,7 +92,7 @@ linters:
         - name: exported
         - name: indent-error-flow
         - name: file-length-limit
-          arguments: [{ max: 500 }]
+          arguments: [{ max: 500, skip-comments: true, skip-blank-lines: true }]
         - name: increment-decrement
         - name: package-comments
         - name: range
@@ -123,6 +123,13 @@ linters:
       # Constant tables, and in cni/fromskel the lock on the process's standard output.
       - linters: [gochecknoglobals]
         text: ^(defaults|noDefaultReasons|killedAdd|killedDel|forerunNetwork|otherNetwork|uplinkAddress|contexts|kindNames|compositionNames|magic|callbackLock) is
+      # Only the adapters and tests may use the deprecated forms of findings.
+      - path: (deprecated|_test)\.go
+        linters: [staticcheck]
+        text: "SA1019: .*(Warnings|MinorFindings) is deprecated"
+      # A row of this table is one line.
+      - path: ^internal/codes/
+        linters: [lll]
       # The expected output of an example is as wide as the program prints it.
       - path: example\w*_test\.go
         linters: [lll]

@@ -21,6 +21,10 @@ type Description struct {
 	Device     string // name of the interface that leads to the pods of other nodes; empty: the underlay does
 	DeviceKind string // of that interface, as in "ip link add type vxlan"
 
+	// ChecksumOffload means that the device offloads checksums, and that the backend can be configured not to. An agent
+	// then refuses to migrate from a flannel whose operator has turned the offload off.
+	ChecksumOffload bool
+
 	// Authenticated means that the tunnel verifies the senders of its packets. Package overlay/filter then admits them
 	// from any address, so that peers may send from other addresses than their own.
 	Authenticated bool
@@ -51,18 +55,24 @@ type Description struct {
 	// Obstacles returns the reasons why the backend cannot work on this host, joined; each should be or wrap a
 	// [reconcile.Finding]. It does not change the host.
 	Obstacles func() error
-	// Findings returns the reasons why this host loses packets although all targets have converged.
+	// Findings returns what an operator should know although all targets have converged, such as a foreign route that
+	// captures pod traffic. Each finding has its level. A wrapper may add, change or drop those of the inner backend.
 	Findings func() reconcile.Findings
-	// Warnings is Findings as text, each line with its fix. A backend needs only one of the two. If it has both, Warnings
-	// decides which lines count, so that a wrapper may replace it alone.
-	Warnings func() []string
-	// MinorFindings returns the faults that cost no traffic.
-	MinorFindings func() reconcile.Findings
 	// Problems returns the peers that the backend cannot use as they are, for example without a key in their data.
 	Problems func() []Problem
 	// Advertise returns the values that this node publishes as soon as the essential targets have converged.
 	// Other nodes get them as Tunnel and Data of the [Peer].
 	Advertise func() (Parameters, map[string]string)
+
+	// Warnings returns warnings as text, each line with its fix. A wrapper that replaces it hides those warnings of
+	// cnikit's backends whose lines it omits.
+	//
+	// Deprecated: Use Findings.
+	Warnings func() []string
+	// MinorFindings returns the faults that cost no traffic.
+	//
+	// Deprecated: Use Findings with the level [reconcile.Advisory].
+	MinorFindings func() reconcile.Findings
 }
 
 // Packets describes the packets of a tunnel. The zero value means that the packets of pods are not encapsulated.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -344,7 +345,7 @@ func (s bridgeStore) findings(ctx context.Context, host *netif.Namespace, want b
 		return s.netfilterFindings(want, has.netfilter)
 	}
 	return reconcile.Findings{{
-		Code: codeForeignBridgeDamaged, Subject: s.name,
+		Code: codes.ForeignBridgeDamaged, Subject: s.name,
 		Message: fmt.Sprintf("%s: %s, so that pods are cut off", s.name, strings.Join(lacks, " and ")),
 		Fix:     "it was made by another plugin, so mend it by ip(8) and sysctl(8), or attach a pod",
 	}}
@@ -356,7 +357,7 @@ func (s bridgeStore) netfilterFindings(want bridgeState, has nl.BridgeNetfilter)
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: codeForeignBridgeNetfilter, Subject: s.name,
+		Code: codes.ForeignBridgeNetfilter, Subject: s.name,
 		Message: s.name + ": does not use br_netfilter, so its pods cannot reach each other through a Service",
 		Fix: "it was made by another plugin, so run ip link set " + s.name +
 			" type bridge nf_call_iptables 1 nf_call_ip6tables 1",

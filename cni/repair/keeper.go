@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/reconcile"
@@ -19,14 +20,6 @@ import (
 
 // phase is after the phases of a tunnel, and before the phase of a conflist.
 const phase = 8
-
-// These are the codes of findings.
-const (
-	codeBridgeInUse            = "bridge-in-use"
-	codeForeignBridgeDamaged   = "foreign-bridge-damaged"
-	codeForeignBridgeNetfilter = "foreign-bridge-netfilter"
-	codePodAddressUnknown      = "pod-address-unknown"
-)
 
 // Config names the objects that a [Keeper] repairs.
 type Config struct {
@@ -167,6 +160,8 @@ func (k *Keeper) Findings(ctx context.Context) reconcile.Findings {
 }
 
 // Warnings returns [Keeper.Findings] as text.
+//
+// Deprecated: Use Findings.
 func (k *Keeper) Warnings() []string {
 	return k.Findings(context.Background()).Strings() //nolint:forbidigo // the released method has no context
 }
@@ -207,7 +202,7 @@ func (k *Keeper) Obstacles() error {
 	}
 	list := strings.ReplaceAll(strings.Trim(fmt.Sprint(others), "[]"), " ", ",")
 	return reconcile.Finding{
-		Code: codeBridgeInUse, Subject: k.config.Bridge,
+		Code: codes.BridgeInUse, Subject: k.config.Bridge,
 		Message: fmt.Sprintf("%s: has the addresses %s of another network", k.config.Bridge, list),
 		Fix:     fmt.Sprintf("delete its pods and run ip link delete %s, or use another -bridge", k.config.Bridge),
 	}

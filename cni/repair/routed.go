@@ -14,6 +14,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -128,7 +129,7 @@ func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (dam
 		known[link.Index] = pod
 		if pod.ambiguity != nil && unknown == nil {
 			unknown = &reconcile.Finding{
-				Code: codePodAddressUnknown, Subject: link.Name,
+				Code: codes.PodAddressUnknown, Subject: link.Name,
 				Message: fmt.Sprintf("%s: lacks a route to its pod, whose address is unknown: %v", link.Name, pod.ambiguity),
 				Fix:     "create the pod again",
 			}

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestAnUrgentWatcherRecoversWithinSeconds(t *testing.T) {
@@ -16,7 +18,7 @@ func TestAnUrgentWatcherRecoversWithinSeconds(t *testing.T) {
 			s.wait(outage)
 			s.urgent.Store(true)
 			s.wait(2*urgentPause + settle)
-			require.Equal(t, []string{CodeUnreachable, ""}, s.causes())
+			require.Equal(t, []string{codes.APIUnreachable, ""}, s.causes())
 		})
 	}
 }

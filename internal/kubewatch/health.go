@@ -16,6 +16,7 @@ import (
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -29,18 +30,6 @@ type Failure struct {
 	Cause       string // equal for errors that differ only in details, such as ports or times
 	Interrupted bool   // only the watch is affected, and the cause may end by itself
 }
-
-// These are the codes of the findings. Their subject is the resource, if the failure concerns one.
-const (
-	CodeUnreachable  = "api-unreachable"
-	CodeForbidden    = "api-forbidden"
-	CodeUnauthorized = "api-unauthorized"
-	CodeNotFound     = "api-not-found"
-	CodeTLS          = "api-tls"
-	CodeError        = "api-error"
-	CodeLate         = "api-list-late"
-	CodeOutdated     = "informer-outdated"
-)
 
 // Failed returns the failure for a finding whose code tells its cause.
 func Failed(f reconcile.Finding) Failure { return Failure{Err: f, Cause: f.Code} }
@@ -130,7 +119,7 @@ const Again = "the request is repeated at least once a minute"
 // late returns the failure of a first list that takes long.
 func (r *requests) late() Failure {
 	return Failed(reconcile.Finding{
-		Code: CodeLate, Subject: r.Name,
+		Code: codes.APIListLate, Subject: r.Name,
 		Message: fmt.Sprintf("list %s at %s: the first list is not complete after %v", r.Name, r.client.config.Host, Late),
 		Fix:     "check the load of the API server and the network to it; the request continues",
 	})
@@ -159,24 +148,24 @@ func (r *requests) classify(err error) (code, detail, fix string) {
 	var status apierrors.APIStatus
 	switch {
 	case apierrors.IsForbidden(err):
-		return CodeForbidden, "", r.Forbidden
+		return codes.APIForbidden, "", r.Forbidden
 	case apierrors.IsUnauthorized(err):
-		return CodeUnauthorized, "", "the API server rejects these credentials: check that the token or certificate " +
+		return codes.APIUnauthorized, "", "the API server rejects these credentials: check that the token or certificate " +
 			"belongs to this cluster and has not expired; a replaced kubeconfig is read at the next start"
 	case apierrors.IsNotFound(err):
-		return CodeNotFound, "", cmp.Or(r.NotFound, "this server is not a Kubernetes API server: check address and path")
+		return codes.APINotFound, "", cmp.Or(r.NotFound, "this server is not a Kubernetes API server: check address and path")
 	case badCertificate(err):
-		return CodeTLS, " certificate",
+		return codes.APITLS, " certificate",
 			"check that the CA belongs to this cluster, that the certificate of the server names the address, and that the " +
 				"clock is right; a replaced file of the CA is read with the next request, a replaced kubeconfig at the next start"
 	case plain(r.client.config.Host, err):
-		return CodeTLS, "", "one side speaks TLS and the other does not: check https:// or http:// and the port"
+		return codes.APITLS, "", "one side speaks TLS and the other does not: check https:// or http:// and the port"
 	case errors.As(err, new(unanswered)):
-		return CodeUnreachable, "", "check that the API server runs and can be reached from here; " + Again
+		return codes.APIUnreachable, "", "check that the API server runs and can be reached from here; " + Again
 	case errors.As(err, &status):
-		return CodeError, fmt.Sprintf(" %d %s", status.Status().Code, status.Status().Reason), Again
+		return codes.APIError, fmt.Sprintf(" %d %s", status.Status().Code, status.Status().Reason), Again
 	}
-	return CodeError, " " + err.Error(), Again
+	return codes.APIError, " " + err.Error(), Again
 }
 
 // badCertificate includes the alert with which the API server refuses the client certificate.

@@ -21,6 +21,8 @@ import (
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/watch"
 	"k8s.io/client-go/tools/cache"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // A project has an informer for Pods in fake time. Its server answers the monitor, and is the store.
@@ -257,10 +259,10 @@ func TestInformerThatDoesNotStartIsLate(t *testing.T) {
 	inProject(t, func(p *project) {
 		p.watch()
 		p.wait(Late)
-		require.Equal(p, []string{CodeLate}, p.causes())
+		require.Equal(p, []string{codes.APIListLate}, p.causes())
 		p.inform()
 		p.got("replace a b")
-		require.Equal(p, []string{CodeLate, ""}, p.causes())
+		require.Equal(p, []string{codes.APIListLate, ""}, p.causes())
 	})
 }
 
@@ -276,16 +278,16 @@ func TestOutageOfAnInformer(t *testing.T) {
 				p.watch()
 				p.answerProbes(&answer{Err: errors.New("connection refused")})
 				p.wait(silence + 3*probePause)
-				require.Equal(p, []string{CodeUnreachable}, p.causes(), "resyncs are not news")
+				require.Equal(p, []string{codes.APIUnreachable}, p.causes(), "resyncs are not news")
 				require.ErrorContains(p, p.failures[0].Err,
 					"the informer for pods may be outdated: reach the API server at http://127.0.0.1: connection refused; check")
 
 				p.answerProbes(nil)
 				p.wait(longestPause/2 + probePause)
-				require.Equal(p, []string{CodeUnreachable, CodeOutdated}, p.causes())
+				require.Equal(p, []string{codes.APIUnreachable, codes.InformerOutdated}, p.causes())
 				end(p)
 				p.wait(4 * time.Second)
-				require.Equal(p, []string{CodeUnreachable, CodeOutdated, ""}, p.causes())
+				require.Equal(p, []string{codes.APIUnreachable, codes.InformerOutdated, ""}, p.causes())
 			})
 		})
 	}
@@ -298,7 +300,7 @@ func TestCacheOfAnInformerDoesNotHideAnOutage(t *testing.T) {
 		p.watch()
 		p.got("replace a b")
 		p.wait(probePause)
-		require.Equal(p, []string{CodeError + " 503 ServiceUnavailable"}, p.causes())
+		require.Equal(p, []string{codes.APIError + " 503 ServiceUnavailable"}, p.causes())
 	})
 }
 

@@ -17,6 +17,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -83,7 +84,7 @@ func TestRetryAfter(t *testing.T) {
 			for i := 2; i < len(s.times); i += 2 {
 				require.GreaterOrEqual(t, s.times[i].Sub(s.times[i-1]), asked, s.requests)
 			}
-			require.Equal(t, []string{CodeError + " 429 TooManyRequests", ""}, s.causes())
+			require.Equal(t, []string{codes.APIError + " 429 TooManyRequests", ""}, s.causes())
 		})
 	}
 	eachWay(t, "list", func(t *testing.T, s *server) {
@@ -131,9 +132,9 @@ func TestAFailureOutlastsAnExpiredWatch(t *testing.T) {
 			return &answer{Body: event("ERROR", status(http.StatusGone, "Expired"))}
 		})
 		for s.wait(0); len(s.stored) == 1; s.wait(100 * time.Millisecond) {
-			require.Equal(t, []string{CodeUnreachable}, s.causes())
+			require.Equal(t, []string{codes.APIUnreachable}, s.causes())
 		}
-		require.Equal(t, []string{CodeUnreachable, ""}, s.causes())
+		require.Equal(t, []string{codes.APIUnreachable, ""}, s.causes())
 	})
 }
 
@@ -186,7 +187,7 @@ func TestALateFirstListIsAFailure(t *testing.T) {
 		s.start(t).wait(Late - 6*time.Second)
 		require.Empty(t, s.failures)
 		s.wait(time.Second)
-		require.Equal(t, []string{CodeLate}, s.causes())
+		require.Equal(t, []string{codes.APIListLate}, s.causes())
 		s.wait(listTimeout)
 		require.Equal(t, []string{"replace a"}, s.stored)
 		require.Zero(t, s.failures[len(s.failures)-1])
@@ -201,7 +202,7 @@ func TestARefusedWatchIsNotAnInterruption(t *testing.T) {
 		require.False(t, s.failures[0].Interrupted)
 		var finding reconcile.Finding
 		require.ErrorAs(t, s.failures[0].Err, &finding)
-		require.Equal(t, []string{CodeForbidden, "pods", "add rights"}, []string{finding.Code, finding.Subject, finding.Fix})
+		require.Equal(t, []string{codes.APIForbidden, "pods", "add rights"}, []string{finding.Code, finding.Subject, finding.Fix})
 	})
 }
 

@@ -10,6 +10,7 @@ import (
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -107,7 +108,7 @@ func (m *Monitor) outage(resource string, heard time.Time) Failure {
 		return m.failure
 	case time.Since(m.back) < longestPause:
 		return Failed(reconcile.Finding{
-			Code: CodeOutdated, Subject: resource,
+			Code: codes.InformerOutdated, Subject: resource,
 			Message: m.requests.client.config.Host + " answers again, but the informer has not received anything since; " +
 				"it retries within a minute",
 		})
@@ -155,7 +156,7 @@ func (h *informerHealth) current(p progress) (f Failure) {
 		f.Err = fmt.Errorf("the informer for %s may be outdated: %w", h.name, f.Err)
 	case !p.listed && time.Since(h.began) >= Late:
 		f = Failed(reconcile.Finding{
-			Code: CodeLate, Subject: h.name, Message: fmt.Sprintf("the informer for %s has not synced after %v", h.name, Late),
+			Code: codes.APIListLate, Subject: h.name, Message: fmt.Sprintf("the informer for %s has not synced after %v", h.name, Late),
 			Fix: "check that the program starts it and has the RBAC verbs list and watch, and see the log of client-go",
 		})
 	}

@@ -16,7 +16,8 @@ import (
 
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/overlay"
-	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -102,34 +103,14 @@ func TestUninstallDoesNotNeedTheFlagsOfRun(t *testing.T) {
 	require.Contains(t, stderr.String(), `after rack "r0"`)
 }
 
-func TestTheWarningsOfABackendDecideWhichFindingsCount(t *testing.T) {
-	kept := reconcile.Finding{Code: "kept", Message: "is down", Fix: "set it up"}
-	a := &agent{backend: &filter.Backend{Backend: named{}}}
-	a.facts.Findings = func() reconcile.Findings { return reconcile.Findings{kept, {Code: "dropped"}} }
-	assert.Len(t, a.backendFindings(), 2)
-	a.facts.Warnings = func() []string { return []string{"added", kept.Error()} }
-	assert.Equal(t, reconcile.Findings{{Code: codeBackend, Subject: "own", Message: "added"}, kept}, a.backendFindings())
-}
+func TestAMigrationAsksTheBackendAboutChecksumOffload(t *testing.T) {
+	for _, skip := range []bool{false, true} {
+		backend, err := vxlan.New(vxlan.Config{SkipChecksumOffload: skip})
+		require.NoError(t, err)
+		flags, err := cli.Command{}.NewFlags() // without -checksum-offload
+		require.NoError(t, err)
 
-func TestAFaultThatEndsWhileItIsReadIsNotReportedWithoutItsCode(t *testing.T) {
-	faults := reconcile.Findings{{Code: "ends", Message: "is strict"}, {Code: "stays", Message: "is down"}}
-	a := &agent{backend: &filter.Backend{Backend: named{}}}
-	a.facts.Findings = func() reconcile.Findings { return faults }
-	a.facts.Warnings = func() []string {
-		lines := faults.Strings()
-		faults = faults[len(faults)-1:]
-		return lines
+		o := &options{Config: Config{Backend: backend}, flags: flags}
+		assert.Equal(t, !skip, o.flannelConfig().Offloads)
 	}
-	assert.Equal(t, reconcile.Findings{{Code: "stays", Message: "is down"}}, a.backendFindings())
 }
-
-func TestTheMinorFindingsOfABackendAreAdvisories(t *testing.T) {
-	minor := reconcile.Findings{{Code: "minor"}}
-	a := &agent{}
-	a.facts.MinorFindings = func() reconcile.Findings { return minor }
-	assert.Equal(t, minor, a.advisories())
-}
-
-type named struct{ overlay.Backend }
-
-func (named) Name() string { return "own" }

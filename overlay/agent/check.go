@@ -10,9 +10,12 @@ import (
 	"io"
 	"net"
 	"os"
+	"slices"
 	"syscall"
+	"time"
 
 	"github.com/cnikit/cnikit/cni/rules"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/doctor"
@@ -62,7 +65,18 @@ the kernel may load modules. Paste the whole output into bug reports.`,
 	})
 }
 
+// runningFindings returns the findings of the running agent. An agent that hangs must not delay the first results.
+func (o *options) runningFindings(ctx context.Context) reconcile.Findings {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+
+	v, _ := status.Ask(ctx, o.socket) // the last check asks again, and reports the error
+	return v.All()
+}
+
 func (o *options) check(ctx context.Context, d *doctor.Doctor) {
+	d.OfAgent = o.runningFindings(ctx)
+
 	facts, _ := overlay.Describe(o.Backend)
 	var topology overlay.Topology
 	if d.Permissions() {
@@ -71,10 +85,11 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 	}
 	d.Host()
 	o.checkPlugin(d)
-	d.Note("options", text.Findings(codePingNotPermitted, "NET_RAW", o.checkProbes())...)
+	cannotPing := text.Findings(codes.PingNotPermitted, "NET_RAW", o.checkProbes())
+	d.Note("options", status.WithLevel(reconcile.Advisory, cannotPing...)...)
 	for _, feature := range o.Features {
 		if feature.Check != nil {
-			d.Fail("options", text.Findings(codeFeatureCheck, feature.Name, feature.Check(ctx, o.Config))...)
+			d.Fail("options", text.Findings(codes.FeatureCheck, feature.Name, feature.Check(ctx, o.Config))...)
 		}
 	}
 	v, err := status.Ask(ctx, o.socket)
@@ -82,11 +97,11 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 	if facts.TunnelAddresses {
 		pinged = d.Peers(ctx, topology, facts, v.Report)
 	} else if len(topology.Peers) > 0 {
-		d.Notef("peers", doctor.CodeSkipped,
+		d.Notef("peers", codes.CheckSkipped,
 			"are not pinged, because the backend %s does not give nodes addresses on the path of pods", o.Backend.Name())
 	}
 	if err != nil {
-		d.Notef("agent", codeAgentNotRunning,
+		d.Notef("agent", codes.AgentNotRunning,
 			"does not answer, which is normal before the installation; otherwise see its log")
 		o.checkPort(d)
 	} else {
@@ -100,7 +115,7 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable overlay.Topology) {
 	a, err := newAgent(ctx, o, true)
 	if err != nil {
-		d.Fail("nodes", text.Findings(codeInvalidConfig, "", err)...)
+		d.Fail("nodes", text.Findings(codes.InvalidConfig, "", err)...)
 		return usable
 	}
 	plan, err := a.plan(ctx)
@@ -111,7 +126,7 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 	d.Nodes(ctx, o.Node, topology, faults)
 	d.Check("tunnel", available(a.facts), a.obstacles()...)
 	if err != nil {
-		d.Notef("nodes", doctor.CodeSkipped, "MTU, sysctls, routes and firewall are not checked without this node's record")
+		d.Notef("nodes", codes.CheckSkipped, "MTU, sysctls, routes and firewall are not checked without this node's record")
 		return usable
 	}
 	if a.mtu != 0 {
@@ -127,7 +142,7 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 		d.Note("bridge", o.netfilterFindings()...)
 	}
 	d.Fail("options", a.skippedHooks()...)
-	d.Note("options", a.notes()...)
+	d.Note("options", a.plannedNotes()...)
 	links, _ := host.Links() // the line of the state has the cause
 	faults = a.podFindings(ctx, links)
 	if o.files.UsedBridge() != "" {
@@ -138,17 +153,24 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 	return usable
 }
 
+// plannedNotes returns the notes that an agent with these flags would have. The features don't run here, so their
+// other findings mean nothing.
+func (a *agent) plannedNotes() reconcile.Findings {
+	found := slices.Concat(a.opts.pluginNotes(), a.featureFindings(), a.statusFindings(false))
+	return status.Select(found, reconcile.Note)
+}
+
 // checkKernel checks that the kernel can be read, and accepts the rules and sysctls of a plan.
 func (a *agent) checkKernel(d *doctor.Doctor, plan reconcile.Plan) {
 	if err := unobserved(plan); err != nil {
 		d.Fail("state", reconcile.Finding{
-			Code: codeStateUnreadable, Message: "cannot be read: " + err.Error(), Fix: "for rules the kernel needs nf_tables",
+			Code: codes.StateUnreadable, Message: "cannot be read: " + err.Error(), Fix: "for rules the kernel needs nf_tables",
 		})
 	}
 	d.Check("kernel", "accepts the rules for masquerading and for the tunnel",
-		text.Findings(doctor.CodeKernelUnsupported, "", a.backend.CheckKernel())...)
+		text.Findings(codes.KernelUnsupported, "", a.backend.CheckKernel())...)
 	// A pod network works without the tables of the plugins.
-	d.Note("kernel", text.Findings(doctor.CodeKernelUnsupported, "", rules.CheckKernel())...)
+	d.Note("kernel", text.Findings(codes.KernelUnsupported, "", rules.CheckKernel())...)
 	d.Sysctls(plan, append([]string{a.facts.Device}, a.opts.Filter.Inside...), a.forwardingFindings() == nil)
 }
 
@@ -172,7 +194,7 @@ func (a *agent) checkRoutes(d *doctor.Doctor) {
 		found = a.backendFindings()
 	}
 	if a.routes != nil {
-		found = append(found, text.Findings(codeStateUnreadable, "", a.routes.Scan())...)
+		found = append(found, text.Findings(codes.StateUnreadable, "", a.routes.Scan())...)
 	}
 	d.Routes(a.addRouteFindings(found))
 }
@@ -180,13 +202,13 @@ func (a *agent) checkRoutes(d *doctor.Doctor) {
 // checkFirewall prints the obstacles and the counters.
 func (a *agent) checkFirewall(d *doctor.Doctor) {
 	found, err := a.firewalls()
-	found = append(found, text.Findings(codeFirewallUnreadable, "", err)...)
+	found = append(found, text.Findings(codes.FirewallUnreadable, "", err)...)
 	d.Check("firewall", "is not known to drop packets of the tunnel or of pods", found...)
 	if a.facts.Packets == (overlay.Packets{}) {
 		return
 	}
 	if reason := a.backend.Tracked(); reason != "" {
-		d.Notef("firewall", codeTunnelTracked, "packets of the tunnel use entries of connection tracking, because %s", reason)
+		d.Notef("firewall", codes.TunnelTracked, "packets of the tunnel use entries of connection tracking, because %s", reason)
 	}
 	drops, err := a.backend.Drops()
 	if err != nil {
@@ -196,7 +218,7 @@ func (a *agent) checkFirewall(d *doctor.Doctor) {
 	counters := fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d of pods, %d of routed clients",
 		drops.OfUnknownSources, drops.OfPods, drops.OfClients)
 	if drops.OfUnknownSources+drops.OfPods+drops.OfClients > 0 {
-		d.Notef("filter", codeTunnelDrops, "%s", counters)
+		d.Notef("filter", codes.TunnelDrops, "%s", counters)
 	} else {
 		d.OK("filter", counters)
 	}
@@ -209,7 +231,7 @@ func (o *options) checkPlugin(d *doctor.Doctor) {
 	if first.Ours() || host.CountPods(o.Network, links) > 0 {
 		return
 	}
-	d.Notef("plugins", codeUnmarkedLinks,
+	d.Notef("plugins", codes.UnmarkedLinks,
 		"the agent does not repair what %s has set up, and changes the MTU of pods only if that plugin marks their links%s",
 		first.Type, o.unreported())
 }

@@ -38,9 +38,8 @@
 //   - MTU: the MTU of pods. The default is that of the link with the node's address, less the overhead.
 //   - Essential: the conflist waits for these targets.
 //   - Device: STATUS fails while it is missing, and extensions can hook it.
-//   - Local, Findings, Warnings and Obstacles: appear in the status and in check. Without them, the agent only warns if
-//     the host doesn't forward.
-//   - MinorFindings: appear there as advisories.
+//   - Local, Findings and Obstacles: appear in the status and in check. Without them, the agent only warns if the host
+//     doesn't forward.
 //   - ChecksRoutes: the backend reports conflicting routes in place of the agent.
 //   - Problems: appear in the status and the metrics.
 //   - Advertise: -advertise publishes the values. Otherwise the agent warns while the source lacks them.
@@ -56,20 +55,18 @@
 //
 // # Findings
 //
-// A fault that the agent does not repair is a [reconcile.Finding] with a stable code. The status file, the commands
-// status and check, and the metric cnikit_agent_findings show the codes. The agent reports conflicting routes and
-// routing rules for any backend.
+// A fault that the agent does not repair is a [reconcile.Finding] with a level and a stable code. The agent joins those
+// of the host, the backend and the features in one list, from which the log, the status, check, /readyz/strict and the
+// metrics derive. It reports conflicting routes and routing rules for any backend.
 //
 // # Features
 //
-// A [Feature] adds flags, commands, targets, warnings or metrics. The packages below this one are features: kube,
+// A [Feature] adds flags, commands, targets, findings or metrics. The packages below this one are features: kube,
 // policies, extensions, flowtables, prometheus and cri. This package links none of Kubernetes, eBPF, gRPC or
 // Prometheus. A feature reports through its [Hooks]:
 //
-//   - Findings, or [Node.Warn], for a fault. It appears in the log, the status file and the status command.
-//   - MinorFindings for a fault that costs no traffic, and so doesn't fail check.
-//   - Blockers for a reason to stop a rollout, which fails /readyz/strict.
-//   - Notes for a state that isn't a fault, and Tables for a list that changes often.
+//   - Findings for faults, notes and reasons to stop a rollout. [Node.Warn] is a shortcut for a single error.
+//   - Tables for a list that changes often.
 //   - Pages for monitoring. They are served on -http without authentication, and on the socket.
 //   - PrivatePages to answer your own commands, which read them from the socket with [Invocation.Get].
 //

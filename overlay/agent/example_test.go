@@ -9,9 +9,10 @@ import (
 
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/vxlan"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A feature adds a flag, and a warning that depends on it. A program passes such a configuration to [agent.Main].
+// A feature adds a flag, and a finding that depends on it. A program passes such a configuration to [agent.Main].
 func Example() {
 	var license string
 	licensed := agent.Feature{
@@ -24,11 +25,15 @@ func Example() {
 			return nil
 		},
 		Start: func(n *agent.Node) (agent.Hooks, error) {
-			look := func() {
-				_, err := os.Stat(license)
-				n.Warn("file", err)
+			findings := func() reconcile.Findings {
+				if _, err := os.Stat(license); err != nil {
+					return reconcile.Findings{{
+						Level: reconcile.Advisory, Code: "license-missing", Message: err.Error(), Fix: "mount the Secret",
+					}}
+				}
+				return nil
 			}
-			return agent.Hooks{Files: map[string]func(){license: look}}, nil
+			return agent.Hooks{Findings: findings, Files: map[string]func(){license: n.Refresh}}, nil
 		},
 	}
 	backend, err := vxlan.New(vxlan.Config{})

@@ -7,8 +7,10 @@ import (
 	"fmt"
 	"net/http"
 	"net/netip"
+	"slices"
 
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
@@ -60,21 +62,15 @@ type Hooks struct {
 	// Optional reports whether pods may start without PodAdded while the agent cannot serve plugins; nil: they may not.
 	Optional func() bool
 
-	// The other functions must not block. The agent calls the next seven one at a time; see [Node.Refresh].
+	// The other functions must not block. The agent calls the next four one at a time.
 
-	Findings func() reconcile.Findings // returns faults of this host
-	// MinorFindings is like Findings, for faults that cost no traffic. They do not fail the command check.
-	MinorFindings func() reconcile.Findings
-	// Warnings is like Findings, as text that includes the fix. These faults all get the code "feature".
-	Warnings func() []string
-	// Advisories is like MinorFindings, as text.
-	Advisories func() []string
-	// Blockers returns the reasons why a rollout must stop at this node: the feature has not reached its source yet, or
-	// it would refuse a new pod. They fail /readyz/strict, and leave the Node ready. Do not report a later outage of the
-	// source: Kubernetes replaces all unready agents at once. It is called for each status, so it must be cheap.
-	Blockers func() []string
-	Notes    func() []string // returns lines for the status that are not faults, such as a mode that an operator chose
-	Details  func() any      // returns a value for the status file, which must not change afterwards
+	// Findings returns the feature's faults and notes, each with its level. It may read the host. Call [Node.Refresh]
+	// when its result changes.
+	//
+	// Report a [reconcile.Blocker] until the feature has reached its source, and while it would refuse a new pod. Do not
+	// report one for a later outage of the source, because Kubernetes replaces all unready agents at once.
+	Findings func() reconcile.Findings
+	Details  func() any // returns a value for the status file, which must not change afterwards
 	// OnStatus receives each status, also an unchanged one. At first, before is the last status of an earlier agent on
 	// this host, or nil.
 	OnStatus func(now Status, before *Status)
@@ -88,6 +84,27 @@ type Hooks struct {
 	OnRound  func(reconcile.Round)      // follows each round of the engine
 	OnChange func(overlay.Change)       // follows each change of the topology
 	OnSource func(err error, down bool) // receives errors of the source, or nil; down means that all nodes may be stale
+
+	// MinorFindings returns faults that cost no traffic.
+	//
+	// Deprecated: Use Findings with the level [reconcile.Advisory].
+	MinorFindings func() reconcile.Findings
+	// Warnings returns faults as text that includes the fix. They get the code "feature".
+	//
+	// Deprecated: Use Findings.
+	Warnings func() []string
+	// Advisories is like MinorFindings, as text.
+	//
+	// Deprecated: Use Findings with the level [reconcile.Advisory].
+	Advisories func() []string
+	// Blockers returns the reasons why a rollout must stop at this node. It is called for each status.
+	//
+	// Deprecated: Use Findings with the level [reconcile.Blocker], and call [Node.Refresh] after a change.
+	Blockers func() []string
+	// Notes returns states that are not faults. It is called for each status.
+	//
+	// Deprecated: Use Findings with the level [reconcile.Note], and call [Node.Refresh] after a change.
+	Notes func() []string
 }
 
 // A Metric is a value that a feature such as package prometheus exports. A name that ends in _total is a counter.
@@ -106,12 +123,16 @@ type Table struct {
 
 // Status is the verdict of the agent on its node.
 type Status struct {
-	Ready    bool   // pods can be attached
-	Reason   string // why not
-	Stale    bool   // the nodes come from the stored topology
+	Ready    bool               // pods can be attached
+	Reason   string             // why not
+	Stale    bool               // the nodes come from the stored topology
+	Findings reconcile.Findings // the warnings, then the advisories
+	Problems []overlay.Problem  // with nodes, including this one
+
+	// Warnings has Findings as text.
+	//
+	// Deprecated: Use Findings.
 	Warnings []string
-	Findings reconcile.Findings // the warnings as values, in the same order
-	Problems []overlay.Problem  // with nodes, including the own
 }
 
 // An Advertisement has the values that the other nodes need of this node.
@@ -173,20 +194,22 @@ func (n *Node) Restored() <-chan struct{} { return n.agent.restored }
 // Trigger makes the engine observe targets, see [reconcile.Engine.Trigger].
 func (n *Node) Trigger(targets ...reconcile.Target) { n.agent.trigger(targets...) }
 
-// Refresh makes the agent ask for warnings, notes and details again. It returns at once. The agent also asks after
+// Refresh makes the agent ask for findings and details again. It returns at once. The agent also asks after
 // each round that has observed the kernel.
 func (n *Node) Refresh() { n.agent.refreshSoon() }
 
 // Warn shows an error as a warning of the node, until a call with the same subject replaces it; nil ends it. An error
-// that is or wraps a [reconcile.Finding] keeps its code; others get the code "feature".
+// that is or wraps a [reconcile.Finding] keeps its code and level; others get the code "feature".
 func (n *Node) Warn(subject string, err error) {
-	n.agent.warn(fmt.Sprint(n.feature, "/", subject), text.Findings(codeFeature, n.name, err))
+	n.agent.warn(fmt.Sprint(n.feature, "/", subject), text.Findings(codes.Feature, n.name, err))
 }
 
 // A started feature has its hooks.
 type started struct {
 	Hooks
 	node *Node
+
+	statusFindings func(ready bool) reconcile.Findings // of the deprecated hooks that run for each status
 }
 
 func (a *agent) startFeatures(features []Feature) error {
@@ -199,7 +222,7 @@ func (a *agent) startFeatures(features []Feature) error {
 		if err != nil {
 			return err
 		}
-		a.hooks = append(a.hooks, started{h, node})
+		a.hooks = append(a.hooks, adaptHooks(h, node))
 	}
 	return nil
 }
@@ -233,8 +256,11 @@ func (a *agent) share(r, before *status.Report) {
 			r.Features[h.node.name] = h.Details()
 		}
 	}
-	r.Notes = status.Shorten(a.notes().Strings(), &r.Omitted)
-	r.Set(status.Blocker, a.blockers(r))
+
+	found := slices.Concat(a.reporter.Findings(), a.statusFindings(r.Ready && !r.Stale))
+	r.Set(reconcile.Note, status.Select(found, reconcile.Note))
+	r.Set(reconcile.Blocker, a.blockers(r, found))
+
 	for _, h := range a.hooks {
 		if h.OnStatus != nil {
 			h.OnStatus(*statusOf(r), statusOf(before))
@@ -248,6 +274,6 @@ func statusOf(r *status.Report) *Status {
 	}
 	return &Status{
 		Ready: r.Ready, Reason: r.Reason, Stale: r.Stale, Problems: r.Problems,
-		Warnings: r.Warnings, Findings: r.Of(status.Warning, status.Advisory),
+		Warnings: r.Warnings, Findings: r.Of(reconcile.Warning, reconcile.Advisory),
 	}
 }

@@ -8,48 +8,14 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
-)
-
-// The codes of the agent's own findings. Each internal package declares the codes of its findings.
-const (
-	// Defaults for features and backends that report only text.
-	codeFeature           = "feature"
-	codeFeatureCheck      = "feature-check"
-	codeFeatureNote       = "feature-note"
-	codeRolloutBlocked    = "rollout-blocked"
-	codeBackend           = "backend"
-	codeTunnelUnavailable = "tunnel-unavailable"
-
-	codeNodesNotReceived   = "nodes-not-received"
-	codeCacheError         = "cache-error"
-	codeNodeAddressMissing = "node-address-missing"
-	codeDataUnpublished    = "backend-data-unpublished"
-	codeForwardingOff      = "forwarding-off"
-	codePodMTU             = "pod-mtu"
-	codeBridgeUnusable     = "bridge-unusable"
-	codeStrandedPods       = "stranded-pods"
-	codeMixedPlugins       = "mixed-plugins"
-	codeUnmarkedLinks      = "unmarked-links"
-	codeHooksSkipped       = "pod-hooks-skipped"
-	codePluginChoice       = "plugin-choice"
-	codeUnknownSource      = "unknown-tunnel-source"
-	codeUntranslated       = "untranslated-client"
-	codeHTTPPortBusy       = "http-port-busy"
-	codePingNotPermitted   = "ping-not-permitted"
-
-	// Only the command check has these.
-	codeInvalidConfig      = "invalid-config"
-	codeStateUnreadable    = "state-unreadable"
-	codeFirewallUnreadable = "firewall-unreadable"
-	codeTunnelTracked      = "tunnel-tracked"
-	codeTunnelDrops        = "tunnel-drops"
-	codeAgentNotRunning    = "agent-not-running"
 )
 
 // warn records the current findings of a part.
@@ -61,40 +27,44 @@ func (a *agent) warn(part string, found reconcile.Findings) {
 
 // advise is warn for faults that cost no traffic.
 func (a *agent) advise(part string, found reconcile.Findings) {
-	if a.minorFaults.Set(part, found) {
-		a.refreshSoon()
-	}
+	a.warn(part, status.WithLevel(reconcile.Advisory, found...))
 }
 
-// warnings returns the faults of this host that the agent does not repair and that do not make the node unready: pods
-// can be attached, or the runtime does not call our plugin at all.
-func (a *agent) warnings(ctx context.Context, known status.Facts, links []netif.Link) reconcile.Findings {
-	local := slices.Concat(a.facts.Local, a.pods.Targets(), []reconcile.Target{a.rules.Target()})
-	known.Local = slices.DeleteFunc(names(local), func(name string) bool { return slices.Contains(known.Needed, name) })
+// findings reads the host and asks the backend and the features. The reporter adds what follows from the source and
+// the engine, and every output derives from its list. None of these findings makes the node unready: pods can be
+// attached, or the runtime does not call our plugin at all.
+func (a *agent) findings(ctx context.Context) reconcile.Findings {
+	facts := a.known()
+	links, _ := host.Snapshot(ctx) // the targets report the error
+
 	found := slices.Concat(a.unpublished(), a.withoutFlannel(a.addRouteFindings(a.backendFindings())))
 	if !a.opts.backendChecksHost() && a.converged(a.backend.Targets()...) {
 		found = append(found, a.forwardingFindings()...)
 	}
-	found = slices.Concat(found, a.podFindings(ctx, links), known.Failures(), a.files.Findings(ctx, known.Engine))
-	for _, h := range a.hooks {
-		found = slices.Concat(found, call(h.Findings), h.lines(codeFeature, h.Warnings))
-	}
-	return slices.Concat(found, a.skippedHooks(), a.faults.All())
+
+	return slices.Concat(
+		found,
+		a.podFindings(ctx, links),
+		a.targetFailures(facts),
+		a.files.Findings(ctx, facts.Engine),
+		a.opts.pluginNotes(),
+		a.hostBlockers(facts, links), // after files.Findings, whose results it reuses
+		a.featureFindings(),
+		a.skippedHooks(),
+		a.faults.All(),
+	)
 }
 
-// advisories returns the faults that cost no traffic.
-func (a *agent) advisories() (found reconcile.Findings) {
-	for _, h := range a.hooks {
-		found = slices.Concat(found, call(h.MinorFindings), h.lines(codeFeature, h.Advisories))
-	}
-	return slices.Concat(found, call(a.facts.MinorFindings), a.minorFaults.All())
+// targetFailures returns a warning for each failure that concerns this host rather than a peer.
+func (a *agent) targetFailures(facts status.Facts) reconcile.Findings {
+	local := slices.Concat(a.facts.Local, a.pods.Targets(), []reconcile.Target{a.rules.Target()})
+	facts.Local = slices.DeleteFunc(names(local), func(name string) bool { return slices.Contains(facts.Needed, name) })
+	return facts.Failures()
 }
 
-// notes returns the states that are not faults.
-func (a *agent) notes() reconcile.Findings {
-	found := a.opts.pluginNotes()
+func (a *agent) featureFindings() (found reconcile.Findings) {
 	for _, h := range a.hooks {
-		found = append(found, h.lines(codeFeatureNote, h.Notes)...)
+		found = append(found, h.Findings()...)
 	}
 	return found
 }
@@ -107,43 +77,20 @@ func call[T any](optional func() T) (result T) {
 	return result
 }
 
-// lines returns the text of an optional hook as findings.
-func (h started) lines(code string, hook func() []string) reconcile.Findings {
-	return text.Lines(code, h.node.name, call(hook)...)
-}
-
 // obstacles returns the reasons why the backend cannot work on this host.
 func (a *agent) obstacles() reconcile.Findings {
-	return text.Findings(codeTunnelUnavailable, a.backend.Name(), call(a.facts.Obstacles))
+	found := text.Findings(codes.TunnelUnavailable, a.backend.Name(), call(a.facts.Obstacles))
+	return status.WithLevel(reconcile.Warning, found...) // an obstacle is never harmless
 }
 
 // backendChecksHost reports whether the backend has findings of its own.
 func (o *options) backendChecksHost() bool {
 	own, _ := overlay.Describe(o.Backend)
-	return own.Warnings != nil || own.Findings != nil
+	return hostnet.ReportsWarnings(own)
 }
 
-// backendFindings takes the lines from Warnings, if the backend has it, and their codes from Findings. So a healthy
-// host is read only once.
 func (a *agent) backendFindings() reconcile.Findings {
-	if a.facts.Warnings == nil {
-		return call(a.facts.Findings)
-	}
-	lines := a.facts.Warnings()
-	if len(lines) == 0 {
-		return nil
-	}
-	coded := call(a.facts.Findings)
-	if a.facts.Findings != nil && !slices.Equal(lines, coded.Strings()) {
-		lines = a.facts.Warnings() // a fault that has just ended would count without its code
-	}
-	found := text.Lines(codeBackend, a.backend.Name(), lines...)
-	for _, f := range coded {
-		if i := slices.Index(lines, f.Error()); i >= 0 {
-			found[i] = f
-		}
-	}
-	return found
+	return hostnet.AllFindings(a.backend.Name(), a.facts)
 }
 
 // addRouteFindings adds the conflicting routes that the backend has not reported, as a wrapper of VXLAN may.
@@ -174,7 +121,7 @@ func (a *agent) forwardingFindings() (found reconcile.Findings) {
 		}
 		if host.Setting(key) == "0" {
 			found = append(found, reconcile.Finding{
-				Code: codeForwardingOff, Subject: key,
+				Code: codes.ForwardingOff, Subject: key,
 				Message: "this host does not forward packets to its pods", Fix: "run sysctl -w " + key + "=1",
 			})
 		}
@@ -192,7 +139,7 @@ func (a *agent) unpublished() (found reconcile.Findings) {
 	for _, key := range slices.Sorted(maps.Keys(data)) {
 		if self.Data[key] != data[key] {
 			found = append(found, reconcile.Finding{
-				Code: codeDataUnpublished, Subject: key,
+				Code: codes.BackendDataUnpublished, Subject: key,
 				Message: fmt.Sprintf("other nodes do not have the value %s=%q of this node's backend", key, data[key]),
 				Fix:     "add it to the data of the node in the source, or let the agent advertise it",
 			})
@@ -218,5 +165,5 @@ func (a *agent) podFindings(ctx context.Context, links []netif.Link) reconcile.F
 
 // bridgeFindings returns an error about the bridge as findings.
 func (a *agent) bridgeFindings(err error) reconcile.Findings {
-	return text.Findings(codeBridgeUnusable, a.files.UsedBridge(), err)
+	return text.Findings(codes.BridgeUnusable, a.files.UsedBridge(), err)
 }

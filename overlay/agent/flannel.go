@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
@@ -34,11 +35,10 @@ func (o *options) handBackFlag(f *flag.FlagSet) {
 
 func (o *options) flannelConfig() flannel.Config {
 	facts, _ := overlay.Describe(o.Backend)
-	offload := o.flags.Lookup("checksum-offload") // the program defines the flags of its backend
 	return flannel.Config{
 		Step: o.flannel, Files: o.files, DeviceKind: facts.DeviceKind, Port: facts.Packets.Port,
 		VNI: facts.Packets.VNI, AcceptForward: o.Filter.AcceptForward,
-		MTU: o.MTU, Offloads: offload != nil && offload.Value.String() == "true", KeepSource: o.Filter.KeepSource,
+		MTU: o.MTU, Offloads: facts.ChecksumOffload, KeepSource: o.Filter.KeepSource,
 		Masquerade: flannel.Choice{On: !o.Filter.SkipMasquerade, Given: o.given("masquerade")},
 	}
 }
@@ -130,7 +130,7 @@ func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale c
 		if a.migrating.Swap(state.Found()) != state.Found() {
 			n.Refresh()
 		}
-		a.warn("flannel", text.Findings(flannel.CodeBlocked, "", err))
+		a.warn("flannel", text.Findings(codes.FlannelBlocked, "", err))
 		wait.Sleep(ctx, flannelPause)
 	}
 }

@@ -13,12 +13,12 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
-	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
@@ -64,6 +64,10 @@ func (a *agent) ownMetrics() []Metric {
 			Name: "cnikit_agent_findings", Labels: []string{"code"}, Read: a.readFindings,
 			Help: "The faults of cnikit_agent_warnings, by code.",
 		},
+		{
+			Name: "cnikit_agent_findings_by_level", Labels: []string{"level", "code"}, Read: a.readFindingsByLevel,
+			Help: "All findings of the status, including blockers and notes.",
+		},
 		gauge("cnikit_agent_pod_mtu_bytes", "MTU of pods; 0 while it is unknown.",
 			func() float64 { return float64(a.lastReport().MTU) }),
 		{
@@ -75,11 +79,21 @@ func (a *agent) ownMetrics() []Metric {
 
 func (a *agent) readFindings(add func(float64, ...string)) {
 	counts := map[string]float64{}
-	for _, f := range a.lastReport().Of(status.Warning, status.Advisory) {
+	for _, f := range a.lastReport().Of(reconcile.Warning, reconcile.Advisory) {
 		counts[f.Code]++
 	}
 	for code, count := range counts {
 		add(count, code)
+	}
+}
+
+func (a *agent) readFindingsByLevel(add func(float64, ...string)) {
+	counts := map[[2]string]float64{}
+	for _, f := range a.lastReport().All() {
+		counts[[2]string{f.Level.String(), f.Code}]++
+	}
+	for labels, count := range counts {
+		add(count, labels[:]...)
 	}
 }
 
@@ -120,7 +134,7 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 	p := &probe.Prober{Size: a.opts.probePeers, Backend: a.facts, Log: a.log}
 	run := func(ctx context.Context) error {
 		if err := a.opts.checkProbes(); errors.Is(err, fs.ErrPermission) {
-			a.advise("probe", text.Findings(codePingNotPermitted, "NET_RAW", err))
+			a.advise("probe", text.Findings(codes.PingNotPermitted, "NET_RAW", err))
 			return nil
 		}
 		// It starts at random, so that the agents do not all ping one node.
@@ -270,7 +284,7 @@ func unknownSources(drops filter.Drops) reconcile.Findings {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: codeUnknownSource, Subject: "source filter",
+		Code: codes.UnknownTunnelSource, Subject: "source filter",
 		Message: "the source filter drops packets of the tunnel from addresses that do not belong to nodes: " +
 			someOf(drops.Sources),
 		Fix: "if a router translates the address of a node, make the result its public address, " +
@@ -284,7 +298,7 @@ func untranslatedClients(drops filter.Drops) reconcile.Findings {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: codeUntranslated, Subject: "routed clients",
+		Code: codes.UntranslatedClient, Subject: "routed clients",
 		Message: "routed clients may not reach the pods of other nodes, because the policies are not listed yet, or an " +
 			"ingress rule allows this node's tunnel address but not these clients: " + someOf(drops.Untranslated),
 		Fix: "route each Pod CIDR to its own node, or let each ingress ipBlock that contains the tunnel address " +

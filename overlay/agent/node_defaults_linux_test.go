@@ -65,6 +65,7 @@ func TestANewNodeWithoutBridgeNetfilterUsesPTP(t *testing.T) {
 	h.startWithoutBridgeNetfilter(t, api, "-plugin=auto")
 	h.serves(t, strictProbe, "200 OK")
 	require.Regexp(t, "ptp.*br_netfilter", h.status(t, isSettled).Notes)
+	requireFinding(t, h.status(t, isSettled).NoteFindings, finding("plugin-choice", "ptp"))
 	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	web.reach(t, db.ips[0])
 	other.requireCutOff(t, db.ips[0], "by its policy")

@@ -41,7 +41,7 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 	h.logs(t, line("packet would be denied", 5433), 1)
 	other.reach(t, db.ips[1])
 	h.awaitSocket(t)
-	require.Regexp(t, "note: audit mode: .* namespaces new, shop\n", h.cli(t, 0, "status"))
+	require.Regexp(t, `note: audit mode: .* namespaces new, shop \[policy-audit\]\n`, h.cli(t, 0, "status"))
 	h.stop(t)
 
 	api.forbidPolicies() // audit mode ends without the lists

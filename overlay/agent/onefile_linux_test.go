@@ -23,6 +23,7 @@ import (
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/ipam/plugin"
@@ -188,7 +189,7 @@ func TestABuiltInIPAMPluginNeedsNoFile(t *testing.T) {
 			stop()
 
 			n.start(t, append(flags, "-conflist-template", acmeTemplate(t, "host-local"))...)
-			missing := warns(conflist.CodePluginMissing, n.dir+"/conf/10-test.conflist")
+			missing := warns(codes.PluginMissing, n.dir+"/conf/10-test.conflist")
 			n.await(t, func(r status.Report) bool { return missing(r) && strings.Contains(r.Warnings[0], "host-local") })
 		})
 	}
@@ -226,8 +227,8 @@ func TestRefusalsAndSkippedHooks(t *testing.T) {
 			flags = append(strings.Fields(flag), flags[0])
 			require.NoError(t, remote.Gate{Closed: []string{"bank"}}.Write(conflist.Socket(n.dir, "test")))
 			n.start(t, flags...)
-			assert.Equal(t, want.warning, warns(codeHooksSkipped, "doorman")(n.await(t, isSettled)))
-			assert.Equal(t, want.warning, strings.Contains(fmt.Sprint(n.check(t, "fail", flags...)), codeHooksSkipped))
+			assert.Equal(t, want.warning, warns(codes.PodHooksSkipped, "doorman")(n.await(t, isSettled)))
+			assert.Equal(t, want.warning, strings.Contains(fmt.Sprint(n.check(t, "fail", flags...)), codes.PodHooksSkipped))
 			for _, id := range want.fail {
 				// Behind the gate, a pod passes until the agent answers in time.
 				require.Eventually(t, func() bool {

@@ -11,6 +11,7 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
@@ -66,8 +67,10 @@ func (o *options) pluginNotes() reconcile.Findings {
 	if o.pluginReason == "" || o.files.Template != nil {
 		return nil
 	}
-	return text.Lines(codePluginChoice, o.Conflist.Plugin,
-		fmt.Sprintf("this node uses the plugin %s, because %s", o.Conflist.Plugin, o.pluginReason))
+	return reconcile.Findings{{
+		Level: reconcile.Note, Code: codes.PluginChoice, Subject: o.Conflist.Plugin,
+		Message: fmt.Sprintf("this node uses the plugin %s, because %s", o.Conflist.Plugin, o.pluginReason),
+	}}
 }
 
 // netfilterFindings returns a warning if the pods are on a bridge that kube-proxy and policies cannot see into.
@@ -96,7 +99,7 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 	for _, link := range links {
 		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == conflist.PTPType && first.Bridge != "" {
 			return reconcile.Findings{{
-				Code: codeMixedPlugins, Subject: link.Name,
+				Code: codes.MixedPlugins, Subject: link.Name,
 				Message: fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s",
 					link.Name, first.Bridge),
 				Fix: "create them again",
@@ -108,7 +111,7 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 	}
 	if link := host.UnmarkedPod(links, self.PodCIDRs); link != "" {
 		return reconcile.Findings{{
-			Code: codeUnmarkedLinks, Subject: first.Type,
+			Code: codes.UnmarkedLinks, Subject: first.Type,
 			Message: fmt.Sprintf("the plugin %s does not mark the links of its pods, so the agent cannot change their MTU%s",
 				first.Type, a.opts.unreported()),
 			Fix: "use a plugin that marks them, such as cnikit-ptp",
@@ -155,7 +158,7 @@ func (s *strandedPods) findings(c conflist.Settings, subnets []netip.Prefix, lin
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: codeStrandedPods,
+		Code: codes.StrandedPods,
 		Message: fmt.Sprintf("pods with IPs outside of this node's Pod CIDRs %s are cut off: %s",
 			text.Cell(subnets), strings.Join(stranded, ", ")),
 		Fix: "delete them, so that they get new IPs",

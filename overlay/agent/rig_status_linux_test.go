@@ -26,6 +26,7 @@ type report struct {
 	Source, Warnings     []string
 	Blockers, Notes      []string
 	Findings             []result
+	NoteFindings         reconcile.Findings
 	Problems             []overlay.Problem
 	Targets              map[string]targetReport
 	Features             map[string]any
@@ -67,7 +68,8 @@ func isHealthy(r report) bool { return isSettled(r) && len(r.Problems)+len(r.War
 
 // A result is a finding of the status file, or a line of check -json.
 type result struct {
-	Level, Topic string
+	Level string `json:"level"` // hides that of the finding
+	Topic string
 	reconcile.Finding
 }
 

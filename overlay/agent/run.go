@@ -16,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/repair"
 	"github.com/cnikit/cnikit/cni/rules"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay"
@@ -50,15 +51,14 @@ type agent struct {
 	hooks    []started
 	fail     context.CancelCauseFunc // ends run with an error
 
-	faults      status.Faults
-	minorFaults status.Faults // cost no traffic
-	changes     status.Changes
-	desired     atomic.Pointer[[]byte] // the conflist
-	portBusy    atomic.Bool            // of -http
-	migrating   atomic.Bool            // -flannel is given, and the node has parts of flannel
-	admitted    atomic.Bool            // -flannel is given, and the own node agrees with flannel's settings
-	refreshes   chan struct{}
-	restored    chan struct{} // closed when podAdded has run for the recorded pods
+	faults    status.Faults
+	changes   status.Changes
+	desired   atomic.Pointer[[]byte] // the conflist
+	portBusy  atomic.Bool            // of -http
+	migrating atomic.Bool            // -flannel is given, and the node has parts of flannel
+	admitted  atomic.Bool            // -flannel is given, and the own node agrees with flannel's settings
+	refreshes chan struct{}
+	restored  chan struct{} // closed when podAdded has run for the recorded pods
 
 	// Only the callbacks of the tracker use these.
 	problems map[string]bool // messages that were logged last
@@ -72,7 +72,6 @@ type agent struct {
 	mtu          int                // of pods, at the last update
 	receiving    bool               // the backend's essential targets had converged at the last refresh
 	stranded     strandedPods
-	hostBlockers reconcile.Findings // of the last refresh
 }
 
 // newAgent does not change the host. The callbacks of the agent work until ctx ends.
@@ -95,7 +94,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	engine, cache := o.engine, o.cache
 	engine.Targets, engine.Log = a.targets(), a.log
 	engine.OnRound = func(r reconcile.Round) { a.onRound(ctx, r) }
-	cache.OnError = func(err error) { a.advise("cache", text.Findings(codeCacheError, cache.Path, err)) }
+	cache.OnError = func(err error) { a.advise("cache", text.Findings(codes.CacheError, cache.Path, err)) }
 	cache.SourceDown = a.sourceDown
 	if !dry && o.Source != nil && a.hasJustBooted(ctx) {
 		cache.Wait = bootPatience
@@ -171,7 +170,7 @@ func (a *agent) sourceFilter() []reconcile.Target {
 // explainFilter replaces the fix for a tunnel that the filter cannot protect with one that names the flag.
 func (o *options) explainFilter(err error) error {
 	var open reconcile.Finding
-	if !errors.As(err, &open) || open.Code != "unprotected-tunnel" {
+	if !errors.As(err, &open) || open.Code != codes.UnprotectedTunnel {
 		return err
 	}
 	open.Fix = "set Port to its UDP port"
@@ -241,9 +240,6 @@ func (a *agent) run(ctx context.Context) error {
 	defer unlock()
 	if err := a.prepare(ctx); err != nil {
 		return err
-	}
-	for _, note := range a.opts.pluginNotes() {
-		a.log.Info(note.Message)
 	}
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
@@ -380,7 +376,7 @@ func (a *agent) onRound(ctx context.Context, r reconcile.Round) {
 		a.updateStatus()
 		return
 	}
-	a.faults.Set("underlay", text.Findings(underlay.CodeInterface, "", a.underlay.Follow(), a.underlay.NotDirect()))
+	a.faults.Set("underlay", text.Findings(codes.UnderlayInterface, "", a.underlay.Follow(), a.underlay.NotDirect()))
 	a.underlay.Observe(ctx)
 	a.updating.Lock()
 	a.files.NoteRound(r, a.network.Engine.Status())

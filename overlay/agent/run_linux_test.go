@@ -23,13 +23,13 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/doctor"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/file"
-	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 	"github.com/cnikit/cnikit/reconcile/reconciletest"
 )
@@ -89,7 +89,7 @@ func (k *keyed) SetTopology(t overlay.Topology) error {
 func (k *keyed) Describe() overlay.Description {
 	return overlay.Description{
 		Packets:  overlay.Packets{Port: 51820},
-		Warnings: func() []string { return nil },
+		Findings: func() reconcile.Findings { return nil },
 		Problems: func() []overlay.Problem { return *cmp.Or(k.problems.Load(), new([]overlay.Problem)) },
 		Advertise: func() (overlay.Parameters, map[string]string) {
 			return overlay.Parameters{}, map[string]string{"key": "own"}
@@ -133,7 +133,7 @@ func (f *flapping) Describe() overlay.Description {
 func testConfig() Config {
 	var kind string
 	var publish bool
-	return Config{Network: "test", Conflist: Conflist{Plugin: "ptp"}, Features: []Feature{{
+	return Config{Network: "test", Conflist: Conflist{Plugin: "ptp"}, Features: []Feature{scripted(), {
 		Name: "own",
 		Flags: func(f *flag.FlagSet) {
 			f.StringVar(&kind, "backend", "plain", "")
@@ -142,7 +142,7 @@ func testConfig() Config {
 		Configure: func(c *Config) error {
 			c.Backend = map[string]overlay.Backend{
 				"": plain{}, "plain": plain{}, "ipip": plain{20}, "keyed": &keyed{plain: plain{60}}, "flapping": newFlapping(),
-				"gre": portless{plain{24}},
+				"gre": portless{plain{24}}, "complaining": complaining{},
 			}[kind]
 			return nil
 		},
@@ -225,7 +225,7 @@ func (n testNode) await(t *testing.T, wanted func(status.Report) bool) (r status
 // warns returns the condition that the node is ready, and has a warning with a code and a subject.
 func warns(code, subject string) func(status.Report) bool {
 	wanted := func(f reconcile.Finding) bool { return f.Code == code && f.Subject == subject }
-	return func(r status.Report) bool { return r.Ready && slices.ContainsFunc(r.Of(status.Warning), wanted) }
+	return func(r status.Report) bool { return r.Ready && slices.ContainsFunc(r.Of(reconcile.Warning), wanted) }
 }
 
 // check returns the codes of the results of a level.
@@ -234,7 +234,7 @@ func (n testNode) check(t *testing.T, level string, flags ...string) (codes []st
 	var report doctor.Report
 	require.NoError(t, json.Unmarshal(out, &report), "%s", out)
 	for _, r := range report.Results {
-		if r.Level == level {
+		if string(r.Verdict) == level {
 			codes = append(codes, r.Code)
 		}
 	}
@@ -246,7 +246,7 @@ func TestABackendWithoutADescription(t *testing.T) {
 	n := newTestNode(t)
 	n.Run("sysctl net/ipv4/conf/eth0/forwarding=0")
 	n.start(t)
-	require.Equal(t, 1500, n.await(t, warns(codeForwardingOff, "net/ipv4/conf/eth0/forwarding")).MTU)
+	require.Equal(t, 1500, n.await(t, warns(codes.ForwardingOff, "net/ipv4/conf/eth0/forwarding")).MTU)
 
 	n.Run("sysctl net/ipv4/conf/eth0/forwarding=1; ip link set eth0 mtu 1400")
 	n.await(t, func(r status.Report) bool { return r.Ready && r.MTU == 1400 && len(r.Warnings) == 0 })
@@ -266,12 +266,12 @@ func TestConflictingRoutesOfABackendWithoutWarnings(t *testing.T) {
 	require.Empty(t, n.await(t, func(r status.Report) bool { return r.Ready }).Warnings)
 
 	n.Run("ip route add 10.0.0.0/8 dev vpn0 table 52; ip rule add pref 5270 lookup 52")
-	n.await(t, warns(hostnet.CodePolicyRoute, "10.0.0.0/8"))
-	require.Equal(t, []string{hostnet.CodePolicyRoute}, n.check(t, "fail", "-host-root", n.dir))
+	n.await(t, warns(codes.PolicyRoute, "10.0.0.0/8"))
+	require.Equal(t, []string{codes.PolicyRoute}, n.check(t, "fail", "-host-root", n.dir))
 
 	n.Run("ip rule del pref 5270; ip route add blackhole 10.1.2.0/25")
 	n.await(t, func(r status.Report) bool {
-		return len(r.Warnings) == 1 && warns(hostnet.CodeConflictingRoute, "10.1.2.0/25")(r)
+		return len(r.Warnings) == 1 && warns(codes.ConflictingRoute, "10.1.2.0/25")(r)
 	})
 }
 
@@ -304,7 +304,7 @@ func TestDataAndProblemsOfABackend(t *testing.T) {
 	t.Parallel()
 	n := newTestNode(t)
 	stop := n.start(t, "-backend=keyed")
-	r := n.await(t, warns(codeDataUnpublished, "key"))
+	r := n.await(t, warns(codes.BackendDataUnpublished, "key"))
 	assert.Equal(t, 1440, r.MTU)
 	assert.Equal(t, []overlay.Problem{{Node: "b", Kind: "no-key", Message: "b lacks a key"}}, r.Problems)
 
@@ -315,8 +315,8 @@ func TestDataAndProblemsOfABackend(t *testing.T) {
 	n.publish(t, nil)
 	n.start(t, "-backend=keyed", "-publish")
 	r = n.await(t, func(r status.Report) bool { return r.Features["own"] == "own" && len(r.Warnings) > 0 })
-	assert.Equal(t, reconcile.Findings{{Code: codeFeature, Subject: "own", Message: "a hook may call the node"}},
-		r.Of(status.Warning))
+	assert.Equal(t, reconcile.Findings{{Code: codes.Feature, Subject: "own", Message: "a hook may call the node"}},
+		r.Of(reconcile.Warning))
 }
 
 func TestATunnelThatNeedsNoRepairIsAdvertised(t *testing.T) {
@@ -336,12 +336,12 @@ func TestPodsOfAPluginWithoutMarks(t *testing.T) {
 	template := n.dir + "/template"
 	require.NoError(t, os.WriteFile(template, []byte(`{"cniVersion": "1.0.0", "name": "test", "plugins": [
 		{"type": "ptp", "ipam": {"type": "host-local", "subnet": "10.1.1.0/24"}}]}`), 0o600))
-	assert.Contains(t, n.check(t, "note", "-conflist-template", template), codeUnmarkedLinks)
+	assert.Contains(t, n.check(t, "note", "-conflist-template", template), codes.UnmarkedLinks)
 
 	stop := n.start(t, "-conflist-template", template)
 	n.Run("ip link add pod0 up type veth peer name pod1; ip route add 10.1.1.2 dev pod0")
 	n.Run("ip link add pod2 up type veth peer name pod3") // the agent looks after a link's event, but not after a route's
-	n.await(t, warns(codeUnmarkedLinks, "ptp"))
+	n.await(t, warns(codes.UnmarkedLinks, "ptp"))
 	stop()
 	out, err := n.command(t, "uninstall", "-bin-dir=").CombinedOutput()
 	require.Error(t, err)

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -60,7 +61,7 @@ func (a *agent) serveHTTP(ctx context.Context) error {
 
 func (o *options) busyPort() reconcile.Finding {
 	return reconcile.Finding{
-		Code: codeHTTPPortBusy, Subject: o.httpAddress,
+		Code: codes.HTTPPortBusy, Subject: o.httpAddress,
 		Message: "-http=" + o.httpAddress + ": another program has the port, and gets the probes and scrapes of this agent",
 		Fix:     "use another port in the flag and in the probes",
 	}
@@ -90,10 +91,10 @@ func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 		}
 	}
 	if err := a.health(); err != nil {
-		v.Set(status.NotReady, text.Findings(status.CodeRoundStuck, "", err))
+		v.Set(status.NotReady, text.Findings(codes.RoundStuck, "", err))
 	}
 	if a.portBusy.Load() {
-		v.Set(status.Warning, slices.Insert(v.Of(status.Warning), 0, a.opts.busyPort()))
+		v.Set(reconcile.Warning, slices.Insert(v.Of(reconcile.Warning), 0, a.opts.busyPort()))
 	}
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(v) // the client reports an incomplete answer
@@ -134,7 +135,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		return nil
 	}
 	status.Retry(ctx, servePart, status.QuickRetry, func(err error) {
-		a.warn(servePart, text.Findings(status.CodePartFailed, servePart, err))
+		a.warn(servePart, text.Findings(codes.PartFailed, servePart, err))
 	}, func(ctx context.Context) error {
 		defer restored()
 		err := s.Run(ctx)
@@ -233,7 +234,7 @@ func (a *agent) skippedHooks() (found reconcile.Findings) {
 		}
 		if message != "" {
 			found = append(found, reconcile.Finding{
-				Code: codeHooksSkipped, Subject: h.node.name, Message: h.node.name + ": " + message,
+				Code: codes.PodHooksSkipped, Subject: h.node.name, Message: h.node.name + ": " + message,
 				Fix: "give -serve=notices, or set Config.Serve.Notices in the program",
 			})
 		}

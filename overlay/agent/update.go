@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -33,7 +34,7 @@ func (a *agent) keepFresh(ctx context.Context) error {
 	}
 }
 
-// refresh sets the desired conflist, the warnings and the status. Unchanged content is not written. It runs when the
+// refresh sets the desired conflist, the findings and the status. Unchanged content is not written. It runs when the
 // own node changes, and after each round that has observed the kernel, so at the latest after a resync.
 func (a *agent) refresh(ctx context.Context) {
 	if a.dry {
@@ -48,10 +49,8 @@ func (a *agent) refresh(ctx context.Context) {
 			h.Advertise(a.advertisement())
 		}
 	}
-	known := a.known()
-	links, _ := host.Snapshot(ctx) // the targets report the error
-	a.reporter.SetWarnings(a.warnings(ctx, known, links), a.advisories())
-	a.hostBlockers = a.findHostBlockers(known, links)
+
+	a.reporter.SetFindings(a.findings(ctx))
 	a.reporter.Update(a.known())
 }
 
@@ -163,20 +162,20 @@ func (a *agent) podMTU() (int, reconcile.Findings) {
 			if obstacles := a.obstacles(); obstacles != nil {
 				return 0, obstacles
 			}
-			return 0, text.Lines(codePodMTU, "", "the backend "+a.backend.Name()+" has not determined the MTU of pods")
+			return 0, text.Lines(codes.PodMTU, "", "the backend "+a.backend.Name()+" has not determined the MTU of pods")
 		}
 	case self != nil:
 		link := host.LinkWith(self.Underlay)
 		if link.MTU == 0 {
 			return 0, reconcile.Findings{{
-				Code: codeNodeAddressMissing, Subject: self.Underlay.String(),
+				Code: codes.NodeAddressMissing, Subject: self.Underlay.String(),
 				Message: fmt.Sprintf("this host does not have the node's address %v", self.Underlay),
 				Fix:     "add it to an interface, or correct the node",
 			}}
 		}
 		most = link.MTU - a.backend.Overhead()
 		if limit > most {
-			return 0, text.Findings(codePodMTU, "", cli.Invalid("-mtu", limit, "is too large for "+link.Name,
+			return 0, text.Findings(codes.PodMTU, "", cli.Invalid("-mtu", limit, "is too large for "+link.Name,
 				fmt.Sprintf("use %d or less", most)))
 		}
 	}
@@ -192,7 +191,7 @@ func (a *agent) checkIPv6MTU(podCIDRs []netip.Prefix, mtu int) reconcile.Finding
 	}
 	overhead := a.backend.Overhead()
 	return reconcile.Findings{{
-		Code: codePodMTU,
+		Code: codes.PodMTU,
 		Message: fmt.Sprintf("the underlay's MTU of %d less %d for the tunnel is %d, and pods with IPv6 need %d",
 			mtu+overhead, overhead, mtu, least),
 		Fix: fmt.Sprintf("raise it to %d or more, or give the nodes Pod CIDRs of IPv4 alone", least+overhead),
@@ -248,7 +247,7 @@ func (a *agent) lastReport() status.Report {
 }
 
 // blockers returns the reasons why the strict probe fails on a ready node.
-func (a *agent) blockers(r *status.Report) reconcile.Findings {
+func (a *agent) blockers(r *status.Report, found reconcile.Findings) reconcile.Findings {
 	switch {
 	case !r.Ready:
 		return nil
@@ -258,17 +257,13 @@ func (a *agent) blockers(r *status.Report) reconcile.Findings {
 		}
 	case r.Stale: // ends for good with the first list of nodes
 		const reason = "this agent has not received the nodes yet"
-		return text.Lines(codeNodesNotReceived, "", strings.Join(append([]string{reason}, r.Source...), ": "))
+		return text.Lines(codes.NodesNotReceived, "", strings.Join(append([]string{reason}, r.Source...), ": "))
 	}
-	found := slices.Clone(a.hostBlockers)
-	for _, h := range a.hooks {
-		found = append(found, h.lines(codeRolloutBlocked, h.Blockers)...)
-	}
-	return found
+	return status.Select(found, reconcile.Blocker)
 }
 
-// findHostBlockers returns the faults that fail an ADD, or that would on a node without the files of an earlier agent.
-func (a *agent) findHostBlockers(known status.Facts, links []netif.Link) reconcile.Findings {
+// hostBlockers returns the faults that fail an ADD, or that would on a node without the files of an earlier agent.
+func (a *agent) hostBlockers(known status.Facts, links []netif.Link) reconcile.Findings {
 	found := append(a.files.Blockers(), known.Failures()...)
 	if a.needsNotices() {
 		found = append(found, a.faults.Of(servePart)...)
@@ -276,5 +271,5 @@ func (a *agent) findHostBlockers(known status.Facts, links []netif.Link) reconci
 	if link, ok := host.Named(links, a.files.UsedBridge()); ok && !strings.HasPrefix(link.Alias, bridge.Mark) {
 		found = append(found, a.bridgeFindings(a.pods.Obstacles())...)
 	}
-	return found
+	return status.WithLevel(reconcile.Blocker, found...)
 }

@@ -50,7 +50,7 @@
 //   - If Port is set, every datagram to it belongs to the tunnel.
 //   - Otherwise New fails if the backend has an overhead, unless SkipSources is set.
 //
-// The description's Warnings report a guessed VXLAN whose device is missing.
+// The description's Findings report a guessed VXLAN whose device is missing.
 //
 // The rules also cover the [overlay.Parameters] that nodes advertise, up to five besides the own ones. Another port
 // without a VNI is closed only for the packets of pods to the addresses of nodes.

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
@@ -66,14 +67,6 @@ type Obstacle struct {
 
 	Finding reconcile.Finding // Message with a code; the subject is the chain
 }
-
-// These are the codes of findings.
-const (
-	codeDropsPods         = "firewall-drops-pods"
-	codeDropsTunnel       = "firewall-drops-tunnel"
-	codeTunnelNeedsNAT    = "tunnel-needs-nat"
-	codeUnprotectedTunnel = "unprotected-tunnel"
-)
 
 // blockedBy returns the obstacle of a chain that drops some packets.
 func blockedBy(b firewall.Block, code, packets, fix, option string) Obstacle {
@@ -158,7 +151,7 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 		chain, reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out)
 		if chain != "" && f.tracking == TrackNever {
 			finding := reconcile.Finding{
-				Code: codeTunnelNeedsNAT, Subject: chain,
+				Code: codes.TunnelNeedsNAT, Subject: chain,
 				Message: reason + " of packets to other nodes, but not of the untracked packets of the tunnel",
 				Fix:     "exempt them from the rule",
 			}
@@ -187,7 +180,7 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.
 		if !slices.ContainsFunc(tracked.Blocks, func(other firewall.Block) bool { return other.By == b.By }) {
 			fix, option = fix+", also for untracked packets", "Tracking"
 		}
-		found = append(found, blockedBy(b, codeDropsTunnel, packets, fix, option))
+		found = append(found, blockedBy(b, codes.FirewallDropsTunnel, packets, fix, option))
 	}
 	return found
 }
@@ -223,7 +216,7 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 		case c.Amendable && !f.accepts:
 			option = "AcceptForward"
 		}
-		found = append(found, blockedBy(c.Block, codeDropsPods, enumerate(cut[c]), fix, option))
+		found = append(found, blockedBy(c.Block, codes.FirewallDropsPods, enumerate(cut[c]), fix, option))
 	}
 	return found
 }

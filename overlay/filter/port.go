@@ -5,16 +5,16 @@ import (
 	"net/netip"
 	"slices"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/overlay"
-	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // portTaken returns the obstacle of something that redirects a port on which the node receives a tunnel.
 func portTaken(by string, port uint16) Obstacle {
 	finding := reconcile.Finding{
-		Code: hostnet.CodePortTaken, Subject: by,
+		Code: codes.PortTaken, Subject: by,
 		Message: fmt.Sprintf("%s: redirects UDP port %d of this node, so the tunnel loses the packets of other nodes",
 			by, port),
 		Fix: "give the hostPort, Service or NAT rule another port, or move the tunnel to one",

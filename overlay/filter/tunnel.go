@@ -7,7 +7,9 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -52,7 +54,7 @@ func tunnelOf(b overlay.Backend, c Config) (tunnel, error) {
 			way = "set Port to its UDP port"
 		}
 		return t, reconcile.Finding{
-			Code: codeUnprotectedTunnel, Subject: b.Name(),
+			Code: codes.UnprotectedTunnel, Subject: b.Name(),
 			Message: fmt.Sprintf("backend %s adds %d bytes to packets, but the rules can only protect a tunnel with a "+
 				"known UDP port or IP protocol", b.Name(), b.Overhead()),
 			Fix: way + ", or set SkipSources to leave the tunnel open to all hosts and pods",
@@ -151,7 +153,7 @@ func (f *Backend) Describe() overlay.Description {
 	d.Local = append(slices.Clone(d.Local), f.members, f.rules, f.forward)
 	if f.tunnel.guessed {
 		d.Packets, d.Findings = f.described, f.unconfirmedGuess
-		d.Warnings = func() []string { return f.unconfirmedGuess().Strings() }
+		d = hostnet.WithDeprecatedFields(d)
 	}
 	return d
 }
@@ -170,7 +172,7 @@ func (f *Backend) unconfirmedGuess() reconcile.Findings {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: codeUnprotectedTunnel, Subject: f.Name(),
+		Code: codes.UnprotectedTunnel, Subject: f.Name(),
 		Message: fmt.Sprintf("the filter protects VXLAN with port %d and VNI %d, but this host does not have "+
 			"such a device, so the tunnel of backend %s may be open", f.tunnel.Port, f.tunnel.VNI, f.Name()),
 		Fix: "give the backend a method Describe",

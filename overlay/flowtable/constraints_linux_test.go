@@ -8,6 +8,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay/policy"
@@ -73,7 +74,7 @@ func (s cluster) testIsolatedPods(t *testing.T) {
 	for family, p := range []policy.Policy{{Namespace: "n", Ingress: allowAll}, {Namespace: "n", Egress: allowAll}} {
 		sink.Policies.Replace([]policy.Policy{p})
 		s.b.awaitPods(t, Status{Pods: 1, Omitted: 1})
-		require.Equal(t, codeOmitsPods, s.b.Status().Findings()[0].Code)
+		require.Equal(t, codes.FlowtableOmitsPods, s.b.Status().Findings()[0].Code)
 		dial(t, "tcp", s.client, s.server, s.server.Addrs[family]).requireOrdinary(t, s.b)
 		dial(t, "tcp", s.server, s.sibling, s.sibling.Addrs[family]).requireOrdinary(t, s.b)
 		sink.Policies.Replace(nil)
@@ -90,7 +91,7 @@ func (s cluster) testPauses(t *testing.T) {
 		rig.Await(t, "the keeper pauses", func() bool { return n.Status().Paused != "" })
 		rig.Settle(t, n.engine)
 		require.Contains(t, n.Status().Paused, cause)
-		require.Equal(t, codePaused, n.Status().Findings()[0].Code)
+		require.Equal(t, codes.FlowtablePaused, n.Status().Findings()[0].Code)
 		c.requireOrdinary(t, n)
 		for i, key := range timeouts() {
 			value, err := n.Conn.Sysctl(key)

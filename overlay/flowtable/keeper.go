@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"sync"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/overlay"
@@ -51,24 +52,21 @@ type Status struct {
 	Omitted int
 }
 
-// These are the codes of findings.
-const (
-	codeOmitsPods   = "flowtable-omits-pods"
-	codePaused      = "flowtable-paused"
-	codeUnsupported = "flowtable-unsupported"
-)
-
-// Findings returns the reason why the connections of some or all pods are not offloaded. They still work.
+// Findings returns a note if the connections of some or all pods are not offloaded. They still work.
 func (s Status) Findings() reconcile.Findings {
 	const notOffloaded = "connections are not offloaded: "
+	note := func(code, message, fix string) reconcile.Findings {
+		return reconcile.Findings{{Level: reconcile.Note, Code: code, Message: message, Fix: fix}}
+	}
+
 	switch {
 	case s.Unsupported != nil:
-		return reconcile.Findings{{Code: codeUnsupported, Message: notOffloaded + s.Unsupported.Error()}}
+		return note(codes.FlowtableUnsupported, notOffloaded+s.Unsupported.Error(), "")
 	case s.Paused != "":
-		return reconcile.Findings{{Code: codePaused, Message: notOffloaded + s.Paused}}
+		return note(codes.FlowtablePaused, notOffloaded+s.Paused, "")
 	case s.Omitted > 0:
 		message := fmt.Sprintf("the flowtable serves %d of %d pods", s.Pods, s.Pods+s.Omitted)
-		return reconcile.Findings{{Code: codeOmitsPods, Message: message, Fix: "see docs/run/use-the-flowtable.md"}}
+		return note(codes.FlowtableOmitsPods, message, "see docs/run/use-the-flowtable.md")
 	}
 	return nil
 }

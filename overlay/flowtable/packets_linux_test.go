@@ -18,6 +18,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/guest"
@@ -66,7 +67,7 @@ func TestKernelWithOrWithoutFlowtables(t *testing.T) {
 	if reason := k.Status().Unsupported; reason != nil || testenv.Before(5, 14) {
 		require.ErrorIs(t, reason, errors.ErrUnsupported)
 		require.ErrorContains(t, reason, "needs Linux 6.1")
-		require.Equal(t, codeUnsupported, k.Status().Findings()[0].Code)
+		require.Equal(t, codes.FlowtableUnsupported, k.Status().Findings()[0].Code)
 		require.Empty(t, objects)
 	} else {
 		require.Contains(t, fmt.Sprint(objects), "flowtable inet cnikit_flowtable_cnikit connections")

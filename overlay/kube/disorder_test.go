@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
@@ -130,7 +131,7 @@ func TestARestoreBetweenTwoWatchesIsNoticed(t *testing.T) {
 	r.requireUpsert(overlayNode("b", 2))
 	restore()
 	a.EndWatches(nil)
-	r.requireError(codeRestored, `lacks Node "b"`)
+	r.requireError(codes.APIRestored, `lacks Node "b"`)
 	a.Put(apiNode("c", 3))
 	r.requireUpsert(overlayNode("c", 3))
 }

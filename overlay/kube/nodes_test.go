@@ -11,6 +11,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/overlay"
@@ -29,7 +30,7 @@ func TestRelist(t *testing.T) {
 
 			a.Down()
 			// After an interruption client-go may first watch or list, depending on its version and the moment.
-			r.requireError(kubewatch.CodeUnreachable, "the nodes read before stay")
+			r.requireError(codes.APIUnreachable, "the nodes read before stay")
 			a.Delete("nodes", "a", "b")
 			again := apiNode("b", 2)
 			again.UID = "uid-new"
@@ -57,7 +58,7 @@ func TestRelist(t *testing.T) {
 		r := start(t, a.config(), Options{})
 		r.requireReplace(overlayNode("a", 1))
 		a.Down()
-		r.requireError(kubewatch.CodeUnreachable, "the nodes read before stay")
+		r.requireError(codes.APIUnreachable, "the nodes read before stay")
 		for i := range burst + 1 {
 			a.Put(apiNode(fmt.Sprintf("n%02d", i), 10+i))
 		}
@@ -81,10 +82,10 @@ func TestRestoredAPIServer(t *testing.T) {
 		r.requireReplace(overlayNode("a", 1), overlayNode("b", 2), overlayNode("c", 3))
 		a.Intercept(func(fakeapi.Request) *fakeapi.Reply { return &fakeapi.Reply{Err: io.EOF} })
 		a.EndWatches(io.ErrUnexpectedEOF)
-		r.requireError(kubewatch.CodeUnreachable, "the nodes read before stay")
+		r.requireError(codes.APIUnreachable, "the nodes read before stay")
 		restore()
 		a.Intercept(nil)
-		r.requireError(codeRestored, `lacks Node "b" and 1 more`, "the nodes read before stay")
+		r.requireError(codes.APIRestored, `lacks Node "b" and 1 more`, "the nodes read before stay")
 		return a, r
 	}
 	runInFakeTime(t, "Nodes that come back", func(t *testing.T) {

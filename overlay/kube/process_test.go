@@ -21,7 +21,7 @@ import (
 	"k8s.io/client-go/rest"
 	certutil "k8s.io/client-go/util/cert"
 
-	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // TestMain enables streamed lists, which client-go does by itself from v0.35 on.
@@ -120,7 +120,7 @@ func TestLog(t *testing.T) {
 	a := newAPIServer(t, behavior{Status: map[string]int{"nodes": 403}, Warning: "nodes will be renamed"}, apiNode("a", 1))
 	r := start(t, a.config(),
 		Options{Log: slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))})
-	r.requireError(kubewatch.CodeForbidden)
+	r.requireError(codes.APIForbidden)
 	require.Eventually(t, func() bool { return strings.Contains(log.String(), "Failed to watch") },
 		time.Minute, time.Millisecond)
 	a.Behave(behavior{})
@@ -163,7 +163,7 @@ func TestTLS(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "ca.crt")
 		require.NoError(t, os.WriteFile(path, other, 0o600))
 		r := start(t, &rest.Config{Host: secure.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: path}}, Options{})
-		r.requireError(kubewatch.CodeTLS, "x509:")
+		r.requireError(codes.APITLS, "x509:")
 		require.NoError(t, os.WriteFile(path, ca, 0o600))
 		require.Len(t, r.next().nodes, 1)
 		r.requireGood()
@@ -186,7 +186,7 @@ func TestTLS(t *testing.T) {
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			r := start(t, tt.config, Options{})
-			r.requireError(kubewatch.CodeTLS, tt.want...)
+			r.requireError(codes.APITLS, tt.want...)
 		})
 	}
 }
@@ -198,5 +198,5 @@ func TestWebPageIsNotAnAPI(t *testing.T) {
 	}))
 	t.Cleanup(page.Close)
 	r := start(t, &rest.Config{Host: page.URL}, Options{})
-	r.requireError(kubewatch.CodeError, "list nodes at "+page.URL)
+	r.requireError(codes.APIError, "list nodes at "+page.URL)
 }

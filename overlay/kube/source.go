@@ -19,6 +19,7 @@ import (
 	"k8s.io/client-go/tools/clientcmd"
 	certutil "k8s.io/client-go/util/cert"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
@@ -238,8 +239,6 @@ func (r *run) deliver(failure kubewatch.Failure) {
 	}
 }
 
-const codeRestored = "api-restored"
-
 // restoreFailure returns the failure of an API server that has lost Nodes.
 func restoreFailure(server string, lost []string) kubewatch.Failure {
 	more := ""
@@ -247,7 +246,7 @@ func restoreFailure(server string, lost []string) kubewatch.Failure {
 		more = fmt.Sprintf(" and %d more", len(lost)-1)
 	}
 	return kubewatch.Failed(reconcile.Finding{
-		Code: codeRestored, Subject: "nodes",
+		Code: codes.APIRestored, Subject: "nodes",
 		Message: fmt.Sprintf("list nodes at %s: the API server is back at an older state, which lacks Node %q%s",
 			server, lost[0], more),
 		Fix: "restart the kubelet there, so that it registers again, or restart this program when the node is gone",

@@ -19,7 +19,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/rest"
 
-	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
@@ -256,7 +256,7 @@ func TestStreamedListCut(t *testing.T) {
 	a = newAPIServer(t, behavior{Status: map[string]int{"list": http.StatusServiceUnavailable}}, apiNode("a", 1))
 	a.Intercept(cut)
 	r = start(t, a.config(), Options{})
-	r.requireError(kubewatch.CodeError, "list nodes at")
+	r.requireError(codes.APIError, "list nodes at")
 	a.Intercept(nil)
 	a.Behave(behavior{})
 	r.requireReplace(overlayNode("a", 1))
@@ -269,7 +269,7 @@ func TestDownAtTheStart(t *testing.T) {
 	a := newAPIServer(t, behavior{}, apiNode("a", 1))
 	a.Down()
 	r := start(t, a.config(), Options{})
-	r.requireError(kubewatch.CodeUnreachable, a.URL+": dial tcp", "connection refused", "no node is known so far")
+	r.requireError(codes.APIUnreachable, a.URL+": dial tcp", "connection refused", "no node is known so far")
 	a.Up()
 	r.requireReplace(overlayNode("a", 1))
 	r.requireGood()
@@ -284,16 +284,16 @@ func TestRefusals(t *testing.T) {
 		code   string
 		want   []string
 	}{
-		"list is forbidden": {both(http.StatusForbidden), true, kubewatch.CodeForbidden, []string{
+		"list is forbidden": {both(http.StatusForbidden), true, codes.APIForbidden, []string{
 			`cannot list resource "nodes"`, `a ClusterRole with the verbs get, list and watch`, "no node is known so far",
 		}},
-		"watch alone is forbidden": {map[string]int{"watch": http.StatusForbidden}, true, kubewatch.CodeForbidden, []string{
+		"watch alone is forbidden": {map[string]int{"watch": http.StatusForbidden}, true, codes.APIForbidden, []string{
 			`cannot watch resource "nodes"`, "the nodes read before stay",
 		}},
-		"credentials":   {status: both(http.StatusUnauthorized), code: kubewatch.CodeUnauthorized},
-		"other service": {status: both(http.StatusNotFound), code: kubewatch.CodeNotFound},
-		"overload":      {status: both(http.StatusTooManyRequests), code: kubewatch.CodeError},
-		"broken":        {status: both(http.StatusInternalServerError), code: kubewatch.CodeError},
+		"credentials":   {status: both(http.StatusUnauthorized), code: codes.APIUnauthorized},
+		"other service": {status: both(http.StatusNotFound), code: codes.APINotFound},
+		"overload":      {status: both(http.StatusTooManyRequests), code: codes.APIError},
+		"broken":        {status: both(http.StatusInternalServerError), code: codes.APIError},
 	}
 	for name, tt := range tests {
 		runInFakeTime(t, name, func(t *testing.T) {
@@ -343,7 +343,7 @@ func TestNoAnswer(t *testing.T) {
 				wait.Sleep(t.Context(), 2*time.Second)
 				return nil, &net.OpError{Op: "dial", Net: "tcp", Err: os.ErrDeadlineExceeded}
 			}
-			start(t, config, Options{}).requireError(kubewatch.CodeUnreachable, "watch nodes at http://192.0.2.1: dial tcp")
+			start(t, config, Options{}).requireError(codes.APIUnreachable, "watch nodes at http://192.0.2.1: dial tcp")
 		})
 	})
 	t.Run("connections are closed", func(t *testing.T) {
@@ -354,7 +354,7 @@ func TestNoAnswer(t *testing.T) {
 		}}
 		r := start(t, config, Options{})
 		// The error is from the watch, or from the list that follows at once.
-		r.requireError(kubewatch.CodeUnreachable)
+		r.requireError(codes.APIUnreachable)
 	})
 }
 

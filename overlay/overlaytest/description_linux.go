@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -96,12 +97,10 @@ func checkComplaints(w *network, a, b *node, d overlay.Description) {
 			if d.Obstacles != nil {
 				errs = append(errs, d.Obstacles())
 			}
-			if d.Findings != nil {
-				errs = append(errs, complaint("Findings", d.Findings()))
-			}
-			if d.Warnings != nil {
-				errs = append(errs, complaint("Warnings", d.Warnings()))
-			}
+			faults := slices.DeleteFunc(hostnet.AllFindings("", d), func(f reconcile.Finding) bool {
+				return f.Level == reconcile.Advisory || f.Level == reconcile.Note
+			})
+			errs = append(errs, complaint("Findings", faults))
 			if d.Problems != nil {
 				errs = append(errs, complaint("Problems", d.Problems()))
 			}

@@ -6,6 +6,8 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // A resource is something that the rules of a node have a limit for. Without limits, the author of a policy could
@@ -70,7 +72,7 @@ func (r refusal) problem() error {
 	if r.cluster {
 		cause := fmt.Errorf("cluster policy %s fails closed on this node, so it accepts nothing and its other rules "+
 			"deny all: with the smaller cluster policies it exceeds the limit for %v", r.name, r.lacking)
-		return newProblem(codeOverLimit, r.name, cause, fix)
+		return newProblem(codes.PolicyOverLimit, r.name, cause, fix)
 	}
 	others := "of namespace " + r.namespace
 	if r.ofNode {
@@ -79,7 +81,7 @@ func (r refusal) problem() error {
 	name := r.namespace + "/" + r.name
 	cause := fmt.Errorf("policy %s allows nothing on this node: with the smaller policies %s it exceeds the limit for %v",
 		name, others, r.lacking)
-	return newProblem(codeOverLimit, name, cause, fix)
+	return newProblem(codes.PolicyOverLimit, name, cause, fix)
 }
 
 // A budget knows the cost of the policies of the local pods, also of the refused ones, without building their peer

@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -67,7 +68,7 @@ func TestLimitsConfineThePolicyAtFault(t *testing.T) {
 		require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(40<<20), lacking)
 		require.True(t, e.Rules().admits(web, db), "the other policy of the pod holds")
 		require.False(t, e.Rules().admits(other, db) || e.Rules().admits(web, other), "the policy isolates")
-		requireProblem(t, e, codeOverLimit, "x/big")
+		requireProblem(t, e, codes.PolicyOverLimit, "x/big")
 		require.Equal(t, lacking, e.Rules().refused[0].lacking)
 	}
 }
@@ -82,7 +83,7 @@ func TestLimitsFollowThePods(t *testing.T) {
 		require.Equal(t, Compile("here", c).refused, e.Rules().refused)
 	}
 	require.False(t, e.Rules().admits(web, other))
-	requireProblem(t, e, codeOverLimit, "x/big")
+	requireProblem(t, e, codes.PolicyOverLimit, "x/big")
 	e.Sink().Pods.Delete(pods[:200]...)
 	require.True(t, e.Rules().admits(web, other))
 	require.Empty(t, e.Problems())

@@ -5,6 +5,8 @@ import (
 	"net/netip"
 	"reflect"
 	"slices"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // An index stores the objects of a cluster, and records which parts of the rules their changes affect.
@@ -220,7 +222,7 @@ func (x *index) setPolicy(p Policy) {
 	x.deletePolicy(p)
 	x.policies.set(p.Namespace, p.Name, &p)
 	if err := p.Validate(); err != nil {
-		x.invalid[[2]string{p.Namespace, p.Name}] = newProblem(codeInvalidPolicy, p.Namespace+"/"+p.Name, err, "")
+		x.invalid[[2]string{p.Namespace, p.Name}] = newProblem(codes.InvalidPolicy, p.Namespace+"/"+p.Name, err, "")
 		x.problemsStale = true
 	}
 }

@@ -6,6 +6,8 @@ import (
 	"net/netip"
 	"reflect"
 	"slices"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // clusterIndex is the part of an index that only cluster policies need.
@@ -38,7 +40,7 @@ func (x *index) setClusterPolicy(p ClusterPolicy) {
 	x.deleteClusterPolicy(p)
 	x.clusterPolicies[p.Name], x.ordered, x.stale = &p, nil, true
 	if err := p.Validate(); err != nil {
-		x.faults[p.Name] = newProblem(codeInvalidPolicy, p.Name, err, "")
+		x.faults[p.Name] = newProblem(codes.InvalidPolicy, p.Name, err, "")
 		x.problemsStale = true
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
@@ -69,7 +70,7 @@ func TestFaultsOfClusterRulesFailClosed(t *testing.T) {
 			require.False(t, e.Rules().admits(other, db), want)
 			require.Equal(t, action == Accept, e.Rules().admits(outside, db), want)
 			require.True(t, e.Rules().admits(other, web), want)
-			require.Contains(t, requireProblem(t, e, codeInvalidPolicy, "guard"), "ingress[0] "+effect+": "+want)
+			require.Contains(t, requireProblem(t, e, codes.InvalidPolicy, "guard"), "ingress[0] "+effect+": "+want)
 			e.Sink().Policies.Replace(nil)
 			require.Len(t, e.Problems(), 1)
 			e.Sink().ClusterPolicies.Replace(nil)
@@ -153,7 +154,7 @@ func TestClusterPolicyBeyondTheBudgetFailsClosed(t *testing.T) {
 		}
 		c.Pods, c.ClusterPolicies = append(c.Pods, remotePods(1000)...), append(c.ClusterPolicies, big)
 		e := enforcerOf(t, c)
-		requireProblem(t, e, codeOverLimit, "big")
+		requireProblem(t, e, codes.PolicyOverLimit, "big")
 		require.False(t, e.Rules().admits(other, db))
 		require.Equal(t, action == Accept, e.Rules().admits(outside, db))
 		require.True(t, e.Rules().admits(other, web))

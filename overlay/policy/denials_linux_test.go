@@ -20,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
@@ -218,7 +219,7 @@ func TestAGroupInUseIsAProblem(t *testing.T) {
 	r.start()
 	r.enforce(shop())
 	require.Eventually(t, func() bool { return len(r.Problems()) == 1 }, patience, silence)
-	found := requireProblem(t, r.Enforcer, codeNotLogged, "")
+	found := requireProblem(t, r.Enforcer, codes.DenialsNotLogged, "")
 	require.Contains(t, found, "group 77 of nflog: another program uses it")
 	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
@@ -293,12 +294,12 @@ func TestPurgeLeavesNothingOfAnAuditedPod(t *testing.T) {
 }
 
 func TestGuestWithoutLog(t *testing.T) {
-	r := enforceWithout(t, codeNotLogged)
+	r := enforceWithout(t, codes.DenialsNotLogged)
 	require.NotZero(t, r.inKernel("audited_ingress/y"))
 }
 
 func TestGuestWithoutCounters(t *testing.T) {
-	enforceWithout(t, codeNotCounted)
+	enforceWithout(t, codes.DenialsNotCounted)
 }
 
 // enforceWithout requires that policies and audit mode hold in a guest that lacks modules, also after a restart.

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/wait"
@@ -96,7 +97,7 @@ func (e *Enforcer) startLog(ctx context.Context) (stop func()) {
 	running.Go(func() {
 		for ctx.Err() == nil {
 			if err := e.listen(ctx, &lost); err != nil {
-				e.noteUnlogged(newProblem(codeNotLogged, "", fmt.Errorf("denied packets are not logged: %w", err),
+				e.noteUnlogged(newProblem(codes.DenialsNotLogged, "", fmt.Errorf("denied packets are not logged: %w", err),
 					"the log needs a free group, and the module nfnetlink_log"))
 			}
 			wait.Sleep(ctx, listenInterval)

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
@@ -161,7 +162,7 @@ func CheckKernel() error {
 	k := newKernel(Config{Network: "_trial", Bridge: "sample", OwnNode: true})
 	table := layout{lacks: lacksCounters}.next(rules, k.Config).Table // the rules do not depend on counters
 	if err := k.open(func(w *nft.Conn) error { return w.Try(table) }); err != nil {
-		return newProblem(codeKernelUnsupported, "", fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w", err),
+		return newProblem(codes.PolicyKernelUnsupported, "", fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w", err),
 			"they need Linux 5.10 with nf_tables and nft_ct")
 	}
 	return nil

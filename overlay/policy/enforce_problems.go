@@ -8,17 +8,9 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
-)
-
-// These are the codes of findings.
-const (
-	codeInvalidPolicy     = "invalid-policy"
-	codeOverLimit         = "policy-over-limit"
-	codeNotCounted        = "denials-not-counted"
-	codeNotLogged         = "denials-not-logged"
-	codeKernelUnsupported = "policy-kernel-unsupported"
 )
 
 // A problem is a finding that keeps its cause for [errors.Is].
@@ -85,9 +77,9 @@ func (e *Enforcer) reportingProblem() error {
 	}
 	switch e.want.lacks {
 	case lacksCounters:
-		return missing(codeNotCounted, "counted or logged", "nft_objref and nft_counter")
+		return missing(codes.DenialsNotCounted, "counted or logged", "nft_objref and nft_counter")
 	case lacksLog:
-		return missing(codeNotLogged, "logged", "nft_log, nft_limit and nfnetlink_log")
+		return missing(codes.DenialsNotLogged, "logged", "nft_log, nft_limit and nfnetlink_log")
 	default:
 		return e.unlogged
 	}

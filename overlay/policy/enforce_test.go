@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -124,7 +125,7 @@ func TestInvalidPoliciesAllowNothing(t *testing.T) {
 		c.Policies[0].Ingress.Allow = append(c.Policies[0].Ingress.Allow, rule)
 		e := enforcerOf(t, c)
 		require.Equal(t, Compile("here", shop()).String(), e.Rules().String())
-		require.Contains(t, requireProblem(t, e, codeInvalidPolicy, "x/db"), "ingress[1] is omitted: "+want)
+		require.Contains(t, requireProblem(t, e, codes.InvalidPolicy, "x/db"), "ingress[1] is omitted: "+want)
 	}
 	c := shop()
 	c.Policies[0].Pods = unknown

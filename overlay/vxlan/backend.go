@@ -106,20 +106,30 @@ func (b *Backend) Targets() []reconcile.Target {
 // disabled IPv6 still has an IPv4 network, and [reconcile.Engine.Status] shows failures.
 func (b *Backend) Essential() []reconcile.Target { return []reconcile.Target{b.devices} }
 
-// Describe implements [overlay.DescribedBackend].
+// Describe implements [overlay.DescribedBackend]. Its Findings warn when this host loses pod traffic although all
+// targets have converged:
+//
+//   - no link has the node's underlay address, or a link to the peers is down;
+//   - the path to a peer is too narrow for [Config].MTU, or for IPv6;
+//   - foreign routes or routing rules redirect packets for pods;
+//   - the underlay has a strict rp_filter without [Config].Masqueraded, see [Backend.StrictFilters].
+//
+// The backend leaves these causes alone and keeps its own state, which works again once they are gone. There are no
+// findings before the first topology. Routes and rules come from the engine's last observation, which a kernel event
+// triggers; a route that is older than the peer is found by the next resync. The rest is read from the kernel.
 func (b *Backend) Describe() overlay.Description {
-	return overlay.Description{
+	return hostnet.WithDeprecatedFields(overlay.Description{
 		Packets: overlay.Packets{Port: b.config.Port, VNI: b.config.VNI},
 		Device:  b.config.Device, DeviceKind: "vxlan", TunnelAddresses: true, ChecksRoutes: true,
+		ChecksumOffload: !b.config.SkipChecksumOffload,
 
 		Essential: b.Essential(),
 		Local:     []reconcile.Target{b.listeners, b.sysctls, b.addresses},
 
-		MTU: b.MTU, Obstacles: b.Obstacles, Findings: b.findings, Warnings: b.Warnings,
-		MinorFindings: b.kernel.minorFindings,
+		MTU: b.MTU, Obstacles: b.Obstacles, Findings: b.findings,
 
 		Advertise: func() (overlay.Parameters, map[string]string) { return b.Tunnel(), nil },
-	}
+	})
 }
 
 // SetTopology sets the desired state of the targets; it returns at once and does no I/O.
@@ -236,27 +246,16 @@ func (b *Backend) Tunnel() overlay.Parameters {
 // [Backend.MTU] returns 0.
 func (b *Backend) Close() error { return b.kernel.close() }
 
-const (
-	codeNoRouteToPeers = "no-route-to-peers"
-	codeVNITaken       = "vni-taken"
-)
-
-// Warnings returns the reasons why this host loses packets of the network although all
-// targets have converged; [Backend.Describe] has them as findings. Each is one line with the cause and the fix:
+// Warnings returns the reasons why this host loses pod traffic, each as one line with its fix.
 //
-//   - no link has the node's underlay address, or a link to the peers is down;
-//   - the path to a peer is too narrow for [Config].MTU, or for IPv6;
-//   - foreign routes or routing rules redirect packets for pods;
-//   - the underlay filters strictly by reverse path without [Config].Masqueraded, see [Backend.StrictFilters].
-//
-// The backend does not change these foreign causes. It keeps its own state, which works
-// again when the cause is gone. Warnings is empty before the first topology. Routes and
-// rules come from the last observation of the engine, which a kernel event triggers; a
-// route that is older than the peer is found by the next resync. Warnings reads the other
-// values from the kernel.
-func (b *Backend) Warnings() []string { return b.findings().Strings() }
+// Deprecated: Use the Findings of [Backend.Describe].
+func (b *Backend) Warnings() []string { return b.hostFaults().Strings() }
 
 func (b *Backend) findings() reconcile.Findings {
+	return append(b.hostFaults(), b.kernel.learnedMTUFindings()...)
+}
+
+func (b *Backend) hostFaults() reconcile.Findings {
 	b.mu.Lock()
 	known := b.self != nil
 	b.mu.Unlock()

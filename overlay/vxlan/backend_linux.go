@@ -10,6 +10,7 @@ import (
 
 	"github.com/vishvananda/netlink"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
@@ -230,7 +231,7 @@ func nameTaken(by netlink.Link) error {
 
 func vniTaken(by *netlink.Vxlan) error {
 	return obstacleError(hostnet.Obstacle{
-		Code: codeVNITaken, Subject: by.Name, Key: "vni", Value: by.VxlanId,
+		Code: codes.VNITaken, Subject: by.Name, Key: "vni", Value: by.VxlanId,
 		Reason: fmt.Sprintf("the device %s, which is not ours, has it on port %d", by.Name, by.Port),
 		Fix:    "remove that device, or use another VNI or port on all nodes",
 	})

@@ -34,7 +34,7 @@ type Config struct {
 
 	// MTU is the MTU of the device in bytes. By default it follows the paths to the
 	// peers: the least MTU of a route and of its links, less [Backend.Overhead]. A value that
-	// is too large for the link with the node's address is refused; [Backend.Warnings] reports
+	// is too large for the link with the node's address is refused; a finding reports
 	// a value that is too large for a path.
 	MTU int
 

@@ -65,7 +65,7 @@
 //
 // If a router of an IPv6 underlay answers "packet too big", the routes to that peer get the reported MTU within two
 // seconds. They keep it for an hour after the kernel has forgotten it, unless the program restarts, or the peer's
-// address or uplink changes. Meanwhile, [overlay.Description].MinorFindings names the peer.
+// address or uplink changes. Meanwhile, an advisory names the peer.
 //
 // # Cost
 //
@@ -87,7 +87,7 @@
 // unknown state. It owns the routes that have its protocol and lead to its device (or
 // are direct routes with its metric). It never changes or deletes other state: the
 // error of a key names a foreign link or route that conflicts with it, and
-// [Backend.Warnings] reports other causes of lost packets. [Backend.Cleanup] removes
+// [Backend.Describe] lists other causes of lost packets. [Backend.Cleanup] removes
 // the marked state. Two backends in one namespace need different devices, VNIs and
 // route protocols.
 //

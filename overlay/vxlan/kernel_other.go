@@ -28,7 +28,7 @@ func newKernel(Config, *hostnet.PodIndex, *tunnels.Set) *kernel { return &kernel
 func (k *kernel) mtu() int                                { return 0 }
 func (k *kernel) strictFilters() []string                 { return nil }
 func (k *kernel) findings() reconcile.Findings            { return nil }
-func (k *kernel) minorFindings() reconcile.Findings       { return nil }
+func (k *kernel) learnedMTUFindings() reconcile.Findings  { return nil }
 func (k *kernel) sysctlConn() (hostnet.SysctlConn, error) { return nil, errUnsupported }
 func (k *kernel) entries() hostnet.Entries                { return hostnet.Entries{} }
 func (k *kernel) close() error                            { return nil }

@@ -10,6 +10,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
@@ -142,7 +143,7 @@ func rename(conn netConn, l netlink.Link, name string) error {
 	}
 	if errors.Is(err, nl.ErrExists) {
 		return obstacleError(hostnet.Obstacle{
-			Code: hostnet.CodeDeviceTaken, Subject: name, Key: "device", Value: name,
+			Code: codes.DeviceTaken, Subject: name, Key: "device", Value: name,
 			Reason: "another link has the name, which " + l.Attrs().Name + " needs while port or VNI change",
 			Fix:    "remove or rename that link",
 		})

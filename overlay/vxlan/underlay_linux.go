@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -187,7 +188,7 @@ func (k *kernel) uplinks(conn netConn, u hostnet.Uplink, ignoreDefault bool) (fo
 	return found
 }
 
-// findings returns the findings of [Backend.Warnings], without the filters.
+// findings returns the warnings that [Backend.Describe] lists, except for rp_filter.
 func (k *kernel) findings() (found reconcile.Findings) {
 	if conn, err := k.connect(); err == nil {
 		found = k.underlayFindings(conn)
@@ -199,7 +200,7 @@ func (k *kernel) findings() (found reconcile.Findings) {
 func (k *kernel) underlayFindings(conn netConn) reconcile.Findings {
 	u, err := k.underlay(conn)
 	if err != nil {
-		f := reconcile.Finding{Code: hostnet.CodeUnderlayAddress, Message: err.Error()}
+		f := reconcile.Finding{Code: codes.UnderlayAddress, Message: err.Error()}
 		errors.As(err, &f)
 		return reconcile.Findings{f}
 	}
@@ -209,7 +210,7 @@ func (k *kernel) underlayFindings(conn netConn) reconcile.Findings {
 	defer p.mu.Unlock()
 	if len(found) == 0 && u.OffLink && p.noneRouted() {
 		found = append(found, reconcile.Finding{
-			Code: codeNoRouteToPeers, Subject: u.Name,
+			Code: codes.NoRouteToPeers, Subject: u.Name,
 			Message: fmt.Sprintf("%v on %s: this host does not have a route to any other node", p.from, u.Name),
 			Fix:     "check its uplinks and its routing daemon",
 		})
@@ -274,7 +275,7 @@ func (k *kernel) tooNarrow() reconcile.Findings {
 	}
 	cause := fmt.Sprintf("%s has an %s MTU of %d and the tunnel adds %d", limit, family, outer, overhead)
 	most := outer - overhead
-	f := reconcile.Finding{Code: hostnet.CodeMTU, Subject: link}
+	f := reconcile.Finding{Code: codes.MTUTooLarge, Subject: link}
 	switch {
 	case outer == 0 || p.last != "":
 		return nil
@@ -293,8 +294,8 @@ func (k *kernel) tooNarrow() reconcile.Findings {
 	return reconcile.Findings{f}
 }
 
-// minorFindings names the peer with the least learned MTU, if that lowers the MTU of its routes and is not a warning.
-func (k *kernel) minorFindings() reconcile.Findings {
+// learnedMTUFindings names the peer with the smallest learned MTU, if that limits its routes and has no warning.
+func (k *kernel) learnedMTUFindings() reconcile.Findings {
 	p := k.paths
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -309,7 +310,7 @@ func (k *kernel) minorFindings() reconcile.Findings {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: hostnet.CodeMTU, Subject: peer,
+		Level: reconcile.Advisory, Code: codes.MTUTooLarge, Subject: peer,
 		Message: fmt.Sprintf("a router has reported an MTU of %d on the path to node %q, which limits the routes to its "+
 			"pods for about an hour", outer, peer),
 		Fix: fmt.Sprintf("if that recurs, widen the path or use mtu=%d", max(outer-overhead, hostnet.MinIPv6MTU)),

@@ -20,12 +20,6 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-const (
-	codeUnavailable    = "wireguard-unavailable"
-	codeKey            = "wireguard-key"
-	codeUnguardedRange = "unguarded-pod-range"
-)
-
 // Backend is a WireGuard network on one node. Its methods are safe for concurrent use.
 type Backend struct {
 	config Config
@@ -143,7 +137,7 @@ func (b *Backend) Targets() []reconcile.Target {
 // Describe implements [overlay.DescribedBackend]. Device, key and guard are essential. On a kernel without WireGuard,
 // the error of Obstacles matches [errors.ErrUnsupported].
 func (b *Backend) Describe() overlay.Description {
-	return overlay.Description{
+	return hostnet.WithDeprecatedFields(overlay.Description{
 		Packets: overlay.Packets{Port: b.config.Port}, Roaming: true,
 		Authenticated: true, Encrypted: !b.config.ReceiveOnly,
 		Device: b.config.Device, DeviceKind: b.config.kind(), TunnelAddresses: true, ChecksRoutes: true,
@@ -152,8 +146,8 @@ func (b *Backend) Describe() overlay.Description {
 		Local:     []reconcile.Target{b.sysctls, b.addresses, b.blackholes},
 
 		MTU: b.mtu, Obstacles: b.kernel.obstacles, Problems: b.problems, Advertise: b.advertise,
-		Findings: b.findings, Warnings: func() []string { return b.findings().Strings() },
-	}
+		Findings: b.findings,
+	})
 }
 
 func (b *Backend) mtu() int {

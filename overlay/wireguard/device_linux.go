@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
@@ -221,7 +222,7 @@ func (k *kernel) supported(c *hostnet.Conn) error {
 	if k.config.Userspace == "" {
 		if errors.Is(c.ProbeWireGuard(), errors.ErrUnsupported) {
 			return hostnet.Wrap(reconcile.Finding{
-				Code:    codeUnavailable,
+				Code:    codes.WireGuardUnavailable,
 				Message: "this kernel does not have WireGuard (Linux 5.6, CONFIG_WIREGUARD)",
 				Fix:     "run modprobe wireguard, install the extra modules of this kernel, or use another backend",
 			}, errors.ErrUnsupported)
@@ -230,7 +231,7 @@ func (k *kernel) supported(c *hostnet.Conn) error {
 	}
 	if _, err := exec.LookPath(k.config.Userspace); err != nil {
 		return obstacleError(hostnet.Obstacle{
-			Code: codeUnavailable, Subject: k.config.Userspace,
+			Code: codes.WireGuardUnavailable, Subject: k.config.Userspace,
 			Key: "userspace", Value: k.config.Userspace, Reason: "not an executable", Fix: "give the path of wireguard-go",
 		})
 	}
@@ -279,7 +280,7 @@ func (k *kernel) obstacles() error {
 		}
 	}
 	if _, err := ReadKeys(k.config.KeyFile); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		unreadable := reconcile.Finding{Code: codeKey, Subject: k.config.KeyFile, Message: err.Error()}
+		unreadable := reconcile.Finding{Code: codes.WireGuardKey, Subject: k.config.KeyFile, Message: err.Error()}
 		errs = append(errs, hostnet.Wrap(unreadable, err))
 	}
 	return errors.Join(errs...)

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -175,7 +176,7 @@ func (x *peerIndex) findings() (found reconcile.Findings) {
 	for _, cidr := range x.config.PodRanges {
 		if x.cutsOff(cidr) {
 			found = append(found, reconcile.Finding{
-				Code: codeUnguardedRange, Subject: cidr.String(),
+				Code: codes.UnguardedPodRange, Subject: cidr.String(),
 				Message: fmt.Sprintf("pod range %v: contains the address of this node, so it is not guarded", cidr),
 				Fix:     "name only ranges of pods",
 			})

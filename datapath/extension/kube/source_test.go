@@ -16,7 +16,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"github.com/cnikit/cnikit/datapath/extension"
-	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -51,7 +51,7 @@ func TestWatchExpiresAndCRDDisappears(t *testing.T) {
 	})
 	var finding reconcile.Finding
 	require.ErrorAs(t, err, &finding)
-	require.Equal(t, []string{kubewatch.CodeNotFound, applyManifests}, []string{finding.Code, finding.Fix})
+	require.Equal(t, []string{codes.APINotFound, applyManifests}, []string{finding.Code, finding.Fix})
 	require.Equal(t, []string{"a", "ab", "b", "c"}, lists)
 }
 

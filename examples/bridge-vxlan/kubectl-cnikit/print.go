@@ -122,7 +122,7 @@ func (r *report) text(color bool) string {
 		g.matrix(r.Probes)
 		g.probes(r.Probes)
 	}
-	for _, one := range r.Findings {
+	for _, one := range slices.Concat(r.Findings, r.Notes) {
 		g.group(one)
 	}
 	if len(r.Skipped) > 0 {
@@ -188,9 +188,18 @@ func (g *page) group(one group) {
 	case warning:
 		color, word = yellow, "WARNING"
 	case harmless:
-		color, word = yellow, "NOTE"
+		color, word = yellow, "ADVISORY"
+	case noteworthy:
+		color, word = green, "NOTE"
 	}
-	g.heading(color, word, "%s on %s", one.Code, some(one.Nodes))
+
+	// The first word says how the group affects the result, so it may differ from the agents' level.
+	where := some(one.Nodes)
+	if levels := one.levels(); !strings.EqualFold(levels, word) {
+		where += " (" + levels + ")"
+	}
+	g.heading(color, word, "%s on %s", one.Code, where)
+
 	var shown []string
 	var fix string
 	for _, example := range one.Instances {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 )
 
@@ -14,6 +15,7 @@ const (
 	levelWarning  = "warning"
 	levelUnknown  = "unknown" // the agent could not be asked
 	levelAdvisory = "advisory"
+	levelNote     = "note"
 )
 
 // A finding is what an agent or Kubernetes says about a node.
@@ -34,10 +36,13 @@ const (
 	doubt
 	warning
 	harmless
+	noteworthy
 )
 
 func (f finding) severity() severity {
 	switch {
+	case f.Level == levelNote:
+		return noteworthy
 	case f.Level == levelAdvisory:
 		return harmless
 	case f.Level == levelUnknown:
@@ -61,11 +66,21 @@ type group struct {
 	Instances []instance `json:"instances"`
 }
 
+// levels returns the distinct levels of a group, as in "blocker, warning".
+func (g group) levels() string {
+	seen := map[string]bool{}
+	for _, one := range g.Instances {
+		seen[one.Level] = true
+	}
+	return strings.Join(slices.Sorted(maps.Keys(seen)), ", ")
+}
+
 // A report is the result of status or test. Calls of add, skip and miss may be concurrent.
 type report struct {
 	Result   string   `json:"result"` // healthy, faulty or unknown
 	Nodes    []*node  `json:"nodes"`
 	Findings []group  `json:"findings"`
+	Notes    []group  `json:"notes,omitempty"` // the findings that are not faults
 	Skipped  []string `json:"skipped"`
 	Probes   []*probe `json:"probes,omitempty"`
 	Suspects []string `json:"suspects,omitempty"` // the nodes that the failed probes have in common
@@ -130,7 +145,16 @@ func (r *report) faultyNodes() map[string]bool {
 
 // conclude groups the findings, sets the result, and returns the exit code.
 func (r *report) conclude() int {
-	r.Findings = grouped(r.found)
+	r.Findings = []group{}
+	r.Notes = nil
+	for _, g := range grouped(r.found) {
+		if g.Level == levelNote {
+			r.Notes = append(r.Notes, g)
+		} else {
+			r.Findings = append(r.Findings, g)
+		}
+	}
+
 	worst := harmless
 	if len(r.Findings) > 0 {
 		worst = r.Findings[0].severity()
@@ -152,7 +176,8 @@ func grouped(found map[instance]bool) []group {
 		return cmp.Or(cmp.Compare(a.severity(), b.severity()), cmp.Compare(a.Code, b.Code))
 	}
 	sorted := slices.SortedFunc(maps.Keys(found), func(a, b instance) int {
-		return cmp.Or(byCause(a.finding, b.finding), cmp.Compare(a.Node, b.Node), cmp.Compare(a.Message, b.Message))
+		return cmp.Or(byCause(a.finding, b.finding), cmp.Compare(a.Node, b.Node), cmp.Compare(a.Message, b.Message),
+			cmp.Compare(a.Level, b.Level))
 	})
 	groups := []group{}
 	for i, one := range sorted {

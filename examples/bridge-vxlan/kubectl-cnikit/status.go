@@ -26,6 +26,7 @@ type agentStatus struct {
 	Build, Device string
 	MTU           int
 	Findings      []finding
+	NoteFindings  []finding
 	Problems      []struct{ Node, Message string }
 	Features      struct{ Tunnel struct{ Backend string } }
 
@@ -99,6 +100,7 @@ func (p *plugin) surveyAgent(ctx context.Context, r *report, n *node) {
 	}
 	n.answered, n.Version, n.Backend, n.MTU = true, s.Build, cmp.Or(s.Features.Tunnel.Backend, s.Device), s.MTU
 	r.add(n.Name, s.Findings...)
+	r.add(n.Name, s.NoteFindings...)
 	for _, problem := range s.Problems { // many agents see the same one
 		f := finding{Level: levelAdvisory, Code: codeNodeProblem, Message: problem.Message}
 		about := cmp.Or(problem.Node, n.Name)
@@ -162,14 +164,19 @@ func (p *plugin) check(ctx context.Context, r *report, n *node) {
 		}
 		return
 	}
-	var checked struct{ Results []finding }
+	var checked struct {
+		Results []struct {
+			finding      // its Level is the verdict: ok, note or fail
+			FindingLevel string
+		}
+	}
 	if err = cmp.Or(err, out.decode(&checked)); err != nil {
 		r.add(n.Name, unreachable(err))
 	}
 	for _, f := range checked.Results {
 		if f.Level == "fail" {
-			f.Level = levelWarning
-			r.add(n.Name, f)
+			f.Level = cmp.Or(f.FindingLevel, levelWarning)
+			r.add(n.Name, f.finding)
 		}
 	}
 }

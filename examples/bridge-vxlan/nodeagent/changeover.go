@@ -129,13 +129,13 @@ func (c *changeover) Describe() overlay.Description {
 	return overlay.Description{
 		Packets: v.Packets, SecondPort: w.Packets.Port,
 		Device: sender.Device, DeviceKind: sender.DeviceKind, TunnelAddresses: true, Encrypted: sender.Encrypted,
+		ChecksumOffload: v.ChecksumOffload,
 
 		// A receiver that fails is a warning: pods still work.
 		Essential: sender.Essential,
 		Local:     slices.Concat(sender.Local, receiver.Essential, receiver.Local),
 
 		MTU: mtu, Findings: sender.Findings, ChecksRoutes: sender.ChecksRoutes, Problems: w.Problems,
-		MinorFindings: sender.MinorFindings,
 
 		Obstacles: func() error { return errors.Join(v.Obstacles(), w.Obstacles()) },
 		Advertise: func() (overlay.Parameters, map[string]string) {
@@ -186,7 +186,6 @@ func (f formerBackend) hooks(n *agent.Node, replaced bool) agent.Hooks {
 		Targets:  []reconcile.Target{table},
 		OnChange: func(overlay.Change) { want() },
 		Plan:     func(context.Context) error { want(); return nil },
-		Findings: func() reconcile.Findings { return f.findings(n.Engine()) },
 	}
 }
 

@@ -244,14 +244,14 @@ func (t *tunnel) checkHandshakes(context.Context, agent.Config) error {
 // missingRanges returns a finding if the pod ranges do not cover a Pod CIDR of this node. They then lack a family, or a
 // part of the cluster.
 func (t *tunnel) missingRanges(self *overlay.Peer) reconcile.Findings {
-	if self == nil {
+	if self == nil || t.backend != byWireGuard {
 		return nil
 	}
 	for _, cidr := range self.PodCIDRs {
 		covers := func(r netip.Prefix) bool { return r.Bits() <= cidr.Bits() && r.Contains(cidr.Addr()) }
 		if !slices.ContainsFunc(t.encrypted.PodRanges, covers) {
 			return reconcile.Findings{{
-				Code: codeNoPodRange, Subject: cidr.String(),
+				Level: reconcile.Advisory, Code: codeNoPodRange, Subject: cidr.String(),
 				Message: fmt.Sprintf("no pod range covers %v, so packets for the pods of an unknown or deleted node "+
 					"leave as cleartext", cidr),
 				Fix: "set the Helm value podRanges, or -wireguard-pod-ranges, to all pod ranges of the cluster",

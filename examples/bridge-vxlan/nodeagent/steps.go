@@ -104,8 +104,7 @@ func (t *tunnel) stepGuard() agent.Feature {
 			n.Refresh()
 			return nil
 		}
-		blockers := func() []string { return t.skippedStep().Strings() }
-		return agent.Hooks{Run: run, Blockers: blockers, Findings: t.skippedStep}, nil
+		return agent.Hooks{Run: run, Findings: t.skippedStep}, nil
 	}}
 }
 
@@ -116,13 +115,17 @@ func (t *tunnel) skippedStep() reconcile.Findings {
 	if previous == nil {
 		return nil
 	}
-	return reconcile.Findings{{
+
+	warning := reconcile.Finding{
 		Code: codeSkippedStep, Subject: t.step().String(),
 		Message: fmt.Sprintf("an earlier agent of this node was started with %v, so %v skips a step of the tunnel change "+
 			"and cannot reach any node that still has those flags", previous, t.step()),
 		Fix: "if they never worked on any node, wait until most peers answer; otherwise roll back and follow " +
 			"docs/run/encrypt-traffic.md, or accept the outage with -interrupt-traffic (Helm value interruptTraffic)",
-	}}
+	}
+	blocker := warning
+	blocker.Level = reconcile.Blocker
+	return reconcile.Findings{warning, blocker}
 }
 
 // hasSettled reports whether the backend has replaced the former one, through which peers would still answer.

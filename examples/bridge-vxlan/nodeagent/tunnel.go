@@ -232,18 +232,21 @@ func validateWireGuard(c wireguard.Config) error {
 }
 
 func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
+	var former formerBackend // stays zero, without a target, while the node uses both backends
 	switch w := t.both.wireguard; {
 	case !t.uses(byWireGuard):
-		h = formerBackend{backend: w, present: w.Present}.hooks(n, false)
+		former = formerBackend{backend: w, present: w.Present}
+		h = former.hooks(n, false)
 	case !t.uses(byVXLAN):
 		present := func(ctx context.Context) (bool, error) { return hasVXLAN(ctx, n.Config().Network) }
 		replaced, _ := w.Present(context.Background()) // Start lacks a context; after an error the removal waits
-		h = formerBackend{backend: t.both.vxlan, present: present}.hooks(n, replaced)
+		former = formerBackend{backend: t.both.vxlan, present: present}
+		h = former.hooks(n, replaced)
 	}
 	if t.backend == byWireGuard {
 		h.Run = func(ctx context.Context) error { return t.awaitHandshake(ctx, n) }
-		h.MinorFindings = func() reconcile.Findings { return t.missingRanges(n.Self()) }
 	}
+	h.Findings = func() reconcile.Findings { return append(former.findings(n.Engine()), t.missingRanges(n.Self())...) }
 	h.Details = t.details
 	h.Tables = func() []agent.Table { return t.tables(n.Config().Node) }
 	h.Metrics = []agent.Metric{{

@@ -28,10 +28,12 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -215,18 +217,18 @@ func (x *Host) check(context.Context, agent.Config) error {
 		err = fmt.Errorf("-extensions: %w with -extension-link", support.Freplace)
 	}
 	if err != nil {
-		found = append(found, x.finding(codeUnavailable, extensionsPart, err))
+		found = append(found, x.finding(codes.ExtensionsUnavailable, extensionsPart, err))
 	}
 	found = append(found, x.ownCgroup()...)
 	if dir := x.opts.BPFDir; !inBPFFS(dir) {
 		found = append(found, reconcile.Finding{
-			Code: codeBPFFSMissing, Subject: dir, Message: fmt.Sprintf("-bpf-dir: %s is not in a bpf file system", dir),
+			Code: codes.BPFFSMissing, Subject: dir, Message: fmt.Sprintf("-bpf-dir: %s is not in a bpf file system", dir),
 			Fix: "run mount -t bpf bpf /sys/fs/bpf on the node, and then restart an agent in a container",
 		})
 	}
 	if dir := x.opts.Cgroup; dir != "" && (!nodehost.HasFile(dir, ".") || nodehost.MountOf(dir).Kind != "cgroup2") {
 		found = append(found, reconcile.Finding{
-			Code: codeCgroupInvalid, Subject: dir,
+			Code: codes.ExtensionCgroupInvalid, Subject: dir,
 			Message: fmt.Sprintf("-extension-cgroup: %s is not a directory of cgroup2", dir),
 			Fix:     "create it, or name another one",
 		})
@@ -258,9 +260,15 @@ func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
 		}
 	}
 	x.list = recordingSource{source, x}
+
+	blockers := &status.Poll{Read: x.blockers, Changed: n.Refresh}
 	return agent.Hooks{
 		Run: x.run, PodAdded: x.podAdded, PodRemoved: x.podRemoved, PodCheck: x.podCheck, Optional: x.neverRequired,
-		Findings: x.findings, Blockers: x.blockers, Details: x.details, Tables: x.tables,
-		OnStatus: func(agent.Status, *agent.Status) { wait.Notify(x.moved) },
+		Details: x.details, Tables: x.tables,
+		Findings: func() reconcile.Findings { return append(x.findings(), blockers.Findings()...) },
+		OnStatus: func(agent.Status, *agent.Status) {
+			blockers.Check()
+			wait.Notify(x.moved)
+		},
 	}, nil
 }

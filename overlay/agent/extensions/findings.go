@@ -17,27 +17,12 @@ import (
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
-)
-
-// The codes of this feature's findings.
-const (
-	codeUnavailable       = "extensions-unavailable"
-	codeBPFFSMissing      = "bpffs-missing"
-	codePinsLost          = "bpf-pins-lost"
-	codeCgroupInvalid     = "extension-cgroup-invalid"
-	codeSourceFailed      = "extension-source-failed"
-	codeExtensionDown     = "extension-down"
-	codeExtensionRefused  = "extension-refused"
-	codeExtensionIdle     = "extension-idle"
-	codeNotAttached       = "entrypoints-not-attached"
-	codePodsWithoutHooks  = "pods-without-hooks"
-	codeProgramAhead      = "bpf-program-ahead"
-	codeBandwidthConflict = "bandwidth-plugin-conflict"
 )
 
 // findings reports each failing extension once, however many pods it affects.
@@ -49,11 +34,15 @@ func (x *Host) findings() reconcile.Findings {
 	s := host.Status()
 	var found reconcile.Findings
 	for _, err := range text.Flatten(s.Err) {
-		f := x.finding(codePinsLost, x.opts.BPFDir, err)
+		f := x.finding(codes.BPFPinsLost, x.opts.BPFDir, err)
 		errors.As(err, &f) // the error of the source is a finding already
 		found = append(found, f)
 	}
 	return slices.Concat(found, x.firstRefusal(), x.loadFailures(s), *cmp.Or(x.hazards.Load(), new(reconcile.Findings)))
+}
+
+func (x *Host) blockers() reconcile.Findings {
+	return status.WithLevel(reconcile.Blocker, text.Lines(codes.RolloutBlocked, "extensions", x.awaited()...)...)
 }
 
 // finding describes an error of package datapath for an operator.
@@ -65,9 +54,9 @@ func (x *Host) finding(code, subject string, err error) reconcile.Finding {
 func (x *Host) loadFailures(s extension.Status) (found reconcile.Findings) {
 	reported := map[string]bool{}
 	report := func(name string, err error) {
-		code := codeExtensionRefused
+		code := codes.ExtensionRefused
 		if errors.Is(err, extension.ErrUnavailable) {
-			code = codeExtensionDown
+			code = codes.ExtensionDown
 		}
 		if !reported[name] {
 			found = append(found, x.finding(code, name, err))
@@ -88,7 +77,7 @@ func (x *Host) loadFailures(s extension.Status) (found reconcile.Findings) {
 		}
 		if a.State == extension.Waiting && a.Err != nil && !errors.As(a.Err, new(*extension.Error)) && !placeReported {
 			name := displayName(a)
-			found = append(found, x.finding(codeNotAttached, name, fmt.Errorf("entrypoints of %s: %w", name, a.Err)))
+			found = append(found, x.finding(codes.EntrypointsNotAttached, name, fmt.Errorf("entrypoints of %s: %w", name, a.Err)))
 			placeReported = true
 		}
 	}
@@ -100,7 +89,7 @@ func (x *Host) firstRefusal() reconcile.Findings {
 	var found reconcile.Findings
 	for place, reason := range x.refused.Range {
 		found = append(found, reconcile.Finding{
-			Code: codeNotAttached, Subject: place.(string),
+			Code: codes.EntrypointsNotAttached, Subject: place.(string),
 			Message: "-extensions: entrypoints are not attached: " + reason.(string),
 		})
 	}
@@ -130,7 +119,7 @@ func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 // restorePrograms pins the shared maps again, which the next agent would otherwise lose.
 func (x *Host) restorePrograms(ctx context.Context) error {
 	if err := x.keepPrograms(ctx); err != nil {
-		return x.finding(codePinsLost, x.opts.BPFDir, err)
+		return x.finding(codes.BPFPinsLost, x.opts.BPFDir, err)
 	}
 	return nil
 }
@@ -155,7 +144,7 @@ func (x *Host) lost(s extension.Status) reconcile.Findings {
 	}
 	err := fmt.Errorf("-extensions: the agent cannot repair the entrypoints of %s, and tries again: %w",
 		names, text.Flatten(places[0].Lost)[0])
-	return reconcile.Findings{x.finding(codeNotAttached, first, err)}
+	return reconcile.Findings{x.finding(codes.EntrypointsNotAttached, first, err)}
 }
 
 // bareLinks has the names of the pods' links that lacked entrypoints at the last check.
@@ -191,7 +180,7 @@ func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare ba
 		fault = "the agent's eBPF programs do not run for pods whose plugin has sent no notice"
 	}
 	return reconcile.Findings{{
-		Code: codePodsWithoutHooks, Subject: link,
+		Code: codes.PodsWithoutHooks, Subject: link,
 		Message: fmt.Sprintf("%s (%d, such as the pod at %s)", fault, len(before), link),
 		Fix:     "create these pods again",
 	}}
@@ -223,7 +212,7 @@ func (idle idleness) findings(s extension.Status, places []extension.Kind, now t
 			fix = "unless it waits for the first pod, " + fix
 		}
 		found = append(found, reconcile.Finding{
-			Code: codeExtensionIdle, Subject: e.Name, Fix: fix,
+			Code: codes.ExtensionIdle, Subject: e.Name, Fix: fix,
 			Message: fmt.Sprintf("extension %q has the policy Always, but does not hook anything at the places %s",
 				e.Name, text.Cell(places)),
 		})
@@ -261,7 +250,7 @@ func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 			fix = fmt.Sprint("give its TC filter a priority above ", filterPriority)
 		}
 		return reconcile.Findings{{
-			Code: codeProgramAhead, Subject: a.Context.Interface, Fix: fix,
+			Code: codes.BPFProgramAhead, Subject: a.Context.Interface, Fix: fix,
 			Message: fmt.Sprintf("-extensions: the program %s runs first on %s, and can skip hooks with the policy Always",
 				slices.Min(names), a.Context.Interface),
 		}}
@@ -280,7 +269,7 @@ func (x *Host) ownCgroup() reconcile.Findings {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: codeCgroupInvalid, Subject: x.opts.Cgroup,
+		Code: codes.ExtensionCgroupInvalid, Subject: x.opts.Cgroup,
 		Message: fmt.Sprintf("-extension-cgroup: %s is the agent's own cgroup, as in a private cgroup namespace, "+
 			"so the hooks miss the pods", x.opts.Cgroup),
 		Fix: "mount the node's /sys/fs/cgroup at another path, and name that",
@@ -297,7 +286,7 @@ func (x *Host) bandwidthConflict(conflist []byte) reconcile.Findings {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: codeBandwidthConflict, Subject: "-extension-points",
+		Code: codes.BandwidthPluginConflict, Subject: "-extension-points",
 		Message: "-extension-points: before Linux 6.6 the hooks of pods exclude the plugin bandwidth, " +
 			"so pods with a limit for egress do not start",
 		Fix: "use the plugin cnikit-bandwidth, or remove pod from -extension-points",

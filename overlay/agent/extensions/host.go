@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -34,7 +35,7 @@ func (s recordingSource) Run(ctx context.Context, deliver func([]extension.Exten
 	if err == nil || errors.As(err, new(reconcile.Finding)) {
 		return err
 	}
-	return s.x.finding(codeSourceFailed, s.x.opts.Source, err)
+	return s.x.finding(codes.ExtensionSourceFailed, s.x.opts.Source, err)
 }
 
 // neverRequired reports whether the agent has no programs for pods, and the flags exclude the policy Always.
@@ -124,9 +125,9 @@ func (x *Host) runHost(ctx context.Context, host *extension.Host) error {
 	}
 	err = fmt.Errorf("%s: %w", effect, err)
 	if !inBPFFS(x.opts.BPFDir) {
-		return x.finding(codeBPFFSMissing, x.opts.BPFDir, err)
+		return x.finding(codes.BPFFSMissing, x.opts.BPFDir, err)
 	}
-	return x.finding(codeUnavailable, extensionsPart, err)
+	return x.finding(codes.ExtensionsUnavailable, extensionsPart, err)
 }
 
 // answers asks for an attachment that never exists.

@@ -43,7 +43,8 @@ func (x *Host) Attachments() ([]attach.Status, error) {
 	return nil, nil
 }
 
-func (x *Host) blockers() []string {
+// awaited describes what a rollout must wait for.
+func (x *Host) awaited() []string {
 	if x.registered.Load() == nil {
 		return []string{"this agent has not received the list of extensions yet"}
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/internal/advice"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestAdviceForOperatorsKeepsTheCause(t *testing.T) {
@@ -33,7 +34,7 @@ func TestEachFailureIsOneFinding(t *testing.T) {
 	for _, f := range found {
 		got = append(got, [2]string{f.Code, f.Subject})
 	}
-	assert.Equal(t, [][2]string{{codeExtensionDown, "a"}, {codeExtensionRefused, "b"}, {codeNotAttached, "device"}}, got)
+	assert.Equal(t, [][2]string{{codes.ExtensionDown, "a"}, {codes.ExtensionRefused, "b"}, {codes.EntrypointsNotAttached, "device"}}, got)
 }
 
 func TestIdleExtensionOnANodeWithoutPods(t *testing.T) {
@@ -65,7 +66,7 @@ func TestBandwidthConflict(t *testing.T) {
 	x, chained := New(Options{Source: sourceDirectory}), []byte(`{"plugins": [{"type": "bridge"}, {"type": "bandwidth"}]}`)
 	assert.Empty(t, x.bandwidthConflict(chained))
 	x.lacksTCX.Store(true)
-	assert.Equal(t, codeBandwidthConflict, x.bandwidthConflict(chained)[0].Code)
+	assert.Equal(t, codes.BandwidthPluginConflict, x.bandwidthConflict(chained)[0].Code)
 	assert.Empty(t, x.bandwidthConflict([]byte(`{"plugins": [{"type": "bridge", "name": "bandwidth"}]}`)))
 	assert.Empty(t, x.bandwidthConflict(nil))
 	x.points = "device"

@@ -14,11 +14,13 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/flowtable"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -44,7 +46,7 @@ func Feature(o Options) agent.Feature {
 			switch {
 			case on && migration != nil && slices.Contains([]string{"beside", "bypass"}, migration.Value.String()):
 				// Replies may take flannel's routes. At the last step, which may stay set, none do.
-				off.Notes = func() []string { return []string{migrating} }
+				off.Findings = migrationNote
 			case on:
 				return start(n)
 			}
@@ -77,11 +79,13 @@ func start(n *agent.Node) (agent.Hooks, error) {
 		return agent.Hooks{}, err
 	}
 	f := &follower{n, keeper, make(chan struct{}, 1), host.Setting("kernel/osrelease")}
+	notes := &status.Poll{Read: f.notes, Changed: n.Refresh}
 	return agent.Hooks{
 		Targets: []reconcile.Target{keeper.Target()},
 		Run:     f.run,
 		Plan:    func(context.Context) error { return keeper.SetTopology(n.Topology()) },
-		Details: f.details, Notes: f.notes,
+		Details: f.details, Findings: notes.Findings,
+		OnStatus: func(agent.Status, *agent.Status) { notes.Check() },
 		OnChange: func(overlay.Change) { wait.Notify(f.changed) },
 	}, nil
 }
@@ -122,19 +126,25 @@ func (f *follower) details() any {
 	return details{Pods: s.Pods, Omitted: s.Omitted, Paused: s.Paused}
 }
 
-const migrating = "connections are not offloaded: the node is migrating from flannel"
+func migrationNote() reconcile.Findings {
+	return reconcile.Findings{{
+		Level: reconcile.Note, Code: codes.FlowtablePaused,
+		Message: "connections are not offloaded: the node is migrating from flannel",
+	}}
+}
 
-func (f *follower) notes() []string {
+func (f *follower) notes() reconcile.Findings {
 	s := f.keeper.Status()
-	notes := s.Findings().Strings()
-	if s.Unsupported != nil || s.Paused != "" {
-		return notes
+	if s.Unsupported != nil || s.Paused != "" || acceptsMissingDevices(f.release) {
+		return s.Findings()
 	}
-	if !acceptsMissingDevices(f.release) {
-		notes = append(notes, "before Linux 6.16, a host that saves the whole output of nft list ruleset boots without "+
-			"its firewall, because the flowtable names pod interfaces; leave its table out, see docs/run/use-the-flowtable.md")
-	}
-	return notes
+
+	return append(s.Findings(), reconcile.Finding{
+		Level: reconcile.Note, Code: codes.FlowtableInRuleset,
+		Message: "before Linux 6.16, a host that saves the whole output of nft list ruleset boots without its firewall, " +
+			"because the flowtable names pod interfaces",
+		Fix: "leave its table out, see docs/run/use-the-flowtable.md",
+	})
 }
 
 // acceptsMissingDevices reports whether a kernel release loads a flowtable whose devices do not exist.

@@ -30,6 +30,7 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
@@ -125,11 +126,6 @@ func (c *Cluster) Feature() agent.Feature {
 	}
 }
 
-const (
-	codeAdvertiseFailed = "advertise-failed"
-	codeWriteFailed     = "kube-write-failed"
-)
-
 type feature struct {
 	*Cluster
 	kind, types string
@@ -221,7 +217,8 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 	}
 	onWrite := func(subject string) func(error) {
 		return func(err error) {
-			if k.writes.Set(subject, text.Lines(codeWriteFailed, subject, text.Causes(err)...)) {
+			failures := text.Lines(codes.KubeWriteFailed, subject, text.Causes(err)...)
+			if k.writes.Set(subject, status.WithLevel(reconcile.Advisory, failures...)) {
 				k.node.Refresh()
 			}
 		}
@@ -253,14 +250,14 @@ func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 		}
 	}
 	if k.Events || k.Condition {
-		h.OnStatus, h.MinorFindings = k.report, k.writes.All
+		h.OnStatus, h.Findings = k.report, k.writes.All
 	}
 	return h, nil
 }
 
 func (k *feature) onAdvertiseError(err error) {
 	if err != nil {
-		err = reconcile.Finding{Code: codeAdvertiseFailed, Subject: k.name, Message: err.Error()}
+		err = reconcile.Finding{Code: codes.AdvertiseFailed, Subject: k.name, Message: err.Error()}
 	}
 	k.node.Warn("advertise", err)
 }
@@ -319,7 +316,7 @@ func (k *feature) eventsOf(s agent.Status) (events []overlaykube.Event) {
 		}
 	}
 	for _, f := range s.Findings {
-		if f.Code != codeWriteFailed { // an outage would add an Event for each failed write
+		if f.Code != codes.KubeWriteFailed { // an outage would add an Event for each failed write
 			add(reasonWarning, f.Error())
 		}
 	}

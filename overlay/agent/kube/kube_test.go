@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"k8s.io/client-go/rest"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	overlaykube "github.com/cnikit/cnikit/overlay/kube"
@@ -22,7 +23,7 @@ func TestEventsConcernOnlyTheOwnNode(t *testing.T) {
 		{Node: "a", Warning: true, Reason: reasonProblem, Message: "own"},
 		{Node: "a", Warning: true, Reason: reasonWarning, Message: "firewall"},
 	}, k.eventsOf(agent.Status{
-		Reason: "reason", Findings: reconcile.Findings{{Message: "firewall"}, {Code: codeWriteFailed}},
+		Reason: "reason", Findings: reconcile.Findings{{Message: "firewall"}, {Code: codes.KubeWriteFailed}},
 		Problems: []overlay.Problem{{Node: "a", Message: "own"}, {Node: "b", Other: "a", Message: "other"}},
 	}))
 }

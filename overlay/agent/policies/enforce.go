@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
@@ -19,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/policy"
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // These are the times for which an ADD waits for the rules of its pod.
@@ -71,16 +74,20 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 		}
 	}
 	p.gate = newGate(n, p.enforcer, o)
+
+	blockers := &status.Poll{Read: p.blockers, Changed: n.Refresh}
 	return agent.Hooks{
 		Targets: p.enforcer.Targets(), Run: p.run, Plan: p.plan,
 		Files:    map[string]func(){remote.GatePath(p.gate.socket): p.gate.trigger},
 		PodAdded: p.podAdded, PodRemoved: p.podRemoved,
-		Findings: p.findings, MinorFindings: p.minorFindings, Blockers: p.blockers,
+		Findings:     func() reconcile.Findings { return slices.Concat(p.faults(), blockers.Findings(), o.auditNotes()) },
 		PrivatePages: explainPages(p), Tables: p.isolatedPods,
 		Optional: func() bool { return p.gated() && p.gate.idle() },
-		OnStatus: func(agent.Status, *agent.Status) { wait.Notify(p.gate.reported) },
+		OnStatus: func(agent.Status, *agent.Status) {
+			blockers.Check()
+			wait.Notify(p.gate.reported)
+		},
 		OnChange: func(overlay.Change) { wait.Notify(p.topologyChanged) },
-		Notes:    o.auditNotes,
 		Metrics: append(denialMetrics(p.enforcer, o), agent.Metric{
 			Name: "cnikit_policy_listed", Read: p.readListed,
 			Help: "Whether the lists of Pods, Namespaces and NetworkPolicies that the rules need are complete.",
@@ -163,9 +170,9 @@ func (p *policies) run(ctx context.Context) error {
 // publish announces the addresses of starting pods to the policies of other nodes. Its faults never fail an ADD.
 func (p *policies) publish(ctx context.Context) error {
 	if p.publisher != nil {
-		warn := func(err error) { p.node.Warn("publisher", withCode(codeNotPublished, err)) }
+		warn := func(err error) { p.node.Warn("publisher", withCode(codes.PodIPNotPublished, err)) }
 		status.Retry(ctx, "publisher", status.SlowRetry, warn, func(ctx context.Context) error {
-			return p.publisher.Run(ctx, func(err error) { p.node.Warn("publish", withCode(codeNotPublished, err)) })
+			return p.publisher.Run(ctx, func(err error) { p.node.Warn("publish", withCode(codes.PodIPNotPublished, err)) })
 		})
 	}
 	<-ctx.Done()

@@ -9,22 +9,12 @@ import (
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
-)
-
-// These are the codes of findings. Package policy has further ones.
-const (
-	codeSourceError  = "policy-source-error"
-	codeNotWritten   = "policy-rules-not-written"
-	codeIPVS         = "kube-proxy-ipvs"
-	codeNoNotices    = "plugin-without-notices"
-	codeGateError    = "policy-gate-error"
-	codeAntiSpoofing = "anti-spoofing-failed"
-	codeSpoofing     = "spoofed-packets"
-	codeNotPublished = "pod-ip-not-published"
 )
 
 // withCode turns each of the joined errors into a finding. It returns nil for nil.
@@ -36,43 +26,38 @@ func withCode(code string, err error) error {
 	return errors.Join(found...)
 }
 
-func (p *policies) findings() reconcile.Findings {
+// faults reads the host, also on behalf of blockers, which runs too often for that.
+func (p *policies) faults() reconcile.Findings {
 	p.unfiltered = !host.HasBridgeNetfilter() && conflist.KeysOf(p.node.Conflist())[0].Bridge != ""
-	faults, _ := splitProblems(p.enforcer.Problems())
-	return slices.Concat(p.enforcementGaps(), p.pluginFindings(), faults)
+
+	// Any tenant can spoof, so that must not fail the check of a node.
+	spoofing := status.WithLevel(reconcile.Advisory, p.gate.spoofingFindings()...)
+	return slices.Concat(p.enforcementGaps(), p.pluginFindings(), problemFindings(p.enforcer.Problems()), spoofing)
 }
 
-// minorFindings includes spoofing, because any tenant can cause it: it must not fail the check of a node.
-func (p *policies) minorFindings() reconcile.Findings {
-	_, missingModules := splitProblems(p.enforcer.Problems())
-	return slices.Concat(missingModules, p.gate.spoofingFindings())
-}
-
-// splitProblems sets apart the missing kernel modules for counters and log. Policies hold without them.
-func splitProblems(problems []error) (faults, missingModules reconcile.Findings) {
+// problemFindings converts the enforcer's problems. A missing kernel module for counters or logging is only an
+// advisory, because policies hold without it.
+func problemFindings(problems []error) (found reconcile.Findings) {
 	for _, err := range problems {
 		f := reconcile.Finding{Message: err.Error()}
 		errors.As(err, &f)
 		if errors.Is(err, errors.ErrUnsupported) {
-			missingModules = append(missingModules, f)
-		} else {
-			faults = append(faults, f)
+			f.Level = reconcile.Advisory
 		}
+		found = append(found, f)
 	}
-	return faults, missingModules
+	return found
 }
 
 // enforcementGaps returns the reasons why a packet may get another verdict than the desired rules give it.
 func (p *policies) enforcementGaps() (found reconcile.Findings) {
 	for _, cause := range text.Causes(noted(&p.sourceErr), noted(&p.peersErr)) {
-		found = append(found, reconcile.Finding{Code: codeSourceError, Message: outdated + cause})
+		found = append(found, reconcile.Finding{Code: codes.PolicySourceError, Message: outdated + cause})
 	}
-	if err := p.writeFailure(); err != nil {
-		found = append(found, reconcile.Finding{Code: codeNotWritten, Message: outdated + err.Error()})
-	}
+	found = append(found, p.writeFindings()...)
 	if link, err := host.Link("kube-ipvs0"); err == nil {
 		found = append(found, reconcile.Finding{
-			Code: codeIPVS, Subject: link.Name,
+			Code: codes.KubeProxyIPVS, Subject: link.Name,
 			Message: "connections through Services bypass the NetworkPolicies of this node, because kube-proxy uses IPVS",
 			Fix:     "use its mode nftables or iptables",
 		})
@@ -86,7 +71,7 @@ func (p *policies) pluginFindings() reconcile.Findings {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code:    codeNoNotices,
+		Code:    codes.PluginWithoutNotices,
 		Message: "new pods are not isolated until the kubelet reports their addresses",
 		Fix:     `add {"type": "` + conflist.NoticesType + `"} behind the first plugin of the conflist's template`,
 	}}
@@ -97,7 +82,7 @@ func (p *policies) pluginFindings() reconcile.Findings {
 const watchGrace = 5 * time.Second
 
 // blockers ignores the errors of the source once it has worked.
-func (p *policies) blockers() []string {
+func (p *policies) blockers() reconcile.Findings {
 	sourceErr := errors.Join(noted(&p.sourceErr), noted(&p.peersErr))
 	switch {
 	case apierrors.IsForbidden(sourceErr) && time.Since(p.listedAt) < watchGrace:
@@ -108,22 +93,23 @@ func (p *policies) blockers() []string {
 	switch {
 	case p.listedAt.IsZero():
 		const reason = "this agent has not received the NetworkPolicies and their Pods yet"
-		return []string{strings.Join(append([]string{reason}, text.Causes(sourceErr)...), ": ")}
+		return reconcile.Findings{{
+			Level: reconcile.Blocker, Code: codes.RolloutBlocked, Subject: "policies",
+			Message: strings.Join(append([]string{reason}, text.Causes(sourceErr)...), ": "),
+		}}
 	case !p.gate.hasPolicies():
 		return nil
 	case p.unfiltered:
-		return []string{host.BridgeNetfilterFinding().Error()}
+		return status.WithLevel(reconcile.Blocker, host.BridgeNetfilterFinding())
 	}
-	if err := p.writeFailure(); err != nil {
-		return []string{outdated + err.Error()}
-	}
-	return nil
+	return status.WithLevel(reconcile.Blocker, p.writeFindings()...)
 }
 
-func (p *policies) writeFailure() error {
+// writeFindings returns a warning if the kernel refuses the current rules.
+func (p *policies) writeFindings() reconcile.Findings {
 	for _, t := range p.node.Engine().Targets {
 		if t.Name == p.enforcer.Targets()[0].Name() && len(t.Failing) > 0 {
-			return t.Failing[0].Err
+			return text.Lines(codes.PolicyRulesNotWritten, "", outdated+t.Failing[0].Err.Error())
 		}
 	}
 	return nil

@@ -10,9 +10,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-func TestMissingCountersAreOnlyAMinorFinding(t *testing.T) {
+func TestMissingCountersAreOnlyAnAdvisory(t *testing.T) {
 	invalid, uncounted := reconcile.Finding{Code: "invalid"}, reconcile.Finding{Code: "uncounted"}
-	faults, missingModules := splitProblems([]error{invalid, fmt.Errorf("%w: %w", uncounted, errors.ErrUnsupported)})
-	require.Equal(t, reconcile.Findings{invalid}, faults)
-	require.Equal(t, reconcile.Findings{uncounted}, missingModules)
+	found := problemFindings([]error{invalid, fmt.Errorf("%w: %w", uncounted, errors.ErrUnsupported)})
+	require.Equal(t, reconcile.Findings{invalid, {Level: reconcile.Advisory, Code: "uncounted"}}, found)
 }

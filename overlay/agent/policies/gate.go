@@ -16,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent"
@@ -177,8 +178,8 @@ func (g *gate) sync(ctx context.Context, full bool) (healthy bool) {
 	g.mu.Unlock()
 
 	stateErr := errors.Join(fileErr, podsErr, shutErr, saveErr)
-	g.node.Warn("gate", withCode(codeGateError, stateErr))
-	g.node.Warn("guard", withCode(codeAntiSpoofing, guardErr))
+	g.node.Warn("gate", withCode(codes.PolicyGateError, stateErr))
+	g.node.Warn("guard", withCode(codes.AntiSpoofingFailed, guardErr))
 	idle := g.idle()
 	if g.wasIdle.Swap(idle) != idle { // the conflist and the findings depend on it
 		g.node.Refresh()

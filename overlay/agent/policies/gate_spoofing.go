@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -48,7 +49,7 @@ func (g *gate) findSpoofing() (found reconcile.Findings) {
 		}
 		name := pod.describe(link)
 		found = append(found, reconcile.Finding{
-			Code: codeSpoofing, Subject: name,
+			Code: codes.SpoofedPackets, Subject: name,
 			Message: "the pod " + name + " sends packets for addresses or VLANs that are not its own, and these " + outcome,
 			Fix: "if it is a router that may bypass all policies, such as a VPN gateway, " +
 				"add its namespace to -network-policy-routers (with cnikit's chart: policyRouters)",

@@ -29,6 +29,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
@@ -37,6 +38,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/policy"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // Options are the defaults of the flags in the comments.
@@ -193,15 +195,18 @@ func (o Options) audited() []string {
 	return slices.Compact(slices.Sorted(slices.Values(o.Audit.Namespaces)))
 }
 
-func (o Options) auditNotes() []string {
+func (o Options) auditNotes() reconcile.Findings {
+	note := reconcile.Finding{Level: reconcile.Note, Code: codes.PolicyAudit}
 	switch {
 	case o.Audit.All:
-		return []string{"audit mode: no policy is enforced; denied packets are counted and logged, and pass"}
+		note.Message = "audit mode: no policy is enforced; denied packets are counted and logged, and pass"
 	case o.audits():
-		return []string{"audit mode: denied packets are counted and logged, and pass, for the pods of the namespaces " +
-			strings.Join(o.audited(), ", ")}
+		note.Message = "audit mode: denied packets are counted and logged, and pass, for the pods of the namespaces " +
+			strings.Join(o.audited(), ", ")
+	default:
+		return nil
 	}
-	return nil
+	return reconcile.Findings{note}
 }
 
 // denialMetrics avoids the label namespace, which Prometheus usually has for the namespace of the agent's pod.

@@ -11,13 +11,12 @@ import (
 	"net/http"
 	"sync"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/metrics"
 	"github.com/cnikit/cnikit/reconcile"
 )
-
-const codeInvalidMetric = "invalid-metric"
 
 // Feature returns the feature, which also exports the given collectors.
 func Feature(collectors ...metrics.Collector) agent.Feature {
@@ -66,7 +65,7 @@ func collector(n *agent.Node, m agent.Metric) metrics.Collector {
 		m.Read(func(value float64, labels ...string) {
 			if len(labels) != len(m.Labels) {
 				n.Warn(m.Name, reconcile.Finding{
-					Code: codeInvalidMetric, Subject: m.Name,
+					Code: codes.InvalidMetric, Subject: m.Name,
 					Message: fmt.Sprintf("metric %s: a sample does not have one value for each of the labels %q", m.Name, m.Labels),
 				})
 				return
@@ -83,7 +82,7 @@ func serve(n *agent.Node, all []metrics.Collector) (page http.Handler) {
 	for _, c := range all {
 		next, err := metrics.Handler(append(valid, c)...)
 		if err != nil {
-			faults = errors.Join(faults, reconcile.Finding{Code: codeInvalidMetric, Message: err.Error()})
+			faults = errors.Join(faults, reconcile.Finding{Code: codes.InvalidMetric, Message: err.Error()})
 			continue
 		}
 		page, valid = next, append(valid, c)

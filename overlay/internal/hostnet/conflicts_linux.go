@@ -11,6 +11,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/reconcile"
@@ -59,14 +60,14 @@ func addConflict(all []conflict, c conflict) []conflict {
 }
 
 func (c conflict) finding(conn Reader, pods *PodIndex) reconcile.Finding {
-	code, fix := CodeConflictingRoute, "assign the node another Pod CIDR"
+	code, fix := codes.ConflictingRoute, "assign the node another Pod CIDR"
 	switch {
 	case c.route.Table != unix.RT_TABLE_MAIN:
-		code = CodePolicyRoute
+		code = codes.PolicyRoute
 		fix = fmt.Sprintf("have the main table asked first for the cluster's whole pod range; for that node alone, "+
 			`"ip rule add to %v lookup main priority %d" does it`, c.cidr, max(c.rule-1, 1))
 	case c.route.Dst == c.cidr && c.route.Gateway.IsValid():
-		code = CodeDuplicateRoute
+		code = codes.DuplicateRoute
 	}
 	route := describeRoute(conn, c.route)
 	if c.more > 0 {

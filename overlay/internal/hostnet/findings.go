@@ -5,27 +5,14 @@ import (
 	"net/netip"
 	"strconv"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/reconcile"
-)
-
-// These are the codes of findings. The subject of the first three is the destination of the route.
-const (
-	CodeConflictingRoute = "conflicting-route"
-	CodeDuplicateRoute   = "duplicate-route" // of the main table, through a gateway, to exactly a Pod CIDR
-	CodePolicyRoute      = "policy-route"    // of another table, which a routing rule selects
-
-	CodeUnderlayAddress = "underlay-address"
-	CodeUnderlayDown    = "underlay-down"
-	CodeMTU             = "mtu-too-large"
-	CodeStrictRPFilter  = "strict-rp-filter"
-	CodeDeviceTaken     = "device-taken"
-	CodePortTaken       = "port-taken"
 )
 
 // RouteTaken reports a foreign route that a write would replace.
 func RouteTaken(dst netip.Prefix, metric int) error {
 	return reconcile.Finding{
-		Code: CodeDuplicateRoute, Subject: dst.String(),
+		Code: codes.DuplicateRoute, Subject: dst.String(),
 		Message: fmt.Sprintf("route to %v: a route that is not ours has this destination and metric %d", dst, metric),
 		Fix:     "remove it, or give it another metric",
 	}
@@ -33,7 +20,7 @@ func RouteTaken(dst netip.Prefix, metric int) error {
 
 // DuplicateRoute returns the Pod CIDR if f reports another network's route to it, else the zero prefix.
 func DuplicateRoute(f reconcile.Finding) netip.Prefix {
-	if f.Code != CodeDuplicateRoute {
+	if f.Code != codes.DuplicateRoute {
 		return netip.Prefix{}
 	}
 	cidr, _ := netip.ParsePrefix(f.Subject) // zero after an error
@@ -78,7 +65,7 @@ func (o Obstacle) Finding() reconcile.Finding {
 // NoUnderlay reports that no link has the node's address.
 func NoUnderlay(own netip.Addr) Obstacle {
 	return Obstacle{
-		Code: CodeUnderlayAddress, Subject: own.String(), Key: "underlay", Value: own,
+		Code: codes.UnderlayAddress, Subject: own.String(), Key: "underlay", Value: own,
 		Reason: "no link of this node has the address",
 		Fix: "give the node the address that the other nodes use for it, or correct the node's record; " +
 			"behind NAT it needs the private address of this host, too",
@@ -88,7 +75,7 @@ func NoUnderlay(own netip.Addr) Obstacle {
 // MTUTooLarge reports a configured MTU that does not fit into the MTU of a link.
 func MTUTooLarge(mtu int, link string, linkMTU, overhead int) Obstacle {
 	return Obstacle{
-		Code: CodeMTU, Subject: link, Key: "mtu", Value: mtu,
+		Code: codes.MTUTooLarge, Subject: link, Key: "mtu", Value: mtu,
 		Reason: fmt.Sprintf("the underlay %s has an MTU of %d and the tunnel adds %d", link, linkMTU, overhead),
 		Fix:    fmt.Sprintf("use at most %d, or 0 to follow the underlay", InnerMTU(linkMTU, overhead)),
 	}
@@ -97,7 +84,7 @@ func MTUTooLarge(mtu int, link string, linkMTU, overhead int) Obstacle {
 // NameTaken reports a foreign link of some kind that has the name of the device.
 func NameTaken(name, kind string) Obstacle {
 	return Obstacle{
-		Code: CodeDeviceTaken, Subject: name, Key: "device", Value: name,
+		Code: codes.DeviceTaken, Subject: name, Key: "device", Value: name,
 		Reason: fmt.Sprintf("a %s link that is not ours has the name", kind),
 		Fix:    "remove or rename it, or use another name",
 	}
@@ -106,7 +93,7 @@ func NameTaken(name, kind string) Obstacle {
 // PortTaken reports another user of the tunnel's UDP port.
 func PortTaken(port int, user, fix string) Obstacle {
 	return Obstacle{
-		Code: CodePortTaken, Subject: strconv.Itoa(port), Key: "port", Value: port,
+		Code: codes.PortTaken, Subject: strconv.Itoa(port), Key: "port", Value: port,
 		Reason: "UDP port taken by " + user, Fix: fix,
 	}
 }

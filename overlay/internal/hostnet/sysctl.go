@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
@@ -145,7 +146,7 @@ func FiltersStrictly(conn SysctlConn, link string) (bool, error) {
 func StrictFilter(link, lost string) reconcile.Finding {
 	name := strings.ReplaceAll(link, ".", "/") // as sysctl(8) writes it
 	return reconcile.Finding{
-		Code: CodeStrictRPFilter, Subject: link,
+		Code: codes.StrictRPFilter, Subject: link,
 		Message: fmt.Sprintf("%s: its reverse path filter is strict and drops %s", link, lost),
 		Fix:     fmt.Sprintf("set sysctl net.ipv4.conf.%s.rp_filter=%s", name, rpLoose),
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/reconcile"
@@ -132,7 +133,7 @@ func DownLinks(uplinks ...Uplink) (found reconcile.Findings) {
 			continue
 		}
 		found = append(found, reconcile.Finding{
-			Code: CodeUnderlayDown, Subject: l.Name,
+			Code: codes.UnderlayDown, Subject: l.Name,
 			Message: fmt.Sprintf("%s: %s to the other nodes %s", l.Name, which, state), Fix: fix,
 		})
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 
-	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -149,13 +149,13 @@ func TestOtherVersionsDoNotOpen(t *testing.T) {
 		c.put(apiDefinition("True", "v9"))
 		s := c.startTiered(Options{})
 		require.Equal(c, "not listed", s.policies.String())
-		requireCode(c, s.err, codeCRDVersion, clusterPlural)
+		requireCode(c, s.err, codes.CRDVersion, clusterPlural)
 
 		c.put(apiDefinition("True", "v1alpha2"))
 		require.Equal(c, "p", s.policies.String())
 		require.NoError(c, s.err)
 
-		for version, want := range map[string]string{"v9": codeCRDVersion, "v1beta1": kubewatch.CodeNotFound} {
+		for version, want := range map[string]string{"v9": codes.CRDVersion, "v1beta1": codes.APINotFound} {
 			c.put(apiDefinition("True", version))
 			c.pass(time.Minute)
 			require.Equal(c, "p", s.policies.String())

@@ -13,6 +13,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/policy"
@@ -23,8 +24,6 @@ const (
 	clusterGroup   = "policy.networking.k8s.io"
 	clusterPlural  = "clusternetworkpolicies"
 	definitionName = clusterPlural + "." + clusterGroup
-
-	codeCRDVersion = "crd-version"
 
 	guessPause = 5 * time.Second // at least, between two searches at a server that lacks the API for CRDs
 )
@@ -142,7 +141,7 @@ func (j *join) watchServedAPI(ctx context.Context, o servedAPI) {
 		j.watchVersion(ctx, o.version, func(error) bool { return false })
 	case o.unknown != "":
 		j.run.report(clusterPlural, kubewatch.Failure{Cause: o.unknown, Err: reconcile.Finding{
-			Code: codeCRDVersion, Subject: clusterPlural,
+			Code: codes.CRDVersion, Subject: clusterPlural,
 			Message: fmt.Sprintf("watch %s: the CRD serves the versions %s", clusterPlural, o.unknown),
 			Fix:     fmt.Sprintf("let it serve one of %v, or upgrade this program", clusterVersions()),
 		}})

@@ -17,7 +17,7 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 
-	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
@@ -135,7 +135,7 @@ func TestPodsWaitForTheInformerOfPolicies(t *testing.T) {
 		w := c.watch(nil, Options{Node: "a", Informers: i})
 		c.pass(time.Minute)
 		require.Nil(c, c.pods)
-		requireCode(c, *w.err.Load(), kubewatch.CodeLate, policies)
+		requireCode(c, *w.err.Load(), codes.APIListLate, policies)
 		c.inform(i.NetworkPolicies)
 		c.pass(5 * time.Second)
 		c.has("db@a")

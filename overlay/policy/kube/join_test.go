@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"k8s.io/client-go/rest"
 
-	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
@@ -121,7 +121,7 @@ func TestErrorsOfPeersGoToOnErrorByDefault(t *testing.T) {
 		c.hold(allPods, true)
 		c.put(apiPolicy("shop", fromPods))
 		c.pass(time.Minute)
-		requireCode(c, last, kubewatch.CodeLate, allPods)
+		requireCode(c, last, codes.APIListLate, allPods)
 		c.put(apiPolicy("shop", denyAll))
 		c.pass(linger)
 		require.NoError(c, last)

@@ -37,17 +37,6 @@ const (
 	LoopbackType  = "loopback"
 )
 
-// The codes of the findings about conflist and executables.
-const (
-	codeInvalid          = "invalid-conflist"
-	codePrecedence       = "conflist-precedence"
-	CodePluginMissing    = "plugin-missing"
-	codeLoopbackMissing  = "loopback-missing"
-	codeHostPortsIgnored = "host-ports-ignored"
-	codeBandwidthIgnored = "bandwidth-ignored"
-	codeRangeFull        = "ip-range-full"
-)
-
 // Settings describe the conflist and the executables. Call [Settings.Load] before other methods.
 type Settings struct {
 	Program string // names the records of executables

@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/loopback"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -214,7 +215,7 @@ func (s Settings) missingPlugins(present File) reconcile.Findings {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: CodePluginMissing, Subject: s.Path(),
+		Code: codes.PluginMissing, Subject: s.Path(),
 		Message: fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached",
 			s.Path(), strings.Join(missing, ", "), s.BinDir),
 		Fix: "put the missing plugins there",
@@ -391,7 +392,7 @@ func (s Settings) MissingLoopback() reconcile.Findings {
 // LacksLoopback returns the finding for directories without the plugin.
 func (s Settings) LacksLoopback(dirs []string) reconcile.Finding {
 	return reconcile.Finding{
-		Code: codeLoopbackMissing, Subject: LoopbackType,
+		Code: codes.LoopbackMissing, Subject: LoopbackType,
 		Message: text.Cell(dirs) + " lacks an executable plugin loopback, without which containerd cannot start pods",
 		Fix:     "run " + s.Program + " install, or install the reference plugins",
 	}

@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -126,7 +127,7 @@ func (s Settings) Precedence() reconcile.Findings {
 		if isNetworkFile(e) {
 			path := filepath.Join(s.Dir, e.Name())
 			return reconcile.Findings{{
-				Code: codePrecedence, Subject: path,
+				Code: codes.ConflistPrecedence, Subject: path,
 				Message: fmt.Sprintf("%s: comes before %s, and a runtime takes the first file by name, "+
 					"so that pods are not in network %q", path, s.Name, s.Network),
 				Fix: "remove it, or give ours a name that comes before it (-conflist)",

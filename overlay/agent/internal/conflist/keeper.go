@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
@@ -172,7 +173,7 @@ func (k *Keeper) present(podCIDRs []netip.Prefix, err error) ([]byte, error) {
 
 // Invalid returns the errors of a template, or of [Keeper.Make], as findings.
 func (s Settings) Invalid(err error) reconcile.Findings {
-	return text.Findings(codeInvalid, s.Path(), err)
+	return text.Findings(codes.InvalidConflist, s.Path(), err)
 }
 
 // Set makes a conflist the desired one.
@@ -253,7 +254,7 @@ func (k *Keeper) fullRanges(ctx context.Context, present File) reconcile.Finding
 	switch err := plugin.CheckFree(ctx, present.Text); {
 	case errors.As(err, &full):
 		k.full = reconcile.Findings{{
-			Code: codeRangeFull, Subject: fmt.Sprint(full.Ranges),
+			Code: codes.IPRangeFull, Subject: fmt.Sprint(full.Ranges),
 			Message: fmt.Sprintf("%s: all addresses of pods are taken, so that new pods wait for one", full.Ranges),
 			Fix:     "delete pods, look for stale leases in " + k.DataDir + ", or give the node a larger Pod CIDR",
 		}}

@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -272,7 +273,7 @@ func (s Settings) noPortmap() error {
 	}
 	if name := s.typeOf(portmapType); !slices.Contains(s.bundled, name) && !host.HasPlugin("/", dirs, name) {
 		return reconcile.Finding{
-			Code: codeHostPortsIgnored, Message: text.Cell(dirs) + " lacks " + name, Fix: "put it there",
+			Code: codes.HostPortsIgnored, Message: text.Cell(dirs) + " lacks " + name, Fix: "put it there",
 		}
 	}
 	return s.portsRefused()
@@ -302,7 +303,7 @@ func (s Settings) IgnoredPorts() error {
 
 // PortFindings returns the result of [Settings.IgnoredPorts] as findings.
 func PortFindings(err error) reconcile.Findings {
-	return text.Findings(codeHostPortsIgnored, "hostPort", err)
+	return text.Findings(codes.HostPortsIgnored, "hostPort", err)
 }
 
 // withBandwidth appends the plugin for bandwidth limits if the settings ask for it, unless a plugin of the conflist
@@ -337,7 +338,7 @@ func (s Settings) ignoredLimits() reconcile.Findings {
 		return nil
 	}
 	return reconcile.Findings{{
-		Code: codeBandwidthIgnored, Subject: name,
+		Code: codes.BandwidthIgnored, Subject: name,
 		Message: fmt.Sprintf("the bandwidth annotations of pods are ignored: %s lacks %s", text.Cell(dirs), name),
 		Fix:     "put it there",
 	}}

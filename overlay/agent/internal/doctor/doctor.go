@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
@@ -24,23 +25,6 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// The codes of the findings that only the command check has.
-const (
-	CodeSkipped           = "check-skipped"
-	CodeKernelUnsupported = "kernel-unsupported"
-	codePeerUnreachable   = "peer-unreachable"
-	codeTunnelBlocked     = "tunnel-blocked"
-	codeNarrowPath        = "narrow-path"
-	codePermissionDenied  = "permission-denied"
-	codeSysctlReadOnly    = "sysctl-read-only"
-	codeRuntimeDirectory  = "runtime-directory"
-	codePrivateMount      = "private-netns-mount"
-	codeOtherCNI          = "other-cni"
-	codeBehindNAT         = "behind-nat"
-	codeFlannelPresent    = "flannel-present"
-	codeFlannelPending    = "flannel-pending"
-)
-
 // A Doctor runs checks and prints a line for each cause.
 type Doctor struct {
 	Report
@@ -49,12 +33,15 @@ type Doctor struct {
 	Out               io.Writer
 	ProcSys, HostRoot string
 
+	// OfAgent has the findings of the running agent, so that a result can name the same level as its status.
+	OfAgent reconcile.Findings
+
 	observed *flannelState // nil: not read yet
 }
 
 // Permissions checks capabilities and directories, and reports whether this process may configure the network.
 func (d *Doctor) Permissions() bool {
-	unprivileged := text.Findings(codePermissionDenied, "", host.CheckPrivileges())
+	unprivileged := text.Findings(codes.PermissionDenied, "", host.CheckPrivileges())
 	d.Check("rights", "may configure the network and write its files", slices.Concat(unprivileged, d.directories())...)
 	return unprivileged == nil
 }
@@ -74,7 +61,7 @@ func (d *Doctor) directories() (found reconcile.Findings) {
 		}
 		if err := host.Writable(dir + "/"); err != nil {
 			found = append(found, reconcile.Finding{
-				Code: codePermissionDenied, Subject: dir, Message: fmt.Sprintf("-%s: cannot write to %s: %v", one.flag, dir, err),
+				Code: codes.PermissionDenied, Subject: dir, Message: fmt.Sprintf("-%s: cannot write to %s: %v", one.flag, dir, err),
 				Fix: "make it a writable directory, or name another one",
 			})
 		}
@@ -95,7 +82,7 @@ func (d *Doctor) LinkKinds(deviceKind string) {
 	for _, kind := range kinds {
 		if err := netif.CheckKind(kind); err != nil {
 			faults = append(faults, reconcile.Finding{
-				Code: CodeKernelUnsupported, Subject: kind, Message: fmt.Sprintf("cannot create a %s interface: %v", kind, err),
+				Code: codes.KernelUnsupported, Subject: kind, Message: fmt.Sprintf("cannot create a %s interface: %v", kind, err),
 				Fix: "run modprobe " + kind + ", or install the extra modules of this kernel",
 			})
 		}
@@ -121,7 +108,7 @@ func (d *Doctor) Nodes(ctx context.Context, own string, t overlay.Topology, faul
 	}
 	d.Check("nodes", good, faults...)
 	if t.Self != nil && t.Self.Public.IsValid() {
-		d.Notef("nodes", codeBehindNAT,
+		d.Notef("nodes", codes.BehindNAT,
 			"this host does not have the node's address %v, so NAT must translate it to %v and back",
 			t.Self.Public, t.Self.Underlay)
 	}
@@ -147,7 +134,7 @@ func (d *Doctor) Sysctls(plan reconcile.Plan, newLinks []string, forwards bool) 
 			}
 			if err := host.Writable(filepath.Join(d.ProcSys, c.Key)); err != nil {
 				faults = append(faults, reconcile.Finding{
-					Code: codeSysctlReadOnly, Subject: c.Key, Message: fmt.Sprintf("cannot set %s: %v", c.Text, err),
+					Code: codes.SysctlReadOnly, Subject: c.Key, Message: fmt.Sprintf("cannot set %s: %v", c.Text, err),
 					Fix: "set it on the host, or mount the host's /proc/sys/net writable in the agent's container",
 				})
 			}
@@ -178,13 +165,13 @@ func (d *Doctor) Host() {
 func (d *Doctor) runtime() {
 	c := host.FindRuntime(d.HostRoot)
 	if c.File == "" {
-		d.Notef("runtime", CodeSkipped,
+		d.Notef("runtime", codes.CheckSkipped,
 			"its directories are not checked, because %s lacks a configuration of containerd or CRI-O; "+
 				"run this on the host, or give -host-root", d.HostRoot)
 		return
 	}
 	if c.Doubt != nil {
-		d.Notef("runtime", CodeSkipped, "its directories are not checked, because they are uncertain: %v", c.Doubt)
+		d.Notef("runtime", codes.CheckSkipped, "its directories are not checked, because they are uncertain: %v", c.Doubt)
 		return
 	}
 	differs := func(flag, ours string, theirs []string) reconcile.Findings {
@@ -193,7 +180,7 @@ func (d *Doctor) runtime() {
 			return nil
 		}
 		return reconcile.Findings{{
-			Code: codeRuntimeDirectory, Subject: flag,
+			Code: codes.RuntimeDirectory, Subject: flag,
 			Message: fmt.Sprintf("%s=%s: the runtime uses %s (%s)", flag, ours, text.Cell(theirs), c.File),
 			Fix:     "put that into the flag, or into hostPath of the volume",
 		}}
@@ -212,7 +199,7 @@ func (d *Doctor) runtime() {
 func (d *Doctor) plugins() {
 	files := d.Files
 	d.Fail("plugins", files.MissingPlugins()...)
-	d.Fail("plugins", text.Findings(conflist.CodePluginMissing, files.From, files.CheckExecutables())...)
+	d.Fail("plugins", text.Findings(codes.PluginMissing, files.From, files.CheckExecutables())...)
 	d.Fail("plugins", files.Invalid(files.BadTemplate)...)
 	if host.FindRuntime(d.HostRoot).File == "" { // otherwise the check of the runtime has the result
 		d.Fail("plugins", files.MissingLoopback()...)
@@ -231,7 +218,7 @@ func (d *Doctor) namespaces() {
 	const dir = "/var/run/netns"
 	if m := host.MountOf(dir); m.Kind != "" && !m.Propagates {
 		d.Note("mounts", reconcile.Finding{
-			Code: codePrivateMount, Subject: dir,
+			Code: codes.PrivateNetNSMount, Subject: dir,
 			Message: dir + " is not on a shared mount, so an agent in a container sees only the namespaces of pods that are " +
 				"older than it: GC and CHECK skip later pods, and these keep their MTU when the network's changes",
 			Fix: "run mount --make-rshared /run on each node, and mount the directory with the propagation HostToContainer " +
@@ -251,7 +238,7 @@ func (d *Doctor) leftovers() {
 	for _, link := range links {
 		if owner := owners[link.Name]; owner != "" && link.Name != d.Files.Bridge && link.Name != d.Files.Device {
 			d.Note("other CNIs", reconcile.Finding{
-				Code: codeOtherCNI, Subject: link.Name,
+				Code: codes.OtherCNI, Subject: link.Name,
 				Message: fmt.Sprintf("%s is an interface of %s, whose routes and rules may remain too", link.Name, owner),
 				Fix:     "uninstall it, then drain and reboot each node, see " + flannel.Page,
 			})
@@ -272,17 +259,17 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 		return nil
 	}
 	if !agent.Ready {
-		d.Notef("peers", CodeSkipped,
+		d.Notef("peers", codes.CheckSkipped,
 			"are not pinged, so a firewall that drops %s is not found; run this again when the agent is ready",
 			probe.Packets(backend))
 		return nil
 	}
 	if d.observed != nil && d.observed.Leading > 0 {
-		d.Notef("peers", CodeSkipped, "are not pinged, because the packets would take the routes of flannel")
+		d.Notef("peers", codes.CheckSkipped, "are not pinged, because the packets would take the routes of flannel")
 		return nil
 	}
 	if err := probe.MayPing(); err != nil {
-		d.Notef("peers", CodeSkipped, "are not pinged: %v; run this with the capability NET_RAW", err)
+		d.Notef("peers", codes.CheckSkipped, "are not pinged: %v; run this with the capability NET_RAW", err)
 		return nil
 	}
 	blocked, down := probe.Silent(ctx, *t.Self, sample)
@@ -300,12 +287,12 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 				probe.Traffic(*t.Self, peers[0], backend), other),
 		}}
 	}
-	unanswered := fault(codePeerUnreachable, down, "do not answer at all", "the node is up")
+	unanswered := fault(codes.PeerUnreachable, down, "do not answer at all", "the node is up")
 	if len(down) < len(sample) { // not a fault of this host
 		d.Note("peers", unanswered...)
 	}
 	d.Check("peers", fmt.Sprintf("%d of %d pinged nodes answer on the path of pods", len(sample)-len(down), len(sample)),
-		append(fault(codeTunnelBlocked, blocked, "answer only on the underlay", "its agent is ready"), unanswered...)...)
+		append(fault(codes.TunnelBlocked, blocked, "answer only on the underlay", "its agent is ready"), unanswered...)...)
 	silent := slices.Concat(blocked, down)
 	answering := slices.DeleteFunc(slices.Clone(sample), func(peer overlay.Peer) bool {
 		return slices.ContainsFunc(silent, func(other overlay.Peer) bool { return other.Name == peer.Name })
@@ -324,7 +311,7 @@ func (d *Doctor) pathMTU(ctx context.Context, self overlay.Peer, peers []overlay
 	case len(narrow) == 0:
 		d.OK("path MTU", fmt.Sprintf("packets of %d bytes pass to the nodes that answer", mtu))
 	case narrow[0].Bytes == 0:
-		d.Notef("path MTU", CodeSkipped, "is not known, because too many pings to %q are lost", narrow[0].Node)
+		d.Notef("path MTU", codes.CheckSkipped, "is not known, because too many pings to %q are lost", narrow[0].Node)
 	default:
 		w := narrow[0]
 		fix := fmt.Sprintf("raise the MTU of the network between the nodes by %d", mtu-w.Bytes)
@@ -332,7 +319,7 @@ func (d *Doctor) pathMTU(ctx context.Context, self overlay.Peer, peers []overlay
 			fix = fmt.Sprintf("run all agents with -mtu=%d, or %s", w.Bytes, fix)
 		}
 		d.Fail("path MTU", reconcile.Finding{
-			Code: codeNarrowPath, Subject: w.Node, Fix: fix,
+			Code: codes.NarrowPath, Subject: w.Node, Fix: fix,
 			Message: fmt.Sprintf("pods have an MTU of %d, but packets above %d bytes are lost between this node and %q",
 				mtu, w.Bytes, w.Node),
 		})
@@ -341,88 +328,13 @@ func (d *Doctor) pathMTU(ctx context.Context, self overlay.Peer, peers []overlay
 
 // Agent prints the findings of the running agent, and the peers that only its own probes have found unreachable.
 func (d *Doctor) Agent(v status.Overview, pinged []overlay.Peer) {
-	d.Note("agent", v.Of(status.Advisory)...)
-	faults := v.Of(status.FromSource, status.Warning, status.FromTarget, status.Blocker, status.NotReady)
+	d.OfAgent = v.All()
+	faults := v.All()
 	for _, p := range v.Problems {
 		wasPinged := slices.ContainsFunc(pinged, func(peer overlay.Peer) bool { return peer.Name == p.Node })
 		if p.Kind == probe.Unreachable && !wasPinged {
-			faults = append(faults, reconcile.Finding{Code: codePeerUnreachable, Subject: p.Node, Message: p.Message})
+			faults = append(faults, reconcile.Finding{Code: codes.PeerUnreachable, Subject: p.Node, Message: p.Message})
 		}
 	}
 	d.Check("agent", "is ready: "+v.Build, faults...)
-}
-
-// The levels of results.
-const (
-	levelOK   = "ok"
-	levelNote = "note"
-	levelFail = "fail"
-)
-
-// A Report is the output of check -json.
-type Report struct {
-	Build   string   `json:"build"`
-	Kernel  string   `json:"kernel"`
-	Flags   string   `json:"flags"`
-	Faults  int      `json:"faults"` // number of failed results
-	Results []Result `json:"results"`
-}
-
-// A Result is one line of the output. A good result has only a message.
-type Result struct {
-	Level string `json:"level"`
-	Topic string `json:"topic"`
-	reconcile.Finding
-}
-
-// OK prints a good result.
-func (d *Doctor) OK(topic, message string) {
-	d.add(levelOK, topic, reconcile.Finding{Message: message})
-}
-
-// Note prints findings that may matter. They do not count as faults if a later check finds them, too.
-func (d *Doctor) Note(topic string, found ...reconcile.Finding) {
-	d.addNew(levelNote, topic, found)
-}
-
-// Notef prints a note without a subject or a fix.
-func (d *Doctor) Notef(topic, code, format string, args ...any) {
-	d.Note(topic, reconcile.Finding{Code: code, Message: fmt.Sprintf(format, args...)})
-}
-
-// Fail prints faults.
-func (d *Doctor) Fail(topic string, faults ...reconcile.Finding) { d.Check(topic, "", faults...) }
-
-// Check prints faults, or else the message for a good result, if any.
-func (d *Doctor) Check(topic, good string, faults ...reconcile.Finding) {
-	faults = slices.DeleteFunc(slices.Clone(faults), func(f reconcile.Finding) bool {
-		noted := func(r Result) bool { return r.Level == levelNote && text.SameCause(r.Finding, f) }
-		return d.ofFlannel(f) || slices.ContainsFunc(d.Results, noted)
-	})
-	d.addNew(levelFail, topic, faults)
-	if len(faults) == 0 && good != "" {
-		d.OK(topic, good)
-	}
-}
-
-// addNew omits the findings whose cause an earlier check has printed. One check may have several about one subject.
-func (d *Doctor) addNew(level, topic string, found reconcile.Findings) {
-	earlier := d.Results
-	for _, f := range found {
-		sameCause := func(r Result) bool { return text.SameCause(r.Finding, f) }
-		sameText := func(r Result) bool { return r.Error() == f.Error() }
-		if !slices.ContainsFunc(earlier, sameCause) && !slices.ContainsFunc(d.Results, sameText) {
-			d.add(level, topic, f)
-		}
-	}
-}
-
-func (d *Doctor) add(level, topic string, f reconcile.Finding) {
-	d.Results = append(d.Results, Result{level, topic, f})
-	if level == levelFail {
-		d.Faults++
-		level = "FAIL"
-	}
-	f.Message = strings.ReplaceAll(f.Message, "\n", "; ")
-	fmt.Fprintf(d.Out, "%-4s  %-10s  %s\n", level, topic, text.Coded(f))
 }

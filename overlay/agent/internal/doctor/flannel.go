@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/netip"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
@@ -31,7 +32,7 @@ func (d *Doctor) ofFlannel(f reconcile.Finding) bool {
 }
 
 func (d *Doctor) pending(format string, args ...any) {
-	d.Notef("flannel", codeFlannelPending, format, args...)
+	d.Notef("flannel", codes.FlannelPending, format, args...)
 }
 
 // Migration names the next step of a change from flannel, and must follow all other checks. It never advises a change
@@ -45,7 +46,7 @@ func (d *Doctor) Migration(ctx context.Context) {
 		d.unplanned()
 		return
 	}
-	faults := text.Findings(flannel.CodeBlocked, "", s.err, c.Obstacles(s.State), s.StrictFilters())
+	faults := text.Findings(codes.FlannelBlocked, "", s.err, c.Obstacles(s.State), s.StrictFilters())
 	if len(faults) > 0 {
 		d.Fail("flannel", faults...)
 		return
@@ -81,7 +82,7 @@ func (d *Doctor) unplanned() {
 	} else if s.Conflist == nil {
 		advice = "has left " + s.String() + "; set flannel=remove if flanneld is gone from all nodes, see " + flannel.Page
 	}
-	found := reconcile.Finding{Code: codeFlannelPresent, Message: advice}
+	found := reconcile.Finding{Code: codes.FlannelPresent, Message: advice}
 	if s.Leading > 0 {
 		d.Fail("flannel", found)
 	} else {

@@ -26,3 +26,16 @@ ok    agent       is ready
 `, out.String())
 	assert.Equal(t, 2, d.Faults)
 }
+
+func TestAnAdvisoryDoesNotHideAWarningAboutTheSameSubject(t *testing.T) {
+	var out strings.Builder
+	advisory := reconcile.Finding{Level: reconcile.Advisory, Code: "map", Subject: "peers", Message: "is large"}
+	warning := reconcile.Finding{Code: "map", Subject: "peers", Message: "is full"}
+	d := Doctor{Out: &out, OfAgent: reconcile.Findings{warning, advisory}}
+	d.Check("routes", "work", advisory)
+	d.Check("agent", "is ready", d.OfAgent...)
+	assert.Equal(t, `note  routes      advisory: is large [map]
+ok    routes      work
+FAIL  agent       warning: is full [map]
+`, out.String())
+}

@@ -28,9 +28,6 @@ import (
 // Page is the manual, for messages.
 const Page = "docs/run/migrate-from-flannel.md"
 
-// CodeBlocked is the code for the errors of a step.
-const CodeBlocked = "flannel-blocked"
-
 // A Step is the value of the flag -flannel. With the zero value the agent leaves flannel alone.
 type Step string
 
@@ -64,7 +61,7 @@ type Config struct {
 	AcceptForward bool   // the agent's rules replace flannel's in a chain with the policy drop
 
 	MTU        int            // -mtu, or 0
-	Offloads   bool           // our device offloads checksums, and a flag can change that
+	Offloads   bool           // our device offloads checksums, and a setting can change that
 	Masquerade Choice         // -masquerade
 	KeepSource []netip.Prefix // -keep-source
 }

@@ -105,8 +105,8 @@ func (c Config) compareTunnels(tunnels []tunnel) (err error) {
 		err = fmt.Errorf("-vni=%d: %s has it; give another, such as -vni=%d", c.VNI, t.name, c.VNI%5000+1)
 	}
 	if i := slices.IndexFunc(tunnels, func(t tunnel) bool { return t.noOffload }); i >= 0 && c.Offloads {
-		err = errors.Join(err, fmt.Errorf("-checksum-offload: it is off on %s; give -checksum-offload=false",
-			tunnels[i].name))
+		err = errors.Join(err, fmt.Errorf("-checksum-offload: it is off on %s; give -checksum-offload=false, "+
+			"or SkipChecksumOffload in an agent without that flag", tunnels[i].name))
 	}
 	return err
 }

@@ -23,6 +23,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam/orphan"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -301,11 +302,6 @@ func (s Settings) checkOne(ctx context.Context, list *chain.List, a *attachment)
 	}
 }
 
-const (
-	codeGCFailed    = "gc-failed"
-	codeCheckFailed = "pod-check-failed"
-)
-
 // A Sweeper repeats GC or CHECK while the agent runs, and counts the results. It is safe for concurrent use.
 type Sweeper struct {
 	Name    string        // gc or check
@@ -325,7 +321,7 @@ func (s Settings) Collector() *Sweeper {
 	return &Sweeper{
 		Name: "gc", Every: s.Every, Counted: "Attachments that the runtime did not list",
 		Results: []string{resultDeleted, resultKept, resultSkipped, resultFailed},
-		code:    codeGCFailed, settings: s, do: s.collect, counts: map[string]int{},
+		code:    codes.GCFailed, settings: s, do: s.collect, counts: map[string]int{},
 	}
 }
 
@@ -334,7 +330,7 @@ func (s Settings) Checker() *Sweeper {
 	return &Sweeper{
 		Name: "check", Every: s.CheckEvery, Counted: "CHECKs of running pods",
 		Results: []string{resultPassed, resultBroken, resultSkipped, resultFailed},
-		code:    codeCheckFailed, settings: s, do: s.checkPods, counts: map[string]int{},
+		code:    codes.PodCheckFailed, settings: s, do: s.checkPods, counts: map[string]int{},
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/reconcile"
@@ -160,12 +161,10 @@ func Setting(key string) string {
 // HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel does not load it on demand.
 func HasBridgeNetfilter() bool { return Setting("net/bridge/bridge-nf-call-iptables") != "" }
 
-const codeNoBridgeNetfilter = "br-netfilter-missing"
-
 // BridgeNetfilterFinding returns the warning for a bridge without that module.
 func BridgeNetfilterFinding() reconcile.Finding {
 	return reconcile.Finding{
-		Code: codeNoBridgeNetfilter, Subject: "br_netfilter",
+		Code: codes.BrNetfilterMissing, Subject: "br_netfilter",
 		Message: "br_netfilter is not loaded, so pods of this node cannot reach each other through a Service, " +
 			"and isolated pods do not start",
 		Fix: "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d",

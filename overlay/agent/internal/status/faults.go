@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
@@ -47,6 +48,28 @@ func (f *Faults) All() (all reconcile.Findings) {
 	return all
 }
 
+// A Poll notices changes of findings that are cheap to compute, but have no event of their own. A feature calls
+// Findings from its hook of that name, and Check from OnStatus. The agent never runs the two at once.
+type Poll struct {
+	Read    func() reconcile.Findings
+	Changed func()
+
+	reported reconcile.Findings
+}
+
+// Findings returns the current findings.
+func (p *Poll) Findings() reconcile.Findings {
+	p.reported = p.Read()
+	return p.reported
+}
+
+// Check calls Changed if the findings differ from those that were last reported.
+func (p *Poll) Check() {
+	if !slices.Equal(p.Read(), p.reported) {
+		p.Changed()
+	}
+}
+
 // The pod network matters more than any optional part of the agent, and a restart does not give a host what it lacks.
 // So these parts are retried, with pauses that double.
 const (
@@ -77,7 +100,7 @@ func Retry(ctx context.Context, name string, longest time.Duration, warn func(er
 			warn(nil)
 			return
 		}
-		causes := text.Findings(CodePartFailed, name, err)
+		causes := text.Findings(codes.PartFailed, name, err)
 		warn(reconcile.Finding{
 			Code: causes[0].Code, Subject: causes[0].Subject,
 			Message: name + ": " + text.Join(causes), Fix: "the agent tries again",

@@ -141,14 +141,11 @@ func (v Overview) Print(to io.Writer) error {
 		headline = "unknown; last report: " + headline
 	}
 	fmt.Fprintf(to, "node %s: %s\n", text.Word(v.Node), headline)
-	for _, f := range v.Of(FromSource, Warning, Advisory, FromTarget) {
-		fmt.Fprintln(to, "warning:", text.Coded(f))
+	for _, f := range v.All() {
+		fmt.Fprintf(to, "%v: %s\n", f.Level, text.Coded(f))
 	}
 	for _, p := range v.Problems {
 		fmt.Fprintln(to, "problem:", text.OneLine(p.String()))
-	}
-	for _, line := range v.Notes {
-		fmt.Fprintln(to, "note:", text.OneLine(line))
 	}
 	if v.Omitted > 0 {
 		fmt.Fprintf(to, "and %d more\n", v.Omitted)

@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -37,7 +38,7 @@ type Reporter struct {
 	earlier   *Report         // of an earlier agent, until newer data arrives; nil: absent, or not ready
 	converged map[string]bool // targets that the reports show as converged
 
-	warnings, advisories reconcile.Findings
+	found reconcile.Findings // of the host, the backend and the features
 }
 
 // Inherit reads the report of an earlier agent, and returns its Pod CIDRs if the node was ready.
@@ -61,20 +62,41 @@ func (r *Reporter) Last() (Report, bool) {
 	return Report{Version: version, Node: r.Node, Reason: "the agent has just started"}, false
 }
 
-// SetWarnings sets the warnings of the next reports. It logs each new or resolved one once.
-func (r *Reporter) SetWarnings(warnings, advisories reconcile.Findings) {
-	before, now := slices.Concat(r.warnings, r.advisories), slices.Concat(warnings, advisories)
-	for _, f := range now {
-		if !slices.Contains(before, f) {
-			r.Log.Warn("this host needs attention", "reason", f.Error(), "code", f.Code)
+// SetFindings sets the findings of the next reports. It logs each one when it appears, and a fault also when it ends.
+func (r *Reporter) SetFindings(found reconcile.Findings) {
+	before := r.found
+	r.found = withKnownLevels(found)
+
+	for _, f := range r.found {
+		switch {
+		case slices.Contains(before, f):
+		case f.Level == reconcile.Blocker: // publish logs it, once the node is ready
+		case f.Level == reconcile.Note:
+			r.Log.Info("for your information", logAttrs(f)...)
+		default:
+			r.Log.Warn("this host needs attention", logAttrs(f)...)
 		}
 	}
-	for _, f := range before {
-		if !slices.Contains(now, f) {
-			r.Log.Info("this is over", "reason", f.Error(), "code", f.Code)
+
+	for _, f := range Select(before, reconcile.Warning, reconcile.Advisory) {
+		if !slices.Contains(r.found, f) {
+			r.Log.Info("this is over", logAttrs(f)...)
 		}
 	}
-	r.warnings, r.advisories = warnings, advisories
+}
+
+// Findings returns the last value of [Reporter.SetFindings].
+func (r *Reporter) Findings() reconcile.Findings { return r.found }
+
+// logAttrs describes findings of one level. Its key is "finding", because slog has taken "level".
+func logAttrs(found ...reconcile.Finding) []any {
+	var level reconcile.Level
+	var all []string
+	for _, f := range found {
+		level = f.Level
+		all = append(all, f.Code)
+	}
+	return []any{"reason", text.Join(found), "code", strings.Join(slices.Compact(all), ","), "finding", level.String()}
 }
 
 // Update publishes a report. It does not publish faults that the current round may still repair, so that a restart
@@ -98,12 +120,12 @@ func (r *Reporter) report(f Facts, reasons reconcile.Findings) Report {
 	}
 	now.Set(NotReady, reasons)
 	now.addSource(f)
-	warnings := r.warnings
+	warnings := Select(r.found, reconcile.Warning)
 	if now.Ready {
 		warnings = slices.Concat(f.RenderErrors, warnings)
 	}
-	now.Set(Warning, warnings)
-	now.Set(Advisory, r.advisories)
+	now.Set(reconcile.Warning, warnings)
+	now.Set(reconcile.Advisory, Select(r.found, reconcile.Advisory))
 	r.addTargets(&now, f.Engine)
 	return now
 }
@@ -114,10 +136,10 @@ func (r *Reporter) inherited(f Facts) Report {
 	now := *r.earlier
 	now.Node, now.Inherited, now.Omitted = r.Node, true, 0
 	now.addSource(f)
-	now.Set(Advisory, r.advisories)
+	now.Set(reconcile.Advisory, Select(r.found, reconcile.Advisory))
 	// If the name of the device has changed, the earlier device works until the new one exists.
 	if gone := host.DeviceGone(r.Device); gone != "" && host.DeviceGone(cmp.Or(now.Device, r.Device)) != "" {
-		now.Set(NotReady, append(text.Lines(codeTunnelDown, r.Device, gone), now.Of(FromSource)...))
+		now.Set(NotReady, append(text.Lines(codes.TunnelDown, r.Device, gone), now.Of(FromSource)...))
 		r.earlier = nil
 	}
 	return now
@@ -135,7 +157,7 @@ func (r *Reporter) addTargets(now *Report, s reconcile.Status) {
 	if r.converged == nil {
 		r.converged = map[string]bool{}
 	}
-	warnings := now.Of(Warning, Advisory)
+	warnings := now.Of(reconcile.Warning, reconcile.Advisory)
 	now.Targets = make(map[string]Target, len(s.Targets))
 	for _, t := range s.Targets {
 		if r.File != nil && t.Name == r.File.Name() {
@@ -167,11 +189,11 @@ func (r *Reporter) publish(now Report, before *Report) {
 	switch { // the status file is hard to reach in a cluster
 	case last != nil && last.Ready == now.Ready && last.Reason == now.Reason && slices.Equal(last.Blockers, now.Blockers):
 	case now.Ready && len(now.Blockers) > 0: // normal during a start; a fault has a warning of its own
-		r.Log.Info("a rollout waits for this agent", "reason", strings.Join(now.Blockers, "; "))
+		r.Log.Info("a rollout waits for this agent", logAttrs(now.Of(reconcile.Blocker)...)...)
 	case now.Ready:
 		r.Log.Info("ready: pods can be attached")
 	default:
-		r.Log.Warn("not ready", "reason", now.Reason)
+		r.Log.Warn("not ready", logAttrs(now.Of(NotReady)...)...)
 	}
 	if r.File == nil || reflect.DeepEqual(last, &now) { // most rounds change only peers
 		return
@@ -282,12 +304,12 @@ func (f Facts) MissingNodeReasons() reconcile.Findings {
 
 // SourceFindings returns the errors of a source as findings.
 func SourceFindings(errs ...error) reconcile.Findings {
-	return text.Findings(CodeSourceError, "", errs...)
+	return text.Findings(codes.SourceError, "", errs...)
 }
 
 // ProblemFinding returns a problem with a node as a finding.
 func ProblemFinding(p overlay.Problem) reconcile.Finding {
-	return reconcile.Finding{Code: CodeNodeProblem, Subject: p.Node, Message: p.Message}
+	return reconcile.Finding{Code: codes.NodeProblem, Subject: p.Node, Message: p.Message}
 }
 
 // SourceDown reports whether the errors of a source concern all nodes.

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
@@ -43,9 +44,14 @@ type Report struct {
 	Features map[string]any    `json:"features,omitempty"`
 	Omitted  int               `json:"omitted,omitempty"` // number of entries that exceed the limit of a list
 
-	Advisories []string  `json:"advisories,omitempty"` // the warnings that cost no traffic
-	Findings   []Finding `json:"findings,omitempty"`   // reason, source, warnings, targets and blockers as values
-	Inherited  bool      `json:"-"`                    // from an earlier agent
+	Advisories []string `json:"advisories,omitempty"` // the warnings that cost no traffic
+
+	// Findings is the source of Reason and of the lists of text, which older readers need. Notes have a key of their
+	// own, because those readers take any level but advisory for a fault.
+	Findings     reconcile.Findings `json:"findings,omitempty"`
+	NoteFindings reconcile.Findings `json:"noteFindings,omitempty"`
+
+	Inherited bool `json:"-"` // from an earlier agent
 }
 
 // A Target is the state of a target of the engine.
@@ -60,7 +66,7 @@ type Target struct {
 const listed = 100
 
 // Shorten cuts a list to the limit and counts the omitted entries.
-func Shorten[T any](list []T, omitted *int) []T {
+func Shorten[S ~[]T, T any](list S, omitted *int) S {
 	*omitted += len(list) - min(len(list), listed)
 	return list[:min(len(list), listed)]
 }
@@ -117,94 +123,73 @@ const longestRound = 5 * time.Minute
 func Health(s reconcile.Status) error {
 	if busy := s.Time.Sub(s.BusySince); !s.BusySince.IsZero() && busy > longestRound {
 		return reconcile.Finding{
-			Code: CodeRoundStuck, Message: fmt.Sprintf("a round has been running for %v", busy.Round(time.Second)),
+			Code: codes.RoundStuck, Message: fmt.Sprintf("a round has been running for %v", busy.Round(time.Second)),
 			Fix: "save /debug/pprof/goroutine for a bug report, and restart the agent",
 		}
 	}
 	return nil
 }
 
-// The codes of the findings that follow from the state of source and engine.
-const (
-	CodeSourceError   = "source-error"
-	CodeNodeProblem   = "node-problem"
-	codeTargetFailing = "target-failing"
-	codeDeletesHeld   = "deletes-held"
-	CodeRoundStuck    = "round-stuck"
-	CodePartFailed    = "part-failed"
-	codeTunnelDown    = "tunnel-down"
-	codeUnknown       = "unknown" // an older agent has reported only text
-)
-
-// A Level is the effect of a finding. It also names the field of a [Report] that has the finding as text.
-type Level string
-
-// These are the levels.
-const (
-	NotReady   Level = "not-ready" // in Reason
-	FromSource Level = "source"
-	Warning    Level = "warning"
-	Advisory   Level = "advisory" // in Warnings, too
-	FromTarget Level = "target"   // failing keys that no warning covers, and held deletes
-	Blocker    Level = "blocker"
-)
-
-// A Finding is an entry of a [Report].
-type Finding struct {
-	Level Level `json:"level"`
-	reconcile.Finding
+// All returns all findings, the most serious first.
+func (r Report) All() reconcile.Findings {
+	return r.Of(NotReady, reconcile.Blocker, FromSource, reconcile.Warning, FromTarget, reconcile.Advisory, reconcile.Note)
 }
 
-// Of returns the findings of the levels, in this order.
-func (r Report) Of(levels ...Level) (all reconcile.Findings) {
-	for _, level := range levels {
-		for _, f := range r.Findings {
-			if f.Level == level {
-				all = append(all, f.Finding)
-			}
-		}
-	}
-	return all
+// Of returns the findings of the given levels, in that order.
+func (r Report) Of(levels ...reconcile.Level) reconcile.Findings {
+	return Select(slices.Concat(r.Findings, r.NoteFindings), levels...)
 }
 
 // Set replaces the findings of a level, and their text. It does not change copies of the report.
-func (r *Report) Set(level Level, found reconcile.Findings) {
-	r.Findings = slices.DeleteFunc(slices.Clone(r.Findings), func(f Finding) bool { return f.Level == level })
-	r.add(level, Shorten(found, &r.Omitted))
+func (r *Report) Set(level reconcile.Level, found reconcile.Findings) {
+	kept := Shorten(found, &r.Omitted)
+	if level == reconcile.Note {
+		r.NoteFindings = WithLevel(level, kept...)
+		r.Notes = kept.Strings()
+		return
+	}
+
+	r.Findings = slices.DeleteFunc(slices.Clone(r.Findings), func(f reconcile.Finding) bool { return f.Level == level })
+	r.add(level, kept)
+
 	switch level {
 	case NotReady:
-		r.Ready, r.Reason = len(found) == 0, text.Join(found)
+		r.Ready = len(found) == 0
+		r.Reason = text.Join(found)
 	case FromSource:
-		r.Source = r.Of(FromSource).Strings()
-	case Warning, Advisory:
-		r.Warnings, r.Advisories = r.Of(Warning, Advisory).Strings(), r.Of(Advisory).Strings()
-	case Blocker:
-		r.Blockers = r.Of(Blocker).Strings()
+		r.Source = kept.Strings()
+	case reconcile.Warning, reconcile.Advisory:
+		r.Warnings = r.Of(reconcile.Warning, reconcile.Advisory).Strings()
+		r.Advisories = r.Of(reconcile.Advisory).Strings()
+	case reconcile.Blocker:
+		r.Blockers = kept.Strings()
 	}
 }
 
-func (r *Report) add(level Level, found reconcile.Findings) {
-	for _, f := range found {
-		r.Findings = append(r.Findings, Finding{level, f})
-	}
+func (r *Report) add(level reconcile.Level, found reconcile.Findings) {
+	r.Findings = append(r.Findings, WithLevel(level, found...)...)
 }
 
 // upgrade makes findings from the text of an older agent.
 func (r *Report) upgrade() {
+	if r.NoteFindings == nil {
+		r.Set(reconcile.Note, text.Lines(codes.Unknown, "", r.Notes...))
+	}
 	if r.Findings != nil {
 		return
 	}
-	add := func(level Level, lines ...string) { r.add(level, text.Lines(codeUnknown, "", lines...)) }
+
+	add := func(level reconcile.Level, lines ...string) { r.add(level, text.Lines(codes.Unknown, "", lines...)) }
 	if r.Reason != "" {
 		add(NotReady, r.Reason)
 	}
 	add(FromSource, r.Source...)
 	for _, line := range r.Warnings {
 		if !slices.Contains(r.Advisories, line) {
-			add(Warning, line)
+			add(reconcile.Warning, line)
 		}
 	}
-	add(Advisory, r.Advisories...)
+	add(reconcile.Advisory, r.Advisories...)
 	for _, name := range slices.Sorted(maps.Keys(r.Targets)) {
 		t := r.Targets[name]
 		for _, key := range slices.Sorted(maps.Keys(t.Failing)) {
@@ -212,18 +197,20 @@ func (r *Report) upgrade() {
 		}
 		r.add(FromTarget, heldDeletes(name, t.Held))
 	}
-	add(Blocker, r.Blockers...)
+	add(reconcile.Blocker, r.Blockers...)
 }
 
 func heldDeletes(target string, held []string) reconcile.Findings {
 	if len(held) == 0 {
 		return nil
 	}
-	return text.Lines(codeDeletesHeld, target,
+	return text.Lines(codes.DeletesHeld, target,
 		fmt.Sprintf("%s: %d deletes are held back, such as %s", target, len(held), held[0]))
 }
 
-// failure returns the finding for the error of a target.
+// failure returns the warning for the error of a target.
 func failure(target string, err error) reconcile.Finding {
-	return text.Findings(codeTargetFailing, target, err)[0]
+	f := text.Findings(codes.TargetFailing, target, err)[0]
+	f.Level = reconcile.Warning
+	return f
 }

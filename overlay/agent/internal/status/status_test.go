@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -24,7 +25,7 @@ func TestOnlyAHungRoundIsUnhealthy(t *testing.T) {
 	assert.NoError(t, Health(reconcile.Status{Time: now, BusySince: now.Add(-time.Minute)}))
 	var stuck reconcile.Finding
 	require.ErrorAs(t, Health(reconcile.Status{Time: now, BusySince: now.Add(-time.Hour)}), &stuck)
-	assert.Equal(t, CodeRoundStuck, stuck.Code)
+	assert.Equal(t, codes.RoundStuck, stuck.Code)
 }
 
 func TestVersionsOfTheStatusFile(t *testing.T) {
@@ -68,7 +69,7 @@ func TestAFailingPartIsAWarning(t *testing.T) {
 		Retry(t.Context(), "part", QuickRetry, func(err error) { warnings = append(warnings, err) },
 			func(context.Context) error { return results[len(warnings)] })
 		require.Equal(t, []error{reconcile.Finding{
-			Code: CodePartFailed, Subject: "part", Message: "part: the host lacks it", Fix: "the agent tries again",
+			Code: codes.PartFailed, Subject: "part", Message: "part: the host lacks it", Fix: "the agent tries again",
 		}, nil}, warnings)
 	})
 }
@@ -76,15 +77,15 @@ func TestAFailingPartIsAWarning(t *testing.T) {
 func TestTheTextOfAnOlderAgentBecomesFindings(t *testing.T) {
 	r := Report{
 		Reason: "reason", Source: []string{"source"}, Blockers: []string{"blocker"},
-		Warnings: []string{"warning", "advisory"}, Advisories: []string{"advisory"},
+		Warnings: []string{"warning", "advisory"}, Advisories: []string{"advisory"}, Notes: []string{"note"},
 		Targets: map[string]Target{"routes": {Failing: map[string]string{"key": "error"}}},
 	}
 	r.upgrade()
-	for level, want := range map[Level]string{
-		NotReady: "reason", FromSource: "source", Blocker: "blocker", Warning: "warning", Advisory: "advisory",
-		FromTarget: "routes key: error",
+	for level, want := range map[reconcile.Level]string{
+		NotReady: "reason", FromSource: "source", reconcile.Blocker: "blocker", reconcile.Warning: "warning",
+		reconcile.Advisory: "advisory", reconcile.Note: "note", FromTarget: "routes key: error",
 	} {
-		assert.Equal(t, reconcile.Findings{{Code: codeUnknown, Message: want}}, r.Of(level))
+		assert.Equal(t, reconcile.Findings{{Level: level, Code: codes.Unknown, Message: want}}, r.Of(level))
 	}
 }
 
@@ -95,11 +96,12 @@ func TestAFailingKeyIsReportedOnce(t *testing.T) {
 		{Name: "device", Failing: []reconcile.KeyError{{Err: taken}, {Err: errors.New("is refused")}}},
 		{Name: "routes", Failing: []reconcile.KeyError{{Key: "key", Err: errors.New("error")}}},
 	}
-	r := (&Reporter{warnings: f.Failures()}).report(f, nil)
-	require.Len(t, r.Of(Warning), 2)
-	assert.Equal(t, taken.Code, r.Of(Warning)[0].Code)
-	assert.Equal(t, reconcile.Findings{{Code: codeTargetFailing, Subject: "routes", Message: "routes key: error"}},
-		r.Of(FromTarget))
+	r := (&Reporter{found: f.Failures()}).report(f, nil)
+	require.Len(t, r.Of(reconcile.Warning), 2)
+	assert.Equal(t, taken.Code, r.Of(reconcile.Warning)[0].Code)
+	assert.Equal(t, reconcile.Findings{
+		{Level: FromTarget, Code: codes.TargetFailing, Subject: "routes", Message: "routes key: error"},
+	}, r.Of(FromTarget))
 }
 
 // All targets can look converged between a change of the Pod CIDRs and the new conflist.
@@ -107,5 +109,18 @@ func TestNotReadyWithTheConflistOfFormerPodCIDRs(t *testing.T) {
 	for _, old := range []bool{false, true} {
 		_, settled := Facts{Topology: overlay.Topology{Self: &overlay.Peer{}}, OldConflist: old}.notReady()
 		require.Equal(t, !old, settled)
+	}
+}
+
+func TestAPollAsksForARefreshOnlyAfterAChange(t *testing.T) {
+	var current reconcile.Findings
+	refreshes := 0
+	p := Poll{Read: func() reconcile.Findings { return current }, Changed: func() { refreshes++ }}
+	for i, next := range []reconcile.Findings{{{Code: "waits"}}, nil} {
+		current = next
+		p.Check()
+		assert.Equal(t, next, p.Findings())
+		p.Check()
+		assert.Equal(t, i+1, refreshes)
 	}
 }

@@ -93,7 +93,7 @@ func Flatten(err error) []error {
 }
 
 // Findings returns a finding for each error, also for joined ones, with the same text. An error that is or wraps a
-// finding keeps its code and subject; the arguments are the defaults.
+// finding keeps its level, code and subject; the arguments are the defaults.
 func Findings(code, subject string, errs ...error) (all reconcile.Findings) {
 	for _, err := range Flatten(errors.Join(errs...)) {
 		var inner reconcile.Finding
@@ -101,7 +101,10 @@ func Findings(code, subject string, errs ...error) (all reconcile.Findings) {
 		if !errors.As(err, &inner) && errors.As(err, &field) {
 			inner.Fix = field.Fix
 		}
-		f := reconcile.Finding{Code: cmp.Or(inner.Code, code), Subject: cmp.Or(inner.Subject, subject), Message: err.Error()}
+		f := reconcile.Finding{
+			Level: inner.Level, Code: cmp.Or(inner.Code, code), Subject: cmp.Or(inner.Subject, subject),
+			Message: err.Error(),
+		}
 		if message, ok := strings.CutSuffix(f.Message, "; "+inner.Fix); ok && inner.Fix != "" {
 			f.Message, f.Fix = message, inner.Fix // unless a wrapper has appended its own words
 		}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -70,13 +71,6 @@ func (s Settings) Policy(within []netip.Prefix) overlay.Policy {
 	}
 }
 
-// The codes of the findings about the underlay.
-const (
-	CodeInterface    = "underlay-interface"
-	codeNotDirect    = "not-direct"
-	codeFormerBridge = "former-bridge"
-)
-
 // An Observer passes the facts of this host to a tracker. Only the start and the rounds of the engine may call
 // [Observer.Observe] and [Observer.Follow]; the other methods are safe for concurrent use.
 type Observer struct {
@@ -104,7 +98,7 @@ func (o *Observer) Follow() error {
 	has, err := stableAddresses(o.Link)
 	if err != nil || len(has) == 0 {
 		return reconcile.Finding{
-			Code: CodeInterface, Subject: o.Link,
+			Code: codes.UnderlayInterface, Subject: o.Link,
 			Message: fmt.Sprintf("-underlay-interface=%q: %v", o.Link, cmp.Or(err, errors.New("does not have an address"))),
 			Fix:     "name the interface that leads to the other nodes",
 		}
@@ -145,7 +139,7 @@ func (o *Observer) NotDirect() error {
 		return nil
 	}
 	return reconcile.Finding{
-		Code: codeNotDirect, Subject: t.Self.Underlay.String(),
+		Code: codes.NotDirect, Subject: t.Self.Underlay.String(),
 		Message: fmt.Sprintf("-direct=always: the node's address %v is on the loopback or a dummy, "+
 			"so packets take the tunnel", t.Self.Underlay),
 		Fix: "use -direct=never, or give all nodes an address of their common link",
@@ -331,7 +325,7 @@ func (o *Observer) FormerBridges(links []netif.Link) (found reconcile.Findings) 
 	for _, link := range links {
 		if o.isFormerBridge(link, links) {
 			found = append(found, reconcile.Finding{
-				Code: codeFormerBridge, Subject: link.Name,
+				Code: codes.FormerBridge, Subject: link.Name,
 				Message: fmt.Sprintf("%s: is the bridge of another network with this node's Pod CIDR, "+
 					"and its pods do not reach the pods of %s", link.Name, cmp.Or(o.Bridge, "the present plugin")),
 				Fix: "create them again, then run ip link delete " + link.Name,

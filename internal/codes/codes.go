@@ -1,0 +1,197 @@
+// Package codes is the table of all finding codes. A released code never changes, because alerts and scripts use it.
+//
+// The comments are the Markdown of docs/run/troubleshooting.md, so no program links their text. Each block is a section
+// of that page. After a change, run:
+//
+//	go test ./internal/test/archtest -run FindingCodes -update
+//
+// The programs in examples cannot import this package, so they repeat the few codes that they need.
+package codes
+
+// Routes and underlay
+const (
+	ConflictingRoute   = "conflicting-route"    // a foreign route in the main table takes packets for pods
+	DuplicateRoute     = "duplicate-route"      // another network, such as flannel, has its own route to a node's Pod CIDR
+	PolicyRoute        = "policy-route"         // a routing rule sends packets for pods to another table, as VPN clients do
+	NoRouteToPeers     = "no-route-to-peers"    // the host has no route to any other node
+	NodeAddressMissing = "node-address-missing" // the host lacks the node's address, so the MTU of pods is unknown
+	UnderlayAddress    = "underlay-address"     // the host lacks the node's address, so the tunnel has no underlay
+	UnderlayDown       = "underlay-down"        // a link to the other nodes is down or has no carrier
+	UnderlayInterface  = "underlay-interface"   // the link of `-underlay-interface` is absent or has no address
+	NotDirect          = "not-direct"           // `-direct=always` (`directRoutes`) is not possible
+	BehindNAT          = "behind-nat"           // the host lacks the node's public address, so NAT must translate it
+	MTUTooLarge        = "mtu-too-large"        // the underlay cannot carry the configured MTU, or the minimum of IPv6; an advisory if the routes to a node have a [learned MTU](../design/vxlan.md#mtu)
+	PodMTU             = "pod-mtu"              // the MTU of pods is unknown, too large, or too small for IPv6
+	ForwardingOff      = "forwarding-off"       // the host does not forward, and the backend does not switch it on
+	StrictRPFilter     = "strict-rp-filter"     // a strict reverse path filter drops packets between pods and nodes
+	SysctlReadOnly     = "sysctl-read-only"     // the agent cannot set a sysctl
+)
+
+// Tunnel
+const (
+	DeviceTaken             = "device-taken"               // a foreign link has the name of the tunnel device
+	VNITaken                = "vni-taken"                  // a foreign VXLAN device has the VNI on the same port
+	PortTaken               = "port-taken"                 // another program or device has a port on which the node receives a tunnel, or a hostPort, Service, NAT rule or IPVS service redirects it
+	TunnelDown              = "tunnel-down"                // the tunnel device is gone or down when the agent starts
+	TunnelBlocked           = "tunnel-blocked"             // a node answers on the underlay, but not through the tunnel
+	NarrowPath              = "narrow-path"                // small packets reach a node, but those of the pods' MTU are lost; `check` measures up to ten such paths, so repeat it after the fix
+	PeerUnreachable         = "peer-unreachable"           // a node does not answer at all, or fails the agent's probe
+	BackendDataUnpublished  = "backend-data-unpublished"   // other nodes lack a value of this node's backend, such as its public key
+	FormerTunnel            = "former-tunnel"              // the tunnel of the former `-backend` cannot be removed
+	TunnelStepSkipped       = "tunnel-step-skipped"        // a rollout [skips a step](#a-rollout-stops) of the change between VXLAN and WireGuard; if the former tunnel worked on no node, wait until most peers answer
+	WireGuardUnavailable    = "wireguard-unavailable"      // the kernel lacks WireGuard, or wireguard-go is not executable
+	WireGuardKey            = "wireguard-key"              // the private key cannot be read
+	WireGuardPeerWithoutKey = "wireguard-peer-without-key" // nodes lack a usable public key
+	WireGuardNoHandshake    = "wireguard-no-handshake"     // nodes do not answer a handshake; check that UDP port 51820 is open
+	WireGuardNoPodRange     = "wireguard-no-pod-range"     // `podRanges` does not cover the node's Pod CIDRs, so packets for unknown nodes leave [unencrypted](encrypt-traffic.md)
+	UnguardedPodRange       = "unguarded-pod-range"        // a pod range contains the node's address, so WireGuard's guard omits it
+)
+
+// Firewall and flowtable
+const (
+	FirewallDropsTunnel  = "firewall-drops-tunnel" // the host's firewall drops packets of the tunnel
+	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods
+	FirewallUnreadable   = "firewall-unreadable"   // the host's rules cannot be read
+	TunnelNeedsNAT       = "tunnel-needs-nat"      // a NAT rule applies to packets for other nodes, but the tunnel is untracked
+	TunnelTracked        = "tunnel-tracked"        // packets of the tunnel use conntrack entries
+	TunnelDrops          = "tunnel-drops"          // our rules have dropped packets to the tunnel
+	UnknownTunnelSource  = "unknown-tunnel-source" // the source filter drops tunnel packets from addresses that are not nodes
+	UntranslatedClient   = "untranslated-client"   // a [routed client](configure.md#clients-that-are-not-pods) cannot take the tunnel address, because that might let it past a policy; WireGuard drops it, and with VXLAN this is an advisory. Add the client to the `ipBlock`, or route each Pod CIDR to its own node
+	UnprotectedTunnel    = "unprotected-tunnel"    // the filter cannot protect the tunnel, or protects a different tunnel from the backend's
+	FlowtableUnsupported = "flowtable-unsupported" // the kernel lacks flowtables
+	FlowtablePaused      = "flowtable-paused"      // the tunnel is changing, the node is migrating from flannel, or another program uses flowtables
+	FlowtableInRuleset   = "flowtable-in-ruleset"  // before Linux 6.16, a [saved ruleset](use-the-flowtable.md) that has the flowtable does not load at boot
+	FlowtableOmitsPods   = "flowtable-omits-pods"  // some pods are not offloaded
+)
+
+// Pods and bridge
+const (
+	IPRangeFull            = "ip-range-full"            // no pod IP is free
+	StrandedPods           = "stranded-pods"            // pods have IPs outside the node's Pod CIDRs
+	PodAddressUnknown      = "pod-address-unknown"      // the route to a pod of ptp is lost, and its IP is ambiguous
+	PodCheckFailed         = "pod-check-failed"         // CHECK of a pod has failed
+	GCFailed               = "gc-failed"                // GC has failed, or has kept an attachment
+	BrNetfilterMissing     = "br-netfilter-missing"     // the module `br_netfilter` is not loaded
+	BridgeInUse            = "bridge-in-use"            // the bridge has the gateway addresses of another network
+	BridgeUnusable         = "bridge-unusable"          // the bridge cannot be used for another reason
+	FormerBridge           = "former-bridge"            // the bridge of an earlier pod network remains
+	ForeignBridgeDamaged   = "foreign-bridge-damaged"   // another plugin's bridge is down, or lacks addresses, routes or ports
+	ForeignBridgeNetfilter = "foreign-bridge-netfilter" // another plugin's bridge does not use `br_netfilter`, so Services fail between its pods
+)
+
+// Plugins and runtime
+const (
+	InvalidConflist    = "invalid-conflist"    // the conflist cannot be generated, as with a bad template
+	ConflistPrecedence = "conflist-precedence" // another configuration comes before ours
+	RuntimeDirectory   = "runtime-directory"   // the runtime and the agent use different directories
+	PluginMissing      = "plugin-missing"      // executables of the conflist are missing
+	PodHooksSkipped    = "pod-hooks-skipped"   // a feature has pod hooks that the plugins do not always call
+	LoopbackMissing    = "loopback-missing"    // the runtime lacks the plugin `loopback`
+	HostPortsIgnored   = "host-ports-ignored"  // the default conflist lacks portmap, because the plugin or its kernel modules are missing
+	BandwidthIgnored   = "bandwidth-ignored"   // the runtime lacks `cnikit-bandwidth`
+	PluginChoice       = "plugin-choice"       // the node's plugin differs from the configured one
+	MixedPlugins       = "mixed-plugins"       // pods of ptp run beside a bridge
+	UnmarkedLinks      = "unmarked-links"      // the plugin sets no owner alias on its links
+	PrivateNetNSMount  = "private-netns-mount" // the agent cannot see the namespaces of newer pods
+	OtherCNI           = "other-cni"           // the host has an interface of another CNI
+	FlannelPresent     = "flannel-present"     // flannel is on the node, and `-flannel` is not given
+	FlannelBlocked     = "flannel-blocked"     // the step of `-flannel` cannot be applied
+	FlannelPending     = "flannel-pending"     // that step is not finished, or needs attention before the next one
+)
+
+// Nodes and the API server
+const (
+	NodeProblem      = "node-problem"       // a node is invalid, or missing from the source; `kubectl cnikit` also uses it for a peer's problems, such as `unreachable` or `no-handshake`
+	NodesNotReceived = "nodes-not-received" // the agent runs on the stored topology
+	SourceError      = "source-error"       // the source of the nodes fails, or has an invalid entry
+	CacheError       = "cache-error"        // the stored topology cannot be read or written
+	APIUnreachable   = "api-unreachable"    // the API server does not answer, or ends watches at once
+	APIUnauthorized  = "api-unauthorized"   // the API server rejects the credentials
+	APIForbidden     = "api-forbidden"      // RBAC permissions to list or watch are missing
+	APINotFound      = "api-not-found"      // a CRD is missing, or the server is not a Kubernetes API server
+	APITLS           = "api-tls"            // the certificate is bad, or only one side speaks TLS
+	APIError         = "api-error"          // a request has failed for another reason, such as 429 or 5xx
+	APIListLate      = "api-list-late"      // the first list, or an informer's sync, takes more than 30 seconds
+	APIRestored      = "api-restored"       // the API server is back at an older state, and lacks Nodes
+	InformerOutdated = "informer-outdated"  // an informer has received nothing since an outage
+	CRDVersion       = "crd-version"        // a CRD serves no version that this program reads
+	AdvertiseFailed  = "advertise-failed"   // the Node's annotations cannot be written
+	KubeWriteFailed  = "kube-write-failed"  // Events or the Node's condition cannot be written
+)
+
+// Network policies
+const (
+	InvalidPolicy           = "invalid-policy"            // a rule or selector is invalid or unsupported, and fails closed
+	PolicyOverLimit         = "policy-over-limit"         // a policy exceeds the node's limits, and fails closed
+	PolicySourceError       = "policy-source-error"       // the agent cannot watch policies, Pods or Namespaces, so the rules may be outdated
+	PolicyKernelUnsupported = "policy-kernel-unsupported" // the kernel refuses even sample rules
+	PolicyRulesNotWritten   = "policy-rules-not-written"  // the kernel refuses the current rules
+	PolicyGateError         = "policy-gate-error"         // the gate file, the list of local pods or the interim rules cannot be read or written
+	AntiSpoofingFailed      = "anti-spoofing-failed"      // the rules that bind each pod to its IPs cannot be written
+	SpoofedPackets          = "spoofed-packets"           // a pod has sent packets for addresses that are not its own within the last minute; if it is a [router](network-policy.md#pods-that-route-for-others), add its namespace to `policyRouters`
+	PluginWithoutNotices    = "plugin-without-notices"    // the plugin does not report new pods, so they start unprotected; chain [`cnikit-notices`](../reference/plugins.md#notices)
+	PodIPNotPublished       = "pod-ip-not-published"      // `-network-policy-publish` cannot patch a Pod's status
+	KubeProxyIPVS           = "kube-proxy-ipvs"           // connections through Services bypass policies
+	PolicyAudit             = "policy-audit"              // audit mode lets denied packets pass
+	DenialsNotCounted       = "denials-not-counted"       // the kernel lacks the modules to count and log denied packets
+	DenialsNotLogged        = "denials-not-logged"        // the kernel lacks the modules to log them, or the nflog group is taken
+)
+
+// eBPF extensions
+//
+// The agent restores removed pins and detached programs within seconds, so these are the faults that remain.
+const (
+	ExtensionsUnavailable   = "extensions-unavailable"    // the node lacks eBPF, the capabilities, or a usable `-bpf-dir`, or an agent's own programs don't load
+	BPFFSMissing            = "bpffs-missing"             // `-bpf-dir` is not in a BPF file system
+	BPFPinsLost             = "bpf-pins-lost"             // the agent cannot read or restore its pins
+	BPFProgramAhead         = "bpf-program-ahead"         // a foreign program runs first and can skip required hooks; restart the agent, or before Linux 6.6 give that filter a priority above 155
+	BandwidthPluginConflict = "bandwidth-plugin-conflict" // before Linux 6.6, pod hooks conflict with the reference `bandwidth` plugin; use `cnikit-bandwidth`
+	EntrypointsNotAttached  = "entrypoints-not-attached"  // the agent cannot attach or repair its programs; another tool may hold the place
+	PodsWithoutHooks        = "pods-without-hooks"        // pods that started before `-extensions` have no hooks; recreate them
+	ExtensionCgroupInvalid  = "extension-cgroup-invalid"  // `-extension-cgroup` is not in cgroup2, or is the agent's own; mount the node's `/sys/fs/cgroup` elsewhere and name that
+	ExtensionSourceFailed   = "extension-source-failed"   // the list of extensions cannot be read
+	ExtensionDown           = "extension-down"            // an extension does not answer, or not in time
+	ExtensionRefused        = "extension-refused"         // its answer, code, user or maps are refused; if you raise `-extension-map-mib`, raise the agent's memory limit too
+	ExtensionIdle           = "extension-idle"            // it has the policy Always, but hooks nothing; check its entrypoints and `-extension-points`
+)
+
+// The agent
+const (
+	TargetFailing     = "target-failing"     // a target cannot be read, or brought to its desired state; "MTU of pods" needs [SYS_ADMIN](prepare-hosts.md#pod-network-namespaces)
+	RolloutBlocked    = "rollout-blocked"    // a feature waits for its source or its eBPF programs, so [a rollout stops](#a-rollout-stops)
+	DeletesHeld       = "deletes-held"       // an unusually large deletion is held back
+	RoundStuck        = "round-stuck"        // a round has run for five minutes
+	PartFailed        = "part-failed"        // a part of the agent has failed, and is retried
+	HTTPPortBusy      = "http-port-busy"     // another program has the port of `-http`
+	PingNotPermitted  = "ping-not-permitted" // the agent lacks the capability `NET_RAW`
+	InvalidMetric     = "invalid-metric"     // a feature's metric is invalid
+	PermissionDenied  = "permission-denied"  // capabilities are missing, or a directory is not writable
+	KernelUnsupported = "kernel-unsupported" // a module is missing, or the kernel refuses rules
+	InvalidConfig     = "invalid-config"     // the flags are invalid
+	StateUnreadable   = "state-unreadable"   // the kernel's state cannot be read
+	AgentNotRunning   = "agent-not-running"  // `check` found no running agent
+	CheckSkipped      = "check-skipped"      // `check` could not test something
+)
+
+// The cluster
+//
+// [`kubectl cnikit`](../reference/kubectl-cnikit.md) adds these from what Kubernetes knows.
+const (
+	NodeNotReady     = "node-not-ready"    // the Node is [not ready](#a-node-is-not-ready), or its kubelet does not report
+	AgentMissing     = "agent-missing"     // a Linux node has no agent pod
+	AgentNotReady    = "agent-not-ready"   // the agent's pod crashes, cannot start, or [fails its probe](#a-rollout-stops)
+	AgentUnreachable = "agent-unreachable" // the agent could not be asked, so its node's state is unknown
+	PodNotStarted    = "pod-not-started"   // the runtime [cannot create a pod's sandbox](#a-pod-does-not-start), as with a wrong plugin directory
+)
+
+// Text without a code
+//
+// Plain text from a custom backend or feature gets a default code.
+const (
+	Backend           = "backend"            // `Description.Warnings`
+	TunnelUnavailable = "tunnel-unavailable" // `Description.Obstacles`
+	Feature           = "feature"            // `Hooks.Warnings`, `Hooks.Advisories`, `Node.Warn`
+	FeatureCheck      = "feature-check"      // `Feature.Check`
+	FeatureNote       = "feature-note"       // `Hooks.Notes`
+	Unknown           = "unknown"            // an agent of an earlier release
+)
