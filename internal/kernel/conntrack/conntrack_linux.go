@@ -44,9 +44,11 @@ func Delete(ns *netns.NS, unwanted func(Flow) bool) error {
 		return fmt.Errorf("read connection tracking: %w", err)
 	}
 	defer socket.Close()
+
 	if tracksNothing(socket) {
 		return nil
 	}
+
 	// The kernel's filters would not help: each dump walks the whole hash table, and a filter has only one address.
 	var entries []nlmsg.Object
 	err = socket.Scan(conntrackGet, unix.NLM_F_DUMP, nlmsg.Object{Family: unix.AF_UNSPEC}, func(entry nlmsg.Object) {
@@ -57,6 +59,7 @@ func Delete(ns *netns.NS, unwanted func(Flow) bool) error {
 	if err != nil {
 		return fmt.Errorf("read connection tracking: %w", err)
 	}
+
 	var errs []error
 	for _, entry := range entries {
 		if _, err := socket.List(conntrackDelete, unix.NLM_F_ACK, entry); err != nil && !errors.Is(err, unix.ENOENT) {
@@ -66,7 +69,7 @@ func Delete(ns *netns.NS, unwanted func(Flow) bool) error {
 	return errors.Join(errs...)
 }
 
-// tracksNothing reports whether the namespace certainly does not have entries.
+// tracksNothing reports whether the namespace is known to have no conntrack entries.
 func tracksNothing(socket nlmsg.Netfilter) bool {
 	got, err := socket.List(conntrackStats, unix.NLM_F_ACK, nlmsg.Object{})
 	return err == nil && len(got) == 1 && got[0].Get(ctaEntries) != nil && got[0].Get(ctaEntries).Number() == 0
@@ -91,12 +94,14 @@ func flowOf(entry nlmsg.Attrs) (f Flow) {
 	return f
 }
 
+// tupleOf decodes the value of CTA_TUPLE_ORIG or CTA_TUPLE_REPLY.
 func tupleOf(tuple nlmsg.Attrs) (protocol byte, _ Tuple) {
 	var addrs [2]netip.Addr
 	var ports [2]uint16
 	for of, value := range tuple.Get(ctaTupleIP).All() {
 		addrs[1-of%2], _ = netip.AddrFromSlice(value) // the attributes of sources have odd numbers
 	}
+
 	for of, value := range tuple.Get(ctaTupleProto).All() {
 		switch {
 		case of == ctaProtoNum && len(value) == 1:
@@ -105,5 +110,6 @@ func tupleOf(tuple nlmsg.Attrs) (protocol byte, _ Tuple) {
 			ports[of-ctaSourcePort] = binary.BigEndian.Uint16(value)
 		}
 	}
-	return protocol, Tuple{netip.AddrPortFrom(addrs[0], ports[0]), netip.AddrPortFrom(addrs[1], ports[1])}
+
+	return protocol, Tuple{Src: netip.AddrPortFrom(addrs[0], ports[0]), Dst: netip.AddrPortFrom(addrs[1], ports[1])}
 }

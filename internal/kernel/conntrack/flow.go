@@ -6,13 +6,13 @@ import "net/netip"
 type Flow struct {
 	Protocol byte
 
-	// From and To are the ends as the forward hook sees the first packet: only the destination is translated.
+	// From and To are the first packet's source and destination at the forward hook: after DNAT, before SNAT.
 	From netip.Addr
 	To   netip.AddrPort
 
 	Orig, Reply Tuple // the packets of each direction, before their translation
-	Replied     bool  // a packet of the direction Reply has passed
+	Replied     bool  // conntrack has seen a reply
 }
 
-// A Tuple has the ends of a packet.
+// A Tuple is the source and destination of a packet.
 type Tuple struct{ Src, Dst netip.AddrPort }
