@@ -25,7 +25,9 @@ func (a Attrs) All() iter.Seq2[uint16, Attrs] {
 			if length < attrHeader || length > len(b) {
 				return
 			}
-			if !yield(binary.NativeEndian.Uint16(b[2:])&^(nested|netByteOrder), b[attrHeader:length:length]) {
+
+			kind := binary.NativeEndian.Uint16(b[2:]) &^ (nested | netByteOrder)
+			if !yield(kind, b[attrHeader:length:length]) {
 				return
 			}
 			b = b[min(aligned(length), len(b)):]
@@ -38,6 +40,7 @@ func (a Attrs) Get(path ...uint16) Attrs {
 	if len(path) == 0 {
 		return a
 	}
+
 	for kind, value := range a.All() {
 		if kind == path[0] {
 			return value.Get(path[1:]...)
@@ -49,7 +52,7 @@ func (a Attrs) Get(path ...uint16) Attrs {
 // Text returns a value as a string, without the zeros at its end.
 func (a Attrs) Text() string { return string(bytes.TrimRight(a, "\x00")) }
 
-// Number returns a value of four bytes in network byte order, as netfilter has them; 0 for another length.
+// Number decodes a big-endian uint32, as netfilter sends them. It returns 0 unless the value has four bytes.
 func (a Attrs) Number() uint32 {
 	if len(a) != 4 {
 		return 0
@@ -57,7 +60,7 @@ func (a Attrs) Number() uint32 {
 	return binary.BigEndian.Uint32(a)
 }
 
-// Put appends an attribute, whose value has less than 64 kB.
+// Put appends an attribute. The value must be smaller than 64 kB.
 func Put(b []byte, kind uint16, value []byte) []byte {
 	var padding [3]byte
 	b = slices.Grow(b, attrHeader+aligned(len(value)))

@@ -13,7 +13,7 @@ import (
 // Netfilter is a socket of nfnetlink, which carries nftables and connection tracking.
 type Netfilter struct{ *Socket }
 
-// An Object is the body of a message of nfnetlink.
+// An Object is the body of an nfnetlink message.
 type Object struct {
 	Family byte
 	Attrs
@@ -36,6 +36,7 @@ func OpenNetfilter(ns *netns.NS) (n Netfilter, err error) {
 	if err != nil {
 		n.Close()
 	}
+
 	if errors.Is(err, unix.EPROTONOSUPPORT) {
 		err = fmt.Errorf("kernel without nfnetlink: %w", errors.ErrUnsupported)
 	}
@@ -43,13 +44,14 @@ func OpenNetfilter(ns *netns.NS) (n Netfilter, err error) {
 }
 
 // Scan is [Socket.Ask] for a request that reads or deletes. If the kernel lacks the subsystem, the error matches
-// [errors.ErrUnsupported]: nfnetlink returns EINVAL then, for which these requests do not have another reason.
+// [errors.ErrUnsupported]: nfnetlink then returns EINVAL, which has no other cause in such requests.
 func (n Netfilter) Scan(kind, flags uint16, request Object, take func(Object)) error {
 	err := n.Ask(kind, flags, request.Append(nil), func(body []byte) {
-		if len(body) >= 4 {
-			take(Object{body[0], body[4:]})
+		if len(body) >= 4 { // struct nfgenmsg
+			take(Object{Family: body[0], Attrs: body[4:]})
 		}
 	})
+
 	if errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EOPNOTSUPP) {
 		module := "nf_tables"
 		if kind>>8 == unix.NFNL_SUBSYS_CTNETLINK {

@@ -23,14 +23,15 @@ const ErrChanged = unix.EINTR
 type Message struct {
 	Kind, Flags uint16
 	Seq         uint32
-	Port        uint32 // in an event: of the socket whose request caused it, or 0
+	Port        uint32 // in an event, the port ID of the socket whose request caused it, or 0
 	Data        []byte
 }
 
-// Append appends a request, to which body appends the part after the header.
+// Append appends a request to b. It calls body to append the payload after the header.
 func Append(b []byte, kind, flags uint16, seq uint32, body func([]byte) []byte) []byte {
 	start := len(b)
 	b = body(append(b, make([]byte, unix.SizeofNlMsghdr)...))
+
 	header := b[start:]
 	binary.NativeEndian.PutUint32(header, uint32(len(header)))
 	binary.NativeEndian.PutUint16(header[4:], kind)
@@ -48,6 +49,7 @@ func Messages(datagram []byte) iter.Seq[Message] {
 			if length < unix.SizeofNlMsghdr || length > len(b) {
 				return
 			}
+
 			m := Message{
 				Kind: order.Uint16(b[4:]), Flags: order.Uint16(b[6:]), Seq: order.Uint32(b[8:]), Port: order.Uint32(b[12:]),
 				Data: b[unix.SizeofNlMsghdr:length],
@@ -69,6 +71,7 @@ func (m Message) Err() error {
 	if len(m.Data) < 4 || binary.NativeEndian.Uint32(m.Data) == 0 {
 		return nil
 	}
+
 	errno := unix.Errno(-int32(binary.NativeEndian.Uint32(m.Data)))
 	text := Attrs(m.Data[min(unix.SizeofNlMsgerr, len(m.Data)):]).Get(unix.NLMSGERR_ATTR_MSG)
 	if m.Flags&explained == explained && text != nil {
@@ -77,8 +80,8 @@ func (m Message) Err() error {
 	return errno
 }
 
-// A Socket is a blocking netlink socket with strict checks. It does not join groups, and is not safe for concurrent
-// use. Before Open and after Close, requests fail with an error that matches [fs.ErrClosed].
+// A Socket is a blocking netlink socket with strict checking. It joins no multicast groups, and is not safe for
+// concurrent use. Before Open and after Close, requests fail with an error that matches [fs.ErrClosed].
 type Socket struct {
 	FD       int    // negative: closed
 	Seq      uint32 // of the last request
@@ -101,9 +104,11 @@ func (s *Socket) Open(protocol int) (err error) {
 	if s.FD, err = unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC, protocol); err != nil {
 		return err
 	}
+
 	for _, option := range []int{unix.NETLINK_CAP_ACK, unix.NETLINK_EXT_ACK, unix.NETLINK_GET_STRICT_CHK} {
 		_ = unix.SetsockoptInt(s.FD, unix.SOL_NETLINK, option, 1) // old kernels send more data and fewer details
 	}
+
 	limit := unix.NsecToTimeval(Timeout.Nanoseconds())
 	return unix.SetsockoptTimeval(s.FD, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &limit)
 }
@@ -130,8 +135,10 @@ func (s *Socket) Exchange(take func(Message)) error {
 	if err := s.send(requests); err != nil {
 		return err
 	}
+
 	in := buffers.Get().(*buffer)
 	defer buffers.Put(in)
+
 	for {
 		n, err := unix.Read(s.FD, in[:])
 		if errors.Is(err, unix.EINTR) {
@@ -141,6 +148,7 @@ func (s *Socket) Exchange(take func(Message)) error {
 			_ = s.drain() // until then the kernel drops further answers, and refuses another dump
 			return err
 		}
+
 		s.Received += n
 		for m := range Messages(in[:n]) {
 			take(m)
@@ -155,11 +163,13 @@ func (s *Socket) Exchange(take func(Message)) error {
 // The error of an interrupted dump is [ErrChanged].
 func (s *Socket) Ask(kind, flags uint16, body []byte, take func([]byte)) error {
 	s.Queue(kind, flags, func(out []byte) []byte { return append(out, body...) })
+
 	var refused, changed error
 	err := s.Exchange(func(m Message) {
 		if m.Seq != s.Seq {
 			return // the rest of a dump that failed
 		}
+
 		if m.Flags&unix.NLM_F_DUMP_INTR != 0 {
 			changed = ErrChanged
 		}
@@ -181,6 +191,7 @@ func (s *Socket) Send(requests []byte) error {
 			_ = unix.SetsockoptInt(s.FD, unix.SOL_SOCKET, unix.SO_SNDBUF, size)
 		}
 	}
+
 	if err := s.send(requests); err != nil {
 		return err
 	}
@@ -194,10 +205,11 @@ func (s *Socket) send(datagram []byte) error {
 	return unix.Sendto(s.FD, datagram, 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK})
 }
 
-// drain empties the queue, and returns the first error in it.
+// drain empties the receive queue, and returns the first error in it.
 func (s *Socket) drain() error {
 	in := buffers.Get().(*buffer)
 	defer buffers.Put(in)
+
 	var first, lost error
 	for {
 		n, _, err := unix.Recvfrom(s.FD, in[:], unix.MSG_DONTWAIT)
@@ -210,6 +222,7 @@ func (s *Socket) drain() error {
 		case err != nil:
 			return err
 		}
+
 		for m := range Messages(in[:n]) {
 			if first == nil && m.Final() {
 				first = m.Err()
