@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	// MaxElements is the limit for one transaction: in a user namespace a socket takes only some 400 kB.
+	// MaxElements is the limit for one transaction: in a user namespace, a socket buffer holds only about 400 kB.
 	MaxElements = 500
 
 	// attempts is the maximum number of attempts for a change when another process changes the same elements.
@@ -28,6 +28,7 @@ func Queue(elements []Element, change func(set string, _ ...nft.Element)) {
 	for _, e := range elements {
 		bySet[e.Set] = append(bySet[e.Set], e.Element)
 	}
+
 	for name, all := range bySet {
 		change(name, all...)
 	}
@@ -40,11 +41,13 @@ func Converge(c *nft.Conn, plan func() (out, in []Element, err error)) error {
 		out, in, err := plan()
 		for err == nil && len(out)+len(in) > 0 {
 			outs := min(len(out), MaxElements)
-			ins := min(len(in), MaxElements-outs) // the others may conflict with the next deletions
+			ins := min(len(in), MaxElements-outs) // additions wait for all deletions, with which they may conflict
+
 			b := c.Batch()
 			Queue(out[:outs], b.DeleteElements)
 			Queue(in[:ins], b.AddElements)
 			err = b.Commit()
+
 			out, in = out[outs:], in[ins:]
 		}
 		return err
@@ -63,6 +66,7 @@ func Change(c *nft.Conn, prepare func(*nft.Batch) error) error {
 	})
 }
 
+// retry repeats attempt while its error suggests that another process has changed the same objects.
 func retry(attempt func() error) (err error) {
 	for range attempts {
 		err = attempt()

@@ -24,9 +24,9 @@ type Table struct {
 	Conn   *nft.Conn
 	Sets   map[string]nft.Set // with only the keys that never change
 	Chains map[string]nft.Chain
-	Needs  string // of the kernel, for the error of Try
+	Needs  string // the kernel features that the error of Try names
 
-	// Released returns the chains that an earlier release wrote, where they differ. nil: they do not.
+	// Released returns the chains that an earlier release wrote, where they differ. It is nil if they do not.
 	Released func() map[string]nft.Chain
 
 	unused []string // chains that another configuration has, and that must not exist
@@ -43,14 +43,14 @@ type Chain struct {
 	of   map[string]nft.Chain
 }
 
-// Chain adds a chain. Other chains jump to one without a hook.
+// Chain adds a chain. With the zero hook it is a regular chain, which other chains jump to.
 func (t *Table) Chain(name string, hook nft.Hook) Chain {
 	t.Chains[name] = nft.Chain{Hook: hook}
 	return Chain{name, t.Chains}
 }
 
-// Rule adds a rule. Released plugins compare the rules of attachments by their comments: keep number, order and
-// comments of the rules in their chains, or a rollback writes them again and fails CHECK until then.
+// Rule adds a rule. Released plugins compare the rules for attachments by comment, so keep the number, order and
+// comments of the rules in those chains. Otherwise CHECK fails after a rollback, until the rules are rewritten.
 func (c Chain) Rule(comment string, parts ...nft.Expr) {
 	content := c.of[c.Name]
 	content.Rules = append(content.Rules, nft.NewRule(comment, parts...))
@@ -67,8 +67,8 @@ func (t *Table) OmitEmpty(chains ...Chain) {
 	}
 }
 
-// surplus returns the unused chains that exist.
-func (t *Table) surplus() (names []string, err error) {
+// surplusChains returns the unused chains that exist in the kernel.
+func (t *Table) surplusChains() (names []string, err error) {
 	for _, name := range t.unused {
 		exists, err := t.Conn.HasChain(name)
 		if err != nil {
@@ -81,7 +81,7 @@ func (t *Table) surplus() (names []string, err error) {
 	return names, nil
 }
 
-// Differing returns the name of the first chain whose rules are not among the rules of a table, or "".
+// Differing compares chains with the rules read from a table. It returns the first chain that differs, or "".
 func Differing(chains map[string]nft.Chain, rules []nft.Rule) string {
 	return differingBy(nft.Rule.Equal, chains, rules)
 }
@@ -103,6 +103,7 @@ func (t *Table) DamagedChain() (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	sameEffect := func(a, b nft.Rule) bool { return a.Equal(b) || a.Uncounted().Equal(b.Uncounted()) }
 	name := differingBy(sameEffect, t.Chains, rules)
 	if name != "" && t.Released != nil && differingBy(sameEffect, t.Released(), rules) == "" {
@@ -111,16 +112,18 @@ func (t *Table) DamagedChain() (string, error) {
 	return name, nil
 }
 
-// InForce reports whether the table has exactly its rules, and packets pass them.
+// InForce reports whether the table has exactly the desired rules, and packets traverse them.
 func (t *Table) InForce() (bool, error) {
 	rules, err := t.Conn.Rules("")
 	if err != nil || Differing(t.Chains, rules) != "" {
 		return false, err
 	}
+
 	header, tableErr := t.Conn.Header()
 	chains, chainErr := t.Conn.Chains(slices.Collect(maps.Keys(t.Chains))...)
 	drops := slices.ContainsFunc(slices.Collect(maps.Values(chains)), func(c nft.Chain) bool { return c.Drops })
-	surplus, err := t.surplus()
+	surplus, err := t.surplusChains()
+
 	return !header.Dormant && !drops && len(surplus) == 0, errors.Join(tableErr, chainErr, err)
 }
 
@@ -134,7 +137,8 @@ func (t *Table) Rewrite() error {
 	if err != nil {
 		return err
 	}
-	surplus, err := t.surplus()
+
+	surplus, err := t.surplusChains()
 	if err != nil {
 		return err
 	}
@@ -156,6 +160,7 @@ func (t *Table) Try() error {
 	if name, err := t.DamagedChain(); name == "" {
 		return err
 	}
+
 	err := t.Conn.Try(nft.Table{Sets: t.Sets, Chains: t.Chains})
 	if errors.Is(err, errors.ErrUnsupported) {
 		return fmt.Errorf("the kernel refuses the nftables table %s: %w; it needs %s", t.Conn.Name, err, t.Needs)
@@ -168,11 +173,11 @@ func (t *Table) Try() error {
 
 // A Family has the values that differ between IPv4 and IPv6.
 type Family struct {
-	Name         string // ends the names of sets
+	Name         string // suffix of set names
 	Proto        byte
 	Source, Dest nft.Field
 	Multicast    netip.Prefix
-	IPTables     string // the tool
+	IPTables     string // name of the iptables command
 }
 
 // Families returns IPv4 and IPv6, in this order.
