@@ -42,14 +42,17 @@ func Create(path string) (*NS, error) {
 	if err != nil {
 		return nil, fmt.Errorf("create network namespace: %w", err)
 	}
+
 	if err := shareDir(filepath.Dir(path)); err != nil {
 		return nil, fmt.Errorf("create network namespace %s: %w", path, err)
 	}
+
 	file, err := os.OpenFile(path, os.O_RDONLY|os.O_CREATE|os.O_EXCL, 0o444)
 	if err != nil {
 		return nil, fmt.Errorf("create network namespace: %w", err)
 	}
 	_ = file.Close()
+
 	n, err := createAt(path)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("create network namespace %s: %w", path, err), Remove(path))
@@ -57,16 +60,19 @@ func Create(path string) (*NS, error) {
 	return n, nil
 }
 
+// createAt creates a network namespace and bind-mounts it on the existing file at path.
 func createAt(path string) (*NS, error) {
 	var n *NS
 	err := onThread(func() (err error) {
 		if n, err = unshare(); err != nil {
 			return err
 		}
+
 		if err = unix.Mount(threadPath, path, "none", unix.MS_BIND, ""); err != nil {
 			_ = n.Close()
 			return fmt.Errorf("bind mount: %w", err)
 		}
+
 		n.path = path
 		return nil
 	})
@@ -82,9 +88,11 @@ func Remove(path string) error {
 	if err != nil {
 		return fmt.Errorf("remove network namespace: %w", err)
 	}
+
 	if err := unmountAll(path); err != nil {
 		return fmt.Errorf("remove network namespace %s: %w", path, err)
 	}
+
 	info, err := os.Lstat(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -94,6 +102,7 @@ func Remove(path string) error {
 	case !info.Mode().IsRegular() || info.Size() > 0:
 		return fmt.Errorf("remove network namespace %s: %w: left alone", path, ErrNotNetNS)
 	}
+
 	if err := unix.Unlink(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("remove network namespace %s: %w", path, err)
 	}
@@ -105,12 +114,13 @@ func unmountAll(path string) error {
 	for {
 		var fsys unix.Statfs_t
 		err := unix.Statfs(path, &fsys)
-		if errors.Is(err, fs.ErrNotExist) || err == nil && fsys.Type != unix.NSFS_MAGIC {
+		if errors.Is(err, fs.ErrNotExist) {
 			return nil
 		}
-		if err != nil {
+		if err != nil || fsys.Type != unix.NSFS_MAGIC {
 			return err
 		}
+
 		if err := unix.Unmount(path, unix.MNT_DETACH); err != nil {
 			return fmt.Errorf("unmount: %w", err)
 		}
@@ -123,16 +133,19 @@ func shareDir(dir string) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
+
 	return withLock(dir, func(dir string) error {
 		m, err := mountOf(dir)
 		if err != nil || m.shared {
 			return err
 		}
+
 		if m.point != dir {
 			if err := unix.Mount(dir, dir, "none", unix.MS_BIND|unix.MS_REC, ""); err != nil {
 				return fmt.Errorf("bind mount %s on itself: %w", dir, err)
 			}
 		}
+
 		if err := unix.Mount("", dir, "none", unix.MS_SHARED|unix.MS_REC, ""); err != nil {
 			return fmt.Errorf("share mount %s: %w", dir, err)
 		}
@@ -147,16 +160,18 @@ func unshareDir(dir string) error {
 	attempts := 200
 	err := withLock(dir, func(dir string) error {
 		if dir == "/run/netns" || dir == "/var/run/netns" {
-			return nil
+			return nil // the directories of ip-netns(8) stay mounted
 		}
+
 		for {
 			entries, err := os.ReadDir(dir)
 			if err != nil || len(entries) > 0 {
 				return err
 			}
-			if self, err := onItself(dir); err != nil || !self {
+			if self, err := isSelfBindMount(dir); err != nil || !self {
 				return err
 			}
+
 			err = unix.Unmount(dir, unix.UMOUNT_NOFOLLOW)
 			attempts--
 			if errors.Is(err, unix.EBUSY) && attempts > 0 {
@@ -166,6 +181,7 @@ func unshareDir(dir string) error {
 			}
 		}
 	})
+
 	if errors.Is(err, unix.EBUSY) || errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -180,11 +196,13 @@ func withLock(dir string, fn func(dir string) error) error {
 	if err != nil {
 		return err
 	}
+
 	lock, err := os.Open(filepath.Dir(dir))
 	if err != nil {
 		return err
 	}
 	defer func() { _ = lock.Close() }()
+
 	if err := unix.Flock(int(lock.Fd()), unix.LOCK_EX); err != nil {
 		return fmt.Errorf("lock %s: %w", lock.Name(), err)
 	}
@@ -209,12 +227,13 @@ func mountOf(path string) (mount, error) {
 	return above[0], nil
 }
 
-// onItself reports whether the mount on dir shows the same directory as dir without the mount.
-func onItself(dir string) (bool, error) {
+// isSelfBindMount reports whether the mount on dir shows the same directory as dir without the mount.
+func isSelfBindMount(dir string) (bool, error) {
 	above, err := mountsAbove(dir)
 	if err != nil || len(above) < 2 {
 		return false, err
 	}
+
 	top, below := above[0], above[1]
 	rel, err := filepath.Rel(below.point, dir)
 	if err != nil {
@@ -230,6 +249,7 @@ func mountsAbove(path string) ([]mount, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	table, err := os.ReadFile("/proc/thread-self/mountinfo")
 	if err != nil {
 		return nil, err
@@ -240,6 +260,7 @@ func mountsAbove(path string) ([]mount, error) {
 			mounts[m.id] = m
 		}
 	}
+
 	var above []mount
 	for m, ok := mounts[id]; ok && len(above) < len(mounts); m, ok = mounts[m.parent] {
 		above = append(above, m)
@@ -247,13 +268,14 @@ func mountsAbove(path string) ([]mount, error) {
 	return above, nil
 }
 
-// mountID returns the ID of the mount that contains path. It needs statx(2) of Linux 5.8.
+// mountID returns the ID of the mount that contains path. It reads fdinfo, because statx(2) would need Linux 5.8.
 func mountID(path string) (string, error) {
 	fd, err := unix.Open(path, unix.O_PATH|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return "", fmt.Errorf("open %s: %w", path, err)
 	}
 	defer func() { _ = unix.Close(fd) }()
+
 	info, err := os.ReadFile(fmt.Sprintf("/proc/thread-self/fdinfo/%d", fd))
 	if err != nil {
 		return "", err
@@ -266,12 +288,14 @@ func mountID(path string) (string, error) {
 	return "", fmt.Errorf("the kernel reports no mount of %s", path)
 }
 
+// parseMount parses a line of mountinfo, and reports whether it is well formed.
 func parseMount(line string) (mount, bool) {
 	before, _, ok := strings.Cut(line, " - ")
 	fields := strings.Fields(before)
 	if !ok || len(fields) < 6 {
 		return mount{}, false
 	}
+
 	m := mount{id: fields[0], parent: fields[1], device: fields[2], root: unescape(fields[3]), point: unescape(fields[4])}
 	for _, optional := range fields[6:] {
 		m.shared = m.shared || strings.HasPrefix(optional, "shared:")

@@ -26,9 +26,11 @@ func NewMounts(inNetwork func(func() error) error, prepare func() error) (*Mount
 		if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
 			return err
 		}
+
 		if err := prepare(); err != nil {
 			return err
 		}
+
 		m.file, err = os.Open("/proc/thread-self/ns/mnt")
 		return err
 	})

@@ -12,10 +12,12 @@ func Within(path string, fn func() error) error {
 	if path == "" {
 		return fn()
 	}
+
 	ns, err := Open(path)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = ns.Close() }()
+
 	return ns.Do(fn)
 }

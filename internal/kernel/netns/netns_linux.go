@@ -68,6 +68,7 @@ func openError(path string, err error) error {
 	return &fs.PathError{Op: "open network namespace", Path: path, Err: err}
 }
 
+// identify checks that fd is a network namespace, and records its device and inode.
 func (n *NS) identify(fd int) error {
 	var fsys unix.Statfs_t
 	if err := unix.Fstatfs(fd, &fsys); err != nil {
@@ -79,6 +80,7 @@ func (n *NS) identify(fd int) error {
 	if kind, err := unix.IoctlRetInt(fd, unix.NS_GET_NSTYPE); err != nil || kind != unix.CLONE_NEWNET {
 		return ErrNotNetNS
 	}
+
 	var st unix.Stat_t
 	if err := unix.Fstat(fd, &st); err != nil {
 		return err
@@ -103,6 +105,7 @@ func (n *NS) WithFd(fn func(fd int) error) error {
 	if err != nil {
 		return err
 	}
+
 	var fnErr error
 	if err := conn.Control(func(fd uintptr) { fnErr = fn(int(fd)) }); err != nil {
 		return fs.ErrClosed // the only reason; the os package does not export the error
@@ -135,7 +138,7 @@ func (n *NS) Close() error { return n.file.Close() }
 // [fs.ErrPermission], which says nothing about what is inside.
 //
 // A thread that cannot return to its own namespace (which belongs to a user namespace
-// in which the process has no rights) is ended, never reused.
+// in which the process has no capabilities) is terminated, never reused.
 func (n *NS) Do(fn func() error) error {
 	return onThread(func() error {
 		if err := n.enter(); err != nil {
@@ -193,6 +196,7 @@ func onThread(fn func() error) error {
 	done := make(chan outcome, 1)
 	go threadMain(fn, done)
 	o := <-done
+
 	switch {
 	case o.returned:
 		return o.err
@@ -210,18 +214,21 @@ func onThread(fn func() error) error {
 func threadMain(fn func() error, done chan<- outcome) {
 	runtime.LockOSThread()
 	if unix.Gettid() == unix.Getpid() {
+		// While this goroutine holds the main thread, the new one must run on another.
 		inner := make(chan outcome, 1)
 		go threadMain(fn, inner)
 		done <- <-inner
 		runtime.UnlockOSThread()
 		return
 	}
+
 	home, err := Current()
 	if err != nil {
 		runtime.UnlockOSThread()
 		done <- outcome{err: err, returned: true}
 		return
 	}
+
 	var o outcome
 	defer func() {
 		if !o.returned {
@@ -230,12 +237,14 @@ func threadMain(fn func() error, done chan<- outcome) {
 				o.stack = debug.Stack()
 			}
 		}
+
 		if home.enter() == nil {
 			runtime.UnlockOSThread()
 		}
 		_ = home.Close()
 		done <- o
 	}()
+
 	o.err = fn()
 	o.returned = true
 }
