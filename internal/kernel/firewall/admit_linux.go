@@ -24,19 +24,24 @@ func (f *Firewall) Admits(cache *Cache, owner string, prefixes []netip.Prefix) (
 	}
 	defer s.close()
 	defer func() { cache.Rest = time.Duration(s.work) * restPerObject }()
-	if cache.holdsAt(s.generation) && slices.Equal(cache.prefixes, prefixes) {
+
+	if cache.validAt(s.generation) && slices.Equal(cache.prefixes, prefixes) {
 		return cache.admitted, nil
 	}
-	changes, err := f.admissions(s, owner, prefixes)
+
+	changes, err := f.planAdmit(s, owner, prefixes)
 	if err != nil {
 		return false, fmt.Errorf("read firewall: %w", err)
 	}
-	cache.generation, cache.expires, cache.prefixes, cache.admitted = s.generation, s.expires, prefixes, len(changes) == 0
+
+	cache.generation, cache.expires = s.generation, s.expires
+	cache.prefixes = prefixes
+	cache.admitted = len(changes) == 0
 	return cache.admitted, nil
 }
 
-// Admit keeps rules that accept packets from and to the prefixes in each chain of nftables at the forward
-// hook whose policy is drop. They follow all rules that may drop a packet, so they only replace the policy.
+// Admit maintains rules that accept packets from and to the prefixes, in each nftables forward chain whose policy is
+// drop. They come after all rules that may drop a packet, so they only override the policy.
 // Their comments begin with owner, which has at most 70 bytes; other rules of the owner are removed.
 // iptables-nft can list, save and restore the rules.
 func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
@@ -45,10 +50,12 @@ func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
 		return fmt.Errorf("read firewall: %w", err)
 	}
 	defer s.close()
-	changes, err := f.admissions(s, owner, prefixes)
+
+	changes, err := f.planAdmit(s, owner, prefixes)
 	if err != nil {
 		return fmt.Errorf("read firewall: %w", err)
 	}
+
 	for c, batch := range changes {
 		if refused := batch.Commit(); refused != nil {
 			err = errors.Join(err, fmt.Errorf("change %s: %w", c, refused))
@@ -57,25 +64,28 @@ func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
 	return err
 }
 
-// admissions returns a transaction for each chain that needs one.
-func (f *Firewall) admissions(s *reader,
+// planAdmit returns a transaction for each chain that [Firewall.Admit] has to change.
+func (f *Firewall) planAdmit(s *reader,
 	owner string, prefixes []netip.Prefix,
 ) (changes map[chainName]*nft.Batch, err error) {
 	bases, err := f.bases(s)
 	if err != nil {
 		return nil, err
 	}
+
 	changes = map[chainName]*nft.Batch{}
 	for _, b := range bases {
 		if b.hook != nft.Forward {
 			continue
 		}
+
 		c := chainName{b.family, b.table, b.start}
 		var want []nft.Rule
 		if b.drops {
-			want = admissionsOf(c.family, owner, prefixes)
+			want = acceptRules(c.family, owner, prefixes)
 		}
-		batch, err := s.amend(c, owner, want)
+
+		batch, err := s.planChain(c, owner, want)
 		if err != nil {
 			return nil, err
 		}
@@ -86,9 +96,9 @@ func (f *Firewall) admissions(s *reader,
 	return changes, nil
 }
 
-// amend returns the transaction that replaces the rules of the owner in a chain, or nil if they are as wanted. Only
-// their comments count: iptables-restore writes the expressions in its own way.
-func (s *reader) amend(c chainName, owner string, want []nft.Rule) (*nft.Batch, error) {
+// planChain returns the transaction that replaces the owner's rules in a chain, or nil if they are up to date. It
+// compares only their comments, because iptables-restore writes the expressions in its own way.
+func (s *reader) planChain(c chainName, owner string, want []nft.Rule) (*nft.Batch, error) {
 	b := s.conn.Beside(c.family, c.table).Batch()
 	var have []string
 	misplaced := false
@@ -99,14 +109,19 @@ func (s *reader) amend(c chainName, owner string, want []nft.Rule) (*nft.Batch, 
 			have = append(have, comment)
 			b.DeleteRule(rule)
 		}
+
 		// Rules that accept may follow: otherwise two owners would compete for the last place.
 		verdict, _ := rule.Verdict()
-		misplaced = misplaced || len(have) > 0 && verdict != nft.VerdictAccept
+		if len(have) > 0 && verdict != nft.VerdictAccept {
+			misplaced = true
+		}
 	})
+
 	present := slices.EqualFunc(have, want, func(comment string, r nft.Rule) bool { return comment == r.Comment })
-	if err != nil || present && !misplaced {
+	if err != nil || (present && !misplaced) {
 		return nil, err
 	}
+
 	b.AddRules(c.name, want...)
 	return b, nil
 }
@@ -122,20 +137,24 @@ func extensionComment(rule nlmsg.Attrs) string {
 	return ""
 }
 
-// admissionsOf returns the rules that accept packets from and to the prefixes, in the form that all versions of
+// acceptRules returns the rules that accept packets from and to the prefixes, in the form that all versions of
 // iptables-nft write and read.
-func admissionsOf(table byte, owner string, prefixes []netip.Prefix) (all []nft.Rule) {
+func acceptRules(table byte, owner string, prefixes []netip.Prefix) (all []nft.Rule) {
 	for _, p := range prefixes {
-		family, from, to := byte(unix.NFPROTO_IPV6), nft.Source6, nft.Dest6
+		family := byte(unix.NFPROTO_IPV6)
+		from, to := nft.Source6, nft.Dest6
 		if p.Addr().Is4() {
-			family, from, to = unix.NFPROTO_IPV4, nft.Source4, nft.Dest4
+			family = unix.NFPROTO_IPV4
+			from, to = nft.Source4, nft.Dest4
 		}
+
 		var only nft.Expr
 		if table == unix.NFPROTO_INET {
 			only = nft.Is(nft.Family, family)
 		} else if table != family {
 			continue
 		}
+
 		all = append(all,
 			nft.NewRule(fmt.Sprint(owner, " from ", p), only, nft.Within(from, p), nft.Counter(), nft.Accept()),
 			nft.NewRule(fmt.Sprint(owner, " to ", p), only, nft.Within(to, p), nft.Counter(), nft.Accept()))

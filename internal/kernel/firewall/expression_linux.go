@@ -46,6 +46,7 @@ type evaluation struct {
 
 const words = 20 // registers of four bytes
 
+// evaluate returns the effect of a rule's expressions on a packet.
 func evaluate(all []expression, p *probe, s *tableSets) step {
 	e := evaluation{packet: p, sets: s, step: step{match: always}}
 	for i := 0; i < len(all) && e.match != never; i++ {
@@ -54,20 +55,22 @@ func evaluate(all []expression, p *probe, s *tableSets) step {
 	return e.step
 }
 
+// require adds a condition to the rule's match.
 func (e *evaluation) require(m match) { e.match = both(e.match, m) }
 
 // run runs one expression. An unknown expression may have any result.
 func (e *evaluation) run(x *expression) {
 	switch string(x.name) {
 	case "meta":
-		e.marks = e.marks || x.attrs[unix.NFTA_META_SREG] != nil && x.number(unix.NFTA_META_KEY) == unix.NFT_META_MARK
+		setsMark := x.attrs[unix.NFTA_META_SREG] != nil && x.number(unix.NFTA_META_KEY) == unix.NFT_META_MARK
+		e.marks = e.marks || setsMark
 		e.load(x.attrs[unix.NFTA_META_DREG], e.packet.meta(x.number(unix.NFTA_META_KEY)))
 	case "ct":
-		e.connection(x)
+		e.runCT(x)
 	case "payload":
 		e.load(x.attrs[unix.NFTA_PAYLOAD_DREG], e.payload(x))
 	case "fib":
-		e.load(x.attrs[unix.NFTA_FIB_DREG], e.route(x))
+		e.load(x.attrs[unix.NFTA_FIB_DREG], e.lookupFIB(x))
 	case "numgen": // its first number stands for all, so that kube-proxy's choice leads to an endpoint
 		e.require(perhaps)
 		e.load(x.attrs[unix.NFTA_NG_DREG], native(x.number(unix.NFTA_NG_OFFSET)))
@@ -83,7 +86,7 @@ func (e *evaluation) run(x *expression) {
 		e.lookup(x)
 	case "match":
 		name := bytes.TrimRight(x.attrs[unix.NFTA_MATCH_NAME], "\x00")
-		e.require(e.packet.extension(name, x.number(unix.NFTA_MATCH_REV), x.attrs[unix.NFTA_MATCH_INFO]))
+		e.require(e.packet.matchExtension(name, x.number(unix.NFTA_MATCH_REV), x.attrs[unix.NFTA_MATCH_INFO]))
 	case "immediate":
 		e.store(x.attrs[unix.NFTA_IMMEDIATE_DREG], x.attrs[unix.NFTA_IMMEDIATE_DATA])
 	case "target":
@@ -101,14 +104,16 @@ func (e *evaluation) run(x *expression) {
 	}
 }
 
-func (e *evaluation) connection(x *expression) {
+// runCT runs a ct expression, which reads or sets a conntrack field.
+func (e *evaluation) runCT(x *expression) {
 	key := x.number(unix.NFTA_CT_KEY)
 	if x.attrs[unix.NFTA_CT_SREG] != nil {
 		e.marks = e.marks || key == unix.NFT_CT_MARK
 		return
 	}
+
 	e.require(matches(!e.packet.Untracked || key == unix.NFT_CT_STATE))
-	e.load(x.attrs[unix.NFTA_CT_DREG], e.packet.connection(key))
+	e.load(x.attrs[unix.NFTA_CT_DREG], e.packet.ctValue(key))
 }
 
 func (e *evaluation) payload(x *expression) []byte {
@@ -123,11 +128,12 @@ func (e *evaluation) payload(x *expression) []byte {
 	return nil
 }
 
-// route returns the result of a look-up in the routes, if that is the type of an address.
-func (e *evaluation) route(x *expression) []byte {
+// lookupFIB returns the result of a fib expression that asks for an address type, and nil for any other.
+func (e *evaluation) lookupFIB(x *expression) []byte {
 	if x.number(unix.NFTA_FIB_RESULT) != unix.NFT_FIB_RESULT_ADDRTYPE {
 		return nil
 	}
+
 	switch x.number(unix.NFTA_FIB_FLAGS) {
 	case unix.NFTA_FIB_F_SADDR:
 		return native(e.packet.addressType(source))
@@ -143,6 +149,7 @@ func (e *evaluation) load(register, value []byte) {
 	if at == 0 || at >= words {
 		return // the expression sets a value of the packet, and does not read one
 	}
+
 	if value == nil {
 		clear(e.known[at:min(at+4, words)])
 	}
@@ -162,6 +169,7 @@ func (e *evaluation) read(register []byte, length int) []byte {
 			return nil
 		}
 	}
+
 	if length == 0 {
 		return nil
 	}
@@ -174,6 +182,7 @@ func (e *evaluation) bitwise(x *expression) {
 	if x.number(nft.BitwiseOp) != 0 || len(mask) != len(value) || len(xor) != len(value) {
 		value = nil
 	}
+
 	for i := range value {
 		value[i] = value[i]&mask[i] ^ xor[i]
 	}
@@ -186,7 +195,9 @@ func (e *evaluation) compare(register []byte, op uint32, nested []byte) match {
 	if value == nil {
 		return perhaps
 	}
+
 	order := bytes.Compare(value, with)
+	// The results are in the order of enum nft_cmp_ops.
 	return matches([]bool{order == 0, order != 0, order < 0, order <= 0, order > 0, order >= 0}[op%6])
 }
 
@@ -198,6 +209,7 @@ func (e *evaluation) lookup(x *expression) {
 	if key := e.read(x.attrs[unix.NFTA_LOOKUP_SREG], e.sets.keySize(set)); key != nil {
 		value, found = e.sets.element(set, bytes.Clone(key))
 	}
+
 	e.require(found.unless(x.number(unix.NFTA_LOOKUP_FLAGS)&unix.NFT_LOOKUP_F_INV != 0))
 	if result := x.attrs[unix.NFTA_LOOKUP_DREG]; result != nil {
 		e.store(result, value)
@@ -212,11 +224,12 @@ func (e *evaluation) store(register, nested nlmsg.Attrs) {
 	case nested == nil:
 		e.verdict = accept // of an unknown element
 	default:
-		e.decide(nested)
+		e.setVerdict(nested)
 	}
 }
 
-func (s *step) decide(nested nlmsg.Attrs) {
+// setVerdict decodes an nftables verdict into the step.
+func (s *step) setVerdict(nested nlmsg.Attrs) {
 	switch code, chain := nft.DecodeVerdict(nested); code {
 	case unix.NFT_CONTINUE:
 	case nft.VerdictDrop:
@@ -224,7 +237,8 @@ func (s *step) decide(nested nlmsg.Attrs) {
 	case unix.NFT_RETURN:
 		s.verdict = back
 	case unix.NFT_JUMP, unix.NFT_GOTO:
-		s.verdict, s.last, s.chain = jump, code == unix.NFT_GOTO, chain
+		s.verdict, s.chain = jump, chain
+		s.last = code == unix.NFT_GOTO
 	case nft.VerdictAccept:
 		s.verdict = accept
 	default:

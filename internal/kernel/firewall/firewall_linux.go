@@ -19,7 +19,7 @@ import (
 )
 
 // Drops describes the firewall that drops the first packet of a forwarded TCP connection; "" if the packet passes.
-// The ports do not belong to a service.
+// It replaces the packet's ports with two that belong to no service.
 func Drops(ns *netns.NS, p Packet) (by string, err error) {
 	p.SrcPort, p.DstPort = 40000, 40001
 	err = ns.Do(func() error {
@@ -36,8 +36,8 @@ func Drops(ns *netns.NS, p Packet) (by string, err error) {
 // Its memory does not grow with the chains, rules and set elements of nftables. Its methods use the namespace of the
 // calling thread, which must always be the same, and are safe for concurrent use.
 type Firewall struct {
-	Skip   string // the beginning of the names of tables to ignore; "": none
-	Except string // the name of such a table that counts all the same
+	Skip   string // tables with this name prefix are ignored; "" ignores none
+	Except string // a table that is read although it matches Skip
 
 	mu     sync.Mutex
 	hooked []chainName // the base chains
@@ -63,10 +63,11 @@ type listing struct {
 
 // A reader has the sockets for one reading of the ruleset.
 type reader struct {
-	conn, lookups *nft.Conn // look-ups happen during a dump
+	conn, lookups *nft.Conn // lookups need their own socket, because they happen during a dump
 	generation    uint32
 	work          int // objects that were read
-	// the list of base chains is older than the generation, and is renewed then; zero: it is current
+
+	// expires is when the list of base chains will be renewed, if it is older than generation. Otherwise it is zero.
 	expires time.Time
 }
 
@@ -75,6 +76,7 @@ func newReader() (s *reader, err error) {
 	if s.conn, err = nft.Open(nil, unix.NFPROTO_UNSPEC, ""); err != nil {
 		return nil, err
 	}
+
 	if s.generation, err = s.conn.Generation(); err != nil {
 		s.close()
 		return nil, err
@@ -102,38 +104,44 @@ func (f *Firewall) Evaluate(cache *Cache, packets []Packet) ([]Result, error) {
 func (f *Firewall) evaluate(cache *Cache, packets []Packet) ([]Result, error) {
 	work := 0
 	defer func() { cache.Rest = time.Duration(work) * restPerObject }()
+
 	bases, err := legacyBases(&work)
 	if err != nil && !errors.Is(err, unix.EPERM) { // nftables does not need CAP_NET_RAW
 		return nil, err
 	}
-	older, err := try(bases, packets, &work)
+	combined, err := simulate(bases, packets, &work)
 	if err != nil {
 		return nil, err
 	}
+
 	s, err := newReader()
 	if errors.Is(err, errors.ErrUnsupported) {
-		return older, nil
+		return combined, nil
 	}
 	if err != nil {
 		return nil, err
 	}
 	defer s.close()
-	if !cache.holdsAt(s.generation) || !reflect.DeepEqual(cache.packets, packets) {
+
+	if !cache.validAt(s.generation) || !reflect.DeepEqual(cache.packets, packets) {
 		bases, err := f.bases(s)
 		if err != nil {
 			return nil, err
 		}
-		results, err := try(bases, packets, &s.work)
+		results, err := simulate(bases, packets, &s.work)
 		work += s.work
 		if err != nil {
 			return nil, err
 		}
-		cache.generation, cache.expires, cache.packets, cache.results = s.generation, s.expires, packets, results
+
+		cache.generation, cache.expires = s.generation, s.expires
+		cache.packets, cache.results = packets, results
 	}
+
 	for i, result := range cache.results {
-		older[i].add(result)
+		combined[i].add(result)
 	}
-	return older, nil
+	return combined, nil
 }
 
 func (f *Result) add(o Result) {
@@ -144,15 +152,19 @@ func (f *Result) add(o Result) {
 	}
 }
 
-func try(bases []base, packets []Packet, work *int) ([]Result, error) {
+// simulate runs the packets through the base chains, and adds its cost to work.
+func simulate(bases []base, packets []Packet, work *int) ([]Result, error) {
+	// Only nftables can match on an interface index.
 	indexOf := func(string) uint32 { return 0 }
 	if slices.ContainsFunc(bases, func(b base) bool { return !b.legacy }) {
 		indexOf = linkIndex
 	}
+
 	probes := make([]*probe, len(packets))
 	for i, p := range packets {
 		probes[i] = newProbe(p, indexOf)
 	}
+
 	var t simulation
 	results := t.run(bases, probes)
 	*work += t.rules + t.trials/20
@@ -165,11 +177,13 @@ func linkIndex(name string) uint32 {
 	if err != nil || name == "" {
 		return math.MaxUint32
 	}
+
 	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return math.MaxUint32
 	}
 	defer unix.Close(fd) //nolint:errcheck // nothing was written
+
 	if unix.IoctlIfreq(fd, unix.SIOCGIFINDEX, request) != nil {
 		return math.MaxUint32
 	}
@@ -178,10 +192,11 @@ func linkIndex(name string) uint32 {
 
 // bases returns the base chains of nftables that are in force.
 func (f *Firewall) bases(s *reader) (bases []base, err error) {
-	hooked, err := f.list(s)
+	hooked, err := f.listBaseChains(s)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, c := range hooked {
 		b, ok, err := s.base(c)
 		if err != nil {
@@ -194,27 +209,31 @@ func (f *Firewall) bases(s *reader) (bases []base, err error) {
 	return bases, nil
 }
 
-// list returns the names of the base chains. The kernel can only dump all chains of a family, and kube-proxy has one
-// for each endpoint. So changes that are limited to large tables and to rules cause a dump only after a rest that grows
-// with the chains.
-func (f *Firewall) list(s *reader) (hooked []chainName, err error) {
+// listBaseChains returns the names of the base chains. The kernel can only dump all chains of a family, and kube-proxy
+// has one for each endpoint. So if only rules or large tables have changed, the next dump waits for a time that grows
+// with the number of chains.
+func (f *Firewall) listBaseChains(s *reader) (hooked []chainName, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if f.listed.generation == s.generation {
 		return f.hooked, nil
 	}
+
 	active, summary, err := s.tables(f.Skip, f.Except)
 	if err != nil {
 		return nil, err
 	}
+
 	early := 0
 	if time.Now().Before(f.listed.stale) {
 		early = f.listed.early + 1
-		if summary == f.listed.tables || early > mostEarly {
+		if summary == f.listed.tables || early > maxEarlyDumps {
 			s.expires = f.listed.stale
 			return f.hooked, nil
 		}
 	}
+
 	count := 0
 	for _, family := range []byte{unix.NFPROTO_IPV4, unix.NFPROTO_IPV6, unix.NFPROTO_INET} {
 		err := s.conn.Beside(family, "").Scan(unix.NFT_MSG_GETCHAIN, func(c nlmsg.Object) {
@@ -230,35 +249,40 @@ func (f *Firewall) list(s *reader) (hooked []chainName, err error) {
 			return nil, err
 		}
 	}
+
 	hooked = slices.DeleteFunc(hooked, func(c chainName) bool {
 		return !active[chainName{family: c.family, table: c.table}]
 	})
 	slices.SortFunc(hooked, func(a, b chainName) int { return cmp.Compare(a.String(), b.String()) })
-	f.hooked, f.listed = slices.Compact(hooked), listing{generation: s.generation, tables: summary, early: early}
+
+	f.hooked = slices.Compact(hooked)
+	f.listed = listing{generation: s.generation, tables: summary, early: early}
 	if count > largeTable {
 		f.listed.stale = time.Now().Add(time.Duration(count) * restPerObject)
 	}
 	return f.hooked, nil
 }
 
-// mostEarly limits the dumps for changes of small tables during a rest. The reload of a firewall causes a few.
-const mostEarly = 5
+// maxEarlyDumps limits the dumps that changes to small tables cause before the listing is stale. Reloading a firewall
+// causes a few.
+const maxEarlyDumps = 5
 
-// largeTable is the number of chains and sets from which on a table probably belongs to a program that changes
+// largeTable is the number of chains and sets beyond which a table probably belongs to a program that changes
 // them constantly.
 const largeTable = 500
 
-// tables returns the tables that are in force, and a text that changes with them and with the number of chains
-// in small ones.
+// tables returns the active tables, and a summary that changes with them and with the number of chains in small ones.
 func (s *reader) tables(skip, except string) (active map[chainName]bool, summary string, err error) {
 	tables, err := s.conn.List(unix.NFT_MSG_GETTABLE)
 	active = map[chainName]bool{}
 	var all strings.Builder
 	for _, m := range tables {
 		name, header := m.Get(unix.NFTA_TABLE_NAME).Text(), nft.DecodeHeader(m.Attrs)
-		if skip != "" && strings.HasPrefix(name, skip) && name != except || header.Dormant {
+		skipped := skip != "" && strings.HasPrefix(name, skip) && name != except
+		if skipped || header.Dormant {
 			continue
 		}
+
 		active[chainName{family: m.Family, table: name}] = true
 		fmt.Fprintf(&all, "%d %q %x %d\n", m.Family, name, header.Handle, min(header.Objects, largeTable))
 	}
@@ -271,13 +295,15 @@ func (s *reader) base(c chainName) (b base, ok bool, err error) {
 	if header.Hook == (nft.Hook{}) {
 		return base{}, false, err
 	}
+
 	sets := &tableSets{reader: s, table: c, sizes: map[string]int{}}
 	return base{
 		family: c.family, title: c.String(), table: c.table, start: c.name,
 		hook: header.Hook.At, nat: header.Hook.Type == "nat", drops: header.Drops,
 		rules: func(chain string, yield func(rule) bool) error {
 			var all []expression
-			more, current := true, func(p *probe) step { return evaluate(all, p, sets) }
+			more := true
+			current := func(p *probe) step { return evaluate(all, p, sets) }
 			return s.eachRule(chainName{c.family, c.table, chain}, func(rule nlmsg.Object) {
 				if more {
 					all = decodeExpressions(all[:0], rule.Attrs)
@@ -315,19 +341,22 @@ func (t *tableSets) get(kind uint16, set string, more []byte) (nlmsg.Attrs, erro
 		}
 		t.lookups = c
 	}
+
 	t.work++
-	// Requests for sets and for elements have the same number for the name.
+	// Set and element requests use the same attribute number for the set's name.
 	return t.lookups.Beside(t.table.family, t.table.table).Get(kind, nlmsg.Text(unix.NFTA_SET_NAME, set), more)
 }
 
-// keySize returns the bytes of a key, or 0 if the content of the set is unknown.
+// keySize returns the key length in bytes, or 0 if the content of the set is unknown.
 func (t *tableSets) keySize(set string) int {
 	if size, ok := t.sizes[set]; ok {
 		return size
 	}
-	if len(t.sizes) > mostChains { // each rule may have a set of its own
+
+	if len(t.sizes) > maxChains { // each rule may have a set of its own
 		clear(t.sizes)
 	}
+
 	t.sizes[set] = 0
 	if got, _ := t.get(unix.NFT_MSG_GETSET, set, nil); !nft.IsDynamic(got) { // after an error the content is unknown
 		t.sizes[set] = int(got.Get(unix.NFTA_SET_KEY_LEN).Number())
@@ -342,10 +371,12 @@ func (t *tableSets) element(set string, key []byte) (value []byte, found match) 
 		list := nlmsg.Nest(unix.NFTA_SET_ELEM_LIST_ELEMENTS, nlmsg.Nest(unix.NFTA_LIST_ELEM, element))
 		return t.get(unix.NFT_MSG_GETSETELEM, set, list)
 	}
+
 	got, err := get(nlmsg.Nest(unix.NFTA_SET_ELEM_KEY, nlmsg.Bytes(unix.NFTA_DATA_VALUE, key)))
 	if err != nil {
 		return nil, perhaps
 	}
+
 	if got == nil {
 		got, _ = get(nlmsg.Number(unix.NFTA_SET_ELEM_FLAGS, catchAll)) // older kernels refuse the request
 	}

@@ -7,7 +7,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The extensions of iptables have the same data in both of its generations: the structs of linux/netfilter/xt_*.h.
+// Extensions have the same data in iptables-legacy and iptables-nft: the structs of linux/netfilter/xt_*.h.
 
 // target applies the target of a rule.
 func (s *step) target(name string) {
@@ -18,33 +18,35 @@ func (s *step) target(name string) {
 		s.verdict = translate
 	case "MARK", "CONNMARK", "HMARK":
 		s.marks = true
-	case "NFQUEUE": // to a program, which may accept
+	case "NFQUEUE": // a userspace program decides, and may accept
 		s.verdict, s.match = accept, both(s.match, perhaps)
 	}
 }
 
-func short(b []byte) uint16 { return binary.NativeEndian.Uint16(b) }
+func readUint16(b []byte) uint16 { return binary.NativeEndian.Uint16(b) }
 
-// extension returns the match of an extension.
-func (p *probe) extension(name []byte, revision uint32, info []byte) match {
+// matchExtension evaluates an iptables match extension (-m name), whose struct is info.
+func (p *probe) matchExtension(name []byte, revision uint32, info []byte) match {
 	is := func(wanted string, size int) bool { return string(name) == wanted && len(info) >= size }
 	switch {
 	case is("comment", 0):
 		return always
 	case is("conntrack", conntrackFlags+6) && revision >= 2:
-		return p.conntrack(info)
+		return p.matchConntrack(info)
 	case is("state", 4):
 		return matches(binary.NativeEndian.Uint32(info)&p.state() != 0)
 	case is("udp", 9):
-		return p.ports(info, info[8])
-	case is("tcp", 12) && info[8] == 0: // without an option
-		return both(p.ports(info, info[11]), matches(p.tcpFlags()&info[9] == info[10]).unless(info[11]&4 != 0))
+		return p.matchPorts(info, info[8])
+	case is("tcp", 12) && info[8] == 0: // without --tcp-option
+		inverted := info[11]
+		flags := matches(p.tcpFlags()&info[9] == info[10]) // --tcp-flags
+		return both(p.matchPorts(info, inverted), flags.unless(inverted&4 != 0))
 	case is("multiport", 48) && revision == 1:
-		return p.multiport(info)
+		return p.matchMultiport(info)
 	case is("addrtype", 8) && revision == 1 && binary.NativeEndian.Uint32(info[4:]) <= 3: // not limited to an interface
-		return p.addressTypes(info)
+		return p.matchAddrType(info)
 	case is("iprange", 65):
-		return both(p.inRange(source, info), p.inRange(destination, info))
+		return both(p.matchIPRange(source, info), p.matchIPRange(destination, info))
 	case is("pkttype", 8):
 		return matches(binary.NativeEndian.Uint32(info) == unix.PACKET_HOST).unless(binary.NativeEndian.Uint32(info[4:]) != 0)
 	case is("physdev", 66) && info[65] == 4: // only --physdev-is-bridged
@@ -60,25 +62,29 @@ func between(port, first, last uint16) match {
 	if port == 0 && (first > 1 || last < 0xffff) {
 		return perhaps
 	}
-	return matches(port == 0 || first <= port && port <= last)
+	return matches(port == 0 || (first <= port && port <= last))
 }
 
-// ports reads the ranges of both ports.
-func (p *probe) ports(info []byte, inverted byte) match {
-	from := between(p.SrcPort, short(info), short(info[2:]))
-	to := between(p.DstPort, short(info[4:]), short(info[6:]))
+// matchPorts evaluates the source and destination port ranges at the start of a struct xt_tcp or xt_udp.
+func (p *probe) matchPorts(info []byte, inverted byte) match {
+	from := between(p.SrcPort, readUint16(info), readUint16(info[2:]))
+	to := between(p.DstPort, readUint16(info[4:]), readUint16(info[6:]))
 	return both(from.unless(inverted&1 != 0), to.unless(inverted&2 != 0))
 }
 
-func (p *probe) multiport(info []byte) match {
-	const ports, isRange, invert, most = 2, 32, 47, 15
+// matchMultiport evaluates a struct xt_multiport_v1.
+func (p *probe) matchMultiport(info []byte) match {
+	const ports, isRange, invert = 2, 32, 47 // offsets
+	const maxPorts = 15
+
 	found := never
-	for i := 0; i < min(int(info[1]), most); i++ {
-		first := short(info[ports+2*i:])
+	for i := 0; i < min(int(info[1]), maxPorts); i++ {
+		first := readUint16(info[ports+2*i:])
 		if info[isRange+i] != 0 {
 			i++
 		}
-		last := short(info[ports+2*i:])
+		last := readUint16(info[ports+2*i:])
+
 		if info[0] != byte(destination) {
 			found = max(found, between(p.SrcPort, first, last))
 		}
@@ -89,25 +95,30 @@ func (p *probe) multiport(info []byte) match {
 	return found.unless(info[invert] != 0)
 }
 
-func (p *probe) addressTypes(info []byte) match {
-	m, inverted := always, binary.NativeEndian.Uint32(info[4:])
+// matchAddrType evaluates a struct xt_addrtype_info_v1.
+func (p *probe) matchAddrType(info []byte) match {
+	m := always
+	inverted := binary.NativeEndian.Uint32(info[4:])
 	for _, e := range []end{source, destination} {
-		if types := short(info[2*e:]); types != 0 {
+		if types := readUint16(info[2*e:]); types != 0 {
 			m = both(m, matches(types&(1<<p.addressType(e)) != 0).unless(inverted&(1<<e) != 0))
 		}
 	}
 	return m
 }
 
-func (p *probe) inRange(e end, info []byte) match {
+// matchIPRange evaluates the source or destination range of a struct xt_iprange_mtinfo.
+func (p *probe) matchIPRange(e end, info []byte) match {
 	flags := info[64] >> e
 	if flags&1 == 0 {
 		return always
 	}
+
 	addr := p.address(e)
 	if addr == nil {
 		return perhaps
 	}
+
 	first, last := info[32*e:][:len(addr)], info[32*e+16:][:len(addr)]
 	return matches(bytes.Compare(first, addr) <= 0 && bytes.Compare(addr, last) <= 0).unless(flags&0x10 != 0)
 }
@@ -115,14 +126,16 @@ func (p *probe) inRange(e end, info []byte) match {
 // conntrackFlags is the offset of the flags in a struct xt_conntrack_mtinfo2, after addresses, times and ports.
 const conntrackFlags = 8*16 + 4 + 4 + 2 + 4*2
 
-// conntrack evaluates the state of the connection. Other conditions are unknown.
-func (p *probe) conntrack(info []byte) match {
+// matchConntrack evaluates --ctstate. The extension's other conditions count as unknown.
+func (p *probe) matchConntrack(info []byte) match {
 	const (
 		byState, alias        = 1, 1 << 13 // flags; the alias is "-m state"
 		snat, dnat, untracked = 1 << 6, 1 << 7, 1 << 8
 	)
-	flags, inverted, states := short(info[conntrackFlags:])&^alias, short(info[conntrackFlags+2:]),
-		short(info[conntrackFlags+4:])
+	flags := readUint16(info[conntrackFlags:]) &^ alias
+	inverted := readUint16(info[conntrackFlags+2:])
+	states := readUint16(info[conntrackFlags+4:])
+
 	m := always
 	if flags != byState {
 		m = perhaps
@@ -130,10 +143,13 @@ func (p *probe) conntrack(info []byte) match {
 	if flags&byState == 0 {
 		return both(m, matches(!p.Untracked))
 	}
+
 	state := uint16(p.state())
 	if p.Untracked {
 		state = untracked
 	}
-	has := states&state != 0 || p.DNAT && states&dnat != 0 || p.SNAT && p.Reply && states&snat != 0
+	hasDNAT := p.DNAT && states&dnat != 0
+	hasSNAT := p.SNAT && p.Reply && states&snat != 0
+	has := states&state != 0 || hasDNAT || hasSNAT
 	return both(m, matches(has).unless(inverted&byState != 0))
 }

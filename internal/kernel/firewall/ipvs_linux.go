@@ -21,13 +21,14 @@ const (
 	serviceFamily, serviceProtocol, serviceAddress, servicePort = 1, 2, 3, 4
 )
 
-// HasVirtualService reports whether IPVS takes the UDP packets to an address, in the namespace of the calling thread.
+// HasVirtualService reports whether IPVS has a UDP service at an address, in the namespace of the calling thread.
 // It asks for that one service, because a list of all grows with the endpoints of the cluster.
 func HasVirtualService(at netip.AddrPort) (bool, error) {
 	_, err := os.Stat("/proc/thread-self/net/ip_vs")
 	if err == nil { // without the module, each request would make the kernel run modprobe
 		err = getService(at)
 	}
+
 	switch {
 	case err == nil:
 		return true, nil
@@ -45,7 +46,11 @@ func getService(at netip.AddrPort) error {
 	if err := s.Open(unix.NETLINK_GENERIC); err != nil {
 		return err
 	}
+
+	// A request starts with a struct genlmsghdr: command, version and two reserved bytes.
 	request := func(command byte, attrs []byte) []byte { return append([]byte{command, 1, 0, 0}, attrs...) }
+
+	// Generic netlink assigns family IDs at run time.
 	var ipvs uint16
 	name := nlmsg.Text(unix.CTRL_ATTR_FAMILY_NAME, "IPVS")
 	err := s.Ask(unix.GENL_ID_CTRL, unix.NLM_F_ACK, request(unix.CTRL_CMD_GETFAMILY, name), func(answer []byte) {
@@ -54,6 +59,7 @@ func getService(at netip.AddrPort) error {
 	if err != nil {
 		return err
 	}
+
 	family := uint16(unix.AF_INET6)
 	if at.Addr().Is4() {
 		family = unix.AF_INET

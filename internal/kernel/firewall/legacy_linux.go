@@ -14,14 +14,13 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// These are options of the older iptables (linux/netfilter_ipv4/ip_tables.h; ip6_tables.h has the same
-// numbers).
+// These are socket options of iptables-legacy (linux/netfilter_ipv4/ip_tables.h; ip6_tables.h has the same numbers).
 const (
 	getInfo    = 64
 	getEntries = 65
 )
 
-// legacy has the file and the offsets of the rules of a family.
+// legacy describes how to read the iptables-legacy rules of one IP family.
 type legacy struct {
 	names         string // file with the existing tables; a request for another table would create it
 	family, level int
@@ -29,12 +28,12 @@ type legacy struct {
 	addr          int  // bytes of an address
 	proto         int  // offset of the protocol in an entry; the flags follow it
 	invert        int  // offset of the flags for inverted conditions
-	offsets       int  // offset of the offsets of the target and of the next entry
+	offsets       int  // offset of the fields target_offset and next_offset
 	matches       int  // offset of the extensions
 	goTo          byte // flag of a jump without return
 }
 
-func legacies() []legacy {
+func legacyFamilies() []legacy {
 	return []legacy{
 		{
 			names: "ip_tables_names", family: unix.AF_INET, level: unix.SOL_IP, tool: "iptables-legacy", addr: 4, proto: 80,
@@ -47,15 +46,15 @@ func legacies() []legacy {
 	}
 }
 
-// largestLegacy limits the bytes of a table, about 25,000 rules: the kernel returns only whole tables.
-const largestLegacy = 8 << 20
+// maxLegacyBytes limits the size of a table to about 25,000 rules, because the kernel returns only whole tables.
+const maxLegacyBytes = 8 << 20
 
 // legacyBases returns the built-in chains in the namespace of the calling thread. It reads the rules of a table when
 // they are first needed, and keeps only one table. Without CAP_NET_RAW it returns an error.
 func legacyBases(work *int) (bases []base, err error) {
 	loaded := &legacyRules{work: work}
-	for _, l := range legacies() {
-		names, _ := os.ReadFile("/proc/thread-self/net/" + l.names) // missing on a kernel without the older iptables
+	for _, l := range legacyFamilies() {
+		names, _ := os.ReadFile("/proc/thread-self/net/" + l.names) // missing on a kernel without iptables-legacy
 		for table := range strings.FieldsSeq(string(names)) {
 			info := make([]byte, 84) // struct ipt_getinfo
 			copy(info, table)
@@ -68,25 +67,30 @@ func legacyBases(work *int) (bases []base, err error) {
 	return bases, nil
 }
 
+// bases returns the built-in chains of a table, given its struct ipt_getinfo.
 func (l legacy) bases(table string, info []byte, loaded *legacyRules) (bases []base) {
 	field := func(at int) int { return int(binary.NativeEndian.Uint32(info[at:])) }
 	hooks, size := field(32), field(80)
+
 	for hook, name := range []string{"PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"} {
-		if hooks&(1<<hook) == 0 || size > largestLegacy {
+		if hooks&(1<<hook) == 0 || size > maxLegacyBytes {
 			continue
 		}
+
 		title := fmt.Sprintf("chain %s of %s", name, l.tool)
 		if table != "filter" {
 			title += " -t " + table
 		}
+
 		bases = append(bases, base{
 			family: byte(l.family), hook: hook, nat: table == "nat", legacy: true, title: title,
 			rules: func(chain string, yield func(rule) bool) error {
-				entries, err := loaded.of(l, table, size)
+				entries, err := loaded.load(l, table, size)
 				if err != nil {
 					return err
 				}
-				l.chain(entries, chain, field(36+4*hook), field(56+4*hook), yield)
+				first, policy := field(36+4*hook), field(56+4*hook) // hook_entry and underflow
+				l.eachRule(entries, chain, first, policy, yield)
 				return nil
 			},
 		})
@@ -101,19 +105,23 @@ type legacyRules struct {
 	work   *int
 }
 
-func (r *legacyRules) of(l legacy, table string, size int) ([]byte, error) {
+// load returns the entries of a table. It asks the kernel unless that table was the last one read.
+func (r *legacyRules) load(l legacy, table string, size int) ([]byte, error) {
 	const header = 40 // struct ipt_get_entries
 	if name := l.tool + table; r.name != name {
 		if cap(r.buffer) < header+size {
 			r.buffer = make([]byte, header+size)
 		}
-		r.name, r.buffer = "", r.buffer[:header+size]
+		r.name = "" // the buffer holds no table until the read succeeds
+		r.buffer = r.buffer[:header+size]
 		clear(r.buffer[:header])
 		copy(r.buffer, table)
 		binary.NativeEndian.PutUint32(r.buffer[32:], uint32(size))
+
 		if err := l.get(getEntries, r.buffer); err != nil { // EAGAIN: the table has changed
 			return nil, fmt.Errorf("read table %s of %s: %w", table, l.tool, err)
 		}
+
 		r.name = name
 		*r.work += size >> 10
 	}
@@ -126,6 +134,7 @@ func (l legacy) get(option int, buf []byte) error {
 		return err
 	}
 	defer unix.Close(fd) //nolint:errcheck // nothing was written
+
 	size := uint32(len(buf))
 	_, _, errno := unix.Syscall6(unix.SYS_GETSOCKOPT, uintptr(fd), uintptr(l.level), uintptr(option),
 		uintptr(unsafe.Pointer(&buf[0])), uintptr(unsafe.Pointer(&size)), 0)
@@ -135,25 +144,27 @@ func (l legacy) get(option int, buf []byte) error {
 	return nil
 }
 
-// chain yields the rules of a chain, whose name is its offset. The built-in chain has the name "": it jumps to its
-// rules, so that a return leads to the policy, which is a rule, too.
-func (l legacy) chain(entries []byte, name string, first, policy int, yield func(rule) bool) {
+// eachRule yields the rules of a chain, whose name is its offset. The built-in chain has the name "": it jumps to its
+// rules, so that a RETURN leads to the policy, which is stored as a rule too.
+func (l legacy) eachRule(entries []byte, name string, first, policy int, yield func(rule) bool) {
 	at, _ := strconv.Atoi(name)
 	if name == "" {
 		at = policy
 		yield(func(*probe) step { return step{match: always, verdict: jump, chain: strconv.Itoa(first)} })
 	}
+
 	for at+l.matches < len(entries) && (at != policy || name == "") {
 		entry := entries[at:]
-		target, size := int(short(entry[l.offsets:])), int(short(entry[l.offsets+2:]))
+		target, size := int(readUint16(entry[l.offsets:])), int(readUint16(entry[l.offsets+2:]))
 		if size > len(entry) || target < l.matches || target+36 > size {
 			return
 		}
 		at += size
+
 		more := yield(func(p *probe) step {
 			s := step{match: l.match(entry, p), last: entry[l.invert-1]&l.goTo != 0}
 			if s.match != never {
-				s.match = both(s.match, p.extensions(entry[l.matches:target]))
+				s.match = both(s.match, p.matchExtensions(entry[l.matches:target]))
 				l.target(&s, entry[target:size], at)
 			}
 			return s
@@ -164,12 +175,13 @@ func (l legacy) chain(entries []byte, name string, first, policy int, yield func
 	}
 }
 
-// target reads the effect of a match: a verdict, a jump or an extension.
+// target decodes a rule's target into s: a verdict, a jump or an extension.
 func (l legacy) target(s *step, t []byte, next int) {
 	if name := extensionName(t); len(name) > 0 {
 		s.target(string(name))
 		return
 	}
+
 	switch code := int32(binary.NativeEndian.Uint32(t[32:])); {
 	case code == -nft.VerdictDrop-1:
 		s.verdict = drop
@@ -179,7 +191,7 @@ func (l legacy) target(s *step, t []byte, next int) {
 		s.verdict = back
 	case code < 0:
 		s.target("NFQUEUE")
-	case int(code) != next: // otherwise the rule does not have a target
+	case int(code) != next: // otherwise the rule has no target
 		s.verdict, s.chain = jump, strconv.Itoa(int(code))
 	}
 }
@@ -203,7 +215,10 @@ func (l legacy) match(entry []byte, p *probe) match {
 		}
 		return always
 	}
-	links, inverted, protocol := 4*l.addr, entry[l.invert], short(entry[l.proto:])
+
+	links := 4 * l.addr         // offset of the interface names, after two addresses and their masks
+	inverted := entry[l.invert] // IPT_INV_* flags
+	protocol := readUint16(entry[l.proto:])
 	in, out := p.links()
 	m := min(
 		masked(p.address(source), 0, 2*l.addr, l.addr).unless(inverted&0x08 != 0),
@@ -212,21 +227,23 @@ func (l legacy) match(entry []byte, p *probe) match {
 		masked(out.name, links+16, links+48, unix.IFNAMSIZ).unless(inverted&0x02 != 0),
 		matches(protocol == 0 || protocol == uint16(p.protocol())).unless(inverted&0x40 != 0),
 	)
+
 	if l.family == unix.AF_INET && entry[l.invert-1]&1 != 0 { // --fragment
 		return both(m, matches(inverted&0x20 != 0))
 	}
 	return m
 }
 
-// extensions reads the list of struct xt_entry_match.
-func (p *probe) extensions(list []byte) match {
+// matchExtensions evaluates a list of struct xt_entry_match.
+func (p *probe) matchExtensions(list []byte) match {
 	m := always
 	for len(list) >= 32 {
-		size := int(short(list))
+		size := int(readUint16(list))
 		if size < 32 || size > len(list) {
 			return both(m, perhaps)
 		}
-		m = both(m, p.extension(extensionName(list), uint32(list[31]), list[32:size]))
+
+		m = both(m, p.matchExtension(extensionName(list), uint32(list[31]), list[32:size]))
 		list = list[size:]
 	}
 	return m

@@ -30,16 +30,16 @@ type probe struct {
 	peer      netip.Addr // invalid: any
 	askedPeer bool       // a rule has read the address of the peer
 
-	getsMark, marked bool
+	getsMark, marked bool // a rule may set a mark; this pass treats the mark as unknown
 	result           Result
 }
 
-// A link is an interface in the form of registers.
+// A link is an interface's name and index, encoded as in nftables registers.
 type link struct{ name, index []byte }
 
 func native(n uint32) []byte { return binary.NativeEndian.AppendUint32(nil, n) }
 
-// newLink returns an interface. A missing one gets an index that rules do not have.
+// newLink encodes an interface. A missing one gets an index that no rule matches.
 func newLink(name string, index uint32) link {
 	if name == "" {
 		return link{}
@@ -49,6 +49,8 @@ func newLink(name string, index uint32) link {
 
 func newProbe(p Packet, indexOf func(link string) uint32) *probe {
 	b := &probe{Packet: p, in: newLink(p.In, indexOf(p.In)), out: newLink(p.Out, indexOf(p.Out))}
+
+	// The UDP or TCP header. Fields that Packet lacks get fixed values.
 	b.segment = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(nil, p.SrcPort), p.DstPort)
 	if p.UDP {
 		b.segment = append(b.segment, 0, 100, 0, 0)
@@ -59,6 +61,8 @@ func newProbe(p Packet, indexOf func(link string) uint32) *probe {
 	if p.Protocol != 0 {
 		b.segment = nil // unknown
 	}
+
+	// Likewise the IP header, which ends with the two addresses.
 	if p.is4() {
 		b.header = append([]byte{0x45, 0, 0, 120, 0, 1, 0x40, 0, 63, b.protocol(), 0, 0}, make([]byte, 2*4)...)
 	} else {
@@ -109,6 +113,7 @@ func (p *probe) addressSize() int {
 	return 16
 }
 
+// addressAt returns the offset of the source or destination address in the IP header.
 func (p *probe) addressAt(e end) int { return len(p.header) - (2-int(e))*p.addressSize() }
 
 // peerAt returns the offset of the peer's address in the header.
@@ -129,10 +134,13 @@ func (p *probe) setPeer(peer netip.Addr) {
 
 // network returns a part of the IP header.
 func (p *probe) network(from, to int) []byte {
-	if at := p.peerAt(); len(p.Peers) > 0 && !p.peer.IsValid() && from < at+p.addressSize() && to > at {
+	at := p.peerAt()
+	readsPeer := from < at+p.addressSize() && to > at
+	if readsPeer && len(p.Peers) > 0 && !p.peer.IsValid() {
 		p.askedPeer = true
 		return nil
 	}
+
 	if to > len(p.header) {
 		return nil
 	}
@@ -145,15 +153,17 @@ func (p *probe) address(e end) []byte {
 
 // transport returns a part of the segment.
 func (p *probe) transport(from, to int) []byte {
-	if to > len(p.segment) || p.SrcPort == 0 && from < 2 || p.DstPort == 0 && from < 4 && to > 2 {
+	unknownSrcPort := p.SrcPort == 0 && from < 2
+	unknownDstPort := p.DstPort == 0 && from < 4 && to > 2
+	if to > len(p.segment) || unknownSrcPort || unknownDstPort {
 		return nil
 	}
 	return p.segment[from:to]
 }
 
-// addressType returns the type of the route to an end.
+// addressType returns the route type (RTN_*) of the source or destination address.
 func (p *probe) addressType(e end) uint32 {
-	if p.Path == Input && e == destination || p.Path == Output && e == source {
+	if (p.Path == Input && e == destination) || (p.Path == Output && e == source) {
 		return unix.RTN_LOCAL
 	}
 	return unix.RTN_UNICAST
@@ -188,6 +198,7 @@ func (p *probe) state() uint32 {
 	return ctNew
 }
 
+// meta returns the value that a meta expression loads.
 func (p *probe) meta(key uint32) []byte {
 	switch key {
 	case unix.NFT_META_IIFNAME:
@@ -210,7 +221,7 @@ func (p *probe) meta(key uint32) []byte {
 		return []byte{unix.PACKET_HOST}
 	case unix.NFT_META_MARK:
 		return p.mark()
-	case unix.NFT_META_PROTOCOL:
+	case unix.NFT_META_PROTOCOL: // the EtherType
 		if p.is4() {
 			return []byte{8, 0}
 		}
@@ -219,13 +230,15 @@ func (p *probe) meta(key uint32) []byte {
 	return nil
 }
 
-func (p *probe) connection(key uint32) []byte {
+// ctValue returns the value that a ct expression loads.
+func (p *probe) ctValue(key uint32) []byte {
 	bit := func(set bool, bits uint32) uint32 {
 		if set {
 			return bits
 		}
 		return 0
 	}
+
 	switch key {
 	case unix.NFT_CT_STATE:
 		return native(p.state())

@@ -12,11 +12,11 @@ type Packet struct {
 	In, Out  string     // interfaces; "" is unknown
 	Src, Dst netip.Addr // as the filter chains see them
 
-	// Peers replaces the one of Src and Dst that is invalid: the packet stands for one packet for each of these addresses.
+	// Peers fills in whichever of Src and Dst is invalid. The Packet then stands for one packet per address.
 	Peers []netip.Addr
 
 	UDP              bool   // otherwise TCP
-	Protocol         byte   // replaces both, for a protocol without ports
+	Protocol         byte   // an IP protocol without ports; overrides UDP and TCP
 	SrcPort, DstPort uint16 // 0 is unknown
 	Data             []byte // the beginning of the payload
 
@@ -96,6 +96,7 @@ func matches(ok bool) match {
 	return never
 }
 
+// unless swaps always and never if inverted is true.
 func (m match) unless(inverted bool) match {
 	if inverted {
 		return always - m
@@ -107,7 +108,7 @@ func (m match) unless(inverted bool) match {
 type verdict int
 
 const (
-	next   verdict = 0 // the rule does not have a verdict
+	next   verdict = 0 // the rule has no verdict
 	accept verdict = 1 << iota
 	drop
 	back // continue in the calling chain, or apply the policy
@@ -120,7 +121,7 @@ type step struct {
 	match   match
 	verdict verdict
 	chain   string   // to jump to
-	last    bool     // a jump that does not return to this chain
+	last    bool     // the jump is a goto, which does not return to this chain
 	marks   bool     // the rule sets a mark of the packet or its connection
 	peers   *big.Int // a bit for each peer that the step applies to; nil: all
 }
@@ -128,7 +129,8 @@ type step struct {
 // unknown is the step for rules that are not evaluated.
 func unknown() step { return step{match: perhaps, verdict: accept} }
 
-func (s step) idle() bool { return s.match == never || s.verdict == next && !s.marks }
+// hasNoEffect reports whether the rule neither gives the packet a verdict nor marks it.
+func (s step) hasNoEffect() bool { return s.match == never || (s.verdict == next && !s.marks) }
 
 // final reports whether packets cannot reach the next rule.
 func (s step) final() bool {
@@ -146,29 +148,36 @@ type walk struct {
 	varies  bool // the packets of other peers may take another way
 }
 
-// through returns the possible verdicts for the packet in a chain, without jump.
+// through returns the possible verdicts for the packet in a chain. It follows jumps, so jump is never among them.
 func (w *walk) through(chain string) (possible verdict) {
 	if v, ok := w.known[chain]; ok {
 		return v
 	}
-	w.known[chain] = accept // ends a loop, which a change between two reads can feign
+
+	// The placeholder ends a loop of jumps, which we may see if the rules change between two reads.
+	w.known[chain] = accept
 	defer func() { w.known[chain] = possible }()
+
 	for _, s := range w.steps(chain) {
 		w.varies = w.varies || s.peers != nil
 		if s.peers != nil && s.peers.Bit(w.peer) == 0 {
 			continue
 		}
+
 		w.marked = w.marked || s.marks
-		v, goesOn := s.verdict, s.match != always || s.verdict == next
+		v := s.verdict
+		goesOn := s.match != always || s.verdict == next
 		if v == accept {
 			w.accepts++
 		}
 		if v == jump {
 			v = w.through(s.chain)
 			if v&back != 0 && !s.last {
-				v, goesOn = v&^back, true
+				v &^= back
+				goesOn = true
 			}
 		}
+
 		possible |= v
 		if !goesOn {
 			return possible
@@ -192,21 +201,21 @@ func (w *walk) risk(possible verdict) int {
 	return 0
 }
 
-// A Cache connects repeated calls of a [Firewall] for one purpose. It is not safe for concurrent use.
+// A Cache keeps state between repeated [Firewall] calls for one purpose. It is not safe for concurrent use.
 type Cache struct {
 	// Rest is the time to wait after the last call. It grows with the rules that were read, so that the share of
 	// CPU time does not.
 	Rest time.Duration
 
-	generation uint32    // of nftables, which never is 0
-	expires    time.Time // of the results, even in this generation; zero: never
+	generation uint32    // the nftables generation ID, which is never 0
+	expires    time.Time // when the results expire even if the generation stays; zero means never
 	packets    []Packet
 	results    []Result
 	prefixes   []netip.Prefix
 	admitted   bool
 }
 
-func (cache *Cache) holdsAt(generation uint32) bool {
+func (cache *Cache) validAt(generation uint32) bool {
 	return cache.generation == generation && (cache.expires.IsZero() || time.Now().Before(cache.expires))
 }
 
