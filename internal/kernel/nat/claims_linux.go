@@ -13,8 +13,9 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// A claim is an element of a set that packets do not use: a mapping with its order of arrival after the key.
-// Each packet belongs to the first claim by compareClaims that matches it, and settle writes the mappings for that.
+// A claim records that an attachment wants a host port. It is a mapping whose key ends with its order of arrival, in a
+// set that no rule uses. A packet belongs to the first matching claim in the order of compareClaims, and syncMappings
+// writes the mappings accordingly.
 
 const (
 	serviceSize = 8 // bytes of protocol and port in a key
@@ -32,22 +33,24 @@ func (e element) order() uint32 { return binary.BigEndian.Uint32(e.Key[len(e.Key
 
 // mapping returns the element that a claim asks for.
 func (e element) mapping() element {
-	e.set, e.Key, e.End = e.set.claimed, e.Key[:len(e.Key)-orderSize], e.End[:len(e.End)-orderSize]
+	e.set = e.set.claimed
+	e.Key, e.End = e.Key[:len(e.Key)-orderSize], e.End[:len(e.End)-orderSize]
 	return e
 }
 
-// claim replaces the mappings among the elements by their claims: the existing ones, or new ones with this order.
-func claim(elements, claims []element, order uint32) []element {
+// toClaims replaces the mappings among the elements with their claims: the existing ones, or new ones with this order.
+func toClaims(elements, claims []element, order uint32) []element {
 	existing := make(map[identity]element, len(claims))
 	for _, c := range claims {
 		existing[c.mapping().identity()] = c
 	}
+
 	for i, e := range elements {
 		if c, ok := existing[e.identity()]; ok {
 			elements[i] = c
 		} else if isMapping(e.set) {
-			e.Key, e.End = binary.BigEndian.AppendUint32(slices.Clip(e.Key), order),
-				binary.BigEndian.AppendUint32(slices.Clip(e.End), order)
+			e.Key = binary.BigEndian.AppendUint32(slices.Clip(e.Key), order)
+			e.End = binary.BigEndian.AppendUint32(slices.Clip(e.End), order)
 			e.set = e.set.claims
 			elements[i] = e
 		}
@@ -67,12 +70,14 @@ func orderOf(o Owner, behind bool, claims []element) uint32 {
 			siblings = append(siblings, c.order())
 		}
 	}
+
 	if behind && len(siblings) > 0 && slices.Min(siblings) > 0 {
 		below := slices.Min(siblings) - 1
 		if !slices.ContainsFunc(claims, func(c element) bool { return c.order() == below && c.Comment != own }) {
 			return below
 		}
 	}
+
 	return (highest/orderStep + 1) * orderStep
 }
 
@@ -82,11 +87,11 @@ func containerOf(comment string) string {
 	return container
 }
 
-// settle assigns each port to the attachment with the best claim.
-func (p *PortMap) settle() error { return p.converge(p.unsettled) }
+// syncMappings assigns each port to the attachment with the best claim.
+func (p *PortMap) syncMappings() error { return p.converge(p.diffMappings) }
 
-// unsettled returns the mappings without a valid claim, and the missing mappings.
-func (p *PortMap) unsettled() (over, missing []element, err error) {
+// diffMappings returns the mappings without a valid claim, and the missing mappings.
+func (p *PortMap) diffMappings() (surplus, missing []element, err error) {
 	claims, err := p.list(isClaim)
 	if err != nil {
 		return nil, nil, err
@@ -95,21 +100,26 @@ func (p *PortMap) unsettled() (over, missing []element, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	wanted := p.mappings(claims)
+
+	wanted := p.resolveClaims(claims)
 	return except(there, wanted), except(wanted, there), nil
 }
 
-// mappings returns the parts of the claims that better claims leave. A mapping for one address does not take anything
-// from a wider one, because the rules look for it first.
-func (p *PortMap) mappings(claims []element) (all []element) {
+// resolveClaims returns mappings for the parts of each claim that no better claim covers. A mapping for one address
+// need not be cut out of a wider one, because the rules look it up first.
+func (p *PortMap) resolveClaims(claims []element) (all []element) {
 	slices.SortFunc(claims, compareClaims)
+
 	narrow, wide := map[slot]bool{}, map[slot][]area{}
 	for _, c := range claims {
-		m, sets := c.mapping(), p.families[ruleset.FamilyOf(c.container())]
-		service, whole := m.Key[len(m.Key)-serviceSize:], m.area()
+		m := c.mapping()
+		sets := p.families[ruleset.FamilyOf(c.container())]
+		service := m.Key[len(m.Key)-serviceSize:]
+		whole := m.area()
 		port := slot{sets.ports, string(service)}
 		parts := whole.without(wide[port])
 		intact := len(parts) == 1 && parts[0] == whole
+
 		switch {
 		case narrow[m.slot()]:
 			continue
@@ -118,6 +128,7 @@ func (p *PortMap) mappings(claims []element) (all []element) {
 		default:
 			wide[port] = append(wide[port], parts...)
 		}
+
 		if intact {
 			all = append(all, m)
 			continue
@@ -132,24 +143,26 @@ func (p *PortMap) mappings(claims []element) (all []element) {
 	return all
 }
 
-// compareClaims sorts the claims of each port: for the fewest addresses of the node first, then for the fewest clients,
-// then the newest. A wide claim would otherwise leave nothing to a narrow one of a running container.
+// compareClaims ranks the claims for each port: fewest node IPs first, then fewest clients, then newest. Otherwise a
+// wide claim would shadow the narrow claim of a running container.
 func compareClaims(a, b element) int {
 	service := func(e element) []byte { return e.Key[len(e.Key)-orderSize-serviceSize:][:serviceSize] }
 	if order := bytes.Compare(service(a), service(b)); order != 0 {
 		return order
 	}
+
 	x, y := a.mapping().area(), b.mapping().area()
 	return cmp.Or(cmp.Compare(width(x.at), width(y.at)), cmp.Compare(width(x.from), width(y.from)),
 		cmp.Compare(b.order(), a.order()), strings.Compare(a.set.Name, b.set.Name), bytes.Compare(a.Key, b.Key))
 }
 
-// width measures a range. One that reaches an end of its family is a part of "all addresses except some", and counts
-// as all.
+// width measures a range. One that includes the first or last address of its family comes from "all addresses except
+// some", and counts as infinite.
 func width(r Range) (w float64) {
 	if r.First.IsUnspecified() || !r.Last.Next().IsValid() {
 		return math.Inf(1)
 	}
+
 	first, last := r.First.As16(), r.Last.As16()
 	for i := range first {
 		w = w*256 + float64(int(last[i])-int(first[i]))
@@ -157,13 +170,14 @@ func width(r Range) (w float64) {
 	return w
 }
 
-// An area has the sources and the destinations of the packets of a mapping.
+// An area is the range of client IPs (from) and the range of node IPs (at) that a mapping matches.
 type area struct{ from, at Range }
 
 // area returns the packets that a mapping matches. Its key omits the parts that match any address.
 func (e element) area() area {
-	container, _ := netip.AddrFromSlice(e.Data[:len(e.Data)-4])
-	all, size := RangeOf(netip.PrefixFrom(container, 0)), container.BitLen()/8
+	container, _ := netip.AddrFromSlice(e.Data[:len(e.Data)-4]) // the padded port follows
+	all := RangeOf(netip.PrefixFrom(container, 0))
+	size := container.BitLen() / 8
 	part := func(end int) (r Range) {
 		if end < size {
 			return all
@@ -172,8 +186,9 @@ func (e element) area() area {
 		r.Last, _ = netip.AddrFromSlice(e.End[end-size : end])
 		return r
 	}
+
 	end := len(e.Key) - serviceSize
-	return area{part(end - size), part(end)}
+	return area{from: part(end - size), at: part(end)}
 }
 
 func (a area) keys() (key, end []byte) {
@@ -198,10 +213,12 @@ func (a area) outside(o area) (parts []area) {
 	if !a.from.Overlaps(o.from) || !a.at.Overlaps(o.at) {
 		return []area{a}
 	}
+
 	common, sources := a.from.Split(o.from)
 	for _, from := range sources {
 		parts = append(parts, area{from, a.at})
 	}
+
 	_, destinations := a.at.Split(o.at)
 	for _, at := range destinations {
 		parts = append(parts, area{common, at})

@@ -43,9 +43,9 @@ func TestEachPacketGoesToTheBestClaim(t *testing.T) {
 			target := Target{
 				Addr: host(100 + i), Ports: []PortMapping{{unix.IPPROTO_TCP, 80, 80, []Range{someRange()}, []Range{someRange()}}},
 			}
-			claims = append(claims, claim(p.elements(o, target), claims, orderOf(o, false, claims))...)
+			claims = append(claims, toClaims(p.elements(o, target), claims, orderOf(o, false, claims))...)
 		}
-		mappings := p.mappings(slices.Clone(claims))
+		mappings := p.resolveClaims(slices.Clone(claims))
 		for n := range (hosts + 1) * (hosts + 1) {
 			from, to := host(n/(hosts+1)), host(n%(hosts+1))
 			matches := func(e element) bool { return e.area().from.Contains(from) && e.area().at.Contains(to) }
@@ -76,7 +76,7 @@ func TestOrderOfAttachmentsOfOneContainer(t *testing.T) {
 	add := func(container, ifName string, behind bool) {
 		o, all := Owner{ifName, container, ifName}, []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0"))}
 		target := Target{Addr: host(len(claims)), Ports: []PortMapping{{unix.IPPROTO_TCP, 80, 80, all, all}}}
-		claims = append(claims, claim(p.elements(o, target), claims, orderOf(o, behind, claims))...)
+		claims = append(claims, toClaims(p.elements(o, target), claims, orderOf(o, behind, claims))...)
 	}
 	add("dead", "eth0", false)
 	add("c", "eth0", true)
@@ -85,7 +85,7 @@ func TestOrderOfAttachmentsOfOneContainer(t *testing.T) {
 	add("c", "eth3", true)
 	var holders []string
 	for len(claims) > 0 {
-		holders = append(holders, p.mappings(claims)[0].Comment)
+		holders = append(holders, p.resolveClaims(claims)[0].Comment)
 		claims = slices.DeleteFunc(claims, func(c element) bool { return c.Comment == holders[len(holders)-1] })
 	}
 	require.Equal(t, []string{"eth2:c:eth2", "eth0:c:eth0", "eth1:c:eth1", "eth3:c:eth3", "eth0:dead:eth0"}, holders)

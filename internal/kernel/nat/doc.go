@@ -1,8 +1,8 @@
 // Package nat keeps the nftables tables of the plugins: masquerading, host ports, and the check of source MAC
 // addresses.
 //
-// A table has a few rules that never change. The data of an attachment are elements of sets, with the attachment in
-// their comments: the cost of an ADD does not depend on the number of containers, and a DEL needs neither result nor
+// A table has a few rules that never change. Each attachment adds set elements whose comments name it, so the cost of
+// an ADD does not depend on the number of containers, and a DEL needs neither the result nor the container's
 // namespace. The tables are in the network namespace of the calling thread.
 //
 // A plugin masquerades like this:

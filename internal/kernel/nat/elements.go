@@ -24,16 +24,16 @@ type Link struct {
 	Index int    `json:"index"`
 }
 
-// Host has the evidence for the attachments of a network.
+// Host describes what the node shows of a network's attachments, to tell the running ones from the dead.
 type Host struct {
 	Network string
 	Links   map[Link]bool  // all interfaces
-	Marked  map[Owner]Link // the interfaces that plugins of this module have made
+	Marked  map[Owner]Link // the interfaces that this module's plugins have created
 
 	// MayRun reports whether a container of a plugin that does not mark its interfaces may have the address.
 	MayRun func(netip.Addr) bool
 
-	// Open names an interface of the network that has route_localnet switched on; empty: none.
+	// Open names one of the network's interfaces that has route_localnet enabled, if any.
 	Open string
 }
 
@@ -52,41 +52,40 @@ func Elsewhere(like netip.Addr) netip.Addr {
 	return netip.MustParseAddr("100::1")
 }
 
-// maxContainerID is the maximum length of that part of a comment.
+// maxContainerID is the maximum length of the container ID in a comment.
 const maxContainerID = 64
 
 // comment returns the comment on the elements of the owner.
 func (o Owner) comment() string {
-	return ofNetwork(o.Network) + ruleset.Short(o.ContainerID, maxContainerID) + ":" + quotable(o.IfName)
+	return commentPrefix(o.Network) + ruleset.Short(o.ContainerID, maxContainerID) + ":" + quotable(o.IfName)
 }
 
 // quotable replaces the character that nft(8) cannot read back in a comment.
 func quotable(text string) string { return strings.ReplaceAll(text, `"`, "'") }
 
-// ofNetwork returns the beginning of the comments of a network. Names cannot contain a
-// colon.
-func ofNetwork(name string) string { return ruleset.Short(name, ruleset.MaxNetwork) + ":" }
+// commentPrefix returns the prefix of a network's comments. Network names cannot contain a colon.
+func commentPrefix(name string) string { return ruleset.Short(name, ruleset.MaxNetwork) + ":" }
 
-// Target is an address of a container to which ports of the node lead.
+// Target is a container IP with the host ports that are forwarded to it.
 type Target struct {
 	Addr  netip.Addr
 	Ports []PortMapping
 
-	// Masquerade has the clients whose source address is replaced by an address of the node, because the container's
-	// answers would otherwise bypass the node: neighbors of the container, and the node itself at 127.0.0.1.
+	// Masquerade lists the clients that are SNATed to a node IP, because the container's replies would otherwise bypass
+	// the node: the container's neighbors, and the node itself at 127.0.0.1.
 	Masquerade []Range
 
-	// Behind leaves the ports that other attachments of the container have to these. It is for an interface through which
-	// the container does not answer.
+	// Behind lets the container's other attachments keep the ports that they have. Set it for an interface through which
+	// the container does not reply.
 	Behind bool
 }
 
-// PortMapping forwards packets from a port of the node to a port of the container.
+// PortMapping forwards a host port to a container port.
 type PortMapping struct {
 	Protocol byte // as in an IP header
 	Port, To uint16
-	From     []Range // source addresses of the packets
-	At       []Range // addresses of the node to which they are sent
+	From     []Range // client IPs
+	At       []Range // node IPs to which the clients send
 }
 
 // Range is a range of addresses of one family, both ends included.

@@ -10,17 +10,17 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// An element belongs to an attachment. It replaces elements of others that match the same packets.
+// An element is a set element of an attachment. It replaces other attachments' elements that match the same packets.
 type element struct {
 	set *set
 	nft.Element
 
-	// probe is a key that all of these elements match, if it exists. The cost of finding them then does not depend on the
-	// size of the set.
+	// probe, if set, is a key that all such conflicting elements match. The cost of finding them then does not depend on
+	// the size of the set.
 	probe []byte
 }
 
-// An identity is equal for equal elements.
+// An identity is the comparable form of an element.
 type identity struct {
 	set                     *set
 	key, end, data, comment string
@@ -32,7 +32,7 @@ func (e element) identity() identity {
 
 func (e element) equal(o element) bool { return e.identity() == o.identity() }
 
-// A slot is equal for elements that may overlap.
+// A slot is a set and the part of a key that cannot be a range. Only elements with the same slot can overlap.
 type slot struct {
 	set *set
 	key string
@@ -67,7 +67,8 @@ func except(elements, others []element) (rest []element) {
 	known := identities(others)
 	for _, e := range elements {
 		if id := e.identity(); !known[id] {
-			rest, known[id] = append(rest, e), true
+			rest = append(rest, e)
+			known[id] = true
 		}
 	}
 	return rest
@@ -84,7 +85,7 @@ func indexOverlaps(elements []element) overlapIndex {
 	return all
 }
 
-func (r overlapIndex) of(e element) []element {
+func (r overlapIndex) overlapping(e element) []element {
 	return slices.DeleteFunc(slices.Clone(r[e.slot()]), func(o element) bool { return !e.overlaps(o) })
 }
 
@@ -99,7 +100,7 @@ func (t *table) DeleteOwn(o Owner) error {
 
 // GC removes the elements of all attachments of a network, except the valid ones.
 func (t *table) GC(network string, valid ...Owner) error {
-	isStale := stale(network, valid)
+	isStale := ownersExcept(network, valid)
 	if err := t.dropRecords(isStale); err != nil {
 		return err
 	}
@@ -113,21 +114,23 @@ type owners func(comment string) bool
 
 func (o owners) elements(e element) bool { return o(e.Comment) }
 
-// stale selects the attachments of a network that are not valid.
-func stale(network string, valid []Owner) owners {
-	keep, prefix := map[string]bool{}, ofNetwork(network)
+// ownersExcept selects all attachments of a network except the valid ones.
+func ownersExcept(network string, valid []Owner) owners {
+	keep := map[string]bool{}
+	prefix := commentPrefix(network)
 	for _, o := range valid {
 		keep[o.comment()] = true
 	}
 	return func(comment string) bool { return strings.HasPrefix(comment, prefix) && !keep[comment] }
 }
 
-// put adds elements, for an ordinary container in one transaction. If the table is missing, damaged or of an earlier
-// release, put writes it first.
+// put adds elements, which takes one transaction for an ordinary container. If the table is missing, damaged or from
+// an earlier release, put rewrites it first.
 func (t *table) put(elements []element) error {
-	if err := t.ensure(); err != nil {
+	if err := t.ensureRules(); err != nil {
 		return err
 	}
+
 	return t.converge(func() (out, in []element, err error) {
 		in, out, err = t.compare(elements)
 		return out, in, err
@@ -149,14 +152,15 @@ func (t *table) compare(elements []element) (missing, inTheWay []element, err er
 		if err != nil {
 			return nil, nil, err
 		}
-		there = append(there, of(e.set, members)...)
+		there = append(there, fromKernel(e.set, members)...)
 	}
+
 	missing = except(elements, there)
 	others := indexOverlaps(there)
 	for _, e := range missing {
-		inTheWay = append(inTheWay, others.of(e)...)
+		inTheWay = append(inTheWay, others.overlapping(e)...)
 	}
-	return missing, except(inTheWay, nil), nil
+	return missing, except(inTheWay, nil), nil // without duplicates
 }
 
 func anySet(*set) bool { return true }
@@ -169,13 +173,13 @@ func (t *table) list(wanted func(*set) bool) (all []element, err error) {
 			if err != nil {
 				return nil, err
 			}
-			all = append(all, of(s, members)...)
+			all = append(all, fromKernel(s, members)...)
 		}
 	}
 	return all, nil
 }
 
-func of(s *set, members []nft.Element) []element {
+func fromKernel(s *set, members []nft.Element) []element {
 	elements := make([]element, len(members))
 	for i, m := range members {
 		m.Comment = quotable(m.Comment) // earlier releases kept quotes
@@ -184,7 +188,7 @@ func of(s *set, members []nft.Element) []element {
 	return elements
 }
 
-// remove deletes unwanted elements, for an ordinary container in one transaction.
+// remove deletes unwanted elements, which takes one transaction for an ordinary container.
 func (t *table) remove(unwanted func(element) bool) error {
 	return t.converge(func() (out, in []element, err error) {
 		all, err := t.list(anySet)
@@ -194,9 +198,10 @@ func (t *table) remove(unwanted func(element) bool) error {
 
 // check returns an error that names the missing elements.
 func (t *table) check(elements []element) error {
-	if err := t.complete(); err != nil {
+	if err := t.checkRules(); err != nil {
 		return err
 	}
+
 	missing, _, err := t.compare(elements)
 	if err != nil || len(missing) == 0 {
 		return err

@@ -20,19 +20,19 @@ func deleteFlows(unwanted func(conntrack.Flow) bool) error {
 	return nil
 }
 
-// DeleteFlowsOf removes the connections from and to the addresses of a deleted container from the connection
-// tracking. They would keep ports of the node, and lead the packets of their peers to the next container
-// with the address.
+// DeleteFlowsOf deletes the conntrack entries from and to a deleted container's IPs. They would keep the node's ports
+// in use, and send their peers' packets to the next container with the same IP.
 func DeleteFlowsOf(addrs ...netip.Addr) error {
 	if len(addrs) == 0 {
 		return nil
 	}
+
 	return deleteFlows(func(f conntrack.Flow) bool {
 		return slices.Contains(addrs, f.Orig.Src.Addr()) || slices.Contains(addrs, f.Reply.Src.Addr())
 	})
 }
 
-// A service is a port of the node.
+// A service is a host port with its protocol.
 type service struct {
 	protocol byte
 	port     uint16
@@ -43,9 +43,9 @@ func serviceOf(key []byte) service {
 	return service{key[0], binary.BigEndian.Uint16(key[4:])}
 }
 
-// A tombstone is a UDP element of a set "mapped". It outlasts its claims until their flows are removed from the
-// connection tracking, so that the next DEL finds the port after a failure or a kill in between. Alone it does not
-// affect packets.
+// A tombstone is a UDP element of the set mapped4 or mapped6. It outlasts its claims until their conntrack entries are
+// deleted, so that the next DEL still finds the port if this one fails or is killed in between. On its own it does
+// not affect packets.
 type tombstone struct {
 	comment   string
 	container netip.Addr
@@ -67,7 +67,7 @@ func (e element) tombstone() (t tombstone, ok bool) {
 	return t, t.protocol == unix.IPPROTO_UDP
 }
 
-// withdraw is remove, but leaves the tombstones to finish.
+// withdraw is like remove, but only notes the unwanted tombstones, for deleteTombstones.
 func (p *PortMap) withdraw(unwanted func(element) bool) error {
 	return p.remove(func(e element) bool {
 		if !e.isTombstone() {
@@ -82,24 +82,28 @@ func (p *PortMap) withdraw(unwanted func(element) bool) error {
 
 // A move is a claim that was added or removed.
 type move struct {
-	at        Range // addresses of the node
+	at        Range // node IPs
 	container netip.Addr
 	removed   bool
 }
 
 // moves returns the changed claims. A tombstone without its claims stands for all addresses.
 func (p *PortMap) moves() map[service][]move {
-	all, claimed := map[service][]move{}, map[tombstone]bool{}
+	all := map[service][]move{}
+	claimed := map[tombstone]bool{}
 	for i, e := range slices.Concat(p.removed, p.added) {
 		if isClaim(e.set) {
 			t, _ := e.tombstone()
-			all[t.service], claimed[t] =
-				append(all[t.service], move{e.mapping().area().at, t.container, i < len(p.removed)}), true
+			m := move{at: e.mapping().area().at, container: t.container, removed: i < len(p.removed)}
+			all[t.service] = append(all[t.service], m)
+			claimed[t] = true
 		}
 	}
+
 	for t := range p.tombstones {
 		if !claimed[t] {
-			all[t.service] = append(all[t.service], move{RangeOf(netip.PrefixFrom(t.container, 0)), t.container, true})
+			anyIP := RangeOf(netip.PrefixFrom(t.container, 0))
+			all[t.service] = append(all[t.service], move{at: anyIP, container: t.container, removed: true})
 		}
 	}
 	return all
@@ -112,21 +116,30 @@ func (p *PortMap) deleteMovedFlows() error {
 	if len(moves) == 0 {
 		return nil
 	}
+
 	local, err := localAddresses()
 	if err != nil {
 		return err
 	}
 	moved := func(protocol byte, end netip.AddrPort, concerns func(move) bool) bool {
 		return slices.ContainsFunc(moves[service{protocol, end.Port()}], func(m move) bool {
-			return (end.Addr().IsLoopback() || local[end.Addr()]) && m.at.Contains(end.Addr()) && concerns(m)
+			isNodeIP := end.Addr().IsLoopback() || local[end.Addr()]
+			return isNodeIP && m.at.Contains(end.Addr()) && concerns(m)
 		})
 	}
+
 	return deleteFlows(func(f conntrack.Flow) bool {
 		udp := f.Protocol == unix.IPPROTO_UDP
-		// A working connection of TCP or SCTP stays with its server as long as that has the mapping.
-		inbound := func(m move) bool { return udp || !f.Replied || m.removed && f.Reply.Src.Addr() == m.container }
-		// A flow that left from the port takes the packets of its peer as answers. Only the holder of the port may have one.
+
+		// An established TCP or SCTP connection stays with its container for as long as that has the mapping.
+		inbound := func(m move) bool {
+			lostMapping := m.removed && f.Reply.Src.Addr() == m.container
+			return udp || !f.Replied || lostMapping
+		}
+
+		// An outbound flow from the host port captures its peer's packets as replies. Only the port's holder may have one.
 		outbound := func(m move) bool { return udp && m.removed == (f.Orig.Src.Addr() == m.container) }
+
 		return moved(f.Protocol, f.Orig.Dst, inbound) || moved(f.Protocol, f.Reply.Dst, outbound)
 	})
 }
@@ -142,8 +155,8 @@ func localAddresses() (map[netip.Addr]bool, error) {
 	return local, err
 }
 
-// finish removes the last elements of removed UDP mappings.
-func (p *PortMap) finish() error {
+// deleteTombstones deletes the last elements of removed UDP mappings.
+func (p *PortMap) deleteTombstones() error {
 	claims, err := p.list(isClaim)
 	if err != nil {
 		return err
@@ -153,6 +166,7 @@ func (p *PortMap) finish() error {
 			delete(p.tombstones, t) // added again since
 		}
 	}
+
 	return p.remove(func(e element) bool {
 		t, ok := e.tombstone()
 		return ok && p.tombstones[t]

@@ -10,17 +10,17 @@ import (
 )
 
 // A port answers at 127.0.0.1 only if the interface to its container has route_localnet switched on.
-// The rules of [PortMap] then keep others away from the node's loopback addresses. The set "opened" notes the
+// The rules of [PortMap] then keep others away from the node's loopback addresses. The set "opened" records the
 // interfaces on which this module has switched it on.
 
 const openedSet = "opened"
 
 // Guard writes missing rules, unless the reference plugin is responsible for route_localnet.
 func (p *PortMap) Guard() error {
-	if p.complete() == nil || p.BesideReference() {
+	if p.checkRules() == nil || p.BesideReference() {
 		return nil
 	}
-	return p.ensure()
+	return p.ensureRules()
 }
 
 // NoteOpened notes an interface before its route_localnet is switched on. The table must exist.
@@ -51,19 +51,20 @@ func (p *PortMap) Opened() (links []string, needed bool, err error) {
 	for _, m := range members {
 		links = append(links, strings.TrimRight(string(m.Key), "\x00"))
 	}
+
 	claims, err := p.list(isClaim)
 	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
-	return links, slices.ContainsFunc(claims, func(c element) bool {
-		return c.mapping().area().at.Contains(loopback)
-	}), err
+	needed = slices.ContainsFunc(claims, func(c element) bool { return c.mapping().area().at.Contains(loopback) })
+	return links, needed, err
 }
 
-// LoopbackTargets returns the addresses of a network's containers that have a port at 127.0.0.1.
+// LoopbackTargets returns the IPs of a network's containers that have a host port on 127.0.0.1.
 func (p *PortMap) LoopbackTargets(network string) (targets []netip.Addr, _ error) {
 	clients := p.families[0].clients
 	elements, err := p.list(func(s *set) bool { return isClaim(s) || s == clients })
+
 	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
-	ofNetwork := stale(network, nil)
+	ofNetwork := ownersExcept(network, nil)
 	masqueraded := map[netip.Addr]bool{} // without that, the container could not reply
 	for _, e := range elements {
 		switch {
@@ -77,5 +78,6 @@ func (p *PortMap) LoopbackTargets(network string) (targets []netip.Addr, _ error
 			targets = append(targets, e.container())
 		}
 	}
+
 	return slices.DeleteFunc(targets, func(a netip.Addr) bool { return !masqueraded[a] }), err
 }

@@ -22,18 +22,21 @@ func OpenSourceMACs() (*SourceMACs, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	t.Needs = "the family bridge of nf_tables, and the module nft_counter"
-	ports, sources := t.set("ports", false, nft.InLink), t.set("sources", false, nft.InLink, nft.SourceMAC)
+	ports := t.addSet("ports", false, nft.InLink)
+	sources := t.addSet("sources", false, nft.InLink, nft.SourceMAC)
 	t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw)).Rule("drop foreign sources",
 		nft.In(ports.Name, nft.InLink), nft.NotIn(sources.Name, nft.InLink, nft.SourceMAC), nft.Drop())
 	return &SourceMACs{t}, nil
 }
 
-// Add restricts the port to the address, in place of the address of an earlier port of that name.
+// Add restricts a bridge port to one source MAC address, replacing that of an earlier port with the same name.
 // An existing entry is not an error.
 func (m *SourceMACs) Add(o Owner, port string, mac [6]byte) error {
 	m.added = m.elements(o, port, mac)
 	name, source := m.added[0], m.added[1]
+
 	earlier, err := m.Conn.Find(name.set.Name, name.Key)
 	if err == nil && len(earlier) > 0 {
 		err = m.remove(func(e element) bool {
@@ -43,10 +46,11 @@ func (m *SourceMACs) Add(o Owner, port string, mac [6]byte) error {
 	if err != nil {
 		return err
 	}
+
 	return m.put(m.added)
 }
 
-// Check returns an error when a part of the result of [SourceMACs.Add] is missing. If the attachment was added with
+// Check returns an error if anything that [SourceMACs.Add] wrote is missing. If the attachment was added with
 // another address, the error matches [ErrOtherMAC].
 func (m *SourceMACs) Check(o Owner, port string, mac [6]byte) error {
 	wanted := m.elements(o, port, mac)
@@ -54,6 +58,7 @@ func (m *SourceMACs) Check(o Owner, port string, mac [6]byte) error {
 	if err == nil {
 		return nil
 	}
+
 	source := wanted[1]
 	all, _ := m.list(func(s *set) bool { return s == source.set }) // only improves the error
 	if at := slices.IndexFunc(all, o.owns); at >= 0 && !slices.ContainsFunc(all, source.equal) {
@@ -65,8 +70,11 @@ func (m *SourceMACs) Check(o Owner, port string, mac [6]byte) error {
 
 // Delete ends the restriction of an attachment, even if the reference plugin attached it.
 // An unknown attachment is not an error.
-func (m *SourceMACs) Delete(o Owner) error { return errors.Join(m.DeleteOwn(o), m.referenceMACs(o)) }
+func (m *SourceMACs) Delete(o Owner) error {
+	return errors.Join(m.DeleteOwn(o), m.deleteReferenceMACs(o))
+}
 
+// elements returns the attachment's elements for the sets "ports" and "sources", in this order.
 func (m *SourceMACs) elements(o Owner, port string, mac [6]byte) []element {
 	name := nft.LinkName(port)
 	elements := make([]element, len(m.sets))

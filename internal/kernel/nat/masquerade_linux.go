@@ -13,8 +13,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// Masquerade replaces the source address of packets that leave a network by the address of the interface through which
-// they leave the node. Packets to the network itself and to multicast groups are not changed.
+// Masquerade SNATs packets that leave a network to the IP of the node's outgoing interface. Packets to the network
+// itself and to multicast groups are not changed.
 type Masquerade struct{ *table }
 
 // Missing returns the tables of attachments that the namespace of the calling thread certainly does not have.
@@ -26,6 +26,7 @@ func Missing(tables ...string) map[string]bool {
 		return missing
 	}
 	defer r.Close()
+
 	for _, name := range tables {
 		exists, err := r.Beside(familyOfTable(name), name).Exists()
 		missing[name] = !exists && err == nil
@@ -40,8 +41,9 @@ func OpenMasquerade(name string) (*Masquerade, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	t.Needs = "Linux 5.6 with the modules nft_chain_nat and nft_masq"
-	t.masquerade()
+	t.layOutMasquerade()
 	return &Masquerade{t}, nil
 }
 
@@ -75,12 +77,13 @@ func (e element) source() netip.Addr {
 	return addr
 }
 
-// Change is [table.Change]. Then it removes the flows without an answer that left with an address of a container before
-// its element was added: they would never be masqueraded.
+// Change is [table.Change]. Then it deletes the unreplied conntrack entries that left with a container's IP before its
+// element was added, because they would never be masqueraded.
 func (m *Masquerade) Change(lock func() (unlock func(), err error), changes func() error) error {
 	if err := m.table.Change(lock, changes); err != nil || len(m.added) == 0 {
 		return err
 	}
+
 	added := map[netip.Addr]bool{}
 	for _, e := range m.added {
 		added[e.source()] = true
@@ -88,7 +91,7 @@ func (m *Masquerade) Change(lock func() (unlock func(), err error), changes func
 	return deleteFlows(func(f conntrack.Flow) bool { return !f.Replied && added[f.From] && f.Reply.Dst == f.Orig.Src })
 }
 
-// Check returns an error when a part of the result of [Masquerade.Add] is missing.
+// Check returns an error if anything that [Masquerade.Add] wrote is missing.
 func (m *Masquerade) Check(o Owner, addresses ...netip.Prefix) error {
 	return m.check(m.sources(o, addresses))
 }
@@ -96,18 +99,19 @@ func (m *Masquerade) Check(o Owner, addresses ...netip.Prefix) error {
 // Delete ends the masquerading of all addresses of an attachment, even if a reference plugin attached it. An unknown
 // attachment is not an error.
 func (m *Masquerade) Delete(o Owner) error {
-	return errors.Join(m.DeleteOwn(o), m.referenceMasquerade(o))
+	return errors.Join(m.DeleteOwn(o), m.deleteReferenceMasquerade(o))
 }
 
-// masquerade adds the sets and rules.
-func (t *table) masquerade() {
+// layOutMasquerade adds the sets and rules.
+func (t *table) layOutMasquerade() {
 	post := t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT))
 	for _, f := range ruleset.Families() {
 		exempt := "exempt" + f.Name
 		multicast := nft.RangeKeys([]Range{RangeOf(f.Multicast)}, f.Multicast.Addr().BitLen())
 		t.Sets[exempt] = nft.Set{Type: nft.SetType{Ranges: true}.Of(f.Dest), Keys: multicast}
-		// An element has an address and its network. The network contains the address, so that one set serves both look-ups.
-		sources := t.set("sources"+f.Name, true, f.Source, f.Dest).Name
+
+		// An element has an address and its network. The network contains the address, so that one set serves both lookups.
+		sources := t.addSet("sources"+f.Name, true, f.Source, f.Dest).Name
 		post.Rule("keep it within a network", f.Only(), nft.In(sources, f.Source, f.Dest), nft.Return())
 		post.Rule("keep the source of packets to set "+exempt, f.Only(), nft.In(exempt, f.Dest), nft.Return())
 		post.Rule("masquerade the rest", f.Only(), nft.In(sources, f.Source, f.Source), nft.Masquerade())
@@ -130,12 +134,13 @@ func (t *table) sources(o Owner, addresses []netip.Prefix) []element {
 	return elements
 }
 
-// Exempt keeps the source of the packets from an address of an attachment to further subnets of its network. Call it
+// Exempt turns masquerading off for packets from an attachment's IP to further subnets of its network. Call it
 // after [Masquerade.Add]. The subnets must not overlap each other or the subnet of the address.
 func (m *Masquerade) Exempt(o Owner, address netip.Addr, subnets ...netip.Prefix) error {
 	if len(subnets) == 0 {
 		return nil
 	}
+
 	elements := m.sources(o, subnets)
 	for i := range elements {
 		e := &elements[i]
@@ -143,6 +148,7 @@ func (m *Masquerade) Exempt(o Owner, address netip.Addr, subnets ...netip.Prefix
 		copy(e.End, address.AsSlice())
 		e.probe = nil // an earlier owner of the address may have had other subnets
 	}
+
 	m.added = slices.Concat(m.added, elements)
 	return m.put(elements)
 }

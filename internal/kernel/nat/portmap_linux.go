@@ -13,18 +13,18 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// PortMap forwards packets from ports of the node to containers. If several containers claim a port at
-// the same address, the narrowest claim gets it, and of equal ones the newest. When that is deleted, the next gets it.
+// PortMap forwards host ports to containers. If several containers claim a port on the same node IP, the narrowest
+// claim wins, and among equal ones the newest. When that claim is deleted, the next one gets the port.
 // Make changes inside [PortMap.Change].
 type PortMap struct {
 	*table
 
-	// Vacant reports whether certainly no container has an address. Add asks only about the containers of the network
-	// whose claims beat a new one, and withdraws these claims if they are dead. nil: never.
+	// Vacant reports whether it is certain that no container has an IP. Add asks only about the network's containers
+	// whose claims beat a new one, and withdraws the claims of dead containers. If Vacant is nil, no IP counts as vacant.
 	Vacant func(netip.Addr) bool
 
 	families   [2]portSets
-	tombstones map[tombstone]bool // for finish
+	tombstones map[tombstone]bool // for deleteTombstones
 }
 
 // OpenPortMap opens the nftables table cnikit_hostports. The first change creates the missing parts of the table.
@@ -33,6 +33,7 @@ func OpenPortMap() (*PortMap, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	t.Needs = "Linux 5.6 with the modules nft_chain_nat, nft_nat, nft_masq, nft_ct, nft_counter and nft_fib_inet"
 	p := &PortMap{table: t, tombstones: map[tombstone]bool{}}
 	p.layOut()
@@ -47,6 +48,7 @@ func HasHostPorts() bool {
 		return false
 	}
 	defer own.Close()
+
 	found, _ := own.Exists()
 	for _, f := range ruleset.Families() {
 		table, _ := own.Beside(f.Proto, "cni_hostport").Exists()
@@ -62,7 +64,7 @@ func (p *PortMap) Change(lock func() (unlock func(), err error), changes func() 
 	err := p.table.Change(lock, changes)
 	flowErr := p.deleteMovedFlows()
 	if err == nil && flowErr == nil && len(p.tombstones) > 0 {
-		err = p.table.Change(lock, p.finish)
+		err = p.table.Change(lock, p.deleteTombstones)
 	}
 	return errors.Join(err, flowErr)
 }
@@ -74,30 +76,41 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 	if err != nil {
 		return err
 	}
+
 	var addrs []netip.Addr
 	var elements []element
 	for _, t := range targets {
 		addrs = append(addrs, t.Addr)
-		elements = append(elements, claim(p.elements(o, t), claims, orderOf(o, t.Behind, claims))...)
+		elements = append(elements, toClaims(p.elements(o, t), claims, orderOf(o, t.Behind, claims))...)
 	}
-	gone, wanted := findStaleOwners(o, claims, addrs), identities(elements)
+
+	gone := findStaleOwners(o, claims, addrs)
+	wanted := identities(elements)
 	if err := p.dropRecords(gone.owners); err != nil {
 		return err
 	}
-	own, dead := o.comment(), p.deadRivals(o, elements, claims)
+
+	own := o.comment()
+	dead := p.deadRivals(o, elements, claims)
 	err = p.withdraw(func(e element) bool {
-		return gone.has(e) || dead[e.identity()] || e.Comment == own && !isMapping(e.set) && !wanted[e.identity()]
+		if gone.has(e) || dead[e.identity()] {
+			return true
+		}
+		// The attachment's own mappings are left to syncMappings.
+		return e.Comment == own && !isMapping(e.set) && !wanted[e.identity()]
 	})
 	if err != nil {
 		return err
 	}
+
 	p.added = elements
-	return errors.Join(p.put(elements), p.settle())
+	return errors.Join(p.put(elements), p.syncMappings())
 }
 
-// deadRivals returns the claims by which containers that died without a DEL would keep a part of the new ports.
+// deadRivals returns the claims that beat the new ones, but belong to containers that died without a DEL.
 func (p *PortMap) deadRivals(o Owner, elements, claims []element) map[identity]bool {
-	dead, ofOthers := map[identity]bool{}, stale(o.Network, []Owner{o})
+	dead := map[identity]bool{}
+	ofOthers := ownersExcept(o.Network, []Owner{o})
 	own := map[service][]element{}
 	for _, e := range elements {
 		if isClaim(e.set) {
@@ -105,6 +118,7 @@ func (p *PortMap) deadRivals(o Owner, elements, claims []element) map[identity]b
 			own[port] = append(own[port], e)
 		}
 	}
+
 	for _, c := range claims {
 		beats := slices.ContainsFunc(own[serviceOf(c.mapping().Key)], func(e element) bool { return compareClaims(c, e) < 0 })
 		if beats && ofOthers(c.Comment) && p.Vacant != nil && p.Vacant(c.container()) {
@@ -116,48 +130,55 @@ func (p *PortMap) deadRivals(o Owner, elements, claims []element) map[identity]b
 
 // HasStale reports whether [PortMap.DeleteStale] would remove elements. It may overlap with changes by other handles.
 func (p *PortMap) HasStale(o Owner, gone func(Owner) bool, addrs ...netip.Addr) (bool, error) {
-	left, err := p.leftAt(formerOwners(o, gone), addrs)
+	left, err := p.findLeftovers(formerOwners(o, gone), addrs)
 	return len(left) > 0, err
 }
 
 // DeleteStale removes the mappings of the attachments that had one of these addresses before o. Other networks may be
 // isolated, and have the same addresses, so their attachments count only if gone returns true. gone may be nil.
 func (p *PortMap) DeleteStale(o Owner, gone func(Owner) bool, addrs ...netip.Addr) error {
-	left, err := p.leftAt(formerOwners(o, gone), addrs)
+	left, err := p.findLeftovers(formerOwners(o, gone), addrs)
 	if err != nil {
 		return err
 	}
+
 	former := findStaleOwners(o, left, addrs)
 	if err := p.dropRecords(former.owners); err != nil {
 		return err
 	}
-	return p.end(former.has)
+	return p.releasePorts(former.has)
 }
 
-// formerOwners selects the attachments that cannot have an address of o any longer.
+// formerOwners selects the attachments that can no longer have one of o's IPs.
 func formerOwners(o Owner, gone func(Owner) bool) owners {
-	ofOurs, own := stale(o.Network, []Owner{o}), o.comment()
+	inNetwork := ownersExcept(o.Network, []Owner{o})
+	own := o.comment()
 	return func(comment string) bool {
 		parts := strings.SplitN(comment, ":", 3)
-		return ofOurs(comment) ||
-			comment != own && gone != nil && len(parts) == 3 && gone(Owner{parts[0], parts[1], parts[2]})
+		if inNetwork(comment) {
+			return true
+		}
+		return comment != own && gone != nil && len(parts) == 3 &&
+			gone(Owner{Network: parts[0], ContainerID: parts[1], IfName: parts[2]})
 	}
 }
 
-// leftAt returns the claims and tombstones that some attachments have for these container addresses.
-func (p *PortMap) leftAt(of owners, addrs []netip.Addr) ([]element, error) {
+// findLeftovers returns the claims and tombstones that the selected attachments have for these container IPs.
+func (p *PortMap) findLeftovers(of owners, addrs []netip.Addr) ([]element, error) {
 	all, err := p.list(func(s *set) bool {
 		ofFamily := func(a netip.Addr) bool {
 			return strings.HasSuffix(s.Name, ruleset.Families()[ruleset.FamilyOf(a)].Name)
 		}
 		return (isClaim(s) || isMapped(s)) && slices.ContainsFunc(addrs, ofFamily)
 	})
+
 	return slices.DeleteFunc(all, func(e element) bool {
-		return !isClaim(e.set) && !e.isTombstone() || !slices.Contains(addrs, e.container()) || !of(e.Comment)
+		claimOrTombstone := isClaim(e.set) || e.isTombstone()
+		return !claimOrTombstone || !slices.Contains(addrs, e.container()) || !of(e.Comment)
 	}), err
 }
 
-// staleOwners are the other attachments with a claim for an address of a new one.
+// staleOwners are the other attachments that have a claim for one of a new attachment's IPs.
 type staleOwners struct {
 	comments map[string]bool
 	own      string
@@ -165,7 +186,7 @@ type staleOwners struct {
 }
 
 func findStaleOwners(o Owner, elements []element, addrs []netip.Addr) staleOwners {
-	s := staleOwners{map[string]bool{}, o.comment(), addrs}
+	s := staleOwners{comments: map[string]bool{}, own: o.comment(), addrs: addrs}
 	for _, e := range elements {
 		if isClaim(e.set) && e.Comment != s.own && slices.Contains(addrs, e.container()) {
 			s.comments[e.Comment] = true
@@ -176,16 +197,19 @@ func findStaleOwners(o Owner, elements []element, addrs []netip.Addr) staleOwner
 
 func (s staleOwners) owners(comment string) bool { return s.comments[comment] }
 
-// has selects their elements, and foreign tombstones at the addresses.
+// has selects the elements of the stale owners, and other attachments' tombstones for the IPs.
 func (s staleOwners) has(e element) bool {
-	return s.comments[e.Comment] || e.Comment != s.own && e.isTombstone() && slices.Contains(s.addrs, e.container())
+	if s.comments[e.Comment] {
+		return true
+	}
+	return e.Comment != s.own && e.isTombstone() && slices.Contains(s.addrs, e.container())
 }
 
 // container returns the container's address in a claim or a tombstone.
 func (e element) container() netip.Addr {
 	part, after := e.Key, serviceSize
 	if isClaim(e.set) {
-		part, after = e.Data, 4
+		part, after = e.Data, 4 // the padded port
 	}
 	addr, _ := netip.AddrFromSlice(part[:len(part)-after])
 	return addr
@@ -193,20 +217,22 @@ func (e element) container() netip.Addr {
 
 func isMapped(s *set) bool { return strings.HasPrefix(s.Name, "mapped") }
 
-// Check returns an error when a part of the result of [PortMap.Add] is missing.
+// Check returns an error if anything that [PortMap.Add] wrote is missing.
 func (p *PortMap) Check(o Owner, targets ...Target) error {
 	claims, err := p.list(isClaim)
 	if err != nil {
 		return err
 	}
+
 	var elements []element
 	for _, t := range targets {
 		elements = append(elements, p.elements(o, t)...)
 	}
-	if err := p.check(claim(elements, claims, 0)); err != nil {
+	if err := p.check(toClaims(elements, claims, 0)); err != nil {
 		return err
 	}
-	over, missing, err := p.unsettled()
+
+	over, missing, err := p.diffMappings()
 	if err == nil && len(over)+len(missing) > 0 {
 		err = fmt.Errorf("nftables: %d ports in table %s lead to the wrong container, or to none; "+
 			"the next ADD on the node repairs it", len(over)+len(missing), p.Conn.Name)
@@ -222,28 +248,31 @@ func (p *PortMap) Has(o Owner) (bool, error) {
 
 // Delete removes the mappings of an attachment, even if the reference plugin created them.
 // An unknown attachment is not an error.
-func (p *PortMap) Delete(o Owner) error { return errors.Join(p.DeleteOwn(o), p.referencePorts(o)) }
+func (p *PortMap) Delete(o Owner) error {
+	return errors.Join(p.DeleteOwn(o), p.deleteReferencePorts(o))
+}
 
 // DeleteOwn is Delete without the mappings of the reference plugin.
 func (p *PortMap) DeleteOwn(o Owner) error {
 	if err := p.dropRecord(o.comment()); err != nil {
 		return err
 	}
-	return p.end(o.owns)
+	return p.releasePorts(o.owns)
 }
 
 // GC removes the mappings of all attachments of a network, except the valid ones.
 func (p *PortMap) GC(network string, valid ...Owner) error {
-	isStale := stale(network, valid)
+	isStale := ownersExcept(network, valid)
 	if err := p.dropRecords(isStale); err != nil {
 		return err
 	}
-	return p.end(isStale.elements)
+	return p.releasePorts(isStale.elements)
 }
 
-func (p *PortMap) end(unwanted func(element) bool) error {
+// releasePorts withdraws elements, and hands their ports to the next best claims.
+func (p *PortMap) releasePorts(unwanted func(element) bool) error {
 	err := p.withdraw(unwanted)
-	return errors.Join(err, p.settle())
+	return errors.Join(err, p.syncMappings())
 }
 
 // Faults is [table.Faults], with the mappings that differ from the claims.
@@ -252,24 +281,27 @@ func (p *PortMap) Faults(h Host) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	over, missing, err := p.unsettled()
-	r.dead, r.lost = append(r.dead, over...), append(r.lost, missing...)
+
+	over, missing, err := p.diffMappings()
+	r.dead = append(r.dead, over...)
+	r.lost = append(r.lost, missing...)
 	return r.String(), err
 }
 
-// Repair is [table.Repair]. It also restores the rules without any mapping, if they guard an open interface.
+// Repair is [table.Repair]. It restores the rules even without a mapping, if an interface has route_localnet enabled.
 func (p *PortMap) Repair(h Host) error {
 	noted, err := p.Conn.HasSet(openedSet)
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(p.repair(h, h.Open != ""), p.settle()); err != nil || noted || h.Open == "" {
+
+	if err := errors.Join(p.repair(h, h.Open != ""), p.syncMappings()); err != nil || noted || h.Open == "" {
 		return err
 	}
 	return p.NoteOpened(h.Open) // the note was lost with the table, or an earlier release did not make it
 }
 
-// portSets are the sets of a family. All keys except the keys of clients end with a protocol and a port of the node.
+// portSets are the sets of one IP family. Except in clients, all keys end with a protocol and a host port.
 type portSets struct {
 	ports     *set // for all addresses of the node
 	addresses *set // for one address
@@ -280,23 +312,29 @@ type portSets struct {
 
 // elements returns the elements for one address of an attachment, with mappings in place of its claims.
 func (p *PortMap) elements(o Owner, t Target) (all []element) {
-	sets, addr, comment := p.families[ruleset.FamilyOf(t.Addr)], t.Addr.AsSlice(), o.comment()
+	sets := p.families[ruleset.FamilyOf(t.Addr)]
+	addr := t.Addr.AsSlice()
+	comment := o.comment()
 	add := func(s *set, key, end, data []byte) {
 		all = append(all, element{set: s, Element: nft.Element{Key: key, End: end, Data: data, Comment: comment}})
 	}
+
 	for _, client := range t.Masquerade {
 		add(sets.clients, slices.Concat(client.First.AsSlice(), addr), slices.Concat(client.Last.AsSlice(), addr), nil)
 	}
+
 	for _, m := range t.Ports {
+		// Each field is padded to four bytes.
 		service := []byte{m.Protocol, 0, 0, 0, byte(m.Port >> 8), byte(m.Port), 0, 0}
 		to := slices.Concat(addr, []byte{byte(m.To >> 8), byte(m.To), 0, 0})
 		if len(t.Masquerade) > 0 || m.Protocol == unix.IPPROTO_UDP {
 			key := slices.Concat(addr, service)
 			add(sets.mapped, key, key, nil)
 		}
+
 		for _, from := range m.From {
 			for _, at := range m.At {
-				s, key, end := sets.place(area{from, at})
+				s, key, end := sets.chooseSet(area{from, at})
 				add(s, append(key, service...), append(end, service...), to)
 			}
 		}
@@ -304,8 +342,8 @@ func (p *PortMap) elements(o Owner, t Target) (all []element) {
 	return all
 }
 
-// place returns the set for a mapping, and the first part of its key.
-func (p portSets) place(a area) (s *set, key, end []byte) {
+// chooseSet returns the set for a mapping, and the first part of its key.
+func (p portSets) chooseSet(a area) (s *set, key, end []byte) {
 	switch {
 	case isWholeFamily(a.from) && isWholeFamily(a.at):
 		return p.ports, nil, nil

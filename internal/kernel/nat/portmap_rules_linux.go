@@ -11,12 +11,11 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// afterOthers is the priority of the chains that change destinations: kube-proxy and the reference plugin run first.
+// afterOthers is the priority of the DNAT chains, which lets kube-proxy and the reference plugin run first.
 const afterOthers = -99
 
-// translated is IPS_DST_NAT of linux/netfilter/nf_conntrack_common.h: the status of a connection with a changed
-// destination.
-const translated = 1 << 5
+// statusDNAT is the conntrack status bit IPS_DST_NAT of linux/netfilter/nf_conntrack_common.h.
+const statusDNAT = 1 << 5
 
 // layOut adds the sets and rules. The rules have the expressions that nft(8) writes for their text, so that CHECK still
 // finds them after an administrator has saved and restored the ruleset.
@@ -24,12 +23,14 @@ func (p *PortMap) layOut() {
 	p.Sets[openedSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
 	hostPorts, post := commonChains(p.Table,
 		nft.Begins(nft.Dest4, 127), nft.Is(nft.Dest6, netip.IPv6Loopback().AsSlice()...))
+
 	for i, f := range ruleset.Families() {
 		p.families[i] = p.addPortSets(f)
 		sets := p.families[i]
-		some, answers := p.Chain("some"+f.Name, nft.Hook{}), p.Chain("answers"+f.Name, nft.Hook{})
-		sets.translate(hostPorts, f, nft.Jump(some.Name))
-		post.Rule(answersComment, f.Only(), nft.Has(nft.Status, translated),
+		some := p.Chain("some"+f.Name, nft.Hook{})
+		answers := p.Chain("answers"+f.Name, nft.Hook{})
+		sets.addDNATRules(hostPorts, f, nft.Jump(some.Name))
+		post.Rule(answersComment, f.Only(), nft.Has(nft.Status, statusDNAT),
 			nft.In(sets.clients.Name, f.Source, f.Dest), nft.Jump(answers.Name))
 
 		// nft 1.0.6 reads these rules back only if they name one protocol, and without "meta l4proto" in a key
@@ -41,6 +42,7 @@ func (p *PortMap) layOut() {
 			answers.Rule("clients of a mapping", f.Only(), protocol, sets.isMapped(f), nft.Masquerade())
 		}
 	}
+
 	p.Released = p.releasedChains
 }
 
@@ -50,10 +52,11 @@ func (p *PortMap) releasedChains() map[string]nft.Chain {
 	hostPorts, post := commonChains(old,
 		nft.Within(nft.Dest4, netip.MustParsePrefix("127.0.0.0/8")),
 		nft.Within(nft.Dest6, netip.MustParsePrefix("::1/128")))
+
 	for i, f := range ruleset.Families() {
 		sets := p.families[i]
-		sets.translate(hostPorts, f, nft.DNAT(f.Proto, sets.ranges.Name, f.Source, f.Dest, nft.Protocol, nft.Port))
-		post.Rule(answersComment, f.Only(), nft.Has(nft.Status, translated),
+		sets.addDNATRules(hostPorts, f, nft.DNAT(f.Proto, sets.ranges.Name, f.Source, f.Dest, nft.Protocol, nft.Port))
+		post.Rule(answersComment, f.Only(), nft.Has(nft.Status, statusDNAT),
 			nft.In(sets.clients.Name, f.Source, f.Dest), sets.isMapped(f), nft.Masquerade())
 	}
 	return old.Chains
@@ -74,7 +77,7 @@ func commonChains(t *ruleset.Table, loopback4, loopback6 nft.Expr) (hostPorts, p
 	const comment = "loopback addresses are for the node alone"
 	fromOutside := slices.Concat(ruleset.Families()[0].Only(), loopback4, nft.IsNot(nft.InLink, nft.LinkName("lo")...))
 	pre.Rule(comment, fromOutside, nft.Return())
-	input.Rule(comment, fromOutside, nft.Is(nft.Direction, 0), nft.Lacks(nft.Status, translated), nft.Drop())
+	input.Rule(comment, fromOutside, nft.Is(nft.Direction, 0), nft.Lacks(nft.Status, statusDNAT), nft.Drop())
 	out.Rule(comment, ruleset.Families()[1].Only(), loopback6, nft.Return())
 
 	toNode := nft.Is(nft.DestType, binary.NativeEndian.AppendUint32(nil, unix.RTN_LOCAL)...)
@@ -84,8 +87,8 @@ func commonChains(t *ruleset.Table, loopback4, loopback6 nft.Expr) (hostPorts, p
 	return hostPorts, post
 }
 
-// translate adds the rules that look for a mapping. some handles the mappings with ranges.
-func (p portSets) translate(hostPorts ruleset.Chain, f ruleset.Family, some nft.Expr) {
+// addDNATRules adds the rules that look up a mapping. some handles the mappings with ranges.
+func (p portSets) addDNATRules(hostPorts ruleset.Chain, f ruleset.Family, some nft.Expr) {
 	hostPorts.Rule("one address", f.Only(), nft.DNAT(f.Proto, p.addresses.Name, f.Dest, nft.Protocol, nft.Port))
 	hostPorts.Rule("all addresses", f.Only(), nft.DNAT(f.Proto, p.ports.Name, nft.Protocol, nft.Port))
 	hostPorts.Rule("some", f.Only(), some)
@@ -97,15 +100,17 @@ func (p portSets) isMapped(f ruleset.Family) nft.Expr {
 
 func (p *PortMap) addPortSets(f ruleset.Family) portSets {
 	sets := portSets{
-		ports:     p.set("ports"+f.Name, false, nft.Protocol, nft.Port),
-		addresses: p.set("addresses"+f.Name, false, f.Dest, nft.Protocol, nft.Port),
-		ranges:    p.set("ranges"+f.Name, true, f.Source, f.Dest, nft.Protocol, nft.Port),
-		mapped:    p.set("mapped"+f.Name, false, f.Dest, nft.Protocol, nft.Port),
-		clients:   p.set("clients"+f.Name, true, f.Source, f.Dest),
+		ports:     p.addSet("ports"+f.Name, false, nft.Protocol, nft.Port),
+		addresses: p.addSet("addresses"+f.Name, false, f.Dest, nft.Protocol, nft.Port),
+		ranges:    p.addSet("ranges"+f.Name, true, f.Source, f.Dest, nft.Protocol, nft.Port),
+		mapped:    p.addSet("mapped"+f.Name, false, f.Dest, nft.Protocol, nft.Port),
+		clients:   p.addSet("clients"+f.Name, true, f.Source, f.Dest),
 	}
 	sets.ranges.ranged, sets.clients.ranged = 2*f.Dest.Size(), f.Dest.Size()
+
+	// Each map gets a twin for its claims. The extra key field, typed as a mark, holds the claim's order.
 	for _, s := range []*set{sets.ports, sets.addresses, sets.ranges} {
-		s.claims = p.set("claims_"+s.Name, s.Type.Ranges, append(slices.Clip(s.fields), nft.Mark)...)
+		s.claims = p.addSet("claims_"+s.Name, s.Type.Ranges, append(slices.Clip(s.fields), nft.Mark)...)
 		s.claims.claimed, s.claims.ranged = s, s.ranged
 		s.Type, s.claims.Type = s.Type.To(f.Dest, nft.Port), s.claims.Type.To(f.Dest, nft.Port)
 		p.Sets[s.Name], p.Sets[s.claims.Name] = nft.Set{Type: s.Type}, nft.Set{Type: s.claims.Type}

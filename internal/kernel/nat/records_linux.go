@@ -53,6 +53,7 @@ func (t *table) writeRecord(comment string, link Link, elements []element) error
 		r.Elements = append(r.Elements, recordElement{e.set.Name, e.Key, e.End, e.Data})
 	}
 	content, _ := json.Marshal(r) // has only numbers, strings and bytes
+
 	err := disk.MakeDir(t.records, 0o700)
 	if err == nil {
 		err = disk.Replace(t.recordPath(comment), ".new-*", content, 0o600)
@@ -70,6 +71,7 @@ func (t *table) readRecord(comment string) (link Link, elements []element, ok bo
 	if err != nil || json.Unmarshal(content, &r) != nil || r.Version != recordVersion {
 		return Link{}, nil, false
 	}
+
 	for _, e := range r.Elements {
 		at := slices.IndexFunc(t.sets, func(s *set) bool { return s.Name == e.Set && s.fits(e) })
 		if at < 0 {
@@ -91,10 +93,12 @@ func (t *table) recorded() (comments []string, err error) {
 	if t.records == "" {
 		return nil, nil
 	}
+
 	entries, err := os.ReadDir(t.records)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
+
 	for _, e := range entries {
 		if comment, ok := strings.CutPrefix(e.Name(), t.Conn.Name+"@"); ok {
 			comments = append(comments, comment)
@@ -103,7 +107,7 @@ func (t *table) recorded() (comments []string, err error) {
 	return comments, err
 }
 
-// dropRecord comes before the removal of the elements, which a record would bring back.
+// dropRecord deletes a record. Call it before removing the elements, or a repair would bring them back.
 func (t *table) dropRecord(comment string) error {
 	if t.records == "" {
 		return nil

@@ -27,47 +27,50 @@ func digest(text string, length int) string {
 	return hex.EncodeToString(sum[:])[:length]
 }
 
-// referencePorts removes the rules of the plugin portmap for a container.
-func (t *table) referencePorts(o Owner) error {
+// deleteReferencePorts removes the portmap plugin's rules for a container.
+func (t *table) deleteReferencePorts(o Owner) error {
 	for _, family := range []byte{unix.NFPROTO_IPV4, unix.NFPROTO_IPV6} {
 		own := func(r nft.Rule) bool { return r.Comment == o.ContainerID }
-		if err := t.foreign(family, "cni_hostport", "", own); err != nil {
+		if err := t.deleteForeign(family, "cni_hostport", "", own); err != nil {
 			return err
 		}
 	}
-	return t.iptables(referencePortsChain, "CNI-DN-"+digest(o.Network+o.ContainerID, 21))
+
+	return t.deleteIPTablesChain(referencePortsChain, "CNI-DN-"+digest(o.Network+o.ContainerID, 21))
 }
 
-// referenceMasquerade removes the rules of the plugins bridge and ptp for a container.
-func (t *table) referenceMasquerade(o Owner) error {
+// deleteReferenceMasquerade removes the bridge and ptp plugins' rules for a container.
+func (t *table) deleteReferenceMasquerade(o Owner) error {
 	mark := digest(o.Network, 16) + "-" + digest(o.IfName+":"+o.ContainerID, 16)
 	own := func(r nft.Rule) bool { return strings.HasPrefix(r.Comment, mark) }
-	if err := t.foreign(unix.NFPROTO_INET, "cni_plugins_masquerade", "masq_checks", own); err != nil {
+	if err := t.deleteForeign(unix.NFPROTO_INET, "cni_plugins_masquerade", "masq_checks", own); err != nil {
 		return err
 	}
-	return t.iptables("POSTROUTING", "CNI-"+digest(o.Network+o.ContainerID, 24))
+
+	return t.deleteIPTablesChain("POSTROUTING", "CNI-"+digest(o.Network+o.ContainerID, 24))
 }
 
-// referenceMACs removes the rules of the key macspoofchk of the plugin bridge for a container.
-func (t *table) referenceMACs(o Owner) error {
+// deleteReferenceMACs removes the bridge plugin's macspoofchk rules for a container.
+func (t *table) deleteReferenceMACs(o Owner) error {
 	chain := "cni-br-iface-" + o.ContainerID + "-" + o.IfName
 	if len(chain+"-mac") >= unix.NFT_CHAIN_MAXNAMELEN { // cannot exist, and the kernel refuses to look for it
 		return nil
 	}
-	return t.foreign(unix.NFPROTO_BRIDGE, "nat",
+
+	return t.deleteForeign(unix.NFPROTO_BRIDGE, "nat",
 		"PREROUTING", func(r nft.Rule) bool { return r.JumpsTo(chain) }, chain, chain+"-mac")
 }
 
-// iptables removes a chain, and the rules of another chain that jump to it.
-func (t *table) iptables(from, chain string) error {
+// deleteIPTablesChain removes a chain of the nat table, and the rules of another chain that jump to it.
+func (t *table) deleteIPTablesChain(from, chain string) error {
 	own := func(r nft.Rule) bool { return r.JumpsTo(chain) }
 	for _, f := range ruleset.Families() {
 		there, err := t.Conn.Beside(f.Proto, "nat").HasChain(chain)
 		if err == nil && there {
-			err = t.foreign(f.Proto, "nat", from, own, chain)
+			err = t.deleteForeign(f.Proto, "nat", from, own, chain)
 		}
 		if err == nil {
-			err = legacy(f.IPTables, chain)
+			err = deleteLegacyChain(f.IPTables, chain)
 		}
 		if err != nil {
 			return err
@@ -76,23 +79,25 @@ func (t *table) iptables(from, chain string) error {
 	return nil
 }
 
-// legacyWait is the time limit for the lock of iptables, in seconds. The caller may hold the node's lock,
+// legacyWait is how long to wait for the xtables lock, in seconds. The caller may hold the node's lock,
 // which every ADD needs.
 const legacyWait = "30"
 
-// legacy does the same for the older kind of iptables, before nftables. It runs the tools of iptables, because only
-// they implement the format of the kernel's tables.
-func legacy(tool, chain string) error {
+// deleteLegacyChain removes a chain and the jumps to it from iptables-legacy. It runs the iptables commands, because
+// only they implement the format of the kernel's tables.
+func deleteLegacyChain(tool, chain string) error {
 	tool, rules, err := legacyRules(tool, chain)
 	if err != nil || rules == "" {
 		return err
 	}
+
 	commands := []string{"*nat\n"}
 	for rule := range strings.Lines(rules) {
 		if rest, ok := strings.CutPrefix(rule, "-A "); ok && strings.HasSuffix(rule, " -j "+chain+"\n") {
 			commands = append(commands, "-D "+rest)
 		}
 	}
+
 	restore := exec.Command(tool+"-restore", "-w", legacyWait, "--noflush")
 	restore.Stdin = strings.NewReader(strings.Join(commands, "") + "-F " + chain + "\n-X " + chain + "\nCOMMIT\n")
 	if out, err := restore.CombinedOutput(); err != nil {
@@ -101,12 +106,13 @@ func legacy(tool, chain string) error {
 	return nil
 }
 
-// legacyRules returns the tool for the older kind of iptables, and the rules of its table nat if that has the chain.
+// legacyRules returns the iptables-legacy command and the rules of its nat table, if that table has the chain.
 func legacyRules(tool, chain string) (_, rules string, _ error) {
 	tables, err := os.ReadFile("/proc/thread-self/net/" + strings.TrimSuffix(tool, "tables") + "_tables_names")
 	if err != nil || !strings.Contains(string(tables), "nat\n") {
-		return "", "", nil // a table of that kind does not exist
+		return "", "", nil // there is no legacy nat table
 	}
+
 	if _, err := exec.LookPath(tool + "-legacy"); err == nil {
 		tool += "-legacy"
 	}
@@ -128,8 +134,9 @@ func (p *PortMap) BesideReference() bool {
 	return byNftables || byIptables || byLegacy != "" || errors.Join(tableErr, chainErr, legacyErr) != nil
 }
 
-// foreign removes rules of one chain or of all chains, and then whole chains.
-func (t *table) foreign(family byte, name, chain string, own func(nft.Rule) bool, chains ...string) error {
+// deleteForeign deletes the selected rules from a chain of another program's table ("" means all chains), and then
+// whole chains.
+func (t *table) deleteForeign(family byte, name, chain string, own func(nft.Rule) bool, chains ...string) error {
 	other := t.Conn.Beside(family, name)
 	return ruleset.Change(other, func(b *nft.Batch) error {
 		rules, err := other.Rules(chain)
@@ -141,6 +148,7 @@ func (t *table) foreign(family byte, name, chain string, own func(nft.Rule) bool
 				b.DeleteRule(r)
 			}
 		}
+
 		for _, name := range chains {
 			there, err := other.HasChain(name) // a parallel DEL may have removed it
 			if err != nil {

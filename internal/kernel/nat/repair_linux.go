@@ -9,7 +9,7 @@ import (
 
 // A repair has the differences between a table and the attachments of one network.
 type repair struct {
-	rules      bool      // are missing, changed or switched off
+	rules      bool      // the rules are missing, changed or switched off
 	dead, lost []element // to delete, and to add
 
 	unrecorded map[string][]element // of running attachments, by comment
@@ -58,6 +58,7 @@ func (t *table) repair(h Host, needed bool) error {
 	if err != nil {
 		return err
 	}
+
 	for _, comment := range r.outdated {
 		err = errors.Join(err, t.dropRecord(comment))
 	}
@@ -79,12 +80,15 @@ func (t *table) diff(h Host, needed bool) (r repair, err error) {
 			return r, err
 		}
 	}
+
 	if r, err = t.compareOwners(h, all); err != nil {
 		return r, err
 	}
+
 	// Another attachment may have taken the place of a lost element. It is the newer one.
 	others := indexOverlaps(except(all, r.dead))
-	r.lost = slices.DeleteFunc(r.lost, func(e element) bool { return len(others.of(e)) > 0 })
+	r.lost = slices.DeleteFunc(r.lost, func(e element) bool { return len(others.overlapping(e)) > 0 })
+
 	if exists || needed || len(r.lost) > 0 {
 		inForce, err := t.InForce()
 		r.rules = !inForce
@@ -93,28 +97,38 @@ func (t *table) diff(h Host, needed bool) (r repair, err error) {
 	return r, nil
 }
 
+// compareOwners compares the elements of the network's attachments with their records and the host's interfaces.
 func (t *table) compareOwners(h Host, all []element) (repair, error) {
 	r := repair{unrecorded: map[string][]element{}, links: map[string]Link{}}
 	for o, link := range h.Marked {
 		r.links[o.comment()] = link
 	}
-	ofOurs, has := stale(h.Network, nil), map[string][]element{}
+
+	ofOurs := ownersExcept(h.Network, nil)
+	has := map[string][]element{}
 	for _, e := range all {
 		if ofOurs(e.Comment) {
 			has[e.Comment] = append(has[e.Comment], e)
 		}
 	}
+
 	recorded, err := t.recorded()
 	ended := map[string]bool{}
 	for _, comment := range slices.DeleteFunc(recorded, func(c string) bool { return !ofOurs(c) }) {
 		link, wanted, ok := t.readRecord(comment)
-		if !ok || link != (Link{}) && !h.Links[link] {
-			r.outdated, ended[comment] = append(r.outdated, comment), ok
+		linkGone := link != (Link{}) && !h.Links[link]
+		if !ok || linkGone {
+			r.outdated = append(r.outdated, comment)
+			ended[comment] = ok // an unreadable record says nothing about its attachment
 			continue
 		}
-		r.dead, r.lost = append(r.dead, except(has[comment], wanted)...), append(r.lost, except(wanted, has[comment])...)
+
+		r.dead = append(r.dead, except(has[comment], wanted)...)
+		r.lost = append(r.lost, except(wanted, has[comment])...)
 		delete(has, comment)
 	}
+
+	// The remaining attachments have no valid record.
 	for comment, elements := range has {
 		mayRun := func(e element) bool { return isClaim(e.set) && h.MayRun(e.container()) }
 		if _, marked := r.links[comment]; marked && t.records != "" {

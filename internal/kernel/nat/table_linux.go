@@ -12,14 +12,15 @@ import (
 type table struct {
 	*ruleset.Table
 	sets    []*set // of attachments
-	records string // directory; empty: none
+	records string // directory of the records; empty if none are kept
 
 	// These are the changes of this handle.
-	created        bool
-	added, removed []element // added: also the elements that existed; removed: also after a failed transaction
+	created bool
+	added   []element // including those that already existed
+	removed []element // including those whose transaction failed
 }
 
-// A set has elements of attachments. Of the elements that match a packet, only one may exist.
+// A set holds elements of attachments. At most one of them may match any packet.
 type set struct {
 	Name   string
 	Type   nft.SetType
@@ -29,12 +30,13 @@ type set struct {
 	claims, claimed *set // lead from a set of mappings to its claims, and back
 }
 
-// set adds a set. With ranges, each part of a key is a range.
-func (t *table) set(name string, ranges bool, fields ...nft.Field) *set {
+// addSet adds a set to the layout. With ranges, each part of a key is a range.
+func (t *table) addSet(name string, ranges bool, fields ...nft.Field) *set {
 	s := &set{Name: name, Type: nft.SetType{Ranges: ranges}.Of(fields...), fields: fields}
 	if ranges {
 		s.ranged, _ = s.Type.Sizes()
 	}
+
 	t.sets = append(t.sets, s)
 	t.Sets[name] = nft.Set{Type: s.Type}
 	return s
@@ -55,6 +57,7 @@ func (t *table) Change(lock func() (unlock func(), err error), changes func() er
 		return err
 	}
 	defer unlock()
+
 	return changes()
 }
 
@@ -69,6 +72,7 @@ func (t *table) Retire() error {
 		if len(left) > 0 {
 			return fmt.Errorf("remove nftables table %s: left alone: %w, such as %s", t.Conn.Name, ErrInUse, left[0].Comment)
 		}
+
 		exists, err := t.Conn.Exists()
 		if exists {
 			b.DeleteTable()
@@ -88,8 +92,8 @@ func (t *table) RetireUnused() error {
 // Created reports whether an Add of this handle found the table missing. It also works after Close.
 func (t *table) Created() bool { return t.created }
 
-// complete returns an error unless the table has its rules, or the rules of an earlier release.
-func (t *table) complete() error {
+// checkRules returns an error unless the table has its rules, or the rules of an earlier release.
+func (t *table) checkRules() error {
 	name, err := t.DamagedChain()
 	if name == "" {
 		return err
@@ -98,12 +102,13 @@ func (t *table) complete() error {
 		"a node agent repairs it, else restart the container", name, t.Conn.Name)
 }
 
-// ensure writes the table unless it has exactly its rules.
-func (t *table) ensure() error {
+// ensureRules writes the table unless it has exactly its rules.
+func (t *table) ensureRules() error {
 	rules, err := t.Conn.Rules("")
 	if err != nil || ruleset.Differing(t.Chains, rules) == "" {
 		return err
 	}
+
 	t.created = t.created || len(rules) == 0
 	return t.Rewrite()
 }

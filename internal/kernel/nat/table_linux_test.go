@@ -42,7 +42,7 @@ func onNewNode(t *testing.T, test func(*table)) {
 // Otherwise each ADD would write the rules again.
 func TestTablesFindTheirRules(t *testing.T) {
 	onNewNode(t, func(table *table) {
-		require.NoError(t, table.ensure())
+		require.NoError(t, table.ensureRules())
 		inForce, err := table.InForce()
 		require.NoError(t, err)
 		require.True(t, inForce, table.Conn.Name)
@@ -56,7 +56,7 @@ func TestTry(t *testing.T) {
 		table.Chain("unknown", nft.Hook{}).Rule("", later)
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
 		delete(table.Chains, "unknown")
-		table.set("unknown", true, slices.Repeat([]nft.Field{nft.Dest6}, 5)...) // longer than the kernel's keys
+		table.addSet("unknown", true, slices.Repeat([]nft.Field{nft.Dest6}, 5)...) // longer than the kernel's keys
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
 		objects, err := table.Conn.Beside(unix.NFPROTO_UNSPEC, "").List(unix.NFT_MSG_GETTABLE)
 		require.NoError(t, err)
@@ -81,11 +81,11 @@ func TestRulesWithoutCountersAreAcceptedAndReplaced(t *testing.T) {
 		}))
 		drops := table.Conn.Name != MasqueradeTable
 		for _, current := range []bool{!drops, true} {
-			require.NoError(t, table.complete())
+			require.NoError(t, table.checkRules())
 			inForce, err := table.InForce()
 			require.NoError(t, err)
 			require.Equal(t, current, inForce, table.Conn.Name)
-			require.NoError(t, table.ensure())
+			require.NoError(t, table.ensureRules())
 		}
 	})
 }
@@ -106,6 +106,6 @@ func TestReleasedRulesAreAcceptedAndReplaced(t *testing.T) {
 		inForce, err := p.InForce()
 		require.NoError(t, err)
 		require.Equal(t, current, inForce)
-		require.NoError(t, p.ensure())
+		require.NoError(t, p.ensureRules())
 	}
 }
