@@ -16,7 +16,7 @@ import (
 type Batch struct {
 	conn     *Conn
 	requests []byte
-	sets     uint32 // that it declares
+	sets     uint32 // the number of sets declared so far
 }
 
 // Batch begins a transaction.
@@ -34,11 +34,13 @@ func (b *Batch) send() error {
 	if len(b.requests) == 0 {
 		return nil
 	}
+
 	ofTables := func(out []byte) []byte { // a struct nfgenmsg that names the subsystem
 		return binary.BigEndian.AppendUint16(append(out, unix.AF_UNSPEC, unix.NFNETLINK_V0), unix.NFNL_SUBSYS_NFTABLES)
 	}
 	datagram := slices.Concat(nlmsg.Append(nil, unix.NFNL_MSG_BATCH_BEGIN, 0, 0, ofTables), b.requests,
 		nlmsg.Append(nil, unix.NFNL_MSG_BATCH_END, 0, 0, ofTables))
+
 	if w := b.conn.watcher; w != nil {
 		return w.commit(datagram)
 	}
@@ -54,6 +56,7 @@ func (b *Batch) add(kind, flags uint16, attrs ...[]byte) {
 func (b *Batch) Declare(t Table) {
 	b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE, nlmsg.Number(unix.NFTA_TABLE_FLAGS, 0))
 	b.addCounters(Table{}, t)
+
 	chains := slices.Sorted(maps.Keys(t.Chains))
 	for _, name := range chains {
 		b.addChain(0, name, t.Chains[name].Hook)
@@ -62,6 +65,8 @@ func (b *Batch) Declare(t Table) {
 		b.addSet(0, name, t.Sets[name].Type)
 		b.AddElements(name, elementsOf(t.Sets[name].Keys, t.Sets[name].Comments)...)
 	}
+
+	// Rules come last, because they refer to the other objects.
 	for _, name := range chains {
 		b.setRules(name, t.Chains[name].Rules)
 	}
@@ -158,6 +163,7 @@ func (c *Conn) Remove() error {
 	rules, table := c.Batch(), c.Batch()
 	rules.add(unix.NFT_MSG_DELRULE, 0)
 	table.DeleteTable()
+
 	err := rules.Commit()
 	if err == nil {
 		err = table.Commit()
@@ -168,23 +174,25 @@ func (c *Conn) Remove() error {
 	return nil
 }
 
-// Try returns the reason why a content cannot be written, without a change. If the kernel lacks one of its sets or
-// expressions, the error matches [errors.ErrUnsupported].
+// Try checks whether the kernel would accept content, without changing anything. If the kernel lacks one of its sets
+// or expressions, the error matches [errors.ErrUnsupported].
 //
-// It writes a table of another name in a transaction whose last request fails. The chains do not have hooks there,
-// because the kernel drops the queued packets of other programs when it removes a hook.
+// It writes a table with another name, in a transaction whose last request fails. The chains have no hooks there,
+// because the kernel drops other programs' queued packets when it removes a hook.
 func (c *Conn) Try(content Table) error { return c.try(content, func(*Batch) {}) }
 
-// try calls first for the objects that a Table cannot describe.
+// try implements Try. The function first adds the objects that a Table cannot describe.
 func (c *Conn) try(content Table, first func(*Batch)) error {
 	content.Chains = maps.Clone(content.Chains)
 	for name, chain := range content.Chains {
 		content.Chains[name] = Chain{Rules: chain.Rules}
 	}
+
 	b := c.Beside(c.Family, "cnikit_trial").Batch()
 	first(b)
 	b.Declare(content)
 	b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE|unix.NLM_F_EXCL)
+
 	err := b.send()
 	for _, errno := range []unix.Errno{unix.EOPNOTSUPP, unix.EINVAL, unix.ENOENT, unix.EAFNOSUPPORT} {
 		if errors.Is(err, errno) {
@@ -192,7 +200,7 @@ func (c *Conn) try(content Table, first func(*Batch)) error {
 		}
 	}
 	if errors.Is(err, unix.EEXIST) {
-		return nil
+		return nil // only the last request failed, as intended
 	}
 	return err
 }

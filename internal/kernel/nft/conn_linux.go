@@ -19,7 +19,7 @@ const attempts = 10
 
 var errChanged = errors.New("changed while it was read")
 
-// subsystem is a part of the kind of each message.
+// subsystem is the high byte of each nftables message type.
 const subsystem = unix.NFNL_SUBSYS_NFTABLES << 8
 
 // A Conn reads and changes one table. For missing objects it returns an empty result without an error; on a kernel
@@ -64,7 +64,7 @@ func (c *Conn) request(attrs ...[]byte) nlmsg.Object {
 func (c *Conn) Get(kind uint16, attrs ...[]byte) (nlmsg.Attrs, error) {
 	got, err := c.socket.List(subsystem|kind, unix.NLM_F_ACK, c.request(attrs...))
 	if err != nil || len(got) == 0 {
-		return nil, c.failed(err)
+		return nil, c.readError(err)
 	}
 	return got[0].Attrs, nil
 }
@@ -72,11 +72,11 @@ func (c *Conn) Get(kind uint16, attrs ...[]byte) (nlmsg.Attrs, error) {
 // Scan dumps objects once, without keeping them. If any table changes meanwhile, the error matches [nlmsg.ErrChanged].
 // take must not use the socket.
 func (c *Conn) Scan(kind uint16, take func(nlmsg.Object), attrs ...[]byte) error {
-	return c.failed(c.socket.Scan(subsystem|kind, unix.NLM_F_DUMP, c.request(attrs...), take))
+	return c.readError(c.socket.Scan(subsystem|kind, unix.NLM_F_DUMP, c.request(attrs...), take))
 }
 
-// List dumps objects. A commit to any table marks a dump as interrupted, so a long list beside a busy program is never
-// unmarked: List also accepts a list that it has read twice in a row.
+// List dumps objects. A commit to any table flags a dump as interrupted, so next to a busy program a long dump is
+// always flagged. List therefore also accepts a result that it has read twice in a row.
 func (c *Conn) List(kind uint16, attrs ...[]byte) ([]nlmsg.Object, error) {
 	var last []nlmsg.Object
 	for attempt := range attempts {
@@ -85,21 +85,22 @@ func (c *Conn) List(kind uint16, attrs ...[]byte) ([]nlmsg.Object, error) {
 			err = nil
 		}
 		last = got
+
 		switch {
 		case errors.Is(err, nlmsg.ErrChanged):
 		case err != nil:
-			return nil, c.failed(err)
-		case kind == unix.NFT_MSG_GETSETELEM && repeats(got):
+			return nil, c.readError(err)
+		case kind == unix.NFT_MSG_GETSETELEM && hasDuplicates(got):
 			time.Sleep(time.Millisecond << attempt)
 		default:
 			return got, nil
 		}
 	}
-	return nil, c.failed(errChanged)
+	return nil, c.readError(errChanged)
 }
 
-// failed returns the error of a read.
-func (c *Conn) failed(err error) error {
+// readError wraps the error of a read. A missing object is not an error.
+func (c *Conn) readError(err error) error {
 	if err == nil || errors.Is(err, unix.ENOENT) {
 		return nil
 	}
@@ -145,7 +146,7 @@ func (c *Conn) Header() (Header, error) {
 	return DecodeHeader(table), err
 }
 
-// DecodeHeader returns the header in a message of the kernel.
+// DecodeHeader decodes the header from the kernel's table message.
 func DecodeHeader(table nlmsg.Attrs) Header {
 	const handle = 4 // NFTA_TABLE_HANDLE, which x/sys lacks
 	return Header{
@@ -200,12 +201,14 @@ func (c *Conn) Chains(expected ...string) (map[string]Chain, error) {
 			found[name] = chain
 		}
 	}
+
 	table, tableErr := c.Header()
 	sets, setErr := c.List(unix.NFT_MSG_GETSET)
 	stateful, objectErr := c.List(unix.NFT_MSG_GETOBJ)
 	if err := cmp.Or(tableErr, setErr, objectErr); err != nil || table.Objects <= len(found)+len(sets)+len(stateful) {
 		return found, err
 	}
+
 	clear(found)
 	err := c.Scan(unix.NFT_MSG_GETCHAIN, func(chain nlmsg.Object) {
 		if chain.Get(unix.NFTA_CHAIN_TABLE).Text() == c.Name {
@@ -224,6 +227,7 @@ func (c *Conn) Rules(chain string) (rules []Rule, _ error) {
 	if chain != "" {
 		only = nlmsg.Text(unix.NFTA_RULE_CHAIN, chain)
 	}
+
 	got, err := c.List(unix.NFT_MSG_GETRULE, only)
 	for _, o := range got {
 		r := DecodeRule(o.Attrs)
@@ -242,11 +246,13 @@ func HasRules(family byte, table string, chains ...string) (bool, error) {
 		return false, err
 	}
 	defer c.Close()
+
 	for _, chain := range chains {
 		if rules, err := c.Rules(chain); len(rules) == 0 {
 			return false, err
 		}
 	}
+
 	header, err := c.Header()
 	return !header.Dormant, err
 }

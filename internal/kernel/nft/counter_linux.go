@@ -21,7 +21,7 @@ func CountBy(set string, fields ...Field) Expr {
 		expr("objref", nlmsg.Number(unix.NFTA_OBJREF_SET_SREG, register), nlmsg.Text(unix.NFTA_OBJREF_SET_NAME, set))...)
 }
 
-// Counters returns the packets of each named counter.
+// Counters returns the packet count of each named counter.
 func (c *Conn) Counters() (map[string]uint64, error) {
 	objects, err := c.List(unix.NFT_MSG_GETOBJ)
 	packets := make(map[string]uint64, len(objects))
@@ -33,7 +33,7 @@ func (c *Conn) Counters() (map[string]uint64, error) {
 	return packets, err
 }
 
-// addCounters creates the counters that only to has.
+// addCounters creates the counters that are in to but not in from.
 func (b *Batch) addCounters(from, to Table) {
 	for _, name := range slices.Sorted(maps.Keys(to.Counters)) {
 		if !from.Counters[name] {

@@ -17,6 +17,6 @@
 //   - It asks for an answer to each request, which overflows the socket in a large transaction.
 //   - Plugins and kits would link it, and its netlink modules with it.
 //
-// So reading needs own code in any case, and the library would only replace the encoders of a dozen expressions.
+// So reading needs our own code in any case, and the library would only replace the encoders of a dozen expressions.
 // Libraries that run nft(8) need that program on each node, and a process for each ADD.
 package nft

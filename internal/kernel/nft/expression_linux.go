@@ -21,7 +21,7 @@ func Is(f Field, value ...byte) Expr { return append(load(f), compare(unix.NFT_C
 // IsNot matches a field with another value. Like each condition, it does not match a packet that ends before the field.
 func IsNot(f Field, value ...byte) Expr { return append(load(f), compare(unix.NFT_CMP_NEQ, value)...) }
 
-// AtLeast matches a field with a value from first on.
+// AtLeast matches a field whose value is first or greater.
 func AtLeast(f Field, first ...byte) Expr {
 	return append(load(f), compare(unix.NFT_CMP_GTE, first)...)
 }
@@ -47,12 +47,12 @@ func Begins(address Field, start ...byte) Expr {
 }
 
 // Has matches a [State] or [Status] with any of the bits.
-func Has(f Field, bits uint32) Expr { return test(f, bits, unix.NFT_CMP_NEQ) }
+func Has(f Field, bits uint32) Expr { return testBits(f, bits, unix.NFT_CMP_NEQ) }
 
 // Lacks is the opposite of [Has].
-func Lacks(f Field, bits uint32) Expr { return test(f, bits, unix.NFT_CMP_EQ) }
+func Lacks(f Field, bits uint32) Expr { return testBits(f, bits, unix.NFT_CMP_EQ) }
 
-func test(f Field, bits, op uint32) Expr {
+func testBits(f Field, bits, op uint32) Expr {
 	kept := binary.NativeEndian.AppendUint32(nil, bits)
 	return slices.Concat(load(f), mask(register, kept), compare(op, make([]byte, 4)))
 }
@@ -70,8 +70,9 @@ func VerdictMap(set string, fields ...Field) Expr {
 	return lookup(set, fields, nlmsg.Number(unix.NFTA_LOOKUP_DREG, unix.NFT_REG_VERDICT))
 }
 
-// DNAT translates the destination to the address and the port that a map has for the fields, if any.
+// DNAT translates the destination to the IP and port that a map has for the fields, if any.
 func DNAT(family byte, set string, fields ...Field) Expr {
+	// The lookup loads the port into the register after the IP.
 	port := uint32(register + net.IPv6len/4)
 	if family == unix.NFPROTO_IPV4 {
 		port = register + net.IPv4len/4
@@ -209,6 +210,7 @@ func (f Field) origin() origin {
 		network   = unix.NFT_PAYLOAD_NETWORK_HEADER
 		transport = unix.NFT_PAYLOAD_TRANSPORT_HEADER
 	)
+
 	return [...]origin{
 		Family:          {name: "meta", key: unix.NFT_META_NFPROTO},
 		Protocol:        {name: "meta", key: unix.NFT_META_L4PROTO},
@@ -256,6 +258,7 @@ func (o origin) load(to uint32) Expr {
 	case o.name == "ct" && o.key == unix.NFT_CT_PROTO_DST:
 		more = nlmsg.Bytes(unix.NFTA_CT_DIRECTION, []byte{0}) // original
 	}
-	// The other three expressions number their first two attributes like meta.
+
+	// The payload, fib and ct expressions number their first two attributes like meta.
 	return expr(o.name, nlmsg.Number(unix.NFTA_META_DREG, to), nlmsg.Number(unix.NFTA_META_KEY, o.key), more)
 }

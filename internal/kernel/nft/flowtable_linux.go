@@ -28,7 +28,7 @@ const (
 const maxDevices = 255
 
 // A Flowtable forwards the packets of offloaded connections from the ingress hook of its devices. It updates the
-// counters of connection tracking. The zero value is a missing one, or one without these counters.
+// conntrack counters. The zero value stands for a flowtable that is missing, or does not update them.
 type Flowtable struct {
 	Name     string
 	Priority int32
@@ -54,7 +54,8 @@ func ExpiresAfter(milliseconds uint32) Expr {
 
 // LacksTCPFlags matches a segment without any of the flags. A rule must check [Protocol] first.
 func LacksTCPFlags(flags byte) Expr {
-	return masked(origin{"payload", unix.NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1}, []byte{flags}, 0)
+	tcpFlags := origin{name: "payload", key: unix.NFT_PAYLOAD_TRANSPORT_HEADER, offset: 13, size: 1}
+	return masked(tcpFlags, []byte{flags}, 0)
 }
 
 func masked(from origin, bits []byte, value ...byte) Expr {
@@ -67,12 +68,14 @@ func (c *Conn) ReadWithFlowtable(name string) (t Table, f Flowtable, err error) 
 	if t, err = c.Read(); err != nil || !t.Active {
 		return t, f, err
 	}
+
 	listed, err := c.List(unix.NFT_MSG_GETFLOWTABLE)
 	for _, o := range listed {
 		if o.Get(unix.NFTA_TABLE_NAME).Text() != c.Name || o.Get(flowtableName).Text() != name ||
 			o.Get(flowtableFlags).Number() != flowtableCounter {
 			continue
 		}
+
 		f = Flowtable{Name: name, Priority: int32(o.Get(flowtableHook, flowtableHookPriority).Number())}
 		for _, device := range o.Get(flowtableHook, flowtableHookDevices).All() {
 			f.Devices = append(f.Devices, device.Text())
@@ -89,20 +92,23 @@ func (c *Conn) UpdateWithFlowtable(to Table, want Flowtable) error {
 	if err != nil {
 		return err
 	}
+
 	b := c.Batch()
-	if !from.leadsTo(to) || have.Name != want.Name || have.Priority != want.Priority {
+	if !from.canUpdateTo(to) || have.Name != want.Name || have.Priority != want.Priority {
 		b.Declare(Table{}) // so that the table exists for the deletion
 		b.DeleteTable()
 		b.declareFlowtable(want)
 		b.Declare(to)
 		return b.Commit()
 	}
+
 	for removed := range slices.Chunk(without(have.Devices, want.Devices), maxDevices) {
 		b.flowtable(unix.NFT_MSG_DELFLOWTABLE, 0, want, removed)
 	}
 	if added := without(want.Devices, have.Devices); len(added) > 0 {
 		b.flowtable(unix.NFT_MSG_NEWFLOWTABLE, unix.NLM_F_CREATE, want, added)
 	}
+
 	b.create(from, to)
 	b.fill(from, to)
 	b.prune(from, to)
@@ -128,6 +134,7 @@ func (b *Batch) flowtable(kind, flags uint16, f Flowtable, devices []string) {
 	if list != nil {
 		list = nlmsg.Nest(flowtableHookDevices, list)
 	}
+
 	b.add(kind, flags, nlmsg.Text(flowtableName, f.Name), nlmsg.Number(flowtableFlags, flowtableCounter),
 		nlmsg.Nest(flowtableHook, nlmsg.Number(flowtableHookNumber, unix.NF_NETDEV_INGRESS),
 			nlmsg.Number(flowtableHookPriority, uint32(f.Priority)), list))

@@ -28,10 +28,12 @@ func NewKeeper(netNS string, family byte, name string) *Keeper {
 func (k *Keeper) Do(fn func(*Conn) error) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
 	return netns.Within(k.netNS, func() error {
 		if w := k.watcher.Load(); w != nil {
 			return fn(w.writer)
 		}
+
 		conn, err := Open(nil, k.family, k.name)
 		if err != nil {
 			return err
@@ -47,6 +49,7 @@ func (c *Conn) Repair(have, want Table) error {
 	if c.Update(have, want) == nil {
 		return nil
 	}
+
 	have, err := c.Read()
 	if err != nil {
 		return err
@@ -54,5 +57,6 @@ func (c *Conn) Repair(have, want Table) error {
 	if c.Update(have, want) == nil {
 		return nil
 	}
+
 	return c.Update(Table{}, want)
 }

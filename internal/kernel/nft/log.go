@@ -13,10 +13,10 @@ type Logged struct {
 	Prefix   string
 	Protocol byte
 	From, To netip.AddrPort // invalid unless the packet is IP; the ports are 0 unless it has some
-	Lost     uint32         // the packets since the previous one that did not fit into the socket
+	Lost     uint32         // how many packets overflowed the socket since the previous one
 }
 
-// These are numbers of protocols and of extension headers.
+// These are IP protocol numbers, including IPv6 extension headers.
 const (
 	hopByHop    = 0
 	tcp         = 6
@@ -27,7 +27,7 @@ const (
 	sctp        = 132
 )
 
-// decode reads the start of a packet, which may be cut or malformed.
+// decode reads the start of a packet, which may be truncated or malformed.
 func (l *Logged) decode(packet []byte) {
 	var from, to netip.Addr
 	var transport []byte
@@ -36,12 +36,14 @@ func (l *Logged) decode(packet []byte) {
 		from, to = netip.AddrFrom4([4]byte(packet[12:])), netip.AddrFrom4([4]byte(packet[16:]))
 		l.Protocol = packet[9]
 		if binary.BigEndian.Uint16(packet[6:])&0x1fff == 0 { // the first fragment
-			transport = packet[min(4*int(packet[0]&0xf), len(packet)):]
+			headerLen := 4 * int(packet[0]&0xf)
+			transport = packet[min(headerLen, len(packet)):]
 		}
 	case len(packet) >= 40 && packet[0]>>4 == 6:
 		from, to = netip.AddrFrom16([16]byte(packet[8:])), netip.AddrFrom16([16]byte(packet[24:]))
 		l.Protocol, transport = skipExtensions(packet[6], packet[40:])
 	}
+
 	var source, dest uint16
 	if len(transport) >= 4 && (l.Protocol == tcp || l.Protocol == udp || l.Protocol == sctp) {
 		source, dest = binary.BigEndian.Uint16(transport), binary.BigEndian.Uint16(transport[2:])
@@ -49,7 +51,7 @@ func (l *Logged) decode(packet []byte) {
 	l.From, l.To = netip.AddrPortFrom(from, source), netip.AddrPortFrom(to, dest)
 }
 
-// skipExtensions returns the protocol and the header behind the extension headers of IPv6.
+// skipExtensions returns the protocol and the transport header that follow the IPv6 extension headers.
 func skipExtensions(next byte, rest []byte) (protocol byte, transport []byte) {
 	for len(rest) >= 8 {
 		switch {

@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
-// Log sends the start of the packet to the [Listener] of a group of nflog, if there is one.
+// Log sends the start of the packet to the [Listener] of an nflog group, if there is one.
 func Log(group uint16, prefix string) Expr {
 	return expr("log", nlmsg.Bytes(unix.NFTA_LOG_GROUP, binary.BigEndian.AppendUint16(nil, group)),
 		nlmsg.Text(unix.NFTA_LOG_PREFIX, prefix))
@@ -49,10 +49,10 @@ const (
 	logDelay    = 100 * time.Millisecond // the kernel collects packets for one datagram
 )
 
-// A Listener receives the packets of one group of nflog.
+// A Listener receives the packets of one nflog group.
 type Listener struct {
 	file *os.File
-	next uint32 // the number of the next packet
+	next uint32 // the sequence number of the next packet
 }
 
 // Listen binds a group in the namespace of the calling thread. If the kernel lacks nfnetlink_log, the error matches
@@ -62,6 +62,7 @@ func Listen(group uint16) (*Listener, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	err = socket.Ask(logConfig, unix.NLM_F_ACK, slices.Concat(
 		binary.BigEndian.AppendUint16([]byte{unix.AF_UNSPEC, unix.NFNETLINK_V0}, group),
 		nlmsg.Bytes(logCommand, []byte{logBind}),
@@ -81,6 +82,7 @@ func Listen(group uint16) (*Listener, error) {
 		socket.Close()
 		return nil, fmt.Errorf("listen to group %d of nflog: %w", group, err)
 	}
+
 	return &Listener{file: os.NewFile(uintptr(socket.FD), "nflog")}, nil
 }
 
@@ -90,20 +92,22 @@ func (l *Listener) Close() { _ = l.file.Close() }
 // Run passes each packet to take. It returns nil when ctx ends.
 func (l *Listener) Run(ctx context.Context, take func(Logged)) error {
 	defer context.AfterFunc(ctx, func() { _ = l.file.SetReadDeadline(time.Now()) })()
+
 	datagram := make([]byte, 16<<10) // the kernel fills up to 8 kB
 	for {
 		n, err := l.file.Read(datagram)
 		switch {
 		case ctx.Err() != nil:
 			return nil
-		case errors.Is(err, unix.ENOBUFS): // the numbers show how many are lost
+		case errors.Is(err, unix.ENOBUFS): // the sequence numbers show how many are lost
 			continue
 		case err != nil:
 			return err
 		}
+
 		for m := range nlmsg.Messages(datagram[:n]) {
 			if m.Kind == logPacket && len(m.Data) >= 4 {
-				take(l.decode(m.Data[4:]))
+				take(l.decode(m.Data[4:])) // after the struct nfgenmsg
 			}
 		}
 	}
@@ -112,7 +116,8 @@ func (l *Listener) Run(ctx context.Context, take func(Logged)) error {
 func (l *Listener) decode(attrs nlmsg.Attrs) Logged {
 	packet := Logged{Prefix: attrs.Get(logPrefix).Text()}
 	if number := attrs.Get(logSequence); number != nil { // a packet may arrive between the parts of the configuration
-		packet.Lost, l.next = number.Number()-l.next, number.Number()+1
+		packet.Lost = number.Number() - l.next
+		l.next = number.Number() + 1
 	}
 	packet.decode(attrs.Get(logPayload))
 	return packet

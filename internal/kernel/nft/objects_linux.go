@@ -22,17 +22,20 @@ func Objects(ns *netns.NS) (all []Object, _ error) {
 		return nil, err
 	}
 	defer c.Close()
+
 	for _, d := range dumps() {
 		got, err := c.List(d.message)
 		if err != nil {
 			return nil, fmt.Errorf("list %ss: %w", d.kind, err)
 		}
+
 		for _, m := range got {
 			o := d.object(m)
 			all = append(all, o)
 			if o.Kind != KindSet || IsDynamic(m.Attrs) {
 				continue
 			}
+
 			elements, err := c.Beside(m.Family, o.Table).Elements(o.Name)
 			if err != nil {
 				return nil, fmt.Errorf("list elements of %s: %w", o, err)
@@ -54,6 +57,7 @@ func Flush(ns *netns.NS) error {
 		return err
 	}
 	defer all.Close()
+
 	b := all.Batch()
 	b.DeleteTable()
 	return b.Commit()
@@ -79,12 +83,14 @@ func dumps() []dump {
 func (d dump) object(m nlmsg.Object) Object {
 	o := Object{Kind: d.kind, Family: FamilyName(m.Family), Name: m.Get(d.name).Text()}
 	o.Table = m.Get(unix.NFTA_TABLE_NAME).Text()
+
 	if d.kind == KindRule {
 		var names []string
 		for _, x := range m.Get(unix.NFTA_RULE_EXPRESSIONS).All() {
 			names = append(names, x.Get(unix.NFTA_EXPR_NAME).Text())
 		}
-		o.Handle, o.Detail = number64(m.Get(unix.NFTA_RULE_HANDLE)), strings.Join(names, " ")
+		o.Handle = number64(m.Get(unix.NFTA_RULE_HANDLE))
+		o.Detail = strings.Join(names, " ")
 	}
 	return o
 }

@@ -38,6 +38,7 @@ func SharePoller(ctx context.Context) (context.Context, *Poller) {
 	if err != nil {
 		return ctx, &Poller{}
 	}
+
 	p := &Poller{conn: conn, ns: ns, watchers: map[*watcher]chan struct{}{}}
 	return context.WithValue(ctx, pollerKey{}, p), p
 }
@@ -56,6 +57,7 @@ func (p *Poller) Run(ctx context.Context) error {
 		return nil
 	}
 	defer p.conn.Close()
+
 	for wait.Tick(ctx, pollInterval) {
 		generation, err := p.conn.Generation()
 		p.mu.Lock()

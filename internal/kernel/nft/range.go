@@ -40,7 +40,7 @@ func Merge(ranges []Range) (merged []Range) {
 	slices.SortFunc(ranges, func(a, b Range) int { return a.First.Compare(b.First) })
 	for _, r := range ranges {
 		switch n := len(merged) - 1; {
-		case n < 0 || merged[n].Last.Less(r.First) && merged[n].Last.Next() != r.First:
+		case n < 0 || (merged[n].Last.Less(r.First) && merged[n].Last.Next() != r.First): // the first, or after a gap
 			merged = append(merged, r)
 		case merged[n].Last.Less(r.Last):
 			merged[n].Last = r.Last
@@ -55,7 +55,7 @@ func Covers(ranges []Range, a netip.Addr) bool {
 	return i < len(ranges) && !a.Less(ranges[i].First)
 }
 
-// RangeKeys returns the keys of a set for the merged ranges of one family, whose addresses have so many bits.
+// RangeKeys returns the set keys for merged ranges. bits, 32 or 128, selects the IP family.
 func RangeKeys(ranges []Range, bits int) (keys []Key) {
 	for _, r := range ranges {
 		if r.First.BitLen() != bits {

@@ -16,7 +16,7 @@ func NewRule(comment string, parts ...Expr) Rule {
 	return Rule{Comment: comment, expressions: list, digest: digestOf(nlmsg.Attrs(list))}
 }
 
-// DecodeRule returns the rule in a message of the kernel. It refers to attrs.
+// DecodeRule decodes the kernel's rule message. The result shares memory with attrs.
 func DecodeRule(attrs nlmsg.Attrs) Rule {
 	list := attrs.Get(unix.NFTA_RULE_EXPRESSIONS)
 	return Rule{
@@ -35,6 +35,7 @@ func (r Rule) Verdict() (code int32, chain string) {
 	for _, x := range nlmsg.Attrs(r.expressions).All() {
 		last = x
 	}
+
 	if last.Get(unix.NFTA_EXPR_NAME).Text() != "immediate" {
 		return unix.NFT_CONTINUE, ""
 	}
@@ -77,7 +78,8 @@ func (r Rule) Uncounted() Rule {
 	return NewRule(r.Comment, kept)
 }
 
-// Word returns the index of the first word of a register: four registers of 16 bytes, and each word, have numbers.
+// Word returns the index of a register's first 32-bit word. The kernel numbers the same storage in two ways: as four
+// 16-byte registers (NFT_REG_1 to NFT_REG_4), and word by word (from NFT_REG32_00).
 func Word(register nlmsg.Attrs) int {
 	n := int(register.Number())
 	if n > 4 {
@@ -86,7 +88,7 @@ func Word(register nlmsg.Attrs) int {
 	return 4 * n
 }
 
-// digestOf returns the digest of a list of expressions. The place of the test for the family does not count, because
+// digestOf returns the digest of a list of expressions. The position of the nfproto match does not count, because
 // nft(8) moves it when it restores a saved rule.
 func digestOf(list nlmsg.Attrs) [sha256.Size]byte {
 	var family, rest []byte
@@ -94,7 +96,8 @@ func digestOf(list nlmsg.Attrs) [sha256.Size]byte {
 	for _, x := range list.All() {
 		name, attrs := x.Get(unix.NFTA_EXPR_NAME).Text(), x.Get(unix.NFTA_EXPR_DATA)
 		loads := name == "meta" && attrs.Get(unix.NFTA_META_KEY).Number() == unix.NFT_META_NFPROTO
-		if loads || loaded && name == "cmp" {
+		compares := loaded && name == "cmp"
+		if loads || compares {
 			family = appendEffect(family, name, attrs)
 		} else {
 			rest = appendEffect(rest, name, attrs)
@@ -110,6 +113,7 @@ func digestOf(list nlmsg.Attrs) [sha256.Size]byte {
 func appendEffect(b []byte, name string, attrs nlmsg.Attrs) []byte {
 	add := func(value []byte) { b = append(binary.BigEndian.AppendUint32(b, uint32(len(value))), value...) }
 	add([]byte(name))
+
 	known := attributesOf(name)
 	for _, kind := range known.registers {
 		var at []byte // an absent register differs from the verdict register, which has the number 0
@@ -183,14 +187,14 @@ func attributesOf(expression string) (a attributes) {
 	return a
 }
 
-// note returns an entry of user data: type, length and value (libnftnl/udata.h).
-func note(kind byte, parts ...[]byte) []byte {
+// userData returns an entry of user data: type, length and value (libnftnl/udata.h).
+func userData(kind byte, parts ...[]byte) []byte {
 	value := slices.Concat(parts...)
 	return append([]byte{kind, byte(len(value))}, value...)
 }
 
 // comment returns the user data of a rule or an element. In both a comment has type 0.
-func comment(text string) []byte { return note(0, []byte(text), []byte{0}) }
+func comment(text string) []byte { return userData(0, []byte(text), []byte{0}) }
 
 func commentOf(notes []byte) string {
 	for len(notes) >= 2 && len(notes) >= 2+int(notes[1]) {

@@ -22,7 +22,7 @@ const (
 	elementKeyEnd = 10   // NFTA_SET_ELEM_KEY_END
 )
 
-// setName has the same number in the requests for sets and for elements.
+// setName encodes a set's name. The attribute has the same number in set and element requests.
 func setName(name string) []byte { return nlmsg.Text(unix.NFTA_SET_NAME, name) }
 
 // HasSet reports whether a set of that name exists.
@@ -31,7 +31,8 @@ func (c *Conn) HasSet(name string) (bool, error) {
 	return set != nil, err
 }
 
-// IsDynamic reports whether packets or timeouts change the set in a message of the kernel, without a new generation.
+// IsDynamic reports whether the kernel's set message describes a set that packets or timeouts change. Such changes do
+// not start a new generation.
 func IsDynamic(set nlmsg.Attrs) bool {
 	return set.Get(unix.NFTA_SET_FLAGS).Number()&(unix.NFT_SET_EVAL|unix.NFT_SET_TIMEOUT) != 0
 }
@@ -69,16 +70,20 @@ func (b *Batch) purge(address []byte) error {
 	if err != nil {
 		return err
 	}
+
 	wanted := uint32(typeIPv6)
 	if len(address) == 4 {
 		wanted = typeIPv4
 	}
+
 	for _, s := range sets {
-		name, t := s.Get(unix.NFTA_SET_NAME).Text(), decodeSetType(s.Attrs)
+		name := s.Get(unix.NFTA_SET_NAME).Text()
+		t := decodeSetType(s.Attrs)
 		parts := t.key.parts()
 		if len(parts) == 0 || parts[0] != wanted || t.Ranges || isAnonymous(s.Attrs) || IsDynamic(s.Attrs) {
 			continue
 		}
+
 		var all, found []Element
 		if len(parts) == 1 {
 			all, err = b.conn.Find(name, address)
@@ -88,6 +93,7 @@ func (b *Batch) purge(address []byte) error {
 		if err != nil {
 			return err
 		}
+
 		for _, e := range all {
 			if bytes.HasPrefix(e.Key, address) {
 				found = append(found, Element{Key: e.Key})
@@ -109,6 +115,7 @@ func decodeSetType(set nlmsg.Attrs) SetType {
 		key:    datatype{set.Get(unix.NFTA_SET_KEY_TYPE).Number(), set.Get(unix.NFTA_SET_KEY_LEN).Number()},
 		data:   datatype{set.Get(unix.NFTA_SET_DATA_TYPE).Number(), set.Get(unix.NFTA_SET_DATA_LEN).Number()},
 	}
+
 	if t.data.number == unix.NFT_DATA_VERDICT {
 		t.Jumps, t.data = true, datatype{}
 	}
@@ -133,28 +140,36 @@ func (t SetType) encode() []byte {
 		for _, part := range parts {
 			fields = append(fields, nlmsg.Nest(unix.NFTA_LIST_ELEM, nlmsg.Number(setFieldLen, typeSize(part)))...)
 		}
-		flags, description = flags|setConcat, nlmsg.Nest(setDescConcat, fields)
+		flags |= setConcat
+		description = nlmsg.Nest(setDescConcat, fields)
 	}
+
 	switch {
 	case t.Jumps:
-		flags, more = flags|unix.NFT_SET_MAP, nlmsg.Number(unix.NFTA_SET_DATA_TYPE, unix.NFT_DATA_VERDICT)
+		flags |= unix.NFT_SET_MAP
+		more = nlmsg.Number(unix.NFTA_SET_DATA_TYPE, unix.NFT_DATA_VERDICT)
 	case t.Counts:
-		flags, more = flags|unix.NFT_SET_OBJECT, nlmsg.Number(unix.NFTA_SET_OBJ_TYPE, unix.NFT_OBJECT_COUNTER)
+		flags |= unix.NFT_SET_OBJECT
+		more = nlmsg.Number(unix.NFTA_SET_OBJ_TYPE, unix.NFT_OBJECT_COUNTER)
 	case t.data.size != 0:
-		flags, more = flags|unix.NFT_SET_MAP, t.data.encode(unix.NFTA_SET_DATA_TYPE, unix.NFTA_SET_DATA_LEN)
+		flags |= unix.NFT_SET_MAP
+		more = t.data.encode(unix.NFTA_SET_DATA_TYPE, unix.NFTA_SET_DATA_LEN)
 	}
+
 	if t.Timeout != 0 {
 		flags |= unix.NFT_SET_TIMEOUT | unix.NFT_SET_EVAL
 		timeout := binary.BigEndian.AppendUint64(nil, uint64(t.Timeout.Milliseconds()))
 		more = nlmsg.Put(more, unix.NFTA_SET_TIMEOUT, timeout)
 		description = append(description, nlmsg.Number(unix.NFTA_SET_DESC_SIZE, t.Size)...)
 	}
+
 	if description != nil {
 		more = append(more, nlmsg.Nest(unix.NFTA_SET_DESC, description)...)
 	}
-	if notes := t.notes(); notes != nil {
+	if notes := t.encodeUserData(); notes != nil {
 		more = nlmsg.Put(more, unix.NFTA_SET_USERDATA, notes)
 	}
+
 	key := t.key.encode(unix.NFTA_SET_KEY_TYPE, unix.NFTA_SET_KEY_LEN)
 	return slices.Concat(key, nlmsg.Number(unix.NFTA_SET_FLAGS, flags), more)
 }
@@ -163,18 +178,19 @@ func (d datatype) encode(number, size uint16) []byte {
 	return append(nlmsg.Number(number, d.number), nlmsg.Number(size, d.size)...)
 }
 
-// notes returns the user data that nft(8) needs to print the set in a form that it can read back.
-func (t SetType) notes() []byte {
+// encodeUserData returns the user data that nft(8) needs to print the set in a form that it can read back.
+func (t SetType) encodeUserData() []byte {
 	const ( // of nft(8) and libnftnl/udata.h
 		keyByteOrder, keyTypeOf           = 0, 3
 		hostOrder, networkOrder           = 1, 2
 		exprPayload, exprMeta, exprConcat = 7, 9, 13
 		transportHeader                   = 3
 	)
-	value := func(kind byte, n uint32) []byte { return note(kind, binary.NativeEndian.AppendUint32(nil, n)) }
+	value := func(kind byte, n uint32) []byte { return userData(kind, binary.NativeEndian.AppendUint32(nil, n)) }
 	expression := func(at byte, kind uint32, data ...[]byte) []byte {
-		return note(at, value(0, kind), note(1, data...))
+		return userData(at, value(0, kind), userData(1, data...))
 	}
+
 	switch {
 	case t.key.number == typeLink:
 		return value(keyByteOrder, hostOrder)
@@ -190,7 +206,7 @@ func (t SetType) notes() []byte {
 	return nil
 }
 
-// encodeElements encodes the elements that fit into one attribute. It does not separate the ends of a range.
+// encodeElements encodes the elements that fit into one attribute (64 kB). It does not separate the ends of a range.
 func encodeElements(elements []Element) (list []byte, rest []Element) {
 	for rest = elements; len(rest) > 0 && (len(list) < 60<<10 || rest[0].Behind); rest = rest[1:] {
 		list = nlmsg.Put(list, unix.NFTA_LIST_ELEM|unix.NLA_F_NESTED, rest[0].encode())
@@ -267,20 +283,23 @@ func decodeElement(element nlmsg.Attrs) (e Element) {
 			e.Behind = value.Number()&unix.NFT_SET_ELEM_INTERVAL_END != 0
 		}
 	}
+
 	if e.End == nil {
 		e.End = e.Key
 	}
 	return e
 }
 
-// repeats reports whether a list of elements has a key twice. The kernel resizes a hash table in the background; a dump
-// during that time may repeat some elements and omit others, without NLM_F_DUMP_INTR.
-func repeats(lists []nlmsg.Object) bool {
+// hasDuplicates reports whether a dump of elements has a key twice. The kernel resizes a hash table in the background;
+// a dump during that time may repeat some elements and omit others, without NLM_F_DUMP_INTR.
+func hasDuplicates(lists []nlmsg.Object) bool {
 	type identity struct {
 		key, end uint64 // hashes: a collision only repeats the dump
 		behind   bool
 	}
-	count, seed := countElements(lists), maphash.MakeSeed()
+
+	count := countElements(lists)
+	seed := maphash.MakeSeed()
 	seen := make(map[identity]struct{}, count)
 	for element := range eachElement(lists) {
 		e := decodeElement(element)

@@ -25,9 +25,9 @@ func (t Table) Equal(o Table) bool {
 
 // A Chain is a list of rules.
 type Chain struct {
-	Hook  Hook // zero: other chains jump to the chain
+	Hook  Hook // zero for a regular chain, which other chains jump to
 	Rules []Rule
-	Drops bool // by its policy; only read, because a written chain has the policy accept
+	Drops bool // the policy is drop; only read, because chains are always written with policy accept
 }
 
 func (c Chain) equal(o Chain) bool {
@@ -86,17 +86,17 @@ const (
 	InLink     // the name, see [LinkName]
 	OutLink    // likewise
 	InIndex    // four bytes; 0 for a packet of the host itself, and after routing for all packets before Linux 5.5
-	InLinkType // two bytes in the order of the host
+	InLinkType // two bytes in host byte order
 	EtherType
 	Mark
-	DestType    // of the route to the destination: four bytes in the order of the host
+	DestType    // the type of the route to the destination: four bytes in host byte order
 	ReverseLink // the index of the input interface if the route to the source leads through it, otherwise 0
 
 	State     // of connection tracking
 	Status    // likewise
 	Direction // likewise: 1 for a reply
 	TrackedProtocol
-	OriginalPort // of the destination, before its translation
+	OriginalPort // the destination port before DNAT
 
 	SourceMAC
 	FrameType // in the header of the frame; unlike EtherType, it does not skip VLAN tags
@@ -112,14 +112,14 @@ const (
 	UDPLength
 	VNI // of VXLAN, three bytes
 	ICMPType
-	Target6       // of a neighbour advertisement
+	Target6       // of a neighbor advertisement
 	Target6Prefix // its first two bytes
 )
 
-// The bits of a Field above these have the length of a prefix, plus one.
+// The low fieldBits of a Field identify it. The bits above hold a prefix length plus one, or 0 without a prefix.
 const fieldBits = 8
 
-// Prefix returns an address of which only the first bits are kept.
+// Prefix returns the address field masked to its first bits.
 func (f Field) Prefix(bits int) Field { return f | Field(bits+1)<<fieldBits }
 
 // LinkName returns the name of an interface as a value of [InLink] and [OutLink].
@@ -145,7 +145,7 @@ func (s Set) equal(o Set) bool {
 
 // A SetType is the declaration of a set.
 type SetType struct {
-	// Ranges is the flag interval. A range of one field is two elements, its start and the key behind its end; a range
+	// Ranges is the interval flag. A range of one field is two elements, its start and the key after its end; a range
 	// of several fields is one element with an End.
 	Ranges bool
 	Jumps  bool // a map from keys to chains
@@ -170,7 +170,7 @@ func (t SetType) To(fields ...Field) SetType {
 	return t
 }
 
-// Sizes returns the bytes of a key, and of the value of a map.
+// Sizes returns the length in bytes of a key, and of a map's value.
 func (t SetType) Sizes() (key, data int) { return int(t.key.size), int(t.data.size) }
 
 // A datatype has the number by which nft(8) prints a value, and its size.
@@ -226,7 +226,8 @@ func (f Field) Size() int { return int(typeSize(f.typeNumber())+3) &^ 3 }
 
 func concatenate(fields []Field) (d datatype) {
 	for _, f := range fields {
-		d = datatype{d.number<<typeBits | f.typeNumber(), d.size + uint32(f.Size())}
+		d.number = d.number<<typeBits | f.typeNumber()
+		d.size += uint32(f.Size())
 	}
 	if len(fields) == 1 {
 		d.size = typeSize(d.number)

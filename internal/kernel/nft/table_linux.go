@@ -9,16 +9,18 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
-// Read returns the content of the table; of each rule only enough for a comparison. A missing table is not an error.
+// Read returns the content of the table. Its rules can be compared, but not written. A missing table is not an error.
 func (c *Conn) Read() (Table, error) {
 	header, err := c.Header()
 	if !header.Exists {
 		return Table{}, err
 	}
+
 	t := Table{Active: !header.Dormant, Counters: map[string]bool{}}
 	if t.Sets, err = c.readSets(); err != nil {
 		return Table{}, err
 	}
+
 	counters, err := c.Counters()
 	if err != nil {
 		return Table{}, err
@@ -26,6 +28,7 @@ func (c *Conn) Read() (Table, error) {
 	for name := range counters {
 		t.Counters[name] = true
 	}
+
 	var targets []string
 	for _, s := range t.Sets {
 		for i := 0; s.Type.Jumps && i < len(s.Keys); i++ {
@@ -44,6 +47,7 @@ func (c *Conn) readChains(expected ...string) (map[string]Chain, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, r := range rules {
 		expected = append(expected, r.Chain)
 	}
@@ -51,6 +55,7 @@ func (c *Conn) readChains(expected ...string) (map[string]Chain, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, r := range rules {
 		chain := chains[r.Chain]
 		chain.Rules = append(chain.Rules, Rule{Comment: r.Comment, digest: r.digest})
@@ -64,6 +69,7 @@ func (c *Conn) readSets() (map[string]Set, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	sets := map[string]Set{}
 	for _, s := range listed {
 		if isAnonymous(s.Attrs) {
@@ -74,11 +80,14 @@ func (c *Conn) readSets() (map[string]Set, error) {
 			sets[name] = Set{Type: decodeSetType(s.Attrs)}
 			continue
 		}
+
 		lists, err := c.List(unix.NFT_MSG_GETSETELEM, setName(name))
 		if err != nil {
 			return nil, err
 		}
-		keys, comments := make([]Key, 0, countElements(lists)), map[string]string{}
+
+		keys := make([]Key, 0, countElements(lists))
+		comments := map[string]string{}
 		for element := range eachElement(lists) {
 			e := decodeElement(element)
 			keys = append(keys, Key{string(e.Key), e.Behind, e.Counts, e.Jump})
@@ -96,7 +105,7 @@ func (c *Conn) readSets() (map[string]Set, error) {
 // has another type for a set, or a chain that drops by its policy. Either is one transaction.
 func (c *Conn) Update(from, to Table) error {
 	b := c.Batch()
-	if from.leadsTo(to) {
+	if from.canUpdateTo(to) {
 		b.create(from, to)
 		b.fill(from, to)
 		b.prune(from, to)
@@ -108,8 +117,8 @@ func (c *Conn) Update(from, to Table) error {
 	return b.Commit()
 }
 
-// leadsTo reports whether the table can be changed in place.
-func (t Table) leadsTo(to Table) bool {
+// canUpdateTo reports whether the table can be changed in place.
+func (t Table) canUpdateTo(to Table) bool {
 	for name, have := range t.Chains {
 		if _, ok := to.Chains[name]; ok && have.Drops {
 			return false
@@ -127,6 +136,7 @@ func (t Table) leadsTo(to Table) bool {
 // replaced. Of two hooks with the same priority the later one runs first, so their order must not vary.
 func (b *Batch) create(from, to Table) {
 	b.addCounters(from, to)
+
 	for _, name := range slices.Sorted(maps.Keys(to.Chains)) {
 		hook := to.Chains[name].Hook
 		switch have, exists := from.Chains[name]; {
@@ -137,6 +147,7 @@ func (b *Batch) create(from, to Table) {
 			b.addChain(unix.NLM_F_EXCL, name, hook)
 		}
 	}
+
 	for name, s := range to.Sets {
 		if _, ok := from.Sets[name]; !ok {
 			b.addSet(unix.NLM_F_EXCL, name, s.Type)
@@ -151,15 +162,18 @@ func (b *Batch) fill(from, to Table) {
 		if have.equal(want) {
 			continue
 		}
+
 		// The ends of a range cannot change separately, nor can a comment.
 		if len(have.Keys) > 0 && (want.Type.Ranges || !maps.Equal(have.Comments, want.Comments)) {
 			b.FlushSet(name)
 			have.Keys = nil
 		}
+
 		removed, added := difference(have.Keys, want.Keys)
 		b.DeleteElements(name, elementsOf(removed, nil)...)
 		b.AddElements(name, elementsOf(added, want.Comments)...)
 	}
+
 	for name, want := range to.Chains {
 		if !from.Chains[name].equal(want) {
 			b.setRules(name, want.Rules)
@@ -176,6 +190,7 @@ func (b *Batch) prune(from, to Table) {
 			b.setRules(name, nil)
 		}
 	}
+
 	for name, s := range from.Sets {
 		if _, ok := to.Sets[name]; ok {
 			continue
@@ -185,11 +200,13 @@ func (b *Batch) prune(from, to Table) {
 		}
 		b.add(unix.NFT_MSG_DELSET, 0, setName(name))
 	}
+
 	for name := range from.Counters {
 		if !to.Counters[name] {
 			b.add(unix.NFT_MSG_DELOBJ, 0, counterNamed(name))
 		}
 	}
+
 	for _, name := range chains {
 		b.add(unix.NFT_MSG_DELCHAIN, 0, nlmsg.Text(unix.NFTA_CHAIN_NAME, name))
 	}

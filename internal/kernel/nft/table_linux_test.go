@@ -15,8 +15,8 @@ func TestRepeats(t *testing.T) {
 		return nlmsg.Object{Attrs: list}
 	}
 	start, end := part(Element{Key: []byte{1}}), part(Element{Key: []byte{1}, Behind: true})
-	require.False(t, repeats([]nlmsg.Object{start, end}), "adjacent ranges")
-	require.True(t, repeats([]nlmsg.Object{start, end, start}))
+	require.False(t, hasDuplicates([]nlmsg.Object{start, end}), "adjacent ranges")
+	require.True(t, hasDuplicates([]nlmsg.Object{start, end, start}))
 }
 
 // The kernel may still resize the hash table while the test reads it.

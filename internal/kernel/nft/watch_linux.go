@@ -17,14 +17,15 @@ import (
 )
 
 const (
-	// After it has read a whole table, a watcher pauses for pausePerByte of its size, which is some hundred times the time
-	// of the read, but for longestPause at most.
+	// After reading a whole table, a watcher pauses for pausePerByte times its size, up to longestPause. That is a few
+	// hundred times as long as the read.
 	pausePerByte = 4 * time.Microsecond
 	longestPause = 10 * time.Second
 )
 
 // A watcher notices changes of one table by other programs. It reads only this table, and only after a commit of
-// another program: its outline five times a second at most, and all of it as often as its size allows.
+// another program: its outline (see readOutline) at most five times a second, and all of it as often as its size
+// allows.
 type watcher struct {
 	conn   *Conn
 	writer *Conn  // whose commits are ignored
@@ -32,14 +33,14 @@ type watcher struct {
 	seed   maphash.Seed
 
 	mu      sync.Mutex
-	known   uint32 // the last generation that needs no further look
+	known   uint32 // the last generation that needs no further read
 	written bool   // this program has changed the table since the last whole read
 
 	// Only poll uses these fields.
 	outline, content uint64    // digests
 	chains           []string  // of the last read; empty ones are not found otherwise
 	sentinel         string    // a chain with a hook, whose rules belong to the outline
-	rested           time.Time // the end of the pause
+	pausedUntil      time.Time // the end of the pause
 }
 
 // Watch calls changed at its start, and when another program may have changed the table. It returns nil when ctx ends.
@@ -58,8 +59,10 @@ func (k *Keeper) Watch(ctx context.Context, changed func()) error {
 		return fmt.Errorf("watch nftables: %w", err)
 	}
 	defer w.close()
-	k.use(w)
-	defer k.use(nil)
+
+	k.setWatcher(w)
+	defer k.setWatcher(nil)
+
 	next := func() bool { return wait.Tick(ctx, pollInterval) }
 	if p, ok := ctx.Value(pollerKey{}).(*Poller); ok && p.ns == w.ns {
 		behind := p.add(w)
@@ -73,9 +76,11 @@ func (k *Keeper) Watch(ctx context.Context, changed func()) error {
 			}
 		}
 	}
+
 	k.Wrote()
 	w.poll()
 	changed()
+
 	for next() {
 		if w.poll() {
 			changed()
@@ -84,7 +89,7 @@ func (k *Keeper) Watch(ctx context.Context, changed func()) error {
 	return nil
 }
 
-func (k *Keeper) use(w *watcher) {
+func (k *Keeper) setWatcher(w *watcher) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.watcher.Store(w)
@@ -96,7 +101,8 @@ func (k *Keeper) Wrote() {
 	if w := k.watcher.Load(); w != nil {
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		w.written, w.known = true, 0 // the watcher may have seen that change already; the kernel skips generation 0
+		w.written = true
+		w.known = 0 // the watcher may have seen that change already; the kernel skips generation 0
 	}
 }
 
@@ -106,6 +112,7 @@ func openWatcher(family byte, table string) (w *watcher, err error) {
 	if w.ns, err = currentNamespace(); err != nil {
 		return nil, err
 	}
+
 	if w.conn, err = Open(nil, family, table); err != nil {
 		return nil, err
 	}
@@ -113,6 +120,7 @@ func openWatcher(family byte, table string) (w *watcher, err error) {
 		w.conn.Close()
 		return nil, err
 	}
+
 	w.writer.watcher = w
 	return w, nil
 }
@@ -126,11 +134,13 @@ func (w *watcher) close() {
 func (w *watcher) commit(datagram []byte) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	w.written = true
 	before, _ := w.writer.Generation() // after an error the commit counts as foreign
 	if err := w.writer.socket.Send(datagram); err != nil {
 		return err
 	}
+
 	after, _ := w.writer.Generation()
 	if before == w.known && after == before+1 {
 		w.known = after
@@ -138,7 +148,7 @@ func (w *watcher) commit(datagram []byte) error {
 	return nil
 }
 
-// hasSeen reports whether a generation of the ruleset needs no look.
+// hasSeen reports whether the watcher is up to date with a generation of the ruleset.
 func (w *watcher) hasSeen(generation uint32) bool {
 	if !w.mu.TryLock() { // a large commit must not delay the other watchers
 		return false
@@ -156,20 +166,26 @@ func (w *watcher) poll() bool {
 	if err != nil || now == known {
 		return false
 	}
-	if time.Now().Before(w.rested) && w.readOutline() == w.outline {
+
+	if time.Now().Before(w.pausedUntil) && w.readOutline() == w.outline {
 		return false // the generation stays unknown, so the whole read follows the pause
 	}
+
 	w.mu.Lock()
 	written := w.written
 	w.known, w.written = now, false
 	w.mu.Unlock()
-	before, start := w.content, w.conn.socket.Received
+
+	before := w.content
+	receivedBefore := w.conn.socket.Received
 	if w.content, err = w.readContent(); err != nil {
 		w.mu.Lock()
 		w.written = true
 		w.mu.Unlock()
 	}
-	w.rested = time.Now().Add(min(time.Duration(w.conn.socket.Received-start)*pausePerByte, longestPause))
+
+	pause := time.Duration(w.conn.socket.Received-receivedBefore) * pausePerByte
+	w.pausedUntil = time.Now().Add(min(pause, longestPause))
 	return written || err != nil || w.content != before
 }
 
@@ -187,14 +203,17 @@ func (w *watcher) readOutline() uint64 {
 // so it adds up digests.
 func (w *watcher) readContent() (digest uint64, err error) {
 	table, err := w.conn.Header()
-	w.sentinel, w.outline = "", w.sum(table.Handle, table.Dormant, 0)
+	w.sentinel = ""
+	w.outline = w.sum(table.Handle, table.Dormant, 0)
 	if !table.Exists {
 		return w.outline, err
 	}
+
 	sets, err := w.conn.List(unix.NFT_MSG_GETSET)
 	if err != nil {
 		return 0, err
 	}
+
 	var targets []string
 	for _, s := range sets {
 		if IsDynamic(s.Attrs) {
@@ -205,6 +224,7 @@ func (w *watcher) readContent() (digest uint64, err error) {
 		if err != nil {
 			return 0, err
 		}
+
 		var elements uint64
 		jumps := decodeSetType(s.Attrs).Jumps
 		for element := range eachElement(lists) {
@@ -215,10 +235,12 @@ func (w *watcher) readContent() (digest uint64, err error) {
 		}
 		digest += w.sum(name, elements)
 	}
+
 	chains, err := w.conn.readChains(slices.Concat(targets, w.chains)...)
 	if len(chains) > 0 {
 		w.chains = slices.Collect(maps.Keys(chains))
 	}
+
 	for name, c := range chains {
 		digest += w.sum(name, c.Hook, c.Drops)
 		for i, r := range c.Rules {
@@ -228,6 +250,7 @@ func (w *watcher) readContent() (digest uint64, err error) {
 			w.sentinel = name
 		}
 	}
+
 	w.outline = w.sum(table.Handle, table.Dormant, len(chains[w.sentinel].Rules))
 	return digest + w.sum(table.Handle, table.Dormant), err
 }

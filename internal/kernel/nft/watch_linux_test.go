@@ -84,7 +84,7 @@ func TestWatcherLooksAgainAfterALateReport(t *testing.T) {
 	require.NoError(t, other.Remove())
 	require.False(t, w.pollRested())
 	var k Keeper
-	k.use(w.watcher)
+	k.setWatcher(w.watcher)
 	k.Wrote()
 	require.True(t, w.pollRested())
 	require.False(t, w.pollRested())
@@ -95,7 +95,7 @@ func (w *watched) commitElsewhere() {
 }
 
 func (w *watched) pollRested() bool {
-	w.rested = time.Time{}
+	w.pausedUntil = time.Time{}
 	return w.poll()
 }
 
@@ -116,7 +116,7 @@ func TestWatcherNoticesEveryChange(t *testing.T) {
 		"flush chain inet own base; add rule inet own base accept": false,
 	} {
 		w.nft(damage)
-		w.rested = time.Now().Add(time.Hour)
+		w.pausedUntil = time.Now().Add(time.Hour)
 		require.Equal(t, atOnce, w.poll(), "during the pause: %s", damage)
 		require.Equal(t, !atOnce, w.pollRested(), "after the pause: %s", damage)
 		w.restore()
