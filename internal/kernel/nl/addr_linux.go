@@ -26,6 +26,7 @@ func (c *Conn) Addrs(link netlink.Link, family int) ([]netlink.Addr, error) {
 		}
 		link = found
 	}
+
 	return dump(c, "list", object, func() ([]netlink.Addr, error) { return c.plain.AddrList(link, family) })
 }
 
@@ -46,14 +47,16 @@ func (c *Conn) LinkAddrs(l netlink.Link, family int) ([]LinkAddr, error) {
 		if errors.Is(err, unix.ENODEV) {
 			return nil, nil
 		}
+
 		for _, answer := range answers {
-			msg, attrs := nlsys.DeserializeIfAddrmsg(answer), nlmsg.Attrs(answer[unix.SizeofIfAddrmsg:])
+			msg := nlsys.DeserializeIfAddrmsg(answer)
+			attrs := nlmsg.Attrs(answer[unix.SizeofIfAddrmsg:])
 			addr, _ := netip.AddrFromSlice(attrs.Get(unix.IFA_ADDRESS))
 			prefix := netip.PrefixFrom(addr, int(msg.Prefixlen))
 			if local, ok := netip.AddrFromSlice(attrs.Get(unix.IFA_LOCAL)); ok && local != addr {
 				prefix = netip.PrefixFrom(local, local.BitLen())
 			}
-			if prefix.IsValid() && msg.Index == wanted.Index { // kernels before 4.20 do not select
+			if prefix.IsValid() && msg.Index == wanted.Index { // kernels before 4.20 do not filter the dump
 				addrs = append(addrs, LinkAddr{Prefix: prefix, Scope: msg.Scope, Flags: msg.Flags})
 			}
 		}
@@ -89,12 +92,14 @@ func (c *Conn) DelAddr(l netlink.Link, addr *netlink.Addr) error {
 
 // changeAddr builds the same request as the library, whose socket would cost each ADD a buffer of 64 KiB.
 func (c *Conn) changeAddr(kind, flags uint16, l netlink.Link, addr *netlink.Addr) error {
-	family, peer := nlsys.GetIPFamily(addr.IP), cmp.Or(addr.Peer, addr.IPNet)
+	family := nlsys.GetIPFamily(addr.IP)
+	peer := cmp.Or(addr.Peer, addr.IPNet)
 	bits, _ := peer.Mask.Size()
 	local, remote := addr.IP.To16(), peer.IP.To16()
 	if family == unix.AF_INET {
 		local, remote = addr.IP.To4(), peer.IP.To4()
 	}
+
 	header := nlsys.IfAddrmsg{IfAddrmsg: unix.IfAddrmsg{
 		Family: uint8(family), Prefixlen: uint8(bits), Scope: uint8(addr.Scope), Index: uint32(l.Attrs().Index),
 	}}
@@ -102,23 +107,26 @@ func (c *Conn) changeAddr(kind, flags uint16, l netlink.Link, addr *netlink.Addr
 		nlsys.NewRtAttr(unix.IFA_LOCAL, local), nlsys.NewRtAttr(unix.IFA_ADDRESS, remote),
 		intAttr(unix.IFA_FLAGS, addr.Flags),
 	}
+
 	if family == unix.AF_INET {
 		if broadcast := addr.Broadcast.To4(); broadcast != nil {
 			attrs = append(attrs, nlsys.NewRtAttr(unix.IFA_BROADCAST, broadcast))
-		} else if bits < 31 && local != nil { // RFC 3021
-			attrs = append(attrs, nlsys.NewRtAttr(unix.IFA_BROADCAST,
-				binary.BigEndian.AppendUint32(nil, binary.BigEndian.Uint32(local)|math.MaxUint32>>bits)))
+		} else if bits < 31 && local != nil { // a /31 has no broadcast address (RFC 3021)
+			last := binary.BigEndian.Uint32(local) | math.MaxUint32>>bits
+			attrs = append(attrs, nlsys.NewRtAttr(unix.IFA_BROADCAST, binary.BigEndian.AppendUint32(nil, last)))
 		}
 		if addr.Label != "" {
 			attrs = append(attrs, nlsys.NewRtAttr(unix.IFA_LABEL, nlsys.ZeroTerminated(addr.Label)))
 		}
 	}
-	if addr.ValidLft > 0 || addr.PreferedLft > 0 { // otherwise for ever
+
+	if addr.ValidLft > 0 || addr.PreferedLft > 0 { // otherwise the address never expires
 		//nolint:misspell // the name of the field
 		times := nlsys.IfaCacheInfo{IfaCacheinfo: unix.IfaCacheinfo{
 			Valid: uint32(addr.ValidLft), Prefered: uint32(addr.PreferedLft),
 		}}
 		attrs = append(attrs, nlsys.NewRtAttr(unix.IFA_CACHEINFO, times.Serialize()))
 	}
+
 	return c.raw.tell(kind, flags, header.Serialize(), attrs...)
 }

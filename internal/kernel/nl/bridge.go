@@ -5,7 +5,7 @@ import (
 	"net/netip"
 )
 
-// A FarEnd is what lies behind a link.
+// A FarEnd describes the other side of a bridge port, or of a veth or netkit pair.
 type FarEnd struct {
 	Name  string // of the link in this namespace
 	Index int    // likewise

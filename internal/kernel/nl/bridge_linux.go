@@ -14,7 +14,7 @@ const PortForwarding = 3
 
 // BridgePort is one port of a bridge.
 type BridgePort struct {
-	State    int  // of the spanning tree; without one [PortForwarding] once the port has a carrier
+	State    int  // STP state; without STP it is [PortForwarding] once the port has a carrier
 	Hairpin  bool // sends frames out of the port at which they arrived
 	Isolated bool // does not exchange frames with other isolated ports
 }
@@ -48,7 +48,7 @@ func (c *Conn) ProbeVLANFiltering() error {
 	return c.probe("bridge", nlsys.IFLA_BR_VLAN_PROTOCOL, []byte{0, 0}, unix.EINVAL)
 }
 
-// SetPromiscuous makes a link receive the frames for all addresses, or ends this.
+// SetPromiscuous turns a link's promiscuous mode on or off.
 func (c *Conn) SetPromiscuous(l netlink.Link, on bool) error {
 	if on {
 		return c.onLink("set promiscuous mode of link", l, c.plain.SetPromiscOn)
@@ -64,10 +64,12 @@ func (c *Conn) BridgePort(l netlink.Link) (BridgePort, error) {
 	if err != nil {
 		return BridgePort{}, err
 	}
+
 	info := attrs.Get(unix.IFLA_LINKINFO)
 	if string(info.Get(nlsys.IFLA_INFO_SLAVE_KIND)) != "bridge\x00" {
 		return BridgePort{}, &Error{Op: op, Object: describe(l), Err: unix.ENODEV}
 	}
+
 	number := func(kind uint16) (n int) {
 		for _, b := range info.Get(nlsys.IFLA_INFO_SLAVE_DATA, kind) {
 			n = int(b)
@@ -106,6 +108,7 @@ func (c *Conn) PortVLANs(l netlink.Link) ([]PortVLAN, error) {
 	if err != nil {
 		return nil, &Error{Op: op, Object: describe(l), Err: err}
 	}
+
 	return dump(c, op, describe(l), func() ([]PortVLAN, error) {
 		all, err := c.plain.BridgeVlanList()
 		var vlans []PortVLAN
@@ -141,9 +144,11 @@ func ReadBridgeNetfilter(bridge string) (BridgeNetfilter, error) {
 		return BridgeNetfilter{}, err
 	}
 	defer c.Close()
+
 	ipv4, missing := c.Sysctl("net/bridge/bridge-nf-call-iptables")
 	ipv6, _ := c.Sysctl("net/bridge/bridge-nf-call-ip6tables")
 	state := BridgeNetfilter{Loaded: missing == nil, IPv4: ipv4 == "1", IPv6: ipv6 == "1"}
+
 	link, err := c.BriefLink(bridge)
 	if err != nil || link.Type() != "bridge" {
 		return state, err
@@ -152,12 +157,13 @@ func ReadBridgeNetfilter(bridge string) (BridgeNetfilter, error) {
 	if err != nil {
 		return state, err
 	}
+
 	options := attrs.Get(unix.IFLA_LINKINFO, unix.IFLA_INFO_DATA)
 	calls4 := !bytes.Equal(options.Get(unix.IFLA_BR_NF_CALL_IPTABLES), flag(false))
 	calls6 := !bytes.Equal(options.Get(unix.IFLA_BR_NF_CALL_IP6TABLES), flag(false))
 	state.Enabled = calls4 && calls6
-	state.IPv4 = state.IPv4 || state.Loaded && calls4
-	state.IPv6 = state.IPv6 || state.Loaded && calls6
+	state.IPv4 = state.IPv4 || (state.Loaded && calls4)
+	state.IPv6 = state.IPv6 || (state.Loaded && calls6)
 	return state, nil
 }
 
@@ -169,10 +175,12 @@ func EnableBridgeNetfilter(bridge string) error {
 		return err
 	}
 	defer c.Close()
+
 	link, err := c.BriefLink(bridge)
 	if err != nil {
 		return err
 	}
+
 	return c.changeInfo("set netfilter options of bridge", link, "bridge", func(data *nlsys.RtAttr) {
 		data.AddRtAttr(unix.IFLA_BR_NF_CALL_IPTABLES, flag(true))
 		data.AddRtAttr(unix.IFLA_BR_NF_CALL_IP6TABLES, flag(true))

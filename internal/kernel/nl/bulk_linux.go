@@ -24,7 +24,7 @@ const (
 	Delete Op = "delete" // an absent object is not an error
 )
 
-// Bulk reads and writes large numbers of routes, neighbours and forwarding entries without an allocation per entry.
+// Bulk reads and writes large numbers of routes, neighbors and forwarding entries without an allocation per entry.
 // It is safe for concurrent use, but a function that it calls must not use it.
 type Bulk struct {
 	*socket
@@ -67,10 +67,12 @@ func (b *Bulk) write(op Op, kind uint16, n int, encode func(out []byte, i int) [
 	case Set:
 		flags = unix.NLM_F_CREATE | unix.NLM_F_REPLACE
 	case Delete:
-		kind++
+		kind++ // each RTM_DEL constant follows its RTM_NEW
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	b.writes.Add(uint64(n))
 	errs := make([]error, n)
 	for from := 0; from < n; from += perSend {
@@ -102,8 +104,8 @@ func (b *Bulk) collect(results []error) {
 	}
 }
 
-// named converts the kernel's answers to the errors of this package.
-func named[T fmt.Stringer](op Op, objects []T, errs []error) []error {
+// wrapErrors converts the kernel's answers to the errors of this package.
+func wrapErrors[T fmt.Stringer](op Op, objects []T, errs []error) []error {
 	for i, err := range errs {
 		switch {
 		case err == nil:

@@ -71,11 +71,12 @@ func (c *Conn) open() (err error) {
 	return c.raw.open()
 }
 
-// filtering returns the handle for route dumps that the kernel filters; most plugins never need it.
+// strictHandle returns the handle for route dumps that the kernel filters; most plugins never need it.
 // If it cannot be opened, or the kernel is older than 4.20, only the library filters. It is called inside an exchange.
-func (c *Conn) filtering() *netlink.Handle {
+func (c *Conn) strictHandle() *netlink.Handle {
 	c.opening.Lock()
 	defer c.opening.Unlock()
+
 	if c.strict == nil {
 		_ = c.ns.Call(func() (err error) {
 			if c.strict, err = newHandle(); err == nil {
@@ -114,10 +115,12 @@ func WithHandle(fn func(*netlink.Handle) error) error {
 func (c *Conn) Close() {
 	c.requests.Lock()
 	defer c.requests.Unlock()
+
 	if c.closed {
 		return
 	}
 	c.closed = true
+
 	for _, h := range []*netlink.Handle{c.plain, c.strict} {
 		if h != nil {
 			h.Close()
@@ -132,7 +135,7 @@ func (c *Conn) Close() {
 // NS returns the namespace, which c owns and closes.
 func (c *Conn) NS() *netns.NS { return c.ns }
 
-// Cookie returns a number of the namespace that no other one has until a reboot; 0 before Linux 5.14
+// Cookie returns the namespace's cookie, which is unique until a reboot. It returns 0 before Linux 5.14
 // and after [Conn.Close].
 func (c *Conn) Cookie() (cookie uint64) {
 	_ = c.exchange(func() (err error) {
@@ -151,6 +154,7 @@ func (c *Conn) Writes() uint64 { return c.writes.Load() }
 func (c *Conn) exchange(talk func() error) error {
 	c.requests.RLock()
 	defer c.requests.RUnlock()
+
 	if c.closed {
 		return errClosed
 	}
@@ -181,7 +185,7 @@ func dump[T any](c *Conn, op, object string, read func() ([]T, error)) ([]T, err
 	var err error
 	for range dumpTries {
 		err = c.exchange(func() (err error) {
-			items, err = readAfterRest(read)
+			items, err = retryWhileBusy(read)
 			return err
 		})
 		if err == nil {
@@ -191,14 +195,15 @@ func dump[T any](c *Conn, op, object string, read func() ([]T, error)) ([]T, err
 			return nil, &Error{Op: op, Object: object, Err: err}
 		}
 	}
+
 	return items, &Error{Op: op, Object: object, Err: ErrPartial}
 }
 
-// readAfterRest repeats a dump while an earlier one occupies the socket. Version 1.3.0 of the library abandons an
+// retryWhileBusy repeats a dump while an earlier one occupies the socket. Version 1.3.0 of the library abandons an
 // interrupted dump, and the kernel then refuses others. Each attempt discards at least one datagram of the rest.
-func readAfterRest[T any](read func() ([]T, error)) (items []T, err error) {
-	const mostDatagrams = 1 << 16
-	for range mostDatagrams {
+func retryWhileBusy[T any](read func() ([]T, error)) (items []T, err error) {
+	const maxDatagrams = 1 << 16
+	for range maxDatagrams {
 		if items, err = read(); !errors.Is(err, syscall.EBUSY) {
 			break
 		}

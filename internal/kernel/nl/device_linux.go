@@ -56,6 +56,7 @@ func (c *Conn) MoveLink(l netlink.Link, to *netns.NS, name string, index int) er
 		return to.WithFd(func(fd int) error {
 			target := intAttr(unix.IFLA_NET_NS_FD, fd)
 			named := nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name))
+
 			if index != 0 {
 				numbered := intAttr(unix.IFLA_NEW_IFINDEX, index)
 				if err := c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, target, named, numbered); !errors.Is(err, unix.EBUSY) {

@@ -19,17 +19,19 @@ func (b *Bulk) Subscribe(ns *netns.NS, kinds ...EventKind) (*Subscription, error
 	if err != nil {
 		return nil, err
 	}
+
 	if err := s.socket.ignore(b.port); err != nil {
 		_ = s.Close()
 		return nil, fmt.Errorf("filter network events: %w", err)
 	}
+
 	s.writer = b
 	b.echoes.reset(1)
 	return s, nil
 }
 
 // caused reports whether an event is the echo of a write of b.
-func (b *Bulk) caused(m nlmsg.Message) bool { return m.Port == b.port || b.echoes.own(m) }
+func (b *Bulk) caused(m nlmsg.Message) bool { return m.Port == b.port || b.echoes.isEcho(m) }
 
 // ignore makes the kernel drop the events that it attributes to the netlink socket with this port.
 func (s *eventSocket) ignore(port uint32) error {
@@ -39,17 +41,18 @@ func (s *eventSocket) ignore(port uint32) error {
 			Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K,
 			K:    binary.BigEndian.Uint32(binary.NativeEndian.AppendUint32(nil, port)), Jf: 1,
 		},
-		{Code: unix.BPF_RET | unix.BPF_K},
-		{Code: unix.BPF_RET | unix.BPF_K, K: 1<<32 - 1},
+		{Code: unix.BPF_RET | unix.BPF_K},               // drop
+		{Code: unix.BPF_RET | unix.BPF_K, K: 1<<32 - 1}, // keep the whole message
 	}
+
 	return s.control(func(fd int) error {
 		program := &unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
 		return unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, program)
 	})
 }
 
-// echoes recognizes by their content the events of own writes for which the kernel does not name a socket:
-// the events of forwarding entries and of deleted neighbours.
+// echoes recognizes the events of our own writes by their content. That is needed for forwarding entries and deleted
+// neighbors, whose events do not name the socket that caused them.
 type echoes struct {
 	mu       sync.Mutex
 	readers  int
@@ -81,9 +84,11 @@ func (e *echoes) reset(readers int) {
 	e.expected = nil
 }
 
+// expect records the events that writing these entries will cause.
 func (e *echoes) expect(op Op, entries []Neighbor) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	if e.readers == 0 {
 		return
 	}
@@ -93,6 +98,7 @@ func (e *echoes) expect(op Op, entries []Neighbor) {
 			delete(e.expected, key)
 			continue
 		}
+
 		if e.expected == nil {
 			e.expected = make(map[echoKey]Neighbor, len(entries))
 		}
@@ -103,8 +109,10 @@ func (e *echoes) expect(op Op, entries []Neighbor) {
 // take reports whether an event was expected. Any event ends the expectation for its entry.
 func (e *echoes) take(n Neighbor, gone bool) bool {
 	key, value := echoOf(n, gone)
+
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	want, ok := e.expected[key]
 	delete(e.expected, key)
 	if len(e.expected) == 0 {
@@ -117,12 +125,15 @@ func (e *echoes) take(n Neighbor, gone bool) bool {
 // of a tunnel's forwarding entry.
 const repeatSize = unix.SizeofNdMsg + unix.SizeofRtAttr + 8
 
-// own reports whether a message is the echo of an own write, or repeats another event.
-func (e *echoes) own(m nlmsg.Message) bool {
+// isEcho reports whether a message is the echo of one of our writes, or repeats another event.
+func (e *echoes) isEcho(m nlmsg.Message) bool {
 	var n Neighbor
 	gone := m.Kind == unix.RTM_DELNEIGH
-	if !gone && m.Kind != unix.RTM_NEWNEIGH || !n.decode(m.Data) {
+	isNeighbor := gone || m.Kind == unix.RTM_NEWNEIGH
+	if !isNeighbor || !n.decode(m.Data) {
 		return false
 	}
-	return n.Forwarding && len(m.Data) == repeatSize || e.take(n, gone)
+
+	repeated := n.Forwarding && len(m.Data) == repeatSize
+	return repeated || e.take(n, gone)
 }

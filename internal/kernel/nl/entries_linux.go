@@ -48,6 +48,7 @@ func (r Route) String() string {
 func (b *Bulk) EachRoute(family, table int, take func(*Route)) error {
 	request := make([]byte, unix.SizeofRtMsg)
 	request[0] = byte(family)
+
 	var r Route
 	return b.dump("routes", unix.RTM_GETROUTE, putInt(request, unix.RTA_TABLE, table), func(m []byte) {
 		if r.decode(m) && int(m[0]) == family && r.Table == table {
@@ -61,7 +62,8 @@ func (b *Bulk) EachRoute(family, table int, take func(*Route)) error {
 func (b *Bulk) EachLearnedMTU(take func(to netip.Addr, mtu int)) error {
 	request := make([]byte, unix.SizeofRtMsg)
 	request[0] = unix.AF_INET6
-	binary.NativeEndian.PutUint32(request[8:], unix.RTM_F_CLONED)
+	binary.NativeEndian.PutUint32(request[8:], unix.RTM_F_CLONED) // rtm_flags
+
 	return b.dump("route cache", unix.RTM_GETROUTE, request, func(m []byte) {
 		var r Route
 		if cached := !r.decode(m); cached && r.MTU != 0 {
@@ -88,11 +90,13 @@ func (b *Bulk) RouteFor(dst, src netip.Addr) (Route, error) {
 func (b *Bulk) getRoute(dst, src netip.Addr, flags uint32) (r Route, refused error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	b.sock.Queue(unix.RTM_GETROUTE, unix.NLM_F_ACK, func(out []byte) []byte {
 		out = append(out, addressFamily(dst), byte(dst.BitLen()), byte(src.BitLen()), 0, 0, 0, 0, 0)
 		out = binary.NativeEndian.AppendUint32(out, flags)
 		return putAddr(putAddr(out, unix.RTA_DST, dst), unix.RTA_SRC, src)
 	})
+
 	err := b.sock.Exchange(func(m nlmsg.Message) {
 		switch {
 		case m.Seq != b.sock.Seq:
@@ -102,6 +106,7 @@ func (b *Bulk) getRoute(dst, src netip.Addr, flags uint32) (r Route, refused err
 			r.decode(m.Data)
 		}
 	})
+
 	// These are the results of a missing route, and of the types unreachable, prohibit, blackhole and throw.
 	for _, errno := range []unix.Errno{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EACCES, unix.EINVAL, unix.EAGAIN} {
 		if errors.Is(refused, errno) {
@@ -113,33 +118,39 @@ func (b *Bulk) getRoute(dst, src netip.Addr, flags uint32) (r Route, refused err
 
 // WriteRoutes returns one result for each route. A refused route does not affect the other writes.
 func (b *Bulk) WriteRoutes(op Op, routes []Route) []error {
-	return named(op, routes, b.write(op, unix.RTM_NEWROUTE, len(routes), func(out []byte, i int) []byte {
+	errs := b.write(op, unix.RTM_NEWROUTE, len(routes), func(out []byte, i int) []byte {
 		return routes[i].encode(out, op)
-	}))
+	})
+	return wrapErrors(op, routes, errs)
 }
 
 // encode appends a struct rtmsg and its attributes.
 func (r *Route) encode(b []byte, op Op) []byte {
-	scope, kind, flags := byte(unix.RT_SCOPE_UNIVERSE), byte(unix.RTN_UNICAST), uint32(0)
+	scope, kind := byte(unix.RT_SCOPE_UNIVERSE), byte(unix.RTN_UNICAST)
 	if r.Blackhole {
 		kind = unix.RTN_BLACKHOLE
 	}
 	if op == Delete {
 		scope, kind = unix.RT_SCOPE_NOWHERE, unix.RTN_UNSPEC
 	}
+	var flags uint32
 	if r.OnLink {
 		flags = unix.RTNH_F_ONLINK
 	}
+
 	b = append(b, addressFamily(r.Dst.Addr()), byte(r.Dst.Bits()), 0, byte(r.TOS), unix.RT_TABLE_MAIN,
 		byte(r.Protocol), scope, kind)
 	b = binary.NativeEndian.AppendUint32(b, flags)
+
 	b = putAddr(b, unix.RTA_DST, r.Dst.Addr())
 	b = putAddr(b, unix.RTA_PREFSRC, r.Src)
 	b = putInt(b, unix.RTA_OIF, r.Link)
 	b = putInt(b, unix.RTA_PRIORITY, r.Metric)
 	if r.MTU != 0 {
-		b = nlmsg.Put(b, unix.RTA_METRICS, putInt(putInt(nil, unix.RTAX_LOCK, 1<<unix.RTAX_MTU), unix.RTAX_MTU, r.MTU))
+		lock := putInt(nil, unix.RTAX_LOCK, 1<<unix.RTAX_MTU)
+		b = nlmsg.Put(b, unix.RTA_METRICS, putInt(lock, unix.RTAX_MTU, r.MTU))
 	}
+
 	if r.Dst.Addr().Is4() && r.Gateway.Is6() {
 		return nlmsg.Put(b, unix.RTA_VIA,
 			append(binary.NativeEndian.AppendUint16(nil, unix.AF_INET6), r.Gateway.AsSlice()...))
@@ -152,13 +163,16 @@ func (r *Route) decode(m []byte) bool {
 	if len(m) < unix.SizeofRtMsg {
 		return false
 	}
-	flags, dst := int32At(m, 8), netip.IPv6Unspecified()
+
+	flags := int32At(m, 8)
+	dst := netip.IPv6Unspecified()
 	if m[0] == unix.AF_INET {
 		dst = netip.IPv4Unspecified()
 	}
 	*r = Route{
 		TOS: int(m[3]), Table: int(m[4]), Protocol: int(m[5]), Type: int(m[7]), OnLink: flags&unix.RTNH_F_ONLINK != 0,
 	}
+
 	for kind, value := range nlmsg.Attrs(m[unix.SizeofRtMsg:]).All() {
 		switch kind {
 		case unix.RTA_DST:
@@ -185,6 +199,7 @@ func (r *Route) decode(m []byte) bool {
 			}
 		}
 	}
+
 	r.Dst = netip.PrefixFrom(dst, int(m[1]))
 	return flags&unix.RTM_F_CLONED == 0
 }
@@ -204,10 +219,10 @@ func (r *Route) decodeMetrics(metrics []byte) {
 	r.Tuned = r.Tuned || locked != (r.MTU != 0)
 }
 
-// A Neighbor is a neighbour or a forwarding entry of a [Bulk].
+// A Neighbor is a neighbor or a forwarding entry of a [Bulk].
 type Neighbor struct {
 	Link  int
-	IP    netip.Addr // the key of a neighbour, the destination of a forwarding entry
+	IP    netip.Addr // the key of a neighbor, the destination of a forwarding entry
 	MAC   [6]byte
 	State uint16 // NUD_ constants
 
@@ -225,11 +240,12 @@ func (n Neighbor) String() string {
 	return fmt.Sprintf("%s %v %v dev #%d", kind, net.HardwareAddr(n.MAC[:]), n.IP, n.Link)
 }
 
-// EachNeighbor calls take for each neighbour of a link (family AF_UNSPEC) or for each of its forwarding entries
+// EachNeighbor calls take for each neighbor of a link (family AF_UNSPEC) or for each of its forwarding entries
 // (AF_BRIDGE); see [ErrPartial] and [Conn.FDB]. The entry is overwritten after the call.
 func (b *Bulk) EachNeighbor(family, link int, take func(*Neighbor)) error {
 	request := make([]byte, unix.SizeofNdMsg)
 	request[0] = byte(family)
+
 	var n Neighbor
 	return b.dump(fmt.Sprintf("entries of link %d", link), unix.RTM_GETNEIGH,
 		putInt(request, unix.NDA_IFINDEX, link), func(m []byte) {
@@ -243,12 +259,14 @@ func (b *Bulk) EachNeighbor(family, link int, take func(*Neighbor)) error {
 func (b *Bulk) WriteNeighbors(op Op, entries []Neighbor) []error {
 	b.echoes.expect(op, entries)
 	errs := b.write(op, unix.RTM_NEWNEIGH, len(entries), func(out []byte, i int) []byte { return entries[i].encode(out) })
+
+	// Expect no echo from a write that failed.
 	for i, err := range errs {
 		if err != nil {
 			b.echoes.take(entries[i], op == Delete)
 		}
 	}
-	return named(op, entries, errs)
+	return wrapErrors(op, entries, errs)
 }
 
 // encode appends a struct ndmsg and its attributes.
@@ -259,6 +277,7 @@ func (n *Neighbor) encode(b []byte) []byte {
 	}
 	b = binary.NativeEndian.AppendUint32(append(b, family, 0, 0, 0), uint32(n.Link))
 	b = append(binary.NativeEndian.AppendUint16(b, n.State), flags, 0)
+
 	b = nlmsg.Put(b, unix.NDA_LLADDR, n.MAC[:])
 	b = putAddr(b, unix.NDA_DST, n.IP)
 	if n.Port != 0 {
@@ -272,6 +291,7 @@ func (n *Neighbor) decode(m []byte) bool {
 	if len(m) < unix.SizeofNdMsg {
 		return false
 	}
+
 	*n = Neighbor{Link: int32At(m, 4), State: binary.NativeEndian.Uint16(m[8:]), Forwarding: m[0] == unix.AF_BRIDGE}
 	for kind, value := range nlmsg.Attrs(m[unix.SizeofNdMsg:]).All() {
 		switch {
@@ -285,7 +305,7 @@ func (n *Neighbor) decode(m []byte) bool {
 			n.VNI = int32At(value, 0)
 		}
 	}
-	return !n.Forwarding || m[10]&unix.NTF_SELF != 0
+	return !n.Forwarding || m[10]&unix.NTF_SELF != 0 // ndm_flags
 }
 
 func addressFamily(a netip.Addr) byte {

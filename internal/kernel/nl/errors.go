@@ -52,7 +52,7 @@ func (e *Error) Is(target error) bool {
 }
 
 // absent reports whether err means that the object does not exist: ENODEV for links,
-// ESRCH for routes, ENOENT for neighbours, forwarding entries and files.
+// ESRCH for routes, ENOENT for neighbors, forwarding entries and files.
 func absent(err error) bool {
 	return noLink(err) || errors.Is(err, syscall.ESRCH) || errors.Is(err, syscall.ENOENT)
 }

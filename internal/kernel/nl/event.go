@@ -17,7 +17,7 @@ const (
 	LinkEvent    EventKind = iota + 1 // a link was added, deleted or changed
 	AddrEvent                         // an IPv4 or IPv6 address
 	RouteEvent                        // an IPv4 or IPv6 route, of any table
-	NeighEvent                        // a neighbour or a forwarding (FDB) entry
+	NeighEvent                        // a neighbor or a forwarding (FDB) entry
 	RuleEvent                         // an IPv4 or IPv6 routing rule
 	NetconfEvent                      // a per-interface sysctl such as forwarding
 	Overflow                          // events were lost: read the whole state again
@@ -74,11 +74,13 @@ func Watch(ctx context.Context, ns *netns.NS, kinds []EventKind, handle func([]E
 		return err
 	}
 	defer func() { _ = s.Close() }()
+
 	events := []Event{{Kind: Overflow}}
 	for err == nil {
 		handle(events)
 		events, err = s.Receive(ctx)
 	}
+
 	if ctx.Err() != nil {
 		return nil
 	}

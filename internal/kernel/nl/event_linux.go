@@ -13,7 +13,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
-// receiveBuffer is enough for some ten thousand events (in bytes); the kernel doubles it.
+// receiveBuffer is the socket buffer size in bytes, enough for some ten thousand events. The kernel doubles it.
 const receiveBuffer = 8 << 20
 
 // An eventSocket receives the kernel's notifications. Calls of next must not overlap.
@@ -51,11 +51,14 @@ func (s *eventSocket) open(buffer int) error {
 	if s.raw, err = s.file.SyscallConn(); err != nil {
 		return err
 	}
+
+	// Exceeding the system's limit needs CAP_NET_ADMIN.
 	if unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, buffer) != nil {
 		if err := unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUF, buffer); err != nil {
 			return err
 		}
 	}
+
 	return unix.Bind(fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK})
 }
 
@@ -77,6 +80,7 @@ func (s *eventSocket) join(kinds []EventKind) error {
 		NetconfEvent: {unix.RTNLGRP_IPV4_NETCONF, unix.RTNLGRP_IPV6_NETCONF},
 		Overflow:     nil,
 	}
+
 	return s.control(func(fd int) error {
 		for _, kind := range kinds {
 			groups, known := groupsOf[kind]
@@ -105,6 +109,7 @@ func (s *eventSocket) next(fd int, take func(Event, nlmsg.Message)) error {
 	case err != nil:
 		return err
 	}
+
 	if sender, ok := from.(*unix.SockaddrNetlink); !ok || sender.Pid != 0 {
 		return nil // not from the kernel
 	}
@@ -112,6 +117,7 @@ func (s *eventSocket) next(fd int, take func(Event, nlmsg.Message)) error {
 		take(Event{Kind: Overflow}, nlmsg.Message{})
 		return nil
 	}
+
 	for m := range nlmsg.Messages(s.buf[:n]) {
 		if event, ok := parseEvent(m); ok {
 			take(event, m)
@@ -120,7 +126,7 @@ func (s *eventSocket) next(fd int, take func(Event, nlmsg.Message)) error {
 	return nil
 }
 
-// parseEvent decodes the parts of a notification that an Event contains.
+// parseEvent decodes the parts of a notification that an Event contains. It reports false for an unknown message type.
 func parseEvent(m nlmsg.Message) (Event, bool) {
 	switch m.Kind {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK: // struct ifinfomsg

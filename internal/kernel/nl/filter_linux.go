@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// AddClsact adds the qdisc clsact, which contains filters for both directions, to a link that lacks it. If the qdisc
-// ingress has its place, the error matches [ErrExists]: the kernel would run egress filters on received packets there.
+// AddClsact adds a clsact qdisc, which holds filters for both directions, to a link that lacks one. If an ingress qdisc
+// is in its place, the error matches [ErrExists]: the kernel would run egress filters on received packets there.
 func (c *Conn) AddClsact(l netlink.Link) error {
 	err := c.onLink("add clsact to link", l, func(l netlink.Link) error {
 		return c.plain.QdiscAdd(&netlink.GenericQdisc{
@@ -23,6 +23,7 @@ func (c *Conn) AddClsact(l netlink.Link) error {
 	if !errors.Is(err, ErrExists) {
 		return err
 	}
+
 	qdiscs, listErr := dump(c, "list", "qdiscs of "+describe(l), func() ([]netlink.Qdisc, error) {
 		return c.plain.QdiscList(l)
 	})

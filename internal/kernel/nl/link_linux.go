@@ -30,6 +30,7 @@ func (c *Conn) AddLink(l netlink.Link) error {
 	if err != nil {
 		return err
 	}
+
 	if err = c.learnIndex(attrs); err == nil && master != 0 {
 		err = c.SetMaster(l, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: master}})
 	}
@@ -45,6 +46,7 @@ func (c *Conn) learnIndex(attrs *netlink.LinkAttrs) error {
 	if attrs.Index != 0 {
 		return nil
 	}
+
 	made, err := c.BriefLink(attrs.Name)
 	if err != nil {
 		return fmt.Errorf("find the link just added: %w", err)
@@ -74,6 +76,7 @@ func (c *Conn) BeginDelLink(l netlink.Link) (freed func(), err error) {
 			s.Close()
 			return err
 		}
+
 		req := nlsys.NewNetlinkRequest(unix.RTM_DELLINK, unix.NLM_F_ACK|unix.NLM_F_ECHO)
 		req.AddData(&nlsys.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(l.Attrs().Index)}})
 		freed, err = s.begin(req)
@@ -118,8 +121,8 @@ func (c *Conn) newLink(kind string, attrs []*nlsys.RtAttr, encode func(data *nls
 	return c.raw.tell(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL, linkHeader(unix.AF_UNSPEC, 0), attrs...)
 }
 
-// probe requests a link with an impossible name and an invalid attribute. It returns [errors.ErrUnsupported] if the
-// kernel refuses with the error of a kernel without code for the attribute.
+// probe tests for kernel support by requesting a link with an impossible name and an invalid attribute. It returns
+// [errors.ErrUnsupported] if the errno equals without, which is how a kernel that lacks the feature refuses.
 func (c *Conn) probe(kind string, attr int, invalid []byte, without unix.Errno) error {
 	return c.exchange(func() error {
 		err := c.newLink(kind, linkAttrs("/", 0, nil), func(data *nlsys.RtAttr) { data.AddRtAttr(attr, invalid) })
@@ -219,7 +222,7 @@ func (c *Conn) SetNoMaster(l netlink.Link) error {
 	return c.onLink("release from its master link", l, c.plain.LinkSetNoMaster)
 }
 
-// SetARP enables or disables the resolution of neighbours' addresses, which is on by default.
+// SetARP enables or disables neighbor resolution, which is on by default.
 func (c *Conn) SetARP(l netlink.Link, on bool) error {
 	if on {
 		return c.onLink("set address resolution on link", l, c.plain.LinkSetARPOn)

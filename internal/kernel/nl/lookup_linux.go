@@ -14,13 +14,13 @@ import (
 )
 
 // Link returns the link with this name, or an error that matches [ErrNotFound]. Its Statistics may be missing.
-func (c *Conn) Link(name string) (netlink.Link, error) { return c.named(name, wholeLink) }
+func (c *Conn) Link(name string) (netlink.Link, error) { return c.getByName(name, wholeLink) }
 
 // BriefLink is [Conn.Link] for a fraction of the memory. The link may have only its type, index, name, alias,
 // MAC address, MTU, RawFlags, OperState, master, parent and VlanFiltering.
-func (c *Conn) BriefLink(name string) (netlink.Link, error) { return c.named(name, briefLink) }
+func (c *Conn) BriefLink(name string) (netlink.Link, error) { return c.getByName(name, briefLink) }
 
-func (c *Conn) named(name string, decode linkDecoder) (netlink.Link, error) {
+func (c *Conn) getByName(name string, decode linkDecoder) (netlink.Link, error) {
 	link, err := c.linkByName(name, decode)
 	if err != nil {
 		return nil, &Error{Op: "get link", Object: name, Err: err}
@@ -29,12 +29,14 @@ func (c *Conn) named(name string, decode linkDecoder) (netlink.Link, error) {
 }
 
 // LinkByIndex returns the link with this index, or an error that matches [ErrNotFound].
-func (c *Conn) LinkByIndex(index int) (netlink.Link, error) { return c.numbered(index, wholeLink) }
+func (c *Conn) LinkByIndex(index int) (netlink.Link, error) { return c.getByIndex(index, wholeLink) }
 
 // BriefLinkByIndex is [Conn.LinkByIndex] with the result of [Conn.BriefLink].
-func (c *Conn) BriefLinkByIndex(index int) (netlink.Link, error) { return c.numbered(index, briefLink) }
+func (c *Conn) BriefLinkByIndex(index int) (netlink.Link, error) {
+	return c.getByIndex(index, briefLink)
+}
 
-func (c *Conn) numbered(index int, decode linkDecoder) (netlink.Link, error) {
+func (c *Conn) getByIndex(index int, decode linkDecoder) (netlink.Link, error) {
 	link, err := c.lookup(decode, index)
 	if err != nil {
 		return nil, &Error{Op: "get link", Object: fmt.Sprintf("with index %d", index), Err: err}
@@ -60,6 +62,7 @@ func (c *Conn) linkByName(name string, decode linkDecoder) (link netlink.Link, e
 	if name != "" && len(name) < unix.IFNAMSIZ {
 		return c.lookup(decode, 0, nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name)))
 	}
+
 	err = c.exchange(func() (err error) {
 		link, err = c.plain.LinkByName(name) // finds long alternative names on every kernel
 		return err
@@ -95,7 +98,8 @@ func briefLink(message []byte) (netlink.Link, error) {
 		case unix.IFLA_IFALIAS:
 			attrs.Alias = unix.ByteSliceToString(value)
 		case unix.IFLA_ADDRESS:
-			if slices.ContainsFunc(value, func(b byte) bool { return b != 0 }) { // a bridge has zero after its last port
+			// A bridge's MAC address is zero after it has lost its last port.
+			if slices.ContainsFunc(value, func(b byte) bool { return b != 0 }) {
 				attrs.HardwareAddr = []byte(value)
 			}
 		case unix.IFLA_MTU:
@@ -110,6 +114,7 @@ func briefLink(message []byte) (netlink.Link, error) {
 			info = value
 		}
 	}
+
 	switch unix.ByteSliceToString(info.Get(unix.IFLA_INFO_KIND)) {
 	case "veth":
 		return &netlink.Veth{LinkAttrs: attrs}, nil
@@ -126,6 +131,7 @@ func (c *Conn) attrsOf(op string, l netlink.Link) (nlmsg.Attrs, error) {
 	if err != nil {
 		return nil, &Error{Op: op, Object: describe(l), Err: err}
 	}
+
 	answer, err := c.getLink(found.Attrs().Index)
 	if err != nil {
 		return nil, &Error{Op: op, Object: describe(l), Err: err}

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Neighbors returns the neighbour entries of a link, or of all links when ifindex is
+// Neighbors returns the neighbor entries of a link, or of all links when ifindex is
 // 0, in one family or both (netlink.FAMILY_ALL); see [ErrPartial].
 func (c *Conn) Neighbors(ifindex, family int) ([]netlink.Neigh, error) {
 	if family == netlink.FAMILY_ALL {
@@ -19,6 +19,7 @@ func (c *Conn) Neighbors(ifindex, family int) ([]netlink.Neigh, error) {
 		v6, err6 := c.Neighbors(ifindex, netlink.FAMILY_V6)
 		return append(v4, v6...), errors.Join(err4, err6)
 	}
+
 	return dump(c, "list", fmt.Sprintf("neighbours of link %d", ifindex), func() ([]netlink.Neigh, error) {
 		return c.dumpNeighbors(ifindex, family)
 	})
@@ -49,6 +50,7 @@ func (c *Conn) dumpNeighbors(ifindex, family int, filters ...*nlsys.RtAttr) ([]n
 	}
 	header := netlink.Ndmsg{Family: uint8(family)}
 	messages, err := c.raw.ask(unix.RTM_GETNEIGH, unix.NLM_F_DUMP, header.Serialize(), filters...)
+
 	neighbors := make([]netlink.Neigh, 0, len(messages))
 	for _, m := range messages {
 		n, ok := parseNeighbor(m)
@@ -66,6 +68,7 @@ func parseNeighbor(m []byte) (netlink.Neigh, bool) {
 	if len(m) < unix.SizeofNdMsg {
 		return netlink.Neigh{}, false
 	}
+
 	n := netlink.Neigh{
 		Family:    int(m[0]),
 		LinkIndex: int32At(m, 4),
@@ -73,6 +76,7 @@ func parseNeighbor(m []byte) (netlink.Neigh, bool) {
 		Flags:     int(m[10]),
 		Type:      int(m[11]),
 	}
+
 	attrs, err := nlsys.ParseRouteAttr(m[unix.SizeofNdMsg:])
 	if err != nil {
 		return netlink.Neigh{}, false
@@ -94,7 +98,7 @@ func parseNeighbor(m []byte) (netlink.Neigh, bool) {
 	return n, true
 }
 
-// SetNeighbor adds or replaces a neighbour entry; state 0 means permanent. Permanent
+// SetNeighbor adds or replaces a neighbor entry; state 0 means permanent. Permanent
 // entries do not count for the kernel's garbage collection thresholds.
 func (c *Conn) SetNeighbor(n *netlink.Neigh) error {
 	entry := *n
@@ -104,7 +108,7 @@ func (c *Conn) SetNeighbor(n *netlink.Neigh) error {
 	return c.write("set neighbour", describeNeighbor(n), func() error { return c.plain.NeighSet(&entry) })
 }
 
-// DelNeighbor deletes a neighbour entry. An absent entry or link is not an error.
+// DelNeighbor deletes a neighbor entry. An absent entry or link is not an error.
 func (c *Conn) DelNeighbor(n *netlink.Neigh) error {
 	return c.del("delete neighbour", describeNeighbor(n), func() error { return c.plain.NeighDel(n) })
 }

@@ -33,12 +33,14 @@ func (c *Conn) ethtool(link string, value *ethtoolValue) error {
 		_     [20]byte // the rest of struct ifreq
 	}{value: value}
 	copy(request.name[:unix.IFNAMSIZ-1], link)
+
 	return c.ns.Call(func() error {
 		fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 		if err != nil {
 			return err
 		}
 		defer func() { _ = unix.Close(fd) }() // nothing is buffered
+
 		_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(fd), unix.SIOCETHTOOL, uintptr(unsafe.Pointer(&request)))
 		if errno != 0 {
 			return errno

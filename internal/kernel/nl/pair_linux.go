@@ -86,9 +86,10 @@ func (c *Conn) Orphaned(end netlink.Link) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+
 	const none = -1
 	switch id := found.Attrs().NetNsID; {
-	case uint32(id) == math.MaxUint32 && id != none: // the kernel no longer has its number
+	case uint32(id) == math.MaxUint32 && id != none: // the peer's namespace no longer has an ID
 		return true, nil
 	case id == none: // both ends are in this namespace
 		return false, nil
@@ -105,8 +106,7 @@ func (c *Conn) HadCarrier(l netlink.Link) (bool, error) {
 	return err == nil && !never, err
 }
 
-// NamespaceID returns the number by which links of this namespace refer to another namespace, or -1 if it
-// does not have one.
+// NamespaceID returns the ID (nsid) by which this namespace's links refer to another namespace, or -1 if it has none.
 func (c *Conn) NamespaceID(other *netns.NS) (id int, err error) {
 	id = -1
 	err = c.exchange(func() error {

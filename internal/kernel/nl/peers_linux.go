@@ -26,17 +26,20 @@ func (c *Conn) PeerAddrs(end netlink.Link) ([]netip.Addr, error) {
 		if id == math.MaxUint32 {
 			return nil, nil
 		}
+
 		for _, family := range []int{unix.AF_INET, unix.AF_INET6} {
 			header := nlsys.NewIfAddrmsg(family).Serialize()
 			answers, err := c.raw.ask(unix.RTM_GETADDR, unix.NLM_F_DUMP, header, intAttr(unix.IFA_TARGET_NETNSID, int(id)))
-			if errors.Is(err, unix.EINVAL) { // the number has no namespace any more
+			if errors.Is(err, unix.EINVAL) { // the namespace with this ID is gone
 				break
 			}
+
 			for _, answer := range answers {
 				attrs := nlmsg.Attrs(answer[unix.SizeofIfAddrmsg:])
 				if attrs.Get(unix.IFA_TARGET_NETNSID) == nil { // the answer is about this namespace
 					return nil, errors.ErrUnsupported
 				}
+
 				addr, ok := netip.AddrFromSlice(attrs.Get(unix.IFA_LOCAL))
 				if !ok {
 					addr, ok = netip.AddrFromSlice(attrs.Get(unix.IFA_ADDRESS))
@@ -59,8 +62,9 @@ func (c *Conn) Bridges() ([]netlink.Link, error) {
 		info := nlsys.NewRtAttr(unix.IFLA_LINKINFO, nil)
 		info.AddRtAttr(unix.IFLA_INFO_KIND, nlsys.ZeroTerminated("bridge"))
 		answers, err := c.raw.ask(unix.RTM_GETLINK, unix.NLM_F_DUMP, linkHeader(unix.AF_UNSPEC, 0), info)
+
 		for _, answer := range answers {
-			// a kernel without bridges does not select
+			// A kernel without bridge support ignores the filter.
 			if link, err := briefLink(answer); err == nil && link.Type() == "bridge" {
 				bridges = append(bridges, link)
 			}
@@ -76,6 +80,7 @@ func (c *Conn) PortIndexes(bridge string) ([]int, error) {
 	const getPortList, maxPorts = 7, 1024 // BRCTL_GET_PORT_LIST, BR_MAX_PORTS
 	var pinner runtime.Pinner             // the kernel follows two pointers
 	defer pinner.Unpin()
+
 	byNumber := new([maxPorts]int32)
 	pinner.Pin(byNumber)
 	args := &[4]uintptr{getPortList, uintptr(unsafe.Pointer(byNumber)), maxPorts}
@@ -99,6 +104,7 @@ func (c *Conn) PortIndexes(bridge string) ([]int, error) {
 	if err != nil {
 		return nil, &Error{Op: "list", Object: fmt.Sprintf("ports of %q", bridge), Err: err}
 	}
+
 	indexes := make([]int, maxPorts)
 	for i, index := range byNumber {
 		indexes[i] = int(index)
@@ -116,21 +122,26 @@ func (v *View) FarEnds(c *Conn, bridge string, known map[int]FarEnd) (ends []Far
 	if err != nil {
 		return nil, err
 	}
+
 	master := -1
 	if i := slices.IndexFunc(links, func(l netlink.Link) bool { return l.Attrs().Name == bridge }); i >= 0 {
 		master = links[i].Attrs().Index
 	}
+
 	for _, l := range links {
 		attrs := l.Attrs()
 		end := FarEnd{Name: attrs.Name, Index: attrs.Index, Port: attrs.MasterIndex == master, Opaque: true}
 		paired := (l.Type() == "veth" || l.Type() == "netkit") && uint32(attrs.NetNsID) != math.MaxUint32
+		standalonePair := paired && attrs.MasterIndex == 0
 		last, isKnown := known[end.Index]
+
 		switch {
-		case !end.Port && (!paired || attrs.MasterIndex != 0):
+		case !end.Port && !standalonePair:
 			continue
 		case !paired:
 		case isKnown && last.Port == end.Port:
-			end.Opaque, end.Addrs, end.MAC = last.Opaque, last.Addrs, last.MAC
+			end.Opaque = last.Opaque
+			end.Addrs, end.MAC = last.Addrs, last.MAC
 		default:
 			if err := c.readFarEnd(l, &end); err != nil {
 				return nil, err
@@ -150,6 +161,7 @@ func (c *Conn) readFarEnd(l netlink.Link, end *FarEnd) error {
 	if !end.Port {
 		return nil
 	}
+
 	answer, err := c.getLink(l.Attrs().ParentIndex, intAttr(unix.IFLA_TARGET_NETNSID, l.Attrs().NetNsID))
 	if err == nil { // the pair may have ended
 		end.MAC = bytes.Clone(nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_ADDRESS))

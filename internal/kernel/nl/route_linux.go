@@ -33,19 +33,23 @@ func (c *Conn) RoutesWhere(filter *netlink.Route, mask uint64, family int,
 		v6, err6 := c.RoutesWhere(filter, mask, netlink.FAMILY_V6, keep)
 		return append(v4, v6...), errors.Join(err4, err6)
 	}
+
 	if filter == nil {
 		filter, mask = &netlink.Route{}, 0
 	}
-	want, inKernel := *filter, mask&^kernelFilters == 0
+	want := *filter
+	inKernel := mask&^kernelFilters == 0
 	if inKernel {
 		want = strictFilter(filter, mask)
 		mask |= netlink.RT_FILTER_TABLE
 	}
+
 	return dump(c, "list", "routes", func() ([]netlink.Route, error) {
 		handle := c.plain
 		if inKernel {
-			handle = c.filtering()
+			handle = c.strictHandle()
 		}
+
 		var routes []netlink.Route
 		err := handle.RouteListFilteredIter(family, &want, mask, func(r netlink.Route) bool {
 			if keep(r) {

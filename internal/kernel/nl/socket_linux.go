@@ -16,7 +16,7 @@ import (
 
 // A socket is a route netlink socket that is safe for concurrent use.
 type socket struct {
-	port uint32 // which the kernel names in most events
+	port uint32 // the netlink port ID, which most events caused by this socket carry
 
 	mu   sync.Mutex
 	sock *nlmsg.Socket
@@ -32,6 +32,7 @@ func (s *socket) open() error {
 	if err := unix.Bind(s.sock.FD, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
 		return err
 	}
+
 	addr, err := unix.Getsockname(s.sock.FD)
 	if err != nil {
 		return err
@@ -60,6 +61,7 @@ func (s *socket) ask(kind, flags uint16, header []byte, attrs ...*nlsys.RtAttr) 
 	for _, attr := range attrs {
 		request = append(request, attr.Serialize()...)
 	}
+
 	err = s.scan(kind, flags, request, func(body []byte) { answers = append(answers, bytes.Clone(body)) })
 	return answers, err
 }
@@ -87,10 +89,11 @@ func (s *socket) begin(req *nlsys.NetlinkRequest) (end func(), _ error) {
 		return s.Close, err
 	}
 	file := os.NewFile(uintptr(s.sock.FD), "netlink")
+
 	var sending sync.WaitGroup
 	var unsent error
 	sending.Go(func() {
-		// Without an address, the kernel also checks the rights of the thread that opened the socket.
+		// Without an address, the kernel also checks the capabilities of the thread that opened the socket.
 		unsent = unix.Sendto(s.sock.FD, req.Serialize(), 0, nil)
 		if unsent != nil {
 			_ = file.SetReadDeadline(time.Now())
@@ -100,12 +103,14 @@ func (s *socket) begin(req *nlsys.NetlinkRequest) (end func(), _ error) {
 		sending.Wait()
 		_ = file.Close()
 	}
+
 	answer := make([]byte, 32<<10)
 	n, err := file.Read(answer)
 	if err != nil {
 		sending.Wait()
 		return end, cmp.Or(unsent, err)
 	}
+
 	for m := range nlmsg.Messages(answer[:n]) {
 		if m.Final() {
 			return end, m.Err()

@@ -61,6 +61,7 @@ func (s *Subscription) Close() error {
 	if !s.closed.Swap(true) && s.writer != nil {
 		s.writer.echoes.reset(-1)
 	}
+
 	if s.socket != nil {
 		return s.socket.file.Close()
 	}
@@ -69,7 +70,7 @@ func (s *Subscription) Close() error {
 	return nil
 }
 
-// add queues an event, unless it is of another kind or the echo of an own write.
+// add queues an event, unless it is of another kind or the echo of a write by s.writer.
 func (s *Subscription) add(e Event, m nlmsg.Message) {
 	switch {
 	case e.Kind == Overflow && s.writer != nil:
@@ -78,8 +79,10 @@ func (s *Subscription) add(e Event, m nlmsg.Message) {
 	case !slices.Contains(s.kinds, e.Kind), s.writer != nil && s.writer.caused(m):
 		return
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if len(s.queue) == maxQueued {
 		s.queue = []Event{{Kind: Overflow}}
 	}
@@ -101,9 +104,11 @@ func (s *Subscription) take() []Event {
 func (s *Subscription) Receive(ctx context.Context) ([]Event, error) {
 	s.receiving.Lock()
 	defer s.receiving.Unlock()
+
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+
 	receive := s.fromSocket
 	if s.socket == nil {
 		receive = s.fromView
@@ -141,6 +146,8 @@ func (s *Subscription) fromSocket(ctx context.Context) (events []Event, err erro
 	if err := s.socket.file.SetReadDeadline(time.Time{}); err != nil {
 		return nil, err
 	}
+
+	// Cancellation interrupts the read with a deadline. Wait for the callback, or it could interrupt the next call.
 	expired := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		_ = s.socket.file.SetReadDeadline(time.Unix(1, 0))
@@ -151,6 +158,7 @@ func (s *Subscription) fromSocket(ctx context.Context) (events []Event, err erro
 			<-expired
 		}
 	}()
+
 	var failure error
 	err = s.socket.raw.Read(func(fd uintptr) bool {
 		// The poller does not report datagrams that are already queued.

@@ -29,7 +29,7 @@ func (c *Conn) Sysctl(key string) (value string, err error) {
 		return err
 	})
 	if err != nil {
-		return "", &Error{Op: "read sysctl", Object: key, Err: cause(err)}
+		return "", &Error{Op: "read sysctl", Object: key, Err: stripPath(err)}
 	}
 	return value, nil
 }
@@ -37,7 +37,7 @@ func (c *Conn) Sysctl(key string) (value string, err error) {
 // readSysctl runs in the namespace: /proc/sys/net depends on the thread that opens it.
 func readSysctl(path string) (string, error) {
 	data, err := os.ReadFile(path)
-	return normal(string(data)), err
+	return normalizeSpace(string(data)), err
 }
 
 // SetSysctl sets a setting of the namespace, unless it already has the value.
@@ -47,16 +47,18 @@ func (c *Conn) SetSysctl(key, value string) (changed bool, err error) {
 		if err != nil {
 			return err
 		}
+
 		have, err := readSysctl(path)
-		if err != nil || have == normal(value) {
+		if err != nil || have == normalizeSpace(value) {
 			return err
 		}
+
 		changed = true
 		c.writes.Add(1)
 		return writeSysctl(path, value)
 	})
 	if err != nil {
-		return false, &Error{Op: "write sysctl", Object: key + "=" + value, Err: cause(err)}
+		return false, &Error{Op: "write sysctl", Object: key + "=" + value, Err: stripPath(err)}
 	}
 	return changed, nil
 }
@@ -79,11 +81,11 @@ func sysctlPath(key string) (string, error) {
 	return filepath.Join(cmp.Or(os.Getenv("CNIKIT_PROC_SYS"), "/proc/sys"), key), nil
 }
 
-// normal returns the value without the white space that the kernel adds.
-func normal(value string) string { return strings.Join(strings.Fields(value), " ") }
+// normalizeSpace returns the value without the white space that the kernel adds.
+func normalizeSpace(value string) string { return strings.Join(strings.Fields(value), " ") }
 
-// cause drops the path, which the object of the error already contains.
-func cause(err error) error {
+// stripPath unwraps an [os.PathError], because [Error].Object already names the key.
+func stripPath(err error) error {
 	var pathErr *os.PathError
 	if errors.As(err, &pathErr) {
 		return pathErr.Err
@@ -135,16 +137,17 @@ func (c *Conn) SetARPNotify(l netlink.Link) error {
 // every route that it learned from advertisements, including the node's default route, and
 // ignore further advertisements.
 //
-// Such links have a route or an address from an advertisement, or are network cards, which
+// Such links have a route or an address from an advertisement, or are physical NICs, which
 // may get theirs later. Others keep accept_ra=1, so that a forwarding node ignores the
 // advertisements of its containers, which could redirect its traffic to themselves. A link
 // that already ignores advertisements, because accept_ra is 0 or it forwards, is not
 // changed.
 func (c *Conn) KeepAdvertisements() error {
-	names, err := c.advertised()
+	names, err := c.linksNeedingRA()
 	if err != nil {
 		return fmt.Errorf("look for links that live on router advertisements: %w", err)
 	}
+
 	for _, name := range names {
 		if _, err := c.SetSysctl(acceptRA(name), "2"); err != nil && !errors.Is(err, ErrNotFound) {
 			return fmt.Errorf("%s takes its IPv6 routes from router advertisements, "+
@@ -158,42 +161,43 @@ func (c *Conn) KeepAdvertisements() error {
 
 func acceptRA(link string) string { return "net/ipv6/conf/" + link + "/accept_ra" }
 
-// advertised returns the links that depend on advertisements and would lose them through
-// forwarding.
-func (c *Conn) advertised() ([]string, error) {
+// linksNeedingRA returns the links that depend on router advertisements and would lose them through forwarding.
+func (c *Conn) linksNeedingRA() ([]string, error) {
 	links, err := c.Links()
 	if err != nil {
 		return nil, err
 	}
+
 	routes, err := c.RoutesWhere(nil, 0, netlink.FAMILY_V6, func(r netlink.Route) bool {
 		return r.Protocol == unix.RTPROT_RA
 	})
 	if err != nil {
 		return nil, err
 	}
-	lives := map[int]bool{}
+	hasRARoute := map[int]bool{}
 	for _, r := range routes {
-		lives[r.LinkIndex] = true
+		hasRARoute[r.LinkIndex] = true
 		for _, hop := range r.MultiPath {
-			lives[hop.LinkIndex] = true
+			hasRARoute[hop.LinkIndex] = true
 		}
 	}
+
 	var names []string
 	for _, link := range links {
 		name := link.Attrs().Name
-		if link.Attrs().Flags&net.FlagLoopback != 0 || c.value(acceptRA(name)) != "1" ||
-			c.value("net/ipv6/conf/"+name+"/forwarding") != "0" {
+		if link.Attrs().Flags&net.FlagLoopback != 0 || c.sysctlOrEmpty(acceptRA(name)) != "1" ||
+			c.sysctlOrEmpty("net/ipv6/conf/"+name+"/forwarding") != "0" {
 			continue
 		}
-		if link.Type() == "device" || lives[link.Attrs().Index] || c.hasDynamicAddr(link) {
+		if link.Type() == "device" || hasRARoute[link.Attrs().Index] || c.hasDynamicAddr(link) {
 			names = append(names, name)
 		}
 	}
 	return names, nil
 }
 
-// value returns "" for a missing link, and on a kernel without IPv6.
-func (c *Conn) value(key string) string {
+// sysctlOrEmpty returns "" for a missing link, and on a kernel without IPv6.
+func (c *Conn) sysctlOrEmpty(key string) string {
 	value, _ := c.Sysctl(key)
 	return value
 }

@@ -58,6 +58,7 @@ func OpenView() (*View, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	socket, err := openEventSocket(nil, receiveBuffer, []EventKind{LinkEvent, AddrEvent})
 	if err != nil {
 		_ = ns.Close()
@@ -77,11 +78,13 @@ func (v *View) Run(ctx context.Context) error {
 	defer close(v.ended)
 	stop := context.AfterFunc(ctx, func() { _ = v.socket.file.SetReadDeadline(time.Unix(1, 0)) })
 	defer stop()
+
 	var failure error
 	err := v.socket.raw.Read(func(fd uintptr) bool {
 		failure = v.drain(int(fd))
 		return failure != nil
 	})
+
 	if ctx.Err() != nil {
 		v.failure = os.ErrClosed
 		return nil
@@ -105,6 +108,7 @@ func (v *View) drain(fd int) error {
 	}
 }
 
+// deliver marks what an event invalidates in the snapshot, and passes it to the subscriptions. The caller holds v.mu.
 func (v *View) deliver(e Event, m nlmsg.Message) {
 	switch e.Kind {
 	case LinkEvent:
@@ -118,6 +122,7 @@ func (v *View) deliver(e Event, m nlmsg.Message) {
 		clear(v.changed)
 		v.linksLost = true
 	}
+
 	for _, s := range v.readers {
 		s.add(e, m)
 	}
@@ -131,6 +136,7 @@ func (v *View) covers(ns *netns.NS) bool {
 	if ns != nil {
 		return v.ns.Equal(ns)
 	}
+
 	current, err := netns.Current()
 	if err != nil {
 		return false
@@ -159,10 +165,12 @@ func (v *View) subscribe(writer *Bulk, kinds []EventKind) (*Subscription, error)
 	if err := v.socket.join(kinds); err != nil {
 		return nil, fmt.Errorf("subscribe to network events: %w", err)
 	}
+
 	s := &Subscription{view: v, kinds: kinds, writer: writer, arrived: make(chan struct{}, 1)}
 	if writer != nil {
 		writer.echoes.reset(1)
 	}
+
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.readers = append(v.readers, s)
@@ -181,21 +189,25 @@ func (v *View) Links(c *Conn) ([]netlink.Link, error) {
 	if !v.covers(c.NS()) || v.socket.control(v.drain) != nil {
 		return c.Links()
 	}
+
 	v.reading.Lock()
 	defer v.reading.Unlock()
+
 	changed, lost := v.takeChanged()
 	defer v.keepChangedIfDown(changed)
-	if lost || len(changed) > maxLookups || time.Since(v.linksAt) > snapshotAge || !v.lookUp(c, changed) {
+	if lost || len(changed) > maxLookups || time.Since(v.linksAt) > snapshotAge || !v.refreshLinks(c, changed) {
 		v.linksAt = time.Time{}
 		links, err := c.Links()
 		if err != nil {
 			return links, err
 		}
-		v.linksAt, v.links = time.Now(), make(map[int]netlink.Link, len(links))
+		v.linksAt = time.Now()
+		v.links = make(map[int]netlink.Link, len(links))
 		for _, link := range links {
 			v.links[link.Attrs().Index] = link
 		}
 	}
+
 	links := make([]netlink.Link, 0, len(v.links))
 	for _, index := range slices.Sorted(maps.Keys(v.links)) {
 		links = append(links, v.links[index])
@@ -206,6 +218,7 @@ func (v *View) Links(c *Conn) ([]netlink.Link, error) {
 func (v *View) takeChanged() (changed map[int]time.Time, lost bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
+
 	changed, lost = v.changed, v.linksLost
 	v.changed, v.linksLost = map[int]time.Time{}, false
 	return changed, lost
@@ -215,6 +228,7 @@ func (v *View) takeChanged() (changed map[int]time.Time, lost bool) {
 func (v *View) keepChangedIfDown(changed map[int]time.Time) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
+
 	for index, at := range changed {
 		link := v.links[index]
 		_, again := v.changed[index]
@@ -224,8 +238,8 @@ func (v *View) keepChangedIfDown(changed map[int]time.Time) {
 	}
 }
 
-// lookUp brings single links of the snapshot up to date, and reports whether it has succeeded.
-func (v *View) lookUp(c *Conn, changed map[int]time.Time) bool {
+// refreshLinks brings single links of the snapshot up to date, and reports whether it has succeeded.
+func (v *View) refreshLinks(c *Conn, changed map[int]time.Time) bool {
 	for index := range changed {
 		link, err := c.LinkByIndex(index)
 		switch {
@@ -242,9 +256,11 @@ func (v *View) lookUp(c *Conn, changed map[int]time.Time) bool {
 
 // Addrs is [Conn.Addrs] from the snapshot. The addresses must not be changed, and their lifetimes may be outdated.
 func (v *View) Addrs(c *Conn, link netlink.Link, family int) ([]netlink.Addr, error) {
-	if !v.covers(c.NS()) || link != nil && link.Attrs().Index == 0 || v.socket.control(v.drain) != nil {
+	byName := link != nil && link.Attrs().Index == 0
+	if !v.covers(c.NS()) || byName || v.socket.control(v.drain) != nil {
 		return c.Addrs(link, family)
 	}
+
 	all, err := v.allAddrs(c)
 	var found []netlink.Addr
 	for _, a := range all {
@@ -260,10 +276,12 @@ func (v *View) Addrs(c *Conn, link netlink.Link, family int) ([]netlink.Addr, er
 func (v *View) allAddrs(c *Conn) (_ []netlink.Addr, err error) {
 	v.reading.Lock()
 	defer v.reading.Unlock()
+
 	v.mu.Lock()
 	changed := v.addrsChanged
 	v.addrsChanged = false
 	v.mu.Unlock()
+
 	if changed || time.Since(v.addrsAt) > snapshotAge {
 		v.addrsAt = time.Now()
 		v.addrs, err = c.Addrs(nil, netlink.FAMILY_ALL)
