@@ -42,9 +42,10 @@ func (c suiteCase) suits(p Profile) bool {
 func allCases() []suiteCase {
 	actions := caseActions()
 	var all []suiteCase
-	for _, f := range table(casesTable, 7) {
+	for _, f := range parseTable(casesTable, 7) {
 		c := suiteCase{CaseInfo: CaseInfo{Strength: Strength(f[1]), About: f[5], Fix: f[6]}, run: actions[f[0]]}
 		c.Group, c.Name, _ = strings.Cut(f[0], "/")
+
 		for number := range strings.SplitSeq(f[2], ",") {
 			row, _ := strconv.Atoi(number) // a test compares them with the rules
 			c.Rows = append(c.Rows, row)
@@ -57,13 +58,14 @@ func allCases() []suiteCase {
 		if f[4] != "" {
 			c.needs = strings.Split(f[4], ",")
 		}
+
 		all = append(all, c)
 	}
 	return all
 }
 
-// table splits an embedded table into fields, without its first line.
-func table(text string, columns int) [][]string {
+// parseTable splits an embedded TSV table into rows of fields, skipping the header.
+func parseTable(text string, columns int) [][]string {
 	var rows [][]string
 	for _, line := range strings.Split(strings.Trim(text, "\n"), "\n")[1:] {
 		fields := strings.Split(line, "\t")
@@ -212,6 +214,7 @@ func caseActions() map[string]func(*caseEnv) {
 		"faults/killed-add":                  killEach(cni.CommandAdd),
 		"faults/killed-del":                  killEach(cni.CommandDel),
 	}
+
 	for _, command := range []cni.Command{
 		cni.CommandAdd, cni.CommandDel, cni.CommandCheck, cni.CommandGC, cni.CommandStatus,
 	} {
@@ -221,6 +224,7 @@ func caseActions() map[string]func(*caseEnv) {
 			actions[id] = delegationForwards(command)
 		}
 	}
+
 	for _, v := range cni.SupportedVersions() {
 		actions["results/"+v] = resultsVersion(v)
 	}
@@ -230,7 +234,7 @@ func caseActions() map[string]func(*caseEnv) {
 // values are the parameters of the calls that a plugin could hard-code.
 type values struct {
 	ifname, network string
-	id              string // a format for the digests of the container and of the case, and the container's number
+	id              string // container ID format, given the container's digest, the case's digest and a counter
 	netns           string // a format for the name of the namespace
 }
 
@@ -242,28 +246,33 @@ func (p *caseEnv) vary(what string, v values, part func(*caseEnv)) {
 				q.faults[0] = "with " + what + ": " + q.faults[0]
 			}
 		}()
+
 		q.values = v
 		part(q)
 	})
 }
 
-// varied repeats a case that has passed with the values of a secondary network, and with paths like /proc/PID/ns/net.
+// varied wraps a case so that, once it has passed, it runs again with the interface name of a secondary network and a
+// CNI_NETNS that looks like /proc/PID/ns/net.
 func varied(run func(*caseEnv)) func(*caseEnv) {
 	return func(p *caseEnv) {
 		run(p)
+
 		v := p.values
 		v.netns = "%s/ns/net"
 		// The configuration of a chained plugin may name the interface.
 		if p.target.Profile != ProfileChained || !strings.Contains(string(p.config.encode()), firstIfName) {
 			v.ifname = otherIfName
 		}
+
 		if len(p.faults) == 0 {
 			p.vary("CNI_IFNAME="+v.ifname+" and CNI_NETNS=…/ns/net", v, run)
 		}
 	}
 }
 
-// unmet returns the reason why the target does not meet a need, or "". A version is a need, too.
+// unmet returns why the target does not meet a requirement from cases.tsv, or "". need is a keyword or the minimum
+// CNI version.
 func (x *suite) unmet(need string) string {
 	delegates := x.delegates()
 	switch need {
@@ -279,7 +288,7 @@ func (x *suite) unmet(need string) string {
 		if len(delegates) > 0 {
 			return fmt.Sprintf("the plugin delegates to %v, which takes CNI_PATH", delegates)
 		}
-	case "range": // which a case can replace, or the pool of an IPAM plugin
+	case "range": // host-local ranges that a case can replace, or an IPAM plugin's own pool
 		if !x.hostLocal() && x.target.Profile != ProfileIPAM {
 			return "the configuration has no ipam.subnet or ipam.ranges that the case could replace"
 		}

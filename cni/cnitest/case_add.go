@@ -28,14 +28,17 @@ func addUp(p *caseEnv) {
 	p.prepare(a)
 	host := p.inventory(p.node)
 	p.needAdd(a)
-	_, listed := a.lists(a.ifname, true)
+
+	_, listed := a.findInterface(a.ifname, true)
+	required := listed || p.target.Profile != ProfileChained
 	switch link := p.inventory(a.ns).links[a.ifname]; {
-	case link == nil && (listed || p.target.Profile != ProfileChained):
+	case link == nil && required:
 		p.blocked("needs "+a.ifname+" in the container", "add/creates-interface")
 	case link != nil && link.Flags&net.FlagUp == 0:
 		p.fault("after ADD, %s is down", a.ifname)
 	}
-	for _, name := range host.beyond(p.inventory(p.node)) {
+
+	for _, name := range host.linksNotIn(p.inventory(p.node)) {
 		if !strings.Contains(string(p.config.encode()), strconv.Quote(name)) {
 			p.fault("ADD takes %s away from the host, whose own interface it is and which the configuration does not name", name)
 		}
@@ -56,30 +59,34 @@ func addReachable(p *caseEnv) {
 		}
 		return nil
 	})
+
 	var other *attachment
 	for _, addr := range addrs {
 		// a short timeout, because the plugin may isolate the node
-		if p.reaches(p.node, Ping{To: addr, Timeout: time.Second}) == nil {
-			p.forwardsTo(addr)
+		if p.pingWithRetries(p.node, Ping{To: addr, Timeout: time.Second}) == nil {
+			p.expectForwarding(addr)
 			continue
 		}
+
 		if other == nil {
 			other = p.attached()
 		}
-		err := p.reaches(other.ns, Ping{To: addr})
+		err := p.pingWithRetries(other.ns, Ping{To: addr})
 		if err == nil {
 			continue
 		}
-		if fromNode := p.reaches(p.node, Ping{To: addr}); fromNode != nil {
+
+		// Try the node again, this time with the full timeout.
+		if fromNode := p.pingWithRetries(p.node, Ping{To: addr}); fromNode != nil {
 			p.fault("no packet reaches %s of the container, neither from the node (%v) nor from another container (%v)",
 				addr, fromNode, err)
 		}
 	}
 }
 
-// forwardsTo reports an address that only the node reaches, because it does not forward. A plugin may isolate its
-// containers in other ways.
-func (p *caseEnv) forwardsTo(addr netip.Addr) {
+// expectForwarding reports a container IP that other containers cannot reach because IP forwarding is off on the node.
+// A plugin may isolate its containers in other ways.
+func (p *caseEnv) expectForwarding(addr netip.Addr) {
 	var forwarding string
 	p.must(p.node.withConn(func(c *nl.Conn) (err error) {
 		forwarding, err = c.Sysctl(forwardingSysctl)
@@ -88,16 +95,17 @@ func (p *caseEnv) forwardsTo(addr netip.Addr) {
 	if p.target.Single || !addr.Is4() || forwarding != "0" {
 		return
 	}
-	if err := p.reaches(p.attached().ns, Ping{To: addr}); err != nil {
+
+	if err := p.pingWithRetries(p.attached().ns, Ping{To: addr}); err != nil {
 		p.advice = "Enable forwarding in ADD. If an agent does that, " +
 			"examine the plugin with -setup 'sysctl net.ipv4.ip_forward=1' (Target.Setup)."
 		p.fault("the node reaches %s, but it does not forward, and another container does not reach it: %v", addr, err)
 	}
 }
 
-// reaches sends requests until one is answered. The first may be lost while a port of a
-// bridge or an IPv6 address is not ready.
-func (p *caseEnv) reaches(from *Namespace, ping Ping) (err error) {
+// pingWithRetries returns nil if one of three pings is answered. The first may be lost while a bridge port or an IPv6
+// address is not ready.
+func (p *caseEnv) pingWithRetries(from *Namespace, ping Ping) (err error) {
 	for range 3 {
 		if _, err = from.Ping(p.ctx, ping); err == nil || p.ctx.Err() != nil {
 			return context.Cause(p.ctx)
@@ -113,21 +121,26 @@ func addExisting(p *caseEnv) {
 	p.inside(a, func(c *nl.Conn) error { return c.AddLink(veth(a.ifname, "peer")) })
 	p.prepare(a)
 	before := p.snapshot(a)
+
 	if got := p.add(a); got.exit == 0 {
 		p.broken("the container has an interface %s already, and ADD: %s", a.ifname, got)
 	}
-	p.mustNotDiffer(p.gone(before, a), "the container has an interface %s already; ADD fails, and takes away", a.ifname)
+	p.mustNotDiffer(p.removedSince(before, a),
+		"the container has an interface %s already; ADD fails, and takes away", a.ifname)
 }
 
 func addRepeated(p *caseEnv) {
 	a := p.attached()
 	before := p.snapshot(a)
 	first := *a
+
 	got := p.add(a)
-	p.mustNotDiffer(p.gone(before, a), "the second ADD (%s) takes from the first attachment", got)
+	p.mustNotDiffer(p.removedSince(before, a), "the second ADD (%s) takes from the first attachment", got)
+
 	if p.version < "0.4.0" {
 		return
 	}
+	// Blame the second ADD only if CHECK works for a fresh attachment.
 	if got := p.check(&first); !got.succeeded() && p.check(p.attached()).succeeded() {
 		p.broken("after a second ADD, CHECK of the first attachment: %s", got)
 	}
@@ -136,22 +149,24 @@ func addRepeated(p *caseEnv) {
 func addAfterDel(p *caseEnv) {
 	a := p.attached()
 	p.needSuccess(p.del(a))
-	p.delBefore(a)
+	p.delEarlierPlugins(a)
 	p.expectSuccess("ADD after ADD and DEL", p.request(cni.CommandAdd, a))
 }
 
-// delBefore deletes the results of the plugins before this one, as the DEL of a chain does.
-func (p *caseEnv) delBefore(a *attachment) {
+// delEarlierPlugins runs DEL for the earlier plugins of the chain, in reverse order as a runtime does.
+func (p *caseEnv) delEarlierPlugins(a *attachment) {
 	for _, plugin := range slices.Backward(p.net.plugins[:p.net.index]) {
-		p.needSuccess(p.do(p.derive(plugin, cni.CommandDel, a)))
+		p.needSuccess(p.do(p.deriveRequest(plugin, cni.CommandDel, a)))
 	}
 	if p.net.index == 0 && p.target.Profile == ProfileChained {
 		p.inside(a, func(c *nl.Conn) error { return c.DelLink(veth(a.ifname, "")) })
 	}
-	a.prepared, a.previous, a.result, a.parsed = false, nil, nil, nil
+
+	a.prepared, a.previous = false, nil
+	a.result, a.parsed = nil, nil
 }
 
-// addValidNames uses IDs that are short and begin alike, as those of cnitool do.
+// addValidNames uses short container IDs with a common prefix, as cnitool does.
 func addValidNames(p *caseEnv) {
 	v := p.values
 	v.id, v.network = "P%.3[2]x_.-%[3]d", "Net_1.longer-than-an-interface-name"
@@ -170,10 +185,11 @@ func addSecond(p *caseEnv) {
 		p.request(cni.CommandAdd, p.secondInterface(p.attached())))
 }
 
-// lateFailure makes an ADD fail after its delegate, and returns the state before the ADD.
+// lateFailure makes an ADD fail after its delegate has succeeded, and returns the state before that ADD.
 func (p *caseEnv) lateFailure() (bystander, a *attachment, before State, got reply) {
-	p.delegated(nil)
+	p.needDelegate(nil)
 	bystander = p.attached()
+
 	p.scriptLateFailure()
 	a = p.container()
 	before = p.snapshot(bystander, a)
@@ -182,7 +198,7 @@ func (p *caseEnv) lateFailure() (bystander, a *attachment, before State, got rep
 
 func addFailureLeavesNothing(p *caseEnv) {
 	bystander, a, before, got := p.lateFailure()
-	p.mustNotDiffer(p.settled(before, bystander, a),
+	p.mustNotDiffer(p.settledDiff(before, bystander, a),
 		"ADD fails (%s), and the state differs (+ left behind, - removed)", got)
 }
 
@@ -192,7 +208,8 @@ func addFailureDel(p *caseEnv) {
 	p.nothingLeft("after an ADD that failed, and DEL", before, a, bystander, a)
 }
 
-func lost(before, after *cni.Result) (lost []string) {
+// missingEntries describes the interfaces, IPs, routes and name servers that before has and after lacks.
+func missingEntries(before, after *cni.Result) (lost []string) {
 	place := func(r *cni.Result, i *int) string {
 		if i == nil {
 			return ""
@@ -214,12 +231,12 @@ func lost(before, after *cni.Result) (lost []string) {
 		}
 		return has
 	}
+
 	has := describe(after)
 	return slices.DeleteFunc(describe(before), func(what string) bool { return slices.Contains(has, what) })
 }
 
-// keepsPrevious reports the parts of the first prevResult that are missing in the result of
-// an attachment.
+// keepsPrevious reports the entries of ADD's prevResult that are missing from its result.
 func (p *caseEnv) keepsPrevious(a *attachment) {
 	if a.previous == nil {
 		p.skip("the list has no plugin before this one")
@@ -228,9 +245,12 @@ func (p *caseEnv) keepsPrevious(a *attachment) {
 	if err != nil {
 		p.skip("the result of the plugin before cannot be read: %v", err)
 	}
-	inside := p.inventory(a.ns) // a plugin may remove the work of other plugins if its result omits it, too
+
+	// A plugin may drop a route from the result if it has also removed it from the container.
+	inside := p.inventory(a.ns)
 	previous.Routes = slices.DeleteFunc(previous.Routes, func(r cni.Route) bool { return len(inside.routesLike(r)) == 0 })
-	if lost := lost(previous, a.parsed); len(lost) > 0 {
+
+	if lost := missingEntries(previous, a.parsed); len(lost) > 0 {
 		p.broken("prevResult has %s, the result has not: %s", strings.Join(lost, ", "), a.parsed)
 	}
 }
@@ -241,13 +261,15 @@ func chainingBehind(p *caseEnv) {
 	if p.version < "0.3.0" {
 		p.skip("chaining is there since version 0.3.0")
 	}
-	p.oneDefaultRoute() // which the previous plugin has
+
+	p.oneDefaultRoute() // it belongs to the previous plugin
 	a := p.container()
 	before := *a
 	before.ifname = "net0"
 	p.must(p.fakePreviousPlugin(&before))
 	a.previous = before.previous
 	delete(a.previous, "routes")
+
 	if got := p.add(a); !got.succeeded() || a.parsed == nil {
 		p.attached() // skips the case if the usual ADD fails, too
 		p.broken("ADD with the prevResult of a plugin that made net0: %s", got)

@@ -23,16 +23,17 @@ func checkAfterAdd(p *caseEnv) {
 	p.mustSucceed(p.recordAnswer(p.check(p.attached())), "CHECK after ADD")
 }
 
+// checked returns a new container after a successful ADD and CHECK.
 func (p *caseEnv) checked() *attachment {
 	a := p.attached()
 	p.needSuccess(p.check(a))
 	return a
 }
 
-func checkSilent(p *caseEnv) { p.silent(p.check(p.attached())) }
+func checkSilent(p *caseEnv) { p.expectSilent(p.check(p.attached())) }
 
-// silent reports a successful call that prints output.
-func (p *caseEnv) silent(got reply) {
+// expectSilent reports a successful call that prints output.
+func (p *caseEnv) expectSilent(got reply) {
 	p.needSuccess(got)
 	if strings.TrimSpace(string(got.stdout)) != "" {
 		p.fault("%s: %s", got.command, got)
@@ -47,10 +48,12 @@ func checkWithoutAddresses(p *caseEnv) {
 			p.mustSucceed(p.check(a), "without ipam, %s, CHECK of the existing attachment %d", when, i+1)
 		}
 	}
+
 	for range 3 {
 		attached = append(attached, p.attached())
 		checkAll("after another ADD")
 	}
+
 	for len(attached) > 1 {
 		p.needSuccess(p.del(attached[0]))
 		attached = attached[1:]
@@ -105,6 +108,7 @@ func (p *caseEnv) laterInterface(a *attachment) {
 		if err != nil {
 			return err
 		}
+
 		entry := map[string]any{"name": "later0", "mac": link.Attrs().HardwareAddr.String(), "sandbox": a.netns}
 		a.result["interfaces"] = append(a.result.list("interfaces"), entry)
 		return c.SetUp(link)
@@ -143,7 +147,7 @@ func (a *attachment) inContainer(ip cni.IP) bool {
 	return ip.Interface == nil || a.parsed.Interfaces[*ip.Interface].Sandbox != ""
 }
 
-// inGuest reports whether an interface is in a virtual machine, whose ID is its sandbox. The kit cannot look there.
+// inGuest reports whether an interface is in a VM, in which case its sandbox is the VM's ID. The kit cannot inspect it.
 func (a *attachment) inGuest(iface cni.Interface) bool {
 	return iface.Sandbox != "" && !strings.HasPrefix(iface.Sandbox, "/") && iface.Name != a.ifname
 }
@@ -160,14 +164,17 @@ func (a *attachment) addresses() (addrs []netip.Addr) {
 	return addrs
 }
 
-// made returns a copy of the result without the entries of earlier plugins.
-func (a *attachment) made() *cni.Result {
-	own, before := a.parsed.Clone(), &cni.Result{}
+// ownResult returns a copy of the result without the entries of earlier plugins.
+func (a *attachment) ownResult() *cni.Result {
+	own := a.parsed.Clone()
+	before := &cni.Result{}
 	if previous, err := cni.ParseResult(a.previous.encode(), a.version); err == nil {
 		before = previous
 	}
+
 	own.IPs = slices.DeleteFunc(own.IPs, func(ip cni.IP) bool {
-		return !a.inContainer(ip) || ip.Interface != nil && a.inGuest(own.Interfaces[*ip.Interface]) ||
+		inGuest := ip.Interface != nil && a.inGuest(own.Interfaces[*ip.Interface])
+		return !a.inContainer(ip) || inGuest ||
 			slices.ContainsFunc(before.IPs, func(old cni.IP) bool { return old.Address == ip.Address })
 	})
 	own.Routes = slices.DeleteFunc(own.Routes, func(r cni.Route) bool {
@@ -190,10 +197,11 @@ func checkInterfaceDown(p *caseEnv) {
 
 func checkAddressGone(p *caseEnv) {
 	a := p.checked()
-	made := a.made().IPs
+	made := a.ownResult().IPs
 	if len(made) == 0 {
 		p.skip("the result has no address of this plugin in the container")
 	}
+
 	ip := made[0].Address
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error {
 		return c.DelAddr(link, &netlink.Addr{IPNet: inet.IPNet(ip)})
@@ -203,14 +211,17 @@ func checkAddressGone(p *caseEnv) {
 
 func checkRouteGone(p *caseEnv) {
 	a := p.checked()
-	made := a.made().Routes
+	made := a.ownResult().Routes
 	if len(made) == 0 {
 		p.skip("the result has no route of this plugin")
 	}
-	dst, routes := made[0].Dst, p.inventory(a.ns).routesLike(made[0])
+
+	dst := made[0].Dst
+	routes := p.inventory(a.ns).routesLike(made[0])
 	if len(routes) == 0 {
 		p.blocked(fmt.Sprintf("the route to %s of the result is not there", dst), "results/routes")
 	}
+
 	for _, route := range routes {
 		p.inside(a, func(c *nl.Conn) error { return c.DelRoute(&route) })
 	}
@@ -222,7 +233,9 @@ func checkExpectation(p *caseEnv) {
 	if !slices.ContainsFunc(a.parsed.IPs, a.inContainer) {
 		p.skip("the result has no address")
 	}
-	r, other := p.request(cni.CommandCheck, a), ""
+
+	r := p.request(cni.CommandCheck, a)
+	other := ""
 	for _, entry := range r.config.list("prevResult", "ips") {
 		if ip, ok := entry.(map[string]any); ok {
 			other = "2001:db8::7/64"
@@ -232,6 +245,7 @@ func checkExpectation(p *caseEnv) {
 			ip["address"] = other
 		}
 	}
+
 	p.expectFailure(fmt.Sprintf("prevResult lists for %s the address %s, which it does not have, and CHECK",
 		a.ifname, other), r)
 }
@@ -240,11 +254,13 @@ func checkRulesGone(p *caseEnv) {
 	a := p.container()
 	p.prepare(a)
 	before := p.snapshot()
+
 	p.needAdd(a)
 	p.needSuccess(p.check(a))
 	if !strings.Contains(before.Diff(p.snapshot()), "+ node: nft rule ") {
 		p.skip("ADD adds no rule that nf_tables shows")
 	}
+
 	p.must(nft.Flush(p.node.ns))
 	p.mustNotice(a, "all rules are deleted from the node's nf_tables")
 }
@@ -252,15 +268,18 @@ func checkRulesGone(p *caseEnv) {
 func checkSettingsUndone(p *caseEnv) {
 	a := p.container()
 	p.prepare(a)
-	before := p.settings(a)
+	before := p.interfaceSysctls(a)
+
 	p.needAdd(a)
 	p.needSuccess(p.check(a))
-	now := p.settings(a)
-	// The MTU of IPv6 follows that of the link.
+
+	now := p.interfaceSysctls(a)
+	// Keep the sysctls that ADD changed, except for the IPv6 MTU, which follows the link's.
 	maps.DeleteFunc(now, func(path, value string) bool { return before[path] == value || strings.HasSuffix(path, "/mtu") })
 	if len(now) == 0 {
 		p.skip("ADD changes no sysctl of the container's interface")
 	}
+
 	for path := range now {
 		p.must(a.ns.Do(func() error { return os.WriteFile(path, []byte(before[path]), 0) }))
 	}
@@ -269,10 +288,11 @@ func checkSettingsUndone(p *caseEnv) {
 
 func checkReservationGone(p *caseEnv) {
 	a := p.checked()
-	files := p.mentions(a)
+	files := p.filesMentioning(a)
 	if len(files) == 0 {
 		p.skip("no file in the declared directories names the container")
 	}
+
 	for _, path := range files {
 		p.must(os.Remove(strings.ReplaceAll(path, Placeholder, p.stateDir())))
 	}

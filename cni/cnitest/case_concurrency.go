@@ -23,6 +23,7 @@ func (p *caseEnv) runAtOnce(requests []*request) []reply {
 		wait.Go(func() { replies[i], errs[i] = p.call(r) })
 	}
 	wait.Wait()
+
 	p.must(cmp.Or(errs...))
 	return replies
 }
@@ -34,25 +35,26 @@ func (p *caseEnv) manyContainers() (all []*attachment) {
 	return all
 }
 
-func (p *caseEnv) each(command cni.Command, all []*attachment) (requests []*request) {
+func (p *caseEnv) requestsFor(command cni.Command, all []*attachment) (requests []*request) {
 	for _, a := range all {
 		requests = append(requests, p.request(command, a))
 	}
 	return requests
 }
 
-// allSucceeded reports failed calls. Before that, sound may skip a plugin that also fails alone.
-func (p *caseEnv) allSucceeded(what string, replies []reply, sound func()) {
+// allSucceeded reports failed calls. It first calls diagnose, which may skip the case if the plugin also fails without
+// concurrency.
+func (p *caseEnv) allSucceeded(what string, replies []reply, diagnose func()) {
 	failed := slices.DeleteFunc(slices.Clone(replies), reply.succeeded)
 	if len(failed) > 0 {
-		sound()
+		diagnose()
 		p.fault("%d of %d %s at once fail, the first: %s", len(failed), len(replies), what, failed[0])
 	}
 }
 
 func concurrencyAdd(p *caseEnv) {
 	all := p.manyContainers()
-	replies := p.runAtOnce(p.each(cni.CommandAdd, all))
+	replies := p.runAtOnce(p.requestsFor(cni.CommandAdd, all))
 	p.allSucceeded("ADDs", replies, func() {
 		p.onNewNode("single", func(q *caseEnv) {
 			q.attached()
@@ -62,15 +64,16 @@ func concurrencyAdd(p *caseEnv) {
 			}
 		})
 	})
+
 	for i, a := range all {
 		p.storeResult(a, replies[i])
 	}
-	p.distinct(all)
+	p.expectDistinct(all)
 }
 
-// distinct reports addresses that several containers have. The case is skipped if the configuration
+// expectDistinct reports addresses that several containers have. The case is skipped if the configuration
 // or the runtime sets the same address for all.
-func (p *caseEnv) distinct(all []*attachment) {
+func (p *caseEnv) expectDistinct(all []*attachment) {
 	owners := map[netip.Addr][]string{}
 	for _, a := range all {
 		if a.parsed != nil {
@@ -79,10 +82,11 @@ func (p *caseEnv) distinct(all []*attachment) {
 			}
 		}
 	}
+
 	for _, addr := range slices.SortedFunc(maps.Keys(owners), netip.Addr.Compare) {
 		switch given := owners[addr]; {
 		case len(given) == 1:
-		case len(given) == len(all) && !p.hostLocal() && p.configured(addr):
+		case len(given) == len(all) && !p.hostLocal() && p.isConfigured(addr):
 			p.skip("the configuration gives %s to all containers: whether one is given twice cannot be seen", addr)
 		default:
 			p.fault("%s was given to %s", addr, strings.Join(given, " and to "))
@@ -90,11 +94,14 @@ func (p *caseEnv) distinct(all []*attachment) {
 	}
 }
 
-func (p *caseEnv) configured(addr netip.Addr) bool {
+// isConfigured reports whether addr appears in CNI_ARGS, the capabilities, or the configuration of this or an earlier
+// plugin.
+func (p *caseEnv) isConfigured(addr netip.Addr) bool {
 	given := []string{p.target.Args.String(), string(document(p.target.Capabilities).encode()), string(p.config.encode())}
 	for _, plugin := range p.net.plugins[:p.net.index] {
 		given = append(given, string(plugin.encode()))
 	}
+
 	words := strings.FieldsFunc(strings.Join(given, " "), func(r rune) bool { return strings.ContainsRune(` "'/,;=`, r) })
 	return slices.ContainsFunc(words, func(word string) bool {
 		named, err := netip.ParseAddr(word)
@@ -105,14 +112,16 @@ func (p *caseEnv) configured(addr netip.Addr) bool {
 func concurrencyDel(p *caseEnv) {
 	bystander := p.attached()
 	all := p.manyContainers()
-	requests := p.each(cni.CommandAdd, all)
+	requests := p.requestsFor(cni.CommandAdd, all)
 	before := p.snapshot(bystander)
+
 	for i, r := range requests {
 		got := p.do(r)
 		p.needSuccess(got)
 		p.storeResult(all[i], got)
 	}
-	p.allSucceeded("DELs", p.runAtOnce(p.each(cni.CommandDel, all)), func() {})
+
+	p.allSucceeded("DELs", p.runAtOnce(p.requestsFor(cni.CommandDel, all)), func() {})
 	p.nothingLeftByDEL(fmt.Sprintf("after %d ADDs and DELs", concurrentPods), before, all[0], bystander)
 }
 
@@ -121,20 +130,24 @@ func runStorm(p *caseEnv) {
 	if p.target.Single {
 		p.attached() // skips the case, which the goroutines below cannot do
 	}
+
 	commands := []cni.Command{cni.CommandAdd, cni.CommandCheck, cni.CommandDel}
 	if p.unmet("0.4.0") != "" || !p.check(bystander).succeeded() {
 		commands = []cni.Command{cni.CommandAdd, cni.CommandDel}
 	}
 	p.must(p.skipIfHanging(reply{plugin: p.target.Plugin, command: string(cni.CommandDel)}))
+
 	all := p.manyContainers()
-	p.each(cni.CommandAdd, all) // runs the plugins before
+	p.requestsFor(cni.CommandAdd, all) // only to run the earlier plugins of the chain
 	before := p.snapshot(bystander)
+
 	errs := make([]string, concurrentPods)
 	var wait sync.WaitGroup
 	for i, a := range all {
 		wait.Go(func() { errs[i] = p.runLifecycle(a, commands) })
 	}
 	wait.Wait()
+
 	if first := cmp.Or(errs...); first != "" {
 		p.fault("%d containers at once: %s", concurrentPods, first)
 	}
@@ -166,7 +179,8 @@ func concurrencyDelOfOne(p *caseEnv) {
 	p.prepare(a)
 	before := p.snapshot(bystander)
 	p.needAdd(a)
+
 	p.allSucceeded("DELs of one attachment",
-		p.runAtOnce(p.each(cni.CommandDel, []*attachment{a, a, a, a})), p.needRepeatedDEL)
+		p.runAtOnce(p.requestsFor(cni.CommandDel, []*attachment{a, a, a, a})), p.needRepeatedDEL)
 	p.nothingLeftByDEL("after DELs of one attachment at once", before, a, bystander)
 }

@@ -16,8 +16,8 @@ func delSucceeds(p *caseEnv) {
 	}
 }
 
-// baseline returns the state of a node that another container already uses, so that shared objects
-// exist. If that container has taken a link from the node, it is deleted again: a may need the same link.
+// baseline attaches a bystander container, so that shared objects such as a bridge exist, and returns the state after
+// that. If the bystander took a link from the node, it is deleted again, because a may need the same link.
 func (p *caseEnv) baseline(a *attachment) (bystander *attachment, before State) {
 	links := p.nodeLinks()
 	bystander = p.attached()
@@ -26,6 +26,7 @@ func (p *caseEnv) baseline(a *attachment) (bystander *attachment, before State) 
 		p.needSuccess(p.del(bystander))
 		p.needReturned(moved)
 	}
+
 	p.prepare(a)
 	return bystander, p.snapshot(bystander, a)
 }
@@ -39,7 +40,7 @@ func (p *caseEnv) nodeLinks() (links State) {
 	return links
 }
 
-// hasLink reports whether one of the links has the name in a line.
+// hasLink reports whether links has a link with the same name as the one in the state line.
 func hasLink(links State, line string) bool {
 	name := strings.Fields(line)[1]
 	return slices.ContainsFunc(links, func(other string) bool { return strings.Fields(other)[1] == name })
@@ -88,12 +89,14 @@ func delOneOfTwo(p *caseEnv) {
 	p.oneDefaultRoute()
 	first := p.attached()
 	before := p.snapshot(first)
+
 	second := p.secondInterface(first)
 	p.mayRefuse(p.add(second), "a second interface in the same container")
 	p.mustSucceed(p.del(second), "DEL of the second interface, while the first is there")
 	p.mustNotDiffer(p.lostSince(before, first), "DEL of the second interface of a container takes away from the first")
 }
 
+// delGone removes the container's namespace, then runs DEL without CNI_NETNS.
 func (p *caseEnv) delGone(a *attachment) reply {
 	r := p.request(cni.CommandDel, a).with("CNI_NETNS")
 	p.removeNetns(a)
@@ -103,18 +106,20 @@ func (p *caseEnv) delGone(a *attachment) reply {
 func delNoNamespace(p *caseEnv) { p.mustSucceed(p.delGone(p.attached()), "DEL without CNI_NETNS") }
 
 func delNoNamespaceLeavesNothing(p *caseEnv) {
-	delete(p.config, "ipMasq") // has a case of its own
+	delete(p.config, "ipMasq") // del/masquerade tests it
 	a := p.container()
 	bystander, before := p.baselineOutside(a)
 	p.needAdd(a)
+
 	r := p.request(cni.CommandDel, a).with("CNI_NETNS")
 	p.removeNetns(a)
 	p.needOutside(before, a, bystander)
+
 	p.needSuccess(p.do(r), "del/no-namespace")
 	p.nothingLeft("after ADD and a DEL without namespace", before, a, bystander)
 }
 
-// baselineOutside is baseline without the container of a, which is about to be removed.
+// baselineOutside is like baseline, but leaves out a's namespace, which the case is about to remove.
 func (p *caseEnv) baselineOutside(a *attachment) (bystander *attachment, before State) {
 	bystander = p.attached()
 	a.early = p.snapshot(bystander)
@@ -125,7 +130,7 @@ func (p *caseEnv) baselineOutside(a *attachment) (bystander *attachment, before 
 // needOutside skips a case about leftovers outside of the namespace if the plugin has no objects
 // there.
 func (p *caseEnv) needOutside(before State, a *attachment, containers ...*attachment) {
-	if len(p.rest(before, a, p.snapshot(containers...))) == 0 {
+	if len(p.describeLeftovers(before, a, p.snapshot(containers...))) == 0 {
 		p.skip("ADD makes nothing that outlives the namespace")
 	}
 }
@@ -134,14 +139,16 @@ func delMasquerade(p *caseEnv) {
 	p.config["ipMasq"] = true
 	a := p.container()
 	bystander, before := p.baselineOutside(a)
+
 	p.mayRefuse(p.add(a), "ipMasq")
 	if !strings.Contains(before.Diff(p.snapshot(bystander)), "+ node: nft ") {
 		p.skip("ipMasq adds no nftables rule: the plugin ignores that key, or uses legacy iptables")
 	}
+
 	p.needSuccess(p.delGone(a), "del/no-namespace")
 	left := p.await(func() string {
 		now := p.snapshot(bystander)
-		return linesWith(common(before.Diff(now), a.early.Diff(now)), "nft", true)
+		return linesWith(commonLines(before.Diff(now), a.early.Diff(now)), "nft", true)
 	})
 	p.mustNotDiffer(left, "after ADD with ipMasq and a DEL without namespace, these are left")
 }

@@ -15,11 +15,13 @@ import (
 )
 
 func delegationPath(p *caseEnv) {
-	s := p.script(nil)
+	s := p.scriptDelegate(nil)
 	got := p.add(p.container())
 	if len(p.calls(s, cni.CommandAdd)) > 0 {
 		return
 	}
+
+	// Move the delegate to the first directory, to tell an incomplete search from a plugin that never calls it.
 	slices.Reverse(p.path[:2])
 	if first := p.add(p.container()); len(p.calls(s, cni.CommandAdd)) == 0 {
 		p.mayRefuse(first, "a delegate of type "+delegateType)
@@ -28,7 +30,7 @@ func delegationPath(p *caseEnv) {
 	p.broken("the second directory of CNI_PATH has the delegate %s, and ADD does not call it: %s", delegateType, got)
 }
 
-// delegateCall returns the first ADD call of the delegate after an ADD of the plugin.
+// delegateCall sends the ADD request r to the plugin, and returns the first ADD that the delegate received.
 func (p *caseEnv) delegateCall(s *Scripted, r *request) Call {
 	p.needSuccess(p.do(r))
 	calls := p.calls(s, cni.CommandAdd)
@@ -39,9 +41,10 @@ func (p *caseEnv) delegateCall(s *Scripted, r *request) Call {
 }
 
 func delegationEnvironment(p *caseEnv) {
-	s := p.delegated(nil)
+	s := p.needDelegate(nil)
 	r := p.newAddRequest("CNI_ARGS=IgnoreUnknown=1;CNITEST=ab", "CNITEST_OTHER=is passed on")
 	call := p.delegateCall(s, r)
+
 	for _, entry := range p.environ(r) {
 		key, want, _ := strings.Cut(entry, "=")
 		if value, ok := call.Getenv(key); !ok || value != want {
@@ -51,14 +54,16 @@ func delegationEnvironment(p *caseEnv) {
 }
 
 func delegationConfiguration(p *caseEnv) {
-	s := p.delegated(nil)
+	s := p.needDelegate(nil)
 	r := p.newAddRequest()
 	r.config["cnitest.example/unknown"] = map[string]any{"deep": []any{"a", true, nil}}
+
 	call := p.delegateCall(s, r)
 	got, err := parseDocument(call.Stdin)
 	if err != nil {
 		p.broken("standard input of the delegate is not a JSON object: %s", shortened(string(call.Stdin)))
 	}
+
 	for _, key := range r.config.keys() {
 		want, have := document{key: r.config[key]}.encode(), document{key: got[key]}.encode()
 		if string(want) != string(have) {
@@ -68,30 +73,33 @@ func delegationConfiguration(p *caseEnv) {
 }
 
 func delegationResult(p *caseEnv) {
-	p.delegated(nil)
+	p.needDelegate(nil)
 	dst := netip.MustParsePrefix("203.0.113.0/24")
-	p.script(answer(delegateResult(p.version, []cni.Route{{Dst: dst}}, delegateAddress)))
+	p.scriptDelegate(addReplies(delegateResult(p.version, []cni.Route{{Dst: dst}}, delegateAddress)))
+
 	a := p.attached()
-	p.applied(a, delegateAddress)
+	p.expectApplied(a, delegateAddress)
+
 	covers := func(r netlink.Route) bool { return destination(r).Contains(dst.Addr()) } // a default route will do
 	if !slices.ContainsFunc(p.inventory(a.ns).routes, covers) {
 		p.fault("the delegate gave a route to %s, and no route of the container leads there", dst)
 	}
 }
 
-// delegationFamilies returns an address of each family. A plugin may refuse an address, but must not drop it.
+// delegationFamilies has the delegate return an IPv4 and an IPv6 address. A plugin may refuse them, but must not
+// silently drop one.
 func delegationFamilies(p *caseEnv) {
-	p.delegated(nil)
-	p.script(answer(delegateResult(p.version, nil, delegateAddress, delegateAddress6)))
+	p.needDelegate(nil)
+	p.scriptDelegate(addReplies(delegateResult(p.version, nil, delegateAddress, delegateAddress6)))
 	a := p.container()
 	p.mayRefuse(p.add(a), "an IPv4 and an IPv6 address at once")
 	p.needResult(a)
-	p.applied(a, delegateAddress, delegateAddress6)
+	p.expectApplied(a, delegateAddress, delegateAddress6)
 }
 
-// applied reports addresses that are missing in the result or on the interface. The plugin may choose the
-// length of their prefixes, because it may route single addresses.
-func (p *caseEnv) applied(a *attachment, addresses ...string) {
+// expectApplied reports addresses that are missing from the result or the interface. It ignores prefix lengths,
+// because the plugin may use host routes.
+func (p *caseEnv) expectApplied(a *attachment, addresses ...string) {
 	there := p.inventory(a.ns).addrs[a.ifname]
 	for _, address := range addresses {
 		addr := netip.MustParsePrefix(address).Addr()
@@ -105,7 +113,7 @@ func (p *caseEnv) applied(a *attachment, addresses ...string) {
 }
 
 func delegationStderr(p *caseEnv) {
-	p.delegated(nil)
+	p.needDelegate(nil)
 	for _, c := range []struct {
 		ends  string
 		reply Reply
@@ -113,7 +121,7 @@ func delegationStderr(p *caseEnv) {
 		{"succeeds", Reply{Stdout: delegateResult(p.version, nil, delegateAddress), Stderr: delegateStderr}},
 		{"fails", p.failureReply()},
 	} {
-		p.script(map[cni.Command]Reply{cni.CommandAdd: c.reply})
+		p.scriptDelegate(map[cni.Command]Reply{cni.CommandAdd: c.reply})
 		if got := p.add(p.container()); !strings.Contains(string(got.stderr), strings.TrimSpace(delegateStderr)) {
 			p.fault("the delegate %s and writes %q to standard error, and the plugin %q",
 				c.ends, delegateStderr, shortened(string(got.stderr)))
@@ -122,13 +130,13 @@ func delegationStderr(p *caseEnv) {
 }
 
 func delegationType(p *caseEnv) {
-	p.delegated(nil)
+	p.needDelegate(nil)
 	p.config.object("ipam")["type"] = "../delegates/" + delegateType
 	p.expectFailure(fmt.Sprintf("ADD with ipam.type %q", p.config.text("ipam", "type")), p.newAddRequest())
 }
 
-// forwarded calls a command for an existing attachment.
-func (p *caseEnv) forwarded(command cni.Command, a *attachment) reply {
+// runCommand calls a command for an existing attachment.
+func (p *caseEnv) runCommand(command cni.Command, a *attachment) reply {
 	switch command {
 	case cni.CommandGC:
 		return p.gc(a)
@@ -140,12 +148,13 @@ func (p *caseEnv) forwarded(command cni.Command, a *attachment) reply {
 
 func delegationForwards(command cni.Command) func(*caseEnv) {
 	return func(p *caseEnv) {
-		s := p.delegated(nil)
+		s := p.needDelegate(nil)
 		a := p.attached()
-		got := p.forwarded(command, a)
+		got := p.runCommand(command, a)
+
 		calls := p.calls(s, command)
 		if len(calls) == 0 {
-			p.broken("%s: %s; %s", command, got, p.record(s))
+			p.broken("%s: %s; %s", command, got, p.describeCalls(s))
 		}
 		if command == cni.CommandGC && !strings.Contains(string(calls[0].Stdin), a.id) {
 			p.broken("GC of the delegate does not list the valid attachment %s: %s", a, shortened(string(calls[0].Stdin)))
@@ -154,24 +163,25 @@ func delegationForwards(command cni.Command) func(*caseEnv) {
 }
 
 func delegationDelGone(p *caseEnv) {
-	s := p.delegated(nil)
+	s := p.needDelegate(nil)
 	got := p.delGone(p.attached())
 	if len(p.calls(s, cni.CommandDel)) == 0 {
-		p.broken("DEL without CNI_NETNS: %s; %s", got, p.record(s))
+		p.broken("DEL without CNI_NETNS: %s; %s", got, p.describeCalls(s))
 	}
 }
 
 func delegationFails(command cni.Command) func(*caseEnv) {
 	return func(p *caseEnv) {
-		s := p.delegated(map[cni.Command]Reply{command: p.failureReply()})
+		s := p.needDelegate(map[cni.Command]Reply{command: p.failureReply()})
 		a := p.container()
 		var got reply
 		if command == cni.CommandAdd {
 			got = p.add(a)
 		} else {
 			p.needAdd(a)
-			got = p.forwarded(command, a)
+			got = p.runCommand(command, a)
 		}
+
 		if len(p.calls(s, command)) == 0 {
 			p.blocked(fmt.Sprintf("the delegate's %s is not called", command), "delegation/"+strings.ToLower(string(command)))
 		}
@@ -185,17 +195,17 @@ func delegationFails(command cni.Command) func(*caseEnv) {
 }
 
 func delegationAddErrorDel(p *caseEnv) {
-	s := p.delegated(map[cni.Command]Reply{cni.CommandAdd: p.failureReply()})
+	s := p.needDelegate(map[cni.Command]Reply{cni.CommandAdd: p.failureReply()})
 	if got := p.add(p.container()); got.exit == 0 {
 		p.blocked("needs an ADD that fails with its delegate", "delegation/add-error")
 	}
 	if len(p.calls(s, cni.CommandDel)) == 0 {
-		p.broken("the delegate's ADD failed; %s", p.record(s))
+		p.broken("the delegate's ADD failed; %s", p.describeCalls(s))
 	}
 }
 
-// scriptLateFailure installs a delegate whose address has routes that cannot all be set: two gateways outside
-// the container's networks for one destination, and a destination with host bits, which the kernel refuses.
+// scriptLateFailure installs a delegate that returns routes that cannot all be added: two off-link gateways for one
+// destination, and a destination with host bits set, which the kernel refuses.
 func (p *caseEnv) scriptLateFailure() *Scripted {
 	route := func(dst, gw string) cni.Route {
 		return cni.Route{Dst: netip.MustParsePrefix(dst), GW: netip.MustParseAddr(gw)}
@@ -203,10 +213,10 @@ func (p *caseEnv) scriptLateFailure() *Scripted {
 	routes := []cni.Route{
 		route("203.0.113.0/24", "192.0.2.99"), route("203.0.113.0/24", "192.0.2.98"), route("203.0.113.7/24", "198.18.0.1"),
 	}
-	return p.script(answer(delegateResult(p.version, routes, "198.18.0.6/24")))
+	return p.scriptDelegate(addReplies(delegateResult(p.version, routes, "198.18.0.6/24")))
 }
 
-// failLate calls ADD with that delegate. The case is skipped if ADD succeeds.
+// failLate runs ADD after scriptLateFailure. The case is skipped if ADD succeeds.
 func (p *caseEnv) failLate(a *attachment) reply {
 	got := p.add(a)
 	if got.exit == 0 {
@@ -216,14 +226,15 @@ func (p *caseEnv) failLate(a *attachment) reply {
 }
 
 func delegationUndo(p *caseEnv) {
-	p.delegated(nil)
+	p.needDelegate(nil)
 	s := p.scriptLateFailure()
 	got := p.failLate(p.container())
+
 	if len(p.calls(s, cni.CommandAdd)) == 0 {
 		p.skip("needs an ADD that calls its delegate before it fails: %s", got)
 	}
 	if len(p.calls(s, cni.CommandDel)) == 0 {
-		p.broken("the delegate gave an address, then ADD failed (%s); %s", got, p.record(s))
+		p.broken("the delegate gave an address, then ADD failed (%s); %s", got, p.describeCalls(s))
 	}
 }
 
@@ -239,9 +250,9 @@ const (
 	delegateStderr   = "words of the delegate\n"
 )
 
-// delegated is like script, but skips the case if the plugin does not call the delegate.
-func (p *caseEnv) delegated(replies map[cni.Command]Reply) *Scripted {
-	s := p.script(answer(delegateResult(p.version, nil, trialAddress)))
+// needDelegate is like scriptDelegate, but skips the case if the plugin does not call the delegate.
+func (p *caseEnv) needDelegate(replies map[cni.Command]Reply) *Scripted {
+	s := p.scriptDelegate(addReplies(delegateResult(p.version, nil, trialAddress)))
 	trial := p.container()
 	if got := p.add(trial); len(p.calls(s, cni.CommandAdd)) == 0 {
 		p.mayRefuse(got, "a delegate of type "+delegateType)
@@ -250,22 +261,25 @@ func (p *caseEnv) delegated(replies map[cni.Command]Reply) *Scripted {
 		}
 		p.blocked("needs an ADD that calls the delegate that the configuration names", "delegation/search-path")
 	}
+
 	if p.target.Single {
 		p.needSuccess(p.del(trial))
 	}
-	return p.script(replies)
+	return p.scriptDelegate(replies)
 }
 
-// script replaces the configured delegates by a new scripted delegate, in the second directory of CNI_PATH.
-func (p *caseEnv) script(replies map[cni.Command]Reply) *Scripted {
+// scriptDelegate replaces the configured delegates by a new scripted delegate, in the second directory of CNI_PATH.
+func (p *caseEnv) scriptDelegate(replies map[cni.Command]Reply) *Scripted {
 	if _, err := os.Stat("/bin/sh"); err != nil {
 		p.skip("needs a shell for the scripted delegate: %v", err)
 	}
-	s := &Scripted{Replies: answer(delegateResult(p.version, nil, delegateAddress))}
+
+	s := &Scripted{Replies: addReplies(delegateResult(p.version, nil, delegateAddress))}
 	maps.Copy(s.Replies, replies)
 	dir := p.directory("delegates")
 	p.must(os.RemoveAll(filepath.Join(dir, "."+delegateType+".scripted")))
 	p.must(s.Install(dir, delegateType))
+
 	p.path = append([]string{p.directory("empty"), dir}, p.target.Path...)
 	for _, object := range delegations(p.config, p.target.Profile) {
 		object["type"] = delegateType
@@ -279,7 +293,7 @@ func delegations(config document, profile Profile) (found []document) {
 	switch ipam := config.object("ipam"); {
 	case profile == ProfileMeta:
 		for _, key := range config.keys() {
-			found = append(found, typed(config[key])...)
+			found = append(found, typedObjects(config[key])...)
 		}
 	case profile != ProfileIPAM && ipam.text("type") != "":
 		found = []document{ipam}
@@ -287,26 +301,26 @@ func delegations(config document, profile Profile) (found []document) {
 	return found
 }
 
-// typed returns the outermost objects with a type.
-func typed(v any) (found []document) {
+// typedObjects returns the outermost objects with a type.
+func typedObjects(v any) (found []document) {
 	switch v := v.(type) {
 	case map[string]any:
 		if document(v).text("type") != "" {
 			return []document{v}
 		}
 		for _, key := range document(v).keys() {
-			found = append(found, typed(v[key])...)
+			found = append(found, typedObjects(v[key])...)
 		}
 	case []any:
 		for _, entry := range v {
-			found = append(found, typed(entry)...)
+			found = append(found, typedObjects(entry)...)
 		}
 	}
 	return found
 }
 
-// answer returns the replies with a result of ADD.
-func answer(result string) map[cni.Command]Reply {
+// addReplies returns scripted replies that answer ADD with result.
+func addReplies(result string) map[cni.Command]Reply {
 	return map[cni.Command]Reply{cni.CommandAdd: {Stdout: result}}
 }
 
@@ -332,12 +346,13 @@ func (p *caseEnv) calls(s *Scripted, command cni.Command) []Call {
 	return slices.DeleteFunc(all, func(call Call) bool { return call.Command != command })
 }
 
-func (p *caseEnv) record(s *Scripted) string {
+func (p *caseEnv) describeCalls(s *Scripted) string {
 	all, err := s.Calls()
 	p.must(err)
 	if len(all) == 0 {
 		return "the delegate was not called"
 	}
+
 	commands := make([]string, len(all))
 	for i, call := range all {
 		commands[i] = string(call.Command)

@@ -61,6 +61,7 @@ func (p *caseEnv) loseNamespace(no noNamespace) {
 	a := p.container()
 	bystander, before := p.baselineOutside(a)
 	p.needAdd(a)
+
 	r := p.request(cni.CommandDel, a).with("CNI_NETNS=" + no.path)
 	p.removeNetns(a)
 	if got := p.do(r); !got.succeeded() {
@@ -71,9 +72,11 @@ func (p *caseEnv) loseNamespace(no noNamespace) {
 }
 
 func hostNamespace(p *caseEnv) {
-	bystander, a := p.attached(), p.container()
+	bystander := p.attached()
+	a := p.container()
 	a.ifname = "pod0" // the host does not have this name
 	before := p.snapshot(bystander)
+
 	p.expectFailure("CNI_NETNS is the host's own namespace, and ADD",
 		p.request(cni.CommandAdd, a).with("CNI_NETNS="+p.node.Path()))
 	p.nothingLeft("ADD with the host's own namespace", before, a, bystander)
@@ -83,24 +86,26 @@ func hostNamespaceDel(p *caseEnv) {
 	a := p.attached() // as eth0, which is also the name of the host's uplink
 	before := p.snapshot()
 	got := p.do(p.request(cni.CommandDel, a).with("CNI_NETNS=" + p.node.Path()))
-	p.mustNotDiffer(p.changed(before, uplink),
+	p.mustNotDiffer(p.changedLines(before, uplink),
 		"CNI_NETNS has become the host's own namespace; DEL (%s) changes the host", got)
 }
 
 func recycledNamespace(p *caseEnv) {
 	a, other := p.attached(), p.attached()
 	before := p.snapshot(other)
+
 	r := p.request(cni.CommandDel, a)
 	p.removeNetns(a)
 	p.must(os.Symlink(other.ns.Path(), a.netns))
+
 	got := p.do(r)
-	p.mustNotDiffer(p.changed(before, other.ns.name+":", other),
+	p.mustNotDiffer(p.changedLines(before, other.ns.name+":", other),
 		"CNI_NETNS leads to the namespace of another container by now; DEL (%s) changes it", got)
 }
 
-// changed returns the lines with the word that were removed or changed since an earlier state. It ignores new
-// lines.
-func (p *caseEnv) changed(before State, word string, containers ...*attachment) string {
+// changedLines returns the lines that contain word in the diff against an earlier state. It returns "" if they are all
+// additions.
+func (p *caseEnv) changedLines(before State, word string, containers ...*attachment) string {
 	diff := linesWith(before.Diff(p.snapshot(containers...)), word, true)
 	if !strings.Contains("\n"+diff, "\n- ") {
 		return ""
@@ -112,6 +117,7 @@ func interfaceRemoved(p *caseEnv) {
 	a := p.container()
 	bystander, before := p.baselineOutside(a)
 	p.needAdd(a)
+
 	p.onInterface(a, (*nl.Conn).DelLink)
 	p.mustSucceed(p.del(a), "the interface %s was removed, and DEL", a.ifname)
 	p.nothingLeftByDEL("the interface was removed, and DEL succeeded", before, a, bystander)
@@ -121,6 +127,7 @@ func interfaceRenamed(p *caseEnv) {
 	a := p.container()
 	bystander, before := p.baseline(a)
 	p.needAdd(a)
+
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error { // old kernels do not rename an interface that is up
 		if err := c.SetDown(link); err != nil {
 			return err
@@ -130,6 +137,7 @@ func interfaceRenamed(p *caseEnv) {
 		}
 		return c.SetUp(link)
 	})
+
 	p.mustSucceed(p.del(a), "the interface %s was renamed, and DEL", a.ifname)
 	p.nothingLeftByDEL("the interface was renamed, and DEL succeeded", before, a, bystander, a)
 }
@@ -139,14 +147,17 @@ func hostInterfacesRemoved(p *caseEnv) {
 	p.prepare(a)
 	before := p.inventory(p.node)
 	p.needAdd(a)
-	removed := p.inventory(p.node).beyond(before)
+
+	removed := p.inventory(p.node).linksNotIn(before)
 	if len(removed) == 0 {
 		p.skip("ADD makes no interface on the host")
 	}
+
 	for _, name := range removed {
-		// unless it was deleted with another one
+		// The link may already be gone, deleted along with another one.
 		p.must(p.node.withConn(func(c *nl.Conn) error { return c.DelLink(veth(name, "")) }))
 	}
+
 	names := strings.Join(removed, ", ")
 	p.expectSuccess(names+" was removed from the host, and DEL", p.request(cni.CommandDel, a))
 	p.expectSuccess(names+" was removed from the host, and another ADD", p.newAddRequest())
@@ -157,6 +168,7 @@ func (p *caseEnv) delWith(what string, previous func(a *attachment) any) {
 	a := p.container()
 	bystander, before := p.baseline(a)
 	p.needAdd(a)
+
 	r := p.request(cni.CommandDel, a)
 	r.config["prevResult"] = previous(a)
 	if got := p.do(r); !got.succeeded() {
@@ -193,6 +205,7 @@ func previousForeign(p *caseEnv) {
 		p.must(n.withConn(func(c *nl.Conn) error { return c.AddLink(veth("foreign0", "foreign1")) }))
 	}
 	before := p.snapshot(a)
+
 	r := p.request(cni.CommandDel, a)
 	previous := r.config.object("prevResult")
 	next := len(previous.list("interfaces"))
@@ -204,11 +217,12 @@ func previousForeign(p *caseEnv) {
 	}
 	previous["ips"] = append(previous.list("ips"), ip)
 	previous["routes"] = append(previous.list("routes"), map[string]any{"dst": "203.0.113.128/25"})
+
 	got := p.do(r)
 	if !got.succeeded() {
 		p.fault("prevResult has the additions of later plugins, and DEL: %s", got)
 	}
-	if gone := linesWith(p.gone(before, a), "foreign0", true); gone != "" {
+	if gone := linesWith(p.removedSince(before, a), "foreign0", true); gone != "" {
 		p.fault("prevResult has an interface that a plugin after this one made; DEL (%s) takes it away:\n%s",
 			got, excerpt(gone))
 	}
@@ -234,6 +248,7 @@ func previousNonsense(p *caseEnv) {
 	if a.version >= "0.4.0" && p.check(a).succeeded() {
 		commands = []cni.Command{cni.CommandCheck, cni.CommandDel}
 	}
+
 	all := malformedResults()
 	for _, what := range slices.Sorted(maps.Keys(all)) {
 		previous, err := parseDocument([]byte(`{"prevResult": ` + all[what] + `}`))
@@ -241,9 +256,10 @@ func previousNonsense(p *caseEnv) {
 		for _, command := range commands {
 			r := p.request(command, a)
 			maps.Copy(r.config, previous)
-			p.expectClear(fmt.Sprintf("prevResult %s, and %s", what, command), p.do(r))
+			p.expectWellFormed(fmt.Sprintf("prevResult %s, and %s", what, command), p.do(r))
 		}
 	}
+
 	if got := p.del(a); !got.succeeded() {
 		p.needRepeatedDEL()
 		p.fault("DEL with the right prevResult, after malformed ones: %s", got)

@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-func (p *caseEnv) existing() []string {
+func (p *caseEnv) existingDirs() []string {
 	return slices.DeleteFunc(p.dirs(), func(dir string) bool {
 		_, err := os.Stat(dir)
 		return err != nil
@@ -23,12 +23,14 @@ func (p *caseEnv) existing() []string {
 
 // withMounts runs a part of the case with other mounts. Without the permission to mount the case is skipped.
 func (p *caseEnv) withMounts(mount func([]string) error, part func()) {
-	dirs, usual := p.existing(), p.mounts
+	dirs := p.existingDirs()
+	usual := p.mounts
 	m, err := newMounts(p.node, func() error { return mount(dirs) })
 	if err != nil {
 		p.skip("needs the right to mount: %v", err)
 	}
 	defer m.Close()
+
 	defer func() { p.mounts = usual }()
 	p.mounts = m
 	part()
@@ -37,18 +39,20 @@ func (p *caseEnv) withMounts(mount func([]string) error, part func()) {
 func stateReadOnly(p *caseEnv) {
 	old, a := p.attached(), p.container()
 	p.prepare(a)
-	if len(p.own()) == 0 {
+	if len(p.stateFiles()) == 0 {
 		p.skip("ADD leaves no file in %s", strings.Join(p.dirs(), ", "))
 	}
+
 	writes := false
-	p.withMounts(readOnly, func() { writes = p.callsReadOnly(old, a) })
+	p.withMounts(mountReadOnly, func() { writes = p.callsReadOnly(old, a) })
 	if !writes {
 		p.needSuccess(p.del(a))
 		return
 	}
+
 	for _, attachment := range []*attachment{old, a} {
 		p.expectSuccess("its directories can be written again, and DEL", p.request(cni.CommandDel, attachment))
-		if names := p.recorded(attachment); names != "" {
+		if names := p.filesRecording(attachment); names != "" {
 			p.fault("its directories can be written again; DEL succeeded, and files still name the container: %s", names)
 		}
 	}
@@ -59,33 +63,35 @@ func stateReadOnly(p *caseEnv) {
 func (p *caseEnv) callsReadOnly(old, a *attachment) bool {
 	before := p.snapshot(old, a)
 	got := p.add(a)
-	p.expectClear("its directories are read-only, and ADD", got)
+	p.expectWellFormed("its directories are read-only, and ADD", got)
 	if got.exit == 0 {
 		return false
 	}
-	if diff := p.settled(before, old, a); diff != "" {
+	if diff := p.settledDiff(before, old, a); diff != "" {
 		p.fault("its directories are read-only; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
 			got, excerpt(diff))
 	}
+
 	got = p.del(old)
-	p.expectClear("its directories are read-only, and DEL", got)
-	if names := p.recorded(old); got.exit == 0 && names != "" {
+	p.expectWellFormed("its directories are read-only, and DEL", got)
+	if names := p.filesRecording(old); got.exit == 0 && names != "" {
 		p.fault("its directories are read-only; DEL claims success, and files still name the container: %s", names)
 	}
 	return true
 }
 
-// recorded returns the files that name a container, without the files of earlier plugins. Logs and databases do not
-// count: a journal or a free page keeps the ID of a deleted record.
-func (p *caseEnv) recorded(a *attachment) string {
-	files := slices.DeleteFunc(p.mentions(a), func(file string) bool {
+// filesRecording returns the files that mention the container ID, except those of earlier plugins. Logs and databases
+// do not count: a journal or a free page keeps the ID of a deleted record.
+func (p *caseEnv) filesRecording(a *attachment) string {
+	files := slices.DeleteFunc(p.filesMentioning(a), func(file string) bool {
 		if slices.Contains(a.mentioned, file) {
 			return true
 		}
 		if strings.Contains(file, a.id) {
 			return false
 		}
-		content, _ := os.ReadFile(strings.ReplaceAll(file, Placeholder, p.stateDir())) // mentions has read it
+
+		content, _ := os.ReadFile(strings.ReplaceAll(file, Placeholder, p.stateDir())) // filesMentioning could read it
 		return strings.HasSuffix(file, ".log") || bytes.Contains(content, []byte{0}) || !utf8.Valid(content)
 	})
 	return strings.Join(files, ", ")
@@ -95,7 +101,8 @@ func stateReadOnlyStatus(p *caseEnv) {
 	p.attached()
 	a := p.container()
 	p.prepare(a)
-	p.withMounts(readOnly, func() {
+
+	p.withMounts(mountReadOnly, func() {
 		if p.add(a).exit == 0 {
 			p.skip("ADD succeeds although its directories are read-only")
 		}
@@ -107,7 +114,8 @@ func stateReadOnlyStatus(p *caseEnv) {
 
 const filler = "cnitest-filler"
 
-func fill(dirs []string) error {
+// fillDisks writes a filler file to each directory until its file system is full.
+func fillDisks(dirs []string) error {
 	for _, dir := range dirs {
 		f, err := os.Create(filepath.Join(dir, filler))
 		if err != nil {
@@ -123,15 +131,17 @@ func fill(dirs []string) error {
 	return nil
 }
 
-// stateFull runs all calls on a small file system of the case.
+// stateFull runs all calls with the state directories on a small tmpfs, which it fills and frees again.
 func stateFull(p *caseEnv) {
-	p.withMounts(small, func() {
-		dirs := p.existing()
-		p.mayRefuse(p.add(p.container()), "a file system of 1 MB") // shared objects exist after it
+	p.withMounts(mountSmallTmpfs, func() {
+		dirs := p.existingDirs()
+		p.mayRefuse(p.add(p.container()), "a file system of 1 MB") // creates the shared objects
 		a := p.container()
 		p.prepare(a)
-		p.must(p.inNode(func() error { return fill(dirs) }))
+
+		p.must(p.inNode(func() error { return fillDisks(dirs) }))
 		p.addWhenFull(dirs, a)
+
 		for _, dir := range dirs {
 			p.must(p.inNode(func() error { return os.Remove(filepath.Join(dir, filler)) }))
 		}
@@ -141,44 +151,50 @@ func stateFull(p *caseEnv) {
 	})
 }
 
-// addWhenFull reports an ADD that succeeds or leaves remains, on the network before DEL and in files after it.
+// addWhenFull runs ADD and DEL on a full file system. It reports network objects left by the failed ADD, and files left
+// after DEL. The case is skipped if ADD succeeds.
 func (p *caseEnv) addWhenFull(dirs []string, a *attachment) {
-	before, unchanged := p.names(dirs), p.snapshot(a)
+	filesBefore := p.listFileNames(dirs)
+	stateBefore := p.snapshot(a)
+
 	got := p.add(a)
-	p.expectClear("the file system is full, and ADD", got)
+	p.expectWellFormed("the file system is full, and ADD", got)
 	if got.exit == 0 {
 		p.needSuccess(p.del(a))
 		p.skip("ADD succeeds although the file system is full")
 	}
-	diff := p.await(func() string { return linesWith(leftBehind(unchanged, p.snapshot(a)), "file", false) })
+
+	diff := p.await(func() string { return linesWith(leftBehind(stateBefore, p.snapshot(a)), "file", false) })
 	if diff != "" {
 		p.fault("the file system is full; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
 			got, excerpt(diff))
 	}
+
 	deleted := "DEL succeeded"
 	if got := p.del(a); !got.succeeded() {
 		deleted = "DEL failed, too"
 		p.fault("the file system is full, ADD failed, and DEL: %s", got)
 	}
-	if diff := before.Diff(p.names(dirs)); diff != "" {
+	if diff := filesBefore.Diff(p.listFileNames(dirs)); diff != "" {
 		p.fault("the file system is full; ADD failed, %s, and the state differs (+ left behind, - removed):\n%s",
 			deleted, excerpt(strings.ReplaceAll(diff, p.stateDir(), Placeholder)))
 	}
 }
 
-// names returns the names in the directories in the plugin's mount namespace.
-func (p *caseEnv) names(dirs []string) (names State) {
+// listFileNames lists the files below dirs as the plugin's mount namespace shows them.
+func (p *caseEnv) listFileNames(dirs []string) (names State) {
 	p.must(p.inNode(func() (err error) {
 		names, err = fileState(dirs)
 		return err
 	}))
+
 	for i := range names {
 		names[i] = strings.Join(strings.Fields(names[i])[:2], " ")
 	}
 	return names
 }
 
-// stateTorn damages each file that an ADD leaves, in each way, on a fresh node each.
+// stateTorn corrupts each file that ADD creates in several ways, using a fresh node forevery combination.
 func stateTorn(p *caseEnv) {
 	ways := []struct {
 		what string
@@ -188,6 +204,7 @@ func stateTorn(p *caseEnv) {
 		{"cut off", func(content []byte) []byte { return content[:len(content)/2] }},
 		{"garbage", func(content []byte) []byte { return []byte(strings.Repeat("\x00{\xff", 1+len(content)/3)) }},
 	}
+
 	torn := 0
 	for _, way := range ways {
 		for number, more := 0, true; more; number++ {
@@ -199,6 +216,7 @@ func stateTorn(p *caseEnv) {
 			}
 		}
 	}
+
 	if torn == 0 {
 		p.skip("ADD leaves no file of its own in %s", strings.Join(p.dirs(), ", "))
 	}
@@ -207,28 +225,32 @@ func stateTorn(p *caseEnv) {
 // corruptFile damages one file of an attachment and makes every call. It returns false if the attachment has fewer
 // files.
 func (p *caseEnv) corruptFile(number int, what string, tear func([]byte) []byte) bool {
-	const most = 8
+	const maxFiles = 8
 	kept, a := p.attached(), p.container()
 	p.prepare(a)
-	before := p.own()
+	before := p.stateFiles()
 	p.needAdd(a)
-	files := slices.DeleteFunc(p.own(), func(path string) bool { return slices.Contains(before, path) })
-	if number >= min(len(files), most) {
+	files := slices.DeleteFunc(p.stateFiles(), func(path string) bool { return slices.Contains(before, path) })
+	if number >= min(len(files), maxFiles) {
 		return false
 	}
+
 	intact := func() []string { // the state of the other attachment
-		has := p.mentions(kept)
+		has := p.filesMentioning(kept)
 		if p.version >= "0.4.0" && p.check(kept).succeeded() {
 			has = append(has, "a CHECK that succeeds")
 		}
 		return has
 	}
-	was, alone := intact(), !share(kept, a)
+	was := intact()
+	distinctIPs := !shareAddress(kept, a)
+
 	content, err := os.ReadFile(files[number])
 	p.must(err)
 	p.must(os.WriteFile(files[number], tear(content), 0o600))
 	torn := strings.ReplaceAll(files[number], p.stateDir(), Placeholder) + " is " + what
-	if another := p.callsWith(torn, a, kept); alone && share(kept, another) {
+
+	if another := p.callsWith(torn, a, kept); distinctIPs && shareAddress(kept, another) {
 		p.fault("%s, and ADD gives another container an address of an attachment with intact files: %s", torn, another.parsed)
 	}
 	has := intact()
@@ -239,7 +261,8 @@ func (p *caseEnv) corruptFile(number int, what string, tear func([]byte) []byte)
 	return true
 }
 
-// callsWith makes each call with a damaged file, reports crashes, and returns another attachment.
+// callsWith runs CHECK, DEL, GC and ADD while a file is corrupt, and reports crashes. It returns the attachment that it
+// tried to add.
 func (p *caseEnv) callsWith(torn string, a, kept *attachment) (another *attachment) {
 	another = p.container()
 	calls := []*request{p.request(cni.CommandDel, a), p.request(cni.CommandAdd, another)}
@@ -249,9 +272,10 @@ func (p *caseEnv) callsWith(torn string, a, kept *attachment) (another *attachme
 	if p.version >= "0.4.0" {
 		calls = slices.Insert(calls, 0, p.request(cni.CommandCheck, a))
 	}
+
 	for _, r := range calls {
 		got := p.do(r)
-		p.expectClear(torn+", and "+got.command, got)
+		p.expectWellFormed(torn+", and "+got.command, got)
 		if got.command == string(cni.CommandAdd) {
 			p.storeResult(another, got)
 		}
@@ -259,8 +283,8 @@ func (p *caseEnv) callsWith(torn string, a, kept *attachment) (another *attachme
 	return another
 }
 
-// own returns the regular files in the plugin's directories.
-func (p *caseEnv) own() (paths []string) {
+// stateFiles returns the regular files in the plugin's directories.
+func (p *caseEnv) stateFiles() (paths []string) {
 	state, err := fileState(p.dirs())
 	p.must(err)
 	for _, line := range state {
@@ -271,8 +295,8 @@ func (p *caseEnv) own() (paths []string) {
 	return paths
 }
 
-// share reports whether both attachments have an address.
-func share(a, b *attachment) bool {
+// shareAddress reports whether two attachments have an IP in common.
+func shareAddress(a, b *attachment) bool {
 	return a.parsed != nil && b.parsed != nil &&
 		slices.ContainsFunc(a.addresses(), func(addr netip.Addr) bool { return slices.Contains(b.addresses(), addr) })
 }

@@ -15,8 +15,8 @@ func gcSucceeds(p *caseEnv) {
 }
 
 func gcSilent(p *caseEnv) {
-	p.attached() // is stale
-	p.silent(p.gc(p.attached()))
+	p.attached() // a stale attachment for GC to remove
+	p.expectSilent(p.gc(p.attached()))
 }
 
 func gcKeepsValid(p *caseEnv) {
@@ -24,17 +24,20 @@ func gcKeepsValid(p *caseEnv) {
 	alone := p.snapshot(a)
 	b := p.attached()
 	before := p.snapshot(a, b)
+
 	p.needSuccess(p.gc(a, b))
-	p.mustNotDiffer(p.settled(before, a, b), "GC with all attachments in the list changes (- removes)")
+	p.mustNotDiffer(p.settledDiff(before, a, b), "GC with all attachments in the list changes (- removes)")
+
 	p.needSuccess(p.gc(b)) // a is stale, b must not be affected
 	gone := p.await(func() string {
-		// the objects that came with b
-		return common(p.gone(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- "))
+		// Of the removed objects, count only those that b's ADD created.
+		return commonLines(p.removedSince(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- "))
 	})
 	p.mustNotDiffer(gone, "GC with one of two attachments in the list takes from the listed one")
 	if got := p.check(b); b.version >= "0.4.0" && !got.succeeded() && p.check(p.attached()).succeeded() {
 		p.broken("after GC with one of two attachments in the list, CHECK of the listed one: %s", got)
 	}
+
 	if p.inventory(a.ns).links[a.ifname] == nil {
 		p.note("GC deletes the interface of a container that is not in the list, and whose namespace exists. " +
 			"The specification permits it; a runtime that leaves a running container out of the list disconnects it.")
@@ -45,6 +48,7 @@ func gcKeepsValid(p *caseEnv) {
 func gcOtherNetwork(p *caseEnv) {
 	a := p.attached()
 	before := p.snapshot(a)
+
 	r := p.gcRequest()
 	r.config["name"] = "another-" + p.net.name
 	p.needSuccess(p.do(r))
@@ -56,11 +60,12 @@ func gcOtherNetwork(p *caseEnv) {
 func gcTagKey(p *caseEnv) {
 	a := p.attached()
 	before := p.snapshot(a)
+
 	for _, key := range []string{"cni.dev/valid-attachments", "cni.dev/attachments"} {
 		r := p.request(cni.CommandGC, nil)
 		r.config[key] = p.gcRequest(a).config[key]
 		p.mustSucceed(p.do(r), "GC with %q alone", key)
-		p.mustNotDiffer(p.settled(before, a), "GC with %q alone, which lists the only attachment, removes", key)
+		p.mustNotDiffer(p.settledDiff(before, a), "GC with %q alone, which lists the only attachment, removes", key)
 	}
 }
 
@@ -70,27 +75,31 @@ func gcRemovesStale(p *caseEnv) {
 	p.needAdd(a)
 	p.removeNetns(a)
 	p.needOutside(before, a, bystander)
+
 	p.needSuccess(p.gc(bystander))
 	p.nothingLeft("after ADD, the end of the namespace, and GC", before, a, bystander)
 }
 
-// collected frees the only address of a range by a GC with a list, and returns the next ADD.
-func (p *caseEnv) collected(valid ...*attachment) reply {
+// addAfterGC exhausts the pool, removes one container's namespace, runs GC with the valid attachments, and returns the
+// reply to the next ADD.
+func (p *caseEnv) addAfterGC(valid ...*attachment) reply {
 	p.removeNetns(p.exhaust())
 	p.needSuccess(p.gc(valid...))
 	return p.add(p.container())
 }
 
 func gcFreesAddresses(p *caseEnv) {
-	p.mustSucceed(p.collected(p.container()), // the list contains another container
+	p.mustSucceed(p.addAfterGC(p.container()), // the list contains another container
 		"an attachment had %s; its namespace is gone, GC does not list it and succeeds; the next ADD",
 		p.exhaustedAddress())
 }
 
 func gcEmptyList(p *caseEnv) {
-	if p.collected().succeeded() {
+	if p.addAfterGC().succeeded() {
 		return
 	}
+
+	// Blame the empty list only if GC frees the address when the list is not empty.
 	p.needSuccess(p.gc(p.container()))
 	if got := p.add(p.container()); !got.succeeded() {
 		p.blocked("needs a GC that frees addresses", "gc/frees-addresses")

@@ -20,7 +20,7 @@ func TestEveryRuleForPluginsHasACaseOrAReason(t *testing.T) {
 		require.NotEmpty(t, u.Reason, "rule %d has no case and no reason: %s", u.Rule.Number, u.Rule.Text)
 		uncovered[u.Rule.Number] = true
 	}
-	for i, f := range table(rulesTable, 7) {
+	for i, f := range parseTable(rulesTable, 7) {
 		require.Equal(t, uncovered[i+1], f[6] != "", "rule %d needs either a case or a reason for its absence", i+1)
 	}
 }

@@ -11,16 +11,17 @@ import (
 // firstRange has five addresses besides the gateway's.
 const firstRange = "10.89.1.0/29"
 
-// smallPool configures a pool that a case can use up quickly. For the keys of host-local, it has these subnets.
+// smallPool configures a pool that a case can exhaust quickly. subnets applies only if the configuration uses
+// host-local's keys.
 func (p *caseEnv) smallPool(subnets ...string) *pool {
 	if !p.hostLocal() {
 		return p.distinctPool()
 	}
-	p.ranges(subnets...)
+	p.setRanges(subnets...)
 	return &pool{finite: true, prefixes: []netip.Prefix{netip.MustParsePrefix(subnets[0])}}
 }
 
-// ipamDistinct uses the pool up, because a plugin may start over at its end.
+// ipamDistinct exhausts the pool, because an allocator may wrap around at its end.
 func ipamDistinct(p *caseEnv) {
 	var pool *pool
 	if p.hostLocal() {
@@ -28,22 +29,24 @@ func ipamDistinct(p *caseEnv) {
 	} else {
 		pool = p.usePool()
 	}
+
 	all := []*attachment{p.attached(), p.attached()}
-	more, _ := p.fill(pool.rounds(), all...)
+	more, _ := p.fillPool(pool.rounds(), all...)
 	all = append(all, more...)
-	p.distinct(all)
-	if addrs := outside(pool.prefixes, all); len(pool.prefixes) > 0 && len(addrs) > 0 {
+
+	p.expectDistinct(all)
+	if addrs := addrsOutside(pool.prefixes, all); len(pool.prefixes) > 0 && len(addrs) > 0 {
 		p.fault("%s is not in %v", addrs[0], pool.prefixes)
 	}
 }
 
-// addressRequests returns the ways to ask for an address; the first is not to ask.
+// addressRequests returns the ways to request a specific IP. The first leaves the request unchanged.
 func addressRequests() []func(*request, netip.Prefix) {
 	return []func(*request, netip.Prefix){
 		func(*request, netip.Prefix) {},
 		func(r *request, address netip.Prefix) {
-			r.env["CNI_ARGS"] = strings.TrimSuffix("IgnoreUnknown=1;IP="+address.Addr().String()+";"+
-				strings.TrimPrefix(strings.TrimPrefix(r.env["CNI_ARGS"], "IgnoreUnknown=1"), ";"), ";")
+			otherArgs := strings.TrimPrefix(strings.TrimPrefix(r.env["CNI_ARGS"], "IgnoreUnknown=1"), ";")
+			r.env["CNI_ARGS"] = strings.TrimSuffix("IgnoreUnknown=1;IP="+address.Addr().String()+";"+otherArgs, ";")
 		},
 		func(r *request, address netip.Prefix) {
 			r.config["runtimeConfig"] = map[string]any{"ips": []any{address.String()}}
@@ -61,8 +64,9 @@ func ipamSecondAdd(p *caseEnv) {
 	if len(a.parsed.IPs) == 0 {
 		p.blocked("needs a result with an address", "results/abbreviated")
 	}
+
 	has := a.parsed.IPs[0].Address
-	p.keeps(pool, a, func() string {
+	p.expectKeepsAddresses(pool, a, func() string {
 		for _, ask := range addressRequests() {
 			r := p.request(cni.CommandAdd, a)
 			ask(r, netip.PrefixFrom(has.Addr().Next(), has.Bits()))
@@ -77,18 +81,21 @@ func ipamFailureLeavesNothing(p *caseEnv) {
 		poolFailureLeavesNothing(p)
 		return
 	}
-	p.ranges(smallSubnet)
+
+	p.setRanges(smallSubnet)
 	p.attached()
-	p.ranges(firstRange, smallSubnet)
+
+	p.setRanges(firstRange, smallSubnet)
 	a := p.container()
 	got := p.add(a)
 	if got.exit == 0 {
 		p.skip("needs an ADD that fails because one of two ranges is full: %s", got)
 	}
-	if left := p.recorded(a); left != "" {
+	if left := p.filesRecording(a); left != "" {
 		p.broken("all addresses of %s are taken, and ADD fails; files still name the container: %s", smallSubnet, left)
 	}
-	p.ranges(firstRange)
+
+	p.setRanges(firstRange)
 	for given := range 5 { // .2 to .6
 		p.mustSucceed(p.add(p.container()),
 			"all addresses of %s are taken, and ADD fails; then %s, which has 5 addresses, gives %d",
@@ -108,7 +115,8 @@ func ipamDelOwn(p *caseEnv) {
 	a := p.attached()
 	second := p.secondInterface(a)
 	p.mayRefuse(p.add(second), "a second interface in the same container") // add/second-interface reports it
-	p.keeps(pool, a, func() string {
+
+	p.expectKeepsAddresses(pool, a, func() string {
 		p.needSuccess(p.del(second))
 		return "DEL of " + second.String()
 	})
@@ -121,7 +129,7 @@ func ipamHandsOff(p *caseEnv) {
 	p.mustNotDiffer(linesWith(before.Diff(p.snapshot(a)), "file", false), "ADD changes")
 }
 
-// rounds returns the number of ADDs in which an address that is free by mistake should be assigned.
+// rounds returns how many ADDs it should take until a wrongly freed address is assigned again.
 func (p *pool) rounds() int {
 	if p.finite || p.repeats {
 		return largestPool
@@ -129,16 +137,17 @@ func (p *pool) rounds() int {
 	return concurrentPods
 }
 
-// keeps reports an attachment that loses its addresses by a step. An allocator may assign a free address last, so in
-// a pool that cannot be used up, CHECK has to notice the loss.
-func (p *caseEnv) keeps(pool *pool, a *attachment, step func() string) {
+// expectKeepsAddresses reports an attachment whose addresses are freed by step, which returns its own description. An
+// allocator may reuse a freed address last, so if the pool cannot be exhausted, CHECK has to notice the loss.
+func (p *caseEnv) expectKeepsAddresses(pool *pool, a *attachment, step func() string) {
 	checks := !pool.finite && p.version >= "0.4.0" && p.check(a).succeeded()
 	what := step()
 	if checks {
 		p.mustSucceed(p.check(a), "after %s, CHECK of %s", what, a)
 	}
-	others, _ := p.fill(pool.rounds(), a)
-	if i := slices.IndexFunc(others, func(other *attachment) bool { return share(a, other) }); i >= 0 {
+
+	others, _ := p.fillPool(pool.rounds(), a)
+	if i := slices.IndexFunc(others, func(other *attachment) bool { return shareAddress(a, other) }); i >= 0 {
 		p.skipIfReported(abort{reason: "needs an address of its own for each container"}, "ipam/distinct")
 		p.broken("after %s, another container gets %v while %s has %v", what, others[i].addresses(), a, a.addresses())
 	}
@@ -152,21 +161,23 @@ func poolFailureLeavesNothing(p *caseEnv) {
 	remaining := func(q *caseEnv, failures int) int {
 		q.exhaust()
 		for range failures {
-			a := q.filler()
+			a := q.newFiller()
 			if got := q.needAnswer(q.add(a)); got.succeeded() {
 				q.skip("needs an ADD that fails because the pool is exhausted: %s", got)
 			}
-			if left := q.recorded(a); left != "" {
+			if left := q.filesRecording(a); left != "" {
 				q.broken("all addresses are taken, and ADD fails; files still name the container: %s", left)
 			}
 		}
+
 		q.config = q.known.pool.wide
 		if q.config == nil {
 			q.config = q.known.pool.config
 		}
-		more, _ := q.fill(largestPool)
+		more, _ := q.fillPool(largestPool)
 		return len(more)
 	}
+
 	usual := 0
 	if p.distinctPool().wide != nil {
 		p.onNewNode("usual", func(q *caseEnv) { usual = remaining(q, 0) })

@@ -15,6 +15,7 @@ func protocolResult(p *caseEnv) {
 	if p.values.ifname == firstIfName { // nothing can be examined without the earlier plugins, so this is not a skip
 		p.must(catchAbort(func() { p.prepare(a) }))
 	}
+
 	got := p.recordAnswer(p.add(a))
 	switch {
 	case !got.succeeded():
@@ -37,6 +38,7 @@ func (p *caseEnv) withoutUplink() {
 		}
 		return c.SetName(link, "uplink0")
 	}))
+
 	if p.add(p.container()).succeeded() {
 		p.note("ADD fails because the node has an interface %[1]s, too: make the container's in the container, "+
 			"or under another name first. "+
@@ -53,19 +55,20 @@ type invalidCall struct {
 }
 
 func (p *caseEnv) invalidCalls() []invalidCall {
-	garbage, plain := p.newAddRequest(), p.emptyFile("no-namespace")
+	garbage := p.newAddRequest()
+	plain := p.emptyFile("no-namespace")
 	garbage.stdin = []byte(`{"cniVersion": "`)
+
 	return []invalidCall{
-		{"CNI_COMMAND=BOGUS", false, p.do(p.newAddRequest("CNI_COMMAND=BOGUS"))},
-		{"ADD with half a JSON object on standard input", true, p.do(garbage)},
-		{"ADD without CNI_CONTAINERID", false, p.do(p.newAddRequest("CNI_CONTAINERID"))},
-		{"ADD with a plain file as CNI_NETNS", false, p.do(p.newAddRequest("CNI_NETNS=" + plain))},
+		{what: "CNI_COMMAND=BOGUS", got: p.do(p.newAddRequest("CNI_COMMAND=BOGUS"))},
+		{what: "ADD with half a JSON object on standard input", unread: true, got: p.do(garbage)},
+		{what: "ADD without CNI_CONTAINERID", got: p.do(p.newAddRequest("CNI_CONTAINERID"))},
+		{what: "ADD with a plain file as CNI_NETNS", got: p.do(p.newAddRequest("CNI_NETNS=" + plain))},
 	}
 }
 
-// errors returns the answers to mistakes that have an error object. If there are none, the
-// case is skipped.
-func (p *caseEnv) errors() []invalidCall {
+// refusedCalls returns the invalid calls that failed with an error object. If there are none, it ends the case.
+func (p *caseEnv) refusedCalls() []invalidCall {
 	reported := slices.DeleteFunc(p.invalidCalls(), func(m invalidCall) bool {
 		_, _, ok := m.got.failure()
 		return !ok || m.got.exit == 0
@@ -77,13 +80,15 @@ func (p *caseEnv) errors() []invalidCall {
 }
 
 func protocolExit(p *caseEnv) {
+	const noContainerID, plainFileNetNS = 2, 3 // indexes into invalidCalls
+	mayIgnoreNetNS := p.target.Profile == ProfileIPAM || p.target.Profile == ProfileChained
+
 	for i, m := range p.invalidCalls() {
 		_, _, reported := m.got.failure()
 		switch {
 		case m.got.exit != 0,
-			i == 2 && !reported, // missing-variables tests whether it is refused
-			// some plugins do not use the namespace
-			i == 3 && (p.target.Profile == ProfileIPAM || p.target.Profile == ProfileChained):
+			i == noContainerID && !reported, // protocol/missing-variables tests whether it is refused
+			i == plainFileNetNS && mayIgnoreNetNS:
 		default:
 			p.fault("%s: %s", m.what, m.got)
 		}
@@ -95,6 +100,7 @@ func protocolError(p *caseEnv) {
 	if len(failed) == 0 {
 		p.blocked("needs a call that fails", "protocol/exit-status")
 	}
+
 	for _, m := range failed {
 		if _, msg, ok := m.got.failure(); !ok || msg == "" {
 			p.fault("%s: %s", m.what, m.got)
@@ -103,7 +109,7 @@ func protocolError(p *caseEnv) {
 }
 
 func protocolErrorVersion(p *caseEnv) {
-	for _, m := range p.errors() {
+	for _, m := range p.refusedCalls() {
 		if v := m.got.document().text("cniVersion"); v != p.version && !m.unread {
 			p.faultOrSkel(v == "", "%s: the error's cniVersion is %q instead of %q: %s", m.what, v, p.version, m.got)
 		}
@@ -111,9 +117,10 @@ func protocolErrorVersion(p *caseEnv) {
 }
 
 func protocolErrorCode(p *caseEnv) {
-	for _, m := range p.errors() {
+	for _, m := range p.refusedCalls() {
 		code, _, _ := m.got.failure()
-		if defined := code >= 1 && code <= 7 || code == 11 || code == 50 || code == 51 || code >= 100; !defined {
+		wellKnown := (code >= 1 && code <= 7) || code == 11 || code == 50 || code == 51
+		if !wellKnown && code < 100 { // codes from 100 up are the plugin's own
 			p.fault("%s: code %d: %s", m.what, code, m.got)
 		}
 	}
@@ -124,32 +131,33 @@ func protocolUndecodable(p *caseEnv) {
 		r := p.newAddRequest()
 		r.stdin = []byte(input)
 		got := p.do(r)
-		if code, _, ok := got.failure(); got.exit == 0 || !ok || code != 6 {
+		if code, _, ok := got.failure(); got.exit == 0 || !ok || code != 6 { // failed to decode
 			p.fault("ADD with %q on standard input: %s", input, got)
 		}
 	}
 }
 
 func protocolUnknownCommand(p *caseEnv) {
-	p.refusal("CNI_COMMAND=BOGUS", "CNI_COMMAND", p.do(p.newAddRequest("CNI_COMMAND=BOGUS")))
+	p.expectRefusal("CNI_COMMAND=BOGUS", "CNI_COMMAND", p.do(p.newAddRequest("CNI_COMMAND=BOGUS")))
 }
 
-// protocolNoCommand accepts a description if no variable is set: people and Nomad call a plugin like that.
+// protocolNoCommand lets the plugin describe itself if no variable is set: people and Nomad call plugins like that.
 func protocolNoCommand(p *caseEnv) {
 	if got := p.do(p.request("", nil).with("CNI_COMMAND", "CNI_PATH")); !got.succeeded() {
-		p.refusal("without any variable", "CNI_COMMAND", got)
+		p.expectRefusal("without any variable", "CNI_COMMAND", got)
 	}
+
 	const what = "with the other variables of ADD, and without CNI_COMMAND"
 	got := p.do(p.newAddRequest("CNI_COMMAND"))
 	if got.succeeded() {
 		p.faultOrSkel(true, "%s: is not refused: %s", what, got)
 		return
 	}
-	p.refusal(what, "CNI_COMMAND", got)
+	p.expectRefusal(what, "CNI_COMMAND", got)
 }
 
-// refusal reports an answer without code 4 or without the name of the variable.
-func (p *caseEnv) refusal(what, variable string, got reply) {
+// expectRefusal reports a reply unless it is an error with code 4 (invalid environment) that names the variable.
+func (p *caseEnv) expectRefusal(what, variable string, got reply) {
 	code, _, ok := got.failure()
 	switch {
 	case got.exit == 0:
@@ -163,7 +171,7 @@ func (p *caseEnv) refusal(what, variable string, got reply) {
 
 func protocolMissing(p *caseEnv) {
 	for _, variable := range []string{"CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"} {
-		p.refusal("ADD without "+variable, variable, p.do(p.newAddRequest(variable)))
+		p.expectRefusal("ADD without "+variable, variable, p.do(p.newAddRequest(variable)))
 	}
 }
 
@@ -225,12 +233,14 @@ func versionAnswers(p *caseEnv) {
 	got := p.do(p.versionRequest(p.version))
 	d := got.document()
 	p.mustSucceed(got, "VERSION")
+
 	switch {
 	case d == nil:
 		p.broken("VERSION did not print a single JSON object: %s", got)
 	case d.text("cniVersion") == "":
 		p.fault("the answer has no cniVersion: %s", got)
 	}
+
 	if len(d.list("supportedVersions")) == 0 {
 		p.fault("the answer has no supportedVersions: %s", got)
 	}
@@ -255,6 +265,7 @@ func versionEchoes(p *caseEnv) {
 
 func versionEnvironment(p *caseEnv) {
 	p.needSuccess(p.do(p.versionRequest(p.version)))
+
 	r := p.versionRequest(p.version)
 	r.env = map[string]string{"CNI_COMMAND": "VERSION"}
 	if got := p.do(r); !got.succeeded() || len(got.versions()) == 0 {
@@ -271,7 +282,7 @@ func versionUnsupported(p *caseEnv) {
 		switch {
 		case got.succeeded():
 			p.fault("ADD with cniVersion %q: %s", v, got)
-		case !ok || code != 1:
+		case !ok || code != 1: // incompatible version
 			p.fault("ADD with cniVersion %q fails without code 1: %s", v, got)
 		}
 	}
@@ -282,6 +293,7 @@ func versionsKnown(p *caseEnv) {
 	if len(listed) == 0 {
 		p.blocked("VERSION lists no versions", "version/answer")
 	}
+
 	for i, v := range listed {
 		if known := cni.SupportedVersions(); !slices.Contains(known, v) {
 			p.fault("supportedVersions has %q; the specification's are %s", v, strings.Join(known, ", "))

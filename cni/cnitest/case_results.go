@@ -16,6 +16,7 @@ func resultsVersion(v string) func(*caseEnv) {
 		if v < "0.3.0" && p.target.Profile == ProfileChained {
 			p.skip("chaining is there since version 0.3.0")
 		}
+
 		a := p.container()
 		a.version = v
 		got := p.add(a)
@@ -27,6 +28,7 @@ func resultsVersion(v string) func(*caseEnv) {
 			}
 			p.broken("ADD in version %s: %s", v, got)
 		}
+
 		if got.document() == nil {
 			p.blocked("standard output is not a single JSON object: "+got.String(), "protocol/result")
 		}
@@ -36,11 +38,13 @@ func resultsVersion(v string) func(*caseEnv) {
 		if len(p.faults) > 0 {
 			p.broken("the result: %s", shortened(string(got.stdout)))
 		}
+
 		if v >= "0.4.0" {
 			if got := p.needAnswer(p.check(a)); !got.succeeded() && p.check(p.attached()).succeeded() {
 				p.fault("CHECK in version %s: %s", v, got)
 			}
 		}
+
 		if got := p.recordAnswer(p.del(a)); !got.succeeded() {
 			p.fault("DEL in version %s: %s", v, got)
 		}
@@ -53,6 +57,7 @@ func resultsNewerKeys(p *caseEnv) {
 		if !slices.Contains(p.versions, v) {
 			continue
 		}
+
 		a := p.container()
 		a.version = v
 		if got := p.add(a); got.succeeded() {
@@ -62,12 +67,14 @@ func resultsNewerKeys(p *caseEnv) {
 			}
 		}
 	}
+
 	if !looked {
 		p.skip("needs an ADD in a version from 0.3.1 to 1.0.0")
 	}
 }
 
-func (a *attachment) lists(name string, inContainer bool) (cni.Interface, bool) {
+// findInterface looks up an interface in the result by name, either in the container or on the host.
+func (a *attachment) findInterface(name string, inContainer bool) (cni.Interface, bool) {
 	for _, iface := range a.parsed.Interfaces {
 		if iface.Name == name && (iface.Sandbox != "") == inContainer {
 			return iface, true
@@ -82,16 +89,20 @@ func resultsInterfaces(p *caseEnv) {
 	p.prepare(a)
 	host, inside := p.inventory(p.node), p.inventory(a.ns)
 	p.needAdd(a)
-	if len(a.parsed.Interfaces) == 0 && len(p.inventory(a.ns).beyond(inside)) == 0 {
+	if len(a.parsed.Interfaces) == 0 && len(p.inventory(a.ns).linksNotIn(inside)) == 0 {
 		p.blocked("needs an ADD that makes an interface", "add/creates-interface")
 	}
+
 	for _, place := range []struct {
 		what          string
-		in            bool
+		inContainer   bool
 		before, after inventory
-	}{{"on the host", false, host, p.inventory(p.node)}, {"in the container", true, inside, p.inventory(a.ns)}} {
-		for _, name := range place.after.beyond(place.before) {
-			iface, ok := a.lists(name, place.in)
+	}{
+		{what: "on the host", before: host, after: p.inventory(p.node)},
+		{what: "in the container", inContainer: true, before: inside, after: p.inventory(a.ns)},
+	} {
+		for _, name := range place.after.linksNotIn(place.before) {
+			iface, ok := a.findInterface(name, place.inContainer)
 			attrs := place.after.links[name]
 			switch {
 			case !ok:
@@ -105,8 +116,9 @@ func resultsInterfaces(p *caseEnv) {
 				p.fault("the result lists %s %s with MTU %d, but it has %d", name, place.what, iface.MTU, attrs.MTU)
 			}
 		}
+
 		for _, iface := range a.parsed.Interfaces {
-			if (iface.Sandbox != "") == place.in && place.after.links[iface.Name] == nil && !a.inGuest(iface) {
+			if (iface.Sandbox != "") == place.inContainer && place.after.links[iface.Name] == nil && !a.inGuest(iface) {
 				p.fault("the result lists %s, which is not %s", iface.Name, place.what)
 			}
 		}
@@ -116,6 +128,7 @@ func resultsInterfaces(p *caseEnv) {
 func resultsSandbox(p *caseEnv) {
 	a := p.attached()
 	host, inside := p.inventory(p.node), p.inventory(a.ns)
+
 	for _, iface := range a.parsed.Interfaces {
 		switch {
 		case a.inGuest(iface):
@@ -127,7 +140,8 @@ func resultsSandbox(p *caseEnv) {
 			p.fault("%s is in the container, and its sandbox is empty", iface.Name)
 		}
 	}
-	if _, ok := a.lists(a.ifname, true); !ok {
+
+	if _, ok := a.findInterface(a.ifname, true); !ok {
 		p.fault("the result does not list %s with a sandbox: %s", a.ifname, a.parsed)
 	}
 }
@@ -135,6 +149,7 @@ func resultsSandbox(p *caseEnv) {
 func resultsAddresses(p *caseEnv) {
 	a := p.attached()
 	inside := p.inventory(a.ns)
+
 	listed := map[string]bool{}
 	for _, ip := range a.parsed.IPs {
 		name := a.ifname
@@ -150,6 +165,7 @@ func resultsAddresses(p *caseEnv) {
 			p.fault("the result lists %s, which %s does not have; it has %v", ip.Address, name, inside.addrs[name])
 		}
 	}
+
 	for name, addrs := range inside.addrs {
 		for _, addr := range addrs {
 			if name != "lo" && !listed[name+" "+addr.String()] {
@@ -157,6 +173,7 @@ func resultsAddresses(p *caseEnv) {
 			}
 		}
 	}
+
 	if len(listed) == 0 && len(p.faults) == 0 {
 		p.skip("neither the result nor the container has an address")
 	}
@@ -164,10 +181,11 @@ func resultsAddresses(p *caseEnv) {
 
 func resultsRoutes(p *caseEnv) {
 	a := p.attached()
-	made := a.made().Routes
+	made := a.ownResult().Routes
 	if len(made) == 0 {
 		p.skip("the result has no route of this plugin")
 	}
+
 	inside := p.inventory(a.ns)
 	for _, route := range made {
 		if len(inside.routesLike(route)) == 0 {
@@ -197,6 +215,7 @@ func resultsDNS(p *caseEnv) {
 		"domain":      "example.org", "search": []any{"b.example", "a.example"}, "options": []any{"ndots:2", "edns0"},
 	}
 	p.config["dns"] = want
+
 	a := p.attached()
 	got := a.result.object("dns")
 	if len(got.list("nameservers")) == 0 || got.text("domain") != "example.org" {
@@ -214,6 +233,7 @@ func resultFaults(d document, version string) (faults []string) {
 	if v := d.text("cniVersion"); v != version {
 		fault("cniVersion is %q, and the request has %q", v, version)
 	}
+
 	foreign := []string{"ip4", "ip6", "ip"}
 	if version < "0.3.0" {
 		foreign = []string{"interfaces", "ips", "routes"}
@@ -229,10 +249,12 @@ func resultFaults(d document, version string) (faults []string) {
 	if len(faults) > 0 {
 		return faults
 	}
+
 	r, err := cni.ParseResult(d.encode(), version)
 	if err != nil {
 		return []string{err.Error()}
 	}
+
 	for i, iface := range r.Interfaces {
 		if iface.Name == "" {
 			fault("interfaces[%d].name is missing", i)
@@ -255,7 +277,9 @@ func resultFaults(d document, version string) (faults []string) {
 // ipVersionFault checks the key "version" of an address, which version 1.0.0 removed.
 func ipVersionFault(entry any, i int, ip cni.IP, version string) []string {
 	object, _ := entry.(map[string]any)
-	have, want := object["version"], map[bool]string{true: "4", false: "6"}[ip.Address.Addr().Is4()]
+	have := object["version"]
+	want := map[bool]string{true: "4", false: "6"}[ip.Address.Addr().Is4()]
+
 	switch {
 	case version >= "1.0.0" && have != nil:
 		return []string{fmt.Sprintf("ips[%d].version is not there in version %s", i, version)}

@@ -31,9 +31,11 @@ type Rule struct {
 // Rules returns all rules in order.
 func Rules() []Rule {
 	var rules []Rule
-	for _, f := range table(rulesTable, 7) {
+	for _, f := range parseTable(rulesTable, 7) {
 		number, _ := strconv.Atoi(f[0]) // a test compares them with the lines
-		rules = append(rules, Rule{number, strings.Split(f[1], ","), f[2], f[3], f[4], f[5]})
+		rules = append(rules, Rule{
+			Number: number, Actors: strings.Split(f[1], ","), Strength: f[2], Section: f[3], Source: f[4], Text: f[5],
+		})
 	}
 	return rules
 }
@@ -51,6 +53,7 @@ func SectionTitle(section string) string {
 		"4a": "4, plugin delegation", "4b": "4, delegated plugin execution", "4c": "4, delegating plugins",
 		"5a": "5, ADD success", "5b": "5, delegated plugins", "5c": "5, VERSION success", "5d": "5, error",
 	}
+
 	var out []string
 	for part := range strings.SplitSeq(section, "/") {
 		out = append(out, cmp.Or(titles[part], part))
@@ -58,14 +61,13 @@ func SectionTitle(section string) string {
 	return strings.Join(out, "; ")
 }
 
-// Uncovered is a rule for plugins without a case.
+// Uncovered is a plugin rule that no case tests.
 type Uncovered struct {
 	Rule   Rule
 	Reason string
 }
 
-// UncoveredRules returns the rules for plugins, of any kind, without a case, with the
-// reason.
+// UncoveredRules returns the rules for any kind of plugin that no case tests, each with the reason.
 func UncoveredRules() (out []Uncovered) {
 	covered := map[int]bool{}
 	for _, c := range allCases() {
@@ -73,10 +75,11 @@ func UncoveredRules() (out []Uncovered) {
 			covered[row] = true
 		}
 	}
+
 	for i, r := range Rules() {
 		forPlugins := slices.ContainsFunc(r.Actors, func(actor string) bool { return actor != "runtime" })
 		if forPlugins && !covered[r.Number] {
-			out = append(out, Uncovered{r, table(rulesTable, 7)[i][6]})
+			out = append(out, Uncovered{Rule: r, Reason: parseTable(rulesTable, 7)[i][6]})
 		}
 	}
 	return out

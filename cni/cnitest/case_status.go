@@ -13,7 +13,7 @@ func statusIsReady(p *caseEnv) {
 	p.mustSucceed(p.recordAnswer(p.status()), "ADD succeeds, and STATUS")
 }
 
-func statusSilent(p *caseEnv) { p.silent(p.status()) }
+func statusSilent(p *caseEnv) { p.expectSilent(p.status()) }
 
 func statusEnvironment(p *caseEnv) {
 	p.needSuccess(p.status())
@@ -40,9 +40,10 @@ func statusExhausted(p *caseEnv) {
 	p.note("STATUS fails while no address is left, as the specification recommends. " +
 		"Under Kubernetes the node is not ready then: no pod is restarted there, and after five minutes all are evicted. " +
 		"An option that has STATUS succeed, and a warning in the log, avoid that.")
+
 	p.needSuccess(p.del(a))
 	b := p.container()
-	p.needAdd(b) // or addresses rest for a while
+	p.needAdd(b) // fails if freed addresses are quarantined
 	p.needSuccess(p.del(b))
 	if got := p.status(); got.exit != 0 {
 		p.broken("%s is free again, so that ADD succeeds, and STATUS: %s", p.exhaustedAddress(), got)
@@ -62,7 +63,10 @@ func statusCode(p *caseEnv) {
 	if got.exit == 0 {
 		p.skip("needs a STATUS that fails, and none could be provoked")
 	}
-	if code, _, ok := got.failure(); !ok || code != 50 && code != 51 {
+
+	code, _, ok := got.failure()
+	unavailable := code == 50 || code == 51 // not available, limited connectivity
+	if !ok || !unavailable {
 		p.broken("STATUS: %s", got)
 	}
 }
@@ -72,6 +76,7 @@ func statusNotBinding(p *caseEnv) {
 	if got := p.status(); got.exit == 0 {
 		p.skip("needs a STATUS that fails; see status/exhausted")
 	}
+
 	p.mustSucceed(p.del(a), "DEL after a STATUS that failed")
 	p.mustSucceed(p.add(p.container()), "ADD when there is an address again, after a STATUS that failed")
 }

@@ -15,11 +15,11 @@ import (
 const (
 	// messageSize is the size of one message in bytes; it starts with its number.
 	messageSize = 64
-	// drain is the time for which [Flow.Run] waits for the last answers.
-	drain = 5 * time.Second
-	// connecting is the time limit for opening a stream: the kernel repeats a lost
-	// request after one second, and again after two more.
-	connecting = 30 * time.Second
+	// drainTimeout is how long [Flow.Run] waits for the last answers.
+	drainTimeout = 5 * time.Second
+	// connectTimeout is the time limit for opening a stream. The kernel retransmits a lost
+	// SYN after one second, and again after two more.
+	connectTimeout = 30 * time.Second
 )
 
 // Flow sends numbered messages from one namespace to an echo server in another at a
@@ -38,7 +38,7 @@ type Flow struct {
 	last    time.Time       // of the last answer
 }
 
-// FlowReport has the numbers of a flow's messages.
+// FlowReport counts a flow's messages.
 type FlowReport struct {
 	Sent   int
 	Back   int           // answered, each counted once
@@ -69,8 +69,10 @@ func (f *Flow) Run(ctx context.Context) FlowReport {
 		defer close(broken)
 		f.receive()
 	})
+
 	f.send(ctx, broken)
 	f.await(broken)
+
 	f.close()
 	workers.Wait()
 	return f.Report()
@@ -89,15 +91,18 @@ func (f *Flow) Close() { f.close() }
 func (f *Flow) send(ctx context.Context, broken <-chan struct{}) {
 	tick := time.NewTicker(f.interval)
 	defer tick.Stop()
+
 	for number := uint64(0); ; number++ {
 		f.mu.Lock()
 		f.report.Sent++
 		f.waiting[number] = true
 		f.mu.Unlock()
+
 		if err := f.write(number); err != nil {
 			f.fail(err)
 			return
 		}
+
 		select {
 		case <-ctx.Done():
 			return
@@ -109,13 +114,14 @@ func (f *Flow) send(ctx context.Context, broken <-chan struct{}) {
 }
 
 // write sends one message. A UDP message that the kernel refuses only counts as lost; a
-// stream that does not accept a message within the drain time is broken.
+// stream that does not accept a message within drainTimeout is broken.
 func (f *Flow) write(number uint64) error {
 	message := make([]byte, messageSize)
 	binary.BigEndian.PutUint64(message, number)
-	if err := f.conn.SetWriteDeadline(time.Now().Add(drain)); err != nil {
+	if err := f.conn.SetWriteDeadline(time.Now().Add(drainTimeout)); err != nil {
 		return err
 	}
+
 	_, err := f.conn.Write(message)
 	if f.datagram() {
 		return nil
@@ -144,11 +150,13 @@ func (f *Flow) receive() {
 func (f *Flow) count(number uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	now := time.Now()
 	if !f.last.IsZero() {
 		f.report.MaxGap = max(f.report.MaxGap, now.Sub(f.last))
 	}
 	f.last = now
+
 	if f.waiting[number] {
 		delete(f.waiting, number)
 		f.report.Back++
@@ -165,10 +173,11 @@ func (f *Flow) fail(err error) {
 
 // await waits until every message is answered or counts as lost.
 func (f *Flow) await(broken <-chan struct{}) {
-	limit := time.NewTimer(drain)
+	limit := time.NewTimer(drainTimeout)
 	defer limit.Stop()
 	tick := time.NewTicker(f.interval)
 	defer tick.Stop()
+
 	for f.Report().Lost() > 0 {
 		select {
 		case <-limit.C:
@@ -197,11 +206,13 @@ func OpenUDP(ctx context.Context, client, server *Namespace, at netip.Addr, inte
 	if err != nil {
 		return nil, fmt.Errorf("open UDP echo server in %s: %w", server.name, err)
 	}
+
 	conn, err := client.dial(ctx, "udp", listener.LocalAddr())
 	if err != nil {
 		_ = listener.Close()
 		return nil, err
 	}
+
 	closeBoth := func() { _, _ = conn.Close(), listener.Close() }
 	return newFlow(conn, interval, func() { echoDatagrams(listener) }, closeBoth), nil
 }
@@ -221,15 +232,17 @@ func OpenTCP(ctx context.Context, client, server *Namespace, at netip.Addr, inte
 		return nil, fmt.Errorf("open TCP echo server in %s: %w", server.name, err)
 	}
 	defer func() { _ = listener.Close() }()
+
 	conn, err := client.dial(ctx, "tcp", listener.Addr())
 	if err != nil {
 		return nil, err
 	}
-	accepted, err := listener.Accept() // the connection is established: it waits there
+	accepted, err := listener.Accept() // the connection is already in the accept queue
 	if err != nil {
 		_ = conn.Close()
 		return nil, fmt.Errorf("accept TCP stream in %s: %w", server.name, err)
 	}
+
 	closeBoth := func() { _, _ = conn.Close(), accepted.Close() }
 	return newFlow(conn, interval, func() { _, _ = io.Copy(accepted, accepted) }, closeBoth), nil
 }
@@ -239,7 +252,7 @@ func newFlow(conn net.Conn, interval time.Duration, serve, closeBoth func()) *Fl
 }
 
 func (n *Namespace) dial(ctx context.Context, network string, to net.Addr) (net.Conn, error) {
-	dialer := net.Dialer{Timeout: connecting, KeepAlive: -1}
+	dialer := net.Dialer{Timeout: connectTimeout, KeepAlive: -1}
 	var conn net.Conn
 	err := n.Do(func() (err error) {
 		conn, err = dialer.DialContext(ctx, network, to.String())

@@ -32,10 +32,14 @@ func Invoke(t testing.TB, plugin cni.Handler, inv cni.Invocation) (*cni.Result, 
 	if inv.NetNS != "" && inv.NetNS != NoNetNS {
 		t.Fatalf("cnitest.Invoke: NetNS=%q: the call has no namespace; leave it out, or use cnitest.NewLifecycle", inv.NetNS)
 	}
-	inv.Command, inv.NetNS = cmp.Or(inv.Command, cni.CommandAdd), NoNetNS
-	inv.ContainerID, inv.IfName = cmp.Or(inv.ContainerID, "c1"), cmp.Or(inv.IfName, "eth0")
+
+	inv.Command = cmp.Or(inv.Command, cni.CommandAdd)
+	inv.NetNS = NoNetNS
+	inv.ContainerID = cmp.Or(inv.ContainerID, "c1")
+	inv.IfName = cmp.Or(inv.IfName, "eth0")
 	if inv.Command == cni.CommandStatus || inv.Command == cni.CommandGC {
-		inv.ContainerID, inv.IfName, inv.NetNS = "", "", ""
+		inv.ContainerID, inv.IfName = "", ""
+		inv.NetNS = ""
 	}
 	inv.Log = cmp.Or(inv.Log, slog.New(slog.NewTextHandler(t.Output(), nil)))
 	inv.Config = withDefaultKeys(inv.Config, inv.Command)
@@ -50,6 +54,7 @@ func Invoke(t testing.TB, plugin cni.Handler, inv cni.Invocation) (*cni.Result, 
 	case inv.Command != cni.CommandAdd:
 		return nil, nil
 	}
+
 	config, _ := ordered.Parse(inv.Config) // the plugin has accepted it
 	result, err := cni.ParseResult(out, config.Text("cniVersion"))
 	if err != nil {
@@ -64,6 +69,7 @@ func withDefaultKeys(text []byte, command cni.Command) []byte {
 	if err != nil && len(bytes.TrimSpace(text)) > 0 {
 		return text
 	}
+
 	versions := cni.SupportedVersions()
 	defaults := ordered.Object{
 		{Key: "cniVersion", Value: ordered.Quote(versions[len(versions)-1])},
@@ -73,6 +79,7 @@ func withDefaultKeys(text []byte, command cni.Command) []byte {
 	if command == cni.CommandGC {
 		defaults = defaults.With("cni.dev/valid-attachments", []byte("[]"))
 	}
+
 	for _, m := range defaults {
 		if config.Get(m.Key) == nil {
 			config = config.With(m.Key, m.Value)
@@ -87,6 +94,7 @@ func awayFromHost(t testing.TB, call func() ([]byte, error)) (out []byte, err er
 	if !mayChangeNetwork() {
 		return call()
 	}
+
 	ns, failed := NewNamespace()
 	if failed == nil {
 		failed = ns.Do(func() error {

@@ -17,27 +17,36 @@ import (
 )
 
 const (
-	// defaultKillBudget is the time limit for the kills of one case. The moments are in random order, so that the
-	// tested moments are spread over all.
+	// defaultKillBudget limits the time that one case spends on kills. The moments are shuffled, so a run that is cut
+	// short still samples the whole call.
 	defaultKillBudget = 10 * time.Second
 	// timedKills is the number of kills if tracing is not possible.
 	timedKills = 24
-	// tracedTimeout is the factor for the time limit of a call under ptrace.
+	// tracedTimeout multiplies the timeout of a call that runs under ptrace.
 	tracedTimeout = 3
 )
 
-// onNewNode runs a part of a case on a node and with directories of its own.
+// onNewNode runs part of a case on a fresh node with fresh directories, and adds its findings to p.
 func (p *caseEnv) onNewNode(name string, part func(q *caseEnv)) {
 	q, err := p.suite.newEnv(p.ctx, filepath.Base(p.caseDir)+"-"+name)
 	p.must(err)
 	defer q.close()
-	defer func() { p.faults, p.advice = append(p.faults, q.faults...), cmp.Or(p.advice, q.advice) }()
-	q.id, q.path, q.config, q.random, q.values = p.id, p.path, p.config, p.random, p.values
+	defer func() {
+		p.faults = append(p.faults, q.faults...)
+		p.advice = cmp.Or(p.advice, q.advice)
+	}()
+
+	q.id = p.id
+	q.path = p.path
+	q.config = p.config
+	q.random = p.random
+	q.values = p.values
+
 	part(q)
 }
 
-// killPlan has the moments of a call, and the remains of an attachment after an undisturbed life, which a
-// killed call may leave, too.
+// killPlan lists the moments at which to kill a call, and the objects that remain after a normal ADD and DEL. A killed
+// call may leave those behind, too.
 type killPlan struct {
 	moments []moment
 	remains map[string]bool // by objectKey
@@ -49,7 +58,7 @@ type finding struct {
 	when, what string
 }
 
-// killEach kills ADD or DEL at each moment, on a fresh node each, and reports the remains.
+// killEach returns a case that kills ADD or DEL at every moment, each time on a fresh node, and reports leftovers.
 func killEach(command cni.Command) func(*caseEnv) {
 	return func(p *caseEnv) {
 		plan := p.dryRun(command)
@@ -58,8 +67,10 @@ func killEach(command cni.Command) func(*caseEnv) {
 		if p.o.Kills > 0 {
 			chosen = chosen[:min(p.o.Kills, len(chosen))]
 		}
+
 		var wrong []finding
-		deadline, tried := time.Now().Add(p.killBudget), 0
+		deadline := time.Now().Add(p.killBudget)
+		tried := 0
 		for ; tried < len(chosen) && time.Now().Before(deadline) && p.ctx.Err() == nil; tried++ {
 			p.onNewNode(fmt.Sprint(tried), func(q *caseEnv) {
 				if f := q.killAt(command, plan, chosen[tried]); f.what != "" {
@@ -67,18 +78,20 @@ func killEach(command cni.Command) func(*caseEnv) {
 				}
 			})
 		}
+
 		if tried < len(chosen) {
 			p.note("%s was killed at %d of %d moments, chosen by the seed: the time for it was over",
 				command, tried, len(plan.moments))
 		}
-		p.report(wrong, tried)
+		p.reportKills(wrong, tried)
 	}
 }
 
-// dryRun makes the call without killing it.
+// dryRun traces the call without killing it, and plans the kills.
 func (p *caseEnv) dryRun(command cni.Command) (plan killPlan) {
-	// ptrace does not stop a plugin that prints for ever
+	// Try without ptrace first: the tracer would not stop a plugin that prints forever.
 	p.onNewNode("usual", func(q *caseEnv) { q.needSuccess(q.del(q.attached())) })
+
 	p.onNewNode("rehearsal", func(q *caseEnv) {
 		a := q.container()
 		q.prepare(a)
@@ -86,6 +99,7 @@ func (p *caseEnv) dryRun(command cni.Command) (plan killPlan) {
 		if command == cni.CommandDel {
 			q.needAdd(a)
 		}
+
 		done, err := q.trace(q.request(command, a), moment{})
 		switch {
 		case errors.Is(err, errors.ErrUnsupported):
@@ -113,15 +127,16 @@ func (p *caseEnv) dryRun(command cni.Command) (plan killPlan) {
 				q.storeResult(a, reply{stdout: done.stdout})
 			}
 		}
+
 		q.del(a)
-		plan.remains = q.remains(a, before)
+		plan.remains = q.remainingObjects(a, before)
 		plan.again = q.add(a).succeeded()
 	})
 	return plan
 }
 
-// remains returns the objects that did not exist before, after the kernel has had time to settle.
-func (p *caseEnv) remains(a *attachment, before State) map[string]bool {
+// remainingObjects returns the objects that did not exist before, after the kernel has had time to settle.
+func (p *caseEnv) remainingObjects(a *attachment, before State) map[string]bool {
 	now := p.snapshot(a)
 	p.await(func() string {
 		time.Sleep(20 * time.Millisecond)
@@ -129,6 +144,7 @@ func (p *caseEnv) remains(a *attachment, before State) map[string]bool {
 		now = p.snapshot(a)
 		return last.Diff(now)
 	})
+
 	remains := map[string]bool{}
 	for line := range strings.Lines(before.Diff(now)) {
 		remains[p.objectKey(line)] = true
@@ -136,6 +152,7 @@ func (p *caseEnv) remains(a *attachment, before State) map[string]bool {
 	return remains
 }
 
+// killAt kills the command at one moment, and checks that the plugin recovers. If it does, finding.what is empty.
 func (p *caseEnv) killAt(command cni.Command, plan killPlan, at moment) finding {
 	a := p.container()
 	p.prepare(a)
@@ -143,23 +160,26 @@ func (p *caseEnv) killAt(command cni.Command, plan killPlan, at moment) finding 
 	if command == cni.CommandDel {
 		p.needAdd(a)
 	}
+
 	f := finding{at: at, when: p.kill(p.request(command, a), at, len(plan.moments)-1)}
-	f.what = p.cleansUp(a, before, plan)
+	f.what = p.cleanUp(a, before, plan)
 	if f.what != "" || command == cni.CommandDel {
 		return f
 	}
+
 	if got := p.add(a); !got.succeeded() && plan.again {
 		f.what = fmt.Sprintf("another ADD fails after the DEL: %s", got)
 		return f
 	}
-	f.what = p.cleansUp(a, before, plan)
+
+	f.what = p.cleanUp(a, before, plan)
 	if f.what != "" {
 		f.what = "another ADD, and then " + f.what
 	}
 	return f
 }
 
-// kill makes a call that is killed at the moment, and returns a description of the moment.
+// kill starts a call, kills it at the given moment, and describes that moment.
 func (p *caseEnv) kill(r *request, at moment, changes int) string {
 	if at.delay > 0 {
 		ctx, cancel := context.WithTimeout(p.ctx, at.delay)
@@ -167,11 +187,13 @@ func (p *caseEnv) kill(r *request, at moment, changes int) string {
 		p.must(p.execute(ctx, r, &reply{}))
 		return fmt.Sprintf("killed %s after its start", at.delay.Round(10*time.Microsecond))
 	}
+
 	done, err := p.trace(r, at)
 	p.must(err)
 	if !done.killed {
 		return "killed at its end"
 	}
+
 	side := map[bool]string{false: "before", true: "after"}[at.after]
 	what := strings.ReplaceAll(done.changes[len(done.changes)-1].String(), p.stateDir(), Placeholder)
 	return fmt.Sprintf("killed %s %s (change %d of %d)", side, what, at.number, max(changes, at.number))
@@ -180,6 +202,7 @@ func (p *caseEnv) kill(r *request, at moment, changes int) string {
 func (p *caseEnv) trace(r *request, at moment) (*traced, error) {
 	ctx, cancel := context.WithTimeout(p.ctx, tracedTimeout*p.o.Timeout)
 	defer cancel()
+
 	path, err := p.executable(r)
 	if err != nil {
 		return nil, err
@@ -187,23 +210,28 @@ func (p *caseEnv) trace(r *request, at moment) (*traced, error) {
 	return traceOn(ctx, p.inNode, command{path: path, env: p.environ(r), stdin: r.input()}, at)
 }
 
-// cleansUp calls DEL, then GC if objects remain, and returns the leftovers, or "".
-func (p *caseEnv) cleansUp(a *attachment, before State, plan killPlan) string {
+// cleanUp calls DEL, then GC if objects remain, and returns the leftovers, or "".
+func (p *caseEnv) cleanUp(a *attachment, before State, plan killPlan) string {
 	if got := p.del(a); !got.succeeded() {
 		return fmt.Sprintf("DEL fails: %s", got)
 	}
 	a.result, a.parsed = nil, nil
+
 	left := func() string {
 		lines := strings.Split(leftBehind(before, p.snapshot(a)), "\n")
 		return strings.Join(slices.DeleteFunc(lines, func(line string) bool {
 			return line == "" || plan.remains[p.objectKey(line)]
 		}), "\n")
 	}
-	by, rest := "DEL", p.await(left)
+
+	by := "DEL"
+	rest := p.await(left)
 	if rest != "" && p.version >= "1.1.0" {
 		p.gc()
-		by, rest = "DEL and GC", p.await(left)
+		by = "DEL and GC"
+		rest = p.await(left)
 	}
+
 	if rest == "" {
 		return ""
 	}
@@ -213,13 +241,15 @@ func (p *caseEnv) cleansUp(a *attachment, before State, plan killPlan) string {
 // generatedName matches the generated parts of names.
 var generatedName = regexp.MustCompile("veth[0-9a-zA-Z]+|[0-9a-f]{8,}")
 
-// objectKey identifies the object of a line in the same way on all nodes: links and files by name, and never by
-// address.
+// objectKey reduces a diff line to a key that is the same on every node. Links and files are identified by name, and
+// generated names, container IPs and MAC addresses are masked.
 func (p *caseEnv) objectKey(line string) string {
-	fields := strings.Fields(generatedName.ReplaceAllString(strings.ReplaceAll(line, p.stateDir(), Placeholder), "…"))
+	stable := strings.ReplaceAll(line, p.stateDir(), Placeholder)
+	fields := strings.Fields(generatedName.ReplaceAllString(stable, "…"))
 	if len(fields) > 3 && (fields[2] == "link" || fields[2] == "file") {
 		return strings.Join(fields[:4], " ")
 	}
+
 	for i, field := range fields {
 		address, _, _ := strings.Cut(field, "/")
 		if _, err := netip.ParseAddr(address); err == nil && strings.Contains(line, " container-") {
@@ -231,17 +261,19 @@ func (p *caseEnv) objectKey(line string) string {
 	return strings.Join(fields, " ")
 }
 
-// report reports findings in the order of their moments, without duplicates.
-func (p *caseEnv) report(wrong []finding, tried int) {
+// reportKills reports findings in the order of their moments, without duplicates.
+func (p *caseEnv) reportKills(wrong []finding, tried int) {
 	const most = 4
 	slices.SortFunc(wrong, func(a, b finding) int { return cmp.Or(a.at.number-b.at.number, int(a.at.delay-b.at.delay)) })
 	like := func(f finding) string { return generatedName.ReplaceAllString(f.what, "") }
+
 	all := len(wrong)
 	for reported := 0; len(wrong) > 0; reported++ {
 		if reported == most {
 			p.fault("and more; %d of %d kills were not cleaned up after", all, tried)
 			return
 		}
+
 		first, count := wrong[0], len(wrong)
 		wrong = slices.DeleteFunc(wrong, func(f finding) bool { return like(f) == like(first) })
 		switch more := count - len(wrong) - 1; more {
@@ -255,8 +287,7 @@ func (p *caseEnv) report(wrong []finding, tried int) {
 	}
 }
 
-// Under ptrace(2) each change by a command is reported before it is made.
-
+// command is a program to run under ptrace(2), which reports each change before the program makes it.
 type command struct {
 	path  string
 	env   []string

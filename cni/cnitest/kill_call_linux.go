@@ -20,25 +20,25 @@ type call struct {
 	args         [6]uint64
 }
 
-// change returns the name of a change that outlives the process, or "". The kernel refuses calls with
-// unreadable memory.
+// change describes the system call if its effect outlives the process, and returns "" otherwise. Unreadable arguments
+// are no concern, because the kernel refuses such a call.
 func (c call) change() (string, error) {
 	c.modernize()
 	switch c.nr {
 	case unix.SYS_SENDTO, unix.SYS_SENDMSG, unix.SYS_SENDMMSG:
-		return c.sent()
+		return c.describeSend()
 	case unix.SYS_WRITE, unix.SYS_PWRITE64, unix.SYS_WRITEV, unix.SYS_PWRITEV, unix.SYS_PWRITEV2:
-		return c.written()
+		return c.describeWrite()
 	case unix.SYS_FTRUNCATE, unix.SYS_FALLOCATE:
-		return c.file("truncate", c.args[0]), nil
+		return c.describeFileChange("truncate", c.args[0]), nil
 	case unix.SYS_COPY_FILE_RANGE:
-		return c.file("write", c.args[2]), nil
+		return c.describeFileChange("write", c.args[2]), nil
 	case unix.SYS_SENDFILE:
-		return c.file("write", c.args[0]), nil
+		return c.describeFileChange("write", c.args[0]), nil
 	case unix.SYS_SETSOCKOPT:
 		return c.socketOption(), nil
 	case unix.SYS_IOCTL:
-		return c.control(), nil
+		return c.describeIoctl(), nil
 	case unix.SYS_BPF:
 		return c.bpf(), nil
 	case unix.SYS_MOUNT:
@@ -48,38 +48,39 @@ func (c call) change() (string, error) {
 	case unix.SYS_MOVE_MOUNT:
 		return "mount " + c.path(c.args[2], c.args[3]), nil
 	}
-	return c.named(), nil
+	return c.describePathCall(), nil
 }
 
-// atCWD is AT_FDCWD in the register of an argument.
+// atCWD is AT_FDCWD (-100) as it appears in a 64-bit argument register.
 const atCWD = 1<<64 - 100
 
-// named returns the change of a call that names files by paths.
-func (c *call) named() string {
+// describePathCall describes the change made by a system call that takes file paths.
+func (c *call) describePathCall() string {
 	a := c.args
 	switch c.nr {
 	case unix.SYS_OPENAT:
-		return c.opened(a[2])
+		return c.describeOpen(a[2])
 	case unix.SYS_OPENAT2:
-		return c.opened(binary.NativeEndian.Uint64(append(c.memory(a[2], 8), make([]byte, 8)...)))
+		flags := append(c.readMemory(a[2], 8), make([]byte, 8)...) // open_how.flags, padded in case of a short read
+		return c.describeOpen(binary.NativeEndian.Uint64(flags))
 	case unix.SYS_MKDIRAT, unix.SYS_MKNODAT:
-		return c.changes("create", c.path(a[0], a[1]), false)
+		return c.describePathChange("create", c.path(a[0], a[1]), false)
 	case unix.SYS_SYMLINKAT:
-		return c.changes("symlink", c.path(a[1], a[2]), false)
+		return c.describePathChange("symlink", c.path(a[1], a[2]), false)
 	case unix.SYS_LINKAT:
-		return c.changes("link", c.path(a[0], a[1]), true, c.path(a[2], a[3]))
+		return c.describePathChange("link", c.path(a[0], a[1]), true, c.path(a[2], a[3]))
 	case unix.SYS_RENAMEAT, unix.SYS_RENAMEAT2:
-		return c.changes("rename", c.path(a[0], a[1]), true, c.path(a[2], a[3]))
+		return c.describePathChange("rename", c.path(a[0], a[1]), true, c.path(a[2], a[3]))
 	case unix.SYS_UNLINKAT:
-		return c.changes("remove", c.path(a[0], a[1]), true)
+		return c.describePathChange("remove", c.path(a[0], a[1]), true)
 	case unix.SYS_TRUNCATE:
-		return c.changes("truncate", c.path(atCWD, a[0]), true)
+		return c.describePathChange("truncate", c.path(atCWD, a[0]), true)
 	}
 	return ""
 }
 
-// opened returns the change that opening with these flags causes.
-func (c *call) opened(flags uint64) string {
+// describeOpen describes the change made by opening a file with these flags.
+func (c *call) describeOpen(flags uint64) string {
 	path := c.path(c.args[0], c.args[1])
 	switch {
 	case !persistent(path) || strings.HasPrefix(path, "/proc/"):
@@ -94,10 +95,10 @@ func (c *call) opened(flags uint64) string {
 	return ""
 }
 
-// changes returns the name of a change to a file that must exist, or must not exist: otherwise the kernel
-// refuses the call.
-func (c *call) changes(verb, path string, there bool, to ...string) string {
-	if c.exists(path) != there {
+// describePathChange describes a change to path. It returns "" if the file's existence differs from mustExist, because
+// the kernel then refuses the call.
+func (c *call) describePathChange(verb, path string, mustExist bool, to ...string) string {
+	if c.exists(path) != mustExist {
 		return ""
 	}
 	return strings.Join(append([]string{verb, path}, to...), " ")
@@ -108,19 +109,21 @@ func (c *call) exists(path string) bool {
 	return err == nil
 }
 
-// written returns the name of a write to a file, a setting of the kernel, or a netlink socket.
-func (c *call) written() (string, error) {
+// describeWrite describes a write to a file, a sysctl or a netlink socket.
+func (c *call) describeWrite() (string, error) {
 	path := c.descriptor(c.args[0])
 	if strings.HasPrefix(path, "socket:") {
-		return c.sent()
+		return c.describeSend()
 	}
-	if strings.HasPrefix(path, "/proc/sys/") || persistent(path) && !strings.HasPrefix(path, "/proc/") {
+
+	isFile := persistent(path) && !strings.HasPrefix(path, "/proc/")
+	if isFile || strings.HasPrefix(path, "/proc/sys/") {
 		return "write " + path, nil
 	}
 	return "", nil
 }
 
-func (c *call) file(verb string, fd uint64) string {
+func (c *call) describeFileChange(verb string, fd uint64) string {
 	if path := c.descriptor(fd); persistent(path) {
 		return verb + " " + path
 	}
@@ -132,7 +135,7 @@ func persistent(path string) bool {
 	return strings.HasPrefix(path, "/") && !strings.HasPrefix(path, "/dev/") && !strings.HasPrefix(path, "/memfd:")
 }
 
-// descriptor returns the entry of an open file in /proc.
+// descriptor returns the target of a file descriptor's link in /proc.
 func (c *call) descriptor(fd uint64) string {
 	link, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/%d", c.tid, int32(fd)))
 	return link
@@ -140,10 +143,11 @@ func (c *call) descriptor(fd uint64) string {
 
 // path returns an absolute path from a directory descriptor and the address of a name.
 func (c *call) path(dir, address uint64) string {
-	name := c.text(address)
+	name := c.readString(address)
 	if filepath.IsAbs(name) {
 		return filepath.Clean(name)
 	}
+
 	base := c.descriptor(dir)
 	if int32(dir) == unix.AT_FDCWD { // only 32 bits are used
 		base, _ = os.Readlink(fmt.Sprintf("/proc/%d/cwd", c.tid))
@@ -151,18 +155,20 @@ func (c *call) path(dir, address uint64) string {
 	return filepath.Join("/", base, name)
 }
 
-// socketOption returns the name of a change by the old iptables, which replaces whole tables
+// socketOption describes a setsockopt call by iptables-legacy, which replaces whole tables
 // (linux/netfilter_ipv4/ip_tables.h).
 func (c *call) socketOption() string {
 	const replace, ipv4, ipv6 = 64, 0, 41
-	if c.args[2] != replace || c.args[1] != ipv4 && c.args[1] != ipv6 {
+	ipLevel := c.args[1] == ipv4 || c.args[1] == ipv6
+	if !ipLevel || c.args[2] != replace {
 		return ""
 	}
-	table, _, _ := strings.Cut(string(c.memory(c.args[3], 32)), "\x00") // ipt_replace.name
+
+	table, _, _ := strings.Cut(string(c.readMemory(c.args[3], 32)), "\x00") // ipt_replace.name
 	return "replace iptables table " + table
 }
 
-func (c *call) control() string {
+func (c *call) describeIoctl() string {
 	switch uint32(c.args[1]) {
 	case unix.TUNSETIFF:
 		return "TUNSETIFF"
@@ -185,14 +191,15 @@ func (c *call) bpf() string {
 	return ""
 }
 
-// mostSent is the maximum size of one message that is read, in bytes; the kernel has a limit too.
-const mostSent = 1 << 20
+// maxMessageSize limits how many bytes of one message the tracer reads; the kernel has a limit too.
+const maxMessageSize = 1 << 20
 
-func (c *call) sent() (string, error) {
-	protocol, err := c.netlink(c.args[0])
+func (c *call) describeSend() (string, error) {
+	protocol, err := c.netlinkProtocol(c.args[0])
 	if err != nil || protocol < 0 {
 		return "", err
 	}
+
 	var changes []string
 	for _, message := range c.messages() {
 		changes = append(changes, netlinkChanges(protocol, message)...)
@@ -200,18 +207,20 @@ func (c *call) sent() (string, error) {
 	return strings.Join(summary(changes), ", "), nil
 }
 
-// netlink returns the netlink protocol of a socket of the process, -1 for other files.
-func (c *call) netlink(fd uint64) (int, error) {
+// netlinkProtocol returns the netlink protocol of a socket of the process, -1 for other files.
+func (c *call) netlinkProtocol(fd uint64) (int, error) {
 	process, err := unix.PidfdOpen(c.process, 0)
 	if err != nil {
-		return -1, gone(err)
+		return -1, ignoreGone(err)
 	}
 	defer func() { _ = unix.Close(process) }()
+
 	socket, err := unix.PidfdGetfd(process, int(int32(fd)), 0)
 	if err != nil {
-		return -1, gone(err)
+		return -1, ignoreGone(err)
 	}
 	defer func() { _ = unix.Close(socket) }()
+
 	domain, err := unix.GetsockoptInt(socket, unix.SOL_SOCKET, unix.SO_DOMAIN)
 	if err != nil || domain != unix.AF_NETLINK {
 		return -1, nil
@@ -219,13 +228,13 @@ func (c *call) netlink(fd uint64) (int, error) {
 	return unix.GetsockoptInt(socket, unix.SOL_SOCKET, unix.SO_PROTOCOL)
 }
 
-// gone ignores errors of a process or descriptor that no longer exists. Other errors mean that the kernel
+// ignoreGone ignores errors of a process or descriptor that no longer exists. Other errors mean that the kernel
 // forbids the access.
-func gone(err error) error {
+func ignoreGone(err error) error {
 	if errors.Is(err, unix.ESRCH) || errors.Is(err, unix.EBADF) {
 		return nil
 	}
-	return refused(fmt.Errorf("look at a socket: %w", err))
+	return markUnsupported(fmt.Errorf("look at a socket: %w", err))
 }
 
 // messages returns the messages that the call sends.
@@ -233,51 +242,53 @@ func (c *call) messages() (all [][]byte) {
 	a := c.args
 	switch c.nr {
 	case unix.SYS_SENDMSG:
-		return [][]byte{c.header(a[1])}
+		return [][]byte{c.readMsghdr(a[1])}
 	case unix.SYS_SENDMMSG:
 		for i := range min(a[2], 64) {
-			all = append(all, c.header(a[1]+i*64)) // sizeof(struct mmsghdr)
+			all = append(all, c.readMsghdr(a[1]+i*64)) // sizeof(struct mmsghdr)
 		}
 		return all
 	case unix.SYS_WRITEV, unix.SYS_PWRITEV, unix.SYS_PWRITEV2:
-		return [][]byte{c.gather(a[1], a[2])}
+		return [][]byte{c.readIovecs(a[1], a[2])}
 	}
-	return [][]byte{c.memory(a[1], a[2])}
+	return [][]byte{c.readMemory(a[1], a[2])}
 }
 
-// header reads the content of a struct msghdr.
-func (c *call) header(address uint64) []byte {
-	h := c.memory(address, 32)
+// readMsghdr reads the payload of a struct msghdr, from its msg_iov and msg_iovlen.
+func (c *call) readMsghdr(address uint64) []byte {
+	h := c.readMemory(address, 32)
 	if len(h) < 32 {
 		return nil
 	}
-	return c.gather(binary.NativeEndian.Uint64(h[16:]), binary.NativeEndian.Uint64(h[24:]))
+	return c.readIovecs(binary.NativeEndian.Uint64(h[16:]), binary.NativeEndian.Uint64(h[24:]))
 }
 
-// gather reads the content of an array of struct iovec.
-func (c *call) gather(address, count uint64) []byte {
-	vectors := c.memory(address, min(count, 1024)*16)
+// readIovecs concatenates the buffers of an array of struct iovec, which has 16 bytes per entry.
+func (c *call) readIovecs(address, count uint64) []byte {
+	vectors := c.readMemory(address, min(count, 1024)*16)
 	var content []byte
-	for ; len(vectors) >= 16 && len(content) < mostSent; vectors = vectors[16:] {
-		content = append(content, c.memory(binary.NativeEndian.Uint64(vectors), binary.NativeEndian.Uint64(vectors[8:]))...)
+	for ; len(vectors) >= 16 && len(content) < maxMessageSize; vectors = vectors[16:] {
+		base, length := binary.NativeEndian.Uint64(vectors), binary.NativeEndian.Uint64(vectors[8:])
+		content = append(content, c.readMemory(base, length)...)
 	}
 	return content
 }
 
-// memory reads the memory of the process, up to the first unreadable byte.
-func (c *call) memory(address, size uint64) []byte {
-	content := make([]byte, min(size, mostSent))
+// readMemory reads the memory of the process, up to the first unreadable byte.
+func (c *call) readMemory(address, size uint64) []byte {
+	content := make([]byte, min(size, maxMessageSize))
 	file, err := os.Open(fmt.Sprintf("/proc/%d/mem", c.tid))
 	if err != nil {
 		return nil
 	}
 	defer func() { _ = file.Close() }()
+
 	n, _ := file.ReadAt(content, int64(address))
 	return content[:n]
 }
 
-// text reads a string that ends with a zero.
-func (c *call) text(address uint64) string {
-	text, _, _ := strings.Cut(string(c.memory(address, unix.PathMax)), "\x00")
+// readString reads a NUL-terminated string.
+func (c *call) readString(address uint64) string {
+	text, _, _ := strings.Cut(string(c.readMemory(address, unix.PathMax)), "\x00")
 	return text
 }

@@ -2,10 +2,10 @@ package cnitest
 
 import "golang.org/x/sys/unix"
 
-// nativeArch is the value of seccomp and ptrace for programs of this architecture.
+// nativeArch is how seccomp and ptrace identify this architecture.
 const nativeArch = unix.AUDIT_ARCH_X86_64
 
-// modernize converts old calls to the calls that newer architectures have.
+// modernize rewrites legacy system calls, such as open, to the *at forms that newer architectures have.
 func (c *call) modernize() {
 	a := c.args
 	cwd := uint64(atCWD)

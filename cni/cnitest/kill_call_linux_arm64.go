@@ -2,7 +2,7 @@ package cnitest
 
 import "golang.org/x/sys/unix"
 
-// nativeArch is the value of seccomp and ptrace for programs of this architecture.
+// nativeArch is how seccomp and ptrace identify this architecture.
 const nativeArch = unix.AUDIT_ARCH_AARCH64
 
 // modernize does nothing: the architecture never had the old calls.

@@ -133,7 +133,7 @@ func TestKilledWithoutTracing(t *testing.T) {
 	left, err := p.node.Processes()
 	require.NoError(t, err)
 	require.Empty(t, left)
-	require.Empty(t, p.cleansUp(a, before, killPlan{}))
+	require.Empty(t, p.cleanUp(a, before, killPlan{}))
 }
 
 func TestObjectKey(t *testing.T) {

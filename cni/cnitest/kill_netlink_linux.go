@@ -35,19 +35,19 @@ func netlinkChange(protocol int, m syscall.NetlinkMessage) string {
 		if kind&^3 == unix.RTM_NEWLINK && len(m.Data) >= unix.SizeofIfInfomsg {
 			return linkChange(m)
 		}
-		return announced(m)
+		return describeRtnetlink(m)
 	case protocol == unix.NETLINK_NETFILTER:
 		return netfilterChange(kind>>8, int(kind&0xff))
 	case protocol == unix.NETLINK_XFRM && !strings.Contains(" 12 15 1d 1f 22 24 ", fmt.Sprintf(" %x ", kind)):
-		// XFRM_MSG_GET…
+		// The list is there to leave out queries (XFRM_MSG_GET…).
 		return fmt.Sprintf("XFRM message %#x", kind)
-	case protocol == unix.NETLINK_GENERIC && kind != unix.GENL_ID_CTRL: // which queries families
+	case protocol == unix.NETLINK_GENERIC && kind != unix.GENL_ID_CTRL: // the controller only looks up families
 		return fmt.Sprintf("generic netlink message %#x", kind)
 	}
 	return ""
 }
 
-// linkChange returns the operation and its link.
+// linkChange describes a link request, such as "set link 4 up".
 func linkChange(m syscall.NetlinkMessage) string {
 	values := nlmsg.Attrs(m.Data[unix.SizeofIfInfomsg:])
 	w := words{verb(m.Header.Type), "link"}
@@ -57,6 +57,8 @@ func linkChange(m syscall.NetlinkMessage) string {
 	if name := values.Get(unix.IFLA_IFNAME).Text(); name != "" {
 		w = append(w, name)
 	}
+
+	// struct ifinfomsg has the flags at offset 8, and the mask of the flags to change at offset 12.
 	if binary.NativeEndian.Uint32(m.Data[12:])&unix.IFF_UP != 0 {
 		w = append(w, map[bool]string{true: "up", false: "down"}[m.Data[8]&unix.IFF_UP != 0])
 	}
@@ -83,20 +85,21 @@ func netfilterChange(subsystem uint16, kind int) string {
 			31: "DESTROYOBJ", 32: "DESTROYFLOWTABLE",
 		}
 	case unix.NFNL_SUBSYS_IPSET:
-		names, prefix =
-			[]string{2: "CREATE", 3: "DESTROY", 4: "FLUSH", 5: "RENAME", 6: "SWAP", 9: "ADD", 10: "DEL"}, "IPSET_CMD_"
+		names = []string{2: "CREATE", 3: "DESTROY", 4: "FLUSH", 5: "RENAME", 6: "SWAP", 9: "ADD", 10: "DEL"}
+		prefix = "IPSET_CMD_"
 	case unix.NFNL_SUBSYS_CTNETLINK, unix.NFNL_SUBSYS_CTNETLINK_EXP:
 		names, prefix = []string{0: "NEW", 2: "DELETE"}, "IPCTNL_MSG_CT_"
 	case unix.NFNL_SUBSYS_ACCT:
 		names, prefix = []string{0: "NEW", 3: "DEL"}, "NFNL_MSG_ACCT_"
 	}
+
 	if kind >= len(names) || names[kind] == "" {
 		return ""
 	}
 	return prefix + names[kind]
 }
 
-// summary combines equal neighbors in a list, and counts the entries after the first few.
+// summary collapses runs of equal names, and replaces everything after the first few runs with a count.
 func summary(names []string) (short []string) {
 	const most = 4
 	for i := 0; i < len(names); {
@@ -107,11 +110,13 @@ func summary(names []string) (short []string) {
 		if len(short) == most {
 			return append(short, fmt.Sprintf("and %d more", len(names)-i))
 		}
+
 		name := names[i]
 		if n > 1 {
 			name = fmt.Sprintf("%s (%d times)", name, n)
 		}
-		short, i = append(short, name), i+n
+		short = append(short, name)
+		i += n
 	}
 	return short
 }

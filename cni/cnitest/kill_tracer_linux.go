@@ -24,15 +24,15 @@ type tracer struct {
 	leader  int             // the process that was started
 	threads map[int]*thread // by thread ID: all known threads that are alive
 	status  unix.WaitStatus // of the leader
-	reaped  bool            // the leader was reaped; its number may have been reused
+	reaped  bool            // the leader was reaped; its PID may have been reused
 	ending  bool            // all threads were killed; new ones are killed when they appear
 	done    traced
 }
 
 type thread struct {
 	process int
-	call    call // the last one
-	again   bool // the kernel will repeat it
+	call    call // the most recent system call
+	again   bool // the kernel will restart it
 	last    bool // kill the thread after this call
 }
 
@@ -41,7 +41,7 @@ func traceOn(ctx context.Context, do func(func() error) error, c command, at mom
 	err = do(func() (err error) {
 		if childless() {
 			done, err = trace(ctx, c, at)
-		} else { // this thread is in use, so do runs on another one
+		} else { // keep this thread occupied, so that the nested do picks another
 			done, err = traceOn(ctx, do, c, at)
 		}
 		return err
@@ -49,7 +49,7 @@ func traceOn(ctx context.Context, do func(func() error) error, c command, at mom
 	return done, err
 }
 
-// childless reports whether the thread has no children. The tracer waits for all of them.
+// childless reports whether the thread has no child processes. The tracer would wait for those, too.
 func childless() bool {
 	const look = unix.WEXITED | unix.WNOHANG | unix.WNOWAIT | unix.WALL | unix.WNOTHREAD
 	return errors.Is(unix.Waitid(unix.P_ALL, 0, nil, look, nil), unix.ECHILD)
@@ -73,17 +73,20 @@ func (t *tracer) run(ctx context.Context, c command) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+
 	out, err := openStreams(c.stdin)
 	defer out.close()
 	if err != nil {
 		return err
 	}
-	if t.leader, err = seized(c, out); err != nil {
+
+	if t.leader, err = startTraced(c, out); err != nil {
 		return err
 	}
 	if err := t.follow(ctx); err != nil {
 		return err
 	}
+
 	t.done.exit = t.status.ExitStatus()
 	if t.done.stdout, err = out.read(1); err != nil {
 		return err
@@ -92,17 +95,19 @@ func (t *tracer) run(ctx context.Context, c command) error {
 	return err
 }
 
-// follow handles the stops of all threads. The end of the context ends the leader, whose end ends all other
-// threads.
+// follow handles ptrace stops until every thread has exited. Canceling ctx kills the leader, and its exit kills all
+// other threads.
 func (t *tracer) follow(ctx context.Context) error {
 	handle, err := unix.PidfdOpen(t.leader, 0)
 	if err != nil {
-		t.end()
+		t.killAll()
 	} else {
 		defer func() { _ = unix.Close(handle) }()
-		watching := context.AfterFunc(ctx, func() { _ = unix.PidfdSendSignal(handle, unix.SIGKILL, nil, 0) })
-		defer watching()
+		stopWatching := context.AfterFunc(ctx, func() { _ = unix.PidfdSendSignal(handle, unix.SIGKILL, nil, 0) })
+		defer stopWatching()
 	}
+
+	// Keep waiting after a failure, so that the killed threads are reaped.
 	failed := err
 	for {
 		var status unix.WaitStatus
@@ -115,15 +120,16 @@ func (t *tracer) follow(ctx context.Context) error {
 		case err != nil:
 			return errors.Join(failed, err)
 		}
-		if err := t.event(tid, status); err != nil {
+
+		if err := t.handleStatus(tid, status); err != nil {
 			failed = errors.Join(failed, err)
-			t.end()
+			t.killAll()
 		}
 	}
 }
 
-// end kills all threads. Unknown threads are killed when they appear.
-func (t *tracer) end() {
+// killAll kills all threads. Unknown threads are killed when they appear.
+func (t *tracer) killAll() {
 	t.ending = true
 	if !t.reaped {
 		_ = unix.Kill(t.leader, unix.SIGKILL)
@@ -133,21 +139,22 @@ func (t *tracer) end() {
 	}
 }
 
-// seized starts the command and returns its process ID. A child can only request tracing in the old way
-// (PTRACE_TRACEME), which loses stops by SIGSTOP. It is therefore detached into such a stop and seized there.
-func seized(c command, out streams) (int, error) {
+// startTraced starts the command and returns its PID. A child can request tracing only with PTRACE_TRACEME, which
+// loses stops by SIGSTOP. We therefore detach it with SIGSTOP, and attach again with PTRACE_SEIZE.
+func startTraced(c command, out streams) (int, error) {
 	pid, err := syscall.ForkExec(c.path, []string{c.path}, &syscall.ProcAttr{
 		Env:   c.env,
 		Files: []uintptr{out[0].Fd(), out[1].Fd(), out[2].Fd()},
 		Sys:   &syscall.SysProcAttr{Ptrace: true, Setpgid: true, Pdeathsig: syscall.SIGKILL},
 	})
 	if err != nil {
-		return 0, refused(err)
+		return 0, markUnsupported(err)
 	}
+
 	if err := seize(pid); err != nil {
 		_ = unix.Kill(pid, unix.SIGKILL)
 		_, _ = await(pid)
-		return 0, refused(err)
+		return 0, markUnsupported(err)
 	}
 	return pid, nil
 }
@@ -160,6 +167,7 @@ func seize(pid int) error {
 	if !status.Stopped() || status.StopSignal() != unix.SIGTRAP {
 		return fmt.Errorf("the process does not stop at its start: status %#x", int(status))
 	}
+
 	if err := ptrace(unix.PTRACE_DETACH, pid, 0, uintptr(unix.SIGSTOP)); err != nil {
 		return err
 	}
@@ -180,8 +188,8 @@ func await(pid int) (status unix.WaitStatus, err error) {
 	}
 }
 
-// refused makes the errors of a kernel or a sandbox that forbids tracing match [errors.ErrUnsupported].
-func refused(err error) error {
+// markUnsupported makes the errors of a kernel or a sandbox that forbids tracing match [errors.ErrUnsupported].
+func markUnsupported(err error) error {
 	if errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENOSYS) || errors.Is(err, unix.EIO) {
 		return fmt.Errorf("%w: ptrace: %w", errors.ErrUnsupported, err)
 	}
@@ -216,6 +224,7 @@ func openStreams(stdin []byte) (s streams, err error) {
 		}
 		s[i] = os.NewFile(uintptr(fd), "stream")
 	}
+
 	if _, err = s[0].Write(stdin); err == nil {
 		_, err = s[0].Seek(0, io.SeekStart)
 	}
@@ -228,47 +237,50 @@ func (s streams) read(i int) ([]byte, error) {
 
 func (s streams) close() {
 	for _, file := range s {
-		_ = file.Close() // using a missing one returns an error
+		_ = file.Close() // safe for a nil file
 	}
 }
 
 // syscallStop is the signal with which PTRACE_O_TRACESYSGOOD marks system calls.
 const syscallStop = unix.SIGTRAP | 0x80
 
-// event handles a status of wait4. It ignores ESRCH, because the end of a killed thread is reported next.
-func (t *tracer) event(tid int, status unix.WaitStatus) error {
+// handleStatus handles a wait4 status. It ignores ESRCH, because a killed thread's exit is reported next.
+func (t *tracer) handleStatus(tid int, status unix.WaitStatus) error {
 	if status.Exited() || status.Signaled() {
 		delete(t.threads, tid)
 		if tid == t.leader {
-			t.status, t.reaped = status, true
-			t.end()
+			t.status = status
+			t.reaped = true
+			t.killAll()
 		}
 		return nil
 	}
-	if err := t.stop(tid, status); err != nil && !errors.Is(err, unix.ESRCH) {
+
+	if err := t.handleStop(tid, status); err != nil && !errors.Is(err, unix.ESRCH) {
 		return err
 	}
 	return nil
 }
 
-// stop handles a stopped thread, and continues it.
-func (t *tracer) stop(tid int, status unix.WaitStatus) error {
+// handleStop handles a stopped thread, and continues it.
+func (t *tracer) handleStop(tid int, status unix.WaitStatus) error {
 	if err := t.register(tid); err != nil {
 		return err
 	}
 	if t.ending {
 		return unix.Kill(tid, unix.SIGKILL)
 	}
+
 	sig, event := status.StopSignal(), int(status)>>16
 	switch {
 	case sig == syscallStop:
-		if err := t.call(tid); err != nil || t.ending {
+		if err := t.handleSyscall(tid); err != nil || t.ending {
 			return err
 		}
 	case event == unix.PTRACE_EVENT_STOP && sig != unix.SIGTRAP:
 		return ptrace(unix.PTRACE_LISTEN, tid, 0, 0) // stopped until SIGCONT, as without a tracer
 	case event == unix.PTRACE_EVENT_EXEC:
-		if err := t.executed(tid); err != nil {
+		if err := t.handleExec(tid); err != nil {
 			return err
 		}
 	case event == 0:
@@ -281,6 +293,7 @@ func (t *tracer) register(tid int) error {
 	if t.threads[tid] != nil {
 		return nil
 	}
+
 	process, err := processOf(tid)
 	if err != nil {
 		return err
@@ -289,12 +302,13 @@ func (t *tracer) register(tid int) error {
 	return nil
 }
 
-// executed removes the thread that called exec: it continues under the number of its process.
-func (t *tracer) executed(tid int) error {
+// handleExec forgets the old ID of a thread that called exec, because the thread continues under its process's PID.
+func (t *tracer) handleExec(tid int) error {
 	former, err := unix.PtraceGetEventMsg(tid)
 	if err != nil {
 		return fmt.Errorf("ptrace: %w", err)
 	}
+
 	if int(former) != tid {
 		delete(t.threads, int(former))
 	}
@@ -302,42 +316,47 @@ func (t *tracer) executed(tid int) error {
 	return nil
 }
 
-// call handles the start or the end of a thread's system call.
-func (t *tracer) call(tid int) error {
+// handleSyscall handles a thread's entry to or exit from a system call.
+func (t *tracer) handleSyscall(tid int) error {
 	info, err := syscallInfo(tid)
 	if err != nil {
 		return err
 	}
+
 	thread := t.threads[tid]
 	if info.op == syscallExit {
 		thread.again = restarts(info.nr)
 		if thread.last && !thread.again {
 			t.done.killed = true
-			t.end()
+			t.killAll()
 		}
 		return nil
 	}
+
 	if info.arch != nativeArch {
 		return fmt.Errorf("%w: %s is not a %d-bit program",
 			errors.ErrUnsupported, programName(tid), unsafe.Sizeof(uintptr(0))*8)
 	}
 	made := call{tid: tid, process: thread.process, nr: int(info.nr), args: info.args}
 	if thread.again && made == thread.call {
-		return nil // and it is already counted
+		return nil // a restarted call is already counted
 	}
-	thread.call, thread.last = made, false
+	thread.call = made
+	thread.last = false
+
 	what, err := made.change()
 	if err != nil || what == "" {
 		return err
 	}
 	t.done.changes = append(t.done.changes, change{by: programName(tid), what: what})
+
 	if len(t.done.changes) != t.at.number {
 		return nil
 	}
 	thread.last = t.at.after
 	if !thread.last {
 		t.done.killed = true
-		t.end()
+		t.killAll()
 	}
 	return nil
 }
@@ -366,14 +385,14 @@ const (
 	syscallExit  = 2
 )
 
-// syscallInfo returns whether a thread is at the start or the end of a call. It needs Linux 5.3.
+// syscallInfo describes the system call that a thread is entering or leaving. It needs Linux 5.3.
 func syscallInfo(tid int) (info, error) {
 	var i info
 	_, _, errno := unix.Syscall6(unix.SYS_PTRACE, unix.PTRACE_GET_SYSCALL_INFO, uintptr(tid),
 		unsafe.Sizeof(i), uintptr(unsafe.Pointer(&i)), 0, 0)
 	switch {
 	case errno != 0:
-		return info{}, refused(fmt.Errorf("ptrace: %w", errno))
+		return info{}, markUnsupported(fmt.Errorf("ptrace: %w", errno))
 	case i.op != syscallEntry && i.op != syscallExit:
 		return info{}, fmt.Errorf("ptrace: unknown kind of system call stop %d", i.op)
 	}
@@ -388,6 +407,7 @@ func processOf(tid int) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	_, rest, _ := strings.Cut(string(status), "\nTgid:")
 	var process int
 	if _, err := fmt.Sscan(rest, &process); err != nil {

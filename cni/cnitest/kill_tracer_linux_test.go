@@ -323,7 +323,7 @@ func TestTraceCountsARestartOnce(t *testing.T) {
 
 func TestTraceRefused(t *testing.T) {
 	for _, errno := range []unix.Errno{unix.EPERM, unix.ENOSYS} {
-		require.ErrorIs(t, refused(fmt.Errorf("x: %w", errno)), errors.ErrUnsupported)
+		require.ErrorIs(t, markUnsupported(fmt.Errorf("x: %w", errno)), errors.ErrUnsupported)
 	}
-	require.NotErrorIs(t, refused(unix.ENOENT), errors.ErrUnsupported)
+	require.NotErrorIs(t, markUnsupported(unix.ENOENT), errors.ErrUnsupported)
 }

@@ -23,6 +23,7 @@ func (n *Namespace) Monitor() (*Monitor, error) {
 		if err := m.listen(unix.NETLINK_ROUTE, routeGroups()...); err != nil {
 			return err
 		}
+
 		err := m.listen(unix.NETLINK_NETFILTER, unix.NFNLGRP_NFTABLES)
 		if errors.Is(err, unix.EPROTONOSUPPORT) {
 			return nil // the kernel does not support nftables
@@ -51,11 +52,13 @@ func (m *Monitor) listen(protocol int, groups ...int) error {
 		return err
 	}
 	m.sockets = append(m.sockets, fd)
+
 	if unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, monitorBuffer) != nil {
 		if err := unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUF, monitorBuffer); err != nil {
 			return err
 		}
 	}
+
 	if err := unix.Bind(fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
 		return err
 	}
@@ -67,7 +70,7 @@ func (m *Monitor) listen(protocol int, groups ...int) error {
 	return nil
 }
 
-// Changes returns the announcements since the start of the Monitor or the previous call of Changes, and does
+// Changes returns the notifications since the start of the Monitor or the previous call of Changes, and does
 // not wait. An error that matches [ErrMissed] is returned together with the recorded changes.
 func (m *Monitor) Changes() ([]Change, error) {
 	var all []Change
@@ -86,24 +89,27 @@ func (m *Monitor) Changes() ([]Change, error) {
 			if err != nil && !errors.Is(err, unix.EINTR) {
 				return all, fmt.Errorf("read monitor of %s: %w", m.name, err)
 			}
-			all = append(all, changes(buf[:max(size, 0)], from)...)
+			all = append(all, decodeChanges(buf[:max(size, 0)], from)...)
 		}
 	}
+
 	if missed != nil {
 		return all, fmt.Errorf("read monitor of %s: %w", m.name, missed)
 	}
 	return all, nil
 }
 
-// changes decodes one datagram. It ignores datagrams that do not come from the kernel.
-func changes(datagram []byte, from unix.Sockaddr) []Change {
+// decodeChanges decodes one datagram. It ignores datagrams that do not come from the kernel.
+func decodeChanges(datagram []byte, from unix.Sockaddr) []Change {
 	if sender, ok := from.(*unix.SockaddrNetlink); !ok || sender.Pid != 0 {
 		return nil
 	}
+
 	messages, err := syscall.ParseNetlinkMessage(datagram)
 	if err != nil {
 		return []Change{{What: "unreadable announcement: " + err.Error()}}
 	}
+
 	var all []Change
 	for _, m := range messages {
 		if what, ok := describe(m); ok {
@@ -144,7 +150,7 @@ type shownAttr struct {
 	text func([]byte) string
 }
 
-// layouts returns the layouts of rtnetlink(7), by the type of the message about a new object.
+// layouts returns the rtnetlink(7) message layouts, keyed by RTM_NEW* type.
 func layouts() map[uint16]messageLayout {
 	return map[uint16]messageLayout{
 		unix.RTM_NEWLINK: {"link", unix.SizeofIfInfomsg, []shownAttr{{unix.IFLA_IFNAME, "", nameText}}},
@@ -170,36 +176,39 @@ func describe(m syscall.NetlinkMessage) (string, bool) {
 	switch {
 	case kind>>8 == unix.NFNL_SUBSYS_NFTABLES:
 		return fmt.Sprintf("nftables message %d", kind&0xff), true
-	case kind < unix.RTM_NEWLINK, kind&^3 == unix.RTM_NEWNEIGH && transient(m), kind == unix.RTM_NEWLINK && repeated(m):
+	case kind < unix.RTM_NEWLINK,
+		kind&^3 == unix.RTM_NEWNEIGH && transient(m),
+		kind == unix.RTM_NEWLINK && isBridgePortUpdate(m):
 		return "", false
 	}
-	return announced(m), true
+	return describeRtnetlink(m), true
 }
 
-// announced returns the name of a message of route-netlink and its object.
-func announced(m syscall.NetlinkMessage) string {
+// describeRtnetlink describes an rtnetlink message, such as "new link eth0".
+func describeRtnetlink(m syscall.NetlinkMessage) string {
 	l, known := layouts()[m.Header.Type&^3]
 	if !known {
 		return fmt.Sprintf("message of type %d", m.Header.Type)
 	}
+
 	w := words{verb(m.Header.Type), l.object}
 	if l.header > 0 && len(m.Data) > l.header {
-		w = append(w, shown(m.Data, l)...)
+		w = append(w, formatAttrs(m.Data, l)...)
 	}
 	return w.String()
 }
 
-// verb returns the verb of a message type: the messages to make, delete, get and set an object have types 4n to
-// 4n+3.
+// verb returns the verb of an rtnetlink message type. Types come in groups of four: new, delete, get and set.
 func verb(kind uint16) string { return []string{"new", "delete", "get", "set"}[kind%4] }
 
 // transient reports whether the kernel manages a neighbor or FDB entry by itself. Configured entries are
-// permanent, or static (NOARP) in an FDB. The announcement of a requested deletion has a port ID, because its
+// permanent, or static (NOARP) in an FDB. A requested deletion is recognized by its port ID, because the entry's
 // last state is "failed".
 func transient(m syscall.NetlinkMessage) bool {
 	if len(m.Data) < unix.SizeofNdMsg || m.Header.Pid != 0 {
 		return false
 	}
+
 	configured := uint16(unix.NUD_PERMANENT)
 	if m.Data[0] == unix.AF_BRIDGE {
 		configured |= unix.NUD_NOARP
@@ -207,13 +216,15 @@ func transient(m syscall.NetlinkMessage) bool {
 	return binary.NativeEndian.Uint16(m.Data[stateOffset:])&configured == 0
 }
 
-// repeated reports whether an announcement contains the settings of a bridge port. The bridge repeats it 15
-// seconds after the port joined (br_forward_delay_timer_expired); joining and leaving are changes of the link
-// itself.
-func repeated(m syscall.NetlinkMessage) bool { return len(m.Data) > 0 && m.Data[0] == unix.AF_BRIDGE }
+// isBridgePortUpdate reports whether a notification carries a bridge port's settings. The bridge repeats it 15
+// seconds after the port joins (br_forward_delay_timer_expired). Joining and leaving are still recorded, as changes of
+// the link itself.
+func isBridgePortUpdate(m syscall.NetlinkMessage) bool {
+	return len(m.Data) > 0 && m.Data[0] == unix.AF_BRIDGE
+}
 
-// shown renders the family and the attributes in the layout.
-func shown(data []byte, l messageLayout) []string {
+// formatAttrs renders the family and the attributes in the layout.
+func formatAttrs(data []byte, l messageLayout) []string {
 	var out []string
 	switch data[0] {
 	case unix.AF_INET:
@@ -223,14 +234,16 @@ func shown(data []byte, l messageLayout) []string {
 	case unix.AF_BRIDGE: // an FDB, or a bridge port
 		out = append(out, "bridge")
 	}
+
 	values := nlmsg.Attrs(data[l.header:])
 	for _, a := range l.attrs {
 		if value := values.Get(a.kind); value != nil {
 			out = append(out, a.name+a.text(value))
 		}
 	}
+
 	if l.object == "neighbour" && binary.NativeEndian.Uint16(data[stateOffset:])&unix.NUD_FAILED != 0 {
-		out = append(out, "failed") // as the kernel announces an entry before its deletion
+		out = append(out, "failed") // the kernel marks an entry as failed before deleting it
 	}
 	return out
 }

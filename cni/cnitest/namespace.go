@@ -34,7 +34,7 @@ func NewNamespace() (*Namespace, error) {
 	if err != nil {
 		return nil, err
 	}
-	return started(&Namespace{name: fmt.Sprintf("netns-%d", ns.Inode()), ns: ns})
+	return setUpNamespace(&Namespace{name: fmt.Sprintf("netns-%d", ns.Inode()), ns: ns})
 }
 
 // CreateNamespace creates a network namespace with its loopback up and mounts it at
@@ -46,7 +46,7 @@ func CreateNamespace(dir, name string) (*Namespace, error) {
 	if err != nil {
 		return nil, err
 	}
-	return started(&Namespace{name: name, ns: ns, file: path})
+	return setUpNamespace(&Namespace{name: name, ns: ns, file: path})
 }
 
 // OpenNamespace opens an existing namespace.
@@ -58,8 +58,8 @@ func OpenNamespace(path string) (*Namespace, error) {
 	return &Namespace{name: filepath.Base(path), ns: ns, file: path}, nil
 }
 
-// started brings the loopback up, and removes the namespace if that fails.
-func started(n *Namespace) (*Namespace, error) {
+// setUpNamespace brings the loopback up, and removes the namespace if that fails.
+func setUpNamespace(n *Namespace) (*Namespace, error) {
 	err := n.withConn(func(c *nl.Conn) error {
 		resetInheritedSysctls(c)
 		return c.SetUp(veth("lo", ""))
@@ -88,6 +88,7 @@ func FindNamespaces(dir, prefix string) ([]string, error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("find network namespaces: %w", err)
 	}
+
 	var paths []string
 	for _, entry := range entries {
 		if strings.HasPrefix(entry.Name(), prefix) {
@@ -124,6 +125,7 @@ func (n *Namespace) Remove() error {
 	if errors.Is(err, os.ErrClosed) {
 		err = nil
 	}
+
 	if n.file != "" {
 		err = errors.Join(err, netns.Remove(n.file))
 	}
@@ -217,6 +219,7 @@ func (n *Namespace) Counters() (map[string]uint64, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read counters of %s: %w", n.name, err)
 	}
+
 	counters := map[string]uint64{}
 	parseSNMP(string(snmp), counters)
 	parseSNMP6(string(snmp6), counters)
@@ -258,6 +261,7 @@ func Supports(kinds ...string) error {
 		return fmt.Errorf("network namespaces: %w", err)
 	}
 	_ = n.Close()
+
 	for _, kind := range kinds {
 		if err := testenv.Probe(testenv.Feature(kind)); err != nil {
 			return fmt.Errorf("links of kind %s: %w", kind, err)

@@ -32,7 +32,7 @@ func icmpSocket(netip.Addr, bool) (*os.File, error) {
 	return nil, fmt.Errorf("open raw socket: %w", errors.ErrUnsupported)
 }
 
-func (n *Namespace) end([]Process, time.Duration) error { return errors.ErrUnsupported }
+func (n *Namespace) stopProcesses([]Process, time.Duration) error { return errors.ErrUnsupported }
 
 func holders(uint64) []string { return nil }
 
@@ -44,9 +44,9 @@ func isPin(string) bool { return false }
 
 func newMounts(*Namespace, func() error) (*netns.Mounts, error) { return nil, errors.ErrUnsupported }
 
-func readOnly([]string) error { return errors.ErrUnsupported }
-func small([]string) error    { return errors.ErrUnsupported }
-func isNoSpace(error) bool    { return false }
+func mountReadOnly([]string) error   { return errors.ErrUnsupported }
+func mountSmallTmpfs([]string) error { return errors.ErrUnsupported }
+func isNoSpace(error) bool           { return false }
 
 func ownGroup(*exec.Cmd) {}
 

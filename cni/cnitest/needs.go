@@ -7,9 +7,9 @@ import (
 )
 
 // Need declares that a test creates network namespaces and, in them, links of the kinds
-// that [Supports] lists. Like the other functions for requirements of a test, it skips the
-// test with the reason if a requirement is not met, and fails it with CI=true in the
-// environment. With "go test -short" it always skips the test.
+// that [Supports] lists. Like the other requirement helpers, it skips the test with the
+// reason if a requirement is not met, or fails it if CI=true is in the environment.
+// With "go test -short" it always skips the test.
 func Need(t testing.TB, kinds ...string) {
 	t.Helper()
 	testenv.NetAdmin(t)
@@ -46,8 +46,8 @@ func Everything(t testing.TB) bool {
 	return testenv.Everything(t)
 }
 
-// Scale returns n times CNIKIT_SCALE, which is 1 by default: the number of rounds of a test
-// that finds more the longer it runs.
+// Scale returns n times CNIKIT_SCALE, which is 1 by default. Use it for the number of rounds
+// in a test that finds more the longer it runs.
 func Scale(t testing.TB, n int) int {
 	t.Helper()
 	return testenv.Scale(t, n)

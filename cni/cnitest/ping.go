@@ -27,7 +27,7 @@ type Ping struct {
 	To           netip.Addr
 	Size         int           // bytes of the whole IP packet; default 84 (IPv4) or 104 (IPv6)
 	DontFragment bool          // neither at this host nor on the way
-	Timeout      time.Duration // default 3s: the kernel repeats a lost neighbor request after one
+	Timeout      time.Duration // default 3s, because the kernel repeats a lost neighbor request after 1s
 }
 
 // Sizes in bytes of the headers of an echo request.
@@ -70,6 +70,7 @@ func (n *Namespace) ping(ctx context.Context, p Ping) (time.Duration, error) {
 	if p.Size < p.header()+icmpHeader {
 		return 0, fmt.Errorf("size %d: an echo request has at least %d bytes", p.Size, p.header()+icmpHeader)
 	}
+
 	var socket *os.File
 	err := n.Do(func() (err error) {
 		socket, err = icmpSocket(p.To, p.DontFragment)
@@ -79,11 +80,14 @@ func (n *Namespace) ping(ctx context.Context, p Ping) (time.Duration, error) {
 		return 0, err
 	}
 	defer func() { _ = socket.Close() }()
+
 	if err := socket.SetDeadline(time.Now().Add(p.Timeout)); err != nil {
 		return 0, err
 	}
+	// A deadline in the past interrupts the read.
 	stop := context.AfterFunc(ctx, func() { _ = socket.SetDeadline(time.Unix(1, 0)) })
 	defer stop()
+
 	took, err := exchange(socket, p)
 	switch {
 	case ctx.Err() != nil:
@@ -102,6 +106,7 @@ func exchange(socket *os.File, p Ping) (time.Duration, error) {
 	if _, err := socket.Write(request); err != nil {
 		return 0, err
 	}
+
 	buf := make([]byte, 1<<16)
 	for {
 		size, err := socket.Read(buf)
@@ -151,8 +156,8 @@ func isReply(packet, request []byte, ipv4 bool) bool {
 // largestPing is the size of the largest packet that LargestPacket tries: the limit of IPv4.
 const largestPing = 65535
 
-// tryTimeout is the time limit for a packet of one size, or slack times the duration of a small packet,
-// whichever is longer; a size fails after sizeTries attempts.
+// The timeout for one probe is tryTimeout or slack times a small packet's round-trip time, whichever is longer. A size
+// fails after sizeTries attempts.
 const (
 	tryTimeout = 300 * time.Millisecond
 	slack      = 20
@@ -170,14 +175,16 @@ func (n *Namespace) LargestPacket(ctx context.Context, to netip.Addr, guess int)
 	if _, err := n.Ping(ctx, Ping{To: to, Size: low, DontFragment: true}); err != nil {
 		return 0, fmt.Errorf("measure largest packet: %w", err)
 	}
+
 	ping := func(size int, timeout time.Duration) (time.Duration, error) {
 		return n.Ping(ctx, Ping{To: to, Size: size, DontFragment: true, Timeout: timeout})
 	}
-	return largest(low, high, guess, func(size int) (bool, error) { return passes(size, low, ping) })
+	return largest(low, high, guess, func(size int) (bool, error) { return probeSize(size, low, ping) })
 }
 
-// passes tries one size. The timeout depends on the duration of a small packet, for busy machines.
-func passes(size, small int, ping func(size int, timeout time.Duration) (time.Duration, error)) (bool, error) {
+// probeSize reports whether packets of one size get through. To cope with busy machines, it scales the timeout with a
+// small packet's round-trip time.
+func probeSize(size, small int, ping func(size int, timeout time.Duration) (time.Duration, error)) (bool, error) {
 	timeout := tryTimeout
 	for range sizeTries {
 		_, err := ping(size, timeout)
@@ -189,6 +196,7 @@ func passes(size, small int, ping func(size int, timeout time.Duration) (time.Du
 		case !errors.Is(err, ErrNoReply):
 			return false, err
 		}
+
 		took, err := ping(small, slack*timeout)
 		if err != nil && !errors.Is(err, ErrNoReply) {
 			return false, err
@@ -209,6 +217,7 @@ func largest(low, high, guess int, passes func(int) (bool, error)) (int, error) 
 				continue
 			}
 		}
+
 		ok, err := passes(size)
 		if err != nil {
 			return 0, err

@@ -66,7 +66,7 @@ func TestPassesOnABusyMachine(t *testing.T) {
 		"broken":       {time.Millisecond, 1400, broken, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			got, err := passes(1400, 28, func(size int, timeout time.Duration) (time.Duration, error) {
+			got, err := probeSize(1400, 28, func(size int, timeout time.Duration) (time.Duration, error) {
 				switch {
 				case size >= c.lost:
 					return 0, c.err

@@ -18,10 +18,12 @@ func icmpSocket(to netip.Addr, dontFragment bool) (*os.File, error) {
 		family, protocol = unix.AF_INET, unix.IPPROTO_ICMP
 		address = &unix.SockaddrInet4{Addr: to.As4()}
 	}
+
 	fd, err := unix.Socket(family, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, protocol)
 	if err != nil {
 		return nil, fmt.Errorf("open raw socket: %w", err)
 	}
+
 	err = setFragment(fd, to.Is4(), dontFragment)
 	if err == nil {
 		err = unix.Connect(fd, address)
@@ -43,6 +45,7 @@ func setFragment(fd int, ipv4, dont bool) error {
 		}
 		return unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, mode)
 	}
+
 	if !dont {
 		return unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_DONT)
 	}

@@ -12,17 +12,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// killed is the maximum time for the end of a process after SIGKILL.
-const killed = 30 * time.Second
+// killTimeout is how long a process may take to exit after SIGKILL.
+const killTimeout = 30 * time.Second
 
-// end sends the signal to all processes at once, so that they do not see each other end.
-func (n *Namespace) end(processes []Process, grace time.Duration) (err error) {
+// stopProcesses sends SIGTERM, and SIGKILL after the grace period. It signals all processes at once, so that they do
+// not see each other exit.
+func (n *Namespace) stopProcesses(processes []Process, grace time.Duration) (err error) {
 	handles := map[int]Process{} // by pidfd, so that a reused PID is never signalled
 	defer func() {
 		for fd := range handles {
 			_ = unix.Close(fd)
 		}
 	}()
+
 	for _, p := range processes {
 		fd, e := unix.PidfdOpen(p.PID, 0)
 		switch {
@@ -34,28 +36,32 @@ func (n *Namespace) end(processes []Process, grace time.Duration) (err error) {
 			err = errors.Join(err, fmt.Errorf("open %s: %w", p, e))
 		}
 	}
+
 	for _, s := range []unix.Signal{unix.SIGTERM, unix.SIGKILL} {
 		for fd, p := range handles {
 			if e := unix.PidfdSendSignal(fd, s, nil, 0); e != nil && !errors.Is(e, unix.ESRCH) {
 				err = errors.Join(err, fmt.Errorf("send %s to %s: %w", unix.SignalName(s), p, e))
 			}
 		}
+
 		deadline := time.Now().Add(grace)
 		for fd := range handles {
-			if exited(fd, time.Until(deadline)) {
+			if waitForExit(fd, time.Until(deadline)) {
 				_ = unix.Close(fd)
 				delete(handles, fd)
 			}
 		}
-		grace = killed
+		grace = killTimeout
 	}
+
 	for _, p := range handles {
 		err = errors.Join(err, fmt.Errorf("%s does not end", p))
 	}
 	return err
 }
 
-func exited(fd int, limit time.Duration) bool {
+// waitForExit reports whether the process behind a pidfd exits within limit.
+func waitForExit(fd int, limit time.Duration) bool {
 	deadline := time.Now().Add(limit)
 	for {
 		left := max(time.Until(deadline), 0)
@@ -66,10 +72,10 @@ func exited(fd int, limit time.Duration) bool {
 	}
 }
 
-// holders returns open handles and threads that keep a namespace, and sockets of this
-// process.
+// holders describes what keeps a network namespace alive: file descriptors and threads of any process, and sockets of
+// this one.
 func holders(inode uint64) (found []string) {
-	is := fmt.Sprintf("net:[%d]", inode)
+	nsLink := fmt.Sprintf("net:[%d]", inode)
 	for _, pattern := range []string{"/proc/[0-9]*/fd/*", "/proc/[0-9]*/task/*/ns/net"} {
 		paths, _ := filepath.Glob(pattern) // the pattern is well-formed
 		for _, path := range paths {
@@ -78,12 +84,12 @@ func holders(inode uint64) (found []string) {
 			link, err := os.Readlink(path)
 			switch {
 			case err != nil:
-			case part[3] == "fd" && link == is:
-				found = append(found, fmt.Sprintf("file descriptor %s, a handle on it, of %s", part[4], described(pid)))
-			case link == is:
-				found = append(found, fmt.Sprintf("thread %s of %s", part[4], described(pid)))
+			case part[3] == "fd" && link == nsLink:
+				found = append(found, fmt.Sprintf("file descriptor %s, a handle on it, of %s", part[4], describeProcess(pid)))
+			case link == nsLink:
+				found = append(found, fmt.Sprintf("thread %s of %s", part[4], describeProcess(pid)))
 			case pid == os.Getpid() && strings.HasPrefix(link, "socket:") && socketIn(part[4], inode):
-				found = append(found, fmt.Sprintf("file descriptor %s, a socket in it, of %s", part[4], described(pid)))
+				found = append(found, fmt.Sprintf("file descriptor %s, a socket in it, of %s", part[4], describeProcess(pid)))
 			}
 		}
 	}
@@ -95,12 +101,14 @@ func socketIn(fd string, inode uint64) bool {
 	if err != nil {
 		return false
 	}
+
 	const getNamespace = 0x894c // SIOCGSKNS of linux/sockios.h
 	ns, err := unix.IoctlRetInt(number, getNamespace)
 	if err != nil {
 		return false
 	}
 	defer func() { _ = unix.Close(ns) }()
+
 	var stat unix.Stat_t
 	return unix.Fstat(ns, &stat) == nil && stat.Ino == inode
 }

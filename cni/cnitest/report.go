@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// Strength is the strength of the rules of a case.
+// Strength says whether a case's rules are required or recommended.
 type Strength string
 
 // These are the strengths, in the words of RFC 2119.
@@ -137,6 +137,7 @@ func counts(outcomes []Outcome) string {
 			parts = append(parts, fmt.Sprintf("%d %s", n, v))
 		}
 	}
+
 	if len(parts) == 0 {
 		return "no case was run"
 	}
@@ -153,12 +154,14 @@ func (c CaseInfo) citation() string {
 		if !slices.Contains(c.Rows, rule.Number) {
 			continue
 		}
+
 		place := "section " + SectionTitle(rule.Section) + rule.origin()
 		if rows[place] == nil {
 			places = append(places, place)
 		}
 		rows[place] = append(rows[place], rule.Number)
 	}
+
 	for i, place := range places {
 		places[i] = fmt.Sprintf("%s (%s)", rulesText(rows[place]), place)
 	}
@@ -178,6 +181,7 @@ func (r *Report) WriteJSON(w io.Writer) error {
 	for _, o := range r.Outcomes {
 		counts[o.Verdict]++
 	}
+
 	var text bytes.Buffer
 	encoder := json.NewEncoder(&text)
 	encoder.SetEscapeHTML(false)
@@ -187,7 +191,7 @@ func (r *Report) WriteJSON(w io.Writer) error {
 		Counts  map[Verdict]int `json:"counts"`
 		*Report
 	}{r.Verdict(), counts, r})
-	if err == nil { // a CI system may execute "##[error]" in a log; numbers do not contain such characters
+	if err == nil { // escape "##", which only strings can contain: a CI system may act on "##[error]" in a log
 		_, err = w.Write(bytes.ReplaceAll(text.Bytes(), []byte("##"), []byte(`#\u0023`)))
 	}
 	if err != nil {

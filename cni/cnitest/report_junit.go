@@ -19,6 +19,7 @@ func (r *Report) WriteJUnit(w io.Writer) error {
 	for _, group := range r.Groups() {
 		all.Suites = append(all.Suites, r.junitSuite(group))
 	}
+
 	data, err := xml.MarshalIndent(all, "", "  ")
 	if err == nil {
 		data = bytes.ReplaceAll(data, []byte("##"), []byte("#&#35;")) // as in WriteJSON
@@ -103,7 +104,7 @@ func (o Outcome) junitCase(plugin string) junitCase {
 	text := fmt.Sprintf("rule: %s (%s)\nseen: %s\nfix: %s", o.About, o.citation(), o.Seen, o.Fix)
 	switch o.Verdict {
 	case Broken:
-		c.Failure = &junitMessage{o.About, string(o.Strength), text}
+		c.Failure = &junitMessage{Message: o.About, Type: string(o.Strength), Text: text}
 	case FailedToRun:
 		c.Error = &junitMessage{Message: o.Reason}
 	case Skipped:

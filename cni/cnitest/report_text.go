@@ -32,6 +32,7 @@ func (r *Report) WriteText(w io.Writer, o TextOptions) error {
 	}
 	t.skips()
 	t.tail()
+
 	if _, err := w.Write(t.Bytes()); err != nil {
 		return fmt.Errorf("write report: %w", err)
 	}
@@ -66,6 +67,7 @@ func (t *text) groups() {
 	for _, group := range t.report.Groups() {
 		width = max(width, len(group))
 	}
+
 	for _, group := range t.report.Groups() {
 		outcomes := t.report.in(group)
 		fmt.Fprintf(t, "  %-*s%s\n", width, group, t.columns(outcomes))
@@ -77,7 +79,8 @@ func (t *text) groups() {
 
 // columns returns the number of outcomes for each verdict, in fixed columns.
 func (t *text) columns(outcomes []Outcome) (line string) {
-	r, gap := Report{Outcomes: outcomes}, ""
+	r := Report{Outcomes: outcomes}
+	gap := ""
 	for _, v := range verdicts() {
 		column := fmt.Sprintf(" %3d %s", r.Count(v), v)
 		if r.Count(v) == 0 {
@@ -112,7 +115,8 @@ func (t *text) finding(o Outcome) {
 	}
 }
 
-func (t *text) again(o Outcome) string {
+// rerunHint returns the command line, or else the Options, that repeat one case.
+func (t *text) rerunHint(o Outcome) string {
 	run := "^" + regexp.QuoteMeta(o.ID()) + "$"
 	if t.o.Command == "" {
 		return fmt.Sprintf("cnitest.Options{Run: %q, Seed: %d}", run, t.report.Seed)
@@ -120,16 +124,15 @@ func (t *text) again(o Outcome) string {
 	return fmt.Sprintf("%s -run '%s' -seed %d", t.o.Command, run, t.report.Seed)
 }
 
-// raced adds a note to a command that cannot repeat a case exactly.
-func (c CaseInfo) raced(command string) string {
+// withRaceNote appends a caveat to the rerun command of a concurrency case, which no seed repeats exactly.
+func (c CaseInfo) withRaceNote(command string) string {
 	if c.Group != "concurrency" {
 		return command
 	}
 	return command + "\nno seed repeats a race: run it several times"
 }
 
-// namedSkips is the maximum number of skipped cases that are named for one reason, unless
-// all are named.
+// namedSkips is how many skipped cases are listed for one reason when the list is shortened.
 const namedSkips = 4
 
 // skips writes the reasons, each with its cases.
@@ -145,6 +148,7 @@ func (t *text) skips() {
 	if len(reasons) == 0 {
 		return
 	}
+
 	fmt.Fprintf(t, "\n%s\n", t.verdict(Skipped, "SKIPPED"))
 	slices.SortStableFunc(reasons, func(a, b string) int { return len(cases[b]) - len(cases[a]) })
 	for _, reason := range reasons {
@@ -161,6 +165,7 @@ func (t *text) notes() {
 	if len(t.report.Notes) == 0 {
 		return
 	}
+
 	fmt.Fprintf(t, "\n%s\n", t.bold("NOTES"))
 	for _, note := range t.report.Notes {
 		t.prose("", note)
@@ -172,7 +177,7 @@ func (t *text) tail() {
 	v := t.report.Verdict()
 	fmt.Fprintf(t, "\n%s\n", t.verdict(v, t.report.summary()))
 	if findings := t.report.findings(); len(findings) > 0 {
-		fmt.Fprintf(t, "one case again: %s\n", findings[0].raced(printable(t.again(findings[0]))))
+		fmt.Fprintf(t, "one case again: %s\n", findings[0].withRaceNote(printable(t.rerunHint(findings[0]))))
 		return
 	}
 	fmt.Fprintf(t, "seed %d\n", t.report.Seed)
@@ -211,32 +216,33 @@ func (t *text) prose(label, s string) {
 	t.lines(label, strings.Join(strings.Fields(s), " "))
 }
 
-// lines writes a text line by line. Long lines are broken between words. Lines of a
-// comparison, which begin with white space, are not changed.
+// lines writes s line by line, wrapping long lines between words. Diff lines, which are indented, are not wrapped.
 func (t *text) lines(label, s string) {
 	for line := range strings.SplitSeq(strings.TrimRight(s, "\n"), "\n") {
 		pieces := []string{line}
 		if strings.TrimLeft(line, " \t") == line {
-			pieces = folded(line, textWidth-textIndent)
+			pieces = wrapLine(line, textWidth-textIndent)
 		}
 		for _, piece := range pieces {
-			fmt.Fprintln(t, strings.TrimRight(fmt.Sprintf("  %-*s%s", textIndent-2, label, t.change(printable(piece))), " "))
+			labeled := fmt.Sprintf("  %-*s%s", textIndent-2, label, t.colorDiff(printable(piece)))
+			fmt.Fprintln(t, strings.TrimRight(labeled, " "))
 			label = ""
 		}
 	}
 }
 
-// shortened shortens words that are longer than a line, such as a result: JSON documents do
-// not contain spaces. Lines of a comparison are not shortened.
+// shortened truncates words that are longer than a line, such as a result in compact JSON. It leaves diff lines alone.
 func (t *text) shortened(s string) string {
 	if t.o.Verbose {
 		return s
 	}
+
 	lines := strings.Split(s, "\n")
 	for i, line := range lines {
 		if strings.TrimLeft(line, " \t") != line {
 			continue
 		}
+
 		words := strings.Split(line, " ")
 		for k, word := range words {
 			if runes := []rune(word); len(runes) > textWidth-textIndent {
@@ -248,8 +254,8 @@ func (t *text) shortened(s string) string {
 	return strings.Join(lines, "\n")
 }
 
-// change colors a line of a comparison.
-func (t *text) change(line string) string {
+// colorDiff colors an added line green and a removed line red.
+func (t *text) colorDiff(line string) string {
 	switch trimmed := strings.TrimLeft(line, " \t"); {
 	case trimmed == line:
 		return line
@@ -261,8 +267,8 @@ func (t *text) change(line string) string {
 	return line
 }
 
-// folded breaks a line between words. A longer word is not broken.
-func folded(line string, width int) []string {
+// wrapLine breaks a line between words. A word longer than width stays whole.
+func wrapLine(line string, width int) []string {
 	var lines []string
 	current := ""
 	for word := range strings.SplitSeq(line, " ") {

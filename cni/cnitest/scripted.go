@@ -26,14 +26,14 @@ type Scripted struct {
 
 	mu    sync.Mutex
 	calls []Call
-	home  string // of the executable, "" without one
+	home  string // the directory with the executable's calls and replies; "" before Install
 }
 
 // Reply is one answer.
 type Reply struct {
 	Stdout string        // the document; an executable may print any text
-	Stderr string        // of an executable
-	Exit   int           // exit status; a handler reports Stdout as error if it is not 0
+	Stderr string        // printed only by an executable
+	Exit   int           // exit status; if it is not 0, a handler returns Stdout as its error
 	Delay  time.Duration // before the answer
 	First  string        // shell command that an executable runs before it answers, such as the real plugin
 }
@@ -62,6 +62,7 @@ func (s *Scripted) Handle(ctx context.Context, inv cni.Invocation) ([]byte, erro
 	s.mu.Lock()
 	s.calls = append(s.calls, Call{Command: inv.Command, Env: environOf(inv), Stdin: slices.Clone(inv.Config)})
 	s.mu.Unlock()
+
 	reply := s.reply(inv.Command)
 	if !wait.Sleep(ctx, reply.Delay) {
 		return nil, cni.AsError(ctx.Err())
@@ -69,6 +70,7 @@ func (s *Scripted) Handle(ctx context.Context, inv cni.Invocation) ([]byte, erro
 	if reply.Exit == 0 {
 		return []byte(reply.Stdout), nil
 	}
+
 	var e cni.Error
 	if err := json.Unmarshal([]byte(reply.Stdout), &e); err != nil {
 		return nil, cni.Errorf(cni.CodeInternal, "exit status %d: %s", reply.Exit, reply.Stdout)
@@ -108,6 +110,7 @@ func (s *Scripted) reply(command cni.Command) Reply {
 func (s *Scripted) Calls() ([]Call, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	calls := slices.Clone(s.calls)
 	for i := 0; s.home != ""; i++ {
 		dir := filepath.Join(s.home, "calls", fmt.Sprint(i))
@@ -122,6 +125,7 @@ func (s *Scripted) Calls() ([]Call, error) {
 		if err != nil && !errors.Is(err, os.ErrNotExist) {
 			return nil, fmt.Errorf("read recorded call: %w", err)
 		}
+
 		call := Call{Env: strings.Split(strings.TrimRight(string(env), "\x00"), "\x00"), Stdin: stdin}
 		command, _ := call.Getenv("CNI_COMMAND")
 		call.Command = cni.Command(command)
@@ -169,6 +173,7 @@ func (s *Scripted) install(dir, name string) error {
 	if strings.Contains(home, "'") {
 		return fmt.Errorf("the path %s has a quote", home)
 	}
+
 	if err := os.RemoveAll(filepath.Join(home, "replies")); err != nil {
 		return err
 	}
@@ -177,6 +182,7 @@ func (s *Scripted) install(dir, name string) error {
 			return err
 		}
 	}
+
 	for _, command := range []cni.Command{
 		cni.CommandAdd, cni.CommandDel, cni.CommandCheck, cni.CommandStatus, cni.CommandGC, cni.CommandVersion,
 	} {
@@ -184,9 +190,11 @@ func (s *Scripted) install(dir, name string) error {
 			return err
 		}
 	}
+
 	s.mu.Lock()
 	s.home = home
 	s.mu.Unlock()
+
 	//nolint:gosec // an executable
 	return os.WriteFile(filepath.Join(dir, name), []byte(strings.Replace(script, "HOME", home, 1)), 0o755)
 }
@@ -200,6 +208,7 @@ func (r Reply) write(prefix string) error {
 	if r.Delay > 0 {
 		parts["delay"] = fmt.Sprintf("%.3f", r.Delay.Seconds())
 	}
+
 	for part, content := range parts {
 		if content == "" {
 			continue

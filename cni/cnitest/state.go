@@ -41,6 +41,7 @@ func (n *Namespace) State(dirs ...string) (State, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s = append(s, files...)
 	slices.Sort(s)
 	return s, nil
@@ -54,10 +55,12 @@ func (n *Namespace) kernelState() (s State, _ error) {
 	if err != nil {
 		return nil, err
 	}
+
 	attached, err := n.attachedState()
 	if err != nil {
 		return nil, err
 	}
+
 	objects, err := nft.Objects(n.ns)
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 		return nil, err
@@ -71,14 +74,14 @@ func (n *Namespace) kernelState() (s State, _ error) {
 // String returns the state, one object per line.
 func (s State) String() string { return strings.Join(s, "\n") }
 
-// Diff returns the lines to add to s ("+ …") and to remove from it ("- …") to get later, one object per line;
-// "" if the two are equal.
+// Diff returns the lines that later adds to s ("+ …") and removes from it ("- …"), one object per line, or "" if the
+// two are equal.
 func (s State) Diff(later State) string {
 	var out []string
 	i, k := 0, 0
 	for i < len(s) || k < len(later) {
 		switch {
-		case k == len(later) || i < len(s) && s[i] < later[k]:
+		case k == len(later), i < len(s) && s[i] < later[k]:
 			out = append(out, "- "+s[i])
 			i++
 		case i == len(s) || later[k] < s[i]:
@@ -91,8 +94,8 @@ func (s State) Diff(later State) string {
 	return strings.Join(out, "\n")
 }
 
-// These are constants of route-netlink and neighbor messages (linux/rtnetlink.h, linux/neighbor.h); the
-// text of a state does not depend on the platform.
+// These rtnetlink constants (linux/rtnetlink.h, linux/neighbor.h) are spelled out, so that the text of a state does
+// not depend on the platform.
 const (
 	afInet, afInet6  = 2, 10
 	permanent, noARP = 0x80, 0x40
@@ -102,6 +105,7 @@ const (
 	momentary        = 0x1 | 0x10 | cached // dead, link down, cached: temporary states of a route
 )
 
+// devices holds link attributes by interface index.
 type devices map[int]netlink.LinkAttrs
 
 func linkState(c *nl.Conn) (s State, of devices, err error) {
@@ -110,6 +114,7 @@ func linkState(c *nl.Conn) (s State, of devices, err error) {
 	for _, link := range links {
 		of[link.Attrs().Index] = *link.Attrs()
 	}
+
 	for _, link := range links {
 		s = append(s, linkLine(link, of))
 	}
@@ -121,6 +126,7 @@ func networkState(c *nl.Conn) (State, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, part := range []func(*nl.Conn, devices) (State, error){addrs, routes, rules, neighbours, fdb} {
 		lines, err := part(c, of)
 		if err != nil {
@@ -179,7 +185,7 @@ func neighbours(c *nl.Conn, of devices) (s State, err error) {
 			switch {
 			case e.State&permanent != 0:
 				s = append(s, w.String())
-			case e.State&noARP != 0 && !derived(e.HardwareAddr, of[e.LinkIndex].HardwareAddr):
+			case e.State&noARP != 0 && !isKernelNeighbor(e.HardwareAddr, of[e.LinkIndex].HardwareAddr):
 				s = append(s, append(w, "noarp").String())
 			}
 		}
@@ -187,9 +193,9 @@ func neighbours(c *nl.Conn, of devices) (s State, err error) {
 	return s, err
 }
 
-// derived reports whether the kernel adds neighbors with the MAC address by itself, for addresses that do
-// not need a resolution: groups, and all addresses on a link without ARP.
-func derived(mac, own net.HardwareAddr) bool {
+// isKernelNeighbor reports whether the kernel itself adds neighbor entries with this MAC address. It does so for IPs
+// that need no resolution: multicast groups, and every IP on a link without ARP.
+func isKernelNeighbor(mac, own net.HardwareAddr) bool {
 	zero := len(bytes.Trim(mac, "\x00")) == 0
 	return zero || mac[0]&1 == 1 || bytes.Equal(mac, own)
 }
@@ -197,9 +203,13 @@ func derived(mac, own net.HardwareAddr) bool {
 func fdb(c *nl.Conn, of devices) (s State, err error) {
 	list, err := c.FDB(0)
 	for _, e := range list {
-		if e.State&(permanent|noARP) == 0 || e.IP == nil && of.derive(e.HardwareAddr) {
-			continue // learned or derived
+		if e.State&(permanent|noARP) == 0 {
+			continue // learned
 		}
+		if e.IP == nil && of.isKernelFDB(e.HardwareAddr) {
+			continue
+		}
+
 		w := words{"fdb", e.HardwareAddr.String(), "dev", of[e.LinkIndex].Name}
 		w.add("dst", ipText(e.IP))
 		w.add("master", of[e.MasterIndex].Name)
@@ -209,10 +219,9 @@ func fdb(c *nl.Conn, of devices) (s State, err error) {
 	return s, err
 }
 
-// derive reports whether the kernel itself adds FDB entries with the MAC address: for its multicast groups,
-// and for the bridge's own links. An entry of the second kind moves to another link, or is deleted, together
-// with a port.
-func (d devices) derive(mac net.HardwareAddr) bool {
+// isKernelFDB reports whether the kernel itself adds FDB entries with this MAC address, as it does for multicast groups
+// and the bridge's own links. When a port goes away, an entry of the second kind moves to another link or is deleted.
+func (d devices) isKernelFDB(mac net.HardwareAddr) bool {
 	if len(mac) > 0 && mac[0]&1 == 1 {
 		return true
 	}
@@ -238,6 +247,7 @@ func linkLine(link netlink.Link, of devices) string {
 	if a.Promisc != 0 {
 		w = append(w, "promisc")
 	}
+
 	if vxlan, ok := link.(*netlink.Vxlan); ok {
 		w.add("vni", strconv.Itoa(vxlan.VxlanId))
 		w.add("port", strconv.Itoa(vxlan.Port))
@@ -252,6 +262,7 @@ func routeLine(r netlink.Route, family int, of devices) string {
 	if r.Dst != nil {
 		dst = r.Dst.String()
 	}
+
 	w := words{"route", familyName(family), dst}
 	w.add("via", ipText(r.Gw))
 	if r.Via != nil {
@@ -265,6 +276,7 @@ func routeLine(r netlink.Route, family int, of devices) string {
 	for _, hop := range r.MultiPath {
 		w.add("nexthop", ipText(hop.Gw)+"@"+of[hop.LinkIndex].Name)
 	}
+
 	w.number("type", r.Type, unicast)
 	w.number("table", r.Table, mainTable)
 	w.number("scope", int(r.Scope), 0)
@@ -304,6 +316,7 @@ func (w *words) add(name, value string) {
 	}
 }
 
+// number adds a value unless it is the usual one.
 func (w *words) number(name string, value, usual int) {
 	if value != usual {
 		*w = append(*w, name, strconv.Itoa(value))
@@ -360,6 +373,7 @@ func fileLine(path string, entry fs.DirEntry) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	line := fmt.Sprintf("file %s %s", path, info.Mode())
 	switch {
 	case info.Mode().IsRegular() && (info.Size() > 0 || !isPin(path)):

@@ -10,19 +10,20 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
-// The kit makes three calls of bpf(2) itself, so that its importers do not link a library for eBPF. A kernel without a
-// hook point does not have programs there, and a user namespace may neither attach nor list them: errors mean "none".
+// The kit makes its three bpf(2) calls directly, so that importers need not link an eBPF library. Errors count as "no
+// programs": a kernel that lacks a hook has none there, and a user namespace can neither attach nor list them.
 
-// linkPrograms adds the programs of a link: XDP, TCX and netkit. The programs of tc are filters.
+// linkPrograms adds a link's XDP, TCX and netkit programs. Classic tc programs are listed as filters.
 func (s *stateReader) linkPrograms(index uint32, link nlmsg.Attrs) {
 	for attr, point := range map[uint16]string{
 		unix.IFLA_XDP_SKB_PROG_ID: "xdp/generic", unix.IFLA_XDP_DRV_PROG_ID: "xdp/driver",
 		unix.IFLA_XDP_HW_PROG_ID: "xdp/hardware",
 	} {
-		if id := native(link.Get(unix.IFLA_XDP, attr), 0); id != 0 {
+		if id := uint32At(link.Get(unix.IFLA_XDP, attr), 0); id != 0 {
 			s.program(id, point, "dev", s.names[index])
 		}
 	}
+
 	points := map[uint32]string{unix.BPF_TCX_INGRESS: "tcx/ingress", unix.BPF_TCX_EGRESS: "tcx/egress"}
 	if link.Get(unix.IFLA_LINKINFO, unix.IFLA_INFO_KIND).Text() == "netkit" { // only the primary end answers
 		const primary, peer = 54, 55 // BPF_NETKIT_PRIMARY and BPF_NETKIT_PEER
@@ -46,13 +47,14 @@ func (s *stateReader) namespacePrograms(fd int) {
 	}
 }
 
-// program adds a program by its name and the digest of its code; its ID differs with each load. Both need
-// CAP_SYS_ADMIN.
+// program adds a program by name and tag (the digest of its code), because its ID differs with each load. Reading
+// them needs CAP_SYS_ADMIN.
 func (s *stateReader) program(id uint32, where ...string) {
 	w := append(words{"bpf"}, where...)
 	byID := struct{ id, next, flags uint32 }{id: id}
 	if fd, ok := bpf(unix.BPF_PROG_GET_FD_BY_ID, &byID); ok {
 		defer func() { _ = unix.Close(fd) }()
+
 		var pins runtime.Pinner
 		defer pins.Unpin()
 		info := new([80]byte) // the start of struct bpf_prog_info
@@ -68,10 +70,12 @@ func (s *stateReader) program(id uint32, where ...string) {
 	s.add(w...)
 }
 
-// attachedPrograms returns the IDs of the programs at a link of the thread's namespace, or at a descriptor.
+// attachedPrograms returns the IDs of the programs attached to target, which is an interface index in the thread's
+// namespace or a file descriptor.
 func attachedPrograms(target, attach uint32) []uint32 {
 	var pins runtime.Pinner
 	defer pins.Unpin()
+
 	ids := new([64]uint32) // the kernel's limit for one hook point
 	query := struct {
 		target, attach, queryFlags, attachFlags uint32
@@ -79,6 +83,7 @@ func attachedPrograms(target, attach uint32) []uint32 {
 		count, _                                uint32
 		_                                       [4]uint64 // the kernel writes a revision here
 	}{target: target, attach: attach, ids: pinned(&pins, ids), count: uint32(len(ids))}
+
 	if _, ok := bpf(unix.BPF_PROG_QUERY, &query); !ok {
 		return nil
 	}
@@ -96,7 +101,7 @@ func bpf[T any](command uintptr, attr *T) (result int, ok bool) {
 	return int(r), errno == 0
 }
 
-// isPin reports whether a file is a pinned object of eBPF. Reading one fails, or prints a map.
+// isPin reports whether a file is a pinned eBPF object. Reading one fails, or dumps a map.
 func isPin(path string) bool {
 	var fs unix.Statfs_t
 	return unix.Statfs(path, &fs) == nil && uint32(fs.Type) == unix.BPF_FS_MAGIC

@@ -49,6 +49,7 @@ func (n *Namespace) attachedState() (State, error) {
 		if err := s.links(); err != nil {
 			return err
 		}
+
 		s.namespacePrograms(n.ns.Fd())
 		return errors.Join(s.qdiscs(), s.nextHops(), s.proxies(), s.ipsec(), s.ipsets())
 	})
@@ -57,9 +58,9 @@ func (n *Namespace) attachedState() (State, error) {
 
 func (s *stateReader) add(w ...string) { s.lines = append(s.lines, words(w).String()) }
 
-// dumped returns the answers to a request for all objects of a kind. Each has at least size bytes. A kernel that lacks
-// the kind does not have such objects.
-func dumped(socket *nlmsg.Socket, kind uint16, request []byte, size int) (all [][]byte, err error) {
+// dumpObjects runs a netlink dump, and returns the answers that have at least size bytes. It retries if the objects
+// change during the dump. If the kernel does not support the kind, the list is empty.
+func dumpObjects(socket *nlmsg.Socket, kind uint16, request []byte, size int) (all [][]byte, err error) {
 	for range 4 {
 		all = nil
 		err = socket.Ask(kind, unix.NLM_F_DUMP, request, func(answer []byte) {
@@ -71,14 +72,15 @@ func dumped(socket *nlmsg.Socket, kind uint16, request []byte, size int) (all []
 			break
 		}
 	}
+
 	if err == nil || errors.Is(err, errors.ErrUnsupported) {
 		return all, nil
 	}
 	return nil, fmt.Errorf("list objects with netlink message %d: %w", kind, err)
 }
 
-// native returns the number of four bytes at an offset, or 0.
-func native(b []byte, offset int) uint32 {
+// uint32At returns the native-endian uint32 at an offset, or 0 if b is too short.
+func uint32At(b []byte, offset int) uint32 {
 	if len(b) < offset+4 {
 		return 0
 	}
@@ -89,9 +91,10 @@ func (s *stateReader) links() error {
 	const skipStats = 1 << 3 // RTEXT_FILTER_SKIP_STATS
 	request := nlmsg.Put(make([]byte, unix.SizeofIfInfomsg), unix.IFLA_EXT_MASK,
 		binary.NativeEndian.AppendUint32(nil, skipStats))
-	links, err := dumped(s.route, unix.RTM_GETLINK, request, unix.SizeofIfInfomsg)
+	links, err := dumpObjects(s.route, unix.RTM_GETLINK, request, unix.SizeofIfInfomsg)
 	for _, link := range links {
-		index, attrs := native(link, 4), nlmsg.Attrs(link[unix.SizeofIfInfomsg:])
+		index := uint32At(link, 4)
+		attrs := nlmsg.Attrs(link[unix.SizeofIfInfomsg:])
 		s.names[index] = attrs.Get(unix.IFLA_IFNAME).Text()
 		for _, name := range attrs.Get(unix.IFLA_PROP_LIST).All() {
 			s.add("altname", name.Text(), "dev", s.names[index])
@@ -123,11 +126,13 @@ func (s *stateReader) tc(kind uint16, link, parent uint32) (objects []tcObject, 
 	request := make([]byte, tcHeader)
 	binary.NativeEndian.PutUint32(request[4:], link)
 	binary.NativeEndian.PutUint32(request[12:], parent)
-	answers, err := dumped(s.route, kind, request, tcHeader)
+
+	answers, err := dumpObjects(s.route, kind, request, tcHeader)
 	for _, b := range answers {
 		attrs := nlmsg.Attrs(b[tcHeader:])
 		objects = append(objects, tcObject{
-			native(b, 4), native(b, 8), native(b, 12), native(b, 16), attrs.Get(tcKind).Text(), attrs,
+			link: uint32At(b, 4), handle: uint32At(b, 8), parent: uint32At(b, 12), info: uint32At(b, 16),
+			kind: attrs.Get(tcKind).Text(), attrs: attrs,
 		})
 	}
 	return objects, err
@@ -141,7 +146,8 @@ func (s *stateReader) qdiscs() error {
 		if q.handle == 0 {
 			continue
 		}
-		s.add(s.node("qdisc", q)...)
+
+		s.add(s.describeTC("qdisc", q)...)
 		parents, e := s.classes(q)
 		err = errors.Join(err, e)
 		for _, parent := range parents {
@@ -163,7 +169,7 @@ func (s *stateReader) classes(q tcObject) (parents []uint32, err error) {
 		classes, err := s.tc(unix.RTM_GETTCLASS, q.link, q.handle)
 		for _, class := range classes {
 			if class.handle>>16 == q.handle>>16 && class.handle != q.handle {
-				s.add(s.node("class", class)...)
+				s.add(s.describeTC("class", class)...)
 				parents = append(parents, class.handle)
 			}
 		}
@@ -172,15 +178,17 @@ func (s *stateReader) classes(q tcObject) (parents []uint32, err error) {
 	return []uint32{q.handle}, nil
 }
 
-// node describes a queueing discipline or a class. Other options than the rate are omitted, because some have counters.
-func (s *stateReader) node(what string, o tcObject) words {
+// describeTC describes a qdisc or a class. Its options other than the rate are omitted, because some contain counters.
+func (s *stateReader) describeTC(what string, o tcObject) words {
 	w := words{what, o.kind, handleText(o.handle), "dev", s.names[o.link]}
 	if o.parent != tcClsact {
 		w.add("parent", handleText(o.parent))
 	}
+
 	const parameters, rateOffset = 1, 8 // TCA_TBF_PARMS and TCA_HTB_PARMS begin with a struct tc_ratespec
+	// 4 and 6 are TCA_TBF_RATE64 and TCA_HTB_RATE64.
 	if rate64, ok := map[string]uint16{"qdisc tbf": 4, "class htb": 6}[what+" "+o.kind]; ok {
-		rate := uint64(native(o.attrs.Get(tcOptions, parameters), rateOffset))
+		rate := uint64(uint32At(o.attrs.Get(tcOptions, parameters), rateOffset))
 		if b := o.attrs.Get(tcOptions, rate64); len(b) == 8 {
 			rate = binary.NativeEndian.Uint64(b)
 		}
@@ -192,12 +200,14 @@ func (s *stateReader) node(what string, o tcObject) words {
 func (s *stateReader) filters(link, parent uint32) error {
 	filters, err := s.tc(unix.RTM_GETTFILTER, link, parent)
 	for _, f := range filters {
-		if f.handle == 0 { // the heading of a priority
+		if f.handle == 0 { // the header entry of a priority, not a filter
 			continue
 		}
+
+		// tcm_info holds the priority in its upper half, and the protocol, in network byte order, in its lower half.
 		protocol := binary.BigEndian.Uint16(binary.NativeEndian.AppendUint16(nil, uint16(f.info)))
 		w := words{"filter", f.kind, "dev", s.names[link], "parent", handleText(parent)}
-		w.number("chain", int(native(f.attrs.Get(tcChain), 0)), 0)
+		w.number("chain", int(uint32At(f.attrs.Get(tcChain), 0)), 0)
 		w.add("priority", fmt.Sprint(f.info>>16))
 		w.add("protocol", fmt.Sprintf("%#04x", protocol))
 		w.add("id", fmt.Sprintf("%#x", f.handle))
@@ -210,12 +220,13 @@ func (s *stateReader) filters(link, parent uint32) error {
 	return err
 }
 
-// handleText returns a handle as tc(8) writes it. A number that the kernel has chosen depends on other namespaces, and
-// is "auto".
+// handleText formats a handle as tc(8) does. A major number that the kernel chose depends on other namespaces, so it
+// is shown as "auto".
 func handleText(handle uint32) string {
 	if name, ok := map[uint32]string{tcRoot: "root", tcIngress: "ingress", tcEgress: "egress"}[handle]; ok {
 		return name
 	}
+
 	text := fmt.Sprintf("%x:", handle>>16)
 	if handle>>16 > tcFirstAuto && handle>>16 < tcLastMajor {
 		text = "auto:"
@@ -228,14 +239,14 @@ func handleText(handle uint32) string {
 
 func (s *stateReader) nextHops() error {
 	const header = 8 // struct nhmsg
-	hops, err := dumped(s.route, unix.RTM_GETNEXTHOP, make([]byte, header), header)
+	hops, err := dumpObjects(s.route, unix.RTM_GETNEXTHOP, make([]byte, header), header)
 	for _, hop := range hops {
 		attrs := nlmsg.Attrs(hop[header:])
-		w := words{"nexthop", fmt.Sprint(native(attrs.Get(unix.NHA_ID), 0))}
+		w := words{"nexthop", fmt.Sprint(uint32At(attrs.Get(unix.NHA_ID), 0))}
 		w.add("via", ipText(net.IP(attrs.Get(unix.NHA_GATEWAY))))
-		w.add("dev", s.names[native(attrs.Get(unix.NHA_OIF), 0)])
+		w.add("dev", s.names[uint32At(attrs.Get(unix.NHA_OIF), 0)])
 		for member := range slices.Chunk(attrs.Get(unix.NHA_GROUP), 8) { // struct nexthop_grp
-			w.add("member", fmt.Sprint(native(member, 0)))
+			w.add("member", fmt.Sprint(uint32At(member, 0)))
 		}
 		s.add(w...)
 	}
@@ -246,11 +257,12 @@ func (s *stateReader) nextHops() error {
 func (s *stateReader) proxies() error {
 	request := make([]byte, unix.SizeofNdMsg)
 	request[stateOffset+2] = unix.NTF_PROXY // the flags follow the state
-	entries, err := dumped(s.route, unix.RTM_GETNEIGH, request, unix.SizeofNdMsg)
+
+	entries, err := dumpObjects(s.route, unix.RTM_GETNEIGH, request, unix.SizeofNdMsg)
 	for _, entry := range entries {
 		if entry[0] == unix.AF_INET || entry[0] == unix.AF_INET6 {
 			w := words{"proxy", ipText(net.IP(nlmsg.Attrs(entry[unix.SizeofNdMsg:]).Get(unix.NDA_DST)))}
-			w.add("dev", s.names[native(entry, 4)])
+			w.add("dev", s.names[uint32At(entry, 4)])
 			s.add(w...)
 		}
 	}
@@ -265,21 +277,24 @@ func (s *stateReader) ipsec() error {
 	if err := socket.Open(unix.NETLINK_XFRM); err != nil {
 		return unlessAbsent(err)
 	}
+
 	address := func(b []byte, family []byte) string {
 		if binary.NativeEndian.Uint16(family) == unix.AF_INET {
 			return net.IP(b[:4]).String()
 		}
 		return net.IP(b[:16]).String()
 	}
-	policies, err := dumped(socket, getPolicy, nil, policySize)
+
+	policies, err := dumpObjects(socket, getPolicy, nil, policySize)
 	for _, p := range policies { // struct xfrm_userpolicy_info
 		if direction := p[160]; direction < 3 { // the others belong to sockets
 			s.add("xfrm", "policy", []string{"in", "out", "fwd"}[direction],
 				"from", fmt.Sprintf("%s/%d", address(p[16:], p[40:]), p[43]),
-				"to", fmt.Sprintf("%s/%d", address(p, p[40:]), p[42]), "priority", fmt.Sprint(native(p, 152)))
+				"to", fmt.Sprintf("%s/%d", address(p, p[40:]), p[42]), "priority", fmt.Sprint(uint32At(p, 152)))
 		}
 	}
-	states, e := dumped(socket, getState, nil, stateSize)
+
+	states, e := dumpObjects(socket, getState, nil, stateSize)
 	for _, a := range states { // struct xfrm_usersa_info
 		s.add("xfrm", "state", "from", address(a[80:], a[212:]), "to", address(a[56:], a[212:]),
 			"proto", strconv.Itoa(int(a[76])), "spi", fmt.Sprintf("%#x", binary.BigEndian.Uint32(a[72:])))
@@ -295,6 +310,7 @@ func (s *stateReader) ipsets() error {
 		return unlessAbsent(err)
 	}
 	defer socket.Close()
+
 	request := nlmsg.Object{Attrs: nlmsg.Bytes(protocol, []byte{oldest})}
 	return unlessAbsent(socket.Scan(unix.NFNL_SUBSYS_IPSET<<8|list, unix.NLM_F_DUMP, request, func(set nlmsg.Object) {
 		name := set.Get(setName).Text()

@@ -26,16 +26,16 @@ const DefaultTimeout = 30 * time.Second
 // the target.
 type Options struct {
 	Run, Skip string        // regular expressions over "group/case"; "": all, none
-	Seed      uint64        // of random choices; 0: random, and included in the report; see also [Run]
-	Timeout   time.Duration // of one call of the plugin; default [DefaultTimeout]
-	Budget    time.Duration // cases do not start after it; 0: no limit
+	Seed      uint64        // seeds the random choices; 0: a random seed, included in the report; see also [Run]
+	Timeout   time.Duration // limits one call of the plugin; default [DefaultTimeout]
+	Budget    time.Duration // no case starts after this much time; 0: no limit
 	Progress  io.Writer     // gets a line before each case; nil: none
 	Strict    bool          // a broken "should" rule is [Broken], not [Warned], unless it is inherited
 	// directory for the files and calls of each case whose verdict is not [Kept]; "": they are removed
 	Keep string
 
-	// Kills limits the moments at which ADD and DEL are killed, chosen by the seed; 0: all.
-	// After ten seconds for each command the remaining moments are omitted, with a note.
+	// Kills limits the number of points at which ADD and DEL are killed. The seed picks them; 0 means all.
+	// Each command gets ten seconds, after which the remaining points are skipped with a note.
 	Kills int
 
 	// Parallel runs cases at the same time, which is faster on an idle machine: cases mostly
@@ -70,6 +70,7 @@ func examineWith(ctx context.Context, target Target, o Options, within timer) (*
 		return nil, err
 	}
 	defer x.close()
+
 	r := &Report{
 		Plugin: x.target.Plugin, Profile: x.target.Profile,
 		Versions: strings.Fields(printable(strings.Join(x.versions, " "))), Seed: x.seed,
@@ -85,10 +86,12 @@ func (x *suite) runAll(ctx context.Context) []Outcome {
 	outcomes := make([]Outcome, len(x.cases))
 	var begun atomic.Int64
 	var workers sync.WaitGroup
+
 	atOnce := 1
 	if x.o.Parallel { // more than the number of processors, because cases wait
 		atOnce = 2 * runtime.GOMAXPROCS(0)
 	}
+
 	for range atOnce {
 		workers.Go(func() {
 			for ctx.Err() == nil {
@@ -102,6 +105,7 @@ func (x *suite) runAll(ctx context.Context) []Outcome {
 		})
 	}
 	workers.Wait()
+
 	return slices.DeleteFunc(outcomes, func(o Outcome) bool { return o.Verdict == "" })
 }
 
@@ -113,10 +117,10 @@ func (x *suite) progress(i int) {
 	}
 }
 
-// errNoNamespaces is the error for a missing permission to create namespaces. Nothing can be
-// examined then.
+// errNoNamespaces means that the process may not create namespaces, so no case can run.
 var errNoNamespaces = errors.New("cannot create a network namespace: root is needed, or a user namespace (unshare -rn)")
 
+// suite is one run of the selected cases against a plugin.
 type suite struct {
 	target        Target
 	net           *network
@@ -126,8 +130,8 @@ type suite struct {
 	omitted       []string // the cases that Options.Run leaves out, and Options.Skip does not name
 	dir           string   // has a directory for each case
 	versions      []string
-	version       string // of the requests, unless a case chooses another
-	versionReason string // why it is not the newest version of the plugin; "" if it is
+	version       string // the cniVersion of requests, unless a case chooses another
+	versionReason string // why version is not the plugin's newest; "" if it is
 	limit         versionLimit
 	seed          uint64
 	deadline      time.Time // zero: no budget
@@ -135,9 +139,9 @@ type suite struct {
 	count         atomic.Int64
 	answers       answerLog
 	known         knownPool
-	outcomes      sync.Map // by ID; a case may have run early, for another one
+	outcomes      sync.Map // by case ID; skipIfReported may run a case before its turn
 
-	mu    sync.Mutex // for the following fields, and Options.Progress
+	mu    sync.Mutex // guards the following fields and Options.Progress
 	notes []string
 }
 
@@ -152,6 +156,7 @@ func newSuite(ctx context.Context, target Target, o Options, within timer) (*sui
 	if o.Budget > 0 {
 		x.deadline = time.Now().Add(o.Budget)
 	}
+
 	if err := x.plan(target); err != nil {
 		return nil, fmt.Errorf("examine plugin: %w", err)
 	}
@@ -164,9 +169,10 @@ func newSuite(ctx context.Context, target Target, o Options, within timer) (*sui
 
 // plan checks the target and the options, selects the cases and creates their directory.
 func (x *suite) plan(target Target) (err error) {
-	if x.target, x.net, err = target.prepared(); err != nil {
+	if x.target, x.net, err = target.withDefaults(); err != nil {
 		return err
 	}
+
 	run, err := regexp.Compile(x.o.Run)
 	if err != nil {
 		return fmt.Errorf("option Run: %w", err)
@@ -175,11 +181,13 @@ func (x *suite) plan(target Target) (err error) {
 	if err != nil {
 		return fmt.Errorf("option Skip: %w", err)
 	}
+
 	if x.o.Parallel && len(x.target.Dirs) > 0 {
 		return fmt.Errorf("option Parallel: cases share the directories %s; "+
 			"leave one of the two out, or have the configuration name %s",
 			strings.Join(x.target.Dirs, ", "), Placeholder)
 	}
+
 	for _, c := range allCases() {
 		switch {
 		case !c.suits(x.target.Profile), x.o.Skip != "" && skip.MatchString(c.ID()):
@@ -189,6 +197,7 @@ func (x *suite) plan(target Target) (err error) {
 			x.omitted = append(x.omitted, c.ID())
 		}
 	}
+
 	x.dir, err = os.MkdirTemp("", "cnitest-")
 	return err
 }
@@ -198,6 +207,7 @@ func (x *suite) close() { _ = removeTree(x.dir) } // the cases have already repo
 // note adds a note to the report, once.
 func (x *suite) note(format string, args ...any) {
 	note := printable(fmt.Sprintf(format, args...))
+
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if !slices.Contains(x.notes, note) {
@@ -205,24 +215,29 @@ func (x *suite) note(format string, args ...any) {
 	}
 }
 
+// queryPlugin checks that the plugin can be run, and settles the version and configuration that the cases use.
 func (x *suite) queryPlugin(ctx context.Context) error {
 	if n, err := NewNamespace(); err != nil {
 		return fmt.Errorf("%w: %w", errNoNamespaces, err)
 	} else if err := n.Close(); err != nil {
 		return err
 	}
+
 	if x.target.Handler == nil {
-		if _, err := find(x.target.Plugin, x.target.Path); err != nil {
+		if _, err := findExecutable(x.target.Plugin, x.target.Path); err != nil {
 			return err
 		}
 	}
+
 	p, err := x.newEnv(ctx, "versions")
 	if err != nil {
 		return err
 	}
 	defer p.close()
+
 	err = catchAbort(func() {
-		for _, plugin := range p.net.plugins[:p.net.index] { // each case needs it, whatever its answer is
+		// Every case needs the earlier plugins of the chain, so check that they run. Their answers do not matter.
+		for _, plugin := range p.net.plugins[:p.net.index] {
 			p.askVersions(plugin.text("type"))
 		}
 		p.chooseVersion()
@@ -248,7 +263,7 @@ func (p *caseEnv) dropRefusedKeys() {
 	}
 }
 
-func find(plugin string, dirs []string) (string, error) {
+func findExecutable(plugin string, dirs []string) (string, error) {
 	for _, dir := range dirs {
 		path := filepath.Join(dir, plugin)
 		if info, err := os.Stat(path); err == nil && !info.IsDir() && info.Mode()&0o111 != 0 {
@@ -266,11 +281,13 @@ func (x *suite) delegates() []string {
 	return types
 }
 
+// runCase returns the outcome of a case, from the cache if the case has already run.
 func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
 	if known, ok := x.outcomes.Load(c.ID()); ok {
 		o, _ := known.(Outcome)
 		return o
 	}
+
 	began := time.Now()
 	o := Outcome{CaseInfo: c.CaseInfo, Verdict: Skipped}
 	for _, need := range c.needs {
@@ -279,17 +296,21 @@ func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
 	if !x.deadline.IsZero() && time.Now().After(x.deadline) {
 		o.Reason = fmt.Sprintf("the budget of %s is used up", x.o.Budget)
 	}
+
 	if o.Reason == "" {
 		o = x.runOnNode(ctx, c)
 	}
 	if o.Verdict == Broken && c.Strength != Must && !x.o.Strict {
 		o.Verdict = Warned
 	}
-	o.Seen, o.Reason, o.Took = printable(o.Seen), printable(o.Reason), time.Since(began)
+
+	o.Seen, o.Reason = printable(o.Seen), printable(o.Reason)
+	o.Took = time.Since(began)
 	x.outcomes.Store(c.ID(), o)
 	return o
 }
 
+// runOnNode runs a case on a fresh node, and turns its findings or its abort into an outcome.
 func (x *suite) runOnNode(ctx context.Context, c suiteCase) (o Outcome) {
 	o = Outcome{CaseInfo: c.CaseInfo, Verdict: Kept}
 	p, err := x.newEnv(ctx, fmt.Sprintf("%03d", x.count.Add(1)))
@@ -299,14 +320,17 @@ func (x *suite) runOnNode(ctx context.Context, c suiteCase) (o Outcome) {
 	}
 	defer p.close()
 	p.id = c.ID()
+
 	defer func() {
 		switch end := recover().(type) {
 		case nil:
 		case abort:
-			o.Verdict, o.Reason, o.FailedCall = end.verdict, end.reason, end.call
+			o.Verdict, o.Reason = end.verdict, end.reason
+			o.FailedCall = end.call
 		default:
 			panic(end)
 		}
+
 		if len(p.inherited) > 0 && o.Verdict != FailedToRun {
 			o = Outcome{CaseInfo: c.CaseInfo, Verdict: Warned, Seen: strings.Join(p.inherited, "\n"), Inherited: true}
 			o.Fix = skelFix
@@ -317,16 +341,20 @@ func (x *suite) runOnNode(ctx context.Context, c suiteCase) (o Outcome) {
 				o.Fix = p.advice + " Else: " + o.Fix
 			}
 		}
+
+		// Cancellation makes calls fail, which is not the plugin's fault.
 		if ctx.Err() != nil && o.Verdict == Broken {
-			o.Verdict, o.Seen, o.Reason = FailedToRun, "", context.Cause(ctx).Error()
+			o.Verdict, o.Reason = FailedToRun, context.Cause(ctx).Error()
+			o.Seen = ""
 		}
 		p.failed = o.Verdict == FailedToRun
 	}()
+
 	c.run(p)
 	return o
 }
 
-// abort ends a case early. Other goroutines return it as an error to the goroutine of the case.
+// abort is the panic value that stops a case early. Other goroutines return it to the case's goroutine as an error.
 type abort struct {
 	verdict Verdict
 	reason  string

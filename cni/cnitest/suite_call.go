@@ -25,7 +25,7 @@ import (
 // request is one call that has not been made yet. A case may change it first.
 type request struct {
 	plugin string
-	env    map[string]string // the variables of the protocol
+	env    map[string]string // the CNI environment variables
 	config document
 	stdin  []byte // instead of config, if not nil
 }
@@ -58,35 +58,42 @@ func (r *request) input() []byte {
 	return r.config.encode()
 }
 
-// request derives a request as a runtime does, after the earlier plugins ran. a is nil for commands without
-// an attachment.
+// request builds a request for the plugin under test as a runtime would, running the earlier plugins of the chain
+// first. a is nil for commands without an attachment.
 func (p *caseEnv) request(command cni.Command, a *attachment) *request {
 	if a != nil {
 		p.prepare(a)
 	}
-	r := p.derive(p.config, command, a)
+
+	r := p.deriveRequest(p.config, command, a)
 	if a != nil && command != cni.CommandAdd && a.result != nil {
 		r.config["prevResult"] = map[string]any(a.result.clone())
 	}
 	return r
 }
 
-func (p *caseEnv) derive(plugin document, command cni.Command, a *attachment) *request {
+// deriveRequest builds a request from the configuration of any plugin in the chain. It runs no plugin.
+func (p *caseEnv) deriveRequest(plugin document, command cni.Command, a *attachment) *request {
 	r := &request{plugin: plugin.text("type"), env: map[string]string{"CNI_COMMAND": string(command)}}
 	if len(p.path) > 0 {
 		r.env["CNI_PATH"] = strings.Join(p.path, string(os.PathListSeparator))
 	}
+
 	r.config = plugin.replaced(Placeholder, p.stateDir())
-	p.keepOut(r.config)
+	p.redirectDataDir(r.config)
 	r.config["cniVersion"], r.config["name"] = p.version, p.values.network
 	if a == nil {
 		return r
 	}
+
 	r.config["cniVersion"] = a.version
-	r.env["CNI_CONTAINERID"], r.env["CNI_NETNS"], r.env["CNI_IFNAME"] = a.id, a.netns, a.ifname
+	r.env["CNI_CONTAINERID"] = a.id
+	r.env["CNI_NETNS"] = a.netns
+	r.env["CNI_IFNAME"] = a.ifname
 	if len(a.args) > 0 {
 		r.env["CNI_ARGS"] = a.args.String()
 	}
+
 	if provided := p.runtimeConfig(r.config); len(provided) > 0 {
 		r.config["runtimeConfig"] = provided
 	}
@@ -97,8 +104,8 @@ func (p *caseEnv) derive(plugin document, command cni.Command, a *attachment) *r
 	return r
 }
 
-// keepOut sets a directory of the case for well-known IPAM plugins, instead of the machine's directory.
-func (p *caseEnv) keepOut(config document) {
+// redirectDataDir points well-known IPAM plugins at the case's state directory instead of their default on the machine.
+func (p *caseEnv) redirectDataDir(config document) {
 	ipam := config.object("ipam")
 	if t := ipam.text("type"); (t == "host-local" || t == "cnikit-ipam") && ipam["dataDir"] == nil {
 		ipam["dataDir"] = p.stateDir()
@@ -115,38 +122,39 @@ func (p *caseEnv) runtimeConfig(config document) map[string]any {
 	return provided
 }
 
-// prepare runs the plugins before the tested one, once.
+// prepare runs ADD for the earlier plugins of the chain, once for each attachment.
 func (p *caseEnv) prepare(a *attachment) {
 	if a.prepared {
 		return
 	}
 	a.prepared = true
+
 	before := p.net.plugins[:p.net.index]
 	if len(before) == 0 && p.target.Profile == ProfileChained {
 		p.must(p.fakePreviousPlugin(a))
 		return
 	}
+
 	for _, plugin := range before {
-		r := p.do(p.derive(plugin, cni.CommandAdd, a))
+		r := p.do(p.deriveRequest(plugin, cni.CommandAdd, a))
 		p.recordAnswer(r)
 		if !r.succeeded() || r.document() == nil {
 			p.skip("needs plugin %s before it in the list to work, and it failed: %s", plugin.text("type"), r)
 		}
 		a.previous = r.document()
 	}
-	a.mentioned = p.mentions(a)
+	a.mentioned = p.filesMentioning(a)
 }
 
 func (p *caseEnv) versionRequest(version string) *request {
-	r := p.derive(p.config, cni.CommandVersion, nil)
+	r := p.deriveRequest(p.config, cni.CommandVersion, nil)
 	r.config = document{"cniVersion": version}
 	return r
 }
 
-// gcRequest returns a GC request with the list of valid attachments under both of its names, as libcni sends
-// it.
+// gcRequest returns a GC request that lists the valid attachments under both keys, as libcni does.
 func (p *caseEnv) gcRequest(valid ...*attachment) *request {
-	r := p.derive(p.config, cni.CommandGC, nil)
+	r := p.deriveRequest(p.config, cni.CommandGC, nil)
 	list := []any{}
 	for _, a := range valid {
 		list = append(list, map[string]any{"containerID": a.id, "ifname": a.ifname})
@@ -156,39 +164,43 @@ func (p *caseEnv) gcRequest(valid ...*attachment) *request {
 }
 
 func (p *caseEnv) executable(r *request) (string, error) {
-	if path, err := find(r.plugin, p.path); err == nil {
+	if path, err := findExecutable(r.plugin, p.path); err == nil {
 		return path, nil
 	}
-	return find(r.plugin, p.target.Path)
+	return findExecutable(r.plugin, p.target.Path)
 }
 
+// reply is the outcome of one plugin call.
 type reply struct {
 	plugin, command string
 	stdout, stderr  []byte
-	exit            int  // -1: ended by a signal
+	exit            int  // -1: killed by a signal
 	timedOut        bool // the answer did not arrive in time
 	tooLong         bool // it printed too much
 	took, limit     time.Duration
 }
 
-// do makes a call, inside the node.
+// do calls the plugin inside the node, and aborts the case if call returns an error.
 func (p *caseEnv) do(r *request) reply {
 	got, err := p.call(r)
 	p.must(err)
 	return got
 }
 
-// call makes a call. The error reports a failure of the kit. It is safe for concurrent use.
+// call calls the plugin. An error is a failure of the kit or an [abort]; the plugin's own failure is in the reply.
+// It is safe for concurrent use.
 func (p *caseEnv) call(r *request) (reply, error) {
 	ctx, cancel := p.withTimeout(p.ctx, p.o.Timeout)
 	defer cancel()
+
 	began := time.Now()
 	got := reply{plugin: r.plugin, command: r.env["CNI_COMMAND"], limit: p.o.Timeout}
 	err := p.skipIfHanging(got)
 	if err != nil {
 		return got, err
 	}
-	leave := p.occupy(r)
+
+	finish := p.trackOccupancy(r)
 	if p.target.Handler != nil && r.plugin == p.target.Plugin {
 		err = p.serve(ctx, r, &got)
 	} else {
@@ -196,19 +208,21 @@ func (p *caseEnv) call(r *request) (reply, error) {
 	}
 	got.timedOut = ctx.Err() != nil
 	got.took = time.Since(began)
+
 	p.log(r, got)
 	if got.timedOut && p.ctx.Err() == nil {
 		p.note("%s gave no answer within %s; if the plugin is slow, and does not hang, give it more time, "+
 			"with -timeout or Options.Timeout", got.what(), got.limit)
 	}
-	return got, cmp.Or(err, leave(got))
+	return got, cmp.Or(err, finish(got))
 }
 
-// log writes a call to the files of the case, if they are to be kept.
+// log appends a call to the case's calls.txt if Options.Keep is set.
 func (p *caseEnv) log(r *request, got reply) {
 	if p.o.Keep == "" {
 		return
 	}
+
 	f, err := os.OpenFile(filepath.Join(p.caseDir, "calls.txt"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err == nil {
 		_, err = fmt.Fprintf(f, "%s\nenvironment: %q\nstandard input: %s\n%s\n\n", got.what(), p.environ(r), r.input(), got)
@@ -219,6 +233,7 @@ func (p *caseEnv) log(r *request, got reply) {
 	}
 }
 
+// serve runs Target.Handler in this process.
 func (p *caseEnv) serve(ctx context.Context, r *request, got *reply) error {
 	return got.capture(ctx, func(ctx context.Context, stdout, stderr io.Writer) error {
 		process := cni.Process{Env: p.environ(r), Stdin: bytes.NewReader(r.input()), Stdout: stdout, Stderr: stderr}
@@ -229,17 +244,21 @@ func (p *caseEnv) serve(ctx context.Context, r *request, got *reply) error {
 	})
 }
 
-// execute runs the executable, and ends it with all its children after the time limit.
+// execute runs the executable, and kills its process group when ctx ends.
 func (p *caseEnv) execute(ctx context.Context, r *request, got *reply) error {
 	path, err := p.executable(r)
 	if err != nil {
 		return err
 	}
+
 	return got.capture(ctx, func(ctx context.Context, stdout, stderr io.Writer) error {
 		cmd := p.node.Command(ctx, path)
-		cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = p.environ(r), bytes.NewReader(r.input()), stdout, stderr
+		cmd.Env = p.environ(r)
+		cmd.Stdin = bytes.NewReader(r.input())
+		cmd.Stdout, cmd.Stderr = stdout, stderr
 		cmd.WaitDelay = time.Second
 		ownGroup(cmd.Cmd)
+
 		err := p.run(cmd)
 		got.exit = cmd.ProcessState.ExitCode()
 		var exited *exec.ExitError
@@ -250,10 +269,11 @@ func (p *caseEnv) execute(ctx context.Context, r *request, got *reply) error {
 	})
 }
 
-// capture stores the outputs of a call, and ends a call that prints too much.
+// capture stores a call's stdout and stderr, and cancels a call that prints too much.
 func (r *reply) capture(ctx context.Context, call func(ctx context.Context, stdout, stderr io.Writer) error) error {
 	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
+
 	stdout, stderr := output{end: end}, output{end: end}
 	err := call(ctx, &stdout, &stderr)
 	r.stdout, r.stderr = stdout.text.Bytes(), stderr.text.Bytes()
@@ -280,7 +300,7 @@ func (o *output) Write(b []byte) (int, error) {
 	return o.text.Write(b)
 }
 
-// what returns the name of the call.
+// what names the call, such as "bridge ADD".
 func (r reply) what() string { return strings.TrimSpace(r.plugin + " " + r.command) }
 
 func (r reply) succeeded() bool { return r.exit == 0 && !r.timedOut && !r.tooLong }
@@ -299,14 +319,15 @@ func (r reply) failure() (code int64, msg string, ok bool) {
 	if !isNumber || !isText {
 		return 0, msg, false
 	}
+
 	code, err := number.Int64()
 	return code, msg, err == nil
 }
 
-// clear reports whether the answer is a success or an error document.
-func (r reply) clear() bool {
+// wellFormed reports whether the plugin either succeeded or failed with an error document.
+func (r reply) wellFormed() bool {
 	_, _, failed := r.failure()
-	return r.exit == 0 && !r.timedOut || r.exit > 0 && failed
+	return (r.exit == 0 && !r.timedOut) || (r.exit > 0 && failed)
 }
 
 // errorText returns the whole text of the error.
@@ -328,6 +349,7 @@ func (r reply) String() string {
 	default:
 		fmt.Fprintf(&s, "exit status %d", r.exit)
 	}
+
 	if out := bytes.TrimSpace(r.stdout); len(out) > 0 {
 		fmt.Fprintf(&s, ", stdout %s", shortened(string(out)))
 	} else {
@@ -342,7 +364,7 @@ func (r reply) String() string {
 // seenLimit is the maximum length of a text in an outcome, in bytes.
 const seenLimit = 400
 
-// shortened returns a text on one line, with a readable length.
+// shortened collapses s to one printable line and truncates it after seenLimit bytes.
 func shortened(s string) string {
 	s = strings.Join(strings.Fields(s), " ")
 	if len(s) > seenLimit {
@@ -371,6 +393,7 @@ func notExecuted(path string, err error) error {
 	if target, e := filepath.EvalSymlinks(path); e == nil {
 		path = target // the file to repair
 	}
+
 	head, e := firstLine(path)
 	if e != nil {
 		return err
@@ -409,6 +432,7 @@ func firstLine(path string) (string, error) {
 		return "", err
 	}
 	defer func() { _ = f.Close() }()
+
 	line, _ := bufio.NewReaderSize(f, 256).ReadSlice('\n') // a longer one is cut off
 	return string(line), nil
 }

@@ -29,6 +29,7 @@ func parseNetwork(config []byte, plugin string) (*network, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	n := &network{name: cmp.Or(list.Name, "cnitest"), version: list.CNIVersion, index: -1}
 	for i, text := range list.Plugins {
 		object, err := parseDocument(text)
@@ -40,11 +41,13 @@ func parseNetwork(config []byte, plugin string) (*network, error) {
 		case list.Single && object.text("type") == "" && plugin != "":
 			object["type"] = plugin
 		}
+
 		n.plugins = append(n.plugins, object)
 		if plugin == "" || list.Single || object.text("type") == plugin {
 			n.index = i
 		}
 	}
+
 	if n.index < 0 {
 		return nil, fmt.Errorf("plugins does not have an entry of type %q", plugin)
 	}
@@ -69,6 +72,7 @@ func parseDocument(data []byte) (document, error) {
 	if d == nil {
 		return nil, errors.New("is null, want an object")
 	}
+
 	if _, err := decoder.Token(); !errors.Is(err, io.EOF) {
 		return nil, errors.New("has data behind the object")
 	}
@@ -104,7 +108,7 @@ func (d document) list(path ...string) []any {
 // clone returns a deep copy of the document. Values have the types that JSON decodes to.
 func (d document) clone() document { return d.replaced("", "") }
 
-// replaced returns a copy of the document with a text replaced in all its strings.
+// replaced returns a copy of the document with every occurrence of old replaced in its strings.
 func (d document) replaced(old, with string) document {
 	text := d.encode()
 	if old != "" {

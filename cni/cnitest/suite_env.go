@@ -32,12 +32,12 @@ type caseEnv struct {
 	values  values
 	faults  []string
 	failed  bool          // the case could not be run
-	advice  string        // the first part of the fix, before the fix of the case
+	advice  string        // goes before the case's own fix in the report
 	mounts  *netns.Mounts // nil: the mounts of this process
 
 	inherited       []string // faults that the author of a plugin on skel cannot fix
 	attachments     []*attachment
-	fillerNetns     *attachment // has the namespace of the fillers
+	fillerNetns     *attachment // owns the namespace that fillers share
 	deleteOnClose   bool        // close deletes the attachments
 	fakedInterfaces int
 	open            []*Namespace
@@ -54,6 +54,7 @@ func (x *suite) newEnv(ctx context.Context, name string) (*caseEnv, error) {
 	if err := os.MkdirAll(p.stateDir(), 0o755); err != nil {
 		return nil, err
 	}
+
 	var err error
 	if p.node, err = NewNamespace(); err != nil {
 		return nil, err
@@ -65,23 +66,28 @@ func (x *suite) newEnv(ctx context.Context, name string) (*caseEnv, error) {
 	return p, nil
 }
 
-// setUp gives the node its uplink and its mounts, and runs the target's command that prepares it.
+// setUp gives the node its uplink and mounts, and runs Target.Setup.
 func (p *caseEnv) setUp() error {
 	if err := addUplink(p.node); err != nil {
 		return err
 	}
-	// A namespace inherits this from the machine, which must not do the plugin's work. /proc/sys may be read-only.
+
+	// Turn forwarding off: inherited from the machine, it would hide a plugin that fails to enable it.
+	// This is best effort, because /proc/sys may be read-only.
 	_ = p.node.withConn(func(c *nl.Conn) error {
 		_, err := c.SetSysctl(forwardingSysctl, "0")
 		return err
 	})
+
 	p.mounts, _ = newMounts(p.node, func() error { return nil }) // optional
 	if p.target.Setup == "" {
 		return nil
 	}
+
 	var out bytes.Buffer
 	cmd := p.node.Command(p.ctx, "/bin/sh", "-c", strings.ReplaceAll(p.target.Setup, Placeholder, p.stateDir()))
-	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), p.target.Env...), &out, &out
+	cmd.Env = append(os.Environ(), p.target.Env...)
+	cmd.Stdout, cmd.Stderr = &out, &out
 	cmd.Dir, _ = os.Getwd()     // the mount namespace has another current directory
 	cmd.WaitDelay = time.Second // background processes may keep the outputs open
 	if err := p.run(cmd); err != nil && !errors.Is(err, exec.ErrWaitDelay) {
@@ -93,8 +99,9 @@ func (p *caseEnv) setUp() error {
 // close removes the namespaces, the processes in them, and the directory.
 func (p *caseEnv) close() {
 	if p.deleteOnClose {
-		p.release()
+		p.deleteAttachments()
 	}
+
 	for _, n := range append(p.open, p.node) {
 		p.killProcessesIn(n)
 		_ = n.Close()
@@ -102,7 +109,9 @@ func (p *caseEnv) close() {
 	if p.mounts != nil {
 		p.mounts.Close()
 	}
-	if p.o.Keep != "" && (p.failed || len(p.faults)+len(p.inherited) > 0) {
+
+	hasFindings := p.failed || len(p.faults)+len(p.inherited) > 0
+	if p.o.Keep != "" && hasFindings {
 		p.keepFiles()
 	}
 	if err := removeTree(p.caseDir); err != nil {
@@ -110,7 +119,7 @@ func (p *caseEnv) close() {
 	}
 }
 
-// keepFiles copies the directory of the case.
+// keepFiles copies the case's directory into Options.Keep.
 func (p *caseEnv) keepFiles() {
 	dir, err := os.MkdirTemp(p.o.Keep, strings.ReplaceAll(p.id, "/", "-")+"-")
 	if err == nil {
@@ -149,7 +158,7 @@ func (p *caseEnv) skip(format string, args ...any) {
 	panic(abort{verdict: Skipped, reason: fmt.Sprintf(format, args...)})
 }
 
-// must ends the case if err is not nil. Unless err is itself an ending, the kit has failed.
+// must aborts the case if err is not nil. Any error other than an [abort] means that the kit has failed.
 func (p *caseEnv) must(err error) {
 	var end abort
 	if errors.As(err, &end) {
@@ -160,20 +169,21 @@ func (p *caseEnv) must(err error) {
 	}
 }
 
+// attachment is one interface of a container, with what a runtime would remember about it.
 type attachment struct {
 	id, ifname string
 	version    string
 	ns         *Namespace
-	netns      string // CNI_NETNS, a link to the namespace
-	prepared   bool   // the plugins before the tested one have run
-	previous   document
-	result     document    // of the last ADD that succeeded
-	parsed     *cni.Result // the same
+	netns      string      // CNI_NETNS, a symlink to the namespace
+	prepared   bool        // the earlier plugins of the chain have run
+	previous   document    // their result
+	result     document    // from the last successful ADD
+	parsed     *cni.Result // result, parsed
 	args       cni.Args
 
 	early     State    // the state before the previous plugins ran
 	parseErr  error    // why parsed is nil after an ADD that succeeded
-	mentioned []string // files that name the container because of these plugins
+	mentioned []string // the previous plugins' files that mention the container ID
 }
 
 func (a *attachment) String() string { return fmt.Sprintf("%.12s/%s", a.id, a.ifname) }
@@ -184,12 +194,14 @@ func (p *caseEnv) container() *attachment {
 	p.must(err)
 	n := &Namespace{name: fmt.Sprintf("container-%d", len(p.attachments)), ns: ns}
 	p.open = append(p.open, n)
+
 	a := &attachment{
 		id: p.nextID(), ifname: p.values.ifname, version: p.version, ns: n,
 		netns: filepath.Join(p.caseDir, fmt.Sprintf(p.values.netns, n.name)), args: p.target.Args,
 	}
 	p.must(os.MkdirAll(filepath.Dir(a.netns), 0o755))
 	p.must(os.Symlink(n.Path(), a.netns))
+
 	p.attachments = append(p.attachments, a)
 	return a
 }
@@ -204,7 +216,9 @@ func (p *caseEnv) nextID() string {
 // secondInterface returns another interface of the same container.
 func (p *caseEnv) secondInterface(of *attachment) *attachment {
 	a := *of
-	a.ifname, a.prepared, a.previous, a.result, a.parsed = "eth1", false, nil, nil, nil
+	a.ifname = "eth1"
+	a.prepared, a.previous = false, nil
+	a.result, a.parsed = nil, nil
 	p.attachments = append(p.attachments, &a)
 	return &a
 }
@@ -215,7 +229,7 @@ func (p *caseEnv) oneDefaultRoute() {
 	delete(p.config, "isDefaultGateway")
 }
 
-// newAddRequest returns the ADD of a new container, with other variables; see [request.with].
+// newAddRequest returns an ADD request for a new container, with variables overridden as in [request.with].
 func (p *caseEnv) newAddRequest(variables ...string) *request {
 	return p.request(cni.CommandAdd, p.container()).with(variables...)
 }
@@ -234,16 +248,16 @@ func (p *caseEnv) mustSucceed(got reply, format string, args ...any) {
 	}
 }
 
-// mustNotDiffer ends the case as broken if a difference of two states is not empty. The format describes its cause.
+// mustNotDiffer ends the case as broken if a state diff is not empty. The format describes what caused the change.
 func (p *caseEnv) mustNotDiffer(diff, format string, args ...any) {
 	if diff != "" {
 		p.broken("%s:\n%s", fmt.Sprintf(format, args...), excerpt(diff))
 	}
 }
 
-// expectClear reports an answer that is neither a success nor a clear error, such as a crash.
-func (p *caseEnv) expectClear(what string, got reply) {
-	if !got.clear() {
+// expectWellFormed reports a reply that is neither a success nor an error document, such as a crash.
+func (p *caseEnv) expectWellFormed(what string, got reply) {
+	if !got.wellFormed() {
 		p.fault("%s: %s", what, got)
 	}
 }
@@ -271,20 +285,25 @@ func (p *caseEnv) removeNetns(a *attachment) {
 	if !errors.Is(err, os.ErrClosed) {
 		p.must(err)
 	}
+
 	p.killProcessesIn(a.ns)
 	inode := a.ns.ns.Inode()
 	if err := a.ns.Close(); !errors.Is(err, os.ErrClosed) {
 		p.must(err)
 	}
 	p.must(os.Remove(a.netns))
+
+	// The kernel removes namespaces asynchronously. Give up early if the same holders show up twice in a row.
 	p.must(p.node.withConn(func(c *nl.Conn) error {
-		there := func(index int) bool { _, err := c.LinkByIndex(index); return err == nil }
+		exists := func(index int) bool { _, err := c.LinkByIndex(index); return err == nil }
 		var held []string
-		for began, looked := time.Now(), time.Now(); slices.ContainsFunc(ends, there); time.Sleep(5 * time.Millisecond) {
-			if time.Since(looked) < settleTimeout {
+		began, lastScan := time.Now(), time.Now()
+		for ; slices.ContainsFunc(ends, exists); time.Sleep(5 * time.Millisecond) {
+			if time.Since(lastScan) < settleTimeout {
 				continue
 			}
-			looked = time.Now()
+			lastScan = time.Now()
+
 			before := held
 			held = holders(inode)
 			if len(held) > 0 && slices.Equal(before, held) {
@@ -304,8 +323,8 @@ func (p *caseEnv) removeNetns(a *attachment) {
 func (p *caseEnv) heldBy(held []string) error {
 	daemons, _ := p.node.Processes()
 	for _, d := range daemons {
-		if p.target.Setup != "" &&
-			!slices.ContainsFunc(held, func(h string) bool { return !strings.HasSuffix(h, d.String()) }) {
+		otherHolder := func(h string) bool { return !strings.HasSuffix(h, d.String()) }
+		if p.target.Setup != "" && !slices.ContainsFunc(held, otherHolder) {
 			return abort{
 				verdict: Skipped,
 				reason:  "the namespace of the container cannot end before DEL: the daemon " + d.Command + " keeps it open",
@@ -315,16 +334,19 @@ func (p *caseEnv) heldBy(held []string) error {
 	return fmt.Errorf("the namespace of a container stays as long as it is open: close %s", strings.Join(held, " and "))
 }
 
-// netnsRemovalTimeout is the time limit for the kernel: one thread removes the namespaces of the whole machine.
+// netnsRemovalTimeout is generous, because a single kernel thread removes the namespaces of the whole machine.
 const netnsRemovalTimeout = 30 * time.Second
 
 // add runs ADD, after the plugins before the tested one.
 func (p *caseEnv) add(a *attachment) reply {
 	r := p.do(p.request(cni.CommandAdd, a))
+
+	// A plugin may reject the unusual interface name with code 4, invalid environment variables.
 	code, _, _ := r.failure()
 	if a.ifname == otherIfName && code == 4 && strings.Contains(r.errorText(), "CNI_IFNAME") {
 		p.mayRefuse(r, "CNI_IFNAME="+otherIfName)
 	}
+
 	p.storeResult(a, r)
 	return r
 }
@@ -333,6 +355,7 @@ func (p *caseEnv) storeResult(a *attachment, r reply) {
 	if !r.succeeded() {
 		return
 	}
+
 	doc, err := parseDocument(r.stdout)
 	if err == nil {
 		a.parsed, err = cni.ParseResult(r.stdout, a.version)
@@ -350,7 +373,7 @@ func (p *caseEnv) attached() *attachment {
 	return a
 }
 
-// recordAnswer records whether a required answer was given.
+// recordAnswer records whether a call that the plugin must answer timed out, and returns r.
 func (p *caseEnv) recordAnswer(r reply) reply {
 	if p.ctx.Err() == nil {
 		p.answers.record(r)
@@ -386,6 +409,7 @@ func (p *caseEnv) withoutDelegates() {
 	if left := delegations(p.config, p.target.Profile); len(left) > 0 {
 		p.skip("needs a plugin without a delegate, and the configuration names %s outside of ipam", left[0].text("type"))
 	}
+
 	a := p.container()
 	p.mayRefuse(p.add(a), "the configuration without its ipam section")
 	p.del(a)

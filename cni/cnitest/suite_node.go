@@ -23,11 +23,11 @@ import (
 // uplink is the interface through which a node would reach other machines.
 const uplink = "eth0"
 
-// uplinkAddress is the address of the node on it; the gateway has the first address.
+// uplinkAddress is the node's IP on the uplink. The gateway is the subnet's first address.
 var uplinkAddress = netip.MustParsePrefix("192.0.2.2/24")
 
-// addUplink adds that interface to a node, with an address and a default route: plugins create interfaces on
-// top of it, and look it up. Other machines do not exist behind it.
+// addUplink gives a node its uplink, with an IP and a default route, because plugins look it up and create interfaces
+// on top of it. Nothing is connected to its other end.
 func addUplink(node *Namespace) error {
 	err := node.withConn(func(c *nl.Conn) error {
 		if err := c.AddLink(veth(uplink, "cable")); err != nil {
@@ -44,11 +44,12 @@ func addUplink(node *Namespace) error {
 	return nil
 }
 
-// connect brings a link up with an address, and a default route through the first address of its network.
+// connect brings a link up with an address and, optionally, a default route via the subnet's first address.
 func connect(c *nl.Conn, name string, addr netip.Prefix, defaultRoute bool) error {
-	if err := address(c, name, addr); err != nil || !defaultRoute {
+	if err := setUpWithAddress(c, name, addr); err != nil || !defaultRoute {
 		return err
 	}
+
 	link, err := c.Link(name)
 	if err != nil {
 		return err
@@ -59,13 +60,13 @@ func connect(c *nl.Conn, name string, addr netip.Prefix, defaultRoute bool) erro
 	})
 }
 
-// These are the usual name of a container's interface, which the node has too, and one that no plugin would guess.
+// firstIfName is the usual CNI_IFNAME, and also the name of the node's uplink. No plugin would hard-code otherIfName.
 const firstIfName, otherIfName = "eth0", "data7"
 
 const forwardingSysctl = "net/ipv4/ip_forward"
 
-// The kit uses networks from the range for benchmarks, RFC 2544: plugins use the prefixes of RFC 5737 in
-// their examples, and tests in their configurations.
+// The kit uses the benchmarking range of RFC 2544, because plugin examples and test configurations already use the
+// documentation prefixes of RFC 5737.
 var (
 	// forerunNetwork is the network of the interface that the kit creates for a chained plugin; its gateway
 	// has the first address.
@@ -79,9 +80,11 @@ var (
 func (p *caseEnv) fakePreviousPlugin(a *attachment) error {
 	p.fakedInterfaces++
 	port := fmt.Sprintf("forerun%d", p.fakedInterfaces)
-	first := forerunNetwork.Addr().As4()
-	first[3] = byte(10 + p.fakedInterfaces)
-	addr, gateway := netip.PrefixFrom(netip.AddrFrom4(first), forerunNetwork.Bits()), forerunNetwork.Addr().Next()
+	octets := forerunNetwork.Addr().As4()
+	octets[3] = byte(10 + p.fakedInterfaces)
+	addr := netip.PrefixFrom(netip.AddrFrom4(octets), forerunNetwork.Bits())
+	gateway := forerunNetwork.Addr().Next()
+
 	r := cni.Result{
 		Interfaces: []cni.Interface{{Name: port}},
 		DNS:        cni.DNS{Nameservers: []string{"198.51.100.53"}},
@@ -94,6 +97,7 @@ func (p *caseEnv) fakePreviousPlugin(a *attachment) error {
 	if a.ifname == p.values.ifname { // one default route is enough
 		r.Routes = []cni.Route{{Dst: netip.MustParsePrefix("0.0.0.0/0"), GW: gateway}}
 	}
+
 	outside := func(c *nl.Conn) error {
 		pair := veth(port, a.ifname)
 		pair.PeerNamespace = netlink.NsFd(a.ns.ns.Fd())
@@ -107,12 +111,14 @@ func (p *caseEnv) fakePreviousPlugin(a *attachment) error {
 		r.Interfaces[*index].MAC = mac(c, a.ifname)
 		return connect(c, a.ifname, addr, a.ifname == p.values.ifname)
 	}
+
 	if err := p.node.withConn(outside); err != nil {
 		return fmt.Errorf("make an interface for the plugin to work on: %w", err)
 	}
 	if err := a.ns.withConn(inside); err != nil {
 		return fmt.Errorf("give the interface an address: %w", err)
 	}
+
 	encoded, err := r.Encode(a.version)
 	if err == nil {
 		a.previous, err = parseDocument(encoded)
@@ -128,6 +134,7 @@ func mac(c *nl.Conn, name string) string {
 	return link.Attrs().HardwareAddr.String()
 }
 
+// inventory holds a namespace's routes, and its links and addresses by link name.
 type inventory struct {
 	links  map[string]*netlink.LinkAttrs
 	addrs  map[string][]netip.Prefix // without link-local addresses
@@ -144,6 +151,7 @@ func (p *caseEnv) inventory(n *Namespace) inventory {
 		for _, link := range links {
 			inv.links[link.Name] = &link
 		}
+
 		addrs, err := c.Addrs(nil, 0)
 		if err != nil {
 			return err
@@ -154,6 +162,7 @@ func (p *caseEnv) inventory(n *Namespace) inventory {
 				inv.addrs[name] = append(inv.addrs[name], prefix)
 			}
 		}
+
 		for _, family := range []int{afInet, afInet6} {
 			routes, err := c.Routes(&netlink.Route{}, netlink.RT_FILTER_TABLE, family)
 			if err != nil {
@@ -166,8 +175,8 @@ func (p *caseEnv) inventory(n *Namespace) inventory {
 	return inv
 }
 
-// beyond returns the links that another inventory does not have, sorted.
-func (v inventory) beyond(other inventory) []string {
+// linksNotIn returns the links that another inventory does not have, sorted.
+func (v inventory) linksNotIn(other inventory) []string {
 	names := slices.Sorted(maps.Keys(v.links))
 	return slices.DeleteFunc(names, func(name string) bool { return other.links[name] != nil })
 }
@@ -178,9 +187,11 @@ func (v inventory) routesLike(want cni.Route) []netlink.Route {
 	if want.Table != nil && *want.Table != 0 {
 		table = *want.Table
 	}
+
 	anyGateway := !want.GW.IsValid() || want.GW.IsUnspecified()
 	return slices.DeleteFunc(slices.Clone(v.routes), func(r netlink.Route) bool {
-		return r.Table != table || destination(r) != want.Dst.Masked() || !anyGateway && inet.Addr(r.Gw) != want.GW
+		wrongGateway := !anyGateway && inet.Addr(r.Gw) != want.GW
+		return r.Table != table || destination(r) != want.Dst.Masked() || wrongGateway
 	})
 }
 
@@ -195,7 +206,7 @@ func destination(r netlink.Route) netip.Prefix {
 	return netip.PrefixFrom(netip.IPv4Unspecified(), 0)
 }
 
-// settleTimeout is the time in which the kernel should finish the work of a plugin.
+// settleTimeout is how long the kernel gets to finish applying a plugin's changes.
 const settleTimeout = 1000 * time.Millisecond
 
 // snapshot returns the state of the node, the plugin's files, and the state of the containers. It omits state
@@ -206,24 +217,27 @@ func (p *caseEnv) snapshot(containers ...*attachment) (all State) {
 		p.must(err)
 		for _, line := range state {
 			if !kernelManaged.MatchString(line) {
-				all = append(all, where+strings.ReplaceAll(volatileParts.ReplaceAllString(line, "$1$2"), p.stateDir(), Placeholder))
+				stable := volatileParts.ReplaceAllString(line, "$1$2")
+				all = append(all, where+strings.ReplaceAll(stable, p.stateDir(), Placeholder))
 			}
 		}
 	}
+
 	add("node: ", p.node, p.dirs()...)
 	for _, a := range containers {
 		add(a.ns.name+": ", a.ns)
-		for path, value := range p.settings(a) {
+		for path, value := range p.interfaceSysctls(a) {
 			all = append(all, a.ns.name+": sysctl "+strings.TrimPrefix(path, "/proc/sys/")+" "+value)
 		}
 	}
+
 	slices.Sort(all)
 	return all
 }
 
-// settings returns the sysctls of the container's interface by path, for a chained plugin. For the others, they end
-// with the interface.
-func (p *caseEnv) settings(a *attachment) map[string]string {
+// interfaceSysctls returns the sysctls of the container's interface by path. It returns nil unless the plugin is
+// chained, because the sysctls otherwise disappear with the interface.
+func (p *caseEnv) interfaceSysctls(a *attachment) map[string]string {
 	if p.target.Profile != ProfileChained {
 		return nil
 	}
@@ -232,7 +246,7 @@ func (p *caseEnv) settings(a *attachment) map[string]string {
 	return settings
 }
 
-// loopbackUp matches the difference for a container whose loopback interface was set up.
+// loopbackUp matches the diff lines of a container whose loopback interface was brought up.
 var loopbackUp = regexp.MustCompile(`(?m)^- container\S+ link lo .*[^p]\n\+ container\S+ link lo .* up$\n?`)
 
 // leftBehind returns the difference of two states. A loopback interface that stays up is not a leak: every runtime
@@ -241,22 +255,22 @@ func leftBehind(before, now State) string {
 	return strings.TrimSpace(loopbackUp.ReplaceAllString(before.Diff(now), ""))
 }
 
-// kernelManaged matches objects that depend on others, or appear with the first "up", and the tables that
-// iptables creates on every query, and never removes.
+// kernelManaged matches objects that the kernel derives from others or adds when a link first comes up. It also
+// matches the tables that iptables creates on any query and never removes.
 var kernelManaged = regexp.MustCompile(
 	`^addr (127\.0\.0\.1/8|::1/128) dev lo scope 254$|^addr fe80:|^route ipv6 (fe80:|ff00:|::1/128 )| table 255|` +
 		`^nft table ip6? (filter|nat|mangle|raw|security)$`)
 
-// volatileParts matches parts that may differ without a relevant change: the content of a file, MTU and MAC
-// address of a bridge, which follow its ports, and the numbers of rules.
+// volatileParts matches the parts of a state line that may change harmlessly: file contents, rule handles, and a
+// bridge's MTU and MAC address, which follow its ports.
 var volatileParts = regexp.MustCompile(`^(file \S+ \S+) .*|^(link \S+ bridge) mtu \S+ mac \S+| handle \d+`)
 
-// settled returns the difference to an earlier state, after the kernel has had time to settle.
-func (p *caseEnv) settled(before State, containers ...*attachment) string {
+// settledDiff returns the diff against an earlier state, after the kernel has had time to settle.
+func (p *caseEnv) settledDiff(before State, containers ...*attachment) string {
 	return p.await(func() string { return leftBehind(before, p.snapshot(containers...)) })
 }
 
-// await repeats a query until it returns "", for at most the settling time.
+// await polls ask until it returns "" or settleTimeout passes, and returns its last answer.
 func (p *caseEnv) await(ask func() string) string {
 	for deadline := time.Now().Add(settleTimeout); ; time.Sleep(10 * time.Millisecond) {
 		answer := ask()
@@ -266,16 +280,17 @@ func (p *caseEnv) await(ask func() string) string {
 	}
 }
 
-// mentions returns the files of the plugin with the ID of a container in their name or content.
-func (p *caseEnv) mentions(a *attachment) []string {
+// filesMentioning returns the plugin's files that have the container ID in their name or content.
+func (p *caseEnv) filesMentioning(a *attachment) []string {
 	var found []string
 	for _, dir := range p.dirs() {
 		err := filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
 			if err != nil || entry.IsDir() {
 				return ignoreAbsent(err)
 			}
+
 			var content []byte
-			if entry.Type().IsRegular() && !isPin(path) { // reading a FIFO may block for ever
+			if entry.Type().IsRegular() && !isPin(path) { // reading a FIFO may block forever
 				content, err = os.ReadFile(path)
 			}
 			if strings.Contains(path, a.id) || bytes.Contains(content, []byte(a.id)) {
@@ -288,19 +303,20 @@ func (p *caseEnv) mentions(a *attachment) []string {
 	return found
 }
 
-// nothingLeft reports the remains of an attachment, compared with an earlier state.
+// nothingLeft reports whatever an attachment has left behind, compared with an earlier state.
 func (p *caseEnv) nothingLeft(what string, before State, a *attachment, containers ...*attachment) {
 	for _, left := range p.leftovers(before, a, containers...) {
 		p.fault("%s: %s", what, left)
 	}
 }
 
-// nothingLeftByDEL is nothingLeft for a special DEL. It skips a plugin whose usual DEL leaves remains.
+// nothingLeftByDEL is nothingLeft for a DEL under unusual conditions. It skips the case if an ordinary DEL leaks too.
 func (p *caseEnv) nothingLeftByDEL(what string, before State, a *attachment, containers ...*attachment) {
 	left := p.leftovers(before, a, containers...)
 	if len(left) == 0 {
 		return
 	}
+
 	p.skipIfReported(abort{reason: "needs a DEL that leaves nothing in the absence of faults"},
 		"del/succeeds", "del/leaves-nothing")
 	for _, text := range left {
@@ -308,32 +324,33 @@ func (p *caseEnv) nothingLeftByDEL(what string, before State, a *attachment, con
 	}
 }
 
-// leftovers returns the remains of an attachment after the kernel has had time to settle.
+// leftovers returns what an attachment has left behind, after the kernel has had time to settle.
 func (p *caseEnv) leftovers(before State, a *attachment, containers ...*attachment) (left []string) {
 	p.await(func() string {
-		left = p.rest(before, a, p.snapshot(containers...))
+		left = p.describeLeftovers(before, a, p.snapshot(containers...))
 		return strings.Join(left, "")
 	})
 	return left
 }
 
-// rest describes the difference of two states, without the objects of earlier plugins, which may exist or
-// not.
-func (p *caseEnv) rest(before State, a *attachment, now State) (left []string) {
+// describeLeftovers describes how two states differ, and which files still record the container. It ignores the
+// objects of earlier plugins, which may or may not still exist.
+func (p *caseEnv) describeLeftovers(before State, a *attachment, now State) (left []string) {
 	diff := leftBehind(before, now)
 	if a.early != nil {
-		diff = common(diff, a.early.Diff(now))
+		diff = commonLines(diff, a.early.Diff(now))
 	}
+
 	if diff != "" {
 		left = append(left, "the state differs from before (+ left behind, - removed):\n"+excerpt(diff))
 	}
-	if files := p.recorded(a); files != "" {
+	if files := p.filesRecording(a); files != "" {
 		left = append(left, "files still name the container: "+files)
 	}
 	return left
 }
 
-// linesWith returns the lines that contain a word, or the lines that do not.
+// linesWith returns the lines that contain word if has is true, and the other lines if it is false.
 func linesWith(lines, word string, has bool) string {
 	var kept []string
 	for line := range strings.Lines(lines) {
@@ -344,18 +361,19 @@ func linesWith(lines, word string, has bool) string {
 	return strings.Join(kept, "\n")
 }
 
-func (p *caseEnv) gone(before State, containers ...*attachment) string {
+// removedSince returns the "- " lines of the diff against an earlier state.
+func (p *caseEnv) removedSince(before State, containers ...*attachment) string {
 	gone := strings.Split(before.Diff(p.snapshot(containers...)), "\n")
 	return strings.Join(slices.DeleteFunc(gone, func(line string) bool { return !strings.HasPrefix(line, "- ") }), "\n")
 }
 
-// lostSince is gone after the kernel has had time to settle.
+// lostSince is like removedSince, but gives the kernel time to settle.
 func (p *caseEnv) lostSince(before State, containers ...*attachment) string {
-	return p.await(func() string { return p.gone(before, containers...) })
+	return p.await(func() string { return p.removedSince(before, containers...) })
 }
 
-// common returns the lines that two differences share.
-func common(a, b string) string {
+// commonLines returns the lines that two differences share.
+func commonLines(a, b string) string {
 	others := strings.Split(b, "\n")
 	lines := slices.DeleteFunc(strings.Split(a, "\n"), func(line string) bool { return !slices.Contains(others, line) })
 	return strings.Join(lines, "\n")

@@ -16,8 +16,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
-// newMounts copies the mounts of this process, so that fn can change them, with a /sys that shows the devices
-// of the node if the kernel allows it.
+// newMounts creates a mount namespace from this process's mounts, and lets fn change it. If the kernel allows, its
+// /sys shows the node's devices.
 func newMounts(node *Namespace, fn func() error) (*netns.Mounts, error) {
 	return netns.NewMounts(node.Do, func() error {
 		showDevices()
@@ -25,14 +25,15 @@ func newMounts(node *Namespace, fn func() error) (*netns.Mounts, error) {
 	})
 }
 
-// showDevices mounts a /sys for the network namespace of the thread, and on it the mounts of the old one.
-// Without the permission, the old one stays.
+// showDevices mounts a sysfs for the thread's network namespace on /sys, and restores the old submounts on top of it.
+// If that is not permitted, the old /sys stays.
 func showDevices() {
 	points, err := mountPoints("/sys")
 	if err != nil {
 		return
 	}
-	const flags = unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC
+
+	// Open the submounts first, because the new sysfs will cover them.
 	old := map[string]int{}
 	for _, point := range points {
 		if _, stacked := old[point]; stacked || point == "/sys" {
@@ -42,6 +43,8 @@ func showDevices() {
 			old[point] = fd
 		}
 	}
+
+	const flags = unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC
 	err = unix.Mount("sysfs", "/sys", "sysfs", flags, "")
 	for _, point := range slices.Sorted(maps.Keys(old)) { // parents first
 		fd := old[point]
@@ -52,7 +55,7 @@ func showDevices() {
 	}
 }
 
-func readOnly(dirs []string) error {
+func mountReadOnly(dirs []string) error {
 	for _, dir := range dirs {
 		if err := unix.Mount(dir, dir, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
 			return fmt.Errorf("bind mount %s: %w", dir, err)
@@ -65,8 +68,8 @@ func readOnly(dirs []string) error {
 	return nil
 }
 
-// small mounts an empty and small file system on each directory.
-func small(dirs []string) error {
+// mountSmallTmpfs mounts an empty 1 MB tmpfs on each directory.
+func mountSmallTmpfs(dirs []string) error {
 	for _, dir := range dirs {
 		if err := unix.Mount("cnitest", dir, "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "size=1m,mode=0755"); err != nil {
 			return fmt.Errorf("mount tmpfs on %s: %w", dir, err)
@@ -78,7 +81,7 @@ func small(dirs []string) error {
 // isNoSpace reports whether an error means that a file system is full.
 func isNoSpace(err error) bool { return errors.Is(err, unix.ENOSPC) }
 
-// ownGroup makes the process the leader of a group, which ends with the context of the command.
+// ownGroup gives the command its own process group, which is killed when the command's context ends.
 func ownGroup(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
@@ -91,6 +94,7 @@ func removeTree(dir string) error {
 	if err != nil {
 		return ignoreAbsent(err)
 	}
+
 	if err := unmountAll(resolved); err != nil {
 		return fmt.Errorf("remove %s: %w", dir, err)
 	}
@@ -102,11 +106,13 @@ func unmountAll(dir string) error {
 	if err != nil || len(points) == 0 {
 		return err
 	}
+
 	for _, point := range slices.Backward(points) { // the last mounted is on top
 		if e := unix.Unmount(point, unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW); e != nil {
 			err = errors.Join(err, fmt.Errorf("unmount %s: %w", point, e))
 		}
 	}
+
 	if left, e := mountPoints(dir); e != nil || len(left) > 0 { // a mount may have disappeared with another
 		return errors.Join(err, e, fmt.Errorf("still mounted: %s", strings.Join(left, ", ")))
 	}
@@ -119,6 +125,7 @@ func mountPoints(dir string) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	escapes := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
 	var points []string
 	for line := range strings.Lines(string(info)) {

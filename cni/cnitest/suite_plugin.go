@@ -18,8 +18,10 @@ func (p *caseEnv) chooseVersion() {
 	if answer.timedOut {
 		p.must(fmt.Errorf("VERSION got no answer within %s, so that nothing else is tried", x.o.Timeout))
 	}
+
 	x.versions, x.version = answer.versions(), x.net.version
-	x.limit = p.limit()
+	x.limit = p.findVersionLimit()
+
 	switch {
 	case len(x.versions) == 0:
 		x.note("VERSION lists no versions (%s); the requests have the version of the configuration, else 1.0.0", answer)
@@ -48,12 +50,13 @@ func (p *caseEnv) askVersions(plugin string) reply {
 	return p.do(r)
 }
 
-// limit returns the delegate whose newest supported version is the lowest, with that version.
-func (p *caseEnv) limit() (l versionLimit) {
+// findVersionLimit returns the delegate whose newest supported version is the lowest, with that version.
+func (p *caseEnv) findVersionLimit() (l versionLimit) {
 	for _, delegate := range p.delegates() {
-		if _, err := find(delegate, p.path); err != nil {
+		if _, err := findExecutable(delegate, p.path); err != nil {
 			continue // the cases report it
 		}
+
 		version := newest(slices.DeleteFunc(p.askVersions(delegate).versions(), func(v string) bool {
 			return !slices.Contains(p.versions, v)
 		}))
@@ -93,18 +96,18 @@ func newest(versions []string) (last string) {
 	return last
 }
 
-// maxTimeouts is the number of consecutive calls without an answer after which a command is assumed to hang, if
-// it has answered before. A command that has never answered is assumed to hang at once.
+// maxTimeouts is the number of consecutive timeouts after which a command is assumed to hang. If the command has
+// never answered, one timeout is enough.
 const maxTimeouts = 3
 
 // answerLog records which calls get an answer, so that only one case waits for a hanging command.
 type answerLog struct {
 	mu       sync.Mutex
 	answered map[string]bool
-	late     map[string]int // consecutive
+	late     map[string]int // consecutive timeouts
 }
 
-// record records the result of a call that a correct plugin answers.
+// record notes whether a call timed out. It is only for calls that a correct plugin answers.
 func (l *answerLog) record(r reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -119,10 +122,14 @@ func (l *answerLog) record(r reply) {
 func (l *answerLog) status(what string) (answered, hangs bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.answered[what], l.late[what] >= maxTimeouts || l.late[what] > 0 && !l.answered[what]
+
+	if l.answered[what] {
+		return true, l.late[what] >= maxTimeouts
+	}
+	return false, l.late[what] > 0
 }
 
-// skipIfHanging returns an ending before a call that hangs, except in the case about that call.
+// skipIfHanging returns an [abort] if the call is known to hang, except in the case that tests that call.
 func (p *caseEnv) skipIfHanging(r reply) error {
 	if _, hangs := p.answers.status(r.what()); !hangs || p.id == p.caseFor(r) {
 		return nil
@@ -138,7 +145,8 @@ func (x *suite) unanswered(r reply) abort {
 	return abort{verdict: Skipped, reason: reason, call: r.what()}
 }
 
-// hung ends the case whose call got no answer. Unless the case about that call reports it, this one fails to run.
+// hung returns the [abort] for a case whose call timed out. The case is skipped if the command's basic case reports
+// the hang, and fails to run otherwise.
 func (x *suite) hung(r reply) abort {
 	end := x.unanswered(r)
 	if answered, _ := x.answers.status(r.what()); answered || x.caseFor(r) == "" {
@@ -162,21 +170,27 @@ type occupants struct {
 	names []string
 }
 
-// occupy records a call to a network with capacity for one attachment, see [Target.Single]. The returned function
-// takes the reply. It returns an ending for an ADD that failed beside another attachment, which is not a fault.
-func (p *caseEnv) occupy(r *request) func(reply) error {
+// trackOccupancy tracks the attachments of a network that allows only one; see [Target.Single]. Pass the reply to the
+// returned function. It returns an [abort] if ADD failed while another attachment existed, which is not a fault.
+func (p *caseEnv) trackOccupancy(r *request) func(reply) error {
 	if !p.target.Single || r.plugin != p.target.Plugin {
 		return func(reply) error { return nil }
 	}
-	o, command, name := &p.occupants, cni.Command(r.env["CNI_COMMAND"]), r.env["CNI_CONTAINERID"]+"/"+r.env["CNI_IFNAME"]
+
+	o := &p.occupants
+	command := cni.Command(r.env["CNI_COMMAND"])
+	name := r.env["CNI_CONTAINERID"] + "/" + r.env["CNI_IFNAME"]
+
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if command == cni.CommandAdd {
 		o.names = append(o.names, name)
 	}
+
 	return func(got reply) error {
 		o.mu.Lock()
 		defer o.mu.Unlock()
+
 		switch own := slices.Index(o.names, name); {
 		case command == cni.CommandDel && got.succeeded():
 			o.names = slices.DeleteFunc(o.names, func(n string) bool { return n == name })
@@ -195,7 +209,8 @@ const skelFix = "none in the plugin: this comes from skel, the package of github
 	"that it is built on, and runtimes tolerate it; github.com/cnikit/cnikit/cni/fromskel runs the same " +
 	"callbacks without it"
 
-// faultOrSkel is fault for an observation that every plugin on skel shows if typical is true.
+// faultOrSkel records a fault. Set typical if every plugin built on skel has it: for such a plugin, it then counts as
+// inherited.
 func (p *caseEnv) faultOrSkel(typical bool, format string, args ...any) {
 	if typical && (len(p.inherited) > 0 || p.usesSkel()) {
 		p.inherited = append(p.inherited, fmt.Sprintf(format, args...))
@@ -210,7 +225,7 @@ func (p *caseEnv) usesSkel() bool {
 	return strings.HasPrefix(got.errorText(), "required env variables")
 }
 
-// expectOptional reports a call that fails without a variable. skel demands CNI_PATH.
+// expectOptional reports a call that fails when the variable is unset. Requiring CNI_PATH is a known fault of skel.
 func (p *caseEnv) expectOptional(variable string, r *request) {
 	if got := p.do(r.with(variable)); !got.succeeded() {
 		p.faultOrSkel(variable == "CNI_PATH", "%s without %s: %s", got.command, variable, got)
@@ -221,14 +236,15 @@ func (p *caseEnv) expectOptional(variable string, r *request) {
 const prevResultHint = "The plugin requires a prevResult: if it is chained, examine it with -profile chained " +
 	"(Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list."
 
-// hintPrevResult reports an ADD that failed because prevResult is missing, before other causes are considered.
+// hintPrevResult suggests the chained profile, ahead of other fixes, if ADD failed for lack of a prevResult.
 func (p *caseEnv) hintPrevResult(got reply) {
 	given := p.net.index > 0 || p.target.Profile == ProfileChained
 	if got.succeeded() || given || got.plugin != p.target.Plugin {
 		return
 	}
+
 	output := strings.ToLower(string(got.stdout) + string(got.stderr))
-	// the reference plugins use the latter
+	// The reference plugins say "chained plugin".
 	if strings.Contains(output, "prevresult") || strings.Contains(output, "chained plugin") {
 		p.advice = prevResultHint
 		p.note("%s", prevResultHint)

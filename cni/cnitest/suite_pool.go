@@ -10,9 +10,9 @@ import (
 	"github.com/cnikit/cnikit/internal/inet"
 )
 
-// Cases about addresses need a range that they can use up. In a configuration with the keys of host-local they write
-// one. For any other IPAM plugin they add containers until ADD fails, after the kit has narrowed the prefixes in the
-// configuration as far as the plugin accepts.
+// The IPAM cases need a range that they can exhaust. If the configuration uses host-local's keys, they configure one.
+// For any other IPAM plugin, the kit narrows the configured prefixes as far as the plugin accepts, and the cases add
+// containers until ADD fails.
 
 // smallSubnet has one address besides the gateway's.
 const smallSubnet = "10.89.89.0/30"
@@ -23,13 +23,13 @@ const largestPool = 260
 // pool describes the addresses of an IPAM plugin without the keys of host-local.
 type pool struct {
 	config   document       // with the narrowed prefixes
-	wide     document       // the same without the last of several narrowings; else nil
+	wide     document       // like config, but with the last prefix not narrowed; nil unless several were narrowed
 	prefixes []netip.Prefix // of the original configuration; empty unless they contain all addresses of a result
 	finite   bool           // ADD fails within largestPool containers
 	repeats  bool           // two containers got the same address
 }
 
-// knownPool is the pool of a run, which the first case that needs it explores.
+// knownPool caches the pool for a run. The first case that needs the pool explores it.
 type knownPool struct {
 	mu   sync.Mutex
 	pool *pool
@@ -44,18 +44,20 @@ func (x *suite) hostLocal() bool {
 	return slices.ContainsFunc(ipam.list("ranges"), func(set any) bool { _, ok := set.([]any); return ok })
 }
 
-// ranges replaces the subnets of the configuration, each by a set of its own. A single subnet stays a plain
-// subnet, for plugins without ranges.
-func (p *caseEnv) ranges(subnets ...string) {
+// setRanges replaces the configured subnets, putting each new one in its own range set. If the configuration has only
+// ipam.subnet, a single subnet goes there, for plugins that do not support ranges.
+func (p *caseEnv) setRanges(subnets ...string) {
 	ipam := p.config.object("ipam")
 	plain := len(subnets) == 1 && ipam.text("subnet") != "" && ipam.list("ranges") == nil
 	for _, key := range []string{"subnet", "rangeStart", "rangeEnd", "gateway"} {
 		delete(ipam, key)
 	}
+
 	if plain {
 		ipam["subnet"] = subnets[0]
 		return
 	}
+
 	sets := []any{}
 	for _, subnet := range subnets {
 		sets = append(sets, []any{map[string]any{"subnet": subnet}})
@@ -70,12 +72,13 @@ func (p *caseEnv) exhaust() *attachment {
 			p.skip("needs addresses that can be used up, and %d ADDs succeeded; configure a smaller pool", largestPool)
 		}
 		a := p.attached()
-		if _, full := p.fill(largestPool, a); !full {
+		if _, full := p.fillPool(largestPool, a); !full {
 			p.skip("needs addresses that can be used up, and ADD does not fail")
 		}
 		return a
 	}
-	p.ranges(smallSubnet)
+
+	p.setRanges(smallSubnet)
 	a := p.attached()
 	if got := p.needAnswer(p.add(p.container())); got.succeeded() {
 		p.skip("needs a range of addresses that can be used up, and a second ADD from %s succeeded: %s", smallSubnet, got)
@@ -96,14 +99,16 @@ func (x *suite) exhaustedAddress() string {
 func (p *caseEnv) usePool() *pool {
 	p.known.mu.Lock()
 	defer p.known.mu.Unlock()
+
 	if p.known.pool == nil {
-		p.known.pool = p.explore()
+		p.known.pool = p.explorePool()
 	}
 	p.config, p.deleteOnClose = p.known.pool.config.clone(), true
 	return p.known.pool
 }
 
-// distinctPool is usePool for a case that recognizes a freed address by its next owner.
+// distinctPool is like usePool, but skips the case if the plugin hands out duplicate addresses. It is for cases that
+// detect a freed address by seeing it assigned again.
 func (p *caseEnv) distinctPool() *pool {
 	pool := p.usePool()
 	if pool.repeats {
@@ -112,8 +117,8 @@ func (p *caseEnv) distinctPool() *pool {
 	return pool
 }
 
-// explore finds the smallest pool that the plugin accepts, and uses it up.
-func (p *caseEnv) explore() *pool {
+// explorePool finds the smallest pool that the plugin accepts, and uses it up.
+func (p *caseEnv) explorePool() *pool {
 	found := &pool{config: p.config}
 	with := func(config document, part func(q *caseEnv)) {
 		p.onNewNode("pool", func(q *caseEnv) {
@@ -121,6 +126,7 @@ func (p *caseEnv) explore() *pool {
 			part(q)
 		})
 	}
+
 	with(p.config, func(q *caseEnv) { found.prefixes = prefixesOf(p.config, q.attached().addresses()) })
 	for _, parts := range narrowings(found.prefixes) {
 		config, accepted := p.config, false
@@ -131,18 +137,20 @@ func (p *caseEnv) explore() *pool {
 			}
 			config = config.replaced(found.prefixes[i].String(), part.String())
 		}
+
 		with(config, func(q *caseEnv) {
-			all, _ := q.fill(2) // some cases need two addresses
-			accepted = len(all) == 2 && len(outside(parts, all)) == 0
+			all, _ := q.fillPool(2) // some cases need two addresses
+			accepted = len(all) == 2 && len(addrsOutside(parts, all)) == 0
 		})
 		if accepted {
 			found.config, found.wide = config, wide
 			break
 		}
 	}
+
 	with(found.config, func(q *caseEnv) {
 		var all []*attachment
-		all, found.finite = q.fill(largestPool)
+		all, found.finite = q.fillPool(largestPool)
 		found.repeats = !found.finite && len(all) < largestPool
 	})
 	return found
@@ -155,6 +163,7 @@ func prefixesOf(config document, addrs []netip.Addr) (prefixes []netip.Prefix) {
 	delete(config, "routes")
 	delete(config.object("ipam"), "routes")
 	texts := strings.FieldsFunc(string(config.encode()), func(r rune) bool { return strings.ContainsRune(`", `, r) })
+
 	for _, addr := range addrs {
 		var best netip.Prefix
 		for _, text := range texts {
@@ -171,9 +180,10 @@ func prefixesOf(config document, addrs []netip.Addr) (prefixes []netip.Prefix) {
 	return prefixes
 }
 
-// narrowings returns parts of the prefixes to try, the smallest first; a plugin may need room for a block. The last
-// part of a prefix is not in use by other cases, and the first has the gateway. Of several prefixes the last one gets
-// the smallest part, so that an ADD fails when it has taken addresses from the others.
+// narrowings returns the sets of subnets to try in place of prefixes, smallest first, since a plugin may need room for
+// a whole block. For each size it offers the end of each prefix, which other cases do not use, and then the start,
+// which holds the gateway. With several prefixes, the last gets the smallest subnet, so that ADD fails after it has
+// already allocated from the others.
 func narrowings(prefixes []netip.Prefix) (all [][]netip.Prefix) {
 	for _, hostBits := range []int{3, 4, 6, 8} {
 		var first, last []netip.Prefix
@@ -193,8 +203,8 @@ func narrowings(prefixes []netip.Prefix) (all [][]netip.Prefix) {
 	return all
 }
 
-// outside returns the addresses of the attachments that none of the prefixes contains.
-func outside(prefixes []netip.Prefix, all []*attachment) (addrs []netip.Addr) {
+// addrsOutside returns the addresses of the attachments that none of the prefixes contains.
+func addrsOutside(prefixes []netip.Prefix, all []*attachment) (addrs []netip.Addr) {
 	for _, a := range all {
 		for _, addr := range a.addresses() {
 			if !slices.ContainsFunc(prefixes, func(prefix netip.Prefix) bool { return prefix.Contains(addr) }) {
@@ -205,14 +215,16 @@ func outside(prefixes []netip.Prefix, all []*attachment) (addrs []netip.Addr) {
 	return addrs
 }
 
-// fill adds at most n containers, until ADD fails or returns an address that one of them or of the others has.
-func (p *caseEnv) fill(n int, others ...*attachment) (added []*attachment, full bool) {
+// fillPool adds up to n containers. It stops when ADD fails, which sets full, or when ADD returns an address that an
+// added container or one of others already has.
+func (p *caseEnv) fillPool(n int, others ...*attachment) (added []*attachment, full bool) {
 	for range n {
-		a := p.filler()
+		a := p.newFiller()
 		if got := p.needAnswer(p.add(a)); !got.succeeded() || a.parsed == nil {
 			return added, true
 		}
-		repeated := slices.ContainsFunc(slices.Concat(others, added), func(b *attachment) bool { return share(a, b) })
+
+		repeated := slices.ContainsFunc(slices.Concat(others, added), func(b *attachment) bool { return shareAddress(a, b) })
 		added = append(added, a)
 		if repeated {
 			break
@@ -221,20 +233,21 @@ func (p *caseEnv) fill(n int, others ...*attachment) (added []*attachment, full 
 	return added, false
 }
 
-// filler returns a container that only takes addresses. Fillers share one namespace, which an IPAM plugin does not
+// newFiller returns a container that only takes addresses. Fillers share one namespace, which an IPAM plugin does not
 // change, because the kernel is slow to remove hundreds.
-func (p *caseEnv) filler() *attachment {
+func (p *caseEnv) newFiller() *attachment {
 	if p.fillerNetns == nil {
 		p.fillerNetns = p.container()
 	}
+
 	a := *p.fillerNetns
 	a.id = p.nextID()
 	p.attachments = append(p.attachments, &a)
 	return &a
 }
 
-// release deletes the attachments of a case that has ended.
-func (p *caseEnv) release() {
+// deleteAttachments deletes the attachments of a case that has ended.
+func (p *caseEnv) deleteAttachments() {
 	for _, a := range p.attachments {
 		if !a.prepared {
 			continue

@@ -12,7 +12,7 @@ import (
 
 // A failure may skip a case only if another case reports it, so that one fault gives one finding, and never none.
 
-// basicCase returns the case about the plain form of a command.
+// basicCase returns the ID of the case that tests a command under normal conditions.
 func basicCase(command string) string {
 	return map[cni.Command]string{
 		cni.CommandAdd: "protocol/result", cni.CommandDel: "del/succeeds", cni.CommandCheck: "check/after-add",
@@ -20,7 +20,8 @@ func basicCase(command string) string {
 	}[cni.Command(command)]
 }
 
-// waiting is the key of a context for a case that waits for the outcome of another, which must not ask it in turn.
+// waiting is a context key that marks a case as waiting for another's outcome. It keeps cases from running each other
+// in a cycle.
 type waiting string
 
 // skipIfReported ends the case if one of the other cases has a finding; it runs them if necessary. If Options.Run
@@ -35,13 +36,16 @@ func (p *caseEnv) skipIfReported(end abort, others ...string) {
 		if o := p.runCase(ctx, c); o.Verdict == Kept || o.Verdict == Skipped || o.Inherited {
 			continue
 		}
+
 		if !slices.Contains(p.omitted, c.ID()) {
-			panic(abort{Skipped, end.reason + "; see " + c.ID(), end.call})
+			panic(abort{verdict: Skipped, reason: end.reason + "; see " + c.ID(), call: end.call})
 		}
 		omitted = cmp.Or(omitted, c.ID())
 	}
+
 	if omitted != "" {
-		panic(abort{FailedToRun, end.reason + "; see " + omitted + ", which this run leaves out", end.call})
+		reason := end.reason + "; see " + omitted + ", which this run leaves out"
+		panic(abort{verdict: FailedToRun, reason: reason, call: end.call})
 	}
 }
 
@@ -52,7 +56,7 @@ func (p *caseEnv) blocked(reason string, others ...string) {
 	p.broken("%s", reason)
 }
 
-// needAnswer ends the case when a call that it does not test gets no answer.
+// needAnswer ends the case if a setup call timed out.
 func (p *caseEnv) needAnswer(r reply) reply {
 	if p.recordAnswer(r).timedOut {
 		panic(p.hung(r))
@@ -60,22 +64,25 @@ func (p *caseEnv) needAnswer(r reply) reply {
 	return r
 }
 
-// needSuccess ends the case when a call that it does not test has failed. The others are the cases about this form
-// of the call, besides its basic case.
+// needSuccess ends the case if a setup call failed. others names the cases that test this kind of call, in addition to
+// the command's basic case.
 func (p *caseEnv) needSuccess(r reply, others ...string) {
 	if p.needAnswer(r).succeeded() {
 		return
 	}
+
 	end := abort{verdict: FailedToRun, reason: fmt.Sprintf("needs %s to work, and it failed: %s", r.what(), r)}
 	end.call = r.what()
 	if r.plugin != p.target.Plugin {
 		panic(end)
 	}
+
 	add := r.command == string(cni.CommandAdd)
 	if add && slices.ContainsFunc(p.attachments, func(a *attachment) bool { return a.parsed != nil }) {
 		others = append(others, "concurrency/add") // it reports a network that has room for only one
 	}
 	p.skipIfReported(end, append(others, "protocol/result", basicCase(r.command))...)
+
 	if add && p.reconfigured() {
 		p.mayRefuse(r, "the configuration of this case")
 	}
@@ -93,8 +100,9 @@ func (p *caseEnv) mayRefuse(got reply, what string) {
 	if p.needAnswer(got).succeeded() {
 		return
 	}
+
 	reason := fmt.Sprintf("needs an ADD that accepts %s: %s", what, got)
-	if !got.clear() {
+	if !got.wellFormed() {
 		p.blocked(reason, "protocol/result", "protocol/error")
 	}
 	p.skip("%s", reason)

@@ -82,11 +82,14 @@ func knownProfile(plugin string) Profile {
 	return ProfileInterface
 }
 
-func (t Target) prepared() (Target, *network, error) {
+// withDefaults validates the target, fills in its defaults and makes its paths absolute. It also returns the parsed
+// configuration.
+func (t Target) withDefaults() (Target, *network, error) {
 	net, err := parseNetwork(t.Config, t.Plugin)
 	if err != nil {
 		return t, nil, fmt.Errorf("read configuration: %w", err)
 	}
+
 	t.Plugin = net.plugin().text("type")
 	if t.Profile == "" {
 		t.Profile = knownProfile(t.Plugin)
@@ -95,6 +98,7 @@ func (t Target) prepared() (Target, *network, error) {
 	if !slices.Contains(Profiles(), t.Profile) {
 		return t, nil, fmt.Errorf("profile %q: is not one of %v", t.Profile, Profiles())
 	}
+
 	t.Path, t.Dirs = slices.Clone(t.Path), slices.Clone(t.Dirs)
 	for _, dirs := range [][]string{t.Path, t.Dirs} {
 		for i, dir := range dirs {
@@ -103,6 +107,7 @@ func (t Target) prepared() (Target, *network, error) {
 			}
 		}
 	}
+
 	if t.Handler == nil && len(t.Path) == 0 {
 		return t, nil, errors.New("target has neither Path, the directories with its executable, nor a Handler")
 	}
@@ -126,6 +131,7 @@ func KnownTarget(plugin, delegate string) (Target, error) {
 	if !ok {
 		return t, fmt.Errorf("%w for plugins of type %q", ErrNoDefault, plugin)
 	}
+
 	t.Config = []byte(strings.NewReplacer(
 		"OWN", fmt.Sprintf(defaultAddresses, plugin), "ADDRESSES", fmt.Sprintf(defaultAddresses, delegate), "TYPE", plugin,
 	).Replace(config))

@@ -33,14 +33,16 @@ func Run(t *testing.T, target Target, o Options) {
 	if testing.Short() {
 		t.Skip("examining a plugin takes its time; run the test without -short")
 	}
-	o, err := o.seeded()
+
+	o, err := o.withEnvSeed()
 	if err != nil {
 		t.Fatal(err)
 	}
 	x := testSuite(t, target, o)
 	t.Logf("%s as %s, versions %s, seed %d", x.target.Plugin, x.target.Profile, printable(fmt.Sprint(x.versions)), x.seed)
+
 	outcomes := make([]Outcome, len(x.cases))
-	t.Cleanup(func() { x.logSummary(t, outcomes) }) // when parallel subtests have ended, too
+	t.Cleanup(func() { x.logSummary(t, outcomes) }) // a cleanup also waits for parallel subtests
 	for i, c := range x.cases {
 		t.Run(c.ID(), func(t *testing.T) {
 			if o.Parallel {
@@ -58,6 +60,7 @@ func (x *suite) logSummary(t *testing.T, outcomes []Outcome) {
 	for _, note := range x.notes {
 		t.Log(note)
 	}
+
 	var warned, inherited []string
 	for _, o := range outcomes {
 		if o.Inherited {
@@ -66,6 +69,7 @@ func (x *suite) logSummary(t *testing.T, outcomes []Outcome) {
 			warned = append(warned, o.ID())
 		}
 	}
+
 	if len(warned) > 0 {
 		t.Logf("warned, which Options.Strict makes a failure: %s", strings.Join(warned, ", "))
 	}
@@ -85,11 +89,13 @@ func testSuite(t testing.TB, target Target, o Options) *suite {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(x.close)
 	return x
 }
 
-func (o Options) seeded() (Options, error) {
+// withEnvSeed takes the seed from CNITEST_SEED unless the options have one.
+func (o Options) withEnvSeed() (Options, error) {
 	if text := os.Getenv(seedVariable); text != "" && o.Seed == 0 {
 		seed, err := strconv.ParseUint(text, 10, 64)
 		if err != nil {
@@ -107,11 +113,11 @@ func (o Outcome) report(t *testing.T, seed uint64) {
 	switch o.Verdict {
 	case Broken:
 		t.Errorf("%s %s be kept: %s\nseen: %s\nfix: %s\n%s",
-			rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix, o.raced(rerunCommand(t.Name(), seed)))
+			rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix, o.withRaceNote(rerunCommand(t.Name(), seed)))
 	case Warned:
 		t.Logf("warning: %s %s be kept: %s\nseen: %s\nfix: %s", rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix)
 	case FailedToRun:
-		t.Errorf("the case could not be run: %s\n%s", o.Reason, o.raced(rerunCommand(t.Name(), seed)))
+		t.Errorf("the case could not be run: %s\n%s", o.Reason, o.withRaceNote(rerunCommand(t.Name(), seed)))
 	case Skipped:
 		t.Skip(o.Reason)
 	case Kept:
@@ -146,6 +152,7 @@ func NewLifecycle(t testing.TB, target Target) *Lifecycle {
 		t.Fatal(err)
 	}
 	t.Cleanup(p.close)
+
 	l := &Lifecycle{p: p}
 	if err := catchAbort(func() { l.a = p.container() }); err != nil {
 		t.Fatal(err)
@@ -205,7 +212,7 @@ func (l *Lifecycle) Run() (result *cni.Result, err error) {
 		}
 		if err == nil && round == 1 {
 			err = catchAbort(func() {
-				if left := l.p.settled(before, l.a); left != "" {
+				if left := l.p.settledDiff(before, l.a); left != "" {
 					l.p.must(fmt.Errorf("a container's life changed the node or its namespace (+ left behind, - removed):\n%s", left))
 				}
 			})
@@ -222,6 +229,7 @@ func (l *Lifecycle) runOnce() (*cni.Result, error) {
 	if err != nil {
 		return nil, fmt.Errorf("ADD: %w", err)
 	}
+
 	for _, step := range []struct {
 		what, since string
 		run         func() error
@@ -247,7 +255,7 @@ func (l *Lifecycle) result(call func() reply) error {
 	return got.err()
 }
 
-// catchAbort returns the ending of a case as an error.
+// catchAbort runs fn and turns an [abort] panic into an error.
 func catchAbort(fn func()) (err error) {
 	defer func() {
 		switch end := recover().(type) {
@@ -258,6 +266,7 @@ func catchAbort(fn func()) (err error) {
 			panic(end)
 		}
 	}()
+
 	fn()
 	return nil
 }
@@ -267,6 +276,7 @@ func (r reply) err() error {
 	if r.succeeded() {
 		return nil
 	}
+
 	var e cni.Error
 	if r.document() != nil && json.Unmarshal(r.stdout, &e) == nil && e.Msg != "" {
 		return &e
@@ -287,6 +297,7 @@ func Golden(t testing.TB, file string, r *cni.Result) {
 	if err != nil {
 		t.Fatalf("render result: %v", err)
 	}
+
 	if os.Getenv(GoldenUpdate) == "1" {
 		if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
 			t.Fatal(err)
@@ -296,6 +307,7 @@ func Golden(t testing.TB, file string, r *cni.Result) {
 		}
 		return
 	}
+
 	want, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatalf("%v; run the test with %s=1 to write it", err, GoldenUpdate)
@@ -306,9 +318,12 @@ func Golden(t testing.TB, file string, r *cni.Result) {
 	}
 }
 
+// golden renders a result as JSON, with stable names for the values that differ between runs.
 func golden(r *cni.Result) ([]byte, error) {
 	c := r.Clone()
-	macs, sandboxes, veths := names{}, names{}, names{}
+	macs := names{}
+	sandboxes := names{}
+	veths := names{}
 	for i := range c.Interfaces {
 		iface := &c.Interfaces[i]
 		iface.MAC = macs.of("mac", iface.MAC)
@@ -317,6 +332,7 @@ func golden(r *cni.Result) ([]byte, error) {
 		}
 		iface.Sandbox = sandboxes.of("netns", iface.Sandbox)
 	}
+
 	text, err := json.MarshalIndent(c, "", "  ")
 	return append(text, '\n'), err
 }

@@ -45,9 +45,11 @@ func (u *Underlay) Join(ctx context.Context, member *Namespace, ifName string, a
 	port := fmt.Sprintf("port%d", u.ports)
 	for _, step := range []func() error{
 		func() error { return u.ns.withConn(func(c *nl.Conn) error { return u.plug(c, port, member, ifName) }) },
-		func() error { return member.withConn(func(c *nl.Conn) error { return address(c, ifName, addr) }) },
-		func() error { return u.ns.operational(ctx, port) },
-		func() error { return member.operational(ctx, ifName) },
+		func() error {
+			return member.withConn(func(c *nl.Conn) error { return setUpWithAddress(c, ifName, addr) })
+		},
+		func() error { return u.ns.waitOperUp(ctx, port) },
+		func() error { return member.waitOperUp(ctx, ifName) },
 	} {
 		if err := step(); err != nil {
 			return fmt.Errorf("join %s to the underlay: %w", member.name, err)
@@ -56,14 +58,15 @@ func (u *Underlay) Join(ctx context.Context, member *Namespace, ifName string, a
 	return nil
 }
 
-// operational waits until a link is up, up to a second after both ends of its pair are up. A bridge does
-// not forward through a port before.
-func (n *Namespace) operational(ctx context.Context, ifName string) error {
+// waitOperUp waits until a link is operationally up, which can take a second after both ends of its veth pair are set
+// up. Until then, a bridge does not forward through the port.
+func (n *Namespace) waitOperUp(ctx context.Context, ifName string) error {
 	events, err := nl.Subscribe(n.ns, nl.LinkEvent)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = events.Close() }()
+
 	return n.withConn(func(c *nl.Conn) error {
 		for {
 			link, err := c.Link(ifName)
@@ -77,13 +80,17 @@ func (n *Namespace) operational(ctx context.Context, ifName string) error {
 	})
 }
 
+// plug connects a member to the bridge with a veth pair.
 func (u *Underlay) plug(c *nl.Conn, port string, member *Namespace, ifName string) error {
 	bridge, err := c.Link(underlayBridge)
 	if err != nil {
 		return err
 	}
+
 	attrs := netlink.NewLinkAttrs()
-	attrs.Name, attrs.MTU, attrs.MasterIndex = port, u.mtu, bridge.Attrs().Index
+	attrs.Name = port
+	attrs.MTU = u.mtu
+	attrs.MasterIndex = bridge.Attrs().Index
 	if err := c.AddLink(&netlink.Veth{
 		LinkAttrs: attrs, PeerName: ifName, PeerNamespace: netlink.NsFd(member.ns.Fd()),
 	}); err != nil {
@@ -92,8 +99,8 @@ func (u *Underlay) plug(c *nl.Conn, port string, member *Namespace, ifName strin
 	return startQuiet(c, port)
 }
 
-// address brings the member's interface up with its address.
-func address(c *nl.Conn, ifName string, addr netip.Prefix) error {
+// setUpWithAddress brings the member's interface up with its address.
+func setUpWithAddress(c *nl.Conn, ifName string, addr netip.Prefix) error {
 	if err := startQuiet(c, ifName); err != nil {
 		return err
 	}
@@ -109,7 +116,7 @@ func startQuiet(c *nl.Conn, name string) error {
 	return c.SetUp(link)
 }
 
-// veth returns a pair of links, or with only a name a link to look up.
+// veth describes a veth pair. With an empty peer, it refers to any existing link by name.
 func veth(name, peer string) *netlink.Veth {
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = name
