@@ -142,7 +142,7 @@ func TestBelievesNoForeignMarker(t *testing.T) {
 	require.NoError(t, err)
 	for value, want := range map[string]bool{"": false, "root": false, "root " + here: false, "root mnt:[1]": true} {
 		t.Setenv(marker, value)
-		require.Equal(t, want, inside(), value)
+		require.Equal(t, want, isIsolated(), value)
 	}
 }
 
@@ -199,7 +199,7 @@ func TestExaminesABrokenPlugin(t *testing.T) {
 			require.NoError(t, xml.Unmarshal(data, &suites))
 			require.Equal(t, report.Count(cnitest.Broken), suites.Failures)
 
-			for _, dir := range hidden() {
+			for _, dir := range hiddenDirs() {
 				require.NoFileExists(t, filepath.Join(dir, "cnisanity-test"), "it worked on the machine")
 			}
 		})

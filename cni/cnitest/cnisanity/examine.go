@@ -21,23 +21,26 @@ func (o *options) examine(ctx context.Context, t *target, stdout, stderr io.Writ
 		return unable, err
 	}
 	defer out.close()
-	if err := hideMachine(t.Dirs, t.needed()); err != nil {
+
+	if err := hideMachine(t.Dirs, t.neededPaths()); err != nil {
 		return unable, err
 	}
 	if err := t.checkKernel(); err != nil {
 		return unable, err
 	}
-	if err := t.link(); err != nil {
+	if err := t.linkExecutables(); err != nil {
 		return unable, err
 	}
 	defer t.close()
+
 	o.announce(t, stderr)
 	if err := completePath(); err != nil {
 		return unable, err
 	}
-	progress := newProgress(stderr, terminal(stderr) && !o.plain)
+
+	progress := newProgress(stderr, isTerminal(stderr) && !o.plain)
 	report, err := progress.runWith(ctx, func() (*cnitest.Report, error) {
-		return cnitest.Examine(ctx, t.Target, o.kit(progress))
+		return cnitest.Examine(ctx, t.Target, o.kitOptions(progress))
 	})
 	if report == nil {
 		return unable, err
@@ -50,11 +53,13 @@ func (o *options) conclude(report *cnitest.Report, interrupted error, out *outpu
 	if len(report.Outcomes) == 0 && interrupted == nil {
 		return unable, errors.New("-run and -skip exclude every case of this profile; see cnisanity -list")
 	}
-	if n := blocked(report); n > len(report.Outcomes)/3 {
+
+	if n := countBlocked(report); n > len(report.Outcomes)/3 {
 		report.Notes = append(report.Notes,
 			fmt.Sprintf("%d cases were skipped, because ADD does not work with this configuration: "+
 				"repair that first, or give another configuration with -conf", n))
 	}
+
 	err := out.write(report, o)
 	switch {
 	case err != nil:
@@ -62,6 +67,7 @@ func (o *options) conclude(report *cnitest.Report, interrupted error, out *outpu
 	case interrupted != nil:
 		return unable, fmt.Errorf("interrupted after %d cases: %w", len(report.Outcomes), interrupted)
 	}
+
 	switch report.Verdict() {
 	case cnitest.Broken:
 		return broken, nil
@@ -72,8 +78,8 @@ func (o *options) conclude(report *cnitest.Report, interrupted error, out *outpu
 	}
 }
 
-// blocked returns the number of cases that were skipped because ADD does not work.
-func blocked(report *cnitest.Report) int {
+// countBlocked returns the number of cases that were skipped because ADD does not work.
+func countBlocked(report *cnitest.Report) int {
 	n := 0
 	for _, outcome := range report.Outcomes {
 		if outcome.Verdict == cnitest.Skipped && outcome.FailedCall == report.Plugin+" ADD" {
@@ -112,6 +118,7 @@ func (t *target) checkKernel() error {
 		"bridge": {"bridge"}, "cnikit-bridge": {"bridge"}, "macvlan": {"macvlan"}, "ipvlan": {"ipvlan"},
 		"vlan": {"vlan"}, "dummy": {"dummy"}, "vrf": {"vrf"}, "bandwidth": {"ifb"}, "cnikit-bandwidth": {"ifb"},
 	}
+
 	err := cnitest.Supports(append([]string{"veth"}, kinds[t.Plugin]...)...)
 	if err != nil {
 		return fmt.Errorf("the kernel lacks a feature that is needed to examine a plugin of type %s: %w", t.Plugin, err)
@@ -146,6 +153,7 @@ func (o *options) open(stdout io.Writer) (*outputs, error) {
 			*wanted.writer = file
 		}
 	}
+
 	if o.json != "-" && o.junit != "-" {
 		out.text = stdout
 	}
@@ -162,9 +170,9 @@ func (out *outputs) close() {
 func (out *outputs) write(r *cnitest.Report, o *options) error {
 	var errs []error
 	if out.text != nil {
-		errs = append(errs, r.WriteText(out.text, cnitest.TextOptions{
-			Color: !o.plain && os.Getenv("NO_COLOR") == "" && terminal(out.text), Verbose: o.verbose, Command: o.rerunCommand(),
-		}))
+		color := !o.plain && os.Getenv("NO_COLOR") == "" && isTerminal(out.text)
+		textOptions := cnitest.TextOptions{Color: color, Verbose: o.verbose, Command: o.rerunCommand()}
+		errs = append(errs, r.WriteText(out.text, textOptions))
 	}
 	if out.json != nil {
 		errs = append(errs, r.WriteJSON(out.json))
@@ -172,6 +180,7 @@ func (out *outputs) write(r *cnitest.Report, o *options) error {
 	if out.junit != nil {
 		errs = append(errs, r.WriteJUnit(out.junit))
 	}
+
 	for _, file := range out.files {
 		errs = append(errs, file.Close())
 	}
@@ -199,15 +208,18 @@ func (o *options) rerunCommand() string {
 	if o.strict {
 		words = append(words, "-strict")
 	}
+
 	for i, word := range words {
-		words[i] = quoted(word)
+		words[i] = shellQuote(word)
 	}
 	return strings.Join(words, " ")
 }
 
-func quoted(word string) string {
+func shellQuote(word string) string {
 	plain := func(r rune) bool {
-		return r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || strings.ContainsRune("-_./:=,+@%", r)
+		letter := (r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z')
+		digit := r >= '0' && r <= '9'
+		return letter || digit || strings.ContainsRune("-_./:=,+@%", r)
 	}
 	if word != "" && strings.IndexFunc(word, func(r rune) bool { return !plain(r) }) < 0 {
 		return word
@@ -215,7 +227,7 @@ func quoted(word string) string {
 	return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
 }
 
-func terminal(w io.Writer) bool {
+func isTerminal(w io.Writer) bool {
 	file, ok := w.(*os.File)
 	if !ok {
 		return false
@@ -229,7 +241,7 @@ func terminal(w io.Writer) bool {
 // each case.
 type progress struct {
 	out    io.Writer
-	moving bool
+	moving bool // overwrite one line instead of adding lines
 	every  time.Duration
 
 	mu    sync.Mutex
@@ -270,9 +282,11 @@ func (p *progress) runWith(ctx context.Context, work func() (*cnitest.Report, er
 	ctx, cancel := context.WithCancel(ctx)
 	var shown sync.WaitGroup
 	shown.Go(func() { p.watch(ctx) })
+
 	report, err := work()
 	cancel()
 	shown.Wait()
+
 	if p.moving {
 		fmt.Fprint(p.out, "\r\x1b[K")
 	}

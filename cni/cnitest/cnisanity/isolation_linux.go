@@ -18,12 +18,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// noProc is the exit status of a first process that cannot mount /proc.
+// noProc is the exit status of an init process that cannot mount /proc.
 const noProc = 3
 
-// marker is the variable that marks a command in its own namespaces: asRoot or asUser,
-// and after a space the mount namespace in which it was started. It ends in asFirst for
-// the first process of a PID namespace.
+// marker is the environment variable that tells a child that it runs in its own namespaces.
+// Its value is asRoot or asUser, a space, and the outer mount namespace. For the init process
+// of a PID namespace, asFirst follows.
 const (
 	marker  = "CNISANITY_INSIDE"
 	asRoot  = "root"
@@ -31,8 +31,9 @@ const (
 	asFirst = " first"
 )
 
-// inside also compares the mount namespace, because the next steps hide directories.
-func inside() bool {
+// isIsolated reports whether this process runs in its own namespaces. It compares the mount
+// namespace instead of trusting the marker alone, because the next steps mount over directories.
+func isIsolated() bool {
 	_, outer, found := strings.Cut(strings.TrimSuffix(os.Getenv(marker), asFirst), " ")
 	here, err := mountNamespace()
 	return found && err == nil && here != outer
@@ -40,19 +41,20 @@ func inside() bool {
 
 // isInit reports whether this is the first process of a PID namespace, which only starts
 // the command.
-func isInit() bool { return inside() && strings.HasSuffix(os.Getenv(marker), asFirst) }
+func isInit() bool { return isIsolated() && strings.HasSuffix(os.Getenv(marker), asFirst) }
 
 // unprivileged reports whether the process has privileges only in a user namespace.
 func unprivileged() bool { return strings.HasPrefix(os.Getenv(marker), asUser+" ") }
 
 func mountNamespace() (string, error) { return os.Readlink("/proc/self/ns/mnt") }
 
-// enter runs the command in namespaces of its own: for the network, mounts and processes,
-// and for users if it is not root. Processes stay in the machine's PID namespace if a new
-// one cannot be created, or would not be visible in /proc. enter returns the exit status.
+// enter runs the command in new network, mount and PID namespaces, plus a user namespace
+// without root, and returns its exit status. It falls back to the machine's PID namespace
+// if a new one cannot be created or cannot mount its own /proc.
 func (c child) enter(ctx context.Context) (int, error) {
 	runtime.LockOSThread() // the child gets a signal when this thread ends
 	defer runtime.UnlockOSThread()
+
 	status, err := c.enterAs(ctx, true)
 	if status == noProc || errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENOSPC) {
 		status, err = c.enterAs(ctx, false)
@@ -60,26 +62,28 @@ func (c child) enter(ctx context.Context) (int, error) {
 	return status, err
 }
 
-func (c child) enterAs(ctx context.Context, processes bool) (int, error) {
+// enterAs tries as root first, if the process is root, and then in a user namespace.
+func (c child) enterAs(ctx context.Context, newPIDNamespace bool) (int, error) {
 	if os.Geteuid() == 0 {
-		status, err := c.run(ctx, asRoot, processes)
+		status, err := c.run(ctx, asRoot, newPIDNamespace)
 		if !errors.Is(err, unix.EPERM) {
 			return status, err
 		}
 	}
-	return c.run(ctx, asUser, processes)
+	return c.run(ctx, asUser, newPIDNamespace)
 }
 
 // run returns the exit status. An error that matches [unix.EPERM] means that the
 // namespaces are not permitted.
-func (c child) run(ctx context.Context, as string, processes bool) (int, error) {
+func (c child) run(ctx context.Context, as string, newPIDNamespace bool) (int, error) {
 	outer, err := mountNamespace()
 	if err != nil {
 		return unable, err
 	}
+
 	mark := as + " " + outer
 	attr := &syscall.SysProcAttr{Cloneflags: unix.CLONE_NEWNET | unix.CLONE_NEWNS, Pdeathsig: unix.SIGTERM}
-	if processes {
+	if newPIDNamespace {
 		mark += asFirst
 		attr.Cloneflags |= unix.CLONE_NEWPID
 	}
@@ -88,64 +92,70 @@ func (c child) run(ctx context.Context, as string, processes bool) (int, error) 
 		attr.UidMappings = []syscall.SysProcIDMap{{ContainerID: 0, HostID: os.Geteuid(), Size: 1}}
 		attr.GidMappings = []syscall.SysProcIDMap{{ContainerID: 0, HostID: os.Getegid(), Size: 1}}
 	}
-	return c.wait(ctx, mark, attr)
+	return c.reexec(ctx, mark, attr)
 }
 
-func (c child) wait(ctx context.Context, mark string, attr *syscall.SysProcAttr) (int, error) {
+func (c child) reexec(ctx context.Context, mark string, attr *syscall.SysProcAttr) (int, error) {
 	own, err := os.Executable()
 	if err != nil {
 		return unable, err
 	}
+
 	cmd := exec.CommandContext(ctx, own, c.args...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(unix.SIGTERM) }
 	cmd.WaitDelay = 20 * time.Second
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(c.config), c.stdout, c.stderr
+	cmd.Stdin = bytes.NewReader(c.config)
+	cmd.Stdout, cmd.Stderr = c.stdout, c.stderr
 	cmd.Env = append(os.Environ(), marker+"="+mark)
 	cmd.SysProcAttr = attr
+
 	if err := cmd.Start(); err != nil {
-		return unable, refused(err)
+		return unable, explainRefusal(err)
 	}
+
 	err = cmd.Wait()
 	var exit *exec.ExitError
-	if status := cmd.ProcessState.ExitCode(); err == nil || errors.As(err, &exit) && status >= 0 {
+	status := cmd.ProcessState.ExitCode() // -1 if a signal killed it
+	if err == nil || (errors.As(err, &exit) && status >= 0) {
 		return status, nil
 	}
 	return unable, fmt.Errorf("examination ended early: %w", err)
 }
 
-// runInit is the work of the first process: it mounts /proc for its namespace, and runs the
-// command there. When it ends, the kernel ends all other processes, including daemons. It
-// does not wait for orphans; there are few, and they end with it.
+// runInit acts as PID 1: it mounts /proc for its namespace and runs the command there. When
+// it exits, the kernel kills all other processes, including daemons. It does not reap
+// orphans; there are few, and they go away with it.
 func (c child) runInit(ctx context.Context) (int, error) {
-	if err := keepMounts(); err != nil {
+	if err := makeMountsPrivate(); err != nil {
 		return unable, err
 	}
 	const flags = unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC
 	if err := unix.Mount("proc", "/proc", "proc", flags, ""); err != nil {
 		return noProc, nil
 	}
+
 	runtime.LockOSThread() // as in enter
 	defer runtime.UnlockOSThread()
-	return c.wait(ctx, strings.TrimSuffix(os.Getenv(marker), asFirst), &syscall.SysProcAttr{Pdeathsig: unix.SIGTERM})
+	return c.reexec(ctx, strings.TrimSuffix(os.Getenv(marker), asFirst), &syscall.SysProcAttr{Pdeathsig: unix.SIGTERM})
 }
 
-// keepMounts makes later mounts invisible to other namespaces.
-func keepMounts() error {
+// makeMountsPrivate makes later mounts invisible to other namespaces.
+func makeMountsPrivate() error {
 	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
 		return fmt.Errorf("keep mounts private: %w\n%s", err, fixHint())
 	}
 	return nil
 }
 
-// refused explains why the namespaces are not available, with a fix.
-func refused(err error) error {
+// explainRefusal explains why the namespaces are not available, with a fix.
+func explainRefusal(err error) error {
 	if errors.Is(err, unix.ENOSPC) {
 		err = fmt.Errorf("the limit of the kernel is reached: %w", err)
 	}
 	return fmt.Errorf("create namespaces for the plugin: %w\n%s", err, fixHint())
 }
 
-// fixHint returns the settings of the kernel that forbid namespaces.
+// fixHint names the sysctls that forbid namespaces on this machine, and says how to proceed.
 func fixHint() string {
 	var b strings.Builder
 	for _, setting := range []struct{ name, refuses, allow string }{
@@ -156,33 +166,34 @@ func fixHint() string {
 		{"kernel/apparmor_restrict_unprivileged_userns", "1", "0"},
 	} {
 		value, err := os.ReadFile("/proc/sys/" + setting.name)
-		if name := strings.ReplaceAll(setting.name, "/", "."); err == nil &&
-			strings.TrimSpace(string(value)) == setting.refuses {
+		name := strings.ReplaceAll(setting.name, "/", ".")
+		if err == nil && strings.TrimSpace(string(value)) == setting.refuses {
 			fmt.Fprintf(&b, "the kernel has %s=%s; allow namespaces with: sudo sysctl -w %s=%s\n",
 				name, setting.refuses, name, setting.allow)
 		}
 	}
+
 	b.WriteString("or run it as root, which needs no user namespace: sudo cnisanity …; " +
 		"in a container it takes --privileged")
 	return b.String()
 }
 
-// hideMachine mounts empty directories over the directories in which plugins keep state
-// and write logs, so that the plugin neither sees nor changes the machine's state: the
-// hidden directories, and the directories in state. Only this process and its children
-// see them. Needed parts of the old directories stay visible.
+// hideMachine keeps the plugin from seeing or changing the machine's state and logs. It
+// mounts empty directories over hiddenDirs and the directories in state, visible only to this
+// process and its children. The paths in needed stay visible.
 func hideMachine(state, needed []string) error {
-	if err := keepMounts(); err != nil {
+	if err := makeMountsPrivate(); err != nil {
 		return err
 	}
 	if err := hideDevices(); err != nil {
 		return err
 	}
+
 	here, err := os.Getwd()
 	if err != nil {
 		return err
 	}
-	for _, dir := range hidden() {
+	for _, dir := range hiddenDirs() {
 		if err := hide(dir, needed); err != nil && !errors.Is(err, unix.ENOENT) {
 			return fmt.Errorf("hide %s of this machine: %w\n%s", dir, err, fixHint())
 		}
@@ -192,7 +203,9 @@ func hideMachine(state, needed []string) error {
 			return fmt.Errorf("flag -dir: %s: %w", dir, err)
 		}
 	}
-	if os.Chdir(here) != nil { // the old directory could still be written to
+
+	// Enter the working directory again, or the plugin could still write to the hidden one.
+	if os.Chdir(here) != nil {
 		if err := os.Chdir("/"); err != nil {
 			return err
 		}
@@ -200,15 +213,16 @@ func hideMachine(state, needed []string) error {
 	return os.MkdirAll(os.TempDir(), 0o755)
 }
 
-// hideDevices mounts a /sys for the network of this process: the machine's /sys has the
-// devices of the network in which it was mounted, and allows changes to them from any
-// namespace. If the kernel does not allow another /sys, it is made read-only.
+// hideDevices mounts a sysfs for this process's network namespace. The machine's /sys shows
+// the machine's devices, and lets any namespace change them. If the kernel refuses a new
+// sysfs, the old one is made read-only.
 func hideDevices() error {
 	const flags = unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC
 	err := unix.Mount("sysfs", "/sys", "sysfs", flags, "")
 	if err == nil {
 		return nil
 	}
+
 	only := unix.MountAttr{Attr_set: unix.MOUNT_ATTR_RDONLY}
 	if readOnly := unix.MountSetattr(unix.AT_FDCWD, "/sys", unix.AT_RECURSIVE, &only); readOnly != nil && !unprivileged() {
 		return fmt.Errorf("hide /sys of this machine: %w\n%s", errors.Join(err, readOnly), fixHint())
@@ -222,14 +236,15 @@ func hideState(dir string, needed []string) error {
 	if err != nil {
 		return err
 	}
-	if there, err := resolved(dir); err == nil {
+	if there, err := resolvePath(dir); err == nil {
 		return hide(there, needed)
 	}
+
 	within := func(parent string) bool { return strings.HasPrefix(dir, parent+"/") }
-	if slices.ContainsFunc(hidden(), within) && !slices.ContainsFunc(needed, within) {
+	if slices.ContainsFunc(hiddenDirs(), within) && !slices.ContainsFunc(needed, within) {
 		return os.MkdirAll(dir, 0o755)
 	}
-	return fmt.Errorf("does not exist; make it first: only those below %s are made here", strings.Join(hidden(), ", "))
+	return fmt.Errorf("does not exist; make it first: only those below %s are made here", strings.Join(hiddenDirs(), ", "))
 }
 
 // hide mounts an empty directory over an existing one, and makes the needed parts visible
@@ -241,14 +256,17 @@ func hide(dir string, needed []string) error {
 			_ = unix.Close(fd)
 		}
 	}()
+
+	// Open the needed paths before the tmpfs covers them.
 	for _, path := range needed {
-		path, err := resolved(path)
+		path, err := resolvePath(path)
 		if err == nil && path == dir {
 			return nil
 		}
 		if err != nil || !strings.HasPrefix(path, dir+"/") {
 			continue // a missing path is reported where it is needed
 		}
+
 		fd, err := unix.Open(path, unix.O_PATH|unix.O_CLOEXEC, 0)
 		if err != nil {
 			return fmt.Errorf("keep %s: %w", path, err)
@@ -258,6 +276,7 @@ func hide(dir string, needed []string) error {
 		}
 		kept[path] = fd
 	}
+
 	mode := "mode=755"
 	if filepath.Base(dir) == "tmp" {
 		mode = "mode=1777"
@@ -265,6 +284,7 @@ func hide(dir string, needed []string) error {
 	if err := unix.Mount("cnisanity", dir, "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, mode); err != nil {
 		return err
 	}
+
 	for _, path := range slices.Sorted(maps.Keys(kept)) { // a directory comes before its content
 		if err := showAgain(kept[path], path); err != nil {
 			return fmt.Errorf("keep %s: %w", path, err)
@@ -280,6 +300,7 @@ func showAgain(fd int, path string) error {
 	if err != nil {
 		return err
 	}
+
 	if info.IsDir() {
 		err = os.MkdirAll(path, 0o755)
 	} else if err = os.MkdirAll(filepath.Dir(path), 0o755); err == nil {
@@ -291,8 +312,8 @@ func showAgain(fd int, path string) error {
 	return unix.Mount(old, path, "", unix.MS_BIND|unix.MS_REC, "")
 }
 
-// resolved returns the path of a directory without symbolic links.
-func resolved(path string) (string, error) {
+// resolvePath returns the path of a directory without symbolic links.
+func resolvePath(path string) (string, error) {
 	path, err := filepath.Abs(path)
 	if err != nil {
 		return "", err

@@ -14,7 +14,7 @@ func (child) enter(context.Context) (int, error) {
 
 func (c child) runInit(ctx context.Context) (int, error) { return c.enter(ctx) }
 
-func inside() bool { return false }
+func isIsolated() bool { return false }
 
 func isInit() bool { return false }
 

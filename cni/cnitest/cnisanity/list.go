@@ -18,17 +18,20 @@ func (o *options) writeList(stdout io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	out, err := o.open(stdout)
 	if err != nil {
 		return err
 	}
 	defer out.close()
+
 	if out.json != nil {
 		encoder := json.NewEncoder(out.json)
 		encoder.SetEscapeHTML(false)
 		encoder.SetIndent("", "  ")
 		return encoder.Encode(cases)
 	}
+
 	width := 0
 	for _, c := range cases {
 		width = max(width, len(c.ID()))
@@ -72,6 +75,7 @@ func (o *options) cases() ([]cnitest.CaseInfo, error) {
 			profile = known.Profile
 		}
 	}
+
 	run, err := regexp.Compile(o.runs)
 	if err != nil {
 		return nil, fmt.Errorf("flag -run: %w", err)
@@ -80,9 +84,13 @@ func (o *options) cases() ([]cnitest.CaseInfo, error) {
 	if err != nil {
 		return nil, fmt.Errorf("flag -skip: %w", err)
 	}
+
 	var cases []cnitest.CaseInfo
 	for _, c := range cnitest.Cases(profile) {
-		if run.MatchString(c.ID()) && (o.skips == "" || !skip.MatchString(c.ID())) {
+		if !run.MatchString(c.ID()) {
+			continue
+		}
+		if o.skips == "" || !skip.MatchString(c.ID()) {
 			cases = append(cases, c)
 		}
 	}

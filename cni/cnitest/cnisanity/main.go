@@ -49,6 +49,7 @@ func main() {
 		cni.Main(plugin.Plugin().Handler())
 		return
 	}
+
 	//nolint:forbidigo // the program's own
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	status := run(ctx, os.Args[1:], os.Stdout, os.Stderr)
@@ -61,6 +62,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if errors.Is(err, flag.ErrHelp) {
 		return kept
 	}
+
 	status := kept
 	if err == nil {
 		status, err = o.run(ctx, args, stdout, stderr)
@@ -72,8 +74,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return status
 }
 
-// child is the command that is executed again. It gets the configuration on its standard
-// input, because the source of the configuration may be readable only once.
+// child is this command, re-executed in new namespaces. It gets the configuration on standard
+// input, because the original source may be readable only once.
 type child struct {
 	args           []string
 	config         []byte
@@ -87,13 +89,15 @@ func (o *options) run(ctx context.Context, args []string, stdout, stderr io.Writ
 	if o.list {
 		return kept, o.writeList(stdout)
 	}
+
 	target, err := o.target()
 	if err != nil {
 		return unable, err
 	}
+
 	again := child{args: args, config: target.Config, stdout: stdout, stderr: stderr}
 	switch {
-	case !inside():
+	case !isIsolated():
 		return again.enter(ctx)
 	case isInit():
 		return again.runInit(ctx)

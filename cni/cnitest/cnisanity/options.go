@@ -63,6 +63,7 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 	flags := flag.NewFlagSet("cnisanity", flag.ContinueOnError)
 	flags.SetOutput(io.Discard) // errors are printed by the caller
 	o.register(flags)
+
 	err := flags.Parse(args)
 	switch {
 	case errors.Is(err, flag.ErrHelp):
@@ -86,6 +87,7 @@ func (o *options) register(flags *flag.FlagSet) {
 	flags.StringVar(&o.typ, "type", "", "type of the plugin, if it is not the `name` of the executable")
 	flags.StringVar(&o.profile, "profile", "",
 		"`kind` of plugin: interface, chained, ipam or meta; default: the kind of a well-known type, else interface")
+
 	flags.Var(&o.path, "path", "further `directory` with plugins it delegates to; may be repeated")
 	flags.Var(&o.dirs, "dir", "`directory` in which the plugin keeps state, to be watched and misused; may be repeated")
 	flags.Var(&o.share, "share",
@@ -98,16 +100,19 @@ func (o *options) register(flags *flag.FlagSet) {
 	flags.StringVar(&o.args, "args", "", "CNI_ARGS of every attachment, as `K=V;K=V`")
 	flags.StringVar(&o.capabilities, "capabilities", "",
 		"values that the runtime provides for the capabilities of the configuration, as a JSON `object`")
+
 	flags.StringVar(&o.runs, "run", "", "run only the cases whose group/name matches the regular `expression`")
 	flags.StringVar(&o.skips, "skip", "", "leave out the cases whose group/name matches the regular `expression`")
 	flags.BoolVar(&o.list, "list", false,
 		"list the cases with the numbers of their rules, with -v also the rules, and exit; with -json as JSON")
 	flags.BoolVar(&o.version, "version", false, "print the version, and exit")
+
 	flags.Uint64Var(&o.seed, "seed", 0, "seed `number` of the random choices; default: a new one each time")
 	flags.DurationVar(&o.timeout, "timeout", cnitest.DefaultTimeout, "time limit of one call of the plugin")
 	flags.DurationVar(&o.budget, "budget", 0, "do not start another case after this time; default: no limit")
 	flags.BoolVar(&o.parallel, "parallel", false,
 		"examine several cases at once; for a plugin that keeps nothing outside its network namespaces and {{dir}}")
+
 	flags.StringVar(&o.json, "json", "",
 		"write the report as JSON to the `file`; - is standard output, instead of the report for people")
 	flags.StringVar(&o.junit, "junit", "",
@@ -130,22 +135,24 @@ func (o *options) check() error {
 	case o.timeout <= 0:
 		return fmt.Errorf("flag -timeout: %s: must be positive", o.timeout)
 	}
+
 	if o.keep != "" {
 		var err error
-		if o.keep, err = filepath.Abs(o.keep); err == nil && !inside() {
+		if o.keep, err = filepath.Abs(o.keep); err == nil && !isIsolated() {
 			err = os.MkdirAll(o.keep, 0o755)
 		}
 		if err != nil {
 			return fmt.Errorf("flag -keep: %w", err)
 		}
 	}
+
 	if o.seed == 0 {
 		o.seed = uint64(rand.Uint32()) + 1 // short enough to be typed
 	}
 	return nil
 }
 
-func (o *options) kit(progress io.Writer) cnitest.Options {
+func (o *options) kitOptions(progress io.Writer) cnitest.Options {
 	return cnitest.Options{
 		Run: o.runs, Skip: o.skips, Seed: o.seed, Timeout: o.timeout, Budget: o.budget, Progress: progress, Strict: o.strict,
 		Parallel: o.parallel, Keep: o.keep,

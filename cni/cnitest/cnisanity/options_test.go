@@ -137,7 +137,7 @@ func TestOptionsOfTheKit(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, cnitest.Options{
 		Run: "^del/", Skip: "x", Seed: 7, Timeout: 3 * time.Second, Budget: time.Minute, Strict: true, Parallel: true,
-	}, o.kit(nil))
+	}, o.kitOptions(nil))
 }
 
 // TestDocumentsNameFlagsThatThereAre checks that the flags in documents exist, in

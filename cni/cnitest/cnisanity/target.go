@@ -32,7 +32,7 @@ func builtin(name string) bool { return name == builtinIPAM || name == hostLocal
 type target struct {
 	cnitest.Target
 	executable string
-	scratch    string // links under the names of types
+	scratch    string // temporary directory of symlinks named after plugin types
 	share      []string
 }
 
@@ -41,11 +41,13 @@ func (o *options) target() (*target, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	t := &target{executable: executable, share: o.share}
 	if o.keep != "" {
 		t.share = append(t.share, o.keep)
 	}
 	t.Plugin = cmp.Or(o.typ, filepath.Base(executable))
+
 	for _, dir := range append(stringList{filepath.Dir(executable)}, o.path...) {
 		if dir, err = filepath.Abs(dir); err != nil {
 			return nil, err
@@ -54,10 +56,11 @@ func (o *options) target() (*target, error) {
 			t.Path = append(t.Path, dir)
 		}
 	}
+
 	if err := t.configure(o); err != nil {
 		return nil, err
 	}
-	return t, t.parameters(o)
+	return t, t.applyFlags(o)
 }
 
 // configure reads the configuration, or uses the default of a well-known type.
@@ -74,6 +77,7 @@ func (t *target) configure(o *options) error {
 		t.Target = known
 		return nil
 	}
+
 	config, err := o.readConf()
 	if err != nil {
 		return fmt.Errorf("flag -conf: %w", err)
@@ -84,6 +88,7 @@ func (t *target) configure(o *options) error {
 			return fmt.Errorf("flag -conf: %s: %w", o.conf, err)
 		}
 	}
+
 	for _, before := range typesBefore(config, t.Plugin) {
 		if !t.has(before) {
 			return fmt.Errorf("flag -conf: %s: plugin %s comes first, and is not in any of %s; give its directory with -path",
@@ -96,13 +101,14 @@ func (t *target) configure(o *options) error {
 // maxConf is the limit for a configuration, in bytes.
 const maxConf = 1 << 20
 
-// readConf reads the configuration once: inside the namespaces, it comes from the command
-// that has read it.
+// readConf reads the configuration. Its source is read only once: inside the namespaces, the
+// parent process passes it on standard input.
 func (o *options) readConf() ([]byte, error) {
 	read := func() ([]byte, error) { return document.ReadFile(o.conf, maxConf) }
-	if o.conf == "-" || inside() {
+	if o.conf == "-" || isIsolated() {
 		read = func() ([]byte, error) { return io.ReadAll(io.LimitReader(os.Stdin, maxConf+1)) }
 	}
+
 	text, err := read()
 	if err != nil {
 		return nil, err
@@ -110,6 +116,7 @@ func (o *options) readConf() ([]byte, error) {
 	if len(text) > maxConf {
 		return nil, fmt.Errorf("read standard input: is larger than %d MiB, the limit for such a file", maxConf>>20)
 	}
+
 	config, err := document.Parse(text)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", o.conf, err)
@@ -117,8 +124,7 @@ func (o *options) readConf() ([]byte, error) {
 	return config, nil
 }
 
-// delegate returns the type of an IPAM plugin in the directory of the examined plugin,
-// else of the built-in one.
+// delegate returns host-local if the search path has it, and the built-in IPAM plugin otherwise.
 func (t *target) delegate() string {
 	if t.has(hostLocal) {
 		return hostLocal
@@ -147,8 +153,8 @@ Add the keys that the plugin requires; {{dir}} in them becomes a fresh directory
 For a well-known plugin under another file name, give its type: -type bridge`, t.Plugin, t.Plugin, t.executable)
 }
 
-// typeIn returns the type of the plugin in a configuration: the name of its file, or the
-// only type.
+// typeIn picks the type to examine from a configuration: name, which is the executable's file
+// name, or else the only type.
 func typeIn(config []byte, name string) (string, error) {
 	types, err := typesIn(config)
 	switch {
@@ -169,6 +175,7 @@ func typesIn(config []byte) (types []string, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, text := range list.Plugins {
 		var p struct{ Type string }
 		if err := json.Unmarshal(text, &p); err != nil {
@@ -190,15 +197,19 @@ func typesBefore(config []byte, name string) []string {
 	return nil
 }
 
-// parameters adds the parameters of the runtime.
-func (t *target) parameters(o *options) error {
+// applyFlags copies the profile, node setup and runtime parameters from the flags.
+func (t *target) applyFlags(o *options) error {
 	if o.profile != "" {
 		t.Profile = cnitest.Profile(o.profile)
 		if !slices.Contains(cnitest.Profiles(), t.Profile) {
 			return fmt.Errorf("flag -profile: %q is not interface, chained, ipam or meta", o.profile)
 		}
 	}
-	t.Dirs, t.Setup, t.Single = o.dirs, o.setup, o.single
+
+	t.Dirs = o.dirs
+	t.Setup = o.setup
+	t.Single = o.single
+
 	var err error
 	if t.Args, err = cni.ParseArgs(o.args); err != nil {
 		return fmt.Errorf("flag -args: %w", err)
@@ -211,9 +222,9 @@ func (t *target) parameters(o *options) error {
 	return nil
 }
 
-// link links executables under the names of types: the plugin, if its file has another
-// name, and missing IPAM plugins of the configuration.
-func (t *target) link() error {
+// linkExecutables creates symlinks named after plugin types: one to the plugin if its file has
+// another name, and one to this program for each built-in IPAM type that is configured but missing.
+func (t *target) linkExecutables() error {
 	links := map[string]string{}
 	if filepath.Base(t.executable) != t.Plugin {
 		links[t.Plugin] = t.executable
@@ -231,6 +242,7 @@ func (t *target) link() error {
 	if len(links) == 0 {
 		return nil
 	}
+
 	var err error
 	if t.scratch, err = os.MkdirTemp("", "cnisanity-"); err != nil {
 		return err
@@ -250,30 +262,32 @@ func (t *target) has(name string) bool {
 	return err == nil
 }
 
-// hidden returns the directories of the machine that are hidden from the plugin: for
+// hiddenDirs returns the directories of the machine that are hidden from the plugin: for
 // state, temporary files and logs.
-func hidden() []string { return []string{"/run", "/tmp", "/var/lib", "/var/log", "/var/tmp"} }
+func hiddenDirs() []string { return []string{"/run", "/tmp", "/var/lib", "/var/log", "/var/tmp"} }
 
-// needed returns the directories that the plugin and the kit must see, including the
-// directories of executables that the search path contains as links. Of a hidden directory
-// only the executables are needed.
-func (t *target) needed() []string {
+// neededPaths returns the directories that must stay visible to the plugin and the kit, including
+// those that symlinks in the search path point into. For one of hiddenDirs, it returns only the
+// executables in it.
+func (t *target) neededPaths() []string {
 	needed := slices.Clone(t.share)
 	add := func(dir string, executables ...string) {
-		if slices.Contains(hidden(), dir) {
+		if slices.Contains(hiddenDirs(), dir) {
 			needed = append(needed, executables...)
 		} else {
 			needed = append(needed, dir)
 		}
 	}
+
 	files := []string{t.executable}
 	if own, err := os.Executable(); err == nil {
 		files = append(files, own)
 	}
 	dirs := t.Path
-	if here, err := os.Getwd(); err == nil && t.Setup != "" { // which may be a script in it
+	if here, err := os.Getwd(); err == nil && t.Setup != "" { // -setup may run a script from there
 		dirs = append(slices.Clip(dirs), here)
 	}
+
 	for _, dir := range dirs {
 		var executables []string
 		entries, _ := os.ReadDir(dir) // a missing directory is reported where it is needed
@@ -287,6 +301,7 @@ func (t *target) needed() []string {
 		}
 		add(dir, executables...)
 	}
+
 	for _, file := range files {
 		if resolved, err := filepath.EvalSymlinks(file); err == nil {
 			add(filepath.Dir(resolved), resolved)
@@ -301,12 +316,13 @@ func (t *target) close() {
 	}
 }
 
-// executable returns the path of the plugin, or explains the fault.
+// executable returns the plugin's absolute path, or explains why it cannot be run.
 func (o *options) executable() (string, error) {
 	path, err := o.find()
 	if err != nil {
 		return "", fmt.Errorf("flag -plugin: %w", err)
 	}
+
 	info, err := os.Stat(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -321,11 +337,13 @@ func (o *options) executable() (string, error) {
 	return filepath.Abs(path)
 }
 
-// find searches a name without a path only in the directories of the runtimes.
+// find locates the plugin. A bare name is looked up only in -path, CNI_PATH and the runtimes'
+// usual directories.
 func (o *options) find() (string, error) {
 	if strings.ContainsRune(o.plugin, filepath.Separator) {
 		return o.plugin, nil
 	}
+
 	dirs := append(slices.Clone(o.path), filepath.SplitList(os.Getenv("CNI_PATH"))...)
 	dirs = append(dirs, "/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni")
 	for _, dir := range dirs {
@@ -334,6 +352,7 @@ func (o *options) find() (string, error) {
 			return path, nil
 		}
 	}
+
 	err := fmt.Errorf("%s: not found in %s", o.plugin, strings.Join(dirs, ", "))
 	if info, e := os.Stat(o.plugin); e == nil && !info.IsDir() {
 		err = fmt.Errorf("%w; for the file in the working directory write ./%s", err, o.plugin)

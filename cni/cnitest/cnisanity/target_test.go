@@ -29,7 +29,7 @@ func targetOf(t *testing.T, args ...string) *target {
 	require.NoError(t, err)
 	target, err := o.target()
 	require.NoError(t, err)
-	require.NoError(t, target.link())
+	require.NoError(t, target.linkExecutables())
 	t.Cleanup(target.close)
 	return target
 }
@@ -143,7 +143,7 @@ func TestNeededIsWhereThingsReallyAre(t *testing.T) {
 	require.NoError(t, os.Symlink(filepath.Join(behind, "multi"), filepath.Join(dir, "bridge")))
 	require.NoError(t, os.Symlink(filepath.Join(ipam, "ipam"), filepath.Join(dir, "host-local")))
 	got := targetOf(t, "-plugin", filepath.Join(dir, "bridge"), "-share", "/run/daemon")
-	require.Subset(t, got.needed(), []string{dir, behind, ipam, "/run/daemon"})
+	require.Subset(t, got.neededPaths(), []string{dir, behind, ipam, "/run/daemon"})
 }
 
 // TestSuggestedConfigurations checks that the suggestions work for any version, and
