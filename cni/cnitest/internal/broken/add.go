@@ -18,12 +18,12 @@ func addFaults() map[string]fault {
 		"no-interface":         attached((*nl.Conn).DelLink),
 		"no-neighbours":        attached(func(c *nl.Conn, link netlink.Link) error { return c.SetARP(link, false) }),
 		"interface-stays-down": attached((*nl.Conn).SetDown),
-		"host-interface-taken": added("bridge", func(cni.Invocation) error {
+		"host-interface-taken": afterAdd("bridge", func(cni.Invocation) error {
 			deleteOnNode("eth0")
 			return nil
 		}),
 		"existing-interface-replaced": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if link, addrs := inside(inv); link != nil && len(addrs) == 0 {
+			if link, addrs := containerLink(inv); link != nil && len(addrs) == 0 {
 				if err := onInterface(inv, (*nl.Conn).DelLink); err != nil {
 					return nil, err
 				}
@@ -31,7 +31,7 @@ func addFaults() map[string]fault {
 			return next(inv)
 		}),
 		"second-add-takes-the-first": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if link, addrs := inside(inv); link != nil && len(addrs) > 0 {
+			if link, addrs := containerLink(inv); link != nil && len(addrs) > 0 {
 				if err := onInterface(inv, (*nl.Conn).DelLink); err != nil {
 					return nil, err
 				}
@@ -53,11 +53,11 @@ func addFaults() map[string]fault {
 
 // attached is a bridge that changes the container's interface at the end of ADD.
 func attached(change func(*nl.Conn, netlink.Link) error) fault {
-	return added("bridge", func(inv cni.Invocation) error { return onInterface(inv, change) })
+	return afterAdd("bridge", func(inv cni.Invocation) error { return onInterface(inv, change) })
 }
 
-// added makes a change at the end of a successful ADD.
-func added(on string, change func(cni.Invocation) error) fault {
+// afterAdd makes a change at the end of a successful ADD.
+func afterAdd(on string, change func(cni.Invocation) error) fault {
 	return around(on, cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 		out, err := next(inv)
 		if err != nil {
@@ -72,7 +72,7 @@ func deleteOnNode(name string) {
 	_ = node(func(c *nl.Conn) error { return c.DelLink(veth(name, "")) })
 }
 
-// veth returns a pair of links, or with only a name a link to look up.
+// veth describes a veth pair. With an empty peer, it refers to any existing link by name.
 func veth(name, peer string) *netlink.Veth {
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = name
@@ -94,17 +94,17 @@ func onInterface(inv cni.Invocation, change func(*nl.Conn, netlink.Link) error) 
 	return nil
 }
 
-// beside returns a file in the directory of the namespace, outside the plugin's own
-// directories: the cases do not check it.
-func beside(inv cni.Invocation, what string) string {
+// markerPath returns the path of a marker file next to CNI_NETNS. That is outside the plugin's
+// state directories, so the cases do not see it as a leftover.
+func markerPath(inv cni.Invocation, what string) string {
 	return filepath.Join(filepath.Dir(inv.NetNS), inv.ContainerID+"-"+what)
 }
 
-func remember(inv cni.Invocation, what string) error {
+func writeMarker(inv cni.Invocation, what string) error {
 	if inv.NetNS == "" {
 		return nil
 	}
-	if err := os.WriteFile(beside(inv, what), nil, 0o600); err != nil {
+	if err := os.WriteFile(markerPath(inv, what), nil, 0o600); err != nil {
 		return cni.AsError(err)
 	}
 	return nil
@@ -113,18 +113,18 @@ func remember(inv cni.Invocation, what string) error {
 func addOnce(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	const deleted = "deleted"
 	switch {
-	case inv.Command == cni.CommandAdd && exists(beside(inv, deleted)):
+	case inv.Command == cni.CommandAdd && exists(markerPath(inv, deleted)):
 		return nil, cni.Errorf(100, "%s was deleted", inv.ContainerID)
 	case inv.Command == cni.CommandDel:
-		if err := remember(inv, deleted); err != nil {
+		if err := writeMarker(inv, deleted); err != nil {
 			return nil, err
 		}
 	}
 	return next.Handle(ctx, inv)
 }
 
-// late reports whether ADD failed for the routes of its delegate.
-func late(err error) bool {
+// failedLate reports whether ADD failed because of the routes that its delegate returned.
+func failedLate(err error) bool {
 	var field *cni.FieldError
 	return errors.As(err, &field) && field.Key == "ipam.routes"
 }
@@ -132,16 +132,16 @@ func late(err error) bool {
 func leaveLink(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	out, err := next.Handle(ctx, inv)
 	switch {
-	case inv.Command == cni.CommandAdd && late(err):
-		_ = node(func(c *nl.Conn) error { return c.AddLink(pair(inv)) })
+	case inv.Command == cni.CommandAdd && failedLate(err):
+		_ = node(func(c *nl.Conn) error { return c.AddLink(vethPairOf(inv)) })
 	case inv.Command == cni.CommandDel:
-		_ = node(func(c *nl.Conn) error { return c.DelLink(pair(inv)) })
+		_ = node(func(c *nl.Conn) error { return c.DelLink(vethPairOf(inv)) })
 	}
 	return out, err
 }
 
-// pair is a pair of interfaces of the node.
-func pair(inv cni.Invocation) *netlink.Veth {
+// vethPairOf describes a veth pair on the node, named after the container.
+func vethPairOf(inv cni.Invocation) *netlink.Veth {
 	return veth("l"+inv.ContainerID[:10], "r"+inv.ContainerID[:10])
 }
 
@@ -159,9 +159,9 @@ func rememberFailure(ctx context.Context, inv cni.Invocation, next cni.Handler) 
 	const failed = "failed"
 	out, err := next.Handle(ctx, inv)
 	switch {
-	case inv.Command == cni.CommandAdd && late(err):
-		_ = remember(inv, failed)
-	case inv.Command == cni.CommandDel && exists(beside(inv, failed)):
+	case inv.Command == cni.CommandAdd && failedLate(err):
+		_ = writeMarker(inv, failed)
+	case inv.Command == cni.CommandDel && exists(markerPath(inv, failed)):
 		return nil, cni.Errorf(100, "its ADD failed")
 	}
 	return out, err
@@ -174,7 +174,7 @@ func chainingFaults() map[string]fault {
 			return next(with(inv, "prevResult", nil))
 		}),
 		"interface-used-once": around("chained", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if link, _ := inside(inv); link != nil && link.Attrs().Alias != "" {
+			if link, _ := containerLink(inv); link != nil && link.Attrs().Alias != "" {
 				return nil, cni.Errorf(100, "%s was used already", inv.IfName)
 			}
 			_ = onInterface(inv, func(c *nl.Conn, link netlink.Link) error { return c.SetAlias(link, "used") })
@@ -185,6 +185,7 @@ func chainingFaults() map[string]fault {
 			if err != nil {
 				return out, err
 			}
+
 			result := parse(out)
 			delete(result, "routes")
 			return marshal(result), onInterface(inv, func(c *nl.Conn, _ netlink.Link) error {
@@ -197,7 +198,7 @@ func chainingFaults() map[string]fault {
 				return err
 			})
 		}),
-		"mtu-not-restored": added("chained", func(inv cni.Invocation) error {
+		"mtu-not-restored": afterAdd("chained", func(inv cni.Invocation) error {
 			return onInterface(inv, func(c *nl.Conn, link netlink.Link) error { return c.SetMTU(link, 1400) })
 		}),
 		"check-compares-the-dns": checkChecked("chained", func(inv cni.Invocation) bool {
@@ -290,6 +291,7 @@ func leaveMasquerade(ctx context.Context, inv cni.Invocation, next cni.Handler) 
 	if err != nil || !masquerades {
 		return out, err
 	}
+
 	table := tableOf(recordOf(inv))
 	switch {
 	case inv.Command == cni.CommandAdd:

@@ -26,22 +26,22 @@ func checkFaults() map[string]fault {
 			return parse(inv.Config)["ipam"] != nil
 		}, "ipam.type is missing"),
 		"check-compares-mac": checkChecked("bridge", func(inv cni.Invocation) bool {
-			link, _ := inside(inv)
+			link, _ := containerLink(inv)
 			own, _ := previous(inv).Interface(inv.IfName, inv.NetNS)
 			return link == nil || link.Attrs().HardwareAddr.String() == own.MAC
 		}, "the MAC address differs"),
 		"check-remembers-mac":    {on: "bridge", handle: rememberMAC},
 		"check-misses-own-route": {on: "chained", handle: addRoute},
 		"check-misses-interface": checkSatisfied(func(inv cni.Invocation) bool {
-			link, _ := inside(inv)
+			link, _ := containerLink(inv)
 			return link == nil
 		}),
 		"check-misses-state": checkSatisfied(func(inv cni.Invocation) bool {
-			link, _ := inside(inv)
+			link, _ := containerLink(inv)
 			return link != nil && link.Attrs().Flags&net.FlagUp == 0
 		}),
 		"check-misses-address": checkSatisfied(func(inv cni.Invocation) bool {
-			link, addrs := inside(inv)
+			link, addrs := containerLink(inv)
 			return link != nil && link.Attrs().Flags&net.FlagUp != 0 && len(addrs) == 0
 		}),
 		"check-misses-route": around("bridge", cni.CommandCheck, func(inv cni.Invocation, next serve) ([]byte, error) {
@@ -51,7 +51,7 @@ func checkFaults() map[string]fault {
 		}),
 		"check-expects-current-state": checkSatisfied(func(inv cni.Invocation) bool {
 			result := previous(inv)
-			_, addrs := inside(inv)
+			_, addrs := containerLink(inv)
 			return len(addrs) == 1 && len(result.IPs) == 1 && result.IPs[0].Address.String() != addrs[0].IPNet.String()
 		}),
 		"check-misses-rules": {on: "chained", handle: masqueradeEach},
@@ -65,13 +65,13 @@ func checkFaults() map[string]fault {
 // rememberMAC makes CHECK expect the MAC address that the interface had at ADD.
 func rememberMAC(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	out, err := next.Handle(ctx, inv)
-	if link, _ := inside(inv); err == nil && link != nil {
+	if link, _ := containerLink(inv); err == nil && link != nil {
 		mac := []byte(link.Attrs().HardwareAddr)
 		switch inv.Command {
 		case cni.CommandAdd:
-			err = os.WriteFile(beside(inv, "mac"), mac, 0o600)
+			err = os.WriteFile(markerPath(inv, "mac"), mac, 0o600)
 		case cni.CommandCheck:
-			if had, _ := os.ReadFile(beside(inv, "mac")); !bytes.Equal(had, mac) {
+			if had, _ := os.ReadFile(markerPath(inv, "mac")); !bytes.Equal(had, mac) {
 				err = cni.Errorf(100, "the MAC address has changed since ADD")
 			}
 		}
@@ -84,8 +84,9 @@ func addRoute(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte
 	out, err := next.Handle(ctx, inv)
 	_, dst, _ := net.ParseCIDR("172.31.0.0/24")
 	route := func(link netlink.Link) *netlink.Route {
-		return &netlink.Route{LinkIndex: link.Attrs().Index, Dst: dst, Scope: 253}
+		return &netlink.Route{LinkIndex: link.Attrs().Index, Dst: dst, Scope: 253} // RT_SCOPE_LINK
 	}
+
 	switch {
 	case err != nil:
 	case inv.Command == cni.CommandAdd:
@@ -109,6 +110,7 @@ func masqueradeEach(ctx context.Context, inv cni.Invocation, next cni.Handler) (
 	if err != nil {
 		return out, err
 	}
+
 	after := records(dataDir(inv))
 	for _, path := range after {
 		if !slices.Contains(before, path) {
@@ -120,6 +122,7 @@ func masqueradeEach(ctx context.Context, inv cni.Invocation, next cni.Handler) (
 			_ = unmasquerade(tableOf(path))
 		}
 	}
+
 	if err != nil {
 		return nil, cni.AsError(err)
 	}
@@ -151,9 +154,9 @@ func checkSatisfied(when func(cni.Invocation) bool) fault {
 // inet is AF_INET.
 const inet = 2
 
-// inside returns the interface in the container with its IPv4 addresses, nil if it does
+// containerLink returns the interface in the container with its IPv4 addresses, nil if it does
 // not exist.
-func inside(inv cni.Invocation) (link netlink.Link, addrs []netlink.Addr) {
+func containerLink(inv cni.Invocation) (link netlink.Link, addrs []netlink.Addr) {
 	_ = container(inv, func(c *nl.Conn) (err error) {
 		if link, err = c.Link(inv.IfName); err != nil {
 			return err
@@ -196,12 +199,13 @@ func statusFaults() map[string]fault {
 	}
 }
 
-// rememberExhaustion makes STATUS fail for ever after the addresses were exhausted once.
+// rememberExhaustion makes STATUS fail forever after the addresses were exhausted once.
 func rememberExhaustion(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	mark := filepath.Join(dataDir(inv), "full")
 	if inv.Command == cni.CommandStatus && exists(mark) {
 		return nil, cni.Errorf(cni.CodeNotAvailable, "there was no address")
 	}
+
 	out, err := next.Handle(ctx, inv)
 	if inv.Command == cni.CommandStatus && errors.Is(err, ipam.ErrExhausted) {
 		if err := os.WriteFile(mark, nil, 0o600); err != nil {
@@ -217,6 +221,7 @@ func believeStatus(ctx context.Context, inv cni.Invocation, next cni.Handler) ([
 	if inv.Command == cni.CommandAdd && exists(mark) {
 		return nil, cni.Errorf(cni.CodeNotAvailable, "STATUS failed before")
 	}
+
 	out, err := next.Handle(ctx, inv)
 	if inv.Command == cni.CommandStatus && err != nil {
 		if err := os.WriteFile(mark, nil, 0o600); err != nil {

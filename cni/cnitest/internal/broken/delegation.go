@@ -85,18 +85,18 @@ func delegationFaults() map[string]fault {
 		"check-not-forwarded":                 notForwarded(cni.CommandCheck, always),
 		"gc-not-forwarded":                    notForwarded(cni.CommandGC, always),
 		"status-not-forwarded":                notForwarded(cni.CommandStatus, always),
-		"delegate-add-forgiven": forgiven(cni.CommandAdd,
+		"delegate-add-forgiven": ignoreDelegateError(cni.CommandAdd,
 			`{"cniVersion": "1.1.0", "ips": [{"address": "198.18.0.9/24"}]}`),
-		"delegate-del-forgiven":        forgiven(cni.CommandDel, ""),
-		"delegate-check-forgiven":      forgiven(cni.CommandCheck, ""),
-		"delegate-gc-forgiven":         forgiven(cni.CommandGC, ""),
-		"delegate-status-forgiven":     forgiven(cni.CommandStatus, ""),
+		"delegate-del-forgiven":        ignoreDelegateError(cni.CommandDel, ""),
+		"delegate-check-forgiven":      ignoreDelegateError(cni.CommandCheck, ""),
+		"delegate-gc-forgiven":         ignoreDelegateError(cni.CommandGC, ""),
+		"delegate-status-forgiven":     ignoreDelegateError(cni.CommandStatus, ""),
 		"no-del-after-failed-delegate": noDelAfter(func(err error) bool { return err != nil }),
 		"no-del-after-delegate":        noDelAfter(func(err error) bool { return err == nil }),
 	}
 }
 
-// singleAddresses gives each address of an interface a network of its own.
+// singleAddresses replaces each IPv4 address of an interface with a /32.
 func singleAddresses(c *nl.Conn, link netlink.Link) error {
 	addrs, err := c.Addrs(link, inet)
 	for _, addr := range addrs {
@@ -129,8 +129,8 @@ func notForwarded(command cni.Command, when func(cni.Invocation) bool) fault {
 // scriptedCode is the code with which the scripted delegate of the kit fails.
 const scriptedCode = 123
 
-// forgiven is a command whose scripted failure is treated as an answer.
-func forgiven(command cni.Command, answer string) fault {
+// ignoreDelegateError hides the scripted delegate's failure of a command, and returns answer instead.
+func ignoreDelegateError(command cni.Command, answer string) fault {
 	return delegating(func(inv cni.Invocation, _ string, next serve) ([]byte, error) {
 		out, err := next(inv)
 		if inv.Command == command && err != nil && cni.AsError(err).Code == scriptedCode {
@@ -140,14 +140,15 @@ func forgiven(command cni.Command, answer string) fault {
 	})
 }
 
-// noDelAfter omits the DEL of a delegate that follows, in the same process, an ADD with
-// such an outcome.
+// noDelAfter skips the delegate's DEL if, in the same process, its ADD returned an error (or nil)
+// that satisfies outcome.
 func noDelAfter(outcome func(error) bool) fault {
 	holds := false
 	return delegating(func(inv cni.Invocation, _ string, next serve) ([]byte, error) {
 		if inv.Command == cni.CommandDel && holds {
 			return nil, nil
 		}
+
 		out, err := next(inv)
 		if inv.Command == cni.CommandAdd {
 			holds = outcome(err)
@@ -175,7 +176,7 @@ func ipamFaults() map[string]fault {
 				}
 				return nil, nil
 			}),
-		"ipam-touches-the-container": {on: "ipam", handle: touch},
+		"ipam-touches-the-container": {on: "ipam", handle: toggleLoopback},
 	}
 }
 
@@ -184,6 +185,7 @@ func freeFirst(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byt
 	if inv.Command != cni.CommandAdd || !strings.Contains(inv.Args, "IP=") || !reserved(inv) {
 		return next.Handle(ctx, inv)
 	}
+
 	inv.Command = cni.CommandDel
 	if _, err := next.Handle(ctx, inv); err != nil {
 		return nil, err
@@ -206,23 +208,26 @@ func reserved(inv cni.Invocation) bool {
 // exhausted.
 func keepFirstRange(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	out, err := next.Handle(ctx, inv)
+
 	var ipam map[string]any
 	decode(parse(inv.Config)["ipam"], &ipam)
 	ranges, _ := ipam["ranges"].([]any)
 	if inv.Command != cni.CommandAdd || err == nil || len(ranges) != 2 {
 		return out, err
 	}
+
 	ipam["ranges"] = ranges[:1]
 	_, _ = next.Handle(ctx, with(inv, "ipam", ipam))
 	return out, err
 }
 
-// touch sets the container's loopback interface up in ADD, and down in DEL.
-func touch(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
+// toggleLoopback sets the container's loopback interface up in ADD, and down in DEL.
+func toggleLoopback(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	out, err := next.Handle(ctx, inv)
 	if err != nil {
 		return out, err
 	}
+
 	change := map[cni.Command]func(*nl.Conn, netlink.Link) error{
 		cni.CommandAdd: (*nl.Conn).SetUp, cni.CommandDel: (*nl.Conn).SetDown,
 	}[inv.Command]

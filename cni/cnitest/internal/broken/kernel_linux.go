@@ -22,11 +22,13 @@ func attachProgram(point, name string) error {
 	if err != nil {
 		return err
 	}
+
 	return node(func(c *nl.Conn) error {
 		link, err := c.Link(name)
 		if err != nil {
 			return err
 		}
+
 		switch point {
 		case "xdp":
 			return c.ReplaceXDP(link, unix.XDP_FLAGS_SKB_MODE, -1, fd)
@@ -34,6 +36,7 @@ func attachProgram(point, name string) error {
 			_, err := bpf(unix.BPF_PROG_ATTACH, &[3]uint32{uint32(link.Attrs().Index), uint32(fd), unix.BPF_TCX_INGRESS})
 			return err
 		}
+
 		if err := c.AddClsact(link); err != nil {
 			return err
 		}
@@ -45,12 +48,15 @@ func attachProgram(point, name string) error {
 
 // loadProgram loads "return 2", which is XDP_PASS; the cases do not send packets through a chained plugin.
 func loadProgram(kind uint32) (int, error) {
-	code, license := &[16]byte{0: 0xb7, 8: 0x95}, new(byte)
+	code := &[16]byte{0: 0xb7, 8: 0x95} // mov r0, imm; exit
+	license := new(byte)
 	binary.NativeEndian.PutUint32(code[4:], 2)
+
 	var pins runtime.Pinner
 	defer pins.Unpin()
 	pins.Pin(code)
 	pins.Pin(license)
+
 	return bpf(unix.BPF_PROG_LOAD, &struct {
 		kind, count   uint32
 		code, license uint64
@@ -77,6 +83,7 @@ func masquerade(name string) error {
 		return err
 	}
 	defer conn.Close()
+
 	return conn.Update(nft.Table{}, nft.Table{Chains: map[string]nft.Chain{
 		"postrouting": {Hook: nft.NAT(nft.Postrouting, 100), Rules: []nft.Rule{nft.NewRule("all", nft.Masquerade())}},
 	}})

@@ -39,7 +39,7 @@ func leakFaults() map[string]fault {
 
 // leak makes a change after each ADD. The change may fail, for example if an earlier ADD has made it.
 func leak(change func(cni.Invocation) error) fault {
-	return added("chained", func(inv cni.Invocation) error {
+	return afterAdd("chained", func(inv cni.Invocation) error {
 		_ = change(inv)
 		return nil
 	})
@@ -51,7 +51,7 @@ func leakProgram(point string) fault {
 	})
 }
 
-// shell runs commands with the interface for IFNAME, and three hexadecimal digits of the container for NUMBER.
+// shell runs a script, replacing IFNAME with the interface name and NUMBER with the container ID's first three digits.
 func shell(inv cni.Invocation, script string) error {
 	script = strings.NewReplacer("IFNAME", inv.IfName, "NUMBER", fmt.Sprintf("%.3s", inv.ContainerID)).Replace(script)
 	return exec.Command("/bin/sh", "-c", "PATH=$PATH:/usr/sbin:/sbin; "+script).Run()

@@ -31,6 +31,7 @@ func main() {
 		list(os.Stdout)
 		return
 	}
+
 	ctx := context.Background() //nolint:forbidigo // the program's own
 	os.Exit(run(ctx, filepath.Base(os.Args[0]), os.Environ(), os.Stdin, os.Stdout, os.Stderr))
 }
@@ -42,14 +43,15 @@ func list(to io.Writer) {
 	}
 }
 
-// call is one call of the plugin by the operating system.
+// call is one run of the plugin's process.
 type call struct {
 	env                   map[string]string
 	stdin, stdout, stderr []byte
 	exit                  int
 }
 
-// fault is a fault of a plugin. A nil function does not change the plugin.
+// fault is a deliberate bug. Its hooks wrap the whole process, the handler, or the calls to a
+// delegate; a nil hook changes nothing.
 type fault struct {
 	on string // the kind of plugin that has it
 
@@ -78,6 +80,7 @@ func run(ctx context.Context, name string, env []string, stdin io.Reader, stdout
 		key, value, _ := strings.Cut(entry, "=")
 		c.env[key] = value
 	}
+
 	f := faults()[c.env[variable]]
 	if f.on != kind {
 		f = fault{}
@@ -87,16 +90,19 @@ func run(ctx context.Context, name string, env []string, stdin io.Reader, stdout
 		fmt.Fprintf(stderr, "unknown plugin %q\n", name)
 		return 2
 	}
+
 	var err error
 	if c.stdin, err = io.ReadAll(stdin); err != nil {
 		fmt.Fprintln(stderr, err)
 		return 2
 	}
+
 	if f.process == nil {
 		c.serve(ctx, handler)
 	} else {
 		f.process(c, func() { c.serve(ctx, handler) })
 	}
+
 	_, _ = stderr.Write(c.stderr)
 	_, _ = stdout.Write(c.stdout)
 	return c.exit
@@ -108,6 +114,7 @@ func (c *call) serve(ctx context.Context, h cni.Handler) {
 	for key, value := range c.env {
 		env = append(env, key+"="+value)
 	}
+
 	var stdout, stderr bytes.Buffer
 	c.exit = cni.Process{Env: env, Stdin: bytes.NewReader(c.stdin), Stdout: &stdout, Stderr: &stderr}.Run(ctx, h)
 	c.stdout, c.stderr = stdout.Bytes(), stderr.Bytes()
@@ -187,6 +194,7 @@ func previous(inv cni.Invocation) *cni.Result {
 	if config["prevResult"] == nil {
 		return nil
 	}
+
 	result, err := cni.ParseResult(config["prevResult"], config.text("cniVersion"))
 	if err != nil {
 		return nil

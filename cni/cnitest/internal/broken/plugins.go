@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
 
-// plugin returns the correct plugin of a kind, changed by the fault.
+// plugin returns the correct plugin of a kind with the fault applied, or false for an unknown kind.
 func (f fault) plugin(kind string) (cni.Handler, bool) {
 	var h cni.Handler
 	switch kind {

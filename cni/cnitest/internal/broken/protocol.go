@@ -120,7 +120,7 @@ func plainFile(c *call) bool {
 }
 
 func alphanumeric(r rune) rune {
-	if r >= '0' && r <= '9' || r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' {
+	if (r >= '0' && r <= '9') || (r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') {
 		return r
 	}
 	return -1
@@ -149,6 +149,7 @@ func versionFaults() map[string]fault {
 			}
 		})
 	}
+
 	return map[string]fault{
 		"version-number-in-list": versions(func(_ *call, answer object) {
 			answer.set("supportedVersions", append(anyVersions(), 1))
@@ -224,6 +225,7 @@ func resultsFaults() map[string]fault {
 			result.set("dns", dns)
 		}),
 	}
+
 	for _, v := range cni.SupportedVersions() {
 		on := "chained"
 		if v < "0.3.0" {
@@ -268,7 +270,7 @@ func rewritten(there, back func(c *call, result object)) fault {
 func madeUp(key string, entry map[string]any) fault {
 	return rewritten(func(c *call, result object) {
 		if c.version() < "1.0.0" {
-			return // they have another format
+			return // older results have another format
 		}
 		var list []any
 		decode(result[key], &list)
@@ -286,6 +288,7 @@ func eachIn(o object, key string, change func(map[string]any)) {
 	if list == nil {
 		return
 	}
+
 	for _, entry := range list {
 		change(entry)
 	}

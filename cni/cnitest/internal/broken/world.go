@@ -29,7 +29,7 @@ func namespaceFaults() map[string]fault {
 		}),
 		"namespace-looked-at-late": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 			if !isNamespace(inv) {
-				leave(inv)
+				leakFile(inv)
 			}
 			return next(inv)
 		}),
@@ -47,7 +47,7 @@ func namespaceFaults() map[string]fault {
 		}),
 		"host-refused-late": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 			if isHost(inv) {
-				leave(inv)
+				leakFile(inv)
 			}
 			return next(inv)
 		}),
@@ -76,25 +76,25 @@ func isNamespace(inv cni.Invocation) bool {
 }
 
 func isHost(inv cni.Invocation) bool {
-	given, _ := os.Stat(inv.NetNS) // nil is not the same file as any
+	given, _ := os.Stat(inv.NetNS) // SameFile returns false for nil
 	own, _ := os.Stat("/proc/self/ns/net")
 	return os.SameFile(given, own)
 }
 
-// leave leaves a file of the attachment that DEL does not remove.
-func leave(inv cni.Invocation) { _ = os.WriteFile(hidden(inv, "left"), nil, 0o600) }
+// leakFile creates a file for the attachment that DEL does not remove.
+func leakFile(inv cni.Invocation) { _ = os.WriteFile(scratchFile(inv, "left"), nil, 0o600) }
 
 func interfaceFaults() map[string]fault {
 	return map[string]fault{
 		"missing-interface-fails": around("bridge", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if link, _ := inside(inv); link == nil && isNamespace(inv) && reserved(inv) &&
+			if link, _ := containerLink(inv); link == nil && isNamespace(inv) && reserved(inv) &&
 				previous(inv) != nil && !otherEnd(inv) {
 				return nil, cni.Errorf(100, "%s is missing", inv.IfName)
 			}
 			return next(inv)
 		}),
 		"missing-interface-is-all": skipping("bridge", cni.CommandDel, func(inv cni.Invocation) bool {
-			link, _ := inside(inv)
+			link, _ := containerLink(inv)
 			return link == nil && isNamespace(inv) && otherEnd(inv)
 		}),
 		"missing-bridge-fails": around("bridge", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
@@ -162,7 +162,7 @@ func delegateFaults() map[string]fault {
 		"missing-delegate-not-named": replaceNotFound(cni.CommandAdd, cni.Errorf(100, "no addresses")),
 		"impatient": {on: "bridge",
 			delegate: func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error) {
-				ctx, cancel := context.WithTimeout(ctx, 1900*time.Millisecond) // the slow one takes two seconds
+				ctx, cancel := context.WithTimeout(ctx, 1900*time.Millisecond) // the kit's slow delegate takes two seconds
 				defer cancel()
 				return next.Execute(ctx, plugin, inv)
 			}},
@@ -171,7 +171,7 @@ func delegateFaults() map[string]fault {
 	}
 }
 
-// replaceNotFound is a bridge that ends a command with another outcome when its delegate is not installed.
+// replaceNotFound makes a command of the bridge plugin return outcome when its delegate is not installed.
 func replaceNotFound(command cni.Command, outcome error) fault {
 	missing := false
 	f := around("bridge", command, func(inv cni.Invocation, next serve) ([]byte, error) {
@@ -196,7 +196,7 @@ func passNoiseOn() fault {
 		on: "bridge",
 		delegate: func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error) {
 			out, err := next.Execute(ctx, plugin, inv)
-			noisy = noisy || err != nil && cni.AsError(err).Code == cni.CodeDecode
+			noisy = noisy || (err != nil && cni.AsError(err).Code == cni.CodeDecode)
 			return out, err
 		},
 		process: func(c *call, serve func()) {
@@ -213,10 +213,10 @@ func rememberBegin(ctx context.Context, inv cni.Invocation, next cni.Handler) ([
 	const begun = "begun"
 	switch inv.Command {
 	case cni.CommandAdd:
-		_ = remember(inv, begun)
-		defer func() { _ = os.Remove(beside(inv, begun)) }()
+		_ = writeMarker(inv, begun)
+		defer func() { _ = os.Remove(markerPath(inv, begun)) }()
 	case cni.CommandDel:
-		if exists(beside(inv, begun)) {
+		if exists(markerPath(inv, begun)) {
 			return nil, cni.Errorf(100, "its ADD has not ended")
 		}
 	}
@@ -233,7 +233,7 @@ func stateFaults() map[string]fault {
 		"file-left-when-full": around("ipam", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 			out, err := next(inv)
 			if errors.Is(err, syscall.ENOSPC) {
-				leave(inv)
+				leakFile(inv)
 			}
 			return out, err
 		}),
@@ -262,6 +262,7 @@ func concurrencyFaults() map[string]fault {
 				return nil, cni.Errorf(cni.CodeTryAgain, "another ADD is going on")
 			}
 			defer func() { _ = os.Remove(lock.Name()) }()
+
 			time.Sleep(5 * overlap)
 			return next(inv)
 		}),
@@ -273,7 +274,8 @@ func concurrencyFaults() map[string]fault {
 			if !exists(recordOf(inv)) {
 				return next(inv)
 			}
-			meet(inv, "deleting")
+
+			waitForOtherCall(inv, "deleting")
 			if err := os.Remove(recordOf(inv)); err != nil {
 				return nil, cni.Errorf(100, "the record has vanished: %w", err)
 			}
@@ -282,14 +284,15 @@ func concurrencyFaults() map[string]fault {
 	}
 }
 
-// meet waits for a limited time until another call does the same in this case.
-func meet(inv cni.Invocation, what string) {
+// waitForOtherCall waits up to three seconds for another call of the same case to reach this point.
+func waitForOtherCall(inv cni.Invocation, what string) {
 	dir := filepath.Dir(inv.NetNS)
 	mark, err := os.CreateTemp(dir, what)
 	if err != nil {
 		return // no namespace, and so no directory of the case
 	}
 	defer func() { _, _ = mark.Close(), os.Remove(mark.Name()) }()
+
 	for range 150 {
 		if calls, _ := filepath.Glob(filepath.Join(dir, what+"*")); len(calls) > 1 {
 			time.Sleep(overlap)
@@ -303,8 +306,8 @@ func meet(inv cni.Invocation, what string) {
 func checkAlone(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	switch inv.Command {
 	case cni.CommandAdd:
-		mark := beside(inv, "adding")
-		if err := remember(inv, "adding"); err != nil {
+		mark := markerPath(inv, "adding")
+		if err := writeMarker(inv, "adding"); err != nil {
 			return nil, err
 		}
 		defer func() { _ = os.Remove(mark) }()
@@ -323,7 +326,7 @@ func checkAlone(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]by
 func killFaults() map[string]fault {
 	return map[string]fault{
 		"add-in-two-steps": around("chained", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
-			temporary := hidden(inv, "tmp")
+			temporary := scratchFile(inv, "tmp")
 			if err := os.WriteFile(temporary, nil, 0o600); err != nil {
 				return nil, cni.AsError(err)
 			}
@@ -333,7 +336,7 @@ func killFaults() map[string]fault {
 		"pairs-left":        around("chained", cni.CommandAdd, leavePair),
 		"bridge-of-any-mac": {on: "chained", handle: bridgeOfAnyMAC},
 		"del-in-two-steps": around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			trash := hidden(inv, "trash")
+			trash := scratchFile(inv, "trash")
 			if err := os.Rename(recordOf(inv), trash); err == nil {
 				_ = os.Remove(trash)
 			}
@@ -356,12 +359,13 @@ func bridgeOfAnyMAC(ctx context.Context, inv cni.Invocation, next cni.Handler) (
 			if err != nil {
 				return err
 			}
-			port := pair(inv)
+
+			port := vethPairOf(inv)
 			port.MasterIndex = bridge.Attrs().Index
 			return c.AddLink(port)
 		})
 	case cni.CommandDel:
-		_ = node(func(c *nl.Conn) error { return c.DelLink(pair(inv)) })
+		_ = node(func(c *nl.Conn) error { return c.DelLink(vethPairOf(inv)) })
 	}
 	return out, err
 }
@@ -373,7 +377,7 @@ func leavePair(inv cni.Invocation, next serve) ([]byte, error) {
 	return next(inv)
 }
 
-// hidden returns a file that only the call that creates it uses.
-func hidden(inv cni.Invocation, kind string) string {
+// scratchFile returns the path of a file in dataDir that no later call looks at.
+func scratchFile(inv cni.Invocation, kind string) string {
 	return filepath.Join(dataDir(inv), inv.ContainerID+"."+kind)
 }
