@@ -13,10 +13,10 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 )
 
-// aliases is Attachment.Aliases. They exist only in the calls: results, plans and pins have the programs' own names.
+// aliases is Attachment.Aliases. Only the gRPC calls use them: results, plans and pins use the real program names.
 type aliases map[string]string
 
-// aliasMark begins the cookie of a result that used the aliases, so that the second phase uses them too.
+// aliasMark prefixes the cookie of a result that used the aliases, so that Instrument uses them too.
 const aliasMark = "\x00aliases\x00"
 
 func (a aliases) check(spec *ebpf.CollectionSpec) error {
@@ -44,18 +44,21 @@ func withAliases[V any](a aliases, programs map[string]V) map[string]V {
 
 func (r *prepareResult) aliased() bool { return strings.HasPrefix(r.response.Cookie, aliasMark) }
 
-// callPrepare asks with one set of names, and with the other if that does not bring hooks. A failure with either counts
-// unless the other brings hooks, because the extension may have wanted some.
+// callPrepare calls Prepare with one set of program names, and again with the other set if it gets no hooks. An error
+// from either call is returned unless the other call yields hooks, because the extension may have wanted some.
 func (st *loadState) callPrepare(ctx context.Context) (*wire.PrepareResponse, error) {
 	aliased := len(st.aliases) > 0 && !st.ownNamesFirst.Load()
 	first, err := st.prepareWith(ctx, aliased)
-	if len(st.aliases) == 0 || err == nil && len(first.Hooks) > 0 || errors.Is(err, ErrUnavailable) {
+	gotHooks := err == nil && len(first.Hooks) > 0
+	if len(st.aliases) == 0 || gotHooks || errors.Is(err, ErrUnavailable) {
 		return first, err
 	}
+
 	second, secondErr := st.prepareWith(ctx, !aliased)
 	if secondErr == nil && len(second.Hooks) > 0 {
 		return second, nil
 	}
+
 	first.Uniform = first.Uniform && second.Uniform
 	return first, cmp.Or(err, secondErr)
 }
@@ -65,12 +68,14 @@ func (st *loadState) prepareWith(ctx context.Context, aliased bool) (*wire.Prepa
 	if !aliased {
 		return response, st.call(ctx, st.session, wire.Prepare, st.request, response)
 	}
+
 	request := proto.Clone(st.request).(*wire.PrepareRequest)
 	request.Collection.Programs = withAliases(st.aliases, request.Collection.Programs)
 	if err := st.call(ctx, st.session, wire.Prepare, request, response); err != nil {
 		return response, err
 	}
-	mark := "" // an extension may name the programs without a look at the request
+
+	mark := "" // stays empty if the extension ignored the request and used the real names
 	for _, h := range response.Hooks {
 		for name, alias := range st.aliases {
 			if h.Target == alias {
@@ -82,7 +87,7 @@ func (st *loadState) prepareWith(ctx context.Context, aliased bool) (*wire.Prepa
 	return response, nil
 }
 
-// callInstrument uses the names of the first phase.
+// callInstrument calls Instrument with the same program names as Prepare.
 func (op *operation) callInstrument(ctx context.Context, response *wire.InstrumentResponse) error {
 	request := op.message
 	if op.result().aliased() {
@@ -98,8 +103,8 @@ func (op *operation) callInstrument(ctx context.Context, response *wire.Instrume
 	return op.call(ctx, op.session, wire.Instrument, request, response)
 }
 
-// switchNames follows the failure of an answer. An extension may hook every program, and compare names only in the
-// second phase, so its next answer is for the other names.
+// switchNames makes the next Prepare start with the other set of names, after an answer has failed. An extension may
+// hook every program in Prepare, and check the names only in Instrument.
 func (st *loadState) switchNames() {
 	if len(st.aliases) > 0 && st.answer != nil {
 		st.ownNamesFirst.Store(st.answer.aliased())

@@ -23,12 +23,12 @@ type Attachment struct {
 
 	Spec *ebpf.CollectionSpec
 
-	// Aliases has a second name for programs of Spec, such as Cilium's. The host asks each extension with the aliases,
-	// and with the programs' own names if it fails or does not want hooks. Status and pins have the own names.
+	// Aliases gives programs of Spec a second name, such as Cilium's. The host asks each extension with the aliases,
+	// and with the real names if it fails or wants no hooks. Status and pins use the real names.
 	Aliases map[string]string
 
-	// Points are all hook points; nil keeps the present ones. Without NetNS, a point is in the network namespace of the
-	// process. If an interface is made again under its name, the host attaches the programs to the new one.
+	// Points are all hook points; nil keeps the current ones. Without NetNS, a point is in the network namespace of the
+	// process. If an interface is recreated with the same name, the host attaches the programs to the new one.
 	Points attach.Points
 
 	Plan datapath.Options   // the host sets Features and WithoutRefused
@@ -43,7 +43,9 @@ type Attachment struct {
 // Failures of other extensions appear only in [Host.Status]. If ctx ends, a load that has begun continues.
 // The host does not keep an attachment that is invalid, or whose directory it cannot open.
 func (h *Host) Attach(ctx context.Context, want Attachment) error {
-	want.Points, want.Plan.WithoutRefused = maps.Clone(want.Points), false
+	want.Points = maps.Clone(want.Points)
+	want.Plan.WithoutRefused = false
+
 	if want.Context.encode() == nil {
 		return fmt.Errorf("attach %q: Context.Kind is %q: use a constant of the type Kind", want.Name, want.Context.Kind)
 	}
@@ -53,16 +55,23 @@ func (h *Host) Attach(ctx context.Context, want Attachment) error {
 	if err := aliases(want.Aliases).check(want.Spec); err != nil {
 		return fmt.Errorf("attach %q: %w", want.Name, err)
 	}
+
 	return h.do(ctx, "attach", want.Name, func(ctx context.Context, a *attachment) error {
 		if err := a.open(ctx); err != nil {
 			return err
 		}
-		a.want, a.requested, a.failures = &want, true, 0
+
+		a.want = &want
+		a.requested = true
+		a.failures = 0
 		a.want.Plan.Features = h.features
-		if a.active() == nil { // a report must have each attachment for which an extension is asked
+
+		// An extension's report must list every attachment that it is asked about.
+		if a.active() == nil {
 			index := a.interfaceIndex()
 			h.change(func() { a.status.Context, a.index = want.Context, index })
 		}
+
 		return a.update(ctx)
 	})
 }
@@ -71,13 +80,15 @@ func (h *Host) Attach(ctx context.Context, want Attachment) error {
 func (h *Host) Wait(ctx context.Context, name string) error {
 	for {
 		h.mu.Lock()
-		a, changed, end := h.attachments[name], h.changed, h.end.Load()
+		a := h.attachments[name]
+		changed, end := h.changed, h.end.Load()
 		if a == nil {
 			h.mu.Unlock()
 			return fmt.Errorf("wait for attachment %q: %w", name, fs.ErrNotExist)
 		}
 		s := a.status
 		h.mu.Unlock()
+
 		if s.State != Waiting {
 			return nil
 		}
@@ -98,15 +109,18 @@ func (h *Host) Detach(ctx context.Context, name string) error {
 		if a.kernel == nil {
 			return nil
 		}
+
 		if err := a.restorePins(ctx); err != nil {
 			return err
 		}
+
 		err := a.kernel.Detach()
 		a.pins.close()
 		a.holdPins()
 		if err != nil {
 			return err
 		}
+
 		a.setUses(nil)
 		a.retire(ctx)
 		h.emit(Event{Reason: Detached, Attachment: name})
@@ -123,6 +137,7 @@ func (h *Host) Collection(ctx context.Context, name string) (*ebpf.Collection, e
 		if a.active() == nil {
 			return fs.ErrNotExist
 		}
+
 		c.Variables = maps.Clone(a.active().Collection.Variables)
 		if c.Programs, err = cloneAll(a.active().Collection.Programs); err == nil {
 			c.Maps, err = cloneAll(a.active().Collection.Maps)
@@ -160,7 +175,8 @@ var (
 func (h *Host) do(ctx context.Context, verb, name string, fn func(context.Context, *attachment) error) error {
 	err := errGone
 	for errors.Is(err, errGone) {
-		l, end := lookup{name, make(chan *attachment, 1)}, h.end.Load()
+		l := lookup{name: name, found: make(chan *attachment, 1)}
+		end := h.end.Load()
 		select {
 		case h.lookups <- l:
 			a := <-l.found
@@ -171,6 +187,7 @@ func (h *Host) do(ctx context.Context, verb, name string, fn func(context.Contex
 			err = ctx.Err()
 		}
 	}
+
 	if err != nil {
 		return fmt.Errorf("%s %q: %w", verb, name, err)
 	}

@@ -19,17 +19,17 @@ type attachment struct {
 	woken chan struct{}
 	gone  chan struct{}
 
-	// These fields are written with the host's lock.
+	// Writing these fields requires host.mu.
 	status   AttachmentStatus
 	reported map[string]outcome
-	index    int // of the interface
+	index    int // ifindex
 
 	// Only the goroutine uses these fields.
 	kernel    *attach.Attachment
 	want      *Attachment // nil before Attach
 	requested bool        // want has not been loaded yet
 	uses      map[string]use
-	replaced  []*entry  // of generations that are not retired yet
+	replaced  []*entry  // used by generations that are not retired yet
 	clients   []*client // at the last load
 	ignored   []datapath.Constraint
 	err       error // of the last load
@@ -47,7 +47,7 @@ type job struct {
 type use struct {
 	entry   *entry // in the active generation; nil if the extension is omitted
 	client  *client
-	session *session // that the host asked
+	session *session // the one that the host asked
 	fault   error
 }
 
@@ -55,16 +55,21 @@ type use struct {
 func (h *Host) attachment(ctx context.Context, name string) *attachment {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.attachments[name] == nil {
 		a := &attachment{host: h, name: name, jobs: make(chan job), woken: make(chan struct{}, 1), gone: make(chan struct{})}
-		a.status, h.attachments[name] = AttachmentStatus{Name: name, State: Waiting}, a
+		a.status = AttachmentStatus{Name: name, State: Waiting}
+		h.attachments[name] = a
 		h.running.Go(func() { a.run(ctx) })
 	}
 	return h.attachments[name]
 }
 
+// do calls run on the attachment's goroutine, and waits for the result.
 func (a *attachment) do(ctx context.Context, run func(context.Context) error) error {
-	j := job{run, make(chan error, 1)}
+	j := job{run: run, result: make(chan error, 1)}
+
+	// Once the job is sent, the nil channels leave only the result and ctx to wait for.
 	for jobs, gone := a.jobs, a.gone; ; jobs, gone = nil, nil {
 		select {
 		case jobs <- j:
@@ -78,15 +83,17 @@ func (a *attachment) do(ctx context.Context, run func(context.Context) error) er
 	}
 }
 
-// run returns when ctx ends, or when the attachment does not have a directory.
+// run is the attachment's goroutine. It returns when ctx ends, or when the attachment has no open pin directory.
 func (a *attachment) run(ctx context.Context) {
 	defer close(a.gone)
 	for {
-		var tokens chan struct{}
-		if a.due() {
+		var tokens chan struct{} // nil disables its case below
+		if a.needsUpdate() {
 			tokens = a.host.reloadTokens
 		}
-		j, err := job{result: make(chan error, 1)}, error(nil)
+
+		var err error
+		j := job{result: make(chan error, 1)}
 		select {
 		case <-ctx.Done():
 			_ = a.close() // the next Open removes the rest
@@ -98,6 +105,7 @@ func (a *attachment) run(ctx context.Context) {
 		case tokens <- struct{}{}:
 			a.updateWithToken(ctx)
 		}
+
 		if a.kernel == nil {
 			a.host.change(a.unregister)
 			j.result <- err
@@ -118,7 +126,7 @@ func (a *attachment) unregister() {
 	}
 }
 
-// known is false for a call with an unknown name. The caller has the host's lock.
+// known is false for an attachment that exists only to serve a call with an unknown name. The caller holds host.mu.
 func (a *attachment) known() bool { return a.status.Context.Kind != "" || a.status.Generation != 0 }
 
 // updateWithToken releases its reload token after an interval at the latest, so that a slow extension does not hold up
@@ -127,10 +135,10 @@ func (a *attachment) updateWithToken(ctx context.Context) {
 	held, end := context.WithTimeout(ctx, a.host.opts.Interval)
 	defer end()
 	context.AfterFunc(held, func() { <-a.host.reloadTokens })
-	_ = a.update(ctx) // it is in the status
+	_ = a.update(ctx) // the status reports the error
 }
 
-// change changes the status, and wakes the callers of Wait.
+// change runs fn under h.mu, and wakes the callers of Wait.
 func (h *Host) change(fn func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -143,12 +151,14 @@ func (a *attachment) open(ctx context.Context) error {
 	if a.kernel != nil {
 		return nil
 	}
+
 	if err := a.host.restoreRoot(ctx, false); err != nil {
 		return err
 	}
 	if err := a.openKernel(ctx); err != nil {
 		return err
 	}
+
 	a.holdPins()
 	return nil
 }
@@ -166,7 +176,8 @@ func (a *attachment) openKernel(ctx context.Context) error {
 func (a *attachment) close() (err error) {
 	a.pins.close()
 	if a.kernel != nil {
-		err, a.kernel = a.kernel.Close(), nil
+		err = a.kernel.Close()
+		a.kernel = nil
 	}
 	return err
 }
@@ -178,6 +189,7 @@ func (a *attachment) active() *attach.Generation {
 	return a.kernel.Active()
 }
 
+// recover adopts the generation that an earlier process left active, together with its cache entries.
 func (a *attachment) recover(ctx context.Context) error {
 	if err := a.open(ctx); err != nil {
 		return err
@@ -185,6 +197,7 @@ func (a *attachment) recover(ctx context.Context) error {
 	if a.active() == nil {
 		return a.close()
 	}
+
 	ids, err := boundEntries(a.active())
 	uses := map[string]use{}
 	for _, id := range ids {
@@ -193,17 +206,19 @@ func (a *attachment) recover(ctx context.Context) error {
 			uses[e.Result.Owner] = use{entry: e}
 		}
 	}
+
 	a.setUses(uses)
-	a.publish(nil)
+	a.publishStatus(nil)
 	return err
 }
 
-// setUses keeps the earlier entries for retire, because packets may still need their PROG_ARRAYs.
+// setUses replaces a.uses. It keeps the old entries until retire, because packets may still need their PROG_ARRAYs.
 func (a *attachment) setUses(uses map[string]use) {
 	a.replaced = append(a.replaced, nil) // a generation without extensions is retired, too
 	for _, u := range a.uses {
 		a.replaced = append(a.replaced, u.entry)
 	}
+
 	for _, u := range uses {
 		if u.entry != nil {
 			a.host.cache.use(u.entry, u.current(), u.client == nil)
@@ -212,11 +227,13 @@ func (a *attachment) setUses(uses map[string]use) {
 	a.uses = uses
 }
 
-// retire runs after each wake until it succeeds. Host.List shows a generation that stays.
+// retire removes the replaced generations, and releases their cache entries. It is retried on every wakeup until it
+// succeeds. Until then, Host.List shows the old generation.
 func (a *attachment) retire(ctx context.Context) {
 	if len(a.replaced) == 0 || a.restorePins(ctx) != nil {
 		return
 	}
+
 	err := attach.Retire(a.kernel)
 	a.holdPins()
 	if err == nil {
@@ -225,8 +242,8 @@ func (a *attachment) retire(ctx context.Context) {
 	}
 }
 
-// due reports whether the hooks may be out of date.
-func (a *attachment) due() bool {
+// needsUpdate reports whether the hooks may be out of date.
+func (a *attachment) needsUpdate() bool {
 	clients := a.host.registered()
 	switch {
 	case a.want == nil:
@@ -234,6 +251,7 @@ func (a *attachment) due() bool {
 	case (a.status.State == Waiting || a.reload) && time.Now().After(a.retry):
 		return true
 	}
+
 	select {
 	case <-a.host.listed:
 		return len(clients) < len(a.clients) || slices.ContainsFunc(clients, a.outdated)
@@ -245,13 +263,15 @@ func (a *attachment) due() bool {
 // outdated reports whether an extension has to be asked again.
 func (a *attachment) outdated(c *client) bool {
 	u := a.uses[c.Name]
-	switch s, err := c.current(); {
+	switch s, err := c.currentSession(); {
 	case u.client != c:
 		return !errors.Is(err, errUnchecked)
 	case s == nil, u.entry == nil && c.Policy == BestEffort:
 		return false
+	case s != u.session:
+		return true
 	default:
-		return s != u.session || u.fault != nil && time.Now().After(a.retry)
+		return u.fault != nil && time.Now().After(a.retry)
 	}
 }
 
@@ -272,10 +292,12 @@ func (a *attachment) update(ctx context.Context) error {
 			a.repairPoints() // the generation lacks the points that were gone
 		}
 	}
+
 	if ctx.Err() != nil && err != nil {
 		return errEnded
 	}
-	a.publish(err)
+	a.publishStatus(err)
+
 	a.failures++
 	if err == nil && a.status.extensionFaults() == nil {
 		a.failures = 0
@@ -284,16 +306,17 @@ func (a *attachment) update(ctx context.Context) error {
 	return err
 }
 
-// publish sets the status, and emits an event if state or generation have changed.
-func (a *attachment) publish(err error) {
+// publishStatus sets the status. It emits an event if the state or generation has changed, or an error has appeared.
+func (a *attachment) publishStatus(err error) {
 	a.err = err
 	s := AttachmentStatus{Name: a.name, State: Recovered, Err: err, Lost: a.lost(), Ignored: a.ignored}
 	if g := a.active(); g != nil {
 		s.Generation = g.Number
 	}
 	for _, name := range sortedKeys(a.uses) {
-		s.Extensions = append(s.Extensions, Use{name, a.uses[name].state(), a.uses[name].fault})
+		s.Extensions = append(s.Extensions, Use{Name: name, State: a.uses[name].state(), Err: a.uses[name].fault})
 	}
+
 	if a.want != nil {
 		s.Context, s.State = a.want.Context, Ready
 	}
@@ -305,10 +328,17 @@ func (a *attachment) publish(err error) {
 			s.State = Degraded
 		}
 	}
+
 	before := a.status
 	outcomes, index := a.outcomes(), a.interfaceIndex()
-	a.host.change(func() { a.status, a.reported, a.index = s, outcomes, index })
-	if s.State != before.State || s.Generation != before.Generation || s.Err != nil && before.Err == nil {
+	a.host.change(func() {
+		a.status = s
+		a.reported = outcomes
+		a.index = index
+	})
+
+	newError := s.Err != nil && before.Err == nil
+	if s.State != before.State || s.Generation != before.Generation || newError {
 		a.host.emit(Event{Reason: Changed, State: s.State, Attachment: a.name, Err: s.faults()})
 	}
 }
@@ -318,7 +348,7 @@ func (u use) current() bool {
 	if u.client == nil || u.fault != nil {
 		return false
 	}
-	s, _ := u.client.current()
+	s, _ := u.client.currentSession()
 	return s != nil && s == u.entry.answered.Load()
 }
 

@@ -42,18 +42,18 @@ type entry struct {
 	Result   *prepareResult        `json:"Offer"` // the key is a part of the stored format
 	Number   int                   // higher for later entries
 	HostMaps map[string]ebpf.MapID // the maps of the host that the programs use
-	Set      int                   `json:",omitempty"` // of a linked object: the Number of the first entry with its maps
+	Set      int                   `json:",omitempty"` // a linked object's map set: the Number of its first entry
 
 	id, dir  string
 	pins     *heldPins
-	handover *mapHandover            // of the set, if this process has made it
+	handover *mapHandover            // for the map set, if this process created it
 	users    int                     // guarded by the cache
 	attached bool                    // a generation with it has been active; guarded by the cache
 	answered atomic.Pointer[session] // the last session that sent the result
 	mapsSent atomic.Pointer[session] // the last session that got the maps of the object
 }
 
-// result accepts a nil entry.
+// result returns e.Result, or nil for a nil entry.
 func (e *entry) result() *prepareResult {
 	if e == nil {
 		return nil
@@ -65,7 +65,7 @@ func (e *entry) programPin(entrypoint, hook string) string {
 	return filepath.Join(e.dir, "program-"+digest(entrypoint, hook))
 }
 
-// lacks reports whether the entry is from a load whose Loader omitted the entrypoint of a slot.
+// lacks reports whether the entry has no program for the slot, which happens if the Loader omitted its entrypoint.
 func (e *entry) lacks(s datapath.SlotInfo) bool {
 	_, err := os.Lstat(e.programPin(s.Hook.Entrypoint, s.Hook.Name))
 	return errors.Is(err, fs.ErrNotExist)
@@ -73,9 +73,13 @@ func (e *entry) lacks(s datapath.SlotInfo) bool {
 
 func (e *entry) mapPin(digest string) string { return filepath.Join(e.dir, "map-"+digest) }
 
-// cache has the entries that attachments and loads use, and for each extension and shape the last uniform entry that
-// was attached, and for each linked extension the entry with its current maps. Methods that return an entry count the
-// caller as a user, until release.
+// cache keeps three kinds of entries:
+//
+//   - those that attachments and loads use,
+//   - for each extension and shape, the last uniform entry that was attached, and
+//   - for each linked extension, the entry with its current maps.
+//
+// Methods that return an entry count the caller as a user until it calls release.
 type cache struct {
 	dir string
 
@@ -84,7 +88,7 @@ type cache struct {
 	uniform   map[[2]string]*entry // by owner and shape
 	current   map[string]*entry    // by owner
 	handovers []*mapHandover
-	last      int
+	last      int // the highest entry Number
 
 	creating sync.Mutex // two loads must not create the same map
 }
@@ -93,22 +97,27 @@ func newCache(dir string) *cache {
 	return &cache{dir: dir, entries: map[string]*entry{}, uniform: map[[2]string]*entry{}, current: map[string]*entry{}}
 }
 
-// read reads the entries of an earlier process. An entry without a record was incomplete.
-// An unreadable one stays unused.
+// read loads the entries that an earlier process left. An entry without a record is incomplete. An unreadable one is
+// kept, but never used.
 func (c *cache) read(l Limits) error {
 	files, err := os.ReadDir(c.dir)
 	for _, file := range files {
 		e := &entry{id: file.Name(), dir: filepath.Join(c.dir, file.Name())}
 		if failed := e.read(l); failed != nil && !errors.Is(failed, fs.ErrNotExist) {
-			e.Result, e.users, err = nil, 1, errors.Join(err, fmt.Errorf("read %s: %w", e.dir, failed))
+			e.Result = nil
+			e.users = 1 // protects it from collect
+			err = errors.Join(err, fmt.Errorf("read %s: %w", e.dir, failed))
 		}
+
 		if e.marked(uniformDir) {
 			c.uniform[[2]string{e.Result.Owner, e.Result.Shape}] = e
 		}
 		if e.marked(uniformDir) || e.marked(currentDir) {
 			c.markAttached(e, false)
 		}
-		c.entries[e.id], c.last = e, max(c.last, e.Number)
+
+		c.entries[e.id] = e
+		c.last = max(c.last, e.Number)
 	}
 	return err
 }
@@ -117,8 +126,9 @@ func (e *entry) read(l Limits) (err error) {
 	if err := readRecord(filepath.Join(e.dir, recordFile), e); err != nil || e.Result == nil {
 		return err
 	}
-	e.Result.complete(&wire.PrepareResponse{}, l)
-	if e.pins, err = holdPins(e.dir, mostCached, uniformDir, currentDir); err != nil {
+
+	e.Result.setResponse(&wire.PrepareResponse{}, l)
+	if e.pins, err = holdPins(e.dir, maxCachedFiles, uniformDir, currentDir); err != nil {
 		return err
 	}
 	return wire.Codec{}.Unmarshal(e.Result.Answer, e.Result.response)
@@ -129,7 +139,8 @@ func (e *entry) marked(mark string) bool {
 	return err == nil && e.Result != nil
 }
 
-// mark ignores errors: without a mark, only a restart loses an unused entry. A nil entry does not have marks.
+// mark creates or removes a marker directory, and does nothing for a nil entry. It ignores errors, because a missing
+// marker only means that an unused entry is lost on restart.
 func (e *entry) mark(mark string, set bool) {
 	if e != nil && set {
 		_ = os.Mkdir(filepath.Join(e.dir, mark), 0o700)
@@ -142,10 +153,13 @@ func (e *entry) mark(mark string, set bool) {
 func (c *cache) add(r *prepareResult, fill func(*entry) error) (_ *entry, err error) {
 	e := &entry{id: newUUID(), users: 1}
 	e.dir = filepath.Join(c.dir, e.id)
+
 	c.mu.Lock()
 	c.last++
-	c.entries[e.id], e.Number = e, c.last
+	c.entries[e.id] = e
+	e.Number = c.last
 	c.mu.Unlock()
+
 	if err = os.Mkdir(e.dir, 0o700); err == nil {
 		err = fill(e)
 	}
@@ -154,26 +168,30 @@ func (c *cache) add(r *prepareResult, fill func(*entry) error) (_ *entry, err er
 			&entry{Result: r, Number: e.Number, HostMaps: e.HostMaps, Set: e.Set})
 	}
 	if err == nil {
-		e.pins, err = holdPins(e.dir, mostCached)
+		e.pins, err = holdPins(e.dir, maxCachedFiles)
 	}
 	if err != nil {
 		c.release(e)
 		return nil, err
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	e.Result = r
 	return e, nil
 }
 
-// restore pins the entries again whose pins are gone, and reports whether there were any.
+// restore recreates the missing pins of all entries, and reports whether any were missing.
 func (c *cache) restore() (restored bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for _, e := range c.entries {
 		if r := e.Result; r != nil {
 			again, failed := e.pins.restore()
-			restored, err = restored || again, cmp.Or(err, failed)
+			restored = restored || again
+			err = cmp.Or(err, failed)
+
 			if e == c.uniform[[2]string{r.Owner, r.Shape}] {
 				e.mark(uniformDir, true)
 			}
@@ -199,14 +217,16 @@ func (c *cache) close() {
 func (c *cache) find(matches func(*entry) bool) (found *entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for _, e := range c.entries {
 		if e.Result != nil && (found == nil || e.Number > found.Number) && matches(e) {
 			found = e
 		}
 	}
+
 	if found != nil {
 		found.users++
-		_, _ = found.pins.restore() // the user of a missing pin reports it
+		_, _ = found.pins.restore() // whoever opens a missing pin reports the error
 	}
 	return found
 }
@@ -232,10 +252,14 @@ func (c *cache) findUniform(owner, shape string) *entry {
 func (c *cache) use(e *entry, current, recovered bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	e.users++
 	c.markAttached(e, current)
+
 	key := [2]string{e.Result.Owner, e.Result.Shape}
-	if old := c.uniform[key]; old != e && (current || recovered && (old == nil || old.Number < e.Number)) {
+	old := c.uniform[key]
+	recoveredNewer := recovered && (old == nil || old.Number < e.Number)
+	if old != e && (current || recoveredNewer) {
 		old.mark(uniformDir, false)
 		delete(c.uniform, key)
 		if e.Result.uniform() {
@@ -249,15 +273,19 @@ func (c *cache) use(e *entry, current, recovered bool) {
 func (c *cache) markAttached(e *entry, answered bool) {
 	e.attached = true
 	old := c.current[e.Result.Owner]
-	if e.Result.linked() && old != e &&
-		(old == nil || e.Set > old.Set || e.Set == old.Set && (answered || e.Number > old.Number)) {
+	if !e.Result.linked() || old == e {
+		return
+	}
+
+	preferredInSet := old != nil && e.Set == old.Set && (answered || e.Number > old.Number)
+	if old == nil || e.Set > old.Set || preferredInSet {
 		c.current[e.Result.Owner] = e
 		e.mark(currentDir, true)
 		old.mark(currentDir, false)
 	}
 }
 
-// keepAll keeps the present entries for attachments that cannot be read.
+// keepAll protects all existing entries from collect, because attachments that cannot be read may use them.
 func (c *cache) keepAll() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -266,7 +294,7 @@ func (c *cache) keepAll() {
 	}
 }
 
-// release ignores nil entries.
+// release removes one user from each entry. It ignores nil entries.
 func (c *cache) release(entries ...*entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -277,18 +305,21 @@ func (c *cache) release(entries ...*entry) {
 	}
 }
 
-// maxSpare limits the uniform entries without users of one extension, for hosts whose collections all differ.
+// maxSpare limits the unused uniform entries per extension. It matters for hosts whose collections all differ.
 const maxSpare = 16
 
 // collect removes the entries that are not needed any more.
 func (c *cache) collect(registered func(owner string) bool) (err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	spare := map[string]int{}
 	for _, e := range slices.SortedFunc(maps.Values(c.entries), func(a, b *entry) int { return b.Number - a.Number }) {
 		if e.users > 0 {
 			continue
 		}
+
+		// A registered extension keeps its current maps, in this entry or in another that shares them.
 		if r := e.Result; r != nil && c.current[r.Owner] == e {
 			if other := c.findWithSameMaps(e); other != nil {
 				c.markAttached(other, true)
@@ -298,6 +329,7 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 				delete(c.current, r.Owner)
 			}
 		}
+
 		if r := e.Result; r != nil && c.uniform[[2]string{r.Owner, r.Shape}] == e {
 			spare[r.Owner]++
 			if spare[r.Owner] <= maxSpare && registered(r.Owner) {
@@ -305,6 +337,8 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 			}
 			delete(c.uniform, [2]string{r.Owner, r.Shape})
 		}
+
+		// Remove the record first, so that a partly removed entry reads as incomplete.
 		e.Result = nil
 		e.pins.close()
 		failed := os.RemoveAll(filepath.Join(e.dir, recordFile))
@@ -342,6 +376,7 @@ func writeRecord(path string, value any) error {
 	if err != nil {
 		return err
 	}
+
 	m, err := bpf.NewBlob("dp_record", text)
 	if err != nil {
 		return err
@@ -365,6 +400,7 @@ func readRecord(path string, value any) error {
 func newUUID() string {
 	var b [16]byte
 	_, _ = rand.Read(b[:])
-	b[6], b[8] = b[6]&0x0f|0x40, b[8]&0x3f|0x80
+	b[6] = b[6]&0x0f | 0x40 // version
+	b[8] = b[8]&0x3f | 0x80 // variant
 	return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:])
 }

@@ -47,7 +47,7 @@ type session struct {
 	socket net.Conn
 	uid    int
 
-	reported *wire.Report // the last one; only the checks use it
+	reported *wire.Report // the last one sent; only health checks use it
 }
 
 var errUnchecked = fmt.Errorf("%w: it has not answered yet", ErrUnavailable)
@@ -56,6 +56,7 @@ var errUnchecked = fmt.Errorf("%w: it has not answered yet", ErrUnavailable)
 func (c *client) watch(ctx context.Context) {
 	defer close(c.gone)
 	defer func() { c.session.close() }()
+
 	for done := make(chan struct{}); ctx.Err() == nil; {
 		c.check(ctx)
 		close(done)
@@ -68,6 +69,7 @@ func (c *client) watch(ctx context.Context) {
 	}
 }
 
+// check runs one health check. It connects first if there is no session, or the socket has been replaced.
 func (c *client) check(ctx context.Context) {
 	socket, _ := os.Stat(c.Socket)
 	old := c.session
@@ -75,6 +77,7 @@ func (c *client) check(ctx context.Context) {
 	if err == nil && (old == nil || !sameSocket(socket, c.socket)) {
 		s, socket, err = c.connectToCurrent(ctx, socket)
 	}
+
 	var response wire.CheckResponse
 	if err == nil {
 		err = c.sendReport(ctx, s, &response)
@@ -83,26 +86,31 @@ func (c *client) check(ctx context.Context) {
 		s.close()
 		s = nil
 	}
+
 	c.mu.Lock()
 	if !sameSocket(socket, c.socket) {
 		c.paused = time.Time{}
 	}
 	changed := s != old || errors.Is(c.health.Err, errUnchecked)
-	c.session, c.socket, c.health.Err, c.health.Serving = s, socket, err, fmt.Sprintf("%.*s", maxName, response.Version)
+	c.session, c.socket = s, socket
+	c.health.Err = err
+	c.health.Serving = fmt.Sprintf("%.*s", maxName, response.Version)
 	c.mu.Unlock()
+
 	if changed {
 		old.close()
 		c.emitHealth(ctx, err)
 	}
 }
 
-// sendReport is the call of a health check.
+// sendReport calls Check with the extension's report. It fails only if the extension is unavailable.
 func (c *client) sendReport(ctx context.Context, s *session, response *wire.CheckResponse) error {
 	report := c.report(s)
 	err := c.invoke(ctx, s, wire.Check, &wire.CheckRequest{Report: report}, response)
 	if !errors.Is(err, ErrUnavailable) {
 		return nil // any reply shows that the process works, and Cilium's plugins do not have the method
 	}
+
 	c.host.mu.Lock()
 	defer c.host.mu.Unlock()
 	c.noteGone(report.GetGone()...)
@@ -140,6 +148,8 @@ func (c *client) connect(ctx context.Context) (*session, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
+
+	// gRPC must not reconnect, because a session has to stay with one process.
 	var dialed atomic.Bool
 	dial := func(context.Context, string) (net.Conn, error) {
 		if dialed.Swap(true) {
@@ -147,6 +157,7 @@ func (c *client) connect(ctx context.Context) (*session, error) {
 		}
 		return s.socket, nil
 	}
+
 	if s.uid, err = checkPeer(s.socket.(*net.UnixConn), c.UID); err == nil {
 		s.conn, err = grpc.NewClient("passthrough:///localhost",
 			grpc.WithContextDialer(dial), grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -165,8 +176,8 @@ func (s *session) close() {
 	}
 }
 
-// current returns the session, or the reason not to call the extension.
-func (c *client) current() (*session, error) {
+// currentSession returns the session, or the reason not to call the extension.
+func (c *client) currentSession() (*session, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.session != nil && time.Now().Before(c.paused) {
@@ -175,14 +186,17 @@ func (c *client) current() (*session, error) {
 	return c.session, c.health.Err
 }
 
-// latest is current, but waits for a check if the socket is new.
-func (c *client) latest(ctx context.Context) (*session, error) {
+// latestSession is like currentSession, but first waits for a health check if the socket is new.
+func (c *client) latestSession(ctx context.Context) (*session, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
+
 	socket, _ := os.Stat(c.Socket)
 	c.mu.Lock()
 	checked := sameSocket(socket, c.socket) && !errors.Is(c.health.Err, errUnchecked)
 	c.mu.Unlock()
+
+	// The first iteration requests a check, and the second waits for it.
 	for checks, done := c.checks, make(chan struct{}); !checked; {
 		checked = true
 		select {
@@ -193,16 +207,17 @@ func (c *client) latest(ctx context.Context) (*session, error) {
 		case <-ctx.Done():
 		}
 	}
-	return c.current()
+	return c.currentSession()
 }
 
 var errTimeout = fmt.Errorf("%w: timeout", ErrUnavailable)
 
 func (c *client) invoke(ctx context.Context, s *session, method string, request, response any) error {
 	deadline := time.Now().Add(c.Timeout)
-	ctx, cancel := context.WithDeadline(metadata.NewOutgoingContext(ctx,
-		metadata.Pairs(wire.VersionKey, c.host.opts.Version)), deadline)
+	ctx = metadata.NewOutgoingContext(ctx, metadata.Pairs(wire.VersionKey, c.host.opts.Version))
+	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
+
 	var trailer metadata.MD
 	reply := status.Convert(s.conn.Invoke(ctx, method, request, response, grpc.Trailer(&trailer)))
 	switch {
@@ -213,6 +228,7 @@ func (c *client) invoke(ctx context.Context, s *session, method string, request,
 	case reply.Code() == codes.Unavailable, reply.Code() == codes.Canceled, reply.Code() == codes.DeadlineExceeded:
 		return fmt.Errorf("%w: %.1000s", ErrUnavailable, reply.Message())
 	}
+
 	failure := &remoteError{message: fmt.Sprintf("%.2000s", cmp.Or(reply.Message(), reply.Code().String()))}
 	if len(trailer.Get(wire.MigrateKey)) > 0 {
 		failure.cause = advice.MigrateMap
@@ -229,18 +245,21 @@ type remoteError struct {
 func (e *remoteError) Error() string { return e.message }
 func (e *remoteError) Unwrap() error { return e.cause }
 
-// call makes and counts the call of a phase.
+// call invokes Prepare or Instrument, and updates the call statistics.
 func (c *client) call(ctx context.Context, s *session, method string, request, response any) error {
 	start := time.Now()
 	err := c.invoke(ctx, s, method, request, response)
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	phase, calls := "prepare", &c.health.Prepare
 	if method == wire.Instrument {
 		phase, calls = "instrument", &c.health.Instrument
 	}
+
 	calls.Last = time.Since(start)
-	calls.Count, calls.Total = calls.Count+1, calls.Total+calls.Last
+	calls.Count++
+	calls.Total += calls.Last
 	if err != nil {
 		calls.Failures++
 		return fmt.Errorf("%s: %w", phase, err)
@@ -248,11 +267,12 @@ func (c *client) call(ctx context.Context, s *session, method string, request, r
 	return nil
 }
 
-// record notes the result of a load. Only timeouts open the circuit breaker: other failures do not delay the host,
-// and may concern a single pod.
-func (c *client) record(s *session, err error) {
+// recordOutcome notes the result of a load. Only timeouts open the circuit breaker: other failures do not delay the
+// host, and may concern a single pod.
+func (c *client) recordOutcome(s *session, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	c.health.LastError = cmp.Or(err, c.health.LastError)
 	switch now := time.Now(); {
 	case err == nil:
@@ -264,7 +284,7 @@ func (c *client) record(s *session, err error) {
 }
 
 func (c *client) status() Health {
-	_, err := c.current()
+	_, err := c.currentSession()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	health := c.health

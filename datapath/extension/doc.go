@@ -22,10 +22,10 @@
 // HostMaps. If your object has such maps, assign to a struct without them. [Server].Spec without Object works only with
 // slots. To use your own loader, set Instrument instead of Object, and keep your maps yourself.
 //
-// During an upgrade, pods move to a copied map in turn. What the old hooks change meanwhile is copied when the last pod
-// has moved, except for entries that have also changed in the new map. Under Cilium, and for a migration, there is only
-// the first copy. A replaced process keeps its maps open until its context ends, because its hooks go on if the new
-// version is refused.
+// During an upgrade, pods switch to a copied map one after another. Changes that the old hooks make meanwhile are
+// copied once the last pod has switched, except for entries that have also changed in the new map. Under Cilium, and
+// for a migration, the map is copied only once. A replaced process keeps its maps open until its context ends, because
+// its hooks keep running if the new version is refused.
 //
 // # Hosts
 //

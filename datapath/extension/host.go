@@ -55,13 +55,13 @@ import (
 // Options configure a [Host]. Only Root is required.
 type Options struct {
 	Root    string   // a directory in bpffs for this host alone; extensions must see it at the same path
-	Sources []Source // if several have the same name, the first counts
+	Sources []Source // if several list the same extension name, the first wins
 	Version string   // sent to extensions; default: "cnikit"
 	Limits  Limits
 
 	Timeout  time.Duration // for each call, and for the first lists of the sources; default: 10 s
 	Interval time.Duration // between health checks, and before the first retry; default: 500 ms
-	Pause    time.Duration // without calls to an extension after a timeout; it doubles up to a minute; default: 15 s
+	Pause    time.Duration // how long calls to an extension stop after a timeout; doubles up to a minute; default: 15 s
 
 	OnEvent func(Event)  // may run concurrently, and must not block
 	Log     *slog.Logger // nil discards
@@ -79,9 +79,9 @@ type Host struct {
 	features datapath.Features
 	loads    atomic.Uint64
 	repairs  atomic.Uint64
-	overdue  sync.Map // the abandoned loads that still run, by their linked extensions
+	overdue  sync.Map // timed-out loads that are still in the verifier, keyed by their linked extensions
 
-	taken        atomic.Bool // Run runs, or has ended without an error
+	taken        atomic.Bool // Run is running, or has returned nil
 	end          atomic.Pointer[ending]
 	running      sync.WaitGroup
 	lookups      chan lookup   // served by Run
@@ -92,7 +92,7 @@ type Host struct {
 	mu          sync.Mutex
 	lists       map[int][]Extension // by source
 	sourceErrs  []error
-	unread      error // pins of an earlier process that stay as they are
+	unread      error // from reading an earlier process's pins, which are left untouched
 	rootErr     error
 	seen        map[string]bool // the names that have been registered
 	clients     []*client       // by name; replaced, never changed
@@ -100,7 +100,7 @@ type Host struct {
 	changed     chan struct{} // closed and replaced when the status of an attachment changes
 }
 
-// ending is the end of one call of Run.
+// ending signals that one call of Run has returned.
 type ending struct {
 	done chan struct{}
 	err  error // for the methods of the host; set before done is closed
@@ -119,13 +119,18 @@ func NewHost(o Options) (*Host, error) {
 	if err := o.check(); err != nil {
 		return nil, fmt.Errorf("make host of extensions: %w", err)
 	}
-	o.Sources, o.Version, o.Limits = slices.Clone(o.Sources), cmp.Or(o.Version, "cnikit"), o.Limits.withDefaults()
-	o.Timeout, o.Interval, o.Pause = cmp.Or(o.Timeout, 10*time.Second), cmp.Or(o.Interval, 500*time.Millisecond),
-		cmp.Or(o.Pause, 15*time.Second)
+
+	o.Sources = slices.Clone(o.Sources)
+	o.Version = cmp.Or(o.Version, "cnikit")
+	o.Limits = o.Limits.withDefaults()
+	o.Timeout = cmp.Or(o.Timeout, 10*time.Second)
+	o.Interval = cmp.Or(o.Interval, 500*time.Millisecond)
+	o.Pause = cmp.Or(o.Pause, 15*time.Second)
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
 	if len(o.Sources) == 0 {
 		o.Sources = []Source{Static{}}
 	}
+
 	h := &Host{
 		opts: o,
 		root: &root{path: o.Root}, cache: newCache(filepath.Join(o.Root, cacheDir)),
@@ -150,6 +155,7 @@ func (o Options) check() error {
 	case slices.ContainsFunc([]byte(o.Version), func(b byte) bool { return b < ' ' || b > '~' }):
 		return fmt.Errorf("field Version is %q: use printable ASCII, as gRPC requires", o.Version)
 	}
+
 	for _, source := range o.Sources {
 		list, _ := source.(Static)
 		for _, e := range list {
@@ -175,17 +181,20 @@ func (h *Host) Run(ctx context.Context) error {
 	if h.taken.Swap(true) {
 		return errors.New("run host of extensions: it has run before: make a new host")
 	}
+
 	end := h.end.Load()
-	if end.err != nil {
+	if end.err != nil { // an earlier Run has failed
 		end = &ending{done: make(chan struct{})}
 		h.end.Store(end)
 	}
 	defer close(end.done)
+
 	err := h.run(ctx)
 	if err == nil || ctx.Err() != nil {
 		end.err = errEnded
 		return nil
 	}
+
 	end.err = fmt.Errorf("%w: %s", errEnded, err.Error()) // it must not look like a missing attachment
 	h.change(func() { h.rootErr = err })
 	h.taken.Store(false)
@@ -199,17 +208,20 @@ func (h *Host) run(ctx context.Context) error {
 		return err
 	}
 	defer h.cache.close()
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer h.running.Wait()
 	defer cancel()
 	if err := h.recover(ctx); err != nil {
 		return err
 	}
+
 	h.started = time.Now()
 	for i := range h.opts.Sources {
 		h.running.Go(func() { h.runSource(ctx, i) })
 	}
 	h.running.Go(func() { h.maintain(ctx) })
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -226,7 +238,7 @@ func (h *Host) maintain(ctx context.Context) {
 		err := h.restoreRoot(ctx, round%watchIntervals == 0)
 		h.wake()
 		if err == nil {
-			h.collect()
+			h.collectGarbage()
 		}
 	}
 }
@@ -238,11 +250,13 @@ func (h *Host) recover(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	_ = os.RemoveAll(h.path(operationsDir)) // an extension may still pin there; the next start removes the rest
 	if err := h.root.makeDirs(); err != nil {
 		return err
 	}
 	h.change(func() { h.rootErr = nil })
+
 	unread := h.cache.read(h.opts.Limits)
 	found, err := h.List()
 	for _, s := range found {
@@ -256,21 +270,26 @@ func (h *Host) recover(ctx context.Context) error {
 	return nil
 }
 
-func (h *Host) collect() {
+// collectGarbage ends finished map handovers, and removes unused cache entries.
+func (h *Host) collectGarbage() {
 	select {
 	case <-h.listed:
 	default:
 		return // the owners of unused entries may still be registered
 	}
+
 	if err := h.cache.endHandovers(); err != nil {
 		h.opts.Log.Warn("datapath: the last changes of a replaced map are lost", "error", err)
 	}
+
 	h.mu.Lock()
 	clients, seen := h.clients, maps.Clone(h.seen)
 	h.mu.Unlock()
 	err := h.cache.collect(func(owner string) bool {
-		return slices.ContainsFunc(clients, func(c *client) bool { return c.Name == owner }) ||
-			!seen[owner] && time.Since(h.started) < time.Minute // it may be restarting together with the host
+		if slices.ContainsFunc(clients, func(c *client) bool { return c.Name == owner }) {
+			return true
+		}
+		return !seen[owner] && time.Since(h.started) < time.Minute // it may be restarting together with the host
 	})
 	if err != nil {
 		h.opts.Log.Warn("datapath: unused entries of the cache stay", "error", err)
@@ -290,10 +309,12 @@ func (h *Host) runSource(ctx context.Context, source int) {
 		if ctx.Err() != nil || err == nil {
 			return
 		}
+
 		h.mu.Lock()
 		h.sourceErrs[source] = err
 		h.mu.Unlock()
 		h.emit(Event{Reason: SourceFailed, Err: err})
+
 		if !wait.Sleep(ctx, backoff(h.opts.Interval, int(failures.Add(1)))) {
 			return
 		}
@@ -304,10 +325,13 @@ func (h *Host) runSource(ctx context.Context, source int) {
 func (h *Host) register(ctx context.Context, source int, list []Extension) (gone []string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if _, known := h.lists[source]; !known && len(h.lists) == len(h.opts.Sources)-1 {
 		defer close(h.listed)
 	}
 	h.lists[source], h.sourceErrs[source] = slices.Clone(list), nil
+
+	// Keep the clients whose registration is unchanged. What remains in wanted needs a new client.
 	wanted := h.wanted()
 	var clients []*client
 	for _, c := range h.clients {
@@ -321,6 +345,7 @@ func (h *Host) register(ctx context.Context, source int, list []Extension) (gone
 		}
 		c.stop()
 	}
+
 	for _, e := range wanted {
 		ctx, stop := context.WithCancel(ctx)
 		c := &client{
@@ -328,8 +353,10 @@ func (h *Host) register(ctx context.Context, source int, list []Extension) (gone
 			health: Health{Err: errUnchecked},
 		}
 		h.running.Go(func() { c.watch(ctx) })
-		clients, h.seen[e.Name] = append(clients, c), true
+		clients = append(clients, c)
+		h.seen[e.Name] = true
 	}
+
 	h.clients = slices.SortedFunc(slices.Values(clients), func(a, b *client) int { return cmp.Compare(a.Name, b.Name) })
 	return gone
 }
@@ -340,7 +367,9 @@ func (h *Host) wanted() map[string]Extension {
 	for source := range h.opts.Sources {
 		for _, e := range h.lists[source] {
 			if _, taken := wanted[e.Name]; !taken {
-				e.Policy, e.Timeout, e.Maps = cmp.Or(e.Policy, Eventually), cmp.Or(e.Timeout, h.opts.Timeout), slices.Clone(e.Maps)
+				e.Policy = cmp.Or(e.Policy, Eventually)
+				e.Timeout = cmp.Or(e.Timeout, h.opts.Timeout)
+				e.Maps = slices.Clone(e.Maps)
 				wanted[e.Name] = e
 			}
 		}
@@ -361,6 +390,7 @@ func (h *Host) awaitLists(ctx context.Context) error {
 	case <-ctx.Done():
 	case <-time.After(h.opts.Timeout - time.Since(h.started)):
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if len(h.lists) < len(h.opts.Sources) {

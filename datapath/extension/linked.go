@@ -31,11 +31,12 @@ type mapHandover struct {
 
 const noSet = -1
 
-// with calls fn unless the handover has ended. It may be nil.
+// with calls fn under h.mu, unless h is nil or the handover has ended.
 func (h *mapHandover) with(fn func() error) error {
 	if h == nil {
 		return nil
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.maps == nil {
@@ -57,7 +58,7 @@ func (h *mapHandover) prepare() (previous map[string]*ebpf.Map, err error) {
 	return previous, err
 }
 
-// activate follows the activation of a generation with the set.
+// activate copies the latest changes when the first generation with the new set has become active.
 func (h *mapHandover) activate() error {
 	return h.with(func() error {
 		if h.active {
@@ -79,34 +80,45 @@ func (h *mapHandover) end() error {
 	})
 }
 
-// ensure returns the entry of a result without slots, for the session that sent the result.
-func (c *cache) ensure(r *prepareResult, s *session) (*entry, error) {
+// ensureEntry finds or creates the entry for a result without slots. The session s is the one that sent the result.
+func (c *cache) ensureEntry(r *prepareResult, s *session) (*entry, error) {
 	c.creating.Lock()
 	defer c.creating.Unlock()
+
 	if !r.linked() {
 		if e := c.findFor(r, nil, nil); e != nil {
 			return e, nil
 		}
 		return c.add(r, func(*entry) error { return nil })
 	}
+
 	object, err := r.object()
 	if err != nil {
 		return nil, err
 	}
-	sources := c.sources(r.Owner)
+
+	sources := c.mapSources(r.Owner)
 	defer c.release(sources...)
 	from := noSet
 	if len(sources) > 0 {
 		from = sources[0].Set
 	}
+
+	// Look for an entry whose map set this result can share.
 	sibling := c.find(func(e *entry) bool {
-		return e.Result.Owner == r.Owner && e.Result.schema() == object.schema &&
-			(e.Set == from || e.handover != nil && e.handover.from == from || s != nil && e.answered.Load() == s)
+		if e.Result.Owner != r.Owner || e.Result.schema() != object.schema {
+			return false
+		}
+		if e.Set == from || (e.handover != nil && e.handover.from == from) {
+			return true // the current set, or a successor of it
+		}
+		return s != nil && e.answered.Load() == s
 	})
 	if sibling == nil {
 		return c.add(r, func(e *entry) error { return c.createMapSet(e, r, sources, from) })
 	}
 	defer c.release(sibling)
+
 	if e := c.find(func(e *entry) bool { return e.Result.Key == r.Key && e.Set == sibling.Set }); e != nil {
 		return e, nil
 	}
@@ -114,6 +126,7 @@ func (c *cache) ensure(r *prepareResult, s *session) (*entry, error) {
 		c.mu.Lock()
 		e.Set, e.handover = sibling.Set, sibling.handover
 		c.mu.Unlock()
+
 		opened, err := sibling.openMaps()
 		if err != nil {
 			return err
@@ -123,14 +136,17 @@ func (c *cache) ensure(r *prepareResult, s *session) (*entry, error) {
 	})
 }
 
-// sources returns the current entry of an owner, and then those that still run, for release.
-func (c *cache) sources(owner string) (found []*entry) {
+// mapSources returns the owner's current entry, followed by one entry for each older map set that is still in use,
+// newest first. The caller releases them.
+func (c *cache) mapSources(owner string) (found []*entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	current := c.current[owner]
 	if current == nil {
 		return nil
 	}
+
 	for _, e := range c.entries {
 		if e.Result.linked() && e.Result.Owner == owner && e.Set < current.Set && e.users > 0 && e.attached {
 			found = append(found, e)
@@ -138,6 +154,7 @@ func (c *cache) sources(owner string) (found []*entry) {
 	}
 	slices.SortFunc(found, func(a, b *entry) int { return b.Set - a.Set })
 	found = append([]*entry{current}, slices.CompactFunc(found, func(a, b *entry) bool { return a.Set == b.Set })...)
+
 	for _, e := range found {
 		e.users++
 	}
@@ -151,10 +168,11 @@ func (c *cache) createMapSet(e *entry, r *prepareResult, sources []*entry, from 
 	if err != nil {
 		return err
 	}
-	h, err := object.carry(old, r.response.Migrates)
+	h, err := object.carryMaps(old, r.response.Migrates)
 	if err != nil {
 		return err
 	}
+
 	c.mu.Lock()
 	e.Set, e.handover = e.Number, &mapHandover{from: from, maps: h}
 	c.handovers = append(c.handovers, e.handover)
@@ -171,6 +189,7 @@ func openOld(sources []*entry) (map[string]mapstate.Old, error) {
 			mapstate.Close(old)
 			return nil, fmt.Errorf("open the maps of the previous version: %w", err)
 		}
+
 		object, _ := e.Result.parsed()
 		for name, m := range opened {
 			if old[name].Map == nil && (i == 0 || !strings.HasPrefix(name, ".")) {
@@ -183,17 +202,19 @@ func openOld(sources []*entry) (map[string]mapstate.Old, error) {
 	return old, nil
 }
 
-// carry returns all maps of an object, with the data of the old ones.
-func (o *object) carry(old map[string]mapstate.Old, migrated []string) (*mapstate.Handover, error) {
+// carryMaps returns all maps of an object, with the data of the old ones.
+func (o *object) carryMaps(old map[string]mapstate.Old, migrated []string) (*mapstate.Handover, error) {
 	migrates := func(name string) bool { return slices.Contains(migrated, name) }
 	next := mapstate.Next{Spec: o.spec, Keys: map[string]string{}, Migrates: migrates, Advice: advice.MigrateMap}
 	for name := range o.state {
 		next.Keys[name] = name
 	}
+
 	h, err := mapstate.Carry(old, next)
 	if err != nil {
 		return nil, err
 	}
+
 	for name := range o.state {
 		if h.Maps[name] != nil {
 			continue
@@ -224,6 +245,7 @@ func (e *entry) openMaps() (map[string]*ebpf.Map, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	opened := map[string]*ebpf.Map{}
 	for name, digest := range object.state {
 		if opened[name], err = ebpf.LoadPinnedMap(e.mapPin(digest), nil); err != nil {
@@ -241,14 +263,16 @@ func (c *cache) endHandovers() (err error) {
 	var ended []*mapHandover
 	c.handovers = slices.DeleteFunc(c.handovers, func(h *mapHandover) bool {
 		users := slices.DeleteFunc(slices.Clone(entries), func(e *entry) bool { return e.handover != h })
-		over := len(users) == 0 || slices.ContainsFunc(users, func(e *entry) bool { return e.attached }) &&
-			!slices.ContainsFunc(entries, func(e *entry) bool { return e.Result.linked() && e.Set == h.from && e.users > 0 })
+		attached := func(e *entry) bool { return e.attached }
+		usesPrevious := func(e *entry) bool { return e.Result.linked() && e.Set == h.from && e.users > 0 }
+		over := len(users) == 0 || (slices.ContainsFunc(users, attached) && !slices.ContainsFunc(entries, usesPrevious))
 		if over {
 			ended = append(ended, h)
 		}
 		return over
 	})
 	c.mu.Unlock()
+
 	for _, h := range ended {
 		err = errors.Join(err, h.end())
 	}

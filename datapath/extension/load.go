@@ -23,7 +23,7 @@ type load struct {
 	states []*loadState // by name
 }
 
-// errAgain means that an extension has given up its result. Each extension has at most two, so the attempts end.
+// errAgain means that an extension has given up its result. Each has at most two results, so the retries are finite.
 var errAgain = errors.New("try again")
 
 func newLoad(a *attachment) *load {
@@ -43,9 +43,12 @@ func (l *load) close() {
 func (l *load) run(ctx context.Context) error {
 	all := l.a.requested || l.a.reload || l.a.status.State == Waiting
 	l.ask(ctx, func(st *loadState) bool { return all || st.before.client != st.client || l.a.outdated(st.client) })
-	if l.changed() { // omitted extensions get another chance, and programs with maps of the host may need another load
+
+	// If we reload anyway, omitted extensions get another chance, and programs that use host maps may need a new load.
+	if l.changed() {
 		l.ask(ctx, func(st *loadState) bool { return st.entry == nil || len(st.entry.HostMaps) > 0 })
 	}
+
 	for ctx.Err() == nil {
 		if err := l.attempt(ctx); !errors.Is(err, errAgain) {
 			return err
@@ -60,6 +63,7 @@ func (l *load) restore() {
 	if !slices.ContainsFunc(l.states, func(st *loadState) bool { return st.lostAnswer }) {
 		return
 	}
+
 	for _, st := range l.states {
 		st.lostAnswer = false
 		if st.restore != nil {
@@ -99,6 +103,7 @@ func (l *load) each(step func(*loadState) error) error {
 		})
 	}
 	calls.Wait()
+
 	return cmp.Or(cmp.Or(shortages...), cmp.Or(failures...))
 }
 
@@ -120,11 +125,13 @@ func (l *load) changed() bool {
 	return l.a.requested || l.a.reload || slices.ContainsFunc(l.states, (*loadState).changed)
 }
 
+// attempt runs steps 2 to 5 of a load (see host.go). It returns errAgain if an extension has fallen back.
 func (l *load) attempt(ctx context.Context) error {
 	hooked := l.where(func(st *loadState) bool { return st.result().hasHooks() })
 	if err := l.validate(hooked); err != nil {
 		return err
 	}
+
 	if !l.changed() {
 		if err := l.each(func(st *loadState) error { return st.sendMaps(ctx) }); err != nil {
 			return err
@@ -132,13 +139,15 @@ func (l *load) attempt(ctx context.Context) error {
 		for _, st := range hooked {
 			st.entry = st.before.entry
 		}
-		return l.bind(l.a.active())
+		return l.bindEntries(l.a.active())
 	}
+
 	plan, g, err := l.build(ctx, hooked)
 	if err != nil {
 		return l.blame(ctx, hooked, err)
 	}
 	defer func() { _ = g.Discard() }()
+
 	if err := l.each(func(st *loadState) error { return st.fill(ctx, g, plan.Slots()) }); err != nil {
 		return err
 	}
@@ -155,6 +164,7 @@ func (l *load) validate(hooked []*loadState) error {
 		}
 		return st.validate()
 	})
+
 	for _, st := range l.states {
 		if st.required() && st.result() == nil {
 			err = errors.Join(err, st.fault)
@@ -168,19 +178,24 @@ func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
 	if l.a.requested {
 		points = l.a.want.Points
 	}
-	if err := l.bind(g); err != nil {
+
+	if err := l.bindEntries(g); err != nil {
 		return err
 	}
 	if err := g.Activate(points); err != nil {
 		return err
 	}
+
 	for _, st := range l.where(func(st *loadState) bool { return st.entry != nil }) {
 		if err := st.entry.handover.activate(); err != nil {
 			l.a.host.opts.Log.Warn("datapath: the last changes of a replaced map are lost", "extension", st.Name, "error", err)
 		}
 	}
+
 	l.a.watchPoints(points)
-	l.a.requested, l.a.reload, l.a.ignored, l.a.want.Load.Fresh = false, false, plan.Ignored(), nil
+	l.a.requested, l.a.reload = false, false
+	l.a.ignored = plan.Ignored()
+	l.a.want.Load.Fresh = nil // it applies only to the first load
 	return nil
 }
 
@@ -191,14 +206,15 @@ func (l *load) uses(succeeded bool) map[string]use {
 		maps.Copy(uses, l.a.uses)
 		maps.DeleteFunc(uses, func(_ string, u use) bool { return u.entry == nil })
 	}
+
 	for _, st := range l.states {
-		u := use{st.before.entry, st.client, st.session, st.fault}
+		u := use{entry: st.before.entry, client: st.client, session: st.session, fault: st.fault}
 		if succeeded {
 			u.entry = st.entry
 		}
 		if succeeded && st.answer != nil {
 			st.entry.answered.Store(st.session)
-			st.record(st.session, nil)
+			st.recordOutcome(st.session, nil)
 		}
 		uses[st.Name] = u
 	}
@@ -208,6 +224,7 @@ func (l *load) uses(succeeded bool) map[string]use {
 // build loads a generation with the hooks of some extensions.
 func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.Plan, g *attach.Generation, err error) {
 	defer recoverPanic(&err)
+
 	var hooks []datapath.Hook
 	for _, st := range states {
 		hooks = append(hooks, st.result().hooks()...)
@@ -215,9 +232,13 @@ func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.P
 	if plan, err = datapath.NewPlan(l.a.want.Spec, hooks, l.a.want.Plan); err != nil {
 		return nil, nil, err
 	}
-	o, linked := l.a.want.Load, ""
-	o.Fresh, o.Collection.MapReplacements = slices.Clone(o.Fresh), map[string]*ebpf.Map{}
+
+	o := l.a.want.Load
+	o.Fresh = slices.Clone(o.Fresh)
+	o.Collection.MapReplacements = map[string]*ebpf.Map{}
 	maps.Copy(o.Collection.MapReplacements, l.a.want.Load.Collection.MapReplacements)
+
+	linked := "" // the key in Host.overdue
 	for _, st := range states {
 		if st.result().linked() {
 			opened, err := st.entry.openMaps()
@@ -229,6 +250,7 @@ func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.P
 			replaceMaps(&o, plan, st.result(), opened)
 		}
 	}
+
 	o.Loader = func(spec *ebpf.CollectionSpec, options ebpf.CollectionOptions) (*ebpf.Collection, error) {
 		return l.verify(ctx, spec, options, linked)
 	}
@@ -260,6 +282,7 @@ func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec,
 	if _, running := host.overdue.Load(linked); running {
 		return nil, timeout
 	}
+
 	if o.MapReplacements, err = cloneAll(o.MapReplacements); err != nil {
 		return nil, err
 	}
@@ -267,42 +290,53 @@ func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec,
 	if linked != "" {
 		late = time.After(host.opts.Limits.Verifier)
 	}
-	loaded, failed, left := make(chan *ebpf.Collection), make(chan error, 1), make(chan struct{})
-	defer close(left)
+
+	loaded, failed := make(chan *ebpf.Collection), make(chan error, 1)
+	returned := make(chan struct{})
+	defer close(returned)
+
 	host.loads.Add(1)
 	host.running.Go(func() {
-		defer func() { <-left; host.overdue.CompareAndDelete(linked, left) }()
+		defer func() {
+			<-returned
+			host.overdue.CompareAndDelete(linked, returned)
+		}()
+
 		c, err := loadCollection(loader, spec, o)
 		if err != nil {
 			failed <- err
 			return
 		}
+
 		select {
 		case loaded <- c:
-		case <-left:
+		case <-returned:
 			c.Close()
 		}
 	})
+
 	select {
 	case c := <-loaded:
 		return c, nil
 	case err := <-failed:
 		return nil, err
 	case <-late:
-		host.overdue.Store(linked, left)
+		host.overdue.Store(linked, returned)
 		return nil, timeout
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 }
 
-// loadCollection adds the binding to the result of a loader, and closes the replacements that the loader does not keep.
+// loadCollection calls the loader, and adds bindingMap to its result. It closes the map replacements that the loader
+// does not keep.
 func loadCollection(loader func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*ebpf.Collection, error),
 	spec *ebpf.CollectionSpec, o ebpf.CollectionOptions,
 ) (c *ebpf.Collection, err error) {
 	defer recoverPanic(&err)
 	clones := maps.Clone(o.MapReplacements)
 	defer closeAll(clones)
+
 	if loader == nil {
 		loader = ebpf.NewCollectionWithOptions
 	}
@@ -310,6 +344,7 @@ func loadCollection(loader func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*
 		return nil, err
 	}
 	maps.DeleteFunc(clones, func(name string, m *ebpf.Map) bool { return c.Maps[name] == m })
+
 	if c.Maps == nil {
 		c.Maps = map[string]*ebpf.Map{}
 	}
@@ -335,6 +370,7 @@ func boundEntries(g *attach.Generation) (ids []string, err error) {
 	if m == nil {
 		return nil, nil
 	}
+
 	var id, value []byte
 	all := m.Iterate()
 	for all.Next(&id, &value) {
@@ -343,13 +379,15 @@ func boundEntries(g *attach.Generation) (ids []string, err error) {
 	return ids, all.Err()
 }
 
-func (l *load) bind(g *attach.Generation) error {
+// bindEntries updates the generation's bindingMap to list exactly the entries of this load.
+func (l *load) bindEntries(g *attach.Generation) error {
 	m := g.Collection.Maps[bindingMap]
 	surplus, err := boundEntries(g)
 	for _, st := range l.where(func(st *loadState) bool { return st.entry != nil }) {
 		err = errors.Join(err, m.Put(st.entry.id, uint8(0)))
 		surplus = slices.DeleteFunc(surplus, func(id string) bool { return id == st.entry.id })
 	}
+
 	for _, id := range surplus {
 		err = errors.Join(err, m.Delete(id))
 	}
@@ -360,17 +398,21 @@ func (l *load) bind(g *attach.Generation) error {
 func (l *load) blame(ctx context.Context, hooked []*loadState, err error) error {
 	var cycle *datapath.CycleError
 	if errors.As(err, &cycle) {
-		lowestPriority(l.where(func(st *loadState) bool {
+		inCycle := l.where(func(st *loadState) bool {
 			return slices.ContainsFunc(st.result().hooks(), func(h datapath.Hook) bool {
 				return slices.Contains(cycle.Hooks, h.ID())
 			})
-		})).yield(cycle)
+		})
+		lowestPriority(inCycle).yield(cycle)
 		return errAgain
 	}
-	if len(hooked) == 0 || l.try(ctx) != nil {
+
+	// The fault is the host's if the collection doesn't load even without hooks.
+	if len(hooked) == 0 || l.tryBuild(ctx) != nil {
 		return err
 	}
-	// A timeout or a lack of memory may pass, so it does not remove hooks that run.
+
+	// A timeout or a lack of memory may be temporary, so it must not remove running hooks.
 	suspects := slices.DeleteFunc(slices.Clone(hooked), func(st *loadState) bool {
 		return !st.changed() && !isRefusal(err)
 	})
@@ -381,9 +423,10 @@ func (l *load) blame(ctx context.Context, hooked []*loadState, err error) error 
 		hooked[0].fail(err)
 		return errAgain
 	}
+
 	found := false
 	for _, st := range suspects {
-		if alone := l.try(ctx, st); alone != nil && (st.changed() || isRefusal(alone)) {
+		if alone := l.tryBuild(ctx, st); alone != nil && (st.changed() || isRefusal(alone)) {
 			st.fail(alone)
 			found = true
 		}
@@ -401,20 +444,24 @@ func (l *load) findConflict(ctx context.Context, hooked, suspects []*loadState, 
 	found := lowestPriority(suspects)
 	for len(suspects) > 1 && len(hooked) > 2 { // each suspect loads alone
 		same := func(st *loadState) bool { return st == found }
-		hooked, suspects = slices.DeleteFunc(slices.Clone(hooked), same), slices.DeleteFunc(slices.Clone(suspects), same)
-		next, without := lowestPriority(suspects), l.try(ctx, hooked...)
-		if without == nil || !next.changed() && !isRefusal(without) {
+		hooked = slices.DeleteFunc(slices.Clone(hooked), same)
+		suspects = slices.DeleteFunc(slices.Clone(suspects), same)
+
+		next := lowestPriority(suspects)
+		errWithout := l.tryBuild(ctx, hooked...)
+		if errWithout == nil || (!next.changed() && !isRefusal(errWithout)) {
 			break
 		}
-		found, err = next, without
+		found, err = next, errWithout
 	}
 	return found, err
 }
 
-// isRefusal reports whether an error is a verdict about code.
+// isRefusal reports whether err rejects a hook's code, as opposed to a failure that may be temporary.
 func isRefusal(err error) bool { return errors.As(err, new(*datapath.HookError)) }
 
-func (l *load) try(ctx context.Context, states ...*loadState) error {
+// tryBuild tests whether the collection loads with the hooks of just these extensions.
+func (l *load) tryBuild(ctx context.Context, states ...*loadState) error {
 	_, g, err := l.build(ctx, states)
 	if err != nil {
 		return err

@@ -25,11 +25,12 @@ type loadState struct {
 	shape   string
 	before  use
 
-	// bareShape is the shape without sections, as in the cache of a host that has added them since, such as cnikit-agent.
+	// bareShape is the shape without section names. It finds the entries that a host, such as cnikit-agent, cached
+	// before its programs had section names.
 	bareShape string
 
 	asked   bool
-	session *session // hides the client's, which may change during the load
+	session *session // shadows client.session, which may change during the load
 	answer  *prepareResult
 	cached  *entry
 	entry   *entry // of the result, once its kernel objects exist
@@ -49,15 +50,20 @@ func newLoadState(c *client, want *Attachment, before use) *loadState {
 		Collection: encodeSpec(want.Spec, c.Extension), Config: want.Config,
 		Features: &wire.Features{Slots: c.host.features.Freplace, Objects: c.Link},
 	}
+
 	bare := proto.Clone(st.request).(*wire.PrepareRequest)
 	for _, program := range bare.Collection.Programs {
 		program.SectionName = ""
 	}
 	sectionless, _ := wire.Codec{}.Marshal(bare)
 	st.bareShape = digest(want.Context.Kind, sectionless)
-	nameless, _ := wire.Codec{}.Marshal(st.request) // the call reports an error
-	st.request.Features.Changes = true              // not in the shape, which the cache of an earlier version has
-	st.shape, st.request.AttachmentContext = digest(want.Context.Kind, nameless), want.Context.encode()
+
+	nameless, _ := wire.Codec{}.Marshal(st.request) // the gRPC call reports any error
+	st.shape = digest(want.Context.Kind, nameless)
+
+	// Changes stays out of the shape, so that entries cached by an earlier version still match.
+	st.request.Features.Changes = true
+	st.request.AttachmentContext = want.Context.encode()
 	return st
 }
 
@@ -69,9 +75,12 @@ func (st *loadState) result() *prepareResult {
 	return st.cached.result()
 }
 
+// changed reports whether the extension's programs or map set differ from those that run.
 func (st *loadState) changed() bool {
-	return st.result().effect() != st.before.entry.result().effect() ||
-		st.result().linked() && st.entry != nil && st.entry.Set != st.before.entry.Set
+	if st.result().programsKey() != st.before.entry.result().programsKey() {
+		return true
+	}
+	return st.result().linked() && st.entry != nil && st.entry.Set != st.before.entry.Set
 }
 
 // hold keeps an entry until the end of the load.
@@ -82,14 +91,15 @@ func (st *loadState) hold(e *entry) *entry {
 
 func (st *loadState) recordFault(err error) {
 	err = &Error{st.Name, err}
-	st.record(st.session, err)
+	st.recordOutcome(st.session, err)
 	st.fault = cmp.Or(st.fault, err)
 }
 
-// fail gives up the result.
+// fail records err and falls back one step: from the new answer to the cached one, or from that to none.
 func (st *loadState) fail(err error) {
 	st.switchNames()
 	st.recordFault(err)
+
 	if st.answer == nil {
 		st.cached = nil
 	}
@@ -97,17 +107,23 @@ func (st *loadState) fail(err error) {
 	st.answer, st.entry = nil, st.cached
 }
 
-// yield is fail in a conflict between extensions. An optional extension gets another try if a second one loses its
-// answer, which may end the conflict.
+// yield is like fail, for a conflict between extensions. An optional extension gets another try if a second one loses
+// its answer, which may end the conflict.
 func (st *loadState) yield(err error) {
-	answer, cached, entry, fault := st.answer, st.cached, st.entry, st.fault
+	answer, fault := st.answer, st.fault
+	cached, entry := st.cached, st.entry
 	st.fail(err)
 	if st.required() {
 		return
 	}
+
 	st.lostAnswer = false
 	if st.restore == nil {
-		st.restore = func() { st.answer, st.cached, st.entry, st.fault, st.restore = answer, cached, entry, fault, nil }
+		st.restore = func() {
+			st.answer, st.fault = answer, fault
+			st.cached, st.entry = cached, entry
+			st.restore = nil
+		}
 	}
 }
 
@@ -119,8 +135,9 @@ func (st *loadState) ask(ctx context.Context) {
 		st.cached = cmp.Or(uniform, st.hold(st.host.cache.findUniform(st.Name, st.bareShape)))
 		st.entry = st.cached
 	}
+
 	var err error
-	st.session, err = st.latest(ctx)
+	st.session, err = st.latestSession(ctx)
 	switch {
 	case err != nil:
 	case uniform != nil && uniform.answered.Load() == st.session:
@@ -128,6 +145,7 @@ func (st *loadState) ask(ctx context.Context) {
 	default:
 		st.answer, err = st.prepare(ctx)
 	}
+
 	if err != nil {
 		st.recordFault(err)
 	} else if st.entry != nil && (st.entry.Result.Key != st.answer.Key || st.answer.linked()) { // its maps may be outdated
@@ -140,18 +158,20 @@ func (st *loadState) prepare(ctx context.Context) (*prepareResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r, err := newPrepareResult(st.Name, st.shape, response, st.host.opts.Limits)
 	if err != nil {
 		return nil, err
 	}
 	r.Programs = sortedKeys(st.request.Collection.Programs)
+
 	if known := st.hold(st.host.cache.find(func(e *entry) bool { return e.Result.Key == r.Key })); known != nil {
-		return known.Result, nil // its object is parsed
+		return known.Result, nil // its object is already parsed
 	}
 	return r, nil
 }
 
-// validate checks the result, also a cached one, because collection and registration may have changed.
+// validate checks the result, even a cached one, because the collection or the registration may have changed.
 func (st *loadState) validate() error {
 	r := st.result()
 	if err := r.check(st.request, st.host.opts.Limits); err != nil {
@@ -162,8 +182,9 @@ func (st *loadState) validate() error {
 			return fmt.Errorf("its cached answer is for a collection without the program %q", name)
 		}
 	}
+
 	if st.entry == nil && !r.hasSlots() {
-		e, err := st.host.cache.ensure(r, st.session)
+		e, err := st.host.cache.ensureEntry(r, st.session)
 		st.entry = st.hold(e)
 		if err != nil {
 			return err
@@ -172,13 +193,14 @@ func (st *loadState) validate() error {
 	return st.checkGrants()
 }
 
-// sendMaps is the second phase for a linked object. It follows the verifier, so the extension gets maps only for code
-// that loads.
+// sendMaps is the second phase for a linked object. It runs after the verifier, so the extension gets maps only for
+// code that loads.
 func (st *loadState) sendMaps(ctx context.Context) error {
 	if !st.answer.linked() || st.entry.mapsSent.Load() == st.session {
 		return nil
 	}
-	if err := st.operate(func(op *operation) error { return op.sendMaps(ctx) }); err != nil {
+
+	if err := st.withOperation(func(op *operation) error { return op.sendMaps(ctx) }); err != nil {
 		return err
 	}
 	st.entry.mapsSent.Store(st.session)
@@ -201,12 +223,14 @@ func (st *loadState) fill(ctx context.Context, g *attach.Generation, slots []dat
 	if !st.result().hasSlots() {
 		return st.sendMaps(ctx)
 	}
+
 	slots = slices.DeleteFunc(slices.Clone(slots), func(s datapath.SlotInfo) bool {
 		return s.Hook.Owner != st.Name || g.Collection.Programs[s.Entrypoint] == nil // a Loader may omit programs
 	})
-	if err := st.findPrograms(ctx, st.visible(g.Collection), slots); err != nil {
+	if err := st.findPrograms(ctx, st.visibleCollection(g.Collection), slots); err != nil {
 		return err
 	}
+
 	for _, s := range slots {
 		program, err := ebpf.LoadPinnedProgram(st.entry.programPin(s.Hook.Entrypoint, s.Hook.Name), nil)
 		if err == nil {
@@ -219,13 +243,14 @@ func (st *loadState) fill(ctx context.Context, g *attach.Generation, slots []dat
 	return nil
 }
 
-// visible returns the collection without the maps of other extensions.
-func (st *loadState) visible(c *ebpf.Collection) *ebpf.Collection {
+// visibleCollection returns the collection without the maps of other extensions.
+func (st *loadState) visibleCollection(c *ebpf.Collection) *ebpf.Collection {
 	own := maps.Clone(c.Maps)
 	maps.DeleteFunc(own, func(name string, _ *ebpf.Map) bool { return st.request.Collection.Maps[name] == nil })
 	return &ebpf.Collection{Programs: c.Programs, Maps: own}
 }
 
+// findPrograms sets st.entry to an entry with programs for the slots, from the cache or else by calling Instrument.
 func (st *loadState) findPrograms(ctx context.Context, c *ebpf.Collection, slots []datapath.SlotInfo) error {
 	ids, err := mapIDs(c.Maps)
 	if err != nil {
@@ -235,15 +260,17 @@ func (st *loadState) findPrograms(ctx context.Context, c *ebpf.Collection, slots
 	if st.entry != nil {
 		return nil
 	}
+
 	if st.answer == nil {
 		return errors.New("its cached programs do not fill all slots of this collection, " +
 			"or use maps of the host that it does not have")
 	}
+
 	e, err := st.host.cache.add(st.answer, func(e *entry) error {
 		if len(slots) == 0 {
 			return nil
 		}
-		return st.operate(func(op *operation) (err error) {
+		return st.withOperation(func(op *operation) (err error) {
 			e.HostMaps, err = op.instrument(ctx, c, slots, e)
 			return err
 		})

@@ -20,15 +20,15 @@ type ownMaps struct {
 	maps     map[string]*ebpf.Map
 	handover *mapstate.Handover // nil once the hooks of the previous version are gone
 
-	// token is a part of the digest of each answer. It is new until this code has been loaded with these maps, so that the
-	// host asks for the programs.
+	// token goes into the digest of each answer. It is newly generated unless this code has already been loaded with
+	// these maps, which makes the host ask for the programs again.
 	token    string
 	loaded   bool
 	replaces bool // the previous version has maps that this one does not share
 	stored   bool
 }
 
-// withOwnMaps calls fn while the server has maps for slots.
+// withOwnMaps calls fn under s.mu with the server's maps for slots, which it opens on first use.
 func (s *service) withOwnMaps(fn func(*ownMaps) error) (err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -46,17 +46,22 @@ func (s *service) openOwnMaps() (*ownMaps, error) {
 		mapstate.Close(old)
 		return nil, fmt.Errorf("read PinDir: %w", err)
 	}
-	h, err := s.object.carry(old, s.migrates())
+
+	h, err := s.object.carryMaps(old, s.migrates())
 	if err != nil {
 		return nil, err
 	}
+
 	own := &ownMaps{handover: h, token: rand.Text(), replaces: len(h.Kept) < len(old)}
-	if record.Code == s.code && len(h.Kept) == len(h.Maps) || len(h.Maps) == 0 {
-		own.token, own.loaded, own.stored = record.Token, true, true
+	unchanged := record.Code == s.code && len(h.Kept) == len(h.Maps)
+	if unchanged || len(h.Maps) == 0 {
+		own.token = record.Token
+		own.loaded, own.stored = true, true
 	}
 	if s.server.PinDir == "" && len(h.Maps) > 0 {
 		s.log.Info("the maps start empty, because the host uses slots and PinDir is not set")
 	}
+
 	if own.maps, err = cloneAll(h.Maps); err != nil {
 		h.Close()
 		return nil, err
@@ -66,8 +71,8 @@ func (s *service) openOwnMaps() (*ownMaps, error) {
 
 func (s *service) migrates() []string { return sortedKeys(s.server.Migrate) }
 
-// useOwnMaps follows a load of the programs. If the host sends reports, the pins of the previous version stay until
-// this version runs.
+// useOwnMaps migrates, configures and pins the maps once the programs have loaded. If the host sends reports, the
+// previous version's pins stay until this version runs.
 func (s *service) useOwnMaps(ctx context.Context, own *ownMaps, reports bool) error {
 	if !own.loaded {
 		if err := own.handover.CatchUp(); err != nil {
@@ -77,10 +82,12 @@ func (s *service) useOwnMaps(ctx context.Context, own *ownMaps, reports bool) er
 			return err
 		}
 	}
+
 	if err := s.configure(ctx, own.maps); err != nil {
 		return err
 	}
 	own.loaded = true
+
 	if reports && own.replaces {
 		return nil
 	}
@@ -92,10 +99,12 @@ func (s *service) useOwnMaps(ctx context.Context, own *ownMaps, reports bool) er
 func (s *service) confirmOwnMaps(r Report) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	own := s.own
 	if own == nil || !own.loaded || !slices.ContainsFunc(r.Places, func(p Place) bool { return p.State == Attached }) {
 		return nil
 	}
+
 	err := s.storeOwnMaps(own)
 	if own.handover != nil && r.Err() == nil {
 		err = errors.Join(err, own.handover.CatchUp())
@@ -109,6 +118,7 @@ func (own *ownMaps) endHandover() {
 	own.handover = nil
 }
 
+// takeLinkedMaps opens the maps that the host keeps for a linked object, and migrates and configures them.
 func (s *service) takeLinkedMaps(ctx context.Context, w *wire.InstrumentRequest) (err error) {
 	converts := slices.ContainsFunc(sortedKeys(w.PreviousMaps), func(name string) bool {
 		convert, named := s.server.Migrate[name]
@@ -117,8 +127,10 @@ func (s *service) takeLinkedMaps(ctx context.Context, w *wire.InstrumentRequest)
 	if s.server.Configure == nil && s.server.ConfigureCollection == nil && !converts {
 		return nil // such an extension needs neither bpffs nor capabilities
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	opened, previous := map[string]*ebpf.Map{}, map[string]*ebpf.Map{}
 	defer closeAll(opened)
 	defer closeAll(previous)
@@ -130,7 +142,8 @@ func (s *service) takeLinkedMaps(ctx context.Context, w *wire.InstrumentRequest)
 			return fmt.Errorf("open map %q: %w", name, err)
 		}
 	}
-	if ids, err := mapIDs(opened); err != nil || s.ids != nil && maps.Equal(ids, s.ids) {
+
+	if ids, err := mapIDs(opened); err != nil || s.isConfigured(ids) {
 		return err
 	}
 	if err := s.migrate(ctx, previous, opened); err != nil {
@@ -155,18 +168,25 @@ func (s *service) migrate(ctx context.Context, from, to map[string]*ebpf.Map) er
 	return nil
 }
 
-// configure passes maps to the extension if they differ from the present ones. It passes clones in a Go map of their
-// own, because [ebpf.Collection.Assign] empties that, and the extension may close them.
+// isConfigured reports whether the extension already has the maps with these IDs.
+func (s *service) isConfigured(ids map[string]ebpf.MapID) bool {
+	return s.ids != nil && maps.Equal(ids, s.ids)
+}
+
+// configure passes maps to the extension if they differ from the current ones. It passes clones, because the extension
+// may close them, and puts them in a separate Go map, because [ebpf.Collection.Assign] empties it.
 func (s *service) configure(ctx context.Context, all map[string]*ebpf.Map) error {
 	ids, err := mapIDs(all)
-	if err != nil || s.ids != nil && maps.Equal(ids, s.ids) {
+	if err != nil || s.isConfigured(ids) {
 		return err
 	}
+
 	clones, err := cloneAll(all)
 	if err != nil {
 		return err
 	}
 	defer func() { closeAll(clones) }()
+
 	c := &ebpf.Collection{Maps: maps.Clone(clones)}
 	if s.server.Configure != nil {
 		err = s.server.Configure(ctx, c.Maps)
@@ -178,15 +198,17 @@ func (s *service) configure(ctx context.Context, all map[string]*ebpf.Map) error
 	if err != nil {
 		return fmt.Errorf("configure maps: %w", err)
 	}
+
 	if len(s.ids) > 0 {
 		s.log.Warn("the maps are replaced without their data: the host has lost them, or has changed to or from slots")
 	}
-	s.configured, clones, s.ids = clones, s.configured, ids
+	s.configured, clones = clones, s.configured // the deferred call closes the previous maps
+	s.ids = ids
 	return nil
 }
 
-// openVariables includes the constants, because a struct of bpf2go has them. Each collection has its own, so these are
-// copies with the values of the object.
+// openVariables opens the global variables. It includes the constants, because bpf2go's structs have fields for them.
+// Each loaded collection has its own constants, so these are copies with the values from the object.
 func (s *service) openVariables(all map[string]*ebpf.Map) (_ map[string]*ebpf.Variable, err error) {
 	sections, constants := maps.Clone(all), map[string]*ebpf.Map{}
 	defer closeAll(constants)
@@ -197,11 +219,12 @@ func (s *service) openVariables(all map[string]*ebpf.Map) (_ map[string]*ebpf.Va
 			}
 		}
 	}
+
 	maps.Copy(sections, constants)
 	return mapstate.OpenVariables(sections, s.spec.Variables)
 }
 
-// closeMaps closes all maps except those that the extension has got.
+// closeMaps closes all maps except those that were passed to the extension.
 func (s *service) closeMaps() {
 	if s.own != nil {
 		s.own.endHandover()

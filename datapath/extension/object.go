@@ -36,6 +36,7 @@ func newObject(spec *ebpf.CollectionSpec, hostMaps []string) *object {
 	for name := range o.state {
 		o.definitions[name] = mapstate.Define(spec, name)
 	}
+
 	text, _ := json.Marshal(o.definitions)
 	o.schema = digest(o.state, text)
 	return o
@@ -85,20 +86,24 @@ func checkSections(object []byte, limit uint64) error {
 		header.Shnum == 0 || header.Shoff > uint64(len(object)) || int(header.Shentsize) != binary.Size(elf.Section64{}) {
 		return errors.New(`it is not an ELF file for eBPF in the host's byte order: compile it with "clang -target bpf"`)
 	}
+
 	sections := make([]elf.Section64, header.Shnum)
 	if _, err := binary.Decode(object[header.Shoff:], binary.NativeEndian, sections); err != nil {
 		return io.ErrUnexpectedEOF
 	}
+
 	left, compressed := limit, bytes.Contains(object, []byte(".zdebug"))
 	for _, s := range sections {
 		if s.Size > left {
 			return fmt.Errorf("its sections have more than %d bytes: use maps for large data", limit)
 		}
-		left, compressed = left-s.Size, compressed || elf.SectionFlag(s.Flags)&elf.SHF_COMPRESSED != 0
+		left -= s.Size
+		compressed = compressed || elf.SectionFlag(s.Flags)&elf.SHF_COMPRESSED != 0
 	}
 	if compressed {
 		return errors.New("it has compressed sections: compile it without -gz")
 	}
+
 	return checkNames(object, sections, uint32(header.Shstrndx), limit)
 }
 
@@ -111,6 +116,7 @@ func checkNames(object []byte, sections []elf.Section64, sectionNames uint32, li
 		rest := object[min(sections[section].Off, uint64(len(object))):]
 		return rest[:min(sections[section].Size, uint64(len(rest)))]
 	}
+
 	var total uint64
 	count := func(table []byte, offset uint32) {
 		if total <= limit && uint64(offset) < uint64(len(table)) {
@@ -118,6 +124,7 @@ func checkNames(object []byte, sections []elf.Section64, sectionNames uint32, li
 			total += uint64(len(name))
 		}
 	}
+
 	for i, s := range sections {
 		count(content(sectionNames), s.Name)
 		if elf.SectionType(s.Type) != elf.SHT_SYMTAB {
@@ -127,6 +134,7 @@ func checkNames(object []byte, sections []elf.Section64, sectionNames uint32, li
 			count(content(s.Link), binary.NativeEndian.Uint32(symbols))
 		}
 	}
+
 	if total > limit {
 		return fmt.Errorf("its names have more than %d bytes: use fewer or shorter names of sections and symbols", limit)
 	}
@@ -138,25 +146,30 @@ func (l Limits) checkObject(spec *ebpf.CollectionSpec, hostMaps []string) error 
 	var errs []error
 	var instructions, own int
 	var memory float64 // a product of sizes can exceed 64 bits
+
 	for _, name := range sortedKeys(spec.Programs) {
 		instructions += len(spec.Programs[name].Instructions)
 		for _, ins := range spec.Programs[name].Instructions {
-			// the loader resolves a load of a __kconfig variable, which has the descriptor 0 until then
-			if ins.IsLoadFromMap() && ins.Reference() == "" && (ins.Src != asm.PseudoMapValue || int32(ins.Constant) != 0) {
+			// A load of a __kconfig variable has file descriptor 0 until the loader resolves it.
+			kconfig := ins.Src == asm.PseudoMapValue && int32(ins.Constant) == 0
+			if ins.IsLoadFromMap() && ins.Reference() == "" && !kconfig {
 				errs = append(errs, fmt.Errorf("program %q uses a map by its file descriptor: declare the map in the object", name))
 				break
 			}
 		}
 	}
+
 	for _, name := range sortedKeys(spec.Maps) {
 		if m := spec.Maps[name]; !slices.Contains(hostMaps, name) {
-			own, memory = own+1, memory+mapBytes(m)
+			own++
+			memory += mapBytes(m)
 			if m.Pinning != ebpf.PinNone {
 				errs = append(errs,
 					fmt.Errorf("map %q is pinned by name: remove the attribute, because the host keeps the map anyway", name))
 			}
 		}
 	}
+
 	errs = append(errs, exceeds("instructions", instructions, l.Instructions), exceeds("maps", own, l.Maps))
 	if err := exceeds("bytes in maps", memory, l.MapBytes); err != nil {
 		errs = append(errs, fmt.Errorf("%w: make the maps smaller, or %w", err, advice.RaiseMapLimit))
@@ -174,7 +187,9 @@ func exceeds[N int | float64](what string, n N, limit int) error {
 // mapBytes estimates the memory of a full map.
 func mapBytes(m *ebpf.MapSpec) float64 {
 	const element, page = 64, 4096 // the overhead of a hash element with its bucket
-	entries, value := float64(m.MaxEntries), float64((uint64(m.ValueSize)+7)&^7)
+	entries := float64(m.MaxEntries)
+	value := float64((uint64(m.ValueSize) + 7) &^ 7) // rounded up to 8 bytes
+
 	switch m.Type {
 	case ebpf.RingBuf, ebpf.UserRingbuf:
 		return entries
@@ -186,6 +201,7 @@ func mapBytes(m *ebpf.MapSpec) float64 {
 		cpus, _ := ebpf.PossibleCPU()
 		value *= float64(max(cpus, 1))
 	}
+
 	if m.InnerMap != nil {
 		value += mapBytes(m.InnerMap)
 	}
@@ -204,8 +220,8 @@ func setConstants[V any](spec *ebpf.CollectionSpec, constants map[string]V) erro
 	return errors.Join(errs...)
 }
 
-// withoutVariables returns a copy that has the values of the variables in its maps. cilium/ebpf maps the sections of
-// variables into memory, so they would stay in the kernel until a garbage collection.
+// withoutVariables returns a copy of spec with the variables' values moved into the contents of their maps. cilium/ebpf
+// mmaps the sections that have variables, which would keep them in the kernel until the next garbage collection.
 func withoutVariables(spec *ebpf.CollectionSpec) *ebpf.CollectionSpec {
 	c := *spec
 	c.Maps, c.Variables = maps.Clone(spec.Maps), nil
@@ -223,7 +239,8 @@ func withoutVariables(spec *ebpf.CollectionSpec) *ebpf.CollectionSpec {
 func stateMaps(spec *ebpf.CollectionSpec, hostMaps []string) map[string]string {
 	digests := map[string]string{}
 	for name, m := range spec.Maps {
-		partOfCode := m.Type == ebpf.ProgramArray || m.InnerMap != nil && len(m.Contents) > 0 || mapstate.Constant(name)
+		prefilledMapOfMaps := m.InnerMap != nil && len(m.Contents) > 0
+		partOfCode := m.Type == ebpf.ProgramArray || prefilledMapOfMaps || mapstate.Constant(name)
 		if partOfCode || slices.Contains(hostMaps, name) {
 			continue
 		}
@@ -232,6 +249,7 @@ func stateMaps(spec *ebpf.CollectionSpec, hostMaps []string) map[string]string {
 				m.Flags, m.MapExtra, m.Contents)
 		}
 	}
+
 	for _, name := range sortedKeys(spec.Variables) {
 		if v := spec.Variables[name]; digests[v.SectionName] != "" {
 			digests[v.SectionName] = digest(digests[v.SectionName], name, v.Offset, v.Size())
@@ -256,7 +274,7 @@ func cloneAll[T interface{ Clone() (T, error) }](all map[string]T) (clones map[s
 	clones = map[string]T{}
 	for name, one := range all {
 		if clones[name], err = one.Clone(); err != nil {
-			return nil, err // cilium/ebpf closes the others when they are garbage
+			return nil, err // cilium/ebpf closes the other clones when they are garbage collected
 		}
 	}
 	return clones, nil
@@ -270,8 +288,8 @@ func closeAll[T io.Closer](all map[string]T) {
 
 func sortedKeys[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }
 
-// changes are the differences between Server.Spec and Server.Object. A collection cannot be sent to a host, so a host
-// that links gets the object and these.
+// changes are the differences between Server.Spec and Server.Object. A CollectionSpec cannot be sent over the wire, so
+// a host that links gets the object and these changes.
 type changes struct {
 	sizes     map[string]*wire.MapSpec
 	variables map[string][]byte
@@ -281,7 +299,8 @@ func (c changes) any() bool { return len(c.sizes)+len(c.variables) > 0 }
 
 // readCode sets the collection of a service and the digest that identifies it.
 func (s *service) readCode() (err error) {
-	s.spec, s.code = &ebpf.CollectionSpec{}, digest(s.server.Version, s.server.Object)
+	s.spec = &ebpf.CollectionSpec{}
+	s.code = digest(s.server.Version, s.server.Object)
 	if len(s.server.Object) > 0 {
 		if s.spec, err = ebpf.LoadCollectionSpecFromReader(bytes.NewReader(s.server.Object)); err != nil {
 			return fmt.Errorf("read Object: %w", err)
@@ -290,12 +309,14 @@ func (s *service) readCode() (err error) {
 	if s.server.Spec == nil {
 		return nil
 	}
-	defer recoverPanic(&err) // for a nil entry
+
+	defer recoverPanic(&err) // Spec may have a nil entry
 	object := s.spec
 	s.spec = s.server.Spec.Copy()
 	if len(s.server.Object) > 0 {
-		s.changes, err = compare(object, s.spec)
+		s.changes, err = diffSpec(object, s.spec)
 	}
+
 	for _, name := range sortedKeys(s.spec.Programs) {
 		s.code = digest(s.code, name, describeProgram(s.spec.Programs[name]))
 	}
@@ -310,7 +331,7 @@ func describeProgram(p *ebpf.ProgramSpec) string {
 	return digest(p.Type, p.AttachType, p.Flags, p.License, p.Instructions)
 }
 
-// describeMap omits the properties that a host can change.
+// describeMap returns a digest of the map without the properties that a host can change.
 func describeMap(m *ebpf.MapSpec) string {
 	if m == nil {
 		return ""
@@ -321,18 +342,21 @@ func describeMap(m *ebpf.MapSpec) string {
 	return digest(m.Type, m.KeySize, m.ValueSize, m.MapExtra, m.Contents)
 }
 
-func compare(object, spec *ebpf.CollectionSpec) (changes, error) {
-	c := changes{map[string]*wire.MapSpec{}, map[string][]byte{}}
+// diffSpec returns the changes from object to spec. It fails for differences that cannot be sent to a host.
+func diffSpec(object, spec *ebpf.CollectionSpec) (changes, error) {
+	c := changes{sizes: map[string]*wire.MapSpec{}, variables: map[string][]byte{}}
 	var errs []error
 	differs := func(what, name string) {
 		errs = append(errs, fmt.Errorf("%s %q of Spec differs from Object: change only MaxEntries, Flags and Pinning "+
 			"of maps and the values of variables, or omit Object and use slots", what, name))
 	}
+
 	for _, name := range sortedKeys(spec.Programs) {
 		if p := object.Programs[name]; p == nil || describeProgram(p) != describeProgram(spec.Programs[name]) {
 			differs("program", name)
 		}
 	}
+
 	for _, name := range sortedKeys(spec.Maps) {
 		switch was, m := object.Maps[name], spec.Maps[name]; {
 		case describeMap(was) != describeMap(m):
@@ -341,6 +365,7 @@ func compare(object, spec *ebpf.CollectionSpec) (changes, error) {
 			c.sizes[name] = &wire.MapSpec{MaxEntries: m.MaxEntries, Flags: m.Flags, PinType: uint32(m.Pinning)}
 		}
 	}
+
 	for _, name := range sortedKeys(spec.Variables) {
 		switch was, v := object.Variables[name], spec.Variables[name]; {
 		case was == nil || was.Size() != v.Size():
@@ -358,8 +383,11 @@ func (c changes) apply(spec *ebpf.CollectionSpec) error {
 		if m == nil {
 			return fmt.Errorf("the object has no map %.253q to change", name)
 		}
-		m.MaxEntries, m.Flags, m.Pinning = size.GetMaxEntries(), size.GetFlags(), ebpf.PinType(size.GetPinType())
+		m.MaxEntries = size.GetMaxEntries()
+		m.Flags = size.GetFlags()
+		m.Pinning = ebpf.PinType(size.GetPinType())
 	}
+
 	for name, value := range c.variables {
 		if spec.Variables[name] == nil {
 			return fmt.Errorf("the object has no variable %.253q to set", name)

@@ -17,7 +17,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
-// operation is a call of the second phase, with its directory in bpffs. Running hooks never depend on that directory.
+// operation is one Instrument call, with its directory in bpffs. Running hooks never depend on that directory.
 type operation struct {
 	*loadState
 	dir       string
@@ -42,18 +42,23 @@ func loadTarget(program *ebpf.Program) (function, error) {
 
 const hooksDir = "hooks"
 
-// operate calls fn with a new operation. The extension can write only to its subdirectories, and cannot replace them.
-func (st *loadState) operate(fn func(*operation) error) error {
+// withOperation calls fn with a new operation. The extension can write only to the operation's subdirectories, and
+// cannot replace them.
+func (st *loadState) withOperation(fn func(*operation) error) error {
 	op := &operation{loadState: st, dir: st.host.path(operationsDir, newUUID())}
 	op.message = &wire.InstrumentRequest{
 		AttachmentContext: st.request.AttachmentContext, Config: st.request.Config, Cookie: st.result().response.Cookie,
 	}
+
 	if err := makeDir(op.dir, 0o711); err != nil {
 		return err
 	}
-	defer func() { // the new name stops an extension that still pins after its deadline
-		_, _ = os.Rename(op.dir, op.dir+"-ended"), os.RemoveAll(op.dir+"-ended")
+	defer func() {
+		// The rename stops an extension that is still pinning after its deadline.
+		_ = os.Rename(op.dir, op.dir+"-ended")
+		_ = os.RemoveAll(op.dir + "-ended")
 	}()
+
 	for _, path := range []string{filepath.Join(op.dir, hooksDir), filepath.Join(op.dir, pinsDir)} {
 		if err := makeDir(path, 0o700); err != nil {
 			return err
@@ -65,7 +70,7 @@ func (st *loadState) operate(fn func(*operation) error) error {
 	return fn(op)
 }
 
-// makeDir ignores the umask.
+// makeDir creates a directory with exactly this mode, whatever the umask.
 func makeDir(path string, mode os.FileMode) error {
 	if err := os.MkdirAll(path, mode); err != nil {
 		return err
@@ -90,11 +95,13 @@ func (op *operation) sendMaps(ctx context.Context) error {
 		return err
 	}
 	defer closeAll(previous)
+
 	opened, err := op.entry.openMaps()
 	if err != nil {
 		return err
 	}
 	defer closeAll(opened)
+
 	all := func(string) bool { return true }
 	if op.message.ObjectMaps, err = op.describeMaps(opened, all); err != nil {
 		return err
@@ -119,7 +126,8 @@ func (op *operation) describeMaps(all map[string]*ebpf.Map,
 	return objects, err
 }
 
-// instrument has the extension load the programs for its slots, and moves them to an entry.
+// instrument has the extension load the programs for its slots, and moves them to an entry. It returns the host maps
+// that they use.
 func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
 	slots []datapath.SlotInfo, e *entry,
 ) (map[string]ebpf.MapID, error) {
@@ -128,6 +136,7 @@ func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
 		return nil, err
 	}
 	defer func() { _ = dir.Close() }()
+
 	if err := op.describe(c, slots); err != nil {
 		return nil, err
 	}
@@ -138,12 +147,13 @@ func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
 	if n := len(response.Receipts); n != 0 && n != len(slots) {
 		return nil, fmt.Errorf("it sent %d receipts for %d hooks", n, len(slots))
 	}
-	in := programChecker{operation: op, receipts: response.Receipts, hostMaps: map[string]ebpf.MapID{}}
+
+	checker := programChecker{operation: op, receipts: response.Receipts, hostMaps: map[string]ebpf.MapID{}}
 	var errs []error
 	for i, s := range slots {
 		program, err := openPin(dir, strconv.Itoa(i), op.session.uid)
 		if err == nil {
-			if err = in.check(i, program); err == nil {
+			if err = checker.check(i, program); err == nil {
 				err = bpf.Pin(program, e.programPin(s.Hook.Entrypoint, s.Hook.Name))
 			}
 			err = errors.Join(err, program.Close())
@@ -152,14 +162,18 @@ func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
 			errs = append(errs, fmt.Errorf("hook %q at %q: %w", s.Hook.Name, s.Hook.Entrypoint, err))
 		}
 	}
-	return in.hostMaps, errors.Join(append(errs, os.Rename(op.message.Pins, filepath.Join(e.dir, pinsDir)))...)
+
+	errs = append(errs, os.Rename(op.message.Pins, filepath.Join(e.dir, pinsDir)))
+	return checker.hostMaps, errors.Join(errs...)
 }
 
+// describe adds the loaded collection and the slots to the Instrument request.
 func (op *operation) describe(c *ebpf.Collection, slots []datapath.SlotInfo) error {
 	maps, err := op.describeMaps(c.Maps, op.granted)
 	if err != nil {
 		return err
 	}
+
 	programs, types := map[string]*wire.Object{}, map[string]btf.ID{}
 	for name, program := range c.Programs {
 		info, err := program.Info()
@@ -170,8 +184,9 @@ func (op *operation) describe(c *ebpf.Collection, slots []datapath.SlotInfo) err
 		programs[name] = &wire.Object{Id: uint32(id)}
 		types[name], _ = info.BTFID()
 	}
-	op.message.Collection, op.message.Pins =
-		&wire.Collection{Programs: programs, Maps: maps}, filepath.Join(op.dir, pinsDir)
+	op.message.Collection = &wire.Collection{Programs: programs, Maps: maps}
+	op.message.Pins = filepath.Join(op.dir, pinsDir)
+
 	for i, s := range slots {
 		f, err := findFunction(types[s.Entrypoint], s.Function)
 		if err != nil {
@@ -181,6 +196,7 @@ func (op *operation) describe(c *ebpf.Collection, slots []datapath.SlotInfo) err
 		if target.PinPath, err = op.pinForExtension(c.Programs[s.Entrypoint]); err != nil {
 			return err
 		}
+
 		op.functions = append(op.functions, f)
 		op.message.Hooks = append(op.message.Hooks, &wire.Slot{
 			Type: encodeKind(s.Hook.Kind), Target: s.Hook.Entrypoint, Name: s.Hook.Name, AttachTarget: target,
@@ -196,10 +212,12 @@ func findFunction(types btf.ID, name string) (function, error) {
 		return function{}, err
 	}
 	defer func() { _ = handle.Close() }()
+
 	spec, err := handle.Spec(nil)
 	if err != nil {
 		return function{}, err
 	}
+
 	var f *btf.Func
 	if err := spec.TypeByName(name, &f); err != nil {
 		return function{}, err
@@ -224,6 +242,7 @@ func (in *programChecker) check(slot int, program *ebpf.Program) error {
 	if info.Type != ebpf.Extension {
 		return fmt.Errorf("the program has the type %v, not Extension", info.Type)
 	}
+
 	id, _ := info.ID()
 	target, err := loadTarget(program)
 	errs := []error{err, in.checkMaps(info)}
@@ -231,13 +250,16 @@ func (in *programChecker) check(slot int, program *ebpf.Program) error {
 		errs = append(errs, errors.New("the program was loaded for another target"))
 	}
 	in.seen = append(in.seen, id)
+
 	if uid, _ := info.CreatedByUID(); int(uid) != in.session.uid {
 		errs = append(errs, fmt.Errorf("the program was loaded by user %d, not %d", uid, in.session.uid))
 	}
+
 	if len(in.receipts) > 0 {
 		const format = "%.15q with tag %.16q"
-		if got, want := fmt.Sprintf(format, info.Name, info.Tag),
-			fmt.Sprintf(format, in.receipts[slot].Name, in.receipts[slot].Tag); got != want {
+		got := fmt.Sprintf(format, info.Name, info.Tag)
+		want := fmt.Sprintf(format, in.receipts[slot].Name, in.receipts[slot].Tag)
+		if got != want {
 			errs = append(errs, fmt.Errorf("the program is %s, and the receipt is for %s", got, want))
 		}
 	}

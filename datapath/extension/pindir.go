@@ -17,7 +17,7 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
-// pinRecord describes the pins in Server.PinDir. It changes in one step.
+// pinRecord describes the pins in Server.PinDir. It is replaced atomically.
 type pinRecord struct {
 	Code, Token string
 	Maps        map[string]pinnedMap
@@ -42,6 +42,7 @@ func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err
 	if err := os.MkdirAll(s.server.PinDir, 0o700); err != nil {
 		return record, old, err
 	}
+
 	if err := readRecord(filepath.Join(s.server.PinDir, pinRecordFile), &record); err != nil &&
 		!errors.Is(err, fs.ErrNotExist) {
 		return record, old, err
@@ -50,6 +51,7 @@ func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err
 	for name, pinned := range record.Maps {
 		recorded[pinned.File] = name
 	}
+
 	files, err := os.ReadDir(s.server.PinDir)
 	for _, file := range files {
 		if !strings.HasPrefix(file.Name(), pinPrefix) {
@@ -59,16 +61,18 @@ func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err
 		if err != nil {
 			return record, old, err
 		}
+
 		o, name := mapstate.Old{Map: m}, recorded[file.Name()]
 		if name != "" {
 			o.Definition = record.Maps[name].Definition
 		} else {
 			name, o.Definition = s.nameOfPin(file.Name(), m), mapstate.Observe(m)
 			if old[name].Map != nil {
-				_ = m.Close() // of a process that ended before it had replaced the record
+				_ = m.Close() // left by a process that exited before it replaced the record
 				continue
 			}
 		}
+
 		_ = old[name].Map.Close()
 		old[name] = o
 	}
@@ -104,7 +108,9 @@ func (s *service) storeOwnMaps(own *ownMaps) error {
 // hold their maps as long as they run.
 func (s *service) writePinDir(own *ownMaps) error {
 	dir := s.server.PinDir
-	record, used := pinRecord{Code: s.code, Token: own.token, Maps: map[string]pinnedMap{}}, map[string]bool{}
+	record := pinRecord{Code: s.code, Token: own.token, Maps: map[string]pinnedMap{}}
+	used := map[string]bool{}
+
 	ids, err := mapIDs(own.maps)
 	for name, id := range ids {
 		file := pinPrefix + s.object.state[name] // as earlier versions of this package expect it
@@ -114,8 +120,10 @@ func (s *service) writePinDir(own *ownMaps) error {
 		if failed := bpf.Pin(own.maps[name], filepath.Join(dir, file)); !errors.Is(failed, fs.ErrExist) {
 			err = errors.Join(err, failed)
 		}
-		record.Maps[name], used[file] = pinnedMap{file, s.object.definitions[name]}, true
+		record.Maps[name] = pinnedMap{File: file, Definition: s.object.definitions[name]}
+		used[file] = true
 	}
+
 	next := filepath.Join(dir, pinRecordFile+"-next")
 	if err == nil {
 		_ = os.Remove(next)
@@ -127,6 +135,7 @@ func (s *service) writePinDir(own *ownMaps) error {
 		return fmt.Errorf("write PinDir: %w", err)
 	}
 	own.stored = true
+
 	files, _ := os.ReadDir(dir)
 	for _, file := range files {
 		if strings.HasPrefix(file.Name(), pinPrefix) && !used[file.Name()] {
@@ -150,6 +159,7 @@ func (s *service) watchPinDir(ctx context.Context) {
 func (s *service) restorePinDir() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	own := s.own
 	if own == nil || !own.stored || len(own.maps) == 0 {
 		return nil
@@ -157,6 +167,7 @@ func (s *service) restorePinDir() error {
 	if _, err := os.Lstat(filepath.Join(s.server.PinDir, pinRecordFile)); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	if err := os.MkdirAll(s.server.PinDir, 0o700); err != nil {
 		return err
 	}
@@ -170,6 +181,7 @@ func pinnedID(path string) ebpf.MapID {
 		return 0
 	}
 	defer func() { _ = m.Close() }()
+
 	ids, _ := mapIDs(map[string]*ebpf.Map{path: m})
 	return ids[path]
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
-// heldPins is a directory of bpffs in memory, with a descriptor for each pin. Programs, links and maps therefore
-// survive the removal of their pins, and can be pinned again. It is safe for concurrent use, and nil is empty.
+// heldPins is an in-memory copy of a bpffs directory, with an open descriptor for each pin. Programs, links and maps
+// thus survive the removal of their pins, and can be pinned again. It is safe for concurrent use, and nil is empty.
 type heldPins struct {
 	mu    sync.Mutex
 	dir   string
@@ -29,28 +29,30 @@ type heldFile struct {
 
 func (f heldFile) FD() int { return int(f.object.Fd()) }
 
-// mostCached limits the held files of a cache entry, because an extension chooses their number.
-const mostCached = 4096
+// maxCachedFiles limits the held files of a cache entry, because an extension chooses their number.
+const maxCachedFiles = 4096
 
-// holdPins reads the first files of a directory, except for some of its subdirectories.
-func holdPins(dir string, most int, except ...string) (*heldPins, error) {
+// holdPins opens up to limit files below dir, skipping the subdirectories in except.
+func holdPins(dir string, limit int, except ...string) (*heldPins, error) {
 	h := &heldPins{dir: dir}
 	err := filepath.WalkDir(dir, func(file string, d fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
+
 		f := heldFile{mode: d.Type()}
 		f.name, _ = filepath.Rel(dir, file)
 		switch {
 		case slices.Contains(except, f.name):
 			return fs.SkipDir
-		case len(h.files) == most:
+		case len(h.files) == limit:
 			return fs.SkipAll
 		case f.mode == fs.ModeSymlink:
 			f.target, err = os.Readlink(file)
 		case f.mode.IsRegular():
 			f.object, err = bpf.Open(file)
 		}
+
 		h.files = append(h.files, f)
 		return err
 	})
@@ -66,8 +68,10 @@ func (h *heldPins) restore() (restored bool, err error) {
 	if h == nil {
 		return false, nil
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	for _, f := range h.files {
 		file := filepath.Join(h.dir, f.name)
 		switch _, err = os.Lstat(file); {
@@ -107,6 +111,7 @@ func (h *heldPins) close() {
 	if h == nil {
 		return
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, f := range h.files {

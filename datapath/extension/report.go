@@ -15,7 +15,7 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
-// Report has the outcome of the answers of an extension's process.
+// Report tells an extension's process what the host did with its answers.
 type Report struct {
 	// Places has all attachments of the host, by name. State for a pod that is not in the list can be deleted.
 	Places []Place
@@ -32,11 +32,11 @@ type Report struct {
 type Place struct {
 	Name    string  // of the attachment; in a partial report, its kind
 	Context Context // zero while the host has only recovered the attachment
-	Index   int     // of the interface with its hook points, or 0
+	Index   int     // the ifindex of its hook points, or 0
 
 	// State is Attached or Unused if the answer of this process applies. With Cached, an earlier version runs instead.
 	State UseState
-	Err   error // the reason for a refusal, or for the wait of a pending attachment
+	Err   error // why the answer was refused, or why the attachment is pending
 }
 
 // Err returns nil if the process runs wherever it has asked to, so it can serve as the readiness of a new version.
@@ -62,7 +62,7 @@ type outcome struct {
 	state UseState
 }
 
-// outcomes follows each load.
+// outcomes returns the result of the last load for each extension.
 func (a *attachment) outcomes() map[string]outcome {
 	all := map[string]outcome{}
 	for name, u := range a.uses {
@@ -75,9 +75,10 @@ func (a *attachment) outcomes() map[string]outcome {
 	return all
 }
 
-// place returns the attachment as a session of an extension sees it. The caller has the host's lock.
+// place returns the attachment as a session of an extension sees it. The caller holds host.mu.
 func (a *attachment) place(c *client, s *session, reasonLength int) *wire.Place {
-	o, state, reason := a.reported[c.Name], Pending, a.status.Err
+	o := a.reported[c.Name]
+	state, reason := Pending, a.status.Err
 	switch {
 	case o.client == c && o.session == s && o.state != Pending:
 		state, reason = o.state, o.fault
@@ -86,27 +87,31 @@ func (a *attachment) place(c *client, s *session, reasonLength int) *wire.Place 
 	case a.status.State != Waiting:
 		reason = nil
 	}
+
 	p := &wire.Place{
-		Name: valid(a.name), Context: a.status.Context.encode(), InterfaceIndex: int32(a.index), State: string(state),
+		Name: validUTF8(a.name), Context: a.status.Context.encode(), InterfaceIndex: int32(a.index), State: string(state),
 	}
 	if reason != nil {
-		p.Error = valid(fmt.Sprintf("%.*v", reasonLength, reason))
+		p.Error = validUTF8(fmt.Sprintf("%.*v", reasonLength, reason))
 	}
 	return p
 }
 
-// report returns the report for a session, or nil if that has it already. It takes the gone places, which the caller
-// returns with noteGone if the report does not arrive.
+// report returns the report for a session, or nil if the session already has it. It empties c.detached, so the caller
+// must put those places back with noteGone if the report is not delivered.
 func (c *client) report(s *session) *wire.Report {
-	const detailed = 20 // the reasons of 1,000 pods would exceed the size of a message
-	h, r, reasons := c.host, &wire.Report{}, 0
+	const detailed = 20 // later reasons are shortened: those of 1,000 pods would exceed the message size limit
+	h := c.host
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
+	r, reasons := &wire.Report{}, 0
 	for _, name := range sortedKeys(h.attachments) {
 		a, length := h.attachments[name], 4000
 		if !a.known() {
 			continue
 		}
+
 		if reasons >= detailed {
 			length = 200
 		}
@@ -116,6 +121,7 @@ func (c *client) report(s *session) *wire.Report {
 			reasons++
 		}
 	}
+
 	if len(c.detached) == 0 && s.reported != nil && proto.Equal(r, s.reported) {
 		return nil
 	}
@@ -124,7 +130,7 @@ func (c *client) report(s *session) *wire.Report {
 	return r
 }
 
-// noteGone keeps places for the next report. The caller has the host's lock.
+// noteGone keeps detached places for the next report. The caller holds host.mu.
 func (c *client) noteGone(places ...*wire.Place) {
 	const most = 1024
 	c.detached = append(c.detached, places...)
@@ -142,7 +148,7 @@ func decodePlaces(all []*wire.Place) (places []Place) {
 	return places
 }
 
-// inbox has the report that the extension has not processed yet, so that a slow function does not fail a health check.
+// inbox holds the report that the extension has not processed yet, so that a slow OnReport cannot fail a health check.
 type inbox struct {
 	arrived chan struct{}
 
@@ -169,15 +175,17 @@ func (in *inbox) putLocked(r Report) {
 func (in *inbox) putCall(c Context, state UseState, err error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
 	if err != nil {
 		state = Omitted
 	}
 	in.partial[c.Kind] = Place{Name: string(c.Kind), Context: c, State: state, Err: err}
+
 	places := slices.SortedFunc(maps.Values(in.partial), func(a, b Place) int { return cmp.Compare(a.Name, b.Name) })
 	in.putLocked(Report{Places: places, Partial: true})
 }
 
-// take returns nil when ctx ends.
+// take waits for the next report. It returns nil when ctx ends.
 func (in *inbox) take(ctx context.Context) (r *Report) {
 	for r == nil {
 		select {
@@ -185,6 +193,7 @@ func (in *inbox) take(ctx context.Context) (r *Report) {
 			return nil
 		case <-in.arrived:
 		}
+
 		in.mu.Lock()
 		r, in.next = in.next, nil
 		in.mu.Unlock()
@@ -204,6 +213,7 @@ func (s *service) followReports(ctx context.Context) {
 		} else if r.Err() == nil {
 			logged = ""
 		}
+
 		if err := s.onReport(ctx, *r); err != nil {
 			s.log.Warn("report failed", "error", err)
 		}

@@ -84,8 +84,11 @@ const flagFrags = 1 << 5
 
 // encode returns nil for an unknown kind. Names of interfaces may be any bytes, but protobuf strings are UTF-8.
 func (c Context) encode() *wire.Context {
-	device := &wire.Device{Iface: &wire.Interface{Name: valid(c.Interface)}}
-	pod := &wire.Pod{Namespace: valid(c.PodNamespace), Name: valid(c.PodName), ContainerName: valid(c.Container)}
+	device := &wire.Device{Iface: &wire.Interface{Name: validUTF8(c.Interface)}}
+	pod := &wire.Pod{
+		Namespace: validUTF8(c.PodNamespace), Name: validUTF8(c.PodName), ContainerName: validUTF8(c.Container),
+	}
+
 	switch c.Kind {
 	case Pod:
 		return &wire.Context{Context: &wire.Context_Lxc{Lxc: &wire.Endpoint{Iface: device.Iface, PodInfo: pod}}}
@@ -103,16 +106,20 @@ func (c Context) encode() *wire.Context {
 	return nil
 }
 
-func valid(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
+func validUTF8(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
 
 func decodeContext(c *wire.Context) Context {
 	if endpoint := c.GetLxc(); endpoint != nil {
 		pod := endpoint.GetPodInfo()
-		return Context{Pod, endpoint.GetIface().GetName(), pod.GetNamespace(), pod.GetName(), pod.GetContainerName()}
+		return Context{
+			Kind: Pod, Interface: endpoint.GetIface().GetName(),
+			PodNamespace: pod.GetNamespace(), PodName: pod.GetName(), Container: pod.GetContainerName(),
+		}
 	}
 	if c.GetSocket() != nil {
 		return Context{Kind: Socket}
 	}
+
 	for kind, device := range map[Kind]*wire.Device{
 		Device: c.GetHost(), Overlay: c.GetOverlay(), WireGuard: c.GetWireguard(), XDP: c.GetXdp(),
 	} {
@@ -131,6 +138,7 @@ func encodeSpec(spec *ebpf.CollectionSpec, to Extension) *wire.CollectionSpec {
 			License: p.License, Flags: p.Flags,
 		}
 	}
+
 	for name, m := range spec.Maps {
 		c.Maps[name] = &wire.MapSpec{
 			Type: uint32(m.Type), KeySize: m.KeySize, ValueSize: m.ValueSize, MaxEntries: m.MaxEntries, Flags: m.Flags,
@@ -145,12 +153,14 @@ func decodeRequest(w *wire.PrepareRequest) *Request {
 		Context: decodeContext(w.AttachmentContext), Config: w.Config, Plain: w.Features == nil,
 		Programs: map[string]*ebpf.ProgramSpec{}, Maps: map[string]*ebpf.MapSpec{},
 	}
+
 	for name, p := range w.Collection.GetPrograms() {
 		r.Programs[name] = &ebpf.ProgramSpec{
 			Name: name, Type: ebpf.ProgramType(p.Type), AttachType: ebpf.AttachType(p.AttachType), SectionName: p.SectionName,
 			License: p.License, Flags: p.Flags,
 		}
 	}
+
 	for name, m := range w.Collection.GetMaps() {
 		if !m.Withheld {
 			r.Maps[name] = &ebpf.MapSpec{
@@ -178,6 +188,7 @@ func (h Hook) encode() *wire.HookSpec {
 		Name: cmp.Or(h.Name, h.Kind.String()), Program: h.Program,
 		Priority: int64(h.Priority), Proceed: h.Proceed, AfterTermination: h.AfterTermination, Frags: h.Frags,
 	}
+
 	constrain := func(order wire.Order, targets []string) {
 		for _, target := range targets {
 			owner, name, _ := strings.Cut(target, "/")
@@ -194,6 +205,7 @@ func decodeHook(w *wire.HookSpec) Hook {
 		Entrypoint: w.Target, Program: w.Program, Priority: int(w.Priority), Proceed: w.Proceed,
 		AfterTermination: w.AfterTermination, Frags: w.Frags,
 	}
+
 	switch {
 	case w.Type == wire.HookType_PRE && !w.Observer:
 		h.Kind = datapath.Pre
@@ -203,6 +215,7 @@ func decodeHook(w *wire.HookSpec) Hook {
 		h.Kind = datapath.Post
 	}
 	h.Name = cmp.Or(w.Name, h.Kind.String())
+
 	for _, c := range w.Constraints {
 		if target := strings.TrimSuffix(c.Plugin+"/"+c.Hook, "/"); c.Order == wire.Order_BEFORE {
 			h.Before = append(h.Before, target)

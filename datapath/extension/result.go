@@ -25,7 +25,8 @@ type prepareResult struct {
 
 	response *wire.PrepareResponse
 
-	// Of a linked result. The maps of an object beyond the limits still pass to its next version.
+	// These return the object of a linked result. parsed skips checkObject, so that an object that exceeds the limits
+	// can still pass its maps to its next version.
 	parsed func() (*object, error)
 	object func() (*object, error) // within the limits
 }
@@ -34,23 +35,25 @@ func newPrepareResult(owner, shape string, response *wire.PrepareResponse, l Lim
 	if len(response.Hooks) == 0 {
 		response = &wire.PrepareResponse{Uniform: response.Uniform, Digest: "none"}
 	}
+
 	answer, err := wire.Codec{}.Marshal(response)
 	r := &prepareResult{Owner: owner, Shape: shape, Key: digest(owner, shape, answer), Answer: answer}
-	r.complete(response, l)
+	r.setResponse(response, l)
 	if !r.shared() {
 		r.Key = rand.Text()
 	}
 	return r, err
 }
 
-// complete sets the fields that are not stored.
-func (r *prepareResult) complete(response *wire.PrepareResponse, l Limits) {
+// setResponse sets the fields that are not stored.
+func (r *prepareResult) setResponse(response *wire.PrepareResponse, l Limits) {
 	r.response = response
+
 	r.parsed = sync.OnceValues(func() (_ *object, err error) {
 		defer recoverPanic(&err)
 		spec, err := parseObject(response.Object, l)
 		if err == nil {
-			err = changes{response.Sizes, response.Variables}.apply(spec)
+			err = changes{sizes: response.Sizes, variables: response.Variables}.apply(spec)
 		}
 		if err == nil {
 			err = setConstants(spec, response.Constants)
@@ -60,6 +63,7 @@ func (r *prepareResult) complete(response *wire.PrepareResponse, l Limits) {
 		}
 		return newObject(spec, response.HostMaps), nil
 	})
+
 	r.object = sync.OnceValues(func() (*object, error) {
 		object, err := r.parsed()
 		if err == nil {
@@ -89,8 +93,8 @@ func (r *prepareResult) hasSlots() bool { return r.hasHooks() && !r.linked() }
 func (r *prepareResult) shared() bool   { return r.response.Digest != "" || r.linked() }
 func (r *prepareResult) uniform() bool  { return r.response.Uniform && r.shared() }
 
-// effect is equal for results that lead to the same programs.
-func (r *prepareResult) effect() string {
+// programsKey is equal for results that lead to the same programs.
+func (r *prepareResult) programsKey() string {
 	if !r.hasHooks() {
 		return ""
 	}
@@ -100,8 +104,8 @@ func (r *prepareResult) effect() string {
 // maxList limits the lists in an answer that do not have a field in Limits.
 const maxList = 256
 
-// check returns all faults of the result as an answer to a request, with one constraint for each hook at most.
-// Package datapath checks the code.
+// check validates the result as an answer to the request. It returns all faults, but at most one invalid constraint per
+// hook. Package datapath checks the code.
 func (r *prepareResult) check(request *wire.PrepareRequest, l Limits) error {
 	response := r.response
 	err := errors.Join(
@@ -112,6 +116,7 @@ func (r *prepareResult) check(request *wire.PrepareRequest, l Limits) error {
 	if err != nil {
 		return err
 	}
+
 	errs := []error{r.checkCode(request.Features)}
 	for _, name := range response.HostMaps {
 		if m := request.Collection.Maps[name]; m == nil && strings.HasPrefix(name, "dp_") {
@@ -121,6 +126,7 @@ func (r *prepareResult) check(request *wire.PrepareRequest, l Limits) error {
 			errs = append(errs, errWithheld(name))
 		}
 	}
+
 	for i, h := range response.Hooks {
 		for _, err := range checkHook(h, request.Collection.Programs) {
 			if err != nil {
@@ -153,6 +159,7 @@ func checkHook(h *wire.HookSpec, programs map[string]*wire.ProgramSpec) []error 
 		exceeds("constraints", len(h.Constraints), maxList), exceeds("verdicts to proceed with", len(h.Proceed), maxList),
 		exceeds("bytes in a name", max(len(h.Name), len(h.Program)), maxName),
 	}
+
 	switch target := programs[h.Target]; {
 	case target == nil:
 		errs = append(errs, fmt.Errorf("the collection has no program %.253q: name one of %v",
@@ -163,32 +170,35 @@ func checkHook(h *wire.HookSpec, programs map[string]*wire.ProgramSpec) []error 
 	if decodeHook(h).Kind == 0 {
 		errs = append(errs, fmt.Errorf("the type is %v: use PRE, or POST for post hooks and observers", h.Type))
 	}
+
 	for _, c := range h.Constraints[:min(len(h.Constraints), maxList)] {
-		if c.Order != wire.Order_BEFORE && c.Order != wire.Order_AFTER || c.Plugin == "" ||
-			max(len(c.Plugin), len(c.Hook)) > maxName {
+		knownOrder := c.Order == wire.Order_BEFORE || c.Order == wire.Order_AFTER
+		if !knownOrder || c.Plugin == "" || max(len(c.Plugin), len(c.Hook)) > maxName {
 			errs = append(errs, fmt.Errorf("a constraint is %v %.253q: use BEFORE or AFTER with the name of an extension",
 				c.Order, c.Plugin))
-			break // each attachment keeps the error
+			break // keep the error small, because every attachment stores it
 		}
 	}
 	return errs
 }
 
-// hooks returns the hooks of a checked result. Hooks without a name at one point are one hook, as in Cilium.
+// hooks returns the hooks of a checked result. Unnamed hooks at the same point are merged, as in Cilium.
 func (r *prepareResult) hooks() (hooks []datapath.Hook) {
 	if r == nil {
 		return nil
 	}
+
 	for _, w := range r.response.Hooks {
 		h := decodeHook(w)
 		same := slices.IndexFunc(hooks, func(other datapath.Hook) bool {
 			return other.Entrypoint == h.Entrypoint && other.Name == h.Name && other.Program == h.Program
 		})
 		if same >= 0 && w.Name == "" {
-			hooks[same].Before, hooks[same].After =
-				append(hooks[same].Before, h.Before...), append(hooks[same].After, h.After...)
+			hooks[same].Before = append(hooks[same].Before, h.Before...)
+			hooks[same].After = append(hooks[same].After, h.After...)
 			continue
 		}
+
 		hook := datapath.Hook{
 			Owner: r.Owner, Name: h.Name, Entrypoint: h.Entrypoint, Kind: h.Kind, Program: h.Program,
 			Before: h.Before, After: h.After, Priority: h.Priority, Proceed: h.Proceed, AfterTermination: h.AfterTermination,

@@ -19,7 +19,7 @@ type root struct {
 	path string
 
 	mu    sync.Mutex
-	locks []rootLock // an earlier one applies again if the bpffs over it is unmounted
+	locks []rootLock // an earlier lock applies again if the bpffs that covers it is unmounted
 }
 
 type rootLock struct {
@@ -29,7 +29,7 @@ type rootLock struct {
 
 // lock waits for the lock, and creates the directories.
 func (r *root) lock(ctx context.Context) error {
-	const most = 8
+	const maxOldLocks = 8
 	lock, err := attach.Open(ctx, r.path, lockDir) // it also checks the file system and the permissions
 	if err != nil {
 		return err
@@ -38,19 +38,22 @@ func (r *root) lock(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(err, lock.Close())
 	}
-	// Close would remove the directory of the new lock, so the garbage collector closes the oldest.
-	r.locks = append(slices.Delete(r.locks, 0, max(0, len(r.locks)-most)), rootLock{lock, dir})
+
+	// Leave the oldest locks to the garbage collector, because Close would remove the new lock's directory.
+	r.locks = slices.Delete(r.locks, 0, max(0, len(r.locks)-maxOldLocks))
+	r.locks = append(r.locks, rootLock{lock, dir})
 	return r.makeDirs()
 }
 
 func (r *root) makeDirs() error {
 	info, err := os.Stat(r.path)
 	if err == nil {
-		err = os.Chmod(r.path, info.Mode()|0o011)
+		err = os.Chmod(r.path, info.Mode()|0o011) // extensions of other users must reach their operation directories
 	}
 	if err != nil {
 		return err
 	}
+
 	return errors.Join(makeDir(filepath.Join(r.path, operationsDir), 0o711),
 		makeDir(filepath.Join(r.path, cacheDir), 0o700))
 }
@@ -60,10 +63,11 @@ func (r *root) locked() bool {
 	return slices.ContainsFunc(r.locks, func(l rootLock) bool { return os.SameFile(l.dir, dir) })
 }
 
-// restore makes the path lead to a directory of this host again. It fails if another host has taken it.
+// restore recreates and locks the root if it was removed or covered. It fails if another host has locked it.
 func (r *root) restore(ctx context.Context) (restored bool, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if !r.locked() {
 		ctx, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		defer cancel()
@@ -72,6 +76,7 @@ func (r *root) restore(ctx context.Context) (restored bool, err error) {
 		}
 		return err == nil, err
 	}
+
 	for _, dir := range []string{operationsDir, cacheDir} {
 		if _, err := os.Stat(filepath.Join(r.path, dir)); err != nil {
 			return true, r.makeDirs()
@@ -84,6 +89,7 @@ func (r *root) unlock() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	defer func() { r.locks = nil }()
+
 	if _, err := os.Stat(filepath.Join(r.path, lockDir)); err == nil && !r.locked() {
 		return // Close would remove the lock of another host
 	}
@@ -92,7 +98,8 @@ func (r *root) unlock() {
 	}
 }
 
-// restoreRoot restores the root, and with all also the pins of the cache. The error is in the status, too.
+// restoreRoot restores the root. If that was necessary, or if all is set, it also restores the cache's pins. The error
+// appears in the status, too.
 func (h *Host) restoreRoot(ctx context.Context, all bool) error {
 	restored, err := h.root.restore(ctx)
 	if err == nil && (restored || all) {
@@ -103,10 +110,12 @@ func (h *Host) restoreRoot(ctx context.Context, all bool) error {
 	if err != nil {
 		err = fmt.Errorf("restore the pins in %s: %w", h.opts.Root, err)
 	}
+
 	h.mu.Lock()
 	before := h.rootErr
 	h.rootErr = err
 	h.mu.Unlock()
+
 	if err == nil && restored {
 		h.repaired("", errPinsGone)
 	} else if err != nil && before == nil && ctx.Err() == nil {
@@ -128,6 +137,7 @@ func Remove(ctx context.Context, root string) error {
 	if _, err := os.Stat(root); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
+
 	lock, err := attach.Open(ctx, root, lockDir)
 	if err == nil {
 		err = errors.Join(removeLocked(ctx, root), lock.Close())
@@ -135,6 +145,7 @@ func Remove(ctx context.Context, root string) error {
 	if err != nil {
 		return fmt.Errorf("remove host of extensions: %w", err)
 	}
+
 	_ = os.Remove(root) // it may be a mount point, or have foreign pins
 	return nil
 }
@@ -148,6 +159,7 @@ func removeLocked(ctx context.Context, root string) error {
 		}
 		err = errors.Join(err, failed)
 	}
+
 	for _, dir := range []string{attachmentsDir, operationsDir, cacheDir} {
 		if err == nil {
 			err = os.RemoveAll(filepath.Join(root, dir))

@@ -58,8 +58,8 @@ type Server struct {
 	// anyway, and so are the unchanged variables of a section such as ".bss".
 	Migrate map[string]func(ctx context.Context, from, to *ebpf.Map) error
 
-	// OnReport gets the outcome of this process's answers after each change, one call at a time. The first packets of a
-	// pod may come before the report with the pod. Refusals are also written to Log.
+	// OnReport gets the outcome of this process's answers after each change, one call at a time. A pod's first packets
+	// may arrive before the report that lists the pod. Refusals are also written to Log.
 	OnReport func(context.Context, Report)
 
 	// PinDir is a directory in bpffs that keeps the maps of slots for the next process. Without it, each process starts
@@ -80,7 +80,7 @@ var ErrReplaced = errors.New("another process serves the socket")
 
 // Serve serves an extension until ctx ends, and then returns nil. The hooks stay.
 //
-// Serve takes the socket over from a running process in one step. That process finishes its calls and gets
+// Serve atomically takes the socket over from a running process. That process finishes its calls and gets
 // [ErrReplaced]. If the socket or its directory is removed, Serve creates it again.
 func Serve(ctx context.Context, s Server) error {
 	svc, err := newService(s)
@@ -102,6 +102,7 @@ func newService(s Server) (svc *service, err error) {
 	case s.Configure != nil && s.ConfigureCollection != nil:
 		return nil, errors.New("fields Configure and ConfigureCollection are both set: set one of them")
 	}
+
 	svc = &service{
 		server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)),
 		inbox: inbox{arrived: make(chan struct{}, 1), partial: map[Kind]Place{}},
@@ -109,11 +110,13 @@ func newService(s Server) (svc *service, err error) {
 	if err := svc.readCode(); err != nil {
 		return nil, err
 	}
+
 	for _, name := range s.HostMaps {
 		if svc.spec.Maps[name] == nil {
 			return nil, fmt.Errorf("the object has no map %q, which is in HostMaps: declare it as the host does", name)
 		}
 	}
+
 	svc.object = newObject(svc.spec, s.HostMaps)
 	for _, name := range svc.migrates() {
 		if svc.object.state[name] == "" {
@@ -128,28 +131,32 @@ func (s *service) run(ctx context.Context) (err error) {
 	options := []grpc.ServerOption{grpc.ChainUnaryInterceptor(s.intercept), grpc.WaitForHandlers(true)}
 	server := grpc.NewServer(append(options, s.server.GRPC...)...)
 	wire.Register(server, s)
+
 	var running sync.WaitGroup
 	reporting, stopReports := context.WithCancel(ctx)
 	running.Go(func() { s.followReports(reporting) })
 	running.Go(func() { s.watchPinDir(reporting) })
+
 	defer func() {
 		server.Stop()
 		stopReports()
 		running.Wait()
 		s.closeMaps()
-		if errors.Is(err, ErrReplaced) { // its hooks go on if the host refuses the next version
+		if errors.Is(err, ErrReplaced) { // our hooks keep running if the host refuses the next version
 			context.AfterFunc(ctx, func() { closeAll(s.configured) })
 		} else {
 			closeAll(s.configured)
 		}
 	}()
+
 	for ctx.Err() == nil {
 		l, socket, err := listen(s.server.Socket)
 		if err != nil {
 			return err
 		}
 		running.Go(func() { _ = server.Serve(checkedListener{l, s}) })
-		if awaitLoss(ctx, s.server.Socket, socket) {
+
+		if awaitSocketLoss(ctx, s.server.Socket, socket) {
 			finishing, finished := context.WithTimeout(ctx, time.Minute)
 			running.Go(func() {
 				server.GracefulStop()
@@ -186,6 +193,7 @@ func listen(path string) (l *net.UnixListener, socket fs.FileInfo, err error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, nil, err
 	}
+
 	next := filepath.Join(filepath.Dir(path), "."+rand.Text()[:10])
 	err = withShortPath(next, func(short string) (err error) {
 		l, err = net.ListenUnix("unix", &net.UnixAddr{Name: short})
@@ -195,6 +203,7 @@ func listen(path string) (l *net.UnixListener, socket fs.FileInfo, err error) {
 		return nil, nil, err
 	}
 	l.SetUnlinkOnClose(false)
+
 	socket, err = os.Stat(next)
 	if err = cmp.Or(err, os.Chmod(next, 0o666)); err == nil { // Accept checks the user
 		err = os.Rename(next, path)
@@ -205,8 +214,8 @@ func listen(path string) (l *net.UnixListener, socket fs.FileInfo, err error) {
 	return l, socket, nil
 }
 
-// awaitLoss returns when the socket is removed or replaced, or ctx ends.
-func awaitLoss(ctx context.Context, path string, socket fs.FileInfo) (replaced bool) {
+// awaitSocketLoss returns when the socket is removed or replaced, or ctx ends.
+func awaitSocketLoss(ctx context.Context, path string, socket fs.FileInfo) (replaced bool) {
 	for wait.Sleep(ctx, pollInterval) {
 		switch now, err := os.Stat(path); {
 		case errors.Is(err, fs.ErrNotExist):
@@ -218,9 +227,10 @@ func awaitLoss(ctx context.Context, path string, socket fs.FileInfo) (replaced b
 	return false
 }
 
-// sameSocket also compares times, because file systems reuse inodes. A missing socket is nil.
+// sameSocket compares the mtime as well as the inode, because file systems reuse inodes. A missing socket is nil.
 func sameSocket(a, b fs.FileInfo) bool {
-	return a == nil && b == nil || os.SameFile(a, b) && a.ModTime().Equal(b.ModTime())
+	bothMissing := a == nil && b == nil
+	return bothMissing || (os.SameFile(a, b) && a.ModTime().Equal(b.ModTime()))
 }
 
 // checkedListener closes the connections of other users.

@@ -69,11 +69,13 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 	if len(answer.Hooks) == 0 {
 		return &wire.PrepareResponse{Uniform: answer.Uniform}, nil
 	}
+
 	response, err := s.encode(answer, w.Features.GetChanges())
 	switch f := w.Features; {
 	case err != nil || s.server.Instrument != nil:
 	case f.GetObjects() && len(s.server.Object) > 0 && (f.Changes || !s.changes.any()):
-		response.Object, response.Digest, response.Migrates = s.server.Object, s.code, s.migrates()
+		response.Object, response.Digest = s.server.Object, s.code
+		response.Migrates = s.migrates()
 		response.Sizes, response.Variables = s.changes.sizes, s.changes.variables
 	case f.GetObjects() && !f.Slots:
 		err = errors.New("the host can only link, and cannot use Server.Spec: set Object too, and upgrade an older host")
@@ -90,12 +92,13 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 	return response, err
 }
 
-// checkPlain refuses an answer whose meaning would change at a host that ignores the additions.
+// checkPlain refuses an answer whose meaning would change on a host that ignores our additions to Cilium's protocol.
 func (a Answer) checkPlain() error {
 	const fix = "the host has only Cilium's protocol: check Request.Plain"
 	if len(a.Requires) > 0 {
 		return errors.New("the answer has Requires, and " + fix)
 	}
+
 	for i, h := range a.Hooks {
 		if h.Kind == datapath.Observer || len(h.Proceed) > 0 || h.AfterTermination {
 			return fmt.Errorf("a hook at %q is an observer or has Proceed or AfterTermination, and %s", h.Entrypoint, fix)
@@ -114,10 +117,12 @@ func (s *service) encode(a Answer, reports bool) (*wire.PrepareResponse, error) 
 	if err := setConstants(spec, a.Constants); err != nil {
 		return nil, err
 	}
+
 	c := cookie{Code: s.code, Constants: map[string][]byte{}, Reports: reports}
 	for name := range a.Constants {
 		c.Constants[name] = spec.Variables[name].Value
 	}
+
 	response := &wire.PrepareResponse{
 		Uniform: a.Uniform, Requires: a.Requires, HostMaps: s.server.HostMaps, Constants: c.Constants,
 	}
@@ -127,10 +132,13 @@ func (s *service) encode(a Answer, reports bool) (*wire.PrepareResponse, error) 
 		} else if s.server.Instrument == nil {
 			return nil, fmt.Errorf("the object has no program %q: name one of %v", h.Program, sortedKeys(s.spec.Programs))
 		}
+
 		encoded := h.encode()
 		h.Name = encoded.Name
-		response.Hooks, c.Hooks = append(response.Hooks, encoded), append(c.Hooks, h)
+		response.Hooks = append(response.Hooks, encoded)
+		c.Hooks = append(c.Hooks, h)
 	}
+
 	text, err := json.Marshal(c)
 	response.Cookie = string(text)
 	return response, err
@@ -141,6 +149,7 @@ func (s *service) Instrument(ctx context.Context, w *wire.InstrumentRequest) (*w
 	if err := json.Unmarshal([]byte(w.Cookie), &c); err != nil || c.Code != s.code {
 		return nil, errors.New("the cookie is not from this version of the extension: prepare the collection again")
 	}
+
 	response, err := s.instrument(ctx, w, c)
 	if !c.Reports {
 		s.inbox.putCall(decodeContext(w.AttachmentContext), Attached, err)
@@ -154,8 +163,10 @@ func (s *service) instrument(ctx context.Context,
 	if len(w.Hooks) == 0 {
 		return &wire.InstrumentResponse{}, s.takeLinkedMaps(ctx, w)
 	}
+
 	l := &Loaded{Context: decodeContext(w.AttachmentContext), Config: w.Config, Pins: w.Pins, maps: w.Collection.GetMaps()}
 	defer l.close()
+
 	err := l.openSlots(w.Hooks, c.Hooks)
 	switch {
 	case err != nil:
@@ -179,6 +190,7 @@ func (s *service) instrument(ctx context.Context,
 func (s *service) fill(l *Loaded, own map[string]*ebpf.Map, constants map[string][]byte) (err error) {
 	spec, replacements := s.spec.Copy(), map[string]*ebpf.Map{}
 	defer closeAll(replacements)
+
 	for name, m := range spec.Maps {
 		m.Pinning = ebpf.PinNone
 		if own[name] != nil {
@@ -194,6 +206,7 @@ func (s *service) fill(l *Loaded, own map[string]*ebpf.Map, constants map[string
 			return err
 		}
 	}
+
 	if err := setConstants(spec, constants); err != nil {
 		return err
 	}

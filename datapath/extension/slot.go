@@ -43,6 +43,7 @@ func (l *Loaded) openSlots(slots []*wire.Slot, hooks []Hook) (err error) {
 		if i < 0 {
 			return fmt.Errorf("the host has a %v slot in %q that the extension did not ask for", w.Type, w.Target)
 		}
+
 		s := &Slot{Hook: hooks[i], Function: w.AttachTarget.GetSubprogName(), request: w}
 		if path := w.AttachTarget.GetPinPath(); path != "" {
 			s.Target, err = ebpf.LoadPinnedProgram(path, nil)
@@ -50,15 +51,15 @@ func (l *Loaded) openSlots(slots []*wire.Slot, hooks []Hook) (err error) {
 			s.Target, err = ebpf.NewProgramFromID(ebpf.ProgramID(w.AttachTarget.GetProgramId()))
 		}
 		if err != nil {
-			return fmt.Errorf("open program %q: %w", w.Target, advise(err, w.AttachTarget.GetPinPath()))
+			return fmt.Errorf("open program %q: %w", w.Target, addOpenHint(err, w.AttachTarget.GetPinPath()))
 		}
 		l.Slots = append(l.Slots, s)
 	}
 	return nil
 }
 
-// advise adds the requirement to an error from opening an object of the host.
-func advise(err error, pin string) error {
+// addOpenHint adds what the extension needs to an error from opening one of the host's programs or maps.
+func addOpenHint(err error, pin string) error {
 	switch {
 	case err != nil && pin != "":
 		return fmt.Errorf("%w: the extension needs the host's bpffs at %s", err, pin)
@@ -92,7 +93,7 @@ func openMap(o *wire.Object) (m *ebpf.Map, err error) {
 	default:
 		m, err = ebpf.NewMapFromID(ebpf.MapID(o.Id))
 	}
-	return m, advise(err, o.PinPath)
+	return m, addOpenHint(err, o.PinPath)
 }
 
 // Load fills each slot with the program of spec that its hook names. It creates the maps that are not in replacements,
@@ -106,6 +107,7 @@ func (l *Loaded) Load(spec *ebpf.CollectionSpec, replacements map[string]*ebpf.M
 		return err
 	}
 	defer c.Close()
+
 	for name, m := range c.Maps {
 		if m.Type() == ebpf.ProgramArray {
 			if err := bpf.Pin(m, filepath.Join(l.Pins, digest(name))); err != nil {
@@ -113,6 +115,7 @@ func (l *Loaded) Load(spec *ebpf.CollectionSpec, replacements map[string]*ebpf.M
 			}
 		}
 	}
+
 	for _, s := range l.Slots {
 		if err := s.load(spec.Programs[s.Hook.Program].Copy(), c.Maps); err != nil {
 			return fmt.Errorf("load program %q for %q: %w", s.Hook.Program, s.Hook.Entrypoint, err)
@@ -121,6 +124,7 @@ func (l *Loaded) Load(spec *ebpf.CollectionSpec, replacements map[string]*ebpf.M
 	return nil
 }
 
+// tailCalled returns the programs that the PROG_ARRAYs of spec refer to.
 func tailCalled(spec *ebpf.CollectionSpec) map[string]*ebpf.ProgramSpec {
 	programs := map[string]*ebpf.ProgramSpec{}
 	for _, m := range spec.Maps {
@@ -137,7 +141,9 @@ func (s *Slot) load(spec *ebpf.ProgramSpec, maps map[string]*ebpf.Map) error {
 	if spec == nil {
 		return errors.New("the collection does not have it")
 	}
-	spec.Type, spec.AttachType, spec.AttachTarget, spec.AttachTo = ebpf.Extension, ebpf.AttachNone, s.Target, s.Function
+
+	spec.Type, spec.AttachType = ebpf.Extension, ebpf.AttachNone
+	spec.AttachTarget, spec.AttachTo = s.Target, s.Function
 	for i := range spec.Instructions {
 		if ins := &spec.Instructions[i]; ins.IsLoadFromMap() && maps[ins.Reference()] != nil {
 			if err := ins.AssociateMap(maps[ins.Reference()]); err != nil {
@@ -145,6 +151,7 @@ func (s *Slot) load(spec *ebpf.ProgramSpec, maps map[string]*ebpf.Map) error {
 			}
 		}
 	}
+
 	program, err := s.newProgram(spec)
 	if err != nil {
 		return err
@@ -172,6 +179,7 @@ func (s *Slot) Fill(program *ebpf.Program) error {
 	if err != nil {
 		return fmt.Errorf("fill slot: %w", err)
 	}
+
 	s.receipt = &wire.Receipt{Name: info.Name, Tag: info.Tag}
 	return nil
 }

@@ -53,7 +53,7 @@ const maxName = 253
 // Validate reports a field that a host cannot use.
 func (e Extension) Validate() error {
 	switch {
-	case e.Name == "" || len(e.Name) > maxName || strings.Contains(e.Name, "/") || e.Name != valid(e.Name):
+	case e.Name == "" || len(e.Name) > maxName || strings.Contains(e.Name, "/") || e.Name != validUTF8(e.Name):
 		return fmt.Errorf("the name is %q: use 1 to %d bytes of UTF-8 without a slash", e.Name, maxName)
 	case !slices.Contains([]Policy{"", Always, Eventually, BestEffort}, e.Policy):
 		return fmt.Errorf("the policy is %q: use %s, %s or %s", e.Policy, Always, Eventually, BestEffort)
@@ -101,8 +101,7 @@ type Directory struct {
 	Grace time.Duration
 }
 
-// pollInterval is the time between two reads of a directory of sockets. Polling saves the few inotify
-// instances of a node.
+// pollInterval is the time between two reads of a socket directory. We poll because a node has few inotify instances.
 const pollInterval = 250 * time.Millisecond
 
 // Run implements [Source].
@@ -110,17 +109,21 @@ func (d Directory) Run(ctx context.Context, deliver func([]Extension)) error {
 	if d.Path == "" {
 		return errors.New("field Path of Directory is empty: set it to the directory of the sockets")
 	}
+
 	for seen := map[string]time.Time{}; ; {
 		files, err := os.ReadDir(d.Path)
 		maps.DeleteFunc(seen, func(_ string, at time.Time) bool { return time.Since(at) > cmp.Or(d.Grace, 15*time.Second) })
-		if err != nil && (!errors.Is(err, fs.ErrNotExist) || d.Each.Policy == Always && len(seen) == 0) {
+		pathRequired := d.Each.Policy == Always && len(seen) == 0
+		if err != nil && (!errors.Is(err, fs.ErrNotExist) || pathRequired) {
 			return err
 		}
+
 		for _, file := range files {
 			if file.IsDir() && !strings.HasPrefix(file.Name(), ".") {
 				seen[file.Name()] = time.Now()
 			}
 		}
+
 		var list []Extension
 		for _, name := range sortedKeys(seen) {
 			e := d.Each
@@ -128,6 +131,7 @@ func (d Directory) Run(ctx context.Context, deliver func([]Extension)) error {
 			list = append(list, e)
 		}
 		deliver(list)
+
 		if !wait.Sleep(ctx, pollInterval) {
 			return nil
 		}

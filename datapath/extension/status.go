@@ -80,7 +80,7 @@ type AttachmentStatus struct {
 	Name       string
 	Context    Context
 	State      State
-	Err        error // the reason for Waiting; otherwise it is Lost
+	Err        error // why it is Waiting; in other states, the same as Lost
 	Lost       error // the pins and points that the host cannot repair; a point matches [attach.ErrGone] or ErrTaken
 	Generation int   // the active one, or 0
 	Extensions []Use
@@ -109,7 +109,7 @@ const (
 )
 
 // Event is a change of the health of an extension, or of the state or generation of an attachment.
-// An event of a source or of Options.Root has neither name.
+// For an event about a source or Options.Root, both Extension and Attachment are empty.
 type Event struct {
 	Reason                Reason
 	State                 State // with Changed
@@ -123,6 +123,7 @@ func (h *Host) emit(e Event) {
 		log, args = h.opts.Log.Warn, append(args, "error", e.Err)
 	}
 	log("datapath: "+string(e.Reason), args...)
+
 	if h.opts.OnEvent != nil {
 		h.opts.OnEvent(e)
 	}
@@ -132,17 +133,20 @@ func (h *Host) emit(e Event) {
 func (h *Host) Status() Status {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	s := Status{
 		Loads: h.loads.Load(), Repairs: h.repairs.Load(), Err: errors.Join(errors.Join(h.sourceErrs...), h.unread, h.rootErr),
 	}
 	for _, c := range h.clients {
 		s.Extensions = append(s.Extensions, c.status())
 	}
+
 	for _, name := range sortedKeys(h.attachments) {
 		a := h.attachments[name].status
 		a.Extensions, a.Ignored = slices.Clone(a.Extensions), slices.Clone(a.Ignored)
 		s.Attachments = append(s.Attachments, a)
 	}
+
 	for i, e := range s.Extensions {
 		s.Extensions[i].Idle = e.required() && s.unused(e.Name)
 	}
@@ -190,10 +194,12 @@ func (s Status) String() string {
 		}
 		b.WriteString("\n")
 	}
+
 	if s.Err != nil {
 		b.WriteString("host")
 		end(s.Err)
 	}
+
 	for _, e := range s.Extensions {
 		fmt.Fprintf(&b, "extension %s: %s, version %q", e.Name, e.Policy, e.Serving)
 		if e.Idle {
@@ -201,6 +207,7 @@ func (s Status) String() string {
 		}
 		end(e.Err)
 	}
+
 	for _, a := range s.Attachments {
 		fmt.Fprintf(&b, "attachment %s: %s", a.Name, a.State)
 		for _, u := range a.Extensions {

@@ -25,6 +25,7 @@ func peerUID(conn *net.UnixConn) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	var peer *unix.Ucred
 	closed := raw.Control(func(fd uintptr) {
 		peer, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
@@ -40,6 +41,7 @@ func withShortPath(path string, fn func(string) error) error {
 	if len(path) < len(unix.RawSockaddrUnix{}.Path) {
 		return fn(path)
 	}
+
 	dir, err := os.OpenFile(filepath.Dir(path), unix.O_PATH, 0)
 	if err != nil {
 		return err
@@ -48,14 +50,15 @@ func withShortPath(path string, fn func(string) error) error {
 	return fn(fmt.Sprintf("/proc/self/fd/%d/%s", dir.Fd(), filepath.Base(path)))
 }
 
-// openPin opens a program in a directory that another process can change. The checks and the result are about
-// the same inode.
+// openPin opens a pinned program in a directory that another process can change. It goes through one O_PATH descriptor,
+// so the inode that it checks is the one that it loads.
 func openPin(dir *os.File, name string, uid int) (*ebpf.Program, error) {
 	fd, err := unix.Openat(int(dir.Fd()), name, unix.O_PATH|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return nil, fmt.Errorf("open pin: %w", err)
 	}
 	defer func() { _ = unix.Close(fd) }()
+
 	var file unix.Stat_t
 	switch err := unix.Fstat(fd, &file); {
 	case err != nil:
@@ -65,6 +68,7 @@ func openPin(dir *os.File, name string, uid int) (*ebpf.Program, error) {
 	case int(file.Uid) != uid:
 		return nil, fmt.Errorf("the pin belongs to user %d, not %d", file.Uid, uid)
 	}
+
 	program, err := ebpf.LoadPinnedProgram(fmt.Sprint("/proc/self/fd/", fd), nil)
 	if err != nil {
 		return nil, fmt.Errorf("the pin is not a program: %w", err)
@@ -103,6 +107,7 @@ func loadForFunction(spec *ebpf.ProgramSpec, function uint32) (*ebpf.Program, er
 		return nil, err
 	}
 	defer func() { _ = handle.Close() }()
+
 	var p runtime.Pinner
 	defer p.Unpin()
 	log := make([]byte, 1<<16)
@@ -115,6 +120,7 @@ func loadForFunction(spec *ebpf.ProgramSpec, function uint32) (*ebpf.Program, er
 		btf: uint32(handle.FD()), function: function, target: uint32(spec.AttachTarget.FD()),
 	}
 	copy(attr.name[:len(attr.name)-1], spec.Name)
+
 	fd, err := bpf.Call(unix.BPF_PROG_LOAD, &attr)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s",
@@ -129,11 +135,12 @@ func assemble(instructions asm.Instructions, types *btf.Builder) ([]byte, error)
 	if binary.NativeEndian.Uint16([]byte{0, 1}) == 1 {
 		order = binary.BigEndian
 	}
+
 	var relocated []*asm.Instruction
 	for i := range instructions {
 		ins := &instructions[i]
-		if ins.IsKfuncCall() ||
-			ins.OpCode.IsDWordLoad() && ins.Reference() != "" && ins.Map() == nil && !ins.IsFunctionReference() {
+		unresolved := ins.OpCode.IsDWordLoad() && ins.Reference() != "" && ins.Map() == nil && !ins.IsFunctionReference()
+		if ins.IsKfuncCall() || unresolved {
 			return nil, fmt.Errorf("symbol %q is not resolved: kfuncs, __ksym and __kconfig need CAP_SYS_ADMIN", ins.Reference())
 		}
 		if btf.CORERelocationMetadata(ins) != nil {
@@ -143,6 +150,7 @@ func assemble(instructions asm.Instructions, types *btf.Builder) ([]byte, error)
 	if err := relocate(relocated, order, types); err != nil {
 		return nil, fmt.Errorf("apply CO-RE relocations: %w", err)
 	}
+
 	var code bytes.Buffer
 	err := instructions.Marshal(&code, order)
 	return code.Bytes(), err
@@ -156,6 +164,7 @@ func relocate(instructions []*asm.Instruction, order binary.ByteOrder, types *bt
 	if err != nil {
 		return err
 	}
+
 	var relocations []*btf.CORERelocation
 	for _, ins := range instructions {
 		relocations = append(relocations, btf.CORERelocationMetadata(ins))

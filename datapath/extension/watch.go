@@ -24,15 +24,15 @@ import (
 // watchIntervals is the time between two checks of an attachment's pins and points, in units of Options.Interval.
 const watchIntervals = 4
 
-// watch is the part of an attachment that keeps its pins and hook points.
+// watch is the state that an attachment needs to repair its pins and hook points.
 type watch struct {
 	pins     *heldPins
 	dir      fs.FileInfo // the directory that the host has locked
 	damaged  bool        // pins were removed during a change, so the held ones are those from before it
 	reload   bool        // the generation is not the result of the last load
 	points   []watchedPoint
-	unpinned error
-	detached error
+	unpinned error // why the pins cannot be restored
+	detached error // why hook points cannot be repaired
 	checked  time.Time
 }
 
@@ -52,22 +52,24 @@ func (a *attachment) check(ctx context.Context) {
 	if a.kernel == nil || time.Since(a.checked) < watchIntervals*a.host.opts.Interval {
 		return
 	}
+
 	a.checked = time.Now()
 	if a.restorePins(ctx) == nil {
 		a.repairPoints()
 	}
 	if fmt.Sprint(a.lost()) != fmt.Sprint(a.status.Lost) && ctx.Err() == nil {
-		a.publish(a.err)
+		a.publishStatus(a.err)
 	}
 }
 
-// holdPins follows each change of the directory.
+// holdPins refreshes the held pins. Call it after each change to the directory.
 func (a *attachment) holdPins() {
 	pins, err := holdPins(a.path(), math.MaxInt)
-	if err == nil && !a.complete(pins) {
+	if err == nil && !a.pinsComplete(pins) {
 		pins.close()
 		pins, err = nil, fs.ErrNotExist
 	}
+
 	a.damaged = errors.Is(err, fs.ErrNotExist)
 	if !a.damaged { // after another error, old pins must not return
 		a.pins.close()
@@ -75,34 +77,40 @@ func (a *attachment) holdPins() {
 	}
 }
 
-// complete reports whether the pins have the active generation with its points and slots. Only Detach leaves an
+// pinsComplete reports whether the pins cover the active generation with its points and slots. Only Detach leaves an
 // attachment without a generation.
-func (a *attachment) complete(pins *heldPins) bool {
+func (a *attachment) pinsComplete(pins *heldPins) bool {
 	g := a.active()
 	if pins.count("links") == 0 {
 		return false
 	} else if g == nil {
 		return a.pins.count("*-active") == 0
 	}
-	s, _ := a.kernel.Status() // it fails without the pin of a map, which the count below finds
+
+	s, _ := a.kernel.Status() // fails if a map's pin is missing, which the count below detects
 	points := slices.DeleteFunc(s.Points, func(p attach.PointStatus) bool {
 		return p.Generation != 0 && p.Generation != g.Number
 	})
 	emptied := func(h attach.HookStatus) bool { return h.Empty && g.Collection.Programs[h.Entrypoint] != nil }
 	before, links := a.pins.names("links/*"), pins.names("links/*")
 	unlinked := func(point string) bool { return slices.Contains(before, point) && !slices.Contains(links, point) }
-	return pins.count("*-active/manifest") == 1 && pins.count("*-active/programs/*") == len(g.Collection.Programs) &&
-		pins.count("*-active/maps/*") == len(g.Collection.Maps) && !slices.ContainsFunc(s.Hooks, emptied) &&
-		pins.count("*-active/points") == 1 && pins.count("*-active/points/*") >= len(points) &&
+
+	return pins.count("*-active/manifest") == 1 &&
+		pins.count("*-active/programs/*") == len(g.Collection.Programs) &&
+		pins.count("*-active/maps/*") == len(g.Collection.Maps) &&
+		!slices.ContainsFunc(s.Hooks, emptied) &&
+		pins.count("*-active/points") == 1 &&
+		pins.count("*-active/points/*") >= len(points) &&
 		!slices.ContainsFunc(pins.names("*-active/points/*"), unlinked)
 }
 
-// restorePins precedes each change of the directory.
+// restorePins recreates missing pins. Call it before each change to the directory.
 func (a *attachment) restorePins(ctx context.Context) error {
 	restored, err := false, a.host.restoreRoot(ctx, false)
 	if err == nil {
 		restored, err = a.restoreDir(ctx)
 	}
+
 	a.unpinned = err
 	if restored && err == nil {
 		a.host.repaired(a.name, errPinsGone)
@@ -117,6 +125,7 @@ func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) 
 		}
 		return a.pins.restore()
 	}
+
 	// A directory from before a second bpffs was mounted has older generations.
 	if err := errors.Join(os.RemoveAll(a.path()), makeDir(a.host.path(attachmentsDir), 0o700)); err != nil {
 		return false, err
@@ -124,11 +133,14 @@ func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) 
 	if _, err := a.pins.restore(); err != nil {
 		return false, err
 	}
-	a.reload, a.dir = a.reload || a.damaged, nil
+
+	a.reload = a.reload || a.damaged
+	a.dir = nil
 	_ = a.kernel.Close() // its lock is on the old directory
 	if err := a.openKernel(ctx); err != nil {
 		return false, err
 	}
+
 	if a.pins.count("*-*") > a.pins.count("*-active") { // Open has removed the other generations
 		a.holdPins()
 	} else if again, err := a.pins.restore(); again || err != nil {
@@ -139,11 +151,12 @@ func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) 
 	if a.damaged {
 		return false, errors.New("the pins are removed while the host restores them")
 	}
-	a.repairPoints() // before a reload, which fails at a program that is not from these pins
+
+	a.repairPoints() // must precede a reload, which fails if it finds a program that is not from these pins
 	return true, nil
 }
 
-// watchPoints notes the points of an activation. With nil, the points have stayed.
+// watchPoints records the hook points of an activation. nil means that they are unchanged.
 func (a *attachment) watchPoints(points attach.Points) {
 	if points == nil && a.points != nil {
 		return
@@ -155,11 +168,13 @@ func (a *attachment) watchPoints(points attach.Points) {
 			points[p.Point] = p.Program
 		}
 	}
+
 	a.points, a.detached = []watchedPoint{}, nil
 	for point, program := range points {
 		w := watchedPoint{Point: point, program: program}
 		if index, path := interfaceOf(point); index != 0 {
-			if link, err := findLink(path, (*nl.Conn).LinkByIndex, index); err == nil { // or else it is only watched
+			// Without the interface name, the point is watched but cannot be repaired.
+			if link, err := findLink(path, (*nl.Conn).LinkByIndex, index); err == nil {
 				w.device = link.Attrs().Name
 			}
 		}
@@ -180,13 +195,16 @@ func (a *attachment) repairPoints() {
 	if len(missing) == 0 {
 		return
 	}
+
 	s, err := a.kernel.Status()
 	a.detached = err
 	if err != nil {
 		return
 	}
 	defer a.holdPins()
-	// An exit handler is removed after its entrypoint and added before it, and a program may be another's anchor.
+
+	// Retry while there is progress, because order matters: an exit handler is removed after its entrypoint and added
+	// before it, and a program may be another's anchor.
 	for progress := true; progress; {
 		var errs []error
 		before := len(missing)
@@ -195,7 +213,8 @@ func (a *attachment) repairPoints() {
 			errs = append(errs, err)
 			return err == nil
 		})
-		a.detached, progress = errors.Join(errs...), len(missing) < before
+		a.detached = errors.Join(errs...)
+		progress = len(missing) < before
 	}
 }
 
@@ -204,6 +223,7 @@ func (a *attachment) runsAt(w watchedPoint) bool {
 	if program == nil {
 		return true // a later Attach has kept the points, and the activation has checked them
 	}
+
 	info, err := program.Info()
 	if err != nil {
 		return false
@@ -213,12 +233,13 @@ func (a *attachment) runsAt(w watchedPoint) bool {
 	return slices.ContainsFunc(present, func(p attach.Program) bool { return p.ID == id })
 }
 
-// repair finds an interface by its name, because its index may be another one's by now.
+// repair reattaches the program of one point. It finds the interface by name, because its ifindex may have been reused.
 func (a *attachment) repair(w *watchedPoint, statuses []attach.PointStatus) error {
 	fault := attach.ErrGone
 	if i := slices.IndexFunc(statuses, func(s attach.PointStatus) bool { return s.Point == w.Point }); i >= 0 {
 		fault = statuses[i].Err
 	}
+
 	point := w.Point
 	if index, path := interfaceOf(point); index != 0 {
 		link, err := findLink(path, (*nl.Conn).Link, w.device)
@@ -232,6 +253,7 @@ func (a *attachment) repair(w *watchedPoint, statuses []attach.PointStatus) erro
 	if _, err := attach.Programs(point); err != nil {
 		return err
 	}
+
 	if !errors.Is(fault, attach.ErrTaken) {
 		_ = a.kernel.Remove(w.Point) // Add reports a place that is still in use
 	}
@@ -244,12 +266,13 @@ func (a *attachment) repair(w *watchedPoint, statuses []attach.PointStatus) erro
 	if err := a.kernel.Add(point, w.program); err != nil {
 		return err
 	}
+
 	a.host.repaired(a.name, was)
-	a.publish(a.err) // the index may have changed
+	a.publishStatus(a.err) // the index may have changed
 	return nil
 }
 
-// interfaceIndex returns the lowest index of the points, also before a load has succeeded.
+// interfaceIndex returns the lowest ifindex of the hook points, even before a load has succeeded.
 func (a *attachment) interfaceIndex() (index int) {
 	var points []attach.Point
 	for _, w := range a.points {
@@ -264,6 +287,7 @@ func (a *attachment) interfaceIndex() (index int) {
 			points = append(points, p.Point)
 		}
 	}
+
 	for _, p := range points {
 		if i, _ := interfaceOf(p); i != 0 && (index == 0 || i < index) {
 			index = i
@@ -298,6 +322,7 @@ func findLink[K any](path string, find func(*nl.Conn, K) (netlink.Link, error), 
 		defer func() { _ = ns.Close() }()
 		open = func() (*nl.Conn, error) { return nl.OpenIn(ns) }
 	}
+
 	conn, err := open()
 	if err != nil {
 		return nil, err

@@ -96,7 +96,10 @@ func (s Source) Run(ctx context.Context, deliver func([]extension.Extension)) er
 		return errors.New("watch DatapathExtensions: set Config and Dir, both or neither of Node and Status, " +
 			"and an Interval of 0 or more")
 	}
-	s.Interval, s.Log = cmp.Or(s.Interval, 10*time.Second), cmp.Or(s.Log, slog.New(slog.DiscardHandler))
+
+	s.Interval = cmp.Or(s.Interval, 10*time.Second)
+	s.Log = cmp.Or(s.Log, slog.New(slog.DiscardHandler))
+
 	watcher, err := kubewatch.New(s.Config, kubewatch.Resource{
 		Group: "cnikit.io", Version: "v1alpha1", Kind: "DatapathExtension", Name: plural, Newest: true,
 		Reader: "cnikit/datapath/extension/kube", Forbidden: applyManifests, NotFound: applyManifests,
@@ -105,6 +108,7 @@ func (s Source) Run(ctx context.Context, deliver func([]extension.Extension)) er
 		err = (&mirror{Source: s, watcher: watcher, deliver: deliver}).run(ctx)
 		watcher.Pause(ctx) // the host may call Run again at once
 	}
+
 	if ctx.Err() != nil {
 		return nil
 	}
@@ -133,6 +137,7 @@ func (m *mirror) run(ctx context.Context) error {
 	if m.Status != nil {
 		reporting.Go(func() { m.keepReporting(ctx) })
 	}
+
 	defer m.warn(kubewatch.Failure{})
 	m.watcher.Run(ctx, m, func(failure kubewatch.Failure) {
 		if failure.Err != nil && !failure.Interrupted {
@@ -149,6 +154,7 @@ func (m *mirror) warn(failure kubewatch.Failure) {
 	if failure.Cause == m.warned {
 		return
 	}
+
 	m.interrupted.Store(failure.Err != nil)
 	m.warned = failure.Cause
 	if failure.Err != nil {
@@ -171,7 +177,7 @@ func (m *mirror) Replace(all []*resource, _ string) {
 func (m *mirror) Set(r *resource) bool    { return m.change(func() { m.resources[r.Name] = r }) }
 func (m *mirror) Delete(r *resource) bool { return m.change(func() { delete(m.resources, r.Name) }) }
 
-// change changes the resources, and delivers them itself: they are few.
+// change calls do under m.mu, and delivers the whole list at once, because there are few resources.
 func (m *mirror) change(do func()) (undelivered bool) {
 	m.mu.Lock()
 	do()
@@ -185,14 +191,15 @@ func (m *mirror) change(do func()) (undelivered bool) {
 		})
 	}
 	m.mu.Unlock()
+
 	m.deliver(list)
 	return false
 }
 
-// maxNodes limits the status, because each node receives each change. Half of the places are for failures.
+// maxNodes limits status.nodes, because every node receives every change. Half of it is reserved for failing nodes.
 const maxNodes = 100
 
-// keepReporting does not write during an interruption, when the known status may be outdated.
+// keepReporting updates status.nodes periodically, except while the watch is interrupted and our copy may be stale.
 func (m *mirror) keepReporting(ctx context.Context) {
 	pause := m.Interval/2 + 1 + rand.N(m.Interval)
 	for wait.Sleep(ctx, pause) {
@@ -205,6 +212,7 @@ func (m *mirror) keepReporting(ctx context.Context) {
 func (m *mirror) report(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+
 	status := m.Status()
 	for _, e := range status.Extensions {
 		m.mu.Lock()
@@ -213,10 +221,12 @@ func (m *mirror) report(ctx context.Context) {
 		if r == nil {
 			continue
 		}
+
 		entry, changed := r.entryFor(m.Node, healthOf(e, status.Attachments))
 		if !changed {
 			continue
 		}
+
 		patch, _ := json.Marshal(map[string]any{"status": map[string]any{"nodes": map[string]*health{m.Node: entry}}})
 		err := m.watcher.Client().Patch(types.MergePatchType).Resource(plural).Name(e.Name).SubResource("status").
 			Body(patch).Do(ctx).Error()
@@ -233,6 +243,7 @@ func (r *resource) entryFor(node string, now health) (entry *health, changed boo
 	if listed {
 		others--
 	}
+
 	switch {
 	case listed && before == now:
 		return &now, false
@@ -251,8 +262,9 @@ func healthOf(e extension.Health, attachments []extension.AttachmentStatus) heal
 			}
 		}
 	}
+
 	if err != nil {
-		// valid UTF-8, as the server returns it
+		// Converting to runes makes the message valid UTF-8, so it equals what the API server returns.
 		return health{Serving: e.Serving, Message: fmt.Sprintf("%.300s", string([]rune(err.Error())))}
 	}
 	return health{Ready: true, Serving: e.Serving}

@@ -35,6 +35,7 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 	to <- c.sourceFailed.Sample(metric.OneIf(s.Err != nil))
 	to <- c.loads.Sample(s.Loads)
 	to <- c.repairs.Sample(s.Repairs)
+
 	var broken uint64
 	attachments := map[extension.State]uint64{extension.Ready: 0, extension.Degraded: 0, extension.Waiting: 0}
 	uses := map[extension.Use]uint64{}
@@ -45,6 +46,7 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 			uses[extension.Use{Name: u.Name, State: u.State}]++
 		}
 	}
+
 	to <- c.broken.Sample(broken)
 	for state, n := range attachments {
 		to <- c.attachments.Sample(n, string(state))
@@ -52,6 +54,7 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 	for u, n := range uses {
 		to <- c.uses.Sample(n, u.Name, string(u.State))
 	}
+
 	for _, e := range s.Extensions {
 		to <- c.up.Sample(metric.OneIf(e.Err == nil), e.Name, string(e.Policy))
 		to <- c.idle.Sample(metric.OneIf(e.Idle), e.Name)

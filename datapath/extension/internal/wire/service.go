@@ -61,6 +61,7 @@ func method[Request, Response any](name string, fn func(context.Context, *Reques
 		}
 		return intercept(ctx, request, &grpc.UnaryServerInfo{Server: server, FullMethod: name}, call)
 	}
+
 	return grpc.MethodDesc{MethodName: path.Base(name), Handler: handler}
 }
 
@@ -93,6 +94,7 @@ func countFields(data []byte, message protoreflect.MessageDescriptor) (n int) {
 		if size < 0 {
 			break // the decoder reports it
 		}
+
 		if field := message.Fields().ByNumber(number); field != nil && field.Message() != nil && typ == protowire.BytesType {
 			_, _, tag := protowire.ConsumeTag(data)
 			inner, _ := protowire.ConsumeBytes(data[tag:])
