@@ -115,13 +115,16 @@ func (e *Extension) prepare(_ context.Context, r *extension.Request) (extension.
 	if hooks == nil {
 		hooks = []extension.Hook{{Kind: datapath.Pre}}
 	}
+
 	answer := extension.Answer{Uniform: e.Uniform, Requires: e.Requires, Constants: map[string]any{"deny": e.Deny}}
 	for _, name := range slices.Sorted(maps.Keys(r.Programs)) {
 		for _, h := range hooks {
 			prefix := prefixes[r.Programs[name].Type]
-			if prefix == "" || h.Entrypoint != "" && h.Entrypoint != name {
+			applies := h.Entrypoint == "" || h.Entrypoint == name
+			if prefix == "" || !applies {
 				continue
 			}
+
 			h.Entrypoint, h.Program = name, prefix+"_post"
 			if h.Kind == datapath.Pre {
 				h.Program = prefix + "_pre"
@@ -139,6 +142,7 @@ func (e *Extension) intercept(ctx context.Context, request any,
 		defer func() { strip(response) }()
 		strip(request)
 	}
+
 	switch r := request.(type) {
 	case *wire.PrepareRequest:
 		defer e.step(ctx, "prepared")
@@ -204,7 +208,9 @@ func (f Fault) inInstrument(ctx context.Context, slots []*wire.Slot, r *wire.Ins
 	case len(slots) == 0:
 		return nil
 	}
-	first, last, aside := slots[0].PinPath, slots[len(slots)-1].PinPath, slots[0].PinPath+"-aside"
+
+	first, last := slots[0].PinPath, slots[len(slots)-1].PinPath
+	aside := first + "-aside"
 	switch f {
 	case NoPin:
 		return os.Remove(first)
@@ -245,6 +251,7 @@ func pinOther(path string, isMap bool) error {
 		return err
 	}
 	defer c.Close()
+
 	if isMap {
 		return c.Maps["other"].Pin(path)
 	}

@@ -27,10 +27,11 @@ func Datapath(kind extension.Kind) extension.Attachment {
 			Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, pass).WithSymbol(name), asm.Return()},
 		}
 	}
+
 	place := string(kind)
 	switch kind {
 	case extension.XDP:
-		add("cil_xdp_entry", ebpf.XDP, ebpf.AttachXDP, 2)
+		add("cil_xdp_entry", ebpf.XDP, ebpf.AttachXDP, 2) // XDP_PASS
 		return a
 	case extension.Socket:
 		add("cil_sock4_connect", ebpf.CGroupSockAddr, ebpf.AttachCGroupInet4Connect, 1)
@@ -38,10 +39,12 @@ func Datapath(kind extension.Kind) extension.Attachment {
 		a.Context.Interface = ""
 		return a
 	case extension.Pod:
-		place, a.Context.PodNamespace, a.Context.PodName = "container", "default", "web-0"
+		place = "container"
+		a.Context.PodNamespace, a.Context.PodName = "default", "web-0"
 	case extension.Device:
 		place = "netdev"
 	}
+
 	add("cil_from_"+place, ebpf.SchedCLS, ebpf.AttachNone, 0)
 	add("cil_to_"+place, ebpf.SchedCLS, ebpf.AttachNone, 0)
 	return a
@@ -52,6 +55,7 @@ func BPFFS(t testing.TB) string {
 	t.Helper()
 	testenv.BPF(t)
 	testenv.Root(t)
+
 	dir := t.TempDir()
 	testenv.Need(t, "a bpf file system", mount(dir))
 	t.Cleanup(func() {
@@ -68,6 +72,7 @@ func Start(t testing.TB, socket string, serve func(ctx context.Context, socket s
 	t.Helper()
 	before, _ := os.Stat(socket)
 	stop, ended := background(t, func(ctx context.Context) error { return serve(ctx, socket) })
+
 	for deadline := time.After(time.Minute); ; {
 		if now, err := os.Stat(socket); err == nil && (!os.SameFile(before, now) || !before.ModTime().Equal(now.ModTime())) {
 			return stop
@@ -91,6 +96,7 @@ func StartHost(t testing.TB, o extension.Options) (h *extension.Host, stop func(
 	}
 	o.Timeout = cmp.Or(o.Timeout, time.Minute)
 	o.Interval = cmp.Or(o.Interval, 100*time.Millisecond)
+
 	h, err := extension.NewHost(o)
 	if err != nil {
 		t.Fatal(err)
@@ -108,6 +114,7 @@ func background(t testing.TB, run func(context.Context) error) (stop func(), end
 			t.Error(err)
 		}
 	}()
+
 	stop = sync.OnceFunc(func() {
 		cancel()
 		<-ended

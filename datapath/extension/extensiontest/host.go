@@ -52,21 +52,24 @@ func Run(t *testing.T, s Subject) {
 			s.Attachments = append(s.Attachments, Datapath(kind))
 		}
 	}
+
 	support, _ := attach.Probe() // if it fails, BPFFS names what is missing
 	if s.SkipLinked && support.Freplace != nil {
 		t.Skipf("no case can run: Subject.SkipLinked is set, and %v", support.Freplace)
 	}
+
 	for _, mode := range []string{"linked", "slots", "plain"} {
 		t.Run(mode, func(t *testing.T) {
-			if mode == "linked" && s.SkipLinked || mode == "plain" && s.SkipPlain {
+			if (mode == "linked" && s.SkipLinked) || (mode == "plain" && s.SkipPlain) {
 				t.Skip("the subject does not support this host")
 			}
 			if mode != "linked" && support.Freplace != nil {
 				t.Skip(support.Freplace)
 			}
+
 			for _, c := range scripts() {
 				t.Run(c.name, func(t *testing.T) {
-					if err := play(t, s, mode, c); err != nil {
+					if err := runScript(t, s, mode, c); err != nil {
 						t.Error(err)
 					}
 				})
@@ -75,7 +78,7 @@ func Run(t *testing.T, s Subject) {
 	}
 }
 
-// script is a case. Its functions run before the relay passes the first request of a phase on.
+// script is one test case. Its functions run before the relay forwards the first request of a phase.
 type script struct {
 	name       string
 	prepare    func(context.Context, *relay, *wire.PrepareRequest) error
@@ -96,8 +99,8 @@ func scripts() []script {
 		}},
 		{name: "empty requests", prepare: func(ctx context.Context, r *relay, _ *wire.PrepareRequest) error {
 			return errors.Join(
-				survived(r.call(ctx, wire.Prepare, &wire.PrepareRequest{}, &wire.PrepareResponse{})),
-				survived(r.call(ctx, wire.Instrument, &wire.InstrumentRequest{}, &wire.InstrumentResponse{})),
+				checkSurvived(r.call(ctx, wire.Prepare, &wire.PrepareRequest{}, &wire.PrepareResponse{})),
+				checkSurvived(r.call(ctx, wire.Instrument, &wire.InstrumentRequest{}, &wire.InstrumentResponse{})),
 			)
 		}},
 		{name: "short deadline", prepare: func(ctx context.Context, r *relay, request *wire.PrepareRequest) error {
@@ -106,23 +109,23 @@ func scripts() []script {
 			_ = r.call(ctx, wire.Prepare, request, &wire.PrepareResponse{})
 			return nil // the next call shows whether the extension has survived
 		}},
-		{name: "target is gone", instrument: damage(func(s *wire.Slot) {
+		{name: "target is gone", instrument: corruptSlots(func(s *wire.Slot) {
 			s.AttachTarget = &wire.AttachTarget{SubprogName: "gone"}
 		})},
-		{name: "directory is gone", instrument: damage(func(s *wire.Slot) { s.PinPath += "/gone" })},
+		{name: "directory is gone", instrument: corruptSlots(func(s *wire.Slot) { s.PinPath += "/gone" })},
 	}
 }
 
-// survived accepts every reply of a living extension.
-func survived(err error) error {
+// checkSurvived accepts any reply, even an error, that shows that the extension is still running.
+func checkSurvived(err error) error {
 	if status.Code(err) == codes.Unavailable {
 		return fmt.Errorf("the extension did not survive the request: %w", err)
 	}
 	return nil
 }
 
-// damage sends a request that cannot succeed, and fails the load. The host then begins again.
-func damage(change func(*wire.Slot)) func(context.Context, *relay, *wire.InstrumentRequest) error {
+// corruptSlots returns a step that sends a request that cannot succeed, and fails the load. The host then retries.
+func corruptSlots(change func(*wire.Slot)) func(context.Context, *relay, *wire.InstrumentRequest) error {
 	return func(ctx context.Context, r *relay, request *wire.InstrumentRequest) error {
 		for _, slot := range request.Hooks {
 			change(slot)
@@ -130,33 +133,38 @@ func damage(change func(*wire.Slot)) func(context.Context, *relay, *wire.Instrum
 		for name := range request.ObjectMaps {
 			request.ObjectMaps[name] = &wire.Object{}
 		}
+
 		err := r.call(ctx, wire.Instrument, request, &wire.InstrumentResponse{})
 		if err == nil && len(request.Hooks) > 0 {
 			return errors.New("the extension reported success for slots that it cannot fill")
 		}
-		return cmp.Or(survived(err), errScripted)
+		return cmp.Or(checkSurvived(err), errScripted)
 	}
 }
 
-func play(t *testing.T, s Subject, mode string, c script) error {
+func runScript(t *testing.T, s Subject, mode string, c script) error {
 	root := BPFFS(t)
 	dir, err := os.MkdirTemp("", "cnikit") // the name of a test is too long for a socket
 	if err != nil {
 		return err
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+
 	r := &relay{script: c, plain: mode == "plain", socket: filepath.Join(dir, extension.SocketName)}
 	registered := extension.Extension{
 		Name: "subject", Socket: filepath.Join(dir, "relay"), Policy: extension.Always,
 		Link: mode == "linked", Maps: []string{"*"},
 	}
-	stop, stopRelay := Start(t, r.socket, s.Serve), Start(t, registered.Socket, r.serve)
+	stop := Start(t, r.socket, s.Serve)
+	stopRelay := Start(t, registered.Socket, r.serve)
 	h, _ := StartHost(t, extension.Options{Root: root, Sources: []extension.Source{extension.Static{registered}}})
+
 	if c.restart || c.instrument != nil {
 		if err := attachAll(t.Context(), h, s.Attachments); err != nil && c.restart {
 			return err
 		}
 	}
+
 	if c.restart {
 		stopRelay()
 		stop()
@@ -164,6 +172,7 @@ func play(t *testing.T, s Subject, mode string, c script) error {
 		Start(t, r.socket, s.Serve)
 		Start(t, registered.Socket, r.serve)
 	}
+
 	if err = errors.Join(attachAll(t.Context(), h, s.Attachments), r.finding()); err == nil && s.Check != nil {
 		s.Check(t, h)
 	}
@@ -186,6 +195,7 @@ func attachAll(ctx context.Context, h *extension.Host, attachments []extension.A
 		loads.Go(func() { errs[i] = h.Attach(ctx, a) })
 	}
 	loads.Wait()
+
 	unused := errors.New("the extension does not have hooks: pass its collections in Subject.Attachments")
 	var faults error
 	for _, a := range h.Status().Attachments {
@@ -213,9 +223,11 @@ func (r *relay) serve(ctx context.Context, socket string) error {
 	if err != nil {
 		return err
 	}
+
 	server := grpc.NewServer(grpc.WaitForHandlers(true))
 	wire.Register(server, r)
 	defer context.AfterFunc(ctx, server.Stop)()
+
 	if err := os.Rename(socket+"-next", socket); err != nil {
 		return err
 	}
@@ -229,6 +241,7 @@ func (r *relay) call(ctx context.Context, method string, request, response proto
 		return err
 	}
 	defer func() { _ = conn.Close() }()
+
 	if r.plain {
 		defer strip(response)
 		strip(request)
@@ -236,11 +249,12 @@ func (r *relay) call(ctx context.Context, method string, request, response proto
 	return conn.Invoke(metadata.AppendToOutgoingContext(ctx, wire.VersionKey, "1.20.2"), method, request, response)
 }
 
-// once plays a step of the script, if it has this step and has not played it.
-func once[R any](ctx context.Context, r *relay, step func(context.Context, *relay, R) error, request R) error {
+// runStepOnce runs a step of the script, unless it is nil or has already run.
+func runStepOnce[R any](ctx context.Context, r *relay, step func(context.Context, *relay, R) error, request R) error {
 	if step == nil || r.played.Swap(true) {
 		return nil
 	}
+
 	err := step(ctx, r, request)
 	if err != nil && !errors.Is(err, errScripted) {
 		r.found.Store(&err)
@@ -251,7 +265,7 @@ func once[R any](ctx context.Context, r *relay, step func(context.Context, *rela
 func (r *relay) finding() error { return *cmp.Or(r.found.Load(), new(error)) }
 
 func (r *relay) Prepare(ctx context.Context, request *wire.PrepareRequest) (*wire.PrepareResponse, error) {
-	if err := once(ctx, r, r.prepare, request); err != nil {
+	if err := runStepOnce(ctx, r, r.prepare, request); err != nil {
 		return nil, err
 	}
 	response := &wire.PrepareResponse{}
@@ -259,7 +273,7 @@ func (r *relay) Prepare(ctx context.Context, request *wire.PrepareRequest) (*wir
 }
 
 func (r *relay) Instrument(ctx context.Context, request *wire.InstrumentRequest) (*wire.InstrumentResponse, error) {
-	if err := once(ctx, r, r.instrument, request); err != nil {
+	if err := runStepOnce(ctx, r, r.instrument, request); err != nil {
 		return nil, err
 	}
 	response := &wire.InstrumentResponse{}

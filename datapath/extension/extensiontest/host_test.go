@@ -69,7 +69,7 @@ func TestKitFindsFaults(t *testing.T) {
 		{"empty requests", "did not survive", diesInInstrument},
 	} {
 		script := scripts()[slices.IndexFunc(scripts(), func(s script) bool { return s.name == c.script })]
-		require.ErrorContains(t, play(t,
+		require.ErrorContains(t, runScript(t,
 			Subject{Serve: c.serve, Attachments: []extension.Attachment{Datapath(extension.XDP)}}, "linked", script), c.finding)
 	}
 }
