@@ -14,9 +14,9 @@ type allocation struct {
 	*Pool
 	tx     Tx
 	owner  Owner
-	wanted []netip.Addr  // of each set; the zero Addr: any
+	wanted []netip.Addr  // the requested address for each set; the zero Addr means any
 	rested time.Time     // start of the quarantine; zero: no quarantine
-	taken  []Reservation // by this call, for roll back
+	taken  []Reservation // reserved by this call, for rollback
 }
 
 // run takes one address of every set, and releases them when it fails.
@@ -25,6 +25,7 @@ func (a *allocation) run(ctx context.Context) ([]Lease, error) {
 	if err == nil {
 		return leases, nil
 	}
+
 	errs := []error{err}
 	for _, r := range a.taken {
 		if err := a.tx.Release(r.Address, r.Owner); err != nil {
@@ -35,10 +36,11 @@ func (a *allocation) run(ctx context.Context) ([]Lease, error) {
 }
 
 func (a *allocation) take(ctx context.Context) ([]Lease, error) {
-	leases, err := a.present()
+	leases, err := a.existingLeases()
 	if err != nil {
 		return nil, err
 	}
+
 	var fresh []int // sets that need a new address
 	for i := range leases {
 		if leases[i].Address.IsValid() {
@@ -49,9 +51,11 @@ func (a *allocation) take(ctx context.Context) ([]Lease, error) {
 		}
 		fresh = append(fresh, i)
 	}
+
 	if err := a.checkRecords(); err != nil {
 		return nil, err
 	}
+
 	for _, i := range fresh {
 		leases[i].Fresh = true
 		if err := a.tx.SetLast(i, leases[i].Address.Addr()); err != nil {
@@ -61,20 +65,23 @@ func (a *allocation) take(ctx context.Context) ([]Lease, error) {
 	return leases, nil
 }
 
-// checkRecords refuses a store that loses node or pod, or needs them to find a record: DEL or GC
-// would never free the lease.
+// checkRecords rejects a store that drops the node or pod of an owner, or needs them to find a record. With such a
+// store, DEL or GC would never free the lease.
 func (a *allocation) checkRecords() error {
 	if a.owner == a.owner.Attachment() || len(a.taken) == 0 {
 		return nil
 	}
+
 	recorded, err := a.tx.Owned(a.owner.Attachment())
 	if err != nil {
 		return err
 	}
+
 	for _, want := range a.taken {
 		if slices.Contains(recorded, want) {
 			continue
 		}
+
 		err = fmt.Errorf("%w: the store does not return the node and pod of %s; "+
 			"use a store that passes ipamtest.SharedStore, or leave node and pod empty", errors.ErrUnsupported, a.owner)
 		for _, r := range recorded { // Release needs the owner as recorded
@@ -86,27 +93,30 @@ func (a *allocation) checkRecords() error {
 	return err
 }
 
-// present returns the lease that the owner already has in each set, or the zero Lease. It refuses
-// requests that cannot succeed before the first write.
-func (a *allocation) present() ([]Lease, error) {
+// existingLeases returns the lease that the owner already has in each set, or the zero Lease. It rejects impossible
+// requests before anything is written.
+func (a *allocation) existingLeases() ([]Lease, error) {
 	held, err := ownedBy(a.tx, a.owner)
 	if err != nil {
 		return nil, err
 	}
+
 	leases := make([]Lease, len(a.spaces))
 	missing := 0
 	for i, s := range a.spaces {
-		if leases[i], err = a.held(held, s.RangeSet, a.wanted[i]); err != nil {
+		if leases[i], err = a.existingLease(held, s.RangeSet, a.wanted[i]); err != nil {
 			return nil, err
 		}
 		if leases[i].Address.IsValid() {
 			continue
 		}
+
 		missing++
-		if err := a.refuse(s, a.wanted[i]); err != nil {
+		if err := a.checkAssignable(s, a.wanted[i]); err != nil {
 			return nil, err
 		}
 	}
+
 	if missing == 0 && a.options.RefuseHeld {
 		addresses := render(leases, func(l Lease) string { return l.Address.Addr().String() }, ", ")
 		return nil, fmt.Errorf("%w: %s has %s; delete its attachment first", ErrHeld, a.owner, addresses)
@@ -114,8 +124,8 @@ func (a *allocation) present() ([]Lease, error) {
 	return leases, nil
 }
 
-// held returns the lease that the owner already has in a set, or the zero Lease.
-func (a *allocation) held(held []Reservation, s RangeSet, wanted netip.Addr) (Lease, error) {
+// existingLease returns the lease that the owner already has in a set, or the zero Lease.
+func (a *allocation) existingLease(held []Reservation, s RangeSet, wanted netip.Addr) (Lease, error) {
 	i := slices.IndexFunc(held, func(r Reservation) bool { return r.Address == wanted && r.Owner.IfName != "" })
 	if i < 0 {
 		i = slices.IndexFunc(held, func(r Reservation) bool { return s.Contains(r.Address) })
@@ -123,6 +133,7 @@ func (a *allocation) held(held []Reservation, s RangeSet, wanted netip.Addr) (Le
 	if i < 0 {
 		return Lease{}, nil
 	}
+
 	r := held[i]
 	switch {
 	case r.Owner.IfName == "":
@@ -143,15 +154,17 @@ func (a *allocation) reserve(ctx context.Context, set int) (Lease, error) {
 	if wanted := a.wanted[set]; wanted.IsValid() {
 		return a.reserveWanted(s.RangeSet, wanted)
 	}
+
 	last, err := a.tx.Last(set)
 	if err != nil {
 		return Lease{}, err
 	}
-	for addr, err := range free(ctx, a.tx, s.after(last), a.rested) {
+
+	for addr, err := range freeAddrs(ctx, a.tx, s.after(last), a.rested) {
 		if err != nil {
 			return Lease{}, fmt.Errorf("search range set %d: %w", set, err)
 		}
-		ok, err := a.try(addr)
+		ok, err := a.tryReserve(addr)
 		if err != nil {
 			return Lease{}, err
 		}
@@ -163,20 +176,21 @@ func (a *allocation) reserve(ctx context.Context, set int) (Lease, error) {
 }
 
 func (a *allocation) reserveWanted(s RangeSet, wanted netip.Addr) (Lease, error) {
-	ok, err := a.try(wanted)
+	ok, err := a.tryReserve(wanted)
 	if err != nil {
 		return Lease{}, err
 	}
 	if !ok {
 		holder, _, err := a.tx.Get(wanted)
-		return Lease{},
-			errors.Join(fmt.Errorf("%w: requested %s belongs to %s; request another address or delete that attachment",
-				ErrTaken, wanted, holder), err)
+		taken := fmt.Errorf("%w: requested %s belongs to %s; request another address or delete that attachment",
+			ErrTaken, wanted, holder)
+		return Lease{}, errors.Join(taken, err)
 	}
 	return s.lease(a.owner, wanted), nil
 }
 
-func (a *allocation) try(addr netip.Addr) (bool, error) {
+// tryReserve reports whether addr was free, and if so reserves it and records it for rollback.
+func (a *allocation) tryReserve(addr netip.Addr) (bool, error) {
 	ok, err := a.tx.Reserve(addr, a.owner)
 	if ok {
 		a.taken = append(a.taken, Reservation{Address: addr, Owner: a.owner})

@@ -14,7 +14,7 @@ import (
 // Blocks assigns prefixes of one length to nodes, such as the Pod CIDRs of a cluster. It is safe for
 // concurrent use.
 //
-// Blocks keeps its state in memory, because the lasting record usually is an object of the cluster: call
+// Blocks keeps its state in memory, because the durable record is usually a Kubernetes object: call
 // [Blocks.Reserve] for each recorded block before the first [Blocks.Allocate]. If several processes
 // allocate, the record must decide between them; examples/block-ipam does this with the Kubernetes API.
 type Blocks struct {
@@ -39,7 +39,7 @@ type BlockOptions struct {
 	Bits int
 	// Spread starts the search at a block that depends on the node's name, so that nodes that allocate
 	// for themselves rarely choose the same block. By default it starts after the last assigned block,
-	// so that a released block rests as long as possible.
+	// so that a released block stays unused as long as possible.
 	Spread bool
 }
 
@@ -56,8 +56,10 @@ func NewBlocks(r Range, o BlockOptions) (*Blocks, error) {
 		return nil, fmt.Errorf("BlockOptions.Bits=%d: is not the length of a prefix in %s; use %d to %d",
 			o.Bits, r.Subnet, least, most)
 	}
+
 	b := &Blocks{of: r, options: o, held: map[string][]netip.Prefix{}}
-	b.first, b.last = b.around(r.Start).Addr(), b.around(r.End).Addr()
+	b.first = b.blockOf(r.Start).Addr()
+	b.last = b.blockOf(r.End).Addr()
 	b.next = b.first
 	return b, nil
 }
@@ -69,16 +71,19 @@ func (b *Blocks) Allocate(node string, n int) ([]netip.Prefix, error) {
 	if err := validateNode(node); err != nil {
 		return nil, err
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	had, from := len(b.held[node]), b.next
 	if b.options.Spread {
 		from = b.startOf(node)
 	}
+
 	for len(b.held[node]) < n {
-		free, ok := b.free(from)
+		free, ok := b.nextFree(from)
 		if !ok {
-			free, ok = b.free(b.first)
+			free, ok = b.nextFree(b.first) // wrap around
 		}
 		if !ok {
 			for _, p := range slices.Clone(b.held[node][had:]) {
@@ -88,9 +93,11 @@ func (b *Blocks) Allocate(node string, n int) ([]netip.Prefix, error) {
 				"needs %d; release the blocks of former nodes or widen the range",
 				ErrExhausted, b.of.Subnet, b.options.Bits, node, had, n)
 		}
+
 		b.take(free, node)
 		from = inet.Last(free).Next()
 	}
+
 	b.next = from
 	return slices.Clone(b.held[node]), nil
 }
@@ -106,8 +113,10 @@ func (b *Blocks) Reserve(p netip.Prefix, node string) error {
 		return fmt.Errorf("%w: block %s is not a subnet; write a network address with its length, such as 10.1.2.0/24",
 			ErrNotAllocatable, p)
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	switch other, ok := b.overlapping(p); {
 	case !ok:
 		b.take(p, node)
@@ -149,10 +158,12 @@ func (b *Blocks) release(p netip.Prefix, node string) {
 	if i < 0 {
 		return
 	}
+
 	b.held[node] = slices.Delete(b.held[node], i, i+1)
 	if len(b.held[node]) == 0 {
 		delete(b.held, node)
 	}
+
 	i = b.search(p)
 	b.taken = slices.Delete(b.taken, i, i+1)
 }
@@ -171,10 +182,10 @@ func (b *Blocks) overlapping(p netip.Prefix) (block, bool) {
 	return block{}, false
 }
 
-// free returns the first free block from an address on. It skips a larger obstacle in one step.
-func (b *Blocks) free(from netip.Addr) (netip.Prefix, bool) {
+// nextFree returns the first free block at or after from. It skips a larger taken or excluded prefix in one step.
+func (b *Blocks) nextFree(from netip.Addr) (netip.Prefix, bool) {
 	for from.IsValid() && !b.last.Less(from) {
-		p := b.around(from)
+		p := b.blockOf(from)
 		obstacle, ok := b.obstacle(p)
 		if !ok {
 			return p, true
@@ -195,18 +206,19 @@ func (b *Blocks) obstacle(p netip.Prefix) (netip.Prefix, bool) {
 	return netip.Prefix{}, false
 }
 
-// around returns the block that contains addr.
-func (b *Blocks) around(addr netip.Addr) netip.Prefix {
+// blockOf returns the block that contains addr.
+func (b *Blocks) blockOf(addr netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(addr, b.options.Bits).Masked()
 }
 
-// startOf maps a name to the first address of a block. It fills the bits in which the first and the last block
-// differ from a hash, until the result lies between them.
+// startOf hashes a node name to the first address of a block. It fills the bits after the common prefix of the first
+// and last block from the hash, and retries until the result lies between them.
 func (b *Blocks) startOf(node string) netip.Addr {
 	common := b.options.Bits
 	for !netip.PrefixFrom(b.first, common).Contains(b.last) {
 		common--
 	}
+
 	var hash uint64
 	mix := func(c byte) byte {
 		hi, lo := bits.Mul64(hash+uint64(c)+1, 0x9e3779b97f4a7c15) // 2^64 divided by the golden ratio
@@ -216,6 +228,7 @@ func (b *Blocks) startOf(node string) netip.Addr {
 	for _, c := range []byte(node) {
 		mix(c)
 	}
+
 	for range 64 {
 		bytes := b.first.AsSlice()
 		for bit := common; bit < b.options.Bits; bit++ {

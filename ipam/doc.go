@@ -7,8 +7,8 @@
 //   - [Allocator] is the interface for plugins and agents. Owners are attachments (container ID, interface name); an
 //     owner that asks twice gets the same leases twice, and releasing an unknown owner is not an error.
 //   - [Pool] is the Allocator of this package: it takes one address from each of its range sets, round robin, over a
-//     [Store]. [PoolOptions] let addresses rest before they are assigned again (the store must keep the times of
-//     release as long), and refuse an owner that asks twice; [Pool.Usage] returns the counts.
+//     [Store]. [PoolOptions] can quarantine released addresses (the store must keep release times for that long), and
+//     refuse an owner that asks twice; [Pool.Usage] returns the counts.
 //   - [RangeSet] and [Range] are the addresses of a pool. [Range.Normalize] sets the defaults of the host-local plugin
 //     and returns a [RangeError] with key, value, reason and fix for an unusable range.
 //   - [Store] keeps the reservations. [Memory] keeps them in the process; [github.com/cnikit/cnikit/ipam/hostlocal]

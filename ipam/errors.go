@@ -31,7 +31,7 @@ type ExhaustedError struct {
 	Ranges   RangeSet  // the set itself
 	Size     uint64    // assignable addresses of the set
 	Resting  uint64    // of these, in quarantine; the other addresses are taken
-	Next     time.Time // end of the first quarantine; zero if no address rests
+	Next     time.Time // when the first quarantine ends; zero if no address is in quarantine
 	KeptBack uint64    // addresses of the ranges that are never assigned; zero if there are too many to count
 }
 
@@ -43,6 +43,7 @@ func (e *ExhaustedError) Error() string {
 		size += " that may be handed out"
 		keptBack = fmt.Sprintf(" (%d kept back as gateway, excluded, network or broadcast address)", e.KeptBack)
 	}
+
 	if e.Resting == 0 {
 		return head + fmt.Sprintf("all %s are taken%s; release stale leases (GC) or widen the range", size, keptBack)
 	}

@@ -13,7 +13,7 @@ import (
 
 // Memory is a [Store] in the memory of the process: for tests, and for agents that rebuild their leases
 // from another source. The cost of its operations, except All, grows at most with the logarithm of the
-// number of leases, and with the number of resting addresses.
+// number of leases, and with the number of addresses in quarantine.
 type Memory struct {
 	lock  chan struct{} // a mutex that supports contexts
 	state memory
@@ -21,8 +21,8 @@ type Memory struct {
 
 // MemoryOptions are the options of a [Memory]. The zero value is the default.
 type MemoryOptions struct {
-	// Rest is the duration for which the time of a release is kept, at least the Quarantine of every pool
-	// over the store; default 0: not kept.
+	// Rest is how long release times are kept. It must be at least the Quarantine of every pool that uses
+	// the store. By default they are not kept.
 	Rest time.Duration
 }
 
@@ -52,12 +52,14 @@ func (m *Memory) Update(ctx context.Context, fn func(Tx) error) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+
 	select {
 	case m.lock <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 	defer func() { <-m.lock }()
+
 	return fn(&memoryTx{memory: &m.state})
 }
 
@@ -65,10 +67,11 @@ func (m *Memory) Update(ctx context.Context, fn func(Tx) error) error {
 func (m *Memory) Rest() time.Duration { return m.state.rest }
 
 // String renders the reservations by ascending address, one per line. Called inside an Update of the same
-// store, it blocks for ever.
+// store, it blocks forever.
 func (m *Memory) String() string {
 	m.lock <- struct{}{}
 	defer func() { <-m.lock }()
+
 	addrs := slices.SortedFunc(maps.Keys(m.state.owners), netip.Addr.Compare)
 	var b strings.Builder
 	for _, addr := range addrs {
@@ -84,9 +87,9 @@ type memory struct {
 	last   map[int]netip.Addr
 	taken  tree
 
-	rest     time.Duration            // for which times of release are kept
-	released map[netip.Addr]time.Time // of free addresses
-	notes    []releaseRecord          // the same in order, to drop the old ones
+	rest     time.Duration            // how long release times are kept
+	released map[netip.Addr]time.Time // release times of free addresses
+	notes    []releaseRecord          // the same as a queue, to expire the old ones
 }
 
 // releaseRecord is a release. It is void if the address was reserved or released later.
@@ -98,7 +101,7 @@ type releaseRecord struct {
 // memoryTx is one View or Update.
 type memoryTx struct {
 	*memory
-	fresh map[netip.Addr]time.Time // addresses reserved in it, with their last release
+	fresh map[netip.Addr]time.Time // addresses that it has reserved, with their previous release times
 }
 
 // Get implements [ReadTx].
@@ -165,11 +168,13 @@ func (t *memoryTx) Reserve(addr netip.Addr, o Owner) (bool, error) {
 	if _, taken := t.owners[addr]; taken {
 		return false, nil
 	}
+
 	t.owners[addr] = o
 	o = o.Attachment()
 	i, _ := slices.BinarySearchFunc(t.owned[o], addr, netip.Addr.Compare)
 	t.owned[o] = slices.Insert(t.owned[o], i, addr)
 	t.taken.add(addr)
+
 	if t.fresh == nil {
 		t.fresh = map[netip.Addr]time.Time{}
 	}
@@ -183,6 +188,7 @@ func (t *memoryTx) Release(addr netip.Addr, o Owner) error {
 	if holder, taken := t.owners[addr]; !taken || holder != o {
 		return nil
 	}
+
 	delete(t.owners, addr)
 	o = o.Attachment()
 	i, _ := slices.BinarySearchFunc(t.owned[o], addr, netip.Addr.Compare)
@@ -191,12 +197,13 @@ func (t *memoryTx) Release(addr netip.Addr, o Owner) error {
 		delete(t.owned, o)
 	}
 	t.taken.remove(addr)
+
 	t.noteReleased(addr)
 	return nil
 }
 
-// noteReleased starts the rest of addr now. An address that the same transaction reserved keeps its
-// earlier time of release.
+// noteReleased starts the quarantine of addr. An address that the same transaction reserved keeps its
+// earlier release time.
 func (t *memoryTx) noteReleased(addr netip.Addr) {
 	at, fresh := t.fresh[addr]
 	delete(t.fresh, addr)
@@ -206,8 +213,10 @@ func (t *memoryTx) noteReleased(addr netip.Addr) {
 	if t.rest == 0 || at.IsZero() {
 		return
 	}
+
 	t.released[addr] = at
 	t.notes = append(t.notes, releaseRecord{addr, at})
+
 	for len(t.notes) > 0 && at.Sub(t.notes[0].at) > t.rest {
 		if old := t.notes[0]; t.released[old.addr].Equal(old.at) {
 			delete(t.released, old.addr)

@@ -11,22 +11,22 @@ import (
 )
 
 // Pool allocates round robin: the next address of a range set is the first free address after
-// the last reserved one, so that a released address rests as long as possible. Leases outside
+// the last reserved one, so that a released address stays unused as long as possible. Leases outside
 // of changed ranges stay until they are released; Usage reports them. It is safe for
 // concurrent use within the limits of [Allocator].
 type Pool struct {
 	store   Store
 	options PoolOptions
 	spaces  []space
-	order   []place // of the ranges, by address
+	order   []place // all ranges, sorted by address
 }
 
 // PoolOptions are the options of a [Pool]. The zero value is the default.
 type PoolOptions struct {
-	// Quarantine is the time for which a released address rests before it is assigned again;
-	// default 0: it does not rest. The store must keep the times of release for that long
-	// (Rest in [MemoryOptions] and hostlocal.Options), otherwise NewPool fails. A requested
-	// address is assigned even if it rests.
+	// Quarantine is how long a released address stays unused before it is assigned again; the
+	// default is no quarantine. The store must keep release times for that long (Rest in
+	// [MemoryOptions] and hostlocal.Options), otherwise NewPool fails. A requested address is
+	// assigned even while it is in quarantine.
 	Quarantine time.Duration
 	// RefuseHeld makes Allocate fail with [ErrHeld] when the owner already has an address of
 	// every range set; by default the owner gets the same leases again.
@@ -43,7 +43,7 @@ type PoolOptions struct {
 var _ Allocator = (*Pool)(nil)
 
 // NewPool returns a pool over a store. The range sets are normalized; an invalid range is a
-// [*RangeError]. A quarantine that is longer than the store keeps times of release is an
+// [*RangeError]. A quarantine that is longer than the store keeps release times is an
 // error, too. A pool without range sets cannot allocate, but it can release, list and retain,
 // because cleaning up does not need ranges.
 func NewPool(store Store, o PoolOptions, sets ...RangeSet) (*Pool, error) {
@@ -58,6 +58,7 @@ func NewPool(store Store, o PoolOptions, sets ...RangeSet) (*Pool, error) {
 		return nil, fmt.Errorf("quarantine %s: the store keeps times of release for %s only; "+
 			"set Rest in its options (hostlocal.Options, ipam.MemoryOptions) to at least %[1]s", o.Quarantine, kept)
 	}
+
 	return &Pool{store: store, options: o, spaces: spaces(sets), order: byStart(sets)}, nil
 }
 
@@ -70,13 +71,15 @@ func (p *Pool) Allocate(ctx context.Context, o Owner, opts Options) ([]Lease, er
 	if err := o.Validate(); err != nil {
 		return nil, err
 	}
+
 	if len(p.spaces) == 0 {
 		return nil, fmt.Errorf("%w: the pool has no range set", ErrNotAllocatable)
 	}
-	wanted, err := p.assign(opts.Requested)
+	wanted, err := p.requestsBySet(opts.Requested)
 	if err != nil {
 		return nil, err
 	}
+
 	var leases []Lease
 	err = p.store.Update(ctx, func(tx Tx) error {
 		a := allocation{Pool: p, tx: tx, owner: o, wanted: wanted, rested: p.quarantineStart()}
@@ -95,7 +98,7 @@ func (p *Pool) onNode(o Owner) Owner {
 	return o
 }
 
-// quarantineStart returns the start of the current quarantine: addresses released since then rest.
+// quarantineStart returns the cutoff for the quarantine: addresses released since then are still in it.
 func (p *Pool) quarantineStart() time.Time {
 	if p.options.Quarantine <= 0 {
 		return time.Time{}
@@ -103,15 +106,16 @@ func (p *Pool) quarantineStart() time.Time {
 	return time.Now().Add(-p.options.Quarantine)
 }
 
-// assign assigns each requested address to the range set that contains it; the zero Addr
+// requestsBySet maps each requested address to the range set that contains it; the zero Addr
 // means that the set has no request.
-func (p *Pool) assign(requested []netip.Addr) ([]netip.Addr, error) {
+func (p *Pool) requestsBySet(requested []netip.Addr) ([]netip.Addr, error) {
 	wanted := make([]netip.Addr, len(p.spaces))
 	for _, addr := range requested {
 		addr = addr.Unmap()
 		if addr.Zone() != "" {
 			return nil, fmt.Errorf("%w: %s has a zone; request %s", ErrNotAllocatable, addr, addr.WithZone(""))
 		}
+
 		set := slices.IndexFunc(p.spaces, func(s space) bool { return s.Contains(addr) })
 		if set < 0 {
 			return nil, fmt.Errorf("%w: %s is not in any range; request an address of %s",
@@ -127,12 +131,12 @@ func (p *Pool) assign(requested []netip.Addr) ([]netip.Addr, error) {
 	return wanted, nil
 }
 
-// refuse returns an error with the reason if a set contains an address that is never
-// assigned.
-func (p *Pool) refuse(s space, addr netip.Addr) error {
-	if !addr.IsValid() || s.holds(addr) {
+// checkAssignable returns an error with the reason if addr, which must be zero or in the set, is never assigned.
+func (p *Pool) checkAssignable(s space, addr netip.Addr) error {
+	if !addr.IsValid() || s.canAssign(addr) {
 		return nil
 	}
+
 	for _, other := range p.spaces {
 		for _, r := range other.RangeSet {
 			if r.Gateway == addr {
@@ -140,12 +144,14 @@ func (p *Pool) refuse(s space, addr netip.Addr) error {
 			}
 		}
 	}
+
 	r := s.RangeSet[s.index(addr)]
 	for _, x := range r.Exclude {
 		if x.Contains(addr) {
 			return fmt.Errorf("%w: %s is excluded from %s by %s; request another address", ErrNotAllocatable, addr, r.Subnet, x)
 		}
 	}
+
 	return fmt.Errorf("%w: %s is the network or broadcast address of %s; request another address",
 		ErrNotAllocatable, addr, r.Subnet)
 }
@@ -158,15 +164,15 @@ func (p *Pool) Undo(ctx context.Context, leases []Lease) error {
 			fresh = append(fresh, Reservation{l.Address.Addr(), l.Owner})
 		}
 	}
-	return p.free(ctx, "give back", fresh)
+	return p.releaseAll(ctx, "give back", fresh)
 }
 
-// free releases reservations. It continues after an error, and does not write if list is
-// empty.
-func (p *Pool) free(ctx context.Context, verb string, list []Reservation) error {
+// releaseAll releases reservations. It continues after an error, and does not write if list is empty.
+func (p *Pool) releaseAll(ctx context.Context, verb string, list []Reservation) error {
 	if len(list) == 0 {
 		return nil
 	}
+
 	return p.store.Update(ctx, func(tx Tx) error {
 		var errs []error
 		for _, r := range list {
@@ -182,7 +188,7 @@ func (p *Pool) free(ctx context.Context, verb string, list []Reservation) error 
 // unreadable record it continues with the rest.
 func (p *Pool) Release(ctx context.Context, o Owner) error {
 	held, err := p.held(ctx, o)
-	return errors.Join(err, p.free(ctx, "release", held))
+	return errors.Join(err, p.releaseAll(ctx, "release", held))
 }
 
 // Leases implements [Allocator].
@@ -191,9 +197,10 @@ func (p *Pool) Leases(ctx context.Context, o Owner) ([]Lease, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var leases []Lease
 	for _, r := range held {
-		r.Owner.IfName = o.IfName // which old records lack
+		r.Owner.IfName = o.IfName // old records have no interface name
 		leases = append(leases, p.lease(r.Owner, r.Address))
 	}
 	return leases, nil
@@ -203,6 +210,7 @@ func (p *Pool) held(ctx context.Context, o Owner) (held []Reservation, err error
 	if o.ContainerID == "" {
 		return nil, fmt.Errorf("%w: containerID is empty; name the attachment", ErrInvalidOwner)
 	}
+
 	err = p.store.View(ctx, func(tx ReadTx) error {
 		held, err = ownedBy(tx, p.onNode(o))
 		return err
@@ -237,8 +245,9 @@ func (p *Pool) find(addr netip.Addr) space {
 	if !ok {
 		return space{}
 	}
+
 	s, i := p.spaces[p.order[n].set], p.order[n].i
-	return space{s.RangeSet[i : i+1], s.segments[i : i+1]}
+	return space{RangeSet: s.RangeSet[i : i+1], segments: s.segments[i : i+1]}
 }
 
 func (p *Pool) lease(o Owner, addr netip.Addr) Lease {
@@ -255,9 +264,10 @@ func (p *Pool) Retain(ctx context.Context, valid []Owner) error {
 	for _, o := range valid {
 		if p.onNode(o).Node == p.options.Node {
 			keep[o.Attachment()] = true
-			keep[Owner{ContainerID: o.ContainerID}] = true
+			keep[Owner{ContainerID: o.ContainerID}] = true // old records have no interface name
 		}
 	}
+
 	var stale []Reservation
 	err := p.store.View(ctx, func(tx ReadTx) error {
 		var errs []error
@@ -271,5 +281,6 @@ func (p *Pool) Retain(ctx context.Context, valid []Owner) error {
 		}
 		return errors.Join(errs...)
 	})
-	return errors.Join(err, p.free(ctx, "release stale", stale)) // despite unreadable records
+
+	return errors.Join(err, p.releaseAll(ctx, "release stale", stale)) // even if some records were unreadable
 }

@@ -19,8 +19,8 @@ type Range struct {
 	Subnet netip.Prefix // the subnet, by its network address
 	Start  netip.Addr   // first address, inclusive; default: first usable address of the subnet
 	End    netip.Addr   // last address, inclusive; default: last usable address of the subnet
-	// in the subnet, or IPv6 link-local; never assigned by any range of the pool; default: first usable address
-	// of the subnet
+	// Gateway must be in the subnet, or be an IPv6 link-local address. No range of the pool assigns it. The default is
+	// the first usable address of the subnet.
 	Gateway netip.Addr
 	// Exclude are parts of the subnet that are never assigned, see [ParseExclude].
 	Exclude []netip.Prefix
@@ -32,8 +32,8 @@ type Range struct {
 // noGateway is the text of the gateway for [Range].NoGateway.
 const noGateway = "none"
 
-// ParseRange parses the texts of a configuration and normalizes the result.
-// Empty texts mean the default, and the gateway "none" sets [Range].NoGateway. Errors are of
+// ParseRange parses a range from the strings of a configuration, and normalizes it.
+// An empty string means the default, and the gateway "none" sets [Range].NoGateway. Errors are of
 // type [*RangeError].
 func ParseRange(subnet, start, end, gateway string) (Range, error) {
 	if subnet == "" {
@@ -44,6 +44,7 @@ func ParseRange(subnet, start, end, gateway string) (Range, error) {
 		return Range{}, &RangeError{Key: "subnet", Value: subnet, Reason: "is not a subnet in CIDR form",
 			Fix: "write an address with a prefix length, such as 10.1.0.0/16"}
 	}
+
 	r := Range{Subnet: prefix}
 	if gateway == noGateway {
 		r.NoGateway, gateway = true, ""
@@ -62,6 +63,7 @@ func ParseRange(subnet, start, end, gateway string) (Range, error) {
 		}
 		*f.into = addr
 	}
+
 	return r.Normalize()
 }
 
@@ -72,6 +74,7 @@ func ParseExclude(text string) (netip.Prefix, error) {
 	refuse := func(reason, fix string) error {
 		return &RangeError{Key: "exclude", Value: text, Reason: reason, Fix: fix}
 	}
+
 	if addr, err := netip.ParseAddr(text); err == nil {
 		if addr.Zone() != "" {
 			return netip.Prefix{}, refuse("has a zone", "write it without %"+addr.Zone())
@@ -79,6 +82,7 @@ func ParseExclude(text string) (netip.Prefix, error) {
 		addr = addr.Unmap()
 		return netip.PrefixFrom(addr, addr.BitLen()), nil
 	}
+
 	p, err := netip.ParsePrefix(text)
 	if err != nil {
 		return netip.Prefix{}, refuse("is neither an address nor a subnet in CIDR form",
@@ -102,6 +106,7 @@ func (r Range) Normalize() (Range, error) {
 	if err := r.checkSubnet(); err != nil {
 		return Range{}, err
 	}
+
 	first, last := usable(r.Subnet)
 	r.Start = cmp.Or(r.Start.Unmap(), first)
 	r.End = cmp.Or(r.End.Unmap(), last)
@@ -113,6 +118,7 @@ func (r Range) Normalize() (Range, error) {
 	if !r.Gateway.IsValid() && !r.NoGateway && !r.Subnet.IsSingleIP() {
 		r.Gateway = first
 	}
+
 	if err := r.checkAddrs(); err != nil {
 		return Range{}, err
 	}
@@ -155,6 +161,7 @@ func (r Range) checkAddrs() error {
 				Key: f.key, Value: f.addr.String(), Reason: "has a zone", Fix: "write it without %" + f.addr.Zone(),
 			}
 		}
+
 		onEveryLink := f.key == "gateway" && r.Subnet.Addr().Is6() && f.addr.Is6() && f.addr.IsLinkLocalUnicast()
 		if f.addr.IsValid() && !r.Subnet.Contains(f.addr) && !onEveryLink {
 			return &RangeError{
@@ -162,6 +169,7 @@ func (r Range) checkAddrs() error {
 			}
 		}
 	}
+
 	if r.End.Less(r.Start) {
 		return &RangeError{Key: "rangeStart", Value: r.Start.String(), Reason: "lies after rangeEnd " + r.End.String(),
 			Fix: "exchange them or leave one out"}
@@ -197,7 +205,7 @@ func (r Range) noRoom(why string) error {
 func usable(subnet netip.Prefix) (first, last netip.Addr) {
 	first, last = subnet.Addr(), inet.Last(subnet)
 	if subnet.Addr().BitLen()-subnet.Bits() < 2 {
-		return first, last
+		return first, last // /31, /32, /127 and /128 have no network or broadcast address
 	}
 	if first.Is4() {
 		last = last.Prev()
@@ -218,7 +226,9 @@ func (r Range) Within(block netip.Prefix) (part Range, ok bool) {
 	if !block.Overlaps(r.Subnet) {
 		return Range{}, false
 	}
-	r.Start, r.End = higher(r.Start, block.Masked().Addr()), lower(r.End, inet.Last(block))
+
+	r.Start = higher(r.Start, block.Masked().Addr())
+	r.End = lower(r.End, inet.Last(block))
 	part, err := r.Normalize()
 	return part, err == nil
 }
@@ -250,6 +260,7 @@ func NormalizeSets(sets []RangeSet) ([]RangeSet, error) {
 		}
 		out = append(out, n)
 	}
+
 	if err := checkOverlap(out); err != nil {
 		return nil, err
 	}
@@ -261,7 +272,7 @@ func checkRoom(sets []RangeSet) error {
 	for i, s := range spaces(sets) {
 		for j, segments := range s.segments {
 			if len(segments) == 0 {
-				return at(s.RangeSet[j].noRoom("the rest are gateways of other ranges"), i, j)
+				return withPosition(s.RangeSet[j].noRoom("the rest are gateways of other ranges"), i, j)
 			}
 		}
 	}
@@ -274,11 +285,12 @@ func (s RangeSet) normalize(set int) (RangeSet, error) {
 			Set: set, Reason: "range set is empty", Fix: "give it at least one range with a subnet, or remove it",
 		}
 	}
+
 	out := make(RangeSet, 0, len(s))
 	for i, r := range s {
 		n, err := r.Normalize()
 		if err != nil {
-			return nil, at(err, set, i)
+			return nil, withPosition(err, set, i)
 		}
 		if i > 0 && n.Start.BitLen() != out[0].Start.BitLen() {
 			return nil, &RangeError{Set: set, Range: i, Key: "subnet", Value: n.Subnet.String(),
@@ -310,8 +322,8 @@ func checkOverlap(sets []RangeSet) error {
 	order := byStart(sets)
 	for n := 1; n < len(order); n++ {
 		a, b := order[n-1], order[n]
-		if b.set < a.set || b.set == a.set && b.i < a.i {
-			a, b = b, a
+		if b.set < a.set || (b.set == a.set && b.i < a.i) {
+			a, b = b, a // report the range that comes later in the configuration
 		}
 		if r, o := sets[b.set][b.i], sets[a.set][a.i]; r.overlaps(o) {
 			return &RangeError{Set: b.set, Range: b.i, Key: "subnet", Value: r.Subnet.String(),
@@ -322,8 +334,8 @@ func checkOverlap(sets []RangeSet) error {
 	return nil
 }
 
-// at adds the position of a range to its error.
-func at(err error, set, i int) error {
+// withPosition adds the position of a range to its error.
+func withPosition(err error, set, i int) error {
 	var re *RangeError
 	if errors.As(err, &re) {
 		re.Set, re.Range = set, i
@@ -357,6 +369,7 @@ func count(first, last netip.Addr) uint64 {
 	if last.Less(first) {
 		return 0
 	}
+
 	f, l := first.As16(), last.As16()
 	lo, borrow := bits.Sub64(binary.BigEndian.Uint64(l[8:]), binary.BigEndian.Uint64(f[8:]), 0)
 	hi, _ := bits.Sub64(binary.BigEndian.Uint64(l[:8]), binary.BigEndian.Uint64(f[:8]), borrow)

@@ -422,7 +422,7 @@ func TestSegmentsAgainstAddresses(t *testing.T) {
 		for _, g := range s.after(last) {
 			for a := g.first; g.contains(a); a = a.Next() {
 				got = append(got, a)
-				require.True(t, s.holds(a))
+				require.True(t, s.canAssign(a))
 			}
 		}
 		if r.Contains(last) { // after it first
@@ -431,7 +431,7 @@ func TestSegmentsAgainstAddresses(t *testing.T) {
 		}
 		require.Equal(t, want, got, "%v %v behind %s", r, r.Exclude, last)
 		require.EqualValues(t, len(want), sizeOf(s.all()))
-		require.False(t, s.holds(r.Gateway) || s.holds(other))
+		require.False(t, s.canAssign(r.Gateway) || s.canAssign(other))
 	}
 }
 

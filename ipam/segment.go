@@ -26,14 +26,15 @@ func (r Range) segments(gateways []netip.Addr) []segment {
 	if whole.last.Less(whole.first) {
 		return nil
 	}
-	return whole.without(r.closed(gateways))
+	return whole.without(r.unassignable(gateways))
 }
 
-// closed returns the parts that are never assigned, by their first addresses.
-func (r Range) closed(gateways []netip.Addr) []segment {
+// unassignable returns the parts of the range that are never assigned, sorted by first address.
+func (r Range) unassignable(gateways []netip.Addr) []segment {
 	from, _ := slices.BinarySearchFunc(gateways, r.Start, netip.Addr.Compare)
 	gateways = gateways[from:]
 	gateways = gateways[:sort.Search(len(gateways), func(i int) bool { return r.End.Less(gateways[i]) })]
+
 	closed := make([]segment, 0, len(gateways)+len(r.Exclude)+1)
 	if r.Start.Is6() {
 		mapped := netip.MustParsePrefix("::ffff:0:0/96")
@@ -45,6 +46,7 @@ func (r Range) closed(gateways []netip.Addr) []segment {
 	for _, x := range r.Exclude {
 		closed = append(closed, segment{x.Addr(), inet.Last(x)})
 	}
+
 	slices.SortFunc(closed, func(a, b segment) int { return a.first.Compare(b.first) })
 	return closed
 }
@@ -59,6 +61,7 @@ func (s segment) without(closed []segment) (open []segment) {
 		if s.last.Less(c.first) {
 			break
 		}
+
 		if next.Less(c.first) {
 			open = append(open, segment{next, c.first.Prev()})
 		}
@@ -70,7 +73,7 @@ func (s segment) without(closed []segment) (open []segment) {
 	return append(open, segment{next, s.last})
 }
 
-// space is a range set in the form for allocation: its ranges with their segments.
+// space is a range set prepared for allocation: its ranges with their segments.
 type space struct {
 	RangeSet
 	segments [][]segment // of each range
@@ -102,12 +105,13 @@ func gateways(sets []RangeSet) (addrs []netip.Addr) {
 	return addrs
 }
 
-// holds reports whether addr may be assigned.
-func (s space) holds(addr netip.Addr) bool {
+// canAssign reports whether addr may be assigned.
+func (s space) canAssign(addr netip.Addr) bool {
 	i := s.index(addr)
 	if i < 0 {
 		return false
 	}
+
 	_, ok := slices.BinarySearchFunc(s.segments[i], addr, func(g segment, addr netip.Addr) int {
 		if g.contains(addr) {
 			return 0
@@ -140,13 +144,14 @@ func (s space) after(last netip.Addr) []segment {
 	if at < 0 {
 		return s.all()
 	}
-	upTo, behind := part(s.segments[at], last.Unmap())
+
+	upTo, behind := splitAfter(s.segments[at], last.Unmap())
 	later, earlier := slices.Concat(s.segments[at+1:]...), slices.Concat(s.segments[:at]...)
 	return slices.Concat(behind, later, earlier, upTo)
 }
 
-// part splits segments after addr.
-func part(segments []segment, addr netip.Addr) (upTo, behind []segment) {
+// splitAfter splits segments into the addresses up to and including addr, and the rest.
+func splitAfter(segments []segment, addr netip.Addr) (upTo, behind []segment) {
 	for _, s := range segments {
 		switch {
 		case addr.Less(s.first):
@@ -169,6 +174,7 @@ func sizeOf(segments []segment) (n uint64) {
 	return n
 }
 
+// addSize returns a+b, saturating at math.MaxUint64.
 func addSize(a, b uint64) uint64 {
 	sum, carry := bits.Add64(a, b, 0)
 	if carry != 0 {

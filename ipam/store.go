@@ -29,8 +29,8 @@ type Store interface {
 	// when fn fails. Releases are durable when Update returns nil. ctx limits the wait
 	// for access, not fn.
 	Update(ctx context.Context, fn func(Tx) error) error
-	// Rest returns the duration for which the store keeps times of release: the longest
-	// quarantine of a pool over it. 0 means that it does not keep them.
+	// Rest returns how long the store keeps release times, which is the longest quarantine that a pool
+	// can use with it. 0 means that it does not keep them.
 	Rest() time.Duration
 }
 
@@ -59,7 +59,7 @@ type ReadTx interface {
 	// not reserved and was not released at or after rested; the zero time ignores
 	// releases. It returns the zero Addr if it does not find one. A returned address
 	// may still be reserved: [Tx.Reserve] decides. An address that it skips is reserved
-	// or rests.
+	// or still in quarantine.
 	NextFree(first, last netip.Addr, rested time.Time) (netip.Addr, error)
 	// Resting returns the number of addresses from first to last, both included, that
 	// are not reserved and were released at or after rested, and the time of the first
@@ -76,10 +76,10 @@ type Tx interface {
 	// Update; after an error addr is not reserved.
 	Reserve(addr netip.Addr, o Owner) (bool, error)
 	// Release frees addr if its record names exactly o. Otherwise it does nothing and
-	// returns nil; it fails when the record cannot be read. A store that keeps times of
-	// release ([Store].Rest) records the time for [ReadTx.NextFree], unless the same
-	// Update reserved the address: the address was not used, so its earlier time of
-	// release stays.
+	// returns nil; it fails when the record cannot be read. A store that keeps release
+	// times ([Store].Rest) records the time for [ReadTx.NextFree], unless the same Update
+	// reserved the address. In that case the address was never used, so it keeps its
+	// earlier release time.
 	Release(addr netip.Addr, o Owner) error
 	// SetLast records the address that was reserved last in a range set.
 	SetLast(set int, addr netip.Addr) error

@@ -19,8 +19,8 @@ type run struct {
 	size        uint64 // addresses in the subtree
 }
 
-// sum updates size after a change of r or its subtree.
-func (r *run) sum() *run {
+// updateSize recomputes size after a change to r or its subtree, and returns r.
+func (r *run) updateSize() *run {
 	r.size = count(r.first, r.last)
 	for _, child := range []*run{r.left, r.right} {
 		if child != nil {
@@ -37,10 +37,10 @@ func split(r *run, addr netip.Addr) (below, others *run) {
 	}
 	if r.first.Less(addr) {
 		r.right, others = split(r.right, addr)
-		return r.sum(), others
+		return r.updateSize(), others
 	}
 	below, r.left = split(r.left, addr)
-	return below, r.sum()
+	return below, r.updateSize()
 }
 
 // join is the reverse of split: all of a lies before all of b.
@@ -52,10 +52,10 @@ func join(a, b *run) *run {
 		return a
 	case a.priority >= b.priority:
 		a.right = join(a.right, b)
-		return a.sum()
+		return a.updateSize()
 	default:
 		b.left = join(a, b.left)
-		return b.sum()
+		return b.updateSize()
 	}
 }
 
@@ -85,7 +85,8 @@ func (t *tree) holder(addr netip.Addr) *run {
 // insert adds a run that does not overlap another one.
 func (t *tree) insert(first, last netip.Addr) {
 	below, others := split(t.root, first)
-	t.root = join(join(below, (&run{first: first, last: last, priority: rand.Uint64()}).sum()), others)
+	r := &run{first: first, last: last, priority: rand.Uint64()}
+	t.root = join(join(below, r.updateSize()), others)
 }
 
 // cut removes the run that begins at first.
@@ -99,21 +100,22 @@ func withoutFirst(r *run) *run {
 		return r.right
 	}
 	r.left = withoutFirst(r.left)
-	return r.sum()
+	return r.updateSize()
 }
 
 // resize moves the ends of a run of the tree. They must not pass another run.
 func (t *tree) resize(r *run, first, last netip.Addr) {
-	more := count(first, last) - count(r.first, r.last) // or less: it wraps around
+	delta := count(first, last) - count(r.first, r.last) // wraps around if the run shrinks, so adding it subtracts
 	for n := t.root; n != r; {
-		n.size += more
+		n.size += delta
 		if r.first.Less(n.first) {
 			n = n.left
 		} else {
 			n = n.right
 		}
 	}
-	r.size += more
+
+	r.size += delta
 	r.first, r.last = first, last
 }
 
@@ -164,6 +166,7 @@ func (t *tree) count(first, last netip.Addr) uint64 {
 	if last.Less(first) {
 		return 0
 	}
+
 	n := t.rank(last) - t.rank(first)
 	if t.holder(first) != nil {
 		n++
@@ -178,6 +181,7 @@ func (t *tree) rank(addr netip.Addr) (n uint64) {
 			r = r.left
 			continue
 		}
+
 		if r.left != nil {
 			n += r.left.size
 		}

@@ -87,7 +87,7 @@ func (p *Pool) Usage(ctx context.Context) (Usage, error) {
 		for n, s := range p.spaces {
 			var set SetUsage
 			for i, r := range s.RangeSet {
-				f, _, err := figures(tx, s.segments[i], p.quarantineStart())
+				f, _, err := countUsage(tx, s.segments[i], p.quarantineStart())
 				if err != nil {
 					return fmt.Errorf("count leases of range set %d: %w", n, err)
 				}
@@ -96,6 +96,7 @@ func (p *Pool) Usage(ctx context.Context) (Usage, error) {
 			}
 			u.Sets = append(u.Sets, set)
 		}
+
 		more, err := anyOutside(tx, u.Sets)
 		if err != nil || !more {
 			return err
@@ -106,9 +107,8 @@ func (p *Pool) Usage(ctx context.Context) (Usage, error) {
 	return u, err
 }
 
-// figures counts the addresses of segments. oldest is the time of the first release among the
-// resting addresses.
-func figures(tx ReadTx, segments []segment, rested time.Time) (f Figures, oldest time.Time, err error) {
+// countUsage counts the addresses in segments. oldest is the earliest release time of those in quarantine.
+func countUsage(tx ReadTx, segments []segment, rested time.Time) (f Figures, oldest time.Time, err error) {
 	f.Size = sizeOf(segments)
 	for _, s := range segments {
 		used, err := tx.Count(s.first, s.last)
@@ -116,6 +116,7 @@ func figures(tx ReadTx, segments []segment, rested time.Time) (f Figures, oldest
 			return f, oldest, err
 		}
 		f.Used += used
+
 		if rested.IsZero() {
 			continue
 		}
@@ -124,7 +125,7 @@ func figures(tx ReadTx, segments []segment, rested time.Time) (f Figures, oldest
 			return f, oldest, err
 		}
 		f.Resting += resting
-		if oldest.IsZero() || !at.IsZero() && at.Before(oldest) {
+		if oldest.IsZero() || (!at.IsZero() && at.Before(oldest)) {
 			oldest = at
 		}
 	}
@@ -152,15 +153,17 @@ func (p *Pool) outside(tx ReadTx) ([]Lease, error) {
 			errs = append(errs, err)
 			continue
 		}
-		if p.find(r.Address).holds(r.Address) {
+		if p.find(r.Address).canAssign(r.Address) {
 			continue
 		}
-		_, taken, err := tx.Get(r.Address) // All has torn records, too
+
+		_, taken, err := tx.Get(r.Address) // All also yields records torn by a crash, whose addresses are free
 		errs = append(errs, err)
 		if taken {
 			leases = append(leases, p.lease(r.Owner, r.Address))
 		}
 	}
+
 	slices.SortFunc(leases, func(a, b Lease) int { return a.Address.Addr().Compare(b.Address.Addr()) })
 	return leases, errors.Join(errs...)
 }
@@ -188,7 +191,8 @@ func (p *Pool) hasFree(ctx context.Context, tx ReadTx, set int) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	for addr, err := range free(ctx, tx, p.spaces[set].after(last), p.quarantineStart()) {
+
+	for addr, err := range freeAddrs(ctx, tx, p.spaces[set].after(last), p.quarantineStart()) {
 		if err != nil {
 			return false, err
 		}
@@ -199,9 +203,9 @@ func (p *Pool) hasFree(ctx context.Context, tx ReadTx, set int) (bool, error) {
 	return false, nil
 }
 
-// free yields, in order, the addresses of segments that the store reports as free. They may
+// freeAddrs yields, in order, the addresses of segments that the store reports as free. They may
 // still be taken.
-func free(ctx context.Context, tx ReadTx, segments []segment, rested time.Time) iter.Seq2[netip.Addr, error] {
+func freeAddrs(ctx context.Context, tx ReadTx, segments []segment, rested time.Time) iter.Seq2[netip.Addr, error] {
 	return func(yield func(netip.Addr, error) bool) {
 		for _, s := range segments {
 			for next := s.first; s.contains(next); next = next.Next() {
@@ -225,7 +229,7 @@ func free(ctx context.Context, tx ReadTx, segments []segment, rested time.Time) 
 // exhausted returns the error for a set without a free address.
 func (p *Pool) exhausted(tx ReadTx, set int, rested time.Time) error {
 	s := p.spaces[set]
-	f, oldest, err := figures(tx, s.all(), rested)
+	f, oldest, err := countUsage(tx, s.all(), rested)
 	e := &ExhaustedError{Set: set, Ranges: s.RangeSet, Size: f.Size, KeptBack: s.keptBack()}
 	if f.Resting > 0 {
 		e.Resting, e.Next = f.Resting, oldest.Add(p.options.Quarantine)
