@@ -11,9 +11,8 @@ import (
 	"github.com/cnikit/cnikit/ipam/hostlocal/internal/index"
 )
 
-// boot returns the ID of this run of the kernel (random(4)) and its start according to the
-// present clock. If a container has another ID than its host, each of them rebuilds the index
-// after the other.
+// boot returns the kernel's boot ID (random(4)), and the boot time according to the current clock. If a container sees
+// a different boot ID than its host, each rebuilds the index after the other has written it.
 func boot() (id string, began time.Time, err error) {
 	text, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	if err != nil {
@@ -23,6 +22,7 @@ func boot() (id string, began time.Time, err error) {
 	if len(id) == 0 || len(id) > index.BootSize {
 		return "", time.Time{}, fmt.Errorf("read boot ID: %q is not an ID", id)
 	}
+
 	var up unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &up); err != nil {
 		return "", time.Time{}, fmt.Errorf("read time since boot: %w", err)

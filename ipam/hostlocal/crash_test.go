@@ -286,7 +286,7 @@ func requireTrue(t *testing.T, s *Store) {
 	t.Helper()
 	tx := s.begin(false)
 	defer tx.end()
-	if !tx.open() {
+	if !tx.openIndex() {
 		return
 	}
 	fresh := s.begin(false)

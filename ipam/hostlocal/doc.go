@@ -14,7 +14,7 @@
 // ignores the lock cannot take the same address. The file is prepared in <dataDir>/.cnikit/<network>, on the same file
 // system; ".cnikit" is not a valid network name. If the directory is a mount or a link to another file system, or hard
 // links are not supported, the file is created under its own name, as host-local does. File and name are on disk before
-// a call succeeds; see [Options] for the moment.
+// a call succeeds; [Options] says exactly when.
 //
 // # The index
 //
@@ -24,9 +24,9 @@
 // program, an interrupted call, or a restart of the machine, the next call reads every file and builds a new index. It
 // also does so if the index is damaged, of another version, or removed. A call never fails because of the index.
 //
-// Without an index every call reads every file, as host-local does. This is the case on other systems than Linux, in a
-// directory of another user, who alone may set its time, on a full file system, and while a file of the directory
-// cannot be read.
+// Without an index, every call reads every file, as host-local does. That happens on systems other than Linux, in a
+// directory that another user owns (only the owner may set its mtime), on a full file system, and while a file in the
+// directory cannot be read.
 //
 // Changes by a writer that honors the lock are always detected. A change by a writer that ignores it can be missed
 // between two system calls; the next garbage collection detects it. Garbage collection also detects a file whose text
@@ -43,9 +43,9 @@
 //
 // # Quarantine
 //
-// The times of release, which let an address rest before it is assigned again, are kept in the index for the time of
-// Options.Rest: at least the Quarantine of every pool over the store, which [ipam.NewPool] checks. Without an index
-// addresses do not rest.
+// The index keeps release times for Options.Rest, so that a released address stays in quarantine before it is assigned
+// again. Rest must be at least the Quarantine of every pool that uses the store, which [ipam.NewPool] checks. Without
+// an index there is no quarantine.
 //
 // # Limits
 //

@@ -17,32 +17,35 @@ import (
 // an address with a torn file is free. Get fails if it cannot determine whether the file exists.
 func (t *tx) Get(addr netip.Addr) (ipam.Owner, bool, error) {
 	r, err := t.read(addr.String())
-	if unread(err) && !r.there {
+	if retryable(err) && !r.exists {
 		return ipam.Owner{}, false, err
 	}
-	return r.owner, r.there && !r.torn(), nil
+	return r.owner, r.exists && !r.torn(), nil
 }
 
 // Owned implements [ipam.ReadTx].
 func (t *tx) Owned(o ipam.Owner) (owned []ipam.Reservation, err error) {
 	var asked bool
-	var unknown error
+	var readErr error
 	err = t.query(func(x *index.Index) error {
 		addrs, err := x.Owned(o.ContainerID)
 		if err != nil {
 			return err
 		}
-		again := asked
-		owned, asked, unknown = nil, true, nil
+
+		// On the first try, a file that contradicts the index makes query rebuild the index and try again.
+		retry := asked
+		asked = true
+		owned, readErr = nil, nil
 		for _, addr := range addrs {
 			r, err := t.read(addr.String())
-			if unread(err) {
-				unknown = errors.Join(unknown, err)
+			if retryable(err) {
+				readErr = errors.Join(readErr, err)
 				continue
 			}
-			if strange := err != nil || r.owner.ContainerID != o.ContainerID; strange && !again {
+			if mismatch := err != nil || r.owner.ContainerID != o.ContainerID; mismatch && !retry {
 				return fmt.Errorf("%s does not belong to container %s", addr, o.ContainerID)
-			} else if strange {
+			} else if mismatch {
 				continue // released in the meantime
 			}
 			if r.owner.IfName == o.IfName || r.owner.IfName == "" {
@@ -51,8 +54,9 @@ func (t *tx) Owned(o ipam.Owner) (owned []ipam.Reservation, err error) {
 		}
 		return nil
 	})
+
 	t.found = append(t.found, owned...)
-	return owned, errors.Join(err, unknown)
+	return owned, errors.Join(err, readErr)
 }
 
 // query runs a query on the index, and again on a new index if the answer is wrong.
@@ -64,7 +68,8 @@ func (t *tx) query(question func(x *index.Index) error) error {
 	if question(x) == nil {
 		return nil
 	}
-	t.forget()
+
+	t.dropIndex()
 	if x, err = t.index(); err != nil {
 		return err
 	}
@@ -84,6 +89,7 @@ func (t *tx) All() iter.Seq2[ipam.Reservation, error] {
 			yield(ipam.Reservation{}, err)
 			return
 		}
+
 		var taken uint64
 		for _, name := range names {
 			addr, ok := addrOf(name)
@@ -94,10 +100,12 @@ func (t *tx) All() iter.Seq2[ipam.Reservation, error] {
 			if errors.Is(err, fs.ErrNotExist) {
 				continue
 			}
-			t.compare(addr, !r.torn())
+
+			t.verifyAddr(addr, !r.torn())
 			if !r.torn() {
 				taken++
 			}
+
 			if err == nil && r.empty && r.young {
 				continue
 			}
@@ -105,27 +113,28 @@ func (t *tx) All() iter.Seq2[ipam.Reservation, error] {
 				return
 			}
 		}
-		t.compareCount(taken)
+
+		t.verifyCount(taken)
 	}
 }
 
-// compareCount drops the index if its number of addresses differs.
-func (t *tx) compareCount(taken uint64) {
-	if !t.open() {
+// verifyCount drops the index if its number of addresses differs.
+func (t *tx) verifyCount(taken uint64) {
+	if !t.openIndex() {
 		return
 	}
 	if n, err := t.x.Taken(); err != nil || n != taken {
-		t.forget()
+		t.dropIndex()
 	}
 }
 
-// compare drops the index if it is wrong about an address.
-func (t *tx) compare(addr netip.Addr, taken bool) {
-	if !t.open() {
+// verifyAddr drops the index if it is wrong about an address.
+func (t *tx) verifyAddr(addr netip.Addr, taken bool) {
+	if !t.openIndex() {
 		return
 	}
 	if has, err := t.x.Has(addr); err != nil || has != taken {
-		t.forget()
+		t.dropIndex()
 	}
 }
 

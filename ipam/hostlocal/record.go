@@ -42,6 +42,7 @@ func encodeRecord(o ipam.Owner) []byte {
 func decodeRecord(data []byte) ipam.Owner {
 	id, ifName, _ := strings.Cut(strings.Trim(string(data), white), "\n")
 	o := ipam.Owner{ContainerID: strings.Trim(id, white), IfName: strings.Trim(ifName, white)}
+
 	probe := o
 	if probe.IfName == "" {
 		probe.IfName = "eth0" // an old record: only the container is checked
@@ -52,7 +53,7 @@ func decodeRecord(data []byte) ipam.Owner {
 	return o
 }
 
-// addrOf returns the address after which a file is named.
+// addrOf parses a file name as an address. It accepts only the canonical form.
 func addrOf(name string) (netip.Addr, bool) {
 	addr, err := netip.ParseAddr(name)
 	if err != nil || addr.Zone() != "" || addr.Is4In6() || addr.String() != name {
@@ -65,7 +66,7 @@ var errNoRecord = errors.New("is not a regular file of a lease's size")
 
 // record is the content and state of an address file.
 type record struct {
-	there   bool       // the name exists, even if it cannot be read
+	exists  bool       // the name exists, even if it cannot be read
 	owner   ipam.Owner // zero: damaged
 	empty   bool       // without content, or with zeros in place of data that was not synced
 	young   bool       // changed so recently that a writer may still be at work
@@ -78,10 +79,11 @@ func (r record) torn() bool { return r.empty && !r.young }
 func (t *tx) read(name string) (record, error) {
 	info, data, err := t.readFile(t.path(name))
 	if err != nil {
-		return record{there: info != nil && !errors.Is(err, fs.ErrNotExist)}, fmt.Errorf("read lease: %w", err)
+		return record{exists: info != nil && !errors.Is(err, fs.ErrNotExist)}, fmt.Errorf("read lease: %w", err)
 	}
+
 	return record{
-		there:   true,
+		exists:  true,
 		owner:   decodeRecord(data),
 		empty:   len(bytes.Trim(data, "\x00")) == 0,
 		young:   t.node.Now.Sub(info.ModTime()).Abs() < tornAge,
@@ -89,8 +91,8 @@ func (t *tx) read(name string) (record, error) {
 	}, nil
 }
 
-// unread reports whether another attempt to read an address file may succeed.
-func unread(err error) bool {
+// retryable reports whether reading an address file has failed in a way that another attempt may not.
+func retryable(err error) bool {
 	return err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, errNoRecord)
 }
 
@@ -109,6 +111,7 @@ func (t *tx) readFile(path string) (fs.FileInfo, []byte, error) {
 	if !info.Mode().IsRegular() || info.Size() > maxRecord {
 		return info, nil, fmt.Errorf("%s: %w", path, errNoRecord)
 	}
+
 	data, err := t.sys().ReadFile(path)
 	return info, data, err
 }

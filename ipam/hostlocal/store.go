@@ -39,9 +39,9 @@ type Store struct {
 
 // Options are the options of a [Store]. The zero value is the default.
 type Options struct {
-	// Rest is the duration for which the time of a release is kept, at least the Quarantine of
-	// every pool over the store; default 0: not kept. The times are in the index, so released
-	// addresses do not rest where the package cannot keep an index.
+	// Rest is how long release times are kept. It must be at least the Quarantine of every pool
+	// that uses the store. By default they are not kept. The times are in the index, so there is
+	// no quarantine where the package cannot keep an index.
 	Rest time.Duration
 	// NoSync omits fsync(2): a power loss may remove reservations and restore released ones.
 	// It is for directories that do not survive a reboot, and for measuring the cost of
@@ -67,6 +67,7 @@ func New(dataDir, network string, o Options) (*Store, error) {
 		return nil, fmt.Errorf("name=%q: is not a network name; "+
 			"write a letter or digit, and at most 254 more of these, underscores, dots and hyphens", network)
 	}
+
 	return &Store{
 		dir:     filepath.Join(dataDir, network),
 		scratch: filepath.Join(dataDir, ".cnikit", network),
@@ -78,7 +79,7 @@ func New(dataDir, network string, o Options) (*Store, error) {
 	}, nil
 }
 
-// NewPool returns a pool with the store of a network, which keeps times of release for the
+// NewPool returns a pool with the store of a network, which keeps release times for the
 // quarantine of the pool, and has [Options].LateSync. For errors see [New] and [ipam.NewPool].
 func NewPool(dataDir, network string, o ipam.PoolOptions, sets ...ipam.RangeSet) (*ipam.Pool, error) {
 	store, err := New(dataDir, network, Options{Rest: o.Quarantine, LateSync: true})
@@ -101,20 +102,27 @@ func (s *Store) view(ctx context.Context, fn func(*tx) error) error {
 		return err
 	}
 	defer func() { flock.Unlock(l) }()
+
 	t := s.begin(false)
 	defer func() { t.end() }()
 	if l == nil {
 		return fn(t)
 	}
-	_ = s.sys.Remove(s.preparedPath()) // no writer is active; a later writer can remove it, or the directory is read-only
-	if t.open() || t.node.Boot == "" || access(s.scratch) != nil {
+
+	// No writer is active, so a prepared file is a leftover. If removing it fails, a later writer can do so, or the
+	// directory is read-only.
+	_ = s.sys.Remove(s.preparedPath())
+	if t.openIndex() || t.node.Boot == "" || access(s.scratch) != nil {
 		return fn(t)
 	}
+
+	// The index is invalid, and replacing it requires the exclusive lock.
 	t.end()
 	flock.Unlock(l)
 	if l, err = lockExclusive(ctx, s.lockPath()); err != nil {
 		return err
 	}
+
 	t = s.begin(true)
 	_, _ = t.index() // fn gets the same error
 	return fn(t)
@@ -125,10 +133,12 @@ func (s *Store) Update(ctx context.Context, fn func(ipam.Tx) error) error {
 	if err := s.makeDir(); err != nil {
 		return err
 	}
+
 	t, err := s.update(ctx, fn)
 	if t == nil {
 		return err
 	}
+
 	if syncErr := t.sync(); syncErr != nil {
 		return errors.Join(err, fmt.Errorf("sync leases: %w", syncErr), s.rollBack(ctx, t.reserved))
 	}
@@ -142,6 +152,7 @@ func (s *Store) update(ctx context.Context, fn func(ipam.Tx) error) (*tx, error)
 		return nil, err
 	}
 	defer flock.Unlock(l)
+
 	t := s.begin(true)
 	err = fn(t)
 	t.end()
@@ -156,8 +167,10 @@ func (s *Store) rollBack(ctx context.Context, reserved []ipam.Reservation) error
 	if len(reserved) == 0 {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), rollbackTimeout)
 	defer cancel()
+
 	_, err := s.update(ctx, func(t ipam.Tx) (err error) {
 		for _, r := range reserved {
 			err = errors.Join(err, t.Release(r.Address, r.Owner))
@@ -220,6 +233,7 @@ func (s *Store) Stale(ctx context.Context) (stale []ipam.Reservation, err error)
 	if _, _, err := s.boot(); err != nil {
 		return nil, fmt.Errorf("find stale leases: %w", err)
 	}
+
 	err = s.view(ctx, func(t *tx) error {
 		return t.query(func(x *index.Index) error {
 			stale = nil
@@ -227,9 +241,10 @@ func (s *Store) Stale(ctx context.Context) (stale []ipam.Reservation, err error)
 			if err != nil {
 				return err
 			}
+
 			for _, addr := range addrs {
 				r, err := t.read(addr.String())
-				if errors.Is(err, fs.ErrNotExist) || err == nil && r.torn() {
+				if errors.Is(err, fs.ErrNotExist) || (err == nil && r.torn()) {
 					continue
 				}
 				stale = append(stale, ipam.Reservation{Address: addr, Owner: r.owner})
@@ -269,6 +284,7 @@ func (s *Store) Damaged(ctx context.Context) (problems []Problem, err error) {
 		}
 		return nil
 	})
+
 	slices.SortFunc(problems, func(a, b Problem) int { return strings.Compare(a.Path, b.Path) })
 	return problems, err
 }
@@ -281,6 +297,7 @@ func (t *tx) problem(name string) (Problem, bool) {
 	if !ok {
 		return t.misnamed(name)
 	}
+
 	p := Problem{Path: t.path(name), Address: addr}
 	r, err := t.read(name)
 	switch {
@@ -321,8 +338,8 @@ func (t *tx) misnamed(name string) (Problem, bool) {
 	}, true
 }
 
-// lockPause is the longest pause between attempts. Dozens of plugins may wait, and more frequent
-// attempts would take the processors away from the holder.
+// lockPause is the longest pause between attempts to take the lock. Dozens of plugins may be waiting, and faster
+// polling would take CPU time from the lock holder.
 const lockPause = 32 * time.Millisecond
 
 // lockExclusive creates the lock file if necessary, as the reference plugin does.
@@ -336,12 +353,13 @@ func lockShared(ctx context.Context, path string) (*os.File, error) {
 	return flock.RLock(ctx, lockPause, func() (*os.File, error) { return openLock(path, 0) })
 }
 
-// openLock opens a regular file, without waiting for the other end of a pipe.
+// openLock opens the lock, which must be a regular file. It does not block on a FIFO.
 func openLock(path string, flag int) (*os.File, error) {
 	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK|flag, 0o750)
 	if err != nil && !errors.Is(err, syscall.EISDIR) {
 		return nil, fmt.Errorf("open lock: %w", err)
 	}
+
 	if err == nil {
 		if info, statErr := f.Stat(); statErr == nil && info.Mode().IsRegular() {
 			return f, nil

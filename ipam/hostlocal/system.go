@@ -20,14 +20,14 @@ type system interface {
 	ReadFile(path string) ([]byte, error)
 	// Names returns the names in a directory, unordered.
 	Names(dir string) ([]string, error)
-	// Open does not wait for the other end of a pipe, see fifo(7).
+	// Open does not block on a FIFO, see fifo(7).
 	Open(path string, flag int, mode fs.FileMode) (handle, error)
 	// MakeDir creates a directory and its missing parents, durably.
 	MakeDir(dir string, mode fs.FileMode) error
 	Link(from, to string) error
 	Rename(from, to string) error
 	Remove(path string) error
-	// Touch sets the time of a directory's last change (utimensat(2)).
+	// Touch sets a directory's mtime (utimensat(2)).
 	Touch(dir string, at time.Time) error
 	SyncDir(dir string) error
 }

@@ -17,31 +17,32 @@ import (
 
 // tx is the directory while its lock is held.
 type tx struct {
-	store *Store
-	alone bool // the lock is exclusive: the index may be maintained
-	node  index.Node
+	store     *Store
+	exclusive bool // the lock is exclusive, so this tx may write the index
+	node      index.Node
 
 	x        *index.Index // nil: not read yet
-	file     handle       // of the index; nil: no file
-	distrust bool         // the file of the index is invalid
+	file     handle       // the index file, or nil
+	distrust bool         // the index file is invalid
 	written  time.Time    // the stamp of the index on disk; zero: unreadable
 
-	// stamp is the time of the directory's last change, as this tx found it or set it last; the
-	// zero time: the index is not kept, and the time is not set.
+	// stamp is the directory's mtime, as this tx found it or last set it. If it is zero, this tx
+	// neither saves the index nor sets the mtime.
 	stamp time.Time
 
 	released bool                     // entries were removed: the directory must be synced
-	fresh    map[netip.Addr]time.Time // addresses reserved in it, and their earlier times of release
+	fresh    map[netip.Addr]time.Time // addresses that this tx reserved, with their previous release times
 
-	// These are synced after the end. A process that was killed may not have synced its reservations.
+	// These are synced after the tx has ended. That includes existing leases, because a process that was killed may not
+	// have synced its reservations.
 	reserved []ipam.Reservation // by this transaction, with Options.LateSync
 	found    []ipam.Reservation // by Owned
 }
 
 var _ ipam.Tx = (*tx)(nil)
 
-func (s *Store) begin(alone bool) *tx {
-	t := &tx{store: s, alone: alone, node: index.Node{Now: time.Now(), Rest: s.Rest()}}
+func (s *Store) begin(exclusive bool) *tx {
+	t := &tx{store: s, exclusive: exclusive, node: index.Node{Now: time.Now(), Rest: s.Rest()}}
 	if id, began, err := s.boot(); err == nil {
 		t.node.Boot, t.node.Began = id, began
 	}
@@ -55,16 +56,18 @@ func (t *tx) path(name string) string { return filepath.Join(t.store.dir, name) 
 // index returns the index on disk if it is valid, otherwise a new index from all files. The new
 // index is kept if the lock is exclusive.
 func (t *tx) index() (*index.Index, error) {
-	if t.open() {
+	if t.openIndex() {
 		return t.x, nil
 	}
-	if t.alone && t.stamp.IsZero() {
-		t.claim()
+
+	if t.exclusive && t.stamp.IsZero() {
+		t.stampDir()
 	}
 	x, err := t.scan()
 	if err != nil {
 		return nil, err
 	}
+
 	t.x = x
 	if !t.stamp.IsZero() {
 		t.distrust = false
@@ -72,24 +75,26 @@ func (t *tx) index() (*index.Index, error) {
 	return x, nil
 }
 
-// open reports whether an index can be maintained: already read or built, or valid on disk.
-func (t *tx) open() bool {
+// openIndex reports whether t.x is usable. If it is not loaded yet, it loads the index on disk, provided that is valid.
+func (t *tx) openIndex() bool {
 	if t.x != nil {
 		return true
 	}
 	if t.distrust {
 		return false
 	}
+
 	x := t.onDisk()
-	if x == nil || t.node.Boot == "" || due(x.Revisit(), t.node.Now) || !x.OfBoot(t.node.Boot) {
+	if x == nil || t.node.Boot == "" || needsRescan(x.Revisit(), t.node.Now) || !x.OfBoot(t.node.Boot) {
 		return false
 	}
 	info, err := t.sys().Stat(t.store.dir)
 	if err != nil || !info.ModTime().Equal(x.Stamp()) {
 		return false
 	}
+
 	t.x = x
-	if t.alone {
+	if t.exclusive {
 		t.stamp = x.Stamp()
 	}
 	return true
@@ -99,7 +104,7 @@ func (t *tx) open() bool {
 func (t *tx) onDisk() *index.Index {
 	if t.file == nil {
 		flag := os.O_RDONLY
-		if t.alone {
+		if t.exclusive {
 			flag = os.O_RDWR
 		}
 		f, err := t.sys().Open(t.store.indexPath(), flag, 0)
@@ -108,6 +113,7 @@ func (t *tx) onDisk() *index.Index {
 		}
 		t.file = f
 	}
+
 	x, err := index.Open(t.file)
 	if err != nil {
 		return nil
@@ -116,14 +122,16 @@ func (t *tx) onDisk() *index.Index {
 	return x
 }
 
-// claim sets the stamp for an index that is about to be built: from here on every change of the
-// directory by another program moves its time away from the stamp. If the stamp cannot be set or
-// the boot is unknown, the index is not kept.
-func (t *tx) claim() {
+// stampDir sets the directory's mtime to a new stamp before an index is built. From then on, any change by another
+// program moves the mtime away from the stamp. If the mtime cannot be set or the boot ID is unknown, the index is not
+// saved.
+func (t *tx) stampDir() {
 	t.stamp = time.Time{}
 	if t.node.Boot == "" {
 		return
 	}
+
+	// Try nanoseconds first. A file system with coarser timestamps does not read the same time back.
 	for _, coarse := range []bool{false, true} {
 		stamp := newStamp(t.node.Now, t.written, coarse)
 		if t.sys().Touch(t.store.dir, stamp) != nil {
@@ -143,22 +151,24 @@ func (t *tx) claim() {
 // change makes one system call that changes the directory, and sets a new stamp for the index in
 // memory. The index on disk has an older stamp and is invalid until the end of the transaction,
 // also after a crash. A change by a writer that ignores the lock can be missed only between the
-// system calls before and after. If the call fails but changed the directory, the time of the
-// directory shows the change.
+// system calls before and after. If the call fails but changed the directory, the directory's
+// mtime shows the change.
 func (t *tx) change(call func() error) error {
 	if t.stamp.IsZero() {
 		return call()
 	}
 	if info, err := t.sys().Stat(t.store.dir); err != nil || !info.ModTime().Equal(t.stamp) {
-		t.giveUp()
+		t.abandonIndex()
 		return call()
 	}
+
 	if err := call(); err != nil {
 		return err
 	}
+
 	stamp := newStamp(t.node.Now, t.written, t.coarse())
 	if t.sys().Touch(t.store.dir, stamp) != nil {
-		t.giveUp()
+		t.abandonIndex()
 		return nil
 	}
 	t.stamp = stamp
@@ -167,30 +177,35 @@ func (t *tx) change(call func() error) error {
 
 func (t *tx) coarse() bool { return t.stamp.Nanosecond() == 0 }
 
-// giveUp stops maintaining the index. The index remains usable for the rest of this transaction.
-func (t *tx) giveUp() {
+// abandonIndex stops maintaining the index on disk. The one in memory stays usable for the rest of this transaction.
+func (t *tx) abandonIndex() {
 	if !t.stamp.IsZero() {
 		t.stamp, t.distrust = time.Time{}, true
 	}
 }
 
-// forget drops an incorrect index; the next one is built from all files.
-func (t *tx) forget() {
-	t.giveUp()
+// dropIndex drops an incorrect index; the next one is built from all files.
+func (t *tx) dropIndex() {
+	t.abandonIndex()
 	t.x, t.distrust = nil, true
 }
 
-// note changes the index, if it exists, after the directory has changed.
-func (t *tx) note(change func(x *index.Index) error) {
-	if t.x != nil && (t.x.Grow(t.node.Now.Add(-t.node.Rest)) != nil || change(t.x) != nil) {
-		t.forget()
+// updateIndex applies a change of the directory to the index, if there is one. It drops the index on an error.
+func (t *tx) updateIndex(change func(x *index.Index) error) {
+	if t.x == nil {
+		return
+	}
+
+	expired := t.node.Now.Add(-t.node.Rest)
+	if t.x.Grow(expired) != nil || change(t.x) != nil {
+		t.dropIndex()
 	}
 }
 
 // end writes the changes of the index and closes it. Its errors do not fail the operation: without
 // an index the next operation reads every file.
 func (t *tx) end() {
-	if t.keep() != nil || t.distrust {
+	if t.saveIndex() != nil || t.distrust {
 		_ = t.sys().Remove(t.store.indexPath())
 	}
 	if t.file != nil {
@@ -198,13 +213,14 @@ func (t *tx) end() {
 	}
 }
 
-func (t *tx) keep() error {
+func (t *tx) saveIndex() error {
 	if t.x == nil || t.stamp.IsZero() {
 		return nil
 	}
 	if !t.x.InMemory() && t.x.Stamp().Equal(t.stamp) {
 		return nil
 	}
+
 	image, err := t.x.Save(t.node.Boot, t.stamp)
 	if err != nil || image == nil {
 		return err
@@ -217,8 +233,9 @@ func (t *tx) replaceIndex(image []byte) error {
 	if err := t.makeScratch(); err != nil {
 		return err
 	}
+
 	path := t.store.indexPath() + ".new"
-	_ = t.sys().Remove(path) // of a crash
+	_ = t.sys().Remove(path) // a crash may have left it
 	if err := t.write(path, image, false); err != nil {
 		return err
 	}
@@ -234,8 +251,9 @@ func (t *tx) scan() (*index.Index, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var leases []index.Lease
-	var torn time.Time // at which the first young empty file counts as torn
+	var torn time.Time // when the first young empty file will count as torn
 	incomplete := false
 	for _, name := range names {
 		addr, ok := addrOf(name)
@@ -246,26 +264,29 @@ func (t *tx) scan() (*index.Index, error) {
 		if outOfResources(err) {
 			return nil, err
 		}
-		if errors.Is(err, fs.ErrNotExist) || err == nil && r.torn() {
+		if errors.Is(err, fs.ErrNotExist) || (err == nil && r.torn()) {
 			continue
 		}
+
 		if old := r.written.Add(tornAge); r.empty && (torn.IsZero() || old.Before(torn)) {
 			torn = old
 		}
-		incomplete = incomplete || unread(err)
+		incomplete = incomplete || retryable(err)
 		leases = append(leases, index.Lease{Addr: addr, Container: r.owner.ContainerID, Written: r.written})
 	}
+
 	if incomplete {
-		t.stamp = time.Time{} // the next scan may read more
+		t.stamp = time.Time{} // don't save this index: the next scan may read more
 	}
+
 	slices.SortFunc(leases, func(a, b index.Lease) int { return a.Addr.Compare(b.Addr) })
-	same := func(a, b index.Lease) bool { return a.Addr == b.Addr } // listed twice, being replaced meanwhile
+	same := func(a, b index.Lease) bool { return a.Addr == b.Addr } // a file replaced meanwhile may be listed twice
 	return index.Build(slices.CompactFunc(leases, same), torn, t.onDisk(), t.node)
 }
 
-// due reports whether the empty files that were young at the last look are torn now. It also
+// needsRescan reports whether an empty file that was young at the last scan is torn by now. It also
 // returns true after the clock was set back.
-func due(torn, now time.Time) bool {
+func needsRescan(torn, now time.Time) bool {
 	return !torn.IsZero() && (!now.Before(torn) || now.Before(torn.Add(-2*tornAge)))
 }
 
@@ -283,7 +304,7 @@ func (t *tx) names() ([]string, error) {
 // directory was used.
 const stampAge = time.Hour
 
-// coarsest is the coarsest resolution of times in a file system.
+// coarsest is the coarsest timestamp resolution of any file system.
 const coarsest = 2 * time.Second
 
 // newStamp returns a random time: to the nanosecond, or to two seconds for coarse file systems. It
@@ -296,8 +317,10 @@ func newStamp(now, old time.Time, coarse bool) time.Time {
 			at = at.Truncate(coarsest)
 		}
 	}
+
 	if !coarse && at.Nanosecond()%10 == 0 {
-		at = at.Add(1) // one that keeps less than nanoseconds would keep this by chance, and not the next
+		// A file system with less than nanosecond resolution could store this stamp exactly by chance, but not the next.
+		at = at.Add(1)
 	}
-	return at.Round(0)
+	return at.Round(0) // strips the monotonic clock reading
 }

@@ -239,7 +239,7 @@ func requireWithoutIndex(t *testing.T, s *Store, p *ipam.Pool) {
 	assert.NotEmpty(t, has(t, p, "two"))
 	tx := s.begin(false)
 	defer tx.end()
-	assert.False(t, tx.open(), "no index is valid")
+	assert.False(t, tx.openIndex(), "no index is valid")
 }
 
 func TestNoIndex(t *testing.T) {
@@ -290,9 +290,9 @@ func TestClockSetBack(t *testing.T) {
 		return nil
 	}))
 	now := time.Now()
-	assert.True(t, due(now, now))
-	assert.False(t, due(now, now.Add(-time.Second)))
-	assert.True(t, due(now, now.Add(-time.Hour)), "set back")
+	assert.True(t, needsRescan(now, now))
+	assert.False(t, needsRescan(now, now.Add(-time.Second)))
+	assert.True(t, needsRescan(now, now.Add(-time.Hour)), "set back")
 }
 
 // The address of an empty file is taken while a writer may be about to fill the file, and

@@ -25,18 +25,20 @@ func (t *tx) Reserve(addr netip.Addr, o ipam.Owner) (bool, error) {
 		return false, fmt.Errorf("%w: a record has room for %d bytes, not for %d; use shorter names",
 			ipam.ErrInvalidOwner, maxRecord, len(content))
 	}
-	t.maintain()
+
+	t.ensureIndex()
 	name := addr.String()
 	r, err := t.read(name)
 	absent := errors.Is(err, fs.ErrNotExist)
 	switch {
-	case unread(err) && !r.there: // every other address would count as taken for the same reason
+	case retryable(err) && !r.exists: // every other address would count as taken for the same reason
 		return false, fmt.Errorf("reserve %s: %w", addr, err)
-	case r.there && !r.torn():
-		t.compare(addr, true)
+	case r.exists && !r.torn():
+		t.verifyAddr(addr, true)
 		return false, nil
 	}
-	ok, err := t.place(name, content, absent)
+
+	ok, err := t.placeFile(name, content, absent)
 	if err != nil {
 		return false, fmt.Errorf("reserve %s: %w", addr, err)
 	}
@@ -46,12 +48,13 @@ func (t *tx) Reserve(addr netip.Addr, o ipam.Owner) (bool, error) {
 	return ok, nil
 }
 
-// maintain opens or builds the index before a change, if an index can be kept.
-func (t *tx) maintain() {
-	if t.open() {
+// ensureIndex opens or builds the index before a change, if an index can be kept.
+func (t *tx) ensureIndex() {
+	if t.openIndex() {
 		return
 	}
-	t.claim()
+
+	t.stampDir()
 	if !t.stamp.IsZero() {
 		_, _ = t.index() // the caller gets the same error
 	}
@@ -61,7 +64,8 @@ func (t *tx) noteReserved(addr netip.Addr, o ipam.Owner) {
 	if t.store.late {
 		t.reserved = append(t.reserved, ipam.Reservation{Address: addr, Owner: o})
 	}
-	t.note(func(x *index.Index) error {
+
+	t.updateIndex(func(x *index.Index) error {
 		before, err := x.Take(addr, o.ContainerID)
 		if t.fresh == nil {
 			t.fresh = map[netip.Addr]time.Time{}
@@ -71,14 +75,15 @@ func (t *tx) noteReserved(addr netip.Addr, o ipam.Owner) {
 	})
 }
 
-// place puts a complete file under a name, durably unless the store syncs late. For an absent name
-// it uses link, which fails if another writer was faster; a torn file it replaces by rename.
-func (t *tx) place(name string, content []byte, absent bool) (bool, error) {
+// placeFile puts a complete file under a name, durably unless the store syncs late. It creates an absent name with
+// link(2), and returns false if another writer was faster. It replaces a torn file with rename(2).
+func (t *tx) placeFile(name string, content []byte, absent bool) (bool, error) {
 	prepared, err := t.prepare(content, !t.store.late)
 	if err != nil {
 		return false, err
 	}
 	defer func() { _ = t.sys().Remove(prepared) }() // a later writer can remove it
+
 	path := t.path(name)
 	err = t.change(func() error {
 		if !absent {
@@ -86,7 +91,7 @@ func (t *tx) place(name string, content []byte, absent bool) (bool, error) {
 		}
 		return t.sys().Link(prepared, path)
 	})
-	if linkless(err) {
+	if cannotLink(err) {
 		err = t.change(func() error { return t.create(path, content, absent) })
 	}
 	if errors.Is(err, fs.ErrExist) {
@@ -95,16 +100,17 @@ func (t *tx) place(name string, content []byte, absent bool) (bool, error) {
 	if err != nil || t.store.late {
 		return err == nil, err
 	}
+
 	if err := t.syncDir(); err != nil {
 		return false, errors.Join(err, t.change(func() error { return t.sys().Remove(path) }))
 	}
 	return true, nil
 }
 
-// linkless reports whether an error means that a file cannot appear complete: its directory is a
+// cannotLink reports whether an error means that a file cannot appear atomically: its directory is a
 // mount or a link to another file system than the scratch directory, or the file system does not
 // support hard links (link(2)).
-func linkless(err error) bool {
+func cannotLink(err error) bool {
 	return errors.Is(err, syscall.EXDEV) || errors.Is(err, syscall.EPERM) || errors.Is(err, errors.ErrUnsupported)
 }
 
@@ -125,6 +131,7 @@ func (t *tx) write(path string, content []byte, durable bool) error {
 	if err != nil {
 		return err
 	}
+
 	_, err = f.WriteAt(content, 0)
 	if err == nil && durable && !t.store.noSync {
 		err = f.Sync()
@@ -136,13 +143,14 @@ func (t *tx) write(path string, content []byte, durable bool) error {
 }
 
 // prepare writes a file in the scratch directory. The lock makes its fixed name safe. A file that
-// a crash left there is removed and never opened: it may be a second name of a lease.
+// a crash left there is removed and never opened, because it may be a hard link to a lease.
 func (t *tx) prepare(content []byte, durable bool) (string, error) {
 	path := t.store.preparedPath()
 	err := t.write(path, content, durable)
 	if err == nil {
 		return path, nil
 	}
+
 	if errors.Is(err, fs.ErrNotExist) {
 		err = t.makeScratch()
 	} else if errors.Is(err, fs.ErrExist) {
@@ -164,18 +172,20 @@ func (t *tx) makeScratch() error {
 // Release implements [ipam.Tx]. An unreadable record stays, because its owner is unknown; Release
 // then fails only if another attempt may succeed.
 func (t *tx) Release(addr netip.Addr, o ipam.Owner) error {
-	t.maintain()
+	t.ensureIndex()
 	r, err := t.read(addr.String())
-	if unread(err) {
+	if retryable(err) {
 		return err
 	}
 	if err != nil || r.owner != o {
 		return nil
 	}
+
 	err = t.change(func() error { return t.sys().Remove(t.path(addr.String())) })
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	t.released = true
 	if !r.torn() {
 		t.noteReleased(addr, o)
@@ -183,10 +193,10 @@ func (t *tx) Release(addr netip.Addr, o ipam.Owner) error {
 	return nil
 }
 
-// noteReleased starts the rest of addr now. An address that the same transaction reserved keeps
-// its earlier time of release.
+// noteReleased starts the quarantine of addr. An address that the same transaction reserved keeps
+// its earlier release time.
 func (t *tx) noteReleased(addr netip.Addr, o ipam.Owner) {
-	t.note(func(x *index.Index) error {
+	t.updateIndex(func(x *index.Index) error {
 		at, fresh := t.fresh[addr]
 		if !fresh && t.store.rest > 0 {
 			at = time.Now()
@@ -209,15 +219,17 @@ func (t *tx) setLast(path string, content []byte) error {
 	if t.overwrite(path, content) {
 		return nil
 	}
-	t.open()
+
+	t.openIndex()
 	prepared, err := t.prepare(content, false)
 	if err != nil {
 		return err
 	}
 	err = t.change(func() error { return t.sys().Rename(prepared, path) })
-	if !linkless(err) {
+	if !cannotLink(err) {
 		return err
 	}
+
 	_, statErr := t.sys().Lstat(path)
 	return t.change(func() error {
 		return errors.Join(t.create(path, content, errors.Is(statErr, fs.ErrNotExist)), t.sys().Remove(prepared))
@@ -231,6 +243,7 @@ func (t *tx) overwrite(path string, content []byte) bool {
 	if err != nil || !info.Mode().IsRegular() || info.Size() > int64(len(content)) {
 		return false
 	}
+
 	f, err := t.sys().Open(path, os.O_WRONLY, 0)
 	if err != nil {
 		return false
@@ -242,15 +255,17 @@ func (t *tx) overwrite(path string, content []byte) bool {
 // sync makes an ended transaction durable. It does not need the lock.
 func (t *tx) sync() error {
 	leases := slices.Concat(t.reserved, t.found)
-	if t.store.noSync || len(leases) == 0 && !t.released {
+	unchanged := len(leases) == 0 && !t.released
+	if t.store.noSync || unchanged {
 		return nil
 	}
+
 	for _, r := range leases {
 		f, err := t.sys().Open(t.path(r.Address.String()), os.O_RDONLY, 0)
 		if err == nil {
 			err = errors.Join(f.Sync(), f.Close())
 		}
-		if err != nil && !errors.Is(err, fs.ErrNotExist) { // released since
+		if err != nil && !errors.Is(err, fs.ErrNotExist) { // the lease may have been released since
 			return err
 		}
 	}

@@ -15,7 +15,7 @@ import (
 //
 //	0   key
 //	8   first address
-//	25  level, in a byte; how many bits are set, in two
+//	25  level (1 byte), number of set bits (2 bytes)
 //	32  256 bits
 const (
 	chunkSize = 64
@@ -56,6 +56,7 @@ func isSet(chunk []byte, i int) bool { return chunk != nil && word(chunk, i)>>(i
 // flip changes a bit and returns the number of set bits.
 func flip(chunk []byte, i int) int {
 	chunk[32+i/8] ^= 1 << (i % 8)
+
 	n := 0
 	for w := 0; w < chunkBits; w += 64 {
 		n += bits.OnesCount64(word(chunk, w))
@@ -89,6 +90,7 @@ func (b bitmap) set(level int, n number) error {
 	if isSet(chunk, digit(level, n)) {
 		return fmt.Errorf("%s is taken already at level %d: %w", n.addr(), level, errDamaged)
 	}
+
 	if chunk == nil {
 		if chunk, err = b.add(level, n); err != nil {
 			return err
@@ -96,6 +98,7 @@ func (b bitmap) set(level int, n number) error {
 	} else if chunk, err = b.table.edit(at); err != nil {
 		return err
 	}
+
 	if flip(chunk, digit(level, n)) == chunkBits && level+1 < levels {
 		return b.set(level+1, n)
 	}
@@ -108,6 +111,7 @@ func (b bitmap) add(level int, n number) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	*b.n++
 	base.put(chunk[8:])
 	chunk[25] = byte(level)
@@ -123,6 +127,7 @@ func (b bitmap) unset(level int, n number) error {
 	if !isSet(chunk, digit(level, n)) {
 		return fmt.Errorf("%s is free already at level %d: %w", n.addr(), level, errDamaged)
 	}
+
 	if chunk, err = b.table.edit(at); err != nil {
 		return err
 	}
@@ -133,6 +138,7 @@ func (b bitmap) unset(level int, n number) error {
 			return err
 		}
 	}
+
 	if left == chunkBits-1 && level+1 < levels {
 		return b.unset(level+1, n)
 	}
@@ -157,6 +163,7 @@ func (b bitmap) freeIn(level int, n number) (number, bool, error) {
 	if err != nil {
 		return number{}, false, err
 	}
+
 	for i := clearFrom(chunk, digit(level, n)); i < chunkBits; i = clearFrom(chunk, i+1) {
 		from := n
 		if i != digit(level, n) {
@@ -174,6 +181,7 @@ func (b bitmap) freeIn(level int, n number) (number, bool, error) {
 }
 
 func (b bitmap) count(first, last number) (n uint64, err error) {
+	// For a wide range, reading every page is cheaper than looking up each chunk.
 	if last.minus(first)/chunkBits > uint64(b.table.count) {
 		err = b.table.each(false, func(chunk []byte) {
 			if levelOf(chunk) == 0 && getNumber(chunk[8:]).four == first.four {
@@ -182,6 +190,7 @@ func (b bitmap) count(first, last number) (n uint64, err error) {
 		})
 		return n, err
 	}
+
 	for at, ok := first.base(8), true; ok && !last.less(at); at, ok = at.plus(chunkBits) {
 		_, chunk, err := b.find(0, at)
 		if err != nil {
@@ -205,6 +214,7 @@ func countIn(chunk []byte, first, last number) (n uint64) {
 		return 0
 	}
 	to = int(min(last.minus(base), uint64(to)))
+
 	for i := from; i <= to; i++ {
 		if isSet(chunk, i) {
 			n++
@@ -213,7 +223,7 @@ func countIn(chunk []byte, first, last number) (n uint64) {
 	return n
 }
 
-// number is an address for calculations. Compare numbers within one family only.
+// number is an address as an integer. Compare numbers within one family only.
 type number struct {
 	hi, lo uint64
 	four   bool // IPv4
@@ -232,7 +242,7 @@ func numberOf(addr netip.Addr) number {
 }
 
 func getNumber(b []byte) number {
-	return number{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:]), b[16] == 4}
+	return number{hi: binary.BigEndian.Uint64(b), lo: binary.BigEndian.Uint64(b[8:]), four: b[16] == 4}
 }
 
 func (n number) put(b []byte) {
@@ -263,7 +273,7 @@ func (n number) plus(d uint64) (sum number, ok bool) {
 	return number{hi: hi, lo: lo}, carry == 0
 }
 
-func (n number) less(m number) bool { return n.hi < m.hi || n.hi == m.hi && n.lo < m.lo }
+func (n number) less(m number) bool { return n.hi < m.hi || (n.hi == m.hi && n.lo < m.lo) }
 
 // minus returns n-m, limited to the largest uint64.
 func (n number) minus(m number) uint64 {

@@ -15,9 +15,9 @@ type Lease struct {
 // Node is the machine at the moment of a call.
 type Node struct {
 	Now   time.Time
-	Boot  string        // ID of this run of the kernel; empty: unknown
-	Began time.Time     // start of this run; zero: unknown
-	Rest  time.Duration // for which the times of releases are kept; 0: not kept
+	Boot  string        // the kernel's boot ID; empty: unknown
+	Began time.Time     // the boot time; zero: unknown
+	Rest  time.Duration // how long release times are kept; 0: not kept
 }
 
 // Build returns an index in memory of all leases, by ascending address. It copies the times
@@ -29,6 +29,7 @@ func Build(leases []Lease, revisit time.Time, old *Index, node Node) (*Index, er
 	if !revisit.IsZero() {
 		x.header.Revisit = revisit.UnixNano()
 	}
+
 	for _, l := range leases {
 		kind := past.kind(l)
 		delete(past.rests, l.Addr)
@@ -37,6 +38,7 @@ func Build(leases []Lease, revisit time.Time, old *Index, node Node) (*Index, er
 			return nil, err
 		}
 	}
+
 	for addr, at := range past.resting(node) {
 		if _, err := x.Rest(addr, at); err != nil {
 			return nil, err
@@ -60,7 +62,7 @@ func chunksOf(leases []Lease) (n uint64) {
 // past is the content of an earlier index, valid or not.
 type past struct {
 	thisBoot bool
-	began    time.Time // the boot
+	began    time.Time // the boot time
 	leases   map[netip.Addr]entry
 	rests    map[netip.Addr]time.Time
 }
@@ -70,6 +72,7 @@ func (x *Index) past(node Node) past {
 	if x == nil {
 		return p
 	}
+
 	p.thisBoot = x.OfBoot(node.Boot)
 	_ = x.entries.each(true, func(slot []byte) { // lenient never returns an error
 		switch e := decodeEntry(slot); e.kind {
@@ -83,8 +86,8 @@ func (x *Index) past(node Node) past {
 }
 
 // kind returns whether a lease is of this boot or an earlier one. A lease in an index of this
-// boot keeps its kind, even if the clock has changed. For other leases the time of the file
-// decides, which is written once and may be truncated to the second.
+// boot keeps its kind, even if the clock has changed. For other leases the file's mtime decides,
+// which is set once and may be truncated to the second.
 func (p past) kind(l Lease) byte {
 	if e, ok := p.leases[l.Addr]; ok && p.thisBoot && e.key == leaseKey(l.Container) {
 		return e.kind
@@ -95,18 +98,20 @@ func (p past) kind(l Lease) byte {
 	return kindLease
 }
 
-// resting returns the addresses that rest and are not taken. Another writer released the
-// missing leases at an unknown time: they rest from now on.
+// resting returns the free addresses that are in quarantine, with their release times. A lease that has
+// disappeared was released by another writer at an unknown time, so its quarantine starts now.
 func (p past) resting(node Node) map[netip.Addr]time.Time {
 	if node.Rest <= 0 {
 		return nil
 	}
+
 	expired := node.Now.Add(-node.Rest)
 	for addr, at := range p.rests {
 		if at.Before(expired) {
 			delete(p.rests, addr)
 		}
 	}
+
 	if p.thisBoot {
 		for addr := range p.leases {
 			p.rests[addr] = node.Now

@@ -11,10 +11,10 @@ import (
 	"time"
 )
 
-// Index is a file of pages. Page 0 is the header. Then come the entries: leases by
-// container, and rests by groups of 64 addresses. Last are the chunks of the bitmap. A
-// query reads only the pages that it needs. After an error the index is damaged and must
-// not be used again.
+// Index is a file of pages. Page 0 is the header. Then come the entries: leases, keyed by
+// container, and release times ("rests"), keyed by groups of 64 addresses. Last are the chunks
+// of the bitmap. A query reads only the pages that it needs. After an error the index is damaged
+// and must not be used again.
 type Index struct {
 	header  header
 	pages   *pages
@@ -38,6 +38,7 @@ func Open(f File) (*Index, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	x := &Index{header: h, pages: newPages(f)}
 	x.layOut()
 	return x, nil
@@ -48,15 +49,17 @@ func Open(f File) (*Index, error) {
 func newIndex(entries, chunks uint64) *Index {
 	x := &Index{pages: newPages(nil)}
 	x.header.Magic, x.header.Version = magic, version
-	x.header.LeasePgs, x.header.ChunkPgs = roomy(entries, entrySize), roomy(chunks, chunkSize)
+	x.header.LeasePgs = pagesFor(entries, entrySize)
+	x.header.ChunkPgs = pagesFor(chunks, chunkSize)
 	x.layOut()
 	return x
 }
 
 func (x *Index) layOut() {
 	h := &x.header
-	x.entries = table{x.pages, 1, h.LeasePgs, entrySize}
-	x.taken = bitmap{table{x.pages, 1 + h.LeasePgs, h.ChunkPgs, chunkSize}, &h.Chunks}
+	x.entries = table{pages: x.pages, first: 1, count: h.LeasePgs, size: entrySize}
+	chunks := table{pages: x.pages, first: 1 + h.LeasePgs, count: h.ChunkPgs, size: chunkSize}
+	x.taken = bitmap{table: chunks, n: &h.Chunks}
 }
 
 // InMemory reports whether the index does not have a file yet.
@@ -67,11 +70,13 @@ func (x *Index) InMemory() bool { return x.pages.file == nil }
 func (x *Index) Save(boot string, stamp time.Time) (image []byte, err error) {
 	x.header.Boot = bootOf(boot)
 	x.header.Sec, x.header.Nsec = stamp.Unix(), int64(stamp.Nanosecond())
+
 	if x.InMemory() {
 		image = x.pages.image(1 + x.header.LeasePgs + x.header.ChunkPgs)
 		copy(image, x.header.encode())
 		return image, nil
 	}
+
 	if err := x.pages.flush(); err != nil {
 		return nil, err
 	}
@@ -81,10 +86,10 @@ func (x *Index) Save(boot string, stamp time.Time) (image []byte, err error) {
 	return nil, nil
 }
 
-// Stamp returns the time of the directory's last change that was passed to Save.
+// Stamp returns the directory mtime that was passed to Save.
 func (x *Index) Stamp() time.Time { return time.Unix(x.header.Sec, x.header.Nsec) }
 
-// OfBoot reports whether the index was saved in a boot.
+// OfBoot reports whether the index was saved with this boot ID.
 func (x *Index) OfBoot(id string) bool { return x.header.Boot == bootOf(id) }
 
 // Revisit returns the time from which a new index is needed; zero if it is not needed.
@@ -112,13 +117,14 @@ func (x *Index) take(addr netip.Addr, container string, kind byte) error {
 	return x.add(entry{key: leaseKey(container), addr: n, kind: kind})
 }
 
-// Release records that a container released an address, which rests from then on; with the
-// zero time it does not rest.
+// Release records that a container released an address. Its quarantine starts at the given time; the zero time means
+// no quarantine.
 func (x *Index) Release(addr netip.Addr, container string, at time.Time) error {
 	n := numberOf(addr)
 	if err := x.taken.unset(0, n); err != nil {
 		return err
 	}
+
 	if container != "" {
 		at, _, ok, err := x.find(leaseKey(container), n, false)
 		if err == nil && !ok {
@@ -131,6 +137,7 @@ func (x *Index) Release(addr netip.Addr, container string, at time.Time) error {
 			return err
 		}
 	}
+
 	_, err := x.Rest(addr, at)
 	return err
 }
@@ -190,6 +197,7 @@ func (x *Index) String() string {
 	if err != nil {
 		return err.Error()
 	}
+
 	slices.Sort(lines)
 	return strings.Join(lines, "\n")
 }
@@ -200,7 +208,7 @@ func (x *Index) Crowded() bool {
 	return x.entries.crowded(x.header.Entries+1) || x.taken.table.crowded(x.header.Chunks+levels-1)
 }
 
-// Grow makes room for another address if the index is crowded. It then drops the rests from
+// Grow makes room for another address if the index is crowded. It then drops the release times
 // before expired, and the index is in memory until it is saved.
 func (x *Index) Grow(expired time.Time) error {
 	if !x.Crowded() {
@@ -218,6 +226,7 @@ func (x *Index) rebuild(expired time.Time) error {
 	}); err != nil {
 		return err
 	}
+
 	grown := newIndex(uint64(len(entries)), x.header.Chunks)
 	grown.header.Boot, grown.header.Revisit = x.header.Boot, x.header.Revisit
 	grown.header.Sec, grown.header.Nsec = x.header.Sec, x.header.Nsec
@@ -226,6 +235,7 @@ func (x *Index) rebuild(expired time.Time) error {
 			return err
 		}
 	}
+
 	var failed error
 	err := x.taken.table.each(false, func(chunk []byte) {
 		slot, err := grown.taken.table.insert(keyOf(chunk))
@@ -239,12 +249,13 @@ func (x *Index) rebuild(expired time.Time) error {
 	if err == nil {
 		err = failed
 	}
+
 	*x = *grown
 	x.layOut()
 	return err
 }
 
-// An entry is a lease or a rest:
+// An entry is a lease or a rest, which is the release time of a free address. Its byte offsets are:
 //
 //	0   key
 //	8   address
@@ -262,12 +273,12 @@ type entry struct {
 	key  uint64
 	addr number
 	kind byte
-	at   time.Time // rest: of the release
+	at   time.Time // the release time, for kindRest
 }
 
 func decodeEntry(slot []byte) entry {
 	at := int64(binary.LittleEndian.Uint64(slot[32:]))
-	return entry{keyOf(slot), getNumber(slot[8:]), slot[25], time.Unix(0, at)}
+	return entry{key: keyOf(slot), addr: getNumber(slot[8:]), kind: slot[25], at: time.Unix(0, at)}
 }
 
 func (e entry) encode(slot []byte) {
@@ -289,6 +300,7 @@ func (x *Index) add(e entry) error {
 	if err != nil {
 		return err
 	}
+
 	e.encode(slot)
 	x.header.Entries++
 	return nil
@@ -299,7 +311,7 @@ func (x *Index) drop(at place) error {
 	return x.entries.remove(at)
 }
 
-// find returns the entry of a key about an address.
+// find returns the entry with this key and address: a release time if rest is set, otherwise a lease.
 func (x *Index) find(key uint64, n number, rest bool) (at place, e entry, ok bool, err error) {
 	at, ok, err = x.entries.find(key, func(slot []byte) bool {
 		e = decodeEntry(slot)
@@ -328,6 +340,7 @@ func (x *Index) Rest(addr netip.Addr, at time.Time) (before time.Time, err error
 			return time.Time{}, err
 		}
 	}
+
 	if at.IsZero() {
 		return before, nil
 	}
@@ -341,7 +354,7 @@ func (x *Index) resting(n number, rested, now time.Time) (group uint64, err erro
 	base := n.base(restGroup)
 	_, _, err = x.entries.find(restKey(n), func(slot []byte) bool {
 		e := decodeEntry(slot)
-		if e.kind == kindRest && e.addr.base(restGroup) == base && e.rests(rested, now) {
+		if e.kind == kindRest && e.addr.base(restGroup) == base && e.inQuarantine(rested, now) {
 			group |= 1 << (e.addr.lo & (1<<restGroup - 1))
 		}
 		return false
@@ -349,14 +362,16 @@ func (x *Index) resting(n number, rested, now time.Time) (group uint64, err erro
 	return group, err
 }
 
-func (e entry) rests(rested, now time.Time) bool { return !e.at.Before(rested) && !e.at.After(now) }
+func (e entry) inQuarantine(rested, now time.Time) bool {
+	return !e.at.Before(rested) && !e.at.After(now)
+}
 
 // NextFree returns the lowest address from first to last that is not taken and was not
 // released at or after rested; a zero rested ignores releases.
 func (x *Index) NextFree(first, last netip.Addr, rested, now time.Time) (netip.Addr, error) {
 	end := numberOf(last)
-	var group uint64  // the resting addresses
-	var around number // of this group
+	var group uint64  // a bit for each quarantined address in the current group
+	var around number // the first address of that group
 	for at, ok := numberOf(first), true; ok; at, ok = at.plus(1) {
 		var err error
 		if at, ok, err = x.taken.free(at); err != nil || !ok || end.less(at) {
@@ -365,6 +380,7 @@ func (x *Index) NextFree(first, last netip.Addr, rested, now time.Time) (netip.A
 		if rested.IsZero() {
 			return at.addr(), nil
 		}
+
 		if base := at.base(restGroup); base != around || base == (number{}) {
 			if group, err = x.resting(at, rested, now); err != nil {
 				return netip.Addr{}, err
@@ -378,15 +394,17 @@ func (x *Index) NextFree(first, last netip.Addr, rested, now time.Time) (netip.A
 	return netip.Addr{}, nil
 }
 
-// Resting returns the number of addresses from first to last that rest, and the time of the
-// first release among them. It reads every entry.
+// Resting returns the number of quarantined addresses from first to last, and their earliest
+// release time. It reads every entry.
 func (x *Index) Resting(first, last netip.Addr, rested, now time.Time) (n uint64, oldest time.Time, err error) {
 	from, to := numberOf(first), numberOf(last)
 	err = x.entries.each(false, func(slot []byte) {
 		e := decodeEntry(slot)
-		if e.kind != kindRest || e.addr.four != from.four || e.addr.less(from) || to.less(e.addr) || !e.rests(rested, now) {
+		inRange := e.addr.four == from.four && !e.addr.less(from) && !to.less(e.addr)
+		if e.kind != kindRest || !inRange || !e.inQuarantine(rested, now) {
 			return
 		}
+
 		n++
 		if oldest.IsZero() || e.at.Before(oldest) {
 			oldest = e.at

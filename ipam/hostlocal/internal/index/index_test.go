@@ -372,7 +372,7 @@ func FuzzIndex(f *testing.F) {
 		}
 		for n := uint32(1); n <= 2; n++ { // with valid checksums after the damage
 			p := (*page)(data[n*pageSize:])
-			p.seal(n)
+			p.setChecksum(n)
 		}
 		exercise(y)
 	})
@@ -424,10 +424,10 @@ func TestIndexInAnyOrder(t *testing.T) {
 func TestChecksumOfAPage(t *testing.T) {
 	p := page{0: 7, 100: 1} // the number is summed before the content
 	binary.LittleEndian.PutUint32(p[:], crc32.Checksum(p[:], crc32.MakeTable(crc32.Castagnoli)))
-	assert.True(t, p.sound(7))
-	assert.False(t, p.sound(8))
+	assert.True(t, p.checksumOK(7))
+	assert.False(t, p.checksumOK(8))
 	sealed := p
-	sealed.seal(7)
+	sealed.setChecksum(7)
 	assert.Equal(t, p, sealed)
 }
 

@@ -14,13 +14,13 @@ import (
 // replaced.
 const version = 1
 
-// BootSize is the maximum length of the ID of a boot, in bytes.
+// BootSize is the maximum length of a boot ID, in bytes.
 const BootSize = 40
 
 // header is page 0 of the index, which decides whether the index is valid.
 //
-// The index is valid if it was written in this boot and the stamp equals the time of the
-// directory's last change. After each of its changes, with the lock held, the store sets that time
+// The index is valid if it was written in this boot and the stamp equals the directory's
+// mtime. After each of its changes, with the lock held, the store sets the mtime
 // to a new random time in the past, and writes the last of these times here. Changes by other
 // programs set it to the present. The comparison is therefore exact, whatever the file system's
 // resolution of time, and an interrupted call leaves an invalid index. Only a restored backup may
@@ -49,8 +49,8 @@ const maxPages = 1 << 22
 
 func (h header) encode() []byte {
 	h.Sum = 0
-	b, _ := binary.Append(nil, binary.LittleEndian, h) // a fixed size cannot fail
-	binary.LittleEndian.PutUint32(b[20:], crc32.ChecksumIEEE(b))
+	b, _ := binary.Append(nil, binary.LittleEndian, h)           // a fixed size cannot fail
+	binary.LittleEndian.PutUint32(b[20:], crc32.ChecksumIEEE(b)) // 20 is the offset of Sum
 	return b
 }
 
@@ -64,6 +64,7 @@ func decodeHeader(b []byte) (h header, err error) {
 	if !bytes.Equal(h.encode(), b[:headerSize]) {
 		return header{}, fmt.Errorf("header's checksum: %w", errDamaged)
 	}
+
 	plausible := func(pages uint32, n uint64, size int) bool {
 		return pages > 0 && pages <= maxPages && n <= uint64(pages)*uint64(slots(size))
 	}
@@ -97,13 +98,13 @@ func (p *page) sum(number uint32) uint32 {
 
 var sums atomic.Uint64 //nolint:gochecknoglobals // package crc32 prepares its table once for the process
 
-// sumTable returns the table of CRC-32C for the nth sum of the process. The table of package crc32 selects
-// the processor's instruction, but its preparation takes as long as 30 sums without it, and an executed plugin
-// needs about five.
+// sumTable returns the CRC-32C table for the process's nth checksum. Package crc32's own table enables the CPU's CRC
+// instruction, but setting it up takes as long as 30 checksums in software, and a plugin invocation needs about five.
 func sumTable(nth uint64) *crc32.Table {
 	if nth > 16 {
 		return crc32.MakeTable(crc32.Castagnoli)
 	}
+
 	var table crc32.Table
 	for i := range table {
 		sum := uint32(i)
@@ -115,9 +116,9 @@ func sumTable(nth uint64) *crc32.Table {
 	return &table
 }
 
-func (p *page) seal(number uint32) { binary.LittleEndian.PutUint32(p[:4], p.sum(number)) }
+func (p *page) setChecksum(number uint32) { binary.LittleEndian.PutUint32(p[:4], p.sum(number)) }
 
-func (p *page) sound(number uint32) bool {
+func (p *page) checksumOK(number uint32) bool {
 	return binary.LittleEndian.Uint32(p[:4]) == p.sum(number)
 }
 
@@ -136,6 +137,7 @@ func (ps *pages) get(number uint32) (*page, error) {
 	if p := ps.loaded[number]; p != nil {
 		return p, nil
 	}
+
 	p := new(page)
 	if ps.file != nil {
 		if _, err := ps.file.ReadAt(p[:], int64(number)*pageSize); err != nil {
@@ -144,15 +146,16 @@ func (ps *pages) get(number uint32) (*page, error) {
 			}
 			return nil, fmt.Errorf("read page %d: %w", number, err)
 		}
-		if !p.sound(number) {
+		if !p.checksumOK(number) {
 			return nil, fmt.Errorf("page %d: %w", number, errDamaged)
 		}
 	}
+
 	ps.loaded[number] = p
 	return p, nil
 }
 
-// edit returns a page for changes.
+// edit returns a page, and marks it dirty.
 func (ps *pages) edit(number uint32) (*page, error) {
 	p, err := ps.get(number)
 	if err == nil {
@@ -164,7 +167,7 @@ func (ps *pages) edit(number uint32) (*page, error) {
 func (ps *pages) flush() error {
 	for number := range ps.changed {
 		p := ps.loaded[number]
-		p.seal(number)
+		p.setChecksum(number)
 		if _, err := ps.file.WriteAt(p[:], int64(number)*pageSize); err != nil {
 			return fmt.Errorf("write page %d: %w", number, err)
 		}
@@ -183,7 +186,7 @@ func (ps *pages) image(n uint32) []byte {
 		if p == nil {
 			p = &empty
 		}
-		p.seal(number)
+		p.setChecksum(number)
 		copy(out[int(number)*pageSize:], p[:])
 	}
 	return out

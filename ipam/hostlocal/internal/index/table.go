@@ -5,14 +5,14 @@ import (
 	"fmt"
 )
 
-// slotsAt is the offset of the slots in a page. Before them are the page's checksum and the
-// number of slots that belong to this page or an earlier one and are stored after it.
+// slotsAt is the offset of the slots in a page. Before them are the page's checksum and its overflow count: the
+// number of slots whose home is this page or an earlier one, but that are stored after it.
 const slotsAt = 8
 
 // table is a hash table of slots of one size, over a run of pages. A slot begins with its key,
 // which is not zero. It is stored in its home page, which follows from the key, or in the next
-// page with room; the count in each page ends a search. An operation therefore reads one page as
-// long as the table has room.
+// page with room. A search ends at a page whose overflow count is zero, so an operation reads one
+// page as long as the table has room.
 type table struct {
 	pages *pages
 	first uint32 // number of the first page
@@ -23,23 +23,23 @@ type table struct {
 // slots returns the number of slots of a size in a page.
 func slots(size int) int { return (pageSize - slotsAt) / size }
 
-// roomy returns the number of pages for n slots with room for twice as many.
-func roomy(n uint64, size int) uint32 {
+// pagesFor returns the number of pages for n slots with room for twice as many.
+func pagesFor(n uint64, size int) uint32 {
 	return uint32(n*10/(3*uint64(slots(size)))) + 1 // at most 30 % used
 }
 
-// crowded reports whether another slot would make the table slow.
+// crowded reports whether one slot more than n would fill over 60 % of the table, which makes it slow.
 func (t table) crowded(n uint64) bool {
 	return (n+1)*10 > uint64(t.count)*uint64(slots(t.size))*6
 }
 
-func (t table) number(key uint64, step uint32) uint32 {
+func (t table) pageNumber(key uint64, step uint32) uint32 {
 	return t.first + uint32((key+uint64(step))%uint64(t.count))
 }
 
-func passed(p *page) uint32 { return binary.LittleEndian.Uint32(p[4:]) }
+func overflowCount(p *page) uint32 { return binary.LittleEndian.Uint32(p[4:]) }
 
-func setPassed(p *page, n uint32) { binary.LittleEndian.PutUint32(p[4:], n) }
+func setOverflowCount(p *page, n uint32) { binary.LittleEndian.PutUint32(p[4:], n) }
 
 func (t table) slot(p *page, i int) []byte {
 	at := slotsAt + i*t.size
@@ -52,16 +52,17 @@ func keyOf(slot []byte) uint64 { return binary.LittleEndian.Uint64(slot) }
 // that slot. match must not change the slot.
 func (t table) find(key uint64, match func(slot []byte) bool) (at place, ok bool, err error) {
 	for step := range t.count {
-		p, err := t.pages.get(t.number(key, step))
+		p, err := t.pages.get(t.pageNumber(key, step))
 		if err != nil {
 			return place{}, false, err
 		}
+
 		for i := range slots(t.size) {
 			if s := t.slot(p, i); keyOf(s) == key && match(s) {
-				return place{key, step, i}, true, nil
+				return place{key: key, step: step, slot: i}, true, nil
 			}
 		}
-		if passed(p) == 0 {
+		if overflowCount(p) == 0 {
 			break
 		}
 	}
@@ -77,7 +78,7 @@ type place struct {
 
 // edit returns the slot at a place for changes. The key must not be changed.
 func (t table) edit(at place) ([]byte, error) {
-	p, err := t.pages.edit(t.number(at.key, at.step))
+	p, err := t.pages.edit(t.pageNumber(at.key, at.step))
 	if err != nil {
 		return nil, err
 	}
@@ -88,17 +89,18 @@ func (t table) edit(at place) ([]byte, error) {
 // crowded.
 func (t table) insert(key uint64) ([]byte, error) {
 	for step := range t.count {
-		p, err := t.pages.edit(t.number(key, step))
+		p, err := t.pages.edit(t.pageNumber(key, step))
 		if err != nil {
 			return nil, err
 		}
+
 		for i := range slots(t.size) {
 			if s := t.slot(p, i); keyOf(s) == 0 {
 				binary.LittleEndian.PutUint64(s, key)
 				return s, nil
 			}
 		}
-		setPassed(p, passed(p)+1)
+		setOverflowCount(p, overflowCount(p)+1)
 	}
 	return nil, fmt.Errorf("no free slot: %w", errDamaged)
 }
@@ -110,15 +112,16 @@ func (t table) remove(at place) error {
 		return err
 	}
 	clear(s)
+
 	for step := range at.step {
-		p, err := t.pages.edit(t.number(at.key, step))
+		p, err := t.pages.edit(t.pageNumber(at.key, step))
 		if err != nil {
 			return err
 		}
-		if passed(p) == 0 {
-			return fmt.Errorf("page %d: %w", t.number(at.key, step), errDamaged)
+		if overflowCount(p) == 0 {
+			return fmt.Errorf("page %d: %w", t.pageNumber(at.key, step), errDamaged)
 		}
-		setPassed(p, passed(p)-1)
+		setOverflowCount(p, overflowCount(p)-1)
 	}
 	return nil
 }
@@ -134,6 +137,7 @@ func (t table) each(lenient bool, visit func(slot []byte)) error {
 		if err != nil {
 			continue
 		}
+
 		for i := range slots(t.size) {
 			if s := t.slot(p, i); keyOf(s) != 0 {
 				visit(s)
