@@ -10,9 +10,9 @@
 //     known, lacks its interface;
 //   - no network namespace has an address of its container. Judge reads the namespaces that have a process, an open
 //     file or a mount, and those at the other end of the host's veth and netkit pairs;
-//   - no pair of the host leads to a namespace that the caller cannot see, which shows that it may miss others, too.
-//     For the plugins bridge and ptp it is enough that the kernel shows the addresses behind the pair. This
-//     includes NAME-bridge and NAME-ptp, if the host has a marked pair of the network;
+//   - no such pair leads to a namespace that the caller cannot see, which would show that it may miss others, too.
+//     For the bridge and ptp plugins, it is enough that the kernel reports the peer's addresses. This includes
+//     NAME-bridge and NAME-ptp, if the alias of one of the host's pairs names the network;
 //   - the caller may enter its namespace, if that still exists, which needs CAP_SYS_ADMIN. For other plugins than those
 //     above, the caller must be able to enter every namespace that it finds.
 //

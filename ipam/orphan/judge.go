@@ -19,11 +19,12 @@ type Network struct {
 	Name   string
 	Plugin string // type of the plugin that creates the interfaces; empty: unknown
 
-	// Subnets are the subnets of its ranges. A pair whose end on the host has only other addresses is the uplink of a host
-	// that is itself a container, and does not count as a hidden container. Without subnets, every pair counts.
+	// Subnets are the subnets of its ranges. If the host side of a veth or netkit pair has only addresses outside them,
+	// it is the uplink of a host that is itself a container, and does not count as a hidden container. Without subnets,
+	// every pair counts.
 	Subnets []netip.Prefix
 
-	// Grace is the least age of an orphan; 0: none.
+	// Grace is the minimum age of an orphan; 0: none.
 	Grace time.Duration
 }
 
@@ -54,10 +55,10 @@ type Verdict struct {
 	Reason string // a clause such as "its interface veth1 exists"; empty for an orphan
 }
 
-// Judge returns a verdict for each attachment, in their order. Pass all attachments of the network:
-// an address of one keeps the others of its container. Judge waits up to five seconds for the kernel to remove the
-// pairs of ended containers. It fails if it cannot read the host, and on other platforms than Linux with an error that
-// matches [errors.ErrUnsupported].
+// Judge returns a verdict for each attachment, in order. Pass all attachments of the network, because one address in
+// use protects all attachments of its container. Judge waits up to five seconds for the kernel to remove the veth or
+// netkit pairs of stopped containers. It fails if it cannot read the host, and on platforms other than Linux with an
+// error that matches [errors.ErrUnsupported].
 func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict, error) {
 	verdicts := make([]Verdict, len(attachments))
 	for i, a := range attachments {
@@ -68,16 +69,18 @@ func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict,
 			verdicts[i] = Verdict{Young, "it is younger than " + n.Grace.String()}
 		}
 	}
+
 	const settling, pause = 5 * time.Second, 250 * time.Millisecond
-	open := func(v Verdict) bool { return v.State == Unknown }
-	for deadline := time.Now().Add(settling); slices.ContainsFunc(verdicts, open); {
+	undecided := func(v Verdict) bool { return v.State == Unknown }
+	for deadline := time.Now().Add(settling); slices.ContainsFunc(verdicts, undecided); {
 		seen, err := scan(n)
 		if err != nil {
 			return nil, fmt.Errorf("look at the interfaces of containers: %w; "+
 				"run this as root in the host's PID and network namespaces", err)
 		}
+
 		seen.classify(attachments, verdicts)
-		if !slices.ContainsFunc(verdicts, open) || time.Now().After(deadline) {
+		if !slices.ContainsFunc(verdicts, undecided) || time.Now().After(deadline) {
 			break
 		}
 		if !wait.Sleep(ctx, pause) {
@@ -89,9 +92,9 @@ func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict,
 
 type scanResult struct {
 	addresses map[netip.Addr]string // the namespace with each address
-	// the host's interface of each attachment of the network, also under its container alone
+	// the host-side interface of each attachment, from its alias; also keyed by container ID alone
 	marks  map[ipam.Owner]string
-	hidden string // an interface of the host whose other end was not found
+	hidden string // a host interface whose peer was not found
 
 	forbidden string // the path of a namespace that may be a container's, and that this process may not enter
 }
@@ -106,6 +109,7 @@ func (s scanResult) classify(attachments []Attachment, verdicts []Verdict) {
 			}
 		}
 	}
+
 	for i, a := range attachments {
 		if verdicts[i].State == Unknown {
 			verdicts[i] = s.verdict(a, alive[a.ContainerID])

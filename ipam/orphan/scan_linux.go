@@ -24,12 +24,13 @@ import (
 // self is this process. Its namespace is the host's, whose addresses do not belong to a container.
 const self = "/proc/thread-self"
 
-// scan reads the addresses of all containers on this machine, and the pairs of the host.
+// scan reads the addresses of all containers on this machine, and the host's veth and netkit pairs.
 func scan(n Network) (scanResult, error) {
 	here, err := os.Readlink(self + "/ns/net")
 	if err != nil {
 		return scanResult{}, err
 	}
+
 	s := search{
 		namespaces: map[string]bool{here: true}, mounts: map[string]bool{},
 		found: map[netip.Addr]string{}, reached: map[int]bool{},
@@ -38,42 +39,47 @@ func scan(n Network) (scanResult, error) {
 		return scanResult{}, err
 	}
 	defer s.host.Close()
-	if s.own, err = tables(self); err != nil {
+
+	if s.own, err = procNetAddrs(self); err != nil {
 		return scanResult{}, err
 	}
-	if err := s.processes(); err != nil {
+	if err := s.scanProcesses(); err != nil {
 		return scanResult{}, err
 	}
 	own, err := s.read(self + "/ns/net") // both ends may be in this namespace
 	if err != nil {
 		return scanResult{}, err
 	}
+
 	seen := scanResult{addresses: s.found, marks: map[ipam.Owner]string{}}
 	paired := n.paired(own)
 	if !paired { // otherwise the host's pairs show the addresses of every container
 		seen.forbidden = s.forbidden
 	}
+
 	for _, l := range own {
 		if o, marked := netif.ParseOwner(l.Alias); marked && o.Network == n.Name {
 			seen.marks[ipam.Owner{ContainerID: o.ContainerID, IfName: o.IfName}] = l.Name
 			seen.marks[ipam.Owner{ContainerID: o.ContainerID}] = l.Name
 		}
+
 		if !l.Paired() || s.reached[l.Index] {
 			continue
 		}
-		if shown := s.behind(l.Name); (!shown || !paired) && !l.isUplink(n.Subnets) {
+		if shown := s.scanPeer(l.Name); (!shown || !paired) && !l.isUplink(n.Subnets) {
 			seen.hidden = l.Name
 		}
 	}
 	return seen, nil
 }
 
-// paired reports whether the plugin connects each container to the host by a pair. A name such as mynet-ptp may be a
-// stranger's, so it counts only if one of the links is a marked pair of the network.
+// paired reports whether the plugin connects each container to the host by a veth or netkit pair. A plugin named like
+// mynet-ptp may be a third party's, so it counts only if the alias of one such pair names the network.
 func (n Network) paired(links []link) bool {
 	if slices.Contains([]string{"bridge", "ptp", "cnikit-bridge", "cnikit-ptp"}, n.Plugin) {
 		return true
 	}
+
 	named := strings.HasSuffix(n.Plugin, "-bridge") || strings.HasSuffix(n.Plugin, "-ptp")
 	return named && slices.ContainsFunc(links, func(l link) bool {
 		owner, marked := netif.ParseOwner(l.Alias)
@@ -81,8 +87,8 @@ func (n Network) paired(links []link) bool {
 	})
 }
 
-// behind notes the addresses at the other end of a pair of the host, and reports whether the kernel shows them.
-func (s *search) behind(name string) bool {
+// scanPeer notes the addresses of a host interface's peer, and reports whether the kernel shows them.
+func (s *search) scanPeer(name string) bool {
 	addrs, err := s.host.PeerAddresses(name)
 	for _, addr := range addrs {
 		s.note(addr, "the namespace behind "+name)
@@ -106,7 +112,7 @@ func (l link) isUplink(subnets []netip.Prefix) bool {
 	return len(l.addresses) > 0 && len(subnets) > 0
 }
 
-// read repeats readOnce for some seconds while a burst of changes, as on a node that starts many pods, interrupts it.
+// read retries readOnce for a few seconds while changes interrupt the netlink dump, as on a node that starts many pods.
 func (s *search) read(path string) (links []link, err error) {
 	const tries, pause = 100, 50 * time.Millisecond
 	for range tries {
@@ -125,10 +131,12 @@ func (s *search) readOnce(path string) ([]link, error) {
 		return nil, err
 	}
 	defer n.Close()
+
 	all, err := n.Links()
 	if err != nil {
 		return nil, err
 	}
+
 	links := make([]link, 0, len(all))
 	for _, l := range all {
 		addresses, err := n.Named(l.Name).Addresses()
@@ -153,35 +161,37 @@ type search struct {
 	mounts     map[string]bool       // mount namespaces whose mounts were read
 	found      map[netip.Addr]string // the namespace with each address
 	host       *netif.Namespace
-	reached    map[int]bool // the host's interfaces whose other end was found, by index
+	reached    map[int]bool // the host interfaces whose peer was found, by ifindex
 	own        []netip.Addr // addresses of the host
 	forbidden  string       // the path of a namespace that this process may not enter
 }
 
-// note keeps the first place of an address, which has the best name.
+// note records where an address was found. The first place wins, because it has the most readable name.
 func (s *search) note(addr netip.Addr, place string) {
 	if _, known := s.found[addr]; !known {
 		s.found[addr] = place
 	}
 }
 
-func (s *search) processes() error {
+func (s *search) scanProcesses() error {
 	entries, err := os.ReadDir("/proc")
 	if err != nil {
 		return err
 	}
+
 	// Mounts come first, because their paths are the best names for a message.
-	for _, look := range []func(string) error{s.mounted, s.threads, s.files} {
+	for _, look := range []func(string) error{s.scanMounts, s.scanThreads, s.scanFiles} {
 		for _, e := range entries {
 			if _, err := strconv.Atoi(e.Name()); err != nil {
 				continue
 			}
+
 			process := filepath.Join("/proc", e.Name())
 			err := look(process)
 			if errors.Is(err, fs.ErrPermission) { // the process has privileges that this process lacks
-				err = s.closed(process)
+				err = s.scanProcNet(process)
 			}
-			if err != nil && !ended(err) {
+			if err != nil && !isGone(err) {
 				return err
 			}
 		}
@@ -189,22 +199,22 @@ func (s *search) processes() error {
 	return nil
 }
 
-// closed reads the addresses of a process whose namespace this process must not enter. The other
-// end of its interface stays unknown, see [scan].
-func (s *search) closed(process string) error {
-	addrs, err := tables(process)
+// scanProcNet notes the addresses of a process whose namespace we may not enter. The peer of its
+// interface stays unknown, see [scan].
+func (s *search) scanProcNet(process string) error {
+	addrs, err := procNetAddrs(process)
 	if err != nil || slices.Equal(addrs, s.own) {
 		return err
 	}
+
 	for _, addr := range addrs {
 		s.note(addr, process+"/net")
 	}
 	return nil
 }
 
-// tables returns the sorted addresses in the namespace of a process, from files that every user may
-// read.
-func tables(process string) (addrs []netip.Addr, err error) {
+// procNetAddrs returns the sorted addresses in a process's network namespace, from world-readable files in /proc.
+func procNetAddrs(process string) (addrs []netip.Addr, err error) {
 	routes, err := os.ReadFile(process + "/net/fib_trie")
 	if err != nil {
 		return nil, err
@@ -217,6 +227,7 @@ func tables(process string) (addrs []netip.Addr, err error) {
 			addrs = append(addrs, addr)
 		}
 	}
+
 	six, err := os.ReadFile(process + "/net/if_inet6")
 	if err != nil && !errors.Is(err, fs.ErrNotExist) { // the kernel may have no IPv6
 		return nil, err
@@ -227,16 +238,17 @@ func tables(process string) (addrs []netip.Addr, err error) {
 			addrs = append(addrs, netip.AddrFrom16([16]byte(bytes)))
 		}
 	}
+
 	slices.SortFunc(addrs, netip.Addr.Compare)
-	return slices.Compact(addrs), nil // two tables have the same local route
+	return slices.Compact(addrs), nil // fib_trie lists the same local route in two tables
 }
 
-func (s *search) threads(process string) error { return s.each(process+"/task", "ns/net") }
+func (s *search) scanThreads(process string) error { return s.scanSymlinks(process+"/task", "ns/net") }
 
-func (s *search) files(process string) error { return s.each(process+"/fd", "") }
+func (s *search) scanFiles(process string) error { return s.scanSymlinks(process+"/fd", "") }
 
-// each reads the namespaces behind the links in a directory.
-func (s *search) each(dir, link string) error {
+// scanSymlinks reads the namespaces behind the symbolic links in a directory.
+func (s *search) scanSymlinks(dir, link string) error {
 	entries, err := os.ReadDir(dir)
 	for _, e := range entries {
 		path := filepath.Join(dir, e.Name(), link)
@@ -244,19 +256,20 @@ func (s *search) each(dir, link string) error {
 		if err == nil {
 			err = s.add(name, path)
 		}
-		if err != nil && !ended(err) {
+		if err != nil && !isGone(err) {
 			return err
 		}
 	}
 	return err
 }
 
-// mounted reads the mounts that a process sees, once for each mount namespace.
-func (s *search) mounted(process string) error {
+// scanMounts reads the mounts that a process sees, once for each mount namespace.
+func (s *search) scanMounts(process string) error {
 	view, err := os.Readlink(process + "/ns/mnt")
 	if err != nil || s.mounts[view] {
 		return err
 	}
+
 	table, err := os.ReadFile(process + "/mountinfo")
 	if errors.Is(err, unix.EINVAL) { // the process is exiting
 		return nil
@@ -264,12 +277,13 @@ func (s *search) mounted(process string) error {
 	if err != nil {
 		return err
 	}
+
 	for line := range strings.Lines(string(table)) {
 		f := strings.Fields(line) // ID, parent, device, root, mount point: proc_pid_mountinfo(5)
 		if len(f) < 5 {
 			continue
 		}
-		if err := s.add(f[3], process+"/root"+unescape(f[4])); err != nil && !ended(err) {
+		if err := s.add(f[3], process+"/root"+unescape(f[4])); err != nil && !isGone(err) {
 			return err
 		}
 	}
@@ -283,11 +297,13 @@ func (s *search) add(name, path string) error {
 	if !strings.HasPrefix(name, "net:[") || s.namespaces[name] {
 		return nil
 	}
-	file, err := os.OpenFile(path, unix.O_PATH, 0) // it keeps the file, whatever becomes of the path
+
+	file, err := os.OpenFile(path, unix.O_PATH, 0) // holds on to the file even if the path changes
 	if err != nil {
 		return err
 	}
 	defer func() { _ = file.Close() }()
+
 	info, err := file.Stat()
 	if err != nil {
 		return err
@@ -295,6 +311,7 @@ func (s *search) add(name, path string) error {
 	if stat, ok := info.Sys().(*syscall.Stat_t); !ok || name != fmt.Sprintf("net:[%d]", stat.Ino) {
 		return nil
 	}
+
 	links, err := s.read(fmt.Sprint("/proc/self/fd/", file.Fd()))
 	if errors.Is(err, fs.ErrPermission) {
 		s.forbidden = path
@@ -302,6 +319,7 @@ func (s *search) add(name, path string) error {
 	if err != nil {
 		return fmt.Errorf("read %s: %w", path, err)
 	}
+
 	s.namespaces[name] = true
 	for _, l := range links {
 		for _, addr := range l.addresses {
@@ -316,5 +334,5 @@ func unescape(path string) string {
 	return strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`).Replace(path)
 }
 
-// ended reports whether the error means that a process, or a file of it, does not exist any more.
-func ended(err error) bool { return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ESRCH) }
+// isGone reports whether the error means that a process, or one of its files, no longer exists.
+func isGone(err error) bool { return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ESRCH) }
