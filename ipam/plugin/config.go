@@ -38,7 +38,7 @@ type IPAM struct {
 	ResolvConf string          `json:"resolvConf"` // path of a resolv.conf(5) to report as DNS settings; default none
 	DataDir    string          `json:"dataDir"`    // absolute path; default hostlocal.DefaultDataDir
 
-	// Quarantine is the time for which a released address rests before it is assigned again
+	// Quarantine is how long a released address stays unused before it is assigned again
 	// without a request, in the form of [time.ParseDuration], such as "5m"; default none.
 	Quarantine string `json:"quarantine"`
 	// RefuseDuplicate makes ADD fail for an attachment that already has its addresses, as
@@ -50,7 +50,7 @@ type IPAM struct {
 	NotReadyWhenFull bool `json:"notReadyWhenFull"`
 }
 
-// Range is the text of a range, see [ipam.ParseRange].
+// Range is a range as written in the configuration, see [ipam.ParseRange].
 type Range struct {
 	Subnet     string   `json:"subnet"`
 	RangeStart string   `json:"rangeStart"`
@@ -65,6 +65,7 @@ func (r Range) parse() (ipam.Range, error) {
 	if err != nil {
 		return ipam.Range{}, err
 	}
+
 	for _, text := range r.Exclude {
 		excluded, err := ipam.ParseExclude(text)
 		if err != nil {
@@ -108,8 +109,8 @@ func (c Config) Validate() error {
 	return err
 }
 
-// Store returns the store of a network in the directory of the configuration. It keeps the times
-// of release for the quarantine. It ignores an invalid quarantine, which [Config.Validate]
+// Store returns the store of a network in the configured directory. It keeps release
+// times for the quarantine. It ignores an invalid quarantine, which [Config.Validate]
 // reports, because cleaning up does not need it.
 func (c Config) Store(network string) (*hostlocal.Store, error) {
 	o, _ := c.PoolOptions()
@@ -123,6 +124,7 @@ func (c Config) PoolOptions() (ipam.PoolOptions, error) {
 	if text == "" {
 		return o, nil
 	}
+
 	d, err := time.ParseDuration(text)
 	if err != nil || d < 0 {
 		return o, &cni.FieldError{Key: "ipam.quarantine", Value: text, Reason: "is not a duration",
@@ -140,6 +142,8 @@ func (c Config) RangeSets() ([]ipam.RangeSet, error) {
 	for i, ranges := range c.RuntimeConfig.IPRanges {
 		p.add(fmt.Sprintf("runtimeConfig.ipRanges[%d]", i), ranges)
 	}
+
+	// ipam.exclude belongs to the single range if that is the only one. Otherwise it applies to all ranges, below.
 	alone := len(c.RuntimeConfig.IPRanges)+len(c.IPAM.Ranges) == 0
 	if single := c.IPAM.Range; single.Subnet != "" {
 		if !alone {
@@ -147,6 +151,7 @@ func (c Config) RangeSets() ([]ipam.RangeSet, error) {
 		}
 		p.add("ipam", []Range{single})
 	}
+
 	for i, ranges := range c.IPAM.Ranges {
 		p.add(fmt.Sprintf("ipam.ranges[%d]", i), ranges)
 	}
@@ -179,9 +184,10 @@ func (c Config) requested() ([]netip.Addr, error) {
 // refused: they name an interface of one machine.
 func parseAddr(text string) (netip.Addr, error) {
 	if strings.Contains(text, "/") {
-		p, err := netip.ParsePrefix(text) // which refuses zones
+		p, err := netip.ParsePrefix(text) // it rejects zones
 		return p.Addr().Unmap(), err
 	}
+
 	addr, err := netip.ParseAddr(text)
 	if err == nil && addr.Zone() != "" {
 		err = errors.New("the address has a zone")
@@ -195,10 +201,12 @@ func (c Config) routes() ([]cni.Route, error) {
 	if len(c.IPAM.Routes) == 0 {
 		return nil, nil
 	}
+
 	document, err := json.Marshal(map[string]json.RawMessage{"routes": c.IPAM.Routes})
 	if err != nil {
 		return nil, err
 	}
+
 	r, err := cni.ParseResult(document, newestVersion)
 	if err != nil {
 		if inner := errors.Unwrap(err); inner != nil {
@@ -225,6 +233,7 @@ func (p *setParser) add(path string, ranges []Range) {
 	if p.err != nil {
 		return
 	}
+
 	set := ipam.RangeSet{}
 	p.paths = append(p.paths, path)
 	for i, r := range ranges {
@@ -242,6 +251,7 @@ func (p *setParser) finish() ([]ipam.RangeSet, error) {
 	if p.err != nil {
 		return nil, p.err
 	}
+
 	sets, err := ipam.NormalizeSets(p.sets)
 	var re *ipam.RangeError
 	if errors.As(err, &re) {
@@ -256,6 +266,7 @@ func (p *setParser) locate(err error, set, i int) error {
 	if !errors.As(err, &re) {
 		return err
 	}
+
 	key := p.paths[set]
 	if re.Key == "" { // the set as a whole
 		return &cni.FieldError{Key: key, Value: []Range{}, Reason: re.Reason, Fix: re.Fix}

@@ -16,11 +16,13 @@ func (p *setParser) exclude(texts []string) {
 	if len(texts) == 0 {
 		return
 	}
+
 	// Ranges that overlap each other are refused first: each would get a copy of every exclusion.
 	p.sets, p.err = p.finish()
 	if p.err != nil {
 		return
 	}
+
 	prefixes := make([]netip.Prefix, len(texts))
 	for i, text := range texts {
 		prefixes[i], p.err = parseSharedExclude(text)
@@ -28,6 +30,7 @@ func (p *setParser) exclude(texts []string) {
 			return
 		}
 	}
+
 	excluded := newCover(prefixes)
 	for _, set := range p.sets {
 		for i, r := range set {
@@ -46,6 +49,7 @@ func parseSharedExclude(text string) (netip.Prefix, error) {
 	if err == nil && x.Masked() != x {
 		err = &ipam.RangeError{Key: "exclude", Value: text, Reason: "has host bits set", Fix: "write " + x.Masked().String()}
 	}
+
 	var re *ipam.RangeError
 	if errors.As(err, &re) {
 		return x, &cni.FieldError{Key: "ipam.exclude", Value: re.Value, Reason: re.Reason, Fix: re.Fix}
@@ -69,6 +73,7 @@ func (c Config) checkExclude(sets []ipam.RangeSet) error {
 		prefixes = append(prefixes, r.Subnet)
 	}
 	subnets := newCover(prefixes)
+
 	for _, text := range c.IPAM.Exclude {
 		x, err := parseSharedExclude(text)
 		if err != nil {

@@ -32,14 +32,15 @@ func Plugin() cni.Plugin[Config] { return Over(Type, openHostLocal) }
 
 // Over returns a plugin of the given type that serves the allocators of open.
 func Over(typ string, open Open) cni.Plugin[Config] {
-	return server{open, func(_ context.Context, c Config) ([]ipam.RangeSet, error) { return c.RangeSets() }}.plugin(typ)
+	ranges := func(_ context.Context, c Config) ([]ipam.RangeSet, error) { return c.RangeSets() }
+	return server{open: open, ranges: ranges}.plugin(typ)
 }
 
 // New returns a plugin of the given type that serves an allocator with ranges of its own, such as
 // the pool of a node agent. It may find them during Allocate. Ranges in the configuration are refused.
 func New(typ string, a ipam.Allocator) cni.Plugin[Config] {
 	open := func(*cni.Request[Config], []ipam.RangeSet) (ipam.Allocator, error) { return a, nil }
-	return server{open, func(ctx context.Context, c Config) ([]ipam.RangeSet, error) {
+	ranges := func(ctx context.Context, c Config) ([]ipam.RangeSet, error) {
 		if sets, err := c.RangeSets(); err != nil || len(sets) > 0 {
 			return nil, cmp.Or(err, error(&cni.FieldError{
 				Key: "ipam.ranges", Value: sets, Reason: "cannot be used: plugin " + typ + " has ranges of its own",
@@ -47,7 +48,8 @@ func New(typ string, a ipam.Allocator) cni.Plugin[Config] {
 			}))
 		}
 		return rangesOf(ctx, a)
-	}}.plugin(typ)
+	}
+	return server{open: open, ranges: ranges}.plugin(typ)
 }
 
 // rangesOf returns the range sets that an allocator has found so far.
@@ -92,6 +94,7 @@ func openHostLocal(r *cni.Request[Config], sets []ipam.RangeSet) (ipam.Allocator
 	if r.Command == cni.CommandAdd && len(sets) == 0 {
 		return nil, missingRanges()
 	}
+
 	opts, _ := r.Config.PoolOptions() // Validate has refused invalid options, unless this is a cleanup
 	pool, err := ipam.NewPool(store, opts, sets...)
 	if err != nil {
@@ -114,8 +117,8 @@ func (d onDisk) Status(ctx context.Context) error {
 	return d.Allocator.Status(ctx)
 }
 
-// report adds the code of the protocol to an allocator's error.
-func report(err error) error {
+// withCNICode adds the CNI error code to an allocator's error.
+func withCNICode(err error) error {
 	switch {
 	case errors.Is(err, ipam.ErrExhausted):
 		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
@@ -143,6 +146,7 @@ func (s server) del(ctx context.Context, r *cni.Request[Config]) error {
 	if err := a.Release(ctx, owner(r)); err != nil {
 		return err
 	}
+
 	if sets, err := r.Config.RangeSets(); err == nil { // invalid ranges are ignored here
 		return checkFamilies(r, sets)
 	}
@@ -154,6 +158,7 @@ func (s server) gc(ctx context.Context, r *cni.Request[Config]) error {
 	if err != nil {
 		return err
 	}
+
 	valid := make([]ipam.Owner, 0, len(r.Valid))
 	for _, v := range r.Valid {
 		valid = append(valid, ipam.Owner{ContainerID: v.ContainerID, IfName: v.IfName})
@@ -168,6 +173,7 @@ func (s server) check(ctx context.Context, r *cni.Request[Config]) error {
 	if err != nil {
 		return err
 	}
+
 	leases, err := a.Leases(ctx, owner(r))
 	if err != nil {
 		return err
@@ -176,6 +182,7 @@ func (s server) check(ctx context.Context, r *cni.Request[Config]) error {
 		return cni.Errorf(CodeLeaseLost, "%s does not hold an address of network %q any more; attach it again",
 			owner(r), r.Network)
 	}
+
 	if r.PrevResult == nil {
 		return nil
 	}
@@ -221,22 +228,25 @@ func (s server) add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, e
 		r.Log.Warn("rangeStart, rangeEnd and gateway beside ipam.ranges have no effect, as with host-local; " +
 			"write them into a range")
 	}
+
 	opts, err := options(r)
 	if err != nil {
 		return nil, err
 	}
-	result, err := frame(r.Config)
+	result, err := baseResult(r.Config)
 	if err != nil {
 		return nil, err
 	}
+
 	leases, err := a.Allocate(ctx, owner(r), opts)
 	switch {
 	case err == nil && len(leases) == 0, len(sets)+len(opts.Requested) == 0 && errors.Is(err, ipam.ErrNotAllocatable):
 		return nil, missingRanges()
 	case err != nil:
-		return nil, report(err)
+		return nil, withCNICode(err)
 	}
 	r.Undo("address allocation", func(ctx context.Context) error { return a.Undo(ctx, leases) })
+
 	given := make([]ipam.RangeSet, len(leases)) // the allocator may have found further ranges
 	for i, l := range leases {
 		result.IPs = append(result.IPs, cni.IP{Address: l.Address, Gateway: l.Gateway})
@@ -260,6 +270,7 @@ func options(r *cni.Request[Config]) (ipam.Options, error) {
 		}
 		opts.Requested = []netip.Addr{addr}
 	}
+
 	more, err := r.Config.requested()
 	opts.Requested = append(opts.Requested, more...)
 	return opts, err
@@ -286,12 +297,13 @@ func requestedByArgs(args cni.Args) string {
 	return text
 }
 
-// frame returns the result without addresses.
-func frame(c Config) (*cni.Result, error) {
+// baseResult returns the result with routes and DNS settings, but without addresses.
+func baseResult(c Config) (*cni.Result, error) {
 	routes, err := c.routes()
 	if err != nil {
 		return nil, err
 	}
+
 	result := &cni.Result{Routes: routes}
 	if path := c.IPAM.ResolvConf; path != "" {
 		if result.DNS, err = readResolvConf(path); err != nil {
@@ -310,6 +322,7 @@ func (s server) status(ctx context.Context, r *cni.Request[Config]) error {
 	if err != nil {
 		return err
 	}
+
 	err = a.Status(ctx)
 	switch {
 	case err == nil || ctx.Err() != nil:
@@ -347,6 +360,7 @@ func eachPool(configuration []byte, visit func(*ipam.Pool) error) error {
 	if err != nil {
 		return fmt.Errorf("read network configuration: %w", err)
 	}
+
 	var errs []error
 	for i, text := range list.Plugins {
 		var c Config
@@ -373,6 +387,7 @@ func (c Config) withPool(network string, visit func(*ipam.Pool) error) error {
 	if err != nil {
 		return err
 	}
+
 	pool, err := hostlocal.NewPool(cmp.Or(c.IPAM.DataDir, hostlocal.DefaultDataDir), network, opts, sets...)
 	if err != nil {
 		return err
@@ -387,6 +402,7 @@ func checkFamilies(r *cni.Request[Config], sets []ipam.RangeSet) error {
 	if r.CNIVersion != "0.1.0" && r.CNIVersion != "0.2.0" {
 		return nil
 	}
+
 	four := 0
 	for _, s := range sets {
 		if s[0].Start.Is4() {
@@ -396,6 +412,7 @@ func checkFamilies(r *cni.Request[Config], sets []ipam.RangeSet) error {
 	if four <= 1 && len(sets)-four <= 1 {
 		return nil
 	}
+
 	r.Log.Warn("a result of this version has room for one address of each family; " +
 		"use cniVersion 0.3.0 or later, or one range set for each family")
 	return cni.Errorf(cni.CodeInvalidConfig,
