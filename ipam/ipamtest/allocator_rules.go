@@ -16,6 +16,7 @@ func checkAdd(t allocatorTrial) {
 	if t.failed() {
 		return
 	}
+
 	v6, v4 := leases[0], leases[1]
 	t.expect(v4.Address.Masked() == netip.MustParsePrefix("10.1.0.0/28"),
 		"second address: got %s, want one of 10.1.0.0/28 with its prefix length", v4.Address)
@@ -50,6 +51,7 @@ func checkAddInterfaces(t allocatorTrial) {
 	t.has(owner("a"), first...)
 	t.has(net1, second...)
 	t.expect(!slices.Equal(first, second), "both interfaces of a got %v", first)
+
 	t.release(owner("a"))
 	t.has(net1, second...)
 }
@@ -76,6 +78,7 @@ func checkAddAll(t allocatorTrial) {
 		t.expect(err == nil && n < 100, "got %d addresses and no exhaustion", len(got))
 		got = append(got, addressesOf(leases)...)
 	}
+
 	slices.SortFunc(got, netip.Addr.Compare)
 	want := addrs("10.1.0.3", "10.1.0.6", "10.1.0.9", "10.1.0.16", "10.1.0.32", "10.1.0.33", "10.1.0.34")
 	t.note(same("all addresses that are handed out", got, want))
@@ -85,6 +88,7 @@ func checkAddExhausted(t allocatorTrial) {
 	t.fill()
 	_, err := t.attempt(owner("d"))
 	t.note(failsWith("Allocate from an exhausted set", err, ipam.ErrExhausted))
+
 	var full *ipam.ExhaustedError
 	t.expect(errors.As(err, &full) && full.Set == 1 && full.Size == 3,
 		"the error is %v, want the figures of set 1, which has 3 addresses", err)
@@ -97,6 +101,7 @@ func checkAddGivesBack(t allocatorTrial) {
 		t.expect(err != nil, "an exhausted set gave an address")
 		t.has(owner("d"))
 	}
+
 	t.release(owner("b"))
 	t.allocate(owner("d"))
 }
@@ -104,6 +109,7 @@ func checkAddGivesBack(t allocatorTrial) {
 func checkAddCancelled(t allocatorTrial) {
 	done, cancel := context.WithCancel(t.ctx)
 	cancel()
+
 	leases, err := t.a.Allocate(done, owner("a"), ipam.Options{})
 	t.expect(err == nil || len(leases) == 0, "got an error and leases: %v", leases)
 	t.has(owner("a"), addressesOf(leases)...)
@@ -120,6 +126,7 @@ func checkAddAtOnce(t allocatorTrial) {
 			got[i] = addressesOf(leases)
 		}
 	})
+
 	all := slices.Concat(got...)
 	t.expect(distinct(got), "addresses were given twice: %v", all)
 	t.expect(len(all) == 6, "%d addresses were given, want 3 of each set", len(all))
@@ -129,6 +136,7 @@ func checkFresh(t allocatorTrial) {
 	first := t.lease(owner("a"))
 	again := t.lease(owner("a"))
 	leases := t.leases(owner("a"))
+
 	fresh := func(l ipam.Lease) bool { return l.Fresh }
 	stale := func(l ipam.Lease) bool { return !l.Fresh }
 	t.expect(!slices.ContainsFunc(first, stale), "the leases of the first Allocate are not all fresh: %v", first)
@@ -153,6 +161,7 @@ func checkUndoOthers(t allocatorTrial) {
 	if t.failed() {
 		return
 	}
+
 	held := t.allocate(owner("b"), leases[0].Address.Addr().String())
 	t.undo(leases)
 	t.has(owner("b"), held...)
@@ -244,6 +253,7 @@ func checkDelOthers(t allocatorTrial) {
 func checkLeases(t allocatorTrial) {
 	want := t.lease(owner("a"))
 	got := t.leases(owner("a"))
+
 	slices.SortFunc(want, func(a, b ipam.Lease) int { return a.Address.Addr().Compare(b.Address.Addr()) })
 	for i := range want {
 		want[i].Fresh = false // set only by Allocate
@@ -256,6 +266,7 @@ func checkRetain(t allocatorTrial) {
 	held := t.allocate(owner("a"))
 	t.allocate(owner("b"))
 	t.allocate(net1)
+
 	t.retain(owner("a"), owner("unknown"))
 	t.has(owner("a"), held...)
 	t.has(owner("b"))
@@ -288,17 +299,20 @@ func checkStatusExhausted(t allocatorTrial) {
 func checkUsage(t allocatorTrial) {
 	t.allocate(owner("a"), "10.1.0.6")
 	t.allocate(owner("b"), "10.1.0.33")
+
 	u, err := t.a.Usage(t.ctx)
 	t.note(err, expect(len(u.Sets) == 1, "Usage has %d sets, want 1", len(u.Sets)))
 	if t.failed() {
 		return
 	}
+
 	var got []ipam.Figures
 	for _, r := range u.Sets[0].Ranges {
 		got = append(got, r.Figures)
 	}
 	want := []ipam.Figures{{Size: 2, Used: 1}, {Size: 1}, {Size: 1}, {Size: 3, Used: 1}}
 	t.note(same("Usage of the ranges", got, want))
+
 	sum := u.Sets[0].Figures
 	t.expect(sum == ipam.Figures{Size: 7, Used: 2}, "Usage of the set: got %s, want 2 of 7 used", sum)
 	t.expect(len(u.Outside) == 0, "Usage has leases outside the ranges: %v", u.Outside)

@@ -85,10 +85,12 @@ func (f *Fake) String() string { return f.store.String() }
 func (f *Fake) begin(op Op, o ipam.Owner) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	f.calls = append(f.calls, Call{op, o})
 	if len(f.fails[op]) == 0 {
 		return nil
 	}
+
 	err := f.fails[op][0]
 	f.fails[op] = f.fails[op][1:]
 	return err

@@ -20,8 +20,8 @@ type OracleOptions struct {
 	Seed uint64
 	// Steps is the number of operations; default 1000.
 	Steps int
-	// Quarantine is the quarantine of the pools; the store must keep times of release as long.
-	// The oracle then sleeps between its steps and must run inside a bubble of testing/synctest.
+	// Quarantine is the quarantine of the pools; the store must keep release times for that long.
+	// The oracle then sleeps between its steps and must run inside a testing/synctest bubble.
 	// Default: off.
 	Quarantine time.Duration
 }
@@ -43,6 +43,7 @@ func Oracle(t testing.TB, s ipam.Store, o OracleOptions) {
 		}
 		w.pools = append(w.pools, pool)
 	}
+
 	for n := range cmp.Or(o.Steps, 1000) {
 		if err := w.step(n); err != nil {
 			t.Fatalf("seed %d, step %d: %v\nthe operations before:\n%s", o.Seed, n, err, strings.Join(w.log, "\n"))
@@ -71,6 +72,7 @@ func layouts() []sets {
 			Subnet: netip.MustParsePrefix("10.1.0.8/29"),
 		}}},
 	}
+
 	for i := range out {
 		out[i], _ = ipam.NormalizeSets(out[i])
 	}
@@ -106,6 +108,7 @@ func (w *walk) step(n int) error {
 		w.current = w.rnd.IntN(len(w.layouts))
 		w.note("change to %v", w.layouts[w.current])
 	}
+
 	o := w.owner()
 	err := w.act(o)
 	if err == nil {
@@ -158,6 +161,7 @@ func (w *walk) allocate(o ipam.Owner) error {
 		opts.Requested = append(opts.Requested, w.address())
 	}
 	w.note("allocate %s %v", o, opts.Requested)
+
 	want, wantErr := w.model.allocate(w.layouts[w.current], o, opts.Requested)
 	got, err := w.pools[w.current].Allocate(w.ctx, o, opts)
 	if wantErr != nil {
@@ -180,6 +184,7 @@ func (w *walk) retain() error {
 		valid = append(valid, w.owner())
 	}
 	w.note("retain %v", valid)
+
 	w.model.retain(valid)
 	return w.pools[w.current].Retain(w.ctx, valid)
 }
@@ -191,10 +196,12 @@ func (w *walk) foreignReserve(o ipam.Owner) error {
 		o.IfName = ""
 	}
 	w.note("reserve %s for %s", a, o)
+
 	want := !w.model.taken(a)
 	if want {
 		w.model.reserve(a, o)
 	}
+
 	return w.store.Update(w.ctx, func(tx ipam.Tx) error {
 		ok, err := tx.Reserve(a, o)
 		return errors.Join(err, expect(ok == want, "Reserve: got %t, want %t", ok, want))
@@ -207,6 +214,7 @@ func (w *walk) foreignRelease(o ipam.Owner) error {
 		o = holder
 	}
 	w.note("release %s of %s", a, o)
+
 	if w.model.taken(a) && w.model.held[a] == o {
 		w.model.release(a)
 	}
@@ -221,6 +229,7 @@ func (w *walk) status() error {
 		_, err := w.model.choose(s, set, netip.Addr{})
 		full = full || err != nil
 	}
+
 	err := w.pools[w.current].Status(w.ctx)
 	if full {
 		return failsWith("Status", err, ipam.ErrExhausted)
@@ -232,6 +241,7 @@ func (w *walk) usage() error {
 	w.note("usage")
 	u, err := w.pools[w.current].Usage(w.ctx)
 	figures, outside := w.model.usage(w.layouts[w.current])
+
 	errs := []error{
 		err, same("Usage outside", addressesOf(u.Outside), outside),
 		expect(len(u.Sets) == len(figures), "Usage has %d sets", len(u.Sets)),
@@ -264,11 +274,13 @@ func (w *walk) compareStore(o ipam.Owner, all bool) error {
 	if w.model.quarantine == 0 || w.rnd.IntN(2) == 0 {
 		since = time.Time{}
 	}
+
 	return w.store.View(w.ctx, func(tx ipam.ReadTx) error {
 		holder, taken, errGet := tx.Get(a)
 		count, errCount := tx.Count(a, b)
 		next, errNext := tx.NextFree(a, b, since)
-		wantCount, wantNext := w.model.look(a, b, !since.IsZero())
+		wantCount, wantNext := w.model.countAndNext(a, b, !since.IsZero())
+
 		errs := []error{errGet, errCount, errNext,
 			expect(holder == w.model.held[a] && taken == w.model.taken(a), "%s is held by %s, want %s",
 				a, holder, w.model.held[a]),

@@ -36,8 +36,8 @@ func (s sets) contains(set int, a netip.Addr) bool {
 	return slices.ContainsFunc(s[set], func(r ipam.Range) bool { return between(r.Start, r.End, a) })
 }
 
-// open reports whether a range, which must contain a, may assign a.
-func (s sets) open(r ipam.Range, a netip.Addr) bool {
+// canAssign reports whether a range, which must contain a, may assign a.
+func (s sets) canAssign(r ipam.Range, a netip.Addr) bool {
 	for _, other := range s {
 		if slices.ContainsFunc(other, func(r ipam.Range) bool { return r.Gateway == a }) {
 			return false
@@ -46,17 +46,22 @@ func (s sets) open(r ipam.Range, a netip.Addr) bool {
 	if slices.ContainsFunc(r.Exclude, func(x netip.Prefix) bool { return x.Contains(a) }) {
 		return false
 	}
-	network, broadcast := a == r.Subnet.Addr(), a.Is4() && !r.Subnet.Contains(a.Next())
-	return r.Subnet.Bits() > a.BitLen()-2 || !network && !broadcast
+
+	if r.Subnet.Bits() > a.BitLen()-2 {
+		return true // too small for a network or broadcast address
+	}
+	network := a == r.Subnet.Addr()
+	broadcast := a.Is4() && !r.Subnet.Contains(a.Next())
+	return !network && !broadcast
 }
 
-// everything returns the addresses that a set may assign, in the order of the configuration. in
-// has the closed addresses, too; in open they are zero.
-func (s sets) everything(set int) (in, open []netip.Addr) {
+// listAddrs lists a set's addresses in configuration order. in has all of them; open is the same list with the
+// unassignable ones replaced by the zero Addr.
+func (s sets) listAddrs(set int) (in, open []netip.Addr) {
 	for _, r := range s[set] {
 		for a := r.Start; between(r.Start, r.End, a); a = a.Next() {
 			in = append(in, a)
-			if s.open(r, a) {
+			if s.canAssign(r, a) {
 				open = append(open, a)
 			} else {
 				open = append(open, netip.Addr{})
@@ -68,7 +73,7 @@ func (s sets) everything(set int) (in, open []netip.Addr) {
 
 // after returns the addresses that a set may assign, beginning after the last one.
 func (s sets) after(set int, last netip.Addr) []netip.Addr {
-	in, open := s.everything(set)
+	in, open := s.listAddrs(set)
 	i := slices.Index(in, last) + 1
 	order := slices.Concat(open[i:], open[:i])
 	return slices.DeleteFunc(order, func(a netip.Addr) bool { return !a.IsValid() })
@@ -92,6 +97,7 @@ func (m *model) owned(o ipam.Owner) (exact []netip.Addr) {
 			whole = append(whole, r.Address)
 		}
 	}
+
 	if len(exact) > 0 {
 		return exact
 	}
@@ -104,12 +110,14 @@ func (m *model) allocate(s sets, o ipam.Owner, requested []netip.Addr) ([]netip.
 	if err != nil {
 		return nil, err
 	}
+
 	got := make([]netip.Addr, len(s))
 	for set := range s {
 		if got[set], err = m.present(s, set, o, wanted[set]); err != nil {
 			return nil, err
 		}
 	}
+
 	fresh := map[int]netip.Addr{}
 	for set := range s {
 		if got[set].IsValid() {
@@ -120,6 +128,7 @@ func (m *model) allocate(s sets, o ipam.Owner, requested []netip.Addr) ([]netip.
 		}
 		fresh[set] = got[set]
 	}
+
 	for set, a := range fresh {
 		m.reserve(a, o)
 		m.last[set] = a
@@ -131,7 +140,7 @@ func (s sets) assign(requested []netip.Addr) ([]netip.Addr, error) {
 	wanted := make([]netip.Addr, len(s))
 	for _, a := range requested {
 		set := slices.IndexFunc(s, func(set ipam.RangeSet) bool { return sets{set}.contains(0, a) })
-		if set < 0 || wanted[set].IsValid() && wanted[set] != a {
+		if set < 0 || (wanted[set].IsValid() && wanted[set] != a) {
 			return nil, ipam.ErrNotAllocatable
 		}
 		wanted[set] = a
@@ -147,6 +156,7 @@ func (m *model) present(s sets, set int, o ipam.Owner, wanted netip.Addr) (netip
 			has = append(has, a)
 		}
 	}
+
 	switch {
 	case len(has) == 0:
 		if wanted.IsValid() && !slices.Contains(s.after(set, netip.Addr{}), wanted) {
@@ -170,6 +180,7 @@ func (m *model) choose(s sets, set int, wanted netip.Addr) (netip.Addr, error) {
 		}
 		return wanted, nil
 	}
+
 	for _, a := range s.after(set, m.last[set]) {
 		if !m.taken(a) && !m.rests(a) {
 			return a, nil
@@ -208,7 +219,7 @@ func (m *model) usage(s sets) (figures [][]ipam.Figures, outside []netip.Addr) {
 		for _, r := range ranges {
 			var f ipam.Figures
 			for a := r.Start; between(r.Start, r.End, a); a = a.Next() {
-				if !s.open(r, a) {
+				if !s.canAssign(r, a) {
 					continue
 				}
 				f.Size++
@@ -223,6 +234,7 @@ func (m *model) usage(s sets) (figures [][]ipam.Figures, outside []netip.Addr) {
 			figures[set] = append(figures[set], f)
 		}
 	}
+
 	for a := range m.held {
 		if !inside[a] {
 			outside = append(outside, a)
@@ -232,8 +244,8 @@ func (m *model) usage(s sets) (figures [][]ipam.Figures, outside []netip.Addr) {
 	return figures, outside
 }
 
-// look returns the expected results of Count and NextFree.
-func (m *model) look(first, last netip.Addr, resting bool) (count uint64, next netip.Addr) {
+// countAndNext returns the expected results of Count and NextFree.
+func (m *model) countAndNext(first, last netip.Addr, resting bool) (count uint64, next netip.Addr) {
 	for a := first; between(first, last, a); a = a.Next() {
 		if m.taken(a) {
 			count++

@@ -36,7 +36,7 @@ func (t *trial) note(errs ...error) {
 
 func (t *trial) expect(ok bool, format string, args ...any) { t.note(expect(ok, format, args...)) }
 
-// failed is for rules whose further steps would panic, or repeat the failure.
+// failed reports whether a step has failed. Rules use it to skip steps that would panic, or repeat the failure.
 func (t *trial) failed() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -14,7 +14,7 @@ import (
 )
 
 // Store checks that a store meets the contract of [ipam.Store], in a subtest for each rule. fresh
-// returns a new and empty store, which keeps times of release for the duration rest. fresh may
+// returns a new and empty store, which keeps release times for the duration rest. fresh may
 // stop the test and register cleanups.
 func Store(t *testing.T, fresh func(t *testing.T, rest time.Duration) ipam.Store) {
 	t.Helper()
@@ -112,8 +112,8 @@ func (t storeTrial) holds(text string, want ipam.Owner) {
 	})
 }
 
-// used reserves addresses and releases them in a later update.
-func (t storeTrial) used(texts ...string) {
+// reserveAndRelease reserves addresses and releases them in a later update.
+func (t storeTrial) reserveAndRelease(texts ...string) {
 	for _, text := range texts {
 		t.reserve(text, owner("a"))
 	}
@@ -149,15 +149,17 @@ func (t storeTrial) viewing(ctx context.Context, in func()) error {
 // patience is the time limit for a call whose context has ended. Only a failing rule takes that long.
 const patience = 30 * time.Second
 
-// during makes a call during an update. It returns whether the call got the lock, and its error
+// duringUpdate makes a call during an update. It returns whether the call got the lock, and its error
 // after its context has ended.
-func (t storeTrial) during(call lockedCall) (letIn bool, err error) {
+func (t storeTrial) duringUpdate(call lockedCall) (letIn bool, err error) {
 	t.note(t.updating(t.ctx, func() {
 		short, cancel := context.WithTimeout(t.ctx, 20*time.Millisecond)
 		defer cancel()
+
 		var entered atomic.Bool
 		returned := make(chan error, 1)
 		go func() { returned <- call(short, func() { entered.Store(true) }) }()
+
 		select {
 		case err = <-returned:
 		case <-time.After(patience):
@@ -233,6 +235,7 @@ func collect(tx ipam.ReadTx) ([]ipam.Reservation, error) {
 		}
 		all = append(all, r)
 	}
+
 	slices.SortFunc(all, func(a, b ipam.Reservation) int { return a.Address.Compare(b.Address) })
 	return all, errors.Join(errs...)
 }

@@ -32,6 +32,7 @@ func checkRelease(t storeTrial) {
 	t.reserve("10.1.0.5", owner("a"))
 	t.reserve("10.1.0.6", owner("a"))
 	t.release("10.1.0.5", owner("a"))
+
 	t.holds("10.1.0.6", owner("a"))
 	t.view(func(tx reader) {
 		o, taken, err := tx.Get(addr("10.1.0.5"))
@@ -54,6 +55,7 @@ func checkLast(t storeTrial) {
 		tx.note(tx.write.SetLast(2, addr("fd00::9")))
 		tx.note(tx.write.SetLast(0, addr("10.1.0.8")))
 	})
+
 	t.view(func(tx reader) {
 		var got []netip.Addr
 		for set := range 3 {
@@ -84,6 +86,7 @@ func checkOwned(t storeTrial) {
 	t.reserve("10.1.0.9", a)
 	t.reserve("10.1.0.11", net1)
 	t.reserve("10.1.0.12", longOwner("b"))
+
 	t.view(func(tx reader) {
 		tx.ownedIs(longOwner("b"), record("10.1.0.12", longOwner("b")))
 		tx.ownedIs(a, record("10.1.0.9", a), record("10.1.0.10", a), record("fd00::1", a))
@@ -96,6 +99,7 @@ func checkOwnedWhole(t storeTrial) {
 	whole := ipam.Owner{ContainerID: "a"}
 	t.reserve("10.1.0.10", whole)
 	t.reserve("10.1.0.9", owner("a"))
+
 	t.view(func(tx reader) {
 		tx.ownedIs(owner("a"), record("10.1.0.9", owner("a")), record("10.1.0.10", whole))
 		tx.ownedIs(ipam.Owner{ContainerID: "a", IfName: "net1"}, record("10.1.0.10", whole))
@@ -212,8 +216,9 @@ func checkNoRollBack(t storeTrial) {
 // checkExclusive starts an update during another one, and counts the reservations of many
 // concurrent updates.
 func checkExclusive(t storeTrial) {
-	letIn, _ := t.during(t.updating)
+	letIn, _ := t.duringUpdate(t.updating)
 	t.expect(!letIn, "two updates run at once")
+
 	runAtOnce(8, func(i int) {
 		for n := 0; n < 10 && !t.failed(); n++ {
 			t.reserve(fmt.Sprintf("10.1.%d.%d", i, n), owner("a"))
@@ -225,14 +230,14 @@ func checkExclusive(t storeTrial) {
 }
 
 func checkWait(t storeTrial) {
-	letIn, err := t.during(t.updating)
+	letIn, err := t.duringUpdate(t.updating)
 	if !letIn { // another rule forbids the other case
 		t.note(failsWith("Update during another one, whose context ends,", err, context.DeadlineExceeded))
 	}
 }
 
 func checkViewWaits(t storeTrial) {
-	letIn, err := t.during(t.viewing)
+	letIn, err := t.duringUpdate(t.viewing)
 	t.expect(!letIn, "a view runs during an update")
 	t.note(failsWith("View during an update, whose context ends,", err, context.DeadlineExceeded))
 }
@@ -247,14 +252,15 @@ func checkRestReported(t storeTrial) {
 		"a store that is configured to keep times of release for 1h0m0s reports that it keeps them for %s", t.s.Rest())
 }
 
-// checkRestTrue gets a store that may, but need not, keep times of release.
+// checkRestTrue gets a store that may, but need not, keep release times.
 func checkRestTrue(t storeTrial) {
 	rest := t.s.Rest()
 	t.expect(rest >= 0, "times of release are kept for %s, want 0s if they are not", rest)
 	if rest < time.Hour {
 		return
 	}
-	t.used("10.1.0.2")
+
+	t.reserveAndRelease("10.1.0.2")
 	t.view(func(tx reader) {
 		n, _ := tx.resting("10.1.0.2", "10.1.0.9", longAgo())
 		tx.expect(n == 1, "Rest reports that times of release are kept for %s, but the latest release is missing", rest)
@@ -262,7 +268,7 @@ func checkRestTrue(t storeTrial) {
 }
 
 func checkRestNext(t storeTrial) {
-	t.used("10.1.0.2", "10.1.0.3")
+	t.reserveAndRelease("10.1.0.2", "10.1.0.3")
 	t.reserve("10.1.0.4", owner("b"))
 	t.view(func(tx reader) {
 		tx.nextSince("10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.5")
@@ -271,18 +277,18 @@ func checkRestNext(t storeTrial) {
 }
 
 func checkRestEnds(t storeTrial) {
-	t.used("10.1.0.2", "10.1.0.3")
+	t.reserveAndRelease("10.1.0.2", "10.1.0.3")
 	t.reserve("10.1.0.2", owner("b"))
 	t.view(func(tx reader) { tx.nextSince("10.1.0.2", "10.1.0.9", later(), "10.1.0.3") })
 }
 
 func checkRestZero(t storeTrial) {
-	t.used("10.1.0.2")
+	t.reserveAndRelease("10.1.0.2")
 	t.view(func(tx reader) { tx.nextIs("10.1.0.2", "10.1.0.9", "10.1.0.2") })
 }
 
 func checkRestReserved(t storeTrial) {
-	t.used("10.1.0.2", "10.1.0.3")
+	t.reserveAndRelease("10.1.0.2", "10.1.0.3")
 	t.reserve("10.1.0.2", owner("b"))
 	t.view(func(tx reader) {
 		n, _ := tx.resting("10.1.0.2", "10.1.0.9", longAgo())
@@ -299,7 +305,7 @@ func checkRestFresh(t storeTrial) {
 }
 
 func checkRestKept(t storeTrial) {
-	t.used("10.1.0.2")
+	t.reserveAndRelease("10.1.0.2")
 	t.update(func(tx writer) {
 		tx.reserve("10.1.0.2", owner("b"))
 		tx.release("10.1.0.2", owner("b"))
@@ -309,14 +315,16 @@ func checkRestKept(t storeTrial) {
 
 func checkResting(t storeTrial) {
 	before := time.Now()
-	t.used("10.1.0.2", "10.1.0.3", "fd00::2")
+	t.reserveAndRelease("10.1.0.2", "10.1.0.3", "fd00::2")
 	after := time.Now()
-	t.used("10.1.0.200")
+	t.reserveAndRelease("10.1.0.200")
+
 	t.view(func(tx reader) {
 		n, oldest := tx.resting("10.1.0.0", "10.1.0.255", longAgo())
 		none, zero := tx.resting("10.1.0.0", "10.1.0.255", later())
 		part, _ := tx.resting("10.1.0.3", "10.1.0.9", longAgo())
-		const slack = time.Second // of stores with a coarser resolution
+
+		const slack = time.Second // for stores with coarse timestamps
 		tx.expect(n == 3 && part == 1 && none == 0,
 			"resting addresses: got %d, %d in a part and %d after their rest, want 3, 1 and 0", n, part, none)
 		tx.expect(zero.IsZero(), "time of the first release where nothing rests: got %s, want the zero time", zero)
@@ -335,12 +343,14 @@ func checkRestAgain(t storeTrial) {
 		})
 		return at
 	}
-	t.used("10.1.0.2")
+
+	t.reserveAndRelease("10.1.0.2")
 	once := released()
+
 	for start := time.Now(); time.Since(start) < time.Millisecond; {
-		t.used("10.1.0.2")
+		t.reserveAndRelease("10.1.0.2")
 	}
-	t.used("10.1.0.2") // a stalled process may have skipped the loop
+	t.reserveAndRelease("10.1.0.2") // a stalled process may have skipped the loop
 	twice := released()
 	t.expect(twice.After(once), "the first release noted is %s, and after another one it is %s", once, twice)
 }

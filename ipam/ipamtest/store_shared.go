@@ -12,7 +12,7 @@ import (
 )
 
 // SharedStore checks a store that several nodes share, in a subtest for each rule; run [Store] too. fresh
-// creates a new and empty database, which keeps times of release for the duration rest, and returns the
+// creates a new and empty database, which keeps release times for the duration rest, and returns the
 // stores through which two nodes use it. They must not share more than real nodes do: give each its own
 // connection, cache and lock. fresh may stop the test and register cleanups.
 func SharedStore(t *testing.T, fresh func(t *testing.T, rest time.Duration) (a, b ipam.Store)) {
@@ -97,6 +97,7 @@ func checkSeesOthers(a, b storeTrial) {
 			tx.nextIs("10.1.0.5", "10.1.0.9", next)
 		})
 	}
+
 	sees("10.1.0.5")
 	a.reserve("10.1.0.5", owner("a"))
 	sees("10.1.0.6", record("10.1.0.5", owner("a")))
@@ -107,22 +108,24 @@ func checkSeesOthers(a, b storeTrial) {
 func checkReserveOfNodes(a, b storeTrial) {
 	b.reserve("10.1.0.4", owner("b"))
 	a.reserve("10.1.0.5", owner("a"))
+
 	b.update(func(tx writer) {
 		ok, err := tx.write.Reserve(addr("10.1.0.5"), owner("b"))
 		tx.note(err, expect(!ok, "two nodes have reserved 10.1.0.5"))
 	})
+
 	a.holds("10.1.0.4", owner("b"))
 	a.holds("10.1.0.5", owner("a"))
 }
 
 func checkOneNode(a, b storeTrial) {
-	letIn, err := a.during(b.updating)
+	letIn, err := a.duringUpdate(b.updating)
 	b.expect(!letIn, "the updates of two nodes run at once")
 	b.note(failsWith("Update during the update of another node, whose context ends,", err, context.DeadlineExceeded))
 }
 
 func checkRestOfNodes(a, b storeTrial) {
-	a.used("10.1.0.2")
+	a.reserveAndRelease("10.1.0.2")
 	b.view(func(tx reader) { tx.nextSince("10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.3") })
 }
 
@@ -135,12 +138,14 @@ func checkPoolsOfNodes(a, b storeTrial) {
 	if t.failed() {
 		return
 	}
+
 	const each = 8
 	nodes := []allocatorTrial{{t, poolA}, {t, poolB}}
 	got := make([][]netip.Addr, 2*each) // of a, then of b
 	id := func(i int) ipam.Owner { return owner(fmt.Sprint("c", i%each)) }
 	runAtOnce(len(got), func(i int) { got[i] = nodes[i/each].allocate(id(i)) })
 	t.expect(distinct(got) && len(slices.Concat(got...)) == len(got), "addresses were given twice: %v", got)
+
 	nodes[0].retain()
 	for i := range each {
 		nodes[0].has(id(i))
