@@ -43,7 +43,7 @@ func planGateways(link string, has, wanted []netip.Prefix, force bool) (AddressC
 	var change AddressChange
 	for _, old := range has {
 		for _, gateway := range wanted {
-			if slices.Contains(wanted, old) || !conflict(old, gateway) {
+			if slices.Contains(wanted, old) || !conflictsWithGateway(old, gateway) {
 				continue
 			}
 			if !force {
@@ -53,30 +53,33 @@ func planGateways(link string, has, wanted []netip.Prefix, force bool) (AddressC
 			break
 		}
 	}
+
 	for _, gateway := range wanted {
 		if !slices.Contains(has, gateway) && !slices.Contains(change.Added, gateway) {
 			change.Added = append(change.Added, gateway)
 		}
 	}
+
 	return change, nil
 }
 
-// conflict treats the families differently: a second IPv4 subnet on a bridge is nearly
-// always an earlier subnet of the node, and its connected route would intercept the
-// traffic for the node that has the subnet now. IPv6 interfaces have several addresses
-// by design.
-func conflict(old, gateway netip.Prefix) bool {
+// conflictsWithGateway reports whether an existing address must go before the gateway is added.
+//
+// It treats the families differently. A second IPv4 subnet on a bridge is nearly always an
+// earlier subnet of the node, and its connected route would intercept the traffic for the
+// node that has the subnet now. IPv6 interfaces have several addresses by design.
+func conflictsWithGateway(old, gateway netip.Prefix) bool {
 	if old.Addr().Is4() != gateway.Addr().Is4() {
 		return false
 	}
 	return old.Addr().Is4() || old.Overlaps(gateway)
 }
 
-// Reach describes the place at which a new container gets its address, for [Namespace.Holders].
+// Reach describes how a new container will be connected, which tells [Namespace.Holders] where to search.
 type Reach struct {
 	// Bridge is the name of the container's bridge, which need not exist; empty without a bridge.
 	Bridge string
-	// VLAN is the container's VLAN on that bridge; 0: ports of all VLANs count.
+	// VLAN is the container's VLAN on that bridge. If it is 0, the ports of all VLANs are searched.
 	VLAN int
 	// Routed is set if the namespace routes packets to the container, as its gateway.
 	Routed bool

@@ -32,10 +32,11 @@ func (i Interface) AddAddressesWith(o AddressOptions, addrs ...netip.Prefix) err
 	if err != nil {
 		return err
 	}
+
 	if err := i.prepareIPv6(o, addrs); err != nil {
 		return err
 	}
-	return i.in.apply(link, AddressChange{Added: addrs}, o)
+	return i.in.applyAddresses(link, AddressChange{Added: addrs}, o)
 }
 
 // SetGateways adds the gateway addresses to the interface, usually a bridge, and returns
@@ -48,14 +49,16 @@ func (i Interface) SetGateways(gateways []netip.Prefix, force bool) (AddressChan
 	if err != nil {
 		return AddressChange{}, err
 	}
-	has, err := i.in.gateways(link, gateways)
+	has, err := i.in.addressesWithLinkLocal(link, gateways)
 	if err != nil {
 		return AddressChange{}, err
 	}
+
 	change, err := planGateways(i.Name(), has, gateways, force)
 	if err != nil || change.Empty() {
 		return AddressChange{}, err
 	}
+
 	if hasIPv6(change.Added) {
 		now, err := i.Link()
 		if err == nil {
@@ -65,10 +68,11 @@ func (i Interface) SetGateways(gateways []netip.Prefix, force bool) (AddressChan
 			return AddressChange{}, err
 		}
 	}
-	if err := i.keep(); err != nil {
+
+	if err := i.saveForUndo(); err != nil {
 		return AddressChange{}, err
 	}
-	return change, i.in.apply(link, change, AddressOptions{})
+	return change, i.in.applyAddresses(link, change, AddressOptions{})
 }
 
 // DeleteAddresses removes the addresses, each with the length of its subnet. It succeeds
@@ -86,10 +90,10 @@ func (i Interface) DeleteAddresses(addrs ...netip.Prefix) error {
 func (i Interface) RevertAddresses(change AddressChange) error {
 	link, err := i.find()
 	if err == nil {
-		err = i.keep()
+		err = i.saveForUndo()
 	}
 	if err == nil {
-		err = i.in.revert(link, change)
+		err = i.in.revertAddresses(link, change)
 	}
 	return unlessGone(err)
 }
@@ -100,8 +104,9 @@ func (i Interface) Addresses() ([]netip.Prefix, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	addrs, err := i.in.addresses(link)
-	if len(addrs) == 0 && err == nil { // as for a missing interface
+	if len(addrs) == 0 && err == nil { // the dump is also empty if the interface is gone
 		_, err = i.Link()
 	}
 	return addrs, err
@@ -126,6 +131,7 @@ func (i Interface) LinkLocals() ([]netip.Addr, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	addrs, err := i.in.conn.LinkAddrs(link, unix.AF_INET6)
 	var locals []netip.Addr
 	for _, addr := range addrs {
@@ -133,22 +139,24 @@ func (i Interface) LinkLocals() ([]netip.Addr, error) {
 			locals = append(locals, addr.Prefix.Addr())
 		}
 	}
-	if len(locals) == 0 && err == nil { // as for a missing interface
+
+	if len(locals) == 0 && err == nil { // the dump is also empty if the interface is gone
 		_, err = i.Link()
 	}
 	return locals, err
 }
 
-// apply makes a change completely or not at all. Addresses are removed first: the kernel
+// applyAddresses makes a change completely or not at all. Addresses are removed first: the kernel
 // would make a new address in the subnet of an old one secondary and remove both.
-func (n *Namespace) apply(link netlink.Link, change AddressChange, o AddressOptions) error {
+func (n *Namespace) applyAddresses(link netlink.Link, change AddressChange, o AddressOptions) error {
 	var done AddressChange
 	for _, addr := range change.Removed {
 		if err := n.conn.DelAddr(link, kernelAddr(addr)); err != nil {
-			return errors.Join(err, n.revert(link, done))
+			return errors.Join(err, n.revertAddresses(link, done))
 		}
 		done.Removed = append(done.Removed, addr)
 	}
+
 	for _, addr := range change.Added {
 		added := kernelAddr(addr)
 		if o.Probe {
@@ -157,29 +165,34 @@ func (n *Namespace) apply(link netlink.Link, change AddressChange, o AddressOpti
 		if o.OffLink {
 			added.Flags |= unix.IFA_F_NOPREFIXROUTE
 		}
+
 		err := n.conn.AddAddr(link, added)
 		if errors.Is(err, nl.ErrExists) {
 			continue
 		}
 		if err != nil {
-			return errors.Join(err, n.revert(link, done))
+			return errors.Join(err, n.revertAddresses(link, done))
 		}
 		done.Added = append(done.Added, addr)
 	}
+
 	if len(done.Added) > 0 {
 		n.onUndo("addresses of "+link.Attrs().Name, func(n *Namespace) error {
-			return n.revert(link, AddressChange{Added: done.Added})
+			return n.revertAddresses(link, AddressChange{Added: done.Added})
 		})
 	}
 	return nil
 }
 
-func (n *Namespace) revert(link netlink.Link, change AddressChange) error {
+// revertAddresses deletes the addresses that the change added, and restores those that it removed.
+func (n *Namespace) revertAddresses(link netlink.Link, change AddressChange) error {
 	before, err := n.addresses(link)
 	errs := []error{err}
 	for _, addr := range change.Added {
 		errs = append(errs, n.conn.DelAddr(link, kernelAddr(addr)))
 	}
+
+	// The kernel deletes the secondary IPv4 addresses of a subnet together with the primary one. Put them back.
 	after, err := n.addresses(link)
 	missing := slices.DeleteFunc(before, func(addr netip.Prefix) bool {
 		return err != nil || slices.Contains(after, addr) || slices.Contains(change.Added, addr)
@@ -187,26 +200,31 @@ func (n *Namespace) revert(link netlink.Link, change AddressChange) error {
 	for _, addr := range append(missing, change.Removed...) {
 		errs = append(errs, n.conn.ReplaceAddr(link, kernelAddr(addr)))
 	}
+
 	return errors.Join(append(errs, err)...)
 }
 
 func (n *Namespace) addresses(link netlink.Link) ([]netip.Prefix, error) {
-	return n.gateways(link, nil)
+	return n.addressesWithLinkLocal(link, nil)
 }
 
-// gateways returns the addresses of global scope, and the wanted link-local addresses that the interface has.
-func (n *Namespace) gateways(link netlink.Link, wanted []netip.Prefix) ([]netip.Prefix, error) {
+// addressesWithLinkLocal returns the addresses of global scope, and those of the wanted IPv6 link-local addresses
+// that the interface has.
+func (n *Namespace) addressesWithLinkLocal(link netlink.Link, wanted []netip.Prefix) ([]netip.Prefix, error) {
 	addrs, err := n.conn.LinkAddrs(link, unix.AF_UNSPEC)
 	if err != nil {
 		return nil, err
 	}
+
 	var has []netip.Prefix
 	for _, addr := range addrs {
 		if addr.Scope == unix.RT_SCOPE_UNIVERSE {
 			has = append(has, addr.Prefix)
-		} else if i := slices.IndexFunc(wanted, func(p netip.Prefix) bool {
-			return p.Addr() == addr.Prefix.Addr()
-		}); i >= 0 && wanted[i].Addr().Is6() {
+			continue
+		}
+
+		i := slices.IndexFunc(wanted, func(p netip.Prefix) bool { return p.Addr() == addr.Prefix.Addr() })
+		if i >= 0 && wanted[i].Addr().Is6() {
 			has = append(has, wanted[i])
 		}
 	}
@@ -236,15 +254,18 @@ func (i Interface) prepareIPv6(o AddressOptions, addrs []netip.Prefix) error {
 	if err != nil {
 		return err
 	}
+
 	settings := map[string]string{"accept_dad": "0", "keep_addr_on_down": "1"}
-	if o.Probe { // enhanced: its own probe may come back, from a port in hairpin mode
+	if o.Probe {
+		// Enhanced DAD recognizes the interface's own probe, which a port in hairpin mode sends back.
 		settings["accept_dad"], settings["enhanced_dad"] = "1", "1"
 	}
 	for setting, value := range settings {
-		if err := i.in.prefer(ipv6Key(now.Name, setting), value); err != nil {
+		if err := i.in.setOptionalSysctl(ipv6Key(now.Name, setting), value); err != nil {
 			return err
 		}
 	}
+
 	// Packets to the container's own addresses pass through lo.
 	for _, link := range []string{"lo", now.Name} {
 		if err := i.in.enableIPv6(link); err != nil {
@@ -263,9 +284,8 @@ func (n *Namespace) enableIPv6(name string) error {
 	return err
 }
 
-// prefer sets an optional sysctl. It ignores a kernel without the sysctl and a read-only
-// /proc/sys.
-func (n *Namespace) prefer(key, value string) error {
+// setOptionalSysctl sets a sysctl, but tolerates a kernel that lacks it and a read-only /proc/sys.
+func (n *Namespace) setOptionalSysctl(key, value string) error {
 	_, err := n.conn.SetSysctl(key, value)
 	if errors.Is(err, nl.ErrNotFound) || errors.Is(err, unix.EROFS) || errors.Is(err, fs.ErrPermission) {
 		return nil
@@ -281,9 +301,10 @@ func (i Interface) IgnoreAdvertisements() error {
 	if err != nil {
 		return err
 	}
+
 	for _, setting := range []string{"accept_ra", "autoconf"} {
-		if _, err := i.in.conn.SetSysctl(ipv6Key(link.Name, setting), "0"); err != nil &&
-			!errors.Is(err, nl.ErrNotFound) {
+		_, err := i.in.conn.SetSysctl(ipv6Key(link.Name, setting), "0")
+		if err != nil && !errors.Is(err, nl.ErrNotFound) {
 			return err
 		}
 	}

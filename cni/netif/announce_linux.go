@@ -21,6 +21,7 @@ func (i Interface) Announce(addrs ...netip.Addr) error {
 	if len(link.MAC) != 6 {
 		return fmt.Errorf("announce addresses of %q: it has no Ethernet address", i.Name())
 	}
+
 	err = i.in.ns.Do(func() error { return sendFrames(link.Index, link.MAC, addrs) })
 	if err != nil {
 		return fmt.Errorf("announce addresses of %q: %w", i.Name(), err)
@@ -42,6 +43,7 @@ func (i Interface) AnnounceChanges() error {
 	if err != nil {
 		return err
 	}
+
 	device := link.device()
 	has, err := i.in.addresses(device)
 	if err == nil && hasIPv6(has) {
@@ -53,17 +55,21 @@ func (i Interface) AnnounceChanges() error {
 	if err != nil {
 		return fmt.Errorf("announce addresses of %q: %w", link.Name, err)
 	}
-	if err := i.in.conn.SetMAC(device, link.MAC); err == nil { // the same address, which the kernel treats as a change
+
+	// The kernel treats even the same MAC address as a change, and sends the announcements.
+	if err := i.in.conn.SetMAC(device, link.MAC); err == nil {
 		return nil
 	}
 	return i.announceIfUseful(has)
 }
 
+// announceIfUseful calls Announce, unless the interface does not use ARP.
 func (i Interface) announceIfUseful(has []netip.Prefix) error {
 	link, err := i.find()
 	if err != nil || link.Attrs().RawFlags&unix.IFF_NOARP != 0 {
 		return err
 	}
+
 	addrs := make([]netip.Addr, len(has))
 	for k, prefix := range has {
 		addrs[k] = prefix.Addr()
@@ -79,6 +85,7 @@ func sendFrames(index int, mac net.HardwareAddr, addrs []netip.Addr) error {
 		return fmt.Errorf("open packet socket: %w", err)
 	}
 	defer func() { _ = unix.Close(fd) }()
+
 	var errs []error
 	for _, addr := range addrs {
 		if err := unix.Sendto(fd, announcement(mac, addr), 0, &unix.SockaddrLinklayer{Ifindex: index}); err != nil {

@@ -31,12 +31,13 @@ const bridgeAttempts = 5
 // When EnsureBridge fails, it deletes a bridge that it created. It refuses the names that [CheckName] refuses:
 // the kernel would expand a template and create a bridge with another name.
 func (n *Namespace) EnsureBridge(b Bridge) (link Link, created bool, err error) {
-	if err := n.check(); err != nil {
+	if err := n.checkOpen(); err != nil {
 		return Link{}, false, err
 	}
 	if err := CheckName(b.Name); err != nil {
 		return Link{}, false, fmt.Errorf("create bridge: name %q %w", b.Name, err)
 	}
+
 	for range bridgeAttempts {
 		found, err := n.find(b.Name)
 		created = errors.Is(err, ErrNotFound)
@@ -49,10 +50,13 @@ func (n *Namespace) EnsureBridge(b Bridge) (link Link, created bool, err error) 
 		if err == nil {
 			return link, created, nil
 		}
+
+		// Retry only if another process created or deleted the bridge between our steps.
 		if !errors.Is(err, ErrNotFound) && !errors.Is(err, nl.ErrNotFound) && !errors.Is(err, nl.ErrExists) {
 			return Link{}, false, err
 		}
 	}
+
 	return Link{}, false, fmt.Errorf("create bridge %q: something else creates and deletes it all the time", b.Name)
 }
 
@@ -64,6 +68,7 @@ func (n *Namespace) createBridge(b Bridge) (Link, error) {
 	if err := n.conn.AddLink(&netlink.Bridge{LinkAttrs: attrs}); err != nil {
 		return Link{}, err
 	}
+
 	link, err := n.finishBridge(b)
 	if err != nil {
 		return Link{}, errors.Join(err, n.DeleteLink(b.Name))
@@ -71,36 +76,42 @@ func (n *Namespace) createBridge(b Bridge) (Link, error) {
 	return link, nil
 }
 
+// finishBridge configures a bridge that was just created, and sets it up.
 func (n *Namespace) finishBridge(b Bridge) (Link, error) {
 	link, err := n.find(b.Name)
 	if err != nil {
 		return Link{}, err
 	}
+
 	if b.Alias != "" {
 		if err := n.conn.SetAlias(link, b.Alias); err != nil {
 			return Link{}, err
 		}
 	}
 	for _, setting := range []string{"accept_ra", "accept_dad"} {
-		if err := n.prefer(ipv6Key(b.Name, setting), "0"); err != nil {
+		if err := n.setOptionalSysctl(ipv6Key(b.Name, setting), "0"); err != nil {
 			return Link{}, err
 		}
 	}
+
 	if err := n.conn.SetUp(link); err != nil {
 		return Link{}, err
 	}
 	return n.Link(b.Name)
 }
 
+// adoptBridge prepares an existing bridge for use: it pins the MAC address and sets the bridge up.
 func (n *Namespace) adoptBridge(link netlink.Link, b Bridge) (Link, error) {
 	if link.Type() != "bridge" {
 		return Link{}, fmt.Errorf("%q is a %s: %w", b.Name, link.Type(), ErrWrongKind)
 	}
+
 	has := linkOf(link)
 	if has.Up && b.Alias != "" && has.Alias == b.Alias {
 		return has, nil
 	}
-	if err := n.fixMAC(link, b); err != nil {
+
+	if err := n.pinMAC(link, b); err != nil {
 		return Link{}, err
 	}
 	if !has.Up {
@@ -108,16 +119,18 @@ func (n *Namespace) adoptBridge(link netlink.Link, b Bridge) (Link, error) {
 			return Link{}, err
 		}
 	}
+
 	return n.Link(b.Name)
 }
 
-// fixMAC fixes the MAC address by setting it to itself. The kernel then drops all neighbor
-// entries, so fixMAC does not change a bridge with this module's mark, which was created with a
-// fixed address, or a bridge whose address is not the address of a port.
-func (n *Namespace) fixMAC(link netlink.Link, b Bridge) error {
+// pinMAC makes the bridge keep its MAC address, by setting the address to itself. That makes the
+// kernel flush all neighbor entries, so pinMAC skips bridges whose address is already pinned: one
+// with our alias, which we created that way, and one whose address belongs to none of its ports.
+func (n *Namespace) pinMAC(link netlink.Link, b Bridge) error {
 	if b.Alias != "" && link.Attrs().Alias == b.Alias {
 		return nil
 	}
+
 	ports, err := n.Named(b.Name).Ports()
 	if err != nil {
 		return err
@@ -126,6 +139,7 @@ func (n *Namespace) fixMAC(link netlink.Link, b Bridge) error {
 	if len(ports) > 0 && !slices.ContainsFunc(ports, func(port Link) bool { return bytes.Equal(port.MAC, mac) }) {
 		return nil
 	}
+
 	if isZero(mac) { // a bridge that lost its last port
 		return n.conn.SetMAC(link, randomMAC())
 	}
@@ -150,6 +164,7 @@ func (n *Namespace) DeleteBridge(name string) (gone bool, err error) {
 	if err != nil || len(ports) > 0 {
 		return false, err
 	}
+
 	if link, err := n.Link(name); err == nil {
 		n.forgetPorts(link)
 	}
@@ -162,6 +177,7 @@ func (i Interface) Ports() (ports []Link, _ error) {
 	if err != nil {
 		return nil, err
 	}
+
 	all, err := i.in.Links()
 	for _, l := range all {
 		if l.Master == bridge.Attrs().Index {
@@ -192,11 +208,14 @@ func (i Interface) SetPort(bridge Interface, o PortOptions) error {
 	if err != nil {
 		return err
 	}
+
 	if err := i.in.conn.SetMaster(port, master); err != nil {
 		return err
 	}
+
 	err = i.in.conn.SetBridgePort(port, nl.BridgePort{Hairpin: o.Hairpin, Isolated: o.Isolated})
 	if err == nil && o.Isolated {
+		// Older kernels ignore the flag without an error, so read it back.
 		var has PortOptions
 		if has, err = i.Port(); err == nil && !has.Isolated {
 			err = fmt.Errorf("isolate the port %q: the kernel is older than 4.18: %w", i.Name(), errors.ErrUnsupported)
@@ -215,6 +234,7 @@ func (i Interface) Port() (PortOptions, error) {
 	if err != nil {
 		return PortOptions{}, err
 	}
+
 	info, err := i.in.conn.BridgePort(link)
 	if errors.Is(err, nl.ErrNotFound) {
 		return PortOptions{}, fmt.Errorf("%q as port of a bridge: %w", i.Name(), ErrNotFound)
@@ -223,11 +243,11 @@ func (i Interface) Port() (PortOptions, error) {
 }
 
 // SetPromiscuous enables or disables the reception of frames for all addresses.
-func (i Interface) SetPromiscuous(on bool) error { return i.do((*nl.Conn).SetPromiscuous, on) }
+func (i Interface) SetPromiscuous(on bool) error { return i.setFlag((*nl.Conn).SetPromiscuous, on) }
 
 // SetVLANFiltering enables or disables the VLAN filter of the bridge. The error matches
 // [errors.ErrUnsupported] on a kernel without CONFIG_BRIDGE_VLAN_FILTERING.
-func (i Interface) SetVLANFiltering(on bool) error { return i.do((*nl.Conn).SetVLANFiltering, on) }
+func (i Interface) SetVLANFiltering(on bool) error { return i.setFlag((*nl.Conn).SetVLANFiltering, on) }
 
 // CheckVLANFiltering returns an error that matches [errors.ErrUnsupported] if the kernel's bridges
 // cannot filter VLANs. It does not change anything.
@@ -239,7 +259,7 @@ func (n *Namespace) CheckVLANFiltering() error {
 	return err
 }
 
-func (i Interface) do(set func(*nl.Conn, netlink.Link, bool) error, on bool) error {
+func (i Interface) setFlag(set func(*nl.Conn, netlink.Link, bool) error, on bool) error {
 	link, err := i.find()
 	if err != nil {
 		return err
@@ -253,6 +273,7 @@ func (i Interface) VLANs() ([]VLAN, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	has, err := i.in.conn.PortVLANs(link)
 	vlans := make([]VLAN, len(has))
 	for k, v := range has {
@@ -268,6 +289,7 @@ func (i Interface) SetVLANs(keep bool, vlans ...VLAN) error {
 	if err != nil {
 		return err
 	}
+
 	if !keep {
 		has, err := i.in.conn.PortVLANs(link)
 		if err != nil {
@@ -279,6 +301,7 @@ func (i Interface) SetVLANs(keep bool, vlans ...VLAN) error {
 			}
 		}
 	}
+
 	for _, v := range vlans {
 		wanted := nl.PortVLAN{ID: v.ID, Untagged: v.Access, Default: v.Access}
 		if err := i.in.conn.AddPortVLANs(link, wanted, max(v.ID, v.Last)); err != nil {
@@ -291,8 +314,8 @@ func (i Interface) SetVLANs(keep bool, vlans ...VLAN) error {
 // randomMAC returns a locally administered unicast address.
 func randomMAC() net.HardwareAddr {
 	mac := make(net.HardwareAddr, 6)
-	_, _ = rand.Read(mac) // never fails
-	mac[0] = mac[0]&^1 | 2
+	_, _ = rand.Read(mac)  // never fails
+	mac[0] = mac[0]&^1 | 2 // clear the multicast bit, set the local bit
 	return mac
 }
 
@@ -322,6 +345,7 @@ func (i Interface) WaitForwarding(ctx context.Context) error {
 		info, err := i.in.conn.BridgePort(link)
 		return info.State == nl.PortForwarding, err
 	}
+
 	if err := i.in.await(ctx, forwardingTimeout, nl.LinkEvent, forwards); err != nil {
 		return fmt.Errorf("wait for the bridge to forward from its port %q, "+
 			"which a spanning tree protocol can delay or prevent: %w", i.Name(), err)

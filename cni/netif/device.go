@@ -12,7 +12,7 @@ import (
 type Device struct {
 	Kind  string // "macvlan", "ipvlan", "vlan", "dummy" or "ifb"
 	Name  string
-	Alias string           // owner mark; at most 255 bytes
+	Alias string           // identifies the owner; at most 255 bytes
 	MTU   int              // bytes; 0: the parent's, or 1500
 	MAC   net.HardwareAddr // nil: a random one; for vlan the parent's, which ipvlan always has
 
@@ -37,11 +37,11 @@ func (d Device) Validate() error {
 		return fmt.Errorf("mode %q: a %s does not have modes; leave it out", d.Mode, d.Kind)
 	case d.Mode != "" && !slices.Contains(modes, d.Mode):
 		return fmt.Errorf("mode %q: is not a mode of %s; use one of %q", d.Mode, d.Kind, modes)
-	case d.VLAN < 0 || d.VLAN > 4094 || d.VLAN != 0 && d.Kind != "vlan":
+	case d.VLAN < 0, d.VLAN > 4094, d.VLAN != 0 && d.Kind != "vlan":
 		return fmt.Errorf("VLAN %d: use 0 to 4094, and only for the kind vlan", d.VLAN)
 	case len(d.MAC) > 0 && d.Kind == "ipvlan":
 		return fmt.Errorf("MAC address %s: an ipvlan has the address of its parent; leave it out", d.MAC)
-	case len(d.MAC) > 0 && (len(d.MAC) != 6 || d.MAC[0]&1 != 0 || isZero(d.MAC)):
+	case len(d.MAC) > 0 && !isUnicastMAC(d.MAC):
 		return fmt.Errorf("MAC address %s: is not a unicast address of six bytes; use one such as 02:00:00:00:00:01", d.MAC)
 	case d.MTU != 0:
 		return checkMTU(d.MTU)
@@ -66,5 +66,7 @@ func checkMTU(mtu int) error {
 	}
 	return nil
 }
+
+func isUnicastMAC(mac net.HardwareAddr) bool { return len(mac) == 6 && mac[0]&1 == 0 && !isZero(mac) }
 
 func isZero(mac net.HardwareAddr) bool { return len(bytes.Trim(mac, "\x00")) == 0 }

@@ -14,13 +14,15 @@ import (
 // [ErrExists] if in has an interface of that name, [ErrNotFound] if the parent does not exist, and
 // [errors.ErrUnsupported] if the kernel lacks the kind. For other kinds, see [Namespace.Netlink].
 func (n *Namespace) CreateLink(d Device, in *Namespace) (Link, error) {
-	if err := errors.Join(n.check(), in.check()); err != nil {
+	if err := errors.Join(n.checkOpen(), in.checkOpen()); err != nil {
 		return Link{}, err
 	}
+
 	link, err := n.createLink(d, in)
 	if err != nil {
 		return Link{}, fmt.Errorf("create %s %q: %w", d.Kind, d.Name, err)
 	}
+
 	n.onUndoWith(in, "link "+d.Name, func(_, in *Namespace) error { return in.On(link).Delete() })
 	return link, nil
 }
@@ -30,18 +32,22 @@ func (n *Namespace) createLink(d Device, in *Namespace) (Link, error) {
 	if err != nil {
 		return Link{}, err
 	}
+
 	err = n.conn.AddDevice(request, in.ns)
-	if errors.Is(err, nl.ErrExists) && !n.ns.Equal(in.ns) { // older kernels look for the name in n, too
+	if errors.Is(err, nl.ErrExists) && !n.ns.Equal(in.ns) {
+		// Older kernels require the name to be free in n too. Use a temporary name, and rename the link below.
 		request.Name = fmt.Sprintf("new%x", []byte(randomMAC()))
 		err = n.conn.AddDevice(request, in.ns)
 	}
 	if err != nil {
 		return Link{}, explainDevice(d, err)
 	}
+
 	link, err := in.Link(request.Name)
 	if err != nil {
 		return Link{}, errors.Join(err, in.DeleteLink(request.Name))
 	}
+
 	device := link.device()
 	if d.Alias != "" {
 		err = in.conn.SetAlias(device, d.Alias)
@@ -52,10 +58,12 @@ func (n *Namespace) createLink(d Device, in *Namespace) (Link, error) {
 	if err != nil {
 		return Link{}, errors.Join(explainDevice(d, err), in.conn.DelLink(device))
 	}
+
 	link.Name, link.Alias = d.Name, d.Alias
 	return link, nil
 }
 
+// kernelDevice validates d, looks up its parent and returns the netlink request.
 func (n *Namespace) kernelDevice(d Device) (nl.Device, error) {
 	request := nl.Device{Kind: d.Kind, Name: d.Name, MTU: d.MTU, Mode: d.Mode, VLAN: d.VLAN}
 	if err := d.Validate(); err != nil {
@@ -64,17 +72,20 @@ func (n *Namespace) kernelDevice(d Device) (nl.Device, error) {
 	if err := CheckName(d.Name); err != nil {
 		return request, fmt.Errorf("the name %w", err)
 	}
+
 	if len(d.MAC) > 0 {
 		request.MAC = d.MAC
 	}
-	switch needs := d.Kind != "dummy" && d.Kind != "ifb"; {
-	case needs && d.Parent == "":
+
+	switch needsParent := d.Kind != "dummy" && d.Kind != "ifb"; {
+	case needsParent && d.Parent == "":
 		return request, errors.New("the parent is missing; name the interface that carries the frames")
-	case !needs && d.Parent != "":
+	case !needsParent && d.Parent != "":
 		return request, fmt.Errorf("parent %q: this kind does not have one; leave it out", d.Parent)
-	case !needs:
+	case !needsParent:
 		return request, nil
 	}
+
 	parent, err := n.Link(d.Parent)
 	if err != nil {
 		return request, fmt.Errorf("parent: %w", err)
@@ -93,8 +104,9 @@ func explainDevice(d Device, err error) error {
 	case errors.Is(err, nl.ErrExists):
 		return ErrExists
 	}
-	err = explain(err, unix.EOPNOTSUPP, "the kernel lacks the driver, or the parent does not support it")
-	return explain(err, unix.EBUSY, "the parent is a port of a bridge or bond, or has children of another kind")
+
+	err = explainErrno(err, unix.EOPNOTSUPP, "the kernel lacks the driver, or the parent does not support it")
+	return explainErrno(err, unix.EBUSY, "the parent is a port of a bridge or bond, or has children of another kind")
 }
 
 // CheckKind returns an error if the kernel cannot create interfaces of a kind: "bridge", "veth" or "vxlan".

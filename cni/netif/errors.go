@@ -36,7 +36,7 @@ type RouteConflict struct {
 	Route Route  // the wanted route
 	Has   Route  // the existing route
 	Link  string // the interface of the existing route; empty: none or several
-	Kind  string // of the existing route; empty: it leads through one interface; else "unreachable", "multipath", …
+	Kind  string // of the existing route: "unreachable", "multipath", …; empty for a route through one interface
 }
 
 func (e *RouteConflict) Error() string {

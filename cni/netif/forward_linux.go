@@ -14,14 +14,14 @@ import (
 
 const ipv6Forwarding = "net/ipv6/conf/all/forwarding"
 
-// KeepAdvertisements preserves interfaces that depend on router advertisements when IPv6
-// forwarding is enabled for any interface (accept_ra becomes 2). Otherwise the kernel deletes
-// every route that it learned from advertisements, including the node's default route, and
-// ignores further advertisements. Such interfaces have a route or an address from an
-// advertisement, or are NICs. Other interfaces ignore advertisements while the node
-// forwards, because a container could redirect the node's traffic to itself by an advertisement.
-// If KeepAdvertisements fails, do not enable IPv6 forwarding; the error names the interface and
-// possible fixes.
+// KeepAdvertisements sets accept_ra to 2 on the interfaces that depend on router advertisements:
+// NICs, and interfaces with a route or an address from an advertisement. Without that, enabling
+// IPv6 forwarding for any interface makes the kernel delete every route that it learned from
+// advertisements, including the node's default route, and ignore further advertisements.
+//
+// Other interfaces ignore advertisements while the node forwards, because a container could send
+// one to redirect the node's traffic to itself. If KeepAdvertisements fails, do not enable IPv6
+// forwarding; the error names the interface and possible fixes.
 //
 // [Namespace.EnableForwarding] calls it. Call it before you write the setting in another way.
 func (n *Namespace) KeepAdvertisements() error { return n.conn.KeepAdvertisements() }
@@ -34,9 +34,10 @@ func (n *Namespace) KeepAdvertisements() error { return n.conn.KeepAdvertisement
 // It takes the [Namespace.Lock] when a setting must change, because concurrent writers of these
 // settings spin in the kernel until they get its lock.
 func (n *Namespace) EnableForwarding(ctx context.Context, addrs ...netip.Prefix) error {
-	if err := n.check(); err != nil {
+	if err := n.checkOpen(); err != nil {
 		return err
 	}
+
 	var off []string
 	for _, addr := range addrs {
 		key, family := "net/ipv4/ip_forward", unix.AF_INET
@@ -54,11 +55,13 @@ func (n *Namespace) EnableForwarding(ctx context.Context, addrs ...netip.Prefix)
 	if len(off) == 0 {
 		return nil
 	}
+
 	unlock, err := n.Lock(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
+
 	for _, key := range off {
 		if key == ipv6Forwarding {
 			if err := n.KeepAdvertisements(); err != nil {
@@ -74,13 +77,14 @@ func (n *Namespace) EnableForwarding(ctx context.Context, addrs ...netip.Prefix)
 
 // ForwardFrom makes the kernel forward IPv4 packets that arrive through these interfaces;
 // missing interfaces are ignored. After [Namespace.EnableForwarding], new interfaces forward by
-// default, unless the node's administrator has disabled it (conf/default/forwarding). Answers
+// default, unless the node's administrator has disabled it (conf/default/forwarding). Replies
 // would then be dropped, too, so ForwardFrom includes the interfaces of the default routes. IPv6
 // forwards between all interfaces or none.
 func (n *Namespace) ForwardFrom(names ...string) error {
-	if err := n.check(); err != nil {
+	if err := n.checkOpen(); err != nil {
 		return err
 	}
+
 	byDefault, err := n.conn.Forwards(unix.AF_INET, nl.NewLinks)
 	if err != nil {
 		return err
@@ -92,6 +96,7 @@ func (n *Namespace) ForwardFrom(names ...string) error {
 		}
 		names = append(exits, names...)
 	}
+
 	for _, name := range names {
 		if err := n.forwardFrom(name); err != nil && !errors.Is(err, ErrNotFound) {
 			return fmt.Errorf("packets that come in through %s would not be forwarded: %w", name, err)
@@ -106,7 +111,9 @@ func (n *Namespace) forwardFrom(name string) error {
 			return nil
 		}
 	}
-	_, err := n.plain().Named(name).SetSetting("ipv4/conf/forwarding", "1") // slower, and explains each error
+
+	// Going through /proc/sys is slower than the netlink query above, but it explains each error.
+	_, err := n.withoutUndo().Named(name).SetSetting("ipv4/conf/forwarding", "1")
 	return err
 }
 
@@ -116,11 +123,13 @@ func (n *Namespace) defaultRouteLinks() ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var names []string
 	for _, r := range routes {
 		if routeDst(r).Bits() != 0 {
 			continue
 		}
+
 		hops := []int{r.LinkIndex}
 		for _, hop := range r.MultiPath {
 			hops = append(hops, hop.LinkIndex)

@@ -18,8 +18,8 @@ import (
 
 // PeerAddresses returns the addresses of global scope in the namespace that has the other end of a pair.
 // It does not need a path of that namespace, so it also works in a container without the host's processes and mounts.
-// The list is empty for another kind of interface, if both ends are in this namespace, and if the other namespace has
-// ended. It needs CAP_NET_ADMIN there; before Linux 4.20 the error matches [errors.ErrUnsupported].
+// The list is empty for another kind of interface, if both ends are in this namespace, and if the other namespace is
+// gone. It needs CAP_NET_ADMIN there; before Linux 4.20 the error matches [errors.ErrUnsupported].
 func (n *Namespace) PeerAddresses(name string) ([]netip.Addr, error) {
 	link, err := n.conn.Link(name)
 	if err != nil || !linkOf(link).Paired() {
@@ -28,7 +28,7 @@ func (n *Namespace) PeerAddresses(name string) ([]netip.Addr, error) {
 	return n.conn.PeerAddrs(link)
 }
 
-// Holders returns a function that finds the present user of an address, whichever plugin gave it out.
+// Holders returns a function that finds the current user of an address, whichever plugin assigned it.
 // The function returns the interface of this namespace that leads to the user, lo for an address of the namespace
 // itself, and the zero Link if the address is free. It serves one ADD, and is not safe for concurrent use.
 //
@@ -36,16 +36,17 @@ func (n *Namespace) PeerAddresses(name string) ([]netip.Addr, error) {
 // and those on other bridges that have the subnet. It asks the kernel and sends no packet, so it misses hosts behind an
 // uplink, and the containers for which [Namespace.PeerAddresses] lacks the kernel or the privileges.
 //
-// The addresses behind ports with the mark of an [Owner] are cached in /run/cnikit, so that the number of requests
-// depends only on the ports without a mark.
+// The addresses behind ports with the alias of an [Owner] are cached in /run/cnikit, so that the number of netlink
+// requests depends only on the ports without such an alias.
 func (n *Namespace) Holders(r Reach) (func(netip.Addr) (Link, error), error) {
-	if err := n.check(); err != nil {
+	if err := n.checkOpen(); err != nil {
 		return nil, err
 	}
 	s := &holderSearch{Namespace: n, Reach: r, ports: map[int][]portAddress{}}
 	return s.find, s.findBridges()
 }
 
+// holderSearch is the state of the function that Holders returns.
 type holderSearch struct {
 	*Namespace
 	Reach
@@ -66,6 +67,7 @@ func (s *holderSearch) find(addr netip.Addr) (Link, error) {
 			return port, err
 		}
 	}
+
 	for _, other := range s.otherSubnets {
 		if !other.subnet.Contains(addr) {
 			continue
@@ -74,6 +76,7 @@ func (s *holderSearch) find(addr netip.Addr) (Link, error) {
 			return port, err
 		}
 	}
+
 	if !s.Routed || s.own.Master != 0 { // a VRF has its own routes
 		return Link{}, nil
 	}
@@ -85,6 +88,7 @@ func (s *holderSearch) findBridges() error {
 	if s.Bridge == "" {
 		return nil
 	}
+
 	own, err := s.Link(s.Bridge)
 	if err != nil || own.Kind != "bridge" {
 		return unlessGone(err)
@@ -93,6 +97,7 @@ func (s *holderSearch) findBridges() error {
 	if !s.Routed {
 		return nil
 	}
+
 	bridges, err := s.conn.Bridges()
 	if err != nil && !errors.Is(err, nl.ErrPartial) { // other ADDs interrupt the dump
 		return err
@@ -101,12 +106,13 @@ func (s *holderSearch) findBridges() error {
 		if link.Attrs().Index == own.Index || link.Attrs().MasterIndex != own.Master {
 			continue
 		}
+
 		subnets, err := s.addresses(link)
 		if err != nil && !errors.Is(err, nl.ErrPartial) {
 			return err
 		}
 		for _, subnet := range subnets {
-			s.otherSubnets = append(s.otherSubnets, subnetOfBridge{subnet, linkOf(link)})
+			s.otherSubnets = append(s.otherSubnets, subnetOfBridge{subnet: subnet, bridge: linkOf(link)})
 		}
 	}
 	return nil
@@ -123,6 +129,7 @@ func (s *holderSearch) byRoute(addr netip.Addr) (Link, error) {
 	if err != nil || len(routes) == 0 || routes[0].Gw != nil || routes[0].LinkIndex == s.own.Index {
 		return Link{}, err
 	}
+
 	link, err := s.LinkByIndex(routes[0].LinkIndex)
 	switch {
 	case err != nil:
@@ -132,26 +139,30 @@ func (s *holderSearch) byRoute(addr netip.Addr) (Link, error) {
 	case link.Kind == "bridge":
 		return s.onBridge(link, 0, addr)
 	}
-	return s.confirm(link.Index, addr)
+	return s.confirmHolder(link.Index, addr)
 }
 
+// onBridge returns the port that leads to the address, or the zero Link. VLAN 0 searches all VLANs.
 func (s *holderSearch) onBridge(bridge Link, vlan int, addr netip.Addr) (_ Link, err error) {
 	if _, read := s.ports[bridge.Index]; !read {
 		if s.ports[bridge.Index], err = s.portAddresses(bridge); err != nil {
 			return Link{}, unlessGone(err)
 		}
 	}
+
 	for _, p := range s.ports[bridge.Index] {
 		if p.addr != addr.As16() {
 			continue
 		}
-		port, err := s.confirm(p.index, addr)
+
+		port, err := s.confirmHolder(p.index, addr)
 		if err != nil {
 			return Link{}, err
 		}
 		if port.Index == 0 {
 			continue
 		}
+
 		if vlan == 0 || !bridge.VLANFiltering {
 			return port, nil
 		}
@@ -163,21 +174,22 @@ func (s *holderSearch) onBridge(bridge Link, vlan int, addr netip.Addr) (_ Link,
 	return Link{}, nil
 }
 
-// confirm returns the interface if the address is behind it now.
-func (s *holderSearch) confirm(index int, addr netip.Addr) (Link, error) {
-	link, addrs, err := s.behind(index)
+// confirmHolder returns the interface if its peer's namespace has the address now, and the zero Link otherwise.
+func (s *holderSearch) confirmHolder(index int, addr netip.Addr) (Link, error) {
+	link, addrs, err := s.readPeerAddresses(index)
 	if !slices.Contains(addrs, addr) {
 		return Link{}, err
 	}
 	return link, nil
 }
 
-// behind returns an interface and the addresses at its other end, as far as the kernel shows them.
-func (n *Namespace) behind(index int) (Link, []netip.Addr, error) {
+// readPeerAddresses returns an interface and the addresses at its other end, as far as the kernel shows them.
+func (n *Namespace) readPeerAddresses(index int) (Link, []netip.Addr, error) {
 	link, err := n.conn.LinkByIndex(index)
 	if err != nil {
 		return Link{}, nil, unlessGone(err)
 	}
+
 	var addrs []netip.Addr
 	if linkOf(link).Paired() {
 		addrs, err = n.conn.PeerAddrs(link)
@@ -194,6 +206,8 @@ func (n *Namespace) portAddresses(bridge Link) ([]portAddress, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Keep the cached entries of the ports that still exist, and ask the kernel only about the other ports.
 	slices.Sort(indexes)
 	known := make([]bool, len(indexes))
 	cached := slices.DeleteFunc(n.loadPorts(bridge), func(p portAddress) bool {
@@ -203,26 +217,32 @@ func (n *Namespace) portAddresses(bridge Link) ([]portAddress, error) {
 		}
 		return !present
 	})
+
 	var others []portAddress
 	added := 0
 	for i, index := range indexes {
 		if known[i] {
 			continue
 		}
-		port, addrs, err := n.behind(index)
+
+		port, addrs, err := n.readPeerAddresses(index)
 		if err != nil {
 			return nil, err
 		}
-		// The carrier, which was read before the addresses, shows that the ADD has assigned all of them.
+
+		// Cache a port only once its ADD has assigned all addresses. The carrier shows that, because it was read
+		// before the addresses.
 		into := &others
 		if _, marked := ParseOwner(port.Alias); marked && port.Carrier && len(addrs) > 0 {
-			into, added = &cached, added+1
+			into = &cached
+			added++
 		}
 		for _, addr := range addrs {
-			*into = append(*into, portAddress{index, addr.As16()})
+			*into = append(*into, portAddress{index: index, addr: addr.As16()})
 		}
 	}
-	if added >= worthSaving {
+
+	if added >= minPortsToSave {
 		n.savePorts(bridge, cached)
 	}
 	return append(cached, others...), nil
@@ -249,9 +269,9 @@ const (
 	entrySize = 4 + 16 // index and address
 )
 
-// worthSaving is the number of new ports for which the file is written, so that a bridge with few ports
-// does not have one.
-const worthSaving = 4
+// minPortsToSave is how many new ports it takes to write the cache file, so that a bridge with few ports
+// has no file.
+const minPortsToSave = 4
 
 func (n *Namespace) portsFile(bridge Link) string {
 	return filepath.Join(lockDir, fmt.Sprintf("netns-%d-bridge-%d.ports", n.ns.Inode(), bridge.Index))
@@ -267,9 +287,11 @@ func (n *Namespace) loadPorts(bridge Link) []portAddress {
 	if len(data)%entrySize != sumSize || binary.BigEndian.Uint32(data) != portsSum(bridge, data[sumSize:]) {
 		return nil
 	}
-	cached := make([]portAddress, 0, len(data)/entrySize+2*worthSaving)
+
+	cached := make([]portAddress, 0, len(data)/entrySize+2*minPortsToSave)
 	for entry := range slices.Chunk(data[sumSize:], entrySize) {
-		cached = append(cached, portAddress{int(binary.BigEndian.Uint32(entry)), [16]byte(entry[4:])})
+		index := int(binary.BigEndian.Uint32(entry))
+		cached = append(cached, portAddress{index: index, addr: [16]byte(entry[4:])})
 	}
 	return cached
 }
@@ -277,10 +299,12 @@ func (n *Namespace) loadPorts(bridge Link) []portAddress {
 func (n *Namespace) savePorts(bridge Link, cached []portAddress) {
 	data := make([]byte, sumSize, sumSize+len(cached)*entrySize)
 	for _, p := range cached {
-		data = append(binary.BigEndian.AppendUint32(data, uint32(p.index)), p.addr[:]...)
+		data = binary.BigEndian.AppendUint32(data, uint32(p.index))
+		data = append(data, p.addr[:]...)
 	}
 	binary.BigEndian.PutUint32(data, portsSum(bridge, data[sumSize:]))
-	_ = os.WriteFile(n.portsFile(bridge), data, 0o600) // the lock of an earlier ADD has made the directory
+
+	_ = os.WriteFile(n.portsFile(bridge), data, 0o600) // an earlier ADD created the directory for its lock file
 }
 
 func (n *Namespace) forgetPorts(bridge Link) { _ = os.Remove(n.portsFile(bridge)) }

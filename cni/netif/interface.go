@@ -49,9 +49,13 @@ func (i Interface) Link() (Link, error) {
 // for a valid setting.
 func CheckSetting(setting string) error {
 	parts := strings.Split(setting, "/")
-	if len(parts) != 3 || parts[0] != "ipv4" && parts[0] != "ipv6" || parts[1] != "conf" && parts[1] != "neigh" {
+	wellFormed := len(parts) == 3 &&
+		(parts[0] == "ipv4" || parts[0] == "ipv6") &&
+		(parts[1] == "conf" || parts[1] == "neigh")
+	if !wellFormed {
 		return fmt.Errorf(`is not a setting of an interface; write it as "ipv4/conf/rp_filter" or "ipv6/neigh/gc_stale_time"`)
 	}
+
 	for _, c := range parts[2] {
 		if (c < 'a' || c > 'z') && (c < '0' || c > '9') && c != '_' {
 			return fmt.Errorf("contains %q behind the second slash", c)
@@ -72,6 +76,7 @@ func settingKey(name, setting string) (string, error) {
 	if err := CheckSetting(setting); err != nil {
 		return "", fmt.Errorf("setting %q: %w", setting, err)
 	}
+
 	last := strings.LastIndexByte(setting, '/')
 	return "net/" + setting[:last+1] + name + setting[last:], nil
 }

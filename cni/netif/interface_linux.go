@@ -16,9 +16,10 @@ func (i Interface) find() (netlink.Link, error) {
 	if i.link.Index == 0 {
 		return i.in.find(i.link.Name)
 	}
-	return i.link.device(), i.in.check()
+	return i.link.device(), i.in.checkOpen()
 }
 
+// device returns the minimal netlink.Link that identifies l in a request.
 func (l Link) device() netlink.Link {
 	return &netlink.GenericLink{LinkAttrs: netlink.LinkAttrs{Name: l.Name, Index: l.Index}, LinkType: l.Kind}
 }
@@ -46,67 +47,70 @@ func (i Interface) BeginDelete() (freed func(), err error) {
 
 // SetUp sets the interface up.
 func (i Interface) SetUp() error {
-	return set(i, "state", true, func(l Link) bool { return l.Up }, switchLink)
+	return setAttr(i, "state", true, func(l Link) bool { return l.Up }, setLinkState)
 }
 
 // SetDown sets the interface down. The kernel removes its routes.
 func (i Interface) SetDown() error {
-	if err := i.keep(); err != nil {
+	if err := i.saveForUndo(); err != nil {
 		return err
 	}
-	return set(i, "state", false, func(l Link) bool { return l.Up }, switchLink)
+	return setAttr(i, "state", false, func(l Link) bool { return l.Up }, setLinkState)
 }
 
-func switchLink(c *nl.Conn, link netlink.Link, up bool) error {
+func setLinkState(c *nl.Conn, link netlink.Link, up bool) error {
 	if up {
 		return c.SetUp(link)
 	}
 	return c.SetDown(link)
 }
 
-// SetAlias sets the owner mark of the interface, at most 255 bytes.
+// SetAlias sets the alias of the interface, which identifies its owner. The limit is 255 bytes.
 func (i Interface) SetAlias(alias string) error {
-	return set(i, "alias", alias, func(l Link) string { return l.Alias }, (*nl.Conn).SetAlias)
+	return setAttr(i, "alias", alias, func(l Link) string { return l.Alias }, (*nl.Conn).SetAlias)
 }
 
 // SetMTU sets the MTU in bytes. Below 1280 the kernel removes the IPv6 addresses and routes.
 func (i Interface) SetMTU(mtu int) error {
-	if err := errors.Join(i.keep(), checkMTU(mtu)); err != nil {
+	if err := errors.Join(i.saveForUndo(), checkMTU(mtu)); err != nil {
 		return err
 	}
-	err := set(i, "MTU", mtu, func(l Link) int { return l.MTU }, (*nl.Conn).SetMTU)
-	return explain(err, unix.EINVAL, "the interface, or the interface below it, does not support that MTU")
+
+	err := setAttr(i, "MTU", mtu, func(l Link) int { return l.MTU }, (*nl.Conn).SetMTU)
+	return explainErrno(err, unix.EINVAL, "the interface, or the interface below it, does not support that MTU")
 }
 
-// SetMAC sets the MAC address. Some drivers refuse that while the interface is on.
+// SetMAC sets the MAC address. Some drivers refuse that while the interface is up.
 func (i Interface) SetMAC(mac net.HardwareAddr) error {
 	has, err := i.Link()
 	if err != nil {
 		return err
 	}
-	if len(has.MAC) != 0 && len(mac) != len(has.MAC) { // the kernel would cut a longer one
+	if len(has.MAC) != 0 && len(mac) != len(has.MAC) { // the kernel would truncate a longer one
 		return fmt.Errorf("MAC address %q: has %d bytes, and %q needs %d", mac, len(mac), has.Name, len(has.MAC))
 	}
-	err = set(i.in.On(has), "MAC address", mac, func(l Link) net.HardwareAddr { return l.MAC }, (*nl.Conn).SetMAC)
-	err = explain(err, unix.EADDRNOTAVAIL, "use a unicast address that is not zero")
-	return explain(err, unix.EBUSY, "switch the interface off first")
+
+	err = setAttr(i.in.On(has), "MAC address", mac, func(l Link) net.HardwareAddr { return l.MAC }, (*nl.Conn).SetMAC)
+	err = explainErrno(err, unix.EADDRNOTAVAIL, "use a unicast address that is not zero")
+	return explainErrno(err, unix.EBUSY, "switch the interface off first")
 }
 
 // SetName renames the interface. Before Linux 6.2 it must be down. The error matches
 // [ErrExists] if another interface has the name. SetName refuses the names that [CheckName] refuses.
 func (i Interface) SetName(name string) error {
 	if err := CheckName(name); err != nil {
-		return errors.Join(i.in.check(), fmt.Errorf("rename %q: name %q %w", i.Name(), name, err))
+		return errors.Join(i.in.checkOpen(), fmt.Errorf("rename %q: name %q %w", i.Name(), name, err))
 	}
-	err := set(i, "name", name, func(l Link) string { return l.Name }, (*nl.Conn).SetName)
+
+	err := setAttr(i, "name", name, func(l Link) string { return l.Name }, (*nl.Conn).SetName)
 	if errors.Is(err, nl.ErrExists) {
 		return fmt.Errorf("rename %q to %q: %w", i.Name(), name, ErrExists)
 	}
-	return explain(err, unix.EBUSY, "switch the interface off first")
+	return explainErrno(err, unix.EBUSY, "switch the interface off first")
 }
 
-// set writes one property of the interface. For [Namespace.WithUndo] it reads the old value first.
-func set[T any](i Interface, what string, value T, read func(Link) T,
+// setAttr writes one attribute of the interface. For [Namespace.WithUndo] it reads the old value first.
+func setAttr[T any](i Interface, what string, value T, read func(Link) T,
 	write func(*nl.Conn, netlink.Link, T) error,
 ) error {
 	if i.in.undo == nil {
@@ -116,6 +120,7 @@ func set[T any](i Interface, what string, value T, read func(Link) T,
 		}
 		return write(i.in.conn, link, value)
 	}
+
 	old, err := i.Link()
 	if err != nil {
 		return err
@@ -127,8 +132,8 @@ func set[T any](i Interface, what string, value T, read func(Link) T,
 	return nil
 }
 
-// explain adds the usual reason to an error number of the kernel.
-func explain(err error, number unix.Errno, reason string) error {
+// explainErrno adds the usual reason to err if it is the given errno.
+func explainErrno(err error, number unix.Errno, reason string) error {
 	if errors.Is(err, number) {
 		return fmt.Errorf("%w: %s", err, reason)
 	}
@@ -140,8 +145,8 @@ func explain(err error, number unix.Errno, reason string) error {
 // routes and master; alias, MAC address and MTU stay. The error matches [ErrExists] if the other
 // namespace has an interface of that name.
 //
-// When that namespace ends, the kernel deletes a virtual interface. It returns hardware to the
-// machine's first namespace, under the new name or as devN.
+// When that namespace is destroyed, the kernel deletes a virtual interface. It returns hardware to
+// the initial network namespace, under the new name or as devN.
 func (i Interface) MoveTo(other *Namespace, name string) (Link, error) {
 	old, err := i.Link()
 	if err != nil {
@@ -150,18 +155,22 @@ func (i Interface) MoveTo(other *Namespace, name string) (Link, error) {
 	if err := CheckName(name); err != nil {
 		return Link{}, fmt.Errorf("move %q: name %q %w", old.Name, name, err)
 	}
+
 	var had configuration
 	if i.in.undo != nil {
-		if had, err = i.in.configuration(old.device()); err != nil {
+		if had, err = i.in.readConfiguration(old.device()); err != nil {
 			return Link{}, err
 		}
 	}
-	moved, err := i.in.move(old, other, name, 0)
+
+	moved, err := i.in.moveLink(old, other, name, 0)
 	if err != nil {
 		return Link{}, err
 	}
+
 	i.in.onUndoWith(other, "move of "+old.Name, func(n, other *Namespace) error {
-		back, err := other.move(moved, n, old.Name, old.Index) // earlier steps are undone by the index
+		// Restore the old index too, because the undo of earlier steps finds the interface by it.
+		back, err := other.moveLink(moved, n, old.Name, old.Index)
 		if err == nil && old.Master != 0 {
 			err = n.conn.SetMaster(back.device(), Link{Index: old.Master}.device())
 		}
@@ -176,15 +185,18 @@ func (i Interface) MoveTo(other *Namespace, name string) (Link, error) {
 	return moved, nil
 }
 
-// move looks for the name first: the kernel would move the interface and then fail to rename it.
-func (n *Namespace) move(link Link, other *Namespace, name string, index int) (Link, error) {
+// moveLink moves an interface to the other namespace. It first checks that the name is free there,
+// because the kernel would move the interface and then fail to rename it.
+func (n *Namespace) moveLink(link Link, other *Namespace, name string, index int) (Link, error) {
 	if _, err := other.Link(name); err == nil {
 		return Link{}, fmt.Errorf("move %q: %q in the other namespace: %w", link.Name, name, ErrExists)
 	} else if !errors.Is(err, ErrNotFound) {
 		return Link{}, err
 	}
+
 	if err := n.conn.MoveLink(link.device(), other.ns, name, index); err != nil {
-		return Link{}, explain(err, unix.EINVAL, "lo, bridges, bonds and wireless interfaces cannot leave their namespace")
+		return Link{}, explainErrno(err, unix.EINVAL,
+			"lo, bridges, bonds and wireless interfaces cannot leave their namespace")
 	}
 	return other.Link(name)
 }

@@ -18,10 +18,10 @@ type Link struct {
 	Kind  string // "bridge", "veth", …; "device" for hardware and lo
 	MAC   net.HardwareAddr
 	MTU   int    // bytes
-	Alias string // a free text that serves as owner mark; see ip-link(8)
+	Alias string // free text that identifies the owner; see ip-link(8)
 
 	Up      bool // administratively up (IFF_UP)
-	Carrier bool // the other end is on, too (IFF_LOWER_UP)
+	Carrier bool // the other end is up, too (IFF_LOWER_UP)
 	Running bool // ready to pass packets (IFF_RUNNING; for a pair, the operational state "up")
 
 	Promiscuous   bool // receives the frames for all addresses (IFF_PROMISC)
@@ -38,7 +38,7 @@ func (l Link) Paired() bool { return l.Kind == "veth" || l.Kind == "netkit" }
 // another namespace. Both ends are created down.
 type Veth struct {
 	Name  string // of the end here
-	Alias string // owner mark of the end here; at most 255 bytes
+	Alias string // identifies the owner of the end here; at most 255 bytes
 	Peer  string // name of the other end
 	MTU   int    // bytes, of both ends; 0: 1500
 
@@ -54,7 +54,7 @@ type Veth struct {
 type Bridge struct {
 	Name  string
 	MTU   int    // bytes, of a new bridge without ports; with ports, the lowest MTU of a port. 0: 1500
-	Alias string // owner mark of a new bridge; an existing bridge keeps its mark
+	Alias string // identifies the owner of a new bridge; an existing bridge keeps its alias
 }
 
 // PortOptions are the settings of one port of a bridge.

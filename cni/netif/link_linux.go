@@ -46,20 +46,21 @@ func (n *Namespace) LinkTo(addr netip.Addr) (Link, error) {
 }
 
 // Links returns all interfaces of the namespace.
-func (n *Namespace) Links() ([]Link, error) { return allFacts(n.conn.Links()) }
+func (n *Namespace) Links() ([]Link, error) { return linksOf(n.conn.Links()) }
 
 // Snapshot is like [Namespace.Links], but cheap in a node agent. With a context that package overlay/agent has passed
 // on, it answers from the agent's shared view of the host, which follows the kernel's events. The kernel does not
 // announce every change of an interface that is down, and such a change may show up ten seconds late, so use Links
 // before you change or delete anything. Do not modify the MAC addresses in the result.
 func (n *Namespace) Snapshot(ctx context.Context) ([]Link, error) {
-	return allFacts(nl.ViewOf(ctx).Links(n.conn))
+	return linksOf(nl.ViewOf(ctx).Links(n.conn))
 }
 
-func allFacts(links []netlink.Link, err error) ([]Link, error) {
+func linksOf(links []netlink.Link, err error) ([]Link, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	all := make([]Link, len(links))
 	for i, link := range links {
 		all[i] = linkOf(link)
@@ -102,6 +103,7 @@ func linkOf(link netlink.Link) Link {
 
 		Promiscuous: attrs.RawFlags&unix.IFF_PROMISC != 0,
 	}
+
 	if f.Paired() {
 		f.Peer = attrs.ParentIndex
 		// Older kernels also set the flag while the state of a new pair is unknown, and it cannot send yet.
@@ -118,7 +120,7 @@ func linkOf(link netlink.Link) Link {
 // matches [ErrExists] and contains the name. After any error the pair does not exist.
 // CreateVeth refuses the names that [CheckName] refuses.
 func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err error) {
-	if err := n.check(); err != nil {
+	if err := n.checkOpen(); err != nil {
 		return Link{}, Link{}, err
 	}
 	for _, name := range []string{v.Name, v.Peer} {
@@ -126,6 +128,7 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 			return Link{}, Link{}, fmt.Errorf("create veth pair: name %q %w", name, err)
 		}
 	}
+
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = v.Name
 	attrs.MTU = v.MTU
@@ -134,6 +137,7 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 	if v.PeerMAC != ([6]byte{}) {
 		pair.PeerHardwareAddr = v.PeerMAC[:]
 	}
+
 	err = peer.ns.WithFd(func(fd int) error {
 		pair.PeerNamespace = netlink.NsFd(fd)
 		if v.Netkit {
@@ -144,6 +148,7 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 	if err != nil {
 		return Link{}, Link{}, n.explainVeth(v, peer, err)
 	}
+
 	if v.Alias != "" {
 		err = n.conn.SetAlias(pair, v.Alias)
 	}
@@ -156,6 +161,7 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 	if err != nil {
 		return Link{}, Link{}, errors.Join(err, n.conn.DelLink(pair))
 	}
+
 	n.onUndo("link "+v.Name, func(n *Namespace) error { return n.conn.DelLink(pair) })
 	return end, peerEnd, nil
 }
@@ -171,8 +177,8 @@ func (n *Namespace) CheckNetkit() error {
 }
 
 // Orphaned reports whether the interface is the end of a pair whose other end was in a
-// network namespace that has ended. The kernel deletes such a pair, after seconds when many
-// containers end at once.
+// network namespace that has been destroyed. The kernel deletes such a pair, but takes seconds
+// when many containers stop at once.
 func (i Interface) Orphaned() (bool, error) {
 	link, err := i.find()
 	if err != nil || !linkOf(link).Paired() {
@@ -181,7 +187,7 @@ func (i Interface) Orphaned() (bool, error) {
 	return i.in.conn.Orphaned(link)
 }
 
-// HadCarrier reports whether both ends of a pair have been on at the same time. It distinguishes an
+// HadCarrier reports whether both ends of a pair have been up at the same time. It distinguishes an
 // interface that was set down from the interface of an unfinished ADD.
 func (n *Namespace) HadCarrier(name string) (bool, error) {
 	link, err := n.find(name)
@@ -199,6 +205,7 @@ func (n *Namespace) explainVeth(v Veth, peer *Namespace, err error) error {
 	if !errors.Is(err, nl.ErrExists) {
 		return err
 	}
+
 	if _, e := peer.Link(v.Peer); e == nil {
 		return fmt.Errorf("create veth pair: %q in the other namespace: %w", v.Peer, ErrExists)
 	}
@@ -212,7 +219,8 @@ func (n *Namespace) LeadsTo(name string, other *Namespace) (bool, error) {
 	if err != nil || !linkOf(link).Paired() {
 		return false, err
 	}
-	if link.Attrs().NetNsID < 0 {
+
+	if link.Attrs().NetNsID < 0 { // both ends are in n
 		return n.ns.Inode() == other.ns.Inode(), nil
 	}
 	id, err := n.conn.NamespaceID(other.ns)

@@ -21,17 +21,17 @@ import (
 const lockDir = "/run/cnikit"
 
 // lockPause is the usual pause between two attempts to take a lock: dozens of plugins may
-// wait, and each attempt costs the holder.
+// be waiting, and each attempt slows the holder down.
 const lockPause = 32 * time.Millisecond
 
 // Lock waits until no other handle, in this process or another, holds the lock of the namespace, or ctx ends.
-// Plugins hold it while they change shared resources, such as a bridge and its addresses. The lock ends with unlock
-// or the process.
+// Plugins hold it while they change shared resources, such as a bridge and its addresses. The lock is released by
+// unlock, or when the process exits.
 //
-// It is a flock(2) on a file in /run/cnikit that only root can open and that unlock removes: any process may open,
-// and so lock, its own namespace. Processes exclude each other when they see the same /run; a container has to mount
-// the node's /run/cnikit. Without write permission there, as in a user namespace, the lock is on the network namespace
-// itself, and every process in it can withhold the lock until ctx ends.
+// It is a flock(2) on a file in /run/cnikit that only root can open and that unlock removes. A file is used because
+// any process may open, and so lock, its own namespace. Processes exclude each other when they see the same /run; a
+// container has to mount the node's /run/cnikit. Without write permission there, as in a user namespace, the lock is
+// on the network namespace itself, and every process in it can block the caller until ctx ends.
 func (n *Namespace) Lock(ctx context.Context) (unlock func(), err error) {
 	return n.lock(ctx, lockDir, flock.Lock)
 }
@@ -49,6 +49,7 @@ func (n *Namespace) lock(ctx context.Context, dir string, take lockFunc) (unlock
 	if err != nil {
 		return nil, fmt.Errorf("lock network namespace: %w", err)
 	}
+
 	file, err := take(ctx, lockPause, func() (*os.File, error) {
 		file, err := openLockFile(path)
 		if cannotWrite(err) {
@@ -59,6 +60,7 @@ func (n *Namespace) lock(ctx context.Context, dir string, take lockFunc) (unlock
 	if err != nil {
 		return nil, fmt.Errorf("lock network namespace: %w", err)
 	}
+
 	return func() { unlockFile(file, path) }, nil
 }
 
@@ -71,6 +73,7 @@ func (n *Namespace) openItself() (file *os.File, err error) {
 	return file, err
 }
 
+// unlockFile releases the lock. The last holder also removes the lock file.
 func unlockFile(file *os.File, path string) {
 	if file.Name() == path && flock.Alone(file) && flock.InPlace(file) {
 		_ = os.Remove(path)
@@ -80,10 +83,10 @@ func unlockFile(file *os.File, path string) {
 
 // TryLock takes a named lock of the namespace, which is independent of [Namespace.Lock]. It is for programs that
 // run once on a node, such as a node agent. It does not wait: it returns a [*LockedError] if another handle,
-// in this process or another, holds the lock. The lock ends with unlock or the process.
+// in this process or another, holds the lock. The lock is released by unlock, or when the process exits.
 //
-// The lock file is the same kind of file as for [Namespace.Lock]. Without write permission, the lock is a name among
-// the abstract sockets of the namespace, which any process in it can take.
+// The lock file is the same kind of file as for [Namespace.Lock]. Without write permission, the lock is an abstract
+// Unix socket, which any process in the namespace can bind.
 func (n *Namespace) TryLock(name string) (unlock func(), err error) {
 	return n.tryNamed(lockDir, name)
 }
@@ -93,16 +96,18 @@ func (n *Namespace) tryNamed(dir, name string) (unlock func(), err error) {
 	if err != nil {
 		return nil, fmt.Errorf("lock %q: %w", name, err)
 	}
+
 	file, err := flock.TryLock(func() (*os.File, error) { return openLockFile(path) })
 	if cannotWrite(err) {
 		unlock, err = n.tryLockSocket(name)
 	}
 	if errors.Is(err, flock.ErrHeld) {
-		return nil, &LockedError{Name: name, PID: holder(path)}
+		return nil, &LockedError{Name: name, PID: lockHolderPID(path)}
 	}
 	if err != nil {
 		return nil, fmt.Errorf("lock %q: %w", name, err)
 	}
+
 	if file != nil {
 		unlock = func() { unlockFile(file, path) }
 	}
@@ -122,7 +127,7 @@ func cannotWrite(err error) bool {
 	return errors.Is(err, os.ErrPermission) || errors.Is(err, unix.EROFS)
 }
 
-// tryLockSocket takes a name among the abstract sockets of the namespace.
+// tryLockSocket takes the lock by binding an abstract Unix socket in the namespace.
 func (n *Namespace) tryLockSocket(name string) (unlock func(), err error) {
 	var taken net.Listener
 	err = n.ns.Do(func() (err error) {
@@ -138,9 +143,9 @@ func (n *Namespace) tryLockSocket(name string) (unlock func(), err error) {
 	return func() { _ = taken.Close() }, nil
 }
 
-// holder returns the process that holds the lock on a file. It returns 0 for a process in another PID namespace,
+// lockHolderPID returns the process that holds the lock on a file. It returns 0 for one in another PID namespace,
 // which /proc/locks omits (proc_locks(5)).
-func holder(path string) int {
+func lockHolderPID(path string) int {
 	var file unix.Stat_t
 	if err := unix.Lstat(path, &file); err != nil {
 		return 0
@@ -149,6 +154,7 @@ func holder(path string) int {
 	if err != nil {
 		return 0
 	}
+
 	inode := fmt.Sprintf("%02x:%02x:%d", unix.Major(file.Dev), unix.Minor(file.Dev), file.Ino)
 	for line := range strings.Lines(string(locks)) {
 		// 1: FLOCK ADVISORY WRITE 4711 00:1a:42 0 EOF; a waiting lock has "->" behind the number
@@ -171,13 +177,14 @@ func openLockFile(path string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	var there, opened unix.Stat_t
-	err = errors.Join(unix.Lstat(dir, &there), unix.Fstat(int(file.Fd()), &opened))
+
+	var dirStat, fileStat unix.Stat_t
+	err = errors.Join(unix.Lstat(dir, &dirStat), unix.Fstat(int(file.Fd()), &fileStat))
 	switch {
 	case err != nil:
-	case !private(there, unix.S_IFDIR, 0o022):
+	case !isPrivate(dirStat, unix.S_IFDIR, 0o022):
 		err = fmt.Errorf("%s is not a directory that only this user can write to; delete it", dir)
-	case !private(opened, unix.S_IFREG, 0o077):
+	case !isPrivate(fileStat, unix.S_IFREG, 0o077):
 		err = fmt.Errorf("%s is not a file that only this user can open; delete it", path)
 	}
 	if err != nil {
@@ -187,7 +194,7 @@ func openLockFile(path string) (*os.File, error) {
 	return file, nil
 }
 
-// private reports whether an inode is of this kind, belongs to this user and grants none of the permissions to others.
-func private(s unix.Stat_t, kind, rights uint32) bool {
-	return s.Mode&unix.S_IFMT == kind && s.Uid == uint32(os.Geteuid()) && s.Mode&rights == 0
+// isPrivate reports whether an inode is of this kind, belongs to this user and has none of the forbidden mode bits.
+func isPrivate(s unix.Stat_t, kind, forbidden uint32) bool {
+	return s.Mode&unix.S_IFMT == kind && s.Uid == uint32(os.Geteuid()) && s.Mode&forbidden == 0
 }

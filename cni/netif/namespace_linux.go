@@ -38,6 +38,7 @@ func Open(path string) (*Namespace, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if absolute, err := filepath.Abs(path); err == nil {
 		path = absolute
 	}
@@ -60,9 +61,9 @@ func (n *Namespace) Close() {
 	_ = n.ns.Close()
 }
 
-// check fails when the handle is closed. Methods that could return without a request to the
+// checkOpen fails when the handle is closed. Methods that could return without a request to the
 // kernel begin with it.
-func (n *Namespace) check() error {
+func (n *Namespace) checkOpen() error {
 	if err := n.ns.WithFd(func(int) error { return nil }); err != nil {
 		return fmt.Errorf("handle on the network namespace: %w", err)
 	}

@@ -16,12 +16,14 @@ import (
 // StableAddresses is like [Interface.Addresses], but omits addresses that other hosts should not rely on:
 // secondary IPv4 addresses, and temporary, deprecated or duplicate ones.
 func (n *Namespace) StableAddresses(name string) (stable []netip.Prefix, err error) {
-	// the first is also IFA_F_SECONDARY
+	// IFA_F_TEMPORARY has the same value as IFA_F_SECONDARY.
 	const unstable = unix.IFA_F_TEMPORARY | unix.IFA_F_DEPRECATED | unix.IFA_F_DADFAILED
+
 	link, err := n.find(name)
 	if err != nil {
 		return nil, err
 	}
+
 	addrs, err := n.conn.Addrs(link, unix.AF_UNSPEC)
 	for _, addr := range addrs {
 		if p := inet.Prefix(addr.IPNet); p.IsValid() && addr.Scope == unix.RT_SCOPE_UNIVERSE && addr.Flags&unstable == 0 {
@@ -38,9 +40,11 @@ func (n *Namespace) StableAddresses(name string) (stable []netip.Prefix, err err
 // other ends, such as the files in /run/netns. ResizePairs enters only the right ones. It returns the names of the
 // pairs whose namespace is not in the list; they stay unchanged.
 func (n *Namespace) ResizePairs(mtu int, names, paths []string) (unreached []string, err error) {
-	if _, err := n.conn.LinkByIndex(1); err != nil { // a closed handle must not look like missing namespaces
+	// Look up lo, which always exists, so that a closed handle is an error and does not look like missing namespaces.
+	if _, err := n.conn.LinkByIndex(1); err != nil {
 		return nil, err
 	}
+
 	var errs []error
 	byID := n.pathsByID(paths)
 	for _, name := range names {
@@ -67,7 +71,7 @@ func (n *Namespace) pathsByID(paths []string) map[int]string {
 	for _, path := range paths {
 		ns, err := netns.Open(path)
 		if err != nil {
-			continue // it has ended, or is not a namespace
+			continue // it is gone, or is not a namespace
 		}
 		if id, err := n.conn.NamespaceID(ns); err == nil && id >= 0 && byID[id] == "" {
 			byID[id] = path
@@ -84,9 +88,11 @@ func (n *Namespace) resizePair(end netlink.Link, path string, mtu int) error {
 		return err
 	}
 	defer other.Close()
+
 	if id, err := n.conn.NamespaceID(other.ns); err != nil || id != end.Attrs().NetNsID {
 		return errors.Join(fmt.Errorf("%s has become another namespace", path), err)
 	}
+
 	peer, err := other.conn.LinkByIndex(end.Attrs().ParentIndex)
 	if err != nil {
 		return err
@@ -96,5 +102,6 @@ func (n *Namespace) resizePair(end netlink.Link, path string, mtu int) error {
 			return err
 		}
 	}
+
 	return n.conn.SetMTU(end, mtu)
 }

@@ -9,21 +9,21 @@ const maxAlias = 255 // bytes; IFALIASZ with its zero byte is 256
 
 // Owner is the attachment for which a plugin created an interface of the host. Its
 // [Owner.Alias] marks the interface, so that DEL and GC find it without a result, without
-// the container's namespace and after the plugin was killed. `ip link` shows the mark.
+// the container's namespace and after the plugin was killed. `ip link` shows the alias.
 type Owner struct {
-	Plugin      string // a short name of the plugin, which distinguishes its marks from the marks of other plugins
+	Plugin      string // a short name of the plugin, which distinguishes its aliases from those of other plugins
 	Network     string // the name of the network configuration
 	ContainerID string
 	IfName      string // in the container
 }
 
-// Alias returns the mark for [Veth].Alias and [Interface.SetAlias]:
+// Alias returns the value for [Veth].Alias and [Interface.SetAlias]:
 // "PLUGIN:NETWORK:CONTAINER:INTERFACE".
 func (o Owner) Alias() string { return strings.Join(o.parts(), ":") }
 
 func (o Owner) parts() []string { return []string{o.Plugin, o.Network, o.ContainerID, o.IfName} }
 
-// Validate reports why an interface cannot have the mark: a field is empty or has a colon,
+// Validate reports why an interface cannot have the alias: a field is empty or has a colon,
 // or the fields are too long together.
 func (o Owner) Validate() error {
 	for i, field := range []string{"Plugin", "Network", "ContainerID", "IfName"} {
@@ -31,6 +31,7 @@ func (o Owner) Validate() error {
 			return fmt.Errorf("owner of an interface: %s=%q is empty or has a colon", field, part)
 		}
 	}
+
 	if n := len(o.Alias()); n > maxAlias {
 		return fmt.Errorf("network name %q and container ID %q have %d bytes too many together to "+
 			"mark the interface with them",
@@ -45,17 +46,19 @@ func ParseOwner(alias string) (o Owner, ok bool) {
 	if len(parts) != 4 {
 		return Owner{}, false
 	}
-	o = Owner{parts[0], parts[1], parts[2], parts[3]}
+
+	o = Owner{Plugin: parts[0], Network: parts[1], ContainerID: parts[2], IfName: parts[3]}
 	return o, o.Validate() == nil
 }
 
-// Find returns the interface with the owner's mark, even if it was renamed. The error
-// matches [ErrNotFound] when no interface has the mark.
+// Find returns the interface with the owner's alias, even if it was renamed. The error
+// matches [ErrNotFound] when no interface has the alias.
 func (n *Namespace) Find(o Owner) (Link, error) {
 	links, err := n.Links()
 	if err != nil {
 		return Link{}, err
 	}
+
 	for _, link := range links {
 		if link.Alias == o.Alias() {
 			return link, nil
@@ -71,6 +74,7 @@ func (n *Namespace) Stale(of Owner, valid func(Owner) bool) ([]Link, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var stale []Link
 	for _, link := range links {
 		o, marked := ParseOwner(link.Alias)

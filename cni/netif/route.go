@@ -40,6 +40,7 @@ func (r *Route) UnmarshalJSON(data []byte) error {
 	if err := json.Unmarshal(data, &keys); err != nil {
 		return err
 	}
+
 	switch {
 	case !keys.GW.IsValid():
 	case r.Via.IsValid() && r.Via != keys.GW:
@@ -64,7 +65,9 @@ func (r Route) String() string {
 	if r.hasGateway() {
 		fmt.Fprintf(&b, " via %s", r.Via)
 	}
-	has, usual := r.explicit(), Route{Dst: r.Dst, Via: r.Via}.explicit()
+
+	has := r.explicit()
+	usual := Route{Dst: r.Dst, Via: r.Via}.explicit()
 	for _, field := range []struct {
 		name       string
 		has, usual int
@@ -97,12 +100,14 @@ func (r Route) explicit() explicitRoute {
 	if r.Table != nil && *r.Table != 0 {
 		e.table = *r.Table
 	}
+
 	if r.Dst.Addr().Is6() {
 		if e.priority == 0 {
 			e.priority = ipv6Priority
 		}
 		return e
 	}
+
 	switch {
 	case r.Scope != nil:
 		e.scope = *r.Scope
@@ -140,7 +145,8 @@ func (e *InvalidRoute) Error() string {
 func (r Route) Validate() error {
 	for _, check := range []func() *InvalidRoute{r.checkDst, r.checkVia, r.checkNumbers} {
 		if bad := check(); bad != nil {
-			bad.Route, bad.Key = r, strings.ToLower(bad.Field)
+			bad.Route = r
+			bad.Key = strings.ToLower(bad.Field)
 			if bad.Field == "Via" {
 				bad.Key = "gw"
 			}
@@ -154,12 +160,14 @@ func (r Route) checkDst() *InvalidRoute {
 	bad := &InvalidRoute{Field: "Dst", Value: r.Dst}
 	switch {
 	case !r.Dst.IsValid():
-		bad.Reason, bad.Fix = "is not an address with a prefix length",
-			"write one such as 10.5.0.0/16, or 0.0.0.0/0 for a default route"
+		bad.Reason = "is not an address with a prefix length"
+		bad.Fix = "write one such as 10.5.0.0/16, or 0.0.0.0/0 for a default route"
 	case r.Dst.Addr().Is4In6():
-		bad.Reason, bad.Fix = "is an IPv4 address written as IPv6", "write the IPv4 address and its own prefix length"
+		bad.Reason = "is an IPv4 address written as IPv6"
+		bad.Fix = "write the IPv4 address and its own prefix length"
 	case r.Dst != r.Dst.Masked():
-		bad.Reason, bad.Fix = "has host bits set", "write "+r.Dst.Masked().String()
+		bad.Reason = "has host bits set"
+		bad.Fix = "write " + r.Dst.Masked().String()
 	default:
 		return nil
 	}
@@ -172,12 +180,14 @@ func (r Route) checkVia() *InvalidRoute {
 	case !r.hasGateway():
 		return nil
 	case r.Via.Zone() != "":
-		bad.Reason, bad.Fix = "names an interface",
-			"write "+r.Via.WithZone("").String()+": the route has an interface of its own"
+		bad.Reason = "names an interface"
+		bad.Fix = "write " + r.Via.WithZone("").String() + ": the route has an interface of its own"
 	case r.Via.Is4() != r.Dst.Addr().Is4():
-		bad.Reason, bad.Fix = fmt.Sprintf("is not of the address family of %s", r.Dst), "use a gateway of the same family"
+		bad.Reason = fmt.Sprintf("is not of the address family of %s", r.Dst)
+		bad.Fix = "use a gateway of the same family"
 	case r.Via.IsMulticast():
-		bad.Reason, bad.Fix = "is not the address of a gateway", "leave it out for a destination on the link"
+		bad.Reason = "is not the address of a gateway"
+		bad.Fix = "leave it out for a destination on the link"
 	default:
 		return nil
 	}

@@ -44,7 +44,8 @@ func (i Interface) addRoutes(routes []Route, beside bool) error {
 	if err != nil {
 		return err
 	}
-	var done steps
+
+	var done undoSteps
 	for _, route := range routes {
 		r := kernelRoute(route, link.Attrs().Index, subnets)
 		var isNew bool
@@ -56,12 +57,13 @@ func (i Interface) addRoutes(routes []Route, beside bool) error {
 			done = append(done, func(n *Namespace) error { return n.conn.DelRoute(r) })
 		}
 	}
-	return i.in.finish("routes of "+i.Name(), done, err)
+
+	return i.in.commitOrRollBack("routes of "+i.Name(), done, err)
 }
 
 // prepareRoutes validates new routes, and returns the interface with its subnets.
 func (i Interface) prepareRoutes(routes []Route) (netlink.Link, []netip.Prefix, error) {
-	if err := i.in.check(); err != nil {
+	if err := i.in.checkOpen(); err != nil {
 		return nil, nil, err
 	}
 	for _, route := range routes {
@@ -69,6 +71,7 @@ func (i Interface) prepareRoutes(routes []Route) (netlink.Link, []netip.Prefix, 
 			return nil, nil, fmt.Errorf("add route to %q: %w", i.Name(), err)
 		}
 	}
+
 	link, err := i.find()
 	if err != nil {
 		return nil, nil, err
@@ -82,12 +85,13 @@ func (i Interface) prepareRoutes(routes []Route) (netlink.Link, []netip.Prefix, 
 // interface do not exist. Routes that differ in any field stay, and so do the kernel's own
 // routes for an address.
 func (i Interface) DeleteRoutes(routes ...Route) error {
-	if err := i.in.check(); err != nil {
+	if err := i.in.checkOpen(); err != nil {
 		return err
 	}
 	if len(routes) == 0 {
 		return nil
 	}
+
 	link, err := i.find()
 	if err != nil {
 		return unlessGone(err)
@@ -96,9 +100,11 @@ func (i Interface) DeleteRoutes(routes ...Route) error {
 	if err != nil {
 		return err
 	}
-	if err := i.keep(); err != nil {
+
+	if err := i.saveForUndo(); err != nil {
 		return err
 	}
+
 	var errs []error
 	for _, route := range routes {
 		for k := range has {
@@ -126,13 +132,15 @@ func (i Interface) Routes() ([]Route, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var routes []Route
 	for k := range has {
-		if h := &has[k]; h.LinkIndex == link.Attrs().Index && plain(h) && h.Table != unix.RT_TABLE_LOCAL {
+		if h := &has[k]; h.LinkIndex == link.Attrs().Index && isPlainRoute(h) && h.Table != unix.RT_TABLE_LOCAL {
 			routes = append(routes, routeOf(h))
 		}
 	}
-	if len(routes) == 0 { // as for a missing interface
+
+	if len(routes) == 0 { // the dump is also empty if the interface is gone
 		_, err = i.Link()
 	}
 	return routes, err
@@ -147,10 +155,11 @@ func (n *Namespace) addRoute(route Route, r *netlink.Route, beside bool) (added 
 		}
 		return err == nil, err
 	}
+
 	for range routeAttempts {
-		there, lookErr := n.inspectRoute(route, r)
-		if lookErr != nil || there {
-			return false, lookErr
+		exists, inspectErr := n.inspectRoute(route, r)
+		if inspectErr != nil || exists {
+			return false, inspectErr
 		}
 		if err = n.conn.AddRoute(r); !errors.Is(err, nl.ErrExists) {
 			return err == nil, err
@@ -161,11 +170,12 @@ func (n *Namespace) addRoute(route Route, r *netlink.Route, beside bool) (added 
 
 // inspectRoute reports whether an equal route exists; a conflicting route is an error of
 // type [*RouteConflict].
-func (n *Namespace) inspectRoute(route Route, r *netlink.Route) (there bool, err error) {
+func (n *Namespace) inspectRoute(route Route, r *netlink.Route) (exists bool, err error) {
 	has, err := n.conn.Routes(&netlink.Route{Table: r.Table}, netlink.RT_FILTER_TABLE, familyOf(route.Dst))
 	if err != nil {
 		return false, err
 	}
+
 	var conflict error
 	for i := range has {
 		h := &has[i]
@@ -173,29 +183,29 @@ func (n *Namespace) inspectRoute(route Route, r *netlink.Route) (there bool, err
 			return true, nil
 		}
 		if conflict == nil && conflictsWith(h, r, route) {
-			conflict = n.conflict(route, h)
+			conflict = n.conflictError(route, h)
 		}
 	}
 	return false, conflict
 }
 
-func (n *Namespace) conflict(route Route, h *netlink.Route) error {
-	c := &RouteConflict{Route: route, Has: routeOf(h), Kind: kind(h)}
+func (n *Namespace) conflictError(route Route, h *netlink.Route) error {
+	c := &RouteConflict{Route: route, Has: routeOf(h), Kind: routeKind(h)}
 	if link, err := n.LinkByIndex(h.LinkIndex); err == nil && h.LinkIndex != 0 {
 		c.Link = link.Name
 	}
 	return c
 }
 
-// routesThrough returns the routes of all tables through an interface. The kernel selects them: a node has a route to
-// each other node.
+// routesThrough returns the routes of all tables through an interface. It lets the kernel filter the dump, because a
+// node has a route to every other node.
 func (n *Namespace) routesThrough(link netlink.Link) ([]netlink.Route, error) {
 	filter := &netlink.Route{Table: unix.RT_TABLE_UNSPEC, LinkIndex: link.Attrs().Index}
 	routes, err := n.conn.Routes(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_OIF, unix.AF_UNSPEC)
 	return routes, unlessGone(err)
 }
 
-// nameLink replaces the interface's index by its name.
+// nameLink rewrites a netlink error so that it shows the interface's name instead of its index.
 func nameLink(err error, route Route, name string) error {
 	var failed *nl.Error
 	if errors.As(err, &failed) {
@@ -219,6 +229,7 @@ func kernelRoute(route Route, index int, subnets []netip.Prefix) *netlink.Route 
 		Protocol:  unix.RTPROT_BOOT,
 		Type:      unix.RTN_UNICAST,
 	}
+
 	if route.hasGateway() {
 		r.Gw = route.Via.AsSlice()
 		if !onLink(route.Via, subnets) {
@@ -228,11 +239,11 @@ func kernelRoute(route Route, index int, subnets []netip.Prefix) *netlink.Route 
 	return r
 }
 
-// onLink returns true for an IPv6 link-local gateway: every interface has that subnet. An
-// IPv4 interface has the link-local subnet only after it was given such an address.
+// onLink reports whether a gateway is in one of the interface's subnets. An IPv6 link-local gateway always is.
+// An IPv4 interface has the link-local subnet only after it was given such an address.
 func onLink(addr netip.Addr, subnets []netip.Prefix) bool {
 	contains := func(subnet netip.Prefix) bool { return subnet.Contains(addr) }
-	return addr.Is6() && addr.IsLinkLocalUnicast() || slices.ContainsFunc(subnets, contains)
+	return (addr.Is6() && addr.IsLinkLocalUnicast()) || slices.ContainsFunc(subnets, contains)
 }
 
 // routeOf is the reverse of kernelRoute, without defaults.
@@ -243,6 +254,7 @@ func routeOf(h *netlink.Route) Route {
 		gateway = via.Addr
 	}
 	route.Via, _ = netip.AddrFromSlice(gateway)
+
 	usual := route.explicit()
 	if h.Table != usual.table {
 		route.Table = &h.Table
@@ -258,17 +270,18 @@ func routeOf(h *netlink.Route) Route {
 
 // isRoute reports whether h is the route through that interface.
 func isRoute(h *netlink.Route, index int, route Route) bool {
-	return h.LinkIndex == index && plain(h) && routeOf(h).Equal(route)
+	return h.LinkIndex == index && isPlainRoute(h) && routeOf(h).Equal(route)
 }
 
-// plain returns false for a route that [Route] cannot express.
-func plain(h *netlink.Route) bool { return kind(h) == "" && h.Tos == 0 }
+// isPlainRoute reports whether [Route] can express h.
+func isPlainRoute(h *netlink.Route) bool { return routeKind(h) == "" && h.Tos == 0 }
 
-// kind is empty for a route through one interface.
-func kind(h *netlink.Route) string {
+// routeKind returns the value for [RouteConflict].Kind, which is empty for a unicast route through one interface.
+func routeKind(h *netlink.Route) string {
 	if len(h.MultiPath) > 0 {
 		return "multipath"
 	}
+
 	name, known := map[int]string{
 		unix.RTN_UNICAST: "", unix.RTN_LOCAL: "local", unix.RTN_BLACKHOLE: "blackhole",
 		unix.RTN_UNREACHABLE: "unreachable", unix.RTN_PROHIBIT: "prohibit", unix.RTN_THROW: "throw",
@@ -284,13 +297,13 @@ func conflictsWith(h, r *netlink.Route, route Route) bool {
 	if routeDst(*h) != route.Dst || h.Table != r.Table || h.Tos != 0 {
 		return false
 	}
-	return h.Priority == r.Priority || hides(h, r, route)
+	return h.Priority == r.Priority || shadowsRoute(h, r, route)
 }
 
-// hides reports whether h is a route that the kernel created for an IPv6 subnet and
+// shadowsRoute reports whether h is a route that the kernel created for an IPv6 subnet and
 // prefers to the new route because of its priority of 256. The kernel's IPv4 routes have
 // priority 0 and exclude others. Every interface has the link-local subnet.
-func hides(h, r *netlink.Route, route Route) bool {
+func shadowsRoute(h, r *netlink.Route, route Route) bool {
 	if route.Dst.Addr().Is4() || h.Protocol != unix.RTPROT_KERNEL || route.Priority != 0 ||
 		route.Dst.Addr().IsLinkLocalUnicast() {
 		return false

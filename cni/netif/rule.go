@@ -36,6 +36,7 @@ func (r Rule) canonical() Rule {
 	case r.From.Bits() == 0 && r.To.IsValid():
 		r.From = netip.Prefix{}
 	}
+
 	if r.Mark != 0 && r.Mask == math.MaxUint32 {
 		r.Mask = 0
 	}
@@ -53,6 +54,7 @@ func (r Rule) String() string {
 			fmt.Fprintf(&b, format, value)
 		}
 	}
+
 	r = r.canonical()
 	add(true, "%d:", r.Priority)
 	add(r.From.IsValid(), " from %s", r.From)
@@ -74,6 +76,7 @@ func (r Rule) check() error {
 	case r.From.IsValid() && r.To.IsValid() && r.From.Addr().Is4() != r.To.Addr().Is4():
 		return errors.New("has From and To of two families; use a rule for each")
 	}
+
 	for _, p := range []netip.Prefix{r.From, r.To} {
 		if bad := (Route{Dst: p}).checkDst(); p.IsValid() && bad != nil {
 			return fmt.Errorf("%s %s; %s", p, bad.Reason, bad.Fix)
@@ -84,6 +87,7 @@ func (r Rule) check() error {
 			return fmt.Errorf("interface name %q %w", name, err)
 		}
 	}
+
 	return errors.Join(checkNumber("priority", r.Priority), checkNumber("table", r.Table))
 }
 
@@ -94,13 +98,16 @@ func checkNumber(what string, value int) error {
 	return nil
 }
 
-// covers reports whether the kernel would take other for r in a deletion, in which omitted conditions match any value.
+// covers reports whether a request to delete r would also match other. In a deletion, the kernel treats omitted
+// conditions as wildcards.
 func (r Rule) covers(other Rule) bool {
 	r, other = r.canonical(), other.canonical()
 	if r.From.Bits() <= 0 {
 		r.From = other.From
 	}
-	r.To, r.In, r.Out = cmp.Or(r.To, other.To), cmp.Or(r.In, other.In), cmp.Or(r.Out, other.Out)
+
+	r.To = cmp.Or(r.To, other.To)
+	r.In, r.Out = cmp.Or(r.In, other.In), cmp.Or(r.Out, other.Out)
 	r.Mark, r.Mask = cmp.Or(r.Mark, other.Mark), cmp.Or(r.Mask, other.Mask)
 	return r == other
 }

@@ -43,7 +43,7 @@ func (n *Namespace) AddRules(rules ...Rule) error { return n.setRules(rules, tru
 func (n *Namespace) DeleteRules(rules ...Rule) error { return n.setRules(rules, false) }
 
 func (n *Namespace) setRules(rules []Rule, present bool) error {
-	err := n.check()
+	err := n.checkOpen()
 	if err != nil {
 		return err
 	}
@@ -52,7 +52,8 @@ func (n *Namespace) setRules(rules []Rule, present bool) error {
 			return fmt.Errorf("rule %q: %w", rule, err)
 		}
 	}
-	var done steps
+
+	var done undoSteps
 	for _, rule := range rules {
 		var changed bool
 		if changed, err = n.setRule(rule, present); err != nil {
@@ -65,29 +66,33 @@ func (n *Namespace) setRules(rules []Rule, present bool) error {
 			})
 		}
 	}
-	return n.finish("routing rules", done, err)
+
+	return n.commitOrRollBack("routing rules", done, err)
 }
 
+// setRule adds the rule if present is true, and deletes it otherwise.
 func (n *Namespace) setRule(rule Rule, present bool) (changed bool, _ error) {
 	r := kernelRule(rule)
 	has, err := n.conn.Rules(r.Family)
 	if err != nil {
 		return false, err
 	}
-	var there bool
-	var shadow *Rule // which a deletion would hit first
+
+	var exists bool
+	var shadow *Rule // a narrower rule that a deletion would hit first
 	for _, h := range has {
 		other, whole := ruleOf(h)
-		there = whole && other.Equal(rule)
-		if there {
+		exists = whole && other.Equal(rule)
+		if exists {
 			break
 		}
 		if rule.covers(other) {
 			shadow = &other
 		}
 	}
+
 	switch {
-	case there == present:
+	case exists == present:
 		return false, nil
 	case shadow != nil:
 		return false, fmt.Errorf("rule %q: the kernel mistakes a narrower rule for it (%s); give each its own priority",
@@ -95,6 +100,7 @@ func (n *Namespace) setRule(rule Rule, present bool) (changed bool, _ error) {
 	case !present:
 		return true, n.conn.DelRule(r, rule.String())
 	}
+
 	if err = n.conn.AddRule(r, rule.String()); errors.Is(err, nl.ErrExists) { // another process was faster
 		return false, nil
 	}
@@ -104,8 +110,11 @@ func (n *Namespace) setRule(rule Rule, present bool) (changed bool, _ error) {
 func kernelRule(rule Rule) *netlink.Rule {
 	r := netlink.NewRule()
 	r.Family = familyOf(cmp.Or(rule.From, rule.To))
-	r.Priority, r.Table = rule.Priority, cmp.Or(rule.Table, mainTable)
-	r.IifName, r.OifName, r.Mark = rule.In, rule.Out, rule.Mark
+	r.Priority = rule.Priority
+	r.Table = cmp.Or(rule.Table, mainTable)
+	r.IifName, r.OifName = rule.In, rule.Out
+	r.Mark = rule.Mark
+
 	if rule.Mask != 0 {
 		r.Mask = &rule.Mask
 	}
@@ -126,6 +135,7 @@ func ruleOf(h netlink.Rule) (_ Rule, whole bool) {
 		}
 		return routeDst(netlink.Route{Family: h.Family})
 	}
+
 	rule := Rule{Priority: h.Priority, From: prefix(h.Src), In: h.IifName, Out: h.OifName, Mark: h.Mark, Table: h.Table}
 	if h.Dst != nil {
 		rule.To = prefix(h.Dst)
@@ -133,7 +143,9 @@ func ruleOf(h netlink.Rule) (_ Rule, whole bool) {
 	if h.Mask != nil {
 		rule.Mask = *h.Mask
 	}
-	return rule.canonical(), h.Table != 0 && !h.Invert && h.Tos == 0 && h.TunID == 0 && h.IPProto == 0 &&
+
+	whole = h.Table != 0 && !h.Invert && h.Tos == 0 && h.TunID == 0 && h.IPProto == 0 &&
 		h.Goto < 0 && h.Flow < 0 && h.SuppressIfgroup < 0 && h.SuppressPrefixlen < 0 &&
 		h.Dport == nil && h.Sport == nil && h.UIDRange == nil
+	return rule.canonical(), whole
 }

@@ -22,8 +22,8 @@ import (
 const settleTimeout = 20 * time.Second
 
 // WaitRunning waits until the interface is ready to pass packets ([Link].Running). The
-// kernel sets that state in the background after both ends of a veth pair were switched
-// on. A bridge is running when one of its ports forwards; a port of a bridge may be
+// kernel sets that state in the background after both ends of a veth pair were set
+// up. A bridge is running when one of its ports forwards; a port of a bridge may be
 // running without forwarding, see [Interface.WaitForwarding]. WaitRunning fails when ctx
 // ends, and after 20 seconds.
 func (i Interface) WaitRunning(ctx context.Context) error {
@@ -31,6 +31,7 @@ func (i Interface) WaitRunning(ctx context.Context) error {
 		link, err := i.Link()
 		return link.Running, err
 	}
+
 	if err := i.in.await(ctx, settleTimeout, nl.LinkEvent, running); err != nil {
 		return fmt.Errorf("wait for interface %q to run: %w", i.Name(), err)
 	}
@@ -44,25 +45,28 @@ func (i Interface) WaitRunning(ctx context.Context) error {
 // duplicate check of the link-local address. IPv4 addresses answer at once. It fails when
 // ctx ends, and after 20 seconds.
 func (i Interface) WaitAnswering(ctx context.Context, addrs ...netip.Addr) error {
-	if err := i.in.check(); err != nil {
+	if err := i.in.checkOpen(); err != nil {
 		return err
 	}
+
 	for _, addr := range addrs {
 		if !addr.Is6() {
 			continue
 		}
+
 		// An event is sent when the address has joined the group, and when it is valid.
 		ready := func() (bool, error) {
 			link, err := i.Link()
 			if err != nil {
 				return false, err
 			}
-			joined, err := i.in.joined(link.Name, addr)
+			joined, err := i.in.joinedGroup(link.Name, addr)
 			if err != nil || !joined {
 				return false, err
 			}
-			return i.in.soliciting(link)
+			return i.in.canSolicit(link)
 		}
+
 		if err := i.in.await(ctx, settleTimeout, nl.AddrEvent, ready); err != nil {
 			return fmt.Errorf("wait for interface %q to answer for %s: %w", i.Name(), addr, err)
 		}
@@ -79,16 +83,18 @@ func (i Interface) WaitProbed(ctx context.Context, addrs ...netip.Addr) error {
 	if err != nil {
 		return err
 	}
+
 	ready := func() (bool, error) {
 		has, err := i.in.conn.LinkAddrs(link, unix.AF_INET6)
 		if err != nil {
 			return false, err
 		}
+
 		for _, h := range has {
 			addr := h.Prefix.Addr()
 			switch {
-			case h.Flags&unix.IFA_F_TENTATIVE == 0:
-			case h.Flags&unix.IFA_F_DADFAILED == 0:
+			case h.Flags&unix.IFA_F_TENTATIVE == 0: // usable
+			case h.Flags&unix.IFA_F_DADFAILED == 0: // still being probed
 				return false, nil
 			case slices.Contains(addrs, addr):
 				return false, &AddressInUse{Link: i.Name(), Address: addr}
@@ -96,17 +102,19 @@ func (i Interface) WaitProbed(ctx context.Context, addrs ...netip.Addr) error {
 		}
 		return true, nil
 	}
+
 	if err := i.in.await(ctx, settleTimeout, nl.AddrEvent, ready); err != nil {
 		return fmt.Errorf("wait for the addresses of %q to be probed: %w", i.Name(), err)
 	}
 	return nil
 }
 
-// soliciting returns false while a link-local address is about to become valid.
-func (n *Namespace) soliciting(link Link) (bool, error) {
+// canSolicit returns false while a link-local address is about to become valid.
+func (n *Namespace) canSolicit(link Link) (bool, error) {
 	if dad, err := n.conn.Sysctl(ipv6Key(link.Name, "accept_dad")); err != nil || dad != "0" {
 		return true, err
 	}
+
 	addrs, err := n.conn.LinkAddrs(link.device(), unix.AF_INET6)
 	if err != nil {
 		return false, err
@@ -119,9 +127,9 @@ func (n *Namespace) soliciting(link Link) (bool, error) {
 	return true, nil
 }
 
-// joined reports whether the interface is in the solicited-node multicast group of the
+// joinedGroup reports whether the interface is in the solicited-node multicast group of the
 // address (RFC 4291, section 2.7.1).
-func (n *Namespace) joined(name string, addr netip.Addr) (bool, error) {
+func (n *Namespace) joinedGroup(name string, addr netip.Addr) (bool, error) {
 	var groups *os.File // lines of index, name, group, users, flags, timer
 	err := n.ns.Call(func() (err error) {
 		groups, err = os.Open("/proc/thread-self/net/igmp6")
@@ -131,9 +139,13 @@ func (n *Namespace) joined(name string, addr netip.Addr) (bool, error) {
 		return false, err
 	}
 	defer func() { _ = groups.Close() }()
+
+	// The group is ff02::1:ff00:0/104 plus the last three bytes of the address.
 	last := addr.As16()
 	group := append(netip.MustParseAddr("ff02::1:ff00:0").AsSlice()[:13], last[13:]...)
-	lines := bufio.NewScanner(groups) // a bridge is listed before its many ports
+
+	// Scan instead of reading the whole file: a bridge is listed before its many ports.
+	lines := bufio.NewScanner(groups)
 	for lines.Scan() {
 		fields := bytes.Fields(lines.Bytes())
 		if len(fields) > 2 && string(fields[1]) == name && string(fields[2]) == hex.EncodeToString(group) {
@@ -150,13 +162,17 @@ func (n *Namespace) await(ctx context.Context, limit time.Duration, kind nl.Even
 	if ok, err := condition(); ok || err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+
 	events, err := nl.Subscribe(n.ns, kind)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = events.Close() }()
+
+	// Check before the first event too: the condition may have become true before we subscribed.
 	for {
 		if ok, err := condition(); ok || err != nil {
 			return err

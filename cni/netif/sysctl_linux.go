@@ -28,6 +28,7 @@ func (i Interface) SetSetting(setting, value string) (changed bool, err error) {
 	if err != nil {
 		return false, fmt.Errorf("write setting: %w", err)
 	}
+
 	changed, err = i.in.setSysctl(key, value, func(n *Namespace, old string) error {
 		_, err := n.On(link).SetSetting(setting, old)
 		return err
@@ -35,14 +36,15 @@ func (i Interface) SetSetting(setting, value string) (changed bool, err error) {
 	return changed, i.explainSetting(err)
 }
 
-// settingKey reads the interface again, because the kernel files the settings under its present name.
+// settingKey returns the sysctl key of a setting. It reads the interface again, because the key has its current name.
 func (i Interface) settingKey(setting string) (link Link, key string, err error) {
-	if err := i.in.check(); err != nil {
+	if err := i.in.checkOpen(); err != nil {
 		return Link{}, "", err
 	}
 	if _, err := settingKey(i.Name(), setting); err != nil {
 		return Link{}, "", err
 	}
+
 	if link, err = i.Link(); err != nil {
 		return Link{}, "", err
 	}
@@ -63,9 +65,9 @@ func (i Interface) explainSetting(err error) error {
 // Sysctl returns the value of a sysctl of the namespace, with a single blank between its words. The key is
 // "net.core.somaxconn" or "net/core/somaxconn"; as for sysctl(8), a name with a dot needs the slashes.
 // Keys outside of net are refused, because they do not belong to a network namespace. The error matches
-// [errors.ErrUnsupported] if the namespace does not have the key: some exist only in the machine's first.
+// [errors.ErrUnsupported] if the namespace does not have the key: some exist only in the initial namespace.
 func (n *Namespace) Sysctl(key string) (string, error) {
-	if err := n.check(); err != nil {
+	if err := n.checkOpen(); err != nil {
 		return "", err
 	}
 	value, err := n.conn.Sysctl(withSlashes(key))
@@ -76,9 +78,10 @@ func (n *Namespace) Sysctl(key string) (string, error) {
 // errors as [Namespace.Sysctl], and the kernel's error for a value that it refuses. For forwarding on a
 // node use [Namespace.EnableForwarding], which keeps the node's IPv6 routes.
 func (n *Namespace) SetSysctl(key, value string) (changed bool, err error) {
-	if err := n.check(); err != nil {
+	if err := n.checkOpen(); err != nil {
 		return false, err
 	}
+
 	key = withSlashes(key)
 	changed, err = n.setSysctl(key, value, func(n *Namespace, old string) error {
 		if _, err := n.conn.SetSysctl(key, old); !errors.Is(err, nl.ErrNotFound) { // gone with its interface
@@ -96,6 +99,7 @@ func (n *Namespace) setSysctl(key, value string, undo func(n *Namespace, old str
 			return false, err
 		}
 	}
+
 	if changed, err = n.conn.SetSysctl(key, value); changed {
 		n.onUndo(key, func(n *Namespace) error { return undo(n, old) })
 	}

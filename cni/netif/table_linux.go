@@ -21,7 +21,8 @@ func (i Interface) ReplaceRoutes(routes ...Route) error {
 	if err != nil {
 		return err
 	}
-	var done steps
+
+	var done undoSteps
 	for _, route := range routes {
 		r := kernelRoute(route, link.Attrs().Index, subnets)
 		var old []netlink.Route
@@ -35,14 +36,17 @@ func (i Interface) ReplaceRoutes(routes ...Route) error {
 		}
 		done = append(done, func(n *Namespace) error { return n.restoreRoutes(r, old) })
 	}
-	return i.in.finish("routes of "+i.Name(), done, err)
+
+	return i.in.commitOrRollBack("routes of "+i.Name(), done, err)
 }
 
-// restoreRoutes deletes r and adds the missing ones of the old routes. The kernel's rules decide which one r replaced.
+// restoreRoutes undoes a replacement. It deletes r and adds all old routes that are missing, because the kernel
+// chose which of them r replaced.
 func (n *Namespace) restoreRoutes(r *netlink.Route, old []netlink.Route) error {
 	errs := []error{n.conn.DelRoute(r)}
 	for _, h := range slices.Backward(old) {
-		errs = append(errs, unlessGone(unlessThere(n.conn.AddRouteBeside(writable(h)))))
+		err := n.conn.AddRouteBeside(routeRequest(h))
+		errs = append(errs, unlessGone(unlessExists(err)))
 	}
 	return errors.Join(errs...)
 }
@@ -61,23 +65,26 @@ func (i Interface) MoveRoutes(from, to int) error {
 	if err := errors.Join(checkNumber("table", from), checkNumber("table", to)); err != nil {
 		return fmt.Errorf("move routes of %q: %w", i.Name(), err)
 	}
+
 	from, to = cmp.Or(from, mainTable), cmp.Or(to, mainTable)
 	if from == to {
 		return nil
 	}
-	routes, err := i.in.hops(link, from)
-	if len(routes) == 0 && err == nil { // as for a missing interface
+
+	routes, err := i.in.replayableRoutes(link, from)
+	if len(routes) == 0 && err == nil { // the dump is also empty if the interface is gone
 		_, err = i.Link()
 	}
 	if err != nil {
 		return err
 	}
+
 	done, err := i.in.moveRoutes(routes, to)
-	return i.in.finish("routes of "+i.Name(), done, err)
+	return i.in.commitOrRollBack("routes of "+i.Name(), done, err)
 }
 
-// moveRoutes deletes only after it has added all routes, so that a repetition completes an interrupted call.
-func (n *Namespace) moveRoutes(routes []netlink.Route, table int) (done steps, _ error) {
+// moveRoutes deletes only after it has added all routes, so that a retry completes an interrupted call.
+func (n *Namespace) moveRoutes(routes []netlink.Route, table int) (done undoSteps, _ error) {
 	for _, r := range routes {
 		r.Table = table
 		if err := n.conn.AppendRoute(&r); err == nil {
@@ -86,57 +93,67 @@ func (n *Namespace) moveRoutes(routes []netlink.Route, table int) (done steps, _
 			return done, err
 		}
 	}
+
 	for _, r := range slices.Backward(routes) {
 		if err := n.conn.DelRoute(&r); err != nil {
 			return done, err
 		}
-		done = append(done, func(n *Namespace) error { return unlessThere(n.conn.AppendRoute(&r)) })
+		done = append(done, func(n *Namespace) error { return unlessExists(n.conn.AppendRoute(&r)) })
 	}
 	return done, nil
 }
 
-// hops returns the routes of a table (0: of all) through the interface, ready to be added: routes to gateways come
-// first. The kernel joins the IPv6 default routes of two interfaces into one, of which hops returns this interface's.
-func (n *Namespace) hops(link netlink.Link, table int) ([]netlink.Route, error) {
+// replayableRoutes returns the routes of a table (0: of all tables) through the interface, ready to be added again.
+// Direct routes come first, because they make the gateways reachable. The kernel merges the IPv6 default routes of
+// two interfaces into one multipath route; the result has only this interface's next hop.
+func (n *Namespace) replayableRoutes(link netlink.Link, table int) ([]netlink.Route, error) {
 	index := link.Attrs().Index
 	through := func(hop *netlink.NexthopInfo) bool { return hop.LinkIndex == index }
 	has, err := n.conn.RoutesWhere(&netlink.Route{Table: table}, netlink.RT_FILTER_TABLE, unix.AF_UNSPEC,
 		func(r netlink.Route) bool {
 			dst := routeDst(r).Addr()
-			return r.Type == unix.RTN_UNICAST && r.Table != unix.RT_TABLE_LOCAL && (dst.Is4() || !dst.IsLinkLocalUnicast()) &&
-				(r.LinkIndex == index || dst.Is6() && slices.ContainsFunc(r.MultiPath, through))
+			ipv6LinkLocal := !dst.Is4() && dst.IsLinkLocalUnicast()
+			if r.Type != unix.RTN_UNICAST || r.Table == unix.RT_TABLE_LOCAL || ipv6LinkLocal {
+				return false
+			}
+			return r.LinkIndex == index || (dst.Is6() && slices.ContainsFunc(r.MultiPath, through))
 		})
+
 	var direct, others []netlink.Route
 	for _, r := range has {
 		for _, hop := range r.MultiPath {
 			if through(hop) {
 				one := r
-				one.LinkIndex, one.Gw, one.Flags, one.MultiPath = index, hop.Gw, hop.Flags, nil
-				others = append(others, *writable(one))
+				one.LinkIndex = index
+				one.Gw = hop.Gw
+				one.Flags = hop.Flags
+				one.MultiPath = nil
+				others = append(others, *routeRequest(one))
 			}
 		}
 		switch {
 		case len(r.MultiPath) > 0:
 		case r.Gw == nil && r.Via == nil:
-			direct = append(direct, *writable(r))
+			direct = append(direct, *routeRequest(r))
 		default:
-			others = append(others, *writable(r))
+			others = append(others, *routeRequest(r))
 		}
 	}
 	return append(direct, others...), err
 }
 
-// writable returns a route of a dump without the flags of its state, which the kernel refuses in a request.
-func writable(r netlink.Route) *netlink.Route {
-	r.Dst, r.Flags = inet.IPNet(routeDst(r)), r.Flags&unix.RTNH_F_ONLINK
+// routeRequest returns a dumped route without its status flags, which the kernel refuses in a request.
+func routeRequest(r netlink.Route) *netlink.Route {
+	r.Dst = inet.IPNet(routeDst(r))
+	r.Flags &= unix.RTNH_F_ONLINK
 	for _, hop := range r.MultiPath {
 		hop.Flags &= unix.RTNH_F_ONLINK
 	}
 	return &r
 }
 
-// unlessThere drops the error for an object that exists already.
-func unlessThere(err error) error {
+// unlessExists drops the error for an object that exists already.
+func unlessExists(err error) error {
 	if errors.Is(err, nl.ErrExists) {
 		return nil
 	}

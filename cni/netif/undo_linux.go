@@ -23,7 +23,7 @@ import (
 //     changes of addresses and routes, including the routes that the kernel removes with them
 //
 // Deleted interfaces, bridges and their ports, forwarding, the IPv6 settings that other methods write
-// on their way, and changes inside Do and Netlink are not undone.
+// as a side effect, and changes inside Do and Netlink are not undone.
 //
 // The functions also work after Close, and find renamed interfaces. They succeed without a change if
 // the interface is gone, or if the path of the namespace has vanished or leads to another one. For a
@@ -32,10 +32,10 @@ func (n *Namespace) WithUndo(register func(what string, undo func(context.Contex
 	return &Namespace{ns: n.ns, conn: n.conn, path: n.path, undo: &journal{register}}
 }
 
-// plain returns a handle that does not register its changes.
-func (n *Namespace) plain() *Namespace { return &Namespace{ns: n.ns, conn: n.conn, path: n.path} }
+// withoutUndo returns a handle that does not register its changes.
+func (n *Namespace) withoutUndo() *Namespace { return &Namespace{ns: n.ns, conn: n.conn, path: n.path} }
 
-// A journal is a pointer in Namespace, which must stay comparable.
+// journal wraps the register function. Namespace holds a pointer to it, because Namespace must stay comparable.
 type journal struct {
 	register func(what string, undo func(context.Context) error)
 }
@@ -45,7 +45,7 @@ func (n *Namespace) onUndo(what string, fn func(*Namespace) error) {
 	if n.undo == nil {
 		return
 	}
-	enter := n.later()
+	enter := n.enterLater()
 	n.undo.register(what, func(context.Context) error { return unlessGone(enter(fn)) })
 }
 
@@ -54,35 +54,38 @@ func (n *Namespace) onUndoWith(other *Namespace, what string, fn func(n, other *
 	if n.undo == nil {
 		return
 	}
-	enter := other.later()
+	enter := other.enterLater()
 	n.onUndo(what, func(n *Namespace) error {
 		return enter(func(other *Namespace) error { return fn(n, other) })
 	})
 }
 
-// later returns a function that runs its argument on this namespace, also after Close. It does not hold a
-// descriptor, which would keep the namespace alive: nothing releases the functions after a success.
-func (n *Namespace) later() func(func(*Namespace) error) error {
+// enterLater returns a function that runs its argument on this namespace, even after Close. It holds no
+// descriptor, because nothing releases the undo functions after a success, so one would keep the namespace alive.
+func (n *Namespace) enterLater() func(func(*Namespace) error) error {
 	cookie := n.conn.Cookie() // the kernel reuses the inode of a namespace at once
 	return func(fn func(*Namespace) error) error {
-		if n.check() == nil {
-			return fn(n.plain())
+		if n.checkOpen() == nil {
+			return fn(n.withoutUndo())
 		}
+
 		again, err := n.reopen()
-		if n.path != "" && (errors.Is(err, fs.ErrNotExist) || errors.Is(err, netns.ErrNotNetNS)) {
+		gone := errors.Is(err, fs.ErrNotExist) || errors.Is(err, netns.ErrNotNetNS)
+		if n.path != "" && gone {
 			return nil
 		}
 		if err != nil {
 			return err
 		}
 		defer again.Close()
+
 		switch {
 		case again.ns.Equal(n.ns) && again.conn.Cookie() == cookie:
 			return fn(again)
 		case n.path == "":
 			return errors.New("the handle is closed, and the thread is in another network namespace")
 		}
-		return nil
+		return nil // the path now leads to another namespace
 	}
 }
 
@@ -93,18 +96,18 @@ func (n *Namespace) reopen() (*Namespace, error) {
 	return Open(n.path)
 }
 
-// steps are the reverses of the parts of one call.
-type steps []func(*Namespace) error
+// undoSteps holds a function to undo each change that one call has made so far.
+type undoSteps []func(*Namespace) error
 
-func (s steps) run(n *Namespace) (err error) {
+func (s undoSteps) run(n *Namespace) (err error) {
 	for _, step := range slices.Backward(s) {
 		err = errors.Join(err, unlessGone(step(n)))
 	}
 	return err
 }
 
-// finish ends a call: it undoes the steps after an error, and registers them otherwise.
-func (n *Namespace) finish(what string, done steps, err error) error {
+// commitOrRollBack ends a call: it runs the undo steps after an error, and registers them otherwise.
+func (n *Namespace) commitOrRollBack(what string, done undoSteps, err error) error {
 	if err != nil {
 		return errors.Join(err, done.run(n))
 	}
@@ -114,43 +117,47 @@ func (n *Namespace) finish(what string, done steps, err error) error {
 	return nil
 }
 
-// configuration is the part of an interface that the kernel removes as a side effect.
+// configuration holds the addresses and routes of an interface, which the kernel may remove as a side effect.
 type configuration struct {
 	addrs  []netlink.Addr
 	routes []netlink.Route
 }
 
-// keep registers the restoration of the interface's present addresses and routes.
-func (i Interface) keep() error {
+// saveForUndo registers an undo step that restores the interface's current addresses and routes.
+func (i Interface) saveForUndo() error {
 	if i.in.undo == nil {
-		return i.in.check()
+		return i.in.checkOpen()
 	}
+
 	link, err := i.find()
 	if err != nil {
 		return err
 	}
-	had, err := i.in.configuration(link)
+	had, err := i.in.readConfiguration(link)
 	if err == nil {
 		i.in.onUndo("addresses and routes of "+i.Name(), func(n *Namespace) error { return n.restore(link, had) })
 	}
 	return err
 }
 
-// configuration omits the addresses and routes that the kernel creates again.
-func (n *Namespace) configuration(link netlink.Link) (c configuration, err error) {
+// readConfiguration returns the addresses and routes of an interface, except those that the kernel recreates.
+func (n *Namespace) readConfiguration(link netlink.Link) (c configuration, err error) {
 	if c.addrs, err = n.conn.Addrs(link, unix.AF_UNSPEC); err != nil {
 		return c, err
 	}
 	c.addrs = slices.DeleteFunc(c.addrs, func(a netlink.Addr) bool { return a.IP.To4() == nil && a.Scope != 0 })
-	c.routes, err = n.hops(link, unix.RT_TABLE_UNSPEC)
+
+	c.routes, err = n.replayableRoutes(link, unix.RT_TABLE_UNSPEC)
 	c.routes = slices.DeleteFunc(c.routes, func(r netlink.Route) bool {
-		return r.Protocol == unix.RTPROT_RA || r.Protocol == unix.RTPROT_KERNEL && r.Table == unix.RT_TABLE_MAIN
+		connected := r.Protocol == unix.RTPROT_KERNEL && r.Table == unix.RT_TABLE_MAIN
+		return connected || r.Protocol == unix.RTPROT_RA
 	})
 	return c, err
 }
 
 func (n *Namespace) restore(link netlink.Link, c configuration) (err error) {
-	note := func(e error) { err = errors.Join(err, unlessGone(unlessThere(e))) }
+	note := func(e error) { err = errors.Join(err, unlessGone(unlessExists(e))) }
+
 	for _, addr := range c.addrs {
 		addr.Flags &= unix.IFA_F_NOPREFIXROUTE
 		if addr.IP.To4() == nil {
@@ -158,10 +165,12 @@ func (n *Namespace) restore(link netlink.Link, c configuration) (err error) {
 		}
 		note(n.conn.AddAddr(link, &addr))
 	}
+
 	for _, route := range c.routes {
 		route.LinkIndex = link.Attrs().Index
 		note(n.conn.AppendRoute(&route))
 	}
+
 	if err != nil {
 		return fmt.Errorf("restore %s: %w", link.Attrs().Name, err)
 	}

@@ -16,8 +16,8 @@ import (
 // up, it has the addresses without a duplicate on the link, and the namespace has
 // routes to the destinations. The error lists every fault.
 //
-// The other end of a pair must be up, too. Any other interface may lack a carrier, which ADD did not give it:
-// a NIC may be on standby or still negotiating. So may a pair that was borrowed from the node, and has an alias for it.
+// The other end of a pair must be up, too. Any other interface may lack a carrier, which ADD does not control:
+// a NIC may be on standby or still negotiating. So may a pair that was borrowed from the node, as its alias shows.
 //
 // Verify tolerates the changes of later plugins: the MAC address, the MTU, further addresses
 // and routes, and the gateway, interface, table and priority of a route. An IPv6 address that
@@ -28,11 +28,13 @@ func Verify(ctx context.Context, netns, ifName string, addrs, routes []netip.Pre
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+
 	n, err := Open(netns)
 	if err != nil {
 		return err
 	}
 	defer n.Close()
+
 	link, err := n.find(ifName)
 	if err != nil {
 		return err
@@ -61,6 +63,7 @@ func (n *Namespace) verifyAddresses(link netlink.Link, wanted []netip.Prefix) er
 			failed[p] = addr.Flags&unix.IFA_F_DADFAILED != 0
 		}
 	}
+
 	var errs []error
 	for _, addr := range wanted {
 		duplicate, present := failed[addr]
@@ -78,6 +81,7 @@ func (n *Namespace) verifyRoutes(ifName string, wanted []netip.Prefix) error {
 	if len(wanted) == 0 {
 		return nil
 	}
+
 	has, err := n.conn.Routes(&netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE, unix.AF_UNSPEC)
 	if err != nil {
 		return err
@@ -88,6 +92,7 @@ func (n *Namespace) verifyRoutes(ifName string, wanted []netip.Prefix) error {
 			present[routeDst(r)] = true
 		}
 	}
+
 	var errs []error
 	for _, dst := range wanted {
 		if !present[dst.Masked()] {
@@ -97,8 +102,8 @@ func (n *Namespace) verifyRoutes(ifName string, wanted []netip.Prefix) error {
 	return errors.Join(errs...)
 }
 
-// CheckVacant returns an error that matches [ErrExists] for the first of the names that an
-// interface in the namespace at the path has. Call it before a delegate creates the interfaces
+// CheckVacant checks that the names are free in the namespace at path netns. The error for the first
+// name that is taken matches [ErrExists]. Call it before a delegate creates the interfaces
 // of a container: the undo of a failed ADD would delete an interface of another network.
 func CheckVacant(netns string, names ...string) error {
 	n, err := Open(netns)
@@ -106,6 +111,7 @@ func CheckVacant(netns string, names ...string) error {
 		return err
 	}
 	defer n.Close()
+
 	for _, name := range names {
 		_, err := n.find(name)
 		if err == nil {
