@@ -13,27 +13,31 @@ func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
 	if r.Config.gateway() && r.Config.IPAM.Type == "" {
 		r.Log.Warn(`the bridge is not a gateway: without "ipam" the containers have no addresses`)
 	}
+
 	shared := r.Config.shared()
 	mac, err := requestedMAC(r)
 	if err != nil {
 		return nil, err
 	}
 	shared.MAC = mac
+
 	p, err := pair.For(r, shared)
 	if err != nil {
 		return nil, err
 	}
 	defer p.Close()
+
 	a := attachment{Attachment: p, c: r.Config}
 	connect := a.connect
 	if a.c.IPAM.needsLink() {
 		connect = a.connectFirst
 	}
-	for _, step := range []func(context.Context) error{a.Enter, a.precheck, connect, a.complete} {
+	for _, step := range []func(context.Context) error{a.Enter, a.precheck, connect, a.configureAndStart} {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}
 	}
+
 	result, err := a.result()
 	if err != nil {
 		return nil, err
@@ -44,10 +48,10 @@ func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
 // attachment is the state of a running ADD.
 type attachment struct {
 	*pair.Attachment
-	c       Config
-	bridge  netif.Interface
-	gateway netif.Interface // has the gateway addresses, if there are any
-	before  []netif.Link    // the ports that the bridge had
+	c           Config
+	bridge      netif.Interface
+	gateway     netif.Interface // has the gateway addresses, if there are any
+	portsBefore []netif.Link    // the bridge's ports before this ADD, for undoUnlessJoined; nil until it reads them
 
 	firstOnBridge bool // no ADD had succeeded on the bridge when this one joined it
 }
@@ -63,12 +67,13 @@ func (a *attachment) connect(ctx context.Context) error {
 	return a.join(ctx)
 }
 
-// connectFirst connects the link first, for an IPAM plugin that sends packets through
-// the container's interface.
+// connectFirst connects the link before it allocates the addresses, for an IPAM plugin that
+// sends packets through the container's interface.
 func (a *attachment) connectFirst(ctx context.Context) error {
 	if err := a.join(ctx); err != nil {
 		return err
 	}
+
 	if err := a.Container.SetUp(); err != nil {
 		return err
 	}
@@ -76,27 +81,30 @@ func (a *attachment) connectFirst(ctx context.Context) error {
 		return err
 	}
 	a.Live = true
+
 	if err := a.Host.WaitForwarding(ctx); err != nil {
 		return err
 	}
 	if err := a.Container.WaitRunning(ctx); err != nil {
 		return err
 	}
+
 	if err := a.Allocate(ctx); err != nil {
 		return err
 	}
 	return a.configureBridge(ctx)
 }
 
-// complete configures the container's side, then sets the link up. The settings
-// disappear with the link.
-func (a *attachment) complete(ctx context.Context) error {
+// configureAndStart configures the container's side, then sets the link up. The container's
+// settings disappear with the link.
+func (a *attachment) configureAndStart(ctx context.Context) error {
 	if a.c.DisableContainerInterface {
 		if err := a.AddRules(ctx); err != nil {
 			return err
 		}
 		return a.SwitchOn(ctx)
 	}
+
 	if err := a.Configure(); err != nil {
 		return err
 	}
@@ -108,6 +116,7 @@ func (a *attachment) complete(ctx context.Context) error {
 	if err := a.AddRules(ctx); err != nil {
 		return err
 	}
+
 	if err := a.SwitchOn(ctx); err != nil {
 		return err
 	}
@@ -119,6 +128,7 @@ func (a *attachment) complete(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if !a.lateHairpin() {
 		return nil
 	}
@@ -134,6 +144,7 @@ func (a *attachment) announce(ctx context.Context) error {
 	if err := a.bridge.WaitRunning(ctx); err != nil {
 		return err
 	}
+
 	err := a.WaitReachable(ctx)
 	if err == nil && a.isGateway() {
 		err = a.gateway.WaitAnswering(ctx, pair.Hosts(a.Layout.Gateways())...)
@@ -141,10 +152,13 @@ func (a *attachment) announce(ctx context.Context) error {
 	if err != nil || len(a.Layout.IPs) == 0 {
 		return err
 	}
+
 	if a.Container.AnnounceChanges() == nil {
 		return nil
 	}
-	return a.Container.Announce(pair.Hosts(a.Layout.Addresses())...) // needs no settings
+
+	// AnnounceChanges has to change settings of the interface. Sending the frames ourselves does not.
+	return a.Container.Announce(pair.Hosts(a.Layout.Addresses())...)
 }
 
 // isGateway reports whether the node has gateway addresses for the container.
@@ -155,6 +169,8 @@ func (a *attachment) result() (*cni.Result, error) {
 	if err != nil || !a.isGateway() || a.c.VLAN == 0 {
 		return result, err
 	}
+
+	// In a VLAN the gateway is an interface of its own, so list it too.
 	link, err := a.gateway.Link()
 	result.Interfaces = append(result.Interfaces, cni.Interface{Name: link.Name, MAC: link.MAC.String(), MTU: link.MTU})
 	return result, err

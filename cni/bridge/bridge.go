@@ -20,11 +20,13 @@ func (a *attachment) join(ctx context.Context) error {
 	if joined, err := a.joinReady(ctx); joined || err != nil {
 		return err
 	}
+
 	unlock, err := a.Node.Lock(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
+
 	bridge, err := a.ensureBridge()
 	if err != nil {
 		return err
@@ -36,6 +38,7 @@ func (a *attachment) join(ctx context.Context) error {
 	if err := a.setGateways(bridge); err != nil {
 		return err
 	}
+
 	return a.addPort(mtu)
 }
 
@@ -47,10 +50,16 @@ func (a *attachment) joinReady(ctx context.Context) (joined bool, err error) {
 		return false, err
 	}
 	defer unlock()
+
 	bridge, err := a.Node.Link(a.c.bridge())
-	if err != nil || !bridge.Up || bridge.Alias != Mark || a.c.PromiscMode && !bridge.Promiscuous || a.c.hasVLANs() {
+	if err != nil || !bridge.Up || bridge.Alias != Mark {
 		return false, nil //nolint:nilerr // join looks again
 	}
+	needsPromisc := a.c.PromiscMode && !bridge.Promiscuous
+	if needsPromisc || a.c.hasVLANs() {
+		return false, nil
+	}
+
 	a.bridge, a.gateway = a.Node.On(bridge), a.Node.On(bridge)
 	if a.isGateway() {
 		has, err := pair.GatewaysOf(a.bridge, a.Layout.Gateways())
@@ -61,6 +70,7 @@ func (a *attachment) joinReady(ctx context.Context) (joined bool, err error) {
 			return false, err
 		}
 	}
+
 	mtu, err := a.linkMTU(bridge)
 	if err != nil {
 		return false, err
@@ -83,6 +93,7 @@ func (a *attachment) addPort(mtu int) error {
 	if err := a.setPort(a.c.HairpinMode && !a.lateHairpin()); err != nil {
 		return err
 	}
+
 	if !a.c.hasVLANs() {
 		return nil
 	}
@@ -108,14 +119,16 @@ func (a *attachment) configureBridge(ctx context.Context) error {
 		return err
 	}
 	defer unlock()
+
 	bridge, err := a.bridge.Link()
 	if err != nil {
 		return err
 	}
-	if err := a.inheritable(bridge); err != nil {
+	if err := a.checkBridgeMTU(bridge); err != nil {
 		return err
 	}
-	a.before = nil // has the own port, too
+
+	a.portsBefore = nil // read the ports again, because they now include our own
 	return a.setGateways(bridge)
 }
 
@@ -127,6 +140,7 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 	if err != nil && !errors.Is(err, netif.ErrNotFound) {
 		return netif.Link{}, err
 	}
+
 	bridge, created := found, false
 	if !found.Up || found.Alias != Mark {
 		bridge, created, err = a.Node.EnsureBridge(netif.Bridge{Name: a.c.bridge(), MTU: a.c.MTU, Alias: Mark})
@@ -135,11 +149,13 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 		}
 	}
 	a.bridge = a.Node.On(bridge)
+
 	if created {
 		if err := a.bridge.SetAlias(newBridgeAlias); err != nil {
 			return netif.Link{}, errors.Join(err, a.bridge.Delete())
 		}
-		if a.c.ReadyFile != "" { // a cluster node: Services need it from the first container on
+		// A ready file means a cluster node, whose Services need bridge netfilter from the first container on.
+		if a.c.ReadyFile != "" {
 			if err := nl.EnableBridgeNetfilter(bridge.Name); err != nil {
 				return netif.Link{}, errors.Join(err, a.bridge.Delete())
 			}
@@ -149,26 +165,29 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 				"interface", bridge.Name, "accept_ra", value)
 		}
 	}
+
 	a.firstOnBridge = created || bridge.Alias == newBridgeAlias
 	if a.firstOnBridge {
 		a.Undo("remove the bridge", a.removeBridge)
 	}
 	if found.Name != "" {
-		if err := a.restoreModes(found); err != nil {
+		if err := a.restoreModesOnUndo(found); err != nil {
 			return netif.Link{}, err
 		}
 	}
+
 	return bridge, a.setModes(bridge)
 }
 
-// restoreModes registers an undo step that restores a setting that was off: the bridge or
-// its IPv6.
-func (a *attachment) restoreModes(before netif.Link) error {
+// restoreModesOnUndo registers an undo step that sets the bridge down or disables its IPv6 again,
+// if this ADD found it that way.
+func (a *attachment) restoreModesOnUndo(before netif.Link) error {
 	const ipv6 = "ipv6/conf/disable_ipv6"
 	disabled, _ := a.bridge.Setting(ipv6) // empty without IPv6 in the kernel
 	if before.Up && disabled != "1" {
 		return nil
 	}
+
 	return a.undoUnlessJoined("switch the bridge off", func(_ *netif.Namespace, bridge netif.Interface) error {
 		var err error
 		if disabled == "1" {
@@ -185,17 +204,19 @@ func (a *attachment) restoreModes(before netif.Link) error {
 // disables a mode: other networks may use the bridge.
 func (a *attachment) setModes(bridge netif.Link) error {
 	if a.c.PromiscMode && !bridge.Promiscuous {
-		if err := a.setUp("promiscuous mode", netif.Interface.SetPromiscuous); err != nil {
+		if err := a.enableMode("promiscuous mode", netif.Interface.SetPromiscuous); err != nil {
 			return err
 		}
 	}
+
 	if !a.c.hasVLANs() || bridge.VLANFiltering {
 		return nil
 	}
-	return a.c.explainFiltering(a.setUp("VLAN filtering", netif.Interface.SetVLANFiltering))
+	return a.c.explainFiltering(a.enableMode("VLAN filtering", netif.Interface.SetVLANFiltering))
 }
 
-func (a *attachment) setUp(mode string, set func(netif.Interface, bool) error) error {
+// enableMode enables a mode of the bridge, and registers an undo step that disables it.
+func (a *attachment) enableMode(mode string, set func(netif.Interface, bool) error) error {
 	if err := set(a.bridge, true); err != nil {
 		return err
 	}
@@ -210,12 +231,14 @@ func (a *attachment) setGateways(bridge netif.Link) (err error) {
 	if !a.isGateway() {
 		return nil
 	}
+
 	a.gateway = a.bridge
 	if a.c.VLAN != 0 {
 		if a.gateway, err = a.joinVLAN(bridge); err != nil {
 			return err
 		}
 	}
+
 	change, err := a.addGateways(bridge)
 	if err != nil {
 		return explainAddress(a.c, err)
@@ -228,11 +251,12 @@ func (a *attachment) setGateways(bridge netif.Link) (err error) {
 	if err != nil {
 		return err
 	}
+
 	return a.routeSubnets()
 }
 
 // joinVLAN returns the node's interface in the VLAN of the containers. It is one end of a
-// pair whose other end is a port of the bridge, as the reference plugin makes it.
+// pair whose other end is a port of the bridge, as in the reference plugin.
 func (a *attachment) joinVLAN(bridge netif.Link) (netif.Interface, error) {
 	name := a.c.gatewayName()
 	found, err := a.Node.Link(name)
@@ -243,15 +267,18 @@ func (a *attachment) joinVLAN(bridge netif.Link) (netif.Interface, error) {
 	if !errors.Is(err, netif.ErrNotFound) {
 		return netif.Interface{}, err
 	}
+
 	veth := netif.Veth{Name: name, Alias: Mark, Peer: netif.HostName(bridge.Name, name), MTU: bridge.MTU}
 	link, peer, err := a.Node.CreateVeth(veth, a.Node)
 	if err != nil {
 		return netif.Interface{}, err
 	}
 	end, port := a.Node.On(link), a.Node.On(peer)
-	for _, setting := range []string{"accept_ra", "accept_dad"} { // as on a bridge, where they can be set
+
+	for _, setting := range []string{"accept_ra", "accept_dad"} { // best effort, as on a new bridge
 		_, _ = end.SetSetting("ipv6/conf/"+setting, "0")
 	}
+
 	for _, step := range []func() error{
 		func() error { return port.SetAlias(Mark) },
 		func() error { return port.SetPort(a.bridge, netif.PortOptions{}) },
@@ -274,19 +301,21 @@ func (a *attachment) joinVLAN(bridge netif.Link) (netif.Interface, error) {
 // undoUnlessJoined registers an undo step on the bridge. The step is skipped if a port
 // joined in the meantime, because its container needs the current bridge.
 func (a *attachment) undoUnlessJoined(what string, fn func(*netif.Namespace, netif.Interface) error) error {
-	if a.before == nil {
+	if a.portsBefore == nil {
 		ports, err := a.bridge.Ports()
 		if err != nil {
 			return err
 		}
-		a.before = append([]netif.Link{}, ports...)
+		a.portsBefore = append([]netif.Link{}, ports...) // not nil, even without ports
 	}
+
 	a.Undo(what, func(ctx context.Context, node *netif.Namespace) error {
 		unlock, err := node.Lock(ctx)
 		if err != nil {
 			return err
 		}
 		defer unlock()
+
 		bridge, err := node.Interface(a.c.bridge())
 		if errors.Is(err, netif.ErrNotFound) {
 			return nil
@@ -294,8 +323,9 @@ func (a *attachment) undoUnlessJoined(what string, fn func(*netif.Namespace, net
 		if err != nil {
 			return err
 		}
+
 		now, err := bridge.Ports()
-		if err == nil && joined(a.before, now) {
+		if err == nil && containerJoined(a.portsBefore, now) {
 			return nil
 		}
 		return errors.Join(err, fn(node, bridge))
@@ -303,8 +333,8 @@ func (a *attachment) undoUnlessJoined(what string, fn func(*netif.Namespace, net
 	return nil
 }
 
-// joined reports whether now has a container's port that is not in before.
-func joined(before, now []netif.Link) bool {
+// containerJoined reports whether now has a container's port that is not in before.
+func containerJoined(before, now []netif.Link) bool {
 	known := map[int]bool{}
 	for _, port := range before {
 		known[port.Index] = true
@@ -339,13 +369,15 @@ func (a *attachment) removeBridge(ctx context.Context, node *netif.Namespace) er
 		return err
 	}
 	defer unlock()
+
 	bridge, err := node.Link(a.c.bridge())
-	if errors.Is(err, netif.ErrNotFound) || err == nil && bridge.Alias != newBridgeAlias {
+	if errors.Is(err, netif.ErrNotFound) {
 		return nil
 	}
-	if err != nil {
+	if err != nil || bridge.Alias != newBridgeAlias {
 		return err
 	}
+
 	_, err = deleteBridge(node, bridge.Name)
 	return err
 }
@@ -354,9 +386,10 @@ func (a *attachment) removeBridge(ctx context.Context, node *netif.Namespace) er
 // reports whether the bridge is gone.
 func deleteBridge(node *netif.Namespace, name string) (gone bool, err error) {
 	ports, err := node.Named(name).Ports()
-	if err != nil || joined(nil, ports) {
+	if err != nil || containerJoined(nil, ports) {
 		return false, err
 	}
+
 	for _, port := range ports {
 		if err := node.DeleteLink(port.Name); err != nil {
 			return false, err
@@ -366,17 +399,18 @@ func deleteBridge(node *netif.Namespace, name string) (gone bool, err error) {
 }
 
 // linkMTU returns the MTU of the container's link. It refuses an MTU above the MTU of an uplink
-// of the bridge, because longer frames would be lost without a message. The MTU of other
-// containers does not matter: it may differ while a change of the configuration spreads, and
-// the kernel gives a bridge the least MTU of its ports, unless a program has set another.
+// of the bridge, because longer frames would be dropped silently. The MTU of other
+// containers does not matter: it may differ while a new configuration rolls out, and
+// the kernel gives a bridge the lowest MTU of its ports, unless a program has set another.
 func (a *attachment) linkMTU(bridge netif.Link) (int, error) {
 	wanted := a.c.MTU
 	if wanted == 0 {
-		return bridge.MTU, a.inheritable(bridge)
+		return bridge.MTU, a.checkBridgeMTU(bridge)
 	}
 	if wanted <= bridge.MTU && ownBridge(bridge) {
 		return wanted, nil
 	}
+
 	ports, err := a.bridge.Ports()
 	if err != nil {
 		return 0, err
@@ -394,7 +428,7 @@ func (a *attachment) linkMTU(bridge netif.Link) (int, error) {
 	return wanted, nil
 }
 
-// followsPorts reports whether the bridge has the least MTU of its ports.
+// followsPorts reports whether the bridge has the lowest MTU of its ports.
 func followsPorts(bridge netif.Link, ports []netif.Link) bool {
 	return len(ports) > 0 && slices.MinFunc(ports, func(a, b netif.Link) int { return a.MTU - b.MTU }).MTU == bridge.MTU
 }
@@ -404,8 +438,8 @@ func mtuError(mtu int, reason string, most int) error {
 		Fix: fmt.Sprintf("use at most %d, leave it out, or raise the other", most)}
 }
 
-// inheritable refuses a bridge whose MTU is too small for IPv6.
-func (a *attachment) inheritable(bridge netif.Link) error {
+// checkBridgeMTU refuses a bridge whose MTU is too small for the container's IPv6 addresses.
+func (a *attachment) checkBridgeMTU(bridge netif.Link) error {
 	for _, ip := range a.Layout.IPs {
 		if ip.Address.Addr().Is6() && bridge.MTU < pair.MinIPv6MTU {
 			return &cni.FieldError{Key: "bridge", Value: bridge.Name,

@@ -28,6 +28,7 @@ func checkNode(a *pair.Attachment, r *cni.Request[Config]) error {
 	if err := checkBridge(a.Node, c); err != nil {
 		return err
 	}
+
 	bridge, err := a.Node.Link(c.bridge())
 	switch {
 	case err != nil:
@@ -39,6 +40,7 @@ func checkNode(a *pair.Attachment, r *cni.Request[Config]) error {
 	case c.hasVLANs() && !bridge.VLANFiltering:
 		return fmt.Errorf("bridge %q does not filter VLANs", bridge.Name)
 	}
+
 	if err := checkPort(a, c, bridge); err != nil {
 		return err
 	}
@@ -56,6 +58,7 @@ func checkPort(a *pair.Attachment, c Config, bridge netif.Link) error {
 	if host.Master != bridge.Index {
 		return fmt.Errorf("%q is not a port of the bridge %q", host.Name, bridge.Name)
 	}
+
 	port := a.Node.On(host)
 	has, err := port.Port()
 	switch {
@@ -76,6 +79,7 @@ func checkGateways(a *pair.Attachment, c Config) error {
 	if len(own.IPs) == 0 {
 		return nil
 	}
+
 	name := c.gatewayName()
 	link, err := a.Node.Interface(name)
 	if err != nil {
@@ -85,11 +89,13 @@ func checkGateways(a *pair.Attachment, c Config) error {
 	if err != nil {
 		return err
 	}
+
 	for _, gateway := range own.Gateways() {
 		if !slices.Contains(has, gateway) {
 			return fmt.Errorf("%q has lost the gateway address %s", name, gateway)
 		}
 	}
+
 	missing, err := missingRoutes(link, own)
 	if err == nil && len(missing) > 0 {
 		return fmt.Errorf("the node has lost the route to %s through %q", missing[0].Dst, name)

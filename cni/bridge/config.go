@@ -53,30 +53,30 @@ type Config struct {
 	// HairpinMode lets a container reach itself through a service address.
 	HairpinMode bool `json:"hairpinMode"`
 
-	// IPMasq gives packets of the containers that leave their subnets the address of the
-	// node, by nftables. IPMasqBackend, "iptables" or "nftables", is accepted and ignored.
+	// IPMasq masquerades the packets that leave the containers' subnets, using nftables.
+	// IPMasqBackend, "iptables" or "nftables", is accepted and ignored.
 	IPMasq        bool   `json:"ipMasq"`
 	IPMasqBackend string `json:"ipMasqBackend"`
 
-	// PromiscMode lets the bridge itself take every frame. It excludes HairpinMode.
+	// PromiscMode puts the bridge in promiscuous mode. It cannot be combined with HairpinMode.
 	PromiscMode bool `json:"promiscMode"`
 
-	// VLAN, 1 to 4094, keeps the containers to a VLAN of the bridge; they send and receive
-	// frames without a tag. With IsGateway the gateway addresses are on an interface in that
+	// VLAN, 1 to 4094, confines the containers to a VLAN of the bridge; they send and receive
+	// untagged frames. With IsGateway the gateway addresses are on an interface in that
 	// VLAN, named BRIDGE.VLAN. 0: none.
 	VLAN int `json:"vlan"`
 
 	// VLANTrunk are further VLANs, whose frames the containers see with their tags: objects
-	// with "id", or with "minID" and "maxID". Without VLAN, frames without a tag are of VLAN 1.
+	// with "id", or with "minID" and "maxID". Without VLAN, untagged frames belong to VLAN 1.
 	VLANTrunk []json.RawMessage `json:"vlanTrunk"`
 
 	// PreserveDefaultVLAN leaves the containers in the default VLAN of the bridge, too.
 	PreserveDefaultVLAN bool `json:"preserveDefaultVlan"`
 
-	// PortIsolation keeps the containers with it from each other.
+	// PortIsolation blocks bridged traffic between the containers that have this option.
 	PortIsolation bool `json:"portIsolation"`
 
-	// MACSpoofCheck drops frames of a container with another source than the MAC address that
+	// MACSpoofCheck drops a container's frames unless their source is the MAC address that
 	// this plugin gave it. A later plugin must not change the address; request it from this one.
 	MACSpoofCheck bool `json:"macspoofchk"`
 
@@ -108,7 +108,7 @@ type Config struct {
 	// ReadyFile is the file in which the node agent reports whether the node is ready: a
 	// JSON object with "ready" (a boolean) and, while that is false, "reason" (a text);
 	// other keys are ignored. The path is absolute and under /run, which a reboot empties.
-	// The agent replaces the whole file (rename) and leaves it when it ends; a missing file
+	// The agent replaces the whole file (rename) and leaves it when it exits; a missing file
 	// is not an error. Only STATUS reads it. Default: none.
 	ReadyFile string `json:"readyFile"`
 
@@ -129,6 +129,7 @@ func (c Config) Validate() error {
 		return &cni.FieldError{Key: "bridge", Value: c.Bridge, Reason: err.Error(),
 			Fix: "use up to 15 letters, digits, dots, dashes and underscores, such as " + defaultBridge}
 	}
+
 	return cmp.Or(pair.CheckMTU(c.MTU, "leave it out to use the MTU of the bridge"), c.shared().ValidateReady(),
 		c.IPAM.validate(), pair.CheckBackend(c.IPMasqBackend), pair.CheckRulesDir(c.RulesDir), pair.CheckLink(c.Link),
 		c.validateVLANs(), c.validateModes())
@@ -173,13 +174,14 @@ type IPAM struct {
 	untyped bool // the object has values, but does not name the plugin
 }
 
-// UnmarshalJSON records whether the object has values besides the type. Programs write
-// empty values, too.
+// UnmarshalJSON records whether the object has values besides the type. Empty values do
+// not count, because programs that generate configurations write them.
 func (i *IPAM) UnmarshalJSON(data []byte) error {
 	*i = IPAM{}
 	if err := json.Unmarshal(data, &i.IPAM); err != nil {
 		return err
 	}
+
 	members, _ := ordered.Parse(data) // an object or null
 	keys := members.Map()
 	maps.DeleteFunc(keys, func(_ string, value json.RawMessage) bool {
@@ -208,7 +210,7 @@ func (i IPAM) validate() error {
 
 const argsMAC = "MAC" // key of CNI_ARGS
 
-// requested are the values that a runtime requests for one container, besides CNI_ARGS.
+// requested holds the values that a runtime requests for one container, besides CNI_ARGS.
 type requested struct {
 	Args struct {
 		CNI struct {
@@ -233,6 +235,7 @@ func requestedMAC(r *cni.Request[Config]) ([6]byte, error) {
 		if source.value == "" {
 			continue
 		}
+
 		mac, err := net.ParseMAC(source.value)
 		if reason := macFault(mac, err); reason != "" {
 			bad := &cni.FieldError{Key: source.key, Value: source.value, Reason: reason,
@@ -247,6 +250,7 @@ func requestedMAC(r *cni.Request[Config]) ([6]byte, error) {
 	return [6]byte{}, nil
 }
 
+// macFault returns why an interface cannot have the result of net.ParseMAC, or "" if it can.
 func macFault(mac net.HardwareAddr, err error) string {
 	switch {
 	case err != nil || len(mac) != 6:

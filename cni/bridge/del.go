@@ -12,7 +12,9 @@ import (
 )
 
 func del(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) error {
-	return errors.Join(unroute(a, r.Config), a.Del(ctx, func(host netif.Link) bool { return isPort(a, r, host) }))
+	routeErr := deleteHostRoutes(a, r.Config)
+	delErr := a.Del(ctx, func(host netif.Link) bool { return isPort(a, r, host) })
+	return errors.Join(routeErr, delErr)
 }
 
 // isPort reports whether the interface is a port of the network's bridge, or of the bridge in
@@ -21,9 +23,14 @@ func isPort(a *pair.Attachment, r *cni.Request[Config], host netif.Link) bool {
 	if host.Master == 0 {
 		return false
 	}
+
 	master, err := a.Node.LinkByIndex(host.Master)
-	return err == nil && master.Kind == "bridge" && (master.Name == r.Config.bridge() || r.CNIVersion < "0.4.0" ||
-		slices.ContainsFunc(a.HostSide(), func(i cni.Interface) bool { return i.Name == master.Name }))
+	if err != nil || master.Kind != "bridge" {
+		return false
+	}
+
+	return master.Name == r.Config.bridge() || r.CNIVersion < "0.4.0" ||
+		slices.ContainsFunc(a.HostSide(), func(i cni.Interface) bool { return i.Name == master.Name })
 }
 
 // Cleanup removes the bridge that the plugin created, with its addresses, when a node is retired. It also removes the
@@ -36,11 +43,13 @@ func Cleanup(ctx context.Context, name string) error {
 		return err
 	}
 	defer node.Close()
+
 	unlock, err := node.Lock(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
+
 	link, err := node.Link(name)
 	switch {
 	case errors.Is(err, netif.ErrNotFound):
@@ -53,6 +62,7 @@ func Cleanup(ctx context.Context, name string) error {
 	case !ownBridge(link):
 		return fmt.Errorf("remove bridge %q: left alone, it is not marked as created by this plugin", name)
 	}
+
 	gone, err := deleteBridge(node, name)
 	if err == nil && !gone {
 		return fmt.Errorf("remove bridge %q: left alone, containers are attached to it", name)

@@ -14,7 +14,7 @@
 //
 // # ADD
 //
-// ADD configures everything while the container's link has no carrier, and switches the node's end on last: packets do
+// ADD configures everything while the container's link has no carrier, and sets the node's end up last: packets do
 // not pass before addresses and routes are complete. An IPAM plugin that may send packets through the container's
 // interface, as dhcp does, runs when the interface is up and connected; these are all IPAM plugins but cnikit-ipam,
 // host-local and static. On a bridge with a spanning tree, ADD waits until the port forwards, half a minute by default.

@@ -16,8 +16,8 @@ import (
 const timeout = 2 * time.Minute
 
 // Plugin returns the plugin, of type "cnikit-bridge". Its Delegates may be set before
-// use, and its Timeout, which is two minutes a call. It works on the network namespace of
-// the calling thread as the node's.
+// use, and so may its Timeout, which is two minutes per call. It treats the network namespace
+// of the calling thread as the node's.
 func Plugin() cni.Plugin[Config] {
 	return cni.Plugin[Config]{
 		Type:   "cnikit-bridge",
@@ -45,6 +45,7 @@ func status(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) err
 			return cni.Errorf(cni.CodeNotAvailable, "%w", r.Config.explainFiltering(err))
 		}
 	}
+
 	return a.Status(ctx)
 }
 
@@ -96,10 +97,12 @@ func Attachments(network string) (map[cni.Attachment]netif.Link, error) {
 		return nil, err
 	}
 	defer node.Close()
+
 	links, err := node.Links()
 	if err != nil {
 		return nil, err
 	}
+
 	found := map[cni.Attachment]netif.Link{}
 	for _, link := range links {
 		if of, a, ok := Owner(link.Alias); ok && of == network {

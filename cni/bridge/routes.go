@@ -16,6 +16,7 @@ func (a *attachment) addGateways(bridge netif.Link) (netif.AddressChange, error)
 	if err != nil {
 		return netif.AddressChange{}, err
 	}
+
 	wanted := a.Layout.GatewaysBeside(has)
 	change, err := a.gateway.SetGateways(wanted, a.c.ForceAddress)
 	var conflict *netif.AddressConflict
@@ -45,6 +46,7 @@ func missingRoutes(gateway netif.Interface, l pair.Layout) ([]netif.Route, error
 	if len(wanted) == 0 {
 		return nil, nil
 	}
+
 	has, err := gateway.Routes()
 	return slices.DeleteFunc(wanted, func(r netif.Route) bool {
 		return slices.ContainsFunc(has, func(h netif.Route) bool { return h.Dst == r.Dst && !h.Via.IsValid() })
@@ -57,6 +59,7 @@ func (a *attachment) routeSubnets() error {
 	if err != nil || len(missing) == 0 {
 		return err
 	}
+
 	err = a.undoUnlessJoined("take back the routes to the subnets", func(node *netif.Namespace, _ netif.Interface) error {
 		return node.Named(a.c.gatewayName()).DeleteRoutes(missing...)
 	})
@@ -70,7 +73,7 @@ func hostRoute(addr netip.Addr) netif.Route {
 	return netif.Route{Dst: netip.PrefixFrom(addr, addr.BitLen())}
 }
 
-// routeShadowed gives the node a route to each address that it would send to another bridge.
+// routeShadowed adds a host route for each container IP that the node would otherwise route to another bridge.
 // The bridge of a former network keeps its route to the subnet, which its remaining containers need.
 func (a *attachment) routeShadowed() error {
 	for _, addr := range pair.Hosts(a.Layout.Addresses()) {
@@ -78,6 +81,7 @@ func (a *attachment) routeShadowed() error {
 		if err != nil || other.Kind != "bridge" || other.Name == a.c.bridge() { // the main table need not have a route
 			continue
 		}
+
 		subnets, err := a.Node.On(other).Addresses()
 		if err != nil && !errors.Is(err, netif.ErrNotFound) {
 			return err
@@ -85,10 +89,12 @@ func (a *attachment) routeShadowed() error {
 		if !slices.ContainsFunc(subnets, func(p netip.Prefix) bool { return p.Contains(addr) }) {
 			continue
 		}
+
 		own, err := a.gateway.Link()
 		if err != nil || own.Master != other.Master { // a VRF has its own routes
 			return err
 		}
+
 		a.Log.Warn("another bridge has the subnet, and its containers do not reach this one; delete it when they are gone",
 			"bridge", other.Name, "address", addr)
 		a.Undo("remove the route to the container", func(_ context.Context, node *netif.Namespace) error {
@@ -101,12 +107,13 @@ func (a *attachment) routeShadowed() error {
 	return nil
 }
 
-// unroute deletes the routes of routeShadowed. Without a previous result they stay, and lead to the bridge
-// like the subnet's.
-func unroute(a *pair.Attachment, c Config) error {
+// deleteHostRoutes deletes the routes of routeShadowed. Without a previous result they stay, and lead to the bridge
+// just as the subnet's route does.
+func deleteHostRoutes(a *pair.Attachment, c Config) error {
 	if !c.gateway() {
 		return nil
 	}
+
 	var routes []netif.Route
 	for _, ip := range a.Recorded().IPs {
 		if !ip.Address.IsSingleIP() {

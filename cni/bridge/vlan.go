@@ -29,7 +29,7 @@ func (c Config) gatewayName() string {
 // portVLANs returns the VLANs of a container's port. The VLAN of untagged frames is the
 // last, so that it takes precedence if the trunk contains it, too.
 func (c Config) portVLANs() []netif.VLAN {
-	trunk, _ := c.trunk() // was validated
+	trunk, _ := c.parseTrunk() // was validated
 	return append(trunk, netif.VLAN{ID: cmp.Or(c.VLAN, defaultVLAN), Access: true})
 }
 
@@ -41,7 +41,8 @@ func (c Config) validateVLANs() error {
 		return c.vlanError(fmt.Sprintf("the gateway needs the interface %s, whose name is too long", c.gatewayName()),
 			"use a shorter name for the bridge")
 	}
-	_, err := c.trunk()
+
+	_, err := c.parseTrunk()
 	return err
 }
 
@@ -61,7 +62,8 @@ func (c Config) explainFiltering(err error) error {
 	return err
 }
 
-func (c Config) trunk() ([]netif.VLAN, error) {
+// parseTrunk validates the entries of vlanTrunk and returns their VLANs.
+func (c Config) parseTrunk() ([]netif.VLAN, error) {
 	var vlans []netif.VLAN
 	for i, raw := range c.VLANTrunk {
 		var entry struct{ ID, MinID, MaxID *int }
@@ -78,6 +80,7 @@ func (c Config) trunk() ([]netif.VLAN, error) {
 				return nil, bad
 			}
 		}
+
 		switch {
 		case (entry.MinID == nil) != (entry.MaxID == nil):
 			bad.Reason = "has one of minID and maxID without the other"
@@ -101,12 +104,14 @@ func (c Config) checkVLANs(port netif.Interface) error {
 	if err != nil {
 		return err
 	}
+
 	wanted := map[int]netif.VLAN{}
 	for _, v := range c.portVLANs() {
 		for id := v.ID; id <= max(v.ID, v.Last); id++ {
 			wanted[id] = netif.VLAN{ID: id, Access: v.Access}
 		}
 	}
+
 	for _, v := range wanted {
 		if !slices.Contains(has, v) {
 			return fmt.Errorf("the port %q has lost the VLAN %d, or frames of it have a tag that they should not have",
