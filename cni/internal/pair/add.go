@@ -15,11 +15,12 @@ import (
 )
 
 // Configure configures the container's interface and sets it up. Packets do not pass until the node's
-// end is on, too.
+// end is up, too.
 func (a *Attachment) Configure() error {
 	if err := a.ignoreRouters(); err != nil {
 		return err
 	}
+
 	options := netif.AddressOptions{Probe: a.Probe, OffLink: a.OffLink}
 	if err := a.Container.AddAddressesWith(options, a.Layout.Addresses()...); err != nil {
 		return err
@@ -27,7 +28,7 @@ func (a *Attachment) Configure() error {
 	if err := a.Container.SetUp(); err != nil {
 		return err
 	}
-	return a.route()
+	return a.addContainerRoutes()
 }
 
 // ignoreRouters disables router advertisements for the container if the IPAM plugin assigned IPv6
@@ -36,8 +37,10 @@ func (a *Attachment) ignoreRouters() error {
 	if !slices.ContainsFunc(a.Layout.IPs, func(ip cni.IP) bool { return ip.Address.Addr().Is6() }) {
 		return nil
 	}
+
 	err := a.Container.IgnoreAdvertisements()
-	if err == nil && a.Live { // removes the addresses learned so far; AddAddresses switches it on again
+	if err == nil && a.Live {
+		// Disabling IPv6 removes the addresses learned so far. AddAddresses enables it again.
 		_, err = a.Container.SetSetting("ipv6/conf/disable_ipv6", "1")
 	}
 	return a.unlessReadOnly("the container may take further IPv6 addresses and routes from router advertisements", err)
@@ -49,6 +52,7 @@ func (a *Attachment) IgnoreContainer() error {
 		a.Host.IgnoreAdvertisements())
 }
 
+// unlessReadOnly turns the error for a read-only sysctl into a warning, and returns any other error.
 func (a *Attachment) unlessReadOnly(consequence string, err error) error {
 	if errors.Is(err, syscall.EROFS) || errors.Is(err, fs.ErrPermission) {
 		a.Log.Warn(consequence, "error", err)
@@ -57,19 +61,20 @@ func (a *Attachment) unlessReadOnly(consequence string, err error) error {
 	return err
 }
 
-// route adds the routes. A conflict is not an error, as in the reference plugins: a second
+// addContainerRoutes adds the routes. A conflict is not an error, as in the reference plugins: a second
 // network of a container may have a default route, too.
-func (a *Attachment) route() error {
-	conflict := (*netif.RouteConflict)(nil)
+func (a *Attachment) addContainerRoutes() error {
+	var conflict *netif.RouteConflict
 	if a.OffLink {
 		err := a.Container.AddRoutes(a.Layout.subnetRoutes()...)
 		if errors.As(err, &conflict) {
-			return a.routeBehind()
+			return a.addBackupRoutes()
 		}
 		if err != nil {
 			return err
 		}
 	}
+
 	routes := a.Layout.kernelRoutes()
 	err := a.Container.AddRoutes(routes...)
 	if errors.As(err, &conflict) {
@@ -79,14 +84,15 @@ func (a *Attachment) route() error {
 	return explainRoute(err)
 }
 
-// routeBehind adds the routes of a second link to the same network, which the kernel takes when
-// the first link is gone: on the way through the second one, a strict reverse path filter of the
-// node would drop the packets of the first.
-func (a *Attachment) routeBehind() error {
+// addBackupRoutes adds the routes of a second link to the same network, with a higher metric, so that
+// the kernel uses them only when the first link is gone. Otherwise the first link's packets could leave
+// through the second, and a strict reverse path filter on the node would drop them.
+func (a *Attachment) addBackupRoutes() error {
 	link, err := a.Container.Link()
 	if err != nil {
 		return err
 	}
+
 	const behindDefaults = 2000 // the kernel's default is 0 for IPv4, 1024 for IPv6
 	routes := append(a.Layout.subnetRoutes(), a.Layout.kernelRoutes()...)
 	for i := range routes {
@@ -108,13 +114,14 @@ func explainRoute(err error) error {
 		Fix:    invalid.Fix}
 }
 
-// Forward enables forwarding for the container's packets and their answers. The packets arrive through the
-// interface of this name, and the tunnel device.
+// Forward enables forwarding for the container's packets and their replies, which arrive through the
+// named interface and through the tunnel device.
 func (a *Attachment) Forward(ctx context.Context, name string) error {
 	gateways := a.Layout.Gateways()
 	if err := a.Node.EnableForwarding(ctx, gateways...); err != nil {
 		return err
 	}
+
 	if !slices.ContainsFunc(gateways, func(gateway netip.Prefix) bool { return gateway.Addr().Is4() }) {
 		return nil
 	}
@@ -125,12 +132,13 @@ func (a *Attachment) Forward(ctx context.Context, name string) error {
 }
 
 // WaitReachable waits until the container's interface passes packets and answers for its addresses. Both
-// ends must be on.
+// ends must be up.
 func (a *Attachment) WaitReachable(ctx context.Context) error {
 	own := Hosts(a.Layout.Addresses())
 	if err := a.Container.WaitRunning(ctx); err != nil {
 		return err
 	}
+
 	err := a.Container.WaitAnswering(ctx, own...)
 	if err == nil && a.Probe {
 		err = a.Container.WaitProbed(ctx, own...)
@@ -147,6 +155,7 @@ func (a *Attachment) Result(node ...netif.Interface) (*cni.Result, error) {
 		// Later plugins use the first address as the container's: portmap would forward to it.
 		result.IPs = slices.DeleteFunc(result.IPs, func(ip cni.IP) bool { return ip.Address.Addr().IsLoopback() })
 	}
+
 	for _, i := range append(node, a.Container) {
 		link, err := i.Link()
 		if err != nil {
@@ -156,12 +165,13 @@ func (a *Attachment) Result(node ...netif.Interface) (*cni.Result, error) {
 	}
 	index := len(result.Interfaces) - 1
 	result.Interfaces[index].Sandbox = a.netns.Path
+
 	for _, ip := range a.Layout.IPs {
 		ip.Interface = &index
 		result.IPs = append(result.IPs, ip)
 	}
 	result.Routes = append(result.Routes, a.Layout.Routes...)
-	if isSet(a.Layout.DNS) {
+	if hasDNS(a.Layout.DNS) {
 		result.DNS = a.Layout.DNS
 	}
 	return result, nil
@@ -176,6 +186,7 @@ func newNotifier[C any](r *cni.Request[C], plugin string) notifier {
 	if plugin == "" {
 		return nil
 	}
+
 	config, _ := ordered.Parse(r.RawConfig) // decoded before
 	// Old versions do not have a prevResult, or lack parts of it.
 	current := config.With("cniVersion", ordered.Quote("1.1.0")).Encode()
@@ -201,11 +212,12 @@ func (a *Attachment) SwitchOn(ctx context.Context) error {
 	return a.Host.SetUp()
 }
 
-// Introduce is the part of [Attachment.SwitchOn] before the node's end is set up.
+// Introduce sends the ADD to the plugin of the key "notify". It is the first half of [Attachment.SwitchOn].
 func (a *Attachment) Introduce(ctx context.Context) error {
 	if a.notify == nil {
 		return nil
 	}
+
 	result, err := a.Result(a.Host)
 	if err != nil {
 		return err
@@ -213,7 +225,8 @@ func (a *Attachment) Introduce(ctx context.Context) error {
 	if _, err := a.notify(result).Add(ctx); err != nil {
 		return err
 	}
-	// This step runs before the DEL of the plugin, so its rules apply to the last packet, too.
+
+	// Undo steps run in reverse, so the link goes before that plugin's DEL, and its rules cover the last packet too.
 	a.Undo("cut the link", func(_ context.Context, node *netif.Namespace) error { return node.DeleteLink(a.HostName()) })
 	return nil
 }

@@ -20,35 +20,40 @@ const (
 // Allocate runs the IPAM plugin, if configured, and sets the layout.
 //
 // The leases do not list the containers of a former network, and may have been lost. So Allocate releases an address
-// that is in use and asks again: IPAM plugins that allocate round robin then continue behind it.
+// that is in use and asks again: IPAM plugins that allocate round robin then offer the next one.
 func (a *Attachment) Allocate(ctx context.Context) (err error) {
 	if a.delegate == nil {
-		a.Layout, err = a.arrange(nil)
+		a.Layout, err = a.buildLayout(nil)
 		return err
 	}
+
 	holderOf, err := a.Node.Holders(netif.Reach{Bridge: a.Bridge, VLAN: a.VLAN, Routed: a.Gateway})
 	if err != nil {
 		return fmt.Errorf("look for addresses in use: %w", err)
 	}
+
 	offers := map[netip.Addr]int{}
 	for attempt := 1; ; attempt++ {
 		allocated, err := a.delegate.Add(ctx)
 		if err != nil {
 			return err
 		}
-		if a.Layout, err = a.arrange(allocated); err != nil {
+		if a.Layout, err = a.buildLayout(allocated); err != nil {
 			return err
 		}
+
 		addr, holder, err := a.firstInUse(holderOf)
 		if err != nil || !addr.IsValid() {
 			return err
 		}
+
 		offers[addr]++
 		if offers[addr] == maxOffers || attempt == maxAttempts {
 			return fmt.Errorf("%w, through the node's %s, and the IPAM plugin does not offer a free one; "+
 				"delete that container, or widen the range",
 				&netif.AddressInUse{Link: a.Owner.IfName, Address: addr}, holder.Name)
 		}
+
 		a.Log.Warn("skipping an address that is in use without a lease", "address", addr, "interface", holder.Name)
 		if err := a.delegate.Del(ctx); err != nil {
 			return err

@@ -19,8 +19,8 @@ const (
 	maxMTU = 65535
 )
 
-// CheckMTU reports an MTU that is invalid for every pair. 0 is the default, which the
-// fix names.
+// CheckMTU refuses an MTU that is invalid for every pair, with fix as the advice. It accepts 0,
+// which stands for the default.
 func CheckMTU(mtu int, fix string) error {
 	if mtu != 0 && (mtu < minMTU || mtu > maxMTU) {
 		return &cni.FieldError{
@@ -71,6 +71,7 @@ func WarnTypos[C any](log *slog.Logger, config json.RawMessage) {
 			known = append(known, tag)
 		}
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(members.Map())) {
 		if slices.ContainsFunc(known, func(k string) bool { return strings.EqualFold(k, key) }) {
 			continue
@@ -89,8 +90,15 @@ func oneEdit(a, b string) bool {
 	for a != "" && a[0] == b[0] {
 		a, b = a[1:], b[1:]
 	}
+
 	if len(a) < len(b) {
 		return a == b[1:]
 	}
-	return a != "" && (a[1:] == b[1:] || len(a) > 1 && a[:2] == b[1:2]+b[:1] && a[2:] == b[2:])
+
+	if a == "" {
+		return false // they are equal
+	}
+	changed := a[1:] == b[1:]
+	swapped := len(a) > 1 && a[0] == b[1] && a[1] == b[0] && a[2:] == b[2:]
+	return changed || swapped
 }

@@ -12,15 +12,18 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// Del deletes the pair, its rules and its connections, and releases the address in the order of
-// ifconfig.Detach: always when the container can no longer use it. served reports whether a node's
-// end without a mark is connected in the same way as the plugin connects its own, because the
-// reference plugin, which may have served the network before, does not set marks.
+// Del deletes the pair, its rules and its conntrack entries. It releases the address in the order of
+// ifconfig.Detach, and always does once the container can no longer use it.
+//
+// served reports whether a node's end without an alias is connected the way the plugin connects its
+// own. The reference plugin, which may have served the network before, sets no aliases.
 func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool) error {
+	// Wait for the kernel to free the link only at the end, so that the other steps overlap with it.
 	freed := func() {}
 	defer func() { freed() }()
-	var others error // do not keep the address
-	addrs := a.addresses()
+
+	var cleanupErr error // reported, but does not prevent the release of the address
+	addrs := a.routedAddresses()
 	err := a.detach(ctx, func() error {
 		var gone bool
 		freed, gone = a.deleteMarkedEnd()
@@ -29,22 +32,25 @@ func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool)
 			if !cut && !a.netns.Gone {
 				return err
 			}
-			others, addrs = err, a.unused(addrs)
+			cleanupErr = err
+			addrs = a.unusedAddresses(addrs)
 		}
-		others = errors.Join(others, a.deleteRules(ctx), a.notify.run(ctx, (*cni.Delegate).Del))
+
+		cleanupErr = errors.Join(cleanupErr, a.deleteRules(ctx), a.notify.run(ctx, (*cni.Delegate).Del))
 		a.flushConntrack(addrs)
 		return nil
 	})
-	return errors.Join(others, err)
+	return errors.Join(cleanupErr, err)
 }
 
-// deleteMarkedEnd handles the usual case, in which the node's end has the name and the mark of the attachment, and
+// deleteMarkedEnd handles the usual case, in which the node's end has the attachment's name and alias, and
 // reports whether the pair is gone. freed is that of [netif.Interface.BeginDelete].
 func (a *Attachment) deleteMarkedEnd() (freed func(), gone bool) {
 	link, err := a.Node.Link(a.HostName())
 	if o, marked := a.ownerOf(link); err != nil || !marked || o != a.Owner || !link.Paired() {
 		return func() {}, false
 	}
+
 	freed, err = a.Node.On(link).BeginDelete()
 	return freed, err == nil // deletePair tries again, and reports the error
 }
@@ -56,17 +62,19 @@ func (a *Attachment) deletePair(served func(netif.Link) bool) (cut bool, err err
 	if a.netns.Gone {
 		return true, errors.Join(hostErr, a.deleteNamedEnd(served))
 	}
+
 	podErr := a.deleteContainerEnd(served)
 	if hostErr != nil && podErr == nil {
 		hostErr = a.deleteHostEnd() // gone with the other end, if that was deleted
 	}
+
 	err = errors.Join(hostErr, podErr, a.deleteNamedEnd(served))
 	return err == nil, err
 }
 
 // deleteHostEnd deletes the interface with the name for this attachment, if this module
-// created it. An interface without a mark counts as created by this module: an ADD was killed
-// before it could set the mark.
+// created it. An interface without an alias counts as created by this module: an ADD was killed
+// before it could set the alias.
 func (a *Attachment) deleteHostEnd() error {
 	host, err := a.Node.Link(a.HostName())
 	if errors.Is(err, netif.ErrNotFound) {
@@ -75,7 +83,10 @@ func (a *Attachment) deleteHostEnd() error {
 	if err != nil {
 		return err
 	}
-	if o, _ := a.ownerOf(host); !host.Paired() || host.Alias != "" && o != a.Owner {
+
+	owner, _ := a.ownerOf(host)
+	foreign := host.Alias != "" && owner != a.Owner
+	if !host.Paired() || foreign {
 		a.Log.Info("leaving an interface that belongs to something else", "interface", host.Name,
 			"kind", host.Kind, "alias", host.Alias)
 		return nil
@@ -96,6 +107,7 @@ func (a *Attachment) deleteContainerEnd(served func(netif.Link) bool) error {
 		return err
 	}
 	defer pod.Close()
+
 	link, err := pod.Link(a.Owner.IfName)
 	if errors.Is(err, netif.ErrNotFound) {
 		return nil
@@ -107,6 +119,7 @@ func (a *Attachment) deleteContainerEnd(served func(netif.Link) bool) error {
 	if err != nil {
 		return err
 	}
+
 	if !a.attachedHere(link, host, served) {
 		a.Log.Info("leaving the container's interface, which belongs to something else", "interface", link.Name,
 			"kind", link.Kind, "alias", host.Alias)
@@ -117,6 +130,7 @@ func (a *Attachment) deleteContainerEnd(served func(netif.Link) bool) error {
 			"its address stays reserved until then",
 			link.Name, link.Kind)
 	}
+
 	return pod.DeleteLink(link.Name)
 }
 
@@ -126,16 +140,17 @@ func otherEnd(node *netif.Namespace, inPod netif.Link) (netif.Link, error) {
 	if !inPod.Paired() {
 		return netif.Link{}, nil
 	}
+
 	host, err := node.LinkByIndex(inPod.Peer)
-	if errors.Is(err, netif.ErrNotFound) || err == nil && (!host.Paired() || host.Peer != inPod.Index) {
+	isPeer := host.Paired() && host.Peer == inPod.Index
+	if errors.Is(err, netif.ErrNotFound) || (err == nil && !isPeer) {
 		return netif.Link{}, nil
 	}
 	return host, err
 }
 
-// attachedHere reports whether the container's interface belongs to this attachment. It
-// compares the mark; without a mark, the previous result; without a result, the connection of
-// the other end.
+// attachedHere reports whether the container's interface belongs to this attachment. The alias
+// decides if there is one, else the previous result, else the way the node's end is connected.
 func (a *Attachment) attachedHere(link, host netif.Link, served func(netif.Link) bool) bool {
 	if o, marked := a.ownerOf(host); marked {
 		return o == a.Owner
@@ -166,6 +181,7 @@ func (a *Attachment) deleteNamedEnd(served func(netif.Link) bool) error {
 		if err != nil {
 			return err
 		}
+
 		if !isNamed(host, named) || !host.Paired() || host.Alias != "" || !served(host) {
 			continue
 		}
@@ -189,14 +205,16 @@ func isNamed(link netif.Link, i cni.Interface) bool {
 // container's interface, if another plugin created them. It is empty for an attachment of
 // this module.
 func (a *Attachment) HostSide() []cni.Interface {
-	if a.prev == nil || a.own() {
+	if a.prev == nil || a.ownsPrevResult() {
 		return nil
 	}
+
 	names := []string{a.Owner.IfName}
 	for _, i := range a.prev.Interfaces {
-		names = append(names, i.Name) // in parts of their own
+		names = append(names, i.Name) // so that Split keeps the container's other interfaces out of the first part
 	}
-	return slices.DeleteFunc(a.prev.Split(names...)[0].Interfaces, func(i cni.Interface) bool { return i.Sandbox != "" })
+	part := a.prev.Split(names...)[0]
+	return slices.DeleteFunc(part.Interfaces, func(i cni.Interface) bool { return i.Sandbox != "" })
 }
 
 // GC deletes the pairs and rules of this network whose attachments are not valid, then runs
@@ -206,6 +224,7 @@ func (a *Attachment) GC(ctx context.Context, valid []cni.Attachment) error {
 	for _, v := range valid {
 		keep[v] = true
 	}
+
 	links, err := a.Node.Links()
 	errs := []error{err}
 	for _, link := range links {
@@ -216,6 +235,7 @@ func (a *Attachment) GC(ctx context.Context, valid []cni.Attachment) error {
 			errs = append(errs, a.Node.DeleteLink(link.Name))
 		}
 	}
+
 	errs = append(errs, a.collectRules(ctx, valid), a.notify.run(ctx, (*cni.Delegate).GC))
 	if a.delegate != nil {
 		errs = append(errs, a.delegate.GC(ctx))

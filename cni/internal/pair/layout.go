@@ -25,8 +25,8 @@ type Layout struct {
 	offLink bool
 }
 
-// arrange returns the layout of one attachment. allocated is nil without an IPAM plugin.
-func (c Config) arrange(allocated *cni.Result) (Layout, error) {
+// buildLayout returns the layout of one attachment. allocated is nil without an IPAM plugin.
+func (c Config) buildLayout(allocated *cni.Result) (Layout, error) {
 	if allocated == nil {
 		return Layout{DNS: c.DNS}, nil
 	}
@@ -34,16 +34,19 @@ func (c Config) arrange(allocated *cni.Result) (Layout, error) {
 		return Layout{}, &cni.FieldError{Key: "ipam.type", Value: c.IPAM, Reason: "the plugin gave no address",
 			Fix: "give it a range with free addresses"}
 	}
+
 	own := allocated.Clone()
 	l := Layout{IPs: own.IPs, Routes: own.Routes, DNS: own.DNS, offLink: c.OffLink}
-	if isSet(c.DNS) {
+	if hasDNS(c.DNS) {
 		l.DNS = c.DNS
 	}
+
 	for i := range l.IPs {
 		if err := c.completeIP(&l.IPs[i]); err != nil {
 			return Layout{}, err
 		}
 	}
+
 	if c.DefaultRoute {
 		l.addDefaultRoutes()
 	}
@@ -65,14 +68,17 @@ func (c Config) completeIP(ip *cni.IP) error {
 	if !c.Gateway {
 		return nil
 	}
+
 	given := ip.Gateway.IsValid()
 	if !given {
 		ip.Gateway = ip.Address.Masked().Addr().Next()
 	}
+
+	mayBeOutside := given && c.OffLink // subnetRoutes adds a route to such a gateway
 	switch {
 	case LinkLocal(ip.Gateway) && ip.Address.Addr().Is6() && ip.Gateway != ip.Address.Addr():
 		return nil
-	case !ip.Address.Contains(ip.Gateway) && (!given || !c.OffLink):
+	case !ip.Address.Contains(ip.Gateway) && !mayBeOutside:
 		return c.gatewayError(ip, "is outside the subnet, so that the node cannot be it")
 	case ip.Gateway == ip.Address.Addr():
 		return c.gatewayError(ip, "is the container's own address")
@@ -182,8 +188,8 @@ func (l *Layout) subnetRoutes() []netif.Route {
 	return routes
 }
 
-// isSet reports whether a configuration or result has the value. An empty list is a value:
-// "none".
-func isSet(d cni.DNS) bool {
+// hasDNS reports whether a configuration or result has DNS settings. An empty list counts: it
+// means "none".
+func hasDNS(d cni.DNS) bool {
 	return d.Nameservers != nil || d.Search != nil || d.Options != nil || d.Domain != ""
 }

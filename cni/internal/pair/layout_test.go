@@ -67,7 +67,7 @@ func TestArrange(t *testing.T) {
 			routes:   []cni.Route{route("0.0.0.0/0", "10.1.0.7"), route("::/0", "fd00::1")}},
 	} {
 		t.Run(test.rule, func(t *testing.T) {
-			l, err := test.config.arrange(&test.given)
+			l, err := test.config.buildLayout(&test.given)
 			require.NoError(t, err)
 			var gateways []string
 			for _, g := range l.Gateways() {
@@ -79,7 +79,7 @@ func TestArrange(t *testing.T) {
 	}
 	t.Run("the result of the IPAM plugin is not changed", func(t *testing.T) {
 		given := cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", "")}}
-		_, err := defaults.arrange(&given)
+		_, err := defaults.buildLayout(&given)
 		require.NoError(t, err)
 		require.Equal(t, cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", "")}}, given)
 	})
@@ -93,7 +93,7 @@ func TestArrange(t *testing.T) {
 		"gateway of a lone host, off link": {offLink, ip("10.1.0.5/32", "")},
 	} {
 		t.Run(rule, func(t *testing.T) {
-			_, err := bad.arrange(&cni.Result{IPs: []cni.IP{bad.IP}})
+			_, err := bad.buildLayout(&cni.Result{IPs: []cni.IP{bad.IP}})
 			require.ErrorAs(t, err, new(*cni.FieldError))
 		})
 	}
@@ -106,7 +106,7 @@ func TestDNS(t *testing.T) {
 	} {
 		var config Config
 		require.NoError(t, json.Unmarshal([]byte(text), &config))
-		l, err := config.arrange(&given)
+		l, err := config.buildLayout(&given)
 		require.NoError(t, err)
 		require.Equal(t, want, l.DNS.Domain, text)
 	}

@@ -10,9 +10,9 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
-// An address passes from one container to the next, and the host ports and connections of the first must not pass
-// with it. The plugin for ports cannot ensure that alone: it misses the DEL and the next ADD when it has left
-// the configuration.
+// When a container gets the address of an earlier one, it must not inherit that one's host ports and conntrack
+// entries. The portmap plugin cannot ensure that alone: once it is removed from the conflist, it sees neither the
+// DEL nor the next ADD.
 
 // removeStaleRules removes the host ports and the masquerading that earlier containers have left at the addresses.
 // A container also starts if the tables cannot be read.
@@ -20,19 +20,23 @@ func (a *Attachment) removeStaleRules(ctx context.Context) error {
 	if len(a.Layout.IPs) == 0 {
 		return nil
 	}
+
 	missing := nat.Missing(nat.PortsTable, nat.MasqueradeTable)
-	// otherwise the new element replaces the old one
+	// With ipMasq there is nothing to delete, because the new element replaces the old one.
 	if !missing[nat.MasqueradeTable] && !a.Masquerade && a.openRules() == nil {
 		err := a.rules.Masquerade.DeleteStale(a.ruleOwner(), a.isGone, a.Layout.Addresses()...)
 		if err := ignoreUnsupported(err); err != nil {
 			a.Log.Warn("the container may be masqueraded like a dead container with the same address", "error", err)
 		}
 	}
+
 	if missing[nat.PortsTable] {
 		return nil
 	}
+
 	var found bool
-	owner, addrs := a.ruleOwner(), Hosts(a.Layout.Addresses())
+	owner := a.ruleOwner()
+	addrs := Hosts(a.Layout.Addresses())
 	err := a.withPorts(func(p *nat.PortMap) error {
 		own, ownErr := p.Has(owner) // from before a reboot, as the pair is new
 		others, otherErr := p.HasStale(owner, a.isGone, addrs...)
@@ -40,6 +44,7 @@ func (a *Attachment) removeStaleRules(ctx context.Context) error {
 		if !found {
 			return errors.Join(ownErr, otherErr)
 		}
+
 		return p.Change(a.locker(ctx), func() error {
 			return errors.Join(p.DeleteOwn(owner), p.DeleteStale(owner, a.isGone, addrs...))
 		})
@@ -60,7 +65,8 @@ func (a *Attachment) isGone(o nat.Owner) bool {
 
 func (a *Attachment) deletePorts(ctx context.Context) error {
 	return a.withPorts(func(p *nat.PortMap) error {
-		if has, _ := p.Has(a.ruleOwner()); !has { // the next ADD of the address removes what an error hides
+		// The error can be ignored: the next ADD that gets the address removes any ports that we miss.
+		if has, _ := p.Has(a.ruleOwner()); !has {
 			return nil
 		}
 		return p.Change(a.locker(ctx), func() error { return p.DeleteOwn(a.ruleOwner()) })
@@ -82,6 +88,7 @@ func (a *Attachment) withPorts(use func(*nat.PortMap) error) error {
 		return ignoreUnsupported(err)
 	}
 	defer p.Close()
+
 	return ignoreUnsupported(use(p))
 }
 
@@ -89,12 +96,13 @@ func (a *Attachment) locker(ctx context.Context) func() (func(), error) {
 	return func() (func(), error) { return a.Node.Lock(ctx) }
 }
 
-// addresses returns the addresses of the container of a DEL, as far as they are known and the node routes them.
+// routedAddresses returns the container's addresses during a DEL, as far as they are known and the node routes them.
 // Call it while the pair exists.
-func (a *Attachment) addresses() (addrs []netip.Addr) {
+func (a *Attachment) routedAddresses() (addrs []netip.Addr) {
 	if !a.Gateway && !a.Masquerade { // an isolated network may have the addresses of another one
 		return nil
 	}
+
 	if a.prev != nil {
 		for i, link := range a.prev.Interfaces {
 			if link.Name == a.Owner.IfName && link.Sandbox != "" { // a DEL may lack the path of the namespace
@@ -105,38 +113,44 @@ func (a *Attachment) addresses() (addrs []netip.Addr) {
 	if len(addrs) > 0 || a.netns.Gone {
 		return addrs
 	}
+
 	pod, err := netif.Open(a.netns.Path)
 	if err != nil {
 		return nil
 	}
 	defer pod.Close()
+
 	has, _ := pod.Named(a.Owner.IfName).Addresses() // after an error the connections stay until they time out
 	return Hosts(has)
 }
 
-// unused returns the addresses that no container has now. A runtime may repeat a DEL when the next container has them.
-func (a *Attachment) unused(addrs []netip.Addr) []netip.Addr {
+// unusedAddresses returns the addresses that no container has now. A runtime may repeat a DEL after the next
+// container has got them.
+func (a *Attachment) unusedAddresses(addrs []netip.Addr) []netip.Addr {
 	if len(addrs) == 0 {
 		return nil
 	}
+
 	holderOf, err := a.Node.Holders(netif.Reach{Bridge: a.Bridge, Routed: true})
 	if err != nil {
 		return nil
 	}
+
 	return slices.DeleteFunc(addrs, func(addr netip.Addr) bool {
 		holder, err := holderOf(addr)
 		return err != nil || holder.Index != 0
 	})
 }
 
-// flushConntrack removes the connections of some addresses, and of those that the command has stopped masquerading.
+// flushConntrack deletes the conntrack entries of addrs, and of the addresses that the command stopped masquerading.
 func (a *Attachment) flushConntrack(addrs []netip.Addr) {
 	if a.rules != nil {
 		freed := slices.DeleteFunc(a.rules.Masquerade.Freed(), func(addr netip.Addr) bool {
 			return slices.Contains(addrs, addr)
 		})
-		addrs = append(addrs, a.unused(freed)...)
+		addrs = append(addrs, a.unusedAddresses(freed)...)
 	}
+
 	if err := nat.DeleteFlowsOf(addrs...); err != nil {
 		a.Log.Warn("connections of the container stay in the connection tracking until they time out", "error", err)
 	}

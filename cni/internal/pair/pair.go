@@ -13,7 +13,7 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
-// These are the first parts of the marks on interfaces. Each plugin also deletes the
+// These are the prefixes of the aliases on interfaces. Each plugin also deletes the
 // interfaces of the other, so that a network can change its type while containers run.
 const (
 	Bridge = "cnikit"
@@ -33,11 +33,11 @@ type Config struct {
 	Bridge string // of which the node's end is a port; empty: none
 	VLAN   int    // of the container on that bridge; 0: none
 
-	Notify string // type of the plugin that runs before the link is on; empty: none
+	Notify string // type of the plugin that runs before the link is up; empty: none
 
 	Masquerade  bool
-	CheckSource bool   // drop frames of the container with another source than its MAC address
-	RulesDir    string // for records of both; empty: none
+	CheckSource bool   // drop the container's frames unless their source is its MAC address
+	RulesDir    string // where the rules for Masquerade and CheckSource are recorded; empty: nowhere
 
 	Gateway      bool // the node is the gateway; if the IPAM plugin has no gateway, at the first address of the subnet
 	DefaultRoute bool // through the gateway, for the families without one
@@ -61,7 +61,7 @@ type Attachment struct {
 	Pod             *netif.Namespace
 	Host, Container netif.Interface // the ends of the pair
 	Layout          Layout
-	Live            bool // the container's interface was on before it got its addresses
+	Live            bool // the container's interface was up before it got its addresses
 
 	netns    *cni.NetNS
 	prev     *cni.Result
@@ -69,7 +69,7 @@ type Attachment struct {
 	detach   func(ctx context.Context, remove func() error) error
 	delegate *cni.Delegate // nil: none
 	notify   notifier      // nil: none
-	rules    *rules        // once they are needed
+	rules    *rules        // nil until openRules
 }
 
 // For opens the node, which is the network namespace of the calling thread. The caller must
@@ -79,6 +79,7 @@ func For[C any](r *cni.Request[C], c Config) (*Attachment, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c.raw = r.RawConfig
 	a := &Attachment{
 		Config: c, Node: node, netns: &r.NetNS, prev: r.PrevResult, Log: r.Log, undo: r.Undo,
@@ -101,6 +102,7 @@ func Command[C any](shared func(C) Config, fn func(context.Context, *Attachment,
 			return err
 		}
 		defer a.Close()
+
 		return fn(ctx, a, r)
 	}
 }
@@ -135,6 +137,7 @@ func (a *Attachment) Undo(what string, fn func(context.Context, *netif.Namespace
 			return err
 		}
 		defer node.Close()
+
 		return fn(ctx, node)
 	})
 }
@@ -150,20 +153,22 @@ func (a *Attachment) Enter(ctx context.Context) (err error) {
 			return cni.Errorf(cni.CodeTryAgain, "%w", err)
 		}
 	}
+
 	if a.Pod, err = netif.Open(a.netns.Path); err != nil {
 		return err
 	}
 	_, err = a.Pod.Link(a.Owner.IfName)
 	if err == nil {
-		return a.taken()
+		return a.nameTakenError()
 	}
 	if !errors.Is(err, netif.ErrNotFound) {
 		return err
 	}
+
 	return a.checkHostEnd(ctx)
 }
 
-func (a *Attachment) taken() error {
+func (a *Attachment) nameTakenError() error {
 	return cni.Errorf(cni.CodeInvalidEnvironment,
 		"CNI_IFNAME=%s: the container has an interface of that name; choose another, or DEL first", a.Owner.IfName)
 }
@@ -182,11 +187,14 @@ func (a *Attachment) Plug(mtu int) error {
 	}
 	if err != nil {
 		if _, e := a.Pod.Link(a.Owner.IfName); e == nil {
-			return a.taken()
+			return a.nameTakenError()
 		}
 		return a.explainLink(err)
 	}
-	a.Host, a.Container, a.MAC = a.Node.On(host), a.Pod.On(container), [6]byte(container.MAC)
+
+	a.Host = a.Node.On(host)
+	a.Container = a.Pod.On(container)
+	a.MAC = [6]byte(container.MAC)
 	a.Undo("remove the pair", func(_ context.Context, node *netif.Namespace) error {
 		return node.DeleteLink(host.Name)
 	})
@@ -203,26 +211,29 @@ func (a *Attachment) removeLeftover() error {
 	if err != nil {
 		return err
 	}
+
 	if err := a.checkLeftover(old); err != nil {
 		return err
 	}
+
 	a.Log.Warn("replacing the leftover of an earlier attachment", "interface", old.Name, "alias", old.Alias)
 	return a.Node.DeleteLink(old.Name)
 }
 
 var errInUse = errors.New("is in use")
 
-// graceTime is the time for which an attachment may look alive after its container has ended:
+// graceTime is how long an attachment may look alive after its container has stopped:
 // sockets, for instance, release the namespace only after the last process.
 const graceTime = 2 * time.Second
 
 // checkHostEnd reports an interface that removeLeftover would refuse, before the IPAM plugin
 // runs: undoing the IPAM plugin would release the address of the existing attachment. It waits
-// up to graceTime for the end of a container that has just died and is started again under its
-// ID.
+// up to graceTime for the old pair to go away, in case the container has just died and is being
+// restarted under the same ID.
 func (a *Attachment) checkHostEnd(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, graceTime)
 	defer cancel()
+
 	for {
 		old, err := a.Node.Link(a.HostName())
 		if errors.Is(err, netif.ErrNotFound) {
@@ -234,6 +245,7 @@ func (a *Attachment) checkHostEnd(ctx context.Context) error {
 		if !errors.Is(err, errInUse) {
 			return err
 		}
+
 		if !wait.Sleep(ctx, 20*time.Millisecond) {
 			return err
 		}
@@ -241,18 +253,19 @@ func (a *Attachment) checkHostEnd(ctx context.Context) error {
 }
 
 // checkLeftover refuses to replace the interface of another program, and an attachment in use:
-// its end is on, which is the last step of an ADD, and the namespace with the other end still
-// exists. An ADD that was killed early leaves an end without a mark.
+// its end is up, which is the last step of an ADD, and the namespace with the other end still
+// exists. An ADD that was killed early leaves an end without an alias.
 func (a *Attachment) checkLeftover(old netif.Link) error {
 	switch other, parsed := a.ownerOf(old); {
 	case !old.Paired():
-		return a.inUse("the node has a %s named %s, which is the name for this attachment; rename or remove it",
+		return a.conflictError("the node has a %s named %s, which is the name for this attachment; rename or remove it",
 			old.Kind, old.Name)
 	case parsed && other != a.Owner:
-		return a.inUse("the network %q has this attachment, through the node's %s; DEL it there first",
+		return a.conflictError("the network %q has this attachment, through the node's %s; DEL it there first",
 			other.Network, old.Name)
 	case old.Alias != "" && !parsed:
-		return a.inUse("the node's %s, which is the name for this attachment, belongs to something else: its alias is %q",
+		return a.conflictError(
+			"the node's %s, which is the name for this attachment, belongs to something else: its alias is %q",
 			old.Name, old.Alias)
 	case old.Up || old.Carrier:
 		orphaned, err := a.Node.On(old).Orphaned()
@@ -260,13 +273,14 @@ func (a *Attachment) checkLeftover(old netif.Link) error {
 			return nil
 		}
 		return errors.Join(err,
-			a.inUse("this attachment %w through the node's %s, with another network namespace or interface name; DEL it first",
+			a.conflictError(
+				"this attachment %w through the node's %s, with another network namespace or interface name; DEL it first",
 				errInUse, old.Name))
 	}
 	return nil
 }
 
-func (a *Attachment) inUse(format string, args ...any) error {
+func (a *Attachment) conflictError(format string, args ...any) error {
 	args = append([]any{a.Owner.ContainerID, a.Owner.IfName}, args...)
 	return cni.Errorf(cni.CodeInvalidEnvironment, "CNI_CONTAINERID=%s, CNI_IFNAME=%s: "+format, args...)
 }
@@ -288,10 +302,12 @@ func (a *Attachment) Ends() (host, container netif.Link, err error) {
 		return host, container, err
 	}
 	defer pod.Close()
+
 	if container, err = pod.Link(a.Owner.IfName); err != nil {
 		return host, container, err
 	}
-	if a.own() {
+
+	if a.ownsPrevResult() {
 		host, err = a.Node.Link(a.HostName())
 	} else {
 		host, err = otherEnd(a.Node, container)
@@ -299,14 +315,15 @@ func (a *Attachment) Ends() (host, container netif.Link, err error) {
 	if err != nil {
 		return host, container, fmt.Errorf("check the node's end of %s: %w", container.Name, err)
 	}
+
 	if host.Peer != container.Index || container.Peer != host.Index {
 		err = fmt.Errorf("the node's interface %q is not the other end of the container's %s", host.Name, container.Name)
 	}
 	return host, container, err
 }
 
-// own reports whether a plugin of this module returned the previous result.
-func (a *Attachment) own() bool {
+// ownsPrevResult reports whether a plugin of this module returned the previous result.
+func (a *Attachment) ownsPrevResult() bool {
 	_, index := a.prev.Interface(a.HostName(), "")
 	return index >= 0
 }
@@ -317,6 +334,7 @@ func (a *Attachment) Recorded() Layout {
 	if a.prev == nil {
 		return l
 	}
+
 	_, index := a.prev.Interface(a.Owner.IfName, a.netns.Path)
 	for _, ip := range a.prev.IPs {
 		if ip.Interface != nil && *ip.Interface == index {

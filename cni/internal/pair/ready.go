@@ -33,12 +33,14 @@ type report struct {
 
 // ValidateReady refuses values that STATUS cannot use.
 func (c Config) ValidateReady() error {
-	if c.ReadyFile != "" && (path.Clean(c.ReadyFile) != c.ReadyFile || !strings.HasPrefix(c.ReadyFile, readyDir)) {
+	underRun := path.Clean(c.ReadyFile) == c.ReadyFile && strings.HasPrefix(c.ReadyFile, readyDir)
+	if c.ReadyFile != "" && !underRun {
 		return &cni.FieldError{
 			Key: "readyFile", Value: c.ReadyFile, Reason: "is not a plain path of a file under /run, which a reboot empties",
 			Fix: "use one such as /run/cnikit/status.json, or leave it out",
 		}
 	}
+
 	if c.TunnelDevice == "" {
 		return nil
 	}
@@ -56,7 +58,7 @@ func (c Config) ValidateReady() error {
 }
 
 // CheckReady reads the last report of the node agent, then checks the tunnel device: an
-// agent that has ended cannot report that its tunnel is missing.
+// agent that has stopped cannot report that its tunnel is missing.
 func (a *Attachment) CheckReady() error {
 	if a.ReadyFile != "" {
 		if err := checkReport(a.ReadyFile); err != nil {
@@ -79,13 +81,15 @@ func checkReport(file string) error {
 	if err != nil {
 		return fmt.Errorf("the node agent's report cannot be read: %w; see whether the agent writes to that path", err)
 	}
+
 	var r report
 	if err := document.Unmarshal(data, &r); err != nil {
-		return notReport(file, err.Error())
+		return malformedReportError(file, err.Error())
 	}
+
 	switch {
 	case r.Ready == nil:
-		return notReport(file, `it has no "ready"`)
+		return malformedReportError(file, `it has no "ready"`)
 	case *r.Ready:
 		return nil
 	case r.Reason == "":
@@ -94,7 +98,7 @@ func checkReport(file string) error {
 	return fmt.Errorf("the node agent is not ready: %s (from %s)", r.Reason, file)
 }
 
-func notReport(file, reason string) error {
+func malformedReportError(file, reason string) error {
 	return fmt.Errorf(`the node agent's report %s is not a JSON object with "ready" and "reason": %s; see whether the agent writes to that path, and its log`, file, reason)
 }
 
@@ -105,6 +109,7 @@ func readReport(file string) ([]byte, error) {
 		return nil, err
 	}
 	defer f.Close() //nolint:errcheck // nothing was written
+
 	info, err := f.Stat()
 	switch {
 	case err != nil:
@@ -114,6 +119,7 @@ func readReport(file string) ([]byte, error) {
 	case info.Size() > maxReport:
 		return nil, tooLong(file)
 	}
+
 	data, err := io.ReadAll(io.LimitReader(f, maxReport+1))
 	if len(data) > maxReport {
 		return nil, tooLong(file)

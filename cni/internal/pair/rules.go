@@ -28,13 +28,14 @@ func openRules(dir string) (*rules, error) {
 		masquerade.Close()
 		return nil, err
 	}
+
 	masquerade.KeepRecords(dir)
 	macs.KeepRecords(dir)
 	return &rules{masquerade, macs}, nil
 }
 
-// close waits for the kernel after a deletion, unless enough time has passed with other
-// work.
+// close closes both tables. After a deletion that means waiting for the kernel, unless other
+// work has taken long enough in between.
 func (r *rules) close() {
 	r.Masquerade.Close()
 	r.SourceMACs.Close()
@@ -48,7 +49,7 @@ func (a *Attachment) ruleOwner() nat.Owner {
 	return nat.Owner{Network: a.Owner.Network, ContainerID: a.Owner.ContainerID, IfName: a.Owner.IfName}
 }
 
-// openRules opens the tables for the time of the command.
+// openRules opens the tables on first use. They stay open until the command ends.
 func (a *Attachment) openRules() (err error) {
 	if a.rules == nil {
 		a.rules, err = openRules(a.RulesDir)
@@ -62,26 +63,31 @@ func (a *Attachment) AddRules(ctx context.Context) error {
 	if err := a.removeStaleRules(ctx); err != nil {
 		return err
 	}
+
 	masquerade := a.Masquerade && len(a.Layout.IPs) > 0
 	if !masquerade && !a.CheckSource {
 		return nil
 	}
+
 	if err := a.openRules(); err != nil {
 		return err
 	}
 	owner := a.ruleOwner()
-	unlock, err := a.Node.RLock(ctx) // against the removal of a table that looks unused
+
+	// The lock keeps other commands from removing a table that still looks unused.
+	unlock, err := a.Node.RLock(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
+
 	a.Undo("remove the firewall rules", a.undoRules)
 	if masquerade {
 		if err := a.rules.Masquerade.Add(owner, a.Layout.Addresses()...); err != nil {
 			return err
 		}
 	}
-	if err := a.spareSiblings(); err != nil {
+	if err := a.exemptSiblings(); err != nil {
 		return err
 	}
 	if a.CheckSource {
@@ -89,20 +95,24 @@ func (a *Attachment) AddRules(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if err := a.recordRules(); err != nil {
 		a.Log.Warn("the rules may not return after a reload of the firewall", "error", err)
 	}
 	return nil
 }
 
+// recordRules saves the rules in RulesDir, so that a node agent can restore them after a firewall reload.
 func (a *Attachment) recordRules() error {
 	if a.RulesDir == "" {
 		return nil
 	}
+
 	host, err := a.Host.Link()
 	if err != nil {
 		return err
 	}
+
 	link := nat.Link{Name: host.Name, Index: host.Index}
 	return errors.Join(a.rules.Masquerade.Record(a.ruleOwner(), link), a.rules.SourceMACs.Record(a.ruleOwner(), link))
 }
@@ -114,14 +124,20 @@ func (a *Attachment) undoRules(ctx context.Context, node *netif.Namespace) error
 		return err
 	}
 	defer r.close()
-	if err := r.delete(a.ruleOwner()); err != nil || !a.rules.Masquerade.Created() && !a.rules.SourceMACs.Created() {
+
+	if err := r.delete(a.ruleOwner()); err != nil {
 		return ignoreUnsupported(err)
 	}
+	if !a.rules.Masquerade.Created() && !a.rules.SourceMACs.Created() {
+		return nil
+	}
+
 	unlock, err := node.Lock(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
+
 	if a.rules.Masquerade.Created() {
 		err = r.Masquerade.RetireUnused()
 	}
@@ -131,7 +147,7 @@ func (a *Attachment) undoRules(ctx context.Context, node *netif.Namespace) error
 	return err
 }
 
-// CheckRulesDir reports a directory for records that depends on the working directory.
+// CheckRulesDir refuses a relative rulesDir, which would depend on the working directory.
 func CheckRulesDir(dir string) error {
 	if dir == "" || path.IsAbs(dir) {
 		return nil
@@ -144,12 +160,14 @@ func CheckRulesDir(dir string) error {
 
 // checkRules verifies the rules of an attachment of this module.
 func (a *Attachment) checkRules() error {
-	if !a.own() || !a.Masquerade && !a.CheckSource {
+	hasRules := a.Masquerade || a.CheckSource
+	if !a.ownsPrevResult() || !hasRules {
 		return nil
 	}
 	if err := a.openRules(); err != nil {
 		return err
 	}
+
 	_, index := a.prev.Interface(a.Owner.IfName, a.netns.Path)
 	if a.Masquerade {
 		if err := a.rules.Masquerade.Check(a.ruleOwner(), a.prev.Addresses(index)...); err != nil {
@@ -162,13 +180,14 @@ func (a *Attachment) checkRules() error {
 	return nil
 }
 
-// checkSource verifies that the port admits the present MAC address of the container. The rule cannot
-// follow a change: the change by a later plugin looks the same as a forgery by the container.
+// checkSource verifies that the port accepts the container's current MAC address. The rule cannot
+// follow a change, because a change by a later plugin looks the same as spoofing by the container.
 func (a *Attachment) checkSource() error {
 	_, container, err := a.Ends()
 	if err != nil {
 		return err
 	}
+
 	err = a.rules.SourceMACs.Check(a.ruleOwner(), a.HostName(), [6]byte(container.MAC))
 	if errors.Is(err, nat.ErrOtherMAC) {
 		return fmt.Errorf(`macspoofchk drops the frames of %s, whose MAC address changed to %s: %w; `+
@@ -178,15 +197,16 @@ func (a *Attachment) checkSource() error {
 	return err
 }
 
-// deleteRules ignores the configuration, which may have changed since the ADD. On a kernel
-// without nftables it does nothing.
+// deleteRules deletes the attachment's rules and host ports, even if the configuration no longer asks for
+// them: it may have changed since the ADD. On a kernel without nftables it does nothing.
 func (a *Attachment) deleteRules(ctx context.Context) error {
 	missing := nat.Missing(nat.MasqueradeTable, nat.MACsTable, nat.PortsTable)
 	var err error
 	if !missing[nat.PortsTable] {
 		err = a.deletePorts(ctx)
 	}
-	if a.own() && !a.Masquerade && !a.CheckSource && missing[nat.MasqueradeTable] && missing[nat.MACsTable] {
+
+	if a.ownsPrevResult() && !a.Masquerade && !a.CheckSource && missing[nat.MasqueradeTable] && missing[nat.MACsTable] {
 		return err
 	}
 	return errors.Join(err, ignoreUnsupported(a.deleteOwnRules()))
@@ -196,38 +216,42 @@ func (a *Attachment) deleteOwnRules() error {
 	if err := a.openRules(); err != nil {
 		return err
 	}
-	if a.own() {
+	if a.ownsPrevResult() {
 		return a.rules.delete(a.ruleOwner())
 	}
 	return errors.Join(a.rules.Masquerade.Delete(a.ruleOwner()), a.rules.SourceMACs.Delete(a.ruleOwner()))
 }
 
+// collectRules deletes the rules and host ports of the network's attachments that are not in valid.
 func (a *Attachment) collectRules(ctx context.Context, valid []cni.Attachment) error {
 	if err := a.openRules(); err != nil {
 		return ignoreUnsupported(err)
 	}
+
 	owners := make([]nat.Owner, len(valid))
 	for i, v := range valid {
 		owners[i] = nat.Owner{Network: a.Owner.Network, ContainerID: v.ContainerID, IfName: v.IfName}
 	}
+
 	err := errors.Join(a.rules.Masquerade.GC(a.Owner.Network, owners...),
 		a.rules.SourceMACs.GC(a.Owner.Network, owners...), a.collectPorts(ctx, owners))
 	a.flushConntrack(nil)
 	return ignoreUnsupported(err)
 }
 
-// RetireRules removes the tables without rules of an attachment. The caller holds the node's lock.
+// RetireRules removes the tables in which no attachment has rules. The caller holds the node's lock.
 func RetireRules() error {
 	r, err := openRules("")
 	if err != nil {
 		return ignoreUnsupported(err)
 	}
 	defer r.close()
+
 	return errors.Join(ignoreUnsupported(r.Masquerade.RetireUnused()), ignoreUnsupported(r.SourceMACs.RetireUnused()))
 }
 
 func ignoreUnsupported(err error) error {
-	// returned for a message to an absent subsystem
+	// The kernel answers EINVAL to a message for a netfilter subsystem that it lacks.
 	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, syscall.EINVAL) {
 		return nil
 	}
@@ -253,6 +277,7 @@ func (a *Attachment) Status(ctx context.Context) error {
 			return cni.Errorf(cni.CodeNotAvailable, "%w", a.explainLink(err))
 		}
 	}
+
 	if a.Masquerade || a.CheckSource {
 		err := a.openRules()
 		if err == nil && a.Masquerade {
@@ -265,6 +290,7 @@ func (a *Attachment) Status(ctx context.Context) error {
 			return cni.Errorf(cni.CodeNotAvailable, "ipMasq and macspoofchk need nftables: %w", err)
 		}
 	}
+
 	if err := a.notify.run(ctx, (*cni.Delegate).Status); err != nil || a.delegate == nil {
 		return err
 	}

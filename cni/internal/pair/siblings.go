@@ -18,9 +18,11 @@ type Sibling struct {
 // configuredRange has the keys of host-local, which most IPAM plugins with ranges use.
 type configuredRange struct{ Subnet, Gateway string }
 
+// gateway returns the value for Sibling.Gateway. The default gateway is the first address of the subnet.
 func (r configuredRange) gateway() netip.Prefix {
 	subnet, _ := netip.ParsePrefix(r.Subnet) // the IPAM plugin refuses invalid values
 	subnet = subnet.Masked()
+
 	gateway, err := netip.ParseAddr(r.Gateway)
 	if err != nil {
 		gateway = subnet.Addr().Next()
@@ -38,12 +40,14 @@ func siblingsOf(config []byte, ips []cni.IP) (siblings []Sibling) {
 		RuntimeConfig struct{ IPRanges [][]configuredRange }
 	}
 	_ = json.Unmarshal(config, &c)
+
 	for _, set := range append(c.RuntimeConfig.IPRanges, c.IPAM.Ranges...) {
 		for _, ip := range ips {
 			has := func(r configuredRange) bool { return r.gateway().Masked() == ip.Address.Masked() }
 			if !slices.ContainsFunc(set, has) {
 				continue
 			}
+
 			for _, r := range set {
 				if gateway := r.gateway(); gateway.IsValid() && gateway.Addr().Is4() == ip.Address.Addr().Is4() {
 					siblings = append(siblings, Sibling{Of: ip, Gateway: gateway})
@@ -51,6 +55,7 @@ func siblingsOf(config []byte, ips []cni.IP) (siblings []Sibling) {
 			}
 		}
 	}
+
 	return slices.DeleteFunc(siblings, func(s Sibling) bool { return slices.Contains(gatewaysOf(ips), s.Gateway) })
 }
 
@@ -88,8 +93,8 @@ func (l *Layout) GatewaysBeside(has []netip.Prefix) []netip.Prefix {
 	return gateways
 }
 
-// spareSiblings exempts the packets to the siblings from masquerading.
-func (a *Attachment) spareSiblings() error {
+// exemptSiblings exempts the packets to the siblings from masquerading.
+func (a *Attachment) exemptSiblings() error {
 	if !a.Masquerade {
 		return nil
 	}
