@@ -33,32 +33,36 @@ func add(_ context.Context, r *request) (*cni.Result, error) {
 		return nil, err
 	}
 	defer pod.Close()
+
 	link, err := pod.Link(lo)
 	if err != nil {
 		return nil, err
 	}
+
 	if !link.Up {
 		r.Undo("switch on lo", func(context.Context) error { return setDown(r.NetNS.Path) })
 	}
 	if err := pod.On(link).SetUp(); err != nil {
 		return nil, err
 	}
+
 	if r.PrevResult != nil {
 		return r.PrevResult, nil
 	}
-	return describe(r.NetNS.Path)
+	return buildResult(r.NetNS.Path)
 }
 
-// describe returns the result for lo. It lacks ::1 in a namespace without IPv6.
-func describe(path string) (*cni.Result, error) {
+// buildResult returns the result for lo. It lacks ::1 in a namespace without IPv6.
+func buildResult(path string) (*cni.Result, error) {
 	all, err := addresses(path)
 	if err != nil {
 		return nil, fmt.Errorf("read the addresses of lo: %w", err)
 	}
+
 	result := &cni.Result{}
 	index := result.AddInterface(cni.Interface{Name: lo, MAC: "00:00:00:00:00:00", Sandbox: path})
-	for _, four := range []bool{true, false} {
-		first := slices.IndexFunc(all, func(p netip.Prefix) bool { return p.Addr().IsLoopback() && p.Addr().Is4() == four })
+	for _, ipv4 := range []bool{true, false} {
+		first := slices.IndexFunc(all, func(p netip.Prefix) bool { return p.Addr().IsLoopback() && p.Addr().Is4() == ipv4 })
 		if first >= 0 {
 			result.IPs = append(result.IPs, cni.IP{Address: all[first], Interface: index})
 		}
@@ -73,6 +77,7 @@ func addresses(path string) (found []netip.Prefix, err error) {
 		if err != nil {
 			return err
 		}
+
 		addrs, err := link.Addrs()
 		for _, addr := range addrs {
 			if p, err := netip.ParsePrefix(addr.String()); err == nil {
@@ -85,23 +90,27 @@ func addresses(path string) (found []netip.Prefix, err error) {
 }
 
 func del(_ context.Context, r *request) error {
-	if r.NetNS.Gone || r.IfName != lo && needed(r) {
+	if r.NetNS.Gone {
+		return nil
+	}
+	if r.IfName != lo && othersNeedLoopback(r) {
 		return nil
 	}
 	return setDown(r.NetNS.Path)
 }
 
-// needed reports whether the container may have an active interface of another attachment.
-func needed(r *request) bool {
+// othersNeedLoopback reports whether the container may have an active interface of another attachment.
+func othersNeedLoopback(r *request) bool {
 	pod, err := netif.Open(r.NetNS.Path)
 	if err != nil {
 		return true
 	}
 	defer pod.Close()
+
 	own, _ := r.PrevResult.Interface(r.IfName, r.NetNS.Path)
 	links, err := pod.Links()
 	return err != nil || slices.ContainsFunc(links, func(l netif.Link) bool {
-		// the path may be in use again
+		// Compare the MAC address too, because another container may have reused the namespace's path.
 		ours := l.Name == r.IfName && (own.MAC == "" || strings.EqualFold(own.MAC, l.MAC.String()))
 		return l.Up && l.Name != lo && !ours
 	})
@@ -116,6 +125,7 @@ func setDown(path string) error {
 		return err
 	}
 	defer pod.Close()
+
 	return pod.Named(lo).SetDown()
 }
 
@@ -125,6 +135,7 @@ func check(_ context.Context, r *request) error {
 		return err
 	}
 	defer pod.Close()
+
 	link, err := pod.Link(lo)
 	if err == nil && !link.Up {
 		return errors.New("the interface lo of the container is down; attach the container again")

@@ -29,8 +29,8 @@ type Config struct {
 	// Linux 6.7; see [netif.Veth]. A change applies to new containers.
 	Link string `json:"link"`
 
-	// IPMasq gives packets of the containers that leave their subnets the address of the
-	// node, by nftables. IPMasqBackend, "iptables" or "nftables", is accepted and ignored.
+	// IPMasq masquerades the packets that leave the containers' subnets, using nftables.
+	// IPMasqBackend, "iptables" or "nftables", is accepted and ignored.
 	IPMasq        bool   `json:"ipMasq"`
 	IPMasqBackend string `json:"ipMasqBackend"`
 
@@ -66,6 +66,7 @@ func (c Config) Validate() error {
 			Fix: "name the IPAM plugin, such as cnikit-ipam",
 		}
 	}
+
 	return cmp.Or(pair.CheckMTU(c.MTU, "leave it out for 1500"), pair.CheckLink(c.Link), pair.CheckRulesDir(c.RulesDir),
 		c.shared().ValidateReady(), pair.CheckBackend(c.IPMasqBackend))
 }
@@ -80,8 +81,8 @@ func (c Config) shared() pair.Config {
 }
 
 // Plugin returns the plugin, of type "cnikit-ptp". Its Delegates may be set before use, and
-// its Timeout, which is two minutes a call. It works on the network namespace of the calling
-// thread as the node's.
+// so may its Timeout, which is two minutes per call. It treats the network namespace of the
+// calling thread as the node's.
 func Plugin() cni.Plugin[Config] {
 	return cni.Plugin[Config]{
 		Type:    "cnikit-ptp",
@@ -111,6 +112,7 @@ func isRouted(host netif.Link) bool { return host.Master == 0 }
 
 func add(ctx context.Context, r *request) (result *cni.Result, err error) {
 	pair.WarnTypos[Config](r.Log, r.RawConfig)
+
 	err = pair.Command(Config.shared, func(ctx context.Context, a *pair.Attachment, _ *request) error {
 		for _, step := range []func(context.Context) error{
 			a.Enter, a.Allocate, func(ctx context.Context) error { return connect(ctx, a) },
@@ -119,19 +121,23 @@ func add(ctx context.Context, r *request) (result *cni.Result, err error) {
 				return err
 			}
 		}
+
 		result, err = a.Result(a.Host)
 		return err
 	})(ctx, r)
 	return result, err
 }
 
-// connect sets the node's end up last: packets do not pass before the container is
-// complete.
+// connect creates and configures the pair. It sets the node's end up last, so that no packets
+// pass before the container is fully configured.
 func connect(ctx context.Context, a *pair.Attachment) error {
-	gateways, own := hostPrefixes(a.Layout.Gateways()), hostPrefixes(a.Layout.Addresses())
+	gateways := hostPrefixes(a.Layout.Gateways())
+	containerIPs := hostPrefixes(a.Layout.Addresses())
+
 	if err := a.Plug(a.MTU); err != nil {
 		return err
 	}
+
 	for _, step := range []func() error{
 		a.IgnoreContainer,
 		func() error { return a.Host.AddAddresses(gateways...) },
@@ -139,7 +145,7 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 		func() error { return a.Forward(ctx, a.HostName()) },
 		func() error { return a.AddRules(ctx) },
 		func() error { return a.Introduce(ctx) },
-		func() error { return setUp(ctx, a, own) },
+		func() error { return setUpWithRoutes(ctx, a, containerIPs) },
 		func() error { return a.Host.WaitRunning(ctx) },
 		func() error { return a.Host.WaitAnswering(ctx, pair.Hosts(gateways)...) },
 		func() error { return a.WaitReachable(ctx) },
@@ -151,20 +157,22 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 	return nil
 }
 
-// setUp holds the node's lock, because package cni/repair takes a link that is up without its routes as damaged.
-func setUp(ctx context.Context, a *pair.Attachment, own []netip.Prefix) error {
+// setUpWithRoutes sets the node's end up and adds the routes to the container. It holds the node's lock meanwhile,
+// because package cni/repair would treat a link that is up without its routes as damaged.
+func setUpWithRoutes(ctx context.Context, a *pair.Attachment, containerIPs []netip.Prefix) error {
 	unlock, err := a.Node.RLock(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
+
 	if err := a.Host.SetUp(); err != nil {
 		return err
 	}
-	return a.Host.AddRoutes(routesTo(own)...)
+	return a.Host.AddRoutes(routesTo(containerIPs)...)
 }
 
-// hostPrefixes returns the addresses without their subnets, without duplicates.
+// hostPrefixes returns each address as a /32 or /128, without duplicates.
 func hostPrefixes(prefixes []netip.Prefix) []netip.Prefix {
 	var all []netip.Prefix
 	for _, p := range prefixes {
@@ -187,6 +195,7 @@ func check(ctx context.Context, a *pair.Attachment, r *request) error {
 	if err := cni.CheckWith[Config](netif.Verify)(ctx, r); err != nil {
 		return err
 	}
+
 	host, _, err := a.Ends()
 	if err != nil {
 		return err
@@ -194,6 +203,7 @@ func check(ctx context.Context, a *pair.Attachment, r *request) error {
 	if err := checkHost(a.Node.On(host), a.Recorded()); err != nil {
 		return err
 	}
+
 	return a.Check(ctx)
 }
 
@@ -203,6 +213,7 @@ func checkHost(host netif.Interface, layout pair.Layout) error {
 	if err != nil {
 		return err
 	}
+
 	routes, err := host.Routes()
 	errs := []error{err}
 	for _, gateway := range hostPrefixes(layout.Gateways()) {
