@@ -53,8 +53,8 @@ type family struct {
 func families() [2]family {
 	prefix := func(text string) nat.Range { return nat.RangeOf(netip.MustParsePrefix(text)) }
 	return [2]family{
-		{"conditionsV4", "ip", prefix("0.0.0.0/0"), prefix("127.0.0.0/8")},
-		{"conditionsV6", "ip6", prefix("::/0"), prefix("::1/128")},
+		{key: "conditionsV4", header: "ip", all: prefix("0.0.0.0/0"), loopback: prefix("127.0.0.0/8")},
+		{key: "conditionsV6", header: "ip6", all: prefix("::/0"), loopback: prefix("::1/128")},
 	}
 }
 
@@ -65,21 +65,24 @@ func familyOf(a netip.Addr) family {
 	return families()[1]
 }
 
-// conditions returns the allowed sources and destinations of packets.
-func (f family) conditions(c Config) (from, at addrSet, err error) {
+// parseConditions returns the source (from) and destination (at) addresses that the conditions allow.
+func (f family) parseConditions(c Config) (from, at addrSet, err error) {
 	list := c.ConditionsV4
 	if f.header == "ip6" {
 		list = c.ConditionsV6
 	}
+
 	from, at = addrSet{f.all}, addrSet{f.all}
-	words := strings.Fields(strings.NewReplacer("{", " ", "}", " ", ",", " ").Replace(strings.Join(list, " ")))
+	punctuation := strings.NewReplacer("{", " ", "}", " ", ",", " ")
+	words := strings.Fields(punctuation.Replace(strings.Join(list, " ")))
 	for len(words) > 0 {
 		var next condition
-		if next, words, err = f.condition(words); err != nil {
+		if next, words, err = f.parseCondition(words); err != nil {
 			return nil, nil, &cni.FieldError{Key: f.key, Value: strings.Join(list, " "), Unsupported: true, Reason: err.Error(),
 				Fix: "use source and destination addresses alone, such as [\"!\", \"-d\", \"192.0.2.0/24\"], " +
 					"or the reference plugin for this network"}
 		}
+
 		side := &at
 		if next.source {
 			side = &from
@@ -98,8 +101,8 @@ type condition struct {
 	ranges      []nat.Range
 }
 
-// condition reads one condition and returns the remaining words.
-func (f family) condition(words []string) (c condition, rest []string, err error) {
+// parseCondition reads one condition, in iptables or nftables syntax, and returns the remaining words.
+func (f family) parseCondition(words []string) (c condition, rest []string, err error) {
 	take := func(options ...string) bool {
 		if len(words) == 0 || !slices.Contains(options, words[0]) {
 			return false
@@ -107,6 +110,7 @@ func (f family) condition(words []string) (c condition, rest []string, err error
 		words = words[1:]
 		return true
 	}
+
 	c.not = take("!")
 	take(f.header)
 	c.source = take("-s", "--source", "--src", "saddr")
@@ -115,6 +119,7 @@ func (f family) condition(words []string) (c condition, rest []string, err error
 	}
 	c.not = take("!", "!=", "ne") || c.not
 	take("==", "eq")
+
 	for len(words) > 0 {
 		text := words[0]
 		if !strings.Contains(text, "/") {
@@ -124,7 +129,9 @@ func (f family) condition(words []string) (c condition, rest []string, err error
 		if err != nil || familyOf(p.Addr()).key != f.key {
 			break
 		}
-		c.ranges = append(c.ranges, addrSet{nat.RangeOf(p)}.without(c.ranges...)...) // a set refuses ranges that overlap
+
+		// Add only the part that is new, because an nftables set refuses overlapping ranges.
+		c.ranges = append(c.ranges, addrSet{nat.RangeOf(p)}.without(c.ranges...)...)
 		words = words[1:]
 	}
 	if len(c.ranges) == 0 {

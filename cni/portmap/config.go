@@ -13,8 +13,8 @@ import (
 
 // Config is the configuration of a network, with the keys of the reference plugin.
 type Config struct {
-	// SNAT gives connections whose answers would not come back through the node an address of the node: those that
-	// the container, its neighbors or the node itself at 127.0.0.1 make. The node cannot reach containers at ::1.
+	// SNAT masquerades the connections whose replies would not come back through the node: those from the container
+	// itself, from its neighbors, and from the node to 127.0.0.1. The node cannot reach containers at ::1.
 	// Default: true.
 	SNAT *bool `json:"snat"`
 
@@ -49,7 +49,7 @@ type PortMapping struct {
 	HostPort      int    `json:"hostPort"`
 	ContainerPort int    `json:"containerPort"`
 	Protocol      string `json:"protocol"` // tcp, udp or sctp; default tcp
-	HostIP        string `json:"hostIP"`   // of the node; default, as 0.0.0.0 and :: for a family: all
+	HostIP        string `json:"hostIP"`   // a node IP; empty: all of them; 0.0.0.0 or "::": all of that family
 }
 
 // Validate reports the first value that cannot work, as a [*cni.FieldError].
@@ -65,8 +65,9 @@ func (c Config) Validate() error {
 			Fix: "use one such as /run/cnikit/rules, or leave it out",
 		}
 	}
+
 	for _, f := range families() {
-		if _, _, err := f.conditions(c); err != nil {
+		if _, _, err := f.parseConditions(c); err != nil {
 			return err
 		}
 	}
@@ -89,6 +90,7 @@ func (m PortMapping) validate(at string) error {
 			}
 		}
 	}
+
 	if m.protocol() == 0 {
 		return &cni.FieldError{
 			Key: at + "protocol", Value: m.Protocol, Reason: "has no ports that can be mapped", Fix: "use tcp, udp or sctp",
@@ -103,7 +105,7 @@ func (m PortMapping) validate(at string) error {
 	return nil
 }
 
-// protocol returns the number of the protocol, 0 for an unknown protocol.
+// protocol returns the IP protocol number, or 0 for an unknown protocol.
 func (m PortMapping) protocol() byte {
 	switch strings.ToLower(m.Protocol) {
 	case "", "tcp":
@@ -134,12 +136,13 @@ func (m PortMapping) address() (netip.Addr, error) {
 	return addr.Unmap(), err
 }
 
-// at returns the addresses in all, which are of one family, to which the mapping
+// hostAddresses returns the addresses in all, which are of one family, to which the mapping
 // applies.
-func (m PortMapping) at(all addrSet) addrSet {
+func (m PortMapping) hostAddresses(all addrSet) addrSet {
 	addr, err := m.address()
+	otherFamily := addr.IsValid() && len(all) > 0 && addr.Is4() != all[0].First.Is4()
 	switch {
-	case err != nil || addr.IsValid() && len(all) > 0 && addr.Is4() != all[0].First.Is4():
+	case err != nil || otherFamily:
 		return nil
 	case !addr.IsValid() || addr.IsUnspecified():
 		return all
@@ -153,10 +156,11 @@ func (c Config) snat() bool { return c.SNAT == nil || *c.SNAT }
 // container's subnet.
 func (c Config) target(container netip.Prefix) (nat.Target, error) {
 	f := familyOf(container.Addr())
-	from, at, err := f.conditions(c)
+	from, at, err := f.parseConditions(c)
 	if err != nil {
 		return nat.Target{}, err
 	}
+
 	t := nat.Target{Addr: container.Addr()}
 	switch {
 	case c.snat() && c.MasqAll:
@@ -175,9 +179,12 @@ func (c Config) mappings(from, at addrSet) (all []nat.PortMapping) {
 		service
 		addr netip.Addr // zero: all
 	}
-	taken, earlier := map[place]bool{}, map[service]addrSet{}
+	taken := map[place]bool{}
+	earlier := map[service]addrSet{} // the addresses that earlier entries have claimed for each port
+
 	for _, m := range c.RuntimeConfig.PortMappings {
-		s, here := m.service(), m.at(at)
+		s := m.service()
+		here := m.hostAddresses(at)
 		addr, _ := m.address() // here is empty after an error
 		if addr.IsUnspecified() {
 			addr = netip.Addr{}
@@ -185,10 +192,13 @@ func (c Config) mappings(from, at addrSet) (all []nat.PortMapping) {
 		if len(here) == 0 || taken[place{s, addr}] || taken[place{service: s}] {
 			continue
 		}
+
 		if !addr.IsValid() {
 			here = here.without(earlier[s]...)
 		}
-		taken[place{s, addr}], earlier[s] = true, append(earlier[s], here...)
+		taken[place{s, addr}] = true
+		earlier[s] = append(earlier[s], here...)
+
 		if len(here) > 0 {
 			all = append(all,
 				nat.PortMapping{Protocol: s.protocol, Port: s.port, To: uint16(m.ContainerPort), From: from, At: here})

@@ -19,12 +19,14 @@ const routeLocalnet = "ipv4/conf/route_localnet"
 // It returns "" if no container must be, or if the node does not have a route to it.
 func (n node) loopbackLink(targets []nat.Target) (string, error) {
 	loopback := netip.MustParseAddr("127.0.0.1")
-	here := func(r addrSet) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
+	hasLoopback := func(r addrSet) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
+
 	for _, t := range targets {
-		if !t.Addr.Is4() || !here(t.Masquerade) ||
-			!slices.ContainsFunc(t.Ports, func(p nat.PortMapping) bool { return here(p.At) }) {
+		if !t.Addr.Is4() || !hasLoopback(t.Masquerade) ||
+			!slices.ContainsFunc(t.Ports, func(p nat.PortMapping) bool { return hasLoopback(p.At) }) {
 			continue
 		}
+
 		link, err := n.LinkTo(t.Addr)
 		if err != nil && !isUnreachable(err) {
 			return "", fmt.Errorf("find the interface to the container: %w", err)
@@ -37,13 +39,11 @@ func (n node) loopbackLink(targets []nat.Target) (string, error) {
 // isUnreachable reports whether the error of a route lookup stands for no route, or one of the types unreachable,
 // prohibit and blackhole.
 func isUnreachable(err error) bool {
-	return slices.ContainsFunc([]error{syscall.ENETUNREACH, syscall.EHOSTUNREACH, syscall.EACCES, syscall.EINVAL},
-		func(errno error) bool {
-			return errors.Is(err, errno)
-		})
+	noRoute := []error{syscall.ENETUNREACH, syscall.EHOSTUNREACH, syscall.EACCES, syscall.EINVAL}
+	return slices.ContainsFunc(noRoute, func(errno error) bool { return errors.Is(err, errno) })
 }
 
-// openLoopback switches route_localnet on, and notes that for closeLoopback. The table must exist.
+// openLoopback enables route_localnet, and records that for closeLoopback. The table must exist.
 func (n node) openLoopback(targets []nat.Target) error {
 	link, err := n.loopbackLink(targets)
 	if link == "" {
@@ -52,6 +52,7 @@ func (n node) openLoopback(targets []nat.Target) error {
 	if value, err := n.Named(link).Setting(routeLocalnet); err != nil || value == "1" {
 		return err
 	}
+
 	if err := n.ports.NoteOpened(link); err != nil {
 		return err
 	}
@@ -59,32 +60,34 @@ func (n node) openLoopback(targets []nat.Target) error {
 	return err
 }
 
-// closeLoopback switches route_localnet off again after the last mapping, unless the reference plugin needs it.
+// closeLoopback disables route_localnet again after the last mapping, unless the reference plugin needs it.
 // It forgets interfaces that are gone.
 func (n node) closeLoopback() error {
 	links, needed, err := n.ports.Opened()
 	if len(links) == 0 {
 		return err
 	}
+
 	needed = needed || err != nil
 	for _, link := range links {
-		_, failed := n.Link(link)
-		if failed == nil && needed {
+		_, linkErr := n.Link(link)
+		if linkErr == nil && needed {
 			continue
 		}
-		if failed == nil && !n.ports.BesideReference() {
-			_, failed = n.Named(link).SetSetting(routeLocalnet, "0")
+
+		if linkErr == nil && !n.ports.BesideReference() {
+			_, linkErr = n.Named(link).SetSetting(routeLocalnet, "0")
 		}
-		if failed == nil || errors.Is(failed, netif.ErrNotFound) {
-			failed = n.ports.NoteClosed(link)
+		if linkErr == nil || errors.Is(linkErr, netif.ErrNotFound) {
+			linkErr = n.ports.NoteClosed(link)
 		}
-		err = errors.Join(err, failed)
+		err = errors.Join(err, linkErr)
 	}
 	return err
 }
 
-// guardLoopback restores the rules if route_localnet has outlasted them. After the DEL of the last container no CHECK
-// would report it.
+// guardLoopback restores the rules that protect 127.0.0.1 if they are gone while route_localnet is still on.
+// After the DEL of the last container, no CHECK would report that.
 func (n node) guardLoopback(targets []nat.Target) error {
 	link, _ := n.loopbackLink(targets) // a DEL does not fail for a network that is gone
 	if link == "" {
@@ -93,6 +96,7 @@ func (n node) guardLoopback(targets []nat.Target) error {
 	if value, _ := n.Named(link).Setting(routeLocalnet); value != "1" {
 		return nil
 	}
+
 	return n.ports.Guard()
 }
 
@@ -101,6 +105,7 @@ func (n node) checkLoopback(targets []nat.Target) error {
 	if link == "" {
 		return err
 	}
+
 	value, err := n.Named(link).Setting(routeLocalnet)
 	if err == nil && value != "1" {
 		return fmt.Errorf("the ports cannot be reached at 127.0.0.1: route_localnet of %s is %s; set it to 1", link, value)

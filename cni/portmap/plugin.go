@@ -15,7 +15,7 @@ import (
 // ErrInUse means that [Cleanup] has kept the table, because containers have mappings.
 var ErrInUse = nat.ErrInUse
 
-// Plugin returns the plugin, of type "cnikit-portmap". It works on the network namespace of the calling thread
+// Plugin returns the plugin, of type "cnikit-portmap". It treats the network namespace of the calling thread
 // as the node's.
 func Plugin() cni.Plugin[Config] {
 	return cni.Plugin[Config]{
@@ -39,24 +39,26 @@ type node struct {
 	ports *nat.PortMap
 }
 
-// open runs a function on the network namespace of the calling thread.
-func open(rulesDir string, use func(node) error) error {
+// withNode opens the handles on the network namespace of the calling thread, calls use, and closes them.
+func withNode(rulesDir string, use func(node) error) error {
 	host, err := netif.Current()
 	if err != nil {
 		return err
 	}
 	defer host.Close()
+
 	ports, err := nat.OpenPortMap()
 	if err != nil {
 		return err
 	}
 	defer ports.Close()
+
 	ports.KeepRecords(rulesDir)
 	return use(node{host, ports})
 }
 
-// change runs changes under the lock of the node.
-func (n node) change(ctx context.Context, changes func() error) error {
+// changeLocked runs changes under the node's lock.
+func (n node) changeLocked(ctx context.Context, changes func() error) error {
 	return n.ports.Change(func() (func(), error) { return n.Lock(ctx) }, changes)
 }
 
@@ -65,19 +67,22 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	if err != nil {
 		return nil, err
 	}
-	targets, err := wanted(r)
+
+	targets, err := wantedTargets(r)
 	if err != nil {
 		return nil, err
 	}
 	warnUnmapped(r, targets)
+
 	if err := removeStaleMappings(ctx, r, targets); err != nil {
 		return nil, err
 	}
 	if len(targets) == 0 {
 		return prev, nil
 	}
+
 	markSecondary(r, targets)
-	return prev, open(r.Config.RulesDir, func(n node) error { return n.publish(ctx, r, targets) })
+	return prev, withNode(r.Config.RulesDir, func(n node) error { return n.publish(ctx, r, targets) })
 }
 
 // removeStaleMappings removes the mappings of dead containers to the addresses that do not get a mapping; publish does
@@ -86,20 +91,21 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 func removeStaleMappings(ctx context.Context, r *request, targets []nat.Target) error {
 	var addrs []netip.Addr
 	for _, ip := range r.PrevResult.IPs {
-		if addr := ip.Address.Addr(); inContainer(r, ip) &&
-			!slices.ContainsFunc(targets, func(t nat.Target) bool { return t.Addr == addr }) {
+		addr := ip.Address.Addr()
+		if inContainer(r, ip) && !slices.ContainsFunc(targets, func(t nat.Target) bool { return t.Addr == addr }) {
 			addrs = append(addrs, addr)
 		}
 	}
 	if len(addrs) == 0 {
 		return nil
 	}
+
 	var occupied bool
-	err := ignoreUnsupported(open(r.Config.RulesDir, func(n node) (err error) {
+	err := ignoreUnsupported(withNode(r.Config.RulesDir, func(n node) (err error) {
 		if occupied, err = n.ports.HasStale(owner(r), nil, addrs...); !occupied {
 			return err
 		}
-		return n.change(ctx, func() error { return n.ports.DeleteStale(owner(r), nil, addrs...) })
+		return n.changeLocked(ctx, func() error { return n.ports.DeleteStale(owner(r), nil, addrs...) })
 	}))
 	if err != nil && !occupied {
 		r.Log.Warn("the ports of a dead container with the same address may lead to this container", "error", err)
@@ -109,31 +115,35 @@ func removeStaleMappings(ctx context.Context, r *request, targets []nat.Target) 
 }
 
 // markSecondary marks the addresses whose interface does not have the container's default route.
-// The answers for their ports would leave through another network, where a reverse path filter drops them.
+// Replies from their ports would leave through another network, where a reverse path filter drops them.
 func markSecondary(r *request, targets []nat.Target) {
 	container, err := netif.Open(r.NetNS.Path)
 	if err != nil {
 		return // the newest attachment gets the ports
 	}
 	defer container.Close()
+
 	for i, t := range targets {
 		link, _ := container.LinkTo(nat.Elsewhere(t.Addr)) // fails without a default route
 		targets[i].Behind = link.Name != r.IfName
 	}
 }
 
+// publish adds the container's mappings. If the ADD fails, its undo step removes them, and also the table if this ADD
+// created it and nothing else uses it.
 func (n node) publish(ctx context.Context, r *request, targets []nat.Target) error {
 	r.Undo("port mappings", func(ctx context.Context) error {
 		created := n.ports.Created()
-		return open(r.Config.RulesDir, func(n node) error {
-			if err := n.withdraw(ctx, r); err != nil || !created {
+		return withNode(r.Config.RulesDir, func(n node) error {
+			if err := n.undoMappings(ctx, r); err != nil || !created {
 				return err
 			}
-			return n.change(ctx, n.retireUnused)
+			return n.changeLocked(ctx, n.retireUnused)
 		})
 	})
-	n.ports.Vacant = func(addr netip.Addr) bool { return n.vacant(addr, targets) }
-	return n.change(ctx, func() error {
+
+	n.ports.Vacant = func(addr netip.Addr) bool { return n.isUnused(addr, targets) }
+	return n.changeLocked(ctx, func() error {
 		if err := n.ports.Add(owner(r), targets...); err != nil {
 			return err
 		}
@@ -142,22 +152,25 @@ func (n node) publish(ctx context.Context, r *request, targets []nat.Target) err
 				r.Log.Warn("the ports may not return after a reload of the firewall", "error", err)
 			}
 		}
+
 		for _, t := range targets {
 			if _, err := n.LinkTo(t.Addr); isUnreachable(err) {
 				r.Log.Warn("the ports do not answer while the node does not have a route to the container", "address", t.Addr)
 			}
 		}
+
 		return n.openLoopback(targets)
 	})
 }
 
-// vacant reports whether no container has an address. It trusts the search only if that finds the new container.
-func (n node) vacant(addr netip.Addr, targets []nat.Target) bool {
+// isUnused reports whether no container has the address. It trusts the search only if that finds the new container.
+func (n node) isUnused(addr netip.Addr, targets []nat.Target) bool {
 	at := slices.IndexFunc(targets, func(t nat.Target) bool { return t.Addr.Is4() == addr.Is4() })
 	holderOf, err := n.Holders(netif.Reach{Routed: true})
 	if err != nil || at < 0 {
 		return false
 	}
+
 	own, _ := holderOf(targets[at].Addr) // the zero Link after an error
 	other, err := holderOf(addr)
 	return own.Index != 0 && other.Index == 0 && err == nil
@@ -170,6 +183,7 @@ func (n node) hostEnd(r *request) nat.Link {
 		return nat.Link{}
 	}
 	defer container.Close()
+
 	inside, _ := container.Link(r.IfName) // after an error it is not a pair
 	host, err := n.LinkByIndex(inside.Peer)
 	if err != nil || !inside.Paired() || host.Peer != inside.Index {
@@ -187,6 +201,7 @@ func warnUnmapped(r *request, targets []nat.Target) {
 			mapped[service{p.Protocol, p.Port}] = true
 		}
 	}
+
 	for _, m := range r.Config.RuntimeConfig.PortMappings {
 		if !mapped[m.service()] {
 			r.Log.Warn("port is not mapped: there is nothing at hostIP that can lead to an address of the container",
@@ -196,25 +211,26 @@ func warnUnmapped(r *request, targets []nat.Target) {
 }
 
 func del(ctx context.Context, r *request) error {
-	return ignoreUnsupported(open(r.Config.RulesDir, func(n node) error {
+	return ignoreUnsupported(withNode(r.Config.RulesDir, func(n node) error {
 		var targets []nat.Target
 		if r.PrevResult != nil && r.Config.Validate() == nil {
-			targets, _ = wanted(r) // fails only for an invalid configuration
+			targets, _ = wantedTargets(r) // fails only for an invalid configuration
 		}
-		return n.change(ctx, func() error {
+
+		return n.changeLocked(ctx, func() error {
 			return errors.Join(n.ports.Delete(owner(r)), n.closeLoopback(), n.guardLoopback(targets))
 		})
 	}))
 }
 
-// withdraw is the DEL of a failed ADD.
-func (n node) withdraw(ctx context.Context, r *request) error {
-	return ignoreUnsupported(n.change(ctx, func() error {
+// undoMappings removes the mappings of a failed ADD.
+func (n node) undoMappings(ctx context.Context, r *request) error {
+	return ignoreUnsupported(n.changeLocked(ctx, func() error {
 		return errors.Join(n.ports.DeleteOwn(owner(r)), n.closeLoopback())
 	}))
 }
 
-// retireUnused keeps a table that still guards an interface.
+// retireUnused removes the table if it has no mappings, unless it still guards an interface with route_localnet.
 func (n node) retireUnused() error {
 	if links, _, err := n.ports.Opened(); err != nil || len(links) > 0 {
 		return err
@@ -236,18 +252,19 @@ func gc(ctx context.Context, r *request) error {
 	for _, a := range r.Valid {
 		valid = append(valid, nat.Owner{Network: r.Network, ContainerID: a.ContainerID, IfName: a.IfName})
 	}
-	return ignoreUnsupported(open(r.Config.RulesDir, func(n node) error {
-		return n.change(ctx, func() error { return errors.Join(n.ports.GC(r.Network, valid...), n.closeLoopback()) })
+
+	return ignoreUnsupported(withNode(r.Config.RulesDir, func(n node) error {
+		return n.changeLocked(ctx, func() error { return errors.Join(n.ports.GC(r.Network, valid...), n.closeLoopback()) })
 	}))
 }
 
 // Cleanup removes the plugin's nftables table when a node is retired. While containers have mappings, it keeps the
 // table and returns [ErrInUse]. It works on the network namespace of the calling thread.
 //
-// It switches route_localnet off where the plugin has switched it on. Earlier releases did not note that, so remove the
+// It disables route_localnet where the plugin has enabled it. Earlier releases did not record that, so remove the
 // bridge first, or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
 func Cleanup() error {
-	return ignoreUnsupported(open("", func(n node) error {
+	return ignoreUnsupported(withNode("", func(n node) error {
 		if err := n.closeLoopback(); err != nil {
 			return err
 		}
@@ -259,14 +276,16 @@ func check(ctx context.Context, r *request) error {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return err
 	}
-	targets, err := wanted(r)
+	targets, err := wantedTargets(r)
 	if err != nil || len(targets) == 0 {
 		return err
 	}
-	return open("", func(n node) error {
+
+	return withNode("", func(n node) error {
 		if err := n.checkLoopback(targets); err != nil {
 			return err
 		}
+
 		unlock, err := n.Lock(ctx) // a port moves between containers in two transactions
 		if err != nil {
 			return err
@@ -277,23 +296,25 @@ func check(ctx context.Context, r *request) error {
 }
 
 func status(context.Context, *request) error {
-	return open("", func(n node) error { return n.ports.Try() })
+	return withNode("", func(n node) error { return n.ports.Try() })
 }
 
 func owner(r *request) nat.Owner {
 	return nat.Owner{Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName}
 }
 
-// wanted returns the first address of each family that the container's interface has, with the ports that lead to it.
-func wanted(r *request) ([]nat.Target, error) {
+// wantedTargets returns the first address of each family that the container's interface has, with the ports that
+// lead to it.
+func wantedTargets(r *request) ([]nat.Target, error) {
 	var all []nat.Target
-	var done []bool
+	var seenFamilies []bool // values of is4
 	for _, ip := range r.PrevResult.IPs {
 		is4 := ip.Address.Addr().Is4()
-		if slices.Contains(done, is4) || !inContainer(r, ip) {
+		if slices.Contains(seenFamilies, is4) || !inContainer(r, ip) {
 			continue
 		}
-		done = append(done, is4)
+		seenFamilies = append(seenFamilies, is4)
+
 		target, err := r.Config.target(ip.Address)
 		if err != nil {
 			return nil, err
@@ -305,6 +326,8 @@ func wanted(r *request) ([]nat.Target, error) {
 	return all, nil
 }
 
+// inContainer reports whether an address of the previous result is on CNI_IFNAME. It assumes so for an address
+// without a valid interface index.
 func inContainer(r *request, ip cni.IP) bool {
 	if ip.Interface == nil || *ip.Interface < 0 || *ip.Interface >= len(r.PrevResult.Interfaces) {
 		return true
