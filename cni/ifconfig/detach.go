@@ -19,6 +19,7 @@ func Detach[C any](ctx context.Context, r *cni.Request[C], ipam string, remove f
 		err := r.Delegate(ipam).Del(ctx)
 		return errors.Join(err, remove())
 	}
+
 	if err := remove(); err != nil || ipam == "" {
 		return err
 	}

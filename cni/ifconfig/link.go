@@ -10,7 +10,7 @@ import (
 )
 
 // CreateLink creates the container's interface for an ADD, leaves it down, and registers its deletion with
-// [cni.Request.Undo]. Its parent is an interface of the node. It gets the mark of a [netif.Owner] with this plugin
+// [cni.Request.Undo]. Its parent is an interface of the node. It gets the alias of a [netif.Owner] with this plugin
 // name, by which [DeleteLink] finds it. CreateLink sets Name and Alias of d.
 //
 // Call it before the IPAM plugin, as [CreatePair]. The node does not get an interface, so GC has nothing to delete.
@@ -21,36 +21,44 @@ func CreateLink[C any](r *cni.Request[C], plugin string, d netif.Device) error {
 	}
 	defer node.Close()
 	defer pod.Close()
-	// The kernel does not take a mark with a new interface. Until it has one, DeleteLink finds it by this name.
-	d.Name, d.Alias = netif.HostName(r.ContainerID, r.IfName), owner(r, plugin).Alias()
+
+	// The kernel cannot create an interface with an alias. Until the alias is set, DeleteLink finds it by this name.
+	d.Name = netif.HostName(r.ContainerID, r.IfName)
+	d.Alias = owner(r, plugin).Alias()
 	link, err := node.WithUndo(r.Undo).CreateLink(d, pod)
 	if err != nil {
 		return err
 	}
+
 	return pod.On(link).SetName(r.IfName)
 }
 
-// DeleteLink deletes the interface with the attachment's mark from the container, for a DEL. It finds a renamed
+// DeleteLink deletes the interface with the attachment's alias from the container, for a DEL. It finds a renamed
 // interface, and does not touch another container to which CNI_NETNS leads by now. An absent interface or namespace
 // is not an error.
 func DeleteLink[C any](r *cni.Request[C], plugin string) error {
-	mark, name := owner(r, plugin).Alias(), netif.HostName(r.ContainerID, r.IfName)
+	alias := owner(r, plugin).Alias()
+	name := netif.HostName(r.ContainerID, r.IfName)
+
 	return eachInContainer(r, func(pod *netif.Namespace, l netif.Link) error {
-		if unmarked := l.Alias == "" && l.Name == name && !l.Up; l.Alias != mark && !unmarked {
+		unfinished := l.Alias == "" && l.Name == name && !l.Up // ADD was killed before it set the alias
+		if l.Alias != alias && !unfinished {
 			return nil
 		}
 		return pod.On(l).Delete()
 	})
 }
 
-// openVacant opens both namespaces for an ADD that brings the container's interface.
+// openVacant opens both namespaces for an ADD that provides the container's interface. It fails if CNI_IFNAME is taken.
 func openVacant[C any](r *cni.Request[C], plugin string) (node, pod *netif.Namespace, err error) {
 	if err := owner(r, plugin).Validate(); err != nil {
 		return nil, nil, err
 	}
+
 	if pod, err = netif.Open(r.NetNS.Path); err != nil {
 		return nil, nil, err
 	}
+
 	if _, err = pod.Link(r.IfName); err == nil {
 		err = fmt.Errorf("interface %q: %w", r.IfName, netif.ErrExists)
 	} else if errors.Is(err, netif.ErrNotFound) {
@@ -68,6 +76,7 @@ func eachInContainer[C any](r *cni.Request[C], fn func(*netif.Namespace, netif.L
 	if r.NetNS.Gone || r.NetNS.Path == "" {
 		return nil
 	}
+
 	pod, err := netif.Open(r.NetNS.Path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -76,6 +85,7 @@ func eachInContainer[C any](r *cni.Request[C], fn func(*netif.Namespace, netif.L
 		return err
 	}
 	defer pod.Close()
+
 	links, err := pod.Links()
 	for _, link := range links {
 		err = errors.Join(err, fn(pod, link))

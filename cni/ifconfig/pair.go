@@ -16,7 +16,7 @@ type Pair struct {
 }
 
 // CreatePair creates the pair of interfaces for an ADD, both down, and registers its
-// deletion with [cni.Request.Undo]. The node's end gets the mark of a [netif.Owner] with this
+// deletion with [cni.Request.Undo]. The node's end gets the alias of a [netif.Owner] with this
 // plugin name, by which [DeletePair] and [DeleteStalePairs] find it. CreatePair sets Name, Alias
 // and Peer of v.
 //
@@ -28,11 +28,15 @@ func CreatePair[C any](r *cni.Request[C], plugin string, v netif.Veth) (*Pair, e
 		return nil, err
 	}
 	p := &Pair{Node: node, Pod: pod}
-	v.Name, v.Alias, v.Peer = netif.HostName(r.ContainerID, r.IfName), owner(r, plugin).Alias(), r.IfName
+
+	v.Name = netif.HostName(r.ContainerID, r.IfName)
+	v.Alias = owner(r, plugin).Alias()
+	v.Peer = r.IfName
 	if p.Host, p.Container, err = node.CreateVeth(v, p.Pod); err != nil {
 		p.Close()
 		return nil, err
 	}
+
 	r.Undo("link "+v.Name, func(context.Context) error { return DeletePair(r, plugin) })
 	return p, nil
 }
@@ -46,12 +50,14 @@ func (p *Pair) Close() {
 // DeletePair deletes the pair of the attachment, for a DEL. It needs neither the container's
 // namespace nor a result, and an absent pair is not an error.
 func DeletePair[C any](r *cni.Request[C], plugin string) error {
-	mark, name := owner(r, plugin).Alias(), netif.HostName(r.ContainerID, r.IfName)
+	alias := owner(r, plugin).Alias()
+	name := netif.HostName(r.ContainerID, r.IfName)
+
 	return deleteLinks(func(node *netif.Namespace) ([]netif.Link, error) {
 		links, err := node.Links()
 		return slices.DeleteFunc(links, func(l netif.Link) bool {
-			unmarked := l.Alias == "" && l.Name == name && l.Paired() && !l.Up // ADD was killed before it set the mark
-			return l.Alias != mark && !unmarked
+			unfinished := l.Alias == "" && l.Name == name && l.Paired() && !l.Up // ADD was killed before it set the alias
+			return l.Alias != alias && !unfinished
 		}), err
 	})
 }
@@ -62,10 +68,12 @@ func DeleteStalePairs[C any](r *cni.Request[C], plugin string) error {
 	if r.Command != cni.CommandGC {
 		return errors.New("delete stale pairs: only a GC lists the valid attachments; use DeletePair in " + string(r.Command))
 	}
+
 	valid := map[cni.Attachment]bool{}
 	for _, a := range r.Valid {
 		valid[a] = true
 	}
+
 	return deleteLinks(func(node *netif.Namespace) ([]netif.Link, error) {
 		return node.Stale(owner(r, plugin), func(o netif.Owner) bool {
 			return valid[cni.Attachment{ContainerID: o.ContainerID, IfName: o.IfName}]
@@ -83,6 +91,7 @@ func deleteLinks(find func(node *netif.Namespace) ([]netif.Link, error)) error {
 		return err
 	}
 	defer node.Close()
+
 	links, err := find(node)
 	for _, link := range links {
 		err = errors.Join(err, node.On(link).Delete())

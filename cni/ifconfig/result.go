@@ -15,6 +15,7 @@ func Apply(i netif.Interface, r *cni.Result) error {
 	for _, ip := range r.IPs {
 		addrs = append(addrs, ip.Address)
 	}
+
 	if err := i.AddAddresses(addrs...); err != nil {
 		return err
 	}
@@ -28,23 +29,26 @@ func Apply(i netif.Interface, r *cni.Result) error {
 // gets the first gateway of its family, unless its destination is the subnet of an address, or
 // its scope is the link. The gateways 0.0.0.0 and "::" also stand for a destination on the link.
 func Routes(r *cni.Result) []netif.Route {
-	const link = 253 // RT_SCOPE_LINK; the greater ones are narrower
+	const linkScope = 253 // RT_SCOPE_LINK; higher values are narrower scopes
+
 	routes := make([]netif.Route, len(r.Routes))
 	for i, route := range r.Routes {
 		routes[i] = netif.Route{Dst: route.Dst, Via: route.GW, MTU: route.MTU, AdvMSS: route.AdvMSS,
 			Priority: route.Priority, Table: route.Table, Scope: route.Scope}
-		if !route.GW.IsValid() && (route.Scope == nil || *route.Scope < link) {
-			routes[i].Via = gateway(r.IPs, route.Dst)
+		onLink := route.Scope != nil && *route.Scope >= linkScope
+		if !route.GW.IsValid() && !onLink {
+			routes[i].Via = gatewayFor(r.IPs, route.Dst)
 		}
 	}
 	return routes
 }
 
-// gateway returns the zero Addr for a destination on the link.
-func gateway(ips []cni.IP, dst netip.Prefix) (via netip.Addr) {
+// gatewayFor returns the first gateway of the destination's family, or the zero Addr for a destination on the link.
+func gatewayFor(ips []cni.IP, dst netip.Prefix) (via netip.Addr) {
 	for _, ip := range ips {
+		toGateway := ip.Gateway.IsValid() && dst.IsSingleIP() && dst.Addr() == ip.Gateway
 		switch {
-		case ip.Address.Masked() == dst.Masked(), ip.Gateway.IsValid() && dst.IsSingleIP() && dst.Addr() == ip.Gateway:
+		case ip.Address.Masked() == dst.Masked(), toGateway:
 			return netip.Addr{}
 		case !via.IsValid() && ip.Gateway.IsValid() && ip.Gateway.Is4() == dst.Addr().Is4():
 			via = ip.Gateway
@@ -58,9 +62,10 @@ func gateway(ips []cni.IP, dst netip.Prefix) (via netip.Addr) {
 // addresses without an interface.
 func Record(r *cni.Result, netns string, container netif.Link, node ...netif.Link) {
 	for _, link := range node {
-		r.AddInterface(describe(link, ""))
+		r.AddInterface(resultInterface(link, ""))
 	}
-	index := r.AddInterface(describe(container, netns))
+
+	index := r.AddInterface(resultInterface(container, netns))
 	for i := range r.IPs {
 		if r.IPs[i].Interface == nil {
 			r.IPs[i].Interface = index
@@ -68,6 +73,6 @@ func Record(r *cni.Result, netns string, container netif.Link, node ...netif.Lin
 	}
 }
 
-func describe(link netif.Link, sandbox string) cni.Interface {
+func resultInterface(link netif.Link, sandbox string) cni.Interface {
 	return cni.Interface{Name: link.Name, MAC: link.MAC.String(), MTU: link.MTU, Sandbox: sandbox}
 }
