@@ -27,7 +27,7 @@ func Replace(path, temporary string, content []byte, mode fs.FileMode) error {
 // directory, which must exist, and returns its path when the content is on disk. After
 // an error it removes the file.
 //
-// The name is temporary, with a random text in place of its asterisk (see
+// The argument temporary is a pattern for the name, whose asterisk becomes random text (see
 // [os.CreateTemp]). The file may remain after a crash, so choose a recognizable name
 // that readers of the directory ignore.
 func Stage(dir, temporary string, content io.Reader, mode fs.FileMode) (string, error) {
@@ -35,8 +35,9 @@ func Stage(dir, temporary string, content io.Reader, mode fs.FileMode) (string, 
 	if err != nil {
 		return "", err
 	}
-	if err := fill(f, content, mode); err != nil {
-		_ = os.Remove(f.Name()) // the first error counts
+
+	if err := writeAndClose(f, content, mode); err != nil {
+		_ = os.Remove(f.Name()) // best effort; we report the write error instead
 		return "", err
 	}
 	return f.Name(), nil
@@ -48,14 +49,14 @@ func Stage(dir, temporary string, content io.Reader, mode fs.FileMode) (string, 
 // old file is still there.
 func Commit(staged, path string) error {
 	if err := os.Rename(staged, path); err != nil {
-		_ = os.Remove(staged) // the first error counts
+		_ = os.Remove(staged) // best effort; we report the rename error instead
 		return err
 	}
 	return SyncDir(filepath.Dir(path))
 }
 
-// fill writes content and mode of f, syncs and closes it.
-func fill(f *os.File, content io.Reader, mode fs.FileMode) error {
+// writeAndClose writes the content to f, sets its mode and syncs it. It closes f even after an error.
+func writeAndClose(f *os.File, content io.Reader, mode fs.FileMode) error {
 	_, err := io.Copy(f, content)
 	if err == nil {
 		err = f.Chmod(mode)
@@ -75,12 +76,14 @@ func MakeDir(dir string, mode fs.FileMode) error {
 	if info, err := os.Stat(dir); err == nil && info.IsDir() {
 		return nil
 	}
+
 	parent := filepath.Dir(dir)
 	if parent != dir {
 		if err := MakeDir(parent, mode); err != nil {
 			return err
 		}
 	}
+
 	err := os.Mkdir(dir, mode)
 	if errors.Is(err, fs.ErrExist) {
 		if info, statErr := os.Stat(dir); statErr == nil && info.IsDir() {
@@ -90,6 +93,7 @@ func MakeDir(dir string, mode fs.FileMode) error {
 	if err != nil {
 		return err
 	}
+
 	return SyncDir(parent)
 }
 
@@ -99,11 +103,13 @@ func SyncDir(dir string) error {
 	if runtime.GOOS == "windows" {
 		return nil
 	}
+
 	d, err := os.Open(dir)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = d.Close() }() // nothing was written through it
+
 	return d.Sync()
 }
 
@@ -116,5 +122,6 @@ func Remove(path string) error {
 	if err != nil {
 		return err
 	}
+
 	return SyncDir(filepath.Dir(path))
 }

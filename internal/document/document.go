@@ -23,18 +23,21 @@ func ReadFile(path string, limit int64) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = f.Close() }()                   // nothing was written
+	defer func() { _ = f.Close() }() // nothing was written
+
 	_ = f.SetReadDeadline(time.Now().Add(pipeTimeout)) // regular files do not support deadlines, and do not block
 	info, err := f.Stat()
 	if err != nil {
 		return nil, err
 	}
+
 	var data []byte
 	if info.Size() <= limit {
 		buffer := bytes.NewBuffer(make([]byte, 0, info.Size()+bytes.MinRead))
 		_, err = buffer.ReadFrom(io.LimitReader(f, limit+1))
 		data = buffer.Bytes()
 	}
+
 	switch {
 	case err != nil:
 		return nil, err
@@ -49,7 +52,7 @@ func ReadFile(path string, limit int64) ([]byte, error) {
 // Parse returns the JSON value in data, without a byte order mark and surrounding white space.
 // An error has line, column and reason; Parse then returns the text without the mark.
 func Parse(data []byte) (json.RawMessage, error) {
-	text := bytes.TrimPrefix(data, []byte(mark))
+	text := bytes.TrimPrefix(data, []byte(byteOrderMark))
 	switch start := text[:min(2, len(text))]; {
 	case len(bytes.TrimSpace(text)) == 0:
 		return text, errors.New("the text is empty")
@@ -62,6 +65,7 @@ func Parse(data []byte) (json.RawMessage, error) {
 		}
 		return text, &SyntaxError{PlaceOf(text, valid), errors.New("the text is not UTF-8; save it as UTF-8")}
 	}
+
 	var value json.RawMessage
 	err := Unmarshal(text, &value)
 	var syntax *json.SyntaxError
@@ -87,20 +91,22 @@ func hint(text []byte, at int) string {
 }
 
 // Repeated returns the path and the second value of the first duplicate key in an object of a
-// valid value. Readers use different ones of the two values.
+// valid value. JSON parsers disagree on which of the two values counts.
 func Repeated(value json.RawMessage) (path string, second json.RawMessage, found bool) {
 	decoder := json.NewDecoder(bytes.NewReader(value))
-	decoder.UseNumber() // which accepts any range
-	path, second = repeated(decoder)
+	decoder.UseNumber() // so that no number is out of range
+	path, second = findRepeated(decoder)
 	return strings.TrimPrefix(path, "."), second, second != nil
 }
 
-// repeated reads one value. The path is built on return, so that its length costs nothing.
-func repeated(d *json.Decoder) (path string, second json.RawMessage) {
+// findRepeated reads one value and returns its first duplicate key. It builds the path only while
+// returning from a match, so that long paths cost nothing otherwise.
+func findRepeated(d *json.Decoder) (path string, second json.RawMessage) {
 	start, _ := d.Token()
 	if _, nested := start.(json.Delim); !nested {
 		return "", nil
 	}
+
 	seen := map[string]bool{}
 	for i := 0; d.More(); i++ {
 		step := ""
@@ -114,14 +120,16 @@ func repeated(d *json.Decoder) (path string, second json.RawMessage) {
 			}
 			seen[name] = true
 		}
-		if inner, second := repeated(d); second != nil {
+
+		if inner, second := findRepeated(d); second != nil {
 			if step == "" {
 				step = fmt.Sprintf("[%d]", i)
 			}
 			return step + inner, second
 		}
 	}
-	_, _ = d.Token() // the end
+
+	_, _ = d.Token() // the closing bracket or brace
 	return "", nil
 }
 
@@ -145,7 +153,7 @@ func Kind(value json.RawMessage) string {
 	return "a number"
 }
 
-// These are kinds for comparisons.
+// These are the results of [Kind] that callers compare with.
 const (
 	Object = "an object"
 	List   = "a list"
@@ -174,6 +182,7 @@ func ParseConflist(data []byte) (l Conflist, err error) {
 	if data, err = Parse(data); err == nil {
 		err = json.Unmarshal(data, &l)
 	}
+
 	l.Single = l.Plugins == nil
 	if l.Single {
 		l.Plugins = []json.RawMessage{data}

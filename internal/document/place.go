@@ -10,17 +10,17 @@ import (
 	"unicode/utf8"
 )
 
-// mark is the byte order mark, which editors do not show.
-const mark = "\ufeff"
+// byteOrderMark may start a text. Editors do not show it.
+const byteOrderMark = "\ufeff"
 
 // Place is a position in a text as an editor counts it, from 1.
 type Place struct{ Line, Column int }
 
 // PlaceOf returns the place of the byte at an offset.
 func PlaceOf(text []byte, offset int) Place {
-	before := bytes.TrimPrefix(text[:offset], []byte(mark))
+	before := bytes.TrimPrefix(text[:offset], []byte(byteOrderMark))
 	line := before[bytes.LastIndexByte(before, '\n')+1:]
-	return Place{1 + bytes.Count(before, []byte("\n")), 1 + utf8.RuneCount(line)}
+	return Place{Line: 1 + bytes.Count(before, []byte("\n")), Column: 1 + utf8.RuneCount(line)}
 }
 
 // SyntaxError is an error of [Parse] that has a place.
@@ -45,10 +45,10 @@ type Node struct {
 
 // Outline returns the values of a text that [Parse] accepts.
 func Outline(text []byte) Node {
-	rest := bytes.TrimPrefix(text, []byte(mark))
-	o := outliner{json.NewDecoder(bytes.NewReader(rest)), text, len(text) - len(rest)}
-	o.UseNumber() // which accepts any range
-	return o.value("", o.next())
+	rest := bytes.TrimPrefix(text, []byte(byteOrderMark))
+	o := outliner{Decoder: json.NewDecoder(bytes.NewReader(rest)), text: text, skipped: len(text) - len(rest)}
+	o.UseNumber() // so that no number is out of range
+	return o.readNode("", o.next())
 }
 
 type outliner struct {
@@ -57,14 +57,16 @@ type outliner struct {
 	skipped int // bytes before the decoder's input
 }
 
-// end returns the offset behind the last token.
+// end returns the offset just after the last token.
 func (o outliner) end() int { return o.skipped + int(o.InputOffset()) }
 
 // next returns the offset of the next token.
 func (o outliner) next() int { return len(o.text) - len(bytes.TrimLeft(o.text[o.end():], " \t\r\n,:")) }
 
-func (o outliner) value(key string, offset int) Node {
-	n, start := Node{Key: key, Offset: offset}, o.next()
+func (o outliner) readNode(key string, offset int) Node {
+	n := Node{Key: key, Offset: offset}
+	start := o.next()
+
 	first, _ := o.Token()
 	if _, nested := first.(json.Delim); nested {
 		for o.More() {
@@ -73,23 +75,25 @@ func (o outliner) value(key string, offset int) Node {
 				name, _ := o.Token()
 				key = fmt.Sprint(name)
 			}
-			n.Children = append(n.Children, o.value(key, offset))
+			n.Children = append(n.Children, o.readNode(key, offset))
 		}
-		_, _ = o.Token() // the end
+		_, _ = o.Token() // the closing bracket or brace
 	}
+
 	n.Value = o.text[start:o.end()]
 	return n
 }
 
 // Find returns the value at a path of keys, or else the last value on the path that exists. It
-// prefers the last of repeated keys, and accepts other upper and lower case if a key is missing.
+// prefers the last of repeated keys, and ignores case if no key matches exactly.
 func (n Node) Find(path ...string) Node {
 	if len(path) == 0 {
 		return n
 	}
+
 	for _, fold := range []bool{false, true} {
 		for _, child := range slices.Backward(n.Children) {
-			if child.Key == path[0] || fold && strings.EqualFold(child.Key, path[0]) {
+			if child.Key == path[0] || (fold && strings.EqualFold(child.Key, path[0])) {
 				return child.Find(path[1:]...)
 			}
 		}

@@ -17,22 +17,27 @@ func Unmarshal(text []byte, into any) error {
 	if !errors.As(err, &syntax) || len(text) == 0 {
 		return err
 	}
+
 	at := faultAt(text, syntax)
 	if text[at] < utf8.RuneSelf {
 		return err
 	}
+
 	r, size := utf8.DecodeRune(text[at:])
 	name := strconv.QuoteRune(r)
-	if size == 1 {
+	if size == 1 { // not valid UTF-8
 		name = fmt.Sprintf(`'\x%02x'`, text[at])
 	}
-	return reworded{err, strings.NewReplacer(
+
+	replacer := strings.NewReplacer(
 		strconv.QuoteRune(rune(text[at])), name,
-		// an escape sequence, in Go 1.27
+		// Go 1.27 quotes an invalid escape sequence like this.
 		strconv.Quote(`\`+string(text[at:at+1])), strconv.Quote(`\`+string(text[at:at+size])),
-	).Replace(err.Error())}
+	)
+	return reworded{error: err, text: replacer.Replace(err.Error())}
 }
 
+// faultAt returns the offset of the first byte of the character that caused a syntax error.
 func faultAt(text []byte, syntax *json.SyntaxError) int {
 	last := max(0, min(int(syntax.Offset), len(text))-1)
 	if r, size := utf8.DecodeLastRune(text[:last+1]); r != utf8.RuneError { // Go 1.27 counts the whole character

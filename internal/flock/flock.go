@@ -27,12 +27,12 @@ func RLock(ctx context.Context, pause time.Duration, open func() (*os.File, erro
 }
 
 // TryLock is [Lock] without the wait: if the lock is held, the error matches [ErrHeld].
-func TryLock(open func() (*os.File, error)) (*os.File, error) { return try(open, exclusive) }
+func TryLock(open func() (*os.File, error)) (*os.File, error) { return openAndLock(open, exclusive) }
 
 // Unlock releases the lock of a file and closes the file. It ignores nil.
 func Unlock(f *os.File) {
 	if f != nil {
-		unlock(f) // at once, even if a child between fork and exec has the file
+		unlock(f) // closing is not enough while a child between fork and exec shares the descriptor
 		_ = f.Close()
 	}
 }
@@ -57,23 +57,26 @@ func InPlace(f *os.File) bool {
 func poll(ctx context.Context, pause time.Duration, open func() (*os.File, error), how int) (*os.File, error) {
 	began := time.Now()
 	limit := func() time.Duration { return min(max(pause, time.Since(began)/16), 16*pause) }
+
 	for next := pause / 32; ; next = min(2*next, limit()) {
-		f, err := try(open, how)
+		f, err := openAndLock(open, how)
 		if !errors.Is(err, ErrHeld) {
 			return f, err
 		}
+
 		if !wait.Sleep(ctx, next/2+rand.N(next+1)) {
 			return nil, fmt.Errorf("wait for %w: %w", err, ctx.Err())
 		}
 	}
 }
 
-// try returns a locked file that still has its name. If a file was removed before it was
-// locked, its lock does not exclude later processes.
-func try(open func() (*os.File, error), how int) (*os.File, error) {
+// openAndLock returns a locked file that still has its name. It retries if the file was removed
+// before it was locked, because that lock would not exclude later processes.
+func openAndLock(open func() (*os.File, error), how int) (*os.File, error) {
 	if !Supported {
 		return nil, fmt.Errorf("flock: %w", errors.ErrUnsupported)
 	}
+
 	for {
 		f, err := open()
 		if err != nil {
@@ -83,6 +86,7 @@ func try(open func() (*os.File, error), how int) (*os.File, error) {
 			_ = f.Close()
 			return nil, fmt.Errorf("lock %s: %w", f.Name(), err)
 		}
+
 		if InPlace(f) {
 			return f, nil
 		}

@@ -8,7 +8,7 @@ import (
 	"slices"
 )
 
-// Addr converts an address, IPv4 to its short form. The result is invalid for nil.
+// Addr converts an address, and unmaps an IPv4 address in IPv6 form. The result is invalid for nil.
 func Addr(ip net.IP) netip.Addr {
 	addr, _ := netip.AddrFromSlice(ip)
 	return addr.Unmap()
@@ -19,6 +19,7 @@ func Prefix(n *net.IPNet) netip.Prefix {
 	if n == nil {
 		return netip.Prefix{}
 	}
+
 	addr, _ := netip.AddrFromSlice(n.IP)
 	ones, bits := n.Mask.Size()
 	if bits == 8*net.IPv4len {
@@ -61,6 +62,7 @@ func Checksum(data []byte) uint16 {
 	if len(data) == 1 {
 		sum += uint64(data[0]) << 8
 	}
+
 	for sum > 0xffff {
 		sum = sum&0xffff + sum>>16
 	}

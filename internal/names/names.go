@@ -30,8 +30,9 @@ func Interface(name string) string {
 	case !utf8.ValidString(name):
 		return "is not UTF-8"
 	}
+
 	for _, r := range name {
-		if !slices.ContainsFunc([]byte(string(r)), refused) {
+		if !slices.ContainsFunc([]byte(string(r)), isForbiddenByte) {
 			continue
 		}
 		if r >= utf8.RuneSelf {
@@ -42,8 +43,8 @@ func Interface(name string) string {
 	return ""
 }
 
-func refused(c byte) bool {
-	return c == '/' || c == ':' || c == 0 || c == ' ' || c == 0xa0 || '\t' <= c && c <= '\r'
+func isForbiddenByte(c byte) bool {
+	return c == '/' || c == ':' || c == 0 || c == ' ' || c == 0xa0 || ('\t' <= c && c <= '\r')
 }
 
 // NewInterface checks the rule for an interface that is to be created. In addition to
@@ -78,6 +79,7 @@ func Identifier(name string) string {
 			return fmt.Sprintf("contains %q; letters, digits, '_', '.' and '-' are allowed", c)
 		}
 	}
+
 	if name == "" {
 		return "is missing"
 	}

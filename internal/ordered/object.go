@@ -30,6 +30,7 @@ func Parse(data []byte) (Object, error) {
 	if start != json.Delim('{') {
 		return nil, fmt.Errorf("found %v, want an object", start)
 	}
+
 	o := Object{}
 	for decoder.More() {
 		key, err := decoder.Token()
@@ -42,7 +43,8 @@ func Parse(data []byte) (Object, error) {
 		}
 		o = append(o, m)
 	}
-	if _, err := decoder.Token(); err != nil {
+
+	if _, err := decoder.Token(); err != nil { // the closing brace
 		return o, err
 	}
 	if _, err := decoder.Token(); err != io.EOF {
@@ -51,7 +53,7 @@ func Parse(data []byte) (Object, error) {
 	return o, nil
 }
 
-// Items yields the values of a valid list as parts of it, so that a long list does not need more memory. It yields
+// Items yields the values of a valid list as subslices of it, so that a long list needs no extra memory. It yields
 // nothing for any other valid value.
 func Items(list json.RawMessage) iter.Seq2[int, json.RawMessage] {
 	return func(yield func(int, json.RawMessage) bool) {
@@ -59,6 +61,7 @@ func Items(list json.RawMessage) iter.Seq2[int, json.RawMessage] {
 		if start, _ := decoder.Token(); start != json.Delim('[') {
 			return
 		}
+
 		var item json.RawMessage
 		for i := 0; decoder.More() && decoder.Decode(&item) == nil; i++ {
 			end := int(decoder.InputOffset())
@@ -107,8 +110,8 @@ func Unquote(value json.RawMessage) (string, bool) {
 	return *s, true
 }
 
-// Fold returns a copy in which the given keys have the given upper and lower case: Go's
-// decoder, for example, accepts any case.
+// Fold returns a copy in which keys that differ from the given ones only in case are spelled as
+// given. Go's decoder, for example, accepts any case.
 func (o Object) Fold(keys ...string) Object {
 	c := slices.Clone(o)
 	for i := range c {
@@ -134,8 +137,7 @@ func (o Object) Repeated() (m Member, found bool) {
 }
 
 // With returns a copy with value for key, at the position of key or at the end. It drops
-// members whose key differs only in upper and lower case: Go's decoder, for example, would read
-// them as key.
+// members whose key differs only in case: Go's decoder, for example, would read them as key.
 func (o Object) With(key string, value json.RawMessage) Object {
 	at := slices.IndexFunc(o, func(m Member) bool { return m.Key == key })
 	c := make(Object, 0, len(o)+1)
@@ -147,13 +149,14 @@ func (o Object) With(key string, value json.RawMessage) Object {
 			c = append(c, m)
 		}
 	}
+
 	if at < 0 {
 		c = append(c, Member{key, value})
 	}
 	return c
 }
 
-// Without returns a copy without the members of these keys, in any upper and lower case.
+// Without returns a copy without the members of these keys, ignoring case.
 func (o Object) Without(keys ...string) Object {
 	return slices.DeleteFunc(slices.Clone(o), func(m Member) bool {
 		return slices.ContainsFunc(keys, func(key string) bool { return strings.EqualFold(m.Key, key) })

@@ -12,6 +12,7 @@ import (
 func Sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
+
 	select {
 	case <-ctx.Done():
 		return false
@@ -31,6 +32,7 @@ func Tick(ctx context.Context, interval time.Duration) bool {
 func Together(ctx context.Context, loops ...func(context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	errs := make([]error, len(loops))
 	var running sync.WaitGroup
 	for i, loop := range loops {
@@ -39,6 +41,7 @@ func Together(ctx context.Context, loops ...func(context.Context) error) error {
 			errs[i] = loop(ctx)
 		})
 	}
+
 	running.Wait()
 	return errors.Join(errs...)
 }

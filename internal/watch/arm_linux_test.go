@@ -26,13 +26,13 @@ func TestDirectoryAppearsDuringArm(t *testing.T) {
 			made <- os.MkdirAll(dir, 0o755)
 		}()
 		<-started
-		w.arm()
+		w.updateWatches()
 		require.NoError(t, <-made)
 		for limit := time.After(time.Minute); w.dirs[dir] == nil; {
 			select {
 			case e := <-w.events.Events:
 				if _, known := w.names[e.Name]; known {
-					w.arm()
+					w.updateWatches()
 				}
 			case <-limit:
 				t.Fatalf("%s is not watched", dir)

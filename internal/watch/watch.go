@@ -25,14 +25,16 @@ func Files(ctx context.Context, log *slog.Logger, files map[string]func()) {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
+
 	w := &watcher{log: log}
 	defer w.close()
 	for path, changed := range files {
 		w.files = append(w.files, &watchedFile{path: filepath.Clean(path), changed: changed})
 	}
+
 	for {
-		interval := w.arm()
-		w.compare()
+		interval := w.updateWatches()
+		w.notifyChanged()
 		if !w.wait(ctx, interval) {
 			return
 		}
@@ -44,7 +46,7 @@ func Files(ctx context.Context, log *slog.Logger, files map[string]func()) {
 type watcher struct {
 	log    *slog.Logger
 	files  []*watchedFile
-	events *fsnotify.Watcher       // nil: not allowed
+	events *fsnotify.Watcher       // nil while the system refuses an inotify instance
 	dirs   map[string]fs.FileInfo  // watched directories
 	names  map[string]*watchedFile // by the name in events; nil: a directory on the path to a file
 	linked map[string]bool         // watched directories in which a file is a symbolic link
@@ -57,20 +59,24 @@ type watchedFile struct {
 	seen    *fileStamp // nil: not checked yet
 }
 
-// arm watches the existing directories, and returns the time until the next check.
-func (w *watcher) arm() time.Duration {
+// updateWatches watches the existing directories, and returns the time until the next check.
+func (w *watcher) updateWatches() time.Duration {
 	err := w.open()
 	if err == nil {
-		w.forget()
-		w.names, w.linked = map[string]*watchedFile{}, map[string]bool{}
+		w.dropStaleWatches()
+		w.names = map[string]*watchedFile{}
+		w.linked = map[string]bool{}
 		for _, f := range w.files {
-			err = errors.Join(err, w.armPath(f.path, f))
+			err = errors.Join(err, w.watchPath(f.path, f))
 		}
 	}
+
+	// Events may be lost while a watch is missing, so treat every file as changed.
 	if err != nil || w.denied != "" {
 		w.invalidate()
 	}
-	w.report(err)
+	w.logWatchState(err)
+
 	if err != nil {
 		return pollUnwatched
 	}
@@ -88,8 +94,8 @@ func (w *watcher) open() (err error) {
 	return err
 }
 
-// forget drops the watches of directories that are no longer at their path.
-func (w *watcher) forget() {
+// dropStaleWatches drops the watches of directories that are no longer at their path.
+func (w *watcher) dropStaleWatches() {
 	live := w.events.WatchList()
 	for path, was := range w.dirs {
 		is, err := os.Stat(path)
@@ -100,18 +106,20 @@ func (w *watcher) forget() {
 	}
 }
 
-// armPath watches the directories above a path; file is nil for a directory. It starts at the root: a directory that
+// watchPath watches the directories above a path; file is nil for a directory. It starts at the root: a directory that
 // appears meanwhile causes an event only if its parent is already watched.
-func (w *watcher) armPath(path string, file *watchedFile) error {
+func (w *watcher) watchPath(path string, file *watchedFile) error {
 	dir := filepath.Dir(path)
 	if dir == path {
 		return nil
 	}
-	above := w.armPath(dir, nil)
-	watched, err := w.armDir(dir)
+
+	parentErr := w.watchPath(dir, nil)
+	watched, err := w.watchDir(dir)
 	if watched == "" {
-		return errors.Join(above, err)
+		return errors.Join(parentErr, err)
 	}
+
 	w.names[filepath.Join(watched, filepath.Base(path))] = file
 	if _, known := w.names[watched]; !known {
 		w.names[watched] = nil
@@ -119,22 +127,24 @@ func (w *watcher) armPath(path string, file *watchedFile) error {
 	if info, err := os.Lstat(path); file != nil && err == nil && info.Mode()&fs.ModeSymlink != 0 {
 		w.linked[watched] = true
 	}
-	return above
+	return parentErr
 }
 
-// armDir returns the path under which events name the directory, "" when it is not watched.
+// watchDir watches a directory. It returns the path under which events name it, or "" if it is not watched.
 // The kernel has one watch for a directory, whatever paths lead to it. A missing directory is not an error:
 // its parent directory reports its creation.
-func (w *watcher) armDir(path string) (string, error) {
+func (w *watcher) watchDir(path string) (string, error) {
 	info, err := os.Stat(path)
 	if err != nil || !info.IsDir() {
 		return "", nil
 	}
+
 	for watched, is := range w.dirs {
 		if os.SameFile(is, info) {
 			return watched, nil
 		}
 	}
+
 	err = w.events.Add(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission):
@@ -143,17 +153,19 @@ func (w *watcher) armDir(path string) (string, error) {
 	case err != nil:
 		return "", err
 	}
+
 	w.dirs[path] = info
 	w.invalidate()
 	return path, nil
 }
 
-// report logs once that the watch is missing, and once that it works again.
-func (w *watcher) report(err error) {
+// logWatchState logs once that the watch is missing, and once that it works again.
+func (w *watcher) logWatchState(err error) {
 	text := ""
 	if err != nil {
 		text = err.Error()
 	}
+
 	switch {
 	case text != "" && w.denied == "":
 		w.log.Warn("the system grants no watch for files, so they are looked at every few seconds; "+
@@ -164,8 +176,8 @@ func (w *watcher) report(err error) {
 	w.denied = text
 }
 
-// compare calls the functions of changed files.
-func (w *watcher) compare() {
+// notifyChanged calls the functions of changed files.
+func (w *watcher) notifyChanged() {
 	for _, f := range w.files {
 		if now := stampOf(f.path); f.seen == nil || !now.equal(*f.seen) {
 			f.seen = &now
@@ -174,7 +186,7 @@ func (w *watcher) compare() {
 	}
 }
 
-// invalidate makes the next comparison call all functions: a file may have been created and deleted.
+// invalidate makes the next notifyChanged call all functions: a file may have been created and deleted.
 func (w *watcher) invalidate() {
 	for _, f := range w.files {
 		f.seen = nil
@@ -189,6 +201,7 @@ func (w *watcher) wait(ctx context.Context, interval time.Duration) bool {
 	if w.events != nil {
 		events, errs = w.events.Events, w.events.Errors
 	}
+
 	again := time.After(interval)
 	for {
 		select {
@@ -214,12 +227,13 @@ func (w *watcher) dispatch(name string) (moved bool) {
 	f, known := w.names[name]
 	switch {
 	case f != nil:
-		f.seen = nil // a change need not be visible in the file's information
+		f.seen = nil // stat(2) does not show every change
 	case known:
 		w.invalidate()
 	}
+
 	if known || w.linked[filepath.Dir(name)] {
-		w.compare()
+		w.notifyChanged()
 	}
 	return known && f == nil
 }
@@ -230,7 +244,8 @@ func (w *watcher) close() {
 	}
 }
 
-// A trace is the information about a file without its content: the entry in its directory, and the target of the entry.
+// A fileStamp is the metadata by which we detect a change: that of the directory entry, and that of its target in case
+// it is a symbolic link.
 type fileStamp struct{ entry, target fs.FileInfo }
 
 func stampOf(path string) fileStamp {

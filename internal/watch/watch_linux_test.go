@@ -40,8 +40,8 @@ func TestComeAndGone(t *testing.T) {
 		files: []*watchedFile{{path: filepath.Join(above, "net.d", name), changed: func() { calls++ }}},
 	}
 	defer w.close()
-	w.arm()
-	w.compare()
+	w.updateWatches()
+	w.notifyChanged()
 	require.Equal(t, 1, calls)
 	require.NoError(t, os.MkdirAll(filepath.Join(above, "net.d", name), 0o755))
 	require.NoError(t, os.Rename(above, above+".bak"))
