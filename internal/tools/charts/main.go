@@ -39,23 +39,25 @@ type chart struct {
 func charts() []chart {
 	return []chart{
 		{
-			"bench-add.svg", "Attaching a pod to a bridge", "milliseconds (lower is better)", "bridge",
-			[]string{"ADD", "ADD, on disk", "ADD with `ipMasq`", "ADD with 500 pods"},
-			[]string{"cnikit", "reference", "minimal"},
+			file: "bench-add.svg", table: "bridge",
+			title: "Attaching a pod to a bridge", axis: "milliseconds (lower is better)",
+			rows:    []string{"ADD", "ADD, on disk", "ADD with `ipMasq`", "ADD with 500 pods"},
+			columns: []string{"cnikit", "reference", "minimal"},
 		},
 		{
-			"bench-packets.svg", "Traffic between pods on two nodes",
-			"instructions ÷ flannel's (below 1 is better than flannel)", "packet instructions",
-			[]string{"isolated pods", "**defaults**", "ptp", "flowtable", "direct routes", "flannel's host-gw"},
-			[]string{"round trip", "stream", "connection"},
+			file: "bench-packets.svg", table: "packet instructions",
+			title: "Traffic between pods on two nodes", axis: "instructions ÷ flannel's (below 1 is better than flannel)",
+			rows:    []string{"isolated pods", "**defaults**", "ptp", "flowtable", "direct routes", "flannel's host-gw"},
+			columns: []string{"round trip", "stream", "connection"},
 		},
 		{
-			"bench-hooks.svg", "A frame through a veth pair and its eBPF hooks", "nanoseconds (lower is better)", "list",
-			[]string{
+			file: "bench-hooks.svg", table: "list",
+			title: "A frame through a veth pair and its eBPF hooks", axis: "nanoseconds (lower is better)",
+			rows: []string{
 				"a TCX list, one program for each hook", "dispatcher, called", "dispatcher, pasted",
 				"lower bound: without hooks",
 			},
-			[]string{"10 hooks, ns", "32 hooks, ns"},
+			columns: []string{"10 hooks, ns", "32 hooks, ns"},
 		},
 	}
 }
@@ -72,6 +74,7 @@ func run() error {
 	if err != nil {
 		return err
 	}
+
 	for _, c := range charts() {
 		svg, err := c.svg(string(page))
 		if err != nil {
@@ -90,6 +93,7 @@ func (c chart) cell(page, row, column string) (string, error) {
 	table, _, _ = strings.Cut(table, "<!--")
 	head, body, _ := strings.Cut(table, "\n")
 	i := slices.Index(strings.Split(head, "|"), " "+column+" ")
+
 	for line := range strings.Lines(body) {
 		cells := strings.Split(line, "|")
 		if i >= 0 && i < len(cells) && slices.Contains(cells, " "+row+" ") {
@@ -112,10 +116,12 @@ func (c chart) bars(page, column string, width vg.Length) (*plotter.BarChart, *p
 		if err != nil {
 			return nil, nil, err
 		}
+
 		ends.XYs = append(ends.XYs, plotter.XY{X: value, Y: float64(len(values))})
 		ends.Labels = append(ends.Labels, cell)
 		values = append(values, value)
 	}
+
 	bars, err := plotter.NewBarChart(values, width)
 	if err != nil {
 		return nil, nil, err
@@ -129,34 +135,49 @@ func (c chart) svg(page string) ([]byte, error) {
 	const barWidth, margin, legendWidth = 13, 12, 90
 	sans := font.Font{Typeface: "Liberation", Variant: "Sans", Size: 10}
 	colors := []color.RGBA{{0, 114, 178, 255}, {230, 159, 0, 255}, {140, 149, 159, 255}} // safe for color blindness
+
 	p := plot.New()
-	p.Title.Text, p.X.Label.Text = c.title, c.axis
+	p.Title.Text = c.title
+	p.X.Label.Text = c.axis
+
 	for i, column := range c.columns {
 		bars, labels, err := c.bars(page, column, barWidth)
 		if err != nil {
 			return nil, err
 		}
-		bars.Horizontal, bars.Color, bars.LineStyle.Width = true, colors[i], 0
+
+		bars.Horizontal = true
+		bars.Color = colors[i]
+		bars.LineStyle.Width = 0
 		bars.Offset = vg.Length(len(c.columns)-1-2*i) * barWidth / 2
 		labels.Offset = vg.Point{X: 4, Y: bars.Offset}
 		for j := range labels.TextStyle {
-			labels.TextStyle[j].Font, labels.TextStyle[j].YAlign = sans, -0.4
+			labels.TextStyle[j].Font = sans
+			labels.TextStyle[j].YAlign = -0.4
 		}
+
 		p.Add(bars, labels)
 		p.Legend.Add(column, bars)
 	}
+
 	var names []string
 	for _, row := range slices.Backward(c.rows) {
 		names = append(names, strings.NewReplacer("*", "", "`", "").Replace(row))
 	}
 	p.NominalY(names...)
+
 	for _, style := range []*text.Style{
 		&p.Title.TextStyle, &p.X.Label.TextStyle, &p.X.Tick.Label, &p.Y.Tick.Label, &p.Legend.TextStyle,
 	} {
 		style.Font = sans
 	}
-	p.Title.TextStyle.Font.Size, p.Title.Padding, p.X.Label.Padding, p.Y.Padding = 13, margin, 4, 6
-	p.Legend.Top, p.Legend.XOffs, p.Legend.Padding = true, legendWidth, 4
+	p.Title.TextStyle.Font.Size = 13
+	p.Title.Padding = margin
+	p.X.Label.Padding = 4
+	p.Y.Padding = 6
+	p.Legend.Top = true
+	p.Legend.XOffs = legendWidth
+	p.Legend.Padding = 4
 	p.X.Tick.Marker = plot.ConstantTicks{{Label: "0"}} // each bar shows its value
 	p.BackgroundColor = nil
 
@@ -165,8 +186,10 @@ func (c chart) svg(page string) ([]byte, error) {
 	area.SetColor(color.RGBA{246, 248, 250, 255})
 	area.Fill(area.Rectangle.Path())
 	p.Draw(draw.Crop(area, margin, -margin-legendWidth, margin, -margin))
+
 	var out bytes.Buffer
 	_, err := canvas.WriteTo(&out)
+
 	// Few browsers have the library's font. These have the same widths.
 	return bytes.ReplaceAll(out.Bytes(), []byte("Liberation Sans"), []byte("Helvetica,Arial,sans-serif")), err
 }

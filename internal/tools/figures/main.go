@@ -32,6 +32,7 @@ func main() {
 	replay := flag.Bool("replay", false, "write the page from "+outputFile+", without a run")
 	only := flag.String("only", "", "measure only these `tables`, such as bridge,ipam; the page's comments name them")
 	flag.Parse()
+
 	if err := run(*quick, *replay, *only); err != nil {
 		fmt.Fprintln(os.Stderr, "figures:", err)
 		os.Exit(1)
@@ -42,11 +43,13 @@ func run(quick, replay bool, only string) error {
 	if _, err := os.Stat(pageFile); err != nil {
 		return fmt.Errorf("%w; run the program in the root of the repository", err)
 	}
+
 	if !replay {
-		if err := record(quick, only); err != nil {
+		if err := runBenchmarks(quick, only); err != nil {
 			return err
 		}
 	}
+
 	output, err := os.ReadFile(outputFile)
 	if err != nil {
 		return err
@@ -55,6 +58,7 @@ func run(quick, replay bool, only string) error {
 	if err != nil {
 		return err
 	}
+
 	text, err := rewrite(string(page), tables(), parse(string(output)))
 	if err != nil {
 		return err
@@ -62,15 +66,17 @@ func run(quick, replay bool, only string) error {
 	return os.WriteFile(pageFile, []byte(text), 0o644)
 }
 
-// record runs the benchmarks one after the other. It continues after a failure, so that the rest is not lost.
-func record(quick bool, only string) error {
-	chosen, err := choose(tables(), only)
+// runBenchmarks runs the benchmarks one after the other, and saves their output. It continues after a failure, so
+// that the rest is not lost.
+func runBenchmarks(quick bool, only string) error {
+	chosen, err := chooseTables(tables(), only)
 	if err != nil {
 		return err
 	}
 	if os.Geteuid() != 0 {
 		return errors.New("the benchmarks need network namespaces and eBPF; run the program as root")
 	}
+
 	mode := os.O_TRUNC
 	if only != "" {
 		mode = os.O_APPEND
@@ -79,6 +85,7 @@ func record(quick bool, only string) error {
 	if err != nil {
 		return err
 	}
+
 	out := io.MultiWriter(file, os.Stdout)
 	if only == "" {
 		describeMachine(out)
@@ -86,6 +93,7 @@ func record(quick bool, only string) error {
 	if quick {
 		fmt.Fprintln(out, "quick: true")
 	}
+
 	var failures []error
 	for _, t := range chosen {
 		if only != "" {
@@ -100,14 +108,16 @@ func record(quick bool, only string) error {
 			}
 		}
 	}
+
 	return errors.Join(append(failures, file.Close())...)
 }
 
-// choose returns the tables that a comma-separated list names, or all for an empty list.
-func choose(all []table, list string) ([]table, error) {
+// chooseTables returns the tables that a comma-separated list names, or all for an empty list.
+func chooseTables(all []table, list string) ([]table, error) {
 	if list == "" {
 		return all, nil
 	}
+
 	var chosen []table
 	for name := range strings.SplitSeq(list, ",") {
 		i := slices.IndexFunc(all, func(t table) bool { return t.name == name && len(t.benchmarks) > 0 })
@@ -131,7 +141,7 @@ func describeMachine(out io.Writer) {
 type benchmark struct {
 	dir     string // of the package
 	pattern string
-	count   int
+	count   int // iterations, for -benchtime
 }
 
 // String returns the command for a shell.
@@ -141,6 +151,7 @@ func (b benchmark) String() string {
 
 func (b benchmark) run(out io.Writer) error {
 	fmt.Fprintf(out, "\n$ %s\n", b)
+
 	cmd := exec.Command("go", "test", "-C", b.dir, "-run", "^$", "-bench", b.pattern,
 		"-benchtime", fmt.Sprintf("%dx", b.count))
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto") // internal/test/interop may need a newer Go

@@ -51,14 +51,14 @@ func (r *results) of(benchmark string) func(unit string) float64 {
 	}
 }
 
-// table is a part of the page, between the marks with its name.
+// table is a generated part of the page, between two HTML comments with its name.
 type table struct {
 	name       string
 	benchmarks []benchmark
-	rows       func(*results) []row // the first one is the head
+	rows       func(*results) []row // the first one is the header
 }
 
-// row has texts and figures. A row with a single cell is an item of a list.
+// row holds strings and float64 values. A row with a single cell becomes a list item.
 type row []any
 
 // rewrite returns the page with new tables.
@@ -82,6 +82,7 @@ func (t table) markdown(r *results) string {
 			fmt.Fprintf(&text, "- %s\n", cells[0])
 			continue
 		}
+
 		for _, cell := range cells {
 			if value, ok := cell.(float64); ok {
 				cell = figure(value)
@@ -93,6 +94,7 @@ func (t table) markdown(r *results) string {
 			text.WriteString(strings.Repeat("|---", len(cells)) + "|\n")
 		}
 	}
+
 	if len(t.benchmarks) > 0 {
 		text.WriteString("\n```sh\n")
 		for _, b := range t.benchmarks {
@@ -103,9 +105,10 @@ func (t table) markdown(r *results) string {
 	return text.String()
 }
 
-// figure returns three significant digits, two below 1, and all digits before the point.
+// figure formats a value with three significant digits, or two below 1. It keeps all digits before the point.
 func figure(value float64) string {
-	size, decimals := math.Abs(value), 0
+	size := math.Abs(value)
+	decimals := 0
 	switch {
 	case size == 0:
 	case size < 1:

@@ -42,15 +42,15 @@ func TestRewrite(t *testing.T) {
 }
 
 func TestChoose(t *testing.T) {
-	chosen, err := choose(tables(), "ipam,one node")
+	chosen, err := chooseTables(tables(), "ipam,one node")
 	require.NoError(t, err)
 	require.Len(t, chosen, 2)
 	assert.Equal(t, "one node", chosen[1].name)
-	chosen, err = choose(tables(), "")
+	chosen, err = chooseTables(tables(), "")
 	require.NoError(t, err)
 	assert.Len(t, chosen, len(tables()))
 	for _, list := range []string{"brigde", "bridge,", "summary"} {
-		_, err = choose(tables(), list)
+		_, err = chooseTables(tables(), list)
 		require.ErrorContains(t, err, "no measured table", list)
 	}
 }

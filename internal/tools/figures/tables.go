@@ -40,7 +40,8 @@ func tables() []table {
 // variant is a row or a column: its text on the page, and its name in the benchmark.
 type variant struct{ text, name string }
 
-// summary is generated too, so that it cannot contradict the tables. Its lines fit into 120 columns.
+// summary returns the headline results. They are generated too, so that they cannot contradict the tables.
+// Each line fits into 120 columns.
 func summary(r *results) []row {
 	item := func(format string, values ...float64) row {
 		var figures []any
@@ -49,9 +50,13 @@ func summary(r *results) []row {
 		}
 		return row{fmt.Sprintf(format, figures...)}
 	}
-	plain, leases := r.of("BesideBridge/plain"), r.of("BesideHostLocal/tmpfs/10000/ADD")
-	node, hooks := r.of("OneNode/all"), r.of("LivePath/32")
+
+	plain := r.of("BesideBridge/plain")
+	leases := r.of("BesideHostLocal/tmpfs/10000/ADD")
+	node := r.of("OneNode/all")
+	hooks := r.of("LivePath/32")
 	trip := func(network string) float64 { return r.of("PacketInstructions/" + network)("trip-ratio") }
+
 	return []row{
 		item("**Starting a pod:** ADD takes %s ms, %s times as long as with the reference plugins (%s with `ipMasq`).",
 			plain("ours-ADD-ms"), plain("ADD-ratio"), r.of("BesideBridge/ipMasq")("ADD-ratio")),
@@ -75,16 +80,19 @@ func summary(r *results) []row {
 }
 
 func machine(r *results) []row {
-	c, counts := r.config, "as in the commands"
+	c := r.config
+	counts := "as in the commands"
 	if c["quick"] == "true" {
 		counts = "**a trial with `-quick`: do not rely on these figures**"
 	}
+
 	dates := []string{c["date"]}
 	for _, t := range tables() {
 		if day, ok := c["repeated "+t.name]; ok {
 			dates = append(dates, t.name+": "+day)
 		}
 	}
+
 	return []row{
 		{"date", "processor", "cores", "Linux", "Go", "repetitions"},
 		{strings.Join(dates, "; "), c["cpu"], c["cores"], c["kernel"], strings.TrimPrefix(c["go"], "go"), counts},
@@ -108,10 +116,12 @@ func bridge(r *results) []row {
 				row{op.text + node.text, ms("ours"), ms("reference"), ms("minimal"), netlink, ms("ours") / ms("reference")})
 		}
 	}
+
 	for _, fs := range []variant{{"64 ADDs at once on an empty node", "tmpfs"}, {"the same, on disk", "disk"}} {
 		m := r.of("AtOnce/" + fs.name)
 		rows = append(rows, row{fs.text, m("ours-ADD-ms"), m("reference-ADD-ms"), "", "", m("ADD-ratio")})
 	}
+
 	plain, full := r.of("BesideBridge/plain"), r.of("BesideBridge/500-pods")
 	return append(rows,
 		row{"process startup (VERSION)", plain("start-ms"), "", "", "", ""},
@@ -130,6 +140,7 @@ func ipam(r *results) []row {
 			}
 		}
 	}
+
 	return append(rows,
 		row{"sync of one file and its directory", "", r.of("BesideHostLocal/disk/100/ADD")("fsync-ms"), "", ""})
 }
@@ -201,7 +212,7 @@ func packetInstructions(r *results) []row {
 // packetTime omits the flowtable, which not every machine has.
 func packetTime(r *results) []row { return packetRows(r, "PacketTime", variant{"µs", "ns"}) }
 
-// packetRows has flannel's costs in thousands of the unit, and the ratios of the other rows.
+// packetRows returns flannel's costs in thousands of the unit, and the other networks' costs relative to flannel.
 func packetRows(r *results, benchmark string, unit variant, flowtables ...variant) []row {
 	everywhere := append([]variant{
 		{"**defaults**", "default"}, {"ptp", "ptp"}, {"isolated pods", "isolated"}, {"isolated pods, ptp", "isolated-ptp"},
@@ -215,15 +226,18 @@ func packetRows(r *results, benchmark string, unit variant, flowtables ...varian
 		"service": flowtables, // a Service changes only their ratios
 		"local":   everywhere,
 	}
+
 	rows := []row{{"server", "÷ flannel", "round trip", "datagram", "stream", "connection"}}
 	for _, place := range []variant{{"another node", "across"}, {"via a Service", "service"}, {"same node", "local"}} {
 		add := func(first string, network variant, metric string, scale float64) {
-			m, cells := r.of(benchmark+"/"+place.name+"/"+network.name), row{first, network.text}
+			m := r.of(benchmark + "/" + place.name + "/" + network.name)
+			cells := row{first, network.text}
 			for _, load := range []string{"trip", "datagram", "stream", "connection"} {
 				cells = append(cells, m(load+"-"+metric)/scale)
 			}
 			rows = append(rows, cells)
 		}
+
 		add(place.text, variant{"*flannel, in " + unit.text + "*", "flannel"}, unit.name, 1000)
 		for _, network := range networks[place.name] {
 			add("", network, "ratio", 1)
@@ -283,7 +297,8 @@ func clusterPolicyPackets(r *results) []row {
 }
 
 func clusterPolicyEvents(r *results) []row {
-	rows, m := []row{{"with 100 cluster policies", "CPU, mean, ms"}}, r.of("TierChange")
+	rows := []row{{"with 100 cluster policies", "CPU, mean, ms"}}
+	m := r.of("TierChange")
 	for _, event := range []variant{
 		{"a remote pod is added or removed", "remote"}, {"a local pod is added or removed", "local"},
 		{"a cluster policy is added or removed", "policy"},
@@ -341,7 +356,8 @@ func swap(r *results) []row {
 		{"TCX", "tcx"}, {"cgroup", "cgroup"}, {"PROG_ARRAY entry", "tail_call"}, {"clsact", "clsact"},
 		{"XDP, driver (veth)", "xdp"}, {"XDP, generic", "generic_xdp"},
 	} {
-		m, cells := r.of("Swap/"+point.name), row{point.text}
+		m := r.of("Swap/" + point.name)
+		cells := row{point.text}
 		for _, step := range []string{"load", "activate", "retire", "bare-load", "kernel"} {
 			cells = append(cells, m(step+"-µs")/1000)
 		}

@@ -22,7 +22,7 @@ const exitFault = 2
 // deploy builds the image, brings it to the nodes, installs or upgrades the chart, and tests the network. It examines
 // cluster and values first, because the build takes minutes.
 func (j *job) deploy(ctx context.Context) error {
-	c, err := j.examine(ctx)
+	c, err := j.examineCluster(ctx)
 	if err != nil {
 		return err
 	}
@@ -30,10 +30,11 @@ func (j *job) deploy(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if _, err := j.output(ctx, helm,
-		j.upgrade(c, built{repository: "localhost/cnikit"}, "--dry-run=server")...); err != nil {
+	dryRun := j.upgradeArgs(c, builtImage{repository: "localhost/cnikit"}, "--dry-run=server")
+	if _, err := j.output(ctx, helm, dryRun...); err != nil {
 		return err
 	}
+
 	j.arch = cmp.Or(j.arch, c.arch, j.defaultArch())
 	image, err := j.buildImage(ctx)
 	if err != nil {
@@ -44,16 +45,18 @@ func (j *job) deploy(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if j.registry != "" {
 		err = j.push(ctx, image)
 	} else {
-		err = j.load(ctx, c, image)
+		err = j.loadIntoKind(ctx, c, image)
 	}
 	if err != nil {
 		return err
 	}
+
 	fmt.Fprintf(j.stdout, "installing %s into the context %s\n", image.name(), c.context)
-	if err := j.command(ctx, helm, j.upgrade(c, image)...).Run(); err != nil {
+	if err := j.command(ctx, helm, j.upgradeArgs(c, image)...).Run(); err != nil {
 		return fmt.Errorf("helm upgrade: %w; its messages are above", err)
 	}
 	return j.awaitRelease(ctx, c, helm)
@@ -65,6 +68,7 @@ func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
 	if err != nil {
 		return err
 	}
+
 	var release struct {
 		Version int
 		Config  struct{ Uninstall bool }
@@ -73,17 +77,20 @@ func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
 	if err != nil {
 		return fmt.Errorf("read helm status: %w", err)
 	}
+
 	if release.Config.Uninstall {
 		_, err := rollout{j, c.context, "cnikit-uninstall"}.await(ctx)
 		return err
 	}
+
 	updated, err := rollout{j, c.context, "cnikit"}.await(ctx)
 	if updated && !j.skipTest {
 		err = j.test(ctx, c)
 	}
-	if err == nil || release.Version == 1 {
+	if err == nil || release.Version == 1 { // a first install has nothing to roll back to
 		return err
 	}
+
 	return fmt.Errorf("%w\nFix the cause and deploy again, or roll back to the revision before this run:\n"+
 		"  %s --kube-context %s -n %s rollback cnikit %d %s\n"+
 		"If that revision was broken too, choose an earlier one from \"helm history\"",
@@ -103,7 +110,8 @@ func (j *job) test(ctx context.Context, c cluster) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	// Ctrl-C reaches the test through the terminal. A second signal would end it before it has deleted its namespace.
+
+	// Ctrl-C reaches the test through the terminal. A second signal would stop it before it has deleted its namespace.
 	cmd := j.command(context.WithoutCancel(ctx), j.path("bin/kubectl-cnikit"),
 		"test", "--context", c.context, "-n", j.namespace, "--copy-pull-secrets")
 	err := cmd.Run()
@@ -114,6 +122,7 @@ func (j *job) test(ctx context.Context, c cluster) error {
 		return fmt.Errorf("the release is installed, but its test has found a fault; SKIP_TEST=yes omits the test. "+
 			"To repeat it, run:\n  %s", cmd)
 	}
+
 	fmt.Fprintf(j.stdout, "the installation succeeded, but the test could not run in full (%v); "+
 		"to repeat it, run:\n  %s\n", err, cmd)
 	return nil
@@ -122,11 +131,12 @@ func (j *job) test(ctx context.Context, c cluster) error {
 // cluster is the target of deploy.
 type cluster struct {
 	context string // each command names it, because the user may switch contexts during the build
-	kind    string // the name for kind; set only without a registry
-	arch    string // of its nodes, with commas
+	kind    string // the kind cluster's name; set only without a registry
+	arch    string // the architectures of its nodes, comma-separated
 }
 
-func (j *job) examine(ctx context.Context) (c cluster, err error) {
+// examineCluster describes the cluster of the current context. It refuses a kind cluster that runs kindnet.
+func (j *job) examineCluster(ctx context.Context) (c cluster, err error) {
 	if c.context, err = j.output(ctx, "kubectl", "config", "current-context"); err != nil {
 		return c, fmt.Errorf("find the cluster: %w; install kubectl, and set KUBECONFIG or select a context", err)
 	}
@@ -135,12 +145,14 @@ func (j *job) examine(ctx context.Context) (c cluster, err error) {
 			return c, err
 		}
 	}
+
 	nodes, err := j.output(ctx, "kubectl", "--context", c.context, "get", "nodes", "--selector=kubernetes.io/os=linux",
 		"--output=jsonpath={.items[*].status.nodeInfo.architecture}")
 	if err != nil {
 		return c, err
 	}
 	c.arch = strings.Join(slices.Compact(slices.Sorted(strings.FieldsSeq(nodes))), ",")
+
 	if !strings.HasPrefix(c.context, "kind-") {
 		return c, nil
 	}
@@ -155,35 +167,38 @@ func (j *job) examine(ctx context.Context) (c cluster, err error) {
 
 // kindCluster returns the name of the cluster for which kind has written a context.
 func (j *job) kindCluster(ctx context.Context, kubeContext string) (string, error) {
-	const wayOut = "name a registry from which its nodes pull, as in \"make deploy REGISTRY=registry.example/team\""
+	const fix = "name a registry from which its nodes pull, as in \"make deploy REGISTRY=registry.example/team\""
 	name, ok := strings.CutPrefix(kubeContext, "kind-")
 	if !ok {
-		return "", fmt.Errorf("REGISTRY is missing, and the context %q is not a cluster of kind; %s", kubeContext, wayOut)
+		return "", fmt.Errorf("REGISTRY is missing, and the context %q is not a cluster of kind; %s", kubeContext, fix)
 	}
+
 	clusters, err := j.output(ctx, "kind", "get", "clusters")
 	if err != nil {
-		return "", fmt.Errorf("REGISTRY is missing: %w; install kind, or %s", err, wayOut)
+		return "", fmt.Errorf("REGISTRY is missing: %w; install kind, or %s", err, fix)
 	}
 	if !slices.Contains(strings.Fields(clusters), name) {
-		return "", fmt.Errorf("REGISTRY is missing, and kind does not list the cluster %q on this machine; %s", name, wayOut)
+		return "", fmt.Errorf("REGISTRY is missing, and kind does not list the cluster %q on this machine; %s", name, fix)
 	}
 	return name, nil
 }
 
-func (j *job) load(ctx context.Context, c cluster, image built) error {
+func (j *job) loadIntoKind(ctx context.Context, c cluster, image builtImage) error {
 	if err := j.command(ctx, "kind", "load", "image-archive", image.file, "--name", c.kind).Run(); err != nil {
 		return fmt.Errorf("kind load: %w; its messages are above", err)
 	}
 	return nil
 }
 
-// upgrade returns the arguments of helm. A file of values replaces the values of earlier runs, so that a removed line
-// takes effect; without one they stay, except uninstall. An earlier digest would override the tag.
-func (j *job) upgrade(c cluster, image built, further ...string) []string {
+// upgradeArgs returns the arguments of "helm upgrade". A values file replaces the values of earlier runs, so that
+// removing a line takes effect; without a file they stay, except uninstall. The image digest is cleared, because one
+// from an earlier run would override the tag.
+func (j *job) upgradeArgs(c cluster, image builtImage, further ...string) []string {
 	earlier := []string{"--reset-then-reuse-values", "--set-json=uninstall=false"} // any --set flag overrides it
 	if j.values != "" || slices.ContainsFunc(j.helmFlags, regexp.MustCompile(`^(-f|--values)`).MatchString) {
 		earlier = []string{"--reset-values"}
 	}
+
 	args := []string{
 		"upgrade", "--install", "cnikit", chartDir, "--kube-context", c.context, "--namespace", j.namespace,
 		"--create-namespace",
@@ -192,6 +207,7 @@ func (j *job) upgrade(c cluster, image built, further ...string) []string {
 	if j.values != "" {
 		args = append(args, "--values", j.values)
 	}
+
 	method := clientSide
 	if slices.Contains(j.helmFlags, "--force-conflicts") {
 		method = "--server-side=true" // Helm refuses that flag otherwise

@@ -27,11 +27,13 @@ func (j *job) dist(ctx context.Context) error {
 	if j.version == "" {
 		return errors.New("VERSION is missing; run \"make release VERSION=v0.1.0\"")
 	}
+
 	j.arch = architectures
 	image, err := j.buildImage(ctx)
 	if err != nil {
 		return err
 	}
+
 	files := map[string][]byte{}
 	if files["cnikit-image-"+j.version+".tar"], err = os.ReadFile(image.file); err != nil {
 		return err
@@ -45,14 +47,17 @@ func (j *job) dist(ctx context.Context) error {
 	if files["cnikit-"+j.version+".cdx.json"], err = j.sbom(); err != nil {
 		return err
 	}
+
 	if err := j.checkRelease(ctx); err != nil { // again, because the build takes minutes
 		return err
 	}
+
 	var sums bytes.Buffer
 	for _, name := range slices.Sorted(maps.Keys(files)) {
 		fmt.Fprintf(&sums, "%x  %s\n", sha256.Sum256(files[name]), name)
 	}
 	files["SHA256SUMS"] = sums.Bytes()
+
 	if err := j.replaceDist(files); err != nil {
 		return err
 	}
@@ -91,6 +96,7 @@ func (j *job) replaceDist(files map[string][]byte) error {
 			return err
 		}
 	}
+
 	if err := os.RemoveAll(j.path("dist")); err != nil {
 		return err
 	}
@@ -99,7 +105,7 @@ func (j *job) replaceDist(files map[string][]byte) error {
 
 // addArchives adds the plugins and the tools of each platform. The plugins are the files of the image without
 // the agent. They are not in a directory, so that tar unpacks them into /opt/cni/bin and keeps its permissions.
-func (j *job) addArchives(ctx context.Context, files map[string][]byte, image built) error {
+func (j *job) addArchives(ctx context.Context, files map[string][]byte, image builtImage) error {
 	license, err := os.ReadFile(j.path("LICENSE"))
 	if err != nil {
 		return err
@@ -109,6 +115,7 @@ func (j *job) addArchives(ctx context.Context, files map[string][]byte, image bu
 		files[fmt.Sprintf("%s-%s-%s-%s.tar.gz", name, j.version, p.os, p.arch)], err = a.pack()
 		return err
 	}
+
 	content, _, err := openImage(image.file, j.work)
 	if err != nil {
 		return err
@@ -123,6 +130,7 @@ func (j *job) addArchives(ctx context.Context, files map[string][]byte, image bu
 			return err
 		}
 	}
+
 	for _, tool := range j.tools() {
 		if _, err := j.compile(ctx, tool.platform, tool.dir, tool.pkg); err != nil {
 			return err
@@ -148,6 +156,7 @@ func programsOf(index v1.ImageIndex, arch string) (archive, error) {
 	if i < 0 {
 		return nil, fmt.Errorf("the image lacks the architecture %s", arch)
 	}
+
 	image, err := index.Image(list.Manifests[i].Digest)
 	if err != nil {
 		return nil, err
@@ -161,6 +170,7 @@ func programsOf(index v1.ImageIndex, arch string) (archive, error) {
 		return nil, err
 	}
 	defer layer.Close() //nolint:errcheck // nothing was written
+
 	all, err := readArchive(layer)
 	programs := archive{}
 	for name, m := range all {
@@ -170,12 +180,13 @@ func programsOf(index v1.ImageIndex, arch string) (archive, error) {
 }
 
 // addChart adds the chart with the versions and the image of the release, and the manifest of its default values.
-// "helm package" would record the times of the files.
-func (j *job) addChart(ctx context.Context, files map[string][]byte, image built) error {
+// It packs the chart itself, because "helm package" would record the files' modification times.
+func (j *job) addChart(ctx context.Context, files map[string][]byte, image builtImage) error {
 	names, err := j.output(ctx, "git", "-C", chartDir, "ls-files", "-z")
 	if err != nil {
 		return err
 	}
+
 	chart := archive{}
 	for name := range strings.SplitSeq(strings.TrimSuffix(names, "\x00"), "\x00") {
 		content, err := os.ReadFile(j.path(chartDir + "/" + name))
@@ -184,14 +195,16 @@ func (j *job) addChart(ctx context.Context, files map[string][]byte, image built
 		}
 		chart["cnikit/"+name] = member{content: content}
 	}
+
 	version := strings.TrimPrefix(j.version, "v")
 	if err := errors.Join(
-		chart.set("cnikit/Chart.yaml", "version", version),
-		chart.set("cnikit/Chart.yaml", "appVersion", image.tag),
-		chart.set("cnikit/values.yaml", "  repository", image.repository),
+		chart.setYAMLValue("cnikit/Chart.yaml", "version", version),
+		chart.setYAMLValue("cnikit/Chart.yaml", "appVersion", image.tag),
+		chart.setYAMLValue("cnikit/values.yaml", "  repository", image.repository),
 	); err != nil {
 		return err
 	}
+
 	name := "cnikit-" + version + ".tgz" // the name that helm gives
 	if files[name], err = chart.pack(); err != nil {
 		return err
@@ -199,6 +212,7 @@ func (j *job) addChart(ctx context.Context, files map[string][]byte, image built
 	if err := os.WriteFile(filepath.Join(j.work, name), files[name], 0o600); err != nil {
 		return err
 	}
+
 	helm, err := j.helm(ctx)
 	if err != nil {
 		return err
@@ -219,13 +233,14 @@ type member struct {
 	link    string
 }
 
-// set replaces the value of a key that occurs once in a YAML file, and keeps the comments.
-func (a archive) set(name, key, value string) error {
+// setYAMLValue replaces the value of a key that occurs once in a YAML file, and keeps the comments.
+func (a archive) setYAMLValue(name, key, value string) error {
 	line := regexp.MustCompile(`(?m)^` + key + `: \S+`)
 	content := a[name].content
 	if n := len(line.FindAll(content, -1)); n != 1 {
 		return fmt.Errorf("%s: has the key %q %d times; a release needs it once", name, key, n)
 	}
+
 	a[name] = member{content: line.ReplaceAllLiteral(content, fmt.Appendf(nil, "%s: %q", key, value))}
 	return nil
 }
@@ -235,14 +250,18 @@ func (a archive) pack() ([]byte, error) {
 	var packed bytes.Buffer
 	compressed := gzip.NewWriter(&packed)
 	w := tar.NewWriter(compressed)
+
 	for _, name := range slices.Sorted(maps.Keys(a)) {
 		m := a[name]
 		header := tar.Header{Typeflag: tar.TypeReg, Name: name, Mode: 0o644, Size: int64(len(m.content))}
 		if m.link != "" {
-			header.Typeflag, header.Linkname, header.Mode = tar.TypeSymlink, m.link, 0o777
+			header.Typeflag = tar.TypeSymlink
+			header.Linkname = m.link
+			header.Mode = 0o777
 		} else if m.program {
 			header.Mode = 0o755
 		}
+
 		if err := w.WriteHeader(&header); err != nil {
 			return nil, err
 		}
@@ -250,6 +269,7 @@ func (a archive) pack() ([]byte, error) {
 			return nil, err
 		}
 	}
+
 	if err := w.Close(); err != nil {
 		return nil, err
 	}

@@ -35,10 +35,10 @@ type platform struct{ os, arch string }
 
 func (p platform) String() string { return p.os + "/" + p.arch }
 
-// built is an image in a file.
-type built struct{ file, repository, tag string }
+// builtImage is an image in a file.
+type builtImage struct{ file, repository, tag string }
 
-func (b built) name() string { return b.repository + ":" + b.tag }
+func (b builtImage) name() string { return b.repository + ":" + b.tag }
 
 // image writes cnikit.tar, and pushes it if a registry is named.
 func (j *job) image(ctx context.Context) error {
@@ -47,11 +47,13 @@ func (j *job) image(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if err := os.Rename(image.file, j.path("cnikit.tar")); err != nil {
 		return err
 	}
 	image.file = j.path("cnikit.tar")
 	fmt.Fprintf(j.stdout, "wrote cnikit.tar with the image %s\n", image.name())
+
 	if j.registry == "" {
 		return nil
 	}
@@ -65,7 +67,7 @@ func (j *job) defaultArch() string {
 	return architectures
 }
 
-func (j *job) push(ctx context.Context, image built) error {
+func (j *job) push(ctx context.Context, image builtImage) error {
 	digest, err := push(ctx, image.file, image.name())
 	if err == nil {
 		fmt.Fprintf(j.stdout, "pushed %s@%s\n", image.name(), digest)
@@ -75,46 +77,50 @@ func (j *job) push(ctx context.Context, image built) error {
 
 // buildImage builds the programs of the image, and writes the image. Without a version, the tag follows the content,
 // because a node does not pull a tag that it already has.
-func (j *job) buildImage(ctx context.Context) (built, error) {
-	image := built{
+func (j *job) buildImage(ctx context.Context) (builtImage, error) {
+	image := builtImage{
 		file: filepath.Join(j.work, "image.tar"), repository: cmp.Or(j.registry, "localhost") + "/cnikit", tag: j.version,
 	}
 	if j.version != "" {
 		if err := j.checkRelease(ctx); err != nil {
-			return built{}, err
+			return builtImage{}, err
 		}
 	}
+
 	version := j.version
 	env := append(os.Environ(), "CGO_ENABLED=0")
 	if j.programs == "" {
 		j.programs = filepath.Join(j.work, "bin")
-		version = j.stamp(ctx)
+		version = j.versionStamp(ctx)
 		archs := strings.Split(j.arch, ",")
 		if slices.Contains(archs, "") {
-			return built{}, fmt.Errorf("ARCH=%q: has an empty name; write it as %s", j.arch, architectures)
+			return builtImage{}, fmt.Errorf("ARCH=%q: has an empty name; write it as %s", j.arch, architectures)
 		}
+
 		var toolchain string
 		for _, arch := range archs {
 			var err error
 			toolchain, err = j.compile(ctx, platform{"linux", arch}, j.bin(arch), agentPackage, pluginPackage)
 			if err != nil {
-				return built{}, err
+				return builtImage{}, err
 			}
 		}
 		env = append(env, "GOTOOLCHAIN="+toolchain) // the output of gzip depends on the version
 	}
+
 	if image.tag == "" {
 		sum, err := j.sumOfPrograms()
 		if err != nil {
-			return built{}, err
+			return builtImage{}, err
 		}
 		image.tag = fmt.Sprintf("dev-%.12s", sum)
 	}
+
 	cmd := j.command(ctx, "go", "run", "-trimpath", "-buildvcs=false", mkimage,
 		"-bin", j.programs, "-arch", j.arch, "-ref", image.name(), "-version", version, "-o", image.file)
 	cmd.Env = env
 	if err := cmd.Run(); err != nil {
-		return built{}, fmt.Errorf("write the image: %w; the messages of mkimage are above", err)
+		return builtImage{}, fmt.Errorf("write the image: %w; the messages of mkimage are above", err)
 	}
 	return image, nil
 }
@@ -129,6 +135,7 @@ func (j *job) checkRelease(ctx context.Context) error {
 		return fmt.Errorf("VERSION=%s: Go accepts it only for a module path that ends in /%s; use v0 or v1",
 			j.version, major)
 	}
+
 	head, err := j.output(ctx, "git", "rev-parse", "HEAD")
 	if err != nil {
 		return fmt.Errorf("VERSION=%s: needs a commit; build in a clone of the repository: %w", j.version, err)
@@ -137,7 +144,8 @@ func (j *job) checkRelease(ctx context.Context) error {
 	if j.commit != head {
 		return fmt.Errorf("VERSION=%s: the commit has changed during the build; run it again", j.version)
 	}
-	changes, err := j.changes(ctx)
+
+	changes, err := j.uncommittedChanges(ctx)
 	if err != nil {
 		return err
 	}
@@ -145,6 +153,7 @@ func (j *job) checkRelease(ctx context.Context) error {
 		return fmt.Errorf("VERSION=%s: the work tree has changes, so its commit would not give the same files; "+
 			"commit them, or run \"git stash -u\":\n%s", j.version, changes)
 	}
+
 	tagged, err := j.output(ctx, "git", "rev-parse", "--verify", "--quiet", "refs/tags/"+j.version+"^{commit}")
 	if err == nil && tagged != head {
 		return fmt.Errorf("VERSION=%s: is the tag of commit %.12s, not of this one; check it out, or use a new version",
@@ -153,21 +162,23 @@ func (j *job) checkRelease(ctx context.Context) error {
 	return nil
 }
 
-func (j *job) changes(ctx context.Context) (string, error) {
+func (j *job) uncommittedChanges(ctx context.Context) (string, error) {
 	return j.output(ctx, "git", "status", "--porcelain", "--untracked-files=normal")
 }
 
-// stamp returns the version that the programs print.
-func (j *job) stamp(ctx context.Context) string {
+// versionStamp returns the version that the programs print.
+func (j *job) versionStamp(ctx context.Context) string {
 	if j.version != "" {
 		return j.version
 	}
+
 	commit, err := j.output(ctx, "git", "rev-parse", "HEAD")
 	if err != nil {
 		return "v0.0.0-dev" // sources without their history
 	}
+
 	stamp := fmt.Sprintf("v0.0.0-dev.g%.12s", commit)
-	if changes, _ := j.changes(ctx); changes != "" {
+	if changes, _ := j.uncommittedChanges(ctx); changes != "" {
 		stamp += ".dirty"
 	}
 	return stamp
@@ -179,25 +190,28 @@ func (j *job) bin(arch string) string {
 	if !filepath.IsAbs(dir) {
 		dir = j.path(dir)
 	}
-	if arch == j.arch {
+
+	if arch == j.arch { // the only architecture
 		return dir
 	}
 	return filepath.Join(dir, arch)
 }
 
-// compile builds packages into dir with the pinned Go and the pinned dependencies. It overrides the settings of the
-// user that would change the result, and returns the name of that Go.
+// compile builds packages into dir with the pinned Go and the pinned dependencies. It overrides the user's settings
+// that would change the result, and returns the name of the Go toolchain.
 func (j *job) compile(ctx context.Context, p platform, dir string, packages ...string) (string, error) {
-	stamp := j.stamp(ctx)
+	stamp := j.versionStamp(ctx)
 	modFile, toolchain, err := j.writeModule(stamp)
 	if err != nil {
 		return "", err
 	}
+
 	var names []string
 	for _, name := range packages {
 		names = append(names, filepath.Base(name))
 	}
 	fmt.Fprintf(j.stdout, "building %s %s for %s with %s\n", strings.Join(names, ", "), stamp, p, toolchain)
+
 	args := []string{"build", "-C", pinsDir, "-modfile", modFile, "-ldflags=-s -w", "-o", dir + "/"}
 	cmd := j.command(ctx, "go", append(args, packages...)...)
 	cmd.Env = append(os.Environ(), "GOTOOLCHAIN="+toolchain, "GOFLAGS=-trimpath -buildvcs=false -mod=readonly",
@@ -211,7 +225,7 @@ func (j *job) compile(ctx context.Context, p platform, dir string, packages ...s
 }
 
 // writeModule writes a copy of the pins that requires the SDK at a version. Go records that version in each program,
-// where the program itself, the agent's installer and scanners of images read it.
+// where the program itself, the agent's installer and image scanners read it.
 func (j *job) writeModule(version string) (file, toolchain string, err error) {
 	text, err := os.ReadFile(j.path(pinsDir + "/go.mod"))
 	if err != nil {
@@ -221,11 +235,13 @@ func (j *job) writeModule(version string) (file, toolchain string, err error) {
 	if err != nil {
 		return "", "", err
 	}
+
 	if pins.Toolchain != nil {
 		toolchain = pins.Toolchain.Name
 	} else {
 		toolchain = "go" + pins.Go.Version // Go omits an equal toolchain
 	}
+
 	if err := pins.AddRequire(module, version); err != nil {
 		return "", "", err
 	}
@@ -233,6 +249,7 @@ func (j *job) writeModule(version string) (file, toolchain string, err error) {
 	if err := os.WriteFile(file, modfile.Format(pins.Syntax), 0o600); err != nil {
 		return "", "", err
 	}
+
 	sums, err := os.ReadFile(j.path(pinsDir + "/go.sum"))
 	if err != nil {
 		return "", "", err

@@ -44,7 +44,7 @@ type job struct {
 
 	version   string
 	registry  string
-	arch      string // several with commas
+	arch      string // comma-separated
 	programs  string // a directory with built programs
 	namespace string
 	values    string // a file for helm
@@ -67,17 +67,19 @@ func run(ctx context.Context, root string, args []string, stdout, stderr io.Writ
 	case len(args) == 0 || builds[args[0]] == nil:
 		return errors.New("usage: release dist|image|deploy FLAGS, release push FILE IMAGE, release registry ADDRESS")
 	}
-	if err := j.parse(args[0], args[1:]); err != nil {
+
+	if err := j.parseFlags(args[0], args[1:]); err != nil {
 		return err
 	}
-	if err := j.enter(root); err != nil {
+	if err := j.createWorkDir(root); err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(j.work) }()
+
 	return builds[args[0]](ctx)
 }
 
-func (j *job) parse(command string, args []string) error {
+func (j *job) parseFlags(command string, args []string) error {
 	f := flag.NewFlagSet(command, flag.ContinueOnError)
 	f.SetOutput(j.stderr)
 	f.StringVar(&j.version, "version", "", "VERSION of the programs, and tag of the image")
@@ -97,6 +99,7 @@ func (j *job) parse(command string, args []string) error {
 			return nil
 		})
 	}
+
 	if err := f.Parse(args); err != nil {
 		return err
 	}
@@ -104,18 +107,21 @@ func (j *job) parse(command string, args []string) error {
 	if command != "deploy" && f.NArg() > 0 {
 		return fmt.Errorf("argument %q: is not a flag; see -help", f.Arg(0))
 	}
+
 	j.registry = strings.TrimRight(j.registry, "/")
 	return checkRegistry(j.registry)
 }
 
-// enter makes the directory of the run. It is in the clone, so that a rename moves the results to their place.
-func (j *job) enter(root string) (err error) {
+// createWorkDir creates the directory for this run. It is in the clone, so that a rename can move the results
+// into place.
+func (j *job) createWorkDir(root string) (err error) {
 	if j.root, err = filepath.Abs(root); err != nil {
 		return err
 	}
 	if _, err := os.Stat(j.path(pinsDir)); err != nil {
 		return fmt.Errorf("%w; run the command at the root of the repository", err)
 	}
+
 	if err := os.MkdirAll(j.path(".cache"), 0o755); err != nil {
 		return err
 	}
@@ -129,15 +135,17 @@ func (j *job) path(name string) string { return filepath.Join(j.root, name) }
 // command prepares a program that runs at the root of the clone, and whose output the user sees.
 func (j *job) command(ctx context.Context, program string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, program, args...)
-	cmd.Dir, cmd.Stdout, cmd.Stderr = j.root, j.stdout, j.stderr
+	cmd.Dir = j.root
+	cmd.Stdout, cmd.Stderr = j.stdout, j.stderr
 	return cmd
 }
 
-// output runs a program, and returns its standard output without the last line break. An error has its messages.
+// output runs a program, and returns its standard output without the last line break. An error includes its stderr.
 func (j *job) output(ctx context.Context, program string, args ...string) (string, error) {
 	var messages strings.Builder
 	cmd := j.command(ctx, program, args...)
 	cmd.Stdout, cmd.Stderr = nil, &messages
+
 	out, err := cmd.Output()
 	if err != nil {
 		return "", fmt.Errorf("%s %s: %s", filepath.Base(program), strings.Join(args, " "),

@@ -42,19 +42,23 @@ func push(ctx context.Context, file, image string) (v1.Hash, error) {
 		return v1.Hash{}, fmt.Errorf("image %q: %w; write registry, path and tag, as in registry.example/cnikit:v1",
 			image, err)
 	}
+
 	dir, err := os.MkdirTemp("", "cnikit-push-")
 	if err != nil {
 		return v1.Hash{}, err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
+
 	content, digest, err := openImage(file, dir)
 	if err != nil {
 		return v1.Hash{}, fmt.Errorf("read image %s: %w; name a file of mkimage or of a release", file, err)
 	}
+
 	err = remote.Push(tag, content, remote.WithContext(ctx), remote.WithAuthFromKeychain(authn.DefaultKeychain))
 	var refused *transport.Error
-	if errors.As(err, &refused) &&
-		(refused.StatusCode == http.StatusUnauthorized || refused.StatusCode == http.StatusForbidden) {
+	needsLogin := errors.As(err, &refused) &&
+		(refused.StatusCode == http.StatusUnauthorized || refused.StatusCode == http.StatusForbidden)
+	if needsLogin {
 		return v1.Hash{}, fmt.Errorf("push %s: %w; log in with \"docker login %s\" or \"podman login %[3]s\"",
 			image, err, tag.RegistryStr())
 	}
@@ -69,6 +73,7 @@ func openImage(file, dir string) (remote.Taggable, v1.Hash, error) {
 	if err := unpack(file, dir); err != nil {
 		return nil, v1.Hash{}, err
 	}
+
 	index, err := layout.ImageIndexFromPath(dir)
 	if err != nil {
 		return nil, v1.Hash{}, errors.New("is not an OCI layout")
@@ -80,6 +85,7 @@ func openImage(file, dir string) (remote.Taggable, v1.Hash, error) {
 	if len(list.Manifests) != 1 {
 		return nil, v1.Hash{}, fmt.Errorf("has %d images instead of one", len(list.Manifests))
 	}
+
 	entry := list.Manifests[0]
 	if entry.MediaType.IsIndex() {
 		platforms, err := index.ImageIndex(entry.Digest)
@@ -96,15 +102,18 @@ func unpack(file, dir string) error {
 		return err
 	}
 	defer f.Close() //nolint:errcheck // nothing was written
+
 	files, err := readArchive(f)
 	if err != nil {
 		return err
 	}
+
 	root, err := os.OpenRoot(dir)
 	if err != nil {
 		return err
 	}
 	defer root.Close() //nolint:errcheck // a directory
+
 	for name, m := range files {
 		if err := root.MkdirAll(path.Dir(name), 0o700); err != nil {
 			return err
@@ -127,11 +136,13 @@ func serve(ctx context.Context, address string, stdout io.Writer) error {
 	if a, err := netip.ParseAddrPort(address); err != nil || !a.Addr().IsLoopback() {
 		return fmt.Errorf("address %q: is not a port on loopback; write 127.0.0.1:5000, or 127.0.0.1:0 for any port", address)
 	}
+
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
 		return err
 	}
 	fmt.Fprintln(stdout, listener.Addr())
+
 	server := &http.Server{Handler: newRegistry(), ReadHeaderTimeout: time.Minute}
 	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
 	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {

@@ -28,6 +28,7 @@ func (j *job) sbom() ([]byte, error) {
 			executables = append(executables, executable{p, platform{"linux", arch}, j.bin(arch)})
 		}
 	}
+
 	components := map[string]cdx.Component{}
 	var programs []string
 	var graph []cdx.Dependency
@@ -36,6 +37,7 @@ func (j *job) sbom() ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		var linked []string
 		for _, l := range libraries {
 			components[l.BOMRef] = l
@@ -45,12 +47,16 @@ func (j *job) sbom() ([]byte, error) {
 		programs = append(programs, program.BOMRef)
 		graph = append(graph, cdx.Dependency{Ref: program.BOMRef, Dependencies: &linked})
 	}
+
 	graph = append(graph, cdx.Dependency{Ref: release.BOMRef, Dependencies: &programs})
 	sorted := slices.SortedFunc(maps.Values(components),
 		func(a, b cdx.Component) int { return strings.Compare(a.BOMRef, b.BOMRef) })
 
 	bom := cdx.NewBOM()
-	bom.Metadata, bom.Components, bom.Dependencies = &cdx.Metadata{Component: &release}, &sorted, &graph
+	bom.Metadata = &cdx.Metadata{Component: &release}
+	bom.Components = &sorted
+	bom.Dependencies = &graph
+
 	var document bytes.Buffer
 	err := cdx.NewBOMEncoder(&document, cdx.BOMFileFormatJSON).SetPretty(true).EncodeVersion(bom, cdx.SpecVersion1_6)
 	return document.Bytes(), err
@@ -66,11 +72,13 @@ func describeProgram(e executable) (cdx.Component, []cdx.Component, error) {
 	if err != nil {
 		return cdx.Component{}, nil, fmt.Errorf("read %s: %w", e.file(), err)
 	}
+
 	program := cdx.Component{
 		BOMRef: e.platform.String() + "/" + e.name(), Type: cdx.ComponentTypeApplication,
 		Name: e.name(), Version: info.Main.Version,
 		Hashes: &[]cdx.Hash{{Algorithm: cdx.HashAlgoSHA256, Value: fmt.Sprintf("%x", sha256.Sum256(content))}},
 	}
+
 	libraries := []cdx.Component{library("stdlib", strings.TrimPrefix(info.GoVersion, "go"))}
 	for _, m := range info.Deps {
 		libraries = append(libraries, libraryOf(m))
@@ -78,7 +86,8 @@ func describeProgram(e executable) (cdx.Component, []cdx.Component, error) {
 	return program, libraries, nil
 }
 
-// libraryOf returns the module whose code was linked. A directory does not have a name or version of its own.
+// libraryOf returns the module whose code was linked. It follows a replace directive, unless that names a directory,
+// which has no module path or version of its own.
 func libraryOf(m *debug.Module) cdx.Component {
 	if m.Replace != nil && m.Replace.Sum != "" {
 		m = m.Replace

@@ -40,12 +40,16 @@ func generate(ctx context.Context, root string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	plugin := exec.CommandContext(ctx, "go", "run", "google.golang.org/protobuf/cmd/protoc-gen-go")
-	plugin.Dir, plugin.Stdin, plugin.Stderr = root, bytes.NewReader(request), os.Stderr
+	plugin.Dir = root
+	plugin.Stdin = bytes.NewReader(request)
+	plugin.Stderr = os.Stderr
 	out, err := plugin.Output()
 	if err != nil {
 		return "", err
 	}
+
 	var response pluginpb.CodeGeneratorResponse
 	if err := proto.Unmarshal(out, &response); err != nil {
 		return "", err
@@ -66,6 +70,7 @@ func compile(ctx context.Context, root string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	request := &pluginpb.CodeGeneratorRequest{FileToGenerate: []string{source}}
 	for i := range files[0].Imports().Len() {
 		request.ProtoFile = append(request.ProtoFile, protodesc.ToFileDescriptorProto(files[0].Imports().Get(i)))
