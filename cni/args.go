@@ -17,14 +17,15 @@ type Arg struct {
 	Key, Value string
 }
 
-// ParseArgs reads the form "KEY=value;KEY=value". A value may contain '='; empty
-// pieces, as a trailing ';' leaves one, are skipped.
+// ParseArgs parses the format "KEY=value;KEY=value". A value may contain '='. Empty
+// pieces, such as the one after a trailing ';', are skipped.
 func ParseArgs(s string) (Args, error) {
 	var args Args
 	for piece := range strings.SplitSeq(s, ";") {
 		if piece == "" {
 			continue
 		}
+
 		key, value, ok := strings.Cut(piece, "=")
 		if !ok || key == "" {
 			return nil, fmt.Errorf("parse arguments: %q is not KEY=value", piece)
@@ -69,20 +70,22 @@ func (a Args) String() string {
 	return strings.Join(pieces, ";")
 }
 
-// argsForOthers returns CNI_ARGS for a delegate, which may lack the arguments of its caller:
-// IgnoreUnknown is always 1. Pieces that are not KEY=value are dropped, because
-// containernetworking/cni refuses them on DEL too, even the empty piece after a last semicolon.
-func argsForOthers(given string) string {
+// delegateArgs returns CNI_ARGS for a delegate. The delegate may not know its caller's arguments,
+// so IgnoreUnknown is always 1. Pieces that are not KEY=value are dropped, because
+// containernetworking/cni rejects them even on DEL, including the empty piece after a trailing semicolon.
+func delegateArgs(given string) string {
 	var args Args
 	for piece := range strings.SplitSeq(given, ";") {
 		if parsed, err := ParseArgs(piece); err == nil {
 			args = append(args, parsed...)
 		}
 	}
+
 	args = slices.DeleteFunc(args, func(a Arg) bool { return a.Key == ignoreUnknown })
 	if len(args) == 0 {
 		return ""
 	}
+
 	return append(Args{{ignoreUnknown, "1"}}, args...).String()
 }
 
@@ -99,15 +102,15 @@ const ignoreUnknown = "IgnoreUnknown"
 //	}
 //	args, err := cni.DecodeArgs[podArgs](r.Args)
 //
-// An argument belongs to the exported field with its key as the tag, or as the name
-// if the field has no tag; the tag "-" leaves a field out. Fields are strings,
-// numbers, booleans (true, false, 1, 0), an [encoding.TextUnmarshaler], or pointers
-// to those, which stay nil without the argument. Fields of embedded structs count,
-// too. The order of the arguments does not matter; of two with the same key the first
-// counts, as for [Args.Get].
+// An argument goes into the exported field whose tag is its key, or whose name is its
+// key if the field has no tag. The tag "-" skips a field. Fields are strings, numbers,
+// booleans (true, false, 1, 0), an [encoding.TextUnmarshaler], or pointers to those,
+// which stay nil if the argument is absent. Fields of embedded structs are included.
+// The order of the arguments does not matter, except that the first one wins if a key
+// is repeated, as in [Args.Get].
 //
-// An argument without a field is an error unless IgnoreUnknown is true, which it may
-// be anywhere in the list. All faults are reported at once, with
+// An argument without a field is an error unless IgnoreUnknown is true; it may appear
+// anywhere in the list. All errors are reported at once, with
 // [CodeInvalidEnvironment], and name CNI_ARGS, key and value.
 func DecodeArgs[T any](args Args) (T, error) {
 	var into T
@@ -115,6 +118,7 @@ func DecodeArgs[T any](args Args) (T, error) {
 	if err := d.collect(reflect.ValueOf(&into).Elem()); err != nil {
 		return into, Errorf(CodeInternal, "decode arguments into %T: %w", into, err)
 	}
+
 	d.decode(args)
 	if len(d.faults) > 0 {
 		return into, Errorf(CodeInvalidEnvironment, "invalid CNI_ARGS: %s", strings.Join(d.faults, "; "))
@@ -127,11 +131,12 @@ type argsDecoder struct {
 	faults []string
 }
 
-// collect finds the fields of a struct by the keys that they take.
+// collect indexes the fields of a struct by their argument keys.
 func (d *argsDecoder) collect(v reflect.Value) error {
 	if v.Kind() != reflect.Struct {
 		return fmt.Errorf("it is not a struct")
 	}
+
 	for i := range v.NumField() {
 		field := v.Type().Field(i)
 		key, tagged := field.Tag.Lookup("cni")
@@ -157,9 +162,11 @@ func decodable(t reflect.Type) bool {
 	if t.Kind() == reflect.Pointer {
 		t = t.Elem()
 	}
+
 	if reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]()) {
 		return true
 	}
+
 	switch t.Kind() {
 	case reflect.String, reflect.Bool, reflect.Float32, reflect.Float64,
 		reflect.Int, reflect.Int8, reflect.Int16, reflect.Int32, reflect.Int64,
@@ -193,6 +200,7 @@ func (d *argsDecoder) lenient(args Args) bool {
 	if !ok {
 		return false
 	}
+
 	lenient, err := strconv.ParseBool(strings.ToLower(value))
 	if err != nil {
 		d.fault(Arg{ignoreUnknown, value}, "is not true or false")
@@ -209,9 +217,11 @@ func setText(v reflect.Value, text string) error {
 		v.Set(reflect.New(v.Type().Elem()))
 		v = v.Elem()
 	}
+
 	if u, ok := reflect.TypeAssert[encoding.TextUnmarshaler](v.Addr()); ok {
 		return u.UnmarshalText([]byte(text))
 	}
+
 	switch {
 	case v.Kind() == reflect.String:
 		v.SetString(text)

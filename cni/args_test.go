@@ -75,7 +75,7 @@ func TestArgsForOthers(t *testing.T) {
 		"IgnoreUnknown=junk;;A=1;=2;junk":     "IgnoreUnknown=1;A=1", // on DEL, which must not be refused
 	} {
 		t.Run(given, func(t *testing.T) {
-			args := argsForOthers(given)
+			args := delegateArgs(given)
 			assert.Equal(t, want, args)
 			var known struct {
 				types.CommonArgs

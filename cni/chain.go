@@ -16,17 +16,17 @@ import (
 // a configuration. All handlers get the same configuration, and each decodes it into
 // its own type.
 //
-//   - ADD runs forward. Each handler gets the result of the previous handler as
-//     prevResult, the first handler the prevResult of the request; Chain returns the
-//     last result. When a handler fails, DEL runs for the handlers before it, in reverse
-//     order, each on a context of its own with the limits of [Request.Undo], and the
-//     error lists the steps that could not be undone. DEL does not run for the failed
-//     handler: it has undone its own part, as a Plugin does, and its DEL could remove the
-//     work of an earlier ADD, which may be the cause of the failure. The first handler
-//     should therefore refuse an attachment that already exists (see netif.CheckVacant).
-//   - DEL runs backward and completely, even if a handler fails.
-//   - CHECK runs forward up to the first error.
-//   - STATUS and GC run forward and completely.
+//   - ADD runs in order. Each handler gets the previous handler's result as prevResult,
+//     and the first gets the request's prevResult. Chain returns the last result. When a
+//     handler fails, DEL runs for the handlers before it, in reverse order, each with
+//     its own context and the time limits of [Request.Undo]. The error lists the steps
+//     that could not be undone. DEL does not run for the failed handler: it has undone
+//     its own part, as a Plugin does, and its DEL could remove the work of an earlier
+//     ADD, which may be the cause of the failure. The first handler should therefore
+//     refuse an attachment that already exists (see netif.CheckVacant).
+//   - DEL runs all handlers in reverse order, even if one fails.
+//   - CHECK runs in order and stops at the first error.
+//   - STATUS and GC run all handlers in order, even if one fails.
 //   - VERSION returns the versions that all of them support.
 //
 // Where all handlers run, the errors are joined and equal errors are reported once; the
@@ -50,27 +50,32 @@ func (c chained) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 }
 
 func (c chained) serve(ctx context.Context, inv Invocation) ([]byte, error) {
-	if (len(c) == 0 || slices.Contains(c, nil)) && !inv.Command.isCleanup() {
+	incomplete := len(c) == 0 || slices.Contains(c, nil)
+	if incomplete && !inv.Command.isCleanup() {
 		return nil, Errorf(CodeInternal, "the chain has no handlers, or one that is nil: give Chain the handlers of plugins")
 	}
+
 	if inv.Command == "" {
 		return nil, c.about(ctx, inv)
 	}
 	if err := inv.Validate(); err != nil {
 		return nil, err
 	}
+
 	if inv.Command == CommandVersion {
 		return c.version(ctx, inv)
 	}
+
 	e, err := readEnvelope(inv)
 	if err != nil { // each handler would report it
 		return nil, err
 	}
+
 	switch inv.Command {
 	case CommandAdd:
 		return c.add(ctx, inv, e.version)
 	case CommandDel:
-		return nil, c.all(ctx, inv, slices.Backward(c))
+		return nil, c.callAll(ctx, inv, slices.Backward(c))
 	case CommandCheck:
 		for _, h := range c {
 			if _, err := call(ctx, h, inv); err != nil {
@@ -79,10 +84,10 @@ func (c chained) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 		}
 		return nil, nil
 	}
-	return nil, c.all(ctx, inv, slices.All(c))
+	return nil, c.callAll(ctx, inv, slices.All(c))
 }
 
-// about prints an explanation for a user who runs the executable by hand.
+// about returns an error that describes the plugins to a user who runs the executable by hand.
 func (c chained) about(ctx context.Context, inv Invocation) error {
 	var lines []string
 	err := Errorf(CodeInvalidEnvironment, "CNI_COMMAND is missing")
@@ -94,6 +99,7 @@ func (c chained) about(ctx context.Context, inv Invocation) error {
 			lines = append(lines, theirs.Details)
 		}
 	}
+
 	err.Details = strings.Join(lines, "\n")
 	return err
 }
@@ -110,19 +116,21 @@ func (c chained) version(ctx context.Context, inv Invocation) ([]byte, error) {
 		if err != nil {
 			return nil, Errorf(CodeDecode, "%s of the chain: %w", c.name(i), err)
 		}
+
 		if i == 0 {
 			common = versions
 		}
 		common = slices.DeleteFunc(common, func(v string) bool { return !slices.Contains(versions, v) })
 	}
+
 	if len(common) == 0 {
 		return nil, Errorf(CodeIncompatibleVersion, "the plugins of the chain have no version of the specification in common")
 	}
 	return versionDocument(inv.Config, common)
 }
 
-// all runs all handlers and joins the errors.
-func (c chained) all(ctx context.Context, inv Invocation, handlers iter.Seq2[int, Handler]) error {
+// callAll runs all handlers and joins the errors.
+func (c chained) callAll(ctx context.Context, inv Invocation, handlers iter.Seq2[int, Handler]) error {
 	var errs []error
 	for _, h := range handlers {
 		if h == nil {
@@ -139,7 +147,8 @@ func (c chained) add(ctx context.Context, inv Invocation, version string) ([]byt
 	if err != nil {
 		return nil, err
 	}
-	var result json.RawMessage // of the last that succeeded
+
+	var result json.RawMessage // from the last handler that succeeded
 	request := func() Invocation {
 		inv := inv
 		if result != nil {
@@ -147,17 +156,19 @@ func (c chained) add(ctx context.Context, inv Invocation, version string) ([]byt
 		}
 		return inv
 	}
+
 	for i, h := range c {
 		out, refused, err := attach(ctx, h, request(), version)
 		if err == nil {
 			result = out
 			continue
 		}
-		left := i + 1 // a handler that is broken may have left something
+
+		toUndo := i + 1 // a broken handler may have left resources behind
 		if refused {
-			left = i
+			toUndo = i
 		}
-		return nil, c.undo(ctx, left, request(), err)
+		return nil, c.undo(ctx, toUndo, request(), err)
 	}
 	return result, nil
 }
@@ -166,9 +177,9 @@ func (c chained) add(ctx context.Context, inv Invocation, version string) ([]byt
 // is true if the handler refused the request, and false if the chain cannot use its
 // result.
 func attach(ctx context.Context, h Handler, inv Invocation, version string) (out []byte, refused bool, err error) {
-	out, refused, err = ask(ctx, h, inv)
+	out, refused, err = callHandler(ctx, h, inv)
 	if err == nil {
-		out, err = sameVersion(out, version)
+		out, err = convertResult(out, version)
 	}
 	if err == nil && ctx.Err() != nil {
 		err = Errorf(CodeTryAgain, "ADD was cancelled before it was done: %w", context.Cause(ctx))
@@ -194,12 +205,12 @@ func (c chained) name(i int) string { return fmt.Sprintf("plugin %d of %d", i+1,
 
 // call runs a handler and turns a panic or an invalid answer into an error.
 func call(ctx context.Context, h Handler, inv Invocation) ([]byte, error) {
-	out, _, err := ask(ctx, h, inv)
+	out, _, err := callHandler(ctx, h, inv)
 	return out, err
 }
 
-// ask is like call, but also reports whether an error is a refusal of the handler.
-func ask(ctx context.Context, h Handler, inv Invocation) (out []byte, refused bool, err error) {
+// callHandler is like call, but also reports whether the handler itself returned the error.
+func callHandler(ctx context.Context, h Handler, inv Invocation) (out []byte, refused bool, err error) {
 	err = recoverPanic(inv.logger(), func() (err error) {
 		out, err = h.Handle(ctx, inv)
 		refused = err != nil
@@ -208,15 +219,16 @@ func ask(ctx context.Context, h Handler, inv Invocation) (out []byte, refused bo
 	if err != nil {
 		return nil, refused, err
 	}
+
 	if inv.Command == "" {
 		return nil, false, nil
 	}
 	return out, false, checkDocument(out, inv.Command)
 }
 
-// sameVersion returns a result as a document of the version, with its text unchanged if
-// it already has that version.
-func sameVersion(out []byte, version string) ([]byte, error) {
+// convertResult converts a result document to the given version. It keeps the original text
+// if the document already has that version.
+func convertResult(out []byte, version string) ([]byte, error) {
 	result, err := ParseResult(out, version)
 	if err != nil {
 		return nil, Errorf(CodeDecode, "read the result of an ADD: %w", err)
@@ -224,6 +236,7 @@ func sameVersion(out []byte, version string) ([]byte, error) {
 	if result.CNIVersion != version {
 		return result.Encode(version)
 	}
+
 	d, err := readObject(out)
 	if err != nil {
 		return nil, err
@@ -240,12 +253,14 @@ func joinErrors(all ...error) error {
 			errs = append(errs, err)
 		}
 	}
+
 	if len(errs) == 0 {
 		return nil
 	}
 	if len(errs) == 1 {
 		return errs[0]
 	}
+
 	code := codeOf(errs[0])
 	if slices.ContainsFunc(errs, func(err error) bool { return codeOf(err) == CodeLimitedConnectivity }) {
 		code = CodeLimitedConnectivity

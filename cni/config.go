@@ -29,7 +29,7 @@ type IPAM struct {
 type DNS struct {
 	Nameservers []string `json:"nameservers,omitempty"` // in order of priority, both families
 	Domain      string   `json:"domain,omitempty"`
-	Search      []string `json:"search,omitempty"` // outranks Domain
+	Search      []string `json:"search,omitempty"` // takes precedence over Domain
 	Options     []string `json:"options,omitempty"`
 
 	Extra map[string]json.RawMessage `json:"-"` // unknown keys of a result, kept
@@ -53,14 +53,16 @@ func decodeConfig[C any](data []byte) (C, error) {
 	if err := json.Unmarshal(data, &c); err != nil {
 		return c, Errorf(CodeInvalidConfig, "invalid configuration: %w", findFault[C](data, err))
 	}
+
 	type validator interface{ Validate() error }
 	v, ok := any(&c).(validator)
 	if !ok {
-		v, ok = any(c).(validator) // of a pointer type, which has the methods itself
+		v, ok = any(c).(validator) // C may itself be a pointer type
 	}
 	if !ok {
 		return c, nil
 	}
+
 	if err := v.Validate(); err != nil {
 		return c, invalidConfig(err)
 	}
@@ -82,6 +84,7 @@ func salvageConfig[C any](data []byte, log *slog.Logger) C {
 	if json.Unmarshal(data, &c) == nil {
 		return c
 	}
+
 	eachMember(data, func(key string, value, member json.RawMessage) bool {
 		if err := json.Unmarshal(member, &c); err != nil {
 			log.Warn("configuration key is ignored", "key", key, "value", shorten(string(value), 200), "error", err)
@@ -99,6 +102,7 @@ func eachMember(data []byte, fn func(key string, value, member json.RawMessage) 
 	if json.Unmarshal(data, &members) != nil {
 		return
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(members)) {
 		if !fn(key, members[key], memberOf(key, members[key])) {
 			return
@@ -106,6 +110,7 @@ func eachMember(data []byte, fn func(key string, value, member json.RawMessage) 
 	}
 }
 
+// memberOf returns a JSON object with a single member.
 func memberOf(key string, value json.RawMessage) []byte {
 	return ordered.Object{{Key: key, Value: value}}.Encode()
 }
@@ -117,7 +122,7 @@ type envelope struct {
 	typ        string
 	prevResult json.RawMessage // nil: absent or null
 	valid      []Attachment
-	listed     bool // GC: valid is a list, if only an empty one
+	listed     bool // GC: the runtime sent a list, possibly empty, rather than null
 }
 
 func readEnvelope(inv Invocation) (envelope, error) {
@@ -129,6 +134,7 @@ func readEnvelope(inv Invocation) (envelope, error) {
 	if err != nil {
 		return envelope{}, Errorf(CodeDecode, "read configuration from standard input: %w", err)
 	}
+
 	e := envelope{
 		version:    orOldest(f.text("cniVersion")),
 		network:    f.text("name"),
@@ -138,6 +144,7 @@ func readEnvelope(inv Invocation) (envelope, error) {
 	if inv.Command == CommandGC {
 		e.valid, e.listed = f.attachments()
 	}
+
 	if f.err != nil {
 		return envelope{}, Errorf(CodeInvalidConfig, "invalid configuration: %w", f.err)
 	}
@@ -148,17 +155,21 @@ func readEnvelope(inv Invocation) (envelope, error) {
 	return e, nil
 }
 
-// attachments reads the list of a GC request under both of its names and joins the two,
-// so that an attachment in either list is valid. null is not a list: libcni writes it,
-// under both names since 1.2.3, when the runtime passes a nil slice, as CRI-O does for
-// each network to which it attached no container itself. listed is false then. A request
-// without either name is refused.
+// attachments reads a GC request's valid attachments from both possible keys and merges
+// them, so that an attachment in either list is valid. A request with neither key is refused.
+//
+// listed is false if the runtime sent only null. libcni writes null, under both keys since
+// 1.2.3, when the runtime passes a nil slice, as CRI-O does for each network to which it
+// attached no container itself.
 func (f *fields) attachments() (all []Attachment, listed bool) {
-	named, seen := false, map[Attachment]bool{}
+	hasKey := false
+	seen := map[Attachment]bool{}
 	for _, key := range []string{"cni.dev/valid-attachments", "cni.dev/attachments"} {
-		value, ok := f.members[key]
-		named = named || ok
-		listed = listed || ok && string(value) != "null"
+		if value, ok := f.members[key]; ok {
+			hasKey = true
+			listed = listed || string(value) != "null"
+		}
+
 		for _, a := range readList(f, key, (*fields).attachment) {
 			if !seen[a] {
 				all = append(all, a)
@@ -166,7 +177,8 @@ func (f *fields) attachments() (all []Attachment, listed bool) {
 			seen[a] = true
 		}
 	}
-	if !named {
+
+	if !hasKey {
 		f.fail("cni.dev/valid-attachments",
 			"is missing, and without a list every attachment would be stale; list the valid attachments, [] for an empty list")
 	}
@@ -211,10 +223,12 @@ func (e envelope) readPrevResult(inv Invocation, log *slog.Logger) (*Result, err
 	if e.prevResult == nil {
 		return nil, nil
 	}
+
 	r, err := ParseResult(e.prevResult, e.version)
 	if err == nil {
 		return r, nil
 	}
+
 	if inv.Command != CommandAdd && inv.Command != CommandCheck {
 		log.Warn("prevResult is ignored", "error", err)
 		return nil, nil
@@ -233,7 +247,7 @@ type FieldError struct {
 	Value       any    // printed as JSON
 	Reason      string // "contains a slash"
 	Fix         string // "use letters and digits"; optional
-	Unsupported bool   // the key or value is right, but not for this plugin
+	Unsupported bool   // the key or value is valid, but this plugin does not support it
 }
 
 var _ error = (*FieldError)(nil)
@@ -244,6 +258,7 @@ func (e *FieldError) Error() string {
 	if err != nil {
 		text = []byte(fmt.Sprint(e.Value))
 	}
+
 	s := e.Key + "=" + shorten(string(text), 200) + ": " + e.Reason
 	if e.Fix != "" {
 		s += "; " + e.Fix
@@ -263,26 +278,30 @@ func findFault[C any](data []byte, err error) error {
 	return err
 }
 
-// longestPath is the maximum length in bytes of a path that narrowFault extends: each
-// step decodes anew.
+// longestPath is the path length in bytes at which narrowFault stops descending, because
+// each level decodes the value again.
 const longestPath = 100
 
-// narrowFault descends into a value while one of its parts alone causes the same fault
-// and an empty value does not. within builds the configuration from a value.
+// narrowFault finds the innermost value that causes a decoding error. It descends into a
+// member or element if that part alone reproduces the error and an empty object or list
+// does not. within wraps a value in a configuration, at path.
 func narrowFault[C any](path string, value json.RawMessage, fault error, within func(json.RawMessage) []byte) error {
 	same := func(value []byte) bool {
 		return sameFault(json.Unmarshal(within(value), new(C)), fault)
 	}
+
 	var found error
 	eachPart(value, func(step string, part json.RawMessage, alone func(json.RawMessage) []byte) bool {
 		if len(path) < longestPath && same(alone(part)) && !same(emptied(value)) {
-			found = narrowFault[C](path+step, part, fault, func(part json.RawMessage) []byte { return within(alone(part)) })
+			withinPart := func(part json.RawMessage) []byte { return within(alone(part)) }
+			found = narrowFault[C](path+step, part, fault, withinPart)
 		}
 		return found == nil
 	})
 	if found != nil {
 		return found
 	}
+
 	e := &FieldError{Key: path, Value: value, Reason: fault.Error()}
 	var mismatch *json.UnmarshalTypeError
 	if errors.As(fault, &mismatch) {
@@ -291,9 +310,9 @@ func narrowFault[C any](path string, value json.RawMessage, fault error, within 
 	return e
 }
 
-// sameFault reports whether two values fail to decode for the same reason. From Go 1.27
-// on the text of a wrong type contains list indexes, which change when a part is decoded
-// alone.
+// sameFault reports whether two values fail to decode for the same reason. It cannot always
+// compare messages: since Go 1.27, an UnmarshalTypeError's message contains list indexes,
+// which change when a part is decoded alone.
 func sameFault(a, b error) bool {
 	var x, y *json.UnmarshalTypeError
 	if errors.As(a, &x) && errors.As(b, &y) {
@@ -319,6 +338,7 @@ func eachPart(value json.RawMessage,
 	eachMember(value, func(key string, part, _ json.RawMessage) bool {
 		return fn("."+key, part, func(part json.RawMessage) []byte { return memberOf(key, part) })
 	})
+
 	var elements []json.RawMessage
 	_ = json.Unmarshal(value, &elements) // other values do not have elements
 	for i, part := range elements {
@@ -333,6 +353,7 @@ func eachPart(value json.RawMessage,
 func explainMismatch(e *json.UnmarshalTypeError) string {
 	number, isNumber := strings.CutPrefix(e.Value, "number ")
 	whole := isNumber && json.Valid([]byte(number)) && strings.Trim(number, "-0123456789") == ""
+
 	switch zero := reflect.Zero(e.Type); {
 	case whole && zero.CanUint():
 		return fmt.Sprintf("is out of range: want 0 to %d", uint64(math.MaxUint64)>>(64-e.Type.Bits()))
@@ -345,6 +366,7 @@ func explainMismatch(e *json.UnmarshalTypeError) string {
 	return "has the wrong type: want " + nameKind(e.Type) + ", not " + e.Value
 }
 
+// nameKind describes the JSON value that t expects, for an error message.
 func nameKind(t reflect.Type) string {
 	switch {
 	case reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]()):
@@ -354,6 +376,7 @@ func nameKind(t reflect.Type) string {
 	case t == reflect.TypeFor[time.Duration]():
 		return "a whole number of nanoseconds"
 	}
+
 	switch t.Kind() {
 	case reflect.String:
 		return "a string"

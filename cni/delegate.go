@@ -15,28 +15,28 @@ import (
 // finds it at each call. It gets the environment and the configuration of the request,
 // except for the changes in [DelegateOptions].
 //
-// If a delegate refuses the version of its configuration, it is asked for its supported
-// versions. From then on it gets the highest supported version below, for a DEL also
-// the lowest above, with its prevResult converted. If that version does not have the
-// command (STATUS and GC before 1.1.0, CHECK before 0.4.0), the delegate is not called
-// and the command succeeds.
+// If a delegate rejects the cniVersion of its configuration, it is asked which versions
+// it supports. From then on it gets the closest older one, with its prevResult
+// converted; if there is none, a DEL uses the closest newer one. If that version lacks
+// the command (STATUS and GC before 1.1.0, CHECK before 0.4.0), the delegate is not
+// called and the command succeeds.
 //
 // A Delegate belongs to its request and is used by the same goroutine.
 type Delegate struct {
 	plugin   string
-	network  string         // the name key that it gets
-	ifName   string         // the interface that it is about; GC: empty if all
-	version  string         // of its configuration
-	config   ordered.Object // nil: as it came with the request
+	network  string         // the "name" key of its configuration
+	ifName   string         // its CNI_IFNAME; for GC, empty means all interfaces
+	version  string         // the cniVersion of its configuration
+	config   ordered.Object // nil: the request's configuration
 	options  DelegateOptions
 	inv      Invocation
 	prev     *Result      // of the request
 	valid    []Attachment // of the request
 	executor Executor
 	undo     func(what string, fn func(context.Context) error)
-	err      error // the error in the options
+	err      error // the first invalid option
 
-	added      *Result // by Add, of a delegate with an attachment of its own
+	added      *Result // the result of Add, if the delegate has its own attachment
 	negotiated bool
 }
 
@@ -58,22 +58,23 @@ func (d *Delegate) Add(ctx context.Context) (*Result, error) {
 	result, err := d.add(ctx)
 	switch {
 	case err == nil:
-		if d.own() {
+		if d.hasOwnAttachment() {
 			d.added = result.Clone()
 		}
 		d.undo("ADD of plugin "+d.plugin, d.Del)
 		return result, nil
-	case d.fault() != nil || errors.Is(err, ErrPluginNotFound):
+	case d.validate() != nil || errors.Is(err, ErrPluginNotFound):
 		return nil, err // it did not run
 	}
 	return nil, rollBack(ctx, err, []undoStep{{"ADD of plugin " + d.plugin, d.Del}}, d.inv.logger())
 }
 
 func (d *Delegate) add(ctx context.Context) (*Result, error) {
-	out, err := d.run(ctx, d.call(CommandAdd))
+	out, err := d.run(ctx, d.prepareCall(CommandAdd))
 	if err != nil {
 		return nil, err
 	}
+
 	result, err := ParseResult(out, d.version)
 	if err != nil {
 		return nil, Errorf(CodeDecode, "plugin %q %s: %w", d.plugin, CommandAdd, err)
@@ -96,39 +97,44 @@ func (d *Delegate) Status(ctx context.Context) error { return d.do(ctx, CommandS
 func (d *Delegate) GC(ctx context.Context) error { return d.do(ctx, CommandGC) }
 
 func (d *Delegate) do(ctx context.Context, command Command) error {
-	_, err := d.run(ctx, d.call(command))
+	_, err := d.run(ctx, d.prepareCall(command))
 	return err
 }
 
+// run calls the delegate and translates STATUS errors as [Delegate.Status] describes.
 func (d *Delegate) run(ctx context.Context, c delegateCall) ([]byte, error) {
-	out, err := d.try(ctx, c)
-	if c.command == CommandStatus && err != nil && (codeOf(err) == CodeInternal || errors.Is(err, ErrPluginNotFound)) {
+	out, err := d.executeWithFallback(ctx, c)
+	statusFailed := c.command == CommandStatus && err != nil
+	if statusFailed && (codeOf(err) == CodeInternal || errors.Is(err, ErrPluginNotFound)) {
 		return nil, Errorf(CodeNotAvailable, "%w", err)
 	}
 	return out, err
 }
 
-// try executes the delegate, and again in another version if the delegate refuses this
-// version.
-func (d *Delegate) try(ctx context.Context, c delegateCall) ([]byte, error) {
-	if err := d.fault(); err != nil {
+// executeWithFallback executes the delegate. If the delegate rejects the version, it
+// retries with a negotiated one.
+func (d *Delegate) executeWithFallback(ctx context.Context, c delegateCall) ([]byte, error) {
+	if err := d.validate(); err != nil {
 		return nil, err
 	}
 	if !hasCommand(d.version, c.command) {
 		return nil, nil
 	}
+
 	out, err := d.execute(ctx, c)
 	if err == nil || !d.negotiate(ctx, c.command, err) {
 		return out, err
 	}
+
+	// negotiate has changed d.version, and the new one may lack the command.
 	if !hasCommand(d.version, c.command) {
 		return nil, nil
 	}
 	return d.execute(ctx, c)
 }
 
-// fault returns the reason why the delegate cannot be called.
-func (d *Delegate) fault() error {
+// validate returns an error if the delegate's options or type are invalid.
+func (d *Delegate) validate() error {
 	if d.err != nil {
 		return fmt.Errorf("delegate to plugin %q: %w", d.plugin, d.err)
 	}
@@ -149,6 +155,7 @@ func (d *Delegate) execute(ctx context.Context, c delegateCall) ([]byte, error) 
 	if inv.Config, err = d.request(c); err != nil {
 		return nil, fmt.Errorf("plugin %q %s: %w", d.plugin, c.command, err)
 	}
+
 	out, err := d.executor.Execute(ctx, d.plugin, inv)
 	if err != nil {
 		return nil, fmt.Errorf("plugin %q %s: %w", d.plugin, c.command, err)
@@ -157,13 +164,14 @@ func (d *Delegate) execute(ctx context.Context, c delegateCall) ([]byte, error) 
 }
 
 // negotiate looks for another version after a delegate refused a command, and reports
-// whether it found a version. The request for versions starts a process, so it runs
-// only after a refusal.
+// whether it found one. Asking for VERSION starts a process, so we do that only after a
+// refusal.
 func (d *Delegate) negotiate(ctx context.Context, command Command, refusal error) bool {
 	if d.negotiated || ctx.Err() != nil || !refusesVersion(command, refusal) {
 		return false
 	}
 	d.negotiated = true
+
 	log := d.inv.logger().With("delegate", d.plugin)
 	inv := d.inv
 	inv.Command = CommandVersion
@@ -174,28 +182,31 @@ func (d *Delegate) negotiate(ctx context.Context, command Command, refusal error
 			"version", d.version, "error", err)
 		return false
 	}
+
 	theirs, err := readVersions(out)
 	if err != nil || slices.Contains(theirs, d.version) {
-		return false // it was about something else
+		return false // the refusal was not about the version
 	}
-	version := common(command, d.version, theirs)
+	version := fallbackVersion(command, d.version, theirs)
 	if version == "" {
 		return false
 	}
+
 	log.Info("the delegate speaks another version", "version", d.version, "speaks", version)
 	d.version = version
 	return true
 }
 
-// common returns the version for a delegate that supports theirs but not version; "" if no version fits. It
-// is the highest below, and for a DEL, which must be served, else the lowest above.
-func common(command Command, version string, theirs []string) string {
+// fallbackVersion picks the closest older version from theirs, the delegate's list. If there is none, a
+// DEL, which must be served, gets the closest newer one. It returns "" if no version fits.
+func fallbackVersion(command Command, version string, theirs []string) string {
 	both := slices.DeleteFunc(SupportedVersions(), func(v string) bool { return !slices.Contains(theirs, v) })
 	for _, lower := range slices.Backward(both) {
 		if atLeast(version, lower) || !slices.Contains(SupportedVersions(), version) {
 			return lower
 		}
 	}
+
 	if command == CommandDel && len(both) > 0 {
 		return both[0]
 	}
@@ -210,6 +221,7 @@ func refusesVersion(command Command, err error) bool {
 	if !errors.As(err, &e) {
 		return false
 	}
-	return e.Code == CodeIncompatibleVersion ||
-		e.Code == CodeInvalidEnvironment && (command == CommandStatus || command == CommandGC)
+
+	newerCommand := command == CommandStatus || command == CommandGC
+	return e.Code == CodeIncompatibleVersion || (newerCommand && e.Code == CodeInvalidEnvironment)
 }

@@ -13,20 +13,22 @@ import (
 
 // DelegateOptions change the request of a delegate. The zero value changes nothing.
 type DelegateOptions struct {
-	// Config makes the delegate a network of its own. It is the plugin object, as in a
-	// list of plugins. Unknown keys are kept. The keys that a runtime adds are added: the
-	// name of this network if Config has no name; the version of the request unless
-	// Config has cniVersion or cniVersions; the declared capabilities from the request's
-	// runtimeConfig, unless Config has a runtimeConfig; prevResult and the list for GC as
-	// below. Keys that only a runtime may set are dropped.
+	// Config gives the delegate its own network configuration: a plugin object, as in a
+	// conflist. Unknown keys are kept, and keys that only a runtime may set are dropped.
+	// The delegate also gets the keys that a runtime would add:
+	//
+	//   - this network's name, unless Config has a name
+	//   - the request's version, unless Config has cniVersion or cniVersions
+	//   - the declared capabilities from the request's runtimeConfig, unless Config has a runtimeConfig
+	//   - prevResult and the valid attachments for GC, as described below
 	//
 	// The name identifies the network to the delegate, which on GC removes all but the
 	// valid attachments of that name. It must be unique on the node.
 	Config json.RawMessage
 
-	IfName string   // another name of the interface
-	Args   Args     // other CNI_ARGS; nil: the request's arguments, with IgnoreUnknown=1
-	Env    []string // further environment, "KEY=value", in place of entries with that key
+	IfName string   // replaces CNI_IFNAME
+	Args   Args     // replaces CNI_ARGS; nil: the request's arguments, with IgnoreUnknown=1
+	Env    []string // extra environment variables as "KEY=value"; they override those with the same key
 
 	// PrevResult replaces the prevResult of the request. By default, a delegate with a
 	// Config gets no prevResult for ADD; for CHECK and DEL, a delegate with Config or
@@ -50,17 +52,20 @@ func (r *Request[C]) DelegateWith(plugin string, o DelegateOptions) *Delegate {
 	if d.executor == nil {
 		d.executor = Exec{}
 	}
+
 	if o.IfName != "" {
 		d.ifName, d.inv.IfName = o.IfName, o.IfName
-		d.refuse("IfName", o.IfName, names.Interface(o.IfName))
+		d.rejectOption("IfName", o.IfName, names.Interface(o.IfName))
 	}
-	d.inv.Args = argsForOthers(r.inv.Args)
+
+	d.inv.Args = delegateArgs(r.inv.Args)
 	if o.Args != nil {
 		d.inv.Args = o.Args.String()
 		if err := o.Args.Validate(); err != nil {
-			d.refuse("Args", d.inv.Args, err.Error())
+			d.rejectOption("Args", d.inv.Args, err.Error())
 		}
 	}
+
 	d.inv.Env = replaceEnv(d.inv.Env, o.Env)
 	if o.Config != nil {
 		d.configure(r.RawConfig)
@@ -68,7 +73,8 @@ func (r *Request[C]) DelegateWith(plugin string, o DelegateOptions) *Delegate {
 	return d
 }
 
-func (d *Delegate) refuse(option string, value any, fault string) {
+// rejectOption records the first invalid option. An empty fault means that the option is valid.
+func (d *Delegate) rejectOption(option string, value any, fault string) {
 	if fault != "" && d.err == nil {
 		d.err = &FieldError{Key: option, Value: value, Reason: fault}
 	}
@@ -87,22 +93,27 @@ func replaceEnv(env, more []string) []string {
 func (d *Delegate) configure(request []byte) {
 	config, err := readObject(d.options.Config)
 	if err != nil {
-		d.refuse("Config", d.options.Config, "is not a JSON object")
+		d.rejectOption("Config", d.options.Config, "is not a JSON object")
 		return
 	}
+
 	d.plugin = cmp.Or(d.plugin, config.Text("type"))
 	d.network = cmp.Or(config.Text("name"), d.network)
 	d.version = cmp.Or(ownVersion(config), d.version)
-	own := config.Get("runtimeConfig")
+
+	runtimeArgs := config.Get("runtimeConfig")
 	config = slices.DeleteFunc(config, func(m ordered.Member) bool {
-		return strings.HasPrefix(strings.ToLower(m.Key), "cni.dev/")
-	}).Without("runtimeConfig").With("name", ordered.Quote(d.network))
-	if own == nil {
-		own = runtimeConfig(config.Get("capabilities"), request)
+		return strings.HasPrefix(strings.ToLower(m.Key), "cni.dev/") // reserved for runtimes
+	})
+	config = config.Without("runtimeConfig").With("name", ordered.Quote(d.network))
+
+	if runtimeArgs == nil {
+		runtimeArgs = runtimeConfig(config.Get("capabilities"), request)
 	}
-	if own != nil {
-		config = config.With("runtimeConfig", own)
+	if runtimeArgs != nil {
+		config = config.With("runtimeConfig", runtimeArgs)
 	}
+
 	d.config = config.Without("prevResult", "capabilities")
 }
 
@@ -112,6 +123,7 @@ func ownVersion(config ordered.Object) string {
 	var named []string
 	_ = json.Unmarshal(config.Get("cniVersions"), &named) // a bad list counts as empty
 	named = append(named, config.Text("cniVersion"))
+
 	for _, version := range slices.Backward(SupportedVersions()) {
 		if slices.Contains(named, version) {
 			return version
@@ -120,16 +132,18 @@ func ownVersion(config ordered.Object) string {
 	return ""
 }
 
-// runtimeConfig returns the declared capabilities from the runtimeConfig of the
-// request; nil if it does not have any of them.
+// runtimeConfig selects the declared capabilities from the request's runtimeConfig. It
+// returns nil if the request has none of them.
 func runtimeConfig(capabilities json.RawMessage, request []byte) json.RawMessage {
 	var declared map[string]bool
 	_ = json.Unmarshal(capabilities, &declared) // a bad object counts as empty
-	config, _ := ordered.Parse(request)         // decoded before
+
+	config, _ := ordered.Parse(request) // the handler has already parsed it
 	given, err := ordered.Parse(config.Get("runtimeConfig"))
 	if err != nil {
 		return nil
 	}
+
 	chosen := slices.DeleteFunc(given, func(m ordered.Member) bool { return !declared[m.Key] })
 	if len(chosen) == 0 {
 		return nil
@@ -145,35 +159,38 @@ type delegateCall struct {
 	derived bool         // whether the request differs from the plugin's own
 }
 
-// call returns the call of a command for a single delegate.
-func (d *Delegate) call(command Command) delegateCall {
+// prepareCall selects the prevResult and valid attachments that the delegate gets for a command.
+func (d *Delegate) prepareCall(command Command) delegateCall {
 	c := delegateCall{command: command, prev: d.options.PrevResult, valid: d.validAttachments()}
-	c.derived = d.own() || d.options.PrevResult != nil || d.options.Valid != nil
+	c.derived = d.hasOwnAttachment() || d.options.PrevResult != nil || d.options.Valid != nil
+
 	switch {
 	case d.added != nil && command != CommandAdd:
 		c.prev = d.added
 	case d.wantsPart(command):
-		c.prev = d.prev.about(d.ifName)
+		c.prev = d.prev.forInterface(d.ifName)
 	}
 	return c
 }
 
-// own reports whether the delegate has an attachment of its own.
-func (d *Delegate) own() bool { return d.config != nil || d.options.IfName != "" }
+// hasOwnAttachment reports whether the delegate has its own configuration or interface name.
+func (d *Delegate) hasOwnAttachment() bool { return d.config != nil || d.options.IfName != "" }
 
 // wantsPart reports whether the delegate gets a part of the request's prevResult.
 func (d *Delegate) wantsPart(command Command) bool {
-	return d.own() && d.added == nil && d.options.PrevResult == nil && (command == CommandCheck || command == CommandDel)
+	checkOrDel := command == CommandCheck || command == CommandDel
+	return checkOrDel && d.hasOwnAttachment() && d.added == nil && d.options.PrevResult == nil
 }
 
-// about returns the part of the result for one interface in the container.
-func (r *Result) about(ifName string) *Result {
+// forInterface returns the part of the result for one interface in the container.
+func (r *Result) forInterface(ifName string) *Result {
 	if r == nil {
 		return nil
 	}
+
 	names := []string{ifName}
 	for _, iface := range r.Interfaces {
-		names = append(names, iface.Name) // in parts of their own
+		names = append(names, iface.Name) // so that Split keeps the other interfaces out of our part
 	}
 	return r.Split(names...)[0]
 }
@@ -182,6 +199,7 @@ func (d *Delegate) validAttachments() []Attachment {
 	if d.options.Valid != nil {
 		return d.options.Valid
 	}
+
 	valid := slices.Clone(d.valid)
 	for i := range valid {
 		if d.options.IfName != "" {
@@ -197,6 +215,7 @@ func (d *Delegate) request(c delegateCall) ([]byte, error) {
 	if !c.derived && !d.negotiated {
 		return d.inv.Config, nil
 	}
+
 	config := d.config
 	if config == nil {
 		given, err := readObject(d.inv.Config)
@@ -206,8 +225,9 @@ func (d *Delegate) request(c delegateCall) ([]byte, error) {
 		config = given
 	}
 	config = config.With("cniVersion", ordered.Quote(d.version))
+
 	if c.command == CommandGC {
-		list, err := json.Marshal(append([]Attachment{}, c.valid...))
+		list, err := json.Marshal(append([]Attachment{}, c.valid...)) // an empty list must be [], not null
 		return config.With("cni.dev/valid-attachments", list).With("cni.dev/attachments", list).Encode(), err
 	}
 	return d.withPrevResult(config, c)
@@ -221,6 +241,7 @@ func (d *Delegate) withPrevResult(config ordered.Object, c delegateCall) ([]byte
 	if prev == nil || perFamily(d.version) || !c.command.attaches() { // before 0.3.0 there was no prevResult
 		return config.Without("prevResult").Encode(), nil
 	}
+
 	version := d.version
 	if !slices.Contains(SupportedVersions(), version) { // DEL accepts any version
 		version = newestVersion()

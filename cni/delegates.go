@@ -34,11 +34,11 @@ func (ds Delegates) IfNames() []string {
 	return names
 }
 
-// Add runs ADD forward and returns the results as [MergeResults] joins them. They follow
-// the prevResult of the request if all delegates have a Config, because these did not
-// get the prevResult themselves. When a delegate fails, its DEL has run, and the DELs of
-// the delegates before it are registered with [Request.Undo]. Two delegates with the
-// same interface name are refused before any delegate runs.
+// Add runs ADD in order and merges the results with [MergeResults]. If all delegates have a
+// Config, none of them gets the request's prevResult, so the merged result starts with
+// it. When a delegate fails, its DEL has run, and the DELs of the delegates before it
+// are registered with [Request.Undo]. Two delegates with the same interface name are
+// refused before any delegate runs.
 //
 // A delegate that fails because the container already has an interface of that name
 // also gets its DEL, which would remove that interface. The caller must check first
@@ -50,10 +50,12 @@ func (ds Delegates) Add(ctx context.Context) (*Result, error) {
 				"the interface name %q belongs to another network of the container; give each network its own", d.plugin, d.ifName)
 		}
 	}
+
 	var results []*Result
 	if len(ds) > 0 && !slices.ContainsFunc(ds, func(d *Delegate) bool { return d.config == nil }) {
 		results = append(results, ds[0].prev)
 	}
+
 	for _, d := range ds {
 		result, err := d.Add(ctx)
 		if err != nil {
@@ -64,22 +66,22 @@ func (ds Delegates) Add(ctx context.Context) (*Result, error) {
 	return MergeResults(results...), nil
 }
 
-// Del runs DEL backward and completely, each with its part of prevResult, and joins
-// the errors.
+// Del runs DEL for all delegates in reverse order, each with its part of prevResult, and
+// joins the errors.
 func (ds Delegates) Del(ctx context.Context) error {
 	calls := ds.calls(CommandDel)
 	slices.Reverse(calls)
 	return runAll(ctx, calls)
 }
 
-// Check runs CHECK forward and completely, each with its part of prevResult, and joins
+// Check runs CHECK for all delegates in order, each with its part of prevResult, and joins
 // the errors.
 func (ds Delegates) Check(ctx context.Context) error { return runAll(ctx, ds.calls(CommandCheck)) }
 
-// Status runs STATUS forward and completely, and joins the errors.
+// Status runs STATUS for all delegates in order and joins the errors.
 func (ds Delegates) Status(ctx context.Context) error { return runAll(ctx, ds.calls(CommandStatus)) }
 
-// GC runs GC forward and completely, and joins the errors. Each delegate gets the valid
+// GC runs GC for all delegates in order and joins the errors. Each delegate gets the valid
 // attachments of all delegates whose network has the same name.
 func (ds Delegates) GC(ctx context.Context) error {
 	type entry struct {
@@ -95,34 +97,37 @@ func (ds Delegates) GC(ctx context.Context) error {
 			}
 		}
 	}
+
 	calls := ds.calls(CommandGC)
 	for i, d := range ds {
-		calls[i].request.valid, calls[i].request.derived = valid[d.network], true
+		calls[i].request.valid = valid[d.network]
+		calls[i].request.derived = true
 	}
 	return runAll(ctx, calls)
 }
 
-type ownCall struct {
+// boundCall pairs a call with the delegate that receives it.
+type boundCall struct {
 	*Delegate
 	request delegateCall
 }
 
 // calls returns the call of a command for each delegate, with its part of the request's
 // prevResult.
-func (ds Delegates) calls(command Command) []ownCall {
+func (ds Delegates) calls(command Command) []boundCall {
 	names := ds.IfNames()
-	calls := make([]ownCall, len(ds))
+	calls := make([]boundCall, len(ds))
 	for i, d := range ds {
-		c := d.call(command)
+		c := d.prepareCall(command)
 		if d.wantsPart(command) {
 			c.prev = d.prev.Split(names...)[i]
 		}
-		calls[i] = ownCall{d, c}
+		calls[i] = boundCall{d, c}
 	}
 	return calls
 }
 
-func runAll(ctx context.Context, calls []ownCall) error {
+func runAll(ctx context.Context, calls []boundCall) error {
 	var errs []error
 	for _, c := range calls {
 		_, err := c.run(ctx, c.request)

@@ -47,8 +47,8 @@ func (e *Error) Error() string {
 	return e.Msg + "; " + e.Details
 }
 
-// Unwrap returns the wrapped error. An error that was received wraps only the exit status of its process,
-// if it had one.
+// Unwrap returns the wrapped error. An error from another process wraps only that process's exit status,
+// if there is one.
 func (e *Error) Unwrap() error { return e.err }
 
 type errorDocument struct {
@@ -78,8 +78,8 @@ func (e *Error) UnmarshalJSON(data []byte) error {
 // An *Error is returned unchanged. A wrapped *Error keeps its code and gets the message
 // of err. Otherwise the code depends on the errors that err matches: a
 // [FieldError] is [CodeInvalidConfig] or [CodeUnsupportedField],
-// [ErrPluginNotFound] is [CodeInvalidConfig], the end of a context, a timeout, and
-// passing conditions of the system (EAGAIN, EBUSY, ENOBUFS, ECONNREFUSED and the
+// [ErrPluginNotFound] is [CodeInvalidConfig], a canceled context, a timeout, and
+// transient system errors (EAGAIN, EBUSY, ENOBUFS, ECONNREFUSED and the
 // like) are [CodeTryAgain], failures of storage (EIO, ENOSPC, EROFS and the like)
 // are [CodeIO], everything else is [CodeInternal]. Errors of containernetworking/cni
 // keep their code.
@@ -93,13 +93,14 @@ func AsError(err error) *Error {
 	return Errorf(codeOf(err), "%w", err)
 }
 
-// maskNotFound returns the error of a plugin that ran, for the caller of that plugin. The
-// error is unchanged, except that it no longer matches [ErrPluginNotFound] if a
-// delegate of the plugin was not found, as if it had been received from an executable.
+// maskNotFound keeps the error for a missing delegate from matching [ErrPluginNotFound],
+// which would tell the caller that the plugin itself did not run. The error then behaves
+// as if it came from an executable. Other errors are returned unchanged.
 func maskNotFound(err error) error {
 	if !errors.Is(err, ErrPluginNotFound) {
 		return err
 	}
+
 	e := *AsError(err)
 	e.err = errDelegateMissing
 	return &e
@@ -150,10 +151,11 @@ const (
 // allowed reports whether a plugin may answer with the code.
 func (c Code) allowed() bool {
 	switch {
-	case c >= 1 && c <= 7, c == CodeTryAgain, c == CodeNotAvailable, c == CodeLimitedConnectivity:
+	case c >= CodeIncompatibleVersion && c <= CodeInvalidConfig,
+		c == CodeTryAgain, c == CodeNotAvailable, c == CodeLimitedConnectivity:
 		return true
 	}
-	return c >= 100
+	return c >= 100 // plugin-specific codes
 }
 
 // codeOf returns the code for an error that is not an *Error itself.

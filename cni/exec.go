@@ -60,14 +60,15 @@ func (x Executors) Execute(ctx context.Context, plugin string, inv Invocation) (
 // Exec is the [Executor] that runs executables found in the invocation's Path, with
 // only the invocation's environment. The zero value is ready to use.
 //
-// When the context ends, the plugin and its children, which form a process group of
-// their own on Unix, get SIGTERM and, after Grace, SIGKILL. Execute then returns within
-// some 200 ms, even if a process that left the group holds standard output open or
-// Stderr blocks. If the plugin has ended but a child has not, Execute waits at most
-// Grace for each of the two outputs. On Linux the plugin is killed when the process
-// that executes it ends. A plugin that prints more than 16 MiB is also ended, and the
-// error reports this. If a signal ends the plugin, its group gets SIGKILL, so that a
-// delegate does not continue beside the following DEL.
+// When the context is canceled, the plugin and its children, which have their own process
+// group on Unix, get SIGTERM and, after Grace, SIGKILL. Execute then returns within
+// about 200 ms, even if a process that left the group holds standard output open or
+// Stderr blocks. If the plugin has exited but a child has not, Execute waits at most
+// Grace for each of the two output streams.
+//
+// On Linux the plugin is killed when its parent process exits. A plugin that prints more
+// than 16 MiB is also stopped, and the error says so. If a signal kills the plugin, its
+// group gets SIGKILL, so that a delegate cannot race with the DEL that follows.
 //
 // Processes are started by the calling goroutine, which may be locked to a thread
 // in another network namespace.
@@ -95,21 +96,27 @@ func (x Exec) Execute(ctx context.Context, plugin string, inv Invocation) ([]byt
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("execute plugin %q: %w", plugin, err)
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	runtime.LockOSThread() // for dieWithParent: the thread stays as long as the process
+
+	runtime.LockOSThread() // dieWithParent needs this thread to outlive the plugin
 	defer runtime.UnlockOSThread()
+
 	run, err := x.start(ctx, path, inv, cancel)
 	if err != nil {
 		return nil, fmt.Errorf("execute plugin %q: %w", plugin, err)
 	}
-	out, err := run.outcome(ctx, run.wait(ctx), inv)
+
+	waitErr := run.wait(ctx)
+	out, err := run.outcome(ctx, waitErr, inv)
 	if e := (*Error)(nil); errors.As(err, &e) && run.cmd.ProcessState != nil {
-		e.err = errors.Join(run.exit(), e.err)
+		e.err = errors.Join(run.exitError(), e.err)
 	}
 	return out, err
 }
 
+// run is one execution of a plugin, with its captured output.
 type run struct {
 	cmd              *exec.Cmd
 	stdout           output
@@ -117,7 +124,7 @@ type run struct {
 	outPipe, errPipe *pipe
 }
 
-// margin is the time that copying of output may take after its deadline.
+// margin is the extra time allowed for copying output after its deadline.
 const margin = 100 * time.Millisecond
 
 // start starts the executable. It retries for about a second while the file is open for
@@ -132,9 +139,10 @@ func (x Exec) start(ctx context.Context, path string, inv Invocation, end contex
 			return nil, err
 		}
 		r.stdout.end = end
+
 		err = r.cmd.Start()
-		r.outPipe.begin(err == nil)
-		r.errPipe.begin(err == nil)
+		r.outPipe.startCopying(err == nil)
+		r.errPipe.startCopying(err == nil)
 		switch {
 		case errors.Is(err, syscall.ETXTBSY) && tries > 0:
 			busy = err
@@ -143,7 +151,8 @@ func (x Exec) start(ctx context.Context, path string, inv Invocation, end contex
 		default:
 			return r, err
 		}
-		wait.Sleep(ctx, pause) // Start reports the end of ctx
+
+		wait.Sleep(ctx, pause) // if ctx is canceled, the next Start reports it
 	}
 }
 
@@ -151,15 +160,17 @@ func (x Exec) prepare(ctx context.Context, path string, inv Invocation) (*run, e
 	if x.Stderr == nil {
 		x.Stderr = inv.Command.stderr(os.Stderr)
 	}
+
 	r := &run{cmd: exec.CommandContext(ctx, path), stderr: tail{w: x.Stderr}}
 	var err error
 	if r.outPipe, err = openPipe(&r.stdout); err != nil {
 		return nil, err
 	}
 	if r.errPipe, err = openPipe(&r.stderr); err != nil {
-		r.outPipe.begin(false)
+		r.outPipe.startCopying(false)
 		return nil, err
 	}
+
 	r.cmd.Env = inv.environ()
 	r.cmd.Stdin = bytes.NewReader(inv.Config)
 	r.cmd.Stdout = r.outPipe.write
@@ -172,26 +183,32 @@ func (x Exec) prepare(ctx context.Context, path string, inv Invocation) (*run, e
 	return r, nil
 }
 
-// wait waits for the process and its standard output, until WaitDelay after the end of the
-// context or of the process, whichever is first. os/exec kills the process then; wait kills
-// the processes that it started.
+// wait waits for the process and its standard output. It gives up WaitDelay after the context
+// is canceled or the process exits, whichever comes first. os/exec then kills the process,
+// and wait kills its children.
 func (r *run) wait(ctx context.Context) error {
 	ends := make(chan time.Time, 2)
 	defer context.AfterFunc(ctx, func() { ends <- time.Now() })()
+
 	err := r.cmd.Wait()
 	ends <- time.Now()
+
 	limit := r.cmd.WaitDelay
-	if !r.outPipe.wait(limit-time.Since(<-ends)) || ctx.Err() != nil {
+	remaining := limit - time.Since(<-ends)
+	if !r.outPipe.wait(remaining) || ctx.Err() != nil {
 		limit = margin
 	}
 	<-r.outPipe.copied // its writer does not block
-	if ctx.Err() != nil || r.cmd.ProcessState.ExitCode() < 0 {
+
+	if ctx.Err() != nil || r.cmd.ProcessState.ExitCode() < 0 { // negative: killed by a signal
 		killGroup(r.cmd.Process)
 	}
+
 	if !r.errPipe.wait(limit) {
 		r.errPipe.wait(margin) // only a blocked write continues after that
 	}
 	_, _ = r.outPipe.read.Close(), r.errPipe.read.Close()
+
 	if errors.Is(err, exec.ErrWaitDelay) {
 		return nil // it succeeded, and a child holds its standard input
 	}
@@ -204,6 +221,7 @@ func (inv Invocation) environ() []string {
 		key, _, _ := strings.Cut(entry, "=")
 		return isProtocolVariable(key)
 	})
+
 	for _, v := range []struct{ key, value string }{
 		{"CNI_COMMAND", string(inv.Command)},
 		{"CNI_CONTAINERID", inv.ContainerID},
@@ -230,12 +248,14 @@ func FindPlugin(plugin string, dirs []string) (string, error) {
 	if fault := names.Plugin(plugin); fault != "" {
 		return "", Errorf(CodeInvalidConfig, "execute plugin: type %q %s", plugin, fault)
 	}
+
 	notExecutable := ""
 	for _, dir := range dirs {
 		dir, err := filepath.Abs(dir) // a bare name would be looked up in $PATH
 		if err != nil {
 			return "", fmt.Errorf("execute plugin %q: %w", plugin, err)
 		}
+
 		for _, suffix := range executableSuffixes() {
 			path := filepath.Join(dir, plugin) + suffix
 			info, err := os.Stat(path)
@@ -248,6 +268,7 @@ func FindPlugin(plugin string, dirs []string) (string, error) {
 			}
 		}
 	}
+
 	if notExecutable != "" {
 		return "", fmt.Errorf("execute plugin %q: %w: %s is not executable", plugin, ErrPluginNotFound, notExecutable)
 	}
@@ -258,28 +279,31 @@ func FindPlugin(plugin string, dirs []string) (string, error) {
 		plugin, ErrPluginNotFound, strings.Join(dirs, ", "))
 }
 
-// outcome returns the result or the error of a process that ended with err. A process
-// that exits with 0 has succeeded, also after the end of the context.
+// outcome returns the plugin's result or error, given the error from wait. Exit status 0
+// counts as success even if the context was canceled.
 func (r *run) outcome(ctx context.Context, err error, inv Invocation) ([]byte, error) {
 	plugin := filepath.Base(r.cmd.Path)
 	if r.stdout.tooLong {
 		return nil, Errorf(CodeInternal,
 			"execute plugin %q: it was ended, because it printed more than %d bytes to standard output", plugin, maxOutput)
 	}
+
 	out := bytes.TrimSpace(r.stdout.kept.Bytes())
 	reported := errorIn(out)
 	if r.cmd.ProcessState.Success() && (err == nil || ctx.Err() != nil) {
-		return r.success(plugin, out, reported, inv)
+		return r.checkOutput(plugin, out, reported, inv)
 	}
+
 	if ctxErr := ctx.Err(); ctxErr != nil {
 		if reported != nil {
 			return nil, fmt.Errorf("execute plugin %q: %w: it reported: %w", plugin, ctxErr, reported)
 		}
-		return nil, fmt.Errorf("execute plugin %q: %w: %w", plugin, ctxErr, r.exit())
+		return nil, fmt.Errorf("execute plugin %q: %w: %w", plugin, ctxErr, r.exitError())
 	}
 	if reported != nil {
 		return nil, reported
 	}
+
 	e := Errorf(CodeInternal, "execute plugin %q: %w without an error document", plugin, err)
 	if len(out) > 0 {
 		e.addDetail("standard output: " + describeJSON(out))
@@ -290,15 +314,17 @@ func (r *run) outcome(ctx context.Context, err error, inv Invocation) ([]byte, e
 	return nil, e
 }
 
-// exit describes the end of the process.
-func (r *run) exit() error {
+// exitError returns the exit status with the tail of standard error.
+func (r *run) exitError() error {
 	return &exec.ExitError{ProcessState: r.cmd.ProcessState, Stderr: []byte(r.stderr.String())}
 }
 
-func (r *run) success(plugin string, out []byte, reported *Error, inv Invocation) ([]byte, error) {
+// checkOutput interprets the output of a plugin that exited with status 0.
+func (r *run) checkOutput(plugin string, out []byte, reported *Error, inv Invocation) ([]byte, error) {
 	if reported != nil && reported.Code != 0 && reported.Msg != "" {
-		return nil, reported // but the plugin did not exit with a code
+		return nil, reported // an error document counts despite exit status 0
 	}
+
 	if inv.Command != CommandAdd && inv.Command != CommandVersion {
 		if len(out) > 0 {
 			inv.logger().Warn("plugin printed where the specification has no result",
@@ -306,6 +332,7 @@ func (r *run) success(plugin string, out []byte, reported *Error, inv Invocation
 		}
 		return nil, nil
 	}
+
 	if _, err := readFields("", out); err != nil {
 		return nil, Errorf(CodeDecode, "execute plugin %q: read its result: %w", plugin, err)
 	}
@@ -316,7 +343,10 @@ func (r *run) success(plugin string, out []byte, reported *Error, inv Invocation
 // not an error document.
 func errorIn(out []byte) *Error {
 	var e Error
-	if json.Unmarshal(out, &e) != nil || e.Code == 0 && e.Msg == "" {
+	if json.Unmarshal(out, &e) != nil {
+		return nil
+	}
+	if e.Code == 0 && e.Msg == "" {
 		return nil
 	}
 	return &e

@@ -11,9 +11,9 @@ import (
 	"time"
 )
 
-// pipe copies an output of a process and its children to a writer. Package os/exec has such
-// pipes, too, but waits for a writer that blocks, and loses unread text when its time limit
-// passes on an overloaded machine.
+// pipe copies an output stream of a process and its children to a writer. We don't use the
+// pipes of os/exec, because it waits for a blocked writer, and loses unread output when it
+// times out on an overloaded machine.
 type pipe struct {
 	to          io.Writer // never fails
 	read, write *os.File
@@ -28,14 +28,15 @@ func openPipe(to io.Writer) (*pipe, error) {
 	return &pipe{to: to, read: read, write: write, copied: make(chan struct{})}, nil
 }
 
-// begin is called after the start of the process: from then on only the process holds
-// the write end of the pipe. A process that did not start does not need the pipe.
-func (p *pipe) begin(started bool) {
+// startCopying must be called after cmd.Start. It closes our write end, so that only the
+// process holds one. If the process did not start, it closes the whole pipe instead.
+func (p *pipe) startCopying(started bool) {
 	_ = p.write.Close()
 	if !started {
 		_ = p.read.Close()
 		return
 	}
+
 	go func() {
 		defer close(p.copied)
 		// The struct hides WriteTo, which would allocate a larger buffer.
@@ -45,14 +46,15 @@ func (p *pipe) begin(started bool) {
 	}()
 }
 
-// wait reports whether the copying ends within the limit. Otherwise it makes the copying end
-// after the text that is already in the pipe.
+// wait reports whether copying finishes within the limit. If not, copying stops once the data
+// that is already in the pipe has been drained.
 func (p *pipe) wait(limit time.Duration) bool {
 	select {
 	case <-p.copied:
 		return true
 	case <-time.After(limit):
 	}
+
 	if p.read.SetReadDeadline(time.Now()) != nil {
 		_ = p.read.Close()
 	}
@@ -63,7 +65,7 @@ func (p *pipe) wait(limit time.Duration) bool {
 // bytes.
 const maxOutput = 16 << 20
 
-// output keeps the standard output of a plugin, and ends the plugin when the output is
+// output buffers a plugin's standard output, and stops the plugin when the output is
 // too long.
 type output struct {
 	kept    bytes.Buffer
@@ -90,9 +92,10 @@ type tail struct {
 
 const tailSize = 2048
 
-// Write never fails: a plugin must not end because its log cannot be written.
+// Write never fails: a plugin must not die because its log cannot be written.
 func (t *tail) Write(p []byte) (int, error) {
 	t.keep(p)
+
 	_, err := t.w.Write(p)
 	if err != nil && !errors.Is(err, io.ErrShortWrite) {
 		t.w = io.Discard
@@ -103,6 +106,7 @@ func (t *tail) Write(p []byte) (int, error) {
 func (t *tail) keep(p []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	t.kept = append(t.kept, p...)
 	if drop := len(t.kept) - tailSize; drop > 0 {
 		t.kept = append(t.kept[:0], t.kept[drop:]...)

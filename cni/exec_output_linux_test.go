@@ -16,7 +16,7 @@ func TestPipeKeepsTextAfterItsLimit(t *testing.T) {
 	_, err = p.write.WriteString("result")
 	require.NoError(t, err)
 	require.False(t, p.wait(0))
-	p.begin(true)
+	p.startCopying(true)
 	<-p.copied
 	require.Equal(t, "result", got.String())
 }

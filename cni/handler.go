@@ -28,6 +28,7 @@ func (h handler[C]) Handle(ctx context.Context, inv Invocation) ([]byte, error) 
 		log.close(failed)
 		return nil, failed
 	}
+
 	log.close(nil)
 	return out, nil
 }
@@ -36,19 +37,23 @@ func (h handler[C]) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 	if err := h.p.validate(inv.Command); err != nil {
 		return nil, err
 	}
+
 	if inv.Command == "" {
 		return nil, h.about()
 	}
 	if err := inv.Validate(); err != nil {
 		return nil, err
 	}
+
 	if inv.Command == CommandVersion {
 		return versionDocument(inv.Config, h.p.Versions)
 	}
+
 	r, err := h.request(inv)
 	if err != nil {
 		return nil, err
 	}
+
 	if h.p.Timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, h.p.Timeout)
@@ -57,7 +62,7 @@ func (h handler[C]) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 	return h.call(ctx, r)
 }
 
-// about prints an explanation for a user who runs the executable by hand.
+// about returns an error that describes the plugin to a user who runs the executable by hand.
 func (h handler[C]) about() error {
 	err := Errorf(CodeInvalidEnvironment,
 		"CNI_COMMAND is missing; this is a CNI plugin, which a container runtime executes")
@@ -75,25 +80,29 @@ func (h handler[C]) request(inv Invocation) (*Request[C], error) {
 	if err != nil {
 		return nil, err
 	}
-	log := h.describe(inv.Log, inv, e.network)
+
+	log := h.withRequestAttrs(inv.Log, inv, e.network)
 	if err := checkVersion(inv.Command, e.version, h.p.Versions, log); err != nil {
 		return nil, err
 	}
+
 	r := &Request[C]{
 		Command: inv.Command, ContainerID: inv.ContainerID, IfName: inv.IfName, Path: inv.Path,
 		CNIVersion: e.version, Network: e.network, Type: e.typ, RawConfig: inv.Config, Valid: e.valid,
 		Log: log, inv: inv, delegates: h.p.Delegates,
 	}
 	if r.Args, err = ParseArgs(inv.Args); err != nil {
-		r.Log.Warn("CNI_ARGS is ignored", "error", err) // Validate refused an ADD and a CHECK
+		r.Log.Warn("CNI_ARGS is ignored", "error", err) // for ADD and CHECK, Validate has already failed
 	}
 	r.unlisted = inv.Command == CommandGC && !e.listed
+
 	if r.NetNS, err = guardNetNS(inv, h.p.AllowHostNetNS); err != nil {
 		return nil, err
 	}
 	if r.PrevResult, err = e.readPrevResult(inv, r.Log); err != nil {
 		return nil, err
 	}
+
 	if inv.Command.isCleanup() {
 		r.Config = salvageConfig[C](inv.Config, r.Log)
 		return r, nil
@@ -109,10 +118,12 @@ func (h handler[C]) call(ctx context.Context, r *Request[C]) ([]byte, error) {
 	if fn == nil {
 		return h.add(ctx, r)
 	}
+
 	if r.unlisted {
 		r.Log.Info("GC removes nothing: the runtime gave null for the list of valid attachments")
 		return nil, nil
 	}
+
 	err := withContextCause(ctx, fn(ctx, r))
 	if r.Command == CommandStatus {
 		err = unavailable(err)
@@ -124,7 +135,10 @@ func (h handler[C]) call(ctx context.Context, r *Request[C]) ([]byte, error) {
 // would fail now.
 func unavailable(err error) error {
 	var e *Error
-	if err == nil || errors.As(err, &e) || codeOf(err) != CodeInternal && !errors.Is(err, ErrPluginNotFound) {
+	if err == nil || errors.As(err, &e) {
+		return err
+	}
+	if codeOf(err) != CodeInternal && !errors.Is(err, ErrPluginNotFound) {
 		return err
 	}
 	return Errorf(CodeNotAvailable, "%w", err)
@@ -145,17 +159,19 @@ func (h handler[C]) add(ctx context.Context, r *Request[C]) ([]byte, error) {
 		if result == nil {
 			return errors.New("the Add function returned neither a result nor an error")
 		}
+
 		out, err = result.Encode(r.CNIVersion)
 		return err
 	})
 	if err == nil {
 		return out, nil
 	}
+
 	return nil, rollBack(ctx, withContextCause(ctx, err), r.undo, r.Log)
 }
 
-// withContextCause sets the code of a canceled request on an error without a code: the
-// error is a consequence of the cancellation.
+// withContextCause gives [CodeTryAgain] to an error without a code if the request was
+// canceled, because the error is then a consequence of the cancellation.
 func withContextCause(ctx context.Context, err error) error {
 	var e *Error
 	if err == nil || ctx.Err() == nil || errors.As(err, &e) || codeOf(err) != CodeInternal {
@@ -170,8 +186,8 @@ const (
 	undoTime = 10 * time.Second
 	// undoTotal bounds all steps of an ADD together.
 	undoTotal = 30 * time.Second
-	// undoLeast is the minimum time of a step after slow steps, unless there are too
-	// many steps for undoTotal.
+	// undoLeast is the time that a step gets even if earlier steps were slow, unless
+	// there are too many steps to fit in undoTotal.
 	undoLeast = 2 * time.Second
 )
 
@@ -180,15 +196,17 @@ type undoStep struct {
 	fn   func(context.Context) error
 }
 
-// rollBack runs the steps of a failed ADD in reverse order, each with its own time: the
+// rollBack runs the undo steps of a failed ADD in reverse order, each with its own timeout: the
 // other steps run even if a step is slow, fails or panics. The returned error is the
 // cause, extended by the steps that could not be undone; these are also logged.
 func rollBack(ctx context.Context, cause error, steps []undoStep, log *slog.Logger) error {
 	failed := *AsError(cause)
 	end := time.Now().Add(undoTotal)
 	least := min(undoLeast, undoTotal/time.Duration(max(len(steps), 1)))
+
 	for later, step := range slices.Backward(steps) { // the index is the number of remaining steps
-		limit := max(least, min(undoTime, time.Until(end)-time.Duration(later)*least))
+		reserved := time.Duration(later) * least
+		limit := max(least, min(undoTime, time.Until(end)-reserved))
 		if err := step.run(ctx, limit, log); err != nil {
 			failed.addDetail(fmt.Sprintf("undo %s: %v", step.what, err))
 			log.Error("undo failed", "step", step.what, "error", err)
@@ -197,7 +215,7 @@ func rollBack(ctx context.Context, cause error, steps []undoStep, log *slog.Logg
 	return &failed
 }
 
-// run runs the step with its own time limit, also after the end of the request.
+// run runs the step with its own timeout, even if the request was canceled.
 func (s undoStep) run(ctx context.Context, limit time.Duration, log *slog.Logger) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
 	defer cancel()
@@ -205,7 +223,7 @@ func (s undoStep) run(ctx context.Context, limit time.Duration, log *slog.Logger
 }
 
 // recoverPanic turns a panic of fn into an error. The whole stack is logged; the error has
-// only the place of the panic.
+// only the panic's location.
 func recoverPanic(log *slog.Logger, fn func() error) (err error) {
 	defer func() {
 		if v := recover(); v != nil {
@@ -222,7 +240,9 @@ func recoverPanic(log *slog.Logger, fn func() error) (err error) {
 // be called by the deferred function that recovered.
 func panicSite() string {
 	pcs := make([]uintptr, 32)
-	frames := runtime.CallersFrames(pcs[:runtime.Callers(3, pcs)])
+	n := runtime.Callers(3, pcs) // skip Callers, panicSite and the deferred function
+	frames := runtime.CallersFrames(pcs[:n])
+
 	for {
 		frame, more := frames.Next()
 		if !strings.HasPrefix(frame.Function, "runtime.") {

@@ -72,8 +72,7 @@ func (c Command) attaches() bool {
 }
 
 // isCleanup reports whether the command only removes resources. Such a command is served
-// as far as its input can be read: after a refused cleanup the resources would remain
-// for ever.
+// with whatever input is readable, because refusing it would leak the resources forever.
 func (c Command) isCleanup() bool { return c == CommandDel || c == CommandGC }
 
 func (c Command) known() bool {
@@ -91,6 +90,7 @@ func (inv Invocation) Validate() error {
 			faults = append(faults, fmt.Sprintf("%s=%q %s", variable, value, fault))
 		}
 	}
+
 	switch {
 	case inv.Command == "":
 		faults = append(faults, "CNI_COMMAND is missing")
@@ -101,15 +101,18 @@ func (inv Invocation) Validate() error {
 		if inv.Command != CommandDel && inv.NetNS == "" {
 			add("CNI_NETNS", "", "is missing")
 		}
+
 		nameFault := names.Interface
 		if inv.Command == CommandAdd {
 			nameFault = names.NewInterface
 		}
 		add("CNI_IFNAME", inv.IfName, nameFault(inv.IfName))
+
 		if _, err := ParseArgs(inv.Args); err != nil && inv.Command != CommandDel {
 			add("CNI_ARGS", inv.Args, "does not parse: "+err.Error())
 		}
 	}
+
 	if len(faults) > 0 {
 		return Errorf(CodeInvalidEnvironment, "invalid environment: %s", strings.Join(faults, "; "))
 	}
@@ -151,23 +154,26 @@ func guardNetNS(inv Invocation, allowOwn bool) (NetNS, error) {
 		ns.Gone = inv.Command == CommandDel
 		return ns, nil
 	}
+
 	kind, err := inspectNetNS(ns.Path)
 	if err != nil {
 		return ns, Errorf(codeOfNetNSError(err), "look at CNI_NETNS=%q: %w", ns.Path, err)
 	}
-	if kind == netnsOther || kind == netnsOwn && allowOwn {
+	if kind == netnsOther || (kind == netnsOwn && allowOwn) {
 		return ns, nil
 	}
+
 	if inv.Command == CommandDel {
 		ns.Gone = true
 		return ns, nil
 	}
-	return ns, Errorf(CodeInvalidEnvironment, "CNI_NETNS=%q %s", ns.Path, map[netnsKind]string{
+	reasons := map[netnsKind]string{
 		netnsOwn: "is the network namespace that the plugin itself runs in, usually the host's; " +
 			"give the container a namespace of its own, or do not run the plugin for a container on the host network",
 		netnsNone:   "is not a network namespace; pass the path of one, such as /run/netns/NAME or /proc/PID/ns/net",
 		netnsAbsent: "does not exist; create the namespace before the ADD",
-	}[kind])
+	}
+	return ns, Errorf(CodeInvalidEnvironment, "CNI_NETNS=%q %s", ns.Path, reasons[kind])
 }
 
 // codeOfNetNSError returns the code for an error of inspectNetNS. An error without a code of its

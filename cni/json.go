@@ -73,6 +73,7 @@ func addList[T any](o *object, key string, list []T, version string, encode func
 	if len(list) == 0 {
 		return
 	}
+
 	items := make([][]byte, len(list))
 	for i, item := range list {
 		var inner object
@@ -82,6 +83,7 @@ func addList[T any](o *object, key string, list []T, version string, encode func
 		}
 		items[i] = inner.members.Encode()
 	}
+
 	o.raw(key, slices.Concat([]byte("["), bytes.Join(items, []byte(",")), []byte("]")))
 }
 
@@ -107,9 +109,9 @@ func readObject(data []byte) (ordered.Object, error) {
 	return o, nil
 }
 
-// fields removes the members of one JSON object one by one and keeps the first error, with its path. The
-// rest are unknown members. A key in different case, such as "Dst", counts if the correct key is
-// missing: other plugins accept it.
+// fields decodes a JSON object by consuming its members one by one, so that only unknown members are
+// left. It keeps the first error, with its path. If the exact key is missing, a key that differs in
+// case, such as "Dst", is used instead, because other plugins accept that too.
 type fields struct {
 	path    string // of the object, "" for the document
 	members map[string]json.RawMessage
@@ -137,7 +139,8 @@ func (f *fields) fail(key, format string, args ...any) {
 	}
 }
 
-func (f *fields) adopt(inner *fields) {
+// adoptError takes over the error of a nested object, unless f already has one.
+func (f *fields) adoptError(inner *fields) {
 	if f.err == nil {
 		f.err = inner.err
 	}
@@ -145,7 +148,7 @@ func (f *fields) adopt(inner *fields) {
 
 // raw removes and returns a member; nil if it is absent or null.
 func (f *fields) raw(key string) json.RawMessage {
-	key = f.spelled(key)
+	key = f.matchKey(key)
 	value, ok := f.members[key]
 	delete(f.members, key)
 	if !ok || string(value) == "null" {
@@ -154,12 +157,13 @@ func (f *fields) raw(key string) json.RawMessage {
 	return value
 }
 
-// spelled returns the key in the spelling of the object, the first in order if there are
-// several.
-func (f *fields) spelled(key string) string {
+// matchKey returns key as the object spells it. An exact match wins, then the
+// case-insensitive match that sorts first.
+func (f *fields) matchKey(key string) string {
 	if _, ok := f.members[key]; ok {
 		return key
 	}
+
 	found := key
 	for other := range f.members {
 		if strings.EqualFold(other, key) && (found == key || other < found) {
@@ -169,6 +173,7 @@ func (f *fields) spelled(key string) string {
 	return found
 }
 
+// take removes a member and decodes it. want describes the expected type for the error.
 func (f *fields) take(key string, into any, want string) {
 	value := f.raw(key)
 	if value == nil {
@@ -203,6 +208,7 @@ func (f *fields) addr(key string) netip.Addr {
 	if s == "" {
 		return netip.Addr{}
 	}
+
 	addr, err := netip.ParseAddr(s)
 	if err != nil || addr.Zone() != "" {
 		f.fail(key, "%q is not an IP address", s)
@@ -236,6 +242,7 @@ func (f *fields) object(key string) *fields {
 	if value == nil {
 		return nil
 	}
+
 	inner, err := readFields(f.at(key), value)
 	if err != nil && f.err == nil {
 		f.err = err
@@ -247,6 +254,7 @@ func (f *fields) object(key string) *fields {
 func readList[T any](f *fields, key string, read func(*fields) T) []T {
 	var items []json.RawMessage
 	f.take(key, &items, "a list of objects")
+
 	var list []T
 	for i, item := range items {
 		inner, err := readFields(f.at(key)+"["+strconv.Itoa(i)+"]", item)
@@ -254,11 +262,12 @@ func readList[T any](f *fields, key string, read func(*fields) T) []T {
 			inner = &fields{err: err}
 		}
 		list = append(list, read(inner))
-		f.adopt(inner)
+		f.adoptError(inner)
 	}
 	return list
 }
 
+// rest returns the members that nothing has consumed, or nil if there are none.
 func (f *fields) rest() map[string]json.RawMessage {
 	if len(f.members) == 0 {
 		return nil

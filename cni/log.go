@@ -29,12 +29,14 @@ func (o LogOptions) open() (*os.File, error) {
 	if o.File == "" {
 		return nil, nil
 	}
+
 	if !filepath.IsAbs(o.File) {
 		return nil, errors.New("the path is not absolute")
 	}
 	if info, err := os.Stat(o.File); err == nil && !info.Mode().IsRegular() {
 		return nil, fmt.Errorf("it is not a regular file but %s", info.Mode().Type()) // a FIFO may block
 	}
+
 	return os.OpenFile(o.File, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
 }
 
@@ -53,13 +55,15 @@ func (h handler[C]) openLog(inv Invocation) (Invocation, *requestLog) {
 	if h.p.Log == nil || inv.Command == "" || inv.Command == CommandVersion {
 		return inv, r
 	}
+
 	err := recoverPanic(inv.Log, func() (err error) {
 		options := h.p.Log(salvageConfig[C](inv.Config, slog.New(slog.DiscardHandler)))
 		if r.file, err = options.open(); err != nil || r.file == nil {
 			return err
 		}
+
 		own := slog.NewTextHandler(r.file, &slog.HandlerOptions{Level: options.Level})
-		r.log = h.describe(slog.New(own), inv, peekNetwork(inv.Config))
+		r.log = h.withRequestAttrs(slog.New(own), inv, peekNetwork(inv.Config))
 		inv.Log = slog.New(tee{inv.Log.Handler(), own})
 		return nil
 	})
@@ -69,8 +73,8 @@ func (h handler[C]) openLog(inv Invocation) (Invocation, *requestLog) {
 	return inv, r
 }
 
-// describe adds the attributes of a request to a log.
-func (h handler[C]) describe(log *slog.Logger, inv Invocation, network string) *slog.Logger {
+// withRequestAttrs adds the request's attributes to a logger.
+func (h handler[C]) withRequestAttrs(log *slog.Logger, inv Invocation, network string) *slog.Logger {
 	log = log.With("plugin", h.p.Type, "command", string(inv.Command), "network", network)
 	if inv.Command.attaches() {
 		log = log.With("container", inv.ContainerID, "ifname", inv.IfName)
@@ -83,12 +87,14 @@ func (r *requestLog) close(err *Error) {
 	if r.file == nil {
 		return
 	}
+
 	took := time.Since(r.began).Round(time.Microsecond)
 	if err != nil {
 		r.log.Error("request failed", "took", took, "code", uint(err.Code), "error", err.Error())
 	} else {
 		r.log.Info("request served", "took", took)
 	}
+
 	_ = r.file.Close() // a request does not fail because of its log
 }
 

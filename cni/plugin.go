@@ -27,8 +27,8 @@ import (
 type Plugin[C any] struct {
 	Type string // the name of the executable
 
-	// About is one line for users who run the executable by hand. Nomad takes its first word that
-	// is a version, or else the newest of Versions, for the version of the plugin.
+	// About is one line for users who run the executable by hand. Nomad uses the first version
+	// number in it as the plugin's version, or else the newest of Versions.
 	About string
 
 	Add func(context.Context, *Request[C]) (*Result, error)
@@ -97,17 +97,20 @@ func (p Plugin[C]) validate(command Command) error {
 		{"Status", p.Status == nil, "cni.Ready if an ADD can always be served"},
 		{"GC", p.GC == nil, "cni.NoState if ADD leaves nothing behind outside the container's namespace"},
 	} {
+		// DEL and GC need only their own function.
 		if field.isNil && (!command.isCleanup() || strings.EqualFold(field.name, string(command))) {
 			faults = append(faults, fmt.Errorf("plugin %q has no function %s: write one; or %s",
 				p.Type, field.name, field.remedy))
 		}
 	}
+
 	for _, version := range p.Versions {
 		if !slices.Contains(SupportedVersions(), version) && !command.isCleanup() {
 			faults = append(faults, fmt.Errorf("plugin %q lists version %q: use versions out of %v",
 				p.Type, version, SupportedVersions()))
 		}
 	}
+
 	if len(faults) > 0 {
 		return Errorf(CodeInternal, "%w", errors.Join(faults...))
 	}
@@ -151,11 +154,11 @@ type Request[C any] struct {
 }
 
 // Undo registers a function that undoes a step of an ADD. When the handler fails,
-// panics or is canceled, the functions run in reverse order, each on a context of its
-// own that outlives the request. Each has ten seconds, all together have thirty; after
-// slow functions the next still has two seconds, or its share of the thirty if there
-// are more than fifteen. Errors name the step by the first argument, as in "undo veth pair: …". A
-// function must succeed if there is nothing to undo.
+// panics or is canceled, the functions run in reverse order, each with its own context
+// that outlives the request. Each gets up to ten seconds, and all together get thirty.
+// Even after slow functions, the next gets two seconds, or an equal share of the thirty if
+// there are more than fifteen. The first argument names the step in errors, as in
+// "undo veth pair: …". A function must succeed if there is nothing to undo.
 //
 // The functions run after Add has returned, and so after its deferred calls: a handle
 // that "defer pod.Close()" closed fails with [io/fs.ErrClosed] then. Open a new handle
@@ -164,7 +167,7 @@ type Request[C any] struct {
 //	r.Undo("create interface", func(context.Context) error {
 //		pod, err := netif.Open(r.NetNS.Path)
 //		if errors.Is(err, fs.ErrNotExist) {
-//			return nil // the interface went with the namespace
+//			return nil // the interface was deleted with the namespace
 //		}
 //		if err != nil {
 //			return err
@@ -213,11 +216,13 @@ func CheckWith[C any](verify VerifyFunc) func(context.Context, *Request[C]) erro
 			return Errorf(CodeInvalidConfig, "prevResult has no interface CNI_IFNAME=%q with sandbox CNI_NETNS=%q",
 				r.IfName, r.NetNS.Path)
 		}
+
 		var routes []netip.Prefix
 		for _, route := range prev.Routes {
 			routes = append(routes, route.Dst)
 		}
 		addrs := append(prev.Addresses(index), prev.Addresses(-1)...)
+
 		if err := verify(ctx, r.NetNS.Path, r.IfName, addrs, routes); err != nil {
 			return fmt.Errorf("check interface %s: %w", r.IfName, err)
 		}

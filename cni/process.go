@@ -25,7 +25,7 @@ import (
 // function of a plugin.
 //
 // SIGTERM and SIGINT cancel the context, so that a handler can undo its steps and
-// report; a second signal ends the process at once. While the handler runs, standard
+// report; a second signal kills the process at once. While the handler runs, standard
 // output is redirected to standard error, for the process and, on Unix, for its
 // children too.
 //
@@ -33,17 +33,19 @@ import (
 // the executable.
 func Main(h Handler) {
 	growStack(-1)
+
 	//nolint:forbidigo // a process starts here
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
 	context.AfterFunc(ctx, stop)
 	ignoreBrokenPipes()
+
 	stdout, err := guardStdout()
 	if err != nil {
-		stdout = os.Stdout // nothing is lost but the guard
+		stdout = os.Stdout // we can still serve the request, without the redirection
 	}
-	code := Process{
-		Env: withPath(os.Environ(), os.Args[0]), Stdin: os.Stdin, Stdout: stdout, Stderr: os.Stderr,
-	}.Run(ctx, retryDel{h})
+
+	p := Process{Env: withPath(os.Environ(), os.Args[0]), Stdin: os.Stdin, Stdout: stdout, Stderr: os.Stderr}
+	code := p.Run(ctx, retryDel{h})
 	os.Exit(code)
 }
 
@@ -75,7 +77,7 @@ func (b Builtin) Main(otherwise func()) {
 	case otherwise != nil && os.Getenv("CNI_COMMAND") == "":
 		otherwise()
 	default:
-		Main(misnamed{name, slices.Sorted(maps.Keys(b))})
+		Main(misnamed{name: name, plugins: slices.Sorted(maps.Keys(b))})
 	}
 }
 
@@ -85,6 +87,7 @@ func (b Builtin) forExecutable(name string) (Handler, bool) {
 	if h, ok := b[name]; ok || name != "loopback" {
 		return h, ok
 	}
+
 	for _, plugin := range slices.Sorted(maps.Keys(b)) {
 		if strings.HasSuffix(plugin, "-loopback") {
 			return b[plugin], true
@@ -105,8 +108,8 @@ func (m misnamed) Handle(context.Context, Invocation) ([]byte, error) {
 		m.name, strings.Join(m.plugins, ", "))
 }
 
-// withPath sets CNI_PATH to the directory of the executable if the variable is missing. A
-// relative path of the executable adds nothing.
+// withPath defaults CNI_PATH to the executable's directory. It does nothing if the executable's
+// path is relative.
 func withPath(env []string, executable string) []string {
 	has := slices.ContainsFunc(env, func(entry string) bool {
 		return strings.HasPrefix(entry, "CNI_PATH=") && entry != "CNI_PATH="
@@ -114,6 +117,7 @@ func withPath(env []string, executable string) []string {
 	if has || !filepath.IsAbs(executable) {
 		return env
 	}
+
 	env = slices.DeleteFunc(env, func(entry string) bool { return entry == "CNI_PATH=" })
 	return append(env, "CNI_PATH="+filepath.Dir(executable))
 }
@@ -121,7 +125,7 @@ func withPath(env []string, executable string) []string {
 // Process has the environment and the streams of an executed plugin. It is [Main] with all inputs injected, for tests
 // and for programs that serve as plugins only sometimes.
 type Process struct {
-	Env            []string  // "KEY=value"; of two entries the first counts
+	Env            []string  // "KEY=value"; if a key is repeated, the first entry wins
 	Stdin          io.Reader // nil: empty
 	Stdout, Stderr io.Writer // nil: discarded
 }
@@ -138,24 +142,28 @@ type Process struct {
 func (p Process) Run(ctx context.Context, h Handler) int {
 	p = p.withDefaults()
 	inv := p.invocation()
+
 	doc, err := p.serve(ctx, h, &inv)
 	if err != nil {
-		failed := reported(err, inv)
+		failed := errorForRuntime(err, inv)
 		if asksForDescription(inv) && failed.Code == CodeInvalidEnvironment && failed.Details != "" {
 			fmt.Fprintln(p.Stderr, failed.Details)
 			return 0
 		}
-		doc, _ = json.Marshal(failed) // strings and a number
+
+		doc, _ = json.Marshal(failed) // cannot fail: only strings and a number
 		if inv.Command == "" {
 			fmt.Fprintf(p.Stderr, "%s\n%s\n", failed.Msg, failed.Details)
 		}
 	}
+
 	if len(doc) > 0 {
 		if _, err := p.Stdout.Write(append(doc, '\n')); err != nil {
 			fmt.Fprintf(p.Stderr, "write result: %v\n", err)
 			return 1
 		}
 	}
+
 	if err != nil {
 		return 1
 	}
@@ -168,14 +176,14 @@ func asksForDescription(inv Invocation) bool {
 	return inv.Command == "" && inv.ContainerID == "" && inv.NetNS == "" && inv.IfName == "" && inv.Args == ""
 }
 
-// reported returns the error in the form for the runtime; most errors already have it. The
-// text of a DEL error is changed so that a runtime does not take it for success, even if a
-// delegate wrote it.
-func reported(err error, inv Invocation) *Error {
+// errorForRuntime converts err to the form that the runtime expects, which most errors
+// already have. It rewords a DEL error, even one from a delegate, so that the runtime does
+// not mistake it for success.
+func errorForRuntime(err error, inv Invocation) *Error {
 	e := AsError(err)
 	e = e.report(cmp.Or(e.CNIVersion, peekVersion(inv.Config, newestVersion())))
 	if inv.Command == CommandDel {
-		e.Msg, e.Details = inDelWords(e.Msg), inDelWords(e.Details)
+		e.Msg, e.Details = rewordDelError(e.Msg), rewordDelError(e.Details)
 	}
 	return e
 }
@@ -198,11 +206,12 @@ func (p Process) serve(ctx context.Context, h Handler, inv *Invocation) (doc []b
 		if inv.Config, err = runRead(ctx, p.Stdin); err != nil {
 			return nil, err
 		}
-		inv.Config, _ = document.Parse(inv.Config) // the handler reports a fault
+		inv.Config, _ = document.Parse(inv.Config) // the handler reports parse errors
 		if err := inv.Validate(); err != nil {
 			return nil, err
 		}
 	}
+
 	err = recoverPanic(inv.Log, func() (err error) {
 		doc, err = h.Handle(ctx, *inv)
 		return err
@@ -242,6 +251,7 @@ func runRead(ctx context.Context, from io.Reader) ([]byte, error) {
 		data, err := io.ReadAll(io.LimitReader(from, maxInput+1))
 		done <- outcome{data, err}
 	}()
+
 	select {
 	case read := <-done:
 		if read.err != nil {
@@ -269,10 +279,13 @@ func (p Process) invocation() Invocation {
 			vars[key] = value
 		}
 	}
+
 	inv.Command = Command(vars["CNI_COMMAND"])
 	inv.Log = slog.New(slog.NewTextHandler(inv.Command.stderr(p.Stderr), nil))
-	inv.ContainerID, inv.NetNS = vars["CNI_CONTAINERID"], vars["CNI_NETNS"]
-	inv.IfName, inv.Args = vars["CNI_IFNAME"], vars["CNI_ARGS"]
+	inv.ContainerID = vars["CNI_CONTAINERID"]
+	inv.NetNS = vars["CNI_NETNS"]
+	inv.IfName = vars["CNI_IFNAME"]
+	inv.Args = vars["CNI_ARGS"]
 	inv.Path = slices.DeleteFunc(filepath.SplitList(vars["CNI_PATH"]), func(dir string) bool { return dir == "" })
 	return inv
 }
@@ -288,13 +301,14 @@ const (
 )
 
 // retryDel retries a failed DEL, as documented at [Plugin].Del: not every runtime does,
-// and the resources that the attachment still holds would be lost.
+// and the resources that the attachment still holds would leak.
 type retryDel struct{ Handler }
 
 func (p retryDel) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 	if inv.Command != CommandDel {
 		return p.Handler.Handle(ctx, inv)
 	}
+
 	began := time.Now()
 	for pause := delFirstPause; ; pause = min(2*pause, delMostPause) {
 		started := time.Now()
@@ -302,12 +316,15 @@ func (p retryDel) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 		if err == nil {
 			return out, nil
 		}
+
 		// Wait at least as long as the attempt took. This ends the retries after a long attempt, for example
 		// of a delegate that retries by itself.
 		delay := max(pause, time.Since(started))
-		if next := time.Now().Add(delay); next.After(began.Add(delTimeFor(err))) || !before(ctx, next) {
+		next := time.Now().Add(delay)
+		if next.After(began.Add(delTimeFor(err))) || !beforeDeadline(ctx, next) {
 			return out, err
 		}
+
 		inv.logger().Warn("DEL failed and is tried again", "error", err, "after", delay)
 		if !wait.Sleep(ctx, delay) {
 			return out, err
@@ -321,31 +338,32 @@ func delTimeFor(err error) time.Duration {
 	switch code := codeOf(err); {
 	case code == CodeTryAgain:
 		return delTime
-	case code == CodeIO, code >= 100, errors.Is(err, errDelegateMissing): // the plugin may be being replaced
+	case code == CodeIO, code >= 100, errors.Is(err, errDelegateMissing):
+		// Codes from 100 up are plugin-specific. A delegate may be missing because it is being replaced.
 		return delTimeOther
 	}
 	return 0
 }
 
-// before reports whether the context ends after t.
-func before(ctx context.Context, t time.Time) bool {
+// beforeDeadline reports whether the context is still live and t is before its deadline, if any.
+func beforeDeadline(ctx context.Context, t time.Time) bool {
 	deadline, ok := ctx.Deadline()
 	return ctx.Err() == nil && (!ok || t.Before(deadline))
 }
 
-// inDelWords rewords errors that containerd takes for a successful DEL. containerd
+// rewordDelError rewords errors that containerd takes for a successful DEL. containerd
 // searches the error for "not found", and for "no such file or directory" when the
 // container's namespace is gone. It then forgets the attachment, whose remaining
-// resources are lost.
-func inDelWords(text string) string {
+// resources leak.
+func rewordDelError(text string) string {
 	return strings.NewReplacer(
 		"not found", "missing", "Not found", "Missing", "Not Found", "Missing", "NOT FOUND", "MISSING",
 		"no such file or directory", "the path does not exist", "No such file or directory", "The path does not exist",
 	).Replace(text)
 }
 
-// stderr returns the writer for standard error of a command. A runtime that has to end a
-// plugin reports the text as the error, so inDelWords applies to the text, too.
+// stderr returns the writer for a command's standard error. A runtime that has to kill a
+// plugin reports this output as the error, so it needs rewordDelError too.
 func (c Command) stderr(w io.Writer) io.Writer {
 	if c == CommandDel {
 		return delWriter{w}
@@ -356,7 +374,7 @@ func (c Command) stderr(w io.Writer) io.Writer {
 type delWriter struct{ w io.Writer }
 
 func (d delWriter) Write(p []byte) (int, error) {
-	if _, err := io.WriteString(d.w, inDelWords(string(p))); err != nil {
+	if _, err := io.WriteString(d.w, rewordDelError(string(p))); err != nil {
 		return 0, err
 	}
 	return len(p), nil

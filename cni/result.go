@@ -57,20 +57,26 @@ func (r *Result) Clone() *Result {
 	if r == nil {
 		return nil
 	}
+
 	c := *r
 	c.Interfaces = slices.Clone(r.Interfaces)
 	for i := range c.Interfaces {
 		c.Interfaces[i].Extra = cloneExtra(c.Interfaces[i].Extra)
 	}
+
 	c.IPs = slices.Clone(r.IPs)
 	for i, ip := range c.IPs {
-		c.IPs[i].Interface, c.IPs[i].Extra = cloneInt(ip.Interface), cloneExtra(ip.Extra)
+		c.IPs[i].Interface = cloneInt(ip.Interface)
+		c.IPs[i].Extra = cloneExtra(ip.Extra)
 	}
+
 	c.Routes = slices.Clone(r.Routes)
 	for i, route := range c.Routes {
-		c.Routes[i].Table, c.Routes[i].Scope = cloneInt(route.Table), cloneInt(route.Scope)
+		c.Routes[i].Table = cloneInt(route.Table)
+		c.Routes[i].Scope = cloneInt(route.Scope)
 		c.Routes[i].Extra = cloneExtra(route.Extra)
 	}
+
 	c.DNS = r.DNS.clone()
 	c.Extra = cloneExtra(r.Extra)
 	return &c
@@ -116,6 +122,7 @@ func (r *Result) Interface(name, sandbox string) (Interface, int) {
 	if r == nil {
 		return Interface{}, -1
 	}
+
 	i := slices.IndexFunc(r.Interfaces, func(i Interface) bool { return i.Name == name && i.Sandbox == sandbox })
 	if i < 0 {
 		return Interface{}, -1
@@ -129,6 +136,7 @@ func (r *Result) Addresses(index int) (addrs []netip.Prefix) {
 	if r == nil {
 		return nil
 	}
+
 	for _, ip := range r.IPs {
 		if ip.index() == index {
 			addrs = append(addrs, ip.Address)
@@ -166,6 +174,7 @@ func (r *Result) UnmarshalJSON(data []byte) error {
 	if string(data) == "null" {
 		return nil
 	}
+
 	parsed, err := ParseResult(data, newestVersion())
 	if err != nil {
 		return err

@@ -7,14 +7,17 @@ import (
 	"slices"
 )
 
-// Encode renders the result as a document of the given version, without the values that
-// this version does not support: before 1.1.0 the newer members of Interface; before
-// 0.3.0 interfaces, all but the first address of each family, and all members of a route
-// but destination and gateway. A document before 0.3.0 needs an address. From 0.3.0 on
-// the newer members of Route are included, as with the reference plugins, because an IPAM
-// plugin cannot pass them on otherwise. Unknown keys are kept, but Extra never replaces a
-// key that the version defines. An IPv4 address in IPv6 form (::ffff:10.0.0.1) is written
-// in its IPv4 form.
+// Encode renders the result as a document of the given version, and omits what that
+// version does not support:
+//
+//   - Before 1.1.0, the newer fields of Interface.
+//   - Before 0.3.0, the interfaces, all but the first address of each family, and all route
+//     fields except destination and gateway. These versions require an address.
+//
+// From 0.3.0 on the newer fields of Route are included, as in the reference plugins,
+// because an IPAM plugin cannot pass them on otherwise. Unknown keys are kept, but Extra
+// never replaces a key that the version defines. An IPv4-mapped address (::ffff:10.0.0.1)
+// is written as plain IPv4.
 //
 // It fails with [CodeIncompatibleVersion] for a version outside
 // SupportedVersions, and for a result that ParseResult would refuse.
@@ -23,10 +26,12 @@ func (r *Result) Encode(version string) ([]byte, error) {
 		return nil, Errorf(CodeIncompatibleVersion, "encode result: cniVersion %q is not supported, use one of %v",
 			version, SupportedVersions())
 	}
+
 	r = r.unmapped()
 	if err := r.validate(); err != nil {
 		return nil, fmt.Errorf("encode result: %w", err)
 	}
+
 	var o object
 	o.value("cniVersion", version)
 	known := []string{"cniVersion", "interfaces", "ips", "routes", "dns"}
@@ -44,13 +49,14 @@ func (r *Result) Encode(version string) ([]byte, error) {
 	}
 	o.dns("dns", r.DNS)
 	o.extra(r.Extra, known...)
+
 	if o.err != nil {
 		return nil, fmt.Errorf("encode result: %w", o.err)
 	}
 	return o.members.Encode(), nil
 }
 
-// unmapped returns the result with IPv4 addresses in IPv4 form.
+// unmapped returns a copy of the result with IPv4-mapped addresses converted to plain IPv4.
 func (r *Result) unmapped() *Result {
 	c := *r
 	c.IPs, c.Routes = slices.Clone(r.IPs), slices.Clone(r.Routes)
@@ -69,12 +75,14 @@ func (o *object) family(key string, r *Result, of func(netip.Addr) bool) {
 	if i < 0 {
 		return
 	}
+
 	var routes []Route
 	for _, route := range r.Routes {
 		if of(route.Dst.Addr()) {
 			routes = append(routes, route)
 		}
 	}
+
 	var inner object
 	inner.value("ip", r.IPs[i].Address)
 	inner.addr("gateway", r.IPs[i].Gateway)
@@ -105,6 +113,7 @@ func (ip IP) encode(o *object, version string) {
 		}
 		o.value("version", family)
 	}
+
 	if ip.Interface != nil {
 		o.value("interface", *ip.Interface)
 	}
@@ -137,6 +146,7 @@ func (o *object) dns(key string, d DNS) {
 	inner.texts("search", d.Search)
 	inner.texts("options", d.Options)
 	inner.extra(d.Extra, "nameservers", "domain", "search", "options")
+
 	if len(inner.members) > 0 {
 		o.object(key, &inner)
 	}
@@ -162,6 +172,7 @@ func parseResult(data []byte, version string) (*Result, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r := &Result{CNIVersion: cmp.Or(f.text("cniVersion"), orOldest(version))}
 	r.DNS = f.dns("dns")
 	if perFamily(r.CNIVersion) {
@@ -173,6 +184,7 @@ func parseResult(data []byte, version string) (*Result, error) {
 		r.Routes = readList(f, "routes", (*fields).route)
 	}
 	r.Extra = f.rest()
+
 	if f.err != nil {
 		return nil, f.err
 	}
@@ -185,13 +197,15 @@ func (f *fields) family(r *Result, key string) {
 	if inner == nil {
 		return
 	}
+
 	ip := IP{Address: inner.prefix("ip"), Gateway: inner.addr("gateway")}
 	routes := readList(inner, "routes", (*fields).route)
 	if ip.Address.Addr().Is4() != (key == "ip4") {
 		inner.fail("ip", "%v is of the other family", ip.Address)
 	}
 	ip.Extra = inner.rest()
-	f.adopt(inner)
+	f.adoptError(inner)
+
 	r.IPs = append(r.IPs, ip)
 	r.Routes = append(r.Routes, routes...)
 }
@@ -236,29 +250,32 @@ func (f *fields) dns(key string) DNS {
 	if inner == nil {
 		return DNS{}
 	}
+
 	var d DNS
 	inner.take("nameservers", &d.Nameservers, "a list of strings")
 	inner.take("domain", &d.Domain, "a string")
 	inner.take("search", &d.Search, "a list of strings")
 	inner.take("options", &d.Options, "a list of strings")
 	d.Extra = inner.rest()
-	f.adopt(inner)
+	f.adoptError(inner)
 	return d
 }
 
-// validate checks the rules that the types cannot express. The error contains the place of
-// the first fault in the document.
+// validate checks the rules that the types cannot express. The error contains the JSON path
+// of the first invalid value.
 func (r *Result) validate() error {
 	for i, iface := range r.Interfaces {
 		if iface.MTU < 0 {
 			return fmt.Errorf("interfaces[%d].mtu: %d is negative", i, iface.MTU)
 		}
 	}
+
 	for i, ip := range r.IPs {
 		if err := ip.validate(len(r.Interfaces)); err != nil {
 			return fmt.Errorf("ips[%d].%w", i, err)
 		}
 	}
+
 	for i, route := range r.Routes {
 		if err := route.validate(); err != nil {
 			return fmt.Errorf("routes[%d].%w", i, err)
@@ -290,6 +307,7 @@ func (r Route) validate() error {
 	if !r.Dst.IsValid() {
 		return fmt.Errorf("dst: is missing or invalid, want a network with a prefix length")
 	}
+
 	numbers := []struct {
 		key   string
 		value *int
@@ -299,5 +317,6 @@ func (r Route) validate() error {
 			return fmt.Errorf("%s: %d is negative", n.key, *n.value)
 		}
 	}
+
 	return validateGateway("gw", r.GW)
 }

@@ -8,11 +8,10 @@ import (
 )
 
 // MergeResults joins the results of several attachments of a container, in order; nil
-// results are skipped. Indices of interfaces are adapted. A route without a gateway gets
-// the gateway of its own result, unless it leads to that gateway itself, or has a scope
-// without gateways (link, host). DNS settings are joined, without repetitions; if
-// domains or unknown keys conflict, the first counts. The returned result shares no
-// memory with the arguments.
+// results are skipped. Interface indices are adjusted. A route without a gateway gets
+// the gateway of its own result, unless it leads to that gateway itself or has link or
+// host scope. DNS settings are merged without duplicates; if domains or unknown keys
+// conflict, the first wins. The returned result shares no memory with the arguments.
 //
 // [Result.Split] splits it again.
 func MergeResults(results ...*Result) *Result {
@@ -21,8 +20,10 @@ func MergeResults(results ...*Result) *Result {
 		if r == nil {
 			continue
 		}
+
 		r = r.Clone()
 		merged.CNIVersion = cmp.Or(merged.CNIVersion, r.CNIVersion)
+
 		for i := range r.IPs {
 			if r.IPs[i].Interface != nil {
 				*r.IPs[i].Interface += len(merged.Interfaces)
@@ -33,6 +34,7 @@ func MergeResults(results ...*Result) *Result {
 				r.Routes[i].GW = r.gateway(r.Routes[i].Dst)
 			}
 		}
+
 		merged.Interfaces = append(merged.Interfaces, r.Interfaces...)
 		merged.IPs = append(merged.IPs, r.IPs...)
 		merged.Routes = append(merged.Routes, r.Routes...)
@@ -52,10 +54,11 @@ func (r *Result) gateway(dst netip.Prefix) netip.Addr {
 	return netip.Addr{}
 }
 
-// onLink reports whether a route without a gateway must stay so.
+// onLink reports whether a route is directly connected, and so must not be given a gateway.
 func (r *Result) onLink(route Route) bool {
-	const link = 253 // RT_SCOPE_LINK; greater ones are nearer
-	return route.Scope != nil && *route.Scope >= link || r.isGateway(route.Dst)
+	const link = 253 // RT_SCOPE_LINK; higher values are narrower scopes
+	local := route.Scope != nil && *route.Scope >= link
+	return local || r.isGateway(route.Dst)
 }
 
 // isGateway reports whether a destination consists of one gateway address.
@@ -63,7 +66,7 @@ func (r *Result) isGateway(dst netip.Prefix) bool {
 	return dst.IsSingleIP() && slices.ContainsFunc(r.IPs, func(ip IP) bool { return ip.Gateway == dst.Addr() })
 }
 
-// Join returns the settings of both, those in d first, without repetitions. The domain
+// Join returns the settings of both, those in d first, without duplicates. The domain
 // of d, and its values of conflicting unknown keys, take precedence. The returned
 // settings share no memory with d and other.
 func (d DNS) Join(other DNS) DNS {
@@ -100,27 +103,32 @@ func joinExtra(extra, more map[string]json.RawMessage) map[string]json.RawMessag
 
 // Split is the reverse of [MergeResults]: it returns one result for each of the interfaces
 // in the container. A plugin that attached a container several times passes them to its
-// delegates on CHECK and DEL. Split does not need marks in the result, because runtimes
+// delegates on CHECK and DEL. Split does not rely on markers in the result, because runtimes
 // drop unknown keys.
 //
-// A part has the interface of that name that has a sandbox, the interfaces of the host
-// before it, further interfaces in the container behind it, and their addresses. A route
-// belongs to the part in which its gateway can be reached. A route without a gateway
-// belongs to the part whose gateway is its destination, else to the first part with
-// addresses of its family but without a gateway. Interfaces of other plugins, which
-// precede the first of the names in the container and the host interfaces before it, are
-// not in any part. Addresses without an interface and other routes are in the first part.
-// All parts have the DNS settings and the unknown keys. The part of a missing name has no
-// interfaces. The parts share no memory with r; a nil result has nil parts.
+// Each part has the named container interface, the host interfaces listed before it, any
+// further container interfaces listed after it, and their addresses. Whatever precedes the
+// first named interface and its host interfaces belongs to other plugins and is in no part.
+// If a name is missing from the result, its part has no interfaces.
+//
+// A route belongs to the part that can reach its gateway. A route without a gateway belongs
+// to the part whose gateway is its destination, or else to the first part that has addresses
+// of its family but no gateway. Other routes, and addresses without an interface, go to the
+// first part.
+//
+// All parts have the DNS settings and the unknown keys. The parts share no memory with r; a
+// nil result has nil parts.
 func (r *Result) Split(ifNames ...string) []*Result {
 	parts := make([]*Result, len(ifNames)+1) // the last has the entries of other plugins
 	if r == nil {
 		return parts[:len(ifNames)]
 	}
+
 	owners := r.owners(ifNames)
 	for p := range parts {
 		parts[p] = r.part(p, owners)
 	}
+
 	for _, route := range r.Routes {
 		part := parts[routeOwner(route, parts)]
 		part.Routes = append(part.Routes, (&Result{Routes: []Route{route}}).Clone().Routes...)
@@ -128,8 +136,8 @@ func (r *Result) Split(ifNames ...string) []*Result {
 	return parts[:len(ifNames)]
 }
 
-// owners returns for each interface the index of its name in ifNames, and len(ifNames) for
-// interfaces without one.
+// owners maps each interface to its part: an index into ifNames, or len(ifNames) if the
+// interface belongs to another plugin.
 func (r *Result) owners(ifNames []string) []int {
 	var owners []int
 	owner := len(ifNames)
@@ -137,16 +145,19 @@ func (r *Result) owners(ifNames []string) []int {
 		named := slices.Index(ifNames, iface.Name)
 		switch {
 		case iface.Sandbox == "":
-			owners = append(owners, -1) // the owner of the next one in the container
+			owners = append(owners, -1) // a host interface goes with the next container interface
 			continue
 		case named >= 0:
 			owner = named
 		}
+
 		owners = append(owners, owner)
 		for i := len(owners) - 2; i >= 0 && owners[i] < 0; i-- {
 			owners[i] = owner
 		}
 	}
+
+	// Host interfaces at the end of the list go with the last container interface.
 	for i := range owners {
 		if owners[i] < 0 {
 			owners[i] = owner
@@ -158,14 +169,18 @@ func (r *Result) owners(ifNames []string) []int {
 // part copies the interfaces and addresses of one owner.
 func (r *Result) part(p int, owners []int) *Result {
 	part := r.Clone()
-	part.Interfaces, part.IPs, part.Routes = nil, nil, nil
-	moved := make([]*int, len(owners))
+	part.Interfaces = nil
+	part.IPs = nil
+	part.Routes = nil
+
+	moved := make([]*int, len(owners)) // each interface's index in part, by its index in r
 	whole := r.Clone()
 	for i, owner := range owners {
 		if owner == p {
 			moved[i] = part.AddInterface(whole.Interfaces[i])
 		}
 	}
+
 	for _, ip := range whole.IPs {
 		switch index := ip.index(); {
 		case index < 0 && p == 0:
@@ -178,12 +193,14 @@ func (r *Result) part(p int, owners []int) *Result {
 	return part
 }
 
+// routeOwner returns the index of the part that a route belongs to; see [Result.Split].
 func routeOwner(route Route, parts []*Result) int {
 	if !route.GW.IsValid() {
 		if owner := slices.IndexFunc(parts, func(part *Result) bool { return part.isGateway(route.Dst) }); owner >= 0 {
 			return owner
 		}
 	}
+
 	owner := slices.IndexFunc(parts, func(part *Result) bool {
 		if !route.GW.IsValid() {
 			return part.hasFamily(route.Dst) && !part.gateway(route.Dst).IsValid()

@@ -17,6 +17,7 @@ func FromTypes(t *types100.Result) (*Result, error) {
 	if t == nil {
 		return nil, fmt.Errorf("convert result: it is nil")
 	}
+
 	r := &Result{CNIVersion: t.CNIVersion, DNS: DNS{
 		Nameservers: t.DNS.Nameservers, Domain: t.DNS.Domain, Search: t.DNS.Search, Options: t.DNS.Options,
 	}.clone()}
@@ -29,6 +30,7 @@ func FromTypes(t *types100.Result) (*Result, error) {
 			Sandbox: from.Sandbox, SocketPath: from.SocketPath, PCIID: from.PciID,
 		})
 	}
+
 	for i, from := range t.IPs {
 		ip, err := ipFromTypes(from)
 		if err != nil {
@@ -36,6 +38,7 @@ func FromTypes(t *types100.Result) (*Result, error) {
 		}
 		r.IPs = append(r.IPs, ip)
 	}
+
 	for i, from := range t.Routes {
 		route, err := routeFromTypes(from)
 		if err != nil {
@@ -43,6 +46,7 @@ func FromTypes(t *types100.Result) (*Result, error) {
 		}
 		r.Routes = append(r.Routes, route)
 	}
+
 	if err := r.validate(); err != nil {
 		return nil, fmt.Errorf("convert result: %w", err)
 	}
@@ -53,6 +57,7 @@ func ipFromTypes(from *types100.IPConfig) (IP, error) {
 	if from == nil {
 		return IP{}, fmt.Errorf(" is nil")
 	}
+
 	address, err := prefixFromNet(from.Address)
 	if err != nil {
 		return IP{}, fmt.Errorf(".address: %w", err)
@@ -68,6 +73,7 @@ func routeFromTypes(from *types.Route) (Route, error) {
 	if from == nil {
 		return Route{}, fmt.Errorf(" is nil")
 	}
+
 	dst, err := prefixFromNet(from.Dst)
 	if err != nil {
 		return Route{}, fmt.Errorf(".dst: %w", err)
@@ -88,6 +94,7 @@ func (r *Result) ToTypes() *types100.Result {
 	if r == nil {
 		return nil
 	}
+
 	dns := r.DNS.clone()
 	t := &types100.Result{CNIVersion: r.CNIVersion, DNS: types.DNS{
 		Nameservers: dns.Nameservers, Domain: dns.Domain, Search: dns.Search, Options: dns.Options,
@@ -98,11 +105,13 @@ func (r *Result) ToTypes() *types100.Result {
 			Sandbox: from.Sandbox, SocketPath: from.SocketPath, PciID: from.PCIID,
 		})
 	}
+
 	for _, from := range r.IPs {
 		t.IPs = append(t.IPs, &types100.IPConfig{
 			Address: *inet.IPNet(from.Address), Gateway: from.Gateway.AsSlice(), Interface: cloneInt(from.Interface),
 		})
 	}
+
 	for _, from := range r.Routes {
 		t.Routes = append(t.Routes, &types.Route{
 			Dst: *inet.IPNet(from.Dst), GW: from.GW.AsSlice(), MTU: from.MTU, AdvMSS: from.AdvMSS,
@@ -118,10 +127,12 @@ func prefixFromNet(n net.IPNet) (netip.Prefix, error) {
 	if !ok || bits == 0 {
 		return netip.Prefix{}, fmt.Errorf("%v is not an address with a prefix length", n)
 	}
+
 	addr = addr.Unmap()
 	if addr.Is4() && bits == 128 {
-		ones -= 96
+		ones -= 96 // the length of the IPv4-mapped prefix, ::ffff:0:0/96
 	}
+
 	prefix := netip.PrefixFrom(addr, ones)
 	if !prefix.IsValid() {
 		return netip.Prefix{}, fmt.Errorf("%v: the prefix length does not fit the address", n)

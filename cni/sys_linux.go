@@ -27,6 +27,7 @@ func inspectNetNS(path string) (netnsKind, error) {
 	case int64(fsys.Type) != nsfsMagic: //nolint:unconvert // the type depends on the architecture
 		return netnsNone, nil
 	}
+
 	fd, err := syscall.Open(path, openNSFlag, 0)
 	if errors.Is(err, fs.ErrNotExist) {
 		return netnsAbsent, nil
@@ -35,19 +36,21 @@ func inspectNetNS(path string) (netnsKind, error) {
 		return 0, fmt.Errorf("open: %w", err)
 	}
 	defer syscall.Close(fd) //nolint:errcheck // opened for reading
+
 	return kindOfNamespace(fd)
 }
 
 func kindOfNamespace(fd int) (netnsKind, error) {
 	kind, _, errno := syscall.Syscall(syscall.SYS_IOCTL, uintptr(fd), nsGetType, 0)
-	// ENOTTY: the kernel does not have the call. A namespace of another kind has another
-	// inode then.
+	// ENOTTY means that the kernel lacks this ioctl. A namespace of another type still has a
+	// different inode from ours.
 	if errno != 0 && errno != syscall.ENOTTY {
 		return 0, fmt.Errorf("ask for the kind of namespace: %w", errno)
 	}
 	if errno == 0 && kind != syscall.CLONE_NEWNET {
 		return netnsNone, nil
 	}
+
 	var its, own syscall.Stat_t
 	if err := syscall.Fstat(fd, &its); err != nil {
 		return 0, fmt.Errorf("stat: %w", err)
@@ -55,6 +58,7 @@ func kindOfNamespace(fd int) (netnsKind, error) {
 	if err := syscall.Stat(ownNetNS, &own); err != nil {
 		return 0, fmt.Errorf("stat %s: %w", ownNetNS, err)
 	}
+
 	if its.Dev == own.Dev && its.Ino == own.Ino {
 		return netnsOwn, nil
 	}
@@ -69,8 +73,8 @@ func ignoringEINTR(call func() error) error {
 	}
 }
 
-// dieWithParent ends the process when the thread that starts it ends. If a plugin is
-// killed during an ADD, its delegate must not continue beside the following DEL.
+// dieWithParent makes the kernel kill the process when the thread that started it exits. If a
+// plugin is killed during an ADD, its delegate must not race with the DEL that follows.
 func dieWithParent(attr *syscall.SysProcAttr) { attr.Pdeathsig = syscall.SIGKILL }
 
 func dup2(from, to int) error { return syscall.Dup3(from, to, 0) }

@@ -14,6 +14,7 @@ import (
 // guardStdout returns standard output and redirects file descriptor 1 to standard
 // error. The returned descriptor is closed in child processes.
 func guardStdout() (*os.File, error) {
+	// ForkLock keeps a child from inheriting the descriptor before it is marked close-on-exec.
 	syscall.ForkLock.RLock()
 	fd, err := syscall.Dup(syscall.Stdout)
 	if err == nil {
@@ -23,6 +24,7 @@ func guardStdout() (*os.File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("duplicate standard output: %w", err)
 	}
+
 	if err := dup2(syscall.Stderr, syscall.Stdout); err != nil {
 		_ = syscall.Close(fd)
 		return nil, fmt.Errorf("lead standard output to standard error: %w", err)
@@ -34,21 +36,22 @@ func guardStdout() (*os.File, error) {
 // error. Notify, unlike Ignore, is not inherited.
 func ignoreBrokenPipes() { signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE) }
 
-// isolate puts the process into a group of its own and ends the whole group with
-// SIGTERM when the context of the command ends.
+// isolate gives the process its own process group, and sends SIGTERM to the whole group
+// when the command's context is canceled.
 func isolate(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	dieWithParent(cmd.SysProcAttr)
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM) }
 }
 
-// killGroup ends the remaining processes in the group of a process that was waited for.
-// The number of a group with members is not reused.
+// killGroup kills what is left of a reaped process's group. The kernel does not reuse a
+// process group ID while the group has members.
 func killGroup(p *os.Process) { _ = syscall.Kill(-p.Pid, syscall.SIGKILL) }
 
 // unread returns the text in a pipe without waiting, even after the deadline of the pipe.
 func unread(pipe *os.File) []byte {
-	text, n := make([]byte, 1<<20), 0 // the default of fs.pipe-max-size
+	text := make([]byte, 1<<20) // the default of fs.pipe-max-size
+	n := 0
 	if raw, err := pipe.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) { n, _ = syscall.Read(int(fd), text) })
 	}

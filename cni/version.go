@@ -49,12 +49,14 @@ func checkVersion(command Command, version string, versions []string, log *slog.
 	if command == CommandDel {
 		return nil
 	}
+
 	if !hasCommand(version, command) {
 		log.Error("cniVersion is too low for the command", "cniVersion", version, "needed",
 			firstVersionOf(command)+" or later")
-		// the text of skel, which callers compare
+		// This is skel's exact message, which callers match on.
 		return Errorf(CodeIncompatibleVersion, "config version does not allow %s", command)
 	}
+
 	if !slices.Contains(versions, version) {
 		return Errorf(CodeIncompatibleVersion, "cniVersion=%q is not supported; use one of %v", version, versions)
 	}
@@ -87,6 +89,7 @@ func versionDocument(config []byte, versions []string) ([]byte, error) {
 			return nil, Errorf(CodeDecode, "read request from standard input: %w", err)
 		}
 	}
+
 	return json.Marshal(struct {
 		CNIVersion        string   `json:"cniVersion"`
 		SupportedVersions []string `json:"supportedVersions"`
