@@ -26,26 +26,29 @@ import (
 //
 // An interface that is already in the cache, for any network, is refused with [ErrAttached]: a second ADD that
 // fails would remove the first attachment, and so would a DEL after this error. But if the network namespace of the
-// cached attachment has ended, as after a reboot, Add first deletes that attachment with the parameters of its ADD.
+// cached attachment is gone, as after a reboot, Add first deletes that attachment with the parameters of its ADD.
 // The new namespace may have the same path.
 func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, error) {
 	c, err := newCall(l, a)
 	if err == nil {
-		err = c.complete()
+		err = c.checkComplete()
 	}
 	if err != nil {
 		return nil, fmt.Errorf("add attachment: %w", err)
 	}
+
 	x := r.run(l, c)
 	nested := x.nested(ctx)
 	var result *cni.Result
-	err = x.operate(ctx, cni.CommandAdd, func(ctx context.Context) (err error) {
-		if err = x.admit(ctx); err == nil && !nested && !l.loopback() { // a meta plugin passes its own interface on
+	err = x.runLocked(ctx, cni.CommandAdd, func(ctx context.Context) (err error) {
+		// A meta plugin passes its own interface name on, so a nested Runner skips the second check.
+		if err = x.admit(ctx); err == nil && !nested && !l.loopback() {
 			err = x.admitInterface(ctx)
 		}
 		if err != nil {
 			return fmt.Errorf("add attachment: %w", err)
 		}
+
 		result, err = x.attach(ctx)
 		return err
 	})
@@ -55,11 +58,12 @@ func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, er
 // loopback reports whether the list has only the plugin loopback, which ignores the name of the interface.
 func (l *List) loopback() bool { return len(l.Plugins) == 1 && l.Plugins[0].Type == "loopback" }
 
-// admit refuses an attachment that exists, and deletes an incomplete or ended one.
+// admit refuses an attachment that already exists. If it is incomplete or its namespace is gone, admit deletes it.
 func (x run) admit(ctx context.Context) error {
 	if err := makeDir(x.cache().dir); err != nil {
 		return err
 	}
+
 	k := x.call.key
 	cached, err := x.cache().load(k)
 	switch {
@@ -70,9 +74,12 @@ func (x run) admit(ctx context.Context) error {
 	case err != nil:
 		return err
 	case !cached.Incomplete, cached.Version != recordVersion: // an inherited attachment may be in use
-		return x.replace(ctx, cached)
+		return x.deleteIfEnded(ctx, cached)
 	}
-	x.call, x.undoing = call{key: k, netns: x.call.netns}.fillFromCache(cached), true
+
+	// An earlier ADD did not finish, so clean up after it.
+	x.call = call{key: k, netns: x.call.netns}.fillFromCache(cached)
+	x.undoing = true
 	failed := x.detach(ctx, cached)
 	if slices.ContainsFunc(failed, cached.retryable) {
 		return fmt.Errorf("remove the remains of an earlier ADD: %w", joined(failed))
@@ -84,7 +91,7 @@ func (x run) admit(ctx context.Context) error {
 	return x.cache().remove(k)
 }
 
-// admitInterface refuses an interface that is attached to another network, unless that attachment has ended.
+// admitInterface refuses an interface that is attached to another network, unless that attachment's namespace is gone.
 func (x run) admitInterface(ctx context.Context) error {
 	k := x.call.key
 	entries, err := x.cache().listOf(k.containerID)
@@ -92,10 +99,11 @@ func (x run) admitInterface(ctx context.Context) error {
 		if e.key.containerID != k.containerID || e.key.ifName != k.ifName || e.key.network == k.network || e.loopback() {
 			continue
 		}
+
 		if e.record == nil {
 			return attachedElsewhere(e.key)
 		}
-		if err := x.replace(ctx, e.record); err != nil {
+		if err := x.deleteIfEnded(ctx, e.record); err != nil {
 			return err
 		}
 	}
@@ -112,21 +120,27 @@ func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
 	if x.list, err = x.negotiate(ctx); err != nil {
 		return nil, err
 	}
-	_, absent := x.cache().load(x.call.key)
-	x.remains, x.identity = absent == nil, identify(x.call.netns)
+
+	_, loadErr := x.cache().load(x.call.key)
+	x.remains = loadErr == nil
+	x.identity = identify(x.call.netns)
+
 	for ; ; x.retry++ {
+		// Record the ADD first, so that DEL and GC find it even if this process is killed.
 		if err := x.save(nil); err != nil {
 			return nil, fmt.Errorf("add attachment: %w", err)
 		}
+
 		raw, ran, err := x.add(ctx)
 		if err == nil {
-			if result, err = x.keep(raw); err == nil {
+			if result, err = x.storeResult(raw); err == nil {
 				return result, nil
 			}
 			err = fmt.Errorf("add attachment: %w", err)
 		}
+
 		err = x.rollback(ctx, ran, raw, err)
-		if remains := (*RollbackError)(nil); errors.As(err, &remains) || !temporary(err) || !x.pause(ctx, err) {
+		if remains := (*RollbackError)(nil); errors.As(err, &remains) || !temporary(err) || !x.waitToRetry(ctx, err) {
 			return nil, err
 		}
 	}
@@ -137,7 +151,7 @@ func (x run) add(ctx context.Context) (result json.RawMessage, ran int, err erro
 	p := parameters{command: cni.CommandAdd, capabilities: x.call.capabilities}
 	for i := range x.list.Plugins {
 		p.previous = result
-		next, err := x.plugin(ctx, i, p)
+		next, err := x.runPlugin(ctx, i, p)
 		if err != nil {
 			return result, i + 1, err
 		}
@@ -146,8 +160,8 @@ func (x run) add(ctx context.Context) (result json.RawMessage, ran int, err erro
 	return result, len(x.list.Plugins), nil
 }
 
-// keep stores the result of the last plugin.
-func (x run) keep(raw json.RawMessage) (*cni.Result, error) {
+// storeResult parses and caches the result of the last plugin.
+func (x run) storeResult(raw json.RawMessage) (*cni.Result, error) {
 	result, err := cni.ParseResult(raw, x.list.Version())
 	if err != nil {
 		return nil, fmt.Errorf("read result: %w", err)
@@ -170,13 +184,18 @@ func (x run) save(result json.RawMessage) error {
 	})
 }
 
-// rollback undoes the first ran plugins after cause and returns the error for the caller of Add.
+// rollback runs DEL for the plugins that ran before the ADD failed with cause. It returns the error for Add's caller.
 func (x run) rollback(ctx context.Context, ran int, previous json.RawMessage, cause error) error {
 	x.Log.Warn("ADD failed, rolling back", "attachment", x.call, "plugins", ran, "error", cause)
-	x.retry, x.undoing, x.BestEffortDel = 0, true, true
-	remain := slices.DeleteFunc(x.backward(context.WithoutCancel(ctx), ran, previous), func(e *PluginError) bool {
-		return e.Index == ran-1 && unstarted(e) && unstarted(cause) // it created nothing
+	x.retry = 0
+	x.undoing = true
+	x.BestEffortDel = true
+
+	failed := x.delInReverse(context.WithoutCancel(ctx), ran, previous)
+	remain := slices.DeleteFunc(failed, func(e *PluginError) bool {
+		return e.Index == ran-1 && unstarted(e) && unstarted(cause) // a plugin that never started created nothing
 	})
+
 	if len(remain) > 0 {
 		_ = x.save(nil) // replaces a result that was written but not synced; otherwise the file already has these parameters
 		return &RollbackError{Err: cause, Remain: remain}
@@ -185,19 +204,21 @@ func (x run) rollback(ctx context.Context, ran int, previous json.RawMessage, ca
 		_ = x.save(nil)
 		return cause
 	}
+
 	if err := x.cache().remove(x.call.key); err != nil {
 		return fmt.Errorf("%w; %w", cause, err)
 	}
 	return cause
 }
 
-// normalise checks the result of an ADD and returns it as a document of the given version.
+// normalizeResult checks the result of an ADD and returns it as a document of the given version.
 // The text is unchanged if it already has that version, so that unknown keys and the spelling of numbers are kept.
-func normalise(out []byte, version string) (json.RawMessage, error) {
+func normalizeResult(out []byte, version string) (json.RawMessage, error) {
 	result, err := cni.ParseResult(out, version)
 	if err != nil {
 		return nil, err
 	}
+
 	if o, err := parseDocument(out); err == nil {
 		if named, err := stringKey(o, "cniVersion"); err == nil && (named == version || named == "") {
 			return o.With("cniVersion", ordered.Quote(version)).Encode(), nil

@@ -47,6 +47,7 @@ func LoadAttachments(path string) ([]cni.Attachment, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read attachments: %w", err)
 	}
+
 	list, err := parseAttachments(data)
 	if err != nil {
 		return nil, fmt.Errorf("read attachments from %s: %w", path, err)
@@ -64,10 +65,12 @@ func parseAttachments(data []byte) ([]cni.Attachment, error) {
 	if path, value, found := document.Repeated(text); found {
 		return nil, givenTwice(path, value)
 	}
+
 	var entries []json.RawMessage
 	if err := json.Unmarshal(text, &entries); err != nil || entries == nil {
 		return nil, fmt.Errorf("found %s, want a list; %s", document.Short(string(text)), attachmentFix)
 	}
+
 	list := make([]cni.Attachment, len(entries))
 	for i, entry := range entries {
 		if list[i], err = parseAttachment(fmt.Sprintf("[%d]", i), entry); err != nil {
@@ -82,6 +85,7 @@ func parseAttachment(path string, entry json.RawMessage) (cni.Attachment, error)
 	fault := func(key string, value any, reason string) error {
 		return &cni.FieldError{Key: path + key, Value: value, Reason: reason, Fix: attachmentFix}
 	}
+
 	if document.Kind(entry) != document.Object {
 		return a, fault("", entry, "is "+document.Kind(entry))
 	}
@@ -89,6 +93,7 @@ func parseAttachment(path string, entry json.RawMessage) (cni.Attachment, error)
 	if err != nil {
 		return a, err
 	}
+
 	for _, m := range o {
 		into := map[string]*string{"containerID": &a.ContainerID, "ifname": &a.IfName}[m.Key]
 		if into == nil {
@@ -98,6 +103,7 @@ func parseAttachment(path string, entry json.RawMessage) (cni.Attachment, error)
 			return a, fault("."+m.Key, m.Value, "is "+document.Kind(m.Value))
 		}
 	}
+
 	if reason := names.Identifier(a.ContainerID); reason != "" {
 		return a, fault(".containerID", a.ContainerID, reason)
 	}
@@ -122,14 +128,16 @@ func newCall(l *List, a Attachment) (call, error) {
 	if err != nil {
 		return call{}, err
 	}
-	return call{key{l.Name, a.ContainerID, a.IfName}, a.NetNS, a.Args, capabilities}, nil
+
+	k := key{l.Name, a.ContainerID, a.IfName}
+	return call{key: k, netns: a.NetNS, args: a.Args, capabilities: capabilities}, nil
 }
 
 // call returns the call for the commands without an attachment.
 func (l *List) call() call { return call{key: key{network: l.Name}} }
 
-// complete checks the additional requirements of ADD and CHECK.
-func (c call) complete() error {
+// checkComplete checks the additional requirements of ADD and CHECK.
+func (c call) checkComplete() error {
 	if c.netns == "" {
 		return &cni.FieldError{
 			Key: "netNS", Value: "", Reason: "is empty", Fix: "give the path of the container's network namespace",
@@ -151,6 +159,7 @@ func (c call) fillFromCache(r *record) call {
 	if r == nil {
 		return c
 	}
+
 	c.netns = cmp.Or(c.netns, r.NetNS)
 	if c.args == nil {
 		c.args = r.args

@@ -25,7 +25,7 @@ type record struct {
 	ContainerID string `json:"containerID"`
 	IfName      string `json:"ifName"`
 	NetNS       string `json:"netns"`
-	// absent in old files, and if NetNS is not a namespace
+	// Identity is absent in old files, and if NetNS is not a namespace.
 	Identity     *identity                  `json:"netnsIdentity,omitempty"`
 	Args         string                     `json:"args,omitempty"`
 	Capabilities map[string]json.RawMessage `json:"capabilities,omitempty"`
@@ -33,7 +33,7 @@ type record struct {
 	Config       json.RawMessage            `json:"config"`               // the list at the time of the ADD
 	Result       json.RawMessage            `json:"result"`               // of the last plugin
 	Incomplete   bool                       `json:"incomplete,omitempty"` // the ADD has begun, and Result is null
-	// distinguishes ADDs of one attachment; times and inode numbers of files repeat
+	// Nonce tells apart two ADDs of the same attachment. File timestamps and inode numbers cannot, because they repeat.
 	Nonce string `json:"nonce,omitempty"`
 
 	args         cni.Args
@@ -49,6 +49,7 @@ func (r *record) result(version string) (json.RawMessage, error) {
 	if r.CNIVersion == version {
 		return r.Result, nil
 	}
+
 	raw, err := result.Encode(version)
 	if err != nil {
 		return nil, fmt.Errorf("convert cached result to %s: %w", version, err)
@@ -64,7 +65,7 @@ func (r *record) parsed() (*cni.Result, error) {
 	return result, nil
 }
 
-// cache stores each record in a file. A file is never visible in part, and is on disk before save returns.
+// cache stores each record in a file. Files are replaced atomically, and are on disk before save returns.
 type cache struct {
 	dir       string
 	inherited []inherited // in the order of precedence, after dir
@@ -81,8 +82,10 @@ func (r Runner) cache() cache {
 func (c cache) path(k key) string { return filepath.Join(c.dir, k.fileName()) }
 
 func (c cache) save(k key, r record) error {
-	r.Version, r.Network, r.ContainerID, r.IfName = recordVersion, k.network, k.containerID, k.ifName
+	r.Version = recordVersion
+	r.setKey(k)
 	r.Args = r.args.String()
+
 	data, err := ordered.Marshal(r)
 	if err != nil {
 		return fmt.Errorf("encode cache file of %s: %w", k, err)
@@ -128,6 +131,7 @@ func (c cache) remove(k key) error {
 			return fmt.Errorf("remove cache file of %s: %w", k, err)
 		}
 	}
+
 	if err := disk.Remove(c.path(k)); err != nil {
 		return fmt.Errorf("remove cache file of %s: %w", k, err)
 	}
@@ -136,11 +140,18 @@ func (c cache) remove(k key) error {
 
 func (r *record) key() key { return key{r.Network, r.ContainerID, r.IfName} }
 
+func (r *record) setKey(k key) {
+	r.Network = k.network
+	r.ContainerID = k.containerID
+	r.IfName = k.ifName
+}
+
 func readRecord(path string) (*record, error) {
 	data, err := readFile(path)
 	if err != nil {
 		return nil, err
 	}
+
 	var r record
 	if err := document.Unmarshal(data, &r); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
@@ -148,6 +159,7 @@ func readRecord(path string) (*record, error) {
 	if r.Version != recordVersion {
 		return nil, fmt.Errorf("%w: its format is %d, known is %d", ErrDamaged, r.Version, recordVersion)
 	}
+
 	if r.Args != "" {
 		if r.args, err = cni.ParseArgs(r.Args); err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
@@ -176,6 +188,7 @@ func (c cache) listOf(containerID string) ([]entry, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, other := range c.inherited {
 		more, err := other.listOf(containerID)
 		if err != nil {
@@ -183,6 +196,8 @@ func (c cache) listOf(containerID string) ([]entry, error) {
 		}
 		entries = append(entries, more...)
 	}
+
+	// The sort is stable, so of several entries for one attachment, the one from the preferred cache survives.
 	slices.SortStableFunc(entries, func(a, b entry) int {
 		return cmp.Or(cmp.Compare(a.key.network, b.key.network), cmp.Compare(a.key.containerID, b.key.containerID),
 			cmp.Compare(a.key.ifName, b.key.ifName))
@@ -196,6 +211,7 @@ func (c cache) listOwn(containerID string) ([]entry, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var entries []entry
 	for _, f := range files {
 		if hashed := !strings.Contains(f.Name(), "@"); !hashed && !strings.Contains(f.Name(), containerID) {
@@ -218,6 +234,7 @@ func (c cache) entry(k key, name string) entry {
 	if e.err != nil {
 		return e
 	}
+
 	if found := e.record.key(); !found.valid() || found.fileName() != name {
 		e.record, e.err = nil, fmt.Errorf("%w: it describes %s", ErrDamaged, found)
 		return e
@@ -250,6 +267,7 @@ func (r Runner) Cached(l *List) ([]Cached, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list cached attachments: %w", err)
 	}
+
 	var all []Cached
 	for _, e := range entries {
 		if l == nil || e.key.network == l.Name {
@@ -267,11 +285,15 @@ func (e entry) cached() Cached {
 	if e.record == nil {
 		return c
 	}
-	c.NetNS, c.Args, c.Config = e.record.NetNS, e.record.args, e.record.Config
+
+	c.NetNS = e.record.NetNS
+	c.Args = e.record.args
+	c.Config = e.record.Config
 	c.Capabilities = make(map[string]any, len(e.record.Capabilities))
 	for name, value := range e.record.Capabilities {
 		c.Capabilities[name] = value
 	}
+
 	if e.record.Incomplete {
 		c.Err = ErrIncomplete
 		return c

@@ -29,8 +29,9 @@ func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	if err != nil {
 		return fmt.Errorf("delete attachment: %w", err)
 	}
+
 	x := r.run(l, c)
-	return x.operate(ctx, cni.CommandDel, func(ctx context.Context) error {
+	return x.runLocked(ctx, cni.CommandDel, func(ctx context.Context) error {
 		cached := x.cachedAdd()
 		x.call = x.call.fillFromCache(cached)
 		if c.netns == "" && x.pathMayBeReused() {
@@ -46,6 +47,7 @@ func (x run) pathMayBeReused() bool {
 	if x.call.netns == "" {
 		return false
 	}
+
 	entries, err := x.cache().list()
 	if err != nil {
 		x.Log.Warn("deleting without the namespace", "attachment", x.call, "error", err)
@@ -65,34 +67,43 @@ func (x run) del(ctx context.Context, cached *record) error {
 	return nil
 }
 
-// detach runs DEL with the list of the ADD. It uses the current list if the cache lacks the old one, or if the old one
-// would fail for ever.
+// detach runs DEL with the list that the ADD used. It falls back to the current list if the old one is not cached, or
+// would fail forever.
 func (x run) detach(ctx context.Context, cached *record) []*PluginError {
-	all := func(x run) []*PluginError { return x.backward(ctx, len(x.list.Plugins), x.previous(cached)) }
-	x.BestEffortDel = x.BestEffortDel || cached != nil && cached.Incomplete
-	old := x
-	old.list = x.asAdded(cached)
-	if old.list == nil {
-		return all(x.forCleanup(ctx))
+	delAll := func(x run) []*PluginError { return x.delInReverse(ctx, len(x.list.Plugins), x.prevResult(cached)) }
+	if cached != nil && cached.Incomplete {
+		x.BestEffortDel = true
 	}
-	failed := all(old)
+
+	old := x
+	old.list = x.cachedList(cached)
+	if old.list == nil {
+		return delAll(x.forCleanup(ctx))
+	}
+
+	failed := delAll(old)
 	if len(failed) == 0 || slices.ContainsFunc(failed, cached.retryable) {
 		return failed
 	}
+
+	// The old list fails permanently. The current one can help only if it differs.
 	x = x.forCleanup(ctx)
 	if x.list.Version() == old.list.Version() && bytes.Equal(x.list.source.Encode(), old.list.source.Encode()) {
 		return failed
 	}
+
+	// DEL stopped at the first error, so run the rest of the old list before falling back.
 	if !old.BestEffortDel {
 		old.BestEffortDel = true
-		failed = append(failed, old.backward(ctx, failed[0].Index, old.previous(cached))...)
+		failed = append(failed, old.delInReverse(ctx, failed[0].Index, old.prevResult(cached))...)
 		if slices.ContainsFunc(failed, cached.retryable) {
 			return failed
 		}
 	}
+
 	x.Log.Warn("the configuration of the ADD no longer works, deleting with the current one",
 		"attachment", x.call, "error", joined(failed))
-	return all(x)
+	return delAll(x)
 }
 
 // retryable reports whether a DEL with the cached configuration may succeed later.
@@ -103,45 +114,49 @@ func (r *record) retryable(e *PluginError) bool {
 	case cni.CodeTryAgain, cni.CodeIO:
 		return true
 	}
+
 	// The configuration of an incomplete ADD may never have worked, and many plugins refuse a configuration with code 999.
 	return !r.Incomplete || e.ExitStatus < 0
 }
 
-// asAdded returns the list of a cached ADD in the version of that ADD, nil if the list is missing or unusable.
-func (x run) asAdded(cached *record) *List {
+// cachedList returns the list of a cached ADD in the version of that ADD, nil if the list is missing or unusable.
+func (x run) cachedList(cached *record) *List {
 	if cached == nil || len(cached.Config) == 0 {
 		return nil
 	}
 	if bytes.Equal(cached.Config, x.list.source.Encode()) {
-		return x.list.at(cached.CNIVersion)
+		return x.list.withVersion(cached.CNIVersion)
 	}
+
 	l, err := parse(cached.Config)
 	if err == nil && cached.lacksDropIns && l.extensible() {
 		l.add(x.list.dropIns...)
 	}
 	if err == nil {
-		err = l.complete()
+		err = l.checkComplete()
 	}
 	if err != nil || l.Name != x.list.Name {
 		x.Log.Warn("the cached configuration is unusable, using the current one", "attachment", x.call, "error", err)
 		return nil
 	}
-	return l.at(cached.CNIVersion)
+	return l.withVersion(cached.CNIVersion)
 }
 
-// backward runs DEL from the n-th plugin back to the first.
-func (x run) backward(ctx context.Context, n int, previous json.RawMessage) []*PluginError {
+// delInReverse runs DEL from the n-th plugin back to the first.
+func (x run) delInReverse(ctx context.Context, n int, previous json.RawMessage) []*PluginError {
 	p := parameters{command: cni.CommandDel, capabilities: x.call.capabilities}
 	if atLeast(x.list.Version(), chainedDEL) {
 		p.previous = previous
 	}
+
 	var failed []*PluginError
 	for i := n - 1; i >= 0; i-- {
-		_, err := x.plugin(ctx, i, p)
+		_, err := x.runPlugin(ctx, i, p)
 		var e *PluginError
 		if !errors.As(err, &e) {
 			continue
 		}
+
 		failed = append(failed, e)
 		if !x.BestEffortDel {
 			break
@@ -159,11 +174,12 @@ func (x run) cachedAdd() *record {
 	return r
 }
 
-// previous returns the cached result in the version of the list, nil if it is missing or unusable.
-func (x run) previous(cached *record) json.RawMessage {
+// prevResult returns the cached result in the version of the list, nil if it is missing or unusable.
+func (x run) prevResult(cached *record) json.RawMessage {
 	if cached == nil || cached.Incomplete {
 		return nil
 	}
+
 	raw, err := cached.result(x.list.Version())
 	if err != nil {
 		x.Log.Warn("deleting without the cached result", "attachment", x.call, "error", err)
@@ -172,7 +188,7 @@ func (x run) previous(cached *record) json.RawMessage {
 	return raw
 }
 
-// pathUsers has the containers that were attached with a namespace path.
+// pathUsers maps each netns path to the set of container IDs that were attached with it.
 type pathUsers map[string]map[string]bool
 
 func pathUsersOf(entries []entry) pathUsers {
@@ -189,8 +205,8 @@ func pathUsersOf(entries []entry) pathUsers {
 	return held
 }
 
-// mayBeReused reports whether path may now lead to the namespace of another container, as below /proc, where process
-// numbers are reused. A deletion there could affect that container, and a plugin's DEL has to work without a namespace.
+// mayBeReused reports whether path may now lead to another container's namespace, as under /proc, where PIDs are
+// reused. A DEL there could affect that container. Omitting the path is safe, because DEL must work without it.
 func (h pathUsers) mayBeReused(path string) bool {
 	return strings.HasPrefix(path, "/proc/") || len(h[path]) > 1
 }

@@ -23,14 +23,14 @@
 // # Guarantees
 //
 //   - Requests follow the specification exactly: numbers and other values are never lost or reformatted, and only the
-//     runtime sets its own keys. Results are passed from plugin to plugin as the printed text, if they have the version
-//     of the list.
+//     runtime sets its own keys. Results are passed from plugin to plugin verbatim if they already have the list's
+//     version.
 //   - An ADD that fails undoes all its changes, or names the plugins that could not be undone ([RollbackError]).
 //   - A result is on disk before ADD returns, or the attachment is undone. After a killed process or a power failure,
 //     the old or the new state is on disk. File names are free of collisions and made of validated parts.
 //   - CHECK and DEL use the configuration and the parameters of the ADD. DEL and GC also find an ADD whose process was
 //     killed.
-//   - ADD replaces a cached attachment whose network namespace has ended, as after a reboot, and refuses any other.
+//   - ADD replaces a cached attachment whose network namespace is gone, as after a reboot, and refuses any other.
 //   - Operations on one container run one after the other, and GC runs alone, across goroutines and processes.
 //   - DEL works without the cache, and without the namespace. CHECK never runs without a cached result.
 //   - A plugin cannot block forever: each call has a deadline, and executables are stopped with all their children.
@@ -44,9 +44,9 @@
 //
 // # Limits
 //
-// The package neither creates nor removes network namespaces. Its locks need flock(2); on Windows the caller must keep
-// operations apart. [Runner] has the rules for namespaces of the calling thread. [Runtime rules] describes the cache
-// and the differences from other libraries.
+// The package neither creates nor removes network namespaces. Its locks need flock(2); on Windows the caller must
+// serialize operations. [Runner] explains how the calling thread's namespace affects plugins. [Runtime rules] describes
+// the cache and the differences from other libraries.
 //
 // [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/run-plugins.md
 // [Runtime rules]: https://github.com/cnikit/cnikit/blob/main/docs/reference/runtime-rules.md

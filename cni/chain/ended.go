@@ -12,19 +12,19 @@ import (
 
 // identity distinguishes a network namespace from later ones, which may get its path and its inode number.
 type identity struct {
-	Boot   string `json:"boot"` // ID of the run of the kernel
+	Boot   string `json:"boot"` // the kernel's boot_id
 	Inode  uint64 `json:"inode"`
-	Cookie uint64 `json:"cookie,omitempty"` // unique within a boot; 0 before Linux 5.14, and without the right to enter
+	Cookie uint64 `json:"cookie,omitempty"` // unique within a boot; 0 before Linux 5.14, or if setns is denied
 }
 
-// hostRefs has the signs by which an attachment is found on the host.
+// hostRefs holds what we need to recognize a cached attachment on the host.
 type hostRefs struct {
 	netns    string
 	identity *identity // nil: the writer of the record did not store it
 	ifName   string
 	mac      string
 	ips      []cni.IP
-	hostEnd  string // name of the host's interface that may be the other end of a pair
+	hostEnd  string // the host interface that may be its veth or netkit peer
 }
 
 func (r *record) hostRefs() hostRefs {
@@ -33,12 +33,14 @@ func (r *record) hostRefs() hostRefs {
 	if err != nil { // the ADD is incomplete
 		return f
 	}
+
 	f.ips = result.IPs
 	for i, link := range result.Interfaces {
 		if link.Sandbox == "" || link.Name != r.IfName {
 			continue
 		}
-		f.netns, f.mac = cmp.Or(f.netns, link.Sandbox), link.MAC // containerd 1.6 stores the path only here
+		f.netns = cmp.Or(f.netns, link.Sandbox) // containerd 1.6 stores the path only here
+		f.mac = link.MAC
 		if i > 0 && result.Interfaces[i-1].Sandbox == "" {
 			f.hostEnd = result.Interfaces[i-1].Name
 		}
@@ -46,18 +48,20 @@ func (r *record) hostRefs() hostRefs {
 	return f
 }
 
-// vethRemovalTimeout is the time for which the kernel may keep the pair of a namespace that has ended.
+// vethRemovalTimeout is how long we wait for the kernel to delete the veth pair of a destroyed namespace.
 const vethRemovalTimeout = 2 * time.Second
 
-// ended reports whether the namespace of a cached attachment is gone, and the namespace at the path next is another
-// one. It returns false on any doubt.
+// ended reports whether a cached attachment's namespace is gone, and next, the new ADD's netns path, leads to a
+// different one. When in doubt, it returns false.
 func (f hostRefs) ended(ctx context.Context, next string) bool {
 	if f.netns == "" || !f.namespaceEnded(next) {
 		return false
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, vethRemovalTimeout)
 	defer cancel()
-	// a namespace without a path or a visible process may still have the other end
+
+	// While the host end exists, its peer may live in a namespace that has no path and no visible process.
 	for f.hostEnd != "" && paired(f.hostEnd) {
 		if !wait.Sleep(ctx, 20*time.Millisecond) {
 			return false
@@ -66,9 +70,9 @@ func (f hostRefs) ended(ctx context.Context, next string) bool {
 	return true
 }
 
-// replace deletes a cached attachment whose namespace has ended, so that its addresses and ports are free.
-// It refuses any other.
-func (x run) replace(ctx context.Context, cached *record) error {
+// deleteIfEnded deletes a cached attachment whose namespace is gone, to free its addresses and ports.
+// For any other attachment it returns ErrAttached.
+func (x run) deleteIfEnded(ctx context.Context, cached *record) error {
 	k := cached.key()
 	if !cached.hostRefs().ended(ctx, x.call.netns) {
 		if k != x.call.key {
@@ -76,6 +80,7 @@ func (x run) replace(ctx context.Context, cached *record) error {
 		}
 		return fmt.Errorf("%s: %w; DEL it first", k, ErrAttached)
 	}
+
 	if k != x.call.key {
 		l, err := Parse(cached.Config)
 		if err != nil {
@@ -83,7 +88,9 @@ func (x run) replace(ctx context.Context, cached *record) error {
 		}
 		x.list = l
 	}
-	x.call, x.BestEffortDel = call{key: k}.fillFromCache(cached), true
+
+	x.call = call{key: k}.fillFromCache(cached)
+	x.BestEffortDel = true
 	x.Log.Warn("deleting an attachment whose network namespace has ended", "attachment", x.call, "netns", x.call.netns)
 	x.call.netns = "" // the path may lead to another namespace
 	if err := x.del(ctx, cached); err != nil {

@@ -31,6 +31,7 @@ func identityOf(ns *netns.NS) *identity {
 	if err != nil {
 		return nil
 	}
+
 	id := &identity{Boot: string(bytes.TrimSpace(boot)), Inode: ns.Inode()}
 	_ = ns.Call(func() error { // the cookie is optional
 		return withSocket(func(fd int) (err error) {
@@ -52,21 +53,26 @@ func withSocket(use func(fd int) error) error {
 
 // namespaceEnded reports whether next is a network namespace, and no visible namespace has the attachment.
 func (f hostRefs) namespaceEnded(next string) bool {
-	if found, err := f.at(next, byName); found || err != nil {
+	if found, err := f.foundAt(next, byName); found || err != nil {
 		return false
 	}
-	found, err := f.at(f.netns, byAddress)
-	if found || err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, netns.ErrNotNetNS) {
+
+	found, err := f.foundAt(f.netns, byAddress)
+	pathGone := errors.Is(err, fs.ErrNotExist) || errors.Is(err, netns.ErrNotNetNS)
+	if found || (err != nil && !pathGone) {
 		return false
 	}
+
+	// A container keeps running if its netns path is removed, so search the namespaces of all processes.
 	processes, _ := filepath.Glob("/proc/[0-9]*/ns/net") // the pattern is valid
 	seen := map[string]bool{}
-	for _, path := range processes { // a container survives the loss of its path
+	for _, path := range processes {
 		name, err := os.Readlink(path)
 		if err != nil || seen[name] {
 			continue
 		}
-		found, err := f.at(path, byMAC)
+
+		found, err := f.foundAt(path, byMAC)
 		if found || errors.Is(err, unix.EPERM) { // a namespace that we cannot enter may be the container's
 			return false
 		}
@@ -75,7 +81,7 @@ func (f hostRefs) namespaceEnded(next string) bool {
 	return true
 }
 
-// A match is the least evidence that makes an interface the attachment's. It depends on the path to the namespace.
+// A match says how much evidence ties an interface to the attachment. It depends on how we reached the namespace.
 type match int
 
 const (
@@ -84,14 +90,15 @@ const (
 	byMAC                  // any other path
 )
 
-// at reports whether the namespace at a path is the attachment's: by its identity if that is certain, otherwise by
-// its interfaces.
-func (f hostRefs) at(path string, least match) (found bool, err error) {
+// foundAt reports whether the namespace at path is the attachment's. It compares identities, and looks at the
+// interfaces if that is inconclusive.
+func (f hostRefs) foundAt(path string, least match) (found bool, err error) {
 	ns, err := netns.Open(path)
 	if err != nil {
 		return false, err
 	}
 	defer ns.Close() //nolint:errcheck // opened for reading
+
 	if old := f.identity; old != nil {
 		switch now := identityOf(ns); {
 		case now == nil:
@@ -101,16 +108,17 @@ func (f hostRefs) at(path string, least match) (found bool, err error) {
 			return now.Cookie == old.Cookie, nil
 		}
 	}
+
 	err = ns.Call(func() error {
 		links, err := net.Interfaces()
-		found = slices.ContainsFunc(links, func(link net.Interface) bool { return f.is(link, least) })
+		found = slices.ContainsFunc(links, func(link net.Interface) bool { return f.matchesLink(link, least) })
 		return err
 	})
 	return found, err
 }
 
-// is runs in the namespace of the interface.
-func (f hostRefs) is(link net.Interface, least match) bool {
+// matchesLink reports whether link is the attachment's interface. It must run in the link's namespace.
+func (f hostRefs) matchesLink(link net.Interface, least match) bool {
 	switch {
 	case link.Flags&net.FlagLoopback != 0: // every namespace has it, and the plugin loopback sets it up
 		return least == byName && link.Name == f.ifName && link.Flags&net.FlagUp != 0
@@ -121,13 +129,14 @@ func (f hostRefs) is(link net.Interface, least match) bool {
 	case least == byName || len(f.ips) == 0:
 		return true
 	}
+
 	addrs, err := link.Addrs()
 	return err != nil || slices.ContainsFunc(addrs, func(addr net.Addr) bool {
 		return slices.ContainsFunc(f.ips, func(ip cni.IP) bool { return ip.Address.String() == addr.String() })
 	})
 }
 
-// paired reports whether the host has an end of a veth or netkit pair with this name. It returns true on a doubt.
+// paired reports whether the host has a veth or netkit device with this name. When in doubt, it returns true.
 func paired(name string) bool {
 	driver := ""
 	err := withSocket(func(fd int) error {
@@ -137,6 +146,7 @@ func paired(name string) bool {
 		}
 		return err
 	})
+
 	// EINVAL: not the name of an interface
 	if errors.Is(err, unix.ENODEV) || errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.EINVAL) {
 		return false

@@ -28,12 +28,12 @@ type PluginError struct {
 	Command cni.Command
 	Network string
 	Plugin  string // type
-	Index   int    // place in the list, from 0
+	Index   int    // position in the list, from 0
 	Err     error
 
 	// Code is the code that the plugin reported, or else the code that [cni.AsError] gives to Err.
 	Code cni.Code
-	// ExitStatus is the status of the process that failed: -1 if a signal ended it, 0 if the failure does not come
+	// ExitStatus is the status of the process that failed: -1 if a signal killed it, 0 if the failure does not come
 	// from a process.
 	ExitStatus int
 	// Stderr has the last 2 KiB of the standard error of that process.
@@ -46,7 +46,8 @@ func (l *List) failure(command cni.Command, i int, err error) *PluginError {
 		Command: command, Network: l.Name, Plugin: l.Plugins[i].Type, Index: i, Err: err, Code: cni.AsError(err).Code,
 	}
 	if exit := (*exec.ExitError)(nil); errors.As(err, &exit) {
-		e.ExitStatus, e.Stderr = exit.ExitCode(), string(exit.Stderr)
+		e.ExitStatus = exit.ExitCode()
+		e.Stderr = string(exit.Stderr)
 	}
 	return e
 }
@@ -85,8 +86,8 @@ func (e *RollbackError) Unwrap() []error {
 // errNoAnswer is in the error of a call that reached Runner.Timeout.
 var errNoAnswer = errors.New("no answer")
 
-// temporary reports whether a plugin asked for another attempt. A plugin that was ended at its deadline may report
-// the same code.
+// temporary reports whether a plugin asked for a retry. A plugin that we stopped at its deadline may report the same
+// code, but that does not count.
 func temporary(err error) bool {
 	var reported *cni.Error
 	return errors.As(err, &reported) && reported.Code == cni.CodeTryAgain && !errors.Is(err, errNoAnswer)

@@ -41,8 +41,8 @@ func shortName(text string) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// parseFileName is the reverse of fileName. ours is true without a key for a hashed name, and false for names
-// of other files.
+// parseFileName is the reverse of fileName. ours reports whether name is one of our cache files. For a hashed name,
+// ours is true but the key is zero.
 func parseFileName(name string) (k key, ours bool) {
 	stem, ok := strings.CutSuffix(name, suffix)
 	if !ok {
@@ -51,10 +51,12 @@ func parseFileName(name string) (k key, ours bool) {
 	if sum, err := hex.DecodeString(stem); err == nil && len(sum) == sha256.Size {
 		return key{}, true
 	}
+
 	parts := strings.Split(stem, "@")
 	if len(parts) != 3 {
 		return key{}, false
 	}
+
 	ifName, err := url.QueryUnescape(parts[2])
 	k = key{parts[0], parts[1], ifName}
 	if err != nil || !k.valid() || k.fileName() != name {

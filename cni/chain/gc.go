@@ -29,8 +29,8 @@ import (
 // The deletions omit the namespace if its path may now name another one: below /proc, or if another cached container
 // has the same path.
 //
-// GC waits for running operations and delays new ones. An attachment whose ADD ends during the wait counts as valid.
-// If an ADD can end between the listing of valid and the call of GC, use [Runner.GCFunc].
+// GC waits for running operations and delays new ones. An attachment whose ADD finishes meanwhile counts as valid.
+// If an ADD can finish after you build valid but before you call GC, use [Runner.GCFunc].
 func (r Runner) GC(ctx context.Context, l *List, valid []cni.Attachment) error {
 	if _, err := encodeValid(valid); err != nil {
 		return fmt.Errorf("collect garbage: %w", err)
@@ -51,9 +51,10 @@ func (r Runner) GCFunc(ctx context.Context, l *List, valid func(context.Context)
 	if l.DisableGC {
 		return nil
 	}
+
 	x := r.run(l, l.call())
 	before, _ := x.cache().list() // after an error, more attachments count as new
-	return x.operate(ctx, cni.CommandGC, func(ctx context.Context) error {
+	return x.runLocked(ctx, cni.CommandGC, func(ctx context.Context) error {
 		listed, err := valid(ctx)
 		if err != nil {
 			return fmt.Errorf("collect garbage: list the valid attachments: %w", err)
@@ -62,22 +63,24 @@ func (r Runner) GCFunc(ctx context.Context, l *List, valid func(context.Context)
 	})
 }
 
-// gc runs both parts of a GC; before is the cache before the wait for the locks.
+// gc deletes stale attachments, then sends GC to the plugins. before is the cache from before we waited for the locks.
 func (x run) gc(ctx context.Context, valid []cni.Attachment, before []entry) error {
 	entries, listErr := x.cache().list()
 	if listErr != nil {
 		listErr = fmt.Errorf("collect garbage: %w", listErr)
 	}
+
 	valid = x.withNew(valid, before, entries)
 	encoded, err := encodeValid(valid)
 	if err != nil {
 		return fmt.Errorf("collect garbage: %w", err)
 	}
-	return errors.Join(listErr, x.deleteStale(ctx, entries, valid), x.collect(ctx, encoded), x.sweep())
+
+	return errors.Join(listErr, x.deleteStale(ctx, entries, valid), x.sendGC(ctx, encoded), x.sweep())
 }
 
-// withNew adds the attachments whose ADD ended between two listings of the cache, also after a DEL of the
-// same attachment.
+// withNew extends valid with the attachments whose ADD finished between two listings of the cache. The nonce also
+// reveals an attachment that was deleted and added again.
 func (x run) withNew(valid []cni.Attachment, before, after []entry) []cni.Attachment {
 	type add struct {
 		key   key
@@ -89,6 +92,7 @@ func (x run) withNew(valid []cni.Attachment, before, after []entry) []cni.Attach
 			old[add{e.key, e.record.Nonce}] = true
 		}
 	}
+
 	valid = slices.Clone(valid)
 	for _, e := range after {
 		a := cni.Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName}
@@ -105,6 +109,7 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 	for _, a := range valid {
 		keep[key{x.list.Name, a.ContainerID, a.IfName}] = true
 	}
+
 	held := pathUsersOf(entries)
 	var errs []error
 	for _, e := range entries {
@@ -123,25 +128,28 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 
 // deleteCached runs DEL for a cached attachment with the parameters of its ADD.
 func (x run) deleteCached(ctx context.Context, e entry, held pathUsers) error {
-	x.call, x.BestEffortDel = call{key: e.key}.fillFromCache(e.record), true
+	x.call = call{key: e.key}.fillFromCache(e.record)
+	x.BestEffortDel = true
 	if held.mayBeReused(x.call.netns) {
 		x.call.netns = ""
 	}
+
 	if e.err != nil {
 		x.Log.Warn("deleting without the cached result", "attachment", x.call, "error", e.err)
 	}
 	return x.del(ctx, e.record)
 }
 
-// collect sends GC to every plugin.
-func (x run) collect(ctx context.Context, valid json.RawMessage) error {
+// sendGC sends GC to every plugin.
+func (x run) sendGC(ctx context.Context, valid json.RawMessage) error {
 	x = x.forCleanup(ctx)
 	if !atLeast(x.list.Version(), statusAndGC) {
 		return nil
 	}
+
 	var errs []error
 	for i := range x.list.Plugins {
-		_, err := x.plugin(ctx, i, parameters{command: cni.CommandGC, valid: valid})
+		_, err := x.runPlugin(ctx, i, parameters{command: cni.CommandGC, valid: valid})
 		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
@@ -151,6 +159,7 @@ func (x run) collect(ctx context.Context, valid json.RawMessage) error {
 // any writer needs: Status, for example, writes without a lock.
 func (x run) sweep() error {
 	x.sweepLocks()
+
 	var errs []error
 	for _, dir := range []string{x.cache().dir, x.dir(versionsDir)} {
 		files, _ := fs.Glob(os.DirFS(dir), temporaryPattern) // the pattern is valid

@@ -37,8 +37,8 @@ func (c libcniCache) load(k key) (*record, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case r.key() == key{}:
-		r.Network, r.ContainerID, r.IfName = k.network, k.containerID, k.ifName
+	case r.key() == key{}: // the older format stores only the result
+		r.setKey(k)
 	case r.key() != k:
 		return nil, ErrNotAttached
 	}
@@ -52,6 +52,7 @@ func (c libcniCache) listOf(containerID string) ([]entry, error) {
 		if !f.Type().IsRegular() || !strings.Contains(f.Name(), containerID) {
 			continue
 		}
+
 		path := filepath.Join(string(c), f.Name())
 		switch r, err := readLibcni(path); {
 		case errors.Is(err, ErrNotAttached): // deleted since the listing
@@ -83,6 +84,7 @@ func readLibcni(path string) (*record, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var f struct {
 		Kind, NetworkName, ContainerID, IfName, NetNS string
 
@@ -99,6 +101,7 @@ func readLibcni(path string) (*record, error) {
 	case f.Kind != "cniCacheV1":
 		return nil, fmt.Errorf("%w: %s: its format is %q, known is cniCacheV1", ErrDamaged, path, document.Short(f.Kind))
 	}
+
 	result, _ := ordered.Parse(f.Result) // checked when it is used
 	r := &record{
 		Network: f.NetworkName, ContainerID: f.ContainerID, IfName: f.IfName, NetNS: f.NetNS, Capabilities: f.CapabilityArgs,
@@ -111,10 +114,10 @@ func readLibcni(path string) (*record, error) {
 }
 
 // multusCache is the directory in which Multus stores the networks of each container before it attaches them through
-// libcni. These files matter for the attachments whose file of libcni is missing or torn.
+// libcni. We need these files for attachments whose libcni cache file is missing or partly written.
 type multusCache string
 
-// delegate is one network in a file of Multus.
+// delegate is one network in a Multus cache file.
 type delegate struct {
 	*record
 	source ordered.Object
@@ -127,14 +130,17 @@ func (c multusCache) read(containerID string) ([]delegate, error) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > maxAttachments {
 		return nil, nil
 	}
+
 	data, err := readFile(path)
 	if err != nil && !errors.Is(err, ErrNotAttached) {
 		return nil, err
 	}
+
 	var items []json.RawMessage
 	if json.Unmarshal(data, &items) != nil {
 		return nil, nil
 	}
+
 	delegates := make([]delegate, len(items))
 	for i, item := range items {
 		delegates[i] = parseDelegate(containerID, i, item)
@@ -151,10 +157,12 @@ func parseDelegate(containerID string, i int, item json.RawMessage) delegate {
 	var config []byte
 	_ = json.Unmarshal(o.Get("Bytes"), &config)
 	network, _ := networkName(config)
+
 	ifName := "eth0" // not stored; Kubernetes always asks for this name
 	if i > 0 {
 		ifName = "net" + strconv.Itoa(i)
 	}
+
 	r := &record{
 		Network: network, ContainerID: containerID, IfName: cmp.Or(o.Text("ifnameRequest"), ifName),
 		Config: config, Incomplete: true, Capabilities: map[string]json.RawMessage{},
@@ -186,6 +194,7 @@ func (c multusCache) listOf(containerID string) ([]entry, error) {
 		if !strings.Contains(f.Name(), containerID) {
 			continue
 		}
+
 		path := filepath.Join(string(c), f.Name())
 		delegates, err := c.read(f.Name())
 		if err != nil {
@@ -211,10 +220,12 @@ func (c multusCache) remove(k key) error {
 	if len(rest) == len(delegates) {
 		return err
 	}
+
 	path := filepath.Join(string(c), k.containerID)
 	if len(rest) == 0 {
 		return disk.Remove(path)
 	}
+
 	data, err := ordered.Marshal(rest)
 	if err != nil {
 		return err

@@ -67,6 +67,7 @@ func typesIn(config ordered.Object) (types []string) {
 	if name := config.Text("type"); name != "" {
 		types = append(types, name)
 	}
+
 	for _, key := range []string{"ipam", "delegate"} {
 		if inner, err := ordered.Parse(config.Get(key)); err == nil {
 			types = append(types, typesIn(inner)...)
@@ -87,8 +88,8 @@ func (l *List) single() bool {
 	return l.source.Get("plugins") == nil && len(l.Plugins) > 0
 }
 
-// complete returns an error if the list lacks a value that it needs to run.
-func (l *List) complete() error {
+// checkComplete returns an error if the list has no plugins to run.
+func (l *List) checkComplete() error {
 	if len(l.Plugins) > 0 {
 		return nil
 	}
@@ -105,16 +106,19 @@ func (l *List) extensible() bool { return !l.LoadOnlyInlinedPlugins && !l.single
 
 // add appends plugins from other files.
 func (l *List) add(plugins ...Plugin) {
-	l.Plugins, l.dropIns = append(l.Plugins, plugins...), append(l.dropIns, plugins...)
+	l.Plugins = append(l.Plugins, plugins...)
+	l.dropIns = append(l.dropIns, plugins...)
+
 	raw, _ := ordered.Marshal(l.Plugins) // they were decoded from JSON
 	l.source = l.source.With("plugins", raw)
 }
 
-// at returns the list with only this version, or the unchanged list if it does not have the version.
-func (l *List) at(version string) *List {
+// withVersion returns the list with only this version, or the unchanged list if it does not have the version.
+func (l *List) withVersion(version string) *List {
 	if !slices.Contains(l.CNIVersions, version) {
 		return l
 	}
+
 	c := *l
 	c.CNIVersions = []string{version}
 	return &c

@@ -20,10 +20,10 @@ const maxConfig = 1 << 20
 // ErrNetworkNotFound reports that the files of a directory do not contain a network.
 var ErrNetworkNotFound = errors.New("network not found")
 
-// Load reads the network configuration in the file at path. Unless loadOnlyInlinedPlugins is set, it appends the
-// plugins in the *.conf files of the folder beside the file that has the network's name, in the order of the file
-// names; each plugin is validated, and an invalid plugin is an error. Hidden files are ignored, symbolic links
-// followed; a file with the network's name is ignored. A single plugin is not extended.
+// Load reads the network configuration at path. Unless loadOnlyInlinedPlugins is set, it appends drop-in plugins: the
+// *.conf files, sorted by name, in the sibling directory that is named after the network. An invalid drop-in is an
+// error. Hidden files are ignored and symbolic links are followed; a file in place of that directory is ignored.
+// A single-plugin configuration gets no drop-ins.
 func Load(path string) (*List, error) {
 	data, err := document.ReadFile(path, maxConfig)
 	if err != nil {
@@ -32,14 +32,14 @@ func Load(path string) (*List, error) {
 	return load(path, data)
 }
 
-// load parses data, the content of the file at path, and adds the plugins in the folder of the network.
+// load parses data, the content of the file at path, and adds the network's drop-ins.
 func load(path string, data []byte) (*List, error) {
 	l, err := parse(data)
 	if err == nil {
 		err = l.addDropIns(path)
 	}
 	if err == nil {
-		err = l.complete()
+		err = l.checkComplete()
 	}
 	if err != nil {
 		return nil, fmt.Errorf("load network configuration %s: %w", path, err)
@@ -47,10 +47,12 @@ func load(path string, data []byte) (*List, error) {
 	return l, nil
 }
 
-// dropInFiles returns the files with further plugins for the list in the file at path.
+// dropInFiles returns the drop-in files for the list that was loaded from path.
 func (l *List) dropInFiles(path string) ([]string, error) {
 	dir := filepath.Join(filepath.Dir(path), l.Name)
-	if info, err := os.Stat(dir); !l.extensible() || err == nil && !info.IsDir() {
+	info, err := os.Stat(dir)
+	isFile := err == nil && !info.IsDir()
+	if !l.extensible() || isFile {
 		return nil, nil
 	}
 	return configFiles(dir, ".conf")
@@ -61,6 +63,7 @@ func (l *List) addDropIns(path string) error {
 	if err != nil {
 		return err
 	}
+
 	for _, file := range files {
 		data, err := document.ReadFile(file, maxConfig)
 		if err != nil {
@@ -83,11 +86,13 @@ func LoadNetwork(dir, name string) (*List, error) {
 	if err := checkIdentifier("name", name); err != nil {
 		return nil, fmt.Errorf("load network: %w", err)
 	}
+
 	lists, listsErr := configFiles(dir, ".conflist")
 	singles, singlesErr := configFiles(dir, ".conf", ".json")
 	if err := cmp.Or(listsErr, singlesErr); err != nil {
 		return nil, fmt.Errorf("load network %s: %w", name, err)
 	}
+
 	var unclear []error
 	for _, file := range append(lists, singles...) {
 		data, err := document.ReadFile(file, maxConfig)
@@ -95,6 +100,7 @@ func LoadNetwork(dir, name string) (*List, error) {
 			unclear = append(unclear, err)
 			continue
 		}
+
 		found, err := networkName(data)
 		switch found {
 		case name:
@@ -103,6 +109,7 @@ func LoadNetwork(dir, name string) (*List, error) {
 			unclear = append(unclear, fmt.Errorf("%s: %w", file, err))
 		}
 	}
+
 	return nil, notFound(dir, name, unclear)
 }
 
@@ -114,14 +121,14 @@ func notFound(dir, name string, unclear []error) error {
 	return fmt.Errorf("%w; these files cannot be read: %s", err, errors.Join(unclear...).Error())
 }
 
-// networkName returns the name of a network from a document that may be invalid. If the name cannot be read,
-// it returns the reason.
+// networkName returns the network name from a document that may be invalid. The error is never nil, and matters only
+// if the name is empty: it then gives the reason.
 func networkName(data []byte) (string, error) {
 	text, err := document.Parse(data)
 	if err == nil {
 		err = missing("name", "name the network")
 	}
-	o, _ := ordered.Parse(text) // err has the fault
+	o, _ := ordered.Parse(text) // err already reports a syntax error
 	return o.Text("name"), err
 }
 
@@ -135,6 +142,7 @@ func configFiles(dir string, extensions ...string) ([]string, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list configuration files: %w", err)
 	}
+
 	var files []string
 	for _, e := range entries {
 		path := filepath.Join(dir, e.Name())

@@ -16,15 +16,15 @@ import (
 
 const (
 	locksDir = "locks"
-	// lockPause is the usual pause between two attempts to lock, a fraction of the time of a usual ADD.
+	// lockPause is the typical pause between attempts to take a lock, a fraction of a typical ADD's duration.
 	lockPause = 10 * time.Millisecond
 	// containerPrefix begins the names of the lock files that exist only while they are held.
 	containerPrefix = "container-"
 )
 
-// operate runs an operation when its turn has come. DEL and CHECK also run if the lock files cannot be made:
+// runLocked runs an operation once it holds the locks. DEL and CHECK also run if the lock files cannot be created:
 // a full or read-only disk must not keep containers attached.
-func (x run) operate(ctx context.Context, command cni.Command, operation func(context.Context) error) error {
+func (x run) runLocked(ctx context.Context, command cni.Command, operation func(context.Context) error) error {
 	return x.observe(ctx, command, "", func(ctx context.Context) error {
 		held := locks{dir: x.dir(locksDir)}
 		defer held.release()
@@ -35,6 +35,7 @@ func (x run) operate(ctx context.Context, command cni.Command, operation func(co
 		default:
 			x.Log.Warn("running without locks", "command", string(command), "attachment", x.call, "error", err)
 		}
+
 		return operation(context.WithValue(ctx, lockedKey{held.dir}, true))
 	})
 }
@@ -48,8 +49,8 @@ func (r Runner) nested(ctx context.Context) bool {
 	return ctx.Value(lockedKey{r.dir(locksDir)}) != nil || os.Getenv("CNI_COMMAND") != ""
 }
 
-// lock takes the locks of a command. A runtime uses the scope of all networks. A nested Runner would wait there for its
-// own caller, so it uses the scope of its network. The GC of a runtime excludes both.
+// lock takes the locks for a command. A runtime locks the scope "all". A nested Runner would deadlock with its own
+// caller there, so it locks only its network's scope. A runtime's GC locks both.
 func (x run) lock(ctx context.Context, command cni.Command, held *locks) error {
 	if !flock.Supported {
 		return nil
@@ -57,22 +58,24 @@ func (x run) lock(ctx context.Context, command cni.Command, held *locks) error {
 	if err := makeDir(held.dir); err != nil {
 		return err
 	}
+
 	scopes := []string{"all", "network-" + shortName(x.list.Name)}
 	if x.nested(ctx) {
 		scopes = scopes[1:]
 	}
+
 	if command != cni.CommandGC {
-		return held.share(ctx, scopes[0], x.call.key.containerID)
+		return held.lockShared(ctx, scopes[0], x.call.key.containerID)
 	}
 	for _, scope := range scopes {
-		if err := held.exclude(ctx, scope); err != nil {
+		if err := held.lockExclusive(ctx, scope); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// locks are the file locks of one operation. The kernel releases them when the process ends.
+// locks are the file locks of one operation. The kernel releases them when the process exits.
 //
 // A scope has two files. Operations on containers share SCOPE.work, and GC holds it alone. flock(2) does not prefer a
 // waiting writer, so GC first locks SCOPE.gate, which the other callers hold only on their way in.
@@ -82,17 +85,19 @@ type locks struct {
 	container *os.File
 }
 
-// share waits for the other operations on a container, and for GC.
-func (l *locks) share(ctx context.Context, scope, containerID string) (err error) {
-	if l.container, err = flock.Lock(ctx, lockPause,
-		l.opener(containerPrefix+shortName(containerID+"@"+scope))); err != nil {
+// lockShared locks the container exclusively and the scope shared, so it waits for GC but not for other containers.
+func (l *locks) lockShared(ctx context.Context, scope, containerID string) (err error) {
+	name := containerPrefix + shortName(containerID+"@"+scope)
+	if l.container, err = flock.Lock(ctx, lockPause, l.opener(name)); err != nil {
 		return fmt.Errorf("exclude other operations on container %s: %w", containerID, err)
 	}
+
 	gate, err := flock.RLock(ctx, lockPause, l.opener(scope+".gate"))
 	if err != nil {
 		return fmt.Errorf("exclude GC: %w", err)
 	}
 	defer flock.Unlock(gate)
+
 	work, err := flock.RLock(ctx, lockPause, l.opener(scope+".work"))
 	if err != nil {
 		return fmt.Errorf("exclude GC: %w", err)
@@ -101,8 +106,8 @@ func (l *locks) share(ctx context.Context, scope, containerID string) (err error
 	return nil
 }
 
-// exclude stops new operations in a scope and waits for the running ones.
-func (l *locks) exclude(ctx context.Context, scope string) error {
+// lockExclusive blocks new operations in a scope and waits for the running ones.
+func (l *locks) lockExclusive(ctx context.Context, scope string) error {
 	for _, name := range []string{scope + ".gate", scope + ".work"} {
 		f, err := flock.Lock(ctx, lockPause, l.opener(name))
 		if err != nil {
@@ -122,6 +127,7 @@ func (l *locks) release() {
 		_ = os.Remove(l.container.Name()) // otherwise GC removes it
 	}
 	flock.Unlock(l.container)
+
 	for _, f := range slices.Backward(l.files) {
 		flock.Unlock(f)
 	}

@@ -15,15 +15,15 @@ import (
 )
 
 // Parse reads a network configuration, a conflist. It validates the keys that the runtime itself uses (an error is a
-// [cni.FieldError]) and passes on all other keys unread. As in libcni, the keys of a plugin are read in upper and lower
-// case; for the other keys of the specification, which libcni would ignore, another case is an error.
+// [cni.FieldError]) and passes on all other keys unread. As in libcni, a plugin's keys are case-insensitive. For the
+// specification's other keys the wrong case is an error, because libcni would ignore them.
 //
 // A configuration without "plugins" but with a "type" is a single plugin and becomes a list of one, in every version:
 // the specification has dropped that format with 1.0.0, but runtimes read it, and distributions ship it.
 func Parse(data []byte) (*List, error) {
 	l, err := parse(data)
 	if err == nil {
-		err = l.complete()
+		err = l.checkComplete()
 	}
 	if err != nil {
 		return nil, fmt.Errorf("parse network configuration: %w", err)
@@ -37,6 +37,7 @@ func parse(data []byte) (*List, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	p := newParser()
 	l := p.list(o)
 	return l, p.err()
@@ -47,6 +48,7 @@ func parseDropIn(data []byte) (Plugin, error) {
 	if err != nil {
 		return Plugin{}, err
 	}
+
 	p := newParser()
 	plugin := p.plugin(o)
 	return plugin, p.err()
@@ -54,9 +56,9 @@ func parseDropIn(data []byte) (Plugin, error) {
 
 // parser reads one object of a document and continues after faults: Parse returns the first, Validate all.
 type parser struct {
-	faults *[]fault // of the whole document
-	path   []string // of the object
-	prefix string   // the path for messages
+	faults *[]fault // shared by all parsers of the document
+	path   []string // the object's JSON path
+	prefix string   // the path as it appears in messages
 }
 
 type fault struct {
@@ -69,7 +71,7 @@ func newParser() parser { return parser{faults: new([]fault)} }
 
 // entry returns the parser for the i-th of the plugins.
 func (p parser) entry(i int) parser {
-	return parser{p.faults, []string{"plugins", strconv.Itoa(i)}, fmt.Sprintf("plugins[%d]: ", i)}
+	return parser{faults: p.faults, path: []string{"plugins", strconv.Itoa(i)}, prefix: fmt.Sprintf("plugins[%d]: ", i)}
 }
 
 // check records an error at a path below the object, and reports whether err is nil.
@@ -83,7 +85,8 @@ func (p parser) check(err error, path ...string) bool {
 func (p parser) warn(err error, path ...string) { p.record(err, true, path) }
 
 func (p parser) record(err error, warning bool, path []string) {
-	*p.faults = append(*p.faults, fault{slices.Concat(p.path, path), fmt.Errorf("%s%w", p.prefix, err), warning})
+	f := fault{path: slices.Concat(p.path, path), err: fmt.Errorf("%s%w", p.prefix, err), warning: warning}
+	*p.faults = append(*p.faults, f)
 }
 
 func (p parser) err() error {
@@ -97,7 +100,8 @@ func (p parser) err() error {
 
 func (p parser) list(o ordered.Object) *List {
 	single := o.Get("plugins") == nil && o.Fold("type").Get("type") != nil
-	o = p.spelling(o, single)
+	o = p.checkKeys(o, single)
+
 	l := &List{
 		Name:                   p.name(o, "name", "name the network", checkIdentifier),
 		CNIVersions:            p.versions(o),
@@ -114,13 +118,14 @@ func (p parser) list(o ordered.Object) *List {
 	return l
 }
 
-// spelling refuses keys of the specification in other upper and lower case, which would have no effect.
-// It returns the corrected object.
-func (p parser) spelling(o ordered.Object, single bool) ordered.Object {
+// checkKeys rejects standard keys in the wrong case, which would have no effect, and warns about unknown keys in a
+// conflist. It returns the object with the case corrected.
+func (p parser) checkKeys(o ordered.Object, single bool) ordered.Object {
 	const reason = "is not a key of a network configuration"
 	known := []string{
 		"name", "cniVersion", "cniVersions", "disableCheck", "disableGC", "loadOnlyInlinedPlugins", "plugins",
 	}
+
 	folded := o.Fold(known...)
 	for i, m := range o {
 		switch key := folded[i].Key; {
@@ -159,7 +164,7 @@ func (p parser) flag(o ordered.Object, key string) bool {
 // version remains.
 func (p parser) versions(o ordered.Object) (usable []string) {
 	before := len(*p.faults)
-	declared := p.declared(o)
+	declared := p.declaredVersions(o)
 	if len(*p.faults) > before {
 		return nil
 	}
@@ -167,6 +172,7 @@ func (p parser) versions(o ordered.Object) (usable []string) {
 		p.warn(missing("cniVersion", `it defaults to `+firstVersion+`; write "cniVersion": "1.0.0"`), "cniVersion")
 		declared = []string{firstVersion}
 	}
+
 	usable = common(cni.SupportedVersions(), declared)
 	if len(usable) == 0 {
 		p.check(&cni.FieldError{
@@ -178,9 +184,11 @@ func (p parser) versions(o ordered.Object) (usable []string) {
 	return usable
 }
 
-func (p parser) declared(o ordered.Object) (declared []string) {
+// declaredVersions returns the well-formed versions in cniVersions and cniVersion.
+func (p parser) declaredVersions(o ordered.Object) (declared []string) {
 	one, err := stringKey(o, "cniVersion")
 	p.check(err, "cniVersion")
+
 	items, err := arrayKey(o, "cniVersions")
 	p.check(err, "cniVersions")
 	for i, raw := range items {
@@ -191,6 +199,7 @@ func (p parser) declared(o ordered.Object) (declared []string) {
 			declared = append(declared, version)
 		}
 	}
+
 	if one != "" && p.check(checkSemver("cniVersion", one), "cniVersion") {
 		declared = append(declared, one)
 	}
@@ -220,6 +229,7 @@ func (p parser) plugins(o ordered.Object) []Plugin {
 			Key: "plugins", Value: []string{}, Reason: "is empty", Fix: "list at least one plugin, or leave the key out",
 		}, "plugins")
 	}
+
 	plugins := make([]Plugin, len(entries))
 	for i, raw := range entries {
 		entry := p.entry(i)
@@ -240,11 +250,12 @@ func (p parser) plugin(config ordered.Object) Plugin {
 				Key: document.Short(written), Value: m.Value,
 				Reason: "belongs to the runtime and does not reach the plugin", Fix: "remove it",
 			}, written)
-		} else if earlier, ok := spelled[m.Key]; ok && earlier != written { // equal spellings are faults of the document
+		} else if earlier, ok := spelled[m.Key]; ok && earlier != written { // exact duplicates are reported elsewhere
 			p.check(givenTwice(m.Key, m.Value), written)
 		}
 		spelled[m.Key] = written
 	}
+
 	plugin := Plugin{Type: p.name(o, "type", "name the plugin's executable", checkPluginType), config: config}
 	ipam, _ := ordered.Parse(o.Get("ipam")) // the plugin validates other forms
 	if name := ipam.Fold("type").Text("type"); name != "" {
@@ -258,10 +269,12 @@ func (p parser) capabilities(raw json.RawMessage) map[string]bool {
 	if raw == nil {
 		return nil
 	}
+
 	entries, err := parseObject(raw)
 	if err != nil {
 		p.check(wrongKind("capabilities", raw, `an object such as {"portMappings": true}`), "capabilities")
 	}
+
 	capabilities := make(map[string]bool, len(entries))
 	for _, m := range entries {
 		var declared bool
@@ -277,8 +290,8 @@ func missing(key, fix string) error {
 	return &cni.FieldError{Key: key, Value: "", Reason: "is missing", Fix: fix}
 }
 
-// parseDocument reads data as exactly one JSON object. A duplicate key is refused at any depth, because readers use
-// different ones of its values.
+// parseDocument reads data as exactly one JSON object. A duplicate key is refused at any depth, because JSON parsers
+// disagree on which value wins.
 func parseDocument(data []byte) (ordered.Object, error) {
 	text, err := document.Parse(data)
 	if err != nil {
@@ -287,6 +300,7 @@ func parseDocument(data []byte) (ordered.Object, error) {
 	if path, value, found := document.Repeated(text); found {
 		return nil, givenTwice(path, value)
 	}
+
 	var raw bytes.Buffer
 	if err := json.Compact(&raw, text); err != nil {
 		return nil, fmt.Errorf("decode JSON: %w", err)
@@ -303,6 +317,7 @@ func parseObject(raw json.RawMessage) (ordered.Object, error) {
 	if document.Kind(raw) != document.Object {
 		return nil, fmt.Errorf("decode JSON: found %s, want an object {…}", document.Short(string(raw)))
 	}
+
 	o, err := ordered.Parse(raw)
 	if err != nil {
 		return nil, fmt.Errorf("decode JSON: %w", err)

@@ -32,6 +32,7 @@ func (l *List) request(plugin Plugin, p parameters) ([]byte, error) {
 	o := slices.DeleteFunc(slices.Clone(plugin.config), func(m ordered.Member) bool { return p.replaces(m.Key) })
 	o = append(o, ordered.Member{Key: "cniVersion", Value: ordered.Quote(l.Version())},
 		ordered.Member{Key: "name", Value: ordered.Quote(l.Name)})
+
 	if p.attached() {
 		raw, err := ordered.Marshal(plugin.runtimeConfig(p.capabilities))
 		if err != nil {
@@ -47,6 +48,7 @@ func (l *List) request(plugin Plugin, p parameters) ([]byte, error) {
 		o = append(o, ordered.Member{Key: "cni.dev/valid-attachments", Value: p.valid},
 			ordered.Member{Key: "cni.dev/attachments", Value: p.valid})
 	}
+
 	return o.Encode(), nil
 }
 
@@ -57,9 +59,10 @@ func (p parameters) replaces(key string) bool {
 	if len(key) >= len(reservedPrefix) && strings.EqualFold(key[:len(reservedPrefix)], reservedPrefix) {
 		return true
 	}
+
 	is := func(reserved string) bool { return strings.EqualFold(key, reserved) }
 	return slices.ContainsFunc([]string{"cniVersion", "name", "prevResult", "runtimeConfig"}, is) ||
-		p.attached() && is("capabilities")
+		(p.attached() && is("capabilities"))
 }
 
 // runtimeConfig returns the capabilities that the plugin declares and the runtime provides.
@@ -79,6 +82,7 @@ func encodeCapabilities(capabilities map[string]any) (map[string]json.RawMessage
 	if capabilities == nil {
 		return nil, nil
 	}
+
 	encoded := make(map[string]json.RawMessage, len(capabilities))
 	for name, value := range capabilities {
 		raw, err := ordered.Marshal(value)
@@ -104,6 +108,7 @@ func encodeValid(valid []cni.Attachment) (json.RawMessage, error) {
 			return nil, fmt.Errorf("valid[%d]: %w", i, err)
 		}
 	}
+
 	if valid == nil {
 		valid = []cni.Attachment{}
 	}

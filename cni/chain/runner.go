@@ -30,8 +30,8 @@ const (
 // Runners with the same CacheDir exclude each other, in one process or several: operations on one container run one
 // after the other, and GC runs alone. An operation waits for its turn until its context ends.
 //
-// Plugins are started by the calling goroutine: inside a function that keeps its thread in a network namespace they run
-// in that namespace, and treat it as the host's.
+// Plugins are started by the calling goroutine. If it is locked to a thread in another network namespace, they run
+// in that namespace and treat it as the host's.
 type Runner struct {
 	// Executor runs plugins; nil means cni.Exec{}, executables.
 	Executor cni.Executor
@@ -39,7 +39,7 @@ type Runner struct {
 	Path []string
 	// CacheDir stores results from ADD to DEL; empty means DefaultCacheDir. Files are in the subdirectory attachments,
 	// mode 0600, the directory 0700. Runners that share it must not use one network name for two networks. A daemon that
-	// runs networks for a plugin needs another directory than the runtime, which holds the lock of the container.
+	// runs networks on behalf of a plugin must not share the runtime's directory: the runtime holds the container's lock.
 	CacheDir string
 	// LibcniDirs lists cache directories of libcni and Multus, usually /var/lib/cni and /var/lib/cni/multus, for a runtime
 	// that replaces them while containers run. Their attachments count as cached: Check, Del, GC and Cached use them,
@@ -82,7 +82,7 @@ type Step struct {
 	Rollback    bool   // the DEL undoes a failed ADD
 }
 
-// run is one running command of a list.
+// run holds the state of one command on a list. Its methods take it by value, so their changes stay local.
 type run struct {
 	Runner
 	list    *List
@@ -91,7 +91,7 @@ type run struct {
 	undoing bool // the DEL is a rollback
 	remains bool // an earlier ADD could not be deleted
 
-	identity *identity // of the namespace of an ADD
+	identity *identity // ADD: identifies the container's network namespace
 }
 
 func (r Runner) run(l *List, c call) run {
@@ -105,6 +105,7 @@ func (r Runner) run(l *List, c call) run {
 	if r.Log == nil {
 		r.Log = slog.New(slog.DiscardHandler)
 	}
+
 	return run{Runner: r, list: l, call: c}
 }
 
@@ -118,6 +119,7 @@ func (x run) observe(ctx context.Context, command cni.Command, plugin string, st
 	if x.Observer == nil {
 		return step(ctx)
 	}
+
 	inner, end := x.Observer(ctx, Step{
 		Command: command, Network: x.list.Name, ContainerID: x.call.key.containerID, IfName: x.call.key.ifName,
 		Plugin: plugin, Retry: x.retry, Rollback: x.undoing,
@@ -125,6 +127,7 @@ func (x run) observe(ctx context.Context, command cni.Command, plugin string, st
 	if inner != nil {
 		ctx = inner
 	}
+
 	err := step(ctx)
 	if end != nil {
 		end(err)
@@ -132,8 +135,9 @@ func (x run) observe(ctx context.Context, command cni.Command, plugin string, st
 	return err
 }
 
-// plugin runs the i-th plugin, with retries, and returns the result of an ADD. Errors are *PluginError.
-func (x run) plugin(ctx context.Context, i int, p parameters) (result json.RawMessage, err error) {
+// runPlugin runs the i-th plugin, with retries, and returns the result of an ADD. Errors are *PluginError.
+func (x run) runPlugin(ctx context.Context, i int, p parameters) (result json.RawMessage, err error) {
+	// A failed ADD must be rolled back first, so attach retries it. An answer to STATUS is final.
 	repeatable := p.command != cni.CommandAdd && p.command != cni.CommandStatus
 	for ; ; x.retry++ {
 		err = x.observe(ctx, p.command, x.list.Plugins[i].Type, func(ctx context.Context) (err error) {
@@ -142,28 +146,33 @@ func (x run) plugin(ctx context.Context, i int, p parameters) (result json.RawMe
 			}
 			return nil
 		})
-		if again := busy(err) || repeatable && temporary(err); !again || !x.pause(ctx, err) {
+
+		again := busy(err) || (repeatable && temporary(err))
+		if !again || !x.waitToRetry(ctx, err) {
 			return result, err
 		}
 	}
 }
 
-// pause waits before another attempt, and reports whether the attempt is allowed.
-func (x run) pause(ctx context.Context, cause error) bool {
+// waitToRetry backs off before another attempt, and reports whether the attempt is allowed.
+func (x run) waitToRetry(ctx context.Context, cause error) bool {
 	if x.retry >= x.Retries || ctx.Err() != nil {
 		return false
 	}
+
 	length := 100 * time.Millisecond << min(x.retry, 5)
-	length -= rand.N(length / 4) // containers that failed together do not return together
+	length -= rand.N(length / 4) // jitter, so that containers that failed together don't retry together
 	x.Log.Warn("trying again", "attachment", x.call, "after", length, "error", cause)
 	return wait.Sleep(ctx, length)
 }
 
+// attempt runs a plugin once. For ADD, it returns the result in the list's version.
 func (x run) attempt(ctx context.Context, plugin Plugin, p parameters) (json.RawMessage, error) {
 	config, err := x.list.request(plugin, p)
 	if err != nil {
 		return nil, err
 	}
+
 	out, err := x.execute(ctx, plugin.Type, p.command, config)
 	if err != nil && cni.AsError(err).Code == cni.CodeIncompatibleVersion {
 		x.forgetVersions(plugin)
@@ -171,7 +180,8 @@ func (x run) attempt(ctx context.Context, plugin Plugin, p parameters) (json.Raw
 	if err != nil || p.command != cni.CommandAdd {
 		return nil, err
 	}
-	result, err := normalise(out, x.list.Version())
+
+	result, err := normalizeResult(out, x.list.Version())
 	if err != nil {
 		return nil, fmt.Errorf("unusable result: %w", err)
 	}
@@ -182,12 +192,15 @@ func (x run) execute(ctx context.Context, plugin string, command cni.Command, co
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("not started: %w", err)
 	}
+
 	limited, cancel := x.deadline(ctx)
 	defer cancel()
+
 	started := time.Now()
 	out, err := x.Executor.Execute(limited, plugin, x.invocation(command, config))
 	x.Log.Debug("ran plugin", "command", string(command), "plugin", plugin, "attachment", x.call,
 		"took", time.Since(started), "error", err)
+
 	if err != nil && ctx.Err() == nil && errors.Is(limited.Err(), context.DeadlineExceeded) {
 		err = fmt.Errorf("%w within %s: %w", errNoAnswer, x.Timeout, err)
 	}
@@ -215,10 +228,10 @@ func (x run) invocation(command cni.Command, config []byte) cni.Invocation {
 	}
 }
 
-// forward runs the plugins first to last and stops at the first error.
-func (x run) forward(ctx context.Context, p parameters) error {
+// runInOrder runs the plugins first to last and stops at the first error.
+func (x run) runInOrder(ctx context.Context, p parameters) error {
 	for i := range x.list.Plugins {
-		if _, err := x.plugin(ctx, i, p); err != nil {
+		if _, err := x.runPlugin(ctx, i, p); err != nil {
 			return err
 		}
 	}
@@ -239,16 +252,21 @@ func (r Runner) Check(ctx context.Context, l *List, a Attachment) error {
 	if l.DisableCheck {
 		return nil
 	}
+
 	x := r.run(l, c)
-	return x.operate(ctx, cni.CommandCheck, x.check)
+	return x.runLocked(ctx, cni.CommandCheck, x.check)
 }
 
 func (x run) check(ctx context.Context) error {
 	cached, err := x.cache().load(x.call.key)
-	if added := x.asAdded(cached); added != nil {
-		x.list, x.call.args, x.call.capabilities = added, nil, nil
+	if added := x.cachedList(cached); added != nil {
+		// CHECK must use the ADD's parameters, so drop the caller's.
+		x.list = added
+		x.call.args = nil
+		x.call.capabilities = nil
 	}
 	x.call = x.call.fillFromCache(cached)
+
 	switch version := x.list.Version(); {
 	case x.list.DisableCheck:
 		return nil
@@ -260,14 +278,16 @@ func (x run) check(ctx context.Context) error {
 	case cached.Incomplete:
 		return fmt.Errorf("check attachment: %s: %w: %w", x.call.key, ErrNotAttached, ErrIncomplete)
 	}
+
 	previous, err := cached.result(x.list.Version())
 	if err == nil {
-		err = x.call.complete() // old files of libcni lack the namespace
+		err = x.call.checkComplete() // old libcni cache files lack the netns path
 	}
 	if err != nil {
 		return fmt.Errorf("check attachment: %s: %w", x.call.key, err)
 	}
-	return x.forward(ctx, parameters{command: cni.CommandCheck, capabilities: x.call.capabilities, previous: previous})
+
+	return x.runInOrder(ctx, parameters{command: cni.CommandCheck, capabilities: x.call.capabilities, previous: previous})
 }
 
 // Status asks the plugins in order whether they can serve an ADD and returns the first error; the code of its
@@ -277,11 +297,12 @@ func (r Runner) Status(ctx context.Context, l *List) error {
 	if err := checkList(l); err != nil {
 		return fmt.Errorf("ask for status: %w", err)
 	}
+
 	x := r.run(l, l.call())
 	return x.observe(ctx, cni.CommandStatus, "", func(ctx context.Context) (err error) {
 		if x.list, err = x.negotiate(ctx); err != nil || !atLeast(x.list.Version(), statusAndGC) {
 			return err
 		}
-		return x.forward(ctx, parameters{command: cni.CommandStatus})
+		return x.runInOrder(ctx, parameters{command: cni.CommandStatus})
 	})
 }

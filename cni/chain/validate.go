@@ -19,7 +19,7 @@ const maxProblems = 1000
 // Problem is a finding of [Runner.Validate].
 type Problem struct {
 	File         string
-	Line, Column int  // from 1, in characters; a missing key has the place of its object
+	Line, Column int  // from 1, in characters; a missing key is reported at its object
 	Warning      bool // the network can work in spite of it
 	Err          error
 }
@@ -33,7 +33,7 @@ func (p Problem) String() string {
 	return fmt.Sprintf("%s:%d:%d: %s: %v", p.File, p.Line, p.Column, severity, p.Err)
 }
 
-// Validate returns the problems of the configuration file at path and of its drop-ins, by file and place:
+// Validate returns the problems of the configuration file at path and of its drop-ins, sorted by file and position:
 // every fault for which [Load] would refuse it, and warnings about keys without effect and about another file with the
 // same network name. The report for a file ends at a syntax error, or after 1000 problems.
 //
@@ -44,27 +44,32 @@ func (r Runner) Validate(ctx context.Context, path string) []Problem {
 	if file.object == nil {
 		return file.problems()
 	}
+
 	l := file.list(file.object)
-	var entries []parser // of l.Plugins
+	var entries []parser // one for each of l.Plugins
 	for i := range l.Plugins {
 		entries = append(entries, file.entry(i))
 	}
 	if l.single() {
 		entries[0] = file.parser
 	}
+
 	dropIns := file.checkSiblingFiles(l)
 	for _, d := range dropIns {
 		if d.object != nil {
-			l.Plugins, entries = append(l.Plugins, d.plugin(d.object)), append(entries, d.parser)
+			l.Plugins = append(l.Plugins, d.plugin(d.object))
+			entries = append(entries, d.parser)
 		}
 	}
 	if l.source.Get("plugins") == nil && len(dropIns) == 0 {
-		file.check(l.complete(), "loadOnlyInlinedPlugins")
+		file.check(l.checkComplete(), "loadOnlyInlinedPlugins")
 	}
+
 	if r.Executor != nil || len(r.Path) > 0 {
 		r.run(l, l.call()).checkInstalled(ctx, entries)
 		file.check(ctx.Err())
 	}
+
 	problems := file.problems()
 	for _, d := range dropIns {
 		problems = append(problems, d.problems()...)
@@ -77,11 +82,13 @@ func (x run) checkInstalled(ctx context.Context, entries []parser) {
 	if len(x.list.CNIVersions) == 0 { // already reported
 		x.list.CNIVersions = cni.SupportedVersions()
 	}
+
 	left := x.list.CNIVersions
 	for i, plugin := range x.list.Plugins {
 		if plugin.Type == "" {
 			continue
 		}
+
 		versions, err := x.askVersions(ctx, plugin.Type)
 		switch {
 		case errors.Is(err, cni.ErrPluginNotFound):
@@ -93,6 +100,7 @@ func (x run) checkInstalled(ctx context.Context, entries []parser) {
 				entries[i].check(fmt.Errorf("plugin %s %w", plugin.Type, err), "type")
 			}
 		}
+
 		for _, name := range plugin.delegates() {
 			if versions, err = x.askVersions(ctx, name); err == nil {
 				_, err = narrow(left, versions)
@@ -120,6 +128,7 @@ func openSource(path string) source {
 	if s.text, err = document.ReadFile(path, maxConfig); !s.check(err) {
 		return s
 	}
+
 	if value, err := document.Parse(s.text); s.check(err) {
 		s.outline = document.Outline(s.text)
 		s.object, err = parseObject(value)
@@ -133,6 +142,7 @@ func (s source) checkSiblingFiles(l *List) (dropIns []source) {
 	if l.Name == "" {
 		return nil
 	}
+
 	others, _ := configFiles(filepath.Dir(s.file), ".conflist", ".conf", ".json") // Load does not need the listing
 	for _, other := range others {
 		data, _ := document.ReadFile(other, maxConfig)
@@ -142,6 +152,7 @@ func (s source) checkSiblingFiles(l *List) (dropIns []source) {
 			}, "name")
 		}
 	}
+
 	files, err := l.dropInFiles(s.file)
 	s.check(err, "name")
 	for _, file := range files {
@@ -150,18 +161,20 @@ func (s source) checkSiblingFiles(l *List) (dropIns []source) {
 	return dropIns
 }
 
-// problems returns the faults and the repeated keys with their places. If there are too many, it omits warnings first.
+// problems returns the faults and duplicate keys with their positions. If there are too many, it omits warnings first.
 func (s source) problems() (problems []Problem) {
 	add := func(within document.Node, f fault) {
 		if len(problems) == maxProblems {
 			return
 		}
+
 		at := document.PlaceOf(s.text, within.Find(f.path...).Offset)
 		if syntax := (*document.SyntaxError)(nil); s.object == nil && errors.As(f.err, &syntax) {
 			at, f.err = syntax.Place, syntax.Err
 		}
 		problems = append(problems, Problem{File: s.file, Line: at.Line, Column: at.Column, Warning: f.warning, Err: f.err})
 	}
+
 	s.outline.EachRepeated(func(n document.Node) { add(n, fault{err: givenTwice(document.Short(n.Key), n.Value)}) })
 	for _, warning := range []bool{false, true} {
 		for _, f := range *s.faults {
@@ -170,6 +183,7 @@ func (s source) problems() (problems []Problem) {
 			}
 		}
 	}
+
 	slices.SortStableFunc(problems, func(a, b Problem) int { return cmp.Or(a.Line-b.Line, a.Column-b.Column) })
 	return problems
 }

@@ -51,6 +51,7 @@ func (r Runner) Negotiate(ctx context.Context, l *List) (string, error) {
 	if err := checkList(l); err != nil {
 		return "", fmt.Errorf("negotiate version: %w", err)
 	}
+
 	l, err := r.run(l, l.call()).negotiate(ctx)
 	if err != nil {
 		return "", err
@@ -64,6 +65,7 @@ func (x run) negotiate(ctx context.Context) (*List, error) {
 	if len(left) == 1 {
 		return x.list, nil
 	}
+
 	var delegates []string
 	for i, plugin := range x.list.Plugins {
 		var err error
@@ -73,16 +75,19 @@ func (x run) negotiate(ctx context.Context) (*List, error) {
 		}
 		delegates = append(delegates, plugin.delegates()...)
 	}
+
+	// A delegate may be built into its caller, so it can lower the version but never cause an error.
 	for _, plugin := range delegates {
 		left, _ = narrow(left, x.versionsOr(ctx, plugin, left))
 	}
+
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("negotiate version of network %s: %w", x.list.Name, err)
 	}
-	return x.list.at(left[0]), nil
+	return x.list.withVersion(left[0]), nil
 }
 
-// forCleanup returns x with the negotiated version, or else with the highest: a cleanup is tried in any case.
+// forCleanup returns x with the negotiated version. If negotiation fails, cleanup goes ahead with the highest version.
 func (x run) forCleanup(ctx context.Context) run {
 	if l, err := x.negotiate(ctx); err == nil {
 		x.list = l
@@ -125,20 +130,23 @@ func (r Runner) answerFile(plugin string) string {
 
 // versions returns the stored answer of a plugin, or asks the plugin and stores its answer.
 func (x run) versions(ctx context.Context, plugin string) ([]string, error) {
-	id, ok := x.identify(plugin) // before the call: an answer must not be stored for a newer file
+	id, ok := x.identify(plugin) // first, so that an old executable's answer is never stored for its replacement
 	if !ok {
 		return x.askVersions(ctx, plugin)
 	}
+
 	var stored answer
 	path := x.answerFile(plugin)
 	if data, err := os.ReadFile(path); err == nil && json.Unmarshal(data, &stored) == nil && stored.Executable == id &&
 		len(stored.Versions) > 0 {
 		return stored.Versions, nil
 	}
+
 	versions, err := x.askVersions(ctx, plugin)
 	if err != nil {
 		return nil, err
 	}
+
 	data, _ := json.Marshal(answer{id, versions}) // numbers and strings always encode
 	if err = makeDir(filepath.Dir(path)); err == nil {
 		err = writeFile(path, data)
@@ -150,7 +158,7 @@ func (x run) versions(ctx context.Context, plugin string) ([]string, error) {
 }
 
 // forgetVersions removes the stored answers of plugins and their delegates. The versions of a script or a shim can
-// change without its file.
+// change even if its file does not.
 func (r Runner) forgetVersions(plugins ...Plugin) {
 	for _, plugin := range plugins {
 		for _, name := range typesIn(plugin.config) {
@@ -184,6 +192,7 @@ func (x run) askVersions(ctx context.Context, plugin string) ([]string, error) {
 	if x.Timeout < 0 || x.Timeout > versionTimeout {
 		x.Timeout = versionTimeout
 	}
+
 	var got struct{ SupportedVersions []string }
 	err := x.observe(ctx, cni.CommandVersion, plugin, func(ctx context.Context) error {
 		out, err := x.execute(ctx, plugin, cni.CommandVersion, fmt.Appendf(nil, `{"cniVersion":%q}`, x.list.Version()))
