@@ -31,11 +31,11 @@
 //     a result. On systems other than Linux, os.Stdout is replaced during the ADD, which is a data race with these
 //     goroutines.
 //   - Executed delegates of a callback inherit the environment of the program, not [cni.Invocation].Env.
-//   - A callback that ends the process, by os.Exit or log.Fatal, ends the program. In an executable this also ends the
+//   - A callback that calls os.Exit or log.Fatal terminates the whole program. In an executable it also aborts the
 //     call: no output is printed, which a runtime treats as a failed ADD.
 //
 // A callback does not get a context: Plugin.Timeout and signals do not interrupt a callback that hangs, and a second
-// signal ends the process. If the context ends during an ADD, the ADD is undone and reported as failed when the
+// signal kills the process. If the context ends during an ADD, the ADD is undone and reported as failed when the
 // callback returns.
 //
 // [differences from skel]: https://github.com/cnikit/cnikit/blob/main/docs/reference/skel-differences.md

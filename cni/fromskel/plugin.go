@@ -18,8 +18,8 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-// Main is skel.PluginMainFuncs with the plugin of [Plugin]. It is the whole main
-// function of a program: it serves one call and exits.
+// Main replaces skel.PluginMainFuncs, running the callbacks through [Plugin]. It is the
+// whole main function of a program: it serves one call and exits.
 func Main(funcs skel.CNIFuncs, versions version.PluginInfo, about string) {
 	cni.Main(Plugin[struct{}](funcs, versions, about).Handler())
 }
@@ -27,9 +27,9 @@ func Main(funcs skel.CNIFuncs, versions version.PluginInfo, about string) {
 // Plugin returns a plugin whose functions run the callbacks. It has the same arguments
 // as skel.PluginMainFuncs.
 //
-// C is the configuration type of functions that replace callbacks, struct{} without
-// such functions. A configuration that does not decode into C is refused before
-// a callback of ADD, CHECK or STATUS runs.
+// C is the configuration type for functions that replace callbacks; use struct{} if
+// there are none. A configuration that does not decode into C is refused before an
+// ADD, CHECK or STATUS callback runs.
 //
 // A nil callback leaves its function nil, and the plugin returns an error for the
 // command, where skel returns success: set the function, for example to cni.NoState.
@@ -44,13 +44,14 @@ func Plugin[C any](funcs skel.CNIFuncs, versions version.PluginInfo, about strin
 	p := cni.Plugin[C]{
 		Type:           filepath.Base(os.Args[0]),
 		About:          about,
-		Del:            function[C](funcs.Del, speaks),
-		Check:          function[C](funcs.Check, speaks),
-		Status:         function[C](funcs.Status, speaks),
-		GC:             function[C](funcs.GC, speaks),
+		Del:            wrapCallback[C](funcs.Del, speaks),
+		Check:          wrapCallback[C](funcs.Check, speaks),
+		Status:         wrapCallback[C](funcs.Status, speaks),
+		GC:             wrapCallback[C](funcs.GC, speaks),
 		Versions:       speaks,
 		AllowHostNetNS: overridden(os.Getenv("CNI_NETNS_OVERRIDE")),
 	}
+
 	if funcs.Add != nil {
 		p.Add = func(ctx context.Context, r *cni.Request[C]) (*cni.Result, error) {
 			return add(ctx, r, callOf(r, speaks), funcs)
@@ -62,7 +63,8 @@ func Plugin[C any](funcs skel.CNIFuncs, versions version.PluginInfo, about strin
 // callback is a function that skel calls for a command.
 type callback = func(*skel.CmdArgs) error
 
-func function[C any](fn callback, speaks []string) func(context.Context, *cni.Request[C]) error {
+// wrapCallback adapts a callback to a function of [cni.Plugin]. A nil callback stays nil.
+func wrapCallback[C any](fn callback, speaks []string) func(context.Context, *cni.Request[C]) error {
 	if fn == nil {
 		return nil
 	}
@@ -75,13 +77,14 @@ func function[C any](fn callback, speaks []string) func(context.Context, *cni.Re
 func add[C any](ctx context.Context, r *cni.Request[C], c call, funcs skel.CNIFuncs) (*cni.Result, error) {
 	var printed []byte
 	err := withCallbackLock(ctx, func() (err error) {
-		printed, err = captured(func() error { return run(c, funcs.Add) })
+		printed, err = captureStdout(func() error { return run(c, funcs.Add) })
 		return err
 	})
 	if err != nil {
-		show(printed)
+		forwardOutput(printed)
 		return nil, err
 	}
+
 	if funcs.Del != nil {
 		r.Undo("ADD of the callback", func(ctx context.Context) error {
 			undo := c
@@ -89,11 +92,13 @@ func add[C any](ctx context.Context, r *cni.Request[C], c call, funcs skel.CNIFu
 			return withCallbackLock(ctx, func() error { return run(undo, funcs.Del) })
 		})
 	}
+
 	document, rest, err := findResult(printed)
-	show(rest)
+	forwardOutput(rest)
 	if err != nil {
 		return nil, err
 	}
+
 	result, err := cni.ParseResult(document, r.CNIVersion)
 	if err != nil {
 		return nil, cni.Errorf(cni.CodeInternal, "the Add callback printed a bad result: %w", err)
@@ -101,9 +106,9 @@ func add[C any](ctx context.Context, r *cni.Request[C], c call, funcs skel.CNIFu
 	return result, nil
 }
 
-// show prints captured text that is not a result to the destination that the callback
-// intended.
-func show(text []byte) {
+// forwardOutput writes captured text that is not a result to standard output, where the
+// callback meant it to go.
+func forwardOutput(text []byte) {
 	text = bytes.TrimSpace(text)
 	if len(text) > 0 {
 		_, _ = fmt.Fprintf(os.Stdout, "%s\n", text)
@@ -115,12 +120,13 @@ func commonVersions(info version.PluginInfo) []string {
 	if info == nil {
 		return cni.SupportedVersions()
 	}
+
 	listed := info.SupportedVersions()
 	both := slices.DeleteFunc(slices.Clone(listed), func(version string) bool {
 		return !slices.Contains(cni.SupportedVersions(), version)
 	})
 	if len(both) == 0 {
-		return listed // which the plugin refuses with a reason
+		return listed // the plugin will reject these and say why
 	}
 	return both
 }
@@ -133,7 +139,7 @@ type call struct {
 	args    skel.CmdArgs
 }
 
-// callOf returns the call of a request for callbacks that support the versions.
+// callOf converts a request to skel's arguments. speaks lists the versions that the callbacks support.
 func callOf[C any](r *cni.Request[C], speaks []string) call {
 	args := skel.CmdArgs{
 		ContainerID:   r.ContainerID,
@@ -159,12 +165,14 @@ func withCallbackLock(ctx context.Context, fn func() error) error {
 	if err := ctx.Err(); err != nil {
 		return fmt.Errorf("run callback: %w", err)
 	}
+
 	select {
 	case callbackLock <- struct{}{}:
 	case <-ctx.Done():
 		return fmt.Errorf("wait for another callback in this process: %w", context.Cause(ctx))
 	}
 	defer func() { <-callbackLock }()
+
 	return fn()
 }
 
@@ -186,13 +194,15 @@ func run(c call, fn callback) error {
 		if before == v.value {
 			continue
 		}
+
 		if err := os.Setenv(v.key, v.value); err != nil {
 			return cni.Errorf(cni.CodeInvalidEnvironment, "%s=%q cannot stand in an environment: %w", v.key, v.value, err)
 		}
 		defer os.Setenv(v.key, before) //nolint:errcheck // it stood there before
 	}
+
 	args := c.args
-	return translate(fn(&args))
+	return convertError(fn(&args))
 }
 
 // stdinFor returns the configuration for a callback: the configuration of the request,
@@ -204,11 +214,13 @@ func stdinFor[C any](r *cni.Request[C], speaks []string) []byte {
 	if json.Unmarshal(r.RawConfig, &members) != nil {
 		return r.RawConfig
 	}
+
 	version, changed := r.CNIVersion, false
 	if !slices.Contains(speaks, version) && len(speaks) > 0 {
 		version, changed = newest(speaks), true
 		members["cniVersion"] = json.RawMessage(`"` + version + `"`)
 	}
+
 	if raw := members["prevResult"]; raw != nil && string(raw) != "null" {
 		switch {
 		case r.PrevResult == nil:
@@ -224,6 +236,7 @@ func stdinFor[C any](r *cni.Request[C], speaks []string) []byte {
 			changed = true
 		}
 	}
+
 	if !changed {
 		return r.RawConfig
 	}
@@ -239,9 +252,9 @@ func newest(speaks []string) string {
 	return slices.MaxFunc(speaks, func(a, b string) int { return slices.Index(all, a) - slices.Index(all, b) })
 }
 
-// translate keeps code, message and details of a callback's error. A nil *types.Error in
+// convertError keeps the code, message and details of a callback's error. A nil *types.Error in
 // an error interface counts as nil, as in skel: callbacks often return such a pointer.
-func translate(err error) error {
+func convertError(err error) error {
 	var theirs *types.Error
 	if !errors.As(err, &theirs) {
 		return err
@@ -249,6 +262,7 @@ func translate(err error) error {
 	if theirs == nil {
 		return nil
 	}
+
 	e := cni.Errorf(cni.Code(theirs.Code), "%w", err)
 	if err == error(theirs) { //nolint:errorlint // a wrapped error has a message of its own
 		e.Msg, e.Details = theirs.Msg, theirs.Details

@@ -10,20 +10,22 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-// captured returns the output of fn to standard output. When fn panics, the text is printed. The caller holds the
+// captureStdout returns what fn writes to standard output. If fn panics, the text is printed instead. The caller holds
 // callbackLock.
-func captured(fn func() error) (printed []byte, err error) {
+func captureStdout(fn func() error) (printed []byte, err error) {
 	restore, err := redirect()
 	if err != nil {
 		return nil, cni.Errorf(cni.CodeIO, "capture standard output: %w", err)
 	}
+
 	returned := false
 	defer func() {
 		printed = restore()
 		if !returned {
-			show(printed)
+			forwardOutput(printed)
 		}
 	}()
+
 	err = fn()
 	returned = true
 	return nil, err
@@ -35,7 +37,7 @@ type document struct {
 	members  map[string]json.RawMessage
 }
 
-// findResult returns the result in the output of a callback, which may stand between other text, and the remaining
+// findResult splits a callback's output into the result, which may be surrounded by other text, and the remaining
 // text. An error document is returned as an error. Two documents are an error, even if they are equal.
 func findResult(printed []byte) (result, rest []byte, err error) {
 	found := protocolDocuments(printed)
@@ -47,12 +49,14 @@ func findResult(printed []byte) (result, rest []byte, err error) {
 		return nil, bytes.TrimSpace(printed),
 			cni.Errorf(cni.CodeInternal, "the Add callback printed %d results or errors; it may print one", len(found))
 	}
+
 	d := found[0]
 	result = printed[d.from:d.to]
 	rest = bytes.TrimSpace(slices.Concat(bytes.TrimSpace(printed[:d.from]), printed[d.to:]))
 	if !d.isError() {
 		return result, rest, nil
 	}
+
 	var reported cni.Error
 	if err := json.Unmarshal(result, &reported); err != nil {
 		return nil, rest, cni.Errorf(cni.CodeInternal, "the Add callback printed a bad error: %w", err)
@@ -60,15 +64,16 @@ func findResult(printed []byte) (result, rest []byte, err error) {
 	return nil, rest, &reported
 }
 
-// protocolDocuments returns the objects that may be meant for a runtime. A single object always is. Of several
-// objects, those with a version are; if there are none, those that look like a result. A log may consist of JSON
-// objects, too.
+// protocolDocuments returns the JSON objects that may be meant for the runtime, as opposed to JSON log lines. An object
+// that is the whole output always counts. Otherwise it returns error documents and objects with a cniVersion, or if
+// there are none, objects that look like a result.
 func protocolDocuments(printed []byte) (found []document) {
 	all := documentsIn(printed)
 	if len(all) == 1 && len(bytes.TrimSpace(printed)) == all[0].to-all[0].from {
 		return all
 	}
-	for _, is := range []func(document) bool{document.hasVersion, document.looksRight} {
+
+	for _, is := range []func(document) bool{document.hasVersion, document.looksLikeResult} {
 		for _, d := range all {
 			if is(d) || d.isError() {
 				found = append(found, d)
@@ -81,23 +86,25 @@ func protocolDocuments(printed []byte) (found []document) {
 	return nil
 }
 
-// documentsIn returns the outermost JSON objects in a text. It stops at text that would have to be read many
-// times, such as deep nesting without an end.
+// documentsIn returns the outermost JSON objects in a text. It gives up on text that it would have to rescan many
+// times, such as deeply nested objects that are never closed.
 func documentsIn(text []byte) (all []document) {
-	const patience = 64 // readings of the whole text
-	for at, wasted := 0, 0; wasted <= patience*len(text); {
+	const maxRescans = 64 // of the whole text
+	for at, wasted := 0, 0; wasted <= maxRescans*len(text); {
 		next := bytes.IndexByte(text[at:], '{')
 		if next < 0 {
 			break
 		}
 		at += next
+
 		d := document{from: at}
 		decoder := json.NewDecoder(bytes.NewReader(text[at:]))
 		if err := decoder.Decode(&d.members); err != nil {
-			wasted += readFor(err, len(text)-at)
+			wasted += bytesConsumed(err, len(text)-at)
 			at++
 			continue
 		}
+
 		at += int(decoder.InputOffset())
 		d.to = at
 		all = append(all, d)
@@ -105,8 +112,8 @@ func documentsIn(text []byte) (all []document) {
 	return all
 }
 
-// readFor returns the length of the text that was read before the error.
-func readFor(err error, all int) int {
+// bytesConsumed returns how much the decoder read before the error.
+func bytesConsumed(err error, all int) int {
 	var syntax *json.SyntaxError
 	if errors.As(err, &syntax) {
 		return int(syntax.Offset)
@@ -125,7 +132,7 @@ func (d document) has(keys ...string) bool {
 
 func (d document) hasVersion() bool { return d.has("cniVersion") }
 
-func (d document) looksRight() bool {
+func (d document) looksLikeResult() bool {
 	return d.has("interfaces", "ips", "routes", "dns", "ip4", "ip6")
 }
 

@@ -19,7 +19,8 @@ func redirect() (restore func() []byte, err error) {
 		return nil, fmt.Errorf("make a file in memory: %w", err)
 	}
 	memory := os.NewFile(uintptr(fd), "stdout")
-	saved, err := unix.FcntlInt(uintptr(stdout), unix.F_DUPFD_CLOEXEC, 3)
+
+	saved, err := unix.FcntlInt(uintptr(stdout), unix.F_DUPFD_CLOEXEC, 3) // 3: above the standard streams
 	if err == nil {
 		if err = unix.Dup3(fd, stdout, 0); err != nil {
 			_ = unix.Close(saved)
@@ -29,9 +30,11 @@ func redirect() (restore func() []byte, err error) {
 		_ = memory.Close()
 		return nil, fmt.Errorf("duplicate the descriptor: %w", err)
 	}
+
 	return func() []byte {
 		_ = unix.Dup3(saved, stdout, 0)
 		_ = unix.Close(saved)
+
 		printed, _ := io.ReadAll(io.NewSectionReader(memory, 0, math.MaxInt64))
 		_ = memory.Close()
 		return printed

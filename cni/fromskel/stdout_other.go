@@ -14,8 +14,10 @@ func redirect() (restore func() []byte, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	stdout := os.Stdout
 	os.Stdout = file
+
 	return func() []byte {
 		os.Stdout = stdout
 		printed, _ := io.ReadAll(io.NewSectionReader(file, 0, math.MaxInt64))
