@@ -13,15 +13,15 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// Client describes the way to an agent. It is a value without state, and its handlers are safe for
-// concurrent use. The object "agent" of a network configuration overrides all fields but Versions:
+// Client describes how to reach an agent. It is a stateless value, and its handlers are safe for
+// concurrent use. The "agent" object of a network configuration overrides all fields but Versions:
 //
 //	"agent": {"socket": "/var/lib/example/agent/agent.sock", "wait": "2s", "queueLimit": 500}
 type Client struct {
 	// Socket is an absolute path in a directory with mode 0700.
 	Socket string
 
-	// Wait is the time for which a command waits for an agent that is down or not ready. DEL does not
+	// Wait is how long a command waits for an agent that is down or not ready. DEL does not
 	// wait. It is also the time that the agent has to answer DEL and STATUS. Default 5 s.
 	Wait time.Duration
 
@@ -64,6 +64,7 @@ type eitherIPAM struct{ local, remote cni.Handler }
 func (e eitherIPAM) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
 	var config struct{ IPAM struct{ Remote any } }
 	_ = json.Unmarshal(inv.Config, &config) // the local plugin reports invalid JSON
+
 	inAgent, ok := config.IPAM.Remote.(bool)
 	switch {
 	case inAgent:
@@ -76,14 +77,14 @@ func (e eitherIPAM) Handle(ctx context.Context, inv cni.Invocation) ([]byte, err
 	return e.local.Handle(ctx, inv)
 }
 
-// Notices returns a chained plugin that reports attachments to the agent. As the delegate in the key
-// "notify" of cni/bridge and cni/ptp it runs before the link goes up. As a member of a list it works
-// behind any plugin, but after the link is up.
+// Notices returns a chained plugin that reports attachments to the agent. As the "notify" delegate of
+// cni/bridge and cni/ptp, it runs before the link goes up. In a conflist it can follow any plugin, but
+// then runs after the link is up.
 func (c Client) Notices() cni.Handler { return service{c, wire.Notices} }
 
-// WithMTU returns a handler that calls h, for ADD with the agent's MTU in the key "mtu". It does not
-// change a configuration that has an MTU, or for which neither the client nor "agent" names a socket, or
-// whose agent does not serve an MTU, or that has "agent": {"skipMTU": true}.
+// WithMTU wraps h so that an ADD gets the agent's MTU in the "mtu" key. The configuration is left alone if
+// it already has an MTU or "agent": {"skipMTU": true}, if neither the client nor "agent" names a socket, or
+// if the agent does not serve an MTU.
 func (c Client) WithMTU(h cni.Handler) cni.Handler { return withMTU{c, h} }
 
 type withMTU struct {
@@ -95,13 +96,19 @@ func (w withMTU) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 	if inv.Command != cni.CommandAdd {
 		return w.next.Handle(ctx, inv)
 	}
+
 	config, err := ordered.Parse(inv.Config)
 	agent, _ := ordered.Parse(config.Get(agentKey))
 	given := config.Fold("mtu").Get("mtu")
-	skip := given != nil && string(given) != "0" || string(agent.Get("skipMTU")) == "true"
-	if err != nil || skip || w.client.Socket == "" && agent.Get("socket") == nil {
+	hasMTU := given != nil && string(given) != "0"
+	skip := hasMTU || string(agent.Get("skipMTU")) == "true"
+	if err != nil || skip {
 		return w.next.Handle(ctx, inv)
 	}
+	if w.client.Socket == "" && agent.Get("socket") == nil {
+		return w.next.Handle(ctx, inv)
+	}
+
 	out, err := service{w.client, wire.Node}.Handle(ctx, inv)
 	if errors.Is(err, errUnknown) {
 		return w.next.Handle(ctx, inv)
@@ -109,6 +116,7 @@ func (w withMTU) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 	if err != nil {
 		return nil, err
 	}
+
 	var node wire.NodeFacts
 	if err := document.Unmarshal(out, &node); err != nil {
 		return nil, cni.Errorf(cni.CodeDecode, "read the MTU of the node agent: %w", err)

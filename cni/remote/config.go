@@ -20,18 +20,20 @@ const (
 	defaultQueueLimit = 4096
 )
 
-// configured returns the client with its defaults and the object "agent" of a configuration. A cleanup must
+// withConfig returns the client with defaults and the configuration's "agent" object applied. A cleanup must
 // not be refused, so it ignores invalid values, except for the socket.
-func (c Client) configured(object json.RawMessage, cleanup bool) (Client, error) {
+func (c Client) withConfig(object json.RawMessage, cleanup bool) (Client, error) {
 	c.Wait = cmp.Or(max(c.Wait, 0), defaultWait)
 	c.Timeout = cmp.Or(max(c.Timeout, 0), defaultTimeout)
 	c.QueueLimit = cmp.Or(max(c.QueueLimit, 0), defaultQueueLimit)
+
 	members, err := ordered.Parse(object)
 	if err != nil && object != nil {
 		return c, &cni.FieldError{
 			Key: agentKey, Value: object, Reason: "is not an object", Fix: `write {"socket": "/path/of/the/socket"}`,
 		}
 	}
+
 	for _, m := range members {
 		changed := c
 		switch want, ok := changed.set(m); {
@@ -43,6 +45,7 @@ func (c Client) configured(object json.RawMessage, cleanup bool) (Client, error)
 			}
 		}
 	}
+
 	if !filepath.IsAbs(c.Socket) {
 		return c, &cni.FieldError{
 			Key: agentKey + ".socket", Value: c.Socket, Reason: "is not an absolute path",
@@ -52,8 +55,8 @@ func (c Client) configured(object json.RawMessage, cleanup bool) (Client, error)
 	return c, nil
 }
 
-// set sets the field of a member, and returns a description of its valid values. Unknown keys may be for
-// a later version.
+// set applies one key of the "agent" object. ok reports whether the value is valid, and want describes valid
+// values. Unknown keys are ignored, because they may be for a later version.
 func (c *Client) set(m ordered.Member) (want string, ok bool) {
 	const duration = `a positive duration such as "5s"`
 	switch m.Key {
@@ -85,8 +88,8 @@ func readDuration(value json.RawMessage, d *time.Duration) bool {
 	return err == nil && *d > 0
 }
 
-// allowed returns the entries of an environment that the agent may get.
-func (c Client) allowed(env []string) []string {
+// filterEnv returns the environment variables that the agent may get.
+func (c Client) filterEnv(env []string) []string {
 	return slices.DeleteFunc(slices.Clone(env), func(entry string) bool {
 		name, _, _ := strings.Cut(entry, "=")
 		return !slices.Contains(c.Env, name)

@@ -21,9 +21,9 @@
 // # The gate
 //
 // With [Client.GatedNotices], only the pods of namespaces that the [Gate] closes wait for an agent that is down; their
-// ADD then fails with code 11. Other pods, including those without K8S_POD_NAMESPACE, start after a call of the
-// function alone, a second late if the agent hangs. The other commands succeed without the agent, and DELs are not
-// queued. For NetworkPolicies, [github.com/cnikit/cnikit/overlay/policy/guard.Notices] is the finished plugin.
+// ADD then fails with code 11. Other pods, including those without K8S_POD_NAMESPACE, start once the plugin has run its
+// fallback function, a second late if the agent hangs. The other commands succeed without the agent, and DELs are not
+// queued. For NetworkPolicies, [github.com/cnikit/cnikit/overlay/policy/guard.Notices] is a ready-made plugin.
 //
 // The plugin writes its record into "attachments" next to the socket before it reads the gate. If that fails, or the
 // gate is invalid, all pods wait. A plugin that predates gates sends plain notices.

@@ -18,7 +18,7 @@ import (
 const (
 	firstPause = 5 * time.Millisecond // between two attempts to reach the agent
 	mostPause  = 100 * time.Millisecond
-	queueTime  = 10 * time.Second // for the lock of the queue, when all pods of a node end at once
+	queueTime  = 10 * time.Second // to get the queue's lock, which is contended when all pods of a node stop at once
 )
 
 // service is the handler for one service of an agent.
@@ -31,6 +31,7 @@ func (s service) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 	if inv.Command == "" || inv.Command == cni.CommandVersion {
 		return s.local().Handle(ctx, inv)
 	}
+
 	out, err := s.forward(ctx, inv)
 	if err != nil {
 		failed := *cni.AsError(err)
@@ -55,15 +56,19 @@ func (s service) forward(ctx context.Context, inv cni.Invocation) ([]byte, error
 	if err != nil {
 		return nil, err
 	}
-	c, err := s.client.configured(config.Get(agentKey), inv.Command == cni.CommandDel || inv.Command == cni.CommandGC)
+
+	cleanup := inv.Command == cni.CommandDel || inv.Command == cni.CommandGC
+	c, err := s.client.withConfig(config.Get(agentKey), cleanup)
 	if err != nil {
 		return nil, fmt.Errorf("invalid configuration: %w", err)
 	}
+
 	r := wire.Request{Service: s.path, Invocation: inv}
-	r.Env = c.allowed(inv.Env)
+	r.Env = c.filterEnv(inv.Env)
 	if inv.Command == cni.CommandDel {
 		return nil, c.del(ctx, r)
 	}
+
 	out, err := c.retry(ctx, r)
 	return out, c.explain(inv.Command, err)
 }
@@ -77,11 +82,13 @@ func readConfig(inv cni.Invocation) (ordered.Object, error) {
 		return nil, cni.Errorf(cni.CodeInvalidConfig, "the configuration has %d bytes; the node agent accepts %d",
 			len(inv.Config), wire.MaxBody)
 	}
+
 	config, err := ordered.Parse(inv.Config)
 	if err != nil {
 		_, located := document.Parse(inv.Config)
 		return nil, cni.Errorf(cni.CodeDecode, "read configuration from standard input: %w", cmp.Or(located, err))
 	}
+
 	name := config.Fold("name").Text("name")
 	if fault := names.Identifier(name); fault != "" {
 		return nil, fmt.Errorf("invalid configuration: %w", &cni.FieldError{Key: "name", Value: name, Reason: fault})
@@ -92,26 +99,29 @@ func readConfig(inv cni.Invocation) (ordered.Object, error) {
 // del queues the DEL unless a handler has answered it.
 func (c Client) del(ctx context.Context, r wire.Request) error {
 	_, err := c.exchange(ctx, r)
-	if !unserved(err) && !errors.Is(err, errUnknown) { // an older agent may be followed by a newer one
+	if !unserved(err) && !errors.Is(err, errUnknown) { // a newer agent may have the missing service
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queueTime)
 	defer cancel()
 	if failed := (wire.Queue{Socket: c.Socket}).Put(ctx, r, c.QueueLimit); failed != nil {
 		return fmt.Errorf("the node agent at %s %s, and the DEL cannot be queued: %w", c.Socket, err.Error(), failed)
 	}
+
 	if r.Log != nil {
 		r.Log.Info("the DEL is queued for the node agent", "socket", c.Socket, "reason", err)
 	}
 	return nil
 }
 
-// retry repeats a request while it is certain that no handler has got it, for c.Wait at most.
+// retry resends a request for up to c.Wait, but only while it is certain that no handler has received it.
 func (c Client) retry(ctx context.Context, r wire.Request) ([]byte, error) {
 	end := time.Now().Add(c.Wait)
 	for pause := firstPause; ; pause = min(2*pause, mostPause) {
 		out, err := c.exchange(ctx, r)
-		if !errors.Is(err, errAgentDown) && !errors.Is(err, errLater) || time.Until(end) <= 0 {
+		undelivered := errors.Is(err, errAgentDown) || errors.Is(err, errLater)
+		if !undelivered || time.Until(end) <= 0 {
 			return out, err
 		}
 		if !wait.Sleep(ctx, min(pause, time.Until(end))) {
@@ -127,13 +137,15 @@ func (c Client) explain(command cni.Command, err error) error {
 	case errors.Is(err, errUnknown):
 		code, fix = cni.CodeInvalidConfig, "; switch the service on in the agent, or update the agent"
 	case errors.Is(err, wire.ErrUntrusted):
-		code, fix, err = cni.CodeInvalidConfig, "", fmt.Errorf("is refused: %w", err)
+		code, fix = cni.CodeInvalidConfig, ""
+		err = fmt.Errorf("is refused: %w", err)
 	case errors.Is(err, errAgentDown) && command == cni.CommandAdd:
 		fix += "; if it was uninstalled, install it again or remove its network " +
 			"(with cnikit's chart: uninstall=true, see docs/run/uninstall.md)"
 	case !unserved(err):
 		return err
 	}
+
 	if command == cni.CommandCheck || command == cni.CommandStatus {
 		code = cni.CodeNotAvailable
 		if c.Vital && unserved(err) {

@@ -12,18 +12,19 @@ import (
 const wholeNetwork = "*"
 
 // keyLocks lets one request run for each attachment, or one GC for the network. A waiting GC does not delay
-// other requests: behind one hanging handler it would stop the whole network.
+// other requests; otherwise one hung handler could stall the whole network.
 type keyLocks struct {
 	mu    sync.Mutex
-	taken map[wire.Key]chan struct{} // closed at the release of the lock
+	taken map[wire.Key]chan struct{} // each channel is closed when its lock is released
 }
 
-func (t *keyLocks) take(ctx context.Context, key wire.Key) error {
+func (t *keyLocks) lock(ctx context.Context, key wire.Key) error {
 	for {
-		ended := t.try(key)
+		ended := t.tryLock(key)
 		if ended == nil {
 			return nil
 		}
+
 		select {
 		case <-ended:
 		case <-ctx.Done():
@@ -32,16 +33,18 @@ func (t *keyLocks) take(ctx context.Context, key wire.Key) error {
 	}
 }
 
-// try takes the lock and returns nil, or returns the channel of a conflicting lock.
-func (t *keyLocks) try(key wire.Key) <-chan struct{} {
+// tryLock takes the lock and returns nil, or returns the channel of a conflicting lock.
+func (t *keyLocks) tryLock(key wire.Key) <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	for other, ended := range t.taken {
-		if other == key ||
-			other.Network == key.Network && (other.Attachment == wholeNetwork || key.Attachment == wholeNetwork) {
+		eitherIsGC := other.Attachment == wholeNetwork || key.Attachment == wholeNetwork
+		if other == key || (eitherIsGC && other.Network == key.Network) {
 			return ended
 		}
 	}
+
 	if t.taken == nil {
 		t.taken = map[wire.Key]chan struct{}{}
 	}
@@ -49,7 +52,7 @@ func (t *keyLocks) try(key wire.Key) <-chan struct{} {
 	return nil
 }
 
-func (t *keyLocks) end(key wire.Key) {
+func (t *keyLocks) unlock(key wire.Key) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	close(t.taken[key])

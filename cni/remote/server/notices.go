@@ -22,7 +22,7 @@ import (
 const CodeNotRecorded cni.Code = 101
 
 // CodeRefused in an error of [Notices].Added also fails the ADD of a pod that a remote.Gate lets pass. After any other
-// error the plugin attaches such a pod alone.
+// error the plugin attaches such a pod without the agent.
 const CodeRefused = wire.CodeRefused
 
 // Attachment is the record of an interface of a container. Its JSON form is the content of its file.
@@ -37,7 +37,7 @@ type Attachment struct {
 	PodName      string `json:"podName,omitempty"`
 	PodUID       string `json:"podUID,omitempty"`
 
-	// Link is the name of the node's end: the interface of the node that the result lists directly before the
+	// Link is the name of the host-side interface: the one that the result lists directly before the
 	// container's, or else directly after it. It is empty if the result has neither.
 	Link      string         `json:"link,omitempty"`
 	MAC       string         `json:"mac,omitempty"` // of the container's interface
@@ -50,14 +50,14 @@ func (a Attachment) key() wire.Key { return wire.KeyOf(a.Network, a.ContainerID,
 // A record is written before Added and removed after Removed, so Removed follows every Added, even if the
 // agent is killed. Calls for one attachment do not overlap; either function may be called repeatedly.
 type Notices struct {
-	Dir string // of the records; it is created
+	Dir string // holds the records; created if missing
 
 	// Added prepares an attachment, for example with hooks and policies. The plugin waits for it. An error
 	// fails the ADD, and Removed is called. Added is called again when the addresses arrive later (DHCP).
 	Added func(context.Context, Attachment) error
 
 	// Removed is called for DEL and GC; the link may be gone. An error fails the command and keeps the
-	// record. After damage to the record, only a DEL calls Removed, with network, container and interface name.
+	// record. If the record is damaged, only a DEL calls Removed, with just Network, ContainerID and IfName.
 	Removed func(context.Context, Attachment) error
 
 	// Check reports the loss of anything that Added has prepared.
@@ -73,7 +73,7 @@ func (n *Notices) handle(ctx context.Context, inv cni.Invocation) ([]byte, error
 			return r.PrevResult, n.add(ctx, r, inv.NetNS)
 		},
 		Del: n.del, Check: n.check, GC: n.gc,
-		Status: func(context.Context, *request) error { return n.writable() },
+		Status: func(context.Context, *request) error { return n.checkWritable() },
 	}.Handler().Handle(ctx, wire.InOwnNetNS(inv))
 }
 
@@ -81,6 +81,7 @@ func (n *Notices) add(ctx context.Context, r *request, netns string) error {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return err
 	}
+
 	a := Attachment(wire.Describe(r, netns))
 	old, err := n.read(a.key())
 	repeated := err == nil && old.NetNS == a.NetNS && old.Link == a.Link && old.MAC == a.MAC
@@ -92,11 +93,13 @@ func (n *Notices) add(ctx context.Context, r *request, netns string) error {
 		}
 		r.Undo("record of the attachment", func(ctx context.Context) error { return n.del(ctx, r) })
 	}
-	if !reflect.DeepEqual(old, a) { // a gate has written it already
+
+	if !reflect.DeepEqual(old, a) { // a gated plugin may have written the record already
 		if err := wire.Records(n.Dir).Write(wire.Record(a)); err != nil {
 			return fmt.Errorf("record the attachment: %w", err)
 		}
 	}
+
 	return notify(ctx, n.Added, a)
 }
 
@@ -122,6 +125,7 @@ func (n *Notices) forget(ctx context.Context, r record) error {
 	} else if !errors.Is(r.err, fs.ErrNotExist) && !errors.Is(r.err, wire.ErrDamaged) {
 		return r.err
 	}
+
 	return wire.Records(n.Dir).Remove(func(key wire.Key) bool { return key == r.key })
 }
 
@@ -192,6 +196,7 @@ func (n *Notices) Attachments() ([]Attachment, error) {
 			err = errors.Join(err, r.err)
 		}
 	}
+
 	slices.SortFunc(all, func(a, b Attachment) int {
 		return cmp.Or(cmp.Compare(a.Network, b.Network), cmp.Compare(a.ContainerID, b.ContainerID),
 			cmp.Compare(a.IfName, b.IfName))
@@ -216,14 +221,15 @@ func (n *Notices) read(key wire.Key) (a Attachment, err error) {
 	if err != nil {
 		return a, err
 	}
+
 	if json.Unmarshal(content, &a) != nil || a.key() != key {
 		return Attachment{}, fmt.Errorf("the record %s %w", n.file(key), wire.ErrDamaged)
 	}
 	return a, nil
 }
 
-// writable reports a directory in which every ADD would fail.
-func (n *Notices) writable() error {
+// checkWritable returns an error if records cannot be written, which would fail every ADD.
+func (n *Notices) checkWritable() error {
 	probe := filepath.Join(n.Dir, ".probe")
 	err := disk.MakeDir(n.Dir, 0o700)
 	if err == nil {

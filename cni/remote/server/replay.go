@@ -37,29 +37,33 @@ type retry struct {
 // at the start.
 func (a *agent) replay(ctx, work context.Context, replayed func()) {
 	a.queue.Sweep()
-	first := a.round(ctx, work)
+
+	first := a.startDueDels(ctx, work)
 	a.running.Go(func() {
 		first.Wait()
 		replayed()
 	})
+
 	for wait.Sleep(ctx, interval) {
-		a.round(ctx, work)
+		a.startDueDels(ctx, work)
 	}
 }
 
-// round starts the DELs that are due. A slow DEL frees its slot after an interval, so that it does not
+// startDueDels starts the DELs that are due. A slow DEL frees its slot after an interval, so that it does not
 // delay the other DELs.
-func (a *agent) round(ctx, work context.Context) *sync.WaitGroup {
+func (a *agent) startDueDels(ctx, work context.Context) *sync.WaitGroup {
 	var started sync.WaitGroup
 	slots := make(chan struct{}, replayers)
-	for key, files := range a.due() {
+	for key, files := range a.claimDue() {
 		select {
 		case slots <- struct{}{}:
 		case <-ctx.Done():
 			return &started
 		}
+
 		slot, free := context.WithTimeout(work, interval)
 		context.AfterFunc(slot, func() { <-slots })
+
 		started.Add(1)
 		a.running.Go(func() {
 			defer started.Done()
@@ -70,14 +74,16 @@ func (a *agent) round(ctx, work context.Context) *sync.WaitGroup {
 	return &started
 }
 
-// due returns the files of the attachments whose pause is over, and marks them as running.
-func (a *agent) due() map[wire.Key][]string {
+// claimDue returns the queue files of the attachments whose backoff has expired, and marks them as running.
+func (a *agent) claimDue() map[wire.Key][]string {
 	files, err := a.queue.Files()
 	if err != nil {
 		a.Log.Error("the queue of DELs cannot be read", "error", err)
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	maps.DeleteFunc(a.retries, func(key wire.Key, r *retry) bool { return !r.running && files[key] == nil })
 	for key := range files {
 		switch r := a.retries[key]; {
@@ -92,17 +98,20 @@ func (a *agent) due() map[wire.Key][]string {
 	return files
 }
 
+// attempt runs an attachment's queued DELs under its lock, and extends its backoff.
 func (a *agent) attempt(ctx context.Context, key wire.Key, files []string) {
 	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
 	defer cancel()
-	err := a.locks.take(ctx, key)
+
+	err := a.locks.lock(ctx, key)
 	if err == nil {
 		err = a.runFiles(ctx, files)
-		a.locks.end(key)
+		a.locks.unlock(key)
 	}
 	if err != nil {
 		a.Log.Warn("a queued DEL failed and is tried again later", "error", err)
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	r := a.retries[key]
@@ -118,8 +127,8 @@ func (a *agent) drain(ctx context.Context, key wire.Key) error {
 	return a.runFiles(ctx, files[key])
 }
 
-// runFiles runs DELs of one attachment in the order of the runtime. It continues after an error, so that a
-// failing plugin does not keep the address of another.
+// runFiles runs one attachment's DELs in the order in which the runtime sent them. It continues after an error,
+// so that one failing plugin does not keep another from releasing its address.
 func (a *agent) runFiles(ctx context.Context, files []string) error {
 	entries, err := a.read(files)
 	slices.SortFunc(entries, func(x, y wire.Entry) int { return x.Queued.Compare(y.Queued) })
@@ -138,6 +147,7 @@ func (a *agent) runEntry(ctx context.Context, e wire.Entry) error {
 	if now, err := wire.ReadEntry(e.File); err == nil && !bytes.Equal(now.Config, e.Config) {
 		return a.runEntry(ctx, now)
 	}
+
 	a.Log.Info("a queued DEL is done", "service", e.Service, "container", e.ContainerID,
 		"ifname", e.IfName, "queued", e.Queued)
 	return disk.Remove(e.File)

@@ -17,7 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
 )
 
-// refusal is an error with another status than the error of a handler.
+// refusal is an error with its own HTTP status, instead of the status for a handler's error.
 type refusal struct {
 	status int
 	error
@@ -25,8 +25,8 @@ type refusal struct {
 
 func (r refusal) Unwrap() error { return r.error }
 
-// later marks the error of a request that the plugin may send again, or queue.
-func later(err error) error {
+// retryLater marks the error of a request that the plugin may send again, or queue.
+func retryLater(err error) error {
 	return refusal{wire.StatusLater, cni.Errorf(cni.CodeTryAgain, "%w", err)}
 }
 
@@ -38,12 +38,13 @@ func (a *agent) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		refused := refusal{status: wire.StatusFailed}
 		_ = errors.As(err, &refused)
 		status = refused.status
-		body, _ = json.Marshal(cni.AsError(err)) // strings and a number
+		body, _ = json.Marshal(cni.AsError(err)) // cannot fail: only strings and a number
 		if status != wire.StatusLater {          // plugins repeat these ten times a second
 			a.Log.Warn("request failed", "service", req.URL.Path, "command", req.URL.Query().Get("CNI_COMMAND"),
 				"container", req.URL.Query().Get("CNI_CONTAINERID"), "error", err)
 		}
 	}
+
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(a.Timeout))
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Content-Length", strconv.Itoa(len(body)))
@@ -53,6 +54,7 @@ func (a *agent) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 
 func (a *agent) answer(w http.ResponseWriter, req *http.Request) (out []byte, err error) {
 	defer a.recoverPanic(&err)
+
 	conn := req.Context().Value(connKey{}).(*net.UnixConn)
 	if err := wire.CheckPeer(conn); err != nil {
 		return nil, refusal{wire.StatusForbidden, err}
@@ -62,6 +64,7 @@ func (a *agent) answer(w http.ResponseWriter, req *http.Request) (out []byte, er
 			wire.StatusUnknown, cni.Errorf(cni.CodeInvalidConfig, "the agent does not serve %s %s", req.Method, req.URL.Path),
 		}
 	}
+
 	config, err := io.ReadAll(http.MaxBytesReader(w, req.Body, wire.MaxBody))
 	if err != nil {
 		return nil, refusal{wire.StatusMalformed, cni.Errorf(cni.CodeIO, "read the configuration: %w", err)}
@@ -70,12 +73,14 @@ func (a *agent) answer(w http.ResponseWriter, req *http.Request) (out []byte, er
 	if err != nil {
 		return nil, refusal{wire.StatusMalformed, err}
 	}
+
 	limit := a.Timeout
 	if ms, err := strconv.ParseInt(req.Header.Get(wire.TimeoutHeader), 10, 32); err == nil {
 		limit = min(limit, time.Duration(ms)*time.Millisecond)
 	}
 	ctx, cancel := context.WithTimeout(req.Context(), limit)
 	defer cancel()
+
 	if err := a.admit(ctx, r.Command); err != nil {
 		return nil, err
 	}
@@ -88,9 +93,10 @@ func (a *agent) admit(ctx context.Context, command cni.Command) error {
 		select {
 		case <-a.replayed:
 		case <-ctx.Done():
-			return later(errors.New("it runs the queued DELs first"))
+			return retryLater(errors.New("it runs the queued DELs first"))
 		}
 	}
+
 	if a.Ready == nil || !slices.Contains([]cni.Command{cni.CommandAdd, cni.CommandCheck, cni.CommandStatus}, command) {
 		return nil
 	}
@@ -98,7 +104,7 @@ func (a *agent) admit(ctx context.Context, command cni.Command) error {
 	case err == nil:
 		return nil
 	case command == cni.CommandAdd:
-		return later(err)
+		return retryLater(err)
 	case cni.AsError(err).Code == cni.CodeLimitedConnectivity:
 		return fmt.Errorf("the node agent is not ready: %w", err)
 	default:
@@ -111,32 +117,38 @@ func (a *agent) withKeyLock(ctx context.Context, r wire.Request, conn *net.UnixC
 	if r.Command == cni.CommandStatus || r.Command == cni.CommandVersion || r.Service == wire.Node {
 		return a.call(ctx, r)
 	}
+
 	key := r.Key()
 	if r.Command == cni.CommandGC {
 		key.Attachment = wholeNetwork
 	}
-	if err := a.locks.take(ctx, key); err != nil {
-		return nil, later(err)
+	if err := a.locks.lock(ctx, key); err != nil {
+		return nil, retryLater(err)
 	}
-	defer a.locks.end(key)
+	defer a.locks.unlock(key)
+
 	if err := a.drain(ctx, key); err != nil && r.Command == cni.CommandAdd { // that DEL would remove the new attachment
 		return nil, cni.Errorf(cni.CodeTryAgain, "an earlier DEL of the attachment must succeed first: %w", err)
 	}
-	// The runtime goes on when a plugin has ended, so a later request may have overtaken this one. The
-	// context reports the end of the connection too late for this decision.
+
+	// The runtime moves on once a plugin has exited, so a later request may have overtaken this one. We ask
+	// the socket, because the context learns of a closed connection too late.
 	if wire.HungUp(conn) {
-		return nil, later(errors.New("the plugin has ended"))
+		return nil, retryLater(errors.New("the plugin has ended"))
 	}
+
 	out, err := a.call(ctx, r)
 	if err != nil && ctx.Err() != nil && r.Command == cni.CommandDel {
-		return nil, later(err) // a queued DEL gets more time
+		return nil, retryLater(err) // a queued DEL gets more time
 	}
 	return out, err
 }
 
 func (a *agent) call(ctx context.Context, r wire.Request) (out []byte, err error) {
 	defer a.recoverPanic(&err)
-	r.Log, r.Env = a.Log, slices.Concat(r.Env, a.Env)
+
+	r.Log = a.Log
+	r.Env = slices.Concat(r.Env, a.Env)
 	if a.Path != nil {
 		r.Path = a.Path
 	}

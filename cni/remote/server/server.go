@@ -31,8 +31,8 @@ type Server struct {
 	// that the runtime uses.
 	Plugin cni.Handler
 
-	// IPAM serves remote.Client.IPAM; New of package ipam/plugin makes a plugin of an ipam.Allocator. The
-	// agent need not see the namespaces of containers: the handler gets the agent's own in their place, and
+	// IPAM serves remote.Client.IPAM; New in package ipam/plugin turns an ipam.Allocator into a plugin. The
+	// agent need not see the containers' network namespaces: the handler gets the agent's own instead, and
 	// must allow that (cni.Plugin.AllowHostNetNS).
 	IPAM cni.Handler
 
@@ -46,18 +46,18 @@ type Server struct {
 	// fails with code 11. CHECK and STATUS fail with code 50, or 51 if the error has that code.
 	Ready func(context.Context) error
 
-	// Start runs after an earlier agent has ended and before all requests, queued ones too. It is the place
-	// to restore state, for example with [Notices.Restore]. An error ends Run.
+	// Start runs after the previous agent has exited and before any request, including queued ones. Use it
+	// to restore state, for example with [Notices.Restore]. If it fails, so does Run.
 	Start func(context.Context) error
 
-	Path []string // replaces CNI_PATH, for an agent with another view of the files
-	Env  []string // further environment of executed delegates, "KEY=value"
+	Path []string // replaces CNI_PATH, for an agent that sees the plugins at other paths
+	Env  []string // extra environment variables for executed delegates, as "KEY=value"
 
 	Timeout    time.Duration // limits the deadline of each request; default 2 min
-	ReplayTime time.Duration // ADDs wait at most so long for the DELs in the queue at the start; default 5 s
-	Grace      time.Duration // for running requests at the end, and again for their undo steps; default 2 s
+	ReplayTime time.Duration // at startup, the longest that ADDs wait for queued DELs; default 5 s
+	Grace      time.Duration // at shutdown, the wait for running requests, and again for their undo steps; default 2 s
 
-	Log *slog.Logger // also of the handlers; nil discards
+	Log *slog.Logger // also passed to the handlers; nil discards
 }
 
 // Serve runs a [Server] with h as its Plugin, without a log.
@@ -65,13 +65,15 @@ func Serve(ctx context.Context, socket string, h cni.Handler) error {
 	return Server{Socket: socket, Plugin: h}.Run(ctx)
 }
 
-// Run serves until ctx ends, and then returns nil. While another agent has the socket, Run waits for its
-// end. Run fails if the socket is removed, because plugins cannot reach the agent then, and if handlers
-// ignore the end of their contexts; the socket stays reserved until they return.
+// Run serves until ctx is canceled, and then returns nil. If another agent holds the socket, Run waits for it
+// to exit. Run fails if the socket is removed, because plugins can no longer reach the agent. It also fails if
+// handlers ignore cancellation; the socket stays reserved until they return.
 func (s Server) Run(ctx context.Context) error {
-	s.Timeout, s.ReplayTime, s.Grace = cmp.Or(s.Timeout, 2*time.Minute), cmp.Or(s.ReplayTime, 5*time.Second),
-		cmp.Or(s.Grace, 2*time.Second)
+	s.Timeout = cmp.Or(s.Timeout, 2*time.Minute)
+	s.ReplayTime = cmp.Or(s.ReplayTime, 5*time.Second)
+	s.Grace = cmp.Or(s.Grace, 2*time.Second)
 	s.Log = cmp.Or(s.Log, slog.New(slog.DiscardHandler))
+
 	if err := s.run(ctx); err != nil && !errors.Is(err, ctx.Err()) {
 		return fmt.Errorf("serve plugins at %q: %w", s.Socket, err)
 	}
@@ -82,23 +84,27 @@ func (s Server) run(ctx context.Context) error {
 	if err := s.validate(); err != nil {
 		return err
 	}
+
 	lock, err := s.lock(ctx)
 	if err != nil {
 		return err
 	}
+
 	listener, err := s.listen(ctx)
 	if err != nil {
 		flock.Unlock(lock)
 		return err
 	}
+
 	a := &agent{Server: s, queue: wire.Queue{Socket: s.Socket}, retries: map[wire.Key]*retry{}}
-	work, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	work, cancel := context.WithCancel(context.WithoutCancel(ctx)) // outlives ctx, to give handlers their grace period
 	defer cancel()
+
 	err = a.serve(ctx, work, listener)
 	if ctx.Err() != nil {
 		err = nil
 	}
-	return errors.Join(err, a.finish(cancel, lock))
+	return errors.Join(err, a.stopHandlers(cancel, lock))
 }
 
 func (s Server) validate() error {
@@ -116,16 +122,18 @@ func (s Server) validate() error {
 	return nil
 }
 
-// lock reserves the socket. During an update the new agent may start before the old one has ended.
+// lock reserves the socket. During an upgrade the new agent may start before the old one has exited.
 func (s Server) lock(ctx context.Context) (*os.File, error) {
 	if err := wire.MakeDir(s.Socket); err != nil {
 		return nil, err
 	}
+
 	open := func() (*os.File, error) { return os.OpenFile(s.Socket+".lock", os.O_RDONLY|os.O_CREATE, 0o600) }
 	lock, err := flock.TryLock(open)
 	if !errors.Is(err, flock.ErrHeld) {
 		return lock, err
 	}
+
 	s.Log.Warn("another agent has the socket; waiting for its end", "socket", s.Socket)
 	return flock.Lock(ctx, 50*time.Millisecond, open)
 }
@@ -134,6 +142,7 @@ func (s Server) listen(ctx context.Context) (net.Listener, error) {
 	if wire.Volatile(filepath.Dir(s.Socket)) {
 		s.Log.Warn("the socket is on a tmpfs, so a reboot loses the queued DELs", "socket", s.Socket)
 	}
+
 	if s.Start != nil {
 		if err := s.Start(ctx); err != nil {
 			return nil, err
@@ -157,13 +166,16 @@ type agent struct {
 func (a *agent) serve(ctx, work context.Context, listener net.Listener) error {
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
+
 	first, replayed := context.WithTimeout(work, a.ReplayTime)
 	defer replayed()
 	a.replayed = first.Done()
+
 	var parts sync.WaitGroup
 	parts.Go(func() { stop(a.httpServer(work).Serve(listener)) })
 	parts.Go(func() { a.replay(ctx, work, replayed) })
 	parts.Go(func() { stop(a.watchSocket(ctx)) })
+
 	<-ctx.Done()
 	_ = listener.Close() // ends Serve
 	parts.Wait()
@@ -198,19 +210,22 @@ func (a *agent) httpServer(work context.Context) *http.Server {
 			}
 		},
 	}
+
 	s.SetKeepAlivesEnabled(false)
 	context.AfterFunc(work, func() { _ = s.Close() }) // plugins fail with code 11, or queue their DEL
 	return s
 }
 
-// finish waits for the running handlers, cancels them, and waits again. The lock ends with the last one.
-func (a *agent) finish(cancel func(), lock *os.File) error {
+// stopHandlers waits for the running handlers, cancels them, and waits again. The socket's lock is released
+// only when the last handler has returned.
+func (a *agent) stopHandlers(cancel func(), lock *os.File) error {
 	done := make(chan struct{})
 	go func() {
 		a.running.Wait()
 		flock.Unlock(lock)
 		close(done)
 	}()
+
 	for range 2 {
 		select {
 		case <-done:

@@ -19,12 +19,16 @@ import (
 )
 
 func main() {
-	socket, hooks := os.Args[1], filepath.Join(os.Args[2], "hooks")
+	socket := os.Args[1]
+	hooks := filepath.Join(os.Args[2], "hooks")
 	hook := func(a server.Attachment) string {
 		return filepath.Join(hooks, a.ContainerID+"."+a.IfName+"."+a.Network)
 	}
-	addresses, p := plugin.Plugin().Handler(), bridge.Plugin()
+
+	addresses := plugin.Plugin().Handler()
+	p := bridge.Plugin()
 	p.Delegates = cni.Executors{cni.Builtin{plugin.Type: addresses}, cni.Exec{}}
+
 	err := server.Server{
 		Socket: socket, Plugin: p.Handler(), IPAM: addresses, MTU: func() int { return 1450 },
 		Notices: &server.Notices{
@@ -39,6 +43,7 @@ func main() {
 			Check:   func(_ context.Context, a server.Attachment) error { _, err := os.Stat(hook(a)); return err },
 		},
 	}.Run(context.Background()) //nolint:forbidigo // a process starts here
+
 	fmt.Fprintln(os.Stderr, err)
 	os.Exit(1)
 }

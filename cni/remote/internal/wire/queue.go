@@ -24,7 +24,7 @@ const (
 	lockPause    = 8 * time.Millisecond // the time of two syncs
 )
 
-// Queue has the DELs that succeeded without the agent, one in each file. Plugins add files under a lock.
+// Queue holds the DELs that succeeded without the agent, one per file. Plugins add files under a lock.
 // The agent reads and removes them without the lock, so a frozen agent cannot block a DEL.
 type Queue struct{ Socket string }
 
@@ -38,7 +38,7 @@ type Entry struct {
 // stored is the content of a file.
 type stored struct {
 	Target string    `json:"target"`
-	Config string    `json:"config"`            // as a string, which keeps its text
+	Config string    `json:"config"`            // a string, to preserve the exact text
 	NetNS  string    `json:"netnsID,omitempty"` // see identity
 	Queued time.Time `json:"queued"`
 }
@@ -46,7 +46,7 @@ type stored struct {
 // Dir returns the directory of the files.
 func (q Queue) Dir() string { return q.Socket + ".queue" }
 
-// Put returns when the DEL is on disk. A repeated DEL does not take more room, and does not replace an
+// Put returns when the DEL is on disk. A repeated DEL does not add an entry, and does not replace an
 // entry that has a prevResult.
 func (q Queue) Put(ctx context.Context, r Request, limit int) error {
 	lock, err := q.lock(ctx)
@@ -54,11 +54,14 @@ func (q Queue) Put(ctx context.Context, r Request, limit int) error {
 		return err
 	}
 	defer flock.Unlock(lock)
+
 	length, err := sweep(lock)
 	if err != nil {
 		return err
 	}
-	file, queued := q.file(r), time.Now().UTC()
+
+	file := q.file(r)
+	queued := time.Now().UTC()
 	switch old, err := ReadEntry(file); {
 	case err == nil && (hasResult(old.Config) || !hasResult(r.Config)):
 		return disk.SyncDir(q.Dir()) // its writer may have been killed before the sync
@@ -68,7 +71,9 @@ func (q Queue) Put(ctx context.Context, r Request, limit int) error {
 		return cni.Errorf(cni.CodeTryAgain,
 			"the queue %s is full with %d DELs; start the agent, or raise agent.queueLimit", q.Dir(), length)
 	}
-	content, err := ordered.Marshal(stored{r.Target(), string(r.Config), identity(r.NetNS), queued})
+
+	entry := stored{Target: r.Target(), Config: string(r.Config), NetNS: identity(r.NetNS), Queued: queued}
+	content, err := ordered.Marshal(entry)
 	if err != nil {
 		return err
 	}
@@ -112,8 +117,8 @@ func sweep(dir *os.File) (entries int, err error) {
 // file returns the same path for the repetitions of a DEL, and different paths for two plugins of a list.
 func (q Queue) file(r Request) string {
 	config, _ := ordered.Parse(r.Config)
-	return filepath.Join(q.Dir(),
-		r.Key().String()+"."+digest(r.Service, string(config.Without("prevResult").Encode()))+entrySuffix)
+	plugin := digest(r.Service, string(config.Without("prevResult").Encode()))
+	return filepath.Join(q.Dir(), r.Key().String()+"."+plugin+entrySuffix)
 }
 
 func hasResult(config []byte) bool {
@@ -131,6 +136,7 @@ func ReadEntry(file string) (Entry, error) {
 	if err != nil {
 		return Entry{}, err
 	}
+
 	var s stored
 	if err := document.Unmarshal(content, &s); err != nil {
 		return Entry{}, fmt.Errorf("%s %w: %w", file, ErrDamaged, err)
@@ -139,6 +145,7 @@ func ReadEntry(file string) (Entry, error) {
 	if err != nil || r.Command != cni.CommandDel {
 		return Entry{}, fmt.Errorf("%s %w: %q is not a DEL", file, ErrDamaged, s.Target)
 	}
+
 	if s.NetNS == "" || s.NetNS != identity(r.NetNS) {
 		r.NetNS = ""
 	}

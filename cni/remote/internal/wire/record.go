@@ -27,16 +27,21 @@ type Record struct {
 
 // Describe returns the record for an ADD with a prevResult.
 func Describe(r *cni.Request[struct{}], netns string) Record {
-	a, prev := Record{Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName, NetNS: netns}, r.PrevResult
+	a := Record{Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName, NetNS: netns}
 	a.PodNamespace, _ = r.Args.Get("K8S_POD_NAMESPACE")
 	a.PodName, _ = r.Args.Get("K8S_POD_NAME")
 	a.PodUID, _ = r.Args.Get("K8S_POD_UID")
-	a.Addresses = prev.Addresses(-1)
+
+	prev := r.PrevResult
+	a.Addresses = prev.Addresses(-1) // those without an interface
 	index := slices.IndexFunc(prev.Interfaces, func(i cni.Interface) bool { return i.Name == r.IfName && i.Sandbox != "" })
 	if index < 0 {
 		return a
 	}
-	a.MAC, a.Addresses = prev.Interfaces[index].MAC, append(prev.Addresses(index), a.Addresses...)
+	a.MAC = prev.Interfaces[index].MAC
+	a.Addresses = append(prev.Addresses(index), a.Addresses...)
+
+	// The host-side interface is listed directly before the container's, or else directly after it.
 	for _, i := range []int{index - 1, index + 1} {
 		if a.Link == "" && i >= 0 && i < len(prev.Interfaces) && prev.Interfaces[i].Sandbox == "" {
 			a.Link = prev.Interfaces[i].Name
@@ -57,6 +62,7 @@ func (dir Records) Write(r Record) error {
 	if err != nil {
 		return err
 	}
+
 	if err := disk.MakeDir(string(dir), 0o700); err != nil {
 		return err
 	}
@@ -77,7 +83,8 @@ func (dir Records) Remove(unwanted func(Key) bool) error {
 
 // Stale selects the attachments that a GC does not list.
 func Stale(r *cni.Request[struct{}]) func(Key) bool {
-	valid, network := map[Key]bool{}, digest(r.Network)
+	network := digest(r.Network)
+	valid := map[Key]bool{}
 	for _, v := range r.Valid {
 		valid[KeyOf(r.Network, v.ContainerID, v.IfName)] = true
 	}

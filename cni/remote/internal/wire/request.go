@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// These are the services of an agent, as paths of HTTP.
+// These are the HTTP paths of an agent's services.
 const (
 	Plugin  = "/v1/plugin"
 	IPAM    = "/v1/ipam"
@@ -22,7 +22,7 @@ const (
 	Node    = "/v1/node"
 )
 
-// These are the statuses of answers. All but StatusOK come with an error document of CNI.
+// These are the HTTP response statuses. All but StatusOK come with a CNI error document.
 const (
 	StatusOK        = 200
 	StatusMalformed = 400
@@ -73,6 +73,7 @@ func ParseRequest(target string, config []byte) (Request, error) {
 	if err != nil {
 		return Request{}, cni.Errorf(cni.CodeInvalidEnvironment, "read the variables of the request: %w", err)
 	}
+
 	r := Request{service, cni.Invocation{
 		Command: cni.Command(query.Get("CNI_COMMAND")), ContainerID: query.Get("CNI_CONTAINERID"),
 		NetNS:  query.Get("CNI_NETNS"),
@@ -96,7 +97,7 @@ func KeyOf(network, containerID, ifName string) Key {
 	return Key{digest(network), digest(containerID, ifName)}
 }
 
-// String returns the beginning of the names of the attachment's files.
+// String returns the file name prefix for the attachment.
 func (k Key) String() string { return k.Network + "." + k.Attachment }
 
 // FilesByKey returns the paths in a directory whose names begin with a key and a dot, and end with the
@@ -106,6 +107,7 @@ func FilesByKey(dir, suffix string) (map[Key][]string, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
+
 	files := map[Key][]string{}
 	for _, e := range entries {
 		parts := strings.SplitN(e.Name(), ".", 3)

@@ -32,6 +32,7 @@ func checkDir(dir string) error {
 	if err != nil {
 		return err
 	}
+
 	uid, err := owner(info)
 	switch {
 	case err != nil:
@@ -54,6 +55,7 @@ func CheckPeer(conn *net.UnixConn) error {
 	if err != nil {
 		return fmt.Errorf("read the credentials of the peer: %w", err)
 	}
+
 	if uid != os.Geteuid() {
 		return cni.Errorf(cni.CodeInvalidConfig, "a process of user %d %w by user %d; run plugin and agent as the same user",
 			uid, ErrUntrusted, os.Geteuid())
@@ -66,12 +68,14 @@ func Dial(socket string) (*net.UnixConn, error) {
 	if err := checkDir(filepath.Dir(socket)); err != nil {
 		return nil, err
 	}
-	conn, err := at(socket, func(network string, addr *net.UnixAddr) (*net.UnixConn, error) {
+
+	conn, err := withAddress(socket, func(network string, addr *net.UnixAddr) (*net.UnixConn, error) {
 		return net.DialUnix(network, nil, addr)
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	if err := CheckPeer(conn); err != nil {
 		_ = conn.Close()
 		return nil, err
@@ -89,18 +93,19 @@ func Listen(socket string) (*net.UnixListener, error) {
 			return nil, err
 		}
 	}
-	l, err := at(socket, net.ListenUnix)
+
+	l, err := withAddress(socket, net.ListenUnix)
 	if err == nil {
 		l.SetUnlinkOnClose(false)
 	}
 	return l, err
 }
 
-// longestAddress is the size of sun_path in bytes, without its zero (unix(7)).
+// longestAddress is the size of sun_path in bytes, without the terminating NUL (unix(7)).
 const longestAddress = 107
 
-// at calls fn with an address of the socket. A long path leads through a descriptor of its directory.
-func at[T any](socket string, fn func(string, *net.UnixAddr) (*T, error)) (*T, error) {
+// withAddress calls fn with the socket's address. A path that is too long for sun_path goes through /proc/self/fd.
+func withAddress[T any](socket string, fn func(string, *net.UnixAddr) (*T, error)) (*T, error) {
 	if len(socket) > longestAddress {
 		dir, err := os.Open(filepath.Dir(socket))
 		if err != nil {
@@ -109,6 +114,7 @@ func at[T any](socket string, fn func(string, *net.UnixAddr) (*T, error)) (*T, e
 		defer dir.Close() //nolint:errcheck // opened for reading
 		socket = fmt.Sprintf("/proc/self/fd/%d/%s", dir.Fd(), filepath.Base(socket))
 	}
+
 	v, err := fn("unix", &net.UnixAddr{Net: "unix", Name: socket})
 	if op := (*net.OpError)(nil); errors.As(err, &op) {
 		err = op.Err // callers name the real path

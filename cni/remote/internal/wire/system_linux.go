@@ -31,12 +31,13 @@ func control(conn *net.UnixConn, fn func(fd int) error) error {
 	if err != nil {
 		return err
 	}
+
 	closed := raw.Control(func(fd uintptr) { err = fn(int(fd)) })
 	return cmp.Or(closed, err)
 }
 
 // identity distinguishes a namespace from a later one at the same path; "" if the path is absent. The
-// kernel reuses inode numbers at once, so the time of the inode is included.
+// kernel reuses inode numbers at once, so the inode's ctime is included.
 func identity(netns string) string {
 	var s syscall.Stat_t
 	if syscall.Stat(netns, &s) != nil {
