@@ -26,7 +26,7 @@ type header struct {
 	Attachment *cni.Attachment `json:"cnikit.attachment,omitempty"` // only if the name of the file is a hash
 }
 
-// check refuses a directory or a network with which paths would depend on the caller or leave the directory.
+// check rejects a relative directory, and a network name that could escape the directory.
 func (s *Store[T]) check() error {
 	if !filepath.IsAbs(s.options.Dir) {
 		return fmt.Errorf("the directory %q for the state is not absolute; name one below /run", s.options.Dir)
@@ -48,6 +48,7 @@ func (s *Store[T]) path() (string, error) {
 	if reason := names.Interface(s.attachment.IfName); reason != "" {
 		return "", cni.Errorf(cni.CodeInvalidEnvironment, "CNI_IFNAME=%q %s", s.attachment.IfName, reason)
 	}
+
 	return filepath.Join(s.options.Dir, fileName(s.network, s.attachment)), nil
 }
 
@@ -76,6 +77,7 @@ func short(network string) string {
 
 func hash(text string) string { return fmt.Sprintf("#%x", sha256.Sum256([]byte(text))) }
 
+// ofNetwork reports whether a file name, plain or hashed, belongs to the network.
 func ofNetwork(network, name string) bool {
 	first, _, ok := strings.Cut(name, "@")
 	return ok && (first == network || first == short(network))
@@ -91,6 +93,7 @@ func (s *Store[T]) encode(value T) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var members map[string]json.RawMessage
 	if json.Unmarshal(body, &members) != nil || members == nil {
 		return nil, fmt.Errorf("%T is not a JSON object; put it into a struct", value)
@@ -100,6 +103,7 @@ func (s *Store[T]) encode(value T) ([]byte, error) {
 			return nil, fmt.Errorf("%T has the member %q, which the store writes; rename it", value, key)
 		}
 	}
+
 	h := header{Version: s.options.Version}
 	if fileName(s.network, s.attachment) == hashedName(s.network, s.attachment) {
 		h.Attachment = &s.attachment
@@ -108,7 +112,10 @@ func (s *Store[T]) encode(value T) ([]byte, error) {
 	if err != nil || len(members) == 0 {
 		return head, err
 	}
-	return append(append(head[:len(head)-1], ','), body[1:]...), nil
+
+	// Splice the two objects: the header's closing brace and the body's opening brace become a comma.
+	head = append(head[:len(head)-1], ',')
+	return append(head, body[1:]...), nil
 }
 
 // read returns the value in a file, and its attachment.
@@ -120,6 +127,7 @@ func (s *Store[T]) read(path string) (value T, a cni.Attachment, err error) {
 	if err != nil {
 		return value, a, fmt.Errorf("load state: %w", err)
 	}
+
 	h := &header{Version: 1}
 	if err := json.Unmarshal(content, &h); err != nil || h == nil || h.Version < 1 {
 		return value, a, fmt.Errorf("%s: %w", path, ErrDamaged)
@@ -127,6 +135,7 @@ func (s *Store[T]) read(path string) (value T, a cni.Attachment, err error) {
 	if parts := strings.SplitN(filepath.Base(path), "@", 3); len(parts) == 3 {
 		h.Attachment = &cni.Attachment{ContainerID: parts[1], IfName: parts[2]}
 	}
+
 	var decoded T
 	switch {
 	case h.Attachment == nil:
@@ -144,7 +153,7 @@ func (s *Store[T]) read(path string) (value T, a cni.Attachment, err error) {
 	return decoded, *h.Attachment, nil
 }
 
-// withoutHeader returns the members of the value alone, so that a map does not get those of the header.
+// withoutHeader strips the header's keys, which would otherwise become entries if T is a map.
 func withoutHeader(content []byte) []byte {
 	var members map[string]json.RawMessage
 	_ = json.Unmarshal(content, &members) // read has decoded the content as an object

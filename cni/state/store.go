@@ -47,7 +47,7 @@ type Store[T any] struct {
 	attachment cni.Attachment
 	valid      []cni.Attachment
 	command    cni.Command
-	gone       bool // the namespace has ended
+	gone       bool // the container's network namespace is gone
 	undo       func(string, func(context.Context) error)
 	warn       func(string, ...any)
 }
@@ -72,6 +72,7 @@ func (s *Store[T]) Load() (value T, err error) {
 	if err != nil {
 		return value, err
 	}
+
 	value, _, err = s.read(path)
 	return value, err
 }
@@ -88,16 +89,19 @@ func (s *Store[T]) Save(value T) error {
 	if err != nil {
 		return err
 	}
+
 	content, err := s.encode(value)
 	if err != nil {
 		return fmt.Errorf("encode state: %w", err)
 	}
+
 	switch _, _, err := s.read(path); {
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, ErrDamaged):
 		s.undo("saved state", s.Delete)
 	case err != nil:
 		return err
 	}
+
 	if err = disk.MakeDir(s.options.Dir, 0o700); err == nil {
 		err = disk.Replace(path, temporaryPrefix(s.network, s.attachment)+"*", content, 0o600)
 	}
@@ -109,7 +113,7 @@ func (s *Store[T]) Save(value T) error {
 
 // Delete releases the value of the attachment and removes its file. A missing file is not an error. Delete logs and
 // removes a damaged file, because the next DEL could not read it either. A file of an unknown version is an error
-// while the namespace exists, and is then treated as damaged, so that a rollback does not block a pod for ever.
+// while the namespace exists. After that it counts as damaged, so that a plugin downgrade cannot block a pod forever.
 func (s *Store[T]) Delete(ctx context.Context) error {
 	path, err := s.path()
 	if err != nil {
@@ -118,9 +122,10 @@ func (s *Store[T]) Delete(ctx context.Context) error {
 	if err := s.release(ctx, path, s.gone); err != nil {
 		return err
 	}
+
 	files, err := s.list()
 	for _, name := range files {
-		if strings.HasPrefix(name, temporaryPrefix(s.network, s.attachment)) { // of a killed Save
+		if strings.HasPrefix(name, temporaryPrefix(s.network, s.attachment)) { // left by a Save that was killed
 			err = errors.Join(err, disk.Remove(filepath.Join(s.options.Dir, name)))
 		}
 	}
@@ -137,16 +142,19 @@ func (s *Store[T]) Sweep(ctx context.Context) error {
 	if err := s.check(); err != nil {
 		return err
 	}
+
 	keep := map[string]bool{}
 	for _, a := range s.valid {
 		keep[fileName(s.network, a)] = true
 	}
+
 	files, err := s.list()
 	errs := []error{err}
 	for _, name := range files {
 		if ctx.Err() != nil {
 			return errors.Join(append(errs, context.Cause(ctx))...)
 		}
+
 		path := filepath.Join(s.options.Dir, name)
 		if stem, temporary := strings.CutPrefix(name, "."); temporary && ofNetwork(s.network, stem) {
 			errs = append(errs, disk.Remove(path))
@@ -162,6 +170,7 @@ func (s *Store[T]) Status() error {
 	if err := s.check(); err != nil {
 		return err
 	}
+
 	var probe string
 	err := disk.MakeDir(s.options.Dir, 0o700)
 	if err == nil {
@@ -176,7 +185,7 @@ func (s *Store[T]) Status() error {
 	return nil
 }
 
-// release reverts the value in a file, and removes the file.
+// release reverts the value in a file, and removes the file. gone means that the network namespace no longer exists.
 func (s *Store[T]) release(ctx context.Context, path string, gone bool) error {
 	value, a, err := s.read(path)
 	switch {
@@ -191,6 +200,7 @@ func (s *Store[T]) release(ctx context.Context, path string, gone bool) error {
 			return fmt.Errorf("release %s of %s: %w", a.IfName, a.ContainerID, err)
 		}
 	}
+
 	return disk.Remove(path)
 }
 
@@ -199,6 +209,7 @@ func (s *Store[T]) list() (files []string, err error) {
 	if err != nil && !missing(err) {
 		return nil, fmt.Errorf("list state: %w", err)
 	}
+
 	for _, entry := range entries {
 		if !entry.IsDir() {
 			files = append(files, entry.Name())
