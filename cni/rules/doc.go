@@ -8,8 +8,8 @@
 //   - restores the rules of running containers from the records in that directory, within about half a second;
 //   - restores the rule that keeps containers away from the node's 127.0.0.1 while the bridge has route_localnet
 //     switched on;
-//   - removes the rules of containers that have ended without a DEL, and those that a saved ruleset has brought back;
-//   - records the rules of containers that were attached without the key, if bridge or ptp has made their interfaces.
+//   - removes the rules of containers that exited without a DEL, and stale rules that a saved ruleset has brought back;
+//   - records the rules of containers that were attached without "rulesDir", if bridge or ptp created their interfaces.
 //
 // It leaves the rules of other networks alone, and rules without a record whose container may belong to another plugin.
 // [Keeper.Cleanup] removes the rules of the network when a node is retired.

@@ -21,6 +21,7 @@ func (p hostPorts) Faults(h nat.Host) (string, error) {
 	if faults != "" || err != nil {
 		return faults, err
 	}
+
 	lost, err := p.lostLocalnet()
 	if lost {
 		faults = p.node.Bridge + " has lost route_localnet"
@@ -33,9 +34,11 @@ func (p hostPorts) Repair(h nat.Host) error {
 	if err := p.PortMap.Repair(h); err != nil {
 		return err
 	}
+
 	if lost, err := p.lostLocalnet(); !lost || err != nil {
 		return err
 	}
+
 	if err := p.NoteOpened(p.node.Bridge); err != nil {
 		return err
 	}
@@ -43,11 +46,13 @@ func (p hostPorts) Repair(h nat.Host) error {
 	return err
 }
 
+// lostLocalnet reports whether the bridge has route_localnet off although host ports may need it.
 func (p hostPorts) lostLocalnet() (bool, error) {
 	n := p.node
 	if value, _ := n.Named(n.Bridge).Setting(routeLocalnet); value != "0" { // empty without a bridge
 		return false, nil
 	}
+
 	opened, _, err := p.Opened()
 	if err != nil {
 		return false, err
@@ -55,6 +60,7 @@ func (p hostPorts) lostLocalnet() (bool, error) {
 	if slices.Contains(opened, n.Bridge) && p.BesideReference() {
 		return true, nil
 	}
+
 	targets, err := p.LoopbackTargets(n.Network)
 	return slices.ContainsFunc(targets, func(addr netip.Addr) bool {
 		via, _ := n.LinkTo(addr) // fails without a route

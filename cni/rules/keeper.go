@@ -23,8 +23,8 @@ import (
 // Config configures a [Keeper]. Network and Dir are required.
 type Config struct {
 	Network string // the name in the conflist
-	Dir     string // the key "rulesDir" of the plugins; it must not serve another network namespace
-	Bridge  string // that joins the containers; empty: none
+	Dir     string // the plugins' "rulesDir"; it must not be shared with another network namespace
+	Bridge  string // the bridge that the containers are attached to; empty: none
 	NetNS   string // path of the node's network namespace; default: the namespace of the process
 }
 
@@ -32,7 +32,7 @@ type Config struct {
 type Keeper struct {
 	config Config
 	target opaque.Table[string, faults]
-	tables map[string]*nft.Keeper // only watch them: package nat opens its own connections
+	tables map[string]*nft.Keeper // used only for watching: package nat opens its own connections
 }
 
 // faults describes the differences between a table and the containers.
@@ -50,10 +50,12 @@ func NewKeeper(c Config) (*Keeper, error) {
 			Key: "dir", Value: c.Dir, Reason: "is not an absolute path", Fix: `use the key "rulesDir" of the plugins`,
 		}
 	}
+
 	k := &Keeper{config: c, tables: map[string]*nft.Keeper{}}
 	k.target = reconcile.NewTable("rules of plugins", store{k}, reconcile.TableOptions[string, faults]{
 		Format: func(table string, f faults) string { return table + ": " + cmp.Or(string(f), "in order") },
 	})
+
 	wanted := map[string]faults{}
 	for _, table := range tables() {
 		wanted[table] = ""
@@ -77,19 +79,22 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 	for _, table := range k.tables {
 		loops = append(loops, func(ctx context.Context) error { return table.Watch(ctx, changed) })
 	}
+
 	if err := wait.Together(ctx, loops...); err != nil {
 		return fmt.Errorf("watch the rules of plugins: %w", err)
 	}
 	return nil
 }
 
-// watchLinks ignores the interfaces of containers that start: their plugins write the rules themselves.
+// watchLinks reports deleted links and changes to the bridge. It ignores new container interfaces, because their
+// plugins write the rules themselves.
 func (k *Keeper) watchLinks(ctx context.Context, changed func()) error {
 	err := k.onNode(func(n node) error {
 		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
 			bridge, _ := n.Link(n.Bridge) // may not exist
 			matters := func(e nl.Event) bool {
-				return e.Kind == nl.Overflow || e.Kind == nl.LinkEvent && e.Gone || e.Link == bridge.Index
+				linkDeleted := e.Kind == nl.LinkEvent && e.Gone
+				return e.Kind == nl.Overflow || linkDeleted || e.Link == bridge.Index
 			}
 			if slices.ContainsFunc(events, matters) {
 				changed()
@@ -103,11 +108,11 @@ func (k *Keeper) watchLinks(ctx context.Context, changed func()) error {
 	return err
 }
 
-// recordInterval is the time between two checks of the directory of the records.
+// recordInterval is how often we poll the records directory.
 const recordInterval = 200 * time.Millisecond
 
-// watchRecords tells the keepers of the plugins' writes, until ctx ends. They would miss a table that a plugin
-// creates, and a flush removes, between two polls.
+// watchRecords notifies the table watchers whenever a plugin changes the records, until ctx ends. Otherwise they would
+// miss a table that a plugin creates and a flush removes between two polls.
 func (k *Keeper) watchRecords(ctx context.Context) error {
 	var last time.Time
 	for wait.Tick(ctx, recordInterval) {
@@ -127,17 +132,19 @@ func (k *Keeper) watchRecords(ctx context.Context) error {
 func (k *Keeper) Cleanup(ctx context.Context) error {
 	var errs []error
 	for _, table := range tables() {
-		errs = append(errs, k.change(ctx, table, func(t pluginTable, _ node) error {
+		errs = append(errs, k.changeTable(ctx, table, func(t pluginTable, _ node) error {
 			if err := t.GC(k.config.Network); err != nil || table == nat.PortsTable {
 				return err
 			}
 			return t.RetireUnused()
 		}))
 	}
-	// other networks may use it
+
+	// The directory stays if it is not empty (fs.ErrExist), because other networks may use it.
 	if err := os.Remove(k.config.Dir); err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, fs.ErrExist) {
 		errs = append(errs, err)
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("remove the rules of plugins: %w", err)
 	}
@@ -159,8 +166,8 @@ func CheckKernel() (err error) {
 // store reads and changes the tables.
 type store struct{ k *Keeper }
 
-// Observe implements [reconcile.Store]. It confirms a fault under the lock of the node, because a plugin
-// may be at work.
+// Observe implements [reconcile.Store]. It confirms a fault while holding the node's lock, because a plugin
+// may be in the middle of a change.
 func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 	found := map[string]faults{}
 	err := s.k.onNode(func(n node) error {
@@ -168,11 +175,13 @@ func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 		if err != nil || !slices.ContainsFunc(tables(), func(table string) bool { return found[table] != "" }) {
 			return err
 		}
+
 		unlock, err := n.Lock(ctx)
 		if err != nil {
 			return err
 		}
 		defer unlock()
+
 		return n.findFaults(nl.WithView(ctx, nil), found) // without the snapshot
 	})
 	return found, err
@@ -181,7 +190,7 @@ func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 // Apply implements [reconcile.Store].
 func (s store) Apply(ctx context.Context, table string, _ faults, _ *faults) error {
 	defer s.k.tables[table].Wrote()
-	return s.k.change(ctx, table, func(t pluginTable, n node) error {
+	return s.k.changeTable(ctx, table, func(t pluginTable, n node) error {
 		links, err := n.Links()
 		if err != nil {
 			return err

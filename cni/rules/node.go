@@ -10,7 +10,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
-// pluginTable is a table of a plugin.
+// pluginTable is an nftables table that a plugin writes.
 type pluginTable interface {
 	KeepRecords(dir string)
 	Faults(nat.Host) (string, error)
@@ -28,6 +28,7 @@ type node struct {
 	Config
 }
 
+// onNode calls do inside the node's network namespace.
 func (k *Keeper) onNode(do func(node) error) error {
 	return netns.Within(k.config.NetNS, func() error {
 		host, err := netif.Current()
@@ -35,15 +36,17 @@ func (k *Keeper) onNode(do func(node) error) error {
 			return err
 		}
 		defer host.Close()
+
 		return do(node{host, k.config})
 	})
 }
 
-// change runs a function with a table, under the lock of the node.
-func (k *Keeper) change(ctx context.Context, table string, do func(pluginTable, node) error) error {
+// changeTable calls do with a table while holding the node's lock.
+func (k *Keeper) changeTable(ctx context.Context, table string, do func(pluginTable, node) error) error {
 	return k.onNode(func(n node) error {
 		return n.open(table, func(t pluginTable) error {
-			return t.Change(func() (func(), error) { return n.Lock(ctx) }, func() error { return do(t, n) })
+			lock := func() (func(), error) { return n.Lock(ctx) }
+			return t.Change(lock, func() error { return do(t, n) })
 		})
 	})
 }
@@ -77,6 +80,7 @@ func open(table string, use func(pluginTable) error) (err error) {
 		return err
 	}
 	defer t.Close()
+
 	return use(t)
 }
 
@@ -86,6 +90,7 @@ func (n node) findFaults(ctx context.Context, found map[string]faults) error {
 	if err != nil {
 		return err
 	}
+
 	host := n.hostState(links)
 	for _, table := range tables() {
 		found[table] = ""
@@ -98,7 +103,8 @@ func (n node) findFaults(ctx context.Context, found map[string]faults) error {
 	return err
 }
 
-// hostState relies on the kernel, which deletes a pair together with the container's namespace.
+// hostState infers the live containers from the node's links. That works because the kernel deletes a veth pair
+// together with the container's namespace.
 func (n node) hostState(links []netif.Link) nat.Host {
 	h := nat.Host{Network: n.Network, Links: map[nat.Link]bool{}, Marked: map[nat.Owner]nat.Link{}}
 	for _, link := range links {
@@ -108,6 +114,7 @@ func (n node) hostState(links []netif.Link) nat.Host {
 			h.Marked[nat.Owner{Network: o.Network, ContainerID: o.ContainerID, IfName: o.IfName}] = end
 		}
 	}
+
 	h.MayRun = func(addr netip.Addr) bool { return n.leadsToUnmarked(addr, links) }
 	if n.Bridge != "" {
 		// the bridge may not exist yet
@@ -118,20 +125,23 @@ func (n node) hostState(links []netif.Link) nat.Host {
 	return h
 }
 
-// leadsToUnmarked reports whether the node's route to an address may end at a container of a plugin that does not mark
-// its interfaces.
+// leadsToUnmarked reports whether the node's route to addr may lead to a container whose plugin does not set an owner
+// alias on its interfaces.
 func (n node) leadsToUnmarked(addr netip.Addr, links []netif.Link) bool {
 	unmarked := func(l netif.Link) bool {
 		_, marked := netif.ParseOwner(l.Alias)
 		return !marked
 	}
+
 	via, _ := n.LinkTo(addr)      // fails without a route
 	bridge, _ := n.Link(n.Bridge) // counts even while it lacks its route
 	for _, port := range links {
-		if port.Master != 0 && (port.Master == via.Index || port.Master == bridge.Index) && port.Paired() && unmarked(port) {
+		onBridge := port.Master != 0 && (port.Master == via.Index || port.Master == bridge.Index)
+		if onBridge && port.Paired() && unmarked(port) {
 			return true
 		}
 	}
+
 	uplink, _ := n.LinkTo(nat.Elsewhere(addr))
 	return via.Index != 0 && via.Index != uplink.Index && via.Kind != "bridge" && unmarked(via)
 }
