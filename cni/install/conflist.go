@@ -40,7 +40,7 @@ type Network struct {
 
 	// DisableGC prevents runtimes from sending GC. It is for a conflist that two runtimes of a node share,
 	// such as the kubelet's runtime and Podman: each would free the resources of the other's containers.
-	// Every template gets the key from it.
+	// The "disableGC" key is added with any template.
 	DisableGC bool
 
 	// Chained are the configurations of further plugins, each an object with a "type". They run after the bridge plugin,
@@ -55,7 +55,8 @@ func (n Network) RangeSets() [][]Subnet {
 	for _, s := range n.Subnets {
 		i := slices.IndexFunc(sets, func(set []Subnet) bool { return set[0].Family() == s.Family() })
 		if i < 0 {
-			i, sets = len(sets), append(sets, nil)
+			i = len(sets)
+			sets = append(sets, nil)
 		}
 		sets[i] = append(sets[i], s)
 	}
@@ -68,8 +69,7 @@ type Subnet struct {
 	Gateway netip.Addr   // the address of the bridge; zero: the IPAM plugin uses the first address
 }
 
-// FirstGateway returns the gateway, or the default of an IPAM plugin: the first address after the address
-// of the network.
+// FirstGateway returns Gateway, or else the IPAM plugin's default: the first address after the network address.
 func (s Subnet) FirstGateway() netip.Addr {
 	if s.Gateway.IsValid() {
 		return s.Gateway
@@ -138,6 +138,7 @@ func (n Network) validate(needsBridge bool) error {
 			return &cni.FieldError{Key: c.key, Value: c.value, Reason: c.reason, Fix: c.fix}
 		}
 	}
+
 	return cmp.Or(n.validateSubnets(), n.validateMTU(), n.validateChained())
 }
 
@@ -155,6 +156,7 @@ func (n Network) validateMTU() error {
 			least = minIPv6MTU
 		}
 	}
+
 	if n.MTU != 0 && (n.MTU < least || n.MTU > maxMTU) {
 		return &cni.FieldError{Key: "mtu", Value: n.MTU, Reason: fmt.Sprintf("is not between %d and %d", least, maxMTU),
 			Fix: "use the underlay's MTU less the overhead of the tunnel, or 0 to leave it to the plugin"}
@@ -168,6 +170,7 @@ func (n Network) validateSubnets() error {
 			Key: "ipam.ranges", Value: []string{}, Reason: "is empty", Fix: "give a subnet of at least one family",
 		}
 	}
+
 	order := make([]int, len(n.Subnets)) // by address
 	for i, s := range n.Subnets {
 		if err := s.validate(fmt.Sprintf("ipam.ranges[%d]", i)); err != nil {
@@ -175,11 +178,13 @@ func (n Network) validateSubnets() error {
 		}
 		order[i] = i
 	}
+
+	// If any prefixes overlap, then so do two that are adjacent in sorted order.
 	slices.SortFunc(order, func(a, b int) int {
 		p, q := n.Subnets[a].Prefix, n.Subnets[b].Prefix
 		return cmp.Or(p.Addr().Compare(q.Addr()), cmp.Compare(p.Bits(), q.Bits()))
 	})
-	for i := 1; i < len(order); i++ { // of prefixes that overlap, two are neighbors
+	for i := 1; i < len(order); i++ {
 		earlier, later := min(order[i-1], order[i]), max(order[i-1], order[i])
 		if a, b := n.Subnets[earlier].Prefix, n.Subnets[later].Prefix; a.Overlaps(b) {
 			return &cni.FieldError{
@@ -196,6 +201,7 @@ func (s Subnet) validate(key string) error {
 	fault := func(reason, fix string) error {
 		return &cni.FieldError{Key: key + ".subnet", Value: p, Reason: reason, Fix: fix}
 	}
+
 	switch {
 	case !p.IsValid():
 		return fault("is not a prefix", "give an address and a length, such as 10.1.2.0/24")
@@ -214,9 +220,11 @@ func (s Subnet) validateGateway(key string) error {
 		return &cni.FieldError{Key: key + ".gateway", Value: s.Gateway, Reason: reason,
 			Fix: "use an address of it that pods could have, such as " + s.Prefix.Addr().Next().String()}
 	}
+
+	bothIPv6 := s.Prefix.Addr().Is6() && s.Gateway.Unmap().Is6()
+	linkLocal := bothIPv6 && s.Gateway.Zone() == "" && s.Gateway.IsLinkLocalUnicast()
 	switch {
-	case s.Gateway == netip.Addr{}, s.Prefix.Addr().Is6() && s.Gateway.Unmap().Is6() && s.Gateway.Zone() == "" &&
-		s.Gateway.IsLinkLocalUnicast():
+	case s.Gateway == netip.Addr{}, linkLocal:
 		return nil
 	case !s.Prefix.Contains(s.Gateway):
 		return fault("is not in the subnet " + s.Prefix.String())

@@ -32,7 +32,7 @@ func granularity(ctime time.Time) time.Duration {
 // file's ctime proves that nothing has changed. Within a pass, size and mtime must do, because our own links and
 // renames change the ctime. A write during the pass that keeps both goes unnoticed until the next one.
 type digester struct {
-	now func() time.Time // time.Now but in tests
+	now func() time.Time // time.Now, except in tests
 
 	mu       sync.Mutex
 	current  map[disk.Identity]digested // the files of this pass, by their identity without ctime
@@ -107,17 +107,19 @@ func (d *digester) remember(info fs.FileInfo, content digested) {
 	}
 }
 
-// digest reads a file, and returns its information from after the reading.
+// digest hashes a file, and also returns its FileInfo from after the read.
 func digest(ctx context.Context, path string) (digested, fs.FileInfo, error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return digested{}, nil, err
 	}
 	defer func() { _ = f.Close() }() // read only
+
 	h := sha256.New()
 	if _, err := io.Copy(h, contextReader{ctx, f}); err != nil {
 		return digested{}, nil, fmt.Errorf("read %s: %w", path, err)
 	}
+
 	info, err := f.Stat()
 	return digested{digest: hex.EncodeToString(h.Sum(nil)), version: versionOf(f)}, info, err
 }
@@ -139,10 +141,12 @@ func describe(info *debug.BuildInfo) string {
 	for _, s := range info.Settings {
 		set[s.Key] = s.Value
 	}
+
 	revision := fmt.Sprintf("%.12s", set["vcs.revision"])
 	if revision == "" || strings.Contains(version, revision) {
 		return version
 	}
+
 	if set["vcs.modified"] == "true" {
 		revision += "+dirty"
 	}

@@ -3,7 +3,7 @@
 //
 // [Files] is a target of a [reconcile.Engine]: named files of one directory, with their content and mode. A file that
 // was deleted, changed or given another mode is repaired like a deleted route, and [Files.Watch] triggers the engine at
-// once. Files are never visible in part, even after a power loss, and files with other names are not changed.
+// once. Files are never seen half-written, even after a power loss, and files with other names are not changed.
 //
 // [Executables] does the same for the programs that an agent ships, such as its plugins. They are compared by digest
 // and can be replaced while they run. A record lists the installed programs, so that foreign files are neither

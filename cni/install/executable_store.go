@@ -32,7 +32,7 @@ type programs struct {
 	yielding []string
 
 	digests *digester
-	wanted  func(map[string]program) // called with the sources at every look
+	wanted  func(map[string]program) // called with the sources on every observation
 	step    func(string) error       // called before each change of the disk, for tests
 }
 
@@ -45,12 +45,13 @@ func (s *programs) Observe(ctx context.Context) (map[string]program, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+
 	s.wanted(sources)
 	return s.observe(ctx)
 }
 
-// unseen returns the wanted state before the first observation.
-func (s *programs) unseen() map[string]program {
+// initialState returns the wanted state before the first observation.
+func (s *programs) initialState() map[string]program {
 	wanted := map[string]program{}
 	for _, name := range s.names {
 		wanted[name] = program{fault: fmt.Errorf("source of %s: not looked at yet", name)}
@@ -84,7 +85,7 @@ func (s *programs) source(ctx context.Context, path string) (program, error) {
 	if err != nil {
 		return program{}, err
 	}
-	if err := usable(info); err != nil {
+	if err := checkSource(info); err != nil {
 		return program{}, fmt.Errorf("%s %w", path, err)
 	}
 	return s.digests.read(ctx, path, info)
@@ -99,6 +100,7 @@ func (s *programs) observe(ctx context.Context) (map[string]program, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	seen := map[string]program{}
 	for _, name := range names {
 		p, err := s.inspect(ctx, name, r)
@@ -129,11 +131,13 @@ func (s *programs) inspect(ctx context.Context, name string, r record) (*program
 	if err != nil {
 		return nil, fmt.Errorf("look at executable: %w", err)
 	}
+
 	p := program{mode: modeOf(info), size: info.Size()}
 	if _, temporary := tempOf(name); temporary {
 		p.standing = leftover
 		return &p, nil
 	}
+
 	if info.Mode().IsRegular() {
 		p, err = s.digests.read(ctx, s.path(name), info)
 	}
@@ -143,9 +147,10 @@ func (s *programs) inspect(ctx context.Context, name string, r record) (*program
 	if err != nil {
 		return nil, fmt.Errorf("look at executable: %w", err)
 	}
+
 	p.standing = r.ownershipOf(name, p)
 	yields := p.standing == foreign && !s.replace && slices.Contains(s.yielding, name)
-	if yields || s.fallback && !r.hasProgram(name, p) {
+	if yields || (s.fallback && !r.hasProgram(name, p)) {
 		p.standing = preferred
 	}
 	return &p, nil
@@ -156,34 +161,37 @@ func (s *programs) Apply(ctx context.Context, name string, want program, _ *prog
 	if want.fault != nil {
 		return want.fault
 	}
+
 	lock, err := lockDir(ctx, s.dir, true)
 	if err != nil {
 		return err
 	}
 	defer flock.Unlock(lock)
+
 	r, err := s.readRecord()
 	if err != nil {
 		return err
 	}
+
 	old, err := s.inspect(ctx, name, r)
 	switch {
 	case err != nil:
 		return err
 	case old == nil:
-		return s.put(ctx, name, want, nil, r)
+		return s.installProgram(ctx, name, want, nil, r)
 	case want.equal(*old):
 		return nil
 	case old.standing == unnoted && want.digest == old.digest && want.mode == old.mode:
 		return s.finish(name, r)
 	case old.standing == foreign && !s.replace:
-		return s.refuse(name, *old, r)
+		return s.foreignError(name, *old, r)
 	}
-	return s.put(ctx, name, want, old, r)
+	return s.installProgram(ctx, name, want, old, r)
 }
 
-// refuse returns the error for a name with a foreign file.
-func (s *programs) refuse(name string, p program, r record) error {
-	p.standing = ours // the error already reports it
+// foreignError returns the error for a name that a foreign file has taken.
+func (s *programs) foreignError(name string, p program, r record) error {
+	p.standing = ours // so that String does not repeat what ErrForeign says
 	err := fmt.Errorf("install %s (%v): %w; remove it, or let it be replaced", s.path(name), p, ErrForeign)
 	if r.damage != nil {
 		err = fmt.Errorf("%w; if it was, that got lost with the %w", err, r.damage)
@@ -191,12 +199,13 @@ func (s *programs) refuse(name string, p program, r record) error {
 	return err
 }
 
-// ask returns an error if one of these sources is a plugin that does not answer VERSION. It does not ask the staged
-// copy, which has the same digest, because a plugin may depend on its name.
-func (s *programs) ask(ctx context.Context, names []string) error {
+// probePlugins returns an error if one of these sources is a plugin that does not answer VERSION. It runs the source
+// rather than the identical staged copy, because a plugin may depend on its file name.
+func (s *programs) probePlugins(ctx context.Context, names []string) error {
 	if !s.plugins {
 		return nil
 	}
+
 	for _, name := range names {
 		if filepath.IsAbs(s.aliases[name]) {
 			continue
@@ -210,24 +219,28 @@ func (s *programs) ask(ctx context.Context, names []string) error {
 	return nil
 }
 
-// put installs a program in the order of [record].
-func (s *programs) put(ctx context.Context, name string, want program, old *program, r record) error {
+// installProgram installs a program, following the crash-safe sequence described at [record].
+func (s *programs) installProgram(ctx context.Context, name string, want program, old *program, r record) error {
+	// Replace a program only if all sources answer, so that a broken release leaves the previous one intact.
 	asked := s.names
 	if old == nil {
 		asked = []string{name}
 	}
-	if err := s.ask(ctx, asked); err != nil {
+	if err := s.probePlugins(ctx, asked); err != nil {
 		return err
 	}
+
 	staged, err := s.stage(ctx, name, want, r)
 	if err != nil {
 		return fmt.Errorf("install %s: %w", s.path(name), err)
 	}
+
 	r.begin(name, old, want)
 	if err := s.writeRecord(r); err != nil {
-		_ = os.Remove(staged) // the first error counts
+		_ = os.Remove(staged) // best effort; we report the first error instead
 		return err
 	}
+
 	err = s.step("rename")
 	if err == nil {
 		err = s.commit(ctx, staged, name, r)
@@ -236,18 +249,21 @@ func (s *programs) put(ctx context.Context, name string, want program, old *prog
 		_ = os.Remove(staged) // if it is still there
 		return fmt.Errorf("install %s: %w", s.path(name), err)
 	}
+
 	return s.finish(name, r)
 }
 
-// commit gives a staged program its name. Other installers do not take the lock, so a fallback yields to a file that
-// has come during the copy; that file differs from the record, and is foreign.
+// commit moves a staged program into place. Other installers do not take our lock, so a fallback yields to a file that
+// appeared during the copy; that file differs from the record, and is foreign.
 func (s *programs) commit(ctx context.Context, staged, name string, r record) error {
 	if !s.fallback {
 		return disk.Commit(staged, s.path(name))
 	}
+
 	if os.Link(staged, s.path(name)) == nil { // unlike a rename, it does not replace a file
 		return disk.Remove(staged)
 	}
+
 	there, err := s.inspect(ctx, name, r)
 	if err != nil {
 		return err
@@ -265,7 +281,7 @@ func (s *programs) finish(name string, r record) error {
 
 // Delete implements [reconcile.Store]. The engine deletes only temporary files: all names are always wanted.
 func (s *programs) Delete(ctx context.Context, name string, _ program) error {
-	return s.change(ctx, func(r record) error {
+	return s.withLock(ctx, func(r record) error {
 		if _, temporary := tempOf(name); temporary {
 			return s.removeFile(name)
 		}
@@ -273,8 +289,8 @@ func (s *programs) Delete(ctx context.Context, name string, _ program) error {
 	})
 }
 
-// change calls do with the record while the directory is locked. It does nothing if the directory does not exist.
-func (s *programs) change(ctx context.Context, do func(record) error) error {
+// withLock calls do with the record while the directory is locked. It does nothing if the directory does not exist.
+func (s *programs) withLock(ctx context.Context, do func(record) error) error {
 	lock, err := lockDir(ctx, s.dir, false)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -283,6 +299,7 @@ func (s *programs) change(ctx context.Context, do func(record) error) error {
 		return err
 	}
 	defer flock.Unlock(lock)
+
 	r, err := s.readRecord()
 	if err != nil {
 		return err
@@ -290,6 +307,7 @@ func (s *programs) change(ctx context.Context, do func(record) error) error {
 	return do(r)
 }
 
+// sweep removes leftover temporary files. The directory is locked.
 func (s *programs) sweep() error {
 	names, err := s.present()
 	errs := []error{err}
@@ -324,13 +342,13 @@ func (s *programs) uninstallAll(ctx context.Context, r record) error {
 	return errors.Join(s.sweep(), s.uninstall(ctx, r, slices.Sorted(maps.Keys(r.Files))))
 }
 
-// uninstall removes unchanged programs and their entries in the order of [record]. The directory is locked.
+// uninstall removes unchanged programs and their entries, in the sequence shown at [record]. The directory is locked.
 func (s *programs) uninstall(ctx context.Context, r record, names []string) error {
 	if r.damage != nil {
 		return s.uninstallUnknown(r)
 	}
 
-	s.digests.beginPass() // never delete a file on the strength of its mtime
+	s.digests.beginPass() // an unchanged mtime is not enough evidence to delete a file
 	before := maps.Clone(r.Files)
 	var errs []error
 	var retired []string
@@ -341,11 +359,13 @@ func (s *programs) uninstall(ctx context.Context, r record, names []string) erro
 		}
 		errs = append(errs, err)
 	}
+
 	if len(retired) > 0 {
 		if err := s.writeRecord(r); err != nil {
 			return errors.Join(append(errs, err)...)
 		}
 	}
+
 	for _, name := range retired {
 		err := s.removeFile(name)
 		if err == nil {
@@ -353,6 +373,7 @@ func (s *programs) uninstall(ctx context.Context, r record, names []string) erro
 		}
 		errs = append(errs, err)
 	}
+
 	if !maps.Equal(before, r.Files) || len(r.Files) == 0 {
 		errs = append(errs, s.closeRecord(r))
 	}
@@ -372,6 +393,7 @@ func (s *programs) retire(ctx context.Context, r record, name string) (bool, err
 	case p != nil && r.Files[name].Installed != nil && !s.fallback:
 		return false, fmt.Errorf("uninstall %s (%v): %w; remove it by hand and try again", s.path(name), *p, ErrChanged)
 	}
+
 	delete(r.Files, name)
 	return false, nil
 }
@@ -390,6 +412,7 @@ func (s *programs) uninstallUnknown(r record) error {
 	if err != nil {
 		return err
 	}
+
 	if len(names) == 0 || s.fallback {
 		return s.removeFile(s.recordName())
 	}
@@ -399,7 +422,7 @@ func (s *programs) uninstallUnknown(r record) error {
 }
 
 // lockTimeout is the longest wait for a lock, which is held while an executable is copied.
-// Every process that can read the directory can lock it, so a process may never release the lock.
+// Any process that can read the directory can lock it, and might never release the lock.
 const lockTimeout = time.Minute
 
 // lockDir locks the directory itself, without a lock file. With create, it creates a missing directory, even if the
@@ -416,6 +439,7 @@ func lockDir(ctx context.Context, dir string, create bool) (*os.File, error) {
 	if !flock.Supported {
 		return open()
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, lockTimeout)
 	defer cancel()
 	lock, err := flock.Lock(ctx, 16*time.Millisecond, open)

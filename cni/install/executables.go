@@ -19,7 +19,7 @@ type ExecutablesOptions struct {
 	From    string   // the directory of the programs to install; an absolute path
 	Names   []string // of the programs, the same in both directories
 	Replace bool     // replace files that this program did not install
-	// names the record; programs that share a directory need different ones. Default: the name of the target
+	// Owner names the record file. Installers that share a directory need different owners. Default: the target's name.
 	Owner string
 
 	// Plugins means that the programs are CNI plugins. A source is installed only if it answers VERSION, and replaces a
@@ -30,10 +30,10 @@ type ExecutablesOptions struct {
 	// /proc/self/exe, names a file elsewhere, which is not asked for VERSION.
 	Sources map[string]string
 
-	// Fallback means that the programs are wanted only where no other program has their names.
-	// Every file that is not exactly the installed program is foreign then, even if it has replaced that program.
-	// It is accepted and never changed, also not by Replace or Cleanup. Use an Owner of its own: an installer without
-	// Fallback would repair such a file.
+	// Fallback installs a program only if no other file has its name. Any file that is not exactly the installed
+	// program then counts as foreign, even if it has replaced that program. Such a file is accepted and never
+	// changed, not even by Replace or Cleanup. Use a separate Owner, because an installer without Fallback would
+	// repair such a file.
 	Fallback bool
 
 	// Yielding has the names for which a foreign file is not an error: it stays in place of the program, unless Replace
@@ -94,6 +94,7 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 			return nil, err
 		}
 	}
+
 	s := &programs{
 		folder: where, from: filepath.Clean(o.From), owner: owner, replace: o.Replace, plugins: o.Plugins,
 		aliases: maps.Clone(o.Sources), fallback: o.Fallback, yielding: slices.Clone(o.Yielding),
@@ -102,8 +103,9 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 	table := reconcile.NewTable(name, s, reconcile.TableOptions[string, program]{
 		Phase: o.Phase, After: o.After, Equal: program.equal,
 	})
+
 	s.wanted = table.Replace
-	s.wanted(s.unseen()) // so that the first observation is complete
+	s.wanted(s.initialState()) // so that the first observation is complete
 	return &Executables{Target: table, store: s}, nil
 }
 
@@ -128,6 +130,7 @@ func (e *Executables) Install(ctx context.Context) error {
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("install into %s: %w", s.dir, err)
 	}
+
 	r, err := s.readRecord()
 	errs = []error{err}
 	var differ []string
@@ -137,22 +140,25 @@ func (e *Executables) Install(ctx context.Context) error {
 			continue
 		}
 		if there && p.standing == foreign && !s.replace {
-			errs = append(errs, s.refuse(name, p, r))
+			errs = append(errs, s.foreignError(name, p, r))
 		}
 		differ = append(differ, name)
 	}
+
 	if len(differ) > 0 {
-		errs = append(errs, s.ask(ctx, s.names))
+		errs = append(errs, s.probePlugins(ctx, s.names))
 	}
 	if err := errors.Join(errs...); err != nil {
 		return err
 	}
+
 	for _, name := range differ {
 		errs = append(errs, s.Apply(ctx, name, wanted[name], nil))
 	}
+
 	isLeftover := func(p program) bool { return p.standing == leftover }
 	if len(differ) > 0 || slices.ContainsFunc(slices.Collect(maps.Values(seen)), isLeftover) {
-		errs = append(errs, s.change(ctx, func(record) error { return s.sweep() }))
+		errs = append(errs, s.withLock(ctx, func(record) error { return s.sweep() }))
 	}
 	return errors.Join(errs...)
 }
@@ -161,14 +167,14 @@ func (e *Executables) Install(ctx context.Context) error {
 // changed stays, also in the record, with an error that matches [ErrChanged]. The directory stays, and may be absent.
 // Run Cleanup only while the engine does not run: the engine would install the programs again.
 func (e *Executables) Cleanup(ctx context.Context) error {
-	return e.store.change(ctx, func(r record) error { return e.store.uninstallAll(ctx, r) })
+	return e.store.withLock(ctx, func(r record) error { return e.store.uninstallAll(ctx, r) })
 }
 
-// Disown is Cleanup for programs that others have come to need: it removes the record and temporary files, and leaves
+// Disown is like Cleanup for programs that others now depend on: it removes the record and temporary files, and leaves
 // the programs. They are foreign afterwards.
 func (e *Executables) Disown(ctx context.Context) error {
 	s := e.store
-	return s.change(ctx, func(record) error { return errors.Join(s.sweep(), s.removeFile(s.recordName())) })
+	return s.withLock(ctx, func(record) error { return errors.Join(s.sweep(), s.removeFile(s.recordName())) })
 }
 
 // executable is the mode of installed programs.
@@ -192,7 +198,7 @@ const (
 	unnoted                    // recorded as about to be installed, before a crash
 	foreign                    // not recorded, or not a regular file
 	leftover                   // a temporary file
-	preferred                  // foreign, in place of a program that yields
+	preferred                  // foreign, but accepted because of Fallback or Yielding
 )
 
 // equal reports whether observed needs no change. A foreign file with the same content is accepted, whatever mode
@@ -204,8 +210,10 @@ func (p program) equal(observed program) bool {
 	if p.fault != nil || observed.fault != nil {
 		return p.fault != nil && observed.fault != nil && p.fault.Error() == observed.fault.Error()
 	}
-	mode := p.mode == observed.mode || observed.standing == foreign && observed.mode&0o111 != 0
-	return p.digest == observed.digest && mode && observed.standing != unnoted
+
+	foreignExecutable := observed.standing == foreign && observed.mode&0o111 != 0
+	modeOK := p.mode == observed.mode || foreignExecutable
+	return p.digest == observed.digest && modeOK && observed.standing != unnoted
 }
 
 // String describes the program for plans.
@@ -213,6 +221,7 @@ func (p program) String() string {
 	if p.fault != nil {
 		return p.fault.Error()
 	}
+
 	text := p.mode.String()
 	if p.digest != "" {
 		text += fmt.Sprintf(", %d bytes, sha256 %.12s", p.size, p.digest)
@@ -220,6 +229,7 @@ func (p program) String() string {
 	if p.version != "" {
 		text += ", " + p.version
 	}
+
 	return text + map[ownership]string{
 		unnoted:   ", not noted yet",
 		foreign:   ", not installed by this program",
@@ -228,8 +238,8 @@ func (p program) String() string {
 	}[p.standing]
 }
 
-// usable returns an error for a file that cannot be the source of an executable.
-func usable(info fs.FileInfo) error {
+// checkSource returns an error for a file that cannot be the source of an executable.
+func checkSource(info fs.FileInfo) error {
 	switch {
 	case !info.Mode().IsRegular():
 		return errors.New("is not a regular file; give the directory of the executables")

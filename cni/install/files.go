@@ -48,6 +48,7 @@ func NewFiles(name, dir string, o Options) (*Files, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s := &store{folder: where, makeDir: o.MakeDir}
 	table := reconcile.NewTable(name, s, reconcile.TableOptions[string, File]{
 		Phase: o.Phase, After: o.After, Equal: File.Equal,
@@ -91,6 +92,7 @@ func (f *Files) Cleanup(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var errs []error
 	for name, file := range seen {
 		errs = append(errs, f.store.Delete(ctx, name, file))
@@ -113,6 +115,7 @@ func (s *store) Observe(context.Context) (map[string]File, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	seen := map[string]File{}
 	for _, name := range names {
 		f, err := read(s.path(name))
@@ -133,11 +136,12 @@ func read(path string) (File, error) {
 	if err != nil || !info.Mode().IsRegular() {
 		return File{Mode: modeOf(info)}, err
 	}
+
 	content, err := os.ReadFile(path)
 	return File{Content: content, Mode: modeOf(info)}, err
 }
 
-// modeOf returns type and permission bits; a mode without permissions must differ from the default.
+// modeOf returns the type and permission bits. Mode 0000 becomes fs.ModeIrregular, because 0 means 0644 in a [File].
 func modeOf(info fs.FileInfo) fs.FileMode {
 	if info == nil {
 		return 0
@@ -153,6 +157,7 @@ func (s *store) Apply(_ context.Context, name string, f File, _ *File) error {
 	if !slices.Contains(s.names, name) {
 		return fmt.Errorf("write %s: not among the managed names %v; add it to Options.Names", name, s.names)
 	}
+
 	if s.makeDir {
 		if err := disk.MakeDir(s.dir, 0o755); err != nil {
 			return fmt.Errorf("make directory: %w", err)
@@ -219,6 +224,7 @@ func newFolder(dir string, names []string) (folder, error) {
 			return folder{}, err
 		}
 	}
+
 	return folder{dir: filepath.Clean(dir), names: slices.Clone(names)}, nil
 }
 
@@ -243,6 +249,7 @@ func (f folder) list() ([]string, error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("list files: %w", err)
 	}
+
 	var names []string
 	for _, e := range entries {
 		name := e.Name()
@@ -265,6 +272,7 @@ func (f folder) remove(name string) error {
 	case err == nil && info.IsDir():
 		return fmt.Errorf("delete %s: is a directory; remove it by hand", f.path(name))
 	}
+
 	if err := os.Remove(f.path(name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("delete file: %w", err)
 	}

@@ -18,14 +18,14 @@ const recordVersion = 1
 // A record lists the programs that an owner installed into a directory. It is stored in the directory and is written
 // before the program appears, so it has every program that this package installed:
 //
-//	absent         nothing, or {installing: B} of an installation that was cut off
+//	absent         nothing, or {installing: B} from an interrupted installation
 //	A in place     {installed: A}
-//	B coming       {installed: A, installing: B}, with A or B in place, whatever is cut off when
+//	B coming       {installed: A, installing: B}, with A or B in place, wherever the installation is interrupted
 //	B in place     {installed: B}
 //	being removed  {installing: B}, with B in place or gone
 //
-// A file that differs from its entry is repaired if a program is installed. It is foreign if there is at most an
-// interrupted installation: another installer may have used the name in the meantime.
+// A file that differs from its entry is repaired if the entry has "installed". Otherwise the file is foreign, even
+// after an interrupted installation, because another installer may have used the name in the meantime.
 type record struct {
 	Version int              `json:"version"` // absent: 1
 	Owner   string           `json:"owner"`
@@ -58,6 +58,7 @@ func readRecord(path, owner string) (record, error) {
 	if err != nil {
 		return empty, fmt.Errorf("read record: %w", err)
 	}
+
 	r := record{Version: recordVersion}
 	err = json.Unmarshal(text, &r)
 	if r.Version != recordVersion {
@@ -65,6 +66,7 @@ func readRecord(path, owner string) (record, error) {
 			"use the release that wrote it, or remove it and let the programs be replaced",
 			path, r.Version, recordVersion)
 	}
+
 	if err == nil && r.Owner != owner {
 		err = fmt.Errorf("belongs to %q", r.Owner)
 	}
@@ -82,6 +84,7 @@ func (r record) validate() error {
 	if r.Files == nil {
 		return errors.New("has no files")
 	}
+
 	for name, e := range r.Files {
 		if !isPlain(name) {
 			return fmt.Errorf("%q is not a plain file name", name)
@@ -106,7 +109,7 @@ func (r record) write(path string) error {
 	return WriteFile(path, File{Content: append(text, '\n')})
 }
 
-// ownershipOf returns the standing of an observed program.
+// ownershipOf classifies an observed program by its entry in the record.
 func (r record) ownershipOf(name string, p program) ownership {
 	e := r.Files[name]
 	switch {

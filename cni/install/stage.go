@@ -22,18 +22,21 @@ func (s *programs) stage(ctx context.Context, name string, want program, r recor
 	if staged, ok := s.stageLink(ctx, name, want, r); ok {
 		return staged, nil
 	}
+
 	source, err := os.Open(s.sourcePath(name))
 	if err != nil {
 		return "", err
 	}
 	defer func() { _ = source.Close() }() // read only
+
 	hash := sha256.New()
-	staged, err := disk.Stage(s.dir, "."+name+tempMark+"*", io.TeeReader(contextReader{ctx, source}, hash), executable)
+	hashing := io.TeeReader(contextReader{ctx, source}, hash)
+	staged, err := disk.Stage(s.dir, "."+name+tempMark+"*", hashing, executable)
 	if err != nil {
 		return "", err
 	}
 	if hex.EncodeToString(hash.Sum(nil)) != want.digest {
-		_ = os.Remove(staged) // the error counts
+		_ = os.Remove(staged) // best effort; we report the mismatch instead
 		return "", fmt.Errorf("%s changed while it was copied; the next look tries again", source.Name())
 	}
 
@@ -48,12 +51,14 @@ func (s *programs) stageLink(ctx context.Context, name string, want program, r r
 	if s.fallback || isCommonName(name) {
 		return "", false
 	}
+
 	source, _ := os.Stat(s.sourcePath(name)) // the copy reports the error
 	for _, twin := range s.names {
 		twinSource, _ := os.Stat(s.sourcePath(twin))
 		if isCommonName(twin) || !os.SameFile(source, twinSource) {
 			continue
 		}
+
 		there, _ := s.inspect(ctx, twin, r) // nil after an error
 		if there != nil && there.standing == ours && want.equal(*there) {
 			staged = s.path("." + name + tempMark + rand.Text())
@@ -63,7 +68,8 @@ func (s *programs) stageLink(ctx context.Context, name string, want program, r r
 	return "", false
 }
 
-// isCommonName reports whether other packages install a program of this name. Their cp would write through a link.
+// isCommonName reports whether other packages install a program of this name. Such a program must not be a hard link,
+// because their cp would overwrite all of its names.
 func isCommonName(name string) bool {
 	return slices.Contains([]string{
 		"bandwidth", "bridge", "dhcp", "dummy", "firewall", "flannel", "host-device", "host-local", "ipvlan", "loopback",

@@ -140,6 +140,7 @@ func ParseTemplate(text string) (*Template, error) {
 	if err != nil {
 		return nil, fmt.Errorf("parse template: %w", &templateError{err})
 	}
+
 	return &Template{parsed: parsed, usesBridge: regexp.MustCompile(`\.Bridge\b`).MatchString(text)}, nil
 }
 
@@ -158,19 +159,23 @@ func LoadTemplate(path string) (*Template, error) {
 // key as in [BridgeTemplate]. Then [chain.Parse] validates the result, because a runtime reports an invalid conflist
 // only in its log. These errors name the line of the template, the line of its result or the key.
 func (t *Template) Render(n Network) ([]byte, error) {
-	n.BridgeType, n.IPAMType = cmp.Or(n.BridgeType, "cnikit-bridge"), cmp.Or(n.IPAMType, "cnikit-ipam")
+	n.BridgeType = cmp.Or(n.BridgeType, "cnikit-bridge")
+	n.IPAMType = cmp.Or(n.IPAMType, "cnikit-ipam")
 	if err := n.validate(t.usesBridge); err != nil {
 		return nil, err
 	}
+
 	var text bytes.Buffer
 	if err := t.parsed.Execute(&text, n); err != nil {
 		return nil, fmt.Errorf("execute template: %w; use the fields of Network and Subnet in package install",
 			&templateError{err})
 	}
+
 	conflist, err := parseConflist(text.Bytes(), n.Name)
 	if err != nil {
 		return nil, fmt.Errorf("result of template: %w", err)
 	}
+
 	if n.DisableGC && conflist.Get("disableGC") == nil {
 		conflist = conflist.With("disableGC", json.RawMessage("true"))
 	}
@@ -183,7 +188,7 @@ func indent(o ordered.Object) []byte {
 	return text.Bytes()
 }
 
-// templateError is an error of package template with "line 3:7: …" for "template: conflist:3:7: …".
+// templateError rewrites a text/template error from "template: conflist:3:7: …" to "line 3:7: …".
 type templateError struct{ err error }
 
 func (e *templateError) Unwrap() error { return e.err }
@@ -201,19 +206,22 @@ func (e *templateError) Error() string {
 func parseConflist(text []byte, network string) (ordered.Object, error) {
 	list, err := chain.Parse(text)
 	var syntax *json.SyntaxError
-	if errors.As(err, &syntax) { // the text exists only here
-		line := bytes.Split(text, []byte("\n"))[bytes.Count(text[:max(0, syntax.Offset-1)], []byte("\n"))]
+	if errors.As(err, &syntax) { // quote the line, because the user cannot see the rendered text
+		index := bytes.Count(text[:max(0, syntax.Offset-1)], []byte("\n"))
+		line := bytes.Split(text, []byte("\n"))[index]
 		return nil, fmt.Errorf("%w; the line is %q; write values with {{json X}}", err, bytes.TrimSpace(line))
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	if list.Name != network {
 		return nil, &cni.FieldError{
 			Key: "name", Value: list.Name, Reason: fmt.Sprintf("is not the name of the network, %q", network),
 			Fix: "write {{json .Name}}",
 		}
 	}
+
 	conflist, err := readObject(list)
 	for _, key := range []string{"cniVersion", "plugins"} {
 		if err == nil && conflist.Get(key) == nil {

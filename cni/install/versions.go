@@ -37,7 +37,7 @@ type Versions struct {
 	Builtin cni.Builtin
 
 	dir func(plugin string) string
-	now func() time.Time // time.Now but in tests
+	now func() time.Time // time.Now, except in tests
 
 	mu    sync.Mutex
 	known map[string]versionAnswer // by path
@@ -69,16 +69,18 @@ func (v *Versions) Agree(ctx context.Context, conflist []byte) ([]byte, []error)
 	if err != nil {
 		return conflist, []error{err}
 	}
+
 	version := o.Text("cniVersion")
 	var wanted []string
 	_ = json.Unmarshal(o.Get("cniVersions"), &wanted) // chain has checked it
 	if !slices.Contains(wanted, version) {
 		wanted = append(wanted, version)
 	}
+
 	common := cni.SupportedVersions()
 	var errs []error
 	for _, plugin := range list.PluginTypes() {
-		versions, err := v.ask(ctx, plugin)
+		versions, err := v.pluginVersions(ctx, plugin)
 		lacks := func(version string) bool { return !slices.Contains(versions, version) }
 		common = slices.DeleteFunc(common, lacks)
 		if i := slices.IndexFunc(wanted, lacks); err == nil && i >= 0 {
@@ -88,6 +90,7 @@ func (v *Versions) Agree(ctx context.Context, conflist []byte) ([]byte, []error)
 			errs = append(errs, err)
 		}
 	}
+
 	left := slices.DeleteFunc(slices.Clone(common), func(version string) bool { return !slices.Contains(wanted, version) })
 	switch {
 	case len(common) == 0 || len(left) == len(wanted):
@@ -98,42 +101,50 @@ func (v *Versions) Agree(ctx context.Context, conflist []byte) ([]byte, []error)
 	if !slices.Contains(left, version) {
 		version = left[len(left)-1]
 	}
+
 	o = o.With("cniVersion", ordered.Quote(version))
 	if o.Get("cniVersions") != nil {
-		all, _ := ordered.Marshal(left) // texts can always be encoded
+		all, _ := ordered.Marshal(left) // strings always encode
 		o = o.With("cniVersions", all)
 	}
 	return indent(o), errs
 }
 
-// ask returns the versions of a plugin; with an error, the versions that it is assumed to support.
-func (v *Versions) ask(ctx context.Context, plugin string) ([]string, error) {
+// pluginVersions returns the versions of a plugin; with an error, the versions that it is assumed to support.
+func (v *Versions) pluginVersions(ctx context.Context, plugin string) ([]string, error) {
 	if v.Builtin[plugin] != nil {
 		return askVersions(ctx, v.Builtin, "", plugin)
 	}
+
 	dir := v.dir(plugin)
 	if dir == "" {
 		return assumedVersions(),
 			fmt.Errorf("plugin %q cannot be asked for its versions: its directory is not known here", plugin)
 	}
+
 	path := filepath.Join(dir, plugin)
 	info, err := os.Stat(path)
 	if err != nil {
 		return assumedVersions(), fmt.Errorf("plugin %q cannot be asked for its versions: %w", plugin, err)
 	}
 	file, identified := disk.Identify(info)
+
 	v.mu.Lock()
 	defer v.mu.Unlock()
+
 	known, ok := v.known[path]
-	if ok && identified && known.file == file && (known.err == nil || v.now().Sub(known.asked) < versionRetry) {
+	sameFile := ok && identified && known.file == file
+	if sameFile && (known.err == nil || v.now().Sub(known.asked) < versionRetry) {
 		return known.versions, known.err
 	}
+
 	known = versionAnswer{file: file, asked: v.now()}
 	known.versions, known.err = askVersions(ctx, nil, dir, plugin)
 	if known.err != nil {
 		known.versions = assumedVersions()
 		known.err = fmt.Errorf("plugin %q does not answer VERSION: %w", plugin, known.err)
 	}
+
 	if ctx.Err() == nil {
 		v.known[path] = known
 	}
@@ -143,6 +154,7 @@ func (v *Versions) ask(ctx context.Context, plugin string) ([]string, error) {
 func askVersions(ctx context.Context, builtin cni.Builtin, dir, plugin string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, versionTimeout)
 	defer cancel()
+
 	executor := cni.Executors{builtin, cni.Exec{Grace: 100 * time.Millisecond, Stderr: io.Discard}}
 	out, err := executor.Execute(ctx, plugin, cni.Invocation{
 		Command: cni.CommandVersion, Path: []string{dir}, Config: []byte(`{"cniVersion":"1.0.0"}`),
@@ -150,6 +162,7 @@ func askVersions(ctx context.Context, builtin cni.Builtin, dir, plugin string) (
 	if err != nil {
 		return nil, err
 	}
+
 	var answer struct {
 		SupportedVersions []string `json:"supportedVersions"`
 	}
