@@ -11,16 +11,16 @@ import (
 	"github.com/cilium/ebpf"
 )
 
-// span is where the code of a part, or the generated code around it, begins in the built program.
+// span marks where a part's code, or the generated code around it, begins in the built program.
 type span struct {
 	from    int // index of the instruction
 	part    *part
-	brought bool // the code is not generated
+	ownCode bool // the part's own code rather than generated code
 }
 
-// Blame returns the hook, pasted or called, whose code the kernel's verifier refused, or which brought the refused
-// program for its tail calls. The argument is the error from loading the collection that [Plan.Build] returned.
-// Owner and Hook are empty if the verifier refused the original.
+// Blame returns the hook, inlined or called, whose code the verifier rejected, or that added the rejected program as
+// a tail call target. Pass the error from loading the collection that [Plan.Build] returned. Owner and Hook are empty
+// if the verifier rejected the original.
 //
 // Blame returns nil for any other error, such as the refusal of a program without hooks, or of the code that the plan
 // generates. It also returns nil if several entrypoints have hooks and err does not name the program; errors of
@@ -34,20 +34,24 @@ func (p *Plan) Blame(err error) *HookError {
 	if len(log) == 0 {
 		return nil
 	}
+
 	named := func(program string) bool { return strings.Contains(text, "program "+program+": ") }
 	nameless := !slices.ContainsFunc(slices.Collect(maps.Keys(p.linked.Programs)), named)
+	onlyCandidate := nameless && len(p.entrypoints) == 1
+
 	for _, e := range p.entrypoints {
-		at := e.tailCallOwner(p.linked, named)
-		if named(e.key) || nameless && len(p.entrypoints) == 1 {
-			at = e.refused(p.linked.Programs[e.key], log)
+		culprit := e.tailCallOwner(p.linked, named)
+		if named(e.key) || onlyCandidate {
+			culprit = e.rejectedPart(p.linked.Programs[e.key], log)
 		}
-		if at != nil {
+
+		if culprit != nil {
 			blamed := &HookError{
 				Entrypoint: e.name, Reason: "is refused by the verifier (" + log[len(log)-1] + ")",
 				Fix: "correct its code, or leave it out",
 			}
-			if at.hook != nil {
-				blamed.Owner, blamed.Hook = at.hook.Owner, at.hook.Name
+			if culprit.hook != nil {
+				blamed.Owner, blamed.Hook = culprit.hook.Owner, culprit.hook.Name
 			}
 			return blamed
 		}
@@ -61,6 +65,7 @@ func (e *entrypoint) tailCallOwner(built *ebpf.CollectionSpec, matches func(prog
 		program, _ := kv.Value.(string)
 		return strings.HasPrefix(program, reserved) && matches(program)
 	}
+
 	for _, h := range e.hooks {
 		for _, key := range h.maps {
 			if m := built.Maps[key]; m.Type == ebpf.ProgramArray && slices.ContainsFunc(m.Contents, added) {
@@ -71,7 +76,7 @@ func (e *entrypoint) tailCallOwner(built *ebpf.CollectionSpec, matches func(prog
 	return nil
 }
 
-// withoutStatistics returns a log whose last line is the reason of the refusal.
+// withoutStatistics strips the statistics from a verifier log, so that its last line is the reason for the rejection.
 func withoutStatistics(log []string) []string {
 	return slices.DeleteFunc(slices.Clone(log), func(line string) bool {
 		return line == "" || strings.HasPrefix(line, "processed ") || strings.HasPrefix(line, "verification time ") ||
@@ -82,23 +87,25 @@ func withoutStatistics(log []string) []string {
 // logged matches instruction numbers in the verifier's log: at the start of a line, and in messages.
 var logged = regexp.MustCompile(`^(\d+): \([0-9a-f]{2}\) |(?:\binsn |alloc_insn=)(\d+)`)
 
-// causedByEarlierPart matches the reasons why the verifier refuses generated code because of the part before it:
-// the part's result, a lock or reference that it holds, a loop without an end, and its number of paths.
+// causedByEarlierPart matches verifier errors that show up in generated code but are caused by the preceding part:
+// a bad return value, an unreleased lock or reference, an infinite loop, or too many paths.
 var causedByEarlierPart = regexp.MustCompile(`^R0 |lock|reference|unreachable|too (large|complex)`)
 
-// refused returns the part at which the verifier's log ends, or nil.
-func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) *part {
+// rejectedPart returns the part in which the verifier log ends, or nil. For a stack overflow, it returns the part that
+// uses the most stack.
+func (e *entrypoint) rejectedPart(program *ebpf.ProgramSpec, log []string) *part {
 	reason := log[len(log)-1]
 	if strings.Contains(reason, "stack size") || strings.Contains(reason, "call stack") {
-		return slices.MaxFunc(e.parts(), func(a, b *part) int { return a.stack() - b.stack() })
+		return slices.MaxFunc(e.parts(), func(a, b *part) int { return a.stackBytes() - b.stackBytes() })
 	}
+
 	for _, line := range slices.Backward(log) {
 		if found := logged.FindStringSubmatch(line); found != nil {
 			offset, err := strconv.Atoi(found[1] + found[2])
 			if err != nil {
 				break
 			}
-			if s := e.spanAt(program, offset); s.brought || causedByEarlierPart.MatchString(reason) {
+			if s := e.spanAt(program, offset); s.ownCode || causedByEarlierPart.MatchString(reason) {
 				return s.part
 			}
 			break
@@ -107,8 +114,8 @@ func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) *part {
 	return nil
 }
 
-// spanAt returns the span that contains the instruction at an offset, in units of 8 bytes. The start of main does not
-// have a part.
+// spanAt returns the span that contains the instruction at an offset, in units of 8 bytes. Main's prologue belongs to
+// no part.
 func (e *entrypoint) spanAt(program *ebpf.ProgramSpec, offset int) (found span) {
 	offsets := offsetsOf(program.Instructions)
 	for _, s := range e.spans {
@@ -119,7 +126,8 @@ func (e *entrypoint) spanAt(program *ebpf.ProgramSpec, offset int) (found span) 
 	return found
 }
 
-func (p *part) stack() int {
+// stackBytes returns the stack usage of the part's deepest call chain.
+func (p *part) stackBytes() int {
 	if p.fragment == nil {
 		return 0
 	}
@@ -150,6 +158,7 @@ func refusedHooks(err error, hooks []Hook) []*HookError {
 				Entrypoint: e.Entrypoint, Owner: hooks[at].Owner, Hook: hooks[at].Name, Reason: e.Reason, Fix: e.Fix,
 			}}
 		}
+
 	case *CycleError:
 		var refused []*HookError
 		for i := range hooks {
@@ -159,6 +168,7 @@ func refusedHooks(err error, hooks []Hook) []*HookError {
 			}
 		}
 		return refused
+
 	case interface{ Unwrap() []error }:
 		var refused []*HookError
 		for _, one := range e.Unwrap() {

@@ -34,8 +34,8 @@ func checkListed(spec *ebpf.CollectionSpec, option, names string, types ...ebpf.
 	return nil
 }
 
-// check checks the fields of a hook, without its code.
-func check(spec *ebpf.CollectionSpec, h *Hook) error {
+// checkHook validates a hook's fields, but not its code.
+func checkHook(spec *ebpf.CollectionSpec, h *Hook) error {
 	program := spec.Programs[h.Entrypoint]
 	switch {
 	case h.Owner == "" || h.Name == "":
@@ -67,6 +67,7 @@ func check(spec *ebpf.CollectionSpec, h *Hook) error {
 			"has AfterTermination, which is for post hooks", "leave it out: pre hooks never run then, observers always do",
 		}
 	}
+
 	for _, name := range h.SharedMaps {
 		if h.Collection == nil || h.Collection.Maps[name] == nil {
 			return &refusal{
@@ -74,11 +75,14 @@ func check(spec *ebpf.CollectionSpec, h *Hook) error {
 			}
 		}
 	}
+
 	for _, target := range slices.Concat(h.Before, h.After) {
-		if owner, name, isHook := strings.Cut(target, "/"); owner == "" || isHook && name == "" {
+		owner, name, isHook := strings.Cut(target, "/")
+		if owner == "" || (isHook && name == "") {
 			return &refusal{fmt.Sprintf("has the constraint %q, which names no hook", target), `write "owner" or "owner/name"`}
 		}
 	}
+
 	if _, ok := typeOf(program); !ok {
 		return &refusal{
 			fmt.Sprintf("is for a program of type %s and attach type %s, which dispatchers do not support",
@@ -97,6 +101,7 @@ func (e *entrypoint) checkCode(h *plannedHook) error {
 			fmt.Sprintf("has a collection without the program %q", h.Program), "set Program to " + oneOf(h.Collection),
 		}
 	}
+
 	switch {
 	case program.Type == ebpf.Extension || program.Type == ebpf.UnspecifiedProgram:
 		return e.checkProto(h.Kind, program)
@@ -130,13 +135,14 @@ func (e *entrypoint) checkCode(h *plannedHook) error {
 }
 
 // checkProto compares the arguments in the hook's BTF, if it has any, with the arguments that it gets.
-// A missing argument would contain data of earlier code, and the verifier does not report this.
+// An argument that is not passed would hold leftovers from earlier code, and the verifier does not report this.
 func (e *entrypoint) checkProto(kind Kind, program *ebpf.ProgramSpec) error {
 	want := len(e.proto(kind).Params)
 	params := paramsOf(program)
 	if len(params) == 0 {
 		return nil
 	}
+
 	if have := len(params); have > want {
 		fix := "declare no more"
 		if kind == Pre {
@@ -144,6 +150,7 @@ func (e *entrypoint) checkProto(kind Kind, program *ebpf.ProgramSpec) error {
 		}
 		return &refusal{fmt.Sprintf("takes %d arguments, and %s hooks get %d", have, kind, want), fix}
 	}
+
 	if context := contextOf(params[0]); context != "" && context != e.typ.context && program.Type == ebpf.Extension {
 		return &refusal{
 			fmt.Sprintf("takes a %s, and the entrypoint's context is a %s", context, e.typ.context),
@@ -185,6 +192,7 @@ func oneOf(spec *ebpf.CollectionSpec) string {
 	for i, name := range names {
 		names[i] = printable(name)
 	}
+
 	switch len(names) {
 	case 0:
 		return "a program: the collection has none"
@@ -209,10 +217,10 @@ func firstNil[T any](what string, entries map[string]*T) string {
 	return ""
 }
 
-// sameType compares types. The two types of TC count as equal, because they have the same context and verdicts.
+// sameType compares program types. SchedCLS and SchedACT count as equal: they have the same context and verdicts.
 func sameType(a, b *ebpf.ProgramSpec) bool {
 	isTC := func(p *ebpf.ProgramSpec) bool { return p.Type == ebpf.SchedCLS || p.Type == ebpf.SchedACT }
-	return a.Type == b.Type || isTC(a) && isTC(b)
+	return a.Type == b.Type || (isTC(a) && isTC(b))
 }
 
 // hookError adds the hook to an error.

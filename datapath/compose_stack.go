@@ -5,24 +5,27 @@ import (
 	"fmt"
 )
 
-// limitStack changes compositions until the estimated stack suffices. If a part that is called only because of its size
-// is too deep, limitStack pastes it, which saves a function. Otherwise it calls the pasted part with the largest frame.
-// If no further change is possible, it returns an error only if the stack is certainly too small, and otherwise leaves
-// the decision to the verifier.
+// limitStack changes compositions until the estimated stack fits. If a part that is called only because of its size
+// is too deep, limitStack inlines it, which saves a frame. Otherwise it calls the inlined part with the largest frame.
+// When nothing is left to change, it fails only if the stack is certain to overflow, and otherwise leaves the decision
+// to the verifier.
 func (e *entrypoint) limitStack(small bool) error {
 	for {
 		e.layOut()
-		tight, err := e.tight(measure{small: small})
+		tight, err := e.findOverflow(measure{small: small})
 		if err == nil {
 			return nil
 		}
+
 		if tight.large && tight.composition == Called {
-			tight.composition, tight.fixed, tight.why = Pasted, true, "as a function it would be too deep"
+			tight.composition, tight.fixed = Pasted, true
+			tight.why = "as a function it would be too deep"
 			continue
 		}
+
 		largest := e.largestPasted(func(p *part) bool { return !p.fixed })
 		if largest == nil {
-			_, err = e.tight(measure{small: small, sure: true})
+			_, err = e.findOverflow(measure{small: small, sure: true})
 			return err
 		}
 		largest.composition, largest.follows = Called, false
@@ -30,35 +33,39 @@ func (e *entrypoint) limitStack(small bool) error {
 	}
 }
 
-// largestPasted returns the first pasted part with the largest frame, or nil if no part is pasted.
+// largestPasted returns the first inlined part with the largest frame, or nil if no part is inlined.
 func (e *entrypoint) largestPasted(only func(p *part) bool) *part {
 	var largest *part
 	for _, p := range e.parts() {
-		if p.composition == Pasted && only(p) && (largest == nil || p.fragment.frame > largest.fragment.frame) {
+		if p.composition != Pasted || !only(p) {
+			continue
+		}
+		if largest == nil || p.fragment.frame > largest.fragment.frame {
 			largest = p
 		}
 	}
 	return largest
 }
 
-// layOut computes main's stack: its own values, the registers that are saved around pasted code, and then the
+// layOut computes main's stack: its own values, the registers that are saved around inlined code, and then the
 // stack of that code.
 func (e *entrypoint) layOut() {
-	e.shift = e.kept()
+	e.shift = e.reservedStack()
 	for _, p := range e.parts() {
-		if live := len(e.live(p.kind)); p.inMain() && !p.fragment.leaves(live) {
-			e.shift = max(e.shift, e.kept()+int16(8*live))
+		if live := len(e.liveRegisters(p.kind)); p.inMain() && !p.fragment.leavesFree(live) {
+			e.shift = max(e.shift, e.reservedStack()+int16(8*live))
 		}
 	}
 	e.frame = e.mainFrame(measure{})
 }
 
-// mainFrame returns the size of main's stack, with the stack of pasted code.
+// mainFrame returns the size of main's stack, with the stack of inlined code.
 func (e *entrypoint) mainFrame(m measure) int {
-	frame := int(e.kept())
+	frame := int(e.reservedStack())
 	if e.findsElements() {
-		frame = max(frame, 8) // the key
+		frame = max(frame, 8) // the word that holds stackKey
 	}
+
 	for _, p := range e.parts() {
 		switch {
 		case p.follows:
@@ -70,10 +77,11 @@ func (e *entrypoint) mainFrame(m measure) int {
 	return frame
 }
 
-// tight returns the first part for which the kernel's stack does not suffice, with the error.
-func (e *entrypoint) tight(m measure) (*part, error) {
+// findOverflow returns the first part that exceeds one of the kernel's stack limits, with the error.
+func (e *entrypoint) findOverflow(m measure) (*part, error) {
 	emptySlot := facts{graph: []node{{}}, order: []int{0}} // the extension has its own stack
 	main := m.round(e.mainFrame(m))
+
 	for _, p := range e.parts() {
 		above, callers := main, 1
 		code := &emptySlot
@@ -83,6 +91,7 @@ func (e *entrypoint) tight(m measure) (*part, error) {
 		if p.composition == Pasted { // its frame is in main's
 			above, callers = main-m.frame(code, 0), 0
 		}
+
 		bytes, frames := code.depth(m)
 		bytes += above
 		switch room := code.tailRoom(m); {
@@ -100,20 +109,24 @@ func (e *entrypoint) tight(m measure) (*part, error) {
 	return nil, nil
 }
 
-// stackError returns an error about the part that uses too much stack: the given part, or a pasted part above it
+// stackError returns an error about the part that uses too much stack: the given part, or an inlined part above it
 // that uses more.
 func (e *entrypoint) stackError(p *part, above, bytes int, m measure) error {
-	own, beside, steps := 0, "", "in steps of 32, as before Linux 6.9"
+	own, beside := 0, ""
 	if p.fragment != nil {
 		own = m.main(&p.fragment.facts)
 	}
 	if above > 0 {
 		beside = "with the frames above it "
 	}
+
 	if q := e.largestPasted(func(q *part) bool { return q != p }); q != nil &&
 		m.frame(&q.fragment.facts, 0) > bytes-above {
-		p, own, beside = q, m.main(&q.fragment.facts), "with the frames below it "
+		p = q
+		own, beside = m.main(&q.fragment.facts), "with the frames below it "
 	}
+
+	steps := "in steps of 32, as before Linux 6.9"
 	if m.small {
 		steps = "in steps of 16"
 	}
@@ -129,6 +142,7 @@ func (e *entrypoint) adviseFeatures(err error, o Options) error {
 	if o.Features.SmallFrames || !errors.As(err, &refused) {
 		return err
 	}
+
 	o.Features.SmallFrames = true
 	if e.compose(o) == nil {
 		refused.Fix += "; or, if the kernel is 6.9 or newer, set Options.Features by KernelFeatures"
@@ -144,7 +158,7 @@ const (
 	maxFunctions = 256 // of a program (BPF_MAX_SUBPROGS)
 )
 
-// measure is a way to count stack.
+// measure selects how stack usage is counted.
 type measure struct {
 	small bool // as with Features.SmallFrames
 	sure  bool // only stack that the kernel certainly counts, without estimates
@@ -159,7 +173,7 @@ func (m measure) round(frame int) int {
 	return (max(frame, 1) + 31) &^ 31
 }
 
-// main returns the stack of the main function.
+// main returns the main function's frame size, before rounding.
 func (m measure) main(f *facts) int {
 	if m.sure {
 		return f.sure
@@ -179,7 +193,7 @@ func (m measure) frame(f *facts, n int) int {
 	return m.round(f.graph[n].frame)
 }
 
-// depth returns the stack of the deepest chain of calls and the length of the longest, both from the main function on.
+// depth returns the largest stack usage and the largest number of frames of any call chain from the main function.
 func (f *facts) depth(m measure) (bytes, frames int) {
 	deepest, longest := make([]int, len(f.graph)), make([]int, len(f.graph))
 	for _, n := range f.order {
@@ -207,6 +221,7 @@ func (f *facts) tailRoom(m measure) int {
 			}
 		}
 	}
+
 	if bytes, ok := above[0]; ok {
 		return max(maxTailAbove-1-bytes, 0)
 	}

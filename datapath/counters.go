@@ -12,7 +12,7 @@ import (
 // CountersMap is the name of the map that [Options.Counters] adds.
 const CountersMap = "dp_counters"
 
-// HookCounters are the counters of one hook, summed over all processors.
+// HookCounters are the counters of one hook, summed over all CPUs.
 type HookCounters struct {
 	Entrypoint, Owner, Hook string
 	Runs                    uint64
@@ -21,9 +21,9 @@ type HookCounters struct {
 	Others                  uint64           // how often it returned any other verdict
 }
 
-// A value of the map has a block of numbers for each hook of an entrypoint: one for each verdict from
-// countersLow on, one for other verdicts, one for terminations. So a run costs only one lookup, and a hook one
-// addition.
+// Each map value holds a block of 64-bit counters for each of an entrypoint's hooks: one per verdict from countersLow
+// up, one for all other verdicts, and one for terminations. A run thus costs only one lookup, plus one addition per
+// hook.
 const (
 	countersLow      = -1
 	countersVerdicts = 11
@@ -40,17 +40,18 @@ func (p *Plan) countersSpec() *ebpf.MapSpec {
 	for _, e := range p.entrypoints {
 		most = max(most, len(e.hooks))
 	}
+
 	return &ebpf.MapSpec{
 		Name: CountersMap, Type: ebpf.PerCPUArray, KeySize: 4,
 		ValueSize: uint32(most * countersBlock), MaxEntries: uint32(max(1, len(p.entrypoints))),
 	}
 }
 
-// countVerdict counts the verdict in r0, which does not change.
+// countVerdict counts the verdict in r0, and preserves r0.
 //
-// Without CAP_PERFMON, the verifier requires that a number which is added to a pointer has the same bounds on every
+// Without CAP_PERFMON, the verifier requires a scalar that is added to a pointer to have the same bounds on every
 // path (update_alu_sanitation_state), but it knows the constants that a hook returns. Adding and subtracting a
-// number from the map hides them, and other verdicts have an addition of their own.
+// value from the map hides them. Out-of-range verdicts use a separate pointer addition.
 func (m *mainCode) countVerdict(h *plannedHook) {
 	m.emit(
 		asm.Mov.Reg32(asm.R1, asm.R0),
@@ -68,13 +69,14 @@ func (m *mainCode) countVerdict(h *plannedHook) {
 	m.increment(asm.R1, h.index*countersBlock)
 }
 
-// increment adds one. The addition is atomic only in programs that can be interrupted on their processor.
+// increment adds one. The addition is atomic only in programs that can be interrupted on their CPU.
 func (m *mainCode) increment(base asm.Register, offset int) {
 	if m.typ.interruptible {
 		add := asm.AddAtomic.Mem(base, asm.R2, asm.DWord, int16(offset))
 		m.emit(asm.Mov.Imm(asm.R2, 1), add)
 		return
 	}
+
 	m.emit(
 		asm.LoadMem(asm.R2, base, int16(offset), asm.DWord),
 		asm.Add.Imm(asm.R2, 1),
@@ -97,6 +99,7 @@ func (p *Plan) ReadCounters(m *ebpf.Map) ([]HookCounters, error) {
 			"and the map of this plan is a %s of %d values of %d bytes: take the map of the collection that this plan built",
 			m.Type(), m.MaxEntries(), m.ValueSize(), want.Type, want.MaxEntries, want.ValueSize)
 	}
+
 	return ReadCounters(m, p.Hooks())
 }
 
@@ -106,9 +109,10 @@ func ReadCounters(m *ebpf.Map, hooks []HookInfo) ([]HookCounters, error) {
 		return nil, fmt.Errorf("read counters: the map is not a per-CPU array: pass the map %q of the loaded collection",
 			CountersMap)
 	}
+
 	var counters []HookCounters
 	var perCPU [][]byte
-	index := 0
+	index := 0 // of the hook's block in the current element
 	for i, h := range hooks {
 		if i == 0 || h.Element != hooks[i-1].Element {
 			index, perCPU = 0, nil
@@ -116,18 +120,19 @@ func ReadCounters(m *ebpf.Map, hooks []HookInfo) ([]HookCounters, error) {
 				return nil, fmt.Errorf("read counters of %q: %w", h.Entrypoint, err)
 			}
 		}
+
 		if index >= int(m.ValueSize())/countersBlock {
 			return nil, fmt.Errorf("read counters of %q: the map is too small for hook %q: pass map and hooks of the same plan",
 				h.Entrypoint, h.Owner+"/"+h.Name)
 		}
-		counters = append(counters, h.counters(perCPU, index))
+		counters = append(counters, h.sumCounters(perCPU, index))
 		index++
 	}
 	return counters, nil
 }
 
-// counters adds up the counts of all processors.
-func (h *HookInfo) counters(perCPU [][]byte, block int) HookCounters {
+// sumCounters adds up the hook's block of counters over all CPUs.
+func (h *HookInfo) sumCounters(perCPU [][]byte, block int) HookCounters {
 	c := HookCounters{Entrypoint: h.Entrypoint, Owner: h.Owner, Hook: h.Name, Verdicts: map[int32]uint64{}}
 	for _, value := range perCPU {
 		number := func(i int) uint64 { return binary.NativeEndian.Uint64(value[block*countersBlock+8*i:]) }
@@ -137,6 +142,7 @@ func (h *HookInfo) counters(perCPU [][]byte, block int) HookCounters {
 				c.Runs += n
 			}
 		}
+
 		c.Others += number(countersOthers)
 		c.Runs += number(countersOthers)
 		c.Terminations += number(countersEnds)

@@ -17,23 +17,26 @@ import (
 func (e *entrypoint) instrument() (*ebpf.ProgramSpec, error) {
 	m := &mainCode{entrypoint: e, steps: e.parts(), labels: map[string]int{}}
 	m.code = make(asm.Instructions, 0, m.expectedSize())
-	m.write()
-	m.resolve()
+	m.emitMain()
+	m.resolveLabels()
+
 	for _, p := range m.steps {
 		if p.composition == Slot {
-			m.begins(p)
+			m.startSpan(p)
 			m.emit(m.stub(p)...)
 		}
 	}
+
 	for _, p := range m.steps {
-		m.begins(p)
+		m.startSpan(p)
 		if p.composition == Called {
-			m.add(p.fragment.called(p.symbol, m.proto(p.kind)))
+			m.emitFragment(p.fragment.called(p.symbol, m.proto(p.kind)))
 		}
 		if p.fragment != nil {
-			m.add(p.fragment.subs, nil)
+			m.emitFragment(p.fragment.subs, nil)
 		}
 	}
+
 	program := *e.program
 	program.Instructions = m.code
 	return &program, m.err
@@ -59,11 +62,11 @@ type mainCode struct {
 	*entrypoint
 	steps  []*part
 	code   asm.Instructions
-	labels map[string]int // instructions of main, for its own jumps
-	line   string         // of source, for the next instruction
+	labels map[string]int // instruction indexes, for main's own jumps
+	line   string         // source line to attach to the next instruction
 	err    error
 
-	spilled uint64 // a bit for each word of the stack in which earlier code may have left a register
+	spilled uint64 // a bit for each stack word into which earlier code may have spilled a register
 }
 
 const (
@@ -76,7 +79,7 @@ func labelStep(i int) string { return fmt.Sprintf("dp_step_%d", i) }
 
 // expectedSize estimates the number of instructions of the program.
 func (m *mainCode) expectedSize() (size int) {
-	const generated = 8 // around a part
+	const generated = 8 // instructions around each part
 	for _, p := range m.steps {
 		size += generated
 		if p.fragment != nil {
@@ -86,24 +89,27 @@ func (m *mainCode) expectedSize() (size int) {
 	return size
 }
 
-func (m *mainCode) write() {
-	m.begin()
+// emitMain emits the whole main function: the prologue, one step for each part, and the exit paths.
+func (m *mainCode) emitMain() {
+	m.emitPrologue()
 	for i, p := range m.steps {
-		m.begins(p)
+		m.startSpan(p)
 		m.line = p.title()
-		m.step(i, p)
+		m.emitStep(i, p)
 	}
+
 	if !m.original.follows {
-		m.at(labelStep(len(m.steps)))
+		m.setLabel(labelStep(len(m.steps)))
 		if m.role == storesVerdict {
 			m.storeVerdict()
 		}
 		m.emit(asm.Mov.Reg32(asm.R0, regVerdict))
 		m.clampVerdict(asm.R0)
 		m.emit(asm.Return())
-		m.terminated()
-		m.overridden()
-		m.broken()
+
+		m.emitTerminated()
+		m.emitOverridden()
+		m.emitBroken()
 	}
 }
 
@@ -125,54 +131,57 @@ func (m *mainCode) findElement(array string, index int) {
 	m.emit(asm.JEq.Imm(asm.R0, 0, labelBroken))
 }
 
-// broken emits the end of a run after a failed lookup.
-func (m *mainCode) broken() {
+// emitBroken emits the code that ends a run after a failed lookup.
+func (m *mainCode) emitBroken() {
 	if m.findsElements() {
-		m.at(labelBroken)
+		m.setLabel(labelBroken)
 		m.emit(asm.Mov.Imm(asm.R0, m.typ.deny), asm.Return())
 	}
 }
 
-// add emits instructions of a fragment, and keeps the first error.
-func (m *mainCode) add(insns asm.Instructions, err error) {
+// emitFragment emits a part's own instructions in a span of their own, and keeps the first error.
+func (m *mainCode) emitFragment(insns asm.Instructions, err error) {
 	if err != nil && m.err == nil {
 		m.err = err
 	}
 	if len(insns) == 0 {
 		return
 	}
+
 	p := m.spans[len(m.spans)-1].part
-	m.spans = append(m.spans, span{from: len(m.code), part: p, brought: true})
+	m.spans = append(m.spans, span{from: len(m.code), part: p, ownCode: true})
 	m.emit(insns...)
-	m.begins(p)
+	m.startSpan(p)
 }
 
-// begins records that the next instructions belong to the part.
-func (m *mainCode) begins(p *part) { m.spans = append(m.spans, span{from: len(m.code), part: p}) }
+// startSpan records that the next instructions belong to the part.
+func (m *mainCode) startSpan(p *part) { m.spans = append(m.spans, span{from: len(m.code), part: p}) }
 
-// at sets a label on the next instruction.
-func (m *mainCode) at(label string) { m.labels[label] = len(m.code) }
+// setLabel sets a label on the next instruction.
+func (m *mainCode) setLabel(label string) { m.labels[label] = len(m.code) }
 
 func (m *mainCode) emit(insns ...asm.Instruction) {
 	m.code = append(m.code, insns...)
 	if m.line != "" {
 		first := &m.code[len(m.code)-len(insns)]
-		*first, m.line = first.WithSource(asm.Comment(m.line)), ""
+		*first = first.WithSource(asm.Comment(m.line))
+		m.line = ""
 	}
 }
 
-// resolve replaces the labels in main's jumps by distances, as in object files, because other libraries read
-// only distances.
-func (m *mainCode) resolve() {
+// resolveLabels replaces the labels in main's jumps with offsets, as in object files, because other libraries read
+// only offsets.
+func (m *mainCode) resolveLabels() {
 	offsets := offsetsOf(m.code)
 	for i := range m.code {
 		ins := &m.code[i]
 		if !isJump(ins) || ins.Reference() == "" {
 			continue
 		}
+
 		distance := offsets[m.labels[ins.Reference()]] - offsets[i+1]
 		if distance > math.MaxInt16 {
-			m.add(nil,
+			m.emitFragment(nil,
 				&refusal{fmt.Sprintf("jumps over %d instructions, more than a jump can", distance), "have large hooks called"})
 		}
 		*ins = ins.WithReference("")
@@ -180,10 +189,11 @@ func (m *mainCode) resolve() {
 	}
 }
 
-// begin emits the start of the function, with the name and type of the original.
-func (m *mainCode) begin() {
+// emitPrologue emits the start of the function, which takes over the original's name and type.
+func (m *mainCode) emitPrologue() {
 	first := asm.Mov.Reg(regContext, asm.R1).WithSource(asm.Comment("dispatcher of " + printable(m.name)))
 	m.code = append(m.code, btf.WithFuncMetadata(first.WithSymbol(m.main.Name), m.main))
+
 	if m.counters {
 		m.findElement(CountersMap, m.index)
 		m.emit(asm.Mov.Reg(regCounters, asm.R0))
@@ -199,12 +209,14 @@ func (m *mainCode) begin() {
 	}
 }
 
-func (m *mainCode) step(i int, p *part) {
-	m.at(labelStep(i))
+// emitStep emits step i of main: it runs the part, unless it is to be skipped, and acts on its verdict.
+func (m *mainCode) emitStep(i int, p *part) {
+	m.setLabel(labelStep(i))
 	if p == &m.original {
 		m.runOriginal(i)
 		return
 	}
+
 	h := p.hook
 	if m.mask != nil {
 		m.skipMasked(h, labelStep(i+1))
@@ -212,53 +224,59 @@ func (m *mainCode) step(i int, p *part) {
 	if h.Kind == Post && !h.AfterTermination && m.skips {
 		m.emit(asm.JNE.Imm(regTerminated, 0, labelStep(i+1)))
 	}
+
 	m.emit(asm.Mov.Reg(asm.R1, regContext))
 	if h.Kind != Pre {
-		// The copy has 32 bits, because the verifier treats a 64-bit copy as the same number. If a pasted hook
+		// Copy only 32 bits, because the verifier links the registers of a 64-bit copy. If an inlined hook
 		// returns its argument, and main compares it with an impossible value, the verifier of 6.1 would conclude
 		// that the verdict is out of range (find_equal_scalars).
 		m.emit(asm.Mov.Reg32(asm.R2, regVerdict))
 	}
-	m.run(p)
+	m.emitPart(p)
+
 	if m.counters {
 		m.countVerdict(h)
 	}
 	switch h.Kind {
 	case Pre:
-		m.decide(i, h, labelTerminated)
+		m.branchOnVerdict(i, h, labelTerminated)
 	case Post:
-		m.decide(i, h, labelOverridden)
+		m.branchOnVerdict(i, h, labelOverridden)
 	}
 }
 
-// run emits the code or call of a part. The arguments are in r1 and r2, the verdict is in r0 afterwards. Live registers
-// do not change.
-func (m *mainCode) run(p *part) {
-	live := m.live(p.kind)
+// emitPart emits a part's code, or a call to it. The arguments are in r1 and r2, and the verdict ends up in r0. Live
+// registers are preserved.
+func (m *mainCode) emitPart(p *part) {
+	live := m.liveRegisters(p.kind)
 	switch {
 	case p.composition != Pasted:
 		m.emit(asm.Call.Label(p.symbol))
-	case p.fragment.leaves(len(live)):
+	case p.fragment.leavesFree(len(live)):
 		m.reuseStack(p.fragment, m.shift)
-		m.add(p.fragment.pasted(m.shift, live...))
+		m.emitFragment(p.fragment.inlined(m.shift, live...))
 	default:
+		// Too few of r6 to r9 are free, so spill the live registers around the code.
 		for i, r := range live {
-			m.emit(asm.StoreMem(asm.RFP, -m.kept()-int16(8*(i+1)), r, asm.DWord))
-			m.spilled |= words(-int(m.kept())-8*(i+1), 8)
+			m.emit(asm.StoreMem(asm.RFP, -m.reservedStack()-int16(8*(i+1)), r, asm.DWord))
+			m.spilled |= wordMask(-int(m.reservedStack())-8*(i+1), 8)
 		}
+
 		m.reuseStack(p.fragment, m.shift)
-		m.add(p.fragment.pasted(m.shift))
+		m.emitFragment(p.fragment.inlined(m.shift))
+
 		for i, r := range live {
-			m.emit(asm.LoadMem(r, asm.RFP, -m.kept()-int16(8*(i+1)), asm.DWord))
+			m.emit(asm.LoadMem(r, asm.RFP, -m.reservedStack()-int16(8*(i+1)), asm.DWord))
 		}
 	}
 }
 
-// reuseStack prepares the stack for pasted code that uses it shift bytes lower. Without CAP_PERFMON, the verifier
-// refuses a short write to a word with a register ("attempt to corrupt spilled pointer"), so such words become zero.
+// reuseStack prepares the stack for inlined code that uses it shift bytes lower. Without CAP_PERFMON, the verifier
+// rejects a partial write over a spilled register ("attempt to corrupt spilled pointer"), so such words are zeroed.
 func (m *mainCode) reuseStack(f *fragment, shift int16) {
 	stale := m.spilled & (f.partial << (shift / 8))
 	m.spilled |= f.spilled << (shift / 8)
+
 	if stale != 0 {
 		m.emit(asm.Mov.Imm(asm.R0, 0))
 	}
@@ -268,13 +286,14 @@ func (m *mainCode) reuseStack(f *fragment, shift int16) {
 	}
 }
 
-// decide continues with the next step if the verdict in r0 is a Proceed value, and otherwise jumps to leave.
-func (m *mainCode) decide(i int, h *plannedHook, leave string) {
+// branchOnVerdict continues with the next step if the verdict in r0 is a Proceed value, and otherwise jumps to leave.
+func (m *mainCode) branchOnVerdict(i int, h *plannedHook, leave string) {
 	falls := m.original.follows && m.steps[i+1] == &m.original // the code that ends the run follows directly
 	if len(h.Proceed) == 1 && !falls && !m.counters {
 		m.emit(asm.JNE.Imm32(asm.R0, h.Proceed[0], leave))
 		return
 	}
+
 	for _, verdict := range h.Proceed {
 		m.emit(asm.JEq.Imm32(asm.R0, verdict, labelStep(i+1)))
 	}
@@ -292,43 +311,47 @@ func (m *mainCode) runOriginal(i int) {
 	if m.role == takesVerdict {
 		return
 	}
+
 	o := &m.original
 	if o.follows {
-		m.at(labelTerminated)
+		m.setLabel(labelTerminated)
 		m.setVerdict(asm.R0)
 		m.emit(asm.Return())
-		m.broken()
-		m.at(labelStep(i))
+		m.emitBroken()
+
+		m.setLabel(labelStep(i))
 		m.emit(asm.Mov.Reg(asm.R1, regContext))
 		m.reuseStack(o.fragment, 0)
-		m.add(o.fragment.emit(0, nil)) // with its exits and its stack, which is free here
+		m.emitFragment(o.fragment.emit(0, nil)) // it keeps its exits, and may use the whole stack
 		return
 	}
+
 	m.emit(asm.Mov.Reg(asm.R1, regContext))
-	m.run(o)
+	m.emitPart(o)
 	m.setVerdict(regVerdict)
 	if m.skips {
 		m.emit(asm.Mov.Imm(regTerminated, 0))
 	}
 }
 
-// terminated emits the target of pre hooks that end the run. It continues with the hooks that always run.
-func (m *mainCode) terminated() {
+// emitTerminated emits the jump target for pre hooks that end the run. It continues with the hooks that always run.
+func (m *mainCode) emitTerminated() {
 	if m.steps[0] == &m.original {
 		return
 	}
-	m.at(labelTerminated)
+
+	m.setLabel(labelTerminated)
 	m.setVerdict(regVerdict)
 	if m.skips {
 		m.emit(asm.Mov.Imm(regTerminated, 1))
 	}
-	m.jumpToFirst(func(p *part) bool { return p.kind == Observer || p.kind == Post && p.hook.AfterTermination })
+	m.jumpToFirst(func(p *part) bool { return p.kind == Observer || (p.kind == Post && p.hook.AfterTermination) })
 }
 
-// overridden emits the target of post hooks that replace the verdict. It continues with the observers.
-func (m *mainCode) overridden() {
+// emitOverridden emits the jump target for post hooks that replace the verdict. It continues with the observers.
+func (m *mainCode) emitOverridden() {
 	if m.count(Post) > 0 {
-		m.at(labelOverridden)
+		m.setLabel(labelOverridden)
 		m.setVerdict(regVerdict)
 		m.jumpToFirst(func(p *part) bool { return p.kind == Observer })
 	}
@@ -363,7 +386,7 @@ func (m *mainCode) clampVerdict(r asm.Register) {
 	}
 }
 
-// skip sets the distance of a jump.
+// skip makes a jump skip that many instructions.
 func skip(jump asm.Instruction, instructions int16) asm.Instruction {
 	jump.Offset = instructions
 	return jump

@@ -26,9 +26,9 @@
 //
 // # Composition
 //
-// A hook with a collection is linked into the entrypoint's program: its code is either pasted, which costs almost
-// nothing, or called as a function. Both ways work on kernels that refuse program extensions (freplace), and both
-// replace the hook and the entrypoint in one step. A hook of another process is a [Slot]: a function that does
+// A hook with a collection is linked into the entrypoint's program: its code is either inlined ([Pasted]), which costs
+// almost nothing, or called as a function. Both ways work on kernels that refuse program extensions (freplace), and
+// both replace the hook and the entrypoint in one step. A hook from another process is a [Slot]: a function that does
 // nothing until a program extension replaces it. [NewPlan] chooses the cheapest way that the kernel's rules allow.
 // [Hook.Composition], [Options.PasteLimit] and [Options.CallOriginal] override that choice.
 //
@@ -66,14 +66,14 @@
 //
 //   - They need 16 bytes of stack, CAP_PERFMON because the map holds kernel addresses, and a kernel without PREEMPT_RT,
 //     where runs could overlap without nesting.
-//   - bpf_clone_redirect runs the programs on a copy. If programs in between end the list for 64 copies of a packet,
-//     its record is overwritten and the handler drops it.
+//   - bpf_clone_redirect runs the programs on a clone. If programs between the entrypoint and the handler cut the list
+//     short for 64 clones of a packet, the packet's stored verdict is overwritten and the handler drops it.
 //   - For an entrypoint in a PROG_ARRAY, attach the handler after every caller. Callers get TCX_NEXT, so they must have
 //     no post hooks, observers or exit handler. NewPlan checks only the initial contents; name later entries in
 //     [Options.TailCalled]. The handler may have slots.
 //   - Packets that bypass the entrypoint, as they do while only the handler is attached, pass the handler without its
-//     hooks. But if programs in between ever end the list, records stay behind, and such a packet can be dropped or get
-//     an old verdict.
+//     hooks. But if programs in between ever cut the list short, stored verdicts stay behind, and such a packet can be
+//     dropped or get a stale verdict.
 //   - The kernel keeps one redirect target, so a later bpf_redirect replaces the entrypoint's, even in a nested run.
 //
 // # Limits

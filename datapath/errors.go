@@ -40,9 +40,11 @@ func (e *CycleError) Error() string {
 		hooks = append(hooks, printable(id))
 	}
 	for _, c := range e.Constraints {
-		sides, constraints = append(sides, c.side()), append(constraints, strconv.Quote(c.String()))
+		sides = append(sides, c.side())
+		constraints = append(constraints, strconv.Quote(c.String()))
 		itself = itself && c.ofItself()
 	}
+
 	what, drop := "cannot come before one another", "drop at least one of"
 	switch {
 	case itself:

@@ -14,12 +14,11 @@ import (
 // ExitHandler is the second program of an entrypoint in [Options.ExitHandlers].
 //
 // The entrypoint runs its pre hooks and the original, stores the verdict, and returns TCX_NEXT.
-// Later programs of the same list can read and change the stored verdict. The handler takes it, runs the post hooks and
+// Later programs in the same list can read and change the stored verdict. The handler takes it, runs the post hooks and
 // observers, and returns the result.
 //
-// The verdicts of the entrypoint have no effect without the handler. So attach the handler first, at a later
-// place in the list, and detach it last. Keep the map when you replace the programs: a packet can meet one old and
-// one new program.
+// The entrypoint's verdicts have no effect without the handler. So attach the handler first, later in the list, and
+// detach it last. Keep the map when you replace the programs: a packet can pass through one old and one new program.
 type ExitHandler struct {
 	Entrypoint string
 	Program    string // key of the handler in the built collection
@@ -37,18 +36,18 @@ func (p *Plan) ExitHandlers() []ExitHandler {
 	return handlers
 }
 
-// role is the share of a program in the run of an entrypoint.
+// role says which portion of an entrypoint's run a program performs.
 type role int
 
 const (
-	runsAll       role = iota // the entrypoint does not have an exit handler
+	runsAll       role = iota // the entrypoint has no exit handler
 	storesVerdict             // pre hooks and the original
 	takesVerdict              // post hooks and observers
 )
 
-// The map has a stack of records for each processor, because runs nest: a program between entrypoint and handler can
-// send a copy of its packet through both. Such a program can also end the list, and so abandon a record. Therefore each
-// record has the address of its packet, and the stack is a ring in which new records overwrite abandoned ones.
+// The map holds a stack of records for each CPU, because runs nest: a program between entrypoint and handler can send
+// a clone of its packet through both. Such a program can also cut the list short, which abandons a record. So each
+// record holds its packet's address, and the stack is a ring in which new records overwrite abandoned ones.
 //
 // Programs of other projects and of earlier versions read this layout.
 const (
@@ -75,18 +74,27 @@ func (p *Plan) addExitHandler(e *entrypoint, o Options) error {
 	if p.linked.Programs[e.exitProgram()] != nil {
 		return fmt.Errorf("the collection has a program %q: rename it, or leave Options.ExitHandlers out", e.exitProgram())
 	}
-	e.role, e.skips = storesVerdict, true
+
+	e.role = storesVerdict
+	e.skips = true
+
 	handler, program := *e, *e.program
-	handler.role, handler.key, handler.index, handler.program = takesVerdict, e.exitProgram(), len(p.entrypoints), &program
-	handler.bypassed = listed(o.TailCalled, e.name) || arrayWith(p.linked, e.name) != ""
-	// This original only holds the place of takeVerdict among the parts.
-	program.Name, program.Instructions = handler.key, asm.Instructions{asm.Mov.Imm(asm.R0, e.typ.proceed), asm.Return()}
+	handler.role = takesVerdict
+	handler.key = e.exitProgram()
+	handler.index = len(p.entrypoints)
+	handler.program = &program
+	handler.bypassed = listed(o.TailCalled, e.name) || progArrayWith(p.linked, e.name) != ""
+
+	// The handler's original is only a placeholder for takeVerdict among the parts.
+	program.Name = handler.key
+	program.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, e.typ.proceed), asm.Return()}
 
 	pre := e.count(Pre)
 	e.hooks, handler.hooks = e.hooks[:pre], e.hooks[pre:]
 	for i, h := range handler.hooks {
 		h.index = i
 	}
+
 	p.entrypoints = append(p.entrypoints, &handler)
 	return p.addMap(e.exitMap(), e.exitSpec(), "ExitHandlers")
 }
@@ -97,7 +105,8 @@ func (p *Plan) checkCallers(spec *ebpf.CollectionSpec) error {
 	var errs []error
 	for _, handler := range p.ExitHandlers() {
 		for _, e := range p.entrypoints {
-			needsVerdict := e.role == storesVerdict || e.role == runsAll && e.count(Pre) < len(e.hooks)
+			hasLaterHooks := e.role == runsAll && e.count(Pre) < len(e.hooks)
+			needsVerdict := e.role == storesVerdict || hasLaterHooks
 			if needsVerdict && e.name != handler.Entrypoint && tailCalls(spec, e.name, handler.Entrypoint) {
 				errs = append(errs, e.error(&refusal{
 					fmt.Sprintf("needs the verdict of its tail call of %q, which goes to an exit handler", handler.Entrypoint),
@@ -128,13 +137,13 @@ func tailCalls(spec *ebpf.CollectionSpec, from, to string) bool {
 	return slices.Contains(reached, to)
 }
 
-// findRecords sets r0 to the records of this processor, and r1 to their number.
+// findRecords points r0 at this CPU's records, and sets r1 to their count.
 func (m *mainCode) findRecords() {
 	m.findElement(m.exitMap(), 0)
 	m.emit(asm.LoadMem(asm.R1, asm.R0, exitDepth, asm.DWord))
 }
 
-// findRecord sets r3 to the base for the fields of the record with the number r1 + distance.
+// findRecord sets r3 to the base address for the fields of record r1 + distance.
 func (m *mainCode) findRecord(distance int32) {
 	m.emit(
 		asm.Mov.Reg(asm.R3, asm.R1),
@@ -163,7 +172,8 @@ func (m *mainCode) storeVerdict() {
 	)
 	m.findRecord(-1)
 	m.emit(asm.LoadMem(asm.R4, asm.R3, exitPacket, asm.DWord), asm.JEq.Reg(asm.R4, regContext, stored))
-	m.at(store)
+
+	m.setLabel(store)
 	m.findRecord(0)
 	m.emit(
 		asm.StoreMem(asm.R3, exitPacket, regContext, asm.DWord),
@@ -172,23 +182,26 @@ func (m *mainCode) storeVerdict() {
 		asm.Add.Imm(asm.R1, 1),
 		asm.StoreMem(asm.R0, exitDepth, asm.R1, asm.DWord),
 	)
-	m.at(stored)
+
+	m.setLabel(stored)
 	m.emit(asm.Mov.Imm(regVerdict, m.typ.proceed))
 }
 
 // takeVerdict loads the newest record of the packet, and removes it together with the abandoned records above it.
 //
-// Without any records, the packet has not met the entrypoint, and goes on. If there are only records of other packets,
-// its record may be overwritten, and it is dropped, unless packets are expected to bypass the entrypoint.
+// If there are no records, the packet never passed the entrypoint, and continues. If only other packets have records,
+// its own may have been overwritten, so it is dropped, unless packets are expected to bypass the entrypoint.
 func (m *mainCode) takeVerdict() {
 	const search, absent, found = "dp_search", "dp_absent", "dp_found"
 	missing := labelBroken
 	if m.bypassed {
 		missing = absent
 	}
+
 	m.findRecords()
 	m.emit(asm.JEq.Imm(asm.R1, 0, absent), asm.Mov.Imm(asm.R2, exitRecords))
-	m.at(search)
+
+	m.setLabel(search)
 	m.findRecord(-1)
 	m.emit(
 		asm.Sub.Imm(asm.R1, 1),
@@ -199,9 +212,11 @@ func (m *mainCode) takeVerdict() {
 		asm.JEq.Imm(asm.R2, 0, missing),
 		asm.Ja.Label(search),
 	)
-	m.at(absent)
+
+	m.setLabel(absent)
 	m.emit(asm.Mov.Imm(asm.R0, m.typ.proceed), asm.Return())
-	m.at(found)
+
+	m.setLabel(found)
 	m.emit(
 		asm.StoreMem(asm.R0, exitDepth, asm.R1, asm.DWord),
 		asm.LoadMem(regVerdict, asm.R3, exitVerdict, asm.Word),

@@ -22,27 +22,29 @@ type fragment struct {
 	functions []*function
 	names     []string // of functions, in the new program
 
-	// subs are all functions except the main one. They follow the function that contains the main one.
+	// subs holds all functions except the main one. They are emitted after the function that contains the main one.
 	subs asm.Instructions
 }
 
 // newFragment names the functions and copies all except the main one.
 func newFragment(program asm.Instructions, prefix string) (*fragment, error) {
-	functions, err := split(program)
+	functions, err := splitFunctions(program)
 	if err != nil {
 		return nil, err
 	}
+
 	f := &fragment{functions: functions}
 	if f.facts, err = inspectFunctions(functions); err != nil {
 		return nil, err
 	}
+
 	f.names = nameFunctions(functions, prefix)
 	for n := 1; n < len(functions); n++ {
 		code, err := f.emit(n, nil)
 		if err != nil {
 			return nil, err
 		}
-		code[0] = describe(code[0], f.names[n], btf.FuncMetadata(&functions[n].code[0]))
+		code[0] = withFuncInfo(code[0], f.names[n], btf.FuncMetadata(&functions[n].code[0]))
 		f.subs = append(f.subs, code...)
 	}
 	return f, nil
@@ -50,19 +52,20 @@ func newFragment(program asm.Instructions, prefix string) (*fragment, error) {
 
 // called returns the main function as a separate function named symbol. The function is global, so the kernel
 // verifies it separately and assumes nothing about its return value. This is necessary if it makes tail calls.
-// A global function must return a number, but XDP and TC programs may return anything (check_return_code in
+// A global function must return a scalar, but XDP and TC programs may return anything (check_return_code in
 // kernel/bpf/verifier.c), so called converts the return value.
 func (f *fragment) called(symbol string, proto *btf.FuncProto) (asm.Instructions, error) {
 	fn := f.functions[0]
 	code, err := f.emit(0, func(b *body, i int) {
-		if fn.targeted[i] || i == 0 || !setsNumber(&fn.code[i-1]) {
+		if fn.targeted[i] || i == 0 || !setsScalar(&fn.code[i-1]) {
 			b.emit(asm.Mov.Reg32(asm.R0, asm.R0))
 		}
 	})
 	if err != nil {
 		return nil, err
 	}
-	code[0] = describe(code[0], symbol, &btf.Func{Name: symbol, Type: proto, Linkage: btf.GlobalFunc})
+
+	code[0] = withFuncInfo(code[0], symbol, &btf.Func{Name: symbol, Type: proto, Linkage: btf.GlobalFunc})
 	return code, nil
 }
 
@@ -76,6 +79,7 @@ func (f *fragment) emit(n int, beforeExit func(b *body, i int)) (asm.Instruction
 		if isExit(&ins) && beforeExit != nil {
 			beforeExit(b, i)
 		}
+
 		switch {
 		case fn.targets[i] >= 0:
 			b.emitJump(ins, fn.targets[i])
@@ -88,8 +92,8 @@ func (f *fragment) emit(n int, beforeExit func(b *body, i int)) (asm.Instruction
 	return b.finish()
 }
 
-// setsNumber reports whether the instruction certainly sets r0 to a number. It must not end the flow.
-func setsNumber(ins *asm.Instruction) bool {
+// setsScalar reports whether the instruction is certain to leave a scalar in r0. The instruction must fall through.
+func setsScalar(ins *asm.Instruction) bool {
 	return ins.Dst == asm.R0 && (ins.OpCode.Class() == asm.ALUClass || ins.OpCode == asm.Mov.Op(asm.ImmSource))
 }
 
@@ -106,16 +110,17 @@ func (f *fragment) mapLoads() iter.Seq[*asm.Instruction] {
 	}
 }
 
-// describe adds a name, type information and a source line to the first instruction of a function.
+// withFuncInfo adds a name, BTF and a source line to the first instruction of a function.
 // The kernel requires each of them for all functions if one function has it (check_btf_func, check_btf_line).
 // A function without types gets the type of a static function that returns an int, as tail calls and callbacks require.
 // The kernel does not check the arguments of a static function.
-func describe(first asm.Instruction, name string, fn *btf.Func) asm.Instruction {
+func withFuncInfo(first asm.Instruction, name string, fn *btf.Func) asm.Instruction {
 	if fn == nil {
 		fn = &btf.Func{
 			Type: &btf.FuncProto{Return: &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed}}, Linkage: btf.StaticFunc,
 		}
 	}
+
 	named := *fn
 	named.Name = name
 	first = btf.WithFuncMetadata(first.WithSymbol(name), &named)
@@ -132,7 +137,8 @@ func withoutNames(old *asm.Instruction) asm.Instruction {
 	if ins.Metadata == (asm.Metadata{}) {
 		return ins
 	}
-	for _, key := range foreignNotes(old) { // reflection would move the copy to the heap
+
+	for _, key := range foreignMetadataKeys(old) { // reflection would move the copy to the heap
 		ins.Metadata.Set(key, nil)
 	}
 	if ins.Symbol() != "" {
@@ -144,12 +150,13 @@ func withoutNames(old *asm.Instruction) asm.Instruction {
 	return ins
 }
 
-// foreignNotes returns the keys of metadata from packages other than cilium/ebpf, such as the code blocks of Cilium's
-// analysis, which would be wrong in another program. The library does not list the keys, so this function reads an
-// unexported field. If that field changes, the metadata stays.
-func foreignNotes(ins *asm.Instruction) (keys []any) {
-	// by number, because a search by name costs more than the rest of the copy
+// foreignMetadataKeys returns the keys of metadata from packages other than cilium/ebpf, such as the basic blocks of
+// Cilium's analysis, which would be wrong in another program. The library cannot list the keys, so this function reads
+// an unexported field. If that field changes, the metadata stays.
+func foreignMetadataKeys(ins *asm.Instruction) (keys []any) {
+	// Fields are accessed by index, because a lookup by name costs more than the rest of the copy.
 	const headField, nextField, keyField = 0, 0, 1
+
 	note := field(reflect.ValueOf(&ins.Metadata), headField)
 	for note.Kind() == reflect.Pointer && !note.IsNil() {
 		key := field(note, keyField)
@@ -184,6 +191,7 @@ func withCallee(ins asm.Instruction, name string) asm.Instruction {
 func nameFunctions(functions []*function, prefix string) []string {
 	const longest = 112 // KSYM_NAME_LEN of kernels before 6.1, with room for a suffix
 	names := make([]string, len(functions))
+
 	taken := make(map[string]bool, len(functions))
 	for n, fn := range functions {
 		base := prefix + naming.Identifier(cmp.Or(fn.name, "function"))
@@ -197,8 +205,8 @@ func nameFunctions(functions []*function, prefix string) []string {
 	return names
 }
 
-// body collects the rewritten instructions of a function. Jumps get their offsets at the end, so that instructions can
-// be added and omitted before.
+// body collects a function's rewritten instructions. Jump offsets are set last, so that instructions can be added and
+// dropped until then.
 type body struct {
 	out   asm.Instructions
 	at    []int // new index by old index, also for omitted instructions and for the end of the function
@@ -209,14 +217,14 @@ type body struct {
 type jump struct{ from, to int }
 
 func newBody(size int) *body {
-	const spare = 8 // for added instructions, which would otherwise cause a copy
+	const spare = 8 // room for added instructions, to avoid a reallocation
 	return &body{out: make(asm.Instructions, 0, size+spare), at: make([]int, size+1)}
 }
 
 func (b *body) emit(ins asm.Instruction) { b.out = append(b.out, ins) }
 
 func (b *body) emitJump(ins asm.Instruction, to int) {
-	b.jumps = append(b.jumps, jump{len(b.out), to})
+	b.jumps = append(b.jumps, jump{from: len(b.out), to: to})
 	b.emit(ins)
 }
 
@@ -224,12 +232,14 @@ func (b *body) emitJump(ins asm.Instruction, to int) {
 func (b *body) finish() (asm.Instructions, error) {
 	b.at[len(b.at)-1] = len(b.out)
 	offsets := offsetsOf(b.out)
+
 	for _, j := range b.jumps {
 		ins := &b.out[j.from]
 		distance := offsets[b.at[j.to]] - offsets[j.from] - 1
 		if ins.Reference() != "" {
 			*ins = ins.WithReference("")
 		}
+
 		if isLongJump(ins) {
 			ins.Constant = int64(distance)
 			continue

@@ -50,7 +50,7 @@ func FuzzFragment(f *testing.F) {
 			return
 		}
 		keep := []asm.Register{asm.R6, asm.R7, asm.R8, asm.R9}[:4-fragment.savedRegisters]
-		body, err := fragment.pasted(shift&0x1f8, keep...)
+		body, err := fragment.inlined(shift&0x1f8, keep...)
 		if err != nil {
 			requireRefusal(t, err)
 			return
@@ -75,7 +75,7 @@ func requireRefusal(t *testing.T, err error) {
 // requireWhole checks that code can be split again, and that it can be encoded if its source could be.
 func requireWhole(t *testing.T, code asm.Instructions, encodes bool) {
 	t.Helper()
-	_, err := split(code)
+	_, err := splitFunctions(code)
 	require.NoError(t, err)
 	f, err := inspect(&ebpf.ProgramSpec{Instructions: code})
 	require.NoError(t, err)

@@ -24,8 +24,8 @@ type function struct {
 	calls    []int            // by instruction: the number of the function it calls or points to, or -1
 }
 
-// split returns the functions of a program. The main function is the first.
-func split(program asm.Instructions) ([]*function, error) {
+// splitFunctions splits a program into its functions, with the main function first.
+func splitFunctions(program asm.Instructions) ([]*function, error) {
 	if len(program) == 0 {
 		return nil, &refusal{"has no instructions", "name a program that was compiled or assembled"}
 	}
@@ -33,6 +33,8 @@ func split(program asm.Instructions) ([]*function, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Each target of a call or function pointer starts a function.
 	called := make(map[int]int) // by instruction: the instruction it calls
 	starts := []int{0}
 	for i := range program {
@@ -46,6 +48,7 @@ func split(program asm.Instructions) ([]*function, error) {
 	}
 	slices.Sort(starts)
 	starts = slices.Compact(starts)
+
 	functions := make([]*function, len(starts))
 	for n, start := range starts {
 		end := len(program)
@@ -55,6 +58,7 @@ func split(program asm.Instructions) ([]*function, error) {
 		if functions[n], err = l.function(start, end); err != nil {
 			return nil, err
 		}
+
 		for i := start; i < end; i++ {
 			if callee, ok := called[i]; ok {
 				functions[n].calls[i-start], _ = slices.BinarySearch(starts, callee)
@@ -104,6 +108,7 @@ func (l *layout) callee(i int) (int, error) {
 		return 0, &refusal{fmt.Sprintf("calls %q, which its instructions do not contain", ins.Reference()),
 			"append the function's instructions to the program's, as the ELF loader does"}
 	}
+
 	if start, ok := slices.BinarySearch(l.offsets, l.offsets[i]+1+int(int32(ins.Constant))); ok {
 		return start, nil
 	}
@@ -112,13 +117,14 @@ func (l *layout) callee(i int) (int, error) {
 	}
 }
 
-// function resolves the jumps from start to end. A jump out of this range is an error.
+// function returns the function from start to end, with its jumps resolved. A jump out of this range is an error.
 func (l *layout) function(start, end int) (*function, error) {
 	size := end - start
 	f := &function{
 		name: l.program[start].Symbol(), code: l.program[start:end:end], targets: make([]int, size),
 		targeted: make([]bool, size), calls: make([]int, size),
 	}
+
 	for i := range f.code {
 		f.targets[i], f.calls[i] = -1, -1
 		if slices.ContainsFunc(registers(&f.code[i]), func(r asm.Register) bool { return r > asm.RFP }) {
@@ -127,6 +133,7 @@ func (l *layout) function(start, end int) (*function, error) {
 				"such a register does not exist: correct the instruction",
 			}
 		}
+
 		if !isJump(&f.code[i]) {
 			continue
 		}
@@ -141,8 +148,10 @@ func (l *layout) function(start, end int) (*function, error) {
 				"correct the jump's label or offset",
 			}
 		}
-		f.targets[i], f.targeted[target-start] = target-start, true
+		f.targets[i] = target - start
+		f.targeted[target-start] = true
 	}
+
 	if !endsFlow(&f.code[len(f.code)-1]) {
 		return nil, &refusal{
 			fmt.Sprintf("runs over the end of the function %q", f.name), "end each function with an exit or a jump back",
@@ -158,6 +167,7 @@ func (l *layout) target(i int) (int, bool) {
 	if isLongJump(ins) {
 		distance = int(int32(ins.Constant))
 	}
+
 	if ins.Reference() != "" && distance == -1 {
 		target, ok := l.symbols[ins.Reference()]
 		return target, ok
@@ -178,7 +188,7 @@ func isLongJump(ins *asm.Instruction) bool {
 
 func isExit(ins *asm.Instruction) bool { return ins.OpCode.JumpOp() == asm.Exit }
 
-// endsFlow reports whether the instruction never continues with the next instruction.
+// endsFlow reports whether the instruction never falls through to the next one.
 func endsFlow(ins *asm.Instruction) bool {
 	return isExit(ins) || ins.OpCode.JumpOp() == asm.Ja || isThrow(ins)
 }

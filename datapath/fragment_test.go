@@ -47,7 +47,7 @@ func sample() asm.Instructions {
 func TestSplit(t *testing.T) {
 	for name, code := range map[string]asm.Instructions{"labels": sample(), "distances": decoded(t, sample())} {
 		t.Run(name, func(t *testing.T) {
-			functions, err := split(code)
+			functions, err := splitFunctions(code)
 			require.NoError(t, err)
 			require.Len(t, functions, 3)
 			assert.Equal(t, []int{-1, -1, 1, 8, -1, -1, 8, 1, -1}, functions[0].targets)

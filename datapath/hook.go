@@ -10,7 +10,7 @@ import (
 	"github.com/cilium/ebpf"
 )
 
-// Kind is the time at which a hook runs.
+// Kind says when a hook runs.
 type Kind int
 
 // The kinds of hooks. The zero Kind is invalid.
@@ -30,13 +30,13 @@ func (k Kind) String() string {
 	return kindNames[k]
 }
 
-// Composition is the way in which the code of a hook is added to the entrypoint.
+// Composition says how a hook's code is added to the entrypoint.
 type Composition int
 
-// The ways of composition.
+// The compositions.
 const (
 	Auto   Composition = iota // the cheapest way that is allowed
-	Pasted                    // instructions in the entrypoint's main function, without a call
+	Pasted                    // inlined into the entrypoint's main function, without a call
 	Called                    // a function of the entrypoint's program: one call and one return
 	Slot                      // a function that a program extension (freplace) of another process replaces
 )
@@ -102,8 +102,10 @@ func (h *Hook) ID() string { return h.Owner + "/" + h.Name }
 // clone returns a copy that does not share slices with the caller.
 func (h *Hook) clone() Hook {
 	c := *h
-	c.Before, c.After, c.Proceed, c.SharedMaps =
-		slices.Clone(h.Before), slices.Clone(h.After), slices.Clone(h.Proceed), slices.Clone(h.SharedMaps)
+	c.Before = slices.Clone(h.Before)
+	c.After = slices.Clone(h.After)
+	c.Proceed = slices.Clone(h.Proceed)
+	c.SharedMaps = slices.Clone(h.SharedMaps)
 	return c
 }
 
@@ -111,8 +113,8 @@ func (h *Hook) clone() Hook {
 type HookInfo struct {
 	Entrypoint, Owner, Name string
 	Kind                    Kind
-	Composition             Composition // the choice of the plan, never Auto
-	Element                 int         // of [CountersMap]: the hooks of one program share an element
+	Composition             Composition // what the plan chose, never Auto
+	Element                 int         // index into [CountersMap]; the hooks of one program share an element
 }
 
 // Hooks returns the hooks by entrypoint, in the order in which they run.
@@ -149,7 +151,7 @@ func KernelFeatures(version string) (Features, error) {
 	if err != nil {
 		return Features{}, fmt.Errorf("parse kernel version %q: %w", version, err)
 	}
-	return Features{SmallFrames: major > 6 || major == 6 && minor >= 9}, nil
+	return Features{SmallFrames: major > 6 || (major == 6 && minor >= 9)}, nil
 }
 
 func parseVersion(version string) (major, minor int, err error) {
@@ -161,6 +163,7 @@ func parseVersion(version string) (major, minor int, err error) {
 	if end < 0 {
 		end = len(rest)
 	}
+
 	if major, err = strconv.Atoi(first); err != nil {
 		return 0, 0, err
 	}
@@ -179,10 +182,10 @@ type Options struct {
 	Counters bool
 
 	// SlotsFailOpen makes an empty slot proceed. By default an empty slot ends the run with the verdict that
-	// denies, if the type has one. A slot becomes empty whenever the process that fills it ends.
+	// denies, if the type has one. A slot becomes empty whenever the process that fills it exits.
 	SlotsFailOpen bool
 
-	// PasteLimit is the largest size, in instructions, of hooks that are pasted if they can also be called. Zero
+	// PasteLimit is the largest size, in instructions, of hooks that are inlined if they can also be called. Zero
 	// means 512; a negative limit means that such hooks are always called.
 	PasteLimit int
 
@@ -208,5 +211,5 @@ type Options struct {
 	CallOriginal bool
 }
 
-// listed reports whether an option with names of programs has the name.
+// listed reports whether a space-separated list of program names contains name.
 func listed(names, name string) bool { return slices.Contains(strings.Fields(names), name) }

@@ -20,16 +20,16 @@ type facts struct {
 	stackUse      // of the main function
 
 	tailCalls      bool   // in any function
-	gplOnly        string // kernel's name of a called function that is only for GPL-compatible programs, or empty
+	gplOnly        string // a GPL-only helper or kfunc that it calls, or empty
 	throws         bool   // it calls bpf_throw, which ends the whole program
 	packetLoads    bool   // LD_ABS or LD_IND, in any function
-	dynptrs        bool   // it makes dynptrs that are never destroyed, in any function
-	kconfig        bool   // it reads variables of the kernel's configuration
-	unpastable     string // reason why its main function cannot be pasted; empty if it can
+	dynptrs        bool   // it creates dynptrs that are never destroyed, in any function
+	kconfig        bool   // it reads __kconfig variables
+	unpastable     string // reason why its main function cannot be inlined; empty if it can
 	savedRegisters int    // number of registers from r6 to r9 that the main function uses
 
 	graph []node // the functions; the main function is the first
-	order []int  // of the functions: each after those that it calls
+	order []int  // indexes into graph, callees before their callers
 }
 
 // node is a function in the call graph.
@@ -37,12 +37,12 @@ type node struct {
 	name     string
 	frame    int
 	tailCall bool
-	calls    []int // with functions that helpers call back
+	calls    []int // callees, including callbacks passed to helpers
 }
 
 // inspect returns the facts of a program. Code that all kernels refuse is an error.
 func inspect(p *ebpf.ProgramSpec) (facts, error) {
-	functions, err := split(p.Instructions)
+	functions, err := splitFunctions(p.Instructions)
 	if err != nil {
 		return facts{}, err
 	}
@@ -55,7 +55,7 @@ func inspectFunctions(functions []*function) (facts, error) {
 		s := measureStack(fn)
 		f.graph = append(f.graph, node{name: fn.name, frame: s.frame})
 		for i := range fn.code {
-			f.record(n, fn, i)
+			f.recordInstruction(n, fn, i)
 		}
 		if n == 0 {
 			f.entrySize, f.stackUse = sizeOf(fn), s
@@ -63,27 +63,30 @@ func inspectFunctions(functions []*function) (facts, error) {
 			f.unpastable = unpastable(fn, s)
 		}
 	}
+
 	switch {
 	case f.unpastable != "":
 	case f.tailCalls:
 		f.unpastable = "a program that it tail-calls would end the whole run"
 	case f.packetLoads:
-		// Linux 6.18: EFAULT when it backtracks through such a function
+		// The verifier in Linux 6.18 fails with EFAULT when it backtracks through such a function.
 		f.unpastable = "the verifier loses track of the results of functions with loads of the kind LD_ABS"
 	case f.dynptrs:
-		// check_stack_range_initialized
+		// See check_stack_range_initialized in the verifier.
 		f.unpastable = "its dynptrs would stay on the stack, where the verifier lets no helper write over them"
 	}
+
 	err := f.sortGraph()
 	return f, err
 }
 
-// record adds the facts of an instruction of function n.
-func (f *facts) record(n int, fn *function, i int) {
+// recordInstruction adds the facts about instruction i of function n.
+func (f *facts) recordInstruction(n int, fn *function, i int) {
 	ins := &fn.code[i]
-	if callee := fn.calls[i]; callee >= 0 && !callsBackLater(fn, i) {
+	if callee := fn.calls[i]; callee >= 0 && !isAsyncCallback(fn, i) {
 		f.graph[n].calls = append(f.graph[n].calls, callee)
 	}
+
 	switch {
 	case isPacketLoad(ins):
 		f.packetLoads = true
@@ -100,7 +103,7 @@ func (f *facts) record(n int, fn *function, i int) {
 		f.throws = f.throws || isThrow(ins)
 		f.dynptrs = f.dynptrs || strings.HasPrefix(ins.Reference(), "bpf_dynptr_from_") ||
 			ins.Reference() == "bpf_dynptr_clone"
-		f.gplOnly = cmp.Or(f.gplOnly, ins.Reference()) // all kernel functions are only for GPL-compatible programs
+		f.gplOnly = cmp.Or(f.gplOnly, ins.Reference()) // all kfuncs are GPL-only
 	case ins.IsLoadFromMap():
 		f.kconfig = f.kconfig || isKconfig(ins)
 	}
@@ -115,12 +118,13 @@ func isKconfig(ins *asm.Instruction) bool {
 	return ins.Src == asm.PseudoMapValue && ins.Reference() == "" && ins.Map() == nil && int32(ins.Constant) == 0
 }
 
-// callsBackLater reports whether the function pointer is passed to a function that calls it after the program has
-// ended. Such a callback has its own stack (kernel/bpf/verifier.c, is_async_cb).
-func callsBackLater(fn *function, i int) bool {
+// isAsyncCallback reports whether instruction i loads a pointer to a callback that runs after the program has
+// returned. Such a callback has its own stack (kernel/bpf/verifier.c, is_async_cb).
+func isAsyncCallback(fn *function, i int) bool {
 	if !fn.code[i].IsLoadOfFunctionPointer() {
 		return false
 	}
+
 	for j := i + 1; j < len(fn.code); j++ {
 		switch ins := &fn.code[j]; {
 		case ins.IsBuiltinCall():
@@ -145,6 +149,7 @@ func unpastable(fn *function, s stackUse) string {
 			return "it uses the frame pointer other than to reach its stack"
 		}
 	}
+
 	if s.unwritten {
 		return "it reads stack that it may not have written, where the verifier would find the pointers of other code"
 	}
@@ -154,7 +159,7 @@ func unpastable(fn *function, s stackUse) string {
 	return ""
 }
 
-// maxPasted is small enough for a conditional jump over several pasted parts, whose range is 32767 instructions.
+// maxPasted is small enough for a conditional jump over several inlined parts, whose range is 32767 instructions.
 const maxPasted = 8192
 
 // isPacketLoad reports whether the instruction is a packet load that ends its function if the packet is too short.
@@ -162,7 +167,7 @@ func isPacketLoad(ins *asm.Instruction) bool {
 	return ins.OpCode.Class() == asm.LdClass && (ins.OpCode.Mode() == asm.AbsMode || ins.OpCode.Mode() == asm.IndMode)
 }
 
-// sortGraph sets the order of the functions. It refuses recursion, as all kernels do (check_cfg).
+// sortGraph sorts the call graph topologically into f.order. It rejects recursion, as all kernels do (check_cfg).
 func (f *facts) sortGraph() error {
 	begun, done := make([]bool, len(f.graph)), make([]bool, len(f.graph))
 	var visit func(n int) error
@@ -175,15 +180,19 @@ func (f *facts) sortGraph() error {
 				fmt.Sprintf("calls itself through the function %q", f.graph[n].name), "replace the recursion by a loop",
 			}
 		}
+
 		begun[n] = true
 		for _, callee := range f.graph[n].calls {
 			if err := visit(callee); err != nil {
 				return err
 			}
 		}
-		done[n], f.order = true, append(f.order, n)
+
+		done[n] = true
+		f.order = append(f.order, n)
 		return nil
 	}
+
 	for n := range f.graph {
 		if err := visit(n); err != nil {
 			return err
@@ -212,7 +221,7 @@ func registers(ins *asm.Instruction) []asm.Register {
 	return []asm.Register{ins.Dst, ins.Src}[:registerFields(ins)] // inlined, so that the slice stays on the stack
 }
 
-// registerFields returns 0, 1 for the destination, or 2 for destination and source.
+// registerFields returns how many of the instruction's fields name a register: none, Dst, or Dst and Src.
 func registerFields(ins *asm.Instruction) int {
 	switch class := ins.OpCode.Class(); {
 	case class == asm.LdXClass, class == asm.StXClass:
@@ -225,6 +234,7 @@ func registerFields(ins *asm.Instruction) int {
 		}
 		return 1
 	}
+
 	switch op := ins.OpCode.JumpOp(); {
 	case op == asm.InvalidJumpOp, op == asm.Call, op == asm.Exit, op == asm.Ja, op == jcond:
 		return 0
@@ -234,7 +244,7 @@ func registerFields(ins *asm.Instruction) int {
 	return 1
 }
 
-// gplOnlyHelper reports whether only programs with a GPL-compatible licence may call a helper (gpl_only in the kernel's
+// gplOnlyHelper reports whether only programs with a GPL-compatible license may call a helper (gpl_only in the kernel's
 // bpf_func_proto). The list omits helpers that entrypoints cannot call.
 func gplOnlyHelper(helper asm.BuiltinFunc) bool {
 	switch helper {
@@ -250,7 +260,7 @@ func gplOnlyHelper(helper asm.BuiltinFunc) bool {
 	return false
 }
 
-// gplCompatible reports whether the kernel treats a licence as GPL-compatible (include/linux/license.h).
+// gplCompatible reports whether the kernel treats a license as GPL-compatible (include/linux/license.h).
 func gplCompatible(license string) bool {
 	switch license {
 	case "GPL", "GPL v2", "GPL and additional rights", "Dual BSD/GPL", "Dual MIT/GPL", "Dual MPL/GPL":

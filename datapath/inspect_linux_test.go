@@ -115,7 +115,7 @@ func TestFrameCasesMatchTheKernel(t *testing.T) {
 
 // loops reports whether the kernel inlines a call of bpf_loop in function n.
 func loops(f facts, c *ebpf.CollectionSpec, n int) bool {
-	functions, err := split(c.Programs[random.Program].Instructions)
+	functions, err := splitFunctions(c.Programs[random.Program].Instructions)
 	if err != nil || len(functions) != len(f.graph) {
 		return false
 	}

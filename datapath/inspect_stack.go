@@ -7,28 +7,30 @@ import (
 	"github.com/cilium/ebpf/asm"
 )
 
+// stackUse describes how a function uses its stack.
 type stackUse struct {
 	frame     int  // estimated bytes; the kernel may count less, because it ignores code that cannot run
 	sure      int  // bytes that the kernel certainly counts, for the code before the first jump
 	vague     bool // the function may use more than frame, because an address could not be computed
 	unwritten bool // it may read stack before writing it
 
-	// These have a bit for each word.
-	spilled uint64 // the verifier may keep a register in it
+	// These have a bit for each 8-byte word of the stack.
+	spilled uint64 // the verifier may track a spilled register in it
 	partial uint64 // its first write may be shorter than the word
 }
 
 // value describes a register or a word of the stack. It is a pointer into the function's stack, with its lowest
 // distance from the frame pointer (never positive), or a number of at most width bits, which may be a constant.
 type value struct {
-	frame  bool
-	vague  bool // of a pointer: its offset may be lower
-	exact  bool
+	frame  bool // it is a pointer into the stack
+	vague  bool // the pointer may be lower than offset
+	exact  bool // it is the constant in number
 	width  uint8
 	offset int32
 	number int32
 }
 
+// wide is the width, in bits, of a number about which nothing is known.
 const wide = 64
 
 func anyNumber() value { return value{width: wide} }
@@ -38,16 +40,20 @@ func (v value) join(o value) value {
 	if v == o {
 		return v
 	}
+
 	v.width = max(v.width, o.width)
 	v.exact = v.exact && o.exact && v.number == o.number
 	if !v.exact {
 		v.number = 0
 	}
+
 	switch {
 	case v.frame && o.frame:
-		v.offset, v.vague = min(v.offset, o.offset), v.vague || o.vague
+		v.offset = min(v.offset, o.offset)
+		v.vague = v.vague || o.vague
 	case o.frame:
-		v.frame, v.offset, v.vague = true, o.offset, o.vague
+		v.frame = true
+		v.offset, v.vague = o.offset, o.vague
 	}
 	return v
 }
@@ -59,7 +65,7 @@ const stackWords = maxStack / 8
 type stackState struct {
 	registers [asm.RFP + 1]value
 	written   uint64  // a bit for each word that was written, at least in part, on every path
-	spills    []value // the first words; all others are any number
+	spills    []value // contents of the first words; all others hold unknown numbers
 }
 
 func (s *stackState) spill(w int) value {
@@ -77,11 +83,14 @@ func (s *stackState) grow(n int) {
 
 // set makes s a copy of another state, and reuses its memory.
 func (s *stackState) set(to *stackState) {
-	s.registers, s.written, s.spills = to.registers, to.written, append(s.spills[:0], to.spills...)
+	s.registers = to.registers
+	s.written = to.written
+	s.spills = append(s.spills[:0], to.spills...)
 }
 
-// words returns the bits for size bytes from a place on. If size is zero, it returns the bits for all words above.
-func words(place, size int) uint64 {
+// wordMask returns a bit for each stack word that size bytes at frame offset place overlap. A size of zero means
+// everything from place up to the frame pointer.
+func wordMask(place, size int) uint64 {
 	first, last := (-place-1)/8, 0 // the stack grows downwards
 	if size > 0 {
 		last = max(0, (-place-size)/8)
@@ -111,19 +120,23 @@ type stackMeter struct {
 }
 
 func measureStack(fn *function) stackUse {
-	if !slices.ContainsFunc(fn.code, func(ins asm.Instruction) bool { return slices.Contains(registers(&ins), asm.RFP) }) {
+	usesFrame := func(ins asm.Instruction) bool { return slices.Contains(registers(&ins), asm.RFP) }
+	if !slices.ContainsFunc(fn.code, usesFrame) {
 		return stackUse{}
 	}
+
 	m := &stackMeter{fn: fn, states: make([]*joinedState, len(fn.code))}
 	for m.before < len(fn.code) && fn.targets[m.before] < 0 && !fn.targeted[m.before] {
 		m.before++
 	}
+
 	var state stackState
 	for r := range state.registers {
 		state.registers[r] = anyNumber()
 	}
 	state.registers[asm.RFP] = value{frame: true}
-	m.reach(0, &state)
+	m.mergeState(0, &state)
+
 	for len(m.pending) > 0 {
 		i := m.pending[0]
 		m.pending = slices.Delete(m.pending, 0, 1)
@@ -140,30 +153,33 @@ func (m *stackMeter) run(i int, state *stackState) {
 		ins := &m.fn.code[i]
 		m.step(ins, state)
 		if target := m.fn.targets[i]; target >= 0 {
-			m.reach(target, state)
+			m.mergeState(target, state)
 		}
+
 		i++
 		if i == len(m.fn.code) || endsFlow(ins) {
 			return
 		}
 		if m.fn.targeted[i] {
-			m.reach(i, state)
+			m.mergeState(i, state)
 			return
 		}
 	}
 }
 
-// reach merges a state into the state before an instruction.
-func (m *stackMeter) reach(i int, state *stackState) {
+// mergeState merges a state into the one before instruction i, and schedules a visit if that changes anything.
+func (m *stackMeter) mergeState(i int, state *stackState) {
 	if m.states[i] == nil {
 		m.states[i] = &joinedState{}
 		m.states[i].set(state)
 		m.schedule(i)
 		return
 	}
+
 	known := m.states[i]
 	known.joins++
 	known.grow(len(state.spills))
+
 	changed := known.written&^state.written != 0
 	known.written &= state.written
 	for r := range known.registers {
@@ -174,6 +190,7 @@ func (m *stackMeter) reach(i int, state *stackState) {
 			changed = m.join(i, &known.spills[w], v) || changed
 		}
 	}
+
 	if changed {
 		m.schedule(i)
 	}
@@ -195,11 +212,13 @@ func (m *stackMeter) join(i int, known *value, v value) bool {
 	if m.states[i].joins > rounds && joined.offset < known.offset {
 		joined.offset, joined.vague = known.offset, true
 	}
+
 	changed := joined != *known
 	*known = joined
 	return changed
 }
 
+// step applies one instruction to the state.
 func (m *stackMeter) step(ins *asm.Instruction, state *stackState) {
 	s := &state.registers
 	switch class := ins.OpCode.Class(); {
@@ -216,9 +235,9 @@ func (m *stackMeter) step(ins *asm.Instruction, state *stackState) {
 	case ins.OpCode.JumpOp() == asm.Call:
 		for r := asm.R1; r <= asm.R5; r++ {
 			m.touch(s[r], 0)
-			if s[r].frame { // the size of the write is unknown; pointers there count as unchanged
-				m.use.partial |= words(int(s[r].offset), 0) &^ state.written
-				state.written |= words(int(s[r].offset), 0)
+			if s[r].frame { // the callee may write any amount; assume that it leaves spilled pointers intact
+				m.use.partial |= wordMask(int(s[r].offset), 0) &^ state.written
+				state.written |= wordMask(int(s[r].offset), 0)
 			}
 			s[r] = anyNumber()
 		}
@@ -243,9 +262,10 @@ func (m *stackMeter) touch(v value, offset int) {
 func (m *stackMeter) load(ins *asm.Instruction, from value, s *stackState) value {
 	place, size := int(from.offset)+int(ins.Offset), ins.OpCode.Size().Sizeof()
 	m.touch(from, int(ins.Offset))
-	if from.frame && words(place, size)&^s.written != 0 {
+	if from.frame && wordMask(place, size)&^s.written != 0 {
 		m.use.unwritten = true
 	}
+
 	switch {
 	case size == 8 && from.frame && place < 0 && place >= -maxStack:
 		return s.spill((-place - 1) / 8)
@@ -261,13 +281,15 @@ func (m *stackMeter) write(ins *asm.Instruction, to, stored value, s *stackState
 	if !to.frame {
 		return
 	}
+
 	place, size := int(to.offset)+int(ins.Offset), ins.OpCode.Size().Sizeof()
 	if size < 8 {
 		stored = anyNumber()
 	}
-	written := words(place, 0)
+
+	written := wordMask(place, 0)
 	if ins.Dst == asm.RFP {
-		written = words(place, size)
+		written = wordMask(place, size)
 	}
 	if place%8 == 0 {
 		m.use.spilled |= written
@@ -276,6 +298,7 @@ func (m *stackMeter) write(ins *asm.Instruction, to, stored value, s *stackState
 		m.use.partial |= written &^ s.written
 	}
 	s.written |= written
+
 	if place < 0 && place >= -maxStack {
 		w := (-place - 1) / 8
 		s.grow(w + 1)
@@ -286,6 +309,7 @@ func (m *stackMeter) write(ins *asm.Instruction, to, stored value, s *stackState
 	}
 }
 
+// store handles the STX class: stores from a register, and atomic operations.
 func (m *stackMeter) store(ins *asm.Instruction, state *stackState) {
 	s := &state.registers
 	atomic := ins.OpCode.AtomicOp()
@@ -293,11 +317,13 @@ func (m *stackMeter) store(ins *asm.Instruction, state *stackState) {
 		s[ins.Dst] = m.load(ins, s[ins.Src], state)
 		return
 	}
+
 	old := anyNumber()
 	if ins.OpCode.Mode() == asm.AtomicMode && !isStoreRelease(ins) {
 		old = m.load(ins, s[ins.Dst], state)
 	}
 	m.write(ins, s[ins.Dst], s[ins.Src], state)
+
 	switch {
 	case atomic == asm.CmpXchg:
 		s[asm.R0] = old
@@ -322,7 +348,7 @@ func isStoreRelease(ins *asm.Instruction) bool {
 // compute returns the destination after an arithmetic instruction.
 func (m *stackMeter) compute(ins *asm.Instruction, s *[asm.RFP + 1]value) value {
 	dst, op := s[ins.Dst], ins.OpCode.ALUOp()
-	// 64 bits for a negative constant
+	// A negative constant is 64 bits wide.
 	src := value{width: uint8(bits.Len64(uint64(ins.Constant))), exact: true, number: int32(ins.Constant)}
 	if ins.OpCode.Source() != asm.ImmSource {
 		src = anyNumber()
@@ -330,38 +356,40 @@ func (m *stackMeter) compute(ins *asm.Instruction, s *[asm.RFP + 1]value) value 
 			src = s[ins.Src]
 		}
 	}
+
 	if ins.OpCode.Class() == asm.ALUClass { // the upper half becomes zero, so the result is not a pointer
-		return value{width: min(32, width(op, dst, src, ins))}
+		return value{width: min(32, resultWidth(op, dst, src, ins))}
 	}
 	switch {
 	case op == asm.Mov:
 		return src
 	case op == asm.Add && dst.frame != src.frame:
-		return index(dst, src)
+		return addToPointer(dst, src)
 	case op == asm.Sub && dst.frame && !src.frame && src.exact:
-		return move(dst, -src.number)
+		return movePointer(dst, -src.number)
 	case (op == asm.Add || op == asm.Sub) && dst.frame:
 		dst.vague = dst.vague || !src.frame // the difference of two pointers is a number; their sum is an error
 		return dst
 	}
-	return value{width: width(op, dst, src, ins)}
+	return value{width: resultWidth(op, dst, src, ins)}
 }
 
-// index adds a number to a pointer. A number of less than 64 bits is not negative, so the lowest address
-// does not change.
-func index(a, b value) value {
+// addToPointer adds a number and a pointer, in either order. A variable narrower than 64 bits cannot be negative, so
+// it does not change the lowest address.
+func addToPointer(a, b value) value {
 	if b.frame {
 		a, b = b, a
 	}
 	if b.exact {
-		return move(a, b.number)
+		return movePointer(a, b.number)
 	}
 	a.vague = a.vague || b.width == wide
 	return a
 }
 
-// move adds a constant to a pointer. The pointer becomes vague below the stack, for example in a loop that counts down.
-func move(v value, by int32) value {
+// movePointer adds a constant to a pointer. The pointer becomes vague if it would drop below the stack, for example in
+// a loop that counts down.
+func movePointer(v value, by int32) value {
 	if to := v.offset + by; to >= -maxStack {
 		v.offset = min(to, 0)
 	} else {
@@ -370,8 +398,8 @@ func move(v value, by int32) value {
 	return v
 }
 
-// width returns the largest number of bits of a result.
-func width(op asm.ALUOp, dst, src value, ins *asm.Instruction) uint8 {
+// resultWidth returns an upper bound on the number of bits in an ALU operation's result.
+func resultWidth(op asm.ALUOp, dst, src value, ins *asm.Instruction) uint8 {
 	switch op {
 	case asm.Mov:
 		return src.width
@@ -386,6 +414,8 @@ func width(op asm.ALUOp, dst, src value, ins *asm.Instruction) uint8 {
 	case asm.Mod, asm.Div:
 		return dst.width
 	}
+
+	// Of the other operations, only shifts by a constant are tracked.
 	if ins.OpCode.Source() != asm.ImmSource || ins.Constant < 0 || ins.Constant > wide {
 		return wide
 	}

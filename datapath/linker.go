@@ -15,14 +15,14 @@ import (
 type linker struct {
 	out    *ebpf.CollectionSpec
 	merged map[*ebpf.CollectionSpec]*merger
-	owners map[*ebpf.CollectionSpec]string          // prefixes of the names of their maps
+	owners map[*ebpf.CollectionSpec]string          // prefix for each collection's map names
 	shared map[*ebpf.CollectionSpec]map[string]bool // maps that are replaced by maps of out
-	names  map[string]bool                          // of maps in the kernel, in its length
+	names  map[string]bool                          // kernel map names in use, truncated as the kernel does
 
-	// kconfig has, by entrypoint, the collection that provides the __kconfig variables; out for the original's variables.
+	// kconfig holds the collection that provides each entrypoint's __kconfig variables: out if the original reads them.
 	kconfig map[*ebpf.ProgramSpec]*ebpf.CollectionSpec
 
-	// single has, by entrypoint and type, the maps of types that a program can use only once.
+	// single holds, by entrypoint and map type, the map in use for types that a program can have only one of.
 	single map[singleMap]string
 }
 
@@ -43,6 +43,8 @@ func newLinker(out, of *ebpf.CollectionSpec) *linker {
 	for _, m := range out.Maps {
 		l.names[naming.Kernel(m.Name)] = true
 	}
+
+	// The instrumented collection counts as already merged, under its own names.
 	self := l.merger(of, "")
 	for name := range out.Maps {
 		self.maps[name] = name
@@ -53,7 +55,7 @@ func newLinker(out, of *ebpf.CollectionSpec) *linker {
 	for name := range out.Variables {
 		self.variables[name] = name
 	}
-	self.claim()
+	self.recordOwners()
 	return l
 }
 
@@ -67,22 +69,24 @@ func (l *linker) original(entry *ebpf.ProgramSpec) (*fragment, error) {
 	if f.throws {
 		return nil, refuseThrow()
 	}
+
 	if f.kconfig {
 		l.kconfig[entry] = l.out
 	}
 	return f, l.takeSingle(entry, f)
 }
 
-// assign names the maps of collections after their hooks. A name must not depend on other hooks: otherwise an agent
-// that keeps maps for the next plan could pass the data of one owner to another. If several hooks share a collection,
-// the first by name counts.
-func (l *linker) assign(hooks []Hook) {
+// assignPrefixes names each collection's maps after its hook, and records its SharedMaps. A name must not depend on
+// other hooks: otherwise an agent that keeps maps for the next plan could pass one owner's data to another. If several
+// hooks share a collection, the first by name wins.
+func (l *linker) assignPrefixes(hooks []Hook) {
 	for i := range hooks {
 		h := &hooks[i]
 		owner := naming.Prefix(h.Entrypoint, h.Owner, h.Name)
 		if other, ok := l.owners[h.Collection]; !ok || owner < other {
 			l.owners[h.Collection] = owner
 		}
+
 		for _, name := range h.SharedMaps {
 			if l.shared[h.Collection] == nil {
 				l.shared[h.Collection] = map[string]bool{}
@@ -103,19 +107,22 @@ func (l *linker) hook(entry *ebpf.ProgramSpec,
 	if p == nil {
 		return nil, nil, &refusal{fmt.Sprintf("its collection has no program %q", program), "name one of the collection's"}
 	}
-	if err := l.compatible(entry, p); err != nil {
+	if err := l.checkCompatible(entry, p); err != nil {
 		return nil, nil, err
 	}
+
 	m := l.merger(c, cmp.Or(l.owners[c], prefix))
 	names := map[string]string{}
-	instructions, err := m.instructions(entry, p.Instructions, names)
+	instructions, err := m.rewriteMapLoads(entry, p.Instructions, names)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	f, err := newFragment(instructions, prefix)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	switch {
 	case f.throws:
 		return nil, nil, refuseThrow()
@@ -138,8 +145,8 @@ func refuseThrow() error {
 	return &refusal{"calls bpf_throw, which ends the whole run unconditionally", "return a verdict instead"}
 }
 
-// compatible compares the properties of the two programs, except their types.
-func (l *linker) compatible(entry, p *ebpf.ProgramSpec) error {
+// checkCompatible checks that two programs agree on XDP frags and byte order. It does not compare their types.
+func (l *linker) checkCompatible(entry, p *ebpf.ProgramSpec) error {
 	switch {
 	case handlesFrags(entry) && !handlesFrags(p):
 		return &refusal{"handles no packets in several fragments (BPF_F_XDP_HAS_FRAGS), but the entrypoint does",
@@ -175,9 +182,13 @@ func (l *linker) takeSingle(entry *ebpf.ProgramSpec, f *fragment) error {
 	for ins := range f.mapLoads() {
 		name := ins.Reference()
 		m := l.out.Maps[name]
-		if m == nil || m.Type != ebpf.Arena && m.Type != ebpf.CGroupStorage && m.Type != ebpf.PerCPUCGroupStorage {
+		if m == nil {
 			continue
 		}
+		if m.Type != ebpf.Arena && m.Type != ebpf.CGroupStorage && m.Type != ebpf.PerCPUCGroupStorage {
+			continue
+		}
+
 		key := singleMap{entry, m.Type}
 		if other, ok := l.single[key]; ok && other != name {
 			return &refusal{fmt.Sprintf("brings a second map of type %s (%q beside %q), of which a program can have one",

@@ -373,7 +373,7 @@ func TestHookLeavesOtherReferences(t *testing.T) {
 		&ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"hook": p}}, "hook", "dp_h0_")
 	require.NoError(t, err)
 	assert.Empty(t, names)
-	body, err := f.pasted(0)
+	body, err := f.inlined(0)
 	require.NoError(t, err)
 	assert.Equal(t, symbol, body[0])
 	assert.Equal(t, number, body[1])

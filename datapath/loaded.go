@@ -28,9 +28,11 @@ type LoadedHook struct {
 func LoadedHooks(program asm.Instructions) []LoadedHook {
 	var hooks []LoadedHook
 	numbers := map[string]int{} // indexes in hooks, by function name
-	at := -1
+	at := -1                    // index of the hook that owns the current instruction, if any
 	for i := range program {
 		ins := &program[i]
+
+		// A hook's functions carry its kind and number in their names.
 		if f := btf.FuncMetadata(ins); f != nil {
 			at = -1
 			if place := functionOfHook.FindStringSubmatch(f.Name); place != nil {
@@ -39,19 +41,23 @@ func LoadedHooks(program asm.Instructions) []LoadedHook {
 				}
 			}
 		}
+
+		// In main, a source line marks the start of each step (see part.title).
 		if title := titleOfHook.FindStringSubmatch(fmt.Sprint(ins.Source())); title != nil {
 			at = -1
 			if title[1] != "" {
 				at = len(hooks)
 				numbers[title[1]] = at
-				hooks = append(hooks, titled(title[2], title[3]))
+				hooks = append(hooks, hookFromTitle(title[2], title[3]))
 			}
 		}
+
 		id := ebpf.MapID(uint32(ins.Constant)) // the kernel shows the ID of a map instead of a file descriptor
 		if ins.IsLoadFromMap() && at >= 0 && !slices.Contains(hooks[at].Maps, id) {
 			hooks[at].Maps = append(hooks[at].Maps, id)
 		}
 	}
+
 	for i := range hooks {
 		slices.Sort(hooks[i].Maps)
 	}
@@ -71,7 +77,8 @@ var (
 	functionOfHook = regexp.MustCompile(`^dp_(?:\d+_)?((?:pre|post|observer)_\d+)(?:_|$)`)
 )
 
-func titled(kind, id string) LoadedHook {
+// hookFromTitle builds a hook from the kind and the quoted "owner/name" in its title.
+func hookFromTitle(kind, id string) LoadedHook {
 	id, _ = strconv.Unquote(id)
 	owner, name, _ := strings.Cut(id, "/")
 	return LoadedHook{Kind: Kind(slices.Index(kindNames[:], kind)), Owner: owner, Name: name}

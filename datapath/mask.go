@@ -23,8 +23,8 @@ type Masks struct {
 	low, high *ebpf.Map
 }
 
-// A mask has a bit for each hook that does not run. An array has the masks of low indexes, because it is faster than a
-// hash map. A hash map has the other indexes, because the kernel counts indexes up as interfaces come and go.
+// A mask has a bit set for each hook that does not run. Masks for low ifindexes are in an array, which is faster than a
+// hash map. The rest are in a hash map, because ifindexes keep growing as interfaces come and go.
 const (
 	maskBits    = 64
 	maskEntries = 16384 // of each map
@@ -41,6 +41,7 @@ func (p *Plan) Masks(program string, loaded map[string]*ebpf.Map) (*Masks, error
 	if at < 0 || p.entrypoints[at].mask == nil {
 		return nil, fmt.Errorf("find masks: entrypoint %q is not shared: name it in Options.Shared", program)
 	}
+
 	layout := p.entrypoints[at].mask
 	for _, name := range []string{layout.low, layout.high} {
 		if loaded[name] == nil {
@@ -63,10 +64,11 @@ func (m *Masks) Set(ifindex int, hooks ...string) error {
 		}
 		runs |= bits
 	}
+
 	return m.access("set", ifindex, func(in *ebpf.Map, key uint32) error { return in.Put(key, ^runs) })
 }
 
-// bits returns the bits of an owner or a hook.
+// bits returns the bits of the hooks that "owner" or "owner/name" selects.
 func (m *Masks) bits(name string) (bits uint64) {
 	for bit, id := range m.hooks {
 		if owner, _, _ := strings.Cut(id, "/"); name == id || name == owner {
@@ -79,11 +81,11 @@ func (m *Masks) bits(name string) (bits uint64) {
 // Hooks returns the hooks that an interface runs, as "owner/name", sorted.
 func (m *Masks) Hooks(ifindex int) ([]string, error) {
 	var mask uint64
-	if err := m.access("read", ifindex, func(in *ebpf.Map, key uint32) error {
-		return in.Lookup(key, &mask)
-	}); err != nil {
+	lookup := func(in *ebpf.Map, key uint32) error { return in.Lookup(key, &mask) }
+	if err := m.access("read", ifindex, lookup); err != nil {
 		return nil, err
 	}
+
 	var hooks []string
 	for bit, id := range m.hooks {
 		if mask&(1<<bit) == 0 {
@@ -97,7 +99,7 @@ func (m *Masks) Hooks(ifindex int) ([]string, error) {
 // masks at once, whatever their indexes.
 func (m *Masks) Delete(ifindex int) error {
 	return m.access("delete", ifindex, func(in *ebpf.Map, key uint32) error {
-		if in == m.low {
+		if in == m.low { // array elements cannot be deleted
 			return in.Put(key, uint64(0))
 		}
 		return in.Delete(key)
@@ -109,6 +111,7 @@ func (m *Masks) access(verb string, ifindex int, f func(in *ebpf.Map, key uint32
 	if ifindex < 1 || ifindex > math.MaxInt32 {
 		return fmt.Errorf("%s mask: %d is not the index of an interface: want 1 to %d", verb, ifindex, math.MaxInt32)
 	}
+
 	in := m.low
 	if ifindex >= maskEntries {
 		in = m.high
@@ -133,14 +136,17 @@ func (p *Plan) addMasks(e *entrypoint) error {
 			"take it from Options.Shared, or have fewer hooks",
 		})
 	}
+
 	var hooks []string
 	for _, h := range e.hooks {
 		hooks = append(hooks, h.ID())
 	}
 	slices.Sort(hooks)
+
 	id := naming.Digest(fmt.Sprintf("%q %q", e.name, hooks))
 	key := reserved + "masks_" + naming.Unambiguous(e.name) + "__" + id
 	e.mask = &maskLayout{hooks: hooks, low: key, high: key + "_high"}
+
 	low := &ebpf.MapSpec{
 		Name: reserved + "mask_" + id, Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: maskEntries,
 	}
@@ -150,7 +156,7 @@ func (p *Plan) addMasks(e *entrypoint) error {
 	return cmp.Or(p.addMap(e.mask.low, low, "Shared"), p.addMap(e.mask.high, high, "Shared"))
 }
 
-// loadMask copies the mask of the packet's interface to the stack, because all four saved registers can be in use.
+// loadMask copies the mask of the packet's interface to the stack, because r6 to r9 may all be in use.
 func (m *mainCode) loadMask() {
 	const found, loaded = "dp_mask_found", "dp_mask_loaded"
 	m.emit(asm.LoadMem(asm.R1, regContext, m.typ.ifindex, asm.Word), asm.StoreMem(asm.RFP, stackKey, asm.R1, asm.Word))
@@ -158,11 +164,13 @@ func (m *mainCode) loadMask() {
 	m.emit(asm.JNE.Imm(asm.R0, 0, found))
 	m.lookUp(m.mask.high)
 	m.emit(asm.JEq.Imm(asm.R0, 0, loaded))
-	m.at(found)
+
+	m.setLabel(found)
 	m.emit(asm.LoadMem(asm.R0, asm.R0, 0, asm.DWord))
-	m.at(loaded)
+
+	m.setLabel(loaded)
 	m.emit(asm.StoreMem(asm.RFP, stackMask, asm.R0, asm.DWord))
-	m.spilled |= words(stackMask, 8)
+	m.spilled |= wordMask(stackMask, 8)
 }
 
 // skipMasked jumps to next if the mask excludes the hook.

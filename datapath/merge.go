@@ -39,9 +39,9 @@ func (l *linker) merger(c *ebpf.CollectionSpec, prefix string) *merger {
 	return m
 }
 
-// instructions returns a copy that refers to the merged maps. Loads of kernel symbols and of maps in the kernel
-// do not change.
-func (m *merger) instructions(entry *ebpf.ProgramSpec,
+// rewriteMapLoads merges the maps that the instructions use, and returns a copy that refers to them by their new names.
+// Loads of kernel symbols and of maps that already exist in the kernel do not change.
+func (m *merger) rewriteMapLoads(entry *ebpf.ProgramSpec,
 	from asm.Instructions, names map[string]string,
 ) (asm.Instructions, error) {
 	to := slices.Clone(from)
@@ -54,7 +54,8 @@ func (m *merger) instructions(entry *ebpf.ProgramSpec,
 		if !namesMap {
 			continue
 		}
-		if err := m.mapNamed(entry, ins.Reference(), names); err != nil {
+
+		if err := m.mergeMap(entry, ins.Reference(), names); err != nil {
 			return nil, err
 		}
 		*ins = ins.WithReference(names[ins.Reference()])
@@ -62,8 +63,8 @@ func (m *merger) instructions(entry *ebpf.ProgramSpec,
 	return to, nil
 }
 
-// mapNamed merges a map and its contents, once, and adds their new names to names.
-func (m *merger) mapNamed(entry *ebpf.ProgramSpec, name string, names map[string]string) error {
+// mergeMap merges a map and its contents, once, and adds their new names to names.
+func (m *merger) mergeMap(entry *ebpf.ProgramSpec, name string, names map[string]string) error {
 	if _, ok := names[name]; ok {
 		return nil
 	}
@@ -73,27 +74,30 @@ func (m *merger) mapNamed(entry *ebpf.ProgramSpec, name string, names map[string
 			fmt.Sprintf("uses the map %q, which its collection does not have", name), "add the map to the collection",
 		}
 	}
+
 	if m.shared[m.from][name] {
 		names[name] = name
-		return m.share(name, spec)
+		return m.shareMap(name, spec)
 	}
+
 	if spec.Type == ebpf.ProgramArray {
-		if err := m.own(entry, whatArray(name)); err != nil {
+		if err := m.claimFor(entry, whatArray(name)); err != nil {
 			return err
 		}
 	}
+
 	if _, ok := m.maps[name]; !ok {
 		if err := m.addMap(name, spec); err != nil {
 			return err
 		}
 	}
 	names[name] = m.maps[name]
-	return m.contents(entry, name, spec, names)
+	return m.mergeContents(entry, name, spec, names)
 }
 
-// share checks that the linker's map of the same name can replace a map. The numbers of entries and the
-// pinning may differ.
-func (m *merger) share(name string, spec *ebpf.MapSpec) error {
+// shareMap uses the linker's map of the same name in place of a hook's map, if they are compatible. MaxEntries and
+// Pinning may differ.
+func (m *merger) shareMap(name string, spec *ebpf.MapSpec) error {
 	own := m.out.Maps[name]
 	const fix = "declare it as the original does, or take it from SharedMaps"
 	switch {
@@ -104,6 +108,7 @@ func (m *merger) share(name string, spec *ebpf.MapSpec) error {
 	case own.Type != spec.Type || own.KeySize != spec.KeySize || own.ValueSize != spec.ValueSize:
 		return &refusal{fmt.Sprintf("shares the map %q, whose type, keys or values differ", name), fix}
 	}
+
 	m.maps[name] = name
 	return nil
 }
@@ -111,9 +116,9 @@ func (m *merger) share(name string, spec *ebpf.MapSpec) error {
 // addMap adds a copy of the map to the linker's collection, with its initial contents and its variables.
 func (m *merger) addMap(name string, spec *ebpf.MapSpec) error {
 	if spec.Pinning != ebpf.PinNone {
-		key, shared, err := m.pinned(name, spec)
+		key, shared, err := m.findPinned(name, spec)
 		m.maps[name] = key
-		if shared != nil && len(spec.Contents) > 0 { // then the shared map does not have contents
+		if shared != nil && len(spec.Contents) > 0 { // mapDifference has ruled out that both have contents
 			shared.Contents = cloneContents(spec)
 		}
 		if shared != nil || err != nil {
@@ -122,11 +127,13 @@ func (m *merger) addMap(name string, spec *ebpf.MapSpec) error {
 	} else {
 		m.maps[name] = m.freeKey(name)
 	}
+
 	merged := spec.Copy()
 	merged.Contents = cloneContents(spec)
 	if spec.Pinning == ebpf.PinNone && !strings.HasPrefix(spec.Name, ".") {
 		merged.Name = m.kernelNameOf(m.maps[name], spec.Name)
 	}
+
 	if m.out.Maps == nil {
 		m.out.Maps = map[string]*ebpf.MapSpec{}
 	}
@@ -157,24 +164,28 @@ func (m *merger) addVariables(section string) {
 		if v.SectionName != section {
 			continue
 		}
+
 		merged := v.Copy()
 		merged.SectionName = m.maps[section]
 		if m.out.Variables == nil {
 			m.out.Variables = map[string]*ebpf.VariableSpec{}
 		}
-		m.variables[name] = free(m.prefix+name, func(key string) bool { return m.out.Variables[key] != nil })
+		m.variables[name] = unusedName(m.prefix+name, func(key string) bool { return m.out.Variables[key] != nil })
 		m.out.Variables[m.variables[name]] = merged
 	}
 }
 
-// contents merges the maps and programs in the initial contents of a map.
-func (m *merger) contents(entry *ebpf.ProgramSpec, name string, spec *ebpf.MapSpec, names map[string]string) error {
-	merge, merged := m.mapNamed, m.maps
+// mergeContents merges the maps and programs that a map's initial contents refer to.
+func (m *merger) mergeContents(
+	entry *ebpf.ProgramSpec, name string, spec *ebpf.MapSpec, names map[string]string,
+) error {
+	merge, merged := m.mergeMap, m.maps
 	if spec.Type == ebpf.ProgramArray {
-		merge, merged = m.program, m.programs
+		merge, merged = m.mergeProgram, m.programs
 	} else if spec.Type != ebpf.ArrayOfMaps && spec.Type != ebpf.HashOfMaps {
 		return nil
 	}
+
 	for i, kv := range spec.Contents {
 		object, ok := kv.Value.(string)
 		if !ok {
@@ -188,9 +199,9 @@ func (m *merger) contents(entry *ebpf.ProgramSpec, name string, spec *ebpf.MapSp
 	return nil
 }
 
-// pinned returns the key of a map that is pinned by name, and the existing map with the same name, if any.
+// findPinned returns the key for a map that is pinned by name, and the existing map with the same name, if any.
 // In the kernel these two are one map, so their definitions must be equal.
-func (m *merger) pinned(name string, spec *ebpf.MapSpec) (key string, shared *ebpf.MapSpec, err error) {
+func (m *merger) findPinned(name string, spec *ebpf.MapSpec) (key string, shared *ebpf.MapSpec, err error) {
 	for key, other := range m.out.Maps {
 		if other.Pinning == ebpf.PinNone || other.Name != spec.Name {
 			continue
@@ -202,6 +213,7 @@ func (m *merger) pinned(name string, spec *ebpf.MapSpec) (key string, shared *eb
 		}
 		return key, other, nil
 	}
+
 	if m.out.Maps[name] == nil {
 		return name, nil, nil
 	}
@@ -233,9 +245,9 @@ func mapDifference(a, b *ebpf.MapSpec) string {
 	return ""
 }
 
-// freeKey returns a new name in the linker's collection.
+// freeKey returns an unused map key in the linker's collection.
 func (m *merger) freeKey(name string) string {
-	return free(naming.Map(m.prefix, name), func(key string) bool { return m.out.Maps[key] != nil })
+	return unusedName(naming.Map(m.prefix, name), func(key string) bool { return m.out.Maps[key] != nil })
 }
 
 // kernelNameOf returns the name of a map in the kernel, which has at most 15 characters. It is unique and depends only
@@ -244,6 +256,7 @@ func (m *merger) kernelNameOf(key, name string) string {
 	if name == "" {
 		return ""
 	}
+
 	for {
 		suffix := "_" + naming.Digest(key)
 		named := name[:min(len(name), naming.MaxKernel-len(suffix))] + suffix
@@ -255,8 +268,8 @@ func (m *merger) kernelNameOf(key, name string) string {
 	}
 }
 
-// free returns the name or, if it is taken, the name with the first number that is free.
-func free(name string, taken func(string) bool) string {
+// unusedName returns name or, if that is taken, name with the first numeric suffix that is free.
+func unusedName(name string, taken func(string) bool) string {
 	for n, try := 2, name; ; n++ {
 		if !taken(try) {
 			return try
@@ -277,15 +290,16 @@ func ownerOf(p *ebpf.ProgramSpec) arrayOwner {
 	return arrayOwner{p.Type, p.AttachType, handlesFrags(p)}
 }
 
-// claim records the types and attach types of the collection's own programs and of the PROG_ARRAYs that they use.
+// recordOwners records the types and attach types of the collection's own programs and of the PROG_ARRAYs they use.
 // These do not change, so a hook from the same collection cannot use them for another kind of entrypoint.
-func (m *merger) claim() {
+func (m *merger) recordOwners() {
 	for _, name := range slices.Sorted(maps.Keys(m.from.Programs)) {
 		p := m.from.Programs[name]
 		m.owners[whatProgram(name)] = ownerOf(p)
 		if _, ok := typeOf(p); !ok { // an Extension can only be a hook: it uses arrays as its entrypoint does
 			continue
 		}
+
 		for i := range p.Instructions {
 			if !p.Instructions[i].IsLoadFromMap() {
 				continue
@@ -301,14 +315,15 @@ func (m *merger) claim() {
 func whatArray(name string) string   { return fmt.Sprintf("PROG_ARRAY %q", name) }
 func whatProgram(name string) string { return fmt.Sprintf("program %q", name) }
 
-// own checks that a PROG_ARRAY, or a program in it, is used only for entrypoints of one kind.
-func (m *merger) own(entry *ebpf.ProgramSpec, what string) error {
-	// bpf_prog_map_compatible in kernel/bpf/core.c; 6.18 takes the array, though not bound programs in it
+// claimFor reserves a PROG_ARRAY, or a program in it, for this kind of entrypoint. It fails if another kind uses it.
+func (m *merger) claimFor(entry *ebpf.ProgramSpec, what string) error {
+	// See bpf_prog_map_compatible in kernel/bpf/core.c. Linux 6.18 accepts the array, but no device-bound programs in it.
 	if entry.Ifindex != 0 {
 		return &refusal{fmt.Sprintf("has a %s, and the entrypoint is bound to an interface (Ifindex), "+
 			"where kernels allow no tail calls", what),
 			"do without tail calls, or hook an entrypoint that is not bound"}
 	}
+
 	owner := ownerOf(entry)
 	if other, ok := m.owners[what]; ok && other != owner {
 		return &refusal{
@@ -320,16 +335,18 @@ func (m *merger) own(entry *ebpf.ProgramSpec, what string) error {
 	return nil
 }
 
-// program merges a program of a PROG_ARRAY. It gets the type and attach type of the entrypoint, which must be equal in
-// the whole array.
-func (m *merger) program(entry *ebpf.ProgramSpec, name string, names map[string]string) error {
-	if err := m.own(entry, whatProgram(name)); err != nil {
+// mergeProgram merges a program from a PROG_ARRAY. It gets the entrypoint's type and attach type, which must be the
+// same throughout the array.
+func (m *merger) mergeProgram(entry *ebpf.ProgramSpec, name string, names map[string]string) error {
+	if err := m.claimFor(entry, whatProgram(name)); err != nil {
 		return err
 	}
+
 	if _, ok := m.programs[name]; ok {
-		_, err := m.instructions(entry, m.from.Programs[name].Instructions, names) // only for names
+		_, err := m.rewriteMapLoads(entry, m.from.Programs[name].Instructions, names) // only to fill in names
 		return err
 	}
+
 	p := m.from.Programs[name]
 	if p == nil {
 		return &refusal{
@@ -337,35 +354,40 @@ func (m *merger) program(entry *ebpf.ProgramSpec, name string, names map[string]
 			"add the program to the collection",
 		}
 	}
-	if err := m.memberOf(entry, p, name); err != nil {
+	if err := m.checkTailCallTarget(entry, p, name); err != nil {
 		return err
 	}
-	m.programs[name] = free(m.prefix+name, func(key string) bool { return m.out.Programs[key] != nil })
+
+	m.programs[name] = unusedName(m.prefix+name, func(key string) bool { return m.out.Programs[key] != nil })
 	merged := p.Copy()
-	merged.Type, merged.AttachType, merged.Ifindex = entry.Type, entry.AttachType, 0
+	merged.Type, merged.AttachType = entry.Type, entry.AttachType
+	merged.Ifindex = 0
 	merged.AttachTo, merged.AttachTarget = "", nil
 	merged.Flags = p.Flags&^flagFrags | entry.Flags&flagFrags
 	m.out.Programs[m.programs[name]] = merged
-	instructions, err := m.instructions(entry, p.Instructions, names)
+
+	instructions, err := m.rewriteMapLoads(entry, p.Instructions, names)
 	merged.Instructions = instructions
 	return err
 }
 
-// memberOf checks that a program can be tail-called from an entrypoint.
-func (m *merger) memberOf(entry, p *ebpf.ProgramSpec, name string) error {
+// checkTailCallTarget checks that a program can be tail-called from an entrypoint.
+func (m *merger) checkTailCallTarget(entry, p *ebpf.ProgramSpec, name string) error {
 	which := fmt.Sprintf("tail-calls the program %q, which ", name)
 	if p.Type != entry.Type && p.Type != ebpf.UnspecifiedProgram && p.Type != ebpf.Extension {
 		return &refusal{which + fmt.Sprintf("is %s, but the entrypoint is %s", p.Type, entry.Type), "make them of one type"}
 	}
+
 	f, err := inspect(p)
 	if err == nil {
-		err = m.compatible(entry, p)
+		err = m.checkCompatible(entry, p)
 	}
 	if err == nil && f.gplOnly != "" && !gplCompatible(p.License) {
 		err = &refusal{
 			fmt.Sprintf("calls %s without a GPL-compatible licence", f.gplOnly), "license it under the GPL, or do without",
 		}
 	}
+
 	var r *refusal
 	if errors.As(err, &r) {
 		return &refusal{which + r.reason, r.fix}

@@ -31,20 +31,22 @@ func (c Constraint) side() string {
 // ofItself reports whether the hook names itself.
 func (c Constraint) ofItself() bool { return c.Target == c.Owner+"/"+c.Hook }
 
-// order sorts hooks of one entrypoint and kind. Of all orders that keep the constraints, it returns the first
-// in a comparison hook by hook by priority, owner and name. It also returns the constraints that have no
-// effect because they name absent hooks, or one CycleError for each group of hooks that cannot be ordered.
+// order sorts hooks of one entrypoint and kind. Of all orders that satisfy the constraints, it returns the
+// lexicographically smallest, comparing hooks by priority, owner and name. It also returns the constraints that have
+// no effect because they name absent hooks, or one CycleError for each group of hooks that cannot be ordered.
 // The size of its graph is linear in the hooks and constraints.
 func order(hooks []Hook) (sorted []Hook, ignored []Constraint, cycles []error) {
 	ranked := slices.Clone(hooks)
 	slices.SortStableFunc(ranked, func(a, b Hook) int {
 		return cmp.Or(cmp.Compare(a.Priority, b.Priority), cmp.Compare(a.Owner, b.Owner), cmp.Compare(a.Name, b.Name))
 	})
+
 	g := newOrderGraph(ranked)
 	ranks := g.sort()
 	if len(ranks) < len(ranked) {
 		return nil, nil, g.cycles(ranked)
 	}
+
 	for _, rank := range ranks {
 		sorted = append(sorted, ranked[rank])
 	}
@@ -55,7 +57,7 @@ func order(hooks []Hook) (sorted []Hook, ignored []Constraint, cycles []error) {
 // begin and end of an owner, with its hooks between them, and absent hooks. Because absent hooks and owners have
 // nodes, the hooks before them come before the hooks after them. They are not part of the resulting order.
 type orderGraph struct {
-	hooks  int // nodes below are hooks
+	hooks  int // nodes with a lower number are hooks
 	next   [][]edge
 	ids    map[string]int // "owner/name" of hooks, present and absent
 	owners map[string]*orderOwner
@@ -83,14 +85,16 @@ func newOrderGraph(ranked []Hook) *orderGraph {
 	g := &orderGraph{
 		hooks: len(ranked), next: make([][]edge, len(ranked)), ids: map[string]int{}, owners: map[string]*orderOwner{},
 	}
+
 	for rank := range ranked {
-		g.join(rank, ranked[rank].ID(), ranked[rank].Owner)
+		g.addHook(rank, ranked[rank].ID(), ranked[rank].Owner)
 	}
 	for rank := range ranked {
 		for _, target := range slices.Concat(ranked[rank].Before, ranked[rank].After) {
-			g.name(target)
+			g.addTarget(target)
 		}
 	}
+
 	for rank := range ranked {
 		for _, target := range ranked[rank].Before {
 			g.constrain(&ranked[rank], rank, target, false)
@@ -106,42 +110,42 @@ func newOrderGraph(ranked []Hook) *orderGraph {
 	return g
 }
 
-// join puts a hook between begin and end of its owner.
-func (g *orderGraph) join(node int, id, owner string) {
+// addHook places a hook's node between its owner's begin and end nodes.
+func (g *orderGraph) addHook(node int, id, owner string) {
 	o := g.owner(owner)
 	if node < g.hooks {
 		o.members = append(o.members, node)
 	}
 	g.ids[id] = node
-	g.add(o.begin, node, nil)
-	g.add(node, o.end, nil)
+	g.addEdge(o.begin, node, nil)
+	g.addEdge(node, o.end, nil)
 }
 
 func (g *orderGraph) owner(name string) *orderOwner {
 	o := g.owners[name]
 	if o == nil {
-		o = &orderOwner{begin: g.node(), end: g.node()}
-		g.add(o.begin, o.end, nil)
+		o = &orderOwner{begin: g.addNode(), end: g.addNode()}
+		g.addEdge(o.begin, o.end, nil)
 		g.owners[name] = o
 	}
 	return o
 }
 
-// name adds the nodes of a target, if they do not exist.
-func (g *orderGraph) name(target string) {
+// addTarget adds the nodes for a constraint's target, unless they exist.
+func (g *orderGraph) addTarget(target string) {
 	owner, _, isHook := strings.Cut(target, "/")
 	g.owner(owner)
 	if _, ok := g.ids[target]; isHook && !ok {
-		g.join(g.node(), target, owner)
+		g.addHook(g.addNode(), target, owner)
 	}
 }
 
-func (g *orderGraph) node() int {
+func (g *orderGraph) addNode() int {
 	g.next = append(g.next, nil)
 	return len(g.next) - 1
 }
 
-func (g *orderGraph) add(from, to int, c *Constraint) {
+func (g *orderGraph) addEdge(from, to int, c *Constraint) {
 	g.next[from] = append(g.next[from], edge{to, c})
 }
 
@@ -168,20 +172,23 @@ func (g *orderGraph) constrainOthers(o *orderOwner, asking []ownOwner) {
 	if len(asking) == 0 {
 		return
 	}
+
 	asks := map[int]bool{}
 	for _, a := range asking {
 		asks[a.rank] = true
 	}
-	others := g.node()
+
+	others := g.addNode()
 	for _, member := range o.members {
 		switch {
 		case asks[member]:
 		case asking[0].constraint.After:
-			g.add(member, others, nil)
+			g.addEdge(member, others, nil)
 		default:
-			g.add(others, member, nil)
+			g.addEdge(others, member, nil)
 		}
 	}
+
 	for i, a := range asking {
 		if len(asks) < len(o.members) {
 			g.addConstraint(a.rank, others, others, a.constraint)
@@ -192,15 +199,16 @@ func (g *orderGraph) constrainOthers(o *orderOwner, asking []ownOwner) {
 	}
 }
 
+// addConstraint orders a hook before begin or, for an After constraint, after end.
 func (g *orderGraph) addConstraint(rank, begin, end int, c *Constraint) {
 	if c.After {
-		g.add(end, rank, c)
+		g.addEdge(end, rank, c)
 		return
 	}
-	g.add(rank, begin, c)
+	g.addEdge(rank, begin, c)
 }
 
-// sort returns the ranks of the hooks in order, without hooks in or behind a cycle.
+// sort returns the hooks' ranks in topological order (Kahn's algorithm), omitting hooks in or after a cycle.
 func (g *orderGraph) sort() []int {
 	waits := make([]int, len(g.next))
 	for _, edges := range g.next {
@@ -208,20 +216,23 @@ func (g *orderGraph) sort() []int {
 			waits[e.to]++
 		}
 	}
+
 	var order, ready []int // ready is sorted
 	for node, n := range waits {
 		if n == 0 {
 			ready = append(ready, node)
 		}
 	}
+
 	for len(ready) > 0 {
 		node := ready[len(ready)-1]
-		if node >= g.hooks { // such nodes go first, so that all hooks behind them compete
+		if node >= g.hooks { // take auxiliary nodes first, so that all hooks after them compete by rank
 			ready = ready[:len(ready)-1]
 		} else {
 			node, ready = ready[0], ready[1:]
 			order = append(order, node)
 		}
+
 		for _, e := range g.next[node] {
 			waits[e.to]--
 			if waits[e.to] == 0 {
@@ -238,13 +249,21 @@ func (g *orderGraph) ignored() []Constraint {
 	afterHook, beforeHook := make([]bool, len(g.next)), make([]bool, len(g.next))
 	prev := g.reversed()
 	for rank := range g.hooks {
-		reach(nil, g.next, rank, afterHook)
-		reach(nil, prev, rank, beforeHook)
+		markReachable(nil, g.next, rank, afterHook)
+		markReachable(nil, prev, rank, beforeHook)
 	}
+
 	var ignored []Constraint
 	for from, edges := range g.next {
 		for _, e := range edges {
-			if c := e.constraint; c != nil && (c.After && !afterHook[from] || !c.After && !beforeHook[e.to]) {
+			c := e.constraint
+			if c == nil {
+				continue
+			}
+
+			afterNothing := c.After && !afterHook[from]
+			beforeNothing := !c.After && !beforeHook[e.to]
+			if afterNothing || beforeNothing {
 				ignored = append(ignored, *c)
 			}
 		}
@@ -268,11 +287,13 @@ func (g *orderGraph) cycles(ranked []Hook) (errs []error) {
 			cycles[in].Constraints = append(cycles[in].Constraints, *e.constraint)
 		}
 	}
+
 	for rank := range ranked {
 		if c := cycles[component[rank]]; c != nil {
 			c.Hooks = append(c.Hooks, ranked[rank].ID())
 		}
 	}
+
 	for _, c := range cycles {
 		slices.Sort(c.Hooks)
 		c.Constraints = sortConstraints(c.Constraints)
@@ -289,12 +310,14 @@ func (g *orderGraph) components() []int {
 	var finished []int
 	seen := make([]bool, len(g.next))
 	for node := range g.next {
-		finished = reach(finished, g.next, node, seen)
+		finished = markReachable(finished, g.next, node, seen)
 	}
+
 	clear(seen)
-	prev, component := g.reversed(), make([]int, len(g.next))
+	prev := g.reversed()
+	component := make([]int, len(g.next))
 	for _, root := range slices.Backward(finished) {
-		for _, node := range reach(nil, prev, root, seen) {
+		for _, node := range markReachable(nil, prev, root, seen) {
 			component[node] = root
 		}
 	}
@@ -311,19 +334,19 @@ func (g *orderGraph) reversed() [][]edge {
 	return prev
 }
 
-// reach marks a node and all nodes behind it as seen. It appends the new ones to found, each after its successors.
-func reach(found []int, next [][]edge, node int, seen []bool) []int {
+// markReachable marks all nodes reachable from node as seen, and appends the new ones to found in postorder.
+func markReachable(found []int, next [][]edge, node int, seen []bool) []int {
 	if seen[node] {
 		return found
 	}
 	seen[node] = true
 	for _, e := range next[node] {
-		found = reach(found, next, e.to, seen)
+		found = markReachable(found, next, e.to, seen)
 	}
 	return append(found, node)
 }
 
-// sortConstraints also removes duplicates.
+// sortConstraints sorts constraints and removes duplicates.
 func sortConstraints(all []Constraint) []Constraint {
 	slices.SortStableFunc(all, func(a, b Constraint) int { return cmp.Compare(a.String(), b.String()) })
 	return slices.Compact(all)

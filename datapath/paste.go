@@ -6,24 +6,24 @@ import (
 	"github.com/cilium/ebpf/asm"
 )
 
-// pasted returns the main function as instructions for the middle of another function. They expect the
-// context in r1 and, for a post hook or observer, the verdict in r2. The new verdict is in r0 at their end.
-// Exits become jumps to the end.
+// inlined rewrites the main function to run in the middle of another function. The code expects the context in r1
+// and, for a post hook or observer, the verdict in r2. It leaves the new verdict in r0. Exits become jumps to the end.
 //
-// The stack moves down by shift bytes, a multiple of 8, so that the surrounding function can use the top. The code does
-// not change the registers in keep, which are from r6 to r9; enough of the rest must be free (facts.savedRegisters).
-// It changes r0 to r5.
+// The stack moves down by shift bytes, a multiple of 8, so that the surrounding function can use the top. The code
+// clobbers r0 to r5 and preserves the registers in keep, a subset of r6 to r9. It must leave enough of those four
+// unused (facts.savedRegisters).
 //
 // The fragment must not be unpastable.
-func (f *fragment) pasted(shift int16, keep ...asm.Register) (asm.Instructions, error) {
+func (f *fragment) inlined(shift int16, keep ...asm.Register) (asm.Instructions, error) {
 	fn := f.functions[0]
 	p := paster{
 		fn: fn, callees: f.names, shift: shift, names: renameRegisters(savedRegisters(fn.code), keep),
 		body: newBody(len(fn.code)),
 	}
+
 	for i := range fn.code {
 		p.body.at[i] = len(p.body.out)
-		p.instruction(i)
+		p.rewriteInstruction(i)
 	}
 	return p.body.finish()
 }
@@ -34,6 +34,7 @@ func renameRegisters(used, keep []asm.Register) [asm.RFP + 1]asm.Register {
 	for r := range names {
 		names[r] = asm.Register(r)
 	}
+
 	free := asm.R9
 	for _, r := range used {
 		if !slices.Contains(keep, r) {
@@ -48,6 +49,7 @@ func renameRegisters(used, keep []asm.Register) [asm.RFP + 1]asm.Register {
 	return names
 }
 
+// paster rewrites a function for inlining, one instruction at a time.
 type paster struct {
 	fn      *function
 	callees []string // names of functions, by number
@@ -57,12 +59,13 @@ type paster struct {
 	body    *body
 }
 
-func (p *paster) instruction(i int) {
+func (p *paster) rewriteInstruction(i int) {
 	ins := withoutNames(&p.fn.code[i])
 	if isExit(&ins) {
 		p.exit(i, &ins)
 		return
 	}
+
 	fields := registerFields(&ins)
 	if fields > 0 {
 		ins.Dst = p.names[ins.Dst]
@@ -70,9 +73,10 @@ func (p *paster) instruction(i int) {
 	if fields > 1 {
 		ins.Src = p.names[ins.Src]
 	}
+
 	switch {
 	case p.fn.targets[i] >= 0:
-		p.body.emitJump(ins, p.thread(p.fn.targets[i]))
+		p.body.emitJump(ins, p.threadJump(p.fn.targets[i]))
 	case p.fn.calls[i] >= 0:
 		p.body.emit(withCallee(ins, p.callees[p.fn.calls[i]]))
 	case p.shift != 0:
@@ -83,18 +87,20 @@ func (p *paster) instruction(i int) {
 }
 
 // exit replaces an exit by a jump to the end. The last exit needs no jump. An exit that only jumps reach is omitted,
-// because thread sends these jumps to the end.
+// because threadJump sends these jumps to the end.
 func (p *paster) exit(i int, ins *asm.Instruction) {
 	end := len(p.fn.code)
-	if i == end-1 || i > 0 && endsFlow(&p.fn.code[i-1]) {
+	onlyJumpedTo := i > 0 && endsFlow(&p.fn.code[i-1])
+	if i == end-1 || onlyJumpedTo {
 		return
 	}
+
 	jump := asm.Instruction{OpCode: asm.Ja.Op(asm.ImmSource), Metadata: ins.Metadata}
 	p.body.emitJump(jump, end)
 }
 
-// thread returns the target of a jump, or the end of the code if the target is an exit.
-func (p *paster) thread(target int) int {
+// threadJump returns the target of a jump, or the end of the code if the target is an exit.
+func (p *paster) threadJump(target int) int {
 	if isExit(&p.fn.code[target]) {
 		return len(p.fn.code)
 	}
@@ -107,6 +113,7 @@ func usesFrameAsValue(ins *asm.Instruction) bool {
 	if !slices.Contains(registers(ins), asm.RFP) {
 		return false
 	}
+
 	switch ins.OpCode.Class() {
 	case asm.LdXClass, asm.StClass, asm.LdClass:
 		return false
@@ -135,6 +142,8 @@ func (p *paster) emitShifted(i int, ins asm.Instruction) {
 		ins.Offset -= p.shift
 	}
 	p.body.emit(ins)
+
+	// A pointer derived from the frame pointer must move too: in the next instruction if possible, else in a new one.
 	p.moved = copiesFrame(&ins) && p.addsNext(i)
 	if !p.moved && (copiesFrame(&ins) || addsFrame(&ins)) {
 		p.body.emit(asm.Add.Imm(ins.Dst, -int32(p.shift)))

@@ -106,7 +106,7 @@ func TestPasted(t *testing.T) {
 			f, err := newFragment(c.code, "dp_")
 			require.NoError(t, err)
 			require.Empty(t, f.unpastable)
-			body, err := f.pasted(c.shift, c.keep...)
+			body, err := f.inlined(c.shift, c.keep...)
 			require.NoError(t, err)
 			assert.Equal(t, decoded(t, c.want), decoded(t, body))
 			assert.Equal(t, before, fmt.Sprintf("%#v", c.code), "the input was changed")
@@ -119,7 +119,7 @@ func TestPasted(t *testing.T) {
 func TestPastedKeepsMetadata(t *testing.T) {
 	type block struct{}
 	code := asm.Instructions{
-		describe(asm.Mov.Imm(asm.R0, 0).WithSymbol("main"), "main", nil),
+		withFuncInfo(asm.Mov.Imm(asm.R0, 0).WithSymbol("main"), "main", nil),
 		btf.WithCORERelocationMetadata(asm.LoadMapPtr(asm.R2, 0).WithReference("counts").WithSource(asm.Comment("load it")),
 			&btf.CORERelocation{}),
 		asm.Return(),
@@ -128,7 +128,7 @@ func TestPastedKeepsMetadata(t *testing.T) {
 	code[1].Metadata.Set(block{}, "the second")
 	f, err := newFragment(code, "dp_")
 	require.NoError(t, err)
-	body, err := f.pasted(0)
+	body, err := f.inlined(0)
 	require.NoError(t, err)
 	require.Len(t, body, 2)
 	assert.Empty(t, body[0].Symbol())

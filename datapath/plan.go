@@ -34,14 +34,14 @@ type entrypoint struct {
 	original part
 	main     *btf.Func // the kernel's name and type of the program
 	counters bool
-	// after a pre hook ended the run, main skips some post hooks and runs others, so it has to remember the end
+	// skips means that only some post hooks run after a pre hook has ended the run, so main must track whether one did.
 	skips bool
 
 	mask     *maskLayout // nil unless the entrypoint is shared
 	role     role
 	bypassed bool // packets can reach the exit handler without a run of the entrypoint, which is in a PROG_ARRAY
 
-	shift int16 // bytes of main's stack that pasted code does not use
+	shift int16 // bytes of main's stack that inlined code does not use
 	frame int   // bytes of main's stack
 
 	spans []span // of the built program, in order
@@ -67,12 +67,15 @@ type plannedHook struct {
 // only faults of the collection itself are errors.
 func NewPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) {
 	p, err := newPlan(spec, hooks, o)
+
+	// With WithoutRefused, drop the hooks at fault and plan again, until the rest succeeds.
 	var refused []*HookError
 	for err != nil && o.WithoutRefused {
 		out := refusedHooks(err, hooks)
 		if len(out) == 0 {
 			return nil, err
 		}
+
 		hooks = slices.DeleteFunc(slices.Clone(hooks), func(h Hook) bool {
 			return slices.ContainsFunc(out, func(r *HookError) bool { return r.is(&h) })
 		})
@@ -82,6 +85,7 @@ func NewPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) 
 	if err != nil {
 		return nil, err
 	}
+
 	p.refused = refused
 	return p, nil
 }
@@ -96,20 +100,24 @@ func newPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) 
 	if err := checkOptions(spec, o); err != nil {
 		return nil, fmt.Errorf("plan hooks: %w", err)
 	}
+
 	p := &Plan{linked: clone(spec)}
 	byEntry, errs := groupHooks(spec, hooks)
 	linker := newLinker(p.linked, spec)
-	linker.assign(hooks)
+	linker.assignPrefixes(hooks)
+
 	for _, name := range slices.Sorted(maps.Keys(spec.Programs)) {
 		if len(byEntry[name]) > 0 || listed(o.ExitHandlers, name) || listed(o.Shared, name) {
 			errs = append(errs, p.addEntrypoint(linker, name, byEntry[name], o))
 		}
 	}
 	errs = append(errs, p.checkCallers(spec))
-	p.leaveOut(spec)
+
+	p.dropHookOnlyPrograms(spec)
 	if o.Counters && len(p.entrypoints) > 0 {
 		errs = append(errs, p.addMap(CountersMap, p.countersSpec(), "Counters"))
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		return nil, fmt.Errorf("plan hooks: %w", err)
 	}
@@ -123,7 +131,7 @@ func groupHooks(spec *ebpf.CollectionSpec, hooks []Hook) (map[string][]Hook, []e
 	var errs []error
 	for i := range hooks {
 		h := &hooks[i]
-		err := check(spec, h)
+		err := checkHook(spec, h)
 		if id := [3]string{h.Entrypoint, h.Owner, h.Name}; err == nil && seen[id] {
 			err = &refusal{"has the owner and name of another hook", "give each its own name"}
 		} else {
@@ -145,6 +153,7 @@ func (p *Plan) addEntrypoint(l *linker, name string, hooks []Hook, o Options) er
 	}
 	e.typ, _ = typeOf(e.program)
 	p.entrypoints = append(p.entrypoints, e)
+
 	ignored, err := e.order(hooks)
 	p.ignored = append(p.ignored, ignored...)
 	if err == nil && listed(o.Shared, name) {
@@ -156,8 +165,9 @@ func (p *Plan) addEntrypoint(l *linker, name string, hooks []Hook, o Options) er
 	if err != nil {
 		return err
 	}
+
 	var errs []error
-	for _, added := range p.entrypoints[e.index:] {
+	for _, added := range p.entrypoints[e.index:] { // e and its exit handler, if any
 		errs = append(errs, added.build(l, o))
 	}
 	return errors.Join(errs...)
@@ -181,6 +191,7 @@ func (e *entrypoint) order(hooks []Hook) ([]Constraint, error) {
 		sorted, without, cycles := order(ofKind)
 		errs = append(errs, cycles...)
 		ignored = append(ignored, without...)
+
 		for i, h := range sorted {
 			planned := &plannedHook{
 				Hook: h, index: len(e.hooks),
@@ -190,6 +201,7 @@ func (e *entrypoint) order(hooks []Hook) ([]Constraint, error) {
 			e.hooks = append(e.hooks, planned)
 		}
 	}
+
 	e.skips = skipsPosts(e.hooks)
 	return ignored, errors.Join(errs...)
 }
@@ -204,6 +216,7 @@ func (e *entrypoint) build(l *linker, o Options) error {
 			"leave Options.Counters out",
 		})
 	}
+
 	if err := e.linkOriginal(l); err != nil {
 		return e.error(err)
 	}
@@ -216,6 +229,7 @@ func (e *entrypoint) build(l *linker, o Options) error {
 	if err := errors.Join(errs...); err != nil {
 		return err
 	}
+
 	if err := e.compose(o); err != nil {
 		return err
 	}
@@ -227,11 +241,13 @@ func (e *entrypoint) build(l *linker, o Options) error {
 	return nil
 }
 
+// linkOriginal sets e.original and e.main. It generates BTF for a main function that has none.
 func (e *entrypoint) linkOriginal(l *linker) error {
 	f, err := l.original(e.program)
 	if err != nil {
 		return err
 	}
+
 	for _, name := range f.names {
 		if strings.HasPrefix(name, reserved) {
 			return &refusal{
@@ -240,6 +256,7 @@ func (e *entrypoint) linkOriginal(l *linker) error {
 			}
 		}
 	}
+
 	e.original = part{fragment: f, symbol: reserved + "original"}
 	e.main = btf.FuncMetadata(&e.program.Instructions[0])
 	if e.main == nil {
@@ -258,13 +275,15 @@ func (e *entrypoint) link(l *linker, h *plannedHook, o Options) error {
 		h.defaultProceed(e.typ.proceed)
 		return e.checkSlot(l.out, h, o)
 	}
+
 	h.defaultProceed(e.typ.proceed, -1)
 	if err := e.checkCode(h); err != nil {
 		return err
 	}
+
+	prefix := fmt.Sprintf("%s%d_%s_", reserved, e.index, strings.TrimPrefix(h.symbol, reserved))
 	var err error
-	h.fragment, h.maps, err = l.hook(e.program, h.Collection, h.Program, fmt.Sprintf("%s%d_%s_",
-		reserved, e.index, strings.TrimPrefix(h.symbol, reserved)))
+	h.fragment, h.maps, err = l.hook(e.program, h.Collection, h.Program, prefix)
 	if err == nil {
 		h.variables = l.variablesOf(h.Collection, h.maps)
 	}
@@ -282,6 +301,7 @@ func (p *Plan) addMap(key string, m *ebpf.MapSpec, option string) error {
 	if p.linked.Maps[key] != nil {
 		return fmt.Errorf("the collection has a map %q: rename it, or leave Options.%s out", key, option)
 	}
+
 	if p.linked.Maps == nil {
 		p.linked.Maps = map[string]*ebpf.MapSpec{}
 	}
@@ -296,17 +316,22 @@ func skipsPosts(hooks []*plannedHook) bool {
 		if after && h.Kind == Post && !h.AfterTermination {
 			return true
 		}
-		after = after || h.Kind == Post && h.AfterTermination
+		if h.Kind == Post && h.AfterTermination {
+			after = true
+		}
 	}
 	return false
 }
 
-// leaveOut removes programs of the collection that are hooks and cannot be loaded alone: they would fail the load.
-func (p *Plan) leaveOut(spec *ebpf.CollectionSpec) {
+// dropHookOnlyPrograms removes the collection's programs that serve as hooks and would fail to load on their own.
+func (p *Plan) dropHookOnlyPrograms(spec *ebpf.CollectionSpec) {
 	for _, e := range p.entrypoints {
 		for _, h := range e.hooks {
 			isEntrypoint := slices.ContainsFunc(p.entrypoints, func(e *entrypoint) bool { return e.name == h.Program })
-			if h.Collection == spec && !isEntrypoint && onlyHook(spec.Programs[h.Program]) && arrayWith(spec, h.Program) == "" {
+			if h.Collection != spec || isEntrypoint {
+				continue
+			}
+			if onlyHook(spec.Programs[h.Program]) && progArrayWith(spec, h.Program) == "" {
 				delete(p.linked.Programs, h.Program)
 			}
 		}
@@ -330,7 +355,7 @@ func onlyHook(program *ebpf.ProgramSpec) bool {
 // and cannot be loaded alone are omitted: Extensions without a target, and functions that take a verdict.
 func (p *Plan) Build() *ebpf.CollectionSpec { return clone(p.linked) }
 
-// clone copies a collection with the initial contents of its maps, which copies by the library share.
+// clone copies a collection, including its maps' initial contents, which [ebpf.CollectionSpec.Copy] would share.
 func clone(spec *ebpf.CollectionSpec) *ebpf.CollectionSpec {
 	c := spec.Copy()
 	for _, m := range c.Maps {

@@ -18,6 +18,7 @@ func (p *Plan) String() string {
 	if len(p.entrypoints) == 0 {
 		b.WriteString("no hooks: the collection stays as it is\n")
 	}
+
 	for i, e := range p.entrypoints {
 		if i > 0 {
 			b.WriteByte('\n')
@@ -26,6 +27,7 @@ func (p *Plan) String() string {
 		e.printSteps(&b)
 		e.printRules(&b)
 	}
+
 	for _, c := range p.ignored {
 		fmt.Fprintf(&b, "\nignored at %s: %s: no %s hook of that name is there",
 			printable(c.Entrypoint), printable(c.String()), c.Kind)
@@ -45,12 +47,14 @@ func (e *entrypoint) printSteps(to io.Writer) {
 			continue
 		}
 		if h == nil {
-			fmt.Fprintf(w, "  original\t%s\t%s\t%s\t\n", e.main.Name, how(p), p.why)
+			fmt.Fprintf(w, "  original\t%s\t%s\t%s\t\n", e.main.Name, describeComposition(p), p.why)
 			continue
 		}
-		fmt.Fprintf(w, "  %s\t%s\t%s\t%s\t%s\n", h.Kind, printable(h.ID()), how(p), e.because(h), e.rule(h))
+		fmt.Fprintf(w, "  %s\t%s\t%s\t%s\t%s\n",
+			h.Kind, printable(h.ID()), describeComposition(p), e.explainComposition(h), e.describeVerdicts(h))
 	}
-	_ = w.Flush() // to memory
+	_ = w.Flush() // writing to a buffer cannot fail
+
 	for line := range strings.Lines(b.String()) {
 		fmt.Fprintln(to, strings.TrimRight(line, " \n"))
 	}
@@ -64,7 +68,8 @@ func printable(text string) string {
 	return strconv.Quote(text)
 }
 
-func how(p *part) string {
+// describeComposition says how a part is included in the program.
+func describeComposition(p *part) string {
 	switch {
 	case p.follows:
 		return "in place"
@@ -75,23 +80,26 @@ func how(p *part) string {
 	}
 }
 
-func (e *entrypoint) because(h *plannedHook) string {
+// explainComposition says why a hook has its composition and, for a slot, what it returns while empty.
+func (e *entrypoint) explainComposition(h *plannedHook) string {
 	if h.composition != Slot {
 		return h.why
 	}
 	return fmt.Sprintf("%s; empty, it returns %s", h.why, e.typ.verdict(h.empty))
 }
 
-// rule describes the effect of a hook's verdicts.
-func (e *entrypoint) rule(h *plannedHook) string {
+// describeVerdicts describes the effect of a hook's verdicts.
+func (e *entrypoint) describeVerdicts(h *plannedHook) string {
 	if h.Kind == Observer {
 		return "runs always; its verdict is ignored"
 	}
+
 	var proceed []string
 	for _, v := range h.Proceed {
 		proceed = append(proceed, e.typ.verdict(v))
 	}
 	rule := strings.Join(proceed, " or ")
+
 	switch {
 	case h.Kind == Pre:
 		return rule + " goes on, others end the run"
@@ -106,19 +114,22 @@ func (e *entrypoint) printRules(w io.Writer) {
 	if e.typ.clamp != nil {
 		fmt.Fprintf(w, "  verdicts: %s\n", e.typ.clamp)
 	}
+
 	if e.frame > 0 {
 		fmt.Fprintf(w, "  stack: %d bytes", e.frame)
-		if saved := e.shift - e.kept(); saved > 0 {
+		if saved := e.shift - e.reservedStack(); saved > 0 {
 			fmt.Fprintf(w, ", %d of them to save registers around pasted code", saved)
 		}
 		fmt.Fprintln(w)
 	}
+
 	switch e.role {
 	case storesVerdict:
 		fmt.Fprintf(w, "  stores its verdict in %s and returns %s\n", e.exitMap(), e.typ.verdict(e.typ.proceed))
 	case takesVerdict:
 		fmt.Fprintf(w, "  exit handler: begins with the verdict of %s\n", printable(e.name))
 	}
+
 	if e.mask != nil {
 		fmt.Fprintf(w, "  shared: each interface runs the hooks of its mask\n")
 	}

@@ -8,26 +8,26 @@ import (
 	"github.com/cilium/ebpf/asm"
 )
 
-// programType is the description of programs of one type and attach type.
+// programType describes the programs of one type and attach type.
 type programType struct {
-	name    string // as in documents
-	context string // the kernel's name of the struct that the context points to
-	ifindex int16  // offset of the interface's index in the context of XDP and TC
+	name    string // as the documentation spells it
+	context string // name of the kernel's context struct
+	ifindex int16  // offset of the ifindex in the XDP or TC context
 
 	proceed int32 // the default of Hook.Proceed
 	deny    int32 // return value of an empty slot that fails closed; equal to proceed if the type cannot deny
 	clamp   *clamp
-	names   map[int32]string // of verdicts
+	names   map[int32]string // verdict names
 
 	// changer is a helper that changes packet data or, for types without packets, that the kernel treats so. Only
 	// a slot that contains it can be replaced by a program that changes packets or makes tail calls
 	// (kernel/bpf/verifier.c, bpf_check_attach_target, from 6.12 on).
 	changer asm.BuiltinFunc
 
-	// exact: a hook must have the entrypoint's attach type, because the context's fields depend on it.
+	// exact means that a hook must have the entrypoint's attach type, because the context's fields depend on it.
 	exact bool
 
-	// interruptible: other programs on the same processor can preempt the program, so it counts atomically.
+	// interruptible means that other programs on the same CPU can preempt the program, so its counters must be atomic.
 	interruptible bool
 }
 
@@ -89,6 +89,7 @@ func tcType(p *ebpf.ProgramSpec) programType {
 			4: "TC_ACT_STOLEN", 5: "TC_ACT_QUEUED", 6: "TC_ACT_REPEAT", 7: "TC_ACT_REDIRECT", 8: "TC_ACT_TRAP",
 		},
 	}
+
 	switch p.AttachType {
 	case ebpf.AttachTCXIngress, ebpf.AttachTCXEgress:
 		t.name = "TCX"
@@ -104,7 +105,8 @@ func tcType(p *ebpf.ProgramSpec) programType {
 // cgroupType returns the common description of programs that allow or deny.
 func cgroupType(name, context string, exact bool) programType {
 	return programType{
-		name: name, context: context, proceed: 1, deny: 0, clamp: &clamp{0, 1, 0}, changer: asm.FnSkbPullData,
+		name: name, context: context, proceed: 1, deny: 0, changer: asm.FnSkbPullData,
+		clamp: &clamp{low: 0, high: 1, otherwise: 0},
 		names: map[int32]string{-1: "PROCEED", 0: "DENY", 1: "ALLOW"}, exact: exact, interruptible: true,
 	}
 }
@@ -118,6 +120,7 @@ func cgroupSKBType(attach ebpf.AttachType) programType {
 	return t
 }
 
+// sockAddrType describes cgroup sock_addr programs. It returns false for an unsupported attach type.
 func sockAddrType(attach ebpf.AttachType) (programType, bool) {
 	t := cgroupType("cgroup sock_addr", "bpf_sock_addr", true)
 	switch attach {
@@ -129,7 +132,9 @@ func sockAddrType(attach ebpf.AttachType) (programType, bool) {
 	case ebpf.AttachCGroupUDP4Recvmsg, ebpf.AttachCGroupUDP6Recvmsg, ebpf.AttachCgroupUnixRecvmsg,
 		ebpf.AttachCgroupInet4GetPeername, ebpf.AttachCgroupInet6GetPeername, ebpf.AttachCgroupUnixGetpeername,
 		ebpf.AttachCgroupInet4GetSockname, ebpf.AttachCgroupInet6GetSockname, ebpf.AttachCgroupUnixGetsockname:
-		t.deny, t.clamp = 1, &clamp{1, 1, 1}
+		// These programs cannot deny: the verifier accepts only 1.
+		t.deny = 1
+		t.clamp = &clamp{low: 1, high: 1, otherwise: 1}
 	default:
 		return programType{}, false
 	}

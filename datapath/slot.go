@@ -19,7 +19,7 @@ type SlotInfo struct {
 	AttachType ebpf.AttachType
 	Proto      *btf.FuncProto // the prototype that the replacing function must have
 	Verdict    int32          // the return value of the empty slot
-	// the entrypoint handles XDP frags, so the replacing function must, too; the kernel does not check this
+	// Frags means that the entrypoint handles XDP frags, so the extension must, too. The kernel does not check this.
 	Frags bool
 }
 
@@ -40,24 +40,27 @@ func (p *Plan) Slots() []SlotInfo {
 	return slots
 }
 
-// checkSlot checks that the entrypoint can have the slot, and sets the return value of the empty slot.
+// checkSlot checks that the entrypoint can have the slot, and chooses the verdict that the slot returns while empty.
 func (e *entrypoint) checkSlot(spec *ebpf.CollectionSpec, h *plannedHook, o Options) error {
 	if !o.Features.Freplace {
 		return &refusal{
-			"is a slot, and the kernel has no program extensions", "set Features.Freplace if it has, or " + h.toLink(),
+			"is a slot, and the kernel has no program extensions", "set Features.Freplace if it has, or " + h.linkAdvice(),
 		}
 	}
-	if array := arrayWith(spec, e.key); array != "" {
+
+	if array := progArrayWith(spec, e.key); array != "" {
 		return &refusal{
 			fmt.Sprintf("is a slot of a program that the map %q holds for tail calls, "+
-				"and the kernel replaces no functions of such programs", array), h.toLink(),
+				"and the kernel replaces no functions of such programs", array), h.linkAdvice(),
 		}
 	}
 	if listed(o.TailCalled, e.key) {
 		return &refusal{
-			"is a slot of a program in TailCalled, and the kernel replaces no functions of programs in a PROG_ARRAY", h.toLink(),
+			"is a slot of a program in TailCalled, and the kernel replaces no functions of programs in a PROG_ARRAY",
+			h.linkAdvice(),
 		}
 	}
+
 	for _, verdict := range h.Proceed {
 		if c := e.typ.clamp; c != nil && (verdict < c.low || verdict > c.high) {
 			return &refusal{
@@ -66,10 +69,13 @@ func (e *entrypoint) checkSlot(spec *ebpf.CollectionSpec, h *plannedHook, o Opti
 			}
 		}
 	}
+
 	if h.Kind == Observer || o.SlotsFailOpen || e.typ.deny == e.typ.proceed {
 		h.empty = h.Proceed[0]
 		return nil
 	}
+
+	// Otherwise the empty slot fails closed.
 	if slices.Contains(h.Proceed, e.typ.deny) {
 		return &refusal{
 			"proceeds with " + e.typ.verdict(e.typ.deny) + ", which a slot returns to end the run while it is empty",
@@ -80,17 +86,17 @@ func (e *entrypoint) checkSlot(spec *ebpf.CollectionSpec, h *plannedHook, o Opti
 	return nil
 }
 
-// toLink returns advice on how to link the hook instead of using a slot.
-func (h *plannedHook) toLink() string {
+// linkAdvice returns advice on how to link the hook instead of using a slot.
+func (h *plannedHook) linkAdvice() string {
 	if h.Collection != nil {
 		return "leave Composition at Auto"
 	}
 	return "bring the hook's collection"
 }
 
-// arrayWith returns the PROG_ARRAY that contains a program. The kernel does not extend such programs
+// progArrayWith returns the PROG_ARRAY that contains a program, or "". The kernel does not extend such programs
 // (kernel/bpf/arraymap.c, prog_fd_array_get_ptr; since 6.13, in 6.12.y and in late 6.1.y).
-func arrayWith(spec *ebpf.CollectionSpec, program string) string {
+func progArrayWith(spec *ebpf.CollectionSpec, program string) string {
 	for _, name := range slices.Sorted(maps.Keys(spec.Maps)) {
 		m := spec.Maps[name]
 		if m.Type == ebpf.ProgramArray &&
@@ -101,13 +107,14 @@ func arrayWith(spec *ebpf.CollectionSpec, program string) string {
 	return ""
 }
 
-// stub is the function of an empty slot. Global functions are verified alone, so main sees an unknown number,
-// whatever it returns. The call that is never reached makes it a function that changes packets; the kernel
-// looks for that before it removes dead code.
+// stub returns the function for an empty slot. Global functions are verified on their own, so main sees an unknown
+// scalar whatever the stub returns. The unreachable helper call marks the function as one that changes packet data,
+// which the kernel determines before it removes dead code.
 func (e *entrypoint) stub(p *part) asm.Instructions {
 	empty := p.hook.empty
 	first := asm.Mov.Imm(asm.R0, empty).WithSymbol(p.symbol).WithSource(asm.Comment("slot of " + printable(p.hook.ID())))
 	function := &btf.Func{Name: p.symbol, Linkage: btf.GlobalFunc, Type: e.proto(p.kind)}
+
 	return asm.Instructions{
 		btf.WithFuncMetadata(first, function),
 		skip(asm.JEq.Imm(asm.R0, empty, ""), 2),
