@@ -27,11 +27,11 @@ type Attachment struct {
 	mu          sync.Mutex
 	lock        *os.File         // the directory; nil after Close
 	generations []*Generation    // by number
-	last        int              // the highest number
+	last        int              // the highest generation number so far
 	xdpType     *ebpf.AttachType // for the next load; see fitXDP
 }
 
-// Open opens the attachment with a name in the directory root of a bpffs, and creates both if they are missing.
+// Open opens the named attachment under root, a directory in bpffs, and creates both if they are missing.
 // While the attachment is open elsewhere, in this process or another, Open waits until ctx ends.
 //
 // Open finishes an activation that a crash interrupted, or undoes it if it cannot succeed.
@@ -48,13 +48,14 @@ func Open(ctx context.Context, root, name string) (*Attachment, error) {
 }
 
 // OpenTemporary returns an attachment for tools and tests, which does not need a mounted bpffs. Its programs are
-// detached by Close. If the process ends without Close, only programs without a link stay: at [Clsact], [TailCall] and
+// detached by Close. If the process exits without Close, only programs without a link stay: at [Clsact], [TailCall] and
 // takeovers. Keep a reference to the attachment, because the garbage collector has the same effect.
 func OpenTemporary() (*Attachment, error) {
 	mount, err := mountPrivate()
 	if err != nil {
 		return nil, fmt.Errorf("create bpf file system, which needs CAP_SYS_ADMIN: %w", err)
 	}
+
 	a, err := open(mount.Name(), "temporary", flock.TryLock)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open temporary attachment: %w", err), mount.Close())
@@ -70,13 +71,16 @@ func open(root, name string, lock func(func() (*os.File, error)) (*os.File, erro
 	if !filepath.IsAbs(root) {
 		return nil, fmt.Errorf("the root is %q: pass an absolute path in a bpf file system", root)
 	}
+
 	if err := makeRoot(filepath.Clean(root)); err != nil {
 		return nil, err
 	}
+
 	a = &Attachment{name: name, dir: filepath.Join(root, naming.File(name))}
 	if a.lock, err = lock(func() (*os.File, error) { return openPrivate(a.dir) }); err != nil {
 		return nil, err
 	}
+
 	if err = errors.Join(makeDir(filepath.Join(a.dir, linksDir)), a.read()); err == nil {
 		err = a.recover()
 	}
@@ -87,10 +91,11 @@ func open(root, name string, lock func(func() (*os.File, error)) (*os.File, erro
 	return a, nil
 }
 
-// do runs an exported method.
+// do runs the body of an exported method under the mutex, unless the attachment is closed, and wraps its error.
 func (a *Attachment) do(verb string, fn func() error) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	err := fs.ErrClosed
 	if a.lock != nil {
 		err = fn()
@@ -107,12 +112,13 @@ func (a *Attachment) do(verb string, fn func() error) error {
 func (a *Attachment) Apply(plan *datapath.Plan, points Points) (active *Generation, err error) {
 	err = a.do("apply plan to", func() error {
 		if active, err = a.apply(plan, points); errors.Is(err, errXDPType) {
-			active, err = a.apply(plan, points)
+			active, err = a.apply(plan, points) // this load uses the other XDP attach type
 		}
 		if err != nil {
 			return err
 		}
-		return errors.Join(a.retire(Replaced), a.collect())
+
+		return errors.Join(a.retire(Replaced), a.removeRetired())
 	})
 	return active, err
 }
@@ -143,10 +149,12 @@ func (a *Attachment) Add(point Point, program string) error {
 		if g == nil {
 			return errors.New("the attachment does not have an active generation: call Apply first")
 		}
+
 		r, err := resolve(point, program)
 		if err != nil {
 			return err
 		}
+
 		known := g.records[r.key]
 		if known != nil && known.program != program {
 			return &PointError{
@@ -156,24 +164,26 @@ func (a *Attachment) Add(point Point, program string) error {
 		if err := g.check(r, g.records); err != nil {
 			return err
 		}
-		if err = g.add(r); err != nil && known == nil {
-			err = errors.Join(err, a.remove(r))
+
+		if err = g.addPoint(r); err != nil && known == nil {
+			err = errors.Join(err, a.removePoint(r))
 		}
 		return errors.Join(err, g.removeTaken())
 	})
 }
 
-func (g *Generation) add(r *record) error {
+func (g *Generation) addPoint(r *record) error {
 	previous := g.a.find(Replaced)
 	if previous != nil && !previous.has(r.key) && !g.has(r.key) { // a rollback must keep the point
 		if err := previous.writeRecord(r); err != nil {
 			return err
 		}
 	}
+
 	if err := g.writeRecord(r); err != nil {
 		return err
 	}
-	return g.a.at(r, g.claim)
+	return g.a.withPlace(r, g.claim)
 }
 
 // Remove detaches the program of one point, and forgets the point even if it is gone. If the active generation does not
@@ -184,6 +194,7 @@ func (a *Attachment) Remove(point Point) error {
 		if g == nil {
 			return nil
 		}
+
 		r, err := g.recordOf(point)
 		if r == nil {
 			return err
@@ -191,11 +202,11 @@ func (a *Attachment) Remove(point Point) error {
 		if err := g.checkRemoval(r); err != nil {
 			return err
 		}
-		return a.remove(r)
+		return a.removePoint(r)
 	})
 }
 
-// recordOf returns the record of a point, or nil. If the point's path is gone or reused, it compares the values.
+// recordOf returns a point's record, or nil. If the point's path is gone or reused, it compares the Point values.
 func (g *Generation) recordOf(point Point) (r *record, err error) {
 	err = visit(point, func(s site) error {
 		r = g.records[s.key()]
@@ -204,6 +215,7 @@ func (g *Generation) recordOf(point Point) (r *record, err error) {
 	if except(err, ErrGone) != nil {
 		return nil, &PointError{point, err}
 	}
+
 	if r != nil || inCallersNamespace(point) {
 		return r, nil
 	}
@@ -215,8 +227,9 @@ func (g *Generation) recordOf(point Point) (r *record, err error) {
 	return nil, nil
 }
 
-func (a *Attachment) remove(r *record) error {
-	err := a.at(r, (*place).release)
+// removePoint releases a point, and then deletes its record from every generation.
+func (a *Attachment) removePoint(r *record) error {
+	err := a.withPlace(r, (*place).release)
 	for _, g := range a.generations {
 		if err == nil {
 			err = g.removeRecord(r.key)
@@ -232,7 +245,7 @@ func (a *Attachment) detach() error {
 	if err := a.retire(Loaded, Active, Replaced); err != nil {
 		return err
 	}
-	return a.collect()
+	return a.removeRetired()
 }
 
 // Close releases the attachment for the next [Open]. The active generation stays attached, and the other generations
@@ -243,7 +256,8 @@ func (a *Attachment) Close() error {
 		if a.mount != nil {
 			return errors.Join(a.detach(), a.mount.Close())
 		}
-		err := errors.Join(a.retire(Loaded, Replaced), a.collect())
+
+		err := errors.Join(a.retire(Loaded, Replaced), a.removeRetired())
 		if len(a.generations) == 0 { // both calls fail if the directory has foreign pins
 			_ = os.Remove(filepath.Join(a.dir, linksDir))
 			_ = os.Remove(a.dir)
@@ -257,7 +271,8 @@ func (a *Attachment) unlock() {
 		g.close()
 	}
 	flock.Unlock(a.lock)
-	a.lock, a.generations = nil, nil
+	a.lock = nil
+	a.generations = nil
 }
 
 // find returns a generation in a state, or nil. Only Loaded and Retired can have several.
@@ -273,7 +288,7 @@ func (a *Attachment) find(state State) *Generation {
 // owner returns the generation that has this program for a point, or nil.
 func (a *Attachment) owner(key string, id ebpf.ProgramID) *Generation {
 	for _, g := range a.generations {
-		if id != 0 && g.id(key) == id {
+		if id != 0 && g.programID(key) == id {
 			return g
 		}
 	}
@@ -291,15 +306,16 @@ func (a *Attachment) hasProgram(id ebpf.ProgramID) bool {
 	return false
 }
 
-// attached returns the records of the active generation whose points are not gone.
-func (a *Attachment) attached() (records, error) {
+// attachedRecords returns the active generation's records whose points are not gone.
+func (a *Attachment) attachedRecords() (records, error) {
 	live := records{}
 	g := a.find(Active)
 	if g == nil {
 		return live, nil
 	}
+
 	for key, r := range g.records {
-		err := a.at(r, func(p *place) error {
+		err := a.withPlace(r, func(p *place) error {
 			if p.running != 0 {
 				live[key] = r
 			}

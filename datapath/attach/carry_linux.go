@@ -16,7 +16,7 @@ import (
 	"github.com/cnikit/cnikit/internal/advice"
 )
 
-// object has the maps that come from one collection. The names of a hook's maps depend on the first hook of its
+// object groups the maps that come from one collection. A hook's maps are named after the first hook of its
 // collection, so the objects of two generations are matched by their hooks.
 type object struct {
 	prefix string            // empty for the instrumented collection
@@ -24,20 +24,24 @@ type object struct {
 	hooks  []datapath.HookInfo
 }
 
-// objects returns the objects by prefix.
+// objects returns the objects, sorted by prefix.
 func (m manifest) objects() []*object {
 	prefixes := make([]string, len(m.Hooks))
 	for i, h := range m.Hooks {
 		prefixes[i] = naming.Prefix(h.Entrypoint, h.Owner, h.Name)
 	}
+
 	all := map[string]*object{}
 	for key, stored := range m.Maps {
-		prefix, name, users := "", key, []int(nil)
+		prefix, name := "", key
+		var users []int
 		for i := range prefixes {
 			if rest, found := naming.CutMap(prefixes[i], key); found {
-				prefix, name, users = prefixes[i], rest, append([]int{i}, stored.Users...)
+				prefix, name = prefixes[i], rest
+				users = append([]int{i}, stored.Users...)
 			}
 		}
+
 		if all[prefix] == nil {
 			all[prefix] = &object{prefix: prefix, keys: map[string]string{}}
 		}
@@ -46,6 +50,7 @@ func (m manifest) objects() []*object {
 			all[prefix].hooks = append(all[prefix].hooks, m.Hooks[i])
 		}
 	}
+
 	return slices.SortedFunc(maps.Values(all), func(a, b *object) int { return strings.Compare(a.prefix, b.prefix) })
 }
 
@@ -56,8 +61,8 @@ func (o *object) shares(other *object, match func(a, b datapath.HookInfo) bool) 
 	})
 }
 
-// predecessors returns for each next object the old keys of its maps. An old object passes to the object that has one
-// of its hooks, or else a hook of the same name, or else to the only new object of its owner.
+// predecessors returns the old keys of each new object's maps. An old object passes its maps to the object that has one
+// of its hooks, or else a hook of the same name, or else to its owner's only new object.
 func predecessors(old, next []*object) map[*object]map[string]string {
 	found := map[*object]map[string]string{}
 	pass := func(matches func(from, to *object) bool) {
@@ -66,20 +71,23 @@ func predecessors(old, next []*object) map[*object]map[string]string {
 				if matches(from, to) {
 					keys := maps.Clone(from.keys)
 					maps.Copy(keys, found[to])
-					found[to], old = keys, slices.DeleteFunc(old, func(o *object) bool { return o == from })
+					found[to] = keys
+					old = slices.DeleteFunc(old, func(o *object) bool { return o == from })
 				}
 			}
 		}
 	}
+
 	sameName := func(a, b datapath.HookInfo) bool { return a.Name == b.Name }
 	sameHook := func(a, b datapath.HookInfo) bool { return a.Name == b.Name && a.Entrypoint == b.Entrypoint }
 	always := func(_, _ datapath.HookInfo) bool { return true }
+
 	pass(func(from, to *object) bool { return from.prefix == to.prefix })
 	pass(func(from, to *object) bool { return from.shares(to, sameHook) })
 	pass(func(from, to *object) bool { return found[to] == nil && from.shares(to, sameName) })
 	pass(func(from, to *object) bool {
-		return found[to] == nil && from.shares(to, always) && !slices.ContainsFunc(slices.Concat(old, next),
-			func(o *object) bool { return o != from && o != to && found[o] == nil && o.shares(to, always) })
+		isRival := func(o *object) bool { return o != from && o != to && found[o] == nil && o.shares(to, always) }
+		return found[to] == nil && from.shares(to, always) && !slices.ContainsFunc(slices.Concat(old, next), isRival)
 	})
 	return found
 }
@@ -100,12 +108,14 @@ func (g *Generation) carryData(spec *ebpf.CollectionSpec, next manifest, o LoadO
 	if g == nil {
 		return data, nil
 	}
+
 	objects := next.objects()
 	keys := predecessors(g.manifest.objects(), objects)
 	var errs []error
 	for _, object := range objects {
-		errs = append(errs, data.carry(spec, next, object, keys[object], o))
+		errs = append(errs, data.carryObject(spec, next, object, keys[object], o))
 	}
+
 	err := errors.Join(errs...)
 	if err == nil {
 		err = data.keepTables(spec, next)
@@ -117,7 +127,8 @@ func (g *Generation) carryData(spec *ebpf.CollectionSpec, next manifest, o LoadO
 	return data, nil
 }
 
-func (data *carriedData) carry(spec *ebpf.CollectionSpec, next manifest,
+// carryObject opens the old maps of one object, and sorts them into tables and maps for [mapstate.Carry].
+func (data *carriedData) carryObject(spec *ebpf.CollectionSpec, next manifest,
 	object *object, oldKeys map[string]string, o LoadOptions,
 ) error {
 	target := mapstate.Next{
@@ -133,13 +144,16 @@ func (data *carriedData) carry(spec *ebpf.CollectionSpec, next manifest,
 			target.Keys[name] = key
 		}
 	}
+
 	old := map[string]mapstate.Old{}
 	for name, oldKey := range oldKeys {
 		key, wanted := target.Keys[name]
-		// the variables of a section that is gone may be in another one now
-		if !wanted && (object.keys[name] != "" || !strings.HasPrefix(name, ".") || mapstate.Constant(name)) {
+		// Open data sections that are gone, too: their variables may have moved to another section.
+		goneSection := !wanted && object.keys[name] == "" && strings.HasPrefix(name, ".") && !mapstate.Constant(name)
+		if !wanted && !goneSection {
 			continue
 		}
+
 		m, err := data.from.openOld(oldKey)
 		redirects := false
 		if err == nil && wanted {
@@ -161,6 +175,7 @@ func (data *carriedData) carry(spec *ebpf.CollectionSpec, next manifest,
 			old[name] = m
 		}
 	}
+
 	h, err := mapstate.Carry(old, target)
 	if err != nil {
 		return err
@@ -171,30 +186,38 @@ func (data *carriedData) carry(spec *ebpf.CollectionSpec, next manifest,
 	return nil
 }
 
+// openOld opens a map with its stored definition or, if the manifest has none, with the one that the kernel reports.
 func (g *Generation) openOld(key string) (mapstate.Old, error) {
 	m, err := g.openMap(key)
 	if err != nil {
 		return mapstate.Old{}, err
 	}
+
 	if d := g.manifest.Maps[key].Definition; d != nil {
 		return mapstate.Old{Map: m, Definition: *d}, nil
 	}
 	return mapstate.Old{Map: m, Definition: mapstate.Observe(m)}, nil
 }
 
-// startsEmpty reports the counters of other hooks. It also reports other initial contents for a map without a stored
-// definition, because only the digest of these contents is known.
+// startsEmpty reports whether a map's data is dropped. That goes for the counters if the hooks have changed. It also
+// goes for a map without a stored definition whose initial contents have changed, because only their digest is known.
 func startsEmpty(key string, stored, next storedMap, old mapstate.Old) bool {
-	return stored.Contents != next.Contents && (key == datapath.CountersMap ||
-		old.Observed && (len(old.Variables) == 0 || old.SameVariables(*next.Definition)))
+	if stored.Contents == next.Contents {
+		return false
+	}
+	if key == datapath.CountersMap {
+		return true
+	}
+	return old.Observed && (len(old.Variables) == 0 || old.SameVariables(*next.Definition))
 }
 
-// checkTimers covers the maps that are outside the rule for one object, and that only the loaded collection shows:
-// those that are pinned, fresh, or shared with another object.
+// checkTimers applies the rule for timers to the maps that the per-object check misses, and that only the loaded
+// collection shows: those that are pinned, fresh, or shared with another object.
 func (data *carriedData) checkTimers(next manifest, o LoadOptions) error {
 	if data.from == nil {
 		return nil
 	}
+
 	old := map[ebpf.MapID]*mapstate.Definition{}
 	for _, stored := range data.from.manifest.Maps {
 		old[stored.ID] = stored.Definition
@@ -203,9 +226,10 @@ func (data *carriedData) checkTimers(next manifest, o LoadOptions) error {
 		stored, loaded := next.Maps[key]
 		return !loaded || old[stored.ID] != nil
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(next.Maps)) {
 		before, d := old[next.Maps[key].ID], next.Maps[key].Definition
-		if t := data.tables[key]; t != nil { // a new one inherits its inner maps
+		if t := data.tables[key]; t != nil { // a new table inherits the old one's inner maps
 			before = t.stored.Definition
 		}
 		if before == nil || d == nil || o.Collection.MapReplacements[key] != nil {
@@ -218,7 +242,7 @@ func (data *carriedData) checkTimers(next manifest, o LoadOptions) error {
 	return nil
 }
 
-// migrate calls the owner's functions. It runs after the load, so they see only maps whose programs are valid.
+// migrate calls the Migrate functions. It runs after the load, so they see only maps whose programs are valid.
 func (data *carriedData) migrate(o LoadOptions) error {
 	for _, h := range data.handovers {
 		for _, key := range slices.Sorted(maps.Keys(h.Previous)) {
@@ -233,11 +257,12 @@ func (data *carriedData) migrate(o LoadOptions) error {
 	return nil
 }
 
-// catchUp copies the changes since the load to a generation. A nil carriedData does not have any.
+// catchUp copies to a generation what its predecessor has changed since the load. data may be nil.
 func (data *carriedData) catchUp(g *Generation) (err error) {
 	if data == nil {
 		return nil
 	}
+
 	for _, h := range data.handovers {
 		err = errors.Join(err, h.CatchUp())
 	}
@@ -253,6 +278,7 @@ func (data *carriedData) close() {
 	if data == nil {
 		return
 	}
+
 	for _, h := range data.handovers {
 		h.Close()
 	}
@@ -270,7 +296,9 @@ func describeMaps(plan *datapath.Plan, spec *ebpf.CollectionSpec) map[string]sto
 			users[key] = append(users[key], i)
 		}
 	}
-	described, contents := map[string]storedMap{}, initialContents(spec, plan.Hooks())
+
+	contents := initialContents(spec, plan.Hooks())
+	described := map[string]storedMap{}
 	for key, m := range spec.Maps {
 		var d mapstate.Definition
 		if !mapstate.Constant(m.Name) {
@@ -289,6 +317,7 @@ func initialContents(spec *ebpf.CollectionSpec, hooks []datapath.HookInfo) map[s
 		texts[datapath.CountersMap] = fmt.Appendf(texts[datapath.CountersMap], "%d %q %q %q\n",
 			h.Element, h.Entrypoint, h.Owner, h.Name)
 	}
+
 	for name, m := range spec.Maps {
 		if strings.HasPrefix(m.Name, ".") || name == datapath.CountersMap {
 			texts[name] = fmt.Appendln(texts[name], m.ValueSize, m.MaxEntries)
@@ -301,6 +330,7 @@ func initialContents(spec *ebpf.CollectionSpec, hooks []datapath.HookInfo) map[s
 		v := spec.Variables[name]
 		texts[v.SectionName] = fmt.Appendf(texts[v.SectionName], "%q %d %d %x\n", name, v.Offset, v.Size(), v.Value)
 	}
+
 	digests := map[string]string{}
 	for name, text := range texts {
 		digests[name] = fmt.Sprintf("%.16x", sha256.Sum256(text))
@@ -308,12 +338,14 @@ func initialContents(spec *ebpf.CollectionSpec, hooks []datapath.HookInfo) map[s
 	return digests
 }
 
-// openVariables sets the variables of a recovered collection. The manifests of earlier versions do not have them.
+// openVariables sets the variables of a recovered collection. Manifests from earlier versions do not list them, so
+// for those it asks the kernel.
 func (g *Generation) openVariables() (err error) {
 	specs := map[string]*ebpf.VariableSpec{}
 	add := func(key string, v storedVariable) {
 		specs[key] = &ebpf.VariableSpec{Name: v.Name, SectionName: v.Section, Offset: v.Offset, Value: make([]byte, v.Size)}
 	}
+
 	for key, v := range g.manifest.Variables {
 		add(key, v)
 	}
@@ -321,11 +353,12 @@ func (g *Generation) openVariables() (err error) {
 		for _, key := range o.keys {
 			if strings.HasPrefix(key, ".") && g.manifest.Maps[key].Definition == nil {
 				for _, v := range mapstate.Observe(g.Collection.Maps[key]).Variables {
-					add(o.prefix+v.Name, storedVariable{v.Name, key, v.Offset, v.Size})
+					add(o.prefix+v.Name, storedVariable{Name: v.Name, Section: key, Offset: v.Offset, Size: v.Size})
 				}
 			}
 		}
 	}
+
 	g.Collection.Variables, err = mapstate.OpenVariables(g.Collection.Maps, specs)
 	return err
 }

@@ -23,11 +23,13 @@ func (c Cgroup) visit(fn func(site) error) error {
 	if c.Path == "" {
 		return errors.New("field Path is empty: set it to a directory of a cgroup2 file system")
 	}
+
 	fd, err := unix.Open(c.Path, unix.O_RDONLY|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return missing(&fs.PathError{Op: "open", Path: c.Path, Err: err})
+		return goneIfMissing(&fs.PathError{Op: "open", Path: c.Path, Err: err})
 	}
 	defer func() { _ = unix.Close(fd) }()
+
 	var system unix.Statfs_t
 	var dir unix.Stat_t
 	if err := errors.Join(unix.Fstatfs(fd, &system), unix.Fstat(fd, &dir)); err != nil {
@@ -36,7 +38,8 @@ func (c Cgroup) visit(fn func(site) error) error {
 	if system.Type != unix.CGROUP2_SUPER_MAGIC {
 		return fmt.Errorf(`%w: find one with "findmnt -t cgroup2"`, advice.CgroupPath)
 	}
-	return fn(cgroupSite{fd, dir.Ino, c.Type})
+
+	return fn(cgroupSite{fd: fd, id: dir.Ino, attachType: c.Type})
 }
 
 func (s cgroupSite) key() string { return fmt.Sprintf("cgroup-%d-type%d", s.id, s.attachType) }
@@ -46,7 +49,7 @@ func (s cgroupSite) entries() ([]entry, error) {
 	if errors.Is(err, unix.EINVAL) {
 		err = fmt.Errorf("%w: this kernel does not have the Type %v for cgroups", errors.ErrUnsupported, s.attachType)
 	}
-	return entries, missing(err)
+	return entries, goneIfMissing(err)
 }
 
 func (s cgroupSite) linkOf(e entry) (link.Link, error) {
@@ -59,10 +62,10 @@ func (s cgroupSite) linkOf(e entry) (link.Link, error) {
 func (s cgroupSite) attach(next labeled) (link.Link, error) {
 	l, err := link.AttachRawLink(link.RawLinkOptions{Target: s.fd, Program: next.Program, Attach: s.attachType})
 	if errors.Is(err, unix.EPERM) {
-		return nil, fmt.Errorf("a program of the cgroup or of an ancestor lacks BPF_F_ALLOW_MULTI: %w", occupied(s))
+		return nil, fmt.Errorf("a program of the cgroup or of an ancestor lacks BPF_F_ALLOW_MULTI: %w", takenError(s))
 	}
 	if err != nil {
-		return nil, missing(err)
+		return nil, goneIfMissing(err)
 	}
 	return l, nil
 }

@@ -37,7 +37,7 @@ func (s filterSite) attrs() netlink.FilterAttrs {
 }
 
 func (s filterSite) filter(p labeled) *netlink.BpfFilter {
-	const maxLabel = 255 // CLS_BPF_NAME_LEN without the final zero
+	const maxLabel = 255 // CLS_BPF_NAME_LEN without the terminating NUL
 	return &netlink.BpfFilter{
 		FilterAttrs: s.attrs(), Fd: p.FD(), Name: p.label[:min(len(p.label), maxLabel)], DirectAction: true,
 	}
@@ -62,17 +62,19 @@ func (s filterSite) entries() ([]entry, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, f := range filters {
 		bpf, ok := f.(*netlink.BpfFilter)
 		switch {
 		case f.Attrs().Priority != want.Priority:
-		case !ok || bpf.Protocol != want.Protocol || bpf.Handle == want.Handle && !bpf.DirectAction:
+		case !ok, bpf.Protocol != want.Protocol, bpf.Handle == want.Handle && !bpf.DirectAction:
 			return nil, fmt.Errorf("%w: the priority has a filter of another kind or protocol: %w", ErrTaken, advice.SetPriority)
 		case bpf.Handle == want.Handle:
 			return []entry{{program: ebpf.ProgramID(bpf.Id), label: bpf.Name}}, nil
 		}
 	}
-	_, err = s.conn.LinkByIndex(s.device.index) // the dump of a missing interface is empty
+
+	_, err = s.conn.LinkByIndex(s.device.index) // a missing interface yields an empty dump, not an error
 	return nil, err
 }
 
@@ -83,11 +85,12 @@ func (s filterSite) attach(next labeled) (link.Link, error) {
 	if errors.Is(err, nl.ErrExists) {
 		return nil, fmt.Errorf("%w: the interface has the qdisc ingress: %w", ErrTaken, advice.ReplaceQdisc)
 	}
+
 	if err == nil {
 		err = s.conn.AddFilter(s.device.link(), s.filter(next))
 	}
 	if errors.Is(err, nl.ErrExists) {
-		err = occupied(s)
+		err = takenError(s)
 	}
 	return nil, err
 }

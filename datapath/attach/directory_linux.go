@@ -45,8 +45,9 @@ func pinName(name string) string {
 	return file
 }
 
-// makeRoot creates the directory of attachments, but nothing outside bpffs.
+// makeRoot creates the directory that holds the attachments, but never anything outside bpffs.
 func makeRoot(root string) error {
+	// Check the file system of the nearest ancestor that exists.
 	var system unix.Statfs_t
 	existing := root
 	err := unix.Statfs(existing, &system)
@@ -62,14 +63,18 @@ func makeRoot(root string) error {
 	case strings.Contains(root[len(existing):], "."):
 		return fmt.Errorf("%s has a dot, which bpffs does not allow: choose another root", root)
 	}
+
 	if err := os.MkdirAll(root, 0o700); err != nil {
 		return err
 	}
+
 	var dir unix.Stat_t
 	if err := unix.Stat(root, &dir); err != nil {
 		return &fs.PathError{Op: "stat", Path: root, Err: err}
 	}
-	if dir.Uid != 0 && int(dir.Uid) != os.Geteuid() || dir.Mode&0o022 != 0 && dir.Mode&unix.S_ISVTX == 0 {
+	foreignOwner := dir.Uid != 0 && int(dir.Uid) != os.Geteuid()
+	othersCanReplace := dir.Mode&0o022 != 0 && dir.Mode&unix.S_ISVTX == 0 // writable, and not sticky
+	if foreignOwner || othersCanReplace {
 		return fmt.Errorf("%w: other users can change %s (owner %d, mode %04o): choose another root",
 			fs.ErrPermission, root, dir.Uid, dir.Mode&0o7777)
 	}
@@ -95,6 +100,7 @@ func openPrivate(path string) (*os.File, error) {
 	if err := makeDir(path); err != nil {
 		return nil, err
 	}
+
 	var dir *os.File
 	err := checkPrivate(path)
 	if err == nil {
@@ -118,6 +124,7 @@ func mountPrivate() (*os.File, error) {
 	if err := unix.FsconfigCreate(config); err != nil {
 		return nil, err
 	}
+
 	fd, err := unix.Fsmount(config, unix.FSMOUNT_CLOEXEC, 0)
 	if err != nil {
 		return nil, err
@@ -125,7 +132,7 @@ func mountPrivate() (*os.File, error) {
 	return os.NewFile(uintptr(fd), fmt.Sprintf("/proc/self/fd/%d", fd)), nil
 }
 
-// ownsDir reports whether a file is a directory of the caller's user.
+// ownsDir reports whether a file is a directory that the effective user owns.
 func ownsDir(file fs.DirEntry) bool {
 	info, err := file.Info()
 	return err == nil && info.IsDir() && int(info.Sys().(*syscall.Stat_t).Uid) == os.Geteuid()

@@ -13,15 +13,15 @@
 //
 // # Hook points
 //
-//   - [TCX]: the list of TC programs of an interface (Linux 6.6).
+//   - [TCX]: an interface's list of TC programs (Linux 6.6).
 //   - [Netkit]: the same for a netkit device.
 //   - [Clsact]: TC programs on older kernels.
 //   - [XDP]: the single XDP program of an interface.
 //   - [Cgroup]: the socket programs of a cgroup.
 //   - [TailCall]: an entry of a PROG_ARRAY that other collections use.
 //
-// Programs of other tools do not change. In a list, your program runs before or after them. If a place for a single
-// program is taken, the error matches [ErrTaken], unless the field Takeover names that program.
+// Other tools' programs are left alone. In a list, your program runs before or after them. If a point that holds only
+// one program is taken, the error matches [ErrTaken], unless the Takeover field names that program.
 //
 // In a TCX or netkit list, Before and After name a neighbor by its name in the kernel. A replacement keeps its
 // position, and a rollback returns to it. If the neighbor has moved to the wrong side, the next activation that names
@@ -63,14 +63,14 @@
 // # Maps
 //
 // A map is identified by its owner, its object (the hook's Collection) and its name there, so hooks can come, go and
-// move. An object continues the one that had one of its hooks, or else a hook of the same owner and name, or else the
-// only object that its owner has lost. In a new generation:
+// move. A new object inherits from the old one that had one of its hooks, or else a hook with the same owner and name,
+// or else from the only object that its owner has lost. In a new generation:
 //
 //   - A map with the same definition is kept.
-//   - A map with another MaxEntries is copied. It is refused if the entries don't fit, and for queues, ring buffers,
-//     socket maps, and values with timers or kptrs.
-//   - A map with another type, flags or layout is refused.
-//   - A map with other initial contents is new, and refused if it was written at run time.
+//   - A map with a different MaxEntries is copied. It is refused if the entries don't fit, and for queues, ring
+//     buffers, socket maps, and values with timers or kptrs.
+//   - A map with a different type, flags or layout is refused.
+//   - A map with different initial contents is recreated, or refused if it was written at run time.
 //   - Global variables are kept by name, and refused if their type changes. One that still has its initial value gets
 //     the new initial value.
 //   - A PROG_ARRAY without programs of the generation is kept. Other PROG_ARRAYs, and maps of maps with a new initial

@@ -12,6 +12,7 @@ func (g *Generation) checkHandler(r *record, others records) error {
 	if handler == "" {
 		return nil
 	}
+
 	for _, other := range others {
 		if other.program == handler && r.precedes(other) {
 			return nil
@@ -21,11 +22,13 @@ func (g *Generation) checkHandler(r *record, others records) error {
 		"without a position, and the program with Before (Clsact: with a lower Priority)", r.program, handler)
 }
 
-// precedes reports whether the positions of two points make the program of r run first.
+// precedes reports whether the two points' positions guarantee that r's program runs first.
 func (r *record) precedes(other *record) bool {
 	if _, ok := r.point.(TailCall); ok {
-		return true // the lists of its callers are unknown
+		return true // we don't know where its callers are attached
 	}
+
+	// The part of a key before "+" identifies the list, and the rest the position in it.
 	chain, _, _ := strings.Cut(r.key, "+")
 	if otherChain, _, _ := strings.Cut(other.key, "+"); chain != otherChain {
 		return false
@@ -33,10 +36,13 @@ func (r *record) precedes(other *record) bool {
 	if filter, ok := r.point.(Clsact); ok {
 		return max(filter.Priority, 1) < other.point.(Clsact).Priority
 	}
+
 	before, after := anchors(r.point)
 	otherBefore, otherAfter := anchors(other.point)
-	last := otherBefore == "" && (otherAfter == "" || otherAfter == "*")
-	return before == "*" || before != "" && before == otherAfter || last && (before != "" || after != "" && after != "*")
+	aroundSameAnchor := before != "" && before == otherAfter
+	anchored := before != "" || (after != "" && after != "*")
+	otherIsLast := otherBefore == "" && (otherAfter == "" || otherAfter == "*")
+	return before == "*" || aroundSameAnchor || (anchored && otherIsLast)
 }
 
 // checkRole refuses an exit handler in the place of another program, and the reverse. The handler is switched before
@@ -46,6 +52,7 @@ func (g *Generation) checkRole(r *record) error {
 	if !active.has(r.key) {
 		return nil
 	}
+
 	old := active.records[r.key].program
 	if old != r.program && (g.manifest.Programs[r.program].IsHandler || active.manifest.Programs[old].IsHandler) {
 		return fmt.Errorf(
@@ -61,10 +68,12 @@ func (g *Generation) checkAnchor(r *record, l list, entries []entry) error {
 	if handler == "" {
 		return nil
 	}
+
 	limit := indexOf(entries, g.manifest.Programs[handler].ID)
 	if limit < 0 {
 		return fmt.Errorf("the exit handler %q is not in the list: attach it first", handler)
 	}
+
 	i, err := l.index(entries)
 	if i > limit {
 		return fmt.Errorf(
@@ -78,6 +87,7 @@ func (g *Generation) checkRemoval(r *record) error {
 	if g.rank(r) != rankHandler {
 		return nil
 	}
+
 	rest := maps.Clone(g.records)
 	delete(rest, r.key)
 	for _, other := range rest {

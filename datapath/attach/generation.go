@@ -36,7 +36,7 @@ type LoadOptions struct {
 // State is the state of a generation. It is part of the name of the generation's directory.
 type State string
 
-// The states, in the order in which a generation passes them.
+// The states, in the order in which a generation goes through them.
 const (
 	Loaded     State = "loaded"     // not attached; slots can be filled
 	Activating State = "activating" // the hook points are being switched to it
@@ -86,6 +86,7 @@ func (s Status) String() string {
 	for _, g := range s.Generations {
 		fmt.Fprintf(&b, ", generation %d %s", g.Number, g.State)
 	}
+
 	for _, p := range s.Points {
 		if p.Err != nil {
 			fmt.Fprintf(&b, "\n  %v: %v", p.Point, p.Err)
@@ -93,6 +94,7 @@ func (s Status) String() string {
 			fmt.Fprintf(&b, "\n  %v: %s of generation %d", p.Point, p.Program, p.Generation)
 		}
 	}
+
 	for i, h := range s.Hooks {
 		fmt.Fprintf(&b, "\n  %s: %v %s/%s, %v", h.Entrypoint, h.Kind, h.Owner, h.Name, h.Composition)
 		if h.Empty {

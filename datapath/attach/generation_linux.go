@@ -16,7 +16,7 @@ import (
 // Generation is a loaded plan of an [Attachment]. Its programs, its maps and the links of its slots are pinned, so they
 // depend neither on this value nor on the process. Its methods are safe for concurrent use.
 type Generation struct {
-	Number int // higher than the numbers of the generations that existed at its load
+	Number int // higher than that of any generation that existed when it was loaded
 
 	// Collection has the programs and maps. It is closed when the generation is removed or the attachment is closed; close
 	// it earlier to save descriptors. In a generation that [Open] found, the variables do not have types.
@@ -47,7 +47,7 @@ func (g *Generation) do(verb string, fn func() error) error {
 // another process, and may fill slots of several generations. The caller can close it afterwards.
 //
 // The maps in keep are pinned with the slot. Pass the extension's PROG_ARRAYs: the kernel empties an array when its
-// last pin and descriptor go.
+// last pin and file descriptor are gone.
 func (g *Generation) Fill(slot datapath.SlotInfo, extension *ebpf.Program, keep ...*ebpf.Map) error {
 	s := storeSlot(slot)
 	return g.do(fmt.Sprintf("fill slot %q in", slot.Hook.ID()), func() error {
@@ -71,11 +71,13 @@ func (g *Generation) fill(s storedSlot, extension *ebpf.Program, keep []*ebpf.Ma
 		return err
 	}
 	defer func() { _ = target.Close() }()
+
 	l, err := link.AttachFreplace(target, s.Function, extension)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = l.Close() }()
+
 	dir := g.path(slotsDir, s.file())
 	if err := os.RemoveAll(dir); err != nil {
 		return err
@@ -83,6 +85,8 @@ func (g *Generation) fill(s storedSlot, extension *ebpf.Program, keep []*ebpf.Ma
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
+
+	// Pin the link last, because its pin marks the slot as filled.
 	for i, m := range keep {
 		if err := bpf.Pin(m, fmt.Sprintf("%s/map%d", dir, i)); err != nil {
 			return err
@@ -119,34 +123,40 @@ func (g *Generation) activate(points Points) error {
 				"call Fill first, or plan with SlotsFailOpen", s.Hook, s.Entrypoint)
 		}
 	}
+
 	wanted, err := resolveAll(points)
 	if points == nil {
-		wanted, err = g.a.attached()
+		wanted, err = g.a.attachedRecords()
 	}
 	if err != nil {
 		return err
 	}
-	if err := g.assign(wanted); err != nil {
+
+	if err := g.replaceRecords(wanted); err != nil {
 		return err
 	}
+
+	// The old programs write to copied maps until the switch, so copy their changes both before and after it.
 	if err := g.carried.catchUp(g); err != nil {
 		return err
 	}
 	if err := g.switchOn(points != nil); err != nil {
 		return err
 	}
-	_ = g.carried.catchUp(g) // the generation runs, and lacks only the writes of the last moment
+
+	_ = g.carried.catchUp(g) // best effort: the generation is running, and misses only the last writes
 	g.carried.close()
 	return nil
 }
 
-// assign replaces the records, which an earlier attempt may have left.
-func (g *Generation) assign(wanted records) error {
+// replaceRecords validates and stores the wanted records, in place of any that an earlier attempt left behind.
+func (g *Generation) replaceRecords(wanted records) error {
 	for _, r := range wanted {
 		if err := g.check(r, wanted); err != nil {
 			return err
 		}
 	}
+
 	if err := g.withdraw(); err != nil {
 		return err
 	}
@@ -155,6 +165,7 @@ func (g *Generation) assign(wanted records) error {
 			return err
 		}
 	}
+
 	for _, r := range wanted {
 		if err := g.writeRecord(r); err != nil {
 			return err
@@ -171,8 +182,8 @@ func (g *Generation) discard() error {
 	if g.state != Loaded {
 		return nil
 	}
-	if err := g.enter(Retired); err != nil {
+	if err := g.setState(Retired); err != nil {
 		return err
 	}
-	return g.a.collect()
+	return g.a.removeRetired()
 }

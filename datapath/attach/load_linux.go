@@ -30,31 +30,35 @@ func (a *Attachment) Load(plan *datapath.Plan, o LoadOptions) (g *Generation, er
 	return g, err
 }
 
-// load takes the points only to find an orphan.
+// load implements Load. It needs the points only to find an orphan whose maps it can inherit.
 func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*Generation, error) {
 	if plan == nil {
 		return nil, errors.New("the plan is nil: pass the result of datapath.NewPlan")
 	}
+
 	spec := plan.Build()
 	a.fitXDP(spec)
 	if err := o.check(spec); err != nil {
 		return nil, err
 	}
+
 	m := manifest{Version: manifestVersion, Dir: a.dir, Maps: describeMaps(plan, spec), Hooks: plan.Hooks()}
 	carried, err := a.predecessor(points).carryData(spec, m, o)
 	if err != nil {
 		return nil, err
 	}
+
 	collection, err := o.load(spec, carried.maps)
 	if err != nil {
 		carried.close()
-		return nil, explain(plan, err)
+		return nil, explainLoadError(plan, err)
 	}
+
 	a.last++
 	g := &Generation{
 		Number: a.last, Collection: collection, a: a, state: Loaded, manifest: m, records: records{}, carried: carried,
 	}
-	err = g.describe(plan, spec)
+	err = g.completeManifest(plan, spec)
 	if err == nil {
 		err = carried.checkTimers(g.manifest, o)
 	}
@@ -68,8 +72,9 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 		g.close()
 		return nil, err
 	}
+
 	a.generations = append(a.generations, g)
-	if err = g.write(); err == nil {
+	if err = g.pinAll(); err == nil {
 		err = carried.catchUp(g)
 	}
 	if err != nil {
@@ -78,8 +83,8 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 	return g, nil
 }
 
-// explain adds the hook at fault to an error of the loader, and the capability that makes the verifier less strict.
-func explain(plan *datapath.Plan, err error) error {
+// explainLoadError adds the hook at fault to a loader error, and a hint if the process lacks CAP_PERFMON.
+func explainLoadError(plan *datapath.Plan, err error) error {
 	if blamed := plan.Blame(err); blamed != nil {
 		err = fmt.Errorf("%w: %w", blamed, err)
 	}
@@ -104,9 +109,10 @@ func (o LoadOptions) check(spec *ebpf.CollectionSpec) error {
 				name, slices.Sorted(maps.Keys(spec.Maps)))
 		}
 	}
+
 	for name, m := range spec.Maps {
-		if m.Type == ebpf.ProgramArray && len(m.Contents) > 0 &&
-			(m.Pinning == ebpf.PinByName || o.Collection.MapReplacements[name] != nil) {
+		shared := m.Pinning == ebpf.PinByName || o.Collection.MapReplacements[name] != nil
+		if shared && m.Type == ebpf.ProgramArray && len(m.Contents) > 0 {
 			return fmt.Errorf("the PROG_ARRAY %q is shared, so its initial programs would run before the activation: "+
 				"attach them to TailCall points, or do not share the array", name)
 		}
@@ -146,15 +152,18 @@ func (o LoadOptions) load(spec *ebpf.CollectionSpec, carried map[string]*ebpf.Ma
 	return c, err
 }
 
-// describe completes the manifest. The loader may have added or omitted programs and maps.
-func (g *Generation) describe(plan *datapath.Plan, spec *ebpf.CollectionSpec) error {
+// completeManifest records what was actually loaded. The loader may have added or omitted programs and maps.
+func (g *Generation) completeManifest(plan *datapath.Plan, spec *ebpf.CollectionSpec) error {
 	m, c := &g.manifest, g.Collection
-	m.Programs, m.Variables = map[string]storedProgram{}, map[string]storedVariable{}
+	m.Programs = map[string]storedProgram{}
+	m.Variables = map[string]storedVariable{}
+
 	for name, p := range c.Programs {
 		info, err := p.Info()
 		if err != nil {
 			return fmt.Errorf("read program %q: %w", name, err)
 		}
+
 		stored := storedProgram{Type: p.Type()}
 		stored.ID, _ = info.ID()
 		if s := spec.Programs[name]; s != nil {
@@ -168,8 +177,9 @@ func (g *Generation) describe(plan *datapath.Plan, spec *ebpf.CollectionSpec) er
 		}
 		m.Programs[name] = stored
 	}
+
 	for name, v := range spec.Variables {
-		m.Variables[name] = storedVariable{v.Name, v.SectionName, v.Offset, v.Size()}
+		m.Variables[name] = storedVariable{Name: v.Name, Section: v.SectionName, Offset: v.Offset, Size: v.Size()}
 	}
 	for _, s := range plan.Slots() {
 		if c.Programs[s.Entrypoint] != nil {
@@ -183,13 +193,15 @@ func (g *Generation) describeLoadedMaps(spec *ebpf.CollectionSpec) error {
 	maps.DeleteFunc(g.manifest.Maps, func(name string, _ storedMap) bool { return g.Collection.Maps[name] == nil })
 	for name, loaded := range g.Collection.Maps {
 		stored := g.manifest.Maps[name]
+		definedAsTable := spec.Maps[name] != nil && isTable(spec.Maps[name])
 		info, err := loaded.Info()
-		if s := spec.Maps[name]; err == nil && (g.carried.tables[name] != nil || s != nil && isTable(s)) {
-			stored.Initial, err = g.carried.initial(name, loaded)
+		if err == nil && (g.carried.tables[name] != nil || definedAsTable) {
+			stored.Initial, err = g.carried.entriesAtLoad(name, loaded)
 		}
 		if err != nil {
 			return fmt.Errorf("read map %q: %w", name, err)
 		}
+
 		stored.Type = loaded.Type()
 		stored.ID, _ = info.ID()
 		g.manifest.Maps[name] = stored

@@ -14,10 +14,9 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
-// Ahead returns the programs that run before the program with a name at a [TCX], [Netkit] or [Clsact] point. Each of
-// them can end the run, and so skip that program. A TC filter of another kind than bpf has the ID 0, and its kind as
-// the name. The result is empty if the point does not have the program, and for the other kinds of points, which do not
-// skip programs.
+// Ahead returns the programs that run before the named program at a [TCX], [Netkit] or [Clsact] point. Any of them can
+// end the run, and so skip that program. A non-BPF TC filter has the ID 0, and its kind as the name. The result is
+// empty if the program is not at the point, and for the other kinds of points, which never skip programs.
 func Ahead(p Point, name string) (ahead []Program, err error) {
 	err = visit(p, func(s site) error {
 		switch s := s.(type) {
@@ -34,12 +33,13 @@ func Ahead(p Point, name string) (ahead []Program, err error) {
 	return ahead, nil
 }
 
-// ahead counts from the first program with the name, because a program that moves is in the list twice for a moment.
+// ahead stops at the first program with the name, because a program that moves is in the list twice for a moment.
 func (l list) ahead(name string) ([]Program, error) {
 	entries, err := l.entries()
 	if err != nil || len(entries) < 2 {
 		return nil, err
 	}
+
 	all, err := neighbors(entries)
 	first := slices.IndexFunc(all, func(n neighbor) bool { return n.Name == name })
 	return programsOf(all[:max(first, 0)]), err
@@ -54,13 +54,16 @@ func (s filterSite) ahead(name string) ([]Program, error) {
 	if own, err := neighbors(entries); err != nil || len(own) == 0 || own[0].Name != name {
 		return nil, err
 	}
-	if entries, err = (TCX{Egress: s.point.Egress}).list(s.device).entries(); except(err, errors.ErrUnsupported) != nil {
+
+	entries, err = TCX{Egress: s.point.Egress}.list(s.device).entries()
+	if except(err, errors.ErrUnsupported) != nil {
 		return nil, err
 	}
 	ahead, err := neighbors(entries)
 	if err != nil {
 		return nil, err
 	}
+
 	filters, err := s.filters()
 	if err != nil {
 		return nil, err
@@ -69,6 +72,7 @@ func (s filterSite) ahead(name string) ([]Program, error) {
 		if f.Attrs().Priority == s.attrs().Priority && f.Attrs().Handle == s.attrs().Handle {
 			break
 		}
+
 		n := neighbor{Program: Program{Name: f.Type()}}
 		if filter, ok := f.(*netlink.BpfFilter); ok && filter.Id != 0 {
 			if n, err = neighborOf(ebpf.ProgramID(filter.Id)); errors.Is(err, fs.ErrNotExist) {
@@ -79,19 +83,20 @@ func (s filterSite) ahead(name string) ([]Program, error) {
 		}
 		ahead = append(ahead, n)
 	}
-	return slices.Compact(programsOf(ahead)), nil // a filter of the kind u32 has several entries
+
+	return slices.Compact(programsOf(ahead)), nil // a u32 filter has several entries
 }
 
 // neighbor is a program with both names under which tools list it. They differ for a program of Cilium with a datapath
 // plugin: "cil_from_netdev" begins with the function "__cil_from_netdev__".
 type neighbor struct {
 	Program
-	function string // cilium/ebpf reports it in place of a name that may be cut
+	function string // its first function, which cilium/ebpf reports instead of a name that may be truncated
 }
 
 func (n neighbor) is(name string) bool { return n.Name == name || n.function == name }
 
-// neighbors omits programs that were unloaded in the meantime.
+// neighbors looks up the entries' names. It omits programs that were unloaded in the meantime.
 func neighbors(entries []entry) (all []neighbor, err error) {
 	for _, e := range entries {
 		if n, err := neighborOf(e.program); err == nil {
@@ -109,14 +114,17 @@ func neighborOf(id ebpf.ProgramID) (neighbor, error) {
 		return neighbor{}, err
 	}
 	defer func() { _ = p.Close() }()
+
 	info, err := p.Info()
 	if err != nil {
 		return neighbor{}, err
 	}
+
 	const nameOffset = 64 // in struct bpf_prog_info
 	raw := make([]byte, nameOffset+unix.BPF_OBJ_NAME_LEN)
 	err = bpf.Info(p, raw)
-	return neighbor{Program{id, unix.ByteSliceToString(raw[nameOffset:])}, naming.Kernel(info.Name)}, err
+	program := Program{ID: id, Name: unix.ByteSliceToString(raw[nameOffset:])}
+	return neighbor{Program: program, function: naming.Kernel(info.Name)}, err
 }
 
 func programsOf(all []neighbor) (programs []Program) {

@@ -7,13 +7,13 @@ import (
 	"github.com/cilium/ebpf"
 )
 
-// An orphan is a program of the attachment whose pins are out of reach: they were removed and the program does not have
-// a link, or another bpffs covers them. Each program holds its generation's manifest, by which it is recognized.
+// An orphan is one of the attachment's programs whose pins are out of reach: they were removed and the program has no
+// link, or another bpffs was mounted over them. It is recognized by its generation's manifest, which is bound to it.
 
 const manifestName = "dp_manifest"
 
-// mark binds the manifest to the programs. A temporary attachment does not have a path that identifies it.
-func (g *Generation) mark(manifest *ebpf.Map) error {
+// bindManifest binds the manifest to the programs. It skips a temporary attachment, which has no path to identify it.
+func (g *Generation) bindManifest(manifest *ebpf.Map) error {
 	if g.a.mount != nil {
 		return nil
 	}
@@ -25,38 +25,48 @@ func (g *Generation) mark(manifest *ebpf.Map) error {
 	return nil
 }
 
-// orphanAt returns the orphan that a record's program replaces, with its generation; or 0. Without CAP_SYS_ADMIN it
-// does not find any. One list may have several programs of an attachment, so an orphan whose name one of
-// the other records has is left to that program.
+// orphanAt returns the orphan that a record's program replaces, with its generation, or 0. Without CAP_SYS_ADMIN it
+// finds none. A list may hold several of the attachment's programs, so an orphan is skipped if one of the other records
+// names its program.
 func (a *Attachment) orphanAt(r *record, others records) (id ebpf.ProgramID, g *Generation) {
 	inUse := map[string]bool{}
 	for _, other := range others {
 		inUse[other.program] = true
 	}
+
 	var entries []entry
 	_, _ = r.visit(func(s site) (err error) { // the activation reports the error
 		entries, err = s.entries()
 		return err
 	})
+
 	for _, e := range entries {
 		if a.hasProgram(e.program) {
 			continue
 		}
+
 		m, found := manifestOf(e.program)
 		name := m.programName(uint32(e.program))
-		if found && m.Dir == a.dir && (name == r.program || id == 0 && !inUse[name]) {
+		if !found || m.Dir != a.dir {
+			continue
+		}
+
+		firstUnclaimed := id == 0 && !inUse[name]
+		if name == r.program || firstUnclaimed {
 			id, g = e.program, &Generation{a: a, manifest: m, orphaned: true}
 		}
 	}
 	return id, g
 }
 
+// manifestOf reads the manifest that is bound to a program, if there is one.
 func manifestOf(id ebpf.ProgramID) (m manifest, found bool) {
 	p, err := ebpf.NewProgramFromID(id)
 	if err != nil {
 		return m, false
 	}
 	defer func() { _ = p.Close() }()
+
 	info, err := p.Info()
 	if err != nil {
 		return m, false
@@ -65,6 +75,7 @@ func manifestOf(id ebpf.ProgramID) (m manifest, found bool) {
 	if len(ids) == 0 {
 		return m, false
 	}
+
 	last, err := ebpf.NewMapFromID(ids[len(ids)-1]) // the kernel appends a bound map
 	if err != nil {
 		return m, false
@@ -73,6 +84,7 @@ func manifestOf(id ebpf.ProgramID) (m manifest, found bool) {
 	if info, err := last.Info(); err != nil || info.Name != manifestName {
 		return m, false
 	}
+
 	text, err := last.LookupBytes(uint32(0))
 	return m, err == nil && json.Unmarshal(text, &m) == nil && m.Version == manifestVersion
 }
@@ -82,6 +94,7 @@ func (g *Generation) claim(p *place) error {
 	if p.owner() != nil {
 		return p.claim(g)
 	}
+
 	if id, _ := g.a.orphanAt(p.record, g.records); id != 0 {
 		point := reflect.New(reflect.TypeOf(p.point)).Elem()
 		point.Set(reflect.ValueOf(p.point))
@@ -96,6 +109,7 @@ func (a *Attachment) predecessor(points Points) *Generation {
 	if g := a.find(Active); g != nil {
 		return g
 	}
+
 	wanted, _ := resolveAll(points) // the activation reports the error
 	for _, r := range wanted {
 		if _, g := a.orphanAt(r, nil); g != nil {
@@ -106,7 +120,7 @@ func (a *Attachment) predecessor(points Points) *Generation {
 	return nil
 }
 
-// dropFreedMaps omits the maps of an orphan that only their pins have held.
+// dropFreedMaps forgets an orphan's maps that were freed along with their pins.
 func (g *Generation) dropFreedMaps() {
 	for key := range g.manifest.Maps {
 		m, err := g.openMap(key)

@@ -20,35 +20,45 @@ import (
 func PassAll(points Points) (*ebpf.CollectionSpec, error) {
 	spec := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}, Maps: map[string]*ebpf.MapSpec{}}
 	for point, name := range points {
-		p, err := passing(point)
+		p, err := passAllProgram(point)
 		if other := spec.Programs[name]; err == nil && other != nil && other.SectionName != p.SectionName {
 			err = fmt.Errorf("a point of another type also has the program %q: use two names", name)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("make programs that pass everything: %w", &PointError{point, err})
 		}
-		p.Name, spec.Programs[name] = name, p
+
+		p.Name = name
+		spec.Programs[name] = p
 	}
 	return spec, nil
 }
 
-func passing(point Point) (*ebpf.ProgramSpec, error) {
+// passAllProgram returns a program for the point that lets everything pass.
+func passAllProgram(point Point) (*ebpf.ProgramSpec, error) {
 	const tcNext, xdpPass, allow = -1, 2, 1
-	p, verdict := &ebpf.ProgramSpec{License: "Dual BSD/GPL"}, int32(0)
+
+	p := &ebpf.ProgramSpec{License: "Dual BSD/GPL"}
+	var verdict int32
 	switch point := point.(type) {
 	case TCX, Netkit, Clsact:
-		p.Type, p.SectionName, verdict = ebpf.SchedCLS, "tc/entry", tcNext
+		p.Type, p.SectionName = ebpf.SchedCLS, "tc/entry"
+		verdict = tcNext
 	case XDP:
-		p.Type, p.AttachType, p.SectionName, verdict = ebpf.XDP, ebpf.AttachXDP, "xdp/entry", xdpPass
+		p.Type, p.SectionName = ebpf.XDP, "xdp/entry"
+		p.AttachType = ebpf.AttachXDP
+		verdict = xdpPass
 	case Cgroup:
 		p.Type, p.SectionName = cgroupProgram(point.Type)
 		if p.SectionName == "" {
 			return nil, errors.New("programs of this Type cannot have hooks: use one for packets or sockets")
 		}
-		p.AttachType, verdict = point.Type, allow
+		p.AttachType = point.Type
+		verdict = allow
 	default:
 		return nil, errors.New("the point does not define the type of its program: write that program yourself")
 	}
+
 	p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, verdict), asm.Return()}
 	return p, nil
 }

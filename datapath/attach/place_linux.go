@@ -22,13 +22,14 @@ type place struct {
 	running ebpf.ProgramID // 0 if the place is empty
 }
 
-// at reads a place and calls fn.
-func (a *Attachment) at(r *record, fn func(*place) error) error {
+// withPlace reads a record's place from the kernel and calls fn with it. It wraps errors in a PointError.
+func (a *Attachment) withPlace(r *record, fn func(*place) error) error {
 	p := &place{record: r, a: a}
 	err := p.read()
 	if err == nil {
 		err = fn(p)
 	}
+
 	if p.link != nil {
 		_ = p.link.Close()
 	}
@@ -38,9 +39,9 @@ func (a *Attachment) at(r *record, fn func(*place) error) error {
 	return nil
 }
 
-func (p *place) pin() string { return filepath.Join(p.a.dir, linksDir, p.key) }
+func (p *place) pinPath() string { return filepath.Join(p.a.dir, linksDir, p.key) }
 
-// visit opens the site by the path of any generation, because the path of a namespace may change with a restart.
+// visit opens the site, trying every generation's path, because a namespace's path may change across a restart.
 func (p *place) visit(fn func(site) error) error {
 	reached, err := p.record.visit(fn)
 	for _, g := range p.a.generations {
@@ -54,13 +55,14 @@ func (p *place) visit(fn func(site) error) error {
 }
 
 func (p *place) read() (err error) {
-	if p.link, err = link.LoadPinnedLink(p.pin(), nil); err == nil {
+	if p.link, err = link.LoadPinnedLink(p.pinPath(), nil); err == nil {
 		p.running, err = linkedProgram(p.link)
 		return err
 	}
 	if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	return except(p.visit(p.readSite), ErrGone, ErrTaken)
 }
 
@@ -103,11 +105,12 @@ func (p *place) swap(g *Generation) error {
 		return ErrGone
 	case p.owner() == nil:
 		return takenBy(p.running)
-	case p.running == g.id(p.key):
+	case p.running == g.programID(p.key):
 		return nil
 	}
-	return p.owner().with(p.key, func(old labeled) error {
-		return g.with(p.key, func(next labeled) error { return p.replace(old.Program, next) })
+
+	return p.owner().withProgram(p.key, func(old labeled) error {
+		return g.withProgram(p.key, func(next labeled) error { return p.replace(old.Program, next) })
 	})
 }
 
@@ -119,18 +122,22 @@ func (p *place) claim(g *Generation) error {
 		if err != nil {
 			return err
 		}
+
 		if i := indexOf(entries, p.point.takeover()); i >= 0 && p.owner() == nil {
 			return p.takeOver(g, s, entries[i])
 		}
+
 		placed := indexOf(entries, p.running) >= 0 // a link follows its interface to another namespace
 		l, isList := s.(list)
 		if isList && placed && p.link != nil && p.owner() != nil && p.owner() != g {
-			placed, err = p.stays(g, l, entries)
+			placed, err = p.keepsPosition(g, l, entries)
 		}
 		if isList && !placed && err == nil {
 			l.behind = p.ahead
-			s, err = l, g.checkAnchor(p.record, l, entries)
+			s = l
+			err = g.checkAnchor(p.record, l, entries)
 		}
+
 		switch {
 		case errors.Is(err, fs.ErrNotExist):
 			return p.claim(g) // a program of the list was replaced after the query
@@ -139,7 +146,7 @@ func (p *place) claim(g *Generation) error {
 		case placed:
 			return p.swap(g)
 		}
-		return g.with(p.key, func(next labeled) error { return p.attach(s, next) })
+		return g.withProgram(p.key, func(next labeled) error { return p.attach(s, next) })
 	})
 }
 
@@ -148,31 +155,34 @@ func (p *place) attach(s site, next labeled) error {
 	if err != nil || l == nil {
 		return p.explain(err)
 	}
-	return p.hold(l)
+	return p.pinLink(l)
 }
 
-// hold pins a link. If the place has a link already, both stay pinned until the new one has the name of the place.
-func (p *place) hold(l link.Link) error {
+// pinLink pins a link. If the place already has one, both stay pinned until the new one has taken over the pin's name.
+func (p *place) pinLink(l link.Link) error {
 	old := p.link
 	p.link = l
 	if old == nil {
-		return l.Pin(p.pin())
+		return l.Pin(p.pinPath())
 	}
+
 	_ = old.Close()
 	spare := filepath.Join(p.a.dir, linksDir, spareLink)
 	if err := l.Pin(spare); err != nil {
 		return err
 	}
-	return errors.Join(unix.Renameat2(unix.AT_FDCWD, spare, unix.AT_FDCWD, p.pin(), unix.RENAME_EXCHANGE), p.a.dropSpare())
+	err := unix.Renameat2(unix.AT_FDCWD, spare, unix.AT_FDCWD, p.pinPath(), unix.RENAME_EXCHANGE)
+	return errors.Join(err, p.a.dropSpare())
 }
 
-// dropSpare removes the surplus link of hold.
+// dropSpare removes the link that pinLink left over, and detaches it if it runs one of the attachment's programs.
 func (a *Attachment) dropSpare() error {
 	l, err := link.LoadPinnedLink(filepath.Join(a.dir, linksDir, spareLink), nil)
 	if err != nil {
 		return except(err, fs.ErrNotExist)
 	}
 	defer func() { _ = l.Close() }()
+
 	id, err := linkedProgram(l)
 	if err == nil && a.hasProgram(id) {
 		err = l.Detach()
@@ -183,11 +193,13 @@ func (a *Attachment) dropSpare() error {
 	return l.Unpin()
 }
 
-// takeOver replaces a foreign program. The program stays pinned until the activation succeeds, for release.
+// takeOver replaces a foreign program. That program stays pinned until the activation succeeds, so that release can
+// restore it.
 func (p *place) takeOver(g *Generation, s site, e entry) error {
 	if p.a.hasProgram(e.program) {
 		return fmt.Errorf("field Takeover is %d, a program of this attachment at another point: leave it out", e.program)
 	}
+
 	foreign, err := ebpf.NewProgramFromID(e.program)
 	if err != nil {
 		return err
@@ -196,25 +208,27 @@ func (p *place) takeOver(g *Generation, s site, e entry) error {
 	if err := g.writeTaken(p.key, labeled{foreign, e.label}); err != nil {
 		return err
 	}
+
 	l, err := s.linkOf(e)
 	switch {
 	case err != nil:
 	case l != nil:
-		err = p.hold(l)
+		err = p.pinLink(l)
 	default:
 		err = p.unpin()
 	}
 	if err != nil {
 		return err
 	}
-	err = g.with(p.key, func(next labeled) error { return p.replace(foreign, next) })
+
+	err = g.withProgram(p.key, func(next labeled) error { return p.replace(foreign, next) })
 	if errors.Is(err, unix.EINVAL) && p.suggestXDPType(g) {
 		return fmt.Errorf("%w; %w", err, errXDPType)
 	}
 	return err
 }
 
-// replace replaces the expected program in one step.
+// replace atomically replaces the expected program.
 func (p *place) replace(old *ebpf.Program, next labeled) error {
 	l, ok := p.link.(interface {
 		UpdateArgs(link.RawLinkUpdateOptions) error
@@ -222,6 +236,7 @@ func (p *place) replace(old *ebpf.Program, next labeled) error {
 	if !ok {
 		return p.explain(p.visit(func(s site) error { return s.replace(old, next) }))
 	}
+
 	err := l.UpdateArgs(link.RawLinkUpdateOptions{Old: old, New: next.Program, Flags: unix.BPF_F_REPLACE})
 	switch {
 	case errors.Is(err, unix.ENOLINK):
@@ -232,11 +247,12 @@ func (p *place) replace(old *ebpf.Program, next labeled) error {
 	return p.explain(err)
 }
 
-// explain adds the usual reasons to errors for which the kernel returns only a number.
+// explain adds the usual causes to errors for which the kernel returns only an errno.
 func (p *place) explain(err error) error {
 	if !errors.Is(err, unix.EINVAL) && !errors.Is(err, unix.ERANGE) && !errors.Is(err, unix.EOPNOTSUPP) {
 		return err
 	}
+
 	switch p.point.(type) {
 	case XDP:
 		return fmt.Errorf("%w: check that the program handles frags if the MTU is large, is not bound to another device, "+
@@ -259,10 +275,10 @@ func (p *place) handOver(g, active *Generation) error {
 	return p.swap(active)
 }
 
-// release gives the place up. A foreign program stays, and a program from an unfinished takeover returns.
+// release gives up the place. A foreign program stays, and the one from an unfinished takeover is restored.
 func (p *place) release() error {
 	if g := p.owner(); g != nil {
-		err := g.with(p.key, func(ours labeled) error { return p.vacate(g, ours.Program) })
+		err := g.withProgram(p.key, func(ours labeled) error { return p.vacate(g, ours.Program) })
 		if except(err, ErrGone, ErrTaken) != nil {
 			return err
 		}
@@ -270,6 +286,7 @@ func (p *place) release() error {
 	return p.unpin()
 }
 
+// vacate detaches our program or, during a takeover, puts the foreign program back.
 func (p *place) vacate(g *Generation, ours *ebpf.Program) error {
 	foreign, err := g.readTaken(p.key)
 	switch {
@@ -279,7 +296,8 @@ func (p *place) vacate(g *Generation, ours *ebpf.Program) error {
 	case !errors.Is(err, fs.ErrNotExist):
 		return err
 	case p.link != nil:
-		return p.link.Detach() // the removal of the pin alone takes effect later, and not while another process has the link
+		// Unpinning alone takes effect later, and not at all while another process holds the link.
+		return p.link.Detach()
 	}
 	return p.visit(func(s site) error { return s.detach(ours) })
 }
@@ -290,7 +308,7 @@ func (p *place) unpin() error {
 	}
 	_ = p.link.Close()
 	p.link = nil
-	return os.Remove(p.pin())
+	return os.Remove(p.pinPath())
 }
 
 // except returns nil for the expected errors.

@@ -11,22 +11,22 @@ import (
 //
 // An interface is identified by its network namespace and its index, whichever path leads to the namespace.
 //
-// Each kind has the field Takeover: the ID of a foreign program that the new program replaces, in one step. The field
-// has no effect if that program is not at the point. A failed activation restores the foreign program; after a
-// successful one, the place belongs to the attachment.
+// Each kind has a Takeover field: the ID of a foreign program that the new program replaces atomically. The field has
+// no effect if that program is not at the point. A failed activation restores the foreign program; after a successful
+// one, the place belongs to the attachment.
 type Point interface {
 	fmt.Stringer
 	takeover() ebpf.ProgramID
 }
 
-// Points has the program for each hook point, by its name in the collection.
+// Points maps each hook point to the name of its program in the collection.
 type Points map[Point]string
 
 // ErrGone means that an interface, namespace, cgroup or array does not exist, or that another tool detached
 // the program.
 var ErrGone = errors.New("the hook point is gone")
 
-// ErrTaken means that a foreign program has the place.
+// ErrTaken means that a foreign program occupies the hook point.
 var ErrTaken = errors.New("another program has the place")
 
 // PointError is an error at a hook point.
@@ -43,13 +43,13 @@ func (e *PointError) Unwrap() error { return e.Err }
 // TCX is a place in the list of TC programs of an interface (Linux 6.6). If a program returns TCX_NEXT (-1), the next
 // program runs; any other verdict ends the run. By default the new program is the last.
 type TCX struct {
-	Interface int    // its index
+	Interface int    // ifindex
 	NetNS     string // path of the interface's network namespace; default: the calling thread's
 	Egress    bool   // packets that leave by the interface; default: packets that it receives
 
 	// Before and After name the program before or after which the new program runs, such as Cilium's
 	// "cil_from_netdev". Only the first 15 characters count, because the kernel keeps no more. "*" means all
-	// programs; for After, those that are there at first. At most one of the two fields is set.
+	// programs; for After, those present at the first attach. Set at most one of the two fields.
 	Before, After string
 
 	Takeover ebpf.ProgramID // see [Point]
@@ -84,10 +84,10 @@ func (n Netkit) end() string {
 // Clsact is a place among the TC filters of an interface, for kernels without [TCX]. The kernel runs the filters of
 // chain 0 by priority. If a filter returns TC_ACT_UNSPEC (-1), the next filter runs.
 //
-// The qdisc clsact is added if it is missing, and never removed, because other tools may add filters at any time. It
-// excludes the qdisc ingress, which the CNI plugin bandwidth adds.
+// The clsact qdisc is added if it is missing, and never removed, because other tools may add filters at any time. It
+// cannot coexist with the ingress qdisc, which the bandwidth CNI plugin adds.
 type Clsact struct {
-	Interface int // its index
+	Interface int // ifindex
 	// path of its network namespace, which must last as long as the namespace; default: the calling thread's
 	NetNS    string
 	Egress   bool           // packets that leave by the interface; default: packets that it receives
@@ -103,7 +103,7 @@ func (c Clsact) String() string {
 
 // XDP is the place for the single XDP program of an interface.
 type XDP struct {
-	Interface int    // its index
+	Interface int    // ifindex
 	NetNS     string // path of the interface's network namespace; default: the calling thread's
 
 	// Generic runs the program in the kernel's network stack and not in the driver, which is slower but works with

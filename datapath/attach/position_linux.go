@@ -2,16 +2,17 @@ package attach
 
 import "fmt"
 
-// Each program of a TCX or netkit list can end the run. So a program that is attached never falls behind a foreign
-// program other than its anchor: not by a replacement, and not by a rollback.
+// Any program in a TCX or netkit list can end the run. So neither a replacement nor a rollback may put an attached
+// program behind a foreign program other than its anchor.
 
-// stays reports whether a program that g replaces keeps its position. It moves only if its anchor is on the wrong side.
-// An exit handler does not move forward, where it could overtake its entrypoint.
-func (p *place) stays(g *Generation, l list, entries []entry) (bool, error) {
+// keepsPosition reports whether a program that g replaces stays where it is. It moves only if its anchor is on the
+// wrong side. An exit handler does not move forward, where it could overtake its entrypoint.
+func (p *place) keepsPosition(g *Generation, l list, entries []entry) (bool, error) {
 	backward := l.after != "" && l.after != "*"
 	if !backward && (l.before == "" || g.rank(p.record) == rankHandler) {
 		return true, nil
 	}
+
 	present := indexOf(entries, p.running)
 	wanted, err := l.index(entries)
 	switch {
@@ -22,6 +23,7 @@ func (p *place) stays(g *Generation, l list, entries []entry) (bool, error) {
 	case present >= wanted-1:
 		return true, nil
 	}
+
 	passed, err := neighbors(entries[present:wanted])
 	for _, n := range passed {
 		if !n.is(l.after) && !p.a.hasProgram(n.ID) {
@@ -37,19 +39,22 @@ func (p *place) notePosition(g *Generation, s site) error {
 	if _, isList := s.(list); !isList || p.owner() != g {
 		return nil
 	}
+
 	entries, err := s.entries()
 	if err != nil {
 		return err
 	}
+
 	end := indexOf(entries, p.running) + 1
 	for key, r := range g.records { // the activation may have moved the entrypoint of an exit handler
 		if active := p.a.find(Active); active.has(key) && g.manifest.Programs[r.program].Handler == p.program {
-			end = max(end, indexOf(entries, active.id(key))+1)
+			end = max(end, indexOf(entries, active.programID(key))+1)
 		}
 	}
+
 	noted := &record{key: p.key, point: p.point, program: p.program}
 	for _, e := range entries[:end] {
-		// A link outlasts the replacement of its program, but the programs of g return with new links.
+		// A link outlasts the replacement of its program, but g's own programs get new links in a rollback.
 		if e.link == 0 || g.manifest.programName(uint32(e.program)) != "" {
 			noted.ahead = append(noted.ahead, e.programMark())
 		} else {

@@ -8,7 +8,7 @@ import (
 )
 
 // Support is the result of [Probe]. A field is nil if the process can use the feature. Otherwise it matches
-// [errors.ErrUnsupported], and has the reason and the requirement.
+// [errors.ErrUnsupported], and says why and what the feature requires.
 type Support struct {
 	TCX, Netkit, XDP, Cgroup error // hook points
 
@@ -30,6 +30,7 @@ func (s Support) String() string {
 			fmt.Fprintf(&b, "%s: supported\n", name)
 		}
 	}
+
 	line("TCX", s.TCX)
 	line("netkit", s.Netkit)
 	line("XDP", s.XDP)

@@ -19,6 +19,7 @@ func Probe() (Support, error) {
 		return Support{}, fmt.Errorf("probe kernel: load a TC program, which needs CAP_BPF and CAP_NET_ADMIN: %w",
 			errnoOf(err))
 	}
+
 	s := Support{
 		TCX:    unsupported(probeList(ebpf.AttachTCXIngress), "TCX needs Linux 6.6: use Clsact"),
 		Netkit: unsupported(probeList(ebpf.AttachNetkitPrimary), "netkit needs Linux 6.7 with CONFIG_NETKIT: use veth"),
@@ -29,7 +30,8 @@ func Probe() (Support, error) {
 		TailCalls: unsupported(probeTailCalls(),
 			"tail calls in functions need a JIT that has them: see net.core.bpf_jit_enable"),
 	}
-	// A function with the whole stack fits only if the empty frame of its caller counts as 0.
+
+	// A function that uses all 512 bytes of stack loads only if its caller's empty frame counts as 0.
 	wholeStack := probeCalled(nil, asm.StoreImm(asm.RFP, -512, 0, asm.Word))
 	s.Features = datapath.Features{Freplace: s.Freplace == nil, SmallFrames: wholeStack == nil}
 	return s, nil
@@ -43,7 +45,7 @@ func unsupported(err error, requirement string) error {
 	return fmt.Errorf("%w (%w): %s", errors.ErrUnsupported, errnoOf(err), requirement)
 }
 
-// errnoOf returns the kernel's error without the advice of cilium/ebpf, which blames RLIMIT_MEMLOCK for every EPERM.
+// errnoOf returns the bare errno, without cilium/ebpf's hint, which blames RLIMIT_MEMLOCK for every EPERM.
 func errnoOf(err error) error {
 	var errno unix.Errno
 	if errors.As(err, &errno) {
@@ -76,11 +78,13 @@ func probeCalled(maps map[string]*ebpf.MapSpec, code ...asm.Instruction) error {
 		Owner: name, Name: name, Entrypoint: name, Kind: datapath.Post, Collection: spec, Program: name,
 		Composition: datapath.Called,
 	}
+
 	plan, err := datapath.NewPlan(spec, []datapath.Hook{hook},
 		datapath.Options{CallOriginal: true, Features: datapath.Features{SmallFrames: true}})
 	if err != nil {
 		return err
 	}
+
 	loaded, err := ebpf.NewCollection(plan.Build())
 	if err == nil {
 		loaded.Close()

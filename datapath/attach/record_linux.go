@@ -35,7 +35,8 @@ type records map[string]*record
 
 // MarshalJSON implements [json.Marshaler].
 func (r *record) MarshalJSON() ([]byte, error) {
-	return json.Marshal(storedRecord[Point]{r.program, reflect.TypeOf(r.point).Name(), r.point, r.ahead})
+	kind := reflect.TypeOf(r.point).Name()
+	return json.Marshal(storedRecord[Point]{Program: r.program, Kind: kind, Point: r.point, Ahead: r.ahead})
 }
 
 // UnmarshalJSON fails for an unknown kind, so that an older version does not remove the generation of such a point.
@@ -44,6 +45,7 @@ func (r *record) UnmarshalJSON(data []byte) (err error) {
 	if err := json.Unmarshal(data, &stored); err != nil {
 		return err
 	}
+
 	decode := map[string]func([]byte) (Point, error){
 		"TCX": decodeAs[TCX], "Netkit": decodeAs[Netkit], "Clsact": decodeAs[Clsact], "XDP": decodeAs[XDP],
 		"Cgroup": decodeAs[Cgroup], "TailCall": decodeAs[TailCall],
@@ -51,6 +53,7 @@ func (r *record) UnmarshalJSON(data []byte) (err error) {
 	if decode == nil {
 		return fmt.Errorf("unknown kind of hook point %q: use the version that attached it", stored.Kind)
 	}
+
 	r.program, r.ahead = stored.Program, stored.Ahead
 	r.point, err = decode(stored.Point)
 	return err
@@ -80,6 +83,7 @@ func (r *record) visit(fn func(site) error) (reached bool, err error) {
 	return reached, err
 }
 
+// inCallersNamespace reports whether the point has a NetNS field and leaves it empty.
 func inCallersNamespace(p Point) bool {
 	path := reflect.ValueOf(p).FieldByName("NetNS")
 	return path.IsValid() && path.IsZero()
@@ -124,19 +128,21 @@ func (g *Generation) check(r *record, others records) error {
 	return nil
 }
 
+// checkProgram checks that the record's program exists, and that its type suits the point.
 func (g *Generation) checkProgram(r *record) error {
 	p, ok := g.manifest.Programs[r.program]
 	if !ok {
 		return fmt.Errorf("the collection has no program %q: name one of %v",
 			r.program, slices.Sorted(maps.Keys(g.manifest.Programs)))
 	}
+
 	suits := p.Type == ebpf.SchedCLS
 	switch point := r.point.(type) {
 	case XDP:
 		suits = p.Type == ebpf.XDP
 	case Cgroup: // the kernel compares attach types for a new link, but not for a replacement
-		suits = p.Type != ebpf.SchedCLS && p.Type != ebpf.XDP &&
-			(p.AttachType == point.Type || p.AttachType == ebpf.AttachNone || p.Type == ebpf.CGroupSKB)
+		attachTypeFits := p.AttachType == point.Type || p.AttachType == ebpf.AttachNone || p.Type == ebpf.CGroupSKB
+		suits = p.Type != ebpf.SchedCLS && p.Type != ebpf.XDP && attachTypeFits
 	case TailCall:
 		if slices.ContainsFunc(g.manifest.Slots, func(s storedSlot) bool { return s.Program == r.program }) {
 			return fmt.Errorf("program %q has slots, which the kernel does not allow in a PROG_ARRAY: link its hooks", r.program)

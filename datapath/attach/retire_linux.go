@@ -21,20 +21,21 @@ func Retire(attachments ...*Attachment) error {
 			if err := a.retire(Replaced); err != nil {
 				return err
 			}
-			more, err := a.unused()
+			more, err := a.withdrawRetired()
 			unused = append(unused, more...)
 			return err
 		}))
 	}
+
 	errs = append(errs, drain(unused, func(g *Generation) error { return g.a.do(verb, g.remove) }))
 	return errors.Join(errs...)
 }
 
-// retire marks the generations in these states for collect.
+// retire marks the generations in these states for removeRetired.
 func (a *Attachment) retire(states ...State) error {
 	for _, g := range a.generations {
 		if slices.Contains(states, g.state) {
-			if err := g.enter(Retired); err != nil {
+			if err := g.setState(Retired); err != nil {
 				return err
 			}
 		}
@@ -42,14 +43,14 @@ func (a *Attachment) retire(states ...State) error {
 	return nil
 }
 
-// collect removes the retired generations.
-func (a *Attachment) collect() error {
-	unused, err := a.unused()
+// removeRetired detaches and removes the retired generations.
+func (a *Attachment) removeRetired() error {
+	unused, err := a.withdrawRetired()
 	return errors.Join(err, drain(unused, (*Generation).remove))
 }
 
-// unused withdraws the retired generations, and returns those that are not attached any more.
-func (a *Attachment) unused() (unused []*Generation, err error) {
+// withdrawRetired withdraws the retired generations, and returns those that are no longer attached.
+func (a *Attachment) withdrawRetired() (unused []*Generation, err error) {
 	for _, g := range a.generations {
 		if g.state != Retired {
 			continue
@@ -75,10 +76,11 @@ func (g *Generation) remove() error {
 // drain removes generations. It first waits until packets have left them, if the removal would affect such packets.
 func drain(generations []*Generation, remove func(*Generation) error) (err error) {
 	if slices.ContainsFunc(generations, (*Generation).needsPins) {
-		if err := gracePeriod(); err != nil {
+		if err := waitGracePeriod(); err != nil {
 			return err
 		}
 	}
+
 	for _, g := range generations {
 		err = errors.Join(err, remove(g))
 	}
@@ -96,15 +98,16 @@ func (g *Generation) needsPins() bool {
 	return len(g.manifest.Slots) > 0
 }
 
-// gracePeriod returns when all programs that were running have ended. The kernel waits for that after an update
-// of a map of maps (maybe_wait_bpf_programs). membarrier(2) would fail with nohz_full, and would not wait on a
-// single processor.
-func gracePeriod() error {
+// waitGracePeriod returns once all programs that were running have finished. The kernel waits for that after an update
+// to a map of maps (maybe_wait_bpf_programs). membarrier(2) would fail with nohz_full, and would not wait on a
+// single CPU.
+func waitGracePeriod() error {
 	inner := &ebpf.MapSpec{Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1}
 	outer := &ebpf.MapSpec{
 		Type: ebpf.ArrayOfMaps, KeySize: 4, ValueSize: 4, MaxEntries: 1, InnerMap: inner,
 		Contents: []ebpf.MapKV{{Key: uint32(0), Value: "inner"}},
 	}
+
 	c, err := ebpf.NewCollection(&ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{"inner": inner, "outer": outer}})
 	if err != nil {
 		return fmt.Errorf("wait for running programs: %w", err)

@@ -77,23 +77,27 @@ func withDevice(path string, index int, fn func(device) error) error {
 	if index <= 0 || index != int(int32(index)) {
 		return fmt.Errorf("field Interface is %d: set it to the index of an interface", index)
 	}
+
 	run := func() error {
 		cookie, err := namespaceCookie()
 		if err != nil {
 			return fmt.Errorf("identify network namespace: %w", err)
 		}
+
 		err = fn(device{cookie, index})
 		if errors.Is(err, unix.ENODEV) || errors.Is(err, nl.ErrNoLink) {
 			return fmt.Errorf("%w: the interface does not exist", ErrGone)
 		}
 		return err
 	}
+
 	if path == "" {
 		return run()
 	}
+
 	ns, err := netns.Open(path)
 	if err != nil {
-		return missing(err)
+		return goneIfMissing(err)
 	}
 	defer func() { _ = ns.Close() }()
 	return ns.Do(run)
@@ -120,16 +124,16 @@ func namespaceCookie() (uint64, error) {
 	return unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_NETNS_COOKIE)
 }
 
-// missing adds ErrGone to the error for a path that does not lead to its object.
-func missing(err error) error {
+// goneIfMissing adds ErrGone to the error for a path that no longer leads to its object.
+func goneIfMissing(err error) error {
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, netns.ErrNotNetNS) {
 		return fmt.Errorf("%w: %w", ErrGone, err)
 	}
 	return err
 }
 
-// occupied returns ErrTaken with the program that is at a site.
-func occupied(s site) error {
+// takenError returns ErrTaken, naming the program that occupies the site if it can be read.
+func takenError(s site) error {
 	entries, err := s.entries()
 	if err != nil || len(entries) == 0 {
 		return ErrTaken
@@ -155,7 +159,8 @@ func Programs(p Point) ([]Program, error) {
 	return programs, nil
 }
 
-// programsAt reads a site again if a program was unloaded before its name was read, because it may have a successor.
+// programsAt lists a site's programs. If one is unloaded before its name is read, it reads the site again, because the
+// program may have been replaced.
 func programsAt(s site) ([]Program, error) {
 	var before []entry
 	for {
@@ -163,8 +168,9 @@ func programsAt(s site) ([]Program, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		all, err := neighbors(entries)
-		// a classic filter does not have an ID
+		// A classic BPF filter has no program ID and never resolves, so also stop when the entries no longer change.
 		if err != nil || len(all) == len(entries) || slices.Equal(entries, before) {
 			return programsOf(all), err
 		}
@@ -181,6 +187,7 @@ func query(target int, attachType ebpf.AttachType) (entries []entry, revision ui
 	if err != nil {
 		return nil, 0, err
 	}
+
 	for _, p := range found.Programs {
 		id, _ := p.LinkID()
 		entries = append(entries, entry{program: p.ID, link: id})
@@ -188,16 +195,18 @@ func query(target int, attachType ebpf.AttachType) (entries []entry, revision ui
 	return entries, found.Revision, nil
 }
 
-// findLink returns the only link of a program that matches, or nil, for the kinds whose queries do not report links.
+// findLink returns a program's only matching link, or nil. It is for hook points whose queries do not report links.
 func findLink(program ebpf.ProgramID, matches func(*link.Info) bool) (link.Link, error) {
 	var all link.Iterator
 	defer all.Close()
+
 	var found []link.ID
 	for all.Next() {
 		if info, err := all.Link.Info(); err == nil && info.Program == program && matches(info) {
 			found = append(found, info.ID)
 		}
 	}
+
 	switch {
 	case errors.Is(all.Err(), unix.EAGAIN):
 		return findLink(program, matches) // another process is creating a link
@@ -214,7 +223,8 @@ func findLink(program ebpf.ProgramID, matches func(*link.Info) bool) (link.Link,
 // BPF_F_REPLACE, so that the kernel adds the new program and keeps the old one.
 func replaceAttached(target int, attachType ebpf.AttachType, flags uint32, old, next *ebpf.Program) error {
 	attr := struct{ target, program, attachType, flags, replaced uint32 }{
-		uint32(target), uint32(next.FD()), uint32(attachType), flags | unix.BPF_F_REPLACE, uint32(old.FD()),
+		target: uint32(target), program: uint32(next.FD()), attachType: uint32(attachType),
+		flags: flags | unix.BPF_F_REPLACE, replaced: uint32(old.FD()),
 	}
 	_, err := bpf.Call(unix.BPF_PROG_ATTACH, &attr)
 	runtime.KeepAlive(old)

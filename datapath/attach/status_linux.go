@@ -29,6 +29,7 @@ func List(root string) ([]Status, error) {
 	if except(err, fs.ErrNotExist) != nil {
 		return nil, fmt.Errorf("list attachments: %w", err)
 	}
+
 	var all []Status
 	var errs []error
 	for _, file := range files {
@@ -37,9 +38,9 @@ func List(root string) ([]Status, error) {
 		if err != nil || checkPrivate(dir) != nil {
 			continue
 		}
-		if s, err := snapshot(dir, func(files []fs.DirEntry) (Status, error) {
-			return readStatus(name, dir, files)
-		}); err != nil {
+
+		read := func(files []fs.DirEntry) (Status, error) { return readStatus(name, dir, files) }
+		if s, err := snapshot(dir, read); err != nil {
 			errs = append(errs, fmt.Errorf("read attachment %q: %w", name, err))
 		} else if len(s.Generations) > 0 {
 			all = append(all, s)
@@ -48,8 +49,8 @@ func List(root string) ([]Status, error) {
 	return all, errors.Join(errs...)
 }
 
-// snapshot reads an attachment again until its generations have kept their states during the read. An activation that
-// is undone during a read leaves the states as they were, so a fault counts only if two reads in a row have it.
+// snapshot rereads an attachment until no generation changes state during the read. An activation that is undone
+// during a read leaves the states as they were, so an error counts only if two reads in a row report it.
 func snapshot(dir string, read func([]fs.DirEntry) (Status, error)) (Status, error) {
 	const attempts = 1000
 	var suspected string
@@ -60,9 +61,10 @@ func snapshot(dir string, read func([]fs.DirEntry) (Status, error)) (Status, err
 		}
 		s, err := read(before)
 		after, _ := os.ReadDir(dir)
-		found := faults(s, err)
-		if slices.EqualFunc(before, after, func(x, y fs.DirEntry) bool { return x.Name() == y.Name() }) &&
-			(found == "" || found == suspected) {
+
+		found := errorText(s, err)
+		stable := slices.EqualFunc(before, after, func(x, y fs.DirEntry) bool { return x.Name() == y.Name() })
+		if stable && (found == "" || found == suspected) {
 			return s, err
 		}
 		suspected = found
@@ -70,8 +72,8 @@ func snapshot(dir string, read func([]fs.DirEntry) (Status, error)) (Status, err
 	return Status{}, errors.New("its generations change faster than they can be read: try again")
 }
 
-// faults returns the text of all errors of a read.
-func faults(s Status, err error) string {
+// errorText joins the messages of all errors from one read.
+func errorText(s Status, err error) string {
 	errs := []error{err}
 	for _, p := range s.Points {
 		errs = append(errs, p.Err)
@@ -98,15 +100,21 @@ func (a *Attachment) status() (s Status, err error) {
 		s.Generations = append(s.Generations, GenerationStatus{g.Number, g.state})
 		maps.Copy(all, g.records)
 	}
+
 	if g := a.committed(); g != nil {
-		s.Generation, s.Hooks, wanted = g.Number, g.hooks(), g.records
+		s.Generation, s.Hooks = g.Number, g.hooks()
+		wanted = g.records
 		if s.Counters, err = g.counters(); err != nil {
 			return Status{}, err
 		}
 	}
+
+	// Report all of the active generation's points, and those of other generations that may still be attached.
 	maps.Copy(all, wanted)
 	for _, key := range slices.Sorted(maps.Keys(all)) {
-		if p := a.pointStatus(all[key]); wanted[key] != nil || !errors.Is(p.Err, ErrGone) && !errors.Is(p.Err, ErrTaken) {
+		p := a.pointStatus(all[key])
+		released := wanted[key] == nil && (errors.Is(p.Err, ErrGone) || errors.Is(p.Err, ErrTaken))
+		if !released {
 			s.Points = append(s.Points, p)
 		}
 	}
@@ -115,7 +123,7 @@ func (a *Attachment) status() (s Status, err error) {
 
 func (a *Attachment) pointStatus(r *record) PointStatus {
 	s := PointStatus{Point: r.point, Program: r.program}
-	s.Err = errors.Unwrap(a.at(r, func(p *place) error {
+	s.Err = errors.Unwrap(a.withPlace(r, func(p *place) error {
 		s.ID = p.running
 		g := p.owner()
 		switch {
@@ -126,6 +134,7 @@ func (a *Attachment) pointStatus(r *record) PointStatus {
 		case p.moved():
 			return fmt.Errorf("%w: the interface is in another network namespace now", ErrGone)
 		}
+
 		s.Generation, s.Program = g.Number, g.records[r.key].program
 		return nil
 	}))
@@ -137,12 +146,14 @@ func (p *place) moved() bool {
 	if _, ofCgroup := p.point.(Cgroup); p.link == nil || ofCgroup {
 		return false
 	}
+
 	var entries []entry
 	reached, err := p.record.visit(func(s site) (err error) {
 		entries, err = s.entries()
 		return err
 	})
-	return reached && (errors.Is(err, ErrGone) || err == nil && len(entries) == 0)
+	empty := err == nil && len(entries) == 0
+	return reached && (errors.Is(err, ErrGone) || empty)
 }
 
 func (g *Generation) hooks() []HookStatus {
@@ -150,6 +161,7 @@ func (g *Generation) hooks() []HookStatus {
 	for _, s := range g.manifest.Slots {
 		empty[[2]string{s.Entrypoint, s.Hook}] = !g.filled(s)
 	}
+
 	var hooks []HookStatus
 	for _, h := range g.manifest.Hooks {
 		hooks = append(hooks, HookStatus{h, empty[[2]string{h.Entrypoint, h.Owner + "/" + h.Name}]})
@@ -161,6 +173,7 @@ func (g *Generation) counters() ([]datapath.HookCounters, error) {
 	if _, ok := g.manifest.Maps[datapath.CountersMap]; !ok {
 		return nil, nil
 	}
+
 	m, err := g.openMap(datapath.CountersMap)
 	if err != nil {
 		return nil, err

@@ -21,7 +21,7 @@ import (
 
 const manifestVersion = 1
 
-// manifest describes the pins of a generation. bpffs does not have plain files, so it is the value of a pinned map.
+// manifest describes a generation's pins. bpffs has no regular files, so it is stored as the value of a pinned map.
 type manifest struct {
 	Version  int
 	Programs map[string]storedProgram
@@ -74,8 +74,8 @@ func (g *Generation) path(names ...string) string {
 	return filepath.Join(g.dirIn(g.state), filepath.Join(names...))
 }
 
-// enter changes the state, in one step.
-func (g *Generation) enter(state State) error {
+// setState changes the state atomically, by renaming the generation's directory. g may be nil.
+func (g *Generation) setState(state State) error {
 	if g == nil || g.state == state {
 		return nil
 	}
@@ -86,13 +86,14 @@ func (g *Generation) enter(state State) error {
 	return nil
 }
 
-// write pins the collection, and last the manifest.
-func (g *Generation) write() error {
+// pinAll pins the programs and maps, and then the manifest.
+func (g *Generation) pinAll() error {
 	for _, dir := range []string{programsDir, mapsDir, pointsDir} {
 		if err := makeDir(g.path(dir)); err != nil {
 			return err
 		}
 	}
+
 	for name, p := range g.Collection.Programs {
 		if err := bpf.Pin(p, g.path(programsDir, pinName(name))); err != nil {
 			return err
@@ -103,6 +104,7 @@ func (g *Generation) write() error {
 			return err
 		}
 	}
+
 	text, err := json.Marshal(g.manifest)
 	if err != nil {
 		return err
@@ -112,13 +114,14 @@ func (g *Generation) write() error {
 		return err
 	}
 	defer func() { _ = m.Close() }()
-	if err := g.mark(m); err != nil {
+
+	if err := g.bindManifest(m); err != nil {
 		return err
 	}
 	return m.Pin(g.path(manifestFile))
 }
 
-// read reads the generations. It ignores other names, and directories of other users.
+// read reads the generations from bpffs. It ignores unrelated names, and directories that other users own.
 func (a *Attachment) read() error {
 	files, err := os.ReadDir(a.dir)
 	if err != nil {
@@ -136,15 +139,18 @@ func (a *Attachment) readListed(files []fs.DirEntry) error {
 			!slices.Contains([]State{Loaded, Activating, Active, Replaced, Retired}, g.state) {
 			continue
 		}
+
 		a.last = max(a.last, number)
 		if !ownsDir(file) {
 			continue
 		}
+
 		if err := g.read(); err != nil {
 			return fmt.Errorf("read %s: %w", g.path(), err)
 		}
 		a.generations = append(a.generations, g)
 	}
+
 	slices.SortFunc(a.generations, func(g, h *Generation) int { return cmp.Compare(g.Number, h.Number) })
 	return nil
 }
@@ -162,6 +168,7 @@ func (g *Generation) readManifest() error {
 	if err != nil {
 		return fmt.Errorf("open manifest: %w", err)
 	}
+
 	err = json.Unmarshal(text, &g.manifest)
 	if err == nil && g.manifest.Version != manifestVersion {
 		err = fmt.Errorf("the manifest has format %d, not %d: use the version that wrote it",
@@ -186,12 +193,13 @@ func (g *Generation) readRecords() error {
 	return err
 }
 
-// writeRecord stores a record as the target of a symbolic link, which appears or changes in one step.
+// writeRecord stores a record as the target of a symlink, which can be created or replaced atomically.
 func (g *Generation) writeRecord(r *record) error {
 	text, err := json.Marshal(r)
 	if err != nil {
 		return err
 	}
+
 	path := g.path(pointsDir, r.key)
 	if err = os.Symlink(string(text), path); errors.Is(err, fs.ErrExist) {
 		next := g.path("next")
@@ -200,6 +208,7 @@ func (g *Generation) writeRecord(r *record) error {
 			err = os.Rename(next, path)
 		}
 	}
+
 	if err == nil {
 		g.records[r.key] = r
 	}
@@ -214,7 +223,7 @@ func (g *Generation) removeRecord(key string) error {
 	return err
 }
 
-// writeTaken stores the foreign program of a point with its label.
+// writeTaken pins a foreign program that is being taken over, and stores its label, so that it can be restored.
 func (g *Generation) writeTaken(key string, foreign labeled) error {
 	err := makeDir(g.path(takenDir))
 	if err == nil && foreign.label != "" {
@@ -235,17 +244,17 @@ func (g *Generation) readTaken(key string) (labeled, error) {
 // removeTaken makes the takeovers of the generation final.
 func (g *Generation) removeTaken() error { return os.RemoveAll(g.path(takenDir)) }
 
-// id returns the ID of the generation's program for a point, or 0.
-func (g *Generation) id(key string) ebpf.ProgramID {
+// programID returns the ID of the generation's program for a point, or 0.
+func (g *Generation) programID(key string) ebpf.ProgramID {
 	if r := g.records[key]; r != nil {
 		return g.manifest.Programs[r.program].ID
 	}
 	return 0
 }
 
-// with calls fn with the generation's program for a point. It opens the pin, because the caller may have closed
+// withProgram calls fn with the generation's program for a point. It opens the pin, because the caller may have closed
 // the collection.
-func (g *Generation) with(key string, fn func(labeled) error) error {
+func (g *Generation) withProgram(key string, fn func(labeled) error) error {
 	name := g.records[key].program
 	p, err := g.openProgram(name)
 	if err != nil {
@@ -282,6 +291,7 @@ func (g *Generation) openCollection() (err error) {
 			return err
 		}
 	}
+
 	for name := range g.manifest.Maps {
 		if g.Collection.Maps[name], err = g.openMap(name); err != nil {
 			return err

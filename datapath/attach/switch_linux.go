@@ -6,38 +6,45 @@ import (
 	"slices"
 )
 
-// switchOn moves all points to the generation, or leaves them with the active one. From the state Activating on,
-// recovery goes forward, so that a hook that has run is not removed again by a crash.
+// switchOn moves all points to the generation, or leaves them with the active one. Once the state is Activating,
+// recovery rolls forward, so that a crash never removes a hook that has already run.
 //
 // With named, the caller has just named the points, and each must work. Otherwise they come from records:
 // points that are gone are skipped, and not attached again, because their index may now belong to another interface.
 func (g *Generation) switchOn(named bool) error {
-	before, previous := g.state, g.a.find(Active)
-	if before == Activating {
-		before = Retired
+	previous := g.a.find(Active)
+	onFailure := g.state
+	if onFailure == Activating {
+		onFailure = Retired
 	}
-	if err := g.enter(Activating); err != nil {
+
+	if err := g.setState(Activating); err != nil {
 		return err
 	}
 	if err := g.switchPoints(g.ordered(), named); err != nil {
-		return errors.Join(err, g.rollBack(before))
+		return errors.Join(err, g.rollBack(onFailure))
 	}
 	if err := g.commit(previous); err != nil {
-		return errors.Join(err, previous.enter(Active), g.rollBack(before))
+		return errors.Join(err, previous.setState(Active), g.rollBack(onFailure))
 	}
+
 	if previous != nil {
 		_ = previous.releaseOwn() // the generation is active; Retire tries again and reports the error
 	}
 	return nil
 }
 
-// switchPoints postpones a point whose anchor is missing, because the anchor may be the program of a later point.
+// switchPoints switches the points in order. It postpones a point whose anchor is missing, because the anchor may be
+// the program of a later point.
 func (g *Generation) switchPoints(points []*record, named bool) error {
 	previous := g.a.find(Active)
 	var postponed []*record
 	for _, r := range points {
-		err := g.a.at(r, func(p *place) error {
-			if named || !previous.has(r.key) && p.owner() == nil {
+		err := g.a.withPlace(r, func(p *place) error {
+			if named {
+				return g.claim(p)
+			}
+			if !previous.has(r.key) && p.owner() == nil { // a new point that is not attached yet
 				return g.claim(p)
 			}
 			return p.swap(g)
@@ -49,23 +56,25 @@ func (g *Generation) switchPoints(points []*record, named bool) error {
 			return err
 		}
 	}
+
 	if len(postponed) == 0 {
 		return nil
 	}
 	return g.switchPoints(postponed, named)
 }
 
+// commit makes the generation the active one, and keeps only the previous one for a rollback.
 func (g *Generation) commit(previous *Generation) error {
 	if err := g.removeTaken(); err != nil {
 		return err
 	}
-	if err := g.a.find(Replaced).enter(Retired); err != nil {
+	if err := g.a.find(Replaced).setState(Retired); err != nil {
 		return err
 	}
-	if err := previous.enter(Replaced); err != nil {
+	if err := previous.setState(Replaced); err != nil {
 		return err
 	}
-	return g.enter(Active)
+	return g.setState(Active)
 }
 
 // committed returns the active generation, also between the last two steps of commit.
@@ -77,7 +86,7 @@ func (a *Attachment) committed() *Generation {
 }
 
 func (g *Generation) rollBack(state State) error {
-	if err := errors.Join(g.enter(state), g.withdraw()); err != nil {
+	if err := errors.Join(g.setState(state), g.withdraw()); err != nil {
 		return fmt.Errorf("switch back: %w", err)
 	}
 	return nil
@@ -89,10 +98,11 @@ func (g *Generation) withdraw() error {
 	var errs []error
 	for _, r := range slices.Backward(g.ordered()) {
 		if active := g.a.find(Active); active.has(r.key) {
-			err := g.a.at(active.records[r.key], func(p *place) error { return p.handOver(g, active) })
+			err := g.a.withPlace(active.records[r.key], func(p *place) error { return p.handOver(g, active) })
 			errs = append(errs, except(err, ErrGone, ErrTaken))
 		}
 	}
+
 	if err := errors.Join(append(errs, g.releaseOwn())...); err != nil {
 		return err
 	}
@@ -108,18 +118,21 @@ func (g *Generation) releaseOwn() error {
 		if active.has(r.key) {
 			continue
 		}
-		needed := g.rank(r) < rankPlain // by the generation's other programs, and by packets that are still in them
+
+		// The generation's other programs, and packets still in them, need its exit handlers and tail call targets.
+		needed := g.rank(r) < rankPlain
 		if needed && len(errs) > 0 {
 			break
 		}
-		err := g.a.at(r, func(p *place) error {
+
+		err := g.a.withPlace(r, func(p *place) error {
 			if needed && !waited && p.owner() != nil {
-				if err := gracePeriod(); err != nil {
+				if err := waitGracePeriod(); err != nil {
 					return err
 				}
 				waited = true
 			}
-			if g.state == Replaced { // without the note, a rollback uses the position of the point
+			if g.state == Replaced { // best effort: otherwise a rollback uses the point's Before and After
 				_ = p.visit(func(s site) error { return p.notePosition(g, s) })
 			}
 			return p.release()
@@ -139,6 +152,7 @@ func (a *Attachment) Rollback() error {
 		if g == nil {
 			return errors.New("the attachment does not have a previous generation: apply the earlier plan again")
 		}
+
 		for _, r := range g.records {
 			if err := g.check(r, g.records); err != nil {
 				return err
@@ -148,22 +162,25 @@ func (a *Attachment) Rollback() error {
 	})
 }
 
-// recover finishes the work of a process that has ended. Errors of single points do not fail it, because the caller
+// recover finishes the work of a process that has exited. It tolerates errors at individual points, because the caller
 // needs the attachment to correct them. Their generations stay, and Status and Retire report them.
 func (a *Attachment) recover() error {
 	if err := a.dropSpare(); err != nil {
 		return err
 	}
-	if err := a.committed().enter(Active); err != nil {
+
+	if err := a.committed().setState(Active); err != nil {
 		return err
 	}
 	if g := a.find(Activating); g != nil {
 		_ = g.switchOn(false)
 	}
+
 	if err := a.retire(Loaded, Replaced); err != nil {
 		return err
 	}
-	_ = a.collect()
+	_ = a.removeRetired()
+
 	if g := a.find(Active); g != nil {
 		return errors.Join(g.removeTaken(), g.openCollection())
 	}

@@ -15,23 +15,23 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 )
 
-// table is a map of the previous generation whose entries may be a part of that generation: a PROG_ARRAY, a map of maps
-// with initial contents, or a DEVMAP or CPUMAP with its programs.
-// If they are, the next generation gets a new map with the changes made at run time.
+// table is a map of the previous generation whose entries may refer to that generation's programs or maps: a
+// PROG_ARRAY, a map of maps with initial contents, or a DEVMAP or CPUMAP that runs its programs. If they do, the next
+// generation gets a new map, and the changes made at run time are replayed into it.
 type table struct {
 	from       *ebpf.Map
 	stored     storedMap
-	disposable bool         // the owner has allowed to lose entries
-	copied     tableEntries // from at the last copy
+	disposable bool         // the caller accepts losing entries
+	copied     tableEntries // the old map's entries as of the last copy
 }
 
-// tableEntries has the IDs of programs or maps, by key in hexadecimal. For a DEVMAP or CPUMAP, the upper half is the
-// interface or the size of the queue.
+// tableEntries holds program or map IDs by hex-encoded key. For a DEVMAP or CPUMAP, the upper 32 bits are the ifindex
+// or the queue size.
 type tableEntries map[string]uint64
 
 func isTable(m *ebpf.MapSpec) bool {
-	return m.Type == ebpf.ProgramArray ||
-		(m.Type == ebpf.ArrayOfMaps || m.Type == ebpf.HashOfMaps) && len(m.Contents) > 0
+	mapOfMaps := m.Type == ebpf.ArrayOfMaps || m.Type == ebpf.HashOfMaps
+	return m.Type == ebpf.ProgramArray || (mapOfMaps && len(m.Contents) > 0)
 }
 
 func readTable(m *ebpf.Map) (tableEntries, error) {
@@ -46,7 +46,7 @@ func readTable(m *ebpf.Map) (tableEntries, error) {
 	})
 }
 
-// isRedirect reports whether a map has targets of XDP_REDIRECT that can each have a program.
+// isRedirect reports whether a map holds XDP_REDIRECT targets that can each have a program, which takes 8-byte values.
 func isRedirect(m *ebpf.Map) bool {
 	return (m.Type() == ebpf.DevMap || m.Type() == ebpf.DevMapHash || m.Type() == ebpf.CPUMap) && m.ValueSize() == 8
 }
@@ -58,14 +58,16 @@ func (g *Generation) redirectsToOwn(key string, old mapstate.Old) (bool, error) 
 		return fmt.Errorf("keep map %q: it runs programs of the previous generation %s: %w: "+
 			"name it in LoadOptions.Fresh, and fill the new map", key, reason, ebpf.ErrMapIncompatible)
 	}
+
 	own, err := g.runsOwn(old.Map, old.Inner)
 	if !own || err != nil {
 		return false, err
 	}
+
 	if old.Inner != "" {
 		return false, refuse("in an inner map")
 	}
-	for _, r := range g.records { // the kernel looks an interface up in the namespace of the caller
+	for _, r := range g.records { // the kernel resolves an ifindex in the caller's network namespace
 		if _, isXDP := r.point.(XDP); isXDP && !inCallersNamespace(r.point) && old.Map.Type() != ebpf.CPUMap {
 			return false, refuse("at interfaces that may be in another network namespace")
 		}
@@ -73,12 +75,14 @@ func (g *Generation) redirectsToOwn(key string, old mapstate.Old) (bool, error) 
 	return true, nil
 }
 
-// runsOwn also looks into the inner maps that were added at run time. inner is as in [mapstate.Definition].
+// runsOwn reports whether a DEVMAP or CPUMAP runs one of the generation's programs. For a map of maps, it checks the
+// inner maps that were added at run time. inner is as in [mapstate.Definition].
 func (g *Generation) runsOwn(m *ebpf.Map, inner string) (bool, error) {
 	nested := strings.HasPrefix(inner, "DevMap") || strings.HasPrefix(inner, "CPUMap")
 	if !nested && !isRedirect(m) {
 		return false, nil
 	}
+
 	present, err := readTable(m)
 	for _, entry := range present {
 		own := !nested && g.manifest.programName(uint32(entry)) != ""
@@ -123,36 +127,44 @@ func (data *carriedData) keepTables(spec *ebpf.CollectionSpec, next manifest) er
 			delete(data.tables, key)
 			continue
 		}
+
 		present, err := readTable(t.from)
 		if err != nil {
 			return fmt.Errorf("read map %q: %w", key, err)
 		}
+
 		same := m.Compatible(t.from) == nil && t.stored.Contents == next.Maps[key].Contents
-		if same && !isRedirect(t.from) && data.independent(spec, m, present) {
-			data.maps[key], data.kept[key], m.Contents = t.from, true, nil // the loader must not write to a map that is in use
+		if same && !isRedirect(t.from) && data.canShareTable(spec, m, present) {
+			data.maps[key] = t.from
+			data.kept[key] = true
+			m.Contents = nil // the loader must not write to a map that is in use
 		}
 	}
 	return nil
 }
 
-func (data *carriedData) independent(spec *ebpf.CollectionSpec, m *ebpf.MapSpec, present tableEntries) bool {
+// canShareTable reports whether both generations can use the same table, because nothing in it belongs to only one.
+func (data *carriedData) canShareTable(spec *ebpf.CollectionSpec, m *ebpf.MapSpec, present tableEntries) bool {
 	if m.Type != ebpf.ProgramArray {
 		return !slices.ContainsFunc(m.Contents, func(kv ebpf.MapKV) bool {
 			inner, _ := kv.Value.(string)
 			return !data.kept[inner]
 		})
 	}
-	for name, old := range data.from.manifest.Programs { // an array serves one type of programs
-		if p := spec.Programs[name]; p != nil && (p.Type != old.Type || p.AttachType != old.AttachType) ||
-			slices.Contains(slices.Collect(maps.Values(present)), uint64(old.ID)) {
+
+	for name, old := range data.from.manifest.Programs {
+		if p := spec.Programs[name]; p != nil && (p.Type != old.Type || p.AttachType != old.AttachType) {
+			return false // a PROG_ARRAY serves only one program type
+		}
+		if slices.Contains(slices.Collect(maps.Values(present)), uint64(old.ID)) {
 			return false
 		}
 	}
 	return len(m.Contents) == 0
 }
 
-// initial returns the entries that a table of a loaded collection has from its definition or from the loader.
-func (data *carriedData) initial(key string, loaded *ebpf.Map) (tableEntries, error) {
+// entriesAtLoad returns the entries that a loaded table got from its definition or from the loader.
+func (data *carriedData) entriesAtLoad(key string, loaded *ebpf.Map) (tableEntries, error) {
 	if data.kept[key] {
 		return data.tables[key].stored.Initial, nil
 	}
@@ -162,16 +174,18 @@ func (data *carriedData) initial(key string, loaded *ebpf.Map) (tableEntries, er
 	return readTable(loaded)
 }
 
-// copyTo repeats in a generation's map the changes that the old map has got since its load.
+// copyTo replays, in a generation's map, the changes made to the old map since it was loaded.
 func (t *table) copyTo(g *Generation, key string, old manifest) error {
 	if _, loaded := g.manifest.Maps[key]; !loaded || g.carried.kept[key] {
 		return nil
 	}
+
 	to, err := g.openMap(key)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = to.Close() }()
+
 	present, err := readTable(t.from)
 	if err != nil {
 		return err
@@ -179,7 +193,10 @@ func (t *table) copyTo(g *Generation, key string, old manifest) error {
 	if t.copied == nil {
 		t.copied = t.initialEntries(present, g.manifest.Maps[key].Initial, old)
 	}
-	for _, k := range slices.Concat(slices.Collect(maps.Keys(present)), slices.Collect(maps.Keys(t.copied))) {
+
+	// Visit the keys of the last copy too, to replay deletions.
+	keys := slices.Concat(slices.Collect(maps.Keys(present)), slices.Collect(maps.Keys(t.copied)))
+	for _, k := range keys {
 		if present[k] == t.copied[k] {
 			continue
 		}
@@ -191,8 +208,8 @@ func (t *table) copyTo(g *Generation, key string, old manifest) error {
 	return nil
 }
 
-// initialEntries returns the present entries that the old map had after its load; the new map has its own. The
-// manifests of earlier versions do not have them, so there the new map shows which entries belong to the code.
+// initialEntries returns the old map's entries that date from its load; the new map has its own. Manifests from earlier
+// versions do not record them, so for those they are inferred from the new map.
 func (t *table) initialEntries(present, next tableEntries, old manifest) tableEntries {
 	initial := maps.Clone(present)
 	maps.DeleteFunc(initial, func(k string, id uint64) bool {
@@ -207,7 +224,8 @@ func (t *table) initialEntries(present, next tableEntries, old manifest) tableEn
 	return initial
 }
 
-// setEntry replaces a program of the old generation by its successor, which has the present hooks.
+// setEntry writes an entry to the new map, or deletes it if it is zero. A program of the old generation is replaced by
+// its successor, which has the current hooks.
 func (g *Generation) setEntry(to *ebpf.Map, hexKey string, entry uint64, old manifest) error {
 	key, _ := hex.DecodeString(hexKey)
 	var err error
@@ -216,7 +234,7 @@ func (g *Generation) setEntry(to *ebpf.Map, hexKey string, entry uint64, old man
 		return except(to.Delete(key), ebpf.ErrKeyNotExist, syscall.E2BIG)
 	case to.Type() == ebpf.ArrayOfMaps || to.Type() == ebpf.HashOfMaps:
 		err = mapstate.Put(to, key, binary.NativeEndian.AppendUint32(nil, uint32(entry)))
-	case uint32(entry) == 0:
+	case uint32(entry) == 0: // a redirect target without a program
 		err = to.Put(key, [2]uint32{uint32(entry >> 32)})
 	default:
 		var p *ebpf.Program
@@ -231,13 +249,14 @@ func (g *Generation) setEntry(to *ebpf.Map, hexKey string, entry uint64, old man
 		}
 		err = to.Put(key, value)
 	}
+
 	if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.EINVAL) {
 		return fmt.Errorf("%w: %w", err, ebpf.ErrMapIncompatible)
 	}
 	return err
 }
 
-// successor opens the program that continues one of the old generation, or else the foreign program itself.
+// successor opens the new version of a program of the old generation. For a foreign program, it opens that program.
 func (g *Generation) successor(id uint32, old manifest) (*ebpf.Program, error) {
 	name := old.programName(id)
 	if _, continued := g.manifest.Programs[name]; continued {
@@ -247,6 +266,7 @@ func (g *Generation) successor(id uint32, old manifest) (*ebpf.Program, error) {
 		return nil, fmt.Errorf("an entry would go on running %q, which the new collection lacks: %w",
 			name, ebpf.ErrMapIncompatible)
 	}
+
 	p, err := ebpf.NewProgramFromID(ebpf.ProgramID(id))
 	if err != nil {
 		return nil, fmt.Errorf("open an entry, which needs CAP_SYS_ADMIN: %w", err)

@@ -19,11 +19,13 @@ func (t TailCall) visit(fn func(site) error) error {
 	if !filepath.IsAbs(t.Array) {
 		return fmt.Errorf("field Array is %q: set it to the absolute path of a pinned PROG_ARRAY", t.Array)
 	}
+
 	array, err := ebpf.LoadPinnedMap(t.Array, nil)
 	if err != nil {
-		return missing(err)
+		return goneIfMissing(err)
 	}
 	defer func() { _ = array.Close() }()
+
 	info, err := array.Info()
 	if err != nil {
 		return err
@@ -41,6 +43,7 @@ func (s arraySite) entries() ([]entry, error) {
 	case s.index >= s.array.MaxEntries():
 		return nil, fmt.Errorf("the array has only %d entries: set a lower Index", s.array.MaxEntries())
 	}
+
 	var id ebpf.ProgramID
 	if err := s.array.Lookup(s.index, &id); err != nil {
 		return nil, except(err, ebpf.ErrKeyNotExist)

@@ -22,7 +22,7 @@ type list struct {
 	device        device
 	attachType    ebpf.AttachType
 	before, after string
-	behind        []string // if not nil, the entries to follow in place of the anchor; see [record]
+	behind        []string // if not nil, attach after these entries instead of at the anchor; see record.ahead
 }
 
 func (t TCX) list(d device) list {
@@ -30,7 +30,10 @@ func (t TCX) list(d device) list {
 	if t.Egress {
 		attachType = ebpf.AttachTCXEgress
 	}
-	return list{"tcx-" + direction(t.Egress), d, attachType, naming.Kernel(t.Before), naming.Kernel(t.After), nil}
+	return list{
+		kind: "tcx-" + direction(t.Egress), device: d, attachType: attachType,
+		before: naming.Kernel(t.Before), after: naming.Kernel(t.After),
+	}
 }
 
 func (n Netkit) list(d device) list {
@@ -38,7 +41,10 @@ func (n Netkit) list(d device) list {
 	if n.Peer {
 		attachType = ebpf.AttachNetkitPeer
 	}
-	return list{"netkit-" + n.end(), d, attachType, naming.Kernel(n.Before), naming.Kernel(n.After), nil}
+	return list{
+		kind: "netkit-" + n.end(), device: d, attachType: attachType,
+		before: naming.Kernel(n.Before), after: naming.Kernel(n.After),
+	}
 }
 
 func (l list) visit(fn func(site) error) error {
@@ -82,6 +88,7 @@ func (l list) attach(next labeled) (attached link.Link, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	i, err := l.index(entries)
 	if errors.Is(err, fs.ErrNotExist) {
 		return l.attach(next) // the anchor may have been replaced after the query
@@ -89,11 +96,14 @@ func (l list) attach(next labeled) (attached link.Link, err error) {
 	if err != nil {
 		return nil, err
 	}
-	// The head needs no revision. netkit would refuse the one that it reports for a list that has become empty.
+
+	// Attaching at the head needs no revision. netkit would reject the one it reports for a list that has become empty.
 	options := link.TCXOptions{Interface: l.device.index, Program: next.Program, Attach: l.attachType, Anchor: link.Head()}
 	if i > 0 {
-		options.Anchor, options.ExpectedRevision = link.AfterProgramByID(entries[i-1].program), revision
+		options.Anchor = link.AfterProgramByID(entries[i-1].program)
+		options.ExpectedRevision = revision
 	}
+
 	if l.isNetkit() {
 		attached, err = link.AttachNetkit(link.NetkitOptions(options))
 	} else {
@@ -125,6 +135,7 @@ func (l list) index(entries []entry) (int, error) {
 	case name == "" || name == "*":
 		return len(entries), nil
 	}
+
 	all, err := neighbors(entries)
 	isAnchor := func(n neighbor) bool { return n.is(name) }
 	switch {

@@ -27,14 +27,15 @@ func (s xdpSite) entries() ([]entry, error) {
 	return []entry{{program: ebpf.ProgramID(id)}}, nil
 }
 
-// linkOf first replaces the program by itself, which the kernel refuses if the program has a link here. A search alone
-// could find the link of another namespace, because links report only the index of their interface.
+// linkOf first replaces the program with itself, which the kernel refuses if the program has a link here. A search
+// alone could find a link in another namespace, because links report only their ifindex.
 func (s xdpSite) linkOf(e entry) (link.Link, error) {
 	p, err := ebpf.NewProgramFromID(e.program)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = p.Close() }()
+
 	if err := s.set(p, p.FD()); !errors.Is(err, unix.EBUSY) {
 		return nil, err
 	}
@@ -48,12 +49,14 @@ func (s xdpSite) attach(next labeled) (link.Link, error) {
 	if s.point.Generic {
 		options.Flags = link.XDPGenericMode
 	}
+
 	l, err := link.AttachXDP(options)
 	if err == nil {
 		return l, nil
 	}
+
 	if errors.Is(err, unix.EBUSY) || errors.Is(err, unix.EEXIST) {
-		return nil, occupied(s)
+		return nil, takenError(s)
 	}
 	if _, _, err := s.conn.XDP(s.device.link()); err != nil { // the kernel returns EINVAL for a missing interface
 		return nil, err
@@ -65,13 +68,14 @@ func (s xdpSite) replace(old *ebpf.Program, next labeled) error { return s.set(o
 
 func (s xdpSite) detach(old *ebpf.Program) error { return s.set(old, -1) }
 
+// set replaces old, over netlink, with the program whose file descriptor is next. -1 detaches it.
 func (s xdpSite) set(old *ebpf.Program, next int) error {
 	_, mode, err := s.conn.XDP(s.device.link())
 	if err == nil {
 		err = s.conn.ReplaceXDP(s.device.link(), mode, old.FD(), next)
 	}
 	if errors.Is(err, nl.ErrExists) {
-		return occupied(s)
+		return takenError(s)
 	}
 	return err
 }
@@ -98,6 +102,7 @@ func (a *Attachment) fitXDP(spec *ebpf.CollectionSpec) {
 			}
 		}
 	}
+
 	for _, p := range spec.Programs {
 		if fitting != nil && plainXDP(p.Type, p.AttachType) {
 			p.AttachType = *fitting
@@ -106,12 +111,15 @@ func (a *Attachment) fitXDP(spec *ebpf.CollectionSpec) {
 	a.xdpType = nil
 }
 
-// suggestXDPType follows the refusal of a takeover. It reports whether another type is worth a try.
+// suggestXDPType makes the next load use the other XDP attach type after a refused takeover. It reports whether that
+// is worth a try.
 func (p *place) suggestXDPType(g *Generation) bool {
-	refused, other := g.manifest.Programs[p.program], ebpf.AttachNone
+	refused := g.manifest.Programs[p.program]
 	if p.link == nil || !plainXDP(refused.Type, refused.AttachType) {
 		return false
 	}
+
+	other := ebpf.AttachNone
 	if refused.AttachType == ebpf.AttachNone {
 		other = ebpf.AttachXDP
 	}
