@@ -11,9 +11,9 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
-// A timer, work queue or task work holds the program that has set its callback. In a map that is kept, it goes on
-// running the old code with the old maps. A process can neither see nor copy it, and a new map would be no better,
-// because the program may have noted elsewhere that the timer runs.
+// A timer, work queue or task work holds a reference to the program that set its callback. In a map that is kept, it
+// keeps running the old code with the old maps. User space can neither see nor copy it, and a new map would be no
+// better, because the program may have recorded elsewhere that the timer is running.
 
 // CheckTimers refuses to keep a map with timers unless their callbacks do the same as those of the next version.
 func CheckTimers(old, next Definition, kept func(key string) bool) error {
@@ -39,16 +39,19 @@ func callbacksOf(spec *ebpf.CollectionSpec, key string) (sum string, uses []stri
 			}
 		}
 	}
+
 	r := callbackReader{spec: spec, uses: map[string]bool{key: true}}
 	digests := map[string]bool{}
 	for _, p := range spec.Programs {
 		for i, ins := range p.Instructions {
 			if ins.IsLoadOfFunctionPointer() && users[originOf(ins)] && !callsAtOnce(p.Instructions[i:]) {
-				digests[r.read(p.Instructions, ins.Reference())] = true
+				digests[r.digestFunction(p.Instructions, ins.Reference())] = true
 			}
 		}
 	}
-	return digest(fmt.Append(nil, slices.Sorted(maps.Keys(digests)))), slices.Sorted(maps.Keys(r.uses))
+
+	sorted := slices.Sorted(maps.Keys(digests))
+	return digest(fmt.Append(nil, sorted)), slices.Sorted(maps.Keys(r.uses))
 }
 
 func originOf(ins asm.Instruction) string {
@@ -68,7 +71,7 @@ func withInnerMaps(spec *ebpf.CollectionSpec, key string) []string {
 	return keys
 }
 
-// callsAtOnce reports whether the next call is a loop, which does not keep its callback.
+// callsAtOnce reports whether the next call is bpf_loop or bpf_for_each_map_elem, which do not keep their callback.
 func callsAtOnce(code asm.Instructions) bool {
 	i := slices.IndexFunc(code, func(ins asm.Instruction) bool { return ins.OpCode.JumpOp() == asm.Call })
 	return i >= 0 && code[i].IsBuiltinCall() &&
@@ -80,14 +83,15 @@ type callbackReader struct {
 	uses map[string]bool
 }
 
-// read returns a digest of a function and of those that it calls, without their names.
-func (r callbackReader) read(code asm.Instructions, symbol string) string {
+// digestFunction returns a digest of a function and its callees that does not depend on their names.
+func (r callbackReader) digestFunction(code asm.Instructions, symbol string) string {
 	isFunction := map[string]bool{}
 	for _, ins := range code {
 		if ins.IsFunctionReference() && ins.Reference() != "" {
 			isFunction[ins.Reference()] = true
 		}
 	}
+
 	var text []byte
 	for n, queue := 0, []string{symbol}; n < len(queue); n++ {
 		start := slices.IndexFunc(code, func(ins asm.Instruction) bool { return ins.Symbol() == queue[n] })
@@ -95,6 +99,7 @@ func (r callbackReader) read(code asm.Instructions, symbol string) string {
 			if i > 0 && isFunction[ins.Symbol()] {
 				break
 			}
+
 			operand := fmt.Sprint(ins.Constant, ins.Reference())
 			if ins.IsFunctionReference() {
 				if !slices.Contains(queue, ins.Reference()) {
@@ -120,6 +125,7 @@ func (r callbackReader) readMap(ins asm.Instruction) string {
 		name, _ := naming.CutMap(originOf(ins), key)
 		return fmt.Sprint(name, offset)
 	}
+
 	for _, v := range variablesOf(r.spec, key, layouts{}) {
 		if v.Offset <= offset && offset < v.Offset+v.Size {
 			return fmt.Sprint(v.Initial, offset-v.Offset)

@@ -21,6 +21,7 @@ func NewMap(spec *ebpf.CollectionSpec, key string) (*ebpf.Map, error) {
 			break
 		}
 	}
+
 	c, err := ebpf.NewCollection(&ebpf.CollectionSpec{
 		Maps: map[string]*ebpf.MapSpec{key: m}, Types: spec.Types, ByteOrder: spec.ByteOrder,
 	})
@@ -32,7 +33,7 @@ func NewMap(spec *ebpf.CollectionSpec, key string) (*ebpf.Map, error) {
 
 // Compatible is [ebpf.MapSpec.Compatible] with the flag that the loader adds to data sections.
 func Compatible(spec *ebpf.MapSpec, m *ebpf.Map) error {
-	const mmapable = 1 << 10
+	const mmapable = 1 << 10 // BPF_F_MMAPABLE
 	loaded := *spec
 	if strings.HasPrefix(spec.Name, ".") {
 		loaded.Flags |= m.Flags() & mmapable
@@ -48,22 +49,24 @@ func OpenVariables(loaded map[string]*ebpf.Map,
 	sections := map[string]*ebpf.Map{}
 	for name, v := range variables {
 		if m := loaded[v.SectionName]; m != nil {
-			spec.Variables[name], sections[v.SectionName] = v, m
+			spec.Variables[name] = v
+			sections[v.SectionName] = m
 			spec.Maps[v.SectionName] = &ebpf.MapSpec{
 				Type: m.Type(), KeySize: m.KeySize(), ValueSize: m.ValueSize(), MaxEntries: m.MaxEntries(), Flags: m.Flags(),
 			}
 		}
 	}
+
 	c, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{MapReplacements: sections})
 	if err != nil {
 		return nil, fmt.Errorf("open variables: %w", err)
 	}
-	defer c.Close() // the variables have the memory of the sections
+	defer c.Close() // the variables keep the sections' memory mapped
 	return c.Variables, nil
 }
 
-// Each calls fn for the entries of a map that may be in use. An entry may come twice, because the kernel begins again
-// after the deletion of the current key. The value of a map of maps or programs is an ID.
+// Each calls fn for the entries of a map that may be in use. An entry may be visited twice, because the kernel starts
+// over if the current key is deleted. The value in a map of maps or a PROG_ARRAY is an ID.
 func Each(m *ebpf.Map, fn func(key, value []byte) error) error {
 	const passes = 16
 	var previous any
@@ -72,6 +75,7 @@ func Each(m *ebpf.Map, fn func(key, value []byte) error) error {
 		if key == nil || err != nil {
 			return err
 		}
+
 		value, err := m.LookupBytes(key)
 		if value != nil && err == nil {
 			err = fn(key, value)
@@ -84,7 +88,7 @@ func Each(m *ebpf.Map, fn func(key, value []byte) error) error {
 	return errors.New("its entries change faster than they can be read")
 }
 
-// Put writes a value as [Each] has returned it. An ID needs CAP_SYS_ADMIN.
+// Put writes a value in the form in which [Each] returns it. Writing an ID needs CAP_SYS_ADMIN.
 func Put(m *ebpf.Map, key, value []byte) error {
 	switch m.Type() {
 	case ebpf.PerCPUHash, ebpf.PerCPUArray, ebpf.LRUCPUHash:
@@ -104,7 +108,7 @@ func Put(m *ebpf.Map, key, value []byte) error {
 	return m.Put(key, value)
 }
 
-// entryCopier copies a map to one with another number of entries.
+// entryCopier copies a map to one with a different MaxEntries.
 type entryCopier struct {
 	from, to *ebpf.Map
 	copied   map[string]uint64 // hashes of the values, by key
@@ -116,11 +120,13 @@ func (c *entryCopier) run() error {
 		present[string(key)] = true
 		return c.copy(key, value)
 	})
-	// an LRU map evicts entries without an error
-	if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.ENOSPC) ||
-		err == nil && len(c.copied) > int(c.to.MaxEntries()) {
+
+	// A full LRU map evicts entries instead of returning an error.
+	overflowed := err == nil && len(c.copied) > int(c.to.MaxEntries())
+	if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.ENOSPC) || overflowed {
 		return refuse("its entries do not fit into %d", c.to.MaxEntries())
 	}
+
 	for key := range c.copied {
 		if err == nil && !present[key] {
 			err = c.copy([]byte(key), nil)
@@ -129,7 +135,7 @@ func (c *entryCopier) run() error {
 	return err
 }
 
-// copy writes or deletes an entry that has changed in the old map alone.
+// copy writes an entry, or deletes it if value is nil, provided that it has changed only in the old map.
 func (c *entryCopier) copy(key, value []byte) error {
 	last, now := c.copied[string(key)], c.hash(value)
 	if now == last {
@@ -138,6 +144,7 @@ func (c *entryCopier) copy(key, value []byte) error {
 	if current, err := c.to.LookupBytes(key); err != nil || c.hash(current) != last {
 		return err
 	}
+
 	if value == nil {
 		delete(c.copied, string(key))
 		return c.to.Delete(key)
@@ -146,9 +153,9 @@ func (c *entryCopier) copy(key, value []byte) error {
 	return Put(c.to, key, value)
 }
 
-// hash is 0 for an absent entry, and for an element that an array has from the start.
+// hash returns 0 for an absent entry, and for a zeroed array element, which an array has from the start.
 func (c *entryCopier) hash(value []byte) uint64 {
-	if value == nil || isArray(c.to.Type()) && zero(value) {
+	if value == nil || (isArray(c.to.Type()) && allZero(value)) {
 		return 0
 	}
 	return hash(value)
@@ -168,6 +175,7 @@ type variablePair struct {
 }
 
 func (c *variableCopier) run() error {
+	// Read each old section once, and the new one too.
 	sections := map[*ebpf.Map][]byte{}
 	for _, p := range append(slices.Clone(c.pairs), variablePair{section: c.to}) {
 		if sections[p.section] == nil {
@@ -178,15 +186,18 @@ func (c *variableCopier) run() error {
 			sections[p.section] = data
 		}
 	}
+
 	changed := false
 	for i := range c.pairs {
 		p := &c.pairs[i]
-		from, to := p.from.in(sections[p.section]), p.to.in(sections[c.to])
+		from, to := p.from.bytesIn(sections[p.section]), p.to.bytesIn(sections[c.to])
 		if now := digest(from); now != p.read && digest(to) == p.written {
 			copy(to, from)
-			p.read, p.written, changed = now, now, true
+			p.read, p.written = now, now
+			changed = true
 		}
 	}
+
 	if !changed {
 		return nil
 	}

@@ -24,7 +24,7 @@ type Definition struct {
 	Variables  []Variable `json:",omitempty"` // of a data section
 	Callbacks  string     `json:",omitempty"` // of a map with timers: digest of the code that they may run
 	Uses       []string   `json:"-"`          // keys of the maps that this code writes or reads, with the map itself
-	Observed   bool       `json:"-"`          // it is from the kernel, which does not have initial values
+	Observed   bool       `json:"-"`          // read from the kernel, which does not know the initial values
 }
 
 // Variable is a global variable.
@@ -42,32 +42,38 @@ func Constant(name string) bool {
 
 // Define returns the definition of a map of a collection.
 func Define(spec *ebpf.CollectionSpec, key string) Definition {
-	m, types := spec.Maps[key], layouts{}
+	m := spec.Maps[key]
+	types := layouts{}
 	if variables := variablesOf(spec, key, types); len(variables) > 0 {
 		return Definition{Variables: variables}
 	}
+
 	d := Definition{Key: types.of(m.Key), Value: types.of(m.Value), Extra: m.MapExtra}
 	if inner := m.InnerMap; inner != nil {
 		d.Key += types.of(inner.Key)
-		d.Value, d.Inner = types.of(inner.Value), fmt.Sprint(inner.Type, " ", inner.KeySize, "/", inner.ValueSize)
+		d.Value = types.of(inner.Value)
+		d.Inner = fmt.Sprint(inner.Type, " ", inner.KeySize, "/", inner.ValueSize)
 	}
+
 	var sum contents
 	for _, kv := range m.Contents {
 		sum.add(m.Type, encode(kv.Key), encode(kv.Value))
 	}
 	d.Contents = sum.String()
+
 	if types.haveTimers() {
 		d.Callbacks, d.Uses = callbacksOf(spec, key)
 	}
 	return d
 }
 
-// variablesOf also returns the static variables, which only the BTF of the section may have.
+// variablesOf returns a section's variables, including static ones, which may appear only in its BTF.
 func variablesOf(spec *ebpf.CollectionSpec, section string, types layouts) []Variable {
 	byName := map[string]Variable{}
 	for _, v := range sectionVariables(spec.Maps[section].Value, types) {
 		byName[v.Name] = v
 	}
+
 	for key, v := range spec.Variables {
 		if name := cmp.Or(v.Name, key); v.SectionName == section {
 			found := Variable{Name: name, Offset: v.Offset, Size: v.Size()}
@@ -80,14 +86,16 @@ func variablesOf(spec *ebpf.CollectionSpec, section string, types layouts) []Var
 	if len(byName) == 0 {
 		return nil
 	}
-	variables, data := slices.SortedFunc(maps.Values(byName), byPlace), SectionData(spec, section)
+
+	variables := slices.SortedFunc(maps.Values(byName), byOffset)
+	data := SectionData(spec, section)
 	for i, v := range variables {
-		variables[i].Initial = digest(v.in(data))
+		variables[i].Initial = digest(v.bytesIn(data))
 	}
 	return variables
 }
 
-func byPlace(a, b Variable) int {
+func byOffset(a, b Variable) int {
 	return cmp.Or(cmp.Compare(a.Offset, b.Offset), cmp.Compare(a.Name, b.Name))
 }
 
@@ -100,12 +108,12 @@ func sectionVariables(value btf.Type, types layouts) (variables []Variable) {
 			}
 		}
 	}
-	slices.SortFunc(variables, byPlace)
+	slices.SortFunc(variables, byOffset)
 	return variables
 }
 
-// in returns the part of a section's data that the variable has.
-func (v Variable) in(data []byte) []byte {
+// bytesIn returns the variable's bytes in a section's data.
+func (v Variable) bytesIn(data []byte) []byte {
 	rest := data[min(uint64(v.Offset), uint64(len(data))):]
 	return rest[:min(uint64(v.Size), uint64(len(rest)))]
 }
@@ -116,9 +124,10 @@ func SectionData(spec *ebpf.CollectionSpec, section string) []byte {
 	for _, kv := range spec.Maps[section].Contents {
 		copy(data, encode(kv.Value))
 	}
+
 	for _, v := range spec.Variables {
 		if v.SectionName == section {
-			copy(Variable{Offset: v.Offset, Size: v.Size()}.in(data), v.Value)
+			copy(Variable{Offset: v.Offset, Size: v.Size()}.bytesIn(data), v.Value)
 		}
 	}
 	return data
@@ -134,7 +143,7 @@ func Observe(m *ebpf.Map) Definition {
 	return Definition{Key: types.of(key), Value: types.of(value), Observed: true}
 }
 
-// SameVariables reports whether two sections have the same variables at the same places.
+// SameVariables reports whether two sections have the same variables at the same offsets.
 func (d Definition) SameVariables(other Definition) bool {
 	return slices.EqualFunc(d.Variables, other.Variables, func(a, b Variable) bool {
 		return a.Name == b.Name && a.Offset == b.Offset && a.sameType(b)
@@ -145,15 +154,15 @@ func (v Variable) sameType(other Variable) bool {
 	return v.Size == other.Size && !differ(v.Layout, other.Layout)
 }
 
-// differ compares two properties, of which either may be unknown.
+// differ reports whether two properties are both known and different.
 func differ(a, b string) bool { return a != "" && b != "" && a != b }
 
-// layouts describes types by all that decides the meaning of their bytes: the names, places, sizes and signs of the
-// fields. Names of types and qualifiers do not count. It remembers each type, because the BTF of another process may
-// nest types so that the work doubles at each level.
+// layouts describes types by everything that determines the meaning of their bytes: the fields' names, offsets, sizes
+// and signs. Type names and qualifiers do not count. It caches each type, because another process's BTF may nest types
+// so that the work doubles at each level.
 type layouts map[btf.Type]string
 
-// kernelOwned marks a layout with a field that a process cannot copy, such as a timer.
+// kernelOwned marks a layout with a field that user space cannot copy, such as a timer.
 const kernelOwned = "!"
 
 // isTimer reports whether a struct holds a callback, and with it the program that has set the callback.
@@ -171,6 +180,7 @@ func (l layouts) haveTimers() bool {
 	return false
 }
 
+// of returns a type's layout. A long one is truncated and gets a digest, but keeps its kernelOwned mark.
 func (l layouts) of(t btf.Type) string {
 	const longest = 400
 	if t == nil {
@@ -179,7 +189,8 @@ func (l layouts) of(t btf.Type) string {
 	if known, ok := l[t]; ok {
 		return known
 	}
-	l[t] = "cycle"
+
+	l[t] = "cycle" // ends the recursion if t contains itself
 	text := l.describe(btf.UnderlyingType(t))
 	if len(text) > longest {
 		mark := ""
@@ -238,7 +249,7 @@ func (l layouts) members(members []btf.Member) string {
 type contents uint64
 
 func (c *contents) add(t ebpf.MapType, key, value []byte) {
-	if !isArray(t) || !zero(value) {
+	if !isArray(t) || !allZero(value) {
 		*c += contents(hash(slices.Concat(key, value)))
 	}
 }
@@ -265,7 +276,9 @@ func hash(data []byte) uint64 {
 
 func digest(data []byte) string { return fmt.Sprintf("%x", hash(data)) }
 
-func zero(data []byte) bool { return !slices.ContainsFunc(data, func(b byte) bool { return b != 0 }) }
+func allZero(data []byte) bool {
+	return !slices.ContainsFunc(data, func(b byte) bool { return b != 0 })
+}
 
 func isArray(t ebpf.MapType) bool { return t == ebpf.Array || t == ebpf.PerCPUArray }
 
@@ -277,14 +290,17 @@ func kernelTypes(m *ebpf.Map) (key, value btf.Type) {
 		return nil, nil
 	}
 	defer func() { _ = handle.Close() }()
+
 	types, err := handle.Spec(nil)
 	if err != nil {
 		return nil, nil
 	}
+
 	info := make([]uint32, valueID+1)
 	if bpf.Info(m, info) != nil {
 		return nil, nil
 	}
+
 	key, _ = types.TypeByID(btf.TypeID(info[keyID]))
 	value, _ = types.TypeByID(btf.TypeID(info[valueID]))
 	return key, value

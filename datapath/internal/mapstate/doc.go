@@ -1,7 +1,7 @@
-// Package mapstate has the one rule by which the data of maps passes from a version of a program to the next:
+// Package mapstate defines the rule by which map data carries over from one version of a program to the next:
 //
 //   - A map with the same definition is kept. Keys and values are compared by their BTF.
-//   - A map with another number of entries is copied.
+//   - A map with a different MaxEntries is copied.
 //   - Global variables keep their values by name.
 //   - A map with timers is kept only if their callbacks and the maps that these use stay the same.
 //   - Any other change is refused, unless the owner migrates or discards the map.

@@ -21,13 +21,13 @@ type Old struct {
 // Next is an object's next version.
 type Next struct {
 	Spec *ebpf.CollectionSpec
-	Keys map[string]string // of the maps to carry in Spec.Maps, by their names in the object
+	Keys map[string]string // keys in Spec.Maps of the maps to carry over, by their names in the object
 
 	Migrates func(key string) bool // whether the owner migrates or discards a map that the rule refuses
 	Advice   advice.Hint           // how to fix a refusal
 }
 
-// Handover has the maps of an object's next version that get data of the previous one. Its keys are those of the
+// Handover holds the maps of an object's next version that inherit data from the previous one, keyed as in the
 // collection. It is not safe for concurrent use.
 type Handover struct {
 	Maps     map[string]*ebpf.Map
@@ -41,16 +41,18 @@ type Handover struct {
 // copier copies the changes since its last run, except where the target has changed, too.
 type copier interface{ run() error }
 
-// Carry applies the rule to the maps of an object. It does not change the old maps, which it takes over: the caller
+// Carry applies the rule to an object's maps. It takes ownership of the old maps, but does not change them: the caller
 // closes only the result. A refusal matches [ebpf.ErrMapIncompatible].
 func Carry(old map[string]Old, next Next) (*Handover, error) {
 	h := &Handover{Maps: map[string]*ebpf.Map{}, Kept: map[string]bool{}, Previous: map[string]*ebpf.Map{}, old: old}
+
 	definitions, results := map[string]Definition{}, map[string]error{}
 	for name, key := range next.Keys {
 		definitions[name] = Define(next.Spec, key)
-		results[name] = h.carry(name, definitions[name], next)
+		results[name] = h.carryMap(name, definitions[name], next)
 	}
 	h.refuseTimers(next, definitions, results)
+
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(next.Keys)) {
 		switch key, err := next.Keys[name], results[name]; {
@@ -59,7 +61,7 @@ func Carry(old map[string]Old, next Next) (*Handover, error) {
 			errs = append(errs, fmt.Errorf("keep map %q: %w", key, err))
 		case !next.Migrates(key):
 			errs = append(errs, fmt.Errorf("keep map %q: %w: %w", key, err, next.Advice))
-		default:
+		default: // refused, but the owner migrates or discards it
 			if h.Maps[key] == nil {
 				h.Maps[key], err = NewMap(next.Spec, key)
 				errs = append(errs, err)
@@ -69,6 +71,7 @@ func Carry(old map[string]Old, next Next) (*Handover, error) {
 			}
 		}
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		h.Close()
 		return nil, err
@@ -80,14 +83,17 @@ func refuse(format string, values ...any) error {
 	return fmt.Errorf("%s: %w", fmt.Sprintf(format, values...), ebpf.ErrMapIncompatible)
 }
 
-// refuseTimers applies [CheckTimers] to the maps that have passed. Each refusal may affect the timers of another map.
+// refuseTimers applies [CheckTimers] to the maps accepted so far. It starts over after each refusal, which may affect
+// another map's timers.
 func (h *Handover) refuseTimers(next Next, definitions map[string]Definition, results map[string]error) {
 	carried := slices.Collect(maps.Values(next.Keys))
 	kept := func(key string) bool { return h.Kept[key] || !slices.Contains(carried, key) }
+
 	for _, name := range slices.Sorted(maps.Keys(next.Keys)) {
 		if results[name] != nil || h.old[name].Map == nil {
 			continue
 		}
+
 		results[name] = CheckTimers(h.old[name].Definition, definitions[name], kept)
 		if key := next.Keys[name]; results[name] != nil {
 			_ = h.Maps[key].Close()
@@ -98,7 +104,8 @@ func (h *Handover) refuseTimers(next Next, definitions map[string]Definition, re
 	}
 }
 
-func (h *Handover) carry(name string, d Definition, next Next) (err error) {
+// carryMap keeps, copies or refuses one map. It leaves a map with nothing to inherit to the loader.
+func (h *Handover) carryMap(name string, d Definition, next Next) (err error) {
 	key, old := next.Keys[name], h.old[name]
 	spec := next.Spec.Maps[key]
 	switch {
@@ -109,12 +116,15 @@ func (h *Handover) carry(name string, d Definition, next Next) (err error) {
 	case d.Contents != old.Contents && !old.Observed && len(d.Variables) == 0:
 		return old.checkUntouched()
 	}
-	if err := old.conflict(spec, d); err != nil {
+
+	if err := old.checkConflict(spec, d); err != nil {
 		return err
 	}
 	if Compatible(spec, old.Map) == nil {
 		return h.keep(key, old)
 	}
+
+	// Only MaxEntries differs, so copy the entries into a new map.
 	if err := old.checkCopyable(spec); err != nil {
 		return err
 	}
@@ -124,12 +134,14 @@ func (h *Handover) carry(name string, d Definition, next Next) (err error) {
 	if err != nil {
 		return err
 	}
+
 	c := &entryCopier{from: old.Map, to: m, copied: map[string]uint64{}}
 	if err := c.run(); err != nil {
 		_ = m.Close()
 		return err
 	}
-	h.Maps[key], h.copiers = m, append(h.copiers, c)
+	h.Maps[key] = m
+	h.copiers = append(h.copiers, c)
 	return nil
 }
 
@@ -139,7 +151,7 @@ func (h *Handover) keep(key string, old Old) (err error) {
 	return err
 }
 
-// checkUntouched allows other initial contents only if that does not lose data.
+// checkUntouched refuses a map that no longer has its initial contents, because replacing it would lose data.
 func (o Old) checkUntouched() error {
 	var sum contents
 	err := Each(o.Map, func(key, value []byte) error {
@@ -152,8 +164,8 @@ func (o Old) checkUntouched() error {
 	return err
 }
 
-// conflict returns a difference other than the number of entries.
-func (o Old) conflict(spec *ebpf.MapSpec, d Definition) error {
+// checkConflict returns an error if the definitions differ in anything but MaxEntries.
+func (o Old) checkConflict(spec *ebpf.MapSpec, d Definition) error {
 	resized := *spec
 	resized.MaxEntries = o.Map.MaxEntries()
 	switch err := Compatible(&resized, o.Map); {
@@ -165,7 +177,7 @@ func (o Old) conflict(spec *ebpf.MapSpec, d Definition) error {
 		return refuse("its keys have changed from %s to %s", o.Key, d.Key)
 	case differ(o.Value, d.Value):
 		return refuse("its values have changed from %s to %s", o.Value, d.Value)
-	case err != nil: // after the layouts, which say more than a size
+	case err != nil: // checked after the layouts, whose messages say more than a size mismatch
 		return err
 	case o.Extra != d.Extra && !o.Observed:
 		return refuse("map_extra has changed from %d to %d", o.Extra, d.Extra)
@@ -174,10 +186,11 @@ func (o Old) conflict(spec *ebpf.MapSpec, d Definition) error {
 }
 
 func (o Old) checkCopyable(spec *ebpf.MapSpec) error {
-	if slices.Contains([]ebpf.MapType{
+	copyable := []ebpf.MapType{
 		ebpf.Hash, ebpf.Array, ebpf.PerCPUHash, ebpf.PerCPUArray, ebpf.LRUHash, ebpf.LRUCPUHash, ebpf.LPMTrie,
 		ebpf.ArrayOfMaps, ebpf.HashOfMaps,
-	}, spec.Type) && !strings.Contains(o.Value, kernelOwned) {
+	}
+	if slices.Contains(copyable, spec.Type) && !strings.Contains(o.Value, kernelOwned) {
 		return nil
 	}
 	return refuse("max_entries has changed from %d to %d, and the entries of this %v cannot be copied",
@@ -187,12 +200,12 @@ func (o Old) checkCopyable(spec *ebpf.MapSpec) error {
 // carrySection keeps a section whose variables are as before. Otherwise each variable gets the value of the old one
 // with its name, from any section.
 func (h *Handover) carrySection(old Old, d Definition, spec *ebpf.CollectionSpec, key string) (err error) {
-	if old.Map != nil && d.SameVariables(old.Definition) && Compatible(spec.Maps[key], old.Map) == nil &&
-		(old.Observed || slices.EqualFunc(d.Variables, old.Variables, func(a, b Variable) bool {
-			return a.Initial == b.Initial
-		})) {
+	sameLayout := old.Map != nil && d.SameVariables(old.Definition) && Compatible(spec.Maps[key], old.Map) == nil
+	sameInitial := func(a, b Variable) bool { return a.Initial == b.Initial }
+	if sameLayout && (old.Observed || slices.EqualFunc(d.Variables, old.Variables, sameInitial)) {
 		return h.keep(key, old)
 	}
+
 	c := &variableCopier{}
 	var refusals []error
 	for _, v := range d.Variables {
@@ -206,11 +219,13 @@ func (h *Handover) carrySection(old Old, d Definition, spec *ebpf.CollectionSpec
 			c.pairs = append(c.pairs, variablePair{section: from, from: was, to: v, read: was.Initial, written: v.Initial})
 		}
 	}
+
 	if len(c.pairs) > 0 {
 		if c.to, err = NewMap(spec, key); err != nil {
 			return err
 		}
-		h.Maps[key], h.copiers = c.to, append(h.copiers, c)
+		h.Maps[key] = c.to
+		h.copiers = append(h.copiers, c)
 		if err := c.run(); err != nil {
 			return err
 		}
@@ -243,11 +258,12 @@ func (h *Handover) CatchUp() (err error) {
 	return err
 }
 
-// Close closes the old and the new maps. A nil Handover is closed.
+// Close closes the old and the new maps. It does nothing for a nil Handover.
 func (h *Handover) Close() {
 	if h == nil {
 		return
 	}
+
 	for _, m := range h.Maps {
 		_ = m.Close()
 	}
