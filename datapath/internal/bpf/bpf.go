@@ -1,4 +1,4 @@
-// Package bpf has the operations on eBPF objects for which cilium/ebpf does not have a function.
+// Package bpf provides the operations on eBPF objects that cilium/ebpf lacks.
 package bpf
 
 import "github.com/cilium/ebpf"
@@ -6,7 +6,7 @@ import "github.com/cilium/ebpf"
 // An Object is a program, a map or a link.
 type Object interface{ FD() int }
 
-// NewBlob returns a map that holds data. bpffs does not have plain files, so a pinned blob takes their place.
+// NewBlob returns a map that holds data. bpffs has no regular files, so a pinned blob takes their place.
 func NewBlob(name string, data []byte) (*ebpf.Map, error) {
 	return ebpf.NewMap(&ebpf.MapSpec{
 		Name: name, Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(data)), MaxEntries: 1,

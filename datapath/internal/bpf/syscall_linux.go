@@ -16,13 +16,13 @@ func Call[Attr any](command int, attr *Attr) (int, error) {
 		if errno == 0 {
 			return int(result), nil
 		}
-		if errno != unix.EAGAIN { // a signal interrupts the verifier
+		if errno != unix.EAGAIN { // EAGAIN means that a signal interrupted the verifier
 			return 0, errno
 		}
 	}
 }
 
-// Address returns the address of data for an attribute, which has 64 bits on every platform.
+// Address pins data and returns its address for a bpf_attr field, which has 64 bits on every platform.
 func Address[T any](p *runtime.Pinner, data []T) uint64 {
 	if len(data) == 0 {
 		return 0
@@ -36,15 +36,16 @@ func Info[T byte | uint32](object Object, info []T) error {
 	var p runtime.Pinner
 	defer p.Unpin()
 	defer runtime.KeepAlive(object)
+
 	attr := struct {
 		fd, size uint32
 		info     uint64
-	}{uint32(object.FD()), uint32(len(info)) * uint32(unsafe.Sizeof(info[0])), Address(&p, info)}
+	}{fd: uint32(object.FD()), size: uint32(len(info)) * uint32(unsafe.Sizeof(info[0])), info: Address(&p, info)}
 	_, err := Call(unix.BPF_OBJ_GET_INFO_BY_FD, &attr)
 	return err
 }
 
-// Pin adds a pin. The method Pin would move an earlier pin of the same handle, and is not safe for concurrent use.
+// Pin adds a pin. cilium/ebpf's Pin would move an earlier pin of the same handle, and is not safe for concurrent use.
 func Pin(object Object, path string) error {
 	defer runtime.KeepAlive(object)
 	_, err := callOnPath("pin", unix.BPF_OBJ_PIN, path, object.FD())
@@ -63,6 +64,7 @@ func Open(path string) (*os.File, error) {
 func callOnPath(op string, command int, path string, fd int) (int, error) {
 	var p runtime.Pinner
 	defer p.Unpin()
+
 	attr := struct {
 		path      uint64
 		fd, flags uint32

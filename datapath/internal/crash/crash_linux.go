@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// filter returns a seccomp filter that notifies before each step and each system call in others. Stops at all system
-// calls would be too slow in a guest. The architectures in the build constraint do not have renameat.
+// filter returns a seccomp filter that notifies before each step and each system call in others. Stopping at every
+// system call would be too slow in a VM. The architectures that the build constraint excludes have no renameat.
 func filter(others []uint32) []unix.SockFilter {
 	const load, equal, ret = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ, unix.BPF_RET
 	allow := unix.SockFilter{Code: ret, K: unix.SECCOMP_RET_ALLOW}
@@ -24,8 +24,9 @@ func filter(others []uint32) []unix.SockFilter {
 		}
 		return code
 	}
+
 	return slices.Concat(
-		[]unix.SockFilter{{Code: load}}, // the number of the call
+		[]unix.SockFilter{{Code: load}}, // the system call number
 		stopAt(unix.SYS_MKDIRAT, unix.SYS_RENAMEAT, unix.SYS_RENAMEAT2, unix.SYS_UNLINKAT,
 			unix.SYS_SYMLINKAT, unix.SYS_FCHOWNAT),
 		stopAt(others...),
@@ -39,18 +40,20 @@ func filter(others []uint32) []unix.SockFilter {
 // Kill sends SIGKILL to the calling process.
 func Kill() { _ = unix.Kill(os.Getpid(), unix.SIGKILL) }
 
-// Before calls fn while the calling process waits before its nth step on any thread, counted from 1. The system calls
-// in others and calls of the result are steps, too. fn must not take a step. If n is 0, fn is never called.
+// Before pauses the calling process before its nth step on any thread, counted from 1, and calls fn. The system calls
+// in others and calls to the returned function are steps, too. fn must not take a step. If n is 0, fn is never called.
 func Before(n int, fn func(), others ...uint32) (step func(), err error) {
 	if n == 0 {
 		return func() {}, nil
 	}
+
 	var steps atomic.Int64
 	step = func() {
 		if steps.Add(1) == int64(n) {
 			fn()
 		}
 	}
+
 	const flags = unix.SECCOMP_FILTER_FLAG_NEW_LISTENER | unix.SECCOMP_FILTER_FLAG_TSYNC |
 		unix.SECCOMP_FILTER_FLAG_TSYNC_ESRCH
 	code := filter(others)
@@ -60,10 +63,12 @@ func Before(n int, fn func(), others ...uint32) (step func(), err error) {
 	if errno != 0 {
 		return nil, fmt.Errorf("set seccomp filter: %w", errno)
 	}
+
 	go supervise(listener, step)
 	return step, nil
 }
 
+// supervise calls step for each seccomp notification, and then lets the system call continue.
 func supervise(listener uintptr, step func()) {
 	for {
 		var call [10]uint64 // struct seccomp_notif, which begins with an ID
@@ -71,7 +76,9 @@ func supervise(listener uintptr, step func()) {
 			uintptr(unsafe.Pointer(&call))); errno != 0 {
 			continue
 		}
+
 		step()
+
 		reply := struct {
 			id, _    uint64
 			_, flags uint32

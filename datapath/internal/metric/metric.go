@@ -1,4 +1,4 @@
-// Package metric has the common part of datapath's Prometheus collectors.
+// Package metric holds the code that datapath's Prometheus collectors share.
 package metric
 
 import (
@@ -15,7 +15,7 @@ type Set struct {
 	all    []*prometheus.Desc
 }
 
-// A Family is a metric without the values of its labels.
+// A Family is a metric without its label values.
 type Family struct {
 	Desc *prometheus.Desc
 	typ  prometheus.ValueType
@@ -23,10 +23,12 @@ type Family struct {
 
 // Define adds a gauge, or a counter if the name ends in "_total". Spaces separate the labels.
 func (s *Set) Define(name, labels, help string) Family {
-	f := Family{prometheus.NewDesc(s.Prefix+name, help, strings.Fields(labels), nil), prometheus.GaugeValue}
+	desc := prometheus.NewDesc(s.Prefix+name, help, strings.Fields(labels), nil)
+	f := Family{Desc: desc, typ: prometheus.GaugeValue}
 	if strings.HasSuffix(name, "_total") {
 		f.typ = prometheus.CounterValue
 	}
+
 	s.all = append(s.all, f.Desc)
 	return f
 }

@@ -22,8 +22,8 @@ func Prefix(entrypoint, owner, hook string) string {
 // [Prefix] of the collection that the instruction comes from.
 type Origin struct{}
 
-// Map returns the name of a map in the built collection. The name of a data section keeps its beginning, by which the
-// loader recognizes it.
+// Map returns a map's name in the built collection. A data section gets a suffix instead of the prefix, because the
+// loader recognizes it by the start of its name.
 func Map(prefix, name string) string {
 	if strings.HasPrefix(name, ".") {
 		return name + "." + strings.TrimRight(prefix, "_")
@@ -39,11 +39,11 @@ func CutMap(prefix, built string) (name string, found bool) {
 	return strings.CutPrefix(built, prefix)
 }
 
-// File returns the name of an attachment's directory, without dots, which bpffs refuses. It keeps the length of a
-// Kubernetes name.
+// File returns the name of an attachment's directory, without dots, which bpffs refuses. A Kubernetes name does not
+// get longer.
 func File(name string) string { return strings.ReplaceAll(url.QueryEscape(name), ".", ":") }
 
-// MaxKernel is BPF_OBJ_NAME_LEN without the final zero.
+// MaxKernel is BPF_OBJ_NAME_LEN without the terminating NUL.
 const MaxKernel = 15
 
 // Kernel returns the part of the name of a map or program that the kernel keeps.
@@ -52,7 +52,9 @@ func Kernel(name string) string { return name[:min(len(name), MaxKernel)] }
 // Identifier replaces the characters that the kernel does not allow in the name of a function.
 func Identifier(name string) string {
 	return strings.Map(func(r rune) rune {
-		if r >= '0' && r <= '9' || r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r == '_' {
+		digit := r >= '0' && r <= '9'
+		letter := (r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z')
+		if digit || letter || r == '_' {
 			return r
 		}
 		return '_'

@@ -34,6 +34,7 @@ func Collection(rng *rand.Rand, o Options) *ebpf.CollectionSpec {
 	o.Statements = cmp.Or(o.Statements, 12)
 	g := &generator{rng: rng, options: o, btf: rng.IntN(4) > 0, maps: map[string]*ebpf.MapSpec{}}
 	g.lines = g.btf && g.chance(2)
+
 	spec := &ebpf.CollectionSpec{Maps: g.maps, Programs: map[string]*ebpf.ProgramSpec{}}
 	if o.TailCalls {
 		g.addLeaves(spec)
@@ -56,7 +57,7 @@ type generator struct {
 // chance returns true once in n times on average.
 func (g *generator) chance(n int) bool { return g.rng.IntN(n) == 0 }
 
-// name returns a new name. Labels and functions of a program share their names.
+// name returns a new name. A program's labels and functions share one namespace.
 func (g *generator) name(of string) string {
 	g.names++
 	return fmt.Sprintf("%s_%d", of, g.names)
@@ -79,12 +80,14 @@ func (g *generator) addLeaves(spec *ebpf.CollectionSpec) {
 	leaves := &ebpf.MapSpec{Name: "leaves", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 4}
 	for i := range g.rng.IntN(3) {
 		name := fmt.Sprintf("leaf_%d", i)
-		quiet := *g
-		quiet.options.TailCalls, quiet.options.Statements = false, 4
-		spec.Programs[name] = quiet.program(name, false)
-		g.names = quiet.names
+		leafGenerator := *g
+		leafGenerator.options.TailCalls = false
+		leafGenerator.options.Statements = 4
+		spec.Programs[name] = leafGenerator.program(name, false)
+		g.names = leafGenerator.names
 		leaves.Contents = append(leaves.Contents, ebpf.MapKV{Key: uint32(i), Value: name})
 	}
+
 	g.maps["leaves"] = leaves
 }
 
@@ -101,15 +104,17 @@ func (g *generator) entry(name string, post bool) asm.Instructions {
 		f.emit(asm.Mov.Reg(f.scalars[0], asm.R2))
 		first = 1
 	}
-	f.begin(first)
+
+	f.initLocals(first)
 	f.statements(g.options.Statements)
-	f.finish()
+	f.returnVerdict()
+
 	g.describe(f.insns, name, f.entryType(post))
 	return f.insns
 }
 
-// finish returns one of the verdicts. Each verdict has its own exit.
-func (f *function) finish() {
+// returnVerdict emits code that returns one of the verdicts. Each verdict has its own exit.
+func (f *function) returnVerdict() {
 	verdicts := f.g.options.Verdicts
 	f.emit(asm.Mov.Reg(asm.R1, f.scalar()), asm.Mod.Imm(asm.R1, int32(len(verdicts))))
 	for i, v := range verdicts {
@@ -133,8 +138,8 @@ func (f *function) exit(verdict int32) {
 }
 
 // function is a function that is being generated. It keeps its context, if any, in a register or at the top
-// of its stack, and numbers in other registers that survive calls. R0 to R5 are free between statements.
-// The stack below the context, down to -8-stack, is set at the start.
+// of its stack, and scalars in other callee-saved registers. R0 to R5 are free between statements.
+// The stack below the context, down to -8-stack, is initialized at the start.
 type function struct {
 	g       *generator
 	insns   asm.Instructions
@@ -143,16 +148,17 @@ type function struct {
 	scalars []asm.Register // at least one
 	stack   int            // bytes, a multiple of 8
 	pending string         // label of the next instruction
-	depth   int            // of blocks within blocks
+	depth   int            // nesting depth of blocks
 	leaf    bool           // calls no functions
 }
 
 // function chooses the registers and the size of the stack.
 func (g *generator) function(context bool) *function {
 	f := &function{g: g, context: context, stack: 8 * (1 + g.rng.IntN(6))}
-	if context && g.chance(8) { // three functions together have no more than 512 bytes
+	if context && g.chance(8) { // three nested frames must fit in 512 bytes
 		f.stack = 8 * (10 + g.rng.IntN(20))
 	}
+
 	saved := []asm.Register{asm.R6, asm.R7, asm.R8, asm.R9}
 	g.rng.Shuffle(len(saved), func(i, j int) { saved[i], saved[j] = saved[j], saved[i] })
 	if context && !g.chance(3) {
@@ -172,18 +178,18 @@ func (f *function) emit(insns ...asm.Instruction) {
 }
 
 func (f *function) label(name string) {
-	if f.pending != "" {
+	if f.pending != "" { // an instruction can have only one label
 		f.emit(asm.Mov.Imm(asm.R0, 0))
 	}
 	f.pending = name
 }
 
-// begin sets the numbers from the given one on, and the stack.
-func (f *function) begin(first int) {
+// initLocals initializes the stack, and the scalar registers from index first on.
+func (f *function) initLocals(first int) {
 	for _, r := range f.scalars[first:] {
 		f.emit(asm.Mov.Imm(r, int32(f.g.rng.Uint32())))
 	}
-	f.wipe()
+	f.overwriteStack()
 }
 
 // scalar returns a random register that contains a number.
@@ -197,7 +203,7 @@ func (f *function) loadContext(r asm.Register) {
 	f.emit(asm.Mov.Reg(r, f.ctx))
 }
 
-// slot returns the offset of aligned bytes in the stack.
+// slot returns a random stack offset that is aligned to size.
 func (f *function) slot(size int) int {
 	places := f.stack / size
 	return -8 - f.stack + size*f.g.rng.IntN(places)

@@ -14,18 +14,20 @@ func (f *function) statements(n int) {
 		kinds = append(kinds, f.call, f.call, f.callback)
 	}
 	if f.context {
-		kinds = append(kinds, f.field, f.packet, f.earlyExit, f.change)
+		kinds = append(kinds, f.readContextField, f.packet, f.earlyExit, f.changePacket)
 		if f.g.options.TailCalls {
 			kinds = append(kinds, f.tailCall)
 		}
 	}
+
 	for range n {
 		kinds[f.g.rng.IntN(len(kinds))]()
 	}
 }
 
 func (f *function) arithmetic() {
-	r, imm := f.scalar(), int32(f.g.rng.Uint32())
+	r := f.scalar()
+	imm := int32(f.g.rng.Uint32())
 	ops := []asm.ALUOp{asm.Add, asm.Sub, asm.Mul, asm.Or, asm.And, asm.Xor, asm.Mov, asm.Div, asm.Mod}
 	op := ops[f.g.rng.IntN(len(ops))]
 	switch f.g.rng.IntN(6) {
@@ -49,17 +51,19 @@ func (f *function) arithmetic() {
 func (f *function) spill() {
 	sizes := []asm.Size{asm.Byte, asm.Half, asm.Word, asm.DWord}
 	size := sizes[f.g.rng.IntN(len(sizes))]
-	if size == asm.DWord || f.g.chance(2) { // the library has no store of a constant of 64 bits
+	if size == asm.DWord || f.g.chance(2) { // cilium/ebpf cannot store a 64-bit immediate
 		f.emit(asm.StoreMem(asm.RFP, int16(f.slot(size.Sizeof())), f.scalar(), size))
 	} else {
 		f.emit(asm.StoreImm(asm.RFP, int16(f.slot(size.Sizeof())), int64(int32(f.g.rng.Uint32())), size))
 	}
+
 	f.emit(asm.LoadMem(asm.R1, asm.RFP, int16(f.slot(size.Sizeof())), size), asm.Xor.Reg(f.scalar(), asm.R1))
 }
 
 // pointer writes to the stack through a pointer, which it computes as compilers do.
 func (f *function) pointer() {
-	at, ways := f.slot(8), 4
+	at := f.slot(8)
+	ways := 4
 	if !f.context {
 		ways = 3
 	}
@@ -67,31 +71,32 @@ func (f *function) pointer() {
 	case 0:
 		f.emit(asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, int32(at)))
 	case 3:
-		// in a function that is verified within another, Linux 6.18 takes this for the caller's stack
-		// (adjust_ptr_min_max_vals keeps no frame number)
+		// Only in the entry function: in one that is verified as part of its caller, Linux 6.18 takes this for the
+		// caller's stack (adjust_ptr_min_max_vals keeps no frame number).
 		f.emit(asm.Mov.Imm(asm.R2, int32(at)), asm.Add.Reg(asm.R2, asm.RFP))
-	case 1: // through the stack
+	case 1: // spill the pointer, and write through a copy
 		f.emit(
 			asm.Mov.Reg(asm.R1, asm.RFP), asm.Add.Imm(asm.R1, int32(at)),
 			asm.StoreMem(asm.RFP, int16(f.slot(8)), asm.R1, asm.DWord), asm.Mov.Reg(asm.R2, asm.R1),
 		)
 		f.emit(asm.StoreMem(asm.R2, 0, f.scalar(), asm.DWord))
-		f.wipe()
+		f.overwriteStack()
 		return
-	case 2: // a pointer through the stack
+	case 2: // spill the frame pointer, and compute the pointer after reloading it
 		where := int16(f.slot(8))
 		f.emit(asm.Mov.Reg(asm.R1, asm.RFP), asm.StoreMem(asm.RFP, where, asm.R1, asm.DWord),
 			asm.LoadMem(asm.R2, asm.RFP, where, asm.DWord), asm.Add.Imm(asm.R2, int32(at)))
 		f.emit(asm.StoreMem(asm.R2, 0, f.scalar(), asm.DWord))
-		f.wipe()
+		f.overwriteStack()
 		return
 	}
+
 	f.emit(asm.StoreMem(asm.R2, 0, f.scalar(), asm.DWord), asm.LoadMem(asm.R3, asm.R2, 0, asm.Word),
 		asm.Add.Reg(f.scalar(), asm.R3))
 }
 
-// wipe overwrites pointers on the stack: an address in a result would change with each run.
-func (f *function) wipe() {
+// overwriteStack fills the stack with scalars, erasing pointers: an address in a result would change with each run.
+func (f *function) overwriteStack() {
 	for offset := 16; offset <= 8+f.stack; offset += 8 {
 		f.emit(asm.StoreMem(asm.RFP, int16(-offset), f.scalar(), asm.DWord))
 	}
@@ -114,6 +119,7 @@ func (f *function) branch() {
 	if f.depth > 1 {
 		return
 	}
+
 	ops := []asm.JumpOp{asm.JEq, asm.JNE, asm.JGT, asm.JLE, asm.JSGT, asm.JSLT, asm.JSet}
 	op, end := ops[f.g.rng.IntN(len(ops))], f.g.name("end")
 	switch f.g.rng.IntN(4) {
@@ -126,6 +132,7 @@ func (f *function) branch() {
 	case 3:
 		f.emit(op.Reg32(f.scalar(), f.scalar(), end))
 	}
+
 	f.block()
 	f.label(end)
 }
@@ -135,11 +142,13 @@ func (f *function) loop() {
 	if f.depth > 0 || f.stack < 16 {
 		return
 	}
-	f.stack -= 8 // the lowest place is the counter's
+
+	f.stack -= 8 // reserve the lowest word for the counter
 	counter, again := int16(-16-f.stack), f.g.name("again")
 	f.emit(asm.Mov.Imm(asm.R1, 0), asm.StoreMem(asm.RFP, counter, asm.R1, asm.DWord))
+
 	f.label(again)
-	f.depth = 2
+	f.depth = 2 // rules out branches, loops and functions in the body
 	f.statements(1)
 	f.depth = 0
 	f.emit(
@@ -160,17 +169,21 @@ func (g *generator) array(name string, kind ebpf.MapType) {
 
 // mapHelper looks up an entry in an array or a hash, and changes or creates it.
 func (f *function) mapHelper() {
-	name, at, done := "counts", int16(f.slot(4)), f.g.name("done")
+	name := "counts"
+	at := int16(f.slot(4))
+	done := f.g.name("done")
 	f.g.array("counts", ebpf.Array)
 	if f.g.chance(2) {
 		name = "seen"
 		f.g.array(name, ebpf.Hash)
 	}
+
 	f.emit(
 		asm.StoreImm(asm.RFP, at, int64(f.g.rng.IntN(4)), asm.Word),
 		asm.LoadMapPtr(asm.R1, 0).WithReference(name), asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, int32(at)),
 		asm.FnMapLookupElem.Call(),
 	)
+
 	if name == "seen" && f.stack >= 16 {
 		have, value := f.g.name("have"), int16(-8-f.stack)
 		if at < value+8 { // the key is where the value would be
@@ -188,6 +201,7 @@ func (f *function) mapHelper() {
 	} else {
 		f.emit(asm.JEq.Imm(asm.R0, 0, done))
 	}
+
 	f.emit(asm.Mov.Reg(asm.R1, f.scalar()), asm.AddAtomic.Mem(asm.R0, asm.R1, asm.DWord, 0),
 		asm.LoadMem(asm.R1, asm.R0, 0, asm.DWord), asm.Xor.Reg(f.scalar(), asm.R1))
 	f.label(done)
@@ -208,6 +222,7 @@ func (f *function) mapAddress() {
 			Contents: []ebpf.MapKV{{Key: uint32(0), Value: content}},
 		}
 	}
+
 	f.emit(
 		asm.LoadMapValue(asm.R1, 0, uint32(4*f.g.rng.IntN(4))).WithReference(".rodata"),
 		asm.LoadMem(asm.R2, asm.R1, 0, asm.Word),
@@ -217,11 +232,12 @@ func (f *function) mapAddress() {
 	)
 }
 
-// call calls a new function of numbers. It is static or global; the verifier checks global functions separately.
+// call calls a new function that takes scalars. It is static or global; the verifier checks global ones separately.
 func (f *function) call() {
 	if f.depth > 0 || len(f.g.subs) > 4 {
 		return
 	}
+
 	name, linkage := f.g.name("fn"), btf.StaticFunc
 	if f.g.chance(2) {
 		linkage = btf.GlobalFunc
@@ -230,12 +246,14 @@ func (f *function) call() {
 	sub.leaf = f.leaf || len(f.g.subs) > 0
 	f.g.subs = append(f.g.subs, nil)
 	at := len(f.g.subs) - 1
+
 	sub.emit(asm.Mov.Reg(sub.scalars[0], asm.R1), asm.Xor.Reg32(sub.scalars[0], asm.R2))
-	sub.begin(1)
+	sub.initLocals(1)
 	sub.statements(3)
 	sub.emit(asm.Mov.Reg32(asm.R0, sub.scalar()), asm.Return())
 	f.g.describe(sub.insns, name, numberType(2, linkage))
 	f.g.subs[at] = sub.insns
+
 	f.emit(asm.Mov.Reg32(asm.R1, f.scalar()), asm.Mov.Reg32(asm.R2, f.scalar()), asm.Call.Label(name),
 		asm.Add.Reg32(f.scalar(), asm.R0))
 }
@@ -246,6 +264,7 @@ func (f *function) callback() {
 	if f.depth > 0 || !f.g.btf || len(f.g.subs) > 4 {
 		return
 	}
+
 	name, at := f.g.name("each"), f.slot(8)
 	body := asm.Instructions{
 		asm.LoadMem(asm.R3, asm.R2, 0, asm.DWord), asm.Add.Reg(asm.R3, asm.R1), asm.Mul.Imm(asm.R3, 3),
@@ -256,6 +275,7 @@ func (f *function) callback() {
 		Params: []btf.FuncParam{{Name: "i", Type: integer()}, {Name: "at", Type: &btf.Pointer{Target: &btf.Void{}}}},
 	}})
 	f.g.subs = append(f.g.subs, body)
+
 	reference := asm.Instruction{OpCode: asm.LoadImmOp(asm.DWord), Dst: asm.R2, Src: asm.PseudoFunc, Constant: -1}
 	f.emit(
 		asm.Mov.Imm(asm.R1, int32(1+f.g.rng.IntN(4))), reference.WithReference(name),
@@ -264,15 +284,15 @@ func (f *function) callback() {
 	)
 }
 
-// FetchAdd adds src to memory and sets src to the old value. The library (v0.22) encodes an atomic operation by the
-// constant of the instruction, which its own constructor does not set.
+// FetchAdd adds src to memory and sets src to the old value. cilium/ebpf v0.22 encodes an atomic operation from the
+// instruction's constant, which its own constructor does not set.
 func FetchAdd(dst, src asm.Register, size asm.Size, offset int16) asm.Instruction {
 	add := asm.FetchAdd.Mem(dst, src, size, offset)
 	add.Constant = int64(asm.FetchAdd >> 8)
 	return add
 }
 
-func (f *function) field() {
+func (f *function) readContextField() {
 	fields := contexts[f.g.options.Type].fields
 	f.loadContext(asm.R1)
 	f.emit(asm.LoadMem(asm.R2, asm.R1, fields[f.g.rng.IntN(len(fields))], asm.Word), asm.Add.Reg(f.scalar(), asm.R2))
@@ -284,6 +304,7 @@ func (f *function) packet() {
 	if kind.end == 0 {
 		return
 	}
+
 	outside, at := f.g.name("outside"), int16(f.g.rng.IntN(60))
 	f.loadContext(asm.R1)
 	f.emit(
@@ -291,17 +312,18 @@ func (f *function) packet() {
 		asm.Mov.Reg(asm.R4, asm.R2), asm.Add.Imm(asm.R4, int32(at)+1), asm.JGT.Reg(asm.R4, asm.R3, outside),
 		asm.LoadMem(asm.R5, asm.R2, at, asm.Byte), asm.Add.Reg(f.scalar(), asm.R5),
 	)
-	if f.g.options.Writes && kind.writesPacket && at >= 14 { // fields of the context follow from the header of Ethernet
+	if f.g.options.Writes && kind.writesPacket && at >= 14 { // context fields depend on the Ethernet header
 		f.emit(asm.StoreMem(asm.R2, at, f.scalar(), asm.Byte))
 	}
 	f.label(outside)
 }
 
-// change calls a helper that makes all pointers into the packet invalid. An XDP program may shorten the packet.
-func (f *function) change() {
+// changePacket calls a helper that invalidates all packet pointers. An XDP program may shorten the packet.
+func (f *function) changePacket() {
 	if !f.g.options.Writes || !contexts[f.g.options.Type].writesPacket {
 		return
 	}
+
 	f.loadContext(asm.R1)
 	switch {
 	case f.g.options.Type != ebpf.XDP:
