@@ -12,5 +12,5 @@
 //
 // Each function ends the test if it fails; [Load] also prints the verifier's log. The package does not attach
 // programs and does not need an interface. It uses the kernel's test run (BPF_PROG_TEST_RUN), which works for XDP, TC,
-// cgroup_skb and sk_lookup programs. Other programs of sockets run only in a cgroup.
+// cgroup_skb and sk_lookup programs. Other socket programs run only in a cgroup.
 package datapathtest

@@ -45,13 +45,14 @@ type Ethernet struct {
 
 func (e Ethernet) wrap(_, inner Layer, content []byte) []byte {
 	frame := make([]byte, 0, 14+len(content))
-	frame = append(frame, orDefault(e.Dst, 2)...)
-	frame = append(frame, orDefault(e.Src, 1)...)
+	frame = append(frame, macOrDefault(e.Dst, 2)...)
+	frame = append(frame, macOrDefault(e.Src, 1)...)
 	frame = binary.BigEndian.AppendUint16(frame, etherType(e.Type, inner))
 	return append(frame, content...)
 }
 
-func orDefault(address net.HardwareAddr, last byte) net.HardwareAddr {
+// macOrDefault returns address or, if it is nil, a locally administered MAC that ends in last.
+func macOrDefault(address net.HardwareAddr, last byte) net.HardwareAddr {
 	if address == nil {
 		return net.HardwareAddr{2, 0, 0, 0, 0, last}
 	}
@@ -69,11 +70,12 @@ func (v VLAN) wrap(_, inner Layer, content []byte) []byte {
 	return append(binary.BigEndian.AppendUint16(tag, etherType(v.Type, inner)), content...)
 }
 
-// etherType returns the given type or, if it is zero, the number of the inner layer (RFC 9542, appendix B).
+// etherType returns the given type or, if it is zero, the inner layer's EtherType (RFC 9542, appendix B).
 func etherType(given uint16, inner Layer) uint16 {
 	if given != 0 {
 		return given
 	}
+
 	switch inner.(type) {
 	case ARP:
 		return 0x0806
@@ -96,15 +98,17 @@ type ARP struct {
 }
 
 func (a ARP) wrap(_, _ Layer, content []byte) []byte {
-	operation, target := byte(1), a.TargetMAC
+	const request, reply = 1, 2
+	operation, target := byte(request), a.TargetMAC
 	if a.Reply {
-		operation, target = 2, orDefault(target, 2)
+		operation, target = reply, macOrDefault(target, 2)
 	}
 	if target == nil {
 		target = make(net.HardwareAddr, 6)
 	}
-	packet := []byte{0, 1, 8, 0, 6, 4, 0, operation}
-	packet = append(packet, orDefault(a.SenderMAC, 1)...)
+
+	packet := []byte{0, 1, 8, 0, 6, 4, 0, operation} // Ethernet, IPv4, and their address lengths
+	packet = append(packet, macOrDefault(a.SenderMAC, 1)...)
 	packet = append(packet, a.Sender.AsSlice()...)
 	packet = append(packet, target...)
 	packet = append(packet, a.Target.AsSlice()...)
@@ -130,9 +134,11 @@ func (ip IPv4) wrap(_, inner Layer, content []byte) []byte {
 	header[0] = 4<<4 | 5 // version, and length in words
 	binary.BigEndian.PutUint16(header[2:], uint16(20+len(content)))
 	header[6] = 1 << 6 // do not fragment
-	header[8], header[9] = cmp.Or(ip.TTL, 64), protocol(ip.Protocol, inner, protocolICMP)
+	header[8] = cmp.Or(ip.TTL, 64)
+	header[9] = protocol(ip.Protocol, inner, protocolICMP)
 	copy(header[12:], ip.Src.AsSlice())
 	copy(header[16:], ip.Dst.AsSlice())
+
 	binary.BigEndian.PutUint16(header[10:], inet.Checksum(header))
 	return append(header, content...)
 }
@@ -146,19 +152,21 @@ type IPv6 struct {
 
 func (ip IPv6) wrap(_, inner Layer, content []byte) []byte {
 	header := make([]byte, 40, 40+len(content))
-	header[0] = 6 << 4
+	header[0] = 6 << 4 // version
 	binary.BigEndian.PutUint16(header[4:], uint16(len(content)))
-	header[6], header[7] = protocol(ip.NextHeader, inner, protocolICMPv6), cmp.Or(ip.HopLimit, 64)
+	header[6] = protocol(ip.NextHeader, inner, protocolICMPv6)
+	header[7] = cmp.Or(ip.HopLimit, 64)
 	copy(header[8:], ip.Src.AsSlice())
 	copy(header[24:], ip.Dst.AsSlice())
 	return append(header, content...)
 }
 
-// protocol returns the given number or, if it is zero, the number of the layer inside IP.
+// protocol returns the given number or, if it is zero, the inner layer's IP protocol number.
 func protocol(given uint8, inner Layer, icmp uint8) uint8 {
 	if given != 0 {
 		return given
 	}
+
 	switch inner.(type) {
 	case TCP:
 		return protocolTCP
@@ -171,7 +179,7 @@ func protocol(given uint8, inner Layer, icmp uint8) uint8 {
 	}
 }
 
-// transportChecksum also covers the pseudo header of the IP layer around it (RFC 9293, 3.1, and RFC 8200, 8.1).
+// transportChecksum sums data and the pseudo-header of the enclosing IP layer (RFC 9293, 3.1, and RFC 8200, 8.1).
 func transportChecksum(around Layer, protocol uint8, data []byte) uint16 {
 	var header []byte
 	switch ip := around.(type) {
@@ -182,6 +190,7 @@ func transportChecksum(around Layer, protocol uint8, data []byte) uint16 {
 	default:
 		return inet.Checksum(data)
 	}
+
 	header = binary.BigEndian.AppendUint32(header, uint32(len(data)))
 	header = binary.BigEndian.AppendUint16(header, uint16(protocol))
 	return inet.Checksum(append(header, data...))
@@ -198,8 +207,9 @@ func (u UDP) wrap(around, _ Layer, content []byte) []byte {
 	binary.BigEndian.PutUint16(datagram[2:], u.Dst)
 	binary.BigEndian.PutUint16(datagram[4:], uint16(8+len(content)))
 	datagram = append(datagram, content...)
+
 	sum := transportChecksum(around, protocolUDP, datagram)
-	binary.BigEndian.PutUint16(datagram[6:], cmp.Or(sum, 0xffff)) // zero would mean that it does not have a checksum
+	binary.BigEndian.PutUint16(datagram[6:], cmp.Or(sum, 0xffff)) // zero would mean "no checksum"
 	return datagram
 }
 
@@ -226,15 +236,17 @@ func (s TCP) wrap(around, _ Layer, content []byte) []byte {
 	binary.BigEndian.PutUint16(segment[2:], s.Dst)
 	binary.BigEndian.PutUint32(segment[4:], s.Seq)
 	binary.BigEndian.PutUint32(segment[8:], s.Ack)
-	segment[12], segment[13] = 5<<4, s.Flags // length of the header in words
+	segment[12] = 5 << 4 // header length in words
+	segment[13] = s.Flags
 	binary.BigEndian.PutUint16(segment[14:], cmp.Or(s.Window, 0xffff))
 	segment = append(segment, content...)
+
 	binary.BigEndian.PutUint16(segment[16:], transportChecksum(around, protocolTCP, segment))
 	return segment
 }
 
-// ICMP is a message of ICMP (RFC 792) inside [IPv4] and of ICMPv6 (RFC 4443) inside [IPv6]. The two protocols have
-// different types and codes.
+// ICMP is an ICMP message (RFC 792) inside [IPv4], and an ICMPv6 message (RFC 4443) inside [IPv6]. The two protocols
+// have different types and codes.
 type ICMP struct {
 	Type, Code uint8
 	ID, Seq    uint16 // of an echo; zero in other messages
@@ -246,6 +258,7 @@ func (m ICMP) wrap(around, _ Layer, content []byte) []byte {
 	binary.BigEndian.PutUint16(message[4:], m.ID)
 	binary.BigEndian.PutUint16(message[6:], m.Seq)
 	message = append(message, content...)
+
 	sum := inet.Checksum(message)
 	if _, ok := around.(IPv6); ok {
 		sum = transportChecksum(around, protocolICMPv6, message)

@@ -39,12 +39,15 @@ func Random(rng *rand.Rand, o RandomOptions) *ebpf.CollectionSpec {
 func Alone(spec *ebpf.CollectionSpec, program string) *ebpf.CollectionSpec {
 	alone := spec.Copy()
 	alone.Maps[AloneVerdict] = &ebpf.MapSpec{Name: AloneVerdict, Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1}
+
+	// The load becomes the first instruction, so it takes over the symbol, the function's BTF and the source line.
 	p := alone.Programs[program]
 	first := &p.Instructions[0]
 	load := asm.LoadMapValue(asm.R2, 0, 0)
-	load.Metadata = first.Metadata // the name, the function's type, the line
+	load.Metadata = first.Metadata
 	load = load.WithReference(AloneVerdict)
 	*first = first.WithMetadata(asm.Metadata{}).WithReference(first.Reference())
+
 	p.Instructions = append(asm.Instructions{load, asm.LoadMem(asm.R2, asm.R2, 0, asm.Word)}, p.Instructions...)
 	return alone
 }

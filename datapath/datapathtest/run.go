@@ -25,6 +25,7 @@ func Load(t testing.TB, spec *ebpf.CollectionSpec) *ebpf.Collection {
 		}
 		t.Fatalf("load collection: %v", err)
 	}
+
 	t.Cleanup(collection.Close)
 	return collection
 }
@@ -88,12 +89,14 @@ type LookupContext struct {
 // If clang is not installed, the test is skipped.
 func Compile(t testing.TB, source string, flags ...string) *ebpf.CollectionSpec {
 	t.Helper()
+
 	object := filepath.Join(t.TempDir(), filepath.Base(source)+".o")
 	args := append([]string{"-target", "bpf", "-mcpu=v3", "-O2", "-g", "-Wall", "-Werror", "-c", source, "-o", object},
 		flags...)
 	if out, err := exec.CommandContext(t.Context(), testenv.Tool(t, "clang"), args...).CombinedOutput(); err != nil {
 		t.Fatalf("compile %s: %v\n%s", source, err, out)
 	}
+
 	spec, err := ebpf.LoadCollectionSpec(object)
 	if err != nil {
 		t.Fatalf("compile %s: read object: %v", source, err)

@@ -33,7 +33,7 @@ func NewTrace(t testing.TB) *Trace {
 	return &Trace{m: m}
 }
 
-// Record returns instructions that write id into the trace. They change the registers R3 to R5 and do not use the
+// Record returns instructions that write id into the trace. They clobber registers R3 to R5 and do not use the
 // stack, so the arguments of a hook stay in R1 and R2.
 func (tr *Trace) Record(id int32) asm.Instructions {
 	return append(tr.reserve(), asm.StoreImm(asm.R3, 4, int64(id), asm.Word))
@@ -48,8 +48,9 @@ func (tr *Trace) RecordRegister(r asm.Register) asm.Instructions {
 func (tr *Trace) reserve() asm.Instructions {
 	load := asm.LoadMapValue(asm.R3, 0, 0)
 	if err := load.AssociateMap(tr.m); err != nil {
-		panic(err) // the instruction is a load from a map
+		panic(err) // unreachable: the instruction is a map load
 	}
+
 	return asm.Instructions{
 		load,
 		asm.Mov.Imm(asm.R4, 1),
@@ -74,26 +75,33 @@ func (tr *Trace) Take(t testing.TB) []int32 {
 // sender has finished. It waits, for at most a minute, until the trace has at least n entries and stops growing.
 func (tr *Trace) Wait(t testing.TB, n int) []int32 {
 	t.Helper()
-	for deadline, last := time.Now().Add(time.Minute), -1; time.Now().Before(deadline); time.Sleep(time.Millisecond) {
+
+	deadline := time.Now().Add(time.Minute)
+	last := -1
+	for time.Now().Before(deadline) {
 		have := len(tr.read(t))
 		if have >= n && have == last {
 			break
 		}
 		last = have
+		time.Sleep(time.Millisecond)
 	}
 	return tr.Take(t)
 }
 
 func (tr *Trace) read(t testing.TB) []int32 {
 	t.Helper()
+
 	value := make([]byte, traceSize)
 	if err := tr.m.Lookup(uint32(0), value); err != nil {
 		t.Fatalf("read trace: %v", err)
 	}
+
 	count := binary.NativeEndian.Uint32(value)
 	if count > traceLength {
 		t.Fatalf("read trace: %d entries since it was read last; it holds %d", count, traceLength)
 	}
+
 	ids := make([]int32, count)
 	for i := range ids {
 		ids[i] = int32(binary.NativeEndian.Uint32(value[4+4*i:]))
