@@ -12,14 +12,16 @@ import (
 )
 
 // NewCollector returns a collector that calls read for each scrape, possibly concurrently. The attachments must have
-// different names. An error of read does not fail the scrape: it sets read_failed, so log it in read.
+// different names. An error from read does not fail the scrape: it only sets read_failed, so log it in read.
 func NewCollector(read func() ([]attach.Status, error)) prometheus.Collector {
 	c := &collector{Set: metric.Set{Prefix: "cnikit_datapath_"}, read: read}
-	const ofHook = "attachment entrypoint owner hook"
+
 	c.failed = c.Define("read_failed", "", "Whether some attachments could not be read.")
 	c.generation = c.Define("generation", "attachment", "Number of the active generation, or 0.")
 	c.generations = c.Define("generations", "attachment state", "Loaded generations.")
 	c.points = c.Define("points", "attachment program state", "Hook points.")
+
+	const ofHook = "attachment entrypoint owner hook"
 	c.info = c.Define("hook_info", ofHook+" kind composition", "A hook of the active generation.")
 	c.empty = c.Define("slot_empty", ofHook, "Whether a slot is not filled.")
 	c.runs = c.Define("hook_runs_total", ofHook, "Runs of a hook.")
@@ -40,6 +42,7 @@ type collector struct {
 func (c *collector) Collect(to chan<- prometheus.Metric) {
 	all, err := c.read()
 	to <- c.failed.Sample(metric.OneIf(err != nil))
+
 	for _, s := range all {
 		c.collectAttachment(to, s)
 		c.collectHooks(to, s)
@@ -48,6 +51,7 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 
 func (c *collector) collectAttachment(to chan<- prometheus.Metric, s attach.Status) {
 	to <- c.generation.Sample(uint64(s.Generation), s.Name)
+
 	generations := map[attach.State]uint64{}
 	for _, g := range s.Generations {
 		generations[g.State]++
@@ -55,6 +59,7 @@ func (c *collector) collectAttachment(to chan<- prometheus.Metric, s attach.Stat
 	for state, n := range generations {
 		to <- c.generations.Sample(n, s.Name, string(state))
 	}
+
 	type group struct{ program, state string }
 	points := map[group]uint64{}
 	for _, p := range s.Points {
@@ -72,6 +77,7 @@ func (c *collector) collectHooks(to chan<- prometheus.Metric, s attach.Status) {
 			to <- c.empty.Sample(metric.OneIf(h.Empty), s.Name, h.Entrypoint, h.Owner, h.Name)
 		}
 	}
+
 	for _, h := range s.Counters {
 		to <- c.runs.Sample(h.Runs, s.Name, h.Entrypoint, h.Owner, h.Hook)
 		to <- c.terminations.Sample(h.Terminations, s.Name, h.Entrypoint, h.Owner, h.Hook)

@@ -5,7 +5,7 @@
 //		return attach.List("/sys/fs/bpf/acme")
 //	}))
 //
-// Each scrape reads the kernel, so the collector also works in another process than the agent.
+// Each scrape reads the kernel, so the collector also works outside the agent's process.
 //
 // # Metrics
 //
