@@ -21,35 +21,44 @@ type attempt struct {
 	err      error     // nil: it succeeded
 }
 
-// maxRepairs is the number of repairs of a key that may fail to last before the next repair has to wait.
+// maxRepairs is how often a key's repair may be undone before further repairs back off.
 const maxRepairs = 3
 
-// record records the outcome of an operation and reports whether it succeeded.
-func (t *Table[K, V]) record(ctx context.Context, r *round, c Write[K, V], looked bool, now time.Time) bool {
-	w, err := &t.work, c.Err
+// recordOutcome updates a key's attempt after a write, and reports whether the write succeeded.
+func (t *Table[K, V]) recordOutcome(ctx context.Context, r *round, c Write[K, V], isRepair bool, now time.Time) bool {
+	w := &t.work
+	err := c.Err
 	r.active = true
 	if err != nil && ctx.Err() != nil {
-		w.lookWanted = true // interrupted by the end of Run, not failed
+		w.needsObserve = true // interrupted by the end of Run, not failed
 		return false
 	}
 	if err == nil {
 		w.writes++
 	}
+
 	a := w.attempts[c.Key]
-	if err == nil && (a == nil || a.err != nil) {
+	lastSucceeded := a != nil && a.err == nil
+	if err == nil && !lastSucceeded {
 		delete(w.warned, c.Key) // log the next failure at once
 	}
+
 	switch {
-	case err == nil && !looked: // a change by the caller; take has dropped the earlier attempts
+	case err == nil && !isRepair: // the caller changed the key, and takeChanges has dropped its earlier attempts
 		return true
-	case a == nil || (a.err == nil) != (err == nil):
+	case a == nil || lastSucceeded != (err == nil): // failures and repairs are counted separately
 		a = &attempt{}
 	}
+
 	a.tries++
-	a.deleting, a.at, a.due, a.err = c.Op == Remove, now, now.Add(r.backoff(a.tries)), err
+	a.deleting = c.Op == Remove
+	a.err = err
+	a.at = now
+	a.due = now.Add(r.backoff(a.tries))
 	if err == nil {
 		a.due = now.Add(r.backoff(a.tries - maxRepairs))
 	}
+
 	w.attempts[c.Key] = a
 	delete(w.failing, c.Key)
 	if err != nil {
@@ -66,6 +75,7 @@ func (t *Table[K, V]) inBackoff(r *round, c change[K, V]) bool {
 	if a == nil || !time.Now().Before(a.due) {
 		return false
 	}
+
 	if a.err == nil && t.work.failing[c.key] == nil {
 		t.work.failing[c.key] = a
 		t.reportKey(r, c.key, a)
@@ -73,43 +83,47 @@ func (t *Table[K, V]) inBackoff(r *round, c change[K, V]) bool {
 	return true
 }
 
-// settle drops, after a full observation, the attempts of keys that have their desired value: failures at once,
-// successes after a while.
-func (t *Table[K, V]) settle(r *round, now time.Time) {
+// pruneAttempts runs after a full observation, and forgets the attempts of keys that have their desired value. It
+// drops a failure at once, and a repair once it has lasted for a while.
+func (t *Table[K, V]) pruneAttempts(r *round, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	w := &t.work
-	stands := func(key K) bool {
+	inSync := func(key K) bool {
 		applies, deletes := t.diffKey(w.seen, key, nil, nil)
 		return len(applies)+len(deletes) == 0
 	}
+
 	for key := range w.warned {
-		if stands(key) {
+		if inSync(key) {
 			delete(w.warned, key)
 		}
 	}
+
 	for key, a := range w.attempts {
-		if !stands(key) {
+		if !inSync(key) {
 			continue
 		}
 		delete(w.failing, key)
-		if a.err != nil || now.Sub(a.at) >= r.opts.soon() {
+		if a.err != nil || now.Sub(a.at) >= r.opts.settleTime() {
 			delete(w.attempts, key)
 		}
 	}
 }
 
-// retrySooner brings forward, after a trigger, the retries of errors, whose cause may be gone. Even frequent triggers
-// cause at most one attempt in ten times BackoffMin.
+// retrySooner shortens the back-off of failures after a trigger, because their cause may be gone. However frequent
+// the triggers are, it keeps ten times BackoffMin between attempts.
 func (t *Table[K, V]) retrySooner(r *round) {
 	w := &t.work
 	for _, a := range w.failing {
 		if a.err != nil {
-			a.due = earlier(a.due, a.at.Add(r.opts.soon()))
+			a.due = earlier(a.due, a.at.Add(r.opts.settleTime()))
 		}
 	}
-	if w.lookTries > 0 {
-		w.lookFrom = earlier(w.lookFrom, w.lookedAt.Add(r.opts.soon()))
+
+	if w.observeTries > 0 {
+		w.nextObserve = earlier(w.nextObserve, w.lastTried.Add(r.opts.settleTime()))
 	}
 }
 
@@ -122,7 +136,7 @@ func (t *Table[K, V]) retryDue(now time.Time) bool {
 	return false
 }
 
-func (t *Table[K, V]) forget(key K) {
+func (t *Table[K, V]) forgetAttempt(key K) {
 	delete(t.work.attempts, key)
 	delete(t.work.failing, key)
 }
@@ -159,13 +173,14 @@ func (m *logRecord) due(text string, now time.Time) bool {
 	default:
 		m.wait = min(2*m.wait, logAtMost)
 	}
+
 	m.text, m.at = text, now
 	return true
 }
 
 // logObserveError records a failed observation, and logs it if due.
 func (t *Table[K, V]) logObserveError(r *round) {
-	e := t.work.lookError
+	e := t.work.observeError
 	r.Failed = append(r.Failed, e)
 	if t.work.observeLog.due(e.Err.Error(), time.Now()) {
 		r.logFailure("cannot look", e)
@@ -175,15 +190,18 @@ func (t *Table[K, V]) logObserveError(r *round) {
 // reportKey records a failing or contested key, and logs it if due.
 func (t *Table[K, V]) reportKey(r *round, key K, a *attempt) {
 	a.name = fmt.Sprint(key)
-	e, text, msg := t.keyError(a), ErrContested.Error(), "cannot keep"
+	e := t.keyError(a)
 	r.Failed = append(r.Failed, e)
+
+	text, msg := ErrContested.Error(), "cannot keep"
 	switch {
-	case a.err == nil: // the error contains the number of repairs, the text does not
+	case a.err == nil: // text omits the number of repairs, so that each one doesn't count as a new failure
 	case a.deleting:
 		text, msg = a.err.Error(), "cannot delete"
 	default:
 		text, msg = a.err.Error(), "cannot apply"
 	}
+
 	warned := t.work.warned[key]
 	if warned == nil {
 		warned = &logRecord{}
@@ -200,6 +218,7 @@ func (r *round) logFailure(msg string, e KeyError) {
 	if r.warned[e.Target] > logInRound {
 		return
 	}
+
 	attrs := []any{"target", e.Target}
 	if e.Key != "" {
 		attrs = append(attrs, "key", e.Key)

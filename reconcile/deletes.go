@@ -6,35 +6,41 @@ import (
 	"time"
 )
 
-// guard returns the deletes that may be carried out. If their number is surprising, see [Options].MaxDeleteShare, they
-// are held until a full observation, HoldFor or more after the first, confirms them: this gives a source that lost its
-// data time to recover. A delete that has passed the guard does not have to pass it again after it waited for its turn.
-func (t *Table[K, V]) guard(r *round, deletes []change[K, V], looked bool) []change[K, V] {
-	w, now := &t.work, time.Now()
+// guardDeletes returns the deletes that may go ahead. If there are surprisingly many (see [Options].MaxDeleteShare), it
+// holds them until a full observation confirms them at least HoldFor later. That gives a source that lost its data
+// time to recover. A delete that passed the guard and then waited for higher phases doesn't have to pass again.
+func (t *Table[K, V]) guardDeletes(r *round, deletes []change[K, V], observed bool) []change[K, V] {
+	w := &t.work
+	now := time.Now()
 	before, passed := w.held, w.passed
 	w.held, w.passed = map[K]time.Time{}, nil
-	already := 0
+
+	alreadyPassed := 0
 	for _, c := range deletes {
 		if passed[c.key] {
-			already++
+			alreadyPassed++
 		}
 	}
-	if !t.exceedsDeleteLimit(r.opts, len(deletes)-already, len(w.seen.vals)-already) {
+	if !t.exceedsDeleteLimit(r.opts, len(deletes)-alreadyPassed, len(w.seen.vals)-alreadyPassed) {
 		return deletes
 	}
+
 	var released []change[K, V]
 	for _, c := range deletes {
-		since, ok := before[c.key]
-		if passed[c.key] || ok && looked && now.Sub(since) >= r.opts.HoldFor {
+		since, wasHeld := before[c.key]
+		confirmed := wasHeld && observed && now.Sub(since) >= r.opts.HoldFor
+		if passed[c.key] || confirmed {
 			released = append(released, c)
 			continue
 		}
-		if !ok {
+
+		if !wasHeld {
 			since = now
 		}
 		w.held[c.key] = since
-		t.forget(c.key) // it waits for the second observation, not for a retry
+		t.forgetAttempt(c.key) // it waits for the second observation, not for a retry
 	}
+
 	if len(w.held) > len(before) {
 		r.active = true
 		r.opts.Log.Warn("deletes held back until a second look agrees", "target", t.name, "deletes", len(w.held),
@@ -59,35 +65,38 @@ func (t *Table[K, V]) exceedsDeleteLimit(o Options, deletes, observed int) bool 
 		float64(deletes) > o.MaxDeleteShare*float64(observed)
 }
 
-// grace is the number of consecutive failures for which lower phases wait for a delete, about a second and a half with
-// the default back-off. A delete that always fails must not block all lower phases for ever.
-const grace = 5
+// maxBlockingTries is how often a delete may fail in a row before lower phases stop waiting for it, which takes about
+// 1.5 s with the default back-off. A delete that always fails must not block them forever.
+const maxBlockingTries = 5
 
 // blockDeletes makes the deletes of lower phases wait, because keys of this phase still need the objects of those
 // phases. It is called in descending order of phases, so the first call counts.
 func (r *round) blockDeletes(phase int) {
-	if r.lowest == nil {
-		r.lowest = &phase
+	if r.blockingPhase == nil {
+		r.blockingPhase = &phase
 	}
 }
 
-func (r *round) deletesBlocked(phase int) bool { return r.lowest != nil && phase < *r.lowest }
+func (r *round) deletesBlocked(phase int) bool {
+	return r.blockingPhase != nil && phase < *r.blockingPhase
+}
 
-// pause postpones the deletes of this round. The target for which they wait causes the next round by its retry or
-// second observation.
-func (t *Table[K, V]) pause(r *round) {
+// postponeDeletes leaves this round's deletes for a later one. It needs no timer, because the blocking target's retry
+// or second observation starts the next round.
+func (t *Table[K, V]) postponeDeletes(r *round) {
 	w := &t.work
 	before := len(w.passed)
-	for _, c := range w.doomed {
-		if _, wanted := t.want(c.key); wanted {
+	for _, c := range w.pendingDeletes {
+		if _, wanted := t.desiredValue(c.key); wanted {
 			continue
 		}
 		if w.passed == nil {
 			w.passed = map[K]bool{}
 		}
 		w.passed[c.key] = true
-		t.forget(c.key) // it waits for its turn, not for a retry
+		t.forgetAttempt(c.key) // it waits for its turn, not for a retry
 	}
+
 	if len(w.passed) > before {
 		r.opts.Log.Debug("deletes wait for higher phases", "target", t.name, "deletes", len(w.passed))
 	}
@@ -96,20 +105,21 @@ func (t *Table[K, V]) pause(r *round) {
 // deleteFailed reports whether lower phases have to wait for a failed delete.
 func (t *Table[K, V]) deleteFailed() bool {
 	for _, a := range t.work.failing {
-		if a.deleting && a.err != nil && a.tries < grace {
+		if a.deleting && a.err != nil && a.tries < maxBlockingTries {
 			return true
 		}
 	}
 	return false
 }
 
-// hold marks as held the deletes of a plan that would have to wait for held deletes of a higher phase.
-func (p Plan) hold() {
+// holdLowerPhases marks the deletes that would have to wait for held deletes of a higher phase.
+func (p Plan) holdLowerPhases() {
 	var r round
 	for _, t := range slices.Backward(p.Targets) {
 		for j := range t.Changes {
 			c := &t.Changes[j]
-			c.Held = c.Held || c.Op == Remove && r.deletesBlocked(t.Phase)
+			blocked := c.Op == Remove && r.deletesBlocked(t.Phase)
+			c.Held = c.Held || blocked
 			if c.Held {
 				r.blockDeletes(t.Phase)
 			}

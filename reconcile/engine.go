@@ -22,15 +22,16 @@ type Engine struct {
 	opts    Options
 	targets []Target      // in the order in which they are applied
 	pending atomic.Bool   // changes wait for a round
-	woken   chan struct{} // of capacity 1: likewise
-	flushed chan struct{} // of capacity 1: these changes are complete
+	woken   chan struct{} // capacity 1; signals that changes are pending
+	flushed chan struct{} // capacity 1; signals that the pending changes are complete
 	turn    chan struct{} // holds a token while the stores are in use
 	running atomic.Bool
-	holding atomic.Bool // deletes
+	holding atomic.Bool // set by HoldDeletes
 
-	resyncAt time.Time // used by Run only; zero: never
-	passedAt time.Time // likewise; the end of the last round
-	rounds   uint64    // likewise
+	// Only the goroutine of Run uses these.
+	resyncAt     time.Time // zero means never
+	lastRoundEnd time.Time // when the last round ended
+	rounds       uint64
 
 	mu        sync.Mutex
 	last      Round
@@ -44,10 +45,12 @@ func New(o Options) (*Engine, error) {
 	if err := o.validate(); err != nil {
 		return nil, fmt.Errorf("reconcile: %w", err)
 	}
+
 	e := &Engine{
 		opts: o, woken: make(chan struct{}, 1), flushed: make(chan struct{}, 1), turn: make(chan struct{}, 1),
 		ended: make(chan struct{}),
 	}
+
 	for i, t := range o.Targets {
 		if err := t.join(e); err != nil {
 			for _, joined := range o.Targets[:i] {
@@ -56,6 +59,7 @@ func New(o Options) (*Engine, error) {
 			return nil, fmt.Errorf("reconcile: %w", err)
 		}
 	}
+
 	e.targets = slices.Clone(o.Targets)
 	slices.SortStableFunc(e.targets, func(a, b Target) int {
 		x, y := a.settings(), b.settings()
@@ -72,6 +76,7 @@ func (e *Engine) Run(ctx context.Context) error {
 		return errors.New("reconcile: the engine is running already")
 	}
 	defer e.running.Store(false)
+
 	for resync := true; ctx.Err() == nil; resync = e.wait(ctx) {
 		e.round(ctx, resync)
 	}
@@ -84,21 +89,23 @@ func (e *Engine) wait(ctx context.Context) (resync bool) {
 	if due := e.due(); !due.IsZero() {
 		timer = time.After(time.Until(due))
 	}
+
 	select {
 	case <-ctx.Done():
 	case <-timer:
 	case <-e.woken:
-		e.collect(ctx)
+		e.coalesceChanges(ctx)
 	}
 	return !e.resyncAt.IsZero() && !time.Now().Before(e.resyncAt)
 }
 
-// collect waits for more changes.
-func (e *Engine) collect(ctx context.Context) {
+// coalesceChanges waits briefly for more changes, so that they share a round.
+func (e *Engine) coalesceChanges(ctx context.Context) {
 	flushed := e.flushed
-	if time.Since(e.passedAt) < e.opts.Coalesce {
-		flushed = nil // a series of changes has begun
+	if time.Since(e.lastRoundEnd) < e.opts.Coalesce {
+		flushed = nil // a burst of changes is under way, so ignore Flush
 	}
+
 	select {
 	case <-ctx.Done():
 	case <-flushed:
@@ -106,7 +113,7 @@ func (e *Engine) collect(ctx context.Context) {
 	}
 }
 
-// due returns the time of the next round without a wake-up; zero: never.
+// due returns when the next round must run if nothing wakes the engine, or zero for never.
 func (e *Engine) due() time.Time {
 	first := e.resyncAt
 	for _, t := range e.targets {
@@ -120,18 +127,22 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 	if e.lock(ctx) != nil {
 		return
 	}
+
 	drain(e.woken) // the pass includes all earlier changes
 	drain(e.flushed)
 	e.pending.Store(false)
+
 	e.mu.Lock()
 	e.busySince = time.Now()
 	e.mu.Unlock()
-	r := e.pass(ctx, resync)
+
+	r := e.runTargets(ctx, resync)
 	e.unlock()
 	if r.active && ctx.Err() == nil {
-		e.finish(r)
+		e.publishRound(r)
 	}
-	e.passedAt = time.Now()
+
+	e.lastRoundEnd = time.Now()
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.busySince = time.Time{}
@@ -139,18 +150,21 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 	e.ended = make(chan struct{})
 }
 
-// Wait blocks until the state equals the desired state at the time of the call or later: the engine runs,
+// Wait blocks until the actual state matches the desired state as of the call or later: the engine runs,
 // every target has converged, and no delete is held back or under way. If ctx ends first, the error has the first
 // reason why not. Wait may be called before Run.
 func (e *Engine) Wait(ctx context.Context) error {
 	for {
+		// Take the channel before reading the status, so that we can't miss a round that ends in between.
 		e.mu.Lock()
 		ended := e.ended
 		e.mu.Unlock()
+
 		err := e.Status().reconciled()
 		if err == nil {
 			return nil
 		}
+
 		select {
 		case <-ended:
 		case <-ctx.Done():
@@ -159,33 +173,42 @@ func (e *Engine) Wait(ctx context.Context) error {
 	}
 }
 
-func (e *Engine) pass(ctx context.Context, resync bool) *round {
+// runTargets applies changes in ascending phase, and then deletes in descending phase.
+func (e *Engine) runTargets(ctx context.Context, resync bool) *round {
 	r := newRound(e.opts, resync)
 	for _, t := range e.targets {
 		if ctx.Err() != nil {
 			return r
 		}
-		t.applies(ctx, r)
+		t.runApplies(ctx, r)
 	}
+
 	if e.holding.Load() {
 		r.blockDeletes(math.MaxInt)
 	}
 	for _, t := range slices.Backward(e.targets) {
-		t.deletes(ctx, r)
+		t.runDeletes(ctx, r)
 	}
+
 	if resync && e.opts.Resync > 0 {
-		e.resyncAt = time.Now().Add(time.Duration(float64(e.opts.Resync) * (0.9 + rand.Float64()/5)))
+		jitter := 0.9 + rand.Float64()/5 // ±10 %
+		e.resyncAt = time.Now().Add(time.Duration(float64(e.opts.Resync) * jitter))
 	}
 	return r
 }
 
-func (e *Engine) finish(r *round) {
+// publishRound passes a finished round to Status, the log and OnRound.
+func (e *Engine) publishRound(r *round) {
 	e.rounds++
 	r.logOmitted()
-	r.Number, r.Took, r.Full = e.rounds, time.Since(r.Started), r.Looks == len(e.targets)
+	r.Number = e.rounds
+	r.Took = time.Since(r.Started)
+	r.Full = r.Looks == len(e.targets)
+
 	e.mu.Lock()
 	e.last = r.Round
 	e.mu.Unlock()
+
 	e.opts.Log.Debug("round", "number", r.Number, "took", r.Took, "looks", r.Looks, "applied", r.Applied,
 		"deleted", r.Deleted, "held", r.Held, "failed", len(r.Failed))
 	if e.opts.OnRound != nil {
@@ -309,10 +332,12 @@ func checkTargets(targets []Target) error {
 		if err := t.check(); err != nil {
 			return err
 		}
+
 		if names[t.Name()] {
 			return fmt.Errorf("target %q: the name is taken; give each target its own", t.Name())
 		}
 		names[t.Name()] = true
+
 		for _, a := range t.settings().after {
 			switch {
 			case !slices.Contains(targets, a):
@@ -326,6 +351,6 @@ func checkTargets(targets []Target) error {
 	return nil
 }
 
-// soon is the minimum time between two attempts on a failing key, however often they are triggered, and the time for
-// which a repair must last to be forgotten.
-func (o Options) soon() time.Duration { return 10 * o.BackoffMin }
+// settleTime is the shortest interval to which triggers can cut a failing key's back-off. It is also how long a repair
+// must last before it is forgotten.
+func (o Options) settleTime() time.Duration { return 10 * o.BackoffMin }

@@ -71,6 +71,7 @@ func (p TargetPlan) String() string {
 	if len(p.Waiting) > 0 {
 		fmt.Fprintf(&b, ", after %s", strings.Join(p.Waiting, ", "))
 	}
+
 	switch {
 	case p.Err != nil:
 		fmt.Fprintf(&b, ": %v\n", p.Err)
@@ -79,6 +80,7 @@ func (p TargetPlan) String() string {
 	default:
 		b.WriteString(":\n")
 	}
+
 	for _, c := range p.Changes {
 		fmt.Fprintf(&b, "  %s\n", c)
 	}
@@ -95,12 +97,13 @@ func (c Change) String() string {
 
 // Plan observes every target and returns the changes that a round would make, regardless of back-offs.
 // It does not write and does not affect later rounds. It waits for the end of a running round, and fails only when ctx
-// ends. Run need not run.
+// ends. It also works without Run.
 func (e *Engine) Plan(ctx context.Context) (Plan, error) {
 	if err := e.lock(ctx); err != nil {
 		return Plan{}, fmt.Errorf("plan: %w", err)
 	}
 	defer e.unlock()
+
 	var p Plan
 	blocked := map[string]bool{}
 	for _, t := range e.targets {
@@ -113,7 +116,8 @@ func (e *Engine) Plan(ctx context.Context) (Plan, error) {
 		blocked[tp.Name] = tp.blocks || len(tp.Waiting) > 0
 		p.Targets = append(p.Targets, tp)
 	}
-	p.hold()
+	p.holdLowerPhases()
+
 	if err := ctx.Err(); err != nil {
 		return Plan{}, fmt.Errorf("plan: %w", err)
 	}
@@ -128,22 +132,25 @@ func (t *Table[K, V]) plan(ctx context.Context, o Options) TargetPlan {
 		p.blocks = true
 		return p
 	}
+
 	t.mu.Lock()
 	applies, deletes := t.diff(seen)
 	p.blocks = err != nil || len(applies) > 0 || !t.synced
 	t.mu.Unlock()
+
 	for _, c := range inOrder(applies) {
-		p.Changes = append(p.Changes, Change{Op: c.op, Key: c.name, Text: t.text(c)})
+		p.Changes = append(p.Changes, Change{Op: c.op, Key: c.name, Text: t.formatChange(c)})
 	}
+
 	held := t.exceedsDeleteLimit(o, len(deletes), len(seen.vals))
 	for _, c := range inOrder(deletes) {
-		p.Changes = append(p.Changes, Change{Op: c.op, Key: c.name, Text: t.text(c), Held: held})
+		p.Changes = append(p.Changes, Change{Op: c.op, Key: c.name, Text: t.formatChange(c), Held: held})
 	}
 	return p
 }
 
-// text returns a change in readable form.
-func (t *Table[K, V]) text(c change[K, V]) string {
+// formatChange returns a change in readable form.
+func (t *Table[K, V]) formatChange(c change[K, V]) string {
 	switch c.op {
 	case Create:
 		return t.opts.Format(c.key, c.desired)

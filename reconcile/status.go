@@ -27,7 +27,7 @@ type TargetStatus struct {
 	Phase int    `json:"phase"`
 
 	Synced bool `json:"synced"` // the table has had its first Replace
-	// synced, and every desired key has its value; deletes may be outstanding
+	// Converged means that the table is synced and every desired key has its value. Deletes may be outstanding.
 	Converged bool     `json:"converged"`
 	Waiting   []string `json:"waiting,omitempty"` // targets named in After that have not converged
 	Desired   int      `json:"desired"`           // number of desired keys
@@ -54,6 +54,7 @@ func (s Status) Ready(maxAge time.Duration) error {
 	if !s.Running {
 		return fmt.Errorf("the engine is not running")
 	}
+
 	for _, t := range s.Targets {
 		if err := t.ready(); err != nil {
 			return fmt.Errorf("target %s: %w", t.Name, err)
@@ -98,6 +99,7 @@ func (e *Engine) Status() Status {
 	e.mu.Lock()
 	s.Round, s.BusySince = e.last, e.busySince
 	e.mu.Unlock()
+
 	for _, t := range e.targets {
 		s.Targets = append(s.Targets, t.status())
 	}
@@ -107,11 +109,15 @@ func (e *Engine) Status() Status {
 func (t *Table[K, V]) status() TargetStatus {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	s := t.published
 	s.Name, s.Phase = t.name, t.opts.Phase
 	s.Synced, s.Desired = t.synced, len(t.desired)
 	s.Converged = s.Converged && len(t.changed) == 0
-	s.Waiting, s.Failing, s.Held = slices.Clone(s.Waiting), slices.Clone(s.Failing), slices.Clone(s.Held)
+
+	s.Waiting = slices.Clone(s.Waiting)
+	s.Failing = slices.Clone(s.Failing)
+	s.Held = slices.Clone(s.Held)
 	return s
 }
 
@@ -120,15 +126,17 @@ func (t *Table[K, V]) publish() {
 	w := &t.work
 	s := TargetStatus{
 		Converged: w.converged, Waiting: w.waiting, Observed: len(w.seen.vals), Repaired: w.repaired,
-		LastLook: w.lastLook, LastSuccess: w.lastSuccess, deleting: len(w.doomed) > 0,
+		LastLook: w.lastObserved, LastSuccess: w.lastSuccess, deleting: len(w.pendingDeletes) > 0,
 	}
-	if w.lookTries > 0 {
-		s.Failing = append(s.Failing, w.lookError)
+
+	if w.observeTries > 0 {
+		s.Failing = append(s.Failing, w.observeError)
 	}
 	for _, a := range w.failing {
 		s.Failing = append(s.Failing, t.keyError(a))
 	}
 	slices.SortFunc(s.Failing, func(a, b KeyError) int { return cmp.Compare(a.Key, b.Key) })
+
 	for key := range w.held {
 		s.Held = append(s.Held, fmt.Sprint(key))
 	}
@@ -136,6 +144,7 @@ func (t *Table[K, V]) publish() {
 		s.Held = append(s.Held, fmt.Sprint(key))
 	}
 	slices.Sort(s.Held)
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.published = s
@@ -150,7 +159,7 @@ type Round struct {
 	Looks   int           `json:"looks"`   // number of observed targets
 	Applied int           `json:"applied"` // keys created or changed
 	Deleted int           `json:"deleted"` // keys deleted
-	// deletes held back, by the guard or by the order, at the end of the round
+	// Held counts the deletes that the guard or the phase order still held back at the end of the round.
 	Held   int        `json:"held"`
 	Failed []KeyError `json:"failed,omitempty"` // failures of this round
 
@@ -190,11 +199,11 @@ type round struct {
 	Round
 	opts   Options
 	resync bool
-	// of this round's back-offs: keys that failed together are retried together, after one observation
-	jitter float64
-	active bool           // a desired value changed, a store was called, or deletes were held
-	warned map[string]int // failures to log, by target
-	lowest *int           // deletes of lower phases have to wait; nil: none
+	// jitter scales all back-offs of this round, so keys that failed together are retried after a single observation.
+	jitter        float64
+	active        bool           // a desired value changed, a store was called, or deletes were held
+	warned        map[string]int // failures to log, by target
+	blockingPhase *int           // deletes of lower phases have to wait; nil: none
 }
 
 func newRound(o Options, resync bool) *round {
@@ -213,6 +222,7 @@ func (r *round) backoff(tries int) time.Duration {
 	if tries <= 0 {
 		return 0
 	}
+
 	d := r.opts.BackoffMax
 	if shift := tries - 1; shift < 32 && r.opts.BackoffMin < d>>shift {
 		d = r.opts.BackoffMin << shift

@@ -17,7 +17,7 @@ var (
 	ErrContested = errors.New("does not stay as applied")
 )
 
-// A Store is the outside state of one kind of object. It reads the whole state and changes single keys.
+// A Store is the external state of one kind of object. It reads the whole state and changes single keys.
 //
 // The engine calls the methods of one store one at a time, never concurrently, and gives each call a context that ends
 // after [Options].Timeout or with Run. A panic counts as an error of the call.
@@ -37,8 +37,8 @@ type Store[K comparable, V any] interface {
 	Delete(ctx context.Context, key K, observed V) error
 }
 
-// call runs a method of a store within the timeout and turns a panic into an error.
-func call(ctx context.Context, timeout time.Duration, fn func(context.Context) error) (err error) {
+// callStore runs a method of a store within the timeout and turns a panic into an error.
+func callStore(ctx context.Context, timeout time.Duration, fn func(context.Context) error) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	defer func() {
@@ -76,43 +76,55 @@ const partialRetry = time.Second
 
 // refresh observes the store and reports whether the result can be compared.
 func (t *Table[K, V]) refresh(ctx context.Context, r *round) bool {
-	w, started, trusted := &t.work, time.Now(), t.writesBefore()
+	w := &t.work
+	started := time.Now()
+	dependencyWrites := t.dependencyWrites()
 	seen, err := t.observe(ctx, r.opts.Timeout)
 	now := time.Now()
 	if err != nil && ctx.Err() != nil {
 		return false
 	}
+
 	seen.synced = w.synced
-	w.seen, w.lookedAt, w.trusted = seen, now, trusted
+	w.seen = seen
+	w.lastTried = now
+	w.dependencyWritesSeen = dependencyWrites
 	r.Looks++
 	r.active = true
+
 	if err != nil {
-		w.lookTries++
-		wait := r.backoff(w.lookTries)
+		w.observeTries++
+		wait := r.backoff(w.observeTries)
 		if seen.partial {
 			wait = max(min(wait, partialRetry), now.Sub(started))
 		}
-		w.lookFrom = now.Add(wait)
-		w.lookError = KeyError{Target: t.name, Tries: w.lookTries, Retry: w.lookFrom, Err: err}
+		w.nextObserve = now.Add(wait)
+		w.observeError = KeyError{Target: t.name, Tries: w.observeTries, Retry: w.nextObserve, Err: err}
 		t.logObserveError(r)
 		return seen.known
 	}
-	// Observing takes at most half of the time, however often it is requested.
-	w.lookFrom = now.Add(now.Sub(started))
-	w.lookTries, w.observeLog, w.lookWanted, w.lastLook = 0, logRecord{}, false, now
-	t.settle(r, now)
+
+	// Pause for as long as the observation took, so that observing never takes more than half of the time.
+	w.nextObserve = now.Add(now.Sub(started))
+	w.lastObserved = now
+	w.needsObserve = false
+	w.observeTries = 0
+	w.observeLog = logRecord{}
+
+	t.pruneAttempts(r, now)
 	return true
 }
 
 func (t *Table[K, V]) observe(ctx context.Context, timeout time.Duration) (view[K, V], error) {
 	var vals map[K]V
-	err := call(ctx, timeout, func(ctx context.Context) (err error) {
+	err := callStore(ctx, timeout, func(ctx context.Context) (err error) {
 		vals, err = t.store.Observe(ctx)
 		return err
 	})
 	if vals == nil {
 		vals = map[K]V{}
 	}
+
 	partial := errors.Is(err, ErrPartial)
 	return view[K, V]{vals: vals, known: err == nil || partial, partial: partial}, err
 }

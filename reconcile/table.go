@@ -20,8 +20,8 @@ type Target interface {
 	leave()
 	trigger()
 	due(holdFor time.Duration) time.Time
-	applies(ctx context.Context, r *round)
-	deletes(ctx context.Context, r *round)
+	runApplies(ctx context.Context, r *round)
+	runDeletes(ctx context.Context, r *round)
 	plan(ctx context.Context, o Options) TargetPlan
 	converged() bool
 	writes() uint64
@@ -91,9 +91,10 @@ func NewTable[K comparable, V any](name string, s Store[K, V], o TableOptions[K,
 	if o.Format == nil {
 		o.Format = func(k K, v V) string { return fmt.Sprintf("%v: %v", k, v) }
 	}
+
 	t := &Table[K, V]{name: name, store: s, opts: o, desired: map[K]V{}, work: newWork[K, V]()}
 	for _, a := range o.After {
-		if a != nil { // which New refuses
+		if a != nil { // New reports a nil target
 			t.depth = max(t.depth, a.settings().depth+1)
 		}
 	}
@@ -117,7 +118,7 @@ func (t *Table[K, V]) set(key K, v V) {
 	if ok && t.opts.Equal(v, old) {
 		return
 	}
-	t.touch(key)
+	t.markChanged(key)
 	t.wake()
 }
 
@@ -133,7 +134,7 @@ func (t *Table[K, V]) unset(key K) {
 		return
 	}
 	delete(t.desired, key)
-	t.touch(key)
+	t.markChanged(key)
 	t.wake()
 }
 
@@ -142,6 +143,7 @@ func (t *Table[K, V]) unset(key K) {
 func (t *Table[K, V]) Amend(changed map[K]V, missing []K) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	for _, key := range missing {
 		if _, stays := changed[key]; !stays {
 			t.unset(key)
@@ -158,13 +160,15 @@ func (t *Table[K, V]) Amend(changed map[K]V, missing []K) {
 func (t *Table[K, V]) Replace(desired map[K]V) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	if t.synced || len(t.desired) > 0 { // otherwise the first observation finds all keys
-		t.touchDifferent(desired)
+		t.markDifferences(desired)
 	}
 	t.desired = maps.Clone(desired)
 	if t.desired == nil {
 		t.desired = map[K]V{}
 	}
+
 	if !t.synced {
 		t.synced, t.triggered = true, true
 	}
@@ -180,8 +184,8 @@ func (t *Table[K, V]) Synced() bool {
 	return t.synced
 }
 
-// want returns the current desired value of key, and false for an unwanted key.
-func (t *Table[K, V]) want(key K) (V, bool) {
+// desiredValue returns the current desired value of key, and false for an unwanted key.
+func (t *Table[K, V]) desiredValue(key K) (V, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	v, ok := t.desired[key]
@@ -234,29 +238,29 @@ func (t *Table[K, V]) trigger() {
 	t.wake()
 }
 
-// touch is called with t.mu held.
-func (t *Table[K, V]) touch(key K) {
+// markChanged queues a key for the next round. The caller holds t.mu.
+func (t *Table[K, V]) markChanged(key K) {
 	if t.changed == nil {
 		t.changed = map[K]struct{}{}
 	}
 	t.changed[key] = struct{}{}
 }
 
-// touchDifferent is called with t.mu held.
-func (t *Table[K, V]) touchDifferent(desired map[K]V) {
+// markDifferences queues the keys in which desired differs from the table. The caller holds t.mu.
+func (t *Table[K, V]) markDifferences(desired map[K]V) {
 	for k := range t.desired {
 		if _, ok := desired[k]; !ok {
-			t.touch(k)
+			t.markChanged(k)
 		}
 	}
 	for k, v := range desired {
 		if old, ok := t.desired[k]; !ok || !t.opts.Equal(v, old) {
-			t.touch(k)
+			t.markChanged(k)
 		}
 	}
 }
 
-// wake is called with t.mu held.
+// wake asks the engine, if there is one, for a round. The caller holds t.mu.
 func (t *Table[K, V]) wake() {
 	if t.engine != nil {
 		t.engine.wake()

@@ -11,27 +11,29 @@ import (
 
 // work is the state of a table between rounds. Only the goroutine of Run uses it.
 type work[K comparable, V any] struct {
-	seen       view[K, V]
-	lookWanted bool      // observe before any other step; always true while seen is not known
-	lookFrom   time.Time // earliest time of the next observation
-	lookTries  int       // consecutive failed observations
-	lookError  KeyError  // of the last failed observation, while lookTries > 0
-	observeLog logRecord // log state of that failure
-	lookedAt   time.Time // the last observation, failed or not
-	lastLook   time.Time // the last complete observation
+	seen         view[K, V]
+	needsObserve bool      // observe before any other step; always true while seen is not known
+	nextObserve  time.Time // earliest time of the next observation
+	observeTries int       // consecutive failed observations
+	observeError KeyError  // why the last observation failed, while observeTries > 0
+	observeLog   logRecord // log state of that failure
+	lastTried    time.Time // the last observation, failed or not
+	lastObserved time.Time // the last complete observation
 
-	synced   bool             // the wanted state is complete
-	changed  map[K]struct{}   // by callers, to reconcile
-	attempts map[K]*attempt   // keys whose last operation failed or may not last
-	failing  map[K]*attempt   // the failing or contested keys in attempts
-	warned   map[K]*logRecord // warnings about keys
-	held     map[K]time.Time  // keys whose deletion the guard holds back, and since when
-	passed   map[K]bool       // keys whose deletion passed the guard and waits for deletes of higher phases
-	doomed   []change[K, V]   // to delete at the end of the round
-	waiting  []string         // targets to wait for
-	writes   uint64           // applies and deletes that succeeded
-	// the writes of the targets in After when the last observation began; seen may miss later writes
-	trusted uint64
+	synced         bool             // the desired state is complete
+	changed        map[K]struct{}   // keys that callers have changed, until they are reconciled
+	attempts       map[K]*attempt   // keys whose last operation failed or may not last
+	failing        map[K]*attempt   // the failing or contested keys in attempts
+	warned         map[K]*logRecord // warnings about keys
+	held           map[K]time.Time  // keys whose deletion the guard holds back, and since when
+	passed         map[K]bool       // keys whose deletion passed the guard and waits for deletes of higher phases
+	pendingDeletes []change[K, V]   // to delete at the end of the round
+	waiting        []string         // targets to wait for
+	writes         uint64           // applies and deletes that succeeded
+
+	// dependencyWritesSeen is what dependencyWrites returned when the last observation began. seen may miss the
+	// effects of later writes.
+	dependencyWritesSeen uint64
 
 	drifted  map[K]bool // keys that another party has changed, until their repair
 	repaired uint64
@@ -43,61 +45,80 @@ type work[K comparable, V any] struct {
 
 func newWork[K comparable, V any]() work[K, V] {
 	return work[K, V]{
-		lookWanted: true, attempts: map[K]*attempt{}, failing: map[K]*attempt{},
+		needsObserve: true, attempts: map[K]*attempt{}, failing: map[K]*attempt{},
 		warned: map[K]*logRecord{}, held: map[K]time.Time{},
 	}
 }
 
-// applies is the table's part in the first half of a round: it observes if necessary, compares, creates and changes.
+// runApplies is the table's part in the first half of a round: it observes if necessary, compares, creates and changes.
 // Deletes follow in the second half. If the observation has to wait, changed keys are compared with the
 // remembered observation.
-func (t *Table[K, V]) applies(ctx context.Context, r *round) {
+func (t *Table[K, V]) runApplies(ctx context.Context, r *round) {
 	w := &t.work
-	w.doomed, w.waiting = nil, t.unconverged()
+	w.pendingDeletes = nil
+	w.waiting = t.unconverged()
 	defer t.updateConverged(r)
 	if len(w.waiting) > 0 {
-		w.lookWanted = true // seen may be outdated, because a dependency has not converged
+		w.needsObserve = true // seen may be outdated, because a dependency has not converged
 		return
 	}
-	t.take(r)
-	w.lookWanted = w.lookWanted || t.writesBefore() != w.trusted
-	full := w.lookWanted && !time.Now().Before(w.lookFrom)
-	before := w.seen
-	if full && !t.refresh(ctx, r) || !w.seen.known {
+
+	t.takeChanges(r)
+
+	// A dependency's writes may have changed our state too: recreating a device deletes its routes.
+	if t.dependencyWrites() != w.dependencyWritesSeen {
+		w.needsObserve = true
+	}
+
+	previous := w.seen
+	observe := w.needsObserve && !time.Now().Before(w.nextObserve)
+	if observe && !t.refresh(ctx, r) {
 		return
 	}
-	applies, deletes := t.compare(full)
-	if full {
-		t.noteDrift(before, applies, deletes)
+	if !w.seen.known {
+		return
 	}
+
+	applies, deletes := t.compare(observe)
+	if observe {
+		t.noteDrift(previous, applies, deletes)
+	}
+
 	if len(w.seen.vals) == 0 {
 		w.seen.vals = make(map[K]V, len(applies))
 	}
 	done := t.write(ctx, r, applies)
-	w.interrupted = w.interrupted && !full || len(applies) > 0 && ctx.Err() != nil
+
+	// Only a full comparison finds the writes that an interrupted round left out.
+	if observe || !w.interrupted {
+		w.interrupted = len(applies) > 0 && ctx.Err() != nil
+	}
 	if !done {
 		return
 	}
+
 	w.changed = nil
 	if !w.seen.partial { // a partial observation does not affect deletes, including held ones
-		w.doomed = t.guard(r, deletes, full)
+		w.pendingDeletes = t.guardDeletes(r, deletes, observe)
 	}
 }
 
-// deletes is the table's part in the second half of a round.
-func (t *Table[K, V]) deletes(ctx context.Context, r *round) {
+// runDeletes is the table's part in the second half of a round.
+func (t *Table[K, V]) runDeletes(ctx context.Context, r *round) {
 	w := &t.work
-	if len(w.doomed) > 0 {
+	if len(w.pendingDeletes) > 0 {
 		defer func() {
-			w.doomed = nil
+			w.pendingDeletes = nil
 			t.publish()
 		}()
 	}
+
 	if r.deletesBlocked(t.opts.Phase) {
-		t.pause(r)
-	} else if !t.write(ctx, r, w.doomed) {
+		t.postponeDeletes(r)
+	} else if !t.write(ctx, r, w.pendingDeletes) {
 		return
 	}
+
 	held := len(w.held) + len(w.passed)
 	r.Held += held
 	if held > 0 || t.deleteFailed() {
@@ -105,29 +126,35 @@ func (t *Table[K, V]) deletes(ctx context.Context, r *round) {
 	}
 }
 
-// take determines the work of the round: a full observation, or the keys that changed since the last round.
-func (t *Table[K, V]) take(r *round) {
-	w, now := &t.work, time.Now()
+// takeChanges collects the keys that changed since the last round, and decides whether a full observation is needed.
+func (t *Table[K, V]) takeChanges(r *round) {
+	w := &t.work
+	now := time.Now()
+
 	t.mu.Lock()
 	changed, triggered := t.changed, t.triggered
 	w.synced = t.synced
 	t.changed, t.triggered = nil, false
 	t.published.Converged = t.published.Converged && len(changed) == 0 // until the round has applied them
 	t.mu.Unlock()
+
 	// Status has reported these keys as not converged, so OnRound must follow, even if they need no write.
 	r.active = r.active || len(changed) > 0
+
 	if triggered {
 		t.retrySooner(r)
 	}
-	w.lookWanted = w.lookWanted || triggered || r.resync || t.retryDue(now) || t.confirmationDue(r, now)
+	w.needsObserve = w.needsObserve || triggered || r.resync || t.retryDue(now) || t.confirmationDue(r, now)
+
 	for key := range changed {
 		// A failed operation may have left any state. A new desired value starts without the back-off of the previous one.
-		w.lookWanted = w.lookWanted || w.failing[key] != nil
-		t.forget(key)
+		w.needsObserve = w.needsObserve || w.failing[key] != nil
+		t.forgetAttempt(key)
 		delete(w.held, key)
 		delete(w.passed, key)
 		delete(w.drifted, key)
 	}
+
 	if w.changed == nil {
 		w.changed = changed
 		return
@@ -153,8 +180,9 @@ func (t *Table[K, V]) updateConverged(r *round) {
 	converged := len(w.waiting) == 0 && len(w.changed) == 0 && !w.interrupted && w.seen.known &&
 		!w.seen.partial && w.seen.synced
 	for _, a := range w.failing {
-		converged = converged && a.deleting
+		converged = converged && a.deleting // a failed delete leaves an extra key, but none is missing
 	}
+
 	if converged != w.converged {
 		r.opts.Log.Debug("convergence changed", "target", t.name, "converged", converged)
 	}
@@ -169,12 +197,12 @@ func (t *Table[K, V]) converged() bool { return t.work.converged }
 
 func (t *Table[K, V]) writes() uint64 { return t.work.writes }
 
-// writesBefore returns the number of writes of the targets in After. Each write may have outdated the observation of
-// this target: the kernel deletes the routes and neighbors of a device together with the device.
-func (t *Table[K, V]) writesBefore() uint64 {
+// dependencyWrites counts the writes of the targets in After. Each may have outdated this target's observation.
+func (t *Table[K, V]) dependencyWrites() uint64 {
 	if t.opts.Unaffected {
 		return 0
 	}
+
 	var n uint64
 	for _, a := range t.opts.After {
 		n += a.writes()
@@ -182,15 +210,16 @@ func (t *Table[K, V]) writesBefore() uint64 {
 	return n
 }
 
-// due returns the time of the next work without a wake-up; zero: never.
+// due returns when the table next has work if nothing wakes the engine, or zero for never.
 func (t *Table[K, V]) due(holdFor time.Duration) time.Time {
 	w := &t.work
 	if len(w.waiting) > 0 {
 		return time.Time{} // the round in which the other targets converge includes this target
 	}
-	if w.lookWanted || t.writesBefore() != w.trusted {
-		return w.lookFrom
+	if w.needsObserve || t.dependencyWrites() != w.dependencyWritesSeen {
+		return w.nextObserve
 	}
+
 	var first time.Time
 	for _, a := range w.failing {
 		first = earlier(first, a.due)
@@ -203,7 +232,7 @@ func (t *Table[K, V]) due(holdFor time.Duration) time.Time {
 
 // earlier returns the earlier of two times; zero means never.
 func earlier(a, b time.Time) time.Time {
-	if a.IsZero() || !b.IsZero() && b.Before(a) {
+	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
 		return b
 	}
 	return a
@@ -216,7 +245,7 @@ type change[K comparable, V any] struct {
 	name     string // the key as text; set by inOrder
 	desired  V      // except for Remove
 	observed *V     // except for Create
-	looked   bool   // found by a full observation, not by a change of the table
+	isRepair bool   // found by a full observation, not by a change of the table
 }
 
 // compare returns the changes that the remembered observation requires: for all keys, or only for changed or held keys.
@@ -224,16 +253,19 @@ type change[K comparable, V any] struct {
 func (t *Table[K, V]) compare(all bool) (applies, deletes []change[K, V]) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	w := &t.work
 	if t.synced != w.seen.synced {
 		return nil, nil
 	}
+
 	if all {
 		applies, deletes = t.diff(w.seen)
 		// The first batches of a table are not repairs. They do not need a record for each key.
 		repairs := t.opts.Batch == nil || w.writes > 0 || len(w.attempts) > 0
-		return t.prepare(applies, repairs), t.prepare(deletes, repairs)
+		return t.prepareChanges(applies, repairs), t.prepareChanges(deletes, repairs)
 	}
+
 	for key := range w.changed {
 		applies, deletes = t.diffKey(w.seen, key, applies, deletes)
 	}
@@ -242,18 +274,21 @@ func (t *Table[K, V]) compare(all bool) (applies, deletes []change[K, V]) {
 			applies, deletes = t.diffKey(w.seen, key, applies, deletes)
 		}
 	}
-	for key := range w.passed { // never in held or changed: take ensures this
+	for key := range w.passed { // takeChanges ensures that these are never in held or changed
 		applies, deletes = t.diffKey(w.seen, key, applies, deletes)
 	}
-	return t.prepare(applies, false), t.prepare(deletes, false)
+
+	return t.prepareChanges(applies, false), t.prepareChanges(deletes, false)
 }
 
-// noteDrift records the changes of a new observation that the previous observation did not require.
+// noteDrift records the keys that another party has changed: they need a write now, but didn't in the previous
+// observation.
 func (t *Table[K, V]) noteDrift(before view[K, V], applies, deletes []change[K, V]) {
 	w := &t.work
 	if !before.known || !before.synced || before.partial || w.seen.partial {
 		return
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	drifted := map[K]bool{}
@@ -280,8 +315,9 @@ func (t *Table[K, V]) diff(seen view[K, V]) (applies, deletes []change[K, V]) {
 			applies, deletes = t.diffKey(seen, key, applies, deletes)
 		}
 	}
+
 	if found == len(seen.vals) {
-		return applies, nil
+		return applies, nil // every observed key is desired
 	}
 	for key := range seen.vals {
 		if _, wanted := t.desired[key]; !wanted {
@@ -298,7 +334,7 @@ func (t *Table[K, V]) diffKey(seen view[K, V], key K, applies, deletes []change[
 	switch {
 	case wanted && !there:
 		applies = append(applies, change[K, V]{op: Create, key: key, desired: want})
-	case seen.partial:
+	case seen.partial: // allows only creates
 	case wanted && there && !t.opts.Equal(want, have):
 		applies = append(applies, change[K, V]{op: Modify, key: key, desired: want, observed: clone(have)})
 	case !wanted && there && t.synced:
@@ -310,11 +346,11 @@ func (t *Table[K, V]) diffKey(seen view[K, V], key K, applies, deletes []change[
 // clone copies v to the heap for a change; keys without a change cost no allocation.
 func clone[V any](v V) *V { return &v }
 
-// prepare marks the changes of a round and sorts them. It does not sort batches: the text of a key costs as
-// much as its write.
-func (t *Table[K, V]) prepare(cs []change[K, V], looked bool) []change[K, V] {
+// prepareChanges marks a round's changes and sorts them. Batches stay unsorted, because formatting a key costs as much
+// as writing it.
+func (t *Table[K, V]) prepareChanges(cs []change[K, V], isRepair bool) []change[K, V] {
 	for i := range cs {
-		cs[i].looked = looked
+		cs[i].isRepair = isRepair
 	}
 	if t.opts.Batch != nil {
 		return cs

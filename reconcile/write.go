@@ -24,35 +24,40 @@ func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V
 	if do == nil {
 		size, do = 1, t.writeOne
 	}
+
 	writes := make([]Write[K, V], 0, min(size, len(changes)))
 	for batch := range slices.Chunk(changes, size) {
 		if ctx.Err() != nil {
-			t.work.lookWanted = true
+			t.work.needsObserve = true
 			return false
 		}
-		writes = t.outstanding(r, batch, writes[:0])
+
+		writes = t.appendOutstanding(r, batch, writes[:0])
 		if len(writes) == 0 {
 			continue
 		}
-		err := call(ctx, r.opts.Timeout, func(ctx context.Context) error { return do(ctx, writes) })
+
+		err := callStore(ctx, r.opts.Timeout, func(ctx context.Context) error { return do(ctx, writes) })
 		now := time.Now()
 		for _, w := range writes {
 			if w.Err == nil {
 				w.Err = err
 			}
-			if t.record(ctx, r, w, batch[0].looked, now) {
-				t.written(r, w)
+			if t.recordOutcome(ctx, r, w, batch[0].isRepair, now) {
+				t.rememberWrite(r, w)
 			}
 		}
 	}
 	return true
 }
 
-// outstanding appends the changes that are still wanted and do not wait for a back-off, with their current
+// appendOutstanding appends the changes that are still wanted and do not wait for a back-off, with their current
 // desired values.
-func (t *Table[K, V]) outstanding(r *round, changes []change[K, V], writes []Write[K, V]) []Write[K, V] {
+func (t *Table[K, V]) appendOutstanding(r *round, changes []change[K, V], writes []Write[K, V]) []Write[K, V] {
 	for _, c := range changes {
-		if want, wanted := t.want(c.key); wanted == (c.op != Remove) && !t.inBackoff(r, c) {
+		want, wanted := t.desiredValue(c.key)
+		stillNeeded := wanted == (c.op != Remove)
+		if stillNeeded && !t.inBackoff(r, c) {
 			writes = append(writes, Write[K, V]{Op: c.op, Key: c.key, Desired: want, Observed: c.observed})
 		}
 	}
@@ -67,8 +72,8 @@ func (t *Table[K, V]) writeOne(ctx context.Context, writes []Write[K, V]) error 
 	return t.store.Apply(ctx, w.Key, w.Desired, w.Observed)
 }
 
-// written adds a successful write to the remembered observation.
-func (t *Table[K, V]) written(r *round, w Write[K, V]) {
+// rememberWrite counts a successful write and adds it to the remembered observation.
+func (t *Table[K, V]) rememberWrite(r *round, w Write[K, V]) {
 	if t.work.drifted[w.Key] {
 		delete(t.work.drifted, w.Key)
 		t.work.repaired++
@@ -76,6 +81,7 @@ func (t *Table[K, V]) written(r *round, w Write[K, V]) {
 			r.Repaired = append(r.Repaired, t.name)
 		}
 	}
+
 	if w.Op == Remove {
 		delete(t.work.seen.vals, w.Key)
 		r.Deleted++

@@ -25,20 +25,24 @@ func CheckStore[K comparable, V any](ctx context.Context, s reconcile.Store[K, V
 	if sample.Equal == nil {
 		sample.Equal = func(a, b V) bool { return reflect.DeepEqual(a, b) }
 	}
+
 	c := &checker[K, V]{ctx: ctx, store: s, Sample: sample}
-	others := slices.Collect(maps.Keys(c.gone("observe/absent")))
+	others := slices.Collect(maps.Keys(c.checkAbsent("observe/absent")))
+
 	c.delete("delete/absent is nil", c.First)
 	c.apply("apply/creates", c.First, nil)
 	c.apply("apply/is idempotent", c.First, &c.First)
 	c.apply("apply/changes", c.Second, &c.First)
 	c.apply("apply/changes an unobserved value", c.First, nil)
-	c.fresh()
+	c.checkMapIsCopy()
+
 	c.delete("delete/removes a value that changed meanwhile", c.Second)
 	c.apply("apply/creates again in spite of a stale observation", c.First, &c.First)
 	c.delete("delete/removes", c.First)
 	c.write("delete/needs no observation after Apply", c.First, nil)
 	c.delete("delete/needs no observation after Apply", c.First)
-	c.stay(others)
+
+	c.checkPresent(others)
 	return errors.Join(c.errs...)
 }
 
@@ -53,7 +57,7 @@ func (c *checker[K, V]) fail(rule, format string, args ...any) {
 	c.errs = append(c.errs, fmt.Errorf("%s: %w", rule, fmt.Errorf(format, args...)))
 }
 
-func (c *checker[K, V]) ok(rule string, err error) {
+func (c *checker[K, V]) checkNoError(rule string, err error) {
 	if err != nil {
 		c.fail(rule, "%w", err)
 	}
@@ -66,7 +70,7 @@ func (c *checker[K, V]) call(fn func(context.Context) error) error {
 }
 
 func (c *checker[K, V]) write(rule string, want V, observed *V) {
-	c.ok(rule, c.call(func(ctx context.Context) error { return c.store.Apply(ctx, c.Key, want, observed) }))
+	c.checkNoError(rule, c.call(func(ctx context.Context) error { return c.store.Apply(ctx, c.Key, want, observed) }))
 }
 
 func (c *checker[K, V]) apply(rule string, want V, observed *V) {
@@ -81,12 +85,12 @@ func (c *checker[K, V]) apply(rule string, want V, observed *V) {
 }
 
 func (c *checker[K, V]) delete(rule string, observed V) {
-	c.ok(rule, c.call(func(ctx context.Context) error { return c.store.Delete(ctx, c.Key, observed) }))
-	c.gone(rule)
+	c.checkNoError(rule, c.call(func(ctx context.Context) error { return c.store.Delete(ctx, c.Key, observed) }))
+	c.checkAbsent(rule)
 }
 
-// gone returns the observation.
-func (c *checker[K, V]) gone(rule string) map[K]V {
+// checkAbsent checks that the sample's key is absent, and returns the observation.
+func (c *checker[K, V]) checkAbsent(rule string) map[K]V {
 	vals := c.observe(rule)
 	if got, there := vals[c.Key]; there {
 		c.fail(rule, "%v is observed as %v, but should be absent", c.Key, got)
@@ -94,7 +98,7 @@ func (c *checker[K, V]) gone(rule string) map[K]V {
 	return vals
 }
 
-func (c *checker[K, V]) stay(keys []K) {
+func (c *checker[K, V]) checkPresent(keys []K) {
 	const rule = "other keys/stay"
 	vals := c.observe(rule)
 	for _, key := range keys {
@@ -104,7 +108,7 @@ func (c *checker[K, V]) stay(keys []K) {
 	}
 }
 
-// partialTries limits the repetitions of a partial observation, which is not a fault.
+// partialTries limits how often a partial observation is repeated. Returning one doesn't violate the contract.
 const partialTries = 10
 
 func (c *checker[K, V]) observe(rule string) (vals map[K]V) {
@@ -115,12 +119,12 @@ func (c *checker[K, V]) observe(rule string) (vals map[K]V) {
 			return err
 		})
 	}
-	c.ok(rule, err)
+	c.checkNoError(rule, err)
 	return vals
 }
 
-// fresh checks that the caller may keep and change the map that Observe returned.
-func (c *checker[K, V]) fresh() {
+// checkMapIsCopy checks that the caller may keep and change the map that Observe returned.
+func (c *checker[K, V]) checkMapIsCopy() {
 	const rule = "observe/returns a map of its own"
 	vals := c.observe(rule)
 	clear(vals)

@@ -71,15 +71,19 @@ func (f *Fake[K, V]) call(ctx context.Context, c Call[K], do func()) error {
 		panic("reconciletest: calls of one store overlap")
 	}
 	defer f.busy.Store(false)
+
 	f.mu.Lock()
 	f.calls = append(f.calls, c)
 	before := f.before
 	f.mu.Unlock()
+
+	// Call it without the lock, because it may block or use the fake.
 	if before != nil {
 		if err := before(ctx, c); err != nil {
 			return err
 		}
 	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err := f.fails[c.Key]; err != nil && c.Op != "observe" {
@@ -92,7 +96,7 @@ func (f *Fake[K, V]) call(ctx context.Context, c Call[K], do func()) error {
 	return nil
 }
 
-// Put makes key v, as another party would.
+// Put sets key to v, as another party would.
 func (f *Fake[K, V]) Put(key K, v V) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
