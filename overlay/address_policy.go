@@ -27,7 +27,7 @@ type AddressPolicy struct {
 	// Within limits the choice to these prefixes; an earlier prefix is preferred. Empty: any address.
 	Within []netip.Prefix
 
-	roaming bool // of the Policy
+	roaming bool // copied from Policy.Roaming
 }
 
 // Family chooses the family of the tunnel for a dual-stack node. Two nodes are peers only if the result is the
@@ -42,8 +42,8 @@ const (
 	OnlyIPv6                 // IPv4 addresses are ignored
 )
 
-// addresses returns the policy for addresses.
-func (p Policy) addresses() (a AddressPolicy) {
+// addressPolicy returns Address or its default, with roaming filled in.
+func (p Policy) addressPolicy() (a AddressPolicy) {
 	if p.Address != nil {
 		a = *p.Address
 	}
@@ -56,7 +56,7 @@ func (p Policy) path(own, peer netip.Addr, l Local) Path {
 	if slices.Contains(l.OffLink, own) {
 		return Tunnel
 	}
-	if p.AlwaysDirect || p.DirectOnLink && l.onLink(peer) {
+	if p.AlwaysDirect || (p.DirectOnLink && l.onLink(peer)) {
 		return Direct
 	}
 	return Tunnel
@@ -67,13 +67,14 @@ func (p AddressPolicy) prefers(a netip.Addr) bool {
 	return a.IsValid() && a.Is6() == (p.Family == PreferIPv6 || p.Family == OnlyIPv6)
 }
 
-// choose returns the destination of a node's packets, and its address in the other family. Either may be invalid.
+// choose picks a node's underlay IP, and its IP in the other family. Either may be invalid.
 func (p AddressPolicy) choose(addresses []string) (underlay, alternate netip.Addr) {
 	for _, s := range addresses {
 		a, ok := parseAddress(s)
 		if !ok || p.rank(a) < 0 {
 			continue
 		}
+
 		best := &alternate
 		if p.prefers(a) {
 			best = &underlay
@@ -82,6 +83,7 @@ func (p AddressPolicy) choose(addresses []string) (underlay, alternate netip.Add
 			*best = a
 		}
 	}
+
 	switch {
 	case p.Family == OnlyIPv4 || p.Family == OnlyIPv6:
 		return underlay, netip.Addr{}
@@ -114,10 +116,12 @@ func (p AddressPolicy) noAddress(n Node) Problem {
 			return problem(n.Name, NoAddress, "address", s, "has a prefix length; write %s", bare)
 		}
 	}
+
 	if a, _ := p.choose(n.Private); a.IsValid() && len(n.Addresses) == 0 && !p.roaming {
 		return problem(n.Name, NoAddress, "address", a.String(),
 			"is private, and the backend needs a public one; give the node one that the other nodes reach")
 	}
+
 	family := "IPv4 or IPv6"
 	switch p.Family {
 	case OnlyIPv4:
@@ -125,11 +129,11 @@ func (p AddressPolicy) noAddress(n Node) Problem {
 	case OnlyIPv6:
 		family = "IPv6"
 	}
-	return p.lacks(n, family, "give the node one that the other nodes reach")
+	return p.missingFamily(n, family, "give the node one that the other nodes reach")
 }
 
-// lacks returns the problem of a node without an address of a family.
-func (p AddressPolicy) lacks(n Node, family, fix string) Problem {
+// missingFamily returns the problem of a node that has no address of the given family.
+func (p AddressPolicy) missingFamily(n Node, family, fix string) Problem {
 	within := ""
 	if len(p.Within) > 0 {
 		within = fmt.Sprintf(" in %v", p.Within)

@@ -7,21 +7,21 @@ import (
 	"slices"
 )
 
-// A verdict is a node as a peer, with the reasons for its omitted parts. Copies share their slices, which are
-// never changed.
+// A verdict is the outcome of checking a node: the peer that it becomes, and a problem for each value that was dropped.
+// Copies share their slices, which are never modified.
 type verdict struct {
-	Peer // Underlay is the public address, if any, until a hostSide has seen it
+	Peer // Underlay is the public IP, if any, until hostSide.resolve replaces it
 	position
 	problems []Problem
 	rejected bool // cannot be a peer
 }
 
-// note records problems. It copies the earlier ones, so a loop collects its problems first.
-func (v *verdict) note(ps ...Problem) { v.problems = append(slices.Clip(v.problems), ps...) }
+// addProblems records problems. Each call copies the earlier ones, so a loop should collect its problems first.
+func (v *verdict) addProblems(ps ...Problem) { v.problems = append(slices.Clip(v.problems), ps...) }
 
 // reject records a problem that excludes the whole node.
 func (v *verdict) reject(p Problem) {
-	v.note(p)
+	v.addProblems(p)
 	v.rejected = true
 }
 
@@ -32,10 +32,10 @@ func (v *verdict) equal(o *verdict) bool {
 
 // A candidate is a node that may become a peer.
 type candidate struct {
-	*verdict          // among the older nodes; the same as parsed unless there is a conflict
-	parsed   *verdict // without other nodes; never changed
+	*verdict          // after conflicts with older nodes are settled; the same as parsed if there are none
+	parsed   *verdict // for the node in isolation; never modified
 	node     *Node    // shared with the nodeIndex
-	serial   uint64   // orders equal nodes
+	serial   uint64   // breaks ties between identical nodes
 	roams    bool     // see Policy.Roaming
 }
 
@@ -51,6 +51,7 @@ func byAge(a, b *candidate) int {
 	case y.Created.IsZero() && !x.Created.IsZero():
 		return -1
 	}
+
 	if order := cmp.Or(x.Created.Compare(y.Created), cmp.Compare(x.UID, y.UID)); order != 0 {
 		return order
 	}
@@ -59,25 +60,29 @@ func byAge(a, b *candidate) int {
 		cmp.Compare(x.Tunnel, y.Tunnel), compareData(x.Data, y.Data), cmp.Compare(a.serial, b.serial))
 }
 
-// evaluate decides on a candidate after all older ones, so that in a conflict the older node wins on every node of the
-// network and a new node never replaces it. A rejected candidate does not conflict with others.
+// evaluate admits or rejects a candidate. All older ones must have been evaluated, so that every host lets the older
+// node win a conflict, and a new node never displaces it. A rejected candidate conflicts with nobody.
 func (s *claims) evaluate(c *candidate) {
 	draft := *c.parsed
 	c.verdict = &draft
-	s.identity(c)
-	s.addresses(c)
-	s.podCIDRs(c)
+
+	s.checkIdentity(c)
+	s.checkAddresses(c)
+	s.checkPodCIDRs(c)
 	c.rejected = c.rejected || len(c.PodCIDRs) == 0
-	if c.verdict.equal(c.parsed) { // as for most nodes, which then keep one copy
+
+	if c.verdict.equal(c.parsed) { // the common case: keep only one copy
 		c.verdict = c.parsed
 	}
 }
 
-func (s *claims) identity(c *candidate) {
+// checkIdentity rejects c if an older node has the same name, UID or tunnel MAC.
+func (s *claims) checkIdentity(c *candidate) {
 	always := func(*candidate) bool { return true }
 	if other, ok := s.winner(c, always, s.names[c.Name]); ok {
 		c.reject(problem(c.Name, BadName, "UID", c.UID, "an older node has the same name; rename one").with(other))
 	}
+
 	if c.UID == "" {
 		return
 	}
@@ -90,8 +95,8 @@ func (s *claims) identity(c *candidate) {
 	}
 }
 
-// addresses checks the addresses of c. Only a conflict of the public one excludes the node.
-func (s *claims) addresses(c *candidate) {
+// checkAddresses settles conflicts over c's IPs. Only a conflict over the public IP excludes the node.
+func (s *claims) checkAddresses(c *candidate) {
 	inSite := func(o *candidate, a netip.Addr) bool {
 		return c.site != "" && c.site == o.site && (o.Underlay == a || o.private == a)
 	}
@@ -99,6 +104,7 @@ func (s *claims) addresses(c *candidate) {
 	if c.site != "" && s.addressTaken(c, c.private, private, "give each node of a site its own, or each site its name") {
 		c.site = ""
 	}
+
 	const distinct = "give each node its own, or put the distinct one first"
 	public := func(o *candidate) bool {
 		if o.Underlay == c.Underlay {
@@ -109,8 +115,10 @@ func (s *claims) addresses(c *candidate) {
 	if s.addressTaken(c, c.Underlay, public, distinct) {
 		c.rejected = true
 	}
-	alternate := func(o *candidate) bool { // it only serves direct paths, which stay in a site
-		return o.Underlay == c.Alternate || o.Alternate == c.Alternate && o.site == c.site
+
+	// The alternate IP is used only for direct paths, which stay within a site.
+	alternate := func(o *candidate) bool {
+		return o.Underlay == c.Alternate || (o.Alternate == c.Alternate && o.site == c.site)
 	}
 	if s.addressTaken(c, c.Alternate, alternate, distinct) {
 		c.Alternate = netip.Addr{}
@@ -123,31 +131,34 @@ func (s *claims) addressTaken(c *candidate, a netip.Addr, has func(*candidate) b
 	if !a.IsValid() {
 		return false
 	}
+
 	p := hostPrefix(a)
 	lists := s.overlapping(p)
 	if other, ok := s.winner(c, func(o *candidate) bool { return overlapsOne(o.PodCIDRs, p) }, lists...); ok {
-		c.note(problem(c.Name, AddressInPods, "address", a.String(),
+		c.addProblems(problem(c.Name, AddressInPods, "address", a.String(),
 			"lies in a pod CIDR of the older node %q; use ranges for pods that do not contain nodes", other).with(other))
 		return true
 	}
+
 	other, ok := s.winner(c, has, lists...)
 	if ok {
-		c.note(problem(c.Name, DuplicateAddress, "address", a.String(),
+		c.addProblems(problem(c.Name, DuplicateAddress, "address", a.String(),
 			"the older node %q has the same; %s", other, fix).with(other))
 	}
 	return ok
 }
 
-// podCIDRs drops the conflicting Pod CIDRs; others, such as Pod CIDRs of the other family, stay.
-func (s *claims) podCIDRs(c *candidate) {
+// checkPodCIDRs drops c's conflicting Pod CIDRs. The rest stay, such as those of the other family.
+func (s *claims) checkPodCIDRs(c *candidate) {
 	var kept []netip.Prefix
 	var found problemList
 	for _, p := range c.PodCIDRs {
-		other, kind := s.conflict(c, kept, p)
+		other, kind := s.findConflict(c, kept, p)
 		if kind == "" {
 			kept = append(kept, p)
 			continue
 		}
+
 		what := "overlaps one"
 		if kind == PodCIDROnNode {
 			what = "contains the address"
@@ -158,13 +169,15 @@ func (s *claims) podCIDRs(c *candidate) {
 		}
 		found.add(c.Name, kind, p.String(), other, "%s %s; assign the node another one", what, whose)
 	}
-	c.note(found.problems()...)
+
+	c.addProblems(found.problems()...)
 	c.PodCIDRs = kept
 }
 
-// conflict returns the node that p conflicts with: an older node, or c itself, whose Pod CIDRs so far are kept.
-func (s *claims) conflict(c *candidate, kept []netip.Prefix, p netip.Prefix) (other, kind string) {
-	other, kind = s.holder(c, p)
+// findConflict returns the node that p conflicts with: an older node, or c itself. kept holds the Pod CIDRs of c that
+// have been accepted so far.
+func (s *claims) findConflict(c *candidate, kept []netip.Prefix, p netip.Prefix) (other, kind string) {
+	other, kind = s.findHolder(c, p)
 	switch {
 	case kind != "":
 		return other, kind
@@ -176,12 +189,13 @@ func (s *claims) conflict(c *candidate, kept []netip.Prefix, p netip.Prefix) (ot
 	return "", ""
 }
 
-// holder returns an older node whose Pod CIDRs (PodCIDROverlap) or addresses (PodCIDROnNode) overlap p.
-func (s *claims) holder(c *candidate, p netip.Prefix) (other, kind string) {
+// findHolder returns an older node whose Pod CIDRs (PodCIDROverlap) or addresses (PodCIDROnNode) overlap p.
+func (s *claims) findHolder(c *candidate, p netip.Prefix) (other, kind string) {
 	lists := s.overlapping(p)
 	if other, ok := s.winner(c, func(o *candidate) bool { return overlapsOne(o.PodCIDRs, p) }, lists...); ok {
 		return other, PodCIDROverlap
 	}
+
 	hasAddress := func(o *candidate) bool {
 		all := o.addresses()
 		return slices.ContainsFunc(all[:], p.Contains)

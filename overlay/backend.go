@@ -7,7 +7,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A Backend writes a topology to the data path. It does not run by itself: it provides targets for an engine.
+// A Backend writes a topology to the datapath. It does not run by itself: it provides targets for an engine.
 //
 // A backend that wraps another one should have a method Unwrap() Backend, for [Describe] and [Contradicted].
 type Backend interface {
@@ -18,12 +18,12 @@ type Backend interface {
 	// Targets returns the targets of the backend, the same on each call.
 	Targets() []reconcile.Target
 	// SetTopology sets the desired state of the targets; it returns at once and does no I/O. With a nil Self it keeps the
-	// state that depends on the own node. It may be called from any goroutine, one call at a time.
+	// state that depends on the local node. It may be called from any goroutine, one call at a time.
 	SetTopology(t Topology) error
-	// Watch calls trigger with the affected targets after another party has changed the data path, until ctx ends; then it
+	// Watch calls trigger with the affected targets after another party has changed the datapath, until ctx ends; then it
 	// returns nil.
 	Watch(ctx context.Context, trigger func(...reconcile.Target)) error
-	// Cleanup removes all state of the backend from the data path, and no other state. It returns nil if there is
+	// Cleanup removes all state of the backend from the datapath, and no other state. It returns nil if there is
 	// nothing to remove.
 	Cleanup(ctx context.Context) error
 }
@@ -47,12 +47,12 @@ type IncrementalBackend interface {
 	AcceptsChanges(b Backend) bool
 }
 
-// A ComparingBackend is a [Backend] that protects its data path from a stored topology that is older,
-// see [CacheOptions].
+// A ComparingBackend is a [Backend] that keeps a stale cached topology from overwriting newer state in its datapath.
+// See [CacheOptions].
 type ComparingBackend interface {
 	Backend
-	// Contradicted returns the names of the nodes of t, which may include the own node, for which the data path has other
-	// values. Missing state is not a contradiction. It does not change anything, and is called before the engine runs.
+	// Contradicted returns the names of the nodes in t, possibly including the local one, for which the datapath holds
+	// different values. Missing state is no contradiction. It changes nothing, and is called before the engine runs.
 	Contradicted(ctx context.Context, t Topology) ([]string, error)
 }
 
@@ -60,33 +60,34 @@ type ComparingBackend interface {
 // such a backend, with a method Unwrap() Backend or as an embedded [Backend], the wrapped one answers. A wrapper that
 // changes the topology should implement the method, and call this function with the changed topology.
 func Contradicted(ctx context.Context, b Backend, t Topology) ([]string, error) {
-	if c := comparer(b); c != nil {
+	if c := findComparer(b); c != nil {
 		return c.Contradicted(ctx, t)
 	}
 	return nil, nil
 }
 
-// comparer returns the outermost backend that can compare, or nil.
-func comparer(b Backend) ComparingBackend {
+// findComparer returns the outermost backend that can compare, or nil.
+func findComparer(b Backend) ComparingBackend {
 	switch known := b.(type) {
 	case nil:
 		return nil
 	case ComparingBackend:
 		return known
 	case interface{ Unwrap() Backend }:
-		return comparer(known.Unwrap())
+		return findComparer(known.Unwrap())
 	}
-	return comparer(embedded(b))
+	return findComparer(embeddedBackend(b))
 }
 
-// embedded returns the backend in an embedded interface, or nil. The interface hides the further methods of its
-// value, so the plainest wrapper would lose the comparison unnoticed. Unlike a wrong description, a needless
-// contradiction is harmless: it only leaves state as it is.
-func embedded(b Backend) Backend {
+// embeddedBackend returns the backend that b embeds as an interface, or nil. Embedding hides the value's other methods,
+// so the simplest wrapper would silently lose the comparison. Guessing is safe here, unlike for a description, because
+// a needless contradiction only leaves state as it is.
+func embeddedBackend(b Backend) Backend {
 	v := reflect.Indirect(reflect.ValueOf(b))
 	if v.Kind() != reflect.Struct {
 		return nil
 	}
+
 	for _, f := range reflect.VisibleFields(v.Type()) {
 		if !f.Anonymous || f.Type.Kind() != reflect.Interface || !f.Type.Implements(reflect.TypeFor[Backend]()) {
 			continue

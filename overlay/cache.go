@@ -16,17 +16,17 @@ import (
 
 // CacheOptions configure the copy of the nodes that an agent keeps on disk.
 //
-// An agent that starts without its source programs the stored nodes. Until the source delivers a list with the own
+// An agent that starts without its source programs the stored nodes. Until the source delivers a list with the local
 // node, the topology has a [Problem] of kind [Stale], and the engine holds all deletes back. A file that is damaged,
 // too old, of an unknown version or of another node is reported and ignored, and replaced when the source delivers.
 //
-// The data path may be newer than the file, for example after a kill or on a full disk.
+// The datapath may be newer than the file, for example after a kill or on a full disk.
 // The agent omits the stored nodes that a [ComparingBackend] contradicts, so that their state stays as it is.
-// If the own node is among them, it ignores the file.
+// If the local node is among them, it ignores the file.
 type CacheOptions struct {
-	Path   string        // of the file, which gets mode 0600; missing directories are created
-	MaxAge time.Duration // of usable nodes, from the last time that an agent had its source; 0: any age
-	Wait   time.Duration // for the source, before the stored nodes are programmed; default 250 ms
+	Path   string        // the cache file, which gets mode 0600; missing directories are created
+	MaxAge time.Duration // how long the nodes stay usable after an agent last reached its source; 0 means forever
+	Wait   time.Duration // how long to wait for the source before programming the stored nodes; default 250 ms
 
 	// SourceDown reports whether a running source is out of date, so that the stored nodes age. It may be nil.
 	SourceDown func() bool
@@ -55,6 +55,8 @@ func (o CacheOptions) tunnel(b Backend) (Parameters, error) {
 	d, _ := Describe(b)
 	described := Parameters{Port: d.Packets.Port, VNI: d.Packets.VNI}
 	given := Parameters{Port: o.Tunnel.Port, VNI: o.Tunnel.VNI}
+
+	// The two merges differ only if both sides set a field, to different values.
 	if given.or(described) != described.or(given) {
 		return Parameters{}, fmt.Errorf("cache: Tunnel %q: backend %s has %q; leave it out, or change the backend",
 			given, b.Name(), described)
@@ -65,8 +67,8 @@ func (o CacheOptions) tunnel(b Backend) (Parameters, error) {
 const (
 	savePause   = 200 * time.Millisecond // between two writes, to gather changes
 	retryPause  = 5 * time.Second        // the same after a failed write
-	heartbeat   = time.Minute            // between two writes of the time alone
-	spareLength = 64 << 10               // by which a journal may exceed twice its first line, in bytes
+	heartbeat   = time.Minute            // between two writes that only update the timestamp
+	spareLength = 64 << 10               // bytes by which a journal may exceed twice the size of its first line
 )
 
 // A cache keeps the nodes of a tracker on disk during one Run.
@@ -77,31 +79,34 @@ type cache struct {
 
 	unsaved map[string][]Node // guarded by the tracker; nil: the source has not delivered yet
 	head    page              // without nodes
-	spare   int               // bytes that may be appended before the journal starts again
+	spare   int               // bytes that may be appended before the journal is rewritten
 	failed  bool
 }
 
 // openCache gives the stored nodes to the tracker, before the source runs.
 func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcile.Engine) *cache {
 	c := &cache{CacheOptions: o, tracker: t, changed: make(chan struct{}, 1)}
-	c.Tunnel.MTU = 0 // it does not need a grace
+	c.Tunnel.MTU = 0 // an MTU change needs no grace period
+
 	t.mu.Lock()
 	c.head = page{Node: t.input.local.NodeName, Tunnel: c.Tunnel, Bare: c.Tunnel.Port != 0 && c.Tunnel.VNI == 0}
 	input := t.input
 	t.mu.Unlock()
+
 	nodes, err := c.load()
-	if b := comparer(t.backend); b != nil && nodes != nil {
+	if b := findComparer(t.backend); b != nil && nodes != nil {
 		input.roll, input.left = c.head.Roll, c.head.Left.From
-		nodes, err = uncontradicted(ctx, b, input, nodes)
+		nodes, err = dropContradicted(ctx, b, input, nodes)
 	}
 	if err != nil {
 		c.report(fmt.Errorf("read stored topology %s: %w; it is ignored, and replaced when the source delivers", c.Path, err))
 	}
+
 	t.replan(func() {
 		t.input.roll, t.input.left = c.head.Roll, c.head.Left.From
 		t.onPlan = func(changed map[string][]Node) {
 			engine.HoldDeletes(false)
-			c.note(changed)
+			c.markUnsaved(changed)
 		}
 		if nodes[c.head.Node] != nil && !t.synced {
 			engine.HoldDeletes(true)
@@ -111,7 +116,7 @@ func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcil
 	return c
 }
 
-// load returns the usable nodes of the file, and continues its head.
+// load returns the file's usable nodes, and carries its timestamp and any parameter rollout over to c.head.
 func (c *cache) load() (map[string][]Node, error) {
 	last, nodes, err := readJournal(c.Path)
 	switch {
@@ -122,34 +127,41 @@ func (c *cache) load() (map[string][]Node, error) {
 	case last.Node != c.head.Node:
 		return nil, fmt.Errorf("it belongs to node %q, not to %q", last.Node, c.head.Node)
 	}
+
 	if last.Bare && c.Tunnel.VNI != 0 { // another kind of backend had that port, and may still have it
-		last.Tunnel, last.Roll, last.Left = Parameters{}, roll{}, roll{}
+		last.Tunnel = Parameters{}
+		last.Roll, last.Left = roll{}, roll{}
 	}
 	last.Tunnel = last.Tunnel.or(c.Tunnel) // a value that the last run did not store is not a change
-	c.head.Time, c.head.Roll = last.Time, c.nextRoll(last)
+
+	c.head.Time = last.Time
+	c.head.Roll = c.nextRoll(last)
 	if last.Tunnel != c.Tunnel {
 		last.Left = roll{From: last.Tunnel, Since: last.Time}
 	}
 	if time.Since(last.Left.Since) < 2*c.Grace {
 		c.head.Left = last.Left
 	}
+
 	if age := time.Since(last.Time); c.MaxAge > 0 && age > c.MaxAge {
 		return nil, fmt.Errorf("it is %v old, more than %v", age.Round(time.Second), c.MaxAge)
 	}
 	return nodes, nil
 }
 
-// uncontradicted removes the nodes that would change the data path. It repeats, because a removal may admit the
+// dropContradicted removes the nodes that would change the datapath. It repeats, because a removal may admit the
 // loser of a conflict.
-func uncontradicted(ctx context.Context, b ComparingBackend,
+func dropContradicted(ctx context.Context, b ComparingBackend,
 	input planInput, nodes map[string][]Node,
 ) (map[string][]Node, error) {
 	trial := NewTracker(nil, TrackerOptions{})
 	trial.input = input
+
 	for before := -1; len(nodes) != before; {
 		before = len(nodes)
 		trial.Replace(slices.Concat(slices.Collect(maps.Values(nodes))...))
 		t, _ := trial.Topology()
+
 		names, err := b.Contradicted(ctx, t)
 		if err != nil {
 			return nil, err
@@ -157,6 +169,7 @@ func uncontradicted(ctx context.Context, b ComparingBackend,
 		if slices.Contains(names, input.local.NodeName) {
 			return nil, errors.New("the data path has other values for the own node, which may be newer")
 		}
+
 		for _, name := range names {
 			delete(nodes, name)
 		}
@@ -164,7 +177,8 @@ func uncontradicted(ctx context.Context, b ComparingBackend,
 	return nodes, nil
 }
 
-// nextRoll returns the roll after the last run. A running roll continues, unless the node has returned to its start.
+// nextRoll returns the rollout that applies to this run. One in progress continues, unless the node has gone back to
+// the parameters that it started from.
 func (c *cache) nextRoll(last page) roll {
 	r := last.Roll
 	if time.Since(r.Since) >= c.Grace {
@@ -182,64 +196,72 @@ func (c *cache) restore(nodes map[string][]Node) {
 	for name, namesakes := range nodes {
 		c.tracker.index.set(name, record{delivered: namesakes, full: namesakes[0]})
 	}
+
 	stale := problem(c.head.Node, Stale, "topology of", c.head.Time.UTC().Format(time.RFC3339),
 		"is stale: it comes from %s, and nothing is deleted until the source delivers; check the source", c.Path)
 	c.tracker.stale = &stale
 }
 
-// note records changed nodes. It is called with the tracker locked.
-func (c *cache) note(changed map[string][]Node) {
+// markUnsaved queues changed nodes for the next save. It is called with the tracker locked.
+func (c *cache) markUnsaved(changed map[string][]Node) {
 	if c.unsaved == nil {
 		c.unsaved = map[string][]Node{}
 	} else if len(changed) == 0 {
 		return
 	}
+
 	maps.Copy(c.unsaved, changed)
 	wait.Notify(c.changed)
 }
 
 // run saves changes until ctx ends.
 func (c *cache) run(ctx context.Context) {
-	t, changed := c.tracker, c.changed
-	waited, beat := time.After(cmp.Or(c.Wait, 250*time.Millisecond)), time.Tick(heartbeat)
-	rolled, left := c.head.Roll.after(c.Grace), c.head.Left.after(2*c.Grace)
-	var next time.Time // of the earliest write of changes
+	t := c.tracker
+	sourceOverdue := time.After(cmp.Or(c.Wait, 250*time.Millisecond))
+	beat := time.Tick(heartbeat)
+	rollEnded, leftEnded := c.head.Roll.after(c.Grace), c.head.Left.after(2*c.Grace)
+
+	changed := c.changed // nil while saving is paused
+	var nextSave time.Time
 	var paused <-chan time.Time
+
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-waited:
+		case <-sourceOverdue:
 			if _, known := t.Summary(); !known {
 				t.replan(func() { t.synced = t.synced || t.stale != nil })
 			}
-		case <-rolled:
+		case <-rollEnded:
 			c.head.Roll = roll{}
 			t.replan(func() { t.input.roll = roll{} })
-		case <-left:
+		case <-leftEnded:
 			c.head.Left = roll{}
 			t.replan(func() { t.input.left = Parameters{} })
 		case <-beat:
 			c.save()
 		case <-changed:
-			// only now: the timer would wake the process a second time for a single change
-			if pause := time.Until(next); pause > 0 {
+			// Start the timer only when it's needed, so that a single change doesn't wake the process twice.
+			if pause := time.Until(nextSave); pause > 0 {
 				changed, paused = nil, time.After(pause)
 			} else {
-				next = c.saveChanges()
+				nextSave = c.saveChanges()
 			}
 		case <-paused:
-			changed, next = c.changed, c.saveChanges()
+			changed = c.changed
+			nextSave = c.saveChanges()
 		}
 	}
 }
 
-// saveChanges is save, and returns the earliest time of its next call.
+// saveChanges saves, and returns the earliest time at which to call it again.
 func (c *cache) saveChanges() time.Time {
 	select {
 	case <-c.changed: // this write includes them
 	default:
 	}
+
 	c.save()
 	if c.failed { // each retry writes all nodes
 		return time.Now().Add(retryPause)
@@ -247,37 +269,43 @@ func (c *cache) saveChanges() time.Time {
 	return time.Now().Add(savePause)
 }
 
-// save appends the changed nodes to the journal, or starts it again with all nodes.
+// save appends the changed nodes to the journal, or rewrites it with all nodes.
 func (c *cache) save() {
 	all := c.spare <= 0
-	nodes, complete := c.take(all)
+	nodes, complete := c.takeUnsaved(all)
 	if nodes == nil {
 		return
 	}
-	if c.head.Time.IsZero() || complete && (c.SourceDown == nil || !c.SourceDown()) {
+
+	sourceUp := func() bool { return c.SourceDown == nil || !c.SourceDown() }
+	if c.head.Time.IsZero() || (complete && sourceUp()) {
 		c.head.Time = time.Now()
 	}
-	line, err := c.head.line(nodes)
+
+	line, err := c.head.encodeLine(nodes)
 	switch {
 	case err != nil:
 	case all:
-		c.spare, err = len(line)+spareLength, startJournal(c.Path, line)
+		err = startJournal(c.Path, line)
+		c.spare = len(line) + spareLength
 	case appendJournal(c.Path, line) == nil:
 		c.spare -= len(line)
-	default: // the file was removed, or ends in a part of the line
+	default: // the file was removed or ends in a torn line, so rewrite it
 		c.spare = 0
 		c.save()
 		return
 	}
+
 	if err != nil {
-		c.spare, err = 0, fmt.Errorf("store topology in %s: %w; a start without the source will lack the latest nodes",
-			c.Path, cause(err))
+		c.spare = 0
+		err = fmt.Errorf("store topology in %s: %w; a start without the source will lack the latest nodes",
+			c.Path, stripPath(err))
 	}
 	c.report(err)
 }
 
-// cause omits the random name of a temporary file, so that a lasting failure keeps its text.
-func cause(err error) error {
+// stripPath removes a temporary file's random name from err, so that a lasting failure keeps the same text.
+func stripPath(err error) error {
 	var failure *fs.PathError
 	if errors.As(err, &failure) {
 		return failure.Err
@@ -285,25 +313,28 @@ func cause(err error) error {
 	return err
 }
 
-// take returns all nodes or the unsaved ones, and whether the last list of the source is in use.
+// takeUnsaved returns the unsaved nodes, or all of them, and whether the source's latest list is in use.
 // It returns nil before the source has delivered.
-func (c *cache) take(all bool) (nodes map[string][]Node, complete bool) {
+func (c *cache) takeUnsaved(all bool) (nodes map[string][]Node, complete bool) {
 	t := c.tracker
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if c.unsaved == nil {
 		return nil, false
 	}
-	nodes, c.unsaved, c.head.Node = c.unsaved, map[string][]Node{}, t.input.local.NodeName
+
+	nodes, c.unsaved = c.unsaved, map[string][]Node{}
+	c.head.Node = t.input.local.NodeName
 	if all {
 		clear(nodes)
 		for name := range t.index.records {
-			nodes[name], _ = t.index.nodes(name, t.input.policy.addresses())
+			nodes[name], _ = t.index.nodes(name, t.input.policy.addressPolicy())
 		}
 	}
 	return nodes, t.deferred == nil
 }
 
+// report passes each error to OnError, and nil for the first success after one.
 func (c *cache) report(err error) {
 	if c.OnError != nil && (err != nil || c.failed) {
 		c.OnError(err)

@@ -23,20 +23,20 @@ func (s claimIndex[K]) set(key K, c *candidate, present bool) {
 	}
 }
 
-// A listID identifies a list of a claimIndex until that changes.
+// A listID identifies a claimIndex list by the address of its first element. It is valid until the index changes.
 type listID **candidate
 
-// claims finds the candidates that may conflict with a given one. It needs a map look-up for each length of Pod CIDRs;
-// a network has only a few lengths.
+// claims finds the candidates that may conflict with a given one. That takes a map lookup per Pod CIDR prefix length,
+// and a network uses only a few lengths.
 type claims struct {
 	names   claimIndex[string]
 	macs    claimIndex[MAC]          // equal UIDs have equal MACs, too
 	at      claimIndex[netip.Prefix] // Pod CIDRs and addresses
 	inside  claimIndex[netip.Prefix] // the same, under each shorter prefix of a known length
-	lengths map[bool][]int           // by "is IPv4"
+	lengths map[bool][]int           // the known prefix lengths, keyed by Is4
 
-	// losers has the number of rejected candidates at the start of a list, during one pass in order of age; nil:
-	// not counted. Without it, many nodes with the same faulty value would take quadratic time.
+	// losers counts the rejected candidates at the start of each list during one oldest-first pass, and is otherwise
+	// nil. Without it, many nodes with the same faulty value would take quadratic time.
 	losers map[listID]int
 }
 
@@ -48,13 +48,14 @@ func newClaims() *claims {
 	}
 }
 
-// learn prepares the search for the Pod CIDRs of c.
-func (s *claims) learn(c *candidate) {
+// addLengths registers the prefix lengths of c's Pod CIDRs, and indexes the existing claims under each new length.
+func (s *claims) addLengths(c *candidate) {
 	for _, cidr := range c.parsed.PodCIDRs {
 		is4, bits := cidr.Addr().Is4(), cidr.Bits()
 		if slices.Contains(s.lengths[is4], bits) {
 			continue
 		}
+
 		s.lengths[is4] = append(s.lengths[is4], bits)
 		for p, list := range s.at {
 			if p.Addr().Is4() != is4 || p.Bits() <= bits {
@@ -73,14 +74,14 @@ func (s *claims) set(c *candidate, present bool) {
 	s.macs.set(c.parsed.MAC, c, present)
 	for _, p := range c.prefixes() {
 		s.at.set(p, c, present)
-		for outer := range s.around(p) {
+		for outer := range s.supernets(p) {
 			s.inside.set(outer, c, present)
 		}
 	}
 }
 
-// around returns the shorter prefixes of the known lengths that contain p.
-func (s *claims) around(p netip.Prefix) iter.Seq[netip.Prefix] {
+// supernets returns the shorter prefixes of the known lengths that contain p.
+func (s *claims) supernets(p netip.Prefix) iter.Seq[netip.Prefix] {
 	return func(yield func(netip.Prefix) bool) {
 		for _, bits := range s.lengths[p.Addr().Is4()] {
 			if bits < p.Bits() && !yield(netip.PrefixFrom(p.Addr(), bits).Masked()) {
@@ -93,19 +94,20 @@ func (s *claims) around(p netip.Prefix) iter.Seq[netip.Prefix] {
 // overlapping returns lists with all candidates whose addresses or Pod CIDRs overlap p.
 func (s *claims) overlapping(p netip.Prefix) [][]*candidate {
 	lists := append(make([][]*candidate, 0, 3), s.at[p], s.inside[p])
-	for outer := range s.around(p) {
+	for outer := range s.supernets(p) {
 		lists = append(lists, s.at[outer])
 	}
 	return lists
 }
 
-// younger returns the candidates whose verdict may depend on c, some of them several times. It omits the lists in seen,
-// and adds the others: in calls in order of age, a list cannot yield anything new.
-func (s *claims) younger(c *candidate, seen map[listID]bool) (found []*candidate) {
+// youngerRivals returns the candidates whose verdict may depend on c, possibly with duplicates. It skips the lists in
+// seen and adds the others: callers go oldest first, so a second visit to a list would find nothing new.
+func (s *claims) youngerRivals(c *candidate, seen map[listID]bool) (found []*candidate) {
 	lists := [][]*candidate{s.names[c.parsed.Name], s.macs[c.parsed.MAC]}
 	for _, p := range c.prefixes() {
 		lists = append(lists, s.overlapping(p)...)
 	}
+
 	for _, list := range lists {
 		if len(list) == 0 || seen[&list[0]] {
 			continue
@@ -113,6 +115,7 @@ func (s *claims) younger(c *candidate, seen map[listID]bool) (found []*candidate
 		if len(list) > 1 {
 			seen[&list[0]] = true
 		}
+
 		i, itself := slices.BinarySearchFunc(list, c, byAge)
 		if itself {
 			i++
@@ -142,6 +145,7 @@ func (s *claims) withoutLosers(list []*candidate) []*candidate {
 	if s.losers == nil || len(list) == 0 || !list[0].rejected {
 		return list
 	}
+
 	n := s.losers[&list[0]]
 	for n < len(list) && list[n].rejected {
 		n++

@@ -27,10 +27,12 @@ func newCurrent() *current {
 func (c *current) get(peers bool) (Topology, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	t := c.summary
 	if !peers {
 		return t, c.known
 	}
+
 	if c.sorted == nil && len(c.peers) > 0 {
 		c.sorted = make([]Peer, 0, len(c.peers))
 		for _, name := range slices.Sorted(maps.Keys(c.peers)) {
@@ -41,7 +43,7 @@ func (c *current) get(peers bool) (Topology, bool) {
 	return t, c.known
 }
 
-// A difference has the changed parts of a topology.
+// A difference says which parts of a topology have changed.
 type difference struct {
 	Change
 	self, problems bool
@@ -49,20 +51,24 @@ type difference struct {
 
 func (d difference) empty() bool { return !d.self && !d.problems && len(d.Removed)+len(d.Added) == 0 }
 
-// apply enters results, which include the own node.
+// apply merges the planner's results, which include the local node, and returns what changed.
 func (c *current) apply(results []result, own string) (d difference) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	self := c.summary.Self
 	for _, r := range results {
 		if r.name == own {
-			c.summary.Self, r.peer = r.peer, nil
+			c.summary.Self = r.peer
+			r.peer = nil // a node isn't its own peer
 		}
 		c.setPeer(r, &d.Change)
 	}
+
 	d.self = !c.known || !samePeer(self, c.summary.Self)
 	d.problems = c.setProblems(results)
 	c.known = true
+
 	eachPodCIDR(self, d.Removed, func(p netip.Prefix) { delete(c.inUse, p) })
 	eachPodCIDR(c.summary.Self, d.Added, func(p netip.Prefix) { c.inUse[p] = true })
 	return d
@@ -73,6 +79,7 @@ func (c *current) setPeer(r result, change *Change) {
 	if samePeer(old, r.peer) {
 		return
 	}
+
 	c.sorted = nil
 	if old != nil {
 		change.Removed = append(change.Removed, *old)
@@ -84,7 +91,7 @@ func (c *current) setPeer(r result, change *Change) {
 	}
 }
 
-// setProblems reports whether a problem has changed.
+// setProblems stores the results' problems, and reports whether any have changed.
 func (c *current) setProblems(results []result) (changed bool) {
 	for _, r := range results {
 		problems := sortProblems(r.problems)
@@ -97,6 +104,7 @@ func (c *current) setProblems(results []result) (changed bool) {
 	if !changed {
 		return false
 	}
+
 	c.summary.Problems = nil
 	for _, name := range slices.Sorted(maps.Keys(c.problems)) {
 		c.summary.Problems = append(c.summary.Problems, c.problems[name]...)
@@ -115,4 +123,4 @@ func eachPodCIDR(self *Peer, peers []Peer, do func(netip.Prefix)) {
 	}
 }
 
-func samePeer(a, b *Peer) bool { return a == b || a != nil && b != nil && a.Equal(*b) }
+func samePeer(a, b *Peer) bool { return a == b || (a != nil && b != nil && a.Equal(*b)) }

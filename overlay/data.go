@@ -12,11 +12,11 @@ import (
 // The limits of [Node].Data. Each node stores the data of all nodes.
 const (
 	mostValues   = 16
-	longestKey   = 63 // as the name of an annotation in Kubernetes
+	longestKey   = 63 // the limit for an annotation name in Kubernetes
 	longestValue = 1024
 )
 
-// ValidData returns the values of [Node].Data that reach a backend, and an error for the first other key. The result
+// ValidData returns the values of [Node].Data that reach a backend, and an error for the first dropped key. The result
 // is data itself if all values are valid, and nil if none is.
 //
 // A key has 1 to 63 ASCII letters, digits, '-', '_' and '.', and begins and ends with a letter or digit. A value is
@@ -29,7 +29,7 @@ func ValidData(data map[string]string) (map[string]string, error) {
 	return valid, nil
 }
 
-// checkData is ValidData with the parts of its error. The reason never has the value, which may be large.
+// checkData is like ValidData, but returns the error in parts. The reason never quotes the value, which may be large.
 func checkData(data map[string]string) (valid map[string]string, key, reason string) {
 	if len(data) == 0 {
 		return nil, "", ""
@@ -37,6 +37,7 @@ func checkData(data map[string]string) (valid map[string]string, key, reason str
 	if withinLimits(data) {
 		return data, "", ""
 	}
+
 	for _, k := range slices.Sorted(maps.Keys(data)) {
 		fault := checkValue(k, data[k])
 		if fault == "" && len(valid) == mostValues {
@@ -51,6 +52,7 @@ func checkData(data map[string]string) (valid map[string]string, key, reason str
 			key, reason = k, fault
 		}
 	}
+
 	if more := len(data) - len(valid) - 1; more > 0 {
 		reason += fmt.Sprintf("; %d more values are not used", more)
 	}
@@ -85,7 +87,7 @@ func checkValue(key, value string) string {
 func validKey(key string) bool {
 	const marks = "-_."
 	foreign := func(r rune) bool {
-		alphanumeric := 'a' <= r && r <= 'z' || 'A' <= r && r <= 'Z' || '0' <= r && r <= '9'
+		alphanumeric := ('a' <= r && r <= 'z') || ('A' <= r && r <= 'Z') || ('0' <= r && r <= '9')
 		return !alphanumeric && !strings.ContainsRune(marks, r)
 	}
 	return key != "" && len(key) <= longestKey && strings.Trim(key, marks) == key && !strings.ContainsFunc(key, foreign)

@@ -3,7 +3,7 @@
 // [guide].
 //
 // A [Source] delivers [Node] values with unparsed strings. [Plan] turns them into a [Topology]: the usable peers,
-// and a [Problem] for each unusable value. A [Backend] writes a topology to the data path as targets of one
+// and a [Problem] for each unusable value. A [Backend] writes a topology to the datapath as targets of one
 // [reconcile.Engine]. A [Tracker] connects the three, and [Run] is a complete node agent:
 //
 //	tracker := overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}}

@@ -10,34 +10,39 @@ type planInput struct {
 	local  Local
 	policy Policy
 	roll   roll
-	left   Parameters // former own parameters that other nodes may still assume
-	sender sender     // the last own address that the host had
+	left   Parameters // this node's previous parameters, which other nodes may still assume
+	sender sender     // the last of this node's IPs that was seen on the host
 }
 
-// hostSide applies the facts of this host to the verdicts, which are the same on all hosts.
+// hostSide applies this host's addresses and routes to the verdicts, which are otherwise the same on all hosts.
 type hostSide struct {
 	planInput
-	own  verdict // on the own node, as on all hosts; zero: not admitted
-	self Peer    // the same, with the address of this host
-	// destinations that the host reaches by other routes, and that the overlay must not redirect
+	own  verdict // the local node as all hosts see it; zero if it wasn't admitted
+	self Peer    // the local node, with the IP that this host sends from
+
+	// taken lists the destinations that the host reaches by other routes. The overlay must not redirect them.
 	taken []netip.Prefix
 	inUse map[netip.Prefix]bool // Pod CIDRs that stay in use despite such a destination
 }
 
-// newHostSide finds the own node among the candidates.
+// newHostSide finds the local node among the candidates.
 func newHostSide(v planInput, cs []*candidate, inUse map[netip.Prefix]bool) *hostSide {
 	h := &hostSide{planInput: v, inUse: inUse}
 	for _, c := range cs {
 		if c.Name == v.local.NodeName && !c.rejected {
-			h.own, h.self = *c.verdict, c.Peer
-			h.locate(c)
+			h.own = *c.verdict
+			h.self = c.Peer
+			h.locateSelf(c)
 		}
 	}
+
 	for _, p := range v.local.Underlay {
 		if p.Bits() > 0 {
 			h.taken = append(h.taken, p.Masked())
 		}
 	}
+
+	// A route around or inside a local Pod CIDR is no conflict, because the kernel picks the longest prefix.
 	for _, p := range v.local.HostRoutes {
 		p = p.Masked()
 		nested := func(own netip.Prefix) bool { return p.Overlaps(own) && p != own }
@@ -54,17 +59,19 @@ func (h *hostSide) resolve(c *candidate) verdict {
 	if v.rejected {
 		return v
 	}
+
 	if v.Name == h.local.NodeName {
 		v.Peer = h.self
-		h.ownAddress(&v)
-		h.ownSite(&v)
+		h.checkLocalAddress(&v)
+		h.checkLocalSite(&v)
 	} else {
-		h.family(&v, *c.node)
-		h.route(&v)
+		h.checkFamily(&v, *c.node)
+		h.chooseRoute(&v)
 	}
 	if !v.rejected {
-		h.podCIDRs(&v)
+		h.checkPodCIDRs(&v)
 	}
+
 	v.Tunnel = v.Tunnel.or(h.roll.assume(*c.node))
 	if v.Name == h.local.NodeName {
 		v.Tunnel = v.Tunnel.or(h.left)
@@ -72,7 +79,8 @@ func (h *hostSide) resolve(c *candidate) verdict {
 	return v
 }
 
-func (h *hostSide) ownAddress(v *verdict) {
+// checkLocalAddress rejects the local node if Local.Underlay is set and lacks its IP.
+func (h *hostSide) checkLocalAddress(v *verdict) {
 	has := h.local.Underlay
 	if len(has) > 0 && !slices.ContainsFunc(has, func(p netip.Prefix) bool { return p.Addr() == v.Underlay }) {
 		v.reject(problem(v.Name, NotHere, "address", v.Underlay.String(),
@@ -80,29 +88,30 @@ func (h *hostSide) ownAddress(v *verdict) {
 	}
 }
 
-// family rejects a peer whose tunnel has another family than the own tunnel.
-func (h *hostSide) family(v *verdict, n Node) {
+// checkFamily rejects a peer whose tunnel uses a different IP family from ours.
+func (h *hostSide) checkFamily(v *verdict, n Node) {
 	own := h.self.Underlay
 	switch {
-	case !own.IsValid() || own.Is4() == v.inside().Is4():
+	case !own.IsValid() || own.Is4() == v.siteAddress().Is4():
 	case v.Alternate.IsValid():
 		v.reject(problem(v.Name, NoAddress, "address", v.Underlay.String(),
 			"is its end of the tunnel, but this node lacks an %s address; give it one, or let all nodes prefer %s",
 			familyOf(v.Underlay), familyOf(own)))
 	default:
-		v.reject(h.policy.addresses().lacks(n, familyOf(own),
+		v.reject(h.policy.addressPolicy().missingFamily(n, familyOf(own),
 			"give the node one, or let all nodes prefer a family that they all have"))
 	}
 }
 
-// podCIDRs drops the Pod CIDRs that are valid in the network, but not on this host.
-func (h *hostSide) podCIDRs(v *verdict) {
+// checkPodCIDRs drops the Pod CIDRs that overlap this host's other routes, unless they are already in use.
+func (h *hostSide) checkPodCIDRs(v *verdict) {
 	var found problemList
 	kept := slices.DeleteFunc(slices.Clone(v.PodCIDRs), func(p netip.Prefix) bool {
 		i := slices.IndexFunc(h.taken, p.Overlaps)
 		if i < 0 {
 			return false
 		}
+
 		fix := "assign the node another one"
 		if h.inUse[p] {
 			fix = "it stays in use; remove that route or address, or " + fix
@@ -110,9 +119,10 @@ func (h *hostSide) podCIDRs(v *verdict) {
 		found.add(v.Name, HostOverlap, p.String(), "", "overlaps %s, which this host reaches otherwise; %s", h.taken[i], fix)
 		return !h.inUse[p]
 	})
+
 	if len(kept) < len(v.PodCIDRs) { // otherwise the peer shares the slice with its candidate
 		v.PodCIDRs = kept
 	}
-	v.note(found.problems()...)
+	v.addProblems(found.problems()...)
 	v.rejected = len(v.PodCIDRs) == 0
 }

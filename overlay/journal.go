@@ -15,16 +15,16 @@ import (
 	"github.com/cnikit/cnikit/internal/disk"
 )
 
-// The file of the cache is a journal, so that a changed node costs one line. Each line has the CRC-32 of its JSON text
-// in eight hexadecimal digits, a space, and a page as JSON. The first page has all nodes, each further page has the
-// changed ones. Readers ignore unknown keys, so a new key does not need a new version, which a rollback could not read.
+// The cache file is a journal, so a changed node costs one line. Each line holds the CRC-32 of its JSON text in eight
+// hex digits, a space, and a page as JSON. The first page lists all nodes, and later pages only the changed ones.
+// Readers ignore unknown keys, so a new key needs no new version, which would be unreadable after a rollback.
 
 const journalVersion = 1
 
 // A page is one line of the journal, or the sum of all lines.
 type page struct {
 	Version int                     `json:"version"`
-	Node    string                  `json:"node"` // the own name
+	Node    string                  `json:"node"` // the local node's name
 	Time    time.Time               `json:"time"` // when the nodes were last up to date
 	Tunnel  Parameters              `json:"tunnel,omitzero"`
 	Bare    bool                    `json:"bare,omitempty"` // Tunnel has a port, and is known not to have a VNI
@@ -47,9 +47,10 @@ type storedNode struct {
 	Site    string   `json:"site,omitempty"`
 }
 
-// line returns the page with these nodes as a line.
-func (p page) line(nodes map[string][]Node) ([]byte, error) {
-	p.Version, p.Nodes = journalVersion, make(map[string][]storedNode, len(nodes))
+// encodeLine returns the journal line for this page with the given nodes.
+func (p page) encodeLine(nodes map[string][]Node) ([]byte, error) {
+	p.Version = journalVersion
+	p.Nodes = make(map[string][]storedNode, len(nodes))
 	for name, namesakes := range nodes {
 		var stored []storedNode
 		for _, n := range namesakes {
@@ -58,12 +59,13 @@ func (p page) line(nodes map[string][]Node) ([]byte, error) {
 		}
 		p.Nodes[name] = stored
 	}
+
 	text, err := json.Marshal(p)
 	return fmt.Appendf(nil, "%08x %s\n", crc32.ChecksumIEEE(text), text), err
 }
 
-// readJournal returns the last page and the sum of the nodes. It ignores a damaged last line after the first:
-// a crash has interrupted its write.
+// readJournal replays the journal, and returns its last page and the resulting nodes. It ignores a damaged last line,
+// which a crash has torn, unless that is the only line.
 func readJournal(path string) (last page, nodes map[string][]Node, err error) {
 	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // a pipe would block
 		return page{}, nil, errors.New("it is not a regular file")
@@ -72,6 +74,7 @@ func readJournal(path string) (last page, nodes map[string][]Node, err error) {
 	if err != nil {
 		return page{}, nil, err
 	}
+
 	nodes = map[string][]Node{}
 	lines := bytes.Split(bytes.TrimSuffix(data, []byte("\n")), []byte("\n"))
 	for i, line := range lines {
@@ -81,7 +84,8 @@ func readJournal(path string) (last page, nodes map[string][]Node, err error) {
 		}
 		if err == nil {
 			p.addTo(nodes)
-			last, last.Nodes = p, nil
+			last = p
+			last.Nodes = nil
 		}
 	}
 	return last, nodes, nil
@@ -92,6 +96,7 @@ func parsePage(line []byte) (p page, err error) {
 	if string(sum) != fmt.Sprintf("%08x", crc32.ChecksumIEEE(text)) {
 		return p, errors.New("the checksum is wrong")
 	}
+
 	if err = json.Unmarshal(text, &p); p.Version != journalVersion {
 		return p, fmt.Errorf("version %d is not known, only %d", p.Version, journalVersion)
 	}
@@ -124,14 +129,15 @@ func appendJournal(path string, line []byte) error {
 	if err != nil {
 		return err
 	}
+
 	if _, err = f.Write(line); err == nil {
 		err = f.Sync()
 	}
 	return errors.Join(err, f.Close())
 }
 
-// RemoveCache removes the file of [CacheOptions].Path, and its remains after a crash. It returns nil if there is
-// nothing to remove.
+// RemoveCache removes the file at [CacheOptions].Path, and any temporary files that a crash left behind. It returns nil
+// if there is nothing to remove.
 func RemoveCache(path string) error {
 	if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
 		if err := os.Remove(path); err != nil {
@@ -148,6 +154,7 @@ func removeStaged(path string) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
+
 	for _, e := range entries {
 		if strings.HasPrefix(e.Name(), stagedPrefix(path)) {
 			err = errors.Join(err, os.Remove(filepath.Join(filepath.Dir(path), e.Name())))

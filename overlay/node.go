@@ -72,9 +72,9 @@ func TunnelMAC(uid string) MAC {
 	return m
 }
 
-// special returns the ranges that a Pod CIDR must not overlap. They also exclude absurdly large prefixes:
+// reservedRanges returns the ranges that a Pod CIDR must not overlap. They also exclude absurdly large prefixes:
 // any IPv4 prefix shorter than /4 covers one of them.
-func special() []netip.Prefix {
+func reservedRanges() []netip.Prefix {
 	var ps []netip.Prefix
 	for _, s := range []string{
 		"0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "240.0.0.0/4", "::/127", "fe80::/10", "ff00::/8",
@@ -84,8 +84,8 @@ func special() []netip.Prefix {
 	return ps
 }
 
-// parsePodCIDR parses a Pod CIDR, which must not overlap the special ranges. reason is empty for a valid one.
-func parsePodCIDR(s string, special []netip.Prefix) (p netip.Prefix, reason string) {
+// parsePodCIDR parses a Pod CIDR, which must not overlap the reserved ranges. reason is empty for a valid one.
+func parsePodCIDR(s string, reserved []netip.Prefix) (p netip.Prefix, reason string) {
 	p, err := netip.ParsePrefix(s)
 	switch {
 	case err != nil:
@@ -97,20 +97,21 @@ func parsePodCIDR(s string, special []netip.Prefix) (p netip.Prefix, reason stri
 	case p.Addr().BitLen()-p.Bits() < 2:
 		return p, "is too small for a tunnel address, a gateway and a pod; use at least four addresses"
 	}
-	if i := slices.IndexFunc(special, p.Overlaps); i >= 0 {
-		return p, "overlaps " + special[i].String() + ", which has another use; choose a private range"
+
+	if i := slices.IndexFunc(reserved, p.Overlaps); i >= 0 {
+		return p, "overlaps " + reserved[i].String() + ", which has another use; choose a private range"
 	}
 	return p, ""
 }
 
 // A parser turns nodes into candidates.
 type parser struct {
-	mac     func(uid string) MAC
-	special []netip.Prefix
-	serial  uint64
+	mac      func(uid string) MAC
+	reserved []netip.Prefix
+	serial   uint64
 }
 
-func newParser(mac func(uid string) MAC) parser { return parser{mac: mac, special: special()} }
+func newParser(mac func(uid string) MAC) parser { return parser{mac: mac, reserved: reservedRanges()} }
 
 // parse returns a candidate that is not admitted yet.
 func (r *parser) parse(n *Node, policy AddressPolicy) *candidate {
@@ -120,7 +121,7 @@ func (r *parser) parse(n *Node, policy AddressPolicy) *candidate {
 	return &candidate{verdict: &pending, parsed: &parsed, node: n, serial: r.serial, roams: policy.roaming}
 }
 
-// check checks a node without the other nodes.
+// check validates a node in isolation.
 func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	c := verdict{Peer: Peer{Name: n.Name, UID: n.UID}, position: position{site: n.Site}}
 	if n.Name == "" {
@@ -132,39 +133,45 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	} else {
 		c.MAC = r.mac(n.UID)
 	}
+
 	c.Underlay, c.Alternate = policy.choose(n.Addresses)
+
 	if len(n.PodCIDRs) == 0 {
 		c.reject(problem(n.Name, NoPodCIDR, "pod CIDRs", "", "are missing; assign one to the node"))
 	}
 	var invalid problemList
 	for _, s := range n.PodCIDRs {
-		p, reason := parsePodCIDR(s, r.special)
+		p, reason := parsePodCIDR(s, r.reserved)
 		if reason != "" {
 			invalid.add(n.Name, BadPodCIDR, s, "", "%s", reason)
 			continue
 		}
 		c.PodCIDRs = append(c.PodCIDRs, p)
-		// some clouds route one prefix to a node and its pods; such an address cannot be a gateway
+
+		// Some clouds route one prefix to both a node and its pods. A node IP inside it can't serve as a gateway.
 		if p.Contains(c.Alternate) {
 			c.Alternate = netip.Addr{}
 		}
 	}
-	c.note(invalid.problems()...)
+	c.addProblems(invalid.problems()...)
 	slices.SortFunc(c.PodCIDRs, comparePrefix)
-	if private := policy.private(n, c.PodCIDRs); len(private) > 0 {
+
+	if private := policy.privateIPs(n, c.PodCIDRs); len(private) > 0 {
 		c.private = private[0]
 	}
-	if !c.inside().IsValid() {
+	if !c.siteAddress().IsValid() {
 		c.reject(policy.noAddress(n))
 	}
+
 	var key, reason string
 	c.Tunnel, reason = parseParameters(n.Tunnel)
 	if reason != "" {
-		c.note(problem(n.Name, BadTunnel, "tunnel", n.Tunnel, "%s", reason))
+		c.addProblems(problem(n.Name, BadTunnel, "tunnel", n.Tunnel, "%s", reason))
 	}
+
 	c.Data, key, reason = checkData(n.Data)
 	if reason != "" {
-		c.note(problem(n.Name, BadData, "data", key, "%s", reason))
+		c.addProblems(problem(n.Name, BadData, "data", key, "%s", reason))
 	}
 	if c.Data != nil {
 		c.Created = n.Created

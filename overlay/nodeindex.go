@@ -7,11 +7,11 @@ import (
 	"slices"
 )
 
-// A nodeIndex has the records of the nodes in use, and finds the names whose nodes need a new plan.
+// A nodeIndex holds the records of the nodes in use, and tracks which names need planning again.
 type nodeIndex struct {
 	records   map[string]record
-	taken     map[string]int             // number of nodes for which the source has an address or a Pod CIDR
-	retainers map[string]map[string]bool // names of the records with gaps that have an address or a Pod CIDR
+	taken     map[string]int             // by IP or Pod CIDR: how many nodes the source lists it for
+	retainers map[string]map[string]bool // by IP or Pod CIDR: the names of the records with gaps that hold it
 	changed   map[string]struct{}
 }
 
@@ -32,8 +32,9 @@ func (s *nodeIndex) set(name string, r record) {
 	if slices.EqualFunc(old.delivered, r.delivered, Node.Equal) && old.full.Equal(r.full) {
 		return
 	}
-	s.count(name, old, -1)
-	s.count(name, r, 1)
+
+	s.countValues(name, old, -1)
+	s.countValues(name, r, 1)
 	s.changed[name] = struct{}{}
 }
 
@@ -49,8 +50,8 @@ func (s *nodeIndex) replace(records map[string]record) {
 	}
 }
 
-// count adds (1) or removes (-1) the values of a record.
-func (s *nodeIndex) count(name string, r record, by int) {
+// countValues updates taken and retainers for a record that is added (by is 1) or removed (by is -1).
+func (s *nodeIndex) countValues(name string, r record, by int) {
 	for _, n := range r.delivered {
 		for _, value := range slices.Concat(n.Addresses, n.PodCIDRs) {
 			s.taken[value] += by
@@ -62,6 +63,7 @@ func (s *nodeIndex) count(name string, r record, by int) {
 			}
 		}
 	}
+
 	if !r.hasGaps() {
 		return
 	}
@@ -80,27 +82,30 @@ func (s *nodeIndex) count(name string, r record, by int) {
 	}
 }
 
-// endMoves ends the gaps of nodes that have moved to the other family. The own node has moved if the host has the
-// address that the source delivers, and lacks the earlier one. The earlier addresses of peers are useless when the own
+// endMoves drops the last known IPs of nodes that have moved to the other IP family. The local node has moved if the
+// host has the IP that the source now delivers, and no longer has the old one. The peers' old IPs are useless once our
 // tunnel has left their family.
 func (s *nodeIndex) endMoves(local Local, policy AddressPolicy, hostChanged bool) {
 	_, ownChanged := s.changed[local.NodeName]
 	if ownChanged || hostChanged {
 		has := func(n Node) bool {
-			return local.has(policy.main(n)) || slices.ContainsFunc(policy.private(n, nil), local.has)
+			return local.has(policy.primaryIP(n)) || slices.ContainsFunc(policy.privateIPs(n, nil), local.has)
 		}
 		s.endMove(local.NodeName, policy, func(last, now Node) bool { return has(now) && !has(last) })
 	}
-	own := policy.main(s.records[local.NodeName].full)
+
+	own := policy.primaryIP(s.records[local.NodeName].full)
 	if !own.IsValid() || policy.prefers(own) {
 		return
 	}
+
 	names := maps.Keys(s.changed)
 	if ownChanged || hostChanged {
 		names = maps.Keys(s.records)
 	}
+	changedFamily := func(last, now Node) bool { return policy.primaryIP(last).Is4() != policy.primaryIP(now).Is4() }
 	for _, name := range slices.Collect(names) {
-		s.endMove(name, policy, func(last, now Node) bool { return policy.main(last).Is4() != policy.main(now).Is4() })
+		s.endMove(name, policy, changedFamily)
 	}
 }
 
@@ -110,19 +115,21 @@ func (s *nodeIndex) endMove(name string, policy AddressPolicy, moved func(last, 
 	if !r.hasGaps() {
 		return
 	}
-	if policy.main(r.delivered[0]).IsValid() && moved(r.full, r.delivered[0]) {
+
+	if policy.primaryIP(r.delivered[0]).IsValid() && moved(r.full, r.delivered[0]) {
 		r.full.takeAddresses(r.delivered[0])
 		s.set(name, r)
 	}
 }
 
-// release forgets the earlier values of a node that have caused a conflict with the present value of another one,
-// and reports whether there were any. Equal values do not get that far, see [nodeIndex.nodes].
-func (s *nodeIndex) release(conflict Problem) bool {
+// releaseConflicting drops a node's last known values if they overlap another node's current ones, and reports whether
+// it did. Identical values never get this far, see [nodeIndex.nodes].
+func (s *nodeIndex) releaseConflicting(conflict Problem) bool {
 	r := s.records[conflict.Other]
 	if !r.hasGaps() || conflict.Node == conflict.Other || s.records[conflict.Node].hasGaps() {
 		return false
 	}
+
 	disputed := func(value string) bool { return prefixOf(value).Overlaps(prefixOf(conflict.Value)) }
 	delivered := r.delivered[0]
 	switch {
@@ -135,11 +142,12 @@ func (s *nodeIndex) release(conflict Problem) bool {
 	default:
 		return false
 	}
+
 	s.set(conflict.Other, r)
 	return true
 }
 
-// prefixOf parses a prefix or an address. The result for another text does not overlap anything.
+// prefixOf parses a prefix or an IP. For anything else it returns an invalid prefix, which overlaps nothing.
 func prefixOf(s string) netip.Prefix {
 	if a, err := netip.ParseAddr(s); err == nil {
 		return hostPrefix(a)
@@ -148,8 +156,8 @@ func prefixOf(s string) netip.Prefix {
 	return p
 }
 
-// take returns the nodes of the names that have changed since the last call.
-func (s *nodeIndex) take(policy AddressPolicy) map[string][]Node {
+// takeChanged returns the nodes that have changed since the last call, by name.
+func (s *nodeIndex) takeChanged(policy AddressPolicy) map[string][]Node {
 	nodes := make(map[string][]Node, len(s.changed))
 	for name := range s.changed {
 		nodes[name], _ = s.nodes(name, policy)
@@ -165,12 +173,12 @@ func (s *nodeIndex) nodes(name string, policy AddressPolicy) (nodes []Node, gaps
 	if !r.hasGaps() {
 		return r.delivered, nil
 	}
-	n, gaps := r.fill(s.taken, policy)
+	n, gaps := r.fillGaps(s.taken, policy)
 	return []Node{n}, gaps
 }
 
-// A record holds the nodes of one name. If a source reports no address of a node for a moment, it has lost data:
-// the node did not move. The last data therefore stay in use until the source has new data.
+// A record holds the nodes of one name. If a source briefly reports no IP for a node, it has lost data, and the node
+// hasn't moved. Such a missing value is called a gap. The last known value fills it until the source has a new one.
 type record struct {
 	delivered []Node // as last delivered; several if the source has duplicates
 	full      Node   // the last node, with missing fields filled from earlier ones
@@ -181,6 +189,7 @@ func (r record) next(n Node, policy AddressPolicy) record {
 	if len(r.delivered) == 1 && n.Equal(r.delivered[0]) && n.Equal(r.full) {
 		return record{delivered: r.delivered, full: r.full}
 	}
+
 	n = n.clone()
 	full := n
 	if len(r.delivered) == 1 {
@@ -192,19 +201,25 @@ func (r record) next(n Node, policy AddressPolicy) record {
 // complete returns n with missing fields filled from the earlier state of the same node.
 func (r record) complete(n Node, policy AddressPolicy) Node {
 	before := r.full
-	if n.Equal(before) || before.UID == "" || n.UID != "" && n.UID != before.UID {
+	recreated := n.UID != "" && n.UID != before.UID
+	if n.Equal(before) || before.UID == "" || recreated {
 		return n
 	}
+
 	n.UID = before.UID
 	if n.Created.IsZero() {
 		n.Created = before.Created
 	}
-	now, last := policy.main(n), policy.main(before)
-	// The loss of the preferred family is a gap, too. A network leaves a family by a change of the policy, or see
+
+	// Losing the preferred family is a gap too. A network leaves a family by changing the policy, or as described at
 	// [nodeIndex.endMoves].
-	if last.IsValid() && !now.IsValid() || policy.prefers(last) && !policy.prefers(now) {
+	now, last := policy.primaryIP(n), policy.primaryIP(before)
+	lostAddress := last.IsValid() && !now.IsValid()
+	lostPreferredFamily := policy.prefers(last) && !policy.prefers(now)
+	if lostAddress || lostPreferredFamily {
 		n.takeAddresses(before)
 	}
+
 	n.PodCIDRs = completePodCIDRs(n.PodCIDRs, before.PodCIDRs)
 	return n
 }
@@ -213,18 +228,20 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 // It adds earlier ones only if now is empty or has an invalid entry: a list of valid Pod CIDRs is complete.
 func completePodCIDRs(now, before []string) []string {
 	var usable, kept []string
-	has := map[bool]bool{}
-	ranges := special()
+	hasFamily := map[bool]bool{} // keyed by Is4
+	ranges := reservedRanges()
 	for _, s := range now {
 		if p, reason := parsePodCIDR(s, ranges); reason == "" {
-			usable, has[p.Addr().Is4()] = append(usable, s), true
+			usable = append(usable, s)
+			hasFamily[p.Addr().Is4()] = true
 		}
 	}
 	if len(now) > 0 && len(usable) == len(now) {
 		return now
 	}
+
 	for _, s := range before {
-		if p, reason := parsePodCIDR(s, ranges); reason == "" && !has[p.Addr().Is4()] {
+		if p, reason := parsePodCIDR(s, ranges); reason == "" && !hasFamily[p.Addr().Is4()] {
 			kept = append(kept, s)
 		}
 	}
@@ -237,13 +254,15 @@ func completePodCIDRs(now, before []string) []string {
 // hasGaps reports whether the source has less data about the node than the record.
 func (r record) hasGaps() bool { return len(r.delivered) == 1 && !r.delivered[0].Equal(r.full) }
 
-// fill returns the node completed from the record, with a problem for each field that the source lacks.
-func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps []Problem) {
+// fillGaps returns the node completed from the record, with a problem for each field that the source lacks.
+func (r record) fillGaps(taken map[string]int, policy AddressPolicy) (n Node, gaps []Problem) {
 	n = r.delivered[0]
 	n.UID, n.Created = r.full.UID, r.full.Created
 	if r.delivered[0].UID == "" {
 		gaps = append(gaps, problem(n.Name, BadUID, "UID", "", "is missing; the last known, %q, %s", n.UID, retained))
 	}
+
+	// free reports whether no other node has taken any of the last known values.
 	free := func(now, known []string) bool {
 		own := slices.Sorted(slices.Values(now))
 		return !slices.ContainsFunc(known, func(s string) bool {
@@ -251,10 +270,12 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 			return taken[s] > 0 && !isOwn
 		})
 	}
-	if a := policy.main(r.full); !n.sameAddresses(r.full) && free(n.Addresses, exclusive(r.full, policy)) {
-		gaps = append(gaps, policy.lacks(n, familyOf(a), fmt.Sprintf("the last known, %v, %s", a, retained)))
+
+	if a := policy.primaryIP(r.full); !n.sameAddresses(r.full) && free(n.Addresses, exclusiveIPs(r.full, policy)) {
+		gaps = append(gaps, policy.missingFamily(n, familyOf(a), fmt.Sprintf("the last known, %v, %s", a, retained)))
 		n.takeAddresses(r.full)
 	}
+
 	if !slices.Equal(n.PodCIDRs, r.full.PodCIDRs) && free(n.PodCIDRs, r.full.PodCIDRs) {
 		kind := BadPodCIDR
 		if len(n.PodCIDRs) == 0 {
@@ -267,13 +288,14 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 	return n, gaps
 }
 
-// exclusive returns the addresses of n that another node can only have if n has lost them. Other sites may have its
-// private ones, and other nodes behind its NAT the public one.
-func exclusive(n Node, policy AddressPolicy) []string {
-	private := policy.private(n, nil)
+// exclusiveIPs returns the IPs of n that no other node can have at the same time. Other sites may reuse its private
+// IPs, and other nodes behind its NAT may share the public one.
+func exclusiveIPs(n Node, policy AddressPolicy) []string {
+	private := policy.privateIPs(n, nil)
 	if policy.roaming && len(private) > 0 {
 		return nil
 	}
+
 	return slices.DeleteFunc(slices.Clone(n.Addresses), func(s string) bool {
 		a, _ := parseAddress(s)
 		return slices.Contains(private, a)
@@ -282,8 +304,7 @@ func exclusive(n Node, policy AddressPolicy) []string {
 
 const retained = "holds until the source has one again, or the node is deleted"
 
-// lostSelf returns the problem of a list with the given number of nodes that lacks the own node, which an
-// earlier list had.
+// lostSelf returns the problem for a list that no longer includes the local node. listed is the length of that list.
 func lostSelf(own string, listed int) Problem {
 	return Problem{Node: own, Kind: NotHere, Value: own, Message: fmt.Sprintf(
 		"node %q: is not among the nodes any more, which are %d now; "+

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// Parameters are the settings with which a node receives packets of the tunnel. A field of 0 is unknown:
+// Parameters are the settings with which a node receives tunnel packets. A field of 0 is unknown:
 // a backend uses its own setting instead.
 type Parameters struct {
 	Port int `json:"port,omitempty"` // UDP port
@@ -57,6 +57,7 @@ func parseParameters(s string) (p Parameters, reason string) {
 			}
 			continue
 		}
+
 		switch n, err := strconv.Atoi(text); {
 		case err != nil || n < fields[i].least || n > fields[i].most:
 			reason = cmp.Or(reason, fmt.Sprintf("%s is not valid; write a number from %d to %d",
@@ -70,8 +71,8 @@ func parseParameters(s string) (p Parameters, reason string) {
 	return p, reason
 }
 
-// A roll is a change of the own parameters that the other nodes may not have made yet. The zero value is the
-// absence of one.
+// A roll is a rollout of new tunnel parameters: this node has changed them, but others may not have yet. The zero
+// value means that none is in progress.
 type roll struct {
 	From  Parameters `json:"from"`
 	Since time.Time  `json:"since"`

@@ -27,9 +27,9 @@ import (
 type planner struct {
 	parser  parser
 	claims  *claims
-	waiting []*candidate        // for a verdict, the oldest first
+	waiting []*candidate        // candidates that need a verdict, oldest first
 	touched map[string]struct{} // names with a new verdict
-	host    *hostSide           // of the last results; nil: all results are out of date
+	host    *hostSide           // used for the last results; nil means that all results are out of date
 }
 
 // A result is the part of a topology for one name.
@@ -43,7 +43,7 @@ func newPlanner(mac func(uid string) MAC) *planner {
 	return &planner{parser: newParser(mac), claims: newClaims(), touched: map[string]struct{}{}}
 }
 
-// change replaces all nodes of some names. A name without nodes is deleted. It keeps the slices.
+// change replaces the nodes under the given names, and deletes a name that has none. It retains the slices.
 func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
 	var added, removed, affected []*candidate
 	for name, namesakes := range nodes {
@@ -53,24 +53,29 @@ func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
 			added = append(added, p.parser.parse(&namesakes[i], policy))
 		}
 	}
+
 	slices.SortFunc(removed, byAge)
 	for _, c := range slices.Backward(removed) { // so that most removals truncate
 		p.claims.set(c, false)
 	}
+
+	// Younger nodes may now get the values that a removed node held.
 	seen := map[listID]bool{}
 	for _, c := range removed {
 		if !c.rejected {
-			affected = append(affected, p.claims.younger(c, seen)...)
+			affected = append(affected, p.claims.youngerRivals(c, seen)...)
 		}
 	}
+
 	slices.SortFunc(added, byAge) // so that most insertions append
 	for _, c := range added {
-		p.claims.learn(c)
+		p.claims.addLengths(c)
 		p.claims.set(c, true)
 	}
+
 	p.waiting = added
 	p.enqueue(affected)
-	p.drain()
+	p.evaluateWaiting()
 }
 
 // enqueue adds candidates to the waiting ones.
@@ -82,8 +87,8 @@ func (p *planner) enqueue(cs []*candidate) {
 	}
 }
 
-// drain evaluates the waiting candidates. In order of age each is evaluated once.
-func (p *planner) drain() {
+// evaluateWaiting evaluates the waiting candidates. It goes oldest first, so each is evaluated only once.
+func (p *planner) evaluateWaiting() {
 	seen := map[listID]bool{}
 	p.claims.losers = map[listID]int{}
 	for len(p.waiting) > 0 {
@@ -92,10 +97,15 @@ func (p *planner) drain() {
 		before := c.verdict
 		p.claims.evaluate(c)
 		p.touched[c.Name] = struct{}{}
-		if c.rejected != before.rejected || !c.rejected && (!c.Peer.Equal(before.Peer) || c.position != before.position) {
-			p.enqueue(p.claims.younger(c, seen))
+
+		admissionChanged := c.rejected != before.rejected
+		stillAdmitted := !c.rejected && !before.rejected
+		valuesChanged := stillAdmitted && (!c.Peer.Equal(before.Peer) || c.position != before.position)
+		if admissionChanged || valuesChanged {
+			p.enqueue(p.claims.youngerRivals(c, seen))
 		}
 	}
+
 	p.waiting, p.claims.losers = nil, nil
 }
 
@@ -110,17 +120,20 @@ func (p *planner) results(v planInput, inUse map[netip.Prefix]bool) []result {
 		}
 	}
 	p.touched[own] = struct{}{} // its problems may name other nodes
+
 	results := make([]result, 0, len(p.touched))
 	for name := range p.touched {
 		results = append(results, p.result(name))
 	}
 	p.touched = map[string]struct{}{} // a new map, because a large map does not shrink
+
 	slices.SortFunc(results, func(a, b result) int { return strings.Compare(a.name, b.name) })
 	return results
 }
 
 func (p *planner) result(name string) result {
-	r, namesakes := result{name: name}, p.claims.names[name]
+	r := result{name: name}
+	namesakes := p.claims.names[name]
 	for _, c := range namesakes {
 		v := p.host.resolve(c)
 		r.problems = append(r.problems, v.problems...)
@@ -129,6 +142,7 @@ func (p *planner) result(name string) result {
 			r.peer = &peer
 		}
 	}
+
 	if len(namesakes) == 0 && name == p.host.local.NodeName {
 		r.problems = []Problem{unknownSelf(name, slices.Collect(maps.Keys(p.claims.names)))}
 	}

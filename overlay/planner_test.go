@@ -105,7 +105,7 @@ func fromScratch(tr *Tracker, before Topology) Topology {
 	fresh.index.replace(tr.index.records)
 	var nodes []Node
 	var staleValues []Problem
-	for name, namesakes := range fresh.index.take(tr.input.policy.addresses()) {
+	for name, namesakes := range fresh.index.takeChanged(tr.input.policy.addressPolicy()) {
 		nodes, staleValues = append(nodes, namesakes...), append(staleValues, fresh.staleValues(name)...)
 	}
 	inUse := map[netip.Prefix]bool{}

@@ -18,9 +18,9 @@ type RunOptions struct {
 	Cache   CacheOptions      // the topology on disk; off without a Path
 }
 
-// Run is a complete node agent: it reconciles the data path of this node with the nodes of
+// Run is a complete node agent: it reconciles the datapath of this node with the nodes of
 // the source, and repairs drift. It returns nil when ctx ends, and an error when the source,
-// the engine or the backend's Watch cannot continue. The data path is kept in both cases.
+// the engine or the backend's Watch cannot continue. The datapath is kept in both cases.
 func Run(ctx context.Context, source Source, backend Backend, o RunOptions) error {
 	a, err := NewAgent(source, backend, o)
 	if err != nil {
@@ -30,7 +30,7 @@ func Run(ctx context.Context, source Source, backend Backend, o RunOptions) erro
 }
 
 // An Agent is the node agent of [Run], for programs that use its parts while it runs:
-// [reconcile.Engine.Wait] returns when the data path matches the nodes.
+// [reconcile.Engine.Wait] returns when the datapath matches the nodes.
 type Agent struct {
 	Tracker *Tracker
 	Engine  *reconcile.Engine
@@ -50,11 +50,13 @@ func NewAgent(source Source, backend Backend, o RunOptions) (*Agent, error) {
 		return nil, err
 	}
 	o.Cache.Tunnel = tunnel
+
 	o.Engine.Targets = slices.Concat(backend.Targets(), o.Engine.Targets)
 	engine, err := reconcile.New(o.Engine)
 	if err != nil {
 		return nil, err
 	}
+
 	tracker := NewTracker(backend, o.Tracker)
 	tracker.flush = engine.Flush
 	return &Agent{Tracker: tracker, Engine: engine, source: source, backend: backend, cache: &o.Cache}, nil
@@ -71,10 +73,11 @@ func (a *Agent) Problems() []Problem {
 	return sortProblems(problems)
 }
 
-// Run is the function [Run].
+// Run runs the agent, as described for the function [Run].
 func (a *Agent) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	parts := map[string]func() error{
 		"source":  func() error { return a.source.Run(ctx, a.Tracker) },
 		"engine":  func() error { return a.Engine.Run(ctx) },
@@ -85,6 +88,7 @@ func (a *Agent) Run(ctx context.Context) error {
 		defer c.save() // after the source has ended
 		parts["cache"] = func() error { c.run(ctx); return nil }
 	}
+
 	failed := make(chan error, len(parts))
 	var running sync.WaitGroup
 	for name, run := range parts {
@@ -95,13 +99,14 @@ func (a *Agent) Run(ctx context.Context) error {
 			}
 		})
 	}
+
 	running.Wait()
 	close(failed)
-	return <-failed
+	return <-failed // the first error, or nil
 }
 
 // Load gives the backend one topology, so that [reconcile.Engine.Plan] shows the changes that [Agent.Run] would make.
-// It writes neither to the data path nor to the cache. The agent must not be run afterwards.
+// It writes neither to the datapath nor to the cache. The agent must not be run afterwards.
 //
 // If the source fails, is down ([CacheOptions].SourceDown) or does not deliver before ctx ends, Load uses the stored
 // nodes, with a problem of kind [Stale]. Without them it fails.
@@ -110,8 +115,12 @@ func (a *Agent) Load(ctx context.Context) error {
 	if a.cache.Path != "" {
 		openCache(ctx, *a.cache, t, a.Engine)
 	}
+
 	known := func() bool { _, known := t.Summary(); return known }
-	err := a.runSourceUntil(ctx, func() bool { return known() || a.cache.SourceDown != nil && a.cache.SourceDown() })
+	sourceDown := func() bool { return a.cache.SourceDown != nil && a.cache.SourceDown() }
+	err := a.runSourceUntil(ctx, func() bool { return known() || sourceDown() })
+
+	// Fall back to the stored nodes, if there are any.
 	t.replan(func() { t.synced = t.synced || t.stale != nil })
 	switch {
 	case known():
@@ -125,13 +134,15 @@ func (a *Agent) Load(ctx context.Context) error {
 func (a *Agent) runSourceUntil(ctx context.Context, enough func() bool) error {
 	running, stop := context.WithCancel(ctx)
 	defer stop()
+
 	ended := make(chan error)
 	go func() { ended <- a.source.Run(running, a.Tracker) }()
-	for look := time.Tick(5 * time.Millisecond); ; {
+
+	for poll := time.Tick(5 * time.Millisecond); ; {
 		select {
 		case err := <-ended:
 			return errors.Join(err, context.Cause(ctx))
-		case <-look:
+		case <-poll:
 			if enough() {
 				stop()
 			}

@@ -203,7 +203,7 @@ func TestAnotherSiteDoesNotEndAKeptAddress(t *testing.T) {
 
 func TestTheJournalKeepsSites(t *testing.T) {
 	path, n := filepath.Join(t.TempDir(), "nodes"), sited(1, "192.0.2.1|172.16.0.1|x")
-	line, err := page{}.line(map[string][]Node{"a": {n}})
+	line, err := page{}.encodeLine(map[string][]Node{"a": {n}})
 	require.NoError(t, err)
 	require.Contains(t, string(line), `"version":1,`, "a rollback must read it")
 	require.Contains(t, string(line), `"addresses":["192.0.2.1"],`, "a rollback must not send to the private address")
@@ -219,15 +219,15 @@ func TestSiteProperties(t *testing.T) {
 	for seed := range uint64(testenv.Scale(t, 200)) {
 		r := rand.New(rand.NewPCG(seed, 2))
 		nodes, policy := anyNodes(r, 30), Policy{AlwaysDirect: true, Roaming: seed%2 == 0}
-		admitted := admit(nodes, policy.addresses(), TunnelMAC)
+		admitted := admit(nodes, policy.addressPolicy(), TunnelMAC)
 		admitted = slices.DeleteFunc(admitted, func(c *candidate) bool { return c.rejected })
 		views := map[string]Topology{}
 		for _, c := range admitted {
-			local := Local{NodeName: c.Name, Addresses: []netip.Addr{c.inside()}}
+			local := Local{NodeName: c.Name, Addresses: []netip.Addr{c.siteAddress()}}
 			views[c.Name] = Plan(nodes, local, policy)
 			r.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
 			require.Equal(t, views[c.Name], Plan(nodes, local, policy), "seed %d: the order must not matter", seed)
-			require.Equal(t, c.inside(), views[c.Name].Self.Underlay, "seed %d", seed)
+			require.Equal(t, c.siteAddress(), views[c.Name].Self.Underlay, "seed %d", seed)
 		}
 		for _, from := range admitted {
 			for _, to := range admitted {

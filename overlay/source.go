@@ -33,7 +33,7 @@ type IncrementalSink interface {
 
 // Amend delivers a new list to any sink in one call, after the first Replace. An [IncrementalSink] gets the changed
 // nodes and the missing names; any other sink gets the whole new list from all, by Replace. The result is the same:
-// unlike with Upsert and Delete, all changes take effect at once, and a [Tracker] defers a list without the own node.
+// unlike with Upsert and Delete, all changes take effect at once, and a [Tracker] defers a list without the local node.
 func Amend(sink Sink, changed []Node, missing []string, all func() []Node) {
 	if s, ok := sink.(IncrementalSink); ok && s.AcceptsAmend(sink) {
 		s.Amend(changed, missing)

@@ -11,25 +11,25 @@ import (
 	"time"
 )
 
-// Local has the local facts of the own node.
+// Local describes the host that the agent runs on.
 type Local struct {
-	// NodeName is the name of the own node in the source.
+	// NodeName is the name of the local node in the source.
 	NodeName string
-	// Underlay has the own addresses with their subnets, such as 192.0.2.7/24. It is optional. If it is set, it must
-	// contain the own node's address, Pod CIDRs must not overlap the subnets, and a peer in one of the subnets is on link.
+	// Underlay lists the host's IPs with their subnets, such as 192.0.2.7/24. It is optional. If set, it must contain
+	// the local node's IP, Pod CIDRs must not overlap the subnets, and a peer in one of the subnets is on link.
 	Underlay []netip.Prefix
 	// HostRoutes are other destinations that the host must continue to reach by its own routes, such as its
 	// connected subnets. Pod CIDRs must not overlap them. The kernel uses the longest prefix, so a route that
-	// contains the own Pod CIDR, such as a route to 10.0.0.0/8, does not conflict, nor does a route inside it.
+	// contains the local Pod CIDR, such as a route to 10.0.0.0/8, does not conflict, nor does a route inside it.
 	// Omit the routes of the overlay and the plugins.
 	HostRoutes []netip.Prefix
 	// OnLink has further subnets whose peers are on link. Unlike Underlay it only affects the path.
 	OnLink []netip.Prefix
 	// Addresses are the addresses of all links of the host. They are optional. Without them or Underlay, a [Tracker]
-	// cannot tell a source that has lost the own node's address from a node that has moved to the other family, and a
+	// cannot tell a source that has lost the local node's address from a node that has moved to the other family, and a
 	// node behind NAT does not find its private address.
 	Addresses []netip.Addr
-	// OffLink has the own addresses on links that do not lead to other nodes, such as the loopback.
+	// OffLink lists the host's IPs on links that don't lead to other nodes, such as the loopback.
 	// A node with such an address tunnels to all peers, whatever the policy.
 	OffLink []netip.Addr
 }
@@ -48,7 +48,7 @@ func (l Local) onLink(a netip.Addr) bool {
 
 // A Topology is the network from the point of view of one node.
 type Topology struct {
-	Self     *Peer     // nil: the own node is absent or unusable, see Problems
+	Self     *Peer     // nil: the local node is absent or unusable, see Problems
 	Peers    []Peer    // the other usable nodes, sorted by name
 	Problems []Problem // sorted by node, kind and message
 }
@@ -59,7 +59,7 @@ func (t Topology) Equal(o Topology) bool {
 		slices.Equal(t.Problems, o.Problems)
 }
 
-// String prints the own node, each peer and each problem on a line of its own.
+// String prints the local node, each peer and each problem on a line of its own.
 func (t Topology) String() string {
 	var b strings.Builder
 	if t.Self != nil {
@@ -86,10 +86,10 @@ func (t Topology) String() string {
 // host's own destinations is dropped on this host, and is not given to the loser of a conflict instead.
 // A [Tracker] keeps a Pod CIDR that is in use.
 //
-// The policy chooses the addresses of a node. A node whose tunnel has another family than the own tunnel is not a peer.
+// The policy chooses each node's addresses. A node whose tunnel uses a different IP family from ours is not a peer.
 // A conflict of an Alternate address only costs the loser that address.
 //
-// The own node is behind NAT if the host lacks its address but has a private one, see [Node].Private. Peers of the own
+// The local node is behind NAT if the host lacks its address but has a private one, see [Node].Private. Peers in its
 // site get their private addresses. A conflict of a private address within a site only costs the loser its site.
 func Plan(nodes []Node, local Local, policy Policy) Topology {
 	return planInput{local: local, policy: policy}.plan(nodes, TunnelMAC, nil)
@@ -97,13 +97,16 @@ func Plan(nodes []Node, local Local, policy Policy) Topology {
 
 // plan is Plan with the Pod CIDRs that stay in use despite a host route.
 func (input planInput) plan(nodes []Node, mac func(uid string) MAC, inUse map[netip.Prefix]bool) Topology {
-	cs, local := admit(nodes, input.policy.addresses(), mac), input.local
+	local := input.local
+	cs := admit(nodes, input.policy.addressPolicy(), mac)
 	host := newHostSide(input, cs, inUse)
+
 	var t Topology
 	var names []string
 	for _, c := range cs {
 		v := host.resolve(c)
-		t.Problems, names = append(t.Problems, v.problems...), append(names, v.Name)
+		t.Problems = append(t.Problems, v.problems...)
+		names = append(names, v.Name)
 		switch {
 		case v.rejected:
 		case v.Name == local.NodeName:
@@ -116,6 +119,7 @@ func (input planInput) plan(nodes []Node, mac func(uid string) MAC, inUse map[ne
 	if !slices.Contains(names, local.NodeName) {
 		t.Problems = append(t.Problems, unknownSelf(local.NodeName, names))
 	}
+
 	slices.SortFunc(t.Peers, func(a, b Peer) int { return strings.Compare(a.Name, b.Name) })
 	t.Problems = sortProblems(t.Problems)
 	return t
@@ -123,12 +127,15 @@ func (input planInput) plan(nodes []Node, mac func(uid string) MAC, inUse map[ne
 
 // admit evaluates all nodes, the oldest first.
 func admit(nodes []Node, policy AddressPolicy, mac func(uid string) MAC) []*candidate {
-	cs, parser, admitted := make([]*candidate, len(nodes)), newParser(mac), newClaims()
+	cs := make([]*candidate, len(nodes))
+	parser := newParser(mac)
+	admitted := newClaims()
 	for i, n := range nodes {
 		n.Data = maps.Clone(n.Data) // the peer shares it
 		cs[i] = parser.parse(&n, policy)
-		admitted.learn(cs[i])
+		admitted.addLengths(cs[i])
 	}
+
 	slices.SortFunc(cs, byAge)
 	for _, c := range cs {
 		admitted.evaluate(c)
@@ -139,13 +146,14 @@ func admit(nodes []Node, policy AddressPolicy, mac func(uid string) MAC) []*cand
 	return cs
 }
 
-// unknownSelf returns the problem of an own name without a node. It lists a few names, to help find a typing error.
+// unknownSelf returns the problem that no node has the local name. It lists a few names, to help spot a typo.
 func unknownSelf(name string, names []string) Problem {
 	p := Problem{Node: name, Kind: NotHere, Value: name}
 	if name == "" {
 		p.Message = `node "": the own name is empty; give the name that this node has among the nodes`
 		return p
 	}
+
 	var known []string
 	for _, n := range names {
 		if n != "" {
@@ -154,8 +162,10 @@ func unknownSelf(name string, names []string) Problem {
 	}
 	slices.Sort(known)
 	known = slices.Compact(known)
+
 	const few = 3
-	which, fix := "which are "+strings.Join(known[:min(few, len(known))], ", "), "correct the name, or add the node"
+	which := "which are " + strings.Join(known[:min(few, len(known))], ", ")
+	fix := "correct the name, or add the node"
 	if len(known) > few {
 		which += fmt.Sprintf(" and %d more", len(known)-few)
 	} else if len(known) == 0 {
@@ -187,7 +197,7 @@ type Peer struct {
 	Name     string
 	UID      string
 	MAC      MAC            // of its tunnel interface, TunnelMAC(UID)
-	Underlay netip.Addr     // destination of its packets from this host, in one family for all nodes of a topology
+	Underlay netip.Addr     // the IP at which this host reaches it; the same family for all nodes of a topology
 	PodCIDRs []netip.Prefix // at least one, masked, IPv4 before IPv6, each in address order
 	Path     Path
 
@@ -200,9 +210,9 @@ type Peer struct {
 	// claim, such as a key, to the older one, as [Plan] does.
 	Created time.Time
 
-	// Private means that Underlay is not the address by which other sites know the node. The own node is then behind NAT,
-	// and Underlay is the address of its host. A peer is in the own site, or does not have a public address: only with
-	// [Policy].Roaming, and in another site its Underlay is invalid.
+	// Private means that Underlay is not the IP by which other sites know the node. For the local node, it means that
+	// the host is behind NAT, and Underlay is the host's IP. For a peer, it means that the peer is in our site or has no
+	// public IP. The latter needs [Policy].Roaming, and Underlay is invalid if such a peer is in another site.
 	Private bool
 	Public  netip.Addr // with Private: the address by which other sites know the node, if it has one
 }
@@ -235,7 +245,7 @@ func (p Peer) String() string {
 	return fmt.Sprintf("%s at %s by %v, MAC %v, pods %v", p.Name, at, p.Path, p.MAC, p.PodCIDRs)
 }
 
-// The kinds of problems.
+// The kinds of problems. Those marked "only here" depend on this host, so other nodes may not report them.
 const (
 	BadName          = "bad-name"          // the name is missing, or another node has it
 	BadUID           = "bad-uid"           // the UID is missing, or another node has it
@@ -250,8 +260,8 @@ const (
 	BadTunnel        = "bad-tunnel"        // an advertised parameter is not valid; the node is used without it
 	BadData          = "bad-data"          // a value of the data exceeds a limit; the node is used without it
 	HostOverlap      = "host-overlap"      // the Pod CIDR overlaps a destination of this host; only here
-	NotHere          = "not-here"          // the own node is unknown, or its address is not on this host; only here
-	NoSite           = "no-site"           // the own node is behind NAT, and direct paths need its site; only here
+	NotHere          = "not-here"          // the local node is unknown, or its address is not on this host; only here
+	NoSite           = "no-site"           // the local node is behind NAT, and direct paths need its site; only here
 	Stale            = "stale"             // the nodes come from the cache, see [CacheOptions]; only here
 )
 
@@ -281,7 +291,7 @@ func (p Problem) with(other string) Problem {
 	return p
 }
 
-// mostListed limits the Pod CIDRs of a node that get a problem of their own in one check, and the values in a problem.
+// mostListed limits how many of a node's Pod CIDRs get their own problem per check, and how many values one lists.
 // Each problem repeats the name of its node, so it may be a thousand times larger than its cause.
 const mostListed = 3
 
@@ -300,7 +310,7 @@ func (t *problemList) add(node, kind, cidr, other, reason string, args ...any) {
 	t.listed = append(t.listed, problem(node, kind, "pod CIDR", cidr, reason, args...).with(other))
 }
 
-// problems returns the first problems; the last one has the number of the others.
+// problems returns the first few problems. The last of them says how many more there are.
 func (t *problemList) problems() []Problem {
 	if t.more > 0 {
 		t.listed[mostListed-1].Message += fmt.Sprintf("; %d more pod CIDRs of the node have a problem", t.more)

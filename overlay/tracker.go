@@ -15,7 +15,7 @@ type TrackerOptions struct {
 	// OnTopology is called with each changed topology, after the backend, if any, has received it.
 	OnTopology func(Topology)
 	// OnChange is like OnTopology, but receives only the changed peers, which is cheaper in a large network. The change is
-	// empty if only the own node or a problem has changed.
+	// empty if only the local node or a problem has changed.
 	OnChange func(Change)
 	// OnProblems is called with all problems after each change, and with an empty list when the last problem is solved.
 	OnProblems func([]Problem)
@@ -32,25 +32,25 @@ type TrackerOptions struct {
 //   - If addresses, Pod CIDRs or the UID of a node are missing or invalid, the node keeps its last valid values until
 //     it has new ones, another node has them, or the node is deleted. An address also ends when the source only has one
 //     of the other family, and this host has moved to that family, see [Local].Addresses.
-//   - A list without the own node, which an earlier list had, may be empty or belong to another network.
-//     It takes effect when the own node is listed again. Until then Upsert and Delete still take effect.
+//   - A list without the local node, which an earlier list had, may be empty or belong to another network.
+//     It takes effect when the local node is listed again. Until then Upsert and Delete still take effect.
 //   - A Pod CIDR in use stays in use when the host gets a route that overlaps it.
 //   - A host that loses the address from which it has sent does not change to a private address of its node.
 //
 // Otherwise its topology equals the result of [Plan]. The cost of Upsert and Delete depends on the number of
 // affected nodes, not on the size of the network, if the backend is an [IncrementalBackend] and OnTopology is nil.
-// A change of the own node, of the local facts or of the policy affects all nodes.
+// A change of the local node, of the local facts or of the policy affects all nodes.
 type Tracker struct {
 	backend Backend // nil: none
 	opts    TrackerOptions
 	current *current
-	flush   func() // of the engine; nil: not part of an Agent
-	roaming bool   // of the backend
+	flush   func() // the engine's Flush; nil outside an Agent
+	roaming bool   // from the backend's Description
 
 	mu        sync.Mutex // guards the rest, and orders the calls of the backend and the callbacks
 	input     planInput
 	index     *nodeIndex
-	deferred  map[string]record // the list of the source while it lacks the own node; nil: the index has the list
+	deferred  map[string]record // the list of the source while it lacks the local node; nil: the index has the list
 	planner   *planner
 	synced    bool
 	delivered bool // the backend has taken the current topology
@@ -75,6 +75,7 @@ func NewTracker(b Backend, o TrackerOptions) *Tracker {
 func (t *Tracker) Replace(nodes []Node) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	list := make(map[string]record, len(nodes))
 	for _, n := range nodes {
 		r, duplicate := list[n.Name]
@@ -84,10 +85,11 @@ func (t *Tracker) Replace(nodes []Node) {
 			}
 			r.delivered = append(r.delivered, n.clone())
 		} else {
-			r = t.next(n)
+			r = t.nextRecord(n)
 		}
 		list[n.Name] = r
 	}
+
 	t.acceptList(list)
 	t.update()
 }
@@ -96,21 +98,25 @@ func (t *Tracker) Replace(nodes []Node) {
 func (t *Tracker) AcceptsAmend(s Sink) bool { return s == Sink(t) }
 
 // Amend implements [IncrementalSink]. Unlike Upsert and Delete it makes all changes at once, and defers a list without
-// the own node. Sources call the function [Amend], which works for any sink.
+// the local node. Sources call the function [Amend], which works for any sink.
 func (t *Tracker) Amend(changed []Node, missing []string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	records := make(map[string]record, len(changed)+len(missing))
 	for _, name := range missing {
 		records[name] = record{}
 	}
 	for _, n := range changed {
-		records[n.Name] = t.next(n)
+		records[n.Name] = t.nextRecord(n)
 	}
+
+	// Work on a whole list if one is deferred already, or if this change removes the local node.
 	list := t.deferred
 	if own, named := records[t.input.local.NodeName]; list == nil && named && own.delivered == nil {
 		list = maps.Clone(t.index.records)
 	}
+
 	if list == nil {
 		for name, r := range records {
 			t.index.set(name, r)
@@ -120,6 +126,7 @@ func (t *Tracker) Amend(changed []Node, missing []string) {
 		maps.DeleteFunc(list, func(_ string, r record) bool { return r.delivered == nil })
 		t.acceptList(list)
 	}
+
 	t.update()
 }
 
@@ -127,7 +134,8 @@ func (t *Tracker) Amend(changed []Node, missing []string) {
 func (t *Tracker) Upsert(node Node) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	r := t.next(node)
+
+	r := t.nextRecord(node)
 	t.index.set(node.Name, r)
 	if t.deferred != nil {
 		t.deferred[node.Name] = r
@@ -135,6 +143,7 @@ func (t *Tracker) Upsert(node Node) {
 			t.acceptList(t.deferred)
 		}
 	}
+
 	t.update()
 }
 
@@ -157,7 +166,7 @@ func (t *Tracker) Flush() {
 	}
 }
 
-// SetLocal sets the local facts of the own node, for example after a change of its addresses.
+// SetLocal updates what the tracker knows about this host, for example after its addresses have changed.
 func (t *Tracker) SetLocal(l Local) { t.replan(func() { t.input.local = l }) }
 
 // SetPolicy replaces the policy.
@@ -168,7 +177,7 @@ func (t *Tracker) SetPolicy(p Policy) {
 		for name, r := range t.index.records {
 			t.index.changed[name] = struct{}{}
 			if r.hasGaps() { // the gap may have ended
-				t.index.set(name, t.next(r.delivered[0]))
+				t.index.set(name, t.nextRecord(r.delivered[0]))
 			}
 		}
 	})
@@ -178,7 +187,7 @@ func (t *Tracker) SetPolicy(p Policy) {
 // The topology is shared and must not be changed. The first call after a change of a peer sorts all peers.
 func (t *Tracker) Topology() (Topology, bool) { return t.current.get(true) }
 
-// Summary is like Topology, but omits Peers and their cost.
+// Summary is like Topology, but leaves Peers empty, so it stays cheap in a large cluster.
 func (t *Tracker) Summary() (Topology, bool) { return t.current.get(false) }
 
 // replan makes a change that affects all nodes.
@@ -193,12 +202,12 @@ func (t *Tracker) replan(change func()) {
 
 // The remaining methods are called with t.mu held.
 
-// next returns the record of a delivered node.
-func (t *Tracker) next(n Node) record {
-	return t.index.records[n.Name].next(n, t.input.policy.addresses())
+// nextRecord returns the updated record for a node that the source has delivered.
+func (t *Tracker) nextRecord(n Node) record {
+	return t.index.records[n.Name].next(n, t.input.policy.addressPolicy())
 }
 
-// acceptList puts a complete list in use, unless it has lost the own node.
+// acceptList puts a complete list in use, unless it has lost the local node.
 func (t *Tracker) acceptList(list map[string]record) {
 	t.synced = true
 	last, _ := t.Summary()
@@ -206,6 +215,7 @@ func (t *Tracker) acceptList(list map[string]record) {
 		t.deferred = list
 		return
 	}
+
 	t.index.replace(list)
 	t.deferred, t.stale = nil, nil
 }
@@ -215,13 +225,16 @@ func (t *Tracker) update() {
 	if !t.synced {
 		return
 	}
+
 	changed := t.plan()
 	results := t.planner.results(t.input, t.current.inUse)
 	for i, r := range results {
 		results[i].problems = append(r.problems, t.staleValues(r.name)...)
 	}
+
 	d := t.current.apply(results, t.input.local.NodeName)
 	t.input.sender = t.planner.host.sender
+
 	if t.backend != nil && (!d.empty() || !t.delivered) {
 		t.deliver(d)
 	}
@@ -233,41 +246,47 @@ func (t *Tracker) update() {
 	}
 }
 
-// plan passes the changed nodes to the planner, and returns them. Earlier values yield to the host and to other nodes.
+// plan passes the changed nodes to the planner, and returns them. It drops last known values that the host's
+// addresses or another node contradict.
 func (t *Tracker) plan() map[string][]Node {
-	policy := t.input.policy.addresses()
+	policy := t.input.policy.addressPolicy()
 	t.index.endMoves(t.input.local, policy, t.planner.host == nil)
-	changed := t.index.take(policy)
+	changed := t.index.takeChanged(policy)
 	t.planner.change(changed, policy)
-	for t.release() {
-		released := t.index.take(policy)
+
+	for t.releaseConflicting() {
+		released := t.index.takeChanged(policy)
 		t.planner.change(released, policy)
 		maps.Copy(changed, released)
 	}
 	return changed
 }
 
-// release reports whether a new conflict has ended the earlier values of a node.
-func (t *Tracker) release() (ended bool) {
+// releaseConflicting drops the last known values that a new conflict disputes, and reports whether there were any.
+func (t *Tracker) releaseConflicting() (ended bool) {
 	if len(t.index.retainers) == 0 {
 		return false
 	}
+
 	for name := range t.planner.touched {
 		for _, c := range t.planner.claims.names[name] {
 			for _, p := range c.problems {
-				ended = p.Other != "" && t.index.release(p) || ended
+				if p.Other != "" && t.index.releaseConflicting(p) {
+					ended = true
+				}
 			}
 		}
 	}
 	return ended
 }
 
-// staleValues returns a problem for each earlier value of a node that stays in use.
+// staleValues returns a problem for each last known value that a node still uses.
 func (t *Tracker) staleValues(name string) []Problem {
-	nodes, staleValues := t.index.nodes(name, t.input.policy.addresses())
+	nodes, staleValues := t.index.nodes(name, t.input.policy.addressPolicy())
 	if name != t.input.local.NodeName {
 		return staleValues
 	}
+
 	if t.deferred != nil && nodes != nil {
 		staleValues = append(staleValues, lostSelf(name, len(t.deferred)))
 	}
@@ -281,12 +300,15 @@ func (t *Tracker) staleValues(name string) []Problem {
 func (t *Tracker) deliver(d difference) {
 	var err error
 	now, _ := t.Summary()
-	if b, ok := t.backend.(IncrementalBackend); !ok || !b.AcceptsChanges(b) || !t.delivered || d.self || now.Self == nil {
+	b, ok := t.backend.(IncrementalBackend)
+	incremental := ok && b.AcceptsChanges(b) && t.delivered && !d.self && now.Self != nil
+	if !incremental {
 		now, _ = t.Topology()
 		err = t.backend.SetTopology(now)
 	} else if len(d.Removed)+len(d.Added) > 0 {
 		err = b.ChangePeers(d.Change)
 	}
+
 	t.delivered = err == nil
 	if err != nil && t.opts.OnError != nil {
 		t.opts.OnError(fmt.Errorf("set topology of backend %s: %w", t.backend.Name(), err))
