@@ -28,8 +28,7 @@
 // addresses, and reports an invalid value under the name of its node. Keys are case-sensitive; unknown and misspelled
 // keys are reported.
 //
-// Entries of under 64 bytes cannot describe a node. After 10,000 of them, one error reports the number of
-// the further ones.
+// An entry of under 64 bytes can't describe a node. After 10,000 such entries, a single error counts the rest.
 //
 // The keys "created", "tunnel", "data", "private" and "site" are optional. The source never writes the file: change
 // "tunnel" after the node has got its new parameters.

@@ -53,9 +53,9 @@ type entry struct {
 }
 
 // parse decodes a file. The error concerns the whole file; errors of single entries are returned separately,
-// so that the other entries are used. last has the nodes of the file before.
+// so that the other entries are used. last holds the nodes of the previous file.
 func parse(data []byte, last ...overlay.Node) ([]overlay.Node, []*EntryError, error) {
-	list, err := split(data)
+	list, err := extractNodes(data)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -70,11 +70,11 @@ const (
 	mostStubs = 10_000
 )
 
-// parseEntries only counts the stubs beyond the limit, unless they name one of the last nodes, which must
-// keep its state.
+// parseEntries decodes the list of nodes. Beyond mostStubs it only counts stubs, unless one names a node in last,
+// which must keep its state.
 func parseEntries(list json.RawMessage, last []overlay.Node) (nodes []overlay.Node, bad []*EntryError) {
 	var known map[string]overlay.Node
-	stubs, skipped, first := 0, 0, 0
+	var stubs, skipped, firstSkipped int
 	for i, raw := range ordered.Items(list) {
 		if len(raw) < shortestNode {
 			stubs++
@@ -84,10 +84,12 @@ func parseEntries(list json.RawMessage, last []overlay.Node) (nodes []overlay.No
 				known = byName(last)
 			}
 			if !takeName(known, raw) {
-				first, skipped = cmp.Or(first, i), skipped+1
+				firstSkipped = cmp.Or(firstSkipped, i)
+				skipped++
 				continue
 			}
 		}
+
 		n, err := parseEntry(raw)
 		if err != nil {
 			err.Index = i
@@ -97,10 +99,11 @@ func parseEntries(list json.RawMessage, last []overlay.Node) (nodes []overlay.No
 			nodes = append(nodes, n)
 		}
 	}
+
 	if skipped > 0 {
 		err := fmt.Errorf("is too short for a node, as are %d earlier entries and %d later ones, which are left out too; "+
 			"give each node name, uid, podCIDRs and addresses", mostStubs, skipped-1)
-		bad = slices.Insert(bad, 0, &EntryError{Index: first, Err: err}) // logs and status only have the first errors
+		bad = slices.Insert(bad, 0, &EntryError{Index: firstSkipped, Err: err}) // logs and status show only the first few
 	}
 	return nodes, bad
 }
@@ -110,6 +113,7 @@ func takeName(nodes map[string]overlay.Node, entry json.RawMessage) bool {
 	if len(nodes) == 0 || len(entry) < len(`{"name":""}`) {
 		return false
 	}
+
 	fields, _ := ordered.Parse(entry) // other values do not have a name
 	name := fields.Text("name")
 	_, known := nodes[name]
@@ -117,15 +121,16 @@ func takeName(nodes map[string]overlay.Node, entry json.RawMessage) bool {
 	return known
 }
 
-// split returns the undecoded list of nodes of a file.
-func split(data []byte) (json.RawMessage, error) {
+// extractNodes checks a file's top-level keys and version, and returns its undecoded list of nodes.
+func extractNodes(data []byte) (json.RawMessage, error) {
 	text, err := document.Parse(data)
 	if err != nil {
-		return nil, fmt.Errorf("%w; %s", err, whole)
+		return nil, fmt.Errorf("%w; %s", err, fixIncomplete)
 	}
 	if kind := document.Kind(text); kind != document.Object {
 		return nil, fmt.Errorf(`want an object with "version" and "nodes", not %s`, kind)
 	}
+
 	o, err := ordered.Parse(text)
 	if err != nil {
 		return nil, err
@@ -141,6 +146,7 @@ func split(data []byte) (json.RawMessage, error) {
 	if err := checkVersion(o.Get("version")); err != nil {
 		return nil, err
 	}
+
 	raw := o.Get("nodes")
 	if raw == nil {
 		return nil, errors.New(`"nodes" is missing; list the nodes`)
@@ -151,8 +157,8 @@ func split(data []byte) (json.RawMessage, error) {
 	return raw, nil
 }
 
-// whole is the remedy for an incomplete file.
-const whole = "replace the file as a whole, by rename"
+// fixIncomplete is the advice for an incomplete file.
+const fixIncomplete = "replace the file as a whole, by rename"
 
 func checkVersion(raw json.RawMessage) error {
 	var v int
@@ -181,6 +187,7 @@ func encode(nodes []overlay.Node) ([]byte, error) {
 		}
 		d.Nodes = append(d.Nodes, entry(n))
 	}
+
 	data, err := json.MarshalIndent(d, "", "  ")
 	return append(data, '\n'), err
 }

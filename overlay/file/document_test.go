@@ -186,7 +186,7 @@ func TestFaultyDataDoNotCostTheNode(t *testing.T) {
 		if tc.err == "" {
 			require.Empty(t, bad)
 		} else {
-			require.ErrorContains(t, join(bad), tc.err)
+			require.ErrorContains(t, joinErrors(bad), tc.err)
 		}
 	}
 	_, err := encode([]overlay.Node{{Name: "a", Data: map[string]string{"key": "\xff"}}})

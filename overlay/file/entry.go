@@ -24,10 +24,12 @@ type EntryError struct {
 
 // Error names node, key, reason and consequence.
 func (e *EntryError) Error() string {
-	where, fate := fmt.Sprintf("node %q (entry %d)", e.Node, e.Index+1), "the node is left out"
+	where := fmt.Sprintf("node %q (entry %d)", e.Node, e.Index+1)
 	if e.Node == "" {
 		where = fmt.Sprintf("entry %d", e.Index+1)
 	}
+
+	fate := "the node is left out"
 	switch {
 	case e.Used:
 		fate = "the other keys of the node are used"
@@ -53,8 +55,9 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 	if err != nil {
 		return n, &EntryError{Err: err}
 	}
+
 	var wrong, unknown []string
-	var badData error // it does not cost the node its other values
+	var badData error // the node's other values are still used
 	if m, found := fields.Repeated(); found {
 		wrong = append(wrong, givenTwice(m.Key))
 	}
@@ -71,6 +74,7 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 			wrong = append(wrong, m.Key+err.Error())
 		}
 	}
+
 	used := len(wrong) == 0
 	if badData != nil {
 		wrong = append(wrong, badData.Error())
@@ -78,6 +82,7 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 	if len(unknown) > 0 {
 		wrong = append(wrong, unknownKeys(unknown))
 	}
+
 	if len(wrong) == 0 {
 		return n, nil
 	}
@@ -89,6 +94,7 @@ func unknownKeys(keys []string) string {
 	for i, key := range keys[:min(len(keys), most)] {
 		keys[i] = strconv.Quote(document.Short(key))
 	}
+
 	others := ""
 	if len(keys) > 1 {
 		others = ", nor " + strings.Join(keys[1:min(len(keys), most)], ", ")
@@ -100,7 +106,7 @@ func unknownKeys(keys []string) string {
 		"; use name, uid, created, podCIDRs, addresses, tunnel, data, private, site"
 }
 
-// parseField sets one field of n. The text of an error continues the key.
+// parseField sets one field of n. An error's text is meant to be appended to the key.
 func parseField(n *overlay.Node, key string, raw json.RawMessage) (known bool, err error) {
 	switch key {
 	case "name":
@@ -127,8 +133,7 @@ func parseField(n *overlay.Node, key string, raw json.RawMessage) (known bool, e
 	return true, err
 }
 
-// maxText is the maximum length of a string in bytes. Problems with a node repeat its
-// strings.
+// maxText is the maximum length of a string, in bytes. It is limited because a node's problems quote its strings.
 const maxText = 1024
 
 // parseText decodes a string. Null is an empty string.
@@ -148,6 +153,7 @@ func parseTexts(raw json.RawMessage) ([]string, error) {
 	if kind := document.Kind(raw); kind != document.List && kind != "null" {
 		return nil, fmt.Errorf(": want a list of strings, not %s", kind)
 	}
+
 	var texts []string
 	for i, item := range ordered.Items(raw) {
 		if kind := document.Kind(item); kind != "a string" {
@@ -176,6 +182,7 @@ func parseData(raw json.RawMessage) (data map[string]string, first error) {
 	if err != nil {
 		return nil, fmt.Errorf("data: %w", err)
 	}
+
 	seen := map[string]bool{}
 	for _, m := range members {
 		switch kind := document.Kind(m.Value); {

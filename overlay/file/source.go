@@ -42,7 +42,7 @@ type Source struct {
 	path  string
 	opts  Options
 	poll  time.Duration
-	asked chan struct{} // for a read
+	asked chan struct{} // signaled by Look
 }
 
 var _ overlay.Source = (*Source)(nil)
@@ -74,11 +74,13 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 	if err != nil {
 		return fmt.Errorf("watch topology: %w", err)
 	}
+
 	var watcher sync.WaitGroup
 	defer watcher.Wait()
 	if !s.opts.Unwatched {
 		watcher.Go(func() { watch.Files(ctx, s.opts.Log, map[string]func(){path: s.Look}) })
 	}
+
 	for r := (&run{Source: s, sink: sink}); ; {
 		r.reload()
 		select {
@@ -108,10 +110,12 @@ func (r *run) reload() {
 	if err != nil {
 		r.report(err)
 	}
+
 	if fresh {
 		r.sink.Replace(slices.Clone(r.nodes))
 	}
 	overlay.Flush(r.sink)
+
 	if err == nil {
 		r.report(nil)
 	}
@@ -122,19 +126,23 @@ func (r *run) read() (fresh bool, err error) {
 	data, err := readFile(r.path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return false, fmt.Errorf("read topology: %w; create it; %s", err, r.meanwhile())
+		return false, fmt.Errorf("read topology: %w; create it; %s", err, r.describeFallback())
 	case err != nil:
-		return false, fmt.Errorf("read topology: %w; %s", err, r.meanwhile())
+		return false, fmt.Errorf("read topology: %w; %s", err, r.describeFallback())
 	case r.content != nil && bytes.Equal(data, r.content):
 		return false, r.bad
 	case r.amend(data):
 		return false, nil
 	}
+
 	nodes, bad, err := parse(data, r.nodes...)
 	if err != nil {
-		return false, fmt.Errorf("parse topology %s: %w; %s", r.path, err, r.meanwhile())
+		return false, fmt.Errorf("parse topology %s: %w; %s", r.path, err, r.describeFallback())
 	}
-	r.content, r.nodes, r.bad = data, r.keep(nodes, bad), join(bad)
+
+	r.content = data
+	r.nodes = r.keepLastValid(nodes, bad)
+	r.bad = joinErrors(bad)
 	if r.bad == nil {
 		r.layout = newLayout(data, nodes)
 	}
@@ -146,16 +154,19 @@ func (r *run) amend(data []byte) bool {
 	if r.layout == nil {
 		return false
 	}
-	e, ok := r.layout.follow(r.content, data, r.nodes)
+	e, ok := r.layout.findEdit(r.content, data, r.nodes)
 	if !ok {
 		r.layout = nil
 		return false
 	}
+
 	var replaced []string
 	for _, n := range r.nodes[e.first:e.end] {
 		replaced = append(replaced, n.Name)
 	}
-	r.content, r.nodes = data, slices.Replace(r.nodes, e.first, e.end, e.nodes...)
+
+	r.content = data
+	r.nodes = slices.Replace(r.nodes, e.first, e.end, e.nodes...)
 	overlay.Amend(r.sink, e.nodes, replaced, func() []overlay.Node { return slices.Clone(r.nodes) })
 	return true
 }
@@ -171,24 +182,26 @@ func readFile(path string) ([]byte, error) {
 	return document.ReadFile(path, maxTopology)
 }
 
-// keep adds the last valid state of invalid nodes to the valid nodes.
-func (r *run) keep(nodes []overlay.Node, bad []*EntryError) []overlay.Node {
+// keepLastValid adds to nodes the last valid state of each node whose entry is now invalid.
+func (r *run) keepLastValid(nodes []overlay.Node, bad []*EntryError) []overlay.Node {
 	if len(bad) == 0 {
 		return nodes
 	}
+
 	last, has := byName(r.nodes), byName(nodes)
 	for _, b := range bad {
 		n, known := last[b.Node]
 		if _, duplicate := has[b.Node]; known && !duplicate && !b.Used {
-			nodes, b.kept = append(nodes, n), true
+			nodes = append(nodes, n)
+			b.kept = true
 			has[b.Node] = n
 		}
 	}
 	return nodes
 }
 
-// join returns a single joined error: nested joins would be rendered again with each entry.
-func join(bad []*EntryError) error {
+// joinErrors joins all errors at once, because nested joins would be rendered again for each entry.
+func joinErrors(bad []*EntryError) error {
 	errs := make([]error, len(bad))
 	for i, b := range bad {
 		errs[i] = b
@@ -196,8 +209,8 @@ func join(bad []*EntryError) error {
 	return errors.Join(errs...)
 }
 
-// meanwhile describes the nodes in use while the file is invalid.
-func (r *run) meanwhile() string {
+// describeFallback says which nodes are in use while the file is invalid.
+func (r *run) describeFallback() string {
 	if r.content == nil {
 		return "no nodes are known, because no earlier read succeeded"
 	}
@@ -215,8 +228,8 @@ func byName(nodes []overlay.Node) map[string]overlay.Node {
 	return named
 }
 
-// few returns the first lines of a text, for a log.
-func few(text string) string {
+// firstLines shortens a text for the log.
+func firstLines(text string) string {
 	const most = 5
 	lines := strings.SplitN(text, "\n", most+1)
 	if len(lines) <= most {
@@ -225,7 +238,7 @@ func few(text string) string {
 	return fmt.Sprintf("%s\nand %d more", strings.Join(lines[:most], "\n"), 1+strings.Count(lines[most], "\n"))
 }
 
-// report logs an error once, and its end.
+// report passes each new error to the log and OnError, and the recovery to the log and OnGood.
 func (r *run) report(err error) {
 	text := ""
 	if err != nil {
@@ -235,6 +248,7 @@ func (r *run) report(err error) {
 		return
 	}
 	r.reported = text
+
 	if err == nil {
 		r.opts.Log.Info("topology is good again", "path", r.path)
 		if r.opts.OnGood != nil {
@@ -242,7 +256,8 @@ func (r *run) report(err error) {
 		}
 		return
 	}
-	r.opts.Log.Warn("topology cannot be used as it is", "path", r.path, "error", few(text))
+
+	r.opts.Log.Warn("topology cannot be used as it is", "path", r.path, "error", firstLines(text))
 	if r.opts.OnError != nil {
 		r.opts.OnError(err)
 	}
