@@ -17,7 +17,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// TunnelAnnotation is the annotation of a Node for the parameters with which it receives, such as
+// TunnelAnnotation is the Node annotation that holds the node's tunnel parameters, such as
 // "port=4789,vni=5000,mtu=1450"; each key is optional. An agent that advertises writes it, or else an operator.
 const TunnelAnnotation = "cnikit.io/tunnel"
 
@@ -34,7 +34,7 @@ type Advertisement struct {
 	Public    string             // for [PublicAddressAnnotation]
 
 	// Data is for the annotations with [DataAnnotationPrefix]. Nil leaves them unchanged. Any other map, also an empty
-	// one, has all of them: other keys are removed, whoever wrote them. A value that [overlay.ValidData] refuses is
+	// one, is the complete set: other keys are removed, whoever wrote them. A value that [overlay.ValidData] refuses is
 	// omitted, and reported to [Options].OnAdvertiseError.
 	Data map[string]string
 }
@@ -54,7 +54,7 @@ func (s *Source) Advertise(a Advertisement) {
 // A writer keeps one kind of data up to date in the API.
 type writer struct {
 	wake    chan struct{}
-	write   func(context.Context, *nodes, *mirror) (sent bool, _ error)
+	write   func(context.Context, *apiClient, *mirror) (sent bool, _ error)
 	failure string // for the log
 	onError func(error)
 }
@@ -65,9 +65,10 @@ func (s *Source) writers() []writer {
 		{s.compareCondition, s.writeCondition, "the condition of the own Node cannot be set", s.opts.OnConditionError},
 		{s.events.filled, s.writeEvent, "Events cannot be recorded", s.opts.OnEventError},
 	}
+
 	if s.config == nil {
 		for i := range all {
-			all[i].write = func(context.Context, *nodes, *mirror) (bool, error) {
+			all[i].write = func(context.Context, *apiClient, *mirror) (bool, error) {
 				return false, errors.New("write to Kubernetes: the configuration of the API server is nil; pass it to New")
 			}
 		}
@@ -76,7 +77,7 @@ func (s *Source) writers() []writer {
 }
 
 // run writes after each wake-up, until ctx ends. It pauses after a request, up to 32 seconds after failures.
-func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror) {
+func (w writer) run(ctx context.Context, log *slog.Logger, api *apiClient, m *mirror) {
 	failing, failures := false, 0
 	for {
 		select {
@@ -84,6 +85,7 @@ func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror
 			return
 		case <-w.wake:
 		}
+
 		sent, err := w.write(ctx, api, m)
 		changed := ctx.Err() == nil && (err != nil) != failing
 		if changed && err != nil {
@@ -92,9 +94,10 @@ func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror
 		if changed && w.onError != nil {
 			w.onError(err)
 		}
+
 		failing = err != nil
 		failures++
-		if err == nil || !sent { // only a request can succeed the next time
+		if err == nil || !sent { // only a failed request is worth retrying
 			failures = 0
 		} else {
 			wait.Notify(w.wake)
@@ -106,20 +109,23 @@ func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror
 }
 
 // writeAnnotations patches the annotations that differ from the advertisement.
-func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (sent bool, _ error) {
+func (s *Source) writeAnnotations(ctx context.Context, api *apiClient, m *mirror) (sent bool, _ error) {
 	a := s.advertised.Load()
 	if a == nil {
 		return false, nil
 	}
+
 	valid, invalid := overlay.ValidData(a.Data) // the API server would refuse the whole patch for one key
 	if invalid != nil {
 		invalid = fmt.Errorf("annotate Node %q: %w", a.Node, invalid)
 	}
+
 	n, last, exists := m.get(a.Node)
 	if !exists {
 		return false, invalid
 	}
-	annotations := m.reader.keys.missing(a, n, last.public)
+
+	annotations := m.reader.keys.missingAnnotations(a, n, last.public)
 	if a.Data != nil {
 		maps.Copy(annotations, m.reader.keys.dataPatch(n.Data, valid))
 	}
@@ -127,14 +133,15 @@ func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (s
 		api.annotated = lastPatch{}
 		return false, invalid
 	}
-	sent, err := s.send(ctx, api, &api.annotated, change{
+
+	sent, err := s.sendPatch(ctx, api, &api.annotated, change{
 		verb: "annotate", node: a.Node, version: last.version, field: "metadata.annotations", values: fmt.Sprint(annotations),
 		kind: types.MergePatchType, patch: object{"metadata": object{"annotations": annotations}}, wake: s.compare,
 	})
 	return sent, errors.Join(err, invalid)
 }
 
-// dataPatch returns the annotations that change the data of a Node. A merge patch removes a key by null.
+// dataPatch returns the annotations that change a Node's data. In a merge patch, null removes a key.
 func (k keys) dataPatch(has, want map[string]string) object {
 	annotations := object{}
 	for key := range has {
@@ -150,9 +157,9 @@ func (k keys) dataPatch(has, want map[string]string) object {
 	return annotations
 }
 
-// missing returns the annotations for tunnel and addresses that the advertised Node lacks. public is the text
-// of its PublicAddressAnnotation.
-func (k keys) missing(a *Advertisement, n overlay.Node, public string) object {
+// missingAnnotations returns the tunnel and address annotations in which a Node differs from the advertisement. public
+// is the current value of its PublicAddressAnnotation.
+func (k keys) missingAnnotations(a *Advertisement, n overlay.Node, public string) object {
 	annotations := object{}
 	if tunnel := a.Tunnel.String(); tunnel != "" && tunnel != n.Tunnel {
 		annotations[k.tunnel] = tunnel
@@ -160,6 +167,7 @@ func (k keys) missing(a *Advertisement, n overlay.Node, public string) object {
 	if a.Public != "" && a.Public != public {
 		annotations[k.public] = a.Public
 	}
+
 	has := n.Addresses
 	if strings.TrimSpace(public) != "" {
 		has = n.Private

@@ -92,7 +92,7 @@ func TestAnErrorWithoutARequestIsReportedOnceAndNotRepeated(t *testing.T) {
 		results, reports := make(chan error, 1), make(chan error, 10)
 		w := writer{
 			wake:    make(chan struct{}, 1),
-			write:   func(context.Context, *nodes, *mirror) (bool, error) { return false, <-results },
+			write:   func(context.Context, *apiClient, *mirror) (bool, error) { return false, <-results },
 			onError: func(err error) { reports <- err },
 		}
 		go w.run(t.Context(), slog.New(slog.DiscardHandler), nil, nil)

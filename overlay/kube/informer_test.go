@@ -152,7 +152,7 @@ func TestPatchIsNotRepeatedWhileTheInformerLags(t *testing.T) {
 	m.replaceNodes("2", a.Get("nodes", "a").(*corev1.Node))
 	watcher, err := source.newWatcher(m)
 	require.NoError(t, err)
-	api := &nodes{client: watcher.Client}
+	api := &apiClient{client: watcher.Client}
 	for i, value := range []string{"old", "old", "new", "new"} {
 		source.Advertise(Advertisement{Node: "a", Data: values{"key": value}})
 		_, err := source.writeAnnotations(t.Context(), api, m)

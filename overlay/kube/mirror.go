@@ -23,14 +23,14 @@ type mirror struct {
 	reader reader
 	nodes  map[string]overlay.Node // nil until the list is complete
 	dirty  map[string]struct{}     // names of undelivered Nodes
-	synced bool                    // Replace is not due: the first one is delivered, and later lists were complete
+	synced bool                    // false while the sink needs a Replace: at the start, and after a list that lacks Nodes
 
 	version uint64               // the newest resource version so far
-	kept    map[string]struct{}  // names of Nodes that are missing only in an older state of the API server
+	kept    map[string]struct{}  // Nodes that are missing only because the API server went back to an older state
 	last    map[string]lastEvent // by name
 }
 
-// A lastEvent has the data of the last event of a Node that the sink does not get.
+// A lastEvent holds the parts of a Node's last watch event that aren't passed to the sink.
 type lastEvent struct {
 	version   uint64
 	condition condition
@@ -44,8 +44,8 @@ type nodeEvent struct {
 	last lastEvent
 }
 
-// tombstones is the number of deleted Nodes above which the mirror forgets their versions.
-const tombstones = 1024
+// maxTombstones is the number of deleted Nodes above which the mirror forgets their resource versions.
+const maxTombstones = 1024
 
 func newMirror(o Options) *mirror {
 	return &mirror{reader: newReader(o), dirty: map[string]struct{}{}, last: map[string]lastEvent{}}
@@ -56,18 +56,24 @@ func newMirror(o Options) *mirror {
 func (m *mirror) convert(n *corev1.Node) (_ *nodeEvent, wanted bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	node := m.reader.read(n, m.nodes[n.Name])
-	last := lastEvent{kubewatch.Version(n.ResourceVersion), conditionOf(n), n.Annotations[m.reader.keys.public], true}
+	last := lastEvent{
+		version: kubewatch.Version(n.ResourceVersion), condition: conditionOf(n),
+		public: n.Annotations[m.reader.keys.public], exists: true,
+	}
 	return &nodeEvent{node, last}, true
 }
 
 func (m *mirror) Set(n *nodeEvent) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	before := m.last[n.Name].condition
 	if !m.recordEvent(n, true) {
 		return false
 	}
+
 	if _, back := m.kept[n.Name]; m.put(m.nodes, n.Node) || back {
 		delete(m.kept, n.Name)
 		m.dropReplaced(n)
@@ -80,26 +86,31 @@ func (m *mirror) Set(n *nodeEvent) (changed bool) {
 func (m *mirror) Delete(n *nodeEvent) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if len(m.last) > len(m.nodes)+tombstones {
+
+	if len(m.last) > len(m.nodes)+maxTombstones {
 		maps.DeleteFunc(m.last, func(_ string, s lastEvent) bool { return !s.exists })
 	}
+
 	if _, ok := m.nodes[n.Name]; !m.recordEvent(n, false) || !ok {
 		return false
 	}
+
 	delete(m.nodes, n.Name)
 	delete(m.kept, n.Name)
 	m.dirty[n.Name] = struct{}{}
 	return true
 }
 
-// recordEvent reports false if a later event of the name has overtaken this one. It is called with m.mu held.
+// recordEvent stores a Node's last event, or reports false if it has a newer one already. It is called with m.mu held.
 func (m *mirror) recordEvent(n *nodeEvent, exists bool) bool {
 	now := n.last
 	now.exists = exists
 	if kubewatch.Older(now.version, m.last[n.Name].version) {
 		return false
 	}
-	m.last[n.Name], m.version = now, max(m.version, now.version)
+
+	m.last[n.Name] = now
+	m.version = max(m.version, now.version)
 	return true
 }
 
@@ -108,6 +119,7 @@ func (m *mirror) recordEvent(n *nodeEvent, exists bool) bool {
 func (m *mirror) Replace(list []*nodeEvent, listed string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	nodes := make(map[string]overlay.Node, len(list))
 	m.last = make(map[string]lastEvent, len(list))
 	for _, n := range list {
@@ -117,6 +129,7 @@ func (m *mirror) Replace(list []*nodeEvent, listed string) {
 		m.put(nodes, n.Node)
 		m.last[n.Name] = n.last
 	}
+
 	version := kubewatch.Version(listed)
 	kept := map[string]struct{}{}
 	for name, n := range m.nodes {
@@ -124,13 +137,17 @@ func (m *mirror) Replace(list []*nodeEvent, listed string) {
 			continue
 		}
 		if _, before := m.kept[name]; before || kubewatch.Older(version, m.version) {
-			nodes[name], kept[name] = n, struct{}{}
+			nodes[name] = n
+			kept[name] = struct{}{}
 			continue
 		}
 		m.dirty[name] = struct{}{}
 		m.synced = false // the sink must see that a list lacks them
 	}
-	m.version, m.kept, m.nodes = version, kept, nodes
+
+	m.version = version
+	m.kept = kept
+	m.nodes = nodes
 	m.dropReplaced(list...)
 }
 
@@ -139,12 +156,14 @@ func (m *mirror) dropReplaced(present ...*nodeEvent) {
 	if len(m.kept) == 0 {
 		return
 	}
+
 	taken := map[claim]bool{}
 	for _, n := range present {
 		for _, c := range claimsOf(n.Node) {
 			taken[c] = true
 		}
 	}
+
 	for name := range m.kept {
 		if slices.ContainsFunc(claimsOf(m.nodes[name]), func(c claim) bool { return taken[c] }) {
 			delete(m.nodes, name)
@@ -168,7 +187,7 @@ func claimsOf(n overlay.Node) (claims []claim) {
 	return claims
 }
 
-// get returns the Node of a name, and its last event. A kept Node exists here, but does not have an event.
+// get returns the named Node and its last event. A kept Node counts as existing, but has no event.
 func (m *mirror) get(name string) (_ overlay.Node, _ lastEvent, exists bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -203,15 +222,17 @@ func (m *mirror) complete() bool {
 // deliver delivers all undelivered changes. The sink is called without m.mu, from one goroutine at a time.
 func (m *mirror) deliver(sink overlay.Sink) {
 	defer overlay.Flush(sink)
-	all, gone, changed := m.take()
+
+	all, gone, changed := m.takeChanges()
 	if len(gone)+len(changed) > burst {
 		overlay.Amend(sink, changed, gone, m.list)
 		return
 	}
+
 	if all != nil {
 		sink.Replace(all)
 	}
-	for _, name := range gone { // first: another node may already have their addresses
+	for _, name := range gone { // delete first, because another node may already have their IPs
 		sink.Delete(name)
 	}
 	for _, n := range changed {
@@ -232,20 +253,24 @@ func (m *mirror) takeAll() []overlay.Node {
 	for _, name := range slices.Sorted(maps.Keys(m.nodes)) {
 		all = append(all, m.nodes[name])
 	}
-	m.synced, m.dirty = true, map[string]struct{}{} // a new map, because a large map does not shrink
+
+	m.synced = true
+	m.dirty = map[string]struct{}{} // a new map, because a large map does not shrink
 	return all
 }
 
-// take returns the undelivered changes: all nodes, or deleted and changed ones.
-func (m *mirror) take() (all []overlay.Node, gone []string, changed []overlay.Node) {
+// takeChanges returns the undelivered changes: either all nodes, or the deleted and changed ones.
+func (m *mirror) takeChanges() (all []overlay.Node, gone []string, changed []overlay.Node) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if m.nodes == nil {
 		return nil, nil, nil
 	}
 	if !m.synced {
 		return m.takeAll(), nil, nil
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(m.dirty)) {
 		if n, ok := m.nodes[name]; ok {
 			changed = append(changed, n)

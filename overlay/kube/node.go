@@ -28,7 +28,7 @@ func Convert(n *corev1.Node, o Options) overlay.Node {
 // keys are the annotations and the label of one network.
 type keys struct {
 	address, public, tunnel, site string
-	data                          string // the beginning of each key
+	data                          string // the prefix of the data annotations
 }
 
 func keysOf(o Options) keys {
@@ -42,7 +42,7 @@ func keysOf(o Options) keys {
 // A reader converts a Node of the API to a node of the overlay. It is not safe for concurrent use.
 type reader struct {
 	keys  keys
-	types []string // of the addresses in the status; empty: InternalIP
+	types []string // which of status.addresses to use; empty means InternalIP
 
 	scratch [2][]string // for the addresses of one Node
 }
@@ -61,18 +61,20 @@ func (r *reader) read(n *corev1.Node, old overlay.Node) overlay.Node {
 	if seen.Equal(old) {
 		return old
 	}
+
 	seen.PodCIDRs, seen.Addresses = slices.Clone(seen.PodCIDRs), slices.Clone(seen.Addresses)
 	seen.Private = append([]string(nil), seen.Private...)
 	return seen
 }
 
-// data returns the data of n: nil if it does not have any, and old if they are equal.
+// data returns n's data annotations, or nil if it has none. If they equal old, it returns old without allocating.
 func (r *reader) data(n *corev1.Node, old map[string]string) map[string]string {
 	count, same := 0, true
 	for annotation, value := range n.Annotations {
 		if key, ok := strings.CutPrefix(annotation, r.keys.data); ok {
 			before, had := old[key]
-			count, same = count+1, same && had && before == value
+			count++
+			same = same && had && before == value
 		}
 	}
 	if count == 0 {
@@ -81,6 +83,7 @@ func (r *reader) data(n *corev1.Node, old map[string]string) map[string]string {
 	if same && count == len(old) {
 		return old
 	}
+
 	values := make(map[string]string, count)
 	for annotation, value := range n.Annotations {
 		if key, ok := strings.CutPrefix(annotation, r.keys.data); ok {
@@ -92,13 +95,17 @@ func (r *reader) data(n *corev1.Node, old map[string]string) map[string]string {
 
 // addresses returns the addresses of n and its private ones, which are valid until the next call.
 func (r *reader) addresses(n *corev1.Node) (addresses, private []string) {
-	addresses, private = appendList(r.scratch[0][:0], n.Annotations[r.keys.address]), r.scratch[1][:0]
-	public, annotated := strings.TrimSpace(n.Annotations[r.keys.public]), len(addresses) > 0
+	addresses = appendList(r.scratch[0][:0], n.Annotations[r.keys.address])
+	annotated := len(addresses) > 0
+	private = r.scratch[1][:0]
+	public := strings.TrimSpace(n.Annotations[r.keys.public])
+
 	internal := string(corev1.NodeInternalIP)
 	types := r.types
 	if len(types) == 0 {
 		types = []string{internal}
 	}
+
 	switch {
 	case annotated && public != "":
 		private = append(private, addresses...)
@@ -113,19 +120,22 @@ func (r *reader) addresses(n *corev1.Node) (addresses, private []string) {
 	if public != "" {
 		addresses = withPublic(addresses, public)
 	}
+
 	r.scratch = [2][]string{addresses, private}
 	return addresses, private
 }
 
-// withPublic replaces the addresses of the families that the public ones have. A text without a valid address replaces
-// all, so that the planner reports it.
+// withPublic replaces the addresses of each IP family for which public lists an IP. If public has no valid IP, it
+// replaces all addresses, so that the planner reports it.
 func withPublic(addresses []string, public string) []string {
 	if public == NoPublicAddress {
 		return addresses[:0]
 	}
-	var room [2]string
-	given := appendList(room[:0], public)
+
+	var buf [2]string
+	given := appendList(buf[:0], public)
 	valid := slices.ContainsFunc(given, func(s string) bool { _, err := netip.ParseAddr(s); return err == nil })
+
 	addresses = slices.DeleteFunc(addresses, func(a string) bool {
 		sameFamily := func(s string) bool { return strings.Contains(s, ":") == strings.Contains(a, ":") }
 		return !valid || slices.ContainsFunc(given, sameFamily)
@@ -133,7 +143,7 @@ func withPublic(addresses []string, public string) []string {
 	return slices.Insert(addresses, 0, given...)
 }
 
-// appendList appends the entries of a text with commas.
+// appendList appends the entries of a comma-separated list.
 func appendList(list []string, text string) []string {
 	for a := range strings.SplitSeq(text, ",") {
 		a = strings.TrimSpace(a)
@@ -162,7 +172,7 @@ func podCIDRs(n *corev1.Node) []string {
 	return n.Spec.PodCIDRs
 }
 
-// condition is the condition NetworkUnavailable of a Node; zero if the Node lacks it.
+// condition is a Node's NetworkUnavailable condition, or zero if it has none.
 type condition struct {
 	status          corev1.ConditionStatus
 	reason, message string

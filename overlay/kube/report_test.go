@@ -17,7 +17,7 @@ import (
 // writeFixture is a server that answers all requests with one status, and the parts of a source that write to it.
 type writeFixture struct {
 	*Source
-	api    *nodes
+	api    *apiClient
 	mirror *mirror
 	status atomic.Int32
 	got    chan string // path and body
@@ -37,7 +37,7 @@ func newWriteFixture(t *testing.T) *writeFixture {
 	d.mirror = newMirror(Options{})
 	watcher, err := d.newWatcher(d.mirror)
 	require.NoError(t, err)
-	d.api = &nodes{client: watcher.Client}
+	d.api = &apiClient{client: watcher.Client}
 	return d
 }
 

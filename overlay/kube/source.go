@@ -26,11 +26,11 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// AddressAnnotation is the default annotation of a Node for its addresses, such as "192.0.2.1,2001:db8::1",
+// AddressAnnotation is the default Node annotation for the node's IPs, such as "192.0.2.1,2001:db8::1",
 // which replace its InternalIPs. An operator writes it, or an agent that advertises the addresses of an interface.
 const AddressAnnotation = "cnikit.io/underlay-address"
 
-// PublicAddressAnnotation is the annotation of a Node behind NAT for the address by which other sites reach it, such as
+// PublicAddressAnnotation is the annotation for the IP at which other sites reach a Node behind NAT, such as
 // "203.0.113.1", or one of each family. The InternalIPs, or the addresses of [AddressAnnotation], are then private.
 const PublicAddressAnnotation = "cnikit.io/public-address"
 
@@ -65,7 +65,7 @@ type Options struct {
 	// commas, the preferred one first; default [AddressAnnotation]. It replaces the InternalIPs of the Node's status,
 	// which are used for a Node whose annotation is missing or empty.
 	AddressAnnotation string
-	// AddressTypes are the addresses of a Node's status that count, the preferred type first; default: only InternalIP.
+	// AddressTypes are the types of status.addresses to use, the preferred one first; default: only InternalIP.
 	// If it omits InternalIP, those are the private addresses of the Node.
 	AddressTypes []string
 	// SiteLabel is the label of a Node with its site, such as "topology.kubernetes.io/region"; default [SiteLabel].
@@ -85,7 +85,7 @@ type Source struct {
 	opts   Options
 
 	advertised atomic.Pointer[Advertisement]
-	compare    chan struct{} // of capacity 1: the advertisement may differ from its Node
+	compare    chan struct{} // capacity 1; signals that the advertisement may differ from its Node
 
 	condition        atomic.Pointer[Condition]
 	compareCondition chan struct{} // like compare
@@ -107,10 +107,12 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 			return nil, fmt.Errorf("make a source of Kubernetes Nodes: Host=%q: %w; write it like https://192.0.2.1:6443",
 				cfg.Host, err)
 		}
-		cfg, server = rest.CopyConfig(cfg), cfg.Host
+		server = cfg.Host
+		cfg = rest.CopyConfig(cfg)
 	case o.Informer == nil:
 		return nil, errors.New("make a source of Kubernetes Nodes: the configuration of the API server is nil; use Config")
 	}
+
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
 	if err := kubewatch.Prefix(o.AnnotationPrefix).Validate(); err != nil {
 		return nil, fmt.Errorf("make a source of Kubernetes Nodes: %w", err)
@@ -126,6 +128,7 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 		return nil, fmt.Errorf("make a source of Kubernetes Nodes: site label %q: is not the key of a label; "+
 			"write it like %s", o.SiteLabel, SiteLabel)
 	}
+
 	return &Source{
 		config: cfg, server: server, opts: o,
 		compare: make(chan struct{}, 1), compareCondition: make(chan struct{}, 1),
@@ -167,7 +170,7 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 
 func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 	mirror := newMirror(s.opts)
-	api := &nodes{server: s.server}
+	api := &apiClient{server: s.server}
 	var watcher *kubewatch.Watcher[*nodeEvent]
 	if s.config != nil {
 		var err error
@@ -176,6 +179,7 @@ func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 		}
 		api.client = watcher.Client
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -183,10 +187,12 @@ func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 	for _, w := range s.writers() {
 		running.Go(func() { w.run(ctx, s.opts.Log, api, mirror) })
 	}
+
 	r := &run{Source: s, sink: sink, mirror: mirror}
 	if s.opts.Informer == nil {
 		return watcher.Feed(ctx, mirror, r.deliver)
 	}
+
 	informed := kubewatch.Informed[corev1.Node, *corev1.Node, *nodeEvent]{
 		Informer: s.opts.Informer, Name: "nodes", Convert: mirror.convert,
 	}
@@ -215,8 +221,9 @@ type run struct {
 
 // deliver delivers changes, then a new failure or its end, and wakes the writers.
 func (r *run) deliver(failure kubewatch.Failure) {
-	lost := r.mirror.lost() // first: the failure lasts until the sink has seen its end
+	lost := r.mirror.lost() // read this first, so that we never report a recovery before the sink has seen it
 	r.mirror.deliver(r.sink)
+
 	if failure.Err == nil && len(lost) > 0 {
 		failure = restoreFailure(r.server, lost)
 	}
@@ -231,6 +238,7 @@ func (r *run) deliver(failure kubewatch.Failure) {
 		}
 	}
 	r.reported = failure.Cause
+
 	if r.advertised.Load() != nil {
 		wait.Notify(r.compare)
 	}
@@ -259,6 +267,7 @@ func (r *run) reportError(err error) {
 		meanwhile = "the nodes read before stay"
 	}
 	err = fmt.Errorf("%w; %s", err, meanwhile)
+
 	r.opts.Log.Warn("Kubernetes Nodes cannot be watched", "server", r.server, "error", err)
 	if r.opts.OnError != nil {
 		r.opts.OnError(err)
@@ -278,6 +287,7 @@ func Config(kubeconfig string) (*rest.Config, error) {
 	if kubeconfig == "" {
 		return inCluster()
 	}
+
 	file, err := clientcmd.LoadFromFile(kubeconfig)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -288,10 +298,12 @@ func Config(kubeconfig string) (*rest.Config, error) {
 		return nil, fmt.Errorf("read kubeconfig %s: current-context is not set; choose one by kubectl config use-context",
 			kubeconfig)
 	}
+
 	// Paths in the file are relative to the file.
 	if err := clientcmd.ResolveLocalPaths(file); err != nil {
 		return nil, fmt.Errorf("read kubeconfig %s: %w", kubeconfig, err)
 	}
+
 	config, err := clientcmd.NewDefaultClientConfig(*file, &clientcmd.ConfigOverrides{}).ClientConfig()
 	if err != nil {
 		return nil, fmt.Errorf("read kubeconfig %s: context %q: %w", kubeconfig, file.CurrentContext, err)
@@ -306,9 +318,11 @@ func inCluster() (*rest.Config, error) {
 		return nil, fmt.Errorf("%s: KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set, as they are in a pod: "+
 			"run it in one, set both, or name a kubeconfig", doing)
 	}
+
 	if _, err := certutil.NewPool(serviceAccountCA); err != nil { // InClusterConfig would ignore the error
 		return nil, fmt.Errorf("%s: %w; %s", doing, err, mountFix)
 	}
+
 	config, err := rest.InClusterConfig()
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w; %s", doing, err, mountFix)
