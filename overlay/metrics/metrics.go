@@ -23,13 +23,13 @@ type Collector = prometheus.Collector
 // the others. Handler fails if a name is invalid or taken.
 func Handler(all ...Collector) (http.Handler, error) {
 	registry := prometheus.NewRegistry()
-	for _, c := range append(group{
-		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
-	}, all...) {
+	standard := group{collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})}
+	for _, c := range append(standard, all...) {
 		if err := registry.Register(c); err != nil {
 			return nil, fmt.Errorf("register metrics: %w", err)
 		}
 	}
+
 	return promhttp.HandlerFor(registry,
 		promhttp.HandlerOpts{ErrorHandling: promhttp.ContinueOnError, Registry: registry}), nil
 }
@@ -80,6 +80,7 @@ func (f *family) Collect(to chan<- prometheus.Metric) {
 				valid[i] = strconv.Quote(label)
 			}
 		}
+
 		sample, err := prometheus.NewConstMetric(f.desc, f.kind, value, valid...)
 		if err != nil {
 			sample = prometheus.NewInvalidMetric(f.desc, err)
@@ -131,6 +132,8 @@ func NewEngine(status func() reconcile.Status) *Engine {
 		deleted:  counter(prefix+"deleted_total", "Keys that were deleted."),
 		failures: map[string]int{},
 	}
+
+	// each defines a metric that is read for every target, whose name is its first label.
 	each := func(name, help string, read func(Add, reconcile.TargetStatus), labels ...string) Collector {
 		return Func(prefix+name, help, func(add Add) {
 			for _, t := range status().Targets {
@@ -138,6 +141,7 @@ func NewEngine(status func() reconcile.Status) *Engine {
 			}
 		}, append([]string{"target"}, labels...)...)
 	}
+
 	e.group = group{
 		e.took, e.applied, e.deleted,
 		each("keys", "Keys by state: desired, observed, failing, or held back from deletion.", addKeys, "state"),
@@ -157,6 +161,7 @@ func (e *Engine) OnRound(r reconcile.Round) {
 	e.took.Observe(r.Took.Seconds())
 	e.applied.Add(float64(r.Applied))
 	e.deleted.Add(float64(r.Deleted))
+
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	for _, failure := range r.Failed {

@@ -19,7 +19,7 @@ type Topology struct {
 	downSince       atomic.Pointer[time.Time] // nil: the source works
 
 	mu    sync.Mutex
-	kinds map[string]float64 // of problems so far, each with 0
+	kinds map[string]float64 // every kind of problem known so far, mapped to 0
 }
 
 // NewTopology returns a collector that calls read, usually [overlay.Tracker.Topology], during scrapes.
@@ -37,6 +37,7 @@ func NewTopology(read func() (overlay.Topology, bool)) *Topology {
 			overlay.HostOverlap: 0, overlay.NotHere: 0, overlay.NoSite: 0, overlay.Stale: 0,
 		},
 	}
+
 	t.group = group{
 		t.changes, t.errors,
 		Func(prefix+"peers", "Usable other nodes by path: tunnel or direct.", t.addPeers, "path"),
@@ -69,6 +70,7 @@ func (t *Topology) outdated() (since time.Time, known bool) {
 	if down := t.downSince.Load(); down != nil {
 		since = *down
 	}
+
 	topology, known := t.read()
 	for _, p := range topology.Problems {
 		if p.Kind == overlay.Stale {
@@ -96,12 +98,13 @@ func (t *Topology) addPeers(add Add) {
 	for _, p := range topology.Peers {
 		counts[p.Path]++
 	}
+
 	for path, count := range counts {
 		add(count, path.String())
 	}
 }
 
-// mostKinds limits the series of problems, also if a backend puts the name of a node into a kind.
+// mostKinds limits the number of problem series, even if a backend puts node names into its kinds.
 const mostKinds = 64
 
 // addProblems includes the kinds without a problem, so that graphs show zero and not a gap. A kind of a backend is
@@ -116,10 +119,13 @@ func (t *Topology) addProblems(add Add) {
 func (t *Topology) countProblems(problems []overlay.Problem) map[string]float64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	counts := maps.Clone(t.kinds)
 	for _, p := range problems {
 		kind := p.Kind
-		if _, known := counts[kind]; kind == "" || !known && len(counts) >= mostKinds {
+		_, known := counts[kind]
+		overLimit := !known && len(counts) >= mostKinds
+		if kind == "" || overLimit {
 			kind = "other"
 		}
 		t.kinds[kind] = 0
