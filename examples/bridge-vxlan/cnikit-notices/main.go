@@ -1,4 +1,4 @@
-// Command cnikit-notices is the CNI plugin of type "cnikit-notices": behind another project's plugin, it lets
+// Command cnikit-notices is the CNI plugin of type "cnikit-notices": chained after another project's plugin, it lets
 // NetworkPolicies protect a pod from its first packet, see guard.Notices in overlay/policy/guard.
 package main
 

@@ -68,8 +68,8 @@ func requireExtensionSurvives(t *testing.T, l *lab) {
 	back, err := n.startExtension(ctx, "1")
 	require.NoError(t, err)
 	defer kill(back)
-	require.NoError(t, await(ctx, patience, func() error { return n.counted("1", sent) }))
-	require.NoError(t, await(ctx, patience, func() error { return n.hooked(1) }))
+	require.NoError(t, await(ctx, waitLimit, func() error { return n.checkCounts("1", sent) }))
+	require.NoError(t, await(ctx, waitLimit, func() error { return n.checkHooks(1) }))
 
 	s, err := n.status()
 	require.NoError(t, err)
@@ -77,10 +77,10 @@ func requireExtensionSurvives(t *testing.T, l *lab) {
 	upgraded, err := n.startExtension(ctx, "2")
 	require.NoError(t, err)
 	defer kill(upgraded)
-	require.NoError(t, await(ctx, patience, func() error {
+	require.NoError(t, await(ctx, waitLimit, func() error {
 		require.NoError(t, ports.send())
 		sent++
-		return n.hooked(generation + 1)
+		return n.checkHooks(generation + 1)
 	}))
-	require.NoError(t, await(ctx, patience, func() error { return n.counted("2", sent) }))
+	require.NoError(t, await(ctx, waitLimit, func() error { return n.checkCounts("2", sent) }))
 }

@@ -10,7 +10,7 @@
 // the tunnel is encrypted, and the kernel must have WireGuard.
 //
 // The exit code is 0 if every step succeeded, 1 if a step failed, 2 if the lab could not run, and 130 if it was
-// interrupted. The clean-up runs in any case.
+// interrupted. The cleanup runs in any case.
 //
-// Start to read at steps.go.
+// Start reading at steps.go.
 package lab

@@ -29,18 +29,20 @@ const (
 
 var errOldKernel = errors.New("eBPF extensions need Linux 6.1, and this kernel is older")
 
-// prepareExtensions returns the flags that make the agent of a node a host of extensions. It returns none if the
+// prepareExtensions returns the flags that let a node's agent host extensions. It returns none if the
 // machine cannot run the extension.
 func (l *lab) prepareExtensions(n *node) (flags []string, err error) {
 	if l.extensionsSupported() != nil {
 		return nil, nil
 	}
+
 	if err := os.MkdirAll(n.path("extensions"), 0o755); err != nil {
 		return nil, err
 	}
 	if err := mountBPF(l.bpfDir()); err != nil {
 		return nil, fmt.Errorf("mount a bpf file system: %w", err)
 	}
+
 	return []string{
 		"-extensions=directory", "-extension-policy=Always", "-extension-link",
 		"-extension-dir", n.path("extensions"), "-bpf-dir", filepath.Join(l.bpfDir(), "agent"),
@@ -65,25 +67,30 @@ func (l *lab) hostExtension(ctx context.Context) error {
 		l.say("skipped: %v", err)
 		return nil
 	}
-	n, start := l.nodes[l.nodeCount], time.Now()
+
+	n := l.nodes[l.nodeCount] // the node that has just joined
+	start := time.Now()
 	extension, err := n.startExtension(ctx, "1")
 	if err != nil {
 		return err
 	}
 	defer kill(extension)
-	if err := await(ctx, patience, func() error { return n.hooked(2) }); err != nil {
+
+	if err := await(ctx, waitLimit, func() error { return n.checkHooks(2) }); err != nil {
 		return err
 	}
 	l.say("the running pod %s has the hooks after %s", n.pods[0].name, since(start))
+
 	ports, err := openPorts(l.nodes[0].pods[0], n.pods[0])
 	if err != nil {
 		return err
 	}
 	defer ports.close()
+
 	if err := ports.send(); err != nil {
 		return err
 	}
-	if err := await(ctx, patience, func() error { return n.counted("1", 1) }); err != nil {
+	if err := await(ctx, waitLimit, func() error { return n.checkCounts("1", 1) }); err != nil {
 		return err
 	}
 	l.say("a datagram to port %d arrived, one to port %d was dropped; both were counted", countedPort, droppedPort)
@@ -96,6 +103,7 @@ func (n *node) startExtension(ctx context.Context, version string) (*cnitest.Cmd
 		return nil, err
 	}
 	defer func() { _ = out.Close() }()
+
 	cmd := n.ns.Command(ctx, filepath.Join(n.opts.bin, extensionProgram), "-version", version,
 		"-socket", n.path("extensions", extensionName, "plugin.sock"),
 		"-count", fmt.Sprint(countedPort), "-drop", fmt.Sprint(droppedPort))
@@ -103,12 +111,13 @@ func (n *node) startExtension(ctx context.Context, version string) (*cnitest.Cmd
 	return cmd, cmd.Start()
 }
 
-// hooked returns nil if all pods have the hooks of the extension, in a generation or a later one.
-func (n *node) hooked(generation int) error {
+// checkHooks returns nil if every pod has the extension's hooks, in the given generation or a later one.
+func (n *node) checkHooks(generation int) error {
 	s, err := n.status()
 	if err != nil {
 		return err
 	}
+
 	for _, p := range n.pods {
 		place := s.Features.Extensions["pod/"+p.name+"/eth0"]
 		if place.Extensions[extensionName] != "attached" || place.Generation < generation {
@@ -118,12 +127,13 @@ func (n *node) hooked(generation int) error {
 	return nil
 }
 
-// counted returns nil if the last output of a version of the extension has this number of packets for both ports.
-func (n *node) counted(version string, packets int) error {
+// checkCounts returns nil if the given version of the extension last printed this packet count for both ports.
+func (n *node) checkCounts(version string, packets int) error {
 	out, err := os.ReadFile(n.path("extension-" + version + ".log"))
 	if err != nil {
 		return err
 	}
+
 	want := fmt.Sprintf("port %d: %d packets\nport %d: %[2]d packets\n", countedPort, packets, droppedPort)
 	if !strings.HasSuffix(string(out), want) {
 		return fmt.Errorf("the extension printed %q, want %q", out, want)
@@ -144,6 +154,7 @@ func openPorts(from, to *pod) (_ *ports, err error) {
 			p.close()
 		}
 	}()
+
 	if p.sender, err = from.listen(0); err != nil {
 		return nil, err
 	}
@@ -170,14 +181,15 @@ func (p *ports) close() {
 	}
 }
 
-// send sends a datagram to each port. Only the second must arrive.
+// send sends a datagram to each port, and checks that only the one to the counted port arrives.
 func (p *ports) send() error {
 	for _, port := range []uint16{droppedPort, countedPort} {
 		if _, err := p.sender.WriteToUDPAddrPort([]byte{0}, netip.AddrPortFrom(p.to, port)); err != nil {
 			return err
 		}
 	}
-	if !arrives(p.counted, patience) {
+
+	if !arrives(p.counted, waitLimit) {
 		return fmt.Errorf("the datagram to port %d did not arrive", countedPort)
 	}
 	if arrives(p.dropped, 5*time.Millisecond) {

@@ -27,19 +27,22 @@ type lab struct {
 	nodes    []*node
 }
 
-// run runs the steps and cleans up. The clean-up does not use the context, so that an interrupt does not end it.
+// run runs the steps and cleans up. The cleanup ignores the context, so that an interrupt doesn't cut it short.
 func (l *lab) run(ctx context.Context) int {
 	defer l.release()
+
 	if code := l.clean("leftovers of an earlier run"); code != exitOK {
 		return code
 	}
-	code := l.walk(ctx)
+
+	code := l.runSteps(ctx)
 	if code == exitOK && l.keep {
 		code = l.leaveUp()
 		if code == exitOK {
 			return code
 		}
 	}
+
 	code = max(code, l.clean("clean-up"))
 	if code == exitOK {
 		l.title("done", "every step passed")
@@ -47,8 +50,8 @@ func (l *lab) run(ctx context.Context) int {
 	return code
 }
 
-// walk runs the steps until one fails.
-func (l *lab) walk(ctx context.Context) int {
+// runSteps runs the steps until one fails.
+func (l *lab) runSteps(ctx context.Context) int {
 	for _, s := range l.steps() {
 		l.title(s.name, s.about)
 		err := l.before(ctx, s.name, l)
@@ -66,15 +69,16 @@ func (l *lab) walk(ctx context.Context) int {
 	return exitOK
 }
 
-// saveLogs copies the files of the run to a directory that the clean-up does not remove.
+// saveLogs copies the run's files to a directory that survives the cleanup, and returns its path.
 func (l *lab) saveLogs() string {
 	saved, err := os.MkdirTemp("", "cnikit-lab-"+l.name+"-failed-")
 	if err != nil {
 		return "none: " + err.Error()
 	}
+
 	// os.CopyFS would fail at a socket. The agents still run, so a file may vanish.
 	_ = fs.WalkDir(os.DirFS(l.dir()), ".", func(name string, entry fs.DirEntry, err error) error {
-		if filepath.Ext(name) == ".key" { // the copies are readable for all users
+		if filepath.Ext(name) == ".key" { // skip private keys, because the copies are world-readable
 			return nil
 		}
 		if err == nil && entry.IsDir() {
@@ -116,18 +120,21 @@ func (l *lab) leaveUp() int {
 	if err := os.WriteFile(l.keptFile(), nil, 0o600); err != nil {
 		return l.fail("keep", err)
 	}
-	n, far := l.nodes[0], l.nodes[1].pods[0].addrs[0]
+
+	n := l.nodes[0]
+	remoteIP := l.nodes[1].pods[0].addrs[0]
 	l.title("kept", "every step passed; the cluster stays up")
 	t := l.tunnel()
-	l.say(explore, n.ns.Name(), t.device, n.pods[0].ns.Name(), far, n.path(), l.bin, network, l.downCommand(),
+	l.say(explore, n.ns.Name(), t.device, n.pods[0].ns.Name(), remoteIP, n.path(), l.bin, network, l.downCommand(),
 		t.protocol, t.peers)
 	return exitOK
 }
 
-// clean ends the processes of this lab, also of an earlier run, and removes its namespaces and files.
+// clean stops this lab's processes, including those of an earlier run, and removes its namespaces and files.
 func (l *lab) clean(step string) int {
 	paths, err := cnitest.FindNamespaces(namespaceDir, l.namespace(""))
-	errs, processes := []error{err}, 0
+	errs := []error{err}
+	processes := 0
 	for _, path := range paths {
 		if ns, err := cnitest.OpenNamespace(path); err == nil { // a mount point may have lost its namespace
 			ended, err := ns.EndProcesses(3 * time.Second)
@@ -136,17 +143,20 @@ func (l *lab) clean(step string) int {
 		}
 		errs = append(errs, cnitest.RemoveNamespace(path))
 	}
+
 	for _, n := range l.nodes {
 		if n.agent != nil {
 			kill(n.agent)
 		}
 	}
+
 	errs = append(errs, unmountBPF(l.bpfDir()))
 	entries, err := os.ReadDir(l.dir())
 	errs = append(errs, err)
 	for _, entry := range entries {
 		errs = append(errs, os.RemoveAll(filepath.Join(l.dir(), entry.Name())))
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		return l.fail(step, err)
 	}
@@ -166,10 +176,10 @@ func (l *lab) release() {
 	}
 }
 
-// Time limits on a busy machine.
+// These time limits allow for a busy machine.
 const (
 	repairLimit = 15 * time.Second // for the reaction of a running agent
-	patience    = time.Minute      // for everything else
+	waitLimit   = time.Minute      // for everything else
 )
 
 // await calls check until it returns nil. After the limit it returns the last error.
@@ -182,6 +192,7 @@ func await(ctx context.Context, limit time.Duration, check func() error) error {
 		if time.Since(start) > limit {
 			return fmt.Errorf("after %s: %w", limit, err)
 		}
+
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)

@@ -150,7 +150,7 @@ func loseForwardingEntry(ctx context.Context, l *lab) error {
 		return err
 	}
 	mac := overlay.TunnelMAC(other.UID).String()
-	return n.operate(ctx, "bridge", "fdb", "del", mac, "dev", vxlanDevice, "dst", other.Addresses[0])
+	return n.runCommand(ctx, "bridge", "fdb", "del", mac, "dev", vxlanDevice, "dst", other.Addresses[0])
 }
 
 func lowerMTU(ctx context.Context, l *lab) error {
@@ -335,7 +335,7 @@ func (r *labRun) startHeld(t *testing.T) *exec.Cmd {
 	require.NoError(t, cmd.Start())
 	r.lines = bufio.NewReader(io.TeeReader(out, &r.out))
 	r.readUntil(t, "] drift: ")
-	err = await(t.Context(), 2*patience, func() error {
+	err = await(t.Context(), 2*waitLimit, func() error {
 		_, err := os.Stat(filepath.Join(holdDir(r.bin), fmt.Sprint("bridge.", cmd.Process.Pid)))
 		return err
 	})

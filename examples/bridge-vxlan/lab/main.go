@@ -28,12 +28,14 @@ const (
 	exitInterrupted = 130
 )
 
-// Main is the whole program. It ends the process.
+// Main runs the program and exits.
 func Main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // the first signal starts the clean-up, a second one ends the process
-	// The PATH of su may lack the directories of ip and bridge.
+	context.AfterFunc(ctx, stop) // the first signal starts the cleanup, and a second one kills the process
+
+	// After su, PATH may lack the directories of ip and bridge.
 	_ = os.Setenv("PATH", os.Getenv("PATH")+":/usr/sbin:/sbin") // fails only for an invalid name or value
+
 	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr, noHook))
 }
 
@@ -49,7 +51,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer, before ho
 		return exitOK
 	}
 	if err == nil {
-		err = opts.requirements(ctx)
+		err = opts.checkRequirements(ctx)
 	}
 	var unlock func()
 	if err == nil {
@@ -60,6 +62,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer, before ho
 		return exitCannotRun
 	}
 	defer unlock()
+
 	l := &lab{options: opts, out: stdout, start: time.Now(), before: before}
 	if opts.down {
 		return l.clean("down")
@@ -126,6 +129,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.BoolVar(&o.keep, "keep", false, "leave the cluster up and print how to look around and how to take it down")
 	f.BoolVar(&o.down, "down", false,
 		"take down a lab that was kept or killed; ends everything that runs in its namespaces")
+
 	if err := f.Parse(args); err != nil {
 		return o, err
 	}
@@ -149,6 +153,7 @@ func (o *options) complete() error {
 	case o.keep && o.down:
 		return errors.New("-keep and -down: use one of them")
 	}
+
 	if o.bin == "" {
 		self, err := os.Executable()
 		if err != nil {
@@ -161,9 +166,8 @@ func (o *options) complete() error {
 	return err
 }
 
-// requirements returns nil if the lab can run, else an error that lists the missing things in one
-// line.
-func (o options) requirements(ctx context.Context) error {
+// checkRequirements returns nil if the lab can run, or else a one-line error that says what is missing.
+func (o options) checkRequirements(ctx context.Context) error {
 	if runtime.GOOS != "linux" {
 		return fmt.Errorf("needs Linux, this is %s", runtime.GOOS)
 	}
@@ -173,6 +177,7 @@ func (o options) requirements(ctx context.Context) error {
 	if o.down {
 		return nil
 	}
+
 	for _, tool := range []string{"ip", "bridge"} {
 		if _, err := exec.LookPath(tool); err != nil {
 			return fmt.Errorf("needs the program %q: install it (Debian: apt-get install iproute2)", tool)
@@ -183,6 +188,7 @@ func (o options) requirements(ctx context.Context) error {
 			return fmt.Errorf("needs the program %s in %s: build it with \"make build\", or use -bin", program, o.bin)
 		}
 	}
+
 	if err := cnitest.Supports("veth", "bridge", "vxlan"); err != nil {
 		return fmt.Errorf("needs a feature that this kernel lacks: %w", err)
 	}
@@ -219,7 +225,7 @@ func (o options) downCommand() string {
 // unlock removes the directory if it is empty.
 func lockDir(dir string) (unlock func(), err error) {
 	for {
-		// A lab that ends removes the parent. Open then fails, too.
+		// Another lab may remove the parent directory as it exits. Open then fails too, and we try again.
 		if err := os.MkdirAll(dir, 0o755); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return nil, fmt.Errorf("make the directory of the lab: %w", err)
 		}
@@ -230,11 +236,14 @@ func lockDir(dir string) (unlock func(), err error) {
 		if err != nil {
 			return nil, fmt.Errorf("open the directory of the lab: %w", err)
 		}
+
 		if err := flock(f); err != nil {
 			_ = f.Close()
 			return nil, fmt.Errorf("lab %q is running (lock %s: %w); use another -name", filepath.Base(dir), dir, err)
 		}
-		if same(f, dir) {
+
+		// The previous holder may have removed the directory before we got the lock.
+		if isStillAt(f, dir) {
 			return func() {
 				_ = os.Remove(dir)
 				_ = os.Remove(filepath.Dir(dir))
@@ -246,8 +255,8 @@ func lockDir(dir string) (unlock func(), err error) {
 	}
 }
 
-// same reports whether the open file is still at path.
-func same(f *os.File, path string) bool {
+// isStillAt reports whether the open file is still at path.
+func isStillAt(f *os.File, path string) bool {
 	one, err := f.Stat()
 	if err != nil {
 		return false

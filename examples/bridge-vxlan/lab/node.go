@@ -34,13 +34,13 @@ type node struct {
 	opts   options
 	ns     *cnitest.Namespace
 	pods   []*pod
-	log    *os.File      // of the agent and the plugins
+	log    *os.File      // output of the agent and the plugins
 	before cnitest.State // before the agent ran
-	flags  []string      // of its agent, besides the usual ones
+	flags  []string      // extra flags for its agent
 	agent  *cnitest.Cmd  // nil: not running
 }
 
-// addNode makes the next node and connects it to the underlay. Node N has the address 192.0.2.N.
+// addNode creates the next node and connects it to the underlay. Node N has the IP 192.0.2.N.
 func (l *lab) addNode(ctx context.Context) (_ *node, err error) {
 	number := len(l.nodes) + 1
 	addr := netip.AddrFrom4([4]byte{192, 0, 2, byte(number)})
@@ -51,6 +51,7 @@ func (l *lab) addNode(ctx context.Context) (_ *node, err error) {
 		PodCIDRs:  []string{fmt.Sprintf("10.244.%d.0/24", number), fmt.Sprintf("fd00:10:244:%x::/64", number)},
 		Addresses: []string{addr.String()},
 	}}
+
 	for _, dir := range []string{"conf", "data", "cache"} {
 		if err := os.MkdirAll(n.path(dir), 0o755); err != nil {
 			return nil, err
@@ -59,11 +60,13 @@ func (l *lab) addNode(ctx context.Context) (_ *node, err error) {
 	if n.log, err = os.Create(n.path("log")); err != nil {
 		return nil, err
 	}
+
 	if n.ns, err = cnitest.CreateNamespace(namespaceDir, l.namespace(n.Name)); err != nil {
 		_ = n.log.Close()
 		return nil, err
 	}
 	l.nodes = append(l.nodes, n)
+
 	if err := l.underlay.Join(ctx, n.ns, "eth0", netip.PrefixFrom(addr, 24)); err != nil {
 		return nil, err
 	}
@@ -72,6 +75,7 @@ func (l *lab) addNode(ctx context.Context) (_ *node, err error) {
 			return nil, err
 		}
 	}
+
 	n.before, err = n.state()
 	return n, err
 }
@@ -96,8 +100,8 @@ func (n *node) state() (cnitest.State, error) {
 	return slices.DeleteFunc(state, func(line string) bool { return strings.HasPrefix(line, "qdisc clsact ") }), err
 }
 
-// overlayState returns the state of the tunnel and the conflist. The kernel changes the interfaces of pods for some
-// seconds after their ADD.
+// overlayState returns only the state of the tunnel and the conflist, because the kernel keeps changing a pod's
+// interfaces for a few seconds after its ADD.
 func (n *node) overlayState() (cnitest.State, error) {
 	state, err := n.state()
 	return slices.DeleteFunc(state, func(line string) bool {
@@ -105,10 +109,10 @@ func (n *node) overlayState() (cnitest.State, error) {
 	}), err
 }
 
-// awaitState waits until look returns an earlier state again.
-func (n *node) awaitState(ctx context.Context, want cnitest.State, look func() (cnitest.State, error)) error {
+// awaitState waits until observe returns the wanted state.
+func (n *node) awaitState(ctx context.Context, want cnitest.State, observe func() (cnitest.State, error)) error {
 	return await(ctx, repairLimit, func() error {
-		now, err := look()
+		now, err := observe()
 		if err != nil {
 			return err
 		}
@@ -119,8 +123,8 @@ func (n *node) awaitState(ctx context.Context, want cnitest.State, look func() (
 	})
 }
 
-// operate runs an operator's command on the node.
-func (n *node) operate(ctx context.Context, command ...string) error {
+// runCommand runs a command on the node, as an operator would.
+func (n *node) runCommand(ctx context.Context, command ...string) error {
 	out, err := n.ns.Command(ctx, command[0], command[1:]...).CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("%s on %s: %w: %s", strings.Join(command, " "), n.Name, err, out)
@@ -151,8 +155,9 @@ func startAgents(ctx context.Context, nodes ...*node) error {
 		}
 		n.agent = cmd
 	}
+
 	for _, n := range nodes {
-		if err := await(ctx, patience, n.ready); err != nil {
+		if err := await(ctx, waitLimit, n.ready); err != nil {
 			return fmt.Errorf("the agent of %s: %w", n.Name, err)
 		}
 	}
@@ -181,12 +186,13 @@ func (n *node) status() (s status, err error) {
 	return s, err
 }
 
-// ready returns the reason why the agent has not finished its setup.
+// ready returns nil if the agent has finished its setup, or else the reason why not.
 func (n *node) ready() error {
 	s, err := n.status()
 	if err != nil {
 		return err
 	}
+
 	if !s.Ready {
 		return fmt.Errorf("not ready: %s", s.Reason)
 	}
@@ -198,15 +204,17 @@ func (n *node) ready() error {
 	return nil
 }
 
-// stopAgent ends the agent as an init system does.
+// stopAgent stops the agent as an init system does: with SIGTERM, and with SIGKILL after a timeout.
 func (n *node) stopAgent(ctx context.Context) error {
 	agent := n.agent
 	if err := agent.Process.Signal(syscall.SIGTERM); err != nil {
 		return fmt.Errorf("stop the agent of %s: %w", n.Name, err)
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+
+	ctx, cancel := context.WithTimeout(ctx, waitLimit)
 	defer cancel()
 	context.AfterFunc(ctx, func() { _ = agent.Process.Kill() })
+
 	n.agent = nil
 	if err := agent.Wait(); err != nil {
 		return fmt.Errorf("stop the agent of %s: %w", n.Name, err)
@@ -220,7 +228,7 @@ func (n *node) killAgent() error {
 	return os.Remove(n.path("status.json")) // it would show the next agent as ready
 }
 
-// kill ends a process with SIGKILL, unless it has ended.
+// kill sends SIGKILL to a process, unless it has exited, and waits for it.
 func kill(cmd *cnitest.Cmd) {
 	_ = cmd.Process.Kill()
 	_ = cmd.Wait()
@@ -241,6 +249,7 @@ func (n *node) retire(ctx context.Context) error {
 		}
 	}
 	n.pods = nil
+
 	if err := n.stopAgent(ctx); err != nil {
 		return err
 	}
@@ -248,6 +257,7 @@ func (n *node) retire(ctx context.Context) error {
 	if err := n.agentCommand(ctx, "uninstall", "-bin-dir=").Run(); err != nil {
 		return fmt.Errorf("uninstall the agent of %s: %w", n.Name, err)
 	}
+
 	return n.awaitState(ctx, n.before, n.state)
 }
 
@@ -273,13 +283,14 @@ type pod struct {
 	addrs [2]netip.Addr // IPv4 and IPv6
 }
 
-// startPod makes the next pod of the node and attaches it.
+// startPod creates the node's next pod and attaches it.
 func (n *node) startPod(ctx context.Context) (_ *pod, err error) {
 	p := &pod{name: fmt.Sprintf("%s-pod%d", n.Name, len(n.pods)+1)}
 	if p.ns, err = cnitest.CreateNamespace(namespaceDir, n.opts.namespace(p.name)); err != nil {
 		return nil, err
 	}
 	n.pods = append(n.pods, p)
+
 	list, err := chain.LoadNetwork(n.path("conf"), network)
 	if err != nil {
 		return nil, err
@@ -288,6 +299,7 @@ func (n *node) startPod(ctx context.Context) (_ *pod, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("attach %s: %w", p.name, err)
 	}
+
 	for _, ip := range result.IPs {
 		if addr := ip.Address.Addr(); addr.Is4() {
 			p.addrs[0] = addr
@@ -302,7 +314,7 @@ func (p *pod) attachment() chain.Attachment {
 	return chain.Attachment{ContainerID: p.name, NetNS: p.ns.Path(), IfName: "eth0"}
 }
 
-// ping returns the time of a round trip for each address of the other pod.
+// ping returns the round-trip time to each of the other pod's IPs.
 func (p *pod) ping(ctx context.Context, to *pod) (trips [2]time.Duration, err error) {
 	for i, addr := range to.addrs {
 		if trips[i], err = p.ns.Ping(ctx, cnitest.Ping{To: addr}); err != nil {
@@ -312,35 +324,43 @@ func (p *pod) ping(ctx context.Context, to *pod) (trips [2]time.Duration, err er
 	return trips, nil
 }
 
-// A tunnel has the facts of a value of -backend.
+// A tunnel describes the backend that -backend selects.
 type tunnel struct {
 	device   string
 	overhead int    // bytes, over IPv4
 	protocol int    // of its routes
 	peers    string // a command that prints the peers of the device
 
-	settles time.Duration // after a repair; WireGuard repeats a refused handshake after five seconds
+	// settles is how long traffic may take to resume after a repair. WireGuard retries a refused handshake after five
+	// seconds.
+	settles time.Duration
 }
 
 func (o options) encrypts() bool { return o.backend == "wireguard" }
 
 func (o options) tunnel() tunnel {
 	if o.encrypts() {
-		// IPv4 (20), UDP (8), WireGuard (32)
 		const device = wireguard.DefaultDevice
-		return tunnel{device, 60, 156, "wg show " + device + " # of wireguard-tools", repairLimit}
+		return tunnel{
+			device: device, protocol: 156, peers: "wg show " + device + " # of wireguard-tools", settles: repairLimit,
+			overhead: 60, // IPv4 (20), UDP (8), WireGuard (32)
+		}
 	}
-	// Ethernet (14), VXLAN (8), UDP (8), IPv4 (20)
-	return tunnel{vxlanDevice, 50, 155, "bridge fdb show dev " + vxlanDevice, 0}
+
+	return tunnel{
+		device: vxlanDevice, protocol: 155, peers: "bridge fdb show dev " + vxlanDevice,
+		overhead: 50, // Ethernet (14), VXLAN (8), UDP (8), IPv4 (20)
+	}
 }
 
-// kernelHasWireGuard creates a device in a temporary namespace.
+// kernelHasWireGuard probes for WireGuard by creating a device in a temporary namespace.
 func kernelHasWireGuard(ctx context.Context) error {
 	ns, err := cnitest.NewNamespace()
 	if err != nil {
 		return err
 	}
 	defer func() { _ = ns.Remove() }()
+
 	if out, err := ns.Command(ctx, "ip", "link", "add", "probe", "type", "wireguard").CombinedOutput(); err != nil {
 		return fmt.Errorf("-backend wireguard: this kernel cannot create a WireGuard device (%s); "+
 			"it needs Linux 5.6 with CONFIG_WIREGUARD: run modprobe wireguard, or use -backend vxlan",
@@ -351,7 +371,7 @@ func kernelHasWireGuard(ctx context.Context) error {
 
 func (n *node) keyFile() string { return n.path("wireguard.key") }
 
-// makeKey makes the private key on the node, and puts the public key into its record.
+// makeKey generates the node's private key, and adds the public key to its record.
 func (n *node) makeKey(ctx context.Context) error {
 	cmd := exec.CommandContext(ctx, filepath.Join(n.opts.bin, "cnikit-agent"),
 		"public-key", "-wireguard-key-file", n.keyFile())
@@ -360,11 +380,12 @@ func (n *node) makeKey(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("make the key of %s: %w", n.Name, err)
 	}
+
 	n.Data = map[string]string{wireguard.PublicKeyData: strings.TrimSpace(string(key))}
 	return nil
 }
 
-// cutOff returns a command with which an operator breaks the tunnel to another node below its routes.
+// cutOff returns a command that breaks the tunnel to another node at the link layer.
 func (o options) cutOff(other *node) string {
 	device := o.tunnel().device
 	if o.encrypts() {

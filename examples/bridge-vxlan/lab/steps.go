@@ -12,7 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// step is an action of the lab. It fails if the network does not work as it shows.
+// A step demonstrates one thing, and fails if the network doesn't behave as described.
 type step struct {
 	name  string
 	about string
@@ -45,6 +45,7 @@ func (l *lab) buildNodes(ctx context.Context) (err error) {
 	if l.underlay, err = cnitest.NewUnderlay(l.wire, underlayMTU); err != nil {
 		return err
 	}
+
 	rows := []string{"NODE\tNAMESPACE\tUNDERLAY\tPODS"}
 	for range l.nodeCount {
 		n, err := l.addNode(ctx)
@@ -53,6 +54,7 @@ func (l *lab) buildNodes(ctx context.Context) (err error) {
 		}
 		rows = append(rows, row(n.Name, n.ns.Name(), n.Addresses[0], strings.Join(n.PodCIDRs, ", ")))
 	}
+
 	l.table(rows)
 	return l.publish()
 }
@@ -78,6 +80,7 @@ func (l *lab) attachPods(ctx context.Context) error {
 			rows = append(rows, row(p.name, p.addrs[0], p.addrs[1], since(start)))
 		}
 	}
+
 	l.table(rows)
 	return nil
 }
@@ -88,6 +91,7 @@ func (l *lab) pingPairs(ctx context.Context) error {
 	for _, n := range l.nodes {
 		pods = append(pods, n.pods...)
 	}
+
 	rows := []string{"FROM\tTO\tIPV4\tIPV6"}
 	for _, from := range pods {
 		for _, to := range pods {
@@ -103,6 +107,7 @@ func (l *lab) pingPairs(ctx context.Context) error {
 			}
 		}
 	}
+
 	l.table(rows)
 	l.say("%d pairs of pods in both families, none lost", len(pods)*(len(pods)-1))
 	return nil
@@ -112,6 +117,7 @@ func (l *lab) measureMTU(ctx context.Context) error {
 	overhead := l.tunnel().overhead
 	want := underlayMTU - overhead
 	from, to := l.nodes[0].pods[0], l.nodes[1].pods[0]
+
 	for _, addr := range to.addrs {
 		size, err := from.ns.LargestPacket(ctx, addr, want)
 		if err != nil {
@@ -121,6 +127,7 @@ func (l *lab) measureMTU(ctx context.Context) error {
 			return fmt.Errorf("the largest packet from %s to %s has %d bytes, want %d", from.name, addr, size, want)
 		}
 	}
+
 	l.say("%d bytes in both families: %d of the underlay less %d for the tunnel", want, underlayMTU, overhead)
 	return nil
 }
@@ -138,14 +145,16 @@ func (l *lab) repairDrift(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		start := time.Now()
-		if err := n.operate(ctx, strings.Fields(command)...); err != nil {
+		if err := n.runCommand(ctx, strings.Fields(command)...); err != nil {
 			return err
 		}
 		if err := n.awaitState(ctx, before, n.overlayState); err != nil {
 			return fmt.Errorf("repair %q: %w", command, err)
 		}
 		rows = append(rows, row(command, since(start)))
+
 		if err := await(ctx, l.tunnel().settles, func() error {
 			_, err := n.pods[0].ping(ctx, other.pods[0])
 			return err
@@ -153,6 +162,7 @@ func (l *lab) repairDrift(ctx context.Context) error {
 			return fmt.Errorf("after the repair of %q: %w", command, err)
 		}
 	}
+
 	l.table(rows)
 	return nil
 }
@@ -169,17 +179,20 @@ func (l *lab) restartAgents(ctx context.Context) error {
 		udp.Close()
 		return err
 	}
+
 	var reports [2]cnitest.FlowReport
 	var flows sync.WaitGroup
 	flowing, stop := context.WithCancel(ctx)
 	flows.Go(func() { reports[0] = udp.Run(flowing) })
 	flows.Go(func() { reports[1] = tcp.Run(flowing) })
+
 	err = killAndRestart(ctx, udp, l.nodes[:2])
 	stop()
 	flows.Wait()
 	if err != nil {
 		return err
 	}
+
 	rows := []string{"FLOW\tSENT\tLOST\tLONGEST GAP"}
 	for i, name := range []string{"UDP echo, IPv4", "TCP stream, IPv6"} {
 		r := reports[i]
@@ -192,7 +205,7 @@ func (l *lab) restartAgents(ctx context.Context) error {
 	return nil
 }
 
-// killAndRestart lets the flow get answers without the agents, and with the new ones.
+// killAndRestart checks that the flow gets replies while the agents are down, and again after they restart.
 func killAndRestart(ctx context.Context, flow *cnitest.Flow, nodes []*node) error {
 	for _, n := range nodes {
 		if err := n.killAgent(); err != nil {
@@ -202,6 +215,7 @@ func killAndRestart(ctx context.Context, flow *cnitest.Flow, nodes []*node) erro
 	if err := awaitAnswers(ctx, flow); err != nil {
 		return err
 	}
+
 	if err := startAgents(ctx, nodes...); err != nil {
 		return err
 	}
@@ -210,7 +224,7 @@ func killAndRestart(ctx context.Context, flow *cnitest.Flow, nodes []*node) erro
 
 func awaitAnswers(ctx context.Context, flow *cnitest.Flow) error {
 	want := flow.Report().Back + 50
-	return await(ctx, patience, func() error {
+	return await(ctx, waitLimit, func() error {
 		if r := flow.Report(); r.Back < want {
 			return fmt.Errorf("the flow does not get answers: %s", r)
 		}
@@ -226,6 +240,7 @@ func (l *lab) joinNode(ctx context.Context) error {
 	if n.flags, err = l.prepareExtensions(n); err != nil {
 		return err
 	}
+
 	start := time.Now()
 	if err := l.publish(); err != nil {
 		return err
@@ -237,8 +252,9 @@ func (l *lab) joinNode(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	for _, other := range l.nodes[:l.nodeCount] {
-		err := await(ctx, patience, func() error {
+		err := await(ctx, waitLimit, func() error {
 			_, err := p.ping(ctx, other.pods[0])
 			return err
 		})
@@ -246,6 +262,7 @@ func (l *lab) joinNode(ctx context.Context) error {
 			return err
 		}
 	}
+
 	l.say("%s is ready, and its pod reaches the pods of all other nodes, after %s", n.Name, since(start))
 	return nil
 }
@@ -263,10 +280,12 @@ func (l *lab) leaveNode(ctx context.Context) error {
 	}
 	last.release()
 	l.nodes = l.nodes[:l.nodeCount]
+
 	start := time.Now()
 	if err := l.publish(); err != nil {
 		return err
 	}
+
 	for _, n := range l.nodes {
 		err := await(ctx, repairLimit, func() error {
 			state, err := n.state()
@@ -279,6 +298,7 @@ func (l *lab) leaveNode(ctx context.Context) error {
 			return err
 		}
 	}
+
 	l.say("its routes are gone from the other nodes after %s", since(start))
 	return nil
 }
@@ -290,6 +310,7 @@ func (l *lab) takeDown(ctx context.Context) error {
 		nodes.Go(func() { errs[i] = n.retire(ctx) }) // each uninstall waits some seconds for late pods
 	}
 	nodes.Wait()
+
 	if err := errors.Join(errs...); err != nil {
 		return err
 	}

@@ -19,16 +19,18 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
 
-// All returns the plugins by type. The IPAM plugin cnikit-ipam is built in; CNI_PATH has other IPAM
+// All returns the plugins by type. The IPAM plugin cnikit-ipam is built in; CNI_PATH is searched for other IPAM
 // plugins. If a configuration names the socket of an agent, the plugins can use it: for the MTU, for
 // "notify": "cnikit-notices", and for "ipam": {"remote": true}.
 func All() cni.Builtin {
 	agent := remote.Client{}
 	ipam := agent.IPAMOr(plugin.Plugin().Handler())
 	notices := guard.Notices()
+
 	delegates := cni.Executors{cni.Builtin{"cnikit-ipam": ipam, "cnikit-notices": notices}, cni.Exec{}}
 	bridge, ptp := bridge.Plugin(), ptp.Plugin()
 	bridge.Delegates, ptp.Delegates = delegates, delegates
+
 	return cni.Builtin{
 		"cnikit-bridge":    agent.WithMTU(bridge.Handler()),
 		"cnikit-ptp":       agent.WithMTU(ptp.Handler()),
@@ -40,19 +42,22 @@ func All() cni.Builtin {
 	}
 }
 
-// Main serves the plugin with the name of the executable: a plugin of [All], or the reference
-// plugin that it replaces. Without CNI_COMMAND, the argument "version" or "-version" prints the version.
+// Main runs the plugin that the executable is named after. It accepts the names in [All], and those of the reference
+// plugins that they replace. Without CNI_COMMAND, the argument "version" or "-version" prints the version.
 func Main() {
 	if os.Getenv("CNI_COMMAND") == "" {
 		if len(os.Args) == 2 && slices.Contains([]string{"version", "-version", "--version"}, os.Args[1]) {
 			fmt.Println(describeBuild())
 			return
 		}
+
 		// Nomad takes the first version in the output, and wants a release of at least 0.4.0.
 		versions := cni.SupportedVersions()
 		fmt.Fprintf(os.Stderr, "CNI %s plugin %s\n", versions[len(versions)-1], describeBuild())
 	}
+
 	runtime.GOMAXPROCS(1) // the steps are sequential, and further threads only cost wake-ups
+
 	all := All()
 	for name, ours := range map[string]string{
 		"bridge": "cnikit-bridge", "ptp": "cnikit-ptp", "host-local": "cnikit-ipam", "portmap": "cnikit-portmap",

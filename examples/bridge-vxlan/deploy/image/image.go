@@ -22,8 +22,8 @@ const defaultMode fs.FileMode = 0o755
 // Image describes an image. The image contains the listed files and links, and their parent
 // directories.
 type Image struct {
-	// Ref is the name: registry, path and tag, such as "localhost/cnikit:dev". A runtime completes
-	// a shorter name, and then does not find the image.
+	// Ref is the full name, with registry, path and tag, such as "localhost/cnikit:dev". A runtime would expand a
+	// shorter name, and then fail to find the image.
 	Ref string
 
 	// Architecture is the architecture of the programs, as Go names it. Default: the architecture
@@ -39,7 +39,7 @@ type Image struct {
 	// contain it.
 	Entrypoint []string
 
-	// Cmd are the following arguments, unless a container sets its own.
+	// Cmd holds the arguments after Entrypoint, unless a container sets its own.
 	Cmd []string
 
 	Env []string // "KEY=value"
@@ -85,6 +85,7 @@ func WriteAll(w io.Writer, images ...Image) error {
 		}
 		contents = append(contents, content{Image: i, layer: l})
 	}
+
 	return writeLayout(tar.NewWriter(w), contents)
 }
 
@@ -93,11 +94,13 @@ func (i Image) validate() error {
 		return fmt.Errorf("image reference %q: is not the whole name of an image; "+
 			"write registry, path and tag, such as localhost/cnikit:dev", i.Ref)
 	}
+
 	for _, env := range i.Env {
 		if key, _, ok := strings.Cut(env, "="); !ok || key == "" || strings.ContainsRune(env, 0) {
 			return fmt.Errorf("environment %q: is not a setting; write KEY=value", env)
 		}
 	}
+
 	if len(i.Entrypoint) == 0 || !path.IsAbs(i.Entrypoint[0]) {
 		return nil
 	}
@@ -126,13 +129,14 @@ func (i Image) layer() (layer, error) {
 			return nil, fmt.Errorf("file %q: %w", f.Path, err)
 		}
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(i.Links)) {
 		target := i.Links[name]
 		if target == "" || strings.ContainsRune(target, 0) {
 			return nil, fmt.Errorf("link %q: target %q is not a path", name, target)
 		}
-		if err := l.add(name,
-			entry{header: tar.Header{Typeflag: tar.TypeSymlink, Linkname: target, Mode: 0o777}}); err != nil {
+		link := entry{header: tar.Header{Typeflag: tar.TypeSymlink, Linkname: target, Mode: 0o777}}
+		if err := l.add(name, link); err != nil {
 			return nil, fmt.Errorf("link %q: %w", name, err)
 		}
 	}
@@ -143,6 +147,7 @@ func (l layer) addFile(f File) error {
 	if f.Mode&^fs.ModePerm != 0 {
 		return fmt.Errorf("mode %v is more than permissions; use the lowest nine bits", f.Mode)
 	}
+
 	size := int64(len(f.Content))
 	if f.From != "" {
 		switch info, err := os.Stat(f.From); {
@@ -156,6 +161,7 @@ func (l layer) addFile(f File) error {
 			size = info.Size()
 		}
 	}
+
 	header := tar.Header{Typeflag: tar.TypeReg, Mode: int64(cmp.Or(f.Mode, defaultMode)), Size: size}
 	return l.add(f.Path, entry{header: header, from: f.From, content: f.Content})
 }
@@ -171,12 +177,14 @@ func (l layer) add(name string, e entry) error {
 		}
 		return fmt.Errorf("the path is there twice; use another one, or leave it out")
 	}
+
 	for dir := path.Dir(name); dir != "/"; dir = path.Dir(dir) {
 		if there, ok := l[dir]; ok && there.header.Typeflag != tar.TypeDir {
 			return fmt.Errorf("%s is not a directory in the image; use another path", dir)
 		}
 		l[dir] = entry{header: tar.Header{Typeflag: tar.TypeDir, Name: dir[1:] + "/", Mode: 0o755}}
 	}
+
 	e.header.Name = name[1:]
 	l[name] = e
 	return nil
@@ -202,11 +210,13 @@ func (e entry) writeContent(w io.Writer) error {
 		_, err := w.Write(e.content)
 		return err
 	}
+
 	f, err := os.Open(e.from)
 	if err != nil {
 		return err
 	}
 	defer f.Close() //nolint:errcheck // nothing was written
+
 	if _, err = io.CopyN(w, f, e.header.Size); errors.Is(err, io.EOF) {
 		return errChanged // the file is shorter than before
 	}

@@ -69,8 +69,8 @@ type rootFS struct {
 	DiffIDs []string `json:"diff_ids"`
 }
 
-// saved is an entry of manifest.json, which Docker reads.
-type saved struct {
+// dockerManifest is an entry of manifest.json, which Docker reads.
+type dockerManifest struct {
 	Config   string
 	RepoTags []string
 	Layers   []string
@@ -85,33 +85,41 @@ type content struct {
 	config, manifest []byte
 }
 
-// writeLayout writes the layers last, so that a reader already has the images of each layer. It
-// writes a blob that several images share once.
+// writeLayout writes the OCI image layout. The layers come last, so that a reader already knows which images use each
+// one. A blob that several images share is written once.
 func writeLayout(tw *tar.Writer, images []content) error {
 	if err := measureAll(images); err != nil {
 		return err
 	}
+
 	index := list{SchemaVersion: 2, MediaType: indexType}
-	var names []saved
+	var names []dockerManifest
 	files := map[string][]byte{} // all except the layers
 	layers := map[string]content{}
 	platforms := map[string][]descriptor{} // by Ref
 	for _, i := range images {
 		conf, manifest := describe(configType, i.config), describe(manifestType, i.manifest)
-		files[conf.path()], files[manifest.path()], layers[i.blob.path()] = i.config, i.manifest, i
+		files[conf.path()] = i.config
+		files[manifest.path()] = i.manifest
+		layers[i.blob.path()] = i
+
 		manifest.Platform = i.platform()
 		platforms[i.Ref] = append(platforms[i.Ref], manifest)
 		if len(platforms[i.Ref]) == 1 {
-			names = append(names, saved{Config: conf.path(), RepoTags: []string{i.Ref}, Layers: []string{i.blob.path()}})
+			name := dockerManifest{Config: conf.path(), RepoTags: []string{i.Ref}, Layers: []string{i.blob.path()}}
+			names = append(names, name)
 		}
 	}
+
 	for _, name := range names {
 		ref := name.RepoTags[0]
 		index.Manifests = append(index.Manifests, indexEntry(ref, platforms[ref], files))
 	}
+
 	order := append([]string{"oci-layout", "index.json", "manifest.json"}, slices.Sorted(maps.Keys(files))...)
 	files["oci-layout"] = encode(map[string]string{"imageLayoutVersion": "1.0.0"})
-	files["index.json"], files["manifest.json"] = encode(index), encode(names)
+	files["index.json"] = encode(index)
+	files["manifest.json"] = encode(names)
 	for _, name := range order {
 		err := writeHeader(tw, name, int64(len(files[name])))
 		if err == nil {
@@ -121,6 +129,7 @@ func writeLayout(tw *tar.Writer, images []content) error {
 			return fmt.Errorf("write %s: %w", name, err)
 		}
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(layers)) {
 		if err := layers[name].writeBlob(tw); err != nil {
 			return fmt.Errorf("write image %s: %w", layers[name].Ref, err)
@@ -139,6 +148,7 @@ func measureAll(images []content) error {
 		} else if err := i.measure(); err != nil {
 			return fmt.Errorf("write image %s: %w", i.Ref, err)
 		}
+
 		i.config = encode(config{
 			Created: "1970-01-01T00:00:00Z", platform: *i.platform(),
 			Config: process{Entrypoint: i.Entrypoint, Cmd: i.Cmd, Env: i.Env, Labels: i.Labels},
@@ -161,6 +171,7 @@ func indexEntry(ref string, manifests []descriptor, blobs map[string][]byte) des
 		d = describe(indexType, inner)
 		blobs[d.path()] = inner
 	}
+
 	d.Annotations = map[string]string{
 		"io.containerd.image.name":          ref,
 		"org.opencontainers.image.ref.name": ref[strings.LastIndexByte(ref, ':')+1:],
@@ -181,7 +192,7 @@ func describe(mediaType string, content []byte) descriptor {
 
 func digest(sum hash.Hash) string { return "sha256:" + hex.EncodeToString(sum.Sum(nil)) }
 
-// encode returns the JSON text of a value that always has one.
+// encode marshals a value that can't fail to marshal.
 func encode(value any) []byte {
 	data, err := json.Marshal(value)
 	if err != nil {
@@ -196,10 +207,12 @@ func writeHeader(tw *tar.Writer, name string, size int64) error {
 
 // measure sets blob and diffID. It writes the layer without storing it.
 func (c *content) measure() error {
-	sum, plain, size := sha256.New(), sha256.New(), counter(0)
+	sum, plain := sha256.New(), sha256.New()
+	var size counter
 	if err := c.writeLayer(io.MultiWriter(sum, &size), plain); err != nil {
 		return err
 	}
+
 	c.blob = descriptor{MediaType: layerType, Digest: digest(sum), Size: int64(size)}
 	c.diffID = c.blob.Digest
 	if c.Compress {
@@ -214,6 +227,7 @@ func (c content) writeLayer(blob, plain io.Writer) error {
 	if !c.Compress {
 		return c.layer.write(blob)
 	}
+
 	compressed, _ := gzip.NewWriterLevel(blob, gzip.BestSpeed) // a valid level; each layer is compressed twice
 	if err := c.layer.write(io.MultiWriter(compressed, plain)); err != nil {
 		return err
@@ -226,6 +240,7 @@ func (c content) writeBlob(tw *tar.Writer) error {
 	if err := writeHeader(tw, c.blob.path(), c.blob.Size); err != nil {
 		return err
 	}
+
 	sum := sha256.New()
 	if err := c.writeLayer(io.MultiWriter(tw, sum), io.Discard); err != nil {
 		return err

@@ -102,7 +102,7 @@ func TestImage(t *testing.T) {
 		for _, name := range programs() {
 			out, err := r.run(t, "", nil, "/bin/"+name, "version")
 			require.NoError(t, err, out)
-			require.Contains(t, out, name+" "+commit(t.Context()))
+			require.Contains(t, out, name+" "+describeCommit(t.Context()))
 			require.NotContains(t, out, "(devel)")
 		}
 	})

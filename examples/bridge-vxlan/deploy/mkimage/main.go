@@ -66,8 +66,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	if o.bin == "" {
-		o.version = cmp.Or(o.version, commit(ctx))
+		o.version = cmp.Or(o.version, describeCommit(ctx))
 		if o.bin, err = os.MkdirTemp("", "cnikit-image-"); err != nil {
 			return err
 		}
@@ -76,6 +77,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 			return err
 		}
 	}
+
 	var images []image.Image
 	for _, one := range o.platforms() {
 		if err := checkPrograms(one.bin, one.arch); err != nil {
@@ -83,6 +85,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 		}
 		images = append(images, imageOf(one))
 	}
+
 	if o.out == "-" {
 		return image.WriteAll(stdout, images...)
 	}
@@ -94,7 +97,7 @@ func (o options) platforms() (all []options) {
 	for arch := range strings.SplitSeq(o.arch, ",") {
 		one := o
 		one.arch = arch
-		if arch != o.arch {
+		if arch != o.arch { // with several architectures, each has a subdirectory
 			one.bin = filepath.Join(o.bin, arch)
 		}
 		all = append(all, one)
@@ -116,6 +119,7 @@ func parse(args []string, help io.Writer) (options, error) {
 	f.StringVar(&o.version, "version", "",
 		"`text` that the programs print as their version (default: the commit of the clone)")
 	f.BoolVar(&o.newest, "newest", false, "build with the newest dependencies, not with the lowest ones that go.mod names")
+
 	switch err := f.Parse(args); {
 	case errors.Is(err, flag.ErrHelp):
 		fmt.Fprintln(help, "Usage: mkimage [flags]")
@@ -147,6 +151,7 @@ func imageOf(o options) image.Image {
 			"org.opencontainers.image.version":     o.version,
 		},
 	}
+
 	for _, name := range links() {
 		i.Links[imageDir+name] = plugin
 	}
@@ -168,6 +173,7 @@ func writeFile(name string, images ...image.Image) (err error) {
 			_ = os.Remove(f.Name())
 		}
 	}()
+
 	if err := image.WriteAll(f, images...); err != nil {
 		return err
 	}

@@ -45,10 +45,11 @@ func build(ctx context.Context, o options, stderr io.Writer) error {
 		}
 		args = append(args, "-mod=mod", "-modfile", filepath.Join(o.bin, "go.mod"))
 	}
+
 	for _, one := range o.platforms() {
 		for _, name := range programs() {
-			if _, err := goTool(ctx, one.arch, stderr,
-				append(args, "-o", filepath.Join(one.bin, name), source+name)...); err != nil {
+			out := filepath.Join(one.bin, name)
+			if _, err := goTool(ctx, one.arch, stderr, append(args, "-o", out, source+name)...); err != nil {
 				return fmt.Errorf("build %s: %w; its messages are above, and -bin takes programs that were built elsewhere",
 					name, err)
 			}
@@ -70,6 +71,7 @@ func upgrade(ctx context.Context, dir string, stderr io.Writer) error {
 			return err
 		}
 	}
+
 	direct, err := goTool(ctx, "", stderr, "list", "-m", "-f",
 		"{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}", "all")
 	if err != nil {
@@ -79,21 +81,22 @@ func upgrade(ctx context.Context, dir string, stderr io.Writer) error {
 	if _, err := goTool(ctx, "", stderr, append([]string{"get", modfile}, strings.Fields(direct)...)...); err != nil {
 		return err
 	}
-	// fails with too old a Go: -modfile does not select a toolchain
+
+	// Fail here if Go is too old for the new dependencies, because -modfile doesn't select a toolchain.
 	_, err = goTool(ctx, "", stderr, "list", "-m", modfile)
 	return err
 }
 
 func goTool(ctx context.Context, arch string, stderr io.Writer, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, "go", args...)
-	cmd.Env, cmd.Stderr = append(os.Environ(), "CGO_ENABLED=0", "GOOS=linux", "GOARCH="+arch), stderr
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS=linux", "GOARCH="+arch)
+	cmd.Stderr = stderr
 	out, err := cmd.Output()
 	return strings.TrimSpace(string(out)), err
 }
 
-// commit describes the commit of the clone, by its tag if it has one. Outside of a clone it returns
-// "".
-func commit(ctx context.Context) string {
+// describeCommit names the checked-out commit, by its tag if it has one. Outside a clone it returns "".
+func describeCommit(ctx context.Context) string {
 	out, _ := exec.CommandContext(ctx, "git", "describe", "--tags", "--always", "--dirty", "--abbrev=12").Output()
 	return strings.TrimSpace(string(out))
 }
@@ -121,11 +124,13 @@ func checkProgram(path, arch string) error {
 		return errors.New("is not a Linux program; build it with GOOS=linux")
 	}
 	defer f.Close() //nolint:errcheck // nothing was written
+
 	machines := map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64}
 	if want, known := machines[arch]; known && f.Machine != want {
 		return fmt.Errorf("is built for %v, not for %s; build it with GOARCH=%s, or name its architecture by -arch",
 			f.Machine, arch, arch)
 	}
+
 	for _, p := range f.Progs {
 		if p.Type == elf.PT_INTERP {
 			return errors.New("is linked dynamically, and the image has no libraries; build it with CGO_ENABLED=0")
