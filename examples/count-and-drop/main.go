@@ -39,6 +39,7 @@ func run(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	plan, err := datapath.NewPlan(entrypoints, []datapath.Hook{
 		{
 			Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre,
@@ -52,11 +53,13 @@ func run(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	a, err := attach.OpenTemporary() // with attach.Open, the programs outlive the process
 	if err != nil {
 		return err
 	}
 	defer func() { _ = a.Close() }()
+
 	g, err := a.Apply(plan, points)
 	if err != nil {
 		return err
@@ -65,9 +68,10 @@ func run(ctx context.Context, out io.Writer) error {
 	if err := w.Send(out, wire.DNS, wire.TFTP, wire.DNS); err != nil {
 		return err
 	}
+
 	var datagrams uint64
-	if err := g.Collection.Maps[plan.Maps("to_pod", "meter", "udp")["datagrams"]].Lookup(uint32(0),
-		&datagrams); err != nil {
+	counter := g.Collection.Maps[plan.Maps("to_pod", "meter", "udp")["datagrams"]]
+	if err := counter.Lookup(uint32(0), &datagrams); err != nil {
 		return err
 	}
 	fmt.Fprintf(out, "the meter counted %d datagrams\n", datagrams)

@@ -25,42 +25,48 @@ type filter struct {
 
 	mu      sync.Mutex
 	objects *state            // nil until the host has accepted the code
-	report  *extension.Report // nil before the first one
-	links   []uint32          // the keys of the map of pods at that report
+	report  *extension.Report // the host's latest report; nil before the first
+	links   []uint32          // the ifindexes that were in the Pods map at that report
 }
 
-// state has the types that bpf2go has generated.
+// state holds the loaded maps and variables, in the types that bpf2go generates.
 type state struct {
 	portsMaps
 	portsVariables
 }
 
-// serve completes a server, and runs it.
+// serve adds the eBPF code and the callbacks to a server, and runs it.
 func (f *filter) serve(ctx context.Context, s extension.Server) (err error) {
 	if s.Spec, err = loadPorts(); err != nil {
 		return err
 	}
-	if err := f.adjust(s.Spec); err != nil {
+	if err := f.adjustSpec(s.Spec); err != nil {
 		return err
 	}
-	s.Object, s.Prepare, s.ConfigureCollection, s.OnReport = _PortsBytes, prepare, f.configure, f.follow
+
+	s.Object = _PortsBytes
+	s.Prepare = prepare
+	s.ConfigureCollection = f.configure
+	s.OnReport = f.handleReport
 	return extension.Serve(ctx, s)
 }
 
-// adjust sets the values that cannot change after the load.
-func (f *filter) adjust(spec *ebpf.CollectionSpec) error {
+// adjustSpec sets the map size and the constant, which can't change once the code is loaded.
+func (f *filter) adjustSpec(spec *ebpf.CollectionSpec) error {
 	if f.maxPods < 1 || f.maxPods > 1<<16 {
 		return fmt.Errorf("-pods=%d: is out of range; use 1 to %d", f.maxPods, 1<<16)
 	}
+
 	var specs portsSpecs
 	if err := spec.Assign(&specs); err != nil {
 		return err
 	}
+
 	specs.Pods.MaxEntries = uint32(f.maxPods)
 	return specs.DryRun.Set(f.dryRun)
 }
 
-// prepare hooks the program for the packets to a pod, by its names in the two hosts.
+// prepare asks for a hook on the packets to each pod. cnikit and Cilium name that entrypoint differently.
 func prepare(_ context.Context, r *extension.Request) (extension.Answer, error) {
 	answer := extension.Answer{Uniform: true}
 	for _, name := range []string{"to_pod", "cil_to_container"} {
@@ -71,26 +77,28 @@ func prepare(_ context.Context, r *extension.Request) (extension.Answer, error) 
 	return answer, nil
 }
 
-// configure runs before the first hook of this version. The maps may have the data of an earlier one.
+// configure fills the maps before any hook of this version runs. They may still hold an earlier version's data.
 func (f *filter) configure(_ context.Context, c *ebpf.Collection) error {
 	objects := &state{}
 	if err := c.Assign(objects); err != nil {
 		return err
 	}
+
 	if err := setPorts(objects.Packets, slices.Concat(f.count, f.drop)); err != nil {
 		return err
 	}
 	if err := setPorts(objects.Dropped, f.drop); err != nil {
 		return err
 	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.objects = objects
 	return nil
 }
 
-// setPorts sets the keys of a map. The hooks of an earlier version may use it, so the entries of remaining ports
-// do not change.
+// setPorts makes ports the only keys of a map. An earlier version's hooks may still be using the map, so the entries
+// of ports that stay are left untouched.
 func setPorts(m *ebpf.Map, ports []uint16) error {
 	value := make([]byte, m.ValueSize())
 	for _, port := range ports {
@@ -98,6 +106,7 @@ func setPorts(m *ebpf.Map, ports []uint16) error {
 			return err
 		}
 	}
+
 	present, err := keys[uint16](m)
 	for _, port := range present {
 		if !slices.Contains(ports, port) {
@@ -107,6 +116,7 @@ func setPorts(m *ebpf.Map, ports []uint16) error {
 	return err
 }
 
+// keys returns the keys of a map, sorted and without duplicates.
 func keys[K cmp.Ordered](m *ebpf.Map) (all []K, err error) {
 	var key K
 	var value []byte
@@ -114,32 +124,41 @@ func keys[K cmp.Ordered](m *ebpf.Map) (all []K, err error) {
 	for entries.Next(&key, &value) {
 		all = append(all, key)
 	}
+
 	slices.Sort(all)
 	return slices.Compact(all), entries.Err()
 }
 
-// follow keeps the report of the host, and deletes the state of the pods that have gone.
-func (f *filter) follow(_ context.Context, r extension.Report) {
+// handleReport stores the host's report, and deletes the counters of pods that are gone.
+func (f *filter) handleReport(_ context.Context, r extension.Report) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	f.report = &r
 	if f.objects == nil || r.Partial { // Cilium does not list its pods
 		return
 	}
+
 	links, err := keys[uint32](f.objects.Pods)
 	for _, link := range links {
-		// The first packet of a new pod may precede the report with its place.
-		if find(r.Places, link) == nil && (find(r.Gone, link) != nil || slices.Contains(f.links, link)) {
+		if findPlace(r.Places, link) != nil {
+			continue
+		}
+		// A new pod's first packet may arrive before the report that lists the pod, so keep an unknown link until the
+		// next report.
+		if findPlace(r.Gone, link) != nil || slices.Contains(f.links, link) {
 			err = errors.Join(err, f.objects.Pods.Delete(link))
 		}
 	}
 	f.links = links
+
 	if err != nil {
 		slog.Warn("the state of former pods stays", "error", err)
 	}
 }
 
-func find(places []extension.Place, link uint32) *extension.Place {
+// findPlace returns the place whose ifindex is link, or nil.
+func findPlace(places []extension.Place, link uint32) *extension.Place {
 	if i := slices.IndexFunc(places, func(p extension.Place) bool { return p.Index == int(link) }); i >= 0 {
 		return &places[i]
 	}
@@ -169,8 +188,9 @@ func (f *filter) counts() string {
 	if f.objects == nil {
 		return ""
 	}
+
 	var b strings.Builder
-	links, _ := keys[uint32](f.objects.Pods) // the next call reads them again
+	links, _ := keys[uint32](f.objects.Pods) // best effort; the next call reads them again
 	for _, link := range links {
 		if pod := (portsPod{}); f.objects.Pods.Lookup(link, &pod) == nil {
 			fmt.Fprintf(&b, "%s: %d packets, %d dropped\n", f.nameOf(link), pod.Packets, pod.Dropped)
@@ -179,6 +199,7 @@ func (f *filter) counts() string {
 	if n := uint64(0); f.objects.Untracked.Get(&n) == nil && n > 0 {
 		fmt.Fprintf(&b, "further pods: %d packets; raise -pods\n", n)
 	}
+
 	for _, port := range slices.Concat(f.count, f.drop) {
 		if n := uint64(0); f.objects.Packets.Lookup(port, &n) == nil {
 			fmt.Fprintf(&b, "port %d: %d packets\n", port, n)
@@ -188,7 +209,8 @@ func (f *filter) counts() string {
 }
 
 func (f *filter) nameOf(link uint32) string {
-	if p := find(cmp.Or(f.report, &extension.Report{}).Places, link); p != nil && p.Context.PodName != "" {
+	report := cmp.Or(f.report, &extension.Report{})
+	if p := findPlace(report.Places, link); p != nil && p.Context.PodName != "" {
 		return "pod " + p.Context.PodNamespace + "/" + p.Context.PodName
 	}
 	return fmt.Sprint("link ", link)

@@ -3,9 +3,9 @@
 //
 //	datapath-extension -socket /run/cnikit/extensions/ports/plugin.sock -count 53 -drop 69 -http 127.0.0.1:8080
 //
-// To change ports or code, start the next process: it takes the socket over, and this one idles. Its page /readyz fails
-// until the host runs its hooks, so a readiness probe stops the roll-out of a version that the host refuses. The hooks
-// keep running without a process.
+// To change the ports or the code, start a new process: it takes over the socket, and the old one idles. /readyz fails
+// until the host runs the new hooks, so a readiness probe stops the rollout of a version that the host refuses. The
+// hooks keep running without a process.
 //
 // The hook is bpf/ports.c. The files ports_bpf* are generated from it, so a build does not need clang. After a change,
 // run "go generate" with clang and llvm-strip.
@@ -31,7 +31,9 @@ import (
 //go:generate go run github.com/cilium/ebpf/cmd/bpf2go ports bpf/ports.c -- -Wall -Werror
 
 func main() {
-	f, s := &filter{}, extension.Server{Log: slog.Default()}
+	f := &filter{}
+	s := extension.Server{Log: slog.Default()}
+
 	flag.StringVar(&s.Socket, "socket", "/run/cnikit/extensions/ports/plugin.sock", "`path` of the socket")
 	flag.StringVar(&s.Version, "version", "1", "`text` that identifies this version")
 	flag.StringVar(&s.PinDir, "pin-dir", "",
@@ -46,6 +48,7 @@ func main() {
 		flag.Usage()
 		os.Exit(2)
 	}
+
 	if err := run(f, s, *address); err != nil {
 		fmt.Fprintln(os.Stderr, "datapath-extension:", err)
 		os.Exit(1)
@@ -55,6 +58,7 @@ func main() {
 func run(f *filter, s extension.Server, address string) error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	if address != "" {
 		listener, err := net.Listen("tcp", address)
 		if err != nil {
@@ -62,17 +66,21 @@ func run(f *filter, s extension.Server, address string) error {
 		}
 		mux := http.NewServeMux()
 		mux.HandleFunc("GET /readyz", f.serveReadiness)
-		go func() { _ = (&http.Server{Handler: mux, ReadHeaderTimeout: time.Minute}).Serve(listener) }()
+		server := &http.Server{Handler: mux, ReadHeaderTimeout: time.Minute}
+		go func() { _ = server.Serve(listener) }()
 	}
+
 	go printChanges(f)
+
 	err := f.serve(ctx, s)
 	if errors.Is(err, extension.ErrReplaced) {
-		<-ctx.Done() // after an exit, a supervisor would start this version again
+		<-ctx.Done() // if we exited, a supervisor would start this version again
 		return nil
 	}
 	return err
 }
 
+// addTo returns a flag parser that appends each value to ports.
 func addTo(ports *[]uint16) func(string) error {
 	return func(text string) error {
 		port, err := strconv.ParseUint(text, 10, 16)

@@ -25,11 +25,14 @@ func run(out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	// more hooks fit on newer kernels; without Features, the plan suits 6.1 and newer
+
+	// More hooks fit on newer kernels. Without Features, the plan suits Linux 6.1 and newer.
 	features, err := datapath.KernelFeatures(string(release))
 	if err != nil {
 		return err
 	}
+
+	// A hook returns -1 to proceed, or a verdict such as 3 (XDP_TX). An observer cannot change the verdict.
 	plan, err := datapath.NewPlan(returns(2), []datapath.Hook{ // the original returns XDP_PASS
 		{
 			Owner: "firewall", Name: "jumbo", Entrypoint: "xdp", Kind: datapath.Pre, Collection: dropLong(),
@@ -43,11 +46,13 @@ func run(out io.Writer) error {
 		return err
 	}
 	fmt.Fprint(out, plan)
+
 	collection, err := ebpf.NewCollection(plan.Build())
 	if err != nil {
 		return fmt.Errorf("load dispatcher: %w", err)
 	}
 	defer collection.Close()
+
 	for _, length := range []int{64, 1500} {
 		verdict, _, err := collection.Programs["xdp"].Test(make([]byte, length))
 		if err != nil {
@@ -66,9 +71,13 @@ func returns(verdict int32) *ebpf.CollectionSpec {
 // dropLong makes a hook that drops packets of at least 1000 bytes and proceeds with shorter packets.
 func dropLong() *ebpf.CollectionSpec {
 	return program(
-		asm.LoadMem(asm.R2, asm.R1, 0, asm.Word), asm.LoadMem(asm.R3, asm.R1, 4, asm.Word), // start and end of the packet
-		asm.Mov.Imm(asm.R0, -1), asm.Add.Imm(asm.R2, 1000), asm.JGT.Reg(asm.R2, asm.R3, "out"),
-		asm.Mov.Imm(asm.R0, 1), asm.Return().WithSymbol("out"),
+		asm.LoadMem(asm.R2, asm.R1, 0, asm.Word), // start of the packet
+		asm.LoadMem(asm.R3, asm.R1, 4, asm.Word), // end of the packet
+		asm.Mov.Imm(asm.R0, -1),                  // proceed
+		asm.Add.Imm(asm.R2, 1000),
+		asm.JGT.Reg(asm.R2, asm.R3, "out"),
+		asm.Mov.Imm(asm.R0, 1), // XDP_DROP
+		asm.Return().WithSymbol("out"),
 	)
 }
 

@@ -39,6 +39,7 @@ func run(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	firewall := datapath.Hook{
 		Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre,
 		Collection: wire.DropPort(wire.TFTP), Program: "hook",
@@ -46,13 +47,16 @@ func run(ctx context.Context, out io.Writer) error {
 	honeypot := datapath.Hook{
 		Owner: "security", Name: "honeypot", Entrypoint: "to_pod", Kind: datapath.Post,
 		Collection: redirectDrops(w.Honeypot), Program: "hook",
-		AfterTermination: true, // also after the firewall has ended the run
+		AfterTermination: true, // run even if the firewall has returned a final verdict
 	}
+
 	a, err := attach.OpenTemporary() // with attach.Open, the programs outlive the process
 	if err != nil {
 		return err
 	}
 	defer func() { _ = a.Close() }()
+
+	// Start with the firewall, add the honeypot, and remove it again.
 	for _, hooks := range [][]datapath.Hook{{firewall}, {firewall, honeypot}, {firewall}} {
 		plan, err := datapath.NewPlan(entrypoints, hooks, datapath.Options{})
 		if err != nil {
@@ -62,6 +66,7 @@ func run(ctx context.Context, out io.Writer) error {
 		if err != nil {
 			return err
 		}
+
 		fmt.Fprintf(out, "generation %d\n", g.Number)
 		if err := w.Send(out, wire.DNS, wire.TFTP); err != nil {
 			return err
@@ -74,7 +79,9 @@ func run(ctx context.Context, out io.Writer) error {
 func redirectDrops(ifindex int) *ebpf.CollectionSpec {
 	return wire.OnUDP(
 		asm.JNE.Imm32(asm.R2, wire.Drop, "next"), // the second argument is the verdict so far
-		asm.Mov.Imm(asm.R1, int32(ifindex)), asm.Mov.Imm(asm.R2, 0), asm.FnRedirect.Call(),
+		asm.Mov.Imm(asm.R1, int32(ifindex)),
+		asm.Mov.Imm(asm.R2, 0), // flags
+		asm.FnRedirect.Call(),
 		asm.Return(),
 	)
 }

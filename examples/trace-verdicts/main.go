@@ -41,6 +41,7 @@ func run(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	plan, err := datapath.NewPlan(entrypoints, []datapath.Hook{
 		{
 			Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre,
@@ -55,11 +56,13 @@ func run(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	a, err := attach.OpenTemporary() // with attach.Open, the programs outlive the process
 	if err != nil {
 		return err
 	}
 	defer func() { _ = a.Close() }()
+
 	g, err := a.Apply(plan, points)
 	if err != nil {
 		return err
@@ -68,15 +71,21 @@ func run(ctx context.Context, out io.Writer) error {
 	if err := w.Send(out, wire.TFTP, wire.DNS, wire.SNMP); err != nil {
 		return err
 	}
-	return printDrops(out, g.Collection.Maps[plan.Maps("to_pod", "tracer", "drops")["events"]])
+
+	events := g.Collection.Maps[plan.Maps("to_pod", "tracer", "drops")["events"]]
+	return printDrops(out, events)
 }
 
 // trace returns an observer that writes the port and length of dropped datagrams into its ring buffer "events".
 func trace() *ebpf.CollectionSpec {
 	hook := wire.OnUDP(
 		asm.JNE.Imm32(asm.R2, wire.Drop, "next"), // the second argument is the verdict
+
+		// Build the event on the stack: the port, then the length.
 		asm.LoadMem(asm.R3, asm.R1, 0, asm.Word), // skb->len
 		asm.StoreMem(asm.RFP, -8, asm.R6, asm.Word), asm.StoreMem(asm.RFP, -4, asm.R3, asm.Word),
+
+		// bpf_ringbuf_output(&events, &event, 8, 0)
 		asm.LoadMapPtr(asm.R1, 0).WithReference("events"),
 		asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, -8), asm.Mov.Imm(asm.R3, 8), asm.Mov.Imm(asm.R4, 0),
 		asm.FnRingbufOutput.Call(),
@@ -92,12 +101,14 @@ func printDrops(out io.Writer, events *ebpf.Map) error {
 		return err
 	}
 	defer func() { _ = reader.Close() }()
+
 	for reader.AvailableBytes() > 0 {
 		event, err := reader.Read()
 		if err != nil {
 			return err
 		}
-		port, length := binary.NativeEndian.Uint32(event.RawSample), binary.NativeEndian.Uint32(event.RawSample[4:])
+		port := binary.NativeEndian.Uint32(event.RawSample)
+		length := binary.NativeEndian.Uint32(event.RawSample[4:])
 		fmt.Fprintf(out, "trace: dropped %d bytes for port %d\n", length, port)
 	}
 	return nil

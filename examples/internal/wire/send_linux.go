@@ -13,6 +13,7 @@ func send(to netip.AddrPort) error {
 		return err
 	}
 	defer func() { _ = unix.Close(fd) }()
+
 	if err := unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_RECVERR, 1); err != nil {
 		return err
 	}

@@ -25,7 +25,7 @@ const (
 // Wire is a node with two pods that have the same addresses. The node's route leads to the server.
 type Wire struct {
 	NetNS            string // path of the node's namespace
-	Server, Honeypot int    // the node's interfaces to the pods
+	Server, Honeypot int    // ifindexes of the node's veths to the pods
 
 	node     *cnitest.Namespace
 	arrivals chan string // names of pods
@@ -40,6 +40,7 @@ func New(ctx context.Context) (*Wire, error) {
 	if err != nil {
 		return nil, fmt.Errorf("create the node (run as root): %w", err)
 	}
+
 	w := &Wire{NetNS: node.Path(), node: node, arrivals: make(chan string, 1), open: []io.Closer{node}}
 	if err := w.connect(ctx); err != nil {
 		w.Close()
@@ -54,6 +55,7 @@ func (w *Wire) connect(ctx context.Context) error {
 		return err
 	}
 	defer node.Close()
+
 	server, err := w.addPod(ctx, node, "server")
 	if err != nil {
 		return err
@@ -63,10 +65,12 @@ func (w *Wire) connect(ctx context.Context) error {
 		return err
 	}
 	w.Server, w.Honeypot = server.Index, honeypot.Index
+
 	if err := node.On(server).AddAddresses(netip.MustParsePrefix("192.0.2.1/24")); err != nil {
 		return err
 	}
-	// The kernel does not report the drop of a datagram that had to wait for ARP.
+
+	// Resolve the pod's MAC now, because the kernel doesn't report the drop of a datagram that had to wait for ARP.
 	_, err = w.node.Ping(ctx, cnitest.Ping{To: podAddress().Addr(), Timeout: time.Minute})
 	return err
 }
@@ -78,15 +82,18 @@ func (w *Wire) addPod(ctx context.Context, node *netif.Namespace, name string) (
 		return netif.Link{}, err
 	}
 	w.open = append(w.open, ns)
+
 	pod, err := netif.Open(ns.Path())
 	if err != nil {
 		return netif.Link{}, err
 	}
 	defer pod.Close()
+
 	end, peer, err := node.CreateVeth(netif.Veth{Name: name, Peer: "eth0", PeerMAC: [6]byte{2, 0, 0, 0, 0, 2}}, pod)
 	if err != nil {
 		return netif.Link{}, err
 	}
+
 	if err := pod.On(peer).AddAddresses(podAddress()); err != nil {
 		return netif.Link{}, err
 	}
@@ -96,6 +103,7 @@ func (w *Wire) addPod(ctx context.Context, node *netif.Namespace, name string) (
 	if err := node.On(end).SetUp(); err != nil {
 		return netif.Link{}, err
 	}
+
 	if err := ns.Do(func() error { return w.listen(name) }); err != nil {
 		return netif.Link{}, err
 	}
@@ -110,6 +118,7 @@ func (w *Wire) listen(pod string) error {
 			return err
 		}
 		w.open = append(w.open, conn)
+
 		go func() {
 			for {
 				if _, err := conn.Read(make([]byte, 1)); err != nil {
@@ -122,7 +131,7 @@ func (w *Wire) listen(pod string) error {
 	return nil
 }
 
-// Send sends a datagram from the node to each port of the server, and prints where it ends.
+// Send sends a datagram from the node to each port of the server, and prints where it ends up.
 func (w *Wire) Send(out io.Writer, ports ...uint16) error {
 	for _, port := range ports {
 		err := w.node.Do(func() error { return send(netip.AddrPortFrom(podAddress().Addr(), port)) })
@@ -133,6 +142,7 @@ func (w *Wire) Send(out io.Writer, ports ...uint16) error {
 		if err != nil {
 			return fmt.Errorf("send to port %d: %w", port, err)
 		}
+
 		select {
 		case pod := <-w.arrivals:
 			fmt.Fprintf(out, "port %d: received by the %s\n", port, pod)
