@@ -54,6 +54,7 @@ func execute(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		fmt.Fprint(stderr, usage)
 		return 2
 	}
+
 	if err := generate(ctx, args, stdout); err != nil {
 		fmt.Fprintln(stderr, "cnikit-init:", err)
 		return 1
@@ -66,6 +67,7 @@ func generate(ctx context.Context, args []string, stdout io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	p.Dir = p.Name
 	if len(args) == 3 {
 		p.Dir = args[2]
@@ -73,16 +75,18 @@ func generate(ctx context.Context, args []string, stdout io.Writer) error {
 	if err := checkEmpty(p.Dir); err != nil {
 		return err
 	}
+
 	if p.Source, err = findSource(ctx); err != nil {
 		return err
 	}
 
-	// The go command may fail or be interrupted, so the project is completed elsewhere.
+	// The go command may fail or be interrupted, so assemble the project in a temporary folder.
 	stage, err := os.MkdirTemp("", "cnikit-init-")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(stage) }()
+
 	fmt.Fprintf(stdout, "Creating %s and downloading its dependencies...\n", p.Module)
 	if err := p.write(ctx, stage); err != nil {
 		return fmt.Errorf("%w\nnothing was written to %s", err, p.Dir)
@@ -90,6 +94,7 @@ func generate(ctx context.Context, args []string, stdout io.Writer) error {
 	if err := publish(stage, p.Dir); err != nil {
 		return err
 	}
+
 	return p.render(stdout, "next-steps.tmpl")
 }
 
@@ -101,6 +106,7 @@ func checkEmpty(dir string) error {
 	if info, err := os.Stat(dir); err == nil && !info.IsDir() {
 		return fmt.Errorf("folder %q: is a file; name a new or empty folder as the third argument", dir)
 	}
+
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("%w; name a new or empty folder as the third argument", err)
@@ -124,14 +130,17 @@ func publish(stage, dir string) error {
 	if err != nil {
 		return err
 	}
-	_, missing := os.Lstat(dir)
+
+	_, statErr := os.Lstat(dir)
 	if err = os.CopyFS(dir, os.DirFS(stage)); err == nil {
 		return nil
 	}
+
+	// Roll back the partial copy.
 	for _, entry := range entries {
 		_ = os.RemoveAll(filepath.Join(dir, entry.Name()))
 	}
-	if missing != nil {
+	if statErr != nil { // we created the folder
 		_ = os.Remove(dir)
 	}
 	return fmt.Errorf("write folder %q: %w", dir, err)

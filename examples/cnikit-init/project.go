@@ -33,26 +33,30 @@ type project struct {
 	Mark int // protocol and metric of its routes; neither routing daemons nor cnikit's backends use these ranges
 	Port int // below the ranges of node ports and ephemeral ports
 
-	example  string   // in examples/; its name stands for the project's
-	packages []string // of other examples; each becomes a folder of the project
+	example  string   // the folder in examples/ to copy; the project's name replaces its name
+	packages []string // from other examples; each becomes a folder of the project
 }
 
 func newProject(kind, module string) (*project, error) {
 	hash := crc32.ChecksumIEEE([]byte(module))
 	p := &project{
 		Kind: kind, Module: module,
-		Mark: int(100 + hash%2*100 + hash/2%50), Port: int(20000 + hash/100%10000),
+		Mark: int(100 + hash%2*100 + hash/2%50), // 100 to 149, or 200 to 249
+		Port: int(20000 + hash/100%10000),
 	}
+
 	switch kind {
 	case "plugin":
 		p.example = "minimal-plugin"
 	case "network":
-		p.example, p.packages = "custom-agent", []string{"custom-backend/gateways"}
+		p.example = "custom-agent"
+		p.packages = []string{"custom-backend/gateways"}
 	case "extension":
 		p.example = "datapath-extension"
 	default:
 		return nil, fmt.Errorf("kind %q: is unknown; use plugin, network or extension", kind)
 	}
+
 	var err error
 	p.Name, err = nameOf(kind, module)
 	return p, err
@@ -61,13 +65,14 @@ func newProject(kind, module string) (*project, error) {
 // nameOf returns the last element of a module path, without a major version. It must suit a file, a plugin type, a
 // network and a Kubernetes object alike. The go command checks the finer rules of a path later.
 func nameOf(kind, module string) (string, error) {
-	const maxLength = 32 // a socket's path has the name, and at most 107 bytes
+	const maxLength = 32 // the name goes into a socket path, which is limited to 107 bytes
 	name := path.Base(regexp.MustCompile(`/v[0-9]+$`).ReplaceAllString(module, ""))
 	yamlWords := []string{"y", "n", "yes", "no", "on", "off", "true", "false", "null"}
 	plugins := []string{
 		"bandwidth", "bridge", "dhcp", "dummy", "firewall", "flannel", "host-device", "host-local", "ipvlan", "loopback",
 		"macvlan", "portmap", "ptp", "route-override", "sbr", "static", "tap", "tuning", "vlan", "vrf",
 	}
+
 	fault := ""
 	switch {
 	case !regexp.MustCompile(`^[a-z0-9][a-z0-9-]*(\.[a-z0-9-]+)+(/[\w.~-]+)+$`).MatchString(module):
@@ -113,6 +118,7 @@ func (p *project) writeTemplates(dir string) error {
 	if p.Kind != "plugin" {
 		files["Dockerfile"] = "Dockerfile.tmpl"
 	}
+
 	for file, name := range files {
 		var content bytes.Buffer
 		if err := p.render(&content, name); err != nil {
@@ -146,7 +152,9 @@ func (p *project) copyExamples(dir string) error {
 func (p *project) copyExample(example, dir string) error {
 	sources := []string{".go", ".c", ".h", ".o", ".yaml", ".json", ".conflist"}
 	internalImport := regexp.MustCompile(`(?m)^(import)?\s+(\S+ )?"` + regexp.QuoteMeta(cnikit) + `(/.*)?/internal[/"]`)
-	from, names := os.DirFS(filepath.Join(p.Source.Dir, "examples", example)), p.names()
+	from := os.DirFS(filepath.Join(p.Source.Dir, "examples", example))
+	names := p.nameReplacer()
+
 	err := fs.WalkDir(from, ".", func(file string, entry fs.DirEntry, err error) error {
 		if err != nil || !entry.Type().IsRegular() || !slices.Contains(sources, path.Ext(file)) {
 			return err
@@ -155,10 +163,14 @@ func (p *project) copyExample(example, dir string) error {
 		if err != nil {
 			return err
 		}
-		// An example's output pins what the author will change, and another module cannot import internal packages.
-		if file == "example_test.go" || strings.HasSuffix(file, "_test.go") && internalImport.Match(content) {
-			return nil
+
+		if file == "example_test.go" {
+			return nil // its expected output pins what the author is about to change
 		}
+		if strings.HasSuffix(file, "_test.go") && internalImport.Match(content) {
+			return nil // another module cannot import internal packages
+		}
+
 		if path.Ext(file) != ".o" {
 			content = []byte(names.Replace(string(content)))
 		}
@@ -175,12 +187,13 @@ func (p *project) copyExample(example, dir string) error {
 	return nil
 }
 
-// names replaces whatever identifies the example, in one pass. Of two matches at one place, the earlier pair wins.
-func (p *project) names() *strings.Replacer {
+// nameReplacer replaces whatever identifies the example, in one pass. If two pairs match at one place, the first wins.
+func (p *project) nameReplacer() *strings.Replacer {
 	pairs := []string{cnikit + "/examples/" + p.example, p.Module, p.example, p.Name}
 	for _, pkg := range p.packages {
 		pairs = append(pairs, cnikit+"/examples/"+pkg, p.Module+"/"+path.Base(pkg))
 	}
+
 	switch p.Kind {
 	case "network":
 		pairs = append(pairs, "mark = 156", "mark = "+strconv.Itoa(p.Mark), "9700", strconv.Itoa(p.Port))
@@ -192,7 +205,7 @@ func (p *project) names() *strings.Replacer {
 	return strings.NewReplacer(pairs...)
 }
 
-// requireSource completes go.mod and go.sum. It starts with cnikit's checksums, so that few need a server.
+// requireSource completes go.mod and go.sum. It starts from cnikit's go.sum, so that few checksums must be fetched.
 func (p *project) requireSource(ctx context.Context, dir string) error {
 	sums, err := os.ReadFile(filepath.Join(p.Source.Dir, "go.sum"))
 	if err != nil {
@@ -201,6 +214,7 @@ func (p *project) requireSource(ctx context.Context, dir string) error {
 	if err := writeFile(filepath.Join(dir, "go.sum"), sums); err != nil {
 		return err
 	}
+
 	edit := []string{"mod", "edit", "-require", cnikit + "@" + cmp.Or(p.Source.Version, "v0.0.0")}
 	if p.Source.Version == "" {
 		edit = append(edit, "-replace", cnikit+"="+p.Source.Dir)
@@ -208,6 +222,7 @@ func (p *project) requireSource(ctx context.Context, dir string) error {
 	if _, err := goCommand(ctx, dir, edit...); err != nil {
 		return err
 	}
+
 	return p.requirePins(ctx, dir)
 }
 

@@ -26,6 +26,7 @@ func findSource(ctx context.Context) (source, error) {
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Sum != "" && info.Main.Replace == nil {
 		return download(ctx, info.Main.Version)
 	}
+
 	_, file, _, _ := runtime.Caller(0)
 	dir := filepath.Join(file, "../../..")
 	if !filepath.IsAbs(file) { // -trimpath
@@ -52,8 +53,10 @@ func download(ctx context.Context, version string) (source, error) {
 func goCommand(ctx context.Context, dir string, args ...string) (string, error) {
 	var stderr bytes.Buffer
 	cmd := exec.CommandContext(ctx, "go", args...)
-	cmd.Dir, cmd.Stderr = dir, &stderr
+	cmd.Dir = dir
+	cmd.Stderr = &stderr
 	cmd.Env = append(cmd.Environ(), "GOWORK=off")
+
 	out, err := cmd.Output()
 	if err != nil {
 		return "", fmt.Errorf("go %s: %w\n%s", strings.Join(args, " "), err, bytes.TrimSpace(stderr.Bytes()))

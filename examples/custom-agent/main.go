@@ -16,7 +16,7 @@ import (
 
 const (
 	name   = "custom-agent" // keeps the plugins of this network apart from those of others
-	prefix = "cnikit.io"    // of its annotations on Nodes; two networks in one cluster need different ones
+	prefix = "cnikit.io"    // for its Node annotations; two networks in one cluster need different prefixes
 )
 
 func main() {

@@ -1,5 +1,5 @@
 // Command custom-backend is a node agent with its own backend, package gateways, for nodes on
-// one link. It routes the Pod CIDRs of the nodes in a file of package overlay/file:
+// one link. It reads the nodes from a file (see package overlay/file) and routes their Pod CIDRs:
 //
 //	custom-backend NAME FILE
 //	custom-backend cleanup
@@ -23,6 +23,7 @@ import (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	if err := run(ctx, os.Args[1:]); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
@@ -37,6 +38,7 @@ func run(ctx context.Context, args []string) error {
 	case len(args) != 2:
 		return errors.New("usage: custom-backend NAME FILE, or custom-backend cleanup")
 	}
+
 	log := slog.Default()
 	return overlay.Run(ctx, file.New(args[1], file.Options{Log: log}), backend, overlay.RunOptions{
 		Tracker: overlay.TrackerOptions{

@@ -12,8 +12,8 @@ import (
 	"github.com/cnikit/cnikit/ipam"
 )
 
-// attached has the attachments of a network, and their containers: records of old versions name
-// only the container.
+// attached is the set of a network's attachments. Each container is also listed without an interface name, because
+// leases from old versions name only the container.
 type attached map[ipam.Owner]bool
 
 func (a attached) add(containerID, ifName string) {
@@ -21,9 +21,9 @@ func (a attached) add(containerID, ifName string) {
 	a[ipam.Owner{ContainerID: containerID}] = true
 }
 
-// live returns the attachments of a network. It fails if a file is unreadable, because its
-// attachment may be alive.
-func (o options) live(network string) (attached, error) {
+// liveAttachments returns the attachments of a network. It fails if a file is unreadable, because that file's
+// attachment may still be alive.
+func (o options) liveAttachments(network string) (attached, error) {
 	live := attached{}
 	if o.attachments != "" {
 		list, err := chain.LoadAttachments(o.attachments)
@@ -32,6 +32,7 @@ func (o options) live(network string) (attached, error) {
 		}
 		return live, err
 	}
+
 	for _, dir := range o.cache {
 		if err := live.readDirectory(dir, network); err != nil {
 			return nil, fmt.Errorf("read the runtime's cache: %w", err)
@@ -44,16 +45,18 @@ func (o options) live(network string) (attached, error) {
 // multus/results and cni/chain to attachments. It fails if none of them exists, because the runtime
 // may use another directory.
 func (a attached) readDirectory(dir, network string) error {
-	own := a.readCache(filepath.Join(dir, "results"), network)
-	if own != nil && !errors.Is(own, fs.ErrNotExist) {
-		return own
+	libcniErr := a.readCache(filepath.Join(dir, "results"), network)
+	if libcniErr != nil && !errors.Is(libcniErr, fs.ErrNotExist) {
+		return libcniErr
 	}
-	multus := a.readCache(filepath.Join(dir, "multus", "results"), network)
-	if multus != nil && !errors.Is(multus, fs.ErrNotExist) {
-		return multus
+
+	multusErr := a.readCache(filepath.Join(dir, "multus", "results"), network)
+	if multusErr != nil && !errors.Is(multusErr, fs.ErrNotExist) {
+		return multusErr
 	}
-	if _, err := os.Stat(filepath.Join(dir, "attachments")); err != nil && own != nil && multus != nil {
-		return fmt.Errorf("%w; name it by -cache, or give a list by -attachments", own)
+
+	if _, err := os.Stat(filepath.Join(dir, "attachments")); err != nil && libcniErr != nil && multusErr != nil {
+		return fmt.Errorf("%w; name it by -cache, or give a list by -attachments", libcniErr)
 	}
 	return a.readChain(dir, network)
 }
@@ -65,6 +68,7 @@ func (a attached) readChain(dir, network string) error {
 	if err != nil {
 		return err
 	}
+
 	for _, c := range cached {
 		if c.Network == "" {
 			return fmt.Errorf("%s: an attachment cannot be read: %w; "+
@@ -77,12 +81,13 @@ func (a attached) readChain(dir, network string) error {
 	return nil
 }
 
-// readCache reads the cache of libcni, a file for each attachment.
+// readCache reads libcni's cache, which has one file per attachment.
 func (a attached) readCache(dir, network string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return err
 	}
+
 	for _, e := range entries {
 		path := filepath.Join(dir, e.Name())
 		data, err := os.ReadFile(path)
@@ -92,6 +97,7 @@ func (a attached) readCache(dir, network string) error {
 		if err != nil {
 			return err
 		}
+
 		var c struct{ Kind, NetworkName, ContainerID, IfName string }
 		if err := json.Unmarshal(data, &c); err != nil || c.Kind != "cniCacheV1" {
 			return fmt.Errorf("%s is not an attachment of libcni; "+

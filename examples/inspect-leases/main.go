@@ -29,6 +29,7 @@ import (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	err := run(ctx, os.Args[1:], os.Stdout, os.Stderr)
 	if err != nil && !errors.Is(err, flag.ErrHelp) {
 		fmt.Fprintln(os.Stderr, "inspect-leases:", plain(strings.ReplaceAll(err.Error(), "\n", "; ")))
@@ -36,8 +37,8 @@ func main() {
 	}
 }
 
-// plain returns a text of a file or plugin without escape sequences and line breaks, so that the
-// text cannot control the terminal or look like a line of this program.
+// plain escapes control characters and line breaks, so that text from a file or plugin can't control the terminal or
+// pass for this program's output.
 func plain(text string) string {
 	var b strings.Builder
 	for _, r := range text {
@@ -77,6 +78,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	n, err := open(o.conf, o.anyType)
 	if err != nil {
 		return err
@@ -85,22 +87,26 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
-	live, err := o.live(n.name) // after the leases: an ADD that ends meanwhile is then in the cache
+
+	// Read the cache after the leases, so that it includes any ADD that finishes in between.
+	live, err := o.liveAttachments(n.name)
 	if err != nil {
 		return err
 	}
-	if err := s.classify(ctx, orphan.Network{Name: n.name, Plugin: n.plugin, Subnets: n.subnets, Grace: o.grace},
-		live); err != nil {
+
+	subject := orphan.Network{Name: n.name, Plugin: n.plugin, Subnets: n.subnets, Grace: o.grace}
+	if err := s.classify(ctx, subject, live); err != nil {
 		return err
 	}
+
 	if err := s.print(stdout); err != nil {
 		return err
 	}
-	return o.settle(ctx, n, s, stdout)
+	return o.handleOrphans(ctx, n, s, stdout)
 }
 
-// settle releases the orphans if -delete is set, and prints the outcome.
-func (o options) settle(ctx context.Context, n *network, s *report, stdout io.Writer) error {
+// handleOrphans releases the orphans if -delete is set, and prints the outcome.
+func (o options) handleOrphans(ctx context.Context, n *network, s *report, stdout io.Writer) error {
 	var text string
 	if young := len(s.pick(orphan.Young)); young > 0 {
 		text = fmt.Sprintf("\n%s of no attachment %s younger than %s (-grace) and %s left alone\n",
@@ -111,6 +117,7 @@ func (o options) settle(ctx context.Context, n *network, s *report, stdout io.Wr
 			"name its runtime's cache by -cache, or remove its network namespace if it is gone\n",
 			count(used, "lease"), choose(used, "belongs", "belong"), choose(used, "was", "were"))
 	}
+
 	orphans := s.pick(orphan.Orphan)
 	switch number := len(orphans); {
 	case number == 0:
@@ -123,6 +130,7 @@ func (o options) settle(ctx context.Context, n *network, s *report, stdout io.Wr
 		text += fmt.Sprintf("\n%s %s; -delete releases %s\n",
 			count(number, "lease"), choose(number, "is an orphan", "are orphans"), choose(number, "it", "them"))
 	}
+
 	_, err := io.WriteString(stdout, text)
 	return err
 }
@@ -152,11 +160,13 @@ func parse(args []string, stderr io.Writer) (options, error) {
 	if err := f.Parse(args); err != nil {
 		return o, err
 	}
-	given := false
-	f.Visit(func(f *flag.Flag) { given = given || f.Name == "cache" })
-	if !given {
+
+	cacheSet := false
+	f.Visit(func(f *flag.Flag) { cacheSet = cacheSet || f.Name == "cache" })
+	if !cacheSet {
 		o.cache = directories{"/var/lib/cni"}
 	}
+
 	switch {
 	case f.NArg() > 0:
 		return o, fmt.Errorf("argument %q: there are only flags; see -help", f.Arg(0))

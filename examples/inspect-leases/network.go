@@ -23,15 +23,15 @@ import (
 // network is a network with its ranges and leases.
 type network struct {
 	name    string
-	plugin  string // type of the plugin with the key ipam
+	plugin  string // type of the plugin that has the "ipam" key
 	dir     string
 	subnets []netip.Prefix
 	store   *hostlocal.Store
 	pool    *ipam.Pool
 }
 
-// types are the IPAM plugins that keep their leases in a directory of host-local.
-func types() []string { return []string{"cnikit-ipam", "host-local"} }
+// hostLocalTypes returns the IPAM plugins that store their leases as host-local does.
+func hostLocalTypes() []string { return []string{"cnikit-ipam", "host-local"} }
 
 // open reads the configuration of a network and opens its leases. It refuses other IPAM plugins,
 // because the directory would belong to another network.
@@ -40,6 +40,7 @@ func open(path string, anyType bool) (*network, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, p := range list.Plugins {
 		data, err := p.MarshalJSON()
 		if err != nil {
@@ -49,14 +50,15 @@ func open(path string, anyType bool) (*network, error) {
 		if err := json.Unmarshal(data, &c); err != nil {
 			return nil, fmt.Errorf("read plugin %s of %s: %w", p.Type, path, err)
 		}
+
 		switch {
 		case c.IPAM.Type == "":
-		case anyType || slices.Contains(types(), c.IPAM.Type):
+		case anyType || slices.Contains(hostLocalTypes(), c.IPAM.Type):
 			return openConfig(list.Name, p.Type, c)
 		default:
 			return nil, fmt.Errorf("%s: ipam.type %q does not keep its leases in a directory of host-local; known are %s; "+
 				"-any-type insists that it does",
-				path, c.IPAM.Type, strings.Join(types(), ", "))
+				path, c.IPAM.Type, strings.Join(hostLocalTypes(), ", "))
 		}
 	}
 	return nil, fmt.Errorf("%s: no plugin has the key ipam.type; name the configuration of a network with addresses", path)
@@ -71,6 +73,7 @@ func openConfig(name, pluginType string, c plugin.Config) (*network, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	store, err := c.Store(name)
 	if err != nil {
 		return nil, err
@@ -79,6 +82,7 @@ func openConfig(name, pluginType string, c plugin.Config) (*network, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	n := &network{
 		name: name, plugin: pluginType, dir: filepath.Join(cmp.Or(c.IPAM.DataDir, hostlocal.DefaultDataDir), name),
 		store: store, pool: pool,
@@ -86,6 +90,7 @@ func openConfig(name, pluginType string, c plugin.Config) (*network, error) {
 	for _, r := range slices.Concat(sets...) {
 		n.subnets = append(n.subnets, r.Subnet)
 	}
+
 	if _, err := os.Stat(n.dir); errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("%s does not exist: nothing was ever attached, or name or dataDir differ", n.dir)
 	}
@@ -102,6 +107,7 @@ func (n *network) inspect(ctx context.Context) (*report, error) {
 	if s.problems, err = n.store.Damaged(ctx); err != nil {
 		return nil, err
 	}
+
 	stale, err := n.stale(ctx)
 	if err != nil {
 		return nil, err
@@ -110,10 +116,11 @@ func (n *network) inspect(ctx context.Context) (*report, error) {
 	for _, l := range s.usage.Outside {
 		outside[l.Address.Addr().String()] = true
 	}
+
 	err = n.store.View(ctx, func(tx ipam.ReadTx) error {
 		for r, err := range tx.All() {
 			if err != nil || r.Owner == (ipam.Owner{}) {
-				continue // the problems list it
+				continue // already listed in s.problems
 			}
 			s.leases = append(s.leases, lease{
 				Reservation: r, written: n.written(r), stale: stale[r], outside: outside[r.Address.String()],
@@ -121,16 +128,18 @@ func (n *network) inspect(ctx context.Context) (*report, error) {
 		}
 		return nil
 	})
+
 	slices.SortFunc(s.leases, func(a, b lease) int { return a.Address.Compare(b.Address) })
 	return s, err
 }
 
-// stale returns the leases from before the machine was started, if the start time is known.
+// stale returns the leases from before the last boot, if the boot time is known.
 func (n *network) stale(ctx context.Context) (map[ipam.Reservation]bool, error) {
 	list, err := n.store.Stale(ctx)
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 		return nil, err
 	}
+
 	stale := map[ipam.Reservation]bool{}
 	for _, r := range list {
 		stale[r] = true
@@ -138,7 +147,7 @@ func (n *network) stale(ctx context.Context) (map[ipam.Reservation]bool, error) 
 	return stale, nil
 }
 
-// written returns the time of a lease's file, or the zero time if the file does not exist.
+// written returns the modification time of a lease's file, or the zero time if the file doesn't exist.
 func (n *network) written(r ipam.Reservation) time.Time {
 	info, err := os.Lstat(filepath.Join(n.dir, r.Address.String()))
 	if err != nil {

@@ -29,7 +29,7 @@ type lease struct {
 	ipam.Reservation
 	written time.Time
 	verdict orphan.Verdict
-	stale   bool // older than the last start of the machine
+	stale   bool // from before the last boot
 	outside bool // outside of all ranges
 }
 
@@ -41,6 +41,7 @@ func (s *report) classify(ctx context.Context, n orphan.Network, live attached) 
 			Owner: l.Owner, Addresses: []netip.Addr{l.Address}, Written: l.written, Listed: live[l.Owner],
 		}
 	}
+
 	verdicts, err := orphan.Judge(ctx, n, attachments)
 	for i, v := range verdicts {
 		if v.State == orphan.Unknown {
@@ -61,17 +62,20 @@ func (s *report) print(out io.Writer) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintf(w, "network %s, %s: %s\n", s.network, plain(s.dir), count(len(s.leases), "lease"))
 	for _, l := range s.leases {
-		_, _ = fmt.Fprintln(w,
-			strings.TrimRight(fmt.Sprintf("  %s\t%s\t%s", l.Address, plain(l.Owner.String()), plain(l.remarks())), "\t"))
+		row := fmt.Sprintf("  %s\t%s\t%s", l.Address, plain(l.Owner.String()), plain(l.remarks()))
+		_, _ = fmt.Fprintln(w, strings.TrimRight(row, "\t"))
 	}
+
 	for i, set := range s.usage.Sets {
 		for _, r := range set.Ranges {
-			_, _ = fmt.Fprintf(w, "set %d, %s: %s%s\n", i, r.Range, r.Figures, share(r.Figures))
+			_, _ = fmt.Fprintf(w, "set %d, %s: %s%s\n", i, r.Range, r.Figures, percentFree(r.Figures))
 		}
 	}
+
 	for _, p := range s.problems {
 		_, _ = fmt.Fprintln(w, "problem:", plain(p.String()))
 	}
+
 	return w.Flush() // returns the errors of all writes
 }
 
@@ -93,8 +97,8 @@ func (l lease) remarks() string {
 	return strings.Join(remarks, ", ")
 }
 
-// share formats the free part as a percentage.
-func share(f ipam.Figures) string {
+// percentFree formats the free part of a range as a percentage.
+func percentFree(f ipam.Figures) string {
 	if f.Size == 0 {
 		return ""
 	}

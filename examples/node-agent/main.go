@@ -21,6 +21,7 @@ import (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	err := errors.New("usage: node-agent NAME FILE")
 	if len(os.Args) == 3 {
 		err = run(ctx, os.Args[1], os.Args[2])
@@ -31,12 +32,13 @@ func main() {
 	}
 }
 
-// run is the agent: a source, a backend, and the package between them.
+// run is the agent: it connects a source of nodes to a backend.
 func run(ctx context.Context, name, file string) error {
 	backend, err := vxlan.New(vxlan.Config{})
 	if err != nil {
 		return err
 	}
+
 	options := overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: name}}}
 	return overlay.Run(ctx, inventory(file), backend, options)
 }
@@ -50,14 +52,17 @@ func (i inventory) Run(ctx context.Context, sink overlay.Sink) error {
 		if err != nil {
 			return err
 		}
+
 		var nodes []overlay.Node
 		for line := range strings.Lines(string(text)) {
 			if f := strings.Fields(line); len(f) == 3 {
 				nodes = append(nodes, overlay.Node{Name: f[0], UID: f[0], Addresses: f[1:2], PodCIDRs: f[2:3]})
 			}
 		}
+
 		sink.Replace(nodes)
 		overlay.Flush(sink)
+
 		select {
 		case <-ctx.Done():
 		case <-time.After(time.Second):

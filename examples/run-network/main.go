@@ -78,6 +78,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		usage(stderr, flags)
 		return 2
 	}
+
 	if t.verbose {
 		t.runner.Observer = t.trace
 	}
@@ -100,8 +101,10 @@ func parse(flags *flag.FlagSet, args []string) (command, []string, error) {
 		if flags.NArg() == 0 {
 			break
 		}
-		words, args = append(words, flags.Arg(0)), flags.Args()[1:]
+		words = append(words, flags.Arg(0))
+		args = flags.Args()[1:]
 	}
+
 	if len(words) == 0 {
 		return command{}, nil, errors.New("the command is missing")
 	}
@@ -109,6 +112,7 @@ func parse(flags *flag.FlagSet, args []string) (command, []string, error) {
 	if i < 0 {
 		return command{}, nil, fmt.Errorf("%q is not a command", words[0])
 	}
+
 	c, operands := commands()[i], words[1:]
 	if len(operands) < c.least || len(operands) > c.most {
 		return c, nil, fmt.Errorf("%s takes %s, but got %q", c.name, c.operands, operands)
@@ -123,6 +127,7 @@ func (t *tool) flags() *flag.FlagSet {
 	directories := func(list *[]string) func(string) error {
 		return func(s string) error { *list = filepath.SplitList(s); return nil }
 	}
+
 	f := flag.NewFlagSet("run-network", flag.ContinueOnError)
 	f.SetOutput(io.Discard)
 	f.StringVar(&t.confDir, "conf", cmp.Or(os.Getenv("NETCONFPATH"), "/etc/cni/net.d"),
@@ -150,6 +155,7 @@ func (t *tool) addCapability(s string) error {
 	if name == "" || !json.Valid([]byte(value)) {
 		return errors.New(`write name=JSON, as in 'ips=["10.0.0.7/24"]'`)
 	}
+
 	if t.pod.Capabilities == nil {
 		t.pod.Capabilities = map[string]any{}
 	}

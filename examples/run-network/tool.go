@@ -31,6 +31,7 @@ func (t *tool) add(ctx context.Context, operands []string) error {
 	if err != nil {
 		return err
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(t.pod.Capabilities)) {
 		if !slices.ContainsFunc(list.Plugins, func(p chain.Plugin) bool { return p.Capabilities[name] }) {
 			fmt.Fprintf(t.stderr,
@@ -38,10 +39,12 @@ func (t *tool) add(ctx context.Context, operands []string) error {
 				plain(name), list.Name)
 		}
 	}
+
 	result, err := t.runner.Add(ctx, list, t.pod)
 	if err != nil {
 		return err
 	}
+
 	text, err := result.Encode(result.CNIVersion)
 	if err == nil {
 		_, err = fmt.Fprintf(t.stdout, "%s\n", text)
@@ -80,14 +83,17 @@ func (t *tool) status(ctx context.Context, operands []string) error {
 	if err != nil {
 		return err
 	}
+
 	for _, plugin := range list.Plugins { // versions without STATUS do not run the plugins
 		if _, err := cni.FindPlugin(plugin.Type, t.runner.Path); err != nil {
 			return err
 		}
 	}
+
 	if err := t.runner.Status(ctx, list); err != nil {
 		return fmt.Errorf("%w (code %d)", err, cni.AsError(err).Code)
 	}
+
 	version, err := t.runner.Negotiate(ctx, list)
 	switch {
 	case err != nil:
@@ -111,6 +117,7 @@ func (t *tool) list(_ context.Context, operands []string) (err error) {
 	if err != nil {
 		return err
 	}
+
 	table := tabwriter.NewWriter(t.stdout, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(table, "NETWORK\tCONTAINER\tINTERFACE\tNETNS\tADDRESSES")
 	for _, c := range cached {
@@ -156,6 +163,7 @@ func (t *tool) attachment(operands []string, load func(string) (*chain.List, err
 	return load(operands[0])
 }
 
+// network loads a network by name, or from a file if the name contains a slash.
 func (t *tool) network(name string) (*chain.List, error) {
 	if strings.Contains(filepath.ToSlash(name), "/") {
 		return chain.Load(name)
@@ -169,9 +177,11 @@ func (t *tool) networkOrCached(name string) (*chain.List, error) {
 	if err == nil {
 		return list, nil
 	}
+
 	cached, cacheErr := t.runner.Cached(nil)
 	for _, c := range cached {
-		wanted := t.pod.ContainerID == "" || c.ContainerID == t.pod.ContainerID && c.IfName == t.pod.IfName
+		samePod := c.ContainerID == t.pod.ContainerID && c.IfName == t.pod.IfName
+		wanted := t.pod.ContainerID == "" || samePod
 		if c.Network == name && wanted && c.Config != nil {
 			return chain.Parse(c.Config)
 		}
