@@ -1,6 +1,5 @@
-// Command announce is a whole CNI plugin that enters the container. Behind a plugin that
-// gives the container its addresses, it announces them, so that neighbors forget who had
-// them before.
+// Command announce is a complete CNI plugin that works inside the container's network namespace. Chain it after a
+// plugin that assigns the container's IPs. It announces them, so that neighbors forget the previous owner's MAC.
 package main
 
 import (
@@ -30,16 +29,19 @@ func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	pod, err := netif.Open(r.NetNS.Path)
 	if err != nil {
 		return nil, err
 	}
 	defer pod.Close()
+
 	eth0 := pod.Named(r.IfName)
 	addresses, err := eth0.Addresses()
 	if err != nil {
 		return nil, err
 	}
+
 	for _, a := range addresses {
 		if r.Config.IPv4Only && a.Addr().Is6() {
 			continue
@@ -48,5 +50,6 @@ func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 			return nil, err
 		}
 	}
+
 	return result, nil
 }

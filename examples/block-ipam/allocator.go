@@ -14,53 +14,60 @@ import (
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 )
 
-// patience is the time after which an ADD continues with the recorded blocks.
-const patience = 5 * time.Second
+// apiTimeout is how long an ADD waits for the API server before it falls back to the recorded blocks.
+const apiTimeout = 5 * time.Second
 
-// allocator assigns the addresses in the blocks of its node.
+// allocator assigns IPs from the blocks that its node has claimed.
 type allocator struct {
 	*ipam.Pool // over the whole ranges, for the methods that do not need blocks
 
-	sets    []ipam.RangeSet // of the cluster
+	sets    []ipam.RangeSet // the cluster-wide ranges
 	options ipam.PoolOptions
 	leases  *hostlocal.Store
 	api     *api // only for ADD
 	log     *slog.Logger
 
-	// record has the first address of each block of this node, for times without the API server. Its lock lets
-	// one process of the node claim at a time.
+	// record stores the first IP of each of this node's blocks, for use while the API server is down. Its lock lets
+	// only one process on the node claim blocks at a time.
 	record ipam.Store
 }
 
-// Allocate compares the record with the API first, because another node may have a block of a former Node.
+// Allocate checks the record against the API first: if this Node was ever deleted, another may have taken its blocks.
 func (a *allocator) Allocate(ctx context.Context, o ipam.Owner, opts ipam.Options) (leases []ipam.Lease, err error) {
 	var blocks []netip.Prefix
 	err = a.record.View(ctx, func(tx ipam.ReadTx) error {
-		blocks = a.recorded(tx)
+		blocks = a.recordedBlocks(tx)
 		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
-	if a.current(ctx, blocks) {
-		if leases, err = a.from(ctx, blocks, o, opts); !errors.Is(err, ipam.ErrExhausted) {
+
+	if a.canUseBlocks(ctx, blocks) {
+		if leases, err = a.allocateFrom(ctx, blocks, o, opts); !errors.Is(err, ipam.ErrExhausted) {
 			return leases, err
 		}
 	}
-	registered, err := a.api.registered(ctx) // before the lock, so that a silent API server does not block other ADDs
+
+	// The blocks are full or out of date. Look up the Node before taking the lock, so that an unresponsive API server
+	// doesn't block other ADDs.
+	registered, err := a.api.nodeExists(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	err = a.record.Update(ctx, func(tx ipam.Tx) error {
 		for {
-			blocks, err := a.refresh(ctx, tx)
+			blocks, err := a.syncRecord(ctx, tx)
 			if err != nil {
 				return err
 			}
+
 			var full *ipam.ExhaustedError
-			if leases, err = a.from(ctx, blocks, o, opts); !errors.As(err, &full) {
+			if leases, err = a.allocateFrom(ctx, blocks, o, opts); !errors.As(err, &full) {
 				return err
 			}
+
 			if !registered { // other nodes would take its blocks
 				return cni.Errorf(cni.CodeTryAgain, "ipam.node=%q: the cluster does not have a Node of this name; "+
 					"wait for the kubelet, or name the Node of this machine", a.api.node)
@@ -73,7 +80,7 @@ func (a *allocator) Allocate(ctx context.Context, o ipam.Owner, opts ipam.Option
 	return leases, err
 }
 
-// Status fails only for the disk: Kubernetes evicts the pods of a node whose STATUS fails.
+// Status fails only if the disk isn't writable, because Kubernetes evicts the pods of a node whose STATUS fails.
 func (a *allocator) Status(context.Context) error { return a.leases.Writable() }
 
 // Retain also opens the record, which removes the temporary file of a killed ADD.
@@ -81,8 +88,8 @@ func (a *allocator) Retain(ctx context.Context, valid []ipam.Owner) error {
 	return errors.Join(a.Pool.Retain(ctx, valid), a.record.View(ctx, func(ipam.ReadTx) error { return nil }))
 }
 
-// from allocates in the parts of the ranges that lie in blocks.
-func (a *allocator) from(ctx context.Context, blocks []netip.Prefix, o ipam.Owner, opts ipam.Options,
+// allocateFrom allocates from the parts of the ranges that lie in blocks.
+func (a *allocator) allocateFrom(ctx context.Context, blocks []netip.Prefix, o ipam.Owner, opts ipam.Options,
 ) ([]ipam.Lease, error) {
 	parts := make([]ipam.RangeSet, len(a.sets))
 	for i, set := range a.sets {
@@ -93,6 +100,7 @@ func (a *allocator) from(ctx context.Context, blocks []netip.Prefix, o ipam.Owne
 			return nil, &ipam.ExhaustedError{Set: i}
 		}
 	}
+
 	pool, err := ipam.NewPool(a.leases, a.options, parts...)
 	if err != nil {
 		return nil, err
@@ -110,29 +118,32 @@ func within(set ipam.RangeSet, block netip.Prefix) (parts ipam.RangeSet) {
 	return parts
 }
 
-// current reports whether the API has these blocks for the node, or does not answer.
-func (a *allocator) current(ctx context.Context, blocks []netip.Prefix) bool {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+// canUseBlocks reports whether the API server lists exactly these blocks for the node, or doesn't answer.
+func (a *allocator) canUseBlocks(ctx context.Context, blocks []netip.Prefix) bool {
+	ctx, cancel := context.WithTimeout(ctx, apiTimeout)
 	defer cancel()
-	own, err := a.api.own(ctx)
+
+	own, err := a.api.ownBlocks(ctx)
 	if err != nil {
 		a.log.Warn("using the recorded blocks", "reason", err)
 	}
 	return err != nil || slices.Equal(own, blocks)
 }
 
-// refresh makes the record equal to the API, and returns the blocks. The API is written first, so a process that is
-// killed after its claim does not lose the block.
-func (a *allocator) refresh(ctx context.Context, tx ipam.Tx) ([]netip.Prefix, error) {
-	own, err := a.api.own(ctx)
+// syncRecord updates the record from the API, and returns the node's blocks. Claims go to the API first, so a process
+// that is killed after its claim doesn't lose the block.
+func (a *allocator) syncRecord(ctx context.Context, tx ipam.Tx) ([]netip.Prefix, error) {
+	own, err := a.api.ownBlocks(ctx)
 	if err != nil {
 		return nil, err
 	}
-	for _, block := range a.recorded(tx) {
+
+	for _, block := range a.recordedBlocks(tx) {
 		if slices.Contains(own, block) {
 			continue
 		}
-		// The API may have lost the block, as after a restore of etcd, while pods have its addresses.
+
+		// The API may have lost the block, for example in an etcd restore, while pods still use its IPs.
 		ok, err := a.api.create(ctx, block)
 		if err != nil {
 			return nil, err
@@ -141,23 +152,26 @@ func (a *allocator) refresh(ctx context.Context, tx ipam.Tx) ([]netip.Prefix, er
 			own = append(own, block)
 			continue
 		}
+
 		a.log.Warn("another node has a block of this node; delete the pods that have its addresses here", "block", block)
-		if err := tx.Release(block.Addr(), a.holder(hostBitsOf(block))); err != nil {
+		if err := tx.Release(block.Addr(), a.recordOwner(hostBitsOf(block))); err != nil {
 			return nil, err
 		}
 	}
+
 	for _, block := range own {
-		if _, err := tx.Reserve(block.Addr(), a.holder(hostBitsOf(block))); err != nil {
+		if _, err := tx.Reserve(block.Addr(), a.recordOwner(hostBitsOf(block))); err != nil {
 			return nil, fmt.Errorf("record block %s: %w", block, err)
 		}
 	}
+
 	return sorted(own), nil
 }
 
-// recorded returns the blocks in the record. The API replaces unreadable entries.
-func (a *allocator) recorded(tx ipam.ReadTx) (blocks []netip.Prefix) {
+// recordedBlocks returns the blocks in the record. It skips unreadable entries, which are restored from the API.
+func (a *allocator) recordedBlocks(tx ipam.ReadTx) (blocks []netip.Prefix) {
 	for hostBits := leastHostBits; hostBits <= mostHostBits; hostBits++ {
-		entries, _ := tx.Owned(a.holder(hostBits))
+		entries, _ := tx.Owned(a.recordOwner(hostBits))
 		for _, e := range entries {
 			blocks = append(blocks, blockOf(e.Address, hostBits))
 		}
@@ -165,9 +179,9 @@ func (a *allocator) recorded(tx ipam.ReadTx) (blocks []netip.Prefix) {
 	return sorted(blocks)
 }
 
-// holder names the node in the record, so that a copy of the disk does not give its blocks to another node. It
-// also has the size of a block below 64 addresses.
-func (a *allocator) holder(hostBits int) ipam.Owner {
+// recordOwner returns the owner under which a block is recorded. It includes the node's name, so that a cloned disk
+// doesn't give the blocks to another node, and the block's size if that is below 64 addresses.
+func (a *allocator) recordOwner(hostBits int) ipam.Owner {
 	if hostBits == mostHostBits {
 		return ipam.Owner{ContainerID: a.api.node, IfName: "block"}
 	}

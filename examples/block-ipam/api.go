@@ -32,7 +32,7 @@ const (
 	guesses = 8
 )
 
-// addressBlock is the custom resource. Its name follows from its addresses, so the API server lets only one node
+// addressBlock is the custom resource. Its name is derived from its CIDR, so the API server lets only one node
 // create it.
 type addressBlock struct {
 	metav1.TypeMeta   `json:",inline"`
@@ -60,11 +60,13 @@ func nameOf(block netip.Prefix) string {
 	return fmt.Sprint(name, "-", block.Bits())
 }
 
-// hostBitsFor returns the size of new blocks: the configured one, or the largest that gives more than 16 blocks.
+// hostBitsFor returns the size of new blocks, in host bits: the configured size, or else the largest that divides the
+// range into more than 16 blocks.
 func (a *api) hostBitsFor(r ipam.Range) int {
 	if a.blockSize != 0 {
 		return bits.TrailingZeros(a.blockSize)
 	}
+
 	var beyondFirst uint
 	for addr := r.Start; addr != r.End && beyondFirst < 16<<mostHostBits; addr = addr.Next() {
 		beyondFirst++
@@ -72,17 +74,18 @@ func (a *api) hostBitsFor(r ipam.Range) int {
 	return max(leastHostBits, bits.Len(beyondFirst/16)-1)
 }
 
-// api is the Kubernetes API for one node and network.
+// api is the Kubernetes client of one node and network.
 type api struct {
 	client        *rest.RESTClient
 	node, network string
-	blockSize     uint // addresses; 0: by the range
+	blockSize     uint // in addresses; zero derives it from the range
 }
 
 func (a *api) connect(kubeconfig string) error {
 	config, err := clientcmd.BuildConfigFromFlags("", kubeconfig)
 	if err == nil {
-		config.Timeout, config.QPS = 30*time.Second, -1
+		config.Timeout = 30 * time.Second
+		config.QPS = -1 // no client-side rate limit
 		a.client, err = rest.UnversionedRESTClientFor(dynamic.ConfigFor(config))
 	}
 	if err != nil {
@@ -92,16 +95,18 @@ func (a *api) connect(kubeconfig string) error {
 	return nil
 }
 
-// claim gives the node one more block of a set, beside its own.
+// claim gets the node one more block of the set, in addition to those in own.
 func (a *api) claim(ctx context.Context, set ipam.RangeSet, own []netip.Prefix) error {
 	for _, r := range set {
 		if ok, err := a.claimFree(ctx, r, own); ok || err != nil {
 			return err
 		}
 	}
+
 	if ok, err := a.takeOver(ctx, set); ok || err != nil {
 		return err
 	}
+
 	return fmt.Errorf("%w: the blocks of node %s are full, and all other blocks of %s belong to other nodes; "+
 		"add a range to the set", ipam.ErrExhausted, a.node, set)
 }
@@ -117,10 +122,12 @@ func (a *api) claimFree(ctx context.Context, r ipam.Range, own []netip.Prefix) (
 	if err != nil {
 		return false, err
 	}
+
 	skip := func(block netip.Prefix) { _ = candidates.Reserve(block, "<taken>") } // fails if it was tried
 	for _, block := range own {
 		skip(block)
 	}
+
 	for n := 1; ; n++ {
 		if n == guesses+1 {
 			all, err := a.list(ctx, fields.Everything())
@@ -131,6 +138,7 @@ func (a *api) claimFree(ctx context.Context, r ipam.Range, own []netip.Prefix) (
 				skip(b.Spec.Block)
 			}
 		}
+
 		tried, err := candidates.Allocate(a.node, n)
 		if err != nil {
 			return false, nil // every block is taken
@@ -143,8 +151,8 @@ func (a *api) claimFree(ctx context.Context, r ipam.Range, own []netip.Prefix) (
 	}
 }
 
-// takeOver takes a block whose Node does not exist, and reports whether it found one. It lists the Nodes after the
-// blocks, so that the list has every Node that has just joined and claimed.
+// takeOver takes a block whose Node no longer exists, and reports whether it found one. It lists the Nodes after the
+// blocks, so that it can't miss a Node that has just joined and claimed a block.
 func (a *api) takeOver(ctx context.Context, set ipam.RangeSet) (bool, error) {
 	all, err := a.list(ctx, fields.Everything())
 	if err != nil {
@@ -154,10 +162,12 @@ func (a *api) takeOver(ctx context.Context, set ipam.RangeSet) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+
 	for _, b := range all {
 		if nodes[b.Spec.Node] || b.Spec.Node == a.node || len(within(set, b.Spec.Block)) == 0 {
 			continue
 		}
+
 		b.Spec.Node = a.node
 		// The resourceVersion lets only one node succeed.
 		if ok, err := a.write(ctx, a.client.Put().AbsPath(blocksPath, b.Name), b); ok || err != nil {
@@ -167,7 +177,7 @@ func (a *api) takeOver(ctx context.Context, set ipam.RangeSet) (bool, error) {
 	return false, nil
 }
 
-// create reports whether the block was free.
+// create claims a block for this node, and reports whether it was free.
 func (a *api) create(ctx context.Context, block netip.Prefix) (bool, error) {
 	if hostBitsOf(block) < mostHostBits {
 		if ok, err := a.split(ctx, block); !ok {
@@ -185,11 +195,13 @@ func (a *api) split(ctx context.Context, block netip.Prefix) (bool, error) {
 	if ok, err := a.post(ctx, nameOf(large), marker); ok || err != nil {
 		return ok, err
 	}
+
 	var list struct{ Items []addressBlock }
 	err := a.get(ctx, blocksPath, "application/json", fields.OneTermEqualSelector("metadata.name", nameOf(large)), &list)
 	return err == nil && len(list.Items) == 1 && list.Items[0].Spec.Block == marker.Block, err
 }
 
+// post creates an AddressBlock. It returns false if the name is taken.
 func (a *api) post(ctx context.Context, name string, s spec) (bool, error) {
 	b := addressBlock{ObjectMeta: metav1.ObjectMeta{Name: name}, Spec: s}
 	return a.write(ctx, a.client.Post().AbsPath(blocksPath), b)
@@ -197,19 +209,21 @@ func (a *api) post(ctx context.Context, name string, s spec) (bool, error) {
 
 // write stores a block of this network. It returns false if another node was faster.
 func (a *api) write(ctx context.Context, r *rest.Request, b addressBlock) (bool, error) {
-	b.APIVersion, b.Kind, b.Spec.Network = apiVersion, "AddressBlock", a.network
+	b.APIVersion, b.Kind = apiVersion, "AddressBlock"
+	b.Spec.Network = a.network
 	body, err := json.Marshal(b)
 	if err == nil {
 		err = r.SetHeader("Content-Type", "application/json").Body(body).Do(ctx).Error()
 	}
+
 	if err == nil || apierrors.IsAlreadyExists(err) || apierrors.IsConflict(err) {
 		return err == nil, nil
 	}
 	return false, cni.Errorf(cni.CodeTryAgain, "claim block %s: %w", b.Spec.Block, err)
 }
 
-// own returns the blocks of this node in ascending order.
-func (a *api) own(ctx context.Context) (blocks []netip.Prefix, _ error) {
+// ownBlocks returns this node's blocks in ascending order.
+func (a *api) ownBlocks(ctx context.Context) (blocks []netip.Prefix, _ error) {
 	list, err := a.list(ctx, fields.OneTermEqualSelector("spec.node", a.node))
 	for _, b := range list {
 		if b.Spec.Network == a.network {
@@ -219,7 +233,8 @@ func (a *api) own(ctx context.Context) (blocks []netip.Prefix, _ error) {
 	return sorted(blocks), err
 }
 
-// list omits markers, and other objects whose name is not their block: a second object could have the same addresses.
+// list returns the matching blocks. It omits split markers, and any other object whose name doesn't match its CIDR,
+// because a second object could then cover the same IPs.
 func (a *api) list(ctx context.Context, s fields.Selector) ([]addressBlock, error) {
 	var list struct{ Items []addressBlock }
 	err := a.get(ctx, blocksPath, "application/json", s, &list)
@@ -229,13 +244,13 @@ func (a *api) list(ctx context.Context, s fields.Selector) ([]addressBlock, erro
 	}), err
 }
 
-// registered reports whether the Node exists.
-func (a *api) registered(ctx context.Context) (bool, error) {
+// nodeExists reports whether this node's Node object exists.
+func (a *api) nodeExists(ctx context.Context) (bool, error) {
 	nodes, err := a.nodes(ctx, fields.OneTermEqualSelector("metadata.name", a.node))
 	return nodes[a.node], err
 }
 
-// nodes returns the names of Nodes.
+// nodes returns the names of the matching Nodes.
 func (a *api) nodes(ctx context.Context, s fields.Selector) (map[string]bool, error) {
 	var list metav1.PartialObjectMetadataList
 	err := a.get(ctx, nodesPath, "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1", s, &list)
@@ -249,7 +264,7 @@ func (a *api) nodes(ctx context.Context, s fields.Selector) (map[string]bool, er
 func (a *api) get(ctx context.Context, path, accept string, s fields.Selector, into any) error {
 	result := a.client.Get().AbsPath(path).SetHeader("Accept", accept).Param("fieldSelector", s.String()).Do(ctx)
 	body, _ := result.Raw()
-	err := result.Error() // with the message of the server
+	err := result.Error() // includes the server's message
 	if err == nil {
 		err = json.Unmarshal(body, into)
 	}

@@ -26,11 +26,11 @@ func handler() cni.Handler {
 	return p.Handler()
 }
 
-// config has the keys that cnikit-ipam does not have.
+// config holds the keys that this plugin adds to those of cnikit-ipam.
 type config struct {
 	IPAM struct {
-		Kubeconfig string `json:"kubeconfig"` // default: the file of the kubelet, where kubeadm puts it
-		Node       string `json:"node"`       // default: the host name in lower case, as with the kubelet
+		Kubeconfig string `json:"kubeconfig"` // default: the kubelet's, where kubeadm puts it
+		Node       string `json:"node"`       // default: the lowercase hostname, as for the kubelet
 		BlockSize  uint   `json:"blockSize"`  // addresses; default: 64, and less in a small range
 	} `json:"ipam"`
 }
@@ -41,11 +41,13 @@ func open(r *cni.Request[plugin.Config], sets []ipam.RangeSet) (ipam.Allocator, 
 	if err != nil {
 		return nil, cni.Errorf(cni.CodeInvalidConfig, "%w", err)
 	}
+
 	a := &allocator{leases: leases, sets: sets, log: r.Log}
 	a.options, _ = r.Config.PoolOptions() // Validate has refused invalid options, unless this is a cleanup
 	if a.Pool, err = ipam.NewPool(leases, a.options, sets...); err != nil {
 		return nil, err
 	}
+
 	dir := filepath.Join(cmp.Or(r.Config.IPAM.DataDir, hostlocal.DefaultDataDir), ".blocks")
 	if a.record, err = hostlocal.New(dir, r.Network, hostlocal.Options{}); err != nil || r.Command != cni.CommandAdd {
 		return a, err
@@ -53,6 +55,7 @@ func open(r *cni.Request[plugin.Config], sets []ipam.RangeSet) (ipam.Allocator, 
 	if len(sets) == 0 {
 		return a.Pool, nil // refuses the ADD
 	}
+
 	var c config
 	if err := json.Unmarshal(r.RawConfig, &c); err != nil {
 		return nil, cni.Errorf(cni.CodeInvalidConfig, "read ipam.kubeconfig, ipam.node and ipam.blockSize: %w", err)
@@ -61,6 +64,7 @@ func open(r *cni.Request[plugin.Config], sets []ipam.RangeSet) (ipam.Allocator, 
 		return nil, &cni.FieldError{Key: "ipam.blockSize", Value: c.IPAM.BlockSize,
 			Reason: "is not the size of a block", Fix: "use 4, 8, 16, 32 or 64 addresses, or leave it out"}
 	}
+
 	host, _ := os.Hostname() // without a name, the Node is not found
 	a.api = &api{node: cmp.Or(c.IPAM.Node, strings.ToLower(host)), network: r.Network, blockSize: c.IPAM.BlockSize}
 	return a, a.api.connect(cmp.Or(c.IPAM.Kubeconfig, "/etc/kubernetes/kubelet.conf"))

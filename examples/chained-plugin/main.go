@@ -43,11 +43,13 @@ func (c config) Validate() error {
 			Key: "settings", Value: c.Settings, Reason: "is empty", Fix: "name a setting, or leave the plugin out",
 		}
 	}
+
 	for _, setting := range slices.Sorted(maps.Keys(c.Settings)) {
 		if err := netif.CheckSetting(setting); err != nil {
 			return &cni.FieldError{Key: "settings", Value: setting, Reason: err.Error()}
 		}
 	}
+
 	if c.StateDir != "" && !filepath.IsAbs(c.StateDir) {
 		return &cni.FieldError{
 			Key: "stateDir", Value: c.StateDir, Reason: "is not absolute", Fix: "leave it out, or name a directory under /run",
@@ -62,19 +64,23 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	pod, err := netif.Open(r.NetNS.Path)
 	if err != nil {
 		return nil, err
 	}
 	defer pod.Close()
-	if err := remember(ctx, pod, r); err != nil {
+
+	if err := saveSettings(ctx, pod, r); err != nil {
 		return nil, err
 	}
+
 	for setting, value := range r.Config.Settings {
 		if _, err := pod.Named(r.IfName).SetSetting(setting, value); err != nil {
 			return nil, &cni.FieldError{Key: "settings." + setting, Value: value, Reason: "cannot be set: " + err.Error()}
 		}
 	}
+
 	if err := check(ctx, r); err != nil { // the kernel rounds some values
 		return nil, err
 	}
@@ -86,11 +92,13 @@ func check(_ context.Context, r *request) error {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return err
 	}
+
 	pod, err := netif.Open(r.NetNS.Path)
 	if err != nil {
 		return err
 	}
 	defer pod.Close()
+
 	var errs []error
 	for _, setting := range slices.Sorted(maps.Keys(r.Config.Settings)) {
 		wanted := r.Config.Settings[setting]

@@ -65,14 +65,16 @@ func (c config) Validate() error {
 		Reason: "is not supported", Fix: `list the interface's addresses and routes under "ipam", with the type static`}
 }
 
-// selector returns the test for the interface, and its description. The interface must match all keys that are set.
+// selector returns a function that matches the configured interface, and a description for error messages. The
+// interface must match all keys that are set.
 func (c config) selector() (match func(netif.Link) bool, key string, err error) {
 	if id := c.RuntimeConfig.DeviceID; id != "" {
-		return below(filepath.Join(pciDevices, id), filepath.Join(auxiliaryDevices, id)), "device ID " + id, nil
+		return matchSysfs(filepath.Join(pciDevices, id), filepath.Join(auxiliaryDevices, id)), "device ID " + id, nil
 	}
+
 	tests := map[string]func(netif.Link) bool{}
 	if c.Device != "" {
-		tests["device "+c.Device] = named(c.Device)
+		tests["device "+c.Device] = matchName(c.Device)
 	}
 	if c.HWAddr != "" {
 		mac, err := net.ParseMAC(c.HWAddr)
@@ -83,32 +85,39 @@ func (c config) selector() (match func(netif.Link) bool, key string, err error) 
 		tests["hwaddr "+c.HWAddr] = func(l netif.Link) bool { return bytes.Equal(l.MAC, mac) }
 	}
 	if c.KernelPath != "" {
-		tests["kernelpath "+c.KernelPath] = below(c.KernelPath)
+		tests["kernelpath "+c.KernelPath] = matchSysfs(c.KernelPath)
 	}
 	if c.PCIBusID != "" {
-		tests["pciBusID "+c.PCIBusID] = below(filepath.Join(pciDevices, c.PCIBusID))
+		tests["pciBusID "+c.PCIBusID] = matchSysfs(filepath.Join(pciDevices, c.PCIBusID))
 	}
+
 	keys := slices.Sorted(maps.Keys(tests))
 	if len(keys) == 0 {
 		return nil, "", cni.Errorf(cni.CodeInvalidConfig, "set one of device, hwaddr, kernelpath and pciBusID")
 	}
-	return func(l netif.Link) bool {
+
+	match = func(l netif.Link) bool {
 		return !slices.ContainsFunc(keys, func(key string) bool { return !tests[key](l) })
-	}, strings.Join(keys, " and "), nil
+	}
+	return match, strings.Join(keys, " and "), nil
 }
 
-// named selects an interface by its name, or by an alternative name, which only the kernel resolves.
-func named(name string) func(netif.Link) bool {
+// matchName selects an interface by its name, or by an alternative name, which only the kernel resolves.
+func matchName(name string) func(netif.Link) bool {
 	var found netif.Link
 	if node, err := netif.Current(); err == nil { // BorrowLink reports the error
 		defer node.Close()
 		found, _ = node.Link(name)
 	}
-	return func(l netif.Link) bool { return l.Name == name || found.Name != name && l.Index == found.Index }
+
+	return func(l netif.Link) bool {
+		byAltName := found.Name != name && l.Index == found.Index
+		return l.Name == name || byAltName
+	}
 }
 
-// below selects the interfaces of devices in /sys. A virtio NIC has them one directory further down.
-func below(devices ...string) func(netif.Link) bool {
+// matchSysfs selects the interfaces of devices in /sys. A virtio NIC has them one directory further down.
+func matchSysfs(devices ...string) func(netif.Link) bool {
 	indexes := map[string]bool{}
 	for _, device := range devices {
 		direct, _ := filepath.Glob(filepath.Join(device, "net/*/ifindex")) // after an error, no interface matches
@@ -118,6 +127,7 @@ func below(devices ...string) func(netif.Link) bool {
 			indexes[strings.TrimSpace(string(index))] = true
 		}
 	}
+
 	return func(l netif.Link) bool { return indexes[strconv.Itoa(l.Index)] }
 }
 
@@ -129,6 +139,7 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	if err := ifconfig.BorrowLink(ctx, r, mark, match); err != nil {
 		return nil, fmt.Errorf("%s: %w", key, err)
 	}
+
 	result := &cni.Result{}
 	if r.Config.IPAM.Type != "" {
 		if result, err = r.Delegate(r.Config.IPAM.Type).Add(ctx); err != nil {
@@ -136,6 +147,7 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		}
 	}
 	result.DNS = r.Config.DNS.Join(result.DNS)
+
 	err = ifconfig.InContainer(r, func(_ *netif.Namespace, eth0 netif.Interface) error {
 		link, err := eth0.Link()
 		if err != nil {
@@ -155,7 +167,7 @@ func check(ctx context.Context, r *request) error {
 	return errors.Join(cni.CheckWith[config](netif.Verify)(ctx, r), toIPAM(ctx, r, (*cni.Delegate).Check))
 }
 
-// status does not look for the interface: a container may have it, or the runtime names it with the ADD.
+// status doesn't look for the interface: it may be in a container, or the runtime may name it only at ADD.
 func status(ctx context.Context, r *request) error { return toIPAM(ctx, r, (*cni.Delegate).Status) }
 
 // gc restores the interfaces that the kernel has returned from dead containers.

@@ -44,13 +44,14 @@ type config struct {
 
 type request = cni.Request[config]
 
-// device returns the container's interface. The runtime's MAC address comes before the configuration's.
+// device describes the container's interface. A MAC address from the runtime overrides the configured one.
 func device(r *request) (d netif.Device, err error) {
 	c := r.Config
 	if c.LinkInContainer {
 		return d, &cni.FieldError{Key: "linkInContainer", Value: true, Unsupported: true,
 			Reason: "is not supported", Fix: "name a master on the node"}
 	}
+
 	d = netif.Device{Kind: "macvlan", Mode: c.Mode, MTU: c.MTU}
 	arg, _ := r.Args.Get("MAC")
 	if mac := cmp.Or(c.RuntimeConfig.MAC, arg, c.MAC); mac != "" {
@@ -61,21 +62,28 @@ func device(r *request) (d netif.Device, err error) {
 	if err := d.Validate(); err != nil {
 		return d, cni.Errorf(cni.CodeInvalidConfig, "%w", err)
 	}
-	d.Parent, err = master(c.Master)
+
+	d.Parent, err = findMaster(c.Master)
 	return d, err
 }
 
-func master(name string) (string, error) {
+// findMaster returns the name of the parent interface. An empty name selects the interface of the default route.
+func findMaster(name string) (string, error) {
 	node, err := netif.Current()
 	if err != nil {
 		return "", err
 	}
 	defer node.Close()
+
 	var link netif.Link
 	if name != "" {
 		link, err = node.Link(name)
-	} else if link, err = node.LinkTo(netip.MustParseAddr("203.0.113.1")); err != nil { // only a default route has it
-		link, err = node.LinkTo(netip.MustParseAddr("2001:db8::1"))
+	} else {
+		// Only a default route covers these documentation addresses.
+		link, err = node.LinkTo(netip.MustParseAddr("203.0.113.1"))
+		if err != nil {
+			link, err = node.LinkTo(netip.MustParseAddr("2001:db8::1"))
+		}
 	}
 	if err != nil {
 		return "", &cni.FieldError{Key: "master", Value: name, Reason: err.Error(), Fix: "name an interface of the node"}
@@ -91,6 +99,7 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	if err := ifconfig.CreateLink(r, mark, d); err != nil {
 		return nil, err
 	}
+
 	result := &cni.Result{}
 	if r.Config.IPAM.Type != "" {
 		if result, err = r.Delegate(r.Config.IPAM.Type).Add(ctx); err != nil {
@@ -98,12 +107,14 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		}
 	}
 	result.DNS = r.Config.DNS.Join(result.DNS)
+
 	err = ifconfig.InContainer(r, func(_ *netif.Namespace, eth0 netif.Interface) error {
 		link, err := eth0.Link()
 		if err != nil {
 			return err
 		}
 		ifconfig.Record(result, r.NetNS.Path, link)
+
 		if err := ifconfig.Apply(eth0, result); err != nil {
 			return err
 		}
@@ -127,7 +138,7 @@ func status(ctx context.Context, r *request) error {
 	return toIPAM(ctx, r, (*cni.Delegate).Status)
 }
 
-// gc only frees addresses: the interfaces end with their containers.
+// gc only frees IPs, because the interfaces disappear with their containers.
 func gc(ctx context.Context, r *request) error { return toIPAM(ctx, r, (*cni.Delegate).GC) }
 
 // toIPAM passes a command to the IPAM plugin, if the network has one.

@@ -44,7 +44,8 @@ func (c config) Validate() error {
 	return nil
 }
 
-// add returns a result of all networks. If it fails, its undo removes only interfaces that it made.
+// add returns the merged result of all networks. It first checks that the interface names are free, so that the
+// rollback of a failed ADD removes only interfaces that it created.
 func add(ctx context.Context, r *request) (*cni.Result, error) {
 	all := networks(r)
 	if err := netif.CheckVacant(r.NetNS.Path, all.IfNames()...); err != nil {

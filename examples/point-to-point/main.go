@@ -34,6 +34,7 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		return nil, err
 	}
 	defer pair.Close()
+
 	result, err := r.Delegate(r.Config.IPAM.Type).Add(ctx)
 	if err != nil {
 		return nil, err
@@ -44,11 +45,13 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	var gateways []netip.Prefix
 	var routes []netif.Route
 	for i, ip := range result.IPs {
-		gateway := alone(ip.Gateway)
-		result.IPs[i].Address = alone(ip.Address.Addr())
+		gateway := hostPrefix(ip.Gateway)
+		result.IPs[i].Address = hostPrefix(ip.Address.Addr())
 		result.Routes = slices.Insert(result.Routes, 0, cni.Route{Dst: gateway})
-		gateways, routes = append(gateways, gateway), append(routes, netif.Route{Dst: alone(ip.Address.Addr())})
+		gateways = append(gateways, gateway)
+		routes = append(routes, netif.Route{Dst: hostPrefix(ip.Address.Addr())})
 	}
+
 	end := pair.Node.On(pair.Host)
 	if err := end.AddAddresses(gateways...); err != nil {
 		return nil, err
@@ -59,16 +62,19 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	if err := end.AddRoutes(routes...); err != nil {
 		return nil, err
 	}
+
 	if err := ifconfig.Apply(pair.Pod.On(pair.Container), result); err != nil {
 		return nil, err
 	}
 	if err := pair.Node.EnableForwarding(ctx, gateways...); err != nil {
 		return nil, err
 	}
+
 	return cni.MergeResults(r.PrevResult, result), nil
 }
 
-func alone(addr netip.Addr) netip.Prefix { return netip.PrefixFrom(addr, addr.BitLen()) }
+// hostPrefix returns addr as a /32 or /128.
+func hostPrefix(addr netip.Addr) netip.Prefix { return netip.PrefixFrom(addr, addr.BitLen()) }
 
 func del(ctx context.Context, r *request) error {
 	return ifconfig.Detach(ctx, r, r.Config.IPAM.Type, func() error { return ifconfig.DeletePair(r, mark) })

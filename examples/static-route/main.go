@@ -38,6 +38,7 @@ func (c config) Validate() error {
 			Key: "routes", Value: c.Routes, Reason: "is empty", Fix: "name a route, or leave the plugin out",
 		}
 	}
+
 	for i, route := range c.Routes {
 		var invalid *netif.InvalidRoute
 		if errors.As(route.Validate(), &invalid) {
@@ -48,12 +49,13 @@ func (c config) Validate() error {
 	return nil
 }
 
-// explain adds the key of the route to an error about a conflict with an existing route.
-func (c config) explain(err error) error {
+// explainConflict turns a conflict with an existing route into an error that names the configuration key.
+func (c config) explainConflict(err error) error {
 	var conflict *netif.RouteConflict
 	if !errors.As(err, &conflict) {
 		return err
 	}
+
 	i := slices.IndexFunc(c.Routes, conflict.Route.Equal)
 	return &cni.FieldError{Key: fmt.Sprintf("routes[%d].dst", i), Value: conflict.Route.Dst, Reason: conflict.Error(),
 		Fix: "leave the route out, or give it a priority of its own"}
@@ -65,12 +67,14 @@ func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	err = ifconfig.InContainer(r, func(_ *netif.Namespace, eth0 netif.Interface) error {
 		return eth0.AddRoutes(r.Config.Routes...) // a failed ADD deletes them
 	})
 	if err != nil {
-		return nil, r.Config.explain(err)
+		return nil, r.Config.explainConflict(err)
 	}
+
 	for _, route := range r.Config.Routes {
 		result.Routes = append(result.Routes, cni.Route{Dst: route.Dst, GW: route.Via, MTU: route.MTU, AdvMSS: route.AdvMSS,
 			Priority: route.Priority, Table: route.Table, Scope: route.Scope})
@@ -78,15 +82,15 @@ func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 	return result, nil
 }
 
-// del succeeds if there is nothing left to delete, because a runtime may repeat it. The path of the
-// namespace may lead to another container by then, whose routes stay.
+// del succeeds if there is nothing left to delete, because a runtime may repeat it. By then the netns path may belong
+// to another container, whose routes are left alone.
 func del(_ context.Context, r *cni.Request[config]) error {
 	return ifconfig.InContainer(r, func(_ *netif.Namespace, eth0 netif.Interface) error {
 		return eth0.DeleteRoutes(r.Config.Routes...)
 	})
 }
 
-// check returns an error for the routes that differ from the ADD.
+// check fails if a configured route is missing or has changed since the ADD.
 func check(_ context.Context, r *cni.Request[config]) error {
 	return ifconfig.InContainer(r, func(_ *netif.Namespace, eth0 netif.Interface) error {
 		has, err := eth0.Routes()

@@ -1,5 +1,5 @@
-// Package shaper is a chained CNI plugin that limits the traffic of a container. It shows how a plugin finds the node's
-// end of a pair, and how it uses netlink for objects that package netif does not have.
+// Package shaper is a chained CNI plugin that limits a container's bandwidth. It shows how a plugin finds the node's
+// end of a veth pair, and how it uses netlink for objects that package netif doesn't cover.
 //
 // It takes the keys of the reference plugin bandwidth: ingressRate and egressRate in bits per second, ingressBurst and
 // egressBurst in bits. Ingress is the traffic to the container. Without these keys it takes runtimeConfig.bandwidth,
@@ -9,7 +9,7 @@
 // runtimes send for an annotation, which would pass at full speed before the limit begins.
 //
 // All objects are on the node, where the container cannot change them. Ingress waits in a token bucket on the node's
-// end of the veth or netkit pair. A filter leads egress through an ifb device with a second bucket. That filter comes
+// end of the veth or netkit pair. A filter redirects egress to an ifb device with a second bucket. That filter comes
 // last in a clsact qdisc that it shares with other programs, so their filters and TCX programs see each packet once.
 // A program that returns a final verdict there, such as TC_ACT_OK, also exempts the packet from the egress limit.
 //
@@ -62,23 +62,26 @@ type limits struct {
 	EgressBurst  uint64 `json:"egressBurst"`
 }
 
-// bucket is the limit of one direction, in bits per second and bits. Rate 0: no limit; burst 0: the default.
+// bucket limits one direction, in bits per second and bits. A zero rate means no limit, and a zero burst the default.
 type bucket struct{ rate, burst uint64 }
 
-// buckets returns the limits that apply, and the path of their keys. The operator's limits override the pod's.
+// buckets returns the limits that apply and, for error messages, the JSON path of their keys. The operator's limits
+// override the pod's.
 func (c config) buckets() (ingress, egress bucket, path string) {
 	if l := c.limits; l != (limits{}) {
 		return bucket{l.IngressRate, l.IngressBurst}, bucket{l.EgressRate, l.EgressBurst}, ""
 	}
-	// Kubernetes does not have an annotation for bursts. dockershim sends 2^31-1, containerd 2^32-1, CRI-O almost 2^35.
-	ofRuntime := func(rate, burst uint64) bucket {
+
+	// Kubernetes has no annotation for bursts, so runtimes send a huge one, which we replace with the default:
+	// dockershim sends 2^31-1, containerd 2^32-1, and CRI-O almost 2^35.
+	fromRuntime := func(rate, burst uint64) bucket {
 		if burst >= math.MaxInt32 {
 			burst = 0
 		}
 		return bucket{rate, burst}
 	}
 	l := c.RuntimeConfig.Bandwidth
-	return ofRuntime(l.IngressRate, l.IngressBurst), ofRuntime(l.EgressRate, l.EgressBurst), "runtimeConfig.bandwidth."
+	return fromRuntime(l.IngressRate, l.IngressBurst), fromRuntime(l.EgressRate, l.EgressBurst), "runtimeConfig.bandwidth."
 }
 
 // Validate runs before ADD, CHECK and STATUS.
@@ -90,6 +93,7 @@ func (c config) Validate() error {
 			}
 		}
 	}
+
 	ingress, egress, path := c.buckets()
 	return errors.Join(ingress.validate(path+"ingress"), egress.validate(path+"egress"))
 }
@@ -98,7 +102,7 @@ func (b bucket) validate(key string) error {
 	switch {
 	case b.rate == 0 && b.burst != 0:
 		return &cni.FieldError{Key: key + "Burst", Value: b.burst, Reason: "needs a rate", Fix: "set " + key + "Rate"}
-	case b.rate != 0 && (b.rate < 1e3 || b.rate > 1e15): // the bounds of Kubernetes
+	case b.rate != 0 && (b.rate < 1e3 || b.rate > 1e15): // the range that Kubernetes allows
 		return &cni.FieldError{
 			Key: key + "Rate", Value: b.rate, Reason: "is not between 1k and 1P",
 			Fix: "give bits per second, such as 10000000, or 10M in an annotation",
@@ -109,26 +113,28 @@ func (b bucket) validate(key string) error {
 	return nil
 }
 
-// shaping is the limits of an attachment, and their place.
+// shaping holds an attachment's limits and the devices that enforce them.
 type shaping struct {
 	node            *netif.Namespace
-	end             netif.Link // of the pair, on the node
+	end             netif.Link // the node's end of the pair
 	ifb             string
 	ingress, egress bucket
-	ofReference     bool // the reference plugin has installed them
+	acceptReference bool // also accept the qdiscs and filters of the reference plugin
 }
 
-// withShaping calls fn unless the attachment is without limits.
+// withShaping calls fn if the attachment has any limit.
 func withShaping(r *request, fn func(shaping) error) (err error) {
 	s := shaping{ifb: ifbName(r.Network, r.ContainerID, r.IfName)}
 	s.ingress, s.egress, _ = r.Config.buckets()
 	if s.ingress.rate == 0 && s.egress.rate == 0 {
 		return nil
 	}
+
 	if s.node, err = netif.Current(); err != nil {
 		return err
 	}
 	defer s.node.Close()
+
 	end, err := ifconfig.HostEnd(r, s.node)
 	if err == nil {
 		s.end, err = end.Link()
@@ -136,6 +142,7 @@ func withShaping(r *request, fn func(shaping) error) (err error) {
 	if err != nil {
 		return fmt.Errorf("a bandwidth limit needs a pair of interfaces that leads to the node: %w", err)
 	}
+
 	return fn(s)
 }
 
@@ -144,16 +151,18 @@ func add(_ context.Context, r *request) (*cni.Result, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return result, withShaping(r, func(s shaping) error {
-		if s.verify() != nil { // a repeated ADD leaves limits that work
+		if s.verify() != nil { // a repeated ADD leaves working limits alone
 			r.Undo("limit bandwidth", func(context.Context) error { return remove(r) })
-			if err := remove(r); err != nil { // the remains of a killed ADD
+			if err := remove(r); err != nil { // clear what a killed ADD left behind
 				return err
 			}
 			if err := s.install(); err != nil {
 				return err
 			}
 		}
+
 		if s.egress.rate == 0 {
 			return nil
 		}
@@ -167,9 +176,13 @@ func check(_ context.Context, r *request) error {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return err
 	}
+
 	return withShaping(r, func(s shaping) error {
 		err := s.verify()
-		s.ifb, s.ofReference = referenceIFB(r), true
+
+		// The reference plugin may have set the limits before the node switched to this one.
+		s.ifb = referenceIFB(r)
+		s.acceptReference = true
 		if err != nil && s.verify() != nil {
 			return err
 		}
@@ -177,16 +190,17 @@ func check(_ context.Context, r *request) error {
 	})
 }
 
-// del does not depend on the limits, because a runtime need not repeat them.
+// del ignores the configured limits, because a runtime need not send them again.
 func del(_ context.Context, r *request) error { return remove(r, referenceIFB(r)) }
 
-// remove deletes the limits of the attachment, and further devices.
+// remove deletes the attachment's limits, its ifb device, and the named devices.
 func remove(r *request, devices ...string) error {
 	node, err := netif.Current()
 	if err != nil {
 		return err
 	}
 	defer node.Close()
+
 	end, err := ifconfig.HostEnd(r, node)
 	if err == nil {
 		err = clearEnd(node, end.Index())
@@ -194,6 +208,7 @@ func remove(r *request, devices ...string) error {
 	if err != nil && !errors.Is(err, netif.ErrNotFound) && !errors.Is(err, netif.ErrWrongKind) {
 		return err
 	}
+
 	err = node.DeleteLink(ifbName(r.Network, r.ContainerID, r.IfName))
 	for _, name := range devices {
 		err = errors.Join(err, node.DeleteLink(name))
@@ -201,13 +216,14 @@ func remove(r *request, devices ...string) error {
 	return err
 }
 
-// gc deletes the devices of stale attachments. Their other objects went with their pairs.
+// gc deletes the ifb devices of stale attachments. Their other qdiscs and filters disappeared with their pairs.
 func gc(_ context.Context, r *request) error {
 	node, err := netif.Current()
 	if err != nil {
 		return err
 	}
 	defer node.Close()
+
 	links, err := node.Links()
 	for _, link := range links {
 		valid := func(a cni.Attachment) bool { return link.Name == ifbName(r.Network, a.ContainerID, a.IfName) }
@@ -218,8 +234,8 @@ func gc(_ context.Context, r *request) error {
 	return err
 }
 
-// ifbName identifies network and attachment from the moment the device exists. The mark of a [netif.Owner] would come
-// later, and node agents take a link with such a mark for the link of a pod.
+// ifbName encodes the network and the attachment in the name, so the device is identifiable as soon as it exists. A
+// [netif.Owner] alias could only be set later, and would make node agents mistake the device for a pod's link.
 func ifbName(network, containerID, ifName string) string {
 	return ifbPrefix(network) + digest(containerID + "/" + ifName)[:8]
 }

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// tbfHandle and priority distinguish our objects from those of other programs. The priority is the last, because a
+	// tbfHandle and priority distinguish our objects from those of other programs. Our filter runs last, because a
 	// packet that returns from the ifb device skips all filters.
 	tbfHandle = 0x0b17 << 16
 	priority  = math.MaxUint16
@@ -24,11 +24,12 @@ const (
 
 // tbf returns the token bucket for a link. The kernel takes the burst as a time, in at most 2^32 ticks of 64 ns.
 func (s shaping) tbf(b bucket, index int) *netlink.Tbf {
-	rate, burst := b.rate/8, b.burst/8
+	rate, burst := b.rate/8, b.burst/8 // in bytes
 	if b.burst == 0 {
-		burst = min(max(rate/10, largestPacket), math.MaxUint32)
+		burst = min(max(rate/10, largestPacket), math.MaxUint32) // 100 ms of traffic
 	}
 	burst = max(burst, uint64(s.end.MTU)+64) // a frame that is larger than the bucket never passes
+
 	return &netlink.Tbf{
 		QdiscAttrs: netlink.QdiscAttrs{LinkIndex: index, Handle: tbfHandle, Parent: netlink.HANDLE_ROOT},
 		Rate:       rate,
@@ -41,30 +42,37 @@ func (s shaping) install() error {
 	return s.node.Netlink(func(h *netlink.Handle) error {
 		if s.ingress.rate != 0 {
 			if err := h.QdiscAdd(s.tbf(s.ingress, s.end.Index)); err != nil {
-				return explain("add the root qdisc tbf to "+s.end.Name, "sch_tbf", err)
+				return explainError("add the root qdisc tbf to "+s.end.Name, "sch_tbf", err)
 			}
 		}
 		if s.egress.rate == 0 {
 			return nil
 		}
+
+		// The container's egress traffic arrives on the node's end as ingress, which has no queue. An ifb device adds one.
 		ifb := &netlink.Ifb{LinkAttrs: netlink.NewLinkAttrs()}
-		ifb.Name, ifb.MTU, ifb.TxQLen, ifb.Flags = s.ifb, s.end.MTU, 1000, net.FlagUp
+		ifb.Name = s.ifb
+		ifb.MTU = s.end.MTU
+		ifb.TxQLen = 1000
+		ifb.Flags = net.FlagUp
 		if err := h.LinkAdd(ifb); err != nil {
-			return explain("create "+s.ifb, "ifb", err)
+			return explainError("create "+s.ifb, "ifb", err)
 		}
 		if err := h.QdiscAdd(s.tbf(s.egress, ifb.Index)); err != nil {
-			return explain("add the root qdisc tbf to "+s.ifb, "sch_tbf", err)
+			return explainError("add the root qdisc tbf to "+s.ifb, "sch_tbf", err)
 		}
+
 		if err := h.QdiscAdd(clsact(s.end.Index)); err != nil && !errors.Is(err, syscall.EEXIST) {
-			return explain("add the qdisc clsact to "+s.end.Name, "sch_ingress", err)
+			return explainError("add the qdisc clsact to "+s.end.Name, "sch_ingress", err)
 		}
-		all := redirect(s.end.Index) // without a selector it matches every packet
+		all := redirectFilter(s.end.Index) // without a selector it matches every packet
 		all.Actions = []netlink.Action{netlink.NewMirredAction(ifb.Index)}
-		return explain("redirect "+s.end.Name+" to "+s.ifb, "cls_u32 and act_mirred", h.FilterAdd(all))
+		return explainError("redirect "+s.end.Name+" to "+s.ifb, "cls_u32 and act_mirred", h.FilterAdd(all))
 	})
 }
 
-func explain(step, modules string, err error) error {
+// explainError adds the failed step to err, and the likely fix if there is one.
+func explainError(step, modules string, err error) error {
 	switch {
 	case err == nil:
 		return nil
@@ -82,7 +90,7 @@ func clsact(index int) *netlink.Clsact {
 	}}
 }
 
-func redirect(index int) *netlink.U32 {
+func redirectFilter(index int) *netlink.U32 {
 	return &netlink.U32{FilterAttrs: netlink.FilterAttrs{
 		LinkIndex: index, Parent: netlink.HANDLE_MIN_INGRESS, Priority: priority, Protocol: syscall.ETH_P_ALL,
 	}}
@@ -95,35 +103,41 @@ func linkAt(index int) netlink.Link {
 // verify compares the kernel with the limits. It ignores the bursts, which depend on the MTU at the time of the ADD.
 func (s shaping) verify() error {
 	return s.node.Netlink(func(h *netlink.Handle) error {
-		limited := func(link netif.Link, b bucket) error {
-			list, err := h.QdiscList(linkAt(link.Index))
-			if err == nil && b.rate != 0 && !slices.ContainsFunc(list, func(q netlink.Qdisc) bool {
+		checkRate := func(link netif.Link, b bucket) error {
+			hasRate := func(q netlink.Qdisc) bool {
 				tbf, ok := q.(*netlink.Tbf)
-				return ok && (tbf.Handle == tbfHandle || s.ofReference) && tbf.Rate == b.rate/8
-			}) {
+				return ok && (tbf.Handle == tbfHandle || s.acceptReference) && tbf.Rate == b.rate/8
+			}
+			list, err := h.QdiscList(linkAt(link.Index))
+			if err == nil && b.rate != 0 && !slices.ContainsFunc(list, hasRate) {
 				return fmt.Errorf("%s does not have the limit of %d bit/s", link.Name, b.rate)
 			}
 			return err
 		}
-		if err := limited(s.end, s.ingress); err != nil || s.egress.rate == 0 {
+
+		if err := checkRate(s.end, s.ingress); err != nil || s.egress.rate == 0 {
 			return err
 		}
+
 		ifb, err := s.node.Link(s.ifb)
 		if err != nil {
 			return err
 		}
-		filters, err := h.FilterList(linkAt(s.end.Index), netlink.HANDLE_MIN_INGRESS)
-		if err == nil && (!ifb.Up || !slices.ContainsFunc(filters, func(f netlink.Filter) bool {
+
+		redirectsToIFB := func(f netlink.Filter) bool {
 			u32, ok := f.(*netlink.U32)
-			return ok && (u32.Priority == priority || s.ofReference) && u32.RedirIndex == ifb.Index
-		})) {
+			return ok && (u32.Priority == priority || s.acceptReference) && u32.RedirIndex == ifb.Index
+		}
+		filters, err := h.FilterList(linkAt(s.end.Index), netlink.HANDLE_MIN_INGRESS)
+		if err == nil && (!ifb.Up || !slices.ContainsFunc(filters, redirectsToIFB)) {
 			err = fmt.Errorf("the packets from %s do not pass through %s", s.end.Name, s.ifb)
 		}
-		return errors.Join(err, limited(ifb, s.egress))
+
+		return errors.Join(err, checkRate(ifb, s.egress))
 	})
 }
 
-// clearEnd removes our objects from the node's end of a pair. The qdisc clsact stays while it has other filters.
+// clearEnd removes our qdisc and filter from the node's end of a pair. The clsact qdisc stays if it has other filters.
 func clearEnd(node *netif.Namespace, index int) error {
 	return node.Netlink(func(h *netlink.Handle) error {
 		list, err := h.QdiscList(linkAt(index))
@@ -131,10 +145,12 @@ func clearEnd(node *netif.Namespace, index int) error {
 			if q.Attrs().Handle == tbfHandle {
 				err = errors.Join(err, unlessGone(h.QdiscDel(q)))
 			}
+
 			if q.Attrs().Parent != netlink.HANDLE_CLSACT {
 				continue
 			}
-			err = errors.Join(err, unlessGone(h.FilterDel(redirect(index))))
+			err = errors.Join(err, unlessGone(h.FilterDel(redirectFilter(index))))
+
 			in, inErr := h.FilterList(linkAt(index), netlink.HANDLE_MIN_INGRESS)
 			out, outErr := h.FilterList(linkAt(index), netlink.HANDLE_MIN_EGRESS)
 			if q.Type() == "clsact" && len(in)+len(out) == 0 && inErr == nil && outErr == nil {
