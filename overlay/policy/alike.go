@@ -7,36 +7,40 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// Alike returns the clients that may take an address of this node, because no pod of any node would accept a connection
-// from that address that it denies to them. The result has the first and last addresses of sorted ranges. It is nil
-// until the source has delivered all kinds of objects.
+// Alike returns the client IPs that are safe to SNAT to the given IP of this node: no pod in the cluster accepts a
+// connection from that IP that it would deny to these clients. The result is a sorted list of ranges, each with its
+// first and last address. It is nil until the source has delivered all kinds of objects.
 //
-// The node does not know the pods of other nodes, so each ingress rule counts, whichever pods it applies to.
+// The node does not know the pods on other nodes, so every ingress rule counts, whichever pods it applies to.
 func (e *Enforcer) Alike(node netip.Addr) (ranges [][2]netip.Addr) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	if len(e.missing) > 0 {
 		return nil
 	}
-	if _, known := e.unlike[node]; !known {
-		e.unlike[node] = nft.Merge(e.index.unlike(node))
+
+	if _, known := e.unsafeToSNAT[node]; !known {
+		e.unsafeToSNAT[node] = nft.Merge(e.index.unsafeToSNAT(node))
 	}
-	for _, r := range othersThan(slices.Concat(e.unlike[node], e.index.strays()), node) {
+
+	unsafeIPs := slices.Concat(e.unsafeToSNAT[node], e.index.podIPsOutsideCIDRs())
+	for _, r := range complementOf(unsafeIPs, node) {
 		ranges = append(ranges, [2]netip.Addr{r.First, r.Last})
 	}
 	return ranges
 }
 
-// outdateAlike is called for each change of a kind of objects.
-func (e *Enforcer) outdateAlike(kind string) {
+// invalidateAlike clears the cache of Alike if it depends on the kind of objects that has changed.
+func (e *Enforcer) invalidateAlike(kind string) {
 	if kind == "policies" || kind == "cluster policies" {
-		clear(e.unlike)
+		clear(e.unsafeToSNAT)
 	}
 }
 
-// strays returns the addresses that the pods of this node have outside of its Pod CIDRs. A cluster policy may deny them
-// by their labels.
-func (x *index) strays() (all []nft.Range) {
+// podIPsOutsideCIDRs returns the local pod IPs that are outside this node's Pod CIDRs. They are unsafe to SNAT, because
+// a cluster policy may deny these pods by their labels.
+func (x *index) podIPsOutsideCIDRs() (all []nft.Range) {
 	for a := range x.local {
 		if !slices.ContainsFunc(x.cidrsOf[x.node], func(c *PodCIDR) bool { return c.Prefix.Contains(a) }) {
 			all = append(all, nft.Range{First: a, Last: a})
@@ -45,71 +49,78 @@ func (x *index) strays() (all []nft.Range) {
 	return all
 }
 
-// unlike returns the clients that may gain by taking the address of a node. Selectors of pods match neither.
-func (x *index) unlike(node netip.Addr) (gaining []nft.Range) {
+// unsafeToSNAT returns the client IPs that could bypass an ingress rule if we SNATed them to the node's IP.
+// It ignores pod selectors, which match neither these clients nor the node.
+func (x *index) unsafeToSNAT(node netip.Addr) (clients []nft.Range) {
 	for _, policies := range x.policies {
 		for _, p := range policies {
 			if p.Ingress == nil {
 				continue
 			}
 			for _, r := range p.Ingress.Allow {
-				gaining = append(gaining, r.unlike(node)...)
+				clients = append(clients, r.unsafeToSNAT(node)...)
 			}
 		}
 	}
+
 	for _, p := range x.clusterPolicies {
 		for _, r := range p.Ingress {
-			gaining = append(gaining, r.unlike(node)...)
+			clients = append(clients, r.unsafeToSNAT(node)...)
 		}
 	}
-	return gaining
+
+	return clients
 }
 
-// unlike returns the clients that the rule does not allow, if it allows the node.
-func (r Rule) unlike(node netip.Addr) []nft.Range {
+// unsafeToSNAT returns the client IPs that the rule does not allow, or nil if no ipBlock of the rule allows the node.
+func (r Rule) unsafeToSNAT(node netip.Addr) []nft.Range {
 	if r.validate() != nil {
 		return nil
 	}
+
 	var allowed []nft.Range
 	for _, peer := range r.Peers {
 		if peer.Block != nil {
 			allowed = append(allowed, peer.Block.spans()...)
 		}
 	}
+
 	if !nft.Covers(nft.Merge(allowed), node) {
 		return nil
 	}
-	return othersThan(allowed, node)
+	return complementOf(allowed, node)
 }
 
-// unlike returns the clients that the rule may tell from the node. It ignores the action, because a Pass can skip
-// a Deny as well as an Accept.
-func (r ClusterRule) unlike(node netip.Addr) []nft.Range {
+// unsafeToSNAT returns the client IPs that the rule may treat differently from the node's IP. It ignores the action,
+// because a Pass can skip a Deny as well as an Accept.
+func (r ClusterRule) unsafeToSNAT(node netip.Addr) []nft.Range {
 	if r.validate() != nil {
 		return nil
 	}
+
 	var matched []nft.Range
 	for _, peer := range r.Peers {
 		if peer.Nodes != nil {
-			return othersThan([]nft.Range{{First: node, Last: node}}, node)
+			return complementOf([]nft.Range{{First: node, Last: node}}, node)
 		}
 		for _, network := range peer.Networks {
 			matched = append(matched, nft.RangeOf(network))
 		}
 	}
+
 	if nft.Covers(nft.Merge(matched), node) {
-		return othersThan(matched, node)
+		return complementOf(matched, node)
 	}
 	return matched
 }
 
-// othersThan returns the addresses in the family of like that are not in the ranges.
-func othersThan(holes []nft.Range, like netip.Addr) []nft.Range {
-	return without(nft.RangeOf(netip.PrefixFrom(like, 0)), holes)
+// complementOf returns all addresses outside the holes that have the same IP family as like.
+func complementOf(holes []nft.Range, like netip.Addr) []nft.Range {
+	return subtractRanges(nft.RangeOf(netip.PrefixFrom(like, 0)), holes)
 }
 
-// without returns the parts of a range outside of the holes, which it sorts.
-func without(rest nft.Range, holes []nft.Range) (kept []nft.Range) {
+// subtractRanges returns the parts of a range that are outside the holes. It sorts holes in place.
+func subtractRanges(rest nft.Range, holes []nft.Range) (kept []nft.Range) {
 	for _, hole := range nft.Merge(holes) {
 		if !hole.Overlaps(rest) {
 			continue

@@ -32,8 +32,8 @@ import (
 //  4. Fill the peer sets by running their queries, or edit them at the changed addresses (compile_query.go).
 //
 // Cluster policies take the same steps, but their rules are ordered and may also deny. The rules of one tier that apply
-// to a pod form a [tierChain] (compile_subjects.go, compile_tierrules.go), and the chain of the pod becomes: tier
-// Admin, then its own allow rules or else tier Baseline (compile_tiers.go). A packet would have to try each rule of a
+// to a pod form a [tierChain] (compile_subjects.go, compile_tierrules.go). The pod's chain then runs the Admin tier,
+// and its own allow rules or else the Baseline tier (compile_tiers.go). A packet would have to try each rule of a
 // long tier, so its result is also precomputed as a [portTree] (compile_porttree.go), which finds the range of the port
 // and then looks the peer up in sets that are derived from the peer sets (compile_setexpr.go).
 //
@@ -68,18 +68,20 @@ func indexOf(node string, c Cluster) *index {
 	return x
 }
 
-// fewAddresses is the number of changed addresses up to which a peer set is edited instead of selected again.
+// fewAddresses is the most changed addresses for which peer sets are edited. Beyond it, their queries run again.
 const fewAddresses = 512
 
-// compile returns the current rules. They share unchanged parts with the previous rules, and are the same pointer after
-// a change that does not concern this node.
+// compile returns the current rules, which share their unchanged parts with the previous ones. If no change affects
+// this node, it returns the same pointer as before.
 func (x *index) compile() *Rules {
-	x.outdateDrafts()
+	x.invalidateDrafts()
 	next := &Rules{isolated: x.rules.isolated, sets: maps.Clone(x.rules.sets), refused: x.rules.refused}
 	if x.stale {
 		x.classify()
 		x.classifyTiers()
 	}
+
+	// Costs depend on the pods, so a policy or port tree can enter or leave the budget without being edited.
 	if x.stale || x.costChanges > 0 {
 		refused := x.admit()
 		if !slices.Equal(refused, x.rules.refused) {
@@ -92,86 +94,99 @@ func (x *index) compile() *Rules {
 			next = x.isolate(refused)
 		}
 	}
+
 	next.owners, next.comments = x.rules.owners, x.rules.comments
 	if x.stale {
 		next.owners = x.owners()
 	}
+
 	x.updateSets(next)
 	if x.stale || !maps.Equal(next.sets, x.rules.sets) {
 		x.rules = next
 	}
 	if x.stale {
-		next.comments = x.comments()
+		next.comments = x.comments() // reads the new x.rules
 	}
-	x.stale, x.dirty, x.costChanges = false, nil, 0
+
+	x.stale = false
+	x.dirty = nil
+	x.costChanges = 0
 	return x.rules
 }
 
-// updateSets gives the peer sets of the next rules their members.
+// updateSets brings the members of the peer sets in next up to date.
 func (x *index) updateSets(next *Rules) {
 	many := len(x.dirty) > fewAddresses
 	slices.SortFunc(x.dirty, netip.Addr.Compare)
 	x.dirty = slices.Compact(x.dirty)
+
 	var derived []string
 	for name, g := range next.sets {
 		switch old := x.rules.sets[name]; {
-		case g.query == nil:
+		case g.query == nil: // ranges, which never change under the same name
 			next.sets[name] = cmp.Or(old, g)
 		case g.query.expr != nil:
 			derived = append(derived, name)
 		case old == nil || many:
-			next.sets[name] = x.fill(g.query)
+			next.sets[name] = x.fillSet(g.query)
 		default:
-			next.sets[name] = x.edit(old, func(members []netip.AddrPort, a netip.Addr) []netip.AddrPort {
+			next.sets[name] = x.editSet(old, func(members []netip.AddrPort, a netip.Addr) []netip.AddrPort {
 				return x.appendMembers(members, old.query, a)
 			})
 		}
 	}
+
+	// Derived sets come last, because they are computed from the others.
 	for _, name := range derived {
-		next.sets[name] = x.derive(next.sets[name].query, x.rules.sets[name], next.sets, many)
+		next.sets[name] = x.deriveSet(next.sets[name].query, x.rules.sets[name], next.sets, many)
 	}
 }
 
-// A class has the local addresses that get the same chain in one direction.
+// A class groups the local pod IPs that get the same chain in one direction.
 type class struct {
 	direction direction
-	drafts    []*draft // of the policies with allow rules for it
-	pod       *Pod     // any of them, for its named ports
+	drafts    []*draft // the policies that have allow rules for these pods
+	pod       *Pod     // any pod of the class, to resolve named ports
 	addresses []netip.Addr
 }
 
 // classify finds the policies of each isolated address, and the number of allow rules that each policy adds
 // to the chains.
 func (x *index) classify() {
-	known, classes := x.drafts, map[string]*class{}
+	known := x.drafts
 	x.drafts = map[*Policy]*draft{}
+
+	classes := map[string]*class{}
 	for a := range x.local {
 		namespace, pod := x.owner(a)
 		for d := range directions {
-			policies, isolated := selecting(x.policies[namespace], pod, d)
+			policies, isolated := selectingPolicies(x.policies[namespace], pod, d)
 			if !isolated {
 				continue
 			}
+
 			c := &class{direction: d, pod: pod}
 			for _, p := range policies {
 				c.drafts = append(c.drafts, draftFor(p, x.drafts, known, x.newDraft))
 			}
+
 			key := c.key(namespace)
 			classes[key] = cmp.Or(classes[key], c)
 			classes[key].addresses = append(classes[key].addresses, a)
 		}
 	}
+
 	x.classes = slices.Collect(maps.Values(classes))
 	for _, c := range x.classes {
 		for _, d := range c.drafts {
-			d.ruleCount += d.count(c.direction, c.pod)
+			d.ruleCount += d.countAllowRules(c.direction, c.pod)
 		}
 	}
 }
 
-// selecting returns the policies with allow rules for a pod, by name. A nil pod has unknown labels, so each policy
-// may select it.
-func selecting(policies map[string]*Policy, pod *Pod, d direction) (found []*Policy, isolated bool) {
+// selectingPolicies returns the policies that have allow rules for a pod, sorted by name, and whether any policy
+// isolates it. A nil pod has unknown labels, so every policy isolates it and none allows it anything.
+func selectingPolicies(policies map[string]*Policy, pod *Pod, d direction) (found []*Policy, isolated bool) {
 	for _, p := range policies {
 		switch {
 		case p.isolation(d) == nil:
@@ -184,24 +199,28 @@ func selecting(policies map[string]*Policy, pod *Pod, d direction) (found []*Pol
 			}
 		}
 	}
+
 	slices.SortFunc(found, func(a, b *Policy) int { return cmp.Compare(a.Name, b.Name) })
 	return found, isolated
 }
 
-// key is equal for the addresses of one class.
+// key identifies the class: pod IPs with the same key can share a chain.
 func (c *class) key(namespace string) string {
-	key, named := fmt.Appendf(nil, "%v %q", c.direction, namespace), false
+	key := fmt.Appendf(nil, "%v %q", c.direction, namespace)
+	hasNamedPorts := false
 	for _, d := range c.drafts {
 		key = strconv.AppendQuote(key, d.policy.Name)
-		named = named || c.direction == ingress && len(d.named) > 0
+		hasNamedPorts = hasNamedPorts || len(d.named) > 0
 	}
-	if named {
+
+	// A named ingress port may have a different number in each pod.
+	if hasNamedPorts && c.direction == ingress {
 		key = fmt.Appendf(key, "%#v", c.pod.Ports)
 	}
 	return string(key)
 }
 
-// isolate returns the chains of the local pods. The peer sets do not have their pods yet.
+// isolate builds the chains of the local pods. Their peer sets get members later, in updateSets.
 func (x *index) isolate(refused []refusal) *Rules {
 	r := &Rules{isolated: [directions]map[netip.Addr]*chain{{}, {}}, sets: map[string]*peerSet{}, refused: refused}
 	chains := map[string]*chain{}
@@ -211,12 +230,13 @@ func (x *index) isolate(refused []refusal) *Rules {
 			r.isolated[c.direction][a] = chain
 		}
 	}
-	x.layer(r)
+
+	x.addTiers(r)
 	return r
 }
 
-// chainOf returns the chain of a class, and adds the peer sets that it needs. Classes with equal allow rules get the
-// same one of the chains.
+// chainOf returns the chain of a class, and adds the peer sets that it needs to r. Classes with equal allow rules share
+// one entry in chains.
 func (r *Rules) chainOf(c *class, chains map[string]*chain) *chain {
 	var allowRules []allowRule
 	var policies []string
@@ -224,6 +244,7 @@ func (r *Rules) chainOf(c *class, chains map[string]*chain) *chain {
 		if !d.admitted {
 			continue
 		}
+
 		policy := printable(d.policy.Namespace+"/"+d.policy.Name, 64)
 		for _, g := range d.allowRulesFor(c.direction, c.pod) {
 			allowRules = append(allowRules, g)
@@ -231,20 +252,25 @@ func (r *Rules) chainOf(c *class, chains map[string]*chain) *chain {
 			d.sets.copyTo(r.sets, g.set)
 		}
 	}
+
 	sorted := sortAllowRules(slices.Clone(allowRules))
 	name := nameFor(c.direction.String(), fmt.Sprint(sorted))
 	if chains[name] == nil {
 		chains[name] = &chain{name: name, allowRules: sorted, policies: make(map[allowRule][]string, len(sorted))}
 	}
+
+	// Record the policies that each rule comes from, for its nftables comment.
 	for i, g := range allowRules {
 		all := chains[name].policies
 		if at, found := slices.BinarySearch(all[g], policies[i]); !found {
 			all[g] = slices.Insert(all[g], at, policies[i])
 		}
 	}
+
 	return chains[name]
 }
 
+// sortAllowRules sorts the rules in place and removes duplicates.
 func sortAllowRules(allowRules []allowRule) []allowRule {
 	slices.SortFunc(allowRules, func(a, b allowRule) int {
 		return cmp.Or(cmp.Compare(a.set, b.set), cmp.Compare(a.protocol, b.protocol), cmp.Compare(a.first, b.first),
@@ -253,13 +279,14 @@ func sortAllowRules(allowRules []allowRule) []allowRule {
 	return slices.Compact(allowRules)
 }
 
-// numbers returns the sorted numbers of a named port. Several containers of a pod may use a name.
-func (p *Pod) numbers(named Port) (numbers []uint16) {
+// portNumbers returns the sorted numbers of a named port. Several containers of a pod may use the same name.
+func (p *Pod) portNumbers(named Port) (numbers []uint16) {
 	for _, port := range p.Ports {
 		if port.Name == named.Name && port.Protocol == named.Protocol && port.Number != 0 {
 			numbers = append(numbers, port.Number)
 		}
 	}
+
 	slices.Sort(numbers)
 	return slices.Compact(numbers)
 }

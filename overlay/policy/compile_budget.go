@@ -10,16 +10,16 @@ import (
 	"github.com/cnikit/cnikit/internal/codes"
 )
 
-// A resource is something that the rules of a node have a limit for. Without limits, the author of a policy could
+// A resource is something that a node's rules may use only up to a limit. Without limits, the author of a policy could
 // exhaust the memory of the node, or delay the updates for all namespaces.
 type resource int
 
 const (
 	ruleCount   resource = iota // allow rules in chains
 	setCount                    // peer sets
-	elements                    // of the peer sets
-	comparisons                 // of labels, to fill the peer sets
-	resources                   // their number
+	elements                    // elements in the peer sets
+	comparisons                 // label comparisons to fill the peer sets
+	resources                   // the number of resources
 )
 
 func (r resource) String() string {
@@ -39,8 +39,8 @@ func (c cost) plus(o cost) cost {
 	return c
 }
 
-// share returns the resource of which c takes the largest part of a limit, and this part.
-func (c cost) share(limit cost) (scarcest resource, part float64) {
+// largestShare returns the resource for which c uses the largest fraction of the limit, and that fraction.
+func (c cost) largestShare(limit cost) (scarcest resource, part float64) {
 	for r := range resources {
 		if p := float64(c[r]) / float64(limit[r]); p > part {
 			scarcest, part = r, p
@@ -49,7 +49,8 @@ func (c cost) share(limit cost) (scarcest resource, part float64) {
 	return scarcest, part
 }
 
-// limits grow with the cluster, so that a namespace can always have some lists of all pods.
+// limits returns the budgets of one namespace and of the whole node. They grow with the cluster, so that a namespace
+// can always afford a few peer sets that contain every pod.
 func (x *index) limits() (namespace, node cost) {
 	namespace = cost{
 		ruleCount: 5000, setCount: 1000, elements: 100_000 + 4*(x.addresses+x.reserved),
@@ -63,7 +64,7 @@ func (x *index) limits() (namespace, node cost) {
 type refusal struct {
 	namespace, name string
 	lacking         resource
-	ofNode          bool // the limit of its namespace would suffice
+	ofNode          bool // it fits the namespace's limit, but not the node's
 	cluster         bool // a cluster policy, which fails closed instead
 }
 
@@ -74,6 +75,7 @@ func (r refusal) problem() error {
 			"deny all: with the smaller cluster policies it exceeds the limit for %v", r.name, r.lacking)
 		return newProblem(codes.PolicyOverLimit, r.name, cause, fix)
 	}
+
 	others := "of namespace " + r.namespace
 	if r.ofNode {
 		others = "of all namespaces"
@@ -84,32 +86,34 @@ func (r refusal) problem() error {
 	return newProblem(codes.PolicyOverLimit, name, cause, fix)
 }
 
-// A budget knows the cost of the policies of the local pods, also of the refused ones, without building their peer
+// A budget tracks the cost of the policies that select local pods, including refused ones, without building their peer
 // sets.
 type budget struct {
 	drafts      map[*Policy]*draft
 	setCosts    map[string]*setCost // by the name of the peer set
-	addresses   int                 // of all pods
+	addresses   int                 // the number of known pod IPs
 	costChanges int                 // changes since the last compile
 }
 
-// A setCost has the costs of a peer set that depend on the pods. Once measured, they follow the changes of pods.
+// A setCost holds the costs of a peer set that depend on the pods. They are measured once, then updated as pods change.
 type setCost struct {
 	query                 *query
-	terms                 int // comparisons of one pod with all peers
+	terms                 int // label comparisons to match one pod against all peers
 	comparisons, elements int
 	depth                 depth
 }
 
-// A depth says which costs are known. Each one takes only as much time to measure as the previous ones have admitted.
+// A depth says how much of a cost has been measured. Measuring is expensive too, so admission goes in stages: the work
+// for each depth is bounded by the costs that the previous depths have admitted.
 type depth int
 
 const (
-	ofPolicy     depth = iota // its text
-	ofNamespaces              // the comparisons in the namespaces that it reaches
-	ofPods                    // the elements
+	ofPolicy     depth = iota // what follows from the policy's text alone
+	ofNamespaces              // plus the label comparisons in the namespaces that it selects
+	ofPods                    // plus the set elements
 )
 
+// terms estimates the comparisons needed to match one object. Eight values count as one comparison.
 func (s Selector) terms() int {
 	terms := 1
 	for _, r := range s {
@@ -146,7 +150,7 @@ func (s search) terms() (terms int) {
 	return terms
 }
 
-// count returns the members that a pod has if it owns its addresses.
+// count returns the number of set members that a pod contributes, assuming that it owns the IPs that it lists.
 func (s search) count(pod *Pod) int {
 	members := make([]netip.AddrPort, 0, 4)
 	for _, a := range pod.Addresses {
@@ -155,7 +159,7 @@ func (s search) count(pod *Pod) int {
 	return len(members)
 }
 
-// measure finds the costs of the next depth.
+// measure advances m to the next depth.
 func (x *index) measure(m *setCost) {
 	m.depth++
 	if len(m.query.nodes) > 0 {
@@ -165,6 +169,7 @@ func (x *index) measure(m *setCost) {
 		}
 		return
 	}
+
 	for namespace, pods := range x.pods {
 		switch s := x.search(m.query, namespace); {
 		case m.depth == ofNamespaces:
@@ -177,7 +182,7 @@ func (x *index) measure(m *setCost) {
 	}
 }
 
-// noteCostChange drops the costs after many changes, because then it is cheaper to measure again.
+// noteCostChange counts a change. After many, it drops the cached costs, because measuring again is then cheaper.
 func (x *index) noteCostChange() {
 	x.costChanges++
 	if x.costChanges > fewAddresses {
@@ -185,14 +190,16 @@ func (x *index) noteCostChange() {
 	}
 }
 
-// countPod adds a pod to the set costs, or with the sign -1 removes it.
+// countPod adds a pod to the set costs, or removes it if sign is -1.
 func (x *index) countPod(pod *Pod, sign int) {
 	x.addresses += sign * len(pod.Addresses)
 	x.noteCostChange()
+
 	for _, m := range x.setCosts {
 		if m.depth == ofPolicy {
 			continue
 		}
+
 		s := x.search(m.query, pod.Namespace)
 		m.comparisons += sign * s.terms()
 		if m.depth == ofPods {
@@ -218,7 +225,7 @@ func (m *setCost) countNode(n *Node, sign int) {
 	}
 }
 
-// recount runs a change of the labels of a namespace.
+// recount calls change, which changes a namespace's labels, and updates the set costs for the pods in that namespace.
 func (x *index) recount(namespace string, change func()) {
 	x.costChanges++
 	for _, pod := range x.pods[namespace] {
@@ -233,7 +240,10 @@ func (x *index) recount(namespace string, change func()) {
 // admit decides which policies keep their allow rules, and returns the others. The result depends only on the objects,
 // not on the order of their arrival.
 func (x *index) admit() []refusal {
-	drafts, cluster := slices.Collect(maps.Values(x.drafts)), slices.Collect(maps.Values(x.clusterDrafts))
+	drafts := slices.Collect(maps.Values(x.drafts))
+	cluster := slices.Collect(maps.Values(x.clusterDrafts))
+
+	// Keep the measured costs of the peer sets that are still in use.
 	known := x.setCosts
 	x.setCosts = make(map[string]*setCost, len(known))
 	for _, d := range slices.Concat(drafts, cluster) {
@@ -248,37 +258,41 @@ func (x *index) admit() []refusal {
 			}
 		}
 	}
+
 	namespace, node := x.limits()
-	ofCluster := node // a budget of their own, which the policies of namespaces cannot use up
+	ofCluster := node // cluster policies have a separate budget, so NetworkPolicies cannot use it up
 	ofCluster[ruleCount] = maxTierRules
 	return append(x.admitWithin(cluster, ofCluster, ofCluster), x.admitWithin(drafts, namespace, node)...)
 }
 
-// maxTierRules is the limit for the rules of cluster policies in the chains of a node.
+// maxTierRules limits the number of tier rules in a node's chains.
 const maxTierRules = 50_000
 
+// admitWithin marks the drafts that fit the limits at every depth as admitted, and returns the others, sorted.
 func (x *index) admitWithin(drafts []*draft, namespaceLimit, nodeLimit cost) (refused []refusal) {
 	for at := ofPolicy; at <= ofPods; at++ {
 		var more []refusal
-		drafts, more = x.fit(drafts, at, namespaceLimit, nodeLimit)
+		drafts, more = x.fitDrafts(drafts, at, namespaceLimit, nodeLimit)
 		refused = append(refused, more...)
 	}
+
 	for _, d := range drafts {
 		d.admitted = true
 	}
+
 	slices.SortFunc(refused, func(a, b refusal) int {
 		return cmp.Or(cmp.Compare(a.namespace, b.namespace), cmp.Compare(a.name, b.name))
 	})
 	return refused
 }
 
-// A usage is the cost of some policies. A peer set that they share counts once.
+// A usage is the total cost of several policies. A peer set that they share counts once.
 type usage struct {
 	used    cost
 	counted map[string]bool
 }
 
-// costWith returns the cost of a usage with another policy.
+// costWith returns what a usage would cost if d were added to it.
 func (x *index) costWith(a usage, d *draft, at depth) cost {
 	total := a.used.plus(cost{ruleCount: d.ruleCount})
 	for name, g := range d.sets {
@@ -289,15 +303,18 @@ func (x *index) costWith(a usage, d *draft, at depth) cost {
 	return total
 }
 
+// costOf returns the cost of a peer set at a depth, and measures it first if necessary. A range takes two elements.
 func (x *index) costOf(m *setCost, g *peerSet, at depth) cost {
 	c := cost{setCount: 1, elements: 2 * len(g.spans)}
 	if g.query == nil {
 		return c
 	}
+
 	for m.depth < at {
 		x.measure(m)
 	}
-	// each namespace to fill it, and each changed address to edit it
+
+	// The selectors run once per namespace to fill the set, and once per changed address to edit it.
 	c[comparisons] = m.terms * (len(x.pods) + fewAddresses)
 	if at >= ofNamespaces {
 		c[comparisons] += m.comparisons
@@ -308,18 +325,23 @@ func (x *index) costOf(m *setCost, g *peerSet, at depth) cost {
 	return c
 }
 
-// fit returns the policies within the limits. In a namespace the small policies come first.
-// On the node, each namespace gets the same share before another gets more.
-func (x *index) fit(drafts []*draft, at depth, namespaceLimit, nodeLimit cost) (kept []*draft, refused []refusal) {
+// fitDrafts splits the drafts into those that fit the limits and those that do not. Within a namespace, smaller
+// policies are admitted first. On the node, each namespace gets an equal share before any gets more.
+func (x *index) fitDrafts(drafts []*draft, at depth, namespaceLimit, nodeLimit cost,
+) (kept []*draft, refused []refusal) {
 	rank := make(map[*draft]float64, len(drafts))
 	for _, d := range drafts {
-		_, rank[d] = x.costWith(usage{}, d, at).share(namespaceLimit)
+		_, rank[d] = x.costWith(usage{}, d, at).largestShare(namespaceLimit)
 	}
+
+	// The first round applies the namespace limit. It also ranks each draft by how much of that limit is used so far,
+	// so the namespaces take turns in the second round, which applies the node limit.
 	for _, ofNode := range []bool{false, true} {
 		slices.SortFunc(drafts, func(a, b *draft) int {
 			return cmp.Or(cmp.Compare(rank[a], rank[b]), cmp.Compare(a.policy.Namespace, b.policy.Namespace),
 				cmp.Compare(a.policy.Name, b.policy.Name))
 		})
+
 		usages := map[string]usage{}
 		kept = nil
 		for _, d := range drafts {
@@ -327,18 +349,24 @@ func (x *index) fit(drafts []*draft, at depth, namespaceLimit, nodeLimit cost) (
 			if ofNode {
 				key, limit = "", nodeLimit
 			}
-			a := usages[key]
-			total := x.costWith(a, d, at)
-			scarcest, part := total.share(limit)
+
+			used := usages[key]
+			total := x.costWith(used, d, at)
+			scarcest, part := total.largestShare(limit)
 			if part > 1 {
-				refused = append(refused, refusal{d.policy.Namespace, d.policy.Name, scarcest, ofNode, d.cluster != nil})
+				refused = append(refused, refusal{
+					namespace: d.policy.Namespace, name: d.policy.Name, lacking: scarcest, ofNode: ofNode, cluster: d.cluster != nil,
+				})
 				continue
 			}
-			usages[key], rank[d] = a.add(d, total), part
+
+			usages[key] = used.add(d, total)
+			rank[d] = part
 			kept = append(kept, d)
 		}
 		drafts = kept
 	}
+
 	return kept, refused
 }
 

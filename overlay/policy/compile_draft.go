@@ -5,16 +5,16 @@ import (
 	"slices"
 )
 
-// A draft is a policy in the form of allow rules and peer sets, before it is admitted. Its size is linear in the size
-// of the policy, because the peer sets do not have their pods yet.
+// A draft is a policy translated into allow rules and peer sets, before admission. Its size is linear in the size of
+// the policy, because the peer sets have no members yet.
 type draft struct {
 	policy     *Policy
 	allowRules [directions][]allowRule
-	named      []namedAllowRule // for ingress; the numbers depend on the pod
+	named      []namedAllowRule // ingress rules with a named port, whose number depends on the pod
 	sets       peerSets
 	ranges     func() *podRanges // only while the draft is built
 
-	// A cluster policy has tier rules in place of allow rules, and its policy has only the name.
+	// A cluster policy has tier rules instead of allow rules. The policy field then holds only its name.
 	cluster   *ClusterPolicy
 	tierRules [directions][]tierRule
 
@@ -52,7 +52,7 @@ func (x *index) newDraft(p *Policy) *draft {
 	return d
 }
 
-// fewRules is the number of rules with equal ports that stay apart, so that they share their peer sets with
+// fewRules is the most rules with equal ports that are left unmerged, so that they can share their peer sets with
 // other policies.
 const fewRules = 4
 
@@ -63,6 +63,7 @@ func mergeRules(rules []Rule) (merged []Rule) {
 		if r.validate() != nil {
 			continue
 		}
+
 		ports := make([]string, len(r.Ports))
 		for i, p := range r.Ports {
 			ports[i] = fmt.Sprintf("%d %d %d %q", p.Protocol, p.Number, p.End, p.Name)
@@ -71,11 +72,13 @@ func mergeRules(rules []Rule) (merged []Rule) {
 		key := fmt.Sprint(slices.Compact(ports))
 		byPorts[key] = append(byPorts[key], r)
 	}
+
 	for _, list := range byPorts {
 		if len(list) <= fewRules {
 			merged = append(merged, list...)
 			continue
 		}
+
 		all := Rule{Ports: list[0].Ports}
 		for _, r := range list {
 			if len(r.Peers) == 0 { // all addresses
@@ -86,6 +89,7 @@ func mergeRules(rules []Rule) (merged []Rule) {
 		}
 		merged = append(merged, all)
 	}
+
 	return merged
 }
 
@@ -94,8 +98,9 @@ func (d *draft) add(at direction, rule Rule) {
 	peers := newQuery(d.policy.Namespace, rule.Peers)
 	ports := rule.Ports
 	if len(ports) == 0 {
-		ports = []Port{{}}
+		ports = []Port{{}} // all protocols and ports
 	}
+
 	if at == egress {
 		d.addNamed(peers, ports)
 		ports = slices.DeleteFunc(slices.Clone(ports), func(p Port) bool { return p.Name != "" })
@@ -103,6 +108,7 @@ func (d *draft) add(at direction, rule Rule) {
 	if len(ports) == 0 {
 		return
 	}
+
 	for _, name := range d.setsOf(peers) {
 		for _, p := range ports {
 			if p.Name != "" {
@@ -114,13 +120,15 @@ func (d *draft) add(at direction, rule Rule) {
 	}
 }
 
-// addNamed compiles the named ports of a rule for egress. Each destination has its own number.
+// addNamed compiles the named ports of an egress rule. Each destination pod has its own number for a name, so the peer
+// set holds pairs of IP and port.
 func (d *draft) addNamed(peers query, ports []Port) {
 	digest := nameFor("", peers.String())
 	for _, p := range ports {
 		if p.Name == "" {
 			continue
 		}
+
 		named := peers
 		named.port = p
 		name := d.addSet("ports", fmt.Sprintf("%s %q %d", digest, p.Name, p.Protocol), &peerSet{query: &named})
@@ -128,11 +136,13 @@ func (d *draft) addNamed(peers query, ports []Port) {
 	}
 }
 
-// setsOf separates pods from ranges: the kernel changes and searches a set of single addresses in constant time.
+// setsOf adds the peer sets of a query and returns their names; "" means all addresses. Pods and ranges get separate
+// sets, because the kernel updates and searches a set of single addresses in constant time.
 func (d *draft) setsOf(q query) (names []string) {
 	if q.all {
 		return []string{""}
 	}
+
 	if len(q.spans) > 0 {
 		names = append(names, d.addSet("blocks", query{spans: q.spans}.String(), &peerSet{spans: q.spans}))
 	}
@@ -143,7 +153,8 @@ func (d *draft) setsOf(q query) (names []string) {
 	return names
 }
 
-// addSet names a peer set by its query, so that policies with equal peers share it.
+// addSet adds a peer set and returns its name. The name is a digest of the query, so policies with equal peers share
+// the set.
 func (d *draft) addSet(kind, query string, g *peerSet) string {
 	name := nameFor(kind, query)
 	d.sets[name] = g
@@ -154,7 +165,7 @@ func (d *draft) addQuery(kind string, q query) string {
 	return d.addSet(kind, q.String(), &peerSet{query: &q})
 }
 
-// String is equal for queries that are equal.
+// String returns the text from which a peer set's name is derived. Equal queries have the same text.
 func (q query) String() string {
 	content := fmt.Appendf(nil, "%v %q %v %q %d", q.all, q.namespace, q.spans, q.port.Name, q.port.Protocol)
 	for _, p := range q.peers {
@@ -175,19 +186,21 @@ func (d *draft) allowRulesFor(at direction, pod *Pod) []allowRule {
 	if at == egress {
 		return allowRules
 	}
+
 	for _, n := range d.named {
-		for _, number := range pod.numbers(n.port) {
+		for _, number := range pod.portNumbers(n.port) {
 			allowRules = append(allowRules, allowRule{n.set, n.port.Protocol, number, number})
 		}
 	}
 	return allowRules
 }
 
-// count returns an upper bound for the length of allowRulesFor, without its cost.
-func (d *draft) count(at direction, pod *Pod) int {
+// countAllowRules returns a cheap upper bound for the number of rules that allowRulesFor returns.
+func (d *draft) countAllowRules(at direction, pod *Pod) int {
 	if at == egress || len(d.named) == 0 {
 		return len(d.allowRules[at])
 	}
+
 	uses, most := map[string]int{}, 1
 	for _, p := range pod.Ports {
 		uses[p.Name]++

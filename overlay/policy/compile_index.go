@@ -17,12 +17,12 @@ type index struct {
 	namespaces map[string]Labels
 	podsAt     map[netip.Addr][]*Pod // the pods that list an address, in the order of precedence
 	attached   map[netip.Addr]*Attachment
-	last       map[string]*Pod     // by the ID of an attachment: its pod before the last change or the deletion
-	local      map[netip.Addr]bool // the addresses of this node's pods
+	last       map[string]*Pod     // by attachment ID: the pod as it was before its last update or deletion
+	local      map[netip.Addr]bool // the IPs of this node's pods
 
-	rules *Rules       // of the last compile
-	dirty []netip.Addr // their peer sets may have changed since
-	stale bool         // the chains may have changed since
+	rules *Rules       // the result of the last compile
+	dirty []netip.Addr // addresses whose membership in peer sets may have changed since then
+	stale bool         // the chains may have changed since then
 
 	cidrIndex
 	clusterIndex
@@ -59,7 +59,7 @@ func (n namespaced[T]) delete(namespace, name string) {
 	}
 }
 
-// owner returns the pod that has an address. For an attached pod that the source has not delivered, it returns
+// owner returns the pod that owns an IP. For an attached pod that the source has not delivered, it returns
 // only the namespace.
 func (x *index) owner(a netip.Addr) (namespace string, pod *Pod) {
 	if attachment := x.attached[a]; attachment != nil {
@@ -71,15 +71,18 @@ func (x *index) owner(a netip.Addr) (namespace string, pod *Pod) {
 	return "", nil
 }
 
-// podOf ignores another pod of the same name. A pod may outlive its object, as after a deletion by force.
+// podOf returns the pod of an attachment, or nil. If the Pod object is gone or has another UID, it returns the last
+// known version, because a pod can outlive its object, for example after a force delete.
 func (x *index) podOf(a *Attachment) *Pod {
 	pod := x.pods[a.Namespace][a.Name]
-	if pod == nil || pod.UID != "" && a.UID != "" && pod.UID != a.UID {
+	replaced := pod != nil && pod.UID != "" && a.UID != "" && pod.UID != a.UID
+	if pod == nil || replaced {
 		return x.last[a.ID]
 	}
 	return pod
 }
 
+// precedence orders the pods that list the same IP so that its owner comes first; see [Pod].
 func precedence(a, b *Pod) int {
 	switch {
 	case a.Terminating == b.Terminating:
@@ -92,24 +95,29 @@ func precedence(a, b *Pod) int {
 
 // markDirty records that the peer sets may have changed at some addresses.
 func (x *index) markDirty(addresses ...netip.Addr) {
-	if len(x.dirty) <= fewAddresses {
+	if len(x.dirty) <= fewAddresses { // beyond that, all sets are refilled anyway
 		x.dirty = append(x.dirty, addresses...)
 	}
 }
 
-// touch records a change of the owner of an address.
+// touch records that the owner of an IP was updated, replaced or removed.
 func (x *index) touch(a netip.Addr) {
 	x.markDirty(a)
-	if _, pod := x.owner(a); x.attached[a] != nil || pod != nil && pod.Node == x.node {
-		x.local[a], x.stale = true, true
-		x.note(a, false)
+
+	_, pod := x.owner(a)
+	onThisNode := pod != nil && pod.Node == x.node
+	if x.attached[a] != nil || onThisNode {
+		x.local[a] = true
+		x.stale = true
+		x.markTouched(a, false)
 	} else if x.local[a] {
 		delete(x.local, a)
 		x.stale = true
 	}
 }
 
-func (x *index) note(a netip.Addr, reused bool) {
+// markTouched adds a local IP to x.touched. Once marked as reused, it stays so.
+func (x *index) markTouched(a netip.Addr, reused bool) {
 	x.touched[a] = x.touched[a] || reused
 }
 
@@ -117,6 +125,7 @@ func (x *index) touchPod(p *Pod) {
 	for _, a := range p.Addresses {
 		x.touch(a)
 	}
+
 	for a, attachment := range x.attached {
 		if attachment.Name == p.Name && attachment.Namespace == p.Namespace {
 			x.touch(a)
@@ -124,7 +133,7 @@ func (x *index) touchPod(p *Pod) {
 	}
 }
 
-// normalize returns the valid addresses in the form that packets have.
+// normalize returns the valid addresses as they appear in packets: unmapped and without a zone.
 func normalize(addresses []netip.Addr) (valid []netip.Addr) {
 	for _, a := range addresses {
 		if a.IsValid() {
@@ -139,6 +148,7 @@ func (x *index) setPod(p Pod) {
 	if reflect.DeepEqual(x.pods[p.Namespace][p.Name], &p) {
 		return
 	}
+
 	x.deletePod(p)
 	x.pods.set(p.Namespace, p.Name, &p)
 	x.countPod(&p, +1)
@@ -154,18 +164,21 @@ func (x *index) deletePod(p Pod) {
 	if old == nil {
 		return
 	}
+
+	// An attached pod may keep running without its object; see podOf.
 	for _, a := range x.attached {
 		if a.Name == p.Name && x.podOf(a) == old {
 			x.last[a.ID] = old
 		}
 	}
+
 	x.pods.delete(p.Namespace, p.Name)
 	x.countPod(old, -1)
 	unlist(x.podsAt, old, old.Addresses)
 	x.touchPod(old)
 }
 
-// unlist removes an object from some lists, such as those of its addresses.
+// unlist removes an object from the lists at the given keys, and deletes the lists that become empty.
 func unlist[K comparable, T any](at map[K][]*T, object *T, keys []K) {
 	for _, a := range keys {
 		at[a] = slices.DeleteFunc(at[a], func(other *T) bool { return other == object })
@@ -181,6 +194,7 @@ func (x *index) replacePods(all []Pod) {
 		listed[[2]string{p.Namespace, p.Name}] = true
 		x.setPod(p)
 	}
+
 	for namespace, pods := range x.pods {
 		for name, p := range pods {
 			if !listed[[2]string{namespace, name}] {
@@ -199,6 +213,7 @@ func (x *index) setNamespace(n Namespace) {
 
 func (x *index) deleteNamespace(n Namespace) {
 	x.recount(n.Name, func() { delete(x.namespaces, n.Name) })
+
 	for a, attachment := range x.attached {
 		if attachment.Namespace == n.Name {
 			x.touch(a)
@@ -233,6 +248,8 @@ func (x *index) deletePolicy(p Policy) {
 		delete(x.invalid, key)
 		x.problemsStale = true
 	}
+
+	// The chains are affected only if the namespace has a local pod.
 	for a := range x.local {
 		if namespace, _ := x.owner(a); x.stale || namespace == p.Namespace {
 			x.stale = true
@@ -249,7 +266,7 @@ func (x *index) replacePolicies(all []Policy) {
 	}
 }
 
-// belongs reports whether the pod of an attachment is the owner of an address already.
+// belongs reports whether the attachment's pod already owns the IP.
 func (x *index) belongs(a netip.Addr, to Attachment) bool {
 	if old := x.attached[a]; old != nil {
 		return old.Namespace == to.Namespace && old.Name == to.Name
@@ -260,8 +277,9 @@ func (x *index) belongs(a netip.Addr, to Attachment) bool {
 
 func (x *index) attach(attachment Attachment) {
 	for _, a := range normalize(attachment.Addresses) {
-		x.note(a, !x.belongs(a, attachment))
+		x.markTouched(a, !x.belongs(a, attachment))
 	}
+
 	x.detach(attachment.ID)
 	for _, a := range normalize(attachment.Addresses) {
 		x.attached[a] = &attachment

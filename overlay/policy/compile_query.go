@@ -7,23 +7,23 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// A query selects addresses of pods, or of nodes.
+// A query selects pod IPs or node addresses.
 type query struct {
 	all       bool
 	peers     []Peer // without blocks
-	namespace string // of the policy, if a peer refers to it
+	namespace string // the policy's namespace, if a peer has no namespace selector
 	spans     []nft.Range
-	port      Port // with a name, the query selects this port at each address
+	port      Port // if it has a name, the members are pairs of a pod IP and this port's number
 
-	outside []nft.Range // it omits the pods in these ranges
-	holes   holes       // in place of all other fields
+	outside []nft.Range // pods in these ranges are omitted
+	holes   holes       // if set, the other fields are unused
 
 	// Only cluster policies have these.
 	scope scope
-	names []string   // of ports, for the scope unresolved
-	nodes []Selector // in place of all other fields
-	expr  *setExpr   // likewise; see [index.derive]
-	holds bool       // the expression, for the members
+	names []string   // port names, for the unresolved scope
+	nodes []Selector // if set, the other fields are unused
+	expr  *setExpr   // if set, only holds is used; see [index.deriveSet]
+	holds bool       // the value that expr has for the members
 }
 
 func newQuery(namespace string, peers []Peer) query {
@@ -38,13 +38,14 @@ func newQuery(namespace string, peers []Peer) query {
 			q.namespace = namespace
 		}
 	}
+
 	q.spans = nft.Merge(q.spans)
 	return q
 }
 
-// reaches reports whether a peer of a query matches a namespace. One that has not arrived yet matches only the
-// empty selector.
-func (x *index) reaches(q *query, p Peer, namespace string) bool {
+// selectsNamespace reports whether a peer of the query selects a namespace. A namespace that the source has not
+// delivered yet matches only the empty selector.
+func (x *index) selectsNamespace(q *query, p Peer, namespace string) bool {
 	if p.Namespaces == nil {
 		return namespace == q.namespace
 	}
@@ -55,14 +56,14 @@ func (x *index) reaches(q *query, p Peer, namespace string) bool {
 // A search is a query within one namespace.
 type search struct {
 	*query
-	selectors []Selector // of the peers that reach the namespace
-	doubts    []Selector // of the peers of a cluster policy that may reach it
+	selectors []Selector // the pod selectors of the peers that select the namespace
+	doubts    []Selector // those of cluster policy peers that may select it, because its labels are unknown
 }
 
 func (x *index) search(q *query, namespace string) search {
 	s := search{query: q}
 	for _, p := range q.peers {
-		if x.reaches(q, p, namespace) {
+		if x.selectsNamespace(q, p, namespace) {
 			s.selectors = append(s.selectors, p.Pods)
 		} else if q.scope != ofKnownPods && x.matchNamespace(*p.Namespaces, namespace) == maybeMatch {
 			s.doubts = append(s.doubts, p.Pods)
@@ -76,7 +77,7 @@ func (s search) isEmpty() bool {
 	return !s.all && len(s.spans) == 0 && len(s.selectors)+len(s.doubts) == 0
 }
 
-// has reports whether the search selects an address of a pod, which is nil if the source has not delivered it.
+// has reports whether the search selects a pod IP. pod is nil if the source has not delivered it.
 func (s search) has(pod *Pod, a netip.Addr) bool {
 	if nft.Covers(s.outside, a) {
 		return false
@@ -88,25 +89,30 @@ func (s search) has(pod *Pod, a netip.Addr) bool {
 		slices.ContainsFunc(s.selectors, func(s Selector) bool { return s.Matches(pod.Labels) }))
 }
 
-// appendMembers appends the members that the search has at an address of a pod.
+// appendMembers appends the set members for one pod IP, if the search selects it.
 func (s search) appendMembers(members []netip.AddrPort, pod *Pod, a netip.Addr) []netip.AddrPort {
 	if !s.has(pod, a) {
 		return members
 	}
+
 	if s.port.Name == "" {
 		return append(members, netip.AddrPortFrom(a, 0))
 	}
-	for _, number := range pod.numbers(s.port) {
+	for _, number := range pod.portNumbers(s.port) {
 		members = append(members, netip.AddrPortFrom(a, number))
 	}
 	return members
 }
 
-// appendMembers appends the members that a query has at an address.
+// appendMembers appends the set members for one address, if the query selects it.
 func (x *index) appendMembers(members []netip.AddrPort, q *query, a netip.Addr) []netip.AddrPort {
-	if q.holes != "" && x.isHole(q.holes, a) || len(q.nodes) > 0 && slices.ContainsFunc(x.nodesAt[a], q.selectsNode) {
+	if q.holes != "" && x.isHole(q.holes, a) {
 		return append(members, netip.AddrPortFrom(a, 0))
 	}
+	if len(q.nodes) > 0 && slices.ContainsFunc(x.nodesAt[a], q.selectsNode) {
+		return append(members, netip.AddrPortFrom(a, 0))
+	}
+
 	namespace, pod := x.owner(a)
 	if pod == nil && namespace == "" {
 		return members
@@ -114,23 +120,26 @@ func (x *index) appendMembers(members []netip.AddrPort, q *query, a netip.Addr) 
 	return x.search(q, namespace).appendMembers(members, pod, a)
 }
 
-// fill returns the peer set of a query.
-func (x *index) fill(q *query) *peerSet {
+// fillSet runs a query and returns its peer set.
+func (x *index) fillSet(q *query) *peerSet {
 	var members []netip.AddrPort
 	for namespace, pods := range x.pods {
 		s := x.search(q, namespace)
 		if s.isEmpty() {
 			continue
 		}
+
 		for _, pod := range pods {
 			for _, a := range pod.Addresses {
-				if more := s.appendMembers(members, pod, a); len(more) > len(members) &&
-					x.attached[a] == nil && x.podsAt[a][0] == pod {
+				// Only the owner of an IP counts. Attached IPs are added below.
+				more := s.appendMembers(members, pod, a)
+				if len(more) > len(members) && x.attached[a] == nil && x.podsAt[a][0] == pod {
 					members = more
 				}
 			}
 		}
 	}
+
 	for a := range x.attached {
 		members = x.appendMembers(members, q, a)
 	}
@@ -144,12 +153,13 @@ func (x *index) fill(q *query) *peerSet {
 			members = x.appendMembers(members, q, a)
 		}
 	}
+
 	slices.SortFunc(members, netip.AddrPort.Compare)
 	return &peerSet{query: q, members: slices.Compact(members)}
 }
 
-// edit returns a copy of the peer set that is correct at the changed addresses, or g itself if it is.
-func (x *index) edit(g *peerSet, appendMembers func([]netip.AddrPort, netip.Addr) []netip.AddrPort) *peerSet {
+// editSet returns a copy of the peer set with the dirty addresses updated, or g itself if nothing has changed.
+func (x *index) editSet(g *peerSet, appendMembers func([]netip.AddrPort, netip.Addr) []netip.AddrPort) *peerSet {
 	var parts [][]netip.AddrPort
 	done := 0
 	for _, a := range x.dirty { // sorted
@@ -158,10 +168,13 @@ func (x *index) edit(g *peerSet, appendMembers func([]netip.AddrPort, netip.Addr
 		for to < len(g.members) && g.members[to].Addr() == a {
 			to++
 		}
+
 		if want := appendMembers(nil, a); !slices.Equal(want, g.members[from:to]) {
-			parts, done = append(parts, g.members[done:from], want), to
+			parts = append(parts, g.members[done:from], want)
+			done = to
 		}
 	}
+
 	if parts == nil {
 		return g
 	}

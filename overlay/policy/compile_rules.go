@@ -18,7 +18,7 @@ type Rules struct {
 	sets     peerSets
 	refused  []refusal // sorted
 
-	owners   map[netip.Addr]owner // of all addresses of this node's pods
+	owners   map[netip.Addr]owner // for every local pod IP, isolated or not
 	comments [directions]map[netip.Addr]string
 }
 
@@ -27,7 +27,7 @@ type direction int
 const (
 	ingress direction = iota
 	egress
-	directions // their number
+	directions // the number of directions
 )
 
 func (d direction) String() string { return [...]string{"ingress", "egress"}[d] }
@@ -40,22 +40,21 @@ func (d direction) sides(from, to netip.Addr) (pod, peer netip.Addr) {
 	return to, from
 }
 
-// A chain has the allow rules of an isolated pod. Its name derives from its effect, so pods share it,
-// and only its comments change.
+// A chain holds the allow rules of an isolated pod. Its name is a digest of these rules, so pods with equal rules share
+// it, and only its comments ever change.
 type chain struct {
 	name       string
 	allowRules []allowRule
-	policies   map[allowRule][]string // that have each rule, sorted
+	policies   map[allowRule][]string // the sorted names of the policies that each rule comes from
 
-	// With cluster policies, these take the place of the allow rules.
+	// If cluster policies apply to the pod, the layers replace allowRules.
 	layers
-	forbids bool // it may end in [packetPath.forbid]
+	forbids bool // the Admin tier may deny a packet; see [packetPath.forbid]
 }
 
 func (c *chain) isLayered() bool { return c.layers != layers{} }
 
-// ownChain returns the chain with the allow rules of the pod, or nil if the policies of its namespace do not isolate
-// it.
+// ownChain returns the chain with the pod's allow rules, or nil if no NetworkPolicy isolates the pod.
 func (c *chain) ownChain() *chain {
 	if c.isLayered() {
 		return c.own
@@ -64,7 +63,7 @@ func (c *chain) ownChain() *chain {
 }
 
 // allowsAll reports whether the chain has an allow rule for all addresses and protocols.
-// The order of allow rules puts it first.
+// Such a rule sorts first.
 func (c *chain) allowsAll() bool {
 	own := c.ownChain()
 	return !c.forbids && own != nil && len(own.allowRules) > 0 && own.allowRules[0] == allowRule{}
@@ -78,7 +77,8 @@ type allowRule struct {
 }
 
 func (g allowRule) hasPort(protocol Protocol, port uint16) bool {
-	return (g.protocol == 0 || g.protocol == protocol) && (g.first == 0 || g.first <= port && port <= g.last)
+	inRange := g.first <= port && port <= g.last
+	return (g.protocol == 0 || g.protocol == protocol) && (g.first == 0 || inRange)
 }
 
 func (g allowRule) String() string { return "allow" + g.ports() + g.peers() }
@@ -98,8 +98,8 @@ func (g allowRule) ports() (text string) {
 	return text
 }
 
-// nameFor returns the name of a chain or peer set. The digest is long enough that the author of a policy cannot produce
-// the name of another.
+// nameFor returns the name of a chain or peer set. The digest is long enough that a policy's author cannot craft a
+// collision with another name.
 func nameFor(kind, content string) string {
 	sum := sha256.Sum256([]byte(content))
 	return fmt.Sprintf("%s_%x", kind, sum[:12])
@@ -109,7 +109,10 @@ func nameFor(kind, content string) string {
 // the rules of both. Connections from a node to its pods are not subject to the rules, and those from a pod to its node
 // only with [Config].OwnNode.
 func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
-	return from == to.Addr() || r.passes(egress, protocol, from, to) && r.passes(ingress, protocol, from, to)
+	if from == to.Addr() {
+		return true // a pod always reaches itself
+	}
+	return r.passes(egress, protocol, from, to) && r.passes(ingress, protocol, from, to)
 }
 
 // passes reports whether the rules of one direction allow a connection.
@@ -118,10 +121,12 @@ func (r *Rules) passes(d direction, protocol Protocol, from netip.Addr, to netip
 	matches := func(g allowRule) bool {
 		return g.hasPort(protocol, to.Port()) && (g.set == "" || r.sets.has(g.set, peer, to.Port()))
 	}
+
 	c := r.isolated[d][pod]
 	if c == nil {
 		return true
 	}
+
 	if action := c.admin.decide(matches); action != Pass {
 		return action == Accept
 	}
@@ -147,6 +152,7 @@ func (r *Rules) String() string {
 			chains[a].writeTo(&text, direction(d))
 		}
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(r.sets)) {
 		fmt.Fprintf(&text, "%s:%v\n", name, r.sets[name])
 	}
@@ -157,11 +163,13 @@ func (c *chain) writeTo(text *strings.Builder, d direction) {
 	for _, s := range slices.Concat(c.admin.all(), c.baseline.all()) {
 		fmt.Fprintf(text, "  %s%s\n", s.describe(d), s.with.peers())
 	}
+
 	own := c.ownChain()
 	if own == nil {
 		text.WriteString("  allow the rest\n")
 		return
 	}
+
 	for _, g := range own.allowRules {
 		fmt.Fprintf(text, "  %v\n", g)
 	}
@@ -173,16 +181,16 @@ type peerSet struct {
 	query   *query           // nil for ranges
 	members []netip.AddrPort // sorted; the port is 0 unless the query names one
 	spans   []nft.Range      // sorted, with gaps between them
-	without holes            // the peer set with the addresses that the spans lack; "": none
+	without holes            // the peer set whose addresses are excluded from the spans; "": none
 
-	// role is set if the name depends on the Pod CIDRs. It stays the same when they change.
+	// role identifies a set whose name depends on the Pod CIDRs. Unlike the name, it stays the same when they change.
 	role string
 }
 
 // peerSets has peer sets by name.
 type peerSets map[string]*peerSet
 
-// has is like [peerSet.has], but also knows the holes.
+// has is like [peerSet.has], but excludes the set's holes.
 func (all peerSets) has(name string, a netip.Addr, port uint16) bool {
 	return all[name].has(a, port) && all.hasAddress(name, a)
 }
@@ -193,9 +201,12 @@ func (all peerSets) hasAddress(name string, a netip.Addr) bool {
 	if g == nil {
 		return false
 	}
+
 	i, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, 0), netip.AddrPort.Compare)
-	return i < len(g.members) && g.members[i].Addr() == a ||
-		nft.Covers(g.spans, a) && !all.hasAddress(string(g.without), a)
+	if i < len(g.members) && g.members[i].Addr() == a {
+		return true
+	}
+	return nft.Covers(g.spans, a) && !all.hasAddress(string(g.without), a)
 }
 
 // copyTo adds a peer set and its holes to others. The name "" has no effect.
@@ -225,6 +236,7 @@ func (g *peerSet) String() string {
 			fmt.Fprint(&text, " ", m.Addr())
 		}
 	}
+
 	for _, s := range g.spans {
 		fmt.Fprint(&text, " ", s)
 	}
@@ -242,5 +254,5 @@ func (b *Block) spans() []nft.Range {
 			holes = append(holes, nft.RangeOf(p))
 		}
 	}
-	return without(nft.RangeOf(b.Prefix), holes)
+	return subtractRanges(nft.RangeOf(b.Prefix), holes)
 }

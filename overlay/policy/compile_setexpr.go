@@ -8,21 +8,22 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// A setExpr selects the peers for which some tier rules have one result.
+// A setExpr selects the peers for which a list of tier rules yields a given result.
 type setExpr struct {
 	name   string
 	terms  []term
 	result Action
 
-	// The rest is set by solve. The expression holds for an address that is in ranges and not in except, or is in also.
-	// Either is one look at a set that can change, so a commit cannot make the result a mix of two states.
-	everywhere   bool   // ranges would have all addresses
+	// The remaining fields are set by declareSets. The expression holds for an address that is in "ranges" but not
+	// in "except", or that is in "also". Each alternative looks up only one mutable set, so a concurrent
+	// commit cannot make the result a mix of the old and the new state.
+	everywhere   bool   // ranges is omitted because it would cover all addresses
 	ranges       string // the names of peer sets; "": empty
 	except, also string
 	sets         map[string]*peerSet
 
-	// Where terms deny unknown pods, ranges omits the Pod CIDRs. The known addresses then have wider ranges, so that
-	// also does not have to list them.
+	// If the terms deny unknown pods, ranges excludes the Pod CIDRs. Known addresses are then matched against wider
+	// ranges, so that they need not all be listed in "also".
 	known       []term // the terms without those for unknown pods
 	hasWider    bool
 	widerRanges string // "": all addresses
@@ -34,14 +35,18 @@ type term struct {
 	action Action
 }
 
-// exprFor returns the expression for Pass or Accept, or nil if no term accepts. Equal expressions are one of the known.
+// exprFor returns the expression for the result Pass or Accept. For Accept it is nil if no term accepts.
+// Equal expressions share one entry in known.
 func exprFor(result Action, terms []term, known map[string]*setExpr) *setExpr {
-	for len(terms) > 0 && (terms[len(terms)-1].action == result) == (result == Pass) { // no different from the end
+	// Drop the trailing terms that give the expression the same value as reaching the end of the tier, which is a Pass.
+	holdsAtEnd := result == Pass
+	for len(terms) > 0 && (terms[len(terms)-1].action == result) == holdsAtEnd {
 		terms = terms[:len(terms)-1]
 	}
 	if len(terms) == 0 && result != Pass {
 		return nil
 	}
+
 	name := digestOf(result, terms, nil)
 	if known[name] == nil {
 		known[name] = &setExpr{name: name, terms: terms, result: result}
@@ -49,20 +54,22 @@ func exprFor(result Action, terms []term, known map[string]*setExpr) *setExpr {
 	return known[name]
 }
 
-// digestOf names an expression. Given the peer sets, it uses their roles, so that a new node does not rename the
-// derived sets, which may be large.
+// digestOf returns the name of an expression. If sets is not nil, it uses their roles instead of their names, so that
+// a new node does not rename the derived sets, which may be large.
 func digestOf(result Action, terms []term, sets peerSets) string {
 	content := []byte(result)
 	for _, t := range terms {
 		if g := sets[t.set]; g != nil {
 			t.set = cmp.Or(g.role, t.set)
 		}
-		content = append(append(append(content, ' '), t.set...), t.action...)
+		content = append(content, ' ')
+		content = append(content, t.set...)
+		content = append(content, t.action...)
 	}
 	return nameFor("", string(content))
 }
 
-// holds evaluates some terms for an address that is in the peer sets for which has returns true.
+// holds reports whether the terms yield f.result for an address. has reports whether a peer set contains that address.
 func (f *setExpr) holds(terms []term, has func(set string) bool) bool {
 	for _, t := range terms {
 		if t.set == "" || has(t.set) {
@@ -72,25 +79,30 @@ func (f *setExpr) holds(terms []term, has func(set string) bool) bool {
 	return f.result == Pass
 }
 
-// holdsByRanges evaluates some terms for an address that is not of a pod or node.
+// holdsByRanges is like holds, but looks only at ranges, as for an address that belongs to no known pod or node.
 func (f *setExpr) holdsByRanges(terms []term, sets peerSets, a netip.Addr) bool {
 	return f.holds(terms, func(name string) bool { return nft.Covers(sets[name].spans, a) })
 }
 
-// solve declares the peer sets of the expression, once.
-func (f *setExpr) solve(sets peerSets) {
+// declareSets decides which peer sets the expression needs, and adds them to f.sets. Later calls do nothing.
+func (f *setExpr) declareSets(sets peerSets) {
 	if f.sets != nil {
 		return
 	}
+
 	f.sets = map[string]*peerSet{}
 	f.known = slices.DeleteFunc(slices.Clone(f.terms), func(t term) bool {
 		return t.set != "" && sets[t.set].without == knownAddresses
 	})
+
 	spans, wider := f.spans(f.terms, sets), f.spans(f.known, sets)
-	f.everywhere, f.ranges = slices.Equal(spans, allAddresses()), f.addRanges(spans)
+	f.everywhere = slices.Equal(spans, allAddresses())
+	f.ranges = f.addRanges(spans)
 	if !slices.Equal(spans, wider) {
 		f.hasWider, f.widerRanges = true, f.addRanges(wider)
 	}
+
+	// The pods and nodes that deviate from their range go into "except" and "also".
 	name := digestOf(f.result, f.terms, sets)
 	for _, t := range f.known {
 		if t.mayDecide(f, false, sets) && len(wider) > 0 {
@@ -104,7 +116,7 @@ func (f *setExpr) solve(sets peerSets) {
 	}
 }
 
-// addRanges declares a peer set for ranges, unless they have no addresses or all.
+// addRanges declares a peer set for the ranges and returns its name, or "" if they are empty or cover all addresses.
 func (f *setExpr) addRanges(spans []nft.Range) (name string) {
 	if len(spans) > 0 && !slices.Equal(spans, allAddresses()) {
 		name = nameFor("blocks", query{spans: spans}.String())
@@ -113,7 +125,8 @@ func (f *setExpr) addRanges(spans []nft.Range) (name string) {
 	return name
 }
 
-// singles returns the peer set with the single addresses at which a term differs from its ranges, or nil.
+// singles returns the set of single addresses that a term depends on: its members, or the holes in its ranges.
+// It returns nil if the term has no such set.
 func (t term) singles(sets peerSets) *peerSet {
 	g := sets[t.set]
 	if g == nil || g.query != nil {
@@ -122,7 +135,8 @@ func (t term) singles(sets peerSets) *peerSet {
 	return sets[string(g.without)]
 }
 
-// mayDecide reports whether a term can give an expression a value at single addresses. At a hole, later terms decide.
+// mayDecide reports whether f can have the value holds at the term's single addresses. At a hole, later terms decide,
+// so either value is possible.
 func (t term) mayDecide(f *setExpr, holds bool, sets peerSets) bool {
 	return t.singles(sets) != nil && (sets[t.set].without != "" || (t.action == f.result) == holds)
 }
@@ -131,8 +145,9 @@ func allAddresses() []nft.Range {
 	return []nft.Range{nft.RangeOf(netip.MustParsePrefix("0.0.0.0/0")), nft.RangeOf(netip.MustParsePrefix("::/0"))}
 }
 
-// spans returns the addresses for which some terms hold by ranges.
+// spans returns the address ranges for which holdsByRanges is true.
 func (f *setExpr) spans(terms []term, sets peerSets) (spans []nft.Range) {
+	// The result can change only where a range starts or ends.
 	all := allAddresses()
 	starts := []netip.Addr{all[0].First, all[1].First}
 	for _, t := range terms {
@@ -148,6 +163,7 @@ func (f *setExpr) spans(terms []term, sets peerSets) (spans []nft.Range) {
 	}
 	slices.SortFunc(starts, netip.Addr.Compare)
 	starts = slices.Compact(starts)
+
 	for i, first := range starts {
 		last := all[1].Last
 		if i+1 < len(starts) {
@@ -157,30 +173,35 @@ func (f *setExpr) spans(terms []term, sets peerSets) (spans []nft.Range) {
 			spans = append(spans, nft.Range{First: first, Last: last})
 		}
 	}
+
 	return nft.Merge(spans)
 }
 
-// derive brings a peer set of an expression up to date, after those of its terms. old is nil for a new one.
-// Its members are the addresses of pods and nodes for which the expression differs from their range.
-func (x *index) derive(q *query, old *peerSet, sets peerSets, many bool) *peerSet {
+// deriveSet updates an expression's "except" or "also" set. Its members are the pod and node IPs for which the expression
+// has another value than for the surrounding range. The sets of the terms must be up to date. old is nil for a new set,
+// and many means that too many addresses have changed to edit it.
+func (x *index) deriveSet(q *query, old *peerSet, sets peerSets, many bool) *peerSet {
 	f := q.expr
 	appendMember := func(members []netip.AddrPort, a netip.Addr) []netip.AddrPort {
-		if f.holds(f.known, func(name string) bool { return sets.hasAddress(name, a) }) == q.holds &&
-			f.holdsByRanges(f.known, sets, a) != q.holds {
+		contains := func(name string) bool { return sets.hasAddress(name, a) }
+		if f.holds(f.known, contains) == q.holds && f.holdsByRanges(f.known, sets, a) != q.holds {
 			return append(members, netip.AddrPortFrom(a, 0))
 		}
 		return members
 	}
+
 	if old != nil && old.query.expr.name != f.name { // the Pod CIDRs have changed
 		old = nil
 	}
+
 	changed := func(t term) bool { return t.singles(sets) != t.singles(x.rules.sets) }
 	if old != nil && !slices.ContainsFunc(f.known, changed) {
 		return old
 	}
 	if old != nil && !many {
-		return x.edit(old, appendMember)
+		return x.editSet(old, appendMember)
 	}
+
 	var members []netip.AddrPort
 	seen := map[netip.Addr]bool{}
 	for _, t := range f.known {
@@ -189,10 +210,12 @@ func (x *index) derive(q *query, old *peerSet, sets peerSets, many bool) *peerSe
 		}
 		for _, m := range t.singles(sets).members {
 			if !seen[m.Addr()] {
-				seen[m.Addr()], members = true, appendMember(members, m.Addr())
+				seen[m.Addr()] = true
+				members = appendMember(members, m.Addr())
 			}
 		}
 	}
+
 	slices.SortFunc(members, netip.AddrPort.Compare)
 	return &peerSet{query: q, members: members}
 }

@@ -14,16 +14,16 @@ import (
 type clusterIndex struct {
 	clusterPolicies map[string]*ClusterPolicy
 	ordered         []*ClusterPolicy // by precedence; nil after a change
-	faults          map[string]error // by the name of the policy
+	faults          map[string]error // validation errors, by policy name
 
-	listedNodes   map[string]*Node // as delivered
-	nodes         map[string]*Node // also with the reserved addresses of their Pod CIDRs
+	listedNodes   map[string]*Node // as the source delivered them
+	nodes         map[string]*Node // the same, plus the reserved addresses of their Pod CIDRs
 	nodesAt       map[netip.Addr][]*Node
 	clusterDrafts map[*ClusterPolicy]*draft
-	tiered        [directions]map[netip.Addr]tiers // of the local addresses
+	tiered        [directions]map[netip.Addr]tiers // by local pod IP
 
 	plans    map[string]*treePlan // by the name of the tier chain
-	inBudget map[treePart]bool    // the rules have these
+	inBudget map[treePart]bool    // the parts that fit the budget when the chains were last built
 }
 
 func newClusterIndex() clusterIndex {
@@ -37,8 +37,12 @@ func (x *index) setClusterPolicy(p ClusterPolicy) {
 	if reflect.DeepEqual(x.clusterPolicies[p.Name], &p) {
 		return
 	}
+
 	x.deleteClusterPolicy(p)
-	x.clusterPolicies[p.Name], x.ordered, x.stale = &p, nil, true
+	x.clusterPolicies[p.Name] = &p
+	x.ordered = nil
+	x.stale = true
+
 	if err := p.Validate(); err != nil {
 		x.faults[p.Name] = newProblem(codes.InvalidPolicy, p.Name, err, "")
 		x.problemsStale = true
@@ -49,7 +53,9 @@ func (x *index) deleteClusterPolicy(p ClusterPolicy) {
 	if x.clusterPolicies[p.Name] == nil {
 		return
 	}
-	x.ordered, x.stale, x.problemsStale = nil, true, true
+
+	x.ordered = nil
+	x.stale, x.problemsStale = true, true
 	delete(x.clusterPolicies, p.Name)
 	delete(x.faults, p.Name)
 }
@@ -66,6 +72,7 @@ func replace[K comparable, T any](known map[K]*T, all []T, name func(T) K, set, 
 		delete(unlisted, name(object))
 		set(object)
 	}
+
 	for _, object := range unlisted {
 		remove(*object)
 	}
@@ -77,10 +84,12 @@ func (x *index) setNode(listed Node) {
 	for _, c := range x.cidrsOf[n.Name] {
 		n.Addresses = append(n.Addresses, c.Reserved...)
 	}
+
 	if reflect.DeepEqual(x.nodes[n.Name], &n) {
 		x.listedNodes[n.Name] = &listed
 		return
 	}
+
 	x.deleteNode(n)
 	x.listedNodes[n.Name], x.nodes[n.Name] = &listed, &n
 	for _, a := range n.Addresses {
@@ -94,6 +103,7 @@ func (x *index) deleteNode(n Node) {
 	if old == nil {
 		return
 	}
+
 	delete(x.listedNodes, n.Name)
 	delete(x.nodes, n.Name)
 	unlist(x.nodesAt, old, old.Addresses)
@@ -104,19 +114,19 @@ func (x *index) replaceNodes(all []Node) {
 	replace(x.nodes, all, func(n Node) string { return n.Name }, x.setNode, x.deleteNode)
 }
 
-// touchNode records that a node has come, or with the sign -1 that it has gone.
+// touchNode records that a node was added, or removed if sign is -1.
 func (x *index) touchNode(n *Node, sign int) {
 	x.countNode(n, sign)
 	x.markDirty(n.Addresses...)
 }
 
-// selectsNode reports whether a query has the addresses of a node.
+// selectsNode reports whether one of the query's node selectors matches n.
 func (q *query) selectsNode(n *Node) bool {
 	return slices.ContainsFunc(q.nodes, func(s Selector) bool { return s.Matches(n.Labels) })
 }
 
-// A match is the result of a comparison with labels that may be unknown. A rule that only may match must not
-// allow anything, so it is skipped if it accepts, and otherwise it denies.
+// A match is the result of applying a selector to labels that may be unknown. An uncertain match must not allow
+// anything, so an Accept rule is then skipped, and any other rule denies.
 type match int
 
 const (
@@ -135,7 +145,7 @@ func (s Selector) match(l Labels, known bool) match {
 	return noMatch
 }
 
-// matchPod takes nil for a pod that the source has not delivered.
+// matchPod matches a pod's labels. p is nil if the source has not delivered the pod.
 func (s Selector) matchPod(p *Pod) match {
 	if p == nil {
 		return s.match(Labels{}, false)
@@ -151,7 +161,7 @@ func (x *index) matchNamespace(s Selector, namespace string) match {
 // A subject is a cluster policy that selects a pod, or may do so.
 type subject struct {
 	policy *ClusterPolicy
-	sure   bool
+	sure   bool // false if the match is uncertain or the tier is unknown; the rules then fail closed
 }
 
 // subjects returns the cluster policies with rules for a pod, in the order of their evaluation.
@@ -159,25 +169,28 @@ func (x *index) subjects(namespace string, pod *Pod, d direction) (found []subje
 	if namespace == "" { // a container that is not a pod
 		return nil
 	}
+
 	if x.ordered == nil {
 		x.ordered = slices.SortedFunc(maps.Values(x.clusterPolicies), func(a, b *ClusterPolicy) int {
 			return cmp.Or(cmp.Compare(a.tier(), b.tier()), cmp.Compare(a.Priority, b.Priority), cmp.Compare(a.Name, b.Name))
 		})
 	}
+
 	for _, p := range x.ordered {
 		m := maybeMatch
 		if p.validateSubject() == nil {
 			m = min(x.matchNamespace(p.Namespaces, namespace), p.Pods.matchPod(pod))
 		}
 		if m != noMatch && len(p.rules(d)) > 0 {
-			found = append(found, subject{p, m == fullMatch && p.Tier == p.tier()})
+			found = append(found, subject{policy: p, sure: m == fullMatch && p.Tier == p.tier()})
 		}
 	}
 	return found
 }
 
-// awaited returns the kind of object without which the cluster policies of an attachment are not known, or "".
-func (x *index) awaited(a *Attachment) string {
+// awaitedKind returns the kind of object that the source must still deliver before an attachment's cluster policies
+// are known: "pod", "namespace", or "" if nothing is missing.
+func (x *index) awaitedKind(a *Attachment) string {
 	pod := x.podOf(a)
 	for d := range directions {
 		for _, s := range x.subjects(a.Namespace, pod, d) {
@@ -192,26 +205,27 @@ func (x *index) awaited(a *Attachment) string {
 	return ""
 }
 
-// A scope says which matches of pods a query has.
+// A scope says which pods a query selects, depending on how certain their match is.
 type scope int
 
 const (
-	ofKnownPods scope = iota // for the policies of namespaces, which only allow: unknown labels do not match
-	sure
-	possible // sure or doubtful
-	doubtful
-	unresolved // doubtful, or sure with unknown numbers for one of the names of the query
+	ofKnownPods scope = iota // for NetworkPolicies, which only allow: unknown labels do not match
+	sure                     // pods that certainly match
+	possible                 // sure or doubtful
+	doubtful                 // pods that may match, because labels are unknown
+	unresolved               // doubtful, or sure but with a port in query.names that cannot be resolved
 )
 
-// manyNumbers is the count of a pod's ports with one name from which cluster policies treat the numbers as unknown.
-// Otherwise the author of a pod could use up their budget.
+// manyNumbers limits a pod's ports with the same name: at this many, cluster policies treat their numbers as unknown.
+// Otherwise a pod's author could use up the budget of the cluster policies.
 const manyNumbers = 9
 
-// resolves reports whether cluster policies know the numbers of a named port. p may be nil.
-func (p *Pod) resolves(name string) bool {
+// resolvesPort reports whether cluster policies can resolve a port name for this pod. p may be nil.
+func (p *Pod) resolvesPort(name string) bool {
 	if p == nil {
 		return false
 	}
+
 	count := 0
 	for _, port := range p.Ports {
 		if port.Name == name {
@@ -232,7 +246,7 @@ func (s search) matchPeer(pod *Pod) (m match) {
 	return m
 }
 
-// inScope reports whether the query of a cluster policy has a pod, which may be nil.
+// inScope reports whether a cluster policy's query selects a pod, which may be nil.
 func (s search) inScope(pod *Pod) bool {
 	switch m := s.matchPeer(pod); {
 	case m == noMatch:
@@ -240,7 +254,7 @@ func (s search) inScope(pod *Pod) bool {
 	case m == maybeMatch:
 		return s.scope != sure
 	case s.scope == unresolved:
-		return slices.ContainsFunc(s.names, func(name string) bool { return !pod.resolves(name) })
+		return slices.ContainsFunc(s.names, func(name string) bool { return !pod.resolvesPort(name) })
 	}
-	return s.scope != doubtful && (s.port.Name == "" || pod.resolves(s.port.Name))
+	return s.scope != doubtful && (s.port.Name == "" || pod.resolvesPort(s.port.Name))
 }

@@ -13,12 +13,12 @@ type sourceRule struct {
 	policy *ClusterPolicy
 	index  int // in the rules of the direction
 	action Action
-	closed bool // it denies because of a fault, a doubt or the budget
+	closed bool // it fails closed, because of an error, an uncertain match or the budget
 
-	ofUnknownPods bool // the doubt is an address without a known owner
+	ofUnknownPods bool // it fails closed for the IPs in the Pod CIDRs that have no known owner
 }
 
-// failClosed returns the source rule for the connections that it only may match. Do not call it for Accept.
+// failClosed turns the rule into a Deny, for connections whose match is uncertain. Do not call it for Accept.
 func (c sourceRule) failClosed() sourceRule {
 	c.action, c.closed = Deny, true
 	return c
@@ -28,7 +28,7 @@ func (c sourceRule) failClosed() sourceRule {
 type tierRule struct {
 	sourceRule
 	with  allowRule // the connections that it matches, whatever its action
-	named string    // in a draft for ingress: the name of the port, whose numbers depend on the pod
+	named string    // a named ingress port; only in drafts, because its number depends on the pod
 }
 
 // describe names the source rule, and says what it does.
@@ -37,6 +37,7 @@ func (s tierRule) describe(d direction) string {
 	if rule := s.policy.rules(d)[s.index].Name; rule != "" {
 		name += " " + printable(rule, 24)
 	}
+
 	if s.closed {
 		return name + ": fails closed" + s.with.ports()
 	}
@@ -63,22 +64,25 @@ func (x *index) newClusterDraft(p *ClusterPolicy) *draft {
 func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 	peers, nodes := splitPeers(r.Peers)
 	q := newQuery("", peers)
-	var names []string
-	// Numbers come first, because a name that is not known matches all ports.
+
+	// Numbered ports come first, because a name that cannot be resolved matches all ports.
 	ports := slices.SortedStableFunc(slices.Values(r.Ports), func(a, b Port) int { return cmp.Compare(a.Name, b.Name) })
 	if len(ports) == 0 {
 		ports = []Port{{}}
 	}
+
+	// add appends a tier rule for each set and port. Named egress ports need other sets, and are handled last.
 	add := func(c sourceRule, sets ...string) {
 		for _, set := range sets {
 			for _, p := range ports {
 				if p.Name == "" || at == ingress {
 					with := allowRule{set, p.Protocol, p.Number, max(p.Number, p.End)}
-					d.tierRules[at] = append(d.tierRules[at], tierRule{c, with, p.Name})
+					d.tierRules[at] = append(d.tierRules[at], tierRule{sourceRule: c, with: with, named: p.Name})
 				}
 			}
 		}
 	}
+
 	if len(q.spans) > 0 {
 		add(c, d.addSet("blocks", query{spans: q.spans}.String(), &peerSet{spans: q.spans}))
 	}
@@ -88,13 +92,17 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 	if len(q.peers) == 0 {
 		return
 	}
+
+	var names []string // the named egress ports
 	podsIn := func(s scope) query { return query{peers: q.peers, scope: s, names: names} }
 	unknown := c.failClosed()
 	unknown.ofUnknownPods = true
 	unknownPods := func() []string { return d.rangeSets("unknown_pods", d.ranges().possible, knownAddresses) }
+
 	hasLabels := slices.ContainsFunc(q.peers, func(p Peer) bool { return !p.selectsAllPods() })
 	switch {
 	case at == egress && !slices.ContainsFunc(ports, func(p Port) bool { return p.Name == "" }):
+		// All ports are named.
 	case c.action == Accept:
 		add(c, d.podSets(podsIn(sure))...)
 	case !hasLabels || d.hasAllPods(q):
@@ -103,28 +111,30 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 	case c.action == Deny:
 		add(c, d.addQuery("pods", podsIn(possible)))
 		add(unknown, unknownPods()...)
-	default:
+	default: // Pass, which must deny the pods whose match is uncertain
 		add(c, d.addQuery("pods", podsIn(sure)))
 		add(c.failClosed(), d.addQuery("pods", podsIn(doubtful)))
 		add(unknown, unknownPods()...)
 	}
+
 	if at == ingress {
 		return
 	}
 	names = d.addNamedRules(c, query{peers: q.peers, scope: sure}, ports)
 	if len(names) > 0 && c.action != Accept {
-		ports = []Port{{}} // the numbers of these pods are not known
+		ports = []Port{{}} // the port numbers of these pods are unknown, so deny all ports
 		add(c.failClosed(), d.addQuery("pods", podsIn(unresolved)))
 		add(unknown, unknownPods()...)
 	}
 }
 
-// addNamedRules compiles the named ports of a rule for egress, and returns the names.
+// addNamedRules compiles the named ports of an egress rule, and returns their names.
 func (d *draft) addNamedRules(c sourceRule, pods query, ports []Port) (names []string) {
 	for _, p := range ports {
 		if p.Name == "" {
 			continue
 		}
+
 		names = append(names, p.Name)
 		for _, protocol := range protocolsOf(p.Protocol) {
 			pods.port = Port{Protocol: protocol, Name: p.Name}
@@ -135,6 +145,7 @@ func (d *draft) addNamedRules(c sourceRule, pods query, ports []Port) (names []s
 	return names
 }
 
+// protocolsOf expands 0 to all protocols that have ports.
 func protocolsOf(p Protocol) []Protocol {
 	if p == 0 {
 		return []Protocol{TCP, UDP, SCTP}
@@ -142,7 +153,7 @@ func protocolsOf(p Protocol) []Protocol {
 	return []Protocol{p}
 }
 
-// splitPeers returns the pods and networks in the form of a [Policy], and the selectors of nodes.
+// splitPeers converts pod and network peers to the [Peer] type, and returns the node selectors separately.
 func splitPeers(all []ClusterPeer) (peers []Peer, nodes []Selector) {
 	for _, p := range all {
 		if p.Namespaces != nil {
@@ -161,22 +172,25 @@ func splitPeers(all []ClusterPeer) (peers []Peer, nodes []Selector) {
 // tierRulesFor returns the tier rules of an admitted cluster policy for a pod, which is nil if its labels are unknown.
 func (d *draft) tierRulesFor(at direction, pod *Pod, sure bool) (tierRules []tierRule) {
 	for _, s := range d.tierRules[at] {
-		known := s.named == "" || pod.resolves(s.named)
-		if s.action == Accept && (!sure || !known) {
+		portKnown := s.named == "" || pod.resolvesPort(s.named)
+		uncertain := !sure || !portKnown
+		if s.action == Accept && uncertain {
 			continue
 		}
-		if !sure || !known {
+
+		if uncertain {
 			s.sourceRule = s.failClosed()
 		}
-		if !known {
-			s.with.protocol = 0
+		if !portKnown {
+			s.with.protocol = 0 // all protocols and ports
 		}
-		if s.named == "" || !known {
+		if s.named == "" || !portKnown {
 			tierRules = append(tierRules, tierRule{sourceRule: s.sourceRule, with: s.with})
 			continue
 		}
+
 		for _, protocol := range protocolsOf(s.with.protocol) {
-			for _, number := range pod.numbers(Port{Protocol: protocol, Name: s.named}) {
+			for _, number := range pod.portNumbers(Port{Protocol: protocol, Name: s.named}) {
 				with := allowRule{s.with.set, protocol, number, number}
 				tierRules = append(tierRules, tierRule{sourceRule: s.sourceRule, with: with})
 			}
@@ -185,7 +199,8 @@ func (d *draft) tierRulesFor(at direction, pod *Pod, sure bool) (tierRules []tie
 	return tierRules
 }
 
-// refusedRules returns the tier rules of a cluster policy that exceeds the budget: none of its rules can be enforced.
+// refusedRules returns the tier rules of a cluster policy that exceeds the budget. None of its rules can be enforced,
+// so its first Deny or Pass denies everything.
 func (d *draft) refusedRules(at direction) []tierRule {
 	i := slices.IndexFunc(d.cluster.rules(at), func(r ClusterRule) bool { return r.Action != Accept })
 	if i < 0 {
@@ -194,8 +209,8 @@ func (d *draft) refusedRules(at direction) []tierRule {
 	return []tierRule{{sourceRule: sourceRule{policy: d.cluster, index: i}.failClosed()}}
 }
 
-// clusterRule returns the first rule of a tier that matches a connection of a local pod. Call it after compile.
-// Unlike the rules, it also knows the pods that no policy denies anything.
+// clusterRule returns the first rule of a tier that matches a local pod's connection, and whether there is one. Call it
+// after compile. Unlike [Rules], it also covers pods that no policy can deny anything.
 func (x *index) clusterRule(
 	d direction, tier Tier, protocol Protocol, from netip.Addr, to netip.AddrPort,
 ) (sourceRule, bool) {
@@ -207,7 +222,9 @@ func (x *index) clusterRule(
 	if list == nil {
 		return sourceRule{}, false
 	}
+
 	for _, s := range list.tierRules() {
+		// A draft's peer sets have no members, so run the query for this one peer.
 		g := x.clusterDrafts[s.policy].sets[s.with.set]
 		if g != nil && g.query != nil {
 			g = &peerSet{query: g.query, members: x.appendMembers(nil, g.query, peer)}
@@ -215,6 +232,7 @@ func (x *index) clusterRule(
 		if g != nil && g.without != "" && x.isHole(g.without, peer) {
 			continue
 		}
+
 		if s.with.hasPort(protocol, to.Port()) && (g == nil || g.has(peer, to.Port())) {
 			if g != nil && g.query != nil && g.query.scope == possible {
 				namespace, owner := x.owner(peer)
@@ -223,5 +241,6 @@ func (x *index) clusterRule(
 			return s.sourceRule, true
 		}
 	}
+
 	return sourceRule{}, false
 }

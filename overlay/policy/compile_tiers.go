@@ -8,22 +8,24 @@ import (
 	"strconv"
 )
 
-// tiers has the cluster policies of a local address in one direction. A field is nil without policies.
+// tiers holds the cluster policies of a local pod IP in one direction. A tier without policies is nil.
 type tiers struct{ admin, baseline *tierClass }
 
 // A tierClass has the cluster policies of one tier that some local pods share in one direction.
 type tierClass struct {
 	direction direction
 	subjects  []subject
-	drafts    []*draft // of the subjects
-	pod       *Pod     // any of the pods, for its named ports
+	drafts    []*draft // one for each subject
+	pod       *Pod     // any pod of the class, to resolve named ports
 }
 
 // classifyTiers finds the cluster policies of each local address, and the number of tier rules that each adds to the
 // chains.
 func (x *index) classifyTiers() {
 	known := x.clusterDrafts
-	x.clusterDrafts, x.tiered = map[*ClusterPolicy]*draft{}, [directions]map[netip.Addr]tiers{{}, {}}
+	x.clusterDrafts = map[*ClusterPolicy]*draft{}
+	x.tiered = [directions]map[netip.Addr]tiers{{}, {}}
+
 	classes := map[string]*tierClass{}
 	classOf := func(d direction, pod *Pod, subjects []subject) *tierClass {
 		if len(subjects) == 0 {
@@ -37,6 +39,7 @@ func (x *index) classifyTiers() {
 		classes[key] = cmp.Or(classes[key], c)
 		return classes[key]
 	}
+
 	for a := range x.local {
 		namespace, pod := x.owner(a)
 		for d := range directions {
@@ -46,10 +49,11 @@ func (x *index) classifyTiers() {
 				admins = len(all)
 			}
 			if len(all) > 0 {
-				x.tiered[d][a] = tiers{classOf(d, pod, all[:admins]), classOf(d, pod, all[admins:])}
+				x.tiered[d][a] = tiers{admin: classOf(d, pod, all[:admins]), baseline: classOf(d, pod, all[admins:])}
 			}
 		}
 	}
+
 	for _, c := range classes {
 		for i, d := range c.drafts {
 			d.ruleCount += len(d.tierRulesFor(c.direction, c.pod, c.subjects[i].sure))
@@ -57,7 +61,7 @@ func (x *index) classifyTiers() {
 	}
 }
 
-// key is equal for the addresses of one class.
+// key identifies the class: pod IPs with the same key can share a tier chain.
 func (c *tierClass) key() string {
 	key := []byte(c.direction.String())
 	var names []string
@@ -69,16 +73,19 @@ func (c *tierClass) key() string {
 			}
 		}
 	}
+
+	// A named ingress port may have a different number in each pod.
 	slices.Sort(names)
 	for _, name := range slices.Compact(names) {
-		if !c.pod.resolves(name) {
+		if !c.pod.resolvesPort(name) {
 			key = append(key, " unknown"...)
 			continue
 		}
 		for _, protocol := range protocolsOf(0) {
-			key = fmt.Append(key, c.pod.numbers(Port{Protocol: protocol, Name: name}))
+			key = fmt.Append(key, c.pod.portNumbers(Port{Protocol: protocol, Name: name}))
 		}
 	}
+
 	return string(key)
 }
 
@@ -91,10 +98,12 @@ func (c *tierClass) tierRules() (tierRules []tierRule) {
 			tierRules = append(tierRules, d.refusedRules(c.direction)...)
 		}
 	}
+
 	if i := slices.IndexFunc(tierRules, func(s tierRule) bool { return s.with == allowRule{} }); i >= 0 {
 		tierRules = tierRules[:i+1]
 	}
-	// Most rules have a step for unknown pods, which an earlier step often covers.
+
+	// Most source rules have a tier rule for unknown pods. Drop it if an earlier rule already covers it, as is common.
 	seen := map[allowRule]bool{}
 	return slices.DeleteFunc(tierRules, func(s tierRule) bool {
 		covered := s.ofUnknownPods && (seen[s.with] || seen[allowRule{set: s.with.set}])
@@ -110,7 +119,7 @@ type tierChain struct {
 	portTree  portTree
 }
 
-// all returns the tier rules. Like the other methods, it takes nil for a tier without any.
+// all returns the tier rules. As for the other methods, a nil receiver is an empty tier.
 func (s *tierChain) all() []tierRule {
 	if s == nil {
 		return nil
@@ -137,6 +146,7 @@ func (c *tierClass) tierChain() *tierChain {
 	if len(tierRules) == 0 {
 		return nil
 	}
+
 	var content []byte
 	for _, s := range tierRules {
 		content = fmt.Appendf(content, "%q %q\n", s.describe(c.direction), s.with.set)
@@ -145,28 +155,28 @@ func (c *tierClass) tierChain() *tierChain {
 	return &tierChain{name: nameFor(kind+c.direction.String(), string(content)), tierRules: tierRules}
 }
 
-// layers are the parts of a chain of a pod with cluster policies. Each may be nil, and own or baseline is nil.
+// layers are the parts of a pod's chain if cluster policies apply. Any may be nil; own and baseline are never both set.
 type layers struct {
 	admin    *tierChain
-	own      *chain // by the policies of the namespace
+	own      *chain // the allow rules from NetworkPolicies
 	baseline *tierChain
 }
 
-// isNeeded reports whether a tier chain changes a verdict. Without a later denial, an Accept is like the end of the
-// tier.
+// isNeeded reports whether a tier chain can change a verdict. An Accept matters only if a later layer can deny.
 func (s *tierChain) isNeeded(laterDenials bool) bool {
-	return s.has(Deny) || laterDenials && s.has(Accept)
+	return s.has(Deny) || (laterDenials && s.has(Accept))
 }
 
-// manyPaths limits the product of the number of rules of a tier chain and the number of its accepting rules.
+// manyPaths limits a tier chain's number of rules times its number of Accept rules; see needsSecondHook.
 const manyPaths = 100
 
-// needsSecondHook reports whether a tier chain is too long to repeat itself after each Accept. A kernel without a cache
-// for that follows each path through the chains at a commit.
+// needsSecondHook reports whether a tier chain is too long for each Accept to jump to a second pass. Kernels that do
+// not cache chain validation walk every path through the chains on each commit.
 func (s *tierChain) needsSecondHook() bool {
 	if s == nil || s.portTree.segments != nil || s.tierRules[0].policy.tier() != Admin {
 		return false
 	}
+
 	accepting := 0
 	for _, s := range s.tierRules {
 		if s.action == Accept {
@@ -176,25 +186,29 @@ func (s *tierChain) needsSecondHook() bool {
 	return accepting*len(s.tierRules) > manyPaths
 }
 
-// layer puts the cluster policies around the chains of r. A pod that only they select is isolated if they can deny it
-// a connection.
-func (x *index) layer(r *Rules) {
-	built, used := map[*tierClass]*tierChain{nil: nil}, map[string]*tierChain{}
+// addTiers wraps the chains of r in the Admin and Baseline tiers. A pod that only cluster policies select is isolated
+// if they can deny it a connection.
+func (x *index) addTiers(r *Rules) {
+	built := map[*tierClass]*tierChain{nil: nil}
+	used := map[string]*tierChain{}
 	chainOf := func(c *tierClass, laterDenials bool) *tierChain {
 		s, done := built[c]
 		if !done {
 			s = c.tierChain()
 			built[c] = s
 		}
+
 		if !s.isNeeded(laterDenials) {
 			return nil
 		}
+
 		if used[s.name] == nil {
 			used[s.name] = s
 			x.addSets(r, s.tierRules)
 		}
 		return used[s.name]
 	}
+
 	var chains [directions]map[layers]*chain
 	for d := range directions {
 		chains[d] = map[layers]*chain{}
@@ -207,17 +221,21 @@ func (x *index) layer(r *Rules) {
 			if l.admin == nil && l.baseline == nil {
 				continue
 			}
+
 			if chains[d][l] == nil {
 				chains[d][l] = &chain{layers: l, forbids: l.admin.has(Deny)}
 			}
 			r.isolated[d][a] = chains[d][l]
 		}
 	}
+
 	x.plans = planTrees(used, r.sets, x.plans)
 	x.inBudget = x.partsInBudget()
 	for name, s := range used {
 		s.portTree = x.plans[name].portTree(name, x.inBudget, r.sets)
 	}
+
+	// Name the chains last, because the names depend on the port trees.
 	for d := range directions {
 		for l, c := range chains[d] {
 			c.name = nameFor(d.String(), l.content())
@@ -225,7 +243,7 @@ func (x *index) layer(r *Rules) {
 	}
 }
 
-// content is equal for layers with the same rules.
+// content returns the text from which the chain's name is derived. Layers with the same rules have the same text.
 func (l layers) content() (names string) {
 	for _, s := range []*tierChain{l.admin, l.baseline} {
 		if s != nil {

@@ -12,25 +12,27 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// Denials is the number of packets that the policies have denied for this node's pods of one namespace.
+// Denials is the number of packets that policies have denied for one namespace's pods on this node.
 // It includes the replies on connections that are no longer allowed.
 type Denials struct {
 	Namespace string
-	Egress    bool // the policies for egress have denied them; otherwise those for ingress
+	Egress    bool // denied by egress policies, not by ingress policies
 	Audited   bool // they have passed, because of [Config].Audit
 	Packets   uint64
 }
 
-// Denials reads the counters of the kernel, and returns them by namespace, also with an error. An entry begins when a
-// pod is isolated, and ends two minutes after the last pod of its namespace has left this node. Packets never
-// decreases meanwhile. The next enforcer continues with the values in the kernel.
+// Denials reads the kernel's counters and returns the totals, sorted by namespace. On an error it still returns the
+// last known totals. An entry appears when a pod is isolated, and disappears two minutes after its namespace's last pod
+// has left this node. Packets never decreases in between. The next enforcer continues from the values in the kernel.
 //
-// The counters lack the dropped broadcast, multicast and link-local packets, whose addresses do not identify a pod.
+// Dropped broadcast, multicast and link-local packets are not included, because their addresses identify no pod.
 func (e *Enforcer) Denials() (all []Denials, err error) {
 	k, rules := e.kernel, e.Rules()
-	err = k.open(func(w *nft.Conn) error { return k.totals.collect(w, rules) })
+	err = k.withTable(func(w *nft.Conn) error { return k.totals.collect(w, rules) })
+
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
 	for _, name := range slices.Sorted(maps.Keys(k.totals)) {
 		if t := k.totals[name]; name != omittedCounter {
 			all = append(all, t.Denials)
@@ -55,7 +57,7 @@ func counterName(o outcome, namespace string) string {
 	return string(name)
 }
 
-// denialsOf is the reverse of counterName. So the counters of an earlier enforcer can be read before the first rules.
+// denialsOf is the inverse of counterName. It lets us read an earlier enforcer's counters before we have any rules.
 func denialsOf(counter string) (_ Denials, ok bool) {
 	kind, escaped, _ := strings.Cut(counter, "/")
 	namespace, _ := url.PathUnescape(strings.ReplaceAll(escaped, "_", "%"))
@@ -73,21 +75,21 @@ func outcomeNamed(name string) (outcome, bool) {
 	return outcome{}, false
 }
 
-// retention is the time for which a total outlasts the last pod of its namespace. It lets a scrape see the denials of a
-// short-lived pod, and bridges the replacement of a pod.
+// retention is how long a total is kept after its namespace's last pod is gone. It lets a scrape see the denials of a
+// short-lived pod, and covers the gap while a pod is replaced.
 const retention = 2 * time.Minute
 
-// totals has the sums of the kernel's counters by their names. Those start again with each new table, and end with
-// the isolation of their pods.
+// totals accumulates the kernel's counters, by name. The counters themselves are reset with each new table, and deleted
+// when their pods are no longer isolated.
 type totals map[string]*total
 
 type total struct {
 	Denials
-	last        uint64    // the value in the kernel
-	unusedSince time.Time // since when neither the counter nor a pod exists; zero: one does
+	last        uint64    // the counter's value at the last read
+	unusedSince time.Time // zero while the counter exists or the namespace has a local pod
 }
 
-// collect adds the packets since its last call.
+// collect adds the packets that the kernel has counted since the last call.
 func (t *totals) collect(w *nft.Conn, r *Rules) error {
 	counters, err := w.Counters()
 	if err != nil {
@@ -97,6 +99,7 @@ func (t *totals) collect(w *nft.Conn, r *Rules) error {
 	return nil
 }
 
+// add updates the totals from a reading of the counters, and drops the expired ones. r may be nil.
 func (t *totals) add(counters map[string]uint64, r *Rules, now time.Time) {
 	if *t == nil {
 		*t = totals{}
@@ -109,16 +112,20 @@ func (t *totals) add(counters map[string]uint64, r *Rules, now time.Time) {
 			(*t)[name] = &total{Denials: d}
 		}
 	}
+
 	hasPods := map[string]bool{}
 	for _, o := range cmp.Or(r, &Rules{}).owners {
 		hasPods[o.namespace] = true
 	}
+
 	for name, sum := range *t {
 		packets, exists := counters[name]
-		if packets < sum.last { // it has started again
+		if packets < sum.last { // the counter was reset or deleted
 			sum.last = 0
 		}
-		sum.Packets, sum.last = sum.Packets+packets-sum.last, packets
+		sum.Packets += packets - sum.last
+		sum.last = packets
+
 		switch {
 		case exists, hasPods[sum.Namespace], name == omittedCounter:
 			sum.unusedSince = time.Time{}

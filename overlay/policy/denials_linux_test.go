@@ -236,7 +236,7 @@ func TestOptionsChangeWithoutAnotherTable(t *testing.T) {
 	r, rules := newTestNode(t), Compile("here", twoShops())
 	r.stop()
 	audit := &Audit{Namespaces: []string{"x"}}
-	r.must(r.kernel.open(func(w *nft.Conn) (err error) {
+	r.must(r.kernel.withTable(func(w *nft.Conn) (err error) {
 		var have nft.Table
 		for _, c := range []Config{{}, {LogGroup: 1}, {LogGroup: 2, Audit: audit}, {Audit: &Audit{All: true}}, {}} {
 			want := layout{}.next(rules, c).Table
@@ -283,7 +283,7 @@ func TestPurgeLeavesNothingOfAnAuditedPod(t *testing.T) {
 	r := newTestNode(t, log.option, auditing("x"))
 	r.enforce(shop())
 	r.stop()
-	r.must(r.kernel.open(func(w *nft.Conn) error { return w.Purge(addressesOf(db)[0].AsSlice()) }))
+	r.must(r.kernel.withTable(func(w *nft.Conn) error { return w.Purge(addressesOf(db)[0].AsSlice()) }))
 	sets := r.read().Sets
 	for _, name := range slices.Sorted(maps.Keys(sets)) {
 		require.False(t, slices.ContainsFunc(sets[name].Keys, func(k nft.Key) bool {

@@ -17,13 +17,13 @@ import (
 
 // These are the limits of the log. The kernel applies them, so a flood does not reach the process.
 const (
-	repeatAfter = 10 * time.Second // a line for the same two addresses, protocol and port
+	repeatAfter = 10 * time.Second // before the same client, server, protocol and port are logged again
 
-	linesOfClient, burstOfClient = 1, 10   // each second, for one address
-	linesOfFamily, burstOfFamily = 20, 200 // each second, for IPv4 or for IPv6
+	linesOfClient, burstOfClient = 1, 10   // lines per second and burst, for each client IP
+	linesOfFamily, burstOfFamily = 20, 200 // the same for each IP family
 
-	mostClients = 4096 // with denied packets within repeatAfter; further ones are not logged
-	mostRecent  = 4096 // well above the lines within repeatAfter
+	mostClients = 4096 // clients with denied packets within repeatAfter; further ones are not logged
+	mostRecent  = 4096 // well above the number of lines that the limits allow within repeatAfter
 )
 
 // These are names in the table.
@@ -46,9 +46,10 @@ func (w packetPath) connection(f family) []nft.Field {
 	return []nft.Field{f.source, f.dest, nft.Protocol, w.port()}
 }
 
-// logging returns the rules that log a packet or count it as omitted. In their order, repetitions do not use up the
-// share of a client, a client does not use up the share of the others, and only logged packets fill the recent set.
-func (o outcome) logging(group uint16) (rules []nft.Rule) {
+// logRules returns the rules that log a packet or count it as omitted. The order of the expressions matters: repeated
+// packets do not use up their client's rate limit, one client does not use up the shared limit, and only logged packets
+// enter the recent set.
+func (o outcome) logRules(group uint16) (rules []nft.Rule) {
 	comment := fmt.Sprintf("log %d/s of a client and %d/s of all, with bursts of %d and %d",
 		linesOfClient, linesOfFamily, burstOfClient, burstOfFamily)
 	for _, f := range families() {
@@ -63,11 +64,12 @@ func (o outcome) logging(group uint16) (rules []nft.Rule) {
 	return append(rules, rule("not logged", nft.Count(omittedCounter)))
 }
 
-// addLog adds the sets and the counter of the rules that log.
+// addLog adds the sets and the counter that logRules needs.
 func (l *layout) addLog(c Config) {
 	filled := func(size uint32, fields ...nft.Field) nft.Set {
 		return nft.Set{Type: nft.SetType{Timeout: repeatAfter, Size: size}.Of(fields...)}
 	}
+
 	l.Counters[omittedCounter] = true
 	l.Sets[familyLimits] = filled(16, nft.Family) // expired elements count until they are collected
 	for _, f := range families() {
@@ -78,22 +80,24 @@ func (l *layout) addLog(c Config) {
 	}
 }
 
-// These are the times between two attempts to get the group, and between two reports of omitted packets.
+// These are the intervals between attempts to bind the nflog group, and between reports of omitted packets.
 const (
 	listenInterval  = time.Second
 	omittedInterval = repeatAfter
 )
 
-// startLog writes the log of denied packets until ctx ends or stop is called. Its faults are problems.
+// startLog logs denied packets until ctx ends or stop is called. Its errors appear in [Enforcer.Problems].
 func (e *Enforcer) startLog(ctx context.Context) (stop func()) {
 	if e.config.LogGroup == 0 {
 		return func() {}
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	var lost atomic.Uint64
 	earlier := e.omitted() // from an earlier enforcer
 	running.Go(func() { e.reportOmitted(ctx, earlier, &lost) })
+
 	running.Go(func() {
 		for ctx.Err() == nil {
 			if err := e.listen(ctx, &lost); err != nil {
@@ -103,6 +107,7 @@ func (e *Enforcer) startLog(ctx context.Context) (stop func()) {
 			wait.Sleep(ctx, listenInterval)
 		}
 	})
+
 	return func() {
 		cancel()
 		running.Wait()
@@ -113,7 +118,7 @@ func (e *Enforcer) noteUnlogged(err error) {
 	e.change(func() { e.unlogged, e.index.problemsStale = err, true })
 }
 
-// listen logs the packets of the group, and adds up the lost ones.
+// listen logs the packets of the nflog group, and adds the number of lost ones to lost.
 func (e *Enforcer) listen(ctx context.Context, lost *atomic.Uint64) error {
 	var listener *nft.Listener
 	err := netns.Within(e.config.NetNS, func() (err error) {
@@ -124,6 +129,7 @@ func (e *Enforcer) listen(ctx context.Context, lost *atomic.Uint64) error {
 		return err
 	}
 	defer listener.Close()
+
 	e.noteUnlogged(nil)
 	e.config.Log.Info("logging denied packets", "group", e.config.LogGroup)
 	return listener.Run(ctx, func(p nft.Logged) {
@@ -132,17 +138,19 @@ func (e *Enforcer) listen(ctx context.Context, lost *atomic.Uint64) error {
 	})
 }
 
-// logPacket ignores the packets of other programs' rules. The handler of the log escapes the names.
+// logPacket logs a denied packet, unless it comes from another program's rules. The slog handler escapes the names.
 func (e *Enforcer) logPacket(p nft.Logged) {
 	name, ours := strings.CutPrefix(p.Prefix, logPrefix)
 	o, known := outcomeNamed(name)
 	if !ours || !known || !p.From.IsValid() {
 		return
 	}
+
 	client, server := p.From, p.To
 	if o.replies {
 		client, server = server, client
 	}
+
 	line := []any{"direction", o.direction.String()}
 	line = e.appendEnd(line, "from", client.Addr())
 	line = e.appendEnd(line, "to", server.Addr())
@@ -153,6 +161,7 @@ func (e *Enforcer) logPacket(p nft.Logged) {
 	if o.replies {
 		line = append(line, "reply", true)
 	}
+
 	if o.audited {
 		e.config.Log.Info("packet would be denied", line...)
 	} else {
@@ -160,10 +169,11 @@ func (e *Enforcer) logPacket(p nft.Logged) {
 	}
 }
 
-// appendEnd appends an address, and the name of its pod if the enforcer has that.
+// appendEnd appends the log attributes for one end of a connection: its IP, and its pod's name if known.
 func (e *Enforcer) appendEnd(line []any, key string, a netip.Addr) []any {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	line = append(line, key, a.String())
 	if attachment := e.index.attached[a]; attachment != nil && attachment.Name != "" {
 		return append(line, key+"_pod", attachment.Namespace+"/"+attachment.Name)
@@ -184,7 +194,8 @@ func protocolName(number byte) string {
 	return Protocol(number).String()
 }
 
-// reportOmitted logs the number of denied packets without a line beyond the reported ones, until ctx ends.
+// reportOmitted periodically logs how many denied packets got no log line, until ctx ends. reported is the count that
+// it starts from.
 func (e *Enforcer) reportOmitted(ctx context.Context, reported uint64, lost *atomic.Uint64) {
 	for wait.Sleep(ctx, omittedInterval) {
 		if all := e.omitted() + lost.Load(); all > reported {
@@ -197,7 +208,8 @@ func (e *Enforcer) reportOmitted(ctx context.Context, reported uint64, lost *ato
 
 // omitted returns the number of packets that the rules have not sent to the log.
 func (e *Enforcer) omitted() uint64 {
-	_, _ = e.Denials() // after an error the next call has these packets
+	_, _ = e.Denials() // updates the totals; after an error, the next call catches up
+
 	e.kernel.mu.Lock()
 	defer e.kernel.mu.Unlock()
 	if t := e.kernel.totals[omittedCounter]; t != nil {

@@ -1,5 +1,5 @@
-// Package policy enforces Kubernetes' NetworkPolicies for the pods of one node, in nftables tables of its own.
-// It works with any network whose node routes or bridges the packets of pods.
+// Package policy enforces Kubernetes NetworkPolicies for the pods of one node, in its own nftables tables.
+// It works with any network whose nodes route or bridge pod traffic.
 //
 // An [Enforcer] receives pods, namespaces and policies from a source such as
 // [github.com/cnikit/cnikit/overlay/policy/kube], and runs in your engine.
@@ -13,14 +13,14 @@
 //	go enforcer.Watch(ctx, engine.Trigger)
 //	err = engine.Run(ctx)
 //
-// A source of your own calls Replace on each field of the [Sink] that is not nil, also with an empty list.
+// If you write your own source, call Replace on every non-nil field of the [Sink], even if its list is empty.
 // Until then the engine reports a target without a desired state.
 //
-// Each update of the verdicts is one transaction, and also holds for open connections. The rules stay when
-// the program ends, and the next enforcer does not change them before its source has delivered all objects.
-// With [Enforcer.Attach] and [Enforcer.Wait], the policies of a pod hold before its first packet.
+// Each update of the verdicts is one transaction, and also applies to open connections. The rules stay when
+// the program exits, and the next enforcer does not change them until its source has delivered all objects.
+// Use [Enforcer.Attach] and [Enforcer.Wait] to enforce a pod's policies from its first packet.
 //
-// With [Config].ClusterPolicies, the rules of each [ClusterPolicy] come before or after the policies of namespaces.
+// With [Config].ClusterPolicies, each [ClusterPolicy] is evaluated before or after the NetworkPolicies.
 //
 // [Enforcer.Denials] returns the number of denied packets. [Config].LogGroup logs them, and [Audit] lets them pass.
 //

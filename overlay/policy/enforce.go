@@ -16,19 +16,19 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Config configures an [Enforcer]. Node is required, and Bridge if a bridge joins the pods.
+// Config configures an [Enforcer]. Node is required, and so is Bridge if the pods are attached to a bridge.
 type Config struct {
 	Node    string // the name of this node in [Pod].Node
-	Network string // part of the name of the table, after "cnikit_policy_"; default "cnikit"
+	Network string // the table is named "cnikit_policy_" plus this; default "cnikit"
 	NetNS   string // path of the network namespace of the rules; default: the namespace of the process
 
-	// Bridge names the bridge that joins the pods; leave it empty only if the node routes between them.
-	// While any pod is isolated, the enforcer keeps the bridge's options nf_call_iptables and nf_call_ip6tables on,
-	// which need the module br_netfilter. It drops the broadcast, multicast and link-local packets between an isolated
+	// Bridge names the bridge that connects the pods; leave it empty only if the node routes between them.
+	// While any pod is isolated, the enforcer keeps the bridge's nf_call_iptables and nf_call_ip6tables options on,
+	// which need the br_netfilter module. It drops broadcast, multicast and link-local packets between an isolated
 	// pod and other pods, except for ARP and neighbor discovery.
 	Bridge string
 
-	// OwnNode applies the policies for egress also to connections from a pod to this node, such as to the kubelet.
+	// OwnNode also applies egress policies to connections from a pod to this node, such as to the kubelet.
 	// Connections that the node opens always pass.
 	OwnNode bool
 
@@ -42,8 +42,8 @@ type Config struct {
 	// Audit selects the pods whose denied packets pass, after they are counted and logged; nil: none.
 	Audit *Audit
 
-	// LogGroup is a group of nflog that other programs do not use. With it, [Enforcer.Watch] writes denied packets to Log,
-	// at a limited rate. 0: no such log.
+	// LogGroup is an nflog group that no other program uses. If it is not 0, [Enforcer.Watch] writes denied packets to
+	// Log, at a limited rate.
 	LogGroup uint16
 
 	Log *slog.Logger // nil discards
@@ -71,17 +71,17 @@ type Enforcer struct {
 
 	mu      sync.Mutex
 	index   *index
-	missing []string // the kinds of objects before their first Replace
+	missing []string // the kinds of objects that have had no Replace yet
 	want    layout
 	have    layout        // last read or written
-	failure error         // of the last write, or of a later read that failed
-	changed chan struct{} // closed with the next change of these fields
+	failure error         // from the last write, or from a later read that failed
+	changed chan struct{} // closed and replaced whenever these fields change
 
-	unlike map[netip.Addr][]nft.Range // for Alike, since the last change of a policy
+	unsafeToSNAT map[netip.Addr][]nft.Range // the cache of Alike, by node IP; cleared when a policy changes
 
 	problems        []error
 	unlogged        error         // why denied packets are not in the log
-	problemsChanged chan struct{} // has a value after a change of problems
+	problemsChanged chan struct{} // signaled when problems changes
 }
 
 // New checks the configuration and returns an enforcer. It does no I/O.
@@ -89,7 +89,10 @@ func New(c Config) (*Enforcer, error) {
 	if err := c.validate(); err != nil {
 		return nil, fmt.Errorf("configure policies: %w", err)
 	}
-	c.Log, c.Audit = cmp.Or(c.Log, slog.New(slog.DiscardHandler)), c.Audit.clone()
+
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
+	c.Audit = c.Audit.clone()
+
 	e := &Enforcer{
 		config: c, index: newIndex(c.Node), missing: []string{"pods", "namespaces", "policies"}, changed: make(chan struct{}),
 	}
@@ -99,7 +102,9 @@ func New(c Config) (*Enforcer, error) {
 	if c.PodCIDRs {
 		e.missing = append(e.missing, "Pod CIDRs")
 	}
-	e.problemsChanged, e.unlike = make(chan struct{}, 1), map[netip.Addr][]nft.Range{}
+	e.problemsChanged = make(chan struct{}, 1)
+	e.unsafeToSNAT = map[netip.Addr][]nft.Range{}
+
 	e.kernel = newKernel(c)
 	e.kernel.desired, e.kernel.report = e.Rules, e.record
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
@@ -111,6 +116,7 @@ func New(c Config) (*Enforcer, error) {
 			return fmt.Sprintf("%s with %d chains, %d sets, %d elements", table, len(l.Chains), len(l.Sets), elements)
 		},
 	})
+
 	return e, nil
 }
 
@@ -142,9 +148,9 @@ type Sink struct {
 	ClusterPolicies Objects[ClusterPolicy]
 	Nodes           Objects[Node]
 
-	// PodCIDRs is nil without [Config].PodCIDRs. The program that assigns or routes them delivers them, not the source
-	// of the other objects. A peer that selects all pods then needs only the pods with addresses outside these ranges,
-	// unless its rule has a named port for egress.
+	// PodCIDRs is nil without [Config].PodCIDRs. They come from the program that assigns or routes them, not from the
+	// source of the other objects. A peer that selects all pods then needs only the Pods with IPs outside these ranges,
+	// unless its rule has a named egress port.
 	PodCIDRs Objects[PodCIDR]
 }
 
@@ -167,6 +173,7 @@ func (e *Enforcer) Sink() Sink {
 		Namespaces: objects[Namespace]{e, "namespaces", x.replaceNamespaces, x.setNamespace, x.deleteNamespace},
 		Policies:   objects[Policy]{e, "policies", x.replacePolicies, x.setPolicy, x.deletePolicy},
 	}
+
 	if e.config.ClusterPolicies {
 		sink.ClusterPolicies = objects[ClusterPolicy]{
 			e, "cluster policies", x.replaceClusterPolicies, x.setClusterPolicy, x.deleteClusterPolicy,
@@ -176,6 +183,7 @@ func (e *Enforcer) Sink() Sink {
 	if e.config.PodCIDRs {
 		sink.PodCIDRs = objects[PodCIDR]{e, "Pod CIDRs", x.replacePodCIDRs, x.setPodCIDR, x.deletePodCIDR}
 	}
+
 	return sink
 }
 
@@ -191,7 +199,7 @@ func (o objects[T]) Delete(objects ...T) { o.each(objects, o.delete) }
 
 func (o objects[T]) each(objects []T, do func(T)) {
 	o.e.change(func() {
-		o.e.outdateAlike(o.kind)
+		o.e.invalidateAlike(o.kind)
 		for _, object := range objects {
 			do(object)
 		}
@@ -200,30 +208,34 @@ func (o objects[T]) each(objects []T, do func(T)) {
 
 func (o objects[T]) Replace(all []T) {
 	o.e.change(func() {
-		o.e.outdateAlike(o.kind)
+		o.e.invalidateAlike(o.kind)
 		o.replace(all)
 		o.e.missing = slices.DeleteFunc(o.e.missing, func(kind string) bool { return kind == o.kind })
 	})
 }
 
-// change runs a change of the fields, passes new rules to the engine, and wakes Wait.
+// change calls do with e.mu held. It then wakes Wait, recompiles, and passes any new rules to the engine.
 func (e *Enforcer) change(do func()) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	do()
 	close(e.changed)
 	e.changed = make(chan struct{})
 	defer e.noteProblems()
+
 	touched := e.index.touched
 	e.index.touched = map[netip.Addr]bool{}
 	if len(e.missing) > 0 {
 		return
 	}
+
 	rules := e.index.compile()
 	if rules == e.want.rules {
 		return
 	}
-	first := e.want.rules == nil // the pods of the first rules run already
+
+	first := e.want.rules == nil // the pods in the first rules are already running, so they do not count as changed
 	e.want = e.want.next(rules, e.config)
 	if !first {
 		e.want.noteChanges(touched, e.have.epoch)
@@ -235,25 +247,27 @@ func (e *Enforcer) change(do func()) {
 func (e *Enforcer) record(have layout, err error) {
 	e.change(func() {
 		e.have = have
-		if err != nil || have.rules != nil {
+		if err != nil || have.rules != nil { // only a successful write clears a failure
 			e.failure = err
 		}
-		e.adapt(have.lacks)
+		e.adaptToKernel(have.lacks)
 	})
 }
 
-// An Attachment is an interface of a pod on this node, as a plugin reports it.
+// An Attachment is a pod's network interface on this node, as a CNI plugin reports it.
 type Attachment struct {
 	ID                   string // unique on the node, such as container ID and interface name
 	Namespace, Name, UID string // of the pod; empty for a container that is not a pod
 	Addresses            []netip.Addr
 }
 
-// Attach assigns addresses to a pod before the source reports them, and overrides other pods that still list them.
-// Until the source has delivered the pod, each policy of its namespace isolates it without allow rules, and the rules
-// of cluster policies that depend on its labels fail closed. After a restart, attach the running pods before you start
-// the source. Later, call it before the first packet of the pod: if the pod is isolated for ingress, the enforcer
-// forgets the connections that were opened from an address that had another owner, or none.
+// Attach assigns IPs to a pod before the source reports them, and overrides other pods that still list them.
+// Until the source has delivered the pod, every policy in its namespace isolates it without allow rules, and cluster
+// policy rules that depend on its labels fail closed.
+//
+// After a restart, attach the running pods before you start the source. From then on, call Attach before the pod sends
+// its first packet: if the pod is isolated for ingress and did not own an IP before, the enforcer deletes the conntrack
+// entries of the connections that were opened from that IP.
 func (e *Enforcer) Attach(a Attachment) { e.change(func() { e.index.attach(a) }) }
 
 // Detach undoes Attach. An unknown ID has no effect.
@@ -262,18 +276,19 @@ func (e *Enforcer) Detach(id string) { e.change(func() { e.index.detach(id) }) }
 // Wait returns nil when the kernel has the rules for a pod after [Enforcer.Attach]. If ctx ends first, the error
 // has the reason.
 func (e *Enforcer) Wait(ctx context.Context, a Attachment) error {
-	var revision uint64 // the first with the pod; later changes must not prolong the wait
+	var revision uint64 // the first revision that includes the pod; later changes must not prolong the wait
 	for {
 		e.mu.Lock()
-		changed, err := e.changed, e.undelivered(a)
+		changed, err := e.changed, e.checkDelivered(a)
 		if err == nil {
 			revision = cmp.Or(revision, e.want.revision)
-			err = e.unwritten(a, revision)
+			err = e.checkWritten(a, revision)
 		}
 		e.mu.Unlock()
 		if err == nil {
 			return nil
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -282,23 +297,29 @@ func (e *Enforcer) Wait(ctx context.Context, a Attachment) error {
 	}
 }
 
-func (e *Enforcer) undelivered(a Attachment) error {
+// checkDelivered returns an error if the source has yet to deliver an object that the pod's rules depend on.
+func (e *Enforcer) checkDelivered(a Attachment) error {
 	if len(e.missing) > 0 {
 		return fmt.Errorf("the source has not listed the %s yet", e.missing[0])
 	}
 	if len(e.index.policies[a.Namespace]) > 0 && e.index.podOf(&a) == nil {
 		return errors.New("the source has not delivered the pod yet")
 	}
-	if kind := e.index.awaited(&a); kind != "" {
+	if kind := e.index.awaitedKind(&a); kind != "" {
 		return fmt.Errorf("the source has not delivered the %s yet", kind)
 	}
 	return nil
 }
 
-func (e *Enforcer) unwritten(a Attachment, revision uint64) error {
-	written := e.have.revision >= revision ||
-		e.have.epoch == e.want.epoch && !e.have.portsDrifted && e.have.Equal(e.want.Table)
-	if !written || e.have.bypassed && slices.ContainsFunc(normalize(a.Addresses), e.want.rules.isolates) {
+// checkWritten returns an error unless the kernel enforces at least the given revision of the rules for the pod.
+func (e *Enforcer) checkWritten(a Attachment, revision uint64) error {
+	written := e.have.revision >= revision
+	if !written { // a table that was only read has no revision, so compare its content
+		written = e.have.epoch == e.want.epoch && !e.have.portsDrifted && e.have.Equal(e.want.Table)
+	}
+
+	bypassed := written && e.have.bypassed && slices.ContainsFunc(normalize(a.Addresses), e.want.rules.isolates)
+	if !written || bypassed {
 		return cmp.Or(e.failure, errors.New("the engine has not written the rules yet"))
 	}
 	return nil

@@ -11,11 +11,11 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// A chainWriter adds the chains of the isolated pods for one path.
+// A chainWriter adds the chains of the isolated pods to a layout, for one packet path.
 type chainWriter struct {
 	packetPath
-	layout        // the new one
-	last   layout // shares its chains with the new one
+	layout        // the layout being built
+	last   layout // the previous layout, whose chains are reused
 }
 
 // add is [layout.addChain] for this path, and returns the name in the table.
@@ -34,6 +34,7 @@ func (w chainWriter) addAll() {
 			}
 		}
 	}
+
 	for _, c := range w.rules.isolated[w.direction] {
 		if _, done := w.Chains[w.name(c.name)]; !done && c.isLayered() {
 			w.addLayers(c, before)
@@ -43,41 +44,51 @@ func (w chainWriter) addAll() {
 	}
 }
 
-// addAllowRules adds a chain with the allow rules by the policies of a namespace, followed by the rest.
+// addAllowRules adds a chain with a pod's NetworkPolicy allow rules, followed by rest, and returns its name. Matching
+// packets get the verdict then. before is the chain of the same name in the previous rules, or nil.
 func (w chainWriter) addAllowRules(c, before *chain, suffix string, then nft.Expr, rest ...nft.Rule) string {
 	if before != nil && before != c && !maps.EqualFunc(before.policies, c.policies, slices.Equal) {
-		w.last = layout{} // has other comments
+		w.last = layout{} // the rule comments have changed, so the old chain cannot be reused
 	}
+
 	return w.add(c.name+suffix, func() (rules []nft.Rule) {
 		for _, g := range c.allowRules {
-			rules = append(rules, w.matching(g, listOf(c.policies[g], 96)+": allow"+g.ports(), then)...)
+			rules = append(rules, w.matchRules(g, listOf(c.policies[g], 96)+": allow"+g.ports(), then)...)
 		}
 		return append(rules, rest...)
 	})
 }
 
-// addLayers adds the chains of a pod with cluster policies. The chain of a tier returns unless it has a verdict.
+// addLayers adds the chains of a pod with cluster policies. A tier's chain returns unless it reaches a verdict.
 //
-// The tiers are passed twice. The sets change at a commit even for a packet that is in the hook, so a packet could miss
-// a Deny before the commit, and match a later Accept after it. One of two passes sees a single state.
+// The tiers are evaluated twice. A commit changes the sets even for a packet that is already in the hook, so the packet
+// could miss a Deny before the commit, and match a later Accept after it. One of two passes sees a consistent state.
 func (w chainWriter) addLayers(c *chain, before map[string]*chain) {
 	var admin, own, baseline []nft.Rule
-	once := c.admin.needsSecondHook()
+	once := c.admin.needsSecondHook() // the second hook then makes the second pass
+
 	if c.admin != nil {
 		name := w.addTierChain(c.admin, "", nft.Accept(), w.forbid())
-		if c.admin.has(Accept) && c.admin.portTree.segments == nil && !once { // an Accept skips the pass at the end
+		// An Accept would skip the second pass at the end of the pod's chain, so it jumps to that pass itself.
+		if c.admin.has(Accept) && c.admin.portTree.segments == nil && !once {
 			name = w.addTierChain(c.admin, "_first", nft.Goto(name), w.forbid())
 		}
-		admin = append(admin, rule("tier Admin", nft.Jump(w.addPortTree(c.admin.portTree, name, w.forbid()))))
+		name = w.addPortTree(c.admin.portTree, name, w.forbid())
+		admin = append(admin, rule("tier Admin", nft.Jump(name)))
 	}
-	if c.own != nil { // it looks for one member, so it sees the state of one of the passes
+
+	// The allow rules need only one pass: a single match decides, and it sees the same state as one of the two passes.
+	if c.own != nil {
 		name := w.addAllowRules(c.own, before[c.own.name], "_tier", nft.Return(), rule("not allowed", w.deny()))
 		own = append(own, rule("policies of the namespace", nft.Jump(name)))
 	}
+
 	if c.baseline != nil {
-		name := w.addPortTree(c.baseline.portTree, w.addTierChain(c.baseline, "", nft.Return(), w.deny()), w.deny())
+		name := w.addTierChain(c.baseline, "", nft.Return(), w.deny())
+		name = w.addPortTree(c.baseline.portTree, name, w.deny())
 		baseline = append(baseline, rule("tier Baseline", nft.Jump(name)))
 	}
+
 	w.add(c.name, func() []nft.Rule {
 		rules := slices.Concat(admin, own, baseline)
 		if !once {
@@ -87,13 +98,14 @@ func (w chainWriter) addLayers(c *chain, before map[string]*chain) {
 	})
 }
 
-// addSecondHooks repeats the chains with hooks if a tier chain needs that.
+// addSecondHooks duplicates every base chain if any tier chain needs a second hook.
 func (l layout) addSecondHooks() {
 	for _, chains := range l.rules.isolated {
 		for _, c := range chains {
 			if !c.admin.needsSecondHook() {
 				continue
 			}
+
 			for name, chain := range maps.Clone(l.Chains) {
 				if chain.Hook != (nft.Hook{}) {
 					l.Chains[name+"_again"] = chain
@@ -108,14 +120,14 @@ func (w chainWriter) addTierChain(s *tierChain, suffix string, accept, deny nft.
 	return w.add(s.name+suffix, func() (rules []nft.Rule) {
 		verdicts := map[Action]nft.Expr{Accept: accept, Deny: deny, Pass: nft.Return()}
 		for _, s := range s.tierRules {
-			rules = append(rules, w.matching(s.with, s.describe(w.direction), verdicts[s.action])...)
+			rules = append(rules, w.matchRules(s.with, s.describe(w.direction), verdicts[s.action])...)
 		}
 		return rules
 	})
 }
 
-// matching returns the rules with a verdict for the connections of an allow rule.
-func (w chainWriter) matching(g allowRule, comment string, then nft.Expr) (rules []nft.Rule) {
+// matchRules returns the nftables rules that give the verdict then to the connections that g matches.
+func (w chainWriter) matchRules(g allowRule, comment string, then nft.Expr) (rules []nft.Rule) {
 	var ports nft.Expr
 	if g.protocol != 0 {
 		ports = nft.Is(nft.Protocol, byte(g.protocol))
@@ -126,11 +138,13 @@ func (w chainWriter) matching(g allowRule, comment string, then nft.Expr) (rules
 	if g.set == "" {
 		return []nft.Rule{rule(comment, then, ports)}
 	}
+
 	peers := w.rules.sets[g.set]
 	for _, f := range families() {
 		if peers.lacks(f) {
 			continue
 		}
+
 		_, peer := w.ends(f)
 		isPeer := nft.In(g.set+f.suffix, peers.fields(peer, w.port())...)
 		if peers.without != "" {
@@ -147,22 +161,24 @@ func (w packetPath) between(first, last uint16) nft.Expr {
 	return nft.Between(w.port(), portBytes(first), portBytes(last))
 }
 
-// addPortTree returns the first chain of a tier. The segments of a port tree are a tree of chains for each protocol.
-// Their leaves deny by themselves, because each path to the tier rules would add to the time of a commit; the chain
-// with the tier rules then only serves the reader of the table.
+// addPortTree adds a tree of chains for each protocol, and returns the name of the tier's entry chain. The leaves deny
+// packets themselves, because every path to the chain tierRules would make commits slower. That chain then remains
+// only for people who read the table.
 func (w chainWriter) addPortTree(c portTree, tierRules string, deny nft.Expr) string {
 	if c.name == "" {
 		return tierRules
 	}
+
 	var protocols []Protocol
 	for rest := c.segments; len(rest) > 0; {
-		n := 1 + slices.IndexFunc(rest, func(s segment) bool { return s.last == lastPort })
+		n := 1 + slices.IndexFunc(rest, func(s segment) bool { return s.last == lastPort }) // the segments of one protocol
 		if p := rest[0].protocol; p != 0 {
 			w.addSegments(c.name+"_"+p.String(), rest[:n], deny)
 			protocols = append(protocols, p)
 		}
 		rest = rest[n:]
 	}
+
 	return w.add(c.name, func() (rules []nft.Rule) {
 		for _, condition := range w.conditions(c.anyPort) {
 			rules = append(rules, rule("result of "+tierRules, nft.Return(), condition))
@@ -170,15 +186,16 @@ func (w chainWriter) addPortTree(c portTree, tierRules string, deny nft.Expr) st
 		if c.segments == nil {
 			return append(rules, rule("rule by rule", nft.Goto(tierRules)))
 		}
+
 		for _, p := range protocols {
 			tree := w.name(c.name + "_" + p.String())
 			rules = append(rules, rule("result of "+tierRules, nft.Goto(tree), nft.Is(nft.Protocol, byte(p))))
 		}
-		return append(rules, w.leaf(c.segments[:1], deny)...)
+		return append(rules, w.leaf(c.segments[:1], deny)...) // all other protocols
 	})
 }
 
-// branches is the number of chains to which a chain of a port tree leads, or of the segments that it has.
+// branches is the fan-out of a port tree: the most children of an inner chain, and the most segments in a leaf.
 const branches = 4
 
 // addSegments adds a tree of chains that finds the segment of a port.
@@ -186,11 +203,14 @@ func (w chainWriter) addSegments(name string, segments []segment, deny nft.Expr)
 	if len(segments) <= branches {
 		return w.add(name, func() []nft.Rule { return w.leaf(segments, deny) })
 	}
-	parts := slices.Collect(slices.Chunk(segments, max(branches, (len(segments)+branches-1)/branches)))
+
+	perBranch := max(branches, (len(segments)+branches-1)/branches)
+	parts := slices.Collect(slices.Chunk(segments, perBranch))
 	names := make([]string, len(parts))
 	for i, some := range parts {
 		names[i] = w.addSegments(fmt.Sprint(name, "_", i), some, deny)
 	}
+
 	return w.add(name, func() (rules []nft.Rule) {
 		for i := len(parts) - 1; i > 0; i-- {
 			from := nft.AtLeast(w.port(), portBytes(parts[i][0].first)...)
@@ -200,7 +220,7 @@ func (w chainWriter) addSegments(name string, segments []segment, deny nft.Expr)
 	})
 }
 
-// leaf returns the rules for some segments. Those for Pass come first, because most packets match them.
+// leaf returns the rules of a port tree's leaf. The Pass rules come first, because most packets match them.
 func (w chainWriter) leaf(segments []segment, deny nft.Expr) (rules []nft.Rule) {
 	for i, then := range []nft.Expr{nft.Return(), nft.Accept()} {
 		for _, s := range segments {
@@ -222,8 +242,9 @@ func (w packetPath) conditions(f *setExpr) (all []nft.Expr) {
 		return nil
 	}
 	if f.everywhere && f.except == "" {
-		return []nft.Expr{nil}
+		return []nft.Expr{nil} // always holds
 	}
+
 	for _, family := range families() {
 		_, peer := w.ends(family)
 		var inRanges, unlessExcepted nft.Expr
@@ -233,7 +254,9 @@ func (w packetPath) conditions(f *setExpr) (all []nft.Expr) {
 		if f.except != "" {
 			unlessExcepted = nft.NotIn(f.except+family.suffix, peer)
 		}
-		if f.everywhere || f.ranges != "" && !f.sets[f.ranges].lacks(family) {
+
+		hasRanges := f.ranges != "" && !f.sets[f.ranges].lacks(family)
+		if f.everywhere || hasRanges {
 			all = append(all, slices.Concat(family.only, inRanges, unlessExcepted))
 		}
 		if f.hasWider && (f.widerRanges == "" || !f.sets[f.widerRanges].lacks(family)) {
@@ -246,11 +269,14 @@ func (w packetPath) conditions(f *setExpr) (all []nft.Expr) {
 	return all
 }
 
-// forKnown returns the condition for the wider ranges of an expression.
+// forKnown returns the condition that matches known addresses against the expression's wider ranges.
 func (f *setExpr) forKnown(family family, peer nft.Field, unlessExcepted nft.Expr) nft.Expr {
 	isKnown := nft.In(string(knownAddresses)+family.suffix, peer)
 	condition := slices.Concat(isKnown, unlessExcepted)
-	if f.except != "" && f.result == Accept { // it has no second pass, and a commit may delete the pod from both sets
+
+	// A commit between the two lookups may delete the pod from both sets. An Accept has no second pass to catch that,
+	// so it checks again that the pod is known.
+	if f.except != "" && f.result == Accept {
 		condition = append(condition, isKnown...)
 	}
 	if f.widerRanges != "" {
@@ -267,7 +293,8 @@ func (x *index) comments() (all [directions]map[netip.Addr]string) {
 			pod := x.endpointAt(a)
 			pod.at = a
 			name := printable(pod.Namespace+"/"+pod.Name, 64) + ": "
-			all[d][a] = name + listOf(evaluation{index: x, direction: d, pod: pod}.policyNames(), longestComment-len(name))
+			policies := evaluation{index: x, direction: d, pod: pod}.policyNames()
+			all[d][a] = name + listOf(policies, longestComment-len(name))
 		}
 	}
 	return all
@@ -275,8 +302,8 @@ func (x *index) comments() (all [directions]map[netip.Addr]string) {
 
 const longestComment = 127
 
-// addComments adds the sets that only serve the reader of the table. A comment cannot change without its element,
-// and a packet might miss that during the commit, so the sets of the rules do not have any.
+// addComments adds sets that only show readers of the table which policies apply to each pod. The sets that the rules
+// use have no comments, because changing one replaces its element, which a packet could miss during the commit.
 func (l layout) addComments(f family) {
 	for d := range directions {
 		set := l.Sets[f.isolated(d)]
@@ -288,9 +315,9 @@ func (l layout) addComments(f family) {
 	}
 }
 
-// listOf joins the names that fit into so many bytes, and counts the others.
+// listOf joins as many names as fit into most bytes, and appends the number of the others.
 func listOf(names []string, most int) string {
-	for n := min(len(names), most/3); ; n-- {
+	for n := min(len(names), most/3); ; n-- { // a name and its separator take at least three bytes
 		text := strings.Join(names[:n], ", ")
 		if n < len(names) {
 			text += fmt.Sprintf(" and %d more", len(names)-n)
@@ -301,8 +328,8 @@ func listOf(names []string, most int) string {
 	}
 }
 
-// printable returns a name for a comment, with at most so many bytes. nft(8) does not escape comments, so a quote in
-// one would end it in a saved ruleset.
+// printable makes a name safe for an nftables comment, and truncates it to most bytes. nft(8) does not escape comments,
+// so a quote would end the comment early in a saved ruleset.
 func printable(name string, most int) string {
 	name = strings.Map(func(r rune) rune {
 		if r < ' ' || r > '~' || strings.ContainsRune(`"\$`, r) {
@@ -310,6 +337,7 @@ func printable(name string, most int) string {
 		}
 		return r
 	}, name)
+
 	if len(name) > most {
 		return name[:most-3] + "..."
 	}

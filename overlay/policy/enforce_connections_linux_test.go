@@ -239,7 +239,7 @@ func TestWholeBridgeCanBeClosed(t *testing.T) {
 	r := newTestNode(t).wire(TCP, UDP)
 	r.enforce(shop())
 	r.stop()
-	r.must(r.kernel.open(func(w *nft.Conn) error {
+	r.must(r.kernel.withTable(func(w *nft.Conn) error {
 		r.must(r.kernel.bridgeTable.Do((*nft.Conn).Remove))
 		return w.Update(nft.Table{}, withSets(r.want.Table, r.kernel.withoutPorts(r.kernel.isolatedPorts).sets()))
 	}))

@@ -19,7 +19,7 @@ import (
 )
 
 // Cleanup removes the tables of c.Network in c.NetNS, which ends all isolation. A missing table is not an error. The
-// netfilter options of c.Bridge stay, because kube-proxy needs them, too.
+// netfilter options of c.Bridge stay on, because kube-proxy needs them too.
 func Cleanup(ctx context.Context, c Config) error {
 	if err := newKernel(c).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
 		return err
@@ -27,25 +27,25 @@ func Cleanup(ctx context.Context, c Config) error {
 	return nil
 }
 
-// kernel is the store of the tables.
+// kernel is the [reconcile.Store] that reads and writes the nftables tables.
 type kernel struct {
 	Config
 	desired func() *Rules
 	report  func(layout, error) // after each read, and around each write
 
 	inetTable, bridgeTable *nft.Keeper
-	tableChanged           atomic.Bool // the watcher has asked for the next observation
+	tableChanged           atomic.Bool // the next Observe was triggered by a change to the table
 
-	mu      sync.Mutex
-	epoch   uint64 // of the last write
-	guarded bool   // the last read or write left the bridge with its netfilter options
+	mu             sync.Mutex
+	epoch          uint64 // of the last write
+	bridgeFiltered bool   // at the last read or write, the bridge needed its netfilter options and had them
 
-	isolatedPorts isolatedPorts // of the pods in located
-	located       *Rules
+	isolatedPorts isolatedPorts
+	located       *Rules             // the rules for which isolatedPorts was found; nil forces a full lookup
 	portSets      map[string]nft.Set // last read or written
-	noPortTable   bool               // the kernel refuses the table of the family bridge
+	noPortTable   bool               // the kernel refuses the bridge-family table
 
-	ends       []nl.FarEnd // what was behind each link for located
+	ends       []nl.FarEnd // the pod's end of each link, as of located
 	endsReadAt time.Time   // when all of them were last read
 
 	totals totals
@@ -65,15 +65,16 @@ func newKernel(c Config) *kernel {
 func (k *kernel) Observe(ctx context.Context) (map[string]layout, error) {
 	var have layout
 	rules := k.desired()
-	err := k.open(func(w *nft.Conn) (err error) {
+	err := k.withTable(func(w *nft.Conn) (err error) {
 		have.Table, err = w.Read()
 		have.epoch = k.epoch
 		have.bypassed = have.filtersBridge() && !k.bridgeCallsRules()
 		have.portsDrifted = !k.observePorts(ctx, have.Sets, rules)
-		k.guarded = have.filtersBridge() && !have.bypassed
+		k.bridgeFiltered = have.filtersBridge() && !have.bypassed
 		return err
 	})
 	k.report(have, err)
+
 	if have.Chains == nil {
 		return nil, err
 	}
@@ -87,28 +88,35 @@ func (k *kernel) Apply(ctx context.Context, _ string, want layout, observed *lay
 		have = *observed
 	}
 	k.report(layout{revision: have.revision, bypassed: have.bypassed}, nil) // the content is unknown during the write
-	err := k.open(func(w *nft.Conn) error {
-		var unlocated, bypassed error
+
+	err := k.withTable(func(w *nft.Conn) error {
+		var portsErr, bridgeErr error
 		if observed == nil || have.portsDrifted || want.epoch != k.epoch || !sameIsolation(k.located, want.rules) {
-			// first, because the table of an older version closes the whole bridge until the update
-			unlocated = k.isolatePorts(ctx, want.rules, want.changedIPs.after(k.epoch))
+			// The ports come first: until the update below, the table of an older version still closes the whole bridge.
+			portsErr = k.isolatePorts(ctx, want.rules, want.changedIPs.after(k.epoch))
 		}
+
 		sets := k.isolatedPorts.sets()
 		err := k.write(w, withSets(have.Table, k.portSets), &want, sets)
 		if err != nil {
 			return err
 		}
+
 		if want.filtersBridge() {
-			bypassed = k.makeBridgeCallRules()
+			bridgeErr = k.makeBridgeCallRules()
 		}
 		if err := flushConntrack(want.reusedIPs.after(k.epoch)); err != nil {
 			k.Log.Warn("a pod may receive replies for the previous owner of its address", "error", err)
 		}
+
 		have = want
-		have.bypassed = bypassed != nil
-		k.epoch, k.portSets, k.guarded = want.epoch, sets, have.filtersBridge() && !have.bypassed
-		return errors.Join(bypassed, unlocated)
+		have.bypassed = bridgeErr != nil
+		k.epoch = want.epoch
+		k.portSets = sets
+		k.bridgeFiltered = have.filtersBridge() && !have.bypassed
+		return errors.Join(bridgeErr, portsErr)
 	})
+
 	k.report(have, err)
 	return err
 }
@@ -118,7 +126,7 @@ func sameIsolation(a, b *Rules) bool {
 		maps.Equal(a.isolated[egress], b.isolated[egress])
 }
 
-// withSets returns a copy of a table with another content in some of its sets.
+// withSets returns a copy of a table in which the given sets replace the existing ones of the same name.
 func withSets(r nft.Table, sets map[string]nft.Set) nft.Table {
 	r.Sets = maps.Clone(r.Sets)
 	for name, keys := range sets {
@@ -131,7 +139,7 @@ func withSets(r nft.Table, sets map[string]nft.Set) nft.Table {
 
 // Delete implements [reconcile.Store].
 func (k *kernel) Delete(context.Context, string, layout) error {
-	return k.open(func(w *nft.Conn) error {
+	return k.withTable(func(w *nft.Conn) error {
 		if err := w.Remove(); err != nil {
 			return err
 		}
@@ -139,8 +147,9 @@ func (k *kernel) Delete(context.Context, string, layout) error {
 	})
 }
 
-// flushConntrack deletes the connections that the previous owners of addresses have opened. Their replies would pass as
-// long as the new owner may connect to the server itself. The rules judge all other packets without this.
+// flushConntrack deletes the conntrack entries of connections that the previous owners of reused IPs opened. Their
+// replies would otherwise reach the new owner if it may connect to the same server. The rules handle all other packets
+// correctly without a flush.
 func flushConntrack(reused epochs) error {
 	if len(reused) == 0 {
 		return nil
@@ -159,16 +168,17 @@ func CheckKernel() error {
 		{Peers: []Peer{{Block: &Block{Prefix: netip.MustParsePrefix("198.51.100.0/24")}}}},
 	}}
 	rules := Compile(pod.Node, Cluster{Pods: []Pod{pod}, Policies: []Policy{{Ingress: allow, Egress: allow}}})
+
 	k := newKernel(Config{Network: "_trial", Bridge: "sample", OwnNode: true})
 	table := layout{lacks: lacksCounters}.next(rules, k.Config).Table // the rules do not depend on counters
-	if err := k.open(func(w *nft.Conn) error { return w.Try(table) }); err != nil {
-		return newProblem(codes.PolicyKernelUnsupported, "", fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w", err),
-			"they need Linux 5.10 with nf_tables and nft_ct")
+	if err := k.withTable(func(w *nft.Conn) error { return w.Try(table) }); err != nil {
+		err = fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w", err)
+		return newProblem(codes.PolicyKernelUnsupported, "", err, "they need Linux 5.10 with nf_tables and nft_ct")
 	}
 	return nil
 }
 
-// CheckBridges returns an error if the kernel cannot pass the packets of a bridge to the rules.
+// CheckBridges returns an error if the kernel cannot pass bridged packets to the rules, which needs br_netfilter.
 // It does not change anything.
 func CheckBridges() error {
 	c, err := nl.Open()
@@ -176,38 +186,43 @@ func CheckBridges() error {
 		return err
 	}
 	defer c.Close()
+
 	if _, err := c.Sysctl("net/bridge/bridge-nf-call-iptables"); err != nil {
 		return fmt.Errorf("policies cannot hold between the pods of this node: %w; load the module br_netfilter", err)
 	}
 	return nil
 }
 
-// bridgeCallsRules reports whether the packets between the pods on the bridge pass the rules. Without a bridge there
-// are no such packets.
+// bridgeCallsRules reports whether bridged packets between pods traverse the inet table. It is also true if the bridge
+// does not exist, because there are no such packets then.
 func (k *kernel) bridgeCallsRules() bool {
 	state, err := nl.ReadBridgeNetfilter(k.Bridge)
-	return errors.Is(err, nl.ErrNotFound) || state.Loaded && state.Enabled
+	return errors.Is(err, nl.ErrNotFound) || (state.Loaded && state.Enabled)
 }
 
 func (k *kernel) makeBridgeCallRules() error {
 	if k.bridgeCallsRules() {
 		return nil
 	}
+
 	if err := nl.EnableBridgeNetfilter(k.Bridge); err != nil {
 		return fmt.Errorf("policies may not hold between the pods of this node: %w", err)
 	}
 	return CheckBridges()
 }
 
-// pollInterval is the time between two checks of the bridge's options and of the table of the family bridge.
+// pollInterval is how often pollBridge checks for changes.
 const pollInterval = time.Second
 
-// pollBridge calls changed when another program has changed one of them, until ctx ends.
+// pollBridge calls changed when another program has changed the bridge's netfilter options or the bridge-family table.
+// It runs until ctx ends.
 func (k *kernel) pollBridge(ctx context.Context, changed func()) error {
 	for wait.Tick(ctx, pollInterval) {
 		intact := true
-		_ = k.open(func(*nft.Conn) error { // the next observation reports the error
-			intact = !k.guarded || k.bridgeCallsRules() && k.portTableMatches(k.isolatedPorts)
+		_ = k.withTable(func(*nft.Conn) error { // the next observation reports the error
+			if k.bridgeFiltered {
+				intact = k.bridgeCallsRules() && k.portTableMatches(k.isolatedPorts)
+			}
 			return nil
 		})
 		if !intact {
@@ -217,7 +232,7 @@ func (k *kernel) pollBridge(ctx context.Context, changed func()) error {
 	return nil
 }
 
-// watch calls changed at its start, and after each change of the tables or bridge by another program, until ctx ends.
+// watch calls changed when it starts, and whenever another program changes the tables or the bridge, until ctx ends.
 func (k *kernel) watch(ctx context.Context, changed func()) error {
 	tableChanged := func() {
 		k.tableChanged.Store(true)
@@ -228,8 +243,8 @@ func (k *kernel) watch(ctx context.Context, changed func()) error {
 		func(ctx context.Context) error { return k.pollBridge(ctx, changed) })
 }
 
-// open runs a function with the table of the family inet, in its network namespace and with k.mu locked.
-func (k *kernel) open(do func(*nft.Conn) error) error {
+// withTable calls do with a connection to the inet table, in the table's network namespace and with k.mu held.
+func (k *kernel) withTable(do func(*nft.Conn) error) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.inetTable.Do(do)

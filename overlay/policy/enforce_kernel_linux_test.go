@@ -41,7 +41,7 @@ func TestTryReportsARefusedRule(t *testing.T) {
 	content := tableFor(changedShop()).Table
 	content.Sets = nil // which its rules need
 	k := newKernel(Config{Network: "other", NetNS: r.node.Path()})
-	require.ErrorIs(t, k.open(func(w *nft.Conn) error { return w.Try(content) }), unix.ENOENT)
+	require.ErrorIs(t, k.withTable(func(w *nft.Conn) error { return w.Try(content) }), unix.ENOENT)
 }
 
 // The enforcer would hide a refused difference by replacing the table.
@@ -49,7 +49,7 @@ func TestUpdatesDoNotReplaceTheTable(t *testing.T) {
 	r := newTestNode(t)
 	r.stop()
 	m := newModel(0, r.Sink())
-	r.must(r.kernel.open(func(w *nft.Conn) (err error) {
+	r.must(r.kernel.withTable(func(w *nft.Conn) (err error) {
 		var have nft.Table
 		for range rounds(t, 20, 100) {
 			m.step(r.Sink())

@@ -31,22 +31,22 @@ const (
 
 // family has the values that differ between IPv4 and IPv6.
 type family struct {
-	suffix       string // of the names of sets
+	suffix       string // appended to set names
 	bits         int
-	only         nft.Expr
+	only         nft.Expr // matches the packets of this family
 	source, dest nft.Field
 }
 
 func families() []family {
 	return []family{
-		{"_v4", 32, nft.Is(nft.Family, familyIPv4), nft.Source4, nft.Dest4},
-		{"_v6", 128, nft.Is(nft.Family, familyIPv6), nft.Source6, nft.Dest6},
+		{suffix: "_v4", bits: 32, only: nft.Is(nft.Family, familyIPv4), source: nft.Source4, dest: nft.Dest4},
+		{suffix: "_v6", bits: 128, only: nft.Is(nft.Family, familyIPv6), source: nft.Source6, dest: nft.Dest6},
 	}
 }
 
-// A packetPath is the requests or the replies of the connections in one direction. Each packet needs a verdict,
-// so a change of the rules holds for open connections at once, and their entries in connection tracking stay.
-// The hooks see both paths with the real address of the client, and with the address and port behind a Service.
+// A packetPath is either the requests or the replies of the connections in one direction. Every packet gets a verdict,
+// so new rules apply to open connections at once, and their conntrack entries can stay. On both paths, the hooks see
+// the client's real IP and, for a Service, the backend's IP and port.
 type packetPath struct {
 	direction
 	replies bool // from the server to the client
@@ -66,7 +66,7 @@ func (w packetPath) name(chain string) string {
 
 func (w packetPath) String() string { return w.name(w.direction.String()) }
 
-// ends returns the fields with the addresses of the local pod and of its peer.
+// ends returns the header fields that hold the IPs of the local pod and of its peer.
 func (w packetPath) ends(f family) (pod, peer nft.Field) {
 	if (w.direction == ingress) != w.replies {
 		return f.dest, f.source
@@ -74,7 +74,7 @@ func (w packetPath) ends(f family) (pod, peer nft.Field) {
 	return f.source, f.dest
 }
 
-// port returns the field with the port of the server.
+// port returns the header field that holds the server's port.
 func (w packetPath) port() nft.Field {
 	if w.replies {
 		return nft.SourcePort
@@ -93,21 +93,21 @@ const bridges = "bridges"
 // A layout is a desired or observed state of the kernel.
 type layout struct {
 	nft.Table         // the sets of [isolatedPorts] are empty
-	bypassed     bool // packets between the ports of the bridge skip the rules
-	portsDrifted bool // the kernel isolates other ports than the pods have
+	bypassed     bool // bridged packets skip the rules
+	portsDrifted bool // the ports that the kernel isolates are not those of the isolated pods
 
-	// epoch counts the changes of isolated pods. They may have other links, although their rules are the same.
+	// epoch counts changes to isolated pods. Such a pod may have a new link even if its rules are the same.
 	epoch uint64
-	// changedIPs are those changes. reusedIPs are the ones in which an attachment gave the address to another pod.
+	// changedIPs holds the IPs of these pods, and reusedIPs those that an attachment gave to another pod.
 	changedIPs, reusedIPs epochs
 
-	lacks lack // of the kernel, once it has refused a table
+	lacks lack // the features that the kernel lacks; known only once it has refused a table
 
 	rules    *Rules // nil if observed
 	revision uint64 // 0 if observed
 }
 
-// epochs has the epoch of the last change of some addresses.
+// epochs maps IPs to the epoch of their last change.
 type epochs map[netip.Addr]uint64
 
 func (all epochs) has(a netip.Addr) bool { return all[a] != 0 }
@@ -123,11 +123,12 @@ func (all epochs) after(epoch uint64) epochs {
 	return later
 }
 
-// noteChanges begins a new epoch if one of the touched addresses is isolated. It drops the changes up to the epoch that
-// the kernel has.
+// noteChanges begins a new epoch if any touched IP is isolated. It forgets the changes up to the epoch written, which
+// the kernel already has.
 func (l *layout) noteChanges(touched map[netip.Addr]bool, written uint64) {
 	next := l.epoch + 1
 	l.changedIPs, l.reusedIPs = l.changedIPs.after(written), l.reusedIPs.after(written)
+
 	for a, reused := range touched {
 		if l.rules.isolates(a) {
 			l.epoch, l.changedIPs[a] = next, next
@@ -142,7 +143,7 @@ func (l layout) equal(o layout) bool {
 	return l.bypassed == o.bypassed && l.portsDrifted == o.portsDrifted && l.epoch == o.epoch && l.Equal(o.Table)
 }
 
-// next returns the table for other rules. It shares unchanged chains and peer sets with l.
+// next returns the layout for new rules. It shares unchanged chains and peer sets with l.
 func (l layout) next(r *Rules, c Config) layout {
 	n := layout{
 		rules: r, revision: l.revision + 1, lacks: l.lacks,
@@ -151,16 +152,18 @@ func (l layout) next(r *Rules, c Config) layout {
 			Active: true, Chains: make(map[string]nft.Chain, len(l.Chains)), Sets: make(map[string]nft.Set, len(l.Sets)),
 		},
 	}
+
 	add := func(name string, build func() nft.Chain) { n.addChain(l, name, build) }
 	for _, w := range packetPaths() {
 		add(w.String(), func() nft.Chain { return w.fixedChain(c) })
-		chainWriter{w, n, l}.addAll()
+		chainWriter{packetPath: w, layout: n, last: l}.addAll()
 	}
 	add(anonymous, func() nft.Chain { return anonymousChain(c) })
 	if c.OwnNode && len(r.isolated[egress]) > 0 {
 		add("to_node", func() nft.Chain { return inputChain(c) })
 		add("from_node", outputChain)
 	}
+
 	for _, f := range families() {
 		n.addPods(f)
 		n.addComments(f)
@@ -172,6 +175,7 @@ func (l layout) next(r *Rules, c Config) layout {
 			n.Sets[name+f.suffix] = keys
 		}
 	}
+
 	n.addBridge(c.Bridge)
 	n.addDenials(c, add)
 	n.setForwardHooks()
@@ -180,26 +184,30 @@ func (l layout) next(r *Rules, c Config) layout {
 	return n
 }
 
-// setForwardHooks hooks the fixed chains only while a pod is isolated, because each hook costs every packet.
+// setForwardHooks hooks the fixed chains only while a pod is isolated, because each hook slows down every packet.
 //
-// The chains stay without their hooks. Their rules keep connection tracking on, which must know the client of each
-// connection that is open at the first isolation. They also tell a starting enforcer that the table was not flushed.
-// Both are hooked together: after a rollback, the enforcer would replace the whole table to hook the other one.
+// The unhooked chains stay. Their rules keep conntrack on, so it knows the client of every connection that is already
+// open when the first pod is isolated. They also tell a starting enforcer that the table was not flushed.
+//
+// Both chains are hooked together. Otherwise, after a rollback, the older enforcer would replace the whole table to
+// hook the other one.
 func (l layout) setForwardHooks() {
 	var hook nft.Hook
 	if l.rules.isolatesAny() {
 		hook = nft.Filter(nft.Forward, 0)
 	}
+
 	for d := range directions {
 		l.Chains[d.String()] = nft.Chain{Hook: hook, Rules: l.Chains[d.String()].Rules}
 	}
 }
 
-// addChain adds a chain whose name determines its content. It builds the chain unless the last table has it.
+// addChain adds a chain whose name determines its content. It calls build only if the last layout lacks the chain.
 func (l layout) addChain(last layout, name string, build func() nft.Chain) {
 	if _, done := l.Chains[name]; done {
 		return
 	}
+
 	chain, known := last.Chains[name]
 	if !known {
 		chain = build()
@@ -207,10 +215,10 @@ func (l layout) addChain(last layout, name string, build func() nft.Chain) {
 	l.Chains[name] = chain
 }
 
-// These are priorities of chains.
+// These are base chain priorities.
 const (
-	afterIPVS         = 99   // which has then taken its packets, and before the translation of sources
-	beforeBrNetfilter = -200 // in the family bridge; br_netfilter skips the other chains of priority 0
+	afterIPVS         = 99   // after IPVS has taken its packets, and before SNAT
+	beforeBrNetfilter = -200 // in the bridge family, where br_netfilter skips the other chains of priority 0
 )
 
 func rule(comment string, then nft.Expr, conditions ...nft.Expr) nft.Rule {
@@ -230,29 +238,31 @@ func isLinkLocal(address nft.Field) nft.Expr {
 	return nft.Between(address, linkLocal.First.AsSlice(), linkLocal.Last.AsSlice())
 }
 
-// discovery accepts neighbor discovery, from the type first on.
-func discovery(ipv6 nft.Expr, first byte) nft.Rule {
+// acceptDiscovery accepts IPv6 neighbor discovery: the ICMPv6 types from first up to neighbor advertisement.
+func acceptDiscovery(ipv6 nft.Expr, first byte) nft.Rule {
 	return rule("neighbour discovery", nft.Accept(), ipv6, nft.Is(nft.Protocol, icmpv6),
 		nft.Between(nft.ICMPType, []byte{first}, []byte{neighborAdvertisement}), nft.Is(nft.HopLimit, 255))
 }
 
-// related accepts ICMP errors, and the connections that a helper such as the one for FTP has announced.
-func related() []nft.Rule {
+// acceptRelated accepts ICMP errors, and the connections that a conntrack helper such as FTP's expects.
+func acceptRelated() []nft.Rule {
 	return []nft.Rule{
 		rule("related packets", nft.Accept(), nft.Has(nft.State, stateRelated)),
 		rule("related connections", nft.Accept(), nft.Has(nft.Status, statusExpected)),
 	}
 }
 
-// fixedChain returns the chain that each forwarded packet of the path passes. A packet must pass the chains of
+// fixedChain returns the chain that sees every forwarded packet of the path. A packet must be accepted by the chains of
 // both directions.
 func (w packetPath) fixedChain(c Config) nft.Chain {
 	if w.replies {
 		return nft.Chain{Rules: w.verdicts(c)}
 	}
-	rules := []nft.Rule{rule("replies", nft.Goto(packetPath{w.direction, true}.String()), isReply())}
+
+	replies := packetPath{direction: w.direction, replies: true}
+	rules := []nft.Rule{rule("replies", nft.Goto(replies.String()), isReply())}
 	if w.direction == ingress {
-		// The cheap tests spare unicast IPv4 the look-up: its addresses always identify the pods.
+		// The cheap tests come first, so unicast IPv4 skips the set lookup. Its addresses always identify the pods.
 		closed := nft.In(closedBridges, nft.OutLink)
 		rules = append(rules,
 			rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(enforcedBridges, nft.OutLink),
@@ -263,16 +273,17 @@ func (w packetPath) fixedChain(c Config) nft.Chain {
 	return nft.Chain{Rules: append(rules, w.verdicts(c)...)}
 }
 
-// verdicts returns the rules that decide by the address of the pod. The frequent outcomes come first.
+// verdicts returns the rules that decide by the local pod's IP. The most frequent outcomes come first.
 //
-// The drop is here, with a set of its own, and not at the end of a pod's chain: a packet that is in the hook during a
-// commit may miss a replaced element of the map, or find the new chain still empty.
+// The drop is here and has its own set, instead of ending each pod's chain. A packet that is in the hook during a
+// commit may miss a replaced element of the verdict map, or find the new chain still empty.
 func (w packetPath) verdicts(c Config) (rules []nft.Rule) {
 	for _, f := range families() {
 		pod, _ := w.ends(f)
 		rules = append(rules, w.notIsolated(f), rule("exceptions of the pod", nft.VerdictMap(f.chains(w), pod), f.only))
 	}
-	rules = append(rules, w.denial(c, w.unenforced)...)
+
+	rules = append(rules, w.denialRules(c, w.unenforced)...)
 	for _, f := range families() {
 		pod, _ := w.ends(f)
 		rules = append(rules, rule("isolated pods", nft.Drop(), f.only, nft.In(f.isolated(w.direction), pod)))
@@ -291,43 +302,45 @@ const anonymous = "anonymous"
 // anonymousChain drops the packets whose addresses do not identify the pods, on a bridge whose ports cannot be checked.
 func anonymousChain(c Config) nft.Chain {
 	return nft.Chain{Rules: slices.Concat(
-		[]nft.Rule{discovery(isIPv6(), neighborSolicitation)},
-		related(),
+		[]nft.Rule{acceptDiscovery(isIPv6(), neighborSolicitation)},
+		acceptRelated(),
 		[]nft.Rule{
 			rule("broadcast and multicast", nft.Drop(), isMulticast()),
 			rule("from link-local addresses", nft.Drop(), isIPv6(), isLinkLocal(nft.Source6)),
 			rule("to link-local addresses", nft.Drop(), isIPv6(), isLinkLocal(nft.Dest6)),
 		},
-		packetPath{ingress, false}.verdicts(c))}
+		packetPath{direction: ingress}.verdicts(c))}
 }
 
-// inputChain applies the policies for egress to the packets for the node itself.
+// inputChain applies egress policies to packets addressed to the node itself.
 func inputChain(c Config) nft.Chain {
 	const comment = "link-local addresses of isolated pods"
-	ethernet := nft.Is(nft.InLinkType, binary.NativeEndian.AppendUint16(nil, 1)...)
+	ethernet := nft.Is(nft.InLinkType, binary.NativeEndian.AppendUint16(nil, 1)...) // ARPHRD_ETHER
+
 	rules := slices.Concat(
 		[]nft.Rule{
 			rule("connections of the node", nft.Accept(), isReply()),
-			packetPath{egress, false}.notIsolated(families()[0]), // such as the tunnel; IPv6 may be link-local
-			discovery(isIPv6(), routerSolicitation),
+			// A shortcut for traffic such as the tunnel's. It is IPv4 only, because an IPv6 source may be link-local.
+			packetPath{direction: egress}.notIsolated(families()[0]),
+			acceptDiscovery(isIPv6(), routerSolicitation),
 		},
-		related(),
+		acceptRelated(),
 		[]nft.Rule{
 			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(egressLinks, nft.InLink)),
 			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(bridges, nft.InLink), ethernet,
 				nft.In(egressMACs, nft.SourceMAC)),
 		},
-		packetPath{egress, false}.verdicts(c))
+		packetPath{direction: egress}.verdicts(c))
 	return nft.Chain{Hook: nft.Filter(nft.Input, afterIPVS), Rules: rules}
 }
 
-// outputChain stops the answers of the node on a connection that is no longer allowed.
+// outputChain drops the node's replies on connections that are no longer allowed.
 func outputChain() nft.Chain {
-	replies := rule("replies", nft.Goto(packetPath{egress, true}.String()), isReply())
+	replies := rule("replies", nft.Goto(packetPath{direction: egress, replies: true}.String()), isReply())
 	return nft.Chain{Hook: nft.Filter(nft.Output, 0), Rules: []nft.Rule{replies}}
 }
 
-// addPods adds the sets with the isolated addresses of a family.
+// addPods adds the verdict maps and sets that hold the isolated pod IPs of one family.
 func (l layout) addPods(f family) {
 	var hairpins []nft.Key
 	for _, w := range packetPaths() {
@@ -340,9 +353,11 @@ func (l layout) addPods(f family) {
 				hairpins = append(hairpins, nft.Key{Bytes: key + key})
 			}
 		}
+
 		l.Sets[f.chains(w)] = nft.Set{Type: nft.SetType{Jumps: true}.Of(f.dest), Keys: jumps}
 		l.Sets[f.isolated(w.direction)] = nft.Set{Type: nft.SetType{}.Of(f.dest), Keys: isolated}
 	}
+
 	slices.SortFunc(hairpins, nft.Key.Compare)
 	l.Sets[f.hairpins()] = nft.Set{Type: nft.SetType{}.Of(f.source, f.dest), Keys: slices.Compact(hairpins)}
 }
@@ -356,7 +371,7 @@ func (l layout) addBridge(name string) {
 
 func (l layout) filtersBridge() bool { return len(l.Sets[bridges].Keys) > 0 }
 
-// fields returns the parts of a key of the peer set.
+// fields returns the header fields that make up the peer set's key.
 func (g *peerSet) fields(address, port nft.Field) []nft.Field {
 	if g.hasPorts() {
 		return []nft.Field{address, port}
@@ -369,23 +384,26 @@ func (g *peerSet) lacks(f family) bool {
 	return g.query == nil && g.spans[0].First.BitLen() != f.bits && g.spans[len(g.spans)-1].First.BitLen() != f.bits
 }
 
-// keys returns the set for one family of the peer set.
+// keys returns the nftables set for one IP family of the peer set.
 func (g *peerSet) keys(f family) nft.Set {
 	keys := nft.Set{Type: nft.SetType{Ranges: g.query == nil}.Of(g.fields(f.dest, nft.Port)...), Keys: g.memberKeys(f)}
 	keys.Keys = append(keys.Keys, nft.RangeKeys(g.spans, f.bits)...)
 	return keys
 }
 
-// memberKeys cuts all keys from one string, because a peer set may have every pod of the cluster.
+// memberKeys returns the keys of one family's members. They are slices of a single string, which saves allocations,
+// because a peer set may contain every pod in the cluster.
 func (g *peerSet) memberKeys(f family) []nft.Key {
+	// The members are sorted, with IPv4 first.
 	split, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(netip.IPv6Unspecified(), 0), netip.AddrPort.Compare)
 	members, size := g.members[:split], f.bits/8
 	if f.bits == 128 {
 		members = g.members[split:]
 	}
 	if g.hasPorts() {
-		size += 4
+		size += 4 // nftables pads the port to four bytes
 	}
+
 	packed := make([]byte, 0, size*len(members))
 	for _, m := range members {
 		packed, _ = m.Addr().AppendBinary(packed)
@@ -393,6 +411,7 @@ func (g *peerSet) memberKeys(f family) []nft.Key {
 			packed = append(binary.BigEndian.AppendUint16(packed, m.Port()), 0, 0)
 		}
 	}
+
 	items, all := make([]nft.Key, len(members)), string(packed)
 	for i := range items {
 		items[i].Bytes = all[i*size:][:size]

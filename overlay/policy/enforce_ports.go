@@ -12,19 +12,19 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// isolatedPorts are the links of the isolated pods. The rules need them for the packets whose addresses do not identify
-// a pod: broadcast, multicast and link-local ones. They come from the kernel, so they do not depend on a plugin or on
-// attachments.
+// isolatedPorts are the host-side links of the isolated pods. The rules need them for broadcast, multicast and
+// link-local packets, whose addresses identify no pod. They are read from the kernel, so they depend neither on the CNI
+// plugin nor on attachments.
 type isolatedPorts struct {
-	ports   [directions][]string // of the bridge
-	bridges []string             // closed as a whole, because their ports cannot be checked
+	ports   [directions][]string // bridge ports
+	bridges []string             // bridges that drop such packets on all ports, because ports cannot be checked
 
-	// With OwnNode, these identify the pods that are isolated for egress. The input hook sees the bridge in
-	// place of its port.
+	// With OwnNode, these identify the pods that are isolated for egress. Bridged pods are matched by MAC address,
+	// because the input hook sees the bridge instead of its port.
 	links, macs []string
 }
 
-// These are the sets of isolated ports in the table of the family inet.
+// These name the sets of isolated ports in the inet table.
 const (
 	closedBridges = "closed_bridges"
 	egressLinks   = "egress_links"
@@ -48,19 +48,20 @@ func setOf(field nft.Field, keys []string) nft.Set {
 func linkSet(names ...string) nft.Set {
 	var keys []string
 	for _, name := range names {
-		var padded [16]byte
+		var padded [16]byte // IFNAMSIZ
 		copy(padded[:], name)
 		keys = append(keys, string(padded[:]))
 	}
 	return setOf(nft.OutLink, keys)
 }
 
-// portTable returns the table of the family bridge, the only one that sees ports. It exists only while a
-// port is closed.
+// portTable returns the bridge-family table, because only that family sees bridge ports. The table exists only while
+// a port is isolated.
 func (d isolatedPorts) portTable() nft.Table {
 	if len(d.ports[ingress])+len(d.ports[egress]) == 0 {
 		return nft.Table{}
 	}
+
 	ipv4, ipv6 := nft.Is(nft.EtherType, 0x08, 0x00), nft.Is(nft.EtherType, 0x86, 0xdd)
 	return nft.Table{
 		Active: true,
@@ -75,7 +76,7 @@ func (d isolatedPorts) portTable() nft.Table {
 				rule("to isolated pods", nft.Goto("isolated"), nft.In("ingress_ports", nft.OutLink)),
 			}},
 			"isolated": {Rules: []nft.Rule{
-				discovery(ipv6, neighborSolicitation),
+				acceptDiscovery(ipv6, neighborSolicitation),
 				rule("broadcast and multicast", nft.Drop(), ipv4, isMulticast()),
 				rule("broadcast and multicast", nft.Drop(), ipv6, isMulticast()),
 				rule("from link-local addresses", nft.Drop(), ipv6, isLinkLocal(nft.Source6)),
@@ -85,16 +86,19 @@ func (d isolatedPorts) portTable() nft.Table {
 	}
 }
 
-// portsOf returns the links of the isolated pods. While an isolated address is not behind any known link, it may be
-// behind each port that the kernel cannot see through, so these ports are closed, too.
+// portsOf returns the links of the isolated pods. An isolated IP that is not behind any known link could be behind any
+// opaque port, such as a tap, so all of those are then isolated too.
 func (c Config) portsOf(r *Rules, ends []nl.FarEnd) (found isolatedPorts) {
 	for d, chains := range r.isolated {
 		closed := func(a netip.Addr) bool { return c.Audit.enforces(r, direction(d), a) && !chains[a].allowsAll() }
 		anyLost := slices.ContainsFunc(notBehind(ends, chains), closed)
+
 		for _, end := range ends {
-			if !slices.ContainsFunc(end.Addrs, closed) && (!end.Opaque || !anyLost) {
+			mayHideLost := end.Opaque && anyLost
+			if !slices.ContainsFunc(end.Addrs, closed) && !mayHideLost {
 				continue
 			}
+
 			if end.Port {
 				found.ports[d] = append(found.ports[d], end.Name)
 			}
@@ -104,7 +108,7 @@ func (c Config) portsOf(r *Rules, ends []nl.FarEnd) (found isolatedPorts) {
 				found.links = append(found.links, end.Name)
 			case len(end.MAC) == 6:
 				found.macs = append(found.macs, string(end.MAC))
-			default:
+			default: // without a MAC address, the pod cannot be told from the rest of the bridge
 				found.links = append(found.links, c.Bridge)
 			}
 		}
@@ -112,17 +116,20 @@ func (c Config) portsOf(r *Rules, ends []nl.FarEnd) (found isolatedPorts) {
 	return found
 }
 
-// locate asks the kernel for the links of the isolated pods. Looking behind a link takes three requests, so it reuses
-// k.ends for the links of unchanged pods. If that does not find a changed pod, it looks behind all links.
-func (k *kernel) locate(ctx context.Context, r *Rules, changedIPs epochs) (isolatedPorts, error) {
-	if !r.isolatesAny() || k.Bridge == "" && !k.OwnNode {
+// locatePorts asks the kernel for the links of the isolated pods. Inspecting a link's far end takes three netlink
+// requests, so it reuses k.ends for unchanged pods. If a changed pod is not found that way, it inspects all links.
+func (k *kernel) locatePorts(ctx context.Context, r *Rules, changedIPs epochs) (isolatedPorts, error) {
+	needsLinks := k.Bridge != "" || k.OwnNode
+	if !r.isolatesAny() || !needsLinks {
 		return isolatedPorts{}, nil
 	}
+
 	c, err := nl.Open()
 	if err != nil {
 		return isolatedPorts{}, err
 	}
 	defer c.Close()
+
 	if k.located != nil {
 		wanted := k.addressesToFind(r, changedIPs)
 		ends, err := nl.ViewOf(ctx).FarEnds(c, k.Bridge, unchangedEnds(k.ends, wanted))
@@ -131,6 +138,7 @@ func (k *kernel) locate(ctx context.Context, r *Rules, changedIPs epochs) (isola
 			return k.portsOf(r, ends), nil
 		}
 	}
+
 	k.ends, err = c.FarEnds(k.Bridge)
 	k.endsReadAt = time.Now()
 	return k.portsOf(r, k.ends), err
@@ -149,7 +157,7 @@ func (k *kernel) addressesToFind(r *Rules, changedIPs epochs) map[netip.Addr]boo
 	return wanted
 }
 
-// unchangedEnds returns the ends that have addresses, none of them wanted, by the index of their link.
+// unchangedEnds returns the far ends that have IPs, but none of the wanted ones, by link index.
 func unchangedEnds(ends []nl.FarEnd, wanted map[netip.Addr]bool) map[int]nl.FarEnd {
 	unchanged := make(map[int]nl.FarEnd, len(ends))
 	for _, end := range ends {
@@ -160,7 +168,7 @@ func unchangedEnds(ends []nl.FarEnd, wanted map[netip.Addr]bool) map[int]nl.FarE
 	return unchanged
 }
 
-// notBehind returns the keys of a map that none of the ends has.
+// notBehind returns the addresses that are not assigned to any of the far ends.
 func notBehind[V any](ends []nl.FarEnd, addresses map[netip.Addr]V) []netip.Addr {
 	lost := maps.Clone(addresses)
 	for _, end := range ends {
@@ -171,7 +179,8 @@ func notBehind[V any](ends []nl.FarEnd, addresses map[netip.Addr]V) []netip.Addr
 	return slices.Collect(maps.Keys(lost))
 }
 
-// withoutPorts returns the isolated ports for a kernel that refuses the table of the family bridge.
+// withoutPorts is the fallback for a kernel that refuses the bridge-family table: it closes the whole bridge instead of
+// single ports.
 func (k *kernel) withoutPorts(d isolatedPorts) isolatedPorts {
 	if d.portTable().Active {
 		d.ports, d.bridges = [directions][]string{}, []string{k.Bridge}
@@ -179,17 +188,19 @@ func (k *kernel) withoutPorts(d isolatedPorts) isolatedPorts {
 	return d
 }
 
-// isolatePorts finds the isolated ports of the pods, and writes the table of the family bridge. If it cannot find them,
-// it closes the whole bridge.
+// isolatePorts finds the ports of the isolated pods, and writes the bridge-family table. If it cannot find them, it
+// closes the whole bridge to broadcast, multicast and link-local packets.
 func (k *kernel) isolatePorts(ctx context.Context, r *Rules, changedIPs epochs) error {
-	found, err := k.locate(ctx, r, changedIPs)
+	found, err := k.locatePorts(ctx, r, changedIPs)
 	if err != nil {
 		k.located = nil
 		if k.Bridge != "" {
-			k.isolatedPorts.bridges, k.isolatedPorts.links = []string{k.Bridge}, append(k.isolatedPorts.links, k.Bridge)
+			k.isolatedPorts.bridges = []string{k.Bridge}
+			k.isolatedPorts.links = append(k.isolatedPorts.links, k.Bridge)
 		}
 		return fmt.Errorf("find the links of the isolated pods: %w", err)
 	}
+
 	err = k.bridgeTable.Do(func(w *nft.Conn) error {
 		have, err := w.Read()
 		switch want := found.portTable(); {
@@ -207,19 +218,21 @@ func (k *kernel) isolatePorts(ctx context.Context, r *Rules, changedIPs epochs) 
 		k.Log.Warn("all pods of the bridge lose broadcast, multicast and link-local packets; "+
 			"use a kernel with CONFIG_NF_TABLES_BRIDGE, and load the module nft_meta_bridge", "error", err)
 	}
-	k.isolatedPorts, k.located, k.noPortTable = found, r, len(found.bridges) > 0
+
+	k.isolatedPorts, k.located = found, r
+	k.noPortTable = len(found.bridges) > 0
 	return nil
 }
 
 func samePorts(have, want nft.Table) bool {
-	return have.Equal(want) && (have.Chains == nil) == (want.Chains == nil) // a dormant table exists, too
+	return have.Equal(want) && (have.Chains == nil) == (want.Chains == nil) // a dormant table is not a missing one
 }
 
-// endsMaxAge limits the time for which observations reuse k.ends.
+// endsMaxAge limits how long Observe reuses k.ends.
 const endsMaxAge = time.Minute
 
-// observePorts reports whether the kernel has the isolated ports that the rules need. It moves them out of the sets
-// that were read.
+// observePorts reports whether the kernel isolates the ports that the rules need. It moves the port sets from sets to
+// k.portSets, because a layout keeps them empty.
 func (k *kernel) observePorts(ctx context.Context, sets map[string]nft.Set, r *Rules) bool {
 	k.portSets = map[string]nft.Set{}
 	for name, empty := range (isolatedPorts{}).sets() {
@@ -230,12 +243,15 @@ func (k *kernel) observePorts(ctx context.Context, sets map[string]nft.Set, r *R
 	if r == nil {
 		return false
 	}
-	// A change of the table says nothing about the pods. Any other observation is a resync, which trusts nothing.
+
+	// A change to the table does not affect the pods' links, so the cache stays valid. Any other observation is a resync,
+	// which reads everything again.
 	tableChanged := k.tableChanged.Swap(false)
 	if !tableChanged || time.Since(k.endsReadAt) > endsMaxAge {
 		k.located = nil
 	}
-	want, err := k.locate(ctx, r, nil)
+
+	want, err := k.locatePorts(ctx, r, nil)
 	if k.noPortTable {
 		want = k.withoutPorts(want)
 	}
@@ -243,17 +259,20 @@ func (k *kernel) observePorts(ctx context.Context, sets map[string]nft.Set, r *R
 		k.located = nil
 		return false
 	}
+
 	k.isolatedPorts, k.located = want, r
 	return true
 }
 
-// portTableMatches reports whether the table of the family bridge is as d needs it.
+// portTableMatches reports whether the bridge-family table isolates exactly the ports in d.
 func (k *kernel) portTableMatches(d isolatedPorts) bool {
 	var have nft.Table
 	err := k.bridgeTable.Do(func(w *nft.Conn) (err error) {
 		have, err = w.Read()
 		return err
 	})
+
 	want := d.portTable()
-	return k.noPortTable || err != nil && !want.Active || samePorts(have, want)
+	unreadableButUnneeded := err != nil && !want.Active
+	return k.noPortTable || unreadableButUnneeded || samePorts(have, want)
 }

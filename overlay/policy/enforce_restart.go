@@ -9,48 +9,54 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// A Standing is the isolation state of an address of this node. An agent stores it for [Enforcer.Shut].
+// A Standing is the isolation state of a local pod IP. An agent stores it for [Enforcer.Shut].
 type Standing struct {
-	Namespace       string // of the owner; empty: none
-	Ingress, Egress bool   // the address is isolated
-	Audited         bool   // audit mode lifts all its denials
+	Namespace       string // of the pod that owns the IP; empty if there is none
+	Ingress, Egress bool   // the IP is isolated in this direction
+	Audited         bool   // audit mode lets all its denied packets pass
 }
 
 // Standing returns the standing of an address. ok is false until the source has delivered all kinds of objects.
 func (e *Enforcer) Standing(a netip.Addr) (s Standing, ok bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	rules := e.want.rules
 	if rules == nil {
 		return s, false
 	}
+
 	s.Namespace, _ = e.index.owner(a)
 	s.Ingress, s.Egress = rules.isolated[ingress][a] != nil, rules.isolated[egress][a] != nil
 	s.Audited = e.config.Audit.liftsAll(rules, a)
 	return s, true
 }
 
-// Shut denies all traffic of isolated addresses, if the kernel has lost the rules and the source has not delivered the
-// objects for new ones. It reports whether it has done so. Call it repeatedly while [Enforcer.Rules] returns nil.
+// Shut denies all traffic of the IPs that were isolated according to last, if the kernel has lost the rules and the
+// source has not yet delivered the objects to rebuild them. It reports whether it did so. Call it repeatedly while
+// [Enforcer.Rules] returns nil.
 //
-// It spares the addresses that stay in audit mode. In the rules of an earlier enforcer, it ends the audit mode of the
-// namespaces that [Config].Audit no longer has.
+// IPs that remain in audit mode are exempt. If the kernel still has an earlier enforcer's rules, Shut ends audit mode
+// there for the namespaces that are no longer in [Config].Audit.
 func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool, error) {
-	e.mu.Lock() // keeps the first rules of the source behind these
+	e.mu.Lock() // held throughout, so these rules cannot overwrite the first ones from the source
 	defer e.mu.Unlock()
+
 	if e.want.rules != nil {
 		return false, nil
 	}
 	if err := e.kernel.endAudit(last); err != nil {
 		return false, err
 	}
+
 	config := e.config
-	config.Audit = nil // denyAllCluster lacks the pods that it spares
+	config.Audit = nil // the audited pods are left out of the cluster below
 	config.ClusterPolicies, config.PodCIDRs = false, false
 	interim, err := New(config)
 	if err != nil {
 		return false, err
 	}
+
 	c := denyAllCluster(e.config.Node, e.config.Audit.enforced(last))
 	if len(c.Pods) == 0 {
 		return false, nil
@@ -58,6 +64,7 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 	if inForce, err := interim.kernel.inForce(); inForce || err != nil {
 		return false, err
 	}
+
 	sink := interim.Sink()
 	sink.Namespaces.Replace(nil)
 	sink.Pods.Replace(c.Pods)
@@ -68,7 +75,7 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 	return true, nil
 }
 
-// denyAllCluster returns a pod and a policy for each isolated address.
+// denyAllCluster returns a cluster with a pod and a deny-all policy for each isolated IP.
 func denyAllCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
 	for a, s := range last {
 		labels := map[string]string{"address": a.String()}
@@ -79,6 +86,7 @@ func denyAllCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
 		if s.Egress {
 			p.Egress = &Isolation{}
 		}
+
 		if s.Ingress || s.Egress {
 			c.Policies = append(c.Policies, p)
 			c.Pods = append(c.Pods, Pod{
@@ -89,7 +97,7 @@ func denyAllCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
 	return c
 }
 
-// inForce reports whether the table has its rules. They lack hooks if no pod is isolated.
+// inForce reports whether the fixed chains have rules. It ignores hooks, which are absent while no pod is isolated.
 func (k *kernel) inForce() (found bool, err error) {
 	err = netns.Within(k.NetNS, func() (err error) {
 		found, err = nft.HasRules(familyINet, k.table(), ingress.String(), egress.String())

@@ -24,7 +24,7 @@ func TestSavedTiersMeanTheSame(t *testing.T) {
 	r.stop()
 	m := newModel(3, r.Sink())
 	for range min(rounds(t, 2, 3), 20) {
-		r.must(r.kernel.open(func(w *nft.Conn) error {
+		r.must(r.kernel.withTable(func(w *nft.Conn) error {
 			for range 6 {
 				have, err := w.Read()
 				m.step(r.Sink())

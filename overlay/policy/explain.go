@@ -14,9 +14,9 @@ import (
 // Explain returns the verdict of each direction of a connection, the rule that decides it, and for a denial the
 // nearest rule with the reasons why it does not match.
 //
-// Each verdict comes from the rules that [Compile] returns for the node of the pod, so invalid rules, the budget of the
-// node and the owners of addresses count. A pod without a node has the budget of a node to itself. A pod without
-// addresses may have any in [End].Within, and the verdict is [Unknown] if they differ.
+// Each verdict comes from the rules that [Compile] returns for the pod's node, so it accounts for invalid rules, the
+// node's budget and reused IPs. A pod without a node gets a whole node's budget to itself. A pod without IPs may have
+// any address in [End].Within, and the verdict is [Unknown] if it depends on which one.
 //
 // It returns an error if a pod or a named port does not exist, or if the ends do not have a family in common.
 func Explain(c Cluster, q Question) (Explanation, error) {
@@ -27,33 +27,38 @@ func Explain(c Cluster, q Question) (Explanation, error) {
 			views[node] = indexOf(node, c)
 		}
 		ev.index = views[node]
-		return ev.try()
+		return ev.compileAndDecide()
 	}}
 	return e.explain()
 }
 
-// Explain is like the function [Explain], for the objects and attachments of the enforcer. The directions of local pods
-// have the verdicts of [Enforcer.Rules], and the others are [Decision].Predicted.
+// Explain is like the function [Explain], but uses the enforcer's objects and attachments. Verdicts for local pods come
+// from [Enforcer.Rules]; the others are marked as [Decision].Predicted.
 //
-// A source may omit the pods of other nodes. Pass the ones that the question names or addresses in others; they do not
-// change the rules. Explain returns an error until the source has delivered all kinds of objects.
+// A source may omit pods on other nodes. If the question refers to such pods by name or IP, pass them in others; they
+// do not change the rules. Explain returns an error until the source has delivered all kinds of objects.
 func (e *Enforcer) Explain(q Question, others ...Pod) (Explanation, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	if len(e.missing) > 0 {
 		return Explanation{}, fmt.Errorf("the source has not listed the %s yet, so the rules are not known", e.missing[0])
 	}
+
 	q.OwnNode, q.Audit = e.config.OwnNode, e.config.Audit
 	return (&explainer{Question: q, known: e.index, enforced: true, others: others, simulate: e.predict}).explain()
 }
 
-// predict releases the lock while it compiles: the policies of another node must not delay the rules of this one.
+// predict compiles the rules that the pod's node would have, and decides by them. It releases e.mu meanwhile, because
+// another node's policies must not delay the rules of this one.
 func (e *Enforcer) predict(ev evaluation) (Decision, error) {
 	c := e.index.excerpt(ev.pod, ev.peer)
+
 	e.mu.Unlock()
 	defer e.mu.Lock()
+
 	ev.index = indexOf(ev.pod.nodeName(), c)
-	return ev.try()
+	return ev.compileAndDecide()
 }
 
 // An explainer answers one question.
@@ -63,11 +68,11 @@ type explainer struct {
 	enforced bool   // the rules of known are in force on its node
 	others   []Pod
 
-	simulate func(evaluation) (Decision, error) // calls try with an index for the node of the pod
+	simulate func(evaluation) (Decision, error) // calls compileAndDecide with an index for the pod's node
 	notes    []string
 }
 
-// excerpt returns the objects that affect a connection on the node of a pod.
+// excerpt copies the objects that the pod's node needs to judge a connection with the peer.
 func (x *index) excerpt(pod, peer endpoint) (c Cluster) {
 	for _, p := range []endpoint{pod, peer} {
 		if p.pod != nil {
@@ -77,6 +82,7 @@ func (x *index) excerpt(pod, peer endpoint) (c Cluster) {
 			c.Namespaces = append(c.Namespaces, Namespace{p.Namespace, labels})
 		}
 	}
+
 	c.Policies, c.ClusterPolicies = copies(x.policies[pod.Namespace]), copies(x.clusterPolicies)
 	c.Nodes, c.PodCIDRs = copies(x.listedNodes), copies(x.cidrs)
 	return c
@@ -101,14 +107,17 @@ func (e *explainer) explain() (Explanation, error) {
 	if err := cmp.Or(fromErr, toErr); err != nil {
 		return Explanation{}, err
 	}
+
 	protocol, port, err := parsePort(e.Port, to)
 	if err != nil {
 		return Explanation{}, err
 	}
+
 	pairs, err := e.pairs(from, to)
 	if err != nil {
 		return Explanation{}, err
 	}
+
 	var whole Explanation
 	for _, pair := range pairs {
 		from, to := pair[0], pair[1]
@@ -118,27 +127,35 @@ func (e *explainer) explain() (Explanation, error) {
 			Ingress: e.decide(evaluation{direction: ingress, pod: to, peer: from, protocol: protocol, port: port}),
 		}
 		c.Verdict = c.Egress.Verdict.and(c.Ingress.Verdict)
-		whole.Verdict, whole.Connections = whole.Verdict.and(c.Verdict), append(whole.Connections, c)
+		whole.Verdict = whole.Verdict.and(c.Verdict)
+		whole.Connections = append(whole.Connections, c)
 	}
+
 	whole.Notes = e.notes
 	return whole, nil
 }
 
-// pairs returns the ends for each family.
+// pairs returns the client and the server for each IP family to explain; see [Question].Family.
 func (e *explainer) pairs(from, to endpoint) (pairs [][2]endpoint, _ error) {
 	if e.Family != 0 && e.Family != 4 && e.Family != 6 {
 		return nil, fmt.Errorf("family %d: is not known; use 4 or 6", e.Family)
 	}
+
 	for _, family := range []int{4, 6} {
-		if e.Family != 0 && e.Family != family || e.Family == 0 && family == 6 && from.isOpen() && to.isOpen() {
+		if e.Family != 0 && e.Family != family {
 			continue
 		}
-		a, aHas := from.in(family)
-		b, bHas := to.in(family)
+		if e.Family == 0 && family == 6 && from.isUnconstrained() && to.isUnconstrained() {
+			continue
+		}
+
+		a, aHas := from.inFamily(family)
+		b, bHas := to.inFamily(family)
 		if aHas && bHas {
 			pairs = append(pairs, [2]endpoint{a, b})
 		}
 	}
+
 	switch {
 	case pairs != nil:
 		return pairs, nil
@@ -150,10 +167,12 @@ func (e *explainer) pairs(from, to endpoint) (pairs [][2]endpoint, _ error) {
 		from.short(), to.short())
 }
 
-// exempt returns the decision for a direction that the rules do not see, or that cannot be judged.
+// exempt returns a decision and true if the rules do not apply to this direction, or if it cannot be judged.
 func (e *explainer) exempt(ev evaluation) (Decision, bool) {
 	pod, peer := ev.pod, ev.peer
-	verdict, reason, sameNode := Allowed, "", peer.HostNetwork && peer.Node != "" && peer.Node == pod.Node
+	sameNode := peer.HostNetwork && peer.Node != "" && peer.Node == pod.Node
+
+	verdict, reason := Allowed, ""
 	switch {
 	case pod.HostNetwork && pod.Name != "":
 		reason = "policies do not apply to a pod with hostNetwork"
@@ -171,10 +190,11 @@ func (e *explainer) exempt(ev evaluation) (Decision, bool) {
 		reason = "a node always reaches its own pods"
 	case sameNode && !e.OwnNode:
 		reason = "policies do not apply to connections from a pod to its own node"
-	case e.isEnforced(ev):
+	case e.isEnforced(ev): // the rules in force have a verdict even for unknown labels
 	case peer.isUnknownPod() || pod.pod == nil:
 		verdict, reason = Unknown, "the labels of a pod are not known"
 	}
+
 	return Decision{Verdict: verdict, Reason: reason}, reason != ""
 }
 
@@ -187,50 +207,60 @@ func (e *explainer) decide(ev evaluation) Decision {
 	if d, exempt := e.exempt(ev); exempt {
 		return d
 	}
+
 	ev.audit = e.Audit
 	if e.isEnforced(ev) {
 		ev.index = e.known
 		return ev.decision()
 	}
+
 	d, err := e.simulate(ev)
 	if err != nil {
 		return Decision{Verdict: Unknown, Reason: err.Error()}
 	}
+
 	d.Predicted = e.enforced
 	if d.Predicted && ev.pod.Node != e.known.node {
 		e.note("%v is predicted: only the node of %s has the budget, the settings and the rules that apply", ev.direction,
 			ev.pod.short())
 	}
-	if ev.peer.HostNetwork && (ev.peer.Node == "" || ev.pod.Node == "") && d.Verdict != Allowed &&
-		(ev.direction == ingress || !e.OwnNode) {
+
+	mayBeOwnNode := ev.peer.HostNetwork && (ev.peer.Node == "" || ev.pod.Node == "")
+	ownNodeIsExempt := ev.direction == ingress || !e.OwnNode
+	if d.Verdict != Allowed && mayBeOwnNode && ownNodeIsExempt {
 		e.note("this holds for different nodes; %v is allowed if both ends are on one node", ev.direction)
 	}
 	return d
 }
 
-// try changes and compiles its index. If the peer lacks an address, it does so for each that the rules distinguish.
-func (ev evaluation) try() (Decision, error) {
+// compileAndDecide places the pods in ev.index, compiles it and returns the decision. If the peer has no IP, it tries
+// one from each range that the rules distinguish, and returns an error if the verdicts differ.
+func (ev evaluation) compileAndDecide() (Decision, error) {
 	if !ev.pod.at.IsValid() {
-		free := ev.free(ev.pod, nil, ev.peer.at)
+		free := ev.freeAddresses(ev.pod, nil, ev.peer.at)
 		if len(free) == 0 {
 			return Decision{}, errNoFreeAddress(ev.pod)
 		}
 		ev.pod.at = free[0]
 	}
-	ev.place(ev.pod)
+	ev.placePod(ev.pod)
+
 	if ev.peer.at.IsValid() {
 		ev.compile()
 		return ev.decision(), nil
 	}
-	candidates := ev.free(ev.peer, ev.boundaries(), ev.pod.at)
+
+	candidates := ev.freeAddresses(ev.peer, ev.boundaries(), ev.pod.at)
 	if len(candidates) == 0 {
 		return Decision{}, errNoFreeAddress(ev.peer)
 	}
+
 	seen := map[Verdict]netip.Addr{}
 	for _, a := range slices.Backward(candidates) {
 		ev.peer.at = a
-		ev.place(ev.peer)
+		ev.placePod(ev.peer)
 		ev.compile()
+
 		seen[ev.verdict()] = a
 		if len(seen) > 1 {
 			v := slices.Sorted(maps.Keys(seen))
@@ -238,6 +268,7 @@ func (ev evaluation) try() (Decision, error) {
 				ev.peer.short(), v[0], seen[v[0]], v[1], seen[v[1]])
 		}
 	}
+
 	return ev.decision(), nil
 }
 
@@ -245,11 +276,12 @@ func errNoFreeAddress(p endpoint) error {
 	return errors.New(p.short() + " cannot have " + p.place() + ", because these are taken")
 }
 
-// place gives a pod its node and its address in the index.
-func (ev evaluation) place(p endpoint) {
+// placePod stores the endpoint's pod in the index, with the node and IP that were chosen for it.
+func (ev evaluation) placePod(p endpoint) {
 	if p.pod == nil {
 		return
 	}
+
 	pod := *p.pod
 	pod.Node = p.nodeName()
 	if !slices.Contains(pod.Addresses, p.at) {
@@ -265,6 +297,7 @@ func (ev evaluation) boundaries() (boundaries []netip.Addr) {
 			boundaries = append(boundaries, nft.RangeOf(p).First, nft.RangeOf(p).Last.Next())
 		}
 	}
+
 	for _, c := range ev.candidates() {
 		if c.invalid != nil || ev.portMisses(c.ports) != nil {
 			continue
@@ -276,6 +309,7 @@ func (ev evaluation) boundaries() (boundaries []netip.Addr) {
 			}
 		}
 	}
+
 	if !ev.peer.HostNetwork {
 		return boundaries
 	}
@@ -288,16 +322,20 @@ func (ev evaluation) boundaries() (boundaries []netip.Addr) {
 	return boundaries
 }
 
-// free returns an address that an end may have from the start of each of its ranges on, and from each border on.
-func (ev evaluation) free(p endpoint, boundaries []netip.Addr, taken netip.Addr) (found []netip.Addr) {
+// freeAddresses returns sample IPs for an end that has none: the first unused address at or after each boundary, and
+// at or after the start of each of the end's ranges.
+func (ev evaluation) freeAddresses(p endpoint, boundaries []netip.Addr, taken netip.Addr) (found []netip.Addr) {
 	for _, s := range p.spans {
 		boundaries = append(boundaries, s.First)
 	}
+
 	isTaken := func(a netip.Addr) bool {
 		namespace, owner := ev.owner(a)
-		ofNode := ev.nodesAt[a] != nil || ev.reserving(a) != nil
-		return a == taken || ofNode && !p.HostNetwork || owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
+		ofNode := ev.nodesAt[a] != nil || ev.reservingCIDR(a) != nil
+		ofOtherPod := owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
+		return a == taken || ofOtherPod || (ofNode && !p.HostNetwork)
 	}
+
 	for _, a := range boundaries {
 		for a.IsValid() && (a.IsUnspecified() || a == netip.IPv6Loopback() || isTaken(a)) {
 			a = a.Next()
@@ -306,6 +344,7 @@ func (ev evaluation) free(p endpoint, boundaries []netip.Addr, taken netip.Addr)
 			found = append(found, a)
 		}
 	}
+
 	slices.SortFunc(found, netip.Addr.Compare)
 	return slices.Compact(found)
 }
@@ -315,8 +354,8 @@ type IsolatedPod struct {
 	Namespace, Name string
 	Addresses       []netip.Addr
 
-	// These name the policies that apply, in the order of evaluation; a cluster policy as in Admin:name.
-	// A direction without isolation does not have any.
+	// These name the policies that apply, in evaluation order. A cluster policy appears with its tier, as in Admin:name.
+	// The list is empty for a direction that is not isolated.
 	Ingress, Egress []string
 
 	Audited bool // [Audit] lets its denied connections pass
@@ -326,28 +365,33 @@ type IsolatedPod struct {
 func (e *Enforcer) Isolated() []IsolatedPod {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	x, rules := e.index, e.want.rules
 	if rules == nil {
 		return nil
 	}
+
 	var pods []IsolatedPod
 	for _, a := range slices.SortedFunc(maps.Keys(x.local), netip.Addr.Compare) {
 		if !rules.isolates(a) {
 			continue
 		}
+
 		owner := x.endpointAt(a)
-		if n := slices.IndexFunc(pods, func(p IsolatedPod) bool {
-			return p.Namespace == owner.Namespace && p.Name == owner.Name
-		}); n >= 0 {
+		isOwner := func(p IsolatedPod) bool { return p.Namespace == owner.Namespace && p.Name == owner.Name }
+		if n := slices.IndexFunc(pods, isOwner); n >= 0 {
 			pods[n].Addresses = append(pods[n].Addresses, a)
 			continue
 		}
+
 		owner.at = a
 		names := func(d direction) []string { return evaluation{index: x, direction: d, pod: owner}.policyNames() }
 		pods = append(pods, IsolatedPod{
-			owner.Namespace, owner.Name, []netip.Addr{a}, names(ingress), names(egress), e.config.Audit.lifts(rules, a, false),
+			Namespace: owner.Namespace, Name: owner.Name, Addresses: []netip.Addr{a},
+			Ingress: names(ingress), Egress: names(egress), Audited: e.config.Audit.lifts(rules, a, false),
 		})
 	}
+
 	slices.SortFunc(pods, func(a, b IsolatedPod) int {
 		return cmp.Or(cmp.Compare(a.Namespace, b.Namespace), cmp.Compare(a.Name, b.Name))
 	})

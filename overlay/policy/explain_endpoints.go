@@ -13,14 +13,14 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// An endpoint is an identified end.
+// An endpoint is an [End] that has been looked up in the cluster.
 type endpoint struct {
 	End
 	pod       *Pod         // nil for a pod that the source has not delivered, and for other ends
 	addresses []netip.Addr // of both families
-	inPodCIDR bool         // the end is an address that a pod may have
+	inPodCIDR bool         // the end is a bare IP that could belong to a pod
 
-	// These are for one family.
+	// These are for one IP family; see inFamily.
 	at    netip.Addr  // Address, or a stand-in for it
 	spans []nft.Range // the possible addresses, if Address is not known
 }
@@ -32,35 +32,40 @@ func (p endpoint) isUnknownPod() bool {
 	return p.Namespace == "" && !p.HostNetwork && (p.Node != "" || p.inPodCIDR)
 }
 
-// isOpen reports whether the end may have any address.
-func (p endpoint) isOpen() bool { return len(p.addresses)+len(p.Within) == 0 }
+// isUnconstrained reports whether the end may have any address.
+func (p endpoint) isUnconstrained() bool { return len(p.addresses)+len(p.Within) == 0 }
 
-// nodeName returns the node of a pod, or a name that no node has.
+// nodeName returns the pod's node. For a pod without one, it makes up a name that no real node can have.
 func (p endpoint) nodeName() string { return cmp.Or(p.Node, "/"+p.Namespace+"/"+p.Name) }
 
-// in returns the end with its address of a family, and whether it has one.
-func (p endpoint) in(family int) (endpoint, bool) {
+// inFamily narrows the end to IP family 4 or 6, and reports whether it can have an address in that family.
+func (p endpoint) inFamily(family int) (endpoint, bool) {
 	other := func(a netip.Addr) bool { return a.Is4() != (family == 4) }
 	if len(p.addresses) > 0 {
 		own := slices.DeleteFunc(slices.Clone(p.addresses), other)
 		if len(own) == 0 {
 			return p, false
 		}
-		p.Address, p.at, p.Within = own[0], own[0], nil
+		p.Address, p.at = own[0], own[0]
+		p.Within = nil
 		return p, true
 	}
+
 	prefixes := p.Within
-	if p.isOpen() {
+	if p.isUnconstrained() {
 		prefixes = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
 	}
 	prefixes = slices.DeleteFunc(slices.Clone(prefixes), func(p netip.Prefix) bool { return other(p.Addr()) })
 	if len(p.Within) > 0 {
 		p.Within = prefixes
 	}
+
 	if len(prefixes) == 1 && prefixes[0].IsSingleIP() && p.HostNetwork {
-		p.Address, p.at, p.Within = prefixes[0].Addr(), prefixes[0].Addr(), nil
+		p.Address, p.at = prefixes[0].Addr(), prefixes[0].Addr()
+		p.Within = nil
 		return p, true
 	}
+
 	for _, prefix := range prefixes {
 		p.spans = append(p.spans, nft.RangeOf(prefix))
 	}
@@ -68,14 +73,17 @@ func (p endpoint) in(family int) (endpoint, bool) {
 	return p, len(prefixes) > 0
 }
 
+// identify validates an end of the question, and looks up its pod or node.
 func (e *explainer) identify(end End) (endpoint, error) {
 	if i := slices.IndexFunc(end.Within, func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() }); i >= 0 {
 		return endpoint{}, fmt.Errorf("the possible addresses have %v; write an IPv4 or IPv6 prefix such as 10.244.0.0/16",
 			end.Within[i])
 	}
+
 	a := end.Address.Unmap().WithZone("")
+	linkLocal4 := a.Is4() && a.IsLinkLocalUnicast() // allowed, because DNS caches use 169.254.0.0/16
 	switch {
-	case a.IsValid() && !a.IsGlobalUnicast() && (a.Is6() || !a.IsLinkLocalUnicast()): // DNS caches use 169.254.0.0/16
+	case a.IsValid() && !a.IsGlobalUnicast() && !linkLocal4:
 		return endpoint{}, fmt.Errorf("address %v: does not identify a host; "+
 			"use a unicast address that is neither loopback nor IPv6 link-local", a)
 	case end.HostNetwork:
@@ -88,7 +96,7 @@ func (e *explainer) identify(end End) (endpoint, error) {
 	return endpoint{}, errors.New("an end of the connection is empty; give a pod or an address")
 }
 
-// endpointAt returns the pod that has an address, or an end without a name.
+// endpointAt returns the pod that owns an IP, or an unnamed endpoint if there is none.
 func (x *index) endpointAt(a netip.Addr) endpoint {
 	p := endpoint{addresses: []netip.Addr{a}}
 	p.Namespace, p.pod = x.owner(a)
@@ -100,11 +108,13 @@ func (x *index) endpointAt(a netip.Addr) endpoint {
 	return p
 }
 
+// byAddress finds the owner of an IP. It tries the known pods, the caller's other pods, and then the nodes.
 func (e *explainer) byAddress(end End, a netip.Addr) endpoint {
 	p := e.known.endpointAt(a)
 	if p.isPod() {
 		return p
 	}
+
 	var podsAt []*Pod
 	for _, pod := range e.others {
 		if slices.Contains(pod.Addresses, a) {
@@ -113,25 +123,28 @@ func (e *explainer) byAddress(end End, a netip.Addr) endpoint {
 	}
 	if len(podsAt) > 0 {
 		p.pod = slices.MinFunc(podsAt, precedence)
-		p.Namespace, p.Name, p.Node = p.pod.Namespace, p.pod.Name, p.pod.Node
+		p.Namespace, p.Name = p.pod.Namespace, p.pod.Name
+		p.Node = p.pod.Node
 		return p
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(e.known.nodes)) {
 		if slices.Contains(e.known.nodes[name].Addresses, a) {
 			p.Node, p.HostNetwork = name, true
 			return p
 		}
 	}
-	if cidr := e.known.reserving(a); cidr != nil {
+	if cidr := e.known.reservingCIDR(a); cidr != nil {
 		p.Node, p.HostNetwork = cidr.Node, true
 		return p
 	}
+
 	within := slices.ContainsFunc(end.Within, func(p netip.Prefix) bool { return p.Contains(a) })
 	p.Node, p.inPodCIDR = end.Node, within || e.known.isUnknownPod(a)
 	return p
 }
 
-// byName returns a pod with the addresses that it owns, or with only one of them.
+// byName returns a pod with the IPs that it still owns. If only is valid, the result has just that IP.
 func (e *explainer) byName(end End, only netip.Addr) (endpoint, error) {
 	x, p := e.known, endpoint{End: end}
 	isIt := func(namespace, name string) bool { return namespace == end.Namespace && name == end.Name }
@@ -139,13 +152,16 @@ func (e *explainer) byName(end End, only netip.Addr) (endpoint, error) {
 	if i := slices.IndexFunc(e.others, func(p Pod) bool { return isIt(p.Namespace, p.Name) }); i >= 0 && p.pod == nil {
 		p.pod = &e.others[i]
 	}
+
 	for _, a := range slices.SortedFunc(maps.Keys(x.attached), netip.Addr.Compare) {
 		if owner := x.endpointAt(a); isIt(owner.Namespace, owner.Name) {
-			p.addresses, p.pod, p.Node = append(p.addresses, a), owner.pod, x.node
+			p.addresses = append(p.addresses, a)
+			p.pod, p.Node = owner.pod, x.node
 		}
 	}
+
 	switch {
-	case len(p.addresses) > 0:
+	case len(p.addresses) > 0: // attachments override the Pod's status
 	case p.pod == nil:
 		return p, fmt.Errorf("%s: is not known; give namespace and name of a running pod, or an address", end.short())
 	default:
@@ -162,6 +178,7 @@ func (e *explainer) byName(end End, only netip.Addr) (endpoint, error) {
 			return p, lost
 		}
 	}
+
 	if only.IsValid() {
 		if !slices.Contains(p.addresses, only) {
 			return p, fmt.Errorf("%s: does not have the address %v; give only one of the two", end.short(), only)
@@ -185,6 +202,7 @@ func formatPort(protocol Protocol, port uint16) string {
 func parsePort(text string, to endpoint) (Protocol, uint16, error) {
 	const usage = "write it like 80, 53/udp, 9000/sctp, http or icmp"
 	protocols := map[string]Protocol{"tcp": TCP, "udp": UDP, "sctp": SCTP}
+
 	name, suffix, qualified := strings.Cut(strings.ToLower(text), "/")
 	protocol := protocols[suffix]
 	switch number, err := strconv.ParseUint(name, 10, 16); {
@@ -197,6 +215,8 @@ func parsePort(text string, to endpoint) (Protocol, uint16, error) {
 	case strings.Trim(name, "-0123456789") == "":
 		return 0, 0, fmt.Errorf("port %q: is out of range; use one number from 1 to 65535", text)
 	}
+
+	// What remains is a named port of the destination.
 	var names, others []string
 	var found []NamedPort
 	for _, p := range cmp.Or(to.pod, &Pod{}).Ports {
@@ -208,6 +228,7 @@ func parsePort(text string, to endpoint) (Protocol, uint16, error) {
 			found = append(found, p)
 		}
 	}
+
 	switch {
 	case len(found) == 1:
 		return found[0].Protocol, found[0].Number, nil

@@ -13,11 +13,11 @@ import (
 type Question struct {
 	From, To End
 
-	// Port is a number (80, which means TCP), a number with a protocol (53/udp, 9000/sctp), the name of a port of the
-	// pod To (http, dns/udp), or icmp.
+	// Port is a number (80, which means TCP), a number with a protocol (53/udp, 9000/sctp), a named port of the
+	// destination pod (http, dns/udp), or icmp.
 	Port string
 
-	Family int // 4 or 6; 0: each family that both ends have, or IPv4 if both are open
+	Family int // 4 or 6; 0: each family that both ends have, or IPv4 if both may have any address
 
 	// These are the settings of the nodes, as in [Config]. [Enforcer.Explain] uses its own.
 	OwnNode bool
@@ -31,20 +31,20 @@ type End struct {
 	Name      string     `json:"name,omitempty"`
 	Address   netip.Addr `json:"address,omitzero"`
 
-	// Node is the node of the end. With only an Address, it means that an unknown pod of this node may have the address.
+	// Node is the node that the end is on. With a bare Address, it means that an unknown pod there may have that IP.
 	Node string `json:"node,omitempty"`
-	// HostNetwork means that the end is a node, or a pod in the network namespace of its node.
+	// HostNetwork means that the end is a node or a hostNetwork pod.
 	HostNetwork bool `json:"hostNetwork,omitempty"`
 
-	// Within has the possible addresses of an end that lacks one, such as the Pod CIDRs; empty: all addresses.
-	// With only an Address that it contains, it means that an unknown pod may have the address.
+	// Within lists the possible addresses of an end that has none, such as the Pod CIDRs; empty: all addresses.
+	// If the end is a bare Address inside these prefixes, an unknown pod may have that IP.
 	Within []netip.Prefix `json:"within,omitempty"`
 }
 
 // A Verdict is the outcome for a connection, or for one of its directions.
 type Verdict string
 
-// These are the verdicts. Of several, the later one in this list holds for the whole.
+// These are the verdicts. When several are combined, the one that comes last in this list wins.
 const (
 	Allowed Verdict = "allowed"
 	Audited Verdict = "audited" // would be denied, and passes because of [Audit]
@@ -64,7 +64,7 @@ func (v Verdict) phrase() string {
 	return string(v)
 }
 
-// An Explanation answers a [Question]. Its texts are for people, and may change; its keys in JSON stay.
+// An Explanation answers a [Question]. Its texts are meant for people and may change; its JSON keys are stable.
 type Explanation struct {
 	Verdict     Verdict      `json:"verdict"`
 	Connections []Connection `json:"connections"`     // one for each family, IPv4 first
@@ -86,12 +86,12 @@ type Decision struct {
 	Verdict Verdict `json:"verdict"`
 	Reason  string  `json:"reason"`
 
-	// Predicted means that the rules are not the ones of this enforcer. The node that enforces them may have less room in
-	// its budget, other settings, or other objects.
+	// Predicted means that the verdict does not come from this enforcer's own rules. The node that enforces the policies
+	// may have less budget left, other settings, or other objects.
 	Predicted bool `json:"predicted,omitempty"`
 
-	Passed    []RuleRef `json:"passed,omitempty"`    // the rules with Pass on the way
-	Isolating []string  `json:"isolating,omitempty"` // the policies of the namespace, if they decide, as namespace/name
+	Passed    []RuleRef `json:"passed,omitempty"`    // the Pass rules that matched on the way
+	Isolating []string  `json:"isolating,omitempty"` // the NetworkPolicies as namespace/name, if they decide
 	Rule      *RuleRef  `json:"rule,omitempty"`      // nil: no rule decides
 
 	Nearest    *RuleRef   `json:"nearest,omitempty"`    // of a denial: the rule that comes closest to allowing it
@@ -115,7 +115,7 @@ type Mismatch struct {
 	Text string `json:"text"`
 }
 
-// String returns lines for people, with the verdict on the first one.
+// String returns a human-readable report, with the verdict on the first line.
 func (e Explanation) String() string {
 	var text strings.Builder
 	text.WriteString(e.Verdict.phrase())
@@ -123,6 +123,7 @@ func (e Explanation) String() string {
 		fmt.Fprintf(&text, " (IPv4 %s, IPv6 %s)", c[0].Verdict, c[1].Verdict)
 	}
 	text.WriteString("\n")
+
 	for i, c := range e.Connections {
 		fmt.Fprintf(&text, "%s to %s, %s\n", c.From.describe(), c.To.describe(), c.Port)
 		if first := e.Connections[0]; i > 0 && reflect.DeepEqual(first.Egress, c.Egress) &&
@@ -133,6 +134,7 @@ func (e Explanation) String() string {
 		c.Egress.write(&text, egress)
 		c.Ingress.write(&text, ingress)
 	}
+
 	for _, note := range e.Notes {
 		fmt.Fprintln(&text, "note:", note)
 	}
@@ -145,6 +147,7 @@ func (d Decision) write(text *strings.Builder, at direction) {
 		verdict += " (predicted)"
 	}
 	fmt.Fprintf(text, "  %v %s: %s\n", at, verdict, d.Reason)
+
 	for _, r := range d.Passed {
 		fmt.Fprintf(text, "    after Pass by %s\n", r.describe(at))
 	}
@@ -178,7 +181,7 @@ func (e End) short() string {
 	return e.place()
 }
 
-// place returns the address, or the possible ones.
+// place describes the end's address, or its possible addresses.
 func (e End) place() string {
 	switch {
 	case e.Address.IsValid():
@@ -194,6 +197,7 @@ func (e End) describe() string {
 	if e.Name == "" && (!e.HostNetwork || e.Node == "") {
 		return e.short()
 	}
+
 	if e.Name != "" && e.Node != "" {
 		details += " on " + e.Node
 	}
@@ -203,7 +207,7 @@ func (e End) describe() string {
 	return e.short() + " (" + details + ")"
 }
 
-// enumerate joins the first values of a list.
+// enumerate joins the first few values of a list, and says how many more there are.
 func enumerate[T any](values []T) string {
 	const most = 6
 	var words []string

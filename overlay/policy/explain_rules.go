@@ -11,8 +11,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// An evaluation is one direction of a connection, on the node of its pod. The verdict comes from the compiled rules.
-// They merge and share the rules of policies, so the reasons come from a second look at the policies.
+// An evaluation judges one direction of a connection, on the pod's node. The verdict comes from the compiled rules.
+// Compiling merges the rules of different policies, so the reasons are found by going through the policies again.
 type evaluation struct {
 	*index
 	direction direction
@@ -23,7 +23,7 @@ type evaluation struct {
 }
 
 func (ev evaluation) ends() (from netip.Addr, to netip.AddrPort) {
-	from, server := ev.direction.sides(ev.pod.at, ev.peer.at) // the exchange is its own inverse
+	from, server := ev.direction.sides(ev.pod.at, ev.peer.at) // sides only swaps, so it also works in reverse
 	return from, netip.AddrPortFrom(server, ev.port)
 }
 
@@ -36,6 +36,7 @@ func (ev evaluation) verdict() Verdict {
 	if from, to := ev.ends(); ev.rules.passes(ev.direction, ev.protocol, from, to) {
 		return Allowed
 	}
+
 	c, found := ev.ruleIn(Admin)
 	if ev.audit.lifts(ev.rules, ev.pod.at, found && c.action == Deny) {
 		return Audited
@@ -43,12 +44,12 @@ func (ev evaluation) verdict() Verdict {
 	return Denied
 }
 
-// isolating returns the policies of its namespace that isolate the pod, by name.
+// isolating returns the NetworkPolicies that isolate the pod, sorted by name.
 func (ev evaluation) isolating() (found []*Policy) {
 	namespace, pod := ev.owner(ev.pod.at)
 	for _, name := range slices.Sorted(maps.Keys(ev.policies[namespace])) {
 		p := ev.policies[namespace][name]
-		if _, isolated := selecting(map[string]*Policy{name: p}, pod, ev.direction); isolated {
+		if _, isolated := selectingPolicies(map[string]*Policy{name: p}, pod, ev.direction); isolated {
 			found = append(found, p)
 		}
 	}
@@ -60,6 +61,7 @@ func (ev evaluation) policyNames() (names []string) {
 	if ev.rules.isolated[ev.direction][ev.pod.at] == nil {
 		return nil
 	}
+
 	namespace, pod := ev.owner(ev.pod.at)
 	subjects, isolating := ev.subjects(namespace, pod, ev.direction), ev.isolating()
 	add := func(tier Tier) {
@@ -69,6 +71,7 @@ func (ev evaluation) policyNames() (names []string) {
 			}
 		}
 	}
+
 	add(Admin)
 	for _, p := range isolating {
 		names = append(names, p.Name)
@@ -79,14 +82,19 @@ func (ev evaluation) policyNames() (names []string) {
 	return names
 }
 
+// decision returns the verdict, with the rule that decides it and, unless it is Allowed, the nearest rule.
 func (ev evaluation) decision() Decision {
-	d, all := Decision{Verdict: ev.verdict()}, ev.candidates()
+	d := Decision{Verdict: ev.verdict()}
+	all := ev.candidates()
 	reachable := all // the rules that could have allowed the connection
+
+	// decides records a tier's matching rule in d, and reports whether that rule ends the evaluation.
 	decides := func(tier Tier) bool {
 		c, found := ev.ruleIn(tier)
 		if !found {
 			return false
 		}
+
 		n := slices.IndexFunc(all, func(o candidate) bool { return o.cluster == c.policy && o.Index == c.index })
 		ref := all[n].RuleRef
 		ref.Action = c.action
@@ -96,13 +104,17 @@ func (ev evaluation) decision() Decision {
 			reachable = slices.Concat(all[:n], later)
 			return false
 		}
+
 		d.Rule, d.Reason = &ref, fmt.Sprintf("%s by %s", c.action, ref.describe(ev.direction))
 		if c.closed {
 			d.Reason += ", which fails closed: " + ev.whyClosed(all[n])
 		}
-		reachable = reachable[:len(reachable)-len(all[n:])] // an earlier Pass has not removed any of these
+
+		// The rules from the deciding one on are unreachable. An earlier Pass has not removed any of them.
+		reachable = reachable[:len(reachable)-len(all[n:])]
 		return true
 	}
+
 	switch isolating := ev.isolating(); {
 	case decides(Admin):
 	case len(isolating) > 0:
@@ -115,17 +127,19 @@ func (ev evaluation) decision() Decision {
 	default:
 		d.Reason = fmt.Sprintf("no policy isolates %s for %v", ev.pod.short(), ev.direction)
 	}
+
 	if d.Verdict != Allowed {
 		d.Nearest, d.Mismatches = ev.nearest(reachable, d.Rule != nil && d.Rule.Tier == Admin)
 	}
 	return d
 }
 
-// byPolicies adds the reasons for a pod that the policies of its namespace isolate.
+// byPolicies fills in the reasons for a pod that NetworkPolicies isolate.
 func (ev evaluation) byPolicies(d *Decision, isolating []*Policy, all []candidate) {
 	for _, p := range isolating {
 		d.Isolating = append(d.Isolating, p.Namespace+"/"+p.Name)
 	}
+
 	n := slices.IndexFunc(all, func(c candidate) bool { return c.Tier == "" && ev.misses(c) == nil })
 	isolated := fmt.Sprintf("%s is isolated by NetworkPolicy %s", ev.pod.short(), enumerate(d.Isolating))
 	switch _, pod := ev.owner(ev.pod.at); {
@@ -147,7 +161,7 @@ type candidate struct {
 	RuleRef
 	cluster   *ClusterPolicy // nil for a Policy
 	namespace string         // of a Policy
-	peers     []Peer         // empty without nodes: all addresses
+	peers     []Peer         // if both peers and nodes are empty, all addresses match
 	nodes     []Selector
 	ports     []Port
 
@@ -161,16 +175,19 @@ func (ev evaluation) candidates() []candidate {
 	byTier := map[Tier][]candidate{}
 	for _, s := range ev.subjects(namespace, pod, ev.direction) {
 		p := s.policy
+		// head has no rules, so validating it finds only the errors that affect the whole policy.
 		head := ClusterPolicy{Name: p.Name, Tier: p.Tier, Namespaces: p.Namespaces, Pods: p.Pods, Unsupported: p.Unsupported}
 		for n, r := range p.rules(ev.direction) {
 			c := candidate{
-				RuleRef: RuleRef{p.tier(), p.Name, n, r.Name, r.Action}, cluster: p, ports: r.Ports,
+				RuleRef: RuleRef{Tier: p.tier(), Policy: p.Name, Index: n, Name: r.Name, Action: r.Action},
+				cluster: p, ports: r.Ports,
 				invalid: cmp.Or(head.Validate(), r.validate()), refused: ev.refusalOf("", p.Name, true), doubtful: !s.sure,
 			}
 			c.peers, c.nodes = splitPeers(r.Peers)
 			byTier[c.Tier] = append(byTier[c.Tier], c)
 		}
 	}
+
 	for _, p := range ev.isolating() {
 		for n, r := range p.isolation(ev.direction).Allow {
 			byTier[""] = append(byTier[""], candidate{
@@ -180,6 +197,7 @@ func (ev evaluation) candidates() []candidate {
 			})
 		}
 	}
+
 	return slices.Concat(byTier[Admin], byTier[""], byTier[Baseline])
 }
 
@@ -202,7 +220,7 @@ func (ev evaluation) whyClosed(c candidate) string {
 	return "the node has not received the labels of a pod or of a namespace yet"
 }
 
-// A miss is a mismatch with its weight. The rule with the least sum is the nearest one.
+// A miss is a weighted mismatch. The rule with the lowest total weight is the nearest one.
 type miss struct {
 	Mismatch
 	weight int
@@ -210,11 +228,11 @@ type miss struct {
 
 // These are the weights. A rule that names the right peer is nearer than one that only has the right port.
 const (
-	slight  = 1 // the rule itself matches, or nearly: a fault, the protocol
-	small   = 2 // the port, an exception of a block
-	medium  = 3 // one of the two selectors, or the address of a Service
-	distant = 7 // another range of addresses
-	foreign = 8 // another kind of peer
+	slight  = 1 // the wrong protocol, or a rule that is not in force
+	small   = 2 // the wrong port, or an except of an ipBlock
+	medium  = 3 // the pod or namespace selector, or what may be a Service IP
+	distant = 7 // a different address range
+	foreign = 8 // a different kind of peer
 )
 
 func missed(weight int, kind, format string, args ...any) []miss {
@@ -228,28 +246,32 @@ func weigh(misses []miss) (sum int) {
 	return sum
 }
 
-// nearest returns the rule with Accept, or also with Pass, that comes closest. The first one wins among equals.
+// nearest returns the rule that comes closest to allowing the connection; the first one wins a tie. It considers Accept
+// rules, Baseline Pass rules and, if orPass is set, Admin Pass rules.
 func (ev evaluation) nearest(rules []candidate, orPass bool) (ref *RuleRef, mismatches []Mismatch) {
 	var least []miss
 	for _, c := range rules {
-		if c.Action != Accept && (c.Action != Pass || !orPass && c.Tier != Baseline) {
+		passHelps := c.Action == Pass && (orPass || c.Tier == Baseline)
+		if c.Action != Accept && !passHelps {
 			continue
 		}
 		if misses := ev.misses(c); misses != nil && (least == nil || weigh(misses) < weigh(least)) {
 			ref, least = &c.RuleRef, misses
 		}
 	}
+
 	for _, m := range least {
 		mismatches = append(mismatches, m.Mismatch)
 	}
 	return ref, mismatches
 }
 
-// misses returns nil if a rule is in force and matches.
+// misses returns the reasons why a rule does not apply to the connection, or nil if it is in force and matches.
 func (ev evaluation) misses(c candidate) []miss {
-	if c.invalid != nil { // its peers and ports may not have a meaning
+	if c.invalid != nil { // its peers and ports may be meaningless
 		return missed(medium+slight, "invalid", "the rule is omitted: %v", c.invalid)
 	}
+
 	found := slices.Concat(ev.peerMisses(c), ev.portMisses(c.ports))
 	if c.refused != nil {
 		found = append(found, missed(slight, "budget", "%v", c.refused)...)
@@ -264,21 +286,24 @@ func (ev evaluation) misses(c candidate) []miss {
 func (ev evaluation) portMisses(ports []Port) []miss {
 	_, to := ev.ends()
 	_, server := ev.owner(to.Addr())
+
 	var listed []string
 	otherProtocol := false
 	for _, p := range ports {
-		same := cmp.Or(p.Protocol, ev.protocol) == ev.protocol && ev.protocol != icmp
-		number := p.Number == 0 || p.Number <= ev.port && ev.port <= max(p.Number, p.End)
+		protocolMatches := cmp.Or(p.Protocol, ev.protocol) == ev.protocol && ev.protocol != icmp
+		numberMatches := p.Number == 0 || (p.Number <= ev.port && ev.port <= max(p.Number, p.End))
 		if p.Name != "" {
-			number = server != nil && slices.Contains(
-				server.numbers(Port{Name: p.Name, Protocol: cmp.Or(p.Protocol, ev.protocol)}), ev.port)
+			numberMatches = server != nil && slices.Contains(
+				server.portNumbers(Port{Name: p.Name, Protocol: cmp.Or(p.Protocol, ev.protocol)}), ev.port)
 		}
-		if same && number {
+		if protocolMatches && numberMatches {
 			return nil
 		}
-		otherProtocol = otherProtocol || number
+
+		otherProtocol = otherProtocol || numberMatches
 		listed = append(listed, describePort(p, server))
 	}
+
 	switch {
 	case len(ports) == 0:
 		return nil
@@ -299,12 +324,14 @@ func describePort(p Port, server *Pod) string {
 	case p.Name == "":
 		return formatPort(p.Protocol, p.Number)
 	}
+
 	var numbers []string
 	for _, named := range cmp.Or(server, &Pod{}).Ports {
 		if named.Name == p.Name {
 			numbers = append(numbers, formatPort(named.Protocol, named.Number))
 		}
 	}
+
 	name := p.Name
 	if p.Protocol != 0 {
 		name += "/" + p.Protocol.String()
@@ -325,6 +352,7 @@ func (ev evaluation) peerMisses(c candidate) (least []miss) {
 	for _, s := range c.nodes {
 		all = append(all, ev.nodeMisses(s))
 	}
+
 	if len(all) == 0 {
 		return nil
 	}
@@ -336,10 +364,11 @@ func (ev evaluation) blockMisses(b *Block) []miss {
 	if ev.peer.Address.IsValid() {
 		possible = []nft.Range{{First: ev.peer.Address, Last: ev.peer.Address}}
 	}
+
 	overlaps := func(s nft.Range) bool { return slices.ContainsFunc(possible, s.Overlaps) }
 	switch kept := b.spans(); {
 	case len(kept) > 0 && slices.Equal(nft.Merge(slices.Concat(kept, possible)), nft.Merge(slices.Clone(kept))):
-		return nil
+		return nil // the block covers every possible address
 	case slices.ContainsFunc(kept, overlaps):
 		return missed(medium, "unknown", "the address of %s may be outside the block %v", ev.peer.short(), b.Prefix)
 	case overlaps(nft.RangeOf(b.Prefix)):
@@ -354,6 +383,7 @@ func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
 	if pod == nil && ev.peer.pod != nil { // a source omits the pods that no rule of this node selects
 		found = ev.labelMisses(p, ofPolicy, ev.peer.Namespace, ev.peer.pod)
 	}
+
 	switch {
 	case found != nil:
 		return found
@@ -364,7 +394,7 @@ func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
 	case pod == nil && ev.peer.HostNetwork:
 		return missed(foreign, "address", "selectors of pods do not match %s, which has the address of a node; "+
 			"use a block of addresses", ev.peer.short())
-	case pod == nil && ev.direction == egress && ev.peer.at.IsPrivate(): // perhaps a Service before the selected pods
+	case pod == nil && ev.direction == egress && ev.peer.at.IsPrivate(): // may be a Service IP for the selected pods
 		return missed(medium, "address", "the rule selects pods, and %s does not belong to a known pod", ev.peer.place())
 	case pod == nil:
 		return missed(foreign, "address", "the rule selects pods, and %s does not belong to a known pod", ev.peer.place())
@@ -374,7 +404,7 @@ func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
 
 func (ev evaluation) labelMisses(p Peer, ofPolicy, namespace string, pod *Pod) (found []miss) {
 	switch labels, known := ev.namespaces[namespace]; {
-	case ev.reaches(&query{namespace: ofPolicy}, p, namespace):
+	case ev.selectsNamespace(&query{namespace: ofPolicy}, p, namespace):
 	case p.Namespaces == nil:
 		found = missed(medium, "namespace", "the rule selects only pods of the namespace %s, because it lacks a "+
 			"namespaceSelector, and the peer is in %s", ofPolicy, namespace)
@@ -383,6 +413,7 @@ func (ev evaluation) labelMisses(p Peer, ofPolicy, namespace string, pod *Pod) (
 	default:
 		found = missed(medium, "namespace-labels", "%s", p.Namespaces.unmet(labels, "namespace "+namespace))
 	}
+
 	if !p.Pods.Matches(pod.Labels) {
 		found = append(found, missed(medium, "pod-labels", "%s", p.Pods.unmet(pod.Labels, "pod "+namespace+"/"+pod.Name))...)
 	}
@@ -410,6 +441,7 @@ func (s Selector) unmet(l Labels, object string) string {
 		if (Selector{r}).Matches(l) {
 			continue
 		}
+
 		need := map[Operator]string{Exists: "the label " + r.Key, DoesNotExist: "the absence of " + r.Key}[r.Operator]
 		switch {
 		case r.Operator == In && len(r.Values) == 1:
@@ -417,12 +449,14 @@ func (s Selector) unmet(l Labels, object string) string {
 		case r.Operator == In || r.Operator == NotIn:
 			need = fmt.Sprintf("%s %s (%s)", r.Key, strings.ToLower(string(r.Operator)), enumerate(r.Values))
 		}
+
 		state := "lacks " + r.Key
 		if value, found := l.Get(r.Key); found {
 			state = "has " + r.Key + "=" + value
 		}
 		needs, has = append(needs, need), append(has, state)
 	}
+
 	return fmt.Sprintf("the rule needs %s; %s %s", strings.Join(needs, " and "), object,
 		strings.Join(slices.Compact(has), " and "))
 }

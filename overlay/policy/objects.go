@@ -12,8 +12,7 @@ import (
 	"unique"
 )
 
-// A Pod is a running or starting pod of any node. Sources omit finished pods, and pods in the network namespace
-// of their node.
+// A Pod is a running or starting pod on any node. Sources omit finished pods and hostNetwork pods.
 type Pod struct {
 	Namespace, Name string
 	UID             string // as the runtime passes it to plugins; may be empty
@@ -22,12 +21,12 @@ type Pod struct {
 	Addresses       []netip.Addr // empty until the node has reported them
 	Ports           []NamedPort
 
-	// If several pods list an address, it belongs to a pod that is not terminating, and then to the latest Since.
+	// If several pods list the same IP, a pod that is not terminating wins, and then the one with the latest Since.
 	Terminating bool
 	Since       time.Time // when the pod got its addresses, or else its creation
 }
 
-// A NamedPort is a port of a container to which policies can refer by name.
+// A NamedPort is a container port that policies can refer to by name.
 type NamedPort struct {
 	Name     string
 	Protocol Protocol
@@ -41,27 +40,27 @@ type Namespace struct {
 	Labels Labels
 }
 
-// A PodCIDR is a range from which the pods of a node get their addresses. Its Prefix identifies it, and one with
-// an invalid Prefix is ignored.
+// A PodCIDR is a range from which a node's pods get their IPs. It is identified by its Prefix, and ignored if that
+// is invalid.
 //
-// Each address in it, except the reserved ones, counts as a pod even if the source has not delivered one there.
-// Such a pod has unknown labels: it matches a peer that selects all pods, and other rules of cluster policies fail
-// closed.
+// Every address in the range, except the reserved ones, counts as a pod even if the source has delivered no pod with
+// that IP. Such a pod has unknown labels: it matches a peer that selects all pods, and other cluster policy rules fail
+// closed for it.
 type PodCIDR struct {
 	Prefix netip.Prefix
 
-	// Node is empty if the range only may have pods, such as one that overlaps another network. Rules then fail closed
-	// for its unknown addresses, and none allows them as pods.
+	// Node is empty if it is uncertain that the range belongs to pods, for example because it overlaps another network.
+	// Rules then fail closed for its unknown addresses, and no rule allows them as pods.
 	Node string
 
-	// Reserved has the addresses of the node itself in the range, such as its gateway and its tunnel address.
-	// They count as addresses of the [Node]. One outside of the range is ignored.
+	// Reserved lists the node's own IPs in the range, such as its gateway and tunnel addresses.
+	// They count as addresses of the [Node]. IPs outside the range are ignored.
 	Reserved []netip.Addr
 }
 
 // Labels are the immutable labels of an object. Equal labels share their memory. The zero value is empty.
 type Labels struct {
-	packed unique.Handle[string] // keys and values, each after four bytes with its length
+	packed unique.Handle[string] // alternating keys and values, each with a four-byte length prefix
 }
 
 // NewLabels returns the labels in a map.
@@ -69,12 +68,15 @@ func NewLabels(labels map[string]string) Labels {
 	if len(labels) == 0 {
 		return Labels{}
 	}
+
 	var packed []byte
 	for _, key := range slices.Sorted(maps.Keys(labels)) {
 		for _, s := range []string{key, labels[key]} {
-			packed = append(binary.BigEndian.AppendUint32(packed, uint32(len(s))), s...)
+			packed = binary.BigEndian.AppendUint32(packed, uint32(len(s)))
+			packed = append(packed, s...)
 		}
 	}
+
 	return Labels{unique.Make(string(packed))}
 }
 
@@ -83,12 +85,14 @@ func (l Labels) Get(key string) (string, bool) {
 	if l == (Labels{}) {
 		return "", false
 	}
+
 	rest := l.packed.Value()
 	next := func() (s string) {
 		end := 4 + binary.BigEndian.Uint32([]byte(rest[:4]))
 		s, rest = rest[4:end], rest[end:]
 		return s
 	}
+
 	for rest != "" {
 		if k, value := next(), next(); k == key {
 			return value, true
@@ -133,7 +137,9 @@ func (s Selector) Matches(l Labels) bool {
 		if r.Operator == In || r.Operator == NotIn {
 			found = found && slices.Contains(r.Values, value)
 		}
-		if found != (r.Operator == In || r.Operator == Exists) {
+
+		wanted := r.Operator == In || r.Operator == Exists
+		if found != wanted {
 			return false
 		}
 	}
@@ -149,7 +155,8 @@ func (s Selector) validate() error {
 	return nil
 }
 
-// A Policy isolates pods of its namespace. An isolated pod has only the connections that any of its policies allows.
+// A Policy isolates pods in its namespace, like a Kubernetes NetworkPolicy. An isolated pod gets only the connections
+// that at least one of its policies allows.
 type Policy struct {
 	Namespace, Name string
 	Pods            Selector
@@ -165,25 +172,25 @@ type Rule struct {
 	Ports []Port // empty: all protocols and ports
 }
 
-// A Peer selects the other end of a connection: pods, or with Block addresses.
+// A Peer selects the other end of a connection: pods by their labels or, if Block is set, IP addresses.
 type Peer struct {
 	Namespaces *Selector // nil: the namespace of the policy
 	Pods       Selector
 	Block      *Block
 }
 
-// A Block is a range of addresses, which may also belong to pods.
+// A Block is a range of addresses, like an ipBlock. It also matches pod IPs.
 type Block struct {
 	Prefix netip.Prefix
 	Except []netip.Prefix
 }
 
-// A Port selects ports of the destination. Without Number and Name it selects all ports of the protocol.
+// A Port selects destination ports. Without Number and Name it selects all ports of the protocol.
 type Port struct {
 	Protocol Protocol // required; [Policy.Validate] reports a rule without it, which allows nothing
 	Number   uint16
 	End      uint16 // the last port of a range that starts at Number; 0: one port
-	Name     string // of a [NamedPort] of the destination
+	Name     string // refers to a [NamedPort] of the destination pod
 }
 
 // Protocol is the number of a protocol in the IP header.
@@ -209,12 +216,13 @@ func (p Protocol) String() string {
 	return strconv.Itoa(int(p))
 }
 
-// Validate returns the first fault of a policy. A fault never allows a connection: an invalid rule is omitted,
+// Validate returns the first error in a policy. Errors never allow a connection: an invalid rule is omitted,
 // and a policy with invalid Pods isolates its whole namespace and allows nothing.
 func (p Policy) Validate() error {
 	if err := p.Pods.validate(); err != nil {
 		return fmt.Errorf("policy %s/%s isolates all pods of its namespace: %w", p.Namespace, p.Name, err)
 	}
+
 	for d := range directions {
 		if isolation := p.isolation(d); isolation != nil {
 			for i, r := range isolation.Allow {
@@ -224,6 +232,7 @@ func (p Policy) Validate() error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -240,6 +249,7 @@ func (r Rule) validate() error {
 			return fmt.Errorf("peer %d: %w", i, err)
 		}
 	}
+
 	for i, p := range r.Ports {
 		switch {
 		case p.Protocol != TCP && p.Protocol != UDP && p.Protocol != SCTP:
@@ -250,6 +260,7 @@ func (r Rule) validate() error {
 			return fmt.Errorf("ports[%d]: %d-%d is not a range; use ascending numbers from 1 to 65535", i, p.Number, p.End)
 		}
 	}
+
 	return nil
 }
 
@@ -262,6 +273,7 @@ func (p Peer) validate() error {
 	case p.Namespaces != nil || len(p.Pods) > 0:
 		return errors.New("has a block and selectors; use a peer for each")
 	}
+
 	for _, prefix := range append([]netip.Prefix{p.Block.Prefix}, p.Block.Except...) {
 		if !prefix.IsValid() || prefix.Addr().Is4In6() {
 			return fmt.Errorf("the block has %v; write an IPv4 or IPv6 prefix such as 192.0.2.0/24", prefix)

@@ -10,23 +10,23 @@ import (
 
 // A ClusterPolicy has an administrator's rules for pods of any namespace, like Kubernetes' ClusterNetworkPolicy.
 //
-// In each direction, the first matching rule of the tier [Admin] decides a connection. Without one, or after [Pass],
-// the policies of the pod's namespace decide if they isolate the pod. Otherwise the first matching rule of the tier
-// [Baseline] decides, and without one the connection is allowed.
+// In each direction, the first matching rule of the [Admin] tier decides. If none matches, or after a [Pass], the
+// NetworkPolicies decide, provided they isolate the pod. Otherwise the first matching rule of the [Baseline] tier
+// decides. If none matches there either, the connection is allowed.
 type ClusterPolicy struct {
 	Name     string
 	Tier     Tier
-	Priority int32 // lower numbers come first in the tier; the name decides between equal ones
+	Priority int32 // lower numbers come first in the tier; ties are broken by name
 
 	Namespaces, Pods Selector // the subject: the pods that match Pods, in the namespaces that match Namespaces
 	Ingress, Egress  []ClusterRule
 
-	// Unsupported is the reason why a source cannot express the subject. The policy then may select each pod,
+	// Unsupported says why a source cannot express the subject. The policy is then assumed to select every pod;
 	// see [ClusterPolicy.Validate].
 	Unsupported string
 }
 
-// A Tier is the place of a [ClusterPolicy] before or after the policies of namespaces.
+// A Tier says whether a [ClusterPolicy] is evaluated before or after the NetworkPolicies.
 type Tier string
 
 // The tiers are the same as in Kubernetes.
@@ -35,7 +35,7 @@ const (
 	Baseline Tier = "Baseline"
 )
 
-// A ClusterRule has an action for the connections with any of its peers to any of its ports.
+// A ClusterRule applies an action to the connections that match any of its peers and any of its ports.
 type ClusterRule struct {
 	Name   string // for messages; may be empty
 	Action Action
@@ -72,11 +72,11 @@ type Node struct {
 	Addresses []netip.Addr
 }
 
-// Validate returns the first fault of a policy. A fault never allows a connection:
+// Validate returns the first error in a policy. Errors never allow a connection:
 //
 //   - An invalid or unsupported rule is omitted if its action is Accept. Otherwise it denies all connections.
-//   - A policy with an invalid or unsupported subject applies to all pods, and one with an unknown tier is in the tier
-//     Admin. Both lose their rules with Accept, and their other rules deny.
+//   - A policy with an invalid or unsupported subject applies to all pods, and one with an unknown tier goes into the
+//     Admin tier. Both lose their Accept rules, and their other rules deny.
 func (p ClusterPolicy) Validate() error {
 	if err := p.validateSubject(); err != nil {
 		return fmt.Errorf("cluster policy %s applies to all pods, and only denies: %w", p.Name, err)
@@ -85,6 +85,7 @@ func (p ClusterPolicy) Validate() error {
 		return fmt.Errorf("cluster policy %s comes before the policies of namespaces, and only denies: "+
 			"tier %q is unknown; use Admin or Baseline", p.Name, p.Tier)
 	}
+
 	for d := range directions {
 		for i, r := range p.rules(d) {
 			switch err := r.validate(); {
@@ -96,10 +97,11 @@ func (p ClusterPolicy) Validate() error {
 			}
 		}
 	}
+
 	return nil
 }
 
-// MaySelect reports whether the policy has rules, and may select pods of a namespace.
+// MaySelect reports whether the policy has rules and may select pods in the namespace.
 func (p ClusterPolicy) MaySelect(n Namespace) bool {
 	return len(p.Ingress)+len(p.Egress) > 0 && (p.validateSubject() != nil || p.Namespaces.Matches(n.Labels))
 }
@@ -135,11 +137,13 @@ func (r ClusterRule) validate() error {
 	case len(r.Peers) == 0:
 		return errors.New("does not have peers; list at least one")
 	}
+
 	for i, p := range r.Peers {
 		if err := p.validate(); err != nil {
 			return fmt.Errorf("peer %d: %w", i, err)
 		}
 	}
+
 	ports := slices.Clone(r.Ports)
 	for i, p := range ports {
 		if p.Name == "" {
@@ -148,13 +152,16 @@ func (r ClusterRule) validate() error {
 		if slices.ContainsFunc(r.Peers, func(p ClusterPeer) bool { return p.Namespaces == nil }) {
 			return fmt.Errorf("ports[%d]: nodes and networks do not have a port named %q; use its number", i, p.Name)
 		}
-		ports[i].Protocol = cmp.Or(p.Protocol, TCP) // stands for all three
+		ports[i].Protocol = cmp.Or(p.Protocol, TCP) // no protocol means all three, but Rule.validate requires one
 	}
 	return Rule{Ports: ports}.validate()
 }
 
 func (p ClusterPeer) validate() error {
-	pods, nodes, networks := p.Namespaces != nil, p.Nodes != nil, len(p.Networks) > 0
+	pods := p.Namespaces != nil
+	nodes := p.Nodes != nil
+	networks := len(p.Networks) > 0
+
 	switch {
 	case pods && !nodes && !networks:
 		return slices.Concat(*p.Namespaces, p.Pods).validate()
@@ -163,6 +170,7 @@ func (p ClusterPeer) validate() error {
 	case nodes:
 		return p.Nodes.validate()
 	}
+
 	for _, prefix := range p.Networks {
 		if !prefix.IsValid() || prefix.Addr().Is4In6() {
 			return fmt.Errorf("the networks have %v; write an IPv4 or IPv6 prefix such as 192.0.2.0/24", prefix)

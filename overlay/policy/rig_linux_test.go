@@ -82,7 +82,7 @@ func (r *testNode) enforce(c Cluster) {
 }
 
 func (r *testNode) read() (have nft.Table) {
-	r.must(r.kernel.open(func(w *nft.Conn) (err error) {
+	r.must(r.kernel.withTable(func(w *nft.Conn) (err error) {
 		have, err = w.Read()
 		return err
 	}))
