@@ -5,9 +5,9 @@
 // for its previous owner. The package doesn't link the engine, so a plugin can do both while the node agent is down.
 // [Notices] is that plugin, to chain behind any other. The agent calls [Guard.Keep] after each change.
 //
-// A restricted port of a bridge also drops ARP and neighbor advertisements for other addresses, router advertisements,
-// redirects, frames with a VLAN tag, and protocols besides IP and ARP. It admits any address of fe80::/64,
-// duplicate address detection and MLD. It does not check MAC addresses; the key "macspoofchk" of cni/bridge does.
+// A restricted bridge port also drops ARP and neighbor advertisements for other addresses, router advertisements,
+// redirects, VLAN-tagged frames, and protocols other than IP and ARP. It allows any source in fe80::/64, duplicate
+// address detection and MLD. It does not check MAC addresses; the "macspoofchk" key of cni/bridge does.
 //
 // The rules count the packets that they refuse, and [Guard.Spoofing] names the links that send them.
 package guard

@@ -15,22 +15,24 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
-// Restrict lets a link admit only its addresses, in place of the addresses of an earlier link with that name.
+// Restrict drops packets from the link unless their source is one of the pod's IPs. These replace the IPs of any
+// earlier link with the same name.
 func (g *Guard) Restrict(l Link) error {
 	if len(l.Addresses) == 0 {
 		return nil
 	}
-	return g.open(l.Bridged, func(t *table) error { return t.restrict(l) })
+	return g.withTable(l.Bridged, func(t *table) error { return t.restrict(l) })
 }
 
 // Keep restricts exactly the links that list returns, and repairs the tables. It calls list after it has read a table,
 // so it does not undo the Restrict of a plugin that records its link first.
 func (g *Guard) Keep(list func() []Link) error {
-	return g.each(func(t *table) error {
+	return g.forEachTable(func(t *table) error {
 		needed, err := t.keep(list)
 		if k, ok := g.keepers.Load(t.bridged); ok && t.wrote {
 			k.(*nft.Keeper).Wrote()
 		}
+
 		if !needed {
 			return ignoreUnsupported(err)
 		}
@@ -38,26 +40,27 @@ func (g *Guard) Keep(list func() []Link) error {
 	})
 }
 
-// Spoofing returns the sorted names of the links whose packets were refused within the last minute. It omits packets
-// that nobody misses: those without a source address, redirects, and protocols besides IP and ARP.
+// Spoofing returns the sorted names of the links whose packets were refused within the last minute. It ignores packets
+// whose loss is harmless: those without a source address, redirects, and protocols other than IP and ARP.
 func (g *Guard) Spoofing() (links []string, _ error) {
-	err := g.each(func(t *table) error {
+	err := g.forEachTable(func(t *table) error {
 		elements, err := t.Conn.Elements(spoofingSet)
 		for _, e := range elements {
 			links = append(links, unix.ByteSliceToString(e.Key))
 		}
 		return ignoreUnsupported(err)
 	})
+
 	slices.Sort(links)
 	return links, err
 }
 
-// Remove removes the tables with the addresses. Missing tables are not an error.
+// Remove deletes the anti-spoofing tables. Missing tables are not an error.
 func (g *Guard) Remove() error {
-	return ignoreUnsupported(g.each(func(t *table) error { return ignoreUnsupported(t.Conn.Remove()) }))
+	return ignoreUnsupported(g.forEachTable(func(t *table) error { return ignoreUnsupported(t.Conn.Remove()) }))
 }
 
-// Watch calls changed at its start, and within half a second after a change of the tables by any program.
+// Watch calls changed when it starts, and within half a second after any program changes the tables.
 // It returns nil when ctx ends. Calls of changed may overlap.
 func (g *Guard) Watch(ctx context.Context, changed func()) error {
 	ns, err := netns.Current()
@@ -65,6 +68,7 @@ func (g *Guard) Watch(ctx context.Context, changed func()) error {
 		return fmt.Errorf("watch the source addresses of pods: %w", err)
 	}
 	defer func() { _ = ns.Close() }()
+
 	watch := func(bridged bool) func(context.Context) error {
 		k := nft.NewKeeper("", familyOf(bridged), g.Table())
 		g.keepers.Store(bridged, k)
@@ -75,15 +79,16 @@ func (g *Guard) Watch(ctx context.Context, changed func()) error {
 	return wait.Together(ctx, watch(true), watch(false))
 }
 
-// Release takes addresses out of the table of a policy.Enforcer: they are no longer isolated, and no longer count as
-// pods that a rule selects by labels. Call it only for a pod that no policy selects. A running enforcer undoes it,
-// unless it has the pod by then.
+// Release removes IPs from the table of a policy.Enforcer: they are no longer isolated, and no longer count as pods
+// that a rule selects by labels. Call it only for a pod that no policy selects. A running enforcer restores the old
+// entries, unless it has learned of the new pod by then.
 func (g *Guard) Release(addrs ...netip.Addr) error {
 	w, err := nft.Open(nil, unix.NFPROTO_INET, "cnikit_policy_"+cmp.Or(g.Network, "cnikit"))
 	if err != nil {
 		return ignoreUnsupported(err)
 	}
 	defer w.Close()
+
 	for _, a := range addrs {
 		if err := ignoreUnsupported(w.Purge(a.AsSlice())); err != nil {
 			return fmt.Errorf("take %s out of the rules of policies: %w", a, err)
@@ -92,12 +97,14 @@ func (g *Guard) Release(addrs ...netip.Addr) error {
 	return nil
 }
 
-func (g *Guard) each(do func(*table) error) error {
-	return errors.Join(g.open(true, do), g.open(false, do))
+// forEachTable calls do for the bridge table and then for the inet table, even if the first call fails.
+func (g *Guard) forEachTable(do func(*table) error) error {
+	return errors.Join(g.withTable(true, do), g.withTable(false, do))
 }
 
-// open does not use the connection of a keeper, because Restrict must not wait for the list of a Keep.
-func (g *Guard) open(bridged bool, do func(*table) error) error {
+// withTable calls do for one table. It opens its own connection instead of sharing a keeper's, because Restrict must
+// not block while Keep waits for its list function.
+func (g *Guard) withTable(bridged bool, do func(*table) error) error {
 	conn, err := nft.Open(nil, familyOf(bridged), g.Table())
 	if err == nil {
 		defer conn.Close()
@@ -109,7 +116,7 @@ func (g *Guard) open(bridged bool, do func(*table) error) error {
 	return nil
 }
 
-// ignoreUnsupported returns nil for the error of a kernel without nftables: it cannot have rules.
+// ignoreUnsupported returns nil if err says that the kernel lacks nftables, because such a kernel has no rules either.
 func ignoreUnsupported(err error) error {
 	if errors.Is(err, errors.ErrUnsupported) {
 		return nil

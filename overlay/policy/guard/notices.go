@@ -14,16 +14,16 @@ import (
 
 const noticesType = "cnikit-notices"
 
-// Notices returns the plugin with which NetworkPolicies protect a pod from its first packet. Chain it behind any plugin
+// Notices returns the plugin that lets NetworkPolicies protect a pod from its first packet. Chain it behind any plugin
 // that connects pods to the node with a veth or netkit pair, or make it the "notify" delegate of cni/bridge or cni/ptp.
 //
 // It reports each pod to the node agent, as [remote.Client.GatedNotices] does. While the agent is down, pods of
 // namespaces with policies wait; for the others it calls [Guard.Release] and [Guard.Restrict] itself. It refuses a pod
 // without such a pair if its namespace has policies.
 //
-// The agent of package overlay/agent adds the object "agent" with its socket to the configuration when it needs
-// notices. Without a socket the plugin only passes the result on. The agent knows the plugin by the types
-// cnikit-notices and PROGRAM-notices, and under any other type by the key "notify": "cnikit-notices".
+// When the agent of package overlay/agent needs notices, it adds an "agent" object with its socket to the plugin's
+// configuration. Without a socket, the plugin only passes the previous result on. The agent recognizes the plugin by
+// the type cnikit-notices or PROGRAM-notices or, under any other type, by the key "notify": "cnikit-notices".
 func Notices() cni.Handler {
 	return cni.Plugin[noticesConfig]{
 		Type: noticesType, About: "CNI plugin that reports pods to the node agent, for their NetworkPolicies",
@@ -40,18 +40,21 @@ type noticesConfig struct {
 	} `json:"agent"`
 }
 
-// idle is false for a gate without a socket, which is a mistake that the delegate reports.
+// idle reports whether there is no agent to notify. A gate without a socket does not count as idle, so that the
+// delegate reports this mistake.
 func (c noticesConfig) idle() bool { return c.Agent.Socket == "" && !c.Agent.Gate }
 
 type request = cni.Request[noticesConfig]
 
-// notifier returns the delegate that talks to the agent. The results of old versions do not have interfaces.
+// notifier returns the delegate that talks to the agent. It always uses CNI 1.1.0, because results of old versions
+// list no interfaces.
 func notifier(r *request, prev *cni.Result) *cni.Delegate {
-	config, _ := ordered.Parse(r.RawConfig) // decoded before
+	config, _ := ordered.Parse(r.RawConfig) // cannot fail: the request was already decoded
 	current := config.With("cniVersion", ordered.Quote("1.1.0")).Encode()
 	return r.DelegateWith(noticesType, cni.DelegateOptions{Config: current, PrevResult: prev})
 }
 
+// forward returns a handler that passes a CNI command on to the notifier, unless the plugin is idle.
 func forward(command func(*cni.Delegate, context.Context) error) func(context.Context, *request) error {
 	return func(ctx context.Context, r *request) error {
 		if r.Config.idle() {
@@ -66,29 +69,34 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	if err != nil || r.Config.idle() {
 		return prev, err
 	}
+
 	link, err := hostEnd(r)
 	if err != nil {
 		return nil, err
 	}
-	_, err = notifier(r, describe(r, link)).Add(ctx)
+
+	_, err = notifier(r, podResult(r, link)).Add(ctx)
 	return prev, err
 }
 
-// hostEnd returns the name of the node's end of the pod, or "". It asks the kernel, because a result may omit that
-// interface or list others beside it, and a restricted bridge or uplink would cut off the whole node.
+// hostEnd returns the name of the host end of the pod's link, or "". It asks the kernel, because prevResult may omit
+// that interface or list others too, and restricting a bridge or uplink by mistake would cut off the whole node.
 func hostEnd(r *request) (string, error) {
 	node, err := netif.Current()
 	if err != nil {
 		return "", err
 	}
 	defer node.Close()
+
 	end, err := ifconfig.HostEnd(r, node)
 	if !errors.Is(err, netif.ErrWrongKind) && !errors.Is(err, netif.ErrNotFound) {
 		return end.Name(), err
 	}
+
+	// The pod has no veth or netkit pair, so policies cannot protect it. The gate says whether they need to.
 	namespace, _ := r.Args.Get("K8S_POD_NAMESPACE")
 	switch gate, gateErr := remote.ReadGate(r.Config.Agent.Socket); {
-	case gateErr != nil && r.Config.Agent.Gate: // otherwise the agent may not enforce policies at all
+	case gateErr != nil && r.Config.Agent.Gate: // without "gate", the agent may not enforce policies at all
 		return "", cni.Errorf(cni.CodeTryAgain, "the pod waits for the node agent: %w", gateErr)
 	case gate.Closes(namespace) && !gate.Audit:
 		return "", cni.Errorf(cni.CodeInvalidConfig, "the policies of the namespace %s cannot protect the pod: %w; "+
@@ -97,14 +105,14 @@ func hostEnd(r *request) (string, error) {
 	return "", nil
 }
 
-// describe returns a result with only the pod's link and addresses. As for runtimes, an address belongs to the pod if
-// the previous result gives it the name of the pod's interface, or no interface. [cni.ParseResult] has checked the
-// indices.
-func describe(r *request, link string) *cni.Result {
+// podResult returns a result with only the pod's link and IPs. Like container runtimes, it takes an IP to be the pod's
+// if prevResult assigns it to an interface named r.IfName, or to none. [cni.ParseResult] has checked the indices.
+func podResult(r *request, link string) *cni.Result {
 	prev, result := r.PrevResult, &cni.Result{}
 	if link != "" {
 		result.AddInterface(cni.Interface{Name: link})
 	}
+
 	pod, _ := prev.Interface(r.IfName, r.NetNS.Path)
 	index := result.AddInterface(cni.Interface{Name: r.IfName, Sandbox: r.NetNS.Path, MAC: pod.MAC})
 	for _, ip := range prev.IPs {
@@ -115,20 +123,24 @@ func describe(r *request, link string) *cni.Result {
 	return result
 }
 
-// admit does the work of the agent for a pod whose namespace does not have policies.
+// admit does the agent's work for a pod whose namespace has no policies.
 func admit(_ context.Context, p remote.Passage) error {
 	g := Guard{Network: p.Network, Audit: p.Gate.Audit}
 	if err := g.Release(p.Addresses...); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%w", err)
 	}
+
+	// Links are restricted only once the cluster has a policy.
 	if len(p.Gate.Closed) == 0 || slices.Contains(p.Gate.Trusted, p.Namespace) || p.Link == "" {
 		return nil
 	}
+
 	node, err := netif.Current()
 	if err != nil {
 		return err
 	}
 	defer node.Close()
+
 	link, err := node.Link(p.Link)
 	if err == nil {
 		err = g.Restrict(Link{Name: link.Name, Bridged: link.Master != 0, Addresses: p.Addresses})

@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// These are types of ICMPv6.
+// These are ICMPv6 types.
 const (
 	listenerReport        = 131
 	routerAdvertisement   = 134
@@ -29,7 +29,7 @@ const (
 	portSet    = "ports"
 	sourceSet4 = "sources4"
 	sourceSet6 = "sources6"
-	targetSet  = "targets6" // of neighbor advertisements; only for the ports of bridges
+	targetSet  = "targets6" // the allowed targets of neighbor advertisements; only for bridge ports
 
 	spoofingSet = "spoofing" // the kernel adds the interfaces whose packets it refuses
 )
@@ -40,10 +40,10 @@ const (
 	mostSpoofing = 4096
 )
 
-// A table drops the packets of an interface whose source is not one of its addresses.
+// A table drops packets from a pod's link unless their source is one of the pod's IPs.
 type table struct {
 	*ruleset.Table
-	bridged bool // the interfaces are ports of bridges
+	bridged bool // the interfaces are bridge ports
 	wrote   bool // this handle may have changed the table
 }
 
@@ -65,6 +65,7 @@ func newTable(conn *nft.Conn, bridged, audit bool) *table {
 		t.Sets[targetSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Target6)}
 		t.Needs = "the family bridge of nf_tables, and the modules nft_meta_bridge and nft_counter"
 	}
+
 	t.addRules(audit)
 	return t
 }
@@ -75,8 +76,10 @@ func (t *table) addRules(audit bool) {
 	if audit {
 		refuse = slices.Concat(nft.Counter(), pass)
 	}
+
+	// These are separate rules, because a rule stops early if the set is full.
 	reported := t.Chain("reported", nft.Hook{})
-	reported.Rule("record the interface", nft.Remember(spoofingSet, port)) // a rule ends if the set is full
+	reported.Rule("record the interface", nft.Remember(spoofingSet, port))
 	reported.Rule("refused", refuse)
 	report := slices.Concat(nft.Counter(), nft.Goto(reported.Name))
 
@@ -91,15 +94,17 @@ func (t *table) addRules(audit bool) {
 
 	c := t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw))
 	others := func() { c.Rule("other interfaces", nft.NotIn(portSet, port), pass) }
-	if !t.bridged { // most packets of a router are not from its pods
+	if !t.bridged { // most routed packets do not come from local pods, so let them pass first
 		others()
 	} else {
-		// The last rule is not enough: after nft(8) has read the rules back, they match the packet behind a tag.
+		// The final rule is not enough for VLAN frames: once nft(8) has saved and reloaded the rules, they match the
+		// packet inside the tag.
 		c.Rule("VLAN tags", nft.Is(nft.FrameType, 0x81, 0x00), nft.In(portSet, port), report)
 		c.Rule("service VLAN tags", nft.Is(nft.FrameType, 0x88, 0xa8), nft.In(portSet, port), report)
 	}
+
 	c.Rule("own IPv4 addresses", only4, nft.In(sourceSet4, port, nft.Source4), pass)
-	if t.bridged { // most frames of a bridge are, and have left after one look-up
+	if t.bridged { // most bridged frames do come from local pods, and the rule above accepts them in one lookup
 		others()
 		c.Rule("ARP for own addresses", arp, nft.In(sourceSet4, port, nft.ARPSender), pass)
 		c.Rule("ARP probes", arp, nft.Is(nft.ARPSender, 0, 0, 0, 0), pass)
@@ -108,6 +113,7 @@ func (t *table) addRules(audit bool) {
 		c.Rule("router advertisements", icmp, nft.Is(nft.ICMPType, routerAdvertisement), report)
 		c.Rule("redirects", icmp, nft.Is(nft.ICMPType, redirect), refuse)
 	}
+
 	c.Rule("own IPv6 addresses", only6, nft.In(sourceSet6, port, nft.Source6), pass)
 	c.Rule("link-local addresses", only6, nft.Between(nft.Source6, first, last), pass)
 	unspecified := slices.Concat(icmp, nft.Is(nft.Source6, make([]byte, 16)...))
@@ -126,7 +132,8 @@ func (t *table) addRules(audit bool) {
 // An element is an element of one of the sets.
 type element struct{ set, key string }
 
-// elementsOf returns the interface last, so that it is never restricted without its addresses.
+// elementsOf returns the set elements for a link. The interface comes last, so that it is never restricted before its
+// IPs are allowed.
 func (t *table) elementsOf(l Link) (all []element) {
 	name := string(nft.LinkName(l.Name))
 	for _, a := range l.Addresses {
@@ -150,6 +157,7 @@ func (t *table) read(prefix []byte) (all []element, _ error) {
 		if set == spoofingSet {
 			continue
 		}
+
 		elements, err := t.Conn.Elements(set)
 		if err != nil {
 			return nil, err
@@ -165,9 +173,10 @@ func (t *table) read(prefix []byte) (all []element, _ error) {
 
 // restrict sets the addresses of one interface.
 func (t *table) restrict(l Link) error {
-	if err := t.ensure(); err != nil {
+	if err := t.ensureRules(); err != nil {
 		return err
 	}
+
 	wanted := t.elementsOf(l)
 	return ruleset.Converge(t.Conn, func() (out, in []ruleset.Element, _ error) {
 		present, err := t.read(nft.LinkName(l.Name))
@@ -175,13 +184,15 @@ func (t *table) restrict(l Link) error {
 	})
 }
 
-// keep sets the addresses of all interfaces. Unless the list has some for this table, it is not needed or created.
+// keep sets the addresses of all interfaces. If the list has none for this table, needed is false and the table is not
+// created.
 func (t *table) keep(list func() []Link) (needed bool, err error) {
 	err = ruleset.Converge(t.Conn, func() (out, in []ruleset.Element, _ error) {
 		present, err := t.read(nil)
 		if err != nil {
 			return nil, nil, err
 		}
+
 		byName := map[string][]element{}
 		for _, l := range list() {
 			if l.Bridged == t.bridged && len(l.Addresses) > 0 {
@@ -189,10 +200,12 @@ func (t *table) keep(list func() []Link) (needed bool, err error) {
 			}
 		}
 		wanted := slices.Concat(slices.Collect(maps.Values(byName))...)
+
 		needed = len(wanted) > 0
 		if needed {
-			err = t.ensure()
+			err = t.ensureRules()
 		}
+
 		out, in = except(present, wanted), except(wanted, present)
 		t.wrote = t.wrote || len(out)+len(in) > 0
 		return out, in, err
@@ -200,13 +213,15 @@ func (t *table) keep(list func() []Link) (needed bool, err error) {
 	return needed, err
 }
 
-func (t *table) ensure() error {
+// ensureRules writes the table's rules, unless they are already in force.
+func (t *table) ensureRules() error {
 	if inForce, err := t.InForce(); inForce || err != nil {
 		return err
 	}
 	if err := t.Try(); errors.Is(err, errors.ErrUnsupported) {
 		return err
 	}
+
 	t.wrote = true
 	return t.Rewrite()
 }
@@ -217,6 +232,7 @@ func except(elements, others []element) (rest []ruleset.Element) {
 	for _, e := range others {
 		known[e] = true
 	}
+
 	for _, e := range elements {
 		if !known[e] {
 			known[e] = true
