@@ -11,12 +11,12 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// kinds are the objects that are watched on demand.
-type kinds struct{ pods, nodes bool } // pods: of other nodes
+// kinds is a set of the object kinds that are watched on demand: Pods on other nodes, and Nodes.
+type kinds struct{ pods, nodes bool }
 
 func (k kinds) or(other kinds) kinds { return kinds{k.pods || other.pods, k.nodes || other.nodes} }
 
-// needsOf returns the objects without which a rule misses some of its peers.
+// needsOf returns the kinds of objects that a rule needs to match all its peers.
 func needsOf(r policy.ClusterRule) (k kinds) {
 	for _, p := range r.Peers {
 		k = k.or(kinds{pods: p.Namespaces != nil, nodes: p.Nodes != nil})
@@ -28,7 +28,7 @@ func needsOf(r policy.ClusterRule) (k kinds) {
 type clusterState struct {
 	policies map[string]policy.ClusterPolicy // nil until they are listed
 	needs    kinds
-	assumed  kinds // the complete lists for which the sink has the policies
+	assumed  kinds // the kinds that counted as listed when the policies were passed on; see withholdAccepts
 }
 
 // clusterSink passes cluster policies to the sink, and records their needs. Its methods need join.mu.
@@ -45,7 +45,7 @@ func (s clusterSink) Set(policies ...policy.ClusterPolicy) {
 	s.hold.clusterPolicies.Set(s.record(policies)...)
 }
 
-// keepOrder delivers held labels first, because an edited policy may not select the old ones any more.
+// keepOrder delivers held label changes first, because an edited policy may no longer select the old labels.
 func (s clusterSink) keepOrder() {
 	if s.hold.hasLabels() {
 		s.endHold()
@@ -60,31 +60,33 @@ func (s clusterSink) Delete(policies ...policy.ClusterPolicy) {
 	s.hold.clusterPolicies.Delete(policies...)
 }
 
-// record returns the policies in their form for the sink.
+// record stores the policies, recomputes what all cluster policies need, and returns the versions for the sink.
 func (s clusterSink) record(policies []policy.ClusterPolicy) (passed []policy.ClusterPolicy) {
 	for _, p := range policies {
 		s.cluster.policies[p.Name] = p
-		passed = append(passed, withhold(p, s.cluster.assumed))
+		passed = append(passed, withholdAccepts(p, s.cluster.assumed))
 	}
+
 	s.cluster.needs = kinds{}
 	for _, p := range s.cluster.policies {
 		for _, r := range slices.Concat(p.Ingress, p.Egress) {
 			s.cluster.needs = s.cluster.needs.or(needsOf(r))
 		}
 	}
+
 	return passed
 }
 
-// withhold suspends each Accept of networks after a Deny or Pass whose peers are not listed yet, because it would also
-// accept these peers.
-func withhold(p policy.ClusterPolicy, listed kinds) policy.ClusterPolicy {
+// withholdAccepts disables each Accept of networks that follows a Deny or Pass whose peers are not listed yet. These
+// peers would miss the earlier rule, and could be accepted by IP. Only rules of the same policy are compared.
+func withholdAccepts(p policy.ClusterPolicy, listed kinds) policy.ClusterPolicy {
 	var before kinds
 	p.Egress = slices.Clone(p.Egress)
 	for i, r := range p.Egress {
 		switch {
 		case r.Action != policy.Accept:
 			before = before.or(needsOf(r))
-		case listed.or(before) != listed &&
+		case listed.or(before) != listed && // an earlier rule needs a kind that is not listed
 			slices.ContainsFunc(r.Peers, func(p policy.ClusterPeer) bool { return len(p.Networks) > 0 }):
 			p.Egress[i].Unsupported = "waits for the list of the Pods or Nodes that an earlier rule selects"
 		}
@@ -92,8 +94,9 @@ func withhold(p policy.ClusterPolicy, listed kinds) policy.ClusterPolicy {
 	return p
 }
 
-// reviewWithheld passes the policies again when a list has come or gone. The sink does not act before the start, and
-// the start waits for the needed lists.
+// reviewWithheld delivers the cluster policies again when a list of Pods or Nodes becomes available or is dropped.
+// Before the start, all kinds count as listed: the sink does nothing until then, and the start waits for the needed
+// lists.
 func (j *join) reviewWithheld() {
 	listed := kinds{
 		pods:  !j.started || j.listed(scope{}) || j.coverage == covered, // rules fail closed in the Pod CIDRs
@@ -102,6 +105,7 @@ func (j *join) reviewWithheld() {
 	if listed == j.cluster.assumed {
 		return
 	}
+
 	j.cluster.assumed = listed
 	if len(j.cluster.policies) > 0 {
 		clusterSink{j}.Set(slices.Collect(maps.Values(j.cluster.policies))...)
@@ -109,7 +113,7 @@ func (j *join) reviewWithheld() {
 	}
 }
 
-// watchNodes returns when ctx ends.
+// watchNodes feeds the Nodes to the sink until ctx ends.
 func (w *watch) watchNodes(ctx context.Context) error {
 	r := w.join.run
 	feed, err := newFeed(r, kubewatch.Resource{Kind: "Node", Name: "nodes"}, r.opts.Informers.Nodes,
@@ -117,8 +121,9 @@ func (w *watch) watchNodes(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	q := &nodeQueue{queue: queue[policy.Node]{keyOf: func(n policy.Node) key { return key{name: n.Name} }}}
-	r.end(feed(ctx, q, func(failure kubewatch.Failure) {
+	r.stopOnError(feed(ctx, q, func(failure kubewatch.Failure) {
 		w.deliver(func() bool { return q.deliver(w.join.sink.Nodes) }, failure)
 	}))
 	return nil
@@ -142,6 +147,7 @@ func (q *nodeQueue) Set(n policy.Node) bool {
 	if old, ok := q.known[n.Name]; ok && old.Labels == n.Labels && slices.Equal(old.Addresses, n.Addresses) {
 		return false
 	}
+
 	q.known[n.Name] = n
 	return q.queue.Set(n)
 }

@@ -14,11 +14,10 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// ConvertPod returns a Pod in the form for [policy.Compile] and [policy.Sink]. It does not change p.
+// ConvertPod converts a Pod for [policy.Compile] and [policy.Sink]. It does not change p.
 //
-// It reports false for a Pod that cannot have addresses of its own: it lacks a node, uses the network of its host, or
-// has finished and only lists its former addresses. Pass such a result to Delete, because the Pod may have counted
-// before.
+// It reports false for a Pod that cannot have IPs of its own: it is unscheduled, uses hostNetwork, or has finished and
+// only lists its former IPs. Pass such a result to Delete, because the Pod may have counted before.
 //
 // The UID of a static pod is the UID that its kubelet uses. The named ports include the ports of sidecars, but not of
 // other init containers. Since is the start of the latest sandbox. Only a [Source] reads the addresses that a
@@ -29,11 +28,13 @@ func ConvertPod(p *corev1.Pod) (pod policy.Pod, counts bool) {
 		Terminating: p.DeletionTimestamp != nil, Since: p.CreationTimestamp.Time,
 		UID: cmp.Or(p.Annotations[corev1.MirrorPodAnnotationKey], string(p.UID)), // a static pod has another UID on its node
 	}
+
 	for _, c := range p.Status.Conditions { // after a reboot, old Pods get new addresses
 		if c.Type == corev1.PodReadyToStartContainers && c.Status == corev1.ConditionTrue {
 			pod.Since = c.LastTransitionTime.Time
 		}
 	}
+
 	ips := p.Status.PodIPs
 	if len(ips) == 0 && p.Status.PodIP != "" { // the API server sets both, but a transform or a fake may not
 		ips = []corev1.PodIP{{IP: p.Status.PodIP}}
@@ -43,6 +44,7 @@ func ConvertPod(p *corev1.Pod) (pod policy.Pod, counts bool) {
 			pod.Addresses = append(pod.Addresses, a)
 		}
 	}
+
 	for _, c := range p.Spec.Containers {
 		pod.Ports = appendNamed(pod.Ports, c.Ports)
 	}
@@ -51,8 +53,9 @@ func ConvertPod(p *corev1.Pod) (pod policy.Pod, counts bool) {
 			pod.Ports = appendNamed(pod.Ports, c.Ports)
 		}
 	}
-	return pod, pod.Node != "" && !p.Spec.HostNetwork && p.Status.Phase != corev1.PodSucceeded &&
-		p.Status.Phase != corev1.PodFailed
+
+	finished := p.Status.Phase == corev1.PodSucceeded || p.Status.Phase == corev1.PodFailed
+	return pod, pod.Node != "" && !p.Spec.HostNetwork && !finished
 }
 
 func appendNamed(named []policy.NamedPort, ports []corev1.ContainerPort) []policy.NamedPort {
@@ -65,7 +68,7 @@ func appendNamed(named []policy.NamedPort, ports []corev1.ContainerPort) []polic
 	return named
 }
 
-// ConvertNamespace returns a Namespace in the form for [policy.Compile] and [policy.Sink]. Like the API server, it sets
+// ConvertNamespace converts a Namespace for [policy.Compile] and [policy.Sink]. Like the API server, it sets
 // the label kubernetes.io/metadata.name. It does not change n.
 func ConvertNamespace(n *corev1.Namespace) policy.Namespace {
 	labels := make(map[string]string, len(n.Labels)+1)
@@ -78,23 +81,27 @@ func namespaceOf(n *corev1.Namespace) (policy.Namespace, bool) { return ConvertN
 
 func policyOf(p *networkingv1.NetworkPolicy) (policy.Policy, bool) { return Convert(p), true }
 
-// Convert returns a NetworkPolicy in the form for [policy.Compile], with the defaults of the API server.
+// Convert converts a NetworkPolicy for [policy.Compile], and applies the API server's defaults.
 // Values that it cannot read become invalid values, which [policy.Policy.Validate] reports. It does not change p.
 func Convert(p *networkingv1.NetworkPolicy) policy.Policy {
-	converted, types := policy.Policy{Namespace: p.Namespace, Name: p.Name, Pods: selectorOf(&p.Spec.PodSelector)},
-		p.Spec.PolicyTypes
+	converted := policy.Policy{Namespace: p.Namespace, Name: p.Name, Pods: selectorOf(&p.Spec.PodSelector)}
+	types := p.Spec.PolicyTypes
+
 	if len(types) == 0 || slices.Contains(types, networkingv1.PolicyTypeIngress) {
 		converted.Ingress = &policy.Isolation{}
 		for _, r := range p.Spec.Ingress {
 			converted.Ingress.Allow = append(converted.Ingress.Allow, ruleOf(r.From, r.Ports))
 		}
 	}
-	if len(types) == 0 && len(p.Spec.Egress) > 0 || slices.Contains(types, networkingv1.PolicyTypeEgress) {
+
+	impliedEgress := len(types) == 0 && len(p.Spec.Egress) > 0
+	if impliedEgress || slices.Contains(types, networkingv1.PolicyTypeEgress) {
 		converted.Egress = &policy.Isolation{}
 		for _, r := range p.Spec.Egress {
 			converted.Egress.Allow = append(converted.Egress.Allow, ruleOf(r.To, r.Ports))
 		}
 	}
+
 	return converted
 }
 
@@ -114,12 +121,14 @@ func peerOf(p networkingv1.NetworkPolicyPeer) policy.Peer {
 		namespaces := selectorOf(p.NamespaceSelector)
 		peer.Namespaces = &namespaces
 	}
+
 	if p.IPBlock != nil {
 		peer.Block = &policy.Block{Prefix: prefixOf(p.IPBlock.CIDR)}
 		for _, cidr := range p.IPBlock.Except {
 			peer.Block.Except = append(peer.Block.Except, prefixOf(cidr))
 		}
-	} else if p.PodSelector == nil && p.NamespaceSelector == nil { // a kind of peer from a later Kubernetes
+	} else if p.PodSelector == nil && p.NamespaceSelector == nil {
+		// This kind of peer is from a later Kubernetes version. An invalid block makes the rule allow nothing.
 		peer.Block = &policy.Block{}
 	}
 	return peer
@@ -134,6 +143,7 @@ func selectorOf(s *metav1.LabelSelector) policy.Selector {
 	if s == nil {
 		return nil
 	}
+
 	selector := policy.Match(s.MatchLabels)
 	for _, e := range s.MatchExpressions {
 		selector = append(selector,
@@ -147,6 +157,7 @@ func portOf(p networkingv1.NetworkPolicyPort) policy.Port {
 	if p.Protocol != nil {
 		port.Protocol = protocolOf(*p.Protocol)
 	}
+
 	valid := true
 	number := func(n int32) uint16 {
 		valid = valid && n >= 1 && n <= math.MaxUint16
@@ -161,6 +172,7 @@ func portOf(p networkingv1.NetworkPolicyPort) policy.Port {
 	if p.EndPort != nil {
 		port.End = number(*p.EndPort)
 	}
+
 	if !valid {
 		port.Number, port.End = 0, math.MaxUint16 // an invalid range; 0 alone would allow all ports
 	}

@@ -15,22 +15,23 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// ConvertNode returns a Node in the form for [policy.Compile] and [policy.Sink], with the IP addresses of its status.
+// ConvertNode converts a Node for [policy.Compile] and [policy.Sink], with the IP addresses from its status.
 // It does not change n.
 func ConvertNode(n *corev1.Node) policy.Node {
 	node := policy.Node{Name: n.Name, Labels: policy.NewLabels(n.Labels)}
 	for _, address := range n.Status.Addresses {
-		if a, err := netip.ParseAddr(address.Address); err == nil { // the others are names
+		if a, err := netip.ParseAddr(address.Address); err == nil { // the others are host names
 			node.Addresses = append(node.Addresses, a)
 		}
 	}
+
 	slices.SortFunc(node.Addresses, netip.Addr.Compare)
 	node.Addresses = slices.Compact(node.Addresses)
 	return node
 }
 
-// The module of the API needs a newer Go, and its types would drop unknown fields. Subject and rules are decoded one by
-// one, so that a fault affects only its part.
+// These types mirror the ClusterNetworkPolicy API, whose own module needs a newer Go and would drop unknown fields.
+// The subject and each rule are decoded separately, so that an error affects only that part.
 type (
 	clusterSpec struct {
 		Tier     string `json:"tier"`
@@ -80,9 +81,8 @@ type (
 
 const maxPriority = 1000
 
-// ConvertClusterPolicy returns a ClusterNetworkPolicy of the version v1beta1 or v1alpha2 in the form for
-// [policy.Compile] and [policy.Sink]. object is the decoded JSON, such as the field Object of an Unstructured, and is
-// not changed.
+// ConvertClusterPolicy converts a v1beta1 or v1alpha2 ClusterNetworkPolicy for [policy.Compile] and [policy.Sink].
+// object is the decoded JSON, such as the Object field of an Unstructured, and is not changed.
 //
 // A part that cannot be read or enforced fails closed, and [policy.ClusterPolicy.Validate] reports it. Examples are
 // unknown fields and domainNames. An unknown field directly in the spec affects all rules.
@@ -95,7 +95,7 @@ func ConvertClusterPolicy(object map[string]any) policy.ClusterPolicy {
 		fault = fmt.Errorf("priority is %v; use a number from 0 to %d", cmp.Or(fields["priority"], "missing"), maxPriority)
 	}
 
-	tier, _ := fields["tier"].(string) // spec is incomplete after a value of a wrong type
+	tier, _ := fields["tier"].(string) // not spec.Tier: decoding stops at a value of the wrong type
 	p := policy.ClusterPolicy{Tier: policy.Tier(tier)}
 	p.Name, _ = metadata["name"].(string)
 	if spec.Priority != nil {
@@ -104,6 +104,7 @@ func ConvertClusterPolicy(object map[string]any) policy.ClusterPolicy {
 	if fault != nil {
 		fault = fmt.Errorf("spec: %w", fault)
 	}
+
 	var subject clusterSubject
 	err := decode(fields["subject"], &subject)
 	if err == nil {
@@ -112,19 +113,22 @@ func ConvertClusterPolicy(object map[string]any) policy.ClusterPolicy {
 	if err != nil {
 		p.Unsupported = "subject: " + err.Error()
 	}
-	p.Ingress, p.Egress = clusterRulesOf(fields["ingress"], "from", fault), clusterRulesOf(fields["egress"], "to", fault)
-	if fault != nil && len(p.Ingress)+len(p.Egress) == 0 { // a rule without an effect carries the warning
+
+	p.Ingress = clusterRulesOf(fields["ingress"], "from", fault)
+	p.Egress = clusterRulesOf(fields["egress"], "to", fault)
+	if fault != nil && len(p.Ingress)+len(p.Egress) == 0 { // add a no-op rule, so that Validate reports the error
 		p.Ingress = []policy.ClusterRule{{Action: policy.Accept, Unsupported: fault.Error()}}
 	}
 	return p
 }
 
-// decode refuses unknown fields.
+// decode converts a decoded JSON object to a struct, and rejects unknown fields.
 func decode(value, into any) error {
 	fields, ok := value.(map[string]any)
 	if !ok {
 		return errors.New("is missing, or is not an object; see the specification of ClusterNetworkPolicy")
 	}
+
 	err := runtime.DefaultUnstructuredConverter.FromUnstructuredWithValidation(fields, into, true)
 	if strict, ok := runtime.AsStrictDecodingError(err); ok && len(strict.Errors()) > 0 {
 		return fmt.Errorf("%w; correct or remove it", strict.Errors()[0])
@@ -135,17 +139,20 @@ func decode(value, into any) error {
 	return nil
 }
 
-// clusterRulesOf converts the rules of a direction, whose peers are in the given field.
+// clusterRulesOf converts the rules of one direction. peers names their peer field, "from" or "to". A non-nil fault
+// marks every rule as unsupported.
 func clusterRulesOf(value any, peers string, fault error) (rules []policy.ClusterRule) {
 	list, ok := value.([]any)
 	if !ok && value != nil {
 		list = []any{nil} // an unreadable rule
 	}
+
 	for _, item := range list {
 		fields, _ := item.(map[string]any)
 		action, _ := fields["action"].(string)
 		rule := policy.ClusterRule{Action: policy.Action(action)}
 		rule.Name, _ = fields["name"].(string)
+
 		var r clusterRule
 		err := cmp.Or(fault, decode(item, &r))
 		if err == nil {
@@ -155,7 +162,8 @@ func clusterRulesOf(value any, peers string, fault error) (rules []policy.Cluste
 			rule.Ports, err = r.ports()
 		}
 		if err != nil {
-			rule.Peers, rule.Ports, rule.Unsupported = nil, nil, err.Error()
+			rule.Peers, rule.Ports = nil, nil
+			rule.Unsupported = err.Error()
 		}
 		rules = append(rules, rule)
 	}
@@ -173,13 +181,15 @@ func (s clusterSubject) selectors() (namespaces, pods policy.Selector, _ error) 
 }
 
 func (r clusterRule) peers(field string) (peers []policy.ClusterPeer, _ error) {
-	if field == "from" && r.To != nil || field == "to" && r.From != nil {
+	if (field == "from" && r.To != nil) || (field == "to" && r.From != nil) {
 		return nil, fmt.Errorf("has the peers of the other direction; list them in %q", field)
 	}
+
 	all := r.To
 	for _, p := range r.From {
 		all = append(all, egressPeer{Namespaces: p.Namespaces, Pods: p.Pods})
 	}
+
 	for i, p := range all {
 		peer, err := p.convert()
 		if err != nil {
@@ -190,11 +200,12 @@ func (r clusterRule) peers(field string) (peers []policy.ClusterPeer, _ error) {
 	return peers, nil
 }
 
-// convert leaves a peer with several kinds, or none, to [policy.ClusterPolicy.Validate].
+// convert converts a peer. It leaves it to [policy.ClusterPolicy.Validate] to reject one with several kinds, or none.
 func (p egressPeer) convert() (peer policy.ClusterPeer, err error) {
 	if p.DomainNames != nil {
 		return peer, errors.New("domainNames are not supported; use networks")
 	}
+
 	if p.Nodes != nil {
 		nodes := selectorOf(p.Nodes)
 		peer.Nodes = &nodes
@@ -206,6 +217,7 @@ func (p egressPeer) convert() (peer policy.ClusterPeer, err error) {
 		}
 		peer.Networks = append(peer.Networks, prefix)
 	}
+
 	if p.Namespaces != nil || p.Pods != nil {
 		peer.Namespaces = new(policy.Selector)
 		*peer.Namespaces, peer.Pods, err = clusterSubject{p.Namespaces, p.Pods}.selectors()
@@ -218,6 +230,7 @@ func (r clusterRule) ports() (ports []policy.Port, _ error) {
 		if p.NamedPort != "" {
 			ports = append(ports, policy.Port{Name: p.NamedPort})
 		}
+
 		byProtocol := map[policy.Protocol]*clusterPorts{policy.TCP: p.TCP, policy.UDP: p.UDP, policy.SCTP: p.SCTP}
 		for protocol, match := range byProtocol {
 			if match == nil {
@@ -229,6 +242,7 @@ func (r clusterRule) ports() (ports []policy.Port, _ error) {
 			}
 			ports = append(ports, port)
 		}
+
 		if len(ports) != i+1 {
 			return nil, fmt.Errorf("protocols[%d]: needs exactly one of tcp, udp, sctp and destinationNamedPort", i)
 		}
@@ -248,9 +262,11 @@ func (p clusterPorts) convert(protocol policy.Protocol) (policy.Port, error) {
 	default:
 		first, last = d.Range.Start, d.Range.End
 	}
+
 	if first < 1 || last < first || last > math.MaxUint16 {
 		return policy.Port{}, fmt.Errorf("destinationPort is %d-%d; use ascending numbers from 1 to 65535", first, last)
 	}
+
 	port := policy.Port{Protocol: protocol, Number: uint16(first)}
 	if last > first {
 		port.End = uint16(last)

@@ -15,34 +15,35 @@ import (
 )
 
 const (
-	maxWatches    = 32 // beyond that, one watch of all Pods replaces them
-	fewNamespaces = 4  // beyond that, one watch with a label selector replaces a watch in each
+	maxWatches    = 32 // with more Pod watches than this, one watch of all Pods replaces them
+	fewNamespaces = 4  // with more namespaces than this, one cluster-wide watch by label replaces their watches
 
 	// The author of a policy must not be able to break a request, or to stall the source.
 	maxSelector    = 1024      // bytes
-	maxComparisons = 5_000_000 // of selectors with namespaces
+	maxComparisons = 5_000_000 // namespace selectors times namespaces
 )
 
-// A scope is the objects of one watch: the Nodes, or some Pods of other nodes. The zero value has all these Pods.
+// A scope says what one watch covers: the Nodes, or some of the Pods on other nodes. The zero value is all these Pods.
 type scope struct {
 	nodes     bool
 	namespace string // empty: all
 	labels    string // a label selector
 }
 
-// supersets returns the scopes that have all objects of s. The first is s.
+// supersets returns the scopes that include all objects of s, starting with s itself.
 func (s scope) supersets() []scope {
 	return []scope{s, {nodes: s.nodes, namespace: s.namespace}, {nodes: s.nodes, labels: s.labels}, {nodes: s.nodes}}
 }
 
-// A demand has the objects that the rules of some local pods need.
+// A demand says which objects must be watched for the rules of some local pods.
 type demand struct {
 	scopes         map[scope]bool
 	usesCIDRs      bool // the Pod CIDRs take the place of a watch
 	deniesUnlisted bool // a rule fails closed for each unknown pod
 }
 
-// cost counts a watch in all namespaces several times, because the API server tests each change of any Pod for it.
+// cost returns the weighted number of filtered watches. A cluster-wide one counts several times, because the API server
+// tests every change of any Pod against it.
 func (d demand) cost() (watches int) {
 	for s := range d.scopes {
 		switch {
@@ -55,19 +56,20 @@ func (d demand) cost() (watches int) {
 	return watches
 }
 
-// A survey finds a demand. Its methods need join.mu.
+// A survey collects the demand of policies. Its methods need join.mu.
 type survey struct {
 	*join
 	found demand
 }
 
-// demandOf returns the demand of some local pods. It may exceed their need, as for invalid rules.
+// demandOf returns the demand of some local pods. It may overestimate, for example for invalid rules.
 func (j *join) demandOf(pods ...*entry) demand {
 	s := &survey{j, demand{scopes: map[scope]bool{}}}
 	byNamespace := map[string][]*entry{}
 	for _, e := range pods {
 		byNamespace[e.Namespace] = append(byNamespace[e.Namespace], e)
 	}
+
 	for namespace, pods := range byNamespace {
 		for _, p := range j.policies[namespace] {
 			if slices.ContainsFunc(pods, func(e *entry) bool { return p.Pods.Matches(e.Labels) }) {
@@ -78,19 +80,26 @@ func (j *join) demandOf(pods ...*entry) demand {
 	for _, p := range j.cluster.policies {
 		s.addClusterPolicy(p, pods)
 	}
+
+	// Drop the scopes that a wider one covers. The scope of all Pods does not count, because its list may take long.
 	maps.DeleteFunc(s.found.scopes, func(part scope, _ bool) bool {
 		return slices.ContainsFunc(part.supersets(), func(whole scope) bool {
-			return whole != part && whole != scope{} && s.found.scopes[whole] // the list of all Pods may take long
+			return whole != part && whole != scope{} && s.found.scopes[whole]
 		})
 	})
-	if j.cluster.needs.nodes && j.sink.Nodes != nil { // for any pod, because a Deny misses an unknown node
+
+	// A Deny does not match an unknown node, so watch the Nodes even if the policy selects no local pod.
+	if j.cluster.needs.nodes && j.sink.Nodes != nil {
 		s.found.scopes[scope{nodes: true}] = true
 	}
-	if j.run.opts.Informers.Pods != nil && (len(j.needs) > 0 || j.cluster.needs.pods) { // they cost no request
+
+	// An informer already has all Pods, so using them costs no request.
+	if j.run.opts.Informers.Pods != nil && (len(j.needs) > 0 || j.cluster.needs.pods) {
 		maps.DeleteFunc(s.found.scopes, func(part scope, _ bool) bool { return !part.nodes })
 		s.addAll()
 		s.found.usesCIDRs = false
 	}
+
 	return s.found
 }
 
@@ -107,19 +116,23 @@ func (s *survey) addPolicy(p policy.Policy) {
 }
 
 func (s *survey) addClusterPolicy(p policy.ClusterPolicy, pods []*entry) {
-	faulty := p.Validate() != nil // it may apply to all pods
+	faulty := p.Validate() != nil
 	applies := slices.ContainsFunc(pods, func(e *entry) bool {
+		if faulty {
+			return true // an invalid policy may apply to all pods
+		}
 		namespace, known := s.namespaces[e.Namespace]
-		return faulty || p.Pods.Matches(e.Labels) && (!known || p.MaySelect(namespace))
+		return p.Pods.Matches(e.Labels) && (!known || p.MaySelect(namespace))
 	})
+
 	for i, r := range slices.Concat(p.Ingress, p.Egress) {
-		named := i >= len(p.Ingress) && hasName(r.Ports)
+		named := i >= len(p.Ingress) && hasNamedPort(r.Ports) // a named egress port
 		for _, peer := range r.Peers {
 			denies := r.Action != policy.Accept
 			switch {
 			case peer.Namespaces == nil:
 			case denies && s.coverage != covered:
-				// The rule misses unknown pods, so they must be known before it gets a local pod.
+				// Without Pod CIDRs the rule misses unknown pods, so they must be known before it selects a local pod.
 				s.addEveryPod(false)
 			case !applies:
 			case denies && len(*peer.Namespaces)+len(peer.Pods) > 0:
@@ -132,7 +145,8 @@ func (s *survey) addClusterPolicy(p policy.ClusterPolicy, pods []*entry) {
 	}
 }
 
-// addEveryPod adds a peer that selects all pods. With a named port for egress, it needs their ports.
+// addEveryPod adds a peer that selects all pods. The Pod CIDRs stand in for a watch, unless they do not cover all pods,
+// or named is set: a named egress port needs each pod's port numbers.
 func (s *survey) addEveryPod(named bool) {
 	if named || s.coverage == uncovered {
 		s.addAll()
@@ -146,23 +160,28 @@ func (s *survey) addPeer(namespaces, pods policy.Selector, named bool) {
 		s.addEveryPod(named)
 		return
 	}
+
 	filter := filterOf(pods)
 	names, few := s.selectNamespaces(namespaces)
-	if !few || filter != "" && len(names) > fewNamespaces {
-		names = []string{""}
+	cheaperByLabel := filter != "" && len(names) > fewNamespaces
+	if !few || cheaperByLabel {
+		names = []string{""} // all namespaces
 	}
 	for _, name := range names {
 		s.found.scopes[scope{namespace: name, labels: filter}] = true
 	}
 }
 
-// selectNamespaces reports false if the namespaces are too many for a watch in each, or too costly to find.
+// selectNamespaces returns the namespaces that match a selector. few is false if they are too many to watch one by one,
+// or too costly to find.
 func (j *join) selectNamespaces(selector policy.Selector) (names []string, few bool) {
 	text := fmt.Sprintf("%q", selector)
 	names, known := j.selected[text]
-	if len(selector) == 0 || !known && len(j.selected)*len(j.namespaces) > maxComparisons {
+	tooCostly := !known && len(j.selected)*len(j.namespaces) > maxComparisons
+	if len(selector) == 0 || tooCostly {
 		return nil, false
 	}
+
 	if !known {
 		for name, n := range j.namespaces {
 			if len(names) <= maxWatches && selector.Matches(n.Labels) {
@@ -174,8 +193,8 @@ func (j *join) selectNamespaces(selector policy.Selector) (names []string, few b
 	return names, len(names) <= maxWatches
 }
 
-// filterOf returns a label selector for at least the pods of a selector. It omits what the API server would refuse, and
-// is empty if it would let most pods pass anyway.
+// filterOf returns a watch's label selector, which matches at least the pods that selector does. It omits requirements
+// that the API server would reject, and is empty if it is too long or would match most pods anyway.
 func filterOf(selector policy.Selector) string {
 	operators := map[policy.Operator]selection.Operator{
 		policy.In: selection.In, policy.NotIn: selection.NotIn,
@@ -188,6 +207,7 @@ func filterOf(selector policy.Selector) string {
 			filter = filter.Add(*requirement)
 		}
 	}
+
 	text := filter.String()
 	if filter.Matches(labels.Set{}) || len(text) > maxSelector {
 		return ""
@@ -195,7 +215,7 @@ func filterOf(selector policy.Selector) string {
 	return text
 }
 
-// A coverage says whether the sink's Pod CIDRs have the addresses of all pods. The pods of this node are the sample.
+// A coverage says whether the sink's Pod CIDRs contain all pod IPs, judging by the pods on this node.
 type coverage int
 
 const (
@@ -208,7 +228,8 @@ func (j *join) findCoverage() coverage {
 	if j.sink.PodCIDRs == nil || j.run.opts.PodCIDRs == nil {
 		return uncovered
 	}
-	if now := j.run.opts.PodCIDRs(j.run.opts.Node); len(now) > 0 { // the pods outlive a deleted Node
+
+	if now := j.run.opts.PodCIDRs(j.run.opts.Node); len(now) > 0 { // keep the last ones: pods outlive a deleted Node
 		j.cidrs = now
 	}
 	switch {
@@ -217,6 +238,7 @@ func (j *join) findCoverage() coverage {
 	case j.cidrs == nil:
 		return uncovered
 	}
+
 	for _, e := range j.own.pods {
 		if !within(j.cidrs, e.Addresses) {
 			return uncovered
@@ -225,6 +247,7 @@ func (j *join) findCoverage() coverage {
 	return covered
 }
 
+// within reports whether every address is in one of the prefixes.
 func within(prefixes []netip.Prefix, addresses []netip.Addr) bool {
 	for _, a := range addresses {
 		if !slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
@@ -234,25 +257,25 @@ func within(prefixes []netip.Prefix, addresses []netip.Addr) bool {
 	return true
 }
 
-func hasName(ports []policy.Port) bool {
+func hasNamedPort(ports []policy.Port) bool {
 	return slices.ContainsFunc(ports, func(p policy.Port) bool { return p.Name != "" })
 }
 
-// A podPeer is a peer that needs Pods.
+// A podPeer is a peer that can only be resolved with Pod objects.
 type podPeer struct {
 	policy.Peer
-	named bool // its rule has a named port for egress
+	named bool // its rule has a named egress port
 }
 
 func podPeers(p policy.Policy) (peers []podPeer) {
-	everyPod := podPeer{policy.Peer{Namespaces: &policy.Selector{}}, true}
+	everyPod := podPeer{Peer: policy.Peer{Namespaces: &policy.Selector{}}, named: true}
 	for _, isolation := range []*policy.Isolation{p.Ingress, p.Egress} {
 		if isolation == nil {
 			continue
 		}
 		for _, rule := range isolation.Allow {
-			// The destination defines the number of a named port, also if a block selects it.
-			named := isolation == p.Egress && hasName(rule.Ports)
+			// The destination pod defines the number of a named port, even if an ipBlock selects it.
+			named := isolation == p.Egress && hasNamedPort(rule.Ports)
 			if named && len(rule.Peers) == 0 {
 				peers = append(peers, everyPod)
 			}
@@ -268,8 +291,8 @@ func podPeers(p policy.Policy) (peers []podPeer) {
 	return peers
 }
 
-// needs has the policies that need pods as peers on any node, each with the namespace of these pods or with
-// anyNamespace.
+// needs maps each policy that has pod peers to the namespace of these peers, or to anyNamespace. Unlike a demand, it
+// includes the policies that select no local pod.
 type needs map[key]string
 
 const anyNamespace = ""

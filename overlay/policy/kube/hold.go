@@ -9,28 +9,29 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// These limit the time for which a policy or a new local pod waits for the lists of its peers.
+// These limit how long a policy or a new local pod waits for its peers to be listed.
 const (
 	maxHold  = 2 * time.Second
 	longHold = kubewatch.Late // where a Deny would hit every pod that is not listed
 )
 
-// A hold keeps changes of policies, of namespaces and of the labels of local pods from the sink until the Pods that
-// they need are listed, because the new rules would deny these pods meanwhile. The old rules stay in force. Later
-// changes wait too, so that no pod loses a policy before it has the next one. It needs join.mu.
+// A hold delays changes to policies, namespaces and local pods' labels until the Pods that they need are listed,
+// because the new rules would deny these pods in the meantime. The old rules stay in force. Later changes queue behind
+// them, so that no pod loses a policy before it has the next one. It is guarded by join.mu.
 type hold struct {
 	policies        deferred[policy.Policy]
 	clusterPolicies deferred[policy.ClusterPolicy]
 	namespaces      deferred[policy.Namespace]
-	oldLabels       map[key]policy.Labels // of the relabeled local pods, as the sink has them
+	oldLabels       map[key]policy.Labels // the labels that the sink still has for relabeled local pods
 
 	awaited []scope
 	until   time.Time
 }
 
+// hasLabels reports whether a change to a local pod's labels or to a namespace is held.
 func (h *hold) hasLabels() bool { return len(h.oldLabels) > 0 || !h.namespaces.queue.isEmpty() }
 
-// deferred is a queue in the form of a sink.
+// deferred adapts a queue to [policy.Objects].
 type deferred[T any] struct{ queue queue[T] }
 
 func (d *deferred[T]) Replace(all []T) { d.queue.Replace(all, "") }
@@ -51,19 +52,24 @@ func (d *deferred[T]) Delete(objects ...T) {
 func (j *join) holdChanges(earlier demand) {
 	h := &j.hold
 	relabeled := h.hasLabels()
-	denies := !h.clusterPolicies.queue.isEmpty() && j.coverage == covered // without Pod CIDRs it misses unknown pods
-	if !j.started || !relabeled && !denies && h.policies.queue.isEmpty() {
+	denies := !h.clusterPolicies.queue.isEmpty() && j.coverage == covered // a Deny hits unknown pods only in Pod CIDRs
+	if !j.started {
 		return
 	}
+	if !relabeled && !denies && h.policies.queue.isEmpty() {
+		return
+	}
+
 	var added []scope
 	for s := range j.demand.scopes {
-		inForce := earlier.scopes[s] && len(j.held) == 0 // or else it may be the demand of a held pod
+		inForce := earlier.scopes[s] && len(j.held) == 0 // a held pod adds to the demand before its rules are in force
 		if !s.nodes && !inForce && !j.listed(s) {
 			added = append(added, s)
 		}
 	}
+
 	if len(added) > 0 && len(h.awaited) == 0 { // further changes do not prolong the wait
-		denies = denies || relabeled && j.demand.deniesUnlisted
+		denies = denies || (relabeled && j.demand.deniesUnlisted)
 		h.until = j.wakeAfter(holdFor(denies && slices.Contains(added, scope{})))
 	}
 	h.awaited = append(h.awaited, added...)
@@ -85,14 +91,16 @@ func (j *join) releaseChanges() {
 	}
 	h.awaited = nil
 
-	// The sink may act after any call, so policies come before the labels and go after them.
+	// The sink may write rules after any call, so add policies before the labels change, and delete policies afterwards.
 	clusterPolicies, policies := h.clusterPolicies.queue.take(), h.policies.queue.take()
 	clusterPolicies.set(j.sink.ClusterPolicies)
 	policies.set(j.sink.Policies)
+
 	h.namespaces.queue.deliver(j.sink.Namespaces)
 	relabeled := slices.Collect(maps.Keys(h.oldLabels))
 	clear(h.oldLabels)
-	j.pass(relabeled)
+	j.deliverPods(relabeled)
+
 	clusterPolicies.delete(j.sink.ClusterPolicies)
 	policies.delete(j.sink.Policies)
 }
@@ -111,7 +119,7 @@ func (j *join) endHoldForPod() {
 	}
 }
 
-// holdLabels is called when a running local pod gets other labels.
+// holdLabels keeps the old labels of a running local pod that was relabeled, until the hold ends.
 func (j *join) holdLabels(old *entry) {
 	k := entryKey(old)
 	_, isNew := j.held[k]
@@ -121,18 +129,20 @@ func (j *join) holdLabels(old *entry) {
 	}
 }
 
-// holdPod is called for a local pod that is new, or gets other labels before it starts.
+// holdPod holds back a local pod if its peers are not listed yet. The pod is new, or was relabeled before it started.
 func (j *join) holdPod(e *entry) {
 	delete(j.hold.oldLabels, entryKey(e))
 	j.endHoldForPod()
+
 	if j.awaitsPeers(e) {
 		needsAll := j.coverage == covered && j.demandOf(e).scopes[scope{}]
 		j.held[entryKey(e)] = j.wakeAfter(holdFor(needsAll))
 	}
 }
 
-// awaitsPeers reports whether a local pod has not started, and would be denied connections for lack of a list. To hold
-// it back delays its ADD, but not its isolation: an enforcer isolates an attached pod that it has not received.
+// awaitsPeers reports whether a local pod has not started, and would be denied connections because a list is missing.
+// Holding it back delays its CNI ADD, but not its isolation: an enforcer isolates an attached pod that it has not
+// received.
 func (j *join) awaitsPeers(e *entry) bool {
 	return j.started && len(e.Addresses) == 0 && j.failure(false).Err == nil && j.lacks(j.demandOf(e))
 }
@@ -146,8 +156,9 @@ func (j *join) releasePods() {
 			due = append(due, k)
 		}
 	}
+
 	if slices.ContainsFunc(due, func(k key) bool { return j.own.pods[k] != nil }) {
 		j.endHoldForPod()
 	}
-	j.pass(due)
+	j.deliverPods(due)
 }

@@ -9,11 +9,11 @@ import (
 	"github.com/cnikit/cnikit/internal/kubewatch"
 )
 
-// Informers are informers of the program, each for all namespaces. The program starts them, before or after
+// Informers are your program's own informers, each for all namespaces. You start them, before or after
 // [Source.Run]. The source lists and watches a resource itself only if its informer is nil.
 //
-// An informer must not filter by labels or namespaces, because a missing Pod or policy does not isolate. It may omit
-// finished Pods. A transform must keep the type and these fields:
+// An informer must not filter by labels or namespaces, because a missing Pod or policy leaves pods unprotected. It may
+// omit finished Pods. A transform must keep the type and these fields:
 //
 //   - of all objects: name, namespace, resourceVersion and labels;
 //   - of a NetworkPolicy: spec;
@@ -21,7 +21,7 @@ import (
 //   - of a Pod: uid, both timestamps, the annotation kubernetes.io/config.mirror, nodeName, hostNetwork, the ports of
 //     containers and init containers, the restartPolicy of init containers, phase, podIPs and conditions.
 //
-// Run refuses another type, and Pods without nodeName. It cannot notice the lack of other fields.
+// Run rejects other types, and Pods without nodeName. It cannot detect that other fields are missing.
 type Informers struct {
 	Pods cache.SharedInformer // of all nodes
 	// NodePods has at least the Pods of [Options.Node]. Without Pods, the source watches the Pods of other nodes itself
@@ -34,20 +34,22 @@ type Informers struct {
 	Nodes cache.SharedInformer
 }
 
-// complete reports whether the source can work without requests.
+// complete reports whether the informers suffice, so that the source needs no client of its own.
 func (i Informers) complete() bool {
 	return i.Pods != nil && i.Namespaces != nil && i.NetworkPolicies != nil
 }
 
-// addMonitor adds one monitor for all informers.
+// addMonitor adds one monitor that detects API server outages for all informers.
 func (r *run) addMonitor() error {
 	if r.config == nil || r.opts.Informers == (Informers{}) {
 		return nil
 	}
+
 	watcher, err := newWatcher(r.Source, namespaceResource(), namespaceOf) // only for its client
 	if err != nil {
 		return err
 	}
+
 	r.monitor = watcher.Monitor()
 	r.loops = append(r.loops, r.monitor.Run)
 	return nil
@@ -62,6 +64,7 @@ func newFeed[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Re
 			Informer: informer, Name: resource.Name, Convert: convert, Validate: validatePods, Monitor: r.monitor,
 		}.Run, nil
 	}
+
 	watcher, err := newWatcher(r.Source, resource, convert)
 	if err != nil {
 		return nil, err

@@ -14,22 +14,22 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// A join makes one stream of pods out of several watches. The first has the pods of this node, and the others,
-// which run on demand, have pods of other nodes. No pod is on both sides, so their order does not matter. A name can be
-// on both while a StatefulSet moves its pod; the pod of this node then wins, because it may need isolation.
+// A join merges several watches into one stream of pods. One watch has this node's pods, and the others, which run on
+// demand, have pods on other nodes. No pod is both local and remote, so the order of their events does not matter.
+// A name can be both while a StatefulSet moves its pod; the local pod then wins, because it may need isolation.
 //
-// Policies and namespaces pass the join, because they decide which watches on demand run.
+// Policies and namespaces also go through the join, because they decide which on-demand watches run.
 type join struct {
 	run     *run
 	sink    policy.Sink
 	began   time.Time
-	changed chan struct{} // of capacity 1: a watch may have to start or end
+	changed chan struct{} // capacity 1; signals that a watch may have to start or stop
 
 	mu         sync.Mutex // also held during calls of the sink
 	own        localPods
-	held       map[key]time.Time // the new local pods that the sink does not get yet, with the deadline
+	held       map[key]time.Time // the new local pods that are held back from the sink, with their deadlines
 	peers      peerPods
-	started    bool         // the sink has had a list of pods
+	started    bool         // the sink has received its first list of pods
 	unverified map[key]bool // the pods whose published addresses are outside the Pod CIDRs of their node
 
 	policies    map[string]map[string]policy.Policy // by namespace and name
@@ -45,7 +45,7 @@ type join struct {
 
 	watches   map[scope]*watch
 	deadlines []time.Time // of holds and unwanted watches
-	crowded   bool        // the demand has too many scopes for a watch of each
+	crowded   bool        // the demand has too many scopes to watch each one separately
 
 	reportedMissing bool // the arguments of the last OnPeers
 	reportedCauses  [2]string
@@ -54,16 +54,20 @@ type join struct {
 func newJoin(r *run, sink policy.Sink) *join {
 	j := &join{
 		run: r, sink: sink, began: time.Now(), changed: make(chan struct{}, 1), held: map[key]time.Time{},
-		unverified: map[key]bool{}, cluster: clusterState{assumed: kinds{true, true}}, selected: map[string][]string{},
-		watches: map[scope]*watch{},
+		unverified: map[key]bool{}, cluster: clusterState{assumed: kinds{pods: true, nodes: true}},
+		selected: map[string][]string{}, watches: map[scope]*watch{},
 	}
+
 	j.own.join = j
-	j.hold.policies.queue.keyOf, j.hold.clusterPolicies.queue.keyOf = policyKey, clusterPolicyKey
-	j.hold.namespaces.queue.keyOf, j.hold.oldLabels = namespaceKey, map[key]policy.Labels{}
+	j.hold.policies.queue.keyOf = policyKey
+	j.hold.clusterPolicies.queue.keyOf = clusterPolicyKey
+	j.hold.namespaces.queue.keyOf = namespaceKey
+	j.hold.oldLabels = map[key]policy.Labels{}
 	j.peers = peerPods{join: j, pods: map[key]*entry{}, left: map[key]departure{}, moving: map[key]time.Time{}}
 	return j
 }
 
+// ownPod converts a Pod, and reports whether it counts as a local pod.
 func (j *join) ownPod(p *corev1.Pod) (*entry, bool) {
 	if p.Spec.NodeName != j.run.opts.Node { // an informer may have all Pods of the cluster
 		return &entry{Pod: policy.Pod{Namespace: p.Namespace, Name: p.Name}}, false
@@ -82,6 +86,7 @@ func (s *localPods) Replace(all []*entry) {
 	for _, e := range all {
 		delete(gone, entryKey(e))
 	}
+
 	if s.pods == nil {
 		s.pods = map[key]*entry{}
 	}
@@ -102,7 +107,8 @@ func (s *localPods) Set(entries ...*entry) {
 		s.pods[k] = e
 		changed = append(changed, k)
 	}
-	s.join.pass(changed)
+
+	s.join.deliverPods(changed)
 }
 
 func (s *localPods) Delete(entries ...*entry) {
@@ -114,23 +120,26 @@ func (s *localPods) Delete(entries ...*entry) {
 			changed = append(changed, k)
 		}
 	}
-	s.join.pass(changed)
+
+	s.join.deliverPods(changed)
 }
 
-// pass delivers the present state of some names.
-func (j *join) pass(changed []key) {
+// deliverPods sends the current state of the named pods to the sink, and deletes those that are gone.
+func (j *join) deliverPods(changed []key) {
 	if !j.started {
 		return
 	}
+
 	set := make([]policy.Pod, 0, len(changed))
 	var deleted []policy.Pod
 	for _, k := range changed {
-		if pod, exists := j.pod(k); exists {
+		if pod, exists := j.resolvePod(k); exists {
 			set = append(set, pod)
 		} else {
 			deleted = append(deleted, pod)
 		}
 	}
+
 	if len(set) > 0 {
 		j.sink.Pods.Set(set...)
 	}
@@ -139,9 +148,11 @@ func (j *join) pass(changed []key) {
 	}
 }
 
-// pod returns the pod with a name, and records whether its published addresses are unverified.
-func (j *join) pod(k key) (_ policy.Pod, exists bool) {
+// resolvePod returns the named pod as the sink should see it, with held labels and published IPs. It also records in
+// j.unverified whether these IPs are outside the Pod CIDRs of the pod's node.
+func (j *join) resolvePod(k key) (_ policy.Pod, exists bool) {
 	delete(j.unverified, k)
+
 	e := j.own.pods[k]
 	if _, held := j.held[k]; held || e == nil {
 		e = j.peers.pods[k]
@@ -149,10 +160,12 @@ func (j *join) pod(k key) (_ policy.Pod, exists bool) {
 	if e == nil {
 		return policy.Pod{Namespace: k.namespace, Name: k.name}, false
 	}
+
 	pod := e.Pod
 	if labels, held := j.hold.oldLabels[k]; held {
 		pod.Labels = labels
 	}
+
 	if e.published == nil || j.run.opts.PodCIDRs == nil {
 		return pod, true
 	}
@@ -168,41 +181,50 @@ func (j *join) pod(k key) (_ policy.Pod, exists bool) {
 func (j *join) recheckUnverified() {
 	var accepted []key
 	for _, k := range slices.Collect(maps.Keys(j.unverified)) {
-		j.pod(k)
+		j.resolvePod(k)
 		if !j.unverified[k] {
 			accepted = append(accepted, k)
 		}
 	}
-	j.pass(accepted)
+	j.deliverPods(accepted)
 }
 
-// change runs a change of the fields, and then starts the sink or reports the state of the watches if that is due.
+// change calls do with j.mu held. It then updates the demand, delivers whatever no longer has to wait, and reports the
+// state of the watches.
 func (j *join) change(do func()) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
+
 	do()
+
 	listed := j.own.pods != nil && j.namespaces != nil && j.needs != nil &&
 		(j.cluster.policies != nil || j.sink.ClusterPolicies == nil)
 	if listed && j.demandStale {
 		earlier := j.demand
 		j.coverage = j.findCoverage()
-		j.demand, j.demandStale = j.demandOf(slices.Collect(maps.Values(j.own.pods))...), false
+		j.demand = j.demandOf(slices.Collect(maps.Values(j.own.pods))...)
+		j.demandStale = false
 		j.holdChanges(earlier)
 		wait.Notify(j.changed)
 	}
 	j.releaseChanges()
+
 	missing := j.lacks(j.demand)
 	if !j.started && listed && !missing {
 		j.start()
 	}
+
 	j.reviewWithheld()
 	j.releasePods()
 	j.report(missing)
 }
 
+// report passes changes in the state of the on-demand watches to OnPeers, or else to OnError.
 func (j *join) report(missing bool) {
 	pods, nodes := j.failure(false), j.failure(true)
-	causes, onPeers := [2]string{pods.Cause, nodes.Cause}, j.run.opts.OnPeers
+	causes := [2]string{pods.Cause, nodes.Cause}
+
+	onPeers := j.run.opts.OnPeers
 	if onPeers == nil {
 		j.run.report(otherPods, pods)
 		j.run.report(peerNodes, nodes)
@@ -212,21 +234,23 @@ func (j *join) report(missing bool) {
 	}
 }
 
-// start delivers the first list. An earlier one would remove allowed peers from the rules of the previous process.
+// start delivers the first list of pods, once all needed lists are complete. A partial list would remove allowed peers
+// from the rules that the previous process left in the kernel.
 func (j *join) start() {
 	all := make([]policy.Pod, 0, len(j.own.pods)+len(j.peers.pods))
 	for k := range j.own.pods {
-		pod, _ := j.pod(k)
+		pod, _ := j.resolvePod(k)
 		all = append(all, pod)
 	}
 	for k := range j.peers.pods {
 		if j.own.pods[k] == nil {
-			pod, _ := j.pod(k)
+			pod, _ := j.resolvePod(k)
 			all = append(all, pod)
 		}
 	}
+
 	if j.sink.Nodes != nil && !j.listed(scope{nodes: true}) {
-		j.sink.Nodes.Replace(nil)
+		j.sink.Nodes.Replace(nil) // no policy needs them, but the sink waits for a list of each kind
 	}
 	j.sink.Pods.Replace(all)
 	j.started = true
@@ -246,12 +270,13 @@ func (j *join) deliverPolicies(q *queue[policy.Policy]) {
 	j.changePolicies(func() { q.deliver(policySink{j}) })
 }
 
-// changePolicies is change for policies of either kind.
+// changePolicies wraps change for updates of NetworkPolicies or cluster policies.
 func (j *join) changePolicies(do func()) {
 	j.change(func() {
 		do()
 		clear(j.selected)
 		j.demandStale = true
+
 		if p := j.run.opts.Publisher; p != nil {
 			needed := j.needs.namespaces()
 			needed[anyNamespace] = needed[anyNamespace] || j.cluster.needs.pods
@@ -267,18 +292,21 @@ func (s policySink) Replace(all []policy.Policy) {
 	if len(s.hold.oldLabels) > 0 { // as in Set
 		s.endHold()
 	}
+
 	s.hold.policies.Replace(all)
 	s.policies, s.needs = map[string]map[string]policy.Policy{}, needs{}
 	s.record(all)
 }
 
 func (s policySink) Set(policies ...policy.Policy) {
-	for k := range s.hold.oldLabels { // they go first, because an edited policy may not select them any more
+	// Deliver held label changes first, because an edited policy may no longer select the old labels.
+	for k := range s.hold.oldLabels {
 		if slices.ContainsFunc(policies, func(p policy.Policy) bool { return p.Namespace == k.namespace }) {
 			s.endHold()
 			break
 		}
 	}
+
 	s.hold.policies.Set(policies...)
 	s.record(policies)
 }
@@ -325,7 +353,7 @@ func (s namespaceSink) Replace(all []policy.Namespace) {
 
 func (s namespaceSink) Set(namespaces ...policy.Namespace) {
 	for _, n := range namespaces {
-		if s.namespaces[n.Name] != n { // or else it would look like new labels to the hold
+		if s.namespaces[n.Name] != n { // the hold would mistake an unchanged namespace for new labels
 			s.namespaces[n.Name] = n
 			s.hold.namespaces.Set(n)
 		}

@@ -11,13 +11,13 @@ import (
 	"github.com/cnikit/cnikit/internal/kubewatch"
 )
 
-// peerPods merges the watches for pods of other nodes. They may overlap, and any of them may lag. A pod stays while a
-// watch has it, and does not return to an older version. Its methods need join.mu.
+// peerPods merges the watches of pods on other nodes, which may overlap and lag. A pod is kept while any watch has it,
+// and never reverts to an older resourceVersion. Its methods need join.mu.
 type peerPods struct {
 	join   *join
 	pods   map[key]*entry
 	left   map[key]departure
-	moving map[key]time.Time // the pods that stay without a watch, with the deadline
+	moving map[key]time.Time // the pods that are kept while between two watches, with their deadlines
 }
 
 // A departure says that a pod has left a watch, so that its earlier versions in other watches are outdated.
@@ -26,7 +26,7 @@ type departure struct {
 	at      time.Time
 }
 
-// update passes on the changes of some names.
+// update picks the newest version of each named pod from all watches, and delivers the pods that have changed.
 func (p *peerPods) update(names []key) {
 	var changed []key
 	for _, k := range names {
@@ -36,6 +36,7 @@ func (p *peerPods) update(names []key) {
 				newest = e
 			}
 		}
+
 		_, moving := p.moving[k]
 		switch {
 		case newest == p.pods[k], newest == nil && moving:
@@ -50,10 +51,11 @@ func (p *peerPods) update(names []key) {
 		}
 		changed = append(changed, k)
 	}
-	p.join.pass(changed)
+
+	p.join.deliverPods(changed)
 }
 
-// forgetDepartures drops those that have at least an age.
+// forgetDepartures drops the departures that are at least age old.
 func (p *peerPods) forgetDepartures(age time.Duration) {
 	var names []key
 	for k, d := range p.left {
@@ -72,6 +74,7 @@ func (p *peerPods) awaitArrival(e *entry, from *watch) {
 	if _, moving := p.moving[k]; moving || from.labels == "" || e.Terminating {
 		return
 	}
+
 	for _, w := range p.join.watches {
 		if w != from && w.labels != "" && (w.namespace == "" || w.namespace == e.Namespace) {
 			p.moving[k] = p.join.wakeAfter(transit)
@@ -92,24 +95,27 @@ func (p *peerPods) dropOverdue() {
 	p.update(names)
 }
 
-// watchPods returns when ctx ends.
+// watchPods feeds the Pods in the watch's scope to the join until ctx ends.
 func (w *watch) watchPods(ctx context.Context) error {
 	r, resource := w.join.run, podResource()
-	resource.Namespace, resource.Labels, resource.Few = w.namespace, w.labels, w.isSmall()
+	resource.Namespace, resource.Labels = w.namespace, w.labels
+	resource.Few = w.isFiltered()
 	feed, err := newFeed(r, resource, r.opts.Informers.Pods, w.peerPod)
 	if err != nil {
 		return err
 	}
+
 	q := &queue[*entry]{keyOf: entryKey}
-	r.end(feed(ctx, q, func(failure kubewatch.Failure) {
+	r.stopOnError(feed(ctx, q, func(failure kubewatch.Failure) {
 		w.deliver(func() bool { return q.deliver(w) }, failure)
 	}))
 	return nil
 }
 
+// peerPod converts a Pod, and reports whether it counts as a pod on another node.
 func (w *watch) peerPod(p *corev1.Pod) (*entry, bool) {
 	e, wanted := w.join.run.entryOf(p)
-	if e.ended && w.isSmall() { // the next owner of the addresses may be in no watch, and must not inherit the rules
+	if e.sandboxEnded && w.isFiltered() { // the IPs' next owner may be in no watch, and must not inherit this pod's access
 		e.Addresses = nil
 	}
 	return e, wanted && e.Node != w.join.run.opts.Node
@@ -122,11 +128,13 @@ func (w *watch) Replace(all []*entry) {
 		w.pods[entryKey(e)] = e
 		delete(old, entryKey(e))
 	}
+
 	for _, e := range old {
 		w.join.peers.awaitArrival(e, w)
 	}
 	w.join.peers.update(slices.AppendSeq(slices.Collect(maps.Keys(w.pods)), maps.Keys(old)))
-	if w.isListed() { // the versions may be lower now, after a restore of etcd
+
+	if w.isListed() { // a relist: resourceVersions may be lower now, after an etcd restore
 		w.join.peers.forgetDepartures(0)
 	}
 }
@@ -147,6 +155,7 @@ func (w *watch) Delete(entries ...*entry) {
 		if w.pods[k] == nil {
 			continue
 		}
+
 		w.join.peers.awaitArrival(e, w)
 		delete(w.pods, k)
 		names = append(names, k)
@@ -154,5 +163,6 @@ func (w *watch) Delete(entries ...*entry) {
 			left[k] = departure{e.version, time.Now()}
 		}
 	}
+
 	w.join.peers.update(names)
 }

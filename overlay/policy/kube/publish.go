@@ -22,9 +22,9 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// The message of the condition has the addresses of a pod. For a replaced sandbox, the addresses that the status still
-// lists follow: "10.244.1.7 fd00::7 instead of 10.244.1.5 fd00::5". So the kubelet's next report ends the effect of the
-// condition without a write. Unlike an annotation, a condition cannot be set by the author of a Pod.
+// The condition's message lists the pod's IPs. If the sandbox was replaced, they are followed by the old IPs that the
+// status still lists: "10.244.1.7 fd00::7 instead of 10.244.1.5 fd00::5". The kubelet's next status update thus makes
+// the condition obsolete without another write. Unlike an annotation, a condition cannot be set by a Pod's author.
 const insteadOf = " instead of "
 
 const (
@@ -33,14 +33,14 @@ const (
 	lastRetry    = 30 * time.Second
 )
 
-// An entry is a pod with the addresses of its status.
+// An entry is a pod as the source stores it. Its Addresses are those from the Pod's status.
 type entry struct {
 	policy.Pod
-	condition corev1.PodConditionType // with the published addresses
-	objectUID types.UID               // differs from UID for a static pod
-	version   uint64                  // of the object
-	published *publication            // nil unless the condition is in effect
-	ended     bool                    // the sandbox that had the addresses
+	condition    corev1.PodConditionType // the condition that holds the published IPs
+	objectUID    types.UID               // differs from UID for a static pod
+	version      uint64                  // the resourceVersion
+	published    *publication            // nil unless the condition is in effect
+	sandboxEnded bool                    // the sandbox that had the IPs is gone
 }
 
 type publication struct {
@@ -50,28 +50,34 @@ type publication struct {
 
 func entryKey(e *entry) key { return podKey(e.Pod) }
 
+// entryOf is like [ConvertPod], but also reads the IPs that a Publisher has written.
 func (s *Source) entryOf(p *corev1.Pod) (*entry, bool) {
 	pod, wanted := ConvertPod(p)
 	e := &entry{Pod: pod, condition: s.condition, objectUID: p.UID, version: kubewatch.Version(p.ResourceVersion)}
+
 	for _, c := range p.Status.Conditions {
-		e.ended = e.ended || c.Type == corev1.PodReadyToStartContainers && c.Status == corev1.ConditionFalse
+		if c.Type == corev1.PodReadyToStartContainers && c.Status == corev1.ConditionFalse {
+			e.sandboxEnded = true
+		}
 		if c.Type != e.condition || c.Status != corev1.ConditionTrue {
 			continue
 		}
+
 		text, outdated, _ := strings.Cut(c.Message, insteadOf)
 		if len(pod.Addresses) > 0 && formatAddresses(pod.Addresses) != outdated {
-			continue
+			continue // the kubelet has reported IPs since
 		}
 		if addresses := parseAddresses(text); addresses != nil {
 			e.published = &publication{addresses, c.LastTransitionTime.Time}
 		}
 	}
+
 	return e, wanted
 }
 
 func formatAddresses(addresses []netip.Addr) string { return strings.Trim(fmt.Sprint(addresses), "[]") }
 
-// parseAddresses returns nil unless the text has one or two addresses, like the status.
+// parseAddresses returns nil unless the text consists of one or two IPs, as status.podIPs does.
 func parseAddresses(text string) (addresses []netip.Addr) {
 	for word := range strings.FieldsSeq(text) {
 		a, err := netip.ParseAddr(word)
@@ -83,9 +89,9 @@ func parseAddresses(text string) (addresses []netip.Addr) {
 	return addresses
 }
 
-// A Publisher writes the addresses of starting pods to the condition cnikit.io/Addresses of their Pods, see
+// A Publisher writes the IPs of starting pods to the Pod condition cnikit.io/Addresses; see
 // [Options.AnnotationPrefix]. The kubelet reports them only after the postStart hooks, so a hook that waits for an
-// isolated pod of another node would wait for ever.
+// isolated pod on another node would otherwise wait forever.
 //
 // It writes once for each sandbox, and only if a policy may select the pod as a peer. It withdraws addresses whose
 // sandbox has ended before the kubelet's report. It needs the verb patch on pods/status, and a running [Source] that
@@ -97,7 +103,7 @@ type Publisher struct {
 	mu          sync.Mutex
 	attachments []policy.Attachment // the latest is last
 	pods        map[key]*entry      // of this node
-	needed      map[string]bool     // by namespace
+	needed      map[string]bool     // the namespaces whose pods a policy may select as peers
 }
 
 // NewPublisher returns a publisher that writes to the API server of cfg. It does no I/O.
@@ -133,18 +139,19 @@ func (p *Publisher) change(do func()) {
 	wait.Notify(p.changed)
 }
 
-// A write is a change of the condition of a Pod. It is comparable.
+// A write is an update of a Pod's condition. It is comparable.
 type write struct {
 	pod     *entry // the state that needs the write
 	message string // empty withdraws the addresses
 }
 
-// due returns the writes that the Pods need.
-func (p *Publisher) due() (writes []write) {
+// dueWrites returns the writes that bring the conditions of the local Pods up to date.
+func (p *Publisher) dueWrites() (writes []write) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	for _, e := range p.pods {
-		addresses := p.unreported(e)
+		addresses := p.unreportedIPs(e)
 		switch {
 		case e.published != nil && slices.Equal(e.published.addresses, addresses):
 		case addresses != nil && (p.needed[anyNamespace] || p.needed[e.Namespace]):
@@ -160,16 +167,18 @@ func (p *Publisher) due() (writes []write) {
 	return writes
 }
 
-// unreported returns the first address of each family in the latest attachment of a pod, unless the status has one
-// of its addresses for a running sandbox.
-func (p *Publisher) unreported(e *entry) (addresses []netip.Addr) {
+// unreportedIPs returns the first IP of each family from the pod's latest attachment. It returns nil if the status
+// already lists one of the pod's attached IPs for a running sandbox.
+func (p *Publisher) unreportedIPs(e *entry) (addresses []netip.Addr) {
 	for _, a := range p.attachments {
-		if a.Namespace != e.Namespace || a.Name != e.Name || a.UID != "" && e.UID != "" && a.UID != e.UID {
+		otherUID := a.UID != "" && e.UID != "" && a.UID != e.UID
+		if a.Namespace != e.Namespace || a.Name != e.Name || otherUID {
 			continue
 		}
+
 		addresses = nil
 		for _, address := range a.Addresses {
-			if !e.ended && slices.Contains(e.Addresses, address) {
+			if !e.sandboxEnded && slices.Contains(e.Addresses, address) {
 				return nil
 			}
 			if !slices.ContainsFunc(addresses, func(b netip.Addr) bool { return b.Is4() == address.Is4() }) {
@@ -188,6 +197,7 @@ func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
 	if err != nil {
 		return fmt.Errorf("publish the addresses of pods: %w", err)
 	}
+
 	w := &writer{client: watcher.Client}
 	var retry <-chan time.Time
 	for failed := false; ; {
@@ -197,11 +207,13 @@ func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
 		case <-p.changed:
 		case <-retry:
 		}
-		next, err := w.round(ctx, p.due())
+
+		next, err := w.sendWrites(ctx, p.dueWrites())
 		retry = nil
 		if err != nil {
 			retry = time.After(time.Until(next))
 		}
+
 		if onError != nil && ctx.Err() == nil && (failed || err != nil) {
 			onError(err)
 		}
@@ -213,7 +225,7 @@ func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
 type writer struct {
 	client    func() *rest.RESTClient
 	attempts  map[types.UID]attempt
-	notBefore time.Time // of any request, by Retry-After
+	notBefore time.Time // from Retry-After; delays all requests
 }
 
 type attempt struct {
@@ -223,39 +235,47 @@ type attempt struct {
 	next  time.Time // after an error
 }
 
-// round sends the writes that do not wait. If some remain, it returns the time and the error of the next one.
-func (w *writer) round(ctx context.Context, writes []write) (next time.Time, err error) {
+// sendWrites sends the writes that are not backing off. If any still have to be retried, it returns the time of the
+// earliest retry and that write's error.
+func (w *writer) sendWrites(ctx context.Context, writes []write) (next time.Time, err error) {
 	attempts := map[types.UID]attempt{}
 	for _, due := range writes {
 		if !wait.Sleep(ctx, time.Until(w.notBefore)) {
 			break
 		}
+
 		a := w.attempts[due.pod.objectUID]
-		underway := a.err == nil && a.write == due // the watch has not delivered it yet
+		underway := a.err == nil && a.write == due // already written, but the watch has not shown the result yet
 		if !underway && !time.Now().Before(a.next) {
-			a = w.try(ctx, due, a.pause)
+			a = w.tryWrite(ctx, due, a.pause)
 		}
+
 		attempts[due.pod.objectUID] = a
 		if a.err != nil && (err == nil || a.next.Before(next)) {
 			next, err = a.next, a.err
 		}
 	}
+
 	w.attempts = attempts
 	return next, err
 }
 
-func (w *writer) try(ctx context.Context, due write, pause time.Duration) attempt {
+// tryWrite sends one write. If that fails, it doubles the previous pause and schedules a retry with jitter.
+func (w *writer) tryWrite(ctx context.Context, due write, pause time.Duration) attempt {
 	err := w.patch(ctx, due)
 	if err == nil || apierrors.IsNotFound(err) {
 		return attempt{write: due}
 	}
+
 	if seconds, ok := apierrors.SuggestsClientDelay(err); ok {
 		w.notBefore = time.Now().Add(min(time.Duration(seconds)*time.Second, 5*time.Minute))
 	}
+
 	fix := kubewatch.Again
 	if apierrors.IsForbidden(err) {
 		fix = "add the verb patch on pods/status to the ClusterRole of this user, and check the admission policies for it"
 	}
+
 	pause = min(max(2*pause, firstRetry), lastRetry)
 	return attempt{
 		write: due, pause: pause, next: time.Now().Add(pause + rand.N(pause)),
@@ -268,6 +288,7 @@ func (w *writer) patch(ctx context.Context, due write) error {
 	if due.message == "" {
 		status, reason = corev1.ConditionFalse, "Detached"
 	}
+
 	condition := map[string]any{
 		"type": due.pod.condition, "status": status, "reason": reason, "message": due.message,
 		"lastTransitionTime": metav1.Now(),
@@ -279,6 +300,7 @@ func (w *writer) patch(ctx context.Context, due write) error {
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 	defer cancel()
 	request := w.client().Patch(types.StrategicMergePatchType).Namespace(due.pod.Namespace).

@@ -13,8 +13,8 @@ func namespaceKey(n policy.Namespace) key         { return key{name: n.Name} }
 func policyKey(p policy.Policy) key               { return key{p.Namespace, p.Name} }
 func clusterPolicyKey(p policy.ClusterPolicy) key { return key{name: p.Name} }
 
-// A queue has the undelivered list of a resource and the last undelivered change of each object, so that a busy cluster
-// does not outrun the sink.
+// A queue holds a resource's undelivered list and changes. It keeps only the last change of each object, so that a busy
+// cluster does not outrun the sink.
 type queue[T any] struct {
 	keyOf func(T) key
 
@@ -26,7 +26,7 @@ type pending[T any] struct {
 	listed  bool
 	all     []T
 	changes []change[T] // after the list
-	index   map[key]int // of changes
+	index   map[key]int // each object's position in changes
 }
 
 type change[T any] struct {
@@ -40,17 +40,20 @@ func (q *queue[T]) Replace(all []T, _ string) {
 	q.pending = pending[T]{listed: true, all: all}
 }
 
-func (q *queue[T]) Set(object T) bool    { return q.add(change[T]{object, false}) }
-func (q *queue[T]) Delete(object T) bool { return q.add(change[T]{object, true}) }
+func (q *queue[T]) Set(object T) bool    { return q.add(change[T]{object: object}) }
+func (q *queue[T]) Delete(object T) bool { return q.add(change[T]{object: object, deleted: true}) }
 
+// add queues a change. It always returns true, because every change has to be delivered.
 func (q *queue[T]) add(c change[T]) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	p, k := &q.pending, q.keyOf(c.object)
 	if i, ok := p.index[k]; ok {
 		p.changes[i] = c
 		return true
 	}
+
 	if p.index == nil {
 		p.index = map[key]int{}
 	}
@@ -65,7 +68,7 @@ func (q *queue[T]) isEmpty() bool {
 	return !q.pending.listed && len(q.pending.changes) == 0
 }
 
-// take empties the queue.
+// take empties the queue and returns its content.
 func (q *queue[T]) take() pending[T] {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -74,7 +77,7 @@ func (q *queue[T]) take() pending[T] {
 	return p
 }
 
-// deliver empties the queue, and reports whether it had a list. The sink is called without q.mu.
+// deliver drains the queue into the sink, and reports whether it held a full list. The sink is called without q.mu.
 func (q *queue[T]) deliver(sink policy.Objects[T]) (listed bool) {
 	p := q.take()
 	p.set(sink) // first, so that a policy and its successor leave no gap

@@ -33,27 +33,27 @@ type Options struct {
 	// Calls do not overlap.
 	OnError func(error)
 
-	// Waiting reports whether a pod waits for the source to recover. While it does, failed requests for policies,
-	// Namespaces and this node's Pods are repeated every two to four seconds, unless the API server is overloaded or has
+	// Waiting reports whether a pod is waiting for the source to recover. While one is, failed requests for policies,
+	// Namespaces and this node's Pods are retried every two to four seconds, unless the API server is overloaded or has
 	// sent a Retry-After. It must not block, and may be nil.
 	Waiting func() bool
 
-	// Node is the name of this node. With it, the source watches only those Pods of other nodes that the policies of this
-	// node's pods need, and for five more minutes. Without it, the source always watches all Pods. The following fields
+	// Node is the name of this node. If it is set, the source watches Pods on other nodes only while the policies of
+	// local pods need them, and for five more minutes. Otherwise the source always watches all Pods. The following fields
 	// need Node.
 	Node string
 
-	// OnPeers is called when the state of the Pods of other nodes, or of the Nodes, changes: missing is true while a
-	// policy needs them and their list is not complete. Their errors then go to OnPeers instead of OnError, because they
-	// do not delay the isolation of a pod. Calls do not overlap.
+	// OnPeers is called when the watches of remote Pods or of Nodes change state: missing is true while a policy needs
+	// a list that is not complete. If OnPeers is set, it gets the errors of these watches instead of OnError, because they
+	// do not delay a pod's isolation. Calls do not overlap.
 	OnPeers func(missing bool, err error)
 
-	// PodCIDRs returns the prefixes of a node's pods. With it, the source reads the addresses that a [Publisher] has
-	// written, if they are inside these prefixes. If the sink also takes Pod CIDRs and this node's pods are inside them,
+	// PodCIDRs returns a node's Pod CIDRs. If it is set, the source uses the pod IPs that a [Publisher] has written,
+	// provided they are inside these prefixes. If the sink also takes Pod CIDRs and this node's pods are inside them,
 	// a peer that selects all pods needs no watch. It must not block.
 	PodCIDRs func(node string) []netip.Prefix
 
-	// Publisher receives the Pods of this node and the needs of the policies. It may be nil.
+	// Publisher is told about this node's Pods, and which of them policies may select as peers. It may be nil.
 	Publisher *Publisher
 
 	// AnnotationPrefix replaces "cnikit.io" in the condition that the source reads and its Publisher writes. Use the
@@ -66,7 +66,7 @@ type Source struct {
 	config *rest.Config // may be nil with informers
 	opts   Options
 
-	condition corev1.PodConditionType // of a Publisher
+	condition corev1.PodConditionType // the Pod condition that a Publisher writes
 }
 
 // New returns a source that reads from the API server of cfg. It does no I/O. cfg is copied.
@@ -86,6 +86,7 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 		return nil, errors.New("make a source of NetworkPolicies: the configuration of the API server is nil; " +
 			"use Config of package overlay/kube")
 	}
+
 	if o.Node == "" && o.Informers.NodePods != nil {
 		return nil, errors.New("make a source of NetworkPolicies: Node is empty, and Informers.NodePods needs it; " +
 			"use the name of this node")
@@ -94,24 +95,26 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 		return nil, errors.New("make a source of NetworkPolicies: Node is empty, and OnPeers, " +
 			"PodCIDRs and Publisher need it; use the name of this node")
 	}
+
 	prefix := kubewatch.Prefix(o.AnnotationPrefix)
 	if err := prefix.Validate(); err != nil {
 		return nil, fmt.Errorf("make a source of NetworkPolicies: %w", err)
 	}
+
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
-	return &Source{cfg, o, corev1.PodConditionType(prefix.Key(kubewatch.AddressCondition))}, nil
+	return &Source{config: cfg, opts: o, condition: corev1.PodConditionType(prefix.Key(kubewatch.AddressCondition))}, nil
 }
 
-// Run delivers the complete list of each kind, and then each change. Changes that arrive while the sink works are
+// Run delivers the complete list of each kind, and then each change. Changes that arrive while the sink is busy are
 // delivered together.
 //
-// With [Options.Node], the first list of Pods has all that the policies need. Later, a change that needs further Pods
-// is delivered when these are listed: a policy, a pod of this node that has no address yet, or new labels of a local
-// pod or of a namespace. That wait ends after two seconds, or up to 30 for the list of all Pods, and the rules
-// then deny the missing pods.
+// With [Options.Node], the first list of Pods contains all Pods that the policies need. A later change that needs more
+// Pods is held back until they are listed. This applies to policies, to local pods that have no IP yet, and to new
+// labels on a local pod or a namespace. The wait ends after two seconds, or up to 30 for the list of all Pods, and the
+// rules then deny the missing pods.
 //
 // If the sink takes cluster policies, Run needs [Options.Node] and a configuration. It delivers an empty list while the
-// CRD of ClusterNetworkPolicy is absent, and notices at once when that changes. A CRD that does not serve v1beta1 or
+// ClusterNetworkPolicy CRD is absent, and notices at once when that changes. A CRD that does not serve v1beta1 or
 // v1alpha2 is a failure. Nodes are watched only while a policy selects some, and for five more minutes.
 //
 // After a failure Run retries, at first after a second and later after 30 to 60 seconds, but not before a Retry-After
@@ -120,7 +123,7 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 //
 // For each of [Options.Informers], Run adds a handler, and removes it when it returns. A list is complete when that
 // handler has seen every object. An informer does not report outages, so Run requests /version after 30 seconds without
-// news, and calls OnError if that fails twice. The error ends when each informer has received something, or a minute
+// events, and calls OnError if that fails twice. The error clears once each informer has received an event, or a minute
 // after the API server has returned.
 //
 // Run returns nil when ctx ends. It returns an error only if the configuration cannot be used, for instance because a
@@ -129,6 +132,7 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	r := &run{Source: s, cancel: cancel, failures: map[string]kubewatch.Failure{}}
 	err := cmp.Or(r.addMonitor(), r.addResources(sink))
 	if err == nil {
@@ -154,7 +158,7 @@ type run struct {
 
 	mu       sync.Mutex
 	failures map[string]kubewatch.Failure // by resource
-	err      error                        // that ends the run
+	err      error                        // the error that ends the run
 }
 
 func namespaceResource() kubewatch.Resource {
@@ -171,16 +175,19 @@ func (r *run) addResources(sink policy.Sink) error {
 	policies := kubewatch.Resource{
 		Group: networkingv1.GroupName, Kind: "NetworkPolicy", Name: "networkpolicies", Namespaced: true,
 	}
+
 	informers := r.opts.Informers
 	if sink.ClusterPolicies != nil && (r.opts.Node == "" || r.config == nil) {
 		return errors.New("the sink takes cluster policies, which need Node and the configuration of the API server; " +
 			"pass both to New")
 	}
+
 	if r.opts.Node == "" {
-		return cmp.Or(add(r, podResource(), informers.Pods, ConvertPod, podKey, into(sink.Pods)),
-			add(r, policies, informers.NetworkPolicies, policyOf, policyKey, into(sink.Policies)),
-			add(r, namespaceResource(), informers.Namespaces, namespaceOf, namespaceKey, into(sink.Namespaces)))
+		return cmp.Or(addFeed(r, podResource(), informers.Pods, ConvertPod, podKey, drainInto(sink.Pods)),
+			addFeed(r, policies, informers.NetworkPolicies, policyOf, policyKey, drainInto(sink.Policies)),
+			addFeed(r, namespaceResource(), informers.Namespaces, namespaceOf, namespaceKey, drainInto(sink.Namespaces)))
 	}
+
 	j := newJoin(r, sink)
 	r.loops = append(r.loops, j.keepWatches)
 	if sink.ClusterPolicies != nil {
@@ -188,21 +195,22 @@ func (r *run) addResources(sink policy.Sink) error {
 			return err
 		}
 	}
+
 	own := podResource()
 	own.Fields += ",spec.nodeName=" + fields.EscapeValue(r.opts.Node)
 	own.Few = true
-	return cmp.Or(add(r, own, cmp.Or(informers.NodePods, informers.Pods), j.ownPod, entryKey, j.deliverOwn),
-		add(r, policies, informers.NetworkPolicies, policyOf, policyKey, j.deliverPolicies),
-		add(r, namespaceResource(), informers.Namespaces, namespaceOf, namespaceKey, j.deliverNamespaces))
+	return cmp.Or(addFeed(r, own, cmp.Or(informers.NodePods, informers.Pods), j.ownPod, entryKey, j.deliverOwn),
+		addFeed(r, policies, informers.NetworkPolicies, policyOf, policyKey, j.deliverPolicies),
+		addFeed(r, namespaceResource(), informers.Namespaces, namespaceOf, namespaceKey, j.deliverNamespaces))
 }
 
-// into returns a function that empties a queue into a sink.
-func into[T any](sink policy.Objects[T]) func(*queue[T]) {
+// drainInto returns a function that drains a queue into a sink.
+func drainInto[T any](sink policy.Objects[T]) func(*queue[T]) {
 	return func(q *queue[T]) { q.deliver(sink) }
 }
 
-// add adds the feed of a resource to a run.
-func add[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Resource, informer cache.SharedInformer,
+// addFeed adds a loop to the run that watches one resource, queues its changes and calls deliver.
+func addFeed[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Resource, informer cache.SharedInformer,
 	convert func(P) (T, bool), keyOf func(T) key, deliver func(*queue[T]),
 ) error {
 	resource.Urgent = r.opts.Waiting
@@ -210,9 +218,10 @@ func add[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Resour
 	if err != nil {
 		return err
 	}
+
 	q := &queue[T]{keyOf: keyOf}
 	r.loops = append(r.loops, func(ctx context.Context) {
-		r.end(feed(ctx, q, func(failure kubewatch.Failure) {
+		r.stopOnError(feed(ctx, q, func(failure kubewatch.Failure) {
 			deliver(q)
 			r.report(resource.Name, failure)
 		}))
@@ -229,32 +238,36 @@ func newWatcher[O any, P kubewatch.Pointer[O], T any](s *Source,
 	return kubewatch.New(s.config, resource, convert, s.opts.Log)
 }
 
-// end ends the run if a feed has returned an error. The first error is also reported, because a caller that repeats Run
-// must not take the delivered objects for current ones meanwhile.
-func (r *run) end(err error) {
+// stopOnError ends the run if a feed has returned an error. The first error also goes to OnError, so that a caller that
+// restarts Run knows that the delivered objects are stale in the meantime.
+func (r *run) stopOnError(err error) {
 	r.mu.Lock()
 	first := err != nil && r.err == nil
 	r.err = cmp.Or(r.err, err)
 	r.mu.Unlock()
+
 	if first {
 		r.report("informer", kubewatch.Failure{Err: err, Cause: "ended"})
 		r.cancel()
 	}
 }
 
-// report records the state of a resource, and publishes a change.
+// report records the state of a resource's watch. If the cause of failure has changed, it logs that and calls OnError.
 func (r *run) report(resource string, failure kubewatch.Failure) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if failure.Cause == r.failures[resource].Cause {
 		return
 	}
 	r.failures[resource] = failure
+
 	if failure.Err != nil {
 		r.opts.Log.Warn("objects for policies cannot be watched", "error", failure.Err)
 	} else {
 		r.opts.Log.Info("objects for policies are watched again", "resource", resource)
 	}
+
 	var all []error
 	for _, name := range slices.Sorted(maps.Keys(r.failures)) {
 		all = append(all, r.failures[name].Err)

@@ -14,12 +14,12 @@ import (
 )
 
 const (
-	linger   = 5 * time.Minute  // of an unwanted watch: a policy or pod that comes back must not cost a list
+	linger   = 5 * time.Minute  // for an unwanted watch to stay, so that a returning policy or pod needs no new list
 	handover = 30 * time.Second // for a watch to catch up after its list, before it replaces another
 	transit  = time.Second      // for a relabeled pod to arrive in another watch
 
 	reviewPause = 2 * time.Second        // between two checks of the Pod CIDRs
-	startPause  = 100 * time.Millisecond // the same while those of this node are awaited
+	startPause  = 100 * time.Millisecond // the same, while waiting for this node's Pod CIDRs
 )
 
 // These name the objects in messages.
@@ -28,16 +28,16 @@ const (
 	peerNodes = "nodes as peers"
 )
 
-// A watch runs only while policies need it. Its fields need join.mu.
+// A watch is an on-demand watch of Pods or Nodes, which runs only while policies need it. Its fields need join.mu.
 type watch struct {
 	scope
 	join *join
 	stop context.CancelFunc
 
-	pods     map[key]*entry
-	listed   time.Time // zero before the first list
-	unwanted time.Time // since when; zero while it is wanted
-	failure  kubewatch.Failure
+	pods          map[key]*entry
+	listedAt      time.Time // when the first list arrived; zero until then
+	unwantedSince time.Time // zero while the watch is wanted
+	failure       kubewatch.Failure
 }
 
 func (s scope) name() string {
@@ -47,11 +47,13 @@ func (s scope) name() string {
 	return otherPods
 }
 
-func (w *watch) isListed() bool { return !w.listed.IsZero() }
+func (w *watch) isListed() bool { return !w.listedAt.IsZero() }
 
-func (w *watch) isExpired() bool { return !w.unwanted.IsZero() && time.Since(w.unwanted) >= linger }
+func (w *watch) isExpired() bool {
+	return !w.unwantedSince.IsZero() && time.Since(w.unwantedSince) >= linger
+}
 
-// serves reports whether a watch that meets a condition has listed all objects of a scope.
+// serves reports whether all objects of a scope have been listed by a watch for which meets is true.
 func (j *join) serves(s scope, meets func(*watch) bool) bool {
 	return slices.ContainsFunc(s.supersets(), func(whole scope) bool {
 		w := j.watches[whole]
@@ -61,7 +63,7 @@ func (j *join) serves(s scope, meets func(*watch) bool) bool {
 
 func (j *join) listed(s scope) bool { return j.serves(s, (*watch).isListed) }
 
-// lacks reports whether a demand is not met.
+// lacks reports whether a list or the Pod CIDRs that a demand needs are still missing.
 func (j *join) lacks(d demand) bool {
 	for s := range d.scopes {
 		if !j.listed(s) {
@@ -71,7 +73,8 @@ func (j *join) lacks(d demand) bool {
 	return d.usesCIDRs && j.coverage == undecided
 }
 
-// failure returns one of the failures of the watches for Pods or for Nodes, with the same cause each time.
+// failure returns a failure of the Node watch if nodes is set, or else of the Pod watches. Among several, it picks the
+// greatest cause, so that the result does not depend on map order.
 func (j *join) failure(nodes bool) (f kubewatch.Failure) {
 	for _, w := range j.watches {
 		if w.nodes == nodes && w.failure.Cause > f.Cause {
@@ -81,7 +84,7 @@ func (j *join) failure(nodes bool) (f kubewatch.Failure) {
 	return f
 }
 
-// wakeAfter makes keepWatches run at a deadline, and returns it.
+// wakeAfter makes keepWatches run after d, and returns that deadline.
 func (j *join) wakeAfter(d time.Duration) time.Time {
 	deadline := time.Now().Add(d)
 	j.deadlines = append(j.deadlines, deadline)
@@ -89,29 +92,33 @@ func (j *join) wakeAfter(d time.Duration) time.Time {
 	return deadline
 }
 
-// keepWatches starts and ends the watches on demand, until ctx ends.
+// keepWatches starts and stops the on-demand watches, until ctx ends.
 func (j *join) keepWatches(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
+
 	var swept time.Time
 	for ctx.Err() == nil {
 		pause := reviewPause
 		j.change(func() {
 			j.recheckUnverified()
-			if time.Since(swept) >= reviewPause { // each moving pod wakes this loop
+			if time.Since(swept) >= reviewPause { // not on every round, because each moving pod wakes this loop
 				j.peers.forgetDepartures(linger)
 				swept = time.Now()
 			}
+
 			j.demandStale = j.demandStale || j.findCoverage() != j.coverage
 			if j.coverage == undecided && j.demand.usesCIDRs {
 				pause = startPause
 			}
+
 			j.deadlines = slices.DeleteFunc(j.deadlines, func(at time.Time) bool { return time.Until(at) <= 0 })
 			for _, at := range j.deadlines {
 				pause = min(pause, time.Until(at))
 			}
-			j.peers.dropOverdue() // after the deadlines, so that none passes unseen
-			wanted := j.wanted()
+			j.peers.dropOverdue() // after pruning the deadlines, so that none expires unnoticed in between
+
+			wanted := j.wantedScopes()
 			j.endWatches(ctx, wanted)
 			for s := range wanted {
 				if j.watches[s] == nil && !j.serves(s, func(w *watch) bool { return !w.isExpired() }) {
@@ -119,6 +126,7 @@ func (j *join) keepWatches(ctx context.Context) {
 				}
 			}
 		})
+
 		select {
 		case <-ctx.Done():
 		case <-j.changed:
@@ -127,18 +135,21 @@ func (j *join) keepWatches(ctx context.Context) {
 	}
 }
 
-// wanted returns the scopes that should have a watch.
-func (j *join) wanted() map[scope]bool {
+// wantedScopes returns the scopes that should have a watch. It also updates j.crowded.
+func (j *join) wantedScopes() map[scope]bool {
+	// The limit has hysteresis, because each switch to the watch of all Pods costs a full list.
 	cost := j.demand.cost()
-	j.crowded = cost > maxWatches || j.crowded && cost > maxWatches*3/4 // each crossing costs a list of all Pods
+	stillCrowded := j.crowded && cost > maxWatches*3/4
+	j.crowded = cost > maxWatches || stillCrowded
 	if !j.crowded && !j.demand.scopes[scope{}] {
 		return j.demand.scopes
 	}
+
+	// Listing all Pods takes long, so filtered watches serve new pods in the meantime.
 	wanted := map[scope]bool{{}: true}
-	// The list of all Pods takes long, so small watches serve new pods meanwhile.
-	bridge := j.started && !j.listed(scope{}) && cost <= 2*maxWatches
+	keepFiltered := j.started && !j.listed(scope{}) && cost <= 2*maxWatches
 	for s := range j.demand.scopes {
-		if bridge || s.nodes {
+		if keepFiltered || s.nodes {
 			wanted[s] = true
 		}
 	}
@@ -150,6 +161,7 @@ func (j *join) startWatch(ctx context.Context, s scope, running *sync.WaitGroup)
 	w.log(ctx, "a policy needs further objects; watching them")
 	ctx, w.stop = context.WithCancel(ctx)
 	j.watches[s] = w
+
 	run := w.watchPods
 	if s.nodes {
 		run = w.watchNodes
@@ -159,23 +171,25 @@ func (j *join) startWatch(ctx context.Context, s scope, running *sync.WaitGroup)
 	})
 }
 
-// endWatches ends the watches that have lingered enough. If short-lived pods leave many, the oldest end early.
+// endWatches stops the watches that have been unwanted for long enough. If short-lived pods leave many of them behind,
+// the oldest stop early.
 func (j *join) endWatches(ctx context.Context, wanted map[scope]bool) {
 	var unwanted []*watch
 	for s, w := range j.watches {
 		if wanted[s] {
-			w.unwanted = time.Time{}
+			w.unwantedSince = time.Time{}
 			continue
 		}
-		if w.unwanted.IsZero() {
-			w.unwanted = time.Now()
+		if w.unwantedSince.IsZero() {
+			w.unwantedSince = time.Now()
 			j.wakeAfter(linger)
 		}
 		unwanted = append(unwanted, w)
 	}
-	slices.SortFunc(unwanted, func(a, b *watch) int { return a.unwanted.Compare(b.unwanted) })
+
+	slices.SortFunc(unwanted, func(a, b *watch) int { return a.unwantedSince.Compare(b.unwantedSince) })
 	for _, w := range unwanted {
-		surplus := len(j.watches) > 2*maxWatches && w.isSmall()
+		surplus := len(j.watches) > 2*maxWatches && w.isFiltered()
 		if (w.isExpired() || surplus) && w.isReplaced() {
 			w.log(ctx, "the policies do not need these objects; the watch has ended")
 			w.end()
@@ -183,12 +197,12 @@ func (j *join) endWatches(ctx context.Context, wanted map[scope]bool) {
 	}
 }
 
-func (s scope) isSmall() bool { return s.namespace != "" || s.labels != "" }
+func (s scope) isFiltered() bool { return s.namespace != "" || s.labels != "" }
 
 // isReplaced reports whether other watches have taken over what the demand needs from w.
 func (w *watch) isReplaced() bool {
 	successor := func(other *watch) bool {
-		return other != w && other.failure.Err == nil && time.Since(other.listed) >= handover
+		return other != w && other.failure.Err == nil && time.Since(other.listedAt) >= handover
 	}
 	for s := range w.join.demand.scopes {
 		if w.isListed() && slices.Contains(s.supersets(), w.scope) && !w.join.serves(s, successor) {
@@ -198,7 +212,7 @@ func (w *watch) isReplaced() bool {
 	return true
 }
 
-// end removes the objects that no other watch has from the sink.
+// end stops the watch, and deletes its objects from the sink unless another watch has them.
 func (w *watch) end() {
 	w.stop()
 	delete(w.join.watches, w.scope)
@@ -210,31 +224,34 @@ func (w *watch) end() {
 
 func (w *watch) log(ctx context.Context, message string) {
 	level := slog.LevelInfo
-	if w.isSmall() {
+	if w.isFiltered() {
 		level = slog.LevelDebug
 	}
 	w.join.run.opts.Log.Log(ctx, level, message, "objects", w.name(), "namespace", w.namespace, "labels", w.labels)
 }
 
-// deliver records the state of the watch. empty empties its queue, and reports whether that had a list.
-func (w *watch) deliver(empty func() bool, failure kubewatch.Failure) {
+// deliver records the state of the watch and calls drain, which empties its queue and reports whether that held a list.
+func (w *watch) deliver(drain func() bool, failure kubewatch.Failure) {
 	if failure.Err != nil {
 		failure.Err = fmt.Errorf("%s: %w", w.name(), failure.Err)
 	}
+
 	w.join.change(func() {
 		if w.join.watches[w.scope] != w { // it has ended
 			return
 		}
+
 		w.failure = failure
-		listed := empty()
+		listed := drain()
 		if listed && !w.isListed() {
-			w.listed = time.Now()
+			w.listedAt = time.Now()
 			wait.Notify(w.join.changed)
 		}
 	})
 }
 
-// retryStart repeats a watch that cannot start, because the files of the configuration were readable before.
+// retryStart retries a watch that fails to start. That is worth it, because the files of the client configuration were
+// readable earlier.
 func retryStart(ctx context.Context, watch func(context.Context) error, report func(kubewatch.Failure)) {
 	for err := watch(ctx); err != nil; err = watch(ctx) {
 		report(kubewatch.Failure{Err: fmt.Errorf("start a watch: %w; %s", err, kubewatch.Again), Cause: err.Error()})
