@@ -177,8 +177,8 @@ func (f *setExpr) spans(terms []term, sets peerSets) (spans []nft.Range) {
 	return nft.Merge(spans)
 }
 
-// deriveSet updates an expression's "except" or "also" set. Its members are the pod and node IPs for which the expression
-// has another value than for the surrounding range. The sets of the terms must be up to date. old is nil for a new set,
+// deriveSet updates the "except" or "also" set of an expression. Its members are the pod and node IPs where the
+// expression differs from the surrounding range. The sets of the terms must be up to date. old is nil for a new set,
 // and many means that too many addresses have changed to edit it.
 func (x *index) deriveSet(q *query, old *peerSet, sets peerSets, many bool) *peerSet {
 	f := q.expr
