@@ -42,6 +42,7 @@ func TestFlowtableIsOptional(t *testing.T) {
 	c := newCluster(t, 1).up(t, "-flowtable")
 	h := c.hosts[0]
 	supported := h.offloads(t, 1)
+	h.status(t, func(r report) bool { return finding("flowtable-unsupported", "").in(r.NoteFindings) != supported })
 	h.unwarned(t)
 	h.awaitSocket(t)
 	require.Equal(t, !supported, strings.Contains(h.cli(t, exitOK, "status"), "a flowtable needs Linux 6.1"))

@@ -11,6 +11,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -71,10 +72,18 @@ type follower struct {
 	release string // of the kernel
 }
 
+// warningsOnly mutes the keeper's other messages, because the agent logs them as notes.
+type warningsOnly struct{ slog.Handler }
+
+func (h warningsOnly) Enabled(ctx context.Context, level slog.Level) bool {
+	return level >= slog.LevelWarn && h.Handler.Enabled(ctx, level)
+}
+
 func start(n *agent.Node) (agent.Hooks, error) {
 	c := n.Config()
 	backend, _ := overlay.Describe(c.Backend)
-	keeper, err := flowtable.New(flowtable.Config{Network: c.Network, Backend: backend, Log: c.Log})
+	log := slog.New(warningsOnly{c.Log.Handler()})
+	keeper, err := flowtable.New(flowtable.Config{Network: c.Network, Backend: backend, Log: log})
 	if err != nil {
 		return agent.Hooks{}, err
 	}
