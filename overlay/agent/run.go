@@ -28,6 +28,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -163,7 +164,7 @@ func (a *agent) sourceFilter() []reconcile.Target {
 		return nil
 	}
 	return slices.DeleteFunc(a.backend.Targets(), func(t reconcile.Target) bool {
-		return t.Name() != "filter addresses" && t.Name() != "filter rules"
+		return t.Name() != tunnels.FilterAddresses && t.Name() != tunnels.FilterRules
 	})
 }
 

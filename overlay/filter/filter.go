@@ -194,11 +194,11 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f.flows.woken, f.flows.joined = make(chan struct{}, 1), map[netip.Addr]bool{}
 	f.tunnels = tunnels.NewSet(tunnels.ID{Port: t.Port, VNI: t.VNI}, 2*c.Linger)
 	store := &members{f: f}
-	f.members = reconcile.NewTable("filter addresses", store, reconcile.TableOptions[member, struct{}]{
+	f.members = reconcile.NewTable(tunnels.FilterAddresses, store, reconcile.TableOptions[member, struct{}]{
 		Batch: store.write, Equal: func(_, _ struct{}) bool { return true },
 		DeleteFloor: -1, Format: func(m member, _ struct{}) string { return m.String() },
 	})
-	f.rules = reconcile.NewTable("filter rules", rules{f}, reconcile.TableOptions[string, layout]{
+	f.rules = reconcile.NewTable(tunnels.FilterRules, rules{f}, reconcile.TableOptions[string, layout]{
 		After: []reconcile.Target{f.members}, Unaffected: true, Equal: layout.equal,
 		Format: func(table string, l layout) string {
 			if l.damaged {

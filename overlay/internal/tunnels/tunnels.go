@@ -19,6 +19,12 @@ const Linger = 30 * time.Second
 // most limits the tunnels in use, so that nodes with absurd advertisements do not cause thousands of rules.
 const most = 6
 
+// These are the names of the filter's targets that keep other senders out of the tunnel. Agents wait for them.
+const (
+	FilterAddresses = "filter addresses"
+	FilterRules     = "filter rules"
+)
+
 // These are IP protocols. A tunnel that describes the second may also use the first.
 const (
 	IPv4InIP = 4
