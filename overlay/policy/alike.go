@@ -97,14 +97,20 @@ func (r ClusterRule) unsafeToSNAT(node netip.Addr) []nft.Range {
 	if r.validate() != nil {
 		return nil
 	}
+	return peersUnsafeToSNAT(r.Peers, node)
+}
 
+func peersUnsafeToSNAT(peers []ClusterPeer, node netip.Addr) []nft.Range {
 	var matched []nft.Range
-	for _, peer := range r.Peers {
-		if peer.Nodes != nil {
+	for _, peer := range peers {
+		switch {
+		case peer.Namespaces != nil: // pods are neither these clients nor the node
+		case len(peer.Networks) > 0:
+			for _, network := range peer.Networks {
+				matched = append(matched, nft.RangeOf(network))
+			}
+		default: // nodes, or a kind of peer that we don't know, may match the node and no client
 			return complementOf([]nft.Range{{First: node, Last: node}}, node)
-		}
-		for _, network := range peer.Networks {
-			matched = append(matched, nft.RangeOf(network))
 		}
 	}
 

@@ -63,6 +63,10 @@ type ClusterPeer struct {
 	Pods       Selector       // with Namespaces: only these pods
 	Nodes      *Selector      // the addresses of these nodes
 	Networks   []netip.Prefix // these addresses, which may also belong to pods or nodes
+
+	// A new kind of peer needs a case wherever peers are interpreted: validate below, the compiler
+	// (compile_tierrules.go), its budget (compile_budget.go), explain_rules.go, alike.go, the conversion and the
+	// watches in kube (convertcluster.go, cluster.go, demand.go), and overlay/agent/internal/manifest.
 }
 
 // A Node is a node of the cluster, as a peer of cluster policies.
