@@ -173,7 +173,7 @@ type Request[C any] struct {
 //			return err
 //		}
 //		defer pod.Close()
-//		return pod.DeleteLink(r.IfName)
+//		return pod.Named(r.IfName).Delete()
 //	})
 //
 // Commands other than ADD do not run undo functions.

@@ -287,7 +287,7 @@ func (a *attachment) joinVLAN(bridge netif.Link) (netif.Interface, error) {
 		end.SetUp,
 		func() error {
 			return a.undoUnlessJoined("remove "+name, func(node *netif.Namespace, _ netif.Interface) error {
-				return node.DeleteLink(name)
+				return node.Named(name).Delete()
 			})
 		},
 	} {
@@ -391,7 +391,7 @@ func deleteBridge(node *netif.Namespace, name string) (gone bool, err error) {
 	}
 
 	for _, port := range ports {
-		if err := node.DeleteLink(port.Name); err != nil {
+		if err := node.Named(port.Name).Delete(); err != nil {
 			return false, err
 		}
 	}

@@ -71,7 +71,7 @@ func (n *Namespace) createBridge(b Bridge) (Link, error) {
 
 	link, err := n.finishBridge(b)
 	if err != nil {
-		return Link{}, errors.Join(err, n.DeleteLink(b.Name))
+		return Link{}, errors.Join(err, n.Named(b.Name).Delete())
 	}
 	return link, nil
 }
@@ -168,7 +168,7 @@ func (n *Namespace) DeleteBridge(name string) (gone bool, err error) {
 	if link, err := n.Link(name); err == nil {
 		n.forgetPorts(link)
 	}
-	return true, n.DeleteLink(name)
+	return true, n.Named(name).Delete()
 }
 
 // Ports returns the ports of the bridge.

@@ -125,7 +125,7 @@ func TestBridgeMAC(t *testing.T) {
 			require.NoError(t, node.nl.SetMAC(port, lowest))
 			require.NoError(t, node.Named("port1").SetPort(node.Named("cni0"), netif.PortOptions{}))
 			require.Equal(t, bridge.MAC, node.link(t, "cni0").Attrs().HardwareAddr, "with a port")
-			require.NoError(t, node.DeleteLink("port1"))
+			require.NoError(t, node.Named("port1").Delete())
 			require.Equal(t, bridge.MAC, node.link(t, "cni0").Attrs().HardwareAddr, "after the last port")
 		})
 	}
@@ -180,7 +180,7 @@ func TestPorts(t *testing.T) {
 	gone, err := node.DeleteBridge("cni0")
 	require.NoError(t, err)
 	require.False(t, gone, "a bridge with a port stays")
-	require.NoError(t, node.DeleteLink("port"))
+	require.NoError(t, node.Named("port").Delete())
 	for range 2 {
 		gone, err = node.DeleteBridge("cni0")
 		require.NoError(t, err)

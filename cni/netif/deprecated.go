@@ -170,3 +170,21 @@ func (n *Namespace) WaitForwarding(ctx context.Context, port string) error {
 func (n *Namespace) WaitAnswering(ctx context.Context, name string, addrs ...netip.Addr) error {
 	return n.Named(name).WaitAnswering(ctx, addrs...)
 }
+
+// DeleteLink deletes the interface with that name, and succeeds if there is none.
+//
+// Deprecated: Use [Namespace.Named] and [Interface.Delete].
+func (n *Namespace) DeleteLink(name string) error { return n.Named(name).Delete() }
+
+// DeleteThen calls next between [Interface.BeginDelete] and its wait, unless the deletion fails. next runs on the
+// calling goroutine, and may use the Namespace.
+//
+// Deprecated: Use [Interface.BeginDelete].
+func (i Interface) DeleteThen(next func()) error {
+	freed, err := i.BeginDelete()
+	defer freed()
+	if err == nil {
+		next()
+	}
+	return err
+}

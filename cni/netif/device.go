@@ -32,7 +32,7 @@ func (d Device) Validate() error {
 	modes, known := d.modes()
 	switch {
 	case !known:
-		return fmt.Errorf("kind %q: is not known; use macvlan, ipvlan, vlan, dummy or ifb", d.Kind)
+		return fmt.Errorf("unknown kind %q; use macvlan, ipvlan, vlan, dummy or ifb", d.Kind)
 	case d.Mode != "" && modes == nil:
 		return fmt.Errorf("mode %q: a %s does not have modes; leave it out", d.Mode, d.Kind)
 	case d.Mode != "" && !slices.Contains(modes, d.Mode):

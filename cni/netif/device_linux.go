@@ -45,7 +45,7 @@ func (n *Namespace) createLink(d Device, in *Namespace) (Link, error) {
 
 	link, err := in.Link(request.Name)
 	if err != nil {
-		return Link{}, errors.Join(err, in.DeleteLink(request.Name))
+		return Link{}, errors.Join(err, in.Named(request.Name).Delete())
 	}
 
 	device := link.device()
@@ -113,7 +113,7 @@ func explainDevice(d Device, err error) error {
 // It needs CAP_NET_ADMIN and creates nothing, but the kernel may load a module.
 func CheckKind(kind string) error {
 	if kind != "bridge" && kind != "veth" && kind != "vxlan" {
-		return fmt.Errorf("kind %q: is not known; use bridge, veth or vxlan", kind)
+		return fmt.Errorf("unknown kind %q; use bridge, veth or vxlan", kind)
 	}
 
 	conn, err := nl.Open()

@@ -72,7 +72,7 @@ func ExampleNamespace_Stale() {
 		return valid[o.ContainerID+" "+o.IfName]
 	})
 	for _, link := range stale {
-		err = errors.Join(err, node.DeleteLink(link.Name))
+		err = errors.Join(err, node.Named(link.Name).Delete())
 	}
 	fmt.Println(err)
 }

@@ -80,15 +80,3 @@ func settingKey(name, setting string) (string, error) {
 	last := strings.LastIndexByte(setting, '/')
 	return "net/" + setting[:last+1] + name + setting[last:], nil
 }
-
-// DeleteThen calls next between [Interface.BeginDelete] and its wait: on the calling goroutine, as
-// soon as the interface is gone or if it did not exist, and not if the deletion fails. next may use
-// the Namespace.
-func (i Interface) DeleteThen(next func()) error {
-	freed, err := i.BeginDelete()
-	defer freed()
-	if err == nil {
-		next()
-	}
-	return err
-}

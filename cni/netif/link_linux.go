@@ -68,10 +68,6 @@ func linksOf(links []netlink.Link, err error) ([]Link, error) {
 	return all, nil
 }
 
-// DeleteLink deletes the interface of that name; deleting one end of a veth pair also
-// deletes the other. It succeeds when the interface does not exist.
-func (n *Namespace) DeleteLink(name string) error { return n.Named(name).Delete() }
-
 func (n *Namespace) find(name string) (netlink.Link, error) {
 	link, err := n.conn.Link(name)
 	if err != nil {

@@ -24,7 +24,7 @@ func TestCreateVeth(t *testing.T) {
 		require.NotEqual(t, host.MAC, inPod.MAC)
 		require.NotContains(t, pod.names(t), "veth1")
 
-		require.NoError(t, node.DeleteLink("veth1"))
+		require.NoError(t, node.Named("veth1").Delete())
 		require.NotContains(t, pod.names(t), "eth0")
 	})
 	for rule, veth := range map[string]netif.Veth{

@@ -107,7 +107,7 @@ func TestNamespace(t *testing.T) {
 		require.ErrorContains(t, err, "none")
 		_, err = s.LinkByIndex(4711)
 		require.ErrorIs(t, err, netif.ErrNotFound)
-		require.NoError(t, s.DeleteLink("none"))
+		require.NoError(t, s.Named("none").Delete())
 		require.ErrorIs(t, s.Named("none").SetAlias("mark"), netif.ErrNotFound)
 	})
 	t.Run("link/alias", func(t *testing.T) {

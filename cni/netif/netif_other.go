@@ -60,8 +60,6 @@ func (n *Namespace) Links() ([]Link, error) { return nil, errUnsupported }
 
 func (n *Namespace) Snapshot(context.Context) ([]Link, error) { return nil, errUnsupported }
 
-func (n *Namespace) DeleteLink(string) error { return errUnsupported }
-
 func (i Interface) SetUp() error { return errUnsupported }
 
 func (i Interface) SetDown() error { return errUnsupported }

@@ -174,7 +174,7 @@ func TestUndoTouchesOnlyItsInterface(t *testing.T) {
 	require.NoError(t, pod.Named("eth0").SetMTU(9000))
 	require.NoError(t, undo.run(t))
 	require.Equal(t, []int{1500, 9000}, []int{pod.link(t, "new0").Attrs().MTU, pod.link(t, "eth0").Attrs().MTU})
-	require.NoError(t, pod.DeleteLink("new0"))
+	require.NoError(t, pod.Named("new0").Delete())
 	require.NoError(t, undo.run(t), "the interface is gone")
 }
 

@@ -38,7 +38,7 @@ func TestVerify(t *testing.T) {
 			require.NoError(t, pod.Named("eth0").AddRoutes(
 				netif.Route{Dst: routes[0], Via: netip.MustParseAddr("10.1.0.9"), Table: &table, Priority: 5}))
 		}},
-		{rule: "interface gone", act: func(t *testing.T, _, pod space) { require.NoError(t, pod.DeleteLink("eth0")) },
+		{rule: "interface gone", act: func(t *testing.T, _, pod space) { require.NoError(t, pod.Named("eth0").Delete()) },
 			wrong: []string{"eth0", "no such interface"}},
 		{rule: "switched off",
 			act:   func(t *testing.T, _, pod space) { require.NoError(t, pod.nl.SetDown(pod.link(t, "eth0"))) },

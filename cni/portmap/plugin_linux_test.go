@@ -182,7 +182,7 @@ func TestDeadContainerDoesNotKeepANarrowPort(t *testing.T) {
 	wide.serve(t, 80)
 	n.must(t, cni.CommandAdd, dead, mapped("192.0.2.1:8080:80", "192.0.2.1:8080:80/udp"))
 	n.must(t, cni.CommandAdd, alive, mapped("192.0.2.2:8080:80", "192.0.2.2:8080:80/udp"))
-	require.NoError(t, n.DeleteLink("vetha"))
+	require.NoError(t, n.Named("vetha").Delete())
 	n.must(t, cni.CommandAdd, wide, mapped("8080:80", "8080:80/udp"))
 	for addr, want := range map[string]string{"192.0.2.1:8080": "c", "192.0.2.2:8080": "b"} {
 		for _, protocol := range []string{"tcp", "udp"} {

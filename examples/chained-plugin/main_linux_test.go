@@ -186,7 +186,7 @@ func TestDel(t *testing.T) {
 	t.Run("leaves another interface that has the name now", func(t *testing.T) {
 		l, _ := attached(t)
 		require.NoError(t, l.call(t.Context(), t, cni.CommandAdd, something))
-		l.inPod(t, func(pod *netif.Namespace) { require.NoError(t, pod.DeleteLink("eth0")) })
+		l.inPod(t, func(pod *netif.Namespace) { require.NoError(t, pod.Named("eth0").Delete()) })
 		_, err := l.runner.Add(t.Context(), l.list, chain.Attachment{ContainerID: "c2", NetNS: l.pod.Path(), IfName: "eth0"})
 		require.NoError(t, err)
 		l.set(t, "1")

@@ -142,7 +142,7 @@ func TestNetworks(t *testing.T) {
 	require.NoError(t, l.runner.GC(t.Context(), l.list, valid))
 	require.Empty(t, running.Diff(l.look(t)))
 
-	require.NoError(t, inPod.DeleteLink("net2"))
+	require.NoError(t, inPod.Named("net2").Delete())
 	require.ErrorContains(t, l.runner.Check(t.Context(), l.list, pod("one", one)), "net2")
 
 	for range 2 {

@@ -161,7 +161,7 @@ func TestDel(t *testing.T) {
 		require.NotContains(t, l.routes(t), route)
 	}
 	require.NotEmpty(t, l.routes(t), "the interface and its other routes stay")
-	require.NoError(t, l.inPod.DeleteLink("eth0"))
+	require.NoError(t, l.inPod.Named("eth0").Delete())
 	require.NoError(t, l.call(t.Context(), t, cni.CommandDel, nil), "del/no interface")
 	require.NoError(t, l.pod.Remove())
 	require.NoError(t, l.call(t.Context(), t, cni.CommandDel, nil), "del/no namespace")

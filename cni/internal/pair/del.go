@@ -91,7 +91,7 @@ func (a *Attachment) deleteHostEnd() error {
 			"kind", host.Kind, "alias", host.Alias)
 		return nil
 	}
-	return a.Node.DeleteLink(host.Name)
+	return a.Node.Named(host.Name).Delete()
 }
 
 // deleteContainerEnd deletes the container's interface if this network attached it: a pair of
@@ -131,7 +131,7 @@ func (a *Attachment) deleteContainerEnd(served func(netif.Link) bool) error {
 			link.Name, link.Kind)
 	}
 
-	return pod.DeleteLink(link.Name)
+	return pod.Named(link.Name).Delete()
 }
 
 // otherEnd returns the node's end of a container's interface; the zero Link if it does not
@@ -185,7 +185,7 @@ func (a *Attachment) deleteNamedEnd(served func(netif.Link) bool) error {
 		if !isNamed(host, named) || !host.Paired() || host.Alias != "" || !served(host) {
 			continue
 		}
-		if err := a.Node.DeleteLink(host.Name); err != nil {
+		if err := a.Node.Named(host.Name).Delete(); err != nil {
 			return err
 		}
 	}
@@ -232,7 +232,7 @@ func (a *Attachment) GC(ctx context.Context, valid []cni.Attachment) error {
 		if marked && link.Paired() && o.Network == a.Owner.Network &&
 			!keep[cni.Attachment{ContainerID: o.ContainerID, IfName: o.IfName}] {
 			a.Log.Info("deleting the interface of a stale attachment", "interface", link.Name, "alias", link.Alias)
-			errs = append(errs, a.Node.DeleteLink(link.Name))
+			errs = append(errs, a.Node.Named(link.Name).Delete())
 		}
 	}
 

@@ -196,7 +196,7 @@ func (a *Attachment) Plug(mtu int) error {
 	a.Container = a.Pod.On(container)
 	a.MAC = [6]byte(container.MAC)
 	a.Undo("remove the pair", func(_ context.Context, node *netif.Namespace) error {
-		return node.DeleteLink(host.Name)
+		return node.Named(host.Name).Delete()
 	})
 	return nil
 }
@@ -217,7 +217,7 @@ func (a *Attachment) removeLeftover() error {
 	}
 
 	a.Log.Warn("replacing the leftover of an earlier attachment", "interface", old.Name, "alias", old.Alias)
-	return a.Node.DeleteLink(old.Name)
+	return a.Node.Named(old.Name).Delete()
 }
 
 var errInUse = errors.New("is in use")

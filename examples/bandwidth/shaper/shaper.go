@@ -209,9 +209,9 @@ func remove(r *request, devices ...string) error {
 		return err
 	}
 
-	err = node.DeleteLink(ifbName(r.Network, r.ContainerID, r.IfName))
+	err = node.Named(ifbName(r.Network, r.ContainerID, r.IfName)).Delete()
 	for _, name := range devices {
-		err = errors.Join(err, node.DeleteLink(name))
+		err = errors.Join(err, node.Named(name).Delete())
 	}
 	return err
 }
