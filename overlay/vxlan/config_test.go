@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
@@ -68,4 +69,11 @@ func TestGoodConfiguration(t *testing.T) {
 			require.NoError(t, b.Close())
 		})
 	}
+}
+
+func TestFieldErrorMatchesThatOfPackageCNI(t *testing.T) {
+	var field *cni.FieldError
+	require.ErrorAs(t, vxlan.Config{Port: -1}.Validate(), &field)
+	require.Equal(t, "port", field.Key)
+	require.Equal(t, -1, field.Value)
 }

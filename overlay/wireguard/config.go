@@ -12,6 +12,7 @@ import (
 	"time"
 	"unicode"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
@@ -151,6 +152,15 @@ type FieldError struct {
 
 func (e *FieldError) Error() string {
 	return fmt.Sprintf("%s=%v: %s; %s", e.Key, e.Value, e.Reason, e.Fix)
+}
+
+// As lets [errors.As] match a [*cni.FieldError], so that one branch handles the settings of plugins and backends.
+func (e *FieldError) As(target any) bool {
+	field, ok := target.(**cni.FieldError)
+	if ok {
+		*field = &cni.FieldError{Key: e.Key, Value: e.Value, Reason: e.Reason, Fix: e.Fix}
+	}
+	return ok
 }
 
 // obstacleError returns an error that is both a [*FieldError] and a finding.
