@@ -27,7 +27,7 @@ func TestProgram(t *testing.T) {
 		stdout, stderr string
 	}{
 		"help is not a failure":         {[]string{"-h"}, 0, "Usage: cnikit-agent [command] [flags]\n", ""},
-		"help/by name":                  {[]string{"help"}, 0, "  uninstall  undo run and install on this host\n", ""},
+		"help/by name":                  {[]string{"help"}, 0, "  uninstall   undo run and install on this host\n", ""},
 		"help/of a command":             {[]string{"help", "install"}, 0, "Usage: cnikit-agent install [flags]\n", ""},
 		"help/asked of the command":     {[]string{"uninstall", "-help"}, 0, "Usage: cnikit-agent uninstall [flags]\n", ""},
 		"help/of run, which has a name": {[]string{"run", "-h"}, 0, "  -topology file\n", ""},

@@ -11,6 +11,7 @@ import (
 	"runtime/debug"
 	"slices"
 	"strings"
+	"text/tabwriter"
 )
 
 // The exit codes.
@@ -131,10 +132,15 @@ func (p Program) help(args []string) error {
 		return err
 	}
 	fmt.Fprintf(p.Stdout, "%s %s\n\nUsage: %[1]s [command] [flags]\n\nCommands:\n", p.Name, p.About)
+	table := tabwriter.NewWriter(p.Stdout, 0, 0, 2, ' ', 0)
 	for _, c := range p.Commands {
-		fmt.Fprintf(p.Stdout, "  %-9s  %s\n", c.Name, c.About)
+		fmt.Fprintf(table, "  %s\t%s\n", c.Name, c.About)
 	}
-	fmt.Fprintf(p.Stdout, "  %-9s  %s\n\n", "help", "print this list, or the help of a command")
+	fmt.Fprint(table, "  help\tprint this list, or the help of a command\n\n")
+	if err := table.Flush(); err != nil {
+		return err
+	}
+
 	fmt.Fprintf(p.Stdout, "The default command is %s. For its flags see \"%s help %[1]s\".\n", p.Commands[0].Name, p.Name)
 	return nil
 }
