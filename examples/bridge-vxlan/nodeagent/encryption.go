@@ -3,18 +3,13 @@ package nodeagent
 import (
 	"context"
 	"errors"
-	"flag"
 	"fmt"
-	"io"
-	"io/fs"
 	"net/netip"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/wireguard"
@@ -34,121 +29,6 @@ const (
 	codeNoHandshake    = "wireguard-no-handshake"
 	codeNoPodRange     = "wireguard-no-pod-range"
 )
-
-func keyFlag(f *flag.FlagSet, path *string) {
-	f.StringVar(path, "wireguard-key-file", "", "private key `file`, which the agent creates (default: "+
-		""+wireguard.DefaultKeyFile+", or wireguard-NETWORK.key there for another -network)")
-}
-
-// keyFile gives each network a key of its own, because an agent that returns to VXLAN removes the file.
-func keyFile(given, network string) string {
-	switch {
-	case given != "":
-		return given
-	case network == defaultNetwork:
-		return wireguard.DefaultKeyFile
-	}
-	return filepath.Join(filepath.Dir(wireguard.DefaultKeyFile), "wireguard-"+filepath.Base(network)+".key")
-}
-
-// keyFlags select the key file for a command.
-type keyFlags struct{ network, file string }
-
-func (k *keyFlags) define(f *flag.FlagSet) {
-	f.StringVar(&k.network, "network", defaultNetwork, "`name` of the network")
-	keyFlag(f, &k.file)
-}
-
-func (k *keyFlags) path() (string, error) {
-	path := keyFile(k.file, k.network)
-	if !filepath.IsAbs(path) {
-		return "", &cni.FieldError{
-			Key: "-wireguard-key-file", Value: path, Reason: "is not an absolute path", Fix: "start it with a slash",
-		}
-	}
-	return path, nil
-}
-
-func publicKeyCommand() agent.Command {
-	var k keyFlags
-	return agent.Command{
-		Name:  "public-key",
-		About: "print this node's WireGuard public key",
-		Help: `
-Prints this node's public key (the next one during a rotation), and creates the private key if
-there is none. An agent with -advertise publishes it automatically. With -source file, put it
-into the node's "data" as "` + wireguard.PublicKeyData + `".`,
-		Flags: k.define,
-		Run: func(_ context.Context, stdout io.Writer) error {
-			path, err := k.path()
-			if err != nil {
-				return err
-			}
-			keys, err := wireguard.MakeKey(path)
-			if err != nil {
-				return err
-			}
-			_, err = fmt.Fprintln(stdout, keys.Published())
-			return err
-		},
-	}
-}
-
-func rotateKeyCommand() agent.Command {
-	var k keyFlags
-	var limit time.Duration
-	return agent.Command{
-		Name:  "rotate-key",
-		About: "rotate this node's WireGuard key",
-		Help: `
-Creates the next private key, prints its public key, and waits until the running agent uses it.
-The agent switches once its source has that key, so the old one stays in use while the API
-server is down. With -source file, put the printed key into every node's file. Until the switch,
-repeating the command prints the same key.`,
-		Flags: func(f *flag.FlagSet) {
-			k.define(f)
-			f.DurationVar(&limit, "wait", time.Minute,
-				"fail if the agent has not switched within this `duration`; 0: do not wait")
-		},
-		Run: func(ctx context.Context, stdout io.Writer) error {
-			path, err := k.path()
-			if err != nil {
-				return err
-			}
-			if limit < 0 {
-				return &cni.FieldError{Key: "-wait", Value: limit.String(), Reason: "is negative", Fix: "use one such as 1m, or 0"}
-			}
-			return rotateKey(ctx, path, limit, stdout)
-		},
-	}
-}
-
-func rotateKey(ctx context.Context, path string, limit time.Duration, stdout io.Writer) error {
-	if _, err := wireguard.ReadKeys(path); errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("%s does not exist, so this node does not use WireGuard; "+
-			"if it does, give the agent's -network or -wireguard-key-file", path)
-	}
-	keys, err := wireguard.Rotate(path)
-	if err != nil {
-		return err
-	}
-	if _, err := fmt.Fprintln(stdout, keys.Next); err != nil || limit == 0 {
-		return err
-	}
-	ctx, cancel := context.WithTimeout(ctx, limit)
-	defer cancel()
-	for again := time.Tick(50 * time.Millisecond); ; {
-		if now, err := wireguard.ReadKeys(path); err != nil || now.Current == keys.Next {
-			return err
-		}
-		select {
-		case <-again:
-		case <-ctx.Done():
-			return errors.New("the old key is still in use; the agent changes when it runs and its source has the new key, " +
-				"see \"cnikit-agent status\"")
-		}
-	}
-}
 
 // status returns the state of the WireGuard device, which is empty if the node does not use one.
 func (t *tunnel) status() (wireguard.Status, error) {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"net/http"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -248,6 +249,7 @@ func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 	}
 	h.Findings = func() reconcile.Findings { return append(former.findings(n.Engine()), t.missingRanges(n.Self())...) }
 	h.Details = t.details
+	h.PrivatePages = map[string]http.Handler{"GET " + keyFilePage: http.HandlerFunc(t.serveKeyFile)}
 	h.Tables = func() []agent.Table { return t.tables(n.Config().Node) }
 	h.Metrics = []agent.Metric{{
 		Name: "cnikit_agent_tunnel_info", Help: "Always 1; the labels have the flags -backend and -also-receive.",

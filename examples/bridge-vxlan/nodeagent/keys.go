@@ -1,0 +1,192 @@
+package nodeagent
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/http"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/wireguard"
+)
+
+func keyFlag(f *flag.FlagSet, path *string) {
+	f.StringVar(path, "wireguard-key-file", "", "private key `file`, which the agent creates (default: "+
+		""+wireguard.DefaultKeyFile+", or wireguard-NETWORK.key there for another -network)")
+}
+
+// keyFile gives each network a key of its own, because an agent that returns to VXLAN removes the file.
+func keyFile(given, network string) string {
+	switch {
+	case given != "":
+		return given
+	case network == defaultNetwork:
+		return wireguard.DefaultKeyFile
+	}
+	return filepath.Join(filepath.Dir(wireguard.DefaultKeyFile), "wireguard-"+filepath.Base(network)+".key")
+}
+
+// keyFlags select the key file for a command.
+type keyFlags struct{ network, file string }
+
+func (k *keyFlags) define(f *flag.FlagSet) {
+	f.StringVar(&k.network, "network", "",
+		"`name` of the network (default: the one on this node, else "+defaultNetwork+")")
+	keyFlag(f, &k.file)
+}
+
+// path returns the key file that the flags select, or else that of this node's network.
+func (k *keyFlags) path(ctx context.Context, call *agent.Invocation) (string, error) {
+	if k.network == "" && k.file == "" {
+		return findKeyFile(ctx, call)
+	}
+
+	path := keyFile(k.file, k.network)
+	if !filepath.IsAbs(path) {
+		return "", &cni.FieldError{
+			Key: "-wireguard-key-file", Value: path, Reason: "is not an absolute path", Fix: "start it with a slash",
+		}
+	}
+	return path, nil
+}
+
+// keyFilePage is the private page on which the agent names its key file, also before it uses WireGuard.
+const keyFilePage = "/wireguard-key-file"
+
+func (t *tunnel) serveKeyFile(w http.ResponseWriter, _ *http.Request) {
+	_ = json.NewEncoder(w).Encode(t.encrypted.KeyFile) // the client reports an incomplete answer
+}
+
+// findKeyFile asks the running agent. Without one, the tunnel devices name the network, and after a reboot only its key
+// is left. The default would be wrong after a migration, which keeps flannel's name for the network.
+func findKeyFile(ctx context.Context, call *agent.Invocation) (string, error) {
+	var path string
+	if call.Get(ctx, keyFilePage, &path) == nil {
+		return path, nil
+	}
+
+	paths := keyFilesOfDevices()
+	if len(paths) == 0 {
+		paths, _ = filepath.Glob(filepath.Join(filepath.Dir(wireguard.DefaultKeyFile), "wireguard*.key")) // a valid pattern
+	}
+
+	switch {
+	case len(paths) == 0 || slices.Contains(paths, wireguard.DefaultKeyFile):
+		return wireguard.DefaultKeyFile, nil
+	case len(paths) > 1:
+		return "", fmt.Errorf("this node has several networks, with the keys %s; set -network", strings.Join(paths, ", "))
+	}
+	return paths[0], nil
+}
+
+// keyFilesOfDevices returns the key file of each network that has a tunnel device on this host.
+func keyFilesOfDevices() (paths []string) {
+	ns, err := netif.Current()
+	if err != nil {
+		return nil
+	}
+	defer ns.Close()
+
+	links, _ := ns.Links() // the existing keys are the next clue
+	for _, link := range links {
+		for _, backend := range []string{byVXLAN, byWireGuard} {
+			if network, ours := strings.CutPrefix(link.Alias, "cnikit "+backend+" "); ours {
+				paths = append(paths, keyFile("", network))
+			}
+		}
+	}
+
+	slices.Sort(paths)
+	return slices.Compact(paths)
+}
+
+func publicKeyCommand() agent.Command {
+	var k keyFlags
+	return agent.Command{
+		Name:  "public-key",
+		About: "print this node's WireGuard public key",
+		Help: `
+Prints this node's public key (the next one during a rotation), and creates the private key if
+there is none. An agent with -advertise publishes it automatically. With -source file, put it
+into the node's "data" as "` + wireguard.PublicKeyData + `".`,
+		Flags: k.define,
+		Execute: func(ctx context.Context, call *agent.Invocation) error {
+			path, err := k.path(ctx, call)
+			if err != nil {
+				return err
+			}
+			keys, err := wireguard.MakeKey(path)
+			if err != nil {
+				return err
+			}
+			_, err = fmt.Fprintln(call.Stdout, keys.Published())
+			return err
+		},
+	}
+}
+
+func rotateKeyCommand() agent.Command {
+	var k keyFlags
+	var limit time.Duration
+	return agent.Command{
+		Name:  "rotate-key",
+		About: "rotate this node's WireGuard key",
+		Help: `
+Creates the next private key, prints its public key, and waits until the running agent uses it.
+The agent switches once its source has that key, so the old one stays in use while the API
+server is down. With -source file, put the printed key into every node's file. Until the switch,
+repeating the command prints the same key.`,
+		Flags: func(f *flag.FlagSet) {
+			k.define(f)
+			f.DurationVar(&limit, "wait", time.Minute,
+				"fail if the agent has not switched within this `duration`; 0: do not wait")
+		},
+		Execute: func(ctx context.Context, call *agent.Invocation) error {
+			path, err := k.path(ctx, call)
+			if err != nil {
+				return err
+			}
+			if limit < 0 {
+				return &cni.FieldError{Key: "-wait", Value: limit.String(), Reason: "is negative", Fix: "use one such as 1m, or 0"}
+			}
+			return rotateKey(ctx, path, limit, call.Stdout)
+		},
+	}
+}
+
+func rotateKey(ctx context.Context, path string, limit time.Duration, stdout io.Writer) error {
+	if _, err := wireguard.ReadKeys(path); errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("%s does not exist, so this node does not use WireGuard; "+
+			"if it does, give the agent's -network or -wireguard-key-file", path)
+	}
+	keys, err := wireguard.Rotate(path)
+	if err != nil {
+		return err
+	}
+	if _, err := fmt.Fprintln(stdout, keys.Next); err != nil || limit == 0 {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	for again := time.Tick(50 * time.Millisecond); ; {
+		if now, err := wireguard.ReadKeys(path); err != nil || now.Current == keys.Next {
+			return err
+		}
+		select {
+		case <-again:
+		case <-ctx.Done():
+			return errors.New("the old key is still in use; the agent changes when it runs and its source has the new key, " +
+				"see \"cnikit-agent status\"")
+		}
+	}
+}
