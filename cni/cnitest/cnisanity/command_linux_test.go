@@ -288,6 +288,12 @@ func TestDirectoriesOfThePlugin(t *testing.T) {
 	require.NotEqual(t, kept, got.status, "the directory is hidden")
 	got = here.run(t, nil, append(args, "-dir", "state", "-dir", "shared", "-share", "shared")...)
 	require.Equal(t, kept, got.status)
+
+	require.NoError(t, os.WriteFile(here.path("shared/token"), []byte("precious"), 0o644))
+	got = here.run(t, nil, append(args, "-dir=state", "-dir=shared", "-share=shared", "-share=shared/token")...)
+	require.Equal(t, kept, got.status)
+	content, _ := os.ReadFile(here.path("shared/token"))
+	require.Equal(t, "precious", string(content), "a shared file in a shared directory")
 }
 
 // TestConfigurationReadOnce reads the configuration from a pipe, which can be read only

@@ -301,15 +301,25 @@ func showAgain(fd int, path string) error {
 		return err
 	}
 
-	if info.IsDir() {
-		err = os.MkdirAll(path, 0o755)
-	} else if err = os.MkdirAll(filepath.Dir(path), 0o755); err == nil {
-		err = os.WriteFile(path, nil, 0o600)
-	}
-	if err != nil {
+	if err := createMountPoint(path, info.IsDir()); err != nil {
 		return err
 	}
 	return unix.Mount(old, path, "", unix.MS_BIND|unix.MS_REC, "")
+}
+
+// createMountPoint leaves an existing path alone: inside a directory that is visible again, it is the user's real file.
+func createMountPoint(path string, isDir bool) error {
+	if isDir {
+		return os.MkdirAll(path, 0o755)
+	}
+	if _, err := os.Lstat(path); err == nil {
+		return nil
+	}
+
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return err
+	}
+	return os.WriteFile(path, nil, 0o600)
 }
 
 // resolvePath returns the path of a directory without symbolic links.
