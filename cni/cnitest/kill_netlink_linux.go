@@ -3,7 +3,6 @@ package cnitest
 import (
 	"encoding/binary"
 	"fmt"
-	"strings"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -38,13 +37,20 @@ func netlinkChange(protocol int, m syscall.NetlinkMessage) string {
 		return describeRtnetlink(m)
 	case protocol == unix.NETLINK_NETFILTER:
 		return netfilterChange(kind>>8, int(kind&0xff))
-	case protocol == unix.NETLINK_XFRM && !strings.Contains(" 12 15 1d 1f 22 24 ", fmt.Sprintf(" %x ", kind)):
-		// The list is there to leave out queries (XFRM_MSG_GET…).
+	case protocol == unix.NETLINK_XFRM && !isXFRMQuery(kind):
 		return fmt.Sprintf("XFRM message %#x", kind)
 	case protocol == unix.NETLINK_GENERIC && kind != unix.GENL_ID_CTRL: // the controller only looks up families
 		return fmt.Sprintf("generic netlink message %#x", kind)
 	}
 	return ""
+}
+
+func isXFRMQuery(kind uint16) bool {
+	switch kind {
+	case 0x12, 0x15, 0x1f, 0x23, 0x25, 0x28: // XFRM_MSG_GETSA, GETPOLICY, GETAE, GETSADINFO, GETSPDINFO, GETDEFAULT
+		return true
+	}
+	return false
 }
 
 // linkChange describes a link request, such as "set link 4 up".

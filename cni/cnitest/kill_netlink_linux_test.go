@@ -43,6 +43,8 @@ func TestNetlinkChanges(t *testing.T) {
 		{unix.NETLINK_NETFILTER, netlinkRequest(1<<8|2, 1, 2, 0, 0, 0), []string{"IPCTNL_MSG_CT_DELETE"}},
 		{unix.NETLINK_XFRM, netlinkRequest(0x10, 1), []string{"XFRM message 0x10"}},
 		{unix.NETLINK_XFRM, netlinkRequest(0x12, 1), nil},
+		{unix.NETLINK_XFRM, netlinkRequest(0x1d, 1), []string{"XFRM message 0x1d"}}, // FLUSHPOLICY
+		{unix.NETLINK_XFRM, netlinkRequest(0x23, 1), nil},                           // GETSADINFO
 		{unix.NETLINK_GENERIC, netlinkRequest(16, 1), nil},
 		{unix.NETLINK_GENERIC, netlinkRequest(0x1c, 1), []string{"generic netlink message 0x1c"}},
 		{4, netlinkRequest(20, 1), nil},
