@@ -86,7 +86,10 @@ func manifestOf(id ebpf.ProgramID) (m manifest, found bool) {
 	}
 
 	text, err := last.LookupBytes(uint32(0))
-	return m, err == nil && json.Unmarshal(text, &m) == nil && m.Version == manifestVersion
+	if err != nil || json.Unmarshal(text, &m) != nil {
+		return m, false
+	}
+	return m, m.Version == manifestVersion
 }
 
 // claim claims a place, as a takeover if the point has an orphan.

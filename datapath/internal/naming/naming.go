@@ -61,7 +61,8 @@ func Identifier(name string) string {
 	}, name)
 }
 
-// Unambiguous returns a part of an identifier. The parts do not contain two underscores, which separate them.
+// Unambiguous returns a part of an identifier. Two underscores separate the parts, so a name that could be mistaken
+// for several gets its digest appended.
 func Unambiguous(name string) string {
 	id := Identifier(name)
 	if id == name && name != "" && !strings.Contains("_"+name+"_", "__") {
