@@ -19,7 +19,7 @@ func TestOnlyOtherNamespacesNeedSysAdmin(t *testing.T) {
 		return
 	}
 	pod := rig.NewNamespace(t)
-	testenv.ForbidSetns(t)
+	testenv.DropSysAdmin(t)
 
 	own, err := netif.Open("/proc/self/ns/net")
 	require.NoError(t, err)

@@ -144,7 +144,7 @@ func TestAForbiddenNamespaceIsNotGone(t *testing.T) {
 	require.NoError(t, inside.Named("lo").AddAddresses(netip.PrefixFrom(alive.Addresses[0], 128)))
 	byPath := attachment("named", "eth0")
 	byPath.NetNS = pod.Path()
-	testenv.ForbidSetns(t)
+	testenv.DropSysAdmin(t)
 
 	judge := func(plugin string, a Attachment) State { // Judge would wait for the doubt to clear
 		seen, err := scan(Network{Name: "pods", Plugin: plugin})

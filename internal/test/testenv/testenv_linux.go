@@ -196,20 +196,21 @@ func OwnMounts(t testing.TB) bool {
 	return own(t, Root, &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS})
 }
 
-// OwnProcess is [OwnUser] for a test that changes its whole process, as [ForbidSetns] does. The process has a network
+// OwnProcess is [OwnUser] for a test that changes its whole process, as [DropSysAdmin] does. The process has a network
 // namespace of its own.
 func OwnProcess(t testing.TB) bool {
 	t.Helper()
 	return own(t, NetAdmin, &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET})
 }
 
-// ForbidSetns makes setns(2) and unshare(2) fail for the rest of the process's life, as they do in a container without
-// CAP_SYS_ADMIN. A seccomp filter reaches all threads at once, which capset(2) does not.
-func ForbidSetns(t testing.TB) {
+// DropSysAdmin makes setns(2), unshare(2) and bpf(2) fail for the rest of the process's life, as they do in a container
+// without CAP_SYS_ADMIN. A seccomp filter reaches all threads at once, which capset(2) does not.
+func DropSysAdmin(t testing.TB) {
 	t.Helper()
 	const equals = unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K
 	filter := []unix.SockFilter{
 		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}, // the number of the system call
+		{Code: equals, K: unix.SYS_BPF, Jt: 3},
 		{Code: equals, K: unix.SYS_SETNS, Jt: 2},
 		{Code: equals, K: unix.SYS_UNSHARE, Jt: 1},
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
