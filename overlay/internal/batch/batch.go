@@ -44,7 +44,7 @@ func Table[K comparable, V any](name string, s Store[K, V], o reconcile.TableOpt
 	return reconcile.NewTable(name, s, o)
 }
 
-// Without returns a store that does not observe some entries, so that the engine never deletes them.
+// Without returns a store that hides the entries that foreign matches, so that the engine never deletes them.
 func (s Store[K, V]) Without(foreign func(K, V) bool) Store[K, V] {
 	return Store[K, V]{Write: s.Write, Read: func(ctx context.Context) (map[K]V, error) {
 		seen, err := s.Read(ctx)
@@ -72,6 +72,7 @@ func (s Store[K, V]) Clear(ctx context.Context) error {
 	if err != nil || len(seen) == 0 {
 		return err
 	}
+
 	var writes []reconcile.Write[K, V]
 	for key, have := range seen {
 		writes = append(writes, reconcile.Write[K, V]{Op: reconcile.Remove, Key: key, Observed: &have})

@@ -6,7 +6,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// TunnelAddress returns the tunnel address of a node in the family of like. It is invalid if the node lacks such pods.
+// TunnelAddress returns a node's tunnel address in the same IP family as like. The result is invalid if the node has no
+// Pod CIDR in that family.
 func TunnelAddress(node overlay.Peer, like netip.Addr) netip.Addr {
 	for _, cidr := range node.PodCIDRs {
 		if cidr.Addr().Is4() == like.Is4() {

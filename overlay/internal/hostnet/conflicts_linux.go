@@ -20,7 +20,7 @@ import (
 // TakesRemote reports whether the kernel prefers a foreign route of the main table to the backend's route for another
 // node's pods: the longest prefix wins, then the lowest metric. metric is that of a backend's route to r.Dst.
 func (p *PodIndex) TakesRemote(r *nl.Route, metric int) bool {
-	cidr := p.routed(r.Dst)
+	cidr := p.routedCIDR(r.Dst)
 	return cidr.IsValid() && (r.Dst != cidr || r.Metric <= metric)
 }
 
@@ -28,15 +28,17 @@ func (p *PodIndex) TakesRemote(r *nl.Route, metric int) bool {
 // Routes to single pods that other plugins have attached are correct; they use a link of their own.
 func (p *PodIndex) TakesLocal(r *nl.Route, underlay int) bool {
 	const subnetMetric = 256 // of IPv6 routes that the kernel adds for an address
-	cidr := p.local(r.Dst)
+	cidr := p.localCIDR(r.Dst)
 	if !cidr.IsValid() {
 		return false
 	}
+
 	away := r.Type != unix.RTN_UNICAST || r.Gateway.IsValid() || r.Link == underlay
 	if r.Dst != cidr {
 		return away || !r.Dst.IsSingleIP()
 	}
-	wins := r.Metric == 0 || cidr.Addr().Is6() && r.Metric < subnetMetric
+
+	wins := r.Metric == 0 || (cidr.Addr().Is6() && r.Metric < subnetMetric)
 	return away && wins && r.Protocol != unix.RTPROT_KERNEL
 }
 
@@ -69,10 +71,12 @@ func (c conflict) finding(conn Reader, pods *PodIndex) reconcile.Finding {
 	case c.route.Dst == c.cidr && c.route.Gateway.IsValid():
 		code = codes.DuplicateRoute
 	}
+
 	route := describeRoute(conn, c.route)
 	if c.more > 0 {
 		route += fmt.Sprintf(" and %d more like it", c.more)
 	}
+
 	return reconcile.Finding{
 		Code: code, Subject: c.route.Dst.String(),
 		Message: fmt.Sprintf("route %s: not of this network, but preferred to %v, the pods of node %q",
@@ -86,6 +90,7 @@ func describeRoute(conn Reader, r nl.Route) string {
 	kinds := map[int]string{
 		unix.RTN_BLACKHOLE: "blackhole ", unix.RTN_UNREACHABLE: "unreachable ", unix.RTN_PROHIBIT: "prohibit ",
 	}
+
 	s := kinds[r.Type] + r.Dst.String()
 	if r.Gateway.IsValid() {
 		s += " via " + r.Gateway.String()
@@ -99,15 +104,15 @@ func describeRoute(conn Reader, r nl.Route) string {
 	return s
 }
 
-// Conflicts has the foreign routes that took packets for pods at the last update. The zero value is empty. It is safe
+// Conflicts holds the foreign routes that diverted pod traffic at the last update. The zero value is empty. It is safe
 // for concurrent use.
 type Conflicts struct {
 	mu       sync.Mutex
 	findings reconcile.Findings
-	links    []int // that the routes use
+	links    []int // indexes of the links that those routes use
 }
 
-// A RouteFilter reports whether a route of another table than the main one is a fault for a Pod CIDR.
+// A RouteFilter reports whether a route outside the main table conflicts with a Pod CIDR.
 type RouteFilter func(r *nl.Route, cidr netip.Prefix) bool
 
 // AnyRoute is the [RouteFilter] of a backend that uses only the main table.
@@ -118,18 +123,20 @@ func AnyRoute(*nl.Route, netip.Prefix) bool { return true }
 func (c *Conflicts) Update(conn Reader, pods *PodIndex, ofMain []nl.Route, foreign RouteFilter) {
 	var all []conflict
 	for _, r := range ofMain {
-		all = addConflict(all, conflict{route: r, cidr: cmp.Or(pods.routed(r.Dst), pods.local(r.Dst))})
+		all = addConflict(all, conflict{route: r, cidr: cmp.Or(pods.routedCIDR(r.Dst), pods.localCIDR(r.Dst))})
 	}
 	for _, everywhere := range []netip.Addr{netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
 		rules := ruleWalk{conn: conn, pods: pods, foreign: foreign, everywhere: netip.PrefixFrom(everywhere, 0)}
 		all = append(all, rules.conflicts()...)
 	}
+
 	var findings reconcile.Findings
 	var links []int
 	for _, found := range all {
 		findings = append(findings, found.finding(conn, pods))
 		links = append(links, found.route.Link)
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.findings, c.links = findings, links
@@ -142,21 +149,24 @@ func (c *Conflicts) Findings() reconcile.Findings {
 	return slices.Clone(c.findings)
 }
 
-// Outdated reports whether an event calls for an update. The events of a pod's start do not.
+// Outdated reports whether an event calls for an update. The events caused by starting a pod don't.
 func (c *Conflicts) Outdated(e nl.Event, pods *PodIndex, underlay int) bool {
 	switch e.Kind {
 	case nl.Overflow, nl.RuleEvent:
 		return true
-	case nl.LinkEvent, nl.AddrEvent: // the kernel does not announce the routes that it deletes with either
-		return c.uses(e.Link)
+	case nl.LinkEvent, nl.AddrEvent: // the kernel silently deletes routes along with their link or address
+		return c.usesLink(e.Link)
 	case nl.RouteEvent:
+		if pods.Affected(e.Dst) {
+			return true
+		}
 		away := e.Link == underlay || e.Link == 0 // 0: over several links, or none
-		return pods.Affected(e.Dst) || away && (e.OtherTable || pods.local(e.Dst).IsValid())
+		return away && (e.OtherTable || pods.localCIDR(e.Dst).IsValid())
 	}
 	return false
 }
 
-func (c *Conflicts) uses(link int) bool {
+func (c *Conflicts) usesLink(link int) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Contains(c.links, link)
@@ -174,14 +184,16 @@ type ruleWalk struct {
 // conflicts returns the routes of other tables that take packets for pods of other nodes. Tailscale and policy routing
 // add such routes. Rules for only some packets, such as marked ones, are ignored.
 func (w *ruleWalk) conflicts() (found []conflict) {
-	longest := w.pods.longest(w.everywhere.Addr())
+	longest := w.pods.longestPrefix(w.everywhere.Addr())
 	if longest == 0 {
 		return nil
 	}
+
 	rules, err := w.conn.Rules(familyOf(w.everywhere.Addr()))
 	if err != nil {
 		return nil
 	}
+
 	for _, rule := range rules {
 		to := w.selector(rule.Dst)
 		switch {
@@ -189,7 +201,7 @@ func (w *ruleWalk) conflicts() (found []conflict) {
 		case rule.Table != unix.RT_TABLE_MAIN:
 			found = append(found, w.inTable(rule)...)
 		case to.Bits() == 0 && !suppresses(rule, longest):
-			return found
+			return found // the main table answers for all Pod CIDRs, so later rules don't matter
 		default:
 			w.settled = append(w.settled, to)
 		}
@@ -197,15 +209,16 @@ func (w *ruleWalk) conflicts() (found []conflict) {
 	return found
 }
 
-// selector returns a prefix of a rule, which covers all addresses by default.
+// selector converts a rule's "from" or "to" prefix. A missing one matches all addresses.
 func (w *ruleWalk) selector(n *net.IPNet) netip.Prefix { return cmp.Or(inet.Prefix(n), w.everywhere) }
 
-// appliesToPods reports whether a rule applies to packets of the node's pods with any content.
+// appliesToPods reports whether a rule matches this node's pod traffic in general, not just certain ports or marks.
 func (w *ruleWalk) appliesToPods(r netlink.Rule) bool {
 	if r.IifName != "" || r.OifName != "" || r.Dport != nil || r.Sport != nil || r.IPProto != 0 || r.UIDRange != nil ||
 		r.Tos != 0 || r.TunID != 0 {
 		return false
 	}
+
 	if r.Invert { // "not fwmark 1" applies to nearly all packets
 		return r.Mark != 0 && r.Src == nil && r.Dst == nil
 	}
@@ -222,6 +235,7 @@ func (w *ruleWalk) inTable(rule netlink.Rule) (found []conflict) {
 		if r.Type == unix.RTN_THROW || suppresses(rule, r.Dst.Bits()) || !r.Dst.Overlaps(to) {
 			return
 		}
+
 		cidr := w.pods.lowestIn(r.Dst, func(cidr netip.Prefix) bool {
 			return cidr.Overlaps(to) && !inet.AnyCovers(w.settled, cidr) && w.foreign(r, cidr)
 		})

@@ -19,7 +19,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Reader is the part of [Conn] that reads the facts of a host. Tests of backends replace it by a kernel with faults.
+// Reader is the part of [Conn] that reads host state. Backend tests replace it with a fake kernel that injects faults.
 type Reader interface {
 	SharedLinks() ([]netlink.Link, error)
 	SharedAddrs(family int) ([]netlink.Addr, error)
@@ -34,7 +34,7 @@ type Conn struct {
 	*nl.Conn
 	*nl.Bulk
 
-	view atomic.Pointer[nl.View] // of the last subscription, because most readers have no context
+	view atomic.Pointer[nl.View] // saved from the last subscription, because most readers have no context
 }
 
 // Dial opens the namespace at a path, by default the namespace of the calling thread.
@@ -48,10 +48,12 @@ func Dial(path string) (*Conn, error) {
 		return nil, err
 	}
 	defer func() { _ = ns.Close() }()
+
 	conn, err := nl.OpenIn(ns)
 	if err != nil {
 		return nil, err
 	}
+
 	bulk, err := nl.OpenBulk(ns)
 	if err != nil {
 		conn.Close()
@@ -77,9 +79,11 @@ type Dialer struct {
 func (d *Dialer) Connect(path string) (_ *Conn, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.closed {
 		return nil, fmt.Errorf("connection of the backend: %w", fs.ErrClosed)
 	}
+
 	if d.conn == nil {
 		d.conn, err = Dial(path)
 	}
@@ -90,6 +94,7 @@ func (d *Dialer) Connect(path string) (_ *Conn, err error) {
 func (d *Dialer) Close() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.conn != nil {
 		d.conn.Close()
 	}
@@ -111,7 +116,7 @@ func (c *Conn) SharedAddrs(family int) ([]netlink.Addr, error) {
 	return c.view.Load().Addrs(c.Conn, nil, family)
 }
 
-// PortInUse reports whether a socket has a UDP port. The network is "udp", "udp4" or "udp6".
+// PortInUse reports whether a socket is bound to a UDP port. The network is "udp", "udp4" or "udp6".
 func (c *Conn) PortInUse(network string, port int) bool {
 	err := c.NS().Call(func() error {
 		socket, err := net.ListenUDP(network, &net.UDPAddr{Port: port})
@@ -144,14 +149,17 @@ func (c *Conn) WriteAddress(link netlink.Link, w reconcile.Write[netip.Prefix, A
 	if err != nil || w.Op == reconcile.Remove {
 		return err
 	}
+
 	if w.Key.Addr().Is4() {
 		if err := c.ReplaceAddr(link, addr); err != nil {
 			return err
 		}
 		return c.DemoteBroadcast(w.Key.Addr())
 	}
-	addr.Flags = unix.IFA_F_NODAD // detection would make it unusable for a second, although nobody could answer
-	if err := c.endAnycast(w.Key.Addr()); err != nil {
+
+	// Duplicate address detection would make the address unusable for a second, although nobody could answer.
+	addr.Flags = unix.IFA_F_NODAD
+	if err := c.removeAnycast(w.Key.Addr()); err != nil {
 		return err
 	}
 	return c.ReplaceAddr(link, addr)
@@ -166,10 +174,13 @@ func (c *Conn) DemoteBroadcast(addr netip.Addr) error {
 	if err == nil && len(taken) > 0 && taken[0].Type == unix.RTN_LOCAL {
 		return nil
 	}
+
 	routes, err := c.localRoutes(addr, unix.RTN_BROADCAST, netlink.FAMILY_V4)
 	if err != nil {
 		return err
 	}
+
+	// Deleting a route and appending it again puts it last.
 	for _, route := range routes {
 		if err := c.DelRoute(&route); err != nil {
 			return err
@@ -181,13 +192,14 @@ func (c *Conn) DemoteBroadcast(addr netip.Addr) error {
 	return nil
 }
 
-// endAnycast removes the anycast route for an IPv6 tunnel address. A kernel that forwards has one for the lowest
+// removeAnycast removes the anycast route for an IPv6 tunnel address. A kernel that forwards has one for the lowest
 // address of each subnet. If it is older than the tunnel address, the node sends itself no "packet too big".
-func (c *Conn) endAnycast(addr netip.Addr) error {
+func (c *Conn) removeAnycast(addr netip.Addr) error {
 	routes, err := c.localRoutes(addr, unix.RTN_ANYCAST, netlink.FAMILY_V6)
 	if err != nil {
 		return err
 	}
+
 	for _, route := range routes {
 		if !c.isOwnBridge(route.LinkIndex) { // nothing could restore the route of a foreign link
 			continue
@@ -204,13 +216,14 @@ func (c *Conn) localRoutes(addr netip.Addr, routeType, family int) ([]netlink.Ro
 	filter := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Type: routeType}
 	routes, err := c.RoutesWhere(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, family,
 		func(r netlink.Route) bool { return inet.Prefix(r.Dst).Addr() == addr })
+
 	for i := range routes {
-		routes[i].Flags = 0 // the kernel reports a link that is down there
+		routes[i].Flags = 0 // the kernel sets RTNH_F_LINKDOWN here if the link is down
 	}
 	return routes, err
 }
 
-// isOwnBridge reports whether a link has the alias of the bridges of package cni/bridge.
+// isOwnBridge reports whether a link has the alias that package cni/bridge gives its bridges.
 func (c *Conn) isOwnBridge(index int) bool {
 	link, err := c.BriefLinkByIndex(index)
 	return err == nil && link.Attrs().Alias == "cnikit:bridge"

@@ -1,5 +1,5 @@
-// Package hostnet reads the facts of a host that matter to every overlay backend: the underlay link and its MTU, the
-// sysctls for forwarding and reverse path filters, and foreign routes and routing rules that take packets for pods.
+// Package hostnet reads the host state that matters to every overlay backend: the underlay link and its MTU, the
+// forwarding and rp_filter sysctls, and foreign routes and routing rules that divert pod traffic.
 //
 // It also has the code with which backends write the entries on their devices ([Entries]) and their routes.
 //

@@ -51,10 +51,11 @@ type FDBEntry struct {
 
 func (e FDBEntry) String() string {
 	s := With("at "+e.Dst.String(), e.Dynamic, "dynamic")
-	return With(With(s, e.Port != 0, fmt.Sprintf("port %d", e.Port)), e.VNI != 0, fmt.Sprintf("vni %d", e.VNI))
+	s = With(s, e.Port != 0, fmt.Sprintf("port %d", e.Port))
+	return With(s, e.VNI != 0, fmt.Sprintf("vni %d", e.VNI))
 }
 
-// Unicast reports whether a MAC address belongs to one device.
+// Unicast reports whether a MAC address is neither zero nor multicast.
 func Unicast(mac overlay.MAC) bool { return mac != overlay.MAC{} && mac[0]&1 == 0 }
 
 // With adds a word if on is true.

@@ -33,13 +33,14 @@ func entryStore[K comparable, V any](e Entries,
 	dump func(conn EntryConn, device int, seen map[K]V) error,
 	write func(conn EntryConn, device int, writes []reconcile.Write[K, V]),
 ) batch.Store[K, V] {
-	size := 0 // of the last observation
+	size := 0 // number of entries at the last observation
 	return batch.Store[K, V]{
 		Read: func(context.Context) (map[K]V, error) {
 			conn, device, err := e.Find(false)
 			if err != nil || device == 0 {
 				return nil, err
 			}
+
 			seen := make(map[K]V, size)
 			err = dump(conn, device, seen)
 			size = len(seen)
@@ -51,7 +52,7 @@ func entryStore[K comparable, V any](e Entries,
 			case err != nil:
 			case device != 0:
 				write(conn, device, writes)
-			case writes[0].Op != reconcile.Remove:
+			case writes[0].Op != reconcile.Remove: // without the device, there is nothing to remove
 				err = NoDevice(e.Device)
 			}
 			return err
@@ -64,12 +65,13 @@ func NoDevice(name string) error {
 	return &nl.Error{Op: "find device", Object: name, Err: nl.ErrNotFound}
 }
 
-// Addresses has the addresses of the backend's device. The backend owns all of them except IPv6
+// Addresses returns the store for the device's IP addresses. The backend owns all of them except IPv6
 // link-local addresses.
 func (e Entries) Addresses() batch.Store[netip.Prefix, Address] {
 	link := func(index int) netlink.Link {
 		return &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: index, Name: e.Device}}
 	}
+
 	return entryStore(e, func(conn EntryConn, device int, seen map[netip.Prefix]Address) error {
 		all, err := conn.Addresses(link(device))
 		maps.Copy(seen, all)
@@ -81,10 +83,11 @@ func (e Entries) Addresses() batch.Store[netip.Prefix, Address] {
 	})
 }
 
-// Neighbors has the neighbors on the backend's device. The backend owns all of them.
+// Neighbors returns the store for the device's neighbor entries. The backend owns all of them.
 func (e Entries) Neighbors() batch.Store[IP, Neighbor] {
 	// Entries in other states record a running or failed resolution, or addresses that do not need one.
 	const located = unix.NUD_PERMANENT | unix.NUD_REACHABLE | unix.NUD_STALE | unix.NUD_DELAY | unix.NUD_PROBE
+
 	return entryStore(e, func(conn EntryConn, device int, seen map[IP]Neighbor) error {
 		return conn.EachNeighbor(unix.AF_UNSPEC, device, func(n *nl.Neighbor) {
 			if n.State&located != 0 && !n.IP.IsMulticast() {
@@ -96,7 +99,7 @@ func (e Entries) Neighbors() batch.Store[IP, Neighbor] {
 	}))
 }
 
-// FDB has the forwarding entries of the backend's device. The backend owns all entries, even foreign ones,
+// FDB returns the store for the device's forwarding entries. The backend owns all entries, even foreign ones,
 // because the kernel does not store a mark on them. A dump can miss entries during concurrent writes;
 // setting an existing entry has no effect, so a miss costs one request, and the next observation is correct.
 func (e Entries) FDB() batch.Store[FDBKey, FDBEntry] {
@@ -126,11 +129,13 @@ func writeNeighbors[K comparable, V any](entry func(*reconcile.Write[K, V]) nl.N
 		if writes[0].Op == reconcile.Remove {
 			op = nl.Delete
 		}
+
 		all = all[:0]
 		for i := range writes {
 			all = append(all, entry(&writes[i]))
 			all[i].Link = device
 		}
+
 		for i, err := range conn.WriteNeighbors(op, all) {
 			writes[i].Err = err
 		}

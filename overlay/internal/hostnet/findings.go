@@ -81,7 +81,7 @@ func MTUTooLarge(mtu int, link string, linkMTU, overhead int) Obstacle {
 	}
 }
 
-// NameTaken reports a foreign link of some kind that has the name of the device.
+// NameTaken reports that a foreign link of the given kind already has the device's name.
 func NameTaken(name, kind string) Obstacle {
 	return Obstacle{
 		Code: codes.DeviceTaken, Subject: name, Key: "device", Value: name,

@@ -18,11 +18,11 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// scanPause is the least time between two dumps, for a host whose routes change all the time.
+// scanPause is the minimum time between two route dumps. It limits the cost on a host whose routes change all the time.
 const scanPause = time.Second
 
-// A RouteMonitor finds conflicting routes for a backend that does not look for them, and whose routes have no known
-// mark. In case of doubt it takes a route for the backend's. Its methods are safe for concurrent use.
+// A RouteMonitor finds conflicting routes for a backend that doesn't look for them, and whose own routes have no known
+// mark. When in doubt, it assumes that a route is the backend's. Its methods are safe for concurrent use.
 type RouteMonitor struct {
 	Device, Bridge string        // the links of the backend and of the pods; empty: none
 	Resync         time.Duration // finds routes that are older than their peer; 0 or less: never
@@ -33,23 +33,25 @@ type RouteMonitor struct {
 
 	mu       sync.Mutex
 	outdated chan struct{}                  // nil before Run
-	gateways map[netip.Prefix][2]netip.Addr // the addresses of the peer with a Pod CIDR
-	origins  map[routeOrigin]struct{}       // of the backend's routes, at the last scan
-	device   int                            // index, likewise
-	underlay int                            // likewise
+	gateways map[netip.Prefix][2]netip.Addr // each peer's Underlay and Alternate, by Pod CIDR
+	origins  map[routeOrigin]struct{}       // origins of the backend's routes at the last scan
+	device   int                            // link index at the last scan
+	underlay int                            // link index at the last scan
 }
 
 // A routeOrigin is what an event tells about the owner of a route.
 type routeOrigin struct{ link, protocol int }
 
-// Update passes on a change of the topology. A nil self keeps the last own node. It does no I/O.
+// Update applies a topology change. A nil self leaves the local node as it was. It does no I/O.
 func (m *RouteMonitor) Update(self *overlay.Peer, c overlay.Change) {
 	m.pods.Change(c)
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.gateways == nil {
 		m.gateways = map[netip.Prefix][2]netip.Addr{}
 	}
+
 	for _, p := range c.Removed {
 		for _, cidr := range p.PodCIDRs {
 			delete(m.gateways, cidr)
@@ -60,6 +62,7 @@ func (m *RouteMonitor) Update(self *overlay.Peer, c overlay.Change) {
 			m.gateways[cidr] = [2]netip.Addr{p.Underlay, p.Alternate}
 		}
 	}
+
 	if self != nil && !self.Equal(m.pods.Self()) {
 		m.pods.SetSelf(*self)
 		wait.Notify(m.outdated)
@@ -78,6 +81,7 @@ func (m *RouteMonitor) Run(ctx context.Context, changed func()) error {
 	}
 	defer conn.Close()
 	conn.view.Store(nl.ViewOf(ctx))
+
 	outdated := make(chan struct{}, 1)
 	m.mu.Lock()
 	m.outdated = outdated
@@ -88,6 +92,7 @@ func (m *RouteMonitor) Run(ctx context.Context, changed func()) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	scans.Go(func() { m.keepScanning(ctx, conn, outdated, changed) })
+
 	kinds := []nl.EventKind{nl.LinkEvent, nl.AddrEvent, nl.RouteEvent, nl.RuleEvent}
 	return nl.Watch(ctx, conn.NS(), kinds, func(events []nl.Event) {
 		if slices.ContainsFunc(events, m.needsScan) {
@@ -105,6 +110,7 @@ func (m *RouteMonitor) keepScanning(ctx context.Context, conn *Conn, outdated ch
 		case <-outdated:
 		case <-resync:
 		}
+
 		before := m.Findings()
 		if m.scan(conn) != nil { // such as an interrupted dump
 			wait.Notify(outdated)
@@ -112,6 +118,7 @@ func (m *RouteMonitor) keepScanning(ctx context.Context, conn *Conn, outdated ch
 		if !slices.Equal(before, m.Findings()) {
 			changed()
 		}
+
 		wait.Sleep(ctx, scanPause)
 	}
 }
@@ -120,10 +127,15 @@ func (m *RouteMonitor) keepScanning(ctx context.Context, conn *Conn, outdated ch
 func (m *RouteMonitor) needsScan(e nl.Event) bool {
 	m.mu.Lock()
 	_, sameOrigin := m.origins[routeOrigin{e.Link, e.Protocol}]
-	onDevice, underlay := e.Link == m.device && m.device != 0, m.underlay
+	onDevice := e.Link == m.device && m.device != 0
+	underlay := m.underlay
 	m.mu.Unlock()
-	if e.Kind == nl.RouteEvent && !m.conflicts.uses(e.Link) {
-		if onDevice || sameOrigin && !e.OtherTable && m.pods.Remote(e.Dst) == e.Dst {
+
+	if e.Kind == nl.RouteEvent && !m.conflicts.usesLink(e.Link) {
+		if onDevice {
+			return false
+		}
+		if sameOrigin && !e.OtherTable && m.pods.Remote(e.Dst) == e.Dst {
 			return false
 		}
 	}
@@ -145,14 +157,18 @@ func (m *RouteMonitor) scan(conn *Conn) error {
 	if err := s.read(conn); err != nil {
 		return fmt.Errorf("read routes: %w", err)
 	}
+
 	m.conflicts.Update(conn, &m.pods, s.conflicting(), s.foreignInTable)
+
 	origins := map[routeOrigin]struct{}{}
 	for _, r := range s.own {
 		origins[routeOrigin{r.Link, r.Protocol}] = struct{}{}
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.origins, m.device, m.underlay = origins, s.deviceIndex, s.underlayIndex
+	m.origins = origins
+	m.device, m.underlay = s.deviceIndex, s.underlayIndex
 	return nil
 }
 
@@ -177,47 +193,51 @@ func (s *routeScan) read(conn *Conn) error {
 			s.bridgeIndex = attrs.Index
 		}
 	}
-	underlay, unread := FindUnderlay(conn, s.pods.Self().Underlay, s.deviceIndex)
-	if err := errors.Join(err, unread); err != nil {
+
+	underlay, underlayErr := FindUnderlay(conn, s.pods.Self().Underlay, s.deviceIndex)
+	if err := errors.Join(err, underlayErr); err != nil {
 		return err
 	}
 	s.underlayIndex = underlay.Index
-	return EachMainRoute(conn, s.sort)
+
+	return EachMainRoute(conn, s.classifyRoute)
 }
 
-func (s *routeScan) sort(r *nl.Route) {
-	cidr := s.pods.routed(r.Dst)
+// classifyRoute files a route under own, summary, unattributed or local, or ignores it if it is harmless.
+func (s *routeScan) classifyRoute(r *nl.Route) {
+	cidr := s.pods.routedCIDR(r.Dst)
 	switch {
 	case cidr.IsValid() && !s.leadsToPeer(r, cidr):
 		s.unattributed = append(s.unattributed, *r)
 	case cidr == r.Dst:
 		s.adopt(*r)
-	case cidr.IsValid(): // to some pods of the peer, the right way
-	case uses(r, s.deviceIndex):
+	case cidr.IsValid(): // a more specific route that still leads to the peer
+	case usesLink(r, s.deviceIndex):
 		s.summary = append(s.summary, r.Dst)
-	case uses(r, s.bridgeIndex):
-	case r.Type != unix.RTN_UNICAST && s.pods.local(r.Dst) == r.Dst: // a backend may drop packets for unused pod IPs
+	case usesLink(r, s.bridgeIndex):
+	case r.Type != unix.RTN_UNICAST && s.pods.localCIDR(r.Dst) == r.Dst: // a backend may drop packets for unused pod IPs
 	case s.pods.TakesLocal(r, s.underlayIndex):
 		s.local = append(s.local, *r)
 	}
 }
 
-func uses(r *nl.Route, link int) bool {
+func usesLink(r *nl.Route, link int) bool {
 	return link != 0 && (r.Link == link || slices.Contains(r.Paths, link))
 }
 
-// leadsToPeer reports whether a route takes the backend's device, or has the node with the Pod CIDR as its gateway.
+// leadsToPeer reports whether a route goes through the backend's device, or via the node that has the Pod CIDR.
 func (s *routeScan) leadsToPeer(r *nl.Route, cidr netip.Prefix) bool {
-	if uses(r, s.deviceIndex) {
+	if usesLink(r, s.deviceIndex) {
 		return true
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	addresses := s.gateways[cidr]
 	return r.Gateway.IsValid() && slices.Contains(addresses[:], r.Gateway)
 }
 
-// adopt takes a route for the backend's, unless one with a lower metric came first.
+// adopt records a route as the backend's, unless one with a lower metric came first.
 func (s *routeScan) adopt(r nl.Route) {
 	if _, known := s.own[r.Dst]; !known {
 		s.own[r.Dst] = r
@@ -231,12 +251,14 @@ func (s *routeScan) conflicting() []nl.Route {
 			s.adopt(r) // the backend may use a router, or several devices
 		}
 	}
+
 	found := s.local
 	for _, r := range s.unattributed {
 		own, known := s.own[s.pods.Remote(r.Dst)]
 		sameHop := r.Link == own.Link && r.Gateway == own.Gateway && r.Type == own.Type
 		sameMark := r.Protocol == own.Protocol && own.Protocol > unix.RTPROT_STATIC
-		if !known || !sameHop && !sameMark && s.pods.TakesRemote(&r, own.Metric) {
+		looksForeign := !sameHop && !sameMark
+		if !known || (looksForeign && s.pods.TakesRemote(&r, own.Metric)) {
 			found = append(found, r)
 		}
 	}

@@ -6,7 +6,7 @@ const MinIPv6MTU = 1280
 // InnerMTU returns the largest packet that a tunnel carries over a link.
 func InnerMTU(linkMTU, overhead int) int { return min(linkMTU, 65535) - overhead }
 
-// LesserMTU returns the lesser of two MTUs, of which 0 is unlimited.
+// LesserMTU returns the lesser of two MTUs, where 0 means unlimited.
 func LesserMTU[T int | int32](a, b T) T {
 	if a == 0 || b == 0 {
 		return a + b
@@ -14,8 +14,8 @@ func LesserMTU[T int | int32](a, b T) T {
 	return min(a, b)
 }
 
-// LeastAdvertised limits an MTU to those that peers advertise, which are the keys of counts. One peer must not disable
-// IPv6 in all pods, so values below its minimum count as that.
+// LeastAdvertised caps mtu at the smallest MTU that a peer advertises; the keys of counts are those MTUs. One peer must
+// not disable IPv6 in all pods, so advertised values are raised to [MinIPv6MTU].
 func LeastAdvertised(mtu int, counts map[int]int) int {
 	for advertised := range counts {
 		if advertised != 0 {

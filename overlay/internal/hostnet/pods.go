@@ -13,8 +13,8 @@ import (
 type PodIndex struct {
 	mu      sync.RWMutex
 	self    overlay.Peer
-	owners  map[netip.Prefix]string // the names of the other nodes
-	lengths map[length]int          // the number of their Pod CIDRs
+	owners  map[netip.Prefix]string // peer names, by Pod CIDR
+	lengths map[length]int          // how many of those CIDRs have each prefix length
 }
 
 type length struct {
@@ -28,6 +28,7 @@ func lengthOf(p netip.Prefix) length { return length{p.Addr().Is4(), p.Bits()} }
 func (p *PodIndex) Replace(self overlay.Peer, peers []overlay.Peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	p.self = self
 	p.owners = make(map[netip.Prefix]string, len(peers)*len(self.PodCIDRs))
 	p.lengths = map[length]int{}
@@ -38,9 +39,11 @@ func (p *PodIndex) Replace(self overlay.Peer, peers []overlay.Peer) {
 func (p *PodIndex) Change(c overlay.Change) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.owners == nil {
 		p.owners, p.lengths = map[netip.Prefix]string{}, map[length]int{}
 	}
+
 	for _, peer := range c.Removed {
 		for _, cidr := range peer.PodCIDRs {
 			if _, known := p.owners[cidr]; known {
@@ -49,6 +52,7 @@ func (p *PodIndex) Change(c overlay.Change) {
 			}
 		}
 	}
+
 	p.add(c.Added)
 }
 
@@ -71,24 +75,25 @@ func Decrement[K comparable](counts map[K]int, key K) {
 	}
 }
 
-// SetSelf sets the own node.
+// SetSelf sets the local node.
 func (p *PodIndex) SetSelf(self overlay.Peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.self = self
 }
 
-// Self returns the own node, which is zero before the first topology.
+// Self returns the local node, which is zero before the first topology.
 func (p *PodIndex) Self() overlay.Peer {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	return p.self
 }
 
-// Owner returns the name of the node with a Pod CIDR, which may be the own node, or "".
+// Owner returns the name of the node that has this Pod CIDR, which may be the local node, or "".
 func (p *PodIndex) Owner(cidr netip.Prefix) string {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
+
 	if slices.Contains(p.self.PodCIDRs, cidr) {
 		return p.self.Name
 	}
@@ -99,6 +104,7 @@ func (p *PodIndex) Owner(cidr netip.Prefix) string {
 func (p *PodIndex) Remote(dst netip.Prefix) netip.Prefix {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
+
 	for l := range p.lengths {
 		cidr := netip.PrefixFrom(dst.Addr(), l.bits).Masked()
 		if _, known := p.owners[cidr]; known && l.bits <= dst.Bits() {
@@ -108,16 +114,16 @@ func (p *PodIndex) Remote(dst netip.Prefix) netip.Prefix {
 	return netip.Prefix{}
 }
 
-// routed is Remote for the families in which the own node has pods.
-func (p *PodIndex) routed(dst netip.Prefix) netip.Prefix {
+// routedCIDR is like Remote, but only for the IP families in which this node has pods.
+func (p *PodIndex) routedCIDR(dst netip.Prefix) netip.Prefix {
 	if !TunnelAddress(p.Self(), dst.Addr()).IsValid() {
 		return netip.Prefix{}
 	}
 	return p.Remote(dst)
 }
 
-// local returns the own Pod CIDR that contains a destination or equals it, else the zero prefix.
-func (p *PodIndex) local(dst netip.Prefix) netip.Prefix {
+// localCIDR returns this node's Pod CIDR that contains or equals dst, else the zero prefix.
+func (p *PodIndex) localCIDR(dst netip.Prefix) netip.Prefix {
 	for _, cidr := range p.Self().PodCIDRs {
 		if inet.Covers(cidr, dst) {
 			return cidr
@@ -126,19 +132,21 @@ func (p *PodIndex) local(dst netip.Prefix) netip.Prefix {
 	return netip.Prefix{}
 }
 
-// Affected reports whether a route to dst may redirect packets of pods. Routes to single pods of this node do not
-// count, because plugins add many.
+// Affected reports whether a route to dst may divert pod traffic. Host routes to this node's pods don't count, because
+// plugins add many.
 func (p *PodIndex) Affected(dst netip.Prefix) bool {
-	if p.local(dst).IsValid() {
+	if p.localCIDR(dst).IsValid() {
 		return !dst.IsSingleIP()
 	}
-	return p.routed(dst).IsValid()
+	return p.routedCIDR(dst).IsValid()
 }
 
-// longest returns the greatest length of the other nodes' Pod CIDRs in the family of like; 0: none is routed.
-func (p *PodIndex) longest(like netip.Addr) (bits int) {
+// longestPrefix returns the longest prefix length among the peers' Pod CIDRs in the same IP family as like, or 0 if
+// none is routed.
+func (p *PodIndex) longestPrefix(like netip.Addr) (bits int) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
+
 	for l := range p.lengths {
 		if l.is4 == like.Is4() && TunnelAddress(p.self, like).IsValid() {
 			bits = max(bits, l.bits)
@@ -147,15 +155,16 @@ func (p *PodIndex) longest(like netip.Addr) (bits int) {
 	return bits
 }
 
-// lowestIn returns the lowest wanted Pod CIDR of another node that overlaps dst, else the zero prefix.
+// lowestIn returns the lowest remote Pod CIDR that overlaps dst and satisfies wanted, else the zero prefix.
 func (p *PodIndex) lowestIn(dst netip.Prefix, wanted func(netip.Prefix) bool) (lowest netip.Prefix) {
 	around := p.Remote(dst)
 	if around.IsValid() && wanted(around) {
 		return around
 	}
-	if around.IsValid() || dst.Bits() >= p.longest(dst.Addr()) {
+	if around.IsValid() || dst.Bits() >= p.longestPrefix(dst.Addr()) {
 		return netip.Prefix{}
 	}
+
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	for cidr := range p.owners {

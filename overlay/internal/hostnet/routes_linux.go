@@ -30,15 +30,17 @@ func SendRoutes(conn RouteConn, op nl.Op, routes []nl.Route) []error {
 // retryRoute repeats a write whose gateway or source the kernel has refused.
 func retryRoute(conn RouteConn, op nl.Op, r nl.Route, err error) error {
 	write := func(op nl.Op, r nl.Route) error { return conn.WriteRoutes(op, []nl.Route{r})[0] }
+
 	switch {
 	case !r.OnLink && r.Link != 0 && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)):
 		r.OnLink = true // a direct peer in another subnet of the same link
 		return write(op, r)
 	case r.OnLink && r.Gateway.Is6() && errors.Is(err, unix.EINVAL):
-		// Many kernels refuse an IPv6 gateway that they reach over another link, if only by the route that is to be replaced.
-		step := nl.Route{Dst: netip.PrefixFrom(r.Gateway, 128), Link: r.Link, Metric: 1024, Protocol: r.Protocol}
-		if refused := write(nl.Add, step); refused == nil || errors.Is(refused, nl.ErrExists) {
-			return errors.Join(write(op, r), write(nl.Delete, step))
+		// Many kernels refuse an IPv6 gateway that they can reach over another link, even if only through the route that
+		// we are replacing. A temporary host route puts the gateway on our link.
+		hostRoute := nl.Route{Dst: netip.PrefixFrom(r.Gateway, 128), Link: r.Link, Metric: 1024, Protocol: r.Protocol}
+		if addErr := write(nl.Add, hostRoute); addErr == nil || errors.Is(addErr, nl.ErrExists) {
+			return errors.Join(write(op, r), write(nl.Delete, hostRoute))
 		}
 	case r.Src.Is4() && errors.Is(err, unix.EINVAL) && claimSource(conn, r.Src):
 		return write(op, r)
@@ -46,12 +48,12 @@ func retryRoute(conn RouteConn, op nl.Op, r nl.Route, err error) error {
 	return err
 }
 
-// claimSource reports whether the kernel now accepts the tunnel address as a source;
+// claimSource tries to make the kernel accept the tunnel address as a route's source, and reports whether it now does;
 // see [Conn.DemoteBroadcast].
 func claimSource(conn RouteConn, addr netip.Addr) bool {
 	found, err := conn.RouteFor(addr, addr)
 	if err != nil || found.Type != unix.RTN_BROADCAST {
-		return err == nil && found.Type == unix.RTN_LOCAL // after an earlier route of the same batch
+		return err == nil && found.Type == unix.RTN_LOCAL // already claimed for an earlier route of this batch
 	}
 	return conn.DemoteBroadcast(addr) == nil
 }

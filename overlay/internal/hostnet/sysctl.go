@@ -27,9 +27,9 @@ const (
 
 func linkSysctl(link, name string) string { return linkSysctls + link + "/" + name }
 
-// WantedSysctls returns the settings that the pods of a node need with these tunnel devices. Their reverse path filter
-// is loose, because packets from the addresses of nodes arrive there, too. IPv6 has one sysctl for forwarding on all
-// links, and no filter.
+// WantedSysctls returns the sysctls that a node's pods need with these tunnel devices. The devices get a loose
+// rp_filter, because packets from node IPs arrive on them too. IPv6 has one forwarding sysctl for all links, and no
+// rp_filter.
 func WantedSysctls(self overlay.Peer, forwarding bool, devices ...string) map[string]string {
 	all := map[string]string{}
 	forward := func(key string) {
@@ -37,6 +37,7 @@ func WantedSysctls(self overlay.Peer, forwarding bool, devices ...string) map[st
 			all[key] = "1"
 		}
 	}
+
 	for _, cidr := range self.PodCIDRs {
 		if !cidr.Addr().Is4() {
 			forward(ipv6Forwarding)
@@ -79,9 +80,11 @@ func (s *Sysctls) Observe(context.Context) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s.mu.Lock()
 	keys := s.keys
 	s.mu.Unlock()
+
 	seen := map[string]string{}
 	for _, key := range keys {
 		value, err := readSysctl(conn, key)
@@ -102,6 +105,7 @@ func readSysctl(conn SysctlConn, key string) (string, error) {
 	if !isFilter {
 		return conn.Sysctl(key)
 	}
+
 	strict, err := FiltersStrictly(conn, link)
 	if strict {
 		return rpStrict, nil
@@ -116,11 +120,14 @@ func (s *Sysctls) Apply(_ context.Context, key, want string, _ *string) error {
 	if err != nil {
 		return err
 	}
-	if key == ipv6Forwarding { // which would end the host's routes from router advertisements
+
+	// IPv6 forwarding would remove the routes that the host has learned from router advertisements.
+	if key == ipv6Forwarding {
 		if err := conn.KeepAdvertisements(); err != nil {
 			return err
 		}
 	}
+
 	_, err = conn.SetSysctl(key, want)
 	if errors.Is(err, nl.ErrNotFound) && strings.HasPrefix(key, linkSysctls) {
 		return nil

@@ -39,7 +39,7 @@ func FindUnderlay(conn Reader, own netip.Addr, tunnel int) (Uplink, error) {
 	return Uplink{}, err
 }
 
-// ReadUplink reads a link for a tunnel in the family of like.
+// ReadUplink reads a link for a tunnel in the same IP family as like. A missing link yields the zero Uplink.
 func ReadUplink(conn Reader, index int, like netip.Addr) (Uplink, error) {
 	link, err := conn.BriefLinkByIndex(index)
 	if errors.Is(err, nl.ErrNotFound) {
@@ -61,6 +61,7 @@ func uplinkOf(conn Reader, link netlink.Link, like netip.Addr) (Uplink, error) {
 	if like.Is4() {
 		return u, nil
 	}
+
 	text, err := conn.Sysctl("net/ipv6/conf/" + u.Name + "/mtu")
 	if err != nil && !errors.Is(err, nl.ErrNotFound) {
 		return Uplink{}, err
@@ -70,21 +71,24 @@ func uplinkOf(conn Reader, link netlink.Link, like netip.Addr) (Uplink, error) {
 	return u, nil
 }
 
-// LikelyUplink guesses the link to other nodes without a look at routes. That is the underlay, unless it is off-link;
-// then it is the NIC with the least MTU. Without a NIC the result has only the MTU of Ethernet.
+// LikelyUplink guesses the link to other nodes without reading routes. That is the underlay, unless it is off-link;
+// then it is the NIC with the smallest MTU. If there is no NIC, only UsableMTU is set, to Ethernet's default.
 func LikelyUplink(conn Reader, underlay Uplink, like netip.Addr) (Uplink, error) {
 	if !underlay.OffLink {
 		return underlay, nil
 	}
+
 	links, err := conn.SharedLinks()
 	if err != nil {
 		return Uplink{}, err
 	}
+
 	narrowest := Uplink{UsableMTU: ethernetMTU}
 	for _, link := range links {
 		if !isNIC(link) {
 			continue
 		}
+
 		nic, err := uplinkOf(conn, link, like)
 		if err != nil {
 			return Uplink{}, err
@@ -102,6 +106,7 @@ func isNIC(link netlink.Link) bool {
 	if attrs.RawFlags&(unix.IFF_UP|unix.IFF_LOOPBACK) != unix.IFF_UP || attrs.MasterIndex != 0 {
 		return false
 	}
+
 	if link.Type() == "veth" {
 		return attrs.Alias == ""
 	}
@@ -122,6 +127,7 @@ func DownLinks(uplinks ...Uplink) (found reconcile.Findings) {
 	if len(uplinks) > 1 {
 		which = "one of the links"
 	}
+
 	for _, l := range uplinks {
 		var state, fix string
 		switch {
@@ -132,6 +138,7 @@ func DownLinks(uplinks ...Uplink) (found reconcile.Findings) {
 		default:
 			continue
 		}
+
 		found = append(found, reconcile.Finding{
 			Code: codes.UnderlayDown, Subject: l.Name,
 			Message: fmt.Sprintf("%s: %s to the other nodes %s", l.Name, which, state), Fix: fix,

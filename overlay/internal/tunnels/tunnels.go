@@ -16,8 +16,8 @@ import (
 // Linger is the default time for which a tunnel stays in use after its last advertisement.
 const Linger = 30 * time.Second
 
-// most limits the tunnels in use, so that nodes with absurd advertisements do not cause thousands of rules.
-const most = 6
+// maxTunnels limits the tunnels in use, so that nodes with absurd advertisements do not cause thousands of rules.
+const maxTunnels = 6
 
 // These are the names of the filter's targets that keep other senders out of the tunnel. Agents wait for them.
 const (
@@ -25,13 +25,13 @@ const (
 	FilterRules     = "filter rules"
 )
 
-// These are IP protocols. A tunnel that describes the second may also use the first.
+// These are IP protocol numbers. A tunnel that declares IPv6InIP may also send IPv4InIP.
 const (
 	IPv4InIP = 4
 	IPv6InIP = 41
 )
 
-// Name returns the packets that a firewall must pass for a tunnel.
+// Name describes the traffic that a firewall must allow for a tunnel, such as "UDP port 4789".
 func Name(p overlay.Packets) string {
 	switch p.Protocol {
 	case 0:
@@ -54,10 +54,10 @@ func (id ID) Of(p overlay.Peer) ID {
 	case id.VNI == 0:
 		return ID{Port: cmp.Or(p.Tunnel.Port, id.Port)}
 	}
-	return ID{cmp.Or(p.Tunnel.Port, id.Port), cmp.Or(p.Tunnel.VNI, id.VNI)}
+	return ID{Port: cmp.Or(p.Tunnel.Port, id.Port), VNI: cmp.Or(p.Tunnel.VNI, id.VNI)}
 }
 
-// Device returns the name of a device that only receives. It has at most 15 bytes.
+// Device returns the name of the tunnel's receive-only device. It is at most 15 bytes long.
 func (id ID) Device() string { return fmt.Sprintf("v%dp%d", id.VNI, id.Port) }
 
 // A Set has the tunnels in use besides the configured one. It is safe for concurrent use.
@@ -67,9 +67,9 @@ type Set struct {
 	woken  chan struct{}
 
 	mu    sync.Mutex
-	self  ID               // advertised by the own node
-	nodes map[ID]int       // number of advertisements
-	until map[ID]time.Time // the end of each tunnel without an advertisement
+	self  ID               // advertised by this node
+	nodes map[ID]int       // how many nodes advertise each tunnel
+	until map[ID]time.Time // when each tunnel that is no longer advertised expires
 	used  []ID
 }
 
@@ -82,19 +82,22 @@ func NewSet(own ID, linger time.Duration) *Set {
 func (s *Set) Replace(self overlay.Peer, peers []overlay.Peer) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for id := range s.nodes {
 		s.nodes[id] = 0
 	}
+
 	s.self = s.own.Of(self)
 	s.count(1, self)
 	s.count(1, peers...)
 	s.update()
 }
 
-// Change changes some peers.
+// Change removes and adds peers.
 func (s *Set) Change(c overlay.Change) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.count(-1, c.Removed...)
 	s.count(1, c.Added...)
 	s.update()
@@ -120,18 +123,20 @@ func (s *Set) update() {
 	if len(s.nodes) == 0 {
 		return
 	}
+
 	s.expire()
 	wait.Notify(s.woken)
 }
 
-// expire computes the tunnels in use, and returns the time at which the next one ends; zero: never.
+// expire recomputes the tunnels in use. It returns when the next one expires, or the zero time if none will.
 func (s *Set) expire() (next time.Time) {
 	now := time.Now()
 	for id, nodes := range s.nodes {
 		end := cmp.Or(s.until[id], now.Add(s.linger))
 		delete(s.until, id)
+
 		switch {
-		case nodes > 0:
+		case nodes > 0: // still advertised
 		case !now.Before(end):
 			delete(s.nodes, id)
 		default:
@@ -141,26 +146,29 @@ func (s *Set) expire() (next time.Time) {
 			}
 		}
 	}
-	s.used = s.choose()
+
+	s.used = s.chooseTunnels()
 	return next
 }
 
-// choose prefers the tunnel of the own node, and then the tunnels of many nodes.
-func (s *Set) choose() []ID {
+// chooseTunnels returns the tunnels to keep, sorted. If there are too many, it prefers the one that this node
+// advertises, and then those that the most nodes advertise.
+func (s *Set) chooseTunnels() []ID {
 	byValue := func(a, b ID) int { return cmp.Or(a.Port-b.Port, a.VNI-b.VNI) }
 	weight := func(id ID) int {
 		if id == s.self {
-			return 1 << 30
+			return 1 << 30 // more than any node count
 		}
 		return s.nodes[id]
 	}
+
 	ids := slices.SortedFunc(maps.Keys(s.nodes), func(a, b ID) int { return cmp.Or(weight(b)-weight(a), byValue(a, b)) })
-	ids = ids[:min(len(ids), most-1)]
+	ids = ids[:min(len(ids), maxTunnels-1)] // the configured tunnel counts too
 	slices.SortFunc(ids, byValue)
 	return ids
 }
 
-// Run ends tunnels when their time is over, and calls changed after each change of Others, until ctx ends.
+// Run expires lingering tunnels, and calls changed whenever the result of Others changes, until ctx ends.
 func (s *Set) Run(ctx context.Context, changed func()) {
 	var reported []ID
 	for ctx.Err() == nil {
@@ -170,10 +178,12 @@ func (s *Set) Run(ctx context.Context, changed func()) {
 			timer = time.After(time.Until(next))
 		}
 		s.mu.Unlock()
+
 		if used := s.Others(); !slices.Equal(used, reported) {
 			reported = used
 			changed()
 		}
+
 		select {
 		case <-ctx.Done():
 		case <-s.woken:
