@@ -38,7 +38,7 @@ type Config struct {
 	// the kind "no-next-hop". A gateway that is not on a link becomes one of the kind "off-link".
 	NextHop func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error)
 
-	// Device returns a new value for the tunnel device of the own node, such as a [netlink.Iptun]; nil: the backend has
+	// Device returns a new value for this node's tunnel device, such as a [netlink.Iptun]; nil: the backend has
 	// no tunnel. The backend sets its name to Description.Device, and its MTU.
 	Device func(self overlay.Peer) netlink.Link
 	// Overhead is the number of bytes that the tunnel adds to a packet over IPv4. Over IPv6, the backend adds 20.
@@ -55,6 +55,7 @@ func (c Config) validate() error {
 			errs = append(errs, fmt.Errorf("%s=%#v: %s", key, value, reason))
 		}
 	}
+
 	d := c.Description
 	refuse(!regexp.MustCompile(`^[\w.-]{1,63}$`).MatchString(c.Name), "Name", c.Name,
 		`not a name; use 1 to 63 letters, digits, "-", "_" and "."`)
@@ -63,11 +64,13 @@ func (c Config) validate() error {
 	refuse(c.NextHop == nil, "NextHop", nil, "missing; return the gateway for a Pod CIDR")
 	refuse(d.Encrypted, "Description.Encrypted", true, "packets without a route to the device would leave unencrypted; "+
 		"wrap the backend in one that drops them, and set it in the wrapper's Describe")
+
 	if c.Device == nil {
 		refuse(d.Device != "" || c.Overhead != 0, "Device", nil,
 			"missing; return the tunnel device, or leave Description.Device and Overhead out")
 		return errors.Join(errs...)
 	}
+
 	refuse(c.Overhead <= 0, "Overhead", c.Overhead, "not positive; use the size of the tunnel's headers")
 	reason := names.Interface(d.Device)
 	refuse(reason != "", "Description.Device", d.Device, reason+"; name the tunnel device")
@@ -88,7 +91,7 @@ func (r route) String() string {
 	return hostnet.With(s, r.odd, "with other settings")
 }
 
-// A hop is a desired route.
+// A hop is a desired route and the node that it leads to.
 type hop struct {
 	route
 	node string
@@ -110,7 +113,7 @@ type backend struct {
 	resolving   []reconcile.Target // the targets for neighbors and forwarding entries
 
 	mu       sync.Mutex
-	self     overlay.Peer // the last own node
+	self     overlay.Peer // this node, as last seen in a topology
 	hops     map[netip.Prefix]hop
 	unusable []overlay.Problem           // the errors of NextHop
 	offLink  map[netip.Prefix]netip.Addr // the gateways that the kernel has refused
@@ -122,6 +125,7 @@ func New(c Config) (overlay.Backend, error) {
 	if err := c.validate(); err != nil {
 		return nil, fmt.Errorf("configure backend: %w", err)
 	}
+
 	b := &backend{config: c, offLink: map[netip.Prefix]netip.Addr{}}
 	var after []reconcile.Target
 	if c.Device != nil {
@@ -129,28 +133,34 @@ func New(c Config) (overlay.Backend, error) {
 		after = []reconcile.Target{b.devices}
 		b.addEntries(after)
 	}
+
 	b.sysctlStore = &hostnet.Sysctls{Connect: b.sysctlConn}
 	b.sysctls = reconcile.NewTable(c.Name+" sysctls", b.sysctlStore, reconcile.TableOptions[string, string]{After: after})
+
 	b.routes = batch.Table(c.Name+" routes", b.routeStore(), reconcile.TableOptions[netip.Prefix, route]{
 		Phase: 4, After: after, DeleteFloor: -1, Equal: func(desired, observed route) bool { return desired == observed },
 	})
+
 	b.targets = append(b.targets, b.sysctls, b.routes)
 	return b, nil
 }
 
-// addEntries orders the tables so that no entry refers to a missing one. The device may resolve further addresses
-// by itself.
+// addEntries creates the tables for the device's addresses, forwarding entries and neighbors, ordered so that no entry
+// refers to a missing one. Dynamic entries are left alone, because the device may resolve more addresses by itself.
 func (b *backend) addEntries(device []reconcile.Target) {
 	name, entries := b.config.Name, b.entries()
 	b.addresses = batch.Table(name+" addresses", entries.Addresses(),
 		reconcile.TableOptions[netip.Prefix, hostnet.Address]{Phase: 1, After: device})
+
 	fdb := entries.FDB().
 		Without(func(k hostnet.FDBKey, e hostnet.FDBEntry) bool { return e.Dynamic || !hostnet.Unicast(k.MAC) })
 	b.fdb = batch.Table(name+" forwarding entries", fdb,
 		reconcile.TableOptions[hostnet.FDBKey, hostnet.FDBEntry]{Phase: 2, After: device})
+
 	neighbors := entries.Neighbors().Without(func(_ hostnet.IP, n hostnet.Neighbor) bool { return n.Dynamic })
 	b.neighbors = batch.Table(name+" neighbors", neighbors,
 		reconcile.TableOptions[hostnet.IP, hostnet.Neighbor]{Phase: 3, After: device})
+
 	b.resolving = []reconcile.Target{b.neighbors}
 	if b.config.Description.DeviceKind == "vxlan" {
 		b.resolving = append(b.resolving, b.fdb)
@@ -161,28 +171,32 @@ func (b *backend) addEntries(device []reconcile.Target) {
 func (b *backend) Name() string                { return b.config.Name }
 func (b *backend) Targets() []reconcile.Target { return slices.Clone(b.targets) }
 
-func (b *backend) own() overlay.Peer {
+func (b *backend) localNode() overlay.Peer {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.self
 }
 
 func (b *backend) Overhead() int {
-	if b.config.Overhead > 0 && b.own().Underlay.Is6() {
-		return b.config.Overhead + 20
+	if b.config.Overhead > 0 && b.localNode().Underlay.Is6() {
+		return b.config.Overhead + 20 // an IPv6 header is that much longer
 	}
 	return b.config.Overhead
 }
 
 func (b *backend) Describe() overlay.Description {
 	d := b.config.Description
-	d.Local, d.Problems = append(slices.Clip(d.Local), b.sysctls), b.problems
+	d.Local = append(slices.Clip(d.Local), b.sysctls)
+	d.Problems = b.problems
 	if b.config.Device == nil {
 		d.Local = append(d.Local, b.routes) // this host may be the one on the wrong link
 		return d
 	}
-	d.Essential, d.Local = append(slices.Clip(d.Essential), b.devices), append(d.Local, b.addresses)
-	d.TunnelAddresses, d.Findings = true, b.findings
+
+	d.Essential = append(slices.Clip(d.Essential), b.devices)
+	d.Local = append(d.Local, b.addresses)
+	d.TunnelAddresses = true
+	d.Findings = b.findings
 	return d
 }
 
@@ -196,10 +210,12 @@ func (b *backend) findings() reconcile.Findings {
 func (b *backend) SetTopology(t overlay.Topology) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	self := *cmp.Or(t.Self, &b.self)
 	if len(self.PodCIDRs) == 0 {
 		return nil
 	}
+
 	sysctls := hostnet.WantedSysctls(self, true)
 	var alias string
 	if b.config.Device != nil {
@@ -207,24 +223,30 @@ func (b *backend) SetTopology(t overlay.Topology) error {
 		if err := b.config.checkDevice(link); err != nil {
 			return fmt.Errorf("set topology of backend %s: %w", b.Name(), err)
 		}
-		sysctls, alias = hostnet.WantedSysctls(self, true, b.config.Description.Device), b.alias(link)
+		sysctls = hostnet.WantedSysctls(self, true, b.config.Description.Device)
+		alias = b.alias(link)
 	}
-	want := b.config.desire(self, t.Peers)
+
+	want := b.config.desiredState(self, t.Peers)
 	self.PodCIDRs = slices.Clone(self.PodCIDRs)
-	b.self, b.hops, b.unusable = self, want.hops, want.unusable
+	b.self = self
+	b.hops, b.unusable = want.hops, want.unusable
+
 	if b.config.Device != nil {
 		b.devices.Replace(map[string]string{b.config.Description.Device: alias})
 		b.addresses.Replace(hostnet.WantedAddresses(self))
 		b.fdb.Replace(want.fdb)
 		b.neighbors.Replace(want.neighbors)
 	}
+
 	b.sysctlStore.Want(sysctls)
 	b.sysctls.Replace(sysctls)
 	b.routes.Replace(want.routes)
 	return nil
 }
 
-// checkDevice accepts the kinds that other tunnels become over IPv6, such as ip6gre for gre, or ip6tnl for sit.
+// checkDevice checks that the link is of the declared kind. It also accepts the IPv6 variants of tunnels, such as
+// ip6gre for gre, or ip6tnl for sit.
 func (c Config) checkDevice(link netlink.Link) error {
 	if link == nil {
 		return errors.New("function Device returned nil; return the tunnel device")
@@ -236,19 +258,21 @@ func (c Config) checkDevice(link netlink.Link) error {
 	return nil
 }
 
-// mark returns the beginning of the alias of the backend's devices.
-func (b *backend) mark() string { return "cnikit routed " + b.Name() + " " }
+// aliasPrefix returns the start of the link alias that identifies the backend's devices.
+func (b *backend) aliasPrefix() string { return "cnikit routed " + b.Name() + " " }
 
-// alias ends with a digest of the settings, which the kernel reports in another form for each kind of device. It omits
-// zero fields, so that a newer netlink library does not cause a new device.
+// alias returns the alias for a device. It ends with a digest of the settings, because the kernel reports them
+// differently for each kind of device. The digest omits zero fields, so that upgrading the netlink library doesn't
+// recreate the device.
 func (b *backend) alias(link netlink.Link) string {
-	digest, settings := fnv.New64a(), reflect.Indirect(reflect.ValueOf(link))
+	digest := fnv.New64a()
+	settings := reflect.Indirect(reflect.ValueOf(link))
 	for _, f := range reflect.VisibleFields(settings.Type()) {
 		if v, err := settings.FieldByIndexErr(f.Index); err == nil && f.IsExported() && !f.Anonymous && !v.IsZero() {
 			fmt.Fprintln(digest, f.Name, reflect.Indirect(v))
 		}
 	}
-	return fmt.Sprintf("%s%s %x", b.mark(), link.Type(), digest.Sum64())
+	return fmt.Sprintf("%s%s %x", b.aliasPrefix(), link.Type(), digest.Sum64())
 }
 
 // desired has the entries for some peers.
@@ -260,29 +284,33 @@ type desired struct {
 	unusable  []overlay.Problem
 }
 
-func (c Config) desire(self overlay.Peer, peers []overlay.Peer) desired {
+func (c Config) desiredState(self overlay.Peer, peers []overlay.Peer) desired {
 	d := desired{
 		routes: make(map[netip.Prefix]route, len(peers)), hops: make(map[netip.Prefix]hop, len(peers)),
 		neighbors: map[hostnet.IP]hostnet.Neighbor{}, fdb: map[hostnet.FDBKey]hostnet.FDBEntry{},
 	}
+
 	for _, p := range peers {
 		for _, cidr := range p.PodCIDRs {
 			src := hostnet.TunnelAddress(self, cidr.Addr())
 			if c.Device == nil {
 				src = netip.Addr{}
 			} else if !src.IsValid() {
-				continue // the own node has no pods of this family
+				continue // this node has no pods in this IP family
 			}
+
 			via, mac, err := c.NextHop(p, cidr)
-			if err == nil && (!via.IsValid() || via.Zone() != "" || via.Is4() && cidr.Addr().Is6()) {
+			wrongFamily := via.Is4() && cidr.Addr().Is6()
+			if err == nil && (!via.IsValid() || via.Zone() != "" || wrongFamily) {
 				err = fmt.Errorf("gateway %v: not usable; give the node an address in the family of its pods", via)
 			}
 			if err != nil {
 				d.unusable = append(d.unusable, problem(p.Name, "no-next-hop", cidr, err.Error()))
 				continue
 			}
+
 			d.routes[cidr] = route{via: via, src: src}
-			d.hops[cidr] = hop{d.routes[cidr], p.Name}
+			d.hops[cidr] = hop{route: d.routes[cidr], node: p.Name}
 			if mac != (overlay.MAC{}) {
 				d.neighbors[hostnet.IPOf(via)] = hostnet.Neighbor{MAC: mac}
 				d.fdb[hostnet.FDBKey{MAC: mac}] = hostnet.FDBEntry{Dst: hostnet.IPOf(p.Underlay)}
@@ -301,11 +329,12 @@ func (b *backend) problems() (all []overlay.Problem) {
 	if others := b.config.Description.Problems; others != nil {
 		all = slices.Clone(others())
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	all = append(all, b.unusable...)
 	for cidr, via := range b.offLink {
-		if b.hops[cidr].via != via {
+		if b.hops[cidr].via != via { // the refused gateway is no longer wanted
 			delete(b.offLink, cidr)
 			continue
 		}
@@ -313,6 +342,7 @@ func (b *backend) problems() (all []overlay.Problem) {
 			"put all nodes into one subnet, or use a backend with a tunnel", via)
 		all = append(all, problem(b.hops[cidr].node, "off-link", cidr, reason))
 	}
+
 	slices.SortFunc(all, func(p, q overlay.Problem) int { return cmp.Compare(p.Message, q.Message) })
 	return all
 }

@@ -19,22 +19,24 @@ func (b *backend) Contradicted(ctx context.Context, t overlay.Topology) (names [
 	if err != nil {
 		return nil, fmt.Errorf("compare %s: %w", b.Name(), err)
 	}
+
 	if t.Self == nil {
 		return nil, nil
 	}
 	if b.contradictsSelf(has, *t.Self) {
 		return []string{t.Self.Name}, nil
 	}
+
 	for i, p := range t.Peers {
-		if has.contradicts(b.config.desire(*t.Self, t.Peers[i:i+1])) {
+		if has.contradicts(b.config.desiredState(*t.Self, t.Peers[i:i+1])) {
 			names = append(names, p.Name)
 		}
 	}
 	return names, nil
 }
 
-// present is the state that an earlier process has left in the kernel.
-type present struct {
+// kernelState is the state that an earlier process has left in the kernel.
+type kernelState struct {
 	devices   map[string]string
 	addresses map[netip.Prefix]hostnet.Address
 	neighbors map[hostnet.IP]hostnet.Neighbor
@@ -42,34 +44,39 @@ type present struct {
 	routes    map[netip.Prefix]route
 }
 
-func (b *backend) observe(ctx context.Context) (present, error) {
-	s, errs := present{}, make([]error, 5)
+func (b *backend) observe(ctx context.Context) (kernelState, error) {
+	s, errs := kernelState{}, make([]error, 5)
 	s.devices, errs[0] = b.deviceStore().Observe(ctx)
 	s.addresses, errs[1] = b.entries().Addresses().Observe(ctx)
 	s.neighbors, errs[2] = b.entries().Neighbors().Observe(ctx)
 	s.fdb, errs[3] = b.entries().FDB().Observe(ctx)
 	s.routes, errs[4] = b.routeStore().Observe(ctx)
-	return s, errors.Join(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, reconcile.ErrPartial) })...)
+
+	isPartial := func(err error) bool { return errors.Is(err, reconcile.ErrPartial) }
+	return s, errors.Join(slices.DeleteFunc(errs, isPartial)...)
 }
 
 // contradictsSelf reports whether the device was made with other settings, or for another Pod CIDR.
-func (b *backend) contradictsSelf(has present, self overlay.Peer) bool {
+func (b *backend) contradictsSelf(has kernelState, self overlay.Peer) bool {
 	device, there := has.devices[b.config.Description.Device]
 	if !there {
 		return false
 	}
+
 	wanted := hostnet.WantedAddresses(self)
 	for a := range has.addresses {
 		if _, ok := wanted[a]; !ok && a.IsSingleIP() {
 			return true
 		}
 	}
+
 	link := b.config.Device(self)
 	return link != nil && !strings.HasPrefix(device, b.alias(link))
 }
 
-// contradicts reports whether the entries of a peer would redirect packets, also by taking a part of a larger Pod CIDR.
-func (s present) contradicts(want desired) bool {
+// contradicts reports whether writing a peer's entries would redirect packets. That includes taking over part of a
+// larger Pod CIDR.
+func (s kernelState) contradicts(want desired) bool {
 	for cidr := range want.routes {
 		for bits := range cidr.Bits() {
 			if _, there := s.routes[netip.PrefixFrom(cidr.Addr(), bits).Masked()]; there {
@@ -77,6 +84,7 @@ func (s present) contradicts(want desired) bool {
 			}
 		}
 	}
+
 	return differ(want.routes, s.routes) || differ(want.neighbors, s.neighbors) || differ(want.fdb, s.fdb)
 }
 

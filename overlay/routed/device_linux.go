@@ -18,14 +18,14 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// newName is the name of a device until it has its alias, which the kernel does not take with a new link. A killed
-// process thus leaves no device whose owner is in doubt.
-func (b *backend) newName() string {
-	return fmt.Sprintf("new%08x", crc32.ChecksumIEEE([]byte(b.mark())))
+// temporaryName returns the name that a new device has until its alias is set, which the kernel can't do while creating
+// the link. That way, a killed process never leaves a device whose owner is in doubt.
+func (b *backend) temporaryName() string {
+	return fmt.Sprintf("new%08x", crc32.ChecksumIEEE([]byte(b.aliasPrefix())))
 }
 
 func (b *backend) owns(l netlink.Link) bool {
-	return strings.HasPrefix(l.Attrs().Alias, b.mark()) || l.Attrs().Name == b.newName()
+	return strings.HasPrefix(l.Attrs().Alias, b.aliasPrefix()) || l.Attrs().Name == b.temporaryName()
 }
 
 // findDevice returns the connection, and the index of the backend's device or 0.
@@ -34,10 +34,12 @@ func (b *backend) findDevice() (*hostnet.Conn, int, error) {
 	if err != nil || b.config.Device == nil {
 		return conn, 0, err
 	}
+
 	link, err := conn.BriefLink(b.config.Description.Device)
 	if err != nil && !errors.Is(err, nl.ErrNotFound) {
 		return nil, 0, err
 	}
+
 	index := 0
 	if err == nil && b.owns(link) {
 		index = link.Attrs().Index
@@ -47,17 +49,19 @@ func (b *backend) findDevice() (*hostnet.Conn, int, error) {
 }
 
 func (b *backend) findUnderlay(conn *hostnet.Conn) (hostnet.Uplink, error) {
-	u, err := hostnet.FindUnderlay(conn, b.own().Underlay, int(b.kernel.device.Load()))
+	u, err := hostnet.FindUnderlay(conn, b.localNode().Underlay, int(b.kernel.device.Load()))
 	b.kernel.underlay.Store(int64(u.Index))
 	return u, err
 }
 
-// underlayFindings returns the reasons why a converged device loses packets. The device reports errors.
+// underlayFindings returns the reasons why a converged device loses packets. It ignores errors, because the device's
+// target reports them.
 func (b *backend) underlayFindings() reconcile.Findings {
-	own := b.own().Underlay
+	own := b.localNode().Underlay
 	if !own.IsValid() {
 		return nil
 	}
+
 	conn, err := b.connect()
 	if err != nil {
 		return nil
@@ -75,7 +79,8 @@ func (b *backend) mtu(conn *hostnet.Conn) (int, error) {
 	if err != nil || u.Index == 0 {
 		return 0, err
 	}
-	self := b.own()
+
+	self := b.localNode()
 	u, err = hostnet.LikelyUplink(conn, u, self.Underlay)
 	mtu := hostnet.InnerMTU(u.UsableMTU, b.Overhead())
 	if hostnet.TunnelAddress(self, netip.IPv6Unspecified()).IsValid() {
@@ -98,6 +103,7 @@ func (b *backend) observeDevices(context.Context) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	links, err := conn.Links()
 	seen := map[string]string{}
 	for _, l := range links {
@@ -112,10 +118,11 @@ func (b *backend) observeDevices(context.Context) (map[string]string, error) {
 
 // missingMAC returns the desired MAC address if the link has another one, as after udev has seen a new link.
 func (b *backend) missingMAC(l netlink.Link) net.HardwareAddr {
-	self := b.own()
+	self := b.localNode()
 	if b.config.Device == nil || len(self.PodCIDRs) == 0 {
 		return nil
 	}
+
 	if mac := b.config.Device(self).Attrs().HardwareAddr; !bytes.Equal(mac, l.Attrs().HardwareAddr) {
 		return mac
 	}
@@ -142,7 +149,7 @@ func (b *backend) removeLinks(conn *hostnet.Conn, selected func(*netlink.LinkAtt
 // applyDevice changes a device with the desired settings in place. It first removes the backend's other devices, which
 // may hold the tunnel's address or port.
 func (b *backend) applyDevice(conn *hostnet.Conn, name string) error {
-	self := b.own()
+	self := b.localNode()
 	mtu, err := b.mtu(conn)
 	if err != nil {
 		return err
@@ -150,23 +157,28 @@ func (b *backend) applyDevice(conn *hostnet.Conn, name string) error {
 	if mtu == 0 {
 		return hostnet.NoUnderlay(self.Underlay).Finding()
 	}
+
 	link, err := conn.Link(name)
 	if err == nil && !b.owns(link) {
 		return hostnet.NameTaken(name, link.Type()).Finding()
 	}
+
 	want := b.config.Device(self)
 	alias := b.alias(want)
 	outdated := func(has *netlink.LinkAttrs) bool { return has.Name != name || has.Alias != alias }
 	if err := b.removeLinks(conn, outdated); err != nil {
 		return err
 	}
+
 	link, err = conn.Link(name)
 	if errors.Is(err, nl.ErrNotFound) {
-		link, err = want, b.create(conn, want, name, alias)
+		link = want
+		err = b.create(conn, want, name, alias)
 	}
 	if err != nil {
 		return err
 	}
+
 	if mac := b.missingMAC(link); mac != nil {
 		if err := conn.SetMAC(link, mac); err != nil {
 			return err
@@ -180,10 +192,12 @@ func (b *backend) applyDevice(conn *hostnet.Conn, name string) error {
 
 func (b *backend) create(conn *hostnet.Conn, link netlink.Link, name, alias string) error {
 	attrs := link.Attrs()
-	attrs.Name, attrs.Flags = b.newName(), attrs.Flags&^net.FlagUp // a link that is up may refuse another name
+	attrs.Name = b.temporaryName()
+	attrs.Flags &^= net.FlagUp // the kernel may refuse to rename a link that is up
 	if err := conn.AddLink(link); err != nil {
 		return err
 	}
+
 	if err := conn.SetAlias(link, alias); err != nil {
 		return err
 	}

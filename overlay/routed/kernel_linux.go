@@ -18,7 +18,7 @@ import (
 
 type kernel struct {
 	dialer           hostnet.Dialer
-	device, underlay atomic.Int64 // indexes at the last look; 0: absent
+	device, underlay atomic.Int64 // link indexes at the last lookup; 0: absent
 }
 
 func (b *backend) connect() (*hostnet.Conn, error)         { return b.kernel.dialer.Connect("") }
@@ -45,17 +45,20 @@ func (b *backend) observeRoutes(context.Context) (map[netip.Prefix]route, error)
 	if err != nil {
 		return nil, err
 	}
-	if _, err := b.findUnderlay(conn); err != nil { // for Watch
+	if _, err := b.findUnderlay(conn); err != nil { // records its index for Watch
 		return nil, err
 	}
+
 	seen, mark := map[netip.Prefix]route{}, b.config.RouteProtocol
 	err = hostnet.EachMainRoute(conn, func(r *nl.Route) {
 		if r.Protocol != mark || r.Metric != mark || r.TOS != 0 {
 			return
 		}
+
 		odd := r.Type != unix.RTN_UNICAST || r.Encapsulated || r.Tuned || r.MTU != 0
-		have := route{via: r.Gateway, src: r.Src, odd: odd || b.config.Device != nil && r.Link != device}
-		if first, twice := seen[r.Dst]; twice && first != have { // an identical route is a repetition by the dump
+		wrongLink := b.config.Device != nil && r.Link != device
+		have := route{via: r.Gateway, src: r.Src, odd: odd || wrongLink}
+		if first, twice := seen[r.Dst]; twice && first != have { // a dump may repeat an identical route
 			have.odd = true
 		}
 		seen[r.Dst] = have
@@ -68,19 +71,25 @@ func (b *backend) writeRoutes(_ context.Context, writes []reconcile.Write[netip.
 	if err != nil {
 		return err
 	}
+
 	if writes[0].Op == reconcile.Remove {
 		for i, w := range writes {
 			writes[i].Err = b.deleteRoute(conn, w.Key)
 		}
 		return nil
 	}
+
 	if device == 0 && b.config.Device != nil {
 		return hostnet.NoDevice(b.config.Description.Device)
 	}
+
 	var present map[netip.Prefix][]int // read once, and only for a route that exists
 	for i, w := range writes {
 		r := b.anyRoute(w.Key)
-		r.Gateway, r.Src, r.Link, r.OnLink = w.Desired.via, w.Desired.src, device, device != 0
+		r.Gateway, r.Src = w.Desired.via, w.Desired.src
+		r.Link, r.OnLink = device, device != 0
+
+		// Try to add first, because a replace could overwrite a foreign route.
 		refused := hostnet.SendRoutes(conn, nl.Add, []nl.Route{r})[0]
 		if errors.Is(refused, nl.ErrExists) && present == nil {
 			present, err = b.protocols(conn)
@@ -125,6 +134,8 @@ func (b *backend) replaceRoute(conn *hostnet.Conn, r nl.Route, present []int) er
 	if slices.ContainsFunc(present, func(protocol int) bool { return protocol != r.Protocol }) {
 		return hostnet.RouteTaken(r.Dst, r.Metric)
 	}
+
+	// Delete our duplicates, leaving one route to replace.
 	for range present[1:] {
 		if err := b.deleteRoute(conn, r.Dst); err != nil {
 			return err
@@ -137,6 +148,7 @@ func (b *backend) replaceRoute(conn *hostnet.Conn, r nl.Route, present []int) er
 func (b *backend) noteOffLink(r nl.Route, err error) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	delete(b.offLink, r.Dst)
 	if !r.OnLink && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)) {
 		b.offLink[r.Dst] = r.Gateway
@@ -150,6 +162,7 @@ func (b *backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	if err != nil {
 		return fmt.Errorf("watch %s: %w", b.Name(), err)
 	}
+
 	kinds := []nl.EventKind{nl.LinkEvent, nl.AddrEvent, nl.RouteEvent, nl.NetconfEvent}
 	if b.config.Device != nil {
 		kinds = append(kinds, nl.NeighEvent)
@@ -159,13 +172,16 @@ func (b *backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		return fmt.Errorf("watch %s: %w", b.Name(), err)
 	}
 	defer func() { _ = subscription.Close() }()
+
+	// Start with an overflow, because anything may have changed before we subscribed.
 	for events := []nl.Event{{Kind: nl.Overflow}}; err == nil; events, err = subscription.Receive(ctx) {
-		if slices.ContainsFunc(events, b.concerns) {
+		if slices.ContainsFunc(events, b.affectsAllTargets) {
 			trigger(b.targets...)
 		} else if slices.ContainsFunc(events, b.onDevice) {
 			trigger(b.resolving...)
 		}
 	}
+
 	if ctx.Err() != nil {
 		return nil
 	}
@@ -176,18 +192,21 @@ func (b *backend) onDevice(e nl.Event) bool {
 	return e.Link != 0 && e.Link == int(b.kernel.device.Load())
 }
 
-// concerns includes changes that the kernel does not announce: a link that goes down or loses an address loses routes.
-// While the device or the underlay is missing, any link may become it.
-func (b *backend) concerns(e nl.Event) bool {
+// affectsAllTargets reports whether an event calls for observing everything. It allows for changes that the kernel
+// doesn't announce: a link that goes down or loses an address also loses routes.
+func (b *backend) affectsAllTargets(e nl.Event) bool {
 	device, underlay := int(b.kernel.device.Load()), int(b.kernel.underlay.Load())
 	if b.onDevice(e) {
-		return e.Kind != nl.NeighEvent // which a device that resolves addresses has all the time
+		return e.Kind != nl.NeighEvent // a device that resolves addresses causes these all the time
 	}
+
 	switch e.Kind {
 	case nl.LinkEvent, nl.AddrEvent:
-		return e.Link == underlay || underlay == 0 || device == 0 && b.config.Device != nil
+		// While the device or the underlay is missing, any link may become it.
+		deviceMissing := device == 0 && b.config.Device != nil
+		return e.Link == underlay || underlay == 0 || deviceMissing
 	case nl.NetconfEvent:
-		return e.Link < 0
+		return e.Link < 0 // the "all" or "default" sysctls
 	case nl.RouteEvent:
 		b.mu.Lock()
 		defer b.mu.Unlock()
