@@ -35,7 +35,7 @@ type Backend struct {
 	mu    sync.Mutex
 	self  *overlay.Peer
 	want  *desired
-	whole bool // want has all peers of the last call
+	whole bool // the last topology or change was accepted in full
 }
 
 var (
@@ -49,9 +49,11 @@ func New(c Config) (*Backend, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("configure vxlan: %w", err)
 	}
+
 	c = c.withDefaults()
 	b := &Backend{config: c, pods: &hostnet.PodIndex{}, want: &desired{}, tunnels: tunnels.NewSet(c.tunnel(), c.Linger)}
 	b.kernel = newKernel(c, b.pods, b.tunnels)
+
 	b.devices = reconcile.NewTable("vxlan device", deviceStore(b.kernel), reconcile.TableOptions[string, device]{
 		Equal: equal[device],
 	})
@@ -62,13 +64,15 @@ func New(c Config) (*Backend, error) {
 	b.listeners = reconcile.NewTable("vxlan listener", listenerStore(b.kernel), reconcile.TableOptions[string, device]{
 		After: []reconcile.Target{b.devices}, Equal: equal[device],
 	})
+
 	device := []reconcile.Target{b.devices}
 	entries := b.kernel.entries()
 	b.addresses = reconcile.NewTable("vxlan addresses", entries.Addresses(),
 		reconcile.TableOptions[netip.Prefix, hostnet.Address]{
 			Phase: 1, After: device, Equal: equal[hostnet.Address],
 		})
-	// A peer is built from its far end: a neighbor must not refer to a MAC address
+
+	// A peer's entries are written bottom-up: a neighbor must not refer to a MAC address
 	// without a forwarding entry, nor a route to a missing neighbor.
 	b.fdb = batch.Table("vxlan forwarding entries", entries.FDB(), reconcile.TableOptions[fdbKey, fdbEntry]{
 		Phase: 2, After: device, Equal: equal[fdbEntry],
@@ -76,11 +80,12 @@ func New(c Config) (*Backend, error) {
 	b.neighbors = batch.Table("vxlan neighbours", entries.Neighbors(), reconcile.TableOptions[ip, neighbor]{
 		Phase: 3, After: device, Equal: equal[neighbor],
 	})
+
 	// Routes come after the addresses, but do not wait for all of them: an address that
 	// the kernel refuses would block the other family.
 	//
-	// The routes of most nodes must not be deleted at once, even in a small network. The
-	// other state of a node is deleted after its routes.
+	// The negative DeleteFloor keeps the engine from deleting most nodes' routes at once, even in a small network.
+	// A node's other entries are deleted after its routes.
 	b.routes = batch.Table("vxlan routes", routeStore(b.kernel), reconcile.TableOptions[routeKey, route]{
 		Phase: 4, After: device, Equal: route.equal, DeleteFloor: -1,
 	})
@@ -92,8 +97,8 @@ func equal[V comparable](desired, observed V) bool { return desired == observed 
 // Name returns "vxlan".
 func (b *Backend) Name() string { return "vxlan" }
 
-// Overhead returns the bytes of the outer IP, UDP, VXLAN and inner Ethernet header: 70 if
-// the own node has an IPv6 underlay address, else 50.
+// Overhead returns the size of the outer IP, UDP, VXLAN and inner Ethernet headers: 70 bytes if
+// this node has an IPv6 underlay address, else 50.
 func (b *Backend) Overhead() int { return overheadOver(b.pods.Self().Underlay) }
 
 // Targets returns all targets of the backend.
@@ -133,12 +138,12 @@ func (b *Backend) Describe() overlay.Description {
 }
 
 // SetTopology sets the desired state of the targets; it returns at once and does no I/O.
-// With a nil Self the last own node stays in force, and the peers still change; before the
-// first own node the targets do not change anything. The error names invalid peers, which
-// are omitted.
+// A nil Self leaves the local node as it was, and still updates the peers. The targets change
+// nothing until a topology has had a Self. The error names invalid peers, which are omitted.
 func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	b.whole = false
 	if t.Self != nil {
 		if err := checkSelf(*t.Self); err != nil {
@@ -151,11 +156,14 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	if b.self == nil {
 		return nil
 	}
-	want, err := desire(b.config, *b.self, t.Peers)
-	b.want, b.whole = &want, err == nil
+
+	want, err := desiredState(b.config, *b.self, t.Peers)
+	b.want = &want
+	b.whole = err == nil
 	b.tunnels.Replace(*b.self, t.Peers)
 	b.pods.Replace(*b.self, t.Peers)
 	b.kernel.paths.replace(*b.self, t.Peers)
+
 	b.sysctlStore.Want(want.sysctls)
 	b.devices.Replace(want.devices)
 	b.listeners.Replace(want.listeners)
@@ -164,6 +172,7 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.neighbors.Replace(want.neighbors)
 	b.fdb.Replace(want.fdb)
 	b.routes.Replace(want.routes)
+
 	if err != nil {
 		return fmt.Errorf("set topology: %w", err)
 	}
@@ -177,28 +186,34 @@ func (b *Backend) AcceptsChanges(of overlay.Backend) bool { return of == overlay
 func (b *Backend) ChangePeers(c overlay.Change) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if !b.whole {
 		return errors.New("change peers: the last topology is missing or was not accepted whole; call SetTopology")
 	}
+
 	for _, p := range c.Removed {
-		b.want.remove(p)
+		b.want.removePeer(p)
 	}
 	err := b.want.add(b.config, *b.self, c.Added)
 	b.tunnels.Change(c)
 	b.pods.Change(c)
 	b.kernel.paths.change(c)
+
 	var macs []fdbKey
 	var addresses []ip
 	var routes []routeKey
 	for _, p := range slices.Concat(c.Added, c.Removed) {
 		macs = append(macs, fdbKey{MAC: p.MAC})
 		for _, cidr := range p.PodCIDRs {
-			addresses, routes = append(addresses, ipOf(cidr.Addr())), append(routes, keyFor(cidr))
+			addresses = append(addresses, ipOf(cidr.Addr()))
+			routes = append(routes, keyFor(cidr))
 		}
 	}
+
 	batch.Amend(b.fdb, b.want.fdb, macs)
 	batch.Amend(b.neighbors, b.want.neighbors, addresses)
 	batch.Amend(b.routes, b.want.routes, routes)
+
 	if err != nil {
 		b.whole = false
 		return fmt.Errorf("change peers: %w", err)
@@ -207,7 +222,7 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 }
 
 func checkSelf(self overlay.Peer) error {
-	if !plain(self.Underlay) {
+	if !isPlainAddr(self.Underlay) {
 		return &FieldError{
 			Key: "underlay", Value: self.Underlay, Reason: "not a plain IPv4 or IPv6 address",
 			Fix: "give the node an address without a zone or a mapping",
@@ -229,6 +244,7 @@ func (b *Backend) MTU() int {
 	if !b.config.MinimumMTU {
 		return mtu
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return hostnet.LeastAdvertised(mtu, b.want.mtus)
@@ -262,6 +278,7 @@ func (b *Backend) hostFaults() reconcile.Findings {
 	if !known {
 		return nil
 	}
+
 	found := b.kernel.findings()
 	for _, link := range b.StrictFilters() {
 		if link == b.config.Device || !b.config.Masqueraded {
@@ -271,7 +288,7 @@ func (b *Backend) hostFaults() reconcile.Findings {
 	return found
 }
 
-// strictFilter returns the finding about a strict filter on a link.
+// strictFilter returns the finding for a link with a strict rp_filter.
 func (c Config) strictFilter(link string) reconcile.Finding {
 	lost := "packets of pods of other nodes to addresses of this node"
 	switch {
@@ -283,20 +300,20 @@ func (c Config) strictFilter(link string) reconcile.Finding {
 	return hostnet.StrictFilter(link, lost)
 }
 
-// StrictFilters returns the links, of those to the peers and the tunnel, on which the kernel filters
-// strictly by reverse path (RFC 3704), and so drops packets between IPv4 pods and the
-// addresses of other nodes. It is empty without IPv4 pods, and if all peers are direct.
+// StrictFilters returns the links, among the uplinks and the tunnel device, that have a strict
+// reverse path filter (RFC 3704), and so drop packets between IPv4 pods and other nodes' IPs.
+// The result is empty if there are no IPv4 pods, or if all peers are direct.
 // An unreadable filter counts as loose. StrictFilters may send requests to the kernel.
 //
-// A pod's packet to the address of another node leaves by the underlay, with the address
-// of the pod, and the answer takes the tunnel: nodes route each other's Pod CIDRs
+// A pod's packet to another node's IP leaves through the underlay with the pod IP as its
+// source, and the reply takes the tunnel: nodes route each other's Pod CIDRs
 // through the tunnel, but not each other's addresses. Both ends therefore receive
 // packets on a link by which they would not answer. Pods of different nodes use the
 // tunnel in both directions and do not lose packets.
 //
 // With [Config].Masqueraded only connections from a node's IPv4 address to a pod of another node
-// are at risk, because the replies are not masqueraded. Package overlay/filter saves them: on such
-// a node it gives them the tunnel's address.
+// are at risk, because the replies are not masqueraded. Package overlay/filter keeps them working:
+// on such a node it SNATs them to the tunnel address.
 //
 // The engine sets the filter of the backend's device. It does not change the filter of
 // the underlay, because that protects the node. A net.ipv4.conf.LINK.rp_filter of 2 is a
@@ -304,11 +321,14 @@ func (c Config) strictFilter(link string) reconcile.Finding {
 // net.ipv4.conf.all.rp_filter. IPv6 does not have this setting.
 func (b *Backend) StrictFilters() []string {
 	b.mu.Lock()
-	self, alone, tunneled := b.self, len(b.want.routes) == 0, b.want.tunneled > 0
+	self := b.self
+	alone := len(b.want.routes) == 0
+	tunneled := b.want.tunneled > 0
 	b.mu.Unlock()
 	if self == nil || !slices.ContainsFunc(self.PodCIDRs, func(p netip.Prefix) bool { return p.Addr().Is4() }) {
 		return nil
 	}
+
 	affected := tunneled || alone
 	if b.config.Masqueraded {
 		affected = tunneled && self.Address(netip.IPv4Unspecified()).IsValid()

@@ -32,6 +32,8 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		return fmt.Errorf("watch vxlan: %w", err)
 	}
 	defer func() { _ = events.Close() }()
+
+	// Anything may have changed before we subscribed.
 	b.kernel.routesTouched.Store(true)
 	b.kernel.paths.invalidateAll()
 	b.kernel.watchers.Add(1)
@@ -44,6 +46,7 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	defer cancel()
 	helpers.Go(func() { b.tunnels.Run(ctx, func() { trigger(b.devices) }) })
 	helpers.Go(func() { b.kernel.followPaths(ctx, conn, func() { trigger(b.devices, b.listeners, b.routes) }) })
+
 	for {
 		received, err := events.Receive(ctx)
 		if ctx.Err() != nil {
@@ -52,8 +55,9 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		if err != nil {
 			return fmt.Errorf("watch vxlan: %w", err)
 		}
+
 		b.invalidatePaths(received)
-		if targets := b.concerned(received); len(targets) > 0 {
+		if targets := b.affectedTargets(received); len(targets) > 0 {
 			if slices.Contains(targets, reconcile.Target(b.routes)) {
 				b.kernel.routesTouched.Store(true)
 			}
@@ -62,47 +66,49 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	}
 }
 
-// invalidatePaths requests a look-up for the peers whose routes may have changed. A route to one peer costs one
-// look-up.
+// invalidatePaths requests a route lookup for the peers whose underlay routes may have changed. A host route to one
+// peer costs only one lookup.
 func (b *Backend) invalidatePaths(events []nl.Event) {
 	paths, all := b.kernel.paths, false
 	for _, e := range events {
 		switch e.Kind {
 		case nl.Overflow, nl.RuleEvent:
 			all = true
-		case nl.AddrEvent: // the kernel deletes routes with their source address without an event
-			all = all || e.Link == b.kernel.seen().parent || paths.uses(e.Link)
+		case nl.AddrEvent: // the kernel silently deletes the routes that use a removed address as their source
+			all = all || e.Link == b.kernel.cachedLinks().parent || paths.uses(e.Link)
 		case nl.RouteEvent:
 			if !all && e.Protocol != b.config.RouteProtocol && !b.pods.Affected(e.Dst) {
 				paths.invalidate(e.Dst)
 			}
 		}
 	}
+
 	if all {
 		paths.invalidateAll()
 		wait.Notify(paths.wake)
 	}
 }
 
-// concerned returns the targets whose state may have changed.
-func (b *Backend) concerned(events []nl.Event) []reconcile.Target {
-	on := b.kernel.seen()
+// affectedTargets returns the targets whose state may have changed.
+func (b *Backend) affectedTargets(events []nl.Event) []reconcile.Target {
+	on := b.kernel.cachedLinks()
 	hit := map[reconcile.Target]bool{}
 	for _, e := range events {
-		for _, t := range b.concernedBy(e, on) {
+		for _, t := range b.targetsForEvent(e, on) {
 			hit[t] = true
 		}
 	}
 	return slices.DeleteFunc(b.Targets(), func(t reconcile.Target) bool { return !hit[t] })
 }
 
-// concernedBy includes changes that the kernel does not announce: a device that goes down
-// or changes its MAC address loses routes and neighbors, and a device that loses its last
-// IPv4 address loses IPv4 routes. While the device or its underlay is missing, any link
-// may become it.
-func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
-	onTunnel, onParent := e.Link == on.tunnel && on.tunnel != 0, e.Link == on.parent && on.parent != 0
+// targetsForEvent returns the targets that one event may affect. It allows for changes that the kernel doesn't
+// announce: a device that goes down or changes its MAC address loses routes and neighbors, and one that loses its last
+// IPv4 address loses IPv4 routes. While the device or its underlay is missing, any link may become it.
+func (b *Backend) targetsForEvent(e nl.Event, on links) []reconcile.Target {
+	onTunnel := e.Link == on.tunnel && on.tunnel != 0
+	onParent := e.Link == on.parent && on.parent != 0
 	onOther := slices.Contains(on.others, e.Link)
+
 	switch e.Kind {
 	case nl.Overflow:
 		return b.Targets()
@@ -129,10 +135,12 @@ func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
 		if onTunnel {
 			return []reconcile.Target{b.devices, b.sysctls}
 		}
-		if onOther || e.Link < 0 || onParent || b.kernel.paths.uses(e.Link) { // the last two for the warnings
+		// A negative index means "all" or "default". The parent and the uplinks matter for the rp_filter warnings.
+		if onOther || e.Link < 0 || onParent || b.kernel.paths.uses(e.Link) {
 			return []reconcile.Target{b.sysctls}
 		}
 	}
+
 	if b.kernel.conflicts.Outdated(e, b.pods, on.parent) {
 		return []reconcile.Target{b.routes}
 	}
@@ -140,16 +148,17 @@ func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
 }
 
 // Cleanup implements [overlay.Backend]. It removes the backend's device and all state on
-// it, left-overs with its mark, and the direct routes. Sysctls are not changed back: other
+// it, leftovers with its alias, and the direct routes. Sysctls are not changed back: other
 // programs may now depend on them. The engine of the backend's targets must not run.
 // Cleanup does not need a topology, and also removes the state of an earlier process. A
-// VXLAN device with the same name and VNI but without a mark stays, and is an error: the
-// backend may have created it before it was marked.
+// VXLAN device with the same name and VNI but without an alias stays, and is an error: the
+// backend may have created it and stopped before setting the alias.
 func (b *Backend) Cleanup(ctx context.Context) error {
 	conn, err := b.kernel.connect()
 	if err != nil {
 		return fmt.Errorf("clean up vxlan: %w", err)
 	}
+
 	err = b.cleanLinks(ctx, conn)
 	if ctx.Err() == nil { // direct routes outlast the device
 		err = errors.Join(err, routeStore(b.kernel).Clear(ctx))
@@ -187,19 +196,24 @@ func (b *Backend) Obstacles() error {
 	if err != nil {
 		return err
 	}
+
 	u, err := k.underlay(conn)
 	if err == nil {
-		_, err = k.fit(conn, u)
+		_, err = k.desiredMTU(conn, u)
 	} else if errors.Is(err, errNoTopology) {
 		err = nil
 	}
-	return errors.Join(err, k.taken(conn))
+	return errors.Join(err, k.checkCollisions(conn))
 }
 
-// taken returns the foreign users of the device's name, VNI and port. Plain VXLAN devices share a port.
-func (k *kernel) taken(conn netConn) error {
+// checkCollisions returns an error for each foreign user of the device's name, VNI or port. Plain VXLAN devices can
+// share a port.
+func (k *kernel) checkCollisions(conn netConn) error {
 	links, err := conn.SharedLinks()
-	c, errs, bound := k.config, []error{err}, false
+	errs := []error{err}
+
+	c := k.config
+	bound := false // a VXLAN device listens on the port
 	for _, l := range links {
 		v, ours := k.ours(l)
 		samePort := v != nil && v.Port == c.Port
@@ -215,6 +229,7 @@ func (k *kernel) taken(conn netConn) error {
 			errs = append(errs, portTaken(c.Port, "the device "+v.Name))
 		}
 	}
+
 	network := "udp4"
 	if k.pods.Self().Underlay.Is6() {
 		network = "udp6"

@@ -23,13 +23,15 @@ func (b *Backend) Contradicted(ctx context.Context, t overlay.Topology) (names [
 	if t.Self == nil {
 		return nil, nil
 	}
-	want, _ := desire(b.config, *t.Self, t.Peers) // SetTopology reports invalid peers
+
+	want, _ := desiredState(b.config, *t.Self, t.Peers) // SetTopology reports invalid peers
 	if has.contradictsSelf(want, b.config.Device) {
 		return []string{t.Self.Name}, nil
 	}
 	if d := has.devices[b.config.Device]; d.Port != b.config.Port || d.VNI != b.config.VNI {
 		return nil, nil // a new device needs all peers
 	}
+
 	for _, p := range t.Peers {
 		if has.contradicts(want, p) {
 			names = append(names, p.Name)
@@ -38,31 +40,34 @@ func (b *Backend) Contradicted(ctx context.Context, t overlay.Topology) (names [
 	return names, nil
 }
 
-// present is the state that an earlier process has left in the kernel.
-type present struct {
+// kernelState is the state that an earlier process has left in the kernel.
+type kernelState struct {
 	devices   map[string]device
 	addresses map[netip.Prefix]hostnet.Address
 	neighbors map[ip]neighbor
 	fdb       map[fdbKey]fdbEntry
 	routes    map[routeKey]route
-	lengths   map[int]bool // of the routes
+	lengths   map[int]bool // the routes' prefix lengths
 }
 
-func (b *Backend) observe(ctx context.Context) (present, error) {
-	s, errs := present{lengths: map[int]bool{}}, make([]error, 5)
+func (b *Backend) observe(ctx context.Context) (kernelState, error) {
+	s, errs := kernelState{lengths: map[int]bool{}}, make([]error, 5)
 	s.devices, errs[0] = deviceStore(b.kernel).Observe(ctx)
 	s.addresses, errs[1] = b.kernel.entries().Addresses().Observe(ctx)
 	s.neighbors, errs[2] = b.kernel.entries().Neighbors().Observe(ctx)
 	s.fdb, errs[3] = b.kernel.entries().FDB().Observe(ctx)
 	s.routes, errs[4] = routeStore(b.kernel).Observe(ctx)
+
 	for key := range s.routes {
 		s.lengths[int(key.Bits)] = true
 	}
-	return s, errors.Join(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, reconcile.ErrPartial) })...)
+
+	isPartial := func(err error) bool { return errors.Is(err, reconcile.ErrPartial) }
+	return s, errors.Join(slices.DeleteFunc(errs, isPartial)...)
 }
 
 // contradictsSelf reports whether the device was made for another UID, address or Pod CIDR.
-func (s present) contradictsSelf(want desired, name string) bool {
+func (s kernelState) contradictsSelf(want desired, name string) bool {
 	for a := range s.addresses {
 		if _, wanted := want.addresses[a]; !wanted && a.IsSingleIP() {
 			return true
@@ -72,7 +77,7 @@ func (s present) contradictsSelf(want desired, name string) bool {
 }
 
 // contradicts reports whether the entries of a peer would redirect packets.
-func (s present) contradicts(want desired, p overlay.Peer) bool {
+func (s kernelState) contradicts(want desired, p overlay.Peer) bool {
 	return differs(want.fdb, s.fdb, fdbKey{MAC: p.MAC}, equal) ||
 		slices.ContainsFunc(p.PodCIDRs, func(cidr netip.Prefix) bool {
 			return differs(want.neighbors, s.neighbors, ipOf(cidr.Addr()), equal) ||
@@ -80,14 +85,14 @@ func (s present) contradicts(want desired, p overlay.Peer) bool {
 		})
 }
 
-// sameRoute accepts a lower MTU, which may come from the path to the peer.
+// sameRoute compares two routes. It accepts a lower observed MTU, which may come from the path to the peer.
 func sameRoute(desired, observed route) bool {
 	observed.PathMTU = observed.MTU
 	return desired.equal(observed)
 }
 
 // covers reports whether a route to a larger Pod CIDR contains cidr.
-func (s present) covers(cidr netip.Prefix) bool {
+func (s kernelState) covers(cidr netip.Prefix) bool {
 	for bits := range s.lengths {
 		if bits >= cidr.Bits() {
 			continue

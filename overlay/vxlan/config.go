@@ -47,12 +47,12 @@ type Config struct {
 	// the last node has stopped advertising it; default 30 s.
 	Linger time.Duration
 
-	// RouteProtocol marks the backend's routes (1 to 255, see /etc/iproute2/rt_protos);
+	// RouteProtocol marks the backend's routes (5 to 255, see /etc/iproute2/rt_protos);
 	// default 155, which is not registered.
 	RouteProtocol int
 
-	// Network is the name of the network in the mark of the device. A device with the
-	// backend's mark and another name is a left-over of an earlier configuration and is
+	// Network is the network's name in the device's alias. A device with this alias
+	// but another name is a leftover of an earlier configuration and is
 	// removed. Default: the name of the device. Set it, or Device, if the VNI may change.
 	Network string
 
@@ -60,9 +60,9 @@ type Config struct {
 	// the thread that first uses the backend, usually the namespace of the process.
 	NetNS string
 
-	// Masqueraded means that packets of pods reach other nodes with the addresses of
-	// nodes, as with package overlay/filter: a strict reverse path filter does not drop
-	// them, see [Backend.StrictFilters].
+	// Masqueraded means that pod traffic to other nodes is SNATed to a node IP, as with
+	// package overlay/filter, so that a strict reverse path filter doesn't drop it; see
+	// [Backend.StrictFilters].
 	Masqueraded bool
 
 	// SkipForwarding prevents the backend from setting the sysctls for forwarding; the
@@ -71,7 +71,7 @@ type Config struct {
 	// first, and does not enable IPv6 forwarding if it cannot.
 	SkipForwarding bool
 
-	// SkipChecksumOffload keeps the checksum offload of the device off, for network cards and NAT that corrupt the
+	// SkipChecksumOffload keeps the device's checksum offload off, for NICs and NAT that corrupt the
 	// checksums of tunneled packets. Without it the backend leaves that setting alone.
 	SkipChecksumOffload bool
 }
@@ -88,8 +88,8 @@ func (c Config) withDefaults() Config {
 
 func (c Config) tunnel() tunnels.ID { return tunnels.ID{Port: c.Port, VNI: c.VNI} }
 
-// mark returns the alias of the backend's device.
-func (c Config) mark() string { return "cnikit vxlan " + c.Network }
+// alias returns the link alias that identifies the backend's devices.
+func (c Config) alias() string { return "cnikit vxlan " + c.Network }
 
 // Validate checks the configuration without the kernel. It joins all errors, each a
 // [*FieldError].
@@ -101,6 +101,7 @@ func (c Config) Validate() error {
 			errs = append(errs, &FieldError{Key: key, Value: value, Reason: reason, Fix: fix})
 		}
 	}
+
 	refuse(c.VNI < 1 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier", "use 1 to 16777215")
 	refuse(c.Port < 1 || c.Port > 65535, "port", c.Port, "not a UDP port", "use 1 to 65535; 4789 is the registered one")
 	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > 65535-overhead), "mtu", c.MTU,
@@ -114,8 +115,9 @@ func (c Config) Validate() error {
 		refuse(true, "device", fmt.Sprintf("%q", c.Device), reason,
 			"use up to 15 letters, digits, dots, dashes and underscores")
 	}
-	refuse(len(c.mark()) > 255 || strings.ContainsFunc(c.Network, unicode.IsControl),
+	refuse(len(c.alias()) > 255 || strings.ContainsFunc(c.Network, unicode.IsControl),
 		"network", fmt.Sprintf("%q", c.Network), "does not fit into the alias of a link", "use up to 200 printable bytes")
+
 	return errors.Join(errs...)
 }
 

@@ -20,15 +20,15 @@ type desired struct {
 	fdb       map[fdbKey]fdbEntry
 	routes    map[routeKey]route
 
-	users map[overlay.MAC]int // number of neighbors of a forwarding entry
+	users map[overlay.MAC]int // number of neighbors that use each forwarding entry
 	mtus  map[int]int         // number of peers that advertise an MTU
 
 	tunneled int // number of IPv4 routes through the tunnel
 }
 
-// desire computes the desired state. It is pure. It omits an invalid peer and names it
+// desiredState computes the state for a topology. It is pure. It omits an invalid peer and names it
 // in the error.
-func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) {
+func desiredState(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) {
 	own := device{VNI: c.VNI, Port: c.Port, Local: self.Underlay, MAC: self.MAC, MTU: c.MTU}
 	cidrs := len(peers) * min(len(self.PodCIDRs), 2)
 	d := desired{
@@ -40,12 +40,16 @@ func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) 
 		users:     make(map[overlay.MAC]int, len(peers)),
 		mtus:      map[int]int{},
 	}
+
+	// Peers send to the port and VNI that we advertise, so add a listener while those differ from the configured ones.
 	names := []string{c.Device}
 	if id := c.tunnel().Of(self); id != c.tunnel() {
 		own.Port, own.VNI = id.Port, id.VNI
-		d.listeners, names = map[string]device{id.Device(): own}, append(names, id.Device())
+		d.listeners = map[string]device{id.Device(): own}
+		names = append(names, id.Device())
 	}
 	d.sysctls = hostnet.WantedSysctls(self, !c.SkipForwarding, names...)
+
 	return d, d.add(c, self, peers)
 }
 
@@ -53,41 +57,46 @@ func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) 
 func (d *desired) add(c Config, self overlay.Peer, peers []overlay.Peer) error {
 	var errs []error
 	for _, p := range peers {
-		if err := d.peer(c, self, p); err != nil {
+		if err := d.addPeer(c, self, p); err != nil {
 			errs = append(errs, fmt.Errorf("peer %q: %w", p.Name, err))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// peer adds the state of one peer.
-func (d *desired) peer(c Config, self, p overlay.Peer) error {
+// addPeer adds the state of one peer.
+func (d *desired) addPeer(c Config, self, p overlay.Peer) error {
 	if err := d.check(self, p); err != nil {
 		return err
 	}
+
 	if p.Tunnel.MTU != 0 {
 		d.mtus[p.Tunnel.MTU]++
 	}
+
 	var errs []error
 	for _, cidr := range p.PodCIDRs {
 		src := hostnet.TunnelAddress(self, cidr.Addr())
 		if !src.IsValid() {
-			continue // the own node has no pods of this family
+			continue // this node has no pods in this IP family
 		}
-		key, r := keyFor(cidr), route{Via: ipOf(cidr.Addr()), Src: ipOf(src), MTU: int32(p.Tunnel.MTU)}
-		if d.taken(key, r.Via) {
+
+		key := keyFor(cidr)
+		r := route{Via: ipOf(cidr.Addr()), Src: ipOf(src), MTU: int32(p.Tunnel.MTU)}
+		if d.cidrTaken(key, r.Via) {
 			errs = append(errs, fmt.Errorf("pod CIDR %v: another node has it; give each node its own", cidr))
 			continue
 		}
 		if src.Is6() && r.MTU != 0 {
 			r.MTU = max(r.MTU, hostnet.MinIPv6MTU)
 		}
-		if via := gateway(self, p, src); via.IsValid() {
+
+		if via := directGateway(self, p, src); via.IsValid() {
 			r.Via, r.Direct = ipOf(via), true
 		} else {
 			d.neighbors[r.Via] = neighbor{MAC: p.MAC}
 			d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{
-				Dst: ipOf(p.Underlay), Port: unless(c.Port, p.Tunnel.Port), VNI: unless(c.VNI, p.Tunnel.VNI),
+				Dst: ipOf(p.Underlay), Port: omitDefault(c.Port, p.Tunnel.Port), VNI: omitDefault(c.VNI, p.Tunnel.VNI),
 			}
 			d.users[p.MAC]++
 			if src.Is4() {
@@ -99,9 +108,9 @@ func (d *desired) peer(c Config, self, p overlay.Peer) error {
 	return errors.Join(errs...)
 }
 
-// gateway returns the next hop of direct routes in the family of like; it is invalid for the tunnel.
+// directGateway returns the next hop for direct routes in the same IP family as like, or the zero Addr for the tunnel.
 // Both nodes make the same choice. The kernel accepts an IPv6 gateway for IPv4, but not the reverse.
-func gateway(self, p overlay.Peer, like netip.Addr) netip.Addr {
+func directGateway(self, p overlay.Peer, like netip.Addr) netip.Addr {
 	switch {
 	case p.Path != overlay.Direct:
 	case like.Is4() || p.Underlay.Is6():
@@ -112,17 +121,18 @@ func gateway(self, p overlay.Peer, like netip.Addr) netip.Addr {
 	return netip.Addr{}
 }
 
-// unless returns 0 for the value of the device, as the kernel does in a forwarding entry.
-func unless(ofDevice, value int) int32 {
+// omitDefault returns 0 if a port or VNI equals the device's, as the kernel does in a forwarding entry.
+func omitDefault(ofDevice, value int) int32 {
 	if value == ofDevice {
 		return 0
 	}
 	return int32(value)
 }
 
-// remove is the reverse of peer, for a peer that was added without an error.
-func (d *desired) remove(p overlay.Peer) {
+// removePeer undoes addPeer, for a peer that was added without an error.
+func (d *desired) removePeer(p overlay.Peer) {
 	hostnet.Decrement(d.mtus, p.Tunnel.MTU)
+
 	for _, cidr := range p.PodCIDRs {
 		if r, ok := d.routes[keyFor(cidr)]; ok && !r.Direct {
 			delete(d.neighbors, r.Via)
@@ -140,8 +150,8 @@ func (d *desired) remove(p overlay.Peer) {
 
 func keyFor(cidr netip.Prefix) routeKey { return newRouteKey(cidr, Metric(cidr), 0) }
 
-// plain reports whether the kernel would return the address in the same form.
-func plain(a netip.Addr) bool { return a.IsValid() && !a.Is4In6() && a.Zone() == "" }
+// isPlainAddr reports whether the kernel would return the address in the same form.
+func isPlainAddr(a netip.Addr) bool { return a.IsValid() && !a.Is4In6() && a.Zone() == "" }
 
 // checkTunnel refuses values that the kernel would truncate.
 func checkTunnel(t overlay.Parameters) error {
@@ -157,7 +167,7 @@ func checkTunnel(t overlay.Parameters) error {
 // [overlay.Plan] never returns such a peer.
 func (d *desired) check(self, p overlay.Peer) error {
 	switch {
-	case !plain(p.Underlay) || p.Underlay.Is4() != self.Underlay.Is4():
+	case !isPlainAddr(p.Underlay) || p.Underlay.Is4() != self.Underlay.Is4():
 		family := map[bool]string{true: "IPv4", false: "IPv6"}[self.Underlay.Is4()]
 		return fmt.Errorf("underlay address %v: not %s, which this node uses; give all nodes an address of one family",
 			p.Underlay, family)
@@ -168,10 +178,12 @@ func (d *desired) check(self, p overlay.Peer) error {
 	case p.MAC == self.MAC:
 		return fmt.Errorf("tunnel MAC address %v: it is our own; the nodes must have different UIDs", p.MAC)
 	}
+
 	if other, taken := d.fdb[fdbKey{MAC: p.MAC}]; taken && other.Dst.Addr() != p.Underlay {
 		return fmt.Errorf("tunnel MAC address %v: the peer at %v has it; the nodes must have different UIDs",
 			p.MAC, other.Dst)
 	}
+
 	for _, cidr := range p.PodCIDRs {
 		if !cidr.IsValid() || cidr != cidr.Masked() {
 			return fmt.Errorf("pod CIDR %v: not a network; clear the bits beyond its length", cidr)
@@ -180,9 +192,8 @@ func (d *desired) check(self, p overlay.Peer) error {
 	return checkTunnel(p.Tunnel)
 }
 
-// taken reports whether a Pod CIDR, or its tunnel address, belongs to another node or
-// to the own node.
-func (d *desired) taken(key routeKey, via ip) bool {
+// cidrTaken reports whether a Pod CIDR, or its tunnel address, already belongs to a peer or to this node.
+func (d *desired) cidrTaken(key routeKey, via ip) bool {
 	_, route := d.routes[key]
 	_, neighbor := d.neighbors[via]
 	_, own := d.addresses[hostnet.HostPrefix(key.Dst.Addr())]
@@ -207,9 +218,10 @@ func Metric(prefix netip.Prefix) int {
 	if !prefix.Addr().Is4() {
 		return metricIPv6
 	}
+
 	h := fnv.New32a()
 	addr := prefix.Masked().Addr().As4()
 	_, _ = h.Write([]byte{addr[0], addr[1], addr[2], addr[3], byte(prefix.Bits())})
 	sum := h.Sum32()
-	return metricBase | int((sum>>24^sum)&(metricBase-1))
+	return metricBase | int((sum>>24^sum)&(metricBase-1)) // XOR-fold the hash to 24 bits
 }

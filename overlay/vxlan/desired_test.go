@@ -33,7 +33,7 @@ func cidrs(list ...string) []netip.Prefix {
 
 func TestDesire(t *testing.T) {
 	c := Config{}.withDefaults()
-	d, err := desire(c, testPeer(1), []overlay.Peer{testPeer(2)})
+	d, err := desiredState(c, testPeer(1), []overlay.Peer{testPeer(2)})
 	require.NoError(t, err)
 	v4, v6 := netip.MustParsePrefix("10.244.2.0/24"), netip.MustParsePrefix("fd00:10:244:2::/64")
 	assert.Equal(t, desired{
@@ -87,10 +87,10 @@ func TestDesireIsolatesBadPeers(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			bad := testPeer(9)
 			k.spoil(&bad)
-			d, err := desire(Config{}.withDefaults(), testPeer(1), []overlay.Peer{testPeer(2), bad, testPeer(3)})
+			d, err := desiredState(Config{}.withDefaults(), testPeer(1), []overlay.Peer{testPeer(2), bad, testPeer(3)})
 			require.ErrorContains(t, err, `peer "node9": `)
 			assert.ErrorContains(t, err, k.words)
-			without, err := desire(Config{}.withDefaults(), testPeer(1), []overlay.Peer{testPeer(2), testPeer(3)})
+			without, err := desiredState(Config{}.withDefaults(), testPeer(1), []overlay.Peer{testPeer(2), testPeer(3)})
 			require.NoError(t, err)
 			assert.Equal(t, without, d)
 		})
@@ -101,7 +101,7 @@ func TestDesireIsolatesBadPeers(t *testing.T) {
 func TestDesireKeepsTheGoodCIDRsOfAPeer(t *testing.T) {
 	p := testPeer(9)
 	p.PodCIDRs = cidrs("10.244.2.0/24", "10.244.9.0/24")
-	d, err := desire(Config{}.withDefaults(), testPeer(1), []overlay.Peer{testPeer(2), p})
+	d, err := desiredState(Config{}.withDefaults(), testPeer(1), []overlay.Peer{testPeer(2), p})
 	require.ErrorContains(t, err, "10.244.2.0/24")
 	assert.Contains(t, d.routes, newRouteKey(p.PodCIDRs[1], Metric(p.PodCIDRs[1]), 0))
 	assert.Equal(t, overlay.MAC{2, 0, 0, 0, 0, 2}, d.neighbors[ipOf(netip.MustParseAddr("10.244.2.0"))].MAC)
@@ -110,7 +110,7 @@ func TestDesireKeepsTheGoodCIDRsOfAPeer(t *testing.T) {
 func TestDesireSkipsFamiliesWithoutPodsHere(t *testing.T) {
 	self := testPeer(1)
 	self.PodCIDRs = self.PodCIDRs[1:]
-	d, err := desire(Config{}.withDefaults(), self, []overlay.Peer{testPeer(2)})
+	d, err := desiredState(Config{}.withDefaults(), self, []overlay.Peer{testPeer(2)})
 	require.NoError(t, err)
 	assert.Len(t, d.routes, 1)
 	assert.Len(t, d.neighbors, 1)
@@ -120,7 +120,7 @@ func TestDesireSkipsFamiliesWithoutPodsHere(t *testing.T) {
 func TestDirectPeersNeedNoTunnelForIPv4(t *testing.T) {
 	p := testPeer(2)
 	p.Path, p.PodCIDRs = overlay.Direct, p.PodCIDRs[:1]
-	d, err := desire(Config{SkipForwarding: true}.withDefaults(), testPeer(1), []overlay.Peer{p})
+	d, err := desiredState(Config{SkipForwarding: true}.withDefaults(), testPeer(1), []overlay.Peer{p})
 	require.NoError(t, err)
 	assert.Empty(t, d.neighbors)
 	assert.Empty(t, d.fdb)

@@ -17,8 +17,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// devices is the store of the backend's VXLAN device, and of left-overs that have its
-// mark. A device that listens for a tunnel in use is not a left-over.
+// devices is the store of the backend's VXLAN device, and of leftovers that have its
+// alias. A device that listens for a tunnel in use is not a leftover.
 type devices struct{ k *kernel }
 
 func deviceStore(k *kernel) reconcile.Store[string, device] { return devices{k} }
@@ -33,30 +33,36 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 	if err != nil {
 		return nil, err // without the underlay, the devices cannot be compared
 	}
+
 	all, err := conn.SharedLinks()
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return nil, err
 	}
-	if err := s.k.refreshPaths(conn, s.k.seen()); err != nil {
+	if err := s.k.refreshPaths(conn, s.k.cachedLinks()); err != nil {
 		return nil, err
 	}
-	on, seen := links{parent: u.Index, offLink: u.OffLink}, map[string]device{}
+
+	on := links{parent: u.Index, offLink: u.OffLink}
+	seen := map[string]device{}
 	for _, l := range all {
 		v, ours := s.k.ours(l)
 		if !ours {
 			continue
 		}
-		on = on.with(v.Name == s.k.config.Device, v.Index, v.MTU)
+
+		on = on.withDevice(v.Name == s.k.config.Device, v.Index, v.MTU)
 		if s.k.stillNeeded(v.Name, tunnelOf(v)) {
 			continue
 		}
+
 		d, err := s.describe(conn, v, u)
 		if err != nil {
 			return nil, err
 		}
 		seen[v.Name] = d
 	}
-	s.k.saw(on)
+
+	s.k.cacheLinks(on)
 	return seen, hostnet.Partial(err)
 }
 
@@ -67,24 +73,27 @@ func (s devices) describe(conn netConn, v *netlink.Vxlan, u hostnet.Uplink) (dev
 		Learning: v.Learning,
 		Down:     v.Flags&net.FlagUp == 0,
 		NoARP:    v.RawFlags&unix.IFF_NOARP != 0,
-		Unmarked: v.Alias != s.k.config.mark(),
+		Unmarked: v.Alias != s.k.config.alias(),
 		Odd:      foreignSettings(v),
 	}
+
 	if u.Index == 0 { // no link has the node's address now: the present device may still work
 		d.MTU = s.k.config.MTU
-	} else if fit, err := s.k.fit(conn, u); errors.As(err, new(*FieldError)) { // Apply reports the reason
+	} else if fit, err := s.k.desiredMTU(conn, u); errors.As(err, new(*FieldError)) { // Apply reports the reason
 		d.Odd = strings.TrimPrefix(d.Odd+",mtu beyond the underlay", ",")
 	} else if err != nil {
 		return device{}, err
 	} else if s.k.config.MTU == 0 && v.MTU == fit {
-		d.MTU = 0
+		d.MTU = 0 // follows the underlay, as desired
 	}
+
 	if v.VtepDevIndex != u.Index && u.Index != 0 {
 		d.Underlay = "none"
 		if parent, err := conn.LinkByIndex(v.VtepDevIndex); err == nil {
 			d.Underlay = parent.Attrs().Name
 		}
 	}
+
 	if s.k.config.SkipChecksumOffload {
 		on, err := conn.ChecksumOffload(v.Name)
 		if err != nil && !errors.Is(err, nl.ErrNotFound) {
@@ -92,6 +101,7 @@ func (s devices) describe(conn netConn, v *netlink.Vxlan, u hostnet.Uplink) (dev
 		}
 		d.Offloads = on
 	}
+
 	mode, err := conn.Sysctl(addrGenMode(v.Name))
 	if err != nil && !errors.Is(err, nl.ErrNotFound) { // IPv6 is missing, or the link was deleted
 		return device{}, err
@@ -125,6 +135,7 @@ func (s devices) Apply(_ context.Context, name string, want device, _ *device) e
 	if err != nil {
 		return err
 	}
+
 	if err := s.handOver(conn, want); err != nil {
 		return err
 	}
@@ -139,10 +150,11 @@ func (s devices) ensure(conn netConn, name string, want device) error {
 	if err != nil {
 		return err
 	}
-	mtu, err := s.k.fit(conn, u)
+	mtu, err := s.k.desiredMTU(conn, u)
 	if err != nil {
 		return err
 	}
+
 	have, err := s.find(conn, name, u)
 	if err != nil {
 		return err
@@ -153,12 +165,13 @@ func (s devices) ensure(conn netConn, name string, want device) error {
 		}
 		have = nil
 	}
+
 	if have == nil {
 		if have, err = s.create(conn, name, want, u, mtu); err != nil {
 			return err
 		}
 	}
-	return s.change(conn, name, want, *have, u, mtu)
+	return s.applySettings(conn, name, want, *have, u, mtu)
 }
 
 // find returns the backend's device, nil if it is absent.
@@ -182,39 +195,48 @@ func (s devices) find(conn netConn, name string, u hostnet.Uplink) (*device, err
 // its MAC address, so that no other program sees and changes a random address.
 func (s devices) create(conn netConn, name string, want device, u hostnet.Uplink, mtu int) (*device, error) {
 	attrs := netlink.NewLinkAttrs()
-	attrs.Name, attrs.MTU, attrs.HardwareAddr = name, mtu, want.MAC.HardwareAddr()
+	attrs.Name = name
+	attrs.MTU = mtu
+	attrs.HardwareAddr = want.MAC.HardwareAddr()
 	v := &netlink.Vxlan{
 		LinkAttrs: attrs, VxlanId: want.VNI, Port: want.Port, SrcAddr: want.Local.AsSlice(), VtepDevIndex: u.Index,
 	}
+
 	err := conn.AddLink(v)
 	if errors.Is(err, nl.ErrExists) {
-		if err = s.makeRoom(conn, name, want, err); err == nil {
+		if err = s.removeCollidingLink(conn, name, want, err); err == nil {
 			err = conn.AddLink(v)
 		}
 	}
 	if err != nil {
 		return nil, err
 	}
+
+	// List what a new link still lacks, so that applySettings fixes it.
 	made := want
-	made.Down, made.Unmarked, made.LinkLocal = true, true, true
+	made.Down = true
+	made.Unmarked = true
+	made.LinkLocal = true
 	made.Offloads = s.k.config.SkipChecksumOffload
 	return &made, nil
 }
 
-// makeRoom finds the link that prevents the new device. It removes a device of the
-// backend (renamed, or of an earlier configuration), and returns an error that names a
-// foreign device.
-func (s devices) makeRoom(conn netConn, name string, want device, cause error) error {
+// removeCollidingLink finds the link that has the new device's name, or its VNI and port. It removes the link if it is
+// ours (renamed, or from an earlier configuration), and otherwise returns an error that names it.
+func (s devices) removeCollidingLink(conn netConn, name string, want device, cause error) error {
 	links, err := conn.Links()
 	if err != nil {
 		return cause
 	}
+
 	for _, l := range links {
 		v, isVXLAN := l.(*netlink.Vxlan)
 		sameName := l.Attrs().Name == name
-		if !sameName && (!isVXLAN || v.VxlanId != want.VNI || v.Port != want.Port) {
+		sameTunnel := isVXLAN && v.VxlanId == want.VNI && v.Port == want.Port
+		if !sameName && !sameTunnel {
 			continue
 		}
+
 		if _, ours := s.k.ours(l); ours {
 			return conn.DelLink(l)
 		}
@@ -226,20 +248,22 @@ func (s devices) makeRoom(conn netConn, name string, want device, cause error) e
 	return cause
 }
 
-// change sets the wanted settings of the device one by one, and brings it up last.
-func (s devices) change(conn netConn, name string, want, have device, u hostnet.Uplink, mtu int) error {
+// applySettings corrects the device's settings one by one, and brings it up last.
+func (s devices) applySettings(conn netConn, name string, want, have device, u hostnet.Uplink, mtu int) error {
 	link, err := conn.Link(name)
 	if err != nil {
 		return err
 	}
-	on := s.k.seen().with(name == s.k.config.Device, link.Attrs().Index, mtu)
+
+	on := s.k.cachedLinks().withDevice(name == s.k.config.Device, link.Attrs().Index, mtu)
 	on.parent, on.offLink = u.Index, u.OffLink
-	s.k.saw(on)
+	s.k.cacheLinks(on)
+
 	for _, step := range []struct {
 		needed bool
 		do     func() error
 	}{
-		{have.Unmarked, func() error { return conn.SetAlias(link, s.k.config.mark()) }},
+		{have.Unmarked, func() error { return conn.SetAlias(link, s.k.config.alias()) }},
 		{have.LinkLocal, func() error { return noLinkLocal(conn, link) }},
 		{have.MAC != want.MAC, func() error { return conn.SetMAC(link, want.MAC.HardwareAddr()) }},
 		{have.Local != want.Local || have.Underlay != "" || have.Learning, func() error {
@@ -248,7 +272,7 @@ func (s devices) change(conn netConn, name string, want, have device, u hostnet.
 		{have.NoARP, func() error { return conn.SetARP(link, true) }},
 		{have.Offloads, func() error { return conn.DisableChecksumOffload(name) }},
 		{have.MTU != want.MTU, func() error { return conn.SetMTU(link, mtu) }},
-		{have.Down, func() error { return s.up(conn, link, want) }},
+		{have.Down, func() error { return s.bringUp(conn, link, want) }},
 	} {
 		if !step.needed {
 			continue
@@ -260,12 +284,13 @@ func (s devices) change(conn netConn, name string, want, have device, u hostnet.
 	return nil
 }
 
-// up brings the device up, which is when the kernel binds the UDP port.
-func (s devices) up(conn netConn, link netlink.Link, want device) error {
+// bringUp brings the device up, which is when the kernel binds the UDP port.
+func (s devices) bringUp(conn netConn, link netlink.Link, want device) error {
 	err := conn.SetUp(link)
 	if !errors.Is(err, unix.EADDRINUSE) {
 		return err
 	}
+
 	user := "a program of this node"
 	links, _ := conn.Links()
 	for _, l := range links {
@@ -282,6 +307,7 @@ func (s devices) Delete(_ context.Context, name string, have device) error {
 	if err != nil {
 		return err
 	}
+
 	if s.k.stillNeeded(name, tunnels.ID{Port: have.Port, VNI: have.VNI}) { // in use again since the observation
 		return nil
 	}
@@ -297,6 +323,7 @@ func (s devices) remove(conn netConn, name string) error {
 	if err != nil {
 		return err
 	}
+
 	if _, ours := s.k.ours(l); !ours {
 		return fmt.Errorf("delete device %s: it is not ours any more", name)
 	}
@@ -318,6 +345,7 @@ func noLinkLocal(conn netConn, link netlink.Link) error {
 	if err == nil {
 		_, err = conn.SetSysctl("net/ipv6/conf/"+device+"/accept_ra", "0")
 	}
+
 	if errors.Is(err, unix.EROFS) {
 		return conn.SetNoLinkLocal(link)
 	}

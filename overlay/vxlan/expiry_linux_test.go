@@ -48,8 +48,8 @@ func TestALearnedMTUExpiresAnHourAfterItsLastReport(t *testing.T) {
 			if step.reported != 0 {
 				cache.mtus = map[netip.Addr]int{to: step.reported}
 			}
-			require.NoError(t, p.learn(cache))
-			require.Equal(t, step.want, p.to("b"), "step %d", i)
+			require.NoError(t, p.learnMTUs(cache))
+			require.Equal(t, step.want, p.mtuTo("b"), "step %d", i)
 			require.Equal(t, step.changes, p.takeChange(), "step %d", i)
 		}
 	})

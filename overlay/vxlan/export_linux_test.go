@@ -68,7 +68,7 @@ func (s stepper) WriteNeighbors(op nl.Op, all []nl.Neighbor) (errs []error) {
 // ApplyBlindly applies the whole desired state of the topology as if the last
 // observations had been empty, as after incomplete dumps.
 func (b *Backend) ApplyBlindly(ctx context.Context, t overlay.Topology) error {
-	d, err := desire(b.config, *t.Self, t.Peers)
+	d, err := desiredState(b.config, *t.Self, t.Peers)
 	if err != nil {
 		return err
 	}
@@ -145,9 +145,9 @@ func TestEventsConcernTargets(t *testing.T) {
 		{"rule", nl.Event{Kind: nl.RuleEvent}, tunnel, parent, "routes"},
 	} {
 		t.Run(k.name, func(t *testing.T) {
-			b.kernel.saw(links{tunnel: k.tunnel, parent: k.parent})
+			b.kernel.cacheLinks(links{tunnel: k.tunnel, parent: k.parent})
 			var names []string
-			for _, target := range b.concerned([]nl.Event{k.event, k.event}) {
+			for _, target := range b.affectedTargets([]nl.Event{k.event, k.event}) {
 				names = append(names, strings.TrimPrefix(target.Name(), "vxlan "))
 			}
 			assert.Equal(t, k.want, strings.Join(names, " "))

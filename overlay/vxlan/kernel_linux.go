@@ -41,31 +41,31 @@ type kernel struct {
 
 // links has the indexes of the links that the backend uses; 0: absent.
 type links struct {
-	tunnel, parent int
-	mtu            int   // of tunnel
-	others         []int // further devices of the backend
-	offLink        bool  // of parent
+	tunnel, parent int   // the VXLAN device, and the link with the node's address
+	mtu            int   // the tunnel's MTU
+	others         []int // the backend's other devices
+	offLink        bool  // the parent is the loopback or a dummy
 }
 
 func newKernel(c Config, p *hostnet.PodIndex, t *tunnels.Set) *kernel {
 	return &kernel{config: c, pods: p, tunnels: t, paths: newPaths()}
 }
 
-// saw records the links, for writes and events.
-func (k *kernel) saw(l links) {
+// cacheLinks records the link indexes for later writes and for filtering events.
+func (k *kernel) cacheLinks(l links) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.links = l
 }
 
-func (k *kernel) seen() links {
+func (k *kernel) cachedLinks() links {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.links
 }
 
-// with returns the links and one more device of the backend.
-func (l links) with(main bool, index, mtu int) links {
+// withDevice returns l with one more of the backend's devices. main is true for the one named [Config].Device.
+func (l links) withDevice(main bool, index, mtu int) links {
 	if main {
 		l.tunnel, l.mtu = index, mtu
 	} else if !slices.Contains(l.others, index) {
@@ -78,12 +78,14 @@ func (l links) with(main bool, index, mtu int) links {
 func (k *kernel) connect() (netConn, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
 	if k.closed {
 		return nil, fmt.Errorf("vxlan backend: %w", fs.ErrClosed)
 	}
 	if k.conn != nil {
 		return k.conn, nil
 	}
+
 	conn, err := hostnet.Dial(k.config.NetNS)
 	if err != nil {
 		return nil, err
@@ -97,6 +99,7 @@ func (k *kernel) sysctlConn() (hostnet.SysctlConn, error) { return k.connect() }
 func (k *kernel) close() error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
 	k.closed = true
 	if k.conn != nil {
 		k.conn.Close()
@@ -105,17 +108,18 @@ func (k *kernel) close() error {
 	return nil
 }
 
-// ours returns the link as a VXLAN device if the backend owns it: it has the backend's
-// mark, or it was just created and is not marked yet.
+// ours returns the link as a VXLAN device, or nil for another kind, and reports whether the backend owns it: it has
+// the backend's alias, or it was just created and has no alias yet.
 func (k *kernel) ours(l netlink.Link) (*netlink.Vxlan, bool) {
 	v, ok := l.(*netlink.Vxlan)
 	if !ok {
 		return nil, false
 	}
+
 	mac := k.pods.Self().MAC
-	fresh := v.Alias == "" && (v.Name == k.config.Device || v.Name == tunnelOf(v).Device()) &&
-		macOf(v.HardwareAddr) == mac && mac != overlay.MAC{}
-	return v, v.Alias == k.config.mark() || fresh
+	ownMAC := macOf(v.HardwareAddr) == mac && mac != overlay.MAC{}
+	fresh := v.Alias == "" && (v.Name == k.config.Device || v.Name == tunnelOf(v).Device()) && ownMAC
+	return v, v.Alias == k.config.alias() || fresh
 }
 
 // device returns the index and the MTU of the backend's device, 0 when it is absent.
@@ -133,11 +137,11 @@ func (k *kernel) device(conn netConn) (index, mtu int, err error) {
 	return l.Attrs().Index, l.Attrs().MTU, nil
 }
 
-// onDevice returns the connection and the links; if the backend's device is absent, the
+// requireDevice returns the connection and the links; if the backend's device is absent, the
 // error matches [nl.ErrNotFound].
-func (k *kernel) onDevice() (netConn, links, error) {
+func (k *kernel) requireDevice() (netConn, links, error) {
 	conn, err := k.connect()
-	on := k.seen()
+	on := k.cachedLinks()
 	if err == nil && on.tunnel == 0 {
 		err = hostnet.NoDevice(k.config.Device)
 	}
@@ -148,8 +152,9 @@ func (k *kernel) entries() hostnet.Entries {
 	return hostnet.Entries{Device: k.config.Device, Find: func(write bool) (hostnet.EntryConn, int, error) {
 		conn, err := k.connect()
 		if err != nil || write {
-			return conn, k.seen().tunnel, err
+			return conn, k.cachedLinks().tunnel, err
 		}
+
 		index, _, err := k.device(conn)
 		return conn, index, err
 	}}
@@ -163,8 +168,8 @@ func macOf(addr []byte) overlay.MAC {
 	return overlay.MAC(addr)
 }
 
-// netConn has all requests of the backend to the kernel; see [hostnet.Conn]. Tests replace it by a kernel
-// with faults.
+// netConn lists all the requests that the backend sends to the kernel; see [hostnet.Conn]. Tests replace it with a
+// fake kernel that injects faults.
 type netConn interface {
 	hostnet.Reader
 	hostnet.SysctlConn

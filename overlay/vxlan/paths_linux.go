@@ -18,22 +18,22 @@ import (
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
-// paths has the routes of the host to the underlay addresses of the peers. The kernel routes the tunnel's packets like
+// paths tracks the host's routes to the peers' underlay addresses. The kernel routes the tunnel's packets like
 // any others: the link that has the node's address need not carry them.
 type paths struct {
-	wake chan struct{} // of capacity 1: Watch has to call measure
+	wake chan struct{} // capacity 1; tells Watch to call lookUpPending
 
 	// inputMu guards the input, so that a new topology does not wait for the kernel.
 	inputMu sync.Mutex
 	own     netip.Addr
 	peers   map[string]netip.Addr // by name
 	names   map[netip.Addr]string
-	pending map[string]struct{} // peers that need a look-up, or have left
+	pending map[string]struct{} // peers that need a lookup, or have left
 
 	mu       chanMutex  // guards the rest; locked before inputMu
-	from     netip.Addr // the own address at the last look-up
+	from     netip.Addr // this node's address at the last lookup
 	known    map[string]path
-	last     string                 // a peer that has left, and stays known until there is another one
+	departed string                 // a peer that has left, and stays known until there is another one
 	tightest string                 // the peer with the least learned MTU that the kernel still has
 	nexthops map[string]*nexthop    // by their String
 	uplinks  map[int]hostnet.Uplink // the links of the nexthops, by index
@@ -52,10 +52,10 @@ func (t chanMutex) Unlock() { <-t }
 type path struct {
 	to  netip.Addr
 	now *nexthop
-	// usual is now, or the nexthop before a fault, see [nexthop.degradesTo]. The MTU of the device depends on it, so
-	// that it does not follow each flap of a link or a routing daemon.
+	// usual equals now, except during a fault, when it keeps the previous nexthop; see [nexthop.degradesTo]. The device's
+	// MTU depends on usual, so that it doesn't follow each flap of a link or a routing daemon.
 	usual *nexthop
-	// learned is the MTU that a router has reported; 0: none. It also ends with the nexthop.
+	// learned is the path MTU that a router has reported; 0: none. It is reset when it expires or the nexthop changes.
 	learned int
 	expires time.Time
 }
@@ -70,7 +70,7 @@ type nexthop struct {
 	mtu       int   // of the route; 0: none
 	isDefault bool
 
-	users, usualUsers int // references by paths: all, and as usual
+	users, usualUsers int // references from path.now and path.usual together, and from path.usual alone
 }
 
 func (hop *nexthop) String() string { return fmt.Sprint(hop.links, hop.mtu, hop.isDefault) }
@@ -85,9 +85,10 @@ func (hop *nexthop) equal(o *nexthop) bool {
 // degradesTo reports whether a change from hop to next looks like a fault: the route is withdrawn, or has lost next
 // hops.
 func (hop *nexthop) degradesTo(next *nexthop) bool {
-	if next == nil || next.isDefault && !hop.isDefault {
+	if next == nil || (next.isDefault && !hop.isDefault) {
 		return true
 	}
+
 	isNew := func(link int) bool { return !slices.Contains(hop.links, link) }
 	return next.mtu == hop.mtu && len(next.links) < len(hop.links) && !slices.ContainsFunc(next.links, isNew)
 }
@@ -104,43 +105,52 @@ func newPaths() *paths {
 func (p *paths) replace(self overlay.Peer, peers []overlay.Peer) {
 	p.inputMu.Lock()
 	defer p.inputMu.Unlock()
-	before, moved := p.peers, p.own != self.Underlay
-	p.own, p.peers, p.names = self.Underlay, make(map[string]netip.Addr, len(peers)),
-		make(map[netip.Addr]string, len(peers))
+
+	before := p.peers
+	moved := p.own != self.Underlay
+	p.own = self.Underlay
+	p.peers = make(map[string]netip.Addr, len(peers))
+	p.names = make(map[netip.Addr]string, len(peers))
+
 	for _, peer := range peers {
 		p.peers[peer.Name], p.names[peer.Underlay] = peer.Underlay, peer.Name
 		if moved || before[peer.Name] != peer.Underlay {
 			p.pending[peer.Name] = struct{}{}
 		}
 	}
+
 	for name := range before {
 		if _, stays := p.peers[name]; !stays {
 			p.pending[name] = struct{}{}
 		}
 	}
+
 	wait.Notify(p.wake)
 }
 
-// change is replace for some peers. A new peer does not wake Watch: the write of its routes measures it.
+// change removes and adds peers. A new peer doesn't wake Watch, because writing its routes looks up its path.
 func (p *paths) change(c overlay.Change) {
 	p.inputMu.Lock()
 	defer p.inputMu.Unlock()
+
 	for _, peer := range c.Removed {
 		delete(p.peers, peer.Name)
 		delete(p.names, peer.Underlay)
 		p.pending[peer.Name] = struct{}{}
 		wait.Notify(p.wake)
 	}
+
 	for _, peer := range c.Added {
 		p.peers[peer.Name], p.names[peer.Underlay] = peer.Underlay, peer.Name
 		p.pending[peer.Name] = struct{}{}
 	}
 }
 
-// invalidate requests a look-up for the peers in a prefix.
+// invalidate requests a lookup for the peers in a prefix.
 func (p *paths) invalidate(dst netip.Prefix) {
 	p.inputMu.Lock()
 	defer p.inputMu.Unlock()
+
 	if name, ok := p.names[dst.Addr()]; ok {
 		p.pending[name] = struct{}{}
 	}
@@ -151,6 +161,7 @@ func (p *paths) invalidate(dst netip.Prefix) {
 			}
 		}
 	}
+
 	if len(p.pending) > 0 {
 		wait.Notify(p.wake)
 	}
@@ -158,10 +169,11 @@ func (p *paths) invalidate(dst netip.Prefix) {
 
 func (p *paths) invalidateAll() { p.invalidateSome(math.MaxInt) }
 
-// invalidateSome requests a look-up for up to n random peers.
+// invalidateSome requests a lookup for up to n random peers.
 func (p *paths) invalidateSome(n int) {
 	p.inputMu.Lock()
 	defer p.inputMu.Unlock()
+
 	for name := range p.peers {
 		if n == 0 {
 			break
@@ -171,14 +183,16 @@ func (p *paths) invalidateSome(n int) {
 	}
 }
 
-// takePending returns the own address, and the addresses of the pending peers. The address of a peer that has
+// takePending returns this node's address, and the addresses of the pending peers. The address of a peer that has
 // left is invalid.
 func (p *paths) takePending() (own netip.Addr, peers map[string]netip.Addr) {
 	p.inputMu.Lock()
 	defer p.inputMu.Unlock()
+
 	if len(p.pending) == 0 {
 		return p.own, nil
 	}
+
 	peers = make(map[string]netip.Addr, len(p.pending))
 	for name := range p.pending {
 		peers[name] = p.peers[name]
@@ -195,67 +209,77 @@ func (p *paths) putBack(peers map[string]netip.Addr) {
 	}
 }
 
-// measure looks up the pending peers. It ignores routes over the links of the backend, whose MTU would
+// lookUpPending looks up the routes to the pending peers. It ignores routes over the backend's links, whose MTU would
 // depend on itself.
-func (p *paths) measure(conn netConn, on links) error {
+func (p *paths) lookUpPending(conn netConn, on links) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	own, pending := p.takePending()
 	if own != p.from {
-		p.from, p.last = own, ""
+		p.from = own
+		p.departed = ""
 		clear(p.known)
 		clear(p.nexthops)
 		clear(p.uplinks)
 	}
+
 	for name, to := range pending {
 		if !to.IsValid() {
-			p.leave(name)
+			p.forgetPeer(name)
 		} else if err := p.lookUp(conn, on, name, to); err != nil {
 			p.putBack(pending)
 			return err
 		}
 		delete(pending, name)
 	}
-	if p.last != "" && len(p.known) > 1 {
-		p.set(p.last, path{})
-		p.last = ""
+
+	// There is another peer now, so drop the path that forgetPeer has kept.
+	if p.departed != "" && len(p.known) > 1 {
+		p.set(p.departed, path{})
+		p.departed = ""
 	}
+
 	if p.changed {
 		wait.Notify(p.wake)
 	}
 	return nil
 }
 
-// leave keeps the path of the last peer, so that the MTU stays while the node is alone.
-func (p *paths) leave(name string) {
+// forgetPeer deletes a peer's path. It keeps the last peer's, so that the MTU stays while the node is alone.
+func (p *paths) forgetPeer(name string) {
 	if _, known := p.known[name]; known && len(p.known) == 1 {
-		p.last = name
+		p.departed = name
 		return
 	}
 	p.set(name, path{})
 }
 
+// lookUp asks the kernel for the route to one peer, and updates its path. It is called with p.mu held.
 func (p *paths) lookUp(conn netConn, on links, name string, to netip.Addr) error {
 	now, err := findNexthop(conn, on, p.from, to)
 	if err != nil {
 		return err
 	}
-	if name == p.last {
-		p.last = ""
+	if name == p.departed {
+		p.departed = ""
 	}
+
 	old, known := p.known[name]
 	if old.to == to && now.equal(old.now) && p.intact(old.usual) {
 		return nil
 	}
-	if now, err = p.share(conn, now); err != nil {
+
+	if now, err = p.internNexthop(conn, now); err != nil {
 		return err
 	}
 	next := path{to: to, now: now, usual: now}
 	if old.to == to && old.usual != nil && p.intact(old.usual) && old.usual.degradesTo(now) {
 		next.usual = old.usual
 	}
-	// The routes of a new peer are not written yet.
-	p.changed = p.changed || known && p.width(old) != p.width(next)
+
+	// A new peer is no change, because its routes aren't written yet.
+	p.changed = p.changed || (known && p.pathMTU(old) != p.pathMTU(next))
 	p.set(name, next)
 	return nil
 }
@@ -269,26 +293,29 @@ func findNexthop(conn netConn, on links, from, to netip.Addr) (*nexthop, error) 
 	if err != nil {
 		return nil, err
 	}
+
 	links := slices.DeleteFunc(append(r.Paths, r.Link), func(link int) bool {
 		return link == 0 || link == on.tunnel || slices.Contains(on.others, link)
 	})
 	if r.Type != unix.RTN_UNICAST || len(links) == 0 {
 		return nil, nil
 	}
+
 	slices.Sort(links)
 	return &nexthop{links: slices.Compact(links), mtu: r.MTU, isDefault: r.Dst.Bits() == 0}, nil
 }
 
-// share returns the known nexthop that equals hop, or else reads the links of hop.
-func (p *paths) share(conn netConn, hop *nexthop) (*nexthop, error) {
+// internNexthop returns the known nexthop that equals hop. If there is none, it reads hop's links and returns hop.
+func (p *paths) internNexthop(conn netConn, hop *nexthop) (*nexthop, error) {
 	if hop == nil {
 		return nil, nil
 	}
 	if same, ok := p.nexthops[hop.String()]; ok {
 		return same, nil
 	}
+
 	for _, index := range hop.links {
-		if _, known := p.uplinks[index]; known { // readLinks must notice its changes
+		if _, known := p.uplinks[index]; known { // keep the old state, so that readLinks notices a change
 			continue
 		}
 		l, err := hostnet.ReadUplink(conn, index, p.from)
@@ -312,41 +339,48 @@ func (p *paths) set(name string, next path) {
 	if !next.to.IsValid() {
 		delete(p.known, name)
 	}
-	p.count(next.now, 1, 0)
-	p.count(next.usual, 1, 1)
-	p.count(old.now, -1, 0)
-	p.count(old.usual, -1, -1)
+
+	p.addRefs(next.now, 1, 0)
+	p.addRefs(next.usual, 1, 1)
+	p.addRefs(old.now, -1, 0)
+	p.addRefs(old.usual, -1, -1)
 }
 
-func (p *paths) count(hop *nexthop, users, usualUsers int) {
+// addRefs adjusts a nexthop's reference counts, and keeps it in p.nexthops while it is in use.
+func (p *paths) addRefs(hop *nexthop, users, usualUsers int) {
 	if hop == nil {
 		return
 	}
 	if hop.users == 0 {
 		p.nexthops[hop.String()] = hop
 	}
+
 	wasUsual := hop.usualUsers > 0
 	hop.users += users
 	hop.usualUsers += usualUsers
 	p.changed = p.changed || wasUsual != (hop.usualUsers > 0)
+
 	if hop.users == 0 {
 		delete(p.nexthops, hop.String())
 	}
 }
 
 // readLinks reads the links of all nexthops again. If one has changed, all peers are pending, because the kernel
-// changes and deletes routes with their link without an event.
+// silently changes and deletes routes along with their link.
 func (p *paths) readLinks(conn netConn) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	now, changed := map[int]hostnet.Uplink{}, false
 	for _, index := range p.linksOf(func(*nexthop) bool { return true }) {
 		l, err := hostnet.ReadUplink(conn, index, p.from)
 		if err != nil {
 			return err
 		}
-		now[index], changed = l, changed || l != p.uplinks[index]
+		now[index] = l
+		changed = changed || l != p.uplinks[index]
 	}
+
 	p.uplinks = now
 	if changed {
 		p.changed = true
@@ -355,21 +389,26 @@ func (p *paths) readLinks(conn netConn) error {
 	return nil
 }
 
-// learn reads the MTUs that the routers of an IPv6 underlay have reported. Nobody fragments the tunnel's packets there,
-// and the kernel ignores a learned MTU when it forwards, so pods only hear of it once it is on our routes.
-func (p *paths) learn(conn netConn) error {
+// learnMTUs reads the path MTUs that the routers of an IPv6 underlay have reported. Nobody fragments the tunnel's
+// packets there, and the kernel ignores a learned MTU when it forwards, so pods only hear of it once it is on our
+// routes.
+func (p *paths) learnMTUs(conn netConn) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if !p.from.Is6() {
 		return nil
 	}
+
 	reported := map[netip.Addr]int{}
 	err := conn.EachLearnedMTU(func(to netip.Addr, mtu int) { reported[to] = hostnet.LesserMTU(reported[to], mtu) })
 	if err != nil && !errors.Is(err, nl.ErrPartial) { // the next call finds the rest
 		return err
 	}
+
 	p.inputMu.Lock()
 	defer p.inputMu.Unlock()
+
 	now, tightest := time.Now(), ""
 	for _, to := range slices.SortedFunc(maps.Keys(reported), netip.Addr.Compare) {
 		name := p.names[to]
@@ -377,6 +416,7 @@ func (p *paths) learn(conn netConn) error {
 		if known.to != to {
 			continue
 		}
+
 		p.changed = p.changed || known.learned != reported[to]
 		known.learned, known.expires = reported[to], now.Add(keepLearned)
 		p.known[name] = known
@@ -384,12 +424,15 @@ func (p *paths) learn(conn netConn) error {
 			tightest = name
 		}
 	}
+
 	for name, known := range p.known {
 		if known.learned != 0 && now.After(known.expires) {
 			known.learned = 0
-			p.known[name], p.changed = known, true
+			p.known[name] = known
+			p.changed = true
 		}
 	}
+
 	p.changed = p.changed || tightest != p.tightest
 	p.tightest = tightest
 	return nil
@@ -416,6 +459,7 @@ func (p *paths) uses(link int) bool {
 	return ok
 }
 
+// takeChange reports whether the paths have changed since the last call.
 func (p *paths) takeChange() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -439,14 +483,14 @@ func (p *paths) narrowest(nexthops ...*nexthop) (mtu int) {
 	return mtu
 }
 
-// to returns the MTU of the path to a peer, 0 if it is unknown.
-func (p *paths) to(name string) int {
+// mtuTo returns the MTU of the path to a peer, 0 if it is unknown.
+func (p *paths) mtuTo(name string) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.width(p.known[name])
+	return p.pathMTU(p.known[name])
 }
 
-// width returns the MTU of a path, 0 if it is unknown. It is called with p.mu held.
-func (p *paths) width(of path) int {
+// pathMTU returns the MTU of a path, 0 if it is unknown. It is called with p.mu held.
+func (p *paths) pathMTU(of path) int {
 	return hostnet.LesserMTU(p.narrowest(of.now, of.usual), of.learned)
 }

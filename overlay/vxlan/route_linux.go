@@ -19,8 +19,8 @@ import (
 // routes is the store of the backend's routes in the main table.
 type routes struct {
 	k      *kernel
-	size   int        // of the last observation
-	buffer []nl.Route // of send
+	size   int        // number of routes at the last observation
+	buffer []nl.Route // reused by send
 
 	// taken has the keys of foreign routes to pods. A replacement would affect the first route of a key, whoever owns it.
 	taken map[routeKey]bool
@@ -38,39 +38,46 @@ func (s *routes) observe(context.Context) (map[routeKey]route, error) {
 	if err != nil {
 		return nil, err
 	}
-	on := s.k.seen()
+
+	on := s.k.cachedLinks()
 	if on.tunnel, on.mtu, err = s.k.device(conn); err != nil {
 		return nil, err
 	}
-	if err := s.k.paths.measure(conn, on); err != nil {
+	if err := s.k.paths.lookUpPending(conn, on); err != nil {
 		return nil, err
 	}
+
 	seen := make(map[routeKey]route, s.size)
 	var last routeKey
 	foreign, err := s.scan(conn, on, func(r *nl.Route) {
 		key, have := keyOf(r), describeRoute(r, on)
-		// Routes with one key follow each other. An identical route is a repetition by the dump.
+		// Routes with the same key are adjacent. A dump may repeat a route, so an identical one is no duplicate.
 		if key == last && seen[key] != have {
 			have.Odd = twice
 		}
-		seen[key], last = have, key
+		seen[key] = have
+		last = key
 	})
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return nil, err
 	}
-	for key, have := range seen { // not during the dump, whose connection a look-up may be waiting for
+
+	// This can't run during the dump: a route lookup may hold the paths' lock while it waits for the connection.
+	for key, have := range seen {
 		have.PathMTU = s.k.routeMTU(key.prefix(), on.mtu)
 		seen[key] = have
 	}
+
 	s.size = len(seen)
 	s.k.conflicts.Update(conn, s.k.pods, foreign, hostnet.AnyRoute)
 	return seen, hostnet.Partial(err)
 }
 
-// scan passes the backend's routes to own, and returns the foreign routes that redirect packets of pods.
+// scan passes the backend's routes to own, and returns the foreign routes that divert pod traffic.
 func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl.Route, err error) {
 	s.k.routesTouched.Store(false)
 	s.taken = map[routeKey]bool{}
+
 	err = hostnet.EachMainRoute(conn, func(r *nl.Route) {
 		if s.ours(r, on) {
 			own(r)
@@ -86,15 +93,18 @@ func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl
 }
 
 // ours reports whether the backend owns a route. The route has the backend's protocol, and either leads to one
-// of its devices or has its metric, as direct routes do. The metric of IPv6 is common, so such a route must also
-// have a gateway.
+// of its devices or has its metric, as direct routes do. Our IPv6 metric is the kernel's default, so an IPv6 route that
+// matches only by metric must also have a gateway.
 func (s *routes) ours(r *nl.Route, on links) bool {
 	if r.Protocol != s.k.config.RouteProtocol {
 		return false
 	}
-	return on.tunnel != 0 && (r.Link == on.tunnel || slices.Contains(r.Paths, on.tunnel)) ||
-		slices.Contains(on.others, r.Link) ||
-		r.Metric == Metric(r.Dst) && (r.Dst.Addr().Is4() || r.Gateway.IsValid())
+
+	onTunnel := on.tunnel != 0 && (r.Link == on.tunnel || slices.Contains(r.Paths, on.tunnel))
+	if onTunnel || slices.Contains(on.others, r.Link) {
+		return true
+	}
+	return r.Metric == Metric(r.Dst) && (r.Dst.Addr().Is4() || r.Gateway.IsValid())
 }
 
 func keyOf(r *nl.Route) routeKey { return newRouteKey(r.Dst, r.Metric, r.TOS) }
@@ -105,6 +115,7 @@ func describeRoute(r *nl.Route, on links) route {
 		Via: ipOf(r.Gateway), Src: ipOf(r.Src), Direct: r.Link == on.parent && on.parent != 0,
 		MTU: int32(r.MTU), DeviceMTU: int32(on.mtu),
 	}
+
 	odd := func(on bool, o routeFlaws) {
 		if on {
 			have.Odd |= o
@@ -124,13 +135,15 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 	if writes[0].Op == reconcile.Remove {
 		return s.remove(writes)
 	}
-	conn, on, err := s.k.onDevice()
+
+	conn, on, err := s.k.requireDevice()
 	if err != nil {
 		return err
 	}
-	if err := s.k.paths.measure(conn, on); err != nil {
+	if err := s.k.paths.lookUpPending(conn, on); err != nil {
 		return err
 	}
+
 	var added, changed []*routeWrite
 	for i := range writes {
 		switch w := &writes[i]; {
@@ -144,24 +157,27 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 			changed = append(changed, w)
 		}
 	}
+
 	s.send(conn, on, nl.Add, added)
 	for _, w := range added {
 		if errors.Is(w.Err, nl.ErrExists) {
 			changed = append(changed, w)
-			s.k.routesTouched.Store(true)
+			s.k.routesTouched.Store(true) // so that prepareReplace finds out who owns the existing route
 		}
 	}
-	s.send(conn, on, nl.Set, s.makeRoom(conn, on, changed))
+
+	s.send(conn, on, nl.Set, s.prepareReplace(conn, on, changed))
 	return nil
 }
 
-// makeRoom returns the writes that may replace a route, and sets the error of the other writes.
-func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*routeWrite {
+// prepareReplace returns the writes that may replace a route, and sets the error of the other writes.
+func (s *routes) prepareReplace(conn netConn, on links, writes []*routeWrite) []*routeWrite {
 	var err error
 	own := map[routeKey]bool{}
 	if len(writes) > 0 && (s.k.routesTouched.Load() || s.k.watchers.Load() == 0) {
 		_, err = s.scan(conn, on, func(r *nl.Route) { own[keyOf(r)] = true })
 	}
+
 	return slices.DeleteFunc(writes, func(w *routeWrite) bool {
 		exists := w.Err
 		w.Err = err
@@ -200,6 +216,7 @@ func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 		}
 		s.buffer = append(s.buffer, r)
 	}
+
 	for i, err := range hostnet.SendRoutes(conn, op, s.buffer) {
 		writes[i].Err = err
 	}
@@ -210,11 +227,13 @@ func (s *routes) remove(writes []routeWrite) error {
 	if err != nil {
 		return err
 	}
+
 	all := make([]nl.Route, len(writes))
 	for i, w := range writes {
 		all[i] = s.anyRoute(w.Key)
 		all[i].Gateway = w.Observed.Via.Addr()
 	}
+
 	for i, err := range conn.WriteRoutes(nl.Delete, all) {
 		if err == nil && writes[i].Observed.Odd == twice {
 			err = s.purge(conn, writes[i].Key)

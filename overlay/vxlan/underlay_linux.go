@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// sampled is the number of peers that an observation looks up, while events announce the changes of routes.
-	sampled = 256
+	// sampledPeers is how many peers an observation looks up while Watch is running and reports route changes.
+	sampledPeers = 256
 
 	// pollIPv6 is the time between two reads of the IPv6 MTUs of uplinks and paths, which change without an event.
 	pollIPv6 = 2 * time.Second
@@ -34,7 +34,8 @@ func (k *kernel) underlay(conn netConn) (hostnet.Uplink, error) {
 	if !own.IsValid() {
 		return hostnet.Uplink{}, errNoTopology
 	}
-	u, err := hostnet.FindUnderlay(conn, own, k.seen().tunnel)
+
+	u, err := hostnet.FindUnderlay(conn, own, k.cachedLinks().tunnel)
 	if err == nil && u.Index == 0 {
 		err = obstacleError(hostnet.NoUnderlay(own))
 	}
@@ -55,14 +56,16 @@ func (k *kernel) refreshPaths(conn netConn, on links) error {
 	if err := k.paths.readLinks(conn); err != nil {
 		return err
 	}
+
+	// Without Watch, no event tells us which routes have changed.
 	if k.watchers.Load() == 0 {
 		k.paths.invalidateAll()
 	}
-	k.paths.invalidateSome(sampled)
-	if err := k.paths.measure(conn, on); err != nil {
+	k.paths.invalidateSome(sampledPeers)
+	if err := k.paths.lookUpPending(conn, on); err != nil {
 		return err
 	}
-	return k.paths.learn(conn)
+	return k.paths.learnMTUs(conn)
 }
 
 // followPaths calls changed after a change of the paths that concerns the targets, until ctx ends.
@@ -72,23 +75,26 @@ func (k *kernel) followPaths(ctx context.Context, conn netConn, changed func()) 
 		if poll == nil && k.pods.Self().Underlay.Is6() {
 			poll = time.After(pollIPv6)
 		}
+
 		var err error
 		select {
 		case <-ctx.Done():
 			return
 		case <-k.paths.wake:
 		case <-poll:
-			poll, err = nil, errors.Join(k.paths.readLinks(conn), k.paths.learn(conn))
+			poll = nil
+			err = errors.Join(k.paths.readLinks(conn), k.paths.learnMTUs(conn))
 		}
-		err = errors.Join(err, k.paths.measure(conn, k.seen()))
+
+		err = errors.Join(err, k.paths.lookUpPending(conn, k.cachedLinks()))
 		if k.paths.takeChange() || err != nil { // the observation reports the error
 			changed()
 		}
 	}
 }
 
-// fit returns the MTU that the device must have. A configured MTU is only refused if the kernel would refuse it.
-func (k *kernel) fit(conn netConn, u hostnet.Uplink) (int, error) {
+// desiredMTU returns the MTU that the device must have. A configured MTU is only refused if the kernel would refuse it.
+func (k *kernel) desiredMTU(conn netConn, u hostnet.Uplink) (int, error) {
 	self := k.pods.Self()
 	overhead := overheadOver(self.Underlay)
 	most := hostnet.InnerMTU(u.MTU, overhead)
@@ -98,9 +104,11 @@ func (k *kernel) fit(conn netConn, u hostnet.Uplink) (int, error) {
 	if k.config.MTU != 0 {
 		return k.config.MTU, nil
 	}
-	if err := k.paths.measure(conn, k.seen()); err != nil {
+
+	if err := k.paths.lookUpPending(conn, k.cachedLinks()); err != nil {
 		return 0, err
 	}
+
 	least := minIPv4MTU
 	if hostnet.TunnelAddress(self, netip.IPv6Unspecified()).IsValid() {
 		least = hostnet.MinIPv6MTU
@@ -110,6 +118,8 @@ func (k *kernel) fit(conn netConn, u hostnet.Uplink) (int, error) {
 	p := k.paths
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
+	// After a restart, start from the existing device's MTU.
 	if p.mtu == 0 {
 		_, found, err := k.device(conn)
 		if err != nil {
@@ -117,17 +127,19 @@ func (k *kernel) fit(conn netConn, u hostnet.Uplink) (int, error) {
 		}
 		p.mtu = found
 	}
+
 	var fitting []int
 	for _, hop := range p.nexthops {
 		if outer := p.narrowest(hop); hop.usualUsers > 0 && p.intact(hop) {
 			fitting = append(fitting, inner(outer))
 		}
 	}
+
 	switch {
-	case slices.Contains(fitting, p.mtu): // so a peer with another path does not change the MTU of pods
+	case slices.Contains(fitting, p.mtu): // keep it, so that a peer on another path doesn't change the pods' MTU
 	case len(fitting) > 0:
 		p.mtu = slices.Max(fitting) // the routes to the other peers have their own MTU
-	case p.mtu != 0 && (u.OffLink || len(p.known) > 0): // until there are routes
+	case p.mtu != 0 && (u.OffLink || len(p.known) > 0): // keep it, within limits, until there are routes
 		p.mtu = inner(p.mtu + overhead)
 	default:
 		likely, err := hostnet.LikelyUplink(conn, u, self.Underlay)
@@ -148,7 +160,8 @@ func (k *kernel) mtu() int {
 	if err != nil || k.paths.readLinks(conn) != nil {
 		return 0
 	}
-	mtu, _ := k.fit(conn, u) // the device reports the error
+
+	mtu, _ := k.desiredMTU(conn, u) // the device reports the error
 	return mtu
 }
 
@@ -156,10 +169,12 @@ func (k *kernel) mtu() int {
 // With a configured MTU an IPv4 path does not count, because the kernel fragments the tunnel's packets.
 func (k *kernel) routeMTU(cidr netip.Prefix, device int) int32 {
 	own := k.pods.Self().Underlay
-	outer := k.paths.to(k.pods.Owner(cidr))
-	if outer == 0 || k.config.MTU != 0 && own.Is4() {
+	outer := k.paths.mtuTo(k.pods.Owner(cidr))
+	fragments := k.config.MTU != 0 && own.Is4()
+	if outer == 0 || fragments {
 		return int32(device)
 	}
+
 	least := minIPv4MTU
 	if cidr.Addr().Is6() {
 		least = hostnet.MinIPv6MTU
@@ -167,11 +182,13 @@ func (k *kernel) routeMTU(cidr netip.Prefix, device int) int32 {
 	return int32(min(device, max(outer-overheadOver(own), least)))
 }
 
-// uplinks returns the links that lead to the peers, and the link with the node's address unless it is known not to.
-// With ignoreDefault, a default route is not proof of that: it takes over when that link is down.
+// uplinks returns the links that lead to the peers. It includes the link with the node's address, unless that is
+// off-link or the routes use other links. With ignoreDefault, a default route doesn't rule that link out, because it
+// takes over when the link is down.
 func (k *kernel) uplinks(conn netConn, u hostnet.Uplink, ignoreDefault bool) (found []hostnet.Uplink) {
 	p := k.paths
-	_ = p.measure(conn, k.seen()) // the observation reports the error
+	_ = p.lookUpPending(conn, k.cachedLinks()) // the observation reports the error
+
 	p.mu.Lock()
 	indexes := p.linksOf(func(hop *nexthop) bool { return hop.usualUsers > 0 })
 	proves := func(hop *nexthop) bool { return hop.usualUsers > 0 && (!ignoreDefault || !hop.isDefault) }
@@ -180,6 +197,7 @@ func (k *kernel) uplinks(conn netConn, u hostnet.Uplink, ignoreDefault bool) (fo
 	if !u.OffLink && !elsewhere && !slices.Contains(indexes, u.Index) {
 		indexes = append(indexes, u.Index)
 	}
+
 	for _, index := range indexes {
 		if l, err := hostnet.ReadUplink(conn, index, k.pods.Self().Underlay); err == nil && l.Name != "" {
 			found = append(found, l)
@@ -201,10 +219,12 @@ func (k *kernel) underlayFindings(conn netConn) reconcile.Findings {
 	u, err := k.underlay(conn)
 	if err != nil {
 		f := reconcile.Finding{Code: codes.UnderlayAddress, Message: err.Error()}
-		errors.As(err, &f)
+		errors.As(err, &f) // prefer the error's own finding, if it has one
 		return reconcile.Findings{f}
 	}
+
 	found := hostnet.DownLinks(k.uplinks(conn, u, true)...)
+
 	p := k.paths
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -215,21 +235,23 @@ func (k *kernel) underlayFindings(conn netConn) reconcile.Findings {
 			Fix:     "check its uplinks and its routing daemon",
 		})
 	}
-	return append(found, k.tooNarrow()...)
+	return append(found, k.pathMTUFindings()...)
 }
 
-// strictFilters returns the links, of uplinks and tunnel, that filter strictly.
+// strictFilters returns the links, among the uplinks and the tunnel device, that have a strict rp_filter.
 func (k *kernel) strictFilters() []string {
 	conn, err := k.connect()
 	if err != nil {
 		return nil
 	}
+
 	var links []string
 	if u, err := k.underlay(conn); err == nil {
 		for _, l := range k.uplinks(conn, u, false) {
 			links = append(links, l.Name)
 		}
 	}
+
 	return slices.DeleteFunc(append(links, k.config.Device), func(link string) bool {
 		strict, _ := hostnet.FiltersStrictly(conn, link)
 		return !strict
@@ -239,24 +261,29 @@ func (k *kernel) strictFilters() []string {
 // noneRouted reports whether there are peers, but no route to any. It is called with p.mu held.
 func (p *paths) noneRouted() bool {
 	for _, hop := range p.nexthops {
-		if hop.users > hop.usualUsers {
+		if hop.users > hop.usualUsers { // it is some peer's current nexthop
 			return false
 		}
 	}
-	return len(p.known) > 0 && p.last == ""
+	return len(p.known) > 0 && p.departed == ""
 }
 
-// tooNarrow returns a finding if the narrowest path does not carry the configured MTU, or the least MTU of IPv6 pods.
+// pathMTUFindings returns a finding if the narrowest path can't carry the configured MTU, or the minimum for IPv6 pods.
 // It is called with k.paths.mu held.
-func (k *kernel) tooNarrow() reconcile.Findings {
+func (k *kernel) pathMTUFindings() reconcile.Findings {
 	p, self := k.paths, k.pods.Self()
-	outer, link, limit := 0, "", ""
+
+	// Find the smallest path MTU, and the route or link that sets it.
+	var outer int
+	var link, limit string
 	for _, key := range slices.Sorted(maps.Keys(p.nexthops)) {
 		hop := p.nexthops[key]
 		mtu := p.narrowest(hop)
-		if hop.usualUsers == 0 || !p.intact(hop) || outer != 0 && mtu >= outer {
+		narrower := outer == 0 || mtu < outer
+		if hop.usualUsers == 0 || !p.intact(hop) || !narrower {
 			continue
 		}
+
 		outer, link = mtu, p.uplinks[hop.links[0]].Name
 		limit = "the route to other nodes over " + link
 		if i := slices.IndexFunc(hop.links, func(index int) bool { return p.uplinks[index].UsableMTU == mtu }); i >= 0 {
@@ -264,9 +291,12 @@ func (k *kernel) tooNarrow() reconcile.Findings {
 			limit = "the link to other nodes, " + link + ","
 		}
 	}
+
 	if learned := p.known[p.tightest].learned; learned != 0 && learned < outer {
-		outer, link, limit = learned, p.tightest, fmt.Sprintf("the path to node %q", p.tightest)
+		outer, link = learned, p.tightest
+		limit = fmt.Sprintf("the path to node %q", p.tightest)
 	}
+
 	overhead := overheadOver(self.Underlay)
 	podsHaveIPv6 := hostnet.TunnelAddress(self, netip.IPv6Unspecified()).IsValid()
 	family, effect := "IPv4", "are fragmented, which is slow and fails where fragments are dropped"
@@ -275,9 +305,10 @@ func (k *kernel) tooNarrow() reconcile.Findings {
 	}
 	cause := fmt.Sprintf("%s has an %s MTU of %d and the tunnel adds %d", limit, family, outer, overhead)
 	most := outer - overhead
+
 	f := reconcile.Finding{Code: codes.MTUTooLarge, Subject: link}
 	switch {
-	case outer == 0 || p.last != "":
+	case outer == 0 || p.departed != "": // no path is known, or all peers have left
 		return nil
 	case self.Underlay.Is6() && podsHaveIPv6 && most < hostnet.MinIPv6MTU:
 		f.Message = fmt.Sprintf("%s, so IPv6 packets of pods above %d bytes are lost", cause, most)
@@ -299,16 +330,19 @@ func (k *kernel) learnedMTUFindings() reconcile.Findings {
 	p := k.paths
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	overhead := overheadOver(p.from)
 	peer, outer := "", cmp.Or(k.config.MTU, p.mtu)+overhead
 	for name, known := range p.known {
-		if known.learned != 0 && (known.learned < outer || known.learned == outer && name < peer) {
+		winsTie := known.learned == outer && name < peer
+		if known.learned != 0 && (known.learned < outer || winsTie) {
 			peer, outer = name, known.learned
 		}
 	}
-	if peer == "" || len(k.tooNarrow()) > 0 {
+	if peer == "" || len(k.pathMTUFindings()) > 0 {
 		return nil
 	}
+
 	return reconcile.Findings{{
 		Level: reconcile.Advisory, Code: codes.MTUTooLarge, Subject: peer,
 		Message: fmt.Sprintf("a router has reported an MTU of %d on the path to node %q, which limits the routes to its "+

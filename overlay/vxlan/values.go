@@ -18,12 +18,12 @@ type device struct {
 	MAC       overlay.MAC
 	MTU       int    // 0: the MTU of the underlay less the overhead
 	Underlay  string // name of the underlay link; empty: the link that carries Local
-	Learning  bool   // of forwarding entries
+	Learning  bool   // learns forwarding entries
 	Down      bool
 	NoARP     bool   // does not resolve addresses, not even with permanent neighbors
 	Unmarked  bool   // lacks the backend's alias
 	LinkLocal bool   // creates an IPv6 link-local address for itself
-	Offloads  bool   // checksums, despite SkipChecksumOffload
+	Offloads  bool   // checksum offload is on, despite SkipChecksumOffload
 	Bare      bool   // a listener that lacks its address
 	Odd       string // other settings that should not exist
 }
@@ -89,9 +89,11 @@ type route struct {
 	Direct   bool // not through the tunnel
 	Odd      routeFlaws
 
-	MTU       int32 // of the peer; 0: unlimited
-	DeviceMTU int32 // of an observed route; 0 in a desired route, which does not depend on the kernel
-	PathMTU   int32 // likewise: the largest packet of a pod that the underlay carries to the peer
+	MTU int32 // advertised by the peer; 0: unlimited
+
+	// Only observed routes have these, because a desired route doesn't depend on the kernel.
+	DeviceMTU int32
+	PathMTU   int32 // the largest pod packet that the underlay carries to the peer
 }
 
 // mtuOn returns the MTU that the route has in the kernel. It must not exceed the MTU of the device, which it
@@ -115,8 +117,10 @@ func (r route) String() string {
 	if r.Direct {
 		path = overlay.Direct
 	}
+
 	s := fmt.Sprintf("%v via %v src %v", path, r.Via, r.Src)
-	return hostnet.With(hostnet.With(s, r.MTU != 0, fmt.Sprintf("mtu %d", r.MTU)), r.Odd != 0, r.Odd.String())
+	s = hostnet.With(s, r.MTU != 0, fmt.Sprintf("mtu %d", r.MTU))
+	return hostnet.With(s, r.Odd != 0, r.Odd.String())
 }
 
 // routeFlaws is a set of properties that a route should not have.
