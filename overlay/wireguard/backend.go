@@ -50,11 +50,11 @@ var (
 type wanted struct {
 	sync.RWMutex
 	*peerIndex
-	whole bool // the peerIndex has all peers of the last call
+	whole bool // the last topology or change was accepted in full
 }
 
-// own returns the own node, which is zero before the first topology.
-func (w *wanted) own() overlay.Peer {
+// localNode returns this node, which is zero before the first topology.
+func (w *wanted) localNode() overlay.Peer {
 	w.RLock()
 	defer w.RUnlock()
 	return w.self
@@ -79,15 +79,18 @@ func New(c Config) (*Backend, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("configure wireguard: %w", err)
 	}
+
 	c = c.withDefaults()
 	b := &Backend{config: c, wanted: &wanted{peerIndex: newPeerIndex(c, overlay.Peer{})}}
 	b.kernel = newKernel(c, b.wanted)
 	s := b.kernel.stores()
+
 	// This target comes first in a round and last in SetTopology, so the others join the same round. Otherwise a round
 	// that has passed the routes could write the guard.
 	nothing := batch.Store[string, string]{Read: func(context.Context) (map[string]string, error) { return nil, nil }}
 	b.start = batch.Table("wireguard start", nothing, reconcile.TableOptions[string, string]{Phase: -1})
 	start := []reconcile.Target{b.start}
+
 	b.devices = batch.Table("wireguard device", s.devices, reconcile.TableOptions[string, device]{After: start})
 	device := []reconcile.Target{b.devices}
 	b.keys = batch.Table("wireguard key", s.keys, reconcile.TableOptions[string, identity]{Phase: 1, After: device})
@@ -101,15 +104,17 @@ func New(c Config) (*Backend, error) {
 	b.peers = batch.Table("wireguard peers", s.peers, reconcile.TableOptions[wgtypes.Key, peer]{
 		Phase: 3, After: device, Equal: peer.equal,
 	})
+
 	floor := -1 // most nodes must not lose their routes at once, even in a small network
 	if c.ReceiveOnly {
-		floor = math.MaxInt // that is the purpose, and the other backend is waiting
+		floor = math.MaxInt // removing all routes is the point, and the other backend is waiting for it
 	}
 	b.routes = batch.Table("wireguard routes", s.routes, reconcile.TableOptions[netip.Prefix, route]{
 		Phase: 4, After: device, Equal: route.equal, DeleteFloor: floor,
 	})
-	// These two do not wait for the device, which they stand in for. They follow the routes, so that they do not drop
-	// the packets of another backend before the device takes over, nor after it has handed over.
+
+	// The blackholes and the guard don't wait for the device, because they must hold while it is missing. They come after
+	// the routes, so that they don't drop another backend's packets before the device takes over or after it hands over.
 	b.blackholes = batch.Table("wireguard blackholes", s.blackholes, reconcile.TableOptions[netip.Prefix, blackhole]{
 		Phase: 5, After: start, DeleteFloor: floor,
 	})
@@ -123,9 +128,9 @@ func New(c Config) (*Backend, error) {
 // Name returns "wireguard".
 func (b *Backend) Name() string { return "wireguard" }
 
-// Overhead returns the bytes of the outer IP and UDP headers and of WireGuard: 80 if the own node has an IPv6 underlay
+// Overhead returns the bytes of the outer IP and UDP headers and of WireGuard: 80 if this node has an IPv6 underlay
 // address, else 60.
-func (b *Backend) Overhead() int { return overheadOver(b.wanted.own().Underlay) }
+func (b *Backend) Overhead() int { return overheadOver(b.wanted.localNode().Underlay) }
 
 // Targets returns all targets of the backend.
 func (b *Backend) Targets() []reconcile.Target {
@@ -155,6 +160,7 @@ func (b *Backend) mtu() int {
 	if !b.config.MinimumMTU {
 		return mtu
 	}
+
 	b.wanted.RLock()
 	defer b.wanted.RUnlock()
 	return hostnet.LeastAdvertised(mtu, b.wanted.mtus)
@@ -171,12 +177,14 @@ func (b *Backend) problems() []overlay.Problem {
 	unanswered := b.silences.unanswered()
 	b.wanted.RLock()
 	defer b.wanted.RUnlock()
+
 	found := b.wanted.sortedProblems()
 	for key := range unanswered {
 		if p, ok := b.wanted.peers[key]; ok {
 			found = append(found, noHandshake(p))
 		}
 	}
+
 	slices.SortStableFunc(found, func(a, b overlay.Problem) int { return cmp.Compare(a.Node, b.Node) })
 	return found
 }
@@ -187,6 +195,7 @@ func (b *Backend) advertise() (overlay.Parameters, map[string]string) {
 	if err != nil { // the target reports it, and the published key stays
 		return tunnel, nil
 	}
+
 	data := map[string]string{PublicKeyData: keys.Published()}
 	if b.config.Port != DefaultPort {
 		data[PortData] = strconv.Itoa(b.config.Port)
@@ -194,13 +203,14 @@ func (b *Backend) advertise() (overlay.Parameters, map[string]string) {
 	return tunnel, data
 }
 
-// SetTopology implements [overlay.Backend]. With a nil Self the last own node stays in force, and the peers still
-// change; before the first own node the targets do not change anything. The error names invalid peers, which are
+// SetTopology implements [overlay.Backend]. A nil Self leaves the local node as it was, and still updates the peers.
+// The targets change nothing until a topology has had a Self. The error names invalid peers, which are
 // omitted. A peer without a usable key is not an error, but a problem in the description.
 func (b *Backend) SetTopology(t overlay.Topology) error {
 	w := b.wanted
 	w.Lock()
 	defer w.Unlock()
+
 	self := w.self
 	w.whole = false
 	if t.Self != nil {
@@ -213,20 +223,24 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	if !self.Underlay.IsValid() {
 		return nil
 	}
+
 	w.peerIndex = newPeerIndex(b.config, self)
 	all, err := w.change(overlay.Change{Added: t.Peers})
+
 	b.devices.Replace(map[string]device{b.config.Device: {Port: b.config.Port, Local: self.Underlay}})
-	b.keys.Replace(map[string]identity{b.config.KeyFile: {Published: published(self)}})
+	b.keys.Replace(map[string]identity{b.config.KeyFile: {Published: publishedKey(self)}})
 	sysctls := hostnet.WantedSysctls(self, !b.config.SkipForwarding, b.config.Device)
 	b.sysctlStore.Want(sysctls)
 	b.sysctls.Replace(sysctls)
 	b.addresses.Replace(hostnet.WantedAddresses(self))
 	b.peers.Replace(w.peers)
-	p := w.protect(all.cidrs)
+
+	p := w.protectionFor(all.cidrs)
 	b.routes.Replace(p.routes)
 	b.blackholes.Replace(p.blackholes)
 	b.guard.Replace(p.guard)
-	b.start.Replace(nil)
+
+	b.start.Replace(nil) // must come last; see New
 	w.whole = err == nil
 	if err != nil {
 		return fmt.Errorf("set topology: %w", err)
@@ -234,8 +248,8 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	return nil
 }
 
-// published returns the valid key of a node in the form of [Keys], or "".
-func published(p overlay.Peer) string {
+// publishedKey returns a node's public key in base64, or "" if it has no valid one.
+func publishedKey(p overlay.Peer) string {
 	if key, ok := keyOf(p); ok {
 		return key.String()
 	}
@@ -250,19 +264,23 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	w := b.wanted
 	w.Lock()
 	defer w.Unlock()
+
 	if !w.whole {
 		return errors.New("change peers: the last topology is missing or was not accepted whole; call SetTopology")
 	}
+
 	t, err := w.change(c)
 	elements := make([]guarded, len(t.cidrs))
 	for i, cidr := range t.cidrs {
 		elements[i].Prefix = cidr
 	}
+
 	batch.Amend(b.peers, w.peers, t.keys)
-	p := w.protect(t.cidrs)
+	p := w.protectionFor(t.cidrs)
 	b.routes.Amend(p.routes, t.cidrs)
 	b.blackholes.Amend(p.blackholes, t.cidrs)
 	b.guard.Amend(p.guard, elements)
+
 	w.whole = err == nil
 	if err != nil {
 		return fmt.Errorf("change peers: %w", err)
@@ -277,7 +295,7 @@ func (b *Backend) Close() error {
 	return nil
 }
 
-// stores has the outside state of all targets.
+// stores holds the store behind each target.
 type stores struct {
 	devices    batch.Store[string, device]
 	keys       batch.Store[string, identity]

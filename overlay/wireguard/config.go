@@ -62,8 +62,8 @@ type Config struct {
 	// with ReceiveOnly, and otherwise none.
 	Keepalive time.Duration
 
-	// ReceiveOnly is for a change from or to another backend, which runs beside this one and sends the packets of pods.
-	// The node accepts packets of its peers, but does not have routes, blackholes and guard, and removes them after an
+	// ReceiveOnly is for migrating from or to another backend, which runs beside this one and sends the pod traffic.
+	// The node accepts packets from its peers, but has no routes, blackholes or guard, and removes those of an
 	// earlier run. It does not encrypt its own packets.
 	ReceiveOnly bool
 
@@ -75,7 +75,7 @@ type Config struct {
 	// RouteProtocol marks the backend's routes (see /etc/iproute2/rt_protos); default 156, which is not registered.
 	RouteProtocol int
 	// Network is the name of the network in the alias of the device and in the name of the table; default "cnikit".
-	// A device with this alias and another name is a left-over, and is removed.
+	// A device with this alias and another name is a leftover, and is removed.
 	Network string
 	// NetNS is the path of the network namespace of the backend; default: the namespace of the thread that first uses
 	// the backend, usually the namespace of the process.
@@ -85,14 +85,17 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	c.Device, c.Port = cmp.Or(c.Device, DefaultDevice), cmp.Or(c.Port, DefaultPort)
-	c.KeyFile, c.Network = cmp.Or(c.KeyFile, DefaultKeyFile), cmp.Or(c.Network, "cnikit")
-	c.RouteProtocol, c.PodRanges = cmp.Or(c.RouteProtocol, 156), slices.Clone(c.PodRanges)
+	c.Device = cmp.Or(c.Device, DefaultDevice)
+	c.Port = cmp.Or(c.Port, DefaultPort)
+	c.KeyFile = cmp.Or(c.KeyFile, DefaultKeyFile)
+	c.Network = cmp.Or(c.Network, "cnikit")
+	c.RouteProtocol = cmp.Or(c.RouteProtocol, 156)
+	c.PodRanges = slices.Clone(c.PodRanges)
 	return c
 }
 
-// mark returns the alias of the device.
-func (c Config) mark() string { return "cnikit wireguard " + c.Network }
+// alias returns the link alias that identifies the backend's device.
+func (c Config) alias() string { return "cnikit wireguard " + c.Network }
 
 // table returns the name of the guard's table.
 func (c Config) table() string { return "cnikit_wireguard_" + c.Network }
@@ -114,6 +117,7 @@ func (c Config) Validate() error {
 			errs = append(errs, &FieldError{Key: key, Value: value, Reason: reason, Fix: fix})
 		}
 	}
+
 	reason := names.NewInterface(c.Device)
 	if reason == "" && strings.HasPrefix(c.Device, "-") {
 		reason = "begins like an option"
@@ -121,13 +125,14 @@ func (c Config) Validate() error {
 	refuse(reason != "", "device", fmt.Sprintf("%q", c.Device), reason,
 		"use up to 15 letters, digits, dots, dashes and underscores")
 	refuse(c.Port < 1 || c.Port > 65535, "port", c.Port, "not a UDP port", "use 1 to 65535")
-	refuse(!filepath.IsAbs(c.KeyFile) && !path.IsAbs(c.KeyFile) || strings.HasSuffix(c.KeyFile, "/"),
+	absolute := filepath.IsAbs(c.KeyFile) || path.IsAbs(c.KeyFile)
+	refuse(!absolute || strings.HasSuffix(c.KeyFile, "/"),
 		"keyFile", fmt.Sprintf("%q", c.KeyFile), "not the absolute path of a file", "write it like "+DefaultKeyFile)
 	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > 65535-overhead6), "mtu", c.MTU,
 		"not an MTU that IPv6 and WireGuard can use",
 		fmt.Sprintf("use %d to %d, or 0 to follow the underlay", hostnet.MinIPv6MTU, 65535-overhead6))
 	for _, p := range c.PodRanges {
-		refuse(!network(p) || p.Bits() == 0, "podRanges", p, "not a range for pods",
+		refuse(!isNetwork(p) || p.Bits() == 0, "podRanges", p, "not a range for pods",
 			"write a network address and a length, such as 10.244.0.0/16")
 	}
 	refuse(c.Keepalive < 0 || c.Keepalive%time.Second != 0 || c.Keepalive > 65535*time.Second, "keepalive", c.Keepalive,
@@ -136,11 +141,12 @@ func (c Config) Validate() error {
 		"not a protocol that can mark our routes", "use 5 to 255; the kernel and the administrator use the lower ones")
 	refuse(len(c.Network) > 200 || strings.ContainsFunc(c.Network, unicode.IsControl), "network",
 		fmt.Sprintf("%q", c.Network), "does not fit into the alias of a link", "use up to 200 printable bytes")
+
 	return errors.Join(errs...)
 }
 
-// network reports whether the kernel would return the prefix in the same form.
-func network(p netip.Prefix) bool { return p.IsValid() && p == p.Masked() && !p.Addr().Is4In6() }
+// isNetwork reports whether the kernel would return the prefix in the same form.
+func isNetwork(p netip.Prefix) bool { return p.IsValid() && p == p.Masked() && !p.Addr().Is4In6() }
 
 // FieldError reports a setting that is invalid, or that does not fit the host.
 type FieldError struct {

@@ -21,7 +21,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// observeDevices returns the device, and left-overs with its mark.
+// observeDevices returns the device, and leftovers with its alias.
 func (k *kernel) observeDevices(context.Context) (map[string]device, error) {
 	c, err := k.connect()
 	if err != nil {
@@ -31,59 +31,70 @@ func (k *kernel) observeDevices(context.Context) (map[string]device, error) {
 	if interrupted != nil && !errors.Is(interrupted, nl.ErrPartial) {
 		return nil, interrupted
 	}
-	mtu, unfit := k.fit(c)
-	if unfit != nil && !errors.As(unfit, new(*FieldError)) {
-		return nil, unfit
+
+	// A FieldError means that the configured MTU is too large. That counts as a flaw, so writeDevice reports it.
+	mtu, mtuErr := k.desiredMTU(c)
+	if mtuErr != nil && !errors.As(mtuErr, new(*FieldError)) {
+		return nil, mtuErr
 	}
+
 	seen, index := map[string]device{}, 0
 	for _, l := range links {
 		attrs := l.Attrs()
-		if !k.marked(l) {
+		if !k.hasOurAlias(l) {
 			continue
 		}
-		d := device{Local: k.wanted.own().Underlay}
+
+		d := device{Local: k.wanted.localNode().Underlay}
 		if attrs.Name == k.config.Device {
-			has, usable, err := k.usable(l)
+			has, usable, err := k.probeDevice(l)
 			if err != nil {
 				return nil, err
 			}
-			index, d.Port = attrs.Index, has.port
+
+			index = attrs.Index
+			d.Port = has.port
 			d.Flaws.add(!usable, "of another kind")
 			d.Flaws.add(has.mark != 0, "with a firewall mark")
 			d.Flaws.add(attrs.MasterIndex != 0, "with a master")
-			d.Flaws.add(unfit != nil || mtu != 0 && attrs.MTU != mtu, fmt.Sprintf("mtu %d", attrs.MTU))
-			d.Flaws.add(!up(l), "down")
+			wrongMTU := mtu != 0 && attrs.MTU != mtu
+			d.Flaws.add(mtuErr != nil || wrongMTU, fmt.Sprintf("mtu %d", attrs.MTU))
+			d.Flaws.add(!isUp(l), "down")
 		}
 		seen[attrs.Name] = d
 	}
+
 	k.index.Store(int64(index))
 	return seen, hostnet.Partial(interrupted)
 }
 
-func up(l netlink.Link) bool { return l.Attrs().Flags&net.FlagUp != 0 }
+func isUp(l netlink.Link) bool { return l.Attrs().Flags&net.FlagUp != 0 }
 
-// usable reports whether the link with the name of the device is of the configured kind, and answers.
-func (k *kernel) usable(l netlink.Link) (settings, bool, error) {
+// probeDevice reads the settings of the link that has the device's name. The bool reports whether the link is usable:
+// it is of the configured kind, and it answers.
+func (k *kernel) probeDevice(l netlink.Link) (settings, bool, error) {
 	if l.Type() != k.config.kind() {
 		return settings{}, false, nil
 	}
-	has, err := k.read()
+
+	has, err := k.readSettings()
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, unix.ECONNREFUSED) {
 		return settings{}, false, nil
 	}
 	return has, err == nil, err
 }
 
-// ours reports whether a link has the mark, or is a blank device that a killed process has not marked.
+// ours reports whether a link has our alias, or is a blank device whose creator was killed before setting the alias.
 func (k *kernel) ours(l netlink.Link) bool {
 	if attrs := l.Attrs(); attrs.Name != k.config.Device || attrs.Alias != "" {
-		return k.marked(l)
+		return k.hasOurAlias(l)
 	}
-	has, usable, _ := k.usable(l)
+
+	has, usable, _ := k.probeDevice(l)
 	return usable && has.secret.key == nil && len(has.peers) == 0
 }
 
-// removeDevices removes the device and the left-overs.
+// removeDevices removes the device and the leftovers.
 func (k *kernel) removeDevices() error {
 	c, err := k.connect()
 	if err != nil {
@@ -105,14 +116,17 @@ func (k *kernel) removeLinks(c *hostnet.Conn, selected func(netlink.Link) bool) 
 
 // writeDevice changes a working device in place. It reads the device again, because a dump may have missed it.
 func (k *kernel) writeDevice(ctx context.Context, c *hostnet.Conn, w reconcile.Write[string, device]) error {
-	leftOver := func(l netlink.Link) bool { return k.marked(l) && l.Attrs().Name != k.config.Device }
-	if err := k.removeLinks(c, leftOver); err != nil || w.Op == reconcile.Remove { // first, because it has the port
+	// Remove leftovers first, because they may hold the port.
+	leftOver := func(l netlink.Link) bool { return k.hasOurAlias(l) && l.Attrs().Name != k.config.Device }
+	if err := k.removeLinks(c, leftOver); err != nil || w.Op == reconcile.Remove {
 		return err
 	}
-	mtu, err := k.fit(c)
+
+	mtu, err := k.desiredMTU(c)
 	if err != nil {
 		return err
 	}
+
 	link, has, err := k.find(c)
 	if err == nil && link == nil {
 		link, err = k.create(ctx, c, mtu)
@@ -122,21 +136,23 @@ func (k *kernel) writeDevice(ctx context.Context, c *hostnet.Conn, w reconcile.W
 	}
 	attrs := link.Attrs()
 	k.index.Store(int64(attrs.Index))
-	moves := has.port != k.config.Port
-	restarts := moves && k.config.Userspace != "" // after a failure, wireguard-go only binds when its link comes up
+
+	portChanged := has.port != k.config.Port
+	// After a failure, wireguard-go only binds when its link comes up.
+	restarts := portChanged && k.config.Userspace != ""
 	for _, step := range []struct {
 		needed bool
 		do     func() error
 	}{
-		{!k.marked(link), func() error { return k.adopt(c, link) }},
+		{!k.hasOurAlias(link), func() error { return k.adopt(c, link) }},
 		{attrs.MasterIndex != 0, func() error { return c.SetNoMaster(link) }},
 		{mtu != 0 && attrs.MTU != mtu, func() error { return c.SetMTU(link, mtu) }},
 		{restarts, func() error { return c.SetDown(link) }},
 		{!k.holdsPort(link, has), func() error { return k.tryPort(c) }},
-		{moves || has.mark != 0, func() error {
+		{portChanged || has.mark != 0, func() error {
 			return k.configure(wgtypes.Config{ListenPort: &k.config.Port, FirewallMark: new(int)})
 		}},
-		{restarts || !up(link), func() error { return c.SetUp(link) }},
+		{restarts || !isUp(link), func() error { return c.SetUp(link) }},
 	} {
 		if !step.needed {
 			continue
@@ -145,7 +161,9 @@ func (k *kernel) writeDevice(ctx context.Context, c *hostnet.Conn, w reconcile.W
 			return err
 		}
 	}
-	if moves || !up(link) || w.Observed != nil && w.Observed.Local != w.Desired.Local {
+
+	addressChanged := w.Observed != nil && w.Observed.Local != w.Desired.Local
+	if portChanged || !isUp(link) || addressChanged {
 		k.handshaker.request(keysOf(has.peers)...)
 	}
 	return nil
@@ -162,7 +180,8 @@ func (k *kernel) find(c *hostnet.Conn) (netlink.Link, settings, error) {
 	case !k.ours(link):
 		return nil, settings{}, nameTaken(link)
 	}
-	has, usable, err := k.usable(link)
+
+	has, usable, err := k.probeDevice(link)
 	if err != nil || usable {
 		return link, has, err
 	}
@@ -172,17 +191,19 @@ func (k *kernel) find(c *hostnet.Conn) (netlink.Link, settings, error) {
 // create returns a blank device.
 func (k *kernel) create(ctx context.Context, c *hostnet.Conn, mtu int) (netlink.Link, error) {
 	if mtu == 0 {
-		return nil, obstacleError(hostnet.NoUnderlay(k.wanted.own().Underlay))
+		return nil, obstacleError(hostnet.NoUnderlay(k.wanted.localNode().Underlay))
 	}
-	if err := k.supported(c); err != nil {
+	if err := k.checkSupport(c); err != nil {
 		return nil, err
 	}
+
 	if k.config.Userspace != "" {
 		if err := k.startUserspace(ctx, c); err != nil {
 			return nil, err
 		}
 		return c.Link(k.config.Device)
 	}
+
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name, attrs.MTU = k.config.Device, mtu
 	if err := c.AddLink(&netlink.Wireguard{LinkAttrs: attrs}); err != nil {
@@ -191,20 +212,21 @@ func (k *kernel) create(ctx context.Context, c *hostnet.Conn, mtu int) (netlink.
 	return c.Link(k.config.Device)
 }
 
-// adopt marks a blank device. It does not get a link-local address, which its peers would refuse.
+// adopt sets the alias on a blank device. It also disables the link-local address, which the peers would refuse.
 func (k *kernel) adopt(c *hostnet.Conn, link netlink.Link) error {
 	if err := c.SetNoLinkLocal(link); err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
 		return err
 	}
-	return c.SetAlias(link, k.config.mark())
+	return c.SetAlias(link, k.config.alias())
 }
 
-// startUserspace returns when wireguard-go has made its device and its socket, and has gone to the background.
+// startUserspace runs wireguard-go, and returns once it has created its device and socket and has daemonized.
 func (k *kernel) startUserspace(ctx context.Context, c *hostnet.Conn) error {
 	cmd := exec.CommandContext(ctx, k.config.Userspace, k.config.Device)
-	cmd.Env = []string{}                                 // its variables would keep it in the foreground
+	cmd.Env = []string{}                                 // inherited variables could keep it in the foreground
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // signals to this process must not end the tunnel
 	cmd.WaitDelay = time.Second
+
 	var output []byte
 	err := c.NS().Do(func() (err error) {
 		output, err = cmd.CombinedOutput()
@@ -212,13 +234,14 @@ func (k *kernel) startUserspace(ctx context.Context, c *hostnet.Conn) error {
 	})
 	if err != nil {
 		text := strings.TrimSpace(string(output))
-		return fmt.Errorf("run %s: %w: %s", cmd, err, text[strings.LastIndexByte(text, '\n')+1:])
+		lastLine := text[strings.LastIndexByte(text, '\n')+1:]
+		return fmt.Errorf("run %s: %w: %s", cmd, err, lastLine)
 	}
 	return nil
 }
 
-// supported returns an error if the host cannot make the device.
-func (k *kernel) supported(c *hostnet.Conn) error {
+// checkSupport returns an error if the host cannot create the device.
+func (k *kernel) checkSupport(c *hostnet.Conn) error {
 	if k.config.Userspace == "" {
 		if errors.Is(c.ProbeWireGuard(), errors.ErrUnsupported) {
 			return hostnet.Wrap(reconcile.Finding{
@@ -229,6 +252,7 @@ func (k *kernel) supported(c *hostnet.Conn) error {
 		}
 		return nil
 	}
+
 	if _, err := exec.LookPath(k.config.Userspace); err != nil {
 		return obstacleError(hostnet.Obstacle{
 			Code: codes.WireGuardUnavailable, Subject: k.config.Userspace,
@@ -240,7 +264,7 @@ func (k *kernel) supported(c *hostnet.Conn) error {
 
 // holdsPort reports whether the device may have bound the port. wireguard-go can keep it while its link is down.
 func (k *kernel) holdsPort(link netlink.Link, has settings) bool {
-	return has.port == k.config.Port && (up(link) || k.config.Userspace != "")
+	return has.port == k.config.Port && (isUp(link) || k.config.Userspace != "")
 }
 
 // tryPort returns an error if another socket has the port. wireguard-go would only log that.
@@ -262,23 +286,26 @@ func (k *kernel) obstacles() error {
 	if err != nil {
 		return err
 	}
-	mtu, err := k.fit(c)
-	if own := k.wanted.own().Underlay; err == nil && mtu == 0 && own.IsValid() {
+
+	mtu, err := k.desiredMTU(c)
+	if own := k.wanted.localNode().Underlay; err == nil && mtu == 0 && own.IsValid() {
 		err = obstacleError(hostnet.NoUnderlay(own))
 	}
 	errs := []error{err}
+
 	switch link, err := c.Link(k.config.Device); {
 	case errors.Is(err, nl.ErrNotFound):
-		errs = append(errs, k.supported(c), k.tryPort(c))
+		errs = append(errs, k.checkSupport(c), k.tryPort(c))
 	case err != nil:
 		errs = append(errs, err)
 	case !k.ours(link):
 		errs = append(errs, nameTaken(link))
 	default:
-		if has, _, _ := k.usable(link); !k.holdsPort(link, has) {
+		if has, _, _ := k.probeDevice(link); !k.holdsPort(link, has) {
 			errs = append(errs, k.tryPort(c))
 		}
 	}
+
 	if _, err := ReadKeys(k.config.KeyFile); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		unreadable := reconcile.Finding{Code: codes.WireGuardKey, Subject: k.config.KeyFile, Message: err.Error()}
 		errs = append(errs, hostnet.Wrap(unreadable, err))

@@ -18,18 +18,19 @@ import (
 
 const guardChain = "postrouting"
 
-// A prefixSet is the set of the guard for one family and one length of prefixes. It is a hash table of network
-// addresses, because the kernel rebuilds a set of ranges with each change.
+// A prefixSet identifies the guard's nftables set for one IP family and one prefix length. It is a hash set of network
+// addresses, because the kernel rebuilds an interval set on each change.
 type prefixSet struct {
-	own          bool
-	family, bits int // 4 or 6
+	own    bool
+	family int // 4 or 6
+	bits   int
 }
 
 func setOf(g guarded) prefixSet {
 	if g.Prefix.Addr().Is4() {
-		return prefixSet{g.Own, 4, g.Prefix.Bits()}
+		return prefixSet{own: g.Own, family: 4, bits: g.Prefix.Bits()}
 	}
-	return prefixSet{g.Own, 6, g.Prefix.Bits()}
+	return prefixSet{own: g.Own, family: 6, bits: g.Prefix.Bits()}
 }
 
 func (s prefixSet) name() string {
@@ -39,12 +40,15 @@ func (s prefixSet) name() string {
 	return fmt.Sprintf("pods_ip%d_%d", s.family, s.bits)
 }
 
+// parseSetName is the reverse of [prefixSet.name]. ok is false for a name that the guard would not use.
 func parseSetName(name string) (s prefixSet, ok bool) {
 	if _, err := fmt.Sscanf(name, "pods_ip%d_%d", &s.family, &s.bits); err != nil {
 		_, err = fmt.Sscanf(name, "own_ip%d_%d", &s.family, &s.bits)
 		s.own = err == nil
 	}
-	return s, s.name() == name && s.bits >= 0 && (s.family == 4 && s.bits <= 32 || s.family == 6 && s.bits <= 128)
+
+	fitsFamily := (s.family == 4 && s.bits <= 32) || (s.family == 6 && s.bits <= 128)
+	return s, s.name() == name && s.bits >= 0 && fitsFamily
 }
 
 // guard is the store of the nftables table. The sets determine its rules, so the elements are its only keys.
@@ -52,14 +56,14 @@ type guard struct {
 	k     *kernel
 	table *nft.Keeper
 
-	// Only functions that open calls use these.
-	prefixSets map[prefixSet]bool   // that the table has
-	present    map[guarded]struct{} // likewise
+	// These are only used inside withTable, which serializes access.
+	prefixSets map[prefixSet]bool   // the sets in the table
+	present    map[guarded]struct{} // their elements
 	intact     bool                 // the table has the chain for its sets, and nothing else
 }
 
-// open calls do with the table, one call at a time, in the namespace of the backend's connection.
-func (g *guard) open(do func(*nft.Conn) error) error {
+// withTable calls do with the table, one call at a time, in the namespace of the backend's connection.
+func (g *guard) withTable(do func(*nft.Conn) error) error {
 	c, err := g.k.connect()
 	if err != nil {
 		return err
@@ -71,6 +75,7 @@ func (g *guard) open(do func(*nft.Conn) error) error {
 func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 	sets := map[string]nft.Set{}
 	rules := []nft.Rule{nft.NewRule("encrypted", nft.Is(nft.OutLink, nft.LinkName(g.k.config.Device)...), nft.Accept())}
+
 	byName := func(a, b prefixSet) int { return cmp.Compare(a.name(), b.name()) } // "own" comes first
 	for _, s := range slices.SortedFunc(maps.Keys(prefixSets), byName) {
 		family, field := byte(unix.NFPROTO_IPV4), nft.Dest4
@@ -78,6 +83,7 @@ func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 			family, field = unix.NFPROTO_IPV6, nft.Dest6
 		}
 		sets[s.name()] = nft.Set{Type: nft.SetType{}.Of(field)}
+
 		match := slices.Concat(nft.Is(nft.Family, family), nft.In(s.name(), field.Prefix(s.bits)))
 		if s.own {
 			rules = append(rules, nft.NewRule("pods of this node", match, nft.Accept()))
@@ -85,24 +91,28 @@ func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 			rules = append(rules, nft.NewRule("never in clear", match, nft.Drop()))
 		}
 	}
+
 	chain := nft.Chain{Hook: nft.Filter(nft.Postrouting, 0), Rules: rules}
 	return nft.Table{Active: true, Sets: sets, Chains: map[string]nft.Chain{guardChain: chain}}
 }
 
-// observe returns the elements in force, so none of a damaged table.
+// observe returns the elements that are in force. A damaged table counts as empty, except with ReceiveOnly, where its
+// elements must show up so that the table gets removed.
 func (g *guard) observe(context.Context) (seen map[guarded]struct{}, err error) {
-	err = g.open(func(table *nft.Conn) error {
+	err = g.withTable(func(table *nft.Conn) error {
 		has, err := table.Read()
 		if err != nil {
 			return err
 		}
+
 		g.prefixSets, g.present = map[prefixSet]bool{}, map[guarded]struct{}{}
 		for name, set := range has.Sets {
 			if s, ok := parseSetName(name); ok {
-				g.note(s, set.Keys)
+				g.recordSet(s, set.Keys)
 			}
-			has.Sets[name] = nft.Set{Type: set.Type}
+			has.Sets[name] = nft.Set{Type: set.Type} // without elements, like the layout
 		}
+
 		g.intact = has.Equal(g.layout(g.prefixSets))
 		if g.intact || g.k.config.ReceiveOnly {
 			seen = maps.Clone(g.present)
@@ -112,13 +122,13 @@ func (g *guard) observe(context.Context) (seen map[guarded]struct{}, err error) 
 	return seen, err
 }
 
-// note records a set. It skips keys that no packet can match.
-func (g *guard) note(s prefixSet, keys []nft.Key) {
+// recordSet records a set and its elements. It skips keys that no packet can match.
+func (g *guard) recordSet(s prefixSet, keys []nft.Key) {
 	g.prefixSets[s] = true
 	for _, key := range keys {
 		addr, _ := netip.AddrFromSlice([]byte(key.Bytes))
-		element := guarded{netip.PrefixFrom(addr, s.bits), s.own}
-		if network(element.Prefix) && setOf(element) == s {
+		element := guarded{Prefix: netip.PrefixFrom(addr, s.bits), Own: s.own}
+		if isNetwork(element.Prefix) && setOf(element) == s {
 			g.present[element] = struct{}{}
 		}
 	}
@@ -129,7 +139,8 @@ func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struc
 	if g.k.config.ReceiveOnly {
 		return g.remove()
 	}
-	return g.open(func(table *nft.Conn) error {
+
+	return g.withTable(func(table *nft.Conn) error {
 		elements := make([]guarded, len(writes))
 		for i, w := range writes {
 			elements[i] = w.Key
@@ -137,8 +148,10 @@ func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struc
 		if writes[0].Op == reconcile.Remove {
 			return g.delete(table.Batch(), elements)
 		}
-		for _, cidr := range g.k.wanted.own().PodCIDRs { // a range must not be in force before its exception
-			own := guarded{cidr, true}
+
+		// Exempt our own Pod CIDRs in the same transaction, or a pod range would drop traffic to local pods.
+		for _, cidr := range g.k.wanted.localNode().PodCIDRs {
+			own := guarded{Prefix: cidr, Own: true}
 			if _, present := g.present[own]; !present {
 				elements = append(elements, own)
 			}
@@ -153,7 +166,9 @@ func (g *guard) add(b *nft.Batch, elements []guarded) error {
 	for _, e := range elements {
 		prefixSets[setOf(e)] = true
 	}
-	if !g.intact { // the remaining elements may still be in force, and must not wait for their batch
+
+	// Rebuild a damaged table. Its elements may still be in force, so restore them now rather than in a later batch.
+	if !g.intact {
 		b.Declare(nft.Table{}) // so that the table exists for the deletion
 		b.DeleteTable()
 		elements = slices.AppendSeq(elements, maps.Keys(g.present))
@@ -161,12 +176,14 @@ func (g *guard) add(b *nft.Batch, elements []guarded) error {
 	if !g.intact || len(prefixSets) > len(g.prefixSets) {
 		b.Declare(g.layout(prefixSets))
 	}
+
 	for set, list := range bySet(elements) {
 		b.AddElements(set, list...)
 	}
 	if err := b.Commit(); err != nil {
 		return err
 	}
+
 	g.prefixSets, g.intact = prefixSets, true
 	for _, e := range elements {
 		g.present[e] = struct{}{}
@@ -182,6 +199,7 @@ func (g *guard) delete(b *nft.Batch, elements []guarded) error {
 	if err := b.Commit(); err != nil {
 		return err
 	}
+
 	for _, e := range elements {
 		delete(g.present, e)
 	}
@@ -197,9 +215,9 @@ func bySet(elements []guarded) map[string][]nft.Element {
 	return sets
 }
 
-// exists reports false on a kernel without nftables.
+// exists reports whether the table exists. A kernel without nftables is not an error.
 func (g *guard) exists() (exists bool, err error) {
-	err = g.open(func(table *nft.Conn) error {
+	err = g.withTable(func(table *nft.Conn) error {
 		exists, err = table.Exists()
 		return err
 	})
@@ -214,7 +232,7 @@ func (g *guard) remove() error {
 	if exists, err := g.exists(); !exists {
 		return err
 	}
-	return g.open((*nft.Conn).Remove)
+	return g.withTable((*nft.Conn).Remove)
 }
 
 // watch calls changed after another program may have changed the table, until ctx ends.

@@ -32,17 +32,17 @@ type kernel struct {
 
 	// These are from the last observation or write.
 	index, parent atomic.Int64           // of the device, and of the link with the node's address; 0: absent
-	public        atomic.Pointer[string] // the key of the device
+	public        atomic.Pointer[string] // the device's public key
 	conflicts     hostnet.Conflicts
 
-	// keyWritten tells Watch that its last look at the key files is out of date. It would miss a change that undoes the
-	// write, such as the removal of a new file.
+	// keyWritten tells Watch that its last poll of the key files is out of date. Otherwise it would miss a change that
+	// undoes the write, such as the removal of a new file.
 	keyWritten atomic.Bool
 
 	dialer hostnet.Dialer
 
-	controlling sync.Mutex
-	control     *wgctrl.Client // nil: not open
+	clientMu sync.Mutex
+	client   *wgctrl.Client // nil: not open
 }
 
 func newKernel(c Config, w *wanted) *kernel {
@@ -70,53 +70,57 @@ func (k *kernel) connect() (*hostnet.Conn, error) { return k.dialer.Connect(k.co
 func (k *kernel) sysctlConn() (hostnet.SysctlConn, error) { return k.connect() }
 
 func (k *kernel) close() {
-	k.controlling.Lock()
-	defer k.controlling.Unlock()
-	if k.control != nil {
-		_ = k.control.Close()
-		k.control = nil
+	k.clientMu.Lock()
+	defer k.clientMu.Unlock()
+
+	if k.client != nil {
+		_ = k.client.Close()
+		k.client = nil
 	}
 	k.dialer.Close()
 }
 
-// controlled calls do with the client for WireGuard. It opens a new client after an error, because a client does not
+// withClient calls do with the wgctrl client. It opens a new client after an error, because a client does not
 // notice that the kernel's module has been loaded.
-func (k *kernel) controlled(do func(*wgctrl.Client) error) error {
-	k.controlling.Lock()
-	defer k.controlling.Unlock()
+func (k *kernel) withClient(do func(*wgctrl.Client) error) error {
+	k.clientMu.Lock()
+	defer k.clientMu.Unlock()
+
 	c, err := k.connect()
-	if err == nil && k.control == nil {
+	if err == nil && k.client == nil {
 		err = c.NS().Call(func() (err error) {
-			k.control, err = wgctrl.New()
+			k.client, err = wgctrl.New()
 			return err
 		})
 	}
 	if err != nil {
 		return err
 	}
-	if err = do(k.control); err != nil {
-		_ = k.control.Close()
-		k.control = nil
+
+	if err = do(k.client); err != nil {
+		_ = k.client.Close()
+		k.client = nil
 	}
 	return err
 }
 
 // configure changes the device. The caller has made sure that it is ours.
 func (k *kernel) configure(change wgtypes.Config) error {
-	err := k.controlled(func(c *wgctrl.Client) error { return c.ConfigureDevice(k.config.Device, change) })
+	err := k.withClient(func(c *wgctrl.Client) error { return c.ConfigureDevice(k.config.Device, change) })
 	if err != nil {
 		return fmt.Errorf("configure device %s: %w", k.config.Device, err)
 	}
 	return nil
 }
 
-// read returns the settings of the link with the name of the device.
-func (k *kernel) read() (s settings, _ error) {
-	err := k.controlled(func(c *wgctrl.Client) error {
+// readSettings returns the settings of the link that has the device's name, whoever owns it.
+func (k *kernel) readSettings() (s settings, _ error) {
+	err := k.withClient(func(c *wgctrl.Client) error {
 		d, err := c.Device(k.config.Device)
 		if err != nil {
 			return err
 		}
+
 		s = settings{port: d.ListenPort, mark: d.FirewallMark, peers: d.Peers}
 		if d.PrivateKey != (wgtypes.Key{}) {
 			s.secret.key = &d.PrivateKey
@@ -135,7 +139,7 @@ func (k *kernel) settings() (settings, error) {
 	if link == nil {
 		return settings{}, err
 	}
-	return k.read()
+	return k.readSettings()
 }
 
 // device returns the connection, and the backend's device or nil.
@@ -144,8 +148,10 @@ func (k *kernel) device() (*hostnet.Conn, netlink.Link, error) {
 	if err != nil {
 		return nil, nil, err
 	}
+
 	link, err := c.BriefLink(k.config.Device)
-	if errors.Is(err, nl.ErrNotFound) || err == nil && !k.marked(link) {
+	foreign := err == nil && !k.hasOurAlias(link)
+	if errors.Is(err, nl.ErrNotFound) || foreign {
 		return c, nil, nil
 	}
 	if err != nil {
@@ -154,8 +160,8 @@ func (k *kernel) device() (*hostnet.Conn, netlink.Link, error) {
 	return c, link, nil
 }
 
-// present is like device, but a missing device is an error that matches [nl.ErrNotFound].
-func (k *kernel) present() (*hostnet.Conn, netlink.Link, error) {
+// requireDevice is like device, but a missing device is an error that matches [nl.ErrNotFound].
+func (k *kernel) requireDevice() (*hostnet.Conn, netlink.Link, error) {
 	c, link, err := k.device()
 	if err == nil && link == nil {
 		err = hostnet.NoDevice(k.config.Device)
@@ -163,7 +169,7 @@ func (k *kernel) present() (*hostnet.Conn, netlink.Link, error) {
 	return c, link, err
 }
 
-func (k *kernel) marked(l netlink.Link) bool { return l.Attrs().Alias == k.config.mark() }
+func (k *kernel) hasOurAlias(l netlink.Link) bool { return l.Attrs().Alias == k.config.alias() }
 
 // Present reports whether the kernel has a device, a route or the table of the backend, also of an earlier process.
 // Like [Backend.Cleanup] it needs neither a topology nor a kernel with WireGuard.
@@ -173,15 +179,18 @@ func (b *Backend) Present(context.Context) (present bool, _ error) {
 	if err != nil {
 		return false, fmt.Errorf("look for wireguard: %w", err)
 	}
-	links, unlisted := c.Links()
-	table, unread := k.guard.exists()
+
+	links, linksErr := c.Links()
+	table, tableErr := k.guard.exists()
 	err = hostnet.EachMainRoute(c, func(r *nl.Route) {
 		present = present || k.owns(r, routeMetric) || k.owns(r, blackholeMetric)
 	})
+
+	// One object is proof enough, so errors matter only if we found none.
 	if present || table || slices.ContainsFunc(links, k.ours) {
 		return true, nil
 	}
-	if err := errors.Join(unlisted, unread, err); err != nil {
+	if err := errors.Join(linksErr, tableErr, err); err != nil {
 		return false, fmt.Errorf("look for wireguard: %w", err)
 	}
 	return false, nil
@@ -212,27 +221,30 @@ func (b *Backend) Cleanup(ctx context.Context) error {
 
 // underlay returns the link with the node's address, which is zero if there is none.
 func (k *kernel) underlay(c *hostnet.Conn) (hostnet.Uplink, error) {
-	own := k.wanted.own().Underlay
+	own := k.wanted.localNode().Underlay
 	if !own.IsValid() {
 		return hostnet.Uplink{}, nil
 	}
+
 	u, err := hostnet.FindUnderlay(c, own, int(k.index.Load()))
 	k.parent.Store(int64(u.Index))
 	return u, err
 }
 
-// fit returns the MTU that the device must have, or 0 while no link has the node's address. WireGuard lets the kernel
-// fragment its packets, so a narrower path costs only speed.
-func (k *kernel) fit(c *hostnet.Conn) (int, error) {
+// desiredMTU returns the MTU that the device must have, or 0 while no link has the node's address. WireGuard lets the
+// kernel fragment its packets, so a narrower path costs only speed.
+func (k *kernel) desiredMTU(c *hostnet.Conn) (int, error) {
 	u, err := k.underlay(c)
 	if u.Index == 0 || err != nil {
 		return 0, err
 	}
-	self := k.wanted.own()
+
+	self := k.wanted.localNode()
 	link, err := hostnet.LikelyUplink(c, u, self.Underlay)
 	if err != nil {
 		return 0, err
 	}
+
 	overhead := overheadOver(self.Underlay)
 	most := hostnet.InnerMTU(link.UsableMTU, overhead)
 	switch {
@@ -249,17 +261,18 @@ func (k *kernel) mtu() int {
 	if err != nil {
 		return 0
 	}
-	mtu, _ := k.fit(c) // the device reports the error
+	mtu, _ := k.desiredMTU(c) // the device reports the error
 	return mtu
 }
 
 // findings returns the reasons why the host loses packets although all targets have converged.
 func (k *kernel) findings() (found reconcile.Findings) {
 	c, err := k.connect()
-	own := k.wanted.own().Underlay
+	own := k.wanted.localNode().Underlay
 	if err != nil || !own.IsValid() {
 		return nil
 	}
+
 	if u, err := k.underlay(c); err == nil { // the device reports the error
 		found = hostnet.UnderlayFindings(own, u)
 	}

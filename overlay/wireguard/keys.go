@@ -34,6 +34,7 @@ func ReadKeys(keyFile string) (Keys, error) {
 	if err != nil {
 		return Keys{}, err
 	}
+
 	keys := Keys{Current: current.public()}
 	if next.public() != keys.Current {
 		keys.Next = next.public()
@@ -50,16 +51,17 @@ func MakeKey(keyFile string) (Keys, error) {
 	return ReadKeys(keyFile)
 }
 
-// Rotate makes the next key of a node, in the file keyFile+".next". Any process may call it, whether or not the backend
+// Rotate creates a node's next key, in the file keyFile+".next". Any process may call it, whether or not the backend
 // runs. If a rotation is pending, Rotate returns its keys. If keyFile is missing, the error matches [fs.ErrNotExist].
 //
-// The backend advertises the next key, but uses the current one until the own node has the next key in the topology.
+// The backend advertises the next key, but uses the current one until the topology shows the next key for this node.
 // So the node and its peers change at about the same time, and a source that is down only delays the rotation.
 // The rotation is complete when [ReadKeys] returns the key as Current; the former private key is removed by then.
 func Rotate(keyFile string) (Keys, error) {
 	if keys, err := ReadKeys(keyFile); err != nil || keys.Next != "" {
 		return keys, err
 	}
+
 	if err := makeSecret(nextOf(keyFile)); err != nil {
 		return Keys{}, err
 	}
@@ -71,7 +73,7 @@ func nextOf(keyFile string) string { return keyFile + ".next" }
 // A secret is a private key, or none. It is a pointer, so that package fmt does not print the key.
 type secret struct {
 	key   *wgtypes.Key
-	loose bool // others than its owner have access to its file
+	loose bool // the file's mode gives access to the group or to others
 }
 
 // public returns the public key in base64, or "".
@@ -87,6 +89,7 @@ func readSecret(path string) (secret, error) {
 	damaged := func(reason string) error {
 		return fmt.Errorf("key file %s: %s; restore the file, or remove it", path, reason)
 	}
+
 	info, err := os.Stat(path)
 	if err != nil {
 		return secret{}, fmt.Errorf("read key: %w", err)
@@ -94,6 +97,7 @@ func readSecret(path string) (secret, error) {
 	if !info.Mode().IsRegular() { // a named pipe would block
 		return secret{}, damaged("is not a regular file")
 	}
+
 	f, err := os.Open(path)
 	if err != nil {
 		return secret{}, fmt.Errorf("read key: %w", err)
@@ -103,6 +107,7 @@ func readSecret(path string) (secret, error) {
 	if err != nil {
 		return secret{}, fmt.Errorf("read key: %w", err)
 	}
+
 	key, ok := parseKey(strings.TrimSpace(string(text)))
 	if !ok {
 		return secret{}, damaged("does not contain a key of 32 bytes in base64")
@@ -110,7 +115,7 @@ func readSecret(path string) (secret, error) {
 	return secret{key: &key, loose: info.Mode().Perm()&0o077 != 0}, nil
 }
 
-// parseKey refuses zeros, which mean "no key" to the device.
+// parseKey decodes a base64 key and reports whether it is valid. All zeros is not: it means "no key" to the device.
 func parseKey(text string) (wgtypes.Key, bool) {
 	key, err := wgtypes.ParseKey(text)
 	return key, err == nil && key != wgtypes.Key{}
@@ -121,6 +126,7 @@ func makeSecret(path string) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return nil // the reader reports other errors
 	}
+
 	key, err := wgtypes.GeneratePrivateKey()
 	if err != nil {
 		return fmt.Errorf("make key: %w", err)
@@ -128,23 +134,27 @@ func makeSecret(path string) error {
 	return storeSecret(path, secret{key: &key})
 }
 
-// staged returns the pattern for the name of a key file that is not complete yet.
-func staged(path string) string { return "." + filepath.Base(path) + ".*.tmp" }
+// tempPattern returns the name pattern for a key file that is still being written.
+func tempPattern(path string) string { return "." + filepath.Base(path) + ".*.tmp" }
 
-// storeSecret does not replace a file: the first of two processes wins, and its key may be published already.
+// storeSecret writes a key file, unless it exists. If two processes race, the first wins, because its key may already
+// be published.
 func storeSecret(path string, s secret) error {
 	dir := filepath.Dir(path)
 	if err := disk.MakeDir(dir, 0o700); err != nil {
 		return fmt.Errorf("store key: %w", err)
 	}
-	complete, err := disk.Stage(dir, staged(path), strings.NewReader(s.key.String()+"\n"), 0o600)
+
+	complete, err := disk.Stage(dir, tempPattern(path), strings.NewReader(s.key.String()+"\n"), 0o600)
 	if err != nil {
 		return fmt.Errorf("store key: %w", err)
 	}
+
+	// Unlike a rename, a hard link never replaces an existing file.
 	if err = os.Link(complete, path); errors.Is(err, fs.ErrExist) {
 		err = nil
 	}
-	if err := errors.Join(err, disk.Remove(complete)); err != nil { // which syncs the directory
+	if err := errors.Join(err, disk.Remove(complete)); err != nil { // Remove also syncs the directory
 		return fmt.Errorf("store key: %w", err)
 	}
 	return nil
@@ -157,8 +167,9 @@ func removeSecrets(keyFile string) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
+
 	errs := []error{err}
-	begin, end, _ := strings.Cut(staged(keyFile), "*")
+	begin, end, _ := strings.Cut(tempPattern(keyFile), "*")
 	for _, e := range entries {
 		path := filepath.Join(dir, e.Name())
 		interrupted := strings.HasPrefix(e.Name(), begin) && strings.HasSuffix(e.Name(), end)

@@ -16,8 +16,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// headStart is the time by which a node changes its key after its peers. They get the key at the same time, and two
-// handshakes that cross each other both fail, see [handshaker].
+// headStart is how long a node lets its peers go first when it rotates its key. They all see the new key at the same
+// time, and two handshakes that cross each other both fail; see [handshaker].
 const headStart = 2 * stagger
 
 func (k *kernel) observeKey(context.Context) (map[string]identity, error) {
@@ -27,6 +27,7 @@ func (k *kernel) observeKey(context.Context) (map[string]identity, error) {
 	}
 	public := has.secret.public()
 	k.public.Store(&public)
+
 	current, err := readSecret(k.config.KeyFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -38,7 +39,8 @@ func (k *kernel) observeKey(context.Context) (map[string]identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	have := identity{Published: published(k.wanted.own())}
+
+	have := identity{Published: publishedKey(k.wanted.localNode())}
 	have.Flaws.add(current.public() != public, "not on the device")
 	have.Flaws.add(current.loose, "open to other users")
 	have.Flaws.add(next.key != nil && next.public() == have.Published, "not rotated yet")
@@ -60,12 +62,14 @@ func (k *kernel) writeKey(ctx context.Context, _ *hostnet.Conn, w reconcile.Writ
 	if err != nil {
 		return err
 	}
-	if err := restore(w.Key, has.secret); err != nil {
+
+	if err := restoreKeyFile(w.Key, has.secret); err != nil {
 		return err
 	}
-	if err := promote(ctx, w.Key, w.Desired.Published); err != nil {
+	if err := promoteNextKey(ctx, w.Key, w.Desired.Published); err != nil {
 		return err
 	}
+
 	current, err := readSecret(w.Key)
 	if err != nil {
 		return err
@@ -76,38 +80,44 @@ func (k *kernel) writeKey(ctx context.Context, _ *hostnet.Conn, w reconcile.Writ
 		}
 	}
 	k.keyWritten.Store(true)
+
 	public := current.public()
 	if public == has.secret.public() {
 		return nil
 	}
-	if _, _, err := k.present(); err != nil {
+
+	if _, _, err := k.requireDevice(); err != nil {
 		return err
 	}
 	if err := k.configure(wgtypes.Config{PrivateKey: current.key}); err != nil {
 		return err
 	}
+
 	k.public.Store(&public)
 	k.handshaker.request(keysOf(has.peers)...)
 	return nil
 }
 
-// restore makes a missing key file. The key of the device has priority over a new one, because the peers know it.
-func restore(keyFile string, ofDevice secret) error {
+// restoreKeyFile creates the key file if it is missing. It prefers the device's key to a new one, because the peers
+// know it.
+func restoreKeyFile(keyFile string, ofDevice secret) error {
 	if _, err := os.Stat(keyFile); errors.Is(err, fs.ErrNotExist) && ofDevice.key != nil {
 		return storeSecret(keyFile, ofDevice)
 	}
 	return makeSecret(keyFile)
 }
 
-// promote makes the next key the current one, if it is the published one.
-func promote(ctx context.Context, keyFile, published string) error {
+// promoteNextKey makes the next key the current one, if it is the published one.
+func promoteNextKey(ctx context.Context, keyFile, published string) error {
 	next, err := readNext(keyFile)
 	if err != nil || next.key == nil || next.public() != published {
 		return err
 	}
+
 	if !wait.Sleep(ctx, headStart) {
 		return ctx.Err()
 	}
+
 	if err := os.Rename(nextOf(keyFile), keyFile); err != nil {
 		return fmt.Errorf("rotate key: %w", err)
 	}

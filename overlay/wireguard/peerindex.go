@@ -40,7 +40,7 @@ type peerIndex struct {
 	self   overlay.Peer // zero before the first topology
 
 	nodes     map[string]overlay.Peer    // the other nodes, by name
-	claims    map[wgtypes.Key][]string   // names of the nodes with a key, including the own node
+	claims    map[wgtypes.Key][]string   // names of the nodes that publish each key, including this node
 	byAddress map[netip.Addr][]string    // names of the other nodes at an address; several behind one NAT
 	problems  map[string]overlay.Problem // by node
 	mtus      map[int]int                // number of peers that advertise an MTU
@@ -56,6 +56,7 @@ func newPeerIndex(c Config, self overlay.Peer) *peerIndex {
 		byAddress: map[netip.Addr][]string{}, mtus: map[int]int{},
 		peers: map[wgtypes.Key]peer{}, pods: &hostnet.PodIndex{},
 	}
+
 	x.pods.SetSelf(self)
 	if key, ok := keyOf(self); ok {
 		x.claims[key] = []string{self.Name}
@@ -71,7 +72,7 @@ type touched struct {
 	cidrs []netip.Prefix
 }
 
-// change omits invalid peers, and names them in the error. [overlay.Plan] never returns such a peer.
+// change removes and adds peers. It omits invalid ones and names them in the error; [overlay.Plan] never returns any.
 func (x *peerIndex) change(c overlay.Change) (t touched, _ error) {
 	keys, addresses := map[wgtypes.Key]bool{}, map[netip.Addr]bool{}
 	touch := func(p overlay.Peer) {
@@ -81,8 +82,10 @@ func (x *peerIndex) change(c overlay.Change) (t touched, _ error) {
 	}
 	for _, p := range slices.Concat(c.Removed, c.Added) {
 		touch(p)
-		addresses[p.Underlay], t.cidrs = true, append(t.cidrs, p.PodCIDRs...)
+		addresses[p.Underlay] = true
+		t.cidrs = append(t.cidrs, p.PodCIDRs...)
 	}
+
 	for _, p := range c.Removed {
 		x.remove(p.Name)
 	}
@@ -94,11 +97,14 @@ func (x *peerIndex) change(c overlay.Change) (t touched, _ error) {
 		}
 		x.add(p)
 	}
+
+	// A peer's endpoint and allowed IPs also depend on the other nodes at its address.
 	for a := range addresses {
 		for _, name := range x.byAddress[a] {
 			touch(x.nodes[name])
 		}
 	}
+
 	for key := range keys {
 		x.assignKey(key)
 		t.keys = append(t.keys, key)
@@ -113,6 +119,7 @@ func (x *peerIndex) check(p overlay.Peer) error {
 	if err := checkAddress(p.Underlay); err != nil && p.Underlay.IsValid() { // without one, the node dials out
 		return err
 	}
+
 	if err := checkPods(p.PodCIDRs); err != nil {
 		return err
 	}
@@ -133,7 +140,7 @@ func checkAddress(a netip.Addr) error {
 
 func checkPods(cidrs []netip.Prefix) error {
 	for _, cidr := range cidrs {
-		if !network(cidr) {
+		if !isNetwork(cidr) {
 			return fmt.Errorf("pod CIDR %v: not a network; clear the bits beyond its length", cidr)
 		}
 	}
@@ -147,13 +154,14 @@ func (x *peerIndex) add(p overlay.Peer) {
 		x.byAddress[p.Underlay] = append(x.byAddress[p.Underlay], p.Name)
 	}
 	x.pods.Change(overlay.Change{Added: []overlay.Peer{p}})
+
 	switch key, ok := keyOf(p); {
 	case ok:
 		x.claims[key] = append(x.claims[key], p.Name)
 	case p.Data[PublicKeyData] == "":
-		x.note(p, NoKey, PublicKeyData, "", "is missing; start the node's agent with WireGuard, or publish its key")
+		x.noteProblem(p, NoKey, PublicKeyData, "", "is missing; start the node's agent with WireGuard, or publish its key")
 	default:
-		x.note(p, BadKey, PublicKeyData, "", "is not a key of 32 bytes in base64; publish the node's public key")
+		x.noteProblem(p, BadKey, PublicKeyData, "", "is not a key of 32 bytes in base64; publish the node's public key")
 	}
 }
 
@@ -162,6 +170,7 @@ func (x *peerIndex) remove(name string) {
 	if !known {
 		return
 	}
+
 	delete(x.nodes, name)
 	delete(x.problems, name)
 	hostnet.Decrement(x.mtus, p.Tunnel.MTU)
@@ -179,8 +188,8 @@ func removeName[K comparable](lists map[K][]string, key K, name string) {
 	}
 }
 
-// note records that a value in the data of a node is the reason why its pods are not reached.
-func (x *peerIndex) note(p overlay.Peer, kind, key, other, reason string) {
+// noteProblem records that the value of key in a node's Data makes its pods unreachable.
+func (x *peerIndex) noteProblem(p overlay.Peer, kind, key, other, reason string) {
 	value := p.Data[key]
 	x.problems[p.Name] = overlay.Problem{
 		Node: p.Name, Kind: kind, Value: value, Other: other,
@@ -202,17 +211,19 @@ func (x *peerIndex) assignKey(key wgtypes.Key) {
 	if len(claimants) == 0 {
 		return
 	}
+
 	winner := x.node(slices.MinFunc(claimants, func(a, b string) int { return byAge(x.node(a), x.node(b)) }))
 	for _, name := range claimants {
 		delete(x.problems, name)
 		if name == winner.Name {
 			continue
 		}
-		x.note(x.node(name), DuplicateKey, PublicKeyData, winner.Name,
+		x.noteProblem(x.node(name), DuplicateKey, PublicKeyData, winner.Name,
 			fmt.Sprintf("the older node %q has the same; rotate the key of %q", winner.Name, name))
 	}
+
 	if !slices.Contains(claimants, x.self.Name) { // a device cannot be its own peer
-		x.admit(key, winner)
+		x.admitPeer(key, winner)
 	}
 }
 
@@ -224,16 +235,18 @@ func byAge(a, b overlay.Peer) int {
 	return cmp.Or(a.Created.Compare(b.Created), cmp.Compare(a.UID, b.UID), cmp.Compare(a.Name, b.Name))
 }
 
-// admit makes a node a peer. Without an endpoint it is still a peer, because it may dial this node.
-func (x *peerIndex) admit(key wgtypes.Key, p overlay.Peer) {
+// admitPeer makes a node a WireGuard peer. Without an endpoint it is still a peer, because it may dial this node.
+func (x *peerIndex) admitPeer(key wgtypes.Key, p overlay.Peer) {
 	want := peer{Node: p.Name, Endpoint: x.endpoint(p), Allowed: slices.Clone(p.PodCIDRs), Keepalive: x.keepalive(p)}
-	// A socket that is bound to an address of the node reaches pods through the tunnel, too.
+
+	// Allow the node's IPs too, so that a socket bound to one of them can reach pods through the tunnel.
 	if len(x.byAddress[p.Underlay]) == 1 {
 		want.Allowed = append(want.Allowed, hostnet.HostPrefix(p.Underlay))
 	}
 	if p.Alternate.IsValid() {
 		want.Allowed = append(want.Allowed, hostnet.HostPrefix(p.Alternate))
 	}
+
 	slices.SortFunc(want.Allowed, comparePrefix)
 	x.peers[key] = want
 }
@@ -252,15 +265,18 @@ func (x *peerIndex) endpoint(p overlay.Peer) netip.AddrPort {
 		return netip.AddrPort{}
 	}
 	if port == 0 {
-		x.note(p, NoEndpoint, PortData, "", "is not a UDP port; publish a number from 1 to 65535")
+		x.noteProblem(p, NoEndpoint, PortData, "", "is not a UDP port; publish a number from 1 to 65535")
 		return netip.AddrPort{}
 	}
+
+	// If several nodes share an address and a port, the oldest gets the endpoint.
 	oldest := p
 	for _, name := range x.byAddress[p.Underlay] {
 		if other := x.nodes[name]; portOf(other) == port && byAge(other, oldest) < 0 {
 			oldest = other
 		}
 	}
+
 	at := netip.AddrPortFrom(p.Underlay, port)
 	if oldest.Name != p.Name {
 		x.problems[p.Name] = overlay.Problem{
@@ -279,6 +295,7 @@ func portOf(p overlay.Peer) uint16 {
 	if !published {
 		return DefaultPort
 	}
+
 	port, err := strconv.ParseUint(text, 10, 16)
 	if err != nil {
 		return 0
@@ -286,9 +303,10 @@ func portOf(p overlay.Peer) uint16 {
 	return uint16(port)
 }
 
-// keepalive holds the paths through a NAT open. With ReceiveOnly, its handshakes show the paths that work.
+// keepalive returns a peer's persistent keepalive interval. Keepalives hold NAT mappings open, and with ReceiveOnly
+// their handshakes show which paths work.
 func (x *peerIndex) keepalive(p overlay.Peer) time.Duration {
-	translated := x.self.Private && !p.Private // a peer at its private address is in the own site
+	translated := x.self.Private && !p.Private // a peer that we reach at its private address is in our site
 	if x.config.Keepalive == 0 && (translated || x.config.ReceiveOnly) {
 		return natKeepalive
 	}

@@ -72,7 +72,7 @@ func TestUnusableNodesAreProtected(t *testing.T) {
 	for _, p := range peers {
 		cidrs = append(cidrs, p.PodCIDRs...)
 	}
-	p := r.protect(cidrs)
+	p := r.protectionFor(cidrs)
 	assert.Len(t, p.routes, 5)
 	assert.Len(t, p.blackholes, 5)
 	assert.Len(t, p.guard, 6)

@@ -33,16 +33,17 @@ func (k *kernel) observePeers(context.Context) (map[wgtypes.Key]peer, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	seen := make(map[wgtypes.Key]peer, len(has.peers))
 	for _, p := range has.peers {
-		seen[p.PublicKey] = k.observed(p)
+		seen[p.PublicKey] = k.observedPeer(p)
 	}
-	k.endpoints.keep(seen)
+	k.endpoints.keepOnly(seen)
 	return seen, nil
 }
 
-// observed returns a peer of the device. An endpoint that has roamed counts as the configured one.
-func (k *kernel) observed(p wgtypes.Peer) peer {
+// observedPeer converts a peer of the device. An endpoint that has roamed counts as the configured one.
+func (k *kernel) observedPeer(p wgtypes.Peer) peer {
 	have := peerOf(p)
 	if want, ok := k.wanted.peer(p.PublicKey); ok && want.Endpoint.IsValid() {
 		have.Endpoint = k.endpoints.effective(p, want.Endpoint)
@@ -51,23 +52,27 @@ func (k *kernel) observed(p wgtypes.Peer) peer {
 }
 
 func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtypes.Key, peer]) error {
-	if _, _, err := k.present(); err != nil {
+	if _, _, err := k.requireDevice(); err != nil {
 		return err
 	}
+
 	own, _ := parseKey(k.ownKey())
 	size := perRequest
 	if writes[0].Op == reconcile.Remove { // the kernel waits for the packets of each peer, and locks all links meanwhile
 		size = 1
 	}
+
 	for chunk := range slices.Chunk(writes, size) {
 		changes := make([]wgtypes.PeerConfig, len(chunk))
 		for i, w := range chunk {
 			changes[i] = changeOf(w)
 		}
+
 		err := ctx.Err()
 		if err == nil {
 			err = k.configure(wgtypes.Config{Peers: changes})
 		}
+
 		for i := range chunk {
 			switch w := &chunk[i]; {
 			case err != nil:
@@ -77,7 +82,7 @@ func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtype
 			case w.Key == own: // the device ignores such a peer
 				w.Err = errors.New("node " + w.Desired.Node + " has the key of this node; rotate the key of one of the two")
 			default:
-				k.endpoints.wrote(w.Key, w.Desired.Endpoint, w.Observed)
+				k.endpoints.recordWrite(w.Key, w.Desired.Endpoint, w.Observed)
 				if w.Observed == nil || w.Observed.Flaws != "" {
 					k.handshaker.request(w.Key)
 				}
@@ -87,17 +92,19 @@ func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtype
 	return nil
 }
 
-// changeOf sets only the values that differ: the endpoint may have roamed, and a replacement of the allowed addresses
-// drops packets for a moment.
+// changeOf converts a write to a wgctrl request. It sets only the values that differ, because the endpoint may have
+// roamed, and replacing the allowed IPs drops packets for a moment.
 func changeOf(w reconcile.Write[wgtypes.Key, peer]) wgtypes.PeerConfig {
 	change := wgtypes.PeerConfig{PublicKey: w.Key, Remove: w.Op == reconcile.Remove}
 	if change.Remove {
 		return change
 	}
+
 	want, have := w.Desired, peer{}
 	if w.Observed != nil {
 		have = *w.Observed
 	}
+
 	if want.Endpoint.IsValid() && want.Endpoint != have.Endpoint {
 		change.Endpoint = net.UDPAddrFromAddrPort(want.Endpoint)
 	}
@@ -105,8 +112,9 @@ func changeOf(w reconcile.Write[wgtypes.Key, peer]) wgtypes.PeerConfig {
 		change.PersistentKeepaliveInterval = &want.Keepalive
 	}
 	if have.Flaws != "" {
-		change.PresharedKey = &wgtypes.Key{}
+		change.PresharedKey = &wgtypes.Key{} // the zero key removes it
 	}
+
 	for _, p := range want.Allowed {
 		change.AllowedIPs = append(change.AllowedIPs, *inet.IPNet(p))
 	}
@@ -124,38 +132,46 @@ type endpoints struct {
 
 type endpoint struct {
 	configured netip.AddrPort // last written, or found as desired
-	replaced   netip.AddrPort // by the last repair; if it returns, the peer sends from there
+	replaced   netip.AddrPort // overwritten by the last repair; if it comes back, the peer really sends from there
 	received   int64          // bytes
 	heard      time.Time      // when received last changed
 }
 
-// silence is the time after which a peer behind NAT would have sent a keepalive.
-const silence = natKeepalive + 10*time.Second
+// keepaliveTimeout is the time after which a peer behind NAT would have sent a keepalive.
+const keepaliveTimeout = natKeepalive + 10*time.Second
 
-// effective returns the endpoint that the engine compares. During a session it believes another port as long as packets
-// arrive, and another address if that has returned after a repair.
+// effective returns the endpoint that the engine compares with the desired one. During a session, a different port
+// counts as roaming while packets keep arriving, and so does a different address that has come back after a repair.
 func (e *endpoints) effective(p wgtypes.Peer, want netip.AddrPort) netip.AddrPort {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	known, actual := e.peers[p.PublicKey], endpointOf(p.Endpoint)
+
+	known := e.peers[p.PublicKey]
+	actual := endpointOf(p.Endpoint)
 	if known.heard.IsZero() || known.received != p.ReceiveBytes {
 		known.received, known.heard = p.ReceiveBytes, time.Now()
 	}
-	translated := actual.Addr() == want.Addr() && time.Since(known.heard) < silence
-	roamed := actual.IsValid() && time.Since(p.LastHandshakeTime) < session && (translated || actual == known.replaced)
+
+	translated := actual.Addr() == want.Addr() && time.Since(known.heard) < keepaliveTimeout
+	inSession := actual.IsValid() && time.Since(p.LastHandshakeTime) < sessionLifetime
+	roamed := inSession && (translated || actual == known.replaced)
+
 	if actual == want || !known.configured.IsValid() { // the latter after a restart
 		known.configured = want
 	}
 	e.peers[p.PublicKey] = known
+
 	if roamed {
 		return known.configured // not the desired one, which may not be written yet
 	}
 	return actual
 }
 
-func (e *endpoints) wrote(key wgtypes.Key, to netip.AddrPort, before *peer) {
+// recordWrite remembers the endpoint that we wrote and, for a repair, the one that it replaced.
+func (e *endpoints) recordWrite(key wgtypes.Key, to netip.AddrPort, before *peer) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	known := e.peers[key]
 	if before != nil && before.Endpoint != known.configured {
 		known.replaced = before.Endpoint
@@ -170,8 +186,8 @@ func (e *endpoints) forget(key wgtypes.Key) {
 	delete(e.peers, key)
 }
 
-// keep forgets the peers that the device has lost.
-func (e *endpoints) keep(present map[wgtypes.Key]peer) {
+// keepOnly forgets the peers that the device no longer has.
+func (e *endpoints) keepOnly(present map[wgtypes.Key]peer) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	maps.DeleteFunc(e.peers, func(key wgtypes.Key, _ endpoint) bool {
@@ -180,7 +196,7 @@ func (e *endpoints) keep(present map[wgtypes.Key]peer) {
 	})
 }
 
-// stagger exceeds the time of a handshake in a data center or a region.
+// stagger is longer than a handshake takes within a data center or a region.
 const stagger = 50 * time.Millisecond
 
 // A handshaker starts handshakes with peers that are new, or have lost their session. WireGuard would wait for a
@@ -197,6 +213,7 @@ type handshaker struct {
 func (h *handshaker) request(keys ...wgtypes.Key) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.pending == nil {
 		h.pending = map[wgtypes.Key]struct{}{}
 	}
@@ -206,10 +223,11 @@ func (h *handshaker) request(keys ...wgtypes.Key) {
 	wait.Notify(h.woken)
 }
 
-// take returns the pending peers with a greater and with a lesser key.
+// take empties the queue. It returns the peers whose key is greater than own, and the rest.
 func (h *handshaker) take(own string) (greater, lesser []wgtypes.Key) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	for key := range h.pending {
 		if key.String() > own {
 			greater = append(greater, key)
@@ -221,7 +239,7 @@ func (h *handshaker) take(own string) (greater, lesser []wgtypes.Key) {
 	return greater, lesser
 }
 
-// runHandshakes works until ctx ends.
+// runHandshakes starts the requested handshakes until ctx ends.
 func (k *kernel) runHandshakes(ctx context.Context) {
 	for {
 		select {
@@ -229,6 +247,7 @@ func (k *kernel) runHandshakes(ctx context.Context) {
 			return
 		case <-k.handshaker.woken:
 		}
+
 		first, second := k.handshaker.take(k.ownKey())
 		k.handshake(ctx, first)
 		if len(second) > 0 && wait.Sleep(ctx, stagger) {
@@ -237,16 +256,17 @@ func (k *kernel) runHandshakes(ctx context.Context) {
 	}
 }
 
-// handshake switches the keepalive of peers on, which sends a packet, and back, in one request. It ignores errors:
-// without it the handshake only comes later.
+// handshake toggles each peer's persistent keepalive and restores it in the same request; turning it on sends a packet.
+// It ignores errors, which only delay the handshake.
 func (k *kernel) handshake(ctx context.Context, keys []wgtypes.Key) {
-	for chunk := range slices.Chunk(keys, perRequest/2) {
+	for chunk := range slices.Chunk(keys, perRequest/2) { // two changes per peer
 		var changes []wgtypes.PeerConfig
 		for _, key := range chunk {
 			want, ok := k.wanted.peer(key)
 			if !ok || !want.Endpoint.IsValid() {
 				continue
 			}
+
 			var other time.Duration
 			if want.Keepalive == 0 {
 				other = natKeepalive
@@ -255,7 +275,8 @@ func (k *kernel) handshake(ctx context.Context, keys []wgtypes.Key) {
 				wgtypes.PeerConfig{PublicKey: key, UpdateOnly: true, PersistentKeepaliveInterval: &other},
 				wgtypes.PeerConfig{PublicKey: key, UpdateOnly: true, PersistentKeepaliveInterval: &want.Keepalive})
 		}
-		if _, _, err := k.present(); err != nil || ctx.Err() != nil {
+
+		if _, _, err := k.requireDevice(); err != nil || ctx.Err() != nil {
 			return
 		}
 		_ = k.configure(wgtypes.Config{Peers: changes})

@@ -12,7 +12,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Both metrics are lower than overlay/vxlan's metrics, so that its left-overs do not carry unencrypted packets.
+// Both metrics are lower than overlay/vxlan's metrics, so that its leftovers do not carry unencrypted packets.
 // Routes without a gateway share their next hop, so a common metric does not slow the kernel down.
 const (
 	routeMetric     = 500
@@ -23,17 +23,21 @@ func (k *kernel) owns(r *nl.Route, metric int) bool {
 	return r.Protocol == k.config.RouteProtocol && r.Metric == metric && r.TOS == 0
 }
 
-// observeRoutes also finds the foreign routes that the kernel prefers.
+// observeRoutes returns the backend's routes. It also records the foreign routes that the kernel prefers to them.
 func (k *kernel) observeRoutes(context.Context) (map[netip.Prefix]route, error) {
 	c, link, err := k.device()
 	if err != nil {
 		return nil, err
 	}
-	index, mtu := -1, 0
+
+	index, mtu := -1, 0 // no route matches a missing device
 	if link != nil {
 		index, mtu = link.Attrs().Index, link.Attrs().MTU
 	}
-	seen, pods, underlay := map[netip.Prefix]route{}, k.wanted.podIndex(), int(k.parent.Load())
+
+	pods := k.wanted.podIndex()
+	underlay := int(k.parent.Load())
+	seen := map[netip.Prefix]route{}
 	var conflicting []nl.Route
 	foreign := func(r *nl.Route, _ netip.Prefix) bool { return r.Link != index && !k.owns(r, blackholeMetric) }
 	err = hostnet.EachMainRoute(c, func(r *nl.Route) {
@@ -44,10 +48,12 @@ func (k *kernel) observeRoutes(context.Context) (map[netip.Prefix]route, error) 
 			seen[r.Dst] = have
 			return
 		}
+
 		if foreign(r, r.Dst) && (pods.TakesRemote(r, routeMetric) || pods.TakesLocal(r, underlay)) {
 			conflicting = append(conflicting, *r)
 		}
 	})
+
 	if !k.config.ReceiveOnly { // otherwise the routes of another backend are in use
 		k.conflicts.Update(c, pods, conflicting, foreign)
 	}
@@ -58,13 +64,18 @@ func (k *kernel) writeRoutes(_ context.Context, writes []reconcile.Write[netip.P
 	if writes[0].Op == reconcile.Remove {
 		return sendRoutes(k, writes, routeMetric, func(*nl.Route, route) {})
 	}
-	c, link, err := k.present()
+
+	c, link, err := k.requireDevice()
 	if err != nil {
 		return err
 	}
 	err = sendRoutes(k, writes, routeMetric, func(r *nl.Route, want route) {
-		r.Link, r.Src, r.MTU = link.Attrs().Index, want.Src, want.on(link.Attrs().MTU).MTU
+		r.Link = link.Attrs().Index
+		r.Src = want.Src
+		r.MTU = want.onDevice(link.Attrs().MTU).MTU
 	})
+
+	// Older kernels may refuse the source because they take it for a broadcast address.
 	for _, w := range writes {
 		if w.Desired.Src.Is4() && errors.Is(w.Err, unix.EINVAL) {
 			return errors.Join(err, c.DemoteBroadcast(w.Desired.Src)) // for the next attempt
@@ -78,6 +89,7 @@ func (k *kernel) observeBlackholes(context.Context) (map[netip.Prefix]blackhole,
 	if err != nil {
 		return nil, err
 	}
+
 	seen := map[netip.Prefix]blackhole{}
 	err = hostnet.EachMainRoute(c, func(r *nl.Route) {
 		if k.owns(r, blackholeMetric) {
@@ -89,7 +101,7 @@ func (k *kernel) observeBlackholes(context.Context) (map[netip.Prefix]blackhole,
 	return seen, hostnet.Partial(err)
 }
 
-// writeBlackholes uses a type without ICMP errors, which would end connections that only need to wait.
+// writeBlackholes writes routes that drop silently. ICMP errors would abort connections that only need to wait.
 func (k *kernel) writeBlackholes(_ context.Context, writes []reconcile.Write[netip.Prefix, blackhole]) error {
 	return sendRoutes(k, writes, blackholeMetric, func(r *nl.Route, _ blackhole) { r.Blackhole = true })
 }
@@ -102,14 +114,18 @@ func sendRoutes[V any](k *kernel,
 	if err != nil {
 		return err
 	}
-	op, routes := nl.Set, make([]nl.Route, len(writes))
+
+	op := nl.Set
 	if writes[0].Op == reconcile.Remove {
 		op = nl.Delete
 	}
+
+	routes := make([]nl.Route, len(writes))
 	for i, w := range writes {
 		routes[i] = nl.Route{Dst: w.Key, Metric: metric, Protocol: k.config.RouteProtocol}
 		fill(&routes[i], w.Desired)
 	}
+
 	for i, err := range c.WriteRoutes(op, routes) {
 		writes[i].Err = err
 	}

@@ -10,12 +10,12 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// patience is the time that a peer without a session has to answer. A peer that fails under traffic is therefore
+// answerTimeout is how long a peer without a session has to answer. A peer that fails under traffic is therefore
 // reported four minutes after its last handshake.
-const patience = time.Minute
+const answerTimeout = time.Minute
 
 // silences tells idle peers from those that do not answer. Both lack a session, but the device only sends to the
-// latter: its counter includes the attempts at a handshake. The zero value is ready for concurrent use.
+// latter: its transmit counter includes handshake attempts. The zero value is ready for concurrent use.
 type silences struct {
 	mu    sync.Mutex
 	peers map[wgtypes.Key]silentPeer // those without a session
@@ -23,22 +23,24 @@ type silences struct {
 
 type silentPeer struct {
 	sent        int64     // bytes
-	first, last time.Time // at which sent has changed; zero: the peer is idle
+	first, last time.Time // when sent first and last changed; zero: the peer is idle
 	unanswered  bool
 }
 
-// observe takes the peers of the device, and reports whether other peers than before are unanswered. It returns those
+// observe takes the device's peers, and reports whether the set of unanswered peers has changed. It returns those
 // that WireGuard has given up on: without another attempt, they would stay unanswered after a repair.
 func (s *silences) observe(peers []wgtypes.Peer, now time.Time) (retry []wgtypes.Key, changed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	next := map[wgtypes.Key]silentPeer{}
 	for _, p := range peers {
 		before, known := s.peers[p.PublicKey]
-		if now.Sub(p.LastHandshakeTime) < session {
+		if now.Sub(p.LastHandshakeTime) < sessionLifetime {
 			changed = changed || before.unanswered
 			continue
 		}
+
 		after := before
 		after.sent = p.TransmitBytes
 		if known && after.sent != before.sent {
@@ -47,13 +49,16 @@ func (s *silences) observe(peers []wgtypes.Peer, now time.Time) (retry []wgtypes
 		if after.first.IsZero() {
 			after.first = after.last
 		}
-		after.unanswered = !after.first.IsZero() && now.Sub(after.first) >= patience
-		if after.unanswered && now.Sub(after.last) >= patience {
+
+		after.unanswered = !after.first.IsZero() && now.Sub(after.first) >= answerTimeout
+		if after.unanswered && now.Sub(after.last) >= answerTimeout {
 			retry = append(retry, p.PublicKey)
 		}
+
 		changed = changed || after.unanswered != before.unanswered
 		next[p.PublicKey] = after
 	}
+
 	s.peers = next
 	return retry, changed
 }
@@ -62,6 +67,7 @@ func (s *silences) observe(peers []wgtypes.Peer, now time.Time) (retry []wgtypes
 func (s *silences) unanswered() map[wgtypes.Key]bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	keys := map[wgtypes.Key]bool{}
 	for key, p := range s.peers {
 		if p.unanswered {
@@ -76,6 +82,7 @@ func noHandshake(p peer) overlay.Problem {
 	if p.Endpoint.IsValid() {
 		fix = fmt.Sprintf("firewalls pass UDP to %v", p.Endpoint)
 	}
+
 	return overlay.Problem{
 		Node: p.Node, Kind: NoHandshake,
 		Message: fmt.Sprintf("node %q: does not answer handshakes, so packets for its pods are lost; "+

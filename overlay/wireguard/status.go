@@ -18,8 +18,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// session is the time after a handshake at which WireGuard stops using its keys (Reject-After-Time of the protocol).
-const session = 3 * time.Minute
+// sessionLifetime is how long WireGuard uses the keys from a handshake (the protocol's Reject-After-Time).
+const sessionLifetime = 3 * time.Minute
 
 // Status is the state of a backend. It does not contain a private key.
 type Status struct {
@@ -53,9 +53,12 @@ func (b *Backend) Status() (Status, error) {
 	if err != nil {
 		return Status{}, err
 	}
+
 	unanswered := b.silences.unanswered()
 	b.wanted.RLock()
 	defer b.wanted.RUnlock()
+
+	// List every node, then add the key of those that have one, then what the device knows about them.
 	peers := make(map[string]PeerStatus, len(b.wanted.nodes))
 	for name := range b.wanted.nodes {
 		peers[name] = PeerStatus{Node: name}
@@ -72,6 +75,7 @@ func (b *Backend) Status() (Status, error) {
 			}
 		}
 	}
+
 	byName := func(a, b PeerStatus) int { return cmp.Compare(a.Node, b.Node) }
 	return Status{Keys: keys, Peers: slices.SortedFunc(maps.Values(peers), byName)}, nil
 }
@@ -94,10 +98,11 @@ func endpointOf(a *net.UDPAddr) netip.AddrPort {
 // its Pod CIDRs, or other addresses or another endpoint for its key.
 func (b *Backend) Contradicted(ctx context.Context, t overlay.Topology) (names []string, _ error) {
 	addresses, err := b.kernel.stores().addresses.Observe(ctx)
-	has, unread := b.kernel.settings()
-	if err := cmp.Or(err, unread); err != nil {
+	has, settingsErr := b.kernel.settings()
+	if err := cmp.Or(err, settingsErr); err != nil {
 		return nil, fmt.Errorf("compare wireguard: %w", err)
 	}
+
 	if t.Self == nil {
 		return nil, nil
 	}
@@ -106,16 +111,20 @@ func (b *Backend) Contradicted(ctx context.Context, t overlay.Topology) (names [
 			return []string{t.Self.Name}, nil
 		}
 	}
+
 	stored := newPeerIndex(b.config, *t.Self)
 	_, _ = stored.change(overlay.Change{Added: t.Peers}) // SetTopology reports invalid peers
+
 	found := map[string]bool{}
 	for _, p := range has.peers {
 		want, known := stored.peers[p.PublicKey]
 		have := peerOf(p)
 		moved := want.Endpoint.IsValid() && have.Endpoint.IsValid() && want.Endpoint != have.Endpoint
-		if known && (moved || len(have.Allowed) > 0 && !slices.Equal(want.Allowed, have.Allowed)) {
+		hasAllowedIPs := len(have.Allowed) > 0
+		if known && (moved || (hasAllowedIPs && !slices.Equal(want.Allowed, have.Allowed))) {
 			found[want.Node] = true
 		}
+
 		for _, cidr := range have.Allowed {
 			if node := stored.pods.Owner(stored.pods.Remote(cidr)); node != "" && node != want.Node {
 				found[node] = true

@@ -35,7 +35,7 @@ func (d device) String() string { return fmt.Sprintf("port %d of %v%s", d.Port, 
 
 // identity is the key of the node, in its file and on the device.
 type identity struct {
-	Published string // the public key of the own node in the topology; a change may end a rotation
+	Published string // this node's public key in the topology; a change may complete a rotation
 	Flaws     flaws
 }
 
@@ -54,7 +54,8 @@ type peer struct {
 }
 
 func (p peer) equal(observed peer) bool {
-	return (!p.Endpoint.IsValid() || p.Endpoint == observed.Endpoint) && p.Keepalive == observed.Keepalive &&
+	endpointMatches := !p.Endpoint.IsValid() || p.Endpoint == observed.Endpoint
+	return endpointMatches && p.Keepalive == observed.Keepalive &&
 		slices.Equal(p.Allowed, observed.Allowed) && observed.Flaws == ""
 }
 
@@ -81,8 +82,8 @@ type route struct {
 	Flaws     flaws
 }
 
-// on returns the route as the kernel has it. Its MTU must not exceed the MTU of the device, which it would override.
-func (r route) on(deviceMTU int) route {
+// onDevice returns the route as the kernel has it. Its MTU must not exceed the device's, which it would override.
+func (r route) onDevice(deviceMTU int) route {
 	r.DeviceMTU = deviceMTU
 	if deviceMTU != 0 && r.MTU >= deviceMTU {
 		r.MTU = 0
@@ -90,7 +91,7 @@ func (r route) on(deviceMTU int) route {
 	return r
 }
 
-func (r route) equal(observed route) bool { return r.on(observed.DeviceMTU) == observed }
+func (r route) equal(observed route) bool { return r.onDevice(observed.DeviceMTU) == observed }
 
 func (r route) String() string {
 	s := fmt.Sprintf("encrypted, src %v", r.Src)
@@ -105,10 +106,10 @@ type blackhole struct{ Flaws flaws }
 
 func (b blackhole) String() string { return "blackhole" + string(b.Flaws) }
 
-// guarded is an element of the guard.
+// guarded is an element of one of the guard's nftables sets.
 type guarded struct {
 	Prefix netip.Prefix
-	Own    bool // an exception from a range of pods
+	Own    bool // a Pod CIDR of this node, which is exempt from a guarded pod range
 }
 
 func (g guarded) String() string {
@@ -129,8 +130,8 @@ type protection struct {
 	guard      map[guarded]struct{}
 }
 
-// protect returns the state for those Pod CIDRs that other nodes have, and for the ranges of pods.
-func (x *peerIndex) protect(cidrs []netip.Prefix) protection {
+// protectionFor returns the state for those of cidrs that belong to a peer, and for [Config].PodRanges.
+func (x *peerIndex) protectionFor(cidrs []netip.Prefix) protection {
 	p := protection{
 		routes: make(map[netip.Prefix]route, len(cidrs)), blackholes: make(map[netip.Prefix]blackhole, len(cidrs)),
 		guard: make(map[guarded]struct{}, len(cidrs)),
@@ -138,11 +139,13 @@ func (x *peerIndex) protect(cidrs []netip.Prefix) protection {
 	if x.config.ReceiveOnly {
 		return p
 	}
+
 	for _, cidr := range x.self.PodCIDRs {
 		p.guard[guarded{Prefix: cidr, Own: true}] = struct{}{}
 	}
+
 	for _, cidr := range x.config.PodRanges {
-		if x.cutsOff(cidr) {
+		if x.containsNodeIP(cidr) {
 			continue
 		}
 		p.guard[guarded{Prefix: cidr}] = struct{}{}
@@ -150,31 +153,33 @@ func (x *peerIndex) protect(cidrs []netip.Prefix) protection {
 			p.blackholes[cidr] = blackhole{}
 		}
 	}
+
 	for _, cidr := range cidrs {
 		node, used := x.nodes[x.pods.Owner(cidr)]
 		if !used {
 			continue
 		}
 		p.guard[guarded{Prefix: cidr}] = struct{}{}
+
 		want := route{Src: hostnet.TunnelAddress(x.self, cidr.Addr()), MTU: node.Tunnel.MTU}
 		if want.MTU != 0 && cidr.Addr().Is6() {
 			want.MTU = max(want.MTU, hostnet.MinIPv6MTU)
 		}
-		if want.Src.IsValid() { // otherwise the host may lack the family
+		if want.Src.IsValid() { // otherwise the host may not support this IP family
 			p.routes[cidr], p.blackholes[cidr] = want, blackhole{}
 		}
 	}
 	return p
 }
 
-// cutsOff reports whether a guard for a range of pods would drop the packets between nodes.
-func (x *peerIndex) cutsOff(cidr netip.Prefix) bool {
+// containsNodeIP reports whether a pod range contains an IP of this node. Guarding it would drop node-to-node traffic.
+func (x *peerIndex) containsNodeIP(cidr netip.Prefix) bool {
 	return cidr.Contains(x.self.Underlay) || cidr.Contains(x.self.Alternate)
 }
 
 func (x *peerIndex) findings() (found reconcile.Findings) {
 	for _, cidr := range x.config.PodRanges {
-		if x.cutsOff(cidr) {
+		if x.containsNodeIP(cidr) {
 			found = append(found, reconcile.Finding{
 				Code: codes.UnguardedPodRange, Subject: cidr.String(),
 				Message: fmt.Sprintf("pod range %v: contains the address of this node, so it is not guarded", cidr),

@@ -43,6 +43,7 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		return err
 	}
 	defer func() { _ = events.Close() }()
+
 	var helpers sync.WaitGroup
 	defer helpers.Wait()
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -50,6 +51,7 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	helpers.Go(func() { cancel(k.guard.watch(ctx, c, func() { trigger(b.guard) })) })
 	helpers.Go(func() { k.runHandshakes(ctx) })
 	helpers.Go(func() { b.pollDevice(ctx, trigger) })
+
 	files := k.keyFiles()
 	helpers.Go(func() {
 		for wait.Tick(ctx, pollFiles) {
@@ -59,15 +61,17 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 			}
 		}
 	})
+
 	trigger(b.Targets()...)
 	for {
 		batch, err := events.Receive(ctx)
 		if err != nil {
 			return cmp.Or(context.Cause(ctx), err)
 		}
+
 		var targets []reconcile.Target
 		for _, e := range batch {
-			for _, t := range b.concernedBy(e) {
+			for _, t := range b.targetsForEvent(e) {
 				if !slices.Contains(targets, t) {
 					targets = append(targets, t)
 				}
@@ -79,12 +83,16 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	}
 }
 
-// concernedBy includes changes that the kernel does not announce: a device that goes down or loses an address loses
-// routes. While the device or its underlay is missing, any link may become it.
-func (b *Backend) concernedBy(e nl.Event) []reconcile.Target {
+// targetsForEvent returns the targets that one event may affect. It allows for changes that the kernel doesn't
+// announce: a device that goes down or loses an address also loses routes.
+func (b *Backend) targetsForEvent(e nl.Event) []reconcile.Target {
 	index, parent := int(b.kernel.index.Load()), int(b.kernel.parent.Load())
 	pods := b.wanted.podIndex()
-	onDevice, onParent := index == 0 || e.Link == index, parent == 0 || e.Link == parent
+
+	// While the device or its underlay is missing, any link may become it.
+	onDevice := index == 0 || e.Link == index
+	onParent := parent == 0 || e.Link == parent
+
 	switch {
 	case e.Kind == nl.Overflow, e.Kind == nl.LinkEvent && onDevice:
 		return b.Targets()
@@ -95,7 +103,7 @@ func (b *Backend) concernedBy(e nl.Event) []reconcile.Target {
 			return []reconcile.Target{b.devices, b.routes}
 		}
 		return []reconcile.Target{b.devices}
-	case e.Kind == nl.NetconfEvent && (e.Link == index || e.Link < 0):
+	case e.Kind == nl.NetconfEvent && (e.Link == index || e.Link < 0): // negative: "all" or "default"
 		return []reconcile.Target{b.sysctls}
 	case e.Kind == nl.RouteEvent && !e.OtherTable &&
 		(pods.Affected(e.Dst) || e.Protocol == b.config.RouteProtocol || slices.Contains(b.config.PodRanges, e.Dst)):
@@ -106,7 +114,8 @@ func (b *Backend) concernedBy(e nl.Event) []reconcile.Target {
 	return nil
 }
 
-// pollDevice triggers only after a difference, because an agent looks at much of the host after each observation.
+// pollDevice reads the device until ctx ends. It triggers only on drift, because an agent inspects much of the host
+// after each observation.
 func (b *Backend) pollDevice(ctx context.Context, trigger func(...reconcile.Target)) {
 	for {
 		b.wanted.RLock()
@@ -115,34 +124,40 @@ func (b *Backend) pollDevice(ctx context.Context, trigger func(...reconcile.Targ
 		if !wait.Sleep(ctx, pause) {
 			return
 		}
-		if targets := b.drifted(); len(targets) > 0 {
+
+		if targets := b.driftedTargets(); len(targets) > 0 {
 			trigger(targets...)
 		}
 	}
 }
 
-// drifted returns the targets whose state differs and does not have events.
-func (b *Backend) drifted() (targets []reconcile.Target) {
+// driftedTargets returns the targets that have drifted in ways for which the kernel sends no event.
+func (b *Backend) driftedTargets() (targets []reconcile.Target) {
 	k := b.kernel
 	c, link, _ := k.device()
 	if link == nil || !b.devices.Synced() {
 		return nil
 	}
-	has, err := k.read()
-	mtu, _ := k.fit(c) // router advertisements change it without an event
-	if err != nil || has.port != b.config.Port || has.mark != 0 || mtu != 0 && mtu != link.Attrs().MTU {
+
+	has, err := k.readSettings()
+	mtu, _ := k.desiredMTU(c) // router advertisements change it without an event
+	wrongMTU := mtu != 0 && mtu != link.Attrs().MTU
+	if err != nil || has.port != b.config.Port || has.mark != 0 || wrongMTU {
 		targets = append(targets, b.devices)
 	}
+
 	if has.secret.public() != k.ownKey() {
 		targets = append(targets, b.keys)
 	}
+
 	b.wanted.RLock()
 	differs := len(has.peers) != len(b.wanted.peers)
 	b.wanted.RUnlock()
 	for i := 0; i < len(has.peers) && !differs; i++ {
 		want, ok := b.wanted.peer(has.peers[i].PublicKey)
-		differs = !ok || !want.equal(k.observed(has.peers[i]))
+		differs = !ok || !want.equal(k.observedPeer(has.peers[i]))
 	}
+
 	if err == nil {
 		retry, changed := b.silences.observe(has.peers, time.Now())
 		k.handshaker.request(retry...)

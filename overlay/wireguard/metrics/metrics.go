@@ -2,7 +2,7 @@
 // own, so that other programs do not link the client library.
 //
 // Labels never contain a node or a key, so the number of series does not grow with the network;
-// [wireguard.Backend.Status] has the single peers. Each scrape reads the device once.
+// use [wireguard.Backend.Status] for individual peers. Each scrape reads the device once.
 package metrics
 
 import (
@@ -22,7 +22,7 @@ type collector struct {
 }
 
 // NewCollector returns a collector that calls status, usually [wireguard.Backend.Status], for each scrape. A status
-// without a key, as the zero value, does not have any series.
+// without a key, such as the zero value, yields no series.
 func NewCollector(status func() (wireguard.Status, error)) prometheus.Collector {
 	const prefix = "cnikit_wireguard_"
 	return &collector{
@@ -53,6 +53,7 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 	if status.Keys.Current == "" {
 		return
 	}
+
 	counts := map[string]float64{"connected": 0, "idle": 0, "no_handshake": 0, "no_key": 0}
 	var oldest time.Duration
 	for _, p := range status.Peers {
@@ -69,10 +70,12 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 			oldest = max(oldest, age)
 		}
 	}
+
 	for state, count := range counts {
 		to <- prometheus.MustNewConstMetric(c.peers, prometheus.GaugeValue, count, state)
 	}
 	to <- prometheus.MustNewConstMetric(c.age, prometheus.GaugeValue, oldest.Seconds())
+
 	var pending float64
 	if status.Keys.Next != "" {
 		pending = 1
