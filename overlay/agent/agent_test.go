@@ -63,10 +63,10 @@ func TestProtectionsKeepTheirNotices(t *testing.T) {
 		"required":   {func() bool { return false }, true},
 		"optional":   {func() bool { return true }, false},
 	} {
-		a := &agent{opts: &options{}, hooks: []started{{Hooks: Hooks{PodAdded: added, Optional: c.optional}}}}
+		a := &agent{opts: &options{}, hooks: []startedFeature{{Hooks: Hooks{PodAdded: added, Optional: c.optional}}}}
 		a.opts.Serve.Notices = true
 		a.faults.Set(servePart, reconcile.Findings{{Message: "the socket is taken"}})
-		assert.Equal(t, c.want, a.offered().Notices, name)
+		assert.Equal(t, c.want, a.offeredServices().Notices, name)
 	}
 }
 

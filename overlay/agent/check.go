@@ -28,6 +28,7 @@ import (
 func checkCommand(o *options) cli.Command {
 	d := &doctor.Doctor{Out: o.stdout, ProcSys: cmp.Or(os.Getenv("CNIKIT_PROC_SYS"), "/proc/sys")}
 	var asJSON bool
+
 	return o.inherit(cli.Command{
 		Name:  "check",
 		About: "check this host, before installing or for a bug report",
@@ -41,13 +42,19 @@ the kernel may load modules. Paste the whole output into bug reports.`,
 			if err := o.configure(ctx, f, o.validateRun); err != nil {
 				return err
 			}
-			d.Build, d.Kernel, d.Flags = o.build, host.Setting("kernel/osrelease"), f.String()
-			d.Files, d.Flannel = o.files, o.flannelConfig()
+
+			d.Build = o.build
+			d.Kernel = host.Setting("kernel/osrelease")
+			d.Flags = f.String()
+			d.Files = o.files
+			d.Flannel = o.flannelConfig()
 			if asJSON {
 				d.Out = io.Discard
 			}
+
 			fmt.Fprintf(d.Out, "%s, kernel %s\nflags: %s\n\n", d.Build, d.Kernel, text.OneLine(d.Flags))
 			o.check(ctx, d)
+
 			if asJSON {
 				if err := json.NewEncoder(o.stdout).Encode(d.Report); err != nil {
 					return err
@@ -77,12 +84,13 @@ func (o *options) runningFindings(ctx context.Context) reconcile.Findings {
 func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 	d.OfAgent = o.runningFindings(ctx)
 
-	facts, _ := overlay.Describe(o.Backend)
+	desc, _ := overlay.Describe(o.Backend)
 	var topology overlay.Topology
 	if d.Permissions() {
-		d.LinkKinds(facts.DeviceKind)
+		d.LinkKinds(desc.DeviceKind)
 		topology = o.checkNetwork(ctx, d)
 	}
+
 	d.Host()
 	o.checkPlugin(d)
 	cannotPing := text.Findings(codes.PingNotPermitted, "NET_RAW", o.checkProbes())
@@ -92,14 +100,16 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 			d.Fail("options", text.Findings(codes.FeatureCheck, feature.Name, feature.Check(ctx, o.Config))...)
 		}
 	}
+
 	v, err := status.Ask(ctx, o.socket)
 	var pinged []overlay.Peer
-	if facts.TunnelAddresses {
-		pinged = d.Peers(ctx, topology, facts, v.Report)
+	if desc.TunnelAddresses {
+		pinged = d.Peers(ctx, topology, desc, v.Report)
 	} else if len(topology.Peers) > 0 {
 		d.Notef("peers", codes.CheckSkipped,
 			"are not pinged, because the backend %s does not give nodes addresses on the path of pods", o.Backend.Name())
 	}
+
 	if err != nil {
 		d.Notef("agent", codes.AgentNotRunning,
 			"does not answer, which is normal before the installation; otherwise see its log")
@@ -107,6 +117,7 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 	} else {
 		d.Agent(v, pinged)
 	}
+
 	d.Migration(ctx)
 }
 
@@ -118,24 +129,28 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 		d.Fail("nodes", text.Findings(codes.InvalidConfig, "", err)...)
 		return usable
 	}
+
 	plan, err := a.plan(ctx)
-	topology, faults := a.wholeTopology(), status.SourceFindings(a.sourceErrors...)
-	if !errors.As(err, new(missingNodeError)) {
+	topology := a.wholeTopology()
+	faults := status.SourceFindings(a.sourceErrors...)
+	if !errors.As(err, new(missingNodeError)) { // that error only repeats the other faults
 		faults = append(faults, status.SourceFindings(err)...)
 	}
 	d.Nodes(ctx, o.Node, topology, faults)
-	d.Check("tunnel", available(a.facts), a.obstacles()...)
+	d.Check("tunnel", availableMessage(a.description), a.obstacles()...)
 	if err != nil {
 		d.Notef("nodes", codes.CheckSkipped, "MTU, sysctls, routes and firewall are not checked without this node's record")
 		return usable
 	}
+
 	if a.mtu != 0 {
 		usable = topology
 		d.Check("pods", fmt.Sprintf("MTU %d, after %d bytes for the tunnel", a.mtu, a.backend.Overhead()), a.notReady...)
-	} else { // unless the tunnel has the fault
+	} else { // notReady is empty if the tunnel is at fault
 		d.Fail("pods", a.notReady...)
 	}
 	d.Fail("plugins", a.files.RenderErrors...)
+
 	a.checkKernel(d, plan)
 	a.checkRoutes(d)
 	if o.Source == nil { // hosts with a topology file have neither Services nor policies
@@ -143,12 +158,14 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 	}
 	d.Fail("options", a.skippedHooks()...)
 	d.Note("options", a.plannedNotes()...)
-	links, _ := host.Links() // the line of the state has the cause
+
+	links, _ := host.Links() // checkKernel reports the cause
 	faults = a.podFindings(ctx, links)
 	if o.files.UsedBridge() != "" {
 		faults = append(faults, a.bridgeFindings(a.pods.Obstacles())...)
 	}
 	d.Fail("bridge", faults...)
+
 	a.checkFirewall(d)
 	return usable
 }
@@ -167,27 +184,29 @@ func (a *agent) checkKernel(d *doctor.Doctor, plan reconcile.Plan) {
 			Code: codes.StateUnreadable, Message: "cannot be read: " + err.Error(), Fix: "for rules the kernel needs nf_tables",
 		})
 	}
+
 	d.Check("kernel", "accepts the rules for masquerading and for the tunnel",
 		text.Findings(codes.KernelUnsupported, "", a.backend.CheckKernel())...)
 	// A pod network works without the tables of the plugins.
 	d.Note("kernel", text.Findings(codes.KernelUnsupported, "", rules.CheckKernel())...)
-	d.Sysctls(plan, append([]string{a.facts.Device}, a.opts.Filter.Inside...), a.forwardingFindings() == nil)
+
+	d.Sysctls(plan, append([]string{a.description.Device}, a.opts.Filter.Inside...), a.forwardingFindings() == nil)
 }
 
-// available names the resources of a tunnel, or returns "" if the backend does not check them.
-func available(facts overlay.Description) string {
-	switch p := facts.Packets; {
-	case facts.Obstacles == nil:
+// availableMessage names the tunnel's resources as available, or returns "" if the backend does not check them.
+func availableMessage(desc overlay.Description) string {
+	switch p := desc.Packets; {
+	case desc.Obstacles == nil:
 		return ""
-	case facts.Device != "" && p.VNI != 0:
-		return fmt.Sprintf("device %s, VNI %d and UDP port %d are available", facts.Device, p.VNI, p.Port)
-	case facts.Device != "" && p.Port != 0:
-		return fmt.Sprintf("device %s and UDP port %d are available", facts.Device, p.Port)
+	case desc.Device != "" && p.VNI != 0:
+		return fmt.Sprintf("device %s, VNI %d and UDP port %d are available", desc.Device, p.VNI, p.Port)
+	case desc.Device != "" && p.Port != 0:
+		return fmt.Sprintf("device %s and UDP port %d are available", desc.Device, p.Port)
 	}
 	return "the backend can work on this host"
 }
 
-// checkRoutes leaves forwarding to a running agent, because the backend may switch it on.
+// checkRoutes reports conflicting routes. It leaves forwarding to a running agent, because the backend may enable it.
 func (a *agent) checkRoutes(d *doctor.Doctor) {
 	var found reconcile.Findings
 	if a.opts.backendChecksHost() {
@@ -201,20 +220,24 @@ func (a *agent) checkRoutes(d *doctor.Doctor) {
 
 // checkFirewall prints the obstacles and the counters.
 func (a *agent) checkFirewall(d *doctor.Doctor) {
-	found, err := a.firewalls()
+	found, err := a.firewallFindings()
 	found = append(found, text.Findings(codes.FirewallUnreadable, "", err)...)
 	d.Check("firewall", "is not known to drop packets of the tunnel or of pods", found...)
-	if a.facts.Packets == (overlay.Packets{}) {
+
+	if a.description.Packets == (overlay.Packets{}) {
 		return
 	}
 	if reason := a.backend.Tracked(); reason != "" {
-		d.Notef("firewall", codes.TunnelTracked, "packets of the tunnel use entries of connection tracking, because %s", reason)
+		d.Notef("firewall", codes.TunnelTracked,
+			"packets of the tunnel use entries of connection tracking, because %s", reason)
 	}
+
 	drops, err := a.backend.Drops()
 	if err != nil {
-		return // the line of the state has the cause
+		return // checkKernel reports the cause
 	}
 	d.Fail("filter", unknownSources(drops)...)
+
 	counters := fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d of pods, %d of routed clients",
 		drops.OfUnknownSources, drops.OfPods, drops.OfClients)
 	if drops.OfUnknownSources+drops.OfPods+drops.OfClients > 0 {
@@ -227,15 +250,17 @@ func (a *agent) checkFirewall(d *doctor.Doctor) {
 // checkPlugin notes the limits of a plugin that is not known to mark its links.
 func (o *options) checkPlugin(d *doctor.Doctor) {
 	first := o.files.First()
-	links, _ := host.Links() // the check of the permissions reports the cause
+	links, _ := host.Links() // the permission check reports the cause
 	if first.Ours() || host.CountPods(o.Network, links) > 0 {
 		return
 	}
+
 	d.Notef("plugins", codes.UnmarkedLinks,
 		"the agent does not repair what %s has set up, and changes the MTU of pods only if that plugin marks their links%s",
-		first.Type, o.unreported())
+		first.Type, o.missingNoticesHint())
 }
 
+// checkPort reports a fault if another program listens on the -http port.
 func (o *options) checkPort(d *doctor.Doctor) {
 	if o.httpAddress == "" {
 		return

@@ -57,7 +57,9 @@ those values or extend their lists.`
 
 // inherit makes a command take the flags of run, before its own.
 func (o *options) inherit(c cli.Command, own func(*flag.FlagSet)) cli.Command {
-	c.Usage, c.Text, c.Defaults = "[flags]", c.Text+inheritedFlags, o.agentFlags
+	c.Usage = "[flags]"
+	c.Text += inheritedFlags
+	c.Defaults = o.agentFlags
 	c.Flags = func(f *cli.Flags) {
 		o.runFlags(f)
 		f.Hide()
@@ -66,19 +68,21 @@ func (o *options) inherit(c cli.Command, own func(*flag.FlagSet)) cli.Command {
 	return c
 }
 
-// agentFlags returns the flags of the running agent, unless -node is given.
+// agentFlags returns the flags of the running agent, unless -node is set.
 func (o *options) agentFlags(ctx context.Context, given map[string]string) []string {
 	if _, ok := given["node"]; ok {
 		return nil
 	}
-	socket, ok := given["socket"]
-	statusFile, named := given["status-file"]
-	if !named {
+
+	socket, socketSet := given["socket"]
+	statusFile, statusFileSet := given["status-file"]
+	if !statusFileSet {
 		statusFile = o.StatusFile
 	}
-	if !ok && statusFile != "" {
+	if !socketSet && statusFile != "" {
 		socket = statusFile + ".sock"
 	}
+
 	v, err := status.Ask(ctx, socket)
 	if err != nil {
 		fmt.Fprintf(o.stderr, "%s: using only the given flags, because %v\n", o.Program, err)
@@ -88,6 +92,7 @@ func (o *options) agentFlags(ctx context.Context, given map[string]string) []str
 		fmt.Fprintf(o.stderr, "%s: the agent's flags have the paths of its pod %s; run this there, or give -kubeconfig, "+
 			"and -conf-dir, -bin-dir and -conflist-template where the host's differ\n", o.Program, text.Word(v.Pod))
 	}
+
 	if o.flags.Replaced("node") {
 		o.Node = v.Node
 		return v.Flags
@@ -126,7 +131,8 @@ is not this network's conflist, nothing is installed.`,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			statusFile := o.StatusFile
 			ignored := o.configureByDefaults(f)
-			o.StatusFile = statusFile // only the flag says that an agent keeps one
+			o.StatusFile = statusFile // features must not set it: only the flag promises that an agent maintains the file
+
 			if err := o.loadFiles(ctx); err != nil {
 				return err
 			}
@@ -136,6 +142,7 @@ is not this network's conflist, nothing is installed.`,
 			if ignored != nil {
 				o.Log.Warn("a feature is not configured, so its settings may be missing", "error", ignored)
 			}
+
 			err := o.files.Install(ctx, podCIDRs, o.MTU, o.Log)
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run as root, or as the owner of the directories", err)
@@ -145,11 +152,12 @@ is not this network's conflist, nothing is installed.`,
 	}
 }
 
-// validateInstall also refuses flags for the content of a conflist if install does not write one.
+// validateInstall checks the flags of install. It rejects the conflist's flags if no conflist will be written.
 func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
 	if err := cli.Absolute("-bin-dir", o.Executables.Dir); err != nil {
 		return err
 	}
+
 	for _, name := range []string{
 		"network", "bridge", "conf-dir", "conflist", "data-dir", "disable-gc", "mtu", "status-file", "device",
 	} {
@@ -157,6 +165,7 @@ func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
 			return fmt.Errorf("-%s: is for a conflist, and none is written; give -pod-cidrs as well, or leave it out", name)
 		}
 	}
+
 	renders := func() (err error) {
 		err = o.files.BadTemplate
 		if err == nil && len(podCIDRs) > 0 {
@@ -191,11 +200,12 @@ has not reached its sources yet, or some new pods cannot start.`,
 			if err := o.validateStatus(); err != nil {
 				return err
 			}
+
 			v, err := status.Ask(ctx, o.socket)
 			if err != nil {
-				var unread error
-				v.Report, unread = status.Read(o.StatusFile)
-				if unread != nil {
+				var readErr error
+				v.Report, readErr = status.Read(o.StatusFile)
+				if readErr != nil {
 					return err
 				}
 				v.Silent = true
@@ -203,6 +213,7 @@ has not reached its sources yet, or some new pods cannot start.`,
 			} else if !v.Ready {
 				err = cli.Findings("the node is not ready")
 			}
+
 			if brief {
 				v.Nodes, v.Tables = nil, nil
 			}
@@ -236,7 +247,9 @@ without a DEL still counts. With neither, -dry-run still shows leases that have 
 			if err != nil {
 				return err
 			}
-			dry := f.Lookup("dry-run").Value.String() // if the program has replaced the flag, it still must not delete
+
+			// Look the flag up by name, so that a dry run deletes nothing even if the program has replaced -dry-run.
+			dry := f.Lookup("dry-run").Value.String()
 			o.gc.DryRun = dry != "" && dry != "false"
 			return o.gc.Print(ctx, o.stdout)
 		},
@@ -296,20 +309,20 @@ Prints the version, Go release, platform and, if built in a clone, the commit.`,
 	}
 }
 
-// A Command is a further subcommand of the program.
+// A Command is an additional subcommand of the program.
 type Command struct {
 	Name  string
 	About string // one line for the list of commands
 	Help  string
 
 	Flags func(*flag.FlagSet) // may be nil
-	// Run does the work. An error is printed, and is the exit code 1, or 2 if it is from [Findings].
+	// Run does the work. If it fails, the program prints the error and exits with 1, or with 2 for one from [Findings].
 	Run func(ctx context.Context, stdout io.Writer) error
 
 	// Execute replaces Run in a command that has arguments or asks the running agent. The command also gets the flags
 	// -status-file and -socket.
 	Execute func(context.Context, *Invocation) error
-	// Arguments names the arguments that Execute needs, such as FROM and TO. Flags may stand before and after them.
+	// Arguments names the arguments that Execute needs, such as FROM and TO. Flags may come before or after them.
 	Arguments []string
 }
 
@@ -326,12 +339,12 @@ type Invocation struct {
 }
 
 // Get requests one of the [Hooks].PrivatePages of the running agent, such as "/leases?pod=web", and decodes its JSON.
-// If the page answers with another status than 200, its text is the error. Get waits for at most 30 seconds.
+// If the HTTP status is not 200, the response body becomes the error. Get waits for at most 30 seconds.
 func (i *Invocation) Get(ctx context.Context, page string, into any) error {
 	return status.Get(ctx, i.socket, page, into)
 }
 
-// command returns a command of the program or of a feature in the form for the command line.
+// command converts a program's or feature's command for package cli.
 func (o *options) command(c Command) cli.Command {
 	line := cli.Command{
 		Name: c.Name, Usage: "[flags]", About: c.About, Text: c.Help,
@@ -341,13 +354,15 @@ func (o *options) command(c Command) cli.Command {
 	if c.Execute == nil {
 		return line
 	}
-	line.Usage, line.Arguments = "[flags] "+strings.Join(c.Arguments, " "), c.Arguments
+
+	line.Usage = "[flags] " + strings.Join(c.Arguments, " ")
+	line.Arguments = c.Arguments
 	line.Flags = func(f *cli.Flags) {
 		f.ProgramGroup(ownTitle, c.Flags)
 		f.Group(ownTitle, o.statusFlag, o.socketFlag)
 	}
 	line.Run = func(ctx context.Context, f *cli.Flags) error {
-		o.parsed(f)
+		o.applyCommonFlags(f)
 		if err := o.validateStatus(); err != nil {
 			return err
 		}

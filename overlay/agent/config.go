@@ -23,15 +23,15 @@ import (
 
 // Config describes a node agent. Only Backend is required.
 //
-// Its values are the defaults of the flags that the comments name, and errors name a value by its flag. A [Feature]
-// receives the values in force: there an empty path means that a flag has switched the thing off.
+// Its values are the defaults of the flags named in the comments, and errors refer to a value by its flag. A [Feature]
+// receives the effective values, in which an empty path means that a flag has disabled that file or directory.
 type Config struct {
 	Program string // name in messages and in the record of installed plugins; default: the name of the executable
 	Version string // default: the version that the go command has recorded
 
 	Node    string // -node: name of this node in the source; default: the environment variable NODE_NAME
-	Network string // -network; default "cnikit". The field is NETWORK in the default paths, and the flag is not
-	MTU     int    // -mtu: upper limit for pods, in bytes; default: the MTU that the backend allows
+	Network string // -network; default "cnikit". NETWORK in the default paths is this field, even if the flag is set
+	MTU     int    // -mtu: upper limit for the pod MTU, in bytes; default: the MTU that the backend allows
 
 	// Backend writes the data path. It should be an [overlay.DescribedBackend]. The agent adds the rules of Filter, and
 	// closes a backend that is an [io.Closer] when it ends.
@@ -57,12 +57,12 @@ type Config struct {
 	DataDir    string // -data-dir: for leases and the stored topology; default /var/lib/cni/networks
 	StatusFile string // -status-file: below /run; default /run/NETWORK/status.json
 
-	// Sandboxes returns the pods of the container runtime by their IDs, with true for the running ones, so that GC
-	// finds the forgotten ones. Default: the runtime's cache of results is the list. See package cri.
+	// Sandboxes returns the container runtime's pod sandboxes by ID, with true for the running ones, so that GC finds
+	// the forgotten ones. Default: the runtime's CNI result cache serves as the list. See package cri.
 	Sandboxes func(context.Context) (map[string]bool, error)
 
 	Features []Feature
-	Commands []Command    // each replaces a command of its name, of every agent or of a feature
+	Commands []Command    // each replaces any standard or feature command of the same name
 	Log      *slog.Logger // default: standard error, with -log-format and -log-level
 }
 
@@ -78,7 +78,7 @@ type Conflist struct {
 	Bridge string // -bridge; default cni0
 
 	// Template makes the conflist for other plugins. An operator can replace it with -conflist-template. The agent
-	// recognises the pods of every plugin that marks its links with a netif.Owner.
+	// recognizes the pods of every plugin that marks its links with a netif.Owner.
 	Template *install.Template
 }
 
@@ -94,8 +94,8 @@ type Services struct {
 	IPAM    bool // the agent assigns addresses
 	Notices bool // each pod waits for [Hooks].PodAdded before its first packet
 
-	// Gate makes only the pods wait that a remote.Gate names. One feature must write it, and watch it in [Hooks].Files.
-	// For other pods PodAdded has a second, and only an error of another feature fails the ADD.
+	// Gate makes a pod wait only if a remote.Gate names it. One feature must write that gate and watch it in
+	// [Hooks].Files. For other pods, PodAdded gets one second, and only another feature's error fails the ADD.
 	Gate bool
 }
 
@@ -110,12 +110,12 @@ func (c Config) withDefaults() Config {
 	c.Conflist.Name = cmp.Or(c.Conflist.Name, "10-"+c.Network+".conflist")
 	c.Conflist.Plugin = cmp.Or(c.Conflist.Plugin, "bridge")
 	c.Conflist.Bridge = cmp.Or(c.Conflist.Bridge, "cni0")
-	c.Filter.KeepSource = slices.Clone(c.Filter.KeepSource) // a flag appends
+	c.Filter.KeepSource = slices.Clone(c.Filter.KeepSource) // -keep-source appends to it
 	return c
 }
 
-// servePlugin ends the process if it was executed as one of the plugins. Arguments are for the agent, so the program
-// may have the name of a plugin; only the search for loopback passes one to a plugin.
+// servePlugin runs a plugin and exits if the process was executed as one. Arguments select the agent, so the program
+// may share a plugin's name. Only the probe for a loopback plugin passes an argument to a plugin.
 func (c Config) servePlugin() {
 	asPlugin := os.Getenv("CNI_COMMAND") != "" || len(os.Args) == 1 || os.Args[0] == conflist.LoopbackType
 	if len(c.Plugins) > 0 && asPlugin {
@@ -123,11 +123,12 @@ func (c Config) servePlugin() {
 	}
 }
 
-// Main is the whole program: it executes the command in the arguments of the process, and exits.
+// Main is the whole program: it executes the command in os.Args, and exits.
 func Main(c Config) {
 	if os.Getenv("GOGC") == "" { // the agent is mostly idle, and its memory is reserved on every node
 		debug.SetGCPercent(50)
 	}
+
 	//nolint:forbidigo // Main owns the process
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	code := Execute(ctx, c, os.Args[1:], os.Stdout, os.Stderr)
@@ -144,16 +145,18 @@ func Execute(ctx context.Context, c Config, args []string, stdout, stderr io.Wri
 	return o.program().Execute(ctx, args)
 }
 
-// Run is the command run with the given flags: it keeps this node until ctx ends, and then returns nil. It returns an
-// error if the configuration is invalid or the agent cannot continue. The network stays in both cases.
+// Run is the run command with the given flags: it keeps this node in sync until ctx ends, and then returns nil. It
+// returns an error if the configuration is invalid or the agent cannot continue. The network stays in both cases.
 func Run(ctx context.Context, c Config, flags ...string) error {
 	c.servePlugin()
 	o := newOptions(c, os.Stdout, os.Stderr)
 	defer o.closeBackend()
+
 	only := cli.Program{Name: o.Program, Commands: []cli.Command{runCommand(o)}, Stdout: o.stdout, Stderr: o.stderr}
 	return only.Dispatch(ctx, append([]string{"run"}, flags...))
 }
 
+// program returns the command line: the standard commands, plus those of the features and of Config.
 func (o *options) program() cli.Program {
 	p := cli.Program{
 		Name: o.Program, About: "keeps the pod network of one node in line with the list of nodes.",
@@ -163,7 +166,8 @@ func (o *options) program() cli.Program {
 		},
 		Stdout: o.stdout, Stderr: o.stderr,
 	}
-	// add lets a command replace one of the first n.
+
+	// add appends a command. If its name is taken, it may replace only one of the first n commands.
 	add := func(c Command, n int) {
 		i := slices.IndexFunc(p.Commands, func(other cli.Command) bool { return other.Name == c.Name })
 		if i < 0 {
@@ -172,15 +176,17 @@ func (o *options) program() cli.Program {
 			p.Commands[i] = o.command(c)
 		}
 	}
+
 	standard := len(p.Commands)
 	var commands, yielding []Command
 	for _, feature := range o.Features {
-		if feature.Name == "kube" { // features of programs may have had its command cleanup first
+		if feature.Name == "kube" { // a program's own cleanup command may predate kube's, and must win
 			yielding = append(yielding, feature.Commands...)
 		} else {
 			commands = append(commands, feature.Commands...)
 		}
 	}
+
 	for _, c := range append(commands, yielding...) {
 		add(c, standard)
 	}

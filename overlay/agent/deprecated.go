@@ -10,12 +10,12 @@ import (
 )
 
 // adaptHooks converts a feature's deprecated hooks, so that the rest of the agent sees only findings with levels.
-func adaptHooks(h Hooks, node *Node) started {
+func adaptHooks(h Hooks, node *Node) startedFeature {
 	fromText := func(level reconcile.Level, code string, hook func() []string) reconcile.Findings {
 		return status.WithLevel(level, text.Lines(code, node.name, call(hook)...)...)
 	}
 
-	adapted := started{Hooks: h, node: node}
+	adapted := startedFeature{Hooks: h, node: node}
 	adapted.Findings = func() reconcile.Findings {
 		return slices.Concat(
 			call(h.Findings),

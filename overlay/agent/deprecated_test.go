@@ -13,7 +13,7 @@ func TestDeprecatedHooksBecomeFindings(t *testing.T) {
 	coded := func(code string) func() reconcile.Findings {
 		return func() reconcile.Findings { return reconcile.Findings{{Code: code}} }
 	}
-	a := &agent{hooks: []started{adaptHooks(Hooks{
+	a := &agent{hooks: []startedFeature{adaptHooks(Hooks{
 		Findings: coded("major"), MinorFindings: coded("minor"),
 		Warnings: line("w"), Advisories: line("a"), Blockers: line("b"), Notes: line("n"),
 	}, &Node{name: "old"})}}

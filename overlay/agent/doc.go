@@ -16,7 +16,7 @@
 // If you have your own command line, call [Run], which is just the run command. The [guide] builds an agent step by
 // step.
 //
-// # The command run
+// # The run command
 //
 // The source feeds the planner of package overlay. The backend with the rules of overlay/filter, the interfaces and
 // rules of running pods (cni/repair, cni/rules), the executables, the conflist and the status file are targets of one
@@ -24,18 +24,18 @@
 //
 // Pods can be attached when the conflist exists. The agent writes it when the essential targets of the backend, the
 // source filter and the plugins are in place, and then keeps the status file up to date. The conflist names this file,
-// so that STATUS of the plugin returns the agent's report, even if the agent does not run any more. The file is below
-// /run, because a node does not have a tunnel after a boot.
+// so the plugin's STATUS returns the agent's report even after the agent has stopped. The file is under /run, because
+// the tunnel does not survive a reboot either.
 //
 // A Node that is deleted and created again usually gets other Pod CIDRs. The agent then moves backend, bridge and
 // conflist to them. Old pods lose their gateway, but can still be deleted.
 //
-// All parts share one subscription to the kernel's events, one snapshot of the links, and one poller of nftables.
+// All parts share one netlink subscription, one snapshot of the links, and one nftables poller.
 //
 // # What the backend's description controls
 //
 //   - Packets: only nodes reach the tunnel. Without it, a backend with an overhead needs -source-filter=false.
-//   - MTU: the MTU of pods. The default is that of the link with the node's address, less the overhead.
+//   - MTU: the pod MTU. The default is the MTU of the link with the node's IP, minus the overhead.
 //   - Essential: the conflist waits for these targets.
 //   - Device: STATUS fails while it is missing, and extensions can hook it.
 //   - Local, Findings and Obstacles: appear in the status and in check. Without them, the agent only warns if the host

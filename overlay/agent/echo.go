@@ -14,6 +14,7 @@ import (
 func echoCommand(o *options) cli.Command {
 	var listen, to, resolve string
 	var timeout time.Duration
+
 	return cli.Command{
 		Name: "echo", Usage: "[flags]",
 		About: "serve or try TCP connections, for the pods of kubectl cnikit test",
@@ -39,6 +40,7 @@ and changes nothing on the node.`,
 			case listen != "":
 				return echo.Serve(ctx, text.List(listen), timeout)
 			}
+
 			return json.NewEncoder(o.stdout).Encode(echo.Try(ctx, text.List(to), text.List(resolve), timeout))
 		},
 	}

@@ -47,7 +47,7 @@ type Hooks struct {
 	Pages   map[string]http.Handler // by pattern, such as "GET /metrics"; served on -http and on the socket
 	Metrics []Metric
 
-	// PrivatePages are served only on the socket, which only the user of the agent can open. See [Invocation.Get].
+	// PrivatePages are served only on the socket, which only the agent's user can open. See [Invocation.Get].
 	PrivatePages map[string]http.Handler
 
 	// Run works until its context ends. An error becomes a warning, and Run is called again after a pause.
@@ -77,7 +77,7 @@ type Hooks struct {
 	// Advertise publishes the values of this node to the other nodes. It is also called with unchanged values.
 	Advertise func(Advertisement)
 
-	// Tables returns tables for the command status, which calls it each time, from any goroutine. It may read the kernel.
+	// Tables returns tables for the status command, which calls it each time, from any goroutine. It may read the kernel.
 	Tables func() []Table
 
 	Problems func() []overlay.Problem   // returns problems with other nodes; called from any goroutine
@@ -114,14 +114,14 @@ type Metric struct {
 	Read       func(add func(value float64, labels ...string)) // called for each scrape, perhaps concurrently
 }
 
-// A Table is printed by the command status, unless it is empty. A missing or empty cell is printed as "-".
+// A Table is printed by the status command, unless it is empty. A missing or empty cell is printed as "-".
 type Table struct {
 	Name    string // in the output of -json
 	Columns []string
 	Rows    [][]string
 }
 
-// Status is the verdict of the agent on its node.
+// Status is the agent's verdict on its node.
 type Status struct {
 	Ready    bool               // pods can be attached
 	Reason   string             // why not
@@ -135,14 +135,14 @@ type Status struct {
 	Warnings []string
 }
 
-// An Advertisement has the values that the other nodes need of this node.
+// An Advertisement holds what the other nodes need to know about this node.
 type Advertisement struct {
-	Tunnel    overlay.Parameters // zero until the node receives with them
-	Data      map[string]string  // of the backend; nil until then
+	Tunnel    overlay.Parameters // zero until the node can receive packets with these parameters
+	Data      map[string]string  // from the backend; nil until then
 	Addresses []netip.Addr       // of -underlay-interface
 }
 
-// A Node is the view of a feature on the running agent. Its methods are safe for concurrent use, also from hooks.
+// A Node is a feature's view of the running agent. Its methods are safe for concurrent use, also from hooks.
 // During [Feature].Start the node has neither topology nor engine.
 type Node struct {
 	agent   *agent
@@ -150,7 +150,7 @@ type Node struct {
 	name    string // of the feature
 }
 
-// Config returns the configuration in force, with the log.
+// Config returns the effective configuration, including the logger.
 func (n *Node) Config() Config { return n.agent.opts.Config }
 
 // Topology returns the current topology, which must not be changed. It is zero before the first one.
@@ -165,7 +165,7 @@ func (n *Node) Topology() overlay.Topology {
 // Problems returns the problems with nodes that planner, backend and features have found. It calls [Hooks].Problems.
 func (n *Node) Problems() []overlay.Problem { return n.agent.allProblems() }
 
-// Self returns the own node, or nil while it is unknown. It is cheaper than [Node.Topology].
+// Self returns the local node, or nil while it is unknown. It is cheaper than [Node.Topology].
 func (n *Node) Self() *overlay.Peer { return n.agent.summary().Self }
 
 // Engine returns the state of all targets.
@@ -204,8 +204,8 @@ func (n *Node) Warn(subject string, err error) {
 	n.agent.warn(fmt.Sprint(n.feature, "/", subject), text.Findings(codes.Feature, n.name, err))
 }
 
-// A started feature has its hooks.
-type started struct {
+// A startedFeature holds the hooks that a feature's Start returned.
+type startedFeature struct {
 	Hooks
 	node *Node
 
@@ -217,7 +217,8 @@ func (a *agent) startFeatures(features []Feature) error {
 		if f.Start == nil {
 			continue
 		}
-		node := &Node{a, i, cmp.Or(f.Name, fmt.Sprint("feature ", i+1))}
+
+		node := &Node{agent: a, feature: i, name: cmp.Or(f.Name, fmt.Sprint("feature ", i+1))}
 		h, err := f.Start(node)
 		if err != nil {
 			return err
@@ -229,7 +230,7 @@ func (a *agent) startFeatures(features []Feature) error {
 
 // moreProblems returns the problems with nodes that the backend and the features have found.
 func (a *agent) moreProblems() (found []overlay.Problem) {
-	found = append(found, call(a.facts.Problems)...)
+	found = append(found, call(a.description.Problems)...)
 	for _, h := range a.hooks {
 		found = append(found, call(h.Problems)...)
 	}
@@ -247,8 +248,8 @@ func (a *agent) wholeTopology() overlay.Topology {
 	return t
 }
 
-// share adds the details of the features to a report, and passes it to them.
-func (a *agent) share(r, before *status.Report) {
+// shareReport adds the features' details, notes and blockers to a report, and passes it to their OnStatus hooks.
+func (a *agent) shareReport(r, before *status.Report) {
 	r.Problems = append(r.Problems, status.Shorten(a.moreProblems(), &r.Omitted)...)
 	r.Features = map[string]any{"hostPorts": a.files.HostPorts()}
 	for _, h := range a.hooks {

@@ -34,10 +34,10 @@ func (a *agent) advise(part string, found reconcile.Findings) {
 // the engine, and every output derives from its list. None of these findings makes the node unready: pods can be
 // attached, or the runtime does not call our plugin at all.
 func (a *agent) findings(ctx context.Context) reconcile.Findings {
-	facts := a.known()
+	facts := a.statusFacts()
 	links, _ := host.Snapshot(ctx) // the targets report the error
 
-	found := slices.Concat(a.unpublished(), a.withoutFlannel(a.addRouteFindings(a.backendFindings())))
+	found := slices.Concat(a.unpublishedFindings(), a.withoutFlannel(a.addRouteFindings(a.backendFindings())))
 	if !a.opts.backendChecksHost() && a.converged(a.backend.Targets()...) {
 		found = append(found, a.forwardingFindings()...)
 	}
@@ -57,8 +57,9 @@ func (a *agent) findings(ctx context.Context) reconcile.Findings {
 
 // targetFailures returns a warning for each failure that concerns this host rather than a peer.
 func (a *agent) targetFailures(facts status.Facts) reconcile.Findings {
-	local := slices.Concat(a.facts.Local, a.pods.Targets(), []reconcile.Target{a.rules.Target()})
-	facts.Local = slices.DeleteFunc(names(local), func(name string) bool { return slices.Contains(facts.Needed, name) })
+	local := slices.Concat(a.description.Local, a.pods.Targets(), []reconcile.Target{a.rules.Target()})
+	isNeeded := func(name string) bool { return slices.Contains(facts.Needed, name) }
+	facts.Local = slices.DeleteFunc(targetNames(local), isNeeded)
 	return facts.Failures()
 }
 
@@ -79,7 +80,7 @@ func call[T any](optional func() T) (result T) {
 
 // obstacles returns the reasons why the backend cannot work on this host.
 func (a *agent) obstacles() reconcile.Findings {
-	found := text.Findings(codes.TunnelUnavailable, a.backend.Name(), call(a.facts.Obstacles))
+	found := text.Findings(codes.TunnelUnavailable, a.backend.Name(), call(a.description.Obstacles))
 	return status.WithLevel(reconcile.Warning, found...) // an obstacle is never harmless
 }
 
@@ -90,7 +91,7 @@ func (o *options) backendChecksHost() bool {
 }
 
 func (a *agent) backendFindings() reconcile.Findings {
-	return hostnet.AllFindings(a.backend.Name(), a.facts)
+	return hostnet.AllFindings(a.backend.Name(), a.description)
 }
 
 // addRouteFindings adds the conflicting routes that the backend has not reported, as a wrapper of VXLAN may.
@@ -98,6 +99,7 @@ func (a *agent) addRouteFindings(ofBackend reconcile.Findings) reconcile.Finding
 	if a.routes == nil {
 		return ofBackend
 	}
+
 	found := slices.Clone(ofBackend)
 	for _, route := range a.routes.Findings() {
 		if !slices.ContainsFunc(ofBackend, func(f reconcile.Finding) bool { return text.SameCause(f, route) }) {
@@ -107,12 +109,13 @@ func (a *agent) addRouteFindings(ofBackend reconcile.Findings) reconcile.Finding
 	return found
 }
 
-// forwardingFindings returns a finding for each family of the pods that the host does not forward.
+// forwardingFindings returns a finding for each IP family of the Pod CIDRs that the host does not forward.
 func (a *agent) forwardingFindings() (found reconcile.Findings) {
 	self := a.summary().Self
 	if self == nil {
 		return nil
 	}
+
 	link := host.LinkWith(self.Underlay).Name
 	for _, cidr := range self.PodCIDRs {
 		key := "net/ipv4/conf/" + link + "/forwarding"
@@ -129,12 +132,13 @@ func (a *agent) forwardingFindings() (found reconcile.Findings) {
 	return slices.Compact(found)
 }
 
-// unpublished returns a finding if the source lacks data of the backend, and the agent cannot publish it.
-func (a *agent) unpublished() (found reconcile.Findings) {
+// unpublishedFindings reports the backend's data that the source lacks, unless the agent can publish it.
+func (a *agent) unpublishedFindings() (found reconcile.Findings) {
 	self := a.summary().Self
 	if self == nil || a.advertises() {
 		return nil
 	}
+
 	data := a.advertisement().Data
 	for _, key := range slices.Sorted(maps.Keys(data)) {
 		if self.Data[key] != data[key] {
@@ -151,6 +155,7 @@ func (a *agent) unpublished() (found reconcile.Findings) {
 // podFindings returns the faults of the pods' interfaces that the agent does not repair.
 func (a *agent) podFindings(ctx context.Context, links []netif.Link) reconcile.Findings {
 	found := slices.Concat(a.pods.Findings(ctx), a.underlay.FormerBridges(links), a.pluginFindings(links))
+
 	subnets := conflist.Subnets(*cmp.Or(a.desired.Load(), new([]byte)))
 	if len(subnets) > 0 { // otherwise only the IPAM plugin knows them
 		for _, cidr := range a.files.MadeFor {
@@ -160,6 +165,7 @@ func (a *agent) podFindings(ctx context.Context, links []netif.Link) reconcile.F
 		}
 		found = append(found, a.stranded.findings(a.opts.files, subnets, links)...)
 	}
+
 	return append(found, a.opts.netfilterFindings()...)
 }
 

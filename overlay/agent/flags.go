@@ -15,7 +15,7 @@ import (
 
 const defaultHTTP = "127.0.0.1:9655"
 
-// The subjects of flags in the help.
+// The headings of the flag groups in the help.
 const (
 	nodesTitle      = "Nodes"
 	podsTitle       = "Pods and their conflist"
@@ -30,7 +30,9 @@ const (
 
 // runFlags defines the flags of run.
 func (o *options) runFlags(f *cli.Flags) {
-	o.flags, o.hasRunFlags = f, true
+	o.flags = f
+	o.hasRunFlags = true
+
 	f.Group(nodesTitle, o.sourceFlags, o.cacheFlag)
 	f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
 		f.Lookup("conflist").Usage += "; replaces an existing file"
@@ -51,6 +53,7 @@ func (o *options) runFlags(f *cli.Flags) {
 	f.Group(monitoringTitle, o.monitoringFlags, o.socketFlag, o.logFlags)
 	f.Group(gcTitle, o.gc.Flags)
 	f.Group(timingTitle, o.timingFlags)
+
 	for _, feature := range o.Features {
 		f.ProgramGroup(cmp.Or(feature.Title, feature.Name, ownTitle), feature.Flags)
 	}
@@ -90,7 +93,7 @@ func (o *options) nameFlags(f *flag.FlagSet) {
 	}
 }
 
-// contentFlags defines the flags for the rest of its content.
+// contentFlags defines the flags for the rest of the conflist's content.
 func (o *options) contentFlags(f *flag.FlagSet) {
 	f.StringVar(&o.files.TemplateFile, "conflist-template", "",
 		"template `file` that replaces the default conflist (see package cni/install); read at startup, may be absent")
@@ -147,7 +150,10 @@ func (o *options) logFlags(f *flag.FlagSet) {
 }
 
 func (o *options) timingFlags(f *flag.FlagSet) {
-	o.engine.Resync, o.engine.HoldFor, o.lockTimeout = time.Minute, 10*time.Second, 10*time.Second
+	o.engine.Resync = time.Minute
+	o.engine.HoldFor = 10 * time.Second
+	o.lockTimeout = 10 * time.Second
+
 	f.Var((*cli.Interval)(&o.engine.Resync), "resync",
 		"`duration` between full comparisons with the kernel, which catch silent changes; negative: never")
 	f.Var((*cli.Interval)(&o.engine.HoldFor), "hold-deletes",

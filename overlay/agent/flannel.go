@@ -20,7 +20,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// flannelPause collects the events of flanneld, which writes the entries of each node one by one.
+// flannelPause batches the events caused by flanneld, which writes each node's entries one by one.
 const flannelPause = 100 * time.Millisecond
 
 func (o *options) flannelFlag(f *flag.FlagSet) {
@@ -34,17 +34,17 @@ func (o *options) handBackFlag(f *flag.FlagSet) {
 }
 
 func (o *options) flannelConfig() flannel.Config {
-	facts, _ := overlay.Describe(o.Backend)
+	desc, _ := overlay.Describe(o.Backend)
 	return flannel.Config{
-		Step: o.flannel, Files: o.files, DeviceKind: facts.DeviceKind, Port: facts.Packets.Port,
-		VNI: facts.Packets.VNI, AcceptForward: o.Filter.AcceptForward,
-		MTU: o.MTU, Offloads: facts.ChecksumOffload, KeepSource: o.Filter.KeepSource,
+		Step: o.flannel, Files: o.files, DeviceKind: desc.DeviceKind, Port: desc.Packets.Port,
+		VNI: desc.Packets.VNI, AcceptForward: o.Filter.AcceptForward,
+		MTU: o.MTU, Offloads: desc.ChecksumOffload, KeepSource: o.Filter.KeepSource,
 		Masquerade: flannel.Choice{On: !o.Filter.SkipMasquerade, Given: o.given("masquerade")},
 	}
 }
 
-// A flannelGate keeps the nodes from the backend until flannel's settings have been compared with the own node. The
-// network does not change before the backend has a topology.
+// A flannelGate withholds the topology from the backend until flannel's settings have been checked against the local
+// node. The backend does not change the network before it has a topology.
 type flannelGate struct {
 	*filter.Backend
 	admit func(overlay.Topology) error
@@ -63,42 +63,47 @@ func (g *flannelGate) AcceptsChanges(b overlay.Backend) bool {
 	return b == overlay.Backend(g) && g.Backend.AcceptsChanges(g.Backend)
 }
 
-// gatedBackend returns the backend for the tracker. It ends the agent if the step would lose a setting of flannel.
+// gatedBackend returns the backend for the tracker. It stops the agent if the step would lose a flannel setting.
 func (a *agent) gatedBackend(ctx context.Context) overlay.Backend {
 	if a.opts.flannel == "" || a.dry {
 		return a.backend
 	}
-	return &flannelGate{a.backend, func(t overlay.Topology) error {
+
+	return &flannelGate{Backend: a.backend, admit: func(t overlay.Topology) error {
 		if a.admitted.Load() || t.Self == nil {
 			return nil
 		}
+
 		_, err := a.observeFlannel(ctx, t)
 		stored := slices.ContainsFunc(t.Problems, func(p overlay.Problem) bool { return p.Kind == overlay.Stale })
 		if err != nil && !stored { // otherwise the source may still deliver a corrected node
 			a.fail(err)
 		}
+
 		a.admitted.Store(err == nil)
 		return err
 	}}
 }
 
-// observeFlannel also returns the obstacles of the step.
+// observeFlannel reads flannel's state. The error includes whatever blocks the -flannel step.
 func (a *agent) observeFlannel(ctx context.Context, t overlay.Topology) (flannel.State, error) {
 	c := a.opts.flannelConfig()
 	state, err := c.Observe(ctx, t)
 	return state, errors.Join(err, c.Obstacles(state))
 }
 
-// startFlannel refuses a step that would cut off running pods. The command check prints these reasons itself.
+// startFlannel refuses a step that would cut off running pods. The check command prints these reasons itself.
 func (a *agent) startFlannel(ctx context.Context, n *Node) (Hooks, error) {
 	if a.opts.flannel == "" || a.dry {
 		return Hooks{}, nil
 	}
+
 	state, err := a.observeFlannel(ctx, overlay.Topology{})
 	if err != nil {
 		return Hooks{}, err
 	}
 	a.migrating.Store(state.Found())
+
 	stale := make(chan struct{}, 1)
 	watch := func(ctx context.Context) error { return flannel.Watch(ctx, func() { wait.Notify(stale) }) }
 	keep := func(ctx context.Context) error { return a.keepStep(ctx, n, a.opts.flannelConfig(), stale) }
@@ -111,31 +116,35 @@ func (a *agent) startFlannel(ctx context.Context, n *Node) (Hooks, error) {
 // keepStep applies the step after each round and each change by flanneld.
 func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale chan struct{}) error {
 	needed := slices.Concat(a.backend.Targets(), a.files.Needed())
-	var again <-chan time.Time
+	var retry <-chan time.Time
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-stale:
-		case <-again:
+		case <-retry:
 		}
 		if !a.admitted.Load() { // a round follows the first topology
 			continue
 		}
+
 		state, err := c.Apply(ctx, n.Topology(), a.converged(needed...))
-		again = nil
+		retry = nil
 		if err != nil {
-			err, again = fmt.Errorf("-flannel=%s: %w", c.Step, err), time.After(time.Second)
+			err = fmt.Errorf("-flannel=%s: %w", c.Step, err)
+			retry = time.After(time.Second)
 		}
+
 		if a.migrating.Swap(state.Found()) != state.Found() {
 			n.Refresh()
 		}
 		a.warn("flannel", text.Findings(codes.FlannelBlocked, "", err))
+
 		wait.Sleep(ctx, flannelPause)
 	}
 }
 
-// withoutFlannel omits the warnings of flannel's routes, which a step expects.
+// withoutFlannel drops the warnings about flannel's routes, which are expected during a migration.
 func (a *agent) withoutFlannel(found reconcile.Findings) reconcile.Findings {
 	return slices.DeleteFunc(found, func(f reconcile.Finding) bool {
 		return a.migrating.Load() && hostnet.DuplicateRoute(f).IsValid()
@@ -145,9 +154,10 @@ func (a *agent) withoutFlannel(found reconcile.Findings) reconcile.Findings {
 // handBack is uninstall on a node whose pods continue with flannel. It can be repeated after any error.
 func (r removal) handBack(ctx context.Context) error {
 	c := r.flannelConfig()
-	if err := errors.Join(c.CanHandBack(), r.conflistLeft()); err != nil {
+	if err := errors.Join(c.CanHandBack(), r.foreignConflist()); err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
+
 	defer r.printRemoved(r.inventory())
 	if err := r.files.Remove(ctx); err != nil {
 		return err
@@ -155,12 +165,14 @@ func (r removal) handBack(ctx context.Context) error {
 	if !wait.Sleep(ctx, lateADD) {
 		return ctx.Err()
 	}
+
 	err := errors.Join(c.HandBack(ctx), r.removeBackend(ctx), host.RemoveFile(ctx, r.StatusFile),
 		web.RemoveDeadSocket(r.socket), r.removeState(ctx))
-	links, unlisted := host.Links()
-	if err := errors.Join(err, unlisted); err != nil {
+	links, listErr := host.Links()
+	if err := errors.Join(err, listErr); err != nil {
 		return err
 	}
+
 	if pods := host.CountPods(r.Network, links); pods > 0 { // CRI-O deletes a pod with the plugins of its ADD
 		fmt.Fprintf(r.stdout, "kept plugins and host ports for %d pods; run this again when they are gone\n", pods)
 		return nil

@@ -25,7 +25,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// ownFeatures returns the parts that watch the node beside the engine.
+// ownFeatures returns the built-in features, which monitor the node alongside the engine.
 func (a *agent) ownFeatures(ctx context.Context) []Feature {
 	return []Feature{
 		{Name: "probe", Start: a.startProbes},
@@ -51,6 +51,7 @@ func oneIf(condition bool) float64 {
 func (a *agent) ownMetrics() []Metric {
 	o := a.opts
 	version, _, _ := strings.Cut(strings.TrimPrefix(o.build, o.Program+" "), " ")
+
 	return []Metric{
 		{
 			Name: "cnikit_agent_info", Help: "Always 1.", Labels: []string{"node", "network", "version"},
@@ -97,7 +98,7 @@ func (a *agent) readFindingsByLevel(add func(float64, ...string)) {
 	}
 }
 
-// readAddresses reports the fullest range set of each family, because a pod needs an address of every set.
+// readAddresses reports the fullest range set of each family, because a pod needs an IP from every set.
 func (a *agent) readAddresses(add func(float64, ...string)) {
 	free := func(f ipam.Figures) uint64 { return f.Size - f.Used }
 	fullest := map[string]ipam.Figures{}
@@ -110,6 +111,7 @@ func (a *agent) readAddresses(add func(float64, ...string)) {
 			fullest[family] = set.Figures
 		}
 	}
+
 	for family, figures := range fullest {
 		add(float64(figures.Used), family, "used")
 		add(float64(free(figures)), family, "free")
@@ -131,13 +133,15 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 	if a.opts.probeEvery == 0 {
 		return Hooks{}, nil
 	}
-	p := &probe.Prober{Size: a.opts.probePeers, Backend: a.facts, Log: a.log}
+
+	p := &probe.Prober{Size: a.opts.probePeers, Backend: a.description, Log: a.log}
 	run := func(ctx context.Context) error {
 		if err := a.opts.checkProbes(); errors.Is(err, fs.ErrPermission) {
 			a.advise("probe", text.Findings(codes.PingNotPermitted, "NET_RAW", err))
 			return nil
 		}
-		// It starts at random, so that the agents do not all ping one node.
+
+		// Start at a random position, so that the agents do not all ping the same node.
 		for position := mathrand.IntN(1 << 20); wait.Sleep(ctx, a.opts.probeEvery); position += p.Size {
 			if a.lastReport().Ready {
 				p.Visit(ctx, n.Topology(), position)
@@ -146,6 +150,7 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 		}
 		return nil
 	}
+
 	return Hooks{Run: run, Problems: p.Problems, Metrics: []Metric{
 		{
 			Name: "cnikit_probe_pings_total", Help: "Pings to other nodes by result: answered or lost.",
@@ -163,11 +168,12 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 	}}, nil
 }
 
-// sweepWith returns the start of a feature that repeats GC or CHECK.
+// sweepWith returns the Start function of a feature that repeats GC or CHECK, or nil if the sweeper is off.
 func (a *agent) sweepWith(s *gc.Sweeper, report func(string, reconcile.Findings)) func(*Node) (Hooks, error) {
 	if s.Every == 0 {
 		return nil
 	}
+
 	counter := Metric{
 		Name: "cnikit_" + s.Name + "_results_total", Help: s.Counted + ", by result: " + strings.Join(s.Results, ", ") + ".",
 		Labels: []string{"result"},
@@ -177,12 +183,14 @@ func (a *agent) sweepWith(s *gc.Sweeper, report func(string, reconcile.Findings)
 			}
 		},
 	}
+
 	return func(*Node) (Hooks, error) {
 		return Hooks{Metrics: []Metric{counter}, Run: func(ctx context.Context) error {
 			for wait.Sleep(ctx, s.Every) {
 				if !a.lastReport().Ready { // conflist or plugins may be missing
 					continue
 				}
+
 				found := s.Sweep(ctx, a.log)
 				if ctx.Err() == nil {
 					report(s.Name, found)
@@ -195,12 +203,16 @@ func (a *agent) sweepWith(s *gc.Sweeper, report func(string, reconcile.Findings)
 
 // startRouteMonitor looks for conflicting routes and routing rules, unless the backend does that.
 func (a *agent) startRouteMonitor(n *Node) (Hooks, error) {
-	if a.facts.ChecksRoutes {
+	if a.description.ChecksRoutes {
 		return Hooks{}, nil
 	}
-	a.routes = &hostnet.RouteMonitor{Device: a.facts.Device, Bridge: a.files.UsedBridge(), Resync: a.opts.engine.Resync}
+
+	a.routes = &hostnet.RouteMonitor{
+		Device: a.description.Device, Bridge: a.files.UsedBridge(), Resync: a.opts.engine.Resync,
+	}
 	written := make(chan struct{})
 	start := sync.OnceFunc(func() { close(written) })
+
 	return Hooks{
 		OnChange: func(c overlay.Change) { a.routes.Update(n.Self(), c) },
 		OnRound: func(r reconcile.Round) {
@@ -219,8 +231,8 @@ func (a *agent) startRouteMonitor(n *Node) (Hooks, error) {
 	}, nil
 }
 
-// firewallInterval is the time between two checks of the firewall and of the counters. A check reads the rules of
-// nftables only after a change.
+// firewallInterval is the time between checks of the firewall and the drop counters. A check reads the nftables rules
+// only if they have changed.
 const firewallInterval = 3 * time.Second
 
 // startFirewall reports the packets that the host's firewall or our own rules drop.
@@ -231,11 +243,12 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 				tracked = reason
 				a.log.Info("connection tracking of the tunnel has changed", "tracked", reason != "", "reason", reason)
 			}
+
 			// After an error the last results stay; the targets report rules that cannot be read.
-			found, _ := a.firewalls()
+			found, _ := a.firewallFindings()
 			drops, _ := a.backend.Drops()
 			a.warn("firewall", slices.Concat(found, unknownSources(drops)))
-			if a.facts.Encrypted { // only such a tunnel drops them
+			if a.description.Encrypted { // only such a tunnel drops them
 				a.warn("clients", untranslatedClients(drops))
 			} else {
 				a.advise("clients", untranslatedClients(drops))
@@ -243,6 +256,7 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 		}
 		return nil
 	}
+
 	return Hooks{Run: run, Metrics: []Metric{
 		{
 			Name: "cnikit_filter_dropped_packets_total", Labels: []string{"sender"},
@@ -260,10 +274,11 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 	}}, nil
 }
 
-// firewalls returns a finding for each chain of the host that drops packets of the network.
-func (a *agent) firewalls() (found reconcile.Findings, err error) {
+// firewallFindings returns a finding for each of the host's chains that drops the network's packets.
+func (a *agent) firewallFindings() (found reconcile.Findings, err error) {
 	const samplePod = "veth00000000"
-	obstacles, err := a.backend.Obstacles(cmp.Or(a.opts.files.UsedBridge(), samplePod), a.facts.Device)
+	obstacles, err := a.backend.Obstacles(cmp.Or(a.opts.files.UsedBridge(), samplePod), a.description.Device)
+
 	flags := map[string]string{
 		"AcceptForward": ", or run the agent with -accept-forward", "Tracking": ", or run the agent with -track-tunnel=auto",
 	}

@@ -37,8 +37,8 @@ type options struct {
 	Config
 	stdout, stderr io.Writer
 	flags          *cli.Flags // of the command
-	hasRunFlags    bool       // and so the flags of all features
-	build          string     // the line of the command version
+	hasRunFlags    bool       // the command takes run's flags, which include those of all features
+	build          string     // the output of the version command
 
 	files    conflist.Settings
 	underlay underlay.Settings
@@ -61,7 +61,8 @@ type options struct {
 	probePeers              int
 }
 
-func trackings() []string {
+// trackingNames returns the values of -track-tunnel, indexed by filter.Tracking.
+func trackingNames() []string {
 	return []string{filter.TrackWhenNeeded: "auto", filter.TrackAlways: "always", filter.TrackNever: "never"}
 }
 
@@ -74,8 +75,9 @@ func newOptions(c Config, stdout, stderr io.Writer) *options {
 		topology: "/etc/" + c.Network + "/topology.json", logFormat: "text", probePeers: 5,
 		masquerade: !c.Filter.SkipMasquerade, sourceFilter: !c.Filter.SkipSources, tracking: "auto",
 	}
+
 	if c.Filter.Tracking == filter.TrackAlways || c.Filter.Tracking == filter.TrackNever {
-		o.tracking = trackings()[c.Filter.Tracking]
+		o.tracking = trackingNames()[c.Filter.Tracking]
 	}
 	o.files.RunDir = filepath.Dir(c.StatusFile) // also serves an agent without a status file
 	return o
@@ -83,8 +85,8 @@ func newOptions(c Config, stdout, stderr io.Writer) *options {
 
 func (o *options) given(name string) bool { return cli.Given(o.flags.FlagSet, name) }
 
-// parsed completes the values that all commands share.
-func (o *options) parsed(f *cli.Flags) {
+// applyCommonFlags fills in the values that all commands share, once the flags are parsed.
+func (o *options) applyCommonFlags(f *cli.Flags) {
 	o.flags = f
 	if o.Log == nil {
 		o.Log = cli.NewLog(o.stderr, o.logFormat, o.logLevel)
@@ -97,13 +99,16 @@ func (o *options) parsed(f *cli.Flags) {
 // configure completes the values of a command that needs the backend, lets the features change them, and returns the
 // first error of the checks.
 func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() error) error {
-	o.parsed(f)
-	tracking := slices.Index(trackings(), o.tracking)
+	o.applyCommonFlags(f)
+
+	tracking := slices.Index(trackingNames(), o.tracking)
 	if tracking < 0 {
 		return cli.Invalid("-track-tunnel", o.tracking, "is not known", "use auto, always or never")
 	}
 	o.Filter.Tracking = filter.Tracking(tracking)
-	o.Filter.SkipMasquerade, o.Filter.SkipSources = !o.masquerade, !o.sourceFilter
+	o.Filter.SkipMasquerade = !o.masquerade
+	o.Filter.SkipSources = !o.sourceFilter
+
 	flagDataDir := o.DataDir
 	ignored, err := o.configureFeatures()
 	if err != nil {
@@ -113,29 +118,38 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 		return cmp.Or(ignored,
 			errors.New("the agent does not have a backend; set Config.Backend, or let the Configure of a feature set it"))
 	}
+
 	if !o.given("cache-file") {
 		o.cache.Path = o.defaultCache(flagDataDir)
 	}
-	facts, described := overlay.Describe(o.Backend)
-	if described && facts.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
-		o.underlay.Direct = "always" // the backend does not have a tunnel
+
+	desc, described := overlay.Describe(o.Backend)
+	if described && desc.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
+		o.underlay.Direct = "always" // the backend has no tunnel
 	}
-	if o.flannel != "" && facts.TunnelAddresses && facts.Device != "" && !o.given("translate-sources") {
+	if o.flannel != "" && desc.TunnelAddresses && desc.Device != "" && !o.given("translate-sources") {
 		o.Filter.TranslateSources = true // as flannel does
 	}
-	o.files.Device, o.files.Masqueraded = facts.Device, !o.Filter.SkipMasquerade
+
+	o.files.Device = desc.Device
+	o.files.Masqueraded = !o.Filter.SkipMasquerade
 	if err := o.loadFiles(ctx); err != nil {
 		return err
 	}
-	o.gc.Network, o.gc.ConfDir, o.gc.BinDir = o.Network, o.Conflist.Dir, o.Executables.Dir
-	o.gc.DataDir, o.gc.Sandboxes = o.DataDir, o.Sandboxes
+
+	o.gc.Network = o.Network
+	o.gc.ConfDir = o.Conflist.Dir
+	o.gc.BinDir = o.Executables.Dir
+	o.gc.DataDir = o.DataDir
+	o.gc.Sandboxes = o.Sandboxes
+
 	return firstError(checks...)
 }
 
 // defaultCache returns the path of the stored topology. Earlier releases ignored a DataDir that a feature had set, so
 // their file in flagDataDir stays in use.
 func (o *options) defaultCache(flagDataDir string) string {
-	name := ".cnikit-topology-" + o.Network // not a valid name of a network, so it does not collide with leases
+	name := ".cnikit-topology-" + o.Network // not a valid network name, so it cannot collide with a lease directory
 	if !host.HasFile(o.DataDir, name) && host.HasFile(flagDataDir, name) {
 		return filepath.Join(flagDataDir, name)
 	}
@@ -146,28 +160,34 @@ func (o *options) defaultCache(flagDataDir string) string {
 // because nobody could correct them; the first such error is returned as ignored.
 func (o *options) configureFeatures() (ignored, err error) {
 	o.choosePlugin()
-	chosen, command := o.Conflist, o.flags.Name()
+	chosen := o.Conflist
+
+	uninstalling := o.flags.Name() == "uninstall"
 	for _, feature := range o.Features {
 		if feature.Configure == nil {
 			continue
 		}
+
+		hasItsFlags := o.hasRunFlags || (uninstalling && feature.UninstallFlags != nil)
 		err := feature.Configure(&o.Config)
-		if err != nil && (o.hasRunFlags || command == "uninstall" && feature.UninstallFlags != nil) {
+		if err != nil && hasItsFlags {
 			return nil, err
 		}
 		ignored = cmp.Or(ignored, err)
 	}
+
 	if o.Conflist != chosen {
 		o.choosePlugin()
 	}
 	return ignored, nil
 }
 
-// configureByDefaults is configure for a command that has no flags of features. Its own flags win, because they may
-// repeat what a flag of a feature has told the running agent. The error is that of a feature, and not fatal.
+// configureByDefaults is configure for a command that lacks the features' flags. The command's own flags win, because
+// they may repeat what a feature's flag has set in the running agent. The error is a feature's, and is not fatal.
 func (o *options) configureByDefaults(f *cli.Flags) error {
 	o.setFeatureDefaults()
-	o.parsed(f)
+	o.applyCommonFlags(f)
+
 	given := map[string]string{}
 	f.Visit(func(one *flag.Flag) { given[one.Name] = one.Value.String() })
 	err, _ := o.configureFeatures()
@@ -176,6 +196,7 @@ func (o *options) configureByDefaults(f *cli.Flags) error {
 			_ = f.Set(name, value) // it was parsed before
 		}
 	}
+
 	o.choosePlugin() // -plugin may be "auto" again
 	return err
 }
@@ -195,13 +216,22 @@ func (o *options) loadFiles(ctx context.Context) error {
 		}
 		o.Executables.From = filepath.Dir(self)
 	}
-	s, c := &o.files, o.Conflist
-	s.Program, s.Network, s.DataDir, s.StatusFile = o.Program, o.Network, o.DataDir, o.StatusFile
-	s.Dir, s.Name, s.Plugin, s.Bridge, s.Template = c.Dir, c.Name, c.Plugin, c.Bridge, c.Template
-	s.BinDir, s.From, s.Builtin = o.Executables.Dir, o.Executables.From, o.Plugins
+
+	s := &o.files
+	s.Program = o.Program
+	s.Network = o.Network
+	s.DataDir = o.DataDir
+	s.StatusFile = o.StatusFile
+	s.Dir, s.Name = o.Conflist.Dir, o.Conflist.Name
+	s.Plugin = o.Conflist.Plugin
+	s.Bridge = o.Conflist.Bridge
+	s.Template = o.Conflist.Template
+	s.BinDir, s.From = o.Executables.Dir, o.Executables.From
+	s.Builtin = o.Plugins
 	if o.StatusFile != "" {
 		s.RunDir = filepath.Dir(o.StatusFile)
 	}
+
 	log := slog.New(slog.DiscardHandler) // the other commands print results, not a log
 	if command := o.flags.Name(); command == "run" || command == "install" {
 		log = o.Log
@@ -213,17 +243,18 @@ func (o *options) loadFiles(ctx context.Context) error {
 // filterConfig returns the configuration of the rules around the backend.
 func (o *options) filterConfig() filter.Config {
 	c := o.Filter
-	c.Network, c.Inside = o.Network, slices.Clone(c.Inside)
+	c.Network = o.Network
+	c.Inside = slices.Clone(c.Inside)
 	if o.Conflist.Bridge != "" {
 		c.Inside = append(c.Inside, o.Conflist.Bridge)
 	}
 	return c
 }
 
-// closeBackend leaves the network as it is.
+// closeBackend closes a backend that is an io.Closer. The network stays as it is.
 func (o *options) closeBackend() {
 	if backend, ok := o.Backend.(io.Closer); ok {
-		_ = backend.Close() // only a connection to the kernel ends
+		_ = backend.Close() // it only closes a connection to the kernel
 	}
 }
 
@@ -237,8 +268,8 @@ func firstError(checks ...func() error) error {
 	return nil
 }
 
-// These functions make the checks that a package cannot make, because it would use its default instead. Most rules are
-// in the package that gets the value.
+// Most values are validated by the package that receives them. The functions below catch those that it would silently
+// replace with its default.
 
 // validateRun checks the flags of run.
 func (o *options) validateRun() error {
@@ -273,7 +304,7 @@ func (o *options) validateTimes() error {
 	return nil
 }
 
-// validateStatus applies the rule of the plugins for a readyFile.
+// validateStatus checks -status-file as the plugins check their readyFile key.
 func (o *options) validateStatus() error {
 	switch file := o.StatusFile; {
 	case file == "":
@@ -303,6 +334,7 @@ func (o *options) validateCache() error {
 	if kubeconfig := o.flags.Lookup("kubeconfig"); kubeconfig != nil {
 		others = append(others, kubeconfig.Value.String())
 	}
+
 	switch {
 	case !o.given("cache-file"):
 		return cli.Absolute("-data-dir", o.DataDir)
@@ -320,7 +352,8 @@ func (o *options) validateMonitoring() error {
 		_, err = netip.ParseAddr(ip)
 	}
 	_, badPort := strconv.ParseUint(port, 10, 16)
-	switch facts, _ := overlay.Describe(o.Backend); {
+
+	switch desc, _ := overlay.Describe(o.Backend); {
 	case o.httpAddress != "" && (err != nil || badPort != nil):
 		return cli.Invalid("-http", o.httpAddress, "is not an IP address with a port",
 			"use one such as "+defaultHTTP+", or :9655 for all addresses")
@@ -330,7 +363,7 @@ func (o *options) validateMonitoring() error {
 		return cli.Invalid("-log-format", o.logFormat, "is not known", "use text or json")
 	case o.probePeers < 1 || o.probePeers > probe.MostPeers:
 		return cli.Invalid("-probe-peers", o.probePeers, "is out of range", fmt.Sprintf("use 1 to %d", probe.MostPeers))
-	case o.probeEvery != 0 && !facts.TunnelAddresses:
+	case o.probeEvery != 0 && !desc.TunnelAddresses:
 		return fmt.Errorf("-probe-interval: the backend %s does not give nodes addresses on the path of pods; "+
 			"leave the flag out", o.Backend.Name())
 	}

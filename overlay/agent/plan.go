@@ -25,6 +25,7 @@ host. It works beside a running agent, so "plan -mtu 1400" previews a flag befor
 			if err := o.configure(ctx, f, o.validateRun, host.CheckPrivileges, o.checkExecutables); err != nil {
 				return err
 			}
+
 			a, err := newAgent(ctx, o, true)
 			if err != nil {
 				return err
@@ -33,12 +34,13 @@ host. It works beside a running agent, so "plan -mtu 1400" previews a flag befor
 			if err != nil {
 				return err
 			}
+
 			return a.printPlan(plan, o.stdout)
 		},
 	}, nil)
 }
 
-// A missingNodeError repeats those errors of the source and problems of the topology that concern the own node.
+// A missingNodeError repeats the source errors and topology problems that concern the local node.
 type missingNodeError string
 
 func (e missingNodeError) Error() string { return string(e) }
@@ -48,15 +50,18 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 	if err := a.prepare(ctx); err != nil {
 		return reconcile.Plan{}, err
 	}
+
 	loading, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
 	if err := a.network.Load(loading); err != nil {
 		return reconcile.Plan{}, cmp.Or(errors.Join(a.sourceErrors...), err)
 	}
+
 	a.underlay.Observe(ctx)
-	if known := a.known(); known.Topology.Self == nil {
-		return reconcile.Plan{}, missingNodeError(text.Join(known.MissingNodeReasons()))
+	if facts := a.statusFacts(); facts.Topology.Self == nil {
+		return reconcile.Plan{}, missingNodeError(text.Join(facts.MissingNodeReasons()))
 	}
+
 	a.wantConflist(ctx)
 	for _, h := range a.hooks {
 		if h.Plan == nil {
@@ -66,6 +71,7 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 			a.sourceErrors = append(a.sourceErrors, fmt.Errorf("%s is not planned: %w", h.node.name, err))
 		}
 	}
+
 	return a.network.Engine.Plan(ctx)
 }
 
@@ -73,7 +79,9 @@ func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
 	for _, p := range a.allProblems() {
 		fmt.Fprintln(to, "problem:", text.OneLine(p.String()))
 	}
-	changes, errs := 0, append(a.sourceErrors, call(a.facts.Obstacles))
+
+	changes := 0
+	errs := append(a.sourceErrors, call(a.description.Obstacles))
 	for _, target := range plan.Targets {
 		for i, c := range target.Changes {
 			lines := []string{c.Text}
@@ -83,13 +91,16 @@ func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
 			for n, line := range lines {
 				lines[n] = text.OneLine(line)
 			}
-			target.Changes[i].Key, target.Changes[i].Text = text.OneLine(c.Key), strings.Join(lines, "\n      ")
+			target.Changes[i].Key = text.OneLine(c.Key)
+			target.Changes[i].Text = strings.Join(lines, "\n      ")
 		}
+
 		changes += len(target.Changes)
 		if len(target.Changes) > 0 {
 			fmt.Fprint(to, target)
 		}
 	}
+
 	reasons := a.notReady
 	if reasons == nil {
 		reasons = a.files.RenderErrors
@@ -100,6 +111,7 @@ func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
 	if err := errors.Join(append(errs, unobserved(plan))...); err != nil {
 		return err
 	}
+
 	if changes > 0 {
 		return cli.Findings(fmt.Sprintf("changes: %d", changes))
 	}

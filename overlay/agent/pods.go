@@ -25,9 +25,14 @@ func (o *options) choosePlugin() {
 	if auto {
 		c.Plugin = "bridge"
 	}
-	if !auto && !o.keepPlugin || c.Plugin != "bridge" && c.Plugin != "ptp" { // validation reports an unknown one
-		return
+
+	if !auto && !o.keepPlugin {
+		return // the operator forces this plugin
 	}
+	if c.Plugin != "bridge" && c.Plugin != "ptp" {
+		return // validation reports it
+	}
+
 	switch present := o.presentPlugin(); {
 	case present != "" && present != c.Plugin:
 		c.Plugin, o.pluginReason = present, "it has used it before"
@@ -36,11 +41,11 @@ func (o *options) choosePlugin() {
 	}
 }
 
-// presentPlugin returns the plugin of the running pods, or "" on a new node. If they do not settle it, the conflist
-// does, because the runtime may start a pod from it at any time.
+// presentPlugin returns the plugin of the running pods, or "" on a new node. With no pods, or pods of both plugins,
+// the conflist decides, because the runtime may start a pod from it at any time.
 func (o *options) presentPlugin() string {
 	var bridged, routed bool
-	links, _ := host.Links() // the check of the privileges reports the cause
+	links, _ := host.Links() // CheckPrivileges reports the cause
 	for _, link := range links {
 		if owner, ours := host.Owner(o.Network, link); ours {
 			_, _, ofBridge := bridge.Owner(link.Alias)
@@ -48,11 +53,13 @@ func (o *options) presentPlugin() string {
 			routed = routed || owner.Plugin == conflist.PTPType
 		}
 	}
+
 	if bridged == routed {
 		present := conflist.Settings{Network: o.Network, Dir: o.Conflist.Dir, Name: o.Conflist.Name}.Own()
 		first := conflist.KeysOf(present)[0]
 		bridged, routed = first.Bridge != "", first.Routes()
 	}
+
 	switch {
 	case bridged:
 		return "bridge"
@@ -81,8 +88,8 @@ func (o *options) netfilterFindings() reconcile.Findings {
 	return reconcile.Findings{host.BridgeNetfilterFinding()}
 }
 
-// unreported continues a message about unmarked links with the protection for which a notice is enough.
-func (o *options) unreported() string {
+// missingNoticesHint extends a message about unmarked links with the protection that the notices plugin would restore.
+func (o *options) missingNoticesHint() string {
 	if o.files.SendsNotices() {
 		return ""
 	}
@@ -96,6 +103,7 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 	if self == nil {
 		return nil
 	}
+
 	for _, link := range links {
 		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == conflist.PTPType && first.Bridge != "" {
 			return reconcile.Findings{{
@@ -106,6 +114,7 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 			}}
 		}
 	}
+
 	if first.Ours() {
 		return nil
 	}
@@ -113,7 +122,7 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 		return reconcile.Findings{{
 			Code: codes.UnmarkedLinks, Subject: first.Type,
 			Message: fmt.Sprintf("the plugin %s does not mark the links of its pods, so the agent cannot change their MTU%s",
-				first.Type, a.opts.unreported()),
+				first.Type, a.opts.missingNoticesHint()),
 			Fix: "use a plugin that marks them, such as cnikit-ptp",
 		}}
 	}
@@ -131,6 +140,7 @@ func (s *strandedPods) findings(c conflist.Settings, subnets []netip.Prefix, lin
 	if !slices.Equal(subnets, s.subnets) {
 		s.subnets, s.fitting = subnets, nil
 	}
+
 	bridge, _ := host.Named(links, c.UsedBridge()) // zero without one
 	fitting := map[int]bool{}
 	names := sync.OnceValue(func() map[string]string { return podNames(c) })
@@ -140,11 +150,14 @@ func (s *strandedPods) findings(c conflist.Settings, subnets []netip.Prefix, lin
 			fitting[link.Index] = true
 			continue
 		}
+
 		owner, ours := host.Owner(c.Network, link)
 		unmarkedPort := link.Alias == "" && link.Master != 0 && link.Master == bridge.Index
-		if !link.Carrier || !ours && !unmarkedPort {
+		isPod := ours || unmarkedPort
+		if !link.Carrier || !isPod {
 			continue
 		}
+
 		addrs := host.PodAddresses(link.Name)
 		if isStranded(addrs, subnets) {
 			name := cmp.Or(names()[link.Name], owner.ContainerID, "a pod")
@@ -154,6 +167,7 @@ func (s *strandedPods) findings(c conflist.Settings, subnets []netip.Prefix, lin
 		}
 	}
 	s.fitting = fitting
+
 	if len(stranded) == 0 {
 		return nil
 	}
@@ -168,7 +182,7 @@ func (s *strandedPods) findings(c conflist.Settings, subnets []netip.Prefix, lin
 // isStranded reports whether a pod has only foreign IPs, in all or in one of the node's families. It may have more IPs
 // than ours, for example of a VPN.
 func isStranded(addrs []netip.Addr, subnets []netip.Prefix) bool {
-	var has, fits [2]bool // by family
+	var has, fits [2]bool // by family: 0 is IPv4, 1 is IPv6
 	for _, addr := range addrs {
 		family := addr.BitLen() / 128
 		for _, subnet := range subnets {
@@ -176,14 +190,16 @@ func isStranded(addrs []netip.Addr, subnets []netip.Prefix) bool {
 			fits[family] = fits[family] || subnet.Contains(addr)
 		}
 	}
-	return has != fits || len(addrs) > 0 && !fits[0] && !fits[1]
+
+	allForeign := len(addrs) > 0 && !fits[0] && !fits[1]
+	return allForeign || has != fits
 }
 
-// podNames returns namespace and name by link, for the pods whose plugin has sent a notice.
+// podNames maps link names to "namespace/name", for the pods whose plugin has sent a notice.
 func podNames(files conflist.Settings) map[string]string {
 	names := map[string]string{}
 	notices := &server.Notices{Dir: conflist.RecordsDir(files.DataDir, files.Network)}
-	records, _ := notices.Attachments() // the container ID stands in
+	records, _ := notices.Attachments() // the caller falls back on the container ID
 	for _, r := range records {
 		names[r.Link] = strings.Trim(r.PodNamespace+"/"+r.PodName, "/")
 	}

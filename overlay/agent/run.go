@@ -39,25 +39,25 @@ const statusPhase = 11
 type agent struct {
 	opts *options
 	log  *slog.Logger
-	dry  bool // it only plans
+	dry  bool // only plan, and leave the host unchanged
 
-	network  *overlay.Agent      // tracker and engine; nil while features start
-	backend  *filter.Backend     // wraps the backend of the configuration
-	facts    overlay.Description // of backend
-	topology *file.Source        // nil: the nodes have another source
-	underlay *underlay.Observer
-	routes   *hostnet.RouteMonitor // nil: the backend reports conflicting routes itself
-	pods     *repair.Keeper
-	rules    *rules.Keeper
-	hooks    []started
-	fail     context.CancelCauseFunc // ends run with an error
+	network     *overlay.Agent  // tracker and engine; nil while features start
+	backend     *filter.Backend // wraps Config.Backend
+	description overlay.Description
+	topology    *file.Source // nil: the nodes have another source
+	underlay    *underlay.Observer
+	routes      *hostnet.RouteMonitor // nil: the backend reports conflicting routes itself
+	pods        *repair.Keeper
+	rules       *rules.Keeper
+	hooks       []startedFeature
+	fail        context.CancelCauseFunc // ends run with an error
 
 	faults    status.Faults
 	changes   status.Changes
 	desired   atomic.Pointer[[]byte] // the conflist
-	portBusy  atomic.Bool            // of -http
-	migrating atomic.Bool            // -flannel is given, and the node has parts of flannel
-	admitted  atomic.Bool            // -flannel is given, and the own node agrees with flannel's settings
+	portBusy  atomic.Bool            // another program listens on the -http port
+	migrating atomic.Bool            // -flannel is set, and parts of flannel are still on the node
+	admitted  atomic.Bool            // -flannel is set, and the local node matches flannel's settings
 	refreshes chan struct{}
 	restored  chan struct{} // closed when podAdded has run for the recorded pods
 
@@ -70,36 +70,45 @@ type agent struct {
 	reporter     *status.Reporter
 	sourceErrors []error
 	notReady     reconcile.Findings // why no conflist could attach pods
-	mtu          int                // of pods, at the last update
+	mtu          int                // the pod MTU at the last update
 	receiving    bool               // the backend's essential targets had converged at the last refresh
 	stranded     strandedPods
 }
 
-// newAgent does not change the host. The callbacks of the agent work until ctx ends.
+// newAgent builds an agent without changing the host. Its callbacks work until ctx ends.
 func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	if dry {
 		o.Log = slog.New(slog.DiscardHandler)
 	}
+
 	a := &agent{opts: o, log: o.Log, dry: dry, refreshes: make(chan struct{}, 1), restored: make(chan struct{})}
 	if err := a.addTargets(ctx); err != nil {
 		return nil, err
 	}
+
 	source, err := a.newSource()
 	if err != nil {
 		return nil, err
 	}
-	routes := Feature{Name: "routes", Start: a.startRouteMonitor} // last, because unnamed features have numbers
+
+	// The route monitor goes last, so that it does not shift the numbers of unnamed features.
+	routes := Feature{Name: "routes", Start: a.startRouteMonitor}
 	if err := a.startFeatures(slices.Concat(a.ownFeatures(ctx), o.Features, []Feature{routes})); err != nil {
 		return nil, err
 	}
-	engine, cache := o.engine, o.cache
-	engine.Targets, engine.Log = a.targets(), a.log
+
+	engine := o.engine
+	engine.Targets = a.targets()
+	engine.Log = a.log
 	engine.OnRound = func(r reconcile.Round) { a.onRound(ctx, r) }
+
+	cache := o.cache
 	cache.OnError = func(err error) { a.advise("cache", text.Findings(codes.CacheError, cache.Path, err)) }
 	cache.SourceDown = a.sourceDown
 	if !dry && o.Source != nil && a.hasJustBooted(ctx) {
 		cache.Wait = bootPatience
 	}
+
 	a.network, err = overlay.NewAgent(source, a.gatedBackend(ctx), overlay.RunOptions{
 		Tracker: overlay.TrackerOptions{
 			Local:      overlay.Local{NodeName: o.Node},
@@ -113,8 +122,9 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	a.underlay = &underlay.Observer{
-		Settings: o.underlay, Node: o.Node, Bridge: o.files.UsedBridge(), Device: a.facts.Device,
+		Settings: o.underlay, Node: o.Node, Bridge: o.files.UsedBridge(), Device: a.description.Device,
 		Advertised: a.advertises(), Tracker: a.network.Tracker, Log: a.log,
 	}
 	return a, nil
@@ -129,26 +139,33 @@ func (a *agent) hasJustBooted(ctx context.Context) bool {
 	if _, err := os.Lstat(a.opts.StatusFile); err == nil {
 		return false
 	}
+
 	links, err := host.Snapshot(ctx)
-	_, hasTunnel := host.Named(links, a.facts.Device)
+	_, hasTunnel := host.Named(links, a.description.Device)
 	return err == nil && !hasTunnel && host.CountPods(a.opts.Network, links) == 0
 }
 
+// addTargets creates the filtered backend, and the targets for pod interfaces, rules, conflist and status file.
 func (a *agent) addTargets(ctx context.Context) (err error) {
 	o := a.opts
 	if a.backend, err = filter.New(o.Backend, o.filterConfig()); err != nil {
 		return o.explainFilter(err)
 	}
-	a.facts = a.backend.Describe()
+	a.description = a.backend.Describe()
+
 	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.files.UsedBridge()})
 	if a.rules, err = o.newRulesKeeper(); err != nil {
 		return err
 	}
-	essential := append(slices.Concat(a.facts.Essential, a.sourceFilter()), a.pods.Essential())
+
+	essential := append(slices.Concat(a.description.Essential, a.sourceFilter()), a.pods.Essential())
 	if a.files, err = conflist.NewKeeper(ctx, o.files, a.log, essential); err != nil {
 		return err
 	}
-	a.reporter = &status.Reporter{Node: o.Node, Device: a.facts.Device, Path: o.StatusFile, Log: a.log, Share: a.share}
+
+	a.reporter = &status.Reporter{
+		Node: o.Node, Device: a.description.Device, Path: o.StatusFile, Log: a.log, Share: a.shareReport,
+	}
 	if o.StatusFile == "" {
 		return nil
 	}
@@ -158,9 +175,9 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 	return err
 }
 
-// sourceFilter returns the targets that protect the tunnel, also from the first pod.
+// sourceFilter returns the targets that protect the tunnel. They must be in place before the first pod starts.
 func (a *agent) sourceFilter() []reconcile.Target {
-	if a.opts.Filter.SkipSources || a.facts.Packets == (overlay.Packets{}) || a.facts.Authenticated {
+	if a.opts.Filter.SkipSources || a.description.Packets == (overlay.Packets{}) || a.description.Authenticated {
 		return nil
 	}
 	return slices.DeleteFunc(a.backend.Targets(), func(t reconcile.Target) bool {
@@ -174,6 +191,7 @@ func (o *options) explainFilter(err error) error {
 	if !errors.As(err, &open) || open.Code != codes.UnprotectedTunnel {
 		return err
 	}
+
 	open.Fix = "set Port to its UDP port"
 	if _, described := overlay.Describe(o.Backend); described {
 		open.Fix = "name its UDP port or IP protocol in Description.Packets"
@@ -208,20 +226,24 @@ func (a *agent) targets() []reconcile.Target {
 	return targets
 }
 
-// runAgent runs an agent whose parts and hooks share one view of the links and one poller of nftables.
+// runAgent runs an agent whose parts and hooks share one view of the links and one nftables poller.
 func runAgent(ctx context.Context, o *options) error {
 	view, err := nl.OpenView()
 	if err != nil {
 		return err
 	}
 	defer view.Close()
+
 	ctx, poller := nft.SharePoller(nl.WithView(ctx, view))
 	var sharing sync.WaitGroup
 	defer sharing.Wait()
-	shared, stop := context.WithCancel(context.WithoutCancel(ctx)) // outlives the parts, which would see a failure
+
+	// The view and the poller outlive the parts, which would otherwise see them fail during shutdown.
+	shared, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	sharing.Go(func() { _ = view.Run(shared) }) // its subscribers return the error
 	sharing.Go(func() { _ = poller.Run(shared) })
+
 	a, err := newAgent(ctx, o, false)
 	if err != nil {
 		return err
@@ -239,13 +261,16 @@ func (a *agent) run(ctx context.Context) error {
 		return err
 	}
 	defer unlock()
+
 	if err := a.prepare(ctx); err != nil {
 		return err
 	}
+
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	a.fail = fail
 	a.refresh(ctx)
+
 	var parts sync.WaitGroup
 	for name, run := range a.parts() {
 		parts.Go(func() {
@@ -260,6 +285,7 @@ func (a *agent) run(ctx context.Context) error {
 			parts.Go(func() { status.Retry(running, h.node.name, status.SlowRetry, warn, h.Run) })
 		}
 	}
+
 	parts.Wait()
 	if err := context.Cause(running); !errors.Is(err, context.Cause(ctx)) {
 		return err
@@ -294,7 +320,7 @@ func (a *agent) parts() map[string]func(context.Context) error {
 }
 
 // watchedFiles returns all files that the agent keeps or reads, with a function to call after a change. One watcher
-// serves all, because a node grants few watchers.
+// serves them all, because a node limits the number of inotify instances.
 func (a *agent) watchedFiles() map[string]func() {
 	files := a.files.Files(a.trigger)
 	for _, h := range a.hooks {
@@ -306,6 +332,7 @@ func (a *agent) watchedFiles() map[string]func() {
 			}
 		}
 	}
+
 	if a.reporter.File != nil {
 		files[a.opts.StatusFile] = func() { a.trigger(a.reporter.File) }
 	}
@@ -329,13 +356,14 @@ func (a *agent) summary() (t overlay.Topology) {
 	return t
 }
 
-// onChange avoids work for a changed peer, because every node of the cluster would do it.
+// onChange handles a topology change. It does little for a changed peer, because every node would repeat that work.
 func (a *agent) onChange(ctx context.Context, c overlay.Change) {
 	for _, h := range a.hooks {
 		if h.OnChange != nil {
 			h.OnChange(c)
 		}
 	}
+
 	a.changes.Note(c)
 	before := a.self
 	a.self = a.summary().Self
@@ -346,7 +374,8 @@ func (a *agent) onChange(ctx context.Context, c overlay.Change) {
 	case changesMTU(c):
 		a.followMTU(ctx)
 	}
-	if a.facts.Problems != nil { // the engine does not run a round for a peer that the backend omits
+
+	if a.description.Problems != nil { // the engine does not run a round for a peer that the backend omits
 		a.updateStatus()
 	}
 }
@@ -373,15 +402,19 @@ func (a *agent) onRound(ctx context.Context, r reconcile.Round) {
 			h.OnRound(r)
 		}
 	}
+
 	if r.Looks == 0 && !a.tunnelCameUp() {
 		a.updateStatus()
 		return
 	}
+
 	a.faults.Set("underlay", text.Findings(codes.UnderlayInterface, "", a.underlay.Follow(), a.underlay.NotDirect()))
 	a.underlay.Observe(ctx)
+
 	a.updating.Lock()
 	a.files.NoteRound(r, a.network.Engine.Status())
 	a.updating.Unlock()
+
 	a.refresh(ctx)
 }
 
@@ -395,8 +428,8 @@ func logRound(log *slog.Logger, r reconcile.Round) {
 	}
 }
 
-// maxLoggedProblems is the maximum number of problems in the log for one change of the topology; the log
-// has only the number of the other problems. The status file lists more.
+// maxLoggedProblems is how many problems are logged per topology change. The rest are only counted, and the status
+// file lists more of them.
 const maxLoggedProblems = 5
 
 // onProblems logs new problems with nodes. Each change of a node reports all current problems, up
@@ -411,6 +444,7 @@ func (a *agent) onProblems(problems []overlay.Problem) {
 		}
 		a.problems[p.Message] = true
 	}
+
 	for _, p := range fresh[:min(len(fresh), maxLoggedProblems)] {
 		if p.Kind == overlay.Stale { // the source may just be slow; it warns of its errors
 			a.log.Info("the stored topology is in use", "reason", p.Message)
@@ -421,6 +455,7 @@ func (a *agent) onProblems(problems []overlay.Problem) {
 	if rest := len(fresh) - maxLoggedProblems; rest > 0 {
 		a.log.Warn("more nodes cannot be used as they are, see the status file", "problems", rest)
 	}
+
 	a.updateStatus()
 }
 
@@ -430,11 +465,13 @@ func (a *agent) onSourceError(err error) {
 	a.updating.Lock()
 	a.sourceErrors = errs
 	a.updating.Unlock()
+
 	for _, h := range a.hooks {
 		if h.OnSource != nil {
 			h.OnSource(err, status.SourceDown(errs))
 		}
 	}
+
 	a.updateStatus()
 }
 

@@ -351,7 +351,7 @@ func TestPodsOfAPluginWithoutMarks(t *testing.T) {
 func TestReadyForPods(t *testing.T) {
 	n := newTestNode(t)
 	ready := func(device string, reports ...status.Facts) error {
-		a := &agent{facts: overlay.Description{Device: device}, reporter: &status.Reporter{
+		a := &agent{description: overlay.Description{Device: device}, reporter: &status.Reporter{
 			Log: slog.New(slog.DiscardHandler), Share: func(_, _ *status.Report) {},
 		}}
 		for _, f := range reports {

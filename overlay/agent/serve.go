@@ -27,11 +27,11 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// servePart is the name of the socket for plugins in warnings.
+// servePart names the plugins' socket in warnings.
 const servePart = "-serve"
 
-// pages returns the pages that any process of the node may read, and further ones. Of equal patterns the last counts,
-// so a feature can replace a page of the agent.
+// pages returns the pages that any process on the node may read, plus further. If a pattern repeats, the last one
+// wins, so a feature can replace one of the agent's pages.
 func (a *agent) pages(further map[string]http.Handler) *http.ServeMux {
 	pages := map[string]http.Handler{
 		"GET /healthz": web.Verdict(a.health), "GET /readyz": web.Verdict(a.readiness),
@@ -41,6 +41,7 @@ func (a *agent) pages(further map[string]http.Handler) *http.ServeMux {
 		maps.Copy(pages, h.Pages)
 	}
 	maps.Copy(pages, further)
+
 	mux := http.NewServeMux()
 	for pattern, page := range pages {
 		mux.Handle(pattern, page)
@@ -67,6 +68,7 @@ func (o *options) busyPort() reconcile.Finding {
 	}
 }
 
+// serveControl serves the public and private pages on the Unix socket.
 func (a *agent) serveControl(ctx context.Context) error {
 	if path := a.opts.socket; path != "" {
 		private := web.Profiles()
@@ -74,6 +76,7 @@ func (a *agent) serveControl(ctx context.Context) error {
 			maps.Copy(private, h.PrivatePages)
 		}
 		private["GET /status"] = http.HandlerFunc(a.serveOverview) // the other commands need it
+
 		web.Serve(ctx, a.log, "socket", a.pages(private), func() (net.Listener, error) { return web.ListenPrivately(path) })
 	}
 	return nil
@@ -90,12 +93,14 @@ func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 			v.Tables = append(v.Tables, status.Table(t))
 		}
 	}
+
 	if err := a.health(); err != nil {
 		v.Set(status.NotReady, text.Findings(codes.RoundStuck, "", err))
 	}
 	if a.portBusy.Load() {
 		v.Set(reconcile.Warning, slices.Insert(v.Of(reconcile.Warning), 0, a.opts.busyPort()))
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(v) // the client reports an incomplete answer
 }
@@ -106,10 +111,12 @@ func (a *agent) servePlugins(ctx context.Context) error {
 	o := a.opts
 	restored := sync.OnceFunc(func() { close(a.restored) })
 	defer restored()
+
 	idle := o.Serve == Services{}
 	if _, err := os.Stat(conflist.RemoteDir(o.DataDir, o.Network)); err != nil && idle {
 		return nil
 	}
+
 	notices := &server.Notices{
 		Dir: conflist.RecordsDir(o.DataDir, o.Network), Added: a.podAdded, Removed: a.podRemoved, Check: a.podCheck,
 	}
@@ -128,15 +135,16 @@ func (a *agent) servePlugins(ctx context.Context) error {
 			return nil
 		},
 	}
+
 	if idle { // new pods do not need the socket
 		if err := s.Run(ctx); err != nil {
 			a.log.Warn("pods that were attached with -serve are no longer served", "error", err)
 		}
 		return nil
 	}
-	status.Retry(ctx, servePart, status.QuickRetry, func(err error) {
-		a.warn(servePart, text.Findings(codes.PartFailed, servePart, err))
-	}, func(ctx context.Context) error {
+
+	warn := func(err error) { a.warn(servePart, text.Findings(codes.PartFailed, servePart, err)) }
+	status.Retry(ctx, servePart, status.QuickRetry, warn, func(ctx context.Context) error {
 		defer restored()
 		err := s.Run(ctx)
 		if err != nil && a.needsNotices() {
@@ -150,35 +158,36 @@ func (a *agent) servePlugins(ctx context.Context) error {
 // needsNotices reports whether a feature may have to protect a pod before its first packet.
 func (a *agent) needsNotices() bool {
 	if conflist.Services(a.opts.Serve).Gated() {
-		return slices.ContainsFunc(a.hooks, func(h started) bool { return h.Optional != nil && !h.Optional() })
+		return slices.ContainsFunc(a.hooks, func(h startedFeature) bool { return h.Optional != nil && !h.Optional() })
 	}
-	return a.opts.Serve.Notices && slices.ContainsFunc(a.hooks, func(h started) bool {
+	return a.opts.Serve.Notices && slices.ContainsFunc(a.hooks, func(h startedFeature) bool {
 		return h.PodAdded != nil && (h.Optional == nil || !h.Optional())
 	})
 }
 
-// offered returns the services that the conflist names. While the agent cannot serve, the plugins work alone.
-func (a *agent) offered() conflist.Services {
+// offeredServices returns the services to name in the conflist. While the agent cannot serve, the plugins work alone.
+func (a *agent) offeredServices() conflist.Services {
 	if len(a.faults.Of(servePart)) > 0 && !a.needsNotices() {
 		return conflist.Services{}
 	}
 	return conflist.Services(a.opts.Serve)
 }
 
-// lostLink reports whether the node's end of a pod is certainly gone, as after a reboot.
+// lostLink reports whether a pod's host-side link is certainly gone, as after a reboot.
 func lostLink(pod server.Attachment) bool {
 	_, err := host.Link(pod.Link)
 	return errors.Is(err, netif.ErrNotFound)
 }
 
-// readyForPods returns the reason of the status file. Without the tunnel, running pods suffer, too.
+// readyForPods fails with the reason in the status file. A missing tunnel also affects running pods, so it gets the
+// CNI code for limited connectivity.
 func (a *agent) readyForPods(context.Context) error {
 	switch r, ok := a.reporter.Last(); {
 	case !ok:
 		return errors.New("it has just started")
 	case r.Ready:
 		return nil
-	case host.DeviceGone(a.facts.Device) != "":
+	case host.DeviceGone(a.description.Device) != "":
 		return cni.Errorf(cni.CodeLimitedConnectivity, "%s", r.Reason)
 	default:
 		return errors.New(r.Reason)
@@ -191,9 +200,11 @@ func (a *agent) podAdded(ctx context.Context, pod server.Attachment) (err error)
 	for _, h := range a.hooks {
 		if h.PodAdded != nil {
 			fault := h.PodAdded(ctx, pod)
-			err, refused = errors.Join(err, fault), refused || a.refusesAtGate(ctx, h, fault)
+			err = errors.Join(err, fault)
+			refused = refused || a.refusesAtGate(ctx, h, fault)
 		}
 	}
+
 	if refused {
 		return cni.Errorf(server.CodeRefused, "%w", err)
 	}
@@ -204,16 +215,20 @@ func (a *agent) podAdded(ctx context.Context, pod server.Attachment) (err error)
 	return err
 }
 
-// refusesAtGate reports whether an error of PodAdded also stops a pod that the gate lets pass. A doubt does not: the
-// hook ran out of time, or is optional and not ready. The feature that keeps the gate has spoken through it.
-func (a *agent) refusesAtGate(ctx context.Context, h started, err error) bool {
+// refusesAtGate reports whether an error from PodAdded stops even a pod that the gate lets pass. It does not if the
+// hook timed out, or is optional and not ready, or if its feature keeps the gate and so has already decided.
+func (a *agent) refusesAtGate(ctx context.Context, h startedFeature, err error) bool {
 	if err == nil || !conflist.Services(a.opts.Serve).Gated() || a.keepsGate(h) {
 		return false
 	}
-	return ctx.Err() == nil && (h.Optional == nil || cni.AsError(err).Code != cni.CodeTryAgain)
+	if ctx.Err() != nil {
+		return false
+	}
+	return h.Optional == nil || cni.AsError(err).Code != cni.CodeTryAgain
 }
 
-func (a *agent) keepsGate(h started) bool {
+// keepsGate reports whether a feature watches the gate file, which identifies it as the gate's writer.
+func (a *agent) keepsGate(h startedFeature) bool {
 	return h.Files[remote.GatePath(conflist.Socket(a.opts.DataDir, a.opts.Network))] != nil
 }
 
@@ -232,6 +247,7 @@ func (a *agent) skippedHooks() (found reconcile.Findings) {
 		case h.PodAdded != nil && !call(h.Optional):
 			message = "pods that the gate lets pass start without its hook PodAdded while the agent is down or slow"
 		}
+
 		if message != "" {
 			found = append(found, reconcile.Finding{
 				Code: codes.PodHooksSkipped, Subject: h.node.name, Message: h.node.name + ": " + message,
@@ -249,6 +265,7 @@ func (a *agent) podRemoved(ctx context.Context, pod server.Attachment) (err erro
 			err = errors.Join(err, h.PodRemoved(ctx, pod))
 		}
 	}
+
 	if err == nil {
 		a.log.Info("pod detached", "namespace", pod.PodNamespace, "pod", pod.PodName,
 			"container", pod.ContainerID, "link", pod.Link)

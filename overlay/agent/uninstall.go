@@ -66,6 +66,7 @@ func (o *options) uninstallFlags(f *cli.Flags) {
 		f.Lookup("bridge").Usage += "; empty: leave it, if another plugin created it"
 		f.Lookup("conflist").Usage += "; empty: leave it"
 	})
+
 	o.setFeatureDefaults()
 	for _, feature := range o.Features {
 		f.ProgramGroup(cmp.Or(feature.Title, feature.Name, ownTitle), feature.UninstallFlags)
@@ -81,25 +82,28 @@ func (o *options) validateUninstall() error {
 	return firstError(o.validateStatus, o.validateExecutables, o.files.ValidateBridge, o.validateCache)
 }
 
-// A removal is the work of the command uninstall.
+// A removal is one run of the uninstall command.
 type removal struct {
 	*options
 	subnets []netip.Prefix // of the conflist
 }
 
-// run prints the removed things, also after an error.
+// run uninstalls the network. It prints what it has removed, even after an error.
 func (r removal) run(ctx context.Context) error {
 	unlock, err := host.TryLock(r.Network)
 	if err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
 	defer unlock()
+
+	// An earlier uninstall may have been killed while the conflist was set aside.
 	if err := r.files.PutBack(); err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
 	if r.flannel == flannel.Beside {
 		return r.handBack(ctx)
 	}
+
 	r.subnets = conflist.Subnets(r.files.Own())
 	if r.bridgeServesOthers() {
 		r.Conflist.Bridge = ""
@@ -107,6 +111,7 @@ func (r removal) run(ctx context.Context) error {
 	if err := r.obstacles(); err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
+
 	defer r.printRemoved(r.inventory())
 	return r.remove(ctx)
 }
@@ -130,13 +135,14 @@ func (r removal) bridgeServesOthers() bool {
 	if !unused || r.given("bridge") || err != nil {
 		return false
 	}
+
 	links, _ := host.Links() // obstacles reports the error
 	isPort := func(port netif.Link) bool { return port.Master == link.Index }
 	return !strings.HasPrefix(link.Alias, bridge.Mark) || slices.ContainsFunc(links, isPort)
 }
 
-// remove removes the conflist first, so that new pods do not come, and checks for late pods before it removes anything
-// else. The steps in one call of errors.Join do not depend on each other.
+// remove takes the conflist away first, so that no new pods start, and checks for late pods before it removes anything
+// else. The steps within one errors.Join are independent.
 func (r removal) remove(ctx context.Context) error {
 	aside, err := r.files.SetAside()
 	if aside {
@@ -145,12 +151,14 @@ func (r removal) remove(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("nothing is removed: %w", errors.Join(err, r.files.PutBack()))
 	}
+
 	err = r.removeBackend(ctx)
 	bridgeErr := r.removeBridge(ctx)
 	err = errors.Join(err, bridgeErr, host.RemoveFile(ctx, r.StatusFile), web.RemoveDeadSocket(r.socket))
 	if late := r.latePods(ctx); late != nil {
 		return errors.Join(err, late, r.files.PutBack())
 	}
+
 	err = errors.Join(err, r.removeRules(ctx, bridgeErr == nil), r.removeState(ctx))
 	switch {
 	case r.Executables.Dir == "":
@@ -169,6 +177,7 @@ func (r removal) removeState(ctx context.Context) error {
 			err = errors.Join(err, feature.Uninstall(ctx, r.Config))
 		}
 	}
+
 	err = errors.Join(err, r.removeRemoteDir(), r.files.RemoveLoopback(ctx), r.files.Remove(ctx))
 	if r.cache.Path != "" {
 		err = errors.Join(err, overlay.RemoveCache(r.cache.Path))
@@ -186,7 +195,7 @@ func (r removal) removeBackend(ctx context.Context) error {
 	return backend.Cleanup(ctx)
 }
 
-// removeBridge leaves the check of the bridge's owner to the plugin.
+// removeBridge deletes the bridge. Package bridge checks that it is ours.
 func (r removal) removeBridge(ctx context.Context) error {
 	if r.Conflist.Bridge == "" {
 		return nil
@@ -195,11 +204,12 @@ func (r removal) removeBridge(ctx context.Context) error {
 }
 
 // removeRules removes the rules of pods that have ended without a DEL, and the tables that no other network uses.
-// The table of host ports stays with the bridge, whose ports it keeps away from 127.0.0.1.
+// The hostPort table stays as long as the bridge does, because it keeps the bridge's ports from reaching 127.0.0.1.
 func (r removal) removeRules(ctx context.Context, bridgeGone bool) error {
 	if !host.IsPlain(r.Network) { // no plugin accepts the name, and the path would be another directory
 		return nil
 	}
+
 	keeper, err := r.newRulesKeeper()
 	if err != nil {
 		return err
@@ -207,18 +217,20 @@ func (r removal) removeRules(ctx context.Context, bridgeGone bool) error {
 	if err := keeper.Cleanup(ctx); err != nil || !bridgeGone {
 		return err
 	}
+
 	if err := portmap.Cleanup(); !errors.Is(err, portmap.ErrInUse) {
 		return err
 	}
 	return nil
 }
 
-// removeRemoteDir removes socket, lock, queue and records. The link to pins that have stayed remains for
-// the next attempt.
+// removeRemoteDir removes the socket, lock, DEL queue and pod records. If eBPF pins are left, the symlink to them
+// stays for the next attempt.
 func (r removal) removeRemoteDir() error {
 	if !host.IsPlain(r.Network) { // the path would be another directory
 		return nil
 	}
+
 	dir := conflist.RemoteDir(r.DataDir, r.Network)
 	entries, err := os.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -229,20 +241,21 @@ func (r removal) removeRemoteDir() error {
 			err = errors.Join(err, os.RemoveAll(path))
 		}
 	}
-	_ = os.Remove(dir)               // unless it has the link
-	_ = os.Remove(filepath.Dir(dir)) // unless it has other networks
+
+	_ = os.Remove(dir)               // fails if the symlink is left
+	_ = os.Remove(filepath.Dir(dir)) // fails if other networks use it
 	return err
 }
 
-// An ADD that has read the conflist makes its interface within lateADD after it gets the lock of
-// the host: before that it only gets addresses.
+// An ADD that has read the conflist creates its interface within lateADD of getting the host lock. Until then, it
+// only allocates IPs.
 const (
 	lateADD      = 2 * time.Second
 	pollInterval = 50 * time.Millisecond
 )
 
-// awaitPods returns an error as soon as there are pods, and nil if none appears within lateADD. The
-// time in which it waits for the lock does not count, because an ADD may wait as well.
+// awaitPods returns an error as soon as there are pods, and nil if none appears within lateADD. Time spent waiting
+// for the lock does not count, because an ADD may be waiting too.
 func (r removal) awaitPods(ctx context.Context) error {
 	for left := lateADD; ; left -= pollInterval {
 		if err := r.latePods(ctx); err != nil || left <= 0 {
@@ -254,7 +267,7 @@ func (r removal) awaitPods(ctx context.Context) error {
 	}
 }
 
-// latePods returns an error if there are pods. An ADD holds the lock of the host while it makes an
+// latePods returns an error if there are pods. It takes the host lock, which an ADD holds while it creates an
 // interface.
 func (r removal) latePods(ctx context.Context) error {
 	ns, err := netif.Current()
@@ -262,11 +275,13 @@ func (r removal) latePods(ctx context.Context) error {
 		return err
 	}
 	defer ns.Close()
+
 	unlock, err := ns.Lock(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
+
 	links, err := ns.Links()
 	if err != nil {
 		return err
@@ -284,16 +299,18 @@ func (r removal) obstacles() error {
 	if err != nil {
 		return err
 	}
-	return cmp.Or(r.podsLeft(links), errors.Join(r.foreignBridge(links), r.conflistLeft()))
+	return cmp.Or(r.podsLeft(links), errors.Join(r.foreignBridge(links), r.foreignConflist()))
 }
 
-// podsLeft returns an error if the host has interfaces of the network's pods: the ports of its bridge, the links with
-// its mark, and other links to addresses in its subnets.
+// podsLeft returns an error if the host still has pod interfaces of the network: ports of its bridge, links with its
+// alias, or other links with a route to an IP in its subnets.
 func (r removal) podsLeft(links []netif.Link) error {
 	bridge, _ := host.Named(links, r.Conflist.Bridge)
 	var left []string
 	for _, link := range links {
-		if _, marked := host.Owner(r.Network, link); marked || bridge.Kind == "bridge" && link.Master == bridge.Index {
+		_, marked := host.Owner(r.Network, link)
+		isPort := bridge.Kind == "bridge" && link.Master == bridge.Index
+		if marked || isPort {
 			left = append(left, link.Name)
 		}
 	}
@@ -303,12 +320,13 @@ func (r removal) podsLeft(links []netif.Link) error {
 	if len(left) == 0 {
 		return nil
 	}
+
 	const few = 3
 	return fmt.Errorf("%d interfaces of pods of network %q are attached, such as %s; delete the pods and try again",
 		len(left), r.Network, strings.Join(left[:min(len(left), few)], ", "))
 }
 
-// foreignBridge returns an error if the plugin did not make the bridge.
+// foreignBridge returns an error if our plugin did not create the bridge.
 func (r removal) foreignBridge(links []netif.Link) error {
 	switch link, exists := host.Named(links, r.Conflist.Bridge); {
 	case !exists:
@@ -321,7 +339,8 @@ func (r removal) foreignBridge(links []netif.Link) error {
 	return nil
 }
 
-func (r removal) conflistLeft() error {
+// foreignConflist returns an error if the conflist is not this network's.
+func (r removal) foreignConflist() error {
 	if r.Conflist.Name == "" {
 		return nil
 	}
@@ -331,7 +350,8 @@ func (r removal) conflistLeft() error {
 	return nil
 }
 
-// inventory lists the present things that uninstall may remove, and similar things.
+// inventory lists the files and interfaces that uninstall may remove. It may list too much, because printRemoved
+// prints only those that disappear.
 func (r removal) inventory() []string {
 	var found []string
 	file := func(kind, path string) {
@@ -339,20 +359,25 @@ func (r removal) inventory() []string {
 			found = append(found, kind+" "+path)
 		}
 	}
+
 	if r.Conflist.Name != "" {
 		file("conflist", r.files.Path())
 	}
-	facts, _ := overlay.Describe(r.Backend)
+
+	desc, _ := overlay.Describe(r.Backend)
 	links, _ := host.Links() // after an error, the list is without interfaces
 	for _, link := range links {
-		tunnel := link.Name == facts.Device || link.Kind != "" && link.Kind == facts.DeviceKind ||
+		sameKind := link.Kind != "" && link.Kind == desc.DeviceKind
+		tunnel := link.Name == desc.Device || sameKind ||
 			strings.HasPrefix(link.Alias, "cnikit ") // a program may have more backends than the described one
 		if tunnel || link.Name == r.Conflist.Bridge {
 			found = append(found, "interface "+link.Name)
 		}
 	}
+
 	file("status file", r.StatusFile)
 	file("stored topology", r.cache.Path)
+
 	names, _ := os.ReadDir(r.Executables.Dir) // after an error, the list lacks the plugins
 	for _, name := range names {
 		if !strings.HasPrefix(name.Name(), ".") { // a hidden file is a record, not a plugin

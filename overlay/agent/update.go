@@ -35,14 +35,16 @@ func (a *agent) keepFresh(ctx context.Context) error {
 }
 
 // refresh sets the desired conflist, the findings and the status. Unchanged content is not written. It runs when the
-// own node changes, and after each round that has observed the kernel, so at the latest after a resync.
+// local node changes, and after each round that has observed the kernel, so at the latest after a resync.
 func (a *agent) refresh(ctx context.Context) {
 	if a.dry {
 		return
 	}
+
 	a.updating.Lock()
 	defer a.updating.Unlock()
-	a.receiving = a.converged(a.facts.Essential...)
+
+	a.receiving = a.converged(a.description.Essential...)
 	a.wantConflist(ctx)
 	for _, h := range a.hooks {
 		if h.Advertise != nil {
@@ -51,15 +53,16 @@ func (a *agent) refresh(ctx context.Context) {
 	}
 
 	a.reporter.SetFindings(a.findings(ctx))
-	a.reporter.Update(a.known())
+	a.reporter.Update(a.statusFacts())
 }
 
-// followMTU refreshes if the backend has another MTU.
+// followMTU refreshes if the pod MTU has changed.
 func (a *agent) followMTU(ctx context.Context) {
 	mtu, _ := a.podMTU()
 	a.updating.Lock()
 	changed := mtu != a.mtu
 	a.updating.Unlock()
+
 	if changed {
 		a.refresh(ctx)
 	}
@@ -70,7 +73,7 @@ func (a *agent) followMTU(ctx context.Context) {
 func (a *agent) tunnelCameUp() bool {
 	a.updating.Lock()
 	defer a.updating.Unlock()
-	return !a.receiving && a.converged(a.facts.Essential...)
+	return !a.receiving && a.converged(a.description.Essential...)
 }
 
 // updateStatus is the part of refresh that other nodes affect.
@@ -78,25 +81,26 @@ func (a *agent) updateStatus() {
 	if a.dry || a.network == nil {
 		return
 	}
+
 	a.updating.Lock()
 	defer a.updating.Unlock()
-	a.reporter.Update(a.known())
+	a.reporter.Update(a.statusFacts())
 }
 
-// known returns the facts for a report.
-func (a *agent) known() status.Facts {
+// statusFacts collects the inputs of a status report.
+func (a *agent) statusFacts() status.Facts {
 	t := a.summary()
 	return status.Facts{
 		Node: a.opts.Node, Topology: t, Engine: a.network.Engine.Status(), MTU: a.mtu,
 		SourceErrors: a.sourceErrors, NotReady: a.notReady, RenderErrors: a.files.RenderErrors,
 		OldConflist: t.Self != nil && !slices.Equal(a.files.MadeFor, t.Self.PodCIDRs),
-		Needed:      names(a.files.Needed()),
+		Needed:      targetNames(a.files.Needed()),
 		Attaches:    func() bool { return t.Self != nil && a.files.Attaches(t.Self.PodCIDRs) },
 		Explain:     a.files.Explain,
 	}
 }
 
-func names(targets []reconcile.Target) (all []string) {
+func targetNames(targets []reconcile.Target) (all []string) {
 	for _, t := range targets {
 		all = append(all, t.Name())
 	}
@@ -105,7 +109,7 @@ func names(targets []reconcile.Target) (all []string) {
 
 // converged reports whether all these targets have converged.
 func (a *agent) converged(targets ...reconcile.Target) bool {
-	wanted := names(targets)
+	wanted := targetNames(targets)
 	return !slices.ContainsFunc(a.network.Engine.Status().Targets, func(s reconcile.TargetStatus) bool {
 		return !s.Converged && slices.Contains(wanted, s.Name)
 	})
@@ -114,9 +118,9 @@ func (a *agent) converged(targets ...reconcile.Target) bool {
 // wantConflist sets the desired conflist and the state of the pods' interfaces. It leaves the conflist unchanged while
 // the bridge has the gateways of other Pod CIDRs, or if it cannot make a new one.
 //
-// A "bridge" of another kind delays only the first conflist. Later, pods may be attached, and a runtime without a
-// conflist cannot delete them; STATUS reports the fault. Runtimes without STATUS (CNI 1.0) still schedule pods here,
-// and their ADD fails with the plugin's error.
+// A non-bridge link with the bridge's name delays only the first conflist. Later, pods may be attached, and a runtime
+// cannot delete them without a conflist; STATUS reports the fault. Runtimes without STATUS (CNI 1.0) still schedule
+// pods here, and their ADD fails with the plugin's error.
 func (a *agent) wantConflist(ctx context.Context) {
 	self := a.summary().Self
 	mtu, faults := a.podMTU()
@@ -128,6 +132,7 @@ func (a *agent) wantConflist(ctx context.Context) {
 		a.notReady = faults
 		return
 	}
+
 	if self == nil || mtu == 0 {
 		return
 	}
@@ -135,10 +140,12 @@ func (a *agent) wantConflist(ctx context.Context) {
 	if a.notReady != nil {
 		return
 	}
-	content, err := a.files.Make(ctx, self.PodCIDRs, mtu, a.offered())
+
+	content, err := a.files.Make(ctx, self.PodCIDRs, mtu, a.offeredServices())
 	if errors.Is(err, context.Canceled) {
 		return
 	}
+
 	a.pods.SetPodCIDRs(self.PodCIDRs, a.trigger)
 	switch {
 	case err != nil:
@@ -150,15 +157,17 @@ func (a *agent) wantConflist(ctx context.Context) {
 	}
 }
 
-// podMTU returns the MTU of pods, or 0 while it is undetermined. The findings have the reason, unless an essential
+// podMTU returns the pod MTU, or 0 while it is undetermined. The findings have the reason, unless an essential
 // target of the backend will report it.
 func (a *agent) podMTU() (int, reconcile.Findings) {
-	self, limit := a.summary().Self, a.opts.MTU
-	var most int
+	self := a.summary().Self
+	limit := a.opts.MTU
+
+	var maxMTU int
 	switch {
-	case a.facts.MTU != nil:
-		most = a.facts.MTU()
-		if most == 0 && self != nil && len(a.facts.Essential) == 0 {
+	case a.description.MTU != nil:
+		maxMTU = a.description.MTU()
+		if maxMTU == 0 && self != nil && len(a.description.Essential) == 0 {
 			if obstacles := a.obstacles(); obstacles != nil {
 				return 0, obstacles
 			}
@@ -173,22 +182,25 @@ func (a *agent) podMTU() (int, reconcile.Findings) {
 				Fix:     "add it to an interface, or correct the node",
 			}}
 		}
-		most = link.MTU - a.backend.Overhead()
-		if limit > most {
+
+		maxMTU = link.MTU - a.backend.Overhead()
+		if limit > maxMTU {
 			return 0, text.Findings(codes.PodMTU, "", cli.Invalid("-mtu", limit, "is too large for "+link.Name,
-				fmt.Sprintf("use %d or less", most)))
+				fmt.Sprintf("use %d or less", maxMTU)))
 		}
 	}
-	return min(most, cmp.Or(limit, most)), nil
+
+	return min(maxMTU, cmp.Or(limit, maxMTU)), nil
 }
 
-// checkIPv6MTU returns a finding if the underlay's MTU is too small for IPv6 (RFC 8200, section 5). A given MTU is
-// checked with its flag.
+// checkIPv6MTU returns a finding if the underlay's MTU is too small for IPv6 (RFC 8200, section 5). An explicit -mtu
+// is checked when the flags are validated.
 func (a *agent) checkIPv6MTU(podCIDRs []netip.Prefix, mtu int) reconcile.Findings {
 	const least = 1280
 	if mtu >= least || !slices.ContainsFunc(podCIDRs, func(p netip.Prefix) bool { return p.Addr().Is6() }) {
 		return nil
 	}
+
 	overhead := a.backend.Overhead()
 	return reconcile.Findings{{
 		Code: codes.PodMTU,
@@ -200,14 +212,14 @@ func (a *agent) checkIPv6MTU(podCIDRs []netip.Prefix, mtu int) reconcile.Finding
 
 // advertises reports whether a feature publishes the values of this node.
 func (a *agent) advertises() bool {
-	return slices.ContainsFunc(a.hooks, func(h started) bool { return h.Advertise != nil })
+	return slices.ContainsFunc(a.hooks, func(h startedFeature) bool { return h.Advertise != nil })
 }
 
-// advertisement has the values of the backend as soon as the node receives with them.
+// advertisement returns the values to publish. It includes the backend's once the node can receive packets with them.
 func (a *agent) advertisement() Advertisement {
 	ad := Advertisement{Addresses: a.underlay.Addresses()}
-	if a.facts.Advertise != nil && a.mtu != 0 && a.receiving {
-		ad.Tunnel, ad.Data = a.facts.Advertise()
+	if a.description.Advertise != nil && a.mtu != 0 && a.receiving {
+		ad.Tunnel, ad.Data = a.description.Advertise()
 	}
 	return ad
 }
@@ -225,7 +237,7 @@ func (a *agent) readiness() error {
 	case r.Inherited:
 		const reason = "pods can still be attached, but this agent has not reconciled the node yet"
 		return errors.New(strings.Join(append([]string{reason}, r.Blockers...), "; "))
-	case a.opts.StatusFile != "": // ADD goes by the file, which follows the report
+	case a.opts.StatusFile != "": // ADD reads the file, which lags behind the report
 		return errors.Join(a.health(), status.Ready(a.opts.StatusFile))
 	}
 	return a.health()
@@ -252,7 +264,7 @@ func (a *agent) blockers(r *status.Report, found reconcile.Findings) reconcile.F
 	case !r.Ready:
 		return nil
 	case r.Inherited && a.summary().Self == nil:
-		if reasons := a.known().MissingNodeReasons(); len(reasons) > 0 { // empty during a normal start
+		if reasons := a.statusFacts().MissingNodeReasons(); len(reasons) > 0 { // empty during a normal start
 			return reasons
 		}
 	case r.Stale: // ends for good with the first list of nodes
@@ -263,8 +275,8 @@ func (a *agent) blockers(r *status.Report, found reconcile.Findings) reconcile.F
 }
 
 // hostBlockers returns the faults that fail an ADD, or that would on a node without the files of an earlier agent.
-func (a *agent) hostBlockers(known status.Facts, links []netif.Link) reconcile.Findings {
-	found := append(a.files.Blockers(), known.Failures()...)
+func (a *agent) hostBlockers(facts status.Facts, links []netif.Link) reconcile.Findings {
+	found := append(a.files.Blockers(), facts.Failures()...)
 	if a.needsNotices() {
 		found = append(found, a.faults.Of(servePart)...)
 	}
