@@ -41,9 +41,9 @@ type Command struct {
 	Text  string // details for the help
 
 	Flags     func(*Flags) // may be nil
-	Arguments []string     // names of the arguments that it needs; flags may stand between them
+	Arguments []string     // names of the required positional arguments; flags may come between them
 
-	// Defaults returns arguments that precede the given ones, whose values it receives by name. It may be nil.
+	// Defaults returns arguments to put before the user's, whose flag values it receives by name. It may be nil.
 	Defaults func(ctx context.Context, given map[string]string) []string
 
 	Run func(context.Context, *Flags) error
@@ -55,6 +55,7 @@ func (p Program) Execute(ctx context.Context, args []string) int {
 	if err == nil {
 		return ExitOK
 	}
+
 	fmt.Fprintf(p.Stderr, "%s: %v\n", p.Name, err)
 	if errors.As(err, new(Findings)) {
 		return ExitFindings
@@ -71,6 +72,7 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 	case len(args) > 0 && !strings.HasPrefix(args[0], "-"):
 		name, args = args[0], args[1:]
 	}
+
 	c, err := p.find(name)
 	if err != nil {
 		return err
@@ -79,13 +81,15 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
+
 	if given, ok := f.peek(args); ok && c.Defaults != nil {
 		args = append(c.Defaults(ctx, given), args...)
 	}
 	f.Arguments = args
+
 	switch err := f.parse(args, len(c.Arguments)); {
 	case errors.Is(err, flag.ErrHelp):
-		p.helpOf(c, f)
+		p.printCommandHelp(c, f)
 		return nil
 	case err != nil:
 		return fmt.Errorf("%w; see \"%s help %s\"", err, p.Name, c.Name)
@@ -99,6 +103,7 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 	case f.NArg() > 0:
 		return fmt.Errorf("argument %q: is not a flag; see \"%s help %s\"", f.Arg(0), p.Name, c.Name)
 	}
+
 	return c.Run(ctx, f)
 }
 
@@ -127,10 +132,11 @@ func (p Program) help(args []string) error {
 		}
 		f, err := c.NewFlags()
 		if err == nil {
-			p.helpOf(c, f)
+			p.printCommandHelp(c, f)
 		}
 		return err
 	}
+
 	fmt.Fprintf(p.Stdout, "%s %s\n\nUsage: %[1]s [command] [flags]\n\nCommands:\n", p.Name, p.About)
 	table := tabwriter.NewWriter(p.Stdout, 0, 0, 2, ' ', 0)
 	for _, c := range p.Commands {
@@ -145,7 +151,7 @@ func (p Program) help(args []string) error {
 	return nil
 }
 
-func (p Program) helpOf(c Command, f *Flags) {
+func (p Program) printCommandHelp(c Command, f *Flags) {
 	usage := strings.TrimSpace(p.Name + " " + c.Name + " " + c.Usage)
 	fmt.Fprintf(p.Stdout, "Usage: %s\n\n%s\n", usage, strings.TrimSpace(c.Text))
 	f.describe(p.Stdout)
@@ -168,6 +174,7 @@ func Version(program, stamp string, info *debug.BuildInfo) string {
 			}
 		}
 	}
+
 	if revision != "" {
 		words = append(words, "commit "+revision+modified)
 	}

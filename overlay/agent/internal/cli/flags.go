@@ -29,7 +29,7 @@ type Flags struct {
 	replaced map[string]bool // by name
 }
 
-// output discards what a set prints, and leads from a set to its Flags, because a feature receives only the set.
+// output discards what a FlagSet prints. It also points back to the Flags, because a feature receives only the set.
 type output struct {
 	io.Writer
 	flags *Flags
@@ -42,6 +42,7 @@ func (c Command) NewFlags() (*Flags, error) {
 		f := &Flags{FlagSet: quietSet(c.Name), sdk: quietSet(c.Name), replaced: replaced}
 		f.SetOutput(output{io.Discard, f})
 		f.sdk.SetOutput(f.Output())
+
 		name := f.firstClash(c.Flags)
 		switch {
 		case name == "":
@@ -62,13 +63,14 @@ func (f *Flags) firstClash(define func(*Flags)) (name string) {
 			panic(fault)
 		}
 	}()
+
 	if define != nil {
 		define(f)
 	}
 	return ""
 }
 
-// Yielding marks the flags of a function as the SDK's. Each feature of the SDK needs it.
+// Yielding marks the flags that define adds as the SDK's, so a program can replace them. Every SDK feature needs it.
 func Yielding(define func(*flag.FlagSet)) func(*flag.FlagSet) {
 	return func(set *flag.FlagSet) {
 		out, ok := set.Output().(output)
@@ -76,7 +78,8 @@ func Yielding(define func(*flag.FlagSet)) func(*flag.FlagSet) {
 			define(set)
 			return
 		}
-		for _, one := range added(out.flags.sdk, define) {
+
+		for _, one := range addedFlags(out.flags.sdk, define) {
 			if !out.flags.Replaced(one.Name) {
 				copyFlag(set, one)
 			}
@@ -87,10 +90,11 @@ func Yielding(define func(*flag.FlagSet)) func(*flag.FlagSet) {
 // Replaced reports whether the program has taken the name of one of the SDK's flags.
 func (f *Flags) Replaced(name string) bool { return f.replaced[name] }
 
-// added calls define, and returns the new flags of the set.
-func added(set *flag.FlagSet, define func(*flag.FlagSet)) (all []*flag.Flag) {
+// addedFlags calls define, and returns the flags that it added to the set.
+func addedFlags(set *flag.FlagSet, define func(*flag.FlagSet)) (all []*flag.Flag) {
 	earlier := map[string]bool{}
 	set.VisitAll(func(one *flag.Flag) { earlier[one.Name] = true })
+
 	define(set)
 	set.VisitAll(func(one *flag.Flag) { all = append(all, one) })
 	return slices.DeleteFunc(all, func(one *flag.Flag) bool { return earlier[one.Name] })
@@ -129,17 +133,19 @@ func (f *Flags) ProgramGroup(title string, define func(*flag.FlagSet)) {
 	if define == nil {
 		return
 	}
+
 	defer f.SetOutput(f.sdk.Output()) // in case define changes it
-	for _, one := range added(f.FlagSet, define) {
+	for _, one := range addedFlags(f.FlagSet, define) {
 		i := slices.IndexFunc(f.groups, func(g group) bool { return g.title == title })
 		if i < 0 {
-			i, f.groups = len(f.groups), append(f.groups, group{title, quietSet(title)})
+			i = len(f.groups)
+			f.groups = append(f.groups, group{title: title, flags: quietSet(title)})
 		}
 		copyFlag(f.groups[i].flags, one)
 	}
 }
 
-// Hide omits the present groups from the help.
+// Hide omits the groups defined so far from the help.
 func (f *Flags) Hide() { f.groups = nil }
 
 func (f *Flags) describe(to io.Writer) {
@@ -150,20 +156,22 @@ func (f *Flags) describe(to io.Writer) {
 	}
 }
 
-// parse sets the flags, and takes up to n other arguments from between them.
+// parse sets the flags, and collects up to n positional arguments from among them.
 func (f *Flags) parse(args []string, n int) error {
 	for {
 		if err := f.Parse(args); err != nil || f.NArg() == 0 || len(f.Values) == n {
 			return err
 		}
-		f.Values, args = append(f.Values, f.Arg(0)), f.Args()[1:]
+		f.Values = append(f.Values, f.Arg(0))
+		args = f.Args()[1:]
 	}
 }
 
 // peek returns the values in the arguments by name, except for replaced flags, and sets nothing. It reports whether
 // the arguments can be parsed.
 func (f *Flags) peek(args []string) (given map[string]string, ok bool) {
-	given, twin := map[string]string{}, quietSet(f.Name())
+	given = map[string]string{}
+	twin := quietSet(f.Name())
 	f.VisitAll(func(one *flag.Flag) {
 		define := twin.Func
 		if value, ok := one.Value.(interface{ IsBoolFlag() bool }); ok && value.IsBoolFlag() {
@@ -174,12 +182,13 @@ func (f *Flags) peek(args []string) (given map[string]string, ok bool) {
 			return nil
 		})
 	})
+
 	err := twin.Parse(args)
 	maps.DeleteFunc(given, func(name, _ string) bool { return f.Replaced(name) })
 	return given, err == nil
 }
 
-// Given reports whether the arguments had a flag of the SDK.
+// Given reports whether the SDK's flag of that name was set on the command line.
 func Given(f *flag.FlagSet, name string) (given bool) {
 	if out, ok := f.Output().(output); ok && !out.flags.Replaced(name) {
 		out.flags.Visit(func(one *flag.Flag) { given = given || one.Name == name })
@@ -187,7 +196,7 @@ func Given(f *flag.FlagSet, name string) (given bool) {
 	return given
 }
 
-// String returns each flag of the arguments once, with its final value.
+// String lists each flag that was set, once and with its final value.
 func (f *Flags) String() string {
 	var words []string
 	f.Visit(func(one *flag.Flag) {
@@ -200,7 +209,7 @@ func (f *Flags) String() string {
 	return strings.Join(words, " ")
 }
 
-// Number is the value of a flag: a decimal integer. Package flag would read 0100 as 64.
+// Number is a flag value for a decimal integer. Package flag would read 0100 as 64.
 type Number int
 
 var _ flag.Value = (*Number)(nil)
@@ -216,6 +225,7 @@ func (n *Number) Set(s string) error {
 	if err != nil {
 		return errors.New("it is not a whole number")
 	}
+
 	*n = Number(v)
 	return nil
 }
@@ -223,7 +233,7 @@ func (n *Number) Set(s string) error {
 // String implements [flag.Value].
 func (n *Number) String() string { return strconv.Itoa(int(*n)) }
 
-// Interval is the value of a flag: a duration. Its error explains the format.
+// Interval is a flag value for a duration. Its error explains the format.
 type Interval time.Duration
 
 var _ flag.Value = (*Interval)(nil)
@@ -237,6 +247,7 @@ func (i *Interval) Set(s string) error {
 	if err != nil {
 		return errors.New("it is not a duration; write one such as 90s or 1m30s")
 	}
+
 	*i = Interval(d)
 	return nil
 }
@@ -244,7 +255,7 @@ func (i *Interval) Set(s string) error {
 // String implements [flag.Value].
 func (i *Interval) String() string { return time.Duration(*i).String() }
 
-// Prefixes is the value of a flag: prefixes with commas between them. A repeated flag adds to them.
+// Prefixes is a flag value for comma-separated prefixes. Repeating the flag appends to them.
 type Prefixes []netip.Prefix
 
 var _ flag.Value = (*Prefixes)(nil)

@@ -11,21 +11,22 @@ import (
 	"time"
 )
 
-// NewLog returns a log in the format "text" or "json". Above the level debug it limits repeated lines.
+// NewLog returns a logger in the format "text" or "json". Above debug level, it rate-limits repeated lines.
 func NewLog(to io.Writer, format string, level slog.Level) *slog.Logger {
 	settings := &slog.HandlerOptions{Level: level}
 	var handler slog.Handler = slog.NewTextHandler(to, settings)
 	if format == "json" {
 		handler = slog.NewJSONHandler(to, settings)
 	}
+
 	if level <= slog.LevelDebug {
 		return slog.New(handler)
 	}
 	return slog.New(limitedLog{Handler: handler, counts: &logCounts{to: handler}})
 }
 
-// LimitOnlyFaults returns a log of [NewLog] without its limits below the level warn, for lines that have limits of
-// their own. It returns another log unchanged.
+// LimitOnlyFaults makes a logger from [NewLog] rate-limit only warnings and errors, for callers that limit their other
+// lines themselves. It returns any other logger unchanged.
 func LimitOnlyFaults(log *slog.Logger) *slog.Logger {
 	limited, ok := log.Handler().(limitedLog)
 	if !ok {
@@ -35,7 +36,7 @@ func LimitOnlyFaults(log *slog.Logger) *slog.Logger {
 	return slog.New(limited)
 }
 
-// The limits of the log in one window.
+// The log's rate limits, per window.
 const (
 	logWindow    = time.Minute
 	equalLines   = 10  // with the same message and attributes
@@ -56,6 +57,7 @@ func (l limitedLog) Handle(ctx context.Context, r slog.Record) error {
 	if l.onlyFaults && r.Level < slog.LevelWarn {
 		return l.Handler.Handle(ctx, r)
 	}
+
 	line := fmt.Appendln(nil, r.Message, l.scope)
 	for attr := range r.Attrs {
 		line = fmt.Appendln(line, attr)
@@ -85,19 +87,26 @@ type logCounts struct {
 	equal, similar, omitted map[string]int
 }
 
+// admit counts a line, and reports whether it is within the limits.
 func (c *logCounts) admit(ctx context.Context, message, line string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if time.Since(c.since) >= logWindow {
 		for _, message := range slices.Sorted(maps.Keys(c.omitted)) {
 			slog.New(c.to).WarnContext(ctx, "repeated lines were omitted", "message", message, "lines", c.omitted[message])
 		}
-		c.since, c.equal, c.similar, c.omitted = time.Now(), map[string]int{}, map[string]int{}, map[string]int{}
+		c.since = time.Now()
+		c.equal = map[string]int{}
+		c.similar = map[string]int{}
+		c.omitted = map[string]int{}
 	}
+
 	if c.equal[line] >= equalLines || c.similar[message] >= similarLines {
 		c.omitted[message]++
 		return false
 	}
+
 	c.equal[line]++
 	c.similar[message]++
 	return true
