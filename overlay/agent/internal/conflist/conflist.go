@@ -1,4 +1,4 @@
-// Package conflist makes the node's conflist, and keeps it and the executables that it names.
+// Package conflist renders the node's conflist, and keeps it and the executables that it names in place.
 //
 // The network's name identifies the owner of a conflist; leases, pods and tunnel are marked with the same name. A
 // running agent owns its file and replaces any content. The commands install and uninstall change the file only if it
@@ -39,7 +39,7 @@ const (
 
 // Settings describe the conflist and the executables. Call [Settings.Load] before other methods.
 type Settings struct {
-	Program string // names the records of executables
+	Program string // the owner in the record of installed executables
 
 	Network, Plugin, Bridge, Device string
 	Dir, Name                       string // of the conflist
@@ -54,7 +54,7 @@ type Settings struct {
 	TemplateFile string            // replaces Template, if it exists
 	BadTemplate  error             // why that file is invalid
 
-	BinDir, From string      // BinDir is empty if other means install the plugins
+	BinDir, From string      // BinDir is empty if something else installs the plugins
 	Builtin      cni.Builtin // the plugins whose source is this program
 	Replace      bool
 
@@ -66,26 +66,32 @@ type Settings struct {
 	keys         []Keys       // of a sample of the conflist
 	bundled      []string     // the executables that the agent installs
 	replaceable  []string     // the ones among them that the operator may have installed instead
-	inside       []string     // the IPAM plugins that are built into their plugins, and have no file
-	unusable     error        // why a wanted template does not tell the plugins
-	ownTemplate  bool         // of the program, not of an operator
-	portsRefused func() error // runs once: a trial delays the commits of other programs
+	embeddedIPAM []string     // the IPAM plugins that are built into their plugins, and have no file
+	unusable     error        // why the requested template cannot tell us which plugins it needs
+	ownTemplate  bool         // the template is the program's, not an operator's
+	portsRefused func() error // runs once, because the probe delays other programs' nftables commits
 }
 
 // Load reads the template and looks for the executables. The template may be absent, because Kubernetes mounts it from
 // an optional ConfigMap. An invalid one is not an error, because an agent works without it.
 func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	s.portsRefused = sync.OnceValue(func() error { return tryPorts(ctx) })
+
 	s.ownTemplate = s.Template != nil
 	if s.TemplateFile != "" {
 		if template, err := install.LoadTemplate(s.TemplateFile); errors.Is(err, fs.ErrNotExist) {
 			log.Info("no template for the conflist there, so it is the default", "path", s.TemplateFile)
-			s.unusable = s.ofTemplate(err)
+			s.unusable = s.templateError(err)
 		} else {
-			s.Template, s.BadTemplate, s.ownTemplate = template, s.ofTemplate(err), false
+			s.Template = template
+			s.BadTemplate = s.templateError(err)
+			s.ownTemplate = false
 		}
 	}
-	s.types, s.keys = []string{s.defaultType(), plugin.Type}, []Keys{{Type: s.defaultType()}}
+
+	// Start from the default conflist's plugins. A sample of the template replaces them below.
+	s.types = []string{s.defaultType(), plugin.Type}
+	s.keys = []Keys{{Type: s.defaultType()}}
 	if s.Plugin == "bridge" {
 		s.keys[0].Bridge = s.Bridge
 	}
@@ -93,9 +99,11 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 		s.types = append(s.types, s.typeOf(bandwidthType))
 	}
 	required := s.types
+
 	sample, err := s.sample()
 	if err != nil { // the template is to blame, not an image without the default plugins
-		s.unusable, required = err, nil
+		s.unusable = err
+		required = nil
 	}
 	if sample.List != nil {
 		s.types, s.keys = sample.PluginTypes(), KeysOf(sample.Text)
@@ -106,22 +114,27 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 			required = append(required, bandwidthType)
 		}
 	}
+
 	if s.BinDir == "" {
 		return
 	}
-	s.inside = s.builtInIPAM(ctx)
+	s.embeddedIPAM = s.builtInIPAM(ctx)
 	if s.startsWithOwn() && !host.IsExecutable(s.source(plugin.Type)) {
-		s.inside = append(s.inside, plugin.Type)
+		s.embeddedIPAM = append(s.embeddedIPAM, plugin.Type)
 	}
+
 	// These and ptp also serve the pods of an earlier or a later conflist.
 	usual := []string{s.typeOf(BridgeType), plugin.Type, s.typeOf(portmapType)}
-	for _, name := range slices.Concat(usual, s.types, []string{s.typeOf(PTPType)}, slices.Sorted(maps.Keys(s.Builtin))) {
+	candidates := slices.Concat(usual, s.types, []string{s.typeOf(PTPType)}, slices.Sorted(maps.Keys(s.Builtin)))
+	for _, name := range candidates {
 		wanted := slices.Contains(required, name) || host.IsExecutable(s.source(name))
 		if !wanted || name == LoopbackType || s.provides(name) {
 			continue
 		}
+
 		s.bundled = append(s.bundled, name)
-		if !slices.Contains(usual, name) && (s.Template != nil || !slices.Contains(required, name)) {
+		requiredByDefault := s.Template == nil && slices.Contains(required, name)
+		if !slices.Contains(usual, name) && !requiredByDefault {
 			s.replaceable = append(s.replaceable, name)
 		}
 	}
@@ -152,6 +165,7 @@ func (s Settings) sample() (File, error) {
 	if s.Template == nil && s.BadTemplate == nil {
 		return File{}, nil
 	}
+
 	var faults []error
 	both := []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("2001:db8::/64")}
 	for _, podCIDRs := range [][]netip.Prefix{both[:1], both, both[1:]} {
@@ -162,14 +176,15 @@ func (s Settings) sample() (File, error) {
 		}
 		faults = append(faults, err)
 	}
+
 	present, err := Read(s.Path())
 	if err != nil || present.Name != s.Network {
 		present = File{}
 	}
-	return present, faults[1] // with both families, a missing one does not hide the mistake
+	return present, faults[1] // the dual-stack error, in which a missing family cannot hide the real mistake
 }
 
-// First returns the keys of the first plugin of the conflist, which makes the interface of a pod.
+// First returns the keys of the conflist's first plugin, which creates the pod's interface.
 func (s Settings) First() Keys { return s.keys[0] }
 
 // UsedBridge returns the name of the bridge, or "" if the conflist does not use one. An unknown plugin in an operator's
@@ -188,9 +203,9 @@ func (s Settings) Path() string { return filepath.Join(s.Dir, s.Name) }
 // RulesDir returns the directory with the plugins' records of their nftables rules.
 func (s Settings) RulesDir() string { return filepath.Join(s.RunDir, "rules-"+s.Network) }
 
-// RemoteDir returns the directory with the socket for plugins, the queued DELs and the records of pods.
-// It is among the leases, because these survive a reboot and have the same path for agent and plugins.
-// The name of a network cannot begin with a dot.
+// RemoteDir returns the directory with the plugins' socket, the queued DELs and the pod records. It is next to the
+// leases, which survive a reboot and have the same path for agent and plugins. It cannot collide with them, because a
+// network name never begins with a dot.
 func RemoteDir(dataDir, network string) string {
 	return filepath.Join(cmp.Or(dataDir, hostlocal.DefaultDataDir), ".cnikit-agent", network)
 }
@@ -230,10 +245,11 @@ func (s Settings) Validate(podCIDRs []netip.Prefix, mtu int) error {
 	if err := cli.Absolute("-data-dir", s.DataDir); err != nil {
 		return err
 	}
+
 	if podCIDRs == nil {
 		podCIDRs = []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")} // any prefix works
 	}
-	_, err := s.renderDefault(s.pods(podCIDRs, mtu))
+	_, err := s.renderDefault(s.podNetwork(podCIDRs, mtu))
 	var field *cni.FieldError
 	if errors.As(err, &field) && flagOf(field.Key) != "" {
 		return cli.Invalid(flagOf(field.Key), field.Value, field.Reason, field.Fix)

@@ -48,26 +48,30 @@ func (s Settings) source(name string) string {
 
 // provides reports whether a plugin comes with the agent's executables.
 func (s Settings) provides(name string) bool {
-	return slices.Contains(s.bundled, name) || slices.Contains(s.inside, name)
+	return slices.Contains(s.bundled, name) || slices.Contains(s.embeddedIPAM, name)
 }
 
-// builtInIPAM asks the plugins that the agent installs about IPAM plugins without a file. A plugin must pass STATUS on
-// to its IPAM plugin, so one that succeeds has it built in.
+// builtInIPAM returns the IPAM plugins that have no executable because they are built into a plugin that the agent
+// installs. A plugin must forward STATUS to its IPAM plugin, so if STATUS succeeds, the IPAM plugin is built in.
 func (s Settings) builtInIPAM(ctx context.Context) (found []string) {
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
+
 	s.StatusFile, s.Device = "", "" // the answer must not depend on an agent
 	sample, _ := s.sample()         // empty without a template
 	_, _ = editPlugins(sample.Text, func(config map[string]json.RawMessage) bool {
-		config["cniVersion"], config["name"] = ordered.Quote("1.1.0"), ordered.Quote(s.Network)
+		config["cniVersion"] = ordered.Quote("1.1.0") // the first version with STATUS
+		config["name"] = ordered.Quote(s.Network)
 		text, _ := json.Marshal(config) // was decoded before
 		keys := KeysOf(text)[0]
 		ipam := keys.IPAM.Type
 		if ipam == "" || host.IsExecutable(s.source(ipam)) || host.HasFile(s.BinDir, ipam) {
 			return false
 		}
+
 		status := cni.Invocation{Command: cni.CommandStatus, Config: text, Path: []string{s.From}}
-		if _, err := (cni.Executors{s.Builtin, cni.Exec{Stderr: io.Discard}}).Execute(ctx, keys.Type, status); err == nil {
+		executors := cni.Executors{s.Builtin, cni.Exec{Stderr: io.Discard}}
+		if _, err := executors.Execute(ctx, keys.Type, status); err == nil {
 			found = append(found, ipam)
 		}
 		return false
@@ -81,6 +85,7 @@ func (s Settings) CheckExecutables() error {
 	if s.BinDir == "" {
 		return nil
 	}
+
 	var lacks []string
 	for _, name := range s.bundled {
 		if _, err := os.Stat(s.source(name)); errors.Is(err, fs.ErrNotExist) {
@@ -90,11 +95,11 @@ func (s Settings) CheckExecutables() error {
 	if len(lacks) == 0 {
 		return nil
 	}
-	return s.lacks(lacks)
+	return s.missingSourcesError(lacks)
 }
 
-// lacks returns the error for missing sources. A fault of the template comes first, because it may be the cause.
-func (s Settings) lacks(names []string) error {
+// missingSourcesError reports plugins that -executables lacks. A template fault comes first, as it may be the cause.
+func (s Settings) missingSourcesError(names []string) error {
 	err := cli.Invalid("-executables", s.From, "lacks "+strings.Join(names, " and "),
 		"give the directory that has the plugins")
 	if s.unusable != nil {
@@ -103,7 +108,7 @@ func (s Settings) lacks(names []string) error {
 	return err
 }
 
-// Explain adds the flag that replaces a foreign executable to an error.
+// Explain extends an error about another program's executable with the command that replaces it.
 func (s Settings) Explain(err error) error {
 	if !errors.Is(err, install.ErrForeign) {
 		return err
@@ -120,6 +125,7 @@ func (s Settings) newExecutables() (*install.Executables, error) {
 	for name := range s.Builtin {
 		sources[name] = self
 	}
+
 	e, err := install.NewExecutables("executables", s.BinDir, install.ExecutablesOptions{
 		From: s.From, Names: s.bundled, Yielding: s.replaceable, Replace: s.Replace, Owner: s.Program,
 		Sources: sources, Plugins: true, Phase: executablesPhase,
@@ -142,6 +148,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 				"or let it be replaced (-replace)", err)
 		}
 	}
+
 	if err := s.installPlugins(ctx); err != nil {
 		return err
 	}
@@ -152,6 +159,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 	if err := s.installLoopback(ctx); err != nil { // other runtimes work without it
 		log.Warn("the plugin loopback is not installed", "reason", err)
 	}
+
 	if len(podCIDRs) == 0 {
 		return nil
 	}
@@ -163,6 +171,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 	if err != nil {
 		log.Warn("the conflist lists the versions of CNI that all plugins speak", "reason", err)
 	}
+
 	if err := os.MkdirAll(s.Dir, 0o755); err != nil {
 		return err
 	}
@@ -175,11 +184,12 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 
 func (s Settings) installPlugins(ctx context.Context) error {
 	if len(s.bundled) == 0 {
-		return s.lacks(s.types)
+		return s.missingSourcesError(s.types)
 	}
 	if err := s.CheckExecutables(); err != nil {
 		return err
 	}
+
 	executables, err := s.newExecutables()
 	if err != nil {
 		return err
@@ -208,12 +218,14 @@ func (s Settings) missingPlugins(present File) reconcile.Findings {
 	if s.BinDir == "" || present.List == nil {
 		return nil
 	}
+
 	missing := slices.DeleteFunc(present.PluginTypes(), func(name string) bool {
 		return s.provides(name) || host.IsExecutable(filepath.Join(s.BinDir, name))
 	})
 	if len(missing) == 0 {
 		return nil
 	}
+
 	return reconcile.Findings{{
 		Code: codes.PluginMissing, Subject: s.Path(),
 		Message: fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached",
@@ -248,6 +260,7 @@ func (s Settings) otherPlugins() (paths []string) {
 				names = append(names, s.typeOf(bandwidthType))
 			}
 		}
+
 		for _, name := range names {
 			if !slices.Contains(s.bundled, name) {
 				paths = append(paths, filepath.Join(dir, name))
@@ -270,13 +283,14 @@ func (s Settings) newVersions() *install.Versions {
 		}
 		return s.BinDir
 	})
+
 	versions.Builtin = cni.Builtin{}
 	for name, handler := range s.Builtin {
 		if ours(name) {
 			versions.Builtin[name] = handler
 		}
 	}
-	for _, name := range s.inside {
+	for _, name := range s.embeddedIPAM {
 		versions.Builtin[name] = plugin.Plugin().Handler() // it has answered STATUS, so it is as new as ours
 	}
 	return versions
@@ -293,13 +307,14 @@ func (s Settings) commonVersions(ctx context.Context, versions *install.Versions
 		!slices.ContainsFunc(list.PluginTypes(), foreign) {
 		return conflist, nil
 	}
+
 	conflist, errs := versions.Agree(ctx, conflist)
 	return conflist, errors.Join(errs...)
 }
 
 // containerd runs a plugin of the type loopback for each pod. The name belongs to the reference plugins, so ours is
-// only a fallback. It has a record of its own, because earlier agents would remove it, or fail at uninstall after it
-// was replaced.
+// only a fallback. It has its own installation record, because older agents would otherwise remove it, or fail to
+// uninstall after it was replaced.
 
 // newLoopback returns the target that installs a file as loopback.
 func (s Settings) newLoopback(source string) (*install.Executables, error) {
@@ -309,7 +324,7 @@ func (s Settings) newLoopback(source string) (*install.Executables, error) {
 	})
 }
 
-// loopbackSource returns the path of a file that is the plugin under the name loopback, or "".
+// loopbackSource returns an executable that acts as the loopback plugin when it runs under that name, or "".
 func (s Settings) loopbackSource(ctx context.Context) string {
 	if s.BinDir == "" {
 		return ""
@@ -317,6 +332,7 @@ func (s Settings) loopbackSource(ctx context.Context) string {
 	if len(s.Builtin) > 0 && askAsLoopback(ctx, self, "supportedVersions", "CNI_COMMAND=VERSION") {
 		return self
 	}
+
 	for _, name := range []string{"cnikit-loopback", BridgeType, PTPType, LoopbackType} {
 		path := filepath.Join(s.From, name)
 		// An agent with plugins refuses VERSION under a wrong name, but an earlier cnikit-bridge answers under any.
@@ -328,15 +344,17 @@ func (s Settings) loopbackSource(ctx context.Context) string {
 	return ""
 }
 
-// askAsLoopback reports whether a file prints a text when it is executed as loopback. Plugins ignore the argument,
+// askAsLoopback reports whether a file prints want when it is executed as loopback. Plugins ignore the -help argument,
 // which keeps a file that is also an agent from starting.
 func askAsLoopback(ctx context.Context, path, want string, env ...string) bool {
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
+
 	cmd := exec.CommandContext(ctx, path, "-help")
-	cmd.Args[0], cmd.Env = LoopbackType, append([]string{}, env...)
+	cmd.Args[0] = LoopbackType
+	cmd.Env = append([]string{}, env...) // not nil, which would inherit our environment
 	cmd.Stdin = strings.NewReader(`{"cniVersion":"1.0.0"}`)
-	output, _ := cmd.CombinedOutput() // earlier plugins fail after their description
+	output, _ := cmd.CombinedOutput() // older plugins exit with an error after printing their description
 	return bytes.Contains(output, []byte(want))
 }
 
@@ -349,18 +367,20 @@ func (s Settings) installLoopback(ctx context.Context) error {
 			err = target.Install(ctx)
 		}
 	}
+
 	if missing := s.MissingLoopback(); missing != nil {
 		return errors.Join(missing[0], err)
 	}
 	return nil
 }
 
-// loopbackFindings returns the fault that the next round of the engine does not repair.
+// loopbackFindings reports a missing loopback plugin, unless the engine's next round will install it.
 func (k *Keeper) loopbackFindings(engine reconcile.Status) reconcile.Findings {
 	missing := k.MissingLoopback()
 	if k.loopback == nil || missing == nil {
 		return missing
 	}
+
 	for _, t := range engine.Targets {
 		switch {
 		case t.Name != k.loopback.Name():
@@ -376,10 +396,13 @@ func (k *Keeper) loopbackFindings(engine reconcile.Status) reconcile.Findings {
 
 // MissingLoopback returns a warning if the runtime finds our plugins, and may need a loopback that it does not find.
 func (s Settings) MissingLoopback() reconcile.Findings {
-	runtime, dirs := host.FindRuntime("/"), s.pluginDirs()
-	if runtime.File != "" && !runtime.RunsLoopback || !s.Installed("/", dirs) {
+	runtime := host.FindRuntime("/")
+	dirs := s.pluginDirs()
+	unneeded := runtime.File != "" && !runtime.RunsLoopback
+	if unneeded || !s.Installed("/", dirs) {
 		return nil
 	}
+
 	if slices.Contains(runtime.BinDirs, s.BinDir) {
 		dirs = runtime.BinDirs
 	}
@@ -404,11 +427,13 @@ func (s Settings) RemoveLoopback(ctx context.Context) error {
 	if s.BinDir == "" {
 		return nil
 	}
+
 	s.From = "/" // nothing is copied, so any directory is valid
 	target, err := s.newLoopback(LoopbackType)
 	if err != nil {
 		return err
 	}
+
 	entries, err := os.ReadDir(s.Dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err

@@ -30,10 +30,12 @@ func Read(path string) (File, error) {
 	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // a pipe would block
 		return File{}, fmt.Errorf("%s: is not a conflist, but a file of mode %v", path, info.Mode())
 	}
+
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return File{}, err
 	}
+
 	list, err := chain.Parse(text)
 	if err != nil {
 		return File{}, fmt.Errorf("%s: is not a conflist: %w", path, err)
@@ -56,7 +58,7 @@ func Subnets(conflist []byte) (subnets []netip.Prefix) {
 // Keys has the keys of a plugin that the agent reads.
 type Keys struct {
 	Type, Bridge string
-	Notify       any // another plugin may give it any form
+	Notify       any // another plugin may use this key with any JSON type
 
 	IPAM struct {
 		Type, DataDir string
@@ -71,17 +73,18 @@ type rangeKeys struct{ Subnet string }
 // Routes reports whether the plugin is known to route to each pod, without a bridge.
 func (k Keys) Routes() bool { return strings.HasSuffix(k.Type, "ptp") }
 
-// Ours reports whether the plugin is one of our two that make the interface of a pod.
+// Ours reports whether the plugin is cnikit-bridge or cnikit-ptp.
 func (k Keys) Ours() bool { return k.Type == BridgeType || k.Type == PTPType }
 
 // KeysOf returns the plugins of a conflist, or the only plugin of a configuration.
 func KeysOf(text []byte) []Keys {
 	var whole Keys
-	_ = json.Unmarshal(text, &whole) // a key of another form belongs to another plugin
+	_ = json.Unmarshal(text, &whole) // a key with another JSON type belongs to another plugin
 	all := whole.Plugins
 	if len(all) == 0 {
 		all = []Keys{whole}
 	}
+
 	for i, p := range all {
 		if strings.HasSuffix(p.Type, "bridge") {
 			all[i].Bridge = cmp.Or(p.Bridge, "cni0")
@@ -120,6 +123,7 @@ func (s Settings) Precedence() reconcile.Findings {
 	if err != nil {
 		return nil
 	}
+
 	for _, e := range entries {
 		if e.Name() >= s.Name {
 			break
@@ -153,6 +157,7 @@ func (s Settings) SetAside() (bool, error) {
 	if s.Name == "" {
 		return false, nil
 	}
+
 	err := os.Rename(s.Path(), s.asidePath())
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil
@@ -160,13 +165,14 @@ func (s Settings) SetAside() (bool, error) {
 	return err == nil, err
 }
 
-// PutBack undoes SetAside. A conflist that exists again is newer and stays.
+// PutBack undoes SetAside. If a conflist has been written since, that newer one stays.
 func (s Settings) PutBack() error {
 	if s.Name == "" {
 		return nil
 	}
+
 	var err error
-	if _, there := os.Lstat(s.Path()); there == nil {
+	if _, statErr := os.Lstat(s.Path()); statErr == nil {
 		err = os.Remove(s.asidePath())
 	} else {
 		err = os.Rename(s.asidePath(), s.Path())

@@ -34,8 +34,8 @@ type Keeper struct {
 
 	log         *slog.Logger
 	target      opaque.Table[string, install.File]
-	executables *install.Executables // nil: other means install the plugins
-	loopback    *install.Executables // nil: the agent does not bring it
+	executables *install.Executables // nil: something else installs the plugins
+	loopback    *install.Executables // nil: the agent does not ship it
 	needed      []reconcile.Target
 	versions    *install.Versions
 
@@ -58,10 +58,11 @@ type rendering struct {
 }
 
 // NewKeeper returns a keeper whose conflist waits for the given targets, and for the executables. It does not wait for
-// loopback, because other runtimes than containerd work without it.
+// loopback, because only containerd needs it.
 func NewKeeper(ctx context.Context, s Settings, log *slog.Logger, after []reconcile.Target) (_ *Keeper, err error) {
 	s.addNeedsReady = true
 	k := &Keeper{Settings: s, log: log, needed: slices.Clone(after), versions: s.newVersions()}
+
 	if len(s.bundled) > 0 {
 		if k.executables, err = s.newExecutables(); err != nil {
 			return nil, err
@@ -73,6 +74,7 @@ func NewKeeper(ctx context.Context, s Settings, log *slog.Logger, after []reconc
 			return nil, err
 		}
 	}
+
 	k.target, err = install.NewFiles("conflist", s.Dir, install.Options{
 		Names: []string{s.Name, s.Name + asideSuffix}, MakeDir: true, Phase: conflistPhase, After: k.needed,
 	})
@@ -124,6 +126,7 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 	if m := k.made; m != nil && slices.Equal(m.podCIDRs, podCIDRs) && m.mtu == mtu && m.serve == serve {
 		return m.content, nil
 	}
+
 	k.made = nil
 	content, err := k.Render(podCIDRs, mtu)
 	if err == nil {
@@ -133,8 +136,9 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 		content, err = k.withAgentKeys(content)
 	}
 	if err != nil {
-		return k.present(podCIDRs, err)
+		return k.keepExisting(podCIDRs, err)
 	}
+
 	content, err = k.commonVersions(ctx, k.versions, content)
 	if errors.Is(err, context.Canceled) {
 		return nil, err
@@ -144,17 +148,19 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 		k.log.Warn("the conflist lists the versions of CNI that all plugins speak; "+
 			"below 1.1.0 runtimes do not ask for the status of the network", "reason", mismatch)
 	}
-	k.versionsLogged, k.RenderErrors = mismatch, nil
+
+	k.versionsLogged = mismatch
+	k.RenderErrors = nil
 	if err == nil {
-		k.made = &rendering{podCIDRs, mtu, serve, content}
+		k.made = &rendering{podCIDRs: podCIDRs, mtu: mtu, serve: serve, content: content}
 	}
 	return content, nil
 }
 
-// present returns the present conflist if a new one cannot be made; err is the reason. An update
-// with a bad template must not harm the pods of a node, not even new pods. present fails if the
-// conflist is not ours, or is for other Pod CIDRs.
-func (k *Keeper) present(podCIDRs []netip.Prefix, err error) ([]byte, error) {
+// keepExisting returns the existing conflist when a new one cannot be rendered; err is the reason. An update with a
+// bad template must not harm a node's pods, not even new ones. It fails if the conflist is not ours, or is for other
+// Pod CIDRs.
+func (k *Keeper) keepExisting(podCIDRs []netip.Prefix, err error) ([]byte, error) {
 	if k.kept == nil {
 		k.kept = k.Own()
 	}
@@ -164,6 +170,7 @@ func (k *Keeper) present(podCIDRs []netip.Prefix, err error) ([]byte, error) {
 	case k.MadeFor != nil && !slices.Equal(k.MadeFor, podCIDRs):
 		return nil, fmt.Errorf("%w; the conflist that is there is for the Pod CIDRs %v", err, k.MadeFor)
 	}
+
 	if found := k.Invalid(err); !slices.Equal(found, k.RenderErrors) {
 		k.RenderErrors = found
 		k.log.Error("cannot make a new conflist, so the existing file stays", "error", err)
@@ -189,13 +196,15 @@ func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 	if err != nil || c.Name != s.Network || host.DeviceGone(s.Device) != "" {
 		return false
 	}
+
 	for _, cidr := range podCIDRs {
 		if !bytes.Contains(c.Text, []byte(`"`+cidr.String()+`"`)) {
 			return false
 		}
 	}
+
 	missing := func(name string) bool {
-		return !slices.Contains(s.inside, name) && !host.IsExecutable(filepath.Join(s.BinDir, name))
+		return !slices.Contains(s.embeddedIPAM, name) && !host.IsExecutable(filepath.Join(s.BinDir, name))
 	}
 	return s.BinDir == "" || !slices.ContainsFunc(c.PluginTypes(), missing)
 }
@@ -205,6 +214,7 @@ func (k *Keeper) Findings(ctx context.Context, engine reconcile.Status) reconcil
 	present, _ := Read(k.Path()) // absent, or about to be replaced
 	k.missing = append(k.missingPlugins(present), k.loopbackFindings(engine)...)
 	found := slices.Concat(k.fullRanges(ctx, present), k.Precedence(), k.missing, k.ignoredLimits())
+
 	before := k.portsIgnored
 	k.portsIgnored = k.IgnoredPorts()
 	if !errors.Is(k.portsIgnored, ErrPluginsUnseen) {
@@ -229,10 +239,10 @@ func (k *Keeper) HostPorts() string {
 	return "as in the conflist"
 }
 
-// Usage returns the use of the range sets at the last call of [Keeper.Findings].
+// Usage returns how full the IP range sets were at the last call of [Keeper.Findings].
 func (k *Keeper) Usage() []ipam.SetUsage { return *cmp.Or(k.usage.Load(), new([]ipam.SetUsage)) }
 
-// leasesTimeout limits the wait of a round for the lock of the leases, which a plugin that hangs may hold.
+// leasesTimeout limits how long a round waits for the lease lock, which a hung plugin may hold.
 const leasesTimeout = 250 * time.Millisecond
 
 // fullRanges returns a warning if new pods cannot get an address. The node stays ready: its pods
@@ -241,8 +251,10 @@ func (k *Keeper) fullRanges(ctx context.Context, present File) reconcile.Finding
 	if present.List == nil || present.Name != k.Network {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, leasesTimeout)
 	defer cancel()
+
 	if usage, err := plugin.Usage(ctx, present.Text); err == nil {
 		k.usage.Store(&usage)
 		if !slices.ContainsFunc(usage, func(set ipam.SetUsage) bool { return set.Used+set.Resting >= set.Size }) {
@@ -250,6 +262,7 @@ func (k *Keeper) fullRanges(ctx context.Context, present File) reconcile.Finding
 			return nil
 		}
 	}
+
 	var full *ipam.ExhaustedError
 	switch err := plugin.CheckFree(ctx, present.Text); {
 	case errors.As(err, &full):
@@ -270,11 +283,13 @@ func (s Settings) Differences(desired []byte) (lines []string) {
 	if err != nil {
 		return text.Causes(err)
 	}
+
 	before, after := leaves{}, leaves{}
 	before.add("", present.Text)
 	after.add("", desired)
 	both := maps.Clone(before)
 	maps.Copy(both, after)
+
 	for _, path := range slices.Sorted(maps.Keys(both)) {
 		if before[path] != after[path] {
 			lines = append(lines, fmt.Sprintf("%s: %s => %s",

@@ -21,8 +21,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// pods returns the network of a node's pods.
-func (s Settings) pods(podCIDRs []netip.Prefix, mtu int) install.Network {
+// podNetwork returns the values from which a node's conflist is rendered.
+func (s Settings) podNetwork(podCIDRs []netip.Prefix, mtu int) install.Network {
 	network := install.Network{
 		Name: s.Network, Bridge: s.Bridge, MTU: mtu, DataDir: s.DataDir, ReadyFile: s.StatusFile,
 		TunnelDevice: s.Device, AddNeedsReady: s.addNeedsReady, DisableGC: s.DisableGC, BridgeType: s.typeOf(BridgeType),
@@ -35,7 +35,7 @@ func (s Settings) pods(podCIDRs []netip.Prefix, mtu int) install.Network {
 
 // Render returns the conflist of a node.
 func (s Settings) Render(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
-	content, err := s.render(s.pods(podCIDRs, mtu))
+	content, err := s.render(s.podNetwork(podCIDRs, mtu))
 	if err != nil {
 		return nil, err
 	}
@@ -46,13 +46,15 @@ func (s Settings) render(network install.Network) ([]byte, error) {
 	if s.BadTemplate != nil {
 		return nil, s.BadTemplate
 	}
+
 	if s.Template != nil {
 		content, err := s.Template.Render(network)
 		if err == nil && s.Masqueraded {
 			content, err = withoutMasquerade(content)
 		}
-		return content, s.ofTemplate(err)
+		return content, s.templateError(err)
 	}
+
 	if s.noPortmap() == nil {
 		network.Chained = []json.RawMessage{chained(s.typeOf(portmapType), "portMappings")}
 	}
@@ -72,6 +74,7 @@ func (s Settings) renderDefault(network install.Network) ([]byte, error) {
 	if s.Plugin == "bridge" {
 		return install.Conflist(network)
 	}
+
 	template, err := install.ParseTemplate(strings.Replace(install.PTPTemplate, PTPType, s.typeOf(PTPType), 1))
 	if err != nil {
 		return nil, err
@@ -79,7 +82,8 @@ func (s Settings) renderDefault(network install.Network) ([]byte, error) {
 	return template.Render(network)
 }
 
-func (s Settings) ofTemplate(err error) error {
+// templateError adds the -conflist-template flag to an error, if the flag is set.
+func (s Settings) templateError(err error) error {
 	if err == nil || s.TemplateFile == "" {
 		return err
 	}
@@ -103,15 +107,18 @@ func withoutMasquerade(conflist []byte) ([]byte, error) {
 func (s Settings) withAgentKeys(conflist []byte) ([]byte, error) {
 	dir, _ := json.Marshal(s.RulesDir()) // cannot fail for a string
 	statusFile, _ := json.Marshal(s.StatusFile)
+
 	return editPlugins(conflist, func(plugin map[string]json.RawMessage) (changed bool) {
 		var keys struct {
 			Type                string
 			IPMasq, MACSpoofChk bool
 		}
 		text, _ := json.Marshal(plugin) // was decoded before
-		_ = json.Unmarshal(text, &keys) // a key of another form belongs to another plugin
+		_ = json.Unmarshal(text, &keys) // a key with another JSON type belongs to another plugin
+
 		ours := s.Is(keys.Type, BridgeType) || s.Is(keys.Type, PTPType)
-		if s.Is(keys.Type, portmapType) || ours && (keys.IPMasq || keys.MACSpoofChk) { // it writes rules
+		writesRules := keys.IPMasq || keys.MACSpoofChk
+		if s.Is(keys.Type, portmapType) || (ours && writesRules) {
 			plugin["rulesDir"], changed = dir, true
 		}
 		if ours && bytes.Equal(plugin["readyFile"], statusFile) && plugin["addNeedsReady"] == nil {
@@ -142,10 +149,12 @@ func editList[P any](conflist []byte, edit func([]P) (_ []P, changed bool)) ([]b
 	if err := json.Unmarshal(list["plugins"], &plugins); err != nil {
 		return nil, err
 	}
+
 	plugins, changed := edit(plugins)
 	if !changed {
 		return conflist, nil
 	}
+
 	list["plugins"], _ = json.Marshal(plugins) // was decoded before
 	return json.MarshalIndent(list, "", "  ")
 }
@@ -153,10 +162,10 @@ func editList[P any](conflist []byte, edit func([]P) (_ []P, changed bool)) ([]b
 // Services are the services of the agent that the conflist names.
 type Services struct{ IPAM, Notices, Gate bool }
 
-// Gated reports whether the plugins decide by the gate. With notices, all pods wait for the agent.
+// Gated reports whether the gate decides which pods wait for the agent. With Notices, all of them wait.
 func (s Services) Gated() bool { return s.Gate && !s.Notices }
 
-// withServices adds the keys that lead the plugins of a conflist to the agent.
+// withServices adds the keys that connect a conflist's plugins to the agent.
 func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) {
 	var list map[string]any
 	decoder := json.NewDecoder(bytes.NewReader(conflist))
@@ -164,11 +173,13 @@ func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) 
 	if err := decoder.Decode(&list); err != nil {
 		return nil, err
 	}
+
 	members, _ := list["plugins"].([]any)
 	if (serve.Notices || serve.Gate) && s.chainsNotices() {
 		members = slices.Insert(members, 1, any(map[string]any{"type": s.typeOf(NoticesType)})) // before host ports open
 		list["plugins"] = members
 	}
+
 	if serve.IPAM && !s.connect(members, useIPAM) {
 		return nil, fmt.Errorf("-serve=ipam: the conflist does not use %s; "+
 			"name it in ipam.type of the template, or do not serve ipam", plugin.Type)
@@ -180,18 +191,20 @@ func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) 
 	}
 	useGate := func(config map[string]any) bool { return s.useGate(config, serve) }
 	gated := serve.Gated() && s.connect(members, useGate)
+
 	if !gated && !serve.IPAM && !serve.Notices {
 		return conflist, nil
 	}
 	return json.MarshalIndent(list, "", "  ")
 }
 
-// useGate uses only keys that released plugins accept: after a rollback, a runtime deletes a pod with the
-// conflist of its ADD.
+// useGate enables the gate in a plugin that sends notices, and reports whether it did. It uses only keys that released
+// plugins accept: after a rollback, a runtime deletes a pod with the conflist of its ADD.
 func (s Settings) useGate(config map[string]any, serve Services) bool {
 	if !s.useNotices(config) {
 		return false
 	}
+
 	settings := agentSettings(config)
 	settings["gate"] = true
 	if !serve.IPAM {
@@ -214,12 +227,14 @@ func agentSettings(config map[string]any) map[string]any {
 func (s Settings) connect(members []any, use func(config map[string]any) bool) (found bool) {
 	for _, member := range members {
 		if config, _ := member.(map[string]any); use(config) {
-			agentSettings(config)["socket"], found = Socket(s.DataDir, s.Network), true
+			agentSettings(config)["socket"] = Socket(s.DataDir, s.Network)
+			found = true
 		}
 	}
 	return found
 }
 
+// useIPAM makes a plugin with cnikit-ipam get its IPs from the agent, and reports whether it did.
 func useIPAM(config map[string]any) bool {
 	ipam, _ := config["ipam"].(map[string]any)
 	if ipam["type"] != plugin.Type {
@@ -229,6 +244,7 @@ func useIPAM(config map[string]any) bool {
 	return true
 }
 
+// useNotices enables notices in a plugin that can send them, and reports whether it did.
 func (s Settings) useNotices(config map[string]any) bool {
 	plugin, _ := config["type"].(string)
 	if !s.sendsNotices(Keys{Type: plugin, Notify: config["notify"]}) {
@@ -238,7 +254,7 @@ func (s Settings) useNotices(config map[string]any) bool {
 	return true
 }
 
-// sendsNotices accepts a plugin of any type, if the template says that it sends notices. The end of a type is not
+// sendsNotices accepts a plugin of any type, if the template says that it sends notices. A type's suffix is not
 // enough, because another project's plugin may report to its own agent.
 func (s Settings) sendsNotices(k Keys) bool {
 	if k.Notify != nil {
@@ -261,7 +277,7 @@ func (s Settings) chainsNotices() bool {
 var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins; " +
 	"give -bin-dir, or a -conflist-template with " + portmapType)
 
-// noPortmap returns the reason why the default conflist lacks the plugin for ports, or nil. A plugin that the runtime
+// noPortmap returns the reason why the default conflist lacks the portmap plugin, or nil. A plugin that the runtime
 // does not find would fail every pod, and without nf_tables its STATUS would take the whole node out of service.
 func (s Settings) noPortmap() error {
 	dirs := []string{s.From}
@@ -271,6 +287,7 @@ func (s Settings) noPortmap() error {
 			return ErrPluginsUnseen
 		}
 	}
+
 	if name := s.typeOf(portmapType); !slices.Contains(s.bundled, name) && !host.HasPlugin("/", dirs, name) {
 		return reconcile.Finding{
 			Code: codes.HostPortsIgnored, Message: text.Cell(dirs) + " lacks " + name, Fix: "put it there",
@@ -279,7 +296,7 @@ func (s Settings) noPortmap() error {
 	return s.portsRefused()
 }
 
-// tryPorts returns the reason why the kernel refuses the table for host ports, or nil.
+// tryPorts returns the reason why the kernel rejects portmap's nftables table, or nil.
 func tryPorts(ctx context.Context) error {
 	_, err := portmap.Plugin().Handler().Handle(ctx, cni.Invocation{
 		Command: cni.CommandStatus, Config: []byte(`{"cniVersion": "1.1.0", "name": "ports", "type": "` + portmapType + `"}`),
@@ -290,7 +307,7 @@ func tryPorts(ctx context.Context) error {
 	return nil
 }
 
-// IgnoredPorts returns an error if the default conflist is in use, and lacks the plugin for ports.
+// IgnoredPorts returns an error if the default conflist is in use, and lacks the portmap plugin.
 func (s Settings) IgnoredPorts() error {
 	if s.Template != nil || s.BadTemplate != nil {
 		return nil
@@ -306,8 +323,8 @@ func PortFindings(err error) reconcile.Findings {
 	return text.Findings(codes.HostPortsIgnored, "hostPort", err)
 }
 
-// withBandwidth appends the plugin for bandwidth limits if the settings ask for it, unless a plugin of the conflist
-// already takes the limits: two plugins would compete for the root qdisc.
+// withBandwidth appends the bandwidth plugin if the settings ask for it, unless another plugin in the conflist
+// already applies the limits: the two would compete for the root qdisc.
 func (s Settings) withBandwidth(conflist []byte) ([]byte, error) {
 	if !s.Bandwidth || s.ignoredLimits() != nil {
 		return conflist, nil
@@ -323,20 +340,23 @@ func (s Settings) limitsBandwidth(plugin json.RawMessage) bool {
 		Type         string
 		Capabilities struct{ Bandwidth bool }
 	}
-	_ = json.Unmarshal(plugin, &keys) // a key of another form belongs to another plugin
+	_ = json.Unmarshal(plugin, &keys) // a key with another JSON type belongs to another plugin
 	return keys.Capabilities.Bandwidth || s.Is(keys.Type, bandwidthType) || keys.Type == "bandwidth"
 }
 
-// ignoredLimits returns a warning if other means install the plugins, and have omitted the one for bandwidth: it would
-// fail every pod. An agent that does not see the runtime's plugins trusts the flag.
+// ignoredLimits returns a warning if something else installs the plugins and has omitted the bandwidth plugin, so that
+// chaining it would fail every pod. An agent that does not see the runtime's plugins trusts the flag.
 func (s Settings) ignoredLimits() reconcile.Findings {
 	if !s.Bandwidth || s.BinDir != "" {
 		return nil
 	}
-	dirs, name := s.pluginDirs(), s.typeOf(bandwidthType)
+
+	dirs := s.pluginDirs()
+	name := s.typeOf(bandwidthType)
 	if !host.HasPlugin("/", dirs, s.defaultType()) || host.HasPlugin("/", dirs, name) {
 		return nil
 	}
+
 	return reconcile.Findings{{
 		Code: codes.BandwidthIgnored, Subject: name,
 		Message: fmt.Sprintf("the bandwidth annotations of pods are ignored: %s lacks %s", text.Cell(dirs), name),
