@@ -1,4 +1,4 @@
-// Package doctor has the checks of the command check, and prints their results.
+// Package doctor runs the checks of the check command, and prints their results.
 package doctor
 
 import (
@@ -56,6 +56,7 @@ func (d *Doctor) directories() (found reconcile.Findings) {
 		if dir == "" {
 			continue
 		}
+
 		for errors.Is(host.Writable(dir), fs.ErrNotExist) {
 			dir = filepath.Dir(dir)
 		}
@@ -69,7 +70,7 @@ func (d *Doctor) directories() (found reconcile.Findings) {
 	return found
 }
 
-// LinkKinds checks that the kernel has the kinds of links for pods, and VXLAN for a backend with such a device.
+// LinkKinds checks that the kernel supports the link kinds that pods need, and VXLAN if the backend uses it.
 func (d *Doctor) LinkKinds(deviceKind string) {
 	kinds := []string{"veth"}
 	if d.Files.UsedBridge() != "" {
@@ -78,6 +79,7 @@ func (d *Doctor) LinkKinds(deviceKind string) {
 	if deviceKind == "vxlan" { // a backend reports other kinds as obstacles
 		kinds = append(kinds, deviceKind)
 	}
+
 	var faults reconcile.Findings
 	for _, kind := range kinds {
 		if err := netif.CheckKind(kind); err != nil {
@@ -90,9 +92,10 @@ func (d *Doctor) LinkKinds(deviceKind string) {
 	d.Check("kernel", "has "+strings.Join(kinds, ", "), faults...)
 }
 
-// Nodes prints the own node and the problems. faults are the errors of the source.
+// Nodes prints the local node and the topology's problems. faults are the source's errors.
 func (d *Doctor) Nodes(ctx context.Context, own string, t overlay.Topology, faults reconcile.Findings) {
 	d.observeFlannel(ctx, t)
+
 	var good string
 	var others reconcile.Findings
 	for _, p := range t.Problems {
@@ -102,11 +105,13 @@ func (d *Doctor) Nodes(ctx context.Context, own string, t overlay.Topology, faul
 			others = append(others, status.ProblemFinding(p))
 		}
 	}
+
 	if t.Self != nil {
 		good = fmt.Sprintf("%s at %v with pods in %s; peers: %d",
 			t.Self.Name, t.Self.Underlay, text.Cell(t.Self.PodCIDRs), len(t.Peers))
 	}
 	d.Check("nodes", good, faults...)
+
 	if t.Self != nil && t.Self.Public.IsValid() {
 		d.Notef("nodes", codes.BehindNAT,
 			"this host does not have the node's address %v, so NAT must translate it to %v and back",
@@ -128,6 +133,7 @@ func (d *Doctor) Sysctls(plan reconcile.Plan, newLinks []string, forwards bool) 
 			if !strings.HasPrefix(c.Key, "net/") || strings.Count(c.Key, "/") < 2 {
 				continue
 			}
+
 			forwards = true
 			if c.Op == reconcile.Create && slices.Contains(newLinks, path.Base(path.Dir(c.Key))) {
 				continue
@@ -140,12 +146,13 @@ func (d *Doctor) Sysctls(plan reconcile.Plan, newLinks []string, forwards bool) 
 			}
 		}
 	}
+
 	if forwards {
 		d.Check("sysctls", "forwarding is on, or the agent can switch it on", faults...)
 	}
 }
 
-// Routes prints the findings of the backend. The topic flannel has the fix for flannel's routes.
+// Routes prints the backend's findings. It leaves flannel's routes to [Doctor.Migration], which has their fix.
 func (d *Doctor) Routes(found reconcile.Findings) {
 	good := "foreign routes and filters do not divert packets of pods"
 	if slices.ContainsFunc(found, d.ofFlannel) {
@@ -156,13 +163,14 @@ func (d *Doctor) Routes(found reconcile.Findings) {
 
 // Host checks the runtime, the plugins, the mounts, and the remains of other networks.
 func (d *Doctor) Host() {
-	d.runtime()
-	d.plugins()
-	d.namespaces()
-	d.leftovers()
+	d.checkRuntime()
+	d.checkPlugins()
+	d.checkNetNSMount()
+	d.checkLeftovers()
 }
 
-func (d *Doctor) runtime() {
+// checkRuntime checks that the container runtime uses our directories, and finds a loopback plugin if it needs one.
+func (d *Doctor) checkRuntime() {
 	c := host.FindRuntime(d.HostRoot)
 	if c.File == "" {
 		d.Notef("runtime", codes.CheckSkipped,
@@ -174,9 +182,10 @@ func (d *Doctor) runtime() {
 		d.Notef("runtime", codes.CheckSkipped, "its directories are not checked, because they are uncertain: %v", c.Doubt)
 		return
 	}
+
 	differs := func(flag, ours string, theirs []string) reconcile.Findings {
-		if ours == "" ||
-			slices.ContainsFunc(theirs, func(dir string) bool { return host.SameFile(filepath.Join(d.HostRoot, dir), ours) }) {
+		isOurs := func(dir string) bool { return host.SameFile(filepath.Join(d.HostRoot, dir), ours) }
+		if ours == "" || slices.ContainsFunc(theirs, isOurs) {
 			return nil
 		}
 		return reconcile.Findings{{
@@ -187,6 +196,7 @@ func (d *Doctor) runtime() {
 	}
 	d.Check("runtime", fmt.Sprintf("uses %s and %s (%s)", text.Cell(c.ConfDirs), text.Cell(c.BinDirs), c.File),
 		slices.Concat(differs("-conf-dir", d.Files.Dir, c.ConfDirs), differs("-bin-dir", d.Files.BinDir, c.BinDirs))...)
+
 	switch {
 	case !c.RunsLoopback || host.HasPlugin(d.HostRoot, c.BinDirs, conflist.LoopbackType):
 	case d.Files.Installed(d.HostRoot, c.BinDirs):
@@ -196,14 +206,15 @@ func (d *Doctor) runtime() {
 	}
 }
 
-func (d *Doctor) plugins() {
+func (d *Doctor) checkPlugins() {
 	files := d.Files
 	d.Fail("plugins", files.MissingPlugins()...)
 	d.Fail("plugins", text.Findings(codes.PluginMissing, files.From, files.CheckExecutables())...)
 	d.Fail("plugins", files.Invalid(files.BadTemplate)...)
-	if host.FindRuntime(d.HostRoot).File == "" { // otherwise the check of the runtime has the result
+	if host.FindRuntime(d.HostRoot).File == "" { // otherwise checkRuntime has covered it
 		d.Fail("plugins", files.MissingLoopback()...)
 	}
+
 	// The kernel modules for hostPort are optional, whereas a missing plugin is a broken installation.
 	if err := files.IgnoredPorts(); errors.Is(err, conflist.ErrPluginsUnseen) || errors.Is(err, errors.ErrUnsupported) {
 		d.Note("plugins", conflist.PortFindings(err)...)
@@ -212,9 +223,10 @@ func (d *Doctor) plugins() {
 	}
 }
 
-// namespaces notes a mount that does not receive later mounts. It shows the namespaces that are older than the
-// container. It does not keep them alive: the kernel detaches the copies of a mount when the runtime removes its file.
-func (d *Doctor) namespaces() {
+// checkNetNSMount notes if /var/run/netns lacks mount propagation. A container then sees only the namespaces that are
+// older than itself. It does not keep them alive: the kernel detaches all copies of a mount when the runtime removes
+// its file.
+func (d *Doctor) checkNetNSMount() {
 	const dir = "/var/run/netns"
 	if m := host.MountOf(dir); m.Kind != "" && !m.Propagates {
 		d.Note("mounts", reconcile.Finding{
@@ -227,14 +239,16 @@ func (d *Doctor) namespaces() {
 	}
 }
 
-func (d *Doctor) leftovers() {
+// checkLeftovers looks for the configuration files and interfaces of other CNIs.
+func (d *Doctor) checkLeftovers() {
 	d.Check("other CNIs", "no configuration comes before "+d.Files.Name, d.Files.Precedence()...)
 	owners := map[string]string{
 		"vxlan.calico": "Calico", "vxlan-v6.calico": "Calico",
 		"cilium_host": "Cilium", "cilium_vxlan": "Cilium", "cilium_geneve": "Cilium", "weave": "Weave Net",
 		"kube-bridge": "kube-router", "antrea-gw0": "Antrea", "ovn-k8s-mp0": "OVN-Kubernetes", "ovn0": "Kube-OVN",
 	}
-	links, _ := host.Links() // the check of the permissions reports the cause
+
+	links, _ := host.Links() // Permissions reports the cause
 	for _, link := range links {
 		if owner := owners[link.Name]; owner != "" && link.Name != d.Files.Bridge && link.Name != d.Files.Device {
 			d.Note("other CNIs", reconcile.Finding{
@@ -246,8 +260,8 @@ func (d *Doctor) leftovers() {
 	}
 }
 
-// Peers looks for firewalls and narrow paths between the nodes, and returns the nodes that it has pinged. agent is the
-// report of the running agent, or zero.
+// Peers looks for firewalls and low path MTUs between the nodes, and returns the nodes that it has pinged. agent is
+// the report of the running agent, or zero.
 func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.Description,
 	agent status.Report,
 ) []overlay.Peer {
@@ -258,6 +272,7 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 	if len(sample) == 0 {
 		return nil
 	}
+
 	if !agent.Ready {
 		d.Notef("peers", codes.CheckSkipped,
 			"are not pinged, so a firewall that drops %s is not found; run this again when the agent is ready",
@@ -272,10 +287,12 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 		d.Notef("peers", codes.CheckSkipped, "are not pinged: %v; run this with the capability NET_RAW", err)
 		return nil
 	}
+
 	blocked, down := probe.Silent(ctx, *t.Self, sample)
 	if ctx.Err() != nil {
 		return nil
 	}
+
 	fault := func(code string, peers []overlay.Peer, symptom, other string) reconcile.Findings {
 		if len(peers) == 0 {
 			return nil
@@ -287,25 +304,29 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 				probe.Traffic(*t.Self, peers[0], backend), other),
 		}}
 	}
+
 	unanswered := fault(codes.PeerUnreachable, down, "do not answer at all", "the node is up")
 	if len(down) < len(sample) { // not a fault of this host
 		d.Note("peers", unanswered...)
 	}
-	d.Check("peers", fmt.Sprintf("%d of %d pinged nodes answer on the path of pods", len(sample)-len(down), len(sample)),
-		append(fault(codes.TunnelBlocked, blocked, "answer only on the underlay", "its agent is ready"), unanswered...)...)
+	good := fmt.Sprintf("%d of %d pinged nodes answer on the path of pods", len(sample)-len(down), len(sample))
+	underlayOnly := fault(codes.TunnelBlocked, blocked, "answer only on the underlay", "its agent is ready")
+	d.Check("peers", good, append(underlayOnly, unanswered...)...)
+
 	silent := slices.Concat(blocked, down)
 	answering := slices.DeleteFunc(slices.Clone(sample), func(peer overlay.Peer) bool {
 		return slices.ContainsFunc(silent, func(other overlay.Peer) bool { return other.Name == peer.Name })
 	})
-	d.pathMTU(ctx, *t.Self, answering, agent.MTU)
+	d.checkPathMTU(ctx, *t.Self, answering, agent.MTU)
 	return sample
 }
 
-// pathMTU checks that the paths to peers carry the largest packets of pods.
-func (d *Doctor) pathMTU(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu int) {
+// checkPathMTU checks that the paths to peers carry packets as large as the pod MTU.
+func (d *Doctor) checkPathMTU(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu int) {
 	if len(peers) == 0 || mtu == 0 {
 		return
 	}
+
 	switch narrow := probe.Narrow(ctx, self, peers, mtu); {
 	case ctx.Err() != nil:
 	case len(narrow) == 0:

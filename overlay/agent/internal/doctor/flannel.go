@@ -23,7 +23,7 @@ type flannelState struct {
 
 func (d *Doctor) observeFlannel(ctx context.Context, t overlay.Topology) {
 	state, err := d.Flannel.Observe(ctx, t)
-	d.observed = &flannelState{state, t.Self, err}
+	d.observed = &flannelState{State: state, self: t.Self, err: err}
 }
 
 // ofFlannel reports whether a finding is about one of flannel's routes.
@@ -31,50 +31,53 @@ func (d *Doctor) ofFlannel(f reconcile.Finding) bool {
 	return d.observed != nil && d.observed.Explains(f)
 }
 
-func (d *Doctor) pending(format string, args ...any) {
+func (d *Doctor) notePending(format string, args ...any) {
 	d.Notef("flannel", codes.FlannelPending, format, args...)
 }
 
-// Migration names the next step of a change from flannel, and must follow all other checks. It never advises a change
-// of one node: the other nodes may still send to its devices.
+// Migration names the next step of a migration from flannel, and must follow all other checks. It never advises
+// changing a single node, because the other nodes may still send to its devices.
 func (d *Doctor) Migration(ctx context.Context) {
 	if d.observed == nil {
 		d.observeFlannel(ctx, overlay.Topology{})
 	}
 	c, s := d.Flannel, d.observed
 	if c.Step == "" {
-		d.unplanned()
+		d.reportUnplanned()
 		return
 	}
+
 	faults := text.Findings(codes.FlannelBlocked, "", s.err, c.Obstacles(s.State), s.StrictFilters())
 	if len(faults) > 0 {
 		d.Fail("flannel", faults...)
 		return
 	}
+
 	switch {
 	case s.self == nil:
-		d.pending("the next step is not known without this node's record")
+		d.notePending("the next step is not known without this node's record")
 	case c.Step == flannel.Beside:
-		d.beside()
+		d.reportBeside()
 	case s.Leading > 0:
-		d.pending("%d routes of flannel are still in use; wait for the agent, or see its warnings", s.Leading)
+		d.notePending("%d routes of flannel are still in use; wait for the agent, or see its warnings", s.Leading)
 	case !s.Found() && s.OldPods > 0:
-		d.pending("is gone, but %d of its pods run; set flannel= when no node has any, %s", s.OldPods, keepValues)
+		d.notePending("is gone, but %d of its pods run; set flannel= when no node has any, %s", s.OldPods, keepValues)
 	case !s.Found():
 		d.OK("flannel", "is gone, with all its pods; set flannel= when all nodes say so, "+keepValues)
 	case c.Step == flannel.Bypass:
-		d.bypass()
+		d.reportBypass()
 	default:
-		d.pending("is not removed yet: %v; see that flanneld is gone, and that the agent has no faults", s.State)
+		d.notePending("is not removed yet: %v; see that flanneld is gone, and that the agent has no faults", s.State)
 	}
 }
 
-// unplanned reports a flannel that the agent does not expect. That is a fault as soon as its routes divert packets.
-func (d *Doctor) unplanned() {
+// reportUnplanned reports flannel on a node without -flannel. That is a fault as soon as its routes divert packets.
+func (d *Doctor) reportUnplanned() {
 	s := d.observed
 	if !s.Found() {
 		return
 	}
+
 	advice := "is on this node (" + s.String() + "); do not delete anything of it on single nodes; " +
 		"next: deploy with the preset from-flannel.yaml, which sets flannel=beside, see " + flannel.Page
 	if err := d.Flannel.Unsupported(s.State); err != nil {
@@ -82,6 +85,7 @@ func (d *Doctor) unplanned() {
 	} else if s.Conflist == nil {
 		advice = "has left " + s.String() + "; set flannel=remove if flanneld is gone from all nodes, see " + flannel.Page
 	}
+
 	found := reconcile.Finding{Code: codes.FlannelPresent, Message: advice}
 	if s.Leading > 0 {
 		d.Fail("flannel", found)
@@ -90,36 +94,39 @@ func (d *Doctor) unplanned() {
 	}
 }
 
-// bypass advises deleting flannel only if nothing depends on it, and nothing suggests a step back.
-func (d *Doctor) bypass() {
+// reportBypass advises deleting flannel only if nothing depends on it, and no fault suggests a rollback.
+func (d *Doctor) reportBypass() {
 	switch err := d.Flannel.Dependents(d.observed.State); {
 	case err != nil:
-		d.pending("is still needed: %s", text.OneLine(err.Error()))
+		d.notePending("is still needed: %s", text.OneLine(err.Error()))
 	case d.Faults > 0:
-		d.pending("is bypassed; keep it until the faults above are fixed, or go back to flannel=beside")
+		d.notePending("is bypassed; keep it until the faults above are fixed, or go back to flannel=beside")
 	default:
 		d.OK("flannel", "does not carry packets of this node; "+
 			"next, when all nodes say so: delete flannel's DaemonSet, then set flannel=remove")
 	}
 }
 
-func (d *Doctor) beside() {
+// reportBeside reports whether the node is ready for -flannel=bypass.
+func (d *Doctor) reportBeside() {
 	s := d.observed
 	switch {
 	case !s.Found():
-		d.pending("is not on this node; to go back, install it; otherwise set flannel=remove")
+		d.notePending("is not on this node; to go back, install it; otherwise set flannel=remove")
 		return
 	case s.Missing > 0:
-		d.pending("lacks routes to %d Pod CIDRs, so our tunnel carries their packets; "+
+		d.notePending("lacks routes to %d Pod CIDRs, so our tunnel carries their packets; "+
 			"before you go back, restart flanneld on all nodes", s.Missing)
 	}
+
 	for _, cidr := range s.NewFamilies() {
-		d.pending("has no subnet for the Pod CIDR %v, so only new pods get addresses of that family", cidr)
+		d.notePending("has no subnet for the Pod CIDR %v, so only new pods get addresses of that family", cidr)
 	}
 	if !s.SendsFrom(netip.AddrPortFrom(s.self.Underlay, uint16(d.Flannel.Port))) {
-		d.pending("does not use UDP port %d at %v, as our tunnel does; let firewalls pass it before the next step",
+		d.notePending("does not use UDP port %d at %v, as our tunnel does; let firewalls pass it before the next step",
 			d.Flannel.Port, s.self.Underlay)
 	}
+
 	if s.Missing == 0 {
 		d.OK("flannel", "carries the packets of this node; next, when the agents of all nodes are ready: "+
 			"set flannel=bypass")

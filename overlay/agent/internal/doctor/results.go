@@ -30,7 +30,7 @@ type Report struct {
 
 // A Result is one line of the output. A good result has only a message.
 type Result struct {
-	Verdict verdict `json:"level"` // this released key hides the finding's
+	Verdict verdict `json:"level"` // a released JSON key, which shadows Finding.Level
 	Topic   string  `json:"topic"`
 	reconcile.Finding
 
