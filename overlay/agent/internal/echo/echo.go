@@ -18,18 +18,20 @@ const (
 	bulkBytes   = 64 << 10 // fits into the sockets' buffers, so the client can write it all before it reads
 )
 
-// Serve returns what clients send to the addresses, until ctx ends or the lifetime is over.
+// Serve listens on the addresses and echoes what clients send, until ctx ends or the lifetime is over.
 func Serve(ctx context.Context, addresses []string, lifetime time.Duration) error {
 	var running sync.WaitGroup
 	defer running.Wait()
 	ctx, cancel := context.WithTimeout(ctx, lifetime)
 	defer cancel()
+
 	for _, address := range addresses {
 		listener, err := net.Listen("tcp", address)
 		if err != nil {
 			return err
 		}
 		context.AfterFunc(ctx, func() { _ = listener.Close() })
+
 		running.Go(func() {
 			for ctx.Err() == nil {
 				conn, err := listener.Accept()
@@ -41,6 +43,7 @@ func Serve(ctx context.Context, addresses []string, lifetime time.Duration) erro
 			}
 		})
 	}
+
 	<-ctx.Done()
 	return nil
 }
@@ -71,20 +74,22 @@ func Try(ctx context.Context, addresses, names []string, timeout time.Duration) 
 				if err != nil {
 					r.Error = err.Error()
 				}
+
 				mu.Lock()
 				defer mu.Unlock()
 				results[target] = r
 			})
 		}
 	}
+
 	start(addresses, connect)
 	start(names, resolve)
 	running.Wait()
 	return results
 }
 
-// retry starts afresh after a short time, because a connection that began before its Service existed is never
-// translated.
+// retry repeats an attempt until it succeeds or the timeout passes. Each attempt is short, because a connection that
+// began before its Service existed is never DNATed.
 func retry(ctx context.Context, timeout time.Duration, attempt func(context.Context) error) error {
 	for end := time.Now().Add(timeout); ; {
 		limited, cancel := context.WithTimeout(ctx, attemptTime)
@@ -114,6 +119,7 @@ func connect(ctx context.Context, address string, timeout time.Duration) (r Resu
 		return r, err
 	}
 	defer conn.Close() //nolint:errcheck // the answers prove the writes
+
 	// Bulk data alone proves little: virtual links pass it as offloaded packets, whatever their MTU.
 	for _, size := range []int{1, fullSegment(conn.LocalAddr().(*net.TCPAddr).IP), bulkBytes} {
 		if err := exchange(conn, size, timeout); err != nil {
@@ -128,6 +134,7 @@ func exchange(conn net.Conn, size int, timeout time.Duration) error {
 	if err := conn.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
 	}
+
 	data := make([]byte, size)
 	if _, err := conn.Write(data); err != nil {
 		return err
@@ -142,7 +149,8 @@ func fullSegment(local net.IP) int {
 	if local.To4() == nil {
 		headers = 40 + 32
 	}
-	links, _ := net.Interfaces() // without them, the bulk data remains
+
+	links, _ := net.Interfaces() // on error, fall back on bulkBytes
 	for _, link := range links {
 		addresses, _ := link.Addrs()
 		for _, a := range addresses {
