@@ -43,13 +43,18 @@ func findConflist(dir string) *Conflist {
 			!slices.Contains([]string{".conf", ".conflist", ".json"}, filepath.Ext(path)) {
 			continue
 		}
+
 		var whole Conflist
 		text, _ := os.ReadFile(path)
-		_ = json.Unmarshal(text, &whole) // a key of another form belongs to another plugin
+		_ = json.Unmarshal(text, &whole) // a key with another JSON type belongs to another plugin
+
+		// Take the first plugin of a conflist, or else the file's only plugin.
 		if f := append(whole.Plugins, whole)[0]; f.Type == pluginType {
 			f.Path, f.Name = path, whole.Name
-			f.Delegate.Type, f.Delegate.Bridge = cmp.Or(f.Delegate.Type, "bridge"), cmp.Or(f.Delegate.Bridge, "cni0")
-			f.IPAM.Type, f.IPAM.DataDir = cmp.Or(f.IPAM.Type, "host-local"), cmp.Or(f.IPAM.DataDir, hostlocal.DefaultDataDir)
+			f.Delegate.Type = cmp.Or(f.Delegate.Type, "bridge")
+			f.Delegate.Bridge = cmp.Or(f.Delegate.Bridge, "cni0")
+			f.IPAM.Type = cmp.Or(f.IPAM.Type, "host-local")
+			f.IPAM.DataDir = cmp.Or(f.IPAM.DataDir, hostlocal.DefaultDataDir)
 			return &f
 		}
 	}
@@ -112,21 +117,25 @@ func (c Config) removeFiles(ctx context.Context, oldPods int) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	var leased map[string]bool
 	if len(records) > 0 {
 		if leased, err = c.containers(ctx); err != nil {
 			return err
 		}
 	}
+
 	err = removeFile(c.subnetFile())
 	inUse := func(record fs.DirEntry) bool { return leased[record.Name()] }
 	needed := slices.ContainsFunc(records, inUse)
 	if oldPods > 0 && !needed { // their leases belong to another network
 		return err
 	}
+
 	for _, record := range slices.DeleteFunc(records, inUse) {
 		err = errors.Join(err, removeFile(filepath.Join(c.recordsDir(), record.Name())))
 	}
+
 	if needed || c.Files.BinDir == "" {
 		return err
 	}
@@ -160,11 +169,13 @@ func (c Config) HandBack(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// host-local frees by the owner, and only needs some valid subnet.
+
+	// host-local releases leases by their owner, so any valid subnet will do.
 	record, _ := json.Marshal(map[string]any{ // cannot fail for strings
 		"cniVersion": "0.3.1", "name": c.Files.Network, "type": "bridge", "bridge": c.Files.Bridge,
 		"ipam": map[string]string{"type": "host-local", "dataDir": c.Files.DataDir, "subnet": "192.0.2.0/24"},
 	})
+
 	if err := os.MkdirAll(c.recordsDir(), 0o700); err != nil {
 		return err
 	}

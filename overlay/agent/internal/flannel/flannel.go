@@ -33,9 +33,9 @@ type Step string
 
 // These are the steps, in their order.
 const (
-	Beside Step = "beside" // the node sends by flannel's routes
-	Bypass Step = "bypass" // the node sends by ours, and still receives from flannel's devices
-	Remove Step = "remove" // the node does not have anything of flannel
+	Beside Step = "beside" // the node sends over flannel's routes
+	Bypass Step = "bypass" // the node sends over ours, and still receives on flannel's devices
+	Remove Step = "remove" // nothing of flannel is left on the node
 )
 
 var _ flag.Value = (*Step)(nil)
@@ -52,7 +52,7 @@ func (s *Step) Set(text string) error {
 // String implements [flag.Value].
 func (s *Step) String() string { return string(*s) }
 
-// Config describes the agent that meets flannel.
+// Config describes the agent that takes over from flannel.
 type Config struct {
 	Step          Step
 	Files         conflist.Settings
@@ -68,10 +68,10 @@ type Config struct {
 
 // A State has the parts of flannel on this node.
 type State struct {
-	Conflist *Conflist // nil: -conf-dir does not have one
+	Conflist *Conflist // nil: -conf-dir has none
 	Devices  []netif.Link
 	Rules    []string // chains and tables in nftables
-	OldPods  int      // on the bridge, without a mark
+	OldPods  int      // pods on the bridge whose links have no alias
 
 	// These fields count routes to the Pod CIDRs of other nodes. They are zero without a topology.
 	Leading int // flannel's routes that the kernel prefers to ours
@@ -84,7 +84,7 @@ type State struct {
 	leading map[netip.Prefix]bool
 }
 
-// Found reports whether the node has anything of flannel besides pods.
+// Found reports whether any part of flannel, other than its pods, is on the node.
 func (s State) Found() bool { return s.Conflist != nil || len(s.Devices)+len(s.Rules) > 0 }
 
 // String lists the parts.
@@ -99,15 +99,18 @@ func (s State) String() string {
 	return strings.Join(append(parts, s.Rules...), ", ")
 }
 
-// Observe reads the node.
+// Observe reads flannel's state from the node.
 func (c Config) Observe(ctx context.Context, t overlay.Topology) (State, error) {
 	s, err := c.readLinks(ctx)
 	if err != nil {
 		return s, err
 	}
-	s.Conflist, s.Rules = findConflist(c.Files.Dir), findRules()
+
+	s.Conflist = findConflist(c.Files.Dir)
+	s.Rules = findRules()
 	if s.Found() {
-		s.self, s.env = t.Self, readEnv(c.subnetFile())
+		s.self = t.Self
+		s.env = readEnv(c.subnetFile())
 		err = s.readRoutes(podCIDRs(t))
 	}
 	return s, err
@@ -116,6 +119,7 @@ func (c Config) Observe(ctx context.Context, t overlay.Topology) (State, error) 
 func (c Config) readLinks(ctx context.Context) (s State, _ error) {
 	links, err := host.Snapshot(ctx)
 	s.bridge, _ = host.Named(links, c.Files.Bridge)
+
 	device := regexp.MustCompile(`^flannel(\.\d+|-v6\.\d+|\d+|-wg|-wg-v6|\.ipip)$`)
 	for _, link := range links {
 		switch {
@@ -145,7 +149,7 @@ func podCIDRs(t overlay.Topology) map[netip.Addr]netip.Prefix {
 // Explains reports whether a finding of the backend is about a leading route of flannel.
 func (s State) Explains(f reconcile.Finding) bool { return s.leading[hostnet.DuplicateRoute(f)] }
 
-// Unsupported returns an error if flannel has a form that only a drain can replace.
+// Unsupported returns an error if this flannel setup can be replaced only by draining the node.
 func (c Config) Unsupported(s State) error {
 	for _, link := range s.Devices {
 		if link.Kind != "vxlan" {
@@ -153,6 +157,7 @@ func (c Config) Unsupported(s State) error {
 				"change the network with a drain, see %s", link.Name, Page)
 		}
 	}
+
 	switch f := s.Conflist; {
 	case f == nil && len(s.Devices) > 0:
 		return fmt.Errorf("%s exists, but %s does not have a conflist of flannel, as with k3s and Canal; "+
@@ -173,6 +178,7 @@ func (c Config) Obstacles(s State) error {
 	case Remove:
 		return c.lostSettings(s)
 	}
+
 	if c.DeviceKind != "vxlan" {
 		return fmt.Errorf("-flannel=%s needs the backend vxlan; change the backend after -flannel=remove", c.Step)
 	}
@@ -187,6 +193,7 @@ func (c Config) mismatches(f Conflist) (all error) {
 	if c.Files.UsedBridge() == "" {
 		return errors.New("-plugin: the pods of flannel are on a bridge; use the plugin bridge")
 	}
+
 	for _, key := range []struct{ flag, ours, theirs string }{
 		{"network", c.Files.Network, f.Name},
 		{"bridge", c.Files.Bridge, f.Delegate.Bridge},
@@ -209,18 +216,20 @@ func (s State) StrictFilters() (all error) {
 	return all
 }
 
-// Apply brings the node to the step, and returns its state before. carries reports whether our backend has all its
-// routes and rules, and our conflist is in place; until then nothing of flannel is removed.
+// Apply brings the node to the step, and returns its previous state. carries reports whether our backend has all its
+// routes and rules, and our conflist is in place; until then no part of flannel is removed.
 func (c Config) Apply(ctx context.Context, t overlay.Topology, carries bool) (State, error) {
 	s, err := c.Observe(ctx, t)
 	if err != nil || t.Self == nil {
 		return s, err
 	}
+
 	if s.Found() {
 		if err := s.steer(podCIDRs(t), c.Step == Beside); err != nil {
 			return s, err
 		}
 	}
+
 	if c.Step != Remove || s.Leading > 0 || !carries {
 		return s, nil
 	}
@@ -229,19 +238,21 @@ func (c Config) Apply(ctx context.Context, t overlay.Topology, carries bool) (St
 			return s, err
 		}
 	}
-	if s.Conflist != nil { // it goes after the routes, because host-gw does not have another sign
+
+	if s.Conflist != nil { // remove it after the routes, because it is the only sign of host-gw
 		err = removeFile(s.Conflist.Path)
 	}
-	return s, errors.Join(err, c.removeFiles(ctx, s.OldPods), c.adopt(s))
+	return s, errors.Join(err, c.removeFiles(ctx, s.OldPods), c.adoptBridge(s))
 }
 
-// adopt marks the bridge after flannel's last pod, so that the agent repairs it and uninstall removes it. An earlier
-// mark would exclude these pods from changes of the MTU.
-func (c Config) adopt(s State) error {
+// adoptBridge sets our alias on the bridge once flannel's last pod is gone, so that the agent repairs the bridge and
+// uninstall removes it. Setting it earlier would exclude those pods from MTU changes.
+func (c Config) adoptBridge(s State) error {
 	ours := c.Files.Is(c.Files.First().Type, conflist.BridgeType)
 	if s.bridge.Kind != "bridge" || s.bridge.Alias != "" || s.OldPods > 0 || !ours {
 		return nil
 	}
+
 	ns, err := netif.Current()
 	if err != nil {
 		return err

@@ -17,8 +17,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// demoted is the metric of flannel's routes behind ours, see vxlan.Metric. A route is moved there instead of deleted:
-// it carries the packets until ours is written, and the backend host-gw of flanneld does not write it again.
+// demoted is the metric that puts flannel's routes behind ours, see vxlan.Metric. We demote a route instead of deleting
+// it, so that it carries the packets until ours is written, and flanneld's host-gw backend does not add it again.
 const demoted = 1 << 25
 
 // usualMetric is the metric of the routes that flanneld writes. For IPv6 ours have the same, so only one can exist.
@@ -41,11 +41,13 @@ func withKernel(do func(kernel) error) error {
 		return err
 	}
 	defer conn.Close()
+
 	bulk, err := nl.OpenBulk(conn.NS())
 	if err != nil {
 		return err
 	}
 	defer bulk.Close()
+
 	return do(kernel{conn, bulk})
 }
 
@@ -56,7 +58,7 @@ func (k kernel) eachRoute(take func(nl.Route)) (err error) {
 	return err
 }
 
-// likeFlannels reports whether a route has the form that flanneld writes. Its routes do not have a mark.
+// likeFlannels reports whether a route has the form that flanneld writes. Nothing else identifies its routes.
 func likeFlannels(r nl.Route) bool { return r.Protocol == unix.RTPROT_BOOT && r.Gateway.IsValid() }
 
 // routes returns flannel's routes to the Pod CIDRs, and all demoted ones.
@@ -77,11 +79,13 @@ func (s State) isDevice(index int) bool {
 	return slices.ContainsFunc(s.Devices, func(l netif.Link) bool { return l.Index == index })
 }
 
+// readRoutes fills in flannel's tunnels, its route counts, and the links with a strict rp_filter.
 func (s *State) readRoutes(cidrs map[netip.Addr]netip.Prefix) error {
 	return withKernel(func(k kernel) error {
 		leading, behind, err := k.routes(cidrs)
 		s.readTunnels(k, slices.Concat(leading, behind))
-		err = errors.Join(err, s.readStrangers(k, cidrs))
+		err = errors.Join(err, s.readNonPodRoutes(k, cidrs))
+
 		s.leading = map[netip.Prefix]bool{}
 		direct := map[int]bool{}
 		for _, r := range leading {
@@ -91,11 +95,13 @@ func (s *State) readRoutes(cidrs map[netip.Addr]netip.Prefix) error {
 			}
 		}
 		s.Leading = len(s.leading)
+
 		for _, cidr := range cidrs {
 			if !s.leading[cidr] && s.env.hasFamily(cidr) {
 				s.Missing++
 			}
 		}
+
 		for index := range direct {
 			if link, gone := k.LinkByIndex(index); gone == nil && k.isStrict(link.Attrs().Name) {
 				s.Strict = append(s.Strict, link.Attrs().Name)
@@ -120,6 +126,7 @@ func (s *State) readTunnels(k kernel, routes []nl.Route) {
 			uplinks[v.VtepDevIndex] = true
 		}
 	}
+
 	if len(s.Devices) == 0 {
 		for _, r := range routes {
 			uplinks[r.Link] = true
@@ -132,19 +139,21 @@ func (s *State) readTunnels(k kernel, routes []nl.Route) {
 	}
 }
 
-// readStrangers finds the routes into flannel's networks that do not lead to the pods of a node. Our own routes and
-// those of routing daemons have higher protocols.
-func (s *State) readStrangers(k kernel, cidrs map[netip.Addr]netip.Prefix) error {
+// readNonPodRoutes finds the routes into flannel's networks that do not lead to a node's pods. Our own routes and
+// those of routing daemons have higher protocol numbers.
+func (s *State) readNonPodRoutes(k kernel, cidrs map[netip.Addr]netip.Prefix) error {
 	if s.self == nil {
 		return nil
 	}
+
 	pods := slices.Concat(s.self.PodCIDRs, slices.Collect(maps.Values(cidrs)))
 	return k.eachRoute(func(r nl.Route) {
 		asLong := func(subnet netip.Prefix) bool { return subnet.Bits() == r.Dst.Bits() }
 		switch {
 		case r.Protocol > unix.RTPROT_STATIC || r.Metric == demoted || cidrs[r.Dst.Addr()] == r.Dst:
 		case !inet.AnyCovers(s.env.networks, r.Dst) || slices.ContainsFunc(pods, r.Dst.Overlaps):
-		case s.isDevice(r.Link) || likeFlannels(r) && slices.ContainsFunc(s.env.subnets, asLong): // host-gw, DirectRouting
+		case s.isDevice(r.Link),
+			likeFlannels(r) && slices.ContainsFunc(s.env.subnets, asLong): // host-gw, DirectRouting
 			s.orphans = append(s.orphans, r.Dst)
 		default:
 			s.neighbors = append(s.neighbors, r.Dst)
@@ -154,7 +163,7 @@ func (s *State) readStrangers(k kernel, cidrs map[netip.Addr]netip.Prefix) error
 
 func filterKey(link string) string { return "net/ipv4/conf/" + link + "/rp_filter" }
 
-// isStrict reports whether a link drops the packets of a node to which this node sends over another link.
+// isStrict reports whether a link has a strict rp_filter, which drops packets from nodes that we route to elsewhere.
 func (k kernel) isStrict(link string) bool {
 	own, _ := k.Sysctl(filterKey(link)) // a link without the setting does not filter
 	all, _ := k.Sysctl(filterKey("all"))
@@ -164,6 +173,7 @@ func (k kernel) isStrict(link string) bool {
 // steer puts flannel's routes before ours, or behind them. Each destination has a route at all times.
 func (s State) steer(cidrs map[netip.Addr]netip.Prefix, toFlannel bool) error {
 	return withKernel(func(k kernel) error {
+		// Loosen rp_filter, because a node receives from both tunnels but sends through one.
 		for _, device := range s.Devices {
 			if !k.isStrict(device.Name) {
 				continue
@@ -172,6 +182,7 @@ func (s State) steer(cidrs map[netip.Addr]netip.Prefix, toFlannel bool) error {
 				return err
 			}
 		}
+
 		leading, behind, err := k.routes(cidrs)
 		switch {
 		case err != nil:
@@ -181,6 +192,7 @@ func (s State) steer(cidrs map[netip.Addr]netip.Prefix, toFlannel bool) error {
 		case len(s.Strict) > 0:
 			return s.StrictFilters()
 		}
+
 		return each(leading, func(r nl.Route) error {
 			moved := r
 			moved.Metric = demoted
@@ -192,8 +204,8 @@ func (s State) steer(cidrs map[netip.Addr]netip.Prefix, toFlannel bool) error {
 	})
 }
 
-// promote restores the routes over flannel's devices from their neighbors, not from the demoted routes. The kernel
-// refuses flanneld's IPv6 route while ours exists; flanneld then keeps the neighbor for a minute, and tries again.
+// promote restores the routes over flannel's devices from their neighbor entries, not from the demoted routes. The
+// kernel rejects flanneld's IPv6 route while ours exists; flanneld then keeps the entry for a minute, and tries again.
 func (s State) promote(k kernel, cidrs map[netip.Addr]netip.Prefix, leading, behind []nl.Route) error {
 	wanted := slices.DeleteFunc(slices.Clone(behind), func(r nl.Route) bool { return s.isDevice(r.Link) })
 	for _, device := range s.Devices {
@@ -208,24 +220,27 @@ func (s State) promote(k kernel, cidrs map[netip.Addr]netip.Prefix, leading, beh
 			return err
 		}
 	}
+
 	present := map[netip.Prefix]bool{}
 	for _, r := range leading {
 		present[r.Dst] = true
 	}
-	err := each(slices.DeleteFunc(wanted, func(r nl.Route) bool { return present[r.Dst] }), k.lead)
-	if err != nil {
+	missing := slices.DeleteFunc(wanted, func(r nl.Route) bool { return present[r.Dst] })
+	if err := each(missing, k.writeLeading); err != nil {
 		return err
 	}
+
 	return each(behind, func(r nl.Route) error { return k.write(nl.Delete, r) })
 }
 
-// lead writes a route with flanneld's metric. For IPv6 that replaces ours.
-func (k kernel) lead(r nl.Route) error {
+// writeLeading writes a route with flanneld's metric. For IPv6 that replaces ours.
+func (k kernel) writeLeading(r nl.Route) error {
 	r.Metric = usualMetric(r.Dst)
 	if r.Dst.Addr().Is4() || !r.OnLink {
 		return k.write(nl.Set, r)
 	}
-	// Many kernels refuse an IPv6 gateway that they reach over another link.
+
+	// Many kernels reject an IPv6 gateway that they reach over another link, so add a temporary host route to it.
 	step := nl.Route{Dst: netip.PrefixFrom(r.Gateway, 128), Link: r.Link, Metric: 1, Protocol: r.Protocol}
 	if err := k.write(nl.Set, step); err != nil {
 		return err
@@ -235,7 +250,7 @@ func (k kernel) lead(r nl.Route) error {
 
 func (k kernel) write(op nl.Op, r nl.Route) error { return k.bulk.WriteRoutes(op, []nl.Route{r})[0] }
 
-// each continues after an error, and returns the first.
+// each calls do for every route, even after an error, and returns the first error.
 func each(routes []nl.Route, do func(nl.Route) error) (first error) {
 	for _, r := range routes {
 		if err := do(r); first == nil {
@@ -254,6 +269,7 @@ func (s State) removeLinks() error {
 				return err
 			}
 		}
+
 		_, behind, err := k.routes(nil)
 		return errors.Join(err, each(behind, func(r nl.Route) error { return k.write(nl.Delete, r) }))
 	})
@@ -269,6 +285,7 @@ func sendsByFlannel(device string) error {
 		if err != nil {
 			return err
 		}
+
 		var ours []netip.Prefix
 		leading := map[netip.Prefix]bool{}
 		err = k.eachRoute(func(r nl.Route) {
@@ -278,6 +295,7 @@ func sendsByFlannel(device string) error {
 				leading[r.Dst] = true
 			}
 		})
+
 		ours = slices.DeleteFunc(ours, func(dst netip.Prefix) bool { return leading[dst] })
 		if len(ours) > 0 {
 			return fmt.Errorf("flannel lacks %d routes, such as the one to %v; "+
@@ -300,6 +318,7 @@ func Watch(ctx context.Context, changed func()) error {
 			return true
 		}
 	}
+
 	kinds := []nl.EventKind{nl.LinkEvent, nl.RouteEvent, nl.NeighEvent, nl.NetconfEvent}
 	return nl.Watch(ctx, nil, kinds, func(events []nl.Event) {
 		if slices.ContainsFunc(events, matters) {
@@ -309,11 +328,11 @@ func Watch(ctx context.Context, changed func()) error {
 	})
 }
 
-// A place has rules of flanneld: a chain of iptables-nft, or in its mode nftables a whole table.
+// A place is where flanneld keeps rules: an iptables-nft chain, or a whole table in its nftables mode.
 type place struct {
 	family      byte
 	table       string
-	chain, from string // a rule of the chain from jumps to chain
+	chain, from string // from is the built-in chain that jumps to chain
 }
 
 func places() []place {
@@ -334,6 +353,7 @@ func eachPlace(visit func(place, *nft.Conn) error) error {
 		return err
 	}
 	defer conn.Close()
+
 	var errs []error
 	for _, p := range places() {
 		table := conn.Beside(p.family, p.table)
@@ -363,12 +383,14 @@ func findRules() (names []string) {
 	return slices.Compact(names)
 }
 
-// removeRules keeps a chain without which the host would drop the packets of pods, unless it is replaced.
+// removeRules deletes flannel's chains and tables. It keeps a chain without which the host would drop pod traffic,
+// unless our rules have replaced it.
 func removeRules(replaced bool) error {
 	return eachPlace(func(p place, table *nft.Conn) error {
 		if p.chain == "" {
 			return table.Remove()
 		}
+
 		from, _, err := table.Chain(p.from)
 		if err != nil {
 			return err
@@ -376,6 +398,7 @@ func removeRules(replaced bool) error {
 		if from.Drops && !replaced {
 			return fmt.Errorf("chain %s stays, because %s has the policy DROP; give -accept-forward", p.chain, p.from)
 		}
+
 		rules, err := table.Rules(p.from)
 		if err != nil {
 			return err

@@ -13,14 +13,14 @@ import (
 )
 
 // The agent adopts none of flannel's settings by itself, because subnet.env and the devices are gone after a reboot or
-// the last step. It names the flag instead, which stays in the operator's values.
+// the last step. Its errors name the flag to set instead, which then stays in the operator's Helm values.
 
-// A Choice is the value of a Boolean flag.
+// A Choice is the value of a Boolean flag, and whether it was set explicitly.
 type Choice struct{ On, Given bool }
 
 // settings are the choices of flannel's operator that can be seen on a node.
 type settings struct {
-	self    *overlay.Peer // nil: the own node is not known yet
+	self    *overlay.Peer // nil: the local node is not known yet
 	env     env
 	tunnels []tunnel
 	uplinks []string // the links over which flannel reaches other nodes
@@ -70,6 +70,7 @@ func (c Config) lostSettings(s State) error {
 	if s.Conflist == nil || c.DeviceKind != "vxlan" {
 		return nil
 	}
+
 	err := c.compareSources(s)
 	if len(s.tunnels) > 0 {
 		err = errors.Join(err, c.compareTunnels(s.tunnels))
@@ -80,11 +81,13 @@ func (c Config) lostSettings(s State) error {
 	return err
 }
 
+// compareSources returns an error if we would masquerade traffic that flanneld does not.
 func (c Config) compareSources(s State) error {
 	if s.env.keepsSources && c.Masquerade.On && !c.Masquerade.Given {
 		return errors.New("-masquerade: flanneld does not masquerade (FLANNEL_IPMASQ=false); give -masquerade=false, " +
 			"or -masquerade=true if its plugin or another program does, with their exceptions in -keep-source")
 	}
+
 	for _, p := range s.neighbors {
 		if c.Masquerade.On && !inet.AnyCovers(c.KeepSource, p) {
 			return fmt.Errorf("-keep-source: flannel does not masquerade packets to %v, which is in its network; "+
@@ -94,6 +97,7 @@ func (c Config) compareSources(s State) error {
 	return nil
 }
 
+// compareTunnels checks our UDP port, VNI and checksum offload against flannel's VXLAN devices.
 func (c Config) compareTunnels(tunnels []tunnel) (err error) {
 	switch t := tunnels[0]; { // the devices of both families have the same values
 	case t.gbp && t.port == c.Port:
@@ -104,6 +108,7 @@ func (c Config) compareTunnels(tunnels []tunnel) (err error) {
 	case t.port == c.Port && t.vni == c.VNI:
 		err = fmt.Errorf("-vni=%d: %s has it; give another, such as -vni=%d", c.VNI, t.name, c.VNI%5000+1)
 	}
+
 	if i := slices.IndexFunc(tunnels, func(t tunnel) bool { return t.noOffload }); i >= 0 && c.Offloads {
 		err = errors.Join(err, fmt.Errorf("-checksum-offload: it is off on %s; give -checksum-offload=false, "+
 			"or SkipChecksumOffload in an agent without that flag", tunnels[i].name))
@@ -128,17 +133,20 @@ func (c Config) comparePath(s State) error {
 	if link.MTU == 0 { // the backend reports that
 		return nil
 	}
+
 	sameAddress := func(t tunnel) bool { return t.source == cmp.Or(s.self.Public, from) || t.source == from }
 	if len(s.uplinks) > 0 && !slices.Contains(s.uplinks, link.Name) && !slices.ContainsFunc(s.tunnels, sameAddress) {
 		return fmt.Errorf("-underlay-interface: flannel reaches other nodes over %s, and this agent would use %v on %s; "+
 			"give -underlay-interface=%[1]s, with -advertise unless the nodes list their addresses there",
 			s.uplinks[0], from, link.Name)
 	}
-	most := link.MTU - 50 // the headers of VXLAN
+
+	most := link.MTU - 50 // VXLAN overhead over IPv4
 	if from.Is6() {
-		most -= 20
+		most -= 20 // the IPv6 header is that much longer
 	}
 	ours := min(most, cmp.Or(c.MTU, most))
+
 	theirs := min(ours, cmp.Or(s.Conflist.Delegate.MTU, s.env.mtu, ours))
 	for _, t := range s.tunnels {
 		if t.source.Is4() == from.Is4() {
