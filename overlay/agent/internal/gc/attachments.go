@@ -27,14 +27,14 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
-// An attachment has all that this host knows of one interface of a pod.
+// An attachment holds all that this host knows about one pod interface.
 type attachment struct {
 	cni.Attachment
 	cached  *chain.Cached // nil: not in the result cache
 	netns   string        // from the result cache
 	leases  []netip.Addr
-	written time.Time // of its newest file
-	linked  bool      // it has a marked interface
+	written time.Time // modification time of its newest file
+	linked  bool      // a host-side link has its alias
 	verdict orphan.Verdict
 
 	listed, running bool // according to the runtime
@@ -53,6 +53,7 @@ func (a *attachment) String() string {
 	return name
 }
 
+// noteFile advances a.written to the file's modification time.
 func (a *attachment) noteFile(path ...string) {
 	if info, err := os.Stat(filepath.Join(path...)); err == nil && info.ModTime().After(a.written) {
 		a.written = info.ModTime()
@@ -62,6 +63,7 @@ func (a *attachment) noteFile(path ...string) {
 // inventory has the attachments of one network.
 type inventory map[cni.Attachment]*attachment
 
+// of returns an attachment, and adds it first if it is new.
 func (all inventory) of(containerID, ifName string) *attachment {
 	key := cni.Attachment{ContainerID: containerID, IfName: cmp.Or(ifName, "eth0")} // old leases lack the interface
 	if all[key] == nil {
@@ -88,6 +90,7 @@ func (s Settings) findAttachments(ctx context.Context, list *chain.List) ([]*att
 	if err := all.addSandboxes(ctx, s.Sandboxes); err != nil {
 		return nil, err
 	}
+
 	return slices.SortedFunc(maps.Values(all), func(a, b *attachment) int {
 		return cmp.Or(cmp.Compare(a.ContainerID, b.ContainerID), cmp.Compare(a.IfName, b.IfName))
 	}), nil
@@ -102,10 +105,12 @@ func keysOf(list *chain.List) []conflist.Keys { return conflist.KeysOf(textOf(li
 
 // Leases returns the leases of a conflist that can be read, by attachment.
 func Leases(ctx context.Context, list *chain.List) map[cni.Attachment][]netip.Addr {
-	all, leases := inventory{}, map[cni.Attachment][]netip.Addr{}
+	all := inventory{}
 	for _, dir := range leaseDirs(list) {
 		_ = all.addLeases(ctx, dir, list.Name)
 	}
+
+	leases := map[cni.Attachment][]netip.Addr{}
 	for key, a := range all {
 		leases[key] = a.leases
 	}
@@ -119,7 +124,10 @@ func incompleteReason(list *chain.List, all []*attachment) string {
 	if err != nil {
 		return err.Error()
 	}
-	first, listed, explained := keysOf(list)[0], false, map[string]bool{}
+
+	first := keysOf(list)[0]
+	listed := false
+	explained := map[string]bool{} // by name: the links of known pods
 	for _, a := range all {
 		listed = listed || a.listed
 		if a.cached != nil && a.cached.Result != nil && a.verdict.State != orphan.Orphan {
@@ -131,6 +139,7 @@ func incompleteReason(list *chain.List, all []*attachment) string {
 	if !listed && !marksLinks(first, list.Name, links) {
 		return "the runtime does not list any pod of the network"
 	}
+
 	master, bridged := host.Named(links, first.Bridge)
 	bridged = bridged && strings.HasSuffix(first.Type, "bridge")
 	for _, link := range links {
@@ -141,11 +150,11 @@ func incompleteReason(list *chain.List, all []*attachment) string {
 	return ""
 }
 
-// marksLinks reports whether each pod of a plugin shows as a marked link. A name such as mynet-ptp may be a stranger's,
-// so it counts only if the network has such a link.
+// marksLinks reports whether a plugin sets our alias on each pod's link. A name such as mynet-ptp may be another
+// project's, so it counts only if the network has such a link.
 func marksLinks(p conflist.Keys, network string, links []netif.Link) bool {
 	named := strings.HasSuffix(p.Type, "-bridge") || strings.HasSuffix(p.Type, "-ptp")
-	return p.Ours() || named && host.CountPods(network, links) > 0
+	return p.Ours() || (named && host.CountPods(network, links) > 0)
 }
 
 // leaseDirs returns the data directories of the IPAM plugins that use the format of host-local.
@@ -166,6 +175,7 @@ func (all inventory) addLeases(ctx context.Context, dir, network string) error {
 		slices.SortFunc(a.leases, netip.Addr.Compare)
 		a.noteFile(dir, network, lease.Address.String())
 	}
+
 	if errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Errorf("read the leases in %s: %w; look for a plugin that hangs, and end it",
 			filepath.Join(dir, network), err)
@@ -189,12 +199,16 @@ func (s Settings) lacksList() bool {
 	return s.Sandboxes == nil && len(s.cachesWith(libcniResults))+len(s.cachesWith(chainResults)) == 0
 }
 
+// addCached adds the attachments in the result cache. They count as listed and running until addSandboxes runs.
 func (all inventory) addCached(s Settings, network string) error {
-	decides, dirs, chainDirs := s.Sandboxes == nil, s.cachesWith(libcniResults), s.cachesWith(chainResults)
+	cacheIsList := s.Sandboxes == nil
+	dirs := s.cachesWith(libcniResults)
+	chainDirs := s.cachesWith(chainResults)
 	if len(chainDirs) > 1 {
 		return cli.Invalid("-result-cache", s.Caches, "has several caches of package cni/chain",
 			"name only the cache of the runtime")
 	}
+
 	if s.lacksList() && s.DryRun { // the interfaces show the pods that still run
 		for _, a := range all {
 			a.listed = a.linked
@@ -205,16 +219,20 @@ func (all inventory) addCached(s Settings, network string) error {
 		return cli.Invalid("-result-cache", s.Caches, "lacks the directory results or attachments",
 			"name or mount the cache of the runtime, or give -cri-socket")
 	}
+
 	entries, err := s.runner().Cached(nil)
 	for _, c := range entries {
-		if c.Network == "" && decides {
+		if c.Network == "" && cacheIsList {
 			return fmt.Errorf("%w; remove the file if its pod is gone, or give -cri-socket", c.Err)
 		}
 		if c.Network != network {
 			continue
 		}
+
 		a := all.of(c.ContainerID, c.IfName)
-		a.cached, a.netns, a.listed, a.running = &c, namespaceOf(c), true, true
+		a.cached = &c
+		a.netns = namespaceOf(c)
+		a.listed, a.running = true, true
 		for _, dir := range dirs {
 			a.noteFile(dir, libcniResults, network+"-"+c.ContainerID+"-"+c.IfName)
 		}
@@ -223,7 +241,7 @@ func (all inventory) addCached(s Settings, network string) error {
 	return err
 }
 
-// namespaceOf also reads the result, because the cache of containerd 1.6 has the path only there.
+// namespaceOf returns the pod's netns path. It also looks in the result, the only place where containerd 1.6 caches it.
 func namespaceOf(c chain.Cached) string {
 	path := c.NetNS
 	if c.Result != nil {
@@ -239,6 +257,7 @@ func (all inventory) addSandboxes(ctx context.Context, list func(context.Context
 	if list == nil {
 		return nil
 	}
+
 	running, err := list(ctx)
 	if err != nil {
 		return err
@@ -257,6 +276,7 @@ func (s Settings) evaluate(ctx context.Context, list *chain.List, all []*attachm
 			network.Plugin = cmp.Or(network.Plugin, p.Type)
 		}
 	}
+
 	attachments := make([]orphan.Attachment, len(all))
 	for i, a := range all {
 		owner := ipam.Owner{ContainerID: a.ContainerID, IfName: a.IfName}
@@ -264,6 +284,7 @@ func (s Settings) evaluate(ctx context.Context, list *chain.List, all []*attachm
 			Owner: owner, Addresses: a.leases, Written: a.written, NetNS: a.netns, Listed: a.listed,
 		}
 	}
+
 	verdicts, err := orphan.Judge(ctx, network, attachments)
 	for i, v := range verdicts {
 		all[i].verdict = v

@@ -1,8 +1,8 @@
 // Package gc deletes the attachments that a runtime has forgotten, and runs CHECK for runtimes that never do.
 //
-// The specification forbids a GC during an ADD, and only the runtime can keep the two apart: a GC would free the
-// address of a pod that starts after the listing. So the agent sends a DEL for each stale attachment, and a GC only if
-// the operator states that pods do not start.
+// The CNI specification forbids a GC during an ADD, and only the runtime can keep the two apart: a GC would free the
+// IP of a pod that starts after the listing. So the agent sends a DEL for each stale attachment, and a GC only if the
+// operator promises that no pods are starting.
 package gc
 
 import (
@@ -40,9 +40,9 @@ type Settings struct {
 	Sandboxes func(context.Context) (map[string]bool, error)
 
 	Every, CheckEvery, Grace time.Duration
-	Caches, Networks         string // lists with commas
+	Caches, Networks         string // comma-separated
 
-	DryRun, Check, Exclusive bool // of the command gc
+	DryRun, Check, Exclusive bool // flags of the gc command
 }
 
 // Flags defines the flags of a running agent.
@@ -71,12 +71,13 @@ func (s Settings) Validate() error {
 	return cmp.Or(cli.Period("-gc-interval", s.Every), cli.Period("-check-interval", s.CheckEvery))
 }
 
-// Print is the command gc: it prints a line for each outcome.
+// Print runs the gc command, and prints a line for each outcome.
 func (s Settings) Print(ctx context.Context, to io.Writer) error {
 	all := s.sweep(ctx, s.collect)
 	if s.Check {
 		all = append(all, s.sweep(ctx, s.checkPods)...)
 	}
+
 	var failure, found error
 	for _, r := range all {
 		switch r.result {
@@ -88,6 +89,7 @@ func (s Settings) Print(ctx context.Context, to io.Writer) error {
 		}
 		fmt.Fprintln(to, r)
 	}
+
 	if len(all) == 0 {
 		fmt.Fprintln(to, "nothing to do")
 	}
@@ -130,21 +132,20 @@ func (s Settings) sweep(ctx context.Context, do visit) (all []outcome) {
 	return all
 }
 
-// loadNetwork falls back on the result cache, because the networks of Multus do not have files.
+// loadNetwork returns a network's conflist. It falls back on the result cache, because Multus networks have no files.
 func (s Settings) loadNetwork(name string) (*chain.List, error) {
 	list, err := chain.LoadNetwork(s.ConfDir, name)
 	if errors.Is(err, chain.ErrNetworkNotFound) {
 		entries, _ := s.runner().Cached(nil) // the first error is the better one
-		if i := slices.IndexFunc(entries, func(c chain.Cached) bool {
-			return c.Network == name && len(c.Config) > 0
-		}); i >= 0 {
+		hasConfig := func(c chain.Cached) bool { return c.Network == name && len(c.Config) > 0 }
+		if i := slices.IndexFunc(entries, hasConfig); i >= 0 {
 			return chain.Parse(entries[i].Config)
 		}
 	}
 	return list, err
 }
 
-// runner returns a runtime on the cache of the real one.
+// runner returns a chain.Runner that shares the container runtime's result cache.
 func (s Settings) runner() chain.Runner {
 	r := chain.Runner{
 		Path: []string{cmp.Or(s.BinDir, host.DefaultBinDir)}, LibcniDirs: text.List(s.Caches),
@@ -156,7 +157,7 @@ func (s Settings) runner() chain.Runner {
 	return r
 }
 
-// Dir returns the directory for locks and versions, for which a cache of libcni lacks a place.
+// Dir returns the directory for locks and versions, which have no place in libcni's cache.
 func Dir(dataDir string) string { return filepath.Join(dataDir, ".cnikit-gc") }
 
 // The subdirectories with the results in a cache.
@@ -181,11 +182,13 @@ func pluginFailure(err error) string {
 	return ": " + err.Error()
 }
 
+// collect sends a DEL for each stale attachment of a network, and then a GC if Exclusive is set.
 func (s Settings) collect(ctx context.Context, list *chain.List, note func(result, text string)) error {
 	if list.DisableGC {
 		note(resultSkipped, "it has disableGC")
 		return nil
 	}
+
 	all, err := s.findAttachments(ctx, list)
 	if err != nil {
 		return err
@@ -193,6 +196,7 @@ func (s Settings) collect(ctx context.Context, list *chain.List, note func(resul
 	if err := s.evaluate(ctx, list, all); err != nil {
 		return err
 	}
+
 	doubt := incompleteReason(list, all)
 	var valid []cni.Attachment
 	for _, a := range all {
@@ -205,6 +209,7 @@ func (s Settings) collect(ctx context.Context, list *chain.List, note func(resul
 			valid = append(valid, a.Attachment)
 		}
 	}
+
 	if !s.Exclusive || s.DryRun {
 		return nil
 	}
@@ -217,7 +222,7 @@ func (s Settings) collect(ctx context.Context, list *chain.List, note func(resul
 	return s.runner().GC(ctx, list, valid)
 }
 
-// collectOne deletes an attachment that the runtime does not list, unless there is a doubt.
+// collectOne deletes an attachment that the runtime does not list, unless it may still be in use.
 func (s Settings) collectOne(
 	ctx context.Context, list *chain.List, a *attachment, doubt string,
 ) (result, reason string) {
@@ -237,6 +242,7 @@ func (s Settings) collectOne(
 	case s.DryRun:
 		return resultStale, ""
 	}
+
 	if err := s.runner().Del(ctx, list, chain.Attachment{ContainerID: a.ContainerID, IfName: a.IfName}); err != nil {
 		return resultFailed, pluginFailure(err)
 	}
@@ -246,25 +252,29 @@ func (s Settings) collectOne(
 // checkAgain is the pause before a failed CHECK is repeated: the runtime may be deleting the pod.
 const checkAgain = time.Second
 
+// checkPods runs CHECK for each running pod of a network. A pod counts as broken only if it fails twice.
 func (s Settings) checkPods(ctx context.Context, list *chain.List, note func(result, text string)) error {
 	if list.DisableCheck {
 		note(resultSkipped, "it has disableCheck")
 		return nil
 	}
+
 	suspects := map[cni.Attachment]bool{}
 	s.DryRun = false // CHECK needs the cached results
 	for _, again := range []bool{false, true} {
 		if again && (len(suspects) == 0 || !wait.Sleep(ctx, checkAgain)) {
 			break
 		}
+
 		all, err := s.findAttachments(ctx, list)
 		if err != nil {
 			return err
 		}
 		for _, a := range all {
-			if !a.running || again && !suspects[a.Attachment] {
+			if !a.running || (again && !suspects[a.Attachment]) {
 				continue
 			}
+
 			result, reason := s.checkOne(ctx, list, a)
 			if result == resultBroken && !again {
 				suspects[a.Attachment] = true
@@ -289,8 +299,8 @@ func (s Settings) checkOne(ctx context.Context, list *chain.List, a *attachment)
 			": its namespace " + a.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
 	}
 
-	switch err := s.runner().Check(ctx, list,
-		chain.Attachment{ContainerID: a.ContainerID, IfName: a.IfName, NetNS: a.netns}); {
+	pod := chain.Attachment{ContainerID: a.ContainerID, IfName: a.IfName, NetNS: a.netns}
+	switch err := s.runner().Check(ctx, list, pod); {
 	case err == nil:
 		return resultPassed, ""
 	case errors.Is(err, cni.ErrPluginNotFound):
@@ -306,7 +316,7 @@ func (s Settings) checkOne(ctx context.Context, list *chain.List, a *attachment)
 type Sweeper struct {
 	Name    string        // gc or check
 	Every   time.Duration // 0: never
-	Counted string        // describes the things that have results
+	Counted string        // what the metric counts, for its help text
 	Results []string
 
 	code     string // of its findings
@@ -337,6 +347,7 @@ func (s Settings) Checker() *Sweeper {
 // Sweep visits all networks once, and returns the outcomes that need attention.
 func (s *Sweeper) Sweep(ctx context.Context, log *slog.Logger) (found reconcile.Findings) {
 	all := s.settings.sweep(ctx, s.do)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, r := range all {
