@@ -30,7 +30,10 @@ func HasFile(dir, name string) bool {
 func SameFile(a, b string) bool {
 	one, errA := os.Stat(a)
 	other, errB := os.Stat(b)
-	return filepath.Clean(a) == filepath.Clean(b) || errA == nil && errB == nil && os.SameFile(one, other)
+	if filepath.Clean(a) == filepath.Clean(b) {
+		return true
+	}
+	return errA == nil && errB == nil && os.SameFile(one, other)
 }
 
 // IsPlain reports whether name is a file name that is not hidden.
@@ -38,12 +41,12 @@ func IsPlain(name string) bool {
 	return name != "" && name == filepath.Base(name) && !strings.ContainsAny(name, `/\`) && !strings.HasPrefix(name, ".")
 }
 
-// RemoveFile removes a file that the agent kept, and its remains after a crash. An empty path is
-// allowed.
+// RemoveFile removes a file that the agent kept, and any temporary files left by a crash. An empty path is allowed.
 func RemoveFile(ctx context.Context, path string) error {
 	if path == "" {
 		return nil
 	}
+
 	files, err := install.NewFiles("file", filepath.Dir(path), install.Options{Names: []string{filepath.Base(path)}})
 	if err != nil {
 		return err
@@ -57,6 +60,7 @@ func Leases(ctx context.Context, dir, network string) (all []ipam.Reservation, _
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, AskTimeout)
 	defer cancel()
 	err = store.View(ctx, func(tx ipam.ReadTx) error {
@@ -72,36 +76,44 @@ func Leases(ctx context.Context, dir, network string) (all []ipam.Reservation, _
 
 // A Mount is a line of /proc/self/mountinfo, see proc_pid_mountinfo(5).
 type Mount struct {
-	Kind       string // of the file system; empty: unknown
+	Kind       string // file system type; empty: unknown
 	Propagates bool   // it is shared or a slave, so it receives the mounts of its peers
 }
 
-// MountOf returns the mount that has a directory, or would have it.
+// MountOf returns the mount that contains a directory, or would contain it if it existed.
 func MountOf(path string) Mount {
-	for info, err := os.Stat(path); (err != nil || !info.IsDir()) &&
-		path != filepath.Dir(path); info, err = os.Stat(path) {
+	for {
+		info, err := os.Stat(path)
+		isDir := err == nil && info.IsDir()
+		if isDir || path == filepath.Dir(path) {
+			break
+		}
 		path = filepath.Dir(path)
 	}
+
 	id := mountID(path)
 	table, _ := os.ReadFile("/proc/self/mountinfo") // after an error, the mount is unknown
 	for line := range strings.Lines(string(table)) {
+		// A line has six fixed fields, optional tags, a "-", and then the file system type.
 		fields := strings.Fields(line)
 		if end := slices.Index(fields, "-"); end >= 6 && end+1 < len(fields) && fields[0] == id {
-			return Mount{fields[end+1], slices.ContainsFunc(fields[6:end], func(tag string) bool {
+			propagates := slices.ContainsFunc(fields[6:end], func(tag string) bool {
 				return strings.HasPrefix(tag, "shared:") || strings.HasPrefix(tag, "master:")
-			})}
+			})
+			return Mount{Kind: fields[end+1], Propagates: propagates}
 		}
 	}
 	return Mount{}
 }
 
-// mountID asks the kernel, because paths do not show which of several mounts covers the others.
+// mountID asks the kernel for a directory's mount ID, because paths do not show which of several mounts is on top.
 func mountID(path string) string {
 	dir, err := os.Open(path)
 	if err != nil {
 		return ""
 	}
 	defer dir.Close() //nolint:errcheck // nothing was written
+
 	info, _ := os.ReadFile("/proc/self/fdinfo/" + strconv.Itoa(int(dir.Fd())))
 	_, rest, _ := strings.Cut(string(info), "mnt_id:")
 	id, _, _ := strings.Cut(rest, "\n")

@@ -18,7 +18,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// read returns the result of a function on the node's namespace.
+// read calls get with the node's network namespace.
 func read[T any](get func(*netif.Namespace) (T, error)) (result T, _ error) {
 	ns, err := netif.Current()
 	if err != nil {
@@ -46,7 +46,7 @@ func Watch(ctx context.Context, changed func()) error {
 	return ns.Watch(ctx, changed)
 }
 
-// Named returns the link of a list that has a name.
+// Named returns the link with the given name, and whether the list has one.
 func Named(links []netif.Link, name string) (netif.Link, bool) {
 	if i := slices.IndexFunc(links, func(link netif.Link) bool { return link.Name == name }); i >= 0 {
 		return links[i], true
@@ -78,6 +78,7 @@ func Addresses(view *nl.View) (map[netip.Addr][]int, error) {
 		return nil, err
 	}
 	defer conn.Close()
+
 	addrs, err := view.Addrs(conn, nil, syscall.AF_UNSPEC)
 	all := make(map[netip.Addr][]int, len(addrs))
 	for _, a := range addrs {
@@ -104,6 +105,7 @@ func DeviceGone(device string) string {
 	if device == "" {
 		return ""
 	}
+
 	switch link, err := Link(device); {
 	case errors.Is(err, netif.ErrNotFound):
 		return fmt.Sprintf("the agent has just started, and the tunnel device %s is not there", device)
@@ -123,20 +125,21 @@ func CountPods(network string, links []netif.Link) (count int) {
 	return count
 }
 
-// Owner returns the attachment of a network for which a plugin has marked a link.
+// Owner returns the attachment in a link's alias, and whether it belongs to the network.
 func Owner(network string, link netif.Link) (netif.Owner, bool) {
 	owner, ok := netif.ParseOwner(link.Alias)
 	return owner, ok && owner.Network == network
 }
 
-// UnmarkedPod returns the name of a link without a mark that leads to a pod in the subnets, or "". It finds the pods of
-// routing plugins by their routes, and does not look at the ports of bridges.
+// UnmarkedPod returns the name of a link without our alias that leads to a pod in the subnets, or "". It finds the pods
+// of routing plugins by their routes, and ignores bridge ports.
 func UnmarkedPod(links []netif.Link, subnets []netip.Prefix) string {
 	ns, err := netif.Current()
 	if err != nil {
 		return ""
 	}
 	defer ns.Close()
+
 	toPod := func(r netif.Route) bool {
 		inside := func(p netip.Prefix) bool { return p.Contains(r.Dst.Addr()) }
 		return r.Dst.IsSingleIP() && slices.ContainsFunc(subnets, inside)

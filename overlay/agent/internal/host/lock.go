@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// AskTimeout limits the wait of a command for the agent, the source, the runtime or the leases.
+// AskTimeout limits how long a command waits for the agent, the source, the runtime or the leases.
 const AskTimeout = 30 * time.Second
 
 const (
@@ -22,14 +22,15 @@ const (
 	nameTimeout  = 5 * time.Second
 )
 
-// TryLock takes the lock of the network on this host, which is a network namespace. An agent and
-// uninstall hold it while they run.
+// TryLock takes the network's lock, which is scoped to the host's network namespace. The agent and uninstall hold it
+// while they run.
 func TryLock(network string) (unlock func(), err error) {
 	ns, err := netif.Current()
 	if err != nil {
 		return nil, err
 	}
 	defer ns.Close()
+
 	unlock, err = ns.TryLock("agent-" + network)
 	var locked *netif.LockedError
 	if errors.As(err, &locked) {
@@ -50,7 +51,7 @@ func (e *busyError) Error() string {
 	if e.pid != 0 {
 		where = fmt.Sprintf("pid %d", e.pid)
 	} else if e.name != "" {
-		where = fmt.Sprintf("%q", e.name) // any process can take the socket
+		where = fmt.Sprintf("%q", e.name) // quoted, because any process can bind the socket
 	}
 	return fmt.Sprintf("an agent of network %q runs on this host (%s): end it first", e.network, where)
 }
@@ -68,6 +69,7 @@ func Lock(ctx context.Context, network string, longest time.Duration, log *slog.
 		if !errors.As(err, &busy) {
 			return nil, err
 		}
+
 		if !logged {
 			log.Info("waits until the other agent ends", "pid", busy.pid, "agent", busy.name, "longest", longest)
 		}
@@ -91,10 +93,12 @@ func serveName(network string, unlock func()) func() {
 	if err != nil {
 		return unlock // the name is only for messages
 	}
+
 	name := "since " + time.Now().UTC().Format(time.RFC3339)
 	if pod := os.Getenv("POD_NAME"); pod != "" {
 		name = "pod " + pod + ", " + name
 	}
+
 	var serving sync.WaitGroup
 	serving.Go(func() {
 		for conn, err := l.Accept(); err == nil; conn, err = l.Accept() {
@@ -102,6 +106,7 @@ func serveName(network string, unlock func()) func() {
 			_ = conn.Close()
 		}
 	})
+
 	return func() {
 		_ = l.Close()
 		serving.Wait()
@@ -116,6 +121,7 @@ func askName(network string) string {
 		return ""
 	}
 	defer conn.Close() //nolint:errcheck // nothing was written
+
 	_ = conn.SetDeadline(time.Now().Add(nameTimeout))
 	name, _ := io.ReadAll(io.LimitReader(conn, 512))
 	return string(name)

@@ -16,9 +16,9 @@ import (
 // DefaultBinDir is the directory in which runtimes look for plugins by default.
 const DefaultBinDir = "/opt/cni/bin"
 
-// A Runtime has the settings for CNI in the configuration of a container runtime.
+// A Runtime holds the CNI settings from a container runtime's configuration.
 type Runtime struct {
-	File              string // the first one; empty: the host lacks a configuration, and the fields have the usual values
+	File              string // the first file read; empty: the host has none, and the fields hold the defaults
 	ConfDirs, BinDirs []string
 	RunsLoopback      bool
 	Doubt             error // why the runtime may use other values
@@ -28,7 +28,7 @@ func defaultRuntime() Runtime {
 	return Runtime{ConfDirs: []string{"/etc/cni/net.d"}, BinDirs: []string{DefaultBinDir}, RunsLoopback: true}
 }
 
-// FindRuntime reads the configuration of the first runtime that the host has. Distributions come
+// FindRuntime reads the configuration of the first runtime that the host has. Kubernetes distributions come
 // first, because their hosts may have Docker's containerd too.
 func FindRuntime(root string) Runtime {
 	for _, c := range []Runtime{
@@ -48,6 +48,7 @@ func FindRuntime(root string) Runtime {
 // decode reads a file into a struct, and reports whether that worked.
 func (c *Runtime) decode(file string, into any) bool {
 	c.File = cmp.Or(c.File, file)
+
 	info, err := os.Stat(file)
 	if err == nil && !info.Mode().IsRegular() { // a pipe would block
 		err = errors.New("is not a regular file")
@@ -74,7 +75,7 @@ func setDirs(list *[]string, dirs ...string) {
 	}
 }
 
-// readCRIO reads crio.conf and then all files below crio.conf.d, by name. CRI-O switches on lo itself.
+// readCRIO reads crio.conf and then all files below crio.conf.d, by name. CRI-O brings up lo itself.
 func readCRIO(root string) Runtime {
 	c := defaultRuntime()
 	c.RunsLoopback = false
@@ -118,7 +119,7 @@ type criSection struct {
 	}
 }
 
-// section returns the table that counts in the version of the file, or nil. Imported files often lack a version.
+// section returns the CRI table that applies to the file's version, or nil. Imported files often lack a version.
 func (f containerdFile) section() *criSection {
 	switch p := f.Plugins; {
 	case f.Version >= 3:
@@ -139,6 +140,8 @@ func readContainerd(root string, patterns ...string) Runtime {
 		found, _ := filepath.Glob(filepath.Join(root, pattern)) // an invalid root does not match files
 		files = append(files, found...)
 	}
+
+	// containerd 2 merges the CRI sections of all files, whereas in containerd 1 a later one replaces the earlier ones.
 	merges := false
 	for i := 0; i < len(files); i++ {
 		var f containerdFile
@@ -148,6 +151,7 @@ func readContainerd(root string, patterns ...string) Runtime {
 		if slices.Contains(f.Disabled, "cri") || slices.Contains(f.Disabled, "io.containerd.grpc.v1.cri") {
 			return defaultRuntime()
 		}
+
 		merges = merges || f.Version >= 3
 		if section := f.section(); section != nil {
 			alone := defaultRuntime()
@@ -158,7 +162,8 @@ func readContainerd(root string, patterns ...string) Runtime {
 					fmt.Errorf("%s: replaces the directories of earlier files in containerd 1, but not in containerd 2", files[i]))
 			}
 		}
-		for _, path := range imported(root, files[i], f.Imports) {
+
+		for _, path := range importPaths(root, files[i], f.Imports) {
 			if !slices.Contains(files, path) {
 				files = append(files, path)
 			}
@@ -176,8 +181,8 @@ func (c *Runtime) apply(s *criSection) {
 	}
 }
 
-// imported returns the paths of the imports of a file. A pattern may match nothing, but a plain path must exist.
-func imported(root, parent string, imports []string) (paths []string) {
+// importPaths resolves a file's imports. A pattern may match nothing, but a plain path must exist.
+func importPaths(root, parent string, imports []string) (paths []string) {
 	for _, path := range imports {
 		base := filepath.Dir(parent)
 		if filepath.IsAbs(path) {
@@ -198,6 +203,9 @@ func HasPlugin(root string, dirs []string, name string) bool {
 	return slices.ContainsFunc(dirs, func(dir string) bool {
 		path := filepath.Join(root, dir, name)
 		target, _ := os.Readlink(path)
-		return IsExecutable(path) || filepath.IsAbs(target) && !HasFile(filepath.Dir(target), ".")
+		if IsExecutable(path) {
+			return true
+		}
+		return filepath.IsAbs(target) && !HasFile(filepath.Dir(target), ".")
 	})
 }
