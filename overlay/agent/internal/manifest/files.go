@@ -30,7 +30,7 @@ const (
 
 // Read returns the objects in files, and in the directories below paths. The path "-" is stdin. Objects without a
 // namespace get the given one. As with kubectl apply, a later object replaces an earlier one of its name.
-// The error has a line for each fault, with file and place.
+// The error has a line for each fault, with its file and position.
 func Read(paths []string, stdin io.Reader, namespace string) (*Objects, error) {
 	r := newReader(namespace)
 	for _, path := range paths {
@@ -48,11 +48,13 @@ func (r *reader) readPath(path string) error {
 	if isKustomization(filepath.Base(path)) {
 		return errKustomization(filepath.Dir(path))
 	}
+
 	f, err := os.Open(path)
 	if err != nil {
 		return fmt.Errorf("read manifests: %w", err)
 	}
 	defer f.Close() //nolint:errcheck // nothing was written
+
 	info, err := f.Stat()
 	switch {
 	case err != nil:
@@ -82,8 +84,10 @@ func (r *reader) readDirectory(root string) error {
 	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return isKustomization(e.Name()) }) {
 		return errKustomization(root)
 	}
+
 	for _, entry := range entries {
-		path, extension := filepath.Join(root, entry.Name()), filepath.Ext(entry.Name())
+		path := filepath.Join(root, entry.Name())
+		extension := filepath.Ext(entry.Name())
 		switch target, err := os.Stat(path); {
 		case strings.HasPrefix(entry.Name(), "."):
 		case entry.IsDir():
@@ -125,6 +129,7 @@ func (r *reader) readStream(name string, in io.Reader, pipe bool) error {
 	case bytes.IndexByte(data, 0) >= 0:
 		return fmt.Errorf("%s: is not text in UTF-8, or in UTF-16 with a byte order mark; save it as UTF-8", name)
 	}
+
 	r.readText(name, data)
 	return nil
 }
@@ -136,12 +141,13 @@ type source struct {
 	text []byte
 }
 
-// at returns file and line. That is the line of a key if the document has the key once, and otherwise its first line.
+// at returns "file:line" for a key that occurs once in the document, and otherwise for the document's first line.
 func (s source) at(key string) string {
 	pattern := `(?m)^[ \t]*[^-#\s]`
 	if key != "" {
 		pattern = `(?:^|[\s{,"'])` + regexp.QuoteMeta(key) + `["']?[ \t]*:`
 	}
+
 	found := regexp.MustCompile(pattern).FindAllIndex(s.text, 2)
 	switch {
 	case key != "" && len(found) != 1:
@@ -152,6 +158,7 @@ func (s source) at(key string) string {
 	return fmt.Sprintf("%s:%d", s.file, s.line+bytes.Count(s.text[:found[0][1]], []byte("\n")))
 }
 
+// readText reads all documents of a file, and warns about those that kubectl would skip.
 func (r *reader) readText(name string, data []byte) {
 	if bytes.Contains(data, []byte("\r---")) {
 		r.warn("%s: kubectl skips all but the first document if lines end in CR; save it with LF or CRLF", name)
@@ -162,6 +169,7 @@ func (r *reader) readText(name string, data []byte) {
 	if regexp.MustCompile(`\n\.\.\.\s+(#.*\s+)*[\w{]`).Match(data) {
 		r.warn("%s: kubectl skips a document that follows a line with ...; start it with ---", name)
 	}
+
 	for _, s := range split(name, data) {
 		if s.isJSON() {
 			r.fail(r.readJSON(s))
@@ -171,19 +179,21 @@ func (r *reader) readText(name string, data []byte) {
 	}
 }
 
-// split cuts a file at the markers of YAML documents. The readers of Kubernetes do not report the lines.
+// split cuts a file at the YAML document markers. Kubernetes' own readers do not report line numbers.
 func split(name string, data []byte) (documents []source) {
 	isMarker := func(line []byte, marker string) bool {
 		rest, found := bytes.CutPrefix(line, []byte(marker))
 		return found && (len(rest) == 0 || bytes.ContainsAny(rest[:1], " \t\r\n"))
 	}
-	current, number := source{file: name, line: 1}, 0
+
+	current := source{file: name, line: 1}
+	number := 0
 	for line := range bytes.Lines(data) {
 		number++
 		switch {
 		case isMarker(line, "---"), isMarker(line, "..."):
 			documents = append(documents, current)
-			current = source{name, number, slices.Clone(line[3:])}
+			current = source{file: name, line: number, text: slices.Clone(line[3:])}
 		case bytes.HasPrefix(line, []byte("%YAML")):
 			current.text = append(current.text, '\n')
 		default:
@@ -208,21 +218,25 @@ func (r *reader) readJSON(s source) error {
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
+
 		start := len(s.text) - len(bytes.TrimLeft(s.text[done:], " \t\r\n"))
-		one := source{s.file, s.line + bytes.Count(s.text[done:start], []byte("\n")), raw}
+		one := source{file: s.file, line: s.line + bytes.Count(s.text[done:start], []byte("\n")), text: raw}
 		if err == nil {
 			err = kjson.Unmarshal(raw, &value)
 		}
 		if err != nil {
 			return fmt.Errorf("%s:%d: is not JSON: %w", s.file, one.line, err)
 		}
+
 		if one.hasPolicy() {
 			if path, _, found := document.Repeated(raw); found {
 				return fmt.Errorf("%s: has the key %s twice; remove one", one.at(""), path)
 			}
 		}
+
 		r.add(one, value, manifest{})
-		done, s.line = int(values.InputOffset()), one.line+bytes.Count(raw, []byte("\n"))
+		done = int(values.InputOffset())
+		s.line = one.line + bytes.Count(raw, []byte("\n"))
 	}
 }
 
@@ -232,6 +246,7 @@ func (r *reader) readYAML(s source) error {
 	if err := r.limitAliases(s); err != nil {
 		return err
 	}
+
 	// A repeated key hides rules, or a whole object if the line with --- is missing. A merge may repeat keys.
 	parse := yaml.Unmarshal
 	if s.hasPolicy() && !bytes.Contains(s.text, []byte("<<:")) {
@@ -242,7 +257,10 @@ func (r *reader) readYAML(s source) error {
 		r.add(s, value, manifest{})
 		return nil
 	}
-	err := parse(append(bytes.Repeat([]byte("\n"), s.line-1), s.text...), &value) // for the lines of the file
+
+	// Parse again behind blank lines, so that the error has the file's line numbers.
+	padded := append(bytes.Repeat([]byte("\n"), s.line-1), s.text...)
+	err := parse(padded, &value)
 	_, reason, _ := strings.Cut(fmt.Sprint(err), "yaml: ")
 	reason = strings.Join(strings.Fields(strings.TrimPrefix(reason, "unmarshal errors:")), " ")
 	switch {
@@ -262,10 +280,12 @@ func (r *reader) limitAliases(s source) error {
 	if !regexp.MustCompile(`&[\w-]`).Match(s.text) || !regexp.MustCompile(`\*[\w-]`).Match(s.text) {
 		return nil
 	}
+
 	var size expandedSize
 	if err := goyaml.Unmarshal(s.text, &size); size < 0 {
 		return fmt.Errorf("%s: %w", s.at(""), err)
 	}
+
 	expansion := r.expansion + max(0, size-expandedSize(len(s.text)))
 	if expansion > maxExpansion {
 		return fmt.Errorf("%s: aliases expand the manifests by more than %d MiB; use fewer of them", s.at(""),
@@ -275,7 +295,7 @@ func (r *reader) limitAliases(s source) error {
 	return nil
 }
 
-// An expandedSize is about the length of a YAML value without aliases, or -1 if the parser refuses to expand them.
+// An expandedSize approximates a YAML value's length with its aliases expanded. It is -1 if the parser refuses that.
 type expandedSize int64
 
 // UnmarshalYAML tries each kind of value, and keeps none of the text.
@@ -289,6 +309,7 @@ func (n *expandedSize) UnmarshalYAML(decode func(any) error) error {
 			return err
 		}
 	}
+
 	*n = expandedSize(len(scalar) + len(list) + 1)
 	for _, item := range list {
 		*n += item

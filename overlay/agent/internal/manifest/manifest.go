@@ -1,4 +1,4 @@
-// Package manifest reads Kubernetes objects from YAML and JSON files, for the command explain.
+// Package manifest reads Kubernetes objects from YAML and JSON files, for the explain command.
 //
 // It keeps the kinds that affect policies, and skips the others. It refuses a policy that the API server would refuse,
 // because a verdict for it would not hold in any cluster.
@@ -36,7 +36,7 @@ type Objects struct {
 	Warnings []string // each with its file
 }
 
-// A Workload is an object that makes pods, such as a Deployment.
+// A Workload is an object that creates pods, such as a Deployment.
 type Workload struct {
 	Kind, Namespace, Name string
 	Template              corev1.PodTemplateSpec
@@ -70,21 +70,21 @@ func (m manifest) errorf(key, format string, args ...any) error {
 
 type reader struct {
 	namespace string
-	objects   map[header]kept
+	objects   map[header]keptObject
 	faults    []error
 	warnings  []string
 	files     int          // read so far
 	expansion expandedSize // by aliases, so far
 }
 
-// A kept object is converted.
-type kept struct {
+// A keptObject is a converted object and the file that it came from.
+type keptObject struct {
 	value any
 	file  string
 }
 
 func newReader(namespace string) *reader {
-	return &reader{namespace: namespace, objects: map[header]kept{}}
+	return &reader{namespace: namespace, objects: map[header]keptObject{}}
 }
 
 func (r *reader) fail(err error) {
@@ -97,6 +97,7 @@ func (r *reader) warn(format string, args ...any) {
 	r.warnings = append(r.warnings, fmt.Sprintf(format, args...))
 }
 
+// finish returns the sorted objects, or the first faults if there are any.
 func (r *reader) finish() (*Objects, error) {
 	const most = 20
 	if more := len(r.faults) - most; more > 0 {
@@ -105,6 +106,7 @@ func (r *reader) finish() (*Objects, error) {
 	if len(r.faults) > 0 {
 		return nil, errors.Join(r.faults...)
 	}
+
 	o := &Objects{Warnings: r.warnings}
 	byName := func(a, b header) int {
 		return cmp.Or(cmp.Compare(a.namespace, b.namespace), cmp.Compare(a.name, b.name), cmp.Compare(a.kind, b.kind))
@@ -138,6 +140,7 @@ func (r *reader) add(s source, value any, list manifest) {
 		}
 		return
 	}
+
 	m := manifest{source: s}
 	m.fields, _ = value.(map[string]any)
 	text := func(fields map[string]any, key string) string {
@@ -151,24 +154,28 @@ func (r *reader) add(s source, value any, list manifest) {
 	if group, _, found := strings.Cut(m.version, "/"); found {
 		m.group = group
 	}
+
 	if items, ok := m.fields["items"].([]any); ok && strings.HasSuffix(m.kind, "List") {
 		r.add(s, items, m)
 		return
 	}
+
 	if slices.Contains([]string{"Namespace", "Node", "ClusterNetworkPolicy"}, m.kind) {
 		m.namespace = ""
 	} else if m.name != "" {
 		m.namespace = cmp.Or(m.namespace, r.namespace)
 	}
+
 	converted, err := r.convert(m)
 	r.fail(err)
 	if converted == nil || err != nil {
 		return
 	}
+
 	if old, twice := r.objects[m.header]; twice && !reflect.DeepEqual(old.value, converted) {
 		r.warn("%s: %v replaces the one in %s", m.at(""), m.header, old.file)
 	}
-	r.objects[m.header] = kept{converted, s.file}
+	r.objects[m.header] = keptObject{value: converted, file: s.file}
 }
 
 // convert returns nil for an object that does not affect policies.
@@ -206,6 +213,7 @@ func (m manifest) decode(into any) error {
 	if err == nil {
 		err = kjson.Unmarshal(text, into)
 	}
+
 	if wrong := new(json.UnmarshalTypeError); errors.As(err, &wrong) {
 		want := cmp.Or(map[reflect.Kind]string{
 			reflect.String: "a text; put it in quotes", reflect.Slice: "a list; start each item with a dash",
@@ -221,7 +229,7 @@ func (m manifest) decode(into any) error {
 
 func lastKey(path string) string { return path[strings.LastIndex(path, ".")+1:] }
 
-// decodeAs skips an object with generateName, because a question cannot name it.
+// decodeAs decodes an object of type O. It skips one that has only a generateName, because a query cannot name it.
 func decodeAs[O any, P interface {
 	*O
 	metav1.Object
@@ -230,15 +238,16 @@ func decodeAs[O any, P interface {
 	if err := m.decode(object); err != nil || m.name == "" {
 		return nil, err
 	}
-	if err := m.strict(&outline{}); err != nil {
+	if err := m.decodeStrict(&outline{}); err != nil {
 		return nil, err
 	}
+
 	object.SetNamespace(m.namespace)
 	object.SetManagedFields(nil)
 	return object, nil
 }
 
-// workloadOf does not use the types of the API groups apps and batch, which the agent does not link.
+// workloadOf decodes a workload without the API types of apps and batch, which the agent does not link.
 func workloadOf(m manifest) (any, error) {
 	var object struct {
 		Spec struct {
@@ -259,6 +268,7 @@ func workloadOf(m manifest) (any, error) {
 	if err != nil || template == nil || m.name == "" {
 		return nil, err
 	}
+
 	path := []string{"spec", "template"}
 	if object.Spec.Template == nil {
 		path = []string{"spec", "jobTemplate", "spec", "template"}
@@ -268,14 +278,19 @@ func workloadOf(m manifest) (any, error) {
 	for _, key := range path {
 		inner.fields, _ = inner.fields[key].(map[string]any)
 	}
-	if err := errors.Join(m.strict(&outline{}), inner.strict(&outline{}), inner.checkPorts(template.Spec)); err != nil {
+	err = errors.Join(m.decodeStrict(&outline{}), inner.decodeStrict(&outline{}), inner.checkPorts(template.Spec))
+	if err != nil {
 		return nil, err
 	}
-	return Workload{m.kind, m.namespace, m.name, *template, object.Spec.Replicas, object.Spec.Ordinals.Start}, nil
+
+	return Workload{
+		Kind: m.kind, Namespace: m.namespace, Name: m.name, Template: *template,
+		Replicas: object.Spec.Replicas, FirstOrdinal: object.Spec.Ordinals.Start,
+	}, nil
 }
 
-// An outline is an object whose spec may have any field, as one of a newer Kubernetes does. A misspelt key in the
-// metadata would lose the labels or the namespace.
+// An outline lets us decode only the metadata strictly, where a misspelled key would lose the labels or the namespace.
+// The spec may have any field, because it may come from a newer Kubernetes.
 type outline struct {
 	metav1.TypeMeta   `json:",inline"`
 	metav1.ObjectMeta `json:"metadata"`

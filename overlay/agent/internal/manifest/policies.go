@@ -34,15 +34,16 @@ const (
 )
 
 // checkKind reports whether an object can be converted by its kind. A policy that is skipped for a typo in its header
-// would leave its pods open, so that is an error.
+// would leave its pods unprotected, so that is an error.
 func (r *reader) checkKind(m manifest) (bool, error) {
 	versions := map[string][]string{
 		"NetworkPolicy":        {networkingGroup + "/v1"},
 		"ClusterNetworkPolicy": {clusterGroup + "/v1beta1", clusterGroup + "/v1alpha2"},
 	}[m.kind]
 	ours := m.group == networkingGroup || m.group == clusterGroup
-	// The group of another project has a domain of its own.
+	// Another project's API group has its own domain.
 	foreign := strings.Contains(m.group, ".") && !strings.HasSuffix(m.group, "k8s.io")
+
 	switch {
 	case slices.Contains(versions, m.version) && m.name == "":
 		return false, m.errorf("metadata", "metadata.name: is missing; give the policy a name")
@@ -69,18 +70,20 @@ func unknownKey(err error) string {
 	return ""
 }
 
-// strict decodes an object, and returns an error for each unknown field.
-func (m manifest) strict(into any) error {
+// decodeStrict decodes an object, and returns an error for each unknown field.
+func (m manifest) decodeStrict(into any) error {
 	if err := m.decode(into); err != nil {
 		return err
 	}
+
 	fields := maps.Clone(m.fields)
 	delete(fields, "status") // a NetworkPolicy had one from Kubernetes 1.24 to 1.27
 	err := runtime.DefaultUnstructuredConverter.FromUnstructuredWithValidation(fields, into, true)
 	unknown, ok := runtime.AsStrictDecodingError(err)
 	if !ok {
-		return nil // decode has judged the types
+		return nil // decode has checked the types
 	}
+
 	var faults []error
 	for _, err := range unknown.Errors() {
 		faults = append(faults, m.errorf(unknownKey(err), "%w; correct its spelling or its indentation", err))
@@ -90,10 +93,11 @@ func (m manifest) strict(into any) error {
 
 func (r *reader) networkPolicy(m manifest) (any, error) {
 	var p networkingv1.NetworkPolicy
-	if err := m.strict(&p); err != nil {
+	if err := m.decodeStrict(&p); err != nil {
 		return nil, err
 	}
 	p.Namespace = m.namespace
+
 	v := validator{manifest: m}
 	v.metadata(p.ObjectMeta)
 	v.spec(p.Spec)
@@ -101,29 +105,36 @@ func (r *reader) networkPolicy(m manifest) (any, error) {
 		return nil, errors.Join(v.faults...)
 	}
 	r.warnings = append(r.warnings, v.warnings...)
+
 	converted := policykube.Convert(&p)
 	if err := converted.Validate(); err != nil {
 		r.warn("%s: %v", m.at(""), err)
 	}
-	if converted.Ingress == nil && len(p.Spec.Ingress) > 0 || converted.Egress == nil && len(p.Spec.Egress) > 0 {
+
+	ingressIgnored := converted.Ingress == nil && len(p.Spec.Ingress) > 0
+	egressIgnored := converted.Egress == nil && len(p.Spec.Egress) > 0
+	if ingressIgnored || egressIgnored {
 		r.warn("%s: %v has rules for a direction that policyTypes omits; they do not have an effect",
 			m.at("policyTypes"), m.header)
 	}
 	return converted, nil
 }
 
-// clusterPolicy refuses each fault except domainNames, which are valid in the API, and fail closed in the agent.
+// clusterPolicy converts a ClusterNetworkPolicy. Every fault is an error except domainNames, which the API accepts
+// and on which the agent fails closed.
 func (r *reader) clusterPolicy(m manifest) (any, error) {
 	var object outline
-	if err := m.strict(&object); err != nil {
+	if err := m.decodeStrict(&object); err != nil {
 		return nil, err
 	}
+
 	v := validator{manifest: m}
 	v.metadata(object.ObjectMeta)
 	v.clusterObject("spec", object.Spec)
 	if len(v.faults) > 0 {
 		return nil, errors.Join(v.faults...)
 	}
+
 	// A bad priority and domainNames are set aside, so that Validate finds the other faults.
 	fields := runtime.DeepCopyJSON(m.fields)
 	spec, _ := fields["spec"].(map[string]any)
@@ -135,6 +146,7 @@ func (r *reader) clusterPolicy(m manifest) (any, error) {
 	if badPriority != nil {
 		return nil, m.errorf("priority", "spec.priority: is %v; use a number from 0 to %d", badPriority, maxPriority)
 	}
+
 	converted := policykube.ConvertClusterPolicy(m.fields)
 	if err := converted.Validate(); err != nil {
 		r.warn("%s: %v", m.at("domainNames"), err)
@@ -153,11 +165,12 @@ func replaceBadPriority(spec map[string]any) (bad any) {
 	default:
 		return nil
 	}
+
 	spec["priority"] = int64(0)
 	return bad
 }
 
-// replaceDomainNames removes the domainNames of each peer. It then selects all nodes, which lack named ports, too.
+// replaceDomainNames turns each domainNames peer into a peer for all nodes, because neither kind has named ports.
 func replaceDomainNames(spec map[string]any) {
 	for _, rule := range objectsIn(spec["egress"]) {
 		for _, peer := range objectsIn(rule["to"]) {
@@ -188,6 +201,7 @@ type validator struct {
 	warnings []string
 }
 
+// check records a fault at path unless ok is true.
 func (v *validator) check(ok bool, path, format string, args ...any) {
 	if !ok {
 		key, _, _ := strings.Cut(lastKey(path), "[")
@@ -210,6 +224,7 @@ func (v *validator) spec(s networkingv1.NetworkPolicySpec) {
 		v.check(t == networkingv1.PolicyTypeIngress || t == networkingv1.PolicyTypeEgress,
 			fmt.Sprintf("spec.policyTypes[%d]", i), "is %q; use Ingress or Egress", t)
 	}
+
 	for i, r := range s.Ingress {
 		v.rule(fmt.Sprintf("spec.ingress[%d]", i), "from", r.From, r.Ports)
 	}
@@ -230,12 +245,14 @@ func (v *validator) rule(path, key string, peers []networkingv1.NetworkPolicyPee
 		path := fmt.Sprintf("%s.%s[%d]", path, key, i)
 		v.selector(path+".podSelector", p.PodSelector)
 		v.selector(path+".namespaceSelector", p.NamespaceSelector)
-		v.check((p.IPBlock != nil) != (p.PodSelector != nil || p.NamespaceSelector != nil), path,
+		hasSelector := p.PodSelector != nil || p.NamespaceSelector != nil
+		v.check((p.IPBlock != nil) != hasSelector, path,
 			"needs either ipBlock or selectors; write podSelector: {} for all pods of the namespace")
 		if p.IPBlock != nil {
 			v.block(path+".ipBlock", p.IPBlock)
 		}
 	}
+
 	for i, p := range ports {
 		v.port(fmt.Sprintf("%s.ports[%d]", path, i), p)
 	}
@@ -256,6 +273,7 @@ func (v *validator) block(path string, b *networkingv1.IPBlock) {
 		v.check(err == nil, path, "is %q; write a prefix such as 192.0.2.0/24", cidr)
 		return p
 	}
+
 	whole := parse(path+".cidr", b.CIDR)
 	for i, cidr := range b.Except {
 		path := fmt.Sprintf("%s.except[%d]", path, i)
@@ -270,6 +288,7 @@ func (v *validator) port(path string, p networkingv1.NetworkPolicyPort) {
 		v.check(slices.Contains([]corev1.Protocol{corev1.ProtocolTCP, corev1.ProtocolUDP, corev1.ProtocolSCTP}, *p.Protocol),
 			path+".protocol", "is %q; use TCP, UDP or SCTP", *p.Protocol)
 	}
+
 	numbered := p.Port != nil && p.Port.Type == intstr.Int
 	if numbered {
 		v.check(validation.IsValidPortNum(int(p.Port.IntVal)) == nil, path+".port", "is %v; use 1 to 65535", p.Port)
@@ -277,6 +296,7 @@ func (v *validator) port(path string, p networkingv1.NetworkPolicyPort) {
 		v.check(validation.IsValidPortName(p.Port.StrVal) == nil, path+".port",
 			"is %q; use a number without quotes, or the name of a container's port", p.Port.StrVal)
 	}
+
 	if p.EndPort != nil {
 		v.check(numbered && *p.EndPort >= p.Port.IntVal && validation.IsValidPortNum(int(*p.EndPort)) == nil,
 			path+".endPort", "is %d; give port a number, and use one from there to 65535", *p.EndPort)
@@ -311,6 +331,7 @@ func (v *validator) clusterObject(path string, object map[string]any) {
 	}
 }
 
+// clusterList is clusterObject for the list under a key.
 func (v *validator) clusterList(path, key string, items []any) {
 	v.check(len(items) > 0 || !slices.Contains([]string{"protocols", "networks", "domainNames"}, key), path,
 		"is empty; add an item, or leave it out")
@@ -318,6 +339,7 @@ func (v *validator) clusterList(path, key string, items []any) {
 		v.check(false, path, "has %d items; use at most %d, and add another rule or policy", len(items), maxItems)
 		return
 	}
+
 	for i, item := range items {
 		at := fmt.Sprintf("%s[%d]", path, i)
 		switch item := item.(type) {
