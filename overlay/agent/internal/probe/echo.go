@@ -18,13 +18,13 @@ const smallPacket = 68
 // An echo is a socket for the echo requests of one path (RFC 792, RFC 4443).
 type echo struct {
 	socket         *net.IPConn
-	request, reply byte // ICMP types
-	header         int  // bytes of the IP header
-	token          []byte
+	request, reply byte   // ICMP types
+	header         int    // bytes of the IP header
+	token          []byte // random; identifies the replies to our requests
 	buffer         []byte
 }
 
-// openEcho returns a socket for packets up to a size.
+// openEcho opens a raw ICMP or ICMPv6 socket for packets of up to largest bytes.
 func openEcho(on path, largest int) (e *echo, err error) {
 	network := "ip4:1"
 	e = &echo{request: 8, reply: 0, header: 20}
@@ -32,7 +32,9 @@ func openEcho(on path, largest int) (e *echo, err error) {
 		network = "ip6:58"
 		e = &echo{request: 128, reply: 129, header: 40}
 	}
-	e.token, e.buffer = []byte(rand.Text()[:20]), make([]byte, largest)
+
+	e.token = []byte(rand.Text()[:20])
+	e.buffer = make([]byte, largest)
 	e.socket, err = net.DialIP(network, &net.IPAddr{IP: on.from.AsSlice()}, &net.IPAddr{IP: on.to.AsSlice()})
 	return e, err
 }
@@ -44,8 +46,9 @@ func (e *echo) close() { _ = e.socket.Close() }
 func (e *echo) send(size int) error {
 	packet := make([]byte, size-e.header)
 	packet[0] = e.request
-	copy(packet[4:], e.token)
+	copy(packet[4:], e.token)                                     // after type, code and checksum
 	binary.BigEndian.PutUint16(packet[2:], inet.Checksum(packet)) // the kernel replaces it for IPv6
+
 	_, err := e.socket.Write(packet)
 	return err
 }
@@ -71,6 +74,7 @@ func (e *echo) exchange(sizes []int) (replies []int) {
 	for _, size := range sizes {
 		_ = e.send(size) // counts as lost
 	}
+
 	for {
 		size, err := e.receive()
 		if errors.Is(err, os.ErrDeadlineExceeded) {
@@ -82,13 +86,14 @@ func (e *echo) exchange(sizes []int) (replies []int) {
 	}
 }
 
-// ping returns the time until the reply to one packet.
+// ping returns the round-trip time of one packet.
 func ping(on path, size int) (time.Duration, error) {
 	e, err := openEcho(on, size)
 	if err != nil {
 		return 0, err
 	}
 	defer e.close()
+
 	began := time.Now()
 	if err := e.socket.SetDeadline(began.Add(probeTimeout)); err != nil {
 		return 0, err

@@ -1,4 +1,4 @@
-// Package probe pings other nodes on the path of pods. It finds faults that a node cannot see in its own kernel, such
+// Package probe pings other nodes over the pod network. It finds faults that a node cannot see in its own kernel, such
 // as a firewall between the nodes.
 package probe
 
@@ -21,7 +21,7 @@ import (
 // Unreachable is a kind of problem: the node does not answer the pings of -probe-interval from this node.
 const Unreachable = "unreachable"
 
-// MostPeers is the greatest size of a sample.
+// MostPeers is the maximum sample size.
 const MostPeers = 100
 
 const (
@@ -43,7 +43,7 @@ type Prober struct {
 // Counts are the results of all pings so far.
 type Counts struct {
 	Answered, Lost int
-	Waited         time.Duration // for all answers
+	Waited         time.Duration // sum of the round-trip times
 }
 
 // MayPing returns an error if this process cannot send pings.
@@ -70,14 +70,17 @@ func (p *Prober) Visit(ctx context.Context, t overlay.Topology, position int) {
 func (p *Prober) sample(peers []overlay.Peer, position int) map[string]overlay.Peer {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	var again []overlay.Peer
 	still := map[string]overlay.Problem{}
 	for _, peer := range peers {
 		if problem, ok := p.silent[peer.Name]; ok {
-			again, still[peer.Name] = append(again, peer), problem
+			again = append(again, peer)
+			still[peer.Name] = problem
 		}
 	}
 	p.silent = still
+
 	chosen := map[string]overlay.Peer{}
 	for _, list := range [][]overlay.Peer{peers, again} {
 		for i := range min(p.Size, len(list)) {
@@ -88,13 +91,16 @@ func (p *Prober) sample(peers []overlay.Peer, position int) map[string]overlay.P
 	return chosen
 }
 
+// probe pings one peer, records the result, and logs if it has changed.
 func (p *Prober) probe(ctx context.Context, self, peer overlay.Peer) {
 	silent := p.firstSilent(ctx, self, peer)
 	if ctx.Err() != nil {
 		return
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	_, before := p.silent[peer.Name]
 	if !silent.IsValid() {
 		delete(p.silent, peer.Name)
@@ -103,6 +109,7 @@ func (p *Prober) probe(ctx context.Context, self, peer overlay.Peer) {
 		}
 		return
 	}
+
 	line := fmt.Sprintf("node %q: tunnel address %q: does not answer pings; "+
 		"see whether the node is up, and whether firewalls pass %s",
 		peer.Name, silent, Traffic(self, peer, p.Backend))
@@ -119,6 +126,7 @@ func Traffic(self, peer overlay.Peer, d overlay.Description) string {
 	} else {
 		d.Packets.Port = cmp.Or(peer.Tunnel.Port, d.Packets.Port)
 	}
+
 	switch {
 	case !peer.Underlay.IsValid():
 		own := cmp.Or(self.Public, self.Underlay)
@@ -130,8 +138,8 @@ func Traffic(self, peer overlay.Peer, d overlay.Description) string {
 	return fmt.Sprintf("ICMP and %s between %v and %v", Packets(d), self.Underlay, peer.Underlay)
 }
 
-// Packets names the packets of a backend. The parameters of nodes do not have the port of an encrypted tunnel, and
-// a backend that changes its kind of tunnel describes the port of the other kind.
+// Packets names a backend's packets. It gives no port number for an encrypted tunnel: the nodes' parameters lack it,
+// and a backend that is switching between tunnel kinds describes the other kind's port.
 func Packets(d overlay.Description) string {
 	switch {
 	case d.Encrypted && d.Packets.Protocol == 0:
@@ -149,7 +157,8 @@ type path struct{ from, to netip.Addr }
 func podPaths(self, peer overlay.Peer) (paths []path) {
 	for _, six := range []bool{false, true} {
 		inFamily := func(cidr netip.Prefix) bool { return cidr.Addr().Is6() == six }
-		from, to := slices.IndexFunc(self.PodCIDRs, inFamily), slices.IndexFunc(peer.PodCIDRs, inFamily)
+		from := slices.IndexFunc(self.PodCIDRs, inFamily)
+		to := slices.IndexFunc(peer.PodCIDRs, inFamily)
 		if from >= 0 && to >= 0 {
 			paths = append(paths, path{self.PodCIDRs[from].Addr(), peer.PodCIDRs[to].Addr()})
 		}
@@ -167,13 +176,16 @@ func (p *Prober) firstSilent(ctx context.Context, self, peer overlay.Peer) netip
 	return netip.Addr{}
 }
 
+// answers pings a path up to probeTries times, and counts the results.
 func (p *Prober) answers(ctx context.Context, on path, size int) (answered bool) {
 	for try := 0; try < probeTries && !answered && ctx.Err() == nil; try++ {
 		took, err := ping(on, size)
+
 		p.mu.Lock()
 		answered = err == nil
 		if answered {
-			p.counts.Answered, p.counts.Waited = p.counts.Answered+1, p.counts.Waited+took
+			p.counts.Answered++
+			p.counts.Waited += took
 		} else {
 			p.counts.Lost++
 		}
@@ -196,10 +208,10 @@ func (p *Prober) Counts() Counts {
 	return p.counts
 }
 
-// ShareFamily reports whether two nodes have Pod CIDRs of one family.
+// ShareFamily reports whether two nodes have Pod CIDRs of the same IP family.
 func ShareFamily(a, b overlay.Peer) bool { return len(podPaths(a, b)) > 0 }
 
-// Silent returns the peers that do not answer on the path of pods. Blocked ones answer on the underlay.
+// Silent returns the peers that do not answer over the pod network. The blocked ones still answer on the underlay.
 func Silent(ctx context.Context, self overlay.Peer, peers []overlay.Peer) (blocked, down []overlay.Peer) {
 	var p Prober
 	var probes sync.WaitGroup
@@ -207,10 +219,14 @@ func Silent(ctx context.Context, self overlay.Peer, peers []overlay.Peer) (block
 	for i, peer := range peers {
 		probes.Go(func() {
 			silent[i] = p.firstSilent(ctx, self, peer).IsValid()
-			up[i] = !silent[i] || peer.Underlay.IsValid() && p.answers(ctx, path{self.Underlay, peer.Underlay}, smallPacket)
+			up[i] = !silent[i]
+			if silent[i] && peer.Underlay.IsValid() {
+				up[i] = p.answers(ctx, path{from: self.Underlay, to: peer.Underlay}, smallPacket)
+			}
 		})
 	}
 	probes.Wait()
+
 	for i, peer := range peers {
 		if !up[i] {
 			down = append(down, peer)

@@ -15,9 +15,9 @@ const (
 	mostRounds   = 100
 	roundTime    = 100 * time.Millisecond
 
-	// proof is the number of replies of one size, without a larger one, that makes it the limit. Each round has a
-	// larger packet, so at any rate of random loss the odds of a false limit are one in a million.
-	proof = 20
+	// confirmations is how many replies of one size, with no larger one, prove it to be the limit. Each round also
+	// sends a larger packet, so at any rate of random loss the odds of a false limit are one in a million.
+	confirmations = 20
 )
 
 // A Width is the size of the largest packet that passes between this node and a peer.
@@ -26,13 +26,14 @@ type Width struct {
 	Bytes int // 0: too many pings are lost to tell
 }
 
-// Narrow sends packets of the pods' MTU on the path of pods, and measures some of the paths that lose them. It returns
-// those that are narrower, the narrowest first and the unknown ones last.
+// Narrow sends MTU-sized packets over the pod network, and measures the path MTU of some paths that lose them. It
+// returns those below mtu, the narrowest first and the unknown ones last.
 func Narrow(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu int) (found []Width) {
 	var p Prober
 	var probes sync.WaitGroup
 	results := make(chan Width, mostMeasured)
-	turns := make(chan struct{}, mostMeasured)
+	turns := make(chan struct{}, mostMeasured) // never drained, so it limits the total
+
 	for _, peer := range peers {
 		for _, on := range podPaths(self, peer) {
 			probes.Go(func() {
@@ -41,7 +42,7 @@ func Narrow(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu in
 				}
 				select {
 				case turns <- struct{}{}:
-					results <- Width{peer.Name, measure(ctx, on, mtu)}
+					results <- Width{Node: peer.Name, Bytes: measure(ctx, on, mtu)}
 				default:
 				}
 			})
@@ -49,6 +50,7 @@ func Narrow(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu in
 	}
 	probes.Wait()
 	close(results)
+
 	for w := range results {
 		if w.Bytes < mtu {
 			found = append(found, w)
@@ -60,6 +62,7 @@ func Narrow(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu in
 	return found
 }
 
+// measure returns the path MTU, up to mtu, or 0 if it cannot tell.
 func measure(ctx context.Context, on path, mtu int) int {
 	e, err := openEcho(on, mtu)
 	if err != nil {
@@ -78,6 +81,7 @@ func largestPassing(ctx context.Context, mtu int, exchange func(sizes []int) (re
 		for step := 1; passes+step < mtu; step *= 4 {
 			sizes = append(sizes, passes+step)
 		}
+
 		// The known size goes last, so that a full queue or a rate limit does not favor it.
 		for _, size := range exchange(append(sizes, passes)) {
 			if size > passes {
@@ -86,7 +90,8 @@ func largestPassing(ctx context.Context, mtu int, exchange func(sizes []int) (re
 				confirmed++
 			}
 		}
-		if passes == mtu || confirmed >= proof {
+
+		if passes == mtu || confirmed >= confirmations {
 			return passes
 		}
 	}
