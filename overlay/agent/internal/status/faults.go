@@ -23,6 +23,7 @@ type Faults struct {
 func (f *Faults) Set(key string, found reconcile.Findings) (changed bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if f.found == nil {
 		f.found = map[string]reconcile.Findings{}
 	}
@@ -71,12 +72,12 @@ func (p *Poll) Check() {
 }
 
 // The pod network matters more than any optional part of the agent, and a restart does not give a host what it lacks.
-// So these parts are retried, with pauses that double.
+// So these parts are retried, with exponential backoff.
 const (
 	firstRetry = 250 * time.Millisecond
-	settleTime = 2 * time.Second // a part that has run for so long counts as working
+	settleTime = 2 * time.Second // a part that has run this long counts as working
 
-	SlowRetry  = time.Minute     // the longest pause for a part whose start may list objects of the API
+	SlowRetry  = time.Minute     // the longest pause for a part that may list API objects when it starts
 	QuickRetry = 5 * time.Second // for a part that needs only this host
 )
 
@@ -86,6 +87,7 @@ func Retry(ctx context.Context, name string, longest time.Duration, warn func(er
 	for pause := firstRetry; ; pause = min(2*pause, longest) {
 		ended := make(chan error, 1)
 		go func() { ended <- run(ctx) }()
+
 		var err error
 		select {
 		case err = <-ended:
@@ -93,6 +95,7 @@ func Retry(ctx context.Context, name string, longest time.Duration, warn func(er
 			warn(nil)
 			err = <-ended
 		}
+
 		switch {
 		case ctx.Err() != nil:
 			return
@@ -100,6 +103,7 @@ func Retry(ctx context.Context, name string, longest time.Duration, warn func(er
 			warn(nil)
 			return
 		}
+
 		causes := text.Findings(codes.PartFailed, name, err)
 		warn(reconcile.Finding{
 			Code: causes[0].Code, Subject: causes[0].Subject,

@@ -39,8 +39,8 @@ func Harmless(f reconcile.Finding) bool {
 	return f.Level == reconcile.Advisory || f.Level == reconcile.Note
 }
 
-// withKnownLevels turns other levels than those of package reconcile into warnings. So a typo hides no finding, and a
-// feature cannot make the Node unready, which would evict its pods.
+// withKnownLevels turns any level that package reconcile does not define into a warning. That way a typo hides no
+// finding, and a feature cannot make the Node unready, which would evict its pods.
 func withKnownLevels(found reconcile.Findings) reconcile.Findings {
 	found = slices.Clone(found)
 	for i, f := range found {

@@ -58,7 +58,8 @@ func (c *Changes) Note(change overlay.Change) {
 	for _, p := range change.Removed {
 		c.at.Delete(p.Name)
 	}
-	var now any = time.Now()
+
+	var now any = time.Now() // converted once, rather than for each Store
 	for _, p := range change.Added {
 		c.at.Store(p.Name, now)
 	}
@@ -73,9 +74,12 @@ func (c *Changes) Nodes(t overlay.Topology) []Node {
 	for _, p := range t.Peers {
 		rows[p.Name] = c.rowOf(p, p.Path.String())
 	}
+
 	for _, p := range t.Problems {
 		row := rows[p.Node]
-		row.Name, row.Path, row.Problems = p.Node, cmp.Or(row.Path, "none"), slices.Compact(append(row.Problems, p.Kind))
+		row.Name = p.Node
+		row.Path = cmp.Or(row.Path, "none")
+		row.Problems = slices.Compact(append(row.Problems, p.Kind))
 		rows[p.Node] = row
 	}
 	return slices.SortedFunc(maps.Values(rows), func(a, b Node) int { return cmp.Compare(a.Name, b.Name) })
@@ -88,6 +92,7 @@ func (c *Changes) rowOf(p overlay.Peer, path string) Node {
 			row.Addresses = append(row.Addresses, a)
 		}
 	}
+
 	changed, _ := c.at.Load(p.Name)
 	row.Changed, _ = changed.(time.Time)
 	return row
@@ -100,22 +105,24 @@ func Ask(ctx context.Context, socket string) (v Overview, err error) {
 	return v, err
 }
 
-// Get decodes a page of the agent that listens on a socket. The text of a page that fails is the error.
+// Get fetches a page from the agent's socket and decodes its JSON. If the page fails, its body becomes the error.
 func Get(ctx context.Context, socket, page string, into any) error {
 	if socket == "" {
 		return errors.New("the socket of the agent is not known; give -socket or -status-file")
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://agent"+page, nil)
 	if err != nil {
 		return err
 	}
+
 	answer, err := web.UnixTransport(socket).RoundTrip(request)
 	if err == nil {
 		defer answer.Body.Close() //nolint:errcheck // nothing was written
 		if answer.StatusCode != http.StatusOK {
-			return refusal(answer)
+			return responseError(answer)
 		}
 		err = json.NewDecoder(answer.Body).Decode(into)
 	}
@@ -126,7 +133,7 @@ func Get(ctx context.Context, socket, page string, into any) error {
 	return nil
 }
 
-func refusal(answer *http.Response) error {
+func responseError(answer *http.Response) error {
 	if answer.StatusCode == http.StatusNotFound {
 		return errors.New("the running agent does not have this command; use the version of the program that it runs")
 	}
@@ -134,13 +141,14 @@ func refusal(answer *http.Response) error {
 	return errors.New(cmp.Or(strings.TrimSpace(string(reason)), answer.Status))
 }
 
-// Print writes the overview for people.
+// Print writes the overview in human-readable form.
 func (v Overview) Print(to io.Writer) error {
 	headline := v.headline()
 	if v.Silent {
 		headline = "unknown; last report: " + headline
 	}
 	fmt.Fprintf(to, "node %s: %s\n", text.Word(v.Node), headline)
+
 	for _, f := range v.All() {
 		fmt.Fprintf(to, "%v: %s\n", f.Level, text.Coded(f))
 	}
@@ -150,6 +158,7 @@ func (v Overview) Print(to io.Writer) error {
 	if v.Omitted > 0 {
 		fmt.Fprintf(to, "and %d more\n", v.Omitted)
 	}
+
 	var err error
 	for _, t := range append([]Table{v.nodeTable()}, v.Tables...) {
 		err = cmp.Or(err, t.print(to))
@@ -197,6 +206,7 @@ func (t Table) print(to io.Writer) error {
 	if len(t.Rows) == 0 {
 		return nil
 	}
+
 	table := tabwriter.NewWriter(to, 0, 0, 2, ' ', 0)
 	fmt.Fprint(table, "\n", strings.Join(t.Columns, "\t"), "\n")
 	for _, row := range t.Rows {

@@ -31,7 +31,7 @@ type Reporter struct {
 	File         opaque.Table[string, install.File] // the target of Path; nil: no status file
 	Log          *slog.Logger
 
-	// Share may add to each report, also to an unchanged one. before is the last report, of an earlier agent too, or nil.
+	// Share may add to each report, even an unchanged one. before is the last report, perhaps an earlier agent's, or nil.
 	Share func(r, before *Report)
 
 	last      atomic.Pointer[Report]
@@ -46,6 +46,7 @@ func (r *Reporter) Inherit() []netip.Prefix {
 	if r.File == nil {
 		return nil
 	}
+
 	report, err := Read(r.Path)
 	if err != nil || !report.Ready {
 		return nil
@@ -120,12 +121,14 @@ func (r *Reporter) report(f Facts, reasons reconcile.Findings) Report {
 	}
 	now.Set(NotReady, reasons)
 	now.addSource(f)
+
 	warnings := Select(r.found, reconcile.Warning)
 	if now.Ready {
 		warnings = slices.Concat(f.RenderErrors, warnings)
 	}
 	now.Set(reconcile.Warning, warnings)
 	now.Set(reconcile.Advisory, Select(r.found, reconcile.Advisory))
+
 	r.addTargets(&now, f.Engine)
 	return now
 }
@@ -134,9 +137,12 @@ func (r *Reporter) report(f Facts, reasons reconcile.Findings) Report {
 // the tunnel exists. So a source that is down, or has lost the node, does as little harm at the start as later.
 func (r *Reporter) inherited(f Facts) Report {
 	now := *r.earlier
-	now.Node, now.Inherited, now.Omitted = r.Node, true, 0
+	now.Node = r.Node
+	now.Inherited = true
+	now.Omitted = 0
 	now.addSource(f)
 	now.Set(reconcile.Advisory, Select(r.found, reconcile.Advisory))
+
 	// If the name of the device has changed, the earlier device works until the new one exists.
 	if gone := host.DeviceGone(r.Device); gone != "" && host.DeviceGone(cmp.Or(now.Device, r.Device)) != "" {
 		now.Set(NotReady, append(text.Lines(codes.TunnelDown, r.Device, gone), now.Of(FromSource)...))
@@ -152,19 +158,23 @@ func (r *Report) addSource(f Facts) {
 	r.Problems = append([]overlay.Problem{}, Shorten(f.Topology.Problems, &r.Omitted)...)
 }
 
-// addTargets omits the status file itself: its content must not depend on whether it was written.
+// addTargets adds the state of each target except the status file, whose content must not depend on its own write.
 func (r *Reporter) addTargets(now *Report, s reconcile.Status) {
 	if r.converged == nil {
 		r.converged = map[string]bool{}
 	}
+
 	warnings := now.Of(reconcile.Warning, reconcile.Advisory)
 	now.Targets = make(map[string]Target, len(s.Targets))
 	for _, t := range s.Targets {
 		if r.File != nil && t.Name == r.File.Name() {
 			continue
 		}
+
 		// A change that only waits for the next round is not worth two writes of the file.
-		r.converged[t.Name] = t.Converged || r.converged[t.Name] && len(t.Failing)+len(t.Waiting) == 0
+		untroubled := len(t.Failing)+len(t.Waiting) == 0
+		r.converged[t.Name] = t.Converged || (r.converged[t.Name] && untroubled)
+
 		one := Target{Converged: r.converged[t.Name], Held: Shorten(t.Held, &now.Omitted)}
 		for _, e := range Shorten(t.Failing, &now.Omitted) {
 			if one.Failing == nil {
@@ -177,16 +187,19 @@ func (r *Reporter) addTargets(now *Report, s reconcile.Status) {
 				now.add(FromTarget, reconcile.Findings{found})
 			}
 		}
+
 		now.add(FromTarget, heldDeletes(t.Name, one.Held))
 		now.Targets[t.Name] = one
 	}
 }
 
+// publish shares a report, logs a change of readiness, and sets the status file's desired content.
 func (r *Reporter) publish(now Report, before *Report) {
 	now.Version = version
 	r.Share(&now, before)
 	last := r.last.Swap(&now)
-	switch { // the status file is hard to reach in a cluster
+
+	switch { // log it too, because the status file is hard to reach in a cluster
 	case last != nil && last.Ready == now.Ready && last.Reason == now.Reason && slices.Equal(last.Blockers, now.Blockers):
 	case now.Ready && len(now.Blockers) > 0: // normal during a start; a fault has a warning of its own
 		r.Log.Info("a rollout waits for this agent", logAttrs(now.Of(reconcile.Blocker)...)...)
@@ -195,6 +208,7 @@ func (r *Reporter) publish(now Report, before *Report) {
 	default:
 		r.Log.Warn("not ready", logAttrs(now.Of(NotReady)...)...)
 	}
+
 	if r.File == nil || reflect.DeepEqual(last, &now) { // most rounds change only peers
 		return
 	}
@@ -234,6 +248,7 @@ func (f Facts) notReady() (reasons reconcile.Findings, settled bool) {
 	case len(f.NotReady) > 0:
 		return f.NotReady, true
 	}
+
 	settled = !f.OldConflist
 	for _, target := range f.Engine.Targets {
 		switch {
@@ -259,6 +274,7 @@ func (f Facts) Failures() (found reconcile.Findings) {
 		if !slices.Contains(f.Local, t.Name) && (!slices.Contains(f.Needed, t.Name) || !f.Attaches()) {
 			continue
 		}
+
 		for _, failing := range t.Failing {
 			err := fmt.Errorf("%s is not as it should be, which may cost packets of pods: %w", t.Name, f.Explain(failing))
 			found = append(found, failure(t.Name, err))
@@ -267,7 +283,7 @@ func (f Facts) Failures() (found reconcile.Findings) {
 	return found
 }
 
-// fewReasons is the maximum number of other errors in the reason.
+// fewReasons is how many source errors that do not name this node may appear in the reason.
 const fewReasons = 3
 
 // MissingNodeReasons returns why the topology lacks the local node, or does not exist. Errors of the source come
@@ -278,7 +294,8 @@ func (f Facts) MissingNodeReasons() reconcile.Findings {
 	for _, err := range f.SourceErrors {
 		var entry *file.EntryError
 		if errors.As(err, &entry) && entry.Node == f.Node {
-			own, lost = append(own, SourceFindings(err)...), lost || !entry.Used
+			own = append(own, SourceFindings(err)...)
+			lost = lost || !entry.Used
 		} else {
 			others = append(others, SourceFindings(err)...)
 		}
@@ -286,6 +303,7 @@ func (f Facts) MissingNodeReasons() reconcile.Findings {
 	if lost {
 		return own
 	}
+
 	var absent reconcile.Findings
 	for _, p := range f.Topology.Problems {
 		switch {

@@ -32,8 +32,8 @@ type Report struct {
 	Ready    bool              `json:"ready"`
 	Reason   string            `json:"reason,omitempty"`   // why not ready
 	PodCIDRs []netip.Prefix    `json:"podCIDRs,omitempty"` // of this node
-	MTU      int               `json:"mtu,omitempty"`      // of pods, in bytes
-	Device   string            `json:"device,omitempty"`   // of the tunnel
+	MTU      int               `json:"mtu,omitempty"`      // pod MTU, in bytes
+	Device   string            `json:"device,omitempty"`   // the tunnel device
 	Stale    bool              `json:"stale,omitempty"`    // the nodes come from the cache
 	Source   []string          `json:"source,omitempty"`   // errors of the source of the nodes
 	Warnings []string          `json:"warnings,omitempty"` // faults of this host, though pods can be attached
@@ -61,14 +61,14 @@ type Target struct {
 	Held      []string          `json:"held,omitempty"`    // deletions held back
 }
 
-// listed is the maximum length of a list in the report: even in a network of thousands of nodes,
-// plugins read the file with every STATUS.
-const listed = 100
+// maxListed is the maximum length of a list in the report. The file must stay small even with thousands of nodes,
+// because plugins read it for every STATUS.
+const maxListed = 100
 
 // Shorten cuts a list to the limit and counts the omitted entries.
 func Shorten[S ~[]T, T any](list S, omitted *int) S {
-	*omitted += len(list) - min(len(list), listed)
-	return list[:min(len(list), listed)]
+	*omitted += len(list) - min(len(list), maxListed)
+	return list[:min(len(list), maxListed)]
 }
 
 // maxStatus is the maximum size of a status file, in bytes.
@@ -90,17 +90,19 @@ func Ready(path string) error {
 	return fmt.Errorf("not ready: %s", text.OneLine(r.Reason))
 }
 
-// Read parses a status file. Of a later format it returns only the readiness.
+// Read parses a status file. If the file has a newer format, Read returns only its readiness.
 func Read(path string) (Report, error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return Report{}, err
 	}
 	defer f.Close() //nolint:errcheck // nothing was written
+
 	data, err := io.ReadAll(io.LimitReader(f, maxStatus))
 	if err != nil {
 		return Report{}, err
 	}
+
 	var stable struct {
 		Version int
 		Ready   bool
@@ -109,6 +111,7 @@ func Read(path string) (Report, error) {
 	if json.Unmarshal(data, &stable) == nil && stable.Version > version {
 		return Report{Version: stable.Version, Ready: stable.Ready, Reason: stable.Reason}, nil
 	}
+
 	r := Report{Version: 1}
 	if err := json.Unmarshal(data, &r); err != nil {
 		return Report{}, fmt.Errorf("%s: %w; see whether an agent writes it", path, err)
@@ -170,7 +173,7 @@ func (r *Report) add(level reconcile.Level, found reconcile.Findings) {
 	r.Findings = append(r.Findings, WithLevel(level, found...)...)
 }
 
-// upgrade makes findings from the text of an older agent.
+// upgrade derives findings from the text lists of an older agent.
 func (r *Report) upgrade() {
 	if r.NoteFindings == nil {
 		r.Set(reconcile.Note, text.Lines(codes.Unknown, "", r.Notes...))
@@ -190,6 +193,7 @@ func (r *Report) upgrade() {
 		}
 	}
 	add(reconcile.Advisory, r.Advisories...)
+
 	for _, name := range slices.Sorted(maps.Keys(r.Targets)) {
 		t := r.Targets[name]
 		for _, key := range slices.Sorted(maps.Keys(t.Failing)) {
