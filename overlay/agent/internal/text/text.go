@@ -19,7 +19,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// OneLine returns a text with escapes for all characters that are not printable.
+// OneLine escapes all unprintable characters, including line breaks.
 func OneLine(text string) string { return escape(text, "") }
 
 // Word returns a text as one cell of a table, in quotes if necessary.
@@ -35,7 +35,7 @@ func Cell[T any](values []T) string {
 	return cmp.Or(strings.ReplaceAll(strings.Trim(fmt.Sprint(values), "[]"), " ", ","), "-")
 }
 
-// escape does not change the characters in keep. Its escapes of characters are valid in a string of JSON, too.
+// escape escapes the unprintable characters, except those in keep. Its character escapes are valid in JSON strings too.
 func escape(text, keep string) string {
 	var b strings.Builder
 	for text != "" {
@@ -85,6 +85,7 @@ func Flatten(err error) []error {
 	case !errors.As(err, &joined) || err.Error() != fmt.Sprint(errors.Join(joined.Unwrap()...)):
 		return []error{err}
 	}
+
 	var errs []error
 	for _, e := range joined.Unwrap() {
 		errs = append(errs, Flatten(e)...)
@@ -101,6 +102,7 @@ func Findings(code, subject string, errs ...error) (all reconcile.Findings) {
 		if !errors.As(err, &inner) && errors.As(err, &field) {
 			inner.Fix = field.Fix
 		}
+
 		f := reconcile.Finding{
 			Level: inner.Level, Code: cmp.Or(inner.Code, code), Subject: cmp.Or(inner.Subject, subject),
 			Message: err.Error(),
@@ -134,5 +136,8 @@ func Coded(f reconcile.Finding) string {
 
 // SameCause reports whether two findings are about one fault, perhaps in other words.
 func SameCause(a, b reconcile.Finding) bool {
-	return a.Subject != "" && a.Subject == b.Subject && a.Code == b.Code || a.Error() == b.Error()
+	if a.Subject != "" && a.Subject == b.Subject && a.Code == b.Code {
+		return true
+	}
+	return a.Error() == b.Error()
 }
