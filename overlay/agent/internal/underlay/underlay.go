@@ -63,7 +63,7 @@ func (s Settings) Validate() error {
 	return nil
 }
 
-// Policy returns the policy of the planner for addresses in these prefixes.
+// Policy returns the planner's policy for node IPs within these prefixes.
 func (s Settings) Policy(within []netip.Prefix) overlay.Policy {
 	return overlay.Policy{
 		DirectOnLink: s.Direct == "same-link", AlwaysDirect: s.Direct == "always",
@@ -71,8 +71,8 @@ func (s Settings) Policy(within []netip.Prefix) overlay.Policy {
 	}
 }
 
-// An Observer passes the facts of this host to a tracker. Only the start and the rounds of the engine may call
-// [Observer.Observe] and [Observer.Follow]; the other methods are safe for concurrent use.
+// An Observer tells a tracker about this host. Call [Observer.Observe] and [Observer.Follow] only at startup and from
+// the engine's rounds; the other methods are safe for concurrent use.
 type Observer struct {
 	Settings
 	Node           string
@@ -82,11 +82,11 @@ type Observer struct {
 	Tracker        *overlay.Tracker
 	Log            *slog.Logger
 
-	local    overlay.Local  // facts that the planner has
-	existing []netip.Prefix // Pod CIDRs that an earlier agent has set up
-	observed bool
-	public   netip.Addr                     // of the own node behind NAT, as last logged
-	linkHas  atomic.Pointer[[]netip.Prefix] // addresses of Link
+	local     overlay.Local  // as last passed to the planner
+	existing  []netip.Prefix // Pod CIDRs that an earlier agent has set up
+	observed  bool
+	public    netip.Addr                     // the local node's public IP behind NAT, as last logged
+	linkAddrs atomic.Pointer[[]netip.Prefix] // addresses of Link
 }
 
 // Follow reads the addresses of -underlay-interface. Unless they are advertised, it passes their subnets to the
@@ -95,6 +95,7 @@ func (o *Observer) Follow() error {
 	if o.Link == "" {
 		return nil
 	}
+
 	has, err := stableAddresses(o.Link)
 	if err != nil || len(has) == 0 {
 		return reconcile.Finding{
@@ -103,7 +104,8 @@ func (o *Observer) Follow() error {
 			Fix:     "name the interface that leads to the other nodes",
 		}
 	}
-	before := o.linkHas.Swap(&has)
+
+	before := o.linkAddrs.Swap(&has)
 	if !o.Advertised && (before == nil || !slices.Equal(has, *before)) {
 		o.Tracker.SetPolicy(o.Policy(subnets(has)))
 	}
@@ -112,7 +114,7 @@ func (o *Observer) Follow() error {
 
 // Addresses returns the first address of each family that -underlay-interface has.
 func (o *Observer) Addresses() (found []netip.Addr) {
-	for _, p := range *cmp.Or(o.linkHas.Load(), new([]netip.Prefix)) {
+	for _, p := range *cmp.Or(o.linkAddrs.Load(), new([]netip.Prefix)) {
 		if !slices.ContainsFunc(found, func(first netip.Addr) bool { return first.Is4() == p.Addr().Is4() }) {
 			found = append(found, p.Addr())
 		}
@@ -120,19 +122,21 @@ func (o *Observer) Addresses() (found []netip.Addr) {
 	return found
 }
 
-// stableAddresses puts addresses without a subnet last: they often move between nodes.
+// stableAddresses returns a link's stable addresses, with /32 and /128 last because those often move between nodes.
 func stableAddresses(link string) ([]netip.Prefix, error) {
 	ns, err := netif.Current()
 	if err != nil {
 		return nil, err
 	}
 	defer ns.Close()
+
 	has, err := ns.StableAddresses(link)
 	withSubnet := slices.DeleteFunc(slices.Clone(has), netip.Prefix.IsSingleIP)
-	return append(withSubnet, slices.DeleteFunc(has, func(p netip.Prefix) bool { return !p.IsSingleIP() })...), err
+	single := slices.DeleteFunc(has, func(p netip.Prefix) bool { return !p.IsSingleIP() })
+	return append(withSubnet, single...), err
 }
 
-// NotDirect returns an error if the node cannot follow -direct=always. Only the start and rounds may call it.
+// NotDirect returns an error if the node cannot honor -direct=always. Call it only at startup and from rounds.
 func (o *Observer) NotDirect() error {
 	t, _ := o.Tracker.Summary()
 	if o.Direct != "always" || t.Self == nil || !slices.Contains(o.local.OffLink, t.Self.Underlay) {
@@ -158,38 +162,46 @@ func (o *Observer) Observe(ctx context.Context) {
 		return
 	}
 	defer ns.Close()
+
 	addresses, offLink, err := o.hostAddresses(ctx, ns)
-	all, unlisted := allAddresses(ctx)
-	if err := cmp.Or(err, unlisted); err != nil {
+	all, listErr := allAddresses(ctx)
+	if err := cmp.Or(err, listErr); err != nil {
 		o.Log.Warn("networks of this host are not known", "error", err)
 		return
 	}
+
 	if !o.observed {
 		o.existing = o.existingCIDRs(ns)
 	}
 	defer o.logNAT()
+
 	networks := subnets(slices.Concat(addresses...))
 	if _, known := o.Tracker.Summary(); !known {
 		networks = slices.DeleteFunc(networks, func(p netip.Prefix) bool {
 			return slices.ContainsFunc(o.existing, p.Overlaps)
 		})
 	}
+
 	local := overlay.Local{
 		NodeName: o.Node, HostRoutes: networks, OnLink: o.onLink(addresses), Addresses: all, OffLink: offLink,
 	}
 	if o.observed && reflect.DeepEqual(local, o.local) {
 		return
 	}
-	o.observed, o.local = true, local
+
+	o.observed = true
+	o.local = local
 	o.Tracker.SetLocal(o.local)
 }
 
-// logNAT logs that the node counts as translated: an address that the host should have looks the same.
+// logNAT logs when the node is assumed to be behind NAT, because a node IP that the host lacks by mistake looks the
+// same.
 func (o *Observer) logNAT() {
 	t, _ := o.Tracker.Summary()
 	if t.Self == nil || t.Self.Public == o.public {
 		return
 	}
+
 	o.public = t.Self.Public
 	if o.public.IsValid() {
 		o.Log.Info("this host does not have the node's address, and counts as behind NAT",
@@ -204,6 +216,7 @@ func (o *Observer) onLink(links [][]netip.Prefix) []netip.Prefix {
 	if t.Self == nil || o.Direct != "same-link" {
 		return subnets(slices.Concat(links...))
 	}
+
 	for _, addresses := range links {
 		if slices.ContainsFunc(addresses, func(p netip.Prefix) bool { return p.Addr() == t.Self.Underlay }) {
 			return subnets(addresses)
@@ -213,7 +226,7 @@ func (o *Observer) onLink(links [][]netip.Prefix) []netip.Prefix {
 }
 
 // hostAddresses returns the addresses of each link of the host, without the links of this network
-// and of other overlays. offLink has the addresses of the loopback and of dummies.
+// and of other overlays. offLink has the addresses of loopback and dummy interfaces.
 func (o *Observer) hostAddresses(
 	ctx context.Context, ns *netif.Namespace,
 ) (found [][]netip.Prefix, offLink []netip.Addr, _ error) {
@@ -222,6 +235,7 @@ func (o *Observer) hostAddresses(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	for _, link := range links {
 		if !link.Up || link.Master != 0 || link.Kind == "vxlan" || link.Name == o.Bridge || link.Name == o.Device {
 			continue
@@ -229,6 +243,7 @@ func (o *Observer) hostAddresses(
 		if _, ofPod := netif.ParseOwner(link.Alias); ofPod || o.isFormerBridge(link, links) {
 			continue
 		}
+
 		addresses, err := ns.On(link).Addresses()
 		if errors.Is(err, netif.ErrNotFound) {
 			continue // deleted since the listing
@@ -236,12 +251,13 @@ func (o *Observer) hostAddresses(
 		if err != nil {
 			return nil, nil, err
 		}
+
 		for _, p := range addresses {
 			if (link.Index == loopback || link.Kind == "dummy") && p.Addr().IsGlobalUnicast() {
 				offLink = append(offLink, p.Addr())
 			}
 		}
-		found = append(found, slices.DeleteFunc(addresses, func(p netip.Prefix) bool { return !ownNetwork(p) }))
+		found = append(found, slices.DeleteFunc(addresses, func(p netip.Prefix) bool { return !isHostNetwork(p) }))
 	}
 	return found, offLink, nil
 }
@@ -269,8 +285,8 @@ func subnets(addresses []netip.Prefix) (found []netip.Prefix) {
 	return slices.Compact(found)
 }
 
-// ownNetwork excludes prefixes that every host has, and addresses without a subnet.
-func ownNetwork(p netip.Prefix) bool {
+// isHostNetwork is false for loopback and link-local prefixes, which every host has, and for single IPs.
+func isHostNetwork(p netip.Prefix) bool {
 	return !p.IsSingleIP() && !p.Addr().IsLinkLocalUnicast() && !p.Addr().IsLoopback()
 }
 
@@ -300,9 +316,11 @@ func (o *Observer) isFormerBridge(link netif.Link, all []netif.Link) bool {
 	if link.Kind != "bridge" || link.Name == o.Bridge || !link.Up || slices.ContainsFunc(all, uplink) {
 		return false
 	}
+
 	has, _ := host.LinkAddresses(link) // after an error, it counts as a network of the host
 	return slices.ContainsFunc(o.assignedCIDRs(), func(cidr netip.Prefix) bool {
-		return slices.Contains(has, netip.PrefixFrom(install.Subnet{Prefix: cidr}.FirstGateway(), cidr.Bits()))
+		gateway := install.Subnet{Prefix: cidr}.FirstGateway()
+		return slices.Contains(has, netip.PrefixFrom(gateway, cidr.Bits()))
 	})
 }
 
