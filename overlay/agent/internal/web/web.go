@@ -42,12 +42,14 @@ func Serve(ctx context.Context, log *slog.Logger, flagName string, handler http.
 		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelWarn),
 	}
 	context.AfterFunc(ctx, func() { _ = server.Close() })
+
 	for logged := ""; ; {
 		listener, err := listen()
 		if err == nil {
 			log.Info("listening", flagName, listener.Addr().String())
 			err = server.Serve(listener)
 		}
+
 		if ctx.Err() == nil && err.Error() != logged {
 			logged = err.Error()
 			log.Warn("cannot listen; free the address, or set another one", "flag", "-"+flagName, "error", err)
@@ -58,7 +60,7 @@ func Serve(ctx context.Context, log *slog.Logger, flagName string, handler http.
 	}
 }
 
-// ListenPrivately listens on a Unix socket that only the user can reach.
+// ListenPrivately listens on a Unix socket that only its owner can connect to.
 func ListenPrivately(path string) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, err
@@ -66,6 +68,7 @@ func ListenPrivately(path string) (net.Listener, error) {
 	if err := RemoveDeadSocket(path); err != nil {
 		return nil, err
 	}
+
 	listener, err := net.Listen("unix", path)
 	if err != nil {
 		return nil, err
@@ -81,6 +84,7 @@ func RemoveDeadSocket(path string) error {
 	if info, err := os.Lstat(path); err != nil || info.Mode().Type() != fs.ModeSocket {
 		return nil
 	}
+
 	conn, err := net.Dial("unix", path)
 	if errors.Is(err, syscall.ECONNREFUSED) {
 		return os.Remove(path)
@@ -113,6 +117,7 @@ func serveProfile(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "use /debug/pprof/profile?seconds=30, heap, allocs or goroutine?debug=2", http.StatusNotFound)
 		return
 	}
+
 	debug, _ := strconv.Atoi(r.FormValue("debug"))
 	_ = profile.WriteTo(w, debug) // fails only if the client is gone
 }
@@ -122,6 +127,7 @@ func serveCPUProfile(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		length = 30 * time.Second
 	}
+
 	if err := pprof.StartCPUProfile(w); err != nil {
 		http.Error(w, err.Error(), http.StatusConflict)
 		return
