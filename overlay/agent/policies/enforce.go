@@ -24,17 +24,17 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// These are the times for which an ADD waits for the rules of its pod.
+// These timeouts limit how long an ADD waits for its pod's rules.
 const (
 	policyTimeout  = 20 * time.Second
-	sourceTimeout  = 6 * time.Second        // of these, for a failed source to try again
-	releaseTimeout = 300 * time.Millisecond // in a namespace without policies; then the pod starts all the same
+	sourceTimeout  = 6 * time.Second        // the part of policyTimeout in which a failed source may recover
+	releaseTimeout = 300 * time.Millisecond // in a namespace without policies; then the pod starts anyway
 )
 
-// pollInterval is the time between two checks of the source by a caller that waits for it.
+// pollInterval is how often a caller that waits for the source checks it.
 const pollInterval = 50 * time.Millisecond
 
-// policies connects source, enforcer and gate.
+// policies connects the policy source, the enforcer and the gate.
 type policies struct {
 	node      *agent.Node
 	cluster   *kube.Cluster
@@ -45,7 +45,8 @@ type policies struct {
 	topologyChanged chan struct{}
 	podCIDRs        podCIDRs
 
-	sourceErr, peersErr atomic.Pointer[error] // of the source; a new pod does not wait for the Pods of other nodes
+	// The source's last errors. peersErr concerns other nodes' Pods, and awaitSource ignores it.
+	sourceErr, peersErr atomic.Pointer[error]
 	peersMissing        atomic.Bool
 	waiting             atomic.Int32 // the number of ADDs in awaitSource
 
@@ -55,7 +56,9 @@ type policies struct {
 
 func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 	cluster, o := s.cluster, s.Options
-	c, p := n.Config(), &policies{node: n, cluster: cluster, topologyChanged: make(chan struct{}, 1)}
+	c := n.Config()
+	p := &policies{node: n, cluster: cluster, topologyChanged: make(chan struct{}, 1)}
+
 	p.enforcer, err = policy.New(o.withDenials(policy.Config{
 		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log,
 		ClusterPolicies: o.Cluster, PodCIDRs: true,
@@ -64,6 +67,7 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 		return agent.Hooks{}, err
 	}
 	s.enforcer = p.enforcer
+
 	if o.Publish {
 		api, err := cluster.API()
 		if err != nil {
@@ -105,27 +109,31 @@ func (p *policies) readListed(add func(float64, ...string)) {
 
 func (p *policies) gated() bool { return conflist.Services(p.node.Config().Serve).Gated() }
 
-// note returns a callback that stores an error of the source and publishes it.
-func (p *policies) note(field *atomic.Pointer[error]) func(error) {
+// errorRecorder returns a callback that stores the source's error in field and refreshes the agent's status.
+func (p *policies) errorRecorder(field *atomic.Pointer[error]) func(error) {
 	return func(err error) {
 		field.Store(&err)
 		p.node.Refresh()
 	}
 }
 
-func noted(field *atomic.Pointer[error]) error { return *cmp.Or(field.Load(), new(error)) }
+func loadError(field *atomic.Pointer[error]) error { return *cmp.Or(field.Load(), new(error)) }
 
-// runSource runs the source.
+// runSource feeds sink from the API server.
 func (p *policies) runSource(ctx context.Context, sink policy.Sink, o policykube.Options) error {
 	api, err := p.cluster.API()
 	if err != nil {
 		return err
 	}
-	o.Node, o.PodCIDRs, o.Publisher = p.node.Config().Node, p.podCIDRsOf, p.publisher
+
+	o.Node = p.node.Config().Node
+	o.PodCIDRs = p.podCIDRsOf
+	o.Publisher = p.publisher
 	o.AnnotationPrefix = p.cluster.AnnotationPrefix
 	o.Informers = policykube.Informers{
 		Pods: api.Pods, NodePods: api.NodePods, Namespaces: api.Namespaces, NetworkPolicies: api.NetworkPolicies,
 	}
+
 	source, err := policykube.New(api.Config, o)
 	if err != nil {
 		return err
@@ -133,7 +141,7 @@ func (p *policies) runSource(ctx context.Context, sink policy.Sink, o policykube
 	return source.Run(ctx, sink)
 }
 
-// podCIDRsOf returns nil for a node that is unknown or unusable.
+// podCIDRsOf returns a node's Pod CIDRs, or nil if the node is unknown or unusable.
 func (p *policies) podCIDRsOf(node string) []netip.Prefix {
 	if self := p.node.Self(); self != nil && self.Name == node {
 		return self.PodCIDRs
@@ -141,21 +149,23 @@ func (p *policies) podCIDRsOf(node string) []netip.Prefix {
 	return peerOf(p.node.Topology(), node).PodCIDRs
 }
 
-// run starts the source after the recorded pods are attached. Otherwise the first update could release a pod whose
-// address is not in the API yet.
+// run enforces policies until ctx ends. It attaches the recorded pods before it starts the source. Otherwise the first
+// update could lift the isolation of a pod whose IP is not in the API yet.
 func (p *policies) run(ctx context.Context) error {
 	select {
 	case <-p.node.Restored():
 	case <-ctx.Done():
 		return nil
 	}
+
 	p.gate.start(ctx)
+
 	source := policykube.Options{
-		OnError: p.note(&p.sourceErr),
+		OnError: p.errorRecorder(&p.sourceErr),
 		Waiting: func() bool { return p.waiting.Load() > 0 },
 		OnPeers: func(missing bool, err error) {
 			p.peersMissing.Store(missing)
-			p.note(&p.peersErr)(err)
+			p.errorRecorder(&p.peersErr)(err)
 		},
 	}
 	return wait.Together(ctx, p.gate.run, p.publish, p.followPodCIDRs,
@@ -167,7 +177,7 @@ func (p *policies) run(ctx context.Context) error {
 		})
 }
 
-// publish announces the addresses of starting pods to the policies of other nodes. Its faults never fail an ADD.
+// publish announces the IPs of starting pods to the agents on other nodes. Its errors never fail an ADD.
 func (p *policies) publish(ctx context.Context) error {
 	if p.publisher != nil {
 		warn := func(err error) { p.node.Warn("publisher", withCode(codes.PodIPNotPublished, err)) }
@@ -179,17 +189,19 @@ func (p *policies) publish(ctx context.Context) error {
 	return nil
 }
 
-// plan returns when the source has delivered all objects, or has failed.
+// plan computes the desired rules once. It returns when the source has delivered all objects, or has failed.
 func (p *policies) plan(ctx context.Context) error {
 	if err := p.gate.attach(ctx, ""); err != nil {
 		return err
 	}
 	p.podCIDRs.deliver(p.enforcer.Sink().PodCIDRs, p.node.Topology(), time.Now())
+
 	var following sync.WaitGroup
 	defer following.Wait()
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	following.Go(func() { fail(p.runSource(ctx, p.enforcer.Sink(), policykube.Options{OnError: fail})) })
+
 	for p.enforcer.Rules() == nil {
 		if !wait.Sleep(ctx, pollInterval) {
 			return context.Cause(ctx)
@@ -209,26 +221,29 @@ func attachmentOf(pod server.Attachment) policy.Attachment {
 }
 
 func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
-	err := p.await(ctx, pod)
+	err := p.awaitRules(ctx, pod)
 	if p.publisher != nil {
 		p.publisher.Attach(attachmentOf(pod))
 	}
 	return err
 }
 
-// await returns when the rules of a pod are in force.
-func (p *policies) await(ctx context.Context, pod server.Attachment) error {
+// awaitRules blocks until the pod's rules are in force.
+func (p *policies) awaitRules(ctx context.Context, pod server.Attachment) error {
 	select {
 	case <-p.node.Restored():
 	default:
-		return nil // the pod runs already, under the rules of the earlier agent
+		return nil // the pod is already running, under the previous agent's rules
 	}
+
 	if err := p.gate.admit(ctx, pod.Link); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v", err)
 	}
+
 	if p.gated() && p.gate.isOpen(pod.PodNamespace) {
 		return p.release(ctx, attachmentOf(pod))
 	}
+
 	limited, cancel := context.WithTimeout(ctx, policyTimeout)
 	defer cancel()
 	if err := p.awaitSource(limited); err != nil {
@@ -237,24 +252,25 @@ func (p *policies) await(ctx context.Context, pod server.Attachment) error {
 	if err := p.enforcer.Wait(limited, attachmentOf(pod)); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v; see the warnings of the agent", err)
 	}
-	return p.gate.readmit(pod.Link) // the first list of policies may have come meanwhile
+	return p.gate.readmit(pod.Link) // the first policy list may have arrived while we waited
 }
 
 // awaitSource shortens the back-off of a failed source, and returns its error unless it recovers in time.
 func (p *policies) awaitSource(ctx context.Context) error {
 	p.waiting.Add(1)
 	defer p.waiting.Add(-1)
+
 	ctx, cancel := context.WithTimeout(ctx, sourceTimeout)
 	defer cancel()
 	for {
-		err := noted(&p.sourceErr)
+		err := loadError(&p.sourceErr)
 		if err == nil || !wait.Sleep(ctx, pollInterval) {
 			return err
 		}
 	}
 }
 
-// release frees the addresses of a pod without policies from the rules for their earlier owner.
+// release keeps a pod without policies from inheriting the rules of its IPs' previous owner.
 func (p *policies) release(ctx context.Context, pod policy.Attachment) error {
 	ctx, cancel := context.WithTimeout(ctx, releaseTimeout)
 	defer cancel()

@@ -36,7 +36,7 @@ It exits with 0 if the connection passes, 2 if any IP family is denied, and 1 fo
 or an unknown verdict. With -expect denied, 0 means that every family is denied, and 2 that one
 passes. Use -strict in CI: it turns 0 into 1 if the manifests cause a warning.`
 
-// explainFlags are the flags of the command explain.
+// explainFlags are the flags of the explain command.
 type explainFlags struct {
 	flags *flag.FlagSet
 
@@ -45,7 +45,7 @@ type explainFlags struct {
 	expect            string
 	asJSON, strict    bool
 
-	// These describe the agents, for files.
+	// With -f, these describe the agents to assume.
 	podCIDRs       cli.Prefixes
 	ownNode, audit bool
 	audited        namespaces
@@ -71,6 +71,7 @@ func (x *explainFlags) define(f *flag.FlagSet) {
 	f.StringVar(&x.expect, "expect", string(policy.Allowed), "`verdict` that exits with 0: allowed or denied")
 	f.BoolVar(&x.asJSON, "json", false, "print JSON")
 	f.BoolVar(&x.strict, "strict", false, "with -f: fail if there is a warning")
+
 	f.Var(&x.podCIDRs, "pod-cidrs", "with -f: `prefixes` assumed for pods without an IP (default: the Pod CIDRs of "+
 		"the manifests' Nodes, or "+usualPodCIDR4+" and "+usualPodCIDR6+")")
 	f.BoolVar(&x.ownNode, "network-policy-own-node", true, "with -f: assume this agent flag, as in the deployment")
@@ -90,16 +91,18 @@ func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) erro
 	if x.expect != string(policy.Allowed) && x.expect != string(policy.Denied) {
 		return fmt.Errorf("-expect=%q: is not known; use allowed or denied", x.expect)
 	}
+
 	var answer policy.Explanation
 	var warnings []string
 	if len(x.files) > 0 {
 		answer, warnings, err = x.fromFiles(ctx, q)
-	} else if err = x.refuseFlagsOfFiles(); err == nil {
+	} else if err = x.rejectManifestFlags(); err == nil {
 		err = call.Get(ctx, explainPage+"?"+values.Encode(), &answer)
 	}
 	for _, warning := range warnings {
 		fmt.Fprintln(call.Stderr, "warning:", text.OneLine(warning))
 	}
+
 	if errors.Is(err, os.ErrNotExist) && len(x.files) == 0 {
 		return fmt.Errorf("%w; without an agent, give manifests with -f", err)
 	}
@@ -109,19 +112,22 @@ func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) erro
 	if err != nil {
 		return err
 	}
+
 	if x.asJSON {
 		err = json.NewEncoder(call.Stdout).Encode(answer)
 	} else {
 		escapeTexts(&answer)
 		_, err = fmt.Fprint(call.Stdout, answer)
 	}
-	if err = cmp.Or(err, x.judge(answer)); err == nil && x.strict && len(warnings) > 0 {
+
+	err = cmp.Or(err, x.checkVerdicts(answer))
+	if err == nil && x.strict && len(warnings) > 0 {
 		return errors.New("-strict: the verdict has warnings; remove their causes")
 	}
 	return err
 }
 
-// linePerFault escapes the line breaks in names, which would look like further faults.
+// linePerFault puts each joined error on one line. A line break in a name would otherwise look like another error.
 func linePerFault(err error) error {
 	var faults []error
 	for _, fault := range text.Flatten(err) {
@@ -137,6 +143,7 @@ func escapeTexts(e *policy.Explanation) {
 			*s = text.OneLine(*s)
 		}
 	}
+
 	for i := range e.Connections {
 		c := &e.Connections[i]
 		escape(&c.From.Namespace, &c.From.Name, &c.From.Node, &c.Egress.Reason)
@@ -152,8 +159,8 @@ func escapeTexts(e *policy.Explanation) {
 	}
 }
 
-// judge returns nil if each family has the expected verdict.
-func (x *explainFlags) judge(e policy.Explanation) (err error) {
+// checkVerdicts returns nil if every IP family has the expected verdict.
+func (x *explainFlags) checkVerdicts(e policy.Explanation) (err error) {
 	for _, c := range e.Connections {
 		switch denied := c.Verdict == policy.Denied; {
 		case c.Verdict == policy.Unknown:
@@ -167,7 +174,8 @@ func (x *explainFlags) judge(e policy.Explanation) (err error) {
 	return err
 }
 
-func (x *explainFlags) refuseFlagsOfFiles() error {
+// rejectManifestFlags returns an error if a flag that describes the agents for -f is set.
+func (x *explainFlags) rejectManifestFlags() error {
 	for _, name := range []string{
 		"pod-cidrs", "network-policy-own-node", "network-policy-audit", "network-policy-audit-namespaces",
 	} {
@@ -178,27 +186,32 @@ func (x *explainFlags) refuseFlagsOfFiles() error {
 	return nil
 }
 
+// fromFiles answers a question from the manifests of -f. It also returns their warnings.
 func (x *explainFlags) fromFiles(ctx context.Context, q policy.Question) (policy.Explanation, []string, error) {
 	objects, err := x.read(ctx)
 	if err != nil {
 		return policy.Explanation{}, nil, err
 	}
-	q.OwnNode, q.Audit = x.ownNode, &policy.Audit{All: x.audit, Namespaces: x.audited}
+
+	q.OwnNode = x.ownNode
+	q.Audit = &policy.Audit{All: x.audit, Namespaces: x.audited}
 	s := newScenario(objects, x.podCIDRs)
 	q.From, q.To = s.resolveKind(q.From, x.namespace), s.resolveKind(q.To, x.namespace)
 	e, err := s.explainAll(q)
 	return e, objects.Warnings, err
 }
 
-// read returns when ctx ends, so that Ctrl-C works while a pipe or a terminal is silent.
+// read loads the manifests. It returns as soon as ctx ends, so that Ctrl-C works while it waits on a pipe or terminal.
 func (x *explainFlags) read(ctx context.Context) (*manifest.Objects, error) {
 	var objects *manifest.Objects
-	done, stdin := make(chan error, 1), os.Stdin
+	done := make(chan error, 1)
+	stdin := os.Stdin
 	go func() {
 		var err error
 		objects, err = manifest.Read(x.files, stdin, x.namespace)
 		done <- err
 	}()
+
 	select {
 	case err := <-done:
 		return objects, err
@@ -207,7 +220,7 @@ func (x *explainFlags) read(ctx context.Context) (*manifest.Objects, error) {
 	}
 }
 
-// parseQuestion reads the arguments, in the command and again in the agent.
+// parseQuestion parses the arguments of explain. Both the command and the agent call it.
 func parseQuestion(v url.Values) (q policy.Question, err error) {
 	family, known := map[string]int{"": 0, "ipv4": 4, "ipv6": 6}[strings.ToLower(v.Get("family"))]
 	if !known {
@@ -216,6 +229,7 @@ func parseQuestion(v url.Values) (q policy.Question, err error) {
 	if name := v.Get("namespace"); validation.IsDNS1123Label(name) != nil {
 		return q, fmt.Errorf("-namespace=%q: is not the name of a namespace; use one such as default", name)
 	}
+
 	q.Port, q.Family = v.Get("port"), family
 	if q.From, err = parseEnd("FROM", v.Get("from"), v.Get("namespace")); err != nil {
 		return q, err
@@ -224,19 +238,22 @@ func parseQuestion(v url.Values) (q policy.Question, err error) {
 	return q, err
 }
 
-// parseEnd leaves the kind of a workload in the name.
+// parseEnd parses FROM or TO. For namespace/kind/name, the kind stays in the name.
 func parseEnd(argument, value, namespace string) (policy.End, error) {
 	if a, err := netip.ParseAddr(strings.Trim(value, "[]")); err == nil {
 		return policy.End{Address: a.Unmap().WithZone("")}, nil
 	}
+
 	name := value
 	if before, after, found := strings.Cut(value, "/"); found {
 		namespace, name = before, after
 	}
+
 	first, _, _ := strings.Cut(value, "/")
+	looksLikeIPv4 := strings.Contains(first, ".") && strings.Trim(first, "0123456789.") == ""
 	const letters = "abcdefghijklmnopqrstuvwxyz0123456789-./"
 	switch {
-	case strings.Contains(value, ":"), strings.Contains(first, ".") && strings.Trim(first, "0123456789.") == "":
+	case strings.Contains(value, ":"), looksLikeIPv4:
 		return policy.End{}, fmt.Errorf("%s=%q: is not an address; write one without port and length, such as 10.244.1.5",
 			argument, value)
 	case namespace == "" || name == "" || strings.Trim(strings.ToLower(value), letters) != "":

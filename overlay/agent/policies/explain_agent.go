@@ -27,13 +27,13 @@ import (
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 )
 
-// explainPage is a private page, because its answers have labels and policies of the whole cluster.
+// explainPage is a private page, because its answers reveal labels and policies from the whole cluster.
 const explainPage = "/policies/explain"
 
 // lookupTimeout limits each request for Pods.
 const lookupTimeout = 5 * time.Second
 
-// explainPages returns the page for the command explain. p is nil if the agent does not enforce policies.
+// explainPages returns the page behind the explain command. p is nil if the agent does not enforce policies.
 func explainPages(p *policies) map[string]http.Handler {
 	return map[string]http.Handler{"GET " + explainPage: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var answer policy.Explanation
@@ -49,45 +49,50 @@ func explainPages(p *policies) map[string]http.Handler {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
 		}
+
 		w.Header().Set("Content-Type", "application/json")
 		_ = json.NewEncoder(w).Encode(answer) // the client reports an incomplete answer
 	})}
 }
 
-// A lookup completes a question from the topology and the API. The source omits the pods with hostNetwork, and the pods
-// of other nodes while no policy needs them.
+// A lookup completes a question from the topology and the API server. The enforcer's view is not enough: its source
+// omits hostNetwork pods, and other nodes' pods while no policy needs them.
 type lookup struct {
 	*policies
-	namespace string // of the flag
+	namespace string // -namespace
 	topology  overlay.Topology
 	nodes     nodeList
-	others    []policy.Pod
-	failure   error // of the API
+	others    []policy.Pod // fetched from the API server
+	failure   error        // the first failed API request
 }
 
 func (p *policies) explain(ctx context.Context, q policy.Question, namespace string) (policy.Explanation, error) {
 	l := &lookup{policies: p, namespace: namespace, topology: p.node.Topology()}
 	l.nodes = l.findNodes()
-	from, fromErr := l.complete(ctx, &q.From)
-	to, toErr := l.complete(ctx, &q.To)
+	from, fromErr := l.resolveEnd(ctx, &q.From)
+	to, toErr := l.resolveEnd(ctx, &q.To)
 	if err := cmp.Or(fromErr, toErr); err != nil {
 		return policy.Explanation{}, err
 	}
+
 	if to != nil && to.Spec.HostNetwork {
-		q.To, q.Port = hostEnd(to, hostAddresses(to)), portOn(to, q.Port)
+		q.To = hostEnd(to, hostAddresses(to))
+		q.Port = portOn(to, q.Port)
 	}
 	if from != nil && from.Spec.HostNetwork {
-		q.From = hostEnd(from, l.sources(from, q.To))
+		q.From = hostEnd(from, l.sourceIPs(from, q.To))
 	}
+
 	e, err := p.enforcer.Explain(q, l.others...)
 	if err != nil {
 		return e, errors.Join(err, l.failure)
 	}
+
 	if l.failure != nil && e.Verdict == policy.Unknown {
 		e.Notes = append(e.Notes, l.failure.Error())
 	}
-	l.nodes.annotate(&e)
-	l.frontends(ctx, e.Connections[0].To).qualify(&e)
+	l.nodes.noteTunnelSource(&e)
+	l.frontends(ctx, e.Connections[0].To).qualifyVerdict(&e)
 	for _, gap := range p.enforcementGaps() {
 		e.Notes = append(e.Notes, text.OneLine(gap.Error()))
 	}
@@ -97,12 +102,12 @@ func (p *policies) explain(ctx context.Context, q policy.Question, namespace str
 	return e, nil
 }
 
-// frontends does without Services, which the agent may not read.
+// frontends collects what may forward the destination to a pod. It omits Services, which the agent may not read.
 func (l *lookup) frontends(ctx context.Context, to policy.End) frontends {
 	// The kubelet sets this variable. KUBERNETES_SERVICE_HOST is often replaced by another address of the API server.
 	f := frontends{nodes: l.nodes, apiIPs: []string{os.Getenv("KUBERNETES_PORT_443_TCP_ADDR")}}
 	if to.HostNetwork && to.Name == "" {
-		for _, p := range l.list(ctx, "", "spec.nodeName", to.Node) {
+		for _, p := range l.listPods(ctx, "", "spec.nodeName", to.Node) {
 			f.pods = append(f.pods, &p)
 		}
 		f.podsErr = l.failure
@@ -110,7 +115,7 @@ func (l *lookup) frontends(ctx context.Context, to policy.End) frontends {
 	return f
 }
 
-// findNodes returns the own node first, with all addresses of this host.
+// findNodes returns all known nodes. The local node comes first, with every address of this host.
 func (l *lookup) findNodes() nodeList {
 	own := nodeInfo{name: l.node.Config().Node}
 	addresses, _ := net.InterfaceAddrs() // the topology has the important ones
@@ -120,8 +125,10 @@ func (l *lookup) findNodes() nodeList {
 		}
 	}
 	if self := l.topology.Self; self != nil {
-		own.addresses, own.podCIDRs = append(own.addresses, self.Underlay, self.Alternate), self.PodCIDRs
+		own.addresses = append(own.addresses, self.Underlay, self.Alternate)
+		own.podCIDRs = self.PodCIDRs
 	}
+
 	all := nodeList{own}
 	for _, p := range l.topology.Peers {
 		all = append(all, nodeInfo{p.Name, []netip.Addr{p.Underlay, p.Alternate, p.Public}, p.PodCIDRs})
@@ -129,12 +136,13 @@ func (l *lookup) findNodes() nodeList {
 	return all
 }
 
-// complete returns the Pod that an end names, if the API has it. An address gets its node.
-func (l *lookup) complete(ctx context.Context, end *policy.End) (*corev1.Pod, error) {
+// resolveEnd returns the Pod that an end names, if the API server has it. For an IP, it fills in the node instead.
+func (l *lookup) resolveEnd(ctx context.Context, end *policy.End) (*corev1.Pod, error) {
 	if end.Name == "" {
-		l.locate(ctx, end)
+		l.locateIP(ctx, end)
 		return nil, nil
 	}
+
 	if kind, name, qualified := strings.Cut(end.Name, "/"); qualified {
 		if kindOf(kind) != "Pod" {
 			return nil, fmt.Errorf("%s/%s: the running agent reads neither workloads nor Services; "+
@@ -142,7 +150,8 @@ func (l *lookup) complete(ctx context.Context, end *policy.End) (*corev1.Pod, er
 		}
 		end.Name = name
 	}
-	for _, p := range l.list(ctx, end.Namespace, "metadata.name", end.Name) {
+
+	for _, p := range l.listPods(ctx, end.Namespace, "metadata.name", end.Name) {
 		switch {
 		case p.Namespace != end.Namespace || p.Name != end.Name:
 			continue
@@ -152,56 +161,66 @@ func (l *lookup) complete(ctx context.Context, end *policy.End) (*corev1.Pod, er
 			pod, _ := policykube.ConvertPod(&p)
 			l.others = append(l.others, pod)
 		}
-		for _, s := range l.nodes { // for a pod that waits for its address
+
+		for _, s := range l.nodes { // for a pod that has no IP yet
 			if p.Spec.NodeName == "" || p.Spec.NodeName == s.name {
 				end.Within = append(end.Within, s.podCIDRs...)
 			}
 		}
 		return &p, nil
 	}
+
+	// There is no such pod, so try to read namespace/name as kind/name.
 	if other, possible := asKind(*end, l.namespace); possible && l.failure == nil {
 		*end = other
-		return l.complete(ctx, end)
+		return l.resolveEnd(ctx, end)
 	}
 	return nil, nil
 }
 
-// locate finds the node of an address, and the pod of another node that has it.
-func (l *lookup) locate(ctx context.Context, end *policy.End) {
-	l.nodes.mark(end)
+// locateIP finds the node that an IP belongs to, and fetches the pod that has it if that runs on another node.
+func (l *lookup) locateIP(ctx context.Context, end *policy.End) {
+	l.nodes.markNodeIP(end)
 	remote := l.nodes[1:].find(func(s nodeInfo) bool { return s.hasPodAt(end.Address) }).name
 	if end.HostNetwork || l.nodes[0].hasPodAt(end.Address) {
 		return
 	}
+
 	field, value := "spec.nodeName", remote
-	if remote == "" { // this field has only the first address of a pod
+	if remote == "" { // only as a fallback: status.podIP holds just a pod's first IP
 		field, value = "status.podIP", end.Address.String()
 	}
-	for _, p := range l.list(ctx, "", field, value) {
+	for _, p := range l.listPods(ctx, "", field, value) {
 		if pod, counts := policykube.ConvertPod(&p); counts && slices.Contains(pod.Addresses, end.Address) {
 			l.others = append(l.others, pod)
 		}
 	}
-	end.Node = remote // a starting pod may have the address before the API does
+	end.Node = remote // a starting pod may have the IP before the API server knows
 }
 
-// sources returns the possible source addresses of a pod with hostNetwork.
-func (l *lookup) sources(p *corev1.Pod, to policy.End) []netip.Addr {
-	own, tunnel := hostAddresses(p), l.nodes.named(p.Spec.NodeName).tunnelAddresses()
+// sourceIPs returns the IPs from which a hostNetwork pod may send to the destination.
+func (l *lookup) sourceIPs(p *corev1.Pod, to policy.End) []netip.Addr {
+	own := hostAddresses(p)
+	tunnel := l.nodes.named(p.Spec.NodeName).tunnelAddresses()
+
 	receiver := to.Node
 	for _, pod := range l.others {
-		if pod.Namespace == to.Namespace && pod.Name == to.Name || slices.Contains(pod.Addresses, to.Address) {
+		named := pod.Namespace == to.Namespace && pod.Name == to.Name
+		if named || slices.Contains(pod.Addresses, to.Address) {
 			receiver = pod.Node
 		}
 	}
 	receiver = cmp.Or(receiver, l.nodes.find(func(s nodeInfo) bool { return s.hasPodAt(to.Address) }).name)
-	facts, _ := overlay.Describe(l.node.Config().Backend)
-	if !facts.TunnelAddresses || to.HostNetwork || receiver == "" || receiver == p.Spec.NodeName {
+
+	backend, _ := overlay.Describe(l.node.Config().Backend)
+	if !backend.TunnelAddresses || to.HostNetwork || receiver == "" || receiver == p.Spec.NodeName {
 		return own
 	}
-	for _, peer := range l.topology.Peers { // only the paths of this node are known
-		if ends := []string{p.Spec.NodeName, receiver}; slices.Contains(ends, peer.Name) &&
-			slices.Contains(ends, l.nodes[0].name) {
+
+	// We know whether the path is tunneled only if this node is one of its ends.
+	for _, peer := range l.topology.Peers {
+		ends := []string{p.Spec.NodeName, receiver}
+		if slices.Contains(ends, peer.Name) && slices.Contains(ends, l.nodes[0].name) {
 			if peer.Path == overlay.Direct {
 				return own
 			}
@@ -211,26 +230,30 @@ func (l *lookup) sources(p *corev1.Pod, to policy.End) []netip.Addr {
 	return append(own, tunnel...)
 }
 
-// list returns the Pods with a value in a field. It needs the same RBAC permission as the source.
-// After a failure it does not ask again.
-func (l *lookup) list(ctx context.Context, namespace, field, value string) []corev1.Pod {
+// listPods returns the Pods that match a field selector. It needs the same RBAC permission as the source.
+// After one failure it sends no more requests.
+func (l *lookup) listPods(ctx context.Context, namespace, field, value string) []corev1.Pod {
 	if l.failure != nil {
 		return nil
 	}
+
 	var list corev1.PodList
 	query := url.Values{
-		"fieldSelector": {fields.OneTermEqualSelector(field, value).String()}, "resourceVersion": {"0"}, // from the cache
+		"fieldSelector":   {fields.OneTermEqualSelector(field, value).String()},
+		"resourceVersion": {"0"}, // from the API server's cache
 	}
 	path := []string{"api/v1/namespaces", namespace, "pods"}
 	if namespace == "" {
 		path = []string{"api/v1/pods"}
 	}
+
 	if err := l.get(ctx, path, query, &list); err != nil {
 		l.failure = fmt.Errorf("the agent cannot ask the API server for pods: %w", err)
 	}
 	return list.Items
 }
 
+// get decodes the API server's JSON response, of which it reads at most 32 MiB.
 func (l *lookup) get(ctx context.Context, path []string, query url.Values, into any) error {
 	api, err := l.cluster.API()
 	if err != nil {
@@ -244,6 +267,7 @@ func (l *lookup) get(ctx context.Context, path []string, query url.Values, into 
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	server = server.JoinPath(path...)
@@ -253,6 +277,7 @@ func (l *lookup) get(ctx context.Context, path []string, query url.Values, into 
 		return err
 	}
 	request.Header.Set("Accept", "application/json")
+
 	answer, err := client.Do(request)
 	if err != nil {
 		return err
@@ -261,10 +286,12 @@ func (l *lookup) get(ctx context.Context, path []string, query url.Values, into 
 	if answer.StatusCode != http.StatusOK {
 		return errors.New("it answers " + answer.Status)
 	}
+
 	return json.NewDecoder(io.LimitReader(answer.Body, 32<<20)).Decode(into)
 }
 
-// isolatedPods is a table of the command status. It is not in the status file, which each pod would change.
+// isolatedPods returns a table for the status command. It is kept out of the status file, which would otherwise change
+// with every pod.
 func (p *policies) isolatedPods() []agent.Table {
 	t := agent.Table{Name: "isolated pods", Columns: []string{"ISOLATED POD", "ADDRESSES", "INGRESS", "EGRESS", "MODE"}}
 	for _, pod := range p.enforcer.Isolated() {

@@ -16,7 +16,7 @@ import (
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 )
 
-// These are the Pod CIDRs of kind, and of most clusters that kubeadm has made for an overlay.
+// These are the Pod CIDRs of kind, and of most kubeadm clusters with an overlay network.
 const (
 	usualPodCIDR4 = "10.244.0.0/16"
 	usualPodCIDR6 = "fd00:10:244::/56"
@@ -26,7 +26,7 @@ const (
 type scenario struct {
 	*manifest.Objects
 	nodes    nodeList
-	podCIDRs []netip.Prefix // of the flag
+	podCIDRs []netip.Prefix // -pod-cidrs
 	notes    []string
 }
 
@@ -41,11 +41,14 @@ func newScenario(o *manifest.Objects, podCIDRs []netip.Prefix) *scenario {
 		}
 		byName[n.Name] = s
 	}
+
+	// A Pod's status supplies its node's addresses if no Node manifest does.
 	for _, p := range o.Pods {
 		if s := byName[p.Spec.NodeName]; len(s.addresses) == 0 && p.Spec.NodeName != "" {
-			byName[p.Spec.NodeName] = nodeInfo{p.Spec.NodeName, hostAddresses(p), s.podCIDRs}
+			byName[p.Spec.NodeName] = nodeInfo{name: p.Spec.NodeName, addresses: hostAddresses(p), podCIDRs: s.podCIDRs}
 		}
 	}
+
 	s := &scenario{Objects: o, podCIDRs: podCIDRs}
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
 		s.nodes = append(s.nodes, byName[name])
@@ -65,21 +68,25 @@ func (s *scenario) warn(format string, args ...any) {
 	}
 }
 
-// explainAll asks for each pod of a StatefulSet that may have a verdict of its own. If they differ, it is unknown.
+// explainAll answers the question once for each StatefulSet pod that may have a verdict of its own. If the verdicts
+// differ, the result is unknown.
 func (s *scenario) explainAll(q policy.Question) (policy.Explanation, error) {
 	var answers []policy.Explanation
 	for _, pair := range s.pairs(q.From, q.To) {
 		pods := slices.Clone(s.Pods)
-		q.From, q.To, s.notes = pair[0], pair[1], nil
+		q.From, q.To = pair[0], pair[1]
+		s.notes = nil
 		e, err := s.explain(q)
 		if err != nil {
 			return e, err
 		}
-		s.Pods, answers = pods, append(answers, e) // without the stand-ins
+		s.Pods = pods // drop the stand-ins that explain added
+		answers = append(answers, e)
 	}
+
 	e := answers[0]
 	for _, other := range answers[1:] {
-		if c, found := differing(e, other); found {
+		if c, found := findDifference(e, other); found {
 			e.Notes = append(e.Notes, fmt.Sprintf("the pods of a StatefulSet differ: from %s to %s it is %s; name one pod",
 				cmp.Or(c.From.Name, c.From.Address.String()), cmp.Or(c.To.Name, c.To.Address.String()), c.Verdict))
 			e.Verdict = policy.Unknown
@@ -92,8 +99,9 @@ func (s *scenario) explainAll(q policy.Question) (policy.Explanation, error) {
 	return e, nil
 }
 
-// differing returns a connection of other whose verdict is not the one of e. One family of e stands for both.
-func differing(e, other policy.Explanation) (policy.Connection, bool) {
+// findDifference returns a connection of other whose verdict differs from e's, if there is one. If e has only one IP
+// family, that verdict counts for both.
+func findDifference(e, other policy.Explanation) (policy.Connection, bool) {
 	for i, c := range other.Connections {
 		if c.Verdict != e.Connections[min(i, len(e.Connections)-1)].Verdict {
 			return c, true
@@ -106,23 +114,26 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 	if err := s.refuseService(q.To); err != nil {
 		return policy.Explanation{}, err
 	}
-	from, err := s.pod(q.From, nil)
+	from, err := s.resolvePod(q.From, nil)
 	if err != nil {
 		return policy.Explanation{}, err
 	}
-	to, err := s.pod(q.To, from)
+	to, err := s.resolvePod(q.To, from)
 	if err != nil {
 		return policy.Explanation{}, err
 	}
+
 	if to != nil && to.Spec.HostNetwork {
 		q.Port = portOn(to, q.Port)
 	}
-	q.From, q.To = s.end(q.From, from, true), s.end(q.To, to, false)
+	q.From, q.To = s.endFor(q.From, from, true), s.endFor(q.To, to, false)
 	anywhere := s.assumePodCIDRs(&q, from, to)
+
 	e, err := policy.Explain(s.cluster(), q)
 	if err != nil {
 		return e, err
 	}
+
 	s.warnOfAddresses(e, anywhere)
 	s.warnOfGaps(e)
 	s.warnOfIdlePolicies(e)
@@ -130,17 +141,18 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 	if e.Verdict == policy.Unknown {
 		s.note("for a verdict, name pods, add their manifests with addresses, or give narrower -pod-cidrs")
 	}
+
 	e.Notes = append(e.Notes, s.notes...)
-	s.nodes.annotate(&e)
-	s.frontends().qualify(&e)
+	s.nodes.noteTunnelSource(&e)
+	s.frontends().qualifyVerdict(&e)
 	return e, nil
 }
 
-// end returns the end for a pod, or for the address that was asked.
-func (s *scenario) end(asked policy.End, p *corev1.Pod, sends bool) policy.End {
+// endFor returns the connection's end for p, or for the requested IP if p is nil. sends is true for the client.
+func (s *scenario) endFor(asked policy.End, p *corev1.Pod, sends bool) policy.End {
 	switch {
 	case p == nil:
-		s.nodes.mark(&asked)
+		s.nodes.markNodeIP(&asked)
 		if !asked.HostNetwork {
 			asked.Within = s.knownPodCIDRs("")
 			if len(asked.Within) == 0 {
@@ -151,7 +163,10 @@ func (s *scenario) end(asked policy.End, p *corev1.Pod, sends bool) policy.End {
 	case !p.Spec.HostNetwork:
 		return policy.End{Namespace: p.Namespace, Name: p.Name}
 	}
-	addresses, unlisted := hostAddresses(p), len(hostAddresses(p)) == 0
+
+	// A hostNetwork pod has its node's addresses, or those of any node while it is unscheduled.
+	addresses := hostAddresses(p)
+	unlisted := len(hostAddresses(p)) == 0
 	for _, n := range s.nodes {
 		if p.Spec.NodeName != "" && p.Spec.NodeName != n.name {
 			continue
@@ -166,7 +181,8 @@ func (s *scenario) end(asked policy.End, p *corev1.Pod, sends bool) policy.End {
 	return hostEnd(p, addresses)
 }
 
-// nodeCIDRs returns the Pod CIDRs of the Nodes. In a dump of another network, a pod may have a reserved address.
+// nodeCIDRs returns the Nodes' Pod CIDRs. It reserves no address that a pod has, as one may in a dump from a cluster
+// with another network plugin.
 func (s *scenario) nodeCIDRs() (all []policy.PodCIDR) {
 	taken := map[netip.Addr]bool{}
 	for _, p := range s.Pods {
@@ -175,6 +191,7 @@ func (s *scenario) nodeCIDRs() (all []policy.PodCIDR) {
 			taken[a] = true
 		}
 	}
+
 	for _, n := range s.nodes {
 		for _, cidr := range n.podCIDRs {
 			c := podCIDROf(n.name, cidr, n.addresses...)
@@ -192,7 +209,7 @@ func prefixes(texts ...string) (all []netip.Prefix) {
 	return all
 }
 
-// knownPodCIDRs returns the prefixes of the flag, or else of a node. The empty name means all nodes.
+// knownPodCIDRs returns -pod-cidrs if set, or else the node's Pod CIDRs. The empty name means all nodes.
 func (s *scenario) knownPodCIDRs(node string) (all []netip.Prefix) {
 	if len(s.podCIDRs) > 0 {
 		return s.podCIDRs
@@ -205,7 +222,8 @@ func (s *scenario) knownPodCIDRs(node string) (all []netip.Prefix) {
 	return all
 }
 
-// assumePodCIDRs gives the pods without addresses their possible ones. It returns the question without the guesses.
+// assumePodCIDRs fills in the possible ranges for pods that have no IP yet. It returns a copy of the question in which
+// every range that it had to guess is widened to all addresses.
 func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) (anywhere policy.Question) {
 	addressesOf := func(end policy.End, p *corev1.Pod) []netip.Addr {
 		if p == nil {
@@ -214,6 +232,7 @@ func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) (any
 		converted, _ := policykube.ConvertPod(p)
 		return converted.Addresses
 	}
+
 	assume := func(end *policy.End, p *corev1.Pod, other []netip.Addr) policy.End {
 		if p == nil || p.Spec.HostNetwork || len(addressesOf(*end, p)) > 0 {
 			return *end
@@ -222,6 +241,7 @@ func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) (any
 		if len(end.Within) > 0 {
 			return *end
 		}
+
 		usual := []string{usualPodCIDR4}
 		if q.Family == 6 || slices.ContainsFunc(other, netip.Addr.Is6) || s.hasBlocks(netip.Addr.Is6) {
 			usual = append(usual, usualPodCIDR6)
@@ -233,8 +253,10 @@ func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) (any
 		}
 		return policy.End{Namespace: end.Namespace, Name: end.Name, Within: prefixes("0.0.0.0/0", "::/0")}
 	}
+
 	anywhere = *q
-	anywhere.From, anywhere.To = assume(&q.From, from, addressesOf(q.To, to)), assume(&q.To, to, addressesOf(q.From, from))
+	anywhere.From = assume(&q.From, from, addressesOf(q.To, to))
+	anywhere.To = assume(&q.To, to, addressesOf(q.From, from))
 	return anywhere
 }
 
@@ -242,8 +264,9 @@ func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) (any
 func (s *scenario) peers() (all []policy.ClusterPeer) {
 	for _, p := range s.Policies {
 		all = append(all, policy.ClusterPeer{Pods: p.Pods})
-		for _, r := range slices.Concat(cmp.Or(p.Ingress, &policy.Isolation{}).Allow,
-			cmp.Or(p.Egress, &policy.Isolation{}).Allow) {
+		ingress := cmp.Or(p.Ingress, &policy.Isolation{})
+		egress := cmp.Or(p.Egress, &policy.Isolation{})
+		for _, r := range slices.Concat(ingress.Allow, egress.Allow) {
 			for _, peer := range r.Peers {
 				all = append(all, policy.ClusterPeer{Namespaces: peer.Namespaces, Pods: peer.Pods})
 				if peer.Block != nil {
@@ -252,6 +275,7 @@ func (s *scenario) peers() (all []policy.ClusterPeer) {
 			}
 		}
 	}
+
 	for _, p := range s.ClusterPolicies {
 		all = append(all, policy.ClusterPeer{Namespaces: &p.Namespaces, Pods: p.Pods})
 		for _, r := range slices.Concat(p.Ingress, p.Egress) {
@@ -261,27 +285,29 @@ func (s *scenario) peers() (all []policy.ClusterPeer) {
 	return all
 }
 
+// hasBlocks reports whether any rule has an ipBlock or a networks peer in the given IP family.
 func (s *scenario) hasBlocks(ofFamily func(netip.Addr) bool) bool {
 	return slices.ContainsFunc(s.peers(), func(p policy.ClusterPeer) bool {
 		return slices.ContainsFunc(p.Networks, func(n netip.Prefix) bool { return ofFamily(n.Addr()) })
 	})
 }
 
-// bareNamespace returns a Namespace with the label that the API server gives each.
+// bareNamespace returns a Namespace with only the name label that the API server always sets.
 func bareNamespace(name string) policy.Namespace {
 	return policykube.ConvertNamespace(&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: name}})
 }
 
-// cluster adds the missing Namespaces.
+// cluster converts the manifests, and adds the pods' Namespaces where they are missing.
 func (s *scenario) cluster() policy.Cluster {
 	c := policy.Cluster{Policies: s.Policies, ClusterPolicies: s.ClusterPolicies, Namespaces: slices.Clone(s.Namespaces)}
 	c.PodCIDRs = s.nodeCIDRs()
+
 	known := map[string]bool{}
 	for _, n := range c.Namespaces {
 		known[n.Name] = true
 	}
 	for _, p := range s.Pods {
-		if pod, _ := policykube.ConvertPod(p); !p.Spec.HostNetwork && !hasFinished(p) { // also without a node
+		if pod, _ := policykube.ConvertPod(p); !p.Spec.HostNetwork && !hasFinished(p) { // even if unscheduled
 			c.Pods = append(c.Pods, pod)
 		}
 		if !known[p.Namespace] {
@@ -289,16 +315,17 @@ func (s *scenario) cluster() policy.Cluster {
 			c.Namespaces = append(c.Namespaces, bareNamespace(p.Namespace))
 		}
 	}
+
 	for _, n := range s.Nodes {
 		c.Nodes = append(c.Nodes, policykube.ConvertNode(n))
 	}
 	return c
 }
 
-// warnOfAddresses warns if the verdict does not hold for the question without assumed Pod CIDRs.
+// warnOfAddresses warns if the verdict depends on the guessed Pod CIDRs.
 func (s *scenario) warnOfAddresses(e policy.Explanation, anywhere policy.Question) {
 	if other, err := policy.Explain(s.cluster(), anywhere); err == nil {
-		if _, found := differing(e, other); found {
+		if _, found := findDifference(e, other); found {
 			s.warn("the verdict depends on the addresses of the pods, which are assumed; give -pod-cidrs")
 		}
 	}
@@ -306,7 +333,9 @@ func (s *scenario) warnOfAddresses(e policy.Explanation, anywhere policy.Questio
 
 // warnOfGaps names the objects that the manifests lack, if the policies may depend on them.
 func (s *scenario) warnOfGaps(e policy.Explanation) {
-	peers, c := s.peers(), e.Connections[0]
+	peers := s.peers()
+	c := e.Connections[0]
+
 	byLabels := slices.ContainsFunc(peers, func(p policy.ClusterPeer) bool {
 		return p.Namespaces != nil &&
 			slices.ContainsFunc(*p.Namespaces, func(r policy.Requirement) bool { return r.Key != corev1.LabelMetadataName })
@@ -317,23 +346,28 @@ func (s *scenario) warnOfGaps(e policy.Explanation) {
 			s.warn("the manifests lack the Namespace %s, so it has only the label %s", end.Namespace, corev1.LabelMetadataName)
 		}
 	}
-	if len(s.Nodes) == 0 && (c.To.Name == "" || c.To.HostNetwork) &&
+
+	mayBeNode := c.To.Name == "" || c.To.HostNetwork
+	if len(s.Nodes) == 0 && mayBeNode &&
 		slices.ContainsFunc(peers, func(p policy.ClusterPeer) bool { return p.Nodes != nil }) {
 		s.warn("the manifests lack Nodes, so peers with nodes do not match any address")
 	}
+
 	if len(s.Policies)+len(s.ClusterPolicies) == 0 {
 		s.warn("the manifests do not have any policy")
 	}
 }
 
-// warnOfIdlePolicies names the policies that do not select anything, and may be meant for an end.
+// warnOfIdlePolicies warns of policies that select nothing but may have been meant for the client or the server.
 func (s *scenario) warnOfIdlePolicies(e policy.Explanation) {
-	c, namespaces := e.Connections[0], s.cluster().Namespaces
+	c := e.Connections[0]
+	namespaces := s.cluster().Namespaces
 	for _, w := range s.Workloads {
 		if !slices.ContainsFunc(namespaces, func(n policy.Namespace) bool { return n.Name == w.Namespace }) {
 			namespaces = append(namespaces, bareNamespace(w.Namespace))
 		}
 	}
+
 	for _, p := range s.Policies {
 		switch {
 		case !slices.ContainsFunc(namespaces, func(n policy.Namespace) bool { return n.Name == p.Namespace }):
@@ -344,10 +378,12 @@ func (s *scenario) warnOfIdlePolicies(e policy.Explanation) {
 				p.Namespace, p.Name)
 		}
 	}
+
 	for _, p := range s.ClusterPolicies {
-		if len(p.Ingress)+len(p.Egress) > 0 && !slices.ContainsFunc(namespaces, func(n policy.Namespace) bool {
+		selects := func(n policy.Namespace) bool {
 			return p.MaySelect(n) && (len(p.Pods) == 0 || s.hasPod(n.Name, p.Pods))
-		}) {
+		}
+		if len(p.Ingress)+len(p.Egress) > 0 && !slices.ContainsFunc(namespaces, selects) {
 			s.warn("ClusterNetworkPolicy %s does not select anything in the manifests; correct its subject, or add that", p.Name)
 		}
 	}
@@ -357,8 +393,9 @@ func (s *scenario) warnOfIdlePolicies(e policy.Explanation) {
 func (s *scenario) hasPod(namespace string, selector policy.Selector) bool {
 	ofControllers := []string{podNameLabel, podIndexLabel, "job-name", "batch.kubernetes.io/job-name"}
 	selector = slices.DeleteFunc(slices.Clone(selector), func(r policy.Requirement) bool {
-		return slices.Contains(ofControllers, r.Key) // a template lacks these
+		return slices.Contains(ofControllers, r.Key) // controllers add these labels, so a pod template lacks them
 	})
+
 	matches := func(n string, l map[string]string) bool {
 		return n == namespace && selector.Matches(policy.NewLabels(l))
 	}
@@ -366,13 +403,14 @@ func (s *scenario) hasPod(namespace string, selector policy.Selector) bool {
 		slices.ContainsFunc(s.Workloads, func(w manifest.Workload) bool { return matches(w.Namespace, w.Template.Labels) })
 }
 
-// frontends lets each workload stand for a pod, which any node may have.
+// frontends collects the manifests' Services and pods. Each workload counts as a pod that may run on any node.
 func (s *scenario) frontends() frontends {
 	f := frontends{nodes: s.nodes, services: s.Services, pods: slices.Clone(s.Pods)}
 	for _, w := range s.Workloads {
 		name := metav1.ObjectMeta{Namespace: w.Namespace, Name: w.Name}
 		f.pods = append(f.pods, &corev1.Pod{ObjectMeta: name, Spec: w.Template.Spec})
 	}
+
 	for _, service := range s.Services {
 		if service.Namespace == metav1.NamespaceDefault && service.Name == "kubernetes" {
 			f.apiIPs = append([]string{service.Spec.ClusterIP}, service.Spec.ClusterIPs...)
@@ -381,13 +419,14 @@ func (s *scenario) frontends() frontends {
 	return f
 }
 
-// warnOfServices warns if the question seems to have the port of a Service. to is nil for an address.
+// warnOfServices warns if the question seems to use a Service's port instead of its targetPort. to is nil for an IP.
 func (s *scenario) warnOfServices(e policy.Explanation, to *corev1.Pod) {
 	c := e.Connections[0]
 	isAsked := func(p corev1.ContainerPort) bool { return formatPort(p.ContainerPort, p.Protocol) == c.Port }
 	if to == nil || slices.ContainsFunc(portsOf(to), isAsked) {
 		return
 	}
+
 	for _, service := range s.Services {
 		for _, p := range service.Spec.Ports {
 			target := formatPort(p.TargetPort.String(), p.Protocol)

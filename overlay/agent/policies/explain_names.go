@@ -16,7 +16,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// refuseService returns an error for the address of a Service, with a pod behind it.
+// refuseService returns an error if the destination is a Service IP. The error suggests a backend pod instead.
 func (s *scenario) refuseService(to policy.End) error {
 	for _, service := range s.Services {
 		// Some load balancers list the addresses of the nodes.
@@ -35,7 +35,7 @@ func serves(service *corev1.Service, namespace string, l labels.Set) bool {
 		labels.SelectorFromSet(service.Spec.Selector).Matches(l)
 }
 
-// hintFor returns the hint for a question about a Service.
+// hintFor suggests a backend pod and port to ask about instead of the Service.
 func (s *scenario) hintFor(service *corev1.Service) string {
 	hint := "policies see the pod behind it, so ask for that pod and its targetPort"
 	var names []string
@@ -52,9 +52,10 @@ func (s *scenario) hintFor(service *corev1.Service) string {
 	if len(names) == 0 || len(service.Spec.Ports) == 0 {
 		return hint
 	}
+
 	port := service.Spec.Ports[0]
 	target := port.TargetPort.String()
-	if target == "0" {
+	if target == "0" { // targetPort is unset
 		target = fmt.Sprint(port.Port)
 	}
 	return fmt.Sprintf("%s, such as %s/%s %s", hint, service.Namespace, names[0], formatPort(target, port.Protocol))
@@ -76,11 +77,11 @@ func kindOf(word string) string {
 
 // asKind reads an end such as deploy/web as kubectl does, and reports whether that is possible.
 func asKind(end policy.End, namespace string) (policy.End, bool) {
-	return policy.End{Namespace: namespace, Name: end.Namespace + "/" + end.Name},
-		kindOf(end.Namespace) != "" && end.Namespace != namespace && !strings.Contains(end.Name, "/")
+	possible := kindOf(end.Namespace) != "" && end.Namespace != namespace && !strings.Contains(end.Name, "/")
+	return policy.End{Namespace: namespace, Name: end.Namespace + "/" + end.Name}, possible
 }
 
-// resolveKind takes the first part of an end for a kind, unless a namespace of that name has the pod.
+// resolveKind reads an end as kind/name if it can, unless it matches a pod or workload as namespace/name.
 func (s *scenario) resolveKind(end policy.End, namespace string) policy.End {
 	other, possible := asKind(end, namespace)
 	if pod, workloads := s.find(end); possible && pod == nil && workloads == nil {
@@ -98,24 +99,28 @@ func (s *scenario) find(end policy.End) (_ *corev1.Pod, found []manifest.Workloa
 	is := func(k, namespace, n string) bool {
 		return (kind == "" || kindOf(kind) == k) && namespace == end.Namespace && n == name
 	}
+
 	for _, p := range s.Pods {
 		if is("Pod", p.Namespace, p.Name) && p.Kind != standIn {
 			return p, nil
 		}
 	}
 	for _, w := range s.Workloads {
-		if _, replica := ordinal(w, name); is(w.Kind, w.Namespace, w.Name) || replica && is("Pod", w.Namespace, name) {
+		_, replica := ordinal(w, name)
+		if is(w.Kind, w.Namespace, w.Name) || (replica && is("Pod", w.Namespace, name)) {
 			found = append(found, w)
 		}
 	}
 	return nil, found
 }
 
-// pod returns the pod that an end names, or nil for an address. It adds a pod for a workload, which differs from other.
-func (s *scenario) pod(end policy.End, other *corev1.Pod) (*corev1.Pod, error) {
+// resolvePod returns the pod that an end names, or nil for an IP. For a workload it adds a stand-in pod that differs
+// from other, the pod at the opposite end.
+func (s *scenario) resolvePod(end policy.End, other *corev1.Pod) (*corev1.Pod, error) {
 	if end.Name == "" {
 		return nil, nil
 	}
+
 	name := path.Base(end.Name)
 	p, found := s.find(end)
 	switch {
@@ -132,6 +137,7 @@ func (s *scenario) pod(end policy.End, other *corev1.Pod) (*corev1.Pod, error) {
 		found[0].Kind, found[1].Kind, strings.ToLower(found[0].Kind), found[0].Name)
 }
 
+// errMissing returns the error for an end that the manifests lack, with a hint at what the user may have meant.
 func (s *scenario) errMissing(end policy.End, name string) error {
 	var elsewhere, here []string
 	note := func(namespace, n string) {
@@ -149,6 +155,7 @@ func (s *scenario) errMissing(end policy.End, name string) error {
 			note(p.Namespace, p.Name)
 		}
 	}
+
 	hint := "add its manifest with -f, or give an address"
 	if known := append(elsewhere, here...); len(known) > 0 {
 		hint = "they have " + strings.Join(known[:min(len(known), 5)], ", ")
@@ -158,7 +165,8 @@ func (s *scenario) errMissing(end policy.End, name string) error {
 	}
 	for _, service := range s.Services {
 		inDNS := strings.HasPrefix(name+".", service.Name+"."+service.Namespace+".")
-		if inDNS || service.Name == name && service.Namespace == end.Namespace {
+		named := service.Name == name && service.Namespace == end.Namespace
+		if inDNS || named {
 			hint = "it is a Service, and " + s.hintFor(service)
 		}
 	}
@@ -168,7 +176,7 @@ func (s *scenario) errMissing(end policy.End, name string) error {
 // standIn is the kind of a pod that stands for the pods of a workload.
 const standIn = "stand-in"
 
-// ordinal returns the number of a StatefulSet's pod, and whether the name is the name of such a pod.
+// ordinal parses the ordinal in a pod's name, and reports whether w is a StatefulSet that names its pods that way.
 func ordinal(w manifest.Workload, pod string) (int, bool) {
 	suffix, found := strings.CutPrefix(pod, w.Name+"-")
 	n, err := strconv.Atoi(suffix)
@@ -181,11 +189,12 @@ const (
 	podIndexLabel = "apps.kubernetes.io/pod-index"
 )
 
+// hasOrdinal reports whether n is among a StatefulSet's replicas. One that is scaled to zero counts as having one.
 func hasOrdinal(w manifest.Workload, n int) bool {
 	return n >= w.FirstOrdinal && (w.Replicas == nil || n < w.FirstOrdinal+max(*w.Replicas, 1))
 }
 
-// pairs returns the ends with each StatefulSet replaced by its pods, and at least one pair.
+// pairs returns the client and server pairs to check, with each StatefulSet expanded to pods. There is at least one.
 func (s *scenario) pairs(from, to policy.End) (all [][2]policy.End) {
 	plain := func(e policy.End) string { return e.Namespace + "/" + path.Base(e.Name) }
 	for _, a := range s.replicas(from) {
@@ -201,13 +210,16 @@ func (s *scenario) pairs(from, to policy.End) (all [][2]policy.End) {
 	return all
 }
 
-// replicas returns the pods of a StatefulSet that a selector or a manifest names, and two others. Other ends stay.
+// replicas expands a StatefulSet to those of its pods that a selector or manifest names, plus two others. It returns
+// any other end unchanged.
 func (s *scenario) replicas(end policy.End) (all []policy.End) {
 	pod, found := s.find(end)
 	if pod != nil || len(found) != 1 || found[0].Kind != "StatefulSet" || path.Base(end.Name) != found[0].Name {
 		return []policy.End{end}
 	}
-	w, special := found[0], map[int]bool{}
+
+	w := found[0]
+	special := map[int]bool{}
 	add := func(names ...string) {
 		for _, name := range names {
 			if n, ok := ordinal(w, name); ok {
@@ -215,6 +227,7 @@ func (s *scenario) replicas(end policy.End) (all []policy.End) {
 			}
 		}
 	}
+
 	for _, peer := range s.peers() {
 		for _, r := range peer.Pods {
 			for _, value := range r.Values {
@@ -229,9 +242,11 @@ func (s *scenario) replicas(end policy.End) (all []policy.End) {
 			add(p.Name)
 		}
 	}
+
 	for n, want := w.FirstOrdinal, len(special)+2; len(special) < want; n++ {
 		special[n] = true
 	}
+
 	for _, n := range slices.Sorted(maps.Keys(special)) {
 		if hasOrdinal(w, n) {
 			all = append(all, policy.End{Namespace: w.Namespace, Name: fmt.Sprint("pod/", w.Name, "-", n)})
@@ -240,7 +255,7 @@ func (s *scenario) replicas(end policy.End) (all []policy.End) {
 	return all
 }
 
-// addPodOf adds a pod with the labels that the controller of a workload sets, as far as they can be known.
+// addPodOf adds a stand-in pod for a workload, with the labels that its controller would set, as far as we know them.
 func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod) *corev1.Pod {
 	isOther := func(name string) bool { return other != nil && other.Namespace == w.Namespace && other.Name == name }
 	index, named := ordinal(w, name)
@@ -248,6 +263,7 @@ func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod)
 		TypeMeta: metav1.TypeMeta{Kind: standIn}, Spec: w.Template.Spec,
 		ObjectMeta: metav1.ObjectMeta{Namespace: w.Namespace, Name: name, Labels: labels.Merge(nil, w.Template.Labels)},
 	}
+
 	switch {
 	case named && isOther(name):
 		return other
@@ -261,10 +277,12 @@ func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod)
 			s.warn("the StatefulSet %s/%s does not have the pod %s with its replicas", w.Namespace, w.Name, name)
 		}
 		p.Name = fmt.Sprint(w.Name, "-", index)
-		p.Labels[podNameLabel], p.Labels[podIndexLabel] = p.Name, fmt.Sprint(index)
+		p.Labels[podNameLabel] = p.Name
+		p.Labels[podIndexLabel] = fmt.Sprint(index)
 	case w.Kind == "Job":
 		p.Labels["job-name"], p.Labels["batch.kubernetes.io/job-name"] = w.Name, w.Name
 	}
+
 	taken := func(o *corev1.Pod) bool { return o.Namespace == p.Namespace && o.Name == p.Name }
 	if i := slices.IndexFunc(s.Pods, taken); i >= 0 && w.Kind == "StatefulSet" && !hasFinished(s.Pods[i]) {
 		return s.Pods[i]
@@ -272,6 +290,7 @@ func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod)
 	for n := 2; slices.ContainsFunc(s.Pods, taken); n++ {
 		p.Name = fmt.Sprintf("%s#%d", name, n)
 	}
+
 	s.note("pod %s/%s stands for a pod of the %s %s", p.Namespace, p.Name, w.Kind, w.Name)
 	s.Pods = append(s.Pods, p)
 	return p

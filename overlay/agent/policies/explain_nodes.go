@@ -12,14 +12,14 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// A nodeInfo is a node, as far as its addresses explain a connection.
+// A nodeInfo holds what explain needs to know about a node.
 type nodeInfo struct {
 	name      string
 	addresses []netip.Addr
 	podCIDRs  []netip.Prefix
 }
 
-// tunnelAddresses returns the sources of the node's own packets in a tunnel.
+// tunnelAddresses returns the source IPs that the node uses for its own packets through a tunnel.
 func (s nodeInfo) tunnelAddresses() (all []netip.Addr) {
 	for _, cidr := range s.podCIDRs {
 		all = append(all, cidr.Masked().Addr())
@@ -50,8 +50,8 @@ func (all nodeList) named(name string) nodeInfo {
 	return all.find(func(s nodeInfo) bool { return s.name == name })
 }
 
-// mark adds the node to an end that has one of its addresses.
-func (all nodeList) mark(end *policy.End) {
+// markNodeIP sets Node and HostNetwork if the end's IP belongs to a node.
+func (all nodeList) markNodeIP(end *policy.End) {
 	if s := all.find(func(s nodeInfo) bool { return s.has(end.Address) }); s.name != "" && end.Address.IsValid() {
 		end.Node, end.HostNetwork = s.name, true
 	}
@@ -65,7 +65,7 @@ func errFinished(p *corev1.Pod) error {
 	return fmt.Errorf("pod %s/%s: has finished, and does not have an address; name a running pod", p.Namespace, p.Name)
 }
 
-// hostAddresses returns the addresses of the node of a pod, from the status of the pod.
+// hostAddresses returns the node IPs in a Pod's status.
 func hostAddresses(p *corev1.Pod) (all []netip.Addr) {
 	texts := []string{p.Status.HostIP}
 	for _, ip := range p.Status.HostIPs {
@@ -77,6 +77,7 @@ func hostAddresses(p *corev1.Pod) (all []netip.Addr) {
 			texts = append(texts, ip.IP)
 		}
 	}
+
 	for _, s := range texts {
 		if a, err := netip.ParseAddr(s); err == nil && !slices.Contains(all, a) {
 			all = append(all, a)
@@ -85,7 +86,7 @@ func hostAddresses(p *corev1.Pod) (all []netip.Addr) {
 	return all
 }
 
-// hostEnd returns the end for a pod with hostNetwork, whose packets have one of the addresses.
+// hostEnd returns the end for a hostNetwork pod that may use any of the addresses.
 func hostEnd(p *corev1.Pod, addresses []netip.Addr) policy.End {
 	end := policy.End{Namespace: p.Namespace, Name: p.Name, Node: p.Spec.NodeName, HostNetwork: true}
 	for _, a := range addresses {
@@ -94,7 +95,7 @@ func hostEnd(p *corev1.Pod, addresses []netip.Addr) policy.End {
 	return end
 }
 
-// portOn returns a named port of a pod with hostNetwork as a number, because the compiler does not have such pods.
+// portOn resolves a hostNetwork pod's named port to a number, because the compiler never sees such pods.
 func portOn(p *corev1.Pod, port string) string {
 	for _, c := range p.Spec.Containers {
 		for _, named := range c.Ports {
@@ -106,12 +107,13 @@ func portOn(p *corev1.Pod, port string) string {
 	return port
 }
 
-// annotate adds a note on the source address of a node, which only the user can choose.
-func (all nodeList) annotate(e *policy.Explanation) {
+// noteTunnelSource adds a note that a node has two possible source IPs toward a remote pod. Only the user can choose.
+func (all nodeList) noteTunnelSource(e *policy.Explanation) {
 	from, to := e.Connections[0].From, e.Connections[0].To
 	sender := all.named(from.Node)
-	if from.HostNetwork && to.Name != "" && !to.HostNetwork && (from.Node == "" || from.Node != to.Node) &&
-		!slices.Contains(sender.tunnelAddresses(), from.Address) {
+	toPod := to.Name != "" && !to.HostNetwork
+	mayCrossNodes := from.Node == "" || from.Node != to.Node
+	if from.HostNetwork && toPod && mayCrossNodes && !slices.Contains(sender.tunnelAddresses(), from.Address) {
 		note := "through a tunnel, a node sends from the first address of its Pod CIDR, and otherwise from its own"
 		if addresses := sender.tunnelAddresses(); len(addresses) > 0 {
 			note += "; ask for " + strings.ReplaceAll(text.Cell(addresses), ",", " or ")

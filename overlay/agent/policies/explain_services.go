@@ -12,10 +12,10 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// These are the default limits of NodePorts.
+// This is the default NodePort range.
 const firstNodePort, lastNodePort = 30000, 32767
 
-// frontends are what is known about the addresses that a node translates to a pod's before the policies see them.
+// frontends holds what we know about the destinations that a node DNATs to a pod before policies see the packet.
 type frontends struct {
 	nodes    nodeList
 	apiIPs   []string // the ClusterIPs of the Service kubernetes
@@ -24,33 +24,39 @@ type frontends struct {
 	podsErr  error // why the pods of the destination's node are missing
 }
 
-// qualify makes the verdict for an address unknown if the connection may end at a pod instead.
-func (f frontends) qualify(e *policy.Explanation) {
+// qualifyVerdict makes the verdict for a destination IP unknown if the connection may be DNATed to a pod.
+func (f frontends) qualifyVerdict(e *policy.Explanation) {
 	c := &e.Connections[0] // an address has one family
-	if c.To.Name != "" || c.Port == "icmp" || c.Ingress.Verdict == policy.Unknown ||
-		!c.To.HostNetwork && f.nodes.find(func(n nodeInfo) bool { return n.hasPodAt(c.To.Address) }).name != "" {
+	if c.To.Name != "" || c.Port == "icmp" || c.Ingress.Verdict == policy.Unknown {
 		return
 	}
-	doubt := f.doubt(c.To, c.Port)
+	if !c.To.HostNetwork && f.nodes.find(func(n nodeInfo) bool { return n.hasPodAt(c.To.Address) }).name != "" {
+		return // a pod IP
+	}
+
+	doubt := f.suspectDNAT(c.To, c.Port)
 	if doubt == "" {
 		e.Notes = append(e.Notes, fmt.Sprintf("this holds unless a Service or a hostPort forwards %s of %v to a pod",
 			c.Port, c.To.Address))
 		return
 	}
+
 	e.Verdict, c.Verdict = policy.Unknown, policy.Unknown
 	c.Ingress = policy.Decision{Verdict: policy.Unknown, Reason: doubt}
 	e.Notes = append(e.Notes, "in both directions, policies see the pod behind a Service or a hostPort; "+
 		"ask for that pod and its own port")
 }
 
-// doubt returns why a destination may be translated, or "".
-func (f frontends) doubt(to policy.End, port string) string {
+// suspectDNAT returns why a destination may be DNATed, or "".
+func (f frontends) suspectDNAT(to policy.End, port string) string {
 	private := to.Address.IsPrivate() || netip.MustParsePrefix("100.64.0.0/10").Contains(to.Address)
-	if to.HostNetwork || private && len(f.nodes) == 0 {
-		if doubt := f.doubtAtNode(to, port); doubt != "" || to.HostNetwork {
+	mayBeNode := private && len(f.nodes) == 0
+	if to.HostNetwork || mayBeNode {
+		if doubt := f.suspectNodeDNAT(to, port); doubt != "" || to.HostNetwork {
 			return doubt
 		}
 	}
+
 	for _, text := range f.apiIPs {
 		if first, err := netip.ParseAddr(text); err == nil && first.Is4() == to.Address.Is4() {
 			if !widestRange(first).Contains(to.Address) {
@@ -59,6 +65,7 @@ func (f frontends) doubt(to policy.End, port string) string {
 			return fmt.Sprintf("%v may be the address of a Service, since the Service kubernetes has %v", to.Address, first)
 		}
 	}
+
 	if private {
 		return fmt.Sprintf("%v may be the address of a Service; to rule that out, give manifests with -f "+
 			"that have the Service default/kubernetes and its clusterIPs", to.Address)
@@ -66,7 +73,7 @@ func (f frontends) doubt(to policy.End, port string) string {
 	return ""
 }
 
-// widestRange returns the largest possible range of ClusterIPs. The Service kubernetes gets its first address.
+// widestRange returns the largest possible Service CIDR, given its first IP, which the kubernetes Service always has.
 func widestRange(first netip.Addr) netip.Prefix {
 	start := first.Prev()
 	bits := 0
@@ -76,16 +83,20 @@ func widestRange(first netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(start, bits)
 }
 
-func (f frontends) doubtAtNode(to policy.End, port string) string {
+// suspectNodeDNAT returns why a port on a node may belong to a Service or be a hostPort, or "".
+func (f frontends) suspectNodeDNAT(to policy.End, port string) string {
 	for _, s := range f.services {
 		for _, p := range s.Spec.Ports {
-			if formatPort(p.NodePort, p.Protocol) == port || formatPort(p.Port, p.Protocol) == port && listens(s, to.Address) {
+			isNodePort := formatPort(p.NodePort, p.Protocol) == port
+			if isNodePort || (formatPort(p.Port, p.Protocol) == port && listens(s, to.Address)) {
 				return fmt.Sprintf("%s of a node belongs to the Service %s/%s", port, s.Namespace, s.Name)
 			}
 		}
 	}
+
 	for _, pod := range f.pods {
-		if pod.Spec.HostNetwork || hasFinished(pod) || to.Node != "" && cmp.Or(pod.Spec.NodeName, to.Node) != to.Node {
+		onOtherNode := to.Node != "" && cmp.Or(pod.Spec.NodeName, to.Node) != to.Node
+		if pod.Spec.HostNetwork || hasFinished(pod) || onOtherNode {
 			continue
 		}
 		for _, p := range portsOf(pod) {
@@ -95,6 +106,7 @@ func (f frontends) doubtAtNode(to policy.End, port string) string {
 			}
 		}
 	}
+
 	var number int
 	if _, err := fmt.Sscanf(port, "%d/", &number); err == nil && number >= firstNodePort && number <= lastNodePort {
 		return port + " may be a NodePort"
@@ -105,7 +117,7 @@ func (f frontends) doubtAtNode(to policy.End, port string) string {
 	return ""
 }
 
-// listens reports whether a Service has an address.
+// listens reports whether an IP is one of a Service's cluster, external or load balancer IPs.
 func listens(service *corev1.Service, at netip.Addr) bool {
 	addresses := slices.Concat([]string{service.Spec.ClusterIP}, service.Spec.ClusterIPs, service.Spec.ExternalIPs)
 	for _, ingress := range service.Status.LoadBalancer.Ingress {

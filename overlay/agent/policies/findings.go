@@ -26,7 +26,8 @@ func withCode(code string, err error) error {
 	return errors.Join(found...)
 }
 
-// faults reads the host, also on behalf of blockers, which runs too often for that.
+// faults returns the warnings and advisories. It also checks br_netfilter for blockers, which runs too often to read
+// the host itself.
 func (p *policies) faults() reconcile.Findings {
 	p.unfiltered = !host.HasBridgeNetfilter() && conflist.KeysOf(p.node.Conflist())[0].Bridge != ""
 
@@ -49,12 +50,13 @@ func problemFindings(problems []error) (found reconcile.Findings) {
 	return found
 }
 
-// enforcementGaps returns the reasons why a packet may get another verdict than the desired rules give it.
+// enforcementGaps returns the reasons why a packet's actual verdict may differ from what the desired rules say.
 func (p *policies) enforcementGaps() (found reconcile.Findings) {
-	for _, cause := range text.Causes(noted(&p.sourceErr), noted(&p.peersErr)) {
+	for _, cause := range text.Causes(loadError(&p.sourceErr), loadError(&p.peersErr)) {
 		found = append(found, reconcile.Finding{Code: codes.PolicySourceError, Message: outdated + cause})
 	}
 	found = append(found, p.writeFindings()...)
+
 	if link, err := host.Link("kube-ipvs0"); err == nil {
 		found = append(found, reconcile.Finding{
 			Code: codes.KubeProxyIPVS, Subject: link.Name,
@@ -65,11 +67,13 @@ func (p *policies) enforcementGaps() (found reconcile.Findings) {
 	return found
 }
 
+// pluginFindings warns if the cluster has policies but no plugin in the conflist sends notices.
 func (p *policies) pluginFindings() reconcile.Findings {
 	list := p.node.Conflist()
 	if list == nil || !p.gate.hasPolicies() || bytes.Contains(list, []byte(`"`+conflist.NoticesType+`"`)) {
 		return nil
 	}
+
 	return reconcile.Findings{{
 		Code:    codes.PluginWithoutNotices,
 		Message: "new pods are not isolated until the kubelet reports their addresses",
@@ -81,15 +85,17 @@ func (p *policies) pluginFindings() reconcile.Findings {
 // counts as an outage, because a restarting API server also forbids requests for a moment.
 const watchGrace = 5 * time.Second
 
-// blockers ignores the errors of the source once it has worked.
+// blockers returns the findings that stop a rollout. Source errors no longer count once all lists have arrived,
+// except as described at watchGrace.
 func (p *policies) blockers() reconcile.Findings {
-	sourceErr := errors.Join(noted(&p.sourceErr), noted(&p.peersErr))
+	sourceErr := errors.Join(loadError(&p.sourceErr), loadError(&p.peersErr))
 	switch {
 	case apierrors.IsForbidden(sourceErr) && time.Since(p.listedAt) < watchGrace:
 		p.listedAt = time.Time{}
 	case p.listedAt.IsZero() && sourceErr == nil && p.enforcer.Rules() != nil && !p.peersMissing.Load():
 		p.listedAt = time.Now()
 	}
+
 	switch {
 	case p.listedAt.IsZero():
 		const reason = "this agent has not received the NetworkPolicies and their Pods yet"

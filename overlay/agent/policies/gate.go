@@ -27,20 +27,20 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// These are the times between two syncs of the gate.
+// These intervals pace the gate's syncs.
 const (
-	gateRetry  = time.Second // without an event, while it has a fault or the enforcer lacks its objects
-	gateResync = time.Minute // without an event
+	gateRetry  = time.Second // periodic, after an error or while the enforcer waits for its first lists
+	gateResync = time.Minute // periodic, while healthy
 
-	gateCoalesce = 50 * time.Millisecond // after a change of the pods, because a pod start is a burst of events
+	gateCoalesce = 50 * time.Millisecond // the delay after a pod change, because a pod start is a burst of events
 )
 
-// A gate keeps the state that policies need before the first packet of a pod: the file that tells the plugins which
-// pods must wait, the attachments of the enforcer, and the addresses that each link admits.
+// A gate maintains what policies need before a pod's first packet: the gate file, which tells the plugins which pods
+// must wait; the enforcer's attachments; and the anti-spoofing tables, which limit each link to its pod's IPs.
 type gate struct {
 	node     *agent.Node
 	config   agent.Config
-	socket   string // for plugins; the file is beside it
+	socket   string // the agent's socket for plugins; the gate file is next to it
 	enforcer *policy.Enforcer
 	guard    guard.Guard
 	trusted  []string // namespaces whose pods may use any address
@@ -51,19 +51,19 @@ type gate struct {
 	reported    chan struct{} // the agent has a new status, so the isolation of pods may have changed
 
 	wasIdle     atomic.Bool
-	awaitsTiers atomic.Bool // the file was written without cluster policies, and these are not listed yet
+	awaitsTiers atomic.Bool // the gate file does not cover cluster policies, and they are not listed yet
 
 	mu       sync.Mutex
 	loaded   bool
 	policies map[string]map[string]bool      // names by namespace; nil until they are listed
-	subjects map[string]policy.ClusterPolicy // by name, see byNameAlone; nil until they are listed
+	subjects map[string]policy.ClusterPolicy // by name, see dropMutableLabels; nil until they are listed
 	pods     localPods
 	attached map[string]policy.Attachment // by ID
 
 	restricted  map[string]guard.Link // last written to the anti-spoofing tables
 	restrictErr error                 // of that write
 
-	spoofing atomic.Pointer[reconcile.Findings] // about the pods whose packets these tables refuse
+	spoofing atomic.Pointer[reconcile.Findings] // the pods that those tables have caught spoofing
 
 	closed atomic.Pointer[remote.Gate] // from the file until the policies are listed; only writers hold mu
 }
@@ -81,11 +81,10 @@ func newGate(n *agent.Node, enforcer *policy.Enforcer, o Options) *gate {
 
 func (g *gate) trigger() { wait.Notify(g.stale) }
 
-// gatedNamespaces returns the namespaces whose pods must wait for the agent. Its field Closed is nil while they are
-// unknown.
+// gatedNamespaces returns the namespaces whose pods must wait for the agent. Closed is nil while they are unknown.
 func (g *gate) gatedNamespaces() remote.Gate { return *cmp.Or(g.closed.Load(), new(remote.Gate)) }
 
-// setGatedNamespaces reports whether they have changed.
+// setGatedNamespaces stores the gated namespaces and reports whether they changed.
 func (g *gate) setGatedNamespaces(now remote.Gate) bool {
 	old := g.closed.Swap(&remote.Gate{
 		Closed: append([]string{}, now.Closed...), Open: now.Open, Trusted: g.trusted, Audit: g.guard.Audit,
@@ -96,12 +95,12 @@ func (g *gate) setGatedNamespaces(now remote.Gate) bool {
 func (g *gate) known() bool       { return g.gatedNamespaces().Closed != nil }
 func (g *gate) hasPolicies() bool { return len(g.gatedNamespaces().Closed) > 0 }
 
-// isOpen reports whether it is known that policies do not select pods of a namespace.
+// isOpen reports whether we know that no policy selects pods in the namespace.
 func (g *gate) isOpen(namespace string) bool {
 	return g.known() && !g.awaitsTiers.Load() && !g.gatedNamespaces().Closes(namespace)
 }
 
-// idle reports whether the cluster is known not to have policies.
+// idle reports whether the cluster is known to have no policies.
 func (g *gate) idle() bool { return g.known() && !g.awaitsTiers.Load() && !g.hasPolicies() }
 
 // start attaches the running pods.
@@ -110,12 +109,13 @@ func (g *gate) start(ctx context.Context) {
 	g.sync(ctx, true)
 }
 
-// load reads the state of the earlier agent, once.
+// load reads the previous agent's state, once.
 func (g *gate) load() {
 	if g.loaded {
 		return
 	}
 	g.loaded = true
+
 	_, err := os.Lstat(tieredPath(g.config))
 	g.awaitsTiers.Store(g.tiered && err != nil)
 	if last, err := remote.ReadGate(g.socket); err == nil {
@@ -124,17 +124,19 @@ func (g *gate) load() {
 	g.pods.load()
 }
 
-// run returns when ctx ends. Links also report the pods that start without the agent's answer, and the end of all pods.
+// run keeps the gate in sync until ctx ends. It watches links because they also reveal pods that start without the
+// agent's answer, and every pod that goes away.
 func (g *gate) run(ctx context.Context) error {
 	watchLinks := func(ctx context.Context) error { return host.Watch(ctx, func() { wait.Notify(g.podsChanged) }) }
 	watchTables := func(ctx context.Context) error { return g.guard.Watch(ctx, g.trigger) }
 	return wait.Together(ctx, watchLinks, watchTables, g.watchSpoofing, g.syncOnDemand)
 }
 
-// syncOnDemand returns nil when ctx ends.
+// syncOnDemand syncs after each event, and periodically. It returns nil when ctx ends.
 func (g *gate) syncOnDemand(ctx context.Context) error {
 	next := time.NewTimer(gateRetry)
 	defer next.Stop()
+
 	healthy := false
 	for {
 		full := !healthy
@@ -156,6 +158,7 @@ func (g *gate) syncOnDemand(ctx context.Context) error {
 		case <-next.C:
 			full = true
 		}
+
 		healthy = g.sync(ctx, full)
 		if !healthy {
 			next.Reset(gateRetry)
@@ -165,14 +168,14 @@ func (g *gate) syncOnDemand(ctx context.Context) error {
 	}
 }
 
-// sync brings file, enforcer and tables in line with the policies and the pods of this node. Unless full is true, it
-// skips the anti-spoofing tables while the pods are the same. It returns false if it must be repeated soon.
+// sync brings the gate file, the enforcer and the anti-spoofing tables in line with the policies and the local pods.
+// Unless full is true, it skips the tables if no pod has changed. It returns false if it must be retried soon.
 func (g *gate) sync(ctx context.Context, full bool) (healthy bool) {
 	g.mu.Lock()
 	g.load()
 	fileErr := g.writeFile()
 	podsErr := g.attach(ctx, "")
-	shutErr := g.shut(ctx)
+	shutErr := g.failClosed(ctx)
 	guardErr := g.restrict(ctx, full)
 	saveErr := g.pods.save()
 	g.mu.Unlock()
@@ -180,10 +183,12 @@ func (g *gate) sync(ctx context.Context, full bool) (healthy bool) {
 	stateErr := errors.Join(fileErr, podsErr, shutErr, saveErr)
 	g.node.Warn("gate", withCode(codes.PolicyGateError, stateErr))
 	g.node.Warn("guard", withCode(codes.AntiSpoofingFailed, guardErr))
+
 	idle := g.idle()
 	if g.wasIdle.Swap(idle) != idle { // the conflist and the findings depend on it
 		g.node.Refresh()
 	}
+
 	err := errors.Join(stateErr, guardErr)
 	return g.enforcer.Rules() != nil && (err == nil || errors.Is(err, errors.ErrUnsupported))
 }
@@ -193,6 +198,7 @@ func (g *gate) admit(ctx context.Context, link string) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	defer wait.Notify(g.podsChanged)
+
 	g.load()
 	if err := g.attach(ctx, link); err != nil {
 		return err
@@ -204,47 +210,53 @@ func (g *gate) admit(ctx context.Context, link string) error {
 func (g *gate) readmit(link string) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	defer wait.Notify(g.podsChanged)
 	g.pods.updateStandings(g.enforcer)
 	return g.restrictLink(link)
 }
 
+// restrictLink writes the anti-spoofing rules for one pod link, if it needs any.
 func (g *gate) restrictLink(name string) error {
 	pod := g.pods.byLink[name]
 	if pod == nil || !g.hasPolicies() || g.mayRoute(pod) {
 		return nil
 	}
+
 	link := pod.link(name)
 	err := g.guard.Restrict(link)
 	if err == nil && g.restricted != nil {
 		g.restricted[name] = link
 	}
-	if errors.Is(err, errors.ErrUnsupported) { // that is a warning
+	if errors.Is(err, errors.ErrUnsupported) { // sync warns of it, and the pod may start
 		return nil
 	}
 	return err
 }
 
-// release takes the addresses of a pod out of the rules, unless its namespace has got a policy.
+// release removes a pod's IPs from the rules. It fails if the pod's namespace has gained a policy in the meantime.
 func (g *gate) release(pod policy.Attachment) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	if !g.isOpen(pod.Namespace) {
 		return cni.Errorf(cni.CodeTryAgain, "the namespace %s has just got a policy", pod.Namespace)
 	}
 	return g.guard.Release(pod.Addresses...)
 }
 
-// attach passes the changes of the node's pods to the enforcer. newLink is the link of a starting pod, or "".
+// attach tells the enforcer which local pods have come, gone or changed. newLink is a starting pod's link, or "".
 func (g *gate) attach(ctx context.Context, newLink string) error {
 	err := g.pods.refresh(ctx, newLink)
 	now := map[string]policy.Attachment{}
 	for _, pod := range g.pods.byLink {
-		// A runtime may omit the namespace. Then only the API has the owner of the address.
-		if pod.Namespace != "" || pod.ID != "" && g.config.Serve.Notices {
+		// A runtime may omit the namespace. Then only the API server knows which pod owns the IP.
+		recorded := pod.ID != ""
+		if pod.Namespace != "" || (recorded && g.config.Serve.Notices) {
 			now[pod.ID] = pod.Attachment
 		}
 	}
+
 	for id := range g.attached {
 		if _, stays := now[id]; !stays {
 			g.enforcer.Detach(id)
@@ -256,6 +268,7 @@ func (g *gate) attach(ctx context.Context, newLink string) error {
 		}
 	}
 	g.attached = now
+
 	g.pods.updateStandings(g.enforcer)
 	return err
 }
@@ -267,10 +280,11 @@ func (g *gate) updateStandings() bool {
 	return g.pods.updateStandings(g.enforcer)
 }
 
-// shut denies all traffic of the isolated pods if their rules are lost while the API server is down.
-func (g *gate) shut(ctx context.Context) error {
+// failClosed denies all traffic of the isolated pods if their rules are lost while the API server is down.
+func (g *gate) failClosed(ctx context.Context) error {
 	last := map[netip.Addr]policy.Standing{}
 	for _, pod := range g.pods.byLink {
+		// Without a stored standing, assume that a pod in a gated namespace is isolated in both directions.
 		gated := g.gatedNamespaces().Closes(pod.Namespace)
 		standing := policy.Standing{Ingress: gated, Egress: gated}
 		if pod.Standing != nil {
@@ -280,6 +294,7 @@ func (g *gate) shut(ctx context.Context) error {
 			last[a] = standing
 		}
 	}
+
 	done, err := g.enforcer.Shut(ctx, last)
 	if done {
 		g.config.Log.Warn("the rules for NetworkPolicies are lost, " +
@@ -296,6 +311,7 @@ func (g *gate) restrict(ctx context.Context, full bool) error {
 	if !full && reflect.DeepEqual(g.restricted, g.linksToRestrict()) {
 		return g.restrictErr
 	}
+
 	g.restrictErr = g.writeTables(ctx)
 	return g.restrictErr
 }
@@ -305,6 +321,7 @@ func (g *gate) writeTables(ctx context.Context) error {
 		g.restricted = nil
 		return g.guard.Remove()
 	}
+
 	err := g.guard.Keep(func() []guard.Link {
 		if g.pods.records.changed() { // a plugin may have restricted its link since attach
 			_ = g.pods.refresh(ctx, "") // the next attach reports the error
@@ -332,7 +349,8 @@ func (g *gate) linksToRestrict() map[string]guard.Link {
 	return links
 }
 
-// mayRoute also spares a pod without a record until the API has named its namespace, because it may be a trusted one.
+// mayRoute reports whether a pod is exempt from anti-spoofing. If any namespace is trusted, a pod without a record is
+// exempt too until the API server tells us its namespace.
 func (g *gate) mayRoute(pod *localPod) bool {
 	switch {
 	case pod.Namespace != "":

@@ -17,23 +17,28 @@ import (
 // nameLabel is the only label of a namespace that cannot change.
 const nameLabel = "kubernetes.io/metadata.name"
 
-// sink returns the sink of the enforcer, with the gate before its policies.
+// sink returns the enforcer's sink, wrapped so that the gate sees each policy change first.
 func (g *gate) sink() policy.Sink {
 	sink := g.enforcer.Sink()
 	sink.Policies = gated[policy.Policy]{
-		g, sink.Policies, func() { g.policies = map[string]map[string]bool{} }, g.addPolicy, g.removePolicy,
+		gate: g, next: sink.Policies,
+		reset:  func() { g.policies = map[string]map[string]bool{} },
+		add:    g.addPolicy,
+		remove: g.removePolicy,
 	}
+
 	if g.tiered {
 		sink.ClusterPolicies = gated[policy.ClusterPolicy]{
-			g, sink.ClusterPolicies, func() { g.subjects = map[string]policy.ClusterPolicy{} },
-			func(p policy.ClusterPolicy) { g.subjects[p.Name] = byNameAlone(p) },
-			func(p policy.ClusterPolicy) { delete(g.subjects, p.Name) },
+			gate: g, next: sink.ClusterPolicies,
+			reset:  func() { g.subjects = map[string]policy.ClusterPolicy{} },
+			add:    func(p policy.ClusterPolicy) { g.subjects[p.Name] = dropMutableLabels(p) },
+			remove: func(p policy.ClusterPolicy) { delete(g.subjects, p.Name) },
 		}
 	}
 	return sink
 }
 
-// gated closes a namespace before the enforcer has the first policy for it.
+// gated wraps a policy sink, so that a namespace is gated before the enforcer receives its first policy.
 type gated[T any] struct {
 	gate        *gate
 	next        policy.Objects[T]
@@ -48,15 +53,17 @@ func (g gated[T]) Replace(all []T) {
 func (g gated[T]) Set(some ...T)    { g.change(func() {}, g.add, some, g.next.Set) }
 func (g gated[T]) Delete(some ...T) { g.change(func() {}, g.remove, some, g.next.Delete) }
 
-// change holds the lock until the enforcer has the policies, so that a pod that finds its namespace closed
-// waits for these.
+// change updates the gate and then forwards the policies. It holds the lock until the enforcer has them, so that a pod
+// that finds its namespace gated waits for these very policies.
 func (g gated[T]) change(first func(), note func(T), policies []T, forward func(...T)) {
 	g.gate.mu.Lock()
 	defer g.gate.mu.Unlock()
+
 	first()
 	for _, p := range policies {
 		note(p)
 	}
+
 	g.gate.updateGate()
 	forward(policies...)
 }
@@ -75,16 +82,17 @@ func (g *gate) removePolicy(p policy.Policy) {
 	}
 }
 
-// byNameAlone drops the requirements on the other labels of a namespace, because it can get any of these while the
-// agent is down. An invalid requirement stays, because it makes the policy select all pods.
-func byNameAlone(p policy.ClusterPolicy) policy.ClusterPolicy {
+// dropMutableLabels reduces the subject's namespace selector to its requirements on nameLabel, because a namespace can
+// gain any other label while the agent is down. Invalid requirements stay: they make the policy select all pods.
+func dropMutableLabels(p policy.ClusterPolicy) policy.ClusterPolicy {
 	p.Namespaces = slices.DeleteFunc(slices.Clone(p.Namespaces), func(r policy.Requirement) bool {
 		return r.Key != nameLabel && policy.Policy{Pods: policy.Selector{r}}.Validate() == nil
 	})
 	return p
 }
 
-// updateGate follows a change of the policies. Until both kinds are listed, it does not open a namespace.
+// updateGate recomputes the gated namespaces after a policy change. It opens none until both NetworkPolicies and, if
+// enabled, cluster policies are listed.
 func (g *gate) updateGate() {
 	complete := g.policies != nil && (g.subjects != nil || !g.tiered)
 	var last remote.Gate
@@ -94,8 +102,10 @@ func (g *gate) updateGate() {
 			return
 		}
 	}
+
 	changed := g.setGatedNamespaces(namespacesToGate(last, g.policies, g.subjects))
-	if complete && g.awaitsTiers.Swap(false) || changed {
+	tiersArrived := complete && g.awaitsTiers.Swap(false)
+	if tiersArrived || changed {
 		_ = g.writeFile() // sync repeats it, and reports the error
 		g.trigger()
 	}
@@ -116,7 +126,8 @@ func namespacesToGate(last remote.Gate, policies map[string]map[string]bool, sub
 		}
 		return false
 	}
-	// All names that are not mentioned have the same outcome, for which AllNamespaces stands.
+
+	// Collect the namespaces that are mentioned by name. All others share one outcome, that of AllNamespaces.
 	names := slices.AppendSeq(slices.Concat(last.Closed, last.Open), maps.Keys(policies))
 	for _, p := range subjects {
 		for _, r := range p.Namespaces {
@@ -124,6 +135,8 @@ func namespacesToGate(last remote.Gate, policies map[string]map[string]bool, sub
 		}
 	}
 	slices.Sort(names)
+
+	// The gate lists only the exceptions to that outcome.
 	all := closes(remote.AllNamespaces)
 	names = slices.DeleteFunc(slices.Compact(names), func(name string) bool { return name == "" || closes(name) == all })
 	if all {
@@ -132,12 +145,13 @@ func namespacesToGate(last remote.Gate, policies map[string]map[string]bool, sub
 	return remote.Gate{Closed: names}
 }
 
-// tieredPath returns the path of an empty file, which exists if the gate includes the cluster policies.
+// tieredPath returns the path of an empty marker file, which exists if the gate file covers cluster policies.
 func tieredPath(c agent.Config) string {
 	return filepath.Join(conflist.RemoteDir(c.DataDir, c.Network), "policy-cluster")
 }
 
-// writeFile removes a gate that has ignored the cluster policies, so that all pods wait for their first list.
+// writeFile updates the gate file and its marker. If the file should cover cluster policies but does not, it is
+// removed, so that all new pods wait until those are listed.
 func (g *gate) writeFile() error {
 	switch {
 	case g.awaitsTiers.Load():
@@ -147,9 +161,11 @@ func (g *gate) writeFile() error {
 	case !g.tiered:
 		return errors.Join(removeFile(tieredPath(g.config)), g.gatedNamespaces().Write(g.socket))
 	}
+
 	if err := g.gatedNamespaces().Write(g.socket); err != nil {
 		return err
 	}
+
 	if _, err := os.Lstat(tieredPath(g.config)); err == nil {
 		return nil
 	}
@@ -159,7 +175,7 @@ func (g *gate) writeFile() error {
 	return nil
 }
 
-// removeFile succeeds for an absent file, also in a read-only directory.
+// removeFile removes a file. A missing file is no error, even in a read-only directory.
 func removeFile(path string) error {
 	if _, missing := os.Lstat(path); missing == nil {
 		return os.Remove(path)

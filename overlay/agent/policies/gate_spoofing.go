@@ -11,7 +11,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// spoofingInterval is the time between two reads of the links with refused packets. The kernel does not announce them.
+// spoofingInterval is how often we poll for links that sent spoofed packets. The kernel sends no event for them.
 const spoofingInterval = 5 * time.Second
 
 // spoofingFindings returns the last result of watchSpoofing.
@@ -19,7 +19,7 @@ func (g *gate) spoofingFindings() reconcile.Findings {
 	return *cmp.Or(g.spoofing.Load(), new(reconcile.Findings))
 }
 
-// watchSpoofing returns nil when ctx ends.
+// watchSpoofing keeps the spoofing findings up to date. It returns nil when ctx ends.
 func (g *gate) watchSpoofing(ctx context.Context) error {
 	for wait.Tick(ctx, spoofingInterval) {
 		if found := g.findSpoofing(); !slices.Equal(found, g.spoofingFindings()) {
@@ -30,16 +30,18 @@ func (g *gate) watchSpoofing(ctx context.Context) error {
 	return nil
 }
 
-// findSpoofing returns a finding for each restricted pod whose packets the anti-spoofing tables have refused lately.
+// findSpoofing returns a finding for each restricted pod that the anti-spoofing tables have caught recently.
 func (g *gate) findSpoofing() (found reconcile.Findings) {
 	if !g.hasPolicies() {
 		return nil
 	}
+
 	links, _ := g.guard.Spoofing() // sync reports tables that cannot be read
 	outcome := "are dropped"
 	if g.guard.Audit {
 		outcome = "would be dropped without audit mode"
 	}
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, link := range links {
@@ -47,6 +49,7 @@ func (g *gate) findSpoofing() (found reconcile.Findings) {
 		if pod == nil || g.mayRoute(pod) {
 			continue
 		}
+
 		name := pod.describe(link)
 		found = append(found, reconcile.Finding{
 			Code: codes.SpoofedPackets, Subject: name,

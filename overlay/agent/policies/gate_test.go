@@ -62,7 +62,8 @@ func TestNamespacesThatClusterPoliciesClose(t *testing.T) {
 	} {
 		subjects := map[string]policy.ClusterPolicy{"without rules": {}}
 		for i, s := range c.subjects {
-			subjects[string(rune('a'+i))] = byNameAlone(policy.ClusterPolicy{Namespaces: s, Egress: []policy.ClusterRule{{}}})
+			subjects[string(rune('a'+i))] = dropMutableLabels(
+				policy.ClusterPolicy{Namespaces: s, Egress: []policy.ClusterRule{{}}})
 		}
 		got := namespacesToGate(c.last, map[string]map[string]bool{"shop": {"p": true}}, subjects)
 		require.Equal(t, c.want.Closed, got.Closed, what)

@@ -13,8 +13,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// formerCIDRTime is the time for which a range still counts as a Pod CIDR after its node has left the topology.
-// The pods of a deleted Node may still run, and the routes to them do not go at the same instant as the rules change.
+// formerCIDRTime is how long a range still counts as a Pod CIDR after its node has left the topology. A deleted Node's
+// pods may still be running, and the routes to them are not removed at the same instant as the rules change.
 const formerCIDRTime = 5 * time.Minute
 
 // followPodCIDRs passes the Pod CIDRs of the topology to the enforcer until ctx ends.
@@ -28,6 +28,7 @@ func (p *policies) followPodCIDRs(ctx context.Context) error {
 				expiry = time.After(formerCIDRTime)
 			}
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil
@@ -37,20 +38,20 @@ func (p *policies) followPodCIDRs(ctx context.Context) error {
 	}
 }
 
-// isComplete reports whether a topology has all nodes that the data path may have. The stored one may lack nodes
-// that the rules in the kernel know, and without the own node the backend keeps its routes.
+// isComplete reports whether a topology has every node that the datapath may have. A stored topology may lack nodes
+// that the kernel's rules know, and while the local node is missing, the backend keeps its old routes.
 func isComplete(t overlay.Topology) bool {
 	isStale := func(p overlay.Problem) bool { return p.Kind == overlay.Stale }
 	return t.Self != nil && !slices.ContainsFunc(t.Problems, isStale)
 }
 
-// podCIDRs delivers the current and the former Pod CIDRs. It keeps no copy of them, but compares topologies.
+// podCIDRs delivers the current and the recently removed Pod CIDRs. It compares topologies instead of keeping a copy.
 type podCIDRs struct {
 	last   *overlay.Topology          // nil before the first delivery
-	leftAt map[netip.Prefix]time.Time // of the former ones
+	leftAt map[netip.Prefix]time.Time // when each former Pod CIDR left the topology
 }
 
-// deliver passes the changes since the last topology to a sink. The topology must have the own node.
+// deliver passes the changes since the last topology to a sink. t.Self must not be nil.
 func (c *podCIDRs) deliver(sink policy.Objects[policy.PodCIDR], t overlay.Topology, now time.Time) {
 	last := c.last
 	c.last = &t
@@ -59,6 +60,7 @@ func (c *podCIDRs) deliver(sink policy.Objects[policy.PodCIDR], t overlay.Topolo
 		sink.Replace(slices.Collect(maps.Values(podCIDRsIn(t, overlay.Topology{}))))
 		return
 	}
+
 	before, changed := podCIDRsIn(*last, t), podCIDRsIn(t, *last)
 	for prefix := range before {
 		c.leftAt[prefix] = now
@@ -70,26 +72,29 @@ func (c *podCIDRs) deliver(sink policy.Objects[policy.PodCIDR], t overlay.Topolo
 			added = append(added, prefix)
 		}
 	}
+
 	var expired []policy.PodCIDR
 	for prefix, left := range c.leftAt {
 		switch {
 		case now.Sub(left) >= formerCIDRTime:
 			delete(c.leftAt, prefix)
 			expired = append(expired, policy.PodCIDR{Prefix: prefix})
-		case slices.ContainsFunc(added, prefix.Overlaps): // a pod of the new node may get the former gateway
+		case slices.ContainsFunc(added, prefix.Overlaps):
+			// Drop the reserved addresses: a pod on the new node may get the former gateway's IP.
 			changed[prefix] = policy.PodCIDR{Prefix: prefix}
 		}
 	}
+
 	sink.Set(slices.Collect(maps.Values(changed))...)
 	if len(expired) > 0 { // each call compiles the rules
 		sink.Delete(expired...)
 	}
 }
 
-// podCIDRsIn returns the Pod CIDRs of a topology, without those of the peers that are the same in another one.
+// podCIDRsIn returns the Pod CIDRs of t, skipping the peers that are unchanged in other.
 //
-// It omits the nodes that the planner has rejected for the whole network, because no node routes to their pods.
-// A range that only this host does not use may have pods and other hosts.
+// It omits the nodes that the planner has rejected network-wide, because no node routes to their pods. A range that
+// only this host rejects is included without a node, because it may hold both pods and other hosts.
 func podCIDRsIn(t, other overlay.Topology) map[netip.Prefix]policy.PodCIDR {
 	all := map[netip.Prefix]policy.PodCIDR{}
 	for _, p := range t.Problems {
@@ -99,6 +104,7 @@ func podCIDRsIn(t, other overlay.Topology) map[netip.Prefix]policy.PodCIDR {
 			all[prefix] = policy.PodCIDR{Prefix: prefix}
 		}
 	}
+
 	add := func(node overlay.Peer) {
 		for _, prefix := range node.PodCIDRs {
 			all[prefix] = podCIDROf(node.Name, prefix, node.Underlay, node.Public)
@@ -113,7 +119,7 @@ func podCIDRsIn(t, other overlay.Topology) map[netip.Prefix]policy.PodCIDR {
 	return all
 }
 
-// peerOf returns the zero value for a node that is not among the peers.
+// peerOf returns the named peer, or the zero value.
 func peerOf(t overlay.Topology, node string) overlay.Peer {
 	i, found := slices.BinarySearchFunc(t.Peers, node, func(p overlay.Peer, name string) int {
 		return cmp.Compare(p.Name, name)
@@ -124,8 +130,8 @@ func peerOf(t overlay.Topology, node string) overlay.Peer {
 	return t.Peers[i]
 }
 
-// podCIDROf reserves the addresses at which a node itself receives packets: its tunnel address, its gateway, the
-// broadcast address, and those of its other addresses that lie in the range.
+// podCIDROf returns a node's Pod CIDR with the node's own addresses reserved: its tunnel address, its gateway, the
+// broadcast address, and any of the given addresses that lie in the range.
 func podCIDROf(node string, prefix netip.Prefix, addresses ...netip.Addr) policy.PodCIDR {
 	first := prefix.Masked().Addr()
 	reserved := []netip.Addr{first, first.Next()}

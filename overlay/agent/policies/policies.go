@@ -1,13 +1,13 @@
-// Package policies is the feature of package agent that enforces Kubernetes' NetworkPolicies, and by option its
-// ClusterNetworkPolicies, from the first packet of a pod.
+// Package policies is the feature of package agent that enforces Kubernetes NetworkPolicies, and optionally
+// ClusterNetworkPolicies, from a pod's first packet.
 //
 // Pods of namespaces without policies start without the agent and the API server. All other pods wait until their
 // rules are in force. That needs a plugin that sends notices, as cnikit-bridge and cnikit-ptp do. Behind another
 // plugin, chain [github.com/cnikit/cnikit/overlay/policy/guard.Notices]; otherwise the agent warns that new pods are
-// unprotected until the kubelet reports their addresses. Faults are warnings, because the rules in the kernel continue
-// to work.
+// unprotected until the kubelet reports their IPs. Failures are reported as warnings, because the rules in the kernel
+// keep working.
 //
-// The feature adds the [explain command], and the isolated pods to the status command.
+// The feature adds the [explain command], and lists the isolated pods in the status command.
 //
 // The agent needs permission to list and watch pods, namespaces and networkpolicies. It uses the informers of
 // [kube.API] where the program has them. See the guides to [NetworkPolicy] and [ClusterNetworkPolicy].
@@ -41,24 +41,26 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Options are the defaults of the flags in the comments.
+// Options sets the defaults of the feature's flags. Each field's comment names its flag.
 type Options struct {
 	Disabled bool // -network-policy=false: the agent removes the rules of an earlier agent
 
-	OwnNode bool // -network-policy-own-node: policies for egress also hold for connections to the pod's node
+	OwnNode bool // -network-policy-own-node: egress policies also apply to connections to the pod's own node
 	// -network-policy-cluster: also enforce ClusterNetworkPolicies; needs permission to list and watch
 	// clusternetworkpolicies and customresourcedefinitions
 	Cluster bool
 	Routers []string // -network-policy-routers: namespaces whose pods may send from any address
-	Publish bool     // -network-policy-publish: announce addresses early; needs permission to patch pods/status
+	Publish bool     // -network-policy-publish: publish pod IPs early; needs permission to patch pods/status
 
 	Log      bool         // -network-policy-log: log denied packets; audit mode does so, too
-	LogGroup uint16       // -network-policy-log-group: the group of nflog; default 9655
+	LogGroup uint16       // -network-policy-log-group: the nflog group; default 9655
 	Audit    policy.Audit // -network-policy-audit and -network-policy-audit-namespaces
 }
 
-// Feature returns the feature for the policies of a cluster, whose own feature must come first. To drop
-// policies from a program, release it once with [Options].Disabled: without the feature, the last rules stay in force.
+// Feature returns the feature that enforces the cluster's policies. It must come after the cluster's own feature.
+//
+// To drop policies from a program, first ship a release with [Options].Disabled. If you only remove the feature, the
+// last rules stay in force.
 func Feature(cluster *kube.Cluster, o Options) agent.Feature {
 	s := &settings{Options: o, cluster: cluster, on: !o.Disabled}
 	s.Routers = slices.Clone(s.Routers) // the flag appends
@@ -74,7 +76,7 @@ type settings struct {
 	cluster *kube.Cluster
 	on      bool
 
-	enforcer *policy.Enforcer // from the start of the feature on, which precedes the filter's Watch
+	enforcer *policy.Enforcer // set when the feature starts, which is before the filter's Watch
 }
 
 func (s *settings) define(f *flag.FlagSet) {
@@ -100,6 +102,7 @@ func (s *settings) configure(c *agent.Config) error {
 		return errors.New("-network-policy-publish: only policies need the addresses; " +
 			"give -network-policy as well, or leave it out")
 	}
+
 	c.Serve.Gate = c.Serve.Gate || s.on
 	if s.on && !s.Audit.All {
 		c.Filter.Clients = func(tunnel netip.Addr) [][2]netip.Addr { return s.enforcer.Alike(tunnel) }
@@ -111,7 +114,8 @@ func (s *settings) start(n *agent.Node) (agent.Hooks, error) {
 	if s.on {
 		return s.startEnforcing(n)
 	}
-	// The rules of an earlier agent would isolate the next pods with the same addresses.
+
+	// Remove an earlier agent's rules, which would isolate the next pods that get the same IPs.
 	return agent.Hooks{PrivatePages: explainPages(nil), Run: func(ctx context.Context) error {
 		if err := remove(ctx, n.Config()); err != nil {
 			n.Config().Log.Warn("rules of an earlier agent with -network-policy may remain", "error", err)
@@ -127,10 +131,12 @@ func (s *settings) check(context.Context, agent.Config) error {
 	return policy.CheckKernel() // the agent itself reports a missing br_netfilter
 }
 
-// remove also removes the files, because a later agent with -network-policy would take them for the last state.
+// remove deletes the policy and anti-spoofing tables. It deletes the state files too, because a later agent with
+// -network-policy would mistake them for the latest state.
 func remove(ctx context.Context, c agent.Config) error {
 	err := policy.Cleanup(ctx, policy.Config{Network: c.Network, Bridge: c.Conflist.Bridge})
 	err = errors.Join(err, (&guard.Guard{Network: c.Network}).Remove())
+
 	gate := remote.GatePath(conflist.Socket(c.DataDir, c.Network))
 	for _, path := range []string{gate, localPodsPath(c), tieredPath(c)} {
 		if host.IsPlain(c.Network) {
@@ -159,12 +165,14 @@ func (n *namespaces) Set(list string) error {
 // String implements [flag.Value].
 func (n *namespaces) String() string { return strings.Join(*n, ",") }
 
-// defaultLogGroup is far from the low groups of nflog that ulogd and other network plugins use.
+// defaultLogGroup is far from the low nflog groups that ulogd and other network plugins use.
 const defaultLogGroup = 9655
 
 // defineDenials defines the flags for the log of denied packets and for audit mode.
 func (s *settings) defineDenials(f *flag.FlagSet) {
-	s.LogGroup, s.Audit.Namespaces = cmp.Or(s.LogGroup, defaultLogGroup), slices.Clone(s.Audit.Namespaces)
+	s.LogGroup = cmp.Or(s.LogGroup, defaultLogGroup)
+	s.Audit.Namespaces = slices.Clone(s.Audit.Namespaces) // the flag appends
+
 	f.BoolVar(&s.Log, "network-policy-log", s.Log,
 		"log denied packets with their pod names, rate-limited, at level info")
 	f.Var((*logGroup)(&s.LogGroup), "network-policy-log-group",
@@ -177,12 +185,13 @@ func (s *settings) defineDenials(f *flag.FlagSet) {
 
 func (o Options) audits() bool { return o.Audit.All || len(o.Audit.Namespaces) > 0 }
 
-// withDenials adds the log and audit mode to the configuration of an enforcer.
+// withDenials adds denial logging and audit mode to an enforcer's configuration.
 func (o Options) withDenials(c policy.Config) policy.Config {
 	c.Audit = &o.Audit
 	if o.Log || o.audits() {
-		// The agent's limit for similar lines would let one pod hide the others. The kernel has a fair one.
-		c.LogGroup, c.Log = cmp.Or(o.LogGroup, defaultLogGroup), cli.LimitOnlyFaults(c.Log)
+		c.LogGroup = cmp.Or(o.LogGroup, defaultLogGroup)
+		// The agent's rate limit for similar log lines would let one pod drown out the others. The kernel's is fair.
+		c.Log = cli.LimitOnlyFaults(c.Log)
 	}
 	return c
 }
@@ -209,11 +218,12 @@ func (o Options) auditNotes() reconcile.Findings {
 	return reconcile.Findings{note}
 }
 
-// denialMetrics avoids the label namespace, which Prometheus usually has for the namespace of the agent's pod.
+// denialMetrics returns the metrics for denied packets and audit mode. Their label is pod_namespace, because
+// Prometheus usually sets "namespace" to that of the agent's pod.
 func denialMetrics(e *policy.Enforcer, o Options) []agent.Metric {
 	read := func(audited bool) func(func(float64, ...string)) {
 		return func(add func(float64, ...string)) {
-			all, _ := e.Denials() // the last values; the engine reports a kernel that cannot be read
+			all, _ := e.Denials() // the last values if reading fails; the engine reports that
 			for _, d := range all {
 				direction := "ingress"
 				if d.Egress {
@@ -225,6 +235,7 @@ func denialMetrics(e *policy.Enforcer, o Options) []agent.Metric {
 			}
 		}
 	}
+
 	labels := []string{"pod_namespace", "direction"}
 	return []agent.Metric{{
 		Name: "cnikit_policy_denied_packets_total", Labels: labels, Read: read(false),
