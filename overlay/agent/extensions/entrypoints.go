@@ -24,8 +24,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 )
 
-// entrypoints returns the programs for a place. Those that [Options].Programs lacks pass everything, and exist only
-// for their hooks.
+// entrypoints returns the attachment for a place. Where [Options].Programs has no program, it uses one that passes
+// everything and exists only to be hooked.
 func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attachment {
 	var points attach.Points
 	var aliases map[string]string
@@ -33,6 +33,7 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 	if kind == extension.Overlay {
 		kind = x.tunnelKind()
 	}
+
 	switch kind {
 	case extension.XDP:
 		points = attach.Points{attach.XDP{Interface: link.Index}: "xdp"}
@@ -45,10 +46,12 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 	default:
 		points = attach.Points{x.tcPoint(link, false): "from_" + string(kind), x.tcPoint(link, true): "to_" + string(kind)}
 	}
+
 	spec, _ := attach.PassAll(points) // it supports these points
 	if kind == extension.XDP {
 		spec.Programs["xdp"].Flags = xdpFlags(link.MTU)
 	}
+
 	a := extension.Attachment{
 		Name: string(place), Context: extension.Context{Kind: kind, Interface: link.Name}, Spec: spec, Points: points,
 		Aliases: aliases, Plan: datapath.Options{Counters: true},
@@ -59,9 +62,9 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 	return a
 }
 
-// tunnelKind is WireGuard for each device whose packets lack the Ethernet header that hooks for an overlay read.
+// tunnelKind returns WireGuard for any layer 3 device, because Overlay hooks expect an Ethernet header.
 func (x *Host) tunnelKind() extension.Kind {
-	switch facts, _ := overlay.Describe(x.config.Backend); facts.DeviceKind {
+	switch backend, _ := overlay.Describe(x.config.Backend); backend.DeviceKind {
 	case "wireguard", "tuntap", "ipip", "sit", "ip6tnl", "gre", "ip6gre", "vti", "vti6", "xfrm", "bareudp":
 		return extension.WireGuard
 	}
@@ -79,8 +82,8 @@ func xdpFlags(mtu int) uint32 {
 // filterPriority leaves the low numbers to other tools, which usually take 1.
 const filterPriority = 155
 
-// tcPoint is the first in a TCX list, because each earlier program can skip the hooks. The entrypoints do not skip
-// later programs unless a hook does.
+// tcPoint returns a link's TC hook point. With TCX we attach first, because any earlier program could skip the hooks.
+// The entrypoints do not skip later programs unless a hook does.
 func (x *Host) tcPoint(link netif.Link, egress bool) attach.Point {
 	if x.lacksTCX.Load() {
 		return attach.Clsact{Interface: link.Index, Egress: egress, Priority: filterPriority}
@@ -100,22 +103,28 @@ func (x *Host) awaitHost(ctx context.Context) (*extension.Host, error) {
 	}
 }
 
-// podAdded lets a pod start without its entrypoints, unless they are required. It gets them when that is possible.
+// podAdded attaches a new pod's entrypoints. If that fails and they are not required, the pod starts anyway and gets
+// them later.
 func (x *Host) podAdded(ctx context.Context, pod server.Attachment) error {
-	if !slices.Contains(x.kinds(), extension.Pod) {
+	if !slices.Contains(x.linkPlaces(), extension.Pod) {
 		return x.podRemoved(ctx, pod)
 	}
+
 	host, err := x.awaitHost(ctx)
 	if err != nil {
 		return err
 	}
+
 	defer x.pods.Store(placeOf(pod), pod) // last, so that followPods does not attach it at the same time
 	err = errNoHost
 	if host != nil {
 		err = x.attachPod(ctx, host, pod)
 	}
+
 	switch {
-	case err == nil || !x.required() && !errors.As(err, new(*extension.Error)):
+	case err == nil:
+		return nil
+	case !x.required() && !errors.As(err, new(*extension.Error)):
 		return nil
 	case host == nil && x.hasProgram(extension.Pod):
 		return cni.Errorf(cni.CodeTryAgain, "the eBPF programs for pods are not loaded, see the warnings of the agent")
@@ -132,16 +141,19 @@ func (x *Host) attachPod(ctx context.Context, host *extension.Host, pod server.A
 	if err != nil {
 		return err
 	}
+
 	a := x.entrypoints(extension.Pod, link)
-	a.Name, a.Context.PodNamespace, a.Context.PodName = placeOf(pod), pod.PodNamespace, pod.PodName
+	a.Name = placeOf(pod)
+	a.Context.PodNamespace, a.Context.PodName = pod.PodNamespace, pod.PodName
 	return x.attach(ctx, host, a)
 }
 
-// podRemoved succeeds without a host: the next one removes the pins of the pod.
+// podRemoved detaches a pod. It succeeds even if no host is running, because the next one removes the pod's pins.
 func (x *Host) podRemoved(ctx context.Context, pod server.Attachment) error {
 	x.pods.Delete(placeOf(pod))
 	x.refused.Delete(placeOf(pod))
 	x.attached.Delete(placeOf(pod))
+
 	host, err := x.awaitHost(ctx)
 	if host == nil {
 		return err
@@ -149,33 +161,36 @@ func (x *Host) podRemoved(ctx context.Context, pod server.Attachment) error {
 	return host.Detach(ctx, placeOf(pod))
 }
 
-// followPods attaches the pods that the host lacks, and removes the pins of pods that have ended without the host
-// or without a DEL.
+// followPods attaches the pods that the host lacks. It also removes the pins of pods that went away without a DEL, or
+// while no host was running.
 func (x *Host) followPods(ctx context.Context, host *extension.Host) {
 	for {
 		asked := map[string]bool{}
 		for _, a := range host.Status().Attachments {
 			asked[a.Name] = a.State != extension.Recovered
 			_, known := x.pods.Load(a.Name)
-			if (!known && !asked[a.Name] || podEnded(a)) && podGone(ctx, host, a.Name) {
+			orphaned := !known && !asked[a.Name]
+			if (orphaned || podEnded(a)) && podGone(ctx, host, a.Name) {
 				_ = host.Detach(ctx, a.Name) // the next round repeats it
 			}
 		}
+
 		for name, pod := range x.pods.Range {
 			if pod := pod.(server.Attachment); !asked[placeOf(pod)] {
-				_ = x.attachPod(ctx, host, pod) // it is in the warnings
+				_ = x.attachPod(ctx, host, pod) // reported as a warning
 				if _, still := x.pods.Load(name); !still {
-					_ = x.podRemoved(ctx, pod) // its DEL has come meanwhile
+					_ = x.podRemoved(ctx, pod) // its DEL arrived while we were attaching it
 				}
 			}
 		}
+
 		if !wait.Sleep(ctx, status.QuickRetry) {
 			return
 		}
 	}
 }
 
-// podEnded reports whether a place has lost its points because it is a pod whose link does not exist.
+// podEnded reports whether a place is a pod that lost its hook points because its link no longer exists.
 func podEnded(a extension.AttachmentStatus) bool {
 	if a.Context.Kind != extension.Pod || !errors.Is(a.Lost, attach.ErrGone) {
 		return false
@@ -194,12 +209,13 @@ func podGone(ctx context.Context, host *extension.Host, name string) bool {
 		!slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return !errors.Is(p.Err, attach.ErrGone) })
 }
 
-// podCheck fails unless each entrypoint of the pod is attached. The generation lacks a point that the host could not
-// repair. A pod that was allowed to start without entrypoints passes.
+// podCheck fails unless all of the pod's entrypoints are attached. A pod that was allowed to start without entrypoints
+// passes.
 func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
-	if !slices.Contains(x.kinds(), extension.Pod) {
+	if !slices.Contains(x.linkPlaces(), extension.Pod) {
 		return nil
 	}
+
 	host, err := x.awaitHost(ctx)
 	if host == nil && x.required() {
 		return cmp.Or(err, errNoHost)
@@ -207,6 +223,7 @@ func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
 	if host == nil {
 		return err
 	}
+
 	s, err := host.Inspect(ctx, placeOf(pod))
 	if errors.Is(err, fs.ErrNotExist) && !x.required() {
 		return nil
@@ -214,17 +231,20 @@ func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
 	if err != nil {
 		return err
 	}
+
+	// A hook point that the host could not repair is missing from the generation altogether.
 	for _, name := range []string{"from_pod", "to_pod"} {
 		if !slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return p.Program == name }) {
 			s.Points = append(s.Points, attach.PointStatus{Program: name, Err: attach.ErrGone})
 		}
 	}
+
 	for _, p := range s.Points {
 		if p.Err != nil {
 			err = errors.Join(err, fmt.Errorf("entrypoint %s: %w", p.Program, p.Err))
 		}
 	}
-	return x.adviser.error(err)
+	return x.adviser.rewriteHints(err)
 }
 
 // followDevices keeps the entrypoints of the node on its current devices.
@@ -237,17 +257,19 @@ func (x *Host) followDevices(ctx context.Context, host *extension.Host) {
 			x.config.Log.Warn("unused entrypoints stay", "error", err)
 		}
 	}
+
 	for again := time.Tick(status.QuickRetry); ; {
 		for kind, old := range attached {
 			link := x.device(kind)
 			changed := link.Index != old.Index || link.Name != old.Name || xdpFlags(link.MTU) != xdpFlags(old.MTU)
 			if link.Index != 0 && changed {
-				_ = x.attach(ctx, host, x.entrypoints(kind, link)) // it is in the warnings
+				_ = x.attach(ctx, host, x.entrypoints(kind, link)) // reported as a warning
 				if _, refused := x.refused.Load(string(kind)); !refused {
 					attached[kind] = link
 				}
 			}
 		}
+
 		select {
 		case <-ctx.Done():
 			return
@@ -257,13 +279,14 @@ func (x *Host) followDevices(ctx context.Context, host *extension.Host) {
 	}
 }
 
-// attach records a refusal if the host does not keep the attachment. Otherwise the host repeats a failed
-// load by itself.
+// attach hands an attachment to the host, and records a refusal if the host does not keep it. If the host keeps it, it
+// retries a failed load by itself.
 func (x *Host) attach(ctx context.Context, host *extension.Host, a extension.Attachment) error {
 	x.attached.Store(a.Name, a.Points)
-	err := x.adviser.error(host.Attach(ctx, a))
+	err := x.adviser.rewriteHints(host.Attach(ctx, a))
 	kept := err == nil ||
 		slices.ContainsFunc(host.Status().Attachments, func(s extension.AttachmentStatus) bool { return s.Name == a.Name })
+
 	var changed bool
 	if kept {
 		_, changed = x.refused.LoadAndDelete(a.Name)
@@ -284,8 +307,8 @@ func (x *Host) device(kind extension.Kind) (link netif.Link) {
 	case kind == extension.Socket:
 		link.Index = -1
 	case kind == extension.Overlay:
-		facts, _ := overlay.Describe(x.config.Backend)
-		link, _ = nodehost.Link(facts.Device)
+		backend, _ := overlay.Describe(x.config.Backend)
+		link, _ = nodehost.Link(backend.Device)
 	case self != nil:
 		link = nodehost.LinkWith(self.Underlay)
 	}

@@ -1,8 +1,8 @@
 // Package extensions is the feature of package agent that lets other programs hook the packets of pods and of the node
 // with eBPF, by the protocol of package datapath/extension.
 //
-// The kernel forwards the packets of the network, so the agent attaches programs that pass everything and exist only
-// for their hooks. A pod gets them before its first packet. Start with [New], and see [Write an extension].
+// The kernel does the network's forwarding, so the agent attaches programs that pass everything and exist only to be
+// hooked. A pod gets them before its first packet. Start with [New], and see [Write an extension].
 //
 // To run eBPF programs of your own instead, set [Options].Programs, and see [Attach a program].
 //
@@ -44,20 +44,20 @@ const sourceDirectory = "directory"
 // maxMapMiB is 1 TiB, or the most that an int can hold in bytes.
 const maxMapMiB = min(1<<20, math.MaxInt>>20)
 
-// Options are the defaults of the flags in the comments.
+// Options sets the defaults of the feature's flags. Each field's comment names its flag.
 type Options struct {
-	// Source is -extensions: "directory" for the sockets in Dir, or a key of Sources. With an empty one the feature is
-	// off, and removes the programs of an earlier agent. If Programs is set, they stay, and only the hooks are removed.
+	// Source is -extensions: "directory" for the sockets in Dir, or a key of Sources. If it is empty, the feature is off
+	// and removes an earlier agent's programs. If Programs is set, they stay, and only the hooks are removed.
 	Source string
 	// Sources has the constructors of further sources by name, such as package datapath/extension/kube. dir is Dir.
 	Sources map[string]func(n *agent.Node, dir string) (extension.Source, error)
 
 	Dir    string              // -extension-dir: has NAME/plugin.sock for each extension; default /run/cnikit/extensions
-	Each   extension.Extension // -extension-policy and -extension-link: the settings for the source directory
+	Each   extension.Extension // -extension-policy and -extension-link: used with the "directory" source
 	Points []extension.Kind    // -extension-points: the places for hooks; default pod, overlay and device
-	Cgroup string              // -extension-cgroup: directory of cgroup2 whose calls of connect get hooks; default none
+	Cgroup string              // -extension-cgroup: cgroup2 directory whose connect calls get hooks; default none
 	BPFDir string              // -bpf-dir: in a bpffs; default /sys/fs/bpf/cnikit-NETWORK
-	MapMiB int                 // -extension-map-mib: the limit for the full maps of each linked object; default 64
+	MapMiB int                 // -extension-map-mib: size limit for each linked object's maps when full; default 64
 
 	// Programs is the agent's own datapath. The key of each program is its entrypoint:
 	//
@@ -68,15 +68,15 @@ type Options struct {
 	//
 	// Any other program must be in a PROG_ARRAY. These places count in addition to Points, and no flag detaches the
 	// programs. A pod does not start without its programs, and a rollout stops at a node that cannot attach them.
-	// Programs implies -serve=notices. [Host.Map] returns the maps. Do not change the collection after the Configure of
-	// the features.
+	// Programs implies -serve=notices. [Host.Map] returns the maps. Do not change the collection after the features'
+	// Configure functions have run.
 	Programs *ebpf.CollectionSpec
 }
 
 // A Host runs the extensions of one agent. Its methods are safe for concurrent use.
 type Host struct {
 	opts   Options
-	points string // the flag
+	points string // -extension-points
 	flags  *flag.FlagSet
 
 	node    *agent.Node
@@ -86,21 +86,23 @@ type Host struct {
 	moved   chan struct{} // the devices may have changed
 	tried   chan struct{} // closed when the first host runs or has failed
 
-	shared map[string]*ebpf.Map // of Options.Programs; set once
+	shared map[string]*ebpf.Map // the maps of Options.Programs that all places use; set once
 	loaded chan struct{}        // closed when shared is set
 
 	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
 	registered atomic.Pointer[[]extension.Extension] // the last list of the source; nil: unknown
-	hazards    atomic.Pointer[reconcile.Findings]    // of followHazards
+	hazards    atomic.Pointer[reconcile.Findings]    // the last result of followHazards
 	lacksTCX   atomic.Bool
-	pods       sync.Map // name of a place to its server.Attachment
-	attached   sync.Map // name of a place to its attach.Points
-	refused    sync.Map // name of a place to the reason why the host has not kept it
+	pods       sync.Map // server.Attachment by place name
+	attached   sync.Map // attach.Points by place name
+	refused    sync.Map // why the host rejected the attachment, by place name
 }
 
-// New returns a host for [Host.Feature]. It does not do I/O.
+// New returns a host for [Host.Feature]. It does no I/O.
 func New(o Options) *Host {
-	o.Dir, o.MapMiB = cmp.Or(o.Dir, "/run/cnikit/extensions"), cmp.Or(o.MapMiB, 64)
+	o.Dir = cmp.Or(o.Dir, "/run/cnikit/extensions")
+	o.MapMiB = cmp.Or(o.MapMiB, 64)
+
 	x := &Host{
 		opts: o, points: "pod,overlay,device",
 		moved: make(chan struct{}, 1), tried: make(chan struct{}), loaded: make(chan struct{}),
@@ -150,6 +152,7 @@ func (x *Host) configure(c *agent.Config) error {
 	if x.opts.Source == "" && !cli.Given(x.flags, "extension-policy") && !cli.Given(x.flags, "extension-link") {
 		x.opts.Each = extension.Extension{} // the program's defaults must not keep an operator from turning extensions off
 	}
+
 	switch {
 	case x.opts.Source != "" && !slices.Contains(x.sources(), x.opts.Source):
 		return cli.Invalid("-extensions", x.opts.Source, "is not a source",
@@ -167,11 +170,13 @@ func (x *Host) configure(c *agent.Config) error {
 		return cli.Invalid("-extension-map-mib", x.opts.MapMiB, "is out of range",
 			fmt.Sprint("use 1 to ", maxMapMiB))
 	}
-	for _, kind := range x.kinds() {
+
+	for _, kind := range x.linkPlaces() {
 		if !slices.Contains([]extension.Kind{extension.Pod, extension.Overlay, extension.Device, extension.XDP}, kind) {
 			return cli.Invalid("-extension-points", kind, "is not a place", "use pod, overlay, device or xdp")
 		}
 	}
+
 	x.opts.BPFDir = filepath.Clean(cmp.Or(x.opts.BPFDir, defaultBPFDir(c.Network)))
 	for name, path := range map[string]string{
 		"-bpf-dir": x.opts.BPFDir, "-extension-dir": x.opts.Dir, "-extension-cgroup": cmp.Or(x.opts.Cgroup, "/"),
@@ -180,17 +185,19 @@ func (x *Host) configure(c *agent.Config) error {
 			return cli.Invalid(name, path, "is not an absolute path", "begin it with a slash")
 		}
 	}
+
 	c.Serve.Notices = true
 	return nil
 }
 
-// kinds returns the places at links: those for extensions, and those of [Options].Programs.
-func (x *Host) kinds() (kinds []extension.Kind) {
+// linkPlaces returns the places on network interfaces that extensions or [Options].Programs need.
+func (x *Host) linkPlaces() (kinds []extension.Kind) {
 	if x.opts.Source != "" {
 		for _, name := range text.List(x.points) {
 			kinds = append(kinds, extension.Kind(name))
 		}
 	}
+
 	for _, kind := range []extension.Kind{extension.Pod, extension.Overlay, extension.Device, extension.XDP} {
 		if x.hasProgram(kind) && !slices.Contains(kinds, kind) {
 			kinds = append(kinds, kind)
@@ -199,18 +206,19 @@ func (x *Host) kinds() (kinds []extension.Kind) {
 	return kinds
 }
 
-// places returns kinds, and the cgroup.
+// places returns linkPlaces, plus the cgroup if it is in use.
 func (x *Host) places() []extension.Kind {
 	if x.opts.Cgroup != "" && (x.opts.Source != "" || x.hasProgram(extension.Socket)) {
-		return append(x.kinds(), extension.Socket)
+		return append(x.linkPlaces(), extension.Socket)
 	}
-	return x.kinds()
+	return x.linkPlaces()
 }
 
 func (x *Host) check(context.Context, agent.Config) error {
 	if !x.on() {
 		return nil
 	}
+
 	var found reconcile.Findings
 	support, err := attach.Probe()
 	if err == nil && x.opts.Source == sourceDirectory && !x.opts.Each.Link && support.Freplace != nil {
@@ -219,6 +227,7 @@ func (x *Host) check(context.Context, agent.Config) error {
 	if err != nil {
 		found = append(found, x.finding(codes.ExtensionsUnavailable, extensionsPart, err))
 	}
+
 	found = append(found, x.ownCgroup()...)
 	if dir := x.opts.BPFDir; !inBPFFS(dir) {
 		found = append(found, reconcile.Finding{
@@ -233,6 +242,7 @@ func (x *Host) check(context.Context, agent.Config) error {
 			Fix:     "create it, or name another one",
 		})
 	}
+
 	var errs []error
 	for _, f := range found {
 		errs = append(errs, f)
@@ -241,13 +251,17 @@ func (x *Host) check(context.Context, agent.Config) error {
 }
 
 func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
-	x.node, x.config, x.adviser = n, n.Config(), newAdviser(x.opts)
+	x.node = n
+	x.config = n.Config()
+	x.adviser = newAdviser(x.opts)
+
 	if !x.on() {
 		return agent.Hooks{Run: func(ctx context.Context) error { return removeEntrypoints(ctx, x.config) }}, nil
 	}
 	if err := x.validatePrograms(); err != nil {
 		return agent.Hooks{}, fmt.Errorf("extensions.Options.Programs: %w", err)
 	}
+
 	var source extension.Source
 	switch x.opts.Source {
 	case "":

@@ -31,6 +31,7 @@ func (x *Host) findings() reconcile.Findings {
 	if host == nil {
 		return nil // run reports the cause
 	}
+
 	s := host.Status()
 	var found reconcile.Findings
 	for _, err := range text.Flatten(s.Err) {
@@ -47,10 +48,10 @@ func (x *Host) blockers() reconcile.Findings {
 
 // finding describes an error of package datapath for an operator.
 func (x *Host) finding(code, subject string, err error) reconcile.Finding {
-	return reconcile.Finding{Code: code, Subject: subject, Message: x.adviser.error(err).Error()}
+	return reconcile.Finding{Code: code, Subject: subject, Message: x.adviser.rewriteHints(err).Error()}
 }
 
-// loadFailures returns the first error of each extension, and of the places that wait for another reason.
+// loadFailures returns each extension's first error, and that of the first place that waits for another reason.
 func (x *Host) loadFailures(s extension.Status) (found reconcile.Findings) {
 	reported := map[string]bool{}
 	report := func(name string, err error) {
@@ -63,11 +64,13 @@ func (x *Host) loadFailures(s extension.Status) (found reconcile.Findings) {
 		}
 		reported[name] = true
 	}
+
 	for _, e := range s.Extensions {
 		if e.Err != nil {
 			report(e.Name, &extension.Error{Extension: e.Name, Err: e.Err})
 		}
 	}
+
 	placeReported := false
 	for _, a := range s.Attachments {
 		for _, u := range a.Extensions {
@@ -77,7 +80,8 @@ func (x *Host) loadFailures(s extension.Status) (found reconcile.Findings) {
 		}
 		if a.State == extension.Waiting && a.Err != nil && !errors.As(a.Err, new(*extension.Error)) && !placeReported {
 			name := displayName(a)
-			found = append(found, x.finding(codes.EntrypointsNotAttached, name, fmt.Errorf("entrypoints of %s: %w", name, a.Err)))
+			err := fmt.Errorf("entrypoints of %s: %w", name, a.Err)
+			found = append(found, x.finding(codes.EntrypointsNotAttached, name, err))
 			placeReported = true
 		}
 	}
@@ -93,23 +97,25 @@ func (x *Host) firstRefusal() reconcile.Findings {
 			Message: "-extensions: entrypoints are not attached: " + reason.(string),
 		})
 	}
+
 	slices.SortFunc(found, func(a, b reconcile.Finding) int {
 		return cmp.Or(cmp.Compare(a.Message, b.Message), cmp.Compare(a.Subject, b.Subject))
 	})
 	return found[:min(len(found), 1)]
 }
 
-// followHazards looks for the reasons why hooks do not run although their last load has succeeded.
+// followHazards polls for reasons why hooks may not run even though they loaded successfully.
 func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 	idle, bare := idleness{}, bareLinks{}
 	for {
 		x.node.Warn(programsDir, x.restorePrograms(ctx))
 		s := host.Status()
-		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lost(s), x.podsWithoutHooks(ctx, s, bare),
-			x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))
+		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lostEntrypoints(s),
+			x.podsWithoutHooks(ctx, s, bare), x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))
 		if before := x.hazards.Swap(&found); before == nil || !slices.Equal(*before, found) {
 			x.node.Refresh()
 		}
+
 		if !wait.Sleep(ctx, status.QuickRetry) {
 			return
 		}
@@ -129,14 +135,15 @@ func hasHooks(u extension.Use) bool {
 	return u.State == extension.Attached || u.State == extension.Cached
 }
 
-// lost reports the first place that the host cannot repair. A pod whose link is gone does not need hooks.
-func (x *Host) lost(s extension.Status) reconcile.Findings {
+// lostEntrypoints reports the first place that the host cannot repair. A pod whose link is gone needs no hooks.
+func (x *Host) lostEntrypoints(s extension.Status) reconcile.Findings {
 	places := slices.DeleteFunc(slices.Clone(s.Attachments), func(a extension.AttachmentStatus) bool {
 		return a.Lost == nil || podEnded(a)
 	})
 	if len(places) == 0 {
 		return nil
 	}
+
 	first := displayName(places[0])
 	names := first
 	if len(places) > 1 {
@@ -150,14 +157,17 @@ func (x *Host) lost(s extension.Status) reconcile.Findings {
 // bareLinks has the names of the pods' links that lacked entrypoints at the last check.
 type bareLinks map[string]bool
 
-// podsWithoutHooks reports pods that the agent has never been told of, because they are older than its notices. A link
-// counts at the second check, because the notice of a new pod follows its link.
+// podsWithoutHooks reports pods that the agent was never told about, because they started before notices were enabled.
+// A link counts only at the second check in a row, because a new pod's link appears before its notice.
 func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare bareLinks) reconcile.Findings {
 	before := maps.Clone(bare)
 	clear(bare)
-	if len(s.Extensions) == 0 && !x.hasProgram(extension.Pod) || !slices.Contains(x.kinds(), extension.Pod) {
+
+	nothingToRun := len(s.Extensions) == 0 && !x.hasProgram(extension.Pod)
+	if nothingToRun || !slices.Contains(x.linkPlaces(), extension.Pod) {
 		return nil
 	}
+
 	links, _ := nodehost.Snapshot(ctx) // the next check repeats it
 	for _, link := range links {
 		if _, ours := nodehost.Owner(x.config.Network, link); ours {
@@ -170,10 +180,12 @@ func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare ba
 	for _, pod := range x.pods.Range {
 		delete(bare, pod.(server.Attachment).Link)
 	}
+
 	maps.DeleteFunc(before, func(name string, _ bool) bool { return !bare[name] })
 	if len(before) == 0 {
 		return nil
 	}
+
 	link := slices.Min(slices.Collect(maps.Keys(before)))
 	fault := "-extensions: hooks do not run for pods that started without this flag"
 	if x.hasProgram(extension.Pod) {
@@ -186,11 +198,11 @@ func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare ba
 	}}
 }
 
-// idleness has the time since which each required extension has answered without hooks everywhere.
+// idleness records since when each required extension has been answering without hooking anything.
 type idleness map[string]time.Time
 
-// withoutPods is the time for which a node without pods reports an idle extension. The extension may want only pods,
-// and some nodes never have one, so the warning ends before it causes an alert.
+// withoutPods is how long a node without pods reports an idle extension. The extension may hook only pods, and some
+// nodes never have one, so the warning ends before it triggers an alert.
 const withoutPods = 5 * time.Minute
 
 func (idle idleness) findings(s extension.Status, places []extension.Kind, now time.Time) (found reconcile.Findings) {
@@ -198,11 +210,13 @@ func (idle idleness) findings(s extension.Status, places []extension.Kind, now t
 	clear(idle)
 	hasPods := slices.ContainsFunc(s.Attachments,
 		func(a extension.AttachmentStatus) bool { return a.Context.Kind == extension.Pod })
+
 	for _, e := range s.Extensions {
 		if !e.Idle {
 			continue
 		}
 		idle[e.Name] = cmp.Or(before[e.Name], now)
+
 		fix := "compare the entrypoints that it expects with docs/sdk/write-an-extension.md, " +
 			"or add its place with -extension-points or -extension-cgroup"
 		if !hasPods && slices.Contains(places, extension.Pod) {
@@ -211,6 +225,7 @@ func (idle idleness) findings(s extension.Status, places []extension.Kind, now t
 			}
 			fix = "unless it waits for the first pod, " + fix
 		}
+
 		found = append(found, reconcile.Finding{
 			Code: codes.ExtensionIdle, Subject: e.Name, Fix: fix,
 			Message: fmt.Sprintf("extension %q has the policy Always, but does not hook anything at the places %s",
@@ -229,12 +244,14 @@ func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 			required = append(required, e.Name)
 		}
 	}
+
 	for _, a := range s.Attachments {
 		points, _ := x.attached.Load(a.Name)
-		if points == nil || !slices.ContainsFunc(a.Extensions,
-			func(u extension.Use) bool { return hasHooks(u) && slices.Contains(required, u.Name) }) {
+		runsRequired := func(u extension.Use) bool { return hasHooks(u) && slices.Contains(required, u.Name) }
+		if points == nil || !slices.ContainsFunc(a.Extensions, runsRequired) {
 			continue
 		}
+
 		var names []string
 		for point, entrypoint := range points.(attach.Points) {
 			ahead, _ := attach.Ahead(point, entrypoint) // the host reports a point that it cannot read
@@ -245,6 +262,7 @@ func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 		if len(names) == 0 {
 			continue
 		}
+
 		fix := "make its tool attach it last, or restart the agent, which then goes first"
 		if x.lacksTCX.Load() {
 			fix = fmt.Sprint("give its TC filter a priority above ", filterPriority)
@@ -258,8 +276,8 @@ func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 	return nil
 }
 
-// ownCgroup reports a cgroup that has the agent itself, and is not the root of the node. A container with a private
-// cgroup namespace sees its own cgroup at /sys/fs/cgroup.
+// ownCgroup warns if -extension-cgroup is the agent's own cgroup and not the node's root cgroup. A container with a
+// private cgroup namespace sees its own cgroup at /sys/fs/cgroup.
 func (x *Host) ownCgroup() reconcile.Findings {
 	if x.opts.Cgroup == "" || !nodehost.HasFile(x.opts.Cgroup, "cgroup.type") { // only the root lacks this file
 		return nil
@@ -268,6 +286,7 @@ func (x *Host) ownCgroup() reconcile.Findings {
 	if !slices.Contains(strings.Fields(string(members)), strconv.Itoa(os.Getpid())) {
 		return nil
 	}
+
 	return reconcile.Findings{{
 		Code: codes.ExtensionCgroupInvalid, Subject: x.opts.Cgroup,
 		Message: fmt.Sprintf("-extension-cgroup: %s is the agent's own cgroup, as in a private cgroup namespace, "+
@@ -276,15 +295,16 @@ func (x *Host) ownCgroup() reconcile.Findings {
 	}}
 }
 
-// bandwidthConflict reports the reference plugin bandwidth on a kernel without TCX. It needs the qdisc ingress, and a
-// link cannot have both that and clsact.
+// bandwidthConflict warns of the reference bandwidth plugin on a kernel without TCX. That plugin needs the ingress
+// qdisc, and a link cannot have both that and clsact.
 func (x *Host) bandwidthConflict(conflist []byte) reconcile.Findings {
 	type plugin struct{ Type string }
 	var list struct{ Plugins []plugin }
-	if !x.lacksTCX.Load() || !slices.Contains(x.kinds(), extension.Pod) || json.Unmarshal(conflist, &list) != nil ||
+	if !x.lacksTCX.Load() || !slices.Contains(x.linkPlaces(), extension.Pod) || json.Unmarshal(conflist, &list) != nil ||
 		!slices.Contains(list.Plugins, plugin{"bandwidth"}) {
 		return nil
 	}
+
 	return reconcile.Findings{{
 		Code: codes.BandwidthPluginConflict, Subject: "-extension-points",
 		Message: "-extension-points: before Linux 6.6 the hooks of pods exclude the plugin bandwidth, " +

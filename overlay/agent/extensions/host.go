@@ -40,8 +40,8 @@ func (s recordingSource) Run(ctx context.Context, deliver func([]extension.Exten
 
 // neverRequired reports whether the agent has no programs for pods, and the flags exclude the policy Always.
 func (x *Host) neverRequired() bool {
-	return !x.hasProgram(extension.Pod) &&
-		(x.opts.Source == "" || x.opts.Source == sourceDirectory && x.opts.Each.Policy != extension.Always)
+	optionalByFlag := x.opts.Source == sourceDirectory && x.opts.Each.Policy != extension.Always
+	return !x.hasProgram(extension.Pod) && (x.opts.Source == "" || optionalByFlag)
 }
 
 // required reports whether a pod needs its entrypoints: they are the agent's own programs, or an extension has the
@@ -56,7 +56,7 @@ func (x *Host) required() bool {
 	})
 }
 
-// retry repeats a part after each error, which is a warning meanwhile.
+// retry calls run again after each error, and meanwhile shows the error as a warning under the name part.
 func (x *Host) retry(ctx context.Context, part string, run func(context.Context) error) {
 	status.Retry(ctx, part, status.QuickRetry, func(err error) { x.node.Warn(part, err) }, run)
 }
@@ -73,6 +73,7 @@ func (x *Host) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var running sync.WaitGroup
 	defer running.Wait()
 	failing, recovered := context.WithCancel(ctx)
@@ -87,18 +88,21 @@ func (x *Host) run(ctx context.Context) error {
 			return x.runHost(ctx, host)
 		})
 	})
-	for !answers(ctx, host) {
+
+	for !isRunning(ctx, host) {
 		if !wait.Sleep(ctx, 100*time.Millisecond) {
 			return nil
 		}
 	}
-	support, _ := attach.Probe() // it has worked for the host
+
+	support, _ := attach.Probe() // the host has already probed successfully
 	x.lacksTCX.Store(support.TCX != nil)
 	x.host.Store(host)
 	defer x.host.Store(nil)
 	recovered()
 	tried()
 	x.node.Warn(extensionsPart, nil)
+
 	running.Go(func() { x.followHazards(ctx, host) })
 	running.Go(func() { x.followDevices(ctx, host) })
 	running.Go(func() { x.followPods(ctx, host) })
@@ -119,6 +123,7 @@ func (x *Host) runHost(ctx context.Context, host *extension.Host) error {
 	if err == nil {
 		return nil
 	}
+
 	effect := "pods start without hooks, or wait for extensions with the policy Always"
 	if x.opts.Programs != nil {
 		effect = "the agent's eBPF programs are not loaded, and those of an earlier agent stay"
@@ -130,13 +135,13 @@ func (x *Host) runHost(ctx context.Context, host *extension.Host) error {
 	return x.finding(codes.ExtensionsUnavailable, extensionsPart, err)
 }
 
-// answers asks for an attachment that never exists.
-func answers(ctx context.Context, host *extension.Host) bool {
+// isRunning probes the host by asking for an attachment that never exists.
+func isRunning(ctx context.Context, host *extension.Host) bool {
 	_, err := host.Inspect(ctx, string(extension.Pod))
 	return errors.Is(err, fs.ErrNotExist)
 }
 
-// standBy runs the source while the host cannot, because its policies decide whether pods may start.
+// standBy runs the source while the host cannot, because the extensions' policies decide whether pods may start.
 func (x *Host) standBy(ctx context.Context) {
 	const part = "list of extensions"
 	if ctx.Err() == nil {

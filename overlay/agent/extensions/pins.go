@@ -19,8 +19,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
 
-// bpfMounts returns the paths of the node's bpffs: on the node, with the component extensions, and in cnikit.yaml and
-// uninstall.yaml.
+// bpfMounts returns where the node's bpffs may be mounted: on the node itself, in a pod with the extensions component,
+// and in the pods of cnikit.yaml and uninstall.yaml.
 func bpfMounts() []string { return []string{"/sys/fs/bpf", "/host/bpf", "/host/sys/fs/bpf"} }
 
 func defaultBPFDir(network string) string {
@@ -29,7 +29,7 @@ func defaultBPFDir(network string) string {
 
 func inBPFFS(path string) bool { return host.MountOf(path).Kind == "bpf" }
 
-// visibleRoot returns the path at which this process sees the -bpf-dir of another one, or "".
+// visibleRoot returns the path at which this process sees another process's -bpf-dir, or "".
 func visibleRoot(root string) string {
 	paths := []string{root}
 	for _, theirs := range bpfMounts() {
@@ -39,36 +39,42 @@ func visibleRoot(root string) string {
 			}
 		}
 	}
+
 	paths = slices.DeleteFunc(paths, func(path string) bool { return !inBPFFS(path) })
 	if len(paths) == 0 {
 		return ""
 	}
-	return paths[max(0, slices.IndexFunc(paths, func(path string) bool { return host.HasFile(path, ".") }))]
+
+	// Prefer a path that exists.
+	existing := slices.IndexFunc(paths, func(path string) bool { return host.HasFile(path, ".") })
+	return paths[max(0, existing)]
 }
 
-// pinsLink is a symbolic link to -bpf-dir, for uninstall and for an agent with other flags.
+// pinsLink returns the path of a symlink to -bpf-dir, by which uninstall and agents with other flags find the pins.
 // It stays as long as pins may exist.
 func pinsLink(c agent.Config) string { return conflist.PinsLink(c.DataDir, c.Network) }
 
-// recordRoot makes the link lead to root, after it has removed the pins of another -bpf-dir.
+// recordRoot points the symlink at root. If it led to another -bpf-dir, the pins there are removed first.
 func recordRoot(ctx context.Context, c agent.Config, root string) error {
 	former, err := os.Readlink(pinsLink(c))
-	if former == root || !inBPFFS(root) { // the host of extensions reports the latter
+	if former == root || !inBPFFS(root) { // the extension host reports the latter
 		return nil
 	}
+
 	if err == nil && !host.SameFile(visibleRoot(former), root) {
 		if err := removeEntrypoints(ctx, c); err != nil {
 			c.Log.Warn("the eBPF programs of an earlier agent stay", "error", err)
 		}
 	}
+
 	if err := os.MkdirAll(filepath.Dir(pinsLink(c)), 0o700); err != nil {
 		return err
 	}
-	_ = os.Remove(pinsLink(c)) // Symlink reports a link that stays
+	_ = os.Remove(pinsLink(c)) // if the old one remains, Symlink fails
 	return os.Symlink(root, pinsLink(c))
 }
 
-// removeEntrypoints removes the recorded pins, and then the link.
+// removeEntrypoints removes the pins that the symlink leads to, and then the symlink.
 func removeEntrypoints(ctx context.Context, c agent.Config) error {
 	root, err := os.Readlink(pinsLink(c))
 	if err != nil && !host.HasFile(pinsLink(c), "") {
@@ -77,6 +83,7 @@ func removeEntrypoints(ctx context.Context, c agent.Config) error {
 	if err != nil {
 		return err
 	}
+
 	if visible := visibleRoot(root); visible != "" {
 		err = removePins(ctx, visible)
 	} else if entrypointsLoaded() {
@@ -86,10 +93,12 @@ func removeEntrypoints(ctx context.Context, c agent.Config) error {
 	if err != nil {
 		return err
 	}
+
 	return os.Remove(pinsLink(c))
 }
 
-// removePins does not wait for ever for the agent of another network with the same -bpf-dir.
+// removePins removes our pins under root. It has a timeout, because another network's agent may be using the same
+// -bpf-dir.
 func removePins(ctx context.Context, root string) error {
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
@@ -99,13 +108,14 @@ func removePins(ctx context.Context, root string) error {
 		remove = removeWithoutBPF
 	}
 	err := remove(ctx, root)
-	// a kernel that refuses bpf(2) has let the agent get that far
+	// If the kernel refuses bpf(2), the agent got only as far as creating directories.
 	if err != nil && ctx.Err() == nil && onlyDirectories(root) {
 		return os.RemoveAll(root)
 	}
 	if err != nil {
 		return err
 	}
+
 	err = os.RemoveAll(filepath.Join(root, programsDir))
 	_ = os.Remove(root) // it may be a mount point, or have foreign pins
 	return err
@@ -133,13 +143,14 @@ func entrypointsLoaded() bool {
 	return errors.Is(err, fs.ErrPermission)
 }
 
-// programNameOf returns "" for a program that has just ended.
+// programNameOf returns a program's name, or "" if it has just been unloaded.
 func programNameOf(id ebpf.ProgramID) string {
 	program, err := ebpf.NewProgramFromID(id)
 	if err != nil {
 		return ""
 	}
 	defer program.Close() //nolint:errcheck // nothing was written
+
 	info, err := program.Info()
 	if err != nil {
 		return ""
@@ -147,16 +158,19 @@ func programNameOf(id ebpf.ProgramID) string {
 	return info.Name
 }
 
-// uninstallEntrypoints also removes the usual directories, because earlier agents removed the link if they did
-// not see the bpffs.
+// uninstallEntrypoints removes the recorded pins. It also cleans the default directories, because earlier agents
+// deleted the symlink if they could not see the bpffs.
 func uninstallEntrypoints(ctx context.Context, c agent.Config) error {
 	err := removeEntrypoints(ctx, c)
+
 	usual := []string{defaultBPFDir(c.Network)}
 	if c.Network == "cnikit" {
-		usual = append(usual, "/host/bpf/cnikit") // of the component extensions
+		usual = append(usual, "/host/bpf/cnikit") // used by the extensions component
 	}
-	// an invalid pattern does not match files
-	links, _ := filepath.Glob(filepath.Join(filepath.Dir(filepath.Dir(pinsLink(c))), "*", "bpf"))
+
+	// Spare a directory that any network's symlink still leads to.
+	networksDir := filepath.Dir(filepath.Dir(pinsLink(c)))
+	links, _ := filepath.Glob(filepath.Join(networksDir, "*", "bpf")) // an invalid pattern matches nothing
 	for _, root := range usual {
 		root = visibleRoot(root)
 		recorded := slices.ContainsFunc(links, func(link string) bool {

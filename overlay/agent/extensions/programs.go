@@ -17,8 +17,8 @@ import (
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
 
-// programsDir in -bpf-dir is an attachment of [Options].Programs without points. It verifies the programs before
-// any place changes, and carries the maps that all places share from one agent to the next.
+// programsDir, under -bpf-dir, holds an attachment of [Options].Programs with no hook points. Loading it verifies the
+// programs before any place changes, and its pins hand the shared maps from one agent to the next.
 const programsDir = "programs"
 
 // entrypointPlaces returns the place of each entrypoint.
@@ -41,7 +41,7 @@ func (x *Host) hasProgram(kind extension.Kind) bool {
 	return false
 }
 
-// tailCalled reports whether a program is in the initial contents of a map.
+// tailCalled reports whether a program is in the initial contents of a PROG_ARRAY.
 func tailCalled(spec *ebpf.CollectionSpec, program string) bool {
 	for _, m := range spec.Maps {
 		has := func(entry ebpf.MapKV) bool { name, _ := entry.Value.(string); return name == program }
@@ -61,13 +61,15 @@ func (x *Host) validatePrograms() error {
 	if _, err := datapath.NewPlan(spec, nil, datapath.Options{}); err != nil {
 		return err
 	}
+
 	names := strings.Join(slices.Sorted(maps.Keys(entrypointPlaces())), ", ")
 	types := map[extension.Kind]ebpf.ProgramType{
 		extension.Pod: ebpf.SchedCLS, extension.Overlay: ebpf.SchedCLS, extension.Device: ebpf.SchedCLS,
 		extension.XDP: ebpf.XDP, extension.Socket: ebpf.CGroupSockAddr,
 	}
 	for _, name := range slices.Sorted(maps.Keys(spec.Programs)) {
-		switch place, has := entrypointPlaces()[name], spec.Programs[name].Type; {
+		place := entrypointPlaces()[name]
+		switch has := spec.Programs[name].Type; {
 		case place == "" && !tailCalled(spec, name):
 			return fmt.Errorf("the program %q is neither an entrypoint nor in a PROG_ARRAY; delete it, or use the key %s",
 				name, names)
@@ -77,6 +79,7 @@ func (x *Host) validatePrograms() error {
 			return fmt.Errorf("the program %q needs a cgroup; set Options.Cgroup or -extension-cgroup", name)
 		}
 	}
+
 	if !slices.ContainsFunc(slices.Collect(maps.Keys(types)), x.hasProgram) {
 		return fmt.Errorf("the collection has no entrypoint; give a program the key %s", names)
 	}
@@ -88,9 +91,12 @@ func (x *Host) validateTunnel() error {
 	if !x.hasProgram(extension.Overlay) {
 		return nil
 	}
-	backend, kind, programs := x.config.Backend, string(x.tunnelKind()), x.opts.Programs.Programs
-	switch facts, _ := overlay.Describe(backend); {
-	case facts.Device == "":
+
+	backend := x.config.Backend
+	kind := string(x.tunnelKind())
+	programs := x.opts.Programs.Programs
+	switch description, _ := overlay.Describe(backend); {
+	case description.Device == "":
 		return fmt.Errorf("the backend %s has no device; delete the programs for the tunnel", backend.Name())
 	case programs["from_"+kind] == nil && programs["to_"+kind] == nil:
 		return fmt.Errorf("the programs for the tunnel do not fit the backend %s; add from_%s or to_%[2]s",
@@ -111,7 +117,7 @@ func (x *Host) copyPrograms() *ebpf.CollectionSpec {
 	return spec
 }
 
-// addPrograms replaces the programs of a place that pass everything.
+// addPrograms replaces an attachment's pass-all programs with their counterparts in [Options].Programs.
 func (x *Host) addPrograms(a *extension.Attachment) {
 	spec := x.copyPrograms()
 	maps.DeleteFunc(spec.Programs, func(name string, _ *ebpf.ProgramSpec) bool {
@@ -119,17 +125,23 @@ func (x *Host) addPrograms(a *extension.Attachment) {
 	})
 	maps.Copy(a.Spec.Programs, spec.Programs)
 	spec.Programs = a.Spec.Programs
+
 	for name := range x.shared {
 		spec.Maps[name].Contents = nil // a new pod must not reset the entries
 	}
-	a.Spec, a.Load.Collection.MapReplacements = spec, x.shared
+	a.Spec = spec
+	a.Load.Collection.MapReplacements = x.shared
 }
 
-// keepPrograms loads the attachment in programsDir at first, and again if its pins are lost.
+// keepPrograms loads the attachment in programsDir on the first call, and again if its pins are lost.
 func (x *Host) keepPrograms(ctx context.Context) (err error) {
-	if x.opts.Programs == nil || x.shared != nil && nodehost.HasFile(x.opts.BPFDir, programsDir) {
+	if x.opts.Programs == nil {
 		return nil
 	}
+	if x.shared != nil && nodehost.HasFile(x.opts.BPFDir, programsDir) {
+		return nil
+	}
+
 	plan, err := datapath.NewPlan(x.copyPrograms(), nil, datapath.Options{})
 	if err != nil {
 		return err
@@ -139,6 +151,7 @@ func (x *Host) keepPrograms(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, a.Close()) }()
+
 	g, err := a.Load(plan, attach.LoadOptions{Collection: ebpf.CollectionOptions{MapReplacements: x.shared}})
 	if err != nil {
 		return err
@@ -149,6 +162,8 @@ func (x *Host) keepPrograms(ctx context.Context) (err error) {
 	if err := attach.Retire(a); err != nil || x.shared != nil {
 		return err
 	}
+
+	// This is the first load, so its maps become the shared ones.
 	shared := map[string]*ebpf.Map{}
 	for name, m := range g.Collection.Maps {
 		if m.Type() == ebpf.ProgramArray || strings.HasPrefix(name, ".") {
@@ -158,23 +173,26 @@ func (x *Host) keepPrograms(ctx context.Context) (err error) {
 			return err
 		}
 	}
+
 	x.shared = shared
 	close(x.loaded)
 	return nil
 }
 
-// Map returns a map of [Options].Programs, which the caller closes. All places use this one map, and it keeps its
+// Map returns a map of [Options].Programs, which the caller must close. All places share this one map, and it keeps its
 // entries when the agent restarts. Map waits until the running agent has loaded the programs, or ctx ends, so call it
-// from a hook such as Run. PROG_ARRAYs and global variables exist once for each place, and are not available.
+// from a hook such as Run. PROG_ARRAYs and global variables are not available, because each place has its own.
 func (x *Host) Map(ctx context.Context, name string) (*ebpf.Map, error) {
 	if x.opts.Programs == nil {
 		return nil, fmt.Errorf("open map %q: Options.Programs is nil; set it to the collection with the map", name)
 	}
+
 	select {
 	case <-x.loaded:
 	case <-ctx.Done():
 		return nil, fmt.Errorf("open map %q: the programs are not loaded: %w", name, ctx.Err())
 	}
+
 	if x.shared[name] == nil {
 		return nil, fmt.Errorf("open map %q: Options.Programs has no such shared map; name one of %v",
 			name, slices.Sorted(maps.Keys(x.shared)))
@@ -191,6 +209,7 @@ func (x *Host) awaitedPrograms() []string {
 	case host == nil:
 		return []string{"this agent has not loaded its eBPF programs"}
 	}
+
 	const lacks = "this agent has not attached its eBPF programs to the place "
 	places := host.Status().Attachments
 	for _, kind := range x.places() {
@@ -201,6 +220,7 @@ func (x *Host) awaitedPrograms() []string {
 			return []string{lacks + string(kind)}
 		}
 	}
+
 	for _, a := range places {
 		failed := a.State == extension.Waiting && a.Err != nil // each new pod waits for a moment
 		if failed && a.Context.Kind == extension.Pod && x.hasProgram(extension.Pod) {

@@ -21,10 +21,12 @@ func (x *Host) Status() (s extension.Status) {
 	if host := x.host.Load(); host != nil {
 		s = host.Status()
 		for i, e := range s.Extensions { // a source may publish these errors
-			s.Extensions[i].Err, s.Extensions[i].LastError = x.adviser.error(e.Err), x.adviser.error(e.LastError)
+			s.Extensions[i].Err = x.adviser.rewriteHints(e.Err)
+			s.Extensions[i].LastError = x.adviser.rewriteHints(e.LastError)
 		}
 		return s
 	}
+
 	if list := x.registered.Load(); list != nil {
 		for _, e := range *list {
 			s.Extensions = append(s.Extensions, extension.Health{Extension: e, Err: errNoHost})
@@ -48,8 +50,9 @@ func (x *Host) awaited() []string {
 	if x.registered.Load() == nil {
 		return []string{"this agent has not received the list of extensions yet"}
 	}
+
 	found := x.awaitedPrograms()
-	if x.required() && slices.Contains(x.kinds(), extension.Pod) {
+	if x.required() && slices.Contains(x.linkPlaces(), extension.Pod) {
 		found = append(found, awaitedExtensions(x.Status())...)
 	}
 	return found
@@ -63,6 +66,7 @@ func awaitedExtensions(s extension.Status) (found []string) {
 			answered[u.Name] = answered[u.Name] || u.State != extension.Omitted
 		}
 	}
+
 	for _, e := range s.Extensions {
 		if e.Policy == extension.Always && e.Err != nil && !answered[e.Name] {
 			found = append(found, fmt.Sprintf("new pods wait for %v", &extension.Error{Extension: e.Name, Err: e.Err}))
@@ -84,7 +88,8 @@ func (x *Host) details() any {
 	places := map[string]hookedPlace{}
 	for _, a := range x.Status().Attachments {
 		places[a.Name] = hookedPlace{
-			a.Context.Interface, podName(a.Context), a.State, a.Generation, map[string]extension.UseState{},
+			Interface: a.Context.Interface, Pod: podName(a.Context), State: a.State, Generation: a.Generation,
+			Extensions: map[string]extension.UseState{},
 		}
 		for _, u := range a.Extensions {
 			places[a.Name].Extensions[u.Name] = u.State
@@ -95,7 +100,7 @@ func (x *Host) details() any {
 
 func podName(c extension.Context) string { return strings.Trim(c.PodNamespace+"/"+c.PodName, "/") }
 
-// displayName has the name of a pod in place of the ID of its container, if the runtime has sent it.
+// displayName names a place. For a pod it prefers the pod's name to the container ID, if the runtime sent it.
 func displayName(a extension.AttachmentStatus) string {
 	if name := podName(a.Context); name != "" {
 		return "pod/" + name
@@ -103,20 +108,22 @@ func displayName(a extension.AttachmentStatus) string {
 	return a.Name
 }
 
-// tables lists the extensions, and the hooks of each place with the counts of the kernel.
+// tables lists the extensions, and each place's hooks with their kernel counters.
 func (x *Host) tables() []agent.Table {
 	s := x.Status()
-	loaded, _ := x.Attachments() // the warnings have the attachments that cannot be read
+	loaded, _ := x.Attachments() // unreadable attachments are reported as warnings
 	return []agent.Table{extensionTable(s), hookTable(s, loaded)}
 }
 
 func extensionTable(s extension.Status) agent.Table {
 	t := agent.Table{Name: "extensions", Columns: []string{"EXTENSION", "POLICY", "VERSION", "PROCESS", "PLACES"}}
 	for _, e := range s.Extensions {
-		process, counts := "up", map[extension.UseState]int{}
+		process := "up"
 		if e.Err != nil {
 			process = "down"
 		}
+
+		counts := map[extension.UseState]int{}
 		for _, a := range s.Attachments {
 			for _, u := range a.Extensions {
 				if u.Name != e.Name {
@@ -128,6 +135,7 @@ func extensionTable(s extension.Status) agent.Table {
 				}
 			}
 		}
+
 		var places []string
 		for state, n := range counts {
 			places = append(places, fmt.Sprintf("%s=%d", state, n))
@@ -138,7 +146,7 @@ func extensionTable(s extension.Status) agent.Table {
 	return t
 }
 
-// hookTable has the hooks of a place in the order in which they run, and one row for a place without hooks.
+// hookTable lists each place's hooks in the order in which they run. A place without hooks gets one row.
 func hookTable(s extension.Status, loaded []attach.Status) agent.Table {
 	t := agent.Table{
 		Name: "hooks", Columns: []string{"PLACE", "INTERFACE", "STATE", "ENTRYPOINT", "HOOK", "KIND", "RUNS", "TERMINATIONS"},
@@ -147,8 +155,10 @@ func hookTable(s extension.Status, loaded []attach.Status) agent.Table {
 	for _, l := range loaded {
 		kernel[l.Name] = l
 	}
+
 	for _, a := range s.Attachments {
-		place, l := []string{displayName(a), a.Context.Interface, string(a.State)}, kernel[a.Name]
+		place := []string{displayName(a), a.Context.Interface, string(a.State)}
+		l := kernel[a.Name]
 		if len(l.Hooks) == 0 {
 			t.Rows = append(t.Rows, place)
 		}
@@ -160,12 +170,13 @@ func hookTable(s extension.Status, loaded []attach.Status) agent.Table {
 			t.Rows = append(t.Rows, row)
 		}
 	}
+
 	slices.SortStableFunc(t.Rows, func(a, b []string) int { return slices.Compare(a[:2], b[:2]) })
 	return t
 }
 
-// An adviser replaces the advice of the packages below datapath, which names fields in Go, by advice for the operator
-// of an agent. It maps each hint to its replacement.
+// An adviser rewrites the hints in errors from the datapath packages, which name Go fields, for the agent's operator.
+// It maps each hint to its replacement.
 type adviser map[error]string
 
 const omitPlace = "or remove the place from -extension-points"
@@ -184,6 +195,7 @@ func newAdviser(o Options) adviser {
 		advice.RaiseMapLimit: "raise -extension-map-mib",
 		advice.MigrateOnLoad: "give it a new name in the agent's programs",
 	}
+
 	if o.Programs != nil {
 		a[advice.GrantMap] = "grant it by spec.maps in its DatapathExtension, or by Options.Each.Maps in the agent"
 	}
@@ -203,12 +215,13 @@ func (a adviser) replacement(original error) string {
 	return cmp.Or(a[original], original.Error())
 }
 
-// error returns an error that matches the same targets.
-func (a adviser) error(err error) error {
+// rewriteHints returns err with its hints replaced. The result still matches the same targets in [errors.Is].
+func (a adviser) rewriteHints(err error) error {
 	found := advice.In(err)
 	if len(found) == 0 {
 		return err
 	}
+
 	text := err.Error()
 	for _, original := range found {
 		text = strings.ReplaceAll(text, original.Error(), a.replacement(original))
@@ -224,7 +237,7 @@ type advised struct {
 func (e *advised) Error() string { return e.text }
 func (e *advised) Unwrap() error { return e.cause }
 
-// advisedLog is the log for the host of extensions.
+// advisedLog rewrites the hints in the errors that the extension host logs.
 type advisedLog struct {
 	slog.Handler
 	adviser adviser
@@ -235,7 +248,7 @@ func (l advisedLog) Handle(ctx context.Context, r slog.Record) error {
 	changed := slog.NewRecord(r.Time, r.Level, r.Message, r.PC)
 	for attr := range r.Attrs {
 		if err, ok := attr.Value.Any().(error); ok {
-			attr.Value = slog.AnyValue(l.adviser.error(err))
+			attr.Value = slog.AnyValue(l.adviser.rewriteHints(err))
 		}
 		changed.AddAttrs(attr)
 	}

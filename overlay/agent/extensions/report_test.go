@@ -15,7 +15,7 @@ import (
 )
 
 func TestAdviceForOperatorsKeepsTheCause(t *testing.T) {
-	err := newAdviser(Options{Source: "kube"}).error(errors.Join(
+	err := newAdviser(Options{Source: "kube"}).rewriteHints(errors.Join(
 		fmt.Errorf("%w: %w", fs.ErrPermission, advice.AllowLink), advice.Takeover(7), advice.Takeover(8),
 	))
 	assert.EqualError(t, err, "permission denied: set spec.link in its DatapathExtension\n"+
