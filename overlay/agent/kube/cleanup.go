@@ -50,6 +50,7 @@ namespace. If agents remain after -wait, it fails and removes nothing.`,
 				return cli.Invalid("-selector", "", "is empty, so running agents cannot be found",
 					"give their label, such as app.kubernetes.io/name=mynet, or set Cluster.AgentSelector in the program")
 			}
+
 			cleaner, err := newCleaner(c, stdout)
 			if err != nil {
 				return err
@@ -80,6 +81,7 @@ func newCleaner(c *Cluster, out io.Writer) (cleaner, error) {
 	if err != nil {
 		return cleaner{}, err
 	}
+
 	config := rest.CopyConfig(access.Config)
 	config.ContentConfig = rest.ContentConfig{} // JSON, whatever the program prefers
 	scheme := runtime.NewScheme()
@@ -87,6 +89,7 @@ func newCleaner(c *Cluster, out io.Writer) (cleaner, error) {
 	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	config.QPS = -1 // the cleaner sends one request at a time
 	config.Timeout = time.Minute
+
 	api, err := rest.UnversionedRESTClientFor(config)
 	return cleaner{api: api, prefix: c.prefix(), out: out}, err
 }
@@ -112,10 +115,12 @@ func (c cleaner) run(ctx context.Context, own agents, wait time.Duration) error 
 	if err := c.awaitEndOfAgents(ctx, users, wait); err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
+
 	return errors.Join(c.clean(ctx, "nodes", c.leftoversOfNode), c.clean(ctx, "pods", c.leftoversOfPod))
 }
 
-// awaitEndOfAgents protects running pods: without the annotations, an agent would change the paths to other nodes.
+// awaitEndOfAgents waits until the agents are gone. That protects running pods: an agent that saw the annotations
+// disappear would change its paths to other nodes.
 func (c cleaner) awaitEndOfAgents(ctx context.Context, users []agents, wait time.Duration) error {
 	for deadline := time.Now().Add(wait); ; {
 		obstacle, err := c.findAgent(ctx, users)
@@ -125,6 +130,7 @@ func (c cleaner) awaitEndOfAgents(ctx context.Context, users []agents, wait time
 		case !time.Now().Before(deadline):
 			return errors.New(obstacle)
 		}
+
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -133,7 +139,8 @@ func (c cleaner) awaitEndOfAgents(ctx context.Context, users []agents, wait time
 	}
 }
 
-// findAgent describes a DaemonSet or a pod that uses the keys, or returns "". The first users are this network's.
+// findAgent describes a DaemonSet or pod that still uses the annotation keys, or returns "". users[0] selects this
+// network's own agents.
 func (c cleaner) findAgent(ctx context.Context, users []agents) (obstacle string, _ error) {
 	for _, user := range users {
 		found, err := c.find(ctx, user)
@@ -150,13 +157,15 @@ func (c cleaner) findAgent(ctx context.Context, users []agents) (obstacle string
 	return "", nil
 }
 
-// find does not count an object past the time of its deletion, because the pod of a lost node stays in the API.
+// find describes a live DaemonSet or pod that a selects, or returns "". It ignores objects past their
+// deletionTimestamp, because a lost node's pod stays in the API.
 func (c cleaner) find(ctx context.Context, a agents) (agent string, _ error) {
 	for _, kind := range []struct{ api, resource string }{{"/apis/apps/v1", "daemonsets"}, {"/api/v1", "pods"}} {
 		path := kind.api + "/" + kind.resource
 		if a.namespace != "" {
 			path = kind.api + "/namespaces/" + a.namespace + "/" + kind.resource
 		}
+
 		err := c.list(ctx, path, a.selector, func(o apiObject) {
 			deleted := o.Metadata.DeletionTimestamp != nil && time.Now().After(*o.Metadata.DeletionTimestamp)
 			if !deleted && o.Status.Phase != corev1.PodFailed && o.Status.Phase != corev1.PodSucceeded {
@@ -182,10 +191,12 @@ func (c cleaner) list(ctx context.Context, path, selector string, visit func(api
 		if err := result.Error(); err != nil {
 			return fmt.Errorf("list %s: %w", path, err)
 		}
+
 		body, _ := result.Raw() // the same error
 		if err := json.Unmarshal(body, &page); err != nil {
 			return fmt.Errorf("list %s: %w", path, err)
 		}
+
 		for _, o := range page.Items {
 			visit(o)
 		}
@@ -196,25 +207,28 @@ func (c cleaner) list(ctx context.Context, path, selector string, visit func(api
 	}
 }
 
-// leftovers are the annotations and the type of the condition that an object has from this network.
+// leftovers are the annotations and the condition type that this network left on an object.
 type leftovers struct {
 	annotations map[string]string
 	condition   string
 }
 
-// leftoversOfNode omits a condition with another reason, which belongs to a cloud provider or another network.
+// leftoversOfNode returns what this network left on a Node. A NetworkUnavailable condition with a foreign reason
+// belongs to a cloud provider or another network, and is omitted.
 func (c cleaner) leftoversOfNode(node apiObject) leftovers {
 	p := c.prefix
 	keys := []string{
 		p.Key(overlaykube.TunnelAnnotation), p.Key(overlaykube.AddressAnnotation), p.Key(overlaykube.PublicAddressAnnotation),
 	}
 	reasons := []string{conditionReason(p, reasonReady), conditionReason(p, reasonNotReady)}
+
 	m := leftovers{annotations: map[string]string{}}
 	for key, value := range node.Metadata.Annotations {
 		if slices.Contains(keys, key) || strings.HasPrefix(key, p.Key(overlaykube.DataAnnotationPrefix)) {
 			m.annotations[key] = value
 		}
 	}
+
 	for _, condition := range node.Status.Conditions {
 		if condition.Type == string(corev1.NodeNetworkUnavailable) && slices.Contains(reasons, condition.Reason) {
 			m.condition = condition.Type
@@ -232,8 +246,8 @@ func (c cleaner) leftoversOfPod(pod apiObject) (m leftovers) {
 	return m
 }
 
-// clean lists all objects before it changes one, because a list expires after some minutes. It continues after an
-// object that it cannot change.
+// clean removes the leftovers from all objects of a resource, and keeps going if a patch fails. It finishes listing
+// before it patches, because a continue token expires after a few minutes.
 func (c cleaner) clean(ctx context.Context, resource string, leftoversOf func(apiObject) leftovers) error {
 	found := map[string]leftovers{} // by the path below /api/v1
 	err := c.list(ctx, "/api/v1/"+resource, "", func(o apiObject) {
@@ -248,6 +262,7 @@ func (c cleaner) clean(ctx context.Context, resource string, leftoversOf func(ap
 	if err != nil {
 		return err
 	}
+
 	var failures []error
 	for path, m := range found {
 		if err := c.remove(ctx, path, m); err != nil {
@@ -260,7 +275,7 @@ func (c cleaner) clean(ctx context.Context, resource string, leftoversOf func(ap
 	return nil
 }
 
-// remove prints the values of annotations, because an operator may have written them.
+// remove deletes one object's leftovers. It prints the annotations' values, because an operator may have set them.
 func (c cleaner) remove(ctx context.Context, path string, m leftovers) error {
 	type object = map[string]any
 	patch, annotations := object{}, object{}
@@ -276,6 +291,7 @@ func (c cleaner) remove(ctx context.Context, path string, m leftovers) error {
 		patch["status"] = object{"conditions": []object{{"type": m.condition, "$patch": "delete"}}}
 		removed = append(removed, "condition "+m.condition)
 	}
+
 	body, err := json.Marshal(patch)
 	if err != nil {
 		return err
@@ -287,6 +303,7 @@ func (c cleaner) remove(ctx context.Context, path string, m leftovers) error {
 	case err != nil:
 		return err
 	}
+
 	slices.Sort(removed)
 	fmt.Fprintf(c.out, "%s: removed %s\n", path, strings.Join(removed, ", "))
 	return nil

@@ -1,10 +1,10 @@
-// Package kube is the feature of package agent for Kubernetes: the Nodes of the API are the source, and the agent may
-// publish annotations, Events and a condition on its own Node.
+// Package kube is the feature of package agent for Kubernetes. It reads the topology from the cluster's Nodes, and can
+// publish annotations, Events and a condition on the agent's own Node.
 //
 // The source needs the RBAC verbs get, list and watch on nodes. Start with [Cluster]; a program that has informers
 // returns them from its Connect.
 //
-// The feature adds the command cleanup, which removes the network's annotations and conditions after its agents are
+// The feature adds the cleanup command, which removes the network's annotations and conditions after its agents are
 // gone. It needs a ClusterRole with list on nodes, pods and daemonsets, and patch on nodes/status and pods/status.
 //
 // # Several networks in a cluster
@@ -13,7 +13,7 @@
 // agents do not see each other's addresses, tunnels and keys, and operators must set their annotations again.
 //
 // Some things describe the Node, and so have no prefix. All networks read the same label for the site, unless
-// SiteLabel names another. A Node has one condition NetworkUnavailable, so only one network may set Condition.
+// SiteLabel names another. A Node has one NetworkUnavailable condition, so only one network may set Condition.
 package kube
 
 import (
@@ -41,41 +41,41 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A Cluster has the settings for the Kubernetes API. They are the defaults of the flags in the comments, and take their
-// values. The zero value reads the Nodes with the service account of the pod.
+// A Cluster holds the settings for the Kubernetes API. A field whose comment names a flag supplies that flag's default
+// and receives its parsed value. The zero value reads the Nodes with the pod's service account.
 type Cluster struct {
-	// AnnotationPrefix is a DNS name such as "mynet.example.com" that replaces "cnikit.io" in the annotations of Nodes
-	// and in the condition of Pods. Without it the network shares these with the reference network.
+	// AnnotationPrefix is a DNS name such as "mynet.example.com" that replaces "cnikit.io" in Node annotations and in
+	// the Pod condition. Without it the network shares these with the reference network.
 	AnnotationPrefix string
 	// AgentSelector (-selector of cleanup) matches the labels of the agents' DaemonSet and pods, such as
 	// "app.kubernetes.io/name=mynet". cleanup waits until they are gone, and removes nothing without a selector.
 	AgentSelector string
 
 	Kubeconfig   string   // -kubeconfig: absolute path; default: the service account
-	AddressTypes []string // -address-types: of the addresses of a Node, the preferred one first; default InternalIP
-	SiteLabel    string   // -site-label: the label of a Node with its site; default cnikit.io/site
+	AddressTypes []string // -address-types: Node address types, preferred first; default InternalIP
+	SiteLabel    string   // -site-label: the Node label that names its site; default cnikit.io/site
 
 	// PublicAddress (-public-address) is published for a node behind NAT: one address of each family, or "none".
 	// It needs Advertise.
 	PublicAddress string
 
-	Advertise bool // -advertise: publish tunnel and data of the backend; needs RBAC patch on nodes/status
-	Events    bool // -events: record Events of the Node; needs RBAC create on events in the namespace default
-	Condition bool // -node-condition: keep the condition NetworkUnavailable; needs RBAC patch on nodes/status
+	Advertise bool // -advertise: publish the backend's tunnel and data; needs RBAC patch on nodes/status
+	Events    bool // -events: record Events on the Node; needs RBAC create on events in the default namespace
+	Condition bool // -node-condition: maintain the NetworkUnavailable condition; needs RBAC patch on nodes/status
 
 	Disabled bool // -source=file: the agent keeps its source, which is a file by default
 
-	// Connect returns the configuration and the informers of the program, and gets the value of Kubeconfig. It may be
-	// nil. Only commands that read the API call it, after the flags are parsed, and not again after a success. So it is
-	// the place to make and start informers, which must run as long as the agent. It must not wait until they have
-	// synced: without the API server the agent starts with its stored nodes.
+	// Connect returns the program's client configuration and informers, given the value of Kubeconfig. It may be nil.
+	// Only commands that read the API call it, after the flags are parsed, and never again once it has succeeded. That
+	// makes it the place to create and start informers, which must run as long as the agent. It must not wait for them
+	// to sync, because the agent starts with its stored nodes if the API server is down.
 	Connect func(kubeconfig string) (API, error)
 
 	mu        sync.Mutex
 	connected *API
 }
 
-// An API is the access of a program to Kubernetes. The agent lists and watches a resource itself only if its informer
+// An API is a program's access to Kubernetes. The agent lists and watches a resource itself only if its informer
 // is nil. Options.Informer of package overlay/kube and Informers of package overlay/policy/kube name the fields that a
 // transform must keep.
 type API struct {
@@ -83,18 +83,19 @@ type API struct {
 
 	Nodes cache.SharedInformer
 
-	// These serve package policies.
+	// Package policies uses these.
 	Pods            cache.SharedInformer // of all nodes
 	NodePods        cache.SharedInformer // of this node
 	Namespaces      cache.SharedInformer
 	NetworkPolicies cache.SharedInformer
 }
 
-// API returns the result of Connect with the default for Config. Features call it from their Start or later.
+// API returns the result of Connect, with a default Config if it has none. Features call it from their Start or later.
 // It is safe for concurrent use.
 func (c *Cluster) API() (api API, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	switch {
 	case c.connected != nil:
 		api = *c.connected
@@ -105,6 +106,7 @@ func (c *Cluster) API() (api API, err error) {
 		}
 		api, c.connected = connected, &connected
 	}
+
 	if api.Config == nil {
 		api.Config, err = overlaykube.Config(c.Kubeconfig)
 	}
@@ -128,14 +130,14 @@ func (c *Cluster) Feature() agent.Feature {
 
 type feature struct {
 	*Cluster
-	kind, types string
+	kind, types string // -source and -address-types
 	flags       *flag.FlagSet
 
 	name   string // of the node
 	node   *agent.Node
 	source *overlaykube.Source
 
-	writes status.Faults // of Events and the condition
+	writes status.Faults // failed writes of Events and the condition
 }
 
 func (k *feature) define(f *flag.FlagSet) {
@@ -157,15 +159,18 @@ func (k *feature) define(f *flag.FlagSet) {
 }
 
 func (k *feature) configure(c *agent.Config) error {
-	k.Disabled, k.AddressTypes, k.name = k.kind == "file", text.List(k.types), c.Node
+	k.Disabled = k.kind == "file"
+	k.AddressTypes = text.List(k.types)
+	k.name = c.Node
 	if err := k.validate(); err != nil || k.Disabled || c.Source != nil {
 		return err
 	}
+
 	c.Source = func(onError func(error)) (overlay.Source, error) { return k.newSource(c.Log, onError) }
 	return nil
 }
 
-// validate also refuses flags of the other source, because they show a mistake.
+// validate checks the flags. It also rejects those that belong to the other -source, because they indicate a mistake.
 func (k *feature) validate() error {
 	others, known := map[string][]string{
 		"file": {"kubeconfig", "address-types", "site-label", "public-address"}, "kube": {"topology"},
@@ -178,6 +183,7 @@ func (k *feature) validate() error {
 			return fmt.Errorf("-%s: has no meaning with -source %s; leave out one of the two", other, k.kind)
 		}
 	}
+
 	if err := cmp.Or(k.prefix().Validate(), k.validatePublic()); err != nil {
 		return err
 	}
@@ -198,6 +204,7 @@ func (k *feature) validatePublic() error {
 		a, err := netip.ParseAddr(s)
 		return err != nil || !a.IsGlobalUnicast() || a.Is4In6() || a.Zone() != ""
 	}
+
 	switch public := k.PublicAddress; {
 	case public == "":
 	case public != overlaykube.NoPublicAddress && slices.ContainsFunc(strings.Split(public, ","), invalid):
@@ -215,6 +222,7 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 	if err != nil {
 		return nil, err
 	}
+
 	onWrite := func(subject string) func(error) {
 		return func(err error) {
 			failures := text.Lines(codes.KubeWriteFailed, subject, text.Causes(err)...)
@@ -223,6 +231,7 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 			}
 		}
 	}
+
 	k.source, err = overlaykube.New(api.Config, overlaykube.Options{
 		Informer: api.Nodes, SiteLabel: k.SiteLabel, AnnotationPrefix: k.AnnotationPrefix,
 		Log: log, OnError: onError, OnGood: func() { onError(nil) }, AddressTypes: k.AddressTypes,
@@ -242,6 +251,7 @@ func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 		return h, errors.New("-advertise, -events and -node-condition: need the Nodes of the API, but this agent has " +
 			"a source of its own; leave them out")
 	}
+
 	if k.Advertise {
 		h.Advertise = func(ad agent.Advertisement) {
 			k.source.Advertise(overlaykube.Advertisement{
@@ -250,7 +260,8 @@ func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 		}
 	}
 	if k.Events || k.Condition {
-		h.OnStatus, h.Findings = k.report, k.writes.All
+		h.OnStatus = k.report
+		h.Findings = k.writes.All
 	}
 	return h, nil
 }
@@ -262,7 +273,7 @@ func (k *feature) onAdvertiseError(err error) {
 	k.node.Warn("advertise", err)
 }
 
-// The reasons of Events. The condition has the first two.
+// These are the Event reasons. The Node condition uses the first two.
 const (
 	reasonReady    = "PodNetworkReady"       // Normal: Pods can be attached, for the first time since the boot or again.
 	reasonNotReady = "PodNetworkNotReady"    // Warning: Pods cannot be attached; the message has the reason.
@@ -270,7 +281,7 @@ const (
 	reasonWarning  = "PodNetworkHostWarning" // Warning: This host may lose packets, and the agent cannot repair that.
 )
 
-// conditionReason marks the reason of the condition with the network, so that cleanup removes only its own.
+// conditionReason prepends a custom annotation prefix to reason, so that cleanup removes only this network's condition.
 func conditionReason(p kubewatch.Prefix, reason string) string {
 	if p.IsDefault() {
 		return reason
@@ -287,6 +298,7 @@ func (k *feature) report(now agent.Status, before *agent.Status) {
 			Message: events[0].Message,
 		})
 	}
+
 	var recorded []overlaykube.Event
 	if before != nil {
 		recorded = k.eventsOf(*before)
@@ -298,18 +310,20 @@ func (k *feature) report(now agent.Status, before *agent.Status) {
 	}
 }
 
-// eventsOf returns an Event for each statement of a status, the readiness first. It omits the problems of other nodes
-// and of the API server, which every agent of the cluster would record.
+// eventsOf returns the Events for a status: readiness first, then one per problem and finding. It omits problems of
+// other nodes and of the API server, which every agent in the cluster would record.
 func (k *feature) eventsOf(s agent.Status) (events []overlaykube.Event) {
 	add := func(reason, message string) {
 		events = append(events,
 			overlaykube.Event{Node: k.name, Warning: reason != reasonReady, Reason: reason, Message: message})
 	}
+
 	if s.Ready {
 		add(reasonReady, "pods can be attached")
 	} else {
 		add(reasonNotReady, s.Reason)
 	}
+
 	for _, p := range s.Problems {
 		if p.Node == k.name && !s.Stale {
 			add(reasonProblem, p.Message)
