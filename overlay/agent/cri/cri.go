@@ -19,7 +19,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
 
-// Feature returns the feature. socket is the default of its flag -cri-socket; with an empty one it is off.
+// Feature returns the feature. socket is the default for -cri-socket; if that flag is empty, the feature is off.
 func Feature(socket string) agent.Feature {
 	return agent.Feature{
 		Name: "cri", Title: "Forgotten pods",
@@ -32,6 +32,7 @@ func Feature(socket string) agent.Feature {
 			if path == "" {
 				return nil
 			}
+
 			c.Sandboxes = func(ctx context.Context) (map[string]bool, error) {
 				running, err := listSandboxes(ctx, path)
 				if err != nil {
@@ -44,24 +45,27 @@ func Feature(socket string) agent.Feature {
 	}
 }
 
-// maxAnswer is the greatest size of the list in bytes.
+// maxAnswer limits the size of the ListPodSandbox response, in bytes.
 const maxAnswer = 64 << 20
 
-// listSandboxes returns the pods of a runtime by their IDs, with true for the running ones.
+// listSandboxes returns the runtime's pod sandboxes by ID, with true for the running ones.
 func listSandboxes(ctx context.Context, socket string) (map[string]bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
+
 	target := url.URL{Scheme: "unix", Path: socket}
 	conn, err := grpc.NewClient(target.String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		return nil, err
 	}
 	defer conn.Close() //nolint:errcheck // nothing was written
+
 	client := criapi.NewRuntimeServiceClient(conn)
 	list, err := client.ListPodSandbox(ctx, &criapi.ListPodSandboxRequest{}, grpc.MaxCallRecvMsgSize(maxAnswer))
 	if err != nil {
 		return nil, err
 	}
+
 	running := map[string]bool{}
 	for _, pod := range list.GetItems() {
 		if pod.GetId() == "" {

@@ -1,5 +1,5 @@
-// Package flowtables is the feature of package agent that offloads the busy connections between pods to a flowtable,
-// by package overlay/flowtable.
+// Package flowtables is the feature of package agent that offloads busy pod-to-pod connections to a flowtable, using
+// package overlay/flowtable.
 //
 // A kernel without flowtables is not a fault: the agent logs the reason once, and shows it in its status.
 // [Use the flowtable] lists its hazards.
@@ -26,7 +26,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Options are the defaults of the flags in the comments.
+// Options sets the defaults of the feature's flags. Each field's comment names its flag.
 type Options struct {
 	Disabled bool // -flowtable=false: the agent removes the flowtable of an earlier agent
 }
@@ -46,7 +46,7 @@ func Feature(o Options) agent.Feature {
 			off := agent.Hooks{Run: func(ctx context.Context) error { return remove(ctx, n.Config()) }}
 			switch {
 			case on && migration != nil && slices.Contains([]string{"beside", "bypass"}, migration.Value.String()):
-				// Replies may take flannel's routes. At the last step, which may stay set, none do.
+				// In these migration steps, replies may take flannel's routes. In the last step, which may stay set, none do.
 				off.Findings = migrationNote
 			case on:
 				return start(n)
@@ -61,7 +61,7 @@ func remove(ctx context.Context, c agent.Config) error {
 	return flowtable.Cleanup(ctx, flowtable.Config{Network: c.Network})
 }
 
-// pause is the least time between two topologies for the keeper, whose cost grows with the cluster.
+// pause is the minimum time between topology updates to the keeper, because their cost grows with the cluster.
 const pause = time.Second
 
 // A follower passes the topology of a node to a keeper.
@@ -87,7 +87,8 @@ func start(n *agent.Node) (agent.Hooks, error) {
 	if err != nil {
 		return agent.Hooks{}, err
 	}
-	f := &follower{n, keeper, make(chan struct{}, 1), host.Setting("kernel/osrelease")}
+
+	f := &follower{node: n, keeper: keeper, changed: make(chan struct{}, 1), release: host.Setting("kernel/osrelease")}
 	notes := &status.Poll{Read: f.notes, Changed: n.Refresh}
 	return agent.Hooks{
 		Targets: []reconcile.Target{keeper.Target()},
@@ -111,6 +112,7 @@ func (f *follower) follow(ctx context.Context) error {
 		if t.Self != nil {
 			wait.Sleep(ctx, pause)
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil
@@ -160,5 +162,5 @@ func (f *follower) notes() reconcile.Findings {
 func acceptsMissingDevices(release string) bool {
 	var major, minor int
 	_, _ = fmt.Sscanf(release, "%d.%d", &major, &minor) // an unknown release counts as old
-	return major > 6 || major == 6 && minor >= 16
+	return major > 6 || (major == 6 && minor >= 16)
 }

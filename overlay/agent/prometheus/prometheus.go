@@ -32,13 +32,16 @@ func start(n *agent.Node, more []metrics.Collector) agent.Hooks {
 		t.Problems = n.Problems()
 		return t, t.Self != nil || len(t.Peers)+len(t.Problems) > 0
 	})
-	handler := sync.OnceValue(func() http.Handler { // waits for the metrics of later features
+
+	// Build the handler on first use, so that it includes the metrics of features that start later.
+	handler := sync.OnceValue(func() http.Handler {
 		all := append([]metrics.Collector{engine, topology}, more...)
 		for _, m := range n.Metrics() {
 			all = append(all, collector(n, m))
 		}
 		return serve(n, all)
 	})
+
 	return agent.Hooks{
 		Pages: map[string]http.Handler{
 			"GET /metrics": http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { handler().ServeHTTP(w, r) }),
@@ -52,14 +55,15 @@ func start(n *agent.Node, more []metrics.Collector) agent.Hooks {
 			if err != nil {
 				topology.OnSourceError(err)
 			}
-			if !down { // after an error of single nodes the source is still up
+			if !down { // an error about individual nodes leaves the source up
 				topology.OnSourceGood()
 			}
 		},
 	}
 }
 
-// collector warns of samples that do not fit the labels, which the library would drop silently.
+// collector adapts an agent metric. It warns of samples with the wrong number of label values, which the library
+// would drop silently.
 func collector(n *agent.Node, m agent.Metric) metrics.Collector {
 	return metrics.Func(m.Name, m.Help, func(add metrics.Add) {
 		m.Read(func(value float64, labels ...string) {
@@ -75,7 +79,7 @@ func collector(n *agent.Node, m agent.Metric) metrics.Collector {
 	}, m.Labels...)
 }
 
-// serve returns the page. It omits a collector with a name that is invalid or taken, and warns of it.
+// serve returns the /metrics handler. It omits any collector whose name is invalid or taken, and warns of it.
 func serve(n *agent.Node, all []metrics.Collector) (page http.Handler) {
 	var valid []metrics.Collector
 	var faults error
@@ -85,8 +89,10 @@ func serve(n *agent.Node, all []metrics.Collector) (page http.Handler) {
 			faults = errors.Join(faults, reconcile.Finding{Code: codes.InvalidMetric, Message: err.Error()})
 			continue
 		}
-		page, valid = next, append(valid, c)
+		page = next
+		valid = append(valid, c)
 	}
+
 	n.Warn("names", faults)
 	return page
 }
