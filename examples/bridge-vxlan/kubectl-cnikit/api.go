@@ -30,15 +30,15 @@ import (
 // These limit the requests in flight.
 const (
 	concurrency      = 32
-	checkConcurrency = 10 // each check of an agent lists all Nodes
+	checkConcurrency = 10 // lower, because each agent's check lists all Nodes
 )
 
-// api is the connection to the API server. A REST client does, because a clientset would link every API group.
-// The server's errors pass unchanged: they name a missing RBAC permission.
+// api is the connection to the API server. It uses a plain REST client, because a clientset would link every API
+// group. Server errors are passed on unchanged, since they name any missing RBAC permission.
 type api struct {
 	config    *rest.Config
 	client    *rest.RESTClient
-	namespace string // of -n or the context
+	namespace string // from -n or the kubeconfig context
 
 	stream func(ctx context.Context, exec *url.URL, stdout, stderr io.Writer) error // tests replace it
 }
@@ -55,17 +55,20 @@ func (a *api) connect(o *options) (err error) {
 	if err != nil {
 		return err
 	}
+
 	a.namespace, _, err = loader.Namespace()
 	if err != nil {
 		return err
 	}
+
 	scheme := runtime.NewScheme()
-	metav1.AddToGroupVersion(scheme, corev1.SchemeGroupVersion) // for errors
+	metav1.AddToGroupVersion(scheme, corev1.SchemeGroupVersion) // to decode the server's errors
 	a.config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	a.config.APIPath, a.config.GroupVersion = "/api", &corev1.SchemeGroupVersion
 	a.config.QPS, a.config.Burst = 50, 100
 	a.config.Timeout = cmp.Or(a.config.Timeout, o.timeout)
 	a.config.WarningHandler = rest.NoWarnings{}
+
 	a.client, err = rest.RESTClientFor(a.config)
 	return err
 }
@@ -85,6 +88,7 @@ func read(ctx context.Context, request *rest.Request) ([]byte, error) {
 	if errors.As(result.Error(), &failure) {
 		return nil, fmt.Errorf("the API server at %s cannot be reached: %w", request.URL().Host, failure.Err)
 	}
+
 	body, _ := result.Raw() // its error lacks the server's message
 	return body, result.Error()
 }
@@ -119,7 +123,9 @@ func list[T any](ctx context.Context, a *api, namespace, resource, labels, field
 		if err := receive(ctx, request, &page); err != nil {
 			return nil, fmt.Errorf("list %s: %w", resource, err)
 		}
-		all, next = append(all, page.Items...), page.Metadata.Continue
+
+		all = append(all, page.Items...)
+		next = page.Metadata.Continue
 		if next == "" {
 			return all, nil
 		}
@@ -135,7 +141,7 @@ type output struct {
 	code           int
 }
 
-// failure returns the command's own words.
+// failure returns the command's stderr, or else its exit code, as an error.
 func (o output) failure() error {
 	return errors.New(cmp.Or(strings.TrimSpace(string(o.stderr)), fmt.Sprint("exit code ", o.code)))
 }
@@ -150,15 +156,17 @@ func (o output) decode(into any) error {
 	return json.Unmarshal(o.stdout, into)
 }
 
-// exec runs a command in a container. It fails only if the command has not run to its end.
+// exec runs a command in a container. It fails only if the command did not finish; a nonzero exit code is no error.
 func (a *api) exec(ctx context.Context, timeout time.Duration, in program, args ...string) (output, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no answer within %v", timeout))
 	defer cancel()
+
 	request := a.post(in.namespace, "pods").Name(in.pod).SubResource("exec").Timeout(0).
 		Param("container", in.container).Param("stdout", "true").Param("stderr", "true").Param("command", in.path)
 	for _, arg := range args {
 		request.Param("command", arg)
 	}
+
 	var stdout, stderr bytes.Buffer
 	done := make(chan error, 1) // SPDY's handshake ignores ctx
 	go func() { done <- a.stream(ctx, request.URL(), &stdout, &stderr) }()
@@ -167,11 +175,12 @@ func (a *api) exec(ctx context.Context, timeout time.Duration, in program, args 
 	case err = <-done:
 	case <-ctx.Done():
 	}
+
 	var exit exec.CodeExitError
 	if err = cmp.Or(context.Cause(ctx), err); err != nil && !errors.As(err, &exit) {
 		return output{}, fmt.Errorf("exec: %w", err)
 	}
-	return output{stdout.Bytes(), stderr.Bytes(), exit.Code}, nil
+	return output{stdout: stdout.Bytes(), stderr: stderr.Bytes(), code: exit.Code}, nil
 }
 
 // remoteCommand uses WebSocket, and SPDY where a server or a proxy refuses that, as kubectl does.
@@ -184,6 +193,7 @@ func (a *api) remoteCommand(ctx context.Context, exec *url.URL, stdout, stderr i
 	if err != nil {
 		return err
 	}
+
 	either, err := remotecommand.NewFallbackExecutor(websocket, spdy, func(err error) bool {
 		return httpstream.IsUpgradeFailure(err) || httpstream.IsHTTPSProxyError(err)
 	})

@@ -27,8 +27,9 @@ type archive struct {
 	err error
 }
 
-// secretPatterns match what is never wanted in a bug report, after a first group that stays. Our agent prints none of
-// it, but another's may. Flags count as secret by their name, or because their value comes from the pod's environment.
+// secretPatterns returns patterns for secrets that must stay out of a bug report. Each pattern's first group is kept,
+// and the rest is redacted. Our agent prints no secrets, but another network's may. A flag counts as secret if its name
+// says so, or if its value comes from the pod's environment.
 func secretPatterns(nodes []*node) (patterns []*regexp.Regexp) {
 	var flags []string
 	for _, n := range nodes {
@@ -45,6 +46,7 @@ func secretPatterns(nodes []*node) (patterns []*regexp.Regexp) {
 		}
 	}
 	slices.Sort(flags)
+
 	const (
 		words = `token|secret|password|passwd|credentials?|(?:private|secret|access|api|preshared)[_-]?key|key-data`
 		lines = `(?:[\w\s+/=|]|\\n)*` // also in JSON, or quoted in a report
@@ -52,6 +54,7 @@ func secretPatterns(nodes []*node) (patterns []*regexp.Regexp) {
 	)
 	flag := strings.Join(append(slices.Compact(flags), `-(?:`+words+`)`), "|")
 	name := `(?:` + words + `|` + flag + `)`
+
 	for _, pattern := range []string{
 		`()-----BEGIN [A-Z ]*PRIVATE KEY-----` + lines,
 		`()` + lines + `-----END [A-Z ]*PRIVATE KEY-----`, // the tail of a log may lack the first line
@@ -71,6 +74,7 @@ func (a *archive) add(name, text string) {
 		text = secret.ReplaceAllString(text, "${1}REDACTED")
 	}
 	text = escape(text, "\n\t")
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	err := a.tar.WriteHeader(&tar.Header{
@@ -97,12 +101,14 @@ func (p *plugin) dump(ctx context.Context) (int, error) {
 	if err != nil {
 		return 0, fmt.Errorf("%w; name a new file with --file", err)
 	}
+
 	compressed := gzip.NewWriter(file)
 	a := &archive{tar: tar.NewWriter(compressed)}
 	skipped, err := p.collect(ctx, a)
 	if err = cmp.Or(err, a.err, a.tar.Close(), compressed.Close(), file.Close()); err != nil {
 		return 0, errors.Join(err, os.Remove(name))
 	}
+
 	if p.output == "json" {
 		return exitOK, printJSON(p.stdout, map[string]any{"file": name, "skipped": skipped})
 	}
@@ -121,6 +127,7 @@ func (p *plugin) collect(ctx context.Context, a *archive) (skipped []string, err
 	if err != nil {
 		return nil, err
 	}
+
 	nodes := p.sample(r, r.Nodes, "check and logs")
 	a.secrets = secretPatterns(r.Nodes)
 	p.say("Collecting checks and logs")
@@ -129,21 +136,23 @@ func (p *plugin) collect(ctx context.Context, a *archive) (skipped []string, err
 			r.skip("a part of %s: %v", n.Name, err)
 		}
 	})
+
 	r.conclude()
 	a.add("status.txt", r.text(false))
 	a.addJSON("status.json", r)
-	a.add("version.txt", build()+"\n")
+	a.add("version.txt", buildVersion()+"\n")
 	return r.Skipped, ctx.Err()
 }
 
-// collectNode adds what it can get, and returns the first error. It copies no objects, because they may hold a pod's
-// environment, even in annotations.
+// collectNode adds what it can get from a node, and returns the first error. It copies no Kubernetes objects, because
+// they may hold a pod's environment, even in annotations.
 func (p *plugin) collectNode(ctx context.Context, a *archive, n *node) (first error) {
 	dir := "node-" + url.QueryEscape(n.Name) + "/"
 	a.addJSON(dir+"versions.json", map[string]any{"image": n.container.Image, "node": n.object.Status.NodeInfo})
 	if n.pod == nil || n.condition().Status == corev1.ConditionUnknown {
 		return errors.New("it has no agent, or its kubelet does not report")
 	}
+
 	addLog := func(name, container string, previous bool) {
 		text, err := read(ctx, p.get(n.pod.Namespace, "pods").Name(n.Agent).SubResource("log").
 			Param("container", container).Param("previous", fmt.Sprint(previous)).Param("tailLines", "10000"))
@@ -160,13 +169,14 @@ func (p *plugin) collectNode(ctx context.Context, a *archive, n *node) (first er
 			addLog("log-"+s.Name+"-previous.txt", s.Name, true)
 		}
 	}
+
 	if !n.reachable() {
 		return first
 	}
 	for name, line := range map[string][]string{
 		"status.txt": {"status"}, "status.json": {"status", "-json"}, "check.txt": {"check"},
 	} {
-		out, err := p.ask(ctx, n, line[0], line[1:]...)
+		out, err := p.execAgent(ctx, n, line[0], line[1:]...)
 		if err != nil {
 			return err
 		}

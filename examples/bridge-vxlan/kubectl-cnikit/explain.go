@@ -18,10 +18,11 @@ type refusal struct{ error }
 // explanation runs explain on a node. The result has at least one connection.
 func (p *plugin) explanation(ctx context.Context, n *node, space string, args ...string) (policy.Explanation, error) {
 	var e policy.Explanation
-	out, err := p.ask(ctx, n, "explain", append([]string{"-json", "-namespace=" + space}, args...)...)
+	out, err := p.execAgent(ctx, n, "explain", append([]string{"-json", "-namespace=" + space}, args...)...)
 	if err != nil {
 		return e, err
 	}
+
 	// Explanation.String does not escape line breaks, which would look like further verdicts.
 	text := strings.NewReplacer(`\\`, `\\`, `\n`, `\\n`, `\u000a`, `\\n`).Replace(string(out.stdout))
 	if json.Unmarshal([]byte(text), &e) != nil || len(e.Connections) == 0 {
@@ -30,7 +31,7 @@ func (p *plugin) explanation(ctx context.Context, n *node, space string, args ..
 	return e, nil
 }
 
-// explain lets any agent find the nodes of both ends, and then asks those: each decides one direction.
+// explain asks any agent which nodes the two ends are on, and then asks those nodes: each decides one direction.
 func (p *plugin) explain(ctx context.Context, args []string) (int, error) {
 	nodes, err := p.nodeList(ctx)
 	if err != nil {
@@ -40,21 +41,26 @@ func (p *plugin) explain(ctx context.Context, args []string) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	var answers []policy.Explanation
 	var notes []string
 	code := exitOK
 	for _, name := range slices.Compact([]string{e.Connections[0].From.Node, e.Connections[0].To.Node}) {
 		answer, faults, err := p.askEnd(ctx, nodes, name, e, args)
 		if err != nil {
-			answer, code = e, exitUnknown
+			answer = e
+			code = exitUnknown
 			faults = []string{fmt.Sprintf("the agent on %s has not confirmed this: %v", name, err)}
 		}
-		answers, notes = append(answers, answer), append(notes, faults...)
+		answers = append(answers, answer)
+		notes = append(notes, faults...)
 	}
+
 	e = merge(answers[0], answers[len(answers)-1])
 	for _, note := range notes {
 		e.Notes = append(e.Notes, escape(note, ""))
 	}
+
 	code = max(code, map[policy.Verdict]int{policy.Unknown: exitUnknown, policy.Denied: exitFault}[e.Verdict])
 	if p.output == "json" {
 		return code, printJSON(p.stdout, e)
@@ -63,6 +69,7 @@ func (p *plugin) explain(ctx context.Context, args []string) (int, error) {
 	return code, err
 }
 
+// firstExplanation tries up to three ready agents, until one answers or refuses.
 func (p *plugin) firstExplanation(ctx context.Context, nodes []*node, args []string) (e policy.Explanation, err error) {
 	err = errors.New("no agent is ready; see kubectl cnikit status")
 	ready := filter(nodes, (*node).agentReady)
@@ -82,14 +89,16 @@ func (p *plugin) askEnd(
 	if name == "" { // the end is outside the cluster
 		return prediction, nil, nil
 	}
-	n := named(nodes, name)
+	n := findNode(nodes, name)
 	if n == nil || !n.reachable() {
 		return e, nil, errors.New("it does not run, or the node is not selected")
 	}
+
 	e, err = p.explanation(ctx, n, p.namespace, args...)
 	if err != nil || len(e.Connections) != len(prediction.Connections) {
 		return e, nil, cmp.Or(err, errors.New("it sees other IP families"))
 	}
+
 	s, err := p.agentStatus(ctx, n)
 	for _, f := range filter(s.Findings, func(f finding) bool { return f.severity() == fault }) {
 		faults = append(faults, fmt.Sprintf("%s has the fault %s: %s", name, f.Code, f.Message))
@@ -97,8 +106,8 @@ func (p *plugin) askEnd(
 	return e, faults, err
 }
 
-// merge takes egress from the source's agent, and ingress from the target's. It keeps the notes that they share,
-// because the others concern a prediction or one node's faults.
+// merge takes the egress verdict from the source's agent and the ingress verdict from the target's. It keeps only the
+// notes that they share, because the others concern a prediction or one node's faults.
 func merge(source, target policy.Explanation) policy.Explanation {
 	var e policy.Explanation
 	for i, c := range source.Connections {

@@ -67,11 +67,14 @@ type options struct {
 func (o *options) flags() *pflag.FlagSet {
 	f := pflag.NewFlagSet("kubectl cnikit", pflag.ContinueOnError)
 	f.SetOutput(io.Discard)
+
+	// Accept all of kubectl's connection flags, but list only two of them in the help.
 	names := clientcmd.RecommendedConfigOverrideFlags("")
 	names.ClusterOverrideFlags.APIServer.ShortName = "s"
 	names.ContextOverrideFlags.Namespace.Description = "namespace of the agents; for explain, of FROM and TO"
 	clientcmd.BindOverrideFlags(&o.overrides, f, names)
 	f.VisitAll(func(one *pflag.Flag) { one.Hidden = one.Name != "context" && one.Name != "namespace" })
+
 	f.StringVar(&o.kubeconfig, "kubeconfig", "", "kubeconfig `file`")
 	f.StringVar(&o.agentNamespace, "agent-namespace", "", "the agents' namespace, also for explain (default kube-system)")
 	f.StringVarP(&o.selector, "selector", "l", "app.kubernetes.io/name=cnikit", "`labels` of the agents' pods")
@@ -80,6 +83,7 @@ func (o *options) flags() *pflag.FlagSet {
 	f.IntVar(&o.maxNodes, "max-nodes", 10, "sample this `number` of nodes for test, dump and --check")
 	f.DurationVar(&o.timeout, "timeout", 30*time.Second, "limit for each request; test pods get twice as long to start")
 	f.StringVarP(&o.output, "output", "o", "", "`format`: json")
+
 	f.StringVar(&o.image, "image", "", "test: image whose entrypoint is an agent (default: the agent's own)")
 	f.BoolVar(&o.copyPullSecrets, "copy-pull-secrets", false, "test: copy the agents' pull secrets for the test pods")
 	f.BoolVar(&o.firstPolicy, "first-policy", false, "test: try a NetworkPolicy even if it is the cluster's first")
@@ -104,7 +108,7 @@ func (o *options) validate() error {
 	return nil
 }
 
-// misplacedFlag refuses a flag of another command, which would have no effect.
+// misplacedFlag rejects a flag that belongs to another command, because it would have no effect.
 func misplacedFlag(f *pflag.FlagSet, command string) (err error) {
 	owners := map[string]string{
 		"image": "test", "copy-pull-secrets": "test", "first-policy": "test", "skip-services": "test",
@@ -131,13 +135,14 @@ func main() {
 	klog.SetLogger(logr.Discard()) // client-go would print the server's text unescaped
 	signal.Ignore(syscall.SIGPIPE) // a closed pipe must not prevent the cleanup
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
-	context.AfterFunc(ctx, stop) // a second signal ends the program at once
+	context.AfterFunc(ctx, stop) // a second signal kills the program at once
+
 	p := &plugin{stdout: os.Stdout, stderr: os.Stderr, color: wantsColor(os.Stdout)}
 	p.stream = p.remoteCommand
 	os.Exit(p.run(ctx, os.Args[1:]))
 }
 
-// run returns the exit code.
+// run executes a command line and returns the exit code.
 func (p *plugin) run(ctx context.Context, args []string) int {
 	code, err := p.dispatch(ctx, args)
 	if ctx.Err() != nil {
@@ -155,6 +160,7 @@ func (p *plugin) dispatch(ctx context.Context, args []string) (int, error) {
 	if err := f.Parse(args); err != nil {
 		return 0, fmt.Errorf("%w; see kubectl cnikit --help", err)
 	}
+
 	name := f.Arg(0)
 	command, known := map[string]func(context.Context) (int, error){
 		"status": p.status, "test": p.test, "dump": p.dump,
@@ -165,7 +171,7 @@ func (p *plugin) dispatch(ctx context.Context, args []string) (int, error) {
 		_, err := fmt.Fprintf(p.stdout, usage, f.FlagUsages())
 		return exitOK, err
 	case name == "version":
-		_, err := fmt.Fprintln(p.stdout, build())
+		_, err := fmt.Fprintln(p.stdout, buildVersion())
 		return exitOK, err
 	case !known:
 		return 0, fmt.Errorf("command %q: is not known; use status, test, explain, dump, version or help", name)
@@ -177,16 +183,18 @@ func (p *plugin) dispatch(ctx context.Context, args []string) (int, error) {
 		p.agentNamespace = cmp.Or(p.agentNamespace, p.overrides.Context.Namespace)
 	}
 	p.agentNamespace = cmp.Or(p.agentNamespace, "kube-system")
+
 	if err := cmp.Or(misplacedFlag(f, name), p.validate()); err != nil {
 		return 0, err
 	}
+
 	if err := p.connect(&p.options); err != nil {
 		return 0, err
 	}
 	return command(ctx)
 }
 
-func build() string {
+func buildVersion() string {
 	if info, ok := debug.ReadBuildInfo(); ok && version == "" {
 		return "kubectl-cnikit " + info.Main.Version
 	}

@@ -12,7 +12,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 )
 
-// entrypoint is the path of a container's executable if its pod does not name it.
+// entrypoint is the path of a container's executable if the pod spec sets no command.
 const entrypoint = "/proc/1/exe"
 
 // A node is a Linux node with its agent.
@@ -41,12 +41,14 @@ func (p *plugin) nodeList(ctx context.Context) ([]*node, error) {
 		return nil, fmt.Errorf("no pod in namespace %s has the labels %s; install the network, or give --agent-namespace "+
 			"and --selector", p.agentNamespace, p.selector)
 	}
+
 	agents := map[string]*corev1.Pod{}
 	for i, pod := range pods { // a rollout may leave two on a node
 		if other := agents[pod.Spec.NodeName]; other == nil || other.DeletionTimestamp != nil || podReady(&pod) {
 			agents[pod.Spec.NodeName] = &pods[i]
 		}
 	}
+
 	objects, err := list[corev1.Node](ctx, &p.api, "", "nodes", p.nodeSelector, "")
 	if err != nil {
 		return nil, err
@@ -58,14 +60,16 @@ func (p *plugin) nodeList(ctx context.Context) ([]*node, error) {
 			nodes = append(nodes, newNode(&object, agents[object.Name]))
 		}
 	}
+
 	for _, name := range p.nodes {
-		if named(nodes, name) == nil {
+		if findNode(nodes, name) == nil {
 			return nil, fmt.Errorf("--nodes: %q is not a selected Linux node; see kubectl get nodes", name)
 		}
 	}
 	if len(nodes) == 0 {
 		return nil, fmt.Errorf("--node-selector=%q: selects no Linux node; see kubectl get nodes", p.nodeSelector)
 	}
+
 	slices.SortFunc(nodes, byName)
 	return nodes, nil
 }
@@ -74,7 +78,8 @@ func newNode(object *corev1.Node, agent *corev1.Pod) *node {
 	n := &node{Name: object.Name, object: object, pod: agent}
 	n.Ready = n.condition().Status == corev1.ConditionTrue
 	if agent != nil {
-		n.Agent, n.container = agent.Name, agentContainer(agent)
+		n.Agent = agent.Name
+		n.container = agentContainer(agent)
 	}
 	return n
 }
@@ -99,14 +104,14 @@ func names[T fmt.Stringer](nodes []T) (all []string) {
 
 func byName(a, b *node) int { return cmp.Compare(a.Name, b.Name) }
 
-func named(nodes []*node, name string) *node {
+func findNode(nodes []*node, name string) *node {
 	if i := slices.IndexFunc(nodes, func(n *node) bool { return n.Name == name }); i >= 0 {
 		return nodes[i]
 	}
 	return nil
 }
 
-// condition returns the condition Ready.
+// condition returns the Node's Ready condition.
 func (n *node) condition() corev1.NodeCondition {
 	for _, c := range n.object.Status.Conditions {
 		if c.Type == corev1.NodeReady {
@@ -133,13 +138,16 @@ func (n *node) executable() string {
 	return n.container.Command[0]
 }
 
-// ask runs a command of a node's agent, with the flags by which it finds the running agent.
-func (p *plugin) ask(ctx context.Context, n *node, command string, args ...string) (output, error) {
-	shared := n.pod.Spec.HostPID || n.pod.Spec.ShareProcessNamespace != nil && *n.pod.Spec.ShareProcessNamespace
-	if shared && n.executable() == entrypoint {
+// execAgent runs an agent command on a node. It passes on the container's -status-file and -socket, so that the
+// command finds the running agent.
+func (p *plugin) execAgent(ctx context.Context, n *node, command string, args ...string) (output, error) {
+	sharesPIDs := n.pod.Spec.ShareProcessNamespace != nil && *n.pod.Spec.ShareProcessNamespace
+	if (n.pod.Spec.HostPID || sharesPIDs) && n.executable() == entrypoint {
 		return output{}, errors.New("process 1 is not the agent; name its executable in the container's command")
 	}
-	line, words := []string{command}, commandLine(n.container)
+
+	line := []string{command}
+	words := commandLine(n.container)
 	for i, word := range words {
 		name, _, hasValue := strings.Cut(strings.TrimLeft(word, "-"), "=")
 		switch {
@@ -150,17 +158,20 @@ func (p *plugin) ask(ctx context.Context, n *node, command string, args ...strin
 			line = append(line, word, words[i+1])
 		}
 	}
-	in := program{n.pod.Namespace, n.pod.Name, n.container.Name, n.executable()}
+
+	in := program{namespace: n.pod.Namespace, pod: n.pod.Name, container: n.container.Name, path: n.executable()}
 	return p.exec(ctx, p.timeout, in, append(line, args...)...)
 }
 
 // sample chooses nodes for a job: those with faults first, and the rest at random, so that further runs cover others.
 func (p *plugin) sample(r *report, nodes []*node, job string) []*node {
-	size, faulty := max(p.maxNodes, len(p.nodes)), r.faultyNodes()
+	size := max(p.maxNodes, len(p.nodes))
+	faulty := r.faultyNodes()
 	if len(nodes) <= size {
 		return nodes
 	}
 	r.skip("%s on %d of %d nodes; for a larger sample, raise --max-nodes", job, len(nodes)-size, len(nodes))
+
 	var first, rest []*node
 	for _, i := range rand.Perm(len(nodes)) {
 		if n := nodes[i]; faulty[n.Name] {
@@ -169,12 +180,13 @@ func (p *plugin) sample(r *report, nodes []*node, job string) []*node {
 			rest = append(rest, n)
 		}
 	}
+
 	chosen := append(first, rest...)[:size]
 	slices.SortFunc(chosen, byName)
 	return chosen
 }
 
-// readiness returns the condition Ready, whose message names the containers that are not.
+// readiness returns the Pod's Ready condition, whose message names the unready containers.
 func readiness(pod *corev1.Pod) corev1.PodCondition {
 	for _, c := range pod.Status.Conditions {
 		if c.Type == corev1.PodReady {
@@ -186,22 +198,25 @@ func readiness(pod *corev1.Pod) corev1.PodCondition {
 
 func podReady(pod *corev1.Pod) bool { return readiness(pod).Status == corev1.ConditionTrue }
 
-// ownContainers returns the states of the containers with the agent's image. Sidecars' words are not ours to share.
+// ownContainers returns the statuses of the containers with the agent's image. Sidecars' output is not ours to share.
 func ownContainers(pod *corev1.Pod) []corev1.ContainerStatus {
 	own := map[string]bool{}
 	for _, c := range slices.Concat(pod.Spec.InitContainers, pod.Spec.Containers) {
 		own[c.Name] = c.Image == agentContainer(pod).Image
 	}
+
 	all := slices.Concat(pod.Status.InitContainerStatuses, pod.Status.ContainerStatuses)
 	return filter(all, func(s corev1.ContainerStatus) bool { return own[s.Name] })
 }
 
-// podTrouble returns Kubernetes' reason why a pod is not ready, with the last words of a container that has failed.
+// podTrouble returns Kubernetes' reason why a pod is not ready, with the last three lines of a failed container's
+// termination message.
 func podTrouble(pod *corev1.Pod) string {
 	for _, s := range ownContainers(pod) {
 		if s.Ready {
 			continue
 		}
+
 		text := "container " + s.Name + " is not ready"
 		if waiting := s.State.Waiting; waiting != nil {
 			text = join(": ", "container "+s.Name, waiting.Reason, waiting.Message)

@@ -22,7 +22,7 @@ const (
 	mostColumns  = 12
 )
 
-// The terminal's colors.
+// These are ANSI color codes.
 const (
 	red    = 31
 	green  = 32
@@ -35,8 +35,8 @@ func wantsColor(out *os.File) bool {
 	return terminal && os.Getenv("NO_COLOR") == ""
 }
 
-// escape replaces what a terminal would obey, such as control characters and those that reverse text, except the
-// characters in keep. Its escapes are valid in JSON.
+// escape replaces characters that a terminal would interpret, such as control characters and bidi overrides, except
+// those in keep. Its escapes are valid in JSON.
 func escape(text, keep string) string {
 	var b strings.Builder
 	for _, r := range text {
@@ -51,7 +51,7 @@ func escape(text, keep string) string {
 	return b.String()
 }
 
-// quoted escapes a text, and marks its further lines so that they cannot pass for ours.
+// quoted escapes text, and marks its continuation lines so that they cannot pass for our own output.
 func quoted(text string) string {
 	return strings.ReplaceAll(escape(strings.TrimRight(text, "\n"), "\n"), "\n", "\n    | ")
 }
@@ -61,8 +61,8 @@ func join(separator string, parts ...string) string {
 	return strings.Join(slices.DeleteFunc(parts, func(part string) bool { return part == "" }), separator)
 }
 
-// some returns the first names of a list.
-func some(names []string) string {
+// abbreviate joins the first few names, and counts the rest.
+func abbreviate(names []string) string {
 	if len(names) > mostNames {
 		return fmt.Sprintf("%s and %d more", strings.Join(names[:mostNames], ", "), len(names)-mostNames)
 	}
@@ -88,6 +88,7 @@ func (p *plugin) print(ctx context.Context, r *report) (int, error) {
 	if ctx.Err() != nil { // the report has gaps
 		return 0, ctx.Err()
 	}
+
 	code := r.conclude()
 	if p.output == "json" {
 		return code, printJSON(p.stdout, r)
@@ -96,7 +97,7 @@ func (p *plugin) print(ctx context.Context, r *report) (int, error) {
 	return code, err
 }
 
-// A page is text for people. All of it passes through line or heading, which escape it.
+// A page is human-readable output. All of it passes through line or heading, which escape it.
 type page struct {
 	strings.Builder
 	color bool
@@ -106,7 +107,7 @@ func (g *page) line(format string, args ...any) {
 	fmt.Fprintln(g, quoted(fmt.Sprintf(format, args...)))
 }
 
-// heading starts a paragraph with a colored word of ours.
+// heading starts a paragraph with a colored word. The word is not escaped, so it must be our own.
 func (g *page) heading(color int, word, format string, args ...any) {
 	if g.color {
 		word = fmt.Sprintf("\x1b[%dm%s\x1b[0m", color, word)
@@ -122,26 +123,29 @@ func (r *report) text(color bool) string {
 		g.matrix(r.Probes)
 		g.probes(r.Probes)
 	}
+
 	for _, one := range slices.Concat(r.Findings, r.Notes) {
 		g.group(one)
 	}
+
 	if len(r.Skipped) > 0 {
 		g.line("")
 	}
 	for _, text := range r.Skipped {
 		g.line("Skipped: %s", text)
 	}
+
 	warnings := len(filter(r.Findings, func(one group) bool { return one.severity() == warning }))
 	switch {
 	case r.Result == "unknown":
 		g.heading(yellow, "Unknown:", "no fault was found, but not everything could be checked.")
 	case len(r.Suspects) > 0:
-		g.heading(red, "Faulty:", "the failures point to %s.", some(r.Suspects))
+		g.heading(red, "Faulty:", "the failures point to %s.", abbreviate(r.Suspects))
 		if len(r.faultyNodes()) == 0 {
 			g.line("No agent knows the cause; look up the symptom in docs/run/troubleshooting.md.")
 		}
 	case r.Result == "faulty":
-		g.heading(red, "Faulty:", "see %s.", cmp.Or(some(slices.Sorted(maps.Keys(r.faultyNodes()))), "above"))
+		g.heading(red, "Faulty:", "see %s.", cmp.Or(abbreviate(slices.Sorted(maps.Keys(r.faultyNodes()))), "above"))
 	case warnings == 1:
 		g.heading(yellow, "Passed:", "traffic passed, with 1 warning.")
 	case warnings > 1:
@@ -163,7 +167,7 @@ func (g *page) summary(nodes []*node) {
 	g.line("Backend:  %s", tally(nodes, func(n *node) string { return join(", ", n.Backend, fmt.Sprint("MTU ", n.MTU)) }))
 }
 
-// tally lists the values of the agents that have answered, with their numbers if they differ.
+// tally lists the distinct values among the agents that answered, with counts if there are several.
 func tally(nodes []*node, value func(*node) string) string {
 	counts := map[string]int{}
 	for _, n := range nodes {
@@ -171,13 +175,14 @@ func tally(nodes []*node, value func(*node) string) string {
 			counts[value(n)]++
 		}
 	}
+
 	values := slices.Sorted(maps.Keys(counts))
 	if len(values) > 1 {
 		for i, v := range values {
 			values[i] = fmt.Sprintf("%s (%d)", v, counts[v])
 		}
 	}
-	return cmp.Or(some(values), "unknown")
+	return cmp.Or(abbreviate(values), "unknown")
 }
 
 func (g *page) group(one group) {
@@ -194,7 +199,7 @@ func (g *page) group(one group) {
 	}
 
 	// The first word says how the group affects the result, so it may differ from the agents' level.
-	where := some(one.Nodes)
+	where := abbreviate(one.Nodes)
 	if levels := one.levels(); !strings.EqualFold(levels, word) {
 		where += " (" + levels + ")"
 	}
@@ -210,6 +215,7 @@ func (g *page) group(one group) {
 			g.line("  and more; see -o json")
 			return
 		}
+
 		shown = append(shown, example.Message)
 		g.line("  %s: %s", example.Node, example.Message)
 		if example.Fix != "" && example.Fix != fix {
@@ -221,12 +227,13 @@ func (g *page) group(one group) {
 
 // matrix shows for each pair of nodes the first kind of probe that has not passed.
 func (g *page) matrix(probes []*probe) {
-	cells, seen := map[[2]string]string{}, map[string]bool{}
+	cells := map[[2]string]string{}
+	seen := map[string]bool{}
 	for _, one := range probes {
 		pair := [2]string{one.From, cmp.Or(one.To, one.From)}
 		seen[pair[0]], seen[pair[1]] = true, true
 		switch {
-		case cmp.Or(cells[pair], "ok") != "ok":
+		case cmp.Or(cells[pair], "ok") != "ok": // keep the earlier result
 		case one.failed():
 			cells[pair] = "FAIL:" + one.Kind
 		case one.Skipped != "":
@@ -235,10 +242,12 @@ func (g *page) matrix(probes []*probe) {
 			cells[pair] = "ok"
 		}
 	}
+
 	names := slices.Sorted(maps.Keys(seen))
 	if len(names) > mostColumns {
 		return
 	}
+
 	rows := [][]string{{`FROM \ TO`}}
 	for i, from := range names {
 		row := []string{fmt.Sprint(i+1, " ", escape(from, ""))} // names are too long for columns
@@ -248,6 +257,7 @@ func (g *page) matrix(probes []*probe) {
 		rows[0] = append(rows[0], fmt.Sprint(i+1))
 		rows = append(rows, row)
 	}
+
 	g.line("")
 	table := tabwriter.NewWriter(g, 0, 0, 2, ' ', 0)
 	for _, row := range rows {
@@ -268,6 +278,7 @@ func (g *page) probes(probes []*probe) {
 			}
 		}
 		g.line("%-9s %s", kind+":", cmp.Or(strings.Join(counts, ", "), "not tried"))
+
 		failed := filter(probes, func(one *probe) bool { return one.Kind == kind && one.failed() })
 		for _, one := range failed[:min(len(failed), mostExamples)] {
 			g.line("  %s, %s: %s", join(" to ", one.From, one.To), one.Family, one.Error)

@@ -52,7 +52,7 @@ func (p *probe) next(kind string) *probe {
 	return &probe{Kind: kind, Family: p.Family, From: p.From, To: p.To, from: p.from, to: p.to, address: p.address}
 }
 
-// addressOf returns the address of a family, which is invalid if there is none.
+// addressOf returns the first IP of the given family, or the zero Addr.
 func addressOf(family string, ips []string) netip.Addr {
 	for _, ip := range ips {
 		if address, err := netip.ParseAddr(ip); err == nil && address.Is4() == (family == ipv4) {
@@ -78,6 +78,7 @@ func podProbes(sites []*site) (probes []*probe) {
 			peers = append(peers, (i+offset+2*len(sites))%len(sites))
 		}
 		slices.Sort(peers)
+
 		for _, j := range slices.Compact(peers) {
 			to := sites[j]
 			for _, family := range []string{ipv4, ipv6} {
@@ -92,7 +93,7 @@ func podProbes(sites []*site) (probes []*probe) {
 	return probes
 }
 
-// An echoResult is what the agent's command echo prints for an address or a name.
+// An echoResult is what the agent's echo command prints for an address or a name.
 type echoResult struct {
 	Connected bool
 	Addresses []string
@@ -118,11 +119,12 @@ func (p *probe) targets() []string {
 	return []string{p.target(mainPort)}
 }
 
-// judge sets the outcome from echo's results.
-func (p *probe) judge(results map[string]echoResult) {
+// setOutcome sets the probe's outcome from echo's results.
+func (p *probe) setOutcome(results map[string]echoResult) {
 	targets := p.targets()
 	r := results[targets[0]]
 	p.connected = r.Connected
+
 	switch {
 	case p.Kind == kindDNS:
 		if !slices.Contains(r.Addresses, p.address.String()) {
@@ -143,28 +145,32 @@ func (t *testbed) try(ctx context.Context, probes []*probe, flag string, patienc
 	for _, one := range probes {
 		byClient[one.from] = append(byClient[one.from], one)
 	}
+
 	each(ctx, slices.Collect(maps.Keys(byClient)), func(s *site) {
 		var targets []string
 		for _, one := range byClient[s] {
 			targets = append(targets, one.targets()...)
 		}
-		in := program{t.space.Name, s.client.Name, "echo", t.executableOn(s.node)}
+
+		in := program{namespace: t.space.Name, pod: s.client.Name, container: "echo", path: t.executableOn(s.node)}
 		out, err := t.exec(ctx, t.timeout+2*patience, in,
 			"echo", flag+"="+strings.Join(slices.Compact(targets), ","), "-timeout="+patience.String())
 		var results map[string]echoResult
 		err = cmp.Or(err, out.decode(&results))
+
 		for _, one := range byClient[s] {
 			one.Error, one.Skipped = "", ""
 			if err != nil {
 				one.Skipped = err.Error()
 			} else {
-				one.judge(results)
+				one.setOutcome(results)
 			}
 		}
 	})
 }
 
-// suspects returns the nodes that explain the failures: those with the most, then those with the most of the rest.
+// suspects returns nodes that account for all failed probes. It blames the nodes with the most failures, and repeats
+// that for the failures that remain.
 func suspects(probes []*probe) []string {
 	blamed := map[string]bool{}
 	for failed := filter(probes, (*probe).failed); len(failed) > 0; {
@@ -175,6 +181,7 @@ func suspects(probes []*probe) []string {
 				counts[one.To]++
 			}
 		}
+
 		most := slices.Max(slices.Collect(maps.Values(counts)))
 		for name, count := range counts {
 			if count == most {

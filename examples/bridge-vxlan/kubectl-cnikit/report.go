@@ -25,7 +25,7 @@ type finding struct {
 	Message string `json:"message"`
 	Fix     string `json:"fix,omitempty"`
 
-	tolerated bool // by test, because no probe has failed
+	tolerated bool // set by the test command if no probe has failed
 }
 
 // A severity orders findings, the worst first.
@@ -59,7 +59,7 @@ type instance struct {
 	finding
 }
 
-// A group has the findings with one code and severity. The first stands for all.
+// A group holds the findings with the same code and severity. It embeds the first as their representative.
 type group struct {
 	finding
 	Nodes     []string   `json:"nodes"`
@@ -108,7 +108,7 @@ func (r *report) add(node string, found ...finding) {
 	}
 }
 
-// skip notes something that a healthy result does not need.
+// skip records something that was left out, but that a healthy result does not need.
 func (r *report) skip(format string, args ...any) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -179,6 +179,7 @@ func grouped(found map[instance]bool) []group {
 		return cmp.Or(byCause(a.finding, b.finding), cmp.Compare(a.Node, b.Node), cmp.Compare(a.Message, b.Message),
 			cmp.Compare(a.Level, b.Level))
 	})
+
 	groups := []group{}
 	for i, one := range sorted {
 		if i == 0 || byCause(sorted[i-1].finding, one.finding) != 0 {

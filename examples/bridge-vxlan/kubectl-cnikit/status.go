@@ -10,7 +10,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 )
 
-// The codes for what Kubernetes knows, and those of the agents that this program assigns too.
+// These are the finding codes that this program assigns. The agents use some of them too.
 const (
 	codeNodeNotReady     = "node-not-ready"
 	codeAgentMissing     = "agent-missing"
@@ -41,18 +41,20 @@ func (p *plugin) status(ctx context.Context) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	if p.runCheck {
 		p.checkNodes(ctx, r, filter(r.Nodes, func(n *node) bool { return n.answered }))
 	}
 	return p.print(ctx, r)
 }
 
-// survey asks Kubernetes and all agents.
+// survey builds a report from what Kubernetes and all agents know.
 func (p *plugin) survey(ctx context.Context) (*report, error) {
 	nodes, err := p.nodeList(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	r := newReport(nodes)
 	each(ctx, nodes, func(n *node) {
 		r.add(n.Name, n.kubernetesFindings()...)
@@ -60,11 +62,12 @@ func (p *plugin) survey(ctx context.Context) (*report, error) {
 			p.surveyAgent(ctx, r, n)
 		}
 	})
+
 	if err := p.findStuckPods(ctx, r, ""); err != nil {
 		r.skip("pods that cannot start: %v", err)
 	}
 	if old := filter(nodes, func(n *node) bool { return n.old }); len(old) > 0 {
-		r.skip("codes of findings on %s: the agent is too old", some(names(old)))
+		r.skip("codes of findings on %s: the agent is too old", abbreviate(names(old)))
 	}
 	return r, ctx.Err()
 }
@@ -76,6 +79,7 @@ func (n *node) kubernetesFindings() (found []finding) {
 			Fix: "see docs/run/troubleshooting.md#a-node-is-not-ready",
 		})
 	}
+
 	switch {
 	case n.pod == nil:
 		found = append(found, finding{
@@ -98,9 +102,15 @@ func (p *plugin) surveyAgent(ctx context.Context, r *report, n *node) {
 		r.add(n.Name, unreachable(err))
 		return
 	}
-	n.answered, n.Version, n.Backend, n.MTU = true, s.Build, cmp.Or(s.Features.Tunnel.Backend, s.Device), s.MTU
+
+	n.answered = true
+	n.Version = s.Build
+	n.Backend = cmp.Or(s.Features.Tunnel.Backend, s.Device)
+	n.MTU = s.MTU
+
 	r.add(n.Name, s.Findings...)
 	r.add(n.Name, s.NoteFindings...)
+
 	for _, problem := range s.Problems { // many agents see the same one
 		f := finding{Level: levelAdvisory, Code: codeNodeProblem, Message: problem.Message}
 		about := cmp.Or(problem.Node, n.Name)
@@ -115,16 +125,17 @@ func unreachable(err error) finding {
 	return finding{Level: levelUnknown, Code: codeAgentUnreachable, Message: err.Error()}
 }
 
-// agentStatus also finds out whether the agent is old: it then refuses -brief.
+// agentStatus fetches an agent's status. It also sets n.old, because an old agent rejects -brief.
 func (p *plugin) agentStatus(ctx context.Context, n *node) (s agentStatus, err error) {
-	out, err := p.ask(ctx, n, "status", "-json", "-brief")
+	out, err := p.execAgent(ctx, n, "status", "-json", "-brief")
 	refused := err == nil && len(out.stdout) == 0
 	if refused {
-		out, err = p.ask(ctx, n, "status", "-json")
+		out, err = p.execAgent(ctx, n, "status", "-json")
 	}
 	if err = cmp.Or(err, out.decode(&s)); err != nil {
 		return s, err
 	}
+
 	n.old = refused
 	if s.Findings == nil {
 		s.Findings = s.textFindings()
@@ -132,6 +143,7 @@ func (p *plugin) agentStatus(ctx context.Context, n *node) (s agentStatus, err e
 	return s, nil
 }
 
+// textFindings converts an old agent's plain messages to findings.
 func (s agentStatus) textFindings() (found []finding) {
 	texts := slices.Concat([]string{s.Reason}, s.Source, s.Warnings)
 	for name, target := range s.Targets {
@@ -139,6 +151,7 @@ func (s agentStatus) textFindings() (found []finding) {
 			texts = append(texts, fmt.Sprintf("%s %s: %s", name, key, failure))
 		}
 	}
+
 	for _, text := range texts {
 		if text != "" {
 			found = append(found, finding{Level: levelWarning, Code: codeUnknown, Message: text})
@@ -157,13 +170,14 @@ func (p *plugin) check(ctx context.Context, r *report, n *node) {
 	if n.old {
 		args = nil
 	}
-	out, err := p.ask(ctx, n, "check", args...)
+	out, err := p.execAgent(ctx, n, "check", args...)
 	if err == nil && n.old && out.worked() {
 		if out.code == exitFault {
 			r.add(n.Name, finding{Level: levelWarning, Code: codeUnknown, Message: "check fails:\n" + string(out.stdout)})
 		}
 		return
 	}
+
 	var checked struct {
 		Results []struct {
 			finding      // its Level is the verdict: ok, note or fail
@@ -173,6 +187,7 @@ func (p *plugin) check(ctx context.Context, r *report, n *node) {
 	if err = cmp.Or(err, out.decode(&checked)); err != nil {
 		r.add(n.Name, unreachable(err))
 	}
+
 	for _, f := range checked.Results {
 		if f.Level == "fail" {
 			f.Level = cmp.Or(f.FindingLevel, levelWarning)
@@ -181,25 +196,33 @@ func (p *plugin) check(ctx context.Context, r *report, n *node) {
 	}
 }
 
-// findStuckPods reports the pods that still wait for a sandbox after a failure, as with a wrong plugin directory,
-// which no agent can see. An empty namespace stands for all; those pods may only be waiting for the kubelet's
-// next attempt. The test's own pods have had their time, so they need no Event.
+// findStuckPods reports pods that still have no sandbox after a failed attempt. This catches causes that no agent can
+// see, such as a wrong plugin directory.
+//
+// An empty namespace means all; those pods get only a warning, as they may just be waiting for the kubelet to retry.
+// Any other namespace is the test's. Its pods have had time to start, so they count even without an Event.
 func (p *plugin) findStuckPods(ctx context.Context, r *report, namespace string) error {
 	events, err := list[corev1.Event](ctx, &p.api, namespace, "events", "", "reason=FailedCreatePodSandBox")
-	if err != nil || len(events) == 0 && namespace == "" {
+	if err != nil {
 		return err
 	}
+	if len(events) == 0 && namespace == "" {
+		return nil
+	}
+
 	level, withoutEvent := levelWarning, ""
 	if namespace != "" {
 		level, withoutEvent = levelNotReady, "has got no IP"
 	}
+
 	slices.SortFunc(events, func(a, b corev1.Event) int { return a.LastTimestamp.Compare(b.LastTimestamp.Time) })
 	latest := map[types.UID]string{}
 	for _, event := range events {
 		latest[event.InvolvedObject.UID] = event.Message
 	}
+
 	pods, err := list[corev1.Pod](ctx, &p.api, namespace, "pods", "", "status.phase=Pending")
-	stuck := map[string]string{} // one pod stands for its node
+	stuck := map[string]string{} // one example pod per node
 	for _, pod := range pods {
 		ordinary := !pod.Spec.HostNetwork && pod.Spec.RuntimeClassName == nil // others fail for reasons of their own
 		waits := pod.Status.PodIP == "" && pod.DeletionTimestamp == nil
@@ -208,6 +231,7 @@ func (p *plugin) findStuckPods(ctx context.Context, r *report, namespace string)
 			stuck[pod.Spec.NodeName] = fmt.Sprintf("pod %s/%s: %s", pod.Namespace, pod.Name, message)
 		}
 	}
+
 	for name, message := range stuck {
 		r.add(name, finding{
 			Level: level, Code: codePodNotStarted, Message: message,

@@ -47,7 +47,7 @@ type testbed struct {
 	sites  []*site
 }
 
-// createNamespace finishes even after Ctrl-C, because only the answer tells which namespace to delete.
+// createNamespace finishes even after Ctrl-C, because only the response tells us which namespace to delete.
 func (t *testbed) createNamespace(ctx context.Context) error {
 	t.space.GenerateName = testName + "-"
 	t.space.Labels = map[string]string{testLabel: "true", "pod-security.kubernetes.io/enforce": "restricted"}
@@ -65,7 +65,7 @@ func (t *testbed) deleteNamespace(ctx context.Context) {
 
 // populate creates the pods and Services.
 func (t *testbed) populate(ctx context.Context, nodes []*node) error {
-	// The namespace gets its default account only later.
+	// Use our own ServiceAccount, because a new namespace gets its default one only after a delay.
 	account := &corev1.ServiceAccount{ObjectMeta: metav1.ObjectMeta{Name: testName}}
 	if t.copyPullSecrets {
 		account.ImagePullSecrets = nodes[0].pod.Spec.ImagePullSecrets
@@ -78,6 +78,7 @@ func (t *testbed) populate(ctx context.Context, nodes []*node) error {
 	if err := send(ctx, t.post(t.space.Name, "serviceaccounts"), account); err != nil {
 		return err
 	}
+
 	for i, n := range nodes {
 		s := &site{node: n, client: t.newPod(n, fmt.Sprint("client-", i)), server: t.newPod(n, fmt.Sprint("server-", i))}
 		if i < mostServices && !t.skipServices {
@@ -85,6 +86,7 @@ func (t *testbed) populate(ctx context.Context, nodes []*node) error {
 		}
 		t.sites = append(t.sites, s)
 	}
+
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	create := func(resource string, object any) {
@@ -105,13 +107,14 @@ func (t *testbed) populate(ctx context.Context, nodes []*node) error {
 func (t *testbed) copySecret(ctx context.Context, name string) error {
 	var secret corev1.Secret
 	err := receive(ctx, t.get(t.agentNamespace, "secrets").Name(name), &secret)
-	if apierrors.IsNotFound(err) { // the kubelet does without it, too
+	if apierrors.IsNotFound(err) { // the kubelet also ignores a missing pull secret
 		t.report.skip("pull secret %s/%s, which does not exist", t.agentNamespace, name)
 		return nil
 	}
 	if err != nil {
 		return err
 	}
+
 	secret.ObjectMeta = metav1.ObjectMeta{Name: name}
 	return send(ctx, t.post(t.space.Name, "secrets"), &secret)
 }
@@ -123,7 +126,7 @@ func (t *testbed) newPod(n *node, name string) *corev1.Pod {
 		Name: "echo", Image: cmp.Or(t.image, n.container.Image), ImagePullPolicy: corev1.PullIfNotPresent,
 		Args:                     []string{"echo", listen, "-timeout=" + podLifetime.String()},
 		TerminationMessagePolicy: corev1.TerminationMessageFallbackToLogsOnError,
-		Resources: corev1.ResourceRequirements{ // full nodes must admit it
+		Resources: corev1.ResourceRequirements{ // request nothing, so that even a full node admits the pod
 			Requests: corev1.ResourceList{corev1.ResourceMemory: resource.Quantity{}},
 			Limits:   corev1.ResourceList{corev1.ResourceMemory: resource.MustParse("256Mi")},
 		},
@@ -137,6 +140,7 @@ func (t *testbed) newPod(n *node, name string) *corev1.Pod {
 	if path := t.executableOn(n); path != entrypoint {
 		container.Command = []string{path}
 	}
+
 	return &corev1.Pod{
 		ObjectMeta: metav1.ObjectMeta{Name: name, Labels: map[string]string{testLabel: name}},
 		Spec: corev1.PodSpec{
@@ -155,7 +159,7 @@ func (t *testbed) executableOn(n *node) string {
 	return n.executable()
 }
 
-// newService returns a Service with one pod, so that a failure has one path.
+// newService returns a Service with a single backend, so that a failure points to one path.
 func newService(pod *corev1.Pod) *corev1.Service {
 	return &corev1.Service{
 		ObjectMeta: metav1.ObjectMeta{Name: pod.Name},
@@ -166,7 +170,7 @@ func newService(pod *corev1.Pod) *corev1.Service {
 	}
 }
 
-// createPolicy closes all ports but the control. It names no peers, so agents need not watch other nodes' pods.
+// createPolicy denies ingress except to controlPort. It names no peers, so agents need not watch other nodes' pods.
 func (t *testbed) createPolicy(ctx context.Context) error {
 	open := []networkingv1.NetworkPolicyPort{{Port: pointer(intstr.FromInt32(controlPort))}}
 	policy := &networkingv1.NetworkPolicy{
@@ -187,6 +191,7 @@ func (t *testbed) awaitPods(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	current := map[string]corev1.PodStatus{}
 	for _, pod := range pods {
 		current[pod.Name] = pod.Status
@@ -194,11 +199,13 @@ func (t *testbed) awaitPods(ctx context.Context) (err error) {
 	for _, s := range t.sites {
 		s.client.Status, s.server.Status = current[s.client.Name], current[s.server.Name]
 	}
+
 	idle := filter(t.sites, func(s *site) bool { return s.unreadyPod() != nil })
 	if len(idle) == 0 {
 		return nil
 	}
-	t.report.miss("pods on %s, which did not start: %s", some(names(idle)), podTrouble(idle[0].unreadyPod()))
+
+	t.report.miss("pods on %s, which did not start: %s", abbreviate(names(idle)), podTrouble(idle[0].unreadyPod()))
 	if len(idle[0].pod.Spec.ImagePullSecrets) > 0 && !t.copyPullSecrets {
 		t.report.skip("the agents' pull secrets; if the image cannot be pulled, add --copy-pull-secrets")
 	}
@@ -216,7 +223,7 @@ func (s *site) unreadyPod() *corev1.Pod {
 	return nil
 }
 
-// poll calls done until it returns true or the time is over, and at least once. The caller sees what remains undone.
+// poll calls done at least once, until it returns true or the limit passes. The caller must check which happened.
 func poll(ctx context.Context, limit time.Duration, done func() bool) {
 	condition := func(context.Context) (bool, error) { return done(), nil }
 	_ = wait.PollUntilContextTimeout(ctx, pollInterval, limit, true, condition)

@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// How long probes keep trying. Only failures take that long, and denials.
+// These limit how long probes keep trying. Only failures and denials take that long.
 const (
 	podPatience     = 8 * time.Second
 	servicePatience = 20 * time.Second // kube-proxy and DNS must learn of the Service
@@ -28,6 +28,7 @@ func (p *plugin) test(ctx context.Context) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	nodes, old := p.testNodes(r)
 	if len(nodes) > 0 {
 		t := &testbed{plugin: p, report: r}
@@ -37,15 +38,18 @@ func (p *plugin) test(ctx context.Context) (int, error) {
 	} else {
 		r.miss("all traffic, because no node can run the test pods")
 	}
+
 	r.Suspects = suspects(r.Probes)
 	if len(r.Suspects) == 0 {
 		r.tolerateWarnings()
 	}
+
 	doubtful := append(old, filter(nodes, func(n *node) bool { return slices.Contains(r.Suspects, n.Name) })...)
 	if len(doubtful) > 0 && ctx.Err() == nil {
 		p.say("Asking the agents to check their nodes")
 		p.checkNodes(ctx, r, doubtful)
 	}
+
 	return p.print(ctx, r)
 }
 
@@ -54,20 +58,24 @@ func (p *plugin) testNodes(r *report) (chosen, old []*node) {
 	nodes := slices.Clone(r.Nodes)
 	omit := func(note func(string, ...any), reason string, matches func(*node) bool) {
 		if omitted := filter(nodes, matches); len(omitted) > 0 {
-			note("pods on %s: %s", some(names(omitted)), reason)
+			note("pods on %s: %s", abbreviate(names(omitted)), reason)
 		}
 		nodes = slices.DeleteFunc(nodes, matches)
 	}
+
 	omit(r.miss, "the node is not ready, or its agent does not answer", func(n *node) bool {
 		return !n.Ready || !n.answered
 	})
+
 	cordoned := func(n *node) bool { return n.object.Spec.Unschedulable }
 	if len(p.nodes) == 0 && len(filter(nodes, cordoned)) < len(nodes) { // a test pod would hold up a drain
 		omit(r.skip, "the node is cordoned; to include it, name it in --nodes", cordoned)
 	}
+
 	tooOld := func(n *node) bool { return n.old && p.image == "" }
 	old = filter(nodes, tooOld)
 	omit(r.miss, "the agent's image lacks the command echo; give a newer one with --image", tooOld)
+
 	return p.sample(r, nodes, "pods"), old
 }
 
@@ -77,6 +85,7 @@ func (t *testbed) run(ctx context.Context, nodes []*node) error {
 	}
 	defer t.deleteNamespace(ctx)
 	defer t.noteSkippedProbes()
+
 	t.say("Starting %d pods in namespace %s", 2*len(nodes), t.space.Name)
 	if err := t.populate(ctx, nodes); err != nil {
 		return err
@@ -87,11 +96,13 @@ func (t *testbed) run(ctx context.Context, nodes []*node) error {
 	if len(t.sites) == 1 {
 		t.report.skip("traffic between nodes, because only one has test pods")
 	}
+
 	// Later probes use only paths that work, so that one fault is not reported five times.
 	paths := t.tryPods(ctx)
 	if len(paths) == 0 {
 		return nil
 	}
+
 	if t.skipServices {
 		t.report.skip("Services and DNS, because of --skip-services")
 		return t.tryPolicy(ctx, paths)
@@ -100,7 +111,7 @@ func (t *testbed) run(ctx context.Context, nodes []*node) error {
 	return errors.Join(t.tryDNS(ctx), t.tryPolicy(ctx, paths))
 }
 
-// tryPods returns the probes that have connected.
+// tryPods probes pod-to-pod traffic, and returns the paths that work.
 func (t *testbed) tryPods(ctx context.Context) []*probe {
 	t.say("Trying pod to pod, with small and full-size packets")
 	probes := podProbes(t.sites)
@@ -108,12 +119,16 @@ func (t *testbed) tryPods(ctx context.Context) []*probe {
 		t.report.miss("all traffic, because the test pods have no IPs")
 	}
 	t.try(ctx, probes, "-to", podPatience)
+
+	// Once a probe has connected, any error belongs to the data transfer, which is reported separately.
 	var transfers []*probe
 	for _, one := range filter(probes, func(one *probe) bool { return one.connected }) {
 		transfer := one.next(kindTransfer)
-		transfer.Error, one.Error = one.Error, ""
+		transfer.Error = one.Error
+		one.Error = ""
 		transfers = append(transfers, transfer)
 	}
+
 	each(ctx, filter(probes, (*probe).failed), func(one *probe) {
 		t.excuseDenial(ctx, one, t.space.Name+"/"+one.to.server.Name, fmt.Sprint(mainPort))
 	})
@@ -126,6 +141,7 @@ func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
 	if size := len(t.sites); size > mostServices {
 		t.report.skip("Services and DNS on %d of %d nodes; to choose the nodes, use --nodes", size-mostServices, size)
 	}
+
 	var probes []*probe
 	for _, path := range filter(paths, func(path *probe) bool { return path.to.service != nil }) {
 		one := path.next(kindService)
@@ -134,6 +150,7 @@ func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
 			probes = append(probes, one)
 		}
 	}
+
 	t.try(ctx, probes, "-to", servicePatience)
 	t.report.Probes = append(t.report.Probes, probes...)
 }
@@ -156,6 +173,7 @@ func (t *testbed) tryDNS(ctx context.Context) error {
 		t.report.skip("DNS, because no server is ready: pod kube-system/%s: %s", servers[0].Name, podTrouble(&servers[0]))
 		return nil
 	}
+
 	t.say("Trying DNS")
 	var probes []*probe
 	for _, service := range t.report.Probes {
@@ -165,6 +183,7 @@ func (t *testbed) tryDNS(ctx context.Context) error {
 			probes = append(probes, one)
 		}
 	}
+
 	t.try(ctx, probes, "-resolve", servicePatience)
 	each(ctx, filter(probes, (*probe).failed), func(one *probe) {
 		t.excuseDenial(ctx, one, "kube-system/"+servers[ready].Name, "53/udp")
@@ -183,6 +202,7 @@ func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 	if len(probes) == 0 {
 		return nil
 	}
+
 	var existing struct{ Items []struct{} }
 	err := receive(ctx, t.get("", "networkpolicies").AbsPath(networkingAPI).Param("limit", "1"), &existing)
 	if err != nil {
@@ -193,38 +213,42 @@ func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 			"route for others; if there are none, add --first-policy")
 		return nil
 	}
+
 	t.say("Trying a NetworkPolicy")
 	if err := t.createPolicy(ctx); err != nil {
 		return err
 	}
+
 	pending := probes
 	poll(ctx, cmp.Or(t.policyPatience, t.timeout/2), func() bool {
 		t.try(ctx, pending, "-to", denialPatience)
 		pending = filter(pending, (*probe).failed)
 		return len(pending) == 0
 	})
+
 	each(ctx, pending, func(one *probe) { t.excusePolicy(ctx, one) })
 	t.report.Probes = append(t.report.Probes, probes...)
 	return nil
 }
 
-// enforcingSites returns the sites whose agent can explain a connection, which it can only if it enforces policies.
-// A cluster may do without policies, but not on some of its nodes.
+// enforcingSites returns the sites whose agent enforces policies, which shows in its ability to explain a connection.
+// A healthy cluster may have policies turned off, but only on all of its nodes.
 func (t *testbed) enforcingSites(ctx context.Context) []*site {
 	each(ctx, t.sites, func(s *site) {
 		_, s.unexplained = t.explanation(ctx, s.node, t.space.Name, s.client.Name, s.server.Name, fmt.Sprint(mainPort))
 	})
+
 	if others := filter(t.sites, func(s *site) bool { return s.unexplained != nil }); len(others) > 0 {
 		note := t.report.skip
 		if slices.ContainsFunc(t.sites, func(s *site) bool { return !errors.As(s.unexplained, new(refusal)) }) {
 			note = t.report.miss
 		}
-		note("NetworkPolicy on %s: %v", some(names(others)), others[0].unexplained)
+		note("NetworkPolicy on %s: %v", abbreviate(names(others)), others[0].unexplained)
 	}
 	return filter(t.sites, func(s *site) bool { return s.unexplained == nil })
 }
 
-// verdict returns what the agent of a node says about a probe's connection, or nothing if it cannot say.
+// verdict returns what a node's agent says about a probe's connection, or the zero value if it cannot say.
 func (t *testbed) verdict(ctx context.Context, n *node, one *probe, to, port string) policy.Connection {
 	e, err := t.explanation(ctx, n, t.space.Name, "-family="+strings.ToLower(one.Family), one.from.client.Name, to, port)
 	if err != nil {
@@ -233,7 +257,7 @@ func (t *testbed) verdict(ctx context.Context, n *node, one *probe, to, port str
 	return e.Connections[0]
 }
 
-// excuseDenial withdraws a failure that the cluster's own policies demand.
+// excuseDenial marks a failed probe as skipped if the cluster's own policies deny its connection.
 func (t *testbed) excuseDenial(ctx context.Context, one *probe, to, port string) {
 	c := t.verdict(ctx, one.to.node, one, to, port)
 	for _, d := range []policy.Decision{c.Egress, c.Ingress} {
@@ -243,15 +267,18 @@ func (t *testbed) excuseDenial(ctx context.Context, one *probe, to, port string)
 	}
 }
 
-// excusePolicy withdraws a failure if audit mode or a cluster policy overrides the test's NetworkPolicy.
+// excusePolicy marks a failed probe as skipped if audit mode or a cluster policy overrides the test's NetworkPolicy.
 func (t *testbed) excusePolicy(ctx context.Context, one *probe) {
 	if !one.connected {
 		t.excuseDenial(ctx, one, one.to.server.Name, fmt.Sprint(controlPort))
 		return
 	}
+
 	d := t.verdict(ctx, one.to.node, one, one.to.server.Name, fmt.Sprint(mainPort)).Ingress
-	if d.Verdict == policy.Audited || d.Verdict == policy.Allowed && d.Rule != nil && d.Rule.Tier == policy.Admin {
-		one.Skipped, one.optional = fmt.Sprintf("the connection is %s: %s", d.Verdict, d.Reason), true
+	allowedByAdmin := d.Verdict == policy.Allowed && d.Rule != nil && d.Rule.Tier == policy.Admin
+	if d.Verdict == policy.Audited || allowedByAdmin {
+		one.Skipped = fmt.Sprintf("the connection is %s: %s", d.Verdict, d.Reason)
+		one.optional = true
 	}
 }
 
@@ -262,6 +289,7 @@ func (t *testbed) noteSkippedProbes() {
 		if len(skipped) == 0 {
 			continue
 		}
+
 		note := t.report.skip
 		if slices.ContainsFunc(skipped, func(one *probe) bool { return !one.optional }) {
 			note = t.report.miss
