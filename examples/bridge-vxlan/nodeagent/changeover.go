@@ -17,7 +17,7 @@ import (
 
 // A changeover is the backend of a node that sends with one backend and receives with both.
 //
-// A running cluster passes four states, in either direction:
+// A running cluster moves through four states, in either direction:
 //
 //	VXLAN  ↔  VXLAN, also receives WireGuard  ↔  WireGuard, also receives VXLAN  ↔  WireGuard
 //
@@ -45,7 +45,7 @@ func (c *changeover) sender() overlay.DescribedBackend {
 // Name returns the name of the backend that sends.
 func (c *changeover) Name() string { return c.sender().Name() }
 
-// Overhead returns the greater one, so that pods have their MTU before their path changes.
+// Overhead returns the larger overhead of the two, so that pods get the lower MTU before their path changes.
 func (c *changeover) Overhead() int { return max(c.vxlan.Overhead(), c.wireguard.Overhead()) }
 
 // Targets implements [overlay.Backend].
@@ -61,7 +61,7 @@ func (c *changeover) forVXLAN(t overlay.Topology) overlay.Topology {
 	return t
 }
 
-// SetTopology begins with the sender, so that a running round cannot delete the routes of the other backend first.
+// SetTopology updates the sender first, so that a running round cannot delete the other backend's routes too early.
 func (c *changeover) SetTopology(t overlay.Topology) error {
 	if c.encrypts {
 		return errors.Join(c.wireguard.SetTopology(t), c.vxlan.SetTopology(c.forVXLAN(t)))
@@ -86,6 +86,7 @@ func (c *changeover) Contradicted(ctx context.Context, t overlay.Topology) ([]st
 	if err != nil {
 		return nil, err
 	}
+
 	more, err := c.vxlan.Contradicted(ctx, c.forVXLAN(t))
 	return slices.Compact(slices.Sorted(slices.Values(append(names, more...)))), err
 }
@@ -94,6 +95,7 @@ func (c *changeover) Contradicted(ctx context.Context, t overlay.Topology) ([]st
 func (c *changeover) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	var errs [2]error
 	var watching sync.WaitGroup
 	for i, b := range []overlay.Backend{c.vxlan, c.wireguard} {
@@ -114,14 +116,16 @@ func (c *changeover) Cleanup(ctx context.Context) error {
 // Close closes the connections to the kernel.
 func (c *changeover) Close() error { return errors.Join(c.vxlan.Close(), c.wireguard.Close()) }
 
-// Describe names the packets of VXLAN in both states, because only these need the protection of the filter.
-// The port of WireGuard only has to stay free.
+// Describe reports VXLAN's packets whichever backend sends, because only they need the filter's protection.
+// WireGuard's port only has to stay free.
 func (c *changeover) Describe() overlay.Description {
-	v, w, sender := c.vxlan.Describe(), c.wireguard.Describe(), c.sender().Describe()
+	v, w := c.vxlan.Describe(), c.wireguard.Describe()
+	sender := c.sender().Describe()
 	receiver := w
 	if c.encrypts {
 		receiver = v
 	}
+
 	mtu := func() int {
 		own := sender.MTU()
 		return min(own, cmp.Or(receiver.MTU(), own))
@@ -162,10 +166,10 @@ type formerBackend struct {
 var _ reconcile.Store[string, bool] = formerBackend{}
 
 // hooks returns a target that removes the backend: at once if the new backend has replaced it on this host, and
-// otherwise when the own node is known, because only then the new one can be set up.
+// otherwise once the local node is known, because only then can the new one be set up.
 //
-// The removal is a write in the first phase, and not a delete. So it precedes the rules of the filter, which no longer
-// protect the former tunnel, and a rollout does not wait for held deletes.
+// The removal is modeled as a write in the first phase, not as a delete. That way it happens before the filter's new
+// rules, which no longer protect the former tunnel, and a rollout does not wait for held deletes.
 func (f formerBackend) hooks(n *agent.Node, replaced bool) agent.Hooks {
 	table := reconcile.NewTable(formerTarget, f, reconcile.TableOptions[string, bool]{
 		Phase: -1,
@@ -176,12 +180,14 @@ func (f formerBackend) hooks(n *agent.Node, replaced bool) agent.Hooks {
 			return name + " is removed"
 		},
 	})
+
 	want := func() {
 		if !table.Synced() && (replaced || n.Self() != nil) {
 			table.Replace(map[string]bool{f.backend.Name(): false})
 		}
 	}
 	want()
+
 	return agent.Hooks{
 		Targets:  []reconcile.Target{table},
 		OnChange: func(overlay.Change) { want() },
@@ -225,6 +231,7 @@ func hasVXLAN(ctx context.Context, network string) (bool, error) {
 		return false, err
 	}
 	defer ns.Close()
+
 	links, err := ns.Snapshot(ctx)
 	return slices.ContainsFunc(links, func(l netif.Link) bool {
 		return l.Kind == "vxlan" && l.Alias == "cnikit vxlan "+network

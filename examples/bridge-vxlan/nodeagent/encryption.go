@@ -19,10 +19,10 @@ import (
 const (
 	defaultNetwork = "cnikit"
 
-	// sessionLife is the time after a handshake in which WireGuard accepts its keys.
+	// sessionLife is how long WireGuard accepts the session keys of a handshake.
 	sessionLife = 3 * time.Minute
 
-	// handshakeTimeout covers two tries of a handshake.
+	// handshakeTimeout covers two handshake attempts.
 	handshakeTimeout = 7 * time.Second
 
 	codePeerWithoutKey = "wireguard-peer-without-key"
@@ -49,23 +49,25 @@ type tunnelDetails struct {
 func (t *tunnel) details() any {
 	d := tunnelDetails{tunnelStep: t.step(), SkippedFrom: t.skippedFrom.Load()}
 	if t.uses(byWireGuard) {
-		keys, _ := wireguard.ReadKeys(t.encrypted.KeyFile) // the target of the device reports the error
+		keys, _ := wireguard.ReadKeys(t.encrypted.KeyFile) // the device's target reports the error
 		d.PublicKey, d.NextKey = keys.Current, keys.Next
 	}
 	return d
 }
 
-// tables returns the tables of the command status. After an error the one of the peers is empty; the target of the
-// device has the cause.
+// tables returns the tables for the status command. After an error the peer table is empty, and the device's target
+// reports the cause.
 func (t *tunnel) tables(self string) []agent.Table {
 	if !t.uses(byWireGuard) {
 		return nil
 	}
+
 	s, _ := t.status()
 	own := agent.Table{
 		Name: "tunnel", Columns: []string{"NODE", "SENDS", "ALSO RECEIVES", "PUBLIC KEY", "NEXT KEY"},
 		Rows: [][]string{{self, t.backend, t.alsoReceive, s.Keys.Current, s.Keys.Next}},
 	}
+
 	peers := agent.Table{
 		Name: "wireguard", Columns: []string{"PEER", "PUBLIC KEY", "ENDPOINT", "LAST HANDSHAKE", "RECEIVED", "SENT"},
 	}
@@ -85,15 +87,17 @@ func (t *tunnel) tables(self string) []agent.Table {
 }
 
 // checkHandshakes returns the reasons why a node that only receives WireGuard cannot send with it yet. Such a node
-// keeps a session with each peer. The pings of check cover a node that sends.
+// keeps a session with each peer. A node that already sends is covered by the check command's pings.
 func (t *tunnel) checkHandshakes(context.Context, agent.Config) error {
 	if t.alsoReceive != byWireGuard {
 		return nil
 	}
+
 	s, err := t.status()
 	if err != nil {
 		return fmt.Errorf("-also-receive=wireguard: %w", err)
 	}
+
 	var keyless, silent []string
 	for _, p := range s.Peers {
 		switch {
@@ -103,6 +107,7 @@ func (t *tunnel) checkHandshakes(context.Context, agent.Config) error {
 			silent = append(silent, p.Node)
 		}
 	}
+
 	fault := func(code string, nodes []string, symptom, fix string) error {
 		if len(nodes) == 0 {
 			return nil
@@ -121,12 +126,13 @@ func (t *tunnel) checkHandshakes(context.Context, agent.Config) error {
 	)
 }
 
-// missingRanges returns a finding if the pod ranges do not cover a Pod CIDR of this node. They then lack a family, or a
-// part of the cluster.
+// missingRanges returns a finding if -wireguard-pod-ranges does not cover one of this node's Pod CIDRs. The ranges then
+// lack an IP family, or part of the cluster.
 func (t *tunnel) missingRanges(self *overlay.Peer) reconcile.Findings {
 	if self == nil || t.backend != byWireGuard {
 		return nil
 	}
+
 	for _, cidr := range self.PodCIDRs {
 		covers := func(r netip.Prefix) bool { return r.Bits() <= cidr.Bits() && r.Contains(cidr.Addr()) }
 		if !slices.ContainsFunc(t.encrypted.PodRanges, covers) {
@@ -145,13 +151,16 @@ func (t *tunnel) missingRanges(self *overlay.Peer) reconcile.Findings {
 // others. Single silent peers may be down; the backend reports them as problems.
 func (t *tunnel) awaitHandshake(ctx context.Context, n *agent.Node) error {
 	const subject = "-backend=wireguard"
-	for again, since := time.Tick(time.Second), time.Now(); ; {
-		s, _ := t.status() // the target of the device reports the error
+	again := time.Tick(time.Second)
+	since := time.Now()
+	for {
+		s, _ := t.status() // the device's target reports the error
 		if slices.ContainsFunc(s.Peers, func(p wireguard.PeerStatus) bool { return !p.Handshake.IsZero() }) {
 			n.Warn(subject, nil)
 			<-ctx.Done()
 			return nil
 		}
+
 		var silence error
 		if !slices.ContainsFunc(s.Peers, func(p wireguard.PeerStatus) bool { return p.PublicKey != "" }) {
 			since = time.Now() // the backend has not dialed yet
@@ -163,6 +172,7 @@ func (t *tunnel) awaitHandshake(ctx context.Context, n *agent.Node) error {
 			}
 		}
 		n.Warn(subject, silence)
+
 		select {
 		case <-ctx.Done():
 			return nil

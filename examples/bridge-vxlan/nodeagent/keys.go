@@ -25,7 +25,8 @@ func keyFlag(f *flag.FlagSet, path *string) {
 		""+wireguard.DefaultKeyFile+", or wireguard-NETWORK.key there for another -network)")
 }
 
-// keyFile gives each network a key of its own, because an agent that returns to VXLAN removes the file.
+// keyFile returns the given path, or the network's default. Each network has its own key, because an agent that
+// returns to VXLAN removes the file.
 func keyFile(given, network string) string {
 	switch {
 	case given != "":
@@ -67,8 +68,9 @@ func (t *tunnel) serveKeyFile(w http.ResponseWriter, _ *http.Request) {
 	_ = json.NewEncoder(w).Encode(t.encrypted.KeyFile) // the client reports an incomplete answer
 }
 
-// findKeyFile asks the running agent. Without one, the tunnel devices name the network, and after a reboot only its key
-// is left. The default would be wrong after a migration, which keeps flannel's name for the network.
+// findKeyFile asks the running agent for its key file. Failing that, it takes the network's name from the tunnel
+// devices, or after a reboot looks for an existing key. Assuming the default would be wrong after a migration, which
+// keeps flannel's network name.
 func findKeyFile(ctx context.Context, call *agent.Invocation) (string, error) {
 	var path string
 	if call.Get(ctx, keyFilePage, &path) == nil {
@@ -125,6 +127,7 @@ into the node's "data" as "` + wireguard.PublicKeyData + `".`,
 			if err != nil {
 				return err
 			}
+
 			keys, err := wireguard.MakeKey(path)
 			if err != nil {
 				return err
@@ -159,6 +162,7 @@ repeating the command prints the same key.`,
 			if limit < 0 {
 				return &cni.FieldError{Key: "-wait", Value: limit.String(), Reason: "is negative", Fix: "use one such as 1m, or 0"}
 			}
+
 			return rotateKey(ctx, path, limit, call.Stdout)
 		},
 	}
@@ -169,6 +173,7 @@ func rotateKey(ctx context.Context, path string, limit time.Duration, stdout io.
 		return fmt.Errorf("%s does not exist, so this node does not use WireGuard; "+
 			"if it does, give the agent's -network or -wireguard-key-file", path)
 	}
+
 	keys, err := wireguard.Rotate(path)
 	if err != nil {
 		return err
@@ -176,6 +181,7 @@ func rotateKey(ctx context.Context, path string, limit time.Duration, stdout io.
 	if _, err := fmt.Fprintln(stdout, keys.Next); err != nil || limit == 0 {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for again := time.Tick(50 * time.Millisecond); ; {

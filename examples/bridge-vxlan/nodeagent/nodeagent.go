@@ -1,4 +1,4 @@
-// Package nodeagent is the program cnikit-agent: package overlay/agent with the backends VXLAN and WireGuard, and
+// Package nodeagent is the cnikit-agent program: package overlay/agent with the VXLAN and WireGuard backends, and
 // all features.
 //
 // See [Monitor the network], and the [reference] of commands, flags, metrics and exit codes.
@@ -23,14 +23,15 @@ import (
 	wireguardmetrics "github.com/cnikit/cnikit/overlay/wireguard/metrics"
 )
 
-// Main is the whole program. It ends the process. The command version prints version, or, if it is empty, the version
-// that the go command recorded in the executable.
+// Main runs the whole program and exits the process. The version command prints version or, if that is empty, the
+// version that the go command recorded in the executable.
 func Main(version string) { agent.Main(config(version)) }
 
-// config has all features, and each is off until a flag asks for it.
+// config returns the agent's configuration. It includes all features, each off until a flag enables it.
 func config(version string) agent.Config {
 	cluster := &kube.Cluster{Disabled: true, AgentSelector: "app.kubernetes.io/name=cnikit"}
 	tunnel := newTunnel()
+
 	var hooks *extensions.Host
 	fromCluster := func(n *agent.Node, dir string) (extension.Source, error) {
 		api, err := overlaykube.Config(cluster.Kubeconfig)
@@ -42,6 +43,7 @@ func config(version string) agent.Config {
 	hooks = extensions.New(extensions.Options{
 		Sources: map[string]func(*agent.Node, string) (extension.Source, error){"kube": fromCluster},
 	})
+
 	return agent.Config{
 		Program:  "cnikit-agent",
 		Version:  version,

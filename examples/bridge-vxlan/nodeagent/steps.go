@@ -37,16 +37,19 @@ func (s tunnelStep) String() string {
 
 // reaches reports whether nodes at the two steps receive each other's packets.
 func (s tunnelStep) reaches(other tunnelStep) bool {
-	return s.Backend == other.Backend || s.AlsoReceive != "" && other.AlsoReceive != ""
+	bothReceiveBoth := s.AlsoReceive != "" && other.AlsoReceive != ""
+	return s.Backend == other.Backend || bothReceiveBoth
 }
 
-// previousStep returns the step at which the nodes that a rollout has not reached yet must be. It is zero after a boot.
+// previousStep returns this node's step before the rollout, which is where the nodes not yet updated must still be.
+// It is zero after a reboot.
 func previousStep(c agent.Config) tunnelStep {
 	var status struct {
 		Features struct{ Tunnel tunnelDetails }
 	}
 	content, _ := os.ReadFile(c.StatusFile)
-	_ = json.Unmarshal(content, &status) // the devices stand in for a missing or older file
+	_ = json.Unmarshal(content, &status) // with a missing or older file, we fall back to the devices
+
 	switch last := status.Features.Tunnel; {
 	case last.SkippedFrom != nil:
 		return *last.SkippedFrom
@@ -56,12 +59,14 @@ func previousStep(c agent.Config) tunnelStep {
 	return stepOfDevices(c.Network)
 }
 
+// stepOfDevices infers the step from the network's tunnel devices on this host.
 func stepOfDevices(network string) tunnelStep {
 	ns, err := netif.Current()
 	if err != nil {
 		return tunnelStep{}
 	}
 	defer ns.Close()
+
 	links, _ := ns.Links() // the backend reports the error
 	find := func(backend string) int {
 		return slices.IndexFunc(links, func(l netif.Link) bool { return l.Alias == "cnikit "+backend+" "+network })
@@ -75,11 +80,13 @@ func stepOfDevices(network string) tunnelStep {
 	case wireguard < 0:
 		return tunnelStep{Backend: byVXLAN}
 	}
+
+	// Both devices exist. VXLAN has routes to peers only while it sends.
 	routes, _ := ns.On(links[vxlan]).Routes()
 	if slices.ContainsFunc(routes, func(r netif.Route) bool { return r.Via.IsValid() }) {
-		return tunnelStep{byVXLAN, byWireGuard}
+		return tunnelStep{Backend: byVXLAN, AlsoReceive: byWireGuard}
 	}
-	return tunnelStep{byWireGuard, byVXLAN}
+	return tunnelStep{Backend: byWireGuard, AlsoReceive: byVXLAN}
 }
 
 // stepGuard returns the feature that stops a rollout which skips a step. The chart's own check needs a live cluster, so
@@ -90,6 +97,7 @@ func (t *tunnel) stepGuard() agent.Feature {
 		if t.interruptTraffic || previous.Backend == "" || previous.reaches(t.step()) {
 			return agent.Hooks{}, nil
 		}
+
 		t.skippedFrom.Store(&previous)
 		run := func(ctx context.Context) error {
 			again := time.Tick(3 * time.Second)
@@ -100,6 +108,7 @@ func (t *tunnel) stepGuard() agent.Feature {
 				case <-again:
 				}
 			}
+
 			t.skippedFrom.Store(nil)
 			n.Refresh()
 			return nil
@@ -137,11 +146,12 @@ func hasSettled(s reconcile.Status, backend overlay.Backend) bool {
 	})
 }
 
-// mostPeersAnswer reports whether the cluster has followed this node after all. It connects to the tunnel addresses of
-// a sample of the peers: unlike a ping that needs no capability, and a refusal proves both directions.
+// mostPeersAnswer reports whether the cluster has followed this node after all. It dials the tunnel addresses of a
+// sample of peers over TCP. Unlike a ping, that needs no capability, and even a refusal proves both directions work.
 func mostPeersAnswer(ctx context.Context, t overlay.Topology) bool {
 	const mostPeers, discardPort = 20, 9
 	sample := min(len(t.Peers), mostPeers)
+
 	var answers atomic.Int64
 	var dialing sync.WaitGroup
 	for i := range sample {
@@ -161,5 +171,6 @@ func mostPeersAnswer(ctx context.Context, t overlay.Topology) bool {
 		})
 	}
 	dialing.Wait()
+
 	return t.Self != nil && (sample == 0 || 2*int(answers.Load()) > sample)
 }

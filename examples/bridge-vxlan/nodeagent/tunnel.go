@@ -28,11 +28,11 @@ const (
 	byWireGuard = "wireguard"
 )
 
-// linger keeps a former tunnel open for agents that see the last advertisement late: they repeat a
-// failed request to the API server within a minute.
+// linger is how long a former tunnel stays open for agents that see our latest advertisement late. They retry a failed
+// API request within a minute.
 const linger = 2 * time.Minute
 
-// A tunnel makes the backend from its flags. The flags of an unused backend are accepted, so that only -backend and
+// A tunnel builds the backend from its flags. The flags of an unused backend are accepted, so that only -backend and
 // -also-receive change during a rollout.
 type tunnel struct {
 	backend, alsoReceive string
@@ -116,11 +116,16 @@ func (t *tunnel) configure(a *agent.Config) error {
 	if err := t.validateKinds(); err != nil {
 		return err
 	}
-	v, w := t.plain, t.encrypted
-	v.Network, v.MTU, v.MinimumMTU = a.Network, a.MTU, t.minimumMTU
+
+	v := t.plain
+	v.Network = a.Network
+	v.MTU, v.MinimumMTU = a.MTU, t.minimumMTU
 	v.SkipChecksumOffload = !t.checksumOffload
 	v.Masqueraded = !a.Filter.SkipMasquerade && !coversHost(a.Filter.KeepSource, a.Conflist.Bridge)
-	w.Network, w.KeyFile = a.Network, keyFile(w.KeyFile, a.Network)
+
+	w := t.encrypted
+	w.Network = a.Network
+	w.KeyFile = keyFile(w.KeyFile, a.Network)
 	if t.uses(byWireGuard) {
 		w.MTU, w.MinimumMTU = a.MTU, t.minimumMTU
 	} else {
@@ -130,10 +135,13 @@ func (t *tunnel) configure(a *agent.Config) error {
 	if w.ReceiveOnly {
 		w.PodRanges = nil
 	}
-	t.encrypted.KeyFile, t.both.encrypts = w.KeyFile, !w.ReceiveOnly
+	t.encrypted.KeyFile = w.KeyFile
+	t.both.encrypts = !w.ReceiveOnly
+
 	if err := cmp.Or(validateVXLAN(v), validateWireGuard(w)); err != nil {
 		return err
 	}
+
 	var err error
 	t.both.vxlan, err = vxlan.New(v)
 	if err != nil {
@@ -143,14 +151,19 @@ func (t *tunnel) configure(a *agent.Config) error {
 	if err != nil {
 		return err
 	}
-	a.Filter.Linger, a.Backend = linger, t.both.sender()
-	// Connections that begin a step before the node sends with WireGuard then survive that change.
+
+	a.Backend = t.both.sender()
+	a.Filter.Linger = linger
+	// Start translating one step before the node sends with WireGuard, so that connections opened then survive the switch.
 	a.Filter.TranslateSources = a.Filter.TranslateSources || t.uses(byWireGuard)
 	if t.alsoReceive == "" && !t.uninstalling {
 		return nil
 	}
+
+	// A changeover and an uninstall both need the two backends together.
 	device := t.both.vxlan.Describe().Device
-	a.Backend, a.Filter.Inside = &t.both, append(a.Filter.Inside, device, w.Device)
+	a.Backend = &t.both
+	a.Filter.Inside = append(a.Filter.Inside, device, w.Device)
 	if !t.uninstalling {
 		return t.validatePair(device)
 	}
@@ -162,11 +175,13 @@ func coversHost(prefixes []netip.Prefix, bridge string) bool {
 	if len(prefixes) == 0 {
 		return false
 	}
+
 	ns, err := netif.Current()
 	if err != nil {
 		return true
 	}
 	defer ns.Close()
+
 	links, err := ns.Links()
 	return err != nil || slices.ContainsFunc(links, func(link netif.Link) bool {
 		if link.Name == bridge || strings.HasPrefix(link.Alias, "cnikit") {
@@ -181,6 +196,7 @@ func (t *tunnel) validateKinds() error {
 	refuse := func(flag, value, reason, fix string) error {
 		return &cni.FieldError{Key: flag, Value: value, Reason: reason, Fix: fix}
 	}
+
 	switch direct := t.flags.Lookup("direct"); {
 	case t.backend != byVXLAN && t.backend != byWireGuard:
 		return refuse("-backend", t.backend, "is not known", "use vxlan or wireguard")
@@ -194,7 +210,7 @@ func (t *tunnel) validateKinds() error {
 	return nil
 }
 
-// validatePair refuses values that only one of two running backends can have.
+// validatePair rejects a port or device name that the two running backends would share.
 func (t *tunnel) validatePair(vxlanDevice string) error {
 	switch w := t.encrypted; {
 	case w.Port == t.plain.Port:
@@ -205,11 +221,12 @@ func (t *tunnel) validatePair(vxlanDevice string) error {
 	return nil
 }
 
-// validateVXLAN returns the first error of the configuration under the name of its flag. It refuses 0, with which
-// the backend would use its default.
+// validateVXLAN returns the configuration's first error, under the name of its flag. It also rejects a VNI or port of
+// 0, which the backend would silently replace with its default.
 func validateVXLAN(c vxlan.Config) error {
 	given := map[string]any{"vni": c.VNI, "port": c.Port}
 	c.VNI, c.Port = cmp.Or(c.VNI, -1), cmp.Or(c.Port, -1)
+
 	var field *vxlan.FieldError
 	if !errors.As(c.Validate(), &field) {
 		return nil
@@ -221,10 +238,12 @@ func validateVXLAN(c vxlan.Config) error {
 func validateWireGuard(c wireguard.Config) error {
 	given := map[string]any{"port": c.Port}
 	c.Port = cmp.Or(c.Port, -1)
+
 	var field *wireguard.FieldError
 	if !errors.As(c.Validate(), &field) {
 		return nil
 	}
+
 	names := map[string]string{
 		"mtu": "mtu", "network": "network", "keyFile": "wireguard-key-file", "podRanges": "wireguard-pod-ranges",
 	}
@@ -244,6 +263,7 @@ func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 		former = formerBackend{backend: t.both.vxlan, present: present}
 		h = former.hooks(n, replaced)
 	}
+
 	if t.backend == byWireGuard {
 		h.Run = func(ctx context.Context) error { return t.awaitHandshake(ctx, n) }
 	}
@@ -259,7 +279,7 @@ func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 	return h, nil
 }
 
-// number is the value of a flag: a decimal integer. Package flag would read 0100 as 64.
+// number is an integer flag that is decimal unless it starts with 0x. Package flag would read 0100 as 64.
 type number int
 
 var _ flag.Value = (*number)(nil)
@@ -275,6 +295,7 @@ func (n *number) Set(s string) error {
 	if err != nil {
 		return errors.New("it is not a whole number")
 	}
+
 	*n = number(v)
 	return nil
 }
@@ -282,7 +303,7 @@ func (n *number) Set(s string) error {
 // String implements [flag.Value].
 func (n *number) String() string { return strconv.Itoa(int(*n)) }
 
-// prefixes is the value of a flag: prefixes with commas between them. A repeated flag adds to them.
+// prefixes is a flag with comma-separated prefixes. Repeating the flag appends to them.
 type prefixes []netip.Prefix
 
 var _ flag.Value = (*prefixes)(nil)
