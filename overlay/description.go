@@ -2,23 +2,23 @@ package overlay
 
 import "github.com/cnikit/cnikit/reconcile"
 
-// A DescribedBackend is a [Backend] that says what it is. Package overlay/filter protects its packets, and package
-// overlay/agent derives the MTU of pods, readiness and warnings from it.
+// A DescribedBackend is a [Backend] that describes itself. Package overlay/filter uses the description to protect its
+// packets, and package overlay/agent derives the pod MTU, readiness and warnings from it.
 type DescribedBackend interface {
 	Backend
 	// Describe returns the same description on each call, without I/O.
 	Describe() Description
 }
 
-// A Description has the facts of a backend. The zero value describes a backend that routes the packets of pods
+// A Description lists a backend's properties. The zero value describes a backend that routes pod traffic
 // without a tunnel. Any function may be nil; all may be called from any goroutine, and may read the kernel.
 type Description struct {
 	Packets Packets // between nodes
-	// SecondPort is the UDP port of another tunnel on which the node receives, as during a change of the backend;
+	// SecondPort is the UDP port of another tunnel on which the node receives, for example while it changes backends;
 	// 0: none. That tunnel must verify its senders: package overlay/filter keeps its port free, but drops nothing.
 	SecondPort int
 
-	Device     string // name of the interface that leads to the pods of other nodes; empty: the underlay does
+	Device     string // name of the interface that leads to other nodes' pods; empty: the underlay does
 	DeviceKind string // of that interface, as in "ip link add type vxlan"
 
 	// ChecksumOffload means that the device offloads checksums, and that the backend can be configured not to. An agent
@@ -26,21 +26,21 @@ type Description struct {
 	ChecksumOffload bool
 
 	// Authenticated means that the tunnel verifies the senders of its packets. Package overlay/filter then admits them
-	// from any address, so that peers may send from other addresses than their own.
+	// from any address, so a peer's source IP may differ from its node address.
 	Authenticated bool
 	// Encrypted means that packets for the pods of other nodes must not leave unencrypted.
 	Encrypted bool
 
-	// TunnelAddresses means that each node has the network address of its Pod CIDRs, such as 10.1.2.0 in
-	// 10.1.2.0/24. Agents ping these addresses to test the path of pods.
+	// TunnelAddresses means that each node owns the network address of its Pod CIDRs, such as 10.1.2.0 in
+	// 10.1.2.0/24. Agents ping these addresses to test the path that pod traffic takes.
 	TunnelAddresses bool
 
-	// Roaming means that the backend tells peers apart by other means than their addresses, and answers each at the
-	// source of its packets. Nodes may then share a public address, or lack one and only dial out; see [Peer].Private.
+	// Roaming means that the backend identifies peers by something other than their addresses, and replies to wherever
+	// their packets come from. Nodes may then share a public address, or lack one and only dial out; see [Peer].Private.
 	Roaming bool
 
-	// ChecksRoutes means that Findings reports foreign routes and routing rules that take packets for pods. Otherwise
-	// agents look for them, and take a route for the backend's if it leads to Device or to the peer's address.
+	// ChecksRoutes means that Findings reports foreign routes and routing rules that capture pod traffic. Otherwise
+	// agents look for them, and assume that a route is the backend's if it leads to Device or to the peer's address.
 	ChecksRoutes bool
 
 	// Essential has the targets that must converge before a pod is attached. Omit targets that can fail for
@@ -49,8 +49,8 @@ type Description struct {
 	// Local has the other targets whose failures concern this host and not single peers. Agents warn of them.
 	Local []reconcile.Target
 
-	// MTU returns the greatest MTU of pods in bytes, or 0 while it is undetermined. If it is nil, that is the MTU
-	// of the link with the node's address, less the overhead.
+	// MTU returns the largest pod MTU in bytes, or 0 while it is undetermined. If MTU is nil, pods get the MTU of the
+	// link with the node's address, minus the overhead.
 	MTU func() int
 	// Obstacles returns the reasons why the backend cannot work on this host, joined; each should be or wrap a
 	// [reconcile.Finding]. It does not change the host.
@@ -75,7 +75,7 @@ type Description struct {
 	MinorFindings func() reconcile.Findings
 }
 
-// Packets describes the packets of a tunnel. The zero value means that the packets of pods are not encapsulated.
+// Packets describes a tunnel's packets. The zero value means that pod traffic is not encapsulated.
 type Packets struct {
 	Port int // UDP port on which the node receives them
 	// VNI is the network identifier, if the packets have a VXLAN header; then other networks can share the port.
@@ -87,8 +87,8 @@ type Packets struct {
 	Protocol int
 }
 
-// Describe returns the description of a backend, and whether it has one. A backend that wraps another one passes
-// its description on with a method Describe, or with a method Unwrap() Backend.
+// Describe returns a backend's description, and whether it has one. A backend that wraps another passes the
+// description on by implementing either Describe or Unwrap() Backend.
 func Describe(b Backend) (Description, bool) {
 	for {
 		switch known := b.(type) {
