@@ -25,9 +25,9 @@ func newProblem(code, subject string, cause error, fix string) error {
 
 func (p problem) Unwrap() []error { return []error{p.Finding, p.cause} }
 
-// Problems returns the errors of [Policy.Validate] and [ClusterPolicy.Validate] for all policies, and an error for each
-// policy that fails closed because it exceeds the limits of this node, sorted. They also say why denied packets are not
-// counted or not logged. Each wraps a [reconcile.Finding].
+// Problems returns the current problems, sorted: the errors of [Policy.Validate] and [ClusterPolicy.Validate] for all
+// policies, an error for each policy that fails closed because it exceeds this node's budget, and any reason why denied
+// packets are not counted or not logged. Each wraps a [reconcile.Finding].
 func (e *Enforcer) Problems() (problems []error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -53,6 +53,7 @@ func (e *Enforcer) noteProblems() {
 		return
 	}
 	e.index.problemsStale = false
+
 	problems := slices.Collect(maps.Values(e.index.invalid))
 	problems = slices.AppendSeq(problems, maps.Values(e.index.faults))
 	for _, r := range e.index.rules.refused {
@@ -61,6 +62,7 @@ func (e *Enforcer) noteProblems() {
 	if err := e.reportingProblem(); err != nil {
 		problems = append(problems, err)
 	}
+
 	byText := func(a, b error) int { return cmp.Compare(a.Error(), b.Error()) }
 	slices.SortFunc(problems, byText)
 	if slices.CompareFunc(problems, e.problems, byText) != 0 {
@@ -75,6 +77,7 @@ func (e *Enforcer) reportingProblem() error {
 		cause := fmt.Errorf("denied packets are not %s: %w", what, errors.ErrUnsupported)
 		return newProblem(code, "", cause, "load the modules "+modules+", and restart the agent")
 	}
+
 	switch e.want.lacks {
 	case lacksCounters:
 		return missing(codes.DenialsNotCounted, "counted or logged", "nft_objref and nft_counter")

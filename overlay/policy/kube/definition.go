@@ -25,7 +25,7 @@ const (
 	clusterPlural  = "clusternetworkpolicies"
 	definitionName = clusterPlural + "." + clusterGroup
 
-	guessPause = 5 * time.Second // at least, between two searches at a server that lacks the API for CRDs
+	guessPause = 5 * time.Second // the minimum between two tries of all versions, on a server without the CRD API
 )
 
 // clusterVersions returns the versions that ConvertClusterPolicy reads, the preferred one first.
@@ -54,17 +54,19 @@ type definition struct {
 func (d *definition) DeepCopyObject() runtime.Object {
 	c := *d
 	d.DeepCopyInto(&c.ObjectMeta)
-	c.Spec.Versions, c.Status.Conditions = slices.Clone(d.Spec.Versions), slices.Clone(d.Status.Conditions)
+	c.Spec.Versions = slices.Clone(d.Spec.Versions)
+	c.Status.Conditions = slices.Clone(d.Status.Conditions)
 	return &c
 }
 
-// A servedAPI is the way in which the API server serves ClusterNetworkPolicies. The zero value: it does not.
+// A servedAPI says how the API server serves ClusterNetworkPolicies. The zero value means that it does not.
 type servedAPI struct {
 	version string // to watch
 	unknown string // the served versions, if all are unknown
-	guessed bool   // the server lacks the API for CRDs
+	guessed bool   // the server has no CRD API, so we try each version
 }
 
+// servedAPIOf picks the version to watch from the CRD. wanted is false until the CRD is established.
 func servedAPIOf(d *definition) (_ servedAPI, wanted bool) {
 	var served []string
 	for _, v := range d.Spec.Versions {
@@ -72,10 +74,14 @@ func servedAPIOf(d *definition) (_ servedAPI, wanted bool) {
 			served = append(served, v.Name)
 		}
 	}
+
 	established := false // before that, the API server does not accept objects
 	for _, c := range d.Status.Conditions {
-		established = established || c.Type == "Established" && c.Status == "True"
+		if c.Type == "Established" && c.Status == "True" {
+			established = true
+		}
 	}
+
 	for _, v := range clusterVersions() {
 		if slices.Contains(served, v) {
 			return servedAPI{version: v}, established
@@ -84,16 +90,15 @@ func servedAPIOf(d *definition) (_ servedAPI, wanted bool) {
 	return servedAPI{unknown: fmt.Sprint(served)}, established
 }
 
-// latestAPI is the store for the one definition. It is nil until the first list.
+// latestAPI is the watch store for the one CRD. It holds nil until the first list.
 type latestAPI struct{ atomic.Pointer[servedAPI] }
 
 func (l *latestAPI) Replace(all []servedAPI, _ string) { l.Set(append(all, servedAPI{})[0]) }
 func (l *latestAPI) Set(o servedAPI) bool              { l.Store(&o); return true }
 func (l *latestAPI) Delete(servedAPI) bool             { return l.Set(servedAPI{}) }
 
-// addClusterPolicies watches the definition, and the policies while it exists. Unlike repeated requests for the
-// policies, this watch notices them at once and does not load the API server. It also distinguishes an absent
-// definition from one of another version.
+// addClusterPolicies watches the CRD, and the policies while it exists. Unlike polling for the policies, this notices
+// them at once and does not load the API server. It also tells a missing CRD from one with another version.
 func (j *join) addClusterPolicies() error {
 	resource := kubewatch.Resource{
 		Group: "apiextensions.k8s.io", Kind: "CustomResourceDefinition", Name: "customresourcedefinitions",
@@ -103,19 +108,23 @@ func (j *join) addClusterPolicies() error {
 	if err != nil {
 		return err
 	}
+
 	j.run.loops = append(j.run.loops, func(ctx context.Context) {
 		var latest latestAPI
 		var watched *servedAPI
 		stop := func() {}
 		watcher.Run(ctx, &latest, func(failure kubewatch.Failure) {
 			now := latest.Load()
-			// After a guess, the requests for the policies report the outages, and notice their end sooner.
+			// Once we are guessing, the policy requests report outages, and they notice a recovery sooner.
 			if now == nil && (watched != nil || apierrors.IsNotFound(failure.Err)) {
-				now, failure = &servedAPI{guessed: true}, kubewatch.Failure{}
+				now = &servedAPI{guessed: true}
+				failure = kubewatch.Failure{}
 			}
+
 			if now != nil && (watched == nil || *now != *watched) {
 				stop()
-				watched, stop = now, spawn(ctx, func(ctx context.Context) { j.watchServedAPI(ctx, *now) })
+				watched = now
+				stop = spawn(ctx, func(ctx context.Context) { j.watchServedAPI(ctx, *now) })
 			}
 			j.run.report(resource.Name, failure)
 		})
@@ -166,21 +175,24 @@ func (j *join) clearClusterPolicies() {
 	j.run.report(clusterPlural, kubewatch.Failure{})
 }
 
-// watchVersion returns when ctx ends, or after an error for which final is true.
+// watchVersion watches one API version of the policies, until ctx ends or final returns true for an error.
 func (j *join) watchVersion(ctx context.Context, version string, final func(error) bool) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	resource := kubewatch.Resource{
 		Group: clusterGroup, Version: version, Kind: "ClusterNetworkPolicy", Name: clusterPlural,
 		Urgent:   j.run.opts.Waiting,
 		NotFound: "the CRD " + definitionName + " may have just changed; " + kubewatch.Again,
 	}
 	report := func(failure kubewatch.Failure) { j.run.report(clusterPlural, failure) }
+
 	retryStart(ctx, func(ctx context.Context) error {
 		watcher, err := newWatcher(j.run.Source, resource, clusterPolicyOf)
 		if err != nil {
 			return err
 		}
+
 		q := &queue[policy.ClusterPolicy]{keyOf: clusterPolicyKey}
 		return watcher.Feed(ctx, q, func(failure kubewatch.Failure) {
 			if final(failure.Err) {
@@ -193,7 +205,7 @@ func (j *join) watchVersion(ctx context.Context, version string, final func(erro
 	}, report)
 }
 
-// A clusterObject is a ClusterNetworkPolicy. A fault in its spec does not fail the list.
+// A clusterObject is a ClusterNetworkPolicy. Its spec is untyped, so that a malformed one does not fail the whole list.
 type clusterObject struct {
 	metav1.TypeMeta   `json:",inline"`
 	metav1.ObjectMeta `json:"metadata"`
