@@ -17,8 +17,8 @@ const (
 	quietTime  = 20 * time.Second // before the pods are listed, which is expensive in a large cluster
 )
 
-// rollout follows a DaemonSet of the chart. The --wait of helm ends while maxUnavailable of the pods are not ready, and
-// "kubectl rollout status" has only a total timeout and refuses the strategy OnDelete.
+// rollout follows one of the chart's DaemonSets. Helm's --wait returns while up to maxUnavailable pods are still not
+// ready, and "kubectl rollout status" has only a total timeout and rejects the OnDelete strategy.
 type rollout struct {
 	job     *job
 	context string
@@ -39,8 +39,8 @@ type progress struct {
 	Available  int `json:"numberAvailable"`
 }
 
-// await reports whether all pods are updated, which the strategy OnDelete leaves to the user. If the rollout stalls,
-// the error has the cause.
+// await waits for the rollout and reports whether all pods are updated; the OnDelete strategy leaves that to the user.
+// If the rollout stalls, the error says why.
 func (r rollout) await(ctx context.Context) (updated bool, err error) {
 	seen := map[progress]bool{} // a pod that flaps makes no progress
 	progressed, active := time.Now(), time.Now()
@@ -55,6 +55,7 @@ func (r rollout) await(ctx context.Context) (updated bool, err error) {
 				return ds.Status.Updated >= ds.Status.Desired, nil
 			}
 		}
+
 		pause := time.Second
 		if time.Since(progressed) >= quietTime {
 			pause = 10 * time.Second
@@ -68,6 +69,7 @@ func (r rollout) await(ctx context.Context) (updated bool, err error) {
 				return false, errors.Join(stalled, err, listErr)
 			}
 		}
+
 		select {
 		case <-ctx.Done():
 			return false, ctx.Err()
@@ -80,6 +82,7 @@ func (r rollout) await(ctx context.Context) (updated bool, err error) {
 func (r rollout) report(ds daemonSet) bool {
 	s := ds.Status
 	fmt.Fprintf(r.job.stdout, "%s: %d of %d nodes updated, %d ready\n", r.name, s.Updated, s.Desired, s.Available)
+
 	if ds.Spec.UpdateStrategy.Type == "OnDelete" && s.Updated < s.Scheduled {
 		fmt.Fprintln(r.job.stdout, "updateStrategy is OnDelete: delete the agent's pod on each node to update it, "+
 			"then run \"kubectl cnikit test\"")
@@ -137,6 +140,7 @@ func (r rollout) causes(ctx context.Context, pods []pod) string {
 	if len(pods) == 0 {
 		return r.show(ctx, "events", "--for=daemonset/"+r.name)
 	}
+
 	const most = 3
 	var lines []string
 	for _, p := range pods[:min(len(pods), most)] {
@@ -151,8 +155,10 @@ func (r rollout) causes(ctx context.Context, pods []pod) string {
 	return strings.Join(lines, "\n")
 }
 
+// cause explains why a pod is not ready.
 func (r rollout) cause(ctx context.Context, p pod) string {
-	name, c := p.Metadata.Name, p.blocker()
+	name := p.Metadata.Name
+	c := p.blocker()
 	switch {
 	case p.Metadata.DeletionTimestamp != "":
 		return "it is still terminating; check that the node is up"
@@ -164,10 +170,13 @@ func (r rollout) cause(ctx context.Context, p pod) string {
 		crash := c.LastState.Terminated
 		return strings.Join([]string{c.State.Waiting.Reason, c.State.Waiting.Message, crash.Reason, crash.Message}, "\n")
 	}
+
+	// The container is running, so ask the agent what blocks it.
 	var status struct{ Blockers []string }
 	cmd := r.job.command(ctx, "kubectl", r.args("exec", name, "-c", c.Name, "--", "cnikit-agent", "status", "-json")...)
 	cmd.Stdout, cmd.Stderr = nil, nil
 	out, _ := cmd.Output() // status also fails if the node is not ready
+
 	err := json.Unmarshal(out, &status)
 	if err != nil || len(status.Blockers) == 0 {
 		return r.show(ctx, "logs", name, "-c", c.Name, "--tail=15")
