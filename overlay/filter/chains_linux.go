@@ -18,8 +18,8 @@ const dropUnknownSources = "drop tunnel packets of unknown nodes"
 // layOut adds the chains. Earlier releases rewrite only the ones named here, so another chain at a hook stays in force
 // after a rollback, and must be harmless then.
 //
-// Each packet of a pod passes seven of these chains on its way to another node, and a look-up in a set costs about half
-// a percent of that way. So the usual packets leave each chain at its first rules.
+// Each pod packet passes seven of these chains on its way to another node, and a set lookup adds about half a percent
+// to the cost of that path. So the usual packets leave each chain at its first rules.
 func (t *table) layOut() {
 	prerouting := t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw))
 	output := t.Chain("output", nft.Filter(nft.Output, ruleset.PriorityRaw))
@@ -39,6 +39,7 @@ func (t *table) layOut() {
 		if !t.config.noFIB {
 			t.learnUplinks(prerouting)
 		}
+
 		t.passNodes(input)
 		t.selectTunnels(input, toNode)
 		t.selectTunnels(forward, through)
@@ -48,13 +49,16 @@ func (t *table) layOut() {
 			t.excludeUnknownSources(toNode)
 		}
 	}
+
 	t.translateOthers(post)
 	if !t.config.keepSources {
 		t.masquerade(post)
 	}
+
 	t.OmitEmpty(prerouting, output, input, forward)
 }
 
+// tunnels returns the configured tunnel and the others in use. A tunnel for IPv6-in-IP also covers IPv4-in-IP.
 func (t *table) tunnels() []tunnelID {
 	all := []tunnelID{t.config.tunnel}
 	if t.config.tunnel.Protocol == tunnels.IPv6InIP {
@@ -63,30 +67,32 @@ func (t *table) tunnels() []tunnelID {
 	return append(all, t.config.others...)
 }
 
-// entrances returns the ports of all tunnels, sorted, or their protocols.
-func (t *table) entrances() (all []tunnelID) {
+// portsOrProtocols returns the distinct ports of all tunnels, sorted, or their IP protocols.
+func (t *table) portsOrProtocols() (all []tunnelID) {
 	for _, port := range t.config.peerPorts {
 		all = append(all, tunnelID{Port: port})
 	}
 	for _, u := range t.tunnels() {
 		all = append(all, tunnelID{Port: u.Port, Protocol: u.Protocol})
 	}
+
 	slices.SortStableFunc(all, func(a, b tunnelID) int { return a.Port - b.Port })
 	return slices.Compact(all)
 }
 
-// passOtherPorts accepts the packets that the later rules of the chains cannot match. It does not test the protocol
-// of a port, because the kernel compares two bytes of a packet without a call.
+// passOtherPorts accepts the packets that the later rules of the chains cannot match. It tests the port without the
+// protocol, because the kernel compares two packet bytes without a function call.
 func (t *table) passOtherPorts(chains ...ruleset.Chain) {
 	var others nft.Expr
 	comment := "pass packets to other ports"
-	for _, u := range t.entrances() {
+	for _, u := range t.portsOrProtocols() {
 		other := nft.IsNot(nft.Port, portBytes(u.Port)...)
 		if u.Protocol != 0 {
 			comment, other = "pass packets of other protocols", nft.IsNot(nft.Protocol, byte(u.Protocol))
 		}
 		others = append(others, other...)
 	}
+
 	for _, c := range chains {
 		c.Rule(comment, others, nft.Accept())
 	}
@@ -99,12 +105,14 @@ func (t *table) passNodes(input ruleset.Chain) {
 	if !own.IsValid() {
 		return
 	}
+
 	f := ruleset.Families()[ruleset.FamilyOf(own)]
 	ofNode := slices.Concat(f.Only(), nft.Is(f.Dest, own.AsSlice()...))
 	isNode := nft.In(nodeGroup.set(f), f.Source)
 	if link := t.config.uplink; link != "" { // saves a look-up
 		input.Rule("pass packets of nodes from "+link, ofNode, arrivesOn(link), isNode, nft.Accept())
 	}
+
 	for _, link := range t.config.inside { // the set may have the device of another tunnel
 		ofNode = append(ofNode, nft.IsNot(nft.InLink, nft.LinkName(link)...)...)
 	}
@@ -144,8 +152,9 @@ func (t *table) learnUplinks(prerouting ruleset.Chain) {
 	if link := t.config.uplink; link != "" {
 		prerouting.Rule("pass packets from "+link, arrivesOn(link), nft.Accept())
 	}
+
 	f := ruleset.Families()[ruleset.FamilyOf(t.config.address)]
-	for _, u := range t.entrances() {
+	for _, u := range t.portsOrProtocols() {
 		ofNode := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), inGroup(nodeGroup, f, f.Source))
 		prerouting.Rule(u.comment("learn new uplinks"), u.packets(), ofNode,
 			nft.IsNot(nft.ReverseLink, 0, 0, 0, 0), nft.Remember(learnedSet, nft.InLink))
@@ -163,8 +172,8 @@ func (t *table) selectPeerPorts(from, to ruleset.Chain) {
 	}
 }
 
-// selectTunnels passes the packets of the tunnels to another chain. Without connection tracking, fragments are not
-// joined before the hooks, so it also passes on a first fragment that ends before the VNI.
+// selectTunnels sends tunnel packets to another chain. Without conntrack, fragments are not reassembled before the
+// hooks, so it also sends on a first fragment that ends before the VNI.
 func (t *table) selectTunnels(from, to ruleset.Chain) {
 	check := nft.Goto(to.Name)
 	forgeable := t.tunnels()
@@ -174,6 +183,7 @@ func (t *table) selectTunnels(from, to ruleset.Chain) {
 	for _, u := range forgeable {
 		from.Rule(u.comment("check tunnel packets"), u.packets(), check)
 	}
+
 	var ports []int
 	for _, u := range forgeable {
 		if u.VNI != 0 && !slices.Contains(ports, u.Port) {
@@ -184,15 +194,16 @@ func (t *table) selectTunnels(from, to ruleset.Chain) {
 	}
 }
 
-// excludePods drops the packets of pods to this node, and through it to any destination but pods. Every link that
-// is not an uplink counts as the link of a pod, so the rules do not change for a new pod.
+// excludePods drops the tunnel packets that pods send to this node, or through it to anything but a pod. Every link
+// that is not an uplink counts as a pod's link, so the rules do not change for a new pod.
 func (t *table) excludePods(toNode, through ruleset.Chain) {
 	drop := nft.Drop()
 	for i, f := range ruleset.Families() {
-		for _, to := range t.pods(i, f.Dest) {
+		for _, to := range t.podLookups(i, f.Dest) {
 			through.Rule("pass packets to "+to.comment, f.Only(), to.matches(), nft.Return())
 		}
 	}
+
 	for _, c := range []ruleset.Chain{toNode, through} {
 		for _, link := range t.config.inside {
 			c.Rule("drop tunnel packets from "+link, arrivesOn(link), drop)
@@ -200,24 +211,27 @@ func (t *table) excludePods(toNode, through ruleset.Chain) {
 		unknown := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), nft.NotIn(learnedSet, nft.InLink))
 		c.Rule("drop tunnel packets from links that are not uplinks", unknown, drop)
 		for i, f := range ruleset.Families() {
-			for _, of := range t.pods(i, f.Source) {
+			for _, of := range t.podLookups(i, f.Source) {
 				c.Rule("drop tunnel packets of "+of.comment, f.Only(), of.matches(), drop)
 			}
 		}
 	}
-	// The node of a pod passes these as packets to pods, and on a direct path they arrive on an uplink.
+
+	// A remote pod can send tunnel packets to our pods' gateway. Its node passes them as packets to pods, and on a direct
+	// path they arrive on an uplink.
 	for i, f := range ruleset.Families() {
 		only := f.Only()
 		if own := t.config.address; own.IsValid() && ruleset.FamilyOf(own) == i { // saves the look-ups for real packets
 			only = append(only, nft.IsNot(f.Dest, own.AsSlice()...)...)
 		}
-		for _, to := range t.pods(i, f.Dest) {
+		for _, to := range t.podLookups(i, f.Dest) {
 			toNode.Rule("drop tunnel packets to the gateway of "+to.comment, only, to.matches(), drop)
 		}
 	}
 }
 
-// excludeUnknownSources records the source in a rule of its own, because a rule ends if the set is full.
+// excludeUnknownSources drops tunnel packets that don't come from a node. It records the source in a separate rule,
+// because the kernel abandons a rule if the set is full.
 func (t *table) excludeUnknownSources(toNode ruleset.Chain) {
 	for _, f := range ruleset.Families() {
 		unknown := slices.Concat(f.Only(), nft.NotIn(nodeGroup.set(f), f.Source))
@@ -226,18 +240,21 @@ func (t *table) excludeUnknownSources(toNode ruleset.Chain) {
 	}
 }
 
+// masquerade adds the rules that translate the source of packets from pods to addresses outside the cluster.
 func (t *table) masquerade(post ruleset.Chain) {
 	for i, f := range ruleset.Families() {
-		for _, to := range t.pods(i, f.Dest) {
+		for _, to := range t.podLookups(i, f.Dest) {
 			post.Rule("keep the source of packets to "+to.comment, f.Only(), to.matches(), nft.Return())
 		}
 		post.Rule("keep the source of packets to set "+exemptGroup.set(f), inGroup(exemptGroup, f, f.Dest), nft.Return())
+
 		if t.config.authenticated {
 			t.reservePort(post, i, t.config.tunnel.Port)
 		}
 		t.reservePort(post, i, t.config.secondPort)
+
 		t.followRoutes(post, i)
-		for _, of := range t.pods(i, f.Source) {
+		for _, of := range t.podLookups(i, f.Source) {
 			post.Rule("masquerade the rest", f.Only(), of.matches(), nft.Masquerade())
 		}
 	}
@@ -250,14 +267,15 @@ func (t *table) reservePort(post ruleset.Chain, family, port int) {
 	if port == 0 || !own.IsValid() || ruleset.FamilyOf(own) != family {
 		return
 	}
+
 	fromPort := slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Is(nft.SourcePort, portBytes(port)...))
-	for _, of := range t.pods(family, f.Source) {
+	for _, of := range t.podLookups(family, f.Source) {
 		post.Rule("keep the port of the tunnel from "+of.comment, fromPort, inGroup(nodeGroup, f, f.Dest), of.matches(),
 			nft.RandomSNAT(f.Proto, own))
 	}
 }
 
-// followRoutes adds the rules for the sources of a family. Masquerading ignores the source address of a route.
+// followRoutes adds SNAT rules for the preferred source addresses of a family's routes, which masquerading ignores.
 func (t *table) followRoutes(post ruleset.Chain, family int) {
 	f := ruleset.Families()[family]
 	routes := slices.DeleteFunc(slices.Clone(t.config.sources), func(r sourceRoute) bool {
@@ -266,6 +284,7 @@ func (t *table) followRoutes(post ruleset.Chain, family int) {
 	if len(routes) == 0 {
 		return
 	}
+
 	post.Rule("keep the source of packets that are not of pods", f.Only(), t.notOfPods(family), nft.Return())
 	for _, r := range routes {
 		to := f.Only()
@@ -284,7 +303,7 @@ func translateSource(f ruleset.Family, to netip.Addr) nft.Expr {
 	return nft.SNAT(f.Proto, to)
 }
 
-// A podLookup searches an address in one of the sets of pods.
+// A podLookup looks up an address in one of the Pod CIDR sets.
 type podLookup struct {
 	comment, set string
 	key          nft.Field
@@ -292,8 +311,8 @@ type podLookup struct {
 
 func (l podLookup) matches() nft.Expr { return nft.In(l.set, l.key) }
 
-// pods returns look-ups, of which one matches if the address belongs to a pod.
-func (t *table) pods(family int, address nft.Field) []podLookup {
+// podLookups returns set lookups, one of which matches if the address is a pod IP.
+func (t *table) podLookups(family int, address nft.Field) []podLookup {
 	f := ruleset.Families()[family]
 	all := []podLookup{{"pods", podGroup.set(f), address}}
 	if bits := t.config.blockBits[family]; bits != 0 {
@@ -305,7 +324,7 @@ func (t *table) pods(family int, address nft.Field) []podLookup {
 
 // notOfPods matches the packets of a family whose source is outside of all Pod CIDRs.
 func (t *table) notOfPods(family int) (others nft.Expr) {
-	for _, of := range t.pods(family, ruleset.Families()[family].Source) {
+	for _, of := range t.podLookups(family, ruleset.Families()[family].Source) {
 		others = append(others, nft.NotIn(of.set, of.key)...)
 	}
 	return others
@@ -340,9 +359,10 @@ func (u tunnelID) packets() nft.Expr {
 	return slices.Concat(u.toPort(), nft.Is(nft.VNI, u.vni()...))
 }
 
+// vni returns the VNI's three bytes as they appear in the VXLAN header.
 func (u tunnelID) vni() []byte { return binary.BigEndian.AppendUint32(nil, uint32(u.VNI))[1:] }
 
-// longEnough matches datagrams to the port that have room for a header of VXLAN.
+// longEnough matches datagrams to the port that have at least 16 bytes, which is a UDP and a VXLAN header.
 func (u tunnelID) longEnough() nft.Expr {
 	return slices.Concat(u.toPort(), nft.AtLeast(nft.UDPLength, 0, 16))
 }

@@ -14,7 +14,7 @@ import (
 // The clients beyond it are not translated.
 const mostClientRanges = 200
 
-// translatedTo returns the Pod CIDRs whose tunnel addresses other sources take.
+// translatedTo returns the Pod CIDRs whose tunnel addresses we SNAT non-pod sources to.
 func (f *Backend) translatedTo() []netip.Prefix {
 	if self := f.self.Load(); self != nil && f.translates {
 		return self.PodCIDRs
@@ -22,18 +22,19 @@ func (f *Backend) translatedTo() []netip.Prefix {
 	return nil
 }
 
-// clients returns the routed clients that may take a tunnel address, sorted. It is nil while they are unknown.
+// clients returns the routed clients that may be SNATed to a tunnel address, sorted. It is nil while they are unknown.
 func (f *Backend) clients() (all []nft.Range) {
 	if f.clientsOf != nil {
 		return *cmp.Or(f.limitedClients.Load(), &all)
 	}
+
 	for _, own := range f.translatedTo() {
 		all = append(all, nft.RangeOf(netip.PrefixFrom(own.Addr(), 0)))
 	}
 	return nft.Merge(all)
 }
 
-// askClients is clients with the current answer of [Config].Clients.
+// askClients calls [Config].Clients for each family and merges the ranges. It returns nil if any result is empty.
 func (f *Backend) askClients() (all []nft.Range) {
 	for _, own := range f.translatedTo() {
 		answer := f.clientsOf(own.Addr())
@@ -53,7 +54,7 @@ func (f *Backend) pollClients(ctx context.Context) error {
 		if now := f.askClients(); !slices.Equal(now, f.clients()) {
 			f.limitedClients.Store(&now)
 			f.wantRules()
-			f.flows.schedule() // the kernel may have them already, from an agent that ended before its removal
+			f.flows.schedule() // the kernel may have these ranges already, from an agent that stopped before its purge
 		}
 	}
 	return nil

@@ -9,8 +9,8 @@ import (
 
 // These sets exist with [Config].TranslateSources, for each family.
 const (
-	clientsSet      = "clients"      // the routed clients that may take the tunnel address
-	untranslatedSet = "untranslated" // the kernel adds the other ones
+	clientsSet      = "clients"      // the routed clients that may be SNATed to the tunnel address
+	untranslatedSet = "untranslated" // the other routed clients, which the kernel records
 )
 
 const dropUntranslated = "drop routed clients that the peer would refuse"
@@ -21,12 +21,15 @@ const kubeProxyMark = 0x4000
 
 // translateOthers gives the tunnel address to sources that are not pods, so that the replies return through the tunnel.
 func (t *table) translateOthers(post ruleset.Chain) {
-	// What these two do also happens without them: kube-proxy selects the same address, and the peer drops the client.
+	// Without these two chains the outcome is the same: kube-proxy selects the same address, and the peer drops the
+	// client's packets.
 	before := t.Chain("before_postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT-1))
 	after := t.Chain("after_postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT+1))
+
 	for _, own := range t.config.translatedTo {
 		family := ruleset.FamilyOf(own.Addr())
-		f, others := ruleset.Families()[family], t.notOfPods(family)
+		f := ruleset.Families()[family]
+		others := t.notOfPods(family)
 		t.Sets[clientsSet+f.Name] = nft.Set{Type: nft.SetType{Ranges: true}.Of(f.Source)}
 		t.Sets[untranslatedSet+f.Name] = recentSources(f)
 
@@ -34,10 +37,12 @@ func (t *table) translateOthers(post ruleset.Chain) {
 		// The kernel ends a masqueraded connection when its interface changes.
 		remote := slices.Concat(nft.IsNot(f.Dest.Prefix(own.Bits()), own.Addr().AsSlice()...),
 			nft.NotIn(uplinksSet, nft.OutLink))
-		for _, to := range t.pods(family, f.Dest) {
-			entering, snat := slices.Concat(f.Only(), to.matches(), remote), nft.SNAT(f.Proto, own.Addr())
+		for _, to := range t.podLookups(family, f.Dest) {
+			entering := slices.Concat(f.Only(), to.matches(), remote)
+			snat := nft.SNAT(f.Proto, own.Addr())
 			before.Rule("translate for kube-proxy to remote "+to.comment, entering, nft.Has(nft.Mark, kubeProxyMark),
 				nft.ClearMark(kubeProxyMark), nft.RandomSNAT(f.Proto, own.Addr()))
+			// The node's own packets have the input ifindex 0.
 			post.Rule("translate the node to remote "+to.comment, entering, others, nft.Is(nft.InIndex, 0, 0, 0, 0), snat)
 			post.Rule("translate clients to remote "+to.comment, entering, others, nft.In(clientsSet+f.Name, f.Source), snat)
 		}
@@ -65,12 +70,12 @@ func (t *table) clients() (all []nft.Range, err error) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, ranges(elements, true)...)
+		all = append(all, decodeRanges(elements, true)...)
 	}
 	return nft.Merge(all), nil
 }
 
-// setClients replaces these ranges, in one transaction.
+// setClients replaces the ranges in the sets of clients, in one transaction.
 func (t *table) setClients(all []nft.Range) error {
 	b := t.Conn.Batch()
 	b.Declare(nft.Table{Sets: t.Sets})

@@ -10,7 +10,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// cluster has the nodes, for the work outside of rounds.
+// cluster tracks the nodes for the work that happens outside reconcile rounds.
 type cluster struct {
 	mu     sync.Mutex
 	self   *overlay.Peer
@@ -20,13 +20,13 @@ type cluster struct {
 	last   *nodes                  // nil after a change
 }
 
-// nodes is a state of the cluster. It never changes.
+// nodes is an immutable snapshot of the cluster.
 type nodes struct {
 	self     overlay.Peer
-	tunneled []netip.Addr   // the addresses of the peers behind the tunnel, sorted
-	inSite   []netip.Addr   // those of them that are in the own site
-	podCIDRs []netip.Prefix // of all nodes, sorted
-	samples  [2][]overlay.Peer
+	tunneled []netip.Addr      // the addresses of the peers behind the tunnel, sorted
+	inSite   []netip.Addr      // those of them that are in this node's site
+	podCIDRs []netip.Prefix    // of all nodes, sorted
+	samples  [2][]overlay.Peer // a few peers behind the tunnel at index 0, and a few direct ones at index 1
 }
 
 const (
@@ -37,20 +37,23 @@ const (
 func (c *cluster) replace(self overlay.Peer, peers []overlay.Peer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.self, c.sorted, c.last = &self, nil, nil
+
+	c.self = &self
+	c.sorted, c.last = nil, nil
 	c.peers = make(map[string]overlay.Peer, len(peers))
 	c.users = make(map[netip.Addr]int, len(peers))
 	for _, p := range peers {
 		c.peers[p.Name] = p
-		c.count(p, 1)
+		c.countUsers(p, 1)
 	}
 }
 
-// addressesOf returns the sources of a peer's packets, which may be invalid. A peer of the own site sends from its
-// public address if its host has that, or if it has not learned of the site yet.
+// addressesOf returns the source addresses of a peer's packets; either may be invalid. A peer in our site sends from
+// its public address if its host has that, or if it has not learned of the site yet.
 func addressesOf(p overlay.Peer) [2]netip.Addr { return [2]netip.Addr{p.Underlay, p.Public} }
 
-func (c *cluster) count(p overlay.Peer, by int) {
+// countUsers adjusts the reference counts of a peer's addresses.
+func (c *cluster) countUsers(p overlay.Peer, by int) {
 	for _, a := range addressesOf(p) {
 		c.users[a] += by
 		if c.users[a] <= 0 || !a.IsValid() {
@@ -59,7 +62,7 @@ func (c *cluster) count(p overlay.Peer, by int) {
 	}
 }
 
-// isNode reports whether a peer has an address.
+// isNode reports whether any peer has the address.
 func (c *cluster) isNode(a netip.Addr) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -69,13 +72,15 @@ func (c *cluster) isNode(a netip.Addr) bool {
 func (c *cluster) change(change overlay.Change) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if len(change.Removed)+len(change.Added) > mostAmended {
 		c.sorted = nil
 	}
+
 	for _, p := range change.Removed {
 		c.unlist(p.Name)
 		delete(c.peers, p.Name)
-		c.count(p, -1)
+		c.countUsers(p, -1)
 	}
 	for _, p := range change.Added {
 		c.unlist(p.Name)
@@ -83,11 +88,13 @@ func (c *cluster) change(change overlay.Change) {
 			c.sorted.edit(p, insertSorted)
 		}
 		c.peers[p.Name] = p
-		c.count(p, 1)
+		c.countUsers(p, 1)
 	}
+
 	c.last = nil
 }
 
+// unlist removes a peer from the sorted lists.
 func (c *cluster) unlist(name string) {
 	if p, known := c.peers[name]; known && c.sorted != nil {
 		c.sorted.edit(p, removeSorted)
@@ -98,12 +105,15 @@ func (c *cluster) unlist(name string) {
 func (c *cluster) nodes() *nodes {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.last != nil || c.self == nil {
 		return c.last
 	}
+
 	if c.sorted == nil {
 		c.sorted = sortPeers(*c.self, c.peers)
 	}
+
 	n := &nodes{self: *c.self, tunneled: slices.Clone(c.sorted.tunneled), podCIDRs: slices.Clone(c.sorted.podCIDRs)}
 	n.inSite = slices.Clone(c.sorted.inSite)
 	for path, all := range c.sorted.names {
@@ -112,6 +122,7 @@ func (c *cluster) nodes() *nodes {
 			n.samples[path] = append(n.samples[path], c.peers[all[i*len(all)/count]])
 		}
 	}
+
 	c.last = n
 	return n
 }
@@ -119,7 +130,7 @@ func (c *cluster) nodes() *nodes {
 // sortedPeers has the lists from which [nodes] are made. Sorting 5,000 peers would cost more than all other work for
 // one changed peer.
 type sortedPeers struct {
-	underlayBits int         // of the own address
+	underlayBits int         // length of this node's address, which identifies its family
 	names        [2][]string // of peers behind the tunnel, and of direct ones
 	tunneled     []netip.Addr
 	inSite       []netip.Addr
@@ -131,6 +142,7 @@ func sortPeers(self overlay.Peer, peers map[string]overlay.Peer) *sortedPeers {
 	for _, p := range peers {
 		s.edit(p, appendUnsorted)
 	}
+
 	slices.Sort(s.names[0])
 	slices.Sort(s.names[1])
 	slices.SortFunc(s.tunneled, netip.Addr.Compare)
@@ -139,10 +151,12 @@ func sortPeers(self overlay.Peer, peers map[string]overlay.Peer) *sortedPeers {
 	return s
 }
 
+// edit applies op to each list that the peer belongs in.
 func (s *sortedPeers) edit(p overlay.Peer, op listOp) {
 	for _, cidr := range p.PodCIDRs {
 		s.podCIDRs = editList(s.podCIDRs, cidr, op, comparePrefixes)
 	}
+
 	switch {
 	case p.Underlay.BitLen() != s.underlayBits || !p.Underlay.IsValid(): // only dials out, or is invalid
 	case p.Path == overlay.Direct:
@@ -172,6 +186,7 @@ func editList[T any](list []T, value T, op listOp, compare func(T, T) int) []T {
 	if op == appendUnsorted {
 		return append(list, value)
 	}
+
 	at, found := slices.BinarySearchFunc(list, value, compare)
 	switch {
 	case op == insertSorted:
@@ -190,6 +205,7 @@ func (n *nodes) podCIDR(addr netip.Addr) (netip.Prefix, bool) {
 	if !found {
 		at--
 	}
+
 	if at < 0 || !n.podCIDRs[at].Contains(addr) {
 		return netip.Prefix{}, false
 	}

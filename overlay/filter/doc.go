@@ -1,7 +1,7 @@
 // Package filter adds masquerading to an overlay backend, and lets only other nodes send to its tunnel. Its nftables
 // rules live in a table of their own.
 //
-// [New] adds the rules to a backend. Use the result in place of that backend; it passes on changes of single peers,
+// [New] adds the rules to a backend. Use the result in place of that backend; it forwards incremental peer changes,
 // comparisons and the description:
 //
 //	tunnel, err := vxlan.New(vxlan.Config{})
@@ -15,20 +15,19 @@
 //   - Packets from pods to addresses outside of the cluster get the source address that the node's own packets have:
 //     the source of their route in the main table, or else an address of its interface. Pods of all nodes see each
 //     other's addresses, and so do the destinations in [Config].KeepSource. Other nodes are outside.
-//   - With [Config].TranslateSources or an encrypted tunnel, connections that enter the tunnel and are not of pods get
-//     the tunnel's address, so that their replies return through it. Otherwise only those of the node's address do,
-//     on a node whose uplink has a strict rp_filter, which would drop the replies.
-//   - The node accepts packets of the tunnel only from the other nodes of the topology: from their public addresses,
-//     and in the own site also from their private ones.
-//   - Pods cannot send packets of the tunnel, with any source address, except to other pods.
-//   - Packets of VXLAN do not use entries of conntrack, unless the firewall or the NAT of the host needs that; see
-//     [Tracking].
+//   - With [Config].TranslateSources or an encrypted tunnel, connections that enter the tunnel and don't come from pods
+//     get the tunnel's address, so that their replies return through it. Otherwise only those from the node's address
+//     do, on a node whose uplink has a strict rp_filter, which would drop the replies.
+//   - The node accepts tunnel packets only from the other nodes of the topology: from their public addresses, and
+//     within its own site also from their private ones.
+//   - Pods cannot send tunnel packets, with any source address, except to other pods.
+//   - VXLAN packets use no conntrack entries, unless the host's firewall or NAT needs them; see [Tracking].
 //
 // The rules apply to IPv4 and IPv6. [Backend.Drops] counts the dropped packets.
 //
 // # Backends
 //
-// The [overlay.Packets] in the description of the backend select the packets of the tunnel:
+// The [overlay.Packets] in the backend's description define which packets belong to the tunnel:
 //
 //   - With a port and a VNI they are VXLAN. Other VXLAN networks and other protocols can share the port.
 //   - With only a port, every datagram to it belongs to the tunnel. Pods then cannot reach that port outside of the
@@ -52,14 +51,14 @@
 //
 // The description's Findings report a guessed VXLAN whose device is missing.
 //
-// The rules also cover the [overlay.Parameters] that nodes advertise, up to five besides the own ones. Another port
-// without a VNI is closed only for the packets of pods to the addresses of nodes.
+// The rules also cover the [overlay.Parameters] that nodes advertise, up to five besides this node's. Another port
+// without a VNI is blocked only for packets from pods to node IPs.
 //
 // # Links of pods
 //
-// The table has a set of the links that do not lead to pods, and the rules drop packets of the tunnel from all other
-// links. So they hold for the first packet of a new pod, also while the program does not run. A plugin only has to
-// mark its link with a [netif.Owner] of [Config].Network before it sets the link up.
+// The table has a set of the links that do not lead to pods, and the rules drop tunnel packets from all other links.
+// So they apply to a new pod's first packet, even while the program is down. A plugin only has to give its link a
+// [netif.Owner] alias for [Config].Network before it sets the link up.
 //
 // For each link, the first matching rule decides whether it is in that set, called uplinks:
 //
@@ -79,11 +78,11 @@
 // and excludes it after it has deleted them. The state in the kernel stays when the program ends. Changes by other
 // programs are repaired within about half a second.
 //
-// While [Backend.Watch] runs, it removes the entries of conntrack that contradict the rules: of flows that left the
-// cluster before the masquerading was in force, and of flows that were masqueraded before their destination was a
-// member. TCP and SCTP connections that have got an answer stay. It also ends the connections that enter an encrypted
-// tunnel untranslated, those of clients that [Config].Clients no longer allows, and those whose source the host has
-// lost. It knows only the sources that routes had since Watch began.
+// While [Backend.Watch] runs, it deletes the conntrack entries that contradict the rules: those of flows that left the
+// cluster before masquerading was in force, and of flows that were masqueraded before their destination joined the
+// cluster. TCP and SCTP connections that have seen a reply stay. It also ends the connections that enter an encrypted
+// tunnel untranslated, those of clients that [Config].Clients no longer allows, and those whose source address the host
+// has lost. It knows only the source addresses that routes have had since Watch began.
 //
 // # The firewall of the host
 //

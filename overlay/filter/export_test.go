@@ -17,15 +17,15 @@ func (f *Backend) ExpireObstacles() {
 
 // WriteClients changes only the clients of a stopped backend, and reports when that makes a removal of flows due.
 func (f *Backend) WriteClients(ctx context.Context, clients ...netip.Prefix) (atOnce, afterRest bool, err error) {
-	f.flows.take(true)
+	f.flows.takePurge(true)
 	have, want := f.layout(), f.layout()
 	want.clients = nil
 	for _, p := range clients {
 		want.clients = append(want.clients, nft.RangeOf(p))
 	}
 	err = rules{f}.Apply(ctx, "", want, &have)
-	_, atOnce = f.flows.take(false)
-	_, afterRest = f.flows.take(true)
+	_, atOnce = f.flows.takePurge(false)
+	_, afterRest = f.flows.takePurge(true)
 	return atOnce, afterRest, err
 }
 

@@ -32,34 +32,34 @@ type Config struct {
 	// the defaults for VXLAN are 4789 and 5000. With a description they must be 0 or equal to its values.
 	Port, VNI int
 
-	// Network is the name of the network in the marks of the links of pods, and a part of the name of the table, after
-	// "cnikit_overlay_"; default "cnikit".
+	// Network is the network name in the aliases of pod links. The table is named "cnikit_overlay_" plus Network.
+	// The default is "cnikit".
 	Network string
 	NetNS   string // path of the network namespace of the rules; default: the namespace of the process
 
-	// Inside names more interfaces that lead to pods. The rules find the device in the description of the backend,
-	// links with the mark of Network, their bridges, and virtual links with an address in a Pod CIDR of the node.
+	// Inside names more interfaces that lead to pods. The rules already cover the device in the backend's description,
+	// links with Network's alias, their bridges, and virtual links with an address in one of the node's Pod CIDRs.
 	Inside []string
 
 	// Linger is the Linger of the backend; default 30 s. The rules for a port or VNI that nodes no longer advertise stay
 	// twice as long, so that they outlast its devices.
 	Linger time.Duration
 
-	KeepSource     []netip.Prefix // destinations outside of the cluster that receive packets with the addresses of pods
-	SkipMasquerade bool           // all destinations do
-	SkipSources    bool           // accept packets of the tunnel from any address, and a tunnel of unknown packets
+	KeepSource     []netip.Prefix // destinations outside the cluster that see pod IPs, without masquerading
+	SkipMasquerade bool           // all destinations see pod IPs
+	SkipSources    bool           // accept tunnel packets from any address, and a tunnel whose packets are unknown
 
-	// TranslateSources gives the tunnel address to connections that enter the tunnel and are not of pods: those of the
-	// node's other addresses, and of clients that the network routes through the node. Their replies then return through
+	// TranslateSources SNATs connections that enter the tunnel and don't come from pods to the tunnel address: those from
+	// the node's other addresses, and from clients that are routed through the node. Their replies then return through
 	// the tunnel. It needs [overlay.Description].TunnelAddresses, and is always on for such a backend that is Encrypted.
 	TranslateSources bool
-	// Clients limits the routed clients that take a tunnel address, to ranges from a first to a last address; nil: all.
-	// With policies, return the clients that cannot gain by it, as the method Alike of overlay/policy.Enforcer does.
-	// After an empty result the kernel keeps its last ranges, and has none after a reboot. Watch calls it four times
-	// a second for each family.
+	// Clients limits which routed clients are SNATed to a tunnel address. It returns ranges as first and last address;
+	// a nil function allows all clients. With policies, return the clients that cannot bypass a rule that way, as the
+	// method Alike of overlay/policy.Enforcer does. After an empty result the kernel keeps its last ranges, and has none
+	// after a reboot. Watch calls it four times a second for each family.
 	Clients func(tunnel netip.Addr) [][2]netip.Addr
 
-	Tracking Tracking // of the packets of the tunnel; default [TrackWhenNeeded]
+	Tracking Tracking // when conntrack sees tunnel packets; default [TrackWhenNeeded]
 
 	// AcceptForward keeps rules that accept packets from and to the Pod CIDRs of the node at the end of each forward
 	// chain of nftables or iptables-nft whose policy is drop. Without it, such rules of the network are removed.
@@ -67,8 +67,7 @@ type Config struct {
 	AcceptForward bool
 }
 
-// Tracking is the condition under which connection tracking sees the packets of the tunnel.
-// Each flow of pods then takes two more entries.
+// Tracking is the condition under which conntrack sees tunnel packets. Each pod flow then takes two more entries.
 type Tracking int
 
 // These are the conditions.
@@ -87,12 +86,14 @@ func (c Config) withDefaults() Config {
 // Validate checks the configuration without the kernel. It joins all errors.
 func (c Config) Validate() error {
 	c = c.withDefaults()
+
 	var errs []error
 	refuse := func(bad bool, key string, value any, reason string) {
 		if bad {
 			errs = append(errs, fmt.Errorf("%s=%v: %s", key, value, reason))
 		}
 	}
+
 	refuse(c.Port < 0 || c.Port > 65535, "port", c.Port, "not a UDP port; use 1 to 65535")
 	refuse(c.VNI < 0 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier; use 1 to 16777215")
 	refuse(len(c.Network) > 200, "network", c.Network, "too long for the name of a table; use up to 200 bytes")
@@ -107,6 +108,7 @@ func (c Config) Validate() error {
 		refuse(!p.IsValid() || p.Addr().Is4In6(), "keepSource", p,
 			"not an IPv4 or IPv6 prefix; write one such as 192.0.2.0/24")
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -126,7 +128,7 @@ type Backend struct {
 	described overlay.Packets // for a backend without a description
 	tracking  Tracking
 	trackedBy string // the reason for TrackAlways
-	accepts   bool
+	accepts   bool   // Config.AcceptForward
 	cluster   cluster
 	firewall  firewall.Firewall
 	host      hostWatch
@@ -135,13 +137,13 @@ type Backend struct {
 	flows     flows
 	lacksFIB  func() bool // runs once, because a trial delays the commits of other programs
 
-	translates     bool
-	clientsOf      func(netip.Addr) [][2]netip.Addr
-	limitedClients atomic.Pointer[[]nft.Range] // its last answer
+	translates     bool                             // SNAT non-pod sources to the tunnel address
+	clientsOf      func(netip.Addr) [][2]netip.Addr // Config.Clients
+	limitedClients atomic.Pointer[[]nft.Range]      // the last result of clientsOf
 
-	view   atomic.Pointer[nl.View]      // of Watch
-	self   atomic.Pointer[overlay.Peer] // the last own node; nil before the first topology
-	blocks atomic.Pointer[blocks]       // likewise
+	view   atomic.Pointer[nl.View]      // from Watch's context
+	self   atomic.Pointer[overlay.Peer] // this node as last seen; nil before the first topology
+	blocks atomic.Pointer[blocks]       // nil before the first topology
 	mu     sync.Mutex                   // orders the changes of rules
 
 	uplinks  atomic.Pointer[uplinks] // nil before the first update
@@ -160,6 +162,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("configure filter: %w", err)
 	}
+
 	c = c.withDefaults()
 	d, _ := overlay.Describe(b)
 	c.SkipSources = c.SkipSources || d.Authenticated
@@ -167,22 +170,27 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	if err != nil {
 		return nil, fmt.Errorf("configure filter: %w", err)
 	}
+
 	translatable := d.TunnelAddresses && d.Device != ""
 	if c.TranslateSources && !translatable {
 		return nil, fmt.Errorf("configure filter: translateSources=true: backend %s does not describe a device with "+
 			"tunnel addresses; leave it off", b.Name())
 	}
+
 	inside := slices.Clone(c.Inside)
 	if t.device != "" && !slices.Contains(inside, t.device) {
 		inside = append(inside, t.device)
 	}
-	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exempt(c.KeepSource), config: tableConfig{
+
+	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exemptMembers(c.KeepSource), config: tableConfig{
 		network: c.Network, tunnel: tunnelID(t.Packets), secondPort: t.secondPort, inside: inside,
 		keepSources: c.SkipMasquerade, admitAll: c.SkipSources, encrypted: d.Encrypted,
 		// Without ports, masquerading could not keep a pod's packets apart, and would pass a node's packets to that pod.
 		authenticated: d.Authenticated && t.Protocol == 0,
 	}}
-	f.translates, f.clientsOf = c.TranslateSources || d.Encrypted && translatable, c.Clients
+
+	f.translates = c.TranslateSources || (d.Encrypted && translatable)
+	f.clientsOf = c.Clients
 	f.keeper = nft.NewKeeper(c.NetNS, familyInet, f.config.name())
 	if f.encapsulates() {
 		f.described = t.Packets
@@ -191,8 +199,9 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f.tracking, f.trackedBy = t.tracking(c.Tracking)
 	f.accepts = c.AcceptForward
 	f.firewall.Skip, f.firewall.Except = "cnikit_", nat.PortsTable
-	f.flows.woken, f.flows.joined = make(chan struct{}, 1), map[netip.Addr]bool{}
+	f.flows = flows{woken: make(chan struct{}, 1), joined: map[netip.Addr]bool{}}
 	f.tunnels = tunnels.NewSet(tunnels.ID{Port: t.Port, VNI: t.VNI}, 2*c.Linger)
+
 	store := &members{f: f}
 	f.members = reconcile.NewTable(tunnels.FilterAddresses, store, reconcile.TableOptions[member, struct{}]{
 		Batch: store.write, Equal: func(_, _ struct{}) bool { return true },
@@ -215,12 +224,14 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	return f, nil
 }
 
-// exempt adds multicast and broadcast. It omits prefixes that others contain, because ranges of a set must not overlap.
-func exempt(prefixes []netip.Prefix) (members []member) {
+// exemptMembers returns the destinations that are not masqueraded: the prefixes, multicast and broadcast. It omits
+// prefixes that others contain, because the ranges of an nftables set must not overlap.
+func exemptMembers(prefixes []netip.Prefix) (members []member) {
 	prefixes = slices.Clone(prefixes)
 	for _, p := range []string{"224.0.0.0/4", "255.255.255.255/32", "ff00::/8"} {
 		prefixes = append(prefixes, netip.MustParsePrefix(p))
 	}
+
 	slices.SortStableFunc(prefixes, func(a, b netip.Prefix) int { return a.Bits() - b.Bits() })
 	for _, p := range prefixes {
 		m := member{exemptGroup, nft.RangeOf(p)}
@@ -242,27 +253,31 @@ func (f *Backend) SetTopology(t overlay.Topology) error {
 	return f.Backend.SetTopology(t)
 }
 
-// setNodes sets the desired members. Without the own node it uses the last one, because the wrapped backend still
-// follows the peers.
+// setNodes sets the desired members. If the topology lacks this node, it uses the last known one, because the wrapped
+// backend still follows the peers.
 func (f *Backend) setNodes(t overlay.Topology) {
 	if t.Self != nil {
 		own := *t.Self
 		own.PodCIDRs = slices.Clone(own.PodCIDRs)
 		f.self.Store(&own)
 	}
+
 	self := f.self.Load()
 	if self == nil {
 		return
 	}
+
 	var usual blocks
 	for _, cidr := range self.PodCIDRs {
 		*usual.of(cidr) = max(cidr.Bits(), 0)
 	}
+
 	want := usual.members(t.Peers)
 	for _, m := range f.exempt {
 		want[m] = struct{}{}
 	}
 	maps.Copy(want, usual.members([]overlay.Peer{{PodCIDRs: self.PodCIDRs}}))
+
 	f.cluster.replace(*self, t.Peers)
 	f.members.Replace(want)
 	f.forward.Replace(map[string]admission{forwardKey: f.admission()})
@@ -271,11 +286,13 @@ func (f *Backend) setNodes(t overlay.Topology) {
 	f.wantRules()
 }
 
-// blocks has the usual length of Pod CIDRs for IPv4 and IPv6, which is the length on the own node.
+// blocks has the usual prefix length of Pod CIDRs for IPv4 and IPv6, which is the length on this node.
 type blocks [2]int
 
+// of returns the entry for the family of cidr.
 func (b *blocks) of(cidr netip.Prefix) *int { return &b[cidr.Addr().BitLen()/128] }
 
+// members returns the set members for the peers' node IPs and Pod CIDRs.
 func (b blocks) members(peers []overlay.Peer) map[member]struct{} {
 	all := make(map[member]struct{}, 3*len(peers))
 	for _, p := range peers {
@@ -302,6 +319,7 @@ func (f *Backend) wantRules() {
 	f.rules.Replace(map[string]layout{f.config.name(): f.layout()})
 }
 
+// layout returns the desired state of the rules.
 func (f *Backend) layout() layout {
 	links := cmp.Or(f.uplinks.Load(), &uplinks{})
 	return layout{
@@ -324,11 +342,14 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 	if !ok || usual == nil {
 		return fmt.Errorf("change peers: backend %s needs a whole topology; call SetTopology", f.Name())
 	}
+
 	f.cluster.change(c)
+	// Nodes behind NAT may share an address, so keep those that another peer still uses.
 	removed := slices.DeleteFunc(slices.Collect(maps.Keys(usual.members(c.Removed))), func(m member) bool {
 		return m.group == nodeGroup && f.cluster.isNode(m.First)
 	})
 	f.members.Amend(usual.members(c.Added), removed)
+
 	f.tunnels.Change(c)
 	f.wantRules()
 	return inner.ChangePeers(c)
@@ -342,6 +363,7 @@ func (f *Backend) Contradicted(ctx context.Context, t overlay.Topology) ([]strin
 // Watch implements [overlay.Backend].
 func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	f.view.Store(nl.ViewOf(ctx))
+
 	loops := []func(context.Context) error{
 		func(ctx context.Context) error { return f.Backend.Watch(ctx, trigger) },
 		func(ctx context.Context) error {
@@ -362,6 +384,7 @@ func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	if f.translates && f.clientsOf != nil {
 		loops = append(loops, f.pollClients)
 	}
+
 	return wait.Together(ctx, loops...)
 }
 
@@ -371,19 +394,23 @@ func (f *Backend) Cleanup(ctx context.Context) error {
 	if err := f.Backend.Cleanup(ctx); err != nil {
 		return err
 	}
-	return errors.Join(f.keeper.Do((*nft.Conn).Remove), f.admit(nil))
+	return errors.Join(f.keeper.Do((*nft.Conn).Remove), f.writeForwardRules(nil))
 }
 
-// inside runs a function in the network namespace.
-func (f *Backend) inside(do func() error) error { return netns.Within(f.netNS, do) }
+// inNetNS runs a function in the network namespace of the rules.
+func (f *Backend) inNetNS(do func() error) error { return netns.Within(f.netNS, do) }
 
 // open runs a function with the table, whose rules also cover other tunnels and their devices.
 func (f *Backend) open(l layout, do func(*table) error) error {
 	c := f.config
 	host := f.host.facts()
-	c.blockBits, c.address, c.uplink, c.sources = l.blocks, l.address, l.uplink, host.sources
+	c.blockBits = l.blocks
+	c.address, c.uplink = l.address, l.uplink
+	c.translatedTo = l.translatedTo
+	c.device = f.tunnel.device
+	c.sources, c.masqueradedNode = host.sources, host.masqueradedNode
 	c.trackInput, c.trackOutput = host.arriving != "", host.leaving != ""
-	c.device, c.masqueradedNode, c.translatedTo = f.tunnel.device, host.masqueradedNode, l.translatedTo
+
 	for _, id := range l.others {
 		if id.VNI == 0 {
 			c.peerPorts = append(c.peerPorts, id.Port)
@@ -392,6 +419,7 @@ func (f *Backend) open(l layout, do func(*table) error) error {
 		c.others = append(c.others, tunnelID{Port: id.Port, VNI: id.VNI})
 		c.inside = append(slices.Clip(c.inside), id.Device())
 	}
+
 	return f.keeper.Do(func(conn *nft.Conn) error {
 		c.noFIB = f.encapsulates() && f.lacksFIB()
 		return do(newTable(conn, c))

@@ -14,41 +14,45 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
-// flows schedules the removal of connection tracking entries that contradict the rules. The kernel decides on the
-// translation of a flow at its first packet, and keeps the entry as long as packets follow.
+// flows schedules purges of the conntrack entries that contradict the rules. The kernel decides on a flow's NAT at its
+// first packet, and keeps the entry as long as packets follow.
 type flows struct {
 	woken chan struct{}
 
 	mu      sync.Mutex
-	inForce bool                // the rules were right or written at least once
+	inForce bool                // the rules were found correct or written at least once
 	pending bool                // entries may be older than rules or members
 	urgent  bool                // the rules are new
-	joined  map[netip.Addr]bool // the first addresses of the Pod CIDRs that were added since the last removal
+	joined  map[netip.Addr]bool // the first addresses of the Pod CIDRs that were added since the last purge
 }
 
-// restPerFlow is about 200 times the time to read an entry. All entries have to be read, so a removal for new nodes
-// or clients, or for a lost address, waits for a pause after the last one.
+// restPerFlow is the pause after a purge, per conntrack entry: about 200 times the time to read one. A purge has to
+// read all entries, so one for new nodes, new clients or a lost address waits for that pause.
 const restPerFlow = 500 * time.Microsecond
 
-// afterObservation covers an earlier process that ended between its write and its removal, and a table that was
-// restored at boot.
+// afterObservation requests a purge the first time that the rules are found correct. That covers an earlier process
+// that stopped between writing the rules and purging, and a table that was restored at boot.
 func (s *flows) afterObservation(right bool) {
 	s.mu.Lock()
 	first := right && !s.inForce
 	s.mu.Unlock()
+
 	if first {
 		s.afterRules()
 	}
 }
 
+// afterRules requests an immediate purge.
 func (s *flows) afterRules() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.inForce, s.pending, s.urgent = true, true, true
+
+	s.inForce = true
+	s.pending, s.urgent = true, true
 	wait.Notify(s.woken)
 }
 
-// schedule requests a removal after the pause that follows the last one, so that a tenant who keeps changing the
+// schedule requests a purge after the pause that follows the last one, so that a tenant who keeps changing the
 // clients cannot keep the agent busy.
 func (s *flows) schedule() {
 	s.mu.Lock()
@@ -56,28 +60,34 @@ func (s *flows) schedule() {
 	s.pending = true
 }
 
+// afterMembers records the Pod CIDRs among the added members, and requests a purge if there are any.
 func (s *flows) afterMembers(added []member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, m := range added {
 		if m.group == blockGroup || m.group == podGroup {
-			s.joined[m.First], s.pending = true, true
+			s.joined[m.First] = true
+			s.pending = true
 		}
 	}
 }
 
-// take returns the work that is due.
-func (s *flows) take(rested bool) (joined map[netip.Addr]bool, due bool) {
+// takePurge claims the pending purge, if it is due. rested means that the pause after the last one is over.
+func (s *flows) takePurge(rested bool) (joined map[netip.Addr]bool, due bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !s.inForce || !s.pending || !s.urgent && !rested {
+
+	mustWait := !s.urgent && !rested
+	if !s.inForce || !s.pending || mustWait {
 		return nil, false
 	}
-	joined, s.joined, s.pending, s.urgent = s.joined, map[netip.Addr]bool{}, false, false
+
+	joined, s.joined = s.joined, map[netip.Addr]bool{}
+	s.pending, s.urgent = false, false
 	return joined, true
 }
 
-// putBack repeats work that has failed.
+// putBack schedules a failed purge again.
 func (s *flows) putBack(joined map[netip.Addr]bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -85,12 +95,13 @@ func (s *flows) putBack(joined map[netip.Addr]bool) {
 	maps.Copy(s.joined, joined)
 }
 
-// purgeFlows removes entries until ctx ends.
+// purgeFlows deletes outdated conntrack entries until ctx ends.
 func (f *Backend) purgeFlows(ctx context.Context) error {
 	ticker := time.NewTicker(tick)
 	defer ticker.Stop()
+
 	var rested time.Time
-	var sources []netip.Addr // of the routes, at the last removal
+	var sources []netip.Addr // the routes' source addresses at the last purge
 	var retired []netip.Addr // earlier sources, which flows keep as long as the host has them
 	for {
 		select {
@@ -99,13 +110,15 @@ func (f *Backend) purgeFlows(ctx context.Context) error {
 		case <-ticker.C:
 		case <-f.flows.woken:
 		}
+
 		if len(f.lostAddresses(retired)) > 0 {
 			f.flows.schedule()
 		}
-		joined, due := f.flows.take(time.Now().After(rested))
+		joined, due := f.flows.takePurge(time.Now().After(rested))
 		if !due {
 			continue
 		}
+
 		current := f.host.facts().sourceAddresses()
 		inUse := slices.Concat(sources, retired)
 		lost := f.lostAddresses(inUse)
@@ -115,6 +128,7 @@ func (f *Backend) purgeFlows(ctx context.Context) error {
 			f.flows.putBack(joined)
 			continue
 		}
+
 		sources = current
 		retired = slices.DeleteFunc(inUse, func(a netip.Addr) bool {
 			return slices.Contains(current, a) || slices.Contains(lost, a)
@@ -127,6 +141,7 @@ func (f *Backend) lostAddresses(addrs []netip.Addr) (lost []netip.Addr) {
 	if len(addrs) == 0 {
 		return nil
 	}
+
 	_ = f.withRoutes(func(r *routes) error { // the next tick tries again
 		lost = slices.DeleteFunc(slices.Clone(addrs), r.isLocal)
 		return nil
@@ -138,10 +153,13 @@ func (f *Backend) lostAddresses(addrs []netip.Addr) (lost []netip.Addr) {
 func (f *Backend) deleteOutdated(joined map[netip.Addr]bool, lost []netip.Addr) (count int, err error) {
 	err = f.withRoutes(func(r *routes) error {
 		c := flowCheck{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, lost: lost, isLocal: r.isLocal}
-		c.masquerades, c.encrypted, c.clients = !f.config.keepSources, f.translates && f.config.encrypted, f.clients()
+		c.masquerades = !f.config.keepSources
+		c.encrypted = f.translates && f.config.encrypted
+		c.clients = f.clients()
 		if c.nodes == nil {
 			return nil
 		}
+
 		return conntrack.Delete(nil, func(flow conntrack.Flow) bool {
 			count++
 			return c.outdated(flow)
@@ -159,15 +177,16 @@ type flowCheck struct {
 	isLocal func(netip.Addr) bool
 
 	masquerades bool
-	encrypted   bool        // the tunnel, which other sources enter only with the tunnel address
-	clients     []nft.Range // that may take it; nil: unknown, or none is translated
+	encrypted   bool        // the tunnel is encrypted, so non-pod sources must be SNATed to the tunnel address
+	clients     []nft.Range // that may be SNATed to it; nil: unknown, or none is translated
 }
 
-// outdated reports whether the rules would give the flow of a pod another source. A connection that has worked stays,
-// because it would not survive that, unless the host has lost its source.
+// outdated reports whether the rules would now give a flow another source. A pod's TCP or SCTP connection that has seen
+// a reply would not survive that, so it stays unless the host has lost its source address.
 func (c flowCheck) outdated(flow conntrack.Flow) bool {
 	const tcp, sctp = 6, 132
-	from, seenAs, to := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr(), flow.Reply.Src.Addr()
+	from, seenAs := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr() // before and after SNAT
+	to := flow.Reply.Src.Addr()                                 // after DNAT
 	switch {
 	case !c.isPod(from):
 		return c.mistranslated(flow)
@@ -178,15 +197,18 @@ func (c flowCheck) outdated(flow conntrack.Flow) bool {
 	case flow.Replied && (flow.Protocol == tcp || flow.Protocol == sctp):
 		return false
 	}
+
 	if cidr, toPod := c.podCIDR(to); toPod { // other programs masquerade flows to Services and host ports
 		return seenAs != from && c.joined[cidr.Addr()] && flow.Orig.Dst == flow.Reply.Src
 	}
+
 	exempt := slices.ContainsFunc(c.exempt, singleMember(exemptGroup, to).overlaps)
 	return seenAs == from && !exempt && !c.isLocal(to)
 }
 
-// mistranslated reports whether a flow that is not of a pod must not go on with its source. That ends a connection, but
-// its replies would stay unencrypted, the peer would drop its requests, or it would pass a new policy.
+// mistranslated reports whether a flow that doesn't come from a pod must lose its conntrack entry. That ends the
+// connection, but otherwise its replies would stay unencrypted, the peer would drop its requests, or it would bypass a
+// new policy.
 func (c flowCheck) mistranslated(flow conntrack.Flow) bool {
 	from, seenAs := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr()
 	cidr, toPod := c.podCIDR(flow.Reply.Src.Addr())
@@ -196,6 +218,7 @@ func (c flowCheck) mistranslated(flow conntrack.Flow) bool {
 	case seenAs == from:
 		return c.encrypted
 	}
+
 	direct := flow.Orig.Dst == flow.Reply.Src // kube-proxy translates the clients of Services
 	return direct && c.clients != nil && c.isPod(seenAs) && !nft.Covers(c.clients, from) && !c.isLocal(from)
 }

@@ -17,7 +17,7 @@ type forward struct{ f *Backend }
 
 const forwardKey = "forward chains with the policy drop"
 
-// An admission is the state of these rules.
+// An admission is the desired or observed state of the AcceptForward rules.
 type admission struct {
 	podCIDRs []netip.Prefix
 	differs  bool
@@ -45,11 +45,11 @@ func (f *Backend) admission() admission {
 	return admission{}
 }
 
-// admissions has the last observation.
+// admissions has the last observation of the AcceptForward rules.
 type admissions struct {
 	mu    sync.Mutex
 	cache firewall.Cache
-	right bool
+	right bool      // the kernel had the desired rules
 	due   time.Time // of the next check between rounds
 }
 
@@ -58,17 +58,18 @@ func (s forward) Observe(context.Context) (map[string]admission, error) {
 	a := &s.f.admitted
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	have := s.f.admission()
 	right, err := s.f.admits(have)
 	a.right, have.differs = right, !right
 	return map[string]admission{forwardKey: have}, err
 }
 
-// admits compares the rules with a state. The caller holds the lock of f.admitted.
+// admits reports whether the kernel's rules match want. The caller holds f.admitted.mu.
 func (f *Backend) admits(want admission) (right bool, err error) {
 	a := &f.admitted
-	err = f.inside(func() (err error) {
-		right, err = f.firewall.Admits(&a.cache, f.config.mark(), want.podCIDRs)
+	err = f.inNetNS(func() (err error) {
+		right, err = f.firewall.Admits(&a.cache, f.config.shortName(), want.podCIDRs)
 		return err
 	})
 	if a.cache.Rest > 0 {
@@ -77,11 +78,12 @@ func (f *Backend) admits(want admission) (right bool, err error) {
 	return right, err
 }
 
-// admissionLost reports whether the rules were right, and no longer are. The engine repeats a failed repair itself.
+// admissionLost reports whether the rules were correct and no longer are. The engine retries a failed repair itself.
 func (f *Backend) admissionLost() bool {
 	a := &f.admitted
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if time.Now().Before(a.due) {
 		return false
 	}
@@ -89,6 +91,7 @@ func (f *Backend) admissionLost() bool {
 	if err != nil {
 		return false
 	}
+
 	lost := a.right && !right
 	a.right = right
 	return lost
@@ -99,6 +102,7 @@ func (f *Backend) admissionPending() bool {
 	if !f.accepts {
 		return false
 	}
+
 	f.admitted.mu.Lock()
 	defer f.admitted.mu.Unlock()
 	right, _ := f.admits(f.admission())
@@ -110,16 +114,18 @@ func (s forward) Apply(_ context.Context, _ string, want admission, _ *admission
 	a := &s.f.admitted
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	err := s.f.admit(want.podCIDRs)
+
+	err := s.f.writeForwardRules(want.podCIDRs)
 	a.right = err == nil
 	return err
 }
 
 // Delete implements [reconcile.Store].
-func (s forward) Delete(context.Context, string, admission) error { return s.f.admit(nil) }
+func (s forward) Delete(context.Context, string, admission) error { return s.f.writeForwardRules(nil) }
 
-func (f *Backend) admit(podCIDRs []netip.Prefix) error {
-	err := f.inside(func() error { return f.firewall.Admit(f.config.mark(), podCIDRs) })
+// writeForwardRules makes the forward chains accept the Pod CIDRs. Without any, it removes the network's rules.
+func (f *Backend) writeForwardRules(podCIDRs []netip.Prefix) error {
+	err := f.inNetNS(func() error { return f.firewall.Admit(f.config.shortName(), podCIDRs) })
 	if len(podCIDRs) == 0 && errors.Is(err, errors.ErrUnsupported) {
 		return nil
 	}

@@ -18,7 +18,7 @@ import (
 
 // hostFacts are the properties of the host that the rules depend on.
 type hostFacts struct {
-	arriving, leaving string // the reason to track these packets of the tunnel; "": they are not tracked
+	arriving, leaving string // why tunnel packets in that direction are tracked; "": they are not
 	sources           []sourceRoute
 	masqueradedNode   netip.Addr // see tableConfig
 	revision          int        // counts the changes after the first check
@@ -34,8 +34,8 @@ func (h hostFacts) sourceAddresses() (addrs []netip.Addr) {
 	return addrs
 }
 
-// hostWatch finds the facts. Events cannot report their changes: iptables-legacy does not have any, and a listener
-// makes the kernel keep a message for each object in the transactions of other programs.
+// hostWatch polls for the [hostFacts]. We can't use events: iptables-legacy has none, and an nftables listener makes
+// the kernel keep a message for each object in other programs' transactions.
 type hostWatch struct {
 	current atomic.Pointer[hostFacts] // nil before the first check
 
@@ -59,6 +59,7 @@ func (f *Backend) pollHost(ctx context.Context, trigger func(...reconcile.Target
 	if f.accepts { // pods are cut off until the rules are back
 		interval = tick / 2
 	}
+
 	for wait.Tick(ctx, interval) {
 		if f.checkHost() {
 			f.wantRules()
@@ -70,23 +71,26 @@ func (f *Backend) pollHost(ctx context.Context, trigger func(...reconcile.Target
 	return nil
 }
 
-// firstHostCheck finds the facts before the first rules, so that a restart does not change these.
+// firstHostCheck reads the facts before the first rules are written, so that a restart does not change the rules.
 func (f *Backend) firstHostCheck() {
 	if f.host.current.Load() == nil && f.checkHost() {
 		f.wantRules()
 	}
 }
 
-// checkHost reports whether known facts have changed. After an error they stay as they are.
+// checkHost refreshes the facts, and reports whether they have changed since an earlier check. After an error they stay
+// as they are.
 func (f *Backend) checkHost() bool {
 	h := &f.host
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	n, now := f.cluster.nodes(), time.Now()
 	if n == nil || now.Before(h.due) {
 		return false
 	}
 	h.due = now.Add(hostInterval * 3 / 4)
+
 	before := h.facts()
 	found := before
 	if f.tracking == TrackAlways {
@@ -100,13 +104,14 @@ func (f *Backend) checkHost() bool {
 			h.firewallDue = now.Add(h.cache.Rest)
 		}
 		if !f.config.keepSources {
-			found.sources = h.sources(n, r, f.leadsToPods, before.sources)
+			found.sources = h.refreshSources(n, r, f.leadsToPods, before.sources)
 			found.masqueradedNode = f.unanswerableAddress(n, r)
 		}
 		return nil
 	})
-	same := (found.arriving == "") == (before.arriving == "") && (found.leaving == "") == (before.leaving == "") &&
-		slices.Equal(found.sources, before.sources) && found.masqueradedNode == before.masqueradedNode
+
+	sameTracking := (found.arriving == "") == (before.arriving == "") && (found.leaving == "") == (before.leaving == "")
+	same := sameTracking && slices.Equal(found.sources, before.sources) && found.masqueradedNode == before.masqueradedNode
 	changed := !same && h.current.Load() != nil
 	if changed {
 		found.revision++
@@ -125,24 +130,26 @@ func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
 	return n.self.Address(netip.IPv4Unspecified())
 }
 
-// sources reads all routes after a rest that grows with their number, and at once after a change of the way
-// to the internet.
-func (h *hostWatch) sources(n *nodes, r *routes, inside linkTest, before []sourceRoute) []sourceRoute {
-	exits := [2]exit{r.to(internet(true)), r.to(internet(false))}
+// refreshSources returns the source routes. It reads all routes again after a pause that grows with their number, or at
+// once if the route to the internet has changed.
+func (h *hostWatch) refreshSources(n *nodes, r *routes, inside linkTest, before []sourceRoute) []sourceRoute {
+	exits := [2]exit{r.to(internetAddress(true)), r.to(internetAddress(false))}
 	if exits == h.exits && time.Now().Before(h.routesDue) {
 		return before
 	}
+
 	all, count, err := r.outward(n, inside)
-	h.exits, h.routesDue = exits, time.Now().Add(hostInterval+time.Duration(count)*restPerRoute)
+	h.exits = exits
+	h.routesDue = time.Now().Add(hostInterval + time.Duration(count)*restPerRoute)
 	if err != nil {
 		return before
 	}
 	return sourceRoutes(all)
 }
 
-// internet returns an address that stands for the destinations of the default route. Firewalls often drop the ranges
-// for documentation. Nothing is sent to it.
-func internet(ipv4 bool) netip.Addr {
+// internetAddress returns an address that stands for the destinations of the default route. It is not in a
+// documentation range, because firewalls often drop those. Nothing is sent to it.
+func internetAddress(ipv4 bool) netip.Addr {
 	if ipv4 {
 		return netip.AddrFrom4([4]byte{23, 45, 67, 89})
 	}
@@ -158,11 +165,17 @@ func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving firewall
 	arriving = firewall.Packet{Peers: n.tunneled, UDP: true, DstPort: uint16(t.Port), Protocol: byte(t.Protocol)}
 	if t.VNI != 0 { // source port and content of other tunnels are unknown
 		arriving.SrcPort = clientPort
+		// This is the VXLAN header, in which flag 8 marks the VNI as valid.
 		arriving.Data = binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)
 	}
+
 	leaving = arriving
-	arriving.Path, arriving.In, arriving.Dst = firewall.Input, link, n.self.Underlay
-	leaving.Path, leaving.Out, leaving.Src, leaving.FollowNAT = firewall.Output, link, n.self.Underlay, true
+	arriving.Path = firewall.Input
+	arriving.In, arriving.Dst = link, n.self.Underlay
+	leaving.Path = firewall.Output
+	leaving.Out, leaving.Src = link, n.self.Underlay
+	leaving.FollowNAT = true
+
 	switch dialsOut := n.self.Private && !n.self.Public.IsValid(); {
 	case dialsOut && len(n.inSite) > 0: // only these can dial this node
 		arriving.Peers = n.inSite
@@ -182,17 +195,19 @@ func (f *Backend) needsTracking(cache *firewall.Cache, n *nodes, r *routes) (arr
 	if len(n.tunneled) == 0 || !f.encapsulates() {
 		return "", "", nil
 	}
+
 	in, out := f.tunnelPackets(n, r)
 	results, err := f.firewall.Evaluate(cache, []firewall.Packet{in, untracked(in), out, untracked(out)})
 	if err != nil {
 		return "", "", err
 	}
-	_, translated := f.translated(results[2], n, r, out.Out)
-	return stateful(results[0], results[1]), cmp.Or(translated, stateful(results[2], results[3])), nil
+
+	_, translated := f.requiredNAT(results[2], n, r, out.Out)
+	return statefulReason(results[0], results[1]), cmp.Or(translated, statefulReason(results[2], results[3])), nil
 }
 
-// stateful returns the reason why a tracked packet passes more likely than an untracked one, or "".
-func stateful(tracked, untracked firewall.Result) string {
+// statefulReason returns why a tracked packet is more likely to pass than an untracked one, or "".
+func statefulReason(tracked, untracked firewall.Result) string {
 	switch {
 	case !tracked.Safer(untracked):
 		return ""
@@ -202,14 +217,16 @@ func stateful(tracked, untracked firewall.Result) string {
 	return "the firewall may drop untracked packets"
 }
 
-// translated names the chain whose translation the packets to the peers need, or returns "".
-// A general rule that masquerades must not apply if the node's address is valid on the link: the source filter of the
-// peers would drop packets from another address.
-func (f *Backend) translated(result firewall.Result, n *nodes, r *routes, link string) (chain, reason string) {
+// requiredNAT names the chain whose NAT the packets to the peers need, or returns "".
+// A catch-all masquerade rule must not apply if the link has the node's address: the peers' source filter would drop
+// packets from another address.
+func (f *Backend) requiredNAT(result firewall.Result, n *nodes, r *routes, link string) (chain, reason string) {
 	switch {
 	case result.DNAT != "":
 		return result.DNAT, result.DNAT + " translates the destination"
-	case result.SNAT != "" && (f.config.admitAll || link != "" && !r.linkHas(link, n.self.Underlay)):
+	case result.SNAT == "":
+		return "", ""
+	case f.config.admitAll, link != "" && !r.linkHas(link, n.self.Underlay):
 		return result.SNAT, result.SNAT + " translates the source"
 	}
 	return "", ""

@@ -23,14 +23,14 @@ import (
 // Drops counts the packets to the tunnel that the rules have dropped. The numbers begin at 0 whenever the
 // rules are written.
 type Drops struct {
-	OfUnknownSources uint64 // by the source filter
+	OfUnknownSources uint64 // dropped by the source filter
 	OfPods           uint64
-	OfClients        uint64 // of Untranslated, at the entry of an encrypted tunnel
+	OfClients        uint64 // from Untranslated clients, dropped before they enter an encrypted tunnel
 
 	// Sources has the senders that the source filter has dropped in the last minute and that are still not nodes:
 	// up to 64 of each family, sorted.
 	Sources []netip.Addr
-	// Untranslated likewise has the routed clients that [Config].Clients still keeps from the tunnel address.
+	// Untranslated likewise has the routed clients that [Config].Clients still excludes from SNAT to the tunnel address.
 	Untranslated []netip.Addr
 }
 
@@ -41,6 +41,7 @@ func (f *Backend) Drops() (Drops, error) {
 		d, err = t.drops()
 		return err
 	})
+
 	d.Sources = slices.DeleteFunc(d.Sources, func(a netip.Addr) bool { return f.config.admitAll || f.cluster.isNode(a) })
 	clients := f.clients()
 	d.Untranslated = slices.DeleteFunc(d.Untranslated, func(a netip.Addr) bool {
@@ -53,7 +54,7 @@ func (f *Backend) Drops() (Drops, error) {
 // but the kernel may load modules.
 func (f *Backend) CheckKernel() error { return f.open(f.layout(), (*table).Try) }
 
-// Tracked returns the reason why connection tracking sees packets of the tunnel, or "" if it does not. See [Tracking].
+// Tracked returns the reason why conntrack sees tunnel packets, or "" if it does not. See [Tracking].
 func (f *Backend) Tracked() string {
 	facts := f.host.facts()
 	return cmp.Or(facts.arriving, facts.leaving)
@@ -90,16 +91,18 @@ type inspector struct {
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
 // to the other nodes. An empty podLink is unknown.
 //
-// The result is empty before the first topology. After many rules had to be read, it is repeated for a time that grows
-// with their number.
+// The result is empty before the first topology. If many rules had to be read, it is cached for a time that grows with
+// their number.
 func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 	i := &f.inspector
 	i.mu.Lock()
 	defer i.mu.Unlock()
+
 	n := f.cluster.nodes()
 	if n == nil || time.Now().Before(i.due) {
 		return slices.Clone(i.found), nil
 	}
+
 	err := f.withRoutes(func(r *routes) error {
 		all := paths{
 			nodes: n, routes: r, pods: podLink, tunnel: tunnelLink, masquerade: !f.config.keepSources,
@@ -112,7 +115,8 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 		for _, cidr := range n.self.PodCIDRs {
 			all.addFamily(cidr)
 		}
-		found, err := f.obstacles(&i.cache, &all)
+
+		found, err := f.findObstacles(&i.cache, &all)
 		if err != nil {
 			return err
 		}
@@ -120,6 +124,7 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 		i.found = slices.Concat(found, services)
 		return err
 	})
+
 	i.due = time.Now().Add(i.cache.Rest)
 	if errors.Is(err, errors.ErrUnsupported) {
 		err = nil
@@ -127,8 +132,10 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 	return slices.Clone(i.found), err
 }
 
-func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, error) {
-	pods := len(all.packets)
+// findObstacles evaluates the firewall for three groups of packets at once: the pod packets already in all, tunnel
+// packets, and those of [Backend.portPackets].
+func (f *Backend) findObstacles(cache *firewall.Cache, all *paths) ([]Obstacle, error) {
+	tunnelStart := len(all.packets)
 	if len(all.tunneled) > 0 && f.encapsulates() {
 		in, out := f.tunnelPackets(all.nodes, all.routes)
 		all.packets = append(all.packets, in, untracked(in), out, untracked(out))
@@ -137,18 +144,24 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 			all.packets = append(all.packets, in, untracked(in), out, untracked(out))
 		}
 	}
-	ports := len(all.packets)
+
+	portStart := len(all.packets)
 	all.packets = append(all.packets, f.portPackets(all.nodes, all.routes)...)
+
 	pending := f.admissionPending()
 	results, err := f.firewall.Evaluate(cache, all.packets)
 	if err != nil {
 		return nil, err
 	}
-	found := f.podObstacles(all, results[:pods], pending || f.admissionPending())
-	for tunnel := range slices.Chunk(results[pods:ports], 4) {
+
+	found := f.podObstacles(all, results[:tunnelStart], pending || f.admissionPending())
+
+	// Each tunnel protocol has four results: in, in untracked, out and out untracked.
+	for tunnel := range slices.Chunk(results[tunnelStart:portStart], 4) {
 		found = slices.Concat(found, f.tunnelObstacles("from", tunnel[0], tunnel[1]),
 			f.tunnelObstacles("to", tunnel[2], tunnel[3]))
-		chain, reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out)
+
+		chain, reason := f.requiredNAT(tunnel[2], all.nodes, all.routes, all.packets[tunnelStart+2].Out)
 		if chain != "" && f.tracking == TrackNever {
 			finding := reconcile.Finding{
 				Code: codes.TunnelNeedsNAT, Subject: chain,
@@ -158,21 +171,24 @@ func (f *Backend) obstacles(cache *firewall.Cache, all *paths) ([]Obstacle, erro
 			found = append(found, Obstacle{Message: finding.Error(), Option: "Tracking", Finding: finding})
 		}
 	}
+
 	seen := map[Obstacle]bool{} // a chain may drop both protocols of a tunnel
 	found = slices.DeleteFunc(found, func(o Obstacle) bool {
 		repeated := seen[o]
 		seen[o] = true
 		return repeated
 	})
-	return append(found, redirectingChains(all.packets[ports:], results[ports:])...), nil
+
+	return append(found, redirectingChains(all.packets[portStart:], results[portStart:])...), nil
 }
 
 // tunnelObstacles returns the chains that drop the packets from or to the peers.
 func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.Result) (found []Obstacle) {
 	blocks := tracked.Blocks
-	if f.tracking == TrackNever || f.tracking == TrackWhenNeeded && !tracked.Safer(untracked) {
+	if f.tracking == TrackNever || (f.tracking == TrackWhenNeeded && !tracked.Safer(untracked)) {
 		blocks = untracked.Blocks
 	}
+
 	for _, b := range blocks {
 		packets := fmt.Sprintf("of the tunnel %s other nodes, such as %v", direction, b.Peer)
 		fix := fmt.Sprintf("accept %s %s the addresses of all nodes", tunnels.Name(f.tunnel.Packets), direction)
@@ -192,6 +208,7 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 		firewall.Block
 		forwarded bool
 	}
+
 	var causes []cause
 	cut := map[cause][]string{}
 	for i, result := range results {
@@ -206,6 +223,7 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 			}
 		}
 	}
+
 	for _, c := range causes {
 		fix, option := "accept packets that the host forwards from and to the Pod CIDRs of the cluster", ""
 		switch {
@@ -221,6 +239,7 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 	return found
 }
 
+// enumerate joins one or more parts as an English list.
 func enumerate(parts []string) string {
 	last := len(parts) - 1
 	if last == 0 {
@@ -229,7 +248,7 @@ func enumerate(parts []string) string {
 	return strings.Join(parts[:last], ", ") + ", and " + parts[last]
 }
 
-// paths collects examples of the packets of pods.
+// paths collects sample packets for the paths that pod traffic takes.
 type paths struct {
 	*nodes
 	routes                *routes
@@ -240,11 +259,12 @@ type paths struct {
 	names   []string // of the path of each packet
 }
 
-// add adds the first packet of a connection and its answer. If its port is unknown, a firewall that passes some ports
+// add adds the first packet of a connection and its reply. If its port is unknown, a firewall that passes some ports
 // is not an obstacle.
 func (p *paths) add(name string, first firewall.Packet) {
 	first.SrcPort = clientPort
-	p.packets, p.names = append(p.packets, first, first.Answer()), append(p.names, name, name)
+	p.packets = append(p.packets, first, first.Answer())
+	p.names = append(p.names, name, name)
 }
 
 // addBetweenPods adds a connection to a port that firewalls do not name, because pods need all ports.
@@ -253,8 +273,10 @@ func (p *paths) addBetweenPods(name string, first firewall.Packet) {
 	p.add(name, first)
 }
 
+// firstPod returns the first pod IP of a Pod CIDR, which follows the tunnel address and the gateway.
 func firstPod(cidr netip.Prefix) netip.Addr { return cidr.Addr().Next().Next() }
 
+// addFamily adds the packets of all paths for one of this node's Pod CIDRs.
 func (p *paths) addFamily(own netip.Prefix) {
 	pod := firstPod(own)
 	if len(p.samples[0])+len(p.samples[1]) == 0 { // the rules must be ready for the first peer
@@ -262,10 +284,12 @@ func (p *paths) addFamily(own netip.Prefix) {
 	}
 	p.addPeers(own, p.tunnel, p.samples[0])
 	p.addPeers(own, p.routes.linkTo(p.samples[1]), p.samples[1])
+
 	if p.routes.filtersBridge(p.pods, pod.Is4()) {
 		p.addBetweenPods("between the pods of this node",
 			firewall.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: true})
 	}
+
 	if outside, link := p.outside(pod); link != "" {
 		p.add("from pods to addresses outside of the cluster",
 			firewall.Packet{In: p.pods, Out: link, Src: pod, Dst: outside, SNAT: p.masquerade})
@@ -273,6 +297,7 @@ func (p *paths) addFamily(own netip.Prefix) {
 			p.add("to host ports", firewall.Packet{In: link, Out: p.pods, Src: outside, Dst: pod, DNAT: true})
 		}
 	}
+
 	p.add("from this node to its pods",
 		firewall.Packet{Path: firewall.Output, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
 }
@@ -294,9 +319,11 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 	if len(pods) == 0 {
 		return
 	}
+
 	const between = "between the pods of this node and of other nodes"
 	p.addBetweenPods(between, firewall.Packet{In: p.pods, Out: link, Src: pod, Peers: pods})
 	p.addBetweenPods(between, firewall.Packet{In: link, Out: p.pods, Peers: pods, Dst: pod})
+
 	if len(hosts) == 0 {
 		return
 	}
@@ -309,10 +336,10 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 	}
 }
 
-// outside returns an address outside of the cluster in the family of a pod, and the interface to it:
-// an address of the internet, or without a route to that a neighbor of the node.
+// outside returns an address outside the cluster in the pod's family, and the interface that leads to it. That is an
+// internet address or, without a route to it, an address next to the node's.
 func (p *paths) outside(pod netip.Addr) (netip.Addr, string) {
-	for _, addr := range []netip.Addr{internet(pod.Is4()), p.self.Address(pod).Next(), p.self.Address(pod).Prev()} {
+	for _, addr := range []netip.Addr{internetAddress(pod.Is4()), p.self.Address(pod).Next(), p.self.Address(pod).Prev()} {
 		if !addr.IsValid() {
 			continue
 		}

@@ -21,32 +21,35 @@ type link struct {
 	addrs []netip.Addr // of global scope
 }
 
-// uplinks has the names of the links that do not lead to pods. The rules take every other link for the link of a pod,
-// so they hold for a pod that is newer than the last update.
+// uplinks has the names of the links that do not lead to pods. The rules treat every other link as a pod's link, so
+// they also cover a pod that is newer than the last update.
 type uplinks struct {
 	names []string // sorted
 	usual string   // the one on which packets of nodes are expected, or ""
 }
 
-// marks reports whether a plugin has created the link with this alias for a pod of the network.
-func (f *Backend) marks(alias string) bool {
+// isPodAlias reports whether a plugin has created the link with this alias for a pod of the network.
+func (f *Backend) isPodAlias(alias string) bool {
 	owner, ok := netif.ParseOwner(alias)
 	return ok && owner.Network == f.config.network
 }
 
 // leadsToPods reports whether the configuration or a plugin names a link as a link to pods.
 func (f *Backend) leadsToPods(name, alias string) bool {
-	return slices.Contains(f.config.inside, name) || f.marks(alias)
+	return slices.Contains(f.config.inside, name) || f.isPodAlias(alias)
 }
 
 // selectUplinks returns the names of the links on which packets of other nodes may arrive, sorted. The usual one
 // has the address of the node, unless that link does not receive packets.
 func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string, usual string) {
-	bridges, hasPorts, hasPods := map[int]bool{}, map[int]bool{}, map[int]bool{}
+	bridges := map[int]bool{}
+	hasPorts, hasPods := map[int]bool{}, map[int]bool{} // by the master's ifindex
 	for _, l := range all {
-		bridges[l.Index], hasPorts[l.Master] = l.Kind == "bridge", true
-		hasPods[l.Master] = hasPods[l.Master] || f.marks(l.Alias)
+		bridges[l.Index] = l.Kind == "bridge"
+		hasPorts[l.Master] = true
+		hasPods[l.Master] = hasPods[l.Master] || f.isPodAlias(l.Alias)
 	}
+
 	isOwnPod := func(addr netip.Addr) bool {
 		return slices.ContainsFunc(self.PodCIDRs, func(cidr netip.Prefix) bool { return cidr.Contains(addr) })
 	}
@@ -54,7 +57,7 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string,
 		switch {
 		case f.leadsToPods(l.Name, l.Alias), bridges[l.Master]: // the rules see the bridge in place of its port
 			return false
-		case l.Kind == "ifb": // it returns packets to their link, and each pod with a limit has one
+		case l.Kind == "ifb": // it returns packets to their link, and each pod with a bandwidth limit has one
 			return false
 		case l.Kind == "device", slices.Contains(l.addrs, self.Underlay):
 			return true
@@ -64,11 +67,12 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string,
 			return true
 		case l.Kind == "bridge": // a plugin may just have created it
 			return hasPorts[l.Index]
-		case l.Paired(), l.Kind == "tuntap": // likewise; a plugin marks a link before it sets the link up
+		case l.Paired(), l.Kind == "tuntap": // likewise; a plugin sets the alias before it sets the link up
 			return l.Up
 		}
 		return true
 	}
+
 	for _, l := range all {
 		if !isUplink(l) {
 			continue
@@ -78,6 +82,7 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string,
 			usual = l.Name
 		}
 	}
+
 	slices.Sort(names)
 	return names, usual
 }
@@ -86,14 +91,17 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string,
 func (f *Backend) updateUplinks(ctx context.Context) error {
 	f.updating.Lock()
 	defer f.updating.Unlock()
+
 	if f.blocks.Load() == nil || !f.tunnel.known() {
 		return nil
 	}
+
 	return f.withRoutes(func(r *routes) error {
 		all, err := r.allLinks(ctx)
 		if err != nil {
 			return err
 		}
+
 		names, usual := f.selectUplinks(all, f.self.Load())
 		old := cmp.Or(f.uplinks.Swap(&uplinks{names, usual}), &uplinks{})
 		if !slices.Equal(old.names, names) || old.usual != usual {
@@ -105,7 +113,7 @@ func (f *Backend) updateUplinks(ctx context.Context) error {
 
 // watchLinks updates the uplinks after each change of a link or an address, until ctx ends.
 func (f *Backend) watchLinks(ctx context.Context) error {
-	err := f.inside(func() error {
+	err := f.inNetNS(func() error {
 		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func([]nl.Event) {
 			began := time.Now()
 			for f.updateUplinks(ctx) != nil && wait.Sleep(ctx, tick) {

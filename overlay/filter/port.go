@@ -22,26 +22,30 @@ func portTaken(by string, port uint16) Obstacle {
 	return Obstacle{Message: finding.Error(), Finding: finding}
 }
 
-// portPackets returns a pair of packets for each port that a chain can redirect, which needs connection tracking:
-// one of the tunnel, and the same to another port.
+// portPackets returns a pair of packets for each tunnel port that a chain can redirect, which needs conntrack: a
+// tunnel packet, and the same packet to another port.
 func (f *Backend) portPackets(n *nodes, r *routes) (pairs []firewall.Packet) {
 	in, _ := f.tunnelPackets(n, r)
 	if len(in.Peers) > 0 && in.DstPort != 0 && f.encapsulates() && f.host.facts().arriving != "" {
 		pairs = append(pairs, translatable(in, in.DstPort), translatable(in, clientPort+1))
 	}
+
 	if len(in.Peers) == 0 && len(n.samples[1]) > 0 { // the second tunnel need not use direct paths
 		in.Peers = []netip.Addr{n.samples[1][0].Underlay}
 	}
 	if len(in.Peers) > 0 && f.tunnel.secondPort != 0 {
-		in.SrcPort, in.Data, in.Protocol = 0, nil, 0
+		in.SrcPort, in.Protocol = 0, 0
+		in.Data = nil
 		pairs = append(pairs, translatable(in, uint16(f.tunnel.secondPort)), translatable(in, clientPort+1))
 	}
 	return pairs
 }
 
-// translatable returns the packet of one peer to a port, for the chains that translate addresses.
+// translatable returns p as sent by its first peer to a port, to be evaluated in the NAT chains too.
 func translatable(p firewall.Packet, port uint16) firewall.Packet {
-	p.Src, p.Peers, p.DstPort, p.FollowNAT = p.Peers[0], nil, port, true
+	p.Src, p.Peers = p.Peers[0], nil
+	p.DstPort = port
+	p.FollowNAT = true
 	return p
 }
 
@@ -56,18 +60,20 @@ func redirectingChains(pairs []firewall.Packet, results []firewall.Result) (foun
 	return found
 }
 
-// virtualServices returns the services of IPVS on the ports of the tunnels. These also take untracked packets.
+// virtualServices returns an obstacle for each IPVS service on a tunnel port. IPVS also takes untracked packets.
 func (f *Backend) virtualServices(self overlay.Peer) (found []Obstacle, _ error) {
 	ports := []int{f.tunnel.secondPort}
 	if f.encapsulates() {
 		ports = append(ports, f.tunnel.Port)
 	}
+
 	addresses := addressesOf(self)
 	for _, addr := range slices.Compact(addresses[:]) {
 		for _, port := range ports {
 			if port == 0 || !addr.IsValid() {
 				continue
 			}
+
 			at := netip.AddrPortFrom(addr, uint16(port))
 			taken, err := firewall.HasVirtualService(at)
 			if err != nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// An exit is the way of the node's own packets to an address. It is zero if there is none.
+// An exit is the link and source address that the node uses to reach an address. It is zero without a route.
 type exit struct {
 	link   string
 	source netip.Addr
@@ -42,7 +42,7 @@ const (
 	mostSources = 32
 )
 
-// sourceRoutes returns few rules that select the same sources as the routes.
+// sourceRoutes returns a short list of rules that select the same source addresses as the routes.
 func sourceRoutes(all []route) (rules []sourceRoute) {
 	type side struct {
 		link string
@@ -53,31 +53,35 @@ func sourceRoutes(all []route) (rules []sourceRoute) {
 		s := side{r.Link, r.To.Addr().BitLen()}
 		sides[s] = append(sides[s], r)
 	}
+
 	order := func(a, b side) int { return cmp.Or(cmp.Compare(a.bits, b.bits), cmp.Compare(a.link, b.link)) }
 	for _, s := range slices.SortedFunc(maps.Keys(sides), order) {
-		few, ok := condense(sides[s], mostSources-len(rules))
+		few, ok := condenseRoutes(sides[s], mostSources-len(rules))
 		if !ok {
-			few, _ = condense(withUsualSource(sides[s]), mostSources-len(rules))
+			few, _ = condenseRoutes(withUsualSource(sides[s]), mostSources-len(rules))
 		}
 		rules = append(rules, few...)
 	}
 	return rules
 }
 
-// condense omits the routes of a link that have the source of the next wider one, and returns the others,
-// the narrowest first.
-func condense(all []route, most int) (rules []sourceRoute, ok bool) {
+// condenseRoutes omits a link's routes that have the same source as the next wider route, and returns the others,
+// narrowest first. ok is false if more than most remain.
+func condenseRoutes(all []route, most int) (rules []sourceRoute, ok bool) {
 	slices.SortStableFunc(all, func(a, b route) int {
 		return cmp.Or(a.To.Bits()-b.To.Bits(), a.To.Addr().Compare(b.To.Addr()), cmp.Compare(a.metric, b.metric))
 	})
+
 	for i, r := range all {
 		var wider netip.Addr
 		if at := slices.IndexFunc(rules, func(w sourceRoute) bool { return w.To.Contains(r.To.Addr()) }); at >= 0 {
 			wider = rules[at].Source
 		}
-		if r.Source == wider || i > 0 && all[i-1].To == r.To {
+		shadowed := i > 0 && all[i-1].To == r.To // only the route with the lowest metric counts
+		if r.Source == wider || shadowed {
 			continue
 		}
+
 		rules = slices.Insert(rules, 0, r.sourceRoute)
 		if len(rules) > most {
 			return nil, false
@@ -96,6 +100,8 @@ func withUsualSource(all []route) []route {
 			usual = r
 		}
 	}
-	usual.To, usual.metric = netip.PrefixFrom(usual.To.Addr(), 0).Masked(), 1<<31-1
+
+	usual.To = netip.PrefixFrom(usual.To.Addr(), 0).Masked()
+	usual.metric = 1<<31 - 1 // a real default route wins
 	return append(all, usual)
 }

@@ -24,12 +24,13 @@ type routes struct {
 
 // withRoutes runs a function in the network namespace.
 func (f *Backend) withRoutes(do func(*routes) error) error {
-	return f.inside(func() error {
+	return f.inNetNS(func() error {
 		conn, err := nl.Open()
 		if err != nil {
 			return err
 		}
 		defer conn.Close()
+
 		return do(&routes{conn: conn, links: map[int]netlink.Link{}, addrs: map[int][]nl.LinkAddr{}})
 	})
 }
@@ -66,12 +67,14 @@ func (r *routes) allLinks(ctx context.Context) (all []link, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	global := map[int][]netip.Addr{}
 	for _, a := range addrs {
 		if addr := inet.Addr(a.IP); addr.IsGlobalUnicast() {
 			global[a.LinkIndex] = append(global[a.LinkIndex], addr)
 		}
 	}
+
 	for _, l := range links {
 		a := l.Attrs()
 		all = append(all, link{addrs: global[a.Index], Link: netif.Link{
@@ -82,7 +85,7 @@ func (r *routes) allLinks(ctx context.Context) (all []link, err error) {
 	return all, nil
 }
 
-// mayHaveVXLAN is false if it is certain that the host does not have a device for these packets.
+// mayHaveVXLAN is false only if the host certainly has no VXLAN device for these packets.
 func (r *routes) mayHaveVXLAN(view *nl.View, p overlay.Packets) bool {
 	links, err := view.Links(r.conn)
 	return err != nil || slices.ContainsFunc(links, func(l netlink.Link) bool {
@@ -91,6 +94,7 @@ func (r *routes) mayHaveVXLAN(view *nl.View, p overlay.Packets) bool {
 	})
 }
 
+// to looks up the unicast route to an address.
 func (r *routes) to(addr netip.Addr) exit {
 	found, err := r.conn.RouteTo(addr)
 	if err != nil || len(found) == 0 || found[0].Type != unix.RTN_UNICAST {
@@ -99,6 +103,7 @@ func (r *routes) to(addr netip.Addr) exit {
 	return exit{r.name(found[0].LinkIndex), inet.Addr(found[0].Src)}
 }
 
+// isLocal reports whether the kernel has a route to addr that is not unicast, as it does for the host's own addresses.
 func (r *routes) isLocal(addr netip.Addr) bool {
 	found, err := r.conn.RouteTo(addr)
 	return err == nil && len(found) > 0 && found[0].Type != unix.RTN_UNICAST
@@ -117,26 +122,29 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 		index int
 		via   netip.Addr
 	}
+
 	var hops []hop
 	withSource := map[int]bool{}
 	_, err = r.conn.RoutesWhere(nil, 0, netlink.FAMILY_ALL, func(k netlink.Route) bool {
 		to := destination(k)
 		cidr, toPods := n.podCIDR(to.Addr())
 		count++
-		if k.Type != unix.RTN_UNICAST || toPods && cidr.Bits() <= to.Bits() ||
-			to.Addr().IsLinkLocalUnicast() || len(hops) > mostRoutes {
+		inPodCIDR := toPods && cidr.Bits() <= to.Bits()
+		if k.Type != unix.RTN_UNICAST || inPodCIDR || to.Addr().IsLinkLocalUnicast() || len(hops) > mostRoutes {
 			return false
 		}
+
 		for _, h := range append(k.MultiPath, &netlink.NexthopInfo{LinkIndex: k.LinkIndex, Gw: k.Gw}) {
-			hops = append(hops,
-				hop{route{sourceRoute{To: to, Source: inet.Addr(k.Src)}, k.Priority}, h.LinkIndex, inet.Addr(h.Gw)})
+			found := route{sourceRoute: sourceRoute{To: to, Source: inet.Addr(k.Src)}, metric: k.Priority}
+			hops = append(hops, hop{route: found, index: h.LinkIndex, via: inet.Addr(h.Gw)})
 			withSource[h.LinkIndex] = withSource[h.LinkIndex] || k.Src != nil
 		}
-		return false
+		return false // hops has all that we need from the route
 	})
 	if err != nil || len(hops) > mostRoutes {
 		return nil, count, err
 	}
+
 	for _, h := range hops {
 		if h.index == 0 || !withSource[h.index] {
 			continue
@@ -145,10 +153,11 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 		if h.Link == "" || inside(h.Link, r.links[h.index].Attrs().Alias) {
 			continue
 		}
+
 		if !h.via.IsValid() {
 			h.via = h.To.Addr()
 		}
-		if !h.Source.IsGlobalUnicast() || h.Source == masqueraded(r.addresses(h.index), h.via) {
+		if !h.Source.IsGlobalUnicast() || h.Source == masqueradeAddress(r.addresses(h.index), h.via) {
 			h.Source = netip.Addr{}
 		}
 		all = append(all, h.route)
@@ -166,15 +175,17 @@ func destination(r netlink.Route) netip.Prefix {
 	return netip.PrefixFrom(netip.IPv6Unspecified(), 0)
 }
 
-// masqueraded returns the address that the kernel selects on a link for a next hop, if that is certain.
+// masqueradeAddress returns the address that masquerading selects on a link for a next hop, if that is certain.
 // For IPv4 it is the first one in the subnet of the next hop, or else the first one.
-func masqueraded(addrs []nl.LinkAddr, via netip.Addr) netip.Addr {
+func masqueradeAddress(addrs []nl.LinkAddr, via netip.Addr) netip.Addr {
 	addrs = slices.DeleteFunc(slices.Clone(addrs), func(a nl.LinkAddr) bool {
 		return a.Scope != unix.RT_SCOPE_UNIVERSE || a.Prefix.Addr().Is4() != via.Is4()
 	})
-	if len(addrs) == 0 || via.Is6() && len(addrs) > 1 {
+	ambiguous := via.Is6() && len(addrs) > 1
+	if len(addrs) == 0 || ambiguous {
 		return netip.Addr{}
 	}
+
 	at := slices.IndexFunc(addrs, func(a nl.LinkAddr) bool { return a.Prefix.Contains(via) })
 	return addrs[max(at, 0)].Prefix.Addr()
 }
@@ -188,7 +199,8 @@ func (r *routes) filtersBridge(name string, ipv4 bool) bool {
 	return state.IPv6
 }
 
-// hasStrictRPFilter reports whether a link filters strictly by reverse path. The kernel uses the greater value.
+// hasStrictRPFilter reports whether a link has a strict rp_filter. The kernel uses the greater of the link's value and
+// that of "all".
 func (r *routes) hasStrictRPFilter(link string) bool {
 	own, err := r.conn.Sysctl("net/ipv4/conf/" + link + "/rp_filter")
 	all, _ := r.conn.Sysctl("net/ipv4/conf/all/rp_filter")

@@ -17,7 +17,7 @@ type members struct {
 	f *Backend
 
 	// displaced is true if a write since the last observation may have removed members that overlap new ones.
-	// A blind deletion of such a member could hit the ends of its successors.
+	// Deleting such a member without reading the set could remove the endpoints of the ranges that replaced it.
 	displaced bool
 }
 
@@ -31,20 +31,23 @@ func (s *members) Observe(context.Context) (seen map[member]struct{}, err error)
 	return seen, err
 }
 
-// write makes one transaction of a batch. If that fails, each member gets its own, so that an invalid member does
+// write applies a batch in one transaction. If that fails, each member gets its own, so that an invalid member does
 // not block others.
 func (s *members) write(ctx context.Context, writes []reconcile.Write[member, struct{}]) error {
-	all, remove := make([]member, len(writes)), writes[0].Op == reconcile.Remove
+	all := make([]member, len(writes))
+	remove := writes[0].Op == reconcile.Remove
 	for i, w := range writes {
 		all[i] = w.Key
 	}
 	if !remove {
 		defer s.f.flows.afterMembers(all)
 	}
+
 	err := s.change(all, remove)
 	if err == nil || len(all) == 1 {
 		return err
 	}
+
 	for i := range writes {
 		writes[i].Err = err
 		if ctx.Err() == nil {
@@ -54,7 +57,7 @@ func (s *members) write(ctx context.Context, writes []reconcile.Write[member, st
 	return nil
 }
 
-// change reads the sets only if they are not as the engine expects.
+// change adds or removes members. It reads the sets only if they are not as the engine expects.
 func (s *members) change(all []member, remove bool) error {
 	if !remove || !s.displaced {
 		err := s.f.keeper.Do(func(conn *nft.Conn) error { return changeBlindly(conn, all, remove) })
@@ -62,6 +65,7 @@ func (s *members) change(all []member, remove bool) error {
 			return nil
 		}
 	}
+
 	return s.f.open(layout{}, func(t *table) error {
 		displaced, err := t.change(all, remove)
 		s.displaced = s.displaced || displaced
@@ -85,10 +89,10 @@ type rules struct{ f *Backend }
 // A layout is the state of the rules.
 type layout struct {
 	others   []tunnels.ID // the tunnels besides the configured one
-	uplinks  []string     // a set of the table, which changes without the rules; nil if desired: as it is
+	uplinks  []string     // a set that changes without the rules; nil in a desired state leaves it as it is
 	uplink   string       // the usual one, which the rules name
 	blocks   blocks
-	address  netip.Addr // of the own node
+	address  netip.Addr // of this node
 	revision int        // of the [hostFacts]
 	damaged  bool
 
@@ -113,6 +117,7 @@ func (l layout) sameRules(o layout) bool {
 func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
 	s.f.firstHostCheck()
 	_ = s.f.updateUplinks(ctx) // Watch repeats it, and the kernel learns the uplinks meanwhile
+
 	have := s.f.layout()
 	err := s.f.open(have, func(t *table) (err error) {
 		if have.uplinks, err = t.uplinks(); err != nil {
@@ -121,6 +126,7 @@ func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
 		if have.clients, err = t.clients(); err != nil {
 			return err
 		}
+
 		right, err := t.InForce()
 		have.damaged = !right
 		s.f.flows.afterObservation(right)
@@ -130,12 +136,14 @@ func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
 }
 
 // Apply implements [reconcile.Store]. Rules with empty sets would drop the packets of all nodes, so it fails if the
-// table was removed after the last observation of the addresses. Multicast is always exempt.
+// table was removed after the last observation of the addresses. It detects that by the exempt set, which otherwise
+// always has the multicast range.
 func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) error {
 	return s.f.open(want, func(t *table) error {
 		if filled, err := t.hasMembers(exemptGroup); !filled {
 			return cmp.Or(err, errors.New("another program has removed the addresses; the rules wait for their repair"))
 		}
+
 		if want.uplinks != nil {
 			if err := t.setUplinks(want.uplinks); err != nil {
 				return err
@@ -147,6 +155,7 @@ func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) err
 			}
 			s.f.flows.schedule()
 		}
+
 		if have != nil && have.sameRules(want) { // new rules would reset the counters
 			return nil
 		}

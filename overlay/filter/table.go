@@ -26,23 +26,23 @@ type tableConfig struct {
 	noFIB       bool       // without nft_fib_inet, a new uplink passes tunnel packets only after [table.setUplinks]
 
 	authenticated bool // tunnel verifies its senders, so pods may use its port
-	secondPort    int  // of another tunnel that does; 0: none
+	secondPort    int  // of another authenticated tunnel; 0: none
 
 	address                 netip.Addr    // at which the node receives tunnel packets
 	uplink                  string        // the member of the set of uplinks that has address; may be empty
-	trackInput, trackOutput bool          // tunnel packets
+	trackInput, trackOutput bool          // conntrack sees arriving and leaving tunnel packets
 	sources                 []sourceRoute // the first one that matches a packet applies
 
-	translatedTo []netip.Prefix // the Pod CIDRs of the node, if sources that are not pods take their first addresses
-	encrypted    bool           // the tunnel; its peers refuse such sources
+	translatedTo []netip.Prefix // the node's Pod CIDRs, if non-pod sources are SNATed to their first addresses
+	encrypted    bool           // the tunnel is encrypted, and its peers refuse non-pod sources
 
 	// Connections from masqueradedNode, an IPv4 address of the node, take the address of device if they leave through
-	// it. Their replies then return through the tunnel. It is invalid with translatedTo, and may be so without.
+	// it. Their replies then return through the tunnel. It is optional, and always unset if translatedTo is set.
 	masqueradedNode netip.Addr
 	device          string
 }
 
-// A sourceRoute sets the source address of the packets of pods that leave the cluster through an interface.
+// A sourceRoute sets the source address of pod packets that leave the cluster through an interface.
 type sourceRoute struct {
 	Link   string
 	To     netip.Prefix
@@ -55,7 +55,7 @@ const (
 	unknownSourceTime  = time.Minute
 )
 
-// These limit the set of the links that the kernel has recognised as uplinks.
+// These limit the set of links that the kernel has recognized as uplinks.
 const (
 	mostLearned = 256
 	learnedTime = time.Minute
@@ -69,8 +69,10 @@ const (
 // name returns the name of the nftables table, whose family is inet.
 func (c tableConfig) name() string { return tablePrefix + c.network }
 
-// mark returns the name in a length that fits into comments.
-func (c tableConfig) mark() string { return tablePrefix + ruleset.Short(c.network, ruleset.MaxNetwork) }
+// shortName returns the table's name, shortened to fit into rule comments.
+func (c tableConfig) shortName() string {
+	return tablePrefix + ruleset.Short(c.network, ruleset.MaxNetwork)
+}
 
 // A group is a kind of addresses in an overlay. It has a set for each family.
 type group string
@@ -81,7 +83,7 @@ const (
 	blockGroup  group = "blocks" // the first addresses of the Pod CIDRs of the usual length
 	podGroup    group = "pods"   // the other Pod CIDRs
 	nodeGroup   group = "peers"  // the other nodes, for the tunnel
-	exemptGroup group = "exempt" // destinations besides pods that receive packets with the addresses of pods
+	exemptGroup group = "exempt" // destinations besides pods that see pod IPs, without masquerading
 )
 
 func (g group) hasRanges() bool { return g == podGroup || g == exemptGroup }

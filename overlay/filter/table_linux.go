@@ -36,6 +36,7 @@ func (g group) set(f ruleset.Family) string { return string(g) + f.Name }
 func newTable(conn *nft.Conn, c tableConfig) *table {
 	t := &table{ruleset.New(conn), c}
 	t.Needs = "Linux 5.2 with the modules nft_chain_nat, nft_masq, nft_nat and nft_ct"
+
 	for _, f := range ruleset.Families() {
 		for _, g := range groups() {
 			t.Sets[g.set(f)] = nft.Set{Type: nft.SetType{Ranges: g.hasRanges()}.Of(f.Source)}
@@ -44,6 +45,7 @@ func newTable(conn *nft.Conn, c tableConfig) *table {
 	}
 	t.Sets[uplinksSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
 	t.Sets[learnedSet] = nft.Set{Type: nft.SetType{Timeout: learnedTime, Size: mostLearned}.Of(nft.InLink)}
+
 	t.layOut()
 	return t
 }
@@ -60,6 +62,7 @@ func lacksFIB() bool {
 		return false
 	}
 	defer conn.Close()
+
 	trial := nft.Chain{Rules: []nft.Rule{nft.NewRule("", nft.IsNot(nft.ReverseLink, 0, 0, 0, 0))}}
 	return errors.Is(conn.Try(nft.Table{Chains: map[string]nft.Chain{"trial": trial}}), errors.ErrUnsupported)
 }
@@ -73,10 +76,11 @@ func (t *table) members() (map[member]struct{}, error) {
 			if err != nil {
 				return nil, err
 			}
-			found[g] = append(found[g], ranges(elements, g.hasRanges())...)
+			found[g] = append(found[g], decodeRanges(elements, g.hasRanges())...)
 			count += len(elements)
 		}
 	}
+
 	all := make(map[member]struct{}, count) // a growing map would cost more than the dumps
 	for g, ranges := range found {
 		for _, r := range ranges {
@@ -92,9 +96,9 @@ func (t *table) hasMembers(g group) (bool, error) {
 	return len(elements) > 0, err
 }
 
-// ranges joins the ends of ranges: each range has an element for its first address, and one after its last,
-// except for the last address of the family. Without intervals each element is one address.
-func ranges(elements []nft.Element, intervals bool) (all []nft.Range) {
+// decodeRanges converts set elements to ranges. In an interval set, a range has an element for its first address and
+// one just past its last, unless it ends at the family's last address. In other sets each element is one address.
+func decodeRanges(elements []nft.Element, intervals bool) (all []nft.Range) {
 	all = slices.Grow(all, len(elements))
 	if !intervals {
 		for _, e := range elements {
@@ -103,12 +107,14 @@ func ranges(elements []nft.Element, intervals bool) (all []nft.Range) {
 		}
 		return all
 	}
+
 	slices.SortFunc(elements, func(a, b nft.Element) int {
 		if order := bytes.Compare(a.Key, b.Key); order != 0 || !a.Behind {
 			return cmp.Or(order, 1)
 		}
 		return -1 // a range ends at the start of the next one
 	})
+
 	for i, e := range elements {
 		first, _ := netip.AddrFromSlice(e.Key)
 		last := inet.Last(netip.PrefixFrom(first, 0))
@@ -135,9 +141,11 @@ func (t *table) change(members []member, remove bool) (displaced bool, _ error) 
 					return err
 				}
 			}
-			stale = true // if the transaction fails
+			stale = true // a retry after a failed transaction must read the sets again
+
 			in, out := difference(there, part, remove)
-			displaced = displaced || !remove && len(out) > 0
+			displaced = displaced || (!remove && len(out) > 0)
+
 			b.Declare(nft.Table{Sets: t.Sets})
 			ruleset.Queue(elementsOf(out), b.DeleteElements)
 			ruleset.Queue(elementsOf(in), b.AddElements)
@@ -160,6 +168,8 @@ func difference(there map[member]struct{}, members []member, remove bool) (in, o
 			in = append(in, m)
 		}
 	}
+
+	// The ranges of a set must not overlap, so new ones displace old ones.
 	for m := range there {
 		if m.group.hasRanges() && slices.ContainsFunc(in, m.overlaps) {
 			out = append(out, m)
@@ -180,7 +190,7 @@ func changeBlindly(conn *nft.Conn, members []member, remove bool) error {
 	return b.Commit()
 }
 
-// elementsOf returns the ends of the members' ranges.
+// elementsOf encodes members as set elements; see [decodeRanges].
 func elementsOf(members []member) (all []ruleset.Element) {
 	families := ruleset.Families()
 	for _, m := range members {
@@ -203,13 +213,14 @@ func (t *table) uplinks() (names []string, err error) {
 	return names, err
 }
 
-// setUplinks replaces these names, in one transaction. It leaves the ones that stay alone, because a packet can miss an
-// element that a transaction removes and adds again.
+// setUplinks replaces the set of uplinks in one transaction. It leaves the names that stay alone, because a packet can
+// miss an element that a transaction removes and adds again.
 func (t *table) setUplinks(names []string) error {
 	present, err := t.uplinks()
 	if err != nil {
 		return err
 	}
+
 	only := func(these, others []string) (elements []nft.Element) {
 		for _, name := range these {
 			if !slices.Contains(others, name) {
@@ -218,6 +229,7 @@ func (t *table) setUplinks(names []string) error {
 		}
 		return elements
 	}
+
 	b := t.Conn.Batch()
 	b.Declare(nft.Table{Sets: t.Sets})
 	b.DeleteElements(uplinksSet, only(present, names)...)
@@ -231,6 +243,7 @@ func (t *table) drops() (d Drops, err error) {
 	if err != nil {
 		return d, err
 	}
+
 	for _, r := range rules {
 		switch r.Comment {
 		case dropUnknownSources:
@@ -241,24 +254,26 @@ func (t *table) drops() (d Drops, err error) {
 			d.OfPods += r.Packets()
 		}
 	}
-	if d.Sources, err = t.recorded(unknownSourcesSet); err != nil {
+
+	if d.Sources, err = t.recordedSources(unknownSourcesSet); err != nil {
 		return d, err
 	}
-	d.Untranslated, err = t.recorded(untranslatedSet)
+	d.Untranslated, err = t.recordedSources(untranslatedSet)
 	return d, err
 }
 
-// recorded returns the addresses in the sets of both families, sorted.
-func (t *table) recorded(sets string) (all []netip.Addr, err error) {
+// recordedSources returns the addresses in the IPv4 and IPv6 sets with a name prefix, sorted.
+func (t *table) recordedSources(sets string) (all []netip.Addr, err error) {
 	for _, f := range ruleset.Families() {
 		elements, err := t.Conn.Elements(sets + f.Name)
 		if err != nil {
 			return nil, err
 		}
-		for _, r := range ranges(elements, false) {
+		for _, r := range decodeRanges(elements, false) {
 			all = append(all, r.First)
 		}
 	}
+
 	slices.SortFunc(all, netip.Addr.Compare)
 	return all, nil
 }

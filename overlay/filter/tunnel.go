@@ -19,7 +19,7 @@ const (
 	defaultVNI  = 5000
 )
 
-// These are facts of VXLAN.
+// These help to recognize VXLAN in a backend without a description.
 const (
 	linuxPort    = 8472 // which Linux used before the standard
 	overheadIPv4 = 50
@@ -41,30 +41,32 @@ func tunnelOf(b overlay.Backend, c Config) (tunnel, error) {
 	if b == nil {
 		return tunnel{}, errors.New("the backend is nil; pass the backend that needs the rules")
 	}
+
 	d, described := overlay.Describe(b)
 	t := tunnel{Packets: d.Packets, secondPort: d.SecondPort, device: d.Device, guessed: !described}
 	if !described {
-		t.Packets = guess(b, c)
-	} else if err := c.agrees(d); err != nil {
+		t.Packets = guessPackets(b, c)
+	} else if err := c.checkDescription(d); err != nil {
 		return t, fmt.Errorf("backend %s: %w", b.Name(), err)
 	}
+
 	if !t.known() && b.Overhead() > 0 && !c.SkipSources {
-		way := "name its UDP port or IP protocol in Description.Packets"
+		fix := "name its UDP port or IP protocol in Description.Packets"
 		if !described {
-			way = "set Port to its UDP port"
+			fix = "set Port to its UDP port"
 		}
 		return t, reconcile.Finding{
 			Code: codes.UnprotectedTunnel, Subject: b.Name(),
 			Message: fmt.Sprintf("backend %s adds %d bytes to packets, but the rules can only protect a tunnel with a "+
 				"known UDP port or IP protocol", b.Name(), b.Overhead()),
-			Fix: way + ", or set SkipSources to leave the tunnel open to all hosts and pods",
+			Fix: fix + ", or set SkipSources to leave the tunnel open to all hosts and pods",
 		}
 	}
 	return t, nil
 }
 
-// agrees returns an error if a description is invalid, or if the configuration contradicts it.
-func (c Config) agrees(d overlay.Description) error {
+// checkDescription returns an error if a description is invalid, or if the configuration contradicts it.
+func (c Config) checkDescription(d overlay.Description) error {
 	p := d.Packets
 	described := Config{Port: p.Port, VNI: p.VNI}
 	if d.Device != "" {
@@ -73,6 +75,7 @@ func (c Config) agrees(d overlay.Description) error {
 	if err := described.Validate(); err != nil {
 		return fmt.Errorf("description: %w", err)
 	}
+
 	if p.Port == 0 && p.VNI != 0 {
 		return fmt.Errorf("description: vni=%d without a port; set Packets.Port", p.VNI)
 	}
@@ -82,6 +85,7 @@ func (c Config) agrees(d overlay.Description) error {
 	if d.SecondPort < 0 || d.SecondPort > 65535 {
 		return fmt.Errorf("description: secondPort=%d: not a UDP port; use 1 to 65535, or 0", d.SecondPort)
 	}
+
 	differs := func(key string, configured, described int) error {
 		if configured == 0 || configured == described {
 			return nil
@@ -108,13 +112,14 @@ func checkProtocol(p overlay.Packets) error {
 	return nil
 }
 
-// guess returns the packets of a backend without a description. If in doubt, it selects the whole port, which also
-// protects VXLAN.
-func guess(b overlay.Backend, c Config) overlay.Packets {
+// guessPackets returns the packets of a backend without a description. If in doubt, it selects the whole port, which
+// also protects VXLAN.
+func guessPackets(b overlay.Backend, c Config) overlay.Packets {
 	vxlan := overlay.Packets{Port: cmp.Or(c.Port, defaultPort), VNI: cmp.Or(c.VNI, defaultVNI)}
 	name, overhead := strings.ToLower(b.Name()), b.Overhead()
 	fits := slices.Contains([]int{0, overheadIPv4, overheadIPv6}, overhead) // 0: before the first topology
 	usualPort := vxlan.Port == defaultPort || vxlan.Port == linuxPort
+
 	switch {
 	case strings.Contains(name, "vxlan"):
 		return vxlan
@@ -163,6 +168,7 @@ func (f *Backend) unconfirmedGuess() reconcile.Findings {
 	if f.tunnel.VNI == 0 || !f.encapsulates() || f.cluster.nodes() == nil {
 		return nil
 	}
+
 	found := true
 	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
 		found = r.mayHaveVXLAN(f.view.Load(), f.tunnel.Packets)
@@ -171,6 +177,7 @@ func (f *Backend) unconfirmedGuess() reconcile.Findings {
 	if found {
 		return nil
 	}
+
 	return reconcile.Findings{{
 		Code: codes.UnprotectedTunnel, Subject: f.Name(),
 		Message: fmt.Sprintf("the filter protects VXLAN with port %d and VNI %d, but this host does not have "+
