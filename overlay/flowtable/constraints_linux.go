@@ -28,6 +28,7 @@ func (k *kernel) readConstraints(c *nl.Conn, w *nft.Conn) (found constraints, er
 			found.isolated[addr] = true
 		}
 	}
+
 	found.conflict, err = findConflict(c, w)
 	return found, err
 }
@@ -44,7 +45,8 @@ func findConflict(c *nl.Conn, w *nft.Conn) (string, error) {
 			return fmt.Sprintf("another program has a flowtable in the table %s %s", nft.FamilyName(f.Family), table), nil
 		}
 	}
-	for _, key := range timeouts() {
+
+	for _, key := range timeoutSysctls() {
 		value, err := c.Sysctl(key)
 		if err != nil {
 			return "", err
@@ -56,19 +58,19 @@ func findConflict(c *nl.Conn, w *nft.Conn) (string, error) {
 	return "", nil
 }
 
-// These are values of the sysctls, in seconds. Each packet renews the timeout of an offloaded connection, so only
-// with 0 the kernel's collector, which runs once a second, removes a busy one.
+// These are values of the timeout sysctls, in seconds. Each packet renews an offloaded connection's timeout, so the
+// kernel's garbage collector, which runs once a second, removes a busy one only if the timeout is 0.
 const (
 	atOnce         = "0"
 	defaultTimeout = "30"
 )
 
-func timeouts() []string {
+func timeoutSysctls() []string {
 	return []string{"net/netfilter/nf_flowtable_tcp_timeout", "net/netfilter/nf_flowtable_udp_timeout"}
 }
 
 func expiresAtOnce(c *nl.Conn) bool {
-	return !slices.ContainsFunc(timeouts(), func(key string) bool {
+	return !slices.ContainsFunc(timeoutSysctls(), func(key string) bool {
 		value, _ := c.Sysctl(key) // the repair reports the error
 		return value != atOnce
 	})
@@ -76,7 +78,7 @@ func expiresAtOnce(c *nl.Conn) bool {
 
 // replaceTimeouts changes only the timeouts that have the old value.
 func replaceTimeouts(c *nl.Conn, old, value string) (all error) {
-	for _, key := range timeouts() {
+	for _, key := range timeoutSysctls() {
 		present, err := c.Sysctl(key)
 		if present == old {
 			_, err = c.SetSysctl(key, value)

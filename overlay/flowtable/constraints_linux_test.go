@@ -93,7 +93,7 @@ func (s cluster) testPauses(t *testing.T) {
 		require.Contains(t, n.Status().Paused, cause)
 		require.Equal(t, codes.FlowtablePaused, n.Status().Findings()[0].Code)
 		c.requireOrdinary(t, n)
-		for i, key := range timeouts() {
+		for i, key := range timeoutSysctls() {
 			value, err := n.Conn.Sysctl(key)
 			rig.Must(t, err)
 			require.Equal(t, wantTimeouts[i], value, key)
@@ -112,8 +112,8 @@ func (s cluster) testPauses(t *testing.T) {
 	rig.Must(t, foreign.Remove())
 	c.awaitOffload(t, n)
 
-	n.Sysctl(timeouts()[0], "120")
+	n.Sysctl(timeoutSysctls()[0], "120")
 	requirePause("120", "120", "30")
-	n.Sysctl(timeouts()[0], "30")
+	n.Sysctl(timeoutSysctls()[0], "30")
 	c.awaitOffload(t, n)
 }

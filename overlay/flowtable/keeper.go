@@ -20,14 +20,15 @@ const phase = 9
 
 // Config describes the network of a [Keeper].
 type Config struct {
-	Network string              // as in the marks of the pods' links; default "cnikit"
-	Backend overlay.Description // of the backend that sends the packets of pods
+	Network string              // as in the aliases of pod links; default "cnikit"
+	Backend overlay.Description // of the backend that carries pod traffic
 	NetNS   string              // path of the node's network namespace; default: the namespace of the process
 	Log     *slog.Logger        // nil discards
 }
 
 func (c Config) withDefaults() (Config, error) {
-	c.Network, c.Log = cmp.Or(c.Network, "cnikit"), cmp.Or(c.Log, slog.New(slog.DiscardHandler))
+	c.Network = cmp.Or(c.Network, "cnikit")
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 	if reason := names.Identifier(c.Network); reason != "" {
 		return c, fmt.Errorf("configure the flowtable: network %q %s; use the name in the conflist", c.Network, reason)
 	}
@@ -93,6 +94,7 @@ func New(c Config) (*Keeper, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	k := &Keeper{config: c, kernel: newKernel(c)}
 	k.kernel.wanted, k.kernel.refuse = k.layout, k.giveUp
 	k.table = reconcile.NewTable("flowtable", k.kernel, reconcile.TableOptions[string, layout]{
@@ -111,16 +113,18 @@ func New(c Config) (*Keeper, error) {
 func (k *Keeper) Target() reconcile.Target { return k.table }
 
 // SetTopology sets the nodes, and reads the links of the host if that changes the flowtable. After an error,
-// [Keeper.Watch] reads them again. A topology without the own node is ignored.
+// [Keeper.Watch] reads them again. A topology without this node is ignored.
 func (k *Keeper) SetTopology(t overlay.Topology) error {
 	if t.Self == nil {
 		return nil
 	}
+
 	n := networkOf(t, k.config.Backend)
 	k.updating.Lock()
 	same := k.network != nil && k.network.equal(n)
 	k.network = &n
 	k.updating.Unlock()
+
 	if same {
 		return nil
 	}
@@ -136,6 +140,7 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 	if err != nil || k.Status().Unsupported != nil {
 		return err
 	}
+
 	update := func() error {
 		before := k.Status()
 		err := k.update()
@@ -161,24 +166,28 @@ func Cleanup(ctx context.Context, c Config) error {
 	if err != nil {
 		return err
 	}
+
 	if err := newKernel(c).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
 		return err
 	}
 	return nil
 }
 
-// update makes the desired state from the links of the host.
+// update computes the desired state from the host's links.
 func (k *Keeper) update() error {
 	k.updating.Lock()
 	defer k.updating.Unlock()
+
 	if err := k.probe(); err != nil || k.network == nil || k.Status().Unsupported != nil {
 		return err
 	}
+
 	h, err := k.kernel.readHost(*k.network)
 	if err != nil {
 		return fmt.Errorf("find the links for the flowtable: %w", err)
 	}
 	l, status := h.layout(*k.network)
+
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.status.Unsupported == nil {
@@ -193,6 +202,7 @@ func (k *Keeper) probe() error {
 	if k.probed {
 		return nil
 	}
+
 	err := k.kernel.probe()
 	if errors.Is(err, errors.ErrUnsupported) {
 		k.giveUp(err)
@@ -203,8 +213,10 @@ func (k *Keeper) probe() error {
 	return nil
 }
 
+// giveUp records that the kernel cannot offload connections, and clears the desired state.
 func (k *Keeper) giveUp(reason error) {
 	reason = fmt.Errorf("a flowtable needs Linux 6.1 with CONFIG_NFT_FLOW_OFFLOAD and CONFIG_NFT_FIB_INET: %w", reason)
+
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.status.Unsupported == nil {

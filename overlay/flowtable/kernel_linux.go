@@ -16,14 +16,14 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
-// kernel is the store of the table, the sysctls and the entries of the bridge.
+// kernel is the store of the nftables table, the sysctls and the bridge's FDB entries.
 type kernel struct {
 	Config
 	wanted func() layout
 	refuse func(error) // the kernel lacks a feature that only a write reveals
 
 	keeper *nft.Keeper
-	view   atomic.Pointer[nl.View] // of watch
+	view   atomic.Pointer[nl.View] // from watch's context
 
 	// open guards these fields.
 	zeroed bool         // the timeouts are ours, even if a firewall reload has removed the table since
@@ -34,13 +34,15 @@ func newKernel(c Config) *kernel {
 	return &kernel{Config: c, keeper: nft.NewKeeper(c.NetNS, unix.NFPROTO_INET, c.table())}
 }
 
+// probe checks that the kernel supports our flowtable and has its sysctls.
 func (k *kernel) probe() error {
 	return k.open(func(c *nl.Conn, w *nft.Conn) error {
 		empty, _ := host{}.layout(network{})
 		if err := w.TryWithFlowtable(empty.table, flowtableName); err != nil {
 			return err
 		}
-		_, err := c.Sysctl(timeouts()[0]) // the trial has loaded the modules
+
+		_, err := c.Sysctl(timeoutSysctls()[0]) // the trial has loaded the modules
 		if errors.Is(err, nl.ErrNotFound) {
 			return fmt.Errorf("%w (%w)", errors.ErrUnsupported, err)
 		}
@@ -48,18 +50,20 @@ func (k *kernel) probe() error {
 	})
 }
 
-// Observe implements [reconcile.Store]. A wanted link that has ended counts as a device, because the end of a pod is
-// not drift.
+// Observe implements [reconcile.Store]. A wanted link that is gone counts as present, because a deleted pod is not
+// drift.
 func (k *kernel) Observe(context.Context) (seen map[string]layout, err error) {
 	want := k.wanted()
 	if !want.table.Active && !want.paused {
 		return nil, nil
 	}
+
 	err = k.open(func(c *nl.Conn, w *nft.Conn) error {
 		table, f, err := w.ReadWithFlowtable(flowtableName)
 		if err != nil {
 			return err
 		}
+
 		k.zeroed = k.zeroed || table.Chains != nil
 		if table.Chains == nil {
 			if want.paused {
@@ -67,16 +71,20 @@ func (k *kernel) Observe(context.Context) (seen map[string]layout, err error) {
 			}
 			return nil
 		}
-		have, pins := layout{table: table}, readPins(c, want.bridge)
+
+		have := layout{table: table}
+		pins := readPins(c, want.bridge)
 		for _, l := range want.links {
-			if slices.Contains(f.Devices, l.name) && pins.has(l) || hasEnded(c, l) {
+			present := slices.Contains(f.Devices, l.name) && pins.has(l)
+			if present || isGone(c, l) {
 				have.links = append(have.links, l)
 			}
 		}
+
 		unwanted := func(name string) bool {
 			return !slices.ContainsFunc(want.links, func(l link) bool { return l.name == name })
 		}
-		have.flawed = f.Priority != last || slices.ContainsFunc(f.Devices, unwanted) || !expiresAtOnce(c)
+		have.flawed = f.Priority != lastPriority || slices.ContainsFunc(f.Devices, unwanted) || !expiresAtOnce(c)
 		seen = map[string]layout{k.table(): have}
 		return nil
 	})
@@ -90,11 +98,13 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, _ *layout) erro
 		if err != nil || conflict != "" || want.paused {
 			return errors.Join(err, k.remove(c, w))
 		}
+
 		k.zeroed = true
 		if err := replaceTimeouts(c, defaultTimeout, atOnce); err != nil { // new rules would miss open connections
 			return errors.Join(err, w.Remove())
 		}
-		err = write(c, w, want)
+
+		err = writeFlowtable(c, w, want)
 		if errors.Is(err, unix.EOPNOTSUPP) {
 			k.refuse(err)
 			return k.remove(c, w)
@@ -103,11 +113,13 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, _ *layout) erro
 	})
 }
 
-// write leaves out the links that end meanwhile.
-func write(c *nl.Conn, w *nft.Conn, want layout) error {
-	links, pins := slices.Clone(want.links), readPins(c, want.bridge)
+// writeFlowtable pins the pods' MAC addresses and writes the table. If links disappear meanwhile, it retries without
+// them.
+func writeFlowtable(c *nl.Conn, w *nft.Conn, want layout) error {
+	links := slices.Clone(want.links)
+	pins := readPins(c, want.bridge)
 	for {
-		f := nft.Flowtable{Name: flowtableName, Priority: last}
+		f := nft.Flowtable{Name: flowtableName, Priority: lastPriority}
 		var err error
 		for _, l := range links {
 			f.Devices = append(f.Devices, l.name)
@@ -119,7 +131,8 @@ func write(c *nl.Conn, w *nft.Conn, want layout) error {
 		if err == nil {
 			return nil
 		}
-		links = slices.DeleteFunc(links, func(l link) bool { return hasEnded(c, l) })
+
+		links = slices.DeleteFunc(links, func(l link) bool { return isGone(c, l) })
 		if len(links) == len(f.Devices) {
 			return err
 		}
@@ -129,6 +142,7 @@ func write(c *nl.Conn, w *nft.Conn, want layout) error {
 // Delete implements [reconcile.Store].
 func (k *kernel) Delete(context.Context, string, layout) error { return k.open(k.remove) }
 
+// remove deletes the table and the sticky FDB entries, and restores the timeouts.
 func (k *kernel) remove(c *nl.Conn, w *nft.Conn) error {
 	if exists, err := w.Exists(); !exists && !k.zeroed { // then the sysctls are not ours
 		return err
@@ -136,6 +150,7 @@ func (k *kernel) remove(c *nl.Conn, w *nft.Conn) error {
 	if err := w.Remove(); err != nil {
 		return err
 	}
+
 	err := errors.Join(replaceTimeouts(c, atOnce, defaultTimeout), k.unpin(c))
 	k.zeroed = err != nil
 	return err
@@ -170,7 +185,8 @@ func (k *kernel) watchLinks(ctx context.Context, changed chan<- struct{}) error 
 	})
 }
 
-// updateAfter repeats each update with growing pauses, because the addresses inside a pod do not cause events here.
+// updateAfter calls update after each change, and then again with growing pauses, because address changes inside a pod
+// cause no events on the host.
 func (k *kernel) updateAfter(ctx context.Context, changed <-chan struct{}, update func() error) error {
 	pause, failures := longestPause, 0
 	for {
@@ -182,6 +198,7 @@ func (k *kernel) updateAfter(ctx context.Context, changed <-chan struct{}, updat
 		case <-time.After(pause - shortestPause):
 			pause = min(2*pause, longestPause)
 		}
+
 		err := update()
 		failures++
 		if err == nil {
@@ -190,6 +207,7 @@ func (k *kernel) updateAfter(ctx context.Context, changed <-chan struct{}, updat
 		if failures == 5 { // pods that come and go interrupt single dumps
 			k.Log.Warn("new pods are not offloaded", "error", err)
 		}
+
 		wait.Sleep(ctx, shortestPause)
 	}
 }
@@ -204,6 +222,7 @@ func (k *kernel) poll(ctx context.Context, update func() error, drift func()) er
 			changed = err == nil && k.known != nil && !now.equal(*k.known)
 			return err
 		})
+
 		if changed {
 			_ = update() // repeated in a second
 		}
@@ -214,7 +233,7 @@ func (k *kernel) poll(ctx context.Context, update func() error, drift func()) er
 	return nil
 }
 
-// open runs a function with the links and the table of the network namespace, one at a time.
+// open runs a function with rtnetlink and nftables connections to the network namespace. Calls are serialized.
 func (k *kernel) open(do func(*nl.Conn, *nft.Conn) error) error {
 	return k.keeper.Do(func(w *nft.Conn) error {
 		c, err := nl.Open()
@@ -222,6 +241,7 @@ func (k *kernel) open(do func(*nl.Conn, *nft.Conn) error) error {
 			return err
 		}
 		defer c.Close()
+
 		return do(c, w)
 	})
 }

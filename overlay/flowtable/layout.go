@@ -18,7 +18,7 @@ const maxLinks = 255
 type network struct {
 	own     []netip.Prefix // Pod CIDRs of this node
 	others  []nft.Range    // of the other nodes, merged into a few ranges
-	uplinks []netip.Addr   // of the links that carry the packets of pods without a tunnel
+	uplinks []netip.Addr   // addresses of the links that carry pod traffic without a tunnel
 }
 
 func networkOf(t overlay.Topology, backend overlay.Description) network {
@@ -31,6 +31,7 @@ func networkOf(t overlay.Topology, backend overlay.Description) network {
 		}
 	}
 	n.others = nft.Merge(n.others)
+
 	// An offloaded packet skips the rule that keeps it from leaving unencrypted.
 	if direct && !backend.Encrypted {
 		n.uplinks = []netip.Addr{t.Self.Underlay, t.Self.Alternate}
@@ -51,9 +52,9 @@ type link struct {
 	name  string
 	index int
 
-	// mac is the address of the pod behind a port of a bridge. The kernel picks the port of an offloaded connection by
-	// the bridge's entry for it, and packets from this port then skip the check of their source address. So the entry
-	// must not move to a pod that forges the MAC address.
+	// mac is the MAC address of the pod behind a bridge port. The kernel picks an offloaded connection's port by the FDB
+	// entry for it, and packets from this port then skip the source address check. So the entry must not move to a pod
+	// that forges the MAC address.
 	mac string
 }
 
@@ -93,8 +94,8 @@ type pod struct {
 	bridged bool
 	addrs   []netip.Addr
 
-	// limited means that the packets from the pod pass an ifb device, after which they skip the flowtable. Connection
-	// tracking would see one direction, take its data for unacknowledged, and forget an idle stream after five minutes.
+	// limited means that the pod's packets pass an ifb device, after which they skip the flowtable. Conntrack would see
+	// only one direction, treat its data as unacknowledged, and forget an idle stream after five minutes.
 	limited bool
 }
 
@@ -111,28 +112,33 @@ func (l layout) equal(o layout) bool {
 	return l.paused == o.paused && l.flawed == o.flawed && slices.Equal(l.links, o.links) && l.table.Equal(o.table)
 }
 
-// layout prefers the older pods, so that pods which come and go do not displace others.
+// layout returns the desired state for the host. It prefers older pods, which have lower ifindexes, so that pods that
+// come and go do not displace others.
 func (h host) layout(n network) (l layout, s Status) {
 	if reason := h.pauseReason(); reason != "" {
 		return layout{paused: true}, Status{Paused: reason}
 	}
+
 	l.links, l.bridge = slices.Clone(h.outside), h.bridge.index
 	if h.bridge != (link{}) && !slices.Contains(l.links, h.bridge) {
 		l.links = append(l.links, h.bridge)
 	}
+
 	claims := map[string]int{}
 	for _, p := range h.pods {
 		claims[p.mac]++
 	}
+
 	addresses := slices.Clone(n.others)
 	slices.SortFunc(h.pods, func(a, b pod) int { return cmp.Compare(a.index, b.index) })
 	for _, p := range h.pods {
 		isolated := slices.ContainsFunc(p.addrs, func(a netip.Addr) bool { return h.isolated[a] })
-		if len(l.links) == maxLinks || p.limited || isolated || !slices.ContainsFunc(p.addrs, n.owns) ||
-			p.bridged && (p.mac == "" || claims[p.mac] > 1) {
+		ambiguousMAC := p.bridged && (p.mac == "" || claims[p.mac] > 1)
+		if len(l.links) == maxLinks || p.limited || isolated || !slices.ContainsFunc(p.addrs, n.owns) || ambiguousMAC {
 			s.Omitted++
 			continue
 		}
+
 		s.Pods++
 		l.links = append(l.links, p.link)
 		for _, a := range p.addrs {
@@ -141,6 +147,7 @@ func (h host) layout(n network) (l layout, s Status) {
 			}
 		}
 	}
+
 	slices.SortFunc(l.links, func(a, b link) int { return cmp.Compare(a.name, b.name) })
 	l.table = nft.Table{Active: true, Chains: chains(h.bridge.name), Sets: sets(l.links, nft.Merge(addresses))}
 	return l, s
@@ -158,6 +165,7 @@ func sets(links []link, addresses []nft.Range) map[string]nft.Set {
 	for _, l := range links {
 		names = append(names, nft.Key{Bytes: string(nft.LinkName(l.name))})
 	}
+
 	return map[string]nft.Set{
 		linkSet: {Type: nft.SetType{}.Of(nft.InLink), Keys: names},
 		podSet4: {Type: nft.SetType{Ranges: true}.Of(nft.Dest4), Keys: nft.RangeKeys(addresses, 32)},

@@ -13,7 +13,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// readHost finds the links in the kernel, so it does not depend on notices of the plugin.
+// readHost finds the links in the kernel, so it does not depend on the plugin's notices.
 func (k *kernel) readHost(n network) (h host, err error) {
 	err = k.open(func(c *nl.Conn, w *nft.Conn) (err error) {
 		if h.constraints, err = k.readConstraints(c, w); err != nil {
@@ -22,6 +22,7 @@ func (k *kernel) readHost(n network) (h host, err error) {
 		if err := k.readLinks(c, n, &h); err != nil {
 			return err
 		}
+
 		known := h.constraints
 		k.known = &known
 		return nil
@@ -29,6 +30,7 @@ func (k *kernel) readHost(n network) (h host, err error) {
 	return h, err
 }
 
+// readLinks fills in h's bridge, its pods and the links that lead to other nodes.
 func (k *kernel) readLinks(c *nl.Conn, n network, h *host) error {
 	view := k.view.Load()
 	all, err := view.Links(c)
@@ -39,12 +41,14 @@ func (k *kernel) readLinks(c *nl.Conn, n network, h *host) error {
 	if err != nil {
 		return err
 	}
+
 	marked, masters := map[int]bool{}, map[int]bool{}
 	for _, l := range all {
-		if a := l.Attrs(); k.marks(l) {
+		if a := l.Attrs(); k.isPodLink(l) {
 			marked[a.Index], masters[a.MasterIndex] = true, true
 		}
 	}
+
 	for _, l := range all {
 		found := link{name: l.Attrs().Name, index: l.Attrs().Index}
 		if found.name == k.Backend.Device || uplinks[found.index] {
@@ -57,6 +61,7 @@ func (k *kernel) readLinks(c *nl.Conn, n network, h *host) error {
 			h.bridge = found
 		}
 	}
+
 	hasIFB := slices.ContainsFunc(all, func(l netlink.Link) bool { return l.Type() == "ifb" })
 	ends, err := view.FarEnds(c, h.bridge.name, nil) // afresh: changes inside a pod do not cause events here
 	if err != nil {
@@ -64,15 +69,15 @@ func (k *kernel) readLinks(c *nl.Conn, n network, h *host) error {
 	}
 	for _, end := range ends {
 		if marked[end.Index] {
-			l := link{end.Name, end.Index, string(end.MAC)}
-			h.pods = append(h.pods, pod{l, end.Port, end.Addrs, hasIFB && isRedirected(c, l)})
+			l := link{name: end.Name, index: end.Index, mac: string(end.MAC)}
+			h.pods = append(h.pods, pod{link: l, bridged: end.Port, addrs: end.Addrs, limited: hasIFB && isRedirected(c, l)})
 		}
 	}
 	return nil
 }
 
-// marks reports whether a plugin has created the link for a pod of the network.
-func (k *kernel) marks(l netlink.Link) bool {
+// isPodLink reports whether a plugin has created the link for a pod of the network.
+func (k *kernel) isPodLink(l netlink.Link) bool {
 	owner, ok := netif.ParseOwner(l.Attrs().Alias)
 	return ok && owner.Network == k.Network
 }
@@ -83,10 +88,10 @@ func (k *kernel) isTunnel(l netlink.Link) bool {
 	return alias == "cnikit vxlan "+k.Network || alias == "cnikit wireguard "+k.Network
 }
 
-// isRedirected reports whether a filter leads the packets from a link to another one, as plugins for bandwidth do.
+// isRedirected reports whether a tc ingress filter redirects a link's packets to another link, as bandwidth plugins do.
 func isRedirected(c *nl.Conn, l link) bool {
 	filters, _ := c.Filters(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: l.index}}, netlink.HANDLE_MIN_INGRESS)
-	return slices.ContainsFunc(filters, func(f netlink.Filter) bool { // none if the link has ended
+	return slices.ContainsFunc(filters, func(f netlink.Filter) bool { // none if the link is gone
 		u32, ok := f.(*netlink.U32)
 		return ok && u32.RedirIndex != 0
 	})
@@ -98,6 +103,7 @@ func linksWith(view *nl.View, c *nl.Conn, addrs []netip.Addr) (map[int]bool, err
 	if len(addrs) == 0 {
 		return found, nil
 	}
+
 	all, err := view.Addrs(c, nil, netlink.FAMILY_ALL)
 	for _, a := range all {
 		if slices.Contains(addrs, inet.Addr(a.IP)) {
@@ -107,14 +113,18 @@ func linksWith(view *nl.View, c *nl.Conn, addrs []netip.Addr) (map[int]bool, err
 	return found, err
 }
 
-func hasEnded(c *nl.Conn, l link) bool {
+// isGone reports whether a link has been deleted or renamed.
+func isGone(c *nl.Conn, l link) bool {
 	found, err := c.BriefLinkByIndex(l.index)
-	return errors.Is(err, nl.ErrNotFound) || err == nil && found.Attrs().Name != l.name
+	if err != nil {
+		return errors.Is(err, nl.ErrNotFound)
+	}
+	return found.Attrs().Name != l.name
 }
 
 func isSticky(entry netlink.Neigh) bool { return entry.Flags&netlink.NTF_STICKY != 0 }
 
-// pins has the fixed forwarding entries of a bridge.
+// pins has a bridge's sticky FDB entries, which pin a MAC address to a port.
 type pins struct {
 	conn   *nl.Conn
 	dumped map[link]bool // by index and MAC address
@@ -124,12 +134,12 @@ func readPins(c *nl.Conn, bridge int) pins {
 	p := pins{c, map[link]bool{}}
 	if bridge != 0 {
 		entries, _ := c.BridgeFDB(bridge) // the repair reports a lasting error
-		p.note(entries)
+		p.recordSticky(entries)
 	}
 	return p
 }
 
-func (p pins) note(entries []netlink.Neigh) {
+func (p pins) recordSticky(entries []netlink.Neigh) {
 	for _, e := range entries {
 		if isSticky(e) {
 			p.dumped[link{index: e.LinkIndex, mac: string(e.HardwareAddr)}] = true
@@ -137,14 +147,15 @@ func (p pins) note(entries []netlink.Neigh) {
 	}
 }
 
-// has reports whether the bridge has a fixed entry for the MAC address of a link, if the link needs one.
+// has reports whether the bridge has a sticky entry for a link's MAC address, or the link needs none.
 func (p pins) has(l link) bool {
 	l.name = ""
 	if l.mac == "" || p.dumped[l] {
 		return true
 	}
+
 	entries, _ := p.conn.FDB(l.index) // a long dump may miss an entry while others change
-	p.note(entries)
+	p.recordSticky(entries)
 	return p.dumped[l]
 }
 
@@ -158,14 +169,15 @@ func (p pins) add(l link) error {
 	})
 }
 
-// unpin deletes the fixed entries of all pods. The bridge learns their addresses again.
+// unpin deletes the sticky FDB entries of all pods. The bridge learns their addresses again.
 func (k *kernel) unpin(c *nl.Conn) error {
 	all, err := c.Links()
 	for _, l := range all {
-		if !k.marks(l) || l.Attrs().MasterIndex == 0 {
+		if !k.isPodLink(l) || l.Attrs().MasterIndex == 0 {
 			continue
 		}
-		entries, _ := c.FDB(l.Attrs().Index) // an entry that stays ends with its pod
+
+		entries, _ := c.FDB(l.Attrs().Index) // an entry that we miss goes away with its pod
 		for _, e := range entries {
 			if isSticky(e) {
 				e.Flags = netlink.NTF_MASTER

@@ -268,7 +268,7 @@ func (s cluster) testCleanup(t *testing.T) {
 	objects, err := nft.Objects(s.a.NS)
 	rig.Must(t, err)
 	require.NotContains(t, fmt.Sprint(objects), "flowtable")
-	for _, key := range timeouts() {
+	for _, key := range timeoutSysctls() {
 		value, err := s.a.Conn.Sysctl(key)
 		rig.Must(t, err)
 		require.Equal(t, "30", value)
@@ -315,7 +315,7 @@ func TestGuestChanges(t *testing.T) {
 	t.Run("a removed table and changed sysctls", func(t *testing.T) {
 		rig.Must(t, s.a.probe.Beside(unix.NFPROTO_INET, s.a.config.table()).Remove())
 		stream.awaitOffload(t, s.a)
-		s.a.Sysctl(timeouts()[0], "30")
+		s.a.Sysctl(timeoutSysctls()[0], "30")
 		rig.Await(t, "the sysctl is repaired", func() bool { return expiresAtOnce(s.a.Conn) })
 	})
 	t.Run("pods that come and go", func(t *testing.T) {
