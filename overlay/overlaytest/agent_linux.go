@@ -14,8 +14,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// An agent is one process of a node. Unlike [overlay.Agent] it calls its backend in the namespace of the node, and
-// passes only whole topologies, so that a fault of ChangePeers fails only the case for ChangePeers. Its engine has no
+// An agent is one agent process on a node. Unlike [overlay.Agent] it calls its backend in the node's namespace, and
+// passes only whole topologies, so that a bug in ChangePeers fails only the case for ChangePeers. Its engine has no
 // periodic resync, which would hide faults that last a minute in production.
 type agent struct {
 	*namespace
@@ -28,7 +28,7 @@ type agent struct {
 	writes            atomic.Int64
 	failedWrite       atomic.Pointer[reconcile.KeyError] // the last one, even if a retry has succeeded
 	topology          *overlay.Topology                  // the last one
-	refusal           error                              // of the last topology
+	refusal           error                              // from the last SetTopology
 	closed            bool
 }
 
@@ -42,15 +42,17 @@ func newAgent(n *node, fresh func(Host) overlay.Backend) *agent {
 		targets = a.backend.Targets()
 	})
 	a.Cleanup(a.close)
+
+	// Run without periodic resyncs, coalescing delays or a limit on deletions.
 	engine, err := reconcile.New(reconcile.Options{
-		Targets: targets, Resync: -1, Coalesce: -1, MaxDeleteShare: 1, OnRound: a.count,
+		Targets: targets, Resync: -1, Coalesce: -1, MaxDeleteShare: 1, OnRound: a.recordRound,
 	})
 	a.must(err, "create an engine for the targets")
 	a.engine = engine
 	return a
 }
 
-func (a *agent) count(r reconcile.Round) {
+func (a *agent) recordRound(r reconcile.Round) {
 	a.writes.Add(int64(r.Applied + r.Deleted))
 	for _, failed := range r.Failed {
 		if failed.Key != "" {
@@ -81,17 +83,17 @@ func (a *agent) runEngine() {
 // a backend may leave to one.
 func (a *agent) pause(fn func()) {
 	a.Helper()
-	a.must(a.end(a.running), "run the engine")
+	a.must(a.stopTask(a.running), "run the engine")
 	fn()
 	a.runEngine()
 }
 
-// halt ends the engine and Watch; the backend stays usable. What Watch returns then has a case of its own.
+// halt stops the engine and Watch; the backend stays usable. A separate case checks what Watch returns.
 func (a *agent) halt() {
 	a.Helper()
 	a.verify()
-	_ = a.end(a.watching)
-	a.must(a.end(a.running), "run the engine")
+	_ = a.stopTask(a.watching)
+	a.must(a.stopTask(a.running), "run the engine")
 }
 
 func (a *agent) close() {
@@ -101,7 +103,7 @@ func (a *agent) close() {
 	}
 }
 
-// deliver passes a topology to the backend unless it has had it: like a tracker, it does not retry. A backend may
+// deliver passes a topology to the backend unless it is unchanged: like a tracker, it does not retry. A backend may
 // refuse peers that have not advertised yet, so only the error for the last topology counts.
 func (a *agent) deliver(t overlay.Topology) {
 	if a.topology != nil && a.topology.Equal(t) {
@@ -125,20 +127,22 @@ func (a *agent) unsettled() error {
 	if a.refusal != nil {
 		return fmt.Errorf("SetTopology: %w", a.refusal)
 	}
+
 	ctx, cancel := context.WithTimeout(a.Context(), grace)
 	defer cancel()
 	if err := a.engine.Wait(ctx); err != nil {
 		return err
 	}
+
 	status := a.engine.Status()
 	if !status.BusySince.IsZero() { // a round may be reading the host
 		return errors.New("the round of the engine has not ended")
 	}
-	return failure(status)
+	return firstFailure(status)
 }
 
-// failure returns the first failed call of a store that has not succeeded since.
-func failure(s reconcile.Status) error {
+// firstFailure returns the first failed store call that has not succeeded since.
+func firstFailure(s reconcile.Status) error {
 	for _, target := range s.Targets {
 		if len(target.Failing) > 0 {
 			return target.Failing[0]
@@ -147,8 +151,8 @@ func failure(s reconcile.Status) error {
 	return nil
 }
 
-// outstanding observes the node, and returns nil if it equals the desired state.
-func (a *agent) outstanding() error {
+// pendingWrites observes the node, and returns an error with the writes that are due, or nil if there are none.
+func (a *agent) pendingWrites() error {
 	if plan := a.plan(); !plan.Empty() {
 		return fmt.Errorf("these writes are due, and an agent would find them only at its next resync:\n%v", plan)
 	}
@@ -158,7 +162,7 @@ func (a *agent) outstanding() error {
 // verify checks that a settled engine has reached the desired state, and that the agent would still run.
 func (a *agent) verify() {
 	a.Helper()
-	a.eventually("reach the desired state", a.outstanding)
+	a.eventually("reach the desired state", a.pendingWrites)
 	if a.watching.ended() {
 		a.must(a.watching.err, "Watch has failed, which stops an agent")
 	}
@@ -171,24 +175,27 @@ func (n *node) steadyState() cnitest.State {
 	return n.state()
 }
 
-// advertise takes the values that the backend publishes, and returns an error until they are final.
+// advertise records the values that the backend publishes, and returns an error until they are stable.
 func (n *node) advertise() error {
 	d := n.agent.description
 	if d.Advertise == nil {
 		return nil
 	}
+
 	for _, status := range n.agent.engine.Status().Targets {
 		essential := slices.ContainsFunc(d.Essential, func(t reconcile.Target) bool { return t.Name() == status.Name })
 		if essential && !status.Converged {
 			return fmt.Errorf("the essential target %q has not converged", status.Name)
 		}
 	}
+
 	var tunnel overlay.Parameters
 	var data map[string]string
 	n.agent.do(func() { tunnel, data = d.Advertise() })
 	if tunnel == n.tunnel && maps.Equal(data, n.data) {
 		return nil
 	}
+
 	n.tunnel, n.data = tunnel, maps.Clone(data)
 	return errors.New("the values of Description.Advertise keep changing")
 }

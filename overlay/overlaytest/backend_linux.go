@@ -47,10 +47,10 @@ func backendRules() []backendRule {
 		{name: "cleanup/of nothing is nil", check: checkCleanupOfNothing},
 
 		{name: "description/names targets of the backend", check: checkTargets},
-		{name: "description/names the device", check: described(checkDevice)},
-		{name: "description/matches the packets", check: described(checkWire)},
-		{name: "description/tunnel addresses answer", check: described(checkTunnelAddresses)},
-		{name: "description/does not complain of a sound network", check: described(checkComplaints)},
+		{name: "description/names the device", check: withDescription(checkDevice)},
+		{name: "description/matches the packets", check: withDescription(checkWire)},
+		{name: "description/tunnel addresses answer", check: withDescription(checkTunnelAddresses)},
+		{name: "description/does not complain of a sound network", check: withDescription(checkComplaints)},
 	}
 }
 
@@ -65,13 +65,15 @@ func runBackendRules(t *testing.T, o BackendOptions, fresh func(*testing.T, Host
 
 func (r backendRule) run(e caseEnv, o BackendOptions, fresh func(Host) overlay.Backend) {
 	families := slices.DeleteFunc([]family{ipv4, ipv6}, func(f family) bool {
-		return r.only != 0 && f != r.only || o.OnlyIPv4 && f != ipv4
+		return (r.only != 0 && f != r.only) || (o.OnlyIPv4 && f != ipv4)
 	})
 	if len(families) == 0 {
 		e.Skip("BackendOptions.OnlyIPv4 is set")
 	}
+
 	w := newNetwork(e, families, fresh)
 	r.check(w)
+
 	for _, n := range w.listed {
 		if n.agent != nil && !n.agent.running.ended() {
 			n.agent.verify()

@@ -11,8 +11,8 @@ const (
 	patience = 30 * time.Second
 	// grace is the time for which a case watches for something that a subject must not do.
 	grace = 100 * time.Millisecond
-	// attempts is the least number of attempts, because a busy machine can spend a time limit on the first one.
-	attempts = 3
+	// minAttempts applies even after the time limit, because a busy machine can spend all of it on the first attempt.
+	minAttempts = 3
 )
 
 // A caseEnv is the run of one case. Its methods stop the test at the first failure.
@@ -39,7 +39,7 @@ func retry(limit time.Duration, check func() error) error {
 	deadline := time.Now().Add(limit)
 	for attempt := 1; ; attempt++ {
 		err := check()
-		if err == nil || attempt >= attempts && time.Now().After(deadline) {
+		if err == nil || (attempt >= minAttempts && time.Now().After(deadline)) {
 			return err
 		}
 		time.Sleep(min(time.Duration(attempt)*time.Millisecond, 50*time.Millisecond))
@@ -62,15 +62,16 @@ func (e caseEnv) spawn(name string, run func(context.Context) error) *task {
 		defer close(t.done)
 		t.err = run(ctx)
 	}()
+
 	e.Cleanup(func() {
 		cancel()
-		t.ends(e.limit)
+		t.endsWithin(e.limit)
 	})
 	return t
 }
 
-// ends reports whether the task returns within a time.
-func (t *task) ends(within time.Duration) bool {
+// endsWithin reports whether the task returns within a time limit.
+func (t *task) endsWithin(within time.Duration) bool {
 	select {
 	case <-t.done:
 		return true
@@ -88,11 +89,11 @@ func (t *task) ended() bool {
 	}
 }
 
-// end ends the context of a task and returns the error of the task.
-func (e caseEnv) end(t *task) error {
+// stopTask cancels a task's context, waits for the task and returns its error.
+func (e caseEnv) stopTask(t *task) error {
 	e.Helper()
 	t.cancel()
-	if !t.ends(e.limit) {
+	if !t.endsWithin(e.limit) {
 		e.Fatalf("%s has not returned %v after the end of its context", t.name, e.limit)
 	}
 	return t.err
@@ -101,10 +102,10 @@ func (e caseEnv) end(t *task) error {
 // mustEndWithContext checks that a task runs until its context ends, and then returns nil.
 func (e caseEnv) mustEndWithContext(t *task) {
 	e.Helper()
-	if t.ends(grace) {
+	if t.endsWithin(grace) {
 		e.Fatalf("%s returned %v before its context ended", t.name, t.err)
 	}
-	if err := e.end(t); err != nil {
+	if err := e.stopTask(t); err != nil {
 		e.Fatalf("%s returned %q at the end of its context, want nil", t.name, err)
 	}
 }

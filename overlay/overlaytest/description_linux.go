@@ -11,8 +11,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// described runs a check with two nodes and the description of the first, if the backend has one.
-func described(check func(w *network, a, b *node, d overlay.Description)) func(*network) {
+// withDescription runs a check with two nodes and the first one's description, if the backend has one.
+func withDescription(check func(w *network, a, b *node, d overlay.Description)) func(*network) {
 	return func(w *network) {
 		a, b := w.pair()
 		if !a.agent.described {
@@ -26,11 +26,13 @@ func described(check func(w *network, a, b *node, d overlay.Description)) func(*
 func checkTargets(w *network) {
 	a, _ := w.pair()
 	d := a.agent.description
+
 	var targets, again []reconcile.Target
 	a.agent.do(func() { targets, again = a.agent.backend.Targets(), a.agent.backend.Targets() })
 	if !slices.Equal(targets, again) {
 		w.Fatal("Targets returns other targets on each call")
 	}
+
 	for _, target := range slices.Concat(d.Essential, d.Local) {
 		if !slices.Contains(targets, target) {
 			w.Fatalf("the description has the target %q, which Targets does not return", target.Name())
@@ -48,6 +50,7 @@ func checkDevice(w *network, a, b *node, d overlay.Description) {
 	if d.Device != "" && device.Type() != d.DeviceKind {
 		w.Fatalf("Description.DeviceKind is %q, but %s is of the kind %q", d.DeviceKind, name, device.Type())
 	}
+
 	for _, cidr := range b.podCIDRs {
 		packets := w.capture(a, name, podOf(cidr), 0)
 		if !slices.ContainsFunc(packets, func(p packet) bool { return p.to == podOf(cidr) }) {
@@ -56,11 +59,15 @@ func checkDevice(w *network, a, b *node, d overlay.Description) {
 	}
 }
 
+// checkWire compares Description.Packets with what the node advertises, and with the packets on the uplink.
 func checkWire(w *network, a, b *node, d overlay.Description) {
 	const size = 1000 // more than the packets with which a backend may greet its peers
-	if t := a.tunnel; t.Port != 0 && t.Port != d.Packets.Port || t.VNI != 0 && t.VNI != d.Packets.VNI {
-		w.Fatalf("Description.Packets is %+v, but the node advertises %v", d.Packets, t)
+	wrongPort := a.tunnel.Port != 0 && a.tunnel.Port != d.Packets.Port
+	wrongVNI := a.tunnel.VNI != 0 && a.tunnel.VNI != d.Packets.VNI
+	if wrongPort || wrongVNI {
+		w.Fatalf("Description.Packets is %+v, but the node advertises %v", d.Packets, a.tunnel)
 	}
+
 	want := b.agent.description.Packets // a packet has the port of its receiver
 	for _, cidr := range b.podCIDRs {
 		p := largest(w.capture(a, a.host.Uplink, podOf(cidr), size))
@@ -89,8 +96,10 @@ func checkTunnelAddresses(w *network, a, b *node, d overlay.Description) {
 	}
 }
 
+// checkComplaints requires that the description reports nothing but advisories and notes on a healthy network.
 func checkComplaints(w *network, a, b *node, d overlay.Description) {
-	w.connected(a, b)
+	w.mustConnect(a, b)
+
 	w.eventually("accept a sound network", func() error {
 		var errs []error
 		a.agent.do(func() {
@@ -119,7 +128,8 @@ func complaint[T any](field string, list []T) error {
 // checkMTU sends the largest packet that the backend allows, and measures it on the underlay.
 func checkMTU(w *network) {
 	a, b := w.pair()
-	w.connected(a, b)
+	w.mustConnect(a, b)
+
 	var overhead, mtu int
 	a.agent.do(func() {
 		overhead = a.agent.backend.Overhead()
@@ -131,6 +141,7 @@ func checkMTU(w *network) {
 	if mtu <= 0 || mtu+overhead > underlayMTU {
 		w.Fatalf("the MTU is %d and Overhead is %d, but the underlay has the MTU %d", mtu, overhead, underlayMTU)
 	}
+
 	for _, cidr := range b.podCIDRs {
 		p := largest(w.capture(a, a.host.Uplink, podOf(cidr), mtu))
 		if p.fragment {

@@ -15,13 +15,13 @@
 // of each engine must be empty, and Watch must not have failed. The groups of cases are:
 //
 //   - packets: pods reach each other on IPv4, IPv6 and dual-stack nodes.
-//   - mtu: a packet with the MTU of pods passes without fragments, and grows by exactly Overhead.
+//   - mtu: a packet of the pod MTU passes without fragmentation, and grows by exactly Overhead.
 //   - peer: a node joins, leaves, changes its address, UID or data, takes over a Pod CIDR, or does not advertise.
 //   - changes: ChangePeers of an [overlay.IncrementalBackend] has the same result as SetTopology.
-//   - self: a topology without the own node does not remove anything, even after a restart.
+//   - self: a topology without the local node removes nothing, even after a restart.
 //   - drift, watch: the kit deletes and changes the links, addresses, routes, neighbors and forwarding entries that
 //     the backend has added, and flushes nftables. The engine repairs the node, after Watch or after a resync.
-//   - restart: a new process does not write to a sound node, and removes peers that have left.
+//   - restart: a new process does not write to a healthy node, and removes peers that have left.
 //   - plan: SetTopology and Observe do not change the node.
 //   - errors: when the kernel refuses a write, the store or Cleanup returns an error. Deleting what is absent
 //     is no error.
@@ -44,11 +44,11 @@
 //
 // The cases for sources need no privileges. The groups are:
 //
-//   - first: the first call of the sink is Replace with all nodes, even if the list is empty.
+//   - first: the first call to the sink is Replace with all nodes, even if the list is empty.
 //   - fields: each field of [overlay.Node] arrives, and so does each change of a field.
 //   - node: nodes are added, changed and deleted, one by one and many at once. An invalid node does not hide others.
 //   - sink: the source works with a plain [overlay.Sink], a [overlay.Tracker] and a wrapper, one call at a time.
 //   - end: Run returns nil when its context ends, and does not call the sink afterwards.
 //
-// A source needs tests of its own for outages of its origin.
+// The kit does not test outages of the file or server that a source reads, so write your own tests for those.
 package overlaytest

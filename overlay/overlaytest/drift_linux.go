@@ -32,6 +32,7 @@ func (s *namespace) objects() (o objects) {
 		o.fdb, errs[4] = s.conn.FDB(0)
 		return errors.Join(errs[:]...)
 	})
+
 	learned := func(n netlink.Neigh) bool { return n.State&netlink.NUD_PERMANENT == 0 || n.IP == nil }
 	o.addresses = slices.DeleteFunc(o.addresses, func(a netlink.Addr) bool { return a.IP.IsLinkLocalUnicast() })
 	o.routes = slices.DeleteFunc(o.routes, func(r netlink.Route) bool { return r.Protocol == unix.RTPROT_KERNEL })
@@ -57,14 +58,14 @@ func added[T any](old, now []T, key func(T) string) []T {
 	})
 }
 
-// A damage is an act of another program against the objects that a backend has added.
+// A damage is a change that another program makes to the objects that a backend has added.
 type damage struct {
 	name string
 	do   func(n *node, own objects) error
 }
 
 func checkDeletedState(w *network) {
-	w.withstand([]damage{
+	w.mustRepair([]damage{
 		{"its routes were deleted", func(n *node, own objects) error { return each(own.routes, n.conn.DelRoute) }},
 		{"its neighbors were deleted", func(n *node, own objects) error {
 			return each(own.neighbors, n.conn.DelNeighbor)
@@ -90,11 +91,12 @@ func checkDeletedState(w *network) {
 }
 
 func checkChangedState(w *network) {
-	w.withstand([]damage{
+	w.mustRepair([]damage{
 		{"its routes got other gateways", func(n *node, own objects) error {
 			routes := slices.DeleteFunc(own.routes, func(r netlink.Route) bool { return r.Gw == nil })
 			return each(routes, func(r *netlink.Route) error {
-				r.Gw, r.Flags = elsewhere(r.Gw), r.Flags&unix.RTNH_F_ONLINK
+				r.Gw = spareAddress(r.Gw)
+				r.Flags &= unix.RTNH_F_ONLINK
 				return n.conn.ReplaceRoute(r)
 			})
 		}},
@@ -109,7 +111,7 @@ func checkChangedState(w *network) {
 				if err := n.conn.DelFDB(e); err != nil { // the kernel does not replace an entry for broadcasts
 					return err
 				}
-				e.IP = elsewhere(e.IP)
+				e.IP = spareAddress(e.IP)
 				return n.conn.SetFDB(e)
 			})
 		}},
@@ -122,18 +124,19 @@ func checkChangedState(w *network) {
 	})
 }
 
-// withstand checks that a node returns to its state after each damage.
-func (w *network) withstand(damages []damage) {
+// mustRepair checks that a node returns to its state after each damage.
+func (w *network) mustRepair(damages []damage) {
 	w.Helper()
 	a, b := w.node(), w.node()
 	bare := a.objects()
 	w.join(a, b)
 	want := a.steadyState()
+
 	for _, d := range damages {
 		a.agent.pause(func() { w.must(d.do(a, a.objects().since(bare)), "cause drift: "+d.name) })
 		w.eventually("repair the node after "+d.name, func() error { return a.differs(want) })
 		w.settle()
-		w.connected(a, b)
+		w.mustConnect(a, b)
 	}
 }
 
@@ -147,8 +150,8 @@ func each[T any](list []T, fn func(*T) error) error {
 	return nil
 }
 
-// elsewhere returns an unused address in the same subnet.
-func elsewhere(ip net.IP) net.IP {
+// spareAddress returns an unused address in the same subnet.
+func spareAddress(ip net.IP) net.IP {
 	addr, _ := netip.AddrFromSlice(ip)
 	other := addr.Unmap().AsSlice()
 	other[len(other)-1] = spare

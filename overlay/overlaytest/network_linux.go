@@ -54,7 +54,7 @@ func (w *network) join(nodes ...*node) {
 	w.settle()
 }
 
-// leave deletes a node from the list and waits for the other nodes. The node keeps its state, and so it would answer.
+// leave deletes a node from the list and waits for the other nodes. It keeps its kernel state, so it could still reply.
 func (w *network) leave(n *node) {
 	w.Helper()
 	w.stop(n)
@@ -74,7 +74,7 @@ func (w *network) stop(n *node) {
 	n.agent = nil
 }
 
-// reinstall removes the backend of a node with its files, and starts a new one.
+// reinstall removes a node's backend and its files, and starts a new one.
 func (w *network) reinstall(n *node) {
 	w.Helper()
 	n.agent.halt()
@@ -99,6 +99,7 @@ func (w *network) settle() {
 		for _, n := range running {
 			n.agent.deliver(n.topology(w.list()))
 		}
+
 		var errs []error
 		for _, n := range running {
 			if err := errors.Join(n.agent.unsettled(), n.advertise()); err != nil {
@@ -109,19 +110,19 @@ func (w *network) settle() {
 	}), "converge")
 }
 
-// connected checks that the pod of each node reaches each address of the pods of the other nodes.
-func (w *network) connected(nodes ...*node) {
+// mustConnect checks that each node's pod reaches every pod IP on the other nodes.
+func (w *network) mustConnect(nodes ...*node) {
 	w.Helper()
 	for _, from := range nodes {
 		for _, to := range nodes {
 			if from != to {
-				w.reaches(from, to)
+				w.mustReach(from, to)
 			}
 		}
 	}
 }
 
-func (w *network) reaches(from, to *node) {
+func (w *network) mustReach(from, to *node) {
 	w.Helper()
 	for _, cidr := range to.podCIDRs {
 		step := fmt.Sprintf("send from the pod of %s to the pod of %s", from.host.Name, to.host.Name)
@@ -150,8 +151,8 @@ func (p packet) String() string {
 	return fmt.Sprintf("IP protocol %d to %v with UDP port %d and VNI %d", p.protocol, p.to, p.port, p.vni)
 }
 
-// capture sends a packet from the pod of a node, and returns the packets that leave through a link of the node until
-// the answer arrives.
+// capture pings from a node's pod, and returns the packets that leave through one of the node's links until the reply
+// arrives.
 func (w *network) capture(n *node, link string, to netip.Addr, size int) []packet {
 	w.Helper()
 	const step = "capture packets"
@@ -161,6 +162,7 @@ func (w *network) capture(n *node, link string, to netip.Addr, size int) []packe
 		return err
 	}), step)
 	defer func() { _ = unix.Close(socket) }()
+
 	all := binary.NativeEndian.Uint16([]byte{0, unix.ETH_P_ALL}) // in network byte order
 	w.must(unix.Bind(socket, &unix.SockaddrLinklayer{Protocol: all, Ifindex: n.link(link).Attrs().Index}), step)
 
@@ -184,16 +186,16 @@ func (w *network) capture(n *node, link string, to netip.Addr, size int) []packe
 	}
 }
 
-// parsePacket returns the zero value for other protocols than IP.
+// parsePacket decodes the outer IP, UDP and VXLAN headers. It returns the zero value if the packet is not IP.
 func parsePacket(b []byte) packet {
 	p := packet{size: len(b)}
 	var payload []byte
 	switch {
-	case len(b) >= 20 && b[0]>>4 == 4:
+	case len(b) >= 20 && b[0]>>4 == 4: // IPv4
 		p.to, p.protocol = netip.AddrFrom4([4]byte(b[16:])), int(b[9])
 		p.fragment = binary.BigEndian.Uint16(b[6:])&0x3fff != 0 // "more fragments", or an offset
 		payload = b[min(int(b[0]&0xf)*4, len(b)):]
-	case len(b) >= 40 && b[0]>>4 == 6:
+	case len(b) >= 40 && b[0]>>4 == 6: // IPv6
 		p.to, p.protocol = netip.AddrFrom16([16]byte(b[24:])), int(b[6])
 		p.fragment = p.protocol == unix.IPPROTO_FRAGMENT
 		payload = b[40:]
@@ -203,11 +205,12 @@ func parsePacket(b []byte) packet {
 	default:
 		return packet{}
 	}
-	if p.protocol != unix.IPPROTO_UDP || len(payload) < 16 {
+
+	if p.protocol != unix.IPPROTO_UDP || len(payload) < 16 { // the UDP and VXLAN headers have 8 bytes each
 		return p
 	}
 	p.port = int(binary.BigEndian.Uint16(payload[2:]))
-	if vxlan := payload[8:]; vxlan[0]&0x08 != 0 { // RFC 7348, section 5
+	if vxlan := payload[8:]; vxlan[0]&0x08 != 0 { // the VNI is valid; see RFC 7348, section 5
 		p.vni = int(binary.BigEndian.Uint32(vxlan[4:]) >> 8)
 	}
 	return p

@@ -58,16 +58,19 @@ func newNamespace(e caseEnv) *namespace {
 	ns, err := cnitest.NewNamespace()
 	e.must(err, "create a namespace")
 	e.Cleanup(func() { _ = ns.Remove() })
+
 	handle, err := netns.Open(ns.Path())
 	e.must(err, "open a namespace")
 	e.Cleanup(func() { _ = handle.Close() })
+
 	conn, err := nl.OpenIn(handle)
 	e.must(err, "connect to the kernel")
 	e.Cleanup(conn.Close)
+
 	return &namespace{caseEnv: e, ns: ns, conn: conn}
 }
 
-func (s *namespace) set(key, value string) {
+func (s *namespace) setSysctl(key, value string) {
 	_, err := s.conn.SetSysctl(key, value)
 	s.must(err, "prepare a namespace")
 }
@@ -87,11 +90,12 @@ func (s *namespace) deleteAddress(link string, a netip.Prefix) {
 	s.must(s.conn.DelAddr(s.link(link), &netlink.Addr{IPNet: inet.IPNet(a)}), "delete an address")
 }
 
-// state omits the values that the kernel chooses anew when an object is created again: the MAC addresses of links,
-// link-local addresses with their routes, and the handles of nftables.
+// state returns the kernel state without the values that change when an object is recreated: the MAC addresses of
+// links, link-local addresses with their routes, and nftables handles.
 func (s *namespace) state() cnitest.State {
 	all, err := s.ns.State()
 	s.must(err, "read the state")
+
 	var state cnitest.State
 	for _, line := range all {
 		words := strings.Fields(line)
@@ -100,23 +104,24 @@ func (s *namespace) state() cnitest.State {
 				words = slices.Delete(words, i, min(i+2, len(words)))
 			}
 		}
-		if !automatic(line) && !formerBroadcast(words) {
+		if !isIPv6Autoconf(line) && !isLegacyBroadcast(words) {
 			state = append(state, strings.Join(words, " "))
 		}
 	}
+
 	slices.Sort(state)
 	return state
 }
 
-// formerBroadcast reports whether a line of a state is the broadcast route that Linux before 5.14 has for the first
-// address of a Pod CIDR. A backend may remove it, because it hides that address of a tunnel.
-func formerBroadcast(words []string) bool {
+// isLegacyBroadcast reports whether a state line is the broadcast route that Linux before 5.14 adds for the first
+// address of a Pod CIDR. A backend may remove it, because it shadows the tunnel address.
+func isLegacyBroadcast(words []string) bool {
 	return len(words) > 2 && words[0] == "route" && strings.HasSuffix(words[2], ".0/32") &&
 		strings.Contains(strings.Join(words, " "), " type 3 table 255 ")
 }
 
-// automatic reports whether a line of a state or of a monitor is an address or a route that IPv6 gives each link.
-func automatic(line string) bool {
+// isIPv6Autoconf reports whether a state or monitor line is an address or a route that IPv6 gives every link.
+func isIPv6Autoconf(line string) bool {
 	return strings.HasPrefix(line, "addr fe80:") || strings.Contains(line, "ipv6 fe80:") ||
 		strings.Contains(line, "ipv6 ff00::")
 }
@@ -150,32 +155,36 @@ func newNode(e caseEnv, underlay *cnitest.Underlay, number int, families []famil
 	n := &node{namespace: newNamespace(e), pod: newNamespace(e), uid: "uid-" + name}
 	uplink, inside := fmt.Sprint("ens", number), fmt.Sprint("pod", number)
 	n.host = Host{Name: name, NetNS: n.ns.Path(), Uplink: uplink, Inside: inside, Dir: e.TempDir()}
-	n.set("net/ipv4/ip_forward", "1")
+
+	n.setSysctl("net/ipv4/ip_forward", "1")
 	if slices.Contains(families, ipv6) {
-		n.set("net/ipv6/conf/all/forwarding", "1")
-		// A tentative address cannot ask for neighbors.
-		n.set("net/ipv6/conf/default/accept_dad", "0")
-		n.pod.set("net/ipv6/conf/default/accept_dad", "0")
+		n.setSysctl("net/ipv6/conf/all/forwarding", "1")
+		// A tentative address cannot be the source of neighbor solicitations.
+		n.setSysctl("net/ipv6/conf/default/accept_dad", "0")
+		n.pod.setSysctl("net/ipv6/conf/default/accept_dad", "0")
 	}
+
 	e.must(underlay.Join(e.Context(), n.ns, uplink, families[0].address(number)), "build the network")
-	if slices.Contains(families, ipv6) { // the source of neighbor requests for forwarded packets
+	if slices.Contains(families, ipv6) { // the source of neighbor solicitations for forwarded packets
 		n.addAddress(uplink, netip.MustParsePrefix(fmt.Sprintf("fe80::%d/64", number)))
 	}
+
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name, attrs.MTU = inside, underlayMTU
 	pair := &netlink.Veth{LinkAttrs: attrs, PeerName: podLink, PeerNamespace: netlink.NsFd(n.pod.conn.NS().Fd())}
 	e.must(n.conn.AddLink(pair), "attach a pod")
-	if slices.Contains(families, ipv6) { // a link that has just come up can lose the first neighbor request
-		n.set("net/ipv6/neigh/"+uplink+"/retrans_time_ms", "50")
-		n.set("net/ipv6/neigh/"+inside+"/retrans_time_ms", "50")
-		n.pod.set("net/ipv6/neigh/"+podLink+"/retrans_time_ms", "50")
+	if slices.Contains(families, ipv6) { // a link that has just come up can lose the first neighbor solicitation
+		n.setSysctl("net/ipv6/neigh/"+uplink+"/retrans_time_ms", "50")
+		n.setSysctl("net/ipv6/neigh/"+inside+"/retrans_time_ms", "50")
+		n.pod.setSysctl("net/ipv6/neigh/"+podLink+"/retrans_time_ms", "50")
 	}
 	e.must(n.conn.SetUp(n.link(inside)), "attach a pod")
 	e.must(n.pod.conn.SetUp(n.pod.link(podLink)), "attach a pod")
+
 	n.renumber(number, families)
 	for _, f := range families {
 		cidr := f.podCIDR(number)
-		n.gain(cidr)
+		n.addPodCIDR(cidr)
 		e.must(n.pod.conn.AddRoute(&netlink.Route{Gw: gatewayOf(cidr).AsSlice()}), "attach a pod")
 	}
 	return n
@@ -186,6 +195,7 @@ func (n *node) renumber(number int, families []family) {
 	for _, a := range n.addresses {
 		n.deleteAddress(n.host.Uplink, a)
 	}
+
 	n.addresses = nil
 	for _, f := range families {
 		n.addAddress(n.host.Uplink, f.address(number))
@@ -193,15 +203,15 @@ func (n *node) renumber(number int, families []family) {
 	}
 }
 
-// gain gives the node a Pod CIDR.
-func (n *node) gain(cidr netip.Prefix) {
+// addPodCIDR gives the node a Pod CIDR, with its gateway and a pod IP.
+func (n *node) addPodCIDR(cidr netip.Prefix) {
 	n.addAddress(n.host.Inside, netip.PrefixFrom(gatewayOf(cidr), cidr.Bits()))
 	n.pod.addAddress(podLink, netip.PrefixFrom(podOf(cidr), cidr.Bits()))
 	n.podCIDRs = append(n.podCIDRs, cidr)
 }
 
-// lose undoes gain.
-func (n *node) lose(cidr netip.Prefix) {
+// removePodCIDR undoes addPodCIDR.
+func (n *node) removePodCIDR(cidr netip.Prefix) {
 	n.deleteAddress(n.host.Inside, netip.PrefixFrom(gatewayOf(cidr), cidr.Bits()))
 	n.pod.deleteAddress(podLink, netip.PrefixFrom(podOf(cidr), cidr.Bits()))
 	n.podCIDRs = slices.DeleteFunc(n.podCIDRs, func(p netip.Prefix) bool { return p == cidr })

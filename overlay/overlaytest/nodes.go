@@ -41,7 +41,7 @@ const mostNodes = 254
 // the test's working directory and the cache of [cnitest.Build], and write to its temporary directories.
 //
 // The methods of nodes and pods fail the test instead of returning an error, so call them from its goroutine. The test
-// also fails if an agent ends by itself. A failed test shows the log of each agent, which is /var/log/agent.log.
+// also fails if an agent exits by itself. A failed test shows each agent's log, which is /var/log/agent.log.
 type Node struct {
 	overlay.Node // its entry in [TopologyFile]; a test may change it before it starts the first agent
 
@@ -77,17 +77,18 @@ func Nodes(t testing.TB, count int, program string, plugins ...string) []*Node {
 		t.Fatalf("count=%d: is out of range; use 1 to %d nodes", count, mostNodes)
 	}
 	cnitest.Need(t, "bridge", "veth")
+
 	c := &cluster{caseEnv: caseEnv{TB: t, limit: rig.Patience}}
 	c.runArgs = []string{"run", "-bin-dir", binDir}
 	if len(plugins) > 0 {
-		c.runArgs = append(c.runArgs, "-executables", c.image(plugins))
+		c.runArgs = append(c.runArgs, "-executables", c.linkPlugins(plugins))
 	}
 	c.addNodes(count, program)
 	return c.nodes
 }
 
-// image returns a directory with links to executables. The agent installs their content.
-func (c *cluster) image(executables []string) string {
+// linkPlugins returns a directory with symlinks to the executables. The agent installs their targets.
+func (c *cluster) linkPlugins(executables []string) string {
 	c.Helper()
 	dir := c.TempDir()
 	for _, path := range executables {
@@ -102,13 +103,14 @@ func (c *cluster) image(executables []string) string {
 func (c *cluster) requireAgents() {
 	c.Helper()
 	for _, n := range c.nodes {
-		if err := n.crash(); err != nil {
+		if err := n.unexpectedExit(); err != nil {
 			c.Fatal(err)
 		}
 	}
 }
 
-func (n *Node) crash() error {
+// unexpectedExit returns an error if the node's agent should be running but has exited.
+func (n *Node) unexpectedExit() error {
 	if n.agent == nil || !n.agent.Ended() {
 		return nil
 	}
@@ -127,8 +129,8 @@ func (c *cluster) await(step string, check func() error) {
 // Path returns the path at which the test reads and writes a file of the node, such as "/etc/cni/net.d".
 func (n *Node) Path(name string) string { return filepath.Join(n.machine.Dir, name) }
 
-// Start starts the agent's command run with $NODE_NAME, -bin-dir=/opt/cni/bin and the given flags. It waits until the
-// commands status and ready report that the node is ready and not degraded, as a rollout does.
+// Start runs the agent's "run" command with $NODE_NAME, -bin-dir=/opt/cni/bin and the given flags. Like a rollout, it
+// waits until the "status" and "ready" commands report that the node is ready and not degraded.
 //
 // After [Node.Stop] or [Node.Kill], Start restarts the agent on the same files, and the flags may differ.
 func (n *Node) Start(flags ...string) {
@@ -137,27 +139,30 @@ func (n *Node) Start(flags ...string) {
 	if n.agent != nil {
 		c.Fatalf("the agent of %s has been started; call Stop or Kill first", n.Name)
 	}
+
 	c.must(n.writeTopology(), "write "+TopologyFile)
 	cmd := n.machine.Logged(c, n.Program, slices.Concat(c.runArgs, flags)...)
 	cmd.Env = n.environment()
 	n.agent = n.machine.Launch(c, cmd)
 	c.Cleanup(func() { // before Launch kills the agent
-		if err := n.crash(); err != nil && !c.Failed() {
+		if err := n.unexpectedExit(); err != nil && !c.Failed() {
 			c.Error(err)
 		}
 		n.agent = nil
 	})
+
 	c.await("wait until "+n.Name+" is ready", n.ready)
 }
 
 func (n *Node) environment() []string { return append(os.Environ(), "NODE_NAME="+n.Name) }
 
-// writeTopology leaves an existing file, which the test may have changed.
+// writeTopology creates [TopologyFile]. It keeps an existing file, which the test may have changed.
 func (n *Node) writeTopology() error {
 	path := n.Path(TopologyFile)
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	var all []overlay.Node
 	for _, other := range n.cluster.nodes {
 		all = append(all, other.Node)
@@ -165,12 +170,14 @@ func (n *Node) writeTopology() error {
 	return file.Write(path, all)
 }
 
-// ready asks the running agent first, because the status file may be that of an earlier one.
+// ready returns nil if the node is ready. It asks the running agent first, because the status file may be left over
+// from an earlier one.
 func (n *Node) ready() error {
 	out, err := n.Run("status", "-json")
 	if err != nil {
 		return fmt.Errorf("%w\n%s", err, out)
 	}
+
 	var report struct {
 		Starting bool
 		Blockers []string
@@ -178,28 +185,31 @@ func (n *Node) ready() error {
 	if err := json.Unmarshal([]byte(out), &report); err != nil {
 		return fmt.Errorf("read the output of status -json: %w", err)
 	}
+
 	if len(report.Blockers) > 0 {
 		return fmt.Errorf("degraded: %s", strings.Join(report.Blockers, "; "))
 	}
 	if report.Starting {
 		return errors.New("the agent still shows the report of the earlier one")
 	}
+
 	_, err = n.Run("ready") // plugins read the file, which is written a round later
 	return err
 }
 
-// Stop ends the agent with SIGTERM, and requires the exit code 0.
+// Stop stops the agent with SIGTERM, and requires exit code 0.
 func (n *Node) Stop() {
 	n.cluster.Helper()
 	n.takeAgent().Stop(n.cluster)
 }
 
-// Kill ends the agent with SIGKILL.
+// Kill stops the agent with SIGKILL.
 func (n *Node) Kill() {
 	n.cluster.Helper()
 	n.takeAgent().Kill(n.cluster)
 }
 
+// takeAgent returns the running agent and forgets it, so that its exit does not fail the test.
 func (n *Node) takeAgent() *rig.Process {
 	n.cluster.Helper()
 	n.cluster.requireAgents()
@@ -212,14 +222,17 @@ func (n *Node) takeAgent() *rig.Process {
 }
 
 // Run runs a command of the agent on the node, such as "status" or "uninstall", and returns its standard output. For
-// another exit code than 0, the error wraps an [*exec.ExitError] and has the command's standard error.
+// a nonzero exit code, the error wraps an [*exec.ExitError] and has the command's standard error.
 func (n *Node) Run(args ...string) (string, error) {
 	c := n.cluster
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Context()), c.limit) // a cleanup may call Run
 	defer cancel()
+
 	var stdout, stderr strings.Builder
 	cmd := exec.CommandContext(ctx, n.Program, args...)
-	cmd.Env, cmd.Stdout, cmd.Stderr = n.environment(), &stdout, &stderr
+	cmd.Env = n.environment()
+	cmd.Stdout, cmd.Stderr = &stdout, &stderr
+
 	err := n.machine.Do(cmd.Run)
 	if err != nil {
 		err = fmt.Errorf("%s on %s: %w: %s", strings.Join(args, " "), n.Name, err, strings.TrimSpace(stderr.String()))
@@ -242,20 +255,22 @@ func (n *Node) AddPod(name string) *Pod {
 	c := n.cluster
 	c.Helper()
 	c.requireAgents()
+
 	p := &Pod{Namespace: rig.NewNamespace(c), node: n}
 	p.attachment = chain.Attachment{
 		ContainerID: strings.ToLower(rand.Text()), NetNS: p.Path(), IfName: "eth0", Args: rig.KubeletArgs(name),
 	}
+
 	step := fmt.Sprintf("add the pod %s to %s", name, n.Name)
-	c.must(os.Symlink(p.Path(), p.entry()), step)
+	c.must(os.Symlink(p.Path(), p.netNSLink()), step)
 	ips, err := rig.Attach(c, n.runner(), n.conflist(), p.attachment)
 	c.must(err, step)
 	p.IPs = ips
 	return p
 }
 
-// entry returns the path by which the agent finds the pod's namespace.
-func (p *Pod) entry() string { return p.node.Path("/run/netns/" + p.attachment.ContainerID) }
+// netNSLink returns the path of the symlink through which the agent finds the pod's namespace.
+func (p *Pod) netNSLink() string { return p.node.Path("/run/netns/" + p.attachment.ContainerID) }
 
 func (n *Node) runner() chain.Runner {
 	return n.machine.Runner(n.cluster, binDir, n.Path(chain.DefaultCacheDir))
@@ -268,6 +283,7 @@ func (n *Node) conflist() *chain.List {
 	if len(names) == 0 {
 		c.Fatalf("%s has no conflist in %s; start its agent, with that directory as -conf-dir", n.Name, confDir)
 	}
+
 	list, err := chain.Load(n.Path(confDir + "/" + names[0]))
 	c.must(err, "read the conflist of "+n.Name)
 	return list
@@ -281,6 +297,7 @@ func (p *Pod) Reach(other *Pod) {
 	if len(other.IPs) == 0 {
 		c.Fatalf("the pod on %s has no IP", other.node.Name)
 	}
+
 	for _, ip := range other.IPs {
 		c.await(fmt.Sprintf("ping %v on %s from a pod on %s", ip, other.node.Name, p.node.Name), func() error {
 			_, err := p.Ping(c.Context(), cnitest.Ping{To: ip, Timeout: 200 * time.Millisecond})
@@ -295,6 +312,6 @@ func (p *Pod) Delete() {
 	c.Helper()
 	step := "delete a pod of " + n.Name
 	c.must(n.runner().Del(context.WithoutCancel(c.Context()), n.conflist(), p.attachment), step)
-	c.must(os.Remove(p.entry()), step)
+	c.must(os.Remove(p.netNSLink()), step)
 	c.must(p.Remove(), step)
 }

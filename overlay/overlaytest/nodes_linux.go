@@ -17,6 +17,7 @@ func (c *cluster) addNodes(count int, program string) {
 		// Without a link-local address, the kernel does not solicit a neighbor for the packets that it forwards.
 		machine := rig.NewNode(c, underlay, address4.String(), address6.String(), fmt.Sprintf("fe80::%d/64", i))
 		machine.Isolate(c)
+
 		n := &Node{Program: program, Namespace: machine.NS, cluster: c, machine: machine, Node: overlay.Node{
 			Name: fmt.Sprint("node", i), UID: fmt.Sprint("uid-", i),
 			Addresses: []string{address4.Addr().String(), address6.Addr().String()},
@@ -25,6 +26,7 @@ func (c *cluster) addNodes(count int, program string) {
 		for _, dir := range []string{filepath.Dir(TopologyFile), "/run/netns"} {
 			c.must(os.MkdirAll(n.Path(dir), 0o755), "prepare a node")
 		}
+
 		c.Cleanup(func() { // an agent's children survive it
 			_, err := machine.NS.EndProcesses(0)
 			c.must(err, "clean up")

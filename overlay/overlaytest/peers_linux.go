@@ -11,23 +11,24 @@ import (
 // spare is a number in the address plan that nodes do not get by themselves.
 const spare = 99
 
-func checkPackets(w *network) { w.connected(w.pair()) }
+func checkPackets(w *network) { w.mustConnect(w.pair()) }
 
 func checkJoin(w *network) {
 	a, b := w.pair()
 	c := w.node()
 	w.join(c)
-	w.connected(a, b, c)
+	w.mustConnect(a, b, c)
 }
 
 func checkLeave(w *network) {
 	a, b := w.pair()
 	before := a.steadyState()
+
 	c := w.node()
 	w.join(c)
 	w.leave(c)
 	w.eventually("return to the state before node-c joined", func() error { return a.differs(before) })
-	w.connected(a, b)
+	w.mustConnect(a, b)
 
 	w.leave(b)
 	for _, cidr := range b.podCIDRs {
@@ -47,7 +48,7 @@ func checkNewAddress(w *network) {
 		b.agent.deliver(b.topology(w.list()))
 	})
 	w.settle()
-	w.connected(a, b)
+	w.mustConnect(a, b)
 }
 
 func checkMovedPodCIDR(w *network) {
@@ -55,17 +56,19 @@ func checkMovedPodCIDR(w *network) {
 	moved := func(f family) netip.Prefix { // of another size, and in the same /24 or /64 as that of node-a
 		return f.prefix("10.1.%d.128/26", "fd00:1:%d:0:1::/96", 1)
 	}
+
 	for _, f := range w.families {
-		b.gain(moved(f))
+		b.addPodCIDR(moved(f))
 	}
 	w.join(a, b, c)
-	w.reaches(a, b)
+	w.mustReach(a, b)
+
 	for _, f := range w.families {
-		b.lose(moved(f))
-		c.gain(moved(f))
+		b.removePodCIDR(moved(f))
+		c.addPodCIDR(moved(f))
 	}
 	w.settle()
-	w.connected(a, b, c)
+	w.mustConnect(a, b, c)
 }
 
 func checkNewUID(w *network) {
@@ -73,15 +76,15 @@ func checkNewUID(w *network) {
 	b.uid += "-again"
 	w.reinstall(b)
 	w.settle()
-	w.connected(a, b)
+	w.mustConnect(a, b)
 }
 
-// checkNewData installs a node again, because only a backend can make up valid data, such as a public key.
+// checkNewData reinstalls a node, because only a backend can generate valid data, such as a public key.
 func checkNewData(w *network) {
 	a, b := w.pair()
 	w.reinstall(b)
 	w.settle()
-	w.connected(a, b)
+	w.mustConnect(a, b)
 }
 
 func checkSilentPeer(w *network) {
@@ -89,17 +92,18 @@ func checkSilentPeer(w *network) {
 	silent.data = map[string]string{"other": "for another program"}
 	w.listed = append(w.listed, silent)
 	w.join(a, c)
-	w.connected(a, c)
+	w.mustConnect(a, c)
 }
 
 func checkNilSelf(w *network) {
 	a, b := w.pair()
 	before := a.steadyState()
+
 	absent := a.topology([]overlay.Node{b.listing()})
 	a.agent.deliver(absent)
 	w.must(retry(patience, a.agent.unsettled), "converge without the own node")
 	w.must(a.differs(before), "keep the state without the own node")
-	w.connected(a, b)
+	w.mustConnect(a, b)
 
 	w.stop(a)
 	restarted := newAgent(a, w.fresh)
@@ -126,8 +130,11 @@ func checkChanges(w *network) {
 	if !ok || !backend.AcceptsChanges(a.agent.backend) {
 		w.Skip("the backend does not accept changes")
 	}
+
 	w.join(b, c)
-	self, p, q := a.listing(), b.listing(), c.listing()
+	self := a.listing()
+	p, q := b.listing(), c.listing()
+
 	step := func(what string, peers ...overlay.Node) {
 		w.Helper()
 		next := a.topology(append(peers, self))
@@ -135,19 +142,22 @@ func checkChanges(w *network) {
 		w.must(a.ns.Do(func() error { return backend.ChangePeers(change) }), "ChangePeers after "+what)
 		w.must(retry(patience, a.agent.unsettled), "converge after "+what)
 		a.agent.verify()
+
 		a.agent.pause(func() {
 			a.agent.deliver(next)
 			w.must(a.agent.refusal, "SetTopology after "+what)
 			a.agent.mustNotPlanWrites("for the whole topology after " + what)
 		})
 	}
+
 	step("a peer left", p)
 	step("a peer joined", p, q)
 	p.Addresses, q.Addresses = q.Addresses, p.Addresses
 	step("two peers swapped their addresses", p, q)
 	p.PodCIDRs, q.PodCIDRs = q.PodCIDRs, p.PodCIDRs
 	step("two peers swapped their Pod CIDRs", p, q)
-	p.UID, q.UID, p.Data, q.Data = q.UID, p.UID, q.Data, p.Data
+	p.UID, q.UID = q.UID, p.UID
+	p.Data, q.Data = q.Data, p.Data
 	step("two peers swapped their UIDs and data", p, q)
 	step("all peers left")
 }

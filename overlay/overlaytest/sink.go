@@ -9,7 +9,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// A recorder is a sink with only the three methods. It stores the nodes and the calls.
+// A recorder has only the three methods of [overlay.Sink]. It stores the nodes and the calls.
 type recorder struct {
 	mu         sync.Mutex
 	nodes      map[string]overlay.Node
@@ -21,9 +21,9 @@ type recorder struct {
 
 // A call is one call of a sink.
 type call struct {
-	method string
-	nodes  map[string]overlay.Node // afterwards
-	twins  bool                    // a list had a name twice
+	method     string
+	nodes      map[string]overlay.Node // afterwards
+	duplicates bool                    // a list had a name twice
 }
 
 func (r *recorder) Replace(nodes []overlay.Node) {
@@ -32,7 +32,7 @@ func (r *recorder) Replace(nodes []overlay.Node) {
 		for _, n := range nodes {
 			c.nodes[n.Name] = clone(n)
 		}
-		c.twins = len(c.nodes) < len(nodes)
+		c.duplicates = len(c.nodes) < len(nodes)
 	})
 }
 
@@ -49,14 +49,17 @@ func (r *recorder) record(method string, change func(*call)) {
 	c := call{method: method, nodes: map[string]overlay.Node{}}
 	maps.Copy(c.nodes, r.nodes)
 	change(&c)
-	r.nodes, r.calls = c.nodes, append(r.calls, c)
+	r.nodes = c.nodes
+	r.calls = append(r.calls, c)
 	r.active++
 	r.overlapped = r.overlapped || r.active > 1
 	gate := r.gate
 	r.mu.Unlock()
+
 	if gate != nil {
 		<-gate
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.active--
@@ -88,9 +91,10 @@ func (r *recorder) differs(want []overlay.Node) error {
 }
 
 func (c call) differs(want []overlay.Node) error {
-	if c.twins {
+	if c.duplicates {
 		return fmt.Errorf("%s has a name twice", c.method)
 	}
+
 	extra := maps.Clone(c.nodes)
 	for _, n := range want {
 		got, ok := c.nodes[n.Name]
@@ -120,7 +124,9 @@ func (w *wrapper) Upsert(n overlay.Node)        { w.seen.Upsert(n); w.Tracker.Up
 func (w *wrapper) Delete(name string)           { w.seen.Delete(name); w.Tracker.Delete(name) }
 
 func clone(n overlay.Node) overlay.Node {
-	n.PodCIDRs, n.Addresses, n.Data = slices.Clone(n.PodCIDRs), slices.Clone(n.Addresses), maps.Clone(n.Data)
+	n.PodCIDRs = slices.Clone(n.PodCIDRs)
+	n.Addresses = slices.Clone(n.Addresses)
+	n.Data = maps.Clone(n.Data)
 	n.Private = slices.Clone(n.Private)
 	return n
 }

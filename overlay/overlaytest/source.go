@@ -74,7 +74,7 @@ func (f *feed) publish(nodes []overlay.Node) {
 	f.origin(copies)
 }
 
-// start publishes the first list and runs the source. A panic, as of a type assertion, becomes the error of Run.
+// start publishes the first list and runs the source. A panic, such as a failed type assertion, becomes Run's error.
 func (f *feed) start(sink overlay.Sink, first []overlay.Node) {
 	f.publish(first)
 	f.running = f.spawn("Run", func(ctx context.Context) (err error) {
@@ -125,7 +125,7 @@ func (f *feed) change(step string, list ...overlay.Node) {
 	f.await(step, func() error { return f.sink.differs(list) })
 }
 
-// numbered returns valid nodes with only the required fields.
+// numbered returns valid nodes with the numbers first to last, and only the required fields.
 func numbered(first, last int) (nodes []overlay.Node) {
 	for i := first; i <= last; i++ {
 		nodes = append(nodes, overlay.Node{
@@ -137,9 +137,9 @@ func numbered(first, last int) (nodes []overlay.Node) {
 	return nodes
 }
 
-// complete returns a node with every field but Private and Site. Its lists are not sorted, because their order is a
-// preference.
-func complete() overlay.Node {
+// completeNode returns a node with every field but Private and Site. Its lists are not sorted, because their order is
+// a preference.
+func completeNode() overlay.Node {
 	return overlay.Node{
 		Name: "complete", UID: "uid-complete", Created: time.Date(2025, 3, 1, 12, 0, 0, 0, time.UTC),
 		PodCIDRs:  []string{"fd00:9::/64", "10.9.0.0/24"},
@@ -151,29 +151,34 @@ func complete() overlay.Node {
 
 func checkFirst(f *feed, list []overlay.Node) {
 	f.follow(list)
+
 	calls, _ := f.sink.history()
 	if calls[0].method != "Replace" {
 		f.Fatalf("the first call is %s, want Replace", calls[0].method)
 	}
 	f.must(calls[0].differs(list), "the first Replace marks the list as complete")
+
 	f.change("deliver the second list", append(list, numbered(601, 602)...)...)
 }
 
-func checkFields(f *feed) { f.follow([]overlay.Node{complete()}) }
+func checkFields(f *feed) { f.follow([]overlay.Node{completeNode()}) }
 
 func checkFieldChanges(f *feed) {
-	n := complete()
+	n := completeNode()
 	f.follow([]overlay.Node{n})
+
 	n.Addresses = []string{"192.0.2.10"}
 	f.change("change the addresses", n)
 	n.PodCIDRs = []string{"10.9.1.0/24"}
 	f.change("change the Pod CIDRs", n)
 	n.Tunnel = "port=8472"
 	f.change("change Tunnel", n)
+
 	n.Data["public-key"] = "b3RoZXI="
 	f.change("change a value of Data", n)
 	delete(n.Data, "empty")
 	f.change("remove a key of Data", n)
+
 	n.UID, n.Created = "uid-again", n.Created.Add(time.Hour)
 	f.change("create the node again", n)
 	n.Tunnel, n.Data = "", nil
@@ -184,21 +189,24 @@ func checkSiteFields(f *feed) {
 	n := numbered(1, 1)[0]
 	n.Private, n.Site = []string{"172.16.0.1"}, "east"
 	f.follow([]overlay.Node{n})
+
 	n.Private = []string{"172.16.0.2"}
 	f.change("change Private", n)
 	n.Site = "west"
 	f.change("change Site", n)
 }
 
-// checkChangeInPlace refuses a node that is missing for a moment: a round at that moment would interrupt its traffic.
+// checkChangeInPlace fails if a node is missing even briefly: a round at that moment would interrupt its traffic.
 func checkChangeInPlace(f *feed) {
 	list := numbered(1, 2)
 	f.follow(list)
 	before, _ := f.sink.history()
+
 	list[1].Addresses = []string{"192.0.2.10"}
 	f.change("change an address", list...)
 	f.change("add other nodes", append(list, numbered(3, 4)...)...)
 	f.change("delete other nodes", list...)
+
 	calls, _ := f.sink.history()
 	for _, c := range calls[len(before):] {
 		if c.nodes[list[0].Name].Name == "" || c.nodes[list[1].Name].Name == "" {
@@ -222,13 +230,14 @@ func checkInvalidNode(f *feed) {
 		}
 		return nil
 	}
+
 	f.followWith(f.sink, lacks, [][]overlay.Node{
 		slices.Concat(invalid, numbered(1, 2)), slices.Concat(invalid, numbered(1, 3)),
 	})
 }
 
-// series returns lists with each kind of change. All have the first node.
-func series() [][]overlay.Node {
+// changingLists returns a series of lists with each kind of change. All have the first node.
+func changingLists() [][]overlay.Node {
 	changed := numbered(1, 3)
 	changed[1].Addresses = []string{"192.0.2.10"}
 	return [][]overlay.Node{numbered(1, 2), numbered(1, 3), changed, numbered(1, 2), numbered(1, 50), numbered(1, 2)}
@@ -247,21 +256,23 @@ func checkTracker(f *feed) {
 			return fmt.Errorf("the tracker has\n%vwant\n%v", got, want)
 		}
 		return nil
-	}, series())
+	}, changingLists())
 }
 
 func checkWrapper(f *feed) {
 	tracker, _ := newTracker()
-	f.followWith(&wrapper{tracker, f.sink}, f.sink.differs, series())
+	f.followWith(&wrapper{tracker, f.sink}, f.sink.differs, changingLists())
 }
 
-// stall starts the source, and returns while a call of the sink waits for release.
-func (f *feed) stall() (release func()) {
+// stallSink starts the source, and returns while a call to the sink is blocked until release.
+func (f *feed) stallSink() (release func()) {
 	f.Helper()
 	f.follow(numbered(1, 2))
+
 	before, _ := f.sink.history()
 	release = f.sink.hold()
 	f.Cleanup(release)
+
 	f.publish(numbered(1, 3))
 	f.await("deliver a new node", func() error {
 		if calls, _ := f.sink.history(); len(calls) == len(before) {
@@ -273,10 +284,11 @@ func (f *feed) stall() (release func()) {
 }
 
 func checkOneAtATime(f *feed) {
-	release := f.stall()
+	release := f.stallSink()
 	f.publish(numbered(1, 4))
 	time.Sleep(grace)
 	release()
+
 	f.await("deliver a change that was made during a call", func() error { return f.sink.differs(numbered(1, 4)) })
 	if _, overlapped := f.sink.history(); overlapped {
 		f.Fatal("the sink was called before an earlier call had returned")
@@ -289,13 +301,15 @@ func checkEnd(f *feed) {
 }
 
 func checkSilenceAfterEnd(f *feed) {
-	release := f.stall()
+	release := f.stallSink()
 	f.running.cancel()
-	if f.running.ends(grace) {
+	if f.running.endsWithin(grace) {
 		f.Fatal("Run returned during a call of the sink")
 	}
+
 	release()
-	_ = f.end(f.running) // its error has a case of its own
+	_ = f.stopTask(f.running) // its error has a case of its own
+
 	before, _ := f.sink.history()
 	f.publish(numbered(1, 4))
 	time.Sleep(grace)

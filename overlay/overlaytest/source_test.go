@@ -142,7 +142,7 @@ func sourceFaults() []sourceFault {
 		}},
 		{"refuses a list for one node", []string{"node/an invalid one does not hide others"}, "lacks", func(m *memory) {
 			m.misses(func(_, list []overlay.Node) bool {
-				_, err := netip.ParsePrefix(append(list, complete())[0].PodCIDRs[0])
+				_, err := netip.ParsePrefix(append(list, completeNode())[0].PodCIDRs[0])
 				return err != nil
 			})
 		}},

@@ -32,14 +32,14 @@ func checkRestart(w *network) {
 	a.agent.mustNotPlanWrites("before the first topology")
 	a.agent.run()
 	w.settle()
-	w.connected(a, b)
+	w.mustConnect(a, b)
 	a.agent.halt()
 
 	changes, err := monitor.Changes()
 	w.must(err, "watch the node")
 	// The kernel announces the carrier of a new link up to a second late; the state shows requested changes.
 	changes = slices.DeleteFunc(changes, func(c cnitest.Change) bool {
-		return strings.HasPrefix(c.What, "new link") || automatic(c.What)
+		return strings.HasPrefix(c.What, "new link") || isIPv6Autoconf(c.What)
 	})
 	if writes := a.agent.writes.Load(); writes > 0 || len(changes) > 0 {
 		w.Fatalf("the engine wrote %d keys, and the kernel announced %v", writes, changes)
@@ -52,20 +52,23 @@ func checkRestartAfterLeave(w *network) {
 	before := a.steadyState()
 	c := w.node()
 	w.join(c)
+
 	w.stop(a)
 	w.leave(c)
 	w.start(a)
 	w.settle()
+
 	w.eventually("return to the state before node-c joined", func() error { return a.differs(before) })
-	w.connected(a, b)
+	w.mustConnect(a, b)
 }
 
-// idle returns a new node whose backend has a topology with a peer, and the state of the node before the topology. Its
+// idleNode returns a new node whose backend has a topology with a peer, and the node's state before that topology. Its
 // engine does not run.
-func (w *network) idle() (*node, cnitest.State) {
+func (w *network) idleNode() (*node, cnitest.State) {
 	w.Helper()
 	a, b := w.node(), w.node()
 	w.join(b)
+
 	a.agent = newAgent(a, w.fresh)
 	bare := a.state()
 	a.agent.deliver(a.topology(append(w.list(), a.listing())))
@@ -73,7 +76,7 @@ func (w *network) idle() (*node, cnitest.State) {
 }
 
 func checkPlan(w *network) {
-	a, bare := w.idle()
+	a, bare := w.idleNode()
 	a.agent.plan()
 	w.must(a.differs(bare), "keep the state during SetTopology and Observe")
 }
@@ -83,6 +86,7 @@ func checkForeignState(w *network) {
 	bare := a.state()
 	w.addForeignState(a)
 	foreign := slices.DeleteFunc(a.state(), func(line string) bool { return slices.Contains(bare, line) })
+
 	stays := func(step string) {
 		w.Helper()
 		now := a.state()
@@ -91,11 +95,14 @@ func checkForeignState(w *network) {
 			w.Fatalf("%s removed or changed state of other programs:\n%v", step, lost)
 		}
 	}
+
 	w.join(a, b)
 	stays("the start")
-	w.connected(a, b)
+	w.mustConnect(a, b)
+
 	w.leave(b)
 	stays("the removal of a peer")
+
 	a.agent.halt()
 	a.agent.cleanup("Cleanup")
 	stays("Cleanup")
@@ -114,6 +121,7 @@ func (w *network) addForeignState(n *node) {
 	for _, link := range links {
 		w.must(n.conn.AddLink(link), step)
 	}
+
 	index := n.link(n.host.Uplink).Attrs().Index
 	for _, f := range w.families {
 		n.addAddress("other0", f.prefix("198.51.100.%d/24", "2001:db8:1::%d/64", 1))
@@ -124,6 +132,7 @@ func (w *network) addForeignState(n *node) {
 		w.must(n.conn.AddRoute(&netlink.Route{Dst: inet.IPNet(f.podCIDR(spare)), Gw: peer}), step)
 		w.must(n.conn.AddRoute(&netlink.Route{Dst: inet.IPNet(f.podCIDR(2)), Gw: router, Table: spare}), step)
 	}
+
 	if err := addForeignTable(n); !errors.Is(err, errors.ErrUnsupported) {
 		w.must(err, step)
 	}
@@ -138,8 +147,8 @@ func addForeignTable(n *node) error {
 	return table.Update(nft.Table{}, nft.Table{Active: true})
 }
 
-// installed returns a node whose agent has converged and halted, and the state of the node before.
-func (w *network) installed() (*node, cnitest.State) {
+// installedNode returns a node whose agent has converged and halted, and the node's state before the agent ran.
+func (w *network) installedNode() (*node, cnitest.State) {
 	w.Helper()
 	a, b := w.node(), w.node()
 	bare := a.state()
@@ -149,24 +158,25 @@ func (w *network) installed() (*node, cnitest.State) {
 }
 
 func checkCleanup(w *network) {
-	a, bare := w.installed()
+	a, bare := w.installedNode()
 	a.agent.cleanup("Cleanup")
 	w.must(a.differs(bare), "return to the state before the backend")
 }
 
-// checkCleanupInNewProcess calls Cleanup without a topology, as the command that uninstalls does.
+// checkCleanupInNewProcess calls Cleanup without a topology, as the uninstall command does.
 func checkCleanupInNewProcess(w *network) {
-	a, bare := w.installed()
+	a, bare := w.installedNode()
 	a.agent.close()
 	newAgent(a, w.fresh).cleanup("Cleanup without a topology")
 	w.must(a.differs(bare), "return to the state before the backend")
 }
 
 func checkCleanupOfNothing(w *network) {
-	a, _ := w.installed()
+	a, _ := w.installedNode()
 	for i := range 2 {
 		a.agent.cleanup(fmt.Sprintf("call %d of Cleanup", i+1))
 	}
+
 	a.agent.close()
 	newAgent(a, w.fresh).cleanup("Cleanup in a new process, after Cleanup")
 	newAgent(w.node(), w.fresh).cleanup("Cleanup on a fresh node")
