@@ -14,13 +14,13 @@ import (
 // nodeState has the addresses, routes and settings of the node that routed pods need.
 type nodeState struct {
 	links        map[int]*linkState    // by index
-	routed       map[netip.Prefix]bool // single addresses to which any link has a route
+	routed       map[netip.Prefix]bool // host routes (/32 or /128) through any link
 	forwardsIPv6 bool
 }
 
 type linkState struct {
 	addrs    []netip.Prefix // of any scope
-	routes   []netip.Prefix // to single addresses
+	routes   []netip.Prefix // host routes
 	forwards bool           // IPv4
 }
 
@@ -28,25 +28,25 @@ type linkState struct {
 type routedPod struct {
 	alias     string
 	addresses []podAddress
-	ambiguity error // why an address in the pod's namespace neither counts nor is ruled out
+	ambiguity error // why we can't tell whether an address in the pod's namespace is a pod IP
 }
 
-// A podAddress has prefixes of single addresses.
+// A podAddress is a pod IP with its gateways, all as /32 or /128 prefixes.
 type podAddress struct {
-	own      netip.Prefix
+	ip       netip.Prefix
 	gateways []netip.Prefix
 }
 
-func (p routedPod) own() (all []netip.Prefix) {
+func (p routedPod) ips() (all []netip.Prefix) {
 	for _, a := range p.addresses {
-		all = append(all, a.own)
+		all = append(all, a.ip)
 	}
 	return all
 }
 
-func single(addr netip.Addr) netip.Prefix { return netip.PrefixFrom(addr, addr.BitLen()) }
+func hostPrefix(addr netip.Addr) netip.Prefix { return netip.PrefixFrom(addr, addr.BitLen()) }
 
-// addressing is the source of the addresses of pods.
+// addressing describes where pod IPs come from.
 type addressing struct {
 	plugin   plugin
 	subnets  []netip.Prefix // of the plugin
@@ -70,67 +70,71 @@ func (a *addressing) isFormer(addr netip.Addr) bool {
 	return !present && len(a.subnets) > 0
 }
 
-// identify finds the addresses of a pod. The addresses in its namespace are not enough: they may belong to another
-// interface, and a pod may give itself the address of another. So an address needs a route through the link or a lease.
-// If the pod does not have leases, an address of the node's ranges counts that is free and the only one of its family.
-func (a *addressing) identify(
-	host *netif.Namespace, link netif.Link, node nodeState, read func() (leases, error),
+// identifyPod finds a pod's IPs. The addresses in its namespace are not enough: they may belong to another interface,
+// and a pod may give itself another pod's IP. So an address needs a route through the link, or a lease. If the pod has
+// no leases, we accept a free address in the node's ranges if it is the only one of its family.
+func (a *addressing) identifyPod(
+	host *netif.Namespace, link netif.Link, node nodeState, readLeases func() (leases, error),
 ) (routedPod, error) {
 	inside, err := host.PeerAddresses(link.Name)
 	if err != nil {
 		return routedPod{}, err
 	}
+
 	owner, _ := netif.ParseOwner(link.Alias)
 	self := ipam.Owner{ContainerID: owner.ContainerID, IfName: owner.IfName}
 	has := node.links[link.Index]
+
 	pod := routedPod{alias: link.Alias}
 	for _, addr := range inside {
-		own := slices.Contains(has.routes, single(addr))
+		own := slices.Contains(has.routes, hostPrefix(addr))
 		if _, inRange := a.subnetOf(addr); !own && inRange {
-			leases, err := read()
+			leases, err := readLeases()
 			holder, leased := leases.holders[addr]
 			switch {
 			case err != nil:
 				pod.ambiguity = err
-			case leased || leases.owners[self] || node.routed[single(addr)]:
+			case leased || leases.owners[self] || node.routed[hostPrefix(addr)]:
 				own = holder == self
-			case a.isOnly(addr, inside):
+			case a.isOnlyCandidate(addr, inside):
 				own = true
-			case !slices.ContainsFunc(has.routes, func(p netip.Prefix) bool { return isBeside(p.Addr(), addr, inside) }):
+			case !slices.ContainsFunc(has.routes, func(p netip.Prefix) bool { return isSiblingAddress(p.Addr(), addr, inside) }):
 				pod.ambiguity = fmt.Errorf("%s does not have a lease, and is one of several addresses of the pod", addr)
 			}
 		}
+
 		if own {
-			pod.addresses = append(pod.addresses, podAddress{single(addr), a.gateways(addr, has.addrs)})
+			pod.addresses = append(pod.addresses, podAddress{hostPrefix(addr), a.gateways(addr, has.addrs)})
 		}
 	}
 	return pod, nil
 }
 
-// isBeside reports whether other is among the addresses of a pod, and of the family of addr.
-func isBeside(other, addr netip.Addr, inside []netip.Addr) bool {
+// isSiblingAddress reports whether other is among a pod's addresses and in the same family as addr.
+func isSiblingAddress(other, addr netip.Addr, inside []netip.Addr) bool {
 	return other.Is4() == addr.Is4() && slices.Contains(inside, other)
 }
 
-// isOnly reports whether no other address of the family is in a range of the node.
-func (a *addressing) isOnly(addr netip.Addr, all []netip.Addr) bool {
+// isOnlyCandidate reports whether no other address of addr's family is in one of the node's ranges.
+func (a *addressing) isOnlyCandidate(addr netip.Addr, all []netip.Addr) bool {
 	return !slices.ContainsFunc(all, func(other netip.Addr) bool {
 		_, inRange := a.subnetOf(other)
 		return inRange && other != addr && other.Is4() == addr.Is4()
 	})
 }
 
-// gateways returns the gateway of an address, given the addresses of the link. They take precedence over the conflist,
+// gateways returns the gateways of a pod IP, given the link's addresses. These take precedence over the conflist,
 // which may have changed since the ADD.
 func (a *addressing) gateways(addr netip.Addr, has []netip.Prefix) []netip.Prefix {
 	found := slices.DeleteFunc(slices.Clone(has), func(p netip.Prefix) bool {
 		return !p.IsSingleIP() || p.Addr().Is4() != addr.Is4()
 	})
+
 	subnet, ok := a.subnetOf(addr)
 	if !ok {
 		return found
 	}
-	if configured := single(a.plugin.gateway(subnet)); len(found) == 0 || slices.Contains(found, configured) {
+	if configured := hostPrefix(a.plugin.gateway(subnet)); len(found) == 0 || slices.Contains(found, configured) {
 		return []netip.Prefix{configured}
 	}
 	return found
@@ -142,19 +146,22 @@ type leases struct {
 	owners  map[ipam.Owner]bool
 }
 
-// leases returns the leases of cnikit-ipam and host-local, and none for other IPAM plugins.
-func (a *addressing) leases(ctx context.Context, network string) (leases, error) {
+// readLeases returns the leases of cnikit-ipam and host-local, and none for other IPAM plugins.
+func (a *addressing) readLeases(ctx context.Context, network string) (leases, error) {
 	all := leases{map[netip.Addr]ipam.Owner{}, map[ipam.Owner]bool{}}
 	if kind := a.plugin.IPAM.Type; kind != ipamplugin.Type && kind != "host-local" {
 		return all, nil
 	}
+
 	store, err := a.plugin.ipam.Store(network)
 	if err != nil {
 		return all, fmt.Errorf("read leases: %w", err)
 	}
+
 	err = store.View(ctx, func(tx ipam.ReadTx) error {
 		for r := range tx.All() { //nolint:errcheck // an unreadable lease has the zero owner
-			all.holders[r.Address], all.owners[r.Owner] = r.Owner, true
+			all.holders[r.Address] = r.Owner
+			all.owners[r.Owner] = true
 		}
 		return nil
 	})

@@ -38,31 +38,33 @@ type bridgeState struct {
 	ports       *netif.PortOptions // desired; nil: unknown, so ports stay unchanged
 }
 
-// newBridge returns the target that keeps the plugin's bridge as the plugin made it. Network
-// managers remove unknown addresses or switch links off, which cuts off every pod of the node. The
-// plugin makes the bridge for the first pod; the target makes it again if it is deleted while pods
-// run. The target does not change a bridge of another program.
+// newBridge returns the target that keeps the plugin's bridge as the plugin created it. Network managers remove unknown
+// addresses or set links down, which cuts off every pod on the node. The plugin creates the bridge for the first pod;
+// the target recreates it if it is deleted while pods run. The target does not change another program's bridge.
 func newBridge(store bridgeStore) *reconcile.Table[string, bridgeState] {
 	return reconcile.NewTable("bridge", store, reconcile.TableOptions[string, bridgeState]{
-		Phase: phase, Equal: bridgeState.good,
+		Phase: phase, Equal: bridgeState.satisfiedBy,
 		Format: func(name string, s bridgeState) string { return fmt.Sprintf("%s with %v", name, s.gateways) },
 	})
 }
 
-// good reports whether the observed bridge has everything desired. It may have more.
-func (s bridgeState) good(observed bridgeState) bool {
-	if observed.wanted {
+// satisfiedBy reports whether the observed bridge has everything desired. It may have more.
+func (s bridgeState) satisfiedBy(observed bridgeState) bool {
+	if observed.wanted { // both states are desired ones
 		return s.forwards == observed.forwards && s.promiscuous == observed.promiscuous &&
 			s.netfilter == observed.netfilter &&
 			slices.Equal(s.gateways, observed.gateways) && slices.Equal(s.subnets, observed.subnets)
 	}
+
 	switch {
 	case observed.foreign:
 		return true
 	case s.ports != nil && len(observed.cutOff) > 0:
 		return false
+	case observed.absent:
+		return true
 	}
-	return observed.absent || s.passes(observed) && !s.lacksNetfilter(observed) && (observed.promiscuous || !s.promiscuous)
+	return s.passesTraffic(observed) && !s.lacksNetfilter(observed) && (observed.promiscuous || !s.promiscuous)
 }
 
 // lacksNetfilter reports whether the bridge needs the options for br_netfilter. Without them, the reply of a pod on the
@@ -71,13 +73,13 @@ func (s bridgeState) lacksNetfilter(observed bridgeState) bool {
 	return s.netfilter.Enabled && !observed.netfilter.Enabled
 }
 
-// passes reports whether the observed bridge itself passes the packets of its ports.
-func (s bridgeState) passes(observed bridgeState) bool {
+// passesTraffic reports whether the observed bridge itself passes the packets of its ports.
+func (s bridgeState) passesTraffic(observed bridgeState) bool {
 	return observed.up && observed.linkLocal && (observed.forwards || !s.forwards) &&
-		len(s.missing(observed))+len(without(s.subnets, observed.subnets)) == 0
+		len(s.missingGateways(observed))+len(without(s.subnets, observed.subnets)) == 0
 }
 
-func (s bridgeState) missing(observed bridgeState) []netip.Prefix {
+func (s bridgeState) missingGateways(observed bridgeState) []netip.Prefix {
 	return slices.DeleteFunc(without(s.gateways, observed.gateways), func(p netip.Prefix) bool {
 		return slices.Contains(observed.locals, p.Addr())
 	})
@@ -93,6 +95,7 @@ func (s bridgeStore) Observe(ctx context.Context) (map[string]bridgeState, error
 		return nil, err
 	}
 	defer host.Close()
+
 	links, err := host.Snapshot(ctx)
 	if err != nil {
 		return nil, err
@@ -112,11 +115,14 @@ func (s bridgeStore) find(links []netif.Link) (_ netif.Link, found bool) {
 
 func isForeign(bridge netif.Link) bool { return bridge.Kind != "bridge" || bridge.Alias != bridgeMark }
 
+// cutOffPorts returns the links of the network's attached pods that are down or have no bridge.
 func (s bridgeStore) cutOffPorts(host *netif.Namespace, links []netif.Link) (names []string, _ error) {
 	for _, link := range links {
-		if link.Up && link.Master != 0 || !attachedBy(s.network, link) {
+		connected := link.Up && link.Master != 0
+		if connected || !attachedBy(s.network, link) {
 			continue
 		}
+
 		cutOff, err := isCutOff(host, link.Name)
 		if err != nil && !errors.Is(err, netif.ErrNotFound) {
 			return nil, err
@@ -132,11 +138,13 @@ func (s bridgeStore) read(host *netif.Namespace, links []netif.Link) (bridgeStat
 	if s.name == "" {
 		return bridgeState{absent: true}, nil
 	}
+
 	cutOff, err := s.cutOffPorts(host, links)
 	bridge, found := s.find(links)
 	if err != nil || !found {
 		return bridgeState{absent: true, cutOff: cutOff}, err
 	}
+
 	state := bridgeState{up: bridge.Up, promiscuous: bridge.Promiscuous, foreign: isForeign(bridge), cutOff: cutOff}
 	gateways, err := host.Named(s.name).Addresses()
 	if err != nil {
@@ -148,7 +156,9 @@ func (s bridgeStore) read(host *netif.Namespace, links []netif.Link) (bridgeStat
 	if state.netfilter, err = nl.ReadBridgeNetfilter(s.name); err != nil {
 		return bridgeState{}, err
 	}
-	state.gateways, state.linkLocal = gateways, len(state.locals) > 0 || !slices.ContainsFunc(gateways, isIPv6)
+
+	state.gateways = gateways
+	state.linkLocal = len(state.locals) > 0 || !slices.ContainsFunc(gateways, isIPv6)
 	forwards, err := host.Named(s.name).Setting(forwardingSetting)
 	state.forwards = forwards != "0"
 	return state, err
@@ -163,6 +173,7 @@ func (s bridgeStore) readRouting(host *netif.Namespace) (locals []netip.Addr, su
 	if locals, err = link.LinkLocals(); err != nil {
 		return nil, nil, err
 	}
+
 	routes, err := link.Routes()
 	for _, r := range routes {
 		if !r.Via.IsValid() {
@@ -172,15 +183,22 @@ func (s bridgeStore) readRouting(host *netif.Namespace) (locals []netip.Addr, su
 	return locals, subnets, err
 }
 
-// isCutOff reports whether the port of an attached pod is off or lacks its bridge. A port that has never been on
+// isCutOff reports whether an attached pod's port is down or has no bridge. A port that has never had a carrier
 // belongs to an unfinished ADD, which does not hold the lock while it waits for rules and hooks.
 func isCutOff(host *netif.Namespace, port string) (bool, error) {
 	attached, err := host.HadCarrier(port)
 	if err != nil {
 		return false, err
 	}
+
 	link, err := host.Link(port) // again, because the ADD may have ended meanwhile
-	return err == nil && (link.Up && link.Master == 0 || !link.Up && attached), err
+	if err != nil {
+		return false, err
+	}
+	if link.Up {
+		return link.Master == 0, nil
+	}
+	return attached, nil
 }
 
 func isIPv6(p netip.Prefix) bool { return p.Addr().Is6() }
@@ -192,14 +210,16 @@ func (s bridgeStore) Apply(ctx context.Context, _ string, want bridgeState, _ *b
 		return err
 	}
 	defer release()
+
 	links, err := host.Links()
 	if err != nil {
 		return err
 	}
 	has, err := s.read(host, links)
-	if err != nil || want.good(has) {
+	if err != nil || want.satisfiedBy(has) {
 		return err
 	}
+
 	if has.absent {
 		if _, _, err := host.EnsureBridge(netif.Bridge{Name: s.name, MTU: want.mtu, Alias: bridgeMark}); err != nil {
 			return err
@@ -209,15 +229,17 @@ func (s bridgeStore) Apply(ctx context.Context, _ string, want bridgeState, _ *b
 			return err
 		}
 	}
+
 	if err := s.restoreOptions(host, want, has); err != nil { // before the ports, so that no packet skips the policies
 		return err
 	}
+
 	err = s.restoreGateways(host, want)
 	if want.forwards && !has.forwards {
 		_, e := host.Named(s.name).SetSetting(forwardingSetting, "1")
 		err = errors.Join(err, e)
 	}
-	return errors.Join(err, restoreLinkLocal(host, s.name, want.gateways), s.connect(ctx, host, want, has.cutOff))
+	return errors.Join(err, restoreLinkLocal(host, s.name, want.gateways), s.restorePorts(ctx, host, want, has.cutOff))
 }
 
 func (s bridgeStore) restoreOptions(host *netif.Namespace, want, has bridgeState) error {
@@ -226,6 +248,7 @@ func (s bridgeStore) restoreOptions(host *netif.Namespace, want, has bridgeState
 			return err
 		}
 	}
+
 	if !want.lacksNetfilter(has) {
 		return nil
 	}
@@ -238,6 +261,7 @@ func (s bridgeStore) restoreGateways(host *netif.Namespace, want bridgeState) er
 	if _, err := host.Named(s.name).SetGateways(want.gateways, false); err != nil {
 		return err
 	}
+
 	_, routed, err := s.readRouting(host)
 	if err != nil {
 		return err
@@ -250,6 +274,7 @@ func restoreLinkLocal(host *netif.Namespace, name string, gateways []netip.Prefi
 	if !slices.ContainsFunc(gateways, isIPv6) {
 		return nil
 	}
+
 	link, err := host.Link(name)
 	if err != nil {
 		return err
@@ -257,18 +282,20 @@ func restoreLinkLocal(host *netif.Namespace, name string, gateways []netip.Prefi
 	if addr, err := host.On(link).LinkLocal(); err != nil || addr.IsValid() || len(link.MAC) != 6 {
 		return err
 	}
-	mac := link.MAC // RFC 4291, appendix A
+
+	mac := link.MAC // for a modified EUI-64; see RFC 4291, appendix A
 	addr := netip.AddrFrom16([16]byte{
 		0: 0xfe, 1: 0x80, 8: mac[0] ^ 2, 9: mac[1], 10: mac[2], 11: 0xff, 12: 0xfe, 13: mac[3], 14: mac[4], 15: mac[5],
 	})
 	return host.On(link).AddAddresses(netip.PrefixFrom(addr, 64))
 }
 
-// connect adds interfaces of pods to the bridge again.
-func (s bridgeStore) connect(ctx context.Context, host *netif.Namespace, want bridgeState, ports []string) error {
+// restorePorts adds pod links to the bridge again, and announces the gateways.
+func (s bridgeStore) restorePorts(ctx context.Context, host *netif.Namespace, want bridgeState, ports []string) error {
 	if want.ports == nil || len(ports) == 0 {
 		return nil
 	}
+
 	var errs []error
 	for _, port := range ports {
 		err := host.Named(port).SetPort(host.Named(s.name), *want.ports)
@@ -282,6 +309,7 @@ func (s bridgeStore) connect(ctx context.Context, host *netif.Namespace, want br
 			errs = append(errs, err)
 		}
 	}
+
 	// Pods still have the MAC address of the old bridge in their caches.
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -299,8 +327,8 @@ func (s bridgeStore) restoreHostRoutes(host *netif.Namespace, want bridgeState, 
 	var routes []netif.Route
 	for _, addr := range addrs {
 		via, _ := host.LinkTo(addr) // fails without a route
-		if via.Kind == "bridge" && via.Name != s.name && slices.ContainsFunc(want.subnets, single(addr).Overlaps) {
-			routes = append(routes, netif.Route{Dst: single(addr)})
+		if via.Kind == "bridge" && via.Name != s.name && slices.ContainsFunc(want.subnets, hostPrefix(addr).Overlaps) {
+			routes = append(routes, netif.Route{Dst: hostPrefix(addr)})
 		}
 	}
 	return host.Named(s.name).AddRoutesBeside(routes...)
@@ -316,17 +344,19 @@ func (s bridgeStore) findings(ctx context.Context, host *netif.Namespace, want b
 	if !found || !isForeign(bridge) || strings.HasPrefix(bridge.Alias, bridgeMark+":") { // an ADD is making it
 		return nil
 	}
+
 	has, err := s.read(host, links)
 	ports := slices.DeleteFunc(links, func(l netif.Link) bool { return l.Master != bridge.Index })
 	if err != nil || len(ports)+len(has.cutOff) == 0 {
 		return nil
 	}
-	want = want.inUse(host, ports)
+
+	want = want.withoutUnusedSubnets(host, ports)
 	var lacks []string
 	if !has.up {
 		lacks = append(lacks, "is down")
 	}
-	if missing := want.missing(has); len(missing) > 0 {
+	if missing := want.missingGateways(has); len(missing) > 0 {
 		lacks = append(lacks, fmt.Sprintf("lacks the gateway addresses %v", missing))
 	}
 	if missing := want.lostRoutes(has); len(missing) > 0 {
@@ -341,6 +371,7 @@ func (s bridgeStore) findings(ctx context.Context, host *netif.Namespace, want b
 	if want.ports != nil && len(has.cutOff) > 0 {
 		lacks = append(lacks, fmt.Sprintf("lacks %d ports of pods, such as %s", len(has.cutOff), has.cutOff[0]))
 	}
+
 	if len(lacks) == 0 {
 		return s.netfilterFindings(want, has.netfilter)
 	}
@@ -352,10 +383,16 @@ func (s bridgeStore) findings(ctx context.Context, host *netif.Namespace, want b
 }
 
 func (s bridgeStore) netfilterFindings(want bridgeState, has nl.BridgeNetfilter) reconcile.Findings {
-	skipped := func(gateway netip.Prefix) bool { return isIPv6(gateway) && !has.IPv6 || !isIPv6(gateway) && !has.IPv4 }
+	skipped := func(gateway netip.Prefix) bool {
+		if isIPv6(gateway) {
+			return !has.IPv6
+		}
+		return !has.IPv4
+	}
 	if !has.Loaded || !slices.ContainsFunc(want.gateways, skipped) {
 		return nil
 	}
+
 	return reconcile.Findings{{
 		Code: codes.ForeignBridgeNetfilter, Subject: s.name,
 		Message: s.name + ": does not use br_netfilter, so its pods cannot reach each other through a Service",
@@ -364,7 +401,7 @@ func (s bridgeStore) netfilterFindings(want bridgeState, has nl.BridgeNetfilter)
 	}}
 }
 
-// lostRoutes returns the subnets without a route, unless the state of the bridge or of their gateway is the reason.
+// lostRoutes returns the subnets without a route, unless that is because the bridge is down or lacks their gateway.
 func (s bridgeState) lostRoutes(observed bridgeState) []netip.Prefix {
 	return slices.DeleteFunc(without(s.subnets, observed.subnets), func(subnet netip.Prefix) bool {
 		i := slices.IndexFunc(s.gateways, subnet.Overlaps)
@@ -372,9 +409,9 @@ func (s bridgeState) lostRoutes(observed bridgeState) []netip.Prefix {
 	})
 }
 
-// inUse returns the state without the unused subnets of a family that has several: the plugin adds a gateway with the
-// first pod of its subnet.
-func (s bridgeState) inUse(host *netif.Namespace, ports []netif.Link) bridgeState {
+// withoutUnusedSubnets drops the subnets that have no pods, if their family has several. The plugin adds a subnet's
+// gateway only with its first pod.
+func (s bridgeState) withoutUnusedSubnets(host *netif.Namespace, ports []netif.Link) bridgeState {
 	unused := slices.DeleteFunc(slices.Clone(s.subnets), func(p netip.Prefix) bool {
 		return !slices.ContainsFunc(s.subnets, func(q netip.Prefix) bool { return q != p && isIPv6(q) == isIPv6(p) })
 	})
@@ -385,6 +422,7 @@ func (s bridgeState) inUse(host *netif.Namespace, ports []netif.Link) bridgeStat
 		addrs, _ := host.PeerAddresses(port.Name) // the pod may have been deleted
 		unused = slices.DeleteFunc(unused, func(p netip.Prefix) bool { return slices.ContainsFunc(addrs, p.Contains) })
 	}
+
 	s.subnets = without(s.subnets, unused)
 	s.gateways = slices.DeleteFunc(slices.Clone(s.gateways), func(gateway netip.Prefix) bool {
 		return slices.Contains(unused, gateway.Masked())
@@ -392,7 +430,7 @@ func (s bridgeState) inUse(host *netif.Namespace, ports []netif.Link) bridgeStat
 	return s
 }
 
-// bridgeMark is the beginning of the alias of a bridge that the plugin made.
+// bridgeMark is the prefix of the alias of a bridge that the plugin created.
 const bridgeMark = bridge.Mark
 
 // attachedBy reports whether the plugin made the interface for a pod of the network.

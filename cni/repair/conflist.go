@@ -23,14 +23,15 @@ type plugin struct {
 	ranges []ipamplugin.Range // empty if the conflist does not have all of them
 }
 
-// pluginsOf returns the plugins of a conflist, or the only plugin of a configuration. It ignores a key of another form,
-// which belongs to another plugin.
+// pluginsOf returns the plugins of a conflist, or the only plugin of a configuration. It ignores a key with an
+// unexpected JSON type, which belongs to another plugin.
 func pluginsOf(conflist []byte) (all []plugin) {
 	var list struct{ Plugins []json.RawMessage }
 	_ = json.Unmarshal(conflist, &list)
 	if len(list.Plugins) == 0 {
 		list.Plugins = []json.RawMessage{conflist}
 	}
+
 	for _, text := range list.Plugins {
 		var p plugin
 		var common struct {
@@ -40,6 +41,7 @@ func pluginsOf(conflist []byte) (all []plugin) {
 		}
 		_ = json.Unmarshal(text, &p.Config)
 		_ = json.Unmarshal(text, &common)
+
 		p.kind, p.ipam = common.Type, common.Config
 		if !common.Capabilities.IPRanges {
 			p.ranges = append(slices.Concat(common.IPAM.Ranges...), common.IPAM.Range)
@@ -52,8 +54,8 @@ func pluginsOf(conflist []byte) (all []plugin) {
 	return all
 }
 
-// attacher returns the plugin that makes the interfaces of pods.
-func attacher(plugins []plugin, bridge string) plugin {
+// mainPlugin returns the plugin that creates the pods' interfaces.
+func mainPlugin(plugins []plugin, bridge string) plugin {
 	i := slices.IndexFunc(plugins, func(p plugin) bool { return bridge != "" && p.Bridge == bridge })
 	if i < 0 {
 		i = slices.IndexFunc(plugins, func(p plugin) bool { return p.IPAM.Type != "" })
@@ -62,9 +64,9 @@ func attacher(plugins []plugin, bridge string) plugin {
 }
 
 // marksPorts reports whether the plugin is package bridge. A program may install it as NAME-bridge; then the key
-// readyFile, which other bridge plugins lack, tells it from a stranger's.
+// readyFile, which other bridge plugins lack, distinguishes it from a third-party plugin.
 func (p plugin) marksPorts() bool {
-	return p.kind == "cnikit-bridge" || strings.HasSuffix(p.kind, "-bridge") && p.ReadyFile != ""
+	return p.kind == "cnikit-bridge" || (strings.HasSuffix(p.kind, "-bridge") && p.ReadyFile != "")
 }
 
 // subnets returns the subnets of the ranges.
@@ -77,8 +79,8 @@ func (p plugin) subnets() (all []netip.Prefix) {
 	return all
 }
 
-// omits reports whether the plugin has ranges of the family of a Pod CIDR, but none in it: a template may use only the
-// first Pod CIDR of a family.
+// omits reports whether the plugin has ranges in a Pod CIDR's family, but none that overlaps it. A template may use
+// only the first Pod CIDR of a family.
 func (p plugin) omits(podCIDR netip.Prefix) bool {
 	subnets := slices.DeleteFunc(p.subnets(), func(s netip.Prefix) bool { return isIPv6(s) != isIPv6(podCIDR) })
 	return len(subnets) > 0 && !slices.ContainsFunc(subnets, podCIDR.Overlaps)
@@ -101,20 +103,24 @@ func wantedBridge(plugins []plugin, name string, podCIDRs []netip.Prefix) bridge
 	if name == "" {
 		return want
 	}
+
 	bridges := 0
 	for _, p := range plugins {
 		if p.Bridge != "" {
 			bridges++
 		}
 		if p.Bridge == name {
-			want.mtu, want.ports = p.MTU, &netif.PortOptions{Hairpin: p.HairpinMode, Isolated: p.PortIsolation}
+			want.mtu = p.MTU
+			want.ports = &netif.PortOptions{Hairpin: p.HairpinMode, Isolated: p.PortIsolation}
 			want.promiscuous = want.promiscuous || p.PromiscMode
 			want.netfilter.Enabled = p.ReadyFile != "" || p.IsGateway || p.IsDefaultGateway
 		}
 		if p.VLAN != 0 || len(p.VLANTrunk) > 0 { // only the plugin sets VLANs
 			bridges++
 		}
-		if p.Bridge != name || !p.IsGateway && !p.IsDefaultGateway || p.VLAN != 0 { // a VLAN has its own gateway
+
+		isGateway := p.IsGateway || p.IsDefaultGateway
+		if p.Bridge != name || !isGateway || p.VLAN != 0 { // a VLAN has its own gateway
 			continue
 		}
 		for _, cidr := range podCIDRs {
@@ -130,6 +136,7 @@ func wantedBridge(plugins []plugin, name string, podCIDRs []netip.Prefix) bridge
 			want.forwards = want.forwards || cidr.Addr().Is4()
 		}
 	}
+
 	if bridges > 1 { // an interface does not record its former bridge
 		want.ports = nil
 	}

@@ -6,10 +6,10 @@
 //   - restores the bridge of [github.com/cnikit/cnikit/cni/bridge], with its gateway addresses, routes, forwarding,
 //     modes and ports;
 //   - turns on that bridge's options nf_call_iptables and nf_call_ip6tables, which Services need;
-//   - restores the node's ends of the pods of [github.com/cnikit/cnikit/cni/ptp], with their gateway addresses, routes
-//     and forwarding;
+//   - restores the host-side links of [github.com/cnikit/cnikit/cni/ptp] pods, with their gateway addresses, routes and
+//     forwarding;
 //   - removes the gateways and routes of Pod CIDRs that the node no longer has, which cuts off their pods;
-//   - gives running pods the MTU of the conflist, whichever plugin has marked their pairs.
+//   - gives running pods the conflist's MTU, whichever plugin has set the alias of their links.
 //
 // It does not change the other settings of other plugins, a bridge of another program, or the link of an unfinished
 // ADD. It does not store anything: the conflist, the leases and the pods' namespaces have the facts after a restart.

@@ -15,9 +15,9 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// gateways is the target that removes the gateway addresses of Pod CIDRs that the node no longer
-// has. The plugin adds the addresses with the first pod, and refuses pods of other Pod CIDRs beside
-// them. The kernel would deliver packets for the new node of such a Pod CIDR to the bridge.
+// gateways is the target that removes the gateway addresses of Pod CIDRs that the node no longer has. The plugin adds
+// these addresses with the first pod, and refuses pods of other Pod CIDRs while they exist. The kernel would also
+// deliver packets to the bridge that are meant for the node that now has the Pod CIDR.
 //
 // The only key is the name of the bridge. The target considers only addresses that the plugin could
 // have set, on a bridge that the plugin made. Addresses of the present Pod CIDRs are optional.
@@ -44,6 +44,7 @@ func (g *gateways) want(podCIDRs []netip.Prefix, trigger func(...reconcile.Targe
 	for _, cidr := range podCIDRs {
 		present = append(present, netip.PrefixFrom(install.Subnet{Prefix: cidr}.FirstGateway(), cidr.Bits()))
 	}
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if !slices.Equal(present, g.present) {
@@ -67,6 +68,7 @@ func (s gatewayStore) Observe(context.Context) (map[string][]netip.Prefix, error
 		return nil, err
 	}
 	defer host.Close()
+
 	has, err := s.read(host)
 	return map[string][]netip.Prefix{s.bridge: has}, err
 }
@@ -76,18 +78,24 @@ func (s gatewayStore) read(host *netif.Namespace) ([]netip.Prefix, error) {
 	if s.bridge == "" {
 		return nil, nil
 	}
+
 	link, err := host.Link(s.bridge)
-	if errors.Is(err, netif.ErrNotFound) ||
-		err == nil && (link.Kind != "bridge" || !strings.HasPrefix(link.Alias, bridgeMark)) {
+	if errors.Is(err, netif.ErrNotFound) {
 		return nil, nil
 	}
 	if err != nil {
 		return nil, err
 	}
+	if link.Kind != "bridge" || !strings.HasPrefix(link.Alias, bridgeMark) {
+		return nil, nil
+	}
+
 	has, err := host.Named(s.bridge).Addresses()
 	if errors.Is(err, netif.ErrNotFound) {
 		return nil, nil
 	}
+
+	// Only the first host address of a subnet counts as a gateway.
 	return slices.DeleteFunc(has, func(p netip.Prefix) bool { return p.Addr() != p.Masked().Addr().Next() }), err
 }
 
@@ -100,6 +108,7 @@ func (s gatewayStore) Apply(ctx context.Context, _ string, present []netip.Prefi
 		return err
 	}
 	defer release()
+
 	has, err := s.read(host)
 	if err != nil {
 		return err
@@ -108,6 +117,7 @@ func (s gatewayStore) Apply(ctx context.Context, _ string, present []netip.Prefi
 	if len(gone) == 0 {
 		return nil
 	}
+
 	for _, gateway := range gone { // the kernel removes only the route that it made
 		if err := host.Named(s.bridge).DeleteRoutes(netif.Route{Dst: gateway.Masked()}); err != nil {
 			return err
@@ -116,6 +126,7 @@ func (s gatewayStore) Apply(ctx context.Context, _ string, present []netip.Prefi
 	if err := host.Named(s.bridge).RevertAddresses(netif.AddressChange{Added: gone}); err != nil {
 		return err
 	}
+
 	_, err = host.Named(s.bridge).SetGateways(present, false)
 	return err
 }
@@ -132,8 +143,8 @@ func without(all, some []netip.Prefix) []netip.Prefix {
 // among returns the elements of all that are in some.
 func among(all, some []netip.Prefix) []netip.Prefix { return without(all, without(all, some)) }
 
-// afresh returns a context whose reads ask the kernel instead of the shared snapshot, as reads before a write must.
-func afresh(ctx context.Context) context.Context { return nl.WithView(ctx, nil) }
+// uncached returns a context whose reads ask the kernel instead of the shared snapshot, as reads before a write must.
+func uncached(ctx context.Context) context.Context { return nl.WithView(ctx, nil) }
 
 // lockHost opens the host's namespace and blocks the ADDs of the plugins until release.
 func lockHost(ctx context.Context) (host *netif.Namespace, release func(), err error) {
@@ -141,6 +152,7 @@ func lockHost(ctx context.Context) (host *netif.Namespace, release func(), err e
 	if err != nil {
 		return nil, nil, err
 	}
+
 	unlock, err := host.Lock(ctx)
 	if err != nil {
 		host.Close()

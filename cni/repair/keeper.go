@@ -61,7 +61,7 @@ func (k *Keeper) Targets() []reconcile.Target {
 }
 
 // Essential returns the target that removes the gateways of former Pod CIDRs from the bridge. The plugin refuses pods
-// beside them, so a new conflist has to wait until this target has converged.
+// while they exist, so a new conflist has to wait until this target has converged.
 func (k *Keeper) Essential() reconcile.Target { return k.gateways }
 
 // SetPodCIDRs sets the Pod CIDRs of the node for [Keeper.Essential]. trigger is [reconcile.Engine.Trigger].
@@ -72,6 +72,7 @@ func (k *Keeper) SetPodCIDRs(podCIDRs []netip.Prefix, trigger func(...reconcile.
 		k.wantBridge() // or it restores the gateways that Essential removes
 	}
 	k.setting.Unlock()
+
 	k.gateways.want(podCIDRs, trigger)
 }
 
@@ -79,19 +80,25 @@ func (k *Keeper) SetPodCIDRs(podCIDRs []netip.Prefix, trigger func(...reconcile.
 // call.
 func (k *Keeper) SetConflist(conflist []byte, podCIDRs []netip.Prefix) {
 	plugins := pluginsOf(conflist)
-	main := attacher(plugins, k.config.Bridge)
+	main := mainPlugin(plugins, k.config.Bridge)
+
 	k.setting.Lock()
 	defer k.setting.Unlock()
+
 	k.plugins, k.madeFor = plugins, slices.Clone(podCIDRs)
 	k.marksPorts.Store(slices.ContainsFunc(plugins, plugin.marksPorts))
 	k.wantBridge()
+
 	key := cmp.Or(k.config.Bridge, k.config.Network)
 	k.podMTU.Replace(map[string]mtuRange{key: {least: main.MTU, most: main.MTU, wanted: true}})
-	if k.routed.want(&addressing{main, main.subnets(), k.madeFor}) && k.trigger != nil {
+
+	addrs := &addressing{plugin: main, subnets: main.subnets(), podCIDRs: k.madeFor}
+	if k.routed.want(addrs) && k.trigger != nil {
 		k.trigger(k.routed)
 	}
 }
 
+// wantBridge sets the bridge's desired state. The caller holds k.setting.
 func (k *Keeper) wantBridge() {
 	want := wantedBridge(k.plugins, k.config.Bridge, k.madeFor)
 	k.wanted.Store(&want)
@@ -106,9 +113,11 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 		return fmt.Errorf("watch interfaces: %w", err)
 	}
 	defer host.Close()
+
 	k.setting.Lock()
 	k.trigger = trigger
 	k.setting.Unlock()
+
 	kinds := []nl.EventKind{nl.LinkEvent, nl.AddrEvent, nl.NetconfEvent, nl.RouteEvent}
 	err = nl.Watch(ctx, nil, kinds, func(events []nl.Event) {
 		events = slices.DeleteFunc(events, k.isHarmlessRoute)
@@ -126,21 +135,28 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 	return nil
 }
 
-// isHarmlessRoute is true for the routes to other nodes, which change by the thousand.
+// isHarmlessRoute reports whether e is a route event that needs no repair. Only the deletion of a host route or of a
+// route to our Pod CIDRs in the main table does; the routes to other nodes change by the thousand.
 func (k *Keeper) isHarmlessRoute(e nl.Event) bool {
 	if e.Kind != nl.RouteEvent {
 		return false
 	}
+
 	k.setting.Lock()
 	defer k.setting.Unlock()
-	return !e.Gone || e.OtherTable || !e.Dst.IsSingleIP() && !slices.ContainsFunc(k.madeFor, e.Dst.Overlaps)
+	if !e.Gone || e.OtherTable {
+		return true
+	}
+	return !e.Dst.IsSingleIP() && !slices.ContainsFunc(k.madeFor, e.Dst.Overlaps)
 }
 
-// affectsBridge is false for the events of a pod that starts, which spares a dump of the addresses and routes.
+// affectsBridge reports whether the bridge needs a new observation. It is false for the events of a starting pod, which
+// spares a dump of the addresses and routes.
 func (k *Keeper) affectsBridge(ctx context.Context, host *netif.Namespace, events []nl.Event) bool {
 	if slices.ContainsFunc(events, func(e nl.Event) bool { return e.Link <= 0 || e.Gone }) || k.config.Bridge == "" {
 		return true
 	}
+
 	links, err := host.Snapshot(ctx)
 	if err != nil {
 		return true
@@ -149,6 +165,7 @@ func (k *Keeper) affectsBridge(ctx context.Context, host *netif.Namespace, event
 	if !found || slices.ContainsFunc(events, func(e nl.Event) bool { return e.Link == bridge.Index }) {
 		return true
 	}
+
 	cutOff, err := k.store.cutOffPorts(host, links)
 	return err != nil || len(cutOff) > 0
 }
@@ -171,6 +188,7 @@ func (k *Keeper) bridgeFindings(ctx context.Context) reconcile.Findings {
 	if want == nil || k.config.Bridge == "" {
 		return nil
 	}
+
 	host, err := netif.Current()
 	if err != nil {
 		return nil // the targets report the cause
@@ -179,14 +197,15 @@ func (k *Keeper) bridgeFindings(ctx context.Context) reconcile.Findings {
 	return k.store.findings(ctx, host, *want)
 }
 
-// Obstacles is a preflight check. It returns a [reconcile.Finding] if another program made the bridge and gave it the
-// gateway of other pods.
+// Obstacles is a preflight check. It returns a [reconcile.Finding] if another program created the bridge and gave it
+// another network's gateway address.
 func (k *Keeper) Obstacles() error {
 	host, err := netif.Current()
 	if err != nil {
 		return err
 	}
 	defer host.Close()
+
 	want := k.wanted.Load()
 	links, err := host.Links()
 	if err != nil {
@@ -196,10 +215,12 @@ func (k *Keeper) Obstacles() error {
 	if err != nil || !has.foreign || want == nil || len(want.gateways) == 0 {
 		return err
 	}
+
 	others := without(has.gateways, want.gateways)
 	if !slices.ContainsFunc(others, func(p netip.Prefix) bool { return p.Addr().Is4() }) {
 		return nil
 	}
+
 	list := strings.ReplaceAll(strings.Trim(fmt.Sprint(others), "[]"), " ", ",")
 	return reconcile.Finding{
 		Code: codes.BridgeInUse, Subject: k.config.Bridge,
@@ -216,6 +237,7 @@ func (k *Keeper) CheckBridge() error {
 		return nil
 	}
 	defer host.Close()
+
 	if link, err := host.Link(k.config.Bridge); err == nil && link.Kind != "bridge" {
 		return &cni.FieldError{
 			Key: "-bridge", Value: link.Name, Reason: fmt.Sprintf("is an interface of kind %q, not a bridge", link.Kind),

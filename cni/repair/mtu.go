@@ -22,13 +22,16 @@ func newPodMTU(bridge, network string, marked *atomic.Bool) *reconcile.Table[str
 	return reconcile.NewTable("MTU of pods", mtuStore{bridge, network, marked}, reconcile.TableOptions[string, mtuRange]{
 		Phase: phase,
 		Equal: func(desired, observed mtuRange) bool {
-			return desired == observed || !observed.wanted && (desired.most == 0 || observed.most == 0 ||
-				observed.least == desired.least && observed.most == desired.most)
+			if observed.wanted { // both ranges are desired ones
+				return desired == observed
+			}
+			same := observed.least == desired.least && observed.most == desired.most
+			return same || desired.most == 0 || observed.most == 0
 		},
 	})
 }
 
-// An mtuRange has the MTUs of the pods, or zeros without pods or if any MTU is right.
+// An mtuRange has the smallest and largest MTU of the pods. It is zero if there are no pods, or if any MTU will do.
 type mtuRange struct {
 	least, most int
 	wanted      bool // the range is desired, not observed
@@ -44,7 +47,7 @@ func (r mtuRange) String() string {
 // mtuStore reads and changes the MTUs in the kernel.
 type mtuStore struct {
 	bridge, network string
-	marked          *atomic.Bool // the plugin of the conflist marks its ports
+	marked          *atomic.Bool // the conflist's plugin sets an alias on its ports
 }
 
 // Observe implements [reconcile.Store].
@@ -54,7 +57,8 @@ func (s mtuStore) Observe(ctx context.Context) (map[string]mtuRange, error) {
 		return nil, err
 	}
 	defer host.Close()
-	pods, err := s.pods(ctx, host)
+
+	pods, err := s.podLinks(ctx, host)
 	var has mtuRange
 	for i, pod := range pods {
 		if i == 0 {
@@ -65,28 +69,32 @@ func (s mtuStore) Observe(ctx context.Context) (map[string]mtuRange, error) {
 	return map[string]mtuRange{cmp.Or(s.bridge, s.network): has}, err
 }
 
-// pods returns the host's ends of the pods of the network, except for unfinished ADDs.
-func (s mtuStore) pods(ctx context.Context, host *netif.Namespace) (pods []netif.Link, _ error) {
+// podLinks returns the host-side links of the network's pods, except for unfinished ADDs.
+func (s mtuStore) podLinks(ctx context.Context, host *netif.Namespace) (pods []netif.Link, _ error) {
 	links, err := host.Snapshot(ctx)
 	if err != nil {
 		return nil, err
 	}
-	bridge, peers := netif.Link{Index: -1}, map[int]int{}
+
+	bridge := netif.Link{Index: -1} // not 0, which is the Master of a link without a bridge
+	peers := map[int]int{}
 	for _, link := range links {
 		if link.Name == s.bridge && link.Kind == "bridge" {
 			bridge = link
 		}
 		peers[link.Index] = link.Peer
 	}
+
 	for _, link := range links {
 		if !link.Paired() || !s.isPod(link, bridge) {
 			continue
 		}
+
 		attached, local := link.Up, false
 		if !attached {
 			attached, err = host.HadCarrier(link.Name)
 		}
-		if err == nil && peers[link.Peer] == link.Index { // a plugin may mark a pair within the node, too
+		if err == nil && peers[link.Peer] == link.Index { // a pair with both ends on the host may have the alias, too
 			local, err = host.LeadsTo(link.Name, host)
 		}
 		if err = unlessGone(host, link, err); err != nil {
@@ -99,14 +107,15 @@ func (s mtuStore) pods(ctx context.Context, host *netif.Namespace) (pods []netif
 	return pods, nil
 }
 
-// isPod reports whether a pair has the mark of the network. Other bridge plugins do not mark their ports, so ports
-// without a mark count if they have the usual name, and such a plugin made the bridge or uses it.
+// isPod reports whether a link has the network's alias. Other bridge plugins set no alias, so a port without one counts
+// if its name starts with "veth" and such a plugin created the bridge or uses it.
 func (s mtuStore) isPod(link, bridge netif.Link) bool {
 	if owner, marked := netif.ParseOwner(link.Alias); marked {
 		// A port of another bridge has the MTU of another plugin, or of a former conflist.
 		elsewhere := owner.Plugin == pair.Bridge && s.bridge != "" && link.Master != bridge.Index
 		return owner.Network == s.network && !elsewhere
 	}
+
 	shared := !s.marked.Load() || !strings.HasPrefix(bridge.Alias, bridgeMark)
 	return shared && link.Master == bridge.Index && link.Alias == "" && strings.HasPrefix(link.Name, "veth")
 }
@@ -119,7 +128,8 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 		return err
 	}
 	defer release()
-	pods, err := s.pods(afresh(ctx), host)
+
+	pods, err := s.podLinks(uncached(ctx), host)
 	var left []string
 	for _, pod := range pods {
 		if pod.MTU != want.most && want.most != 0 {
@@ -128,7 +138,7 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 	}
 	wrong := len(left)
 
-	// Runtimes mount the namespaces of pods. A container with the host's processes reaches them through process 1.
+	// Runtimes bind-mount the pods' namespaces. A container with hostPID reaches the mounts through PID 1.
 	patterns := []string{"/run/netns/*", "/var/run/netns/*", "/proc/1/root/run/netns/*", "/proc/[0-9]*/ns/net"}
 	for _, pattern := range patterns {
 		if len(left) == 0 {

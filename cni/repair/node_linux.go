@@ -20,6 +20,7 @@ func readNode(ctx context.Context, links []netif.Link) (nodeState, error) {
 		return node, err
 	}
 	defer conn.Close()
+
 	forwarding, _ := conn.Forwarding(syscall.AF_INET)
 	for _, link := range links {
 		forwards, dumped := forwarding[link.Index]
@@ -29,6 +30,7 @@ func readNode(ctx context.Context, links []netif.Link) (nodeState, error) {
 		node.links[link.Index] = &linkState{forwards: forwards}
 	}
 	node.forwardsIPv6, _ = conn.Forwards(syscall.AF_INET6, nl.AllLinks) // the kernel may lack IPv6
+
 	if err := node.readAddresses(nl.ViewOf(ctx), conn); err != nil {
 		return node, err
 	}
@@ -41,6 +43,7 @@ func (n nodeState) readAddresses(view *nl.View, conn *nl.Conn) error {
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return err
 	}
+
 	for _, a := range addrs {
 		if link := n.links[a.LinkIndex]; link != nil {
 			link.addrs = append(link.addrs, inet.Prefix(a.IPNet))
@@ -49,12 +52,14 @@ func (n nodeState) readAddresses(view *nl.View, conn *nl.Conn) error {
 	return nil
 }
 
+// readRoutes records the host routes of the main table.
 func (n nodeState) readRoutes(conn *nl.Conn) error {
 	bulk, err := nl.OpenBulk(conn.NS())
 	if err != nil {
 		return err
 	}
 	defer bulk.Close()
+
 	for _, family := range []int{syscall.AF_INET, syscall.AF_INET6} {
 		err := bulk.EachRoute(family, syscall.RT_TABLE_MAIN, func(r *nl.Route) {
 			if !r.Dst.IsSingleIP() {

@@ -19,8 +19,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// routedPods is the target that keeps the node's ends of the pods of package ptp as the plugin made them. Its only key
-// is the name of the network.
+// routedPods is the target that keeps the host-side links of ptp pods as the plugin created them. Its only key is the
+// network's name.
 type routedPods struct {
 	opaque.Table[string, faults]
 	network string
@@ -28,8 +28,8 @@ type routedPods struct {
 	unknown atomic.Pointer[reconcile.Finding] // the first pod whose routes cannot be restored
 
 	mu      sync.Mutex
-	known   map[int]routedPod // by the index of the link
-	knownBy *addressing
+	known   map[int]routedPod // by ifindex
+	knownBy *addressing       // with which known was computed
 }
 
 // faults describes the damaged links; it is empty without any.
@@ -45,7 +45,7 @@ func newRoutedPods(network string) *routedPods {
 	return r
 }
 
-// want reports whether the target needs a new observation.
+// want sets the addressing, and reports whether the target needs a new observation.
 func (r *routedPods) want(addrs *addressing) bool {
 	changed := !reflect.DeepEqual(addrs, r.addrs.Load())
 	if changed {
@@ -62,7 +62,7 @@ func (r *routedPods) findings() reconcile.Findings {
 	return nil
 }
 
-// A damage has the differences between the node's end of a pod and the result of its ADD.
+// A damage has the differences between a pod's host-side link and the result of its ADD.
 type damage struct {
 	link netif.Link
 	pod  routedPod
@@ -72,7 +72,7 @@ type damage struct {
 	noLinkLocal, noForwarding    bool
 }
 
-// String is empty if the link is in order.
+// String is empty if the link is intact.
 func (d damage) String() string {
 	var all []string
 	note := func(fault bool, text string) {
@@ -85,6 +85,7 @@ func (d damage) String() string {
 			all = append(all, fmt.Sprint(text, prefixes))
 		}
 	}
+
 	note(!d.link.Up, "is down")
 	list("lacks the gateway addresses ", d.gateways)
 	list("lacks the routes to ", d.routes)
@@ -98,7 +99,8 @@ func (d damage) String() string {
 func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (damaged []damage, _ error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	links, err := r.links(ctx, host)
+
+	links, err := r.podLinks(ctx, host)
 	if err != nil {
 		return nil, err
 	}
@@ -107,26 +109,30 @@ func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (dam
 		r.unknown.Store(nil)
 		return nil, nil
 	}
+
 	node, err := readNode(ctx, links)
 	if err != nil {
 		return nil, err
 	}
+
 	addrs := r.addrs.Load()
 	if addrs != r.knownBy {
 		r.known, r.knownBy = nil, addrs
 	}
-	leases := sync.OnceValues(func() (leases, error) { return addrs.leases(ctx, r.network) })
+	leases := sync.OnceValues(func() (leases, error) { return addrs.readLeases(ctx, r.network) })
+
 	var unknown *reconcile.Finding
 	known := make(map[int]routedPod, len(links))
 	for _, link := range links {
 		pod := r.known[link.Index]
 		if pod.alias != link.Alias || pod.ambiguity != nil || len(pod.addresses) == 0 {
-			pod, err = addrs.identify(host, link, node, leases)
+			pod, err = addrs.identifyPod(host, link, node, leases)
 			if err = unlessGone(host, link, err); err != nil {
 				return nil, err
 			}
 		}
 		known[link.Index] = pod
+
 		if pod.ambiguity != nil && unknown == nil {
 			unknown = &reconcile.Finding{
 				Code: codes.PodAddressUnknown, Subject: link.Name,
@@ -134,27 +140,30 @@ func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (dam
 				Fix:     "create the pod again",
 			}
 		}
-		if d := compare(link, pod, node, addrs); d.String() != "" && isAlive(host, link) {
+		if d := compareLink(link, pod, node, addrs); d.String() != "" && isAlive(host, link) {
 			damaged = append(damaged, d)
 		}
 	}
+
 	r.known = known
 	r.unknown.Store(unknown)
 	return damaged, nil
 }
 
-// links returns the node's ends of the pods. A link that has never had a carrier belongs to an unfinished ADD, which
+// podLinks returns the pods' host-side links. A link that has never had a carrier belongs to an unfinished ADD, which
 // does not hold the lock while it waits for rules and hooks.
-func (r *routedPods) links(ctx context.Context, host *netif.Namespace) (pods []netif.Link, _ error) {
+func (r *routedPods) podLinks(ctx context.Context, host *netif.Namespace) (pods []netif.Link, _ error) {
 	links, err := host.Snapshot(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, link := range links {
 		owner, _ := netif.ParseOwner(link.Alias)
 		if owner.Plugin != pair.PTP || owner.Network != r.network || !link.Paired() || link.Master != 0 {
 			continue
 		}
+
 		attached := link.Carrier
 		if !attached {
 			attached, err = host.HadCarrier(link.Name)
@@ -169,19 +178,22 @@ func (r *routedPods) links(ctx context.Context, host *netif.Namespace) (pods []n
 	return pods, nil
 }
 
-func compare(link netif.Link, pod routedPod, node nodeState, addrs *addressing) damage {
+// compareLink returns what a pod's host-side link lacks, and what it still has from former ranges.
+func compareLink(link netif.Link, pod routedPod, node nodeState, addrs *addressing) damage {
 	d := damage{link: link, pod: pod}
 	has := node.links[link.Index]
+
 	var kept []netip.Prefix
 	for _, a := range pod.addresses {
-		if addrs.isFormer(a.own.Addr()) {
+		if addrs.isFormer(a.ip.Addr()) {
 			continue
 		}
+
 		kept = append(kept, a.gateways...)
-		if !slices.Contains(has.routes, a.own) {
-			d.routes = append(d.routes, a.own)
+		if !slices.Contains(has.routes, a.ip) {
+			d.routes = append(d.routes, a.ip)
 		}
-		if isIPv6(a.own) {
+		if isIPv6(a.ip) {
 			// The kernel makes the link-local address when the link begins to run.
 			d.noLinkLocal = link.Running && !slices.ContainsFunc(has.addrs, isLinkLocal)
 			d.noForwarding = d.noForwarding || !node.forwardsIPv6
@@ -190,10 +202,11 @@ func compare(link netif.Link, pod routedPod, node nodeState, addrs *addressing) 
 		}
 	}
 	d.gateways = without(kept, has.addrs)
+
 	for _, a := range pod.addresses {
-		if addrs.isFormer(a.own.Addr()) {
+		if addrs.isFormer(a.ip.Addr()) {
 			d.formerGateways = append(d.formerGateways, among(without(a.gateways, kept), has.addrs)...)
-			d.formerRoutes = append(d.formerRoutes, among([]netip.Prefix{a.own}, has.routes)...)
+			d.formerRoutes = append(d.formerRoutes, among([]netip.Prefix{a.ip}, has.routes)...)
 		}
 	}
 	return d
@@ -207,7 +220,7 @@ func isAlive(host *netif.Namespace, link netif.Link) bool {
 	return err == nil && !orphaned
 }
 
-// unlessGone drops the error for the link of a pod that has ended meanwhile.
+// unlessGone drops the error if the link's pod has been deleted meanwhile.
 func unlessGone(host *netif.Namespace, link netif.Link, err error) error {
 	if err == nil || errors.Is(err, netif.ErrNotFound) || !isAlive(host, link) {
 		return nil
@@ -223,13 +236,14 @@ func (d damage) repair(host *netif.Namespace) error {
 			return err
 		}
 	}
+
 	errs := []error{end.DeleteRoutes(routesTo(d.formerRoutes)...), end.DeleteAddresses(d.formerGateways...)}
 	errs = append(errs, end.AddAddresses(d.gateways...))
 	errs = append(errs, end.AddRoutes(routesTo(d.routes)...))
 	if d.noLinkLocal {
-		errs = append(errs, restoreLinkLocal(host, d.link.Name, d.pod.own()))
+		errs = append(errs, restoreLinkLocal(host, d.link.Name, d.pod.ips()))
 	}
-	if d.noForwarding && slices.ContainsFunc(d.pod.own(), func(p netip.Prefix) bool { return !isIPv6(p) }) {
+	if d.noForwarding && slices.ContainsFunc(d.pod.ips(), func(p netip.Prefix) bool { return !isIPv6(p) }) {
 		errs = append(errs, host.ForwardFrom(d.link.Name))
 	}
 	return errors.Join(errs...)
@@ -252,13 +266,15 @@ func (s routedStore) Observe(ctx context.Context) (map[string]faults, error) {
 		return nil, err
 	}
 	defer host.Close()
+
 	damaged, err := s.findDamage(ctx, host)
 	if err == nil && len(damaged) > 0 {
-		err = s.locked(ctx, func(_ *netif.Namespace, confirmed []damage) error {
+		err = s.withNodeLock(ctx, func(_ *netif.Namespace, confirmed []damage) error {
 			damaged = confirmed
 			return nil
 		})
 	}
+
 	var found string
 	if len(damaged) > 0 {
 		found = fmt.Sprintf("%s %s (damaged links: %d)", damaged[0].link.Name, damaged[0], len(damaged))
@@ -266,14 +282,15 @@ func (s routedStore) Observe(ctx context.Context) (map[string]faults, error) {
 	return map[string]faults{s.network: faults(found)}, err
 }
 
-// locked calls fn with the damaged links, while ADDs wait.
-func (s routedStore) locked(ctx context.Context, fn func(*netif.Namespace, []damage) error) error {
+// withNodeLock calls fn with the damaged links, while ADDs wait.
+func (s routedStore) withNodeLock(ctx context.Context, fn func(*netif.Namespace, []damage) error) error {
 	host, release, err := lockHost(ctx)
 	if err != nil {
 		return err
 	}
 	defer release()
-	damaged, err := s.findDamage(afresh(ctx), host)
+
+	damaged, err := s.findDamage(uncached(ctx), host)
 	if err != nil {
 		return err
 	}
@@ -283,25 +300,27 @@ func (s routedStore) locked(ctx context.Context, fn func(*netif.Namespace, []dam
 // Apply implements [reconcile.Store].
 func (s routedStore) Apply(ctx context.Context, _ string, _ faults, _ *faults) error {
 	var unforwarded []netip.Prefix
-	err := s.locked(ctx, func(host *netif.Namespace, damaged []damage) error {
+	err := s.withNodeLock(ctx, func(host *netif.Namespace, damaged []damage) error {
 		var errs []error
 		for _, d := range damaged {
 			if err := unlessGone(host, d.link, d.repair(host)); err != nil {
 				errs = append(errs, fmt.Errorf("%s %s: %w", d.link.Name, d, err))
 			}
 			if d.noForwarding {
-				unforwarded = append(unforwarded, d.pod.own()...)
+				unforwarded = append(unforwarded, d.pod.ips()...)
 			}
 		}
+
 		if len(errs) > 1 {
 			return fmt.Errorf("%d links stay damaged: %w", len(errs), errs[0])
 		}
 		return errors.Join(errs...)
 	})
+
 	return errors.Join(err, enableForwarding(ctx, unforwarded))
 }
 
-// enableForwarding takes the node's lock itself.
+// enableForwarding takes the node's lock itself, so the caller must not hold it.
 func enableForwarding(ctx context.Context, addrs []netip.Prefix) error {
 	host, err := netif.Current()
 	if err != nil {
