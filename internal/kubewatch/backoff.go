@@ -37,7 +37,7 @@ func (b *backoff) next() time.Duration {
 func jitter(d time.Duration) time.Duration { return d + rand.N(d) }
 
 // backOff pauses before the next attempt, and reports false if ctx has ended. It polls for urgency at random times, so
-// that nodes do not return together. A Retry-After holds all the same, because [requests.send] waits for it.
+// that nodes do not all retry at once. A Retry-After still applies, because [requests.send] waits for it.
 func (r *requests) backOff(ctx context.Context) bool {
 	end := time.Now().Add(r.backoff.next())
 	for wait.Sleep(ctx, min(time.Until(end), jitter(urgentPause))) {

@@ -17,7 +17,7 @@ func TestAnUrgentWatcherRecoversWithinSeconds(t *testing.T) {
 			s.start(t).interrupt(nil, during(outage, "", &answer{Err: syscall.ECONNREFUSED}))
 			s.wait(outage)
 			s.urgent.Store(true)
-			s.wait(2*urgentPause + settle)
+			s.wait(2*urgentPause + settleTime)
 			require.Equal(t, []string{codes.APIUnreachable, ""}, s.causes())
 		})
 	}

@@ -30,7 +30,7 @@ type client struct {
 
 	mu   sync.Mutex
 	rest *rest.RESTClient
-	ca   []byte // that rest trusts
+	ca   []byte // the CA bundle that rest trusts
 }
 
 func newClient(config *rest.Config, r Resource, example Object, log *slog.Logger) (*client, error) {
@@ -44,17 +44,20 @@ func newClient(config *rest.Config, r Resource, example Object, log *slog.Logger
 	if r.Group == "" {
 		config.APIPath = "/api"
 	}
+
 	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	config.AcceptContentTypes = runtime.ContentTypeJSON
 	if _, ok := example.(message); ok {
 		config.AcceptContentTypes = runtime.ContentTypeProtobuf + "," + runtime.ContentTypeJSON
 	}
+
 	config.Timeout = 0 // it would end a watch
-	config.WarningHandler, config.WarningHandlerWithContext = nil, warnings{log}
+	config.WarningHandler, config.WarningHandlerWithContext = nil, warningLogger{log}
 	if config.UserAgent == "" {
 		config.UserAgent = fmt.Sprintf("%s (%s/%s) %s", filepath.Base(os.Args[0]), goruntime.GOOS, goruntime.GOARCH, r.Reader)
 	}
 	config.Wrap(func(next http.RoundTripper) http.RoundTripper { return transport{next} })
+
 	c := &client{config: config, params: runtime.NewParameterCodec(scheme)}
 	return c, c.renew()
 }
@@ -67,7 +70,7 @@ func (c *client) get() *rest.RESTClient {
 	return c.rest
 }
 
-// renew makes the first client, and a new one when the file of the CA has changed: client-go reads it only once.
+// renew creates the first client, and a new one when the CA file has changed: client-go reads it only once.
 func (c *client) renew() error {
 	config, err := loadCA(c.config)
 	if err != nil {
@@ -76,10 +79,12 @@ func (c *client) renew() error {
 	if c.rest != nil && bytes.Equal(config.CAData, c.ca) {
 		return nil
 	}
+
 	renewed, err := rest.RESTClientFor(config)
 	if err != nil {
 		return err
 	}
+
 	if c.rest != nil {
 		utilnet.CloseIdleConnectionsFor(c.rest.Client.Transport)
 	}
@@ -101,6 +106,7 @@ func loadCA(config *rest.Config) (*rest.Config, error) {
 	if config.CAFile == "" || len(config.CAData) > 0 {
 		return config, nil
 	}
+
 	data, err := os.ReadFile(config.CAFile)
 	if err != nil {
 		return nil, err
@@ -108,13 +114,14 @@ func loadCA(config *rest.Config) (*rest.Config, error) {
 	if len(data) == 0 {
 		return nil, fmt.Errorf("CAFile=%q: the file is empty; write the CA of the cluster to it", config.CAFile)
 	}
+
 	config.CAFile, config.CAData = "", data
 	return config, nil
 }
 
 // An exchange has the results of a request that client-go may hide.
 type exchange struct {
-	err        error // if no answer was received
+	err        error // set if no response was received
 	retryAfter time.Duration
 }
 
@@ -138,7 +145,7 @@ func (t transport) RoundTrip(r *http.Request) (*http.Response, error) {
 // WrappedRoundTripper returns the inner transport, so that apimachinery can close its idle connections.
 func (t transport) WrappedRoundTripper() http.RoundTripper { return t.next }
 
-// retryAfter parses the value of the header: seconds, or from a proxy a date. It returns 0 for other text.
+// retryAfter parses a Retry-After header: seconds, or a date, as a proxy may send. It returns 0 for other text.
 func retryAfter(value string) time.Duration {
 	if date, err := http.ParseTime(value); err == nil {
 		return time.Until(date)
@@ -150,20 +157,20 @@ func retryAfter(value string) time.Duration {
 // clientLogger returns a logger for client-go that writes to log at debug level. client-go logs errors on each attempt,
 // and Run reports them once.
 func clientLogger(log *slog.Logger) logr.Logger {
-	return logr.FromSlogHandler(debugging{log.Handler()}).WithName("client-go")
+	return logr.FromSlogHandler(debugHandler{log.Handler()}).WithName("client-go")
 }
 
-// debugging is a handler that writes all records at debug level.
-type debugging struct{ slog.Handler }
+// debugHandler writes all records at debug level.
+type debugHandler struct{ slog.Handler }
 
 // Enabled implements [slog.Handler]. It omits the verbosity of client-go above 4, which logs each request.
-func (d debugging) Enabled(ctx context.Context, level slog.Level) bool {
+func (d debugHandler) Enabled(ctx context.Context, level slog.Level) bool {
 	return level >= slog.LevelDebug && d.Handler.Enabled(ctx, slog.LevelDebug)
 }
 
 // Handle implements [slog.Handler]. It checks the level again, because logr does not call Enabled before it
 // logs an error.
-func (d debugging) Handle(ctx context.Context, r slog.Record) error {
+func (d debugHandler) Handle(ctx context.Context, r slog.Record) error {
 	if !d.Handler.Enabled(ctx, slog.LevelDebug) {
 		return nil
 	}
@@ -172,17 +179,19 @@ func (d debugging) Handle(ctx context.Context, r slog.Record) error {
 }
 
 // WithAttrs implements [slog.Handler].
-func (d debugging) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return debugging{d.Handler.WithAttrs(attrs)}
+func (d debugHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return debugHandler{d.Handler.WithAttrs(attrs)}
 }
 
 // WithGroup implements [slog.Handler].
-func (d debugging) WithGroup(name string) slog.Handler { return debugging{d.Handler.WithGroup(name)} }
+func (d debugHandler) WithGroup(name string) slog.Handler {
+	return debugHandler{d.Handler.WithGroup(name)}
+}
 
-// warnings logs the warnings of the API server.
-type warnings struct{ log *slog.Logger }
+// warningLogger logs the API server's warnings.
+type warningLogger struct{ log *slog.Logger }
 
 // HandleWarningHeaderWithContext implements [rest.WarningHandlerWithContext].
-func (w warnings) HandleWarningHeaderWithContext(ctx context.Context, _ int, _ string, text string) {
+func (w warningLogger) HandleWarningHeaderWithContext(ctx context.Context, _ int, _ string, text string) {
 	w.log.DebugContext(ctx, "API server warns", "warning", text)
 }

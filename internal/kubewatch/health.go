@@ -58,10 +58,11 @@ func (h *health) get() Failure {
 	return h.failure
 }
 
-// fail records a failure, and returns the time since the first of the present failures.
+// fail records a failure, and returns how long requests have been failing.
 func (h *health) fail(f Failure) time.Duration {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.failure.Err == nil {
 		h.since = time.Now()
 	}
@@ -70,8 +71,8 @@ func (h *health) fail(f Failure) time.Duration {
 	return time.Since(h.since)
 }
 
-// good records that a watch works.
-func (h *health) good() {
+// clearFailure records that a watch works.
+func (h *health) clearFailure() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.failure.Err != nil {
@@ -80,21 +81,22 @@ func (h *health) good() {
 	}
 }
 
-// hold delays the next request by the longer one of a header's time and the time in the status of err.
-// It adds up to a quarter, so that the nodes do not return together.
-func (h *health) hold(header time.Duration, err error) {
+// delayNext delays the next request by the Retry-After header or the delay in err's status, whichever is longer.
+// It adds up to 25% of jitter, so that nodes do not all retry at once.
+func (h *health) delayNext(header time.Duration, err error) {
 	seconds, _ := apierrors.SuggestsClientDelay(err)
 	delay := min(max(header, time.Duration(seconds)*time.Second), maxRetryAfter)
 	if delay <= 0 {
 		return
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.notBefore = time.Now().Add(delay + rand.N(delay/4+1))
 }
 
-// held returns the time until the next request may be sent.
-func (h *health) held() time.Duration {
+// remainingDelay returns the time until the next request may be sent.
+func (h *health) remainingDelay() time.Duration {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return time.Until(h.notBefore)
@@ -102,13 +104,13 @@ func (h *health) held() time.Duration {
 
 // pause waits until the next request may be sent.
 func (h *health) pause(ctx context.Context) error {
-	if delay := h.held(); delay > 0 {
+	if delay := h.remainingDelay(); delay > 0 {
 		wait.Sleep(ctx, delay)
 	}
 	return ctx.Err()
 }
 
-// unanswered is the error of a request that did not get an answer.
+// unanswered is the error of a request that got no response.
 type unanswered struct{ error }
 
 func (u unanswered) Unwrap() error { return u.error }
@@ -116,8 +118,8 @@ func (u unanswered) Unwrap() error { return u.error }
 // Again is the fix for an error that needs no action.
 const Again = "the request is repeated at least once a minute"
 
-// late returns the failure of a first list that takes long.
-func (r *requests) late() Failure {
+// lateFailure returns the failure for a first list that takes too long.
+func (r *requests) lateFailure() Failure {
 	return Failed(reconcile.Finding{
 		Code: codes.APIListLate, Subject: r.Name,
 		Message: fmt.Sprintf("list %s at %s: the first list is not complete after %v", r.Name, r.client.config.Host, Late),
@@ -137,6 +139,7 @@ func (r *requests) failure(action, subject string, err error) Failure {
 	if errors.As(err, &exchange) {
 		err = exchange.Err // without the query
 	}
+
 	finding := reconcile.Finding{
 		Code: code, Subject: subject, Message: fmt.Sprintf("%s at %s: %v", action, r.client.config.Host, err), Fix: fix,
 	}
@@ -158,7 +161,7 @@ func (r *requests) classify(err error) (code, detail, fix string) {
 		return codes.APITLS, " certificate",
 			"check that the CA belongs to this cluster, that the certificate of the server names the address, and that the " +
 				"clock is right; a replaced file of the CA is read with the next request, a replaced kubeconfig at the next start"
-	case plain(r.client.config.Host, err):
+	case isSchemeMismatch(r.client.config.Host, err):
 		return codes.APITLS, "", "one side speaks TLS and the other does not: check https:// or http:// and the port"
 	case errors.As(err, new(unanswered)):
 		return codes.APIUnreachable, "", "check that the API server runs and can be reached from here; " + Again
@@ -175,8 +178,10 @@ func badCertificate(err error) bool {
 		errors.As(err, new(tls.AlertError))
 }
 
-// plain reports whether only one side speaks TLS.
-func plain(server string, err error) bool {
-	return errors.As(err, new(tls.RecordHeaderError)) || errors.Is(err, http.ErrSchemeMismatch) ||
-		strings.HasPrefix(server, "http://") && apierrors.IsBadRequest(err)
+// isSchemeMismatch reports whether only one side speaks TLS.
+func isSchemeMismatch(server string, err error) bool {
+	if errors.As(err, new(tls.RecordHeaderError)) || errors.Is(err, http.ErrSchemeMismatch) {
+		return true
+	}
+	return strings.HasPrefix(server, "http://") && apierrors.IsBadRequest(err)
 }

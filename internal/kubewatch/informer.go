@@ -16,13 +16,13 @@ const (
 	listPoll = 50 * time.Millisecond
 	idlePoll = time.Second
 
-	// Nor does it mark the end of a later list. That list counts as complete after a pause of the events, or in a busy
-	// cluster after the limit.
+	// Nor does it mark the end of a relist. A relist counts as complete after relistPause without events, or in a busy
+	// cluster after relistLimit.
 	relistPause = 500 * time.Millisecond
 	relistLimit = 5 * time.Second
 )
 
-// An Informed fills a store from an informer of the program, as a [Watcher] does from its own requests.
+// An Informed fills a store from the program's own informer, as a [Watcher] does from its own requests.
 // It does not start, stop or configure the informer.
 type Informed[O any, P Pointer[O], T any] struct {
 	Informer cache.SharedInformer
@@ -38,6 +38,7 @@ func (i Informed[O, P, T]) Run(ctx context.Context, store Store[T], deliver func
 	h := &handler[O, P, T]{
 		convert: i.Convert, store: store, changed: make(chan struct{}, 1), known: map[cache.ObjectName]versioned[T]{},
 	}
+
 	registration, err := i.Informer.AddEventHandler(h)
 	switch {
 	case err == nil:
@@ -46,24 +47,30 @@ func (i Informed[O, P, T]) Run(ctx context.Context, store Store[T], deliver func
 	case i.Informer.IsStopped():
 		err = i.stopped() // the error of client-go prints the whole handler
 	}
+
 	if ctx.Err() != nil { // the informer may have the same context
 		return nil
 	}
 	return err
 }
 
+// watch polls the informer, passes complete lists to the store and calls deliver, until ctx ends.
 func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
 	registration cache.ResourceEventHandlerRegistration, deliver func(Failure),
 ) error {
-	v := informerHealth{name: i.Name, monitor: i.Monitor, began: time.Now(), version: i.Informer.LastSyncResourceVersion()}
+	health := informerHealth{
+		name: i.Name, monitor: i.Monitor, began: time.Now(), version: i.Informer.LastSyncResourceVersion(),
+	}
 	for changed := false; ctx.Err() == nil; {
 		if i.Informer.IsStopped() {
 			return i.stopped()
 		}
+
 		// HasSynced of the informer itself is true before the handler has seen the objects.
 		first := !h.state().listed && registration.HasSynced()
 		due := first || h.relisted()
 		version := i.Informer.LastSyncResourceVersion()
+
 		err := h.state().wrongType
 		if err == nil && first && i.Validate != nil {
 			err = i.Validate(i.Informer.GetStore().List())
@@ -71,13 +78,15 @@ func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
 		if err != nil {
 			return fmt.Errorf("the informer for %s %w", i.Name, err)
 		}
+
 		if due {
 			h.replace(version)
 		}
 		state := h.state()
-		if v.update(state, version) || changed || due {
-			deliver(v.failure)
+		if health.update(state, version) || changed || due {
+			deliver(health.failure)
 		}
+
 		pause := idlePoll
 		if state.collecting() {
 			pause = listPoll
@@ -107,7 +116,7 @@ type handler[O any, P Pointer[O], T any] struct {
 
 	mu     sync.Mutex // also held during calls of the store
 	known  map[cache.ObjectName]versioned[T]
-	newest uint64    // of the versions so far
+	newest uint64    // the highest resource version so far
 	last   time.Time // of the last event
 	progress
 }
@@ -120,11 +129,12 @@ type versioned[T any] struct {
 // progress is the part of a handler that Run reads.
 type progress struct {
 	listed    bool      // the store has had the first list
-	relist    time.Time // the start of a later list; zero after its Replace
+	relist    time.Time // when a relist began; zero after its Replace
 	heard     time.Time // of the last event that has not come from the informer's cache
 	wrongType error     // an object had another type
 }
 
+// collecting reports whether a list is in progress, whose events wait for one Replace.
 func (p progress) collecting() bool { return !p.listed || !p.relist.IsZero() }
 
 // OnAdd implements [cache.ResourceEventHandler].
@@ -151,15 +161,18 @@ func (h *handler[O, P, T]) OnDelete(obj any) {
 	} else if object, ok := h.typed(obj); ok {
 		name = cache.MetaObjectToName(object)
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	h.last, h.heard = time.Now(), time.Now()
 	if _, ok := h.known[name]; ok && missed {
-		h.collect()
+		h.beginRelist()
 	}
 	h.remove(name)
 }
 
+// typed converts obj to P. For another type it records an error, which ends Run.
 func (h *handler[O, P, T]) typed(obj any) (P, bool) {
 	object, ok := obj.(P)
 	if !ok {
@@ -172,20 +185,23 @@ func (h *handler[O, P, T]) typed(obj any) (P, bool) {
 	return object, ok
 }
 
-// set takes an object, which is fresh if the informer has just received this version.
+// set records an added or updated object. fresh means that the informer has just received this version.
 func (h *handler[O, P, T]) set(object P, fresh bool) {
 	value, wanted := h.convert(object)
 	name, version := cache.MetaObjectToName(object), Version(object.GetResourceVersion())
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	h.last = time.Now()
 	if fresh {
 		h.heard = h.last
-		if Older(version, h.newest) { // the events of a watch are in order
-			h.collect()
+		if Older(version, h.newest) { // a watch delivers events in order, so this is a relist
+			h.beginRelist()
 		}
 	}
 	h.newest = max(h.newest, version)
+
 	if !wanted {
 		h.remove(name)
 		return
@@ -205,15 +221,15 @@ func (h *handler[O, P, T]) remove(name cache.ObjectName) {
 	}
 }
 
-// collect notes the start of a later list. It is called with h.mu held.
-func (h *handler[O, P, T]) collect() {
+// beginRelist notes the start of a relist. It is called with h.mu held.
+func (h *handler[O, P, T]) beginRelist() {
 	if !h.collecting() {
 		h.relist = time.Now()
 		wait.Notify(h.changed)
 	}
 }
 
-// relisted reports whether a later list counts as complete.
+// relisted reports whether a relist counts as complete.
 func (h *handler[O, P, T]) relisted() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -224,11 +240,14 @@ func (h *handler[O, P, T]) relisted() bool {
 func (h *handler[O, P, T]) replace(version string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	all := make([]T, 0, len(h.known))
 	h.newest = 0 // the API server may be back at an older state
 	for _, k := range h.known {
-		all, h.newest = append(all, k.value), max(h.newest, k.version)
+		all = append(all, k.value)
+		h.newest = max(h.newest, k.version)
 	}
+
 	h.store.Replace(all, version)
 	h.listed, h.relist = true, time.Time{}
 }

@@ -35,7 +35,7 @@ type Resource struct {
 	Urgent func() bool
 
 	Reader              string // the calling package, for the user agent
-	Forbidden, NotFound string // the fixes for these answers; NotFound has a default
+	Forbidden, NotFound string // the fixes for a 403 and a 404 response; NotFound has a default
 }
 
 // Object is an object of the API. The watcher requests protobuf if the type has the generated method Unmarshal.
@@ -76,6 +76,7 @@ func New[O any, P Pointer[O], T any](config *rest.Config, r Resource,
 	if err != nil {
 		return nil, err
 	}
+
 	return &Watcher[T]{log: log, requests: &requests{
 		Resource: r, client: c, health: health{changed: make(chan struct{}, 1)},
 		blank: func() Object { return P(new(O)) },
@@ -99,11 +100,12 @@ func (w *Watcher[T]) Pause(ctx context.Context) { _ = w.requests.health.pause(ct
 func (w *Watcher[T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) {
 	r := w.requests
 	defer r.client.close()
+
 	filled := &adapter[T]{store: store, changed: r.health.changed}
 	source := &cache.ListWatch{ListWithContextFunc: r.list, WatchFuncWithContext: r.watch}
 	reflector := cache.NewReflectorWithOptions(source, nil, filled, cache.ReflectorOptions{
 		Name: r.Reader, TypeDescription: r.Name,
-		// without effect; with 0, client-go v0.33 waits on a global channel, which stops the clock of synctest
+		// A resync does nothing here. But with 0, client-go v0.33 waits on a global channel, which stops synctest's clock.
 		ResyncPeriod: 24 * time.Hour,
 	})
 
@@ -130,9 +132,10 @@ func (w *Watcher[T]) Run(ctx context.Context, store Store[T], deliver func(Failu
 		if ctx.Err() != nil {
 			return
 		}
+
 		failure := r.health.get()
 		if late && failure.Err == nil && !filled.listed.Load() {
-			failure = r.late()
+			failure = r.lateFailure()
 		}
 		deliver(failure)
 	}
@@ -187,6 +190,7 @@ func (a *adapter[T]) Replace(items []any, version string) error {
 	for i, obj := range items {
 		all[i] = obj.(*item[T]).value
 	}
+
 	a.store.Replace(all, version)
 	a.listed.Store(true)
 	wait.Notify(a.changed)

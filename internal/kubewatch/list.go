@@ -17,7 +17,7 @@ import (
 // magic precedes the envelope, a [runtime.Unknown], of each object in protobuf.
 const magic = "k8s\x00"
 
-// The numbers of fields, which are part of Kubernetes' API.
+// These are protobuf field numbers, which are part of the Kubernetes API.
 const (
 	envelopeType, envelopeObject = 1, 2
 	listMeta, listItem           = 1, 2
@@ -28,7 +28,7 @@ const wireVarint, wireFixed64, wireBytes, wireFixed32 = 0, 1, 2, 5
 
 const (
 	maxHeader = 2 * binary.MaxVarintLen64 // of a field, in bytes
-	maxItem   = 16 << 20                  // in bytes, like client-go's limit for the event of a watch
+	maxItem   = 16 << 20                  // in bytes, like client-go's limit for a watch event
 )
 
 var (
@@ -39,8 +39,8 @@ var (
 // message is an object with a generated decoder for protobuf.
 type message interface{ Unmarshal([]byte) error }
 
-// A listReader reads a plain list object by object. client-go would hold the whole answer three times, and the cache of
-// the API server ignores the size of a page.
+// A listReader reads a plain list object by object. client-go would hold three copies of the response, and the API
+// server's watch cache ignores the page size.
 type listReader struct {
 	kind  string        // of the objects
 	blank func() Object // nil skips the objects
@@ -51,7 +51,7 @@ type listReader struct {
 	buffer []byte
 }
 
-// read decodes a list in protobuf or JSON. An answer that ends between two objects is an error.
+// read decodes a list in protobuf or JSON. A response that ends between two objects is an error.
 func (l *listReader) read(body io.Reader) error {
 	l.r = bufio.NewReader(body)
 	read := l.readJSON
@@ -61,7 +61,8 @@ func (l *listReader) read(body io.Reader) error {
 	if err := read(); err != nil {
 		return err
 	}
-	_, _ = l.r.Discard(maxItem) // HTTP/1 reuses the connection only after the whole answer
+
+	_, _ = l.r.Discard(maxItem) // HTTP/1 reuses the connection only if the whole body was read
 	return nil
 }
 
@@ -72,11 +73,12 @@ func (l *listReader) checkKind(kind string) error {
 	return nil
 }
 
-// object decodes one object, and passes it on.
-func (l *listReader) object(data []byte, unmarshal func([]byte, any) error) error {
+// visitObject decodes one object, and passes it on.
+func (l *listReader) visitObject(data []byte, unmarshal func([]byte, any) error) error {
 	if l.blank == nil {
 		return nil
 	}
+
 	o := l.blank()
 	if err := unmarshal(data, o); err != nil {
 		return fmt.Errorf("decode %s %q: %w", l.kind, o.GetName(), err)
@@ -90,6 +92,7 @@ func (l *listReader) readJSON() error {
 	if err := expect(d, '{'); err != nil {
 		return err
 	}
+
 	var kind string
 	for d.More() {
 		key, err := d.Token()
@@ -100,7 +103,7 @@ func (l *listReader) readJSON() error {
 		case "metadata":
 			err = d.Decode(&l.meta)
 		case "items":
-			err = l.itemsOfJSON(d)
+			err = l.readJSONItems(d)
 		default:
 			err = d.Decode(new(json.RawMessage))
 		}
@@ -108,13 +111,14 @@ func (l *listReader) readJSON() error {
 			return err
 		}
 	}
+
 	if err := expect(d, '}'); err != nil {
 		return err
 	}
 	return l.checkKind(kind)
 }
 
-func (l *listReader) itemsOfJSON(d *json.Decoder) error {
+func (l *listReader) readJSONItems(d *json.Decoder) error {
 	start, err := d.Token()
 	if start == nil { // an error, or null for an empty list
 		return err
@@ -122,11 +126,12 @@ func (l *listReader) itemsOfJSON(d *json.Decoder) error {
 	if start != json.Delim('[') {
 		return errJSON
 	}
+
 	for d.More() {
 		if err := d.Decode((*json.RawMessage)(&l.buffer)); err != nil {
 			return err
 		}
-		if err := l.object(l.buffer, kubejson.Unmarshal); err != nil {
+		if err := l.visitObject(l.buffer, kubejson.Unmarshal); err != nil {
 			return err
 		}
 	}
@@ -145,22 +150,24 @@ func expect(d *json.Decoder, want json.Delim) error {
 }
 
 func (l *listReader) readProtobuf() error {
-	_, _ = l.r.Discard(len(magic)) // they are buffered
-	var of runtime.TypeMeta
+	_, _ = l.r.Discard(len(magic)) // cannot fail after Peek
+
+	var typeMeta runtime.TypeMeta
 	for {
-		number, _, size, err := l.header()
+		number, _, size, err := l.readFieldHeader()
 		if err != nil {
 			return err
 		}
 		if number == envelopeObject {
-			if err := l.checkKind(of.Kind); err != nil {
+			if err := l.checkKind(typeMeta.Kind); err != nil {
 				return err
 			}
-			return l.itemsOfProtobuf(size)
+			return l.readProtobufItems(size)
 		}
-		value, err := l.value(size)
+
+		value, err := l.readFieldValue(size)
 		if err == nil && number == envelopeType {
-			err = of.Unmarshal(value)
+			err = typeMeta.Unmarshal(value)
 		}
 		if err != nil {
 			return err
@@ -168,14 +175,15 @@ func (l *listReader) readProtobuf() error {
 	}
 }
 
-// itemsOfProtobuf reads exactly left bytes.
-func (l *listReader) itemsOfProtobuf(left uint64) error {
+// readProtobufItems reads the list's metadata and items, which take exactly left bytes.
+func (l *listReader) readProtobufItems(left uint64) error {
 	for left > 0 {
-		number, head, size, err := l.header()
+		number, head, size, err := l.readFieldHeader()
 		if err != nil {
 			return err
 		}
-		value, err := l.value(size)
+
+		value, err := l.readFieldValue(size)
 		switch {
 		case err != nil:
 		case uint64(head)+size > left:
@@ -183,7 +191,7 @@ func (l *listReader) itemsOfProtobuf(left uint64) error {
 		case number == listMeta:
 			err = l.meta.Unmarshal(value)
 		case number == listItem:
-			err = l.object(value, unmarshalProtobuf)
+			err = l.visitObject(value, unmarshalProtobuf)
 		}
 		if err != nil {
 			return err
@@ -201,16 +209,20 @@ func unmarshalProtobuf(data []byte, into any) error {
 	return m.Unmarshal(data)
 }
 
-// header reads the start of a field, and returns the sizes of the header and of the value behind it.
-func (l *listReader) header() (number uint64, head int, size uint64, _ error) {
+// readFieldHeader reads the start of a protobuf field. It returns the field number, and the sizes of the header and of
+// the value that follows.
+func (l *listReader) readFieldHeader() (number uint64, head int, size uint64, _ error) {
 	data, err := l.r.Peek(maxHeader)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return 0, 0, 0, err
 	}
+
 	tag, head := binary.Uvarint(data)
 	if head <= 0 {
 		return 0, 0, 0, errProtobuf
 	}
+
+	// The tag's low three bits are the wire type, and the rest is the field number.
 	switch value, n := binary.Uvarint(data[head:]); {
 	case tag&7 == wireFixed64:
 		size = 8
@@ -223,15 +235,17 @@ func (l *listReader) header() (number uint64, head int, size uint64, _ error) {
 	default:
 		return 0, 0, 0, errProtobuf
 	}
-	_, _ = l.r.Discard(head) // they are buffered
+
+	_, _ = l.r.Discard(head) // cannot fail after Peek
 	return tag >> 3, head, size, nil
 }
 
-// value returns bytes that are valid until the next call.
-func (l *listReader) value(size uint64) ([]byte, error) {
+// readFieldValue reads size bytes, which are valid until the next call.
+func (l *listReader) readFieldValue(size uint64) ([]byte, error) {
 	if size > maxItem {
 		return nil, errProtobuf
 	}
+
 	l.buffer = slices.Grow(l.buffer[:0], int(size))[:size]
 	_, err := io.ReadFull(l.r, l.buffer)
 	return l.buffer, err

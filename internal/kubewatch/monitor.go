@@ -16,30 +16,30 @@ import (
 )
 
 const (
-	silence      = 30 * time.Second // without a sign of the API server, after which a monitor asks it
+	silence      = 30 * time.Second // without hearing from the API server, after which a monitor probes it
 	probePause   = 5 * time.Second
 	probeTimeout = 10 * time.Second
 	longestPause = time.Minute // of an informer between two requests
 )
 
-// A Monitor finds outages of the API server for the informers of one source. An informer does not report them: it
-// retries a refused connection without an error, and its handler for errors belongs to the program.
+// A Monitor detects API server outages for the informers of one source. An informer does not report them: it retries a
+// refused connection without an error, and its watch error handler belongs to the program.
 //
 // While all its informers are silent, the monitor requests /version, which needs neither RBAC permissions nor etcd.
 type Monitor struct {
 	requests *requests
 
 	mu      sync.Mutex
-	reached time.Time // the last sign of the API server
-	failed  time.Time // the last request of an outage
-	back    time.Time // the first sign after that
-	failure Failure   // of that request
+	reached time.Time // when we last heard from the API server
+	failed  time.Time // when the last probe of an outage failed
+	back    time.Time // when we first heard from it after that
+	failure Failure   // of that probe
 }
 
 // Monitor returns a monitor that uses the client of w. Run it instead of w.
 func (w *Watcher[T]) Monitor() *Monitor { return &Monitor{requests: w.requests} }
 
-// Run asks until ctx ends. Two failed requests in a row are an outage.
+// Run probes the API server until ctx ends. Two failed requests in a row are an outage.
 func (m *Monitor) Run(ctx context.Context) {
 	defer m.requests.client.close()
 	for failing := false; ctx.Err() == nil; {
@@ -57,17 +57,22 @@ func (m *Monitor) probe(ctx context.Context) error {
 	if !m.silent() {
 		return nil
 	}
+
 	err := m.requests.send(ctx, func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 		defer cancel()
 		return m.requests.client.get().Get().AbsPath("/version").MaxRetries(0).Do(ctx).Error()
 	})
+
 	var status apierrors.APIStatus
-	if errors.As(err, new(unanswered)) || apierrors.IsUnauthorized(err) ||
-		errors.As(err, &status) && status.Status().Code >= http.StatusInternalServerError {
+	if errors.As(err, new(unanswered)) || apierrors.IsUnauthorized(err) {
 		return err
 	}
-	m.reach(time.Now())
+	if errors.As(err, &status) && status.Status().Code >= http.StatusInternalServerError {
+		return err
+	}
+
+	m.recordContact(time.Now())
 	return nil
 }
 
@@ -77,8 +82,8 @@ func (m *Monitor) silent() bool {
 	return time.Since(m.reached) >= silence
 }
 
-// reach records a sign of the API server.
-func (m *Monitor) reach(at time.Time) {
+// recordContact notes a time at which we heard from the API server.
+func (m *Monitor) recordContact(at time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if at.After(m.reached) {
@@ -99,7 +104,8 @@ func (m *Monitor) fail(err error) {
 // outage returns the failure of an informer that last received something at heard. After an outage the failure
 // lasts until this informer receives something, or must have repeated its request.
 func (m *Monitor) outage(resource string, heard time.Time) Failure {
-	m.reach(heard)
+	m.recordContact(heard)
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
@@ -116,7 +122,7 @@ func (m *Monitor) outage(resource string, heard time.Time) Failure {
 	return Failure{}
 }
 
-// An informerHealth is the failure of one informer over time.
+// An informerHealth tracks one informer's failure over time.
 type informerHealth struct {
 	name    string
 	monitor *Monitor // may be nil
@@ -124,7 +130,7 @@ type informerHealth struct {
 
 	version   string    // of the informer; lists and bookmarks change it without an event
 	heard     time.Time // of the last event or change of the version
-	recovered time.Time // since when the cause of the failure is gone
+	recovered time.Time // when the cause of the failure went away
 	failure   Failure
 }
 
@@ -135,13 +141,14 @@ func (h *informerHealth) update(p progress, version string) bool {
 	} else if p.heard.After(h.heard) {
 		h.heard = p.heard
 	}
+
 	before := h.failure.Cause
 	switch now := h.current(p); {
 	case now.Err != nil:
 		h.failure, h.recovered = now, time.Time{}
 	case h.recovered.IsZero():
 		h.recovered = time.Now()
-	case !p.collecting() && time.Since(h.recovered) >= settle:
+	case !p.collecting() && time.Since(h.recovered) >= settleTime:
 		h.failure = Failure{}
 	}
 	return h.failure.Cause != before
@@ -151,13 +158,15 @@ func (h *informerHealth) current(p progress) (f Failure) {
 	if h.monitor != nil {
 		f = h.monitor.outage(h.name, h.heard)
 	}
+
 	switch {
 	case f.Err != nil:
 		f.Err = fmt.Errorf("the informer for %s may be outdated: %w", h.name, f.Err)
 	case !p.listed && time.Since(h.began) >= Late:
 		f = Failed(reconcile.Finding{
-			Code: codes.APIListLate, Subject: h.name, Message: fmt.Sprintf("the informer for %s has not synced after %v", h.name, Late),
-			Fix: "check that the program starts it and has the RBAC verbs list and watch, and see the log of client-go",
+			Code: codes.APIListLate, Subject: h.name,
+			Message: fmt.Sprintf("the informer for %s has not synced after %v", h.name, Late),
+			Fix:     "check that the program starts it and has the RBAC verbs list and watch, and see the log of client-go",
 		})
 	}
 	return f

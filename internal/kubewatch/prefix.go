@@ -14,7 +14,7 @@ type Prefix string
 const (
 	// DefaultPrefix is the prefix of the reference network.
 	DefaultPrefix = "cnikit.io"
-	// AddressCondition is the condition of a Pod with the addresses that its agent has published.
+	// AddressCondition is the Pod condition in which the agent publishes the pod IPs.
 	AddressCondition = DefaultPrefix + "/Addresses"
 )
 

@@ -19,7 +19,7 @@ import (
 const (
 	listTimeout = 2 * time.Minute  // of one list, and of a pause in a streamed list; the API server stops after one minute
 	longOutage  = 30 * time.Second // by then the back-off spreads the requests of the nodes
-	watchGrace  = 30 * time.Second // after the end time that a watch requests from the API server
+	watchGrace  = 30 * time.Second // how long a watch may outlast the timeout that it has requested
 )
 
 // requests sends the requests of the reflector, and records failures. The kind of a returned error selects the next
@@ -32,7 +32,7 @@ type requests struct {
 	convert func(Object) (_ runtime.Object, wanted bool)
 
 	// The reflector has one list or stream at a time, so these need no lock.
-	watched bool // since the last list
+	watched bool // a watch was requested since the last list
 	cut     bool // the last request was a streamed list that ended early
 	broken  int  // the number of watches in a row that ended at once or with an error
 	failed  bool // the last watch has failed, and is resumed after a pause
@@ -51,20 +51,22 @@ func (r *requests) send(ctx context.Context, do func(context.Context) error) err
 	if err := r.health.pause(ctx); err != nil {
 		return err
 	}
+
 	var e exchange
 	err := do(context.WithValue(ctx, exchangeKey{}, &e))
 	if e.err != nil { // also if the client has turned it into an empty watch
 		return unanswered{cmp.Or(err, e.err)}
 	}
-	r.health.hold(e.retryAfter, err)
+	r.health.delayNext(e.retryAfter, err)
 	return err
 }
 
-// get sends the request of a list.
-func (r *requests) get(ctx context.Context, request *rest.Request, reader *listReader) error {
+// getList sends a list request, and passes the response to reader.
+func (r *requests) getList(ctx context.Context, request *rest.Request, reader *listReader) error {
 	return r.send(ctx, func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, listTimeout)
 		defer cancel()
+
 		body, err := request.Stream(ctx)
 		if err != nil {
 			return err
@@ -77,26 +79,29 @@ func (r *requests) get(ctx context.Context, request *rest.Request, reader *listR
 // list gets the objects, or one page of them.
 func (r *requests) list(ctx context.Context, o metav1.ListOptions) (runtime.Object, error) {
 	r.watched, r.cut = false, false
+
 	switch {
 	case !r.Newest:
-	case o.ResourceVersion == "0":
+	case o.ResourceVersion == "0": // would allow a stale list from the watch cache
 		o.ResourceVersion = ""
 	case o.ResourceVersion != "":
 		// The reflector concludes from the pages of the first list that the server lacks a cache. With a limit, the server
 		// would return the state at exactly this version, which may be too old for a watch.
 		o.Limit = 0
 	}
+
 	request := r.request(o)
 	if config := r.client.config; o.Continue != "" && config.QPS == 0 && config.RateLimiter == nil {
 		request.Throttle(nil) // at the default rate, 150,000 Pods would take a minute
 	}
+
 	list := &metainternal.List{}
 	reader := &listReader{kind: r.Kind, blank: r.blank, visit: func(object Object) {
 		if converted, wanted := r.convert(object); wanted {
 			list.Items = append(list.Items, converted)
 		}
 	}}
-	if err := r.get(ctx, request, reader); err != nil {
+	if err := r.getList(ctx, request, reader); err != nil {
 		if !expired(err) && ctx.Err() == nil {
 			r.health.fail(r.explain("list", err))
 		}
@@ -113,6 +118,7 @@ func (r *requests) watch(ctx context.Context, o metav1.ListOptions) (watch.Inter
 	if o.SendInitialEvents != nil && *o.SendInitialEvents {
 		return r.streamList(ctx, o)
 	}
+
 	for !r.failed || r.backOff(ctx) {
 		r.failed = false
 		s, err := r.startWatch(ctx, o, resumed)
@@ -133,6 +139,7 @@ func (r *requests) startWatch(ctx context.Context, o metav1.ListOptions, resumed
 			return nil, err
 		}
 	}
+
 	s, err := r.open(ctx, o)
 	if err != nil {
 		return nil, err
@@ -154,6 +161,7 @@ func (r *requests) streamList(ctx context.Context, o metav1.ListOptions) (watch.
 	if r.Few {
 		return nil, errors.New("a plain list costs the API server less")
 	}
+
 	for {
 		s, err := r.open(ctx, o)
 		switch {
@@ -165,7 +173,7 @@ func (r *requests) streamList(ctx context.Context, o metav1.ListOptions) (watch.
 			return nil, err // the reflector repeats it without a version
 		case errors.As(err, new(unanswered)):
 			r.health.fail(r.explain("watch", err))
-		case apierrors.IsTooManyRequests(err) && r.health.held() > 0:
+		case apierrors.IsTooManyRequests(err) && r.health.remainingDelay() > 0:
 			if r.health.fail(r.explain("watch", err)) < longOutage {
 				continue // a plain list costs a busy server more
 			}
@@ -176,16 +184,19 @@ func (r *requests) streamList(ctx context.Context, o metav1.ListOptions) (watch.
 }
 
 // interrupted records the failure of a watch. It returns nil if the watch is to be resumed, and otherwise the error for
-// the reflector. After a long outage the watch is not resumed: a restored API server may already have passed the
-// version by other events. An overloaded one is spared the lists of all nodes.
+// the reflector. After a long outage the watch is not resumed: an API server that was restored from a backup may have
+// passed our resource version again with different events. After a 429 it always is, so that an overloaded server does
+// not get a list request from every node.
 func (r *requests) interrupted(ctx context.Context, err error) error {
 	if expired(err) || ctx.Err() != nil {
 		return err
 	}
+
 	failure := r.explain("watch", err)
 	failure.Interrupted = temporary(err)
 	lasted := r.health.fail(failure)
-	if apierrors.IsTooManyRequests(err) || failure.Interrupted && lasted < longOutage {
+	brief := failure.Interrupted && lasted < longOutage
+	if apierrors.IsTooManyRequests(err) || brief {
 		r.failed = true
 		return nil
 	}
@@ -209,35 +220,40 @@ func expired(err error) bool {
 		apierrors.HasStatusCause(err, metav1.CauseTypeResourceVersionTooLarge)
 }
 
-// checkVersion returns an error if a watch from this version could miss events. An API server whose store was restored
-// accepts a version of its future, and is silent until it gets there.
+// checkVersion returns an error if a watch from this resource version could miss events. An API server whose etcd was
+// restored accepts a future version, and sends nothing until it gets there.
 //
-// The resources of one etcd share their versions. A namespaced resource therefore asks for Namespaces, which are few,
-// and reads its own version only if that does not settle the question, as with an etcd of its own.
+// All resources in one etcd share a sequence of versions. For a namespaced resource we therefore ask for Namespaces,
+// which are few. We read the resource's own version only if that is inconclusive, as when it has a separate etcd.
 func (r *requests) checkVersion(ctx context.Context, from string) error {
 	own := r.client.get().Get().Resource(r.Name)
 	if r.Namespaced {
-		now, err := r.version(ctx, r.client.get().Get().AbsPath("/api/v1/namespaces"), "Namespace")
-		if err != nil && temporary(err) || err == nil && !Older(Version(now), Version(from)) {
+		now, err := r.currentVersion(ctx, r.client.get().Get().AbsPath("/api/v1/namespaces"), "Namespace")
+		if err != nil && temporary(err) {
 			return err
+		}
+		if err == nil && !Older(Version(now), Version(from)) {
+			return nil
 		}
 		own.Namespace(metav1.NamespaceDefault) // otherwise the server would search all objects for the name
 	}
-	now, err := r.version(ctx, own, r.Kind)
+
+	now, err := r.currentVersion(ctx, own, r.Kind)
 	if err == nil && Older(Version(now), Version(from)) {
 		return apierrors.NewResourceExpired("the API server is back at version " + now)
 	}
 	return err
 }
 
-// version selects an invalid name: the API server reads one key, and answers with its version and without an object.
-func (r *requests) version(ctx context.Context, request *rest.Request, kind string) (string, error) {
+// currentVersion returns the API server's resource version. It lists with an invalid name, so the server reads one key
+// and returns no object.
+func (r *requests) currentVersion(ctx context.Context, request *rest.Request, kind string) (string, error) {
 	reader := &listReader{kind: kind}
-	err := r.get(ctx, request.Param("fieldSelector", "metadata.name=-").MaxRetries(0), reader)
+	err := r.getList(ctx, request.Param("fieldSelector", "metadata.name=-").MaxRetries(0), reader)
 	return reader.meta.ResourceVersion, err
 }
 
-// Version returns a resource version as a number, which every API server uses; 0 for any other text.
+// Version parses a resource version as a number, which it is on every API server. It returns 0 for any other text.
 func Version(s string) uint64 {
 	if s == "" {
 		return 0 // avoids the allocation of an error

@@ -14,9 +14,9 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
-// settle is the time after which a watch counts as working. The API server accepts a watch before it checks the
-// version, and then sends the missed events.
-const settle = time.Second
+// settleTime is how long a watch must last to count as working. The API server accepts a watch before it checks the
+// resource version, and then sends the missed events.
+const settleTime = time.Second
 
 var errShort = errors.New("the watch has ended at once, " +
 	"as behind a proxy that buffers answers or at the end of a server")
@@ -40,11 +40,13 @@ func (r *requests) open(ctx context.Context, o metav1.ListOptions) (*stream, err
 		limit = time.Duration(*o.TimeoutSeconds) * time.Second
 	}
 	o.Watch = true
+
 	s := &stream{
 		requests: r, events: make(chan watch.Event), heard: make(chan struct{}, 1),
 		source: watch.NewEmptyWatch(), end: func() {},
 	}
 	s.ctx, s.stop = context.WithCancel(ctx)
+
 	err := r.send(s.ctx, func(ctx context.Context) error {
 		ctx, s.end = context.WithTimeout(ctx, limit+watchGrace)
 		source, err := r.request(o).Timeout(limit).Watch(limitSilence(ctx, s.heard))
@@ -60,7 +62,8 @@ func (r *requests) open(ctx context.Context, o metav1.ListOptions) (*stream, err
 	return s, nil
 }
 
-// limitSilence returns a context that ends if heard gets nothing for listTimeout before it is closed.
+// limitSilence returns a context that is canceled if heard receives nothing for listTimeout. Closing heard lifts the
+// limit.
 func limitSilence(ctx context.Context, heard <-chan struct{}) context.Context {
 	ctx, cancel := context.WithCancelCause(ctx)
 	go func() {
@@ -100,8 +103,8 @@ func (s *stream) release() {
 	s.stop()
 }
 
-// pass waits until the reflector takes an event. It reports false after Stop.
-func (s *stream) pass(event watch.Event) bool {
+// sendEvent waits until the reflector takes an event. It reports false after Stop.
+func (s *stream) sendEvent(event watch.Event) bool {
 	select {
 	case s.events <- event:
 	case <-s.ctx.Done():
@@ -114,9 +117,10 @@ func (s *stream) translate(event watch.Event) (watch.Event, Object, error) {
 	object, ok := event.Object.(Object)
 	if !ok {
 		err := apierrors.FromObject(event.Object)
-		s.health.hold(0, err)
+		s.health.delayNext(0, err)
 		return event, nil, err
 	}
+
 	if event.Type != watch.Bookmark {
 		if event.Object, ok = s.convert(object); !ok {
 			event.Type = watch.Deleted
@@ -127,7 +131,7 @@ func (s *stream) translate(event watch.Event) (watch.Event, Object, error) {
 
 // relayList passes the events of a streamed list, and then of the watch that it becomes.
 func (s *stream) relayList() {
-	s.cut = true
+	s.cut = true // until the bookmark that ends the list
 	for {
 		var event watch.Event
 		select {
@@ -138,14 +142,16 @@ func (s *stream) relayList() {
 			return
 		}
 		wait.Notify(s.heard)
+
 		event, object, err := s.translate(event)
 		if err != nil {
 			logr.FromContextOrDiscard(s.ctx).Error(err, "a streamed list has failed", "resource", s.Name)
 			return
 		}
-		if !s.pass(event) {
+		if !s.sendEvent(event) {
 			return
 		}
+
 		if event.Type == watch.Bookmark && object.GetAnnotations()[metav1.InitialEventsAnnotationKey] == "true" {
 			s.cut = false
 			s.relayWatch(object.GetResourceVersion(), false)
@@ -156,37 +162,42 @@ func (s *stream) relayList() {
 
 // relayWatch passes the events of a watch, and handles its end.
 func (s *stream) relayWatch(from string, resumed bool) {
-	close(s.heard)
+	close(s.heard) // unlike a list, a watch may be silent
+
 	// The reflector takes this bookmark after it has stored the list. Without an event, it would list again after
 	// a short watch.
 	bookmark := s.blank()
 	bookmark.SetResourceVersion(from)
-	if !s.pass(watch.Event{Type: watch.Bookmark, Object: bookmark}) {
+	if !s.sendEvent(watch.Event{Type: watch.Bookmark, Object: bookmark}) {
 		return
 	}
 	if !resumed && s.broken < 2 {
-		s.health.good()
+		s.health.clearFailure()
 	}
+
 	err := s.relayEvents(from)
 	if err == nil || s.ctx.Err() != nil {
 		return
 	}
+
 	if !expired(err) {
 		s.broken++
 		if s.broken == 1 && temporary(err) && !apierrors.IsTooManyRequests(err) {
 			return // the reflector resumes at once
 		}
 	}
+
 	var status apierrors.APIStatus
 	if errors.As(s.interrupted(s.ctx, err), &status) {
 		reason := status.Status()
-		s.pass(watch.Event{Type: watch.Error, Object: &reason})
+		s.sendEvent(watch.Event{Type: watch.Error, Object: &reason})
 	}
 }
 
-// relayEvents returns nil at the end of a watch that has worked.
+// relayEvents passes events until the watch ends. It returns nil if the watch has worked: it ended without an error
+// after [settleTime] or after a new resource version.
 func (s *stream) relayEvents(from string) error {
-	settled := time.After(settle)
+	settled := time.After(settleTime)
 	var result error = unanswered{errShort}
 	for {
 		select {
@@ -194,11 +205,12 @@ func (s *stream) relayEvents(from string) error {
 			return nil
 		case <-settled:
 			result, s.broken = nil, 0
-			s.health.good()
+			s.health.clearFailure()
 		case event, open := <-s.source.ResultChan():
 			if !open {
 				return result
 			}
+
 			event, object, err := s.translate(event)
 			if err != nil {
 				return err
@@ -206,7 +218,7 @@ func (s *stream) relayEvents(from string) error {
 			if object.GetResourceVersion() != from {
 				result, s.broken = nil, 0
 			}
-			s.pass(event)
+			s.sendEvent(event)
 		}
 	}
 }
