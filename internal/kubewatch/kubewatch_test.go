@@ -202,7 +202,8 @@ func TestARefusedWatchIsNotAnInterruption(t *testing.T) {
 		require.False(t, s.failures[0].Interrupted)
 		var finding reconcile.Finding
 		require.ErrorAs(t, s.failures[0].Err, &finding)
-		require.Equal(t, []string{codes.APIForbidden, "pods", "add rights"}, []string{finding.Code, finding.Subject, finding.Fix})
+		require.Equal(t, []string{codes.APIForbidden, "pods", "add rights"},
+			[]string{finding.Code, finding.Subject, finding.Fix})
 	})
 }
 

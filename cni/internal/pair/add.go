@@ -227,6 +227,8 @@ func (a *Attachment) Introduce(ctx context.Context) error {
 	}
 
 	// Undo steps run in reverse, so the link goes before that plugin's DEL, and its rules cover the last packet too.
-	a.Undo("cut the link", func(_ context.Context, node *netif.Namespace) error { return node.Named(a.HostName()).Delete() })
+	a.Undo("cut the link", func(_ context.Context, node *netif.Namespace) error {
+		return node.Named(a.HostName()).Delete()
+	})
 	return nil
 }

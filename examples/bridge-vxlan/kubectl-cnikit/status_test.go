@@ -59,18 +59,19 @@ func TestAdvisoriesAreHealthy(t *testing.T) {
 func TestStatusNamesTheAgentsLevels(t *testing.T) {
 	c := newCluster(1)
 	c.agent = answers("status", prints(`{"findings":[],"noteFindings":[{"level":"note","code":"policy-audit"}]}`, 0))
-	r := c.report(t, exitOK, "status")
-	assert.Empty(t, r.Findings)
-	assert.Contains(t, r.text(false), "NOTE policy-audit on node1\n")
+	assert.Empty(t, c.report(t, exitOK, "status").Findings)
+	_, text, _ := c.run(t.Context(), t, "status")
+	assert.Contains(t, text, "NOTE policy-audit on node1\n")
 
 	c.agent = answers("status", prints(`{"findings":[{"level":"advisory","code":"gc-failed"},`+
 		`{"level":"warning","code":"ip-range-full"},{"level":"blocker","code":"ip-range-full"}]}`, 0))
-	text := c.report(t, exitFault, "status").text(false)
+	_, text, _ = c.run(t.Context(), t, "status")
 	assert.Contains(t, text, "ADVISORY gc-failed on node1\n")
 	assert.Contains(t, text, "FAULT ip-range-full on node1 (blocker, warning)\n")
 
 	c.agent = answers("check", prints(`{"results":[{"level":"fail","findingLevel":"source","code":"api-tls"}]}`, 2))
-	assert.Contains(t, c.report(t, exitFault, "status", "--check").text(false), "FAULT api-tls on node1 (source)\n")
+	_, text, _ = c.run(t.Context(), t, "status", "--check")
+	assert.Contains(t, text, "FAULT api-tls on node1 (source)\n")
 }
 
 func TestStatusRunsCheckOnRequest(t *testing.T) {

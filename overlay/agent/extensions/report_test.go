@@ -34,7 +34,9 @@ func TestEachFailureIsOneFinding(t *testing.T) {
 	for _, f := range found {
 		got = append(got, [2]string{f.Code, f.Subject})
 	}
-	assert.Equal(t, [][2]string{{codes.ExtensionDown, "a"}, {codes.ExtensionRefused, "b"}, {codes.EntrypointsNotAttached, "device"}}, got)
+	assert.Equal(t, [][2]string{
+		{codes.ExtensionDown, "a"}, {codes.ExtensionRefused, "b"}, {codes.EntrypointsNotAttached, "device"},
+	}, got)
 }
 
 func TestIdleExtensionOnANodeWithoutPods(t *testing.T) {
