@@ -323,6 +323,13 @@ func (a *agent) parts() map[string]func(context.Context) error {
 // serves them all, because a node limits the number of inotify instances.
 func (a *agent) watchedFiles() map[string]func() {
 	files := a.files.Files(a.trigger)
+	if a.reporter.File != nil {
+		files[a.opts.StatusFile] = func() { a.trigger(a.reporter.File) }
+	}
+	if a.topology != nil {
+		files[a.opts.topology] = a.topology.Look
+	}
+
 	for _, h := range a.hooks {
 		for path, changed := range h.Files {
 			if earlier, shared := files[path]; shared {
@@ -331,13 +338,6 @@ func (a *agent) watchedFiles() map[string]func() {
 				files[path] = changed
 			}
 		}
-	}
-
-	if a.reporter.File != nil {
-		files[a.opts.StatusFile] = func() { a.trigger(a.reporter.File) }
-	}
-	if a.topology != nil {
-		files[a.opts.topology] = a.topology.Look
 	}
 	return files
 }
