@@ -77,10 +77,10 @@ type cache struct {
 	tracker *Tracker
 	changed chan struct{} // of capacity 1
 
-	unsaved map[string][]Node // guarded by the tracker; nil: the source has not delivered yet
-	head    page              // without nodes
-	spare   int               // bytes that may be appended before the journal is rewritten
-	failed  bool
+	unsaved    map[string][]Node // guarded by the tracker; nil: the source has not delivered yet
+	head       page              // without nodes
+	spareBytes int               // bytes that may be appended before the journal is rewritten
+	failed     bool
 }
 
 // openCache gives the stored nodes to the tracker, before the source runs.
@@ -95,7 +95,7 @@ func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcil
 
 	nodes, err := c.load()
 	if b := findComparer(t.backend); b != nil && nodes != nil {
-		input.roll, input.left = c.head.Roll, c.head.Left.From
+		input.rollout, input.previous = c.head.Roll, c.head.Left.From
 		nodes, err = dropContradicted(ctx, b, input, nodes)
 	}
 	if err != nil {
@@ -103,7 +103,7 @@ func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcil
 	}
 
 	t.replan(func() {
-		t.input.roll, t.input.left = c.head.Roll, c.head.Left.From
+		t.input.rollout, t.input.previous = c.head.Roll, c.head.Left.From
 		t.onPlan = func(changed map[string][]Node) {
 			engine.HoldDeletes(false)
 			c.markUnsaved(changed)
@@ -130,14 +130,14 @@ func (c *cache) load() (map[string][]Node, error) {
 
 	if last.Bare && c.Tunnel.VNI != 0 { // another kind of backend had that port, and may still have it
 		last.Tunnel = Parameters{}
-		last.Roll, last.Left = roll{}, roll{}
+		last.Roll, last.Left = rollout{}, rollout{}
 	}
 	last.Tunnel = last.Tunnel.or(c.Tunnel) // a value that the last run did not store is not a change
 
 	c.head.Time = last.Time
-	c.head.Roll = c.nextRoll(last)
+	c.head.Roll = c.nextRollout(last)
 	if last.Tunnel != c.Tunnel {
-		last.Left = roll{From: last.Tunnel, Since: last.Time}
+		last.Left = rollout{From: last.Tunnel, Since: last.Time}
 	}
 	if time.Since(last.Left.Since) < 2*c.Grace {
 		c.head.Left = last.Left
@@ -177,15 +177,15 @@ func dropContradicted(ctx context.Context, b ComparingBackend,
 	return nodes, nil
 }
 
-// nextRoll returns the rollout that applies to this run. One in progress continues, unless the node has gone back to
+// nextRollout returns the rollout that applies to this run. One in progress continues, unless the node has gone back to
 // the parameters that it started from.
-func (c *cache) nextRoll(last page) roll {
+func (c *cache) nextRollout(last page) rollout {
 	r := last.Roll
 	if time.Since(r.Since) >= c.Grace {
-		r = roll{From: last.Tunnel, Since: last.Time}
+		r = rollout{From: last.Tunnel, Since: last.Time}
 	}
 	if r.From == c.Tunnel || c.Grace == 0 || time.Since(r.Since) >= c.Grace {
-		return roll{}
+		return rollout{}
 	}
 	return r
 }
@@ -234,11 +234,11 @@ func (c *cache) run(ctx context.Context) {
 				t.replan(func() { t.synced = t.synced || t.stale != nil })
 			}
 		case <-rollEnded:
-			c.head.Roll = roll{}
-			t.replan(func() { t.input.roll = roll{} })
+			c.head.Roll = rollout{}
+			t.replan(func() { t.input.rollout = rollout{} })
 		case <-leftEnded:
-			c.head.Left = roll{}
-			t.replan(func() { t.input.left = Parameters{} })
+			c.head.Left = rollout{}
+			t.replan(func() { t.input.previous = Parameters{} })
 		case <-beat:
 			c.save()
 		case <-changed:
@@ -271,7 +271,7 @@ func (c *cache) saveChanges() time.Time {
 
 // save appends the changed nodes to the journal, or rewrites it with all nodes.
 func (c *cache) save() {
-	all := c.spare <= 0
+	all := c.spareBytes <= 0
 	nodes, complete := c.takeUnsaved(all)
 	if nodes == nil {
 		return
@@ -287,17 +287,17 @@ func (c *cache) save() {
 	case err != nil:
 	case all:
 		err = startJournal(c.Path, line)
-		c.spare = len(line) + spareLength
+		c.spareBytes = len(line) + spareLength
 	case appendJournal(c.Path, line) == nil:
-		c.spare -= len(line)
+		c.spareBytes -= len(line)
 	default: // the file was removed or ends in a torn line, so rewrite it
-		c.spare = 0
+		c.spareBytes = 0
 		c.save()
 		return
 	}
 
 	if err != nil {
-		c.spare = 0
+		c.spareBytes = 0
 		err = fmt.Errorf("store topology in %s: %w; a start without the source will lack the latest nodes",
 			c.Path, stripPath(err))
 	}

@@ -6,7 +6,8 @@ import (
 	"slices"
 )
 
-// A claimIndex has the candidates for each key, the oldest first.
+// A claimIndex lists the candidates that claim each key, the oldest first. A claim is a value that a node wants for
+// itself: its name, its MAC address, an IP or a Pod CIDR.
 type claimIndex[K comparable] map[K][]*candidate
 
 // set adds or removes a candidate.
@@ -62,7 +63,7 @@ func (s *claims) addLengths(c *candidate) {
 				continue
 			}
 			for _, other := range list {
-				s.inside.set(netip.PrefixFrom(p.Addr(), bits).Masked(), other, true)
+				s.inside.set(netip.PrefixFrom(p.Addr(), bits).Masked(), other, true) // add
 			}
 		}
 	}

@@ -24,12 +24,12 @@ func newCurrent() *current {
 }
 
 // get returns the topology, with or without its peers.
-func (c *current) get(peers bool) (Topology, bool) {
+func (c *current) get(withPeers bool) (Topology, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	t := c.summary
-	if !peers {
+	if !withPeers {
 		return t, c.known
 	}
 
@@ -74,6 +74,8 @@ func (c *current) apply(results []result, own string) (d difference) {
 	return d
 }
 
+// setPeer stores or deletes the peer of a result, and records any difference in change. A modified peer is listed as
+// both removed and added.
 func (c *current) setPeer(r result, change *Change) {
 	old := c.peers[r.name]
 	if samePeer(old, r.peer) {

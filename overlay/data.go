@@ -11,7 +11,7 @@ import (
 
 // The limits of [Node].Data. Each node stores the data of all nodes.
 const (
-	mostValues   = 16
+	maxValues    = 16
 	longestKey   = 63 // the limit for an annotation name in Kubernetes
 	longestValue = 1024
 )
@@ -40,8 +40,8 @@ func checkData(data map[string]string) (valid map[string]string, key, reason str
 
 	for _, k := range slices.Sorted(maps.Keys(data)) {
 		fault := checkValue(k, data[k])
-		if fault == "" && len(valid) == mostValues {
-			fault = fmt.Sprintf("the node has %d values; publish up to %d", len(data), mostValues)
+		if fault == "" && len(valid) == maxValues {
+			fault = fmt.Sprintf("the node has %d values; publish up to %d", len(data), maxValues)
 		}
 		switch {
 		case fault == "" && valid == nil:
@@ -68,7 +68,7 @@ func withinLimits(data map[string]string) bool {
 			return false
 		}
 	}
-	return len(data) <= mostValues
+	return len(data) <= maxValues
 }
 
 // checkValue returns the reason why a key or its value is invalid, or "".

@@ -7,11 +7,11 @@ import (
 
 // A planInput has the inputs of a plan besides the nodes.
 type planInput struct {
-	local  Local
-	policy Policy
-	roll   roll
-	left   Parameters // this node's previous parameters, which other nodes may still assume
-	sender sender     // the last of this node's IPs that was seen on the host
+	local    Local
+	policy   Policy
+	rollout  rollout    // of this node's tunnel parameters
+	previous Parameters // this node's previous parameters, which other nodes may still assume
+	sender   sender     // the last of this node's IPs that was seen on the host
 }
 
 // hostSide applies this host's addresses and routes to the verdicts, which are otherwise the same on all hosts.
@@ -72,9 +72,9 @@ func (h *hostSide) resolve(c *candidate) verdict {
 		h.checkPodCIDRs(&v)
 	}
 
-	v.Tunnel = v.Tunnel.or(h.roll.assume(*c.node))
+	v.Tunnel = v.Tunnel.or(h.rollout.assume(*c.node))
 	if v.Name == h.local.NodeName {
-		v.Tunnel = v.Tunnel.or(h.left)
+		v.Tunnel = v.Tunnel.or(h.previous)
 	}
 	return v
 }

@@ -28,11 +28,12 @@ type page struct {
 	Time    time.Time               `json:"time"` // when the nodes were last up to date
 	Tunnel  Parameters              `json:"tunnel,omitzero"`
 	Bare    bool                    `json:"bare,omitempty"` // Tunnel has a port, and is known not to have a VNI
-	Roll    roll                    `json:"roll,omitzero"`
-	Left    roll                    `json:"left,omitzero"`   // the last change of Tunnel, also a rollback
+	Roll    rollout                 `json:"roll,omitzero"`
+	Left    rollout                 `json:"left,omitzero"`   // the last change of Tunnel, also a rollback
 	Nodes   map[string][]storedNode `json:"nodes,omitempty"` // by name; null: deleted
 }
 
+// A storedNode is the JSON form of a [Node] in the journal.
 type storedNode struct {
 	Name      string    `json:"-"`
 	UID       string    `json:"uid"`

@@ -68,7 +68,7 @@ func (m MAC) HardwareAddr() net.HardwareAddr { return net.HardwareAddr(m[:]) }
 func TunnelMAC(uid string) MAC {
 	sum := sha256.Sum256([]byte("cnikit tunnel mac\x00" + uid))
 	m := MAC(sum[:6])
-	m[0] = m[0]&^0x01 | 0x02
+	m[0] = m[0]&^0x01 | 0x02 // unicast, locally administered
 	return m
 }
 

@@ -91,7 +91,7 @@ func (s *nodeIndex) endMoves(local Local, policy AddressPolicy, hostChanged bool
 		has := func(n Node) bool {
 			return local.has(policy.primaryIP(n)) || slices.ContainsFunc(policy.privateIPs(n, nil), local.has)
 		}
-		s.endMove(local.NodeName, policy, func(last, now Node) bool { return has(now) && !has(last) })
+		s.endMove(local.NodeName, policy, func(last, next Node) bool { return has(next) && !has(last) })
 	}
 
 	own := policy.primaryIP(s.records[local.NodeName].full)
@@ -103,14 +103,14 @@ func (s *nodeIndex) endMoves(local Local, policy AddressPolicy, hostChanged bool
 	if ownChanged || hostChanged {
 		names = maps.Keys(s.records)
 	}
-	changedFamily := func(last, now Node) bool { return policy.primaryIP(last).Is4() != policy.primaryIP(now).Is4() }
+	changedFamily := func(last, next Node) bool { return policy.primaryIP(last).Is4() != policy.primaryIP(next).Is4() }
 	for _, name := range slices.Collect(names) {
 		s.endMove(name, policy, changedFamily)
 	}
 }
 
 // endMove forgets the earlier addresses of a node, if the source has a usable one and the node has moved there.
-func (s *nodeIndex) endMove(name string, policy AddressPolicy, moved func(last, now Node) bool) {
+func (s *nodeIndex) endMove(name string, policy AddressPolicy, moved func(last, next Node) bool) {
 	r := s.records[name]
 	if !r.hasGaps() {
 		return
@@ -213,9 +213,9 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 
 	// Losing the preferred family is a gap too. A network leaves a family by changing the policy, or as described at
 	// [nodeIndex.endMoves].
-	now, last := policy.primaryIP(n), policy.primaryIP(before)
-	lostAddress := last.IsValid() && !now.IsValid()
-	lostPreferredFamily := policy.prefers(last) && !policy.prefers(now)
+	next, last := policy.primaryIP(n), policy.primaryIP(before)
+	lostAddress := last.IsValid() && !next.IsValid()
+	lostPreferredFamily := policy.prefers(last) && !policy.prefers(next)
 	if lostAddress || lostPreferredFamily {
 		n.takeAddresses(before)
 	}
@@ -224,20 +224,20 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 	return n
 }
 
-// completePodCIDRs returns the Pod CIDRs of now, and the earlier Pod CIDRs of a family that is missing in now.
-// It adds earlier ones only if now is empty or has an invalid entry: a list of valid Pod CIDRs is complete.
-func completePodCIDRs(now, before []string) []string {
+// completePodCIDRs returns the Pod CIDRs of latest, and the earlier Pod CIDRs of a family that is missing in latest.
+// It adds earlier ones only if latest is empty or has an invalid entry: a list of valid Pod CIDRs is complete.
+func completePodCIDRs(latest, before []string) []string {
 	var usable, kept []string
 	hasFamily := map[bool]bool{} // keyed by Is4
 	ranges := reservedRanges()
-	for _, s := range now {
+	for _, s := range latest {
 		if p, reason := parsePodCIDR(s, ranges); reason == "" {
 			usable = append(usable, s)
 			hasFamily[p.Addr().Is4()] = true
 		}
 	}
-	if len(now) > 0 && len(usable) == len(now) {
-		return now
+	if len(latest) > 0 && len(usable) == len(latest) {
+		return latest
 	}
 
 	for _, s := range before {
@@ -246,7 +246,7 @@ func completePodCIDRs(now, before []string) []string {
 		}
 	}
 	if len(kept) == 0 {
-		return now
+		return latest
 	}
 	return append(usable, kept...)
 }
@@ -263,8 +263,8 @@ func (r record) fillGaps(taken map[string]int, policy AddressPolicy) (n Node, ga
 	}
 
 	// free reports whether no other node has taken any of the last known values.
-	free := func(now, known []string) bool {
-		own := slices.Sorted(slices.Values(now))
+	free := func(latest, known []string) bool {
+		own := slices.Sorted(slices.Values(latest))
 		return !slices.ContainsFunc(known, func(s string) bool {
 			_, isOwn := slices.BinarySearch(own, s)
 			return taken[s] > 0 && !isOwn

@@ -19,9 +19,9 @@ type Parameters struct {
 
 // A parameter is a field of [Parameters] with its key and its range.
 type parameter struct {
-	key         string
-	value       *int
-	least, most int
+	key      string
+	value    *int
+	min, max int
 }
 
 func (p *Parameters) fields() []parameter {
@@ -59,9 +59,9 @@ func parseParameters(s string) (p Parameters, reason string) {
 		}
 
 		switch n, err := strconv.Atoi(text); {
-		case err != nil || n < fields[i].least || n > fields[i].most:
+		case err != nil || n < fields[i].min || n > fields[i].max:
 			reason = cmp.Or(reason, fmt.Sprintf("%s is not valid; write a number from %d to %d",
-				key, fields[i].least, fields[i].most))
+				key, fields[i].min, fields[i].max))
 		case *fields[i].value != 0:
 			reason = cmp.Or(reason, key+" is given twice; keep one of the two")
 		default:
@@ -71,24 +71,24 @@ func parseParameters(s string) (p Parameters, reason string) {
 	return p, reason
 }
 
-// A roll is a rollout of new tunnel parameters: this node has changed them, but others may not have yet. The zero
+// A rollout is a change of the tunnel parameters: this node has changed them, but others may not have yet. The zero
 // value means that none is in progress.
-type roll struct {
+type rollout struct {
 	From  Parameters `json:"from"`
 	Since time.Time  `json:"since"`
 }
 
-// assume returns the parameters of a node that does not advertise them. A node that was created during the roll has
+// assume returns the parameters of a node that does not advertise them. A node that was created during the rollout has
 // never had the former parameters.
-func (r roll) assume(n Node) Parameters {
+func (r rollout) assume(n Node) Parameters {
 	if n.Created.After(r.Since) {
 		return Parameters{}
 	}
 	return r.From
 }
 
-// after returns a channel that receives when the roll has lasted for d, or nil for the zero value.
-func (r roll) after(d time.Duration) <-chan time.Time {
+// after returns a channel that receives when the rollout has lasted for d, or nil for the zero value.
+func (r rollout) after(d time.Duration) <-chan time.Time {
 	if r.Since.IsZero() {
 		return nil
 	}

@@ -56,7 +56,7 @@ func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
 
 	slices.SortFunc(removed, byAge)
 	for _, c := range slices.Backward(removed) { // so that most removals truncate
-		p.claims.set(c, false)
+		p.claims.set(c, false) // remove
 	}
 
 	// Younger nodes may now get the values that a removed node held.
@@ -70,7 +70,7 @@ func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
 	slices.SortFunc(added, byAge) // so that most insertions append
 	for _, c := range added {
 		p.claims.addLengths(c)
-		p.claims.set(c, true)
+		p.claims.set(c, true) // add
 	}
 
 	p.waiting = added
@@ -131,6 +131,7 @@ func (p *planner) results(v planInput, inUse map[netip.Prefix]bool) []result {
 	return results
 }
 
+// result returns the peer that this host uses for a name, and the problems of all nodes with that name.
 func (p *planner) result(name string) result {
 	r := result{name: name}
 	namesakes := p.claims.names[name]

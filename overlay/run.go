@@ -131,6 +131,8 @@ func (a *Agent) Load(ctx context.Context) error {
 	return errors.New("load nodes: the source is down")
 }
 
+// runSourceUntil feeds the tracker from the source until enough reports true, ctx ends or the source fails. It waits
+// for the source to return.
 func (a *Agent) runSourceUntil(ctx context.Context, enough func() bool) error {
 	running, stop := context.WithCancel(ctx)
 	defer stop()

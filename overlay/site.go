@@ -59,7 +59,7 @@ func (p AddressPolicy) privateIPs(n Node, pods []netip.Prefix) (found []netip.Ad
 		if ok && a.BitLen() == main.BitLen() && (a != main || len(n.Addresses) == 0) {
 			found = append(found, a)
 		}
-		if len(found) == mostPrivate {
+		if len(found) == maxPrivate {
 			break
 		}
 	}
@@ -73,8 +73,8 @@ func (p AddressPolicy) privateIPs(n Node, pods []netip.Prefix) (found []netip.Ad
 	return found
 }
 
-// mostPrivate limits how many private IPs of a node are considered, which bounds the cost of a faulty node.
-const mostPrivate = 64
+// maxPrivate limits how many private IPs of a node are considered, which bounds the cost of a faulty node.
+const maxPrivate = 64
 
 // A sender records the IP that the local node sent from, and the addresses that the source listed for it at the time.
 type sender struct {

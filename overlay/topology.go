@@ -140,7 +140,7 @@ func admit(nodes []Node, policy AddressPolicy, mac func(uid string) MAC) []*cand
 	for _, c := range cs {
 		admitted.evaluate(c)
 		if !c.rejected {
-			admitted.set(c, true)
+			admitted.set(c, true) // add
 		}
 	}
 	return cs
@@ -291,9 +291,9 @@ func (p Problem) with(other string) Problem {
 	return p
 }
 
-// mostListed limits how many of a node's Pod CIDRs get their own problem per check, and how many values one lists.
+// maxListed limits how many of a node's Pod CIDRs get their own problem per check, and how many values one lists.
 // Each problem repeats the name of its node, so it may be a thousand times larger than its cause.
-const mostListed = 3
+const maxListed = 3
 
 // A problemList collects the problems with the Pod CIDRs of one node.
 type problemList struct {
@@ -303,7 +303,7 @@ type problemList struct {
 
 // add is like [problem] for a Pod CIDR.
 func (t *problemList) add(node, kind, cidr, other, reason string, args ...any) {
-	if len(t.listed) == mostListed {
+	if len(t.listed) == maxListed {
 		t.more++
 		return
 	}
@@ -313,17 +313,17 @@ func (t *problemList) add(node, kind, cidr, other, reason string, args ...any) {
 // problems returns the first few problems. The last of them says how many more there are.
 func (t *problemList) problems() []Problem {
 	if t.more > 0 {
-		t.listed[mostListed-1].Message += fmt.Sprintf("; %d more pod CIDRs of the node have a problem", t.more)
+		t.listed[maxListed-1].Message += fmt.Sprintf("; %d more pod CIDRs of the node have a problem", t.more)
 	}
 	return t.listed
 }
 
 // joinFew returns the first values, with commas.
 func joinFew(values []string) string {
-	if len(values) <= mostListed {
+	if len(values) <= maxListed {
 		return strings.Join(values, ", ")
 	}
-	return fmt.Sprintf("%s and %d more", strings.Join(values[:mostListed], ", "), len(values)-mostListed)
+	return fmt.Sprintf("%s and %d more", strings.Join(values[:maxListed], ", "), len(values)-maxListed)
 }
 
 // sortProblems sorts by node, kind and text, and drops duplicates.

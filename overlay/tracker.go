@@ -299,12 +299,12 @@ func (t *Tracker) staleValues(name string) []Problem {
 // deliver passes the changed peers to the backend if it can, and otherwise the topology.
 func (t *Tracker) deliver(d difference) {
 	var err error
-	now, _ := t.Summary()
+	topology, _ := t.Summary()
 	b, ok := t.backend.(IncrementalBackend)
-	incremental := ok && b.AcceptsChanges(b) && t.delivered && !d.self && now.Self != nil
+	incremental := ok && b.AcceptsChanges(b) && t.delivered && !d.self && topology.Self != nil
 	if !incremental {
-		now, _ = t.Topology()
-		err = t.backend.SetTopology(now)
+		topology, _ = t.Topology()
+		err = t.backend.SetTopology(topology)
 	} else if len(d.Removed)+len(d.Added) > 0 {
 		err = b.ChangePeers(d.Change)
 	}
@@ -318,14 +318,14 @@ func (t *Tracker) deliver(d difference) {
 // runCallbacks calls the callbacks for a new topology.
 func (t *Tracker) runCallbacks(d difference) {
 	if t.opts.OnTopology != nil {
-		now, _ := t.Topology()
-		t.opts.OnTopology(now)
+		topology, _ := t.Topology()
+		t.opts.OnTopology(topology)
 	}
 	if t.opts.OnChange != nil {
 		t.opts.OnChange(d.Change)
 	}
 	if t.opts.OnProblems != nil && d.problems {
-		now, _ := t.Summary()
-		t.opts.OnProblems(slices.Clone(now.Problems))
+		topology, _ := t.Summary()
+		t.opts.OnProblems(slices.Clone(topology.Problems))
 	}
 }

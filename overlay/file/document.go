@@ -66,11 +66,11 @@ func parse(data []byte, last ...overlay.Node) ([]overlay.Node, []*EntryError, er
 const (
 	// An entry of fewer bytes than this is a stub: it cannot have a name, a UID, a Pod CIDR and an address.
 	shortestNode = 64
-	// mostStubs limits the stubs that are delivered or reported one by one. Each takes more memory than a valid node.
-	mostStubs = 10_000
+	// maxStubs limits the stubs that are delivered or reported one by one. Each takes more memory than a valid node.
+	maxStubs = 10_000
 )
 
-// parseEntries decodes the list of nodes. Beyond mostStubs it only counts stubs, unless one names a node in last,
+// parseEntries decodes the list of nodes. Beyond maxStubs it only counts stubs, unless one names a node in last,
 // which must keep its state.
 func parseEntries(list json.RawMessage, last []overlay.Node) (nodes []overlay.Node, bad []*EntryError) {
 	var known map[string]overlay.Node
@@ -79,7 +79,7 @@ func parseEntries(list json.RawMessage, last []overlay.Node) (nodes []overlay.No
 		if len(raw) < shortestNode {
 			stubs++
 		}
-		if len(raw) < shortestNode && stubs > mostStubs {
+		if len(raw) < shortestNode && stubs > maxStubs {
 			if known == nil {
 				known = byName(last)
 			}
@@ -102,7 +102,7 @@ func parseEntries(list json.RawMessage, last []overlay.Node) (nodes []overlay.No
 
 	if skipped > 0 {
 		err := fmt.Errorf("is too short for a node, as are %d earlier entries and %d later ones, which are left out too; "+
-			"give each node name, uid, podCIDRs and addresses", mostStubs, skipped-1)
+			"give each node name, uid, podCIDRs and addresses", maxStubs, skipped-1)
 		bad = slices.Insert(bad, 0, &EntryError{Index: firstSkipped, Err: err}) // logs and status show only the first few
 	}
 	return nodes, bad

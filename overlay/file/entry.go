@@ -42,8 +42,8 @@ func (e *EntryError) Error() string {
 // Unwrap returns Err.
 func (e *EntryError) Unwrap() error { return e.Err }
 
-// mostReasons suffices for an entry with one repeated key and no valid value.
-const mostReasons = 9
+// maxReasons suffices for an entry with one repeated key and no valid value.
+const maxReasons = 9
 
 // parseEntry decodes one node, value by value, so that the error names each invalid one.
 func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
@@ -70,7 +70,7 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 		switch {
 		case !known:
 			unknown = append(unknown, m.Key)
-		case err != nil && len(wrong) < mostReasons:
+		case err != nil && len(wrong) < maxReasons:
 			wrong = append(wrong, m.Key+err.Error())
 		}
 	}
@@ -89,18 +89,19 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 	return n, &EntryError{Node: n.Name, Used: used, Err: errors.New(strings.Join(wrong, "; "))}
 }
 
+// unknownKeys returns the message for an entry's unknown JSON keys. It modifies keys, which must not be empty.
 func unknownKeys(keys []string) string {
-	const most = 5
-	for i, key := range keys[:min(len(keys), most)] {
+	const maxListed = 5
+	for i, key := range keys[:min(len(keys), maxListed)] {
 		keys[i] = strconv.Quote(document.Short(key))
 	}
 
 	others := ""
 	if len(keys) > 1 {
-		others = ", nor " + strings.Join(keys[1:min(len(keys), most)], ", ")
+		others = ", nor " + strings.Join(keys[1:min(len(keys), maxListed)], ", ")
 	}
-	if len(keys) > most {
-		others += fmt.Sprintf(" and %d more", len(keys)-most)
+	if len(keys) > maxListed {
+		others += fmt.Sprintf(" and %d more", len(keys)-maxListed)
 	}
 	return "key " + keys[0] + " is not known" + others +
 		"; use name, uid, created, podCIDRs, addresses, tunnel, data, private, site"

@@ -93,7 +93,7 @@ func TestANodeKeepsItsStateBehindManyStubs(t *testing.T) {
 	r := newReader(t)
 	r.load(t, ownEntry)
 	before, _ := r.tracker.Summary()
-	r.load(t, strings.Repeat(`{},`, mostStubs+5)+`{"name":"own"}`)
+	r.load(t, strings.Repeat(`{},`, maxStubs+5)+`{"name":"own"}`)
 	after, _ := r.tracker.Summary()
 	require.Equal(t, before.Self, after.Self)
 	require.Contains(t, after.String(), "holds until the source has one again")

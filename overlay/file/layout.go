@@ -46,16 +46,16 @@ func locateEntries(data []byte, at int, list json.RawMessage) (spans []span) {
 }
 
 // replaceNames swaps the old nodes' names for the new ones, and reports whether all names are still unique.
-func (l *layout) replaceNames(old, now []overlay.Node) bool {
+func (l *layout) replaceNames(old, updated []overlay.Node) bool {
 	for _, n := range old {
 		delete(l.names, n.Name)
 	}
 
 	others := len(l.names)
-	for _, n := range now {
+	for _, n := range updated {
 		l.names[n.Name] = struct{}{}
 	}
-	return len(l.names) == others+len(now)
+	return len(l.names) == others+len(updated)
 }
 
 // An edit replaces the entries [first:end] with nodes.

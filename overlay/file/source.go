@@ -230,12 +230,12 @@ func byName(nodes []overlay.Node) map[string]overlay.Node {
 
 // firstLines shortens a text for the log.
 func firstLines(text string) string {
-	const most = 5
-	lines := strings.SplitN(text, "\n", most+1)
-	if len(lines) <= most {
+	const maxLines = 5
+	lines := strings.SplitN(text, "\n", maxLines+1)
+	if len(lines) <= maxLines {
 		return text
 	}
-	return fmt.Sprintf("%s\nand %d more", strings.Join(lines[:most], "\n"), 1+strings.Count(lines[most], "\n"))
+	return fmt.Sprintf("%s\nand %d more", strings.Join(lines[:maxLines], "\n"), 1+strings.Count(lines[maxLines], "\n"))
 }
 
 // report passes each new error to the log and OnError, and the recovery to the log and OnGood.

@@ -276,6 +276,7 @@ func (t *table) reservePort(post ruleset.Chain, family, port int) {
 }
 
 // followRoutes adds SNAT rules for the preferred source addresses of a family's routes, which masquerading ignores.
+// The family is an index into [ruleset.Families].
 func (t *table) followRoutes(post ruleset.Chain, family int) {
 	f := ruleset.Families()[family]
 	routes := slices.DeleteFunc(slices.Clone(t.config.sources), func(r sourceRoute) bool {

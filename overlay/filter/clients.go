@@ -10,9 +10,9 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
-// mostClientRanges limits the ranges of [Config].Clients in each family, which tenants can multiply with a policy.
+// maxClientRanges limits the ranges of [Config].Clients in each family, which tenants can multiply with a policy.
 // The clients beyond it are not translated.
-const mostClientRanges = 200
+const maxClientRanges = 200
 
 // translatedTo returns the Pod CIDRs whose tunnel addresses we SNAT non-pod sources to.
 func (f *Backend) translatedTo() []netip.Prefix {
@@ -41,7 +41,7 @@ func (f *Backend) askClients() (all []nft.Range) {
 		if len(answer) == 0 {
 			return nil
 		}
-		for _, ends := range answer[:min(len(answer), mostClientRanges)] {
+		for _, ends := range answer[:min(len(answer), maxClientRanges)] {
 			all = append(all, nft.Range{First: ends[0], Last: ends[1]})
 		}
 	}
@@ -51,8 +51,8 @@ func (f *Backend) askClients() (all []nft.Range) {
 // pollClients follows [Config].Clients until ctx ends.
 func (f *Backend) pollClients(ctx context.Context) error {
 	for wait.Tick(ctx, tick/4) {
-		if now := f.askClients(); !slices.Equal(now, f.clients()) {
-			f.limitedClients.Store(&now)
+		if latest := f.askClients(); !slices.Equal(latest, f.clients()) {
+			f.limitedClients.Store(&latest)
 			f.wantRules()
 			f.flows.schedule() // the kernel may have these ranges already, from an agent that stopped before its purge
 		}

@@ -70,7 +70,7 @@ func (t *table) clients() (all []nft.Range, err error) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, decodeRanges(elements, true)...)
+		all = append(all, decodeRanges(elements, true)...) // an interval set
 	}
 	return nft.Merge(all), nil
 }

@@ -12,26 +12,35 @@ import (
 
 // cluster tracks the nodes for the work that happens outside reconcile rounds.
 type cluster struct {
-	mu     sync.Mutex
-	self   *overlay.Peer
-	peers  map[string]overlay.Peer // by name
-	users  map[netip.Addr]int      // number of peers with an address: nodes behind NAT may share one
-	sorted *sortedPeers            // nil after a large change
-	last   *nodes                  // nil after a change
+	mu       sync.Mutex
+	self     *overlay.Peer
+	peers    map[string]overlay.Peer // by name
+	users    map[netip.Addr]int      // number of peers with an address: nodes behind NAT may share one
+	sorted   *sortedPeers            // nil after a large change
+	snapshot *nodes                  // cached result of [cluster.nodes]; nil after a change
 }
 
 // nodes is an immutable snapshot of the cluster.
 type nodes struct {
 	self     overlay.Peer
-	tunneled []netip.Addr      // the addresses of the peers behind the tunnel, sorted
-	inSite   []netip.Addr      // those of them that are in this node's site
-	podCIDRs []netip.Prefix    // of all nodes, sorted
-	samples  [2][]overlay.Peer // a few peers behind the tunnel at index 0, and a few direct ones at index 1
+	tunneled []netip.Addr   // the addresses of the peers behind the tunnel, sorted
+	inSite   []netip.Addr   // the subset of tunneled that is in this node's site, and so reached at private IPs
+	podCIDRs []netip.Prefix // of all nodes, sorted
+
+	// samples has a few peers for each path. The checks of the host's routes and firewall use them in place of all
+	// peers, so that they stay cheap in a large cluster.
+	samples [2][]overlay.Peer
 }
 
+// A path is the way in which pod traffic reaches a peer. These constants index the arrays that are split by path.
 const (
-	mostSamples = 8  // peers of each path that stand for all
-	mostAmended = 64 // peers in a change, above which sorting again is cheaper
+	tunnelPath = 0
+	directPath = 1
+)
+
+const (
+	maxSamples = 8  // peers of each path that stand for all
+	maxAmended = 64 // peers in a change, above which sorting again is cheaper
 )
 
 func (c *cluster) replace(self overlay.Peer, peers []overlay.Peer) {
@@ -39,7 +48,7 @@ func (c *cluster) replace(self overlay.Peer, peers []overlay.Peer) {
 	defer c.mu.Unlock()
 
 	c.self = &self
-	c.sorted, c.last = nil, nil
+	c.sorted, c.snapshot = nil, nil
 	c.peers = make(map[string]overlay.Peer, len(peers))
 	c.users = make(map[netip.Addr]int, len(peers))
 	for _, p := range peers {
@@ -69,11 +78,12 @@ func (c *cluster) isNode(a netip.Addr) bool {
 	return c.users[a] > 0
 }
 
+// change applies an incremental topology change, and invalidates the snapshot.
 func (c *cluster) change(change overlay.Change) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if len(change.Removed)+len(change.Added) > mostAmended {
+	if len(change.Removed)+len(change.Added) > maxAmended {
 		c.sorted = nil
 	}
 
@@ -91,7 +101,7 @@ func (c *cluster) change(change overlay.Change) {
 		c.countUsers(p, 1)
 	}
 
-	c.last = nil
+	c.snapshot = nil
 }
 
 // unlist removes a peer from the sorted lists.
@@ -101,13 +111,13 @@ func (c *cluster) unlist(name string) {
 	}
 }
 
-// nodes returns the current state, or nil before the first topology.
+// nodes returns a snapshot of the cluster, or nil before the first topology. Callers share it until the next change.
 func (c *cluster) nodes() *nodes {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if c.last != nil || c.self == nil {
-		return c.last
+	if c.snapshot != nil || c.self == nil {
+		return c.snapshot
 	}
 
 	if c.sorted == nil {
@@ -116,14 +126,16 @@ func (c *cluster) nodes() *nodes {
 
 	n := &nodes{self: *c.self, tunneled: slices.Clone(c.sorted.tunneled), podCIDRs: slices.Clone(c.sorted.podCIDRs)}
 	n.inSite = slices.Clone(c.sorted.inSite)
+
+	// Spread the samples evenly over each path's sorted peer names.
 	for path, all := range c.sorted.names {
-		count := min(len(all), mostSamples)
+		count := min(len(all), maxSamples)
 		for i := range count {
 			n.samples[path] = append(n.samples[path], c.peers[all[i*len(all)/count]])
 		}
 	}
 
-	c.last = n
+	c.snapshot = n
 	return n
 }
 
@@ -131,7 +143,7 @@ func (c *cluster) nodes() *nodes {
 // one changed peer.
 type sortedPeers struct {
 	underlayBits int         // length of this node's address, which identifies its family
-	names        [2][]string // of peers behind the tunnel, and of direct ones
+	names        [2][]string // peer names, by path
 	tunneled     []netip.Addr
 	inSite       []netip.Addr
 	podCIDRs     []netip.Prefix
@@ -143,8 +155,8 @@ func sortPeers(self overlay.Peer, peers map[string]overlay.Peer) *sortedPeers {
 		s.edit(p, appendUnsorted)
 	}
 
-	slices.Sort(s.names[0])
-	slices.Sort(s.names[1])
+	slices.Sort(s.names[tunnelPath])
+	slices.Sort(s.names[directPath])
 	slices.SortFunc(s.tunneled, netip.Addr.Compare)
 	slices.SortFunc(s.inSite, netip.Addr.Compare)
 	slices.SortFunc(s.podCIDRs, comparePrefixes)
@@ -160,9 +172,9 @@ func (s *sortedPeers) edit(p overlay.Peer, op listOp) {
 	switch {
 	case p.Underlay.BitLen() != s.underlayBits || !p.Underlay.IsValid(): // only dials out, or is invalid
 	case p.Path == overlay.Direct:
-		s.names[1] = editList(s.names[1], p.Name, op, strings.Compare)
+		s.names[directPath] = editList(s.names[directPath], p.Name, op, strings.Compare)
 	default:
-		s.names[0] = editList(s.names[0], p.Name, op, strings.Compare)
+		s.names[tunnelPath] = editList(s.names[tunnelPath], p.Name, op, strings.Compare)
 		s.tunneled = editList(s.tunneled, p.Underlay, op, netip.Addr.Compare)
 		if p.Private {
 			s.inSite = editList(s.inSite, p.Underlay, op, netip.Addr.Compare)
@@ -174,6 +186,7 @@ func comparePrefixes(a, b netip.Prefix) int {
 	return cmp.Or(a.Addr().Compare(b.Addr()), a.Bits()-b.Bits())
 }
 
+// A listOp selects what [editList] does with a value.
 type listOp int
 
 const (

@@ -123,19 +123,19 @@ type Backend struct {
 	tunnels *tunnels.Set
 	members opaque.Table[member, struct{}]
 	rules   opaque.Table[string, layout]
-	forward opaque.Table[string, admission]
+	forward opaque.Table[string, forwardState]
 
-	described overlay.Packets // for a backend without a description
-	tracking  Tracking
-	trackedBy string // the reason for TrackAlways
-	accepts   bool   // Config.AcceptForward
-	cluster   cluster
-	firewall  firewall.Firewall
-	host      hostWatch
-	admitted  admissions
-	inspector inspector
-	flows     flows
-	lacksFIB  func() bool // runs once, because a trial delays the commits of other programs
+	described    overlay.Packets // for a backend without a description
+	tracking     Tracking
+	trackedBy    string // the reason for TrackAlways
+	accepts      bool   // Config.AcceptForward
+	cluster      cluster
+	firewall     firewall.Firewall
+	host         hostWatch
+	forwardCheck forwardCheck
+	inspector    inspector
+	flows        flows
+	lacksFIB     func() bool // runs once, because a trial delays the commits of other programs
 
 	translates     bool                             // SNAT non-pod sources to the tunnel address
 	clientsOf      func(netip.Addr) [][2]netip.Addr // Config.Clients
@@ -202,7 +202,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f.flows = flows{woken: make(chan struct{}, 1), joined: map[netip.Addr]bool{}}
 	f.tunnels = tunnels.NewSet(tunnels.ID{Port: t.Port, VNI: t.VNI}, 2*c.Linger)
 
-	store := &members{f: f}
+	store := &members{backend: f}
 	f.members = reconcile.NewTable(tunnels.FilterAddresses, store, reconcile.TableOptions[member, struct{}]{
 		Batch: store.write, Equal: func(_, _ struct{}) bool { return true },
 		DeleteFloor: -1, Format: func(m member, _ struct{}) string { return m.String() },
@@ -220,7 +220,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 		},
 	})
 	f.forward = reconcile.NewTable("filter forward", forward{f},
-		reconcile.TableOptions[string, admission]{Equal: admission.equal, Format: formatAdmission})
+		reconcile.TableOptions[string, forwardState]{Equal: forwardState.equal, Format: formatForward})
 	return f, nil
 }
 
@@ -280,13 +280,14 @@ func (f *Backend) setNodes(t overlay.Topology) {
 
 	f.cluster.replace(*self, t.Peers)
 	f.members.Replace(want)
-	f.forward.Replace(map[string]admission{forwardKey: f.admission()})
+	f.forward.Replace(map[string]forwardState{forwardKey: f.desiredForward()})
 	f.blocks.Store(&usual)
 	f.tunnels.Replace(*self, t.Peers)
 	f.wantRules()
 }
 
-// blocks has the usual prefix length of Pod CIDRs for IPv4 and IPv6, which is the length on this node.
+// blocks has the usual prefix length of Pod CIDRs for IPv4 and IPv6, which is the length on this node. A Pod CIDR of
+// that length is called a block.
 type blocks [2]int
 
 // of returns the entry for the family of cidr.

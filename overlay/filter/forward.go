@@ -13,21 +13,21 @@ import (
 )
 
 // forward is the store of the rules of [Config].AcceptForward, which are one key.
-type forward struct{ f *Backend }
+type forward struct{ backend *Backend }
 
 const forwardKey = "forward chains with the policy drop"
 
-// An admission is the desired or observed state of the AcceptForward rules.
-type admission struct {
+// A forwardState is the desired or observed state of the AcceptForward rules.
+type forwardState struct {
 	podCIDRs []netip.Prefix
 	differs  bool
 }
 
-func (a admission) equal(o admission) bool {
+func (a forwardState) equal(o forwardState) bool {
 	return a.differs == o.differs && slices.Equal(a.podCIDRs, o.podCIDRs)
 }
 
-func formatAdmission(key string, a admission) string {
+func formatForward(key string, a forwardState) string {
 	switch {
 	case a.differs:
 		return key + " have other rules"
@@ -37,37 +37,37 @@ func formatAdmission(key string, a admission) string {
 	return fmt.Sprintf("%s accept %v", key, a.podCIDRs)
 }
 
-// admission returns the desired state.
-func (f *Backend) admission() admission {
+// desiredForward returns the desired state.
+func (f *Backend) desiredForward() forwardState {
 	if self := f.self.Load(); self != nil && f.accepts {
-		return admission{podCIDRs: self.PodCIDRs}
+		return forwardState{podCIDRs: self.PodCIDRs}
 	}
-	return admission{}
+	return forwardState{}
 }
 
-// admissions has the last observation of the AcceptForward rules.
-type admissions struct {
-	mu    sync.Mutex
-	cache firewall.Cache
-	right bool      // the kernel had the desired rules
-	due   time.Time // of the next check between rounds
+// forwardCheck has the last observation of the AcceptForward rules.
+type forwardCheck struct {
+	mu     sync.Mutex
+	cache  firewall.Cache
+	inSync bool      // the kernel had the desired rules
+	due    time.Time // of the next check between rounds
 }
 
 // Observe implements [reconcile.Store].
-func (s forward) Observe(context.Context) (map[string]admission, error) {
-	a := &s.f.admitted
+func (s forward) Observe(context.Context) (map[string]forwardState, error) {
+	a := &s.backend.forwardCheck
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	have := s.f.admission()
-	right, err := s.f.admits(have)
-	a.right, have.differs = right, !right
-	return map[string]admission{forwardKey: have}, err
+	have := s.backend.desiredForward()
+	right, err := s.backend.admits(have)
+	a.inSync, have.differs = right, !right
+	return map[string]forwardState{forwardKey: have}, err
 }
 
 // admits reports whether the kernel's rules match want. The caller holds f.admitted.mu.
-func (f *Backend) admits(want admission) (right bool, err error) {
-	a := &f.admitted
+func (f *Backend) admits(want forwardState) (right bool, err error) {
+	a := &f.forwardCheck
 	err = f.inNetNS(func() (err error) {
 		right, err = f.firewall.Admits(&a.cache, f.config.shortName(), want.podCIDRs)
 		return err
@@ -80,48 +80,50 @@ func (f *Backend) admits(want admission) (right bool, err error) {
 
 // admissionLost reports whether the rules were correct and no longer are. The engine retries a failed repair itself.
 func (f *Backend) admissionLost() bool {
-	a := &f.admitted
+	a := &f.forwardCheck
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
 	if time.Now().Before(a.due) {
 		return false
 	}
-	right, err := f.admits(f.admission())
+	right, err := f.admits(f.desiredForward())
 	if err != nil {
 		return false
 	}
 
-	lost := a.right && !right
-	a.right = right
+	lost := a.inSync && !right
+	a.inSync = right
 	return lost
 }
 
-// admissionPending reports whether rules are wanted that the chains do not have yet.
-func (f *Backend) admissionPending() bool {
+// forwardPending reports whether rules are wanted that the chains do not have yet.
+func (f *Backend) forwardPending() bool {
 	if !f.accepts {
 		return false
 	}
 
-	f.admitted.mu.Lock()
-	defer f.admitted.mu.Unlock()
-	right, _ := f.admits(f.admission())
+	f.forwardCheck.mu.Lock()
+	defer f.forwardCheck.mu.Unlock()
+	right, _ := f.admits(f.desiredForward())
 	return !right
 }
 
 // Apply implements [reconcile.Store].
-func (s forward) Apply(_ context.Context, _ string, want admission, _ *admission) error {
-	a := &s.f.admitted
+func (s forward) Apply(_ context.Context, _ string, want forwardState, _ *forwardState) error {
+	a := &s.backend.forwardCheck
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	err := s.f.writeForwardRules(want.podCIDRs)
-	a.right = err == nil
+	err := s.backend.writeForwardRules(want.podCIDRs)
+	a.inSync = err == nil
 	return err
 }
 
 // Delete implements [reconcile.Store].
-func (s forward) Delete(context.Context, string, admission) error { return s.f.writeForwardRules(nil) }
+func (s forward) Delete(context.Context, string, forwardState) error {
+	return s.backend.writeForwardRules(nil)
+}
 
 // writeForwardRules makes the forward chains accept the Pod CIDRs. Without any, it removes the network's rules.
 func (f *Backend) writeForwardRules(podCIDRs []netip.Prefix) error {

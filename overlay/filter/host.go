@@ -124,7 +124,7 @@ func (f *Backend) checkHost() bool {
 // and a strict rp_filter on the uplink drops them.
 func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
 	strict := func(p overlay.Peer) bool { return r.hasStrictRPFilter(r.to(p.Underlay).link) }
-	if f.translates || f.tunnel.device == "" || !slices.ContainsFunc(n.samples[0], strict) {
+	if f.translates || f.tunnel.device == "" || !slices.ContainsFunc(n.samples[tunnelPath], strict) {
 		return netip.Addr{}
 	}
 	return n.self.Address(netip.IPv4Unspecified())
@@ -133,7 +133,7 @@ func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
 // refreshSources returns the source routes. It reads all routes again after a pause that grows with their number, or at
 // once if the route to the internet has changed.
 func (h *hostWatch) refreshSources(n *nodes, r *routes, inside linkTest, before []sourceRoute) []sourceRoute {
-	exits := [2]exit{r.to(internetAddress(true)), r.to(internetAddress(false))}
+	exits := [2]exit{r.to(internetAddress(true)), r.to(internetAddress(false))} // IPv4, IPv6
 	if exits == h.exits && time.Now().Before(h.routesDue) {
 		return before
 	}
@@ -161,7 +161,7 @@ const clientPort = 40000
 
 // tunnelPackets returns the tracked packets of the tunnel from and to all peers.
 func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving firewall.Packet) {
-	t, link := f.config.tunnel, r.linkTo(n.samples[0])
+	t, link := f.config.tunnel, r.linkTo(n.samples[tunnelPath])
 	arriving = firewall.Packet{Peers: n.tunneled, UDP: true, DstPort: uint16(t.Port), Protocol: byte(t.Protocol)}
 	if t.VNI != 0 { // source port and content of other tunnels are unknown
 		arriving.SrcPort = clientPort
@@ -202,6 +202,7 @@ func (f *Backend) needsTracking(cache *firewall.Cache, n *nodes, r *routes) (arr
 		return "", "", err
 	}
 
+	// The results are in the order of the packets: in, in untracked, out and out untracked.
 	_, translated := f.requiredNAT(results[2], n, r, out.Out)
 	return statefulReason(results[0], results[1]), cmp.Or(translated, statefulReason(results[2], results[3])), nil
 }

@@ -110,7 +110,7 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 		}
 		all.tunnel = cmp.Or(all.tunnel, f.tunnel.device)
 		if all.tunnel == "" && !f.encapsulates() && f.Overhead() == 0 {
-			all.tunnel = r.linkTo(n.samples[0])
+			all.tunnel = r.linkTo(n.samples[tunnelPath])
 		}
 		for _, cidr := range n.self.PodCIDRs {
 			all.addFamily(cidr)
@@ -148,13 +148,13 @@ func (f *Backend) findObstacles(cache *firewall.Cache, all *paths) ([]Obstacle, 
 	portStart := len(all.packets)
 	all.packets = append(all.packets, f.portPackets(all.nodes, all.routes)...)
 
-	pending := f.admissionPending()
+	pending := f.forwardPending()
 	results, err := f.firewall.Evaluate(cache, all.packets)
 	if err != nil {
 		return nil, err
 	}
 
-	found := f.podObstacles(all, results[:tunnelStart], pending || f.admissionPending())
+	found := f.podObstacles(all, results[:tunnelStart], pending || f.forwardPending())
 
 	// Each tunnel protocol has four results: in, in untracked, out and out untracked.
 	for tunnel := range slices.Chunk(results[tunnelStart:portStart], 4) {
@@ -279,11 +279,11 @@ func firstPod(cidr netip.Prefix) netip.Addr { return cidr.Addr().Next().Next() }
 // addFamily adds the packets of all paths for one of this node's Pod CIDRs.
 func (p *paths) addFamily(own netip.Prefix) {
 	pod := firstPod(own)
-	if len(p.samples[0])+len(p.samples[1]) == 0 { // the rules must be ready for the first peer
+	if len(p.samples[tunnelPath])+len(p.samples[directPath]) == 0 { // the rules must be ready for the first peer
 		p.addPeers(own, p.tunnel, []overlay.Peer{{PodCIDRs: []netip.Prefix{own}}})
 	}
-	p.addPeers(own, p.tunnel, p.samples[0])
-	p.addPeers(own, p.routes.linkTo(p.samples[1]), p.samples[1])
+	p.addPeers(own, p.tunnel, p.samples[tunnelPath])
+	p.addPeers(own, p.routes.linkTo(p.samples[directPath]), p.samples[directPath])
 
 	if p.routes.filtersBridge(p.pods, pod.Is4()) {
 		p.addBetweenPods("between the pods of this node",

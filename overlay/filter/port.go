@@ -30,8 +30,8 @@ func (f *Backend) portPackets(n *nodes, r *routes) (pairs []firewall.Packet) {
 		pairs = append(pairs, translatable(in, in.DstPort), translatable(in, clientPort+1))
 	}
 
-	if len(in.Peers) == 0 && len(n.samples[1]) > 0 { // the second tunnel need not use direct paths
-		in.Peers = []netip.Addr{n.samples[1][0].Underlay}
+	if len(in.Peers) == 0 && len(n.samples[directPath]) > 0 { // the second tunnel need not use direct paths
+		in.Peers = []netip.Addr{n.samples[directPath][0].Underlay}
 	}
 	if len(in.Peers) > 0 && f.tunnel.secondPort != 0 {
 		in.SrcPort, in.Protocol = 0, 0

@@ -38,27 +38,27 @@ type route struct {
 
 // These limit the routes in memory, and the rules for them. Beyond the limits, packets are masqueraded.
 const (
-	mostRoutes  = 20_000
-	mostSources = 32
+	maxRoutes  = 20_000
+	maxSources = 32
 )
 
 // sourceRoutes returns a short list of rules that select the same source addresses as the routes.
 func sourceRoutes(all []route) (rules []sourceRoute) {
-	type side struct {
+	type linkFamily struct {
 		link string
-		bits int
+		bits int // address length: 32 or 128
 	}
-	sides := map[side][]route{}
+	groups := map[linkFamily][]route{}
 	for _, r := range all {
-		s := side{r.Link, r.To.Addr().BitLen()}
-		sides[s] = append(sides[s], r)
+		key := linkFamily{r.Link, r.To.Addr().BitLen()}
+		groups[key] = append(groups[key], r)
 	}
 
-	order := func(a, b side) int { return cmp.Or(cmp.Compare(a.bits, b.bits), cmp.Compare(a.link, b.link)) }
-	for _, s := range slices.SortedFunc(maps.Keys(sides), order) {
-		few, ok := condenseRoutes(sides[s], mostSources-len(rules))
+	order := func(a, b linkFamily) int { return cmp.Or(cmp.Compare(a.bits, b.bits), cmp.Compare(a.link, b.link)) }
+	for _, key := range slices.SortedFunc(maps.Keys(groups), order) {
+		few, ok := condenseRoutes(groups[key], maxSources-len(rules))
 		if !ok {
-			few, _ = condenseRoutes(withUsualSource(sides[s]), mostSources-len(rules))
+			few, _ = condenseRoutes(withUsualSource(groups[key]), maxSources-len(rules))
 		}
 		rules = append(rules, few...)
 	}
@@ -66,8 +66,8 @@ func sourceRoutes(all []route) (rules []sourceRoute) {
 }
 
 // condenseRoutes omits a link's routes that have the same source as the next wider route, and returns the others,
-// narrowest first. ok is false if more than most remain.
-func condenseRoutes(all []route, most int) (rules []sourceRoute, ok bool) {
+// narrowest first. ok is false if more than limit remain.
+func condenseRoutes(all []route, limit int) (rules []sourceRoute, ok bool) {
 	slices.SortStableFunc(all, func(a, b route) int {
 		return cmp.Or(a.To.Bits()-b.To.Bits(), a.To.Addr().Compare(b.To.Addr()), cmp.Compare(a.metric, b.metric))
 	})
@@ -83,7 +83,7 @@ func condenseRoutes(all []route, most int) (rules []sourceRoute, ok bool) {
 		}
 
 		rules = slices.Insert(rules, 0, r.sourceRoute)
-		if len(rules) > most {
+		if len(rules) > limit {
 			return nil, false
 		}
 	}

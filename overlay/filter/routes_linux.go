@@ -115,7 +115,8 @@ func (r *routes) linkHas(name string, addr netip.Addr) bool {
 		slices.ContainsFunc(r.addresses(link.Attrs().Index), func(a nl.LinkAddr) bool { return a.Prefix.Addr() == addr })
 }
 
-// outward returns the routes that lead out of the cluster, and the number of all routes.
+// outward returns the routes that lead out of the cluster, and the number of all routes. It skips links on which no
+// route has a preferred source, and returns no routes if there are more than maxRoutes.
 func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err error) {
 	type hop struct {
 		route
@@ -130,7 +131,7 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 		cidr, toPods := n.podCIDR(to.Addr())
 		count++
 		inPodCIDR := toPods && cidr.Bits() <= to.Bits()
-		if k.Type != unix.RTN_UNICAST || inPodCIDR || to.Addr().IsLinkLocalUnicast() || len(hops) > mostRoutes {
+		if k.Type != unix.RTN_UNICAST || inPodCIDR || to.Addr().IsLinkLocalUnicast() || len(hops) > maxRoutes {
 			return false
 		}
 
@@ -141,7 +142,7 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 		}
 		return false // hops has all that we need from the route
 	})
-	if err != nil || len(hops) > mostRoutes {
+	if err != nil || len(hops) > maxRoutes {
 		return nil, count, err
 	}
 

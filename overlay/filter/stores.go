@@ -14,7 +14,7 @@ import (
 
 // members is the store of the addresses in the sets of the rules.
 type members struct {
-	f *Backend
+	backend *Backend
 
 	// displaced is true if a write since the last observation may have removed members that overlap new ones.
 	// Deleting such a member without reading the set could remove the endpoints of the ranges that replaced it.
@@ -23,7 +23,7 @@ type members struct {
 
 // Observe implements [reconcile.Store].
 func (s *members) Observe(context.Context) (seen map[member]struct{}, err error) {
-	err = s.f.open(layout{}, func(t *table) (err error) {
+	err = s.backend.open(layout{}, func(t *table) (err error) {
 		seen, err = t.members()
 		return err
 	})
@@ -40,7 +40,7 @@ func (s *members) write(ctx context.Context, writes []reconcile.Write[member, st
 		all[i] = w.Key
 	}
 	if !remove {
-		defer s.f.flows.afterMembers(all)
+		defer s.backend.flows.afterMembers(all)
 	}
 
 	err := s.change(all, remove)
@@ -60,13 +60,13 @@ func (s *members) write(ctx context.Context, writes []reconcile.Write[member, st
 // change adds or removes members. It reads the sets only if they are not as the engine expects.
 func (s *members) change(all []member, remove bool) error {
 	if !remove || !s.displaced {
-		err := s.f.keeper.Do(func(conn *nft.Conn) error { return changeBlindly(conn, all, remove) })
+		err := s.backend.keeper.Do(func(conn *nft.Conn) error { return changeBlindly(conn, all, remove) })
 		if err == nil {
 			return nil
 		}
 	}
 
-	return s.f.open(layout{}, func(t *table) error {
+	return s.backend.open(layout{}, func(t *table) error {
 		displaced, err := t.change(all, remove)
 		s.displaced = s.displaced || displaced
 		return err
@@ -84,9 +84,9 @@ func (s *members) Delete(_ context.Context, m member, _ struct{}) error {
 }
 
 // rules is the store of the rules, which are one key: the table.
-type rules struct{ f *Backend }
+type rules struct{ backend *Backend }
 
-// A layout is the state of the rules.
+// A layout is the desired or observed state of the rules, expressed as the inputs that they are generated from.
 type layout struct {
 	others   []tunnels.ID // the tunnels besides the configured one
 	uplinks  []string     // a set that changes without the rules; nil in a desired state leaves it as it is
@@ -115,11 +115,11 @@ func (l layout) sameRules(o layout) bool {
 
 // Observe implements [reconcile.Store].
 func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
-	s.f.firstHostCheck()
-	_ = s.f.updateUplinks(ctx) // Watch repeats it, and the kernel learns the uplinks meanwhile
+	s.backend.firstHostCheck()
+	_ = s.backend.updateUplinks(ctx) // Watch repeats it, and the kernel learns the uplinks meanwhile
 
-	have := s.f.layout()
-	err := s.f.open(have, func(t *table) (err error) {
+	have := s.backend.layout()
+	err := s.backend.open(have, func(t *table) (err error) {
 		if have.uplinks, err = t.uplinks(); err != nil {
 			return err
 		}
@@ -129,17 +129,17 @@ func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
 
 		right, err := t.InForce()
 		have.damaged = !right
-		s.f.flows.afterObservation(right)
+		s.backend.flows.afterObservation(right)
 		return err
 	})
-	return map[string]layout{s.f.config.name(): have}, err
+	return map[string]layout{s.backend.config.name(): have}, err
 }
 
 // Apply implements [reconcile.Store]. Rules with empty sets would drop the packets of all nodes, so it fails if the
 // table was removed after the last observation of the addresses. It detects that by the exempt set, which otherwise
 // always has the multicast range.
 func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) error {
-	return s.f.open(want, func(t *table) error {
+	return s.backend.open(want, func(t *table) error {
 		if filled, err := t.hasMembers(exemptGroup); !filled {
 			return cmp.Or(err, errors.New("another program has removed the addresses; the rules wait for their repair"))
 		}
@@ -153,7 +153,7 @@ func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) err
 			if err := t.setClients(want.clients); err != nil {
 				return err
 			}
-			s.f.flows.schedule()
+			s.backend.flows.schedule()
 		}
 
 		if have != nil && have.sameRules(want) { // new rules would reset the counters
@@ -162,12 +162,12 @@ func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) err
 		if err := t.Rewrite(); err != nil {
 			return err
 		}
-		s.f.flows.afterRules()
+		s.backend.flows.afterRules()
 		return nil
 	})
 }
 
 // Delete implements [reconcile.Store].
 func (s rules) Delete(context.Context, string, layout) error {
-	return s.f.keeper.Do((*nft.Conn).Remove)
+	return s.backend.keeper.Do((*nft.Conn).Remove)
 }

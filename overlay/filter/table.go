@@ -51,13 +51,13 @@ type sourceRoute struct {
 
 // These limit the set of unknown sources, which anybody can fill.
 const (
-	mostUnknownSources = 64
-	unknownSourceTime  = time.Minute
+	maxUnknownSources = 64
+	unknownSourceTime = time.Minute
 )
 
 // These limit the set of links that the kernel has recognized as uplinks.
 const (
-	mostLearned = 256
+	maxLearned  = 256
 	learnedTime = time.Minute
 )
 

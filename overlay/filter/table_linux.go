@@ -44,7 +44,7 @@ func newTable(conn *nft.Conn, c tableConfig) *table {
 		t.Sets[unknownSourcesSet+f.Name] = recentSources(f)
 	}
 	t.Sets[uplinksSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
-	t.Sets[learnedSet] = nft.Set{Type: nft.SetType{Timeout: learnedTime, Size: mostLearned}.Of(nft.InLink)}
+	t.Sets[learnedSet] = nft.Set{Type: nft.SetType{Timeout: learnedTime, Size: maxLearned}.Of(nft.InLink)}
 
 	t.layOut()
 	return t
@@ -52,7 +52,7 @@ func newTable(conn *nft.Conn, c tableConfig) *table {
 
 // recentSources returns a set to which rules add sources.
 func recentSources(f ruleset.Family) nft.Set {
-	return nft.Set{Type: nft.SetType{Timeout: unknownSourceTime, Size: mostUnknownSources}.Of(f.Source)}
+	return nft.Set{Type: nft.SetType{Timeout: unknownSourceTime, Size: maxUnknownSources}.Of(f.Source)}
 }
 
 // lacksFIB reports whether the kernel refuses rules that look up a route, as the kernel of WSL2 does.
@@ -269,7 +269,7 @@ func (t *table) recordedSources(sets string) (all []netip.Addr, err error) {
 		if err != nil {
 			return nil, err
 		}
-		for _, r := range decodeRanges(elements, false) {
+		for _, r := range decodeRanges(elements, false) { // not an interval set
 			all = append(all, r.First)
 		}
 	}

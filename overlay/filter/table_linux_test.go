@@ -50,7 +50,7 @@ func TestTableFindsItsRules(t *testing.T) {
 	require.Equal(t, []string{"eth0", "lo"}, uplinks)
 	var most []nft.Range
 	for _, a := range []netip.Addr{netip.MustParseAddr("10.0.0.0"), netip.MustParseAddr("fd00::")} {
-		for range mostClientRanges {
+		for range maxClientRanges {
 			most, a = append(most, nft.Range{First: a, Last: a}), a.Next().Next()
 		}
 	}

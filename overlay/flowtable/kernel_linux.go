@@ -218,8 +218,8 @@ func (k *kernel) poll(ctx context.Context, update func() error, drift func()) er
 		var drifted, changed bool
 		_ = k.open(func(c *nl.Conn, w *nft.Conn) error { // updateAfter logs a lasting error
 			drifted = k.wanted().table.Active && !expiresAtOnce(c)
-			now, err := k.readConstraints(c, w)
-			changed = err == nil && k.known != nil && !now.equal(*k.known)
+			current, err := k.readConstraints(c, w)
+			changed = err == nil && k.known != nil && !current.equal(*k.known)
 			return err
 		})
 

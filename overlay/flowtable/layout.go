@@ -21,6 +21,7 @@ type network struct {
 	uplinks []netip.Addr   // addresses of the links that carry pod traffic without a tunnel
 }
 
+// networkOf extracts from a topology the Pod CIDRs and the uplinks whose traffic may be offloaded.
 func networkOf(t overlay.Topology, backend overlay.Description) network {
 	n := network{own: t.Self.PodCIDRs}
 	direct := backend.Device == ""
@@ -89,6 +90,7 @@ func (h host) pauseReason() string {
 	return h.conflict
 }
 
+// A pod is the host-side link of a local pod, with the pod's IPs.
 type pod struct {
 	link
 	bridged bool

@@ -59,6 +59,8 @@ type writer struct {
 	onError func(error)
 }
 
+// writers returns the writers of the local Node's annotations, of its NetworkUnavailable condition, and of Events.
+// Without a client configuration, each of their writes fails.
 func (s *Source) writers() []writer {
 	all := []writer{
 		{s.compare, s.writeAnnotations, "the own Node cannot be annotated", s.opts.OnAdvertiseError},

@@ -65,12 +65,13 @@ func (m *mirror) convert(n *corev1.Node) (_ *nodeEvent, wanted bool) {
 	return &nodeEvent{node, last}, true
 }
 
+// Set is called with an added or updated Node. It reports whether the sink or the writers have anything new to see.
 func (m *mirror) Set(n *nodeEvent) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
 	before := m.last[n.Name].condition
-	if !m.recordEvent(n, true) {
+	if !m.recordEvent(n, true) { // the Node exists
 		return false
 	}
 
@@ -91,6 +92,7 @@ func (m *mirror) Delete(n *nodeEvent) (changed bool) {
 		maps.DeleteFunc(m.last, func(_ string, s lastEvent) bool { return !s.exists })
 	}
 
+	// Record the deletion even for an unknown Node, so that an older event cannot bring it back.
 	if _, ok := m.nodes[n.Name]; !m.recordEvent(n, false) || !ok {
 		return false
 	}
@@ -103,14 +105,14 @@ func (m *mirror) Delete(n *nodeEvent) (changed bool) {
 
 // recordEvent stores a Node's last event, or reports false if it has a newer one already. It is called with m.mu held.
 func (m *mirror) recordEvent(n *nodeEvent, exists bool) bool {
-	now := n.last
-	now.exists = exists
-	if kubewatch.Older(now.version, m.last[n.Name].version) {
+	event := n.last
+	event.exists = exists
+	if kubewatch.Older(event.version, m.last[n.Name].version) {
 		return false
 	}
 
-	m.last[n.Name] = now
-	m.version = max(m.version, now.version)
+	m.last[n.Name] = event
+	m.version = max(m.version, event.version)
 	return true
 }
 

@@ -80,8 +80,8 @@ type Options struct {
 
 // A Source delivers the Nodes of a cluster.
 type Source struct {
-	config *rest.Config // may be nil with an informer
-	server string       // for messages
+	config *rest.Config // for requests to the API server; may be nil with an informer
+	server string       // names the API server in messages, even without a config
 	opts   Options
 
 	advertised atomic.Pointer[Advertisement]
@@ -168,9 +168,14 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 	return nil
 }
 
+// watch implements Run. It mirrors the Nodes, from the program's informer or else from its own watch, and delivers
+// them to sink. Meanwhile it runs the writers, which send annotations, the Node condition and Events to the API
+// server.
 func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 	mirror := newMirror(s.opts)
 	api := &apiClient{server: s.server}
+
+	// With an informer, the watcher only provides the writers' client and detects outages.
 	var watcher *kubewatch.Watcher[*nodeEvent]
 	if s.config != nil {
 		var err error
@@ -311,6 +316,7 @@ func Config(kubeconfig string) (*rest.Config, error) {
 	return config, nil
 }
 
+// inCluster is [rest.InClusterConfig] with errors that say how to fix the pod.
 func inCluster() (*rest.Config, error) {
 	const doing = "read the ServiceAccount of the pod"
 	const mountFix = "give the pod a serviceAccountName and leave automountServiceAccountToken on, or name a kubeconfig"

@@ -63,6 +63,7 @@ func Func(name, help string, read func(Add), labels ...string) Collector {
 	return f
 }
 
+// A family collects one Prometheus metric family, whose samples are read at each scrape.
 type family struct {
 	desc *prometheus.Desc
 	kind prometheus.ValueType
@@ -71,6 +72,7 @@ type family struct {
 
 func (f *family) Describe(to chan<- *prometheus.Desc) { to <- f.desc }
 
+// Collect implements [prometheus.Collector]. It quotes label values that are not UTF-8, which Prometheus rejects.
 func (f *family) Collect(to chan<- prometheus.Metric) {
 	f.read(func(value float64, labels ...string) {
 		valid := make([]string, len(labels))

@@ -104,8 +104,8 @@ func (t *Topology) addPeers(add Add) {
 	}
 }
 
-// mostKinds limits the number of problem series, even if a backend puts node names into its kinds.
-const mostKinds = 64
+// maxKinds limits the number of problem series, even if a backend puts node names into its kinds.
+const maxKinds = 64
 
 // addProblems includes the kinds without a problem, so that graphs show zero and not a gap. A kind of a backend is
 // included from its first problem on.
@@ -116,6 +116,8 @@ func (t *Topology) addProblems(add Add) {
 	}
 }
 
+// countProblems counts the problems by kind. A kind that was seen before stays at 0, so that its series doesn't
+// vanish. Kinds beyond maxKinds count as "other".
 func (t *Topology) countProblems(problems []overlay.Problem) map[string]float64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -124,7 +126,7 @@ func (t *Topology) countProblems(problems []overlay.Problem) map[string]float64 
 	for _, p := range problems {
 		kind := p.Kind
 		_, known := counts[kind]
-		overLimit := !known && len(counts) >= mostKinds
+		overLimit := !known && len(counts) >= maxKinds
 		if kind == "" || overLimit {
 			kind = "other"
 		}

@@ -63,6 +63,7 @@ func runBackendRules(t *testing.T, o BackendOptions, fresh func(*testing.T, Host
 	}
 }
 
+// run checks the rule on a new network, and then verifies each agent that still runs.
 func (r backendRule) run(e caseEnv, o BackendOptions, fresh func(Host) overlay.Backend) {
 	families := slices.DeleteFunc([]family{ipv4, ipv6}, func(f family) bool {
 		return (r.only != 0 && f != r.only) || (o.OnlyIPv4 && f != ipv4)

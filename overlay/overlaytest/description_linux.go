@@ -40,6 +40,8 @@ func checkTargets(w *network) {
 	}
 }
 
+// checkDevice checks that the described device exists, is of the described kind, and carries the packets to a peer's
+// pods. Without a device, the uplink must carry them.
 func checkDevice(w *network, a, b *node, d overlay.Description) {
 	name := d.Device
 	if name == "" {

@@ -52,8 +52,8 @@ func (o objects) since(old objects) objects {
 	}
 }
 
-func added[T any](old, now []T, key func(T) string) []T {
-	return slices.DeleteFunc(now, func(n T) bool {
+func added[T any](old, current []T, key func(T) string) []T {
+	return slices.DeleteFunc(current, func(n T) bool {
 		return slices.ContainsFunc(old, func(o T) bool { return key(o) == key(n) })
 	})
 }

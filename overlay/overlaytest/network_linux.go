@@ -17,17 +17,17 @@ import (
 // A network is the fixture of one case: nodes on one link, and the list that their source would deliver.
 type network struct {
 	caseEnv
-	fresh    func(Host) overlay.Backend
-	families []family // of nodes and pods; the first one carries a tunnel
-	underlay *cnitest.Underlay
-	created  int
-	listed   []*node
+	newBackend func(Host) overlay.Backend
+	families   []family // of nodes and pods; the first one carries a tunnel
+	underlay   *cnitest.Underlay
+	created    int     // number of nodes so far, for numbering the next one
+	listed     []*node // the nodes that have joined and not left
 }
 
 func newNetwork(e caseEnv, families []family, fresh func(Host) overlay.Backend) *network {
 	underlay, err := cnitest.NewUnderlay(newNamespace(e).ns, underlayMTU)
 	e.must(err, "build the network")
-	return &network{caseEnv: e, fresh: fresh, families: families, underlay: underlay}
+	return &network{caseEnv: e, newBackend: fresh, families: families, underlay: underlay}
 }
 
 // node returns a new node, which is not listed and does not have an agent yet.
@@ -63,7 +63,7 @@ func (w *network) leave(n *node) {
 }
 
 func (w *network) start(n *node) {
-	n.agent = newAgent(n, w.fresh)
+	n.agent = newAgent(n, w.newBackend)
 	n.agent.run()
 }
 
@@ -217,11 +217,11 @@ func parsePacket(b []byte) packet {
 }
 
 // largest returns the largest packet, or the zero value.
-func largest(packets []packet) (most packet) {
+func largest(packets []packet) (found packet) {
 	for _, p := range packets {
-		if p.size > most.size {
-			most = p
+		if p.size > found.size {
+			found = p
 		}
 	}
-	return most
+	return found
 }

@@ -33,8 +33,8 @@ const (
 	binDir  = "/opt/cni/bin"
 )
 
-// mostNodes is the limit of the address plan.
-const mostNodes = 254
+// maxNodes is the limit of the address plan.
+const maxNodes = 254
 
 // A Node is a machine for an agent that is built on package overlay/agent. It has its own network, and its own /etc,
 // /opt, /run, /sys, /var/lib and /var/log, so the agent and its plugins use their default paths. They can still read
@@ -73,8 +73,8 @@ type cluster struct {
 // The test needs Linux, and root or a user namespace; otherwise it is skipped as by [cnitest.Need].
 func Nodes(t testing.TB, count int, program string, plugins ...string) []*Node {
 	t.Helper()
-	if count < 1 || count > mostNodes {
-		t.Fatalf("count=%d: is out of range; use 1 to %d nodes", count, mostNodes)
+	if count < 1 || count > maxNodes {
+		t.Fatalf("count=%d: is out of range; use 1 to %d nodes", count, maxNodes)
 	}
 	cnitest.Need(t, "bridge", "veth")
 

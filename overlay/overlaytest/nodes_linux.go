@@ -9,6 +9,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
+// addNodes creates count dual-stack nodes on one new underlay. It does not start their agents.
 func (c *cluster) addNodes(count int, program string) {
 	c.Helper()
 	underlay, _ := rig.NewUnderlay(c, underlayMTU)

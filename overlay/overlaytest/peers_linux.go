@@ -20,6 +20,7 @@ func checkJoin(w *network) {
 	w.mustConnect(a, b, c)
 }
 
+// checkLeave checks that a departed peer leaves no kernel state behind, and that the last peer is removed, too.
 func checkLeave(w *network) {
 	a, b := w.pair()
 	before := a.steadyState()
@@ -95,6 +96,7 @@ func checkSilentPeer(w *network) {
 	w.mustConnect(a, c)
 }
 
+// checkNilSelf checks that a topology without the local node leaves the kernel state alone, also after a restart.
 func checkNilSelf(w *network) {
 	a, b := w.pair()
 	before := a.steadyState()
@@ -106,7 +108,7 @@ func checkNilSelf(w *network) {
 	w.mustConnect(a, b)
 
 	w.stop(a)
-	restarted := newAgent(a, w.fresh)
+	restarted := newAgent(a, w.newBackend)
 	restarted.deliver(absent)
 	w.must(restarted.refusal, "SetTopology without the own node")
 	restarted.mustNotPlanWrites("after a restart without the own node")

@@ -44,6 +44,8 @@ func (r *recorder) Delete(name string) {
 	r.record("Delete", func(c *call) { delete(c.nodes, name) })
 }
 
+// record logs a call of the sink, and applies change to a copy of the nodes. It then waits for the gate, with which
+// a test simulates a slow sink.
 func (r *recorder) record(method string, change func(*call)) {
 	r.mu.Lock()
 	c := call{method: method, nodes: map[string]overlay.Node{}}
@@ -90,6 +92,7 @@ func (r *recorder) differs(want []overlay.Node) error {
 	return calls[len(calls)-1].differs(want)
 }
 
+// differs returns an error unless the call has left the sink with exactly the wanted nodes.
 func (c call) differs(want []overlay.Node) error {
 	if c.duplicates {
 		return fmt.Errorf("%s has a name twice", c.method)

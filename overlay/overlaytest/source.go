@@ -56,7 +56,7 @@ func sourceRules() []sourceRule {
 type feed struct {
 	caseEnv
 	source  overlay.Source
-	origin  func([]overlay.Node)
+	origin  func([]overlay.Node) // sets the nodes in the system that the source reads
 	sink    *recorder
 	running *task
 }
@@ -300,6 +300,8 @@ func checkEnd(f *feed) {
 	f.mustEndWithContext(f.running)
 }
 
+// checkSilenceAfterEnd checks that a canceled Run waits for a sink call in progress, and makes none after it
+// returns.
 func checkSilenceAfterEnd(f *feed) {
 	release := f.stallSink()
 	f.running.cancel()

@@ -20,6 +20,7 @@ func checkWatch(w *network) {
 	w.mustEndWithContext(a.agent.watching)
 }
 
+// checkRestart checks that a restarted agent adopts correct kernel state without a single write.
 func checkRestart(w *network) {
 	a, b := w.pair()
 	w.stop(a)
@@ -28,7 +29,7 @@ func checkRestart(w *network) {
 	w.must(err, "watch the node")
 	defer monitor.Close()
 
-	a.agent = newAgent(a, w.fresh)
+	a.agent = newAgent(a, w.newBackend)
 	a.agent.mustNotPlanWrites("before the first topology")
 	a.agent.run()
 	w.settle()
@@ -69,7 +70,7 @@ func (w *network) idleNode() (*node, cnitest.State) {
 	a, b := w.node(), w.node()
 	w.join(b)
 
-	a.agent = newAgent(a, w.fresh)
+	a.agent = newAgent(a, w.newBackend)
 	bare := a.state()
 	a.agent.deliver(a.topology(append(w.list(), a.listing())))
 	return a, bare
@@ -81,6 +82,8 @@ func checkPlan(w *network) {
 	w.must(a.differs(bare), "keep the state during SetTopology and Observe")
 }
 
+// checkForeignState checks that the kernel state of other programs survives the backend's start, the removal of a
+// peer, and Cleanup.
 func checkForeignState(w *network) {
 	a, b := w.node(), w.node()
 	bare := a.state()
@@ -89,8 +92,8 @@ func checkForeignState(w *network) {
 
 	stays := func(step string) {
 		w.Helper()
-		now := a.state()
-		lost := slices.DeleteFunc(slices.Clone(foreign), func(line string) bool { return slices.Contains(now, line) })
+		current := a.state()
+		lost := slices.DeleteFunc(slices.Clone(foreign), func(line string) bool { return slices.Contains(current, line) })
 		if len(lost) > 0 {
 			w.Fatalf("%s removed or changed state of other programs:\n%v", step, lost)
 		}
@@ -167,7 +170,7 @@ func checkCleanup(w *network) {
 func checkCleanupInNewProcess(w *network) {
 	a, bare := w.installedNode()
 	a.agent.close()
-	newAgent(a, w.fresh).cleanup("Cleanup without a topology")
+	newAgent(a, w.newBackend).cleanup("Cleanup without a topology")
 	w.must(a.differs(bare), "return to the state before the backend")
 }
 
@@ -178,6 +181,6 @@ func checkCleanupOfNothing(w *network) {
 	}
 
 	a.agent.close()
-	newAgent(a, w.fresh).cleanup("Cleanup in a new process, after Cleanup")
-	newAgent(w.node(), w.fresh).cleanup("Cleanup on a fresh node")
+	newAgent(a, w.newBackend).cleanup("Cleanup in a new process, after Cleanup")
+	newAgent(w.node(), w.newBackend).cleanup("Cleanup on a fresh node")
 }

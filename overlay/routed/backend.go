@@ -207,6 +207,7 @@ func (b *backend) findings() reconcile.Findings {
 	return b.underlayFindings()
 }
 
+// SetTopology implements [overlay.Backend]. If t lacks the local node, it uses the last one that it has seen.
 func (b *backend) SetTopology(t overlay.Topology) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -216,7 +217,7 @@ func (b *backend) SetTopology(t overlay.Topology) error {
 		return nil
 	}
 
-	sysctls := hostnet.WantedSysctls(self, true)
+	sysctls := hostnet.WantedSysctls(self, true) // with IP forwarding
 	var alias string
 	if b.config.Device != nil {
 		link := b.config.Device(self)
@@ -284,6 +285,8 @@ type desired struct {
 	unusable  []overlay.Problem
 }
 
+// desiredState returns the routes, neighbors and FDB entries for the peers' Pod CIDRs. A Pod CIDR without a usable
+// next hop gets a problem instead.
 func (c Config) desiredState(self overlay.Peer, peers []overlay.Peer) desired {
 	d := desired{
 		routes: make(map[netip.Prefix]route, len(peers)), hops: make(map[netip.Prefix]hop, len(peers)),
@@ -325,6 +328,8 @@ func problem(node, kind string, cidr netip.Prefix, reason string) overlay.Proble
 	return overlay.Problem{Node: node, Kind: kind, Value: cidr.String(), Message: message}
 }
 
+// problems returns the problems from Config.Description, and one for each Pod CIDR whose gateway is unusable or
+// off-link. It also forgets off-link gateways that are no longer wanted.
 func (b *backend) problems() (all []overlay.Problem) {
 	if others := b.config.Description.Problems; others != nil {
 		all = slices.Clone(others())

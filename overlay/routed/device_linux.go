@@ -94,6 +94,8 @@ func (b *backend) deviceStore() batch.Store[string, string] {
 	return batch.Store[string, string]{Read: b.observeDevices, Write: batch.Each(b.connect, b.writeDevice)}
 }
 
+// observeDevices returns the aliases of the backend's devices, by name. It appends any drift, such as "down", so
+// that the value differs from the desired alias and the engine repairs the device.
 func (b *backend) observeDevices(context.Context) (map[string]string, error) {
 	conn, _, err := b.findDevice()
 	if err != nil {

@@ -16,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
+// kernel holds the backend's netlink connection, and the links whose events concern it.
 type kernel struct {
 	dialer           hostnet.Dialer
 	device, underlay atomic.Int64 // link indexes at the last lookup; 0: absent
@@ -40,6 +41,8 @@ func (b *backend) routeStore() batch.Store[netip.Prefix, route] {
 	return batch.Store[netip.Prefix, route]{Read: b.observeRoutes, Write: b.writeRoutes}
 }
 
+// observeRoutes returns the backend's routes in the main table, which have Config.RouteProtocol as both their
+// protocol and their metric.
 func (b *backend) observeRoutes(context.Context) (map[netip.Prefix]route, error) {
 	conn, device, err := b.findDevice()
 	if err != nil {
@@ -66,6 +69,7 @@ func (b *backend) observeRoutes(context.Context) (map[netip.Prefix]route, error)
 	return seen, hostnet.Partial(err)
 }
 
+// writeRoutes applies a batch that either removes routes or sets them. An error for one route goes into its write.
 func (b *backend) writeRoutes(_ context.Context, writes []reconcile.Write[netip.Prefix, route]) error {
 	conn, device, err := b.findDevice()
 	if err != nil {
@@ -157,6 +161,7 @@ func (b *backend) noteOffLink(r nl.Route, err error) error {
 	return err
 }
 
+// Watch implements [overlay.Backend]. It triggers the targets that each batch of netlink events may affect.
 func (b *backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	conn, err := b.connect()
 	if err != nil {

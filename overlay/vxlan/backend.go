@@ -271,6 +271,8 @@ func (b *Backend) findings() reconcile.Findings {
 	return append(b.hostFaults(), b.kernel.learnedMTUFindings()...)
 }
 
+// hostFaults returns the faults in the host's configuration, including strict rp_filters. It returns none until the
+// local node is known.
 func (b *Backend) hostFaults() reconcile.Findings {
 	b.mu.Lock()
 	known := b.self != nil

@@ -169,6 +169,8 @@ func (b *Backend) Cleanup(ctx context.Context) error {
 	return nil
 }
 
+// cleanLinks deletes the backend's devices. A device with our name and VNI but no alias may belong to another
+// program, so it is only reported.
 func (b *Backend) cleanLinks(ctx context.Context, conn netConn) error {
 	links, err := conn.Links()
 	errs := []error{err}

@@ -19,17 +19,17 @@ import (
 
 // devices is the store of the backend's VXLAN device, and of leftovers that have its
 // alias. A device that listens for a tunnel in use is not a leftover.
-type devices struct{ k *kernel }
+type devices struct{ kernel *kernel }
 
 func deviceStore(k *kernel) reconcile.Store[string, device] { return devices{k} }
 
 // Observe implements [reconcile.Store].
 func (s devices) Observe(context.Context) (map[string]device, error) {
-	conn, err := s.k.connect()
+	conn, err := s.kernel.connect()
 	if err != nil {
 		return nil, err
 	}
-	u, err := s.k.underlayIfAny(conn)
+	u, err := s.kernel.underlayIfAny(conn)
 	if err != nil {
 		return nil, err // without the underlay, the devices cannot be compared
 	}
@@ -38,52 +38,53 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return nil, err
 	}
-	if err := s.k.refreshPaths(conn, s.k.cachedLinks()); err != nil {
+	if err := s.kernel.refreshPaths(conn, s.kernel.cachedLinks()); err != nil {
 		return nil, err
 	}
 
 	on := links{parent: u.Index, offLink: u.OffLink}
 	seen := map[string]device{}
 	for _, l := range all {
-		v, ours := s.k.ours(l)
+		v, ours := s.kernel.ours(l)
 		if !ours {
 			continue
 		}
 
-		on = on.withDevice(v.Name == s.k.config.Device, v.Index, v.MTU)
-		if s.k.stillNeeded(v.Name, tunnelOf(v)) {
+		on = on.withDevice(v.Name == s.kernel.config.Device, v.Index, v.MTU)
+		if s.kernel.stillNeeded(v.Name, tunnelOf(v)) {
 			continue
 		}
 
-		d, err := s.describe(conn, v, u)
+		d, err := s.observeDevice(conn, v, u)
 		if err != nil {
 			return nil, err
 		}
 		seen[v.Name] = d
 	}
 
-	s.k.cacheLinks(on)
+	s.kernel.cacheLinks(on)
 	return seen, hostnet.Partial(err)
 }
 
-// describe converts a link to the form of the wanted device.
-func (s devices) describe(conn netConn, v *netlink.Vxlan, u hostnet.Uplink) (device, error) {
+// observeDevice converts a link to the form of the wanted device, so that the two can be compared. It reads further
+// settings from the kernel, and may update the chosen MTU; see [kernel.desiredMTU].
+func (s devices) observeDevice(conn netConn, v *netlink.Vxlan, u hostnet.Uplink) (device, error) {
 	d := device{
 		VNI: v.VxlanId, Port: v.Port, Local: inet.Addr(v.SrcAddr), MAC: macOf(v.HardwareAddr), MTU: v.MTU,
 		Learning: v.Learning,
 		Down:     v.Flags&net.FlagUp == 0,
 		NoARP:    v.RawFlags&unix.IFF_NOARP != 0,
-		Unmarked: v.Alias != s.k.config.alias(),
+		Unmarked: v.Alias != s.kernel.config.alias(),
 		Odd:      foreignSettings(v),
 	}
 
 	if u.Index == 0 { // no link has the node's address now: the present device may still work
-		d.MTU = s.k.config.MTU
-	} else if fit, err := s.k.desiredMTU(conn, u); errors.As(err, new(*FieldError)) { // Apply reports the reason
+		d.MTU = s.kernel.config.MTU
+	} else if fit, err := s.kernel.desiredMTU(conn, u); errors.As(err, new(*FieldError)) { // Apply reports the reason
 		d.Odd = strings.TrimPrefix(d.Odd+",mtu beyond the underlay", ",")
 	} else if err != nil {
 		return device{}, err
-	} else if s.k.config.MTU == 0 && v.MTU == fit {
+	} else if s.kernel.config.MTU == 0 && v.MTU == fit {
 		d.MTU = 0 // follows the underlay, as desired
 	}
 
@@ -94,7 +95,7 @@ func (s devices) describe(conn netConn, v *netlink.Vxlan, u hostnet.Uplink) (dev
 		}
 	}
 
-	if s.k.config.SkipChecksumOffload {
+	if s.kernel.config.SkipChecksumOffload {
 		on, err := conn.ChecksumOffload(v.Name)
 		if err != nil && !errors.Is(err, nl.ErrNotFound) {
 			return device{}, err
@@ -131,7 +132,7 @@ func foreignSettings(v *netlink.Vxlan) string {
 
 // Apply implements [reconcile.Store].
 func (s devices) Apply(_ context.Context, name string, want device, _ *device) error {
-	conn, err := s.k.connect()
+	conn, err := s.kernel.connect()
 	if err != nil {
 		return err
 	}
@@ -146,11 +147,11 @@ func (s devices) Apply(_ context.Context, name string, want device, _ *device) e
 // new one. It reads the device again, because a dump may have missed it and the underlay
 // address may have changed.
 func (s devices) ensure(conn netConn, name string, want device) error {
-	u, err := s.k.underlay(conn)
+	u, err := s.kernel.underlay(conn)
 	if err != nil {
 		return err
 	}
-	mtu, err := s.k.desiredMTU(conn, u)
+	mtu, err := s.kernel.desiredMTU(conn, u)
 	if err != nil {
 		return err
 	}
@@ -183,11 +184,11 @@ func (s devices) find(conn netConn, name string, u hostnet.Uplink) (*device, err
 	if err != nil {
 		return nil, err
 	}
-	v, ours := s.k.ours(l)
+	v, ours := s.kernel.ours(l)
 	if !ours {
 		return nil, nil
 	}
-	d, err := s.describe(conn, v, u)
+	d, err := s.observeDevice(conn, v, u)
 	return &d, err
 }
 
@@ -217,7 +218,7 @@ func (s devices) create(conn netConn, name string, want device, u hostnet.Uplink
 	made.Down = true
 	made.Unmarked = true
 	made.LinkLocal = true
-	made.Offloads = s.k.config.SkipChecksumOffload
+	made.Offloads = s.kernel.config.SkipChecksumOffload
 	return &made, nil
 }
 
@@ -237,7 +238,7 @@ func (s devices) removeCollidingLink(conn netConn, name string, want device, cau
 			continue
 		}
 
-		if _, ours := s.k.ours(l); ours {
+		if _, ours := s.kernel.ours(l); ours {
 			return conn.DelLink(l)
 		}
 		if sameName {
@@ -255,15 +256,15 @@ func (s devices) applySettings(conn netConn, name string, want, have device, u h
 		return err
 	}
 
-	on := s.k.cachedLinks().withDevice(name == s.k.config.Device, link.Attrs().Index, mtu)
+	on := s.kernel.cachedLinks().withDevice(name == s.kernel.config.Device, link.Attrs().Index, mtu)
 	on.parent, on.offLink = u.Index, u.OffLink
-	s.k.cacheLinks(on)
+	s.kernel.cacheLinks(on)
 
 	for _, step := range []struct {
 		needed bool
 		do     func() error
 	}{
-		{have.Unmarked, func() error { return conn.SetAlias(link, s.k.config.alias()) }},
+		{have.Unmarked, func() error { return conn.SetAlias(link, s.kernel.config.alias()) }},
 		{have.LinkLocal, func() error { return noLinkLocal(conn, link) }},
 		{have.MAC != want.MAC, func() error { return conn.SetMAC(link, want.MAC.HardwareAddr()) }},
 		{have.Local != want.Local || have.Underlay != "" || have.Learning, func() error {
@@ -303,12 +304,12 @@ func (s devices) bringUp(conn netConn, link netlink.Link, want device) error {
 
 // Delete implements [reconcile.Store].
 func (s devices) Delete(_ context.Context, name string, have device) error {
-	conn, err := s.k.connect()
+	conn, err := s.kernel.connect()
 	if err != nil {
 		return err
 	}
 
-	if s.k.stillNeeded(name, tunnels.ID{Port: have.Port, VNI: have.VNI}) { // in use again since the observation
+	if s.kernel.stillNeeded(name, tunnels.ID{Port: have.Port, VNI: have.VNI}) { // in use again since the observation
 		return nil
 	}
 	return s.remove(conn, name)
@@ -324,7 +325,7 @@ func (s devices) remove(conn netConn, name string) error {
 		return err
 	}
 
-	if _, ours := s.k.ours(l); !ours {
+	if _, ours := s.kernel.ours(l); !ours {
 		return fmt.Errorf("delete device %s: it is not ours any more", name)
 	}
 	return conn.DelLink(l)

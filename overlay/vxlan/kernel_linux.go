@@ -204,6 +204,7 @@ type netConn interface {
 
 type addressWrite = reconcile.Write[netip.Prefix, hostnet.Address]
 
+// A subscription delivers netlink events.
 type subscription interface {
 	Receive(context.Context) ([]nl.Event, error)
 	Close() error

@@ -25,16 +25,16 @@ func listenerStore(k *kernel) reconcile.Store[string, device] { return listeners
 
 // Observe implements [reconcile.Store].
 func (s listeners) Observe(context.Context) (map[string]device, error) {
-	name := s.k.listener()
+	name := s.kernel.listener()
 	if name == "" {
 		return nil, nil
 	}
 
-	conn, err := s.k.connect()
+	conn, err := s.kernel.connect()
 	if err != nil {
 		return nil, err
 	}
-	u, err := s.k.underlayIfAny(conn)
+	u, err := s.kernel.underlayIfAny(conn)
 	if err != nil {
 		return nil, err
 	}
@@ -57,12 +57,12 @@ func (s listeners) Observe(context.Context) (map[string]device, error) {
 // address returns the IPv4 tunnel address, if there is one. The listener needs it: on a link without an address, even
 // a loose rp_filter drops packets whose replies would leave through another link.
 func (s listeners) address() netip.Prefix {
-	return netip.PrefixFrom(hostnet.TunnelAddress(s.k.pods.Self(), netip.IPv4Unspecified()), 32)
+	return netip.PrefixFrom(hostnet.TunnelAddress(s.kernel.pods.Self(), netip.IPv4Unspecified()), 32)
 }
 
 // Apply implements [reconcile.Store].
 func (s listeners) Apply(_ context.Context, name string, want device, _ *device) error {
-	conn, err := s.k.connect()
+	conn, err := s.kernel.connect()
 	if err == nil {
 		err = s.ensure(conn, name, want)
 	}
@@ -104,15 +104,15 @@ func (s devices) handOver(conn netConn, want device) error {
 		return err
 	}
 
-	own := s.k.config.tunnel()
+	own := s.kernel.config.tunnel()
 	var earlier []*netlink.Vxlan
 	pending := false
 	for _, l := range all {
-		switch v, ours := s.k.ours(l); {
+		switch v, ours := s.kernel.ours(l); {
 		case ours && tunnelOf(v) != own && foreignSettings(v) == "":
 			earlier = append(earlier, v)
 			pending = true
-		case l.Attrs().Name == s.k.config.Device:
+		case l.Attrs().Name == s.kernel.config.Device:
 			return nil
 		case ours && v.Name == own.Device(): // the new device exists, but isn't renamed yet
 			pending = true
@@ -136,7 +136,7 @@ func (s devices) handOver(conn netConn, want device) error {
 	if err != nil {
 		return err
 	}
-	return rename(conn, next, s.k.config.Device)
+	return rename(conn, next, s.kernel.config.Device)
 }
 
 // rename renames a link. Kernels before 6.2 can't do that while it is up, so there it goes down for a moment.

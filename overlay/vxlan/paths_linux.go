@@ -50,10 +50,10 @@ func (t chanMutex) Unlock() { <-t }
 
 // A path has the next hops to one peer; nil: none.
 type path struct {
-	to  netip.Addr
-	now *nexthop
-	// usual equals now, except during a fault, when it keeps the previous nexthop; see [nexthop.degradesTo]. The device's
-	// MTU depends on usual, so that it doesn't follow each flap of a link or a routing daemon.
+	to      netip.Addr
+	current *nexthop
+	// usual equals current, except during a fault, when it keeps the previous nexthop; see [nexthop.degradesTo].
+	// The device's MTU depends on usual, so that it doesn't follow each flap of a link or a routing daemon.
 	usual *nexthop
 	// learned is the path MTU that a router has reported; 0: none. It is reset when it expires or the nexthop changes.
 	learned int
@@ -70,7 +70,7 @@ type nexthop struct {
 	mtu       int   // of the route; 0: none
 	isDefault bool
 
-	users, usualUsers int // references from path.now and path.usual together, and from path.usual alone
+	users, usualUsers int // references from path.current and path.usual together, and from path.usual alone
 }
 
 func (hop *nexthop) String() string { return fmt.Sprint(hop.links, hop.mtu, hop.isDefault) }
@@ -257,7 +257,7 @@ func (p *paths) forgetPeer(name string) {
 
 // lookUp asks the kernel for the route to one peer, and updates its path. It is called with p.mu held.
 func (p *paths) lookUp(conn netConn, on links, name string, to netip.Addr) error {
-	now, err := findNexthop(conn, on, p.from, to)
+	current, err := findNexthop(conn, on, p.from, to)
 	if err != nil {
 		return err
 	}
@@ -266,15 +266,15 @@ func (p *paths) lookUp(conn netConn, on links, name string, to netip.Addr) error
 	}
 
 	old, known := p.known[name]
-	if old.to == to && now.equal(old.now) && p.intact(old.usual) {
+	if old.to == to && current.equal(old.current) && p.intact(old.usual) {
 		return nil
 	}
 
-	if now, err = p.internNexthop(conn, now); err != nil {
+	if current, err = p.internNexthop(conn, current); err != nil {
 		return err
 	}
-	next := path{to: to, now: now, usual: now}
-	if old.to == to && old.usual != nil && p.intact(old.usual) && old.usual.degradesTo(now) {
+	next := path{to: to, current: current, usual: current}
+	if old.to == to && old.usual != nil && p.intact(old.usual) && old.usual.degradesTo(current) {
 		next.usual = old.usual
 	}
 
@@ -340,9 +340,9 @@ func (p *paths) set(name string, next path) {
 		delete(p.known, name)
 	}
 
-	p.addRefs(next.now, 1, 0)
+	p.addRefs(next.current, 1, 0)
 	p.addRefs(next.usual, 1, 1)
-	p.addRefs(old.now, -1, 0)
+	p.addRefs(old.current, -1, 0)
 	p.addRefs(old.usual, -1, -1)
 }
 
@@ -371,17 +371,17 @@ func (p *paths) readLinks(conn netConn) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	now, changed := map[int]hostnet.Uplink{}, false
+	current, changed := map[int]hostnet.Uplink{}, false
 	for _, index := range p.linksOf(func(*nexthop) bool { return true }) {
 		l, err := hostnet.ReadUplink(conn, index, p.from)
 		if err != nil {
 			return err
 		}
-		now[index] = l
+		current[index] = l
 		changed = changed || l != p.uplinks[index]
 	}
 
-	p.uplinks = now
+	p.uplinks = current
 	if changed {
 		p.changed = true
 		p.invalidateAll()
@@ -492,5 +492,5 @@ func (p *paths) mtuTo(name string) int {
 
 // pathMTU returns the MTU of a path, 0 if it is unknown. It is called with p.mu held.
 func (p *paths) pathMTU(of path) int {
-	return hostnet.LesserMTU(p.narrowest(of.now, of.usual), of.learned)
+	return hostnet.LesserMTU(p.narrowest(of.current, of.usual), of.learned)
 }

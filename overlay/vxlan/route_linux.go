@@ -18,7 +18,7 @@ import (
 
 // routes is the store of the backend's routes in the main table.
 type routes struct {
-	k      *kernel
+	kernel *kernel
 	size   int        // number of routes at the last observation
 	buffer []nl.Route // reused by send
 
@@ -29,21 +29,23 @@ type routes struct {
 type routeWrite = reconcile.Write[routeKey, route]
 
 func routeStore(k *kernel) batch.Store[routeKey, route] {
-	s := &routes{k: k}
+	s := &routes{kernel: k}
 	return batch.Store[routeKey, route]{Read: s.observe, Write: s.write}
 }
 
+// observe returns the backend's routes, each with the path MTU to its peer. It also updates the list of conflicting
+// foreign routes from the same dump.
 func (s *routes) observe(context.Context) (map[routeKey]route, error) {
-	conn, err := s.k.connect()
+	conn, err := s.kernel.connect()
 	if err != nil {
 		return nil, err
 	}
 
-	on := s.k.cachedLinks()
-	if on.tunnel, on.mtu, err = s.k.device(conn); err != nil {
+	on := s.kernel.cachedLinks()
+	if on.tunnel, on.mtu, err = s.kernel.device(conn); err != nil {
 		return nil, err
 	}
-	if err := s.k.paths.lookUpPending(conn, on); err != nil {
+	if err := s.kernel.paths.lookUpPending(conn, on); err != nil {
 		return nil, err
 	}
 
@@ -64,30 +66,30 @@ func (s *routes) observe(context.Context) (map[routeKey]route, error) {
 
 	// This can't run during the dump: a route lookup may hold the paths' lock while it waits for the connection.
 	for key, have := range seen {
-		have.PathMTU = s.k.routeMTU(key.prefix(), on.mtu)
+		have.PathMTU = s.kernel.routeMTU(key.prefix(), on.mtu)
 		seen[key] = have
 	}
 
 	s.size = len(seen)
-	s.k.conflicts.Update(conn, s.k.pods, foreign, hostnet.AnyRoute)
+	s.kernel.conflicts.Update(conn, s.kernel.pods, foreign, hostnet.AnyRoute)
 	return seen, hostnet.Partial(err)
 }
 
 // scan passes the backend's routes to own, and returns the foreign routes that divert pod traffic.
 func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl.Route, err error) {
-	s.k.routesTouched.Store(false)
+	s.kernel.routesTouched.Store(false)
 	s.taken = map[routeKey]bool{}
 
 	err = hostnet.EachMainRoute(conn, func(r *nl.Route) {
 		if s.ours(r, on) {
 			own(r)
-		} else if s.k.pods.TakesLocal(r, on.parent) || s.k.pods.TakesRemote(r, Metric(r.Dst)) {
+		} else if s.kernel.pods.TakesLocal(r, on.parent) || s.kernel.pods.TakesRemote(r, Metric(r.Dst)) {
 			foreign = append(foreign, *r)
 			s.taken[keyOf(r)] = true
 		}
 	})
 	if err != nil {
-		s.k.routesTouched.Store(true)
+		s.kernel.routesTouched.Store(true)
 	}
 	return foreign, err
 }
@@ -96,7 +98,7 @@ func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl
 // of its devices or has its metric, as direct routes do. Our IPv6 metric is the kernel's default, so an IPv6 route that
 // matches only by metric must also have a gateway.
 func (s *routes) ours(r *nl.Route, on links) bool {
-	if r.Protocol != s.k.config.RouteProtocol {
+	if r.Protocol != s.kernel.config.RouteProtocol {
 		return false
 	}
 
@@ -136,11 +138,11 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 		return s.remove(writes)
 	}
 
-	conn, on, err := s.k.requireDevice()
+	conn, on, err := s.kernel.requireDevice()
 	if err != nil {
 		return err
 	}
-	if err := s.k.paths.lookUpPending(conn, on); err != nil {
+	if err := s.kernel.paths.lookUpPending(conn, on); err != nil {
 		return err
 	}
 
@@ -162,7 +164,7 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 	for _, w := range added {
 		if errors.Is(w.Err, nl.ErrExists) {
 			changed = append(changed, w)
-			s.k.routesTouched.Store(true) // so that prepareReplace finds out who owns the existing route
+			s.kernel.routesTouched.Store(true) // so that prepareReplace finds out who owns the existing route
 		}
 	}
 
@@ -174,7 +176,7 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 func (s *routes) prepareReplace(conn netConn, on links, writes []*routeWrite) []*routeWrite {
 	var err error
 	own := map[routeKey]bool{}
-	if len(writes) > 0 && (s.k.routesTouched.Load() || s.k.watchers.Load() == 0) {
+	if len(writes) > 0 && (s.kernel.routesTouched.Load() || s.kernel.watchers.Load() == 0) {
 		_, err = s.scan(conn, on, func(r *nl.Route) { own[keyOf(r)] = true })
 	}
 
@@ -199,7 +201,7 @@ func (s *routes) prepareReplace(conn netConn, on links, writes []*routeWrite) []
 func (s *routes) purge(conn netConn, key routeKey) error {
 	return conn.DelRoute(&netlink.Route{
 		Dst: inet.IPNet(key.prefix()), Priority: int(key.Metric), Tos: int(key.TOS),
-		Protocol: netlink.RouteProtocol(s.k.config.RouteProtocol), Scope: netlink.SCOPE_NOWHERE,
+		Protocol: netlink.RouteProtocol(s.kernel.config.RouteProtocol), Scope: netlink.SCOPE_NOWHERE,
 	})
 }
 
@@ -209,7 +211,7 @@ func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 	for _, w := range writes {
 		r := s.anyRoute(w.Key)
 		r.Gateway, r.Src = w.Desired.Via.Addr(), w.Desired.Src.Addr()
-		r.MTU = int(w.Desired.mtuOn(int32(on.mtu), s.k.routeMTU(r.Dst, on.mtu)))
+		r.MTU = int(w.Desired.mtuOn(int32(on.mtu), s.kernel.routeMTU(r.Dst, on.mtu)))
 		r.Link = on.parent
 		if !w.Desired.Direct {
 			r.Link, r.OnLink = on.tunnel, true
@@ -222,8 +224,9 @@ func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 	}
 }
 
+// remove deletes routes in one batch, and sends another request for each key that was observed with several routes.
 func (s *routes) remove(writes []routeWrite) error {
-	conn, err := s.k.connect()
+	conn, err := s.kernel.connect()
 	if err != nil {
 		return err
 	}
@@ -245,5 +248,5 @@ func (s *routes) remove(writes []routeWrite) error {
 
 // anyRoute matches the backend's route of this key with any gateway and link.
 func (s *routes) anyRoute(key routeKey) nl.Route {
-	return nl.Route{Dst: key.prefix(), Metric: int(key.Metric), TOS: int(key.TOS), Protocol: s.k.config.RouteProtocol}
+	return nl.Route{Dst: key.prefix(), Metric: int(key.Metric), TOS: int(key.TOS), Protocol: s.kernel.config.RouteProtocol}
 }

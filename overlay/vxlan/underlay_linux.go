@@ -97,8 +97,8 @@ func (k *kernel) followPaths(ctx context.Context, conn netConn, changed func()) 
 func (k *kernel) desiredMTU(conn netConn, u hostnet.Uplink) (int, error) {
 	self := k.pods.Self()
 	overhead := overheadOver(self.Underlay)
-	most := hostnet.InnerMTU(u.MTU, overhead)
-	if k.config.MTU > most {
+	maxMTU := hostnet.InnerMTU(u.MTU, overhead)
+	if k.config.MTU > maxMTU {
 		return 0, obstacleError(hostnet.MTUTooLarge(k.config.MTU, u.Name, u.MTU, overhead))
 	}
 	if k.config.MTU != 0 {
@@ -109,11 +109,11 @@ func (k *kernel) desiredMTU(conn netConn, u hostnet.Uplink) (int, error) {
 		return 0, err
 	}
 
-	least := minIPv4MTU
+	minMTU := minIPv4MTU
 	if hostnet.TunnelAddress(self, netip.IPv6Unspecified()).IsValid() {
-		least = hostnet.MinIPv6MTU
+		minMTU = hostnet.MinIPv6MTU
 	}
-	inner := func(outer int) int { return min(max(outer-overhead, least), most) }
+	inner := func(outer int) int { return min(max(outer-overhead, minMTU), maxMTU) }
 
 	p := k.paths
 	p.mu.Lock()
@@ -175,11 +175,11 @@ func (k *kernel) routeMTU(cidr netip.Prefix, device int) int32 {
 		return int32(device)
 	}
 
-	least := minIPv4MTU
+	minMTU := minIPv4MTU
 	if cidr.Addr().Is6() {
-		least = hostnet.MinIPv6MTU
+		minMTU = hostnet.MinIPv6MTU
 	}
-	return int32(min(device, max(outer-overheadOver(own), least)))
+	return int32(min(device, max(outer-overheadOver(own), minMTU)))
 }
 
 // uplinks returns the links that lead to the peers. It includes the link with the node's address, unless that is
@@ -223,7 +223,7 @@ func (k *kernel) underlayFindings(conn netConn) reconcile.Findings {
 		return reconcile.Findings{f}
 	}
 
-	found := hostnet.DownLinks(k.uplinks(conn, u, true)...)
+	found := hostnet.DownLinks(k.uplinks(conn, u, true)...) // ignore default routes
 
 	p := k.paths
 	p.mu.Lock()
@@ -247,7 +247,7 @@ func (k *kernel) strictFilters() []string {
 
 	var links []string
 	if u, err := k.underlay(conn); err == nil {
-		for _, l := range k.uplinks(conn, u, false) {
+		for _, l := range k.uplinks(conn, u, false) { // default routes count, too
 			links = append(links, l.Name)
 		}
 	}
@@ -304,23 +304,23 @@ func (k *kernel) pathMTUFindings() reconcile.Findings {
 		family, effect = "IPv6", "are refused with an ICMP error"
 	}
 	cause := fmt.Sprintf("%s has an %s MTU of %d and the tunnel adds %d", limit, family, outer, overhead)
-	most := outer - overhead
+	maxMTU := outer - overhead
 
 	f := reconcile.Finding{Code: codes.MTUTooLarge, Subject: link}
 	switch {
 	case outer == 0 || p.departed != "": // no path is known, or all peers have left
 		return nil
-	case self.Underlay.Is6() && podsHaveIPv6 && most < hostnet.MinIPv6MTU:
-		f.Message = fmt.Sprintf("%s, so IPv6 packets of pods above %d bytes are lost", cause, most)
+	case self.Underlay.Is6() && podsHaveIPv6 && maxMTU < hostnet.MinIPv6MTU:
+		f.Message = fmt.Sprintf("%s, so IPv6 packets of pods above %d bytes are lost", cause, maxMTU)
 		f.Fix = fmt.Sprintf("raise that MTU to %d", hostnet.MinIPv6MTU+overhead)
-	case k.config.MTU <= most:
+	case k.config.MTU <= maxMTU:
 		return nil
-	case most < hostnet.MinIPv6MTU:
-		f.Message = fmt.Sprintf("mtu=%d: %s, so packets above %d bytes %s", k.config.MTU, cause, most, effect)
+	case maxMTU < hostnet.MinIPv6MTU:
+		f.Message = fmt.Sprintf("mtu=%d: %s, so packets above %d bytes %s", k.config.MTU, cause, maxMTU, effect)
 		f.Fix = "raise that MTU, or use 0 to follow the underlay"
 	default:
 		f.Message = fmt.Sprintf("mtu=%d: %s, so larger packets %s", k.config.MTU, cause, effect)
-		f.Fix = fmt.Sprintf("use at most %d, or 0 to follow the underlay", most)
+		f.Fix = fmt.Sprintf("use at most %d, or 0 to follow the underlay", maxMTU)
 	}
 	return reconcile.Findings{f}
 }

@@ -53,8 +53,8 @@ func parseSetName(name string) (s prefixSet, ok bool) {
 
 // guard is the store of the nftables table. The sets determine its rules, so the elements are its only keys.
 type guard struct {
-	k     *kernel
-	table *nft.Keeper
+	kernel *kernel
+	table  *nft.Keeper
 
 	// These are only used inside withTable, which serializes access.
 	prefixSets map[prefixSet]bool   // the sets in the table
@@ -64,7 +64,7 @@ type guard struct {
 
 // withTable calls do with the table, one call at a time, in the namespace of the backend's connection.
 func (g *guard) withTable(do func(*nft.Conn) error) error {
-	c, err := g.k.connect()
+	c, err := g.kernel.connect()
 	if err != nil {
 		return err
 	}
@@ -74,7 +74,9 @@ func (g *guard) withTable(do func(*nft.Conn) error) error {
 // layout returns the table without elements. The hook follows all routing and DNAT, and precedes masquerading.
 func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 	sets := map[string]nft.Set{}
-	rules := []nft.Rule{nft.NewRule("encrypted", nft.Is(nft.OutLink, nft.LinkName(g.k.config.Device)...), nft.Accept())}
+	rules := []nft.Rule{
+		nft.NewRule("encrypted", nft.Is(nft.OutLink, nft.LinkName(g.kernel.config.Device)...), nft.Accept()),
+	}
 
 	byName := func(a, b prefixSet) int { return cmp.Compare(a.name(), b.name()) } // "own" comes first
 	for _, s := range slices.SortedFunc(maps.Keys(prefixSets), byName) {
@@ -114,7 +116,7 @@ func (g *guard) observe(context.Context) (seen map[guarded]struct{}, err error) 
 		}
 
 		g.intact = has.Equal(g.layout(g.prefixSets))
-		if g.intact || g.k.config.ReceiveOnly {
+		if g.intact || g.kernel.config.ReceiveOnly {
 			seen = maps.Clone(g.present)
 		}
 		return nil
@@ -136,7 +138,7 @@ func (g *guard) recordSet(s prefixSet, keys []nft.Key) {
 
 // write makes all changes in one transaction.
 func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struct{}]) error {
-	if g.k.config.ReceiveOnly {
+	if g.kernel.config.ReceiveOnly {
 		return g.remove()
 	}
 
@@ -150,7 +152,7 @@ func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struc
 		}
 
 		// Exempt our own Pod CIDRs in the same transaction, or a pod range would drop traffic to local pods.
-		for _, cidr := range g.k.wanted.localNode().PodCIDRs {
+		for _, cidr := range g.kernel.wanted.localNode().PodCIDRs {
 			own := guarded{Prefix: cidr, Own: true}
 			if _, present := g.present[own]; !present {
 				elements = append(elements, own)
@@ -160,6 +162,7 @@ func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struc
 	})
 }
 
+// add adds elements to the guard's sets in one transaction, along with any sets and rules that they need.
 func (g *guard) add(b *nft.Batch, elements []guarded) error {
 	prefixSets := map[prefixSet]bool{}
 	maps.Copy(prefixSets, g.prefixSets)

@@ -47,7 +47,7 @@ type kernel struct {
 
 func newKernel(c Config, w *wanted) *kernel {
 	k := &kernel{config: c, wanted: w}
-	k.guard = &guard{k: k, table: nft.NewKeeper("", unix.NFPROTO_INET, c.table())}
+	k.guard = &guard{kernel: k, table: nft.NewKeeper("", unix.NFPROTO_INET, c.table())}
 	k.endpoints.peers = map[wgtypes.Key]endpoint{}
 	k.handshaker.woken = make(chan struct{}, 1)
 	return k
@@ -246,14 +246,14 @@ func (k *kernel) desiredMTU(c *hostnet.Conn) (int, error) {
 	}
 
 	overhead := overheadOver(self.Underlay)
-	most := hostnet.InnerMTU(link.UsableMTU, overhead)
+	maxMTU := hostnet.InnerMTU(link.UsableMTU, overhead)
 	switch {
-	case link.Index != 0 && k.config.MTU > most:
+	case link.Index != 0 && k.config.MTU > maxMTU:
 		return 0, obstacleError(hostnet.MTUTooLarge(k.config.MTU, link.Name, link.UsableMTU, overhead))
 	case hostnet.TunnelAddress(self, netip.IPv6Unspecified()).IsValid():
-		most = max(most, hostnet.MinIPv6MTU)
+		maxMTU = max(maxMTU, hostnet.MinIPv6MTU)
 	}
-	return cmp.Or(k.config.MTU, most), nil
+	return cmp.Or(k.config.MTU, maxMTU), nil
 }
 
 func (k *kernel) mtu() int {

@@ -20,6 +20,8 @@ import (
 // time, and two handshakes that cross each other both fail; see [handshaker].
 const headStart = 2 * stagger
 
+// observeKey compares the key file with the device's key and the published one, and caches the device's public key.
+// Without the file it returns nothing, so that the engine creates the key.
 func (k *kernel) observeKey(context.Context) (map[string]identity, error) {
 	has, err := k.settings()
 	if err != nil {

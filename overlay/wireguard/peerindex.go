@@ -112,6 +112,8 @@ func (x *peerIndex) change(c overlay.Change) (t touched, _ error) {
 	return t, errors.Join(errs...)
 }
 
+// check returns an error if p cannot be added: its name or a Pod CIDR is taken, or its address or a Pod CIDR is
+// unusable.
 func (x *peerIndex) check(p overlay.Peer) error {
 	if _, taken := x.nodes[p.Name]; taken || p.Name == x.self.Name {
 		return errors.New("another node has the name; give each node its own")
@@ -147,6 +149,8 @@ func checkPods(cidrs []netip.Prefix) error {
 	return nil
 }
 
+// add indexes a node that has passed check, and records a problem if it has no valid public key. Creating its
+// WireGuard peer is left to [peerIndex.assignKey].
 func (x *peerIndex) add(p overlay.Peer) {
 	x.nodes[p.Name] = p
 	x.mtus[p.Tunnel.MTU]++

@@ -51,6 +51,7 @@ func (k *kernel) observedPeer(p wgtypes.Peer) peer {
 	return have
 }
 
+// writePeers sets or removes WireGuard peers, and requests a handshake with each one that is new or had flaws.
 func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtypes.Key, peer]) error {
 	if _, _, err := k.requireDevice(); err != nil {
 		return err
@@ -130,11 +131,12 @@ type endpoints struct {
 	peers map[wgtypes.Key]endpoint
 }
 
+// An endpoint is the history of one peer's UDP endpoint.
 type endpoint struct {
-	configured netip.AddrPort // last written, or found as desired
-	replaced   netip.AddrPort // overwritten by the last repair; if it comes back, the peer really sends from there
-	received   int64          // bytes
-	heard      time.Time      // when received last changed
+	configured  netip.AddrPort // last written, or found as desired
+	replaced    netip.AddrPort // overwritten by the last repair; if it comes back, the peer really sends from there
+	received    int64          // bytes
+	lastReceive time.Time      // when received last changed
 }
 
 // keepaliveTimeout is the time after which a peer behind NAT would have sent a keepalive.
@@ -148,11 +150,11 @@ func (e *endpoints) effective(p wgtypes.Peer, want netip.AddrPort) netip.AddrPor
 
 	known := e.peers[p.PublicKey]
 	actual := endpointOf(p.Endpoint)
-	if known.heard.IsZero() || known.received != p.ReceiveBytes {
-		known.received, known.heard = p.ReceiveBytes, time.Now()
+	if known.lastReceive.IsZero() || known.received != p.ReceiveBytes {
+		known.received, known.lastReceive = p.ReceiveBytes, time.Now()
 	}
 
-	translated := actual.Addr() == want.Addr() && time.Since(known.heard) < keepaliveTimeout
+	translated := actual.Addr() == want.Addr() && time.Since(known.lastReceive) < keepaliveTimeout
 	inSession := actual.IsValid() && time.Since(p.LastHandshakeTime) < sessionLifetime
 	roamed := inSession && (translated || actual == known.replaced)
 

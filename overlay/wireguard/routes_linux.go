@@ -60,6 +60,7 @@ func (k *kernel) observeRoutes(context.Context) (map[netip.Prefix]route, error) 
 	return seen, hostnet.Partial(err)
 }
 
+// writeRoutes sets or removes the routes that lead Pod CIDRs to the device. Removal works without the device.
 func (k *kernel) writeRoutes(_ context.Context, writes []reconcile.Write[netip.Prefix, route]) error {
 	if writes[0].Op == reconcile.Remove {
 		return sendRoutes(k, writes, routeMetric, func(*nl.Route, route) {})

@@ -21,6 +21,7 @@ type silences struct {
 	peers map[wgtypes.Key]silentPeer // those without a session
 }
 
+// A silentPeer tracks the transmit counter of a peer that has no session.
 type silentPeer struct {
 	sent        int64     // bytes
 	first, last time.Time // when sent first and last changed; zero: the peer is idle

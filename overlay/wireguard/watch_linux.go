@@ -32,6 +32,8 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	return nil
 }
 
+// watch triggers the targets that may have drifted, until ctx ends or a subscription fails. It follows netlink
+// events and the guard's table, polls the device and the key files, and also starts the requested handshakes.
 func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	k := b.kernel
 	c, err := k.connect()
@@ -55,8 +57,8 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	files := k.keyFiles()
 	helpers.Go(func() {
 		for wait.Tick(ctx, pollFiles) {
-			if written, now := k.keyWritten.Swap(false), k.keyFiles(); written || now != files {
-				files = now
+			if written, current := k.keyWritten.Swap(false), k.keyFiles(); written || current != files {
+				files = current
 				trigger(b.keys)
 			}
 		}

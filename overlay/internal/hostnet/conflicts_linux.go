@@ -61,6 +61,8 @@ func addConflict(all []conflict, c conflict) []conflict {
 	return append(all, c)
 }
 
+// finding explains the conflict to the operator. Code and fix depend on whether the route is in a policy routing
+// table, duplicates the route to a Pod CIDR, or only overlaps it.
 func (c conflict) finding(conn Reader, pods *PodIndex) reconcile.Finding {
 	code, fix := codes.ConflictingRoute, "assign the node another Pod CIDR"
 	switch {

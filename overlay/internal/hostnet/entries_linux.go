@@ -36,7 +36,7 @@ func entryStore[K comparable, V any](e Entries,
 	size := 0 // number of entries at the last observation
 	return batch.Store[K, V]{
 		Read: func(context.Context) (map[K]V, error) {
-			conn, device, err := e.Find(false)
+			conn, device, err := e.Find(false) // a read needs the current index
 			if err != nil || device == 0 {
 				return nil, err
 			}
@@ -47,7 +47,7 @@ func entryStore[K comparable, V any](e Entries,
 			return seen, Partial(err)
 		},
 		Write: func(_ context.Context, writes []reconcile.Write[K, V]) error {
-			conn, device, err := e.Find(true)
+			conn, device, err := e.Find(true) // a write may use the cached index
 			switch {
 			case err != nil:
 			case device != 0:

@@ -29,16 +29,16 @@ func DuplicateRoute(f reconcile.Finding) netip.Prefix {
 
 // Wrap returns an error with the text of f, in which [errors.As] finds both f and the cause. Unlike a joined error it
 // counts as one fault.
-func Wrap(f reconcile.Finding, cause error) error { return &wrapped{f, cause} }
+func Wrap(f reconcile.Finding, cause error) error { return &findingError{f, cause} }
 
-type wrapped struct {
+type findingError struct {
 	reconcile.Finding
 	cause error
 }
 
-func (w *wrapped) Unwrap() error { return w.cause }
+func (w *findingError) Unwrap() error { return w.cause }
 
-func (w *wrapped) As(target any) bool {
+func (w *findingError) As(target any) bool {
 	f, ok := target.(*reconcile.Finding)
 	if ok {
 		*f = w.Finding

@@ -101,6 +101,8 @@ func (m *RouteMonitor) Run(ctx context.Context, changed func()) error {
 	})
 }
 
+// keepScanning scans the routes after each signal on outdated and at each resync, until ctx ends. It retries a
+// failed scan, and calls changed when the findings have changed.
 func (m *RouteMonitor) keepScanning(ctx context.Context, conn *Conn, outdated chan struct{}, changed func()) {
 	resync := time.Tick(m.Resync)
 	for {
@@ -152,6 +154,8 @@ func (m *RouteMonitor) Scan() error {
 	return m.scan(conn)
 }
 
+// scan reads the host's routes and updates the conflicts. It also records the links and protocols of the backend's
+// routes, by which later route events are attributed.
 func (m *RouteMonitor) scan(conn *Conn) error {
 	s := routeScan{RouteMonitor: m, own: map[netip.Prefix]nl.Route{}}
 	if err := s.read(conn); err != nil {
@@ -183,6 +187,8 @@ type routeScan struct {
 	local        []nl.Route                // foreign routes that take packets for pods of this node
 }
 
+// read looks up the link indexes of the device, the bridge and the underlay, and then classifies each route of the
+// main table.
 func (s *routeScan) read(conn *Conn) error {
 	links, err := conn.SharedLinks()
 	for _, link := range links {

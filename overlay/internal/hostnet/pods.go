@@ -14,15 +14,16 @@ type PodIndex struct {
 	mu      sync.RWMutex
 	self    overlay.Peer
 	owners  map[netip.Prefix]string // peer names, by Pod CIDR
-	lengths map[length]int          // how many of those CIDRs have each prefix length
+	lengths map[prefixLength]int    // how many of those CIDRs have each prefix length
 }
 
-type length struct {
+// A prefixLength is a prefix length in one IP family.
+type prefixLength struct {
 	is4  bool
 	bits int
 }
 
-func lengthOf(p netip.Prefix) length { return length{p.Addr().Is4(), p.Bits()} }
+func lengthOf(p netip.Prefix) prefixLength { return prefixLength{p.Addr().Is4(), p.Bits()} }
 
 // Replace sets all nodes.
 func (p *PodIndex) Replace(self overlay.Peer, peers []overlay.Peer) {
@@ -31,7 +32,7 @@ func (p *PodIndex) Replace(self overlay.Peer, peers []overlay.Peer) {
 
 	p.self = self
 	p.owners = make(map[netip.Prefix]string, len(peers)*len(self.PodCIDRs))
-	p.lengths = map[length]int{}
+	p.lengths = map[prefixLength]int{}
 	p.add(peers)
 }
 
@@ -41,7 +42,7 @@ func (p *PodIndex) Change(c overlay.Change) {
 	defer p.mu.Unlock()
 
 	if p.owners == nil {
-		p.owners, p.lengths = map[netip.Prefix]string{}, map[length]int{}
+		p.owners, p.lengths = map[netip.Prefix]string{}, map[prefixLength]int{}
 	}
 
 	for _, peer := range c.Removed {

@@ -51,6 +51,8 @@ func ReadUplink(conn Reader, index int, like netip.Addr) (Uplink, error) {
 	return uplinkOf(conn, link, like)
 }
 
+// uplinkOf describes a link as an uplink for the IP family of like. IPv6 has its own MTU sysctl, which may be lower
+// than the link's MTU.
 func uplinkOf(conn Reader, link netlink.Link, like netip.Addr) (Uplink, error) {
 	attrs := link.Attrs()
 	u := Uplink{
