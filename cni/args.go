@@ -126,6 +126,7 @@ func DecodeArgs[T any](args Args) (T, error) {
 	return into, nil
 }
 
+// argsDecoder decodes CNI_ARGS into a struct. It collects all faults instead of stopping at the first.
 type argsDecoder struct {
 	fields map[string]reflect.Value
 	faults []string
@@ -158,6 +159,7 @@ func (d *argsDecoder) collect(v reflect.Value) error {
 	return nil
 }
 
+// decodable reports whether setText supports a field of type t.
 func decodable(t reflect.Type) bool {
 	if t.Kind() == reflect.Pointer {
 		t = t.Elem()
@@ -176,6 +178,7 @@ func decodable(t reflect.Type) bool {
 	return false
 }
 
+// decode stores each argument in its field. If a key is repeated, the first value wins.
 func (d *argsDecoder) decode(args Args) {
 	lenient := d.lenient(args)
 	seen := map[string]bool{}
@@ -212,6 +215,7 @@ func (d *argsDecoder) fault(arg Arg, reason string) {
 	d.faults = append(d.faults, fmt.Sprintf("%s=%q: %s", arg.Key, shorten(arg.Value, 200), reason))
 }
 
+// setText parses text into a field. An error is worded to follow the argument in a message.
 func setText(v reflect.Value, text string) error {
 	if v.Kind() == reflect.Pointer {
 		v.Set(reflect.New(v.Type().Elem()))

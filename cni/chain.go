@@ -39,6 +39,7 @@ import (
 // handlers.
 func Chain(handlers ...Handler) Handler { return chained(slices.Clone(handlers)) }
 
+// chained is the handler that [Chain] returns.
 type chained []Handler
 
 func (c chained) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
@@ -49,6 +50,7 @@ func (c chained) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 	return out, nil
 }
 
+// serve passes a command to the handlers, in reverse order for DEL. ADD and CHECK stop at the first error.
 func (c chained) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 	incomplete := len(c) == 0 || slices.Contains(c, nil)
 	if incomplete && !inv.Command.isCleanup() {
@@ -142,6 +144,7 @@ func (c chained) callAll(ctx context.Context, inv Invocation, handlers iter.Seq2
 	return joinErrors(errs...)
 }
 
+// add gives each handler the result of the one before as its prevResult. If one fails, add rolls the chain back.
 func (c chained) add(ctx context.Context, inv Invocation, version string) ([]byte, error) {
 	config, err := readObject(inv.Config)
 	if err != nil {

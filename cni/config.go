@@ -117,14 +117,15 @@ func memberOf(key string, value json.RawMessage) []byte {
 
 // envelope has the keys of a request configuration that the specification defines.
 type envelope struct {
-	version    string
-	network    string
-	typ        string
-	prevResult json.RawMessage // nil: absent or null
-	valid      []Attachment
-	listed     bool // GC: the runtime sent a list, possibly empty, rather than null
+	version      string
+	network      string
+	typ          string
+	prevResult   json.RawMessage // nil: absent or null
+	valid        []Attachment
+	hasValidList bool // GC: the runtime sent a list, possibly empty, rather than null
 }
 
+// readEnvelope decodes and validates the standard keys, independently of the plugin's own configuration type.
 func readEnvelope(inv Invocation) (envelope, error) {
 	_, err := document.Parse(inv.Config)
 	var f *fields
@@ -142,7 +143,7 @@ func readEnvelope(inv Invocation) (envelope, error) {
 		prevResult: f.raw("prevResult"),
 	}
 	if inv.Command == CommandGC {
-		e.valid, e.listed = f.attachments()
+		e.valid, e.hasValidList = f.attachments()
 	}
 
 	if f.err != nil {
@@ -358,8 +359,8 @@ func explainMismatch(e *json.UnmarshalTypeError) string {
 	case whole && zero.CanUint():
 		return fmt.Sprintf("is out of range: want 0 to %d", uint64(math.MaxUint64)>>(64-e.Type.Bits()))
 	case whole && zero.CanInt():
-		most := int64(math.MaxInt64) >> (64 - e.Type.Bits())
-		return fmt.Sprintf("is out of range: want %d to %d", -most-1, most)
+		maxValue := int64(math.MaxInt64) >> (64 - e.Type.Bits())
+		return fmt.Sprintf("is out of range: want %d to %d", -maxValue-1, maxValue)
 	case isNumber && zero.CanFloat():
 		return "is out of range: want a number that fits a " + e.Type.Kind().String()
 	}

@@ -197,8 +197,9 @@ func (d *Delegate) negotiate(ctx context.Context, command Command, refusal error
 	return true
 }
 
-// fallbackVersion picks the closest older version from theirs, the delegate's list. If there is none, a
-// DEL, which must be served, gets the closest newer one. It returns "" if no version fits.
+// fallbackVersion picks the version for a retry after a delegate refused version. Of the versions that both we and
+// the delegate (theirs) support, it takes the newest that is not newer than version, or simply the newest if we don't
+// know version. If all are newer, a DEL, which must be served, gets the oldest. It returns "" if no version fits.
 func fallbackVersion(command Command, version string, theirs []string) string {
 	both := slices.DeleteFunc(SupportedVersions(), func(v string) bool { return !slices.Contains(theirs, v) })
 	for _, lower := range slices.Backward(both) {

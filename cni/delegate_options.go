@@ -233,6 +233,8 @@ func (d *Delegate) request(c delegateCall) ([]byte, error) {
 	return d.withPrevResult(config, c)
 }
 
+// withPrevResult encodes config with prevResult converted to the delegate's version. It removes the key if there is no
+// result, or if the command or the version takes none.
 func (d *Delegate) withPrevResult(config ordered.Object, c delegateCall) ([]byte, error) {
 	prev := c.prev
 	if prev == nil && d.config == nil {

@@ -51,6 +51,7 @@ func (e *Error) Error() string {
 // if there is one.
 func (e *Error) Unwrap() error { return e.err }
 
+// errorDocument is the JSON form of an [Error], as the specification defines it.
 type errorDocument struct {
 	CNIVersion string `json:"cniVersion"`
 	Code       Code   `json:"code"`

@@ -138,7 +138,7 @@ func (x Exec) start(ctx context.Context, path string, inv Invocation, end contex
 		if err != nil {
 			return nil, err
 		}
-		r.stdout.end = end
+		r.stdout.cancel = end
 
 		err = r.cmd.Start()
 		r.outPipe.startCopying(err == nil)
@@ -156,6 +156,8 @@ func (x Exec) start(ctx context.Context, path string, inv Invocation, end contex
 	}
 }
 
+// prepare builds the command and its output pipes. The caller must call startCopying on both pipes, even if the
+// command fails to start.
 func (x Exec) prepare(ctx context.Context, path string, inv Invocation) (*run, error) {
 	if x.Stderr == nil {
 		x.Stderr = inv.Command.stderr(os.Stderr)
@@ -167,7 +169,7 @@ func (x Exec) prepare(ctx context.Context, path string, inv Invocation) (*run, e
 		return nil, err
 	}
 	if r.errPipe, err = openPipe(&r.stderr); err != nil {
-		r.outPipe.startCopying(false)
+		r.outPipe.startCopying(false) // no process was started, so this closes the pipe
 		return nil, err
 	}
 

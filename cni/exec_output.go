@@ -69,14 +69,14 @@ const maxOutput = 16 << 20
 // too long.
 type output struct {
 	kept    bytes.Buffer
-	end     context.CancelFunc
+	cancel  context.CancelFunc
 	tooLong bool
 }
 
 func (o *output) Write(p []byte) (int, error) {
 	o.tooLong = o.tooLong || o.kept.Len()+len(p) > maxOutput
 	if o.tooLong {
-		o.end()
+		o.cancel()
 		return len(p), nil
 	}
 	return o.kept.Write(p)

@@ -12,9 +12,10 @@ import (
 	"time"
 )
 
-// handler serves a plugin's invocations; p has its defaults filled in.
-type handler[C any] struct{ p Plugin[C] }
+// handler serves a plugin's invocations; plugin has its defaults filled in.
+type handler[C any] struct{ plugin Plugin[C] }
 
+// Handle implements [Handler]. It logs the outcome, and turns any error or panic into an [*Error] for the runtime.
 func (h handler[C]) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 	var out []byte
 	inv, log := h.openLog(inv)
@@ -23,7 +24,7 @@ func (h handler[C]) Handle(ctx context.Context, inv Invocation) ([]byte, error) 
 		return err
 	})
 	if err != nil {
-		newest := h.p.Versions[len(h.p.Versions)-1]
+		newest := h.plugin.Versions[len(h.plugin.Versions)-1]
 		failed := AsError(maskNotFound(err)).report(peekVersion(inv.Config, newest))
 		log.close(failed)
 		return nil, failed
@@ -33,8 +34,9 @@ func (h handler[C]) Handle(ctx context.Context, inv Invocation) ([]byte, error) 
 	return out, nil
 }
 
+// serve validates and decodes an invocation, and runs it under the plugin's Timeout. It answers VERSION itself.
 func (h handler[C]) serve(ctx context.Context, inv Invocation) ([]byte, error) {
-	if err := h.p.validate(inv.Command); err != nil {
+	if err := h.plugin.validate(inv.Command); err != nil {
 		return nil, err
 	}
 
@@ -46,7 +48,7 @@ func (h handler[C]) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 	}
 
 	if inv.Command == CommandVersion {
-		return versionDocument(inv.Config, h.p.Versions)
+		return versionDocument(inv.Config, h.plugin.Versions)
 	}
 
 	r, err := h.request(inv)
@@ -54,9 +56,9 @@ func (h handler[C]) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 		return nil, err
 	}
 
-	if h.p.Timeout > 0 {
+	if h.plugin.Timeout > 0 {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, h.p.Timeout)
+		ctx, cancel = context.WithTimeout(ctx, h.plugin.Timeout)
 		defer cancel()
 	}
 	return h.call(ctx, r)
@@ -66,9 +68,9 @@ func (h handler[C]) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 func (h handler[C]) about() error {
 	err := Errorf(CodeInvalidEnvironment,
 		"CNI_COMMAND is missing; this is a CNI plugin, which a container runtime executes")
-	lines := []string{h.p.About, "CNI protocol versions supported: " + strings.Join(h.p.Versions, ", ")}
-	if h.p.About == "" {
-		lines[0] = "CNI plugin " + h.p.Type
+	lines := []string{h.plugin.About, "CNI protocol versions supported: " + strings.Join(h.plugin.Versions, ", ")}
+	if h.plugin.About == "" {
+		lines[0] = "CNI plugin " + h.plugin.Type
 	}
 	err.Details = strings.Join(lines, "\n")
 	return err
@@ -82,21 +84,21 @@ func (h handler[C]) request(inv Invocation) (*Request[C], error) {
 	}
 
 	log := h.withRequestAttrs(inv.Log, inv, e.network)
-	if err := checkVersion(inv.Command, e.version, h.p.Versions, log); err != nil {
+	if err := checkVersion(inv.Command, e.version, h.plugin.Versions, log); err != nil {
 		return nil, err
 	}
 
 	r := &Request[C]{
 		Command: inv.Command, ContainerID: inv.ContainerID, IfName: inv.IfName, Path: inv.Path,
 		CNIVersion: e.version, Network: e.network, Type: e.typ, RawConfig: inv.Config, Valid: e.valid,
-		Log: log, inv: inv, delegates: h.p.Delegates,
+		Log: log, inv: inv, delegates: h.plugin.Delegates,
 	}
 	if r.Args, err = ParseArgs(inv.Args); err != nil {
 		r.Log.Warn("CNI_ARGS is ignored", "error", err) // for ADD and CHECK, Validate has already failed
 	}
-	r.unlisted = inv.Command == CommandGC && !e.listed
+	r.noValidList = inv.Command == CommandGC && !e.hasValidList
 
-	if r.NetNS, err = guardNetNS(inv, h.p.AllowHostNetNS); err != nil {
+	if r.NetNS, err = guardNetNS(inv, h.plugin.AllowHostNetNS); err != nil {
 		return nil, err
 	}
 	if r.PrevResult, err = e.readPrevResult(inv, r.Log); err != nil {
@@ -111,15 +113,16 @@ func (h handler[C]) request(inv Invocation) (*Request[C], error) {
 	return r, err
 }
 
+// call runs the plugin's function for the command. ADD is handled apart, because only it has a result and undo steps.
 func (h handler[C]) call(ctx context.Context, r *Request[C]) ([]byte, error) {
 	fn := map[Command]func(context.Context, *Request[C]) error{
-		CommandDel: h.p.Del, CommandCheck: h.p.Check, CommandStatus: h.p.Status, CommandGC: h.p.GC,
+		CommandDel: h.plugin.Del, CommandCheck: h.plugin.Check, CommandStatus: h.plugin.Status, CommandGC: h.plugin.GC,
 	}[r.Command]
 	if fn == nil {
 		return h.add(ctx, r)
 	}
 
-	if r.unlisted {
+	if r.noValidList {
 		r.Log.Info("GC removes nothing: the runtime gave null for the list of valid attachments")
 		return nil, nil
 	}
@@ -149,7 +152,7 @@ func unavailable(err error) error {
 func (h handler[C]) add(ctx context.Context, r *Request[C]) ([]byte, error) {
 	var out []byte
 	err := recoverPanic(r.Log, func() error {
-		result, err := h.p.Add(ctx, r)
+		result, err := h.plugin.Add(ctx, r)
 		if err != nil {
 			return err
 		}
@@ -186,11 +189,12 @@ const (
 	undoTime = 10 * time.Second
 	// undoTotal bounds all steps of an ADD together.
 	undoTotal = 30 * time.Second
-	// undoLeast is the time that a step gets even if earlier steps were slow, unless
+	// minUndoTime is the time that a step gets even if earlier steps were slow, unless
 	// there are too many steps to fit in undoTotal.
-	undoLeast = 2 * time.Second
+	minUndoTime = 2 * time.Second
 )
 
+// An undoStep reverts one step of a failed ADD; see [Request.Undo].
 type undoStep struct {
 	what string
 	fn   func(context.Context) error
@@ -202,11 +206,11 @@ type undoStep struct {
 func rollBack(ctx context.Context, cause error, steps []undoStep, log *slog.Logger) error {
 	failed := *AsError(cause)
 	end := time.Now().Add(undoTotal)
-	least := min(undoLeast, undoTotal/time.Duration(max(len(steps), 1)))
+	minTime := min(minUndoTime, undoTotal/time.Duration(max(len(steps), 1)))
 
 	for later, step := range slices.Backward(steps) { // the index is the number of remaining steps
-		reserved := time.Duration(later) * least
-		limit := max(least, min(undoTime, time.Until(end)-reserved))
+		reserved := time.Duration(later) * minTime
+		limit := max(minTime, min(undoTime, time.Until(end)-reserved))
 		if err := step.run(ctx, limit, log); err != nil {
 			failed.addDetail(fmt.Sprintf("undo %s: %v", step.what, err))
 			log.Error("undo failed", "step", step.what, "error", err)

@@ -129,6 +129,7 @@ type NetNS struct {
 	Gone bool
 }
 
+// netnsKind says what the path in CNI_NETNS refers to.
 type netnsKind int
 
 const (

@@ -277,14 +277,14 @@ func (f *fields) rest() map[string]json.RawMessage {
 
 // describeJSON returns a shortened value for an error message.
 func describeJSON(data []byte) string {
-	const most = 60
+	const maxLen = 60
 	switch {
 	case len(data) == 0:
 		return "empty"
 	case !json.Valid(data):
-		return "not JSON (" + strconv.Quote(shorten(string(data), most)) + ")"
+		return "not JSON (" + strconv.Quote(shorten(string(data), maxLen)) + ")"
 	}
-	return shorten(string(data), most)
+	return shorten(string(data), maxLen)
 }
 
 // shorten cuts s to about n bytes.

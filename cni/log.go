@@ -52,12 +52,12 @@ type requestLog struct {
 func (h handler[C]) openLog(inv Invocation) (Invocation, *requestLog) {
 	inv.Log = inv.logger()
 	r := &requestLog{began: time.Now()}
-	if h.p.Log == nil || inv.Command == "" || inv.Command == CommandVersion {
+	if h.plugin.Log == nil || inv.Command == "" || inv.Command == CommandVersion {
 		return inv, r
 	}
 
 	err := recoverPanic(inv.Log, func() (err error) {
-		options := h.p.Log(salvageConfig[C](inv.Config, slog.New(slog.DiscardHandler)))
+		options := h.plugin.Log(salvageConfig[C](inv.Config, slog.New(slog.DiscardHandler)))
 		if r.file, err = options.open(); err != nil || r.file == nil {
 			return err
 		}
@@ -68,14 +68,14 @@ func (h handler[C]) openLog(inv Invocation) (Invocation, *requestLog) {
 		return nil
 	})
 	if err != nil {
-		inv.Log.Warn("the log file cannot be used", "plugin", h.p.Type, "error", err)
+		inv.Log.Warn("the log file cannot be used", "plugin", h.plugin.Type, "error", err)
 	}
 	return inv, r
 }
 
 // withRequestAttrs adds the request's attributes to a logger.
 func (h handler[C]) withRequestAttrs(log *slog.Logger, inv Invocation, network string) *slog.Logger {
-	log = log.With("plugin", h.p.Type, "command", string(inv.Command), "network", network)
+	log = log.With("plugin", h.plugin.Type, "command", string(inv.Command), "network", network)
 	if inv.Command.attaches() {
 		log = log.With("container", inv.ContainerID, "ifname", inv.IfName)
 	}

@@ -147,10 +147,10 @@ type Request[C any] struct {
 	// of Plugin.Log. The handler sets it; it is never nil then.
 	Log *slog.Logger
 
-	inv       Invocation
-	delegates Executor
-	undo      []undoStep
-	unlisted  bool // a GC without a list of valid attachments
+	inv         Invocation
+	delegates   Executor
+	undo        []undoStep
+	noValidList bool // a GC without a list of valid attachments
 }
 
 // Undo registers a function that undoes a step of an ADD. When the handler fails,

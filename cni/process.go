@@ -201,9 +201,10 @@ func (p Process) withDefaults() Process {
 	return p
 }
 
+// serve reads Stdin into inv.Config, calls the handler, and checks that its answer is fit for standard output.
 func (p Process) serve(ctx context.Context, h Handler, inv *Invocation) (doc []byte, err error) {
 	if inv.Command != "" {
-		if inv.Config, err = runRead(ctx, p.Stdin); err != nil {
+		if inv.Config, err = readAll(ctx, p.Stdin); err != nil {
 			return nil, err
 		}
 		inv.Config, _ = document.Parse(inv.Config) // the handler reports parse errors
@@ -239,9 +240,9 @@ func checkDocument(doc []byte, command Command) error {
 // maxInput is the limit for standard input, in bytes. A GC request of this size lists more than 50,000 attachments.
 const maxInput = 16 << 20
 
-// runRead reads a stream to its end, or until the context ends, because a runtime may
+// readAll reads a stream to its end, or until the context ends, because a runtime may
 // never close the stream.
-func runRead(ctx context.Context, from io.Reader) ([]byte, error) {
+func readAll(ctx context.Context, from io.Reader) ([]byte, error) {
 	type outcome struct {
 		data []byte
 		err  error
@@ -297,7 +298,7 @@ const (
 	delTimeOther = time.Second
 
 	delFirstPause = 100 * time.Millisecond
-	delMostPause  = time.Second
+	delMaxPause   = time.Second
 )
 
 // retryDel retries a failed DEL, as documented at [Plugin].Del: not every runtime does,
@@ -310,7 +311,7 @@ func (p retryDel) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 	}
 
 	began := time.Now()
-	for pause := delFirstPause; ; pause = min(2*pause, delMostPause) {
+	for pause := delFirstPause; ; pause = min(2*pause, delMaxPause) {
 		started := time.Now()
 		out, err := p.Handler.Handle(ctx, inv)
 		if err == nil {
@@ -371,6 +372,7 @@ func (c Command) stderr(w io.Writer) io.Writer {
 	return w
 }
 
+// delWriter applies rewordDelError to the text that passes through it.
 type delWriter struct{ w io.Writer }
 
 func (d delWriter) Write(p []byte) (int, error) {

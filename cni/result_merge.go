@@ -166,8 +166,9 @@ func (r *Result) owners(ifNames []string) []int {
 	return owners
 }
 
-// part copies the interfaces and addresses of one owner.
-func (r *Result) part(p int, owners []int) *Result {
+// part builds one of the results of [Result.Split], still without routes. owners has the part index of each interface
+// in r. An address goes with its interface, or to the first part if it names none.
+func (r *Result) part(partIndex int, owners []int) *Result {
 	part := r.Clone()
 	part.Interfaces = nil
 	part.IPs = nil
@@ -176,14 +177,14 @@ func (r *Result) part(p int, owners []int) *Result {
 	moved := make([]*int, len(owners)) // each interface's index in part, by its index in r
 	whole := r.Clone()
 	for i, owner := range owners {
-		if owner == p {
+		if owner == partIndex {
 			moved[i] = part.AddInterface(whole.Interfaces[i])
 		}
 	}
 
 	for _, ip := range whole.IPs {
 		switch index := ip.index(); {
-		case index < 0 && p == 0:
+		case index < 0 && partIndex == 0:
 			part.IPs = append(part.IPs, ip)
 		case index >= 0 && index < len(moved) && moved[index] != nil:
 			ip.Interface = cloneInt(moved[index])
@@ -209,7 +210,7 @@ func routeOwner(route Route, parts []*Result) int {
 			return ip.Gateway == route.GW || ip.Address.Masked().Contains(route.GW)
 		})
 	})
-	return max(owner, 0)
+	return max(owner, 0) // the first part if none matches
 }
 
 func (r *Result) hasFamily(dst netip.Prefix) bool {

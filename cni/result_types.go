@@ -69,6 +69,7 @@ func ipFromTypes(from *types100.IPConfig) (IP, error) {
 	return IP{Address: address, Gateway: gateway, Interface: cloneInt(from.Interface)}, nil
 }
 
+// routeFromTypes converts a route. Its errors are worded to follow the route's JSON path.
 func routeFromTypes(from *types.Route) (Route, error) {
 	if from == nil {
 		return Route{}, fmt.Errorf(" is nil")

@@ -40,6 +40,7 @@ func inspectNetNS(path string) (netnsKind, error) {
 	return kindOfNamespace(fd)
 }
 
+// kindOfNamespace tells whether an open nsfs file is our own network namespace, another one, or of another type.
 func kindOfNamespace(fd int) (netnsKind, error) {
 	kind, _, errno := syscall.Syscall(syscall.SYS_IOCTL, uintptr(fd), nsGetType, 0)
 	// ENOTTY means that the kernel lacks this ioctl. A namespace of another type still has a

@@ -27,9 +27,9 @@ func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
 	}
 	defer p.Close()
 
-	a := attachment{Attachment: p, c: r.Config}
+	a := attachment{Attachment: p, config: r.Config}
 	connect := a.connect
-	if a.c.IPAM.needsLink() {
+	if a.config.IPAM.needsLink() {
 		connect = a.connectFirst
 	}
 	for _, step := range []func(context.Context) error{a.Enter, a.precheck, connect, a.configureAndStart} {
@@ -48,7 +48,7 @@ func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
 // attachment is the state of a running ADD.
 type attachment struct {
 	*pair.Attachment
-	c           Config
+	config      Config
 	bridge      netif.Interface
 	gateway     netif.Interface // has the gateway addresses, if there are any
 	portsBefore []netif.Link    // the bridge's ports before this ADD, for undoUnlessJoined; nil until it reads them
@@ -56,7 +56,7 @@ type attachment struct {
 	firstOnBridge bool // no ADD had succeeded on the bridge when this one joined it
 }
 
-func (a *attachment) precheck(context.Context) error { return checkBridge(a.Node, a.c) }
+func (a *attachment) precheck(context.Context) error { return checkBridge(a.Node, a.config) }
 
 // connect allocates the addresses before it creates the link, so that the attachment is
 // complete before packets pass.
@@ -98,7 +98,7 @@ func (a *attachment) connectFirst(ctx context.Context) error {
 // configureAndStart configures the container's side, then sets the link up. The container's
 // settings disappear with the link.
 func (a *attachment) configureAndStart(ctx context.Context) error {
-	if a.c.DisableContainerInterface {
+	if a.config.DisableContainerInterface {
 		if err := a.AddRules(ctx); err != nil {
 			return err
 		}
@@ -108,8 +108,8 @@ func (a *attachment) configureAndStart(ctx context.Context) error {
 	if err := a.Configure(); err != nil {
 		return err
 	}
-	if a.c.gateway() {
-		if err := a.Forward(ctx, a.c.gatewayName()); err != nil {
+	if a.config.gateway() {
+		if err := a.Forward(ctx, a.config.gatewayName()); err != nil {
 			return err
 		}
 	}
@@ -132,7 +132,7 @@ func (a *attachment) configureAndStart(ctx context.Context) error {
 	if !a.lateHairpin() {
 		return nil
 	}
-	return a.setPort(true)
+	return a.setPort(true) // enable hairpin mode
 }
 
 // announce waits until the link passes packets and answers for its addresses, and the
@@ -162,11 +162,11 @@ func (a *attachment) announce(ctx context.Context) error {
 }
 
 // isGateway reports whether the node has gateway addresses for the container.
-func (a *attachment) isGateway() bool { return a.c.gateway() && len(a.Layout.IPs) > 0 }
+func (a *attachment) isGateway() bool { return a.config.gateway() && len(a.Layout.IPs) > 0 }
 
 func (a *attachment) result() (*cni.Result, error) {
 	result, err := a.Result(a.bridge, a.Host)
-	if err != nil || !a.isGateway() || a.c.VLAN == 0 {
+	if err != nil || !a.isGateway() || a.config.VLAN == 0 {
 		return result, err
 	}
 

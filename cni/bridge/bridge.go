@@ -51,12 +51,12 @@ func (a *attachment) joinReady(ctx context.Context) (joined bool, err error) {
 	}
 	defer unlock()
 
-	bridge, err := a.Node.Link(a.c.bridge())
+	bridge, err := a.Node.Link(a.config.bridge())
 	if err != nil || !bridge.Up || bridge.Alias != Mark {
 		return false, nil //nolint:nilerr // join looks again
 	}
-	needsPromisc := a.c.PromiscMode && !bridge.Promiscuous
-	if needsPromisc || a.c.hasVLANs() {
+	needsPromisc := a.config.PromiscMode && !bridge.Promiscuous
+	if needsPromisc || a.config.hasVLANs() {
 		return false, nil
 	}
 
@@ -90,25 +90,25 @@ func (a *attachment) addPort(mtu int) error {
 	if err := a.Plug(mtu); err != nil {
 		return err
 	}
-	if err := a.setPort(a.c.HairpinMode && !a.lateHairpin()); err != nil {
+	if err := a.setPort(a.config.HairpinMode && !a.lateHairpin()); err != nil {
 		return err
 	}
 
-	if !a.c.hasVLANs() {
+	if !a.config.hasVLANs() {
 		return nil
 	}
-	return a.Host.SetVLANs(a.c.PreserveDefaultVLAN, a.c.portVLANs()...)
+	return a.Host.SetVLANs(a.config.PreserveDefaultVLAN, a.config.portVLANs()...)
 }
 
 func (a *attachment) setPort(hairpin bool) error {
-	return a.Host.SetPort(a.bridge, netif.PortOptions{Hairpin: hairpin, Isolated: a.c.PortIsolation})
+	return a.Host.SetPort(a.bridge, netif.PortOptions{Hairpin: hairpin, Isolated: a.config.PortIsolation})
 }
 
 // lateHairpin reports whether hairpin mode waits for the announcement of the addresses. The port would return the
 // announcement of an IPv6 address to the container, whose kernel logs that as an address conflict.
 func (a *attachment) lateHairpin() bool {
 	ipv6 := slices.ContainsFunc(a.Layout.IPs, func(ip cni.IP) bool { return ip.Address.Addr().Is6() })
-	return a.c.HairpinMode && (ipv6 || a.c.IPAM.needsLink())
+	return a.config.HairpinMode && (ipv6 || a.config.IPAM.needsLink())
 }
 
 // configureBridge configures the bridge for addresses that were assigned after the link was
@@ -136,14 +136,14 @@ func (a *attachment) configureBridge(ctx context.Context) error {
 // may be the last to fail and must then remove the bridge. The caller holds the node's
 // lock.
 func (a *attachment) ensureBridge() (netif.Link, error) {
-	found, err := a.Node.Link(a.c.bridge())
+	found, err := a.Node.Link(a.config.bridge())
 	if err != nil && !errors.Is(err, netif.ErrNotFound) {
 		return netif.Link{}, err
 	}
 
 	bridge, created := found, false
 	if !found.Up || found.Alias != Mark {
-		bridge, created, err = a.Node.EnsureBridge(netif.Bridge{Name: a.c.bridge(), MTU: a.c.MTU, Alias: Mark})
+		bridge, created, err = a.Node.EnsureBridge(netif.Bridge{Name: a.config.bridge(), MTU: a.config.MTU, Alias: Mark})
 		if err != nil {
 			return netif.Link{}, err
 		}
@@ -155,7 +155,7 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 			return netif.Link{}, errors.Join(err, a.bridge.Delete())
 		}
 		// A ready file means a cluster node, whose Services need bridge netfilter from the first container on.
-		if a.c.ReadyFile != "" {
+		if a.config.ReadyFile != "" {
 			if err := nl.EnableBridgeNetfilter(bridge.Name); err != nil {
 				return netif.Link{}, errors.Join(err, a.bridge.Delete())
 			}
@@ -203,16 +203,16 @@ func (a *attachment) restoreModesOnUndo(before netif.Link) error {
 // setModes enables the modes of the bridge that the configuration needs. It never
 // disables a mode: other networks may use the bridge.
 func (a *attachment) setModes(bridge netif.Link) error {
-	if a.c.PromiscMode && !bridge.Promiscuous {
+	if a.config.PromiscMode && !bridge.Promiscuous {
 		if err := a.enableMode("promiscuous mode", netif.Interface.SetPromiscuous); err != nil {
 			return err
 		}
 	}
 
-	if !a.c.hasVLANs() || bridge.VLANFiltering {
+	if !a.config.hasVLANs() || bridge.VLANFiltering {
 		return nil
 	}
-	return a.c.explainFiltering(a.enableMode("VLAN filtering", netif.Interface.SetVLANFiltering))
+	return a.config.explainFiltering(a.enableMode("VLAN filtering", netif.Interface.SetVLANFiltering))
 }
 
 // enableMode enables a mode of the bridge, and registers an undo step that disables it.
@@ -233,7 +233,7 @@ func (a *attachment) setGateways(bridge netif.Link) (err error) {
 	}
 
 	a.gateway = a.bridge
-	if a.c.VLAN != 0 {
+	if a.config.VLAN != 0 {
 		if a.gateway, err = a.joinVLAN(bridge); err != nil {
 			return err
 		}
@@ -241,11 +241,11 @@ func (a *attachment) setGateways(bridge netif.Link) (err error) {
 
 	change, err := a.addGateways(bridge)
 	if err != nil {
-		return explainAddress(a.c, err)
+		return explainAddress(a.config, err)
 	}
 	if !change.Empty() {
 		err = a.undoUnlessJoined("take back the gateway addresses", func(node *netif.Namespace, _ netif.Interface) error {
-			return node.Named(a.c.gatewayName()).RevertAddresses(change)
+			return node.Named(a.config.gatewayName()).RevertAddresses(change)
 		})
 	}
 	if err != nil {
@@ -258,7 +258,7 @@ func (a *attachment) setGateways(bridge netif.Link) (err error) {
 // joinVLAN returns the node's interface in the VLAN of the containers. It is one end of a
 // pair whose other end is a port of the bridge, as in the reference plugin.
 func (a *attachment) joinVLAN(bridge netif.Link) (netif.Interface, error) {
-	name := a.c.gatewayName()
+	name := a.config.gatewayName()
 	found, err := a.Node.Link(name)
 	if err == nil {
 		end := a.Node.On(found)
@@ -282,7 +282,9 @@ func (a *attachment) joinVLAN(bridge netif.Link) (netif.Interface, error) {
 	for _, step := range []func() error{
 		func() error { return port.SetAlias(Mark) },
 		func() error { return port.SetPort(a.bridge, netif.PortOptions{}) },
-		func() error { return port.SetVLANs(a.c.PreserveDefaultVLAN, netif.VLAN{ID: a.c.VLAN, Access: true}) },
+		func() error {
+			return port.SetVLANs(a.config.PreserveDefaultVLAN, netif.VLAN{ID: a.config.VLAN, Access: true})
+		},
 		port.SetUp,
 		end.SetUp,
 		func() error {
@@ -316,7 +318,7 @@ func (a *attachment) undoUnlessJoined(what string, fn func(*netif.Namespace, net
 		}
 		defer unlock()
 
-		bridge, err := node.Interface(a.c.bridge())
+		bridge, err := node.Interface(a.config.bridge())
 		if errors.Is(err, netif.ErrNotFound) {
 			return nil
 		}
@@ -324,8 +326,8 @@ func (a *attachment) undoUnlessJoined(what string, fn func(*netif.Namespace, net
 			return err
 		}
 
-		now, err := bridge.Ports()
-		if err == nil && containerJoined(a.portsBefore, now) {
+		current, err := bridge.Ports()
+		if err == nil && containerJoined(a.portsBefore, current) {
 			return nil
 		}
 		return errors.Join(err, fn(node, bridge))
@@ -333,13 +335,13 @@ func (a *attachment) undoUnlessJoined(what string, fn func(*netif.Namespace, net
 	return nil
 }
 
-// containerJoined reports whether now has a container's port that is not in before.
-func containerJoined(before, now []netif.Link) bool {
+// containerJoined reports whether current has a container's port that is not in before.
+func containerJoined(before, current []netif.Link) bool {
 	known := map[int]bool{}
 	for _, port := range before {
 		known[port.Index] = true
 	}
-	return slices.ContainsFunc(now, func(port netif.Link) bool { return !known[port.Index] && port.Alias != Mark })
+	return slices.ContainsFunc(current, func(port netif.Link) bool { return !known[port.Index] && port.Alias != Mark })
 }
 
 func explainAddress(c Config, err error) error {
@@ -370,7 +372,7 @@ func (a *attachment) removeBridge(ctx context.Context, node *netif.Namespace) er
 	}
 	defer unlock()
 
-	bridge, err := node.Link(a.c.bridge())
+	bridge, err := node.Link(a.config.bridge())
 	if errors.Is(err, netif.ErrNotFound) {
 		return nil
 	}
@@ -403,7 +405,7 @@ func deleteBridge(node *netif.Namespace, name string) (gone bool, err error) {
 // containers does not matter: it may differ while a new configuration rolls out, and
 // the kernel gives a bridge the lowest MTU of its ports, unless a program has set another.
 func (a *attachment) linkMTU(bridge netif.Link) (int, error) {
-	wanted := a.c.MTU
+	wanted := a.config.MTU
 	if wanted == 0 {
 		return bridge.MTU, a.checkBridgeMTU(bridge)
 	}
@@ -433,9 +435,9 @@ func followsPorts(bridge netif.Link, ports []netif.Link) bool {
 	return len(ports) > 0 && slices.MinFunc(ports, func(a, b netif.Link) int { return a.MTU - b.MTU }).MTU == bridge.MTU
 }
 
-func mtuError(mtu int, reason string, most int) error {
+func mtuError(mtu int, reason string, limit int) error {
 	return &cni.FieldError{Key: "mtu", Value: mtu, Reason: reason,
-		Fix: fmt.Sprintf("use at most %d, leave it out, or raise the other", most)}
+		Fix: fmt.Sprintf("use at most %d, leave it out, or raise the other", limit)}
 }
 
 // checkBridgeMTU refuses a bridge whose MTU is too small for the container's IPv6 addresses.

@@ -50,6 +50,7 @@ func checkNode(a *pair.Attachment, r *cni.Request[Config]) error {
 	return checkGateways(a, c)
 }
 
+// checkPort verifies that the host end is still a port of the bridge, with the configured modes and VLANs.
 func checkPort(a *pair.Attachment, c Config, bridge netif.Link) error {
 	host, _, err := a.Ends()
 	if err != nil {
@@ -74,6 +75,7 @@ func checkPort(a *pair.Attachment, c Config, bridge netif.Link) error {
 	return nil
 }
 
+// checkGateways verifies that the node still has the container's gateway addresses and the routes of subnetRoutes.
 func checkGateways(a *pair.Attachment, c Config) error {
 	own := a.Recorded()
 	if len(own.IPs) == 0 {

@@ -18,7 +18,7 @@ func (a *attachment) addGateways(bridge netif.Link) (netif.AddressChange, error)
 	}
 
 	wanted := a.Layout.GatewaysBeside(has)
-	change, err := a.gateway.SetGateways(wanted, a.c.ForceAddress)
+	change, err := a.gateway.SetGateways(wanted, a.config.ForceAddress)
 	var conflict *netif.AddressConflict
 	missing := slices.ContainsFunc(wanted, func(p netip.Prefix) bool { return !slices.Contains(has, p) })
 	if errors.As(err, &conflict) && !missing && ownBridge(bridge) {
@@ -61,7 +61,7 @@ func (a *attachment) routeSubnets() error {
 	}
 
 	err = a.undoUnlessJoined("take back the routes to the subnets", func(node *netif.Namespace, _ netif.Interface) error {
-		return node.Named(a.c.gatewayName()).DeleteRoutes(missing...)
+		return node.Named(a.config.gatewayName()).DeleteRoutes(missing...)
 	})
 	if err != nil {
 		return err
@@ -78,7 +78,7 @@ func hostRoute(addr netip.Addr) netif.Route {
 func (a *attachment) routeShadowed() error {
 	for _, addr := range pair.Hosts(a.Layout.Addresses()) {
 		other, err := a.Node.LinkTo(addr)
-		if err != nil || other.Kind != "bridge" || other.Name == a.c.bridge() { // the main table need not have a route
+		if err != nil || other.Kind != "bridge" || other.Name == a.config.bridge() { // the main table need not have a route
 			continue
 		}
 
@@ -98,7 +98,7 @@ func (a *attachment) routeShadowed() error {
 		a.Log.Warn("another bridge has the subnet, and its containers do not reach this one; delete it when they are gone",
 			"bridge", other.Name, "address", addr)
 		a.Undo("remove the route to the container", func(_ context.Context, node *netif.Namespace) error {
-			return node.Named(a.c.gatewayName()).DeleteRoutes(hostRoute(addr))
+			return node.Named(a.config.gatewayName()).DeleteRoutes(hostRoute(addr))
 		})
 		if err := a.gateway.AddRoutesBeside(hostRoute(addr)); err != nil {
 			return err

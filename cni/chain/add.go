@@ -82,10 +82,10 @@ func (x run) admit(ctx context.Context) error {
 	x.undoing = true
 	failed := x.detach(ctx, cached)
 	if slices.ContainsFunc(failed, cached.retryable) {
-		return fmt.Errorf("remove the remains of an earlier ADD: %w", joined(failed))
+		return fmt.Errorf("remove the remains of an earlier ADD: %w", joinPluginErrors(failed))
 	}
 	if len(failed) > 0 { // some plugins refuse every DEL after a failed ADD
-		x.Log.Warn("adding over the remains of an earlier ADD", "attachment", x.call, "error", joined(failed))
+		x.Log.Warn("adding over the remains of an earlier ADD", "attachment", x.call, "error", joinPluginErrors(failed))
 		return nil
 	}
 	return x.cache().remove(k)
@@ -122,7 +122,7 @@ func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
 	}
 
 	_, loadErr := x.cache().load(x.call.key)
-	x.remains = loadErr == nil
+	x.hasLeftovers = loadErr == nil
 	x.identity = identify(x.call.netns)
 
 	for ; ; x.retry++ {
@@ -200,7 +200,7 @@ func (x run) rollback(ctx context.Context, ran int, previous json.RawMessage, ca
 		_ = x.save(nil) // replaces a result that was written but not synced; otherwise the file already has these parameters
 		return &RollbackError{Err: cause, Remain: remain}
 	}
-	if x.remains { // plugins after the failed one may still have resources of the earlier ADD
+	if x.hasLeftovers { // plugins after the failed one may still have resources of the earlier ADD
 		_ = x.save(nil)
 		return cause
 	}
@@ -212,7 +212,8 @@ func (x run) rollback(ctx context.Context, ran int, previous json.RawMessage, ca
 }
 
 // normalizeResult checks the result of an ADD and returns it as a document of the given version.
-// The text is unchanged if it already has that version, so that unknown keys and the spelling of numbers are kept.
+// A result that names this version or none is not converted: it only gets cniVersion set, which preserves unknown
+// keys and the spelling of numbers.
 func normalizeResult(out []byte, version string) (json.RawMessage, error) {
 	result, err := cni.ParseResult(out, version)
 	if err != nil {

@@ -146,6 +146,7 @@ func (r *record) setKey(k key) {
 	r.IfName = k.ifName
 }
 
+// readRecord reads a cache file. The error matches ErrNotAttached if it is missing, and ErrDamaged if it is invalid.
 func readRecord(path string) (*record, error) {
 	data, err := readFile(path)
 	if err != nil {
@@ -228,6 +229,7 @@ func (c cache) listOwn(containerID string) ([]entry, error) {
 	return entries, nil
 }
 
+// entry reads the named cache file. k is the key from the file name, which identifies even a damaged file.
 func (c cache) entry(k key, name string) entry {
 	e := entry{key: k, file: filepath.Join(c.dir, name)}
 	e.record, e.err = readRecord(e.file)
@@ -277,6 +279,7 @@ func (r Runner) Cached(l *List) ([]Cached, error) {
 	return all, nil
 }
 
+// cached converts the entry to its public form.
 func (e entry) cached() Cached {
 	c := Cached{
 		Network: e.key.network, Attachment: Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName},

@@ -58,7 +58,7 @@ func (x run) pathMayBeReused() bool {
 
 // del runs DEL and removes the attachment from the cache.
 func (x run) del(ctx context.Context, cached *record) error {
-	if err := joined(x.detach(ctx, cached)); err != nil {
+	if err := joinPluginErrors(x.detach(ctx, cached)); err != nil {
 		return err
 	}
 	if err := x.cache().remove(x.call.key); err != nil {
@@ -102,7 +102,7 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 	}
 
 	x.Log.Warn("the configuration of the ADD no longer works, deleting with the current one",
-		"attachment", x.call, "error", joined(failed))
+		"attachment", x.call, "error", joinPluginErrors(failed))
 	return delAll(x)
 }
 
@@ -145,7 +145,7 @@ func (x run) cachedList(cached *record) *List {
 // delInReverse runs DEL from the n-th plugin back to the first.
 func (x run) delInReverse(ctx context.Context, n int, previous json.RawMessage) []*PluginError {
 	p := parameters{command: cni.CommandDel, capabilities: x.call.capabilities}
-	if atLeast(x.list.Version(), chainedDEL) {
+	if atLeast(x.list.Version(), versionWithCheck) {
 		p.previous = previous
 	}
 

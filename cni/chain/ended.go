@@ -27,6 +27,8 @@ type hostRefs struct {
 	hostEnd  string // the host interface that may be its veth or netkit peer
 }
 
+// hostRefs extracts what identifies the attachment on the host. It assumes that a result lists the host end of a
+// pair directly before the container's interface.
 func (r *record) hostRefs() hostRefs {
 	f := hostRefs{netns: r.NetNS, identity: r.Identity, ifName: r.IfName}
 	result, err := r.parsed()

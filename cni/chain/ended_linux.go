@@ -92,7 +92,7 @@ const (
 
 // foundAt reports whether the namespace at path is the attachment's. It compares identities, and looks at the
 // interfaces if that is inconclusive.
-func (f hostRefs) foundAt(path string, least match) (found bool, err error) {
+func (f hostRefs) foundAt(path string, required match) (found bool, err error) {
 	ns, err := netns.Open(path)
 	if err != nil {
 		return false, err
@@ -100,33 +100,33 @@ func (f hostRefs) foundAt(path string, least match) (found bool, err error) {
 	defer ns.Close() //nolint:errcheck // opened for reading
 
 	if old := f.identity; old != nil {
-		switch now := identityOf(ns); {
-		case now == nil:
-		case now.Boot != old.Boot || now.Inode != old.Inode:
+		switch current := identityOf(ns); {
+		case current == nil:
+		case current.Boot != old.Boot || current.Inode != old.Inode:
 			return false, nil
-		case now.Cookie != 0 && old.Cookie != 0:
-			return now.Cookie == old.Cookie, nil
+		case current.Cookie != 0 && old.Cookie != 0:
+			return current.Cookie == old.Cookie, nil
 		}
 	}
 
 	err = ns.Call(func() error {
 		links, err := net.Interfaces()
-		found = slices.ContainsFunc(links, func(link net.Interface) bool { return f.matchesLink(link, least) })
+		found = slices.ContainsFunc(links, func(link net.Interface) bool { return f.matchesLink(link, required) })
 		return err
 	})
 	return found, err
 }
 
 // matchesLink reports whether link is the attachment's interface. It must run in the link's namespace.
-func (f hostRefs) matchesLink(link net.Interface, least match) bool {
+func (f hostRefs) matchesLink(link net.Interface, required match) bool {
 	switch {
 	case link.Flags&net.FlagLoopback != 0: // every namespace has it, and the plugin loopback sets it up
-		return least == byName && link.Name == f.ifName && link.Flags&net.FlagUp != 0
+		return required == byName && link.Name == f.ifName && link.Flags&net.FlagUp != 0
 	case f.mac != "" && strings.EqualFold(f.mac, link.HardwareAddr.String()):
 		return true
-	case link.Name != f.ifName || least == byMAC:
+	case link.Name != f.ifName || required == byMAC:
 		return false
-	case least == byName || len(f.ips) == 0:
+	case required == byName || len(f.ips) == 0:
 		return true
 	}
 

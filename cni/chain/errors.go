@@ -103,7 +103,7 @@ func busy(err error) bool {
 // delegate does not match.
 func unstarted(err error) bool { return errors.Is(err, cni.ErrPluginNotFound) || busy(err) }
 
-func joined(failed []*PluginError) error {
+func joinPluginErrors(failed []*PluginError) error {
 	errs := make([]error, len(failed))
 	for i, e := range failed {
 		errs[i] = e

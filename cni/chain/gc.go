@@ -143,7 +143,7 @@ func (x run) deleteCached(ctx context.Context, e entry, held pathUsers) error {
 // sendGC sends GC to every plugin.
 func (x run) sendGC(ctx context.Context, valid json.RawMessage) error {
 	x = x.forCleanup(ctx)
-	if !atLeast(x.list.Version(), statusAndGC) {
+	if !atLeast(x.list.Version(), versionWithGC) {
 		return nil
 	}
 

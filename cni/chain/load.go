@@ -58,6 +58,7 @@ func (l *List) dropInFiles(path string) ([]string, error) {
 	return configFiles(dir, ".conf")
 }
 
+// addDropIns appends the plugins of the network's drop-in files. path is the file of the list itself.
 func (l *List) addDropIns(path string) error {
 	files, err := l.dropInFiles(path)
 	if err != nil {

@@ -61,7 +61,7 @@ func (x run) lock(ctx context.Context, command cni.Command, held *locks) error {
 
 	scopes := []string{"all", "network-" + shortName(x.list.Name)}
 	if x.nested(ctx) {
-		scopes = scopes[1:]
+		scopes = scopes[1:] // skip "all"
 	}
 
 	if command != cni.CommandGC {

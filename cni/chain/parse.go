@@ -61,6 +61,7 @@ type parser struct {
 	prefix string   // the path as it appears in messages
 }
 
+// A fault is an error or a warning at a JSON path.
 type fault struct {
 	path    []string
 	err     error
@@ -98,6 +99,7 @@ func (p parser) err() error {
 	return nil
 }
 
+// list parses a conflist, or a single plugin's configuration as a list of one.
 func (p parser) list(o ordered.Object) *List {
 	single := o.Get("plugins") == nil && o.Fold("type").Get("type") != nil
 	o = p.checkKeys(o, single)
@@ -240,6 +242,8 @@ func (p parser) plugins(o ordered.Object) []Plugin {
 	return plugins
 }
 
+// plugin parses the keys that the runtime needs from one plugin's configuration, in any letter case. It warns about
+// keys that are reserved for the runtime.
 func (p parser) plugin(config ordered.Object) Plugin {
 	o := config.Fold("type", "capabilities", "ipam", "runtimeConfig", "prevResult")
 	spelled := map[string]string{}

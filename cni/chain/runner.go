@@ -85,11 +85,11 @@ type Step struct {
 // run holds the state of one command on a list. Its methods take it by value, so their changes stay local.
 type run struct {
 	Runner
-	list    *List
-	call    call
-	retry   int  // number of earlier attempts
-	undoing bool // the DEL is a rollback
-	remains bool // an earlier ADD could not be deleted
+	list         *List
+	call         call
+	retry        int  // number of earlier attempts
+	undoing      bool // the DEL is a rollback
+	hasLeftovers bool // an earlier ADD could not be deleted
 
 	identity *identity // ADD: identifies the container's network namespace
 }
@@ -114,7 +114,7 @@ func (r Runner) dir(name string) string {
 	return filepath.Join(cmp.Or(r.CacheDir, DefaultCacheDir), name)
 }
 
-// observe runs a step between the two calls of the Observer.
+// observe runs a step between the two calls of the Observer. plugin is "" if the step is the whole command.
 func (x run) observe(ctx context.Context, command cni.Command, plugin string, step func(context.Context) error) error {
 	if x.Observer == nil {
 		return step(ctx)
@@ -188,6 +188,8 @@ func (x run) attempt(ctx context.Context, plugin Plugin, p parameters) (json.Raw
 	return result, nil
 }
 
+// execute runs a plugin under the Runner's Timeout. The error matches errNoAnswer only if that timeout expired
+// while ctx was still live.
 func (x run) execute(ctx context.Context, plugin string, command cni.Command, config []byte) ([]byte, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("not started: %w", err)
@@ -257,6 +259,7 @@ func (r Runner) Check(ctx context.Context, l *List, a Attachment) error {
 	return x.runLocked(ctx, cni.CommandCheck, x.check)
 }
 
+// check runs CHECK with the list, parameters and result of the cached ADD.
 func (x run) check(ctx context.Context) error {
 	cached, err := x.cache().load(x.call.key)
 	if added := x.cachedList(cached); added != nil {
@@ -270,9 +273,9 @@ func (x run) check(ctx context.Context) error {
 	switch version := x.list.Version(); {
 	case x.list.DisableCheck:
 		return nil
-	case !atLeast(version, chainedDEL):
+	case !atLeast(version, versionWithCheck):
 		return fmt.Errorf("check attachment: network %s: version %s has no CHECK, it came with %s: %w",
-			x.list.Name, version, chainedDEL, errors.ErrUnsupported)
+			x.list.Name, version, versionWithCheck, errors.ErrUnsupported)
 	case err != nil:
 		return fmt.Errorf("check attachment: %w", err)
 	case cached.Incomplete:
@@ -300,7 +303,7 @@ func (r Runner) Status(ctx context.Context, l *List) error {
 
 	x := r.run(l, l.call())
 	return x.observe(ctx, cni.CommandStatus, "", func(ctx context.Context) (err error) {
-		if x.list, err = x.negotiate(ctx); err != nil || !atLeast(x.list.Version(), statusAndGC) {
+		if x.list, err = x.negotiate(ctx); err != nil || !atLeast(x.list.Version(), versionWithGC) {
 			return err
 		}
 		return x.runInOrder(ctx, parameters{command: cni.CommandStatus})

@@ -18,9 +18,9 @@ import (
 )
 
 const (
-	firstVersion = "0.1.0" // the version of a configuration without a version
-	chainedDEL   = "0.4.0" // CHECK, and prevResult on DEL
-	statusAndGC  = "1.1.0" // STATUS, GC, cniVersions
+	firstVersion     = "0.1.0" // the version of a configuration without a version
+	versionWithCheck = "0.4.0" // CHECK, and prevResult on DEL
+	versionWithGC    = "1.1.0" // STATUS, GC, cniVersions
 )
 
 const (
@@ -187,6 +187,7 @@ func builtIn(executor cni.Executor, plugin string) bool {
 	return false
 }
 
+// askVersions runs a plugin's VERSION command, bypassing the stored answer.
 func (x run) askVersions(ctx context.Context, plugin string) ([]string, error) {
 	x = x.Runner.run(x.list, x.list.call())
 	if x.Timeout < 0 || x.Timeout > versionTimeout {

@@ -40,21 +40,21 @@ func Main(funcs skel.CNIFuncs, versions version.PluginInfo, about string) {
 // When an ADD fails although its callback succeeded, because it did not print a result
 // or the request was canceled, the callback of DEL runs.
 func Plugin[C any](funcs skel.CNIFuncs, versions version.PluginInfo, about string) cni.Plugin[C] {
-	speaks := commonVersions(versions)
+	supported := commonVersions(versions)
 	p := cni.Plugin[C]{
 		Type:           filepath.Base(os.Args[0]),
 		About:          about,
-		Del:            wrapCallback[C](funcs.Del, speaks),
-		Check:          wrapCallback[C](funcs.Check, speaks),
-		Status:         wrapCallback[C](funcs.Status, speaks),
-		GC:             wrapCallback[C](funcs.GC, speaks),
-		Versions:       speaks,
+		Del:            wrapCallback[C](funcs.Del, supported),
+		Check:          wrapCallback[C](funcs.Check, supported),
+		Status:         wrapCallback[C](funcs.Status, supported),
+		GC:             wrapCallback[C](funcs.GC, supported),
+		Versions:       supported,
 		AllowHostNetNS: overridden(os.Getenv("CNI_NETNS_OVERRIDE")),
 	}
 
 	if funcs.Add != nil {
 		p.Add = func(ctx context.Context, r *cni.Request[C]) (*cni.Result, error) {
-			return add(ctx, r, callOf(r, speaks), funcs)
+			return add(ctx, r, callOf(r, supported), funcs)
 		}
 	}
 	return p
@@ -64,12 +64,12 @@ func Plugin[C any](funcs skel.CNIFuncs, versions version.PluginInfo, about strin
 type callback = func(*skel.CmdArgs) error
 
 // wrapCallback adapts a callback to a function of [cni.Plugin]. A nil callback stays nil.
-func wrapCallback[C any](fn callback, speaks []string) func(context.Context, *cni.Request[C]) error {
+func wrapCallback[C any](fn callback, supported []string) func(context.Context, *cni.Request[C]) error {
 	if fn == nil {
 		return nil
 	}
 	return func(ctx context.Context, r *cni.Request[C]) error {
-		return withCallbackLock(ctx, func() error { return run(callOf(r, speaks), fn) })
+		return withCallbackLock(ctx, func() error { return run(callOf(r, supported), fn) })
 	}
 }
 
@@ -134,13 +134,14 @@ func commonVersions(info version.PluginInfo) []string {
 // overridden reads CNI_NETNS_OVERRIDE as skel does.
 func overridden(value string) bool { return value == "1" || strings.ToUpper(value) == "TRUE" }
 
+// call is a request in the form that a skel callback expects.
 type call struct {
 	command cni.Command
 	args    skel.CmdArgs
 }
 
-// callOf converts a request to skel's arguments. speaks lists the versions that the callbacks support.
-func callOf[C any](r *cni.Request[C], speaks []string) call {
+// callOf converts a request to skel's arguments. supported lists the versions that the callbacks support.
+func callOf[C any](r *cni.Request[C], supported []string) call {
 	args := skel.CmdArgs{
 		ContainerID:   r.ContainerID,
 		Netns:         r.NetNS.Path,
@@ -148,7 +149,7 @@ func callOf[C any](r *cni.Request[C], speaks []string) call {
 		Args:          r.Args.String(),
 		Path:          strings.Join(r.Path, string(os.PathListSeparator)),
 		NetnsOverride: os.Getenv("CNI_NETNS_OVERRIDE"),
-		StdinData:     stdinFor(r, speaks),
+		StdinData:     stdinFor(r, supported),
 	}
 	if r.NetNS.Gone {
 		args.Netns = ""
@@ -209,15 +210,15 @@ func run(c call, fn callback) error {
 // with a prevResult that version.ParsePrevResult reads. If the callback does not
 // support the version, which a DEL may have, the configuration gets the newest version
 // that the callback supports.
-func stdinFor[C any](r *cni.Request[C], speaks []string) []byte {
+func stdinFor[C any](r *cni.Request[C], supported []string) []byte {
 	var members map[string]json.RawMessage
 	if json.Unmarshal(r.RawConfig, &members) != nil {
 		return r.RawConfig
 	}
 
 	version, changed := r.CNIVersion, false
-	if !slices.Contains(speaks, version) && len(speaks) > 0 {
-		version, changed = newest(speaks), true
+	if !slices.Contains(supported, version) && len(supported) > 0 {
+		version, changed = newest(supported), true
 		members["cniVersion"] = json.RawMessage(`"` + version + `"`)
 	}
 
@@ -247,9 +248,9 @@ func stdinFor[C any](r *cni.Request[C], speaks []string) []byte {
 	return config
 }
 
-func newest(speaks []string) string {
+func newest(supported []string) string {
 	all := cni.SupportedVersions()
-	return slices.MaxFunc(speaks, func(a, b string) int { return slices.Index(all, a) - slices.Index(all, b) })
+	return slices.MaxFunc(supported, func(a, b string) int { return slices.Index(all, a) - slices.Index(all, b) })
 }
 
 // convertError keeps the code, message and details of a callback's error. A nil *types.Error in

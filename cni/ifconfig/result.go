@@ -62,7 +62,7 @@ func gatewayFor(ips []cni.IP, dst netip.Prefix) (via netip.Addr) {
 // addresses without an interface.
 func Record(r *cni.Result, netns string, container netif.Link, node ...netif.Link) {
 	for _, link := range node {
-		r.AddInterface(resultInterface(link, ""))
+		r.AddInterface(resultInterface(link, "")) // no sandbox: a host interface
 	}
 
 	index := r.AddInterface(resultInterface(container, netns))

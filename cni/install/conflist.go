@@ -142,6 +142,7 @@ func (n Network) validate(needsBridge bool) error {
 	return cmp.Or(n.validateSubnets(), n.validateMTU(), n.validateChained())
 }
 
+// unless returns reason, or "" if ok is true.
 func unless(ok bool, reason string) string {
 	if ok {
 		return ""
@@ -150,15 +151,15 @@ func unless(ok bool, reason string) string {
 }
 
 func (n Network) validateMTU() error {
-	least := minMTU
+	lowest := minMTU
 	for _, s := range n.Subnets {
 		if s.Prefix.Addr().Is6() {
-			least = minIPv6MTU
+			lowest = minIPv6MTU
 		}
 	}
 
-	if n.MTU != 0 && (n.MTU < least || n.MTU > maxMTU) {
-		return &cni.FieldError{Key: "mtu", Value: n.MTU, Reason: fmt.Sprintf("is not between %d and %d", least, maxMTU),
+	if n.MTU != 0 && (n.MTU < lowest || n.MTU > maxMTU) {
+		return &cni.FieldError{Key: "mtu", Value: n.MTU, Reason: fmt.Sprintf("is not between %d and %d", lowest, maxMTU),
 			Fix: "use the underlay's MTU less the overhead of the tunnel, or 0 to leave it to the plugin"}
 	}
 	return nil
@@ -215,6 +216,7 @@ func (s Subnet) validate(key string) error {
 	return s.validateGateway(key)
 }
 
+// validateGateway accepts an unset gateway, an IPv6 link-local one, or a host address in the subnet.
 func (s Subnet) validateGateway(key string) error {
 	fault := func(reason string) error {
 		return &cni.FieldError{Key: key + ".gateway", Value: s.Gateway, Reason: reason,

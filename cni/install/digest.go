@@ -35,17 +35,19 @@ type digester struct {
 	now func() time.Time // time.Now, except in tests
 
 	mu       sync.Mutex
-	current  map[disk.Identity]digested // the files of this pass, by their identity without ctime
-	previous map[disk.Identity]digested // the same for the pass before
+	current  map[disk.Identity]cachedDigest // the files of this pass, by their identity without ctime
+	previous map[disk.Identity]cachedDigest // the same for the pass before
 }
 
-// digested is the cached part of a program.
-type digested struct {
+// cachedDigest is the cached part of a program.
+type cachedDigest struct {
 	digest, version string
 	proof           disk.Identity // the file's full identity; zero if its times were too recent to rely on
 }
 
-func newDigester() *digester { return &digester{now: time.Now, current: map[disk.Identity]digested{}} }
+func newDigester() *digester {
+	return &digester{now: time.Now, current: map[disk.Identity]cachedDigest{}}
+}
 
 // beginPass makes the digester check each file's ctime again. It forgets the files that the last pass did not read.
 func (d *digester) beginPass() {
@@ -53,7 +55,7 @@ func (d *digester) beginPass() {
 	defer d.mu.Unlock()
 
 	d.previous = d.current
-	d.current = map[disk.Identity]digested{}
+	d.current = map[disk.Identity]cachedDigest{}
 }
 
 // read returns the regular file at path as a program. info comes from an earlier stat.
@@ -69,7 +71,7 @@ func (d *digester) read(ctx context.Context, path string, info fs.FileInfo) (pro
 	return program{mode: modeOf(info), size: info.Size(), digest: content.digest, version: content.version}, nil
 }
 
-func (d *digester) lookup(id disk.Identity) (digested, bool) {
+func (d *digester) lookup(id disk.Identity) (cachedDigest, bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -82,11 +84,11 @@ func (d *digester) lookup(id disk.Identity) (digested, bool) {
 }
 
 // hash reads a file, and caches its digest unless it has changed meanwhile.
-func (d *digester) hash(ctx context.Context, path string, before disk.Identity) (digested, error) {
+func (d *digester) hash(ctx context.Context, path string, before disk.Identity) (cachedDigest, error) {
 	settled := d.now().Sub(before.Changed()) > granularity(before.Changed())
 	content, info, err := digest(ctx, path)
 	if err != nil {
-		return digested{}, err
+		return cachedDigest{}, err
 	}
 
 	if settled {
@@ -98,7 +100,7 @@ func (d *digester) hash(ctx context.Context, path string, before disk.Identity) 
 	return content, nil
 }
 
-func (d *digester) remember(info fs.FileInfo, content digested) {
+func (d *digester) remember(info fs.FileInfo, content cachedDigest) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -108,20 +110,20 @@ func (d *digester) remember(info fs.FileInfo, content digested) {
 }
 
 // digest hashes a file, and also returns its FileInfo from after the read.
-func digest(ctx context.Context, path string) (digested, fs.FileInfo, error) {
+func digest(ctx context.Context, path string) (cachedDigest, fs.FileInfo, error) {
 	f, err := os.Open(path)
 	if err != nil {
-		return digested{}, nil, err
+		return cachedDigest{}, nil, err
 	}
 	defer func() { _ = f.Close() }() // read only
 
 	h := sha256.New()
 	if _, err := io.Copy(h, contextReader{ctx, f}); err != nil {
-		return digested{}, nil, fmt.Errorf("read %s: %w", path, err)
+		return cachedDigest{}, nil, fmt.Errorf("read %s: %w", path, err)
 	}
 
 	info, err := f.Stat()
-	return digested{digest: hex.EncodeToString(h.Sum(nil)), version: versionOf(f)}, info, err
+	return cachedDigest{digest: hex.EncodeToString(h.Sum(nil)), version: versionOf(f)}, info, err
 }
 
 // versionOf returns the version and revision that a Go program was built from, "" for other files.

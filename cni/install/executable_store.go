@@ -22,6 +22,8 @@ import (
 // so a temporary file that is seen under the lock is left over.
 type programs struct {
 	folder
+
+	// These fields come from [ExecutablesOptions].
 	from    string
 	owner   string
 	replace bool
@@ -31,9 +33,9 @@ type programs struct {
 	fallback bool
 	yielding []string
 
-	digests *digester
-	wanted  func(map[string]program) // called with the sources on every observation
-	step    func(string) error       // called before each change of the disk, for tests
+	digests      *digester
+	setWanted    func(map[string]program) // called with the sources on every observation
+	beforeChange func(string) error       // called before each change of the disk, for tests
 }
 
 var _ reconcile.Store[string, program] = (*programs)(nil)
@@ -46,7 +48,7 @@ func (s *programs) Observe(ctx context.Context) (map[string]program, error) {
 		return nil, err
 	}
 
-	s.wanted(sources)
+	s.setWanted(sources)
 	return s.observe(ctx)
 }
 
@@ -91,6 +93,7 @@ func (s *programs) source(ctx context.Context, path string) (program, error) {
 	return s.digests.read(ctx, path, info)
 }
 
+// observe returns the managed programs that exist in the directory, each classified by the record.
 func (s *programs) observe(ctx context.Context) (map[string]program, error) {
 	r, err := s.readRecord()
 	if err != nil {
@@ -134,7 +137,7 @@ func (s *programs) inspect(ctx context.Context, name string, r record) (*program
 
 	p := program{mode: modeOf(info), size: info.Size()}
 	if _, temporary := tempOf(name); temporary {
-		p.standing = leftover
+		p.ownership = leftover
 		return &p, nil
 	}
 
@@ -148,10 +151,10 @@ func (s *programs) inspect(ctx context.Context, name string, r record) (*program
 		return nil, fmt.Errorf("look at executable: %w", err)
 	}
 
-	p.standing = r.ownershipOf(name, p)
-	yields := p.standing == foreign && !s.replace && slices.Contains(s.yielding, name)
+	p.ownership = r.ownershipOf(name, p)
+	yields := p.ownership == foreign && !s.replace && slices.Contains(s.yielding, name)
 	if yields || (s.fallback && !r.hasProgram(name, p)) {
-		p.standing = preferred
+		p.ownership = preferred
 	}
 	return &p, nil
 }
@@ -162,7 +165,7 @@ func (s *programs) Apply(ctx context.Context, name string, want program, _ *prog
 		return want.fault
 	}
 
-	lock, err := lockDir(ctx, s.dir, true)
+	lock, err := lockDir(ctx, s.dir, true) // create it if it is missing
 	if err != nil {
 		return err
 	}
@@ -181,9 +184,9 @@ func (s *programs) Apply(ctx context.Context, name string, want program, _ *prog
 		return s.installProgram(ctx, name, want, nil, r)
 	case want.equal(*old):
 		return nil
-	case old.standing == unnoted && want.digest == old.digest && want.mode == old.mode:
+	case old.ownership == interrupted && want.digest == old.digest && want.mode == old.mode:
 		return s.finish(name, r)
-	case old.standing == foreign && !s.replace:
+	case old.ownership == foreign && !s.replace:
 		return s.foreignError(name, *old, r)
 	}
 	return s.installProgram(ctx, name, want, old, r)
@@ -191,7 +194,7 @@ func (s *programs) Apply(ctx context.Context, name string, want program, _ *prog
 
 // foreignError returns the error for a name that a foreign file has taken.
 func (s *programs) foreignError(name string, p program, r record) error {
-	p.standing = ours // so that String does not repeat what ErrForeign says
+	p.ownership = ours // so that String does not repeat what ErrForeign says
 	err := fmt.Errorf("install %s (%v): %w; remove it, or let it be replaced", s.path(name), p, ErrForeign)
 	if r.damage != nil {
 		err = fmt.Errorf("%w; if it was, that got lost with the %w", err, r.damage)
@@ -241,7 +244,7 @@ func (s *programs) installProgram(ctx context.Context, name string, want program
 		return err
 	}
 
-	err = s.step("rename")
+	err = s.beforeChange("rename")
 	if err == nil {
 		err = s.commit(ctx, staged, name, r)
 	}
@@ -268,12 +271,13 @@ func (s *programs) commit(ctx context.Context, staged, name string, r record) er
 	if err != nil {
 		return err
 	}
-	if there != nil && there.standing == preferred {
+	if there != nil && there.ownership == preferred {
 		return disk.Remove(staged)
 	}
 	return disk.Commit(staged, s.path(name))
 }
 
+// finish marks a program as installed and writes the record.
 func (s *programs) finish(name string, r record) error {
 	r.finish(name)
 	return s.writeRecord(r)
@@ -291,7 +295,7 @@ func (s *programs) Delete(ctx context.Context, name string, _ program) error {
 
 // withLock calls do with the record while the directory is locked. It does nothing if the directory does not exist.
 func (s *programs) withLock(ctx context.Context, do func(record) error) error {
-	lock, err := lockDir(ctx, s.dir, false)
+	lock, err := lockDir(ctx, s.dir, false) // do not create it
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -320,7 +324,7 @@ func (s *programs) sweep() error {
 }
 
 func (s *programs) removeFile(name string) error {
-	if err := s.step("remove"); err != nil {
+	if err := s.beforeChange("remove"); err != nil {
 		return err
 	}
 	return s.remove(name)
@@ -331,7 +335,7 @@ func (s *programs) recordName() string { return "." + s.owner + recordMark }
 func (s *programs) readRecord() (record, error) { return readRecord(s.path(s.recordName()), s.owner) }
 
 func (s *programs) writeRecord(r record) error {
-	if err := s.step("record"); err != nil {
+	if err := s.beforeChange("record"); err != nil {
 		return err
 	}
 	return r.write(s.path(s.recordName()))

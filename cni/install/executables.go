@@ -98,14 +98,14 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 	s := &programs{
 		folder: where, from: filepath.Clean(o.From), owner: owner, replace: o.Replace, plugins: o.Plugins,
 		aliases: maps.Clone(o.Sources), fallback: o.Fallback, yielding: slices.Clone(o.Yielding),
-		digests: newDigester(), step: func(string) error { return nil },
+		digests: newDigester(), beforeChange: func(string) error { return nil },
 	}
 	table := reconcile.NewTable(name, s, reconcile.TableOptions[string, program]{
 		Phase: o.Phase, After: o.After, Equal: program.equal,
 	})
 
-	s.wanted = table.Replace
-	s.wanted(s.initialState()) // so that the first observation is complete
+	s.setWanted = table.Replace
+	s.setWanted(s.initialState()) // so that the first observation is complete
 	return &Executables{Target: table, store: s}, nil
 }
 
@@ -139,7 +139,7 @@ func (e *Executables) Install(ctx context.Context) error {
 		if there && wanted[name].equal(p) {
 			continue
 		}
-		if there && p.standing == foreign && !s.replace {
+		if there && p.ownership == foreign && !s.replace {
 			errs = append(errs, s.foreignError(name, p, r))
 		}
 		differ = append(differ, name)
@@ -156,7 +156,7 @@ func (e *Executables) Install(ctx context.Context) error {
 		errs = append(errs, s.Apply(ctx, name, wanted[name], nil))
 	}
 
-	isLeftover := func(p program) bool { return p.standing == leftover }
+	isLeftover := func(p program) bool { return p.ownership == leftover }
 	if len(differ) > 0 || slices.ContainsFunc(slices.Collect(maps.Values(seen)), isLeftover) {
 		errs = append(errs, s.withLock(ctx, func(record) error { return s.sweep() }))
 	}
@@ -182,38 +182,38 @@ const executable fs.FileMode = 0o755
 
 // A program is the wanted or observed state of an executable.
 type program struct {
-	digest   string // SHA-256 in hexadecimal; empty for an observed file that is not regular
-	mode     fs.FileMode
-	size     int64  // bytes
-	version  string // from its build information; empty for scripts
-	standing ownership
-	fault    error // why a wanted program is not available
+	digest    string // SHA-256 in hexadecimal; empty for an observed file that is not regular
+	mode      fs.FileMode
+	size      int64  // bytes
+	version   string // from its build information; empty for scripts
+	ownership ownership
+	fault     error // why a wanted program is not available
 }
 
 // An ownership is the relation of an observed program to the record.
 type ownership byte
 
 const (
-	ours      ownership = iota // recorded, or wanted
-	unnoted                    // recorded as about to be installed, before a crash
-	foreign                    // not recorded, or not a regular file
-	leftover                   // a temporary file
-	preferred                  // foreign, but accepted because of Fallback or Yielding
+	ours        ownership = iota // recorded, or wanted
+	interrupted                  // recorded as about to be installed, before a crash
+	foreign                      // not recorded, or not a regular file
+	leftover                     // a temporary file
+	preferred                    // foreign, but accepted because of Fallback or Yielding
 )
 
 // equal reports whether observed needs no change. A foreign file with the same content is accepted, whatever mode
 // its package sets.
 func (p program) equal(observed program) bool {
-	if p.standing == preferred || observed.standing == preferred {
+	if p.ownership == preferred || observed.ownership == preferred {
 		return true
 	}
 	if p.fault != nil || observed.fault != nil {
 		return p.fault != nil && observed.fault != nil && p.fault.Error() == observed.fault.Error()
 	}
 
-	foreignExecutable := observed.standing == foreign && observed.mode&0o111 != 0
+	foreignExecutable := observed.ownership == foreign && observed.mode&0o111 != 0
 	modeOK := p.mode == observed.mode || foreignExecutable
-	return p.digest == observed.digest && modeOK && observed.standing != unnoted
+	return p.digest == observed.digest && modeOK && observed.ownership != interrupted
 }
 
 // String describes the program for plans.
@@ -231,11 +231,11 @@ func (p program) String() string {
 	}
 
 	return text + map[ownership]string{
-		unnoted:   ", not noted yet",
-		foreign:   ", not installed by this program",
-		leftover:  ", left over",
-		preferred: ", not installed by this program",
-	}[p.standing]
+		interrupted: ", not noted yet",
+		foreign:     ", not installed by this program",
+		leftover:    ", left over",
+		preferred:   ", not installed by this program",
+	}[p.ownership]
 }
 
 // checkSource returns an error for a file that cannot be the source of an executable.

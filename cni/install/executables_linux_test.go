@@ -57,7 +57,7 @@ func child(what string, args []string) error {
 	case "replace", "install", "cleanup": // killed before the given change of the disk
 		e.store.replace = what == "replace"
 		last, _ := strconv.Atoi(args[2])
-		e.store.step = killAt(last)
+		e.store.beforeChange = killAt(last)
 		if what == "cleanup" {
 			return e.Cleanup(ctx)
 		}
@@ -224,7 +224,7 @@ func TestInstallThatFailsLeavesNothingHalf(t *testing.T) {
 		s.install(t)
 		s.source(t, "two")
 		e, calls := s.open(t), 0
-		e.store.step = func(string) error {
+		e.store.beforeChange = func(string) error {
 			calls++
 			if calls == n {
 				return broken

@@ -105,7 +105,7 @@ func TestInstall(t *testing.T) {
 		s.install(t)
 		before := s.state(t)
 		e := s.open(t)
-		e.store.step = func(step string) error { t.Error(step); return nil }
+		e.store.beforeChange = func(step string) error { t.Error(step); return nil }
 		require.NoError(t, e.Install(t.Context()))
 		require.Equal(t, before, s.state(t))
 	})
@@ -435,7 +435,7 @@ func TestProgramsKeepTheContract(t *testing.T) {
 	require.NoError(t, reconciletest.CheckStore(t.Context(), sourced{s.open(t).store},
 		reconciletest.Sample[string, program]{
 			Key: plugin, First: program{version: "1", size: 1}, Second: program{version: "two", size: 3},
-			Equal: func(want, seen program) bool { return want.size == seen.size && seen.standing == ours },
+			Equal: func(want, seen program) bool { return want.size == seen.size && seen.ownership == ours },
 		}))
 }
 

@@ -33,7 +33,7 @@ func TestFallbackYields(t *testing.T) {
 	installed := func(t *testing.T, s site) { require.NoError(t, s.open(t, asFallback).Install(t.Context())) }
 	during := func(t *testing.T, s site) {
 		e := s.open(t, asFallback)
-		e.store.step = func(step string) error {
+		e.store.beforeChange = func(step string) error {
 			if step == "rename" {
 				theirs(t, s)
 			}

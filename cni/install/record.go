@@ -116,7 +116,7 @@ func (r record) ownershipOf(name string, p program) ownership {
 	case p.digest == "":
 		return foreign
 	case e.Installing.is(p):
-		return unnoted
+		return interrupted
 	case e.Installed != nil:
 		return ours
 	}
@@ -132,9 +132,9 @@ func (r record) hasProgram(name string, p program) bool {
 func (r record) begin(name string, old *program, coming program) {
 	e := r.Files[name]
 	switch {
-	case old == nil || old.standing == foreign:
+	case old == nil || old.ownership == foreign:
 		e.Installed = nil
-	case old.standing == unnoted:
+	case old.ownership == interrupted:
 		e.Installed = e.Installing
 	}
 	e.Installing = stampOf(coming)

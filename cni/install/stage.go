@@ -16,7 +16,7 @@ import (
 // stage copies the source into a temporary file beside its destination: containerd does not notice a file that is moved
 // in from another directory, and a rename does not cross file systems.
 func (s *programs) stage(ctx context.Context, name string, want program, r record) (string, error) {
-	if err := s.step("stage"); err != nil {
+	if err := s.beforeChange("stage"); err != nil {
 		return "", err
 	}
 	if staged, ok := s.stageLink(ctx, name, want, r); ok {
@@ -41,7 +41,7 @@ func (s *programs) stage(ctx context.Context, name string, want program, r recor
 	}
 
 	if info, err := os.Stat(staged); err == nil { // so that its other names can link to it without hashing it again
-		s.digests.remember(info, digested{digest: want.digest, version: want.version})
+		s.digests.remember(info, cachedDigest{digest: want.digest, version: want.version})
 	}
 	return staged, nil
 }
@@ -60,7 +60,7 @@ func (s *programs) stageLink(ctx context.Context, name string, want program, r r
 		}
 
 		there, _ := s.inspect(ctx, twin, r) // nil after an error
-		if there != nil && there.standing == ours && want.equal(*there) {
+		if there != nil && there.ownership == ours && want.equal(*there) {
 			staged = s.path("." + name + tempMark + rand.Text())
 			return staged, os.Link(s.path(twin), staged) == nil // some file systems lack links
 		}

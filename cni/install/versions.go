@@ -43,6 +43,7 @@ type Versions struct {
 	known map[string]versionAnswer // by path
 }
 
+// versionAnswer caches an executable's answer to VERSION until the file changes. A failure expires after versionRetry.
 type versionAnswer struct {
 	file     disk.Identity
 	asked    time.Time
@@ -151,6 +152,7 @@ func (v *Versions) pluginVersions(ctx context.Context, plugin string) ([]string,
 	return known.versions, known.err
 }
 
+// askVersions runs VERSION on the built-in plugin of that name, or else on the executable in dir.
 func askVersions(ctx context.Context, builtin cni.Builtin, dir, plugin string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, versionTimeout)
 	defer cancel()

@@ -27,6 +27,7 @@ func Plugin() cni.Plugin[struct{}] {
 	}
 }
 
+// add sets lo up. In a chain it passes prevResult through instead of reporting lo.
 func add(_ context.Context, r *request) (*cni.Result, error) {
 	pod, err := netif.Open(r.NetNS.Path)
 	if err != nil {

@@ -60,9 +60,9 @@ func (i Interface) SetGateways(gateways []netip.Prefix, force bool) (AddressChan
 	}
 
 	if hasIPv6(change.Added) {
-		now, err := i.Link()
+		current, err := i.Link()
 		if err == nil {
-			err = i.in.enableIPv6(now.Name)
+			err = i.in.enableIPv6(current.Name)
 		}
 		if err != nil {
 			return AddressChange{}, err
@@ -250,7 +250,7 @@ func (i Interface) prepareIPv6(o AddressOptions, addrs []netip.Prefix) error {
 	if !hasIPv6(addrs) {
 		return nil
 	}
-	now, err := i.Link()
+	current, err := i.Link()
 	if err != nil {
 		return err
 	}
@@ -261,13 +261,13 @@ func (i Interface) prepareIPv6(o AddressOptions, addrs []netip.Prefix) error {
 		settings["accept_dad"], settings["enhanced_dad"] = "1", "1"
 	}
 	for setting, value := range settings {
-		if err := i.in.setOptionalSysctl(ipv6Key(now.Name, setting), value); err != nil {
+		if err := i.in.setOptionalSysctl(ipv6Key(current.Name, setting), value); err != nil {
 			return err
 		}
 	}
 
 	// Packets to the container's own addresses pass through lo.
-	for _, link := range []string{"lo", now.Name} {
+	for _, link := range []string{"lo", current.Name} {
 		if err := i.in.enableIPv6(link); err != nil {
 			return err
 		}

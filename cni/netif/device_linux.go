@@ -27,6 +27,8 @@ func (n *Namespace) CreateLink(d Device, in *Namespace) (Link, error) {
 	return link, nil
 }
 
+// createLink creates the device directly in the namespace in, with its parent in n. If a later step fails, it deletes
+// the device again.
 func (n *Namespace) createLink(d Device, in *Namespace) (Link, error) {
 	request, err := n.kernelDevice(d)
 	if err != nil {

@@ -61,6 +61,8 @@ type subnetOfBridge struct {
 	bridge Link
 }
 
+// find returns the host interface that leads to the container with addr, or the zero Link. It searches our bridge,
+// then other bridges in the address's subnet, and finally, with Routed, follows the node's route.
 func (s *holderSearch) find(addr netip.Addr) (Link, error) {
 	if s.own.Index != 0 {
 		if port, err := s.onBridge(s.own, s.VLAN, addr); port.Index != 0 || err != nil {
@@ -72,7 +74,7 @@ func (s *holderSearch) find(addr netip.Addr) (Link, error) {
 		if !other.subnet.Contains(addr) {
 			continue
 		}
-		if port, err := s.onBridge(other.bridge, 0, addr); port.Index != 0 || err != nil {
+		if port, err := s.onBridge(other.bridge, 0, addr); port.Index != 0 || err != nil { // in any VLAN
 			return port, err
 		}
 	}
@@ -137,7 +139,7 @@ func (s *holderSearch) byRoute(addr netip.Addr) (Link, error) {
 	case routes[0].Type == unix.RTN_LOCAL:
 		return link, nil
 	case link.Kind == "bridge":
-		return s.onBridge(link, 0, addr)
+		return s.onBridge(link, 0, addr) // in any VLAN
 	}
 	return s.confirmHolder(link.Index, addr)
 }

@@ -163,7 +163,7 @@ func (i Interface) MoveTo(other *Namespace, name string) (Link, error) {
 		}
 	}
 
-	moved, err := i.in.moveLink(old, other, name, 0)
+	moved, err := i.in.moveLink(old, other, name, 0) // the kernel chooses the ifindex
 	if err != nil {
 		return Link{}, err
 	}

@@ -85,7 +85,7 @@ func explainLink(which string, err error) error {
 
 func linkOf(link netlink.Link) Link {
 	attrs := link.Attrs()
-	f := Link{
+	l := Link{
 		Name:    attrs.Name,
 		Index:   attrs.Index,
 		Kind:    link.Type(),
@@ -100,15 +100,15 @@ func linkOf(link netlink.Link) Link {
 		Promiscuous: attrs.RawFlags&unix.IFF_PROMISC != 0,
 	}
 
-	if f.Paired() {
-		f.Peer = attrs.ParentIndex
+	if l.Paired() {
+		l.Peer = attrs.ParentIndex
 		// Older kernels also set the flag while the state of a new pair is unknown, and it cannot send yet.
-		f.Running = attrs.OperState == netlink.OperUp
+		l.Running = attrs.OperState == netlink.OperUp
 	}
 	if bridge, ok := link.(*netlink.Bridge); ok {
-		f.VLANFiltering = bridge.VlanFiltering != nil && *bridge.VlanFiltering
+		l.VLANFiltering = bridge.VlanFiltering != nil && *bridge.VlanFiltering
 	}
-	return f
+	return l
 }
 
 // CreateVeth creates a veth pair. The other end is created inside the peer namespace and is

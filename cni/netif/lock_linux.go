@@ -42,8 +42,10 @@ func (n *Namespace) RLock(ctx context.Context) (unlock func(), err error) {
 	return n.lock(ctx, lockDir, flock.RLock)
 }
 
+// lockFunc is flock.Lock or flock.RLock.
 type lockFunc = func(context.Context, time.Duration, func() (*os.File, error)) (*os.File, error)
 
+// lock implements [Namespace.Lock] and [Namespace.RLock] with the lock file in dir.
 func (n *Namespace) lock(ctx context.Context, dir string, take lockFunc) (unlock func(), err error) {
 	path, err := n.lockPath(dir, "")
 	if err != nil {
@@ -91,6 +93,7 @@ func (n *Namespace) TryLock(name string) (unlock func(), err error) {
 	return n.tryNamed(lockDir, name)
 }
 
+// tryNamed implements [Namespace.TryLock] with the lock file in dir.
 func (n *Namespace) tryNamed(dir, name string) (unlock func(), err error) {
 	path, err := n.lockPath(dir, "-"+url.PathEscape(name))
 	if err != nil {

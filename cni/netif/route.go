@@ -92,6 +92,7 @@ type explicitRoute struct {
 	mtu, advMSS, priority, table, scope int
 }
 
+// explicit fills in the defaults, so that routes can be compared. It ignores the scope of an IPv6 route.
 func (r Route) explicit() explicitRoute {
 	e := explicitRoute{dst: r.Dst, mtu: r.MTU, advMSS: r.AdvMSS, priority: r.Priority, table: mainTable}
 	if r.hasGateway() {
@@ -198,7 +199,7 @@ func (r Route) checkNumbers() *InvalidRoute {
 	for _, field := range []struct {
 		name  string
 		value int
-		most  int64
+		max   int64
 	}{
 		{"MTU", r.MTU, maxRouteMTU},
 		{"AdvMSS", r.AdvMSS, maxAdvMSS},
@@ -206,9 +207,9 @@ func (r Route) checkNumbers() *InvalidRoute {
 		{"Table", orZero(r.Table), math.MaxUint32},
 		{"Scope", orZero(r.Scope), math.MaxUint8},
 	} {
-		if field.value < 0 || int64(field.value) > field.most {
+		if field.value < 0 || int64(field.value) > field.max {
 			return &InvalidRoute{Field: field.name, Value: field.value,
-				Reason: fmt.Sprintf("is not within 0 to %d", field.most), Fix: "leave it out for the default"}
+				Reason: fmt.Sprintf("is not within 0 to %d", field.max), Fix: "leave it out for the default"}
 		}
 	}
 	return nil

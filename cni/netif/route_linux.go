@@ -39,6 +39,7 @@ func (i Interface) AddRoutesBeside(routes ...Route) error {
 	return i.addRoutes(routes, true)
 }
 
+// addRoutes adds all routes or none. With beside, a conflicting route is not an error.
 func (i Interface) addRoutes(routes []Route, beside bool) error {
 	link, subnets, err := i.prepareRoutes(routes)
 	if err != nil {

@@ -37,7 +37,7 @@ func (r Rule) canonical() Rule {
 		r.From = netip.Prefix{}
 	}
 
-	if r.Mark != 0 && r.Mask == math.MaxUint32 {
+	if r.Mark != 0 && r.Mask == math.MaxUint32 { // the default mask
 		r.Mask = 0
 	}
 	if r.Table == mainTable {

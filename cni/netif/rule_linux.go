@@ -42,6 +42,7 @@ func (n *Namespace) AddRules(rules ...Rule) error { return n.setRules(rules, tru
 // When it fails, it restores the rules that it deleted.
 func (n *Namespace) DeleteRules(rules ...Rule) error { return n.setRules(rules, false) }
 
+// setRules adds the rules if present is true, and deletes them otherwise. After an error it reverts its changes.
 func (n *Namespace) setRules(rules []Rule, present bool) error {
 	err := n.checkOpen()
 	if err != nil {

@@ -92,6 +92,7 @@ func (n *Namespace) SetSysctl(key, value string) (changed bool, err error) {
 	return changed, explainSysctl(err)
 }
 
+// setSysctl writes a sysctl. If that changes it, a handle from WithUndo registers undo with the old value.
 func (n *Namespace) setSysctl(key, value string, undo func(n *Namespace, old string) error) (changed bool, err error) {
 	var old string
 	if n.undo != nil {

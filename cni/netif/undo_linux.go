@@ -155,6 +155,8 @@ func (n *Namespace) readConfiguration(link netlink.Link) (c configuration, err e
 	return c, err
 }
 
+// restore adds the saved addresses and routes to an interface again. It continues after errors, and tolerates entries
+// that still exist and an interface that is gone.
 func (n *Namespace) restore(link netlink.Link, c configuration) (err error) {
 	note := func(e error) { err = errors.Join(err, unlessGone(unlessExists(e))) }
 

@@ -52,6 +52,7 @@ func verifyLink(link Link) error {
 	return nil
 }
 
+// verifyAddresses reports each wanted address that is missing or has failed duplicate address detection.
 func (n *Namespace) verifyAddresses(link netlink.Link, wanted []netip.Prefix) error {
 	has, err := n.conn.Addrs(link, unix.AF_UNSPEC)
 	if err != nil {
@@ -77,6 +78,8 @@ func (n *Namespace) verifyAddresses(link netlink.Link, wanted []netip.Prefix) er
 	return errors.Join(errs...)
 }
 
+// verifyRoutes reports each destination that has no unicast route in any table, through any interface. ifName only
+// appears in the message.
 func (n *Namespace) verifyRoutes(ifName string, wanted []netip.Prefix) error {
 	if len(wanted) == 0 {
 		return nil

@@ -10,6 +10,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
+// addrSet is a set of IP addresses, stored as ranges.
 type addrSet []nat.Range
 
 // within returns the part of the set that is in one of the ranges. The ranges must not
@@ -87,7 +88,7 @@ func (f family) parseConditions(c Config) (from, at addrSet, err error) {
 		if next.source {
 			side = &from
 		}
-		if next.not {
+		if next.negated {
 			*side = side.without(next.ranges...)
 		} else {
 			*side = side.within(next.ranges...)
@@ -96,9 +97,11 @@ func (f family) parseConditions(c Config) (from, at addrSet, err error) {
 	return from, at, nil
 }
 
+// A condition restricts port mappings to packets with certain addresses.
 type condition struct {
-	source, not bool
-	ranges      []nat.Range
+	source  bool // match the source address instead of the destination
+	negated bool // match addresses outside the ranges
+	ranges  []nat.Range
 }
 
 // parseCondition reads one condition, in iptables or nftables syntax, and returns the remaining words.
@@ -111,13 +114,13 @@ func (f family) parseCondition(words []string) (c condition, rest []string, err 
 		return true
 	}
 
-	c.not = take("!")
+	c.negated = take("!")
 	take(f.header)
 	c.source = take("-s", "--source", "--src", "saddr")
 	if !c.source && !take("-d", "--destination", "--dst", "daddr") {
 		return c, nil, errors.New("has a condition that is not about an address")
 	}
-	c.not = take("!", "!=", "ne") || c.not
+	c.negated = take("!", "!=", "ne") || c.negated
 	take("==", "eq")
 
 	for len(words) > 0 {

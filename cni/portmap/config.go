@@ -79,6 +79,7 @@ func (c Config) Validate() error {
 	return nil
 }
 
+// validate returns the first invalid field. at is the mapping's JSON path, which prefixes the key in the error.
 func (m PortMapping) validate(at string) error {
 	for _, port := range []struct {
 		key   string

@@ -62,6 +62,8 @@ func (n node) changeLocked(ctx context.Context, changes func() error) error {
 	return n.ports.Change(func() (func(), error) { return n.Lock(ctx) }, changes)
 }
 
+// add maps the host ports to the container's addresses in prevResult, which it passes through. Even a container without
+// host ports may have inherited stale mappings with its IP, so add removes those first.
 func add(ctx context.Context, r *request) (*cni.Result, error) {
 	prev, err := r.RequirePrevResult()
 	if err != nil {
@@ -281,7 +283,7 @@ func check(ctx context.Context, r *request) error {
 		return err
 	}
 
-	return withNode("", func(n node) error {
+	return withNode("", func(n node) error { // CHECK needs no rulesDir
 		if err := n.checkLoopback(targets); err != nil {
 			return err
 		}

@@ -59,6 +59,7 @@ func (c Client) IPAM() cni.Handler { return service{c, wire.IPAM} }
 // otherwise. A node agent with -serve=ipam writes that key into its conflist.
 func (c Client) IPAMOr(local cni.Handler) cni.Handler { return eitherIPAM{local, c.IPAM()} }
 
+// eitherIPAM is the handler of [Client.IPAMOr].
 type eitherIPAM struct{ local, remote cni.Handler }
 
 func (e eitherIPAM) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
@@ -87,6 +88,7 @@ func (c Client) Notices() cni.Handler { return service{c, wire.Notices} }
 // if the agent does not serve an MTU.
 func (c Client) WithMTU(h cni.Handler) cni.Handler { return withMTU{c, h} }
 
+// withMTU is the handler of [Client.WithMTU].
 type withMTU struct {
 	client Client
 	next   cni.Handler

@@ -81,7 +81,7 @@ func readAnswer(from io.Reader) (status int, body []byte, err error) {
 		return 0, nil, err
 	}
 	if words := strings.Fields(line); len(words) > 1 && strings.HasPrefix(words[0], "HTTP/1.") {
-		status, _ = strconv.Atoi(words[1])
+		status, _ = strconv.Atoi(words[1]) // as in "HTTP/1.0 200 OK"
 	}
 	if status == 0 {
 		return 0, nil, fmt.Errorf("%q is not HTTP", document.Short(line))

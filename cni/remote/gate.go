@@ -52,6 +52,7 @@ func (g Gate) version() int {
 	return gateVersion
 }
 
+// gateFile is the stored form of a [Gate].
 type gateFile struct {
 	Version int `json:"version"`
 	Gate
@@ -121,9 +122,10 @@ func (c Client) GatedNotices(alone func(context.Context, Passage) error) cni.Han
 	return gated{c, alone}
 }
 
+// gated is the handler of [Client.GatedNotices].
 type gated struct {
 	client Client
-	alone  func(context.Context, Passage) error
+	alone  func(context.Context, Passage) error // does the agent's work for an ADD that proceeds without it; may be nil
 }
 
 func (g gated) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {

@@ -17,7 +17,7 @@ import (
 
 const (
 	firstPause = 5 * time.Millisecond // between two attempts to reach the agent
-	mostPause  = 100 * time.Millisecond
+	maxPause   = 100 * time.Millisecond
 	queueTime  = 10 * time.Second // to get the queue's lock, which is contended when all pods of a node stop at once
 )
 
@@ -51,6 +51,7 @@ func (s service) local() cni.Handler {
 	}.Handler()
 }
 
+// forward sends a command to the agent. If the agent is unavailable, a DEL is queued and other commands are retried.
 func (s service) forward(ctx context.Context, inv cni.Invocation) ([]byte, error) {
 	config, err := readConfig(inv)
 	if err != nil {
@@ -118,7 +119,7 @@ func (c Client) del(ctx context.Context, r wire.Request) error {
 // retry resends a request for up to c.Wait, but only while it is certain that no handler has received it.
 func (c Client) retry(ctx context.Context, r wire.Request) ([]byte, error) {
 	end := time.Now().Add(c.Wait)
-	for pause := firstPause; ; pause = min(2*pause, mostPause) {
+	for pause := firstPause; ; pause = min(2*pause, maxPause) {
 		out, err := c.exchange(ctx, r)
 		undelivered := errors.Is(err, errAgentDown) || errors.Is(err, errLater)
 		if !undelivered || time.Until(end) <= 0 {

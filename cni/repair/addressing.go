@@ -18,6 +18,7 @@ type nodeState struct {
 	forwardsIPv6 bool
 }
 
+// linkState is the observed state of a pod's host-side link.
 type linkState struct {
 	addrs    []netip.Prefix // of any scope
 	routes   []netip.Prefix // host routes

@@ -22,20 +22,20 @@ const forwardingSetting = "ipv4/conf/forwarding"
 
 // bridgeState is the state of the bridge, desired or observed.
 type bridgeState struct {
-	up          bool
-	forwards    bool // IPv4
-	linkLocal   bool // has an IPv6 link-local address, or needs none
-	promiscuous bool
-	netfilter   nl.BridgeNetfilter // desired: only Enabled
-	gateways    []netip.Prefix
-	locals      []netip.Addr       // observed: its IPv6 link-local addresses
-	subnets     []netip.Prefix     // to which it has routes
-	wanted      bool               // the state is desired, not observed
-	absent      bool               // observed: the interface does not exist
-	foreign     bool               // observed: another program made it
-	cutOff      []string           // observed: interfaces of attached pods that are down or not connected to a bridge
-	mtu         int                // desired, for a new bridge
-	ports       *netif.PortOptions // desired; nil: unknown, so ports stay unchanged
+	up             bool
+	forwards       bool // IPv4
+	linkLocal      bool // has an IPv6 link-local address, or needs none
+	promiscuous    bool
+	netfilter      nl.BridgeNetfilter // desired: only Enabled
+	gateways       []netip.Prefix
+	linkLocalAddrs []netip.Addr       // observed: its IPv6 link-local addresses
+	subnets        []netip.Prefix     // to which it has routes
+	wanted         bool               // the state is desired, not observed
+	absent         bool               // observed: the interface does not exist
+	foreign        bool               // observed: another program made it
+	cutOff         []string           // observed: interfaces of attached pods that are down or not connected to a bridge
+	mtu            int                // desired, for a new bridge
+	ports          *netif.PortOptions // desired; nil: unknown, so ports stay unchanged
 }
 
 // newBridge returns the target that keeps the plugin's bridge as the plugin created it. Network managers remove unknown
@@ -81,7 +81,7 @@ func (s bridgeState) passesTraffic(observed bridgeState) bool {
 
 func (s bridgeState) missingGateways(observed bridgeState) []netip.Prefix {
 	return slices.DeleteFunc(without(s.gateways, observed.gateways), func(p netip.Prefix) bool {
-		return slices.Contains(observed.locals, p.Addr())
+		return slices.Contains(observed.linkLocalAddrs, p.Addr())
 	})
 }
 
@@ -134,6 +134,7 @@ func (s bridgeStore) cutOffPorts(host *netif.Namespace, links []netif.Link) (nam
 	return names, nil
 }
 
+// read returns the observed state of the bridge. It lists cut-off pods even if the bridge is gone.
 func (s bridgeStore) read(host *netif.Namespace, links []netif.Link) (bridgeState, error) {
 	if s.name == "" {
 		return bridgeState{absent: true}, nil
@@ -150,7 +151,7 @@ func (s bridgeStore) read(host *netif.Namespace, links []netif.Link) (bridgeStat
 	if err != nil {
 		return bridgeState{}, err
 	}
-	if state.locals, state.subnets, err = s.readRouting(host); err != nil {
+	if state.linkLocalAddrs, state.subnets, err = s.readRouting(host); err != nil {
 		return bridgeState{}, err
 	}
 	if state.netfilter, err = nl.ReadBridgeNetfilter(s.name); err != nil {
@@ -158,7 +159,7 @@ func (s bridgeStore) read(host *netif.Namespace, links []netif.Link) (bridgeStat
 	}
 
 	state.gateways = gateways
-	state.linkLocal = len(state.locals) > 0 || !slices.ContainsFunc(gateways, isIPv6)
+	state.linkLocal = len(state.linkLocalAddrs) > 0 || !slices.ContainsFunc(gateways, isIPv6)
 	forwards, err := host.Named(s.name).Setting(forwardingSetting)
 	state.forwards = forwards != "0"
 	return state, err
@@ -258,7 +259,7 @@ func (s bridgeStore) restoreOptions(host *netif.Namespace, want, has bridgeState
 // restoreGateways adds the gateways, then the routes that the kernel has not derived from them: to a subnet with a
 // link-local gateway, and after "ip route flush".
 func (s bridgeStore) restoreGateways(host *netif.Namespace, want bridgeState) error {
-	if _, err := host.Named(s.name).SetGateways(want.gateways, false); err != nil {
+	if _, err := host.Named(s.name).SetGateways(want.gateways, false); err != nil { // fails on a conflicting address
 		return err
 	}
 
@@ -382,6 +383,7 @@ func (s bridgeStore) findings(ctx context.Context, host *netif.Namespace, want b
 	}}
 }
 
+// netfilterFindings warns if br_netfilter is loaded, but another program's bridge bypasses it for a family in use.
 func (s bridgeStore) netfilterFindings(want bridgeState, has nl.BridgeNetfilter) reconcile.Findings {
 	skipped := func(gateway netip.Prefix) bool {
 		if isIPv6(gateway) {

@@ -60,7 +60,7 @@ func mainPlugin(plugins []plugin, bridge string) plugin {
 	if i < 0 {
 		i = slices.IndexFunc(plugins, func(p plugin) bool { return p.IPAM.Type != "" })
 	}
-	return plugins[max(i, 0)]
+	return plugins[max(i, 0)] // the first plugin if none matches
 }
 
 // marksPorts reports whether the plugin is package bridge. A program may install it as NAME-bridge; then the key

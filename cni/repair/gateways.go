@@ -127,7 +127,7 @@ func (s gatewayStore) Apply(ctx context.Context, _ string, present []netip.Prefi
 		return err
 	}
 
-	_, err = host.Named(s.bridge).SetGateways(present, false)
+	_, err = host.Named(s.bridge).SetGateways(present, false) // fails on a conflicting address
 	return err
 }
 

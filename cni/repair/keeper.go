@@ -90,7 +90,7 @@ func (k *Keeper) SetConflist(conflist []byte, podCIDRs []netip.Prefix) {
 	k.wantBridge()
 
 	key := cmp.Or(k.config.Bridge, k.config.Network)
-	k.podMTU.Replace(map[string]mtuRange{key: {least: main.MTU, most: main.MTU, wanted: true}})
+	k.podMTU.Replace(map[string]mtuRange{key: {min: main.MTU, max: main.MTU, wanted: true}})
 
 	addrs := &addressing{plugin: main, subnets: main.subnets(), podCIDRs: k.madeFor}
 	if k.routed.want(addrs) && k.trigger != nil {

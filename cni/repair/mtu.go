@@ -25,23 +25,23 @@ func newPodMTU(bridge, network string, marked *atomic.Bool) *reconcile.Table[str
 			if observed.wanted { // both ranges are desired ones
 				return desired == observed
 			}
-			same := observed.least == desired.least && observed.most == desired.most
-			return same || desired.most == 0 || observed.most == 0
+			same := observed.min == desired.min && observed.max == desired.max
+			return same || desired.max == 0 || observed.max == 0
 		},
 	})
 }
 
 // An mtuRange has the smallest and largest MTU of the pods. It is zero if there are no pods, or if any MTU will do.
 type mtuRange struct {
-	least, most int
-	wanted      bool // the range is desired, not observed
+	min, max int
+	wanted   bool // the range is desired, not observed
 }
 
 func (r mtuRange) String() string {
-	if r.least == r.most {
-		return fmt.Sprint("mtu ", r.most)
+	if r.min == r.max {
+		return fmt.Sprint("mtu ", r.max)
 	}
-	return fmt.Sprintf("mtu %d to %d", r.least, r.most)
+	return fmt.Sprintf("mtu %d to %d", r.min, r.max)
 }
 
 // mtuStore reads and changes the MTUs in the kernel.
@@ -62,9 +62,9 @@ func (s mtuStore) Observe(ctx context.Context) (map[string]mtuRange, error) {
 	var has mtuRange
 	for i, pod := range pods {
 		if i == 0 {
-			has.least = pod.MTU
+			has.min = pod.MTU
 		}
-		has.least, has.most = min(has.least, pod.MTU), max(has.most, pod.MTU)
+		has.min, has.max = min(has.min, pod.MTU), max(has.max, pod.MTU)
 	}
 	return map[string]mtuRange{cmp.Or(s.bridge, s.network): has}, err
 }
@@ -132,7 +132,7 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 	pods, err := s.podLinks(uncached(ctx), host)
 	var left []string
 	for _, pod := range pods {
-		if pod.MTU != want.most && want.most != 0 {
+		if pod.MTU != want.max && want.max != 0 {
 			left = append(left, pod.Name)
 		}
 	}
@@ -146,21 +146,21 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 		}
 		paths, _ := filepath.Glob(pattern) // the patterns are valid
 		var failed error
-		left, failed = host.ResizePairs(want.most, left, paths)
+		left, failed = host.ResizePairs(want.max, left, paths)
 		err = errors.Join(err, failed)
 	}
 
 	if errors.Is(err, fs.ErrPermission) { // one message instead of one for each pod
 		return fmt.Errorf("%d pods do not have the MTU %d, and the agent cannot enter their namespaces: %w; "+
 			"create them again, or give the agent CAP_SYS_ADMIN (with cnikit's manifests: the value or component namespaces)",
-			wrong, want.most, fs.ErrPermission)
+			wrong, want.max, fs.ErrPermission)
 	}
 	if len(left) > 0 {
 		err = errors.Join(err,
 			fmt.Errorf("%d pods, such as the pod at %s, do not have the MTU %d, and their namespaces are not visible; "+
 				"create them again, or restart the agent's pod if it has CAP_SYS_ADMIN, "+
 				"or give it that capability and /var/run/netns with mount propagation "+
-				"(with cnikit's manifests: the value or component namespaces)", len(left), left[0], want.most))
+				"(with cnikit's manifests: the value or component namespaces)", len(left), left[0], want.max))
 	}
 	return err
 }

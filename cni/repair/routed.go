@@ -23,9 +23,9 @@ import (
 // network's name.
 type routedPods struct {
 	opaque.Table[string, faults]
-	network string
-	addrs   atomic.Pointer[addressing]
-	unknown atomic.Pointer[reconcile.Finding] // the first pod whose routes cannot be restored
+	network      string
+	addrs        atomic.Pointer[addressing]
+	unrepairable atomic.Pointer[reconcile.Finding] // the first pod whose routes cannot be restored
 
 	mu      sync.Mutex
 	known   map[int]routedPod // by ifindex
@@ -56,7 +56,7 @@ func (r *routedPods) want(addrs *addressing) bool {
 }
 
 func (r *routedPods) findings() reconcile.Findings {
-	if f := r.unknown.Load(); f != nil {
+	if f := r.unrepairable.Load(); f != nil {
 		return reconcile.Findings{*f}
 	}
 	return nil
@@ -67,9 +67,9 @@ type damage struct {
 	link netif.Link
 	pod  routedPod
 
-	gateways, routes             []netip.Prefix // missing
-	formerGateways, formerRoutes []netip.Prefix // of ranges that the node no longer has
-	noLinkLocal, noForwarding    bool
+	missingGateways, missingRoutes []netip.Prefix
+	formerGateways, formerRoutes   []netip.Prefix // of ranges that the node no longer has
+	noLinkLocal, noForwarding      bool
 }
 
 // String is empty if the link is intact.
@@ -87,8 +87,8 @@ func (d damage) String() string {
 	}
 
 	note(!d.link.Up, "is down")
-	list("lacks the gateway addresses ", d.gateways)
-	list("lacks the routes to ", d.routes)
+	list("lacks the gateway addresses ", d.missingGateways)
+	list("lacks the routes to ", d.missingRoutes)
 	note(d.noLinkLocal, "lacks an IPv6 link-local address")
 	note(d.noForwarding, "does not forward")
 	list("has addresses or routes of a former range, ", slices.Concat(d.formerGateways, d.formerRoutes))
@@ -106,7 +106,7 @@ func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (dam
 	}
 	if len(links) == 0 {
 		r.known = nil
-		r.unknown.Store(nil)
+		r.unrepairable.Store(nil)
 		return nil, nil
 	}
 
@@ -146,7 +146,7 @@ func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (dam
 	}
 
 	r.known = known
-	r.unknown.Store(unknown)
+	r.unrepairable.Store(unknown)
 	return damaged, nil
 }
 
@@ -191,7 +191,7 @@ func compareLink(link netif.Link, pod routedPod, node nodeState, addrs *addressi
 
 		kept = append(kept, a.gateways...)
 		if !slices.Contains(has.routes, a.ip) {
-			d.routes = append(d.routes, a.ip)
+			d.missingRoutes = append(d.missingRoutes, a.ip)
 		}
 		if isIPv6(a.ip) {
 			// The kernel makes the link-local address when the link begins to run.
@@ -201,7 +201,7 @@ func compareLink(link netif.Link, pod routedPod, node nodeState, addrs *addressi
 			d.noForwarding = d.noForwarding || !has.forwards
 		}
 	}
-	d.gateways = without(kept, has.addrs)
+	d.missingGateways = without(kept, has.addrs)
 
 	for _, a := range pod.addresses {
 		if addrs.isFormer(a.ip.Addr()) {
@@ -238,8 +238,8 @@ func (d damage) repair(host *netif.Namespace) error {
 	}
 
 	errs := []error{end.DeleteRoutes(routesTo(d.formerRoutes)...), end.DeleteAddresses(d.formerGateways...)}
-	errs = append(errs, end.AddAddresses(d.gateways...))
-	errs = append(errs, end.AddRoutes(routesTo(d.routes)...))
+	errs = append(errs, end.AddAddresses(d.missingGateways...))
+	errs = append(errs, end.AddRoutes(routesTo(d.missingRoutes)...))
 	if d.noLinkLocal {
 		errs = append(errs, restoreLinkLocal(host, d.link.Name, d.pod.ips()))
 	}

@@ -164,13 +164,13 @@ func CheckKernel() (err error) {
 }
 
 // store reads and changes the tables.
-type store struct{ k *Keeper }
+type store struct{ keeper *Keeper }
 
 // Observe implements [reconcile.Store]. It confirms a fault while holding the node's lock, because a plugin
 // may be in the middle of a change.
 func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 	found := map[string]faults{}
-	err := s.k.onNode(func(n node) error {
+	err := s.keeper.onNode(func(n node) error {
 		err := n.findFaults(ctx, found)
 		if err != nil || !slices.ContainsFunc(tables(), func(table string) bool { return found[table] != "" }) {
 			return err
@@ -189,8 +189,8 @@ func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 
 // Apply implements [reconcile.Store].
 func (s store) Apply(ctx context.Context, table string, _ faults, _ *faults) error {
-	defer s.k.tables[table].Wrote()
-	return s.k.changeTable(ctx, table, func(t pluginTable, n node) error {
+	defer s.keeper.tables[table].Wrote()
+	return s.keeper.changeTable(ctx, table, func(t pluginTable, n node) error {
 		links, err := n.Links()
 		if err != nil {
 			return err

@@ -66,13 +66,14 @@ func (n node) open(table string, use func(pluginTable) error) error {
 	return err
 }
 
+// open calls use with a handle on the named nftables table. Unlike node.open, it does not attach the records.
 func open(table string, use func(pluginTable) error) (err error) {
 	var t pluginTable
 	switch table {
 	case nat.PortsTable:
 		t, err = nat.OpenPortMap()
 	case nat.MasqueradeTable:
-		t, err = nat.OpenMasquerade("")
+		t, err = nat.OpenMasquerade("") // the default table
 	default:
 		t, err = nat.OpenSourceMACs()
 	}
@@ -103,8 +104,8 @@ func (n node) findFaults(ctx context.Context, found map[string]faults) error {
 	return err
 }
 
-// hostState infers the live containers from the node's links. That works because the kernel deletes a veth pair
-// together with the container's namespace.
+// hostState tells package nat which containers are alive, so that it can restore their rules and drop those of dead
+// ones. The node's links show that, because the kernel deletes a veth pair together with the container's namespace.
 func (n node) hostState(links []netif.Link) nat.Host {
 	h := nat.Host{Network: n.Network, Links: map[nat.Link]bool{}, Marked: map[nat.Owner]nat.Link{}}
 	for _, link := range links {
@@ -115,11 +116,12 @@ func (n node) hostState(links []netif.Link) nat.Host {
 		}
 	}
 
+	// Other plugins set no owner alias, so only a route can suggest that one of their containers is still running.
 	h.MayRun = func(addr netip.Addr) bool { return n.leadsToUnmarked(addr, links) }
 	if n.Bridge != "" {
 		// the bridge may not exist yet
 		if value, _ := n.Named(n.Bridge).Setting(routeLocalnet); value == "1" {
-			h.Open = n.Bridge
+			h.Open = n.Bridge // route_localnet opens 127.0.0.0/8 to the bridge
 		}
 	}
 	return h

@@ -132,7 +132,7 @@ func (s *Store[T]) read(path string) (value T, a cni.Attachment, err error) {
 	if err := json.Unmarshal(content, &h); err != nil || h == nil || h.Version < 1 {
 		return value, a, fmt.Errorf("%s: %w", path, ErrDamaged)
 	}
-	if parts := strings.SplitN(filepath.Base(path), "@", 3); len(parts) == 3 {
+	if parts := strings.SplitN(filepath.Base(path), "@", 3); len(parts) == 3 { // NETWORK@CONTAINER@IFNAME
 		h.Attachment = &cni.Attachment{ContainerID: parts[1], IfName: parts[2]}
 	}
 

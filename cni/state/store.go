@@ -159,7 +159,7 @@ func (s *Store[T]) Sweep(ctx context.Context) error {
 		if stem, temporary := strings.CutPrefix(name, "."); temporary && ofNetwork(s.network, stem) {
 			errs = append(errs, disk.Remove(path))
 		} else if ofNetwork(s.network, name) && !keep[name] {
-			errs = append(errs, s.release(ctx, path, true))
+			errs = append(errs, s.release(ctx, path, true)) // treat the namespace as gone
 		}
 	}
 	return errors.Join(errs...)

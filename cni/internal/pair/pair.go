@@ -324,7 +324,7 @@ func (a *Attachment) Ends() (host, container netif.Link, err error) {
 
 // ownsPrevResult reports whether a plugin of this module returned the previous result.
 func (a *Attachment) ownsPrevResult() bool {
-	_, index := a.prev.Interface(a.HostName(), "")
+	_, index := a.prev.Interface(a.HostName(), "") // no sandbox: a host interface
 	return index >= 0
 }
 

@@ -71,6 +71,7 @@ func (a *Attachment) CheckReady() error {
 	return nil
 }
 
+// checkReport returns nil if the node agent's ready file says that it is ready, and otherwise an error for STATUS.
 func checkReport(file string) error {
 	data, err := readReport(file)
 	if errors.Is(err, os.ErrNotExist) {

@@ -77,6 +77,8 @@ func (n *Notices) handle(ctx context.Context, inv cni.Invocation) ([]byte, error
 	}.Handler().Handle(ctx, wire.InOwnNetNS(inv))
 }
 
+// add records the attachment and calls Added. A different or unreadable record under the same key is deleted first.
+// If a repeated ADD fails, the earlier attachment stays.
 func (n *Notices) add(ctx context.Context, r *request, netns string) error {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return err
@@ -205,7 +207,7 @@ func (n *Notices) Attachments() ([]Attachment, error) {
 }
 
 func (n *Notices) records() ([]record, error) {
-	files, err := wire.FilesByKey(n.Dir, "")
+	files, err := wire.FilesByKey(n.Dir, "") // with any suffix
 	var records []record
 	for key := range files {
 		a, err := n.read(key)

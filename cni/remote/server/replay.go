@@ -144,8 +144,8 @@ func (a *agent) runEntry(ctx context.Context, e wire.Entry) error {
 	if _, err := a.call(ctx, e.Request); err != nil && cni.AsError(err).Code != cni.CodeUnknownContainer {
 		return fmt.Errorf("DEL of %s/%s: %w; to give it up, remove %s", e.ContainerID, e.IfName, err, e.File)
 	}
-	if now, err := wire.ReadEntry(e.File); err == nil && !bytes.Equal(now.Config, e.Config) {
-		return a.runEntry(ctx, now)
+	if current, err := wire.ReadEntry(e.File); err == nil && !bytes.Equal(current.Config, e.Config) {
+		return a.runEntry(ctx, current)
 	}
 
 	a.Log.Info("a queued DEL is done", "service", e.Service, "container", e.ContainerID,

@@ -52,6 +52,8 @@ func (a *agent) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	_, _ = w.Write(body) // a runtime that misses the answer sends a DEL
 }
 
+// answer checks the peer's credentials, decodes its request and runs the handler. The shorter of the server's and the
+// plugin's timeouts applies.
 func (a *agent) answer(w http.ResponseWriter, req *http.Request) (out []byte, err error) {
 	defer a.recoverPanic(&err)
 

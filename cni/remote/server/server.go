@@ -151,6 +151,7 @@ func (s Server) listen(ctx context.Context) (net.Listener, error) {
 	return wire.Listen(s.Socket)
 }
 
+// agent is the state of a running [Server].
 type agent struct {
 	Server
 	queue    wire.Queue
@@ -194,6 +195,8 @@ func (a *agent) watchSocket(ctx context.Context) error {
 // connKey is the key of a request's connection in its context.
 type connKey struct{}
 
+// httpServer returns a server that takes one request per connection and closes when work ends. It counts connections
+// in a.running, so that stopHandlers can wait for them.
 func (a *agent) httpServer(work context.Context) *http.Server {
 	s := &http.Server{
 		Handler: a, ReadTimeout: a.Timeout, ErrorLog: slog.NewLogLogger(a.Log.Handler(), slog.LevelWarn),

@@ -72,7 +72,7 @@ func (dir Records) Write(r Record) error {
 
 // Remove removes some records and their incomplete files.
 func (dir Records) Remove(unwanted func(Key) bool) error {
-	all, err := FilesByKey(string(dir), "")
+	all, err := FilesByKey(string(dir), "") // with any suffix
 	for key, files := range all {
 		for i := 0; unwanted(key) && i < len(files); i++ {
 			err = errors.Join(err, disk.Remove(files[i]))

@@ -27,6 +27,7 @@ func MakeDir(socket string) error {
 	return checkDir(dir)
 }
 
+// checkDir refuses a socket directory that another user owns or can access.
 func checkDir(dir string) error {
 	info, err := os.Stat(dir)
 	if err != nil {
