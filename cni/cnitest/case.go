@@ -17,6 +17,7 @@ import (
 //go:embed cases.tsv
 var casesTable string
 
+// suiteCase is a line of cases.tsv with the function that tests its rule.
 type suiteCase struct {
 	CaseInfo
 	profiles []Profile // empty: all
@@ -39,6 +40,7 @@ func (c suiteCase) suits(p Profile) bool {
 	return len(c.profiles) == 0 || slices.Contains(c.profiles, p)
 }
 
+// allCases joins the lines of cases.tsv with their functions, in the order of execution.
 func allCases() []suiteCase {
 	actions := caseActions()
 	var all []suiteCase
@@ -77,6 +79,8 @@ func parseTable(text string, columns int) [][]string {
 	return rows
 }
 
+// caseActions returns the function of each case, by group/name. To learn which rule a function tests, look up its key
+// in cases.tsv.
 func caseActions() map[string]func(*caseEnv) {
 	actions := map[string]func(*caseEnv){
 		"protocol/result":             varied(protocolResult),
@@ -231,15 +235,15 @@ func caseActions() map[string]func(*caseEnv) {
 	return actions
 }
 
-// values are the parameters of the calls that a plugin could hard-code.
-type values struct {
+// callValues are the parameters of the calls that a plugin could hard-code.
+type callValues struct {
 	ifname, network string
 	id              string // container ID format, given the container's digest, the case's digest and a counter
 	netns           string // a format for the name of the namespace
 }
 
 // vary runs a part of a case on a new node with other values, and names them in its findings.
-func (p *caseEnv) vary(what string, v values, part func(*caseEnv)) {
+func (p *caseEnv) vary(what string, v callValues, part func(*caseEnv)) {
 	p.onNewNode("varied", func(q *caseEnv) {
 		defer func() {
 			if len(q.faults) > 0 {

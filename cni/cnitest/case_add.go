@@ -23,13 +23,15 @@ func addCreates(p *caseEnv) {
 	}
 }
 
+// addUp checks that ADD leaves the container's interface up, and takes no interface from the host unless the
+// configuration names it.
 func addUp(p *caseEnv) {
 	a := p.container()
 	p.prepare(a)
 	host := p.inventory(p.node)
 	p.needAdd(a)
 
-	_, listed := a.findInterface(a.ifname, true)
+	_, listed := a.findInterface(a.ifname, true /* inContainer */)
 	required := listed || p.target.Profile != ProfileChained
 	switch link := p.inventory(a.ns).links[a.ifname]; {
 	case link == nil && required:
@@ -129,6 +131,7 @@ func addExisting(p *caseEnv) {
 		"the container has an interface %s already; ADD fails, and takes away", a.ifname)
 }
 
+// addRepeated checks that a second ADD of an attachment leaves the first intact. The second ADD itself may fail.
 func addRepeated(p *caseEnv) {
 	a := p.attached()
 	before := p.snapshot(a)
@@ -257,6 +260,7 @@ func (p *caseEnv) keepsPrevious(a *attachment) {
 
 func chainingKeeps(p *caseEnv) { p.keepsPrevious(p.attached()) }
 
+// chainingBehind runs the plugin after one that created another interface, and checks that it keeps that prevResult.
 func chainingBehind(p *caseEnv) {
 	if p.version < "0.3.0" {
 		p.skip("chaining is there since version 0.3.0")

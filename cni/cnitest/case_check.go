@@ -40,6 +40,7 @@ func (p *caseEnv) expectSilent(got reply) {
 	}
 }
 
+// checkWithoutAddresses checks that, without IPAM, CHECK keeps passing while other containers come and go.
 func checkWithoutAddresses(p *caseEnv) {
 	p.withoutDelegates()
 	var attached []*attachment
@@ -228,6 +229,7 @@ func checkRouteGone(p *caseEnv) {
 	p.mustNotice(a, "the route to "+dst.String()+" is deleted from the container")
 }
 
+// checkExpectation changes the IPs in prevResult and leaves the container alone. CHECK must notice the mismatch.
 func checkExpectation(p *caseEnv) {
 	a := p.checked()
 	if !slices.ContainsFunc(a.parsed.IPs, a.inContainer) {
@@ -265,6 +267,7 @@ func checkRulesGone(p *caseEnv) {
 	p.mustNotice(a, "all rules are deleted from the node's nf_tables")
 }
 
+// checkSettingsUndone reverts the interface sysctls that ADD changed, and expects CHECK to notice.
 func checkSettingsUndone(p *caseEnv) {
 	a := p.container()
 	p.prepare(a)
@@ -273,17 +276,19 @@ func checkSettingsUndone(p *caseEnv) {
 	p.needAdd(a)
 	p.needSuccess(p.check(a))
 
-	now := p.interfaceSysctls(a)
+	changed := p.interfaceSysctls(a)
 	// Keep the sysctls that ADD changed, except for the IPv6 MTU, which follows the link's.
-	maps.DeleteFunc(now, func(path, value string) bool { return before[path] == value || strings.HasSuffix(path, "/mtu") })
-	if len(now) == 0 {
+	maps.DeleteFunc(changed, func(path, value string) bool {
+		return before[path] == value || strings.HasSuffix(path, "/mtu")
+	})
+	if len(changed) == 0 {
 		p.skip("ADD changes no sysctl of the container's interface")
 	}
 
-	for path := range now {
+	for path := range changed {
 		p.must(a.ns.Do(func() error { return os.WriteFile(path, []byte(before[path]), 0) }))
 	}
-	p.mustNotice(a, strings.Join(slices.Sorted(maps.Keys(now)), ", ")+" in the container is as before ADD")
+	p.mustNotice(a, strings.Join(slices.Sorted(maps.Keys(changed)), ", ")+" in the container is as before ADD")
 }
 
 func checkReservationGone(p *caseEnv) {

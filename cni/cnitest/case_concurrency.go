@@ -125,6 +125,8 @@ func concurrencyDel(p *caseEnv) {
 	p.nothingLeftByDEL(fmt.Sprintf("after %d ADDs and DELs", concurrentPods), before, all[0], bystander)
 }
 
+// runStorm takes many containers through ADD, CHECK and DEL at once. Every call must succeed, and nothing may be left
+// behind. CHECK is omitted if it is unsupported or fails even on its own.
 func runStorm(p *caseEnv) {
 	bystander := p.attached()
 	if p.target.Single {

@@ -21,8 +21,8 @@ func delSucceeds(p *caseEnv) {
 func (p *caseEnv) baseline(a *attachment) (bystander *attachment, before State) {
 	links := p.nodeLinks()
 	bystander = p.attached()
-	now := p.nodeLinks()
-	if moved := slices.DeleteFunc(links, func(line string) bool { return hasLink(now, line) }); len(moved) > 0 {
+	current := p.nodeLinks()
+	if moved := slices.DeleteFunc(links, func(line string) bool { return hasLink(current, line) }); len(moved) > 0 {
 		p.needSuccess(p.del(bystander))
 		p.needReturned(moved)
 	}
@@ -135,6 +135,7 @@ func (p *caseEnv) needOutside(before State, a *attachment, containers ...*attach
 	}
 }
 
+// delMasquerade checks that DEL removes the nftables rules of ipMasq even if the container's namespace is gone.
 func delMasquerade(p *caseEnv) {
 	p.config["ipMasq"] = true
 	a := p.container()
@@ -147,8 +148,8 @@ func delMasquerade(p *caseEnv) {
 
 	p.needSuccess(p.delGone(a), "del/no-namespace")
 	left := p.await(func() string {
-		now := p.snapshot(bystander)
-		return linesWith(commonLines(before.Diff(now), a.early.Diff(now)), "nft", true)
+		current := p.snapshot(bystander)
+		return linesWith(commonLines(before.Diff(current), a.early.Diff(current)), "nft", keepMatches)
 	})
 	p.mustNotDiffer(left, "after ADD with ipMasq and a DEL without namespace, these are left")
 }

@@ -53,6 +53,7 @@ func delegationEnvironment(p *caseEnv) {
 	}
 }
 
+// delegationConfiguration checks that the delegate receives every key of the configuration, including unknown ones.
 func delegationConfiguration(p *caseEnv) {
 	s := p.needDelegate(nil)
 	r := p.newAddRequest()
@@ -170,6 +171,8 @@ func delegationDelGone(p *caseEnv) {
 	}
 }
 
+// delegationFails returns a case in which the delegate fails the command. The plugin must fail too, and pass on the
+// delegate's message.
 func delegationFails(command cni.Command) func(*caseEnv) {
 	return func(p *caseEnv) {
 		s := p.needDelegate(map[cni.Command]Reply{command: p.failureReply()})

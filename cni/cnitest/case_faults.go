@@ -106,7 +106,7 @@ func recycledNamespace(p *caseEnv) {
 // changedLines returns the lines that contain word in the diff against an earlier state. It returns "" if they are all
 // additions.
 func (p *caseEnv) changedLines(before State, word string, containers ...*attachment) string {
-	diff := linesWith(before.Diff(p.snapshot(containers...)), word, true)
+	diff := linesWith(before.Diff(p.snapshot(containers...)), word, keepMatches)
 	if !strings.Contains("\n"+diff, "\n- ") {
 		return ""
 	}
@@ -199,6 +199,7 @@ func previousOtherVersion(p *caseEnv) {
 	}
 }
 
+// previousForeign checks that DEL accepts a prevResult that later plugins have extended, and spares their interfaces.
 func previousForeign(p *caseEnv) {
 	a := p.attached()
 	for _, n := range []*Namespace{p.node, a.ns} {
@@ -222,7 +223,7 @@ func previousForeign(p *caseEnv) {
 	if !got.succeeded() {
 		p.fault("prevResult has the additions of later plugins, and DEL: %s", got)
 	}
-	if gone := linesWith(p.removedSince(before, a), "foreign0", true); gone != "" {
+	if gone := linesWith(p.removedSince(before, a), "foreign0", keepMatches); gone != "" {
 		p.fault("prevResult has an interface that a plugin after this one made; DEL (%s) takes it away:\n%s",
 			got, excerpt(gone))
 	}
@@ -242,6 +243,8 @@ func malformedResults() map[string]string {
 	}
 }
 
+// previousNonsense sends malformed prevResults to CHECK and DEL. They may fail but not crash, and a correct DEL must
+// still work afterwards.
 func previousNonsense(p *caseEnv) {
 	a := p.attached()
 	commands := []cni.Command{cni.CommandDel}

@@ -42,7 +42,7 @@ func (p *caseEnv) wrapDelegate(after string) {
 
 // runUntil runs ADD and kills the plugin when file appears. A killed call is marked as timed out.
 func (p *caseEnv) runUntil(a *attachment, file string) (got reply) {
-	ctx, cancel := context.WithTimeout(p.ctx, p.o.Timeout)
+	ctx, cancel := context.WithTimeout(p.ctx, p.options.Timeout)
 	defer cancel()
 
 	watched := make(chan struct{})
@@ -95,6 +95,7 @@ func delegateSlow(p *caseEnv) {
 	}
 }
 
+// delegateNoisy checks that a log line on the delegate's stdout does not corrupt the plugin's own output.
 func delegateNoisy(p *caseEnv) {
 	const noise = "this is a log line"
 	p.needDelegate(nil)

@@ -36,6 +36,8 @@ func (p *caseEnv) withMounts(mount func([]string) error, part func()) {
 	part()
 }
 
+// stateReadOnly checks that a plugin that needs to write fails cleanly while its state directories are read-only, and
+// recovers once they are writable again.
 func stateReadOnly(p *caseEnv) {
 	old, a := p.attached(), p.container()
 	p.prepare(a)
@@ -164,7 +166,7 @@ func (p *caseEnv) addWhenFull(dirs []string, a *attachment) {
 		p.skip("ADD succeeds although the file system is full")
 	}
 
-	diff := p.await(func() string { return linesWith(leftBehind(stateBefore, p.snapshot(a)), "file", false) })
+	diff := p.await(func() string { return linesWith(leftBehind(stateBefore, p.snapshot(a)), "file", dropMatches) })
 	if diff != "" {
 		p.fault("the file system is full; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
 			got, excerpt(diff))
@@ -189,12 +191,14 @@ func (p *caseEnv) listFileNames(dirs []string) (names State) {
 	}))
 
 	for i := range names {
-		names[i] = strings.Join(strings.Fields(names[i])[:2], " ")
+		names[i] = strings.Join(strings.Fields(names[i])[:2], " ") // keep only "file PATH"
 	}
 	return names
 }
 
-// stateTorn corrupts each file that ADD creates in several ways, using a fresh node forevery combination.
+// stateTorn simulates a power loss: it corrupts each file that ADD creates in several ways, on a fresh node for every
+// combination. The plugin passes if each call succeeds or prints a CNI error, and an attachment with intact files
+// keeps its resources and can still be deleted.
 func stateTorn(p *caseEnv) {
 	ways := []struct {
 		what string
@@ -222,8 +226,8 @@ func stateTorn(p *caseEnv) {
 	}
 }
 
-// corruptFile damages one file of an attachment and makes every call. It returns false if the attachment has fewer
-// files.
+// corruptFile adds an attachment, applies tear to its file with the index number, and checks how the plugin copes. It
+// returns false if there are no more files to try.
 func (p *caseEnv) corruptFile(number int, what string, tear func([]byte) []byte) bool {
 	const maxFiles = 8
 	kept, a := p.attached(), p.container()

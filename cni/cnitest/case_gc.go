@@ -19,6 +19,7 @@ func gcSilent(p *caseEnv) {
 	p.expectSilent(p.gc(p.attached()))
 }
 
+// gcKeepsValid checks that GC takes nothing from the attachments in its list, even when another one is stale.
 func gcKeepsValid(p *caseEnv) {
 	a := p.attached()
 	alone := p.snapshot(a)

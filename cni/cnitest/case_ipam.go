@@ -76,6 +76,7 @@ func ipamSecondAdd(p *caseEnv) {
 	})
 }
 
+// ipamFailureLeavesNothing checks that an ADD that fails on a full second range keeps no IP from the first.
 func ipamFailureLeavesNothing(p *caseEnv) {
 	if !p.hostLocal() {
 		poolFailureLeavesNothing(p)
@@ -126,7 +127,7 @@ func ipamHandsOff(p *caseEnv) {
 	a := p.container()
 	before := p.snapshot(a)
 	p.needAdd(a)
-	p.mustNotDiffer(linesWith(before.Diff(p.snapshot(a)), "file", false), "ADD changes")
+	p.mustNotDiffer(linesWith(before.Diff(p.snapshot(a)), "file", dropMatches), "ADD changes")
 }
 
 // rounds returns how many ADDs it should take until a wrongly freed address is assigned again.

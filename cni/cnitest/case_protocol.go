@@ -150,7 +150,7 @@ func protocolNoCommand(p *caseEnv) {
 	const what = "with the other variables of ADD, and without CNI_COMMAND"
 	got := p.do(p.newAddRequest("CNI_COMMAND"))
 	if got.succeeded() {
-		p.faultOrSkel(true, "%s: is not refused: %s", what, got)
+		p.faultOrSkel(true /* typical */, "%s: is not refused: %s", what, got)
 		return
 	}
 	p.expectRefusal(what, "CNI_COMMAND", got)
@@ -258,7 +258,7 @@ func versionEchoes(p *caseEnv) {
 			p.blocked(fmt.Sprintf("needs an answer to VERSION with cniVersion %q: %s", v, got), "version/answer")
 		}
 		if answer := got.document().text("cniVersion"); answer != v {
-			p.faultOrSkel(true, "VERSION with cniVersion %q answers cniVersion %q", v, answer)
+			p.faultOrSkel(true /* typical */, "VERSION with cniVersion %q answers cniVersion %q", v, answer)
 		}
 	}
 }

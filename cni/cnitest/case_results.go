@@ -8,6 +8,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
+// resultsVersion returns a case that checks the result format of CNI version v, and that CHECK and DEL work in it.
 func resultsVersion(v string) func(*caseEnv) {
 	return func(p *caseEnv) {
 		if reason := p.unsupportedVersion(v); reason != "" {
@@ -51,6 +52,7 @@ func resultsVersion(v string) func(*caseEnv) {
 	}
 }
 
+// resultsNewerKeys checks that a result in an older version has no keys that a later version introduced.
 func resultsNewerKeys(p *caseEnv) {
 	looked := false
 	for _, v := range []string{"0.3.1", "0.4.0", "1.0.0"} {
@@ -83,6 +85,8 @@ func (a *attachment) findInterface(name string, inContainer bool) (cni.Interface
 	return cni.Interface{}, false
 }
 
+// resultsInterfaces checks that the result lists every interface that ADD created, with the right MAC and MTU, and
+// none that does not exist.
 func resultsInterfaces(p *caseEnv) {
 	p.attached()
 	a := p.container()
@@ -141,11 +145,12 @@ func resultsSandbox(p *caseEnv) {
 		}
 	}
 
-	if _, ok := a.findInterface(a.ifname, true); !ok {
+	if _, ok := a.findInterface(a.ifname, true /* inContainer */); !ok {
 		p.fault("the result does not list %s with a sandbox: %s", a.ifname, a.parsed)
 	}
 }
 
+// resultsAddresses checks that the result lists exactly the container's IPs, apart from loopback and link-local ones.
 func resultsAddresses(p *caseEnv) {
 	a := p.attached()
 	inside := p.inventory(a.ns)

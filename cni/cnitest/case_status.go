@@ -50,6 +50,7 @@ func statusExhausted(p *caseEnv) {
 	}
 }
 
+// statusCode makes STATUS fail, by exhausting the IPs or else hiding the delegate, and checks the error code.
 func statusCode(p *caseEnv) {
 	got := reply{}
 	if p.unmet("range") == "" {

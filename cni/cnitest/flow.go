@@ -88,6 +88,7 @@ func (f *Flow) Report() FlowReport {
 // Close closes a flow whose Run was never called.
 func (f *Flow) Close() { f.close() }
 
+// send writes a numbered message at each interval, until ctx ends, broken is closed or a write fails.
 func (f *Flow) send(ctx context.Context, broken <-chan struct{}) {
 	tick := time.NewTicker(f.interval)
 	defer tick.Stop()

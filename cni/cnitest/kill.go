@@ -48,11 +48,13 @@ func (p *caseEnv) onNewNode(name string, part func(q *caseEnv)) {
 // killPlan lists the moments at which to kill a call, and the objects that remain after a normal ADD and DEL. A killed
 // call may leave those behind, too.
 type killPlan struct {
-	moments []moment
-	remains map[string]bool // by objectKey
-	again   bool            // a second ADD succeeds
+	moments     []moment
+	remains     map[string]bool // by objectKey
+	canAddAgain bool            // a second ADD succeeds
 }
 
+// finding is the outcome of one kill. when describes the moment for the report, and what says how the plugin failed to
+// recover; it is empty if the plugin recovered.
 type finding struct {
 	at         moment
 	when, what string
@@ -64,8 +66,8 @@ func killEach(command cni.Command) func(*caseEnv) {
 		plan := p.dryRun(command)
 		chosen := slices.Clone(plan.moments)
 		p.random.Shuffle(len(chosen), func(i, k int) { chosen[i], chosen[k] = chosen[k], chosen[i] })
-		if p.o.Kills > 0 {
-			chosen = chosen[:min(p.o.Kills, len(chosen))]
+		if p.options.Kills > 0 {
+			chosen = chosen[:min(p.options.Kills, len(chosen))]
 		}
 
 		var wrong []finding
@@ -110,7 +112,7 @@ func (p *caseEnv) dryRun(command cni.Command) (plan killPlan) {
 				plan.moments = append(plan.moments, moment{delay: 1 + time.Duration(p.random.Int64N(int64(took)+1))})
 			}
 		case errors.Is(err, context.DeadlineExceeded) && p.ctx.Err() == nil:
-			p.skip("needs %s to work under ptrace, and it gave no answer within %s", command, tracedTimeout*p.o.Timeout)
+			p.skip("needs %s to work under ptrace, and it gave no answer within %s", command, tracedTimeout*p.options.Timeout)
 		case err != nil:
 			p.must(err)
 		case done.exit != 0:
@@ -130,23 +132,23 @@ func (p *caseEnv) dryRun(command cni.Command) (plan killPlan) {
 
 		q.del(a)
 		plan.remains = q.remainingObjects(a, before)
-		plan.again = q.add(a).succeeded()
+		plan.canAddAgain = q.add(a).succeeded()
 	})
 	return plan
 }
 
 // remainingObjects returns the objects that did not exist before, after the kernel has had time to settle.
 func (p *caseEnv) remainingObjects(a *attachment, before State) map[string]bool {
-	now := p.snapshot(a)
+	current := p.snapshot(a)
 	p.await(func() string {
 		time.Sleep(20 * time.Millisecond)
-		last := now
-		now = p.snapshot(a)
-		return last.Diff(now)
+		last := current
+		current = p.snapshot(a)
+		return last.Diff(current)
 	})
 
 	remains := map[string]bool{}
-	for line := range strings.Lines(before.Diff(now)) {
+	for line := range strings.Lines(before.Diff(current)) {
 		remains[p.objectKey(line)] = true
 	}
 	return remains
@@ -167,7 +169,7 @@ func (p *caseEnv) killAt(command cni.Command, plan killPlan, at moment) finding 
 		return f
 	}
 
-	if got := p.add(a); !got.succeeded() && plan.again {
+	if got := p.add(a); !got.succeeded() && plan.canAddAgain {
 		f.what = fmt.Sprintf("another ADD fails after the DEL: %s", got)
 		return f
 	}
@@ -200,7 +202,7 @@ func (p *caseEnv) kill(r *request, at moment, changes int) string {
 }
 
 func (p *caseEnv) trace(r *request, at moment) (*traced, error) {
-	ctx, cancel := context.WithTimeout(p.ctx, tracedTimeout*p.o.Timeout)
+	ctx, cancel := context.WithTimeout(p.ctx, tracedTimeout*p.options.Timeout)
 	defer cancel()
 
 	path, err := p.executable(r)
@@ -263,13 +265,13 @@ func (p *caseEnv) objectKey(line string) string {
 
 // reportKills reports findings in the order of their moments, without duplicates.
 func (p *caseEnv) reportKills(wrong []finding, tried int) {
-	const most = 4
+	const maxReported = 4
 	slices.SortFunc(wrong, func(a, b finding) int { return cmp.Or(a.at.number-b.at.number, int(a.at.delay-b.at.delay)) })
 	like := func(f finding) string { return generatedName.ReplaceAllString(f.what, "") }
 
 	all := len(wrong)
 	for reported := 0; len(wrong) > 0; reported++ {
-		if reported == most {
+		if reported == maxReported {
 			p.fault("and more; %d of %d kills were not cleaned up after", all, tried)
 			return
 		}
@@ -310,6 +312,7 @@ type moment struct {
 	delay  time.Duration // the time since the start, used if tracing is not possible
 }
 
+// traced is the outcome of running a command under ptrace.
 type traced struct {
 	changes        []change // in order; a command killed before a change did not make the last one
 	killed         bool     // at the requested moment

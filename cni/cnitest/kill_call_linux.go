@@ -56,6 +56,7 @@ const atCWD = 1<<64 - 100
 
 // describePathCall describes the change made by a system call that takes file paths.
 func (c *call) describePathCall() string {
+	const existingPath, newPath = true, false // what the call requires of its first path
 	a := c.args
 	switch c.nr {
 	case unix.SYS_OPENAT:
@@ -64,17 +65,17 @@ func (c *call) describePathCall() string {
 		flags := append(c.readMemory(a[2], 8), make([]byte, 8)...) // open_how.flags, padded in case of a short read
 		return c.describeOpen(binary.NativeEndian.Uint64(flags))
 	case unix.SYS_MKDIRAT, unix.SYS_MKNODAT:
-		return c.describePathChange("create", c.path(a[0], a[1]), false)
+		return c.describePathChange("create", c.path(a[0], a[1]), newPath)
 	case unix.SYS_SYMLINKAT:
-		return c.describePathChange("symlink", c.path(a[1], a[2]), false)
+		return c.describePathChange("symlink", c.path(a[1], a[2]), newPath)
 	case unix.SYS_LINKAT:
-		return c.describePathChange("link", c.path(a[0], a[1]), true, c.path(a[2], a[3]))
+		return c.describePathChange("link", c.path(a[0], a[1]), existingPath, c.path(a[2], a[3]))
 	case unix.SYS_RENAMEAT, unix.SYS_RENAMEAT2:
-		return c.describePathChange("rename", c.path(a[0], a[1]), true, c.path(a[2], a[3]))
+		return c.describePathChange("rename", c.path(a[0], a[1]), existingPath, c.path(a[2], a[3]))
 	case unix.SYS_UNLINKAT:
-		return c.describePathChange("remove", c.path(a[0], a[1]), true)
+		return c.describePathChange("remove", c.path(a[0], a[1]), existingPath)
 	case unix.SYS_TRUNCATE:
-		return c.describePathChange("truncate", c.path(atCWD, a[0]), true)
+		return c.describePathChange("truncate", c.path(atCWD, a[0]), existingPath)
 	}
 	return ""
 }

@@ -25,6 +25,8 @@ func netlinkChanges(protocol int, message []byte) (names []string) {
 	return names
 }
 
+// netlinkChange describes the change that a netlink request asks for. It returns "" for queries, control messages and
+// unknown protocols.
 func netlinkChange(protocol int, m syscall.NetlinkMessage) string {
 	kind := m.Header.Type
 	switch {
@@ -36,7 +38,7 @@ func netlinkChange(protocol int, m syscall.NetlinkMessage) string {
 		}
 		return describeRtnetlink(m)
 	case protocol == unix.NETLINK_NETFILTER:
-		return netfilterChange(kind>>8, int(kind&0xff))
+		return netfilterChange(kind>>8, int(kind&0xff)) // subsystem and message type
 	case protocol == unix.NETLINK_XFRM && !isXFRMQuery(kind):
 		return fmt.Sprintf("XFRM message %#x", kind)
 	case protocol == unix.NETLINK_GENERIC && kind != unix.GENL_ID_CTRL: // the controller only looks up families
@@ -107,13 +109,13 @@ func netfilterChange(subsystem uint16, kind int) string {
 
 // summary collapses runs of equal names, and replaces everything after the first few runs with a count.
 func summary(names []string) (short []string) {
-	const most = 4
+	const maxRuns = 4
 	for i := 0; i < len(names); {
 		n := 1
 		for i+n < len(names) && names[i+n] == names[i] {
 			n++
 		}
-		if len(short) == most {
+		if len(short) == maxRuns {
 			return append(short, fmt.Sprintf("and %d more", len(names)-i))
 		}
 

@@ -29,11 +29,12 @@ type tracer struct {
 	done    traced
 }
 
+// thread is the tracer's record of one traced thread.
 type thread struct {
-	process int
-	call    call // the most recent system call
-	again   bool // the kernel will restart it
-	last    bool // kill the thread after this call
+	process    int
+	call       call // the most recent system call
+	restarting bool // the kernel will restart it
+	killAfter  bool // kill the thread after this call
 }
 
 // traceOn runs [trace] on a thread that do chooses, such as a thread inside a namespace.
@@ -69,6 +70,7 @@ func trace(ctx context.Context, c command, at moment) (*traced, error) {
 	return &t.done, ctx.Err()
 }
 
+// run traces the command until it exits or is killed at t.at, and stores the outcome in t.done.
 func (t *tracer) run(ctx context.Context, c command) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -88,10 +90,10 @@ func (t *tracer) run(ctx context.Context, c command) error {
 	}
 
 	t.done.exit = t.status.ExitStatus()
-	if t.done.stdout, err = out.read(1); err != nil {
+	if t.done.stdout, err = out.read(unix.Stdout); err != nil {
 		return err
 	}
-	t.done.stderr, err = out.read(2)
+	t.done.stderr, err = out.read(unix.Stderr)
 	return err
 }
 
@@ -159,6 +161,7 @@ func startTraced(c command, out streams) (int, error) {
 	return pid, nil
 }
 
+// seize switches a new child from PTRACE_TRACEME to PTRACE_SEIZE, and lets it continue. [startTraced] says why.
 func seize(pid int) error {
 	status, err := await(pid)
 	if err != nil {
@@ -325,8 +328,8 @@ func (t *tracer) handleSyscall(tid int) error {
 
 	thread := t.threads[tid]
 	if info.op == syscallExit {
-		thread.again = restarts(info.nr)
-		if thread.last && !thread.again {
+		thread.restarting = restarts(info.nr)
+		if thread.killAfter && !thread.restarting {
 			t.done.killed = true
 			t.killAll()
 		}
@@ -338,11 +341,11 @@ func (t *tracer) handleSyscall(tid int) error {
 			errors.ErrUnsupported, programName(tid), unsafe.Sizeof(uintptr(0))*8)
 	}
 	made := call{tid: tid, process: thread.process, nr: int(info.nr), args: info.args}
-	if thread.again && made == thread.call {
+	if thread.restarting && made == thread.call {
 		return nil // a restarted call is already counted
 	}
 	thread.call = made
-	thread.last = false
+	thread.killAfter = false
 
 	what, err := made.change()
 	if err != nil || what == "" {
@@ -353,8 +356,8 @@ func (t *tracer) handleSyscall(tid int) error {
 	if len(t.done.changes) != t.at.number {
 		return nil
 	}
-	thread.last = t.at.after
-	if !thread.last {
+	thread.killAfter = t.at.after
+	if !thread.killAfter {
 		t.done.killed = true
 		t.killAll()
 	}
@@ -368,8 +371,8 @@ func restarts(returned uint64) bool {
 	return slices.Contains([]int64{sys, noIntr, noHand, block}, -int64(returned))
 }
 
-// info is struct ptrace_syscall_info (linux/ptrace.h).
-type info struct {
+// ptraceInfo is struct ptrace_syscall_info (linux/ptrace.h).
+type ptraceInfo struct {
 	op   uint8
 	_    [3]byte
 	arch uint32
@@ -386,19 +389,20 @@ const (
 )
 
 // syscallInfo describes the system call that a thread is entering or leaving. It needs Linux 5.3.
-func syscallInfo(tid int) (info, error) {
-	var i info
+func syscallInfo(tid int) (ptraceInfo, error) {
+	var i ptraceInfo
 	_, _, errno := unix.Syscall6(unix.SYS_PTRACE, unix.PTRACE_GET_SYSCALL_INFO, uintptr(tid),
 		unsafe.Sizeof(i), uintptr(unsafe.Pointer(&i)), 0, 0)
 	switch {
 	case errno != 0:
-		return info{}, markUnsupported(fmt.Errorf("ptrace: %w", errno))
+		return ptraceInfo{}, markUnsupported(fmt.Errorf("ptrace: %w", errno))
 	case i.op != syscallEntry && i.op != syscallExit:
-		return info{}, fmt.Errorf("ptrace: unknown kind of system call stop %d", i.op)
+		return ptraceInfo{}, fmt.Errorf("ptrace: unknown kind of system call stop %d", i.op)
 	}
 	return i, nil
 }
 
+// processOf returns the PID of a thread's process, or ESRCH if the thread is gone.
 func processOf(tid int) (int, error) {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", tid))
 	if errors.Is(err, os.ErrNotExist) {

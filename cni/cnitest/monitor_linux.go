@@ -139,15 +139,16 @@ const (
 
 // messageLayout is the layout of messages about one kind of object.
 type messageLayout struct {
-	object string
-	header int
-	attrs  []shownAttr
+	object     string
+	headerSize int
+	attrs      []shownAttr
 }
 
+// shownAttr is a netlink attribute that appears in the description of a message.
 type shownAttr struct {
-	kind uint16
-	name string
-	text func([]byte) string
+	kind   uint16
+	prefix string
+	format func([]byte) string
 }
 
 // layouts returns the rtnetlink(7) message layouts, keyed by RTM_NEW* type.
@@ -186,13 +187,13 @@ func describe(m syscall.NetlinkMessage) (string, bool) {
 
 // describeRtnetlink describes an rtnetlink message, such as "new link eth0".
 func describeRtnetlink(m syscall.NetlinkMessage) string {
-	l, known := layouts()[m.Header.Type&^3]
+	l, known := layouts()[m.Header.Type&^3] // round down to the RTM_NEW* type
 	if !known {
 		return fmt.Sprintf("message of type %d", m.Header.Type)
 	}
 
 	w := words{verb(m.Header.Type), l.object}
-	if l.header > 0 && len(m.Data) > l.header {
+	if l.headerSize > 0 && len(m.Data) > l.headerSize {
 		w = append(w, formatAttrs(m.Data, l)...)
 	}
 	return w.String()
@@ -201,16 +202,16 @@ func describeRtnetlink(m syscall.NetlinkMessage) string {
 // verb returns the verb of an rtnetlink message type. Types come in groups of four: new, delete, get and set.
 func verb(kind uint16) string { return []string{"new", "delete", "get", "set"}[kind%4] }
 
-// transient reports whether the kernel manages a neighbor or FDB entry by itself. Configured entries are
-// permanent, or static (NOARP) in an FDB. A requested deletion is recognized by its port ID, because the entry's
-// last state is "failed".
+// transient reports whether a notification is about a neighbor or FDB entry that the kernel manages by itself.
+// Configured entries are permanent, or static (NOARP) in an FDB. The state does not reveal a requested deletion,
+// because it is "failed" by then. The netlink port ID (nlmsg_pid) does: it is 0 for the kernel's own changes.
 func transient(m syscall.NetlinkMessage) bool {
 	if len(m.Data) < unix.SizeofNdMsg || m.Header.Pid != 0 {
 		return false
 	}
 
 	configured := uint16(unix.NUD_PERMANENT)
-	if m.Data[0] == unix.AF_BRIDGE {
+	if m.Data[0] == unix.AF_BRIDGE { // ndmsg.ndm_family
 		configured |= unix.NUD_NOARP
 	}
 	return binary.NativeEndian.Uint16(m.Data[stateOffset:])&configured == 0
@@ -235,10 +236,10 @@ func formatAttrs(data []byte, l messageLayout) []string {
 		out = append(out, "bridge")
 	}
 
-	values := nlmsg.Attrs(data[l.header:])
+	values := nlmsg.Attrs(data[l.headerSize:])
 	for _, a := range l.attrs {
 		if value := values.Get(a.kind); value != nil {
-			out = append(out, a.name+a.text(value))
+			out = append(out, a.prefix+a.format(value))
 		}
 	}
 

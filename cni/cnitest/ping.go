@@ -100,6 +100,7 @@ func (n *Namespace) ping(ctx context.Context, p Ping) (time.Duration, error) {
 	return took, err
 }
 
+// exchange sends one echo request, waits for the matching reply, and returns the round-trip time.
 func exchange(socket *os.File, p Ping) (time.Duration, error) {
 	request := echoRequest(p)
 	start := time.Now()

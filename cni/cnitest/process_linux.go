@@ -79,7 +79,7 @@ func holders(inode uint64) (found []string) {
 	for _, pattern := range []string{"/proc/[0-9]*/fd/*", "/proc/[0-9]*/task/*/ns/net"} {
 		paths, _ := filepath.Glob(pattern) // the pattern is well-formed
 		for _, path := range paths {
-			part := strings.Split(path, "/")
+			part := strings.Split(path, "/") // "", "proc", the PID, "fd" or "task", and its number
 			pid, _ := strconv.Atoi(part[2])
 			link, err := os.Readlink(path)
 			switch {
@@ -96,6 +96,7 @@ func holders(inode uint64) (found []string) {
 	return found
 }
 
+// socketIn reports whether this process's socket fd belongs to the network namespace with the given inode.
 func socketIn(fd string, inode uint64) bool {
 	number, err := strconv.Atoi(fd)
 	if err != nil {

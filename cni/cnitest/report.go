@@ -105,10 +105,12 @@ func (r *Report) in(group string) []Outcome {
 }
 
 func (r *Report) summary() string {
-	return fmt.Sprintf("%s %s: %s, in %s", r.Plugin, r.sentence(), counts(r.Outcomes), r.Took.Round(100*time.Millisecond))
+	return fmt.Sprintf("%s %s: %s, in %s",
+		r.Plugin, r.verdictPhrase(), counts(r.Outcomes), r.Took.Round(100*time.Millisecond))
 }
 
-func (r *Report) sentence() string {
+// verdictPhrase returns the overall verdict as the words that follow the plugin's name in the summary.
+func (r *Report) verdictPhrase() string {
 	switch r.Verdict() {
 	case Broken:
 		if !slices.ContainsFunc(r.Outcomes, func(o Outcome) bool { return o.Verdict == Broken && o.Strength == Must }) {

@@ -23,7 +23,7 @@ type TextOptions struct {
 // WriteText writes the report for users: a line for each group, the notes, the findings with
 // the rule, the observation and the fix, the skipped cases with reasons, and the verdict.
 func (r *Report) WriteText(w io.Writer, o TextOptions) error {
-	t := &text{report: r, o: o}
+	t := &textReport{report: r, options: o}
 	t.head()
 	t.groups()
 	t.notes()
@@ -46,13 +46,14 @@ func (r *Report) findings() []Outcome {
 	return slices.Concat(r.with(Broken), own, r.with(FailedToRun), inherited)
 }
 
-type text struct {
+// textReport builds the human-readable form of a report.
+type textReport struct {
 	bytes.Buffer
-	report *Report
-	o      TextOptions
+	report  *Report
+	options TextOptions
 }
 
-func (t *text) head() {
+func (t *textReport) head() {
 	r := t.report
 	fmt.Fprintf(t, "%s, examined as %s plugin", t.bold(r.Plugin), r.Profile)
 	if len(r.Versions) > 0 {
@@ -62,7 +63,7 @@ func (t *text) head() {
 }
 
 // groups writes a line for each group; with Verbose, also a line for each case.
-func (t *text) groups() {
+func (t *textReport) groups() {
 	width := 0
 	for _, group := range t.report.Groups() {
 		width = max(width, len(group))
@@ -71,14 +72,14 @@ func (t *text) groups() {
 	for _, group := range t.report.Groups() {
 		outcomes := t.report.in(group)
 		fmt.Fprintf(t, "  %-*s%s\n", width, group, t.columns(outcomes))
-		if t.o.Verbose {
+		if t.options.Verbose {
 			t.cases(outcomes)
 		}
 	}
 }
 
 // columns returns the number of outcomes for each verdict, in fixed columns.
-func (t *text) columns(outcomes []Outcome) (line string) {
+func (t *textReport) columns(outcomes []Outcome) (line string) {
 	r := Report{Outcomes: outcomes}
 	gap := ""
 	for _, v := range verdicts() {
@@ -93,7 +94,7 @@ func (t *text) columns(outcomes []Outcome) (line string) {
 	return line
 }
 
-func (t *text) cases(outcomes []Outcome) {
+func (t *textReport) cases(outcomes []Outcome) {
 	for _, o := range outcomes {
 		fmt.Fprintf(t, "    %s %s", t.verdict(o.Verdict, fmt.Sprintf("%-13s", o.Verdict)), o.Name)
 		if o.Took >= 100*time.Millisecond {
@@ -103,7 +104,7 @@ func (t *text) cases(outcomes []Outcome) {
 	}
 }
 
-func (t *text) finding(o Outcome) {
+func (t *textReport) finding(o Outcome) {
 	fmt.Fprintf(t, "\n%s %s\n", t.verdict(o.Verdict, strings.ToUpper(string(o.Verdict))), t.bold(o.ID()))
 	t.prose("rule", o.About)
 	t.prose("", o.citation())
@@ -116,12 +117,12 @@ func (t *text) finding(o Outcome) {
 }
 
 // rerunHint returns the command line, or else the Options, that repeat one case.
-func (t *text) rerunHint(o Outcome) string {
+func (t *textReport) rerunHint(o Outcome) string {
 	run := "^" + regexp.QuoteMeta(o.ID()) + "$"
-	if t.o.Command == "" {
+	if t.options.Command == "" {
 		return fmt.Sprintf("cnitest.Options{Run: %q, Seed: %d}", run, t.report.Seed)
 	}
-	return fmt.Sprintf("%s -run '%s' -seed %d", t.o.Command, run, t.report.Seed)
+	return fmt.Sprintf("%s -run '%s' -seed %d", t.options.Command, run, t.report.Seed)
 }
 
 // withRaceNote appends a caveat to the rerun command of a concurrency case, which no seed repeats exactly.
@@ -136,7 +137,7 @@ func (c CaseInfo) withRaceNote(command string) string {
 const namedSkips = 4
 
 // skips writes the reasons, each with its cases.
-func (t *text) skips() {
+func (t *textReport) skips() {
 	var reasons []string
 	cases := map[string][]string{}
 	for _, o := range t.report.with(Skipped) {
@@ -154,14 +155,14 @@ func (t *text) skips() {
 	for _, reason := range reasons {
 		ids := cases[reason]
 		t.prose(fmt.Sprintf("%4d", len(ids)), t.shortened(reason))
-		if more := len(ids) - namedSkips; more > 1 && !t.o.Verbose {
+		if more := len(ids) - namedSkips; more > 1 && !t.options.Verbose {
 			ids = append(slices.Clone(ids[:namedSkips]), fmt.Sprintf("and %d more", more))
 		}
 		t.prose("", strings.Join(ids, ", "))
 	}
 }
 
-func (t *text) notes() {
+func (t *textReport) notes() {
 	if len(t.report.Notes) == 0 {
 		return
 	}
@@ -173,7 +174,7 @@ func (t *text) notes() {
 }
 
 // tail writes the verdict, and the command that repeats only the first finding.
-func (t *text) tail() {
+func (t *textReport) tail() {
 	v := t.report.Verdict()
 	fmt.Fprintf(t, "\n%s\n", t.verdict(v, t.report.summary()))
 	if findings := t.report.findings(); len(findings) > 0 {
@@ -183,9 +184,9 @@ func (t *text) tail() {
 	fmt.Fprintf(t, "seed %d\n", t.report.Seed)
 }
 
-func (t *text) bold(s string) string { return t.paint("1", s) }
+func (t *textReport) bold(s string) string { return t.paint("1", s) }
 
-func (t *text) verdict(v Verdict, s string) string {
+func (t *textReport) verdict(v Verdict, s string) string {
 	switch v {
 	case Broken, FailedToRun:
 		return t.paint("1;31", s)
@@ -198,8 +199,8 @@ func (t *text) verdict(v Verdict, s string) string {
 	}
 }
 
-func (t *text) paint(code, s string) string {
-	if !t.o.Color {
+func (t *textReport) paint(code, s string) string {
+	if !t.options.Color {
 		return s
 	}
 	return "\x1b[" + code + "m" + s + "\x1b[0m"
@@ -212,12 +213,12 @@ const (
 )
 
 // prose writes a text, broken into lines between words.
-func (t *text) prose(label, s string) {
+func (t *textReport) prose(label, s string) {
 	t.lines(label, strings.Join(strings.Fields(s), " "))
 }
 
 // lines writes s line by line, wrapping long lines between words. Diff lines, which are indented, are not wrapped.
-func (t *text) lines(label, s string) {
+func (t *textReport) lines(label, s string) {
 	for line := range strings.SplitSeq(strings.TrimRight(s, "\n"), "\n") {
 		pieces := []string{line}
 		if strings.TrimLeft(line, " \t") == line {
@@ -232,8 +233,8 @@ func (t *text) lines(label, s string) {
 }
 
 // shortened truncates words that are longer than a line, such as a result in compact JSON. It leaves diff lines alone.
-func (t *text) shortened(s string) string {
-	if t.o.Verbose {
+func (t *textReport) shortened(s string) string {
+	if t.options.Verbose {
 		return s
 	}
 
@@ -255,7 +256,7 @@ func (t *text) shortened(s string) string {
 }
 
 // colorDiff colors an added line green and a removed line red.
-func (t *text) colorDiff(line string) string {
+func (t *textReport) colorDiff(line string) string {
 	switch trimmed := strings.TrimLeft(line, " \t"); {
 	case trimmed == line:
 		return line

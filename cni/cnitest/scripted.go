@@ -164,6 +164,8 @@ func (s *Scripted) Install(dir, name string) error {
 	return nil
 }
 
+// install writes the plugin's shell script to dir. A hidden directory next to it holds the replies and the recorded
+// calls; installing again replaces the replies and keeps the calls.
 func (s *Scripted) install(dir, name string) error {
 	dir, err := filepath.Abs(dir)
 	if err != nil {

@@ -176,6 +176,7 @@ func rules(c *nl.Conn, _ devices) (s State, err error) {
 	return s, err
 }
 
+// neighbours lists the configured ARP and NDP entries, without those that the kernel learns or creates by itself.
 func neighbours(c *nl.Conn, of devices) (s State, err error) {
 	for _, family := range []int{afInet, afInet6} {
 		list, e := c.Neighbors(0, family)
@@ -200,6 +201,7 @@ func isKernelNeighbor(mac, own net.HardwareAddr) bool {
 	return zero || mac[0]&1 == 1 || bytes.Equal(mac, own)
 }
 
+// fdb lists the configured FDB entries, without those that the kernel learns or creates by itself.
 func fdb(c *nl.Conn, of devices) (s State, err error) {
 	list, err := c.FDB(0)
 	for _, e := range list {
@@ -368,6 +370,7 @@ func fileState(dirs []string) (State, error) {
 	return s, nil
 }
 
+// fileLine describes a file as a line of a [State]: its path and mode, and its size and digest or its symlink target.
 func fileLine(path string, entry fs.DirEntry) (string, error) {
 	info, err := entry.Info()
 	if err != nil {

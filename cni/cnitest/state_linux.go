@@ -87,13 +87,14 @@ func uint32At(b []byte, offset int) uint32 {
 	return binary.NativeEndian.Uint32(b[offset:])
 }
 
+// links records the alternative names and BPF programs of all links, and fills s.names for the other readers.
 func (s *stateReader) links() error {
 	const skipStats = 1 << 3 // RTEXT_FILTER_SKIP_STATS
 	request := nlmsg.Put(make([]byte, unix.SizeofIfInfomsg), unix.IFLA_EXT_MASK,
 		binary.NativeEndian.AppendUint32(nil, skipStats))
 	links, err := dumpObjects(s.route, unix.RTM_GETLINK, request, unix.SizeofIfInfomsg)
 	for _, link := range links {
-		index := uint32At(link, 4)
+		index := uint32At(link, 4) // ifinfomsg.ifi_index
 		attrs := nlmsg.Attrs(link[unix.SizeofIfInfomsg:])
 		s.names[index] = attrs.Get(unix.IFLA_IFNAME).Text()
 		for _, name := range attrs.Get(unix.IFLA_PROP_LIST).All() {
@@ -197,6 +198,7 @@ func (s *stateReader) describeTC(what string, o tcObject) words {
 	return w
 }
 
+// filters records the tc filters under one parent handle of a link.
 func (s *stateReader) filters(link, parent uint32) error {
 	filters, err := s.tc(unix.RTM_GETTFILTER, link, parent)
 	for _, f := range filters {
@@ -323,6 +325,7 @@ func (s *stateReader) ipsets() error {
 	}))
 }
 
+// ipsetMember renders an ipset entry. The constants are IPSET_ATTR_* of linux/netfilter/ipset/ip_set.h.
 func ipsetMember(member nlmsg.Attrs) (w words) {
 	const ip, cidr, port, protocol, mac, name, ip2, cidr2, iface = 1, 3, 4, 7, 17, 18, 20, 21, 23
 	for kind, value := range member.All() {

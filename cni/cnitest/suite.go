@@ -88,7 +88,7 @@ func (x *suite) runAll(ctx context.Context) []Outcome {
 	var workers sync.WaitGroup
 
 	atOnce := 1
-	if x.o.Parallel { // more than the number of processors, because cases wait
+	if x.options.Parallel { // more than the number of processors, because cases wait
 		atOnce = 2 * runtime.GOMAXPROCS(0)
 	}
 
@@ -112,8 +112,8 @@ func (x *suite) runAll(ctx context.Context) []Outcome {
 func (x *suite) progress(i int) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if x.o.Progress != nil {
-		fmt.Fprintf(x.o.Progress, "%d/%d %s\n", i+1, len(x.cases), x.cases[i].ID())
+	if x.options.Progress != nil {
+		fmt.Fprintf(x.options.Progress, "%d/%d %s\n", i+1, len(x.cases), x.cases[i].ID())
 	}
 }
 
@@ -124,7 +124,7 @@ var errNoNamespaces = errors.New("cannot create a network namespace: root is nee
 type suite struct {
 	target        Target
 	net           *network
-	o             Options
+	options       Options
 	withTimeout   timer
 	cases         []suiteCase
 	omitted       []string // the cases that Options.Run leaves out, and Options.Skip does not name
@@ -136,7 +136,7 @@ type suite struct {
 	seed          uint64
 	deadline      time.Time // zero: no budget
 	killBudget    time.Duration
-	count         atomic.Int64
+	dirCounter    atomic.Int64
 	answers       answerLog
 	known         knownPool
 	outcomes      sync.Map // by case ID; skipIfReported may run a case before its turn
@@ -145,13 +145,14 @@ type suite struct {
 	notes []string
 }
 
+// newSuite selects the cases and asks the plugin for its versions. The caller must close the suite.
 func newSuite(ctx context.Context, target Target, o Options, within timer) (*suite, error) {
 	x := &suite{
-		o: o, withTimeout: within, seed: cmp.Or(o.Seed, rand.Uint64()), killBudget: defaultKillBudget,
-		answers: answerLog{answered: map[string]bool{}, late: map[string]int{}},
+		options: o, withTimeout: within, seed: cmp.Or(o.Seed, rand.Uint64()), killBudget: defaultKillBudget,
+		answers: answerLog{answered: map[string]bool{}, timeouts: map[string]int{}},
 	}
 	if o.Timeout <= 0 {
-		x.o.Timeout = DefaultTimeout
+		x.options.Timeout = DefaultTimeout
 	}
 	if o.Budget > 0 {
 		x.deadline = time.Now().Add(o.Budget)
@@ -173,16 +174,16 @@ func (x *suite) plan(target Target) (err error) {
 		return err
 	}
 
-	run, err := regexp.Compile(x.o.Run)
+	run, err := regexp.Compile(x.options.Run)
 	if err != nil {
 		return fmt.Errorf("option Run: %w", err)
 	}
-	skip, err := regexp.Compile(x.o.Skip)
+	skip, err := regexp.Compile(x.options.Skip)
 	if err != nil {
 		return fmt.Errorf("option Skip: %w", err)
 	}
 
-	if x.o.Parallel && len(x.target.Dirs) > 0 {
+	if x.options.Parallel && len(x.target.Dirs) > 0 {
 		return fmt.Errorf("option Parallel: cases share the directories %s; "+
 			"leave one of the two out, or have the configuration name %s",
 			strings.Join(x.target.Dirs, ", "), Placeholder)
@@ -190,7 +191,7 @@ func (x *suite) plan(target Target) (err error) {
 
 	for _, c := range allCases() {
 		switch {
-		case !c.suits(x.target.Profile), x.o.Skip != "" && skip.MatchString(c.ID()):
+		case !c.suits(x.target.Profile), x.options.Skip != "" && skip.MatchString(c.ID()):
 		case run.MatchString(c.ID()):
 			x.cases = append(x.cases, c)
 		default:
@@ -294,13 +295,13 @@ func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
 		o.Reason = cmp.Or(o.Reason, x.unmet(need))
 	}
 	if !x.deadline.IsZero() && time.Now().After(x.deadline) {
-		o.Reason = fmt.Sprintf("the budget of %s is used up", x.o.Budget)
+		o.Reason = fmt.Sprintf("the budget of %s is used up", x.options.Budget)
 	}
 
 	if o.Reason == "" {
 		o = x.runOnNode(ctx, c)
 	}
-	if o.Verdict == Broken && c.Strength != Must && !x.o.Strict {
+	if o.Verdict == Broken && c.Strength != Must && !x.options.Strict {
 		o.Verdict = Warned
 	}
 
@@ -313,7 +314,7 @@ func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
 // runOnNode runs a case on a fresh node, and turns its findings or its abort into an outcome.
 func (x *suite) runOnNode(ctx context.Context, c suiteCase) (o Outcome) {
 	o = Outcome{CaseInfo: c.CaseInfo, Verdict: Kept}
-	p, err := x.newEnv(ctx, fmt.Sprintf("%03d", x.count.Add(1)))
+	p, err := x.newEnv(ctx, fmt.Sprintf("%03d", x.dirCounter.Add(1)))
 	if err != nil {
 		o.Verdict, o.Reason = FailedToRun, err.Error()
 		return o

@@ -190,11 +190,11 @@ func (p *caseEnv) do(r *request) reply {
 // call calls the plugin. An error is a failure of the kit or an [abort]; the plugin's own failure is in the reply.
 // It is safe for concurrent use.
 func (p *caseEnv) call(r *request) (reply, error) {
-	ctx, cancel := p.withTimeout(p.ctx, p.o.Timeout)
+	ctx, cancel := p.withTimeout(p.ctx, p.options.Timeout)
 	defer cancel()
 
 	began := time.Now()
-	got := reply{plugin: r.plugin, command: r.env["CNI_COMMAND"], limit: p.o.Timeout}
+	got := reply{plugin: r.plugin, command: r.env["CNI_COMMAND"], limit: p.options.Timeout}
 	err := p.skipIfHanging(got)
 	if err != nil {
 		return got, err
@@ -219,7 +219,7 @@ func (p *caseEnv) call(r *request) (reply, error) {
 
 // log appends a call to the case's calls.txt if Options.Keep is set.
 func (p *caseEnv) log(r *request, got reply) {
-	if p.o.Keep == "" {
+	if p.options.Keep == "" {
 		return
 	}
 
@@ -274,7 +274,7 @@ func (r *reply) capture(ctx context.Context, call func(ctx context.Context, stdo
 	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
 
-	stdout, stderr := output{end: end}, output{end: end}
+	stdout, stderr := limitedOutput{cancel: end}, limitedOutput{cancel: end}
 	err := call(ctx, &stdout, &stderr)
 	r.stdout, r.stderr = stdout.text.Bytes(), stderr.text.Bytes()
 	r.tooLong = errors.Is(context.Cause(ctx), errOutputTooLong)
@@ -286,15 +286,16 @@ const outputLimit = 1 << 20
 
 var errOutputTooLong = errors.New("too much output")
 
-type output struct {
-	text bytes.Buffer
-	end  context.CancelCauseFunc
+// limitedOutput collects what a plugin prints, and cancels the call if that exceeds outputLimit.
+type limitedOutput struct {
+	text   bytes.Buffer
+	cancel context.CancelCauseFunc
 }
 
 // Write implements [io.Writer].
-func (o *output) Write(b []byte) (int, error) {
+func (o *limitedOutput) Write(b []byte) (int, error) {
 	if o.text.Len()+len(b) > outputLimit {
-		o.end(errOutputTooLong)
+		o.cancel(errOutputTooLong)
 		return 0, errOutputTooLong
 	}
 	return o.text.Write(b)
@@ -401,6 +402,7 @@ func notExecuted(path string, err error) error {
 	return fmt.Errorf("%s cannot be executed: %s: %w", path, whyNotExecuted(head, err), err)
 }
 
+// whyNotExecuted turns an error from exec into its likely cause and a fix. head is the first line of the file.
 func whyNotExecuted(head string, err error) string {
 	script := strings.HasPrefix(head, "#!")
 	interpreter, _, _ := strings.Cut(strings.Trim(strings.TrimPrefix(head, "#!"), " \t\n"), " ")

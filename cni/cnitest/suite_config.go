@@ -24,6 +24,8 @@ type network struct {
 
 func (n *network) plugin() document { return n.plugins[n.index] }
 
+// parseNetwork parses a conflist or a single plugin object. The plugin under test is the last one of type plugin, or
+// the last of all if plugin is "". A single object is tested whatever its type.
 func parseNetwork(config []byte, plugin string) (*network, error) {
 	list, err := files.ParseConflist(config)
 	if err != nil {
@@ -62,6 +64,7 @@ func parseNetwork(config []byte, plugin string) (*network, error) {
 // document is a JSON object whose numbers keep their text.
 type document map[string]any
 
+// parseDocument parses exactly one JSON object. Numbers keep their text, so they survive encoding unchanged.
 func parseDocument(data []byte) (document, error) {
 	decoder := json.NewDecoder(bytes.NewReader(data))
 	decoder.UseNumber()

@@ -29,27 +29,28 @@ type caseEnv struct {
 	path    []string // CNI_PATH
 	config  document // of the plugin, as written; the placeholder is replaced for each request
 	random  *rand.Rand
-	values  values
-	faults  []string
+	values  callValues
+	faults  []string      // the violations of the rule found so far
 	failed  bool          // the case could not be run
 	advice  string        // goes before the case's own fix in the report
 	mounts  *netns.Mounts // nil: the mounts of this process
 
 	inherited       []string // faults that the author of a plugin on skel cannot fix
 	attachments     []*attachment
-	fillerNetns     *attachment // owns the namespace that fillers share
+	fillerNetns     *attachment // owns the namespace that fillers share; see newFiller
 	deleteOnClose   bool        // close deletes the attachments
 	fakedInterfaces int
-	open            []*Namespace
+	namespaces      []*Namespace
 	occupants       occupants
 }
 
+// newEnv creates a fresh node for a case, and a directory with the given name. The caller must close the result.
 func (x *suite) newEnv(ctx context.Context, name string) (*caseEnv, error) {
 	p := &caseEnv{
 		suite: x, ctx: ctx, caseDir: filepath.Join(x.dir, name), path: x.target.Path,
 		config: x.net.plugin().clone(),
 		random: rand.New(rand.NewPCG(x.seed, 0)),
-		values: values{ifname: firstIfName, network: x.net.name, id: "%[1]x", netns: "%s"},
+		values: callValues{ifname: firstIfName, network: x.net.name, id: "%[1]x", netns: "%s"},
 	}
 	if err := os.MkdirAll(p.stateDir(), 0o755); err != nil {
 		return nil, err
@@ -102,7 +103,7 @@ func (p *caseEnv) close() {
 		p.deleteAttachments()
 	}
 
-	for _, n := range append(p.open, p.node) {
+	for _, n := range append(p.namespaces, p.node) {
 		p.killProcessesIn(n)
 		_ = n.Close()
 	}
@@ -111,7 +112,7 @@ func (p *caseEnv) close() {
 	}
 
 	hasFindings := p.failed || len(p.faults)+len(p.inherited) > 0
-	if p.o.Keep != "" && hasFindings {
+	if p.options.Keep != "" && hasFindings {
 		p.keepFiles()
 	}
 	if err := removeTree(p.caseDir); err != nil {
@@ -121,7 +122,7 @@ func (p *caseEnv) close() {
 
 // keepFiles copies the case's directory into Options.Keep.
 func (p *caseEnv) keepFiles() {
-	dir, err := os.MkdirTemp(p.o.Keep, strings.ReplaceAll(p.id, "/", "-")+"-")
+	dir, err := os.MkdirTemp(p.options.Keep, strings.ReplaceAll(p.id, "/", "-")+"-")
 	if err == nil {
 		err = os.CopyFS(dir, os.DirFS(p.caseDir))
 	}
@@ -193,7 +194,7 @@ func (p *caseEnv) container() *attachment {
 	ns, err := netns.New()
 	p.must(err)
 	n := &Namespace{name: fmt.Sprintf("container-%d", len(p.attachments)), ns: ns}
-	p.open = append(p.open, n)
+	p.namespaces = append(p.namespaces, n)
 
 	a := &attachment{
 		id: p.nextID(), ifname: p.values.ifname, version: p.version, ns: n,

@@ -36,7 +36,7 @@ func addUplink(node *Namespace) error {
 		if err := startQuiet(c, "cable"); err != nil {
 			return err
 		}
-		return connect(c, uplink, uplinkAddress, true)
+		return connect(c, uplink, uplinkAddress, true /* defaultRoute */)
 	})
 	if err != nil {
 		return fmt.Errorf("give the node an uplink: %w", err)
@@ -349,6 +349,12 @@ func (p *caseEnv) describeLeftovers(before State, a *attachment, now State) (lef
 	}
 	return left
 }
+
+// These are the values for the last argument of linesWith.
+const (
+	keepMatches = true
+	dropMatches = false
+)
 
 // linesWith returns the lines that contain word if has is true, and the other lines if it is false.
 func linesWith(lines, word string, has bool) string {

@@ -101,6 +101,7 @@ func removeTree(dir string) error {
 	return os.RemoveAll(dir)
 }
 
+// unmountAll detaches the mounts under dir. A failed unmount is an error only if something stays mounted.
 func unmountAll(dir string) error {
 	points, err := mountPoints(dir)
 	if err != nil || len(points) == 0 {

@@ -16,7 +16,7 @@ func (p *caseEnv) chooseVersion() {
 	x := p.suite
 	answer := p.askVersions(x.target.Plugin)
 	if answer.timedOut {
-		p.must(fmt.Errorf("VERSION got no answer within %s, so that nothing else is tried", x.o.Timeout))
+		p.must(fmt.Errorf("VERSION got no answer within %s, so that nothing else is tried", x.options.Timeout))
 	}
 
 	x.versions, x.version = answer.versions(), x.net.version
@@ -104,7 +104,7 @@ const maxTimeouts = 3
 type answerLog struct {
 	mu       sync.Mutex
 	answered map[string]bool
-	late     map[string]int // consecutive timeouts
+	timeouts map[string]int // consecutive timeouts
 }
 
 // record notes whether a call timed out. It is only for calls that a correct plugin answers.
@@ -112,9 +112,9 @@ func (l *answerLog) record(r reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if r.timedOut {
-		l.late[r.what()]++
+		l.timeouts[r.what()]++
 	} else {
-		l.answered[r.what()], l.late[r.what()] = true, 0
+		l.answered[r.what()], l.timeouts[r.what()] = true, 0
 	}
 }
 
@@ -124,9 +124,9 @@ func (l *answerLog) status(what string) (answered, hangs bool) {
 	defer l.mu.Unlock()
 
 	if l.answered[what] {
-		return true, l.late[what] >= maxTimeouts
+		return true, l.timeouts[what] >= maxTimeouts
 	}
-	return false, l.late[what] > 0
+	return false, l.timeouts[what] > 0
 }
 
 // skipIfHanging returns an [abort] if the call is known to hang, except in the case that tests that call.
@@ -138,7 +138,7 @@ func (p *caseEnv) skipIfHanging(r reply) error {
 }
 
 func (x *suite) unanswered(r reply) abort {
-	reason := fmt.Sprintf("needs %s to work, and it hangs: no answer within %s", r.what(), x.o.Timeout)
+	reason := fmt.Sprintf("needs %s to work, and it hangs: no answer within %s", r.what(), x.options.Timeout)
 	if id := x.caseFor(r); id != "" {
 		reason += "; see " + id
 	}

@@ -138,8 +138,8 @@ func rerunCommand(test string, seed uint64) string {
 // that a runtime derives. Its methods return the plugin's error as [*cni.Error]. Use a
 // Lifecycle from one goroutine.
 type Lifecycle struct {
-	p *caseEnv
-	a *attachment
+	env        *caseEnv
+	attachment *attachment
 }
 
 // NewLifecycle creates a node and a container for the target, and removes them at the end
@@ -153,53 +153,53 @@ func NewLifecycle(t testing.TB, target Target) *Lifecycle {
 	}
 	t.Cleanup(p.close)
 
-	l := &Lifecycle{p: p}
-	if err := catchAbort(func() { l.a = p.container() }); err != nil {
+	l := &Lifecycle{env: p}
+	if err := catchAbort(func() { l.attachment = p.container() }); err != nil {
 		t.Fatal(err)
 	}
 	return l
 }
 
 // Node returns the network namespace that represents the node.
-func (l *Lifecycle) Node() *Namespace { return l.p.node }
+func (l *Lifecycle) Node() *Namespace { return l.env.node }
 
 // Container returns the network namespace of the container.
-func (l *Lifecycle) Container() *Namespace { return l.a.ns }
+func (l *Lifecycle) Container() *Namespace { return l.attachment.ns }
 
 // Dir returns the directory that replaces [Placeholder] in the configuration.
-func (l *Lifecycle) Dir() string { return l.p.stateDir() }
+func (l *Lifecycle) Dir() string { return l.env.stateDir() }
 
 // Add runs ADD. Before the first ADD it runs the plugins before the tested one. For a
 // chained plugin without earlier plugins, the kit creates the interface.
 func (l *Lifecycle) Add() (*cni.Result, error) {
 	var got reply
-	if err := l.result(func() reply { got = l.p.add(l.a); return got }); err != nil {
+	if err := l.result(func() reply { got = l.env.add(l.attachment); return got }); err != nil {
 		return nil, err
 	}
-	return cni.ParseResult(got.stdout, l.a.version)
+	return cni.ParseResult(got.stdout, l.attachment.version)
 }
 
 // Check runs CHECK with the result of the last ADD.
-func (l *Lifecycle) Check() error { return l.result(func() reply { return l.p.check(l.a) }) }
+func (l *Lifecycle) Check() error { return l.result(func() reply { return l.env.check(l.attachment) }) }
 
 // Del runs DEL with the result of the last ADD, if any.
-func (l *Lifecycle) Del() error { return l.result(func() reply { return l.p.del(l.a) }) }
+func (l *Lifecycle) Del() error { return l.result(func() reply { return l.env.del(l.attachment) }) }
 
 // Status runs STATUS.
-func (l *Lifecycle) Status() error { return l.result(l.p.status) }
+func (l *Lifecycle) Status() error { return l.result(l.env.status) }
 
 // GC runs GC. The list of valid attachments contains the container if valid is true, and is
 // otherwise empty.
 func (l *Lifecycle) GC(valid bool) error {
-	list := []*attachment{l.a}
+	list := []*attachment{l.attachment}
 	if !valid {
 		list = nil
 	}
-	return l.result(func() reply { return l.p.gc(list...) })
+	return l.result(func() reply { return l.env.gc(list...) })
 }
 
 // Vanish removes the container's namespace with all its content.
-func (l *Lifecycle) Vanish() error { return catchAbort(func() { l.p.removeNetns(l.a) }) }
+func (l *Lifecycle) Vanish() error { return catchAbort(func() { l.env.removeNetns(l.attachment) }) }
 
 // Run calls ADD, CHECK, DEL, DEL, and GC with an empty list of valid attachments, as far as
 // the version has these commands, and repeats the sequence once. It returns the result of
@@ -207,13 +207,14 @@ func (l *Lifecycle) Vanish() error { return catchAbort(func() { l.p.removeNetns(
 func (l *Lifecycle) Run() (result *cni.Result, err error) {
 	for round := range 2 {
 		var before State
-		if err = catchAbort(func() { before = l.p.snapshot(l.a) }); err == nil {
+		if err = catchAbort(func() { before = l.env.snapshot(l.attachment) }); err == nil {
 			result, err = l.runOnce()
 		}
 		if err == nil && round == 1 {
 			err = catchAbort(func() {
-				if left := l.p.settledDiff(before, l.a); left != "" {
-					l.p.must(fmt.Errorf("a container's life changed the node or its namespace (+ left behind, - removed):\n%s", left))
+				if left := l.env.settledDiff(before, l.attachment); left != "" {
+					l.env.must(fmt.Errorf(
+						"a container's life changed the node or its namespace (+ left behind, - removed):\n%s", left))
 				}
 			})
 		}
@@ -224,6 +225,7 @@ func (l *Lifecycle) Run() (result *cni.Result, err error) {
 	return result, nil
 }
 
+// runOnce runs ADD, CHECK, DEL twice and GC, as far as the CNI version has them, and returns the result of ADD.
 func (l *Lifecycle) runOnce() (*cni.Result, error) {
 	result, err := l.Add()
 	if err != nil {
@@ -235,9 +237,9 @@ func (l *Lifecycle) runOnce() (*cni.Result, error) {
 		run         func() error
 	}{
 		{"CHECK", "0.4.0", l.Check}, {"DEL", "", l.Del}, {"second DEL", "", l.Del},
-		{"GC", "1.1.0", func() error { return l.GC(false) }},
+		{"GC", "1.1.0", func() error { return l.GC(false /* valid */) }},
 	} {
-		if l.p.version < step.since {
+		if l.env.version < step.since {
 			continue
 		}
 		if err := step.run(); err != nil {

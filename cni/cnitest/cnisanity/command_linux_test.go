@@ -108,14 +108,14 @@ func TestExaminesGoodPlugins(t *testing.T) {
 	for _, plugin := range []string{"cnikit-bridge", "cnikit-ipam"} {
 		t.Run(plugin, func(t *testing.T) {
 			got := here.run(t, nil, "-plugin", here.path(plugin), "-run", quick)
-			require.Equal(t, kept, got.status)
+			require.Equal(t, exitKept, got.status)
 			require.Contains(t, got.stdout, plugin+" keeps the specification: ")
 			require.Empty(t, got.stderr, "a root that has all rights needs no explanation")
 			require.Less(t, strings.Count(got.stdout, "\n"), 25, "the report is short")
 		})
 		t.Run(plugin+" without root", func(t *testing.T) {
 			got := here.run(t, withoutRights(t), "-plugin", here.path(plugin), "-run", quick, "-json", "-")
-			require.Equal(t, kept, got.status)
+			require.Equal(t, exitKept, got.status)
 			require.Contains(t, got.stderr, "not root: the plugin is examined in a user namespace")
 			var report struct{ Verdict cnitest.Verdict }
 			require.NoError(t, json.Unmarshal([]byte(got.stdout), &report), "only the JSON is on standard output")
@@ -130,7 +130,7 @@ func TestPluginThatCannotBeExecuted(t *testing.T) {
 	here := install(t, nil)
 	require.NoError(t, os.WriteFile(here.path("mine.sh"), []byte("#!/bin/sh\r\nexit 0\r\n"), 0o755))
 	got := here.run(t, nil, "-type", "bridge", "-plugin", "./mine.sh")
-	require.Equal(t, unable, got.status)
+	require.Equal(t, exitUnable, got.status)
 	require.Contains(t, got.stderr, here.path("mine.sh")+" cannot be executed: its lines end with CR LF")
 	require.Empty(t, got.stdout)
 }
@@ -153,7 +153,7 @@ func TestExaminesWithTheBuiltInIPAM(t *testing.T) {
 	require.NoError(t, os.Mkdir(here.path("alone"), 0o755))
 	require.NoError(t, os.Rename(here.path("cnikit-bridge"), here.path("alone/cnikit-bridge")))
 	got := here.run(t, nil, "-plugin", "alone/cnikit-bridge", "-run", "^del/succeeds$")
-	require.Equal(t, kept, got.status)
+	require.Equal(t, exitKept, got.status)
 	require.Contains(t, got.stdout, "1 kept")
 }
 
@@ -176,7 +176,7 @@ func TestExaminesABrokenPlugin(t *testing.T) {
 			t.Cleanup(func() { require.NoError(t, os.RemoveAll(here.path("out/report.xml"))) })
 			got := here.run(t, change, "-plugin", "./noisy", "-conf", "noisy.conf", "-profile", "ipam",
 				"-run", "^(protocol|version)/", "-seed", "5", "-json", "out/report.json", "-junit", "out/report.xml")
-			require.Equal(t, broken, got.status)
+			require.Equal(t, exitBroken, got.status)
 			require.Contains(t, got.stdout, "BROKEN protocol/result\n")
 			require.Contains(t, got.stdout, "stdout attaching it {", "the observation")
 			require.Contains(t, got.stdout, "  fix   ")
@@ -238,7 +238,7 @@ func TestPluginInAHiddenDirectory(t *testing.T) {
 	conf := `{"type": "` + filepath.Base(plugin) + `"}`
 	got := here.run(t, func(cmd *exec.Cmd) { cmd.Stdin, cmd.Dir = strings.NewReader(conf), "/tmp" },
 		"-plugin", "./"+filepath.Base(plugin), "-conf", "-", "-run", "^version/(answer|known)$")
-	require.Equal(t, kept, got.status)
+	require.Equal(t, exitKept, got.status)
 }
 
 // TestSetupAndKeep checks that a script of the working directory prepares the node, and
@@ -248,7 +248,7 @@ func TestSetupAndKeep(t *testing.T) {
 	require.NoError(t, os.WriteFile(here.path("prepare"), []byte("#!/bin/sh\necho \"$1\" >\"$1/prepared\"\n"), 0o755))
 	got := here.run(t, nil, "-plugin", "./noisy", "-conf", "noisy.conf", "-profile", "ipam", "-run", "^protocol/result$",
 		"-setup", "./prepare {{dir}}", "-keep", "kept/files")
-	require.Equal(t, broken, got.status)
+	require.Equal(t, exitBroken, got.status)
 	prepared, err := filepath.Glob(here.path("kept/files/protocol-result-*/state/prepared"))
 	require.NoError(t, err)
 	require.Len(t, prepared, 1)
@@ -276,22 +276,22 @@ func TestDirectoriesOfThePlugin(t *testing.T) {
 	}
 	args := []string{"-plugin", "./needy", "-conf", "needy.conf", "-profile", "ipam", "-run", "^version/answer$"}
 	got := here.run(t, nil, append(args, "-dir", "state")...)
-	require.Equal(t, kept, got.status)
+	require.Equal(t, exitKept, got.status)
 	require.FileExists(t, here.path("state/old"))
 	require.NoFileExists(t, here.path("state/new"))
 
 	got = here.run(t, nil, append(args, "-dir", "absent")...)
-	require.Equal(t, unable, got.status)
+	require.Equal(t, exitUnable, got.status)
 	require.Contains(t, got.stderr, "flag -dir: absent: ")
 
 	got = here.run(t, nil, append(args, "-dir", "state", "-dir", "shared")...)
-	require.NotEqual(t, kept, got.status, "the directory is hidden")
+	require.NotEqual(t, exitKept, got.status, "the directory is hidden")
 	got = here.run(t, nil, append(args, "-dir", "state", "-dir", "shared", "-share", "shared")...)
-	require.Equal(t, kept, got.status)
+	require.Equal(t, exitKept, got.status)
 
 	require.NoError(t, os.WriteFile(here.path("shared/token"), []byte("precious"), 0o644))
 	got = here.run(t, nil, append(args, "-dir=state", "-dir=shared", "-share=shared", "-share=shared/token")...)
-	require.Equal(t, kept, got.status)
+	require.Equal(t, exitKept, got.status)
 	content, _ := os.ReadFile(here.path("shared/token"))
 	require.Equal(t, "precious", string(content), "a shared file in a shared directory")
 }
@@ -319,11 +319,11 @@ func TestConfigurationReadOnce(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			got := here.run(t, c.change, append(args, c.file)...)
-			require.Equal(t, kept, got.status)
+			require.Equal(t, exitKept, got.status)
 		})
 	}
 	got := here.run(t, nil, append(args, "-")...)
-	require.Equal(t, unable, got.status)
+	require.Equal(t, exitUnable, got.status)
 	require.Contains(t, got.stderr, "flag -conf: -: the text is empty")
 }
 
@@ -338,11 +338,11 @@ func TestStrict(t *testing.T) {
 	here := install(t, map[string]string{"futuristic": futuristic})
 	args := []string{"-plugin", "./futuristic", "-conf", "futuristic.conf", "-run", "^version/known$"}
 	got := here.run(t, nil, args...)
-	require.Equal(t, kept, got.status)
+	require.Equal(t, exitKept, got.status)
 	require.Contains(t, got.stdout, "WARNED version/known")
 
 	got = here.run(t, nil, append(args, "-strict")...)
-	require.Equal(t, broken, got.status)
+	require.Equal(t, exitBroken, got.status)
 	require.Contains(t, got.stdout, "BROKEN version/known")
 }
 
@@ -358,7 +358,7 @@ func TestReportsASuspectConfiguration(t *testing.T) {
 	here := install(t, map[string]string{"unwilling": unwilling})
 	got := here.run(t, nil, "-plugin", here.path("unwilling"), "-conf", here.path("unwilling.conf"),
 		"-run", "^(protocol/result|del/)")
-	require.Equal(t, broken, got.status)
+	require.Equal(t, exitBroken, got.status)
 	require.Regexp(t, `(?s)because ADD does not work\s+with this configuration.*BROKEN protocol/result`, got.stdout,
 		"the cause comes before its consequences")
 }
@@ -368,15 +368,15 @@ func TestReportsThatNothingWasExamined(t *testing.T) {
 	noisy := []string{"-plugin", here.path("noisy"), "-conf", here.path("noisy.conf")}
 
 	got := here.run(t, nil, append(noisy, "-run", "^nothing$")...)
-	require.Equal(t, unable, got.status)
+	require.Equal(t, exitUnable, got.status)
 	require.Contains(t, got.stderr, "-run and -skip exclude every case of this profile")
 
 	got = here.run(t, nil, append(noisy, "-run", "^gc/")...)
-	require.Equal(t, unable, got.status, "all are skipped: it does not speak version 1.1.0")
+	require.Equal(t, exitUnable, got.status, "all are skipped: it does not speak version 1.1.0")
 	require.Contains(t, got.stdout, "was not examined")
 
 	got = here.run(t, nil, append(noisy, "-json", here.path("absent/report.json"))...)
-	require.Equal(t, unable, got.status)
+	require.Equal(t, exitUnable, got.status)
 	require.Contains(t, got.stderr, "open report: ")
 	require.Empty(t, got.stdout, "it is reported before the examination")
 }
@@ -390,7 +390,7 @@ func TestUserNamespaceRefused(t *testing.T) {
 		cmd.Args = append([]string{"unshare", "--user", "--map-root-user", "sh", "-c", script, "sh"}, cmd.Args...)
 		cmd.Path = testenv.Tool(t, "unshare")
 	}, "-plugin", here.path("cnikit-ipam"))
-	require.Equal(t, unable, got.status)
+	require.Equal(t, exitUnable, got.status)
 	require.Contains(t, got.stderr, "sudo sysctl -w user.max_user_namespaces=")
 	require.Contains(t, got.stderr, "sudo cnisanity")
 	require.Empty(t, got.stdout)
@@ -421,6 +421,6 @@ func TestInterrupted(t *testing.T) {
 	began := time.Now()
 	require.Error(t, cmd.Wait())
 	require.Less(t, time.Since(began), time.Minute, "it went on")
-	require.Equal(t, unable, cmd.ProcessState.ExitCode(), stderr.String())
+	require.Equal(t, exitUnable, cmd.ProcessState.ExitCode(), stderr.String())
 	require.Contains(t, stderr.String(), "interrupted after")
 }

@@ -18,24 +18,24 @@ import (
 func (o *options) examine(ctx context.Context, t *target, stdout, stderr io.Writer) (int, error) {
 	out, err := o.open(stdout)
 	if err != nil {
-		return unable, err
+		return exitUnable, err
 	}
 	defer out.close()
 
 	if err := hideMachine(t.Dirs, t.neededPaths()); err != nil {
-		return unable, err
+		return exitUnable, err
 	}
 	if err := t.checkKernel(); err != nil {
-		return unable, err
+		return exitUnable, err
 	}
 	if err := t.linkExecutables(); err != nil {
-		return unable, err
+		return exitUnable, err
 	}
 	defer t.close()
 
 	o.announce(t, stderr)
 	if err := completePath(); err != nil {
-		return unable, err
+		return exitUnable, err
 	}
 
 	progress := newProgress(stderr, isTerminal(stderr) && !o.plain)
@@ -43,7 +43,7 @@ func (o *options) examine(ctx context.Context, t *target, stdout, stderr io.Writ
 		return cnitest.Examine(ctx, t.Target, o.kitOptions(progress))
 	})
 	if report == nil {
-		return unable, err
+		return exitUnable, err
 	}
 	return o.conclude(report, err, out)
 }
@@ -51,7 +51,7 @@ func (o *options) examine(ctx context.Context, t *target, stdout, stderr io.Writ
 // conclude writes the reports and returns the exit status.
 func (o *options) conclude(report *cnitest.Report, interrupted error, out *outputs) (int, error) {
 	if len(report.Outcomes) == 0 && interrupted == nil {
-		return unable, errors.New("-run and -skip exclude every case of this profile; see cnisanity -list")
+		return exitUnable, errors.New("-run and -skip exclude every case of this profile; see cnisanity -list")
 	}
 
 	if n := countBlocked(report); n > len(report.Outcomes)/3 {
@@ -63,18 +63,18 @@ func (o *options) conclude(report *cnitest.Report, interrupted error, out *outpu
 	err := out.write(report, o)
 	switch {
 	case err != nil:
-		return unable, err
+		return exitUnable, err
 	case interrupted != nil:
-		return unable, fmt.Errorf("interrupted after %d cases: %w", len(report.Outcomes), interrupted)
+		return exitUnable, fmt.Errorf("interrupted after %d cases: %w", len(report.Outcomes), interrupted)
 	}
 
 	switch report.Verdict() {
 	case cnitest.Broken:
-		return broken, nil
+		return exitBroken, nil
 	case cnitest.FailedToRun, cnitest.Skipped:
-		return unable, nil
+		return exitUnable, nil
 	default:
-		return kept, nil
+		return exitKept, nil
 	}
 }
 
@@ -133,6 +133,7 @@ type outputs struct {
 	files             []*os.File
 }
 
+// open creates the report files. The text report goes to stdout, unless -json or -junit takes its place there.
 func (o *options) open(stdout io.Writer) (*outputs, error) {
 	out := &outputs{}
 	for _, wanted := range []struct {
@@ -167,6 +168,7 @@ func (out *outputs) close() {
 	out.files = nil
 }
 
+// write writes the report in each requested format, and closes the files.
 func (out *outputs) write(r *cnitest.Report, o *options) error {
 	var errs []error
 	if out.text != nil {
@@ -240,9 +242,9 @@ func isTerminal(w io.Writer) bool {
 // overwritten, otherwise in a new line every few seconds. The kit writes a line before
 // each case.
 type progress struct {
-	out    io.Writer
-	moving bool // overwrite one line instead of adding lines
-	every  time.Duration
+	out       io.Writer
+	overwrite bool // overwrite one line instead of adding lines
+	every     time.Duration
 
 	mu    sync.Mutex
 	line  string
@@ -250,7 +252,7 @@ type progress struct {
 }
 
 func newProgress(out io.Writer, moving bool) *progress {
-	p := &progress{out: out, moving: moving, every: 10 * time.Second}
+	p := &progress{out: out, overwrite: moving, every: 10 * time.Second}
 	if moving {
 		p.every = time.Second
 	}
@@ -262,7 +264,7 @@ func (p *progress) Write(line []byte) (int, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.line, p.since = strings.TrimSpace(string(line)), time.Now()
-	if p.moving {
+	if p.overwrite {
 		p.show("")
 	}
 	return len(line), nil
@@ -270,7 +272,7 @@ func (p *progress) Write(line []byte) (int, error) {
 
 // show overwrites the line, or writes a new one.
 func (p *progress) show(more string) {
-	if p.moving {
+	if p.overwrite {
 		fmt.Fprintf(p.out, "\r\x1b[K%s%s", p.line, more)
 	} else {
 		fmt.Fprintf(p.out, "%s%s\n", p.line, more)
@@ -287,7 +289,7 @@ func (p *progress) runWith(ctx context.Context, work func() (*cnitest.Report, er
 	cancel()
 	shown.Wait()
 
-	if p.moving {
+	if p.overwrite {
 		fmt.Fprint(p.out, "\r\x1b[K")
 	}
 	return report, err

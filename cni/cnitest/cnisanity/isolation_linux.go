@@ -55,9 +55,9 @@ func (c child) enter(ctx context.Context) (int, error) {
 	runtime.LockOSThread() // the child gets a signal when this thread ends
 	defer runtime.UnlockOSThread()
 
-	status, err := c.enterAs(ctx, true)
+	status, err := c.enterAs(ctx, true /* newPIDNamespace */)
 	if status == noProc || errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENOSPC) {
-		status, err = c.enterAs(ctx, false)
+		status, err = c.enterAs(ctx, false /* newPIDNamespace */)
 	}
 	return status, err
 }
@@ -78,7 +78,7 @@ func (c child) enterAs(ctx context.Context, newPIDNamespace bool) (int, error) {
 func (c child) run(ctx context.Context, as string, newPIDNamespace bool) (int, error) {
 	outer, err := mountNamespace()
 	if err != nil {
-		return unable, err
+		return exitUnable, err
 	}
 
 	mark := as + " " + outer
@@ -95,10 +95,11 @@ func (c child) run(ctx context.Context, as string, newPIDNamespace bool) (int, e
 	return c.reexec(ctx, mark, attr)
 }
 
+// reexec runs this executable again with mark in the marker variable, and returns its exit status.
 func (c child) reexec(ctx context.Context, mark string, attr *syscall.SysProcAttr) (int, error) {
 	own, err := os.Executable()
 	if err != nil {
-		return unable, err
+		return exitUnable, err
 	}
 
 	cmd := exec.CommandContext(ctx, own, c.args...)
@@ -110,7 +111,7 @@ func (c child) reexec(ctx context.Context, mark string, attr *syscall.SysProcAtt
 	cmd.SysProcAttr = attr
 
 	if err := cmd.Start(); err != nil {
-		return unable, explainRefusal(err)
+		return exitUnable, explainRefusal(err)
 	}
 
 	err = cmd.Wait()
@@ -119,7 +120,7 @@ func (c child) reexec(ctx context.Context, mark string, attr *syscall.SysProcAtt
 	if err == nil || (errors.As(err, &exit) && status >= 0) {
 		return status, nil
 	}
-	return unable, fmt.Errorf("examination ended early: %w", err)
+	return exitUnable, fmt.Errorf("examination ended early: %w", err)
 }
 
 // runInit acts as PID 1: it mounts /proc for its namespace and runs the command there. When
@@ -127,7 +128,7 @@ func (c child) reexec(ctx context.Context, mark string, attr *syscall.SysProcAtt
 // orphans; there are few, and they go away with it.
 func (c child) runInit(ctx context.Context) (int, error) {
 	if err := makeMountsPrivate(); err != nil {
-		return unable, err
+		return exitUnable, err
 	}
 	const flags = unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC
 	if err := unix.Mount("proc", "/proc", "proc", flags, ""); err != nil {

@@ -70,7 +70,7 @@ func TestProcessesStayInside(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			here, mark, victim := escapes(t)
 			got := here.run(t, change(t), "-plugin", "./escaping", "-conf", "escaping.conf", "-run", "^version/answer$")
-			require.Equal(t, kept, got.status)
+			require.Equal(t, exitKept, got.status)
 			require.Empty(t, sleeping(t, mark), "it goes on")
 			require.NoFileExists(t, here.path("out/hit"))
 			processes, err := os.ReadFile(here.path("out/processes"))
@@ -96,7 +96,7 @@ func TestWithoutProc(t *testing.T) {
 		cmd.Args = append([]string{"unshare", "-m", "sh", "-c", covered}, append([]string{cmd.Path}, cmd.Args[1:]...)...)
 		cmd.Path = testenv.Tool(t, "unshare")
 	}, "-plugin", here.path("cnikit-ipam"), "-run", quick)
-	require.Equal(t, kept, got.status)
+	require.Equal(t, exitKept, got.status)
 	require.Contains(t, got.stderr, "not root")
 	require.Contains(t, got.stdout, "cnikit-ipam keeps the specification: ")
 }

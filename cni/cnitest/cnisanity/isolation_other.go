@@ -9,7 +9,7 @@ import (
 )
 
 func (child) enter(context.Context) (int, error) {
-	return unable, fmt.Errorf("plugins can be examined on Linux only: %w", errors.ErrUnsupported)
+	return exitUnable, fmt.Errorf("plugins can be examined on Linux only: %w", errors.ErrUnsupported)
 }
 
 func (c child) runInit(ctx context.Context) (int, error) { return c.enter(ctx) }

@@ -39,9 +39,9 @@ import (
 
 // These are the exit statuses.
 const (
-	kept   = 0
-	broken = 1
-	unable = 2
+	exitKept   = 0
+	exitBroken = 1
+	exitUnable = 2
 )
 
 func main() {
@@ -60,16 +60,16 @@ func main() {
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	o, err := parseOptions(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {
-		return kept
+		return exitKept
 	}
 
-	status := kept
+	status := exitKept
 	if err == nil {
 		status, err = o.run(ctx, args, stdout, stderr)
 	}
 	if err != nil {
 		fmt.Fprintf(stderr, "cnisanity: %v\n", err)
-		return unable
+		return exitUnable
 	}
 	return status
 }
@@ -82,17 +82,19 @@ type child struct {
 	stdout, stderr io.Writer
 }
 
+// run does what the flags ask for, and returns the exit status. To examine a plugin it runs in up to three processes:
+// the original creates the namespaces, its child is their init process, and the last one runs the cases.
 func (o *options) run(ctx context.Context, args []string, stdout, stderr io.Writer) (int, error) {
 	if o.version {
-		return kept, writeVersion(stdout)
+		return exitKept, writeVersion(stdout)
 	}
 	if o.list {
-		return kept, o.writeList(stdout)
+		return exitKept, o.writeList(stdout)
 	}
 
 	target, err := o.target()
 	if err != nil {
-		return unable, err
+		return exitUnable, err
 	}
 
 	again := child{args: args, config: target.Config, stdout: stdout, stderr: stderr}

@@ -14,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
+// options are the flags; [options.register] describes them.
 type options struct {
 	plugin, typ, conf, profile string
 	path, dirs, share          stringList
@@ -76,7 +77,7 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 	case flags.NArg() > 0:
 		return nil, fmt.Errorf("argument %q: only flags are taken; see cnisanity -help", flags.Arg(0))
 	}
-	return o, o.check()
+	return o, o.complete()
 }
 
 func (o *options) register(flags *flag.FlagSet) {
@@ -123,7 +124,8 @@ func (o *options) register(flags *flag.FlagSet) {
 		"do not use colors, and print a line of progress every few seconds; the default without a terminal")
 }
 
-func (o *options) check() error {
+// complete validates the flags, creates the -keep directory, and picks a seed if none is set.
+func (o *options) complete() error {
 	switch {
 	case o.plugin == "" && !o.list && !o.version:
 		return errors.New("flag -plugin is missing: name the executable, as in cnisanity -plugin /opt/cni/bin/bridge")

@@ -71,7 +71,7 @@ func TestRefusesUnusableInput(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			status, stdout, stderr := runInProcess(t, c.args...)
-			require.Equal(t, unable, status, stderr)
+			require.Equal(t, exitUnable, status, stderr)
 			require.Empty(t, stdout)
 			require.True(t, strings.HasPrefix(stderr, "cnisanity: "), stderr)
 			require.Contains(t, stderr, c.want)
@@ -81,7 +81,7 @@ func TestRefusesUnusableInput(t *testing.T) {
 
 func TestHelp(t *testing.T) {
 	status, stdout, stderr := runInProcess(t, "-help")
-	require.Equal(t, kept, status)
+	require.Equal(t, exitKept, status)
 	require.Empty(t, stdout)
 	require.Contains(t, stderr, "Usage: cnisanity -plugin PATH")
 	require.Contains(t, stderr, "a line of progress every few seconds", "-no-color silences nothing")
@@ -92,7 +92,7 @@ func TestHelp(t *testing.T) {
 
 func TestList(t *testing.T) {
 	status, stdout, _ := runInProcess(t, "-list")
-	require.Equal(t, kept, status)
+	require.Equal(t, exitKept, status)
 	require.Equal(t, len(cnitest.Cases("")), strings.Count(stdout, "\n"))
 	require.Regexp(t, `(?m)^del/repeated +must +57 +A second DEL of an attachment succeeds\.$`, stdout)
 
@@ -174,6 +174,6 @@ func TestDocumentsNameFlagsThatThereAre(t *testing.T) {
 
 func TestVersion(t *testing.T) {
 	status, stdout, stderr := runInProcess(t, "-version")
-	require.Equal(t, kept, status, stderr)
+	require.Equal(t, exitKept, status, stderr)
 	require.Regexp(t, `^cnisanity \S* go1.* \w+/\w+\n$`, stdout)
 }

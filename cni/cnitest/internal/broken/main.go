@@ -53,13 +53,14 @@ type call struct {
 // fault is a deliberate bug. Its hooks wrap the whole process, the handler, or the calls to a
 // delegate; a nil hook changes nothing.
 type fault struct {
-	on string // the kind of plugin that has it
+	on string // the kind of plugin that has it: "bridge", "chained" or "ipam"
 
 	process  func(c *call, serve func())
 	handle   func(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error)
 	delegate func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error)
 }
 
+// faults returns all faults, by the value of FAULT that selects them.
 func faults() map[string]fault {
 	all := map[string]fault{}
 	for _, group := range []map[string]fault{
@@ -73,6 +74,8 @@ func faults() map[string]fault {
 	return all
 }
 
+// run serves one CNI call and returns the exit status. name is the executable's, and selects the kind of plugin. A
+// fault of another kind is ignored, so a broken bridge can delegate to a correct IPAM plugin.
 func run(ctx context.Context, name string, env []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	kind := strings.TrimPrefix(name, "broken-")
 	c := &call{env: map[string]string{}}

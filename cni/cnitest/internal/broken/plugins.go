@@ -32,6 +32,7 @@ func (f fault) plugin(kind string) (cni.Handler, bool) {
 	return handler{f, h}, true
 }
 
+// handler applies a fault's handle hook to a correct plugin.
 type handler struct {
 	fault
 	next cni.Handler
@@ -44,6 +45,7 @@ func (h handler) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 	return h.handle(ctx, inv, h.next)
 }
 
+// executor applies a fault's delegate hook to the calls that a plugin makes to its delegate.
 type executor struct {
 	fault
 	next cni.Executor
@@ -114,7 +116,7 @@ func records(dir string) []string {
 // retain removes the files of a network, except for the valid attachments.
 func retain(dir, network string, valid []cni.Attachment) error {
 	for _, path := range records(dir) {
-		of := strings.SplitN(filepath.Base(path), "@", 3)
+		of := strings.SplitN(filepath.Base(path), "@", 3) // container ID, interface, network
 		if of[2] != network || slices.Contains(valid, cni.Attachment{ContainerID: of[0], IfName: of[1]}) {
 			continue
 		}

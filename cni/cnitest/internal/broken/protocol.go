@@ -179,6 +179,8 @@ func anyVersions() (list []any) {
 	return list
 }
 
+// resultsFaults returns the faults in which ADD does its job but prints a wrong result. "bridge", "chained" and "ipam"
+// are the kinds of plugin that can have a fault; see [fault.plugin].
 func resultsFaults() map[string]fault {
 	all := map[string]fault{
 		"result-of-1.0.0-with-mtu": result("chained", func(c *call, result object) {
@@ -240,7 +242,7 @@ func resultsFaults() map[string]fault {
 	return all
 }
 
-// result is a successful ADD with a changed result.
+// result returns a fault that edits the result of a successful ADD. on is the kind of plugin that has the fault.
 func result(on string, change func(c *call, result object)) fault {
 	return fault{on: on, process: func(c *call, serve func()) {
 		serve()
@@ -251,14 +253,14 @@ func result(on string, change func(c *call, result object)) fault {
 	}}
 }
 
-// rewritten is a bridge whose result is changed. The change is undone when the result
-// returns as prevResult, so that only the result is wrong.
-func rewritten(there, back func(c *call, result object)) fault {
-	f := result("bridge", there)
+// rewritten returns a fault of the bridge plugin in which falsify edits the result of ADD. restore undoes the edit
+// when the result comes back as prevResult of CHECK or DEL, so that only the result is wrong.
+func rewritten(falsify, restore func(c *call, result object)) fault {
+	f := result("bridge", falsify)
 	change := f.process
 	f.process = func(c *call, serve func()) {
 		if previous := parse(c.config()["prevResult"]); previous != nil && c.command(cni.CommandCheck, cni.CommandDel) {
-			back(c, previous)
+			restore(c, previous)
 			c.configure("prevResult", previous)
 		}
 		change(c, serve)

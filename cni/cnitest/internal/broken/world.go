@@ -19,6 +19,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
+// namespaceFaults returns the faults that mishandle a CNI_NETNS that is missing, reused or the host's own.
 func namespaceFaults() map[string]fault {
 	return map[string]fault{
 		"namespace-not-looked-at": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
@@ -84,6 +85,7 @@ func isHost(inv cni.Invocation) bool {
 // leakFile creates a file for the attachment that DEL does not remove.
 func leakFile(inv cni.Invocation) { _ = os.WriteFile(scratchFile(inv, "left"), nil, 0o600) }
 
+// interfaceFaults returns the faults in which DEL mishandles an interface that was removed or renamed.
 func interfaceFaults() map[string]fault {
 	return map[string]fault{
 		"missing-interface-fails": around("bridge", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
@@ -128,6 +130,7 @@ func onNode(name string) bool {
 	}) == nil
 }
 
+// previousFaults returns the faults that mishandle an unusual prevResult.
 func previousFaults() map[string]fault {
 	return map[string]fault{
 		"empty-previous-fails": refusing("chained", cni.CommandDel, func(inv cni.Invocation) bool {
@@ -223,6 +226,7 @@ func rememberBegin(ctx context.Context, inv cni.Invocation, next cni.Handler) ([
 	return next.Handle(ctx, inv)
 }
 
+// stateFaults returns the faults that show when the state directory is read-only, full or corrupt.
 func stateFaults() map[string]fault {
 	return map[string]fault{
 		"failed-removal-forgiven": around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
@@ -323,6 +327,7 @@ func checkAlone(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]by
 	return next.Handle(ctx, inv)
 }
 
+// killFaults returns the faults that show when the plugin is killed in the middle of a call.
 func killFaults() map[string]fault {
 	return map[string]fault{
 		"add-in-two-steps": around("chained", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
