@@ -170,7 +170,7 @@ func (a *allocator) syncRecord(ctx context.Context, tx ipam.Tx) ([]netip.Prefix,
 
 // recordedBlocks returns the blocks in the record. It skips unreadable entries, which are restored from the API.
 func (a *allocator) recordedBlocks(tx ipam.ReadTx) (blocks []netip.Prefix) {
-	for hostBits := leastHostBits; hostBits <= mostHostBits; hostBits++ {
+	for hostBits := minHostBits; hostBits <= maxHostBits; hostBits++ {
 		entries, _ := tx.Owned(a.recordOwner(hostBits))
 		for _, e := range entries {
 			blocks = append(blocks, blockOf(e.Address, hostBits))
@@ -182,7 +182,7 @@ func (a *allocator) recordedBlocks(tx ipam.ReadTx) (blocks []netip.Prefix) {
 // recordOwner returns the owner under which a block is recorded. It includes the node's name, so that a cloned disk
 // doesn't give the blocks to another node, and the block's size if that is below 64 addresses.
 func (a *allocator) recordOwner(hostBits int) ipam.Owner {
-	if hostBits == mostHostBits {
+	if hostBits == maxHostBits {
 		return ipam.Owner{ContainerID: a.api.node, IfName: "block"}
 	}
 	return ipam.Owner{ContainerID: a.api.node, IfName: fmt.Sprint("block", 1<<hostBits)}

@@ -27,7 +27,7 @@ const (
 	nodesPath  = "/api/v1/nodes"
 
 	// A block has 4 to 64 addresses.
-	leastHostBits, mostHostBits = 2, 6
+	minHostBits, maxHostBits = 2, 6
 	// guesses is the number of blocks that a node tries before it lists the blocks of the whole cluster.
 	guesses = 8
 )
@@ -40,6 +40,7 @@ type addressBlock struct {
 	Spec              spec `json:"spec"`
 }
 
+// spec says which node has claimed a block, and for which network.
 type spec struct {
 	Block   netip.Prefix `json:"block"`
 	Node    string       `json:"node"`
@@ -54,7 +55,7 @@ func hostBitsOf(block netip.Prefix) int { return block.Addr().BitLen() - block.B
 
 func nameOf(block netip.Prefix) string {
 	name := strings.ReplaceAll(block.Addr().StringExpanded(), ":", "-")
-	if hostBitsOf(block) == mostHostBits {
+	if hostBitsOf(block) == maxHostBits {
 		return name
 	}
 	return fmt.Sprint(name, "-", block.Bits())
@@ -68,10 +69,10 @@ func (a *api) hostBitsFor(r ipam.Range) int {
 	}
 
 	var beyondFirst uint
-	for addr := r.Start; addr != r.End && beyondFirst < 16<<mostHostBits; addr = addr.Next() {
+	for addr := r.Start; addr != r.End && beyondFirst < 16<<maxHostBits; addr = addr.Next() {
 		beyondFirst++
 	}
-	return max(leastHostBits, bits.Len(beyondFirst/16)-1)
+	return max(minHostBits, bits.Len(beyondFirst/16)-1)
 }
 
 // api is the Kubernetes client of one node and network.
@@ -179,7 +180,7 @@ func (a *api) takeOver(ctx context.Context, set ipam.RangeSet) (bool, error) {
 
 // create claims a block for this node, and reports whether it was free.
 func (a *api) create(ctx context.Context, block netip.Prefix) (bool, error) {
-	if hostBitsOf(block) < mostHostBits {
+	if hostBitsOf(block) < maxHostBits {
 		if ok, err := a.split(ctx, block); !ok {
 			return false, err
 		}
@@ -190,7 +191,7 @@ func (a *api) create(ctx context.Context, block netip.Prefix) (bool, error) {
 // split reports whether the 64 addresses around a smaller block are divided into blocks of its size, and divides them
 // if they are free. A marker with the name of the large block records that, so blocks of two sizes never overlap.
 func (a *api) split(ctx context.Context, block netip.Prefix) (bool, error) {
-	large := blockOf(block.Addr(), mostHostBits)
+	large := blockOf(block.Addr(), maxHostBits)
 	marker := spec{Block: netip.PrefixFrom(large.Addr(), block.Bits()), Node: "(split)"}
 	if ok, err := a.post(ctx, nameOf(large), marker); ok || err != nil {
 		return ok, err
@@ -240,7 +241,7 @@ func (a *api) list(ctx context.Context, s fields.Selector) ([]addressBlock, erro
 	err := a.get(ctx, blocksPath, "application/json", s, &list)
 	return slices.DeleteFunc(list.Items, func(b addressBlock) bool {
 		block, size := b.Spec.Block, hostBitsOf(b.Spec.Block)
-		return b.Name != nameOf(block) || block != block.Masked() || size < leastHostBits || size > mostHostBits
+		return b.Name != nameOf(block) || block != block.Masked() || size < minHostBits || size > maxHostBits
 	}), err
 }
 

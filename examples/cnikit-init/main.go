@@ -62,6 +62,8 @@ func execute(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return 0
 }
 
+// generate writes a new project and prints the next steps. args are the kind, the module path and, optionally, the
+// folder.
 func generate(ctx context.Context, args []string, stdout io.Writer) error {
 	p, err := newProject(args[0], args[1])
 	if err != nil {

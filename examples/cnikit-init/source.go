@@ -21,6 +21,7 @@ type source struct {
 	Version string // empty for a clone
 }
 
+// findSource locates cnikit's source: in the module cache if this program was downloaded, and otherwise in its clone.
 func findSource(ctx context.Context) (source, error) {
 	// A build in a clone may have a version too, from git, but only a downloaded module has a checksum.
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Sum != "" && info.Main.Replace == nil {

@@ -64,6 +64,7 @@ func open(path string, anyType bool) (*network, error) {
 	return nil, fmt.Errorf("%s: no plugin has the key ipam.type; name the configuration of a network with addresses", path)
 }
 
+// openConfig opens the lease store and the pool of an IPAM configuration. It fails if the lease directory is missing.
 func openConfig(name, pluginType string, c plugin.Config) (*network, error) {
 	sets, err := c.RangeSets()
 	if err != nil {

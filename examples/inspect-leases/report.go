@@ -33,7 +33,9 @@ type lease struct {
 	outside bool // outside of all ranges
 }
 
-// classify gives each lease its verdict. It fails if a container is not visible.
+// classify decides for each lease whether it is an orphan, left behind by a container that is gone, and stores the
+// verdict in s.leases. live holds the attachments that the runtime still lists. Rather than guess, classify fails if
+// it cannot inspect a container's interfaces, as happens without root or outside the host's PID namespace.
 func (s *report) classify(ctx context.Context, n orphan.Network, live attached) error {
 	attachments := make([]orphan.Attachment, len(s.leases))
 	for i, l := range s.leases {

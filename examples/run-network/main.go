@@ -40,9 +40,9 @@ func main() {
 }
 
 type command struct {
-	name, operands, purpose string
-	least, most             int // number of operands
-	run                     func(*tool, context.Context, []string) error
+	name, operands, purpose  string
+	minOperands, maxOperands int
+	run                      func(*tool, context.Context, []string) error
 }
 
 func commands() []command {
@@ -114,7 +114,7 @@ func parse(flags *flag.FlagSet, args []string) (command, []string, error) {
 	}
 
 	c, operands := commands()[i], words[1:]
-	if len(operands) < c.least || len(operands) > c.most {
+	if len(operands) < c.minOperands || len(operands) > c.maxOperands {
 		return c, nil, fmt.Errorf("%s takes %s, but got %q", c.name, c.operands, operands)
 	}
 	return c, operands, nil

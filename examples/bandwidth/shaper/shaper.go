@@ -55,6 +55,7 @@ type config struct {
 	UnshapedSubnets []string `json:"unshapedSubnets"`
 }
 
+// limits are rates in bits per second and bursts in bits. Ingress is the traffic to the container.
 type limits struct {
 	IngressRate  uint64 `json:"ingressRate"`
 	IngressBurst uint64 `json:"ingressBurst"`
@@ -116,7 +117,7 @@ func (b bucket) validate(key string) error {
 // shaping holds an attachment's limits and the devices that enforce them.
 type shaping struct {
 	node            *netif.Namespace
-	end             netif.Link // the node's end of the pair
+	hostEnd         netif.Link // the node's end of the pair
 	ifb             string
 	ingress, egress bucket
 	acceptReference bool // also accept the qdiscs and filters of the reference plugin
@@ -137,7 +138,7 @@ func withShaping(r *request, fn func(shaping) error) (err error) {
 
 	end, err := ifconfig.HostEnd(r, s.node)
 	if err == nil {
-		s.end, err = end.Link()
+		s.hostEnd, err = end.Link()
 	}
 	if err != nil {
 		return fmt.Errorf("a bandwidth limit needs a pair of interfaces that leads to the node: %w", err)

@@ -28,7 +28,7 @@ func (s shaping) tbf(b bucket, index int) *netlink.Tbf {
 	if b.burst == 0 {
 		burst = min(max(rate/10, largestPacket), math.MaxUint32) // 100 ms of traffic
 	}
-	burst = max(burst, uint64(s.end.MTU)+64) // a frame that is larger than the bucket never passes
+	burst = max(burst, uint64(s.hostEnd.MTU)+64) // a frame that is larger than the bucket never passes
 
 	return &netlink.Tbf{
 		QdiscAttrs: netlink.QdiscAttrs{LinkIndex: index, Handle: tbfHandle, Parent: netlink.HANDLE_ROOT},
@@ -38,11 +38,12 @@ func (s shaping) tbf(b bucket, index int) *netlink.Tbf {
 	}
 }
 
+// install adds a token bucket (tbf) qdisc for each direction that has a limit.
 func (s shaping) install() error {
 	return s.node.Netlink(func(h *netlink.Handle) error {
 		if s.ingress.rate != 0 {
-			if err := h.QdiscAdd(s.tbf(s.ingress, s.end.Index)); err != nil {
-				return explainError("add the root qdisc tbf to "+s.end.Name, "sch_tbf", err)
+			if err := h.QdiscAdd(s.tbf(s.ingress, s.hostEnd.Index)); err != nil {
+				return explainError("add the root qdisc tbf to "+s.hostEnd.Name, "sch_tbf", err)
 			}
 		}
 		if s.egress.rate == 0 {
@@ -52,7 +53,7 @@ func (s shaping) install() error {
 		// The container's egress traffic arrives on the node's end as ingress, which has no queue. An ifb device adds one.
 		ifb := &netlink.Ifb{LinkAttrs: netlink.NewLinkAttrs()}
 		ifb.Name = s.ifb
-		ifb.MTU = s.end.MTU
+		ifb.MTU = s.hostEnd.MTU
 		ifb.TxQLen = 1000
 		ifb.Flags = net.FlagUp
 		if err := h.LinkAdd(ifb); err != nil {
@@ -62,12 +63,12 @@ func (s shaping) install() error {
 			return explainError("add the root qdisc tbf to "+s.ifb, "sch_tbf", err)
 		}
 
-		if err := h.QdiscAdd(clsact(s.end.Index)); err != nil && !errors.Is(err, syscall.EEXIST) {
-			return explainError("add the qdisc clsact to "+s.end.Name, "sch_ingress", err)
+		if err := h.QdiscAdd(clsact(s.hostEnd.Index)); err != nil && !errors.Is(err, syscall.EEXIST) {
+			return explainError("add the qdisc clsact to "+s.hostEnd.Name, "sch_ingress", err)
 		}
-		all := redirectFilter(s.end.Index) // without a selector it matches every packet
+		all := redirectFilter(s.hostEnd.Index) // without a selector it matches every packet
 		all.Actions = []netlink.Action{netlink.NewMirredAction(ifb.Index)}
-		return explainError("redirect "+s.end.Name+" to "+s.ifb, "cls_u32 and act_mirred", h.FilterAdd(all))
+		return explainError("redirect "+s.hostEnd.Name+" to "+s.ifb, "cls_u32 and act_mirred", h.FilterAdd(all))
 	})
 }
 
@@ -115,7 +116,7 @@ func (s shaping) verify() error {
 			return err
 		}
 
-		if err := checkRate(s.end, s.ingress); err != nil || s.egress.rate == 0 {
+		if err := checkRate(s.hostEnd, s.ingress); err != nil || s.egress.rate == 0 {
 			return err
 		}
 
@@ -128,9 +129,9 @@ func (s shaping) verify() error {
 			u32, ok := f.(*netlink.U32)
 			return ok && (u32.Priority == priority || s.acceptReference) && u32.RedirIndex == ifb.Index
 		}
-		filters, err := h.FilterList(linkAt(s.end.Index), netlink.HANDLE_MIN_INGRESS)
+		filters, err := h.FilterList(linkAt(s.hostEnd.Index), netlink.HANDLE_MIN_INGRESS)
 		if err == nil && (!ifb.Up || !slices.ContainsFunc(filters, redirectsToIFB)) {
-			err = fmt.Errorf("the packets from %s do not pass through %s", s.end.Name, s.ifb)
+			err = fmt.Errorf("the packets from %s do not pass through %s", s.hostEnd.Name, s.ifb)
 		}
 
 		return errors.Join(err, checkRate(ifb, s.egress))

@@ -43,6 +43,7 @@ type api struct {
 	stream func(ctx context.Context, exec *url.URL, stdout, stderr io.Writer) error // tests replace it
 }
 
+// connect builds the client from the kubeconfig and kubectl's connection flags. It sends no request.
 func (a *api) connect(o *options) (err error) {
 	rules := clientcmd.NewDefaultClientConfigLoadingRules()
 	rules.ExplicitPath = o.kubeconfig

@@ -69,6 +69,7 @@ func secretPatterns(nodes []*node) (patterns []*regexp.Regexp) {
 	return patterns
 }
 
+// add writes a redacted file to the archive. The first error is kept in a.err.
 func (a *archive) add(name, text string) {
 	for _, secret := range a.secrets {
 		text = secret.ReplaceAllString(text, "${1}REDACTED")
@@ -121,6 +122,8 @@ func (p *plugin) dump(ctx context.Context) (int, error) {
 	return exitOK, err
 }
 
+// collect fills the archive with the cluster's status, and with checks and logs from a sample of nodes. It returns
+// what it had to leave out.
 func (p *plugin) collect(ctx context.Context, a *archive) (skipped []string, err error) {
 	p.say("Asking the agents")
 	r, err := p.survey(ctx)
@@ -138,7 +141,7 @@ func (p *plugin) collect(ctx context.Context, a *archive) (skipped []string, err
 	})
 
 	r.conclude()
-	a.add("status.txt", r.text(false))
+	a.add("status.txt", r.text(false /* color */))
 	a.addJSON("status.json", r)
 	a.add("version.txt", buildVersion()+"\n")
 	return r.Skipped, ctx.Err()
@@ -163,10 +166,10 @@ func (p *plugin) collectNode(ctx context.Context, a *archive, n *node) (first er
 	}
 	for _, s := range ownContainers(n.pod) {
 		if s.State.Waiting == nil {
-			addLog("log-"+s.Name+".txt", s.Name, false)
+			addLog("log-"+s.Name+".txt", s.Name, false /* previous */)
 		}
 		if s.LastTerminationState.Terminated != nil {
-			addLog("log-"+s.Name+"-previous.txt", s.Name, true)
+			addLog("log-"+s.Name+"-previous.txt", s.Name, true /* previous */)
 		}
 	}
 

@@ -155,6 +155,7 @@ func (p *plugin) run(ctx context.Context, args []string) int {
 	return code
 }
 
+// dispatch parses the arguments and runs the subcommand. The exit status is meaningful only if the error is nil.
 func (p *plugin) dispatch(ctx context.Context, args []string) (int, error) {
 	f := p.flags()
 	if err := f.Parse(args); err != nil {

@@ -17,9 +17,9 @@ import (
 
 // These limits keep a report on one screen. The JSON has everything.
 const (
-	mostNames    = 5
-	mostExamples = 3
-	mostColumns  = 12
+	maxNames    = 5
+	maxExamples = 3
+	maxColumns  = 12
 )
 
 // These are ANSI color codes.
@@ -63,8 +63,8 @@ func join(separator string, parts ...string) string {
 
 // abbreviate joins the first few names, and counts the rest.
 func abbreviate(names []string) string {
-	if len(names) > mostNames {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:mostNames], ", "), len(names)-mostNames)
+	if len(names) > maxNames {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:maxNames], ", "), len(names)-maxNames)
 	}
 	return strings.Join(names, ", ")
 }
@@ -116,6 +116,7 @@ func (g *page) heading(color int, word, format string, args ...any) {
 	g.line(format, args...)
 }
 
+// text renders the report for a terminal: nodes, probes, findings, and the overall verdict last.
 func (r *report) text(color bool) string {
 	g := &page{color: color}
 	g.summary(r.Nodes)
@@ -185,6 +186,7 @@ func tally(nodes []*node, value func(*node) string) string {
 	return cmp.Or(abbreviate(values), "unknown")
 }
 
+// group prints a heading for a group of findings, and its first few distinct messages with their fixes.
 func (g *page) group(one group) {
 	color, word := red, "FAULT"
 	switch one.severity() {
@@ -211,7 +213,7 @@ func (g *page) group(one group) {
 		switch {
 		case slices.Contains(shown, example.Message):
 			continue
-		case len(shown) == mostExamples:
+		case len(shown) == maxExamples:
 			g.line("  and more; see -o json")
 			return
 		}
@@ -244,7 +246,7 @@ func (g *page) matrix(probes []*probe) {
 	}
 
 	names := slices.Sorted(maps.Keys(seen))
-	if len(names) > mostColumns {
+	if len(names) > maxColumns {
 		return
 	}
 
@@ -280,7 +282,7 @@ func (g *page) probes(probes []*probe) {
 		g.line("%-9s %s", kind+":", cmp.Or(strings.Join(counts, ", "), "not tried"))
 
 		failed := filter(probes, func(one *probe) bool { return one.Kind == kind && one.failed() })
-		for _, one := range failed[:min(len(failed), mostExamples)] {
+		for _, one := range failed[:min(len(failed), maxExamples)] {
 			g.line("  %s, %s: %s", join(" to ", one.From, one.To), one.Family, one.Error)
 		}
 	}

@@ -152,7 +152,7 @@ func (t *testbed) try(ctx context.Context, probes []*probe, flag string, patienc
 			targets = append(targets, one.targets()...)
 		}
 
-		in := program{namespace: t.space.Name, pod: s.client.Name, container: "echo", path: t.executableOn(s.node)}
+		in := program{namespace: t.testNS.Name, pod: s.client.Name, container: "echo", path: t.executableOn(s.node)}
 		out, err := t.exec(ctx, t.timeout+2*patience, in,
 			"echo", flag+"="+strings.Join(slices.Compact(targets), ","), "-timeout="+patience.String())
 		var results map[string]echoResult

@@ -171,6 +171,7 @@ func (r *report) conclude() int {
 	return exitOK
 }
 
+// grouped merges findings by severity and code, so that a fault on many nodes is reported once.
 func grouped(found map[instance]bool) []group {
 	byCause := func(a, b finding) int {
 		return cmp.Or(cmp.Compare(a.severity(), b.severity()), cmp.Compare(a.Code, b.Code))

@@ -72,6 +72,7 @@ func (p *plugin) survey(ctx context.Context) (*report, error) {
 	return r, ctx.Err()
 }
 
+// kubernetesFindings returns the faults that the Node and the agent's Pod show, without asking the agent.
 func (n *node) kubernetesFindings() (found []finding) {
 	if c := n.condition(); !n.Ready {
 		found = append(found, finding{
@@ -96,6 +97,7 @@ func (n *node) kubernetesFindings() (found []finding) {
 	return found
 }
 
+// surveyAgent asks a node's agent for its status, fills in n, and adds the agent's findings to the report.
 func (p *plugin) surveyAgent(ctx context.Context, r *report, n *node) {
 	s, err := p.agentStatus(ctx, n)
 	if err != nil {
@@ -165,6 +167,8 @@ func (p *plugin) checkNodes(ctx context.Context, r *report, nodes []*node) {
 	eachAtMost(ctx, checkConcurrency, p.sample(r, nodes, "check"), func(n *node) { p.check(ctx, r, n) })
 }
 
+// check runs the agent's check command on a node, and adds the failures to the report. An old agent prints no JSON, so
+// its whole output becomes one finding.
 func (p *plugin) check(ctx context.Context, r *report, n *node) {
 	args := []string{"-json"}
 	if n.old {

@@ -27,7 +27,7 @@ const (
 	controlPort = 8081
 
 	podLifetime  = 30 * time.Minute // in case this program is killed
-	mostServices = 20               // each costs an IP, and work on every node
+	maxServices  = 20               // each costs an IP, and work on every node
 	pollInterval = 500 * time.Millisecond
 )
 
@@ -35,7 +35,7 @@ const (
 type site struct {
 	*node
 	client, server *corev1.Pod
-	service        *corev1.Service // of the server; nil beyond mostServices
+	service        *corev1.Service // of the server; nil beyond maxServices
 	unexplained    error           // why the agent does not explain connections
 }
 
@@ -43,23 +43,23 @@ type site struct {
 type testbed struct {
 	*plugin
 	report *report
-	space  corev1.Namespace
+	testNS corev1.Namespace
 	sites  []*site
 }
 
 // createNamespace finishes even after Ctrl-C, because only the response tells us which namespace to delete.
 func (t *testbed) createNamespace(ctx context.Context) error {
-	t.space.GenerateName = testName + "-"
-	t.space.Labels = map[string]string{testLabel: "true", "pod-security.kubernetes.io/enforce": "restricted"}
-	return send(context.WithoutCancel(ctx), t.post("", "namespaces"), &t.space)
+	t.testNS.GenerateName = testName + "-"
+	t.testNS.Labels = map[string]string{testLabel: "true", "pod-security.kubernetes.io/enforce": "restricted"}
+	return send(context.WithoutCancel(ctx), t.post("", "namespaces"), &t.testNS)
 }
 
 func (t *testbed) deleteNamespace(ctx context.Context) {
-	t.say("Deleting namespace %s", t.space.Name)
-	request := t.client.Delete().Resource("namespaces").Name(t.space.Name)
+	t.say("Deleting namespace %s", t.testNS.Name)
+	request := t.client.Delete().Resource("namespaces").Name(t.testNS.Name)
 	if err := request.Do(context.WithoutCancel(ctx)).Error(); err != nil {
-		t.say("warning: %v; run kubectl delete namespace %s", err, t.space.Name)
-		t.report.miss("the cleanup of namespace %s", t.space.Name)
+		t.say("warning: %v; run kubectl delete namespace %s", err, t.testNS.Name)
+		t.report.miss("the cleanup of namespace %s", t.testNS.Name)
 	}
 }
 
@@ -75,13 +75,13 @@ func (t *testbed) populate(ctx context.Context, nodes []*node) error {
 			return err
 		}
 	}
-	if err := send(ctx, t.post(t.space.Name, "serviceaccounts"), account); err != nil {
+	if err := send(ctx, t.post(t.testNS.Name, "serviceaccounts"), account); err != nil {
 		return err
 	}
 
 	for i, n := range nodes {
 		s := &site{node: n, client: t.newPod(n, fmt.Sprint("client-", i)), server: t.newPod(n, fmt.Sprint("server-", i))}
-		if i < mostServices && !t.skipServices {
+		if i < maxServices && !t.skipServices {
 			s.service = newService(s.server)
 		}
 		t.sites = append(t.sites, s)
@@ -90,7 +90,7 @@ func (t *testbed) populate(ctx context.Context, nodes []*node) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	create := func(resource string, object any) {
-		if err := send(ctx, t.post(t.space.Name, resource), object); err != nil {
+		if err := send(ctx, t.post(t.testNS.Name, resource), object); err != nil {
 			fail(fmt.Errorf("create %s: %w", resource, err))
 		}
 	}
@@ -116,7 +116,7 @@ func (t *testbed) copySecret(ctx context.Context, name string) error {
 	}
 
 	secret.ObjectMeta = metav1.ObjectMeta{Name: name}
-	return send(ctx, t.post(t.space.Name, "secrets"), &secret)
+	return send(ctx, t.post(t.testNS.Name, "secrets"), &secret)
 }
 
 // newPod returns a pod for the restricted Pod Security level. The node already has the agent's image.
@@ -177,7 +177,7 @@ func (t *testbed) createPolicy(ctx context.Context) error {
 		ObjectMeta: metav1.ObjectMeta{Name: testName},
 		Spec:       networkingv1.NetworkPolicySpec{Ingress: []networkingv1.NetworkPolicyIngressRule{{Ports: open}}},
 	}
-	return send(ctx, t.post(t.space.Name, "networkpolicies").AbsPath(networkingAPI), policy)
+	return send(ctx, t.post(t.testNS.Name, "networkpolicies").AbsPath(networkingAPI), policy)
 }
 
 // awaitPods waits for the pods, and drops the sites where they do not start.
@@ -185,7 +185,7 @@ func (t *testbed) awaitPods(ctx context.Context) (err error) {
 	starting := func(pod corev1.Pod) bool { return pod.Status.Phase != corev1.PodFailed && !podReady(&pod) }
 	var pods []corev1.Pod
 	poll(ctx, 2*t.timeout, func() bool {
-		pods, err = list[corev1.Pod](ctx, &t.api, t.space.Name, "pods", "", "")
+		pods, err = list[corev1.Pod](ctx, &t.api, t.testNS.Name, "pods", "", "")
 		return err != nil || !slices.ContainsFunc(pods, starting)
 	})
 	if err != nil {
@@ -210,7 +210,7 @@ func (t *testbed) awaitPods(ctx context.Context) (err error) {
 		t.report.skip("the agents' pull secrets; if the image cannot be pulled, add --copy-pull-secrets")
 	}
 	t.sites = filter(t.sites, func(s *site) bool { return s.unreadyPod() == nil })
-	return t.findStuckPods(ctx, t.report, t.space.Name)
+	return t.findStuckPods(ctx, t.report, t.testNS.Name)
 }
 
 func (s *site) unreadyPod() *corev1.Pod {

@@ -79,6 +79,8 @@ func (p *plugin) testNodes(r *report) (chosen, old []*node) {
 	return p.sample(r, nodes, "pods"), old
 }
 
+// run starts test pods on the nodes, probes pod traffic, Services, DNS and NetworkPolicy, and cleans up. Failed probes
+// go into the report.
 func (t *testbed) run(ctx context.Context, nodes []*node) error {
 	if err := t.createNamespace(ctx); err != nil {
 		return err
@@ -86,7 +88,7 @@ func (t *testbed) run(ctx context.Context, nodes []*node) error {
 	defer t.deleteNamespace(ctx)
 	defer t.noteSkippedProbes()
 
-	t.say("Starting %d pods in namespace %s", 2*len(nodes), t.space.Name)
+	t.say("Starting %d pods in namespace %s", 2*len(nodes), t.testNS.Name)
 	if err := t.populate(ctx, nodes); err != nil {
 		return err
 	}
@@ -130,16 +132,17 @@ func (t *testbed) tryPods(ctx context.Context) []*probe {
 	}
 
 	each(ctx, filter(probes, (*probe).failed), func(one *probe) {
-		t.excuseDenial(ctx, one, t.space.Name+"/"+one.to.server.Name, fmt.Sprint(mainPort))
+		t.excuseDenial(ctx, one, t.testNS.Name+"/"+one.to.server.Name, fmt.Sprint(mainPort))
 	})
 	t.report.Probes = slices.Concat(probes, transfers)
 	return filter(transfers, (*probe).passed)
 }
 
+// tryServices repeats the pod-to-pod probes that passed, this time through the server's ClusterIP.
 func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
 	t.say("Trying Services")
-	if size := len(t.sites); size > mostServices {
-		t.report.skip("Services and DNS on %d of %d nodes; to choose the nodes, use --nodes", size-mostServices, size)
+	if size := len(t.sites); size > maxServices {
+		t.report.skip("Services and DNS on %d of %d nodes; to choose the nodes, use --nodes", size-maxServices, size)
 	}
 
 	var probes []*probe
@@ -235,7 +238,7 @@ func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 // A healthy cluster may have policies turned off, but only on all of its nodes.
 func (t *testbed) enforcingSites(ctx context.Context) []*site {
 	each(ctx, t.sites, func(s *site) {
-		_, s.unexplained = t.explanation(ctx, s.node, t.space.Name, s.client.Name, s.server.Name, fmt.Sprint(mainPort))
+		_, s.unexplained = t.explanation(ctx, s.node, t.testNS.Name, s.client.Name, s.server.Name, fmt.Sprint(mainPort))
 	})
 
 	if others := filter(t.sites, func(s *site) bool { return s.unexplained != nil }); len(others) > 0 {
@@ -250,7 +253,7 @@ func (t *testbed) enforcingSites(ctx context.Context) []*site {
 
 // verdict returns what a node's agent says about a probe's connection, or the zero value if it cannot say.
 func (t *testbed) verdict(ctx context.Context, n *node, one *probe, to, port string) policy.Connection {
-	e, err := t.explanation(ctx, n, t.space.Name, "-family="+strings.ToLower(one.Family), one.from.client.Name, to, port)
+	e, err := t.explanation(ctx, n, t.testNS.Name, "-family="+strings.ToLower(one.Family), one.from.client.Name, to, port)
 	if err != nil {
 		return policy.Connection{}
 	}

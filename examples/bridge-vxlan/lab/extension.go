@@ -62,6 +62,8 @@ func (o options) extensionsSupported() error {
 	return err
 }
 
+// hostExtension starts the example extension on the new node, and checks that its hooks count and drop the packets of
+// a pod that is already running.
 func (l *lab) hostExtension(ctx context.Context) error {
 	if err := l.extensionsSupported(); err != nil {
 		l.say("skipped: %v", err)
@@ -76,7 +78,7 @@ func (l *lab) hostExtension(ctx context.Context) error {
 	}
 	defer kill(extension)
 
-	if err := await(ctx, waitLimit, func() error { return n.checkHooks(2) }); err != nil {
+	if err := await(ctx, waitLimit, func() error { return n.checkHooks(2 /* generation */) }); err != nil {
 		return err
 	}
 	l.say("the running pod %s has the hooks after %s", n.pods[0].name, since(start))
@@ -119,9 +121,9 @@ func (n *node) checkHooks(generation int) error {
 	}
 
 	for _, p := range n.pods {
-		place := s.Features.Extensions["pod/"+p.name+"/eth0"]
-		if place.Extensions[extensionName] != "attached" || place.Generation < generation {
-			return fmt.Errorf("%s does not have the hooks: %+v", p.name, place)
+		point := s.Features.Extensions["pod/"+p.name+"/eth0"]
+		if point.Extensions[extensionName] != "attached" || point.Generation < generation {
+			return fmt.Errorf("%s does not have the hooks: %+v", p.name, point)
 		}
 	}
 	return nil
@@ -148,7 +150,7 @@ type ports struct {
 }
 
 func openPorts(from, to *pod) (_ *ports, err error) {
-	p := &ports{to: to.addrs[0]}
+	p := &ports{to: to.addrs[ipv4]}
 	defer func() {
 		if err != nil {
 			p.close()

@@ -122,7 +122,7 @@ func (l *lab) leaveUp() int {
 	}
 
 	n := l.nodes[0]
-	remoteIP := l.nodes[1].pods[0].addrs[0]
+	remoteIP := l.nodes[1].pods[0].addrs[ipv4]
 	l.title("kept", "every step passed; the cluster stays up")
 	t := l.tunnel()
 	l.say(explore, n.ns.Name(), t.device, n.pods[0].ns.Name(), remoteIP, n.path(), l.bin, network, l.downCommand(),

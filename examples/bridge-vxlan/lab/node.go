@@ -112,11 +112,11 @@ func (n *node) overlayState() (cnitest.State, error) {
 // awaitState waits until observe returns the wanted state.
 func (n *node) awaitState(ctx context.Context, want cnitest.State, observe func() (cnitest.State, error)) error {
 	return await(ctx, repairLimit, func() error {
-		now, err := observe()
+		current, err := observe()
 		if err != nil {
 			return err
 		}
-		if diff := want.Diff(now); diff != "" {
+		if diff := want.Diff(current); diff != "" {
 			return fmt.Errorf("%s is not as it was before:\n%s", n.Name, diff)
 		}
 		return nil
@@ -170,7 +170,7 @@ type status struct {
 	Reason   string
 	Targets  map[string]struct{ Converged bool }
 	Features struct {
-		Extensions map[string]struct { // by place
+		Extensions map[string]struct { // by attachment point, such as pod/NAME/eth0
 			Generation int
 			Extensions map[string]string // the state of each
 		}
@@ -276,6 +276,12 @@ func (n *node) runtime() chain.Runner {
 	return chain.Runner{Executor: executor, Path: []string{n.opts.bin}, CacheDir: n.path("cache")}
 }
 
+// These index the arrays that have an element for each IP family.
+const (
+	ipv4 = 0
+	ipv6 = 1
+)
+
 // pod is a network namespace with a container ID.
 type pod struct {
 	name  string
@@ -302,9 +308,9 @@ func (n *node) startPod(ctx context.Context) (_ *pod, err error) {
 
 	for _, ip := range result.IPs {
 		if addr := ip.Address.Addr(); addr.Is4() {
-			p.addrs[0] = addr
+			p.addrs[ipv4] = addr
 		} else {
-			p.addrs[1] = addr
+			p.addrs[ipv6] = addr
 		}
 	}
 	return p, nil

@@ -77,7 +77,7 @@ func (l *lab) attachPods(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
-			rows = append(rows, row(p.name, p.addrs[0], p.addrs[1], since(start)))
+			rows = append(rows, row(p.name, p.addrs[ipv4], p.addrs[ipv6], since(start)))
 		}
 	}
 
@@ -103,7 +103,7 @@ func (l *lab) pingPairs(ctx context.Context) error {
 				return err
 			}
 			if from == pods[0] && len(rows) <= shown {
-				rows = append(rows, row(from.name, to.name, milliseconds(trips[0]), milliseconds(trips[1])))
+				rows = append(rows, row(from.name, to.name, milliseconds(trips[ipv4]), milliseconds(trips[ipv6])))
 			}
 		}
 	}
@@ -132,6 +132,7 @@ func (l *lab) measureMTU(ctx context.Context) error {
 	return nil
 }
 
+// repairDrift damages the first node in several ways. Each time, its agent must restore the state and the traffic.
 func (l *lab) repairDrift(ctx context.Context) error {
 	n, other := l.nodes[0], l.nodes[1]
 	rows := []string{"COMMAND\tREPAIRED AFTER"}
@@ -167,14 +168,15 @@ func (l *lab) repairDrift(ctx context.Context) error {
 	return nil
 }
 
+// restartAgents kills and restarts two agents while UDP and TCP flow between their pods, and fails on any loss.
 func (l *lab) restartAgents(ctx context.Context) error {
 	const interval = 10 * time.Millisecond
 	from, to := l.nodes[0].pods[0], l.nodes[1].pods[0]
-	udp, err := cnitest.OpenUDP(ctx, from.ns, to.ns, to.addrs[0], interval)
+	udp, err := cnitest.OpenUDP(ctx, from.ns, to.ns, to.addrs[ipv4], interval)
 	if err != nil {
 		return err
 	}
-	tcp, err := cnitest.OpenTCP(ctx, from.ns, to.ns, to.addrs[1], interval)
+	tcp, err := cnitest.OpenTCP(ctx, from.ns, to.ns, to.addrs[ipv6], interval)
 	if err != nil {
 		udp.Close()
 		return err

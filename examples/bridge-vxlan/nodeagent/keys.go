@@ -168,6 +168,8 @@ repeating the command prints the same key.`,
 	}
 }
 
+// rotateKey creates the next key, prints its public key, and waits up to limit for the agent to switch to it. With a
+// limit of 0 it does not wait.
 func rotateKey(ctx context.Context, path string, limit time.Duration, stdout io.Writer) error {
 	if _, err := wireguard.ReadKeys(path); errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("%s does not exist, so this node does not use WireGuard; "+
@@ -185,7 +187,7 @@ func rotateKey(ctx context.Context, path string, limit time.Duration, stdout io.
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for again := time.Tick(50 * time.Millisecond); ; {
-		if now, err := wireguard.ReadKeys(path); err != nil || now.Current == keys.Next {
+		if stored, err := wireguard.ReadKeys(path); err != nil || stored.Current == keys.Next {
 			return err
 		}
 		select {

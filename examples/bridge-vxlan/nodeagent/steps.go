@@ -119,6 +119,8 @@ func (t *tunnel) stepGuard() agent.Feature {
 
 func (t *tunnel) step() tunnelStep { return tunnelStep{t.backend, t.alsoReceive} }
 
+// skippedStep reports that this node has skipped a step of the changeover, both as a warning and as a blocker. It
+// returns nil if no step was skipped.
 func (t *tunnel) skippedStep() reconcile.Findings {
 	previous := t.skippedFrom.Load()
 	if previous == nil {
@@ -149,8 +151,8 @@ func hasSettled(s reconcile.Status, backend overlay.Backend) bool {
 // mostPeersAnswer reports whether the cluster has followed this node after all. It dials the tunnel addresses of a
 // sample of peers over TCP. Unlike a ping, that needs no capability, and even a refusal proves both directions work.
 func mostPeersAnswer(ctx context.Context, t overlay.Topology) bool {
-	const mostPeers, discardPort = 20, 9
-	sample := min(len(t.Peers), mostPeers)
+	const maxPeers, discardPort = 20, 9
+	sample := min(len(t.Peers), maxPeers)
 
 	var answers atomic.Int64
 	var dialing sync.WaitGroup

@@ -112,6 +112,8 @@ func (t *tunnel) wireguardFlags() agent.Feature {
 // uses reports whether the node receives with a backend.
 func (t *tunnel) uses(backend string) bool { return t.backend == backend || t.alsoReceive == backend }
 
+// configure builds both backends from the flags, gives the agent the one that sends or the pair, and adapts the packet
+// filter to them.
 func (t *tunnel) configure(a *agent.Config) error {
 	if err := t.validateKinds(); err != nil {
 		return err
@@ -251,12 +253,14 @@ func validateWireGuard(c wireguard.Config) error {
 		cmp.Or(given[field.Key], field.Value), field.Reason, field.Fix)
 }
 
+// start returns the tunnel's hooks. They report its state, and remove what is left of a backend that is no longer
+// used.
 func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 	var former formerBackend // stays zero, without a target, while the node uses both backends
 	switch w := t.both.wireguard; {
 	case !t.uses(byWireGuard):
 		former = formerBackend{backend: w, present: w.Present}
-		h = former.hooks(n, false)
+		h = former.hooks(n, false /* replaced */)
 	case !t.uses(byVXLAN):
 		present := func(ctx context.Context) (bool, error) { return hasVXLAN(ctx, n.Config().Network) }
 		replaced, _ := w.Present(context.Background()) // Start lacks a context; after an error the removal waits

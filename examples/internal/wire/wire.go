@@ -49,6 +49,7 @@ func New(ctx context.Context) (*Wire, error) {
 	return w, nil
 }
 
+// connect attaches the server and honeypot pods to the node, and waits until the server answers.
 func (w *Wire) connect(ctx context.Context) error {
 	node, err := netif.Open(w.NetNS)
 	if err != nil {

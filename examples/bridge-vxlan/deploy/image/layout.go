@@ -57,6 +57,7 @@ type config struct {
 	RootFS rootFS  `json:"rootfs"`
 }
 
+// process holds the defaults with which a runtime starts a container of the image.
 type process struct {
 	Entrypoint []string
 	Cmd        []string          `json:",omitempty"`

@@ -138,6 +138,7 @@ func parse(args []string, help io.Writer) (options, error) {
 	return o, nil
 }
 
+// imageOf lays out the image for one architecture: the programs in o.bin, their symlinks and the license.
 func imageOf(o options) image.Image {
 	i := image.Image{
 		Ref: o.ref, Architecture: o.arch, Compress: true,
