@@ -100,6 +100,8 @@ func (r ClusterRule) unsafeToSNAT(node netip.Addr) []nft.Range {
 	return peersUnsafeToSNAT(r.Peers, node)
 }
 
+// peersUnsafeToSNAT returns the IPs that the peers may tell apart from the node's IP: those that they do not match if
+// they match the node, and otherwise those that they match.
 func peersUnsafeToSNAT(peers []ClusterPeer, node netip.Addr) []nft.Range {
 	var matched []nft.Range
 	for _, peer := range peers {

@@ -57,6 +57,7 @@ type Cluster struct {
 // [Policy.Validate] and [ClusterPolicy.Validate] describe the effect of an invalid policy.
 func Compile(node string, c Cluster) *Rules { return indexOf(node, c).compile() }
 
+// indexOf returns an index with all objects of c, in which the pods of node are the local ones.
 func indexOf(node string, c Cluster) *index {
 	x := newIndex(node)
 	x.replacePods(c.Pods)

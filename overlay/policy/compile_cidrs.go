@@ -41,6 +41,7 @@ type podRanges struct {
 
 func (c PodCIDR) key() netip.Prefix { return c.Prefix.Masked() }
 
+// setPodCIDR adds or replaces a Pod CIDR. It ignores an invalid prefix, and reserved IPs outside the prefix.
 func (x *index) setPodCIDR(c PodCIDR) {
 	c.Reserved = slices.DeleteFunc(normalize(c.Reserved), func(a netip.Addr) bool { return !c.Prefix.Contains(a) })
 	old := x.cidrs[c.key()]

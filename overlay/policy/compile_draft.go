@@ -22,6 +22,7 @@ type draft struct {
 	admitted  bool
 }
 
+// A namedAllowRule is an ingress rule with a named port. It becomes allow rules once the pod is known.
 type namedAllowRule struct {
 	set  string
 	port Port
@@ -201,10 +202,10 @@ func (d *draft) countAllowRules(at direction, pod *Pod) int {
 		return len(d.allowRules[at])
 	}
 
-	uses, most := map[string]int{}, 1
+	portsByName, maxPerName := map[string]int{}, 1
 	for _, p := range pod.Ports {
-		uses[p.Name]++
-		most = max(most, uses[p.Name])
+		portsByName[p.Name]++
+		maxPerName = max(maxPerName, portsByName[p.Name])
 	}
-	return len(d.allowRules[at]) + most*len(d.named)
+	return len(d.allowRules[at]) + maxPerName*len(d.named)
 }

@@ -109,7 +109,7 @@ func (x *index) touch(a netip.Addr) {
 	if x.attached[a] != nil || onThisNode {
 		x.local[a] = true
 		x.stale = true
-		x.markTouched(a, false)
+		x.markTouched(a, false) // only attach marks an IP as reused
 	} else if x.local[a] {
 		delete(x.local, a)
 		x.stale = true

@@ -29,7 +29,7 @@ const lastPort = math.MaxUint16
 const (
 	shortTier    = 4         // up to this many tier rules are just as fast without a port tree
 	planningWork = 2_000_000 // limits the sum of the squared lengths of the tier chains
-	mostSegments = 2000
+	maxSegments  = 2000
 )
 
 // A treePlan holds the candidate parts of a port tree. The budget decides which of them are used.
@@ -66,7 +66,7 @@ func planTrees(chains map[string]*tierChain, sets map[string]*peerSet, known map
 
 		named := slices.ContainsFunc(s.tierRules, p.hasPortsOfPeers)
 		work += len(s.tierRules) * len(s.tierRules)
-		if named || work > planningWork || segments > mostSegments {
+		if named || work > planningWork || segments > maxSegments {
 			continue
 		}
 
@@ -74,7 +74,7 @@ func planTrees(chains map[string]*tierChain, sets map[string]*peerSet, known map
 			p.splitPorts(s.tierRules)
 		}
 		segments += len(p.segments)
-		p.segmentsFit = segments <= mostSegments
+		p.segmentsFit = segments <= maxSegments
 	}
 
 	return plans
@@ -83,7 +83,7 @@ func planTrees(chains map[string]*tierChain, sets map[string]*peerSet, known map
 func newTreePlan(tierRules []tierRule, sets peerSets) *treePlan {
 	p := &treePlan{exprs: map[string]*setExpr{}, sets: map[string]*peerSet{}}
 	for _, s := range tierRules {
-		sets.copyTo(p.sets, s.with.set)
+		sets.copyTo(p.sets, s.match.set)
 	}
 	p.anyPort = exprFor(Pass, termsForAnyPort(tierRules), map[string]*setExpr{})
 	return p
@@ -92,7 +92,7 @@ func newTreePlan(tierRules []tierRule, sets peerSets) *treePlan {
 // hasPortsOfPeers reports whether a tier rule has a named egress port. Segments cannot express that, because the port
 // number depends on the peer.
 func (p *treePlan) hasPortsOfPeers(s tierRule) bool {
-	return s.with.set != "" && p.sets[s.with.set].hasPorts()
+	return s.match.set != "" && p.sets[s.match.set].hasPorts()
 }
 
 // splitPorts splits the ports into ranges that match the same rules, and stores them in p.segments.
@@ -100,7 +100,7 @@ func (p *treePlan) splitPorts(tierRules []tierRule) {
 	// A segment can start at port 0, at a rule's first port, or just after its last one.
 	starts := map[Protocol][]int{0: {0}}
 	for _, s := range tierRules {
-		g := s.with
+		g := s.match
 		starts[g.protocol] = append(starts[g.protocol], 0)
 		if g.first != 0 {
 			starts[g.protocol] = append(starts[g.protocol], int(g.first), int(g.last)+1)
@@ -133,7 +133,7 @@ func (p *treePlan) splitPorts(tierRules []tierRule) {
 // termsForAnyPort returns terms that yield Pass only for peers that the tier rules pass on every port.
 func termsForAnyPort(tierRules []tierRule) (terms []term) {
 	for _, s := range tierRules {
-		if t := s.term(); s.with.protocol == 0 || t.action != Pass {
+		if t := s.term(); s.match.protocol == 0 || t.action != Pass {
 			terms = append(terms, t)
 		}
 	}
@@ -143,7 +143,7 @@ func termsForAnyPort(tierRules []tierRule) (terms []term) {
 // termsAt returns the terms of the tier rules that match a port.
 func termsAt(tierRules []tierRule, protocol Protocol, port uint16) (terms []term) {
 	for _, s := range tierRules {
-		if s.with.hasPort(protocol, port) {
+		if s.match.hasPort(protocol, port) {
 			terms = append(terms, s.term())
 		}
 	}
@@ -152,9 +152,9 @@ func termsAt(tierRules []tierRule, protocol Protocol, port uint16) (terms []term
 
 func (s tierRule) term() term {
 	if s.action == Accept && s.policy.tier() == Baseline {
-		return term{s.with.set, Pass} // in the last tier, Accept and Pass have the same effect
+		return term{s.match.set, Pass} // in the last tier, Accept and Pass have the same effect
 	}
-	return term{s.with.set, s.action}
+	return term{s.match.set, s.action}
 }
 
 // A treePart identifies one part of a tier chain's port tree: anyPort or the segments.

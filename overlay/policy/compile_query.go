@@ -26,6 +26,8 @@ type query struct {
 	holds bool       // the value that expr has for the members
 }
 
+// newQuery returns the query for the peers of a rule. namespace is that of the rule's policy. A rule without peers
+// selects all addresses.
 func newQuery(namespace string, peers []Peer) query {
 	q := query{all: len(peers) == 0}
 	for _, p := range peers {

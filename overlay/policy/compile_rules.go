@@ -22,6 +22,7 @@ type Rules struct {
 	comments [directions]map[netip.Addr]string
 }
 
+// A direction is ingress or egress, as seen from the local pod.
 type direction int
 
 const (
@@ -54,7 +55,7 @@ type chain struct {
 
 func (c *chain) isLayered() bool { return c.layers != layers{} }
 
-// ownChain returns the chain with the pod's allow rules, or nil if no NetworkPolicy isolates the pod.
+// ownChain returns the chain with the allow rules of the pod's NetworkPolicies, or nil if none isolates the pod.
 func (c *chain) ownChain() *chain {
 	if c.isLayered() {
 		return c.own
@@ -159,9 +160,11 @@ func (r *Rules) String() string {
 	return text.String()
 }
 
+// writeTo prints the chain for [Rules.String], in the order of evaluation: the Admin tier, then either the Baseline
+// tier or the NetworkPolicy rules (a chain never has both), and last the default verdict.
 func (c *chain) writeTo(text *strings.Builder, d direction) {
-	for _, s := range slices.Concat(c.admin.all(), c.baseline.all()) {
-		fmt.Fprintf(text, "  %s%s\n", s.describe(d), s.with.peers())
+	for _, rule := range slices.Concat(c.admin.all(), c.baseline.all()) {
+		fmt.Fprintf(text, "  %s%s\n", rule.describe(d), rule.match.peers())
 	}
 
 	own := c.ownChain()
@@ -170,8 +173,8 @@ func (c *chain) writeTo(text *strings.Builder, d direction) {
 		return
 	}
 
-	for _, g := range own.allowRules {
-		fmt.Fprintf(text, "  %v\n", g)
+	for _, rule := range own.allowRules {
+		fmt.Fprintf(text, "  %v\n", rule)
 	}
 	text.WriteString("  deny the rest\n")
 }

@@ -102,7 +102,8 @@ func (f *setExpr) declareSets(sets peerSets) {
 		f.hasWider, f.widerRanges = true, f.addRanges(wider)
 	}
 
-	// The pods and nodes that deviate from their range go into "except" and "also".
+	// The pods and nodes that deviate from their range go into "except" if the expression is false for them, and into
+	// "also" if it is true.
 	name := digestOf(f.result, f.terms, sets)
 	for _, t := range f.known {
 		if t.mayDecide(f, false, sets) && len(wider) > 0 {

@@ -78,6 +78,7 @@ func replace[K comparable, T any](known map[K]*T, all []T, name func(T) K, set, 
 	}
 }
 
+// setNode adds or replaces a node. The reserved IPs of its Pod CIDRs count as its addresses too.
 func (x *index) setNode(listed Node) {
 	n := listed
 	n.Addresses = normalize(n.Addresses)
@@ -135,6 +136,7 @@ const (
 	fullMatch
 )
 
+// match applies the selector to labels. If known is false, only the empty selector is certain to match.
 func (s Selector) match(l Labels, known bool) match {
 	switch {
 	case len(s) > 0 && !known:

@@ -27,7 +27,7 @@ func (c sourceRule) failClosed() sourceRule {
 // A tierRule is the part of a source rule for one peer set and one port. The first one that matches ends its tier.
 type tierRule struct {
 	sourceRule
-	with  allowRule // the connections that it matches, whatever its action
+	match allowRule // the connections that it matches, whatever its action
 	named string    // a named ingress port; only in drafts, because its number depends on the pod
 }
 
@@ -39,9 +39,9 @@ func (s tierRule) describe(d direction) string {
 	}
 
 	if s.closed {
-		return name + ": fails closed" + s.with.ports()
+		return name + ": fails closed" + s.match.ports()
 	}
-	return name + ": " + strings.ToLower(string(s.action)) + s.with.ports()
+	return name + ": " + strings.ToLower(string(s.action)) + s.match.ports()
 }
 
 // newClusterDraft compiles the rules of a cluster policy.
@@ -76,8 +76,8 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 		for _, set := range sets {
 			for _, p := range ports {
 				if p.Name == "" || at == ingress {
-					with := allowRule{set, p.Protocol, p.Number, max(p.Number, p.End)}
-					d.tierRules[at] = append(d.tierRules[at], tierRule{sourceRule: c, with: with, named: p.Name})
+					matched := allowRule{set, p.Protocol, p.Number, max(p.Number, p.End)}
+					d.tierRules[at] = append(d.tierRules[at], tierRule{sourceRule: c, match: matched, named: p.Name})
 				}
 			}
 		}
@@ -138,8 +138,8 @@ func (d *draft) addNamedRules(c sourceRule, pods query, ports []Port) (names []s
 		names = append(names, p.Name)
 		for _, protocol := range protocolsOf(p.Protocol) {
 			pods.port = Port{Protocol: protocol, Name: p.Name}
-			with := allowRule{set: d.addQuery("ports", pods), protocol: protocol}
-			d.tierRules[egress] = append(d.tierRules[egress], tierRule{sourceRule: c, with: with})
+			matched := allowRule{set: d.addQuery("ports", pods), protocol: protocol}
+			d.tierRules[egress] = append(d.tierRules[egress], tierRule{sourceRule: c, match: matched})
 		}
 	}
 	return names
@@ -182,17 +182,17 @@ func (d *draft) tierRulesFor(at direction, pod *Pod, sure bool) (tierRules []tie
 			s.sourceRule = s.failClosed()
 		}
 		if !portKnown {
-			s.with.protocol = 0 // all protocols and ports
+			s.match.protocol = 0 // all protocols and ports
 		}
 		if s.named == "" || !portKnown {
-			tierRules = append(tierRules, tierRule{sourceRule: s.sourceRule, with: s.with})
+			tierRules = append(tierRules, tierRule{sourceRule: s.sourceRule, match: s.match})
 			continue
 		}
 
-		for _, protocol := range protocolsOf(s.with.protocol) {
+		for _, protocol := range protocolsOf(s.match.protocol) {
 			for _, number := range pod.portNumbers(Port{Protocol: protocol, Name: s.named}) {
-				with := allowRule{s.with.set, protocol, number, number}
-				tierRules = append(tierRules, tierRule{sourceRule: s.sourceRule, with: with})
+				matched := allowRule{s.match.set, protocol, number, number}
+				tierRules = append(tierRules, tierRule{sourceRule: s.sourceRule, match: matched})
 			}
 		}
 	}
@@ -225,7 +225,7 @@ func (x *index) clusterRule(
 
 	for _, s := range list.tierRules() {
 		// A draft's peer sets have no members, so run the query for this one peer.
-		g := x.clusterDrafts[s.policy].sets[s.with.set]
+		g := x.clusterDrafts[s.policy].sets[s.match.set]
 		if g != nil && g.query != nil {
 			g = &peerSet{query: g.query, members: x.appendMembers(nil, g.query, peer)}
 		}
@@ -233,7 +233,7 @@ func (x *index) clusterRule(
 			continue
 		}
 
-		if s.with.hasPort(protocol, to.Port()) && (g == nil || g.has(peer, to.Port())) {
+		if s.match.hasPort(protocol, to.Port()) && (g == nil || g.has(peer, to.Port())) {
 			if g != nil && g.query != nil && g.query.scope == possible {
 				namespace, owner := x.owner(peer)
 				s.closed = s.closed || x.search(g.query, namespace).matchPeer(owner) == maybeMatch

@@ -99,15 +99,15 @@ func (c *tierClass) tierRules() (tierRules []tierRule) {
 		}
 	}
 
-	if i := slices.IndexFunc(tierRules, func(s tierRule) bool { return s.with == allowRule{} }); i >= 0 {
+	if i := slices.IndexFunc(tierRules, func(s tierRule) bool { return s.match == allowRule{} }); i >= 0 {
 		tierRules = tierRules[:i+1]
 	}
 
 	// Most source rules have a tier rule for unknown pods. Drop it if an earlier rule already covers it, as is common.
 	seen := map[allowRule]bool{}
 	return slices.DeleteFunc(tierRules, func(s tierRule) bool {
-		covered := s.ofUnknownPods && (seen[s.with] || seen[allowRule{set: s.with.set}])
-		seen[s.with] = true
+		covered := s.ofUnknownPods && (seen[s.match] || seen[allowRule{set: s.match.set}])
+		seen[s.match] = true
 		return covered
 	})
 }
@@ -134,7 +134,7 @@ func (s *tierChain) has(a Action) bool {
 // decide returns the action of the first tier rule that matches, and otherwise Pass.
 func (s *tierChain) decide(matches func(allowRule) bool) Action {
 	for _, s := range s.all() {
-		if matches(s.with) {
+		if matches(s.match) {
 			return s.action
 		}
 	}
@@ -149,7 +149,7 @@ func (c *tierClass) tierChain() *tierChain {
 
 	var content []byte
 	for _, s := range tierRules {
-		content = fmt.Appendf(content, "%q %q\n", s.describe(c.direction), s.with.set)
+		content = fmt.Appendf(content, "%q %q\n", s.describe(c.direction), s.match.set)
 	}
 	kind := map[Tier]string{Admin: "admin_", Baseline: "baseline_"}[tierRules[0].policy.tier()]
 	return &tierChain{name: nameFor(kind+c.direction.String(), string(content)), tierRules: tierRules}
@@ -215,7 +215,7 @@ func (x *index) addTiers(r *Rules) {
 		for a, t := range x.tiered[d] {
 			l := layers{own: r.isolated[d][a]}
 			if l.own == nil {
-				l.baseline = chainOf(t.baseline, false)
+				l.baseline = chainOf(t.baseline, false) // no later layer can deny
 			}
 			l.admin = chainOf(t.admin, l != layers{})
 			if l.admin == nil && l.baseline == nil {
@@ -258,6 +258,6 @@ func (l layers) content() (names string) {
 
 func (x *index) addSets(r *Rules, tierRules []tierRule) {
 	for _, s := range tierRules {
-		x.clusterDrafts[s.policy].sets.copyTo(r.sets, s.with.set)
+		x.clusterDrafts[s.policy].sets.copyTo(r.sets, s.match.set)
 	}
 }

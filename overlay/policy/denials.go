@@ -117,7 +117,7 @@ func (l *layout) addCounters(o outcome, audit *Audit) {
 	for _, f := range families() {
 		set := l.isolatedIf(o.direction, f, func(a netip.Addr) bool {
 			if o.audited {
-				return audit.lifts(l.rules, a, false)
+				return audit.lifts(l.rules, a, notForbidden)
 			}
 			return audit.enforces(l.rules, o.direction, a)
 		})

@@ -38,6 +38,9 @@ func (a *Audit) covers(namespace string) bool {
 	return a != nil && (a.All || slices.Contains(a.Namespaces, namespace))
 }
 
+// notForbidden asks [Audit.lifts] about a denial by a NetworkPolicy or the Baseline tier.
+const notForbidden = false
+
 // lifts reports whether audit mode lets a denied packet of a local pod pass. forbidden means that the Admin tier denied
 // it; see [packetPath.forbid].
 func (a *Audit) lifts(r *Rules, pod netip.Addr, forbidden bool) bool {
@@ -55,7 +58,7 @@ func (a *Audit) enforces(r *Rules, d direction, pod netip.Addr) bool {
 // would not lift.
 func (a *Audit) liftsAll(r *Rules, pod netip.Addr) bool {
 	forbids := func(d direction) bool { return r.isolated[d][pod] != nil && r.isolated[d][pod].forbids }
-	return a.lifts(r, pod, false) && !forbids(ingress) && !forbids(egress)
+	return a.lifts(r, pod, notForbidden) && !forbids(ingress) && !forbids(egress)
 }
 
 // enforced returns a copy of last without the IPs that were in audit mode and still are.
@@ -163,7 +166,7 @@ func (l layout) addAudit(c Config) {
 			continue
 		}
 		for _, f := range families() {
-			l.Sets[d.inAudit(f)] = l.isolatedIf(d, f, func(a netip.Addr) bool { return c.Audit.lifts(l.rules, a, false) })
+			l.Sets[d.inAudit(f)] = l.isolatedIf(d, f, func(a netip.Addr) bool { return c.Audit.lifts(l.rules, a, notForbidden) })
 			l.Sets[d.unenforced(f)] = l.isolatedIf(d, f, func(a netip.Addr) bool { return !c.Audit.enforces(l.rules, d, a) })
 		}
 	}

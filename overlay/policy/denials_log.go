@@ -22,8 +22,8 @@ const (
 	linesOfClient, burstOfClient = 1, 10   // lines per second and burst, for each client IP
 	linesOfFamily, burstOfFamily = 20, 200 // the same for each IP family
 
-	mostClients = 4096 // clients with denied packets within repeatAfter; further ones are not logged
-	mostRecent  = 4096 // well above the number of lines that the limits allow within repeatAfter
+	maxClients = 4096 // clients with denied packets within repeatAfter; further ones are not logged
+	maxRecent  = 4096 // well above the number of lines that the limits allow within repeatAfter
 )
 
 // These are names in the table.
@@ -73,9 +73,9 @@ func (l *layout) addLog(c Config) {
 	l.Counters[omittedCounter] = true
 	l.Sets[familyLimits] = filled(16, nft.Family) // expired elements count until they are collected
 	for _, f := range families() {
-		l.Sets[f.clientLimits()] = filled(mostClients, f.source)
+		l.Sets[f.clientLimits()] = filled(maxClients, f.source)
 		for _, o := range c.outcomes() {
-			l.Sets[o.recent(f)] = filled(mostRecent, o.original().connection(f)...)
+			l.Sets[o.recent(f)] = filled(maxRecent, o.original().connection(f)...)
 		}
 	}
 }

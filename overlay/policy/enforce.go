@@ -187,8 +187,9 @@ func (e *Enforcer) Sink() Sink {
 	return sink
 }
 
+// objects implements [Objects] for one kind, by calling the index's methods within [Enforcer.change].
 type objects[T any] struct {
-	e           *Enforcer
+	enforcer    *Enforcer
 	kind        string
 	replace     func([]T)
 	set, delete func(T)
@@ -198,8 +199,8 @@ func (o objects[T]) Set(objects ...T)    { o.each(objects, o.set) }
 func (o objects[T]) Delete(objects ...T) { o.each(objects, o.delete) }
 
 func (o objects[T]) each(objects []T, do func(T)) {
-	o.e.change(func() {
-		o.e.invalidateAlike(o.kind)
+	o.enforcer.change(func() {
+		o.enforcer.invalidateAlike(o.kind)
 		for _, object := range objects {
 			do(object)
 		}
@@ -207,10 +208,10 @@ func (o objects[T]) each(objects []T, do func(T)) {
 }
 
 func (o objects[T]) Replace(all []T) {
-	o.e.change(func() {
-		o.e.invalidateAlike(o.kind)
+	o.enforcer.change(func() {
+		o.enforcer.invalidateAlike(o.kind)
 		o.replace(all)
-		o.e.missing = slices.DeleteFunc(o.e.missing, func(kind string) bool { return kind == o.kind })
+		o.enforcer.missing = slices.DeleteFunc(o.enforcer.missing, func(kind string) bool { return kind == o.kind })
 	})
 }
 

@@ -120,7 +120,7 @@ func (w chainWriter) addTierChain(s *tierChain, suffix string, accept, deny nft.
 	return w.add(s.name+suffix, func() (rules []nft.Rule) {
 		verdicts := map[Action]nft.Expr{Accept: accept, Deny: deny, Pass: nft.Return()}
 		for _, s := range s.tierRules {
-			rules = append(rules, w.matchRules(s.with, s.describe(w.direction), verdicts[s.action])...)
+			rules = append(rules, w.matchRules(s.match, s.describe(w.direction), verdicts[s.action])...)
 		}
 		return rules
 	})
@@ -315,22 +315,22 @@ func (l layout) addComments(f family) {
 	}
 }
 
-// listOf joins as many names as fit into most bytes, and appends the number of the others.
-func listOf(names []string, most int) string {
-	for n := min(len(names), most/3); ; n-- { // a name and its separator take at least three bytes
+// listOf joins as many names as fit into maxLen bytes, and appends the number of the others.
+func listOf(names []string, maxLen int) string {
+	for n := min(len(names), maxLen/3); ; n-- { // a name and its separator take at least three bytes
 		text := strings.Join(names[:n], ", ")
 		if n < len(names) {
 			text += fmt.Sprintf(" and %d more", len(names)-n)
 		}
-		if len(text) <= most || n <= 1 {
-			return printable(text, most)
+		if len(text) <= maxLen || n <= 1 {
+			return printable(text, maxLen)
 		}
 	}
 }
 
-// printable makes a name safe for an nftables comment, and truncates it to most bytes. nft(8) does not escape comments,
-// so a quote would end the comment early in a saved ruleset.
-func printable(name string, most int) string {
+// printable makes a name safe for an nftables comment, and truncates it to maxLen bytes. nft(8) does not escape
+// comments, so a quote would end the comment early in a saved ruleset.
+func printable(name string, maxLen int) string {
 	name = strings.Map(func(r rune) rune {
 		if r < ' ' || r > '~' || strings.ContainsRune(`"\$`, r) {
 			return '?'
@@ -338,8 +338,8 @@ func printable(name string, most int) string {
 		return r
 	}, name)
 
-	if len(name) > most {
-		return name[:most-3] + "..."
+	if len(name) > maxLen {
+		return name[:maxLen-3] + "..."
 	}
 	return name
 }

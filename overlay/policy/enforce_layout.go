@@ -225,7 +225,7 @@ func rule(comment string, then nft.Expr, conditions ...nft.Expr) nft.Rule {
 	return nft.NewRule(comment, slices.Concat(conditions...), then)
 }
 
-func isReply() nft.Expr { return nft.Is(nft.Direction, 1) }
+func isReply() nft.Expr { return nft.Is(nft.Direction, 1) } // IP_CT_DIR_REPLY
 
 func isIPv6() nft.Expr { return nft.Is(nft.Family, familyIPv6) }
 

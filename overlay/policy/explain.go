@@ -11,22 +11,24 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// Explain returns the verdict of each direction of a connection, the rule that decides it, and for a denial the
-// nearest rule with the reasons why it does not match.
+// Explain returns the verdict of each direction of a connection, and the rule that decides it. For a denial it also
+// returns the rule that comes closest to allowing the connection, with the reasons why that rule does not match.
 //
-// Each verdict comes from the rules that [Compile] returns for the pod's node, so it accounts for invalid rules, the
-// node's budget and reused IPs. A pod without a node gets a whole node's budget to itself. A pod without IPs may have
-// any address in [End].Within, and the verdict is [Unknown] if it depends on which one.
+// Each verdict comes from the rules that [Compile] returns for the pod's node, so it accounts for invalid rules, reused
+// IPs and the node's budget, which limits the size of its compiled policies. A pod without a node gets a whole node's
+// budget to itself. A pod without IPs may have any address in [End].Within, and the verdict is [Unknown] if it depends
+// on which one.
 //
 // It returns an error if a pod or a named port does not exist, or if the ends do not have a family in common.
 func Explain(c Cluster, q Question) (Explanation, error) {
-	views := map[string]*index{}
+	// The known index only looks up the two ends, so it needs no node name. Verdicts come from an index per node.
+	byNode := map[string]*index{}
 	e := explainer{Question: q, known: indexOf("", c), simulate: func(ev evaluation) (Decision, error) {
 		node := ev.pod.nodeName()
-		if views[node] == nil {
-			views[node] = indexOf(node, c)
+		if byNode[node] == nil {
+			byNode[node] = indexOf(node, c)
 		}
-		ev.index = views[node]
+		ev.index = byNode[node]
 		return ev.compileAndDecide()
 	}}
 	return e.explain()
@@ -35,8 +37,9 @@ func Explain(c Cluster, q Question) (Explanation, error) {
 // Explain is like the function [Explain], but uses the enforcer's objects and attachments. Verdicts for local pods come
 // from [Enforcer.Rules]; the others are marked as [Decision].Predicted.
 //
-// A source may omit pods on other nodes. If the question refers to such pods by name or IP, pass them in others; they
-// do not change the rules. Explain returns an error until the source has delivered all kinds of objects.
+// The source that feeds [Enforcer.Sink] may omit pods on other nodes. If the question refers to such pods by name or
+// IP, pass them in others; they do not change the rules. Explain returns an error until the source has delivered all
+// kinds of objects.
 func (e *Enforcer) Explain(q Question, others ...Pod) (Explanation, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -101,6 +104,7 @@ func (e *explainer) note(format string, args ...any) {
 	}
 }
 
+// explain looks up both ends and the port, and judges the client's egress and the server's ingress in each IP family.
 func (e *explainer) explain() (Explanation, error) {
 	from, fromErr := e.identify(e.From)
 	to, toErr := e.identify(e.To)
@@ -203,6 +207,8 @@ func (e *explainer) isEnforced(ev evaluation) bool {
 	return e.enforced && e.known.local[ev.pod.Address] && ev.peer.Address.IsValid()
 }
 
+// decide judges one direction: by the rules in force if they cover the pod, and otherwise by compiling the rules that
+// its node would have. It adds the caveats of such a simulation to e.notes.
 func (e *explainer) decide(ev evaluation) Decision {
 	if d, exempt := e.exempt(ev); exempt {
 		return d
@@ -273,7 +279,7 @@ func (ev evaluation) compileAndDecide() (Decision, error) {
 }
 
 func errNoFreeAddress(p endpoint) error {
-	return errors.New(p.short() + " cannot have " + p.place() + ", because these are taken")
+	return errors.New(p.short() + " cannot have " + p.addressText() + ", because these are taken")
 }
 
 // placePod stores the endpoint's pod in the index, with the node and IP that were chosen for it.
@@ -388,7 +394,7 @@ func (e *Enforcer) Isolated() []IsolatedPod {
 		names := func(d direction) []string { return evaluation{index: x, direction: d, pod: owner}.policyNames() }
 		pods = append(pods, IsolatedPod{
 			Namespace: owner.Namespace, Name: owner.Name, Addresses: []netip.Addr{a},
-			Ingress: names(ingress), Egress: names(egress), Audited: e.config.Audit.lifts(rules, a, false),
+			Ingress: names(ingress), Egress: names(egress), Audited: e.config.Audit.lifts(rules, a, notForbidden),
 		})
 	}
 

@@ -176,13 +176,13 @@ func (e End) short() string {
 	case e.Name != "":
 		return "pod " + e.Namespace + "/" + e.Name
 	case e.HostNetwork:
-		return "node " + cmp.Or(e.Node, e.place())
+		return "node " + cmp.Or(e.Node, e.addressText())
 	}
-	return e.place()
+	return e.addressText()
 }
 
-// place describes the end's address, or its possible addresses.
-func (e End) place() string {
+// addressText describes the end's address, or its possible addresses.
+func (e End) addressText() string {
 	switch {
 	case e.Address.IsValid():
 		return e.Address.String()
@@ -193,7 +193,7 @@ func (e End) place() string {
 }
 
 func (e End) describe() string {
-	details := e.place()
+	details := e.addressText()
 	if e.Name == "" && (!e.HostNetwork || e.Node == "") {
 		return e.short()
 	}
@@ -209,13 +209,13 @@ func (e End) describe() string {
 
 // enumerate joins the first few values of a list, and says how many more there are.
 func enumerate[T any](values []T) string {
-	const most = 6
+	const maxShown = 6
 	var words []string
-	for _, v := range values[:min(len(values), most)] {
+	for _, v := range values[:min(len(values), maxShown)] {
 		words = append(words, fmt.Sprint(v))
 	}
-	if len(values) > most {
-		words = append(words, fmt.Sprintf("and %d more", len(values)-most))
+	if len(values) > maxShown {
+		words = append(words, fmt.Sprintf("and %d more", len(values)-maxShown))
 	}
 	return strings.Join(words, ", ")
 }

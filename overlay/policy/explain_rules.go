@@ -201,6 +201,8 @@ func (ev evaluation) candidates() []candidate {
 	return slices.Concat(byTier[Admin], byTier[""], byTier[Baseline])
 }
 
+// refusalOf returns the error of a policy that exceeds the node's budget, or nil. cluster is true for a cluster policy,
+// whose namespace is "".
 func (ev evaluation) refusalOf(namespace, name string, cluster bool) error {
 	for _, r := range ev.rules.refused {
 		if r.cluster == cluster && r.namespace == namespace && r.name == name {
@@ -283,6 +285,7 @@ func (ev evaluation) misses(c candidate) []miss {
 	return found
 }
 
+// portMisses returns why none of a rule's ports matches the connection, or nil if one does or the rule lists none.
 func (ev evaluation) portMisses(ports []Port) []miss {
 	_, to := ev.ends()
 	_, server := ev.owner(to.Addr())
@@ -315,6 +318,8 @@ func (ev evaluation) portMisses(ports []Port) []miss {
 	return missed(small, "port", "the rule has %s, not %s", enumerate(listed), formatPort(ev.protocol, ev.port))
 }
 
+// describePort formats a rule's port for a message. For a named port, it adds the numbers that the name has in the
+// server pod, which may be nil.
 func describePort(p Port, server *Pod) string {
 	switch {
 	case p.Name == "" && p.Number == 0:
@@ -359,6 +364,7 @@ func (ev evaluation) peerMisses(c candidate) (least []miss) {
 	return slices.MinFunc(all, func(a, b []miss) int { return cmp.Compare(weigh(a), weigh(b)) })
 }
 
+// blockMisses returns why an ipBlock does not match the peer, or nil if it covers every IP that the peer may have.
 func (ev evaluation) blockMisses(b *Block) []miss {
 	possible := ev.peer.spans
 	if ev.peer.Address.IsValid() {
@@ -373,15 +379,18 @@ func (ev evaluation) blockMisses(b *Block) []miss {
 		return missed(medium, "unknown", "the address of %s may be outside the block %v", ev.peer.short(), b.Prefix)
 	case overlaps(nft.RangeOf(b.Prefix)):
 		holes := slices.DeleteFunc(slices.Clone(b.Except), func(p netip.Prefix) bool { return !overlaps(nft.RangeOf(p)) })
-		return missed(small, "except", "the block %v excepts %s, which has %s", b.Prefix, enumerate(holes), ev.peer.place())
+		return missed(small, "except", "the block %v excepts %s, which has %s", b.Prefix, enumerate(holes),
+			ev.peer.addressText())
 	}
-	return missed(distant, "address", "the block %v does not have %s", b.Prefix, ev.peer.place())
+	return missed(distant, "address", "the block %v does not have %s", b.Prefix, ev.peer.addressText())
 }
 
-func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
+// podMisses returns why the selectors of p do not match the connection's peer, which may not be a known pod at all.
+// It returns nil if they match.
+func (ev evaluation) podMisses(p Peer, policyNamespace string) (found []miss) {
 	namespace, pod := ev.owner(ev.peer.at)
 	if pod == nil && ev.peer.pod != nil { // a source omits the pods that no rule of this node selects
-		found = ev.labelMisses(p, ofPolicy, ev.peer.Namespace, ev.peer.pod)
+		found = ev.labelMisses(p, policyNamespace, ev.peer.Namespace, ev.peer.pod)
 	}
 
 	switch {
@@ -395,19 +404,22 @@ func (ev evaluation) podMisses(p Peer, ofPolicy string) (found []miss) {
 		return missed(foreign, "address", "selectors of pods do not match %s, which has the address of a node; "+
 			"use a block of addresses", ev.peer.short())
 	case pod == nil && ev.direction == egress && ev.peer.at.IsPrivate(): // may be a Service IP for the selected pods
-		return missed(medium, "address", "the rule selects pods, and %s does not belong to a known pod", ev.peer.place())
+		return missed(medium, "address", "the rule selects pods, and %s does not belong to a known pod",
+			ev.peer.addressText())
 	case pod == nil:
-		return missed(foreign, "address", "the rule selects pods, and %s does not belong to a known pod", ev.peer.place())
+		return missed(foreign, "address", "the rule selects pods, and %s does not belong to a known pod",
+			ev.peer.addressText())
 	}
-	return ev.labelMisses(p, ofPolicy, namespace, pod)
+	return ev.labelMisses(p, policyNamespace, namespace, pod)
 }
 
-func (ev evaluation) labelMisses(p Peer, ofPolicy, namespace string, pod *Pod) (found []miss) {
+// labelMisses returns a miss for each of p's two selectors, for namespaces and for pods, that does not match the pod.
+func (ev evaluation) labelMisses(p Peer, policyNamespace, namespace string, pod *Pod) (found []miss) {
 	switch labels, known := ev.namespaces[namespace]; {
-	case ev.selectsNamespace(&query{namespace: ofPolicy}, p, namespace):
+	case ev.selectsNamespace(&query{namespace: policyNamespace}, p, namespace):
 	case p.Namespaces == nil:
 		found = missed(medium, "namespace", "the rule selects only pods of the namespace %s, because it lacks a "+
-			"namespaceSelector, and the peer is in %s", ofPolicy, namespace)
+			"namespaceSelector, and the peer is in %s", policyNamespace, namespace)
 	case !known:
 		found = missed(medium, "unknown", "the labels of the namespace %s are not known", namespace)
 	default:
@@ -421,7 +433,8 @@ func (ev evaluation) labelMisses(p Peer, ofPolicy, namespace string, pod *Pod) (
 }
 
 func (ev evaluation) nodeMisses(s Selector) []miss {
-	found := missed(foreign, "address", "the rule selects nodes, and %s does not belong to a known node", ev.peer.place())
+	found := missed(foreign, "address", "the rule selects nodes, and %s does not belong to a known node",
+		ev.peer.addressText())
 	for _, name := range slices.Sorted(maps.Keys(ev.nodes)) {
 		switch n := ev.nodes[name]; {
 		case !slices.Contains(n.Addresses, ev.peer.at):

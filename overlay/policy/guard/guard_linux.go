@@ -76,7 +76,7 @@ func (g *Guard) Watch(ctx context.Context, changed func()) error {
 			return ns.Call(func() error { return k.Watch(ctx, changed) })
 		}
 	}
-	return wait.Together(ctx, watch(true), watch(false))
+	return wait.Together(ctx, watch(bridgePorts), watch(routedLinks))
 }
 
 // Release removes IPs from the table of a policy.Enforcer: they are no longer isolated, and no longer count as pods
@@ -99,7 +99,7 @@ func (g *Guard) Release(addrs ...netip.Addr) error {
 
 // forEachTable calls do for the bridge table and then for the inet table, even if the first call fails.
 func (g *Guard) forEachTable(do func(*table) error) error {
-	return errors.Join(g.withTable(true, do), g.withTable(false, do))
+	return errors.Join(g.withTable(bridgePorts, do), g.withTable(routedLinks, do))
 }
 
 // withTable calls do for one table. It opens its own connection instead of sharing a keeper's, because Restrict must

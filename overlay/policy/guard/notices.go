@@ -33,6 +33,7 @@ func Notices() cni.Handler {
 	}.Handler()
 }
 
+// noticesConfig is the part of the plugin's configuration that the node agent adds; see [Notices].
 type noticesConfig struct {
 	Agent struct {
 		Socket string `json:"socket"`

@@ -37,7 +37,7 @@ const (
 // These are the limits of spoofingSet. It has one element for each interface, so a pod cannot crowd out the others.
 const (
 	spoofingTime = time.Minute
-	mostSpoofing = 4096
+	maxSpoofing  = 4096
 )
 
 // A table drops packets from a pod's link unless their source is one of the pod's IPs.
@@ -46,6 +46,9 @@ type table struct {
 	bridged bool // the interfaces are bridge ports
 	wrote   bool // this handle may have changed the table
 }
+
+// These are the values of a bridged argument, which selects one of the two tables.
+const bridgePorts, routedLinks = true, false
 
 func familyOf(bridged bool) byte {
 	if bridged {
@@ -60,7 +63,7 @@ func newTable(conn *nft.Conn, bridged, audit bool) *table {
 	t.Sets[portSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
 	t.Sets[sourceSet4] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Source4)}
 	t.Sets[sourceSet6] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Source6)}
-	t.Sets[spoofingSet] = nft.Set{Type: nft.SetType{Timeout: spoofingTime, Size: mostSpoofing}.Of(nft.InLink)}
+	t.Sets[spoofingSet] = nft.Set{Type: nft.SetType{Timeout: spoofingTime, Size: maxSpoofing}.Of(nft.InLink)}
 	if bridged {
 		t.Sets[targetSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Target6)}
 		t.Needs = "the family bridge of nf_tables, and the modules nft_meta_bridge and nft_counter"
@@ -70,6 +73,8 @@ func newTable(conn *nft.Conn, bridged, audit bool) *table {
 	return t
 }
 
+// addRules declares the anti-spoofing chains. They pass a restricted link's packets from its own IPs, and what ARP and
+// neighbor discovery need, and drop the rest. With audit, they count instead of dropping.
 func (t *table) addRules(audit bool) {
 	const port = nft.InLink
 	pass, refuse := nft.Accept(), nft.Drop()

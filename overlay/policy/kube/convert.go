@@ -152,6 +152,7 @@ func selectorOf(s *metav1.LabelSelector) policy.Selector {
 	return selector
 }
 
+// portOf converts a NetworkPolicy port. A number outside 1 to 65535 yields a port that fails validation.
 func portOf(p networkingv1.NetworkPolicyPort) policy.Port {
 	port := policy.Port{Protocol: policy.TCP}
 	if p.Protocol != nil {

@@ -180,6 +180,7 @@ func (s clusterSubject) selectors() (namespaces, pods policy.Selector, _ error) 
 	return selectorOf(&s.Pods.NamespaceSelector), selectorOf(&s.Pods.PodSelector), nil
 }
 
+// peers converts the peers in field, which is "from" or "to". It returns an error if the rule has the other field.
 func (r clusterRule) peers(field string) (peers []policy.ClusterPeer, _ error) {
 	if (field == "from" && r.To != nil) || (field == "to" && r.From != nil) {
 		return nil, fmt.Errorf("has the peers of the other direction; list them in %q", field)
@@ -225,6 +226,7 @@ func (p egressPeer) convert() (peer policy.ClusterPeer, err error) {
 	return peer, err
 }
 
+// ports converts the rule's protocols, each of which must yield exactly one port or port range.
 func (r clusterRule) ports() (ports []policy.Port, _ error) {
 	for i, p := range r.Protocols {
 		if p.NamedPort != "" {

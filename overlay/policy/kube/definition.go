@@ -114,17 +114,17 @@ func (j *join) addClusterPolicies() error {
 		var watched *servedAPI
 		stop := func() {}
 		watcher.Run(ctx, &latest, func(failure kubewatch.Failure) {
-			now := latest.Load()
+			served := latest.Load()
 			// Once we are guessing, the policy requests report outages, and they notice a recovery sooner.
-			if now == nil && (watched != nil || apierrors.IsNotFound(failure.Err)) {
-				now = &servedAPI{guessed: true}
+			if served == nil && (watched != nil || apierrors.IsNotFound(failure.Err)) {
+				served = &servedAPI{guessed: true}
 				failure = kubewatch.Failure{}
 			}
 
-			if now != nil && (watched == nil || *now != *watched) {
+			if served != nil && (watched == nil || *served != *watched) {
 				stop()
-				watched = now
-				stop = spawn(ctx, func(ctx context.Context) { j.watchServedAPI(ctx, *now) })
+				watched = served
+				stop = spawn(ctx, func(ctx context.Context) { j.watchServedAPI(ctx, *served) })
 			}
 			j.run.report(resource.Name, failure)
 		})
@@ -144,6 +144,8 @@ func spawn(ctx context.Context, do func(context.Context)) (stop func()) {
 	}
 }
 
+// watchServedAPI watches the cluster policies in the version that the server offers, until ctx ends. If the CRD has
+// only unknown versions, it reports that and keeps the delivered policies. Without a CRD, it delivers an empty list.
 func (j *join) watchServedAPI(ctx context.Context, o servedAPI) {
 	switch {
 	case o.version != "":

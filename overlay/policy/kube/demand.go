@@ -115,6 +115,7 @@ func (s *survey) addPolicy(p policy.Policy) {
 	}
 }
 
+// addClusterPolicy adds the Pod watches that a cluster policy's peers need, given the local pods.
 func (s *survey) addClusterPolicy(p policy.ClusterPolicy, pods []*entry) {
 	faulty := p.Validate() != nil
 	applies := slices.ContainsFunc(pods, func(e *entry) bool {
@@ -133,7 +134,7 @@ func (s *survey) addClusterPolicy(p policy.ClusterPolicy, pods []*entry) {
 			case peer.Namespaces == nil:
 			case denies && s.coverage != covered:
 				// Without Pod CIDRs the rule misses unknown pods, so they must be known before it selects a local pod.
-				s.addEveryPod(false)
+				s.addEveryPod(false) // regardless of named ports
 			case !applies:
 			case denies && len(*peer.Namespaces)+len(peer.Pods) > 0:
 				s.found.deniesUnlisted = true
@@ -155,6 +156,8 @@ func (s *survey) addEveryPod(named bool) {
 	s.found.usesCIDRs = true
 }
 
+// addPeer adds the watches for a peer's selectors: one for each selected namespace, or a cluster-wide one if these are
+// too many. named means that the peer's rule has a named egress port.
 func (s *survey) addPeer(namespaces, pods policy.Selector, named bool) {
 	if len(namespaces)+len(pods) == 0 {
 		s.addEveryPod(named)
@@ -224,13 +227,14 @@ const (
 	uncovered
 )
 
+// findCoverage refreshes j.cidrs, and checks whether they contain the IPs of all local pods.
 func (j *join) findCoverage() coverage {
 	if j.sink.PodCIDRs == nil || j.run.opts.PodCIDRs == nil {
 		return uncovered
 	}
 
-	if now := j.run.opts.PodCIDRs(j.run.opts.Node); len(now) > 0 { // keep the last ones: pods outlive a deleted Node
-		j.cidrs = now
+	if cidrs := j.run.opts.PodCIDRs(j.run.opts.Node); len(cidrs) > 0 { // keep the last ones: pods outlive a deleted Node
+		j.cidrs = cidrs
 	}
 	switch {
 	case j.cidrs == nil && time.Since(j.began) < kubewatch.Late:
@@ -267,6 +271,7 @@ type podPeer struct {
 	named bool // its rule has a named egress port
 }
 
+// podPeers returns the peers of a policy for which the source must deliver Pods.
 func podPeers(p policy.Policy) (peers []podPeer) {
 	everyPod := podPeer{Peer: policy.Peer{Namespaces: &policy.Selector{}}, named: true}
 	for _, isolation := range []*policy.Isolation{p.Ingress, p.Egress} {

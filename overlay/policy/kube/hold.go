@@ -86,7 +86,7 @@ func holdFor(deniesUnlisted bool) time.Duration {
 func (j *join) releaseChanges() {
 	h := &j.hold
 	lacking := slices.ContainsFunc(h.awaited, func(s scope) bool { return j.demand.scopes[s] && !j.listed(s) })
-	if lacking && time.Now().Before(h.until) && j.failure(false).Err == nil {
+	if lacking && time.Now().Before(h.until) && j.failure(podWatches).Err == nil {
 		return
 	}
 	h.awaited = nil
@@ -144,7 +144,7 @@ func (j *join) holdPod(e *entry) {
 // Holding it back delays its CNI ADD, but not its isolation: an enforcer isolates an attached pod that it has not
 // received.
 func (j *join) awaitsPeers(e *entry) bool {
-	return j.started && len(e.Addresses) == 0 && j.failure(false).Err == nil && j.lacks(j.demandOf(e))
+	return j.started && len(e.Addresses) == 0 && j.failure(podWatches).Err == nil && j.lacks(j.demandOf(e))
 }
 
 // releasePods delivers the held pods that need not wait any longer.

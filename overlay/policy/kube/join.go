@@ -94,6 +94,8 @@ func (s *localPods) Replace(all []*entry) {
 	s.Delete(slices.Collect(maps.Values(gone))...)
 }
 
+// Set stores local pods and delivers them. A new pod, or a running pod's new labels, may first have to wait until the
+// peers are listed; see [hold].
 func (s *localPods) Set(entries ...*entry) {
 	var changed []key
 	for _, e := range entries {
@@ -221,7 +223,7 @@ func (j *join) change(do func()) {
 
 // report passes changes in the state of the on-demand watches to OnPeers, or else to OnError.
 func (j *join) report(missing bool) {
-	pods, nodes := j.failure(false), j.failure(true)
+	pods, nodes := j.failure(podWatches), j.failure(nodeWatch)
 	causes := [2]string{pods.Cause, nodes.Cause}
 
 	onPeers := j.run.opts.OnPeers

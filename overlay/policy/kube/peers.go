@@ -121,6 +121,7 @@ func (w *watch) peerPod(p *corev1.Pod) (*entry, bool) {
 	return e, wanted && e.Node != w.join.run.opts.Node
 }
 
+// Replace takes a full list of the watch's pods, and updates the merged pods for both the listed and the vanished ones.
 func (w *watch) Replace(all []*entry) {
 	old := w.pods
 	w.pods = make(map[key]*entry, len(all))
@@ -148,6 +149,8 @@ func (w *watch) Set(entries ...*entry) {
 	w.join.peers.update(names)
 }
 
+// Delete removes pods from this watch. It records each [departure], so that a lagging watch cannot bring back an older
+// version of the pod.
 func (w *watch) Delete(entries ...*entry) {
 	var names []key
 	for _, e := range entries {

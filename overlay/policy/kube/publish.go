@@ -43,6 +43,7 @@ type entry struct {
 	sandboxEnded bool                    // the sandbox that had the IPs is gone
 }
 
+// A publication holds the pod IPs that a [Publisher] has written to the Pod's condition, and the time of that write.
 type publication struct {
 	addresses []netip.Addr
 	since     time.Time
@@ -228,6 +229,7 @@ type writer struct {
 	notBefore time.Time // from Retry-After; delays all requests
 }
 
+// An attempt is the outcome of the last write for one Pod, with its back-off.
 type attempt struct {
 	write write
 	err   error
@@ -283,6 +285,7 @@ func (w *writer) tryWrite(ctx context.Context, due write, pause time.Duration) a
 	}
 }
 
+// patch sets the Pod's condition through the status subresource. It leaves retries to the caller.
 func (w *writer) patch(ctx context.Context, due write) error {
 	status, reason := corev1.ConditionTrue, "Attached"
 	if due.message == "" {

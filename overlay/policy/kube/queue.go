@@ -22,8 +22,9 @@ type queue[T any] struct {
 	pending pending[T]
 }
 
+// pending is the content of a queue.
 type pending[T any] struct {
-	listed  bool
+	listed  bool // all is a full list, even if it is empty
 	all     []T
 	changes []change[T] // after the list
 	index   map[key]int // each object's position in changes

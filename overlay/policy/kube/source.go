@@ -171,6 +171,8 @@ func podResource() kubewatch.Resource {
 	}
 }
 
+// addResources adds the loops that feed the sink. With [Options.Node] the objects go through a [join], which watches
+// the Pods of other nodes only on demand.
 func (r *run) addResources(sink policy.Sink) error {
 	policies := kubewatch.Resource{
 		Group: networkingv1.GroupName, Kind: "NetworkPolicy", Name: "networkpolicies", Namespaced: true,

@@ -73,6 +73,9 @@ func (j *join) lacks(d demand) bool {
 	return d.usesCIDRs && j.coverage == undecided
 }
 
+// These are the arguments of [join.failure].
+const nodeWatch, podWatches = true, false
+
 // failure returns a failure of the Node watch if nodes is set, or else of the Pod watches. Among several, it picks the
 // greatest cause, so that the result does not depend on map order.
 func (j *join) failure(nodes bool) (f kubewatch.Failure) {
