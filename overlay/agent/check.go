@@ -81,6 +81,7 @@ func (o *options) runningFindings(ctx context.Context) reconcile.Findings {
 	return v.All()
 }
 
+// check runs all checks of the check command, and records their results in d.
 func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 	d.OfAgent = o.runningFindings(ctx)
 
@@ -124,7 +125,7 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 // checkNetwork runs the checks that need the desired state. It returns the topology, unless this host cannot have a
 // network.
 func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable overlay.Topology) {
-	a, err := newAgent(ctx, o, true)
+	a, err := newAgent(ctx, o, dryRun)
 	if err != nil {
 		d.Fail("nodes", text.Findings(codes.InvalidConfig, "", err)...)
 		return usable
@@ -173,7 +174,7 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 // plannedNotes returns the notes that an agent with these flags would have. The features don't run here, so their
 // other findings mean nothing.
 func (a *agent) plannedNotes() reconcile.Findings {
-	found := slices.Concat(a.opts.pluginNotes(), a.featureFindings(), a.statusFindings(false))
+	found := slices.Concat(a.opts.pluginNotes(), a.featureFindings(), a.statusFindings(false)) // without Blockers
 	return status.Select(found, reconcile.Note)
 }
 

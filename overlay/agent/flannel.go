@@ -177,7 +177,8 @@ func (r removal) handBack(ctx context.Context) error {
 		fmt.Fprintf(r.stdout, "kept plugins and host ports for %d pods; run this again when they are gone\n", pods)
 		return nil
 	}
-	if err := r.removeRules(ctx, true); err != nil || r.Executables.Dir == "" {
+	const bridgeGone = true // it is flannel's again
+	if err := r.removeRules(ctx, bridgeGone); err != nil || r.Executables.Dir == "" {
 		return err
 	}
 	return r.files.RemoveExecutables(ctx)

@@ -129,6 +129,8 @@ func (o *options) checkProbes() error {
 	return nil
 }
 
+// startProbes returns the hooks for -probe-interval. They ping a few other nodes in turn while this one is ready, and
+// report those that do not answer.
 func (a *agent) startProbes(n *Node) (Hooks, error) {
 	if a.opts.probeEvery == 0 {
 		return Hooks{}, nil

@@ -328,6 +328,7 @@ func (o *options) validateExecutables() error {
 	return nil
 }
 
+// validateCache checks that the topology cache has an absolute path, and would not overwrite another flag's file.
 func (o *options) validateCache() error {
 	same := func(path string) bool { return filepath.Clean(path) == filepath.Clean(o.cache.Path) }
 	others := []string{o.topology, o.StatusFile, o.files.TemplateFile, o.files.Path()}

@@ -26,7 +26,7 @@ host. It works beside a running agent, so "plan -mtu 1400" previews a flag befor
 				return err
 			}
 
-			a, err := newAgent(ctx, o, true)
+			a, err := newAgent(ctx, o, dryRun)
 			if err != nil {
 				return err
 			}
@@ -75,6 +75,8 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 	return a.network.Engine.Plan(ctx)
 }
 
+// printPlan prints the topology's problems and the planned changes. It returns the errors that make the plan incomplete
+// or the node unready, or else [cli.Findings] if there are changes, so that the exit code shows them.
 func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
 	for _, p := range a.allProblems() {
 		fmt.Fprintln(to, "problem:", text.OneLine(p.String()))

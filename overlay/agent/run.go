@@ -75,6 +75,9 @@ type agent struct {
 	stranded     strandedPods
 }
 
+// These are the values of newAgent's dry argument.
+const dryRun, liveRun = true, false
+
 // newAgent builds an agent without changing the host. Its callbacks work until ctx ends.
 func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	if dry {
@@ -244,7 +247,7 @@ func runAgent(ctx context.Context, o *options) error {
 	sharing.Go(func() { _ = view.Run(shared) }) // its subscribers return the error
 	sharing.Go(func() { _ = poller.Run(shared) })
 
-	a, err := newAgent(ctx, o, false)
+	a, err := newAgent(ctx, o, liveRun)
 	if err != nil {
 		return err
 	}

@@ -82,6 +82,7 @@ func (a *agent) serveControl(ctx context.Context) error {
 	return nil
 }
 
+// serveOverview answers the status command with the last report, the nodes and the features' tables.
 func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 	v := status.Overview{
 		Report: a.lastReport(), Build: a.opts.build, Pod: os.Getenv("POD_NAME"), Flags: a.opts.flags.Arguments,

@@ -196,8 +196,8 @@ func (a *agent) podMTU() (int, reconcile.Findings) {
 // checkIPv6MTU returns a finding if the underlay's MTU is too small for IPv6 (RFC 8200, section 5). An explicit -mtu
 // is checked when the flags are validated.
 func (a *agent) checkIPv6MTU(podCIDRs []netip.Prefix, mtu int) reconcile.Findings {
-	const least = 1280
-	if mtu >= least || !slices.ContainsFunc(podCIDRs, func(p netip.Prefix) bool { return p.Addr().Is6() }) {
+	const minIPv6MTU = 1280
+	if mtu >= minIPv6MTU || !slices.ContainsFunc(podCIDRs, func(p netip.Prefix) bool { return p.Addr().Is6() }) {
 		return nil
 	}
 
@@ -205,8 +205,8 @@ func (a *agent) checkIPv6MTU(podCIDRs []netip.Prefix, mtu int) reconcile.Finding
 	return reconcile.Findings{{
 		Code: codes.PodMTU,
 		Message: fmt.Sprintf("the underlay's MTU of %d less %d for the tunnel is %d, and pods with IPv6 need %d",
-			mtu+overhead, overhead, mtu, least),
-		Fix: fmt.Sprintf("raise it to %d or more, or give the nodes Pod CIDRs of IPv4 alone", least+overhead),
+			mtu+overhead, overhead, mtu, minIPv6MTU),
+		Fix: fmt.Sprintf("raise it to %d or more, or give the nodes Pod CIDRs of IPv4 alone", minIPv6MTU+overhead),
 	}}
 }
 

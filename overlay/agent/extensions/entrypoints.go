@@ -44,7 +44,10 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 		}
 		aliases = map[string]string{"connect4": "cil_sock4_connect", "connect6": "cil_sock6_connect"}
 	default:
-		points = attach.Points{x.tcPoint(link, false): "from_" + string(kind), x.tcPoint(link, true): "to_" + string(kind)}
+		const ingress, egress = false, true
+		points = attach.Points{
+			x.tcPoint(link, ingress): "from_" + string(kind), x.tcPoint(link, egress): "to_" + string(kind),
+		}
 	}
 
 	spec, _ := attach.PassAll(points) // it supports these points
@@ -91,6 +94,7 @@ func (x *Host) tcPoint(link netif.Link, egress bool) attach.Point {
 	return attach.TCX{Interface: link.Index, Egress: egress, Before: "*"}
 }
 
+// placeOf returns the name of a pod's attachment in the extension host.
 func placeOf(pod server.Attachment) string { return "pod/" + pod.ContainerID + "/" + pod.IfName }
 
 // awaitHost returns the host, or nil if this node cannot run one.

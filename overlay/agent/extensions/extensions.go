@@ -4,6 +4,9 @@
 // The kernel does the network's forwarding, so the agent attaches programs that pass everything and exist only to be
 // hooked. A pod gets them before its first packet. Start with [New], and see [Write an extension].
 //
+// A place is where the agent attaches such programs: a pod's link, the tunnel, the underlay device (with TC or XDP),
+// or a cgroup.
+//
 // To run eBPF programs of your own instead, set [Options].Programs, and see [Attach a program].
 //
 // [Attach a program]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/attach-a-program.md#in-a-node-agent
@@ -148,6 +151,8 @@ func (x *Host) define(f *flag.FlagSet) {
 // on reports whether the agent attaches any programs.
 func (x *Host) on() bool { return x.opts.Source != "" || x.opts.Programs != nil }
 
+// configure validates the flags and fills in their defaults. If the feature is on, it also turns on the plugins'
+// notices, which tell the agent about new pods.
 func (x *Host) configure(c *agent.Config) error {
 	if x.opts.Source == "" && !cli.Given(x.flags, "extension-policy") && !cli.Given(x.flags, "extension-link") {
 		x.opts.Each = extension.Extension{} // the program's defaults must not keep an operator from turning extensions off
@@ -214,6 +219,7 @@ func (x *Host) places() []extension.Kind {
 	return x.linkPlaces()
 }
 
+// check tells the check command whether the kernel, the bpffs and the cgroup of this host can run the programs.
 func (x *Host) check(context.Context, agent.Config) error {
 	if !x.on() {
 		return nil
@@ -250,6 +256,8 @@ func (x *Host) check(context.Context, agent.Config) error {
 	return errors.Join(errs...)
 }
 
+// start chooses the source of extensions and returns the feature's hooks. If the feature is off, they only remove the
+// entrypoints that an earlier agent left.
 func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
 	x.node = n
 	x.config = n.Config()

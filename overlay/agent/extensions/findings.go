@@ -205,6 +205,7 @@ type idleness map[string]time.Time
 // nodes never have one, so the warning ends before it triggers an alert.
 const withoutPods = 5 * time.Minute
 
+// findings updates idle from s, and warns of each required extension that hooks nothing.
 func (idle idleness) findings(s extension.Status, places []extension.Kind, now time.Time) (found reconcile.Findings) {
 	before := maps.Clone(idle)
 	clear(idle)

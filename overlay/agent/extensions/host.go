@@ -22,20 +22,20 @@ import (
 // recordingSource keeps the last list of a source, and turns its errors into findings.
 type recordingSource struct {
 	extension.Source
-	x *Host
+	host *Host
 }
 
 // Run implements [extension.Source].
 func (s recordingSource) Run(ctx context.Context, deliver func([]extension.Extension)) error {
 	err := s.Source.Run(ctx, func(list []extension.Extension) {
-		s.x.registered.Store(&list)
+		s.host.registered.Store(&list)
 		deliver(list)
-		s.x.node.Refresh()
+		s.host.node.Refresh()
 	})
 	if err == nil || errors.As(err, new(reconcile.Finding)) {
 		return err
 	}
-	return s.x.finding(codes.ExtensionSourceFailed, s.x.opts.Source, err)
+	return s.host.finding(codes.ExtensionSourceFailed, s.host.opts.Source, err)
 }
 
 // neverRequired reports whether the agent has no programs for pods, and the flags exclude the policy Always.
@@ -112,6 +112,7 @@ func (x *Host) run(ctx context.Context) error {
 	return nil
 }
 
+// runHost runs the extension host until ctx ends. It returns a failure as a finding that says what stops working.
 func (x *Host) runHost(ctx context.Context, host *extension.Host) error {
 	err := recordRoot(ctx, x.config, x.opts.BPFDir)
 	if err == nil {

@@ -115,6 +115,7 @@ func (x *Host) tables() []agent.Table {
 	return []agent.Table{extensionTable(s), hookTable(s, loaded)}
 }
 
+// extensionTable has a row for each extension, with the health of its process and the number of places in each state.
 func extensionTable(s extension.Status) agent.Table {
 	t := agent.Table{Name: "extensions", Columns: []string{"EXTENSION", "POLICY", "VERSION", "PROCESS", "PLACES"}}
 	for _, e := range s.Extensions {
@@ -146,7 +147,9 @@ func extensionTable(s extension.Status) agent.Table {
 	return t
 }
 
-// hookTable lists each place's hooks in the order in which they run. A place without hooks gets one row.
+// hookTable lists the hooks of each place (a pod's link, a device or the cgroup) in the order in which they run. A
+// place without hooks gets one row. TERMINATIONS counts how often a pre hook has ended the run, or a post hook has
+// replaced the verdict.
 func hookTable(s extension.Status, loaded []attach.Status) agent.Table {
 	t := agent.Table{
 		Name: "hooks", Columns: []string{"PLACE", "INTERFACE", "STATE", "ENTRYPOINT", "HOOK", "KIND", "RUNS", "TERMINATIONS"},
@@ -171,6 +174,7 @@ func hookTable(s extension.Status, loaded []attach.Status) agent.Table {
 		}
 	}
 
+	// Sort by place and interface only, so that the hooks keep their order.
 	slices.SortStableFunc(t.Rows, func(a, b []string) int { return slices.Compare(a[:2], b[:2]) })
 	return t
 }
@@ -226,16 +230,17 @@ func (a adviser) rewriteHints(err error) error {
 	for _, original := range found {
 		text = strings.ReplaceAll(text, original.Error(), a.replacement(original))
 	}
-	return &advised{text, err}
+	return &advisedError{text, err}
 }
 
-type advised struct {
+// An advisedError is an error whose hints an [adviser] has rewritten.
+type advisedError struct {
 	text  string
 	cause error
 }
 
-func (e *advised) Error() string { return e.text }
-func (e *advised) Unwrap() error { return e.cause }
+func (e *advisedError) Error() string { return e.text }
+func (e *advisedError) Unwrap() error { return e.cause }
 
 // advisedLog rewrites the hints in the errors that the extension host logs.
 type advisedLog struct {

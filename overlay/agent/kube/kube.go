@@ -128,6 +128,7 @@ func (c *Cluster) Feature() agent.Feature {
 	}
 }
 
+// feature is the state of the agent feature that reads the Nodes from the API server, and reports back to it.
 type feature struct {
 	*Cluster
 	kind, types string // -source and -address-types
@@ -217,6 +218,8 @@ func (k *feature) validatePublic() error {
 	return nil
 }
 
+// newSource returns the topology source that watches the Nodes. Its failed writes of Events and the condition become
+// advisories in the agent's status.
 func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Source, error) {
 	api, err := k.API()
 	if err != nil {
@@ -245,6 +248,7 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 	return k.source, nil
 }
 
+// start returns the hooks that write to the API server, for -advertise, -events and -node-condition.
 func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 	k.node = n
 	if k.source == nil && (k.Advertise || k.Events || k.Condition) {

@@ -54,6 +54,7 @@ type policies struct {
 	unfiltered bool      // at the last refresh, the pods were on a bridge without br_netfilter
 }
 
+// startEnforcing builds the enforcer, the gate and the optional publisher, and returns the hooks that run them.
 func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 	cluster, o := s.cluster, s.Options
 	c := n.Config()

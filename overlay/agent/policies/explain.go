@@ -79,6 +79,8 @@ func (x *explainFlags) define(f *flag.FlagSet) {
 	f.Var(&x.audited, "network-policy-audit-namespaces", "with -f: assume this agent flag with these `namespaces`")
 }
 
+// execute runs the explain command: it answers from the manifests of -f, or else asks the running agent. After printing
+// the answer, it returns an error unless the verdict is that of -expect.
 func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) error {
 	values := url.Values{
 		"from": {call.Arguments[0]}, "to": {call.Arguments[1]}, "port": {call.Arguments[2]},

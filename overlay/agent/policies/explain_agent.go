@@ -66,6 +66,8 @@ type lookup struct {
 	failure   error        // the first failed API request
 }
 
+// explain answers a question in the running agent. It looks up the pods that the enforcer may lack, and adds notes on
+// what could make real traffic differ from the verdict.
 func (p *policies) explain(ctx context.Context, q policy.Question, namespace string) (policy.Explanation, error) {
 	l := &lookup{policies: p, namespace: namespace, topology: p.node.Topology()}
 	l.nodes = l.findNodes()
@@ -92,7 +94,7 @@ func (p *policies) explain(ctx context.Context, q policy.Question, namespace str
 		e.Notes = append(e.Notes, l.failure.Error())
 	}
 	l.nodes.noteTunnelSource(&e)
-	l.frontends(ctx, e.Connections[0].To).qualifyVerdict(&e)
+	l.dnatHints(ctx, e.Connections[0].To).qualifyVerdict(&e)
 	for _, gap := range p.enforcementGaps() {
 		e.Notes = append(e.Notes, text.OneLine(gap.Error()))
 	}
@@ -102,11 +104,12 @@ func (p *policies) explain(ctx context.Context, q policy.Question, namespace str
 	return e, nil
 }
 
-// frontends collects what may forward the destination to a pod. It omits Services, which the agent may not read.
-func (l *lookup) frontends(ctx context.Context, to policy.End) frontends {
+// dnatHints collects what shows whether the destination is a ClusterIP or a hostPort. It omits Services, which the
+// agent is not permitted to read.
+func (l *lookup) dnatHints(ctx context.Context, to policy.End) dnatHints {
 	// The kubelet sets this variable. KUBERNETES_SERVICE_HOST is often replaced by another address of the API server.
-	f := frontends{nodes: l.nodes, apiIPs: []string{os.Getenv("KUBERNETES_PORT_443_TCP_ADDR")}}
-	if to.HostNetwork && to.Name == "" {
+	f := dnatHints{nodes: l.nodes, apiIPs: []string{os.Getenv("KUBERNETES_PORT_443_TCP_ADDR")}}
+	if to.HostNetwork && to.Name == "" { // a node, whose pods in any namespace may have hostPorts
 		for _, p := range l.listPods(ctx, "", "spec.nodeName", to.Node) {
 			f.pods = append(f.pods, &p)
 		}

@@ -110,6 +110,7 @@ func findDifference(e, other policy.Explanation) (policy.Connection, bool) {
 	return policy.Connection{}, false
 }
 
+// explain answers a question from the manifests alone, and warns where they may be incomplete.
 func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 	if err := s.refuseService(q.To); err != nil {
 		return policy.Explanation{}, err
@@ -126,7 +127,8 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 	if to != nil && to.Spec.HostNetwork {
 		q.Port = portOn(to, q.Port)
 	}
-	q.From, q.To = s.endFor(q.From, from, true), s.endFor(q.To, to, false)
+	const client, server = true, false
+	q.From, q.To = s.endFor(q.From, from, client), s.endFor(q.To, to, server)
 	anywhere := s.assumePodCIDRs(&q, from, to)
 
 	e, err := policy.Explain(s.cluster(), q)
@@ -144,7 +146,7 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 
 	e.Notes = append(e.Notes, s.notes...)
 	s.nodes.noteTunnelSource(&e)
-	s.frontends().qualifyVerdict(&e)
+	s.dnatHints().qualifyVerdict(&e)
 	return e, nil
 }
 
@@ -403,9 +405,9 @@ func (s *scenario) hasPod(namespace string, selector policy.Selector) bool {
 		slices.ContainsFunc(s.Workloads, func(w manifest.Workload) bool { return matches(w.Namespace, w.Template.Labels) })
 }
 
-// frontends collects the manifests' Services and pods. Each workload counts as a pod that may run on any node.
-func (s *scenario) frontends() frontends {
-	f := frontends{nodes: s.nodes, services: s.Services, pods: slices.Clone(s.Pods)}
+// dnatHints collects the manifests' Services and pods. Each workload counts as a pod that may run on any node.
+func (s *scenario) dnatHints() dnatHints {
+	f := dnatHints{nodes: s.nodes, services: s.Services, pods: slices.Clone(s.Pods)}
 	for _, w := range s.Workloads {
 		name := metav1.ObjectMeta{Namespace: w.Namespace, Name: w.Name}
 		f.pods = append(f.pods, &corev1.Pod{ObjectMeta: name, Spec: w.Template.Spec})

@@ -15,8 +15,9 @@ import (
 // This is the default NodePort range.
 const firstNodePort, lastNodePort = 30000, 32767
 
-// frontends holds what we know about the destinations that a node DNATs to a pod before policies see the packet.
-type frontends struct {
+// dnatHints holds what we know about Service IPs, NodePorts and hostPorts. A node DNATs these to a pod before policies
+// see the packet, so a verdict for the original destination would be misleading.
+type dnatHints struct {
 	nodes    nodeList
 	apiIPs   []string // the ClusterIPs of the Service kubernetes
 	services []*corev1.Service
@@ -25,7 +26,7 @@ type frontends struct {
 }
 
 // qualifyVerdict makes the verdict for a destination IP unknown if the connection may be DNATed to a pod.
-func (f frontends) qualifyVerdict(e *policy.Explanation) {
+func (f dnatHints) qualifyVerdict(e *policy.Explanation) {
 	c := &e.Connections[0] // an address has one family
 	if c.To.Name != "" || c.Port == "icmp" || c.Ingress.Verdict == policy.Unknown {
 		return
@@ -48,7 +49,7 @@ func (f frontends) qualifyVerdict(e *policy.Explanation) {
 }
 
 // suspectDNAT returns why a destination may be DNATed, or "".
-func (f frontends) suspectDNAT(to policy.End, port string) string {
+func (f dnatHints) suspectDNAT(to policy.End, port string) string {
 	private := to.Address.IsPrivate() || netip.MustParsePrefix("100.64.0.0/10").Contains(to.Address)
 	mayBeNode := private && len(f.nodes) == 0
 	if to.HostNetwork || mayBeNode {
@@ -84,7 +85,7 @@ func widestRange(first netip.Addr) netip.Prefix {
 }
 
 // suspectNodeDNAT returns why a port on a node may belong to a Service or be a hostPort, or "".
-func (f frontends) suspectNodeDNAT(to policy.End, port string) string {
+func (f dnatHints) suspectNodeDNAT(to policy.End, port string) string {
 	for _, s := range f.services {
 		for _, p := range s.Spec.Ports {
 			isNodePort := formatPort(p.NodePort, p.Protocol) == port

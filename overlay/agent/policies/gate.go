@@ -106,7 +106,7 @@ func (g *gate) idle() bool { return g.known() && !g.awaitsTiers.Load() && !g.has
 // start attaches the running pods.
 func (g *gate) start(ctx context.Context) {
 	g.pods.view.Store(nl.ViewOf(ctx))
-	g.sync(ctx, true)
+	g.sync(ctx, true) // a full sync
 }
 
 // load reads the previous agent's state, once.
@@ -248,26 +248,26 @@ func (g *gate) release(pod policy.Attachment) error {
 // attach tells the enforcer which local pods have come, gone or changed. newLink is a starting pod's link, or "".
 func (g *gate) attach(ctx context.Context, newLink string) error {
 	err := g.pods.refresh(ctx, newLink)
-	now := map[string]policy.Attachment{}
+	current := map[string]policy.Attachment{}
 	for _, pod := range g.pods.byLink {
 		// A runtime may omit the namespace. Then only the API server knows which pod owns the IP.
 		recorded := pod.ID != ""
 		if pod.Namespace != "" || (recorded && g.config.Serve.Notices) {
-			now[pod.ID] = pod.Attachment
+			current[pod.ID] = pod.Attachment
 		}
 	}
 
 	for id := range g.attached {
-		if _, stays := now[id]; !stays {
+		if _, stays := current[id]; !stays {
 			g.enforcer.Detach(id)
 		}
 	}
-	for id, a := range now {
+	for id, a := range current {
 		if !reflect.DeepEqual(a, g.attached[id]) {
 			g.enforcer.Attach(a)
 		}
 	}
-	g.attached = now
+	g.attached = current
 
 	g.pods.updateStandings(g.enforcer)
 	return err
@@ -316,6 +316,7 @@ func (g *gate) restrict(ctx context.Context, full bool) error {
 	return g.restrictErr
 }
 
+// writeTables updates the anti-spoofing tables for the local pods, or removes them if the cluster has no policy.
 func (g *gate) writeTables(ctx context.Context) error {
 	if !g.hasPolicies() {
 		g.restricted = nil

@@ -57,9 +57,10 @@ type localPods struct {
 	stored  []byte // the content of the file
 }
 
+// localPodsFile is the format in which [localPods] are saved.
 type localPodsFile struct {
 	Version int
-	Pods    map[string]*localPod
+	Pods    map[string]*localPod // by link name
 }
 
 func localPodsPath(c agent.Config) string {

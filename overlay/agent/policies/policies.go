@@ -71,10 +71,11 @@ func Feature(cluster *kube.Cluster, o Options) agent.Feature {
 	}
 }
 
+// settings holds the feature's options as the flags have set them.
 type settings struct {
 	Options
 	cluster *kube.Cluster
-	on      bool
+	on      bool // -network-policy
 
 	enforcer *policy.Enforcer // set when the feature starts, which is before the filter's Watch
 }
@@ -93,6 +94,8 @@ func (s *settings) define(f *flag.FlagSet) {
 	s.defineDenials(f)
 }
 
+// configure validates the flags. With policies on, it makes the plugins obey the gate file and, unless all pods are
+// audited, tells the filter which clients are safe to SNAT.
 func (s *settings) configure(c *agent.Config) error {
 	switch {
 	case s.on && (s.cluster == nil || s.cluster.Disabled):
@@ -236,12 +239,13 @@ func denialMetrics(e *policy.Enforcer, o Options) []agent.Metric {
 		}
 	}
 
+	const dropped, audited = false, true
 	labels := []string{"pod_namespace", "direction"}
 	return []agent.Metric{{
-		Name: "cnikit_policy_denied_packets_total", Labels: labels, Read: read(false),
+		Name: "cnikit_policy_denied_packets_total", Labels: labels, Read: read(dropped),
 		Help: "Packets that the policies of this node's pods have dropped.",
 	}, {
-		Name: "cnikit_policy_audited_packets_total", Labels: labels, Read: read(true),
+		Name: "cnikit_policy_audited_packets_total", Labels: labels, Read: read(audited),
 		Help: "Packets that the policies of this node's pods would have dropped without audit mode.",
 	}, {
 		Name: "cnikit_policy_audit_mode", Labels: labels[:1],

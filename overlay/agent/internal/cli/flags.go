@@ -105,6 +105,7 @@ func copyFlag(to *flag.FlagSet, one *flag.Flag) {
 	to.Lookup(one.Name).DefValue = one.DefValue
 }
 
+// A group holds the flags that the help lists under one title.
 type group struct {
 	title string
 	flags *flag.FlagSet

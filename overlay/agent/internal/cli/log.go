@@ -84,7 +84,7 @@ type logCounts struct {
 
 	mu                      sync.Mutex
 	since                   time.Time
-	equal, similar, omitted map[string]int
+	equal, similar, omitted map[string]int // equal is by whole line, the others are by message
 }
 
 // admit counts a line, and reports whether it is within the limits.

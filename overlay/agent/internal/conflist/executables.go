@@ -214,6 +214,7 @@ func (s Settings) MissingPlugins() reconcile.Findings {
 	return s.missingPlugins(present)
 }
 
+// missingPlugins reports the plugins that a conflist needs, but that are neither in BinDir nor provided by the agent.
 func (s Settings) missingPlugins(present File) reconcile.Findings {
 	if s.BinDir == "" || present.List == nil {
 		return nil

@@ -68,6 +68,7 @@ type Keys struct {
 	Plugins []Keys
 }
 
+// rangeKeys is the part of an IPAM range that the agent reads.
 type rangeKeys struct{ Subnet string }
 
 // Routes reports whether the plugin is known to route to each pod, without a bridge.

@@ -42,6 +42,7 @@ func (s Settings) Render(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
 	return s.withBandwidth(content)
 }
 
+// render returns the conflist from the template, or else the default one, which chains portmap if that is usable.
 func (s Settings) render(network install.Network) ([]byte, error) {
 	if s.BadTemplate != nil {
 		return nil, s.BadTemplate

@@ -85,6 +85,7 @@ func (d *Doctor) addNew(v verdict, topic string, found reconcile.Findings) {
 	}
 }
 
+// add records a result for the JSON report, counts it if it is a failure, and prints its line.
 func (d *Doctor) add(v verdict, topic string, f reconcile.Finding) {
 	level := d.levelOf(f)
 	d.Results = append(d.Results, Result{Verdict: v, Topic: topic, Finding: f, FindingLevel: level})

@@ -109,6 +109,8 @@ func resolve(ctx context.Context, name string, timeout time.Duration) (r Result,
 	return r, err
 }
 
+// connect tests the path to an echo server with one byte, a full-size segment and bulk data. r.Connected is set once
+// the first byte has returned, even if a larger exchange fails.
 func connect(ctx context.Context, address string, timeout time.Duration) (r Result, err error) {
 	var conn net.Conn
 	err = retry(ctx, timeout, func(ctx context.Context) (err error) {

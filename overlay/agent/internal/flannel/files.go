@@ -81,7 +81,7 @@ func (c Config) subnetFile() string {
 type env struct {
 	networks, subnets []netip.Prefix
 	mtu               int
-	keepsSources      bool
+	keepsSources      bool // flannel does not masquerade
 }
 
 func readEnv(path string) (e env) {

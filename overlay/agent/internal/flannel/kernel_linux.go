@@ -328,15 +328,15 @@ func Watch(ctx context.Context, changed func()) error {
 	})
 }
 
-// A place is where flanneld keeps rules: an iptables-nft chain, or a whole table in its nftables mode.
-type place struct {
+// A ruleLocation is where flanneld keeps rules: an iptables-nft chain, or a whole table in its nftables mode.
+type ruleLocation struct {
 	family      byte
 	table       string
 	chain, from string // from is the built-in chain that jumps to chain
 }
 
-func places() []place {
-	return []place{
+func ruleLocations() []ruleLocation {
+	return []ruleLocation{
 		{unix.NFPROTO_IPV4, "nat", "FLANNEL-POSTRTG", "POSTROUTING"},
 		{unix.NFPROTO_IPV6, "nat", "FLANNEL-POSTRTG", "POSTROUTING"},
 		{unix.NFPROTO_IPV4, "filter", "FLANNEL-FWD", "FORWARD"},
@@ -346,8 +346,8 @@ func places() []place {
 	}
 }
 
-// eachPlace visits the places that exist, also after an error.
-func eachPlace(visit func(place, *nft.Conn) error) error {
+// eachRuleLocation visits the chains and tables that exist, also after an error.
+func eachRuleLocation(visit func(ruleLocation, *nft.Conn) error) error {
 	conn, err := nft.Open(nil, unix.NFPROTO_IPV4, "")
 	if err != nil {
 		return err
@@ -355,7 +355,7 @@ func eachPlace(visit func(place, *nft.Conn) error) error {
 	defer conn.Close()
 
 	var errs []error
-	for _, p := range places() {
+	for _, p := range ruleLocations() {
 		table := conn.Beside(p.family, p.table)
 		exists, err := table.Exists()
 		if exists && p.chain != "" {
@@ -369,10 +369,10 @@ func eachPlace(visit func(place, *nft.Conn) error) error {
 	return errors.Join(errs...)
 }
 
-// findRules returns the names of the places. Those that cannot be read count as absent, because the agent reports a
+// findRules returns the names of the locations. Those that cannot be read count as absent, because the agent reports a
 // kernel without nftables and missing capabilities.
 func findRules() (names []string) {
-	_ = eachPlace(func(p place, _ *nft.Conn) error {
+	_ = eachRuleLocation(func(p ruleLocation, _ *nft.Conn) error {
 		if p.chain == "" {
 			names = append(names, "table "+p.table)
 		} else {
@@ -386,7 +386,7 @@ func findRules() (names []string) {
 // removeRules deletes flannel's chains and tables. It keeps a chain without which the host would drop pod traffic,
 // unless our rules have replaced it.
 func removeRules(replaced bool) error {
-	return eachPlace(func(p place, table *nft.Conn) error {
+	return eachRuleLocation(func(p ruleLocation, table *nft.Conn) error {
 		if p.chain == "" {
 			return table.Remove()
 		}

@@ -286,6 +286,8 @@ func (s Settings) checkPods(ctx context.Context, list *chain.List, note func(res
 	return ctx.Err()
 }
 
+// checkOne runs CNI CHECK for an attachment. reason is empty if it passes, and otherwise starts with ": ", so that it
+// can be appended to a message.
 func (s Settings) checkOne(ctx context.Context, list *chain.List, a *attachment) (result, reason string) {
 	if a.cached == nil || a.netns == "" {
 		return resultSkipped, ": its cached result or its namespace is not known"

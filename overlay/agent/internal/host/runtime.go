@@ -99,6 +99,8 @@ func readCRIO(root string) Runtime {
 	return c
 }
 
+// containerdFile is the part of containerd's config.toml that affects CNI. Each version of that format has another name
+// for the CRI plugin's section.
 type containerdFile struct {
 	Version  int
 	Imports  []string

@@ -35,7 +35,7 @@ func Read(paths []string, stdin io.Reader, namespace string) (*Objects, error) {
 	r := newReader(namespace)
 	for _, path := range paths {
 		if path == "-" {
-			r.fail(r.readStream("standard input", stdin, true))
+			r.fail(r.readStream("standard input", stdin, true)) // a pipe, which must not be empty
 		} else {
 			r.fail(r.readPath(path))
 		}
@@ -242,6 +242,7 @@ func (r *reader) readJSON(s source) error {
 
 func (s source) hasPolicy() bool { return bytes.Contains(s.text, []byte("NetworkPolicy")) }
 
+// readYAML adds the objects of one YAML document, or returns why it cannot be parsed.
 func (r *reader) readYAML(s source) error {
 	if err := r.limitAliases(s); err != nil {
 		return err

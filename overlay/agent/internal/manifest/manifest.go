@@ -68,8 +68,9 @@ func (m manifest) errorf(key, format string, args ...any) error {
 	return fmt.Errorf("%s: %v: %w", m.at(key), m.header, fmt.Errorf(format, args...))
 }
 
+// A reader collects the objects, faults and warnings of all manifests.
 type reader struct {
-	namespace string
+	namespace string // for objects without one
 	objects   map[header]keptObject
 	faults    []error
 	warnings  []string
@@ -99,9 +100,9 @@ func (r *reader) warn(format string, args ...any) {
 
 // finish returns the sorted objects, or the first faults if there are any.
 func (r *reader) finish() (*Objects, error) {
-	const most = 20
-	if more := len(r.faults) - most; more > 0 {
-		r.faults = append(r.faults[:most], fmt.Errorf("and %d more", more))
+	const maxFaults = 20
+	if more := len(r.faults) - maxFaults; more > 0 {
+		r.faults = append(r.faults[:maxFaults], fmt.Errorf("and %d more", more))
 	}
 	if len(r.faults) > 0 {
 		return nil, errors.Join(r.faults...)

@@ -91,6 +91,8 @@ func (m manifest) decodeStrict(into any) error {
 	return errors.Join(faults...)
 }
 
+// networkPolicy converts a NetworkPolicy. It refuses values that the API server would, and warns of rules that are
+// accepted there but have no effect.
 func (r *reader) networkPolicy(m manifest) (any, error) {
 	var p networkingv1.NetworkPolicy
 	if err := m.decodeStrict(&p); err != nil {
@@ -238,6 +240,7 @@ func (v *validator) selector(path string, s *metav1.LabelSelector) {
 	v.check(err == nil, path, "%v", err)
 }
 
+// rule validates a NetworkPolicy rule. key is the field that lists its peers: "from" or "to".
 func (v *validator) rule(path, key string, peers []networkingv1.NetworkPolicyPeer,
 	ports []networkingv1.NetworkPolicyPort,
 ) {

@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	mostMeasured = 10 // paths, so that the pings do not congest a slow link
-	mostRounds   = 100
-	roundTime    = 100 * time.Millisecond
+	maxMeasured = 10 // paths, so that the pings do not congest a slow link
+	maxRounds   = 100
+	roundTime   = 100 * time.Millisecond
 
 	// confirmations is how many replies of one size, with no larger one, prove it to be the limit. Each round also
 	// sends a larger packet, so at any rate of random loss the odds of a false limit are one in a million.
@@ -31,8 +31,8 @@ type Width struct {
 func Narrow(ctx context.Context, self overlay.Peer, peers []overlay.Peer, mtu int) (found []Width) {
 	var p Prober
 	var probes sync.WaitGroup
-	results := make(chan Width, mostMeasured)
-	turns := make(chan struct{}, mostMeasured) // never drained, so it limits the total
+	results := make(chan Width, maxMeasured)
+	turns := make(chan struct{}, maxMeasured) // never drained, so it limits the total
 
 	for _, peer := range peers {
 		for _, on := range podPaths(self, peer) {
@@ -76,7 +76,7 @@ func measure(ctx context.Context, on path, mtu int) int {
 // search on, so lost and late packets delay it but do not mislead it.
 func largestPassing(ctx context.Context, mtu int, exchange func(sizes []int) (replies []int)) int {
 	passes, confirmed := smallPacket, 0
-	for round := 0; round < mostRounds && ctx.Err() == nil; round++ {
+	for round := 0; round < maxRounds && ctx.Err() == nil; round++ {
 		sizes := []int{mtu}
 		for step := 1; passes+step < mtu; step *= 4 {
 			sizes = append(sizes, passes+step)

@@ -55,5 +55,5 @@ func TestLossIsNotTakenForANarrowPath(t *testing.T) {
 func TestTheSearchEndsOnADeadPath(t *testing.T) {
 	var dead wire
 	assert.Zero(t, largestPassing(t.Context(), 1450, dead.exchange))
-	assert.Len(t, dead.underway, mostRounds)
+	assert.Len(t, dead.underway, maxRounds)
 }

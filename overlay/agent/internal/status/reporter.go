@@ -114,41 +114,42 @@ func (r *Reporter) Update(f Facts) {
 	}
 }
 
+// report builds the node's status. reasons say why the node is not ready, and are empty if it is.
 func (r *Reporter) report(f Facts, reasons reconcile.Findings) Report {
-	now := Report{Node: r.Node, MTU: f.MTU, Device: r.Device}
+	current := Report{Node: r.Node, MTU: f.MTU, Device: r.Device}
 	if self := f.Topology.Self; self != nil {
-		now.PodCIDRs = self.PodCIDRs
+		current.PodCIDRs = self.PodCIDRs
 	}
-	now.Set(NotReady, reasons)
-	now.addSource(f)
+	current.Set(NotReady, reasons)
+	current.addSource(f)
 
 	warnings := Select(r.found, reconcile.Warning)
-	if now.Ready {
+	if current.Ready {
 		warnings = slices.Concat(f.RenderErrors, warnings)
 	}
-	now.Set(reconcile.Warning, warnings)
-	now.Set(reconcile.Advisory, Select(r.found, reconcile.Advisory))
+	current.Set(reconcile.Warning, warnings)
+	current.Set(reconcile.Advisory, Select(r.found, reconcile.Advisory))
 
-	r.addTargets(&now, f.Engine)
-	return now
+	r.addTargets(&current, f.Engine)
+	return current
 }
 
 // inherited returns the report of an earlier agent. It stays valid while this agent lacks newer data of the node and
 // the tunnel exists. So a source that is down, or has lost the node, does as little harm at the start as later.
 func (r *Reporter) inherited(f Facts) Report {
-	now := *r.earlier
-	now.Node = r.Node
-	now.Inherited = true
-	now.Omitted = 0
-	now.addSource(f)
-	now.Set(reconcile.Advisory, Select(r.found, reconcile.Advisory))
+	current := *r.earlier
+	current.Node = r.Node
+	current.Inherited = true
+	current.Omitted = 0
+	current.addSource(f)
+	current.Set(reconcile.Advisory, Select(r.found, reconcile.Advisory))
 
 	// If the name of the device has changed, the earlier device works until the new one exists.
-	if gone := host.DeviceGone(r.Device); gone != "" && host.DeviceGone(cmp.Or(now.Device, r.Device)) != "" {
-		now.Set(NotReady, append(text.Lines(codes.TunnelDown, r.Device, gone), now.Of(FromSource)...))
+	if gone := host.DeviceGone(r.Device); gone != "" && host.DeviceGone(cmp.Or(current.Device, r.Device)) != "" {
+		current.Set(NotReady, append(text.Lines(codes.TunnelDown, r.Device, gone), current.Of(FromSource)...))
 		r.earlier = nil
 	}
-	return now
+	return current
 }
 
 // addSource adds the errors of the source and the problems of its nodes.
@@ -159,13 +160,13 @@ func (r *Report) addSource(f Facts) {
 }
 
 // addTargets adds the state of each target except the status file, whose content must not depend on its own write.
-func (r *Reporter) addTargets(now *Report, s reconcile.Status) {
+func (r *Reporter) addTargets(current *Report, s reconcile.Status) {
 	if r.converged == nil {
 		r.converged = map[string]bool{}
 	}
 
-	warnings := now.Of(reconcile.Warning, reconcile.Advisory)
-	now.Targets = make(map[string]Target, len(s.Targets))
+	warnings := current.Of(reconcile.Warning, reconcile.Advisory)
+	current.Targets = make(map[string]Target, len(s.Targets))
 	for _, t := range s.Targets {
 		if r.File != nil && t.Name == r.File.Name() {
 			continue
@@ -175,8 +176,8 @@ func (r *Reporter) addTargets(now *Report, s reconcile.Status) {
 		untroubled := len(t.Failing)+len(t.Waiting) == 0
 		r.converged[t.Name] = t.Converged || (r.converged[t.Name] && untroubled)
 
-		one := Target{Converged: r.converged[t.Name], Held: Shorten(t.Held, &now.Omitted)}
-		for _, e := range Shorten(t.Failing, &now.Omitted) {
+		one := Target{Converged: r.converged[t.Name], Held: Shorten(t.Held, &current.Omitted)}
+		for _, e := range Shorten(t.Failing, &current.Omitted) {
 			if one.Failing == nil {
 				one.Failing = map[string]string{}
 			}
@@ -184,35 +185,36 @@ func (r *Reporter) addTargets(now *Report, s reconcile.Status) {
 			found := failure(t.Name, fmt.Errorf("%s %s: %w", t.Name, e.Key, e.Err))
 			covers := func(w reconcile.Finding) bool { return w.Subject == t.Name || text.SameCause(w, found) }
 			if !slices.ContainsFunc(warnings, covers) {
-				now.add(FromTarget, reconcile.Findings{found})
+				current.add(FromTarget, reconcile.Findings{found})
 			}
 		}
 
-		now.add(FromTarget, heldDeletes(t.Name, one.Held))
-		now.Targets[t.Name] = one
+		current.add(FromTarget, heldDeletes(t.Name, one.Held))
+		current.Targets[t.Name] = one
 	}
 }
 
 // publish shares a report, logs a change of readiness, and sets the status file's desired content.
-func (r *Reporter) publish(now Report, before *Report) {
-	now.Version = version
-	r.Share(&now, before)
-	last := r.last.Swap(&now)
+func (r *Reporter) publish(current Report, before *Report) {
+	current.Version = version
+	r.Share(&current, before)
+	last := r.last.Swap(&current)
 
 	switch { // log it too, because the status file is hard to reach in a cluster
-	case last != nil && last.Ready == now.Ready && last.Reason == now.Reason && slices.Equal(last.Blockers, now.Blockers):
-	case now.Ready && len(now.Blockers) > 0: // normal during a start; a fault has a warning of its own
-		r.Log.Info("a rollout waits for this agent", logAttrs(now.Of(reconcile.Blocker)...)...)
-	case now.Ready:
+	case last != nil && last.Ready == current.Ready && last.Reason == current.Reason &&
+		slices.Equal(last.Blockers, current.Blockers):
+	case current.Ready && len(current.Blockers) > 0: // normal during a start; a fault has a warning of its own
+		r.Log.Info("a rollout waits for this agent", logAttrs(current.Of(reconcile.Blocker)...)...)
+	case current.Ready:
 		r.Log.Info("ready: pods can be attached")
 	default:
-		r.Log.Warn("not ready", logAttrs(now.Of(NotReady)...)...)
+		r.Log.Warn("not ready", logAttrs(current.Of(NotReady)...)...)
 	}
 
-	if r.File == nil || reflect.DeepEqual(last, &now) { // most rounds change only peers
+	if r.File == nil || reflect.DeepEqual(last, &current) { // most rounds change only peers
 		return
 	}
-	content, err := json.MarshalIndent(now, "", "  ")
+	content, err := json.MarshalIndent(current, "", "  ")
 	if err != nil {
 		r.Log.Error("no status", "error", err)
 		return
