@@ -15,7 +15,7 @@ type allocation struct {
 	tx     Tx
 	owner  Owner
 	wanted []netip.Addr  // the requested address for each set; the zero Addr means any
-	rested time.Time     // start of the quarantine; zero: no quarantine
+	rested time.Time     // addresses released at or after this time are in quarantine; zero: no quarantine
 	taken  []Reservation // reserved by this call, for rollback
 }
 
@@ -35,6 +35,8 @@ func (a *allocation) run(ctx context.Context) ([]Lease, error) {
 	return nil, errors.Join(errs...)
 }
 
+// take returns a lease for each range set: the owner's existing one, or a new one. It advances the round robin only
+// after all sets have an address. On an error, the caller releases a.taken.
 func (a *allocation) take(ctx context.Context) ([]Lease, error) {
 	leases, err := a.existingLeases()
 	if err != nil {

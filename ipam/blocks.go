@@ -18,7 +18,7 @@ import (
 // [Blocks.Reserve] for each recorded block before the first [Blocks.Allocate]. If several processes
 // allocate, the record must decide between them; examples/block-ipam does this with the Kubernetes API.
 type Blocks struct {
-	of          Range
+	addrRange   Range
 	options     BlockOptions
 	first, last netip.Addr // of the first and the last block
 
@@ -28,6 +28,7 @@ type Blocks struct {
 	next  netip.Addr // start of the next search, without Spread
 }
 
+// A block is a prefix that is assigned to a node.
 type block struct {
 	netip.Prefix
 	node string
@@ -52,12 +53,12 @@ func NewBlocks(r Range, o BlockOptions) (*Blocks, error) {
 	if err != nil {
 		return nil, err
 	}
-	if least, most := max(1, r.Subnet.Bits()), r.Start.BitLen(); o.Bits < least || o.Bits > most {
+	if minBits, maxBits := max(1, r.Subnet.Bits()), r.Start.BitLen(); o.Bits < minBits || o.Bits > maxBits {
 		return nil, fmt.Errorf("BlockOptions.Bits=%d: is not the length of a prefix in %s; use %d to %d",
-			o.Bits, r.Subnet, least, most)
+			o.Bits, r.Subnet, minBits, maxBits)
 	}
 
-	b := &Blocks{of: r, options: o, held: map[string][]netip.Prefix{}}
+	b := &Blocks{addrRange: r, options: o, held: map[string][]netip.Prefix{}}
 	b.first = b.blockOf(r.Start).Addr()
 	b.last = b.blockOf(r.End).Addr()
 	b.next = b.first
@@ -91,7 +92,7 @@ func (b *Blocks) Allocate(node string, n int) ([]netip.Prefix, error) {
 			}
 			return nil, fmt.Errorf("%w: %s does not have enough free blocks of length %d for node %s, which has %d and "+
 				"needs %d; release the blocks of former nodes or widen the range",
-				ErrExhausted, b.of.Subnet, b.options.Bits, node, had, n)
+				ErrExhausted, b.addrRange.Subnet, b.options.Bits, node, had, n)
 		}
 
 		b.take(free, node)
@@ -200,8 +201,8 @@ func (b *Blocks) obstacle(p netip.Prefix) (netip.Prefix, bool) {
 	if other, ok := b.overlapping(p); ok {
 		return other.Prefix, true
 	}
-	if i := slices.IndexFunc(b.of.Exclude, p.Overlaps); i >= 0 {
-		return b.of.Exclude[i], true
+	if i := slices.IndexFunc(b.addrRange.Exclude, p.Overlaps); i >= 0 {
+		return b.addrRange.Exclude[i], true
 	}
 	return netip.Prefix{}, false
 }

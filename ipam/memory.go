@@ -87,9 +87,9 @@ type memory struct {
 	last   map[int]netip.Addr
 	taken  tree
 
-	rest     time.Duration            // how long release times are kept
-	released map[netip.Addr]time.Time // release times of free addresses
-	notes    []releaseRecord          // the same as a queue, to expire the old ones
+	rest         time.Duration            // how long release times are kept
+	released     map[netip.Addr]time.Time // release times of free addresses
+	releaseQueue []releaseRecord          // the same as a queue, to expire the old ones
 }
 
 // releaseRecord is a release. It is void if the address was reserved or released later.
@@ -215,13 +215,13 @@ func (t *memoryTx) noteReleased(addr netip.Addr) {
 	}
 
 	t.released[addr] = at
-	t.notes = append(t.notes, releaseRecord{addr, at})
+	t.releaseQueue = append(t.releaseQueue, releaseRecord{addr, at})
 
-	for len(t.notes) > 0 && at.Sub(t.notes[0].at) > t.rest {
-		if old := t.notes[0]; t.released[old.addr].Equal(old.at) {
+	for len(t.releaseQueue) > 0 && at.Sub(t.releaseQueue[0].at) > t.rest {
+		if old := t.releaseQueue[0]; t.released[old.addr].Equal(old.at) {
 			delete(t.released, old.addr)
 		}
-		t.notes = t.notes[1:]
+		t.releaseQueue = t.releaseQueue[1:]
 	}
 }
 

@@ -18,7 +18,7 @@ type Pool struct {
 	store   Store
 	options PoolOptions
 	spaces  []space
-	order   []place // all ranges, sorted by address
+	order   []rangePos // all ranges, sorted by address
 }
 
 // PoolOptions are the options of a [Pool]. The zero value is the default.
@@ -236,8 +236,8 @@ func without(list []Reservation, drop func(Reservation) bool) []Reservation {
 
 // find returns the range that contains addr as a space of its own, or an empty space.
 func (p *Pool) find(addr netip.Addr) space {
-	n, ok := slices.BinarySearchFunc(p.order, addr.Unmap(), func(at place, addr netip.Addr) int {
-		if r := p.spaces[at.set].RangeSet[at.i]; !r.Contains(addr) {
+	n, ok := slices.BinarySearchFunc(p.order, addr.Unmap(), func(at rangePos, addr netip.Addr) int {
+		if r := p.spaces[at.set].RangeSet[at.index]; !r.Contains(addr) {
 			return r.Start.Compare(addr)
 		}
 		return 0
@@ -246,7 +246,7 @@ func (p *Pool) find(addr netip.Addr) space {
 		return space{}
 	}
 
-	s, i := p.spaces[p.order[n].set], p.order[n].i
+	s, i := p.spaces[p.order[n].set], p.order[n].index
 	return space{RangeSet: s.RangeSet[i : i+1], segments: s.segments[i : i+1]}
 }
 

@@ -146,6 +146,8 @@ func (r Range) checkSubnet() error {
 	return nil
 }
 
+// checkAddrs requires Start, End and Gateway to be in the subnet and without a zone, and Start not to follow End.
+// An IPv6 gateway may also be link-local.
 func (r Range) checkAddrs() error {
 	for _, f := range []struct {
 		key  string
@@ -279,6 +281,7 @@ func checkRoom(sets []RangeSet) error {
 	return nil
 }
 
+// normalize returns a normalized copy of s, which must have ranges of exactly one family. set is its index, for errors.
 func (s RangeSet) normalize(set int) (RangeSet, error) {
 	if len(s) == 0 {
 		return nil, &RangeError{
@@ -302,17 +305,19 @@ func (s RangeSet) normalize(set int) (RangeSet, error) {
 	return out, nil
 }
 
-// place is the position of a range in a list of sets.
-type place struct{ set, i int }
+// rangePos is the position of a range in a list of sets.
+type rangePos struct{ set, index int }
 
-// byStart returns the places of all ranges, sorted by their first addresses.
-func byStart(sets []RangeSet) (order []place) {
+// byStart returns the positions of all ranges, sorted by their first addresses.
+func byStart(sets []RangeSet) (order []rangePos) {
 	for set, s := range sets {
 		for i := range s {
-			order = append(order, place{set, i})
+			order = append(order, rangePos{set, i})
 		}
 	}
-	slices.SortStableFunc(order, func(a, b place) int { return sets[a.set][a.i].Start.Compare(sets[b.set][b.i].Start) })
+	slices.SortStableFunc(order, func(a, b rangePos) int {
+		return sets[a.set][a.index].Start.Compare(sets[b.set][b.index].Start)
+	})
 	return order
 }
 
@@ -322,11 +327,11 @@ func checkOverlap(sets []RangeSet) error {
 	order := byStart(sets)
 	for n := 1; n < len(order); n++ {
 		a, b := order[n-1], order[n]
-		if b.set < a.set || (b.set == a.set && b.i < a.i) {
+		if b.set < a.set || (b.set == a.set && b.index < a.index) {
 			a, b = b, a // report the range that comes later in the configuration
 		}
-		if r, o := sets[b.set][b.i], sets[a.set][a.i]; r.overlaps(o) {
-			return &RangeError{Set: b.set, Range: b.i, Key: "subnet", Value: r.Subnet.String(),
+		if r, o := sets[b.set][b.index], sets[a.set][a.index]; r.overlaps(o) {
+			return &RangeError{Set: b.set, Range: b.index, Key: "subnet", Value: r.Subnet.String(),
 				Reason: fmt.Sprintf("%s overlaps %s of another range", r, o),
 				Fix:    "set rangeStart and rangeEnd so that no address is in two ranges"}
 		}

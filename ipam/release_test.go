@@ -139,7 +139,7 @@ func TestQuarantine(t *testing.T) {
 			release(t, p, "a")
 			time.Sleep(30 * time.Second)
 		}
-		assert.LessOrEqual(t, len(m.state.notes), 4)
+		assert.LessOrEqual(t, len(m.state.releaseQueue), 4)
 	})
 }
 

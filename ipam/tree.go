@@ -135,6 +135,7 @@ func (t *tree) add(addr netip.Addr) {
 	}
 }
 
+// remove takes addr out of the set, if present. Removing it from the middle of a run splits the run.
 func (t *tree) remove(addr netip.Addr) {
 	r := t.holder(addr)
 	switch {

@@ -293,7 +293,7 @@ func requireTrue(t *testing.T, s *Store) {
 	want, err := fresh.scan()
 	require.NoError(t, err)
 	fresh.end()
-	require.Equal(t, want.String(), tx.x.String())
+	require.Equal(t, want.String(), tx.loadedIndex.String())
 }
 
 // loseHalf truncates a file, as a power loss may do if the file was not synced.

@@ -123,7 +123,7 @@ func (t *tx) verifyCount(taken uint64) {
 	if !t.openIndex() {
 		return
 	}
-	if n, err := t.x.Taken(); err != nil || n != taken {
+	if n, err := t.loadedIndex.Taken(); err != nil || n != taken {
 		t.dropIndex()
 	}
 }
@@ -133,12 +133,12 @@ func (t *tx) verifyAddr(addr netip.Addr, taken bool) {
 	if !t.openIndex() {
 		return
 	}
-	if has, err := t.x.Has(addr); err != nil || has != taken {
+	if has, err := t.loadedIndex.Has(addr); err != nil || has != taken {
 		t.dropIndex()
 	}
 }
 
-// Last implements [ipam.ReadTx]. It is a hint: a damaged file only restarts the round robin.
+// Last implements [ipam.ReadTx]. The last reserved address is a hint: a damaged file only restarts the round robin.
 func (t *tx) Last(set int) (netip.Addr, error) {
 	_, data, err := t.readFile(t.path(lastName(set)))
 	if err != nil {

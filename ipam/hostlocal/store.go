@@ -28,13 +28,13 @@ const DefaultDataDir = "/var/lib/cni/networks"
 // Store is the directory of one network. It is safe for concurrent use by any number of
 // goroutines and processes, including the reference plugin.
 type Store struct {
-	dir     string // <dataDir>/<network>
-	scratch string // <dataDir>/.cnikit/<network>: the index, and files being prepared
-	rest    time.Duration
-	noSync  bool
-	late    bool // see Options.LateSync
-	sys     system
-	boot    func() (id string, began time.Time, err error)
+	dir      string // <dataDir>/<network>
+	scratch  string // <dataDir>/.cnikit/<network>: the index, and files being prepared
+	rest     time.Duration
+	noSync   bool
+	lateSync bool // see Options.LateSync
+	sys      system
+	boot     func() (id string, began time.Time, err error)
 }
 
 // Options are the options of a [Store]. The zero value is the default.
@@ -69,13 +69,13 @@ func New(dataDir, network string, o Options) (*Store, error) {
 	}
 
 	return &Store{
-		dir:     filepath.Join(dataDir, network),
-		scratch: filepath.Join(dataDir, ".cnikit", network),
-		rest:    o.Rest,
-		noSync:  o.NoSync,
-		late:    o.LateSync,
-		sys:     host{},
-		boot:    boot,
+		dir:      filepath.Join(dataDir, network),
+		scratch:  filepath.Join(dataDir, ".cnikit", network),
+		rest:     o.Rest,
+		noSync:   o.NoSync,
+		lateSync: o.LateSync,
+		sys:      host{},
+		boot:     boot,
 	}, nil
 }
 
@@ -96,6 +96,7 @@ func (s *Store) View(ctx context.Context, fn func(ipam.ReadTx) error) error {
 	return s.view(ctx, func(t *tx) error { return fn(t) })
 }
 
+// view implements View. It runs fn under the shared lock, or under the exclusive one if it replaces the index first.
 func (s *Store) view(ctx context.Context, fn func(*tx) error) error {
 	l, err := lockShared(ctx, s.lockPath())
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -103,9 +104,9 @@ func (s *Store) view(ctx context.Context, fn func(*tx) error) error {
 	}
 	defer func() { flock.Unlock(l) }()
 
-	t := s.begin(false)
+	t := s.begin(sharedLock)
 	defer func() { t.end() }()
-	if l == nil {
+	if l == nil { // there is no lock file before the first write
 		return fn(t)
 	}
 
@@ -123,7 +124,7 @@ func (s *Store) view(ctx context.Context, fn func(*tx) error) error {
 		return err
 	}
 
-	t = s.begin(true)
+	t = s.begin(exclusiveLock)
 	_, _ = t.index() // fn gets the same error
 	return fn(t)
 }
@@ -153,7 +154,7 @@ func (s *Store) update(ctx context.Context, fn func(ipam.Tx) error) (*tx, error)
 	}
 	defer flock.Unlock(l)
 
-	t := s.begin(true)
+	t := s.begin(exclusiveLock)
 	err = fn(t)
 	t.end()
 	return t, err

@@ -32,6 +32,7 @@ type system interface {
 	SyncDir(dir string) error
 }
 
+// A handle is an open file.
 type handle interface {
 	io.ReaderAt
 	io.WriterAt

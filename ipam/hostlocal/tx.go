@@ -15,16 +15,19 @@ import (
 	"github.com/cnikit/cnikit/ipam/hostlocal/internal/index"
 )
 
-// tx is the directory while its lock is held.
+// A tx is a transaction: one use of the lease directory while its lock is held.
+//
+// The lease files are authoritative, and the index is a cache of them. To detect changes by other programs, we set the
+// directory's mtime to a random time in the past, the stamp, and save that in the index. If they differ, it is stale.
 type tx struct {
-	store     *Store
-	exclusive bool // the lock is exclusive, so this tx may write the index
-	node      index.Node
+	store           *Store
+	lockedExclusive bool // the lock is exclusive, so this tx may write the index
+	node            index.Node
 
-	x        *index.Index // nil: not read yet
-	file     handle       // the index file, or nil
-	distrust bool         // the index file is invalid
-	written  time.Time    // the stamp of the index on disk; zero: unreadable
+	loadedIndex    *index.Index // nil: not read yet
+	indexFile      handle       // nil: not open
+	indexFileStale bool         // don't load the index file, and delete it at the end unless it is rebuilt
+	savedStamp     time.Time    // the stamp of the index on disk; zero: unreadable
 
 	// stamp is the directory's mtime, as this tx found it or last set it. If it is zero, this tx
 	// neither saves the index nor sets the mtime.
@@ -41,8 +44,12 @@ type tx struct {
 
 var _ ipam.Tx = (*tx)(nil)
 
+// These are the values of begin's exclusive argument.
+const sharedLock, exclusiveLock = false, true
+
+// begin starts a transaction under the lock that the caller has taken.
 func (s *Store) begin(exclusive bool) *tx {
-	t := &tx{store: s, exclusive: exclusive, node: index.Node{Now: time.Now(), Rest: s.Rest()}}
+	t := &tx{store: s, lockedExclusive: exclusive, node: index.Node{Now: time.Now(), Rest: s.Rest()}}
 	if id, began, err := s.boot(); err == nil {
 		t.node.Boot, t.node.Began = id, began
 	}
@@ -57,10 +64,10 @@ func (t *tx) path(name string) string { return filepath.Join(t.store.dir, name) 
 // index is kept if the lock is exclusive.
 func (t *tx) index() (*index.Index, error) {
 	if t.openIndex() {
-		return t.x, nil
+		return t.loadedIndex, nil
 	}
 
-	if t.exclusive && t.stamp.IsZero() {
+	if t.lockedExclusive && t.stamp.IsZero() {
 		t.stampDir()
 	}
 	x, err := t.scan()
@@ -68,19 +75,20 @@ func (t *tx) index() (*index.Index, error) {
 		return nil, err
 	}
 
-	t.x = x
+	t.loadedIndex = x
 	if !t.stamp.IsZero() {
-		t.distrust = false
+		t.indexFileStale = false
 	}
 	return x, nil
 }
 
-// openIndex reports whether t.x is usable. If it is not loaded yet, it loads the index on disk, provided that is valid.
+// openIndex reports whether t.loadedIndex is usable, and loads it from disk if necessary. It never builds an index.
+// The file is valid if it was saved in this boot, is not due for a rescan, and has the directory's mtime as its stamp.
 func (t *tx) openIndex() bool {
-	if t.x != nil {
+	if t.loadedIndex != nil {
 		return true
 	}
-	if t.distrust {
+	if t.indexFileStale {
 		return false
 	}
 
@@ -93,32 +101,32 @@ func (t *tx) openIndex() bool {
 		return false
 	}
 
-	t.x = x
-	if t.exclusive {
-		t.stamp = x.Stamp()
+	t.loadedIndex = x
+	if t.lockedExclusive {
+		t.stamp = x.Stamp() // from here on, this tx keeps the index file up to date
 	}
 	return true
 }
 
 // onDisk returns the index on disk, valid or not; nil if it cannot be read.
 func (t *tx) onDisk() *index.Index {
-	if t.file == nil {
+	if t.indexFile == nil {
 		flag := os.O_RDONLY
-		if t.exclusive {
+		if t.lockedExclusive {
 			flag = os.O_RDWR
 		}
 		f, err := t.sys().Open(t.store.indexPath(), flag, 0)
 		if err != nil {
 			return nil
 		}
-		t.file = f
+		t.indexFile = f
 	}
 
-	x, err := index.Open(t.file)
+	x, err := index.Open(t.indexFile)
 	if err != nil {
 		return nil
 	}
-	t.written = x.Stamp()
+	t.savedStamp = x.Stamp()
 	return x
 }
 
@@ -133,7 +141,7 @@ func (t *tx) stampDir() {
 
 	// Try nanoseconds first. A file system with coarser timestamps does not read the same time back.
 	for _, coarse := range []bool{false, true} {
-		stamp := newStamp(t.node.Now, t.written, coarse)
+		stamp := newStamp(t.node.Now, t.savedStamp, coarse)
 		if t.sys().Touch(t.store.dir, stamp) != nil {
 			return
 		}
@@ -148,16 +156,18 @@ func (t *tx) stampDir() {
 	}
 }
 
-// change makes one system call that changes the directory, and sets a new stamp for the index in
-// memory. The index on disk has an older stamp and is invalid until the end of the transaction,
-// also after a crash. A change by a writer that ignores the lock can be missed only between the
-// system calls before and after. If the call fails but changed the directory, the directory's
-// mtime shows the change.
+// change runs call, which creates, renames or removes a file in the lease directory. That moves the directory's mtime,
+// so change sets a new stamp afterwards. The index on disk has an older stamp, and is invalid until the end of the
+// transaction, also after a crash.
+//
+// Keep call short: a writer that ignores the lock goes unnoticed between the Stat and the Touch. If call fails after
+// changing the directory, the mtime shows the change.
 func (t *tx) change(call func() error) error {
-	if t.stamp.IsZero() {
+	if t.stamp.IsZero() { // this tx does not maintain the index file
 		return call()
 	}
 	if info, err := t.sys().Stat(t.store.dir); err != nil || !info.ModTime().Equal(t.stamp) {
+		// The directory may have changed in a way that the index does not show.
 		t.abandonIndex()
 		return call()
 	}
@@ -166,7 +176,7 @@ func (t *tx) change(call func() error) error {
 		return err
 	}
 
-	stamp := newStamp(t.node.Now, t.written, t.coarse())
+	stamp := newStamp(t.node.Now, t.savedStamp, t.coarse())
 	if t.sys().Touch(t.store.dir, stamp) != nil {
 		t.abandonIndex()
 		return nil
@@ -175,29 +185,30 @@ func (t *tx) change(call func() error) error {
 	return nil
 }
 
+// coarse reports whether stampDir had to fall back to whole seconds on this file system.
 func (t *tx) coarse() bool { return t.stamp.Nanosecond() == 0 }
 
 // abandonIndex stops maintaining the index on disk. The one in memory stays usable for the rest of this transaction.
 func (t *tx) abandonIndex() {
 	if !t.stamp.IsZero() {
-		t.stamp, t.distrust = time.Time{}, true
+		t.stamp, t.indexFileStale = time.Time{}, true
 	}
 }
 
 // dropIndex drops an incorrect index; the next one is built from all files.
 func (t *tx) dropIndex() {
 	t.abandonIndex()
-	t.x, t.distrust = nil, true
+	t.loadedIndex, t.indexFileStale = nil, true
 }
 
 // updateIndex applies a change of the directory to the index, if there is one. It drops the index on an error.
 func (t *tx) updateIndex(change func(x *index.Index) error) {
-	if t.x == nil {
+	if t.loadedIndex == nil {
 		return
 	}
 
 	expired := t.node.Now.Add(-t.node.Rest)
-	if t.x.Grow(expired) != nil || change(t.x) != nil {
+	if t.loadedIndex.Grow(expired) != nil || change(t.loadedIndex) != nil {
 		t.dropIndex()
 	}
 }
@@ -205,23 +216,23 @@ func (t *tx) updateIndex(change func(x *index.Index) error) {
 // end writes the changes of the index and closes it. Its errors do not fail the operation: without
 // an index the next operation reads every file.
 func (t *tx) end() {
-	if t.saveIndex() != nil || t.distrust {
+	if t.saveIndex() != nil || t.indexFileStale {
 		_ = t.sys().Remove(t.store.indexPath())
 	}
-	if t.file != nil {
-		_ = t.file.Close() // writes through it were checked
+	if t.indexFile != nil {
+		_ = t.indexFile.Close() // writes through it were checked
 	}
 }
 
 func (t *tx) saveIndex() error {
-	if t.x == nil || t.stamp.IsZero() {
+	if t.loadedIndex == nil || t.stamp.IsZero() {
 		return nil
 	}
-	if !t.x.InMemory() && t.x.Stamp().Equal(t.stamp) {
+	if !t.loadedIndex.InMemory() && t.loadedIndex.Stamp().Equal(t.stamp) {
 		return nil
 	}
 
-	image, err := t.x.Save(t.node.Boot, t.stamp)
+	image, err := t.loadedIndex.Save(t.node.Boot, t.stamp)
 	if err != nil || image == nil {
 		return err
 	}
@@ -236,7 +247,7 @@ func (t *tx) replaceIndex(image []byte) error {
 
 	path := t.store.indexPath() + ".new"
 	_ = t.sys().Remove(path) // a crash may have left it
-	if err := t.write(path, image, false); err != nil {
+	if err := t.write(path, image, notDurable); err != nil {
 		return err
 	}
 	if err := t.sys().Rename(path, t.store.indexPath()); err != nil {

@@ -34,7 +34,7 @@ func (t *tx) Reserve(addr netip.Addr, o ipam.Owner) (bool, error) {
 	case retryable(err) && !r.exists: // every other address would count as taken for the same reason
 		return false, fmt.Errorf("reserve %s: %w", addr, err)
 	case r.exists && !r.torn():
-		t.verifyAddr(addr, true)
+		t.verifyAddr(addr, true) // the index must have it as taken, too
 		return false, nil
 	}
 
@@ -61,7 +61,7 @@ func (t *tx) ensureIndex() {
 }
 
 func (t *tx) noteReserved(addr netip.Addr, o ipam.Owner) {
-	if t.store.late {
+	if t.store.lateSync {
 		t.reserved = append(t.reserved, ipam.Reservation{Address: addr, Owner: o})
 	}
 
@@ -78,7 +78,7 @@ func (t *tx) noteReserved(addr netip.Addr, o ipam.Owner) {
 // placeFile puts a complete file under a name, durably unless the store syncs late. It creates an absent name with
 // link(2), and returns false if another writer was faster. It replaces a torn file with rename(2).
 func (t *tx) placeFile(name string, content []byte, absent bool) (bool, error) {
-	prepared, err := t.prepare(content, !t.store.late)
+	prepared, err := t.prepare(content, !t.store.lateSync)
 	if err != nil {
 		return false, err
 	}
@@ -91,13 +91,13 @@ func (t *tx) placeFile(name string, content []byte, absent bool) (bool, error) {
 		}
 		return t.sys().Link(prepared, path)
 	})
-	if cannotLink(err) {
+	if cannotPlaceAtomically(err) {
 		err = t.change(func() error { return t.create(path, content, absent) })
 	}
 	if errors.Is(err, fs.ErrExist) {
 		return false, nil
 	}
-	if err != nil || t.store.late {
+	if err != nil || t.store.lateSync {
 		return err == nil, err
 	}
 
@@ -107,25 +107,27 @@ func (t *tx) placeFile(name string, content []byte, absent bool) (bool, error) {
 	return true, nil
 }
 
-// cannotLink reports whether an error means that a file cannot appear atomically: its directory is a
-// mount or a link to another file system than the scratch directory, or the file system does not
-// support hard links (link(2)).
-func cannotLink(err error) bool {
+// cannotPlaceAtomically reports whether link(2) or rename(2) failed because a prepared file cannot be moved into the
+// lease directory: that is on another mount than the scratch directory, or its file system lacks hard links.
+func cannotPlaceAtomically(err error) bool {
 	return errors.Is(err, syscall.EXDEV) || errors.Is(err, syscall.EPERM) || errors.Is(err, errors.ErrUnsupported)
 }
 
 // create creates a file under its own name, as the reference plugin does: a crash during the call
-// leaves a torn file.
+// leaves a torn file. Unless absent is set, it first removes the existing file.
 func (t *tx) create(path string, content []byte, absent bool) error {
 	if !absent {
 		if err := t.sys().Remove(path); err != nil {
 			return err
 		}
 	}
-	return t.write(path, content, !t.store.late)
+	return t.write(path, content, !t.store.lateSync)
 }
 
-// write creates a file that must not exist.
+// notDurable tells write and prepare to skip fsync(2).
+const notDurable = false
+
+// write creates a file that must not exist. If durable is set, it syncs the file, unless the store has NoSync.
 func (t *tx) write(path string, content []byte, durable bool) error {
 	f, err := t.sys().Open(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
@@ -215,24 +217,27 @@ func (t *tx) SetLast(set int, addr netip.Addr) error {
 	return nil
 }
 
+// setLast writes a last_reserved_ip file, which tells the next allocation where to continue the round robin. It
+// overwrites the file in place if possible, or else renames a new file over it, or as a last resort recreates it.
 func (t *tx) setLast(path string, content []byte) error {
 	if t.overwrite(path, content) {
 		return nil
 	}
 
-	t.openIndex()
-	prepared, err := t.prepare(content, false)
+	t.openIndex() // so that change keeps a valid index valid
+	prepared, err := t.prepare(content, notDurable)
 	if err != nil {
 		return err
 	}
 	err = t.change(func() error { return t.sys().Rename(prepared, path) })
-	if !cannotLink(err) {
+	if !cannotPlaceAtomically(err) {
 		return err
 	}
 
 	_, statErr := t.sys().Lstat(path)
 	return t.change(func() error {
-		return errors.Join(t.create(path, content, errors.Is(statErr, fs.ErrNotExist)), t.sys().Remove(prepared))
+		absent := errors.Is(statErr, fs.ErrNotExist)
+		return errors.Join(t.create(path, content, absent), t.sys().Remove(prepared))
 	})
 }
 

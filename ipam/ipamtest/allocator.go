@@ -131,12 +131,12 @@ func requestable() []ipam.RangeSet {
 // An allocatorTrial has the steps of the rules for an allocator.
 type allocatorTrial struct {
 	*trial
-	a ipam.Allocator
+	allocator ipam.Allocator
 }
 
 // attempt is an Allocate that may fail.
 func (t allocatorTrial) attempt(o ipam.Owner, requested ...string) ([]ipam.Lease, error) {
-	return t.a.Allocate(t.ctx, o, ipam.Options{Requested: addrs(requested...)})
+	return t.allocator.Allocate(t.ctx, o, ipam.Options{Requested: addrs(requested...)})
 }
 
 // lease is an Allocate that must succeed.
@@ -169,7 +169,7 @@ func (t allocatorTrial) fill() {
 }
 
 func (t allocatorTrial) leases(o ipam.Owner) []ipam.Lease {
-	leases, err := t.a.Leases(t.ctx, o)
+	leases, err := t.allocator.Leases(t.ctx, o)
 	t.note(err)
 	return leases
 }
@@ -179,7 +179,7 @@ func (t allocatorTrial) has(o ipam.Owner, want ...netip.Addr) {
 	t.note(same(fmt.Sprint("Leases of ", o), addressesOf(t.leases(o)), want))
 }
 
-func (t allocatorTrial) undo(leases []ipam.Lease)   { t.note(t.a.Undo(t.ctx, leases)) }
-func (t allocatorTrial) release(o ipam.Owner)       { t.note(t.a.Release(t.ctx, o)) }
-func (t allocatorTrial) retain(valid ...ipam.Owner) { t.note(t.a.Retain(t.ctx, valid)) }
-func (t allocatorTrial) ready()                     { t.note(t.a.Status(t.ctx)) }
+func (t allocatorTrial) undo(leases []ipam.Lease)   { t.note(t.allocator.Undo(t.ctx, leases)) }
+func (t allocatorTrial) release(o ipam.Owner)       { t.note(t.allocator.Release(t.ctx, o)) }
+func (t allocatorTrial) retain(valid ...ipam.Owner) { t.note(t.allocator.Retain(t.ctx, valid)) }
+func (t allocatorTrial) ready()                     { t.note(t.allocator.Status(t.ctx)) }

@@ -110,7 +110,7 @@ func checkAddCancelled(t allocatorTrial) {
 	done, cancel := context.WithCancel(t.ctx)
 	cancel()
 
-	leases, err := t.a.Allocate(done, owner("a"), ipam.Options{})
+	leases, err := t.allocator.Allocate(done, owner("a"), ipam.Options{})
 	t.expect(err == nil || len(leases) == 0, "got an error and leases: %v", leases)
 	t.has(owner("a"), addressesOf(leases)...)
 }
@@ -291,7 +291,7 @@ func checkStatusFree(t allocatorTrial) {
 
 func checkStatusExhausted(t allocatorTrial) {
 	t.fill()
-	t.note(failsWith("Status of an exhausted set", t.a.Status(t.ctx), ipam.ErrExhausted))
+	t.note(failsWith("Status of an exhausted set", t.allocator.Status(t.ctx), ipam.ErrExhausted))
 	t.release(owner("a"))
 	t.ready()
 }
@@ -300,7 +300,7 @@ func checkUsage(t allocatorTrial) {
 	t.allocate(owner("a"), "10.1.0.6")
 	t.allocate(owner("b"), "10.1.0.33")
 
-	u, err := t.a.Usage(t.ctx)
+	u, err := t.allocator.Usage(t.ctx)
 	t.note(err, expect(len(u.Sets) == 1, "Usage has %d sets, want 1", len(u.Sets)))
 	if t.failed() {
 		return
@@ -320,7 +320,7 @@ func checkUsage(t allocatorTrial) {
 
 func checkUsageReads(t allocatorTrial) {
 	held := t.allocate(owner("a"))
-	_, err := t.a.Usage(t.ctx)
+	_, err := t.allocator.Usage(t.ctx)
 	t.note(err)
 	t.ready()
 	t.has(owner("a"), held...)

@@ -98,6 +98,8 @@ func (w *walk) note(format string, args ...any) {
 	}
 }
 
+// step runs the nth random operation and compares the resulting state with the model. Sometimes it first lets a part
+// of the quarantine pass, or switches to other ranges.
 func (w *walk) step(n int) error {
 	if w.model.quarantine > 0 && w.rnd.IntN(3) == 0 {
 		d := time.Duration(w.rnd.Int64N(int64(w.model.quarantine / 4)))
@@ -136,6 +138,7 @@ func (w *walk) address() netip.Addr {
 	return netip.AddrFrom4([4]byte{10, 1, 0, byte(w.rnd.IntN(18))})
 }
 
+// act picks an operation at random and runs it. The thresholds are cumulative percentages.
 func (w *walk) act(o ipam.Owner) error {
 	switch n := w.rnd.IntN(100); {
 	case n < 50:
@@ -237,6 +240,7 @@ func (w *walk) status() error {
 	return err
 }
 
+// usage compares the pool's Usage with the model's.
 func (w *walk) usage() error {
 	w.note("usage")
 	u, err := w.pools[w.current].Usage(w.ctx)

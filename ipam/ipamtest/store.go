@@ -81,18 +81,18 @@ func storeRules() []storeRule {
 // A storeTrial has the steps of the rules for a store. Each takes the store's lock anew.
 type storeTrial struct {
 	*trial
-	s ipam.Store
+	store ipam.Store
 }
 
 // view runs steps in a View. As in update, the store gets their failures as the error of its function.
 func (t storeTrial) view(steps func(reader)) {
-	t.note(t.s.View(t.ctx, func(tx ipam.ReadTx) error {
+	t.note(t.store.View(t.ctx, func(tx ipam.ReadTx) error {
 		return try(t.ctx, func(inner *trial) { steps(reader{inner, tx}) })
 	}))
 }
 
 func (t storeTrial) update(steps func(writer)) {
-	t.note(t.s.Update(t.ctx, func(tx ipam.Tx) error {
+	t.note(t.store.Update(t.ctx, func(tx ipam.Tx) error {
 		return try(t.ctx, func(inner *trial) { steps(writer{reader{inner, tx}, tx}) })
 	}))
 }
@@ -139,11 +139,11 @@ func (t storeTrial) scatter() {
 type lockedCall func(ctx context.Context, in func()) error
 
 func (t storeTrial) updating(ctx context.Context, in func()) error {
-	return t.s.Update(ctx, func(ipam.Tx) error { in(); return nil })
+	return t.store.Update(ctx, func(ipam.Tx) error { in(); return nil })
 }
 
 func (t storeTrial) viewing(ctx context.Context, in func()) error {
-	return t.s.View(ctx, func(ipam.ReadTx) error { in(); return nil })
+	return t.store.View(ctx, func(ipam.ReadTx) error { in(); return nil })
 }
 
 // patience is the time limit for a call whose context has ended. Only a failing rule takes that long.

@@ -205,7 +205,7 @@ func checkNextInUpdate(t storeTrial) {
 
 func checkNoRollBack(t storeTrial) {
 	boom := errors.New("boom")
-	err := t.s.Update(t.ctx, func(tx ipam.Tx) error {
+	err := t.store.Update(t.ctx, func(tx ipam.Tx) error {
 		_, err := tx.Reserve(addr("10.1.0.5"), owner("a"))
 		return errors.Join(err, boom)
 	})
@@ -244,17 +244,17 @@ func checkViewWaits(t storeTrial) {
 
 func checkViewFails(t storeTrial) {
 	boom := errors.New("boom")
-	t.note(failsWith("View whose function fails", t.s.View(t.ctx, func(ipam.ReadTx) error { return boom }), boom))
+	t.note(failsWith("View whose function fails", t.store.View(t.ctx, func(ipam.ReadTx) error { return boom }), boom))
 }
 
 func checkRestReported(t storeTrial) {
-	t.expect(t.s.Rest() >= time.Hour,
-		"a store that is configured to keep times of release for 1h0m0s reports that it keeps them for %s", t.s.Rest())
+	t.expect(t.store.Rest() >= time.Hour,
+		"a store that is configured to keep times of release for 1h0m0s reports that it keeps them for %s", t.store.Rest())
 }
 
 // checkRestTrue gets a store that may, but need not, keep release times.
 func checkRestTrue(t storeTrial) {
-	rest := t.s.Rest()
+	rest := t.store.Rest()
 	t.expect(rest >= 0, "times of release are kept for %s, want 0s if they are not", rest)
 	if rest < time.Hour {
 		return

@@ -132,8 +132,8 @@ func checkRestOfNodes(a, b storeTrial) {
 // checkPoolsOfNodes uses the same container IDs on both nodes.
 func checkPoolsOfNodes(a, b storeTrial) {
 	t := a.trial
-	poolA, errA := ipam.NewPool(a.s, ipam.PoolOptions{Node: "a"}, set("10.1.0.0/24"))
-	poolB, errB := ipam.NewPool(b.s, ipam.PoolOptions{Node: "b"}, set("10.1.0.0/24"))
+	poolA, errA := ipam.NewPool(a.store, ipam.PoolOptions{Node: "a"}, set("10.1.0.0/24"))
+	poolB, errB := ipam.NewPool(b.store, ipam.PoolOptions{Node: "b"}, set("10.1.0.0/24"))
 	t.note(errA, errB)
 	if t.failed() {
 		return

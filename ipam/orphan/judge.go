@@ -90,11 +90,12 @@ func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict,
 	return verdicts, nil
 }
 
+// A scanResult has the signs of running containers that a scan of the host found, and what the scan could not see.
 type scanResult struct {
 	addresses map[netip.Addr]string // the namespace with each address
 	// the host-side interface of each attachment, from its alias; also keyed by container ID alone
-	marks  map[ipam.Owner]string
-	hidden string // a host interface whose peer was not found
+	hostLinks map[ipam.Owner]string
+	hidden    string // a host interface whose peer was not found
 
 	forbidden string // the path of a namespace that may be a container's, and that this process may not enter
 }
@@ -119,7 +120,7 @@ func (s scanResult) classify(attachments []Attachment, verdicts []Verdict) {
 
 // verdict judges one attachment. addressInUse says where an address of its container was found, if anywhere.
 func (s scanResult) verdict(a Attachment, addressInUse string) Verdict {
-	if link := s.marks[a.Owner]; link != "" {
+	if link := s.hostLinks[a.Owner]; link != "" {
 		return Verdict{InUse, "its interface " + link + " exists"}
 	}
 

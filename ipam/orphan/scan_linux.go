@@ -40,7 +40,7 @@ func scan(n Network) (scanResult, error) {
 	}
 	defer s.host.Close()
 
-	if s.own, err = procNetAddrs(self); err != nil {
+	if s.hostAddrs, err = procNetAddrs(self); err != nil {
 		return scanResult{}, err
 	}
 	if err := s.scanProcesses(); err != nil {
@@ -51,7 +51,7 @@ func scan(n Network) (scanResult, error) {
 		return scanResult{}, err
 	}
 
-	seen := scanResult{addresses: s.found, marks: map[ipam.Owner]string{}}
+	seen := scanResult{addresses: s.found, hostLinks: map[ipam.Owner]string{}}
 	paired := n.paired(own)
 	if !paired { // otherwise the host's pairs show the addresses of every container
 		seen.forbidden = s.forbidden
@@ -59,8 +59,8 @@ func scan(n Network) (scanResult, error) {
 
 	for _, l := range own {
 		if o, marked := netif.ParseOwner(l.Alias); marked && o.Network == n.Name {
-			seen.marks[ipam.Owner{ContainerID: o.ContainerID, IfName: o.IfName}] = l.Name
-			seen.marks[ipam.Owner{ContainerID: o.ContainerID}] = l.Name
+			seen.hostLinks[ipam.Owner{ContainerID: o.ContainerID, IfName: o.IfName}] = l.Name
+			seen.hostLinks[ipam.Owner{ContainerID: o.ContainerID}] = l.Name
 		}
 
 		if !l.Paired() || s.reached[l.Index] {
@@ -162,7 +162,7 @@ type search struct {
 	found      map[netip.Addr]string // the namespace with each address
 	host       *netif.Namespace
 	reached    map[int]bool // the host interfaces whose peer was found, by ifindex
-	own        []netip.Addr // addresses of the host
+	hostAddrs  []netip.Addr // addresses of the host
 	forbidden  string       // the path of a namespace that this process may not enter
 }
 
@@ -173,6 +173,7 @@ func (s *search) note(addr netip.Addr, place string) {
 	}
 }
 
+// scanProcesses finds network namespaces through the mounts, threads and open files of every process, and reads them.
 func (s *search) scanProcesses() error {
 	entries, err := os.ReadDir("/proc")
 	if err != nil {
@@ -203,7 +204,7 @@ func (s *search) scanProcesses() error {
 // interface stays unknown, see [scan].
 func (s *search) scanProcNet(process string) error {
 	addrs, err := procNetAddrs(process)
-	if err != nil || slices.Equal(addrs, s.own) {
+	if err != nil || slices.Equal(addrs, s.hostAddrs) {
 		return err
 	}
 

@@ -229,6 +229,7 @@ type setParser struct {
 	err   error
 }
 
+// add parses and appends one range set. path is its key in the configuration, such as "ipam.ranges[0]".
 func (p *setParser) add(path string, ranges []Range) {
 	if p.err != nil {
 		return

@@ -86,6 +86,7 @@ func (s server) plugin(typ string) cni.Plugin[Config] {
 	}
 }
 
+// openHostLocal is the [Open] function of cnikit-ipam. It returns a pool over the network's lease directory.
 func openHostLocal(r *cni.Request[Config], sets []ipam.RangeSet) (ipam.Allocator, error) {
 	store, err := r.Config.Store(r.Network)
 	if err != nil {
@@ -355,6 +356,7 @@ func Usage(ctx context.Context, configuration []byte) (sets []ipam.SetUsage, _ e
 	return sets, err
 }
 
+// eachPool visits the pool of each plugin whose IPAM is cnikit-ipam or host-local, and joins their errors.
 func eachPool(configuration []byte, visit func(*ipam.Pool) error) error {
 	list, err := document.ParseConflist(configuration)
 	if err != nil {

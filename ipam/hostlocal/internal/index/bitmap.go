@@ -25,8 +25,8 @@ const (
 
 // bitmap is the set of taken addresses.
 type bitmap struct {
-	table table   // of chunks
-	n     *uint64 // number of chunks, in the header
+	table      table   // of chunks
+	chunkCount *uint64 // number of chunks, in the header
 }
 
 func chunkKey(level int, base number) uint64 { return base.hash(uint64(level) + 1) }
@@ -36,7 +36,7 @@ func levelOf(chunk []byte) int { return int(chunk[25]) }
 // digit returns the bit for n in its chunk at a level.
 func digit(level int, n number) int { return int(n.lo >> (8 * level) & 0xff) }
 
-func (b bitmap) find(level int, n number) (place, []byte, error) {
+func (b bitmap) find(level int, n number) (slotPos, []byte, error) {
 	base := n.base(8 * (level + 1))
 	var found []byte
 	at, _, err := b.table.find(chunkKey(level, base), func(s []byte) bool {
@@ -112,7 +112,7 @@ func (b bitmap) add(level int, n number) ([]byte, error) {
 		return nil, err
 	}
 
-	*b.n++
+	*b.chunkCount++
 	base.put(chunk[8:])
 	chunk[25] = byte(level)
 	return chunk, nil
@@ -133,7 +133,7 @@ func (b bitmap) unset(level int, n number) error {
 	}
 	left := flip(chunk, digit(level, n))
 	if left == 0 {
-		*b.n--
+		*b.chunkCount--
 		if err := b.table.remove(at); err != nil {
 			return err
 		}
@@ -180,11 +180,12 @@ func (b bitmap) freeIn(level int, n number) (number, bool, error) {
 	return number{}, false, nil
 }
 
+// count returns the number of taken addresses from first to last, inclusive.
 func (b bitmap) count(first, last number) (n uint64, err error) {
 	// For a wide range, reading every page is cheaper than looking up each chunk.
 	if last.minus(first)/chunkBits > uint64(b.table.count) {
-		err = b.table.each(false, func(chunk []byte) {
-			if levelOf(chunk) == 0 && getNumber(chunk[8:]).four == first.four {
+		err = b.table.each(failOnBadPage, func(chunk []byte) {
+			if levelOf(chunk) == 0 && getNumber(chunk[8:]).is4 == first.is4 {
 				n += countIn(chunk, first, last)
 			}
 		})
@@ -226,7 +227,7 @@ func countIn(chunk []byte, first, last number) (n uint64) {
 // number is an address as an integer. Compare numbers within one family only.
 type number struct {
 	hi, lo uint64
-	four   bool // IPv4
+	is4    bool // IPv4
 }
 
 // numberSize is the length of an encoded number, in bytes.
@@ -235,21 +236,21 @@ const numberSize = 17
 func numberOf(addr netip.Addr) number {
 	if addr.Is4() {
 		b := addr.As4()
-		return number{lo: uint64(binary.BigEndian.Uint32(b[:])), four: true}
+		return number{lo: uint64(binary.BigEndian.Uint32(b[:])), is4: true}
 	}
 	b := addr.As16()
 	return number{hi: binary.BigEndian.Uint64(b[:]), lo: binary.BigEndian.Uint64(b[8:])}
 }
 
 func getNumber(b []byte) number {
-	return number{hi: binary.BigEndian.Uint64(b), lo: binary.BigEndian.Uint64(b[8:]), four: b[16] == 4}
+	return number{hi: binary.BigEndian.Uint64(b), lo: binary.BigEndian.Uint64(b[8:]), is4: b[16] == 4}
 }
 
 func (n number) put(b []byte) {
 	binary.BigEndian.PutUint64(b, n.hi)
 	binary.BigEndian.PutUint64(b[8:], n.lo)
 	b[16] = 6
-	if n.four {
+	if n.is4 {
 		b[16] = 4
 	}
 }
@@ -257,7 +258,7 @@ func (n number) put(b []byte) {
 func (n number) addr() netip.Addr {
 	var b [numberSize]byte
 	n.put(b[:])
-	if n.four {
+	if n.is4 {
 		return netip.AddrFrom4([4]byte(b[12:]))
 	}
 	return netip.AddrFrom16([16]byte(b[:]))
@@ -267,8 +268,8 @@ func (n number) addr() netip.Addr {
 func (n number) plus(d uint64) (sum number, ok bool) {
 	lo, carry := bits.Add64(n.lo, d, 0)
 	hi, carry := bits.Add64(n.hi, 0, carry)
-	if n.four {
-		return number{lo: lo, four: true}, carry == 0 && lo>>32 == 0
+	if n.is4 {
+		return number{lo: lo, is4: true}, carry == 0 && lo>>32 == 0
 	}
 	return number{hi: hi, lo: lo}, carry == 0
 }
@@ -285,11 +286,11 @@ func (n number) minus(m number) uint64 {
 }
 
 // base returns n with its lowest bits cleared.
-func (n number) base(width int) number { return number{n.hi, n.lo &^ (1<<width - 1), n.four} }
+func (n number) base(width int) number { return number{n.hi, n.lo &^ (1<<width - 1), n.is4} }
 
 // hash returns the key for n in the table that salt selects.
 func (n number) hash(salt uint64) uint64 {
-	if n.four {
+	if n.is4 {
 		salt += 1 << 32
 	}
 	return mix(mix(n.hi^salt<<16) ^ n.lo)

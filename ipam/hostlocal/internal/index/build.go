@@ -67,6 +67,7 @@ type past struct {
 	rests    map[netip.Addr]time.Time
 }
 
+// past salvages the leases and release times of an old index for [Build]. x may be nil or damaged.
 func (x *Index) past(node Node) past {
 	p := past{began: node.Began, leases: map[netip.Addr]entry{}, rests: map[netip.Addr]time.Time{}}
 	if x == nil {
@@ -74,7 +75,7 @@ func (x *Index) past(node Node) past {
 	}
 
 	p.thisBoot = x.OfBoot(node.Boot)
-	_ = x.entries.each(true, func(slot []byte) { // lenient never returns an error
+	_ = x.entries.each(skipBadPages, func(slot []byte) { // cannot fail in this mode
 		switch e := decodeEntry(slot); e.kind {
 		case kindRest:
 			p.rests[e.addr.addr()] = e.at

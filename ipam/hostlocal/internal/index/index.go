@@ -59,7 +59,7 @@ func (x *Index) layOut() {
 	h := &x.header
 	x.entries = table{pages: x.pages, first: 1, count: h.LeasePgs, size: entrySize}
 	chunks := table{pages: x.pages, first: 1 + h.LeasePgs, count: h.ChunkPgs, size: chunkSize}
-	x.taken = bitmap{table: chunks, n: &h.Chunks}
+	x.taken = bitmap{table: chunks, chunkCount: &h.Chunks}
 }
 
 // InMemory reports whether the index does not have a file yet.
@@ -126,7 +126,7 @@ func (x *Index) Release(addr netip.Addr, container string, at time.Time) error {
 	}
 
 	if container != "" {
-		at, _, ok, err := x.find(leaseKey(container), n, false)
+		at, _, ok, err := x.find(leaseKey(container), n, findLease)
 		if err == nil && !ok {
 			err = fmt.Errorf("%s is not noted as leased: %w", addr, errDamaged)
 		}
@@ -156,7 +156,7 @@ func (x *Index) Owned(container string) (addrs []netip.Addr, err error) {
 
 // Earlier returns the addresses that were leased in an earlier boot, ascending.
 func (x *Index) Earlier() (addrs []netip.Addr, err error) {
-	err = x.entries.each(false, func(slot []byte) {
+	err = x.entries.each(failOnBadPage, func(slot []byte) {
 		if e := decodeEntry(slot); e.kind == kindEarlier {
 			addrs = append(addrs, e.addr.addr())
 		}
@@ -175,7 +175,7 @@ func (x *Index) Count(first, last netip.Addr) (uint64, error) {
 
 // Taken returns the number of all taken addresses.
 func (x *Index) Taken() (uint64, error) {
-	four, err := x.taken.count(number{four: true}, number{lo: 1<<32 - 1, four: true})
+	four, err := x.taken.count(number{is4: true}, number{lo: 1<<32 - 1, is4: true})
 	if err != nil {
 		return 0, err
 	}
@@ -186,13 +186,15 @@ func (x *Index) Taken() (uint64, error) {
 // String lists the content without the rests, for comparison in tests.
 func (x *Index) String() string {
 	var lines []string
-	err := x.entries.each(false, func(slot []byte) {
+	err := x.entries.each(failOnBadPage, func(slot []byte) {
 		if e := decodeEntry(slot); e.kind != kindRest {
 			lines = append(lines, fmt.Sprintf("lease %s %x", e.addr.addr(), e.key))
 		}
 	})
 	if err == nil {
-		err = x.taken.table.each(false, func(chunk []byte) { lines = append(lines, fmt.Sprintf("chunk %x", chunk)) })
+		err = x.taken.table.each(failOnBadPage, func(chunk []byte) {
+			lines = append(lines, fmt.Sprintf("chunk %x", chunk))
+		})
 	}
 	if err != nil {
 		return err.Error()
@@ -217,9 +219,10 @@ func (x *Index) Grow(expired time.Time) error {
 	return x.rebuild(expired)
 }
 
+// rebuild rehashes x into new tables in memory, sized for its content. It drops the release times before expired.
 func (x *Index) rebuild(expired time.Time) error {
 	var entries []entry
-	if err := x.entries.each(false, func(slot []byte) {
+	if err := x.entries.each(failOnBadPage, func(slot []byte) {
 		if e := decodeEntry(slot); e.kind != kindRest || !e.at.Before(expired) {
 			entries = append(entries, e)
 		}
@@ -237,7 +240,7 @@ func (x *Index) rebuild(expired time.Time) error {
 	}
 
 	var failed error
-	err := x.taken.table.each(false, func(chunk []byte) {
+	err := x.taken.table.each(failOnBadPage, func(chunk []byte) {
 		slot, err := grown.taken.table.insert(keyOf(chunk))
 		if err != nil {
 			failed = err
@@ -255,7 +258,7 @@ func (x *Index) rebuild(expired time.Time) error {
 	return err
 }
 
-// An entry is a lease or a rest, which is the release time of a free address. Its byte offsets are:
+// entrySize is the length of an encoded entry. Its byte offsets are:
 //
 //	0   key
 //	8   address
@@ -269,6 +272,7 @@ const (
 	kindRest    = 3
 )
 
+// An entry is a lease or a rest, which is the release time of a free address.
 type entry struct {
 	key  uint64
 	addr number
@@ -306,13 +310,16 @@ func (x *Index) add(e entry) error {
 	return nil
 }
 
-func (x *Index) drop(at place) error {
+func (x *Index) drop(at slotPos) error {
 	x.header.Entries--
 	return x.entries.remove(at)
 }
 
+// These are the values of find's rest argument.
+const findLease, findRest = false, true
+
 // find returns the entry with this key and address: a release time if rest is set, otherwise a lease.
-func (x *Index) find(key uint64, n number, rest bool) (at place, e entry, ok bool, err error) {
+func (x *Index) find(key uint64, n number, rest bool) (at slotPos, e entry, ok bool, err error) {
 	at, ok, err = x.entries.find(key, func(slot []byte) bool {
 		e = decodeEntry(slot)
 		return e.addr == n && (e.kind == kindRest) == rest
@@ -330,7 +337,7 @@ func restKey(n number) uint64 { return n.base(restGroup).hash(0) }
 // returns the previous time.
 func (x *Index) Rest(addr netip.Addr, at time.Time) (before time.Time, err error) {
 	n := numberOf(addr)
-	where, e, ok, err := x.find(restKey(n), n, true)
+	where, e, ok, err := x.find(restKey(n), n, findRest)
 	if err != nil {
 		return time.Time{}, err
 	}
@@ -398,9 +405,9 @@ func (x *Index) NextFree(first, last netip.Addr, rested, now time.Time) (netip.A
 // release time. It reads every entry.
 func (x *Index) Resting(first, last netip.Addr, rested, now time.Time) (n uint64, oldest time.Time, err error) {
 	from, to := numberOf(first), numberOf(last)
-	err = x.entries.each(false, func(slot []byte) {
+	err = x.entries.each(failOnBadPage, func(slot []byte) {
 		e := decodeEntry(slot)
-		inRange := e.addr.four == from.four && !e.addr.less(from) && !to.less(e.addr)
+		inRange := e.addr.is4 == from.is4 && !e.addr.less(from) && !to.less(e.addr)
 		if e.kind != kindRest || !inRange || !e.inQuarantine(rested, now) {
 			return
 		}

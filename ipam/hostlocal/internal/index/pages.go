@@ -133,6 +133,7 @@ func newPages(file File) *pages {
 	return &pages{file: file, loaded: map[uint32]*page{}, changed: map[uint32]bool{}}
 }
 
+// get returns a page, which it reads and verifies on first use. Without a file, pages start empty.
 func (ps *pages) get(number uint32) (*page, error) {
 	if p := ps.loaded[number]; p != nil {
 		return p, nil

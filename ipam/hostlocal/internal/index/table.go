@@ -48,36 +48,36 @@ func (t table) slot(p *page, i int) []byte {
 
 func keyOf(slot []byte) uint64 { return binary.LittleEndian.Uint64(slot) }
 
-// find calls match with each slot of a key until match returns true, and returns the place of
+// find calls match with each slot of a key until match returns true, and returns the position of
 // that slot. match must not change the slot.
-func (t table) find(key uint64, match func(slot []byte) bool) (at place, ok bool, err error) {
+func (t table) find(key uint64, match func(slot []byte) bool) (at slotPos, ok bool, err error) {
 	for step := range t.count {
 		p, err := t.pages.get(t.pageNumber(key, step))
 		if err != nil {
-			return place{}, false, err
+			return slotPos{}, false, err
 		}
 
 		for i := range slots(t.size) {
 			if s := t.slot(p, i); keyOf(s) == key && match(s) {
-				return place{key: key, step: step, slot: i}, true, nil
+				return slotPos{key: key, step: step, slot: i}, true, nil
 			}
 		}
 		if overflowCount(p) == 0 {
 			break
 		}
 	}
-	return place{}, false, nil
+	return slotPos{}, false, nil
 }
 
-// place is the position of a slot, with its distance in pages from its home.
-type place struct {
+// slotPos is the position of a slot. step is its distance in pages from its home page.
+type slotPos struct {
 	key  uint64
 	step uint32
 	slot int
 }
 
-// edit returns the slot at a place for changes. The key must not be changed.
-func (t table) edit(at place) ([]byte, error) {
+// edit returns a slot for changes. The key must not be changed.
+func (t table) edit(at slotPos) ([]byte, error) {
 	p, err := t.pages.edit(t.pageNumber(at.key, at.step))
 	if err != nil {
 		return nil, err
@@ -105,8 +105,8 @@ func (t table) insert(key uint64) ([]byte, error) {
 	return nil, fmt.Errorf("no free slot: %w", errDamaged)
 }
 
-// remove empties the slot at a place.
-func (t table) remove(at place) error {
+// remove empties a slot, and lowers the overflow counts that its insertion raised.
+func (t table) remove(at slotPos) error {
 	s, err := t.edit(at)
 	if err != nil {
 		return err
@@ -125,6 +125,9 @@ func (t table) remove(at place) error {
 	}
 	return nil
 }
+
+// These are the values of each's lenient argument.
+const failOnBadPage, skipBadPages = false, true
 
 // each calls visit with every slot. visit must not change the slot. An unreadable page ends the
 // iteration, or is skipped if lenient is set.
