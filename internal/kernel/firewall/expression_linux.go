@@ -81,7 +81,7 @@ func (e *evaluation) run(x *expression) {
 	case "range":
 		from := e.compare(x.attrs[unix.NFTA_RANGE_SREG], unix.NFT_CMP_GTE, x.attrs[unix.NFTA_RANGE_FROM_DATA])
 		to := e.compare(x.attrs[unix.NFTA_RANGE_SREG], unix.NFT_CMP_LTE, x.attrs[unix.NFTA_RANGE_TO_DATA])
-		e.require(both(from, to).unless(x.number(unix.NFTA_RANGE_OP) == unix.NFT_RANGE_NEQ))
+		e.require(both(from, to).negateIf(x.number(unix.NFTA_RANGE_OP) == unix.NFT_RANGE_NEQ))
 	case "lookup":
 		e.lookup(x)
 	case "match":
@@ -210,7 +210,7 @@ func (e *evaluation) lookup(x *expression) {
 		value, found = e.sets.element(set, bytes.Clone(key))
 	}
 
-	e.require(found.unless(x.number(unix.NFTA_LOOKUP_FLAGS)&unix.NFT_LOOKUP_F_INV != 0))
+	e.require(found.negateIf(x.number(unix.NFTA_LOOKUP_FLAGS)&unix.NFT_LOOKUP_F_INV != 0))
 	if result := x.attrs[unix.NFTA_LOOKUP_DREG]; result != nil {
 		e.store(result, value)
 	}
@@ -238,7 +238,7 @@ func (s *step) setVerdict(nested nlmsg.Attrs) {
 		s.verdict = back
 	case unix.NFT_JUMP, unix.NFT_GOTO:
 		s.verdict, s.chain = jump, chain
-		s.last = code == unix.NFT_GOTO
+		s.isGoto = code == unix.NFT_GOTO
 	case nft.VerdictAccept:
 		s.verdict = accept
 	default:

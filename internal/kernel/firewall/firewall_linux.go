@@ -39,11 +39,12 @@ type Firewall struct {
 	Skip   string // tables with this name prefix are ignored; "" ignores none
 	Except string // a table that is read although it matches Skip
 
-	mu     sync.Mutex
-	hooked []chainName // the base chains
-	listed listing
+	mu         sync.Mutex
+	baseChains []chainName // the base chains
+	listed     listing
 }
 
+// A chainName identifies an nftables chain. Without a name, it identifies the table.
 type chainName struct {
 	family      byte
 	table, name string
@@ -57,8 +58,8 @@ func (c chainName) String() string {
 type listing struct {
 	generation uint32
 	tables     string    // see [reader.tables]
-	stale      time.Time // from then on, any change causes a new dump
-	early      int       // dumps in a row that came before their predecessor was stale
+	staleAt    time.Time // from then on, any change causes a new dump
+	earlyDumps int       // dumps in a row that came before their predecessor was stale
 }
 
 // A reader has the sockets for one reading of the ruleset.
@@ -101,6 +102,8 @@ func (f *Firewall) Evaluate(cache *Cache, packets []Packet) ([]Result, error) {
 	return results, nil
 }
 
+// evaluate combines the results of iptables-legacy, which it reads every time, with those of nftables, which may be
+// cached. It sets cache.Rest in proportion to the work that this took.
 func (f *Firewall) evaluate(cache *Cache, packets []Packet) ([]Result, error) {
 	work := 0
 	defer func() { cache.Rest = time.Duration(work) * restPerObject }()
@@ -153,10 +156,10 @@ func (f *Result) add(o Result) {
 }
 
 // simulate runs the packets through the base chains, and adds its cost to work.
-func simulate(bases []base, packets []Packet, work *int) ([]Result, error) {
+func simulate(bases []baseChain, packets []Packet, work *int) ([]Result, error) {
 	// Only nftables can match on an interface index.
 	indexOf := func(string) uint32 { return 0 }
-	if slices.ContainsFunc(bases, func(b base) bool { return !b.legacy }) {
+	if slices.ContainsFunc(bases, func(b baseChain) bool { return !b.legacy }) {
 		indexOf = linkIndex
 	}
 
@@ -191,7 +194,7 @@ func linkIndex(name string) uint32 {
 }
 
 // bases returns the base chains of nftables that are in force.
-func (f *Firewall) bases(s *reader) (bases []base, err error) {
+func (f *Firewall) bases(s *reader) (bases []baseChain, err error) {
 	hooked, err := f.listBaseChains(s)
 	if err != nil {
 		return nil, err
@@ -217,7 +220,7 @@ func (f *Firewall) listBaseChains(s *reader) (hooked []chainName, err error) {
 	defer f.mu.Unlock()
 
 	if f.listed.generation == s.generation {
-		return f.hooked, nil
+		return f.baseChains, nil
 	}
 
 	active, summary, err := s.tables(f.Skip, f.Except)
@@ -226,11 +229,11 @@ func (f *Firewall) listBaseChains(s *reader) (hooked []chainName, err error) {
 	}
 
 	early := 0
-	if time.Now().Before(f.listed.stale) {
-		early = f.listed.early + 1
+	if time.Now().Before(f.listed.staleAt) {
+		early = f.listed.earlyDumps + 1
 		if summary == f.listed.tables || early > maxEarlyDumps {
-			s.expires = f.listed.stale
-			return f.hooked, nil
+			s.expires = f.listed.staleAt
+			return f.baseChains, nil
 		}
 	}
 
@@ -244,7 +247,7 @@ func (f *Firewall) listBaseChains(s *reader) (hooked []chainName, err error) {
 			}
 		})
 		if errors.Is(err, nlmsg.ErrChanged) { // the dump may have skipped chains
-			hooked = append(hooked, f.hooked...)
+			hooked = append(hooked, f.baseChains...)
 		} else if err != nil {
 			return nil, err
 		}
@@ -255,12 +258,12 @@ func (f *Firewall) listBaseChains(s *reader) (hooked []chainName, err error) {
 	})
 	slices.SortFunc(hooked, func(a, b chainName) int { return cmp.Compare(a.String(), b.String()) })
 
-	f.hooked = slices.Compact(hooked)
-	f.listed = listing{generation: s.generation, tables: summary, early: early}
+	f.baseChains = slices.Compact(hooked)
+	f.listed = listing{generation: s.generation, tables: summary, earlyDumps: early}
 	if count > largeTable {
-		f.listed.stale = time.Now().Add(time.Duration(count) * restPerObject)
+		f.listed.staleAt = time.Now().Add(time.Duration(count) * restPerObject)
 	}
-	return f.hooked, nil
+	return f.baseChains, nil
 }
 
 // maxEarlyDumps limits the dumps that changes to small tables cause before the listing is stale. Reloading a firewall
@@ -290,14 +293,14 @@ func (s *reader) tables(skip, except string) (active map[chainName]bool, summary
 }
 
 // base reads a chain by its name. ok is false if it is missing, or not a base chain.
-func (s *reader) base(c chainName) (b base, ok bool, err error) {
+func (s *reader) base(c chainName) (b baseChain, ok bool, err error) {
 	header, _, err := s.conn.Beside(c.family, c.table).Chain(c.name)
 	if header.Hook == (nft.Hook{}) {
-		return base{}, false, err
+		return baseChain{}, false, err
 	}
 
 	sets := &tableSets{reader: s, table: c, sizes: map[string]int{}}
-	return base{
+	return baseChain{
 		family: c.family, title: c.String(), table: c.table, start: c.name,
 		hook: header.Hook.At, nat: header.Hook.Type == "nat", drops: header.Drops,
 		rules: func(chain string, yield func(rule) bool) error {

@@ -36,11 +36,11 @@ func (p *probe) matchExtension(name []byte, revision uint32, info []byte) match 
 	case is("state", 4):
 		return matches(binary.NativeEndian.Uint32(info)&p.state() != 0)
 	case is("udp", 9):
-		return p.matchPorts(info, info[8])
+		return p.matchPorts(info, info[8]) // invflags
 	case is("tcp", 12) && info[8] == 0: // without --tcp-option
 		inverted := info[11]
 		flags := matches(p.tcpFlags()&info[9] == info[10]) // --tcp-flags
-		return both(p.matchPorts(info, inverted), flags.unless(inverted&4 != 0))
+		return both(p.matchPorts(info, inverted), flags.negateIf(inverted&4 != 0))
 	case is("multiport", 48) && revision == 1:
 		return p.matchMultiport(info)
 	case is("addrtype", 8) && revision == 1 && binary.NativeEndian.Uint32(info[4:]) <= 3: // not limited to an interface
@@ -48,11 +48,12 @@ func (p *probe) matchExtension(name []byte, revision uint32, info []byte) match 
 	case is("iprange", 65):
 		return both(p.matchIPRange(source, info), p.matchIPRange(destination, info))
 	case is("pkttype", 8):
-		return matches(binary.NativeEndian.Uint32(info) == unix.PACKET_HOST).unless(binary.NativeEndian.Uint32(info[4:]) != 0)
+		inverted := binary.NativeEndian.Uint32(info[4:]) != 0
+		return matches(binary.NativeEndian.Uint32(info) == unix.PACKET_HOST).negateIf(inverted)
 	case is("physdev", 66) && info[65] == 4: // only --physdev-is-bridged
-		return matches(p.Bridged).unless(info[64]&4 != 0)
+		return matches(p.Bridged).negateIf(info[64]&4 != 0)
 	case is("mark", 9) && !p.marked, is("connmark", 9) && !p.marked && !p.Reply: // mark, mask, invert
-		return matches(binary.NativeEndian.Uint32(info) == 0).unless(info[8] != 0)
+		return matches(binary.NativeEndian.Uint32(info) == 0).negateIf(info[8] != 0)
 	}
 	return perhaps
 }
@@ -69,30 +70,32 @@ func between(port, first, last uint16) match {
 func (p *probe) matchPorts(info []byte, inverted byte) match {
 	from := between(p.SrcPort, readUint16(info), readUint16(info[2:]))
 	to := between(p.DstPort, readUint16(info[4:]), readUint16(info[6:]))
-	return both(from.unless(inverted&1 != 0), to.unless(inverted&2 != 0))
+	return both(from.negateIf(inverted&1 != 0), to.negateIf(inverted&2 != 0))
 }
 
-// matchMultiport evaluates a struct xt_multiport_v1.
+// matchMultiport evaluates "-m multiport", which matches if the packet's port is in a list of ports and ranges.
 func (p *probe) matchMultiport(info []byte) match {
-	const ports, isRange, invert = 2, 32, 47 // offsets
+	// These are offsets in info, a struct xt_multiport_v1.
+	const direction, count, ports, isRange, invert = 0, 1, 2, 32, 47
 	const maxPorts = 15
 
 	found := never
-	for i := 0; i < min(int(info[1]), maxPorts); i++ {
+	for i := 0; i < min(int(info[count]), maxPorts); i++ {
 		first := readUint16(info[ports+2*i:])
 		if info[isRange+i] != 0 {
-			i++
+			i++ // the next entry is the end of the range
 		}
 		last := readUint16(info[ports+2*i:])
 
-		if info[0] != byte(destination) {
+		// The direction is source (--sports), destination (--dports) or either (--ports). For matches, max is OR.
+		if info[direction] != byte(destination) {
 			found = max(found, between(p.SrcPort, first, last))
 		}
-		if info[0] != byte(source) {
+		if info[direction] != byte(source) {
 			found = max(found, between(p.DstPort, first, last))
 		}
 	}
-	return found.unless(info[invert] != 0)
+	return found.negateIf(info[invert] != 0)
 }
 
 // matchAddrType evaluates a struct xt_addrtype_info_v1.
@@ -101,7 +104,7 @@ func (p *probe) matchAddrType(info []byte) match {
 	inverted := binary.NativeEndian.Uint32(info[4:])
 	for _, e := range []end{source, destination} {
 		if types := readUint16(info[2*e:]); types != 0 {
-			m = both(m, matches(types&(1<<p.addressType(e)) != 0).unless(inverted&(1<<e) != 0))
+			m = both(m, matches(types&(1<<p.addressType(e)) != 0).negateIf(inverted&(1<<e) != 0))
 		}
 	}
 	return m
@@ -109,8 +112,8 @@ func (p *probe) matchAddrType(info []byte) match {
 
 // matchIPRange evaluates the source or destination range of a struct xt_iprange_mtinfo.
 func (p *probe) matchIPRange(e end, info []byte) match {
-	flags := info[64] >> e
-	if flags&1 == 0 {
+	flags := info[64] >> e // each destination flag is one bit above its source flag
+	if flags&1 == 0 {      // the rule has no range for this address
 		return always
 	}
 
@@ -120,7 +123,7 @@ func (p *probe) matchIPRange(e end, info []byte) match {
 	}
 
 	first, last := info[32*e:][:len(addr)], info[32*e+16:][:len(addr)]
-	return matches(bytes.Compare(first, addr) <= 0 && bytes.Compare(addr, last) <= 0).unless(flags&0x10 != 0)
+	return matches(bytes.Compare(first, addr) <= 0 && bytes.Compare(addr, last) <= 0).negateIf(flags&0x10 != 0)
 }
 
 // conntrackFlags is the offset of the flags in a struct xt_conntrack_mtinfo2, after addresses, times and ports.
@@ -151,5 +154,5 @@ func (p *probe) matchConntrack(info []byte) match {
 	hasDNAT := p.DNAT && states&dnat != 0
 	hasSNAT := p.SNAT && p.Reply && states&snat != 0
 	has := states&state != 0 || hasDNAT || hasSNAT
-	return both(m, matches(has).unless(inverted&byState != 0))
+	return both(m, matches(has).negateIf(inverted&byState != 0))
 }

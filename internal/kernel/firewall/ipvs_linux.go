@@ -40,6 +40,7 @@ func HasVirtualService(at netip.AddrPort) (bool, error) {
 	return false, fmt.Errorf("look up IPVS service %v: %w", at, err)
 }
 
+// getService asks IPVS for the UDP service at an address, and returns nil if it exists.
 func getService(at netip.AddrPort) error {
 	s := nlmsg.NewSocket()
 	defer s.Close()

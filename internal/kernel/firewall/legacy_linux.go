@@ -51,7 +51,7 @@ const maxLegacyBytes = 8 << 20
 
 // legacyBases returns the built-in chains in the namespace of the calling thread. It reads the rules of a table when
 // they are first needed, and keeps only one table. Without CAP_NET_RAW it returns an error.
-func legacyBases(work *int) (bases []base, err error) {
+func legacyBases(work *int) (bases []baseChain, err error) {
 	loaded := &legacyRules{work: work}
 	for _, l := range legacyFamilies() {
 		names, _ := os.ReadFile("/proc/thread-self/net/" + l.names) // missing on a kernel without iptables-legacy
@@ -68,9 +68,9 @@ func legacyBases(work *int) (bases []base, err error) {
 }
 
 // bases returns the built-in chains of a table, given its struct ipt_getinfo.
-func (l legacy) bases(table string, info []byte, loaded *legacyRules) (bases []base) {
+func (l legacy) bases(table string, info []byte, loaded *legacyRules) (bases []baseChain) {
 	field := func(at int) int { return int(binary.NativeEndian.Uint32(info[at:])) }
-	hooks, size := field(32), field(80)
+	hooks, size := field(32), field(80) // valid_hooks is a bit mask; size is in bytes
 
 	for hook, name := range []string{"PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"} {
 		if hooks&(1<<hook) == 0 || size > maxLegacyBytes {
@@ -82,7 +82,7 @@ func (l legacy) bases(table string, info []byte, loaded *legacyRules) (bases []b
 			title += " -t " + table
 		}
 
-		bases = append(bases, base{
+		bases = append(bases, baseChain{
 			family: byte(l.family), hook: hook, nat: table == "nat", legacy: true, title: title,
 			rules: func(chain string, yield func(rule) bool) error {
 				entries, err := loaded.load(l, table, size)
@@ -128,6 +128,7 @@ func (r *legacyRules) load(l legacy, table string, size int) ([]byte, error) {
 	return r.buffer[header:], nil
 }
 
+// get calls getsockopt(2) with the request in buf, which the kernel overwrites with its answer.
 func (l legacy) get(option int, buf []byte) error {
 	fd, err := unix.Socket(l.family, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.IPPROTO_RAW)
 	if err != nil {
@@ -162,7 +163,7 @@ func (l legacy) eachRule(entries []byte, name string, first, policy int, yield f
 		at += size
 
 		more := yield(func(p *probe) step {
-			s := step{match: l.match(entry, p), last: entry[l.invert-1]&l.goTo != 0}
+			s := step{match: l.match(entry, p), isGoto: entry[l.invert-1]&l.goTo != 0}
 			if s.match != never {
 				s.match = both(s.match, p.matchExtensions(entry[l.matches:target]))
 				l.target(&s, entry[target:size], at)
@@ -221,11 +222,11 @@ func (l legacy) match(entry []byte, p *probe) match {
 	protocol := readUint16(entry[l.proto:])
 	in, out := p.links()
 	m := min(
-		masked(p.address(source), 0, 2*l.addr, l.addr).unless(inverted&0x08 != 0),
-		masked(p.address(destination), l.addr, 3*l.addr, l.addr).unless(inverted&0x10 != 0),
-		masked(in.name, links, links+32, unix.IFNAMSIZ).unless(inverted&0x01 != 0),
-		masked(out.name, links+16, links+48, unix.IFNAMSIZ).unless(inverted&0x02 != 0),
-		matches(protocol == 0 || protocol == uint16(p.protocol())).unless(inverted&0x40 != 0),
+		masked(p.address(source), 0, 2*l.addr, l.addr).negateIf(inverted&0x08 != 0),
+		masked(p.address(destination), l.addr, 3*l.addr, l.addr).negateIf(inverted&0x10 != 0),
+		masked(in.name, links, links+32, unix.IFNAMSIZ).negateIf(inverted&0x01 != 0),
+		masked(out.name, links+16, links+48, unix.IFNAMSIZ).negateIf(inverted&0x02 != 0),
+		matches(protocol == 0 || protocol == uint16(p.protocol())).negateIf(inverted&0x40 != 0),
 	)
 
 	if l.family == unix.AF_INET && entry[l.invert-1]&1 != 0 { // --fragment

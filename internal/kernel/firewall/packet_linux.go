@@ -47,6 +47,7 @@ func newLink(name string, index uint32) link {
 	return link{name: nft.LinkName(name), index: native(index)}
 }
 
+// newProbe builds the headers that rules will read for a packet. indexOf returns an interface's ifindex.
 func newProbe(p Packet, indexOf func(link string) uint32) *probe {
 	b := &probe{Packet: p, in: newLink(p.In, indexOf(p.In)), out: newLink(p.Out, indexOf(p.Out))}
 

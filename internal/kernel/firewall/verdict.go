@@ -76,8 +76,8 @@ type Block struct {
 	Peer      netip.Addr // the first of [Packet].Peers whose packet is dropped
 }
 
-// match is the result of comparing a rule with a packet. It is "perhaps" for conditions
-// that cannot be decoded.
+// match is the result of comparing a rule with a packet, in three-valued logic: it is "perhaps" for conditions that
+// cannot be decoded. The values are ordered so that min is AND and max is OR.
 type match int
 
 const (
@@ -96,8 +96,8 @@ func matches(ok bool) match {
 	return never
 }
 
-// unless swaps always and never if inverted is true.
-func (m match) unless(inverted bool) match {
+// negateIf applies a rule's "!": it swaps always and never if inverted is true.
+func (m match) negateIf(inverted bool) match {
 	if inverted {
 		return always - m
 	}
@@ -121,7 +121,7 @@ type step struct {
 	match   match
 	verdict verdict
 	chain   string   // to jump to
-	last    bool     // the jump is a goto, which does not return to this chain
+	isGoto  bool     // the jump does not return to this chain
 	marks   bool     // the rule sets a mark of the packet or its connection
 	peers   *big.Int // a bit for each peer that the step applies to; nil: all
 }
@@ -134,7 +134,7 @@ func (s step) hasNoEffect() bool { return s.match == never || (s.verdict == next
 
 // final reports whether packets cannot reach the next rule.
 func (s step) final() bool {
-	return s.match == always && s.peers == nil && s.verdict != next && (s.verdict != jump || s.last)
+	return s.match == always && s.peers == nil && s.verdict != next && (s.verdict != jump || s.isGoto)
 }
 
 // A walk follows the packet of one peer through chains.
@@ -172,7 +172,7 @@ func (w *walk) through(chain string) (possible verdict) {
 		}
 		if v == jump {
 			v = w.through(s.chain)
-			if v&back != 0 && !s.last {
+			if v&back != 0 && !s.isGoto {
 				v &^= back
 				goesOn = true
 			}

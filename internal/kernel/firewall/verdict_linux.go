@@ -21,14 +21,14 @@ const (
 // A rule returns its effect on a packet.
 type rule func(*probe) step
 
-// A base is a base chain of nftables, or a built-in chain of iptables-legacy.
-type base struct {
+// A baseChain is a chain with a netfilter hook: an nftables base chain, or a built-in chain of iptables-legacy.
+type baseChain struct {
 	family byte
 	hook   int
 	nat    bool
 	drops  bool // by its policy
 	legacy bool
-	title  string
+	title  string // describes the chain in messages
 	table  string // of nftables
 	start  string // the name to pass to rules for the base chain itself
 
@@ -38,7 +38,7 @@ type base struct {
 }
 
 // sees reports whether a packet traverses the chain.
-func (b base) sees(p *probe) bool {
+func (b baseChain) sees(p *probe) bool {
 	hooks := [...][]int{
 		Forwarded: {nft.Prerouting, nft.Forward, nft.Postrouting},
 		Input:     {nft.Prerouting, nft.Input},
@@ -53,14 +53,14 @@ func (b base) sees(p *probe) bool {
 // A simulation evaluates chains for packets. It reads each chain once for all packets, and keeps only the rules
 // that may match.
 type simulation struct {
-	chains, steps, trials int // so far
-	rules                 int
+	chains, steps, trials int // counted against maxChains, maxSteps and maxTrials
+	rules                 int // read so far
 	err                   error
 }
 
 // run returns the results of packets. Marks are 0 at first; a packet that may get a mark is evaluated again with
 // an unknown one.
-func (t *simulation) run(bases []base, probes []*probe) []Result {
+func (t *simulation) run(bases []baseChain, probes []*probe) []Result {
 	t.runPass(bases, probes)
 	t.runPass(bases, slices.DeleteFunc(slices.Clone(probes), func(p *probe) bool { return !p.getsMark }))
 
@@ -72,7 +72,7 @@ func (t *simulation) run(bases []base, probes []*probe) []Result {
 }
 
 // runPass resets the results of the probes, and evaluates all base chains for them.
-func (t *simulation) runPass(bases []base, probes []*probe) {
+func (t *simulation) runPass(bases []baseChain, probes []*probe) {
 	for _, p := range probes {
 		p.result = Result{risks: make([]int, max(1, len(p.Peers)))}
 		p.marked = p.getsMark
@@ -93,7 +93,7 @@ func (t *simulation) runPass(bases []base, probes []*probe) {
 }
 
 // evaluate adds the effect of the chain to the result of a packet.
-func (b base) evaluate(p *probe, steps func(chain string) []step) {
+func (b baseChain) evaluate(p *probe, steps func(chain string) []step) {
 	var w walk
 	var possible verdict
 	blocked := false
@@ -129,7 +129,7 @@ func (b base) evaluate(p *probe, steps func(chain string) []step) {
 }
 
 // block describes how the chain drops a peer's packet: by its policy if policy is true, otherwise by a rule.
-func (b base) block(p *probe, peer int, policy bool) Block {
+func (b baseChain) block(p *probe, peer int, policy bool) Block {
 	found := Block{By: b.title, Legacy: b.legacy, Amendable: policy && !b.legacy && b.hook == nft.Forward}
 	if len(p.Peers) > 0 {
 		found.Peer = p.Peers[peer]
@@ -147,7 +147,7 @@ func (b base) block(p *probe, peer int, policy bool) Block {
 }
 
 // readChain returns the steps of a chain for each packet.
-func (t *simulation) readChain(b base, chain string, probes []*probe) [][]step {
+func (t *simulation) readChain(b baseChain, chain string, probes []*probe) [][]step {
 	all, ended := make([][]step, len(probes)), make([]bool, len(probes))
 	t.chains++
 	exhausted := func() bool { return t.chains > maxChains || t.steps > maxSteps || t.err != nil }

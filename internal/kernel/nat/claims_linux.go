@@ -25,7 +25,7 @@ const (
 	orderStep = 16
 )
 
-func isClaim(s *set) bool { return s.claimed != nil }
+func isClaim(s *set) bool { return s.mappings != nil }
 
 func isMapping(s *set) bool { return s.claims != nil }
 
@@ -33,7 +33,7 @@ func (e element) order() uint32 { return binary.BigEndian.Uint32(e.Key[len(e.Key
 
 // mapping returns the element that a claim asks for.
 func (e element) mapping() element {
-	e.set = e.set.claimed
+	e.set = e.set.mappings
 	e.Key, e.End = e.Key[:len(e.Key)-orderSize], e.End[:len(e.End)-orderSize]
 	return e
 }
@@ -110,12 +110,12 @@ func (p *PortMap) diffMappings() (surplus, missing []element, err error) {
 func (p *PortMap) resolveClaims(claims []element) (all []element) {
 	slices.SortFunc(claims, compareClaims)
 
-	narrow, wide := map[slot]bool{}, map[slot][]area{}
+	narrow, wide := map[slot]bool{}, map[slot][]addrMatch{}
 	for _, c := range claims {
 		m := c.mapping()
 		sets := p.families[ruleset.FamilyOf(c.container())]
 		service := m.Key[len(m.Key)-serviceSize:]
-		whole := m.area()
+		whole := m.addrMatch()
 		port := slot{sets.ports, string(service)}
 		parts := whole.without(wide[port])
 		intact := len(parts) == 1 && parts[0] == whole
@@ -151,8 +151,8 @@ func compareClaims(a, b element) int {
 		return order
 	}
 
-	x, y := a.mapping().area(), b.mapping().area()
-	return cmp.Or(cmp.Compare(width(x.at), width(y.at)), cmp.Compare(width(x.from), width(y.from)),
+	x, y := a.mapping().addrMatch(), b.mapping().addrMatch()
+	return cmp.Or(cmp.Compare(width(x.nodeIPs), width(y.nodeIPs)), cmp.Compare(width(x.clientIPs), width(y.clientIPs)),
 		cmp.Compare(b.order(), a.order()), strings.Compare(a.set.Name, b.set.Name), bytes.Compare(a.Key, b.Key))
 }
 
@@ -170,11 +170,11 @@ func width(r Range) (w float64) {
 	return w
 }
 
-// An area is the range of client IPs (from) and the range of node IPs (at) that a mapping matches.
-type area struct{ from, at Range }
+// An addrMatch is the address condition of a mapping: it matches packets from these client IPs to these node IPs.
+type addrMatch struct{ clientIPs, nodeIPs Range }
 
-// area returns the packets that a mapping matches. Its key omits the parts that match any address.
-func (e element) area() area {
+// addrMatch decodes the address condition from a mapping's key, which omits the parts that match any address.
+func (e element) addrMatch() addrMatch {
 	container, _ := netip.AddrFromSlice(e.Data[:len(e.Data)-4]) // the padded port follows
 	all := RangeOf(netip.PrefixFrom(container, 0))
 	size := container.BitLen() / 8
@@ -188,19 +188,19 @@ func (e element) area() area {
 	}
 
 	end := len(e.Key) - serviceSize
-	return area{from: part(end - size), at: part(end)}
+	return addrMatch{clientIPs: part(end - size), nodeIPs: part(end)}
 }
 
-func (a area) keys() (key, end []byte) {
-	return slices.Concat(a.from.First.AsSlice(), a.at.First.AsSlice()),
-		slices.Concat(a.from.Last.AsSlice(), a.at.Last.AsSlice())
+func (a addrMatch) keys() (key, end []byte) {
+	return slices.Concat(a.clientIPs.First.AsSlice(), a.nodeIPs.First.AsSlice()),
+		slices.Concat(a.clientIPs.Last.AsSlice(), a.nodeIPs.Last.AsSlice())
 }
 
-// without returns the parts of the area outside all others.
-func (a area) without(others []area) []area {
-	parts := []area{a}
+// without returns the parts of a that none of the others match.
+func (a addrMatch) without(others []addrMatch) []addrMatch {
+	parts := []addrMatch{a}
 	for _, o := range others {
-		var rest []area
+		var rest []addrMatch
 		for _, part := range parts {
 			rest = append(rest, part.outside(o)...)
 		}
@@ -209,19 +209,20 @@ func (a area) without(others []area) []area {
 	return parts
 }
 
-func (a area) outside(o area) (parts []area) {
-	if !a.from.Overlaps(o.from) || !a.at.Overlaps(o.at) {
-		return []area{a}
+// outside returns the parts of a that o does not match. They do not overlap each other.
+func (a addrMatch) outside(o addrMatch) (parts []addrMatch) {
+	if !a.clientIPs.Overlaps(o.clientIPs) || !a.nodeIPs.Overlaps(o.nodeIPs) {
+		return []addrMatch{a}
 	}
 
-	common, sources := a.from.Split(o.from)
+	common, sources := a.clientIPs.Split(o.clientIPs)
 	for _, from := range sources {
-		parts = append(parts, area{from, a.at})
+		parts = append(parts, addrMatch{from, a.nodeIPs})
 	}
 
-	_, destinations := a.at.Split(o.at)
+	_, destinations := a.nodeIPs.Split(o.nodeIPs)
 	for _, at := range destinations {
-		parts = append(parts, area{common, at})
+		parts = append(parts, addrMatch{common, at})
 	}
 	return parts
 }

@@ -48,11 +48,13 @@ func TestEachPacketGoesToTheBestClaim(t *testing.T) {
 		mappings := p.resolveClaims(slices.Clone(claims))
 		for n := range (hosts + 1) * (hosts + 1) {
 			from, to := host(n/(hosts+1)), host(n%(hosts+1))
-			matches := func(e element) bool { return e.area().from.Contains(from) && e.area().at.Contains(to) }
+			matches := func(e element) bool {
+				return e.addrMatch().clientIPs.Contains(from) && e.addrMatch().nodeIPs.Contains(to)
+			}
 			var want, got string
 			var narrowest []int
 			for _, c := range claims {
-				size := []int{count(c.mapping().area().at), count(c.mapping().area().from)}
+				size := []int{count(c.mapping().addrMatch().nodeIPs), count(c.mapping().addrMatch().clientIPs)}
 				if matches(c.mapping()) && (want == "" || slices.Compare(size, narrowest) <= 0) {
 					want, narrowest = c.Comment, size
 				}

@@ -5,6 +5,9 @@
 // an ADD does not depend on the number of containers, and a DEL needs neither the result nor the container's
 // namespace. The tables are in the network namespace of the calling thread.
 //
+// For host ports, a mapping is the map element that DNATs a port to a container. A claim records that an attachment
+// wants such a mapping. Several attachments may claim the same port, and the best claim gets it.
+//
 // A plugin masquerades like this:
 //
 //	m, err := nat.OpenMasquerade("")

@@ -28,9 +28,9 @@ type Link struct {
 type Host struct {
 	Network string
 	Links   map[Link]bool  // all interfaces
-	Marked  map[Owner]Link // the interfaces that this module's plugins have created
+	Marked  map[Owner]Link // the interfaces that this module's plugins have created and marked with an alias
 
-	// MayRun reports whether a container of a plugin that does not mark its interfaces may have the address.
+	// MayRun reports whether a running container may have the IP. It decides for attachments that are not in Marked.
 	MayRun func(netip.Addr) bool
 
 	// Open names one of the network's interfaces that has route_localnet enabled, if any.

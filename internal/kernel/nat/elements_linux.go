@@ -38,7 +38,7 @@ type slot struct {
 	key string
 }
 
-func (e element) slot() slot { return slot{e.set, string(e.Key[e.set.ranged:])} }
+func (e element) slot() slot { return slot{e.set, string(e.Key[e.set.rangeBytes:])} }
 
 // overlaps reports whether a packet could match both elements of a set.
 func (e element) overlaps(o element) bool {
@@ -109,13 +109,13 @@ func (t *table) GC(network string, valid ...Owner) error {
 
 func (o Owner) owns(e element) bool { return e.Comment == o.comment() }
 
-// owners selects attachments by the comment on their elements.
-type owners func(comment string) bool
+// An ownerFilter selects attachments by the comment on their elements.
+type ownerFilter func(comment string) bool
 
-func (o owners) elements(e element) bool { return o(e.Comment) }
+func (o ownerFilter) elements(e element) bool { return o(e.Comment) }
 
-// ownersExcept selects all attachments of a network except the valid ones.
-func ownersExcept(network string, valid []Owner) owners {
+// ownersExcept selects all attachments of a network except the valid ones, which may be nil.
+func ownersExcept(network string, valid []Owner) ownerFilter {
 	keep := map[string]bool{}
 	prefix := commentPrefix(network)
 	for _, o := range valid {

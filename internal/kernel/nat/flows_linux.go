@@ -94,7 +94,7 @@ func (p *PortMap) moves() map[service][]move {
 	for i, e := range slices.Concat(p.removed, p.added) {
 		if isClaim(e.set) {
 			t, _ := e.tombstone()
-			m := move{at: e.mapping().area().at, container: t.container, removed: i < len(p.removed)}
+			m := move{at: e.mapping().addrMatch().nodeIPs, container: t.container, removed: i < len(p.removed)}
 			all[t.service] = append(all[t.service], m)
 			claimed[t] = true
 		}

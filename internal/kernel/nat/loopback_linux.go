@@ -42,7 +42,8 @@ func (p *PortMap) NoteClosed(link string) error {
 	})
 }
 
-// Opened returns the noted interfaces, and whether any mapping is for 127.0.0.1.
+// Opened returns the interfaces on which this module has enabled route_localnet, and whether a host port on 127.0.0.1
+// still needs it.
 func (p *PortMap) Opened() (links []string, needed bool, err error) {
 	members, err := p.Conn.Elements(openedSet)
 	if len(members) == 0 {
@@ -54,27 +55,32 @@ func (p *PortMap) Opened() (links []string, needed bool, err error) {
 
 	claims, err := p.list(isClaim)
 	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
-	needed = slices.ContainsFunc(claims, func(c element) bool { return c.mapping().area().at.Contains(loopback) })
+	needed = slices.ContainsFunc(claims, func(c element) bool {
+		return c.mapping().addrMatch().nodeIPs.Contains(loopback)
+	})
 	return links, needed, err
 }
 
-// LoopbackTargets returns the IPs of a network's containers that have a host port on 127.0.0.1.
+// LoopbackTargets returns the IPs of a network's containers that have a host port on 127.0.0.1. The interfaces that
+// lead to them need route_localnet. A container counts if it has requested such a port (a claim), even if another one
+// holds the port now, and if packets from 127.0.0.1 to it are masqueraded.
 func (p *PortMap) LoopbackTargets(network string) (targets []netip.Addr, _ error) {
-	clients := p.families[0].clients
+	clients := p.families[ipv4].clients // the source IPs to masquerade, per container
 	elements, err := p.list(func(s *set) bool { return isClaim(s) || s == clients })
 
 	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
-	ofNetwork := ownersExcept(network, nil)
-	masqueraded := map[netip.Addr]bool{} // without that, the container could not reply
+	ofNetwork := ownersExcept(network, nil) // all its attachments
+	masqueraded := map[netip.Addr]bool{}    // without that, the container could not reply
 	for _, e := range elements {
 		switch {
 		case !ofNetwork(e.Comment):
 		case e.set == clients:
+			// Key and End hold the first and last source IP, each followed by the container's IP.
 			sources := Range{First: netip.AddrFrom4([4]byte(e.Key)), Last: netip.AddrFrom4([4]byte(e.End))}
 			if sources.Contains(loopback) {
 				masqueraded[netip.AddrFrom4([4]byte(e.Key[4:]))] = true
 			}
-		case e.mapping().area().at.Contains(loopback):
+		case e.mapping().addrMatch().nodeIPs.Contains(loopback): // e is a claim
 			targets = append(targets, e.container())
 		}
 	}

@@ -24,8 +24,8 @@ func OpenSourceMACs() (*SourceMACs, error) {
 	}
 
 	t.Needs = "the family bridge of nf_tables, and the module nft_counter"
-	ports := t.addSet("ports", false, nft.InLink)
-	sources := t.addSet("sources", false, nft.InLink, nft.SourceMAC)
+	ports := t.addSet("ports", exactKeys, nft.InLink)
+	sources := t.addSet("sources", exactKeys, nft.InLink, nft.SourceMAC)
 	t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw)).Rule("drop foreign sources",
 		nft.In(ports.Name, nft.InLink), nft.NotIn(sources.Name, nft.InLink, nft.SourceMAC), nft.Drop())
 	return &SourceMACs{t}, nil

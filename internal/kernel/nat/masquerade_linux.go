@@ -111,7 +111,7 @@ func (t *table) layOutMasquerade() {
 		t.Sets[exempt] = nft.Set{Type: nft.SetType{Ranges: true}.Of(f.Dest), Keys: multicast}
 
 		// An element has an address and its network. The network contains the address, so that one set serves both lookups.
-		sources := t.addSet("sources"+f.Name, true, f.Source, f.Dest).Name
+		sources := t.addSet("sources"+f.Name, rangeKeys, f.Source, f.Dest).Name
 		post.Rule("keep it within a network", f.Only(), nft.In(sources, f.Source, f.Dest), nft.Return())
 		post.Rule("keep the source of packets to set "+exempt, f.Only(), nft.In(exempt, f.Dest), nft.Return())
 		post.Rule("masquerade the rest", f.Only(), nft.In(sources, f.Source, f.Source), nft.Masquerade())

@@ -13,6 +13,9 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
+// These are the indexes of the IP families in [ruleset.Families] and PortMap.families.
+const ipv4, ipv6 = 0, 1
+
 // PortMap forwards host ports to containers. If several containers claim a port on the same node IP, the narrowest
 // claim wins, and among equal ones the newest. When that claim is deleted, the next one gets the port.
 // Make changes inside [PortMap.Change].
@@ -150,7 +153,7 @@ func (p *PortMap) DeleteStale(o Owner, gone func(Owner) bool, addrs ...netip.Add
 }
 
 // formerOwners selects the attachments that can no longer have one of o's IPs.
-func formerOwners(o Owner, gone func(Owner) bool) owners {
+func formerOwners(o Owner, gone func(Owner) bool) ownerFilter {
 	inNetwork := ownersExcept(o.Network, []Owner{o})
 	own := o.comment()
 	return func(comment string) bool {
@@ -164,7 +167,7 @@ func formerOwners(o Owner, gone func(Owner) bool) owners {
 }
 
 // findLeftovers returns the claims and tombstones that the selected attachments have for these container IPs.
-func (p *PortMap) findLeftovers(of owners, addrs []netip.Addr) ([]element, error) {
+func (p *PortMap) findLeftovers(of ownerFilter, addrs []netip.Addr) ([]element, error) {
 	all, err := p.list(func(s *set) bool {
 		ofFamily := func(a netip.Addr) bool {
 			return strings.HasSuffix(s.Name, ruleset.Families()[ruleset.FamilyOf(a)].Name)
@@ -334,7 +337,7 @@ func (p *PortMap) elements(o Owner, t Target) (all []element) {
 
 		for _, from := range m.From {
 			for _, at := range m.At {
-				s, key, end := sets.chooseSet(area{from, at})
+				s, key, end := sets.chooseSet(addrMatch{from, at})
 				add(s, append(key, service...), append(end, service...), to)
 			}
 		}
@@ -343,12 +346,12 @@ func (p *PortMap) elements(o Owner, t Target) (all []element) {
 }
 
 // chooseSet returns the set for a mapping, and the first part of its key.
-func (p portSets) chooseSet(a area) (s *set, key, end []byte) {
+func (p portSets) chooseSet(a addrMatch) (s *set, key, end []byte) {
 	switch {
-	case isWholeFamily(a.from) && isWholeFamily(a.at):
+	case isWholeFamily(a.clientIPs) && isWholeFamily(a.nodeIPs):
 		return p.ports, nil, nil
-	case isWholeFamily(a.from) && a.at.First == a.at.Last:
-		return p.addresses, a.at.First.AsSlice(), a.at.First.AsSlice()
+	case isWholeFamily(a.clientIPs) && a.nodeIPs.First == a.nodeIPs.Last:
+		return p.addresses, a.nodeIPs.First.AsSlice(), a.nodeIPs.First.AsSlice()
 	}
 	key, end = a.keys()
 	return p.ranges, key, end

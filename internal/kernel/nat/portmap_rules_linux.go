@@ -75,10 +75,10 @@ func commonChains(t *ruleset.Table, loopback4, loopback6 nft.Expr) (hostPorts, p
 	// The kernel drops packets to 127.0.0.1 from outside, until route_localnet is enabled. It always drops answers
 	// to ::1.
 	const comment = "loopback addresses are for the node alone"
-	fromOutside := slices.Concat(ruleset.Families()[0].Only(), loopback4, nft.IsNot(nft.InLink, nft.LinkName("lo")...))
+	fromOutside := slices.Concat(ruleset.Families()[ipv4].Only(), loopback4, nft.IsNot(nft.InLink, nft.LinkName("lo")...))
 	pre.Rule(comment, fromOutside, nft.Return())
 	input.Rule(comment, fromOutside, nft.Is(nft.Direction, 0), nft.Lacks(nft.Status, statusDNAT), nft.Drop())
-	out.Rule(comment, ruleset.Families()[1].Only(), loopback6, nft.Return())
+	out.Rule(comment, ruleset.Families()[ipv6].Only(), loopback6, nft.Return())
 
 	toNode := nft.Is(nft.DestType, binary.NativeEndian.AppendUint32(nil, unix.RTN_LOCAL)...)
 	for _, c := range []ruleset.Chain{pre, out} {
@@ -98,20 +98,21 @@ func (p portSets) isMapped(f ruleset.Family) nft.Expr {
 	return nft.In(p.mapped.Name, f.Dest, nft.Protocol, nft.OriginalPort)
 }
 
+// addPortSets adds the sets and maps of one IP family to the layout.
 func (p *PortMap) addPortSets(f ruleset.Family) portSets {
 	sets := portSets{
-		ports:     p.addSet("ports"+f.Name, false, nft.Protocol, nft.Port),
-		addresses: p.addSet("addresses"+f.Name, false, f.Dest, nft.Protocol, nft.Port),
-		ranges:    p.addSet("ranges"+f.Name, true, f.Source, f.Dest, nft.Protocol, nft.Port),
-		mapped:    p.addSet("mapped"+f.Name, false, f.Dest, nft.Protocol, nft.Port),
-		clients:   p.addSet("clients"+f.Name, true, f.Source, f.Dest),
+		ports:     p.addSet("ports"+f.Name, exactKeys, nft.Protocol, nft.Port),
+		addresses: p.addSet("addresses"+f.Name, exactKeys, f.Dest, nft.Protocol, nft.Port),
+		ranges:    p.addSet("ranges"+f.Name, rangeKeys, f.Source, f.Dest, nft.Protocol, nft.Port),
+		mapped:    p.addSet("mapped"+f.Name, exactKeys, f.Dest, nft.Protocol, nft.Port),
+		clients:   p.addSet("clients"+f.Name, rangeKeys, f.Source, f.Dest),
 	}
-	sets.ranges.ranged, sets.clients.ranged = 2*f.Dest.Size(), f.Dest.Size()
+	sets.ranges.rangeBytes, sets.clients.rangeBytes = 2*f.Dest.Size(), f.Dest.Size()
 
 	// Each map gets a twin for its claims. The extra key field, typed as a mark, holds the claim's order.
 	for _, s := range []*set{sets.ports, sets.addresses, sets.ranges} {
 		s.claims = p.addSet("claims_"+s.Name, s.Type.Ranges, append(slices.Clip(s.fields), nft.Mark)...)
-		s.claims.claimed, s.claims.ranged = s, s.ranged
+		s.claims.mappings, s.claims.rangeBytes = s, s.rangeBytes
 		s.Type, s.claims.Type = s.Type.To(f.Dest, nft.Port), s.claims.Type.To(f.Dest, nft.Port)
 		p.Sets[s.Name], p.Sets[s.claims.Name] = nft.Set{Type: s.Type}, nft.Set{Type: s.claims.Type}
 	}

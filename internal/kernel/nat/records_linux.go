@@ -33,20 +33,21 @@ type recordElement struct {
 
 // KeepRecords makes the handle remove the records of deleted attachments from a directory, and [table.Record] write
 // them there. The default, "", keeps none.
-func (t *table) KeepRecords(dir string) { t.records = dir }
+func (t *table) KeepRecords(dir string) { t.recordDir = dir }
 
 func (t *table) recordPath(comment string) string {
-	return filepath.Join(t.records, t.Conn.Name+"@"+comment)
+	return filepath.Join(t.recordDir, t.Conn.Name+"@"+comment)
 }
 
 // Record stores the elements that this handle has added for an attachment.
 func (t *table) Record(o Owner, link Link) error {
-	if t.records == "" || len(t.added) == 0 {
+	if t.recordDir == "" || len(t.added) == 0 {
 		return nil
 	}
 	return t.writeRecord(o.comment(), link, t.added)
 }
 
+// writeRecord atomically creates or replaces the record of the attachment that comment identifies.
 func (t *table) writeRecord(comment string, link Link, elements []element) error {
 	r := record{Version: recordVersion, Link: link}
 	for _, e := range elements {
@@ -54,7 +55,7 @@ func (t *table) writeRecord(comment string, link Link, elements []element) error
 	}
 	content, _ := json.Marshal(r) // has only numbers, strings and bytes
 
-	err := disk.MakeDir(t.records, 0o700)
+	err := disk.MakeDir(t.recordDir, 0o700)
 	if err == nil {
 		err = disk.Replace(t.recordPath(comment), ".new-*", content, 0o600)
 	}
@@ -90,11 +91,11 @@ func (s *set) fits(e recordElement) bool {
 
 // recorded returns the comments of the attachments with a record.
 func (t *table) recorded() (comments []string, err error) {
-	if t.records == "" {
+	if t.recordDir == "" {
 		return nil, nil
 	}
 
-	entries, err := os.ReadDir(t.records)
+	entries, err := os.ReadDir(t.recordDir)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -109,7 +110,7 @@ func (t *table) recorded() (comments []string, err error) {
 
 // dropRecord deletes a record. Call it before removing the elements, or a repair would bring them back.
 func (t *table) dropRecord(comment string) error {
-	if t.records == "" {
+	if t.recordDir == "" {
 		return nil
 	}
 	if err := os.Remove(t.recordPath(comment)); !errors.Is(err, fs.ErrNotExist) {
@@ -118,7 +119,7 @@ func (t *table) dropRecord(comment string) error {
 	return nil
 }
 
-func (t *table) dropRecords(unwanted owners) error {
+func (t *table) dropRecords(unwanted ownerFilter) error {
 	comments, err := t.recorded()
 	for _, comment := range comments {
 		if unwanted(comment) {

@@ -130,7 +130,7 @@ func legacyRules(tool, chain string) (_, rules string, _ error) {
 func (p *PortMap) BesideReference() bool {
 	byNftables, tableErr := p.Conn.Beside(unix.NFPROTO_IPV4, "cni_hostport").Exists()
 	byIptables, chainErr := p.Conn.Beside(unix.NFPROTO_IPV4, "nat").HasChain(referencePortsChain)
-	_, byLegacy, legacyErr := legacyRules(ruleset.Families()[0].IPTables, referencePortsChain)
+	_, byLegacy, legacyErr := legacyRules(ruleset.Families()[ipv4].IPTables, referencePortsChain)
 	return byNftables || byIptables || byLegacy != "" || errors.Join(tableErr, chainErr, legacyErr) != nil
 }
 

@@ -38,7 +38,7 @@ func (r repair) String() string {
 // Faults describes the changes that Repair would make; it is empty if there are none. Without the lock of the node it
 // may report the state in the middle of an ADD or DEL.
 func (t *table) Faults(h Host) (string, error) {
-	r, err := t.diff(h, false)
+	r, err := t.diff(h, false) // an unused table may be missing
 	return r.String(), err
 }
 
@@ -46,6 +46,7 @@ func (t *table) Faults(h Host) (string, error) {
 // and records the attachments of earlier releases. The caller holds the lock of the node.
 func (t *table) Repair(h Host) error { return t.repair(h, false) }
 
+// repair implements Repair. If needed is set, it creates a missing table even if there are no elements to restore.
 func (t *table) repair(h Host, needed bool) error {
 	var r repair
 	err := t.converge(func() (out, in []element, err error) {
@@ -131,7 +132,7 @@ func (t *table) compareOwners(h Host, all []element) (repair, error) {
 	// The remaining attachments have no valid record.
 	for comment, elements := range has {
 		mayRun := func(e element) bool { return isClaim(e.set) && h.MayRun(e.container()) }
-		if _, marked := r.links[comment]; marked && t.records != "" {
+		if _, marked := r.links[comment]; marked && t.recordDir != "" {
 			r.unrecorded[comment] = elements
 		} else if !marked && (ended[comment] || !slices.ContainsFunc(elements, mayRun)) {
 			r.dead = append(r.dead, elements...)

@@ -11,8 +11,8 @@ import (
 // A table has rules that never change, and sets whose elements belong to attachments.
 type table struct {
 	*ruleset.Table
-	sets    []*set // of attachments
-	records string // directory of the records; empty if none are kept
+	sets      []*set // of attachments
+	recordDir string // directory of the records; empty if none are kept
 
 	// These are the changes of this handle.
 	created bool
@@ -22,19 +22,22 @@ type table struct {
 
 // A set holds elements of attachments. At most one of them may match any packet.
 type set struct {
-	Name   string
-	Type   nft.SetType
-	fields []nft.Field // of a key
-	ranged int         // bytes at the beginning of a key that may be ranges
+	Name       string
+	Type       nft.SetType
+	fields     []nft.Field // of a key
+	rangeBytes int         // bytes at the beginning of a key that may be ranges
 
-	claims, claimed *set // lead from a set of mappings to its claims, and back
+	claims, mappings *set // lead from a set of mappings to its claims, and back
 }
+
+// These are the values of addSet's ranges argument.
+const exactKeys, rangeKeys = false, true
 
 // addSet adds a set to the layout. With ranges, each part of a key is a range.
 func (t *table) addSet(name string, ranges bool, fields ...nft.Field) *set {
 	s := &set{Name: name, Type: nft.SetType{Ranges: ranges}.Of(fields...), fields: fields}
 	if ranges {
-		s.ranged, _ = s.Type.Sizes()
+		s.rangeBytes, _ = s.Type.Sizes()
 	}
 
 	t.sets = append(t.sets, s)

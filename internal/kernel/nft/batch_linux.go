@@ -30,6 +30,8 @@ func (b *Batch) Commit() error {
 	return nil
 }
 
+// send sends the requests as one nfnetlink batch. If the table is watched, the watcher sends them, so that it does not
+// mistake them for another program's change.
 func (b *Batch) send() error {
 	if len(b.requests) == 0 {
 		return nil

@@ -200,8 +200,8 @@ func load(fields ...Field) (list Expr) {
 
 // An origin is the expression that reads a field.
 type origin struct {
-	name              string
-	key, offset, size uint32
+	name              string // "meta", "fib", "ct" or "payload"
+	key, offset, size uint32 // for "payload", key selects the header; the others use only key
 }
 
 func (f Field) origin() origin {
@@ -246,6 +246,7 @@ func (f Field) origin() origin {
 	}[f&(1<<fieldBits-1)]
 }
 
+// load encodes the expression, with to as its destination register.
 func (o origin) load(to uint32) Expr {
 	var more []byte
 	switch {

@@ -65,6 +65,7 @@ func (c *Conn) Purge(address []byte) (err error) {
 	return err
 }
 
+// purge looks up the elements that [Conn.Purge] must delete, and adds their deletion to the batch.
 func (b *Batch) purge(address []byte) error {
 	sets, err := b.conn.List(unix.NFT_MSG_GETSET)
 	if err != nil {

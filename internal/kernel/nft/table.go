@@ -190,6 +190,7 @@ const (
 	typeBits     = 6 // of each part of a concatenation
 )
 
+// typeNumber returns the nft(8) data type that the field has in a set's key.
 func (f Field) typeNumber() uint32 {
 	switch f & (1<<fieldBits - 1) {
 	case Family:

@@ -64,6 +64,7 @@ func (c *Conn) readChains(expected ...string) (map[string]Chain, error) {
 	return chains, nil
 }
 
+// readSets returns the table's named sets. It omits the elements of dynamic sets, which packets fill.
 func (c *Conn) readSets() (map[string]Set, error) {
 	listed, err := c.List(unix.NFT_MSG_GETSET)
 	if err != nil {

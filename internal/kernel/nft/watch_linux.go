@@ -32,9 +32,9 @@ type watcher struct {
 	ns     uint64 // inode of the network namespace
 	seed   maphash.Seed
 
-	mu      sync.Mutex
-	known   uint32 // the last generation that needs no further read
-	written bool   // this program has changed the table since the last whole read
+	mu              sync.Mutex
+	knownGeneration uint32 // the last generation that needs no further read
+	written         bool   // this program has changed the table since the last whole read
 
 	// Only poll uses these fields.
 	outline, content uint64    // digests
@@ -102,7 +102,7 @@ func (k *Keeper) Wrote() {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.written = true
-		w.known = 0 // the watcher may have seen that change already; the kernel skips generation 0
+		w.knownGeneration = 0 // the watcher may have seen that change already; the kernel skips generation 0
 	}
 }
 
@@ -142,8 +142,8 @@ func (w *watcher) commit(datagram []byte) error {
 	}
 
 	after, _ := w.writer.Generation()
-	if before == w.known && after == before+1 {
-		w.known = after
+	if before == w.knownGeneration && after == before+1 {
+		w.knownGeneration = after
 	}
 	return nil
 }
@@ -154,16 +154,16 @@ func (w *watcher) hasSeen(generation uint32) bool {
 		return false
 	}
 	defer w.mu.Unlock()
-	return generation == w.known
+	return generation == w.knownGeneration
 }
 
 // poll reports whether the table may have changed.
 func (w *watcher) poll() bool {
 	w.mu.Lock()
-	now, err := w.conn.Generation()
-	known := w.known
+	generation, err := w.conn.Generation()
+	known := w.knownGeneration
 	w.mu.Unlock()
-	if err != nil || now == known {
+	if err != nil || generation == known {
 		return false
 	}
 
@@ -173,7 +173,7 @@ func (w *watcher) poll() bool {
 
 	w.mu.Lock()
 	written := w.written
-	w.known, w.written = now, false
+	w.knownGeneration, w.written = generation, false
 	w.mu.Unlock()
 
 	before := w.content

@@ -94,6 +94,7 @@ func (c *Conn) SetBridgePort(l netlink.Link, p BridgePort) error {
 	})
 }
 
+// flag encodes a boolean netlink attribute.
 func flag(on bool) []byte {
 	if on {
 		return []byte{1}
@@ -119,20 +120,24 @@ func (c *Conn) PortVLANs(l netlink.Link) ([]PortVLAN, error) {
 	})
 }
 
+// These are the last arguments of the library's VLAN calls. They address the port's bridge, not the port's own driver.
+const vlanSelf, vlanMaster = false, true
+
 // AddPortVLANs adds the VLANs from v.ID to last to a bridge port, or changes them.
 func (c *Conn) AddPortVLANs(l netlink.Link, v PortVLAN, last int) error {
 	return c.onLink("add VLAN to bridge port", l, func(l netlink.Link) error {
 		if last == v.ID {
-			return c.plain.BridgeVlanAdd(l, uint16(v.ID), v.Default, v.Untagged, false, true)
+			return c.plain.BridgeVlanAdd(l, uint16(v.ID), v.Default, v.Untagged, vlanSelf, vlanMaster)
 		}
-		return c.plain.BridgeVlanAddRange(l, uint16(v.ID), uint16(last), v.Default, v.Untagged, false, true)
+		return c.plain.BridgeVlanAddRange(l, uint16(v.ID), uint16(last), v.Default, v.Untagged, vlanSelf, vlanMaster)
 	})
 }
 
 // DelPortVLAN removes a bridge port from a VLAN.
 func (c *Conn) DelPortVLAN(l netlink.Link, id int) error {
 	return c.onLink("delete VLAN of bridge port", l, func(l netlink.Link) error {
-		return c.plain.BridgeVlanDel(l, uint16(id), false, false, false, true)
+		const pvid, untagged = false, false
+		return c.plain.BridgeVlanDel(l, uint16(id), pvid, untagged, vlanSelf, vlanMaster)
 	})
 }
 

@@ -26,11 +26,11 @@ func (b *Bulk) Subscribe(ns *netns.NS, kinds ...EventKind) (*Subscription, error
 	}
 
 	s.writer = b
-	b.echoes.reset(1)
+	b.echoes.reset(1) // one more subscription
 	return s, nil
 }
 
-// caused reports whether an event is the echo of a write of b.
+// caused reports whether an event is an echo: the kernel's notification of one of b's own writes.
 func (b *Bulk) caused(m nlmsg.Message) bool { return m.Port == b.port || b.echoes.isEcho(m) }
 
 // ignore makes the kernel drop the events that it attributes to the netlink socket with this port.
@@ -54,11 +54,12 @@ func (s *eventSocket) ignore(port uint32) error {
 // echoes recognizes the events of our own writes by their content. That is needed for forwarding entries and deleted
 // neighbors, whose events do not name the socket that caused them.
 type echoes struct {
-	mu       sync.Mutex
-	readers  int
-	expected map[echoKey]Neighbor // the last write; zero: a deletion
+	mu            sync.Mutex
+	subscriptions int
+	expected      map[echoKey]Neighbor // the last write; zero: a deletion
 }
 
+// An echoKey identifies a neighbor by link and IP, or a forwarding entry by link and MAC address.
 type echoKey struct {
 	ip   netip.Addr
 	link int
@@ -80,7 +81,7 @@ func echoOf(n Neighbor, gone bool) (echoKey, Neighbor) {
 func (e *echoes) reset(readers int) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.readers += readers
+	e.subscriptions += readers
 	e.expected = nil
 }
 
@@ -89,7 +90,7 @@ func (e *echoes) expect(op Op, entries []Neighbor) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 
-	if e.readers == 0 {
+	if e.subscriptions == 0 {
 		return
 	}
 	for _, n := range entries {

@@ -87,6 +87,7 @@ func (b *Bulk) RouteFor(dst, src netip.Addr) (Route, error) {
 	return r, nil
 }
 
+// getRoute looks up a route, like "ip route get dst from src". flags are the request's RTM_F_* flags.
 func (b *Bulk) getRoute(dst, src netip.Addr, flags uint32) (r Route, refused error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

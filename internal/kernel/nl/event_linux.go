@@ -42,6 +42,7 @@ func openEventSocket(ns *netns.NS, buffer int, kinds []EventKind) (*eventSocket,
 	return s, nil
 }
 
+// open creates the socket in the calling thread's namespace. buffer is the size of its receive buffer, in bytes.
 func (s *eventSocket) open(buffer int) error {
 	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_ROUTE)
 	if err != nil {

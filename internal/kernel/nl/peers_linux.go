@@ -17,13 +17,18 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
-// PeerAddrs returns the addresses of global scope in the namespace with the other end of a pair, which [Conn.Link] or
-// [Conn.LinkByIndex] has returned. It needs no access to a file of that namespace. The list is empty if both ends are
-// in this namespace, or the other namespace has ended. Before Linux 4.20 the error matches [errors.ErrUnsupported].
+// noNetNSID is the NetNsID (-1, as a uint32) of a link that has no peer in another namespace.
+const noNetNSID = math.MaxUint32
+
+// PeerAddrs returns the IPs of the container behind a veth or netkit interface: all addresses of global scope in the
+// peer's network namespace. end must come from [Conn.Link] or [Conn.LinkByIndex].
+//
+// It needs no access to a file of that namespace. The list is empty if both ends are in this namespace, or the other
+// namespace is gone. Before Linux 4.20 the error matches [errors.ErrUnsupported].
 func (c *Conn) PeerAddrs(end netlink.Link) ([]netip.Addr, error) {
 	id := uint32(end.Attrs().NetNsID)
 	return dump(c, "list", "addresses behind "+describe(end), func() (addrs []netip.Addr, _ error) {
-		if id == math.MaxUint32 {
+		if id == noNetNSID {
 			return nil, nil
 		}
 
@@ -36,7 +41,7 @@ func (c *Conn) PeerAddrs(end netlink.Link) ([]netip.Addr, error) {
 
 			for _, answer := range answers {
 				attrs := nlmsg.Attrs(answer[unix.SizeofIfAddrmsg:])
-				if attrs.Get(unix.IFA_TARGET_NETNSID) == nil { // the answer is about this namespace
+				if attrs.Get(unix.IFA_TARGET_NETNSID) == nil { // an old kernel ignored the ID and listed our own addresses
 					return nil, errors.ErrUnsupported
 				}
 
@@ -115,15 +120,16 @@ func (c *Conn) PortIndexes(bridge string) ([]int, error) {
 // FarEnds is [View.FarEnds] without a snapshot.
 func (c *Conn) FarEnds(bridge string) ([]FarEnd, error) { return (*View)(nil).FarEnds(c, bridge, nil) }
 
-// FarEnds describes the ports of a bridge, which need not exist, and the pairs without a master that lead to other
-// namespaces. Each pair costs up to three requests, unless known has an earlier answer for its index. See [ErrPartial].
+// FarEnds describes the ports of a bridge, which need not exist, and the veth or netkit pairs without a master that
+// lead to other namespaces. Each pair costs up to three requests, unless known has an earlier answer for its index.
+// See [ErrPartial].
 func (v *View) FarEnds(c *Conn, bridge string, known map[int]FarEnd) (ends []FarEnd, _ error) {
 	links, err := v.Links(c)
 	if err != nil {
 		return nil, err
 	}
 
-	master := -1
+	master := -1 // matches no link; 0 would match those without a master
 	if i := slices.IndexFunc(links, func(l netlink.Link) bool { return l.Attrs().Name == bridge }); i >= 0 {
 		master = links[i].Attrs().Index
 	}
@@ -131,7 +137,7 @@ func (v *View) FarEnds(c *Conn, bridge string, known map[int]FarEnd) (ends []Far
 	for _, l := range links {
 		attrs := l.Attrs()
 		end := FarEnd{Name: attrs.Name, Index: attrs.Index, Port: attrs.MasterIndex == master, Opaque: true}
-		paired := (l.Type() == "veth" || l.Type() == "netkit") && uint32(attrs.NetNsID) != math.MaxUint32
+		paired := (l.Type() == "veth" || l.Type() == "netkit") && uint32(attrs.NetNsID) != noNetNSID
 		standalonePair := paired && attrs.MasterIndex == 0
 		last, isKnown := known[end.Index]
 
@@ -152,6 +158,8 @@ func (v *View) FarEnds(c *Conn, bridge string, known map[int]FarEnd) (ends []Far
 	return ends, nil
 }
 
+// readFarEnd fills in the IPs behind l and, for a bridge port, the peer's MAC address. It fails only with [ErrPartial].
+// If the IPs are unreadable for another reason, it sets end.Opaque.
 func (c *Conn) readFarEnd(l netlink.Link, end *FarEnd) error {
 	addrs, err := c.PeerAddrs(l)
 	if errors.Is(err, ErrPartial) {

@@ -40,11 +40,11 @@ type View struct {
 	ended   chan struct{} // closed when Run returns
 	failure error         // why it has returned
 
-	mu           sync.Mutex // guards the reading of the socket, and these fields
-	readers      []*Subscription
-	changed      map[int]time.Time // the links to read again, with the time of their last event
-	linksLost    bool
-	addrsChanged bool
+	mu            sync.Mutex // guards the reading of the socket, and these fields
+	subscriptions []*Subscription
+	changed       map[int]time.Time // the links to read again, with the time of their last event
+	linksLost     bool
+	addrsChanged  bool
 
 	reading          sync.Mutex // guards the snapshot; taken before mu
 	links            map[int]netlink.Link
@@ -123,7 +123,7 @@ func (v *View) deliver(e Event, m nlmsg.Message) {
 		v.linksLost = true
 	}
 
-	for _, s := range v.readers {
+	for _, s := range v.subscriptions {
 		s.add(e, m)
 	}
 }
@@ -168,19 +168,19 @@ func (v *View) subscribe(writer *Bulk, kinds []EventKind) (*Subscription, error)
 
 	s := &Subscription{view: v, kinds: kinds, writer: writer, arrived: make(chan struct{}, 1)}
 	if writer != nil {
-		writer.echoes.reset(1)
+		writer.echoes.reset(1) // one more subscription
 	}
 
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.readers = append(v.readers, s)
+	v.subscriptions = append(v.subscriptions, s)
 	return s, nil
 }
 
 func (v *View) unsubscribe(s *Subscription) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.readers = slices.DeleteFunc(v.readers, func(other *Subscription) bool { return other == s })
+	v.subscriptions = slices.DeleteFunc(v.subscriptions, func(other *Subscription) bool { return other == s })
 }
 
 // Links is [Conn.Links] from the snapshot, in the order of the indexes. The links must not be changed, and their
@@ -273,6 +273,7 @@ func (v *View) Addrs(c *Conn, link netlink.Link, family int) ([]netlink.Addr, er
 	return found, err
 }
 
+// allAddrs returns the snapshot's addresses. It dumps them again after an address event, or if they are too old.
 func (v *View) allAddrs(c *Conn) (_ []netlink.Addr, err error) {
 	v.reading.Lock()
 	defer v.reading.Unlock()
