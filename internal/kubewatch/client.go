@@ -33,6 +33,8 @@ type client struct {
 	ca   []byte // the CA bundle that rest trusts
 }
 
+// newClient returns a client that decodes r into objects of example's type. It prefers protobuf if the type supports
+// it, and leaves config unchanged.
 func newClient(config *rest.Config, r Resource, example Object, log *slog.Logger) (*client, error) {
 	version := schema.GroupVersion{Group: r.Group, Version: r.Version}
 	scheme := runtime.NewScheme()

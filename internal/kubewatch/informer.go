@@ -59,7 +59,7 @@ func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
 	registration cache.ResourceEventHandlerRegistration, deliver func(Failure),
 ) error {
 	health := informerHealth{
-		name: i.Name, monitor: i.Monitor, began: time.Now(), version: i.Informer.LastSyncResourceVersion(),
+		name: i.Name, monitor: i.Monitor, began: time.Now(), resourceVersion: i.Informer.LastSyncResourceVersion(),
 	}
 	for changed := false; ctx.Err() == nil; {
 		if i.Informer.IsStopped() {
@@ -88,7 +88,7 @@ func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
 		}
 
 		pause := idlePoll
-		if state.collecting() {
+		if state.listInProgress() {
 			pause = listPoll
 		}
 		select {
@@ -114,13 +114,14 @@ type handler[O any, P Pointer[O], T any] struct {
 	store   Store[T]
 	changed chan struct{} // of capacity 1
 
-	mu     sync.Mutex // also held during calls of the store
-	known  map[cache.ObjectName]versioned[T]
-	newest uint64    // the highest resource version so far
-	last   time.Time // of the last event
+	mu         sync.Mutex // also held during calls of the store
+	known      map[cache.ObjectName]versioned[T]
+	maxVersion uint64    // the highest resource version so far
+	lastEvent  time.Time // includes events from the informer's cache
 	progress
 }
 
+// versioned is a converted object with its resourceVersion.
 type versioned[T any] struct {
 	value   T
 	version uint64
@@ -128,14 +129,14 @@ type versioned[T any] struct {
 
 // progress is the part of a handler that Run reads.
 type progress struct {
-	listed    bool      // the store has had the first list
-	relist    time.Time // when a relist began; zero after its Replace
-	heard     time.Time // of the last event that has not come from the informer's cache
-	wrongType error     // an object had another type
+	listed      bool      // the store has had the first list
+	relistStart time.Time // when a relist began; zero after its Replace
+	lastContact time.Time // the last event that came from the API server, not from the informer's cache
+	wrongType   error     // an object had another type
 }
 
-// collecting reports whether a list is in progress, whose events wait for one Replace.
-func (p progress) collecting() bool { return !p.listed || !p.relist.IsZero() }
+// listInProgress reports whether the first list or a relist is incomplete. Its events are held back for one Replace.
+func (p progress) listInProgress() bool { return !p.listed || !p.relistStart.IsZero() }
 
 // OnAdd implements [cache.ResourceEventHandler].
 func (h *handler[O, P, T]) OnAdd(obj any, initial bool) {
@@ -165,7 +166,7 @@ func (h *handler[O, P, T]) OnDelete(obj any) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	h.last, h.heard = time.Now(), time.Now()
+	h.lastEvent, h.lastContact = time.Now(), time.Now()
 	if _, ok := h.known[name]; ok && missed {
 		h.beginRelist()
 	}
@@ -193,38 +194,38 @@ func (h *handler[O, P, T]) set(object P, fresh bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	h.last = time.Now()
+	h.lastEvent = time.Now()
 	if fresh {
-		h.heard = h.last
-		if Older(version, h.newest) { // a watch delivers events in order, so this is a relist
+		h.lastContact = h.lastEvent
+		if Older(version, h.maxVersion) { // a watch delivers events in order, so this is a relist
 			h.beginRelist()
 		}
 	}
-	h.newest = max(h.newest, version)
+	h.maxVersion = max(h.maxVersion, version)
 
 	if !wanted {
 		h.remove(name)
 		return
 	}
 	h.known[name] = versioned[T]{value, version}
-	if !h.collecting() && h.store.Set(value) {
+	if !h.listInProgress() && h.store.Set(value) {
 		wait.Notify(h.changed)
 	}
 }
 
-// remove is called with h.mu held.
+// remove forgets an object, and deletes it from the store unless a list is in progress. The caller holds h.mu.
 func (h *handler[O, P, T]) remove(name cache.ObjectName) {
 	old, ok := h.known[name]
 	delete(h.known, name)
-	if ok && !h.collecting() && h.store.Delete(old.value) {
+	if ok && !h.listInProgress() && h.store.Delete(old.value) {
 		wait.Notify(h.changed)
 	}
 }
 
 // beginRelist notes the start of a relist. It is called with h.mu held.
 func (h *handler[O, P, T]) beginRelist() {
-	if !h.collecting() {
-		h.relist = time.Now()
+	if !h.listInProgress() {
+		h.relistStart = time.Now()
 		wait.Notify(h.changed)
 	}
 }
@@ -233,7 +234,7 @@ func (h *handler[O, P, T]) beginRelist() {
 func (h *handler[O, P, T]) relisted() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return !h.relist.IsZero() && (time.Since(h.last) >= relistPause || time.Since(h.relist) >= relistLimit)
+	return !h.relistStart.IsZero() && (time.Since(h.lastEvent) >= relistPause || time.Since(h.relistStart) >= relistLimit)
 }
 
 // replace passes the collected objects to the store.
@@ -242,14 +243,14 @@ func (h *handler[O, P, T]) replace(version string) {
 	defer h.mu.Unlock()
 
 	all := make([]T, 0, len(h.known))
-	h.newest = 0 // the API server may be back at an older state
+	h.maxVersion = 0 // the API server may be back at an older state
 	for _, k := range h.known {
 		all = append(all, k.value)
-		h.newest = max(h.newest, k.version)
+		h.maxVersion = max(h.maxVersion, k.version)
 	}
 
 	h.store.Replace(all, version)
-	h.listed, h.relist = true, time.Time{}
+	h.listed, h.relistStart = true, time.Time{}
 }
 
 func (h *handler[O, P, T]) state() progress {

@@ -270,7 +270,7 @@ func TestOutageOfAnInformer(t *testing.T) {
 	for name, end := range map[string]func(*project){
 		"event":    func(p *project) { p.watcher.Load().Add(named("c", 9)) },
 		"bookmark": func(p *project) { p.watcher.Load().Action(watch.Bookmark, named("", 9)) },
-		"time":     func(p *project) { p.wait(longestPause / 2) },
+		"time":     func(p *project) { p.wait(maxInformerPause / 2) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			inProject(t, func(p *project) {
@@ -283,7 +283,7 @@ func TestOutageOfAnInformer(t *testing.T) {
 					"the informer for pods may be outdated: reach the API server at http://127.0.0.1: connection refused; check")
 
 				p.answerProbes(nil)
-				p.wait(longestPause/2 + probePause)
+				p.wait(maxInformerPause/2 + probePause)
 				require.Equal(p, []string{codes.APIUnreachable, codes.InformerOutdated}, p.causes())
 				end(p)
 				p.wait(4 * time.Second)

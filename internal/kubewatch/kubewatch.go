@@ -79,7 +79,7 @@ func New[O any, P Pointer[O], T any](config *rest.Config, r Resource,
 
 	return &Watcher[T]{log: log, requests: &requests{
 		Resource: r, client: c, health: health{changed: make(chan struct{}, 1)},
-		blank: func() Object { return P(new(O)) },
+		newObject: func() Object { return P(new(O)) },
 		convert: func(o Object) (runtime.Object, bool) {
 			value, wanted := convert(o.(P))
 			return &item[T]{o.GetNamespace(), o.GetName(), o.GetResourceVersion(), value}, wanted

@@ -42,27 +42,27 @@ type message interface{ Unmarshal([]byte) error }
 // A listReader reads a plain list object by object. client-go would hold three copies of the response, and the API
 // server's watch cache ignores the page size.
 type listReader struct {
-	kind  string        // of the objects
-	blank func() Object // nil skips the objects
-	visit func(Object)
+	kind      string        // of the objects
+	newObject func() Object // nil skips the objects
+	visit     func(Object)
 
-	r      *bufio.Reader
+	body   *bufio.Reader
 	meta   metav1.ListMeta
 	buffer []byte
 }
 
 // read decodes a list in protobuf or JSON. A response that ends between two objects is an error.
 func (l *listReader) read(body io.Reader) error {
-	l.r = bufio.NewReader(body)
+	l.body = bufio.NewReader(body)
 	read := l.readJSON
-	if start, _ := l.r.Peek(len(magic)); string(start) == magic {
+	if start, _ := l.body.Peek(len(magic)); string(start) == magic {
 		read = l.readProtobuf
 	}
 	if err := read(); err != nil {
 		return err
 	}
 
-	_, _ = l.r.Discard(maxItem) // HTTP/1 reuses the connection only if the whole body was read
+	_, _ = l.body.Discard(maxItem) // HTTP/1 reuses the connection only if the whole body was read
 	return nil
 }
 
@@ -75,11 +75,11 @@ func (l *listReader) checkKind(kind string) error {
 
 // visitObject decodes one object, and passes it on.
 func (l *listReader) visitObject(data []byte, unmarshal func([]byte, any) error) error {
-	if l.blank == nil {
+	if l.newObject == nil {
 		return nil
 	}
 
-	o := l.blank()
+	o := l.newObject()
 	if err := unmarshal(data, o); err != nil {
 		return fmt.Errorf("decode %s %q: %w", l.kind, o.GetName(), err)
 	}
@@ -88,7 +88,7 @@ func (l *listReader) visitObject(data []byte, unmarshal func([]byte, any) error)
 }
 
 func (l *listReader) readJSON() error {
-	d := json.NewDecoder(l.r)
+	d := json.NewDecoder(l.body)
 	if err := expect(d, '{'); err != nil {
 		return err
 	}
@@ -149,8 +149,9 @@ func expect(d *json.Decoder, want json.Delim) error {
 	return nil
 }
 
+// readProtobuf reads the envelope up to the field that contains the list, checks the kind, and then reads the list.
 func (l *listReader) readProtobuf() error {
-	_, _ = l.r.Discard(len(magic)) // cannot fail after Peek
+	_, _ = l.body.Discard(len(magic)) // cannot fail after Peek
 
 	var typeMeta runtime.TypeMeta
 	for {
@@ -212,7 +213,7 @@ func unmarshalProtobuf(data []byte, into any) error {
 // readFieldHeader reads the start of a protobuf field. It returns the field number, and the sizes of the header and of
 // the value that follows.
 func (l *listReader) readFieldHeader() (number uint64, head int, size uint64, _ error) {
-	data, err := l.r.Peek(maxHeader)
+	data, err := l.body.Peek(maxHeader)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return 0, 0, 0, err
 	}
@@ -236,7 +237,7 @@ func (l *listReader) readFieldHeader() (number uint64, head int, size uint64, _ 
 		return 0, 0, 0, errProtobuf
 	}
 
-	_, _ = l.r.Discard(head) // cannot fail after Peek
+	_, _ = l.body.Discard(head) // cannot fail after Peek
 	return tag >> 3, head, size, nil
 }
 
@@ -247,6 +248,6 @@ func (l *listReader) readFieldValue(size uint64) ([]byte, error) {
 	}
 
 	l.buffer = slices.Grow(l.buffer[:0], int(size))[:size]
-	_, err := io.ReadFull(l.r, l.buffer)
+	_, err := io.ReadFull(l.body, l.buffer)
 	return l.buffer, err
 }

@@ -28,7 +28,7 @@ func encodings(t testing.TB, o runtime.Object) (all [][]byte) {
 func readPods(data []byte) (*corev1.PodList, error) {
 	list := &corev1.PodList{}
 	l := listReader{
-		kind: "Pod", blank: func() Object { return &corev1.Pod{} },
+		kind: "Pod", newObject: func() Object { return &corev1.Pod{} },
 		visit: func(o Object) { list.Items = append(list.Items, *o.(*corev1.Pod)) },
 	}
 	err := l.read(bytes.NewReader(data))
@@ -85,7 +85,7 @@ func TestObjectsArePassedOnBeforeTheListIsRead(t *testing.T) {
 	}
 	for _, data := range encodings(t, list) {
 		body, seen := bytes.NewReader(data), 0
-		l := listReader{kind: "Pod", blank: func() Object { return &corev1.Pod{} }, visit: func(Object) {
+		l := listReader{kind: "Pod", newObject: func() Object { return &corev1.Pod{} }, visit: func(Object) {
 			seen++
 			require.Less(t, len(data)-body.Len(), (seen+5)*10_200)
 		}}

@@ -16,10 +16,10 @@ import (
 )
 
 const (
-	silence      = 30 * time.Second // without hearing from the API server, after which a monitor probes it
-	probePause   = 5 * time.Second
-	probeTimeout = 10 * time.Second
-	longestPause = time.Minute // of an informer between two requests
+	silence          = 30 * time.Second // without hearing from the API server, after which a monitor probes it
+	probePause       = 5 * time.Second
+	probeTimeout     = 10 * time.Second
+	maxInformerPause = time.Minute // of an informer between two requests
 )
 
 // A Monitor detects API server outages for the informers of one source. An informer does not report them: it retries a
@@ -29,11 +29,11 @@ const (
 type Monitor struct {
 	requests *requests
 
-	mu      sync.Mutex
-	reached time.Time // when we last heard from the API server
-	failed  time.Time // when the last probe of an outage failed
-	back    time.Time // when we first heard from it after that
-	failure Failure   // of that probe
+	mu          sync.Mutex
+	lastContact time.Time // when we last heard from the API server
+	failedAt    time.Time // when the last probe of an outage failed
+	recoveredAt time.Time // when we first heard from it after that
+	failure     Failure   // of that probe
 }
 
 // Monitor returns a monitor that uses the client of w. Run it instead of w.
@@ -79,40 +79,40 @@ func (m *Monitor) probe(ctx context.Context) error {
 func (m *Monitor) silent() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return time.Since(m.reached) >= silence
+	return time.Since(m.lastContact) >= silence
 }
 
 // recordContact notes a time at which we heard from the API server.
 func (m *Monitor) recordContact(at time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if at.After(m.reached) {
-		m.reached = at
+	if at.After(m.lastContact) {
+		m.lastContact = at
 	}
-	if m.back.IsZero() && at.After(m.failed) {
-		m.back = at
+	if m.recoveredAt.IsZero() && at.After(m.failedAt) {
+		m.recoveredAt = at
 	}
 }
 
 func (m *Monitor) fail(err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.failed, m.back = time.Now(), time.Time{}
+	m.failedAt, m.recoveredAt = time.Now(), time.Time{}
 	m.failure = m.requests.failure("reach the API server", "", err)
 }
 
-// outage returns the failure of an informer that last received something at heard. After an outage the failure
+// outage returns the failure of an informer that last received something at lastContact. After an outage the failure
 // lasts until this informer receives something, or must have repeated its request.
-func (m *Monitor) outage(resource string, heard time.Time) Failure {
-	m.recordContact(heard)
+func (m *Monitor) outage(resource string, lastContact time.Time) Failure {
+	m.recordContact(lastContact)
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
-	case m.failed.IsZero() || heard.After(m.failed):
-	case m.back.IsZero():
+	case m.failedAt.IsZero() || lastContact.After(m.failedAt):
+	case m.recoveredAt.IsZero():
 		return m.failure
-	case time.Since(m.back) < longestPause:
+	case time.Since(m.recoveredAt) < maxInformerPause:
 		return Failed(reconcile.Finding{
 			Code: codes.InformerOutdated, Subject: resource,
 			Message: m.requests.client.config.Host + " answers again, but the informer has not received anything since; " +
@@ -128,35 +128,39 @@ type informerHealth struct {
 	monitor *Monitor // may be nil
 	began   time.Time
 
-	version   string    // of the informer; lists and bookmarks change it without an event
-	heard     time.Time // of the last event or change of the version
-	recovered time.Time // when the cause of the failure went away
-	failure   Failure
+	resourceVersion string    // the informer's latest; lists and bookmarks change it without an event
+	lastContact     time.Time // the last sign of the API server: an event or a new resourceVersion
+	recovered       time.Time // when the cause of the failure went away
+	failure         Failure
 }
 
-// update reports whether the failure has changed. A failure outlasts its cause until the missed events are delivered.
-func (h *informerHealth) update(p progress, version string) bool {
-	if version != h.version {
-		h.version, h.heard = version, time.Now()
-	} else if p.heard.After(h.heard) {
-		h.heard = p.heard
+// update recomputes h.failure from the informer's state, and reports whether the failure's cause has changed.
+//
+// After an outage the store is still behind until the missed events arrive. So a failure is cleared only once its cause
+// has been gone for settleTime and no list is in progress.
+func (h *informerHealth) update(p progress, resourceVersion string) bool {
+	if resourceVersion != h.resourceVersion {
+		h.resourceVersion, h.lastContact = resourceVersion, time.Now()
+	} else if p.lastContact.After(h.lastContact) {
+		h.lastContact = p.lastContact
 	}
 
 	before := h.failure.Cause
-	switch now := h.current(p); {
-	case now.Err != nil:
-		h.failure, h.recovered = now, time.Time{}
+	switch failure := h.currentFailure(p); {
+	case failure.Err != nil:
+		h.failure, h.recovered = failure, time.Time{}
 	case h.recovered.IsZero():
 		h.recovered = time.Now()
-	case !p.collecting() && time.Since(h.recovered) >= settleTime:
+	case !p.listInProgress() && time.Since(h.recovered) >= settleTime:
 		h.failure = Failure{}
 	}
 	return h.failure.Cause != before
 }
 
-func (h *informerHealth) current(p progress) (f Failure) {
+// currentFailure returns what is wrong right now, if anything: an API server outage, or an overdue first list.
+func (h *informerHealth) currentFailure(p progress) (f Failure) {
 	if h.monitor != nil {
-		f = h.monitor.outage(h.name, h.heard)
+		f = h.monitor.outage(h.name, h.lastContact)
 	}
 
 	switch {

@@ -26,17 +26,17 @@ const (
 // step of the reflector.
 type requests struct {
 	Resource
-	client  *client
-	health  health
-	blank   func() Object
-	convert func(Object) (_ runtime.Object, wanted bool)
+	client    *client
+	health    health
+	newObject func() Object
+	convert   func(Object) (_ runtime.Object, wanted bool)
 
 	// The reflector has one list or stream at a time, so these need no lock.
-	watched bool // a watch was requested since the last list
-	cut     bool // the last request was a streamed list that ended early
-	broken  int  // the number of watches in a row that ended at once or with an error
-	failed  bool // the last watch has failed, and is resumed after a pause
-	backoff backoff
+	watched       bool // a watch was requested since the last list
+	listTruncated bool // the last request was a streamed list that ended early
+	brokenWatches int  // the number of watches in a row that ended at once or with an error
+	failed        bool // the last watch has failed, and is resumed after a pause
+	backoff       backoff
 }
 
 // request returns a request for the resource. The client does not repeat it, because each failure must be recorded.
@@ -78,7 +78,7 @@ func (r *requests) getList(ctx context.Context, request *rest.Request, reader *l
 
 // list gets the objects, or one page of them.
 func (r *requests) list(ctx context.Context, o metav1.ListOptions) (runtime.Object, error) {
-	r.watched, r.cut = false, false
+	r.watched, r.listTruncated = false, false
 
 	switch {
 	case !r.Newest:
@@ -96,7 +96,7 @@ func (r *requests) list(ctx context.Context, o metav1.ListOptions) (runtime.Obje
 	}
 
 	list := &metainternal.List{}
-	reader := &listReader{kind: r.Kind, blank: r.blank, visit: func(object Object) {
+	reader := &listReader{kind: r.Kind, newObject: r.newObject, visit: func(object Object) {
 		if converted, wanted := r.convert(object); wanted {
 			list.Items = append(list.Items, converted)
 		}
@@ -155,7 +155,7 @@ var errCut = errors.New("the streamed list ended before it was complete")
 
 // streamList starts a streamed list. If it fails, the reflector sends a plain list request.
 func (r *requests) streamList(ctx context.Context, o metav1.ListOptions) (watch.Interface, error) {
-	if r.cut {
+	if r.listTruncated {
 		return nil, errCut
 	}
 	if r.Few {
@@ -228,19 +228,19 @@ func expired(err error) bool {
 func (r *requests) checkVersion(ctx context.Context, from string) error {
 	own := r.client.get().Get().Resource(r.Name)
 	if r.Namespaced {
-		now, err := r.currentVersion(ctx, r.client.get().Get().AbsPath("/api/v1/namespaces"), "Namespace")
+		current, err := r.currentVersion(ctx, r.client.get().Get().AbsPath("/api/v1/namespaces"), "Namespace")
 		if err != nil && temporary(err) {
 			return err
 		}
-		if err == nil && !Older(Version(now), Version(from)) {
+		if err == nil && !Older(Version(current), Version(from)) {
 			return nil
 		}
 		own.Namespace(metav1.NamespaceDefault) // otherwise the server would search all objects for the name
 	}
 
-	now, err := r.currentVersion(ctx, own, r.Kind)
-	if err == nil && Older(Version(now), Version(from)) {
-		return apierrors.NewResourceExpired("the API server is back at version " + now)
+	current, err := r.currentVersion(ctx, own, r.Kind)
+	if err == nil && Older(Version(current), Version(from)) {
+		return apierrors.NewResourceExpired("the API server is back at version " + current)
 	}
 	return err
 }

@@ -131,7 +131,7 @@ func (s *stream) translate(event watch.Event) (watch.Event, Object, error) {
 
 // relayList passes the events of a streamed list, and then of the watch that it becomes.
 func (s *stream) relayList() {
-	s.cut = true // until the bookmark that ends the list
+	s.listTruncated = true // until the bookmark that ends the list
 	for {
 		var event watch.Event
 		select {
@@ -153,7 +153,7 @@ func (s *stream) relayList() {
 		}
 
 		if event.Type == watch.Bookmark && object.GetAnnotations()[metav1.InitialEventsAnnotationKey] == "true" {
-			s.cut = false
+			s.listTruncated = false
 			s.relayWatch(object.GetResourceVersion(), false)
 			return
 		}
@@ -166,12 +166,12 @@ func (s *stream) relayWatch(from string, resumed bool) {
 
 	// The reflector takes this bookmark after it has stored the list. Without an event, it would list again after
 	// a short watch.
-	bookmark := s.blank()
+	bookmark := s.newObject()
 	bookmark.SetResourceVersion(from)
 	if !s.sendEvent(watch.Event{Type: watch.Bookmark, Object: bookmark}) {
 		return
 	}
-	if !resumed && s.broken < 2 {
+	if !resumed && s.brokenWatches < 2 {
 		s.health.clearFailure()
 	}
 
@@ -181,8 +181,8 @@ func (s *stream) relayWatch(from string, resumed bool) {
 	}
 
 	if !expired(err) {
-		s.broken++
-		if s.broken == 1 && temporary(err) && !apierrors.IsTooManyRequests(err) {
+		s.brokenWatches++
+		if s.brokenWatches == 1 && temporary(err) && !apierrors.IsTooManyRequests(err) {
 			return // the reflector resumes at once
 		}
 	}
@@ -204,7 +204,7 @@ func (s *stream) relayEvents(from string) error {
 		case <-s.ctx.Done():
 			return nil
 		case <-settled:
-			result, s.broken = nil, 0
+			result, s.brokenWatches = nil, 0
 			s.health.clearFailure()
 		case event, open := <-s.source.ResultChan():
 			if !open {
@@ -216,7 +216,7 @@ func (s *stream) relayEvents(from string) error {
 				return err
 			}
 			if object.GetResourceVersion() != from {
-				result, s.broken = nil, 0
+				result, s.brokenWatches = nil, 0
 			}
 			s.sendEvent(event)
 		}
