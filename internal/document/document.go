@@ -161,11 +161,11 @@ const (
 
 // Short returns a text for an error message, shortened if necessary.
 func Short(text string) string {
-	const most = 100 // bytes
-	if len(text) <= most {
+	const maxBytes = 100
+	if len(text) <= maxBytes {
 		return text
 	}
-	return strings.ToValidUTF8(text[:most], "") + "…"
+	return strings.ToValidUTF8(text[:maxBytes], "") + "…"
 }
 
 // Conflist is the outline of a network configuration, for readers that only look for plugins in

@@ -51,6 +51,7 @@ func Outline(text []byte) Node {
 	return o.readNode("", o.next())
 }
 
+// An outliner turns the tokens of a text into a tree of [Node] values.
 type outliner struct {
 	*json.Decoder
 	text    []byte
@@ -63,6 +64,7 @@ func (o outliner) end() int { return o.skipped + int(o.InputOffset()) }
 // next returns the offset of the next token.
 func (o outliner) next() int { return len(o.text) - len(bytes.TrimLeft(o.text[o.end():], " \t\r\n,:")) }
 
+// readNode reads the next value with all its children. The caller supplies the node's Key and Offset.
 func (o outliner) readNode(key string, offset int) Node {
 	n := Node{Key: key, Offset: offset}
 	start := o.next()

@@ -46,6 +46,7 @@ func faultAt(text []byte, syntax *json.SyntaxError) int {
 	return last
 }
 
+// reworded wraps an error and replaces its message.
 type reworded struct {
 	error
 	text string

@@ -179,8 +179,8 @@ func (w *watcher) logWatchState(err error) {
 // notifyChanged calls the functions of changed files.
 func (w *watcher) notifyChanged() {
 	for _, f := range w.files {
-		if now := stampOf(f.path); f.seen == nil || !now.equal(*f.seen) {
-			f.seen = &now
+		if stamp := stampOf(f.path); f.seen == nil || !stamp.equal(*f.seen) {
+			f.seen = &stamp
 			f.changed()
 		}
 	}

@@ -39,6 +39,7 @@ func main() {
 	}
 }
 
+// run runs the benchmarks and rewrites the page's tables. With replay, it uses the saved output of the last run.
 func run(quick, replay bool, only string) error {
 	if _, err := os.Stat(pageFile); err != nil {
 		return fmt.Errorf("%w; run the program in the root of the repository", err)

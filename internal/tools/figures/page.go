@@ -75,6 +75,7 @@ func rewrite(page string, tables []table, r *results) (string, error) {
 	return page, errors.Join(r.missing...)
 }
 
+// markdown renders the table, followed by the commands that reproduce it.
 func (t table) markdown(r *results) string {
 	var text strings.Builder
 	for i, cells := range t.rows(r) {

@@ -79,6 +79,7 @@ func summary(r *results) []row {
 	}
 }
 
+// machine returns the table that says when and on which machine the benchmarks ran.
 func machine(r *results) []row {
 	c := r.config
 	counts := "as in the commands"
@@ -99,6 +100,7 @@ func machine(r *results) []row {
 	}
 }
 
+// bridge returns the table that compares ADD and DEL times with those of the reference bridge plugin.
 func bridge(r *results) []row {
 	rows := []row{{"ms", "cnikit", "reference", "minimal", "netlink", "cnikit ÷ reference"}}
 	for _, op := range []variant{{"ADD", "ADD"}, {"DEL", "DEL"}, {"ADD+DEL CPU", "CPU"}} {

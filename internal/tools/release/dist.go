@@ -86,6 +86,7 @@ func (j *job) tools() (all []executable) {
 	return all
 }
 
+// replaceDist replaces the dist directory. It stages the files first, so that a failed write keeps the old ones.
 func (j *job) replaceDist(files map[string][]byte) error {
 	dir := filepath.Join(j.work, "dist")
 	if err := os.Mkdir(dir, 0o755); err != nil {

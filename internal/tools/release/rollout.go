@@ -25,13 +25,14 @@ type rollout struct {
 	name    string // of the DaemonSet; also the label of its pods
 }
 
+// daemonSet and the other API types in this file have only the fields that we read from kubectl's JSON.
 type daemonSet struct {
 	Metadata struct{ Generation int }
 	Spec     struct{ UpdateStrategy struct{ Type string } }
-	Status   progress
+	Status   daemonSetStatus
 }
 
-type progress struct {
+type daemonSetStatus struct {
 	Generation int `json:"observedGeneration"`
 	Desired    int `json:"desiredNumberScheduled"`
 	Scheduled  int `json:"currentNumberScheduled"`
@@ -42,7 +43,7 @@ type progress struct {
 // await waits for the rollout and reports whether all pods are updated; the OnDelete strategy leaves that to the user.
 // If the rollout stalls, the error says why.
 func (r rollout) await(ctx context.Context) (updated bool, err error) {
-	seen := map[progress]bool{} // a pod that flaps makes no progress
+	seen := map[daemonSetStatus]bool{} // a pod that flaps makes no progress
 	progressed, active := time.Now(), time.Now()
 	for {
 		var ds daemonSet
@@ -96,13 +97,13 @@ type pod struct {
 	Spec     struct{ NodeName string }
 	Status   struct {
 		Conditions                               []condition
-		InitContainerStatuses, ContainerStatuses []container
+		InitContainerStatuses, ContainerStatuses []containerStatus
 	}
 }
 
 type condition struct{ Type, Status string }
 
-type container struct {
+type containerStatus struct {
 	Name             string
 	Ready            bool
 	State, LastState struct {
@@ -112,13 +113,13 @@ type container struct {
 }
 
 // blocker returns the first container that is not ready, or the zero value.
-func (p pod) blocker() container {
+func (p pod) blocker() containerStatus {
 	for _, c := range slices.Concat(p.Status.InitContainerStatuses, p.Status.ContainerStatuses) {
 		if !c.Ready {
 			return c
 		}
 	}
-	return container{}
+	return containerStatus{}
 }
 
 // starting reports whether the kubelet is preparing a container, which includes the pull of its image.
@@ -141,16 +142,16 @@ func (r rollout) causes(ctx context.Context, pods []pod) string {
 		return r.show(ctx, "events", "--for=daemonset/"+r.name)
 	}
 
-	const most = 3
+	const maxPods = 3
 	var lines []string
-	for _, p := range pods[:min(len(pods), most)] {
+	for _, p := range pods[:min(len(pods), maxPods)] {
 		lines = append(lines, fmt.Sprintf("pod %s on node %q:", p.Metadata.Name, p.Spec.NodeName))
 		for line := range strings.FieldsFuncSeq(r.cause(ctx, p), func(c rune) bool { return c == '\n' }) {
 			lines = append(lines, "  "+line)
 		}
 	}
-	if len(pods) > most {
-		lines = append(lines, fmt.Sprintf("and %d more", len(pods)-most))
+	if len(pods) > maxPods {
+		lines = append(lines, fmt.Sprintf("and %d more", len(pods)-maxPods))
 	}
 	return strings.Join(lines, "\n")
 }

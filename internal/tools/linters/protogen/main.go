@@ -35,6 +35,7 @@ func main() {
 	}
 }
 
+// generate returns the Go source from protoc-gen-go. It runs that plugin itself, so protoc is not needed.
 func generate(ctx context.Context, root string) (string, error) {
 	request, err := compile(ctx, root)
 	if err != nil {
