@@ -124,7 +124,7 @@ func TestAFeatureCanWatchTheTopologyFile(t *testing.T) {
 	a := &agent{
 		opts: &options{topology: path}, topology: file.New(path, file.Options{Unwatched: true}),
 		files: &conflist.Keeper{}, reporter: &status.Reporter{},
-		hooks: []started{{Hooks: Hooks{Files: map[string]func(){path: func() { called = true }}}}},
+		hooks: []startedFeature{{Hooks: Hooks{Files: map[string]func(){path: func() { called = true }}}}},
 	}
 	a.watchedFiles()[path]()
 	assert.True(t, called)
