@@ -27,7 +27,7 @@ type Attachment struct {
 	mu          sync.Mutex
 	lock        *os.File         // the directory; nil after Close
 	generations []*Generation    // by number
-	last        int              // the highest generation number so far
+	lastNumber  int              // the highest generation number so far
 	xdpType     *ebpf.AttachType // for the next load; see fitXDP
 }
 
@@ -64,6 +64,8 @@ func OpenTemporary() (*Attachment, error) {
 	return a, nil
 }
 
+// open locks an attachment's directory, reads its generations and finishes any interrupted work. The lock function
+// decides whether to wait for another holder.
 func open(root, name string, lock func(func() (*os.File, error)) (*os.File, error)) (a *Attachment, err error) {
 	if n := len(naming.File(name)); n == 0 || n > unix.NAME_MAX {
 		return nil, fmt.Errorf("the name needs %d bytes as a file name: use 1 to %d", n, unix.NAME_MAX)
@@ -173,7 +175,7 @@ func (a *Attachment) Add(point Point, program string) error {
 }
 
 func (g *Generation) addPoint(r *record) error {
-	previous := g.a.find(Replaced)
+	previous := g.attachment.find(Replaced)
 	if previous != nil && !previous.has(r.key) && !g.has(r.key) { // a rollback must keep the point
 		if err := previous.writeRecord(r); err != nil {
 			return err
@@ -183,11 +185,11 @@ func (g *Generation) addPoint(r *record) error {
 	if err := g.writeRecord(r); err != nil {
 		return err
 	}
-	return g.a.withPlace(r, g.claim)
+	return g.attachment.withPlace(r, g.install)
 }
 
-// Remove detaches the program of one point, and forgets the point even if it is gone. If the active generation does not
-// have the point, Remove returns nil.
+// Remove detaches the program at one point and forgets the point, even if its interface, cgroup or array no longer
+// exists. If the active generation does not have the point, Remove returns nil.
 func (a *Attachment) Remove(point Point) error {
 	return a.do("remove point from", func() error {
 		g := a.find(Active)
@@ -197,7 +199,7 @@ func (a *Attachment) Remove(point Point) error {
 
 		r, err := g.recordOf(point)
 		if r == nil {
-			return err
+			return err // nil if the generation doesn't have the point
 		}
 		if err := g.checkRemoval(r); err != nil {
 			return err

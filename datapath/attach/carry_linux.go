@@ -92,19 +92,19 @@ func predecessors(old, next []*object) map[*object]map[string]string {
 	return found
 }
 
-// carriedData is the data that a generation gets from its predecessor. It lasts until the activation, because
-// the predecessor goes on writing to the maps that were copied.
-type carriedData struct {
-	from      *Generation
-	maps      map[string]*ebpf.Map // for the loader
-	kept      map[string]bool
-	handovers []*mapstate.Handover
-	tables    map[string]*table
+// inheritedData is the map data that a generation inherits from its predecessor. It lasts until the activation, because
+// the predecessor goes on writing to the maps that were copied. Its keys are map names in the new collection.
+type inheritedData struct {
+	from      *Generation          // the predecessor, or nil
+	maps      map[string]*ebpf.Map // for the loader's MapReplacements
+	kept      map[string]bool      // the maps that both generations share
+	handovers []*mapstate.Handover // one for each object
+	refMaps   map[string]*refMap   // the old maps whose values refer to programs or maps
 }
 
 // carryData returns the maps for a collection that is about to be loaded. g may be nil.
-func (g *Generation) carryData(spec *ebpf.CollectionSpec, next manifest, o LoadOptions) (*carriedData, error) {
-	data := &carriedData{from: g, maps: map[string]*ebpf.Map{}, kept: map[string]bool{}, tables: map[string]*table{}}
+func (g *Generation) carryData(spec *ebpf.CollectionSpec, next manifest, o LoadOptions) (*inheritedData, error) {
+	data := &inheritedData{from: g, maps: map[string]*ebpf.Map{}, kept: map[string]bool{}, refMaps: map[string]*refMap{}}
 	if g == nil {
 		return data, nil
 	}
@@ -118,7 +118,7 @@ func (g *Generation) carryData(spec *ebpf.CollectionSpec, next manifest, o LoadO
 
 	err := errors.Join(errs...)
 	if err == nil {
-		err = data.keepTables(spec, next)
+		err = data.keepRefMaps(spec, next)
 	}
 	if err != nil {
 		data.close()
@@ -127,8 +127,9 @@ func (g *Generation) carryData(spec *ebpf.CollectionSpec, next manifest, o LoadO
 	return data, nil
 }
 
-// carryObject opens the old maps of one object, and sorts them into tables and maps for [mapstate.Carry].
-func (data *carriedData) carryObject(spec *ebpf.CollectionSpec, next manifest,
+// carryObject passes one object's data on to its next version. It sets the old refMaps aside in data.refMaps, and hands
+// the other maps to [mapstate.Carry].
+func (data *inheritedData) carryObject(spec *ebpf.CollectionSpec, next manifest,
 	object *object, oldKeys map[string]string, o LoadOptions,
 ) error {
 	target := mapstate.Next{
@@ -166,8 +167,8 @@ func (data *carriedData) carryObject(spec *ebpf.CollectionSpec, next manifest,
 			_ = m.Map.Close()
 			mapstate.Close(old)
 			return err
-		case wanted && isTable(spec.Maps[key]), redirects && stored.Contents == next.Maps[key].Contents:
-			data.tables[key] = &table{from: m.Map, stored: stored, disposable: target.Migrates(key) && o.Migrate[key] == nil}
+		case wanted && isRefMap(spec.Maps[key]), redirects && stored.Contents == next.Maps[key].Contents:
+			data.refMaps[key] = &refMap{from: m.Map, stored: stored, disposable: target.Migrates(key) && o.Migrate[key] == nil}
 			delete(target.Keys, name)
 		case key == oldKey && startsEmpty(key, stored, next.Maps[key], m):
 			_ = m.Map.Close()
@@ -213,7 +214,7 @@ func startsEmpty(key string, stored, next storedMap, old mapstate.Old) bool {
 
 // checkTimers applies the rule for timers to the maps that the per-object check misses, and that only the loaded
 // collection shows: those that are pinned, fresh, or shared with another object.
-func (data *carriedData) checkTimers(next manifest, o LoadOptions) error {
+func (data *inheritedData) checkTimers(next manifest, o LoadOptions) error {
 	if data.from == nil {
 		return nil
 	}
@@ -229,7 +230,7 @@ func (data *carriedData) checkTimers(next manifest, o LoadOptions) error {
 
 	for _, key := range slices.Sorted(maps.Keys(next.Maps)) {
 		before, d := old[next.Maps[key].ID], next.Maps[key].Definition
-		if t := data.tables[key]; t != nil { // a new table inherits the old one's inner maps
+		if t := data.refMaps[key]; t != nil { // a new map of maps inherits the old one's inner maps
 			before = t.stored.Definition
 		}
 		if before == nil || d == nil || o.Collection.MapReplacements[key] != nil {
@@ -243,7 +244,7 @@ func (data *carriedData) checkTimers(next manifest, o LoadOptions) error {
 }
 
 // migrate calls the Migrate functions. It runs after the load, so they see only maps whose programs are valid.
-func (data *carriedData) migrate(o LoadOptions) error {
+func (data *inheritedData) migrate(o LoadOptions) error {
 	for _, h := range data.handovers {
 		for _, key := range slices.Sorted(maps.Keys(h.Previous)) {
 			if o.Migrate[key] == nil {
@@ -258,7 +259,7 @@ func (data *carriedData) migrate(o LoadOptions) error {
 }
 
 // catchUp copies to a generation what its predecessor has changed since the load. data may be nil.
-func (data *carriedData) catchUp(g *Generation) (err error) {
+func (data *inheritedData) catchUp(g *Generation) (err error) {
 	if data == nil {
 		return nil
 	}
@@ -266,7 +267,7 @@ func (data *carriedData) catchUp(g *Generation) (err error) {
 	for _, h := range data.handovers {
 		err = errors.Join(err, h.CatchUp())
 	}
-	for key, t := range data.tables {
+	for key, t := range data.refMaps {
 		if failed := t.copyTo(g, key, data.from.manifest); failed != nil {
 			err = errors.Join(err, fmt.Errorf("keep the entries of map %q: %w", key, failed))
 		}
@@ -274,7 +275,7 @@ func (data *carriedData) catchUp(g *Generation) (err error) {
 	return err
 }
 
-func (data *carriedData) close() {
+func (data *inheritedData) close() {
 	if data == nil {
 		return
 	}
@@ -282,10 +283,10 @@ func (data *carriedData) close() {
 	for _, h := range data.handovers {
 		h.Close()
 	}
-	for _, t := range data.tables {
+	for _, t := range data.refMaps {
 		_ = t.from.Close()
 	}
-	data.handovers, data.tables = nil, nil
+	data.handovers, data.refMaps = nil, nil
 }
 
 // describeMaps returns the entries of the manifest for the maps of a built collection.

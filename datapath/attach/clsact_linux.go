@@ -56,6 +56,8 @@ func (s filterSite) filters() ([]netlink.Filter, error) {
 	}), err
 }
 
+// entries returns the program at the point's priority and handle, if any. It fails with ErrTaken if the priority holds
+// an incompatible filter.
 func (s filterSite) entries() ([]entry, error) {
 	want := s.attrs()
 	filters, err := s.filters()

@@ -37,10 +37,10 @@ func unescape(file string) (string, error) {
 
 // pinName is [naming.File] for names of any length.
 func pinName(name string) string {
-	const most = 160
+	const maxLength = 160
 	file := naming.File(name)
-	if file == "" || len(file) > most {
-		return fmt.Sprintf("%.*s=%x", most, file, sha256.Sum256([]byte(name)))
+	if file == "" || len(file) > maxLength {
+		return fmt.Sprintf("%.*s=%x", maxLength, file, sha256.Sum256([]byte(name)))
 	}
 	return file
 }

@@ -48,7 +48,7 @@ func (r *record) precedes(other *record) bool {
 // checkRole refuses an exit handler in the place of another program, and the reverse. The handler is switched before
 // its entrypoint, so the list would lack one of the two for a moment.
 func (g *Generation) checkRole(r *record) error {
-	active := g.a.find(Active)
+	active := g.attachment.find(Active)
 	if !active.has(r.key) {
 		return nil
 	}

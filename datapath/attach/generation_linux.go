@@ -22,25 +22,25 @@ type Generation struct {
 	// it earlier to save descriptors. In a generation that [Open] found, the variables do not have types.
 	Collection *ebpf.Collection
 
-	a        *Attachment
-	state    State
-	manifest manifest
-	records  records
+	attachment *Attachment
+	state      State
+	manifest   manifest
+	records    records
 
-	carried  *carriedData // until the activation
-	orphaned bool         // it is not pinned, and serves only as a predecessor
+	inherited *inheritedData // map data from the predecessor, until the activation
+	orphaned  bool           // it is not pinned, and serves only as a predecessor
 }
 
 // close releases the descriptors of the generation.
 func (g *Generation) close() {
-	g.carried.close()
+	g.inherited.close()
 	if g.Collection != nil {
 		g.Collection.Close()
 	}
 }
 
 func (g *Generation) do(verb string, fn func() error) error {
-	return g.a.do(fmt.Sprintf("%s generation %d of", verb, g.Number), fn)
+	return g.attachment.do(fmt.Sprintf("%s generation %d of", verb, g.Number), fn)
 }
 
 // Fill puts a program extension into an empty slot, which is one of [datapath.Plan.Slots]. The extension may come from
@@ -65,6 +65,7 @@ func (g *Generation) Fill(slot datapath.SlotInfo, extension *ebpf.Program, keep 
 	})
 }
 
+// fill attaches an extension to a slot's function with freplace, and pins the link and the maps in keep.
 func (g *Generation) fill(s storedSlot, extension *ebpf.Program, keep []*ebpf.Map) error {
 	target, err := g.openProgram(s.Program)
 	if err != nil {
@@ -126,7 +127,7 @@ func (g *Generation) activate(points Points) error {
 
 	wanted, err := resolveAll(points)
 	if points == nil {
-		wanted, err = g.a.attachedRecords()
+		wanted, err = g.attachment.attachedRecords()
 	}
 	if err != nil {
 		return err
@@ -137,15 +138,15 @@ func (g *Generation) activate(points Points) error {
 	}
 
 	// The old programs write to copied maps until the switch, so copy their changes both before and after it.
-	if err := g.carried.catchUp(g); err != nil {
+	if err := g.inherited.catchUp(g); err != nil {
 		return err
 	}
 	if err := g.switchOn(points != nil); err != nil {
 		return err
 	}
 
-	_ = g.carried.catchUp(g) // best effort: the generation is running, and misses only the last writes
-	g.carried.close()
+	_ = g.inherited.catchUp(g) // best effort: the generation is running, and misses only the last writes
+	g.inherited.close()
 	return nil
 }
 
@@ -185,5 +186,5 @@ func (g *Generation) discard() error {
 	if err := g.setState(Retired); err != nil {
 		return err
 	}
-	return g.a.removeRetired()
+	return g.attachment.removeRetired()
 }

@@ -43,27 +43,28 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 	}
 
 	m := manifest{Version: manifestVersion, Dir: a.dir, Maps: describeMaps(plan, spec), Hooks: plan.Hooks()}
-	carried, err := a.predecessor(points).carryData(spec, m, o)
+	inherited, err := a.predecessor(points).carryData(spec, m, o)
 	if err != nil {
 		return nil, err
 	}
 
-	collection, err := o.load(spec, carried.maps)
+	collection, err := o.load(spec, inherited.maps)
 	if err != nil {
-		carried.close()
+		inherited.close()
 		return nil, explainLoadError(plan, err)
 	}
 
-	a.last++
+	a.lastNumber++
 	g := &Generation{
-		Number: a.last, Collection: collection, a: a, state: Loaded, manifest: m, records: records{}, carried: carried,
+		Number: a.lastNumber, Collection: collection,
+		attachment: a, state: Loaded, manifest: m, records: records{}, inherited: inherited,
 	}
 	err = g.completeManifest(plan, spec)
 	if err == nil {
-		err = carried.checkTimers(g.manifest, o)
+		err = inherited.checkTimers(g.manifest, o)
 	}
 	if err == nil {
-		err = carried.migrate(o)
+		err = inherited.migrate(o)
 	}
 	if err == nil {
 		err = os.Mkdir(g.path(), 0o700)
@@ -75,7 +76,7 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 
 	a.generations = append(a.generations, g)
 	if err = g.pinAll(); err == nil {
-		err = carried.catchUp(g)
+		err = inherited.catchUp(g)
 	}
 	if err != nil {
 		return nil, errors.Join(err, g.remove())
@@ -102,6 +103,7 @@ func lacksPerfmon() bool {
 	return err == nil && effective&(1<<unix.CAP_PERFMON|1<<unix.CAP_SYS_ADMIN) == 0
 }
 
+// check rejects options that name unknown maps, and shared PROG_ARRAYs that the load would write to.
 func (o LoadOptions) check(spec *ebpf.CollectionSpec) error {
 	for _, name := range slices.Concat(o.Fresh, slices.Sorted(maps.Keys(o.Migrate))) {
 		if spec.Maps[name] == nil {
@@ -120,8 +122,8 @@ func (o LoadOptions) check(spec *ebpf.CollectionSpec) error {
 	return nil
 }
 
-// load gives the loader clones of the carried maps, which it may keep.
-func (o LoadOptions) load(spec *ebpf.CollectionSpec, carried map[string]*ebpf.Map) (c *ebpf.Collection, err error) {
+// load gives the loader clones of the inherited maps, which it may keep.
+func (o LoadOptions) load(spec *ebpf.CollectionSpec, inherited map[string]*ebpf.Map) (c *ebpf.Collection, err error) {
 	clones := map[string]*ebpf.Map{}
 	defer func() {
 		for name, m := range clones {
@@ -130,7 +132,7 @@ func (o LoadOptions) load(spec *ebpf.CollectionSpec, carried map[string]*ebpf.Ma
 			}
 		}
 	}()
-	for name, m := range carried {
+	for name, m := range inherited {
 		if clones[name], err = m.Clone(); err != nil {
 			return nil, err
 		}
@@ -186,17 +188,19 @@ func (g *Generation) completeManifest(plan *datapath.Plan, spec *ebpf.Collection
 			m.Slots = append(m.Slots, storeSlot(s))
 		}
 	}
-	return g.describeLoadedMaps(spec)
+	return g.recordLoadedMaps(spec)
 }
 
-func (g *Generation) describeLoadedMaps(spec *ebpf.CollectionSpec) error {
+// recordLoadedMaps updates the manifest to list exactly the loaded maps, with their types and IDs. For a refMap, such
+// as a PROG_ARRAY, it also records the initial entries, so that the next generation can tell them from run-time writes.
+func (g *Generation) recordLoadedMaps(spec *ebpf.CollectionSpec) error {
 	maps.DeleteFunc(g.manifest.Maps, func(name string, _ storedMap) bool { return g.Collection.Maps[name] == nil })
 	for name, loaded := range g.Collection.Maps {
 		stored := g.manifest.Maps[name]
-		definedAsTable := spec.Maps[name] != nil && isTable(spec.Maps[name])
+		definedAsRefMap := spec.Maps[name] != nil && isRefMap(spec.Maps[name])
 		info, err := loaded.Info()
-		if err == nil && (g.carried.tables[name] != nil || definedAsTable) {
-			stored.Initial, err = g.carried.entriesAtLoad(name, loaded)
+		if err == nil && (g.inherited.refMaps[name] != nil || definedAsRefMap) {
+			stored.Initial, err = g.inherited.entriesAtLoad(name, loaded)
 		}
 		if err != nil {
 			return fmt.Errorf("read map %q: %w", name, err)

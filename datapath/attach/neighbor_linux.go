@@ -108,6 +108,8 @@ func neighbors(entries []entry) (all []neighbor, err error) {
 	return all, nil
 }
 
+// neighborOf reads both names of a loaded program. The kernel's name comes from the raw bpf_prog_info, because
+// cilium/ebpf may report the function's name instead.
 func neighborOf(id ebpf.ProgramID) (neighbor, error) {
 	p, err := ebpf.NewProgramFromID(id)
 	if err != nil {

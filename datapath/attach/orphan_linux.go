@@ -14,7 +14,7 @@ const manifestName = "dp_manifest"
 
 // bindManifest binds the manifest to the programs. It skips a temporary attachment, which has no path to identify it.
 func (g *Generation) bindManifest(manifest *ebpf.Map) error {
-	if g.a.mount != nil {
+	if g.attachment.mount != nil {
 		return nil
 	}
 	for _, p := range g.Collection.Programs {
@@ -53,7 +53,7 @@ func (a *Attachment) orphanAt(r *record, others records) (id ebpf.ProgramID, g *
 
 		firstUnclaimed := id == 0 && !inUse[name]
 		if name == r.program || firstUnclaimed {
-			id, g = e.program, &Generation{a: a, manifest: m, orphaned: true}
+			id, g = e.program, &Generation{attachment: a, manifest: m, orphaned: true}
 		}
 	}
 	return id, g
@@ -92,19 +92,19 @@ func manifestOf(id ebpf.ProgramID) (m manifest, found bool) {
 	return m, m.Version == manifestVersion
 }
 
-// claim claims a place, as a takeover if the point has an orphan.
-func (g *Generation) claim(p *place) error {
+// install puts the generation's program in a place. If the point has an orphan, it replaces the orphan by a takeover.
+func (g *Generation) install(p *place) error {
 	if p.owner() != nil {
-		return p.claim(g)
+		return p.install(g)
 	}
 
-	if id, _ := g.a.orphanAt(p.record, g.records); id != 0 {
+	if id, _ := g.attachment.orphanAt(p.record, g.records); id != 0 {
 		point := reflect.New(reflect.TypeOf(p.point)).Elem()
 		point.Set(reflect.ValueOf(p.point))
 		point.FieldByName("Takeover").SetUint(uint64(id))
 		p.record = &record{key: p.key, point: point.Interface().(Point), program: p.program}
 	}
-	return p.claim(g)
+	return p.install(g)
 }
 
 // predecessor returns the generation whose maps the next one gets: the active one, or that of an orphan at the points.

@@ -13,18 +13,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// place is an attachment's place at a hook point, as the kernel reported it. A place with a pinned link is changed
-// through the link, without the point's paths. Other places are changed through their site.
+// place is the position that one of the attachment's programs occupies, or should occupy, at a hook point. It pairs the
+// stored record with what the kernel runs there now. A place with a pinned link is changed through the link, without
+// the point's paths. Other places are changed through their site.
 type place struct {
 	*record
-	a       *Attachment
-	link    link.Link      // nil without a pinned link
-	running ebpf.ProgramID // 0 if the place is empty
+	attachment *Attachment
+	link       link.Link      // nil without a pinned link
+	running    ebpf.ProgramID // 0 if the place is empty
 }
 
 // withPlace reads a record's place from the kernel and calls fn with it. It wraps errors in a PointError.
 func (a *Attachment) withPlace(r *record, fn func(*place) error) error {
-	p := &place{record: r, a: a}
+	p := &place{record: r, attachment: a}
 	err := p.read()
 	if err == nil {
 		err = fn(p)
@@ -39,12 +40,12 @@ func (a *Attachment) withPlace(r *record, fn func(*place) error) error {
 	return nil
 }
 
-func (p *place) pinPath() string { return filepath.Join(p.a.dir, linksDir, p.key) }
+func (p *place) pinPath() string { return filepath.Join(p.attachment.dir, linksDir, p.key) }
 
 // visit opens the site, trying every generation's path, because a namespace's path may change across a restart.
 func (p *place) visit(fn func(site) error) error {
 	reached, err := p.record.visit(fn)
-	for _, g := range p.a.generations {
+	for _, g := range p.attachment.generations {
 		if !reached && g.has(p.key) && g.records[p.key].point != p.point {
 			if found, other := g.records[p.key].visit(fn); found {
 				return other
@@ -72,7 +73,9 @@ func (p *place) readSite(s site) error {
 	entries, err := s.entries()
 	switch s.(type) {
 	case list, cgroupSite:
-		entries = slices.DeleteFunc(entries, func(e entry) bool { return e.link != 0 || p.a.owner(p.key, e.program) == nil })
+		entries = slices.DeleteFunc(entries, func(e entry) bool {
+			return e.link != 0 || p.attachment.owner(p.key, e.program) == nil
+		})
 	}
 	if len(entries) > 0 {
 		p.running = entries[0].program
@@ -96,7 +99,7 @@ func linkedProgram(l link.Link) (ebpf.ProgramID, error) {
 }
 
 // owner returns the generation whose program runs here, or nil.
-func (p *place) owner() *Generation { return p.a.owner(p.key, p.running) }
+func (p *place) owner() *Generation { return p.attachment.owner(p.key, p.running) }
 
 // swap replaces the program of another generation by the program of g.
 func (p *place) swap(g *Generation) error {
@@ -114,9 +117,9 @@ func (p *place) swap(g *Generation) error {
 	})
 }
 
-// claim is swap for a place that may be empty, or in the wrong position, or have the foreign program that
-// Takeover names.
-func (p *place) claim(g *Generation) error {
+// install makes g's program run here. Unlike swap, it also fills an empty place, corrects the position in a list, and
+// replaces the foreign program that Takeover names.
+func (p *place) install(g *Generation) error {
 	return p.visit(func(s site) error {
 		entries, err := s.entries()
 		if err != nil {
@@ -140,7 +143,7 @@ func (p *place) claim(g *Generation) error {
 
 		switch {
 		case errors.Is(err, fs.ErrNotExist):
-			return p.claim(g) // a program of the list was replaced after the query
+			return p.install(g) // a program of the list was replaced after the query
 		case err != nil:
 			return err
 		case placed:
@@ -167,12 +170,12 @@ func (p *place) pinLink(l link.Link) error {
 	}
 
 	_ = old.Close()
-	spare := filepath.Join(p.a.dir, linksDir, spareLink)
+	spare := filepath.Join(p.attachment.dir, linksDir, spareLink)
 	if err := l.Pin(spare); err != nil {
 		return err
 	}
 	err := unix.Renameat2(unix.AT_FDCWD, spare, unix.AT_FDCWD, p.pinPath(), unix.RENAME_EXCHANGE)
-	return errors.Join(err, p.a.dropSpare())
+	return errors.Join(err, p.attachment.dropSpare())
 }
 
 // dropSpare removes the link that pinLink left over, and detaches it if it runs one of the attachment's programs.
@@ -196,7 +199,7 @@ func (a *Attachment) dropSpare() error {
 // takeOver replaces a foreign program. That program stays pinned until the activation succeeds, so that release can
 // restore it.
 func (p *place) takeOver(g *Generation, s site, e entry) error {
-	if p.a.hasProgram(e.program) {
+	if p.attachment.hasProgram(e.program) {
 		return fmt.Errorf("field Takeover is %d, a program of this attachment at another point: leave it out", e.program)
 	}
 

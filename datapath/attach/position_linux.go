@@ -26,7 +26,7 @@ func (p *place) keepsPosition(g *Generation, l list, entries []entry) (bool, err
 
 	passed, err := neighbors(entries[present:wanted])
 	for _, n := range passed {
-		if !n.is(l.after) && !p.a.hasProgram(n.ID) {
+		if !n.is(l.after) && !p.attachment.hasProgram(n.ID) {
 			return true, fmt.Errorf("the anchor has moved behind %q, which could keep %q from running: "+
 				"attach that program again after the anchor, or remove the point first", n.Name, p.program)
 		}
@@ -47,7 +47,7 @@ func (p *place) notePosition(g *Generation, s site) error {
 
 	end := indexOf(entries, p.running) + 1
 	for key, r := range g.records { // the activation may have moved the entrypoint of an exit handler
-		if active := p.a.find(Active); active.has(key) && g.manifest.Programs[r.program].Handler == p.program {
+		if active := p.attachment.find(Active); active.has(key) && g.manifest.Programs[r.program].Handler == p.program {
 			end = max(end, indexOf(entries, active.programID(key))+1)
 		}
 	}

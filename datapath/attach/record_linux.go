@@ -103,6 +103,7 @@ func resolve(point Point, program string) (*record, error) {
 	return r, nil
 }
 
+// resolveAll returns the records for all points. It fails if two of them name the same place.
 func resolveAll(points Points) (records, error) {
 	all := records{}
 	var errs []error
@@ -156,6 +157,7 @@ func (g *Generation) checkProgram(r *record) error {
 	return nil
 }
 
+// anchors returns the Before and After of a TCX or netkit point. An anchor is the neighboring program that they name.
 func anchors(p Point) (before, after string) {
 	switch p := p.(type) {
 	case TCX:

@@ -27,7 +27,7 @@ func Retire(attachments ...*Attachment) error {
 		}))
 	}
 
-	errs = append(errs, drain(unused, func(g *Generation) error { return g.a.do(verb, g.remove) }))
+	errs = append(errs, drain(unused, func(g *Generation) error { return g.attachment.do(verb, g.remove) }))
 	return errors.Join(errs...)
 }
 
@@ -69,7 +69,8 @@ func (g *Generation) remove() error {
 	if err := os.RemoveAll(g.path()); err != nil {
 		return err
 	}
-	g.a.generations = slices.DeleteFunc(g.a.generations, func(other *Generation) bool { return other == g })
+	a := g.attachment
+	a.generations = slices.DeleteFunc(a.generations, func(other *Generation) bool { return other == g })
 	return nil
 }
 

@@ -121,6 +121,7 @@ func (a *Attachment) status() (s Status, err error) {
 	return s, nil
 }
 
+// pointStatus asks the kernel which program runs at a record's point, and finds that program's generation.
 func (a *Attachment) pointStatus(r *record) PointStatus {
 	s := PointStatus{Point: r.point, Program: r.program}
 	s.Err = errors.Unwrap(a.withPlace(r, func(p *place) error {

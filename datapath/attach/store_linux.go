@@ -50,7 +50,7 @@ type storedMap struct {
 	ID         ebpf.MapID           `json:",omitempty"`
 	Definition *mapstate.Definition `json:",omitempty"`
 	Users      []int                `json:",omitempty"` // indexes of the hooks that use it
-	Initial    tableEntries         `json:",omitempty"`
+	Initial    refEntries           `json:",omitempty"` // of a refMap: its entries right after the load
 }
 
 type storedVariable struct {
@@ -61,13 +61,13 @@ type storedVariable struct {
 type storedSlot struct {
 	Entrypoint, Hook  string // the hook is "owner/name"
 	Program, Function string
-	Denies            bool // while it is empty
+	Denies            bool // the slot denies traffic while it is empty
 }
 
 func (s storedSlot) file() string { return pinName(s.Program + " " + s.Function) }
 
 func (g *Generation) dirIn(state State) string {
-	return filepath.Join(g.a.dir, fmt.Sprintf("%d-%s", g.Number, state))
+	return filepath.Join(g.attachment.dir, fmt.Sprintf("%d-%s", g.Number, state))
 }
 
 func (g *Generation) path(names ...string) string {
@@ -130,17 +130,18 @@ func (a *Attachment) read() error {
 	return a.readListed(files)
 }
 
+// readListed reads the generations in a directory listing. Their names have the form "3-active".
 func (a *Attachment) readListed(files []fs.DirEntry) error {
 	for _, file := range files {
 		digits, state, _ := strings.Cut(file.Name(), "-")
 		number, err := strconv.Atoi(digits)
-		g := &Generation{Number: number, a: a, state: State(state), records: records{}}
+		g := &Generation{Number: number, attachment: a, state: State(state), records: records{}}
 		if err != nil || digits != strconv.Itoa(number) ||
 			!slices.Contains([]State{Loaded, Activating, Active, Replaced, Retired}, g.state) {
 			continue
 		}
 
-		a.last = max(a.last, number)
+		a.lastNumber = max(a.lastNumber, number)
 		if !ownsDir(file) {
 			continue
 		}

@@ -6,13 +6,16 @@ import (
 	"slices"
 )
 
+// recordedPoints tells switchOn that the points come from stored records, not from the caller.
+const recordedPoints = false
+
 // switchOn moves all points to the generation, or leaves them with the active one. Once the state is Activating,
 // recovery rolls forward, so that a crash never removes a hook that has already run.
 //
 // With named, the caller has just named the points, and each must work. Otherwise they come from records:
 // points that are gone are skipped, and not attached again, because their index may now belong to another interface.
 func (g *Generation) switchOn(named bool) error {
-	previous := g.a.find(Active)
+	previous := g.attachment.find(Active)
 	onFailure := g.state
 	if onFailure == Activating {
 		onFailure = Retired
@@ -37,15 +40,15 @@ func (g *Generation) switchOn(named bool) error {
 // switchPoints switches the points in order. It postpones a point whose anchor is missing, because the anchor may be
 // the program of a later point.
 func (g *Generation) switchPoints(points []*record, named bool) error {
-	previous := g.a.find(Active)
+	previous := g.attachment.find(Active)
 	var postponed []*record
 	for _, r := range points {
-		err := g.a.withPlace(r, func(p *place) error {
+		err := g.attachment.withPlace(r, func(p *place) error {
 			if named {
-				return g.claim(p)
+				return g.install(p)
 			}
 			if !previous.has(r.key) && p.owner() == nil { // a new point that is not attached yet
-				return g.claim(p)
+				return g.install(p)
 			}
 			return p.swap(g)
 		})
@@ -68,7 +71,7 @@ func (g *Generation) commit(previous *Generation) error {
 	if err := g.removeTaken(); err != nil {
 		return err
 	}
-	if err := g.a.find(Replaced).setState(Retired); err != nil {
+	if err := g.attachment.find(Replaced).setState(Retired); err != nil {
 		return err
 	}
 	if err := previous.setState(Replaced); err != nil {
@@ -97,8 +100,8 @@ func (g *Generation) rollBack(state State) error {
 func (g *Generation) withdraw() error {
 	var errs []error
 	for _, r := range slices.Backward(g.ordered()) {
-		if active := g.a.find(Active); active.has(r.key) {
-			err := g.a.withPlace(active.records[r.key], func(p *place) error { return p.handOver(g, active) })
+		if active := g.attachment.find(Active); active.has(r.key) {
+			err := g.attachment.withPlace(active.records[r.key], func(p *place) error { return p.handOver(g, active) })
 			errs = append(errs, except(err, ErrGone, ErrTaken))
 		}
 	}
@@ -111,7 +114,7 @@ func (g *Generation) withdraw() error {
 
 // releaseOwn releases the points that the active generation does not have.
 func (g *Generation) releaseOwn() error {
-	active := g.a.find(Active)
+	active := g.attachment.find(Active)
 	var errs []error
 	waited := false
 	for _, r := range slices.Backward(g.ordered()) {
@@ -125,7 +128,7 @@ func (g *Generation) releaseOwn() error {
 			break
 		}
 
-		err := g.a.withPlace(r, func(p *place) error {
+		err := g.attachment.withPlace(r, func(p *place) error {
 			if needed && !waited && p.owner() != nil {
 				if err := waitGracePeriod(); err != nil {
 					return err
@@ -158,7 +161,7 @@ func (a *Attachment) Rollback() error {
 				return err
 			}
 		}
-		return g.switchOn(false)
+		return g.switchOn(recordedPoints)
 	})
 }
 
@@ -173,7 +176,7 @@ func (a *Attachment) recover() error {
 		return err
 	}
 	if g := a.find(Activating); g != nil {
-		_ = g.switchOn(false)
+		_ = g.switchOn(recordedPoints)
 	}
 
 	if err := a.retire(Loaded, Replaced); err != nil {

@@ -15,30 +15,31 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 )
 
-// table is a map of the previous generation whose entries may refer to that generation's programs or maps: a
-// PROG_ARRAY, a map of maps with initial contents, or a DEVMAP or CPUMAP that runs its programs. If they do, the next
-// generation gets a new map, and the changes made at run time are replayed into it.
-type table struct {
+// refMap is a map of the previous generation whose values are references to programs or maps: a PROG_ARRAY, a map of
+// maps with initial contents, or a DEVMAP or CPUMAP that runs the generation's programs. If it refers to anything that
+// is being replaced, the next generation gets a new map, and the changes made at run time are replayed into that.
+type refMap struct {
 	from       *ebpf.Map
 	stored     storedMap
-	disposable bool         // the caller accepts losing entries
-	copied     tableEntries // the old map's entries as of the last copy
+	disposable bool       // the caller accepts losing entries
+	copied     refEntries // the old map's entries as of the last copy
 }
 
-// tableEntries holds program or map IDs by hex-encoded key. For a DEVMAP or CPUMAP, the upper 32 bits are the ifindex
+// refEntries holds program or map IDs by hex-encoded key. For a DEVMAP or CPUMAP, the upper 32 bits are the ifindex
 // or the queue size.
-type tableEntries map[string]uint64
+type refEntries map[string]uint64
 
-func isTable(m *ebpf.MapSpec) bool {
+// isRefMap reports whether a map's definition alone makes it a refMap. For a DEVMAP or CPUMAP, see redirectsToOwn.
+func isRefMap(m *ebpf.MapSpec) bool {
 	mapOfMaps := m.Type == ebpf.ArrayOfMaps || m.Type == ebpf.HashOfMaps
 	return m.Type == ebpf.ProgramArray || (mapOfMaps && len(m.Contents) > 0)
 }
 
-func readTable(m *ebpf.Map) (tableEntries, error) {
-	all := tableEntries{}
+func readRefs(m *ebpf.Map) (refEntries, error) {
+	all := refEntries{}
 	return all, mapstate.Each(m, func(key, value []byte) error {
 		entry := uint64(binary.NativeEndian.Uint32(value))
-		if isRedirect(m) {
+		if isRedirect(m) { // the value is an ifindex or queue size, followed by a program ID
 			entry = entry<<32 | uint64(binary.NativeEndian.Uint32(value[4:]))
 		}
 		all[hex.EncodeToString(key)] = entry
@@ -83,7 +84,7 @@ func (g *Generation) runsOwn(m *ebpf.Map, inner string) (bool, error) {
 		return false, nil
 	}
 
-	present, err := readTable(m)
+	present, err := readRefs(m)
 	for _, entry := range present {
 		own := !nested && g.manifest.programName(uint32(entry)) != ""
 		if nested && !g.manifest.hasMap(ebpf.MapID(entry)) {
@@ -115,26 +116,26 @@ func (m manifest) programName(id uint32) string {
 	return ""
 }
 
-// keepTables shares the tables that do not depend on the previous generation, so that the owner's handles stay valid.
-func (data *carriedData) keepTables(spec *ebpf.CollectionSpec, next manifest) error {
-	for key, t := range data.tables {
+// keepRefMaps shares the refMaps that don't depend on the previous generation, so that the owner's handles stay valid.
+func (data *inheritedData) keepRefMaps(spec *ebpf.CollectionSpec, next manifest) error {
+	for key, t := range data.refMaps {
 		m := spec.Maps[key]
 		if t.from.Type() != m.Type {
 			if !t.disposable {
 				return fmt.Errorf("keep map %q: %w: name it in LoadOptions.Fresh", key, m.Compatible(t.from))
 			}
 			_ = t.from.Close()
-			delete(data.tables, key)
+			delete(data.refMaps, key)
 			continue
 		}
 
-		present, err := readTable(t.from)
+		present, err := readRefs(t.from)
 		if err != nil {
 			return fmt.Errorf("read map %q: %w", key, err)
 		}
 
 		same := m.Compatible(t.from) == nil && t.stored.Contents == next.Maps[key].Contents
-		if same && !isRedirect(t.from) && data.canShareTable(spec, m, present) {
+		if same && !isRedirect(t.from) && data.canShareRefMap(spec, m, present) {
 			data.maps[key] = t.from
 			data.kept[key] = true
 			m.Contents = nil // the loader must not write to a map that is in use
@@ -143,8 +144,8 @@ func (data *carriedData) keepTables(spec *ebpf.CollectionSpec, next manifest) er
 	return nil
 }
 
-// canShareTable reports whether both generations can use the same table, because nothing in it belongs to only one.
-func (data *carriedData) canShareTable(spec *ebpf.CollectionSpec, m *ebpf.MapSpec, present tableEntries) bool {
+// canShareRefMap reports whether both generations can use the same map, because nothing in it belongs to only one.
+func (data *inheritedData) canShareRefMap(spec *ebpf.CollectionSpec, m *ebpf.MapSpec, present refEntries) bool {
 	if m.Type != ebpf.ProgramArray {
 		return !slices.ContainsFunc(m.Contents, func(kv ebpf.MapKV) bool {
 			inner, _ := kv.Value.(string)
@@ -163,20 +164,20 @@ func (data *carriedData) canShareTable(spec *ebpf.CollectionSpec, m *ebpf.MapSpe
 	return len(m.Contents) == 0
 }
 
-// entriesAtLoad returns the entries that a loaded table got from its definition or from the loader.
-func (data *carriedData) entriesAtLoad(key string, loaded *ebpf.Map) (tableEntries, error) {
+// entriesAtLoad returns the entries that a loaded refMap got from its definition or from the loader.
+func (data *inheritedData) entriesAtLoad(key string, loaded *ebpf.Map) (refEntries, error) {
 	if data.kept[key] {
-		return data.tables[key].stored.Initial, nil
+		return data.refMaps[key].stored.Initial, nil
 	}
 	if isRedirect(loaded) { // earlier versions could not read its entries
 		return nil, nil
 	}
-	return readTable(loaded)
+	return readRefs(loaded)
 }
 
 // copyTo replays, in a generation's map, the changes made to the old map since it was loaded.
-func (t *table) copyTo(g *Generation, key string, old manifest) error {
-	if _, loaded := g.manifest.Maps[key]; !loaded || g.carried.kept[key] {
+func (t *refMap) copyTo(g *Generation, key string, old manifest) error {
+	if _, loaded := g.manifest.Maps[key]; !loaded || g.inherited.kept[key] {
 		return nil
 	}
 
@@ -186,7 +187,7 @@ func (t *table) copyTo(g *Generation, key string, old manifest) error {
 	}
 	defer func() { _ = to.Close() }()
 
-	present, err := readTable(t.from)
+	present, err := readRefs(t.from)
 	if err != nil {
 		return err
 	}
@@ -210,7 +211,7 @@ func (t *table) copyTo(g *Generation, key string, old manifest) error {
 
 // initialEntries returns the old map's entries that date from its load; the new map has its own. Manifests from earlier
 // versions do not record them, so for those they are inferred from the new map.
-func (t *table) initialEntries(present, next tableEntries, old manifest) tableEntries {
+func (t *refMap) initialEntries(present, next refEntries, old manifest) refEntries {
 	initial := maps.Clone(present)
 	maps.DeleteFunc(initial, func(k string, id uint64) bool {
 		switch {

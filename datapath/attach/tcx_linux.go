@@ -83,6 +83,7 @@ func (l list) linkOf(e entry) (link.Link, error) {
 	return link.NewFromID(e.link)
 }
 
+// attach inserts a program at its position in the list, and starts over if the list changes meanwhile.
 func (l list) attach(next labeled) (attached link.Link, err error) {
 	entries, revision, err := query(l.device.index, l.attachType)
 	if err != nil {
@@ -165,6 +166,7 @@ func behindLast[E any](all []E, matches func(E) bool) int {
 	return 0
 }
 
+// linkMark and programMark return the two forms in which record.ahead identifies an entry.
 func (e entry) linkMark() string    { return fmt.Sprint("link ", e.link) }
 func (e entry) programMark() string { return fmt.Sprint("program ", e.program) }
 

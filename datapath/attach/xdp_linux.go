@@ -11,6 +11,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
+// xdpSite is the site of XDP.
 type xdpSite struct {
 	point  XDP
 	device device
@@ -123,6 +124,6 @@ func (p *place) suggestXDPType(g *Generation) bool {
 	if refused.AttachType == ebpf.AttachNone {
 		other = ebpf.AttachXDP
 	}
-	p.a.xdpType = &other
+	p.attachment.xdpType = &other
 	return true
 }
