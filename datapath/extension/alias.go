@@ -63,6 +63,8 @@ func (st *loadState) callPrepare(ctx context.Context) (*wire.PrepareResponse, er
 	return first, cmp.Or(err, secondErr)
 }
 
+// prepareWith makes one Prepare call, with the aliases or the real program names. Either way, the response it returns
+// uses the real names.
 func (st *loadState) prepareWith(ctx context.Context, aliased bool) (*wire.PrepareResponse, error) {
 	response := &wire.PrepareResponse{}
 	if !aliased {

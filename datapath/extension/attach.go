@@ -69,7 +69,7 @@ func (h *Host) Attach(ctx context.Context, want Attachment) error {
 		// An extension's report must list every attachment that it is asked about.
 		if a.active() == nil {
 			index := a.interfaceIndex()
-			h.change(func() { a.status.Context, a.index = want.Context, index })
+			h.change(func() { a.status.Context, a.ifindex = want.Context, index })
 		}
 
 		return a.update(ctx)

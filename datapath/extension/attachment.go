@@ -21,32 +21,34 @@ type attachment struct {
 
 	// Writing these fields requires host.mu.
 	status   AttachmentStatus
-	reported map[string]outcome
-	index    int // ifindex
+	reported map[string]outcome // by extension name
+	ifindex  int                // ifindex
 
 	// Only the goroutine uses these fields.
 	kernel    *attach.Attachment
-	want      *Attachment // nil before Attach
-	requested bool        // want has not been loaded yet
-	uses      map[string]use
-	replaced  []*entry  // used by generations that are not retired yet
-	clients   []*client // at the last load
+	want      *Attachment    // nil before Attach
+	requested bool           // want has not been loaded yet
+	uses      map[string]use // by extension name
+	replaced  []*entry       // used by generations that are not retired yet
+	clients   []*client      // at the last load
 	ignored   []datapath.Constraint
 	err       error // of the last load
 	failures  int
-	retry     time.Time
+	retryAt   time.Time
 	watch
 }
 
+// job is a function to run on an attachment's goroutine.
 type job struct {
 	run    func(context.Context) error
 	result chan error
 }
 
-// use is the result of the last load for an extension.
+// use records how an attachment uses one extension, as of the last load: which of its answers runs there, and whether
+// the extension failed. The status shows it as a [Use].
 type use struct {
-	entry   *entry // in the active generation; nil if the extension is omitted
-	client  *client
+	entry   *entry   // the answer in the active generation; nil if the extension is omitted
+	client  *client  // nil if recovered from an earlier process
 	session *session // the one that the host asked
 	fault   error
 }
@@ -152,7 +154,7 @@ func (a *attachment) open(ctx context.Context) error {
 		return nil
 	}
 
-	if err := a.host.restoreRoot(ctx, false); err != nil {
+	if err := a.host.restoreRoot(ctx, skipCacheCheck); err != nil {
 		return err
 	}
 	if err := a.openKernel(ctx); err != nil {
@@ -221,7 +223,7 @@ func (a *attachment) setUses(uses map[string]use) {
 
 	for _, u := range uses {
 		if u.entry != nil {
-			a.host.cache.use(u.entry, u.current(), u.client == nil)
+			a.host.cache.addUser(u.entry, u.current(), u.client == nil)
 		}
 	}
 	a.uses = uses
@@ -248,7 +250,7 @@ func (a *attachment) needsUpdate() bool {
 	switch {
 	case a.want == nil:
 		return false
-	case (a.status.State == Waiting || a.reload) && time.Now().After(a.retry):
+	case (a.status.State == Waiting || a.reload) && time.Now().After(a.retryAt):
 		return true
 	}
 
@@ -271,7 +273,7 @@ func (a *attachment) outdated(c *client) bool {
 	case s != u.session:
 		return true
 	default:
-		return u.fault != nil && time.Now().After(a.retry)
+		return u.fault != nil && time.Now().After(a.retryAt)
 	}
 }
 
@@ -302,7 +304,7 @@ func (a *attachment) update(ctx context.Context) error {
 	if err == nil && a.status.extensionFaults() == nil {
 		a.failures = 0
 	}
-	a.retry = time.Now().Add(backoff(a.host.opts.Interval, a.failures))
+	a.retryAt = time.Now().Add(backoff(a.host.opts.Interval, a.failures))
 	return err
 }
 
@@ -334,7 +336,7 @@ func (a *attachment) publishStatus(err error) {
 	a.host.change(func() {
 		a.status = s
 		a.reported = outcomes
-		a.index = index
+		a.ifindex = index
 	})
 
 	newError := s.Err != nil && before.Err == nil

@@ -76,7 +76,7 @@ func (e *entry) mapPin(digest string) string { return filepath.Join(e.dir, "map-
 // cache keeps three kinds of entries:
 //
 //   - those that attachments and loads use,
-//   - for each extension and shape, the last uniform entry that was attached, and
+//   - for each extension and request shape (see prepareResult), the last uniform entry that was attached, and
 //   - for each linked extension, the entry with its current maps.
 //
 // Methods that return an entry count the caller as a user until it calls release.
@@ -113,7 +113,7 @@ func (c *cache) read(l Limits) error {
 			c.uniform[[2]string{e.Result.Owner, e.Result.Shape}] = e
 		}
 		if e.marked(uniformDir) || e.marked(currentDir) {
-			c.markAttached(e, false)
+			c.markAttached(e, false) // not preferred: the newest entry of a map set wins
 		}
 
 		c.entries[e.id] = e
@@ -138,6 +138,12 @@ func (e *entry) marked(mark string) bool {
 	_, err := os.Stat(filepath.Join(e.dir, mark))
 	return err == nil && e.Result != nil
 }
+
+// The values for the set argument of entry.mark.
+const (
+	createMarker = true
+	removeMarker = false
+)
 
 // mark creates or removes a marker directory, and does nothing for a nil entry. It ignores errors, because a missing
 // marker only means that an unused entry is lost on restart.
@@ -193,10 +199,10 @@ func (c *cache) restore() (restored bool, err error) {
 			err = cmp.Or(err, failed)
 
 			if e == c.uniform[[2]string{r.Owner, r.Shape}] {
-				e.mark(uniformDir, true)
+				e.mark(uniformDir, createMarker)
 			}
 			if e == c.current[r.Owner] {
-				e.mark(currentDir, true)
+				e.mark(currentDir, createMarker)
 			}
 		}
 	}
@@ -247,9 +253,9 @@ func (c *cache) findUniform(owner, shape string) *entry {
 	return c.find(func(e *entry) bool { return e.Result.Shape == shape && e == c.uniform[[2]string{owner, shape}] })
 }
 
-// use adds an attachment as a user. An answer that is current, or recovered and newer, replaces the uniform
-// entry of its shape.
-func (c *cache) use(e *entry, current, recovered bool) {
+// addUser counts an attachment as a user of an entry. The entry replaces the uniform entry of its shape if it is the
+// running extension's answer (current), or if it was recovered from an earlier host process and is newer.
+func (c *cache) addUser(e *entry, current, recovered bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -260,28 +266,29 @@ func (c *cache) use(e *entry, current, recovered bool) {
 	old := c.uniform[key]
 	recoveredNewer := recovered && (old == nil || old.Number < e.Number)
 	if old != e && (current || recoveredNewer) {
-		old.mark(uniformDir, false)
+		old.mark(uniformDir, removeMarker)
 		delete(c.uniform, key)
 		if e.Result.uniform() {
 			c.uniform[key] = e
-			e.mark(uniformDir, true)
+			e.mark(uniformDir, createMarker)
 		}
 	}
 }
 
-// markAttached notes that an entry has been attached. The latest set of an owner's maps is the current one.
-func (c *cache) markAttached(e *entry, answered bool) {
+// markAttached notes that an entry has been attached, and updates which entry holds the owner's current maps. The
+// latest map set wins. Within a set, e wins if it is preferred or newer.
+func (c *cache) markAttached(e *entry, preferred bool) {
 	e.attached = true
 	old := c.current[e.Result.Owner]
 	if !e.Result.linked() || old == e {
 		return
 	}
 
-	preferredInSet := old != nil && e.Set == old.Set && (answered || e.Number > old.Number)
+	preferredInSet := old != nil && e.Set == old.Set && (preferred || e.Number > old.Number)
 	if old == nil || e.Set > old.Set || preferredInSet {
 		c.current[e.Result.Owner] = e
-		e.mark(currentDir, true)
-		old.mark(currentDir, false)
+		e.mark(currentDir, createMarker)
+		old.mark(currentDir, removeMarker)
 	}
 }
 
@@ -322,7 +329,7 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 		// A registered extension keeps its current maps, in this entry or in another that shares them.
 		if r := e.Result; r != nil && c.current[r.Owner] == e {
 			if other := c.findWithSameMaps(e); other != nil {
-				c.markAttached(other, true)
+				c.markAttached(other, true) // preferred, so it takes over from e even if it is older
 			} else if registered(r.Owner) {
 				continue
 			} else {

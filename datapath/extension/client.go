@@ -33,12 +33,12 @@ type client struct {
 	detached      []*wire.Place // for the next report; guarded by the host
 	ownNamesFirst atomic.Bool   // see callPrepare
 
-	mu       sync.Mutex
-	health   Health
-	session  *session    // nil while the extension is down
-	socket   fs.FileInfo // at the last check
-	timeouts int         // in a row
-	paused   time.Time   // the circuit breaker is open until then
+	mu          sync.Mutex
+	health      Health
+	session     *session    // nil while the extension is down
+	socket      fs.FileInfo // at the last check
+	timeouts    int         // in a row
+	pausedUntil time.Time   // the circuit breaker is open until then
 }
 
 // session is one connection, so both phases of a load reach the same process.
@@ -89,7 +89,7 @@ func (c *client) check(ctx context.Context) {
 
 	c.mu.Lock()
 	if !sameSocket(socket, c.socket) {
-		c.paused = time.Time{}
+		c.pausedUntil = time.Time{}
 	}
 	changed := s != old || errors.Is(c.health.Err, errUnchecked)
 	c.session, c.socket = s, socket
@@ -131,14 +131,15 @@ func (c *client) emitHealth(ctx context.Context, err error) {
 // connectToCurrent connects again if the socket is replaced meanwhile, so that a restart is not seen twice.
 func (c *client) connectToCurrent(ctx context.Context, socket fs.FileInfo) (*session, fs.FileInfo, error) {
 	s, err := c.connect(ctx)
-	if now, _ := os.Stat(c.Socket); !sameSocket(now, socket) {
+	if current, _ := os.Stat(c.Socket); !sameSocket(current, socket) {
 		s.close()
-		socket = now
+		socket = current
 		s, err = c.connect(ctx)
 	}
 	return s, socket, err
 }
 
+// connect opens a session with the process at the extension's socket, provided that its user is allowed.
 func (c *client) connect(ctx context.Context) (*session, error) {
 	s := &session{}
 	err := withShortPath(c.Socket, func(path string) (err error) {
@@ -180,7 +181,7 @@ func (s *session) close() {
 func (c *client) currentSession() (*session, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.session != nil && time.Now().Before(c.paused) {
+	if c.session != nil && time.Now().Before(c.pausedUntil) {
 		return nil, fmt.Errorf("%w: calls are paused after a timeout", ErrUnavailable)
 	}
 	return c.session, c.health.Err
@@ -212,6 +213,8 @@ func (c *client) latestSession(ctx context.Context) (*session, error) {
 
 var errTimeout = fmt.Errorf("%w: timeout", ErrUnavailable)
 
+// invoke makes one gRPC call within the extension's timeout. Timeouts and lost connections match ErrUnavailable; any
+// other failure is a remoteError.
 func (c *client) invoke(ctx context.Context, s *session, method string, request, response any) error {
 	deadline := time.Now().Add(c.Timeout)
 	ctx = metadata.NewOutgoingContext(ctx, metadata.Pairs(wire.VersionKey, c.host.opts.Version))
@@ -277,9 +280,9 @@ func (c *client) recordOutcome(s *session, err error) {
 	switch now := time.Now(); {
 	case err == nil:
 		c.timeouts = 0
-	case errors.Is(err, errTimeout) && s == c.session && now.After(c.paused):
+	case errors.Is(err, errTimeout) && s == c.session && now.After(c.pausedUntil):
 		c.timeouts++
-		c.paused = now.Add(backoff(c.host.opts.Pause, c.timeouts))
+		c.pausedUntil = now.Add(backoff(c.host.opts.Pause, c.timeouts))
 	}
 }
 

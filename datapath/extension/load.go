@@ -19,15 +19,15 @@ import (
 
 // load is one pass of the protocol for an attachment.
 type load struct {
-	a      *attachment
-	states []*loadState // by name
+	attachment *attachment
+	states     []*loadState // by name
 }
 
 // errAgain means that an extension has given up its result. Each has at most two results, so the retries are finite.
 var errAgain = errors.New("try again")
 
 func newLoad(a *attachment) *load {
-	l := &load{a: a}
+	l := &load{attachment: a}
 	for _, c := range a.clients {
 		l.states = append(l.states, newLoadState(c, a.want, a.uses[c.Name]))
 	}
@@ -36,13 +36,16 @@ func newLoad(a *attachment) *load {
 
 func (l *load) close() {
 	for _, st := range l.states {
-		l.a.host.cache.release(st.held...)
+		l.attachment.host.cache.release(st.held...)
 	}
 }
 
+// run asks the extensions whose answers may be out of date, and repeats the remaining steps until none falls back.
 func (l *load) run(ctx context.Context) error {
-	all := l.a.requested || l.a.reload || l.a.status.State == Waiting
-	l.ask(ctx, func(st *loadState) bool { return all || st.before.client != st.client || l.a.outdated(st.client) })
+	all := l.attachment.requested || l.attachment.reload || l.attachment.status.State == Waiting
+	l.ask(ctx, func(st *loadState) bool {
+		return all || st.before.client != st.client || l.attachment.outdated(st.client)
+	})
 
 	// If we reload anyway, omitted extensions get another chance, and programs that use host maps may need a new load.
 	if l.changed() {
@@ -117,12 +120,12 @@ func includes(states []*loadState, name string) bool {
 
 // changed reports whether the programs would differ from those that run.
 func (l *load) changed() bool {
-	for name, u := range l.a.uses {
+	for name, u := range l.attachment.uses {
 		if u.entry.result().hasHooks() && !includes(l.states, name) {
 			return true
 		}
 	}
-	return l.a.requested || l.a.reload || slices.ContainsFunc(l.states, (*loadState).changed)
+	return l.attachment.requested || l.attachment.reload || slices.ContainsFunc(l.states, (*loadState).changed)
 }
 
 // attempt runs steps 2 to 5 of a load (see host.go). It returns errAgain if an extension has fallen back.
@@ -139,7 +142,7 @@ func (l *load) attempt(ctx context.Context) error {
 		for _, st := range hooked {
 			st.entry = st.before.entry
 		}
-		return l.bindEntries(l.a.active())
+		return l.bindEntries(l.attachment.active())
 	}
 
 	plan, g, err := l.build(ctx, hooked)
@@ -173,10 +176,12 @@ func (l *load) validate(hooked []*loadState) error {
 	return err
 }
 
+// activate switches the hook points to a loaded generation, catches up on the copied maps, and marks the attachment as
+// up to date.
 func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
 	var points attach.Points // nil keeps the present points: the index of a deleted interface may be in use again
-	if l.a.requested {
-		points = l.a.want.Points
+	if l.attachment.requested {
+		points = l.attachment.want.Points
 	}
 
 	if err := l.bindEntries(g); err != nil {
@@ -188,14 +193,15 @@ func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
 
 	for _, st := range l.where(func(st *loadState) bool { return st.entry != nil }) {
 		if err := st.entry.handover.activate(); err != nil {
-			l.a.host.opts.Log.Warn("datapath: the last changes of a replaced map are lost", "extension", st.Name, "error", err)
+			l.attachment.host.opts.Log.Warn("datapath: the last changes of a replaced map are lost",
+				"extension", st.Name, "error", err)
 		}
 	}
 
-	l.a.watchPoints(points)
-	l.a.requested, l.a.reload = false, false
-	l.a.ignored = plan.Ignored()
-	l.a.want.Load.Fresh = nil // it applies only to the first load
+	l.attachment.watchPoints(points)
+	l.attachment.requested, l.attachment.reload = false, false
+	l.attachment.ignored = plan.Ignored()
+	l.attachment.want.Load.Fresh = nil // it applies only to the first load
 	return nil
 }
 
@@ -203,7 +209,7 @@ func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
 func (l *load) uses(succeeded bool) map[string]use {
 	uses := map[string]use{}
 	if !succeeded {
-		maps.Copy(uses, l.a.uses)
+		maps.Copy(uses, l.attachment.uses)
 		maps.DeleteFunc(uses, func(_ string, u use) bool { return u.entry == nil })
 	}
 
@@ -229,14 +235,14 @@ func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.P
 	for _, st := range states {
 		hooks = append(hooks, st.result().hooks()...)
 	}
-	if plan, err = datapath.NewPlan(l.a.want.Spec, hooks, l.a.want.Plan); err != nil {
+	if plan, err = datapath.NewPlan(l.attachment.want.Spec, hooks, l.attachment.want.Plan); err != nil {
 		return nil, nil, err
 	}
 
-	o := l.a.want.Load
+	o := l.attachment.want.Load
 	o.Fresh = slices.Clone(o.Fresh)
 	o.Collection.MapReplacements = map[string]*ebpf.Map{}
-	maps.Copy(o.Collection.MapReplacements, l.a.want.Load.Collection.MapReplacements)
+	maps.Copy(o.Collection.MapReplacements, l.attachment.want.Load.Collection.MapReplacements)
 
 	linked := "" // the key in Host.overdue
 	for _, st := range states {
@@ -254,7 +260,7 @@ func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.P
 	o.Loader = func(spec *ebpf.CollectionSpec, options ebpf.CollectionOptions) (*ebpf.Collection, error) {
 		return l.verify(ctx, spec, options, linked)
 	}
-	g, err = l.a.kernel.Load(plan, o)
+	g, err = l.attachment.kernel.Load(plan, o)
 	return plan, g, err
 }
 
@@ -277,7 +283,7 @@ func replaceMaps(options *attach.LoadOptions, plan *datapath.Plan, r *prepareRes
 func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec,
 	o ebpf.CollectionOptions, linked string,
 ) (_ *ebpf.Collection, err error) {
-	host, loader := l.a.host, l.a.want.Load.Loader
+	host, loader := l.attachment.host, l.attachment.want.Load.Loader
 	timeout := fmt.Errorf("%w after %v in the verifier", errTimeout, host.opts.Limits.Verifier)
 	if _, running := host.overdue.Load(linked); running {
 		return nil, timeout

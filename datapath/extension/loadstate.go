@@ -22,28 +22,30 @@ type loadState struct {
 	*client
 	request *wire.PrepareRequest
 	aliases aliases
-	shape   string
-	before  use
+	shape   string // cache key of the request; see prepareResult
+	before  use    // the outcome of the previous load
 
-	// bareShape is the shape without section names. It finds the entries that a host, such as cnikit-agent, cached
+	// legacyShape is the shape without section names. It finds the entries that a host, such as cnikit-agent, cached
 	// before its programs had section names.
-	bareShape string
+	legacyShape string
 
-	asked   bool
-	session *session // shadows client.session, which may change during the load
-	answer  *prepareResult
-	cached  *entry
-	entry   *entry // of the result, once its kernel objects exist
-	fault   error  // the first failure
-	held    []*entry
+	asked    bool
+	session  *session       // shadows client.session, which may change during the load
+	answer   *prepareResult // the new answer; nil if the extension wasn't asked, or has failed
+	fallback *entry         // the earlier answer that applies while answer is nil
+	entry    *entry         // the programs or maps for whichever answer applies; nil until they exist
+	fault    error          // the first failure
+	held     []*entry       // to release at the end of the load
 
 	lostAnswer bool   // it has just given up its new answer for good
 	restore    func() // undoes yield
 }
 
+// newLoadState builds an extension's Prepare request and its cache keys. The state starts out with the outcome of the
+// previous load, which stands unless the extension is asked again.
 func newLoadState(c *client, want *Attachment, before use) *loadState {
 	st := &loadState{
-		client: c, before: before, session: before.session, cached: before.entry, entry: before.entry, fault: before.fault,
+		client: c, before: before, session: before.session, fallback: before.entry, entry: before.entry, fault: before.fault,
 		aliases: want.Aliases,
 	}
 	st.request = &wire.PrepareRequest{
@@ -51,15 +53,16 @@ func newLoadState(c *client, want *Attachment, before use) *loadState {
 		Features: &wire.Features{Slots: c.host.features.Freplace, Objects: c.Link},
 	}
 
+	// Compute the keys before adding the pod and interface names, so that similar attachments share cache entries.
 	bare := proto.Clone(st.request).(*wire.PrepareRequest)
 	for _, program := range bare.Collection.Programs {
 		program.SectionName = ""
 	}
 	sectionless, _ := wire.Codec{}.Marshal(bare)
-	st.bareShape = digest(want.Context.Kind, sectionless)
+	st.legacyShape = digest(want.Context.Kind, sectionless)
 
-	nameless, _ := wire.Codec{}.Marshal(st.request) // the gRPC call reports any error
-	st.shape = digest(want.Context.Kind, nameless)
+	withoutContext, _ := wire.Codec{}.Marshal(st.request) // the gRPC call reports any error
+	st.shape = digest(want.Context.Kind, withoutContext)
 
 	// Changes stays out of the shape, so that entries cached by an earlier version still match.
 	st.request.Features.Changes = true
@@ -72,7 +75,7 @@ func (st *loadState) result() *prepareResult {
 	if st.answer != nil {
 		return st.answer
 	}
-	return st.cached.result()
+	return st.fallback.result()
 }
 
 // changed reports whether the extension's programs or map set differ from those that run.
@@ -101,17 +104,17 @@ func (st *loadState) fail(err error) {
 	st.recordFault(err)
 
 	if st.answer == nil {
-		st.cached = nil
+		st.fallback = nil
 	}
 	st.lostAnswer = st.answer != nil
-	st.answer, st.entry = nil, st.cached
+	st.answer, st.entry = nil, st.fallback
 }
 
 // yield is like fail, for a conflict between extensions. An optional extension gets another try if a second one loses
 // its answer, which may end the conflict.
 func (st *loadState) yield(err error) {
 	answer, fault := st.answer, st.fault
-	cached, entry := st.cached, st.entry
+	cached, entry := st.fallback, st.entry
 	st.fail(err)
 	if st.required() {
 		return
@@ -121,7 +124,7 @@ func (st *loadState) yield(err error) {
 	if st.restore == nil {
 		st.restore = func() {
 			st.answer, st.fault = answer, fault
-			st.cached, st.entry = cached, entry
+			st.fallback, st.entry = cached, entry
 			st.restore = nil
 		}
 	}
@@ -131,9 +134,9 @@ func (st *loadState) yield(err error) {
 func (st *loadState) ask(ctx context.Context) {
 	st.asked, st.fault = true, nil
 	uniform := st.hold(st.host.cache.findUniform(st.Name, st.shape))
-	if st.cached == nil {
-		st.cached = cmp.Or(uniform, st.hold(st.host.cache.findUniform(st.Name, st.bareShape)))
-		st.entry = st.cached
+	if st.fallback == nil {
+		st.fallback = cmp.Or(uniform, st.hold(st.host.cache.findUniform(st.Name, st.legacyShape)))
+		st.entry = st.fallback
 	}
 
 	var err error
@@ -153,6 +156,7 @@ func (st *loadState) ask(ctx context.Context) {
 	}
 }
 
+// prepare asks the extension for its hooks. If the cache has an identical answer, it returns that one.
 func (st *loadState) prepare(ctx context.Context) (*prepareResult, error) {
 	response, err := st.callPrepare(ctx)
 	if err != nil {

@@ -23,9 +23,9 @@ type ownMaps struct {
 	// token goes into the digest of each answer. It is newly generated unless this code has already been loaded with
 	// these maps, which makes the host ask for the programs again.
 	token    string
-	loaded   bool
+	loaded   bool // this version's programs have been loaded with the maps
 	replaces bool // the previous version has maps that this one does not share
-	stored   bool
+	stored   bool // Server.PinDir is up to date
 }
 
 // withOwnMaps calls fn under s.mu with the server's maps for slots, which it opens on first use.
@@ -40,6 +40,7 @@ func (s *service) withOwnMaps(fn func(*ownMaps) error) (err error) {
 	return fn(s.own)
 }
 
+// openOwnMaps sets up the maps for slots, with the data that the previous process left in Server.PinDir.
 func (s *service) openOwnMaps() (*ownMaps, error) {
 	record, old, err := s.readPins()
 	if err != nil {

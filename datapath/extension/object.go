@@ -21,7 +21,7 @@ import (
 	"github.com/cnikit/cnikit/internal/advice"
 )
 
-// object is a parsed object with its constants.
+// object is an extension's parsed ELF file, with its constants set.
 type object struct {
 	spec        *ebpf.CollectionSpec
 	state       map[string]string // see stateMaps
@@ -318,26 +318,26 @@ func (s *service) readCode() (err error) {
 	}
 
 	for _, name := range sortedKeys(s.spec.Programs) {
-		s.code = digest(s.code, name, describeProgram(s.spec.Programs[name]))
+		s.code = digest(s.code, name, digestProgram(s.spec.Programs[name]))
 	}
 	for _, name := range sortedKeys(s.spec.Maps) {
 		m := s.spec.Maps[name]
-		s.code = digest(s.code, name, describeMap(m), m.MaxEntries, m.Flags, mapstate.Define(s.spec, name))
+		s.code = digest(s.code, name, digestMap(m), m.MaxEntries, m.Flags, mapstate.Define(s.spec, name))
 	}
 	return err
 }
 
-func describeProgram(p *ebpf.ProgramSpec) string {
+func digestProgram(p *ebpf.ProgramSpec) string {
 	return digest(p.Type, p.AttachType, p.Flags, p.License, p.Instructions)
 }
 
-// describeMap returns a digest of the map without the properties that a host can change.
-func describeMap(m *ebpf.MapSpec) string {
+// digestMap returns a digest of the map without the properties that a host can change.
+func digestMap(m *ebpf.MapSpec) string {
 	if m == nil {
 		return ""
 	}
 	if m.InnerMap != nil {
-		return digest(m.Type, m.KeySize, m.Contents, describeMap(m.InnerMap), m.InnerMap.MaxEntries, m.InnerMap.Flags)
+		return digest(m.Type, m.KeySize, m.Contents, digestMap(m.InnerMap), m.InnerMap.MaxEntries, m.InnerMap.Flags)
 	}
 	return digest(m.Type, m.KeySize, m.ValueSize, m.MapExtra, m.Contents)
 }
@@ -352,14 +352,14 @@ func diffSpec(object, spec *ebpf.CollectionSpec) (changes, error) {
 	}
 
 	for _, name := range sortedKeys(spec.Programs) {
-		if p := object.Programs[name]; p == nil || describeProgram(p) != describeProgram(spec.Programs[name]) {
+		if p := object.Programs[name]; p == nil || digestProgram(p) != digestProgram(spec.Programs[name]) {
 			differs("program", name)
 		}
 	}
 
 	for _, name := range sortedKeys(spec.Maps) {
 		switch was, m := object.Maps[name], spec.Maps[name]; {
-		case describeMap(was) != describeMap(m):
+		case digestMap(was) != digestMap(m):
 			differs("map", name)
 		case was.MaxEntries != m.MaxEntries || was.Flags != m.Flags || was.Pinning != m.Pinning:
 			c.sizes[name] = &wire.MapSpec{MaxEntries: m.MaxEntries, Flags: m.Flags, PinType: uint32(m.Pinning)}
@@ -377,6 +377,7 @@ func diffSpec(object, spec *ebpf.CollectionSpec) (changes, error) {
 	return c, errors.Join(errs...)
 }
 
+// apply repeats the extension's changes on the host's copy of the object. It is the inverse of diffSpec.
 func (c changes) apply(spec *ebpf.CollectionSpec) error {
 	for name, size := range c.sizes {
 		m := spec.Maps[name]

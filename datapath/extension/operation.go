@@ -103,16 +103,17 @@ func (op *operation) sendMaps(ctx context.Context) error {
 	defer closeAll(opened)
 
 	all := func(string) bool { return true }
-	if op.message.ObjectMaps, err = op.describeMaps(opened, all); err != nil {
+	if op.message.ObjectMaps, err = op.exportMaps(opened, all); err != nil {
 		return err
 	}
-	if op.message.PreviousMaps, err = op.describeMaps(previous, all); err != nil {
+	if op.message.PreviousMaps, err = op.exportMaps(previous, all); err != nil {
 		return err
 	}
 	return op.callInstrument(ctx, &wire.InstrumentResponse{})
 }
 
-func (op *operation) describeMaps(all map[string]*ebpf.Map,
+// exportMaps returns the maps' IDs for an Instrument request, and pins the granted maps so the extension can open them.
+func (op *operation) exportMaps(all map[string]*ebpf.Map,
 	granted func(string) bool,
 ) (map[string]*wire.Object, error) {
 	objects := map[string]*wire.Object{}
@@ -137,7 +138,7 @@ func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
 	}
 	defer func() { _ = dir.Close() }()
 
-	if err := op.describe(c, slots); err != nil {
+	if err := op.completeRequest(c, slots); err != nil {
 		return nil, err
 	}
 	var response wire.InstrumentResponse
@@ -167,9 +168,10 @@ func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
 	return checker.hostMaps, errors.Join(errs...)
 }
 
-// describe adds the loaded collection and the slots to the Instrument request.
-func (op *operation) describe(c *ebpf.Collection, slots []datapath.SlotInfo) error {
-	maps, err := op.describeMaps(c.Maps, op.granted)
+// completeRequest adds the loaded collection and the slots to the Instrument request, and pins the slots' target
+// programs for the extension.
+func (op *operation) completeRequest(c *ebpf.Collection, slots []datapath.SlotInfo) error {
+	maps, err := op.exportMaps(c.Maps, op.granted)
 	if err != nil {
 		return err
 	}
@@ -234,6 +236,8 @@ type programChecker struct {
 	hostMaps map[string]ebpf.MapID
 }
 
+// check verifies that a pinned program may fill a slot: it must be an Extension that the session's user loaded for this
+// slot, use only granted host maps, and match its receipt if there is one.
 func (in *programChecker) check(slot int, program *ebpf.Program) error {
 	info, err := program.Info()
 	if err != nil {
@@ -266,6 +270,7 @@ func (in *programChecker) check(slot int, program *ebpf.Program) error {
 	return errors.Join(errs...)
 }
 
+// checkMaps adds the host maps that a program uses to hostMaps, and fails for those that are not granted.
 func (in *programChecker) checkMaps(info *ebpf.ProgramInfo) (err error) {
 	used, _ := info.MapIDs()
 	for name, m := range in.message.Collection.Maps {

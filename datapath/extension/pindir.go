@@ -19,8 +19,8 @@ import (
 
 // pinRecord describes the pins in Server.PinDir. It is replaced atomically.
 type pinRecord struct {
-	Code, Token string
-	Maps        map[string]pinnedMap
+	Code, Token string               // see service.code and ownMaps.token
+	Maps        map[string]pinnedMap // by name in the object
 }
 
 type pinnedMap struct {
@@ -156,6 +156,7 @@ func (s *service) watchPinDir(ctx context.Context) {
 	}
 }
 
+// restorePinDir writes Server.PinDir again if its record has disappeared.
 func (s *service) restorePinDir() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

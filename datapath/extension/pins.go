@@ -20,6 +20,7 @@ type heldPins struct {
 	files []heldFile // a directory precedes its files
 }
 
+// heldFile has what is needed to recreate one pin, symlink or directory.
 type heldFile struct {
 	name   string // relative to the directory
 	mode   fs.FileMode

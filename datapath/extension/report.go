@@ -89,7 +89,7 @@ func (a *attachment) place(c *client, s *session, reasonLength int) *wire.Place 
 	}
 
 	p := &wire.Place{
-		Name: validUTF8(a.name), Context: a.status.Context.encode(), InterfaceIndex: int32(a.index), State: string(state),
+		Name: validUTF8(a.name), Context: a.status.Context.encode(), InterfaceIndex: int32(a.ifindex), State: string(state),
 	}
 	if reason != nil {
 		p.Error = validUTF8(fmt.Sprintf("%.*v", reasonLength, reason))
@@ -132,9 +132,9 @@ func (c *client) report(s *session) *wire.Report {
 
 // noteGone keeps detached places for the next report. The caller holds host.mu.
 func (c *client) noteGone(places ...*wire.Place) {
-	const most = 1024
+	const maxGone = 1024
 	c.detached = append(c.detached, places...)
-	c.detached = slices.Delete(c.detached, 0, max(0, len(c.detached)-most))
+	c.detached = slices.Delete(c.detached, 0, max(0, len(c.detached)-maxGone))
 }
 
 func decodePlaces(all []*wire.Place) (places []Place) {

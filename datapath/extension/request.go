@@ -130,6 +130,8 @@ func decodeContext(c *wire.Context) Context {
 	return Context{}
 }
 
+// encodeSpec summarizes a collection for a Prepare request, without its code. Maps that the extension may not use are
+// marked as withheld.
 func encodeSpec(spec *ebpf.CollectionSpec, to Extension) *wire.CollectionSpec {
 	c := &wire.CollectionSpec{Programs: map[string]*wire.ProgramSpec{}, Maps: map[string]*wire.MapSpec{}}
 	for name, p := range spec.Programs {

@@ -16,9 +16,12 @@ import (
 )
 
 // prepareResult is an extension's answer to Prepare. It does not change. The exported fields are stored in the cache.
+//
+// The shape of a request is a digest of its contents without the pod and interface names, so pods with the same
+// collection and config have the same shape. It is the cache key for uniform answers, which hold for all such pods.
 type prepareResult struct {
-	Owner    string
-	Shape    string   // digest of the request without the names in its context
+	Owner    string   // the extension's name
+	Shape    string   // of the request
 	Key      string   // equal for results that can share their programs
 	Programs []string // of the request
 	Answer   []byte   // a PrepareResponse
@@ -154,6 +157,7 @@ func (r *prepareResult) checkCode(f *wire.Features) (err error) {
 	return err
 }
 
+// checkHook validates one hook of an answer against the host's programs. The result may contain nil errors.
 func checkHook(h *wire.HookSpec, programs map[string]*wire.ProgramSpec) []error {
 	errs := []error{
 		exceeds("constraints", len(h.Constraints), maxList), exceeds("verdicts to proceed with", len(h.Proceed), maxList),

@@ -22,6 +22,7 @@ type root struct {
 	locks []rootLock // an earlier lock applies again if the bpffs that covers it is unmounted
 }
 
+// rootLock is an empty attachment that is held open only for the lock on its directory.
 type rootLock struct {
 	*attach.Attachment
 	dir fs.FileInfo
@@ -98,11 +99,14 @@ func (r *root) unlock() {
 	}
 }
 
-// restoreRoot restores the root. If that was necessary, or if all is set, it also restores the cache's pins. The error
-// appears in the status, too.
-func (h *Host) restoreRoot(ctx context.Context, all bool) error {
+// skipCacheCheck tells restoreRoot not to check the cache's pins if the root is intact.
+const skipCacheCheck = false
+
+// restoreRoot restores the root. If that was necessary, or if checkCache is set, it also restores the cache's pins. The
+// error appears in the status, too.
+func (h *Host) restoreRoot(ctx context.Context, checkCache bool) error {
 	restored, err := h.root.restore(ctx)
-	if err == nil && (restored || all) {
+	if err == nil && (restored || checkCache) {
 		var entries bool
 		entries, err = h.cache.restore()
 		restored = restored || entries

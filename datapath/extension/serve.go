@@ -127,6 +127,7 @@ func newService(s Server) (svc *service, err error) {
 	return svc, nil
 }
 
+// run serves gRPC until ctx ends or another process takes over the socket. It listens again if the socket is removed.
 func (s *service) run(ctx context.Context) (err error) {
 	options := []grpc.ServerOption{grpc.ChainUnaryInterceptor(s.intercept), grpc.WaitForHandlers(true)}
 	server := grpc.NewServer(append(options, s.server.GRPC...)...)
@@ -217,10 +218,10 @@ func listen(path string) (l *net.UnixListener, socket fs.FileInfo, err error) {
 // awaitSocketLoss returns when the socket is removed or replaced, or ctx ends.
 func awaitSocketLoss(ctx context.Context, path string, socket fs.FileInfo) (replaced bool) {
 	for wait.Sleep(ctx, pollInterval) {
-		switch now, err := os.Stat(path); {
+		switch current, err := os.Stat(path); {
 		case errors.Is(err, fs.ErrNotExist):
 			return false
-		case err == nil && !sameSocket(now, socket):
+		case err == nil && !sameSocket(current, socket):
 			return true
 		}
 	}

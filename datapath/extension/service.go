@@ -56,6 +56,8 @@ func (s *service) Prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 	return response, err
 }
 
+// prepare gets the hooks from Server.Prepare and decides how their code reaches the host: as an object to link if both
+// sides can do that, and otherwise as programs for slots.
 func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.PrepareResponse, error) {
 	r := decodeRequest(w)
 	r.HostVersion = strings.Join(metadata.ValueFromIncomingContext(ctx, wire.VersionKey), ",")
@@ -112,6 +114,8 @@ func (a Answer) checkPlain() error {
 	return nil
 }
 
+// encode turns an answer into a response, with the cookie that Instrument will need. reports says whether the host
+// sends reports.
 func (s *service) encode(a Answer, reports bool) (*wire.PrepareResponse, error) {
 	spec := (&ebpf.CollectionSpec{Variables: s.spec.Variables}).Copy()
 	if err := setConstants(spec, a.Constants); err != nil {
@@ -157,6 +161,8 @@ func (s *service) Instrument(ctx context.Context, w *wire.InstrumentRequest) (*w
 	return response, err
 }
 
+// instrument fills the host's slots. A request without slots means that the host has linked the object, and is passing
+// its maps.
 func (s *service) instrument(ctx context.Context,
 	w *wire.InstrumentRequest, c cookie,
 ) (*wire.InstrumentResponse, error) {

@@ -35,6 +35,7 @@ type Slot struct {
 	receipt *wire.Receipt
 }
 
+// openSlots fills in l.Slots: it matches each of the host's slots to the hook that asked for it, and opens its target.
 func (l *Loaded) openSlots(slots []*wire.Slot, hooks []Hook) (err error) {
 	for _, w := range slots {
 		i := slices.IndexFunc(hooks, func(h Hook) bool {
@@ -137,6 +138,8 @@ func tailCalled(spec *ebpf.CollectionSpec) map[string]*ebpf.ProgramSpec {
 	return programs
 }
 
+// load loads a program as an Extension for the slot's function, with the given maps, and fills the slot. It modifies
+// spec.
 func (s *Slot) load(spec *ebpf.ProgramSpec, maps map[string]*ebpf.Map) error {
 	if spec == nil {
 		return errors.New("the collection does not have it")

@@ -156,6 +156,7 @@ func assemble(instructions asm.Instructions, types *btf.Builder) ([]byte, error)
 	return code.Bytes(), err
 }
 
+// relocate applies the instructions' CO-RE relocations in place, against the running kernel's BTF.
 func relocate(instructions []*asm.Instruction, order binary.ByteOrder, types *btf.Builder) error {
 	if len(instructions) == 0 {
 		return nil

@@ -106,7 +106,7 @@ func (a *attachment) pinsComplete(pins *heldPins) bool {
 
 // restorePins recreates missing pins. Call it before each change to the directory.
 func (a *attachment) restorePins(ctx context.Context) error {
-	restored, err := false, a.host.restoreRoot(ctx, false)
+	restored, err := false, a.host.restoreRoot(ctx, skipCacheCheck)
 	if err == nil {
 		restored, err = a.restoreDir(ctx)
 	}
@@ -118,6 +118,8 @@ func (a *attachment) restorePins(ctx context.Context) error {
 	return err
 }
 
+// restoreDir recreates missing pins from the held descriptors. If the directory itself was removed, covered or damaged
+// during a change, restoreDir rebuilds it, reopens the attachment and repairs the hook points.
 func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) {
 	if dir, _ := os.Stat(a.path()); os.SameFile(dir, a.dir) && !a.damaged {
 		if a.pins == nil { // they could not be read

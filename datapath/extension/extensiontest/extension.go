@@ -106,6 +106,7 @@ func (e *Extension) Runs() (runs uint64) {
 	return runs
 }
 
+// prepare answers with the scripted hooks, and picks the program of hooks.o that suits each entrypoint's type.
 func (e *Extension) prepare(_ context.Context, r *extension.Request) (extension.Answer, error) {
 	prefixes := map[ebpf.ProgramType]string{
 		ebpf.SchedCLS: "tc", ebpf.SchedACT: "tc", ebpf.XDP: "xdp", ebpf.CGroupSKB: "skb", ebpf.CGroupSock: "sock",
@@ -135,6 +136,7 @@ func (e *Extension) prepare(_ context.Context, r *extension.Request) (extension.
 	return answer, nil
 }
 
+// intercept wraps each gRPC call of a correct server to apply Plain, Step and Fault.
 func (e *Extension) intercept(ctx context.Context, request any,
 	_ *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (response any, err error) {
@@ -178,6 +180,7 @@ func hang(ctx context.Context) error {
 	return ctx.Err()
 }
 
+// inPrepare injects the fault into a Prepare call that has succeeded.
 func (f Fault) inPrepare(ctx context.Context, r *wire.PrepareResponse) error {
 	switch f {
 	case FailsInPrepare:
@@ -199,6 +202,7 @@ func (f Fault) inPrepare(ctx context.Context, r *wire.PrepareResponse) error {
 	return nil
 }
 
+// inInstrument injects the fault into an Instrument call that has succeeded, so the programs are already pinned.
 func (f Fault) inInstrument(ctx context.Context, slots []*wire.Slot, r *wire.InstrumentResponse) error {
 	switch {
 	case f == FailsInInstrument:

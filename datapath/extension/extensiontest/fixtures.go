@@ -74,7 +74,7 @@ func Start(t testing.TB, socket string, serve func(ctx context.Context, socket s
 	stop, ended := background(t, func(ctx context.Context) error { return serve(ctx, socket) })
 
 	for deadline := time.After(time.Minute); ; {
-		if now, err := os.Stat(socket); err == nil && (!os.SameFile(before, now) || !before.ModTime().Equal(now.ModTime())) {
+		if cur, err := os.Stat(socket); err == nil && (!os.SameFile(before, cur) || !before.ModTime().Equal(cur.ModTime())) {
 			return stop
 		}
 		select {
@@ -105,6 +105,7 @@ func StartHost(t testing.TB, o extension.Options) (h *extension.Host, stop func(
 	return h, stop
 }
 
+// background calls run in a goroutine until stop is called or the test ends. An unexpected error fails the test.
 func background(t testing.TB, run func(context.Context) error) (stop func(), ended chan struct{}) {
 	ctx, cancel := context.WithCancel(t.Context())
 	ended = make(chan struct{})

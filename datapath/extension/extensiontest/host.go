@@ -142,6 +142,8 @@ func corruptSlots(change func(*wire.Slot)) func(context.Context, *relay, *wire.I
 	}
 }
 
+// runScript runs one case. It connects the subject to a real host through a relay that injects the script's faults, and
+// expects all attachments to load in the end.
 func runScript(t *testing.T, s Subject, mode string, c script) error {
 	root := BPFFS(t)
 	dir, err := os.MkdirTemp("", "cnikit") // the name of a test is too long for a socket
@@ -188,6 +190,7 @@ func leaveSocket(path string) {
 	}
 }
 
+// attachAll loads the attachments concurrently. It fails if the extension fails in any of them, or has hooks in none.
 func attachAll(ctx context.Context, h *extension.Host, attachments []extension.Attachment) error {
 	errs := make([]error, len(attachments))
 	var loads sync.WaitGroup
@@ -214,8 +217,8 @@ type relay struct {
 	script
 	plain  bool
 	socket string
-	played atomic.Bool
-	found  atomic.Pointer[error]
+	played atomic.Bool           // the script's step has run
+	found  atomic.Pointer[error] // the subject's failure in that step
 }
 
 func (r *relay) serve(ctx context.Context, socket string) error {

@@ -76,6 +76,7 @@ func strip(r *resource) (_ *resource, wanted bool) {
 	return r, true
 }
 
+// health is one node's entry in status.nodes.
 type health struct {
 	Ready   bool   `json:"ready"`
 	Serving string `json:"serving"`
@@ -209,6 +210,7 @@ func (m *mirror) keepReporting(ctx context.Context) {
 	}
 }
 
+// report patches this node's entry in the status of each DatapathExtension whose health has changed.
 func (m *mirror) report(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -237,7 +239,7 @@ func (m *mirror) report(ctx context.Context) {
 }
 
 // entryFor returns the entry of a node in the status, or nil if the status does not have room for it.
-func (r *resource) entryFor(node string, now health) (entry *health, changed bool) {
+func (r *resource) entryFor(node string, latest health) (entry *health, changed bool) {
 	before, listed := r.Status.Nodes[node]
 	others := len(r.Status.Nodes)
 	if listed {
@@ -245,14 +247,15 @@ func (r *resource) entryFor(node string, now health) (entry *health, changed boo
 	}
 
 	switch {
-	case listed && before == now:
-		return &now, false
-	case others >= maxNodes, now.Ready && others >= maxNodes/2:
+	case listed && before == latest:
+		return &latest, false
+	case others >= maxNodes, latest.Ready && others >= maxNodes/2:
 		return nil, listed
 	}
-	return &now, true
+	return &latest, true
 }
 
+// healthOf reports an extension as ready if the host can call it and it has no error in any attachment.
 func healthOf(e extension.Health, attachments []extension.AttachmentStatus) health {
 	err := e.Err
 	for _, a := range attachments {

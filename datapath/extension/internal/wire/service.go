@@ -47,6 +47,7 @@ func Register(r grpc.ServiceRegistrar, s Server) {
 	register(healthService, method(Check, s.Check))
 }
 
+// method adapts a typed function to a unary gRPC method, as generated service code would.
 func method[Request, Response any](name string, fn func(context.Context, *Request) (*Response, error)) grpc.MethodDesc {
 	call := func(ctx context.Context, request any) (any, error) { return fn(ctx, request.(*Request)) }
 	handler := func(server any, ctx context.Context, decode func(any) error,
@@ -88,6 +89,7 @@ func (Codec) Unmarshal(data []byte, v any) error {
 	return proto.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(data, m)
 }
 
+// countFields counts the fields of an encoded message, including those of nested messages, without decoding them.
 func countFields(data []byte, message protoreflect.MessageDescriptor) (n int) {
 	for ; len(data) > 0; n++ {
 		number, typ, size := protowire.ConsumeField(data)
