@@ -14,11 +14,11 @@ type part struct {
 	hook        *plannedHook // nil for the original
 	fragment    *fragment    // nil for a slot
 	composition Composition
-	why         string
-	fixed       bool // the composition must not change
-	large       bool // called only because of its size
-	follows     bool // the original is the tail of main, because no hook runs after it
-	kind        Kind // zero for the original
+	why         string // the reason for the composition, for Plan.String
+	fixed       bool   // the composition must not change
+	large       bool   // called only because of its size
+	follows     bool   // the original is the tail of main, because no hook runs after it
+	kind        Kind   // zero for the original
 	symbol      string
 }
 
@@ -204,22 +204,22 @@ func (e *entrypoint) limitMaps() error {
 // names the part that uses the most, or the entrypoint if no part uses more than one.
 func (e *entrypoint) checkLimit(what string, limit, own int, fix string, brings func(p *part) int) error {
 	total := own
-	most, culprit := 1, &e.original
+	largest, culprit := 1, &e.original
 	for _, p := range e.parts() {
 		n := brings(p)
 		total += n
-		if n > most {
-			most, culprit = n, p
+		if n > largest {
+			largest, culprit = n, p
 		}
 	}
 
 	switch {
 	case total <= limit:
 		return nil
-	case most == 1:
+	case largest == 1:
 		return e.error(&refusal{fmt.Sprintf("would have %d %s, of which the kernel takes %d", total, what, limit), fix})
 	default:
-		reason := fmt.Sprintf("brings %d of %d %s, of which the kernel takes %d", most, total, what, limit)
+		reason := fmt.Sprintf("brings %d of %d %s, of which the kernel takes %d", largest, total, what, limit)
 		return e.partError(culprit, reason, fix)
 	}
 }

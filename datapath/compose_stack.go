@@ -176,7 +176,7 @@ func (m measure) round(frame int) int {
 // main returns the main function's frame size, before rounding.
 func (m measure) main(f *facts) int {
 	if m.sure {
-		return f.sure
+		return f.minFrame
 	}
 	return f.frame
 }

@@ -36,14 +36,14 @@ const (
 )
 
 func (p *Plan) countersSpec() *ebpf.MapSpec {
-	most := 1
+	maxHooks := 1
 	for _, e := range p.entrypoints {
-		most = max(most, len(e.hooks))
+		maxHooks = max(maxHooks, len(e.hooks))
 	}
 
 	return &ebpf.MapSpec{
 		Name: CountersMap, Type: ebpf.PerCPUArray, KeySize: 4,
-		ValueSize: uint32(most * countersBlock), MaxEntries: uint32(max(1, len(p.entrypoints))),
+		ValueSize: uint32(maxHooks * countersBlock), MaxEntries: uint32(max(1, len(p.entrypoints))),
 	}
 }
 

@@ -189,13 +189,13 @@ func withCallee(ins asm.Instruction, name string) asm.Instruction {
 // nameFunctions returns unique names with the prefix. They contain only letters, digits and underscores, as the kernel
 // requires (kernel/bpf/btf.c, btf_name_valid_identifier). Without a prefix, valid names do not change.
 func nameFunctions(functions []*function, prefix string) []string {
-	const longest = 112 // KSYM_NAME_LEN of kernels before 6.1, with room for a suffix
+	const maxLength = 112 // KSYM_NAME_LEN of kernels before 6.1, with room for a suffix
 	names := make([]string, len(functions))
 
 	taken := make(map[string]bool, len(functions))
 	for n, fn := range functions {
 		base := prefix + naming.Identifier(cmp.Or(fn.name, "function"))
-		base = base[:min(len(base), longest)]
+		base = base[:min(len(base), maxLength)]
 		name := base
 		for suffix := n; taken[name]; suffix++ {
 			name = base + "_" + strconv.Itoa(suffix)

@@ -11,8 +11,8 @@ import (
 	"github.com/cilium/ebpf/asm"
 )
 
-// jcond is the jump operation of may_goto.
-const jcond asm.JumpOp = 0xe0
+// opMayGoto is BPF_JCOND, the jump operation of may_goto. It tests a hidden loop counter rather than a register.
+const opMayGoto asm.JumpOp = 0xe0
 
 // facts are the properties of a program that the kernel's rules depend on.
 type facts struct {
@@ -49,6 +49,8 @@ func inspect(p *ebpf.ProgramSpec) (facts, error) {
 	return inspectFunctions(functions)
 }
 
+// inspectFunctions collects the facts of a program that is already split into functions, and decides whether its main
+// function can be inlined.
 func inspectFunctions(functions []*function) (facts, error) {
 	var f facts
 	for n, fn := range functions {
@@ -143,7 +145,7 @@ func unpastable(fn *function, s stackUse) string {
 		switch ins := &fn.code[i]; {
 		case isPacketLoad(ins):
 			return "its loads of the kind LD_ABS would end the whole run when they fail"
-		case ins.OpCode.JumpOp() == jcond:
+		case ins.OpCode.JumpOp() == opMayGoto:
 			return "its may_goto would count against a budget that belongs to a function"
 		case usesFrameAsValue(ins):
 			return "it uses the frame pointer other than to reach its stack"
@@ -221,7 +223,7 @@ func registers(ins *asm.Instruction) []asm.Register {
 	return []asm.Register{ins.Dst, ins.Src}[:registerFields(ins)] // inlined, so that the slice stays on the stack
 }
 
-// registerFields returns how many of the instruction's fields name a register: none, Dst, or Dst and Src.
+// registerFields returns how many of the instruction's fields name a register: none (0), Dst (1), or Dst and Src (2).
 func registerFields(ins *asm.Instruction) int {
 	switch class := ins.OpCode.Class(); {
 	case class == asm.LdXClass, class == asm.StXClass:
@@ -236,7 +238,7 @@ func registerFields(ins *asm.Instruction) int {
 	}
 
 	switch op := ins.OpCode.JumpOp(); {
-	case op == asm.InvalidJumpOp, op == asm.Call, op == asm.Exit, op == asm.Ja, op == jcond:
+	case op == asm.InvalidJumpOp, op == asm.Call, op == asm.Exit, op == asm.Ja, op == opMayGoto:
 		return 0
 	case ins.OpCode.Source() == asm.RegSource:
 		return 2

@@ -10,7 +10,7 @@ import (
 // stackUse describes how a function uses its stack.
 type stackUse struct {
 	frame     int  // estimated bytes; the kernel may count less, because it ignores code that cannot run
-	sure      int  // bytes that the kernel certainly counts, for the code before the first jump
+	minFrame  int  // bytes that the kernel certainly counts, for the code before the first jump
 	vague     bool // the function may use more than frame, because an address could not be computed
 	unwritten bool // it may read stack before writing it
 
@@ -88,14 +88,14 @@ func (s *stackState) set(to *stackState) {
 	s.spills = append(s.spills[:0], to.spills...)
 }
 
-// wordMask returns a bit for each stack word that size bytes at frame offset place overlap. A size of zero means
-// everything from place up to the frame pointer.
-func wordMask(place, size int) uint64 {
-	first, last := (-place-1)/8, 0 // the stack grows downwards
+// wordMask returns a bit for each stack word that size bytes at a frame offset overlap. A size of zero means
+// everything from the offset up to the frame pointer.
+func wordMask(offset, size int) uint64 {
+	first, last := (-offset-1)/8, 0 // the stack grows downwards
 	if size > 0 {
-		last = max(0, (-place-size)/8)
+		last = max(0, (-offset-size)/8)
 	}
-	if place >= 0 || first >= stackWords {
+	if offset >= 0 || first >= stackWords {
 		return 0
 	}
 	return (1<<(first+1) - 1) &^ (1<<last - 1)
@@ -111,14 +111,15 @@ type joinedState struct {
 // registers and the stack until the states do not change. The kernel does this with exact ranges for each path;
 // stackMeter has one state before each jump target for all paths.
 type stackMeter struct {
-	fn      *function
-	states  []*joinedState // before jump targets, and the first instruction
-	pending []int          // jump targets with a changed state, sorted
-	before  int            // number of instructions before the first jump or jump target
-	at      int            // the current instruction
-	use     stackUse
+	fn           *function
+	states       []*joinedState // before jump targets, and the first instruction
+	pending      []int          // jump targets with a changed state, sorted
+	straightLine int            // number of instructions before the first jump or jump target
+	at           int            // the current instruction
+	use          stackUse
 }
 
+// measureStack estimates how a function uses its stack, so that the plan can check the kernel's limits before loading.
 func measureStack(fn *function) stackUse {
 	usesFrame := func(ins asm.Instruction) bool { return slices.Contains(registers(&ins), asm.RFP) }
 	if !slices.ContainsFunc(fn.code, usesFrame) {
@@ -126,8 +127,8 @@ func measureStack(fn *function) stackUse {
 	}
 
 	m := &stackMeter{fn: fn, states: make([]*joinedState, len(fn.code))}
-	for m.before < len(fn.code) && fn.targets[m.before] < 0 && !fn.targeted[m.before] {
-		m.before++
+	for m.straightLine < len(fn.code) && fn.targets[m.straightLine] < 0 && !fn.targeted[m.straightLine] {
+		m.straightLine++
 	}
 
 	var state stackState
@@ -253,22 +254,22 @@ func (m *stackMeter) touch(v value, offset int) {
 	}
 	m.use.vague = m.use.vague || v.vague
 	m.use.frame = max(m.use.frame, (-(int(v.offset)+offset)+7)&^7)
-	if m.at < m.before {
-		m.use.sure = m.use.frame
+	if m.at < m.straightLine {
+		m.use.minFrame = m.use.frame
 	}
 }
 
 // load returns the value that an instruction loads. Only the stack can contain pointers to the stack.
 func (m *stackMeter) load(ins *asm.Instruction, from value, s *stackState) value {
-	place, size := int(from.offset)+int(ins.Offset), ins.OpCode.Size().Sizeof()
+	offset, size := int(from.offset)+int(ins.Offset), ins.OpCode.Size().Sizeof()
 	m.touch(from, int(ins.Offset))
-	if from.frame && wordMask(place, size)&^s.written != 0 {
+	if from.frame && wordMask(offset, size)&^s.written != 0 {
 		m.use.unwritten = true
 	}
 
 	switch {
-	case size == 8 && from.frame && place < 0 && place >= -maxStack:
-		return s.spill((-place - 1) / 8)
+	case size == 8 && from.frame && offset < 0 && offset >= -maxStack:
+		return s.spill((-offset - 1) / 8)
 	case ins.OpCode.Class() == asm.LdXClass && ins.OpCode.Mode() == asm.MemSXMode:
 		return anyNumber()
 	}
@@ -282,16 +283,16 @@ func (m *stackMeter) write(ins *asm.Instruction, to, stored value, s *stackState
 		return
 	}
 
-	place, size := int(to.offset)+int(ins.Offset), ins.OpCode.Size().Sizeof()
+	offset, size := int(to.offset)+int(ins.Offset), ins.OpCode.Size().Sizeof()
 	if size < 8 {
 		stored = anyNumber()
 	}
 
-	written := wordMask(place, 0)
+	written := wordMask(offset, 0)
 	if ins.Dst == asm.RFP {
-		written = wordMask(place, size)
+		written = wordMask(offset, size)
 	}
-	if place%8 == 0 {
+	if offset%8 == 0 {
 		m.use.spilled |= written
 	}
 	if size < 8 || ins.Dst != asm.RFP {
@@ -299,8 +300,8 @@ func (m *stackMeter) write(ins *asm.Instruction, to, stored value, s *stackState
 	}
 	s.written |= written
 
-	if place < 0 && place >= -maxStack {
-		w := (-place - 1) / 8
+	if offset < 0 && offset >= -maxStack {
+		w := (-offset - 1) / 8
 		s.grow(w + 1)
 		if ins.Dst != asm.RFP && s.spills[w].frame {
 			stored = s.spills[w].join(stored)

@@ -166,7 +166,7 @@ func TestUnpastable(t *testing.T) {
 			asm.Mov.Reg(asm.R6, asm.R1), asm.LoadAbs(0, asm.Byte),
 		},
 		"its may_goto would count against a budget that belongs to a function": {{
-			OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(jcond), Offset: 0,
+			OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(opMayGoto), Offset: 0,
 		}},
 		"it uses the frame pointer other than to reach its stack": {asm.JEq.Reg(asm.R1, asm.RFP, "end")},
 		"its 8193 instructions are too many for jumps over them":  make(asm.Instructions, 8193-2),
@@ -206,7 +206,7 @@ func TestUnpastableFunctionBelow(t *testing.T) {
 		{kfunc("bpf_dynptr_clone"), dynptrs},
 		{asm.LoadAbs(0, asm.Byte), "the verifier loses track of the results of functions with loads of the kind LD_ABS"},
 		{asm.FnTailCall.Call(), "a program that it tail-calls would end the whole run"},
-		{asm.Instruction{OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(jcond)}, ""},
+		{asm.Instruction{OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(opMayGoto)}, ""},
 	} {
 		f, err := inspect(&ebpf.ProgramSpec{Instructions: asm.Instructions{
 			asm.Call.Label("sub"), asm.Return(), c.ins.WithSymbol("sub"), asm.Mov.Imm(asm.R0, 0), asm.Return(),

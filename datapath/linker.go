@@ -26,9 +26,10 @@ type linker struct {
 	single map[singleMap]string
 }
 
+// singleMap identifies an entrypoint's only map of a type such as Arena; see takeSingle.
 type singleMap struct {
-	entry *ebpf.ProgramSpec
-	of    ebpf.MapType
+	entry   *ebpf.ProgramSpec
+	mapType ebpf.MapType
 }
 
 // newLinker returns a linker that adds to out, a copy of the collection of. Hooks that are programs of this collection

@@ -35,8 +35,8 @@ func LoadedHooks(program asm.Instructions) []LoadedHook {
 		// A hook's functions carry its kind and number in their names.
 		if f := btf.FuncMetadata(ins); f != nil {
 			at = -1
-			if place := functionOfHook.FindStringSubmatch(f.Name); place != nil {
-				if n, ok := numbers[place[1]]; ok {
+			if match := functionOfHook.FindStringSubmatch(f.Name); match != nil {
+				if n, ok := numbers[match[1]]; ok {
 					at = n
 				}
 			}

@@ -63,8 +63,9 @@ type orderGraph struct {
 	owners map[string]*orderOwner
 }
 
+// orderOwner groups the hooks of one Hook.Owner, so that a constraint on all of them needs only one edge.
 type orderOwner struct {
-	begin, end    int
+	begin, end    int        // the nodes before and after all its hooks
 	members       []int      // hooks that are present
 	before, after []ownOwner // members that run before, or after, all other members
 }
@@ -81,6 +82,8 @@ type edge struct {
 	constraint *Constraint
 }
 
+// newOrderGraph builds the graph of the hooks' constraints. A hook's rank is its index in ranked, which is the order
+// that applies without constraints.
 func newOrderGraph(ranked []Hook) *orderGraph {
 	g := &orderGraph{
 		hooks: len(ranked), next: make([][]edge, len(ranked)), ids: map[string]int{}, owners: map[string]*orderOwner{},
@@ -95,12 +98,13 @@ func newOrderGraph(ranked []Hook) *orderGraph {
 		}
 	}
 
+	const before, after = false, true
 	for rank := range ranked {
 		for _, target := range ranked[rank].Before {
-			g.constrain(&ranked[rank], rank, target, false)
+			g.constrain(&ranked[rank], rank, target, before)
 		}
 		for _, target := range ranked[rank].After {
-			g.constrain(&ranked[rank], rank, target, true)
+			g.constrain(&ranked[rank], rank, target, after)
 		}
 	}
 	for _, o := range g.owners {

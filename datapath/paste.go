@@ -52,13 +52,14 @@ func renameRegisters(used, keep []asm.Register) [asm.RFP + 1]asm.Register {
 // paster rewrites a function for inlining, one instruction at a time.
 type paster struct {
 	fn      *function
-	callees []string // names of functions, by number
-	shift   int16
-	names   [asm.RFP + 1]asm.Register
-	moved   bool // the next instruction has to add the shift to the pointer
+	callees []string                  // names of functions, by number
+	shift   int16                     // bytes by which the function's stack moves down
+	names   [asm.RFP + 1]asm.Register // the new register for each old one
+	moved   bool                      // the next instruction has to add the shift to the pointer
 	body    *body
 }
 
+// rewriteInstruction emits the inlined form of instruction i, with its registers, target and stack offset adjusted.
 func (p *paster) rewriteInstruction(i int) {
 	ins := withoutNames(&p.fn.code[i])
 	if isExit(&ins) {

@@ -90,6 +90,7 @@ func NewPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) 
 	return p, nil
 }
 
+// newPlan makes one attempt at a plan with all the given hooks. It continues past a faulty hook to report the others.
 func newPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) {
 	if spec == nil {
 		return nil, errors.New("plan hooks: no collection: pass the collection whose programs are to be hooked")

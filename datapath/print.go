@@ -38,6 +38,7 @@ func (p *Plan) String() string {
 	return b.String()
 }
 
+// printSteps prints a table row for each hook and the original, in the order in which they run.
 func (e *entrypoint) printSteps(to io.Writer) {
 	var b bytes.Buffer
 	w := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
@@ -110,6 +111,7 @@ func (e *entrypoint) describeVerdicts(h *plannedHook) string {
 	}
 }
 
+// printRules prints what applies to the whole entrypoint, such as its verdict range and stack size.
 func (e *entrypoint) printRules(w io.Writer) {
 	if e.typ.clamp != nil {
 		fmt.Fprintf(w, "  verdicts: %s\n", e.typ.clamp)

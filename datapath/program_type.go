@@ -31,6 +31,12 @@ type programType struct {
 	interruptible bool
 }
 
+// The values of programType.exact.
+const (
+	sameAttachType = true
+	anyAttachType  = false
+)
+
 // clamp is the range of verdicts that the verifier accepts (check_return_code). Other verdicts are replaced
 // by otherwise.
 type clamp struct{ low, high, otherwise int32 }
@@ -67,13 +73,13 @@ func typeOf(p *ebpf.ProgramSpec) (programType, bool) {
 	case ebpf.CGroupSockAddr:
 		return sockAddrType(p.AttachType)
 	case ebpf.CGroupSock:
-		return cgroupType("cgroup sock", "bpf_sock", true), true
+		return cgroupType("cgroup sock", "bpf_sock", sameAttachType), true
 	case ebpf.SockOps:
-		t := cgroupType("sock_ops", "bpf_sock_ops", false)
+		t := cgroupType("sock_ops", "bpf_sock_ops", anyAttachType)
 		t.names = map[int32]string{-1: "PROCEED", 0: "NO_REPLY", 1: "REPLY"}
 		return t, true
 	case ebpf.SkLookup:
-		t := cgroupType("sk_lookup", "bpf_sk_lookup", false)
+		t := cgroupType("sk_lookup", "bpf_sk_lookup", anyAttachType)
 		t.names = map[int32]string{-1: "PROCEED", 0: "SK_DROP", 1: "SK_PASS"}
 		return t, true
 	default:
@@ -112,7 +118,7 @@ func cgroupType(name, context string, exact bool) programType {
 }
 
 func cgroupSKBType(attach ebpf.AttachType) programType {
-	t := cgroupType("cgroup_skb", "__sk_buff", false)
+	t := cgroupType("cgroup_skb", "__sk_buff", anyAttachType)
 	if attach == ebpf.AttachCGroupInetEgress { // BPF_PROG_CGROUP_INET_EGRESS_RUN_ARRAY: the second bit signals congestion
 		t.clamp.high = 3
 		t.names[2], t.names[3] = "DENY_CN", "ALLOW_CN"
@@ -122,7 +128,7 @@ func cgroupSKBType(attach ebpf.AttachType) programType {
 
 // sockAddrType describes cgroup sock_addr programs. It returns false for an unsupported attach type.
 func sockAddrType(attach ebpf.AttachType) (programType, bool) {
-	t := cgroupType("cgroup sock_addr", "bpf_sock_addr", true)
+	t := cgroupType("cgroup sock_addr", "bpf_sock_addr", sameAttachType)
 	switch attach {
 	case ebpf.AttachCGroupInet4Bind, ebpf.AttachCGroupInet6Bind: // the second bit waives CAP_NET_BIND_SERVICE
 		t.clamp.high = 3

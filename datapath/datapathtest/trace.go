@@ -19,7 +19,7 @@ const traceSize = 4 + 4*traceLength
 
 // Trace records which programs ran, and in which order: each program writes a number into a shared map.
 type Trace struct {
-	m *ebpf.Map
+	buffer *ebpf.Map
 }
 
 // NewTrace returns an empty trace, which is closed at the end of the test.
@@ -30,7 +30,7 @@ func NewTrace(t testing.TB) *Trace {
 		t.Fatalf("make trace: %v", err)
 	}
 	t.Cleanup(func() { _ = m.Close() })
-	return &Trace{m: m}
+	return &Trace{buffer: m}
 }
 
 // Record returns instructions that write id into the trace. They clobber registers R3 to R5 and do not use the
@@ -47,7 +47,7 @@ func (tr *Trace) RecordRegister(r asm.Register) asm.Instructions {
 // reserve reserves an entry and sets R3 to its address minus four.
 func (tr *Trace) reserve() asm.Instructions {
 	load := asm.LoadMapValue(asm.R3, 0, 0)
-	if err := load.AssociateMap(tr.m); err != nil {
+	if err := load.AssociateMap(tr.buffer); err != nil {
 		panic(err) // unreachable: the instruction is a map load
 	}
 
@@ -65,7 +65,7 @@ func (tr *Trace) reserve() asm.Instructions {
 func (tr *Trace) Take(t testing.TB) []int32 {
 	t.Helper()
 	ids := tr.read(t)
-	if err := tr.m.Put(uint32(0), make([]byte, traceSize)); err != nil {
+	if err := tr.buffer.Put(uint32(0), make([]byte, traceSize)); err != nil {
 		t.Fatalf("clear trace: %v", err)
 	}
 	return ids
@@ -89,11 +89,12 @@ func (tr *Trace) Wait(t testing.TB, n int) []int32 {
 	return tr.Take(t)
 }
 
+// read returns the recorded numbers without clearing them. It fails the test if the trace has overflowed.
 func (tr *Trace) read(t testing.TB) []int32 {
 	t.Helper()
 
 	value := make([]byte, traceSize)
-	if err := tr.m.Lookup(uint32(0), value); err != nil {
+	if err := tr.buffer.Lookup(uint32(0), value); err != nil {
 		t.Fatalf("read trace: %v", err)
 	}
 

@@ -78,9 +78,10 @@ func callsAtOnce(code asm.Instructions) bool {
 		slices.Contains([]asm.BuiltinFunc{asm.FnLoop, asm.FnForEachMapElem}, asm.BuiltinFunc(code[i].Constant))
 }
 
+// callbackReader digests the code of timer callbacks, so that two versions of a program can be compared.
 type callbackReader struct {
 	spec *ebpf.CollectionSpec
-	uses map[string]bool
+	uses map[string]bool // keys of the maps that the callbacks use, without constant sections
 }
 
 // digestFunction returns a digest of a function and its callees that does not depend on their names.
@@ -107,7 +108,7 @@ func (r callbackReader) digestFunction(code asm.Instructions, symbol string) str
 				}
 				operand = fmt.Sprint(slices.Index(queue, ins.Reference()))
 			} else if ins.IsLoadFromMap() && r.spec.Maps[ins.Reference()] != nil {
-				operand = r.readMap(ins)
+				operand = r.recordMapLoad(ins)
 			}
 			text = fmt.Appendln(text, uint16(ins.OpCode), ins.Dst, ins.Src, ins.Offset, operand)
 		}
@@ -115,9 +116,12 @@ func (r callbackReader) digestFunction(code asm.Instructions, symbol string) str
 	return digest(text)
 }
 
-// readMap describes a constant by its value, and any other map by its name in the object.
-func (r callbackReader) readMap(ins asm.Instruction) string {
-	key, offset := ins.Reference(), uint32(ins.Constant>>32)
+// recordMapLoad returns the text that stands for a map load in a callback's digest, which must not depend on how the
+// object was linked. A constant is represented by its value. Any other map is represented by its name in the object,
+// and is added to r.uses.
+func (r callbackReader) recordMapLoad(ins asm.Instruction) string {
+	key := ins.Reference()
+	offset := uint32(ins.Constant >> 32) // the immediate's upper half is the offset into the map's value
 	if !Constant(r.spec.Maps[key].Name) {
 		for _, used := range withInnerMaps(r.spec, key) {
 			r.uses[used] = true

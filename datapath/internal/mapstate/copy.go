@@ -114,6 +114,7 @@ type entryCopier struct {
 	copied   map[string]uint64 // hashes of the values, by key
 }
 
+// run replays the old map's writes and deletions since the last run. It refuses the map if the entries don't fit.
 func (c *entryCopier) run() error {
 	present := map[string]bool{}
 	err := Each(c.from, func(key, value []byte) error {
@@ -137,8 +138,8 @@ func (c *entryCopier) run() error {
 
 // copy writes an entry, or deletes it if value is nil, provided that it has changed only in the old map.
 func (c *entryCopier) copy(key, value []byte) error {
-	last, now := c.copied[string(key)], c.hash(value)
-	if now == last {
+	last, latest := c.copied[string(key)], c.hash(value)
+	if latest == last {
 		return nil
 	}
 	if current, err := c.to.LookupBytes(key); err != nil || c.hash(current) != last {
@@ -149,7 +150,7 @@ func (c *entryCopier) copy(key, value []byte) error {
 		delete(c.copied, string(key))
 		return c.to.Delete(key)
 	}
-	c.copied[string(key)] = now
+	c.copied[string(key)] = latest
 	return Put(c.to, key, value)
 }
 
@@ -168,12 +169,14 @@ type variableCopier struct {
 	pairs []variablePair
 }
 
+// variablePair is a global variable in the old and the new version.
 type variablePair struct {
-	section       *ebpf.Map
+	section       *ebpf.Map // the old data section
 	from, to      Variable
 	read, written string // digests of the values at the last copy
 }
 
+// run copies the variables that have changed in their old section since the last run, but not in the new one.
 func (c *variableCopier) run() error {
 	// Read each old section once, and the new one too.
 	sections := map[*ebpf.Map][]byte{}
@@ -191,9 +194,9 @@ func (c *variableCopier) run() error {
 	for i := range c.pairs {
 		p := &c.pairs[i]
 		from, to := p.from.bytesIn(sections[p.section]), p.to.bytesIn(sections[c.to])
-		if now := digest(from); now != p.read && digest(to) == p.written {
+		if latest := digest(from); latest != p.read && digest(to) == p.written {
 			copy(to, from)
-			p.read, p.written = now, now
+			p.read, p.written = latest, latest
 			changed = true
 		}
 	}

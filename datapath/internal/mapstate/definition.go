@@ -182,7 +182,7 @@ func (l layouts) haveTimers() bool {
 
 // of returns a type's layout. A long one is truncated and gets a digest, but keeps its kernelOwned mark.
 func (l layouts) of(t btf.Type) string {
-	const longest = 400
+	const maxLength = 400
 	if t == nil {
 		return ""
 	}
@@ -192,17 +192,18 @@ func (l layouts) of(t btf.Type) string {
 
 	l[t] = "cycle" // ends the recursion if t contains itself
 	text := l.describe(btf.UnderlyingType(t))
-	if len(text) > longest {
+	if len(text) > maxLength {
 		mark := ""
 		if strings.Contains(text, kernelOwned) {
 			mark = kernelOwned
 		}
-		text = fmt.Sprintf("%s…%s%s", strings.ToValidUTF8(text[:longest/2], ""), digest([]byte(text)), mark)
+		text = fmt.Sprintf("%s…%s%s", strings.ToValidUTF8(text[:maxLength/2], ""), digest([]byte(text)), mark)
 	}
 	l[t] = text
 	return text
 }
 
+// describe formats a type's layout, such as "{u32 count at 0}". Call it through l.of, which caches and limits the text.
 func (l layouts) describe(t btf.Type) string {
 	switch t := t.(type) {
 	case *btf.Void:

@@ -83,7 +83,7 @@ func (g *generator) addLeaves(spec *ebpf.CollectionSpec) {
 		leafGenerator := *g
 		leafGenerator.options.TailCalls = false
 		leafGenerator.options.Statements = 4
-		spec.Programs[name] = leafGenerator.program(name, false)
+		spec.Programs[name] = leafGenerator.program(name, false) // takes no verdict argument
 		g.names = leafGenerator.names
 		leaves.Contents = append(leaves.Contents, ebpf.MapKV{Key: uint32(i), Value: name})
 	}
@@ -93,7 +93,7 @@ func (g *generator) addLeaves(spec *ebpf.CollectionSpec) {
 
 // entry makes the function that the kernel calls.
 func (g *generator) entry(name string, post bool) asm.Instructions {
-	f := g.function(true)
+	f := g.function(true) // with the program's context
 	if f.ctx == 0 {
 		f.emit(asm.StoreMem(asm.RFP, -8, asm.R1, asm.DWord))
 	} else {
@@ -109,16 +109,16 @@ func (g *generator) entry(name string, post bool) asm.Instructions {
 	f.statements(g.options.Statements)
 	f.returnVerdict()
 
-	g.describe(f.insns, name, f.entryType(post))
+	g.annotate(f.insns, name, f.entryType(post))
 	return f.insns
 }
 
 // returnVerdict emits code that returns one of the verdicts. Each verdict has its own exit.
 func (f *function) returnVerdict() {
-	verdicts := f.g.options.Verdicts
+	verdicts := f.gen.options.Verdicts
 	f.emit(asm.Mov.Reg(asm.R1, f.scalar()), asm.Mod.Imm(asm.R1, int32(len(verdicts))))
 	for i, v := range verdicts {
-		next := f.g.name("verdict")
+		next := f.gen.name("verdict")
 		if i < len(verdicts)-1 {
 			f.emit(asm.JNE.Imm(asm.R1, int32(i), next))
 		}
@@ -129,7 +129,7 @@ func (f *function) returnVerdict() {
 }
 
 func (f *function) exit(verdict int32) {
-	if f.g.chance(2) {
+	if f.gen.chance(2) {
 		f.emit(asm.Mov.Imm32(asm.R0, verdict), asm.LSh.Imm(asm.R0, 32), asm.ArSh.Imm(asm.R0, 32))
 	} else {
 		f.emit(asm.Mov.Imm(asm.R0, verdict))
@@ -141,7 +141,7 @@ func (f *function) exit(verdict int32) {
 // of its stack, and scalars in other callee-saved registers. R0 to R5 are free between statements.
 // The stack below the context, down to -8-stack, is initialized at the start.
 type function struct {
-	g       *generator
+	gen     *generator
 	insns   asm.Instructions
 	context bool
 	ctx     asm.Register   // zero: at the top of the stack
@@ -154,7 +154,7 @@ type function struct {
 
 // function chooses the registers and the size of the stack.
 func (g *generator) function(context bool) *function {
-	f := &function{g: g, context: context, stack: 8 * (1 + g.rng.IntN(6))}
+	f := &function{gen: g, context: context, stack: 8 * (1 + g.rng.IntN(6))}
 	if context && g.chance(8) { // three nested frames must fit in 512 bytes
 		f.stack = 8 * (10 + g.rng.IntN(20))
 	}
@@ -187,13 +187,13 @@ func (f *function) label(name string) {
 // initLocals initializes the stack, and the scalar registers from index first on.
 func (f *function) initLocals(first int) {
 	for _, r := range f.scalars[first:] {
-		f.emit(asm.Mov.Imm(r, int32(f.g.rng.Uint32())))
+		f.emit(asm.Mov.Imm(r, int32(f.gen.rng.Uint32())))
 	}
 	f.overwriteStack()
 }
 
 // scalar returns a random register that contains a number.
-func (f *function) scalar() asm.Register { return f.scalars[f.g.rng.IntN(len(f.scalars))] }
+func (f *function) scalar() asm.Register { return f.scalars[f.gen.rng.IntN(len(f.scalars))] }
 
 func (f *function) loadContext(r asm.Register) {
 	if f.ctx == 0 {
@@ -206,11 +206,11 @@ func (f *function) loadContext(r asm.Register) {
 // slot returns a random stack offset that is aligned to size.
 func (f *function) slot(size int) int {
 	places := f.stack / size
-	return -8 - f.stack + size*f.g.rng.IntN(places)
+	return -8 - f.stack + size*f.gen.rng.IntN(places)
 }
 
-// describe sets the name of a function, and its type and line if the program has them.
-func (g *generator) describe(insns asm.Instructions, name string, fn *btf.Func) {
+// annotate sets the name of a function, and its type and line if the program has them.
+func (g *generator) annotate(insns asm.Instructions, name string, fn *btf.Func) {
 	first := insns[0].WithSymbol(name)
 	if g.btf {
 		fn.Name = name
@@ -226,7 +226,7 @@ func (f *function) entryType(post bool) *btf.Func {
 	proto := &btf.FuncProto{
 		Return: integer(),
 		Params: []btf.FuncParam{{
-			Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: contexts[f.g.options.Type].name}},
+			Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: contexts[f.gen.options.Type].name}},
 		}},
 	}
 	if post {

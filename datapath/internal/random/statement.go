@@ -6,6 +6,7 @@ import (
 	"github.com/cilium/ebpf/btf"
 )
 
+// statements emits up to n random statements. A kind that is listed twice is twice as likely.
 func (f *function) statements(n int) {
 	kinds := []func(){
 		f.arithmetic, f.arithmetic, f.spill, f.pointer, f.atomic, f.branch, f.loop, f.mapHelper, f.mapAddress,
@@ -15,22 +16,22 @@ func (f *function) statements(n int) {
 	}
 	if f.context {
 		kinds = append(kinds, f.readContextField, f.packet, f.earlyExit, f.changePacket)
-		if f.g.options.TailCalls {
+		if f.gen.options.TailCalls {
 			kinds = append(kinds, f.tailCall)
 		}
 	}
 
 	for range n {
-		kinds[f.g.rng.IntN(len(kinds))]()
+		kinds[f.gen.rng.IntN(len(kinds))]()
 	}
 }
 
 func (f *function) arithmetic() {
 	r := f.scalar()
-	imm := int32(f.g.rng.Uint32())
+	imm := int32(f.gen.rng.Uint32())
 	ops := []asm.ALUOp{asm.Add, asm.Sub, asm.Mul, asm.Or, asm.And, asm.Xor, asm.Mov, asm.Div, asm.Mod}
-	op := ops[f.g.rng.IntN(len(ops))]
-	switch f.g.rng.IntN(6) {
+	op := ops[f.gen.rng.IntN(len(ops))]
+	switch f.gen.rng.IntN(6) {
 	case 0:
 		f.emit(op.Reg(r, f.scalar()))
 	case 1:
@@ -41,7 +42,7 @@ func (f *function) arithmetic() {
 		f.emit(op.Imm32(r, imm|1))
 	case 4:
 		shifts := []asm.ALUOp{asm.LSh, asm.RSh, asm.ArSh}
-		f.emit(shifts[f.g.rng.IntN(3)].Imm(r, imm&31))
+		f.emit(shifts[f.gen.rng.IntN(3)].Imm(r, imm&31))
 	case 5:
 		f.emit(asm.HostTo(asm.BE, r, asm.DWord))
 	}
@@ -50,11 +51,11 @@ func (f *function) arithmetic() {
 // spill writes a number to the stack and reads another, of any size.
 func (f *function) spill() {
 	sizes := []asm.Size{asm.Byte, asm.Half, asm.Word, asm.DWord}
-	size := sizes[f.g.rng.IntN(len(sizes))]
-	if size == asm.DWord || f.g.chance(2) { // cilium/ebpf cannot store a 64-bit immediate
+	size := sizes[f.gen.rng.IntN(len(sizes))]
+	if size == asm.DWord || f.gen.chance(2) { // cilium/ebpf cannot store a 64-bit immediate
 		f.emit(asm.StoreMem(asm.RFP, int16(f.slot(size.Sizeof())), f.scalar(), size))
 	} else {
-		f.emit(asm.StoreImm(asm.RFP, int16(f.slot(size.Sizeof())), int64(int32(f.g.rng.Uint32())), size))
+		f.emit(asm.StoreImm(asm.RFP, int16(f.slot(size.Sizeof())), int64(int32(f.gen.rng.Uint32())), size))
 	}
 
 	f.emit(asm.LoadMem(asm.R1, asm.RFP, int16(f.slot(size.Sizeof())), size), asm.Xor.Reg(f.scalar(), asm.R1))
@@ -67,7 +68,7 @@ func (f *function) pointer() {
 	if !f.context {
 		ways = 3
 	}
-	switch f.g.rng.IntN(ways) {
+	switch f.gen.rng.IntN(ways) {
 	case 0:
 		f.emit(asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, int32(at)))
 	case 3:
@@ -111,22 +112,23 @@ func (f *function) atomic() {
 // block emits a few statements inside another.
 func (f *function) block() {
 	f.depth++
-	f.statements(1 + f.g.rng.IntN(2))
+	f.statements(1 + f.gen.rng.IntN(2))
 	f.depth--
 }
 
+// branch emits a conditional jump over a block, unless blocks are already nested two deep.
 func (f *function) branch() {
 	if f.depth > 1 {
 		return
 	}
 
 	ops := []asm.JumpOp{asm.JEq, asm.JNE, asm.JGT, asm.JLE, asm.JSGT, asm.JSLT, asm.JSet}
-	op, end := ops[f.g.rng.IntN(len(ops))], f.g.name("end")
-	switch f.g.rng.IntN(4) {
+	op, end := ops[f.gen.rng.IntN(len(ops))], f.gen.name("end")
+	switch f.gen.rng.IntN(4) {
 	case 0:
-		f.emit(op.Imm(f.scalar(), int32(f.g.rng.IntN(1000)), end))
+		f.emit(op.Imm(f.scalar(), int32(f.gen.rng.IntN(1000)), end))
 	case 1:
-		f.emit(op.Imm32(f.scalar(), int32(f.g.rng.IntN(1000)), end))
+		f.emit(op.Imm32(f.scalar(), int32(f.gen.rng.IntN(1000)), end))
 	case 2:
 		f.emit(op.Reg(f.scalar(), f.scalar(), end))
 	case 3:
@@ -144,7 +146,7 @@ func (f *function) loop() {
 	}
 
 	f.stack -= 8 // reserve the lowest word for the counter
-	counter, again := int16(-16-f.stack), f.g.name("again")
+	counter, again := int16(-16-f.stack), f.gen.name("again")
 	f.emit(asm.Mov.Imm(asm.R1, 0), asm.StoreMem(asm.RFP, counter, asm.R1, asm.DWord))
 
 	f.label(again)
@@ -155,7 +157,7 @@ func (f *function) loop() {
 		asm.LoadMem(asm.R1, asm.RFP, counter, asm.DWord),
 		asm.Add.Imm(asm.R1, 1),
 		asm.StoreMem(asm.RFP, counter, asm.R1, asm.DWord),
-		asm.JLT.Imm(asm.R1, int32(2+f.g.rng.IntN(3)), again),
+		asm.JLT.Imm(asm.R1, int32(2+f.gen.rng.IntN(3)), again),
 	)
 	f.stack += 8
 }
@@ -171,21 +173,21 @@ func (g *generator) array(name string, kind ebpf.MapType) {
 func (f *function) mapHelper() {
 	name := "counts"
 	at := int16(f.slot(4))
-	done := f.g.name("done")
-	f.g.array("counts", ebpf.Array)
-	if f.g.chance(2) {
+	done := f.gen.name("done")
+	f.gen.array("counts", ebpf.Array)
+	if f.gen.chance(2) {
 		name = "seen"
-		f.g.array(name, ebpf.Hash)
+		f.gen.array(name, ebpf.Hash)
 	}
 
 	f.emit(
-		asm.StoreImm(asm.RFP, at, int64(f.g.rng.IntN(4)), asm.Word),
+		asm.StoreImm(asm.RFP, at, int64(f.gen.rng.IntN(4)), asm.Word),
 		asm.LoadMapPtr(asm.R1, 0).WithReference(name), asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, int32(at)),
 		asm.FnMapLookupElem.Call(),
 	)
 
 	if name == "seen" && f.stack >= 16 {
-		have, value := f.g.name("have"), int16(-8-f.stack)
+		have, value := f.gen.name("have"), int16(-8-f.stack)
 		if at < value+8 { // the key is where the value would be
 			value += 8
 		}
@@ -209,24 +211,24 @@ func (f *function) mapHelper() {
 
 // mapAddress reads a constant and changes a global variable.
 func (f *function) mapAddress() {
-	if f.g.maps[".bss"] == nil {
-		f.g.maps[".bss"] = &ebpf.MapSpec{Name: ".bss", Type: ebpf.Array, KeySize: 4, ValueSize: 32, MaxEntries: 1}
+	if f.gen.maps[".bss"] == nil {
+		f.gen.maps[".bss"] = &ebpf.MapSpec{Name: ".bss", Type: ebpf.Array, KeySize: 4, ValueSize: 32, MaxEntries: 1}
 	}
-	if f.g.maps[".rodata"] == nil {
+	if f.gen.maps[".rodata"] == nil {
 		content := make([]byte, 16)
 		for i := range content {
-			content[i] = byte(f.g.rng.Uint32())
+			content[i] = byte(f.gen.rng.Uint32())
 		}
-		f.g.maps[".rodata"] = &ebpf.MapSpec{
+		f.gen.maps[".rodata"] = &ebpf.MapSpec{
 			Name: ".rodata", Type: ebpf.Array, KeySize: 4, ValueSize: 16, MaxEntries: 1, Flags: 1 << 7, // BPF_F_RDONLY_PROG
 			Contents: []ebpf.MapKV{{Key: uint32(0), Value: content}},
 		}
 	}
 
 	f.emit(
-		asm.LoadMapValue(asm.R1, 0, uint32(4*f.g.rng.IntN(4))).WithReference(".rodata"),
+		asm.LoadMapValue(asm.R1, 0, uint32(4*f.gen.rng.IntN(4))).WithReference(".rodata"),
 		asm.LoadMem(asm.R2, asm.R1, 0, asm.Word),
-		asm.LoadMapValue(asm.R1, 0, uint32(8*f.g.rng.IntN(4))).WithReference(".bss"),
+		asm.LoadMapValue(asm.R1, 0, uint32(8*f.gen.rng.IntN(4))).WithReference(".bss"),
 		asm.LoadMem(asm.R3, asm.R1, 0, asm.DWord),
 		asm.Add.Reg(asm.R3, asm.R2), asm.StoreMem(asm.R1, 0, asm.R3, asm.DWord), asm.Xor.Reg(f.scalar(), asm.R3),
 	)
@@ -234,25 +236,25 @@ func (f *function) mapAddress() {
 
 // call calls a new function that takes scalars. It is static or global; the verifier checks global ones separately.
 func (f *function) call() {
-	if f.depth > 0 || len(f.g.subs) > 4 {
+	if f.depth > 0 || len(f.gen.subs) > 4 {
 		return
 	}
 
-	name, linkage := f.g.name("fn"), btf.StaticFunc
-	if f.g.chance(2) {
+	name, linkage := f.gen.name("fn"), btf.StaticFunc
+	if f.gen.chance(2) {
 		linkage = btf.GlobalFunc
 	}
-	sub := f.g.function(false)
-	sub.leaf = f.leaf || len(f.g.subs) > 0
-	f.g.subs = append(f.g.subs, nil)
-	at := len(f.g.subs) - 1
+	sub := f.gen.function(false) // without the program's context
+	sub.leaf = f.leaf || len(f.gen.subs) > 0
+	f.gen.subs = append(f.gen.subs, nil)
+	at := len(f.gen.subs) - 1
 
 	sub.emit(asm.Mov.Reg(sub.scalars[0], asm.R1), asm.Xor.Reg32(sub.scalars[0], asm.R2))
 	sub.initLocals(1)
 	sub.statements(3)
 	sub.emit(asm.Mov.Reg32(asm.R0, sub.scalar()), asm.Return())
-	f.g.describe(sub.insns, name, numberType(2, linkage))
-	f.g.subs[at] = sub.insns
+	f.gen.annotate(sub.insns, name, numberType(2, linkage))
+	f.gen.subs[at] = sub.insns
 
 	f.emit(asm.Mov.Reg32(asm.R1, f.scalar()), asm.Mov.Reg32(asm.R2, f.scalar()), asm.Call.Label(name),
 		asm.Add.Reg32(f.scalar(), asm.R0))
@@ -261,24 +263,24 @@ func (f *function) call() {
 // callback makes the kernel call a new function several times (bpf_loop, Linux 5.17). It adds to a number on the
 // caller's stack.
 func (f *function) callback() {
-	if f.depth > 0 || !f.g.btf || len(f.g.subs) > 4 {
+	if f.depth > 0 || !f.gen.btf || len(f.gen.subs) > 4 {
 		return
 	}
 
-	name, at := f.g.name("each"), f.slot(8)
+	name, at := f.gen.name("each"), f.slot(8)
 	body := asm.Instructions{
 		asm.LoadMem(asm.R3, asm.R2, 0, asm.DWord), asm.Add.Reg(asm.R3, asm.R1), asm.Mul.Imm(asm.R3, 3),
 		asm.StoreMem(asm.R2, 0, asm.R3, asm.DWord), asm.Mov.Imm(asm.R0, 0), asm.Return(),
 	}
-	f.g.describe(body, name, &btf.Func{Linkage: btf.StaticFunc, Type: &btf.FuncProto{
+	f.gen.annotate(body, name, &btf.Func{Linkage: btf.StaticFunc, Type: &btf.FuncProto{
 		Return: integer(),
 		Params: []btf.FuncParam{{Name: "i", Type: integer()}, {Name: "at", Type: &btf.Pointer{Target: &btf.Void{}}}},
 	}})
-	f.g.subs = append(f.g.subs, body)
+	f.gen.subs = append(f.gen.subs, body)
 
 	reference := asm.Instruction{OpCode: asm.LoadImmOp(asm.DWord), Dst: asm.R2, Src: asm.PseudoFunc, Constant: -1}
 	f.emit(
-		asm.Mov.Imm(asm.R1, int32(1+f.g.rng.IntN(4))), reference.WithReference(name),
+		asm.Mov.Imm(asm.R1, int32(1+f.gen.rng.IntN(4))), reference.WithReference(name),
 		asm.Mov.Reg(asm.R3, asm.RFP), asm.Add.Imm(asm.R3, int32(at)), asm.Mov.Imm(asm.R4, 0), asm.FnLoop.Call(),
 		asm.LoadMem(asm.R1, asm.RFP, int16(at), asm.DWord), asm.Xor.Reg(f.scalar(), asm.R1),
 	)
@@ -293,26 +295,26 @@ func FetchAdd(dst, src asm.Register, size asm.Size, offset int16) asm.Instructio
 }
 
 func (f *function) readContextField() {
-	fields := contexts[f.g.options.Type].fields
+	fields := contexts[f.gen.options.Type].fields
 	f.loadContext(asm.R1)
-	f.emit(asm.LoadMem(asm.R2, asm.R1, fields[f.g.rng.IntN(len(fields))], asm.Word), asm.Add.Reg(f.scalar(), asm.R2))
+	f.emit(asm.LoadMem(asm.R2, asm.R1, fields[f.gen.rng.IntN(len(fields))], asm.Word), asm.Add.Reg(f.scalar(), asm.R2))
 }
 
 // packet reads a byte of the packet, and may change it.
 func (f *function) packet() {
-	kind := contexts[f.g.options.Type]
+	kind := contexts[f.gen.options.Type]
 	if kind.end == 0 {
 		return
 	}
 
-	outside, at := f.g.name("outside"), int16(f.g.rng.IntN(60))
+	outside, at := f.gen.name("outside"), int16(f.gen.rng.IntN(60))
 	f.loadContext(asm.R1)
 	f.emit(
 		asm.LoadMem(asm.R2, asm.R1, kind.data, asm.Word), asm.LoadMem(asm.R3, asm.R1, kind.end, asm.Word),
 		asm.Mov.Reg(asm.R4, asm.R2), asm.Add.Imm(asm.R4, int32(at)+1), asm.JGT.Reg(asm.R4, asm.R3, outside),
 		asm.LoadMem(asm.R5, asm.R2, at, asm.Byte), asm.Add.Reg(f.scalar(), asm.R5),
 	)
-	if f.g.options.Writes && kind.writesPacket && at >= 14 { // context fields depend on the Ethernet header
+	if f.gen.options.Writes && kind.writesPacket && at >= 14 { // context fields depend on the Ethernet header
 		f.emit(asm.StoreMem(asm.R2, at, f.scalar(), asm.Byte))
 	}
 	f.label(outside)
@@ -320,15 +322,15 @@ func (f *function) packet() {
 
 // changePacket calls a helper that invalidates all packet pointers. An XDP program may shorten the packet.
 func (f *function) changePacket() {
-	if !f.g.options.Writes || !contexts[f.g.options.Type].writesPacket {
+	if !f.gen.options.Writes || !contexts[f.gen.options.Type].writesPacket {
 		return
 	}
 
 	f.loadContext(asm.R1)
 	switch {
-	case f.g.options.Type != ebpf.XDP:
+	case f.gen.options.Type != ebpf.XDP:
 		f.emit(asm.Mov.Imm(asm.R2, 0), asm.FnSkbPullData.Call())
-	case f.g.chance(2):
+	case f.gen.chance(2):
 		f.emit(asm.Mov.Imm(asm.R2, -1), asm.FnXdpAdjustTail.Call())
 	default:
 		f.emit(asm.Mov.Imm(asm.R2, 0), asm.FnXdpAdjustHead.Call())
@@ -337,19 +339,19 @@ func (f *function) changePacket() {
 }
 
 func (f *function) earlyExit() {
-	next := f.g.name("next")
-	f.emit(asm.JNE.Imm(f.scalar(), int32(f.g.rng.IntN(4)), next))
-	verdicts := f.g.options.Verdicts
-	f.exit(verdicts[f.g.rng.IntN(len(verdicts))])
+	next := f.gen.name("next")
+	f.emit(asm.JNE.Imm(f.scalar(), int32(f.gen.rng.IntN(4)), next))
+	verdicts := f.gen.options.Verdicts
+	f.exit(verdicts[f.gen.rng.IntN(len(verdicts))])
 	f.label(next)
 }
 
 // tailCall makes a tail call through the map, to an entry that may be empty.
 func (f *function) tailCall() {
-	skip := f.g.name("skip")
+	skip := f.gen.name("skip")
 	f.emit(asm.JSet.Imm(f.scalar(), 1, skip))
 	f.loadContext(asm.R1)
 	f.emit(asm.LoadMapPtr(asm.R2, 0).WithReference("leaves"),
-		asm.Mov.Imm(asm.R3, int32(f.g.rng.IntN(4))), asm.FnTailCall.Call())
+		asm.Mov.Imm(asm.R3, int32(f.gen.rng.IntN(4))), asm.FnTailCall.Call())
 	f.label(skip)
 }
