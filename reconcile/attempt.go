@@ -150,9 +150,9 @@ func (t *Table[K, V]) keyError(a *attempt) KeyError {
 }
 
 const (
-	logAgain   = time.Minute // until a lasting failure is logged for the second time; doubled each time
-	logAtMost  = time.Hour   // the limit of the doubling
-	logInRound = 5           // lines for one target and round; further failures are only counted
+	minLogInterval  = time.Minute // until a lasting failure is logged for the second time; doubled each time
+	maxLogInterval  = time.Hour   // the limit of the doubling
+	maxLogsPerRound = 5           // lines for one target and round; further failures are only counted
 )
 
 // A logRecord records when a failure was last logged. The zero value is a failure that was not logged yet.
@@ -167,11 +167,11 @@ type logRecord struct {
 func (m *logRecord) due(text string, now time.Time) bool {
 	switch {
 	case m.at.IsZero() || m.text != text:
-		m.wait = logAgain
+		m.wait = minLogInterval
 	case now.Sub(m.at) < m.wait:
 		return false
 	default:
-		m.wait = min(2*m.wait, logAtMost)
+		m.wait = min(2*m.wait, maxLogInterval)
 	}
 
 	m.text, m.at = text, now
@@ -215,7 +215,7 @@ func (t *Table[K, V]) reportKey(r *round, key K, a *attempt) {
 // logFailure logs a failure, unless the round has already logged many failures of the target.
 func (r *round) logFailure(msg string, e KeyError) {
 	r.warned[e.Target]++
-	if r.warned[e.Target] > logInRound {
+	if r.warned[e.Target] > maxLogsPerRound {
 		return
 	}
 
@@ -234,7 +234,7 @@ func (r *round) logFailure(msg string, e KeyError) {
 // logOmitted logs the number of failures that logFailure omitted.
 func (r *round) logOmitted() {
 	for _, target := range slices.Sorted(maps.Keys(r.warned)) {
-		if rest := r.warned[target] - logInRound; rest > 0 {
+		if rest := r.warned[target] - maxLogsPerRound; rest > 0 {
 			r.opts.Log.Warn("more failures, see the status", "target", target, "keys", rest)
 		}
 	}

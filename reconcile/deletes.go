@@ -12,8 +12,8 @@ import (
 func (t *Table[K, V]) guardDeletes(r *round, deletes []change[K, V], observed bool) []change[K, V] {
 	w := &t.work
 	now := time.Now()
-	before, passed := w.held, w.passed
-	w.held, w.passed = map[K]time.Time{}, nil
+	before, passed := w.held, w.postponed
+	w.held, w.postponed = map[K]time.Time{}, nil
 
 	alreadyPassed := 0
 	for _, c := range deletes {
@@ -85,20 +85,20 @@ func (r *round) deletesBlocked(phase int) bool {
 // or second observation starts the next round.
 func (t *Table[K, V]) postponeDeletes(r *round) {
 	w := &t.work
-	before := len(w.passed)
+	before := len(w.postponed)
 	for _, c := range w.pendingDeletes {
 		if _, wanted := t.desiredValue(c.key); wanted {
 			continue
 		}
-		if w.passed == nil {
-			w.passed = map[K]bool{}
+		if w.postponed == nil {
+			w.postponed = map[K]bool{}
 		}
-		w.passed[c.key] = true
+		w.postponed[c.key] = true
 		t.forgetAttempt(c.key) // it waits for its turn, not for a retry
 	}
 
-	if len(w.passed) > before {
-		r.opts.Log.Debug("deletes wait for higher phases", "target", t.name, "deletes", len(w.passed))
+	if len(w.postponed) > before {
+		r.opts.Log.Debug("deletes wait for higher phases", "target", t.name, "deletes", len(w.postponed))
 	}
 }
 

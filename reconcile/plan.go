@@ -124,6 +124,7 @@ func (e *Engine) Plan(ctx context.Context) (Plan, error) {
 	return p, nil
 }
 
+// plan is a dry run for one table. It compares a fresh observation with the desired state, and leaves t.work alone.
 func (t *Table[K, V]) plan(ctx context.Context, o Options) TargetPlan {
 	p := TargetPlan{Name: t.name, Phase: t.opts.Phase}
 	seen, err := t.observe(ctx, o.Timeout)

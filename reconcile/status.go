@@ -140,7 +140,7 @@ func (t *Table[K, V]) publish() {
 	for key := range w.held {
 		s.Held = append(s.Held, fmt.Sprint(key))
 	}
-	for key := range w.passed {
+	for key := range w.postponed {
 		s.Held = append(s.Held, fmt.Sprint(key))
 	}
 	slices.Sort(s.Held)
@@ -195,6 +195,7 @@ func (e KeyError) MarshalJSON() ([]byte, error) {
 	}{e.Target, e.Key, e.Tries, e.Retry, e.Err.Error()})
 }
 
+// round is the state that all targets share during one pass. The embedded Round collects the results.
 type round struct {
 	Round
 	opts   Options

@@ -26,7 +26,7 @@ type work[K comparable, V any] struct {
 	failing        map[K]*attempt   // the failing or contested keys in attempts
 	warned         map[K]*logRecord // warnings about keys
 	held           map[K]time.Time  // keys whose deletion the guard holds back, and since when
-	passed         map[K]bool       // keys whose deletion passed the guard and waits for deletes of higher phases
+	postponed      map[K]bool       // keys whose deletion passed the guard and waits for deletes of higher phases
 	pendingDeletes []change[K, V]   // to delete at the end of the round
 	waiting        []string         // targets to wait for
 	writes         uint64           // applies and deletes that succeeded
@@ -119,7 +119,7 @@ func (t *Table[K, V]) runDeletes(ctx context.Context, r *round) {
 		return
 	}
 
-	held := len(w.held) + len(w.passed)
+	held := len(w.held) + len(w.postponed)
 	r.Held += held
 	if held > 0 || t.deleteFailed() {
 		r.blockDeletes(t.opts.Phase)
@@ -151,7 +151,7 @@ func (t *Table[K, V]) takeChanges(r *round) {
 		w.needsObserve = w.needsObserve || w.failing[key] != nil
 		t.forgetAttempt(key)
 		delete(w.held, key)
-		delete(w.passed, key)
+		delete(w.postponed, key)
 		delete(w.drifted, key)
 	}
 
@@ -274,11 +274,12 @@ func (t *Table[K, V]) compare(all bool) (applies, deletes []change[K, V]) {
 			applies, deletes = t.diffKey(w.seen, key, applies, deletes)
 		}
 	}
-	for key := range w.passed { // takeChanges ensures that these are never in held or changed
+	for key := range w.postponed { // takeChanges ensures that these are never in held or changed
 		applies, deletes = t.diffKey(w.seen, key, applies, deletes)
 	}
 
-	return t.prepareChanges(applies, false), t.prepareChanges(deletes, false)
+	const isRepair = false // only a full observation finds drift
+	return t.prepareChanges(applies, isRepair), t.prepareChanges(deletes, isRepair)
 }
 
 // noteDrift records the keys that another party has changed: they need a write now, but didn't in the previous

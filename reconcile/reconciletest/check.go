@@ -46,6 +46,7 @@ func CheckStore[K comparable, V any](ctx context.Context, s reconcile.Store[K, V
 	return errors.Join(c.errs...)
 }
 
+// checker calls a store with the sample's key, and collects the violations for CheckStore.
 type checker[K comparable, V any] struct {
 	Sample[K, V]
 	ctx   context.Context
