@@ -3,6 +3,7 @@ package hostnet
 import (
 	"reflect"
 	"slices"
+	"sync/atomic"
 
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
@@ -11,10 +12,18 @@ import (
 
 // WithDeprecatedFields derives Warnings and MinorFindings from Findings, because older wrappers call them.
 func WithDeprecatedFields(d overlay.Description) overlay.Description {
-	d.Warnings = derived(d.Findings).warnings
-	d.MinorFindings = derived(d.Findings).advisories
+	own := derived(d.Findings)
+	d.Warnings = own.warnings
+	d.MinorFindings = own.advisories
+	d.Findings = func() reconcile.Findings {
+		ownCalls.Add(1)
+		return own()
+	}
 	return d
 }
+
+// ownCalls counts the calls of our backends' Findings, to tell whether a wrapper has asked them.
+var ownCalls atomic.Uint64 //nolint:gochecknoglobals // nothing but functions passes through a wrapper
 
 // derived offers a Findings function in the deprecated forms.
 type derived func() reconcile.Findings
@@ -36,15 +45,43 @@ func ReportsWarnings(d overlay.Description) bool { return d.Findings != nil || d
 
 // AllFindings returns the findings of a backend, including those that only the deprecated fields have.
 func AllFindings(backend string, d overlay.Description) reconcile.Findings {
-	if d.Findings != nil {
-		d = withoutDerivedFields(d)
-	}
+	// The derived fields would read the host again, and bring back the findings that a wrapper has dropped.
+	stripped, hadDerived := withoutDerivedFields(d)
+	calls := ownCalls.Load()
+	found := mergeAdvisories(stripped, mergeWarnings(backend, stripped))
 
-	found := mergeWarnings(backend, d)
+	// An older wrapper may pass on our findings through those fields alone.
+	if hadDerived && ownCalls.Load() == calls {
+		return mergeAdvisories(d, mergeWarnings(backend, d))
+	}
+	return found
+}
+
+// withoutDerivedFields undoes [WithDeprecatedFields], except for a field that a wrapper has replaced.
+func withoutDerivedFields(d overlay.Description) (_ overlay.Description, changed bool) {
+	// Method values share their code pointer, whatever their receivers are.
+	sameMethod := func(a, b any) bool { return reflect.ValueOf(a).Pointer() == reflect.ValueOf(b).Pointer() }
+
+	if sameMethod(d.Warnings, derived(nil).warnings) {
+		d.Warnings = nil
+		changed = true
+	}
+	if sameMethod(d.MinorFindings, derived(nil).advisories) {
+		d.MinorFindings = nil
+		changed = true
+	}
+	return d, changed
+}
+
+// mergeAdvisories adds MinorFindings, which still decides on the one advisory that used to come only from there.
+func mergeAdvisories(d overlay.Description, found reconcile.Findings) reconcile.Findings {
 	if d.MinorFindings == nil {
 		return found
 	}
 
+	found = slices.DeleteFunc(found, func(f reconcile.Finding) bool {
+		return f.Level == reconcile.Advisory && f.Code == codes.MTUTooLarge
+	})
 	for _, f := range d.MinorFindings() {
 		f.Level = reconcile.Advisory
 		if !slices.Contains(found, f) {
@@ -52,21 +89,6 @@ func AllFindings(backend string, d overlay.Description) reconcile.Findings {
 		}
 	}
 	return found
-}
-
-// withoutDerivedFields undoes [WithDeprecatedFields], except for a field that a wrapper has replaced. Otherwise we
-// would read the host three times, and bring back the findings that a wrapper has dropped.
-func withoutDerivedFields(d overlay.Description) overlay.Description {
-	// Method values share their code pointer, whatever their receivers are.
-	sameMethod := func(a, b any) bool { return reflect.ValueOf(a).Pointer() == reflect.ValueOf(b).Pointer() }
-
-	if sameMethod(d.Warnings, derived(nil).warnings) {
-		d.Warnings = nil
-	}
-	if sameMethod(d.MinorFindings, derived(nil).advisories) {
-		d.MinorFindings = nil
-	}
-	return d
 }
 
 // mergeWarnings joins Findings and Warnings. A line has no code, so only its text can tie it to a finding.

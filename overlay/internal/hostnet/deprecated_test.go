@@ -20,6 +20,9 @@ func TestFindingsOfWrappers(t *testing.T) {
 	returns := func(found ...reconcile.Finding) func() reconcile.Findings {
 		return func() reconcile.Findings { return found }
 	}
+	edits := func(inner func() reconcile.Findings, keep int, added ...reconcile.Finding) func() reconcile.Findings {
+		return func() reconcile.Findings { return append(inner()[:keep:keep], added...) }
+	}
 	lines := func(lines ...string) func() []string { return func() []string { return lines } }
 	uncoded := func(line string) reconcile.Finding {
 		return reconcile.Finding{Code: codes.Backend, Subject: "own", Message: line}
@@ -30,16 +33,21 @@ func TestFindingsOfWrappers(t *testing.T) {
 		want reconcile.Findings
 	}{
 		"adds a finding": {
-			func(d *overlay.Description) { d.Findings = returns(down, narrow, full) },
+			func(d *overlay.Description) { d.Findings = edits(d.Findings, 2, full) },
 			reconcile.Findings{down, narrow, full},
 		},
-		"drops the findings": {func(d *overlay.Description) { d.Findings = returns() }, nil},
+		"drops the findings": {func(d *overlay.Description) { d.Findings = edits(d.Findings, 0) }, reconcile.Findings{}},
+		"never asks the inner Findings": {
+			func(d *overlay.Description) { d.Findings = returns(full) },
+			reconcile.Findings{uncoded(down.Error()), full, narrow},
+		},
+		"drops the minor findings": {func(d *overlay.Description) { d.MinorFindings = returns() }, reconcile.Findings{down}},
 		"adds a line": {
 			func(d *overlay.Description) { d.Warnings = lines(append(d.Warnings(), "added")...) },
 			reconcile.Findings{uncoded("added"), down, narrow},
 		},
 		"drops the lines, which hides only our warnings": {
-			func(d *overlay.Description) { d.Findings, d.Warnings = returns(down, narrow, full), lines() },
+			func(d *overlay.Description) { d.Findings, d.Warnings = edits(d.Findings, 2, full), lines() },
 			reconcile.Findings{narrow, full},
 		},
 		"adds a minor finding": {
