@@ -15,11 +15,10 @@ func TestKeyCommandsFindTheNodesNetwork(t *testing.T) {
 	h := newHost(t, nodeA())
 	require.NoError(t, os.Mkdir(h.path("lib"), 0o700))
 
-	// The default key files are in /var/lib, so each command gets the test's directory mounted there.
+	// The defaults must not reach the key files or the socket of an agent that runs on this machine.
 	run := func(args ...string) string {
-		const script = `mount --bind "$0" /var/lib && exec "$@"`
+		const script = `mount --bind "$0" /var/lib && { [ ! -d /run/cnikit ] || mount -t tmpfs t /run/cnikit; } && exec "$@"`
 		line := append([]string{"-m", "sh", "-c", script, h.path("lib"), agentProgram(t)}, args...)
-		line = append(line, "-status-file", h.statusFile())
 		out, _ := h.ns.Command(t.Context(), cnitest.Tool(t, "unshare"), line...).CombinedOutput()
 		return string(out)
 	}
@@ -33,11 +32,12 @@ func TestKeyCommandsFindTheNodesNetwork(t *testing.T) {
 
 	h.startReady(t, "-network=cbr0", "-wireguard-key-file", h.keyFile())
 	h.awaitSocket(t)
-	requireKeyOf(h.keyFile(), "public-key")
-	requireKeyOf(h.keyFile(), "rotate-key", "-wait=0")
+	requireKeyOf(h.keyFile(), "public-key", "-status-file", h.statusFile())
+	requireKeyOf(h.keyFile(), "rotate-key", "-wait=0", "-status-file", h.statusFile())
 
 	ofNetwork := h.path("lib", "cnikit", "wireguard-cbr0.key")
 	h.stop(t)
+	require.Contains(t, run("public-key", "-status-file", h.statusFile()), "the agent does not answer")
 	requireKeyOf(ofNetwork, "public-key")
 
 	h.do(t, "ip link del cnikit.5000")

@@ -38,9 +38,13 @@ func keyFile(given, network string) string {
 }
 
 // keyFlags select the key file for a command.
-type keyFlags struct{ network, file string }
+type keyFlags struct {
+	network, file string
+	set           *flag.FlagSet
+}
 
 func (k *keyFlags) define(f *flag.FlagSet) {
+	k.set = f
 	f.StringVar(&k.network, "network", "",
 		"`name` of the network (default: the one on this node, else "+defaultNetwork+")")
 	keyFlag(f, &k.file)
@@ -49,7 +53,7 @@ func (k *keyFlags) define(f *flag.FlagSet) {
 // path returns the key file that the flags select, or else that of this node's network.
 func (k *keyFlags) path(ctx context.Context, call *agent.Invocation) (string, error) {
 	if k.network == "" && k.file == "" {
-		return findKeyFile(ctx, call)
+		return k.findKeyFile(ctx, call)
 	}
 
 	path := keyFile(k.file, k.network)
@@ -68,15 +72,26 @@ func (t *tunnel) serveKeyFile(w http.ResponseWriter, _ *http.Request) {
 	_ = json.NewEncoder(w).Encode(t.encrypted.KeyFile) // the client reports an incomplete answer
 }
 
-// findKeyFile asks the running agent for its key file. Failing that, it takes the network's name from the tunnel
-// devices, or after a reboot looks for an existing key. Assuming the default would be wrong after a migration, which
-// keeps flannel's network name.
-func findKeyFile(ctx context.Context, call *agent.Invocation) (string, error) {
+// findKeyFile asks the running agent for its key file. The default would be wrong after a migration, which keeps
+// flannel's network name.
+func (k *keyFlags) findKeyFile(ctx context.Context, call *agent.Invocation) (string, error) {
 	var path string
-	if call.Get(ctx, keyFilePage, &path) == nil {
-		return path, nil
+	err := call.Get(ctx, keyFilePage, &path)
+	if err == nil || ctx.Err() != nil {
+		return path, err
 	}
 
+	// If the flags name one agent, a guess could pick another network's key.
+	namesAgent := false
+	k.set.Visit(func(f *flag.Flag) { namesAgent = namesAgent || f.Name == "socket" || f.Name == "status-file" })
+	if namesAgent {
+		return "", fmt.Errorf("%w; or set -network", err)
+	}
+	return keyFileOfHost()
+}
+
+// keyFileOfHost takes the network's name from the tunnel devices, or after a reboot looks for an existing key.
+func keyFileOfHost() (string, error) {
 	paths := keyFilesOfDevices()
 	if len(paths) == 0 {
 		paths, _ = filepath.Glob(filepath.Join(filepath.Dir(wireguard.DefaultKeyFile), "wireguard*.key")) // a valid pattern
