@@ -17,9 +17,6 @@ import (
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
-	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
-	"github.com/cnikit/cnikit/overlay/agent/internal/status"
-	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -116,16 +113,4 @@ func TestAMigrationAsksTheBackendAboutChecksumOffload(t *testing.T) {
 		o := &options{Config: Config{Backend: backend}, flags: flags}
 		assert.Equal(t, !skip, o.flannelConfig().Offloads)
 	}
-}
-
-func TestAFeatureCanWatchTheTopologyFile(t *testing.T) {
-	const path = "/etc/nodes.json"
-	called := false
-	a := &agent{
-		opts: &options{topology: path}, topology: file.New(path, file.Options{Unwatched: true}),
-		files: &conflist.Keeper{}, reporter: &status.Reporter{},
-		hooks: []startedFeature{{Hooks: Hooks{Files: map[string]func(){path: func() { called = true }}}}},
-	}
-	a.watchedFiles()[path]()
-	assert.True(t, called)
 }

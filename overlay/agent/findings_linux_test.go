@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/doctor"
@@ -138,4 +139,20 @@ func TestABackendReportsEveryLevel(t *testing.T) {
 	assert.Equal(t, []string{"warning", "advisory"}, r.Warnings)
 	assert.Equal(t, []string{"advisory"}, r.Advisories)
 	assert.Equal(t, []string{"note"}, r.Notes)
+}
+
+func TestAFeatureCanWatchTheTopologyFile(t *testing.T) {
+	t.Parallel()
+	n := newTestNode(t)
+	n.start(t, "-level-file", n.topology)
+	n.await(t, func(r status.Report) bool { return r.Ready })
+
+	// The nodes stay the same, so only the feature's callback can cause a refresh.
+	content, err := os.ReadFile(n.topology)
+	require.NoError(t, err)
+	for range 3 {
+		content = append(content, ' ')
+		require.NoError(t, install.WriteFile(n.topology, install.File{Content: content}))
+		n.await(t, func(r status.Report) bool { return slices.Contains(r.Warnings, "is "+string(content)) })
+	}
 }
