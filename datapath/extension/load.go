@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -244,7 +245,7 @@ func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.P
 	o.Collection.MapReplacements = map[string]*ebpf.Map{}
 	maps.Copy(o.Collection.MapReplacements, l.attachment.want.Load.Collection.MapReplacements)
 
-	linked := "" // the key in Host.overdue
+	var linked strings.Builder // the key in Host.overdue
 	for _, st := range states {
 		if st.result().linked() {
 			opened, err := st.entry.openMaps()
@@ -252,13 +253,13 @@ func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.P
 				return nil, nil, err
 			}
 			defer closeAll(opened)
-			linked += fmt.Sprintln(st.Name, st.changed())
+			fmt.Fprintln(&linked, st.Name, st.changed())
 			replaceMaps(&o, plan, st.result(), opened)
 		}
 	}
 
 	o.Loader = func(spec *ebpf.CollectionSpec, options ebpf.CollectionOptions) (*ebpf.Collection, error) {
-		return l.verify(ctx, spec, options, linked)
+		return l.verify(ctx, spec, options, linked.String())
 	}
 	g, err = l.attachment.kernel.Load(plan, o)
 	return plan, g, err
