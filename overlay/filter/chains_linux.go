@@ -98,8 +98,8 @@ func (t *table) passOtherPorts(chains ...ruleset.Chain) {
 	}
 }
 
-// passNodes accepts the packets of other nodes to this node on an uplink. Of the later rules only the one for sources
-// in a Pod CIDR could drop them, and a pod that reaches an uplink could as well forge the address of any other node.
+// passNodes is the fast path: it accepts packets that other nodes send to this one through an uplink. That skips only
+// the drop of sources in a Pod CIDR, and a pod that reaches an uplink could as well forge any other node's IP.
 func (t *table) passNodes(input ruleset.Chain) {
 	own := t.config.address
 	if !own.IsValid() {

@@ -170,16 +170,17 @@ func (s *tierChain) isNeeded(laterDenials bool) bool {
 // manyPaths limits a tier chain's number of rules times its number of Accept rules; see needsSecondHook.
 const manyPaths = 100
 
-// needsSecondHook reports whether a tier chain is too long for each Accept to jump to a second pass. Kernels that do
-// not cache chain validation walk every path through the chains on each commit.
+// needsSecondHook reports whether the second pass must be a base chain of its own, because an Admin tier without a port
+// tree is too long for each Accept to jump to it. Kernels that do not cache chain validation walk every path through
+// the chains on each commit.
 func (s *tierChain) needsSecondHook() bool {
 	if s == nil || s.portTree.segments != nil || s.tierRules[0].policy.tier() != Admin {
 		return false
 	}
 
 	accepting := 0
-	for _, s := range s.tierRules {
-		if s.action == Accept {
+	for _, rule := range s.tierRules {
+		if rule.action == Accept {
 			accepting++
 		}
 	}

@@ -51,7 +51,7 @@ func (k *kernel) underlayIfAny(conn netConn) (hostnet.Uplink, error) {
 	return u, err
 }
 
-// refreshPaths reads the paths to the peers again, for an observation.
+// refreshPaths updates the cached underlay routes and path MTUs to the peers, whenever the engine reads the kernel.
 func (k *kernel) refreshPaths(conn netConn, on links) error {
 	if err := k.paths.readLinks(conn); err != nil {
 		return err
@@ -61,7 +61,7 @@ func (k *kernel) refreshPaths(conn netConn, on links) error {
 	if k.watchers.Load() == 0 {
 		k.paths.invalidateAll()
 	}
-	k.paths.invalidateSome(sampledPeers)
+	k.paths.invalidateSome(sampledPeers) // in case a change has caused no event
 	if err := k.paths.lookUpPending(conn, on); err != nil {
 		return err
 	}

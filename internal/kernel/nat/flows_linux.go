@@ -87,7 +87,8 @@ type move struct {
 	removed   bool
 }
 
-// moves returns the changed claims. A tombstone without its claims stands for all addresses.
+// moves returns the host ports that containers have gained or lost, to find the stale conntrack entries. After an
+// interrupted DEL only a port's tombstone is left, which lacks the node IPs, so it stands for all of them.
 func (p *PortMap) moves() map[service][]move {
 	all := map[service][]move{}
 	claimed := map[tombstone]bool{}

@@ -169,18 +169,18 @@ func (x *Host) podRemoved(ctx context.Context, pod server.Attachment) error {
 // while no host was running.
 func (x *Host) followPods(ctx context.Context, host *extension.Host) {
 	for {
-		asked := map[string]bool{}
+		requested := map[string]bool{} // by this agent, whereas a recovered place is known only from its pins
 		for _, a := range host.Status().Attachments {
-			asked[a.Name] = a.State != extension.Recovered
+			requested[a.Name] = a.State != extension.Recovered
 			_, known := x.pods.Load(a.Name)
-			orphaned := !known && !asked[a.Name]
+			orphaned := !known && !requested[a.Name]
 			if (orphaned || podEnded(a)) && podGone(ctx, host, a.Name) {
 				_ = host.Detach(ctx, a.Name) // the next round repeats it
 			}
 		}
 
 		for name, pod := range x.pods.Range {
-			if pod := pod.(server.Attachment); !asked[placeOf(pod)] {
+			if pod := pod.(server.Attachment); !requested[placeOf(pod)] {
 				_ = x.attachPod(ctx, host, pod) // reported as a warning
 				if _, still := x.pods.Load(name); !still {
 					_ = x.podRemoved(ctx, pod) // its DEL arrived while we were attaching it

@@ -172,7 +172,8 @@ func (r *Reporter) addTargets(current *Report, s reconcile.Status) {
 			continue
 		}
 
-		// A change that only waits for the next round is not worth two writes of the file.
+		// A change that the next round will apply is not worth two writes of the file. So a target stays converged
+		// unless it fails, or depends on one that has not converged.
 		untroubled := len(t.Failing)+len(t.Waiting) == 0
 		r.converged[t.Name] = t.Converged || (r.converged[t.Name] && untroubled)
 
