@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"reflect"
 	"slices"
-	"strings"
 	"sync/atomic"
 
 	"github.com/cnikit/cnikit/cni/install"
@@ -63,7 +62,7 @@ func (r *Reporter) Last() (Report, bool) {
 	return Report{Version: version, Node: r.Node, Reason: "the agent has just started"}, false
 }
 
-// SetFindings sets the findings of the next reports. It logs each one when it appears, and a fault also when it ends.
+// SetFindings sets the findings of the next reports. It logs each one when it appears and when it ends.
 func (r *Reporter) SetFindings(found reconcile.Findings) {
 	before := r.found
 	r.found = withKnownLevels(found)
@@ -79,7 +78,7 @@ func (r *Reporter) SetFindings(found reconcile.Findings) {
 		}
 	}
 
-	for _, f := range Select(before, reconcile.Warning, reconcile.Advisory) {
+	for _, f := range Select(before, reconcile.Warning, reconcile.Advisory, reconcile.Note) {
 		if !slices.Contains(r.found, f) {
 			r.Log.Info("this is over", logAttrs(f)...)
 		}
@@ -89,15 +88,9 @@ func (r *Reporter) SetFindings(found reconcile.Findings) {
 // Findings returns the last value of [Reporter.SetFindings].
 func (r *Reporter) Findings() reconcile.Findings { return r.found }
 
-// logAttrs describes findings of one level. Its key is "finding", because slog has taken "level".
-func logAttrs(found ...reconcile.Finding) []any {
-	var level reconcile.Level
-	var all []string
-	for _, f := range found {
-		level = f.Level
-		all = append(all, f.Code)
-	}
-	return []any{"reason", text.Join(found), "code", strings.Join(slices.Compact(all), ","), "finding", level.String()}
+// logAttrs describes a finding. The key of its level is "finding", because slog has taken "level".
+func logAttrs(f reconcile.Finding) []any {
+	return []any{"reason", f.Error(), "code", f.Code, "finding", f.Level.String()}
 }
 
 // Update publishes a report. It does not publish faults that the current round may still repair, so that a restart
@@ -205,11 +198,15 @@ func (r *Reporter) publish(current Report, before *Report) {
 	case last != nil && last.Ready == current.Ready && last.Reason == current.Reason &&
 		slices.Equal(last.Blockers, current.Blockers):
 	case current.Ready && len(current.Blockers) > 0: // normal during a start; a fault has a warning of its own
-		r.Log.Info("a rollout waits for this agent", logAttrs(current.Of(reconcile.Blocker)...)...)
+		for _, f := range current.Of(reconcile.Blocker) {
+			r.Log.Info("a rollout waits for this agent", logAttrs(f)...)
+		}
 	case current.Ready:
 		r.Log.Info("ready: pods can be attached")
 	default:
-		r.Log.Warn("not ready", logAttrs(current.Of(NotReady)...)...)
+		for _, f := range current.Of(NotReady) {
+			r.Log.Warn("not ready", logAttrs(f)...)
+		}
 	}
 
 	if r.File == nil || reflect.DeepEqual(last, &current) { // most rounds change only peers

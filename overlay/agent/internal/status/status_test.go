@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -123,4 +124,18 @@ func TestAPollAsksForARefreshOnlyAfterAChange(t *testing.T) {
 		p.Check()
 		assert.Equal(t, i+1, refreshes)
 	}
+}
+
+func TestEachFindingHasALogLineOfItsOwn(t *testing.T) {
+	var log strings.Builder
+	r := &Reporter{Log: slog.New(slog.NewTextHandler(&log, nil)), Share: func(_, _ *Report) {}}
+	blocked := Report{Ready: true}
+	blocked.Set(reconcile.Blocker, reconcile.Findings{{Code: "a", Message: "one"}, {Code: "b", Message: "two"}})
+	r.publish(blocked, nil)
+	r.SetFindings(reconcile.Findings{{Level: reconcile.Note, Code: "c", Message: "three"}})
+	r.SetFindings(nil)
+
+	assert.Contains(t, log.String(), " reason=one code=a finding=blocker\n")
+	assert.Contains(t, log.String(), " reason=two code=b finding=blocker\n")
+	assert.Contains(t, log.String(), `msg="this is over" reason=three code=c finding=note`)
 }
