@@ -57,6 +57,7 @@ type Description struct {
 	Obstacles func() error
 	// Findings returns what an operator should know although all targets have converged, such as a foreign route that
 	// captures pod traffic. Each finding has its level. A wrapper may add, change or drop those of the inner backend.
+	// Agents ask after each round that has read the kernel, so let Watch trigger a target when the result changes.
 	Findings func() reconcile.Findings
 	// Problems returns the peers that the backend cannot use as they are, for example without a key in their data.
 	Problems func() []Problem

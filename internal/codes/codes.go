@@ -158,7 +158,7 @@ const (
 // The agent
 const (
 	TargetFailing     = "target-failing"     // a target cannot be read, or brought to its desired state; "MTU of pods" needs [SYS_ADMIN](prepare-hosts.md#pod-network-namespaces)
-	RolloutBlocked    = "rollout-blocked"    // a feature waits for its source or its eBPF programs, so [a rollout stops](#a-rollout-stops)
+	RolloutBlocked    = "rollout-blocked"    // a feature waits for its source or its eBPF programs, so [a rollout stops](#a-rollout-stops); also the deprecated `Hooks.Blockers`
 	DeletesHeld       = "deletes-held"       // an unusually large deletion is held back
 	RoundStuck        = "round-stuck"        // a round has run for five minutes
 	PartFailed        = "part-failed"        // a part of the agent has failed, and is retried
@@ -188,10 +188,10 @@ const (
 //
 // Plain text from a custom backend or feature gets a default code.
 const (
-	Backend           = "backend"            // `Description.Warnings`
+	Backend           = "backend"            // the deprecated `Description.Warnings`
 	TunnelUnavailable = "tunnel-unavailable" // `Description.Obstacles`
-	Feature           = "feature"            // `Hooks.Warnings`, `Hooks.Advisories`, `Node.Warn`
+	Feature           = "feature"            // `Node.Warn`, and the deprecated `Hooks.Warnings` and `Hooks.Advisories`
 	FeatureCheck      = "feature-check"      // `Feature.Check`
-	FeatureNote       = "feature-note"       // `Hooks.Notes`
+	FeatureNote       = "feature-note"       // the deprecated `Hooks.Notes`
 	Unknown           = "unknown"            // an agent of an earlier release
 )

@@ -20,7 +20,7 @@ import (
 // A Feature is an optional part of an agent. Any function may be nil. A value serves one call of [Main], [Execute] or
 // [Run], because its flags are its state. The functions that define them may be called more than once.
 type Feature struct {
-	Name  string // in warnings, and the key of its details in the status file
+	Name  string // the subject of its errors, and the key of its details in the status file
 	Title string // heading of its flags in the help; default: Name
 
 	Flags          func(*flag.FlagSet) // defines flags of run, plan, check and gc
@@ -36,7 +36,10 @@ type Feature struct {
 	// plan and check call it too, and run calls it before an earlier agent has ended.
 	Start func(*Node) (Hooks, error)
 
-	Check     func(context.Context, Config) error // for check: returns faults of this host, joined, with their fixes
+	// Check inspects the host for the check command, also if no agent runs. It returns the faults, joined. An error that
+	// is or wraps a [reconcile.Finding] keeps its code and level, so an advisory or a note does not fail the command.
+	Check func(context.Context, Config) error
+
 	Uninstall func(context.Context, Config) error // runs after the last pod is gone, even if the feature was off
 }
 
