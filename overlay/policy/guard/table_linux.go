@@ -113,8 +113,14 @@ func (t *table) addRules(audit bool) {
 		others()
 		c.Rule("ARP for own addresses", arp, nft.In(sourceSet4, port, nft.ARPSender), pass)
 		c.Rule("ARP probes", arp, nft.Is(nft.ARPSender, 0, 0, 0, 0), pass)
-		c.Rule("advertisements of other addresses", icmp, nft.Is(nft.ICMPType, neighborAdvertisement),
+
+		// The lookup needs a chain of its own. In a rule that also matches ICMPv6, newer versions of nft(8) print the
+		// target as "icmpv6 taddr", whose type differs from the set's, and then refuse the whole saved ruleset.
+		targets := t.Chain("advertisements", nft.Hook{})
+		targets.Rule("advertisements of other addresses",
 			nft.IsNot(nft.Target6Prefix, first[:2]...), nft.NotIn(targetSet, port, nft.Target6), report)
+		c.Rule("neighbor advertisements", icmp, nft.Is(nft.ICMPType, neighborAdvertisement), nft.Jump(targets.Name))
+
 		c.Rule("router advertisements", icmp, nft.Is(nft.ICMPType, routerAdvertisement), report)
 		c.Rule("redirects", icmp, nft.Is(nft.ICMPType, redirect), refuse)
 	}
