@@ -81,7 +81,7 @@ func TestABridgeWithoutBridgeNetfilterIsReported(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.startWithoutBridgeNetfilter(t, newShopAPI(t, h), "-plugin=bridge")
-	h.stopsRollout(t, finding("rollout-blocked", "policies", "modprobe br_netfilter"))
+	h.stopsRollout(t, finding("br-netfilter-missing", "br_netfilter", "modprobe br_netfilter"))
 	h.warned(t, finding("br-netfilter-missing", "br_netfilter"))
 }
 

@@ -112,13 +112,13 @@ func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
 		h.start(t, flags...)
 	}
 	a.restart(t, "-backend=wireguard") // without the status file
-	a.stopsRollout(t, finding("rollout-blocked", "tunnel change", "skips a step"))
+	a.stopsRollout(t, finding("tunnel-step-skipped", "-backend=wireguard", "skips a step"))
 	replace(a, "-backend=wireguard")
 	a.do(t, "iptables -A OUTPUT -d 10.244.2.0 -p tcp --dport 9")
 	require.Eventually(t, func() bool { // an attempt sends at most two SYNs, so one has failed by then
 		return regexp.MustCompile(`-c ([3-9]|\d\d+) \d+`).MatchString(a.do(t, "iptables -v -S OUTPUT 1"))
 	}, patience, 10*step)
-	a.stopsRollout(t, finding("rollout-blocked", "tunnel change", "skips a step"))
+	a.stopsRollout(t, finding("tunnel-step-skipped", "-backend=wireguard", "skips a step"))
 
 	replace(a, "-also-receive=wireguard") // a rollback
 	a.serves(t, strictProbe, "200 OK")

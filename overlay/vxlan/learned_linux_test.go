@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/vxlan"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // newNarrowFabric returns three nodes over IPv6. The third is a router with a small MTU between the other two.
@@ -48,10 +49,8 @@ func TestPodsLearnANarrowPathOverIPv6(t *testing.T) {
 	carries(a, b, 1330)
 	assert.NotContains(t, a.Run("ip route show 10.244.3.0/24"), "mtu", "another peer")
 	a.keeps(1430)
-	a.reports()
-	advice := a.backend.Describe().MinorFindings()
-	require.Len(t, advice, 1)
-	assert.Equal(t, "mtu-too-large node2", brief(advice[0]))
+	advice := a.reports("mtu-too-large node2")
+	assert.Equal(t, reconcile.Advisory, advice[0].Level)
 	assert.Contains(t, advice[0].Fix, "mtu=1330")
 
 	a.restart(vxlan.Config{}, topology(a, b, router))
@@ -76,7 +75,8 @@ func TestALearnedPathThatIsTooNarrowForIPv6IsNamed(t *testing.T) {
 	assert.Empty(t, a.backend.Describe().MinorFindings(), "the warning says it")
 	a.Run("ip -6 route flush cache")
 	a.settled()
-	a.reports()
+	a.eventually("end of the warning", func() bool { return len(a.backend.Warnings()) == 0 })
+	assert.Equal(t, reconcile.Advisory, a.reports("mtu-too-large node2")[0].Level, "the routes keep their MTU")
 }
 
 // The tunnel address is also the anycast address of the pods' subnet, to which the kernel sends no errors.
