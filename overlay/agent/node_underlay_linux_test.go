@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/kube"
 )
 
@@ -98,6 +99,7 @@ func TestMinimumMTUFallsAndRises(t *testing.T) {
 }
 
 func TestTheTunnelChangesNodeByNode(t *testing.T) {
+	testenv.Since(t, 6, 2, "renaming a link that is up")
 	t.Parallel()
 	const old, changed = "port=4789,vni=5000,mtu=1450", "port=8472,vni=6000,mtu=1400"
 	type move struct {
