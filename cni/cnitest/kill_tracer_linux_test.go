@@ -87,7 +87,18 @@ SH: write DIR/b
 rmdir: remove DIR/sub
 nft: NFT_MSG_NEWTABLE, NFT_MSG_NEWCHAIN
 SH: write /proc/sys/net/ipv4/ip_forward`, "DIR", dir)
+	if !ipProbesTheKernel(t) {
+		want = strings.ReplaceAll(want, "ip: new link\n", "")
+	}
 	return c, dir, strings.Split(strings.ReplaceAll(want, "SH", filepath.Base(sh)), "\n")
+}
+
+// ipProbesTheKernel reports whether ip(8) sends that query, which newer versions of iproute2 omit.
+func ipProbesTheKernel(t *testing.T) bool {
+	c, _ := shell(t, "ip link show >/dev/null")
+	done, err := tracing(t).trace(t.Context(), c, moment{})
+	require.NoError(t, err)
+	return len(done.changes) > 0
 }
 
 func lines(changes []change) (text []string) {
