@@ -64,9 +64,11 @@ func (p *Poll) Findings() reconcile.Findings {
 	return p.reported
 }
 
-// Check calls Changed if the findings differ from those that were last reported.
+// Check calls Changed once for each change. It does not wait for a call of Findings, because a program may have
+// replaced that hook, and each refresh causes another Check.
 func (p *Poll) Check() {
-	if !slices.Equal(p.Read(), p.reported) {
+	before := p.reported
+	if !slices.Equal(p.Findings(), before) {
 		p.Changed()
 	}
 }

@@ -120,6 +120,7 @@ func TestAPollAsksForARefreshOnlyAfterAChange(t *testing.T) {
 	for i, next := range []reconcile.Findings{{{Code: "waits"}}, nil} {
 		current = next
 		p.Check()
+		p.Check()
 		assert.Equal(t, next, p.Findings())
 		p.Check()
 		assert.Equal(t, i+1, refreshes)
