@@ -186,6 +186,8 @@ func (o *operator) testHelm(t *testing.T) {
 
 		o.run(t, "change tunnel")
 		awaitMTU(t, pods[0], 1400)
+		o.run(t, "undo mtu")
+		expectMTU(t, podMTU, pods)
 		o.run(t, "rollback")
 		require.Equal(t, before, o.agents(t, "image"))
 		require.Equal(t, options, o.agents(t, "args"))
