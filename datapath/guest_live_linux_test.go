@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -138,6 +139,16 @@ func TestGuestNetkit(t *testing.T) {
 		require.NoError(t, conn.SetUp(ends[attach]))
 	}
 	defer func() { require.NoError(t, conn.DelLink(ends[ebpf.AttachNetkitPrimary])) }()
+
+	// The kernel activates a link in the background, and drops what is sent before.
+	for _, end := range ends {
+		rig.Await(t, "the link is running", func() bool {
+			link, err := conn.Link(end.Attrs().Name)
+			require.NoError(t, err)
+			return link.Attrs().OperState == netlink.OperUp
+		})
+	}
+
 	// Both programs of the pair are attached to the primary end. Each runs on packets that its own end sends.
 	primary := ends[ebpf.AttachNetkitPrimary].Attrs().Index
 	other := map[ebpf.AttachType]ebpf.AttachType{

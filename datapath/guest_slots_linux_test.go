@@ -19,6 +19,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -137,8 +138,10 @@ func TestGuestSlotOfAnotherProcess(t *testing.T) {
 	require.NoError(t, ext.Close())
 	require.NoError(t, l.Close())
 	assert.Equal(t, int32(5), datapathtest.Run(t, d.program, somePacket()).Verdict, "the hook's verdict")
+
+	// The kernel releases an unpinned link in the background.
 	require.NoError(t, os.Remove(pin))
-	assert.Equal(t, int32(2), datapathtest.Run(t, d.program, somePacket()).Verdict, "an empty slot denies")
+	rig.Await(t, "the empty slot denies", func() bool { return datapathtest.Run(t, d.program, somePacket()).Verdict == 2 })
 }
 
 // A slot can be replaced only once: to change a hook, load a new dispatcher.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -89,13 +90,18 @@ func Test(t *testing.T, pattern string, o Options) *Result {
 	}
 	if result.Status != 0 {
 		t.Fatalf("exit status %d on kernel %s\n%s\nthe console's last lines:\n%s",
-			result.Status, result.Release, result.Output, lastLines(result.Console))
+			result.Status, result.Release, withoutPassed(result.Output), lastLines(result.Console))
 	}
 	if bytes.Contains(result.Output, []byte("testing: warning: no tests to run\nPASS\n")) {
 		t.Fatalf("no test of %s matches %q", filepath.Base(o.Program), pattern)
 	}
 	t.Logf("on kernel %s:\n%s", result.Release, result.Output)
 	return result
+}
+
+// withoutPassed removes the progress lines from the output of go test -v, so that a failure fits in a shortened log.
+func withoutPassed(output []byte) []byte {
+	return regexp.MustCompile(`(?m)^ *(=== (RUN|PAUSE|CONT)|--- PASS:) .*\n`).ReplaceAll(output, nil)
 }
 
 // Options configure a guest and its program.
@@ -148,17 +154,17 @@ func (e *Error) Unwrap() error { return e.Err }
 // end.
 func lastLines(text []byte) string {
 	const (
-		mostLines = 80       // a panic of the kernel has up to 60
-		mostBytes = 16 << 10 // of a text without lines
+		maxLines = 80       // a panic of the kernel has up to 60
+		maxBytes = 16 << 10 // of a text without lines
 	)
 	text = bytes.TrimRight(text, "\r\n")
 	if len(text) == 0 {
 		return "\t(none)"
 	}
-	if len(text) > mostBytes {
-		text = bytes.ToValidUTF8(text[len(text)-mostBytes:], nil)
+	if len(text) > maxBytes {
+		text = bytes.ToValidUTF8(text[len(text)-maxBytes:], nil)
 	}
 	lines := strings.Split(strings.ReplaceAll(string(text), "\r\n", "\n"), "\n")
-	lines = lines[max(len(lines)-mostLines, 0):]
+	lines = lines[max(len(lines)-maxLines, 0):]
 	return "\t" + strings.Join(lines, "\n\t")
 }
