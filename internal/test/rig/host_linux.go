@@ -134,12 +134,29 @@ func (h *Host) Up(name string, addrs ...string) netlink.Link {
 	for _, text := range addrs {
 		addr := &netlink.Addr{IPNet: inet.IPNet(netip.MustParsePrefix(text)), Flags: unix.IFA_F_NODAD}
 		Must(h.T, h.Conn.ReplaceAddr(link, addr))
+		h.awaitLocal(addr.IP)
 	}
 	if peer, ok := h.peers.Load(name); ok {
 		h.awaitRunning(link.Attrs().Index)
 		peer.(*Host).awaitRunning(link.Attrs().ParentIndex)
 	}
 	return link
+}
+
+// awaitLocal waits until the host accepts packets for its new address. Even without duplicate address detection, the
+// kernel adds the local route of an IPv6 address in the background.
+func (h *Host) awaitLocal(ip net.IP) {
+	h.T.Helper()
+	if ip.To4() != nil {
+		return
+	}
+
+	Await(h.T, ip.String()+" has a local route", func() bool {
+		local := &netlink.Route{Type: unix.RTN_LOCAL}
+		routes, err := h.Conn.RoutesWhere(local, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, netlink.FAMILY_V6,
+			func(r netlink.Route) bool { return r.Dst.IP.Equal(ip) })
+		return err == nil && len(routes) > 0
+	})
 }
 
 // awaitRunning waits until a link with a carrier passes packets, and its bridge too. The kernel activates a link in the
