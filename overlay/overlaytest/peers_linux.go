@@ -137,6 +137,12 @@ func checkChanges(w *network) {
 	self := a.listing()
 	p, q := b.listing(), c.listing()
 
+	// The peers change only in the topology. A late packet from a real one could make a tunnel relearn its address.
+	for _, peer := range []*node{b, c} {
+		w.stop(peer)
+		w.must(peer.conn.DelLink(peer.link(peer.host.Uplink)), "disconnect a peer")
+	}
+
 	step := func(what string, peers ...overlay.Node) {
 		w.Helper()
 		next := a.topology(append(peers, self))
