@@ -26,6 +26,11 @@ type Options struct {
 	Names   []string
 	MakeDir bool // create the directory, with parents, before the first write; mode 0755
 
+	// Merge is for files that other programs edit too. It returns what a file that exists should become, and is called
+	// again just before each write. It must be pure, and leave its own result unchanged. It also compares a new wanted
+	// file with the previous one. Nil means the wanted file.
+	Merge func(wanted, present File) File
+
 	Phase int                // see [reconcile.TableOptions]
 	After []reconcile.Target // likewise
 }
@@ -49,9 +54,13 @@ func NewFiles(name, dir string, o Options) (*Files, error) {
 		return nil, err
 	}
 
-	s := &store{folder: where, makeDir: o.MakeDir}
+	s := &store{folder: where, makeDir: o.MakeDir, merge: o.Merge}
+	equal := File.Equal
+	if o.Merge != nil {
+		equal = func(wanted, present File) bool { return o.Merge(wanted, present).Equal(present) }
+	}
 	table := reconcile.NewTable(name, s, reconcile.TableOptions[string, File]{
-		Phase: o.Phase, After: o.After, Equal: File.Equal,
+		Phase: o.Phase, After: o.After, Equal: equal,
 	})
 	return &Files{Table: table, store: s}, nil
 }
@@ -105,6 +114,7 @@ func (f *Files) Cleanup(ctx context.Context) error {
 type store struct {
 	folder
 	makeDir bool
+	merge   func(wanted, present File) File // may be nil
 }
 
 var _ reconcile.Store[string, File] = (*store)(nil)
@@ -161,6 +171,15 @@ func (s *store) Apply(_ context.Context, name string, f File, _ *File) error {
 	if s.makeDir {
 		if err := disk.MakeDir(s.dir, 0o755); err != nil {
 			return fmt.Errorf("make directory: %w", err)
+		}
+	}
+
+	if s.merge != nil {
+		present, err := read(s.path(name))
+		if err == nil {
+			f = s.merge(f, present)
+		} else if !errors.Is(err, fs.ErrNotExist) {
+			return fmt.Errorf("read file: %w", err)
 		}
 	}
 	return WriteFile(s.path(name), f)

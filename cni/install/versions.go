@@ -114,7 +114,11 @@ func (v *Versions) Agree(ctx context.Context, conflist []byte) ([]byte, []error)
 // pluginVersions returns the versions of a plugin; with an error, the versions that it is assumed to support.
 func (v *Versions) pluginVersions(ctx context.Context, plugin string) ([]string, error) {
 	if v.Builtin[plugin] != nil {
-		return askVersions(ctx, v.Builtin, "", plugin)
+		versions, err := askVersions(ctx, v.Builtin, "", plugin)
+		if err != nil {
+			return assumedVersions(), fmt.Errorf("plugin %q does not answer VERSION: %w", plugin, err)
+		}
+		return versions, nil
 	}
 
 	dir := v.dir(plugin)

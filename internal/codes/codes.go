@@ -10,21 +10,23 @@ package codes
 
 // Routes and underlay
 const (
-	ConflictingRoute   = "conflicting-route"    // a foreign route in the main table takes packets for pods
-	DuplicateRoute     = "duplicate-route"      // another network, such as flannel, has its own route to a node's Pod CIDR
-	PolicyRoute        = "policy-route"         // a routing rule sends packets for pods to another table, as VPN clients do
-	NoRouteToPeers     = "no-route-to-peers"    // the host has no route to any other node
-	NodeAddressMissing = "node-address-missing" // the host lacks the node's address, so the MTU of pods is unknown
-	UnderlayAddress    = "underlay-address"     // the host lacks the node's address, so the tunnel has no underlay
-	UnderlayDown       = "underlay-down"        // a link to the other nodes is down or has no carrier
-	UnderlayInterface  = "underlay-interface"   // the link of `-underlay-interface` is absent or has no address
-	NotDirect          = "not-direct"           // `-direct=always` (`directRoutes`) is not possible
-	BehindNAT          = "behind-nat"           // the host lacks the node's public address, so NAT must translate it
-	MTUTooLarge        = "mtu-too-large"        // the underlay cannot carry the configured MTU, or the minimum of IPv6; an advisory if the routes to a node have a [learned MTU](../design/vxlan.md#mtu)
-	PodMTU             = "pod-mtu"              // the MTU of pods is unknown, too large, or too small for IPv6
-	ForwardingOff      = "forwarding-off"       // the host does not forward, and the backend does not switch it on
-	StrictRPFilter     = "strict-rp-filter"     // a strict reverse path filter drops packets between pods and nodes
-	SysctlReadOnly     = "sysctl-read-only"     // the agent cannot set a sysctl
+	ConflictingRoute    = "conflicting-route"     // a foreign route in the main table takes packets for pods
+	DuplicateRoute      = "duplicate-route"       // another network, such as flannel, has its own route to a node's Pod CIDR
+	PolicyRoute         = "policy-route"          // a routing rule sends packets for pods to another table, as VPN clients do
+	GatewayInPodCIDR    = "gateway-in-pod-cidr"   // a Pod CIDR contains the host's default gateway
+	NoRouteToPeers      = "no-route-to-peers"     // the host has no route to any other node
+	NodeAddressMissing  = "node-address-missing"  // the host lacks the node's address, so the MTU of pods is unknown
+	UnderlayAddress     = "underlay-address"      // the host lacks the node's address, so the tunnel has no underlay
+	UnderlayDown        = "underlay-down"         // a link to the other nodes is down or has no carrier
+	UnderlayInterface   = "underlay-interface"    // the link of `-underlay-interface` is absent or has no address
+	NotDirect           = "not-direct"            // `-direct=always` (`directRoutes`) is not possible
+	DirectRoutesBlocked = "direct-routes-blocked" // nodes do not answer over [direct routes](configure.md#direct-routes)
+	BehindNAT           = "behind-nat"            // the host lacks the node's public address, so NAT must translate it
+	MTUTooLarge         = "mtu-too-large"         // the underlay cannot carry the configured MTU, or the minimum of IPv6; an advisory if the routes to a node have a [learned MTU](../design/vxlan.md#mtu)
+	PodMTU              = "pod-mtu"               // the MTU of pods is unknown, too large, or too small for IPv6
+	ForwardingOff       = "forwarding-off"        // the host does not forward, and the backend does not switch it on
+	StrictRPFilter      = "strict-rp-filter"      // a strict reverse path filter drops packets between pods and nodes
+	SysctlReadOnly      = "sysctl-read-only"      // the agent cannot set a sysctl
 )
 
 // Tunnel
@@ -39,6 +41,7 @@ const (
 	BackendDataUnpublished  = "backend-data-unpublished"   // other nodes lack a value of this node's backend, such as its public key
 	FormerTunnel            = "former-tunnel"              // the tunnel of the former `-backend` cannot be removed
 	TunnelStepSkipped       = "tunnel-step-skipped"        // a rollout [skips a step](#a-rollout-stops) of the change between VXLAN and WireGuard; if the former tunnel worked on no node, wait until most peers answer
+	TunnelChangeStalled     = "tunnel-change-stalled"      // nodes still have the former port or VNI after `-tunnel-grace`
 	WireGuardUnavailable    = "wireguard-unavailable"      // the kernel lacks WireGuard, or wireguard-go is not executable
 	WireGuardKey            = "wireguard-key"              // the private key cannot be read
 	WireGuardPeerWithoutKey = "wireguard-peer-without-key" // nodes lack a usable public key
@@ -51,6 +54,7 @@ const (
 const (
 	FirewallDropsTunnel  = "firewall-drops-tunnel" // the host's firewall drops packets of the tunnel
 	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods
+	FirewallShieldsNode  = "firewall-shields-node" // the host's firewall keeps pods from their own node, which may be intended
 	FirewallUnreadable   = "firewall-unreadable"   // the host's rules cannot be read
 	TunnelNeedsNAT       = "tunnel-needs-nat"      // a NAT rule applies to packets for other nodes, but the tunnel is untracked
 	TunnelTracked        = "tunnel-tracked"        // packets of the tunnel use conntrack entries
@@ -82,12 +86,14 @@ const (
 // Plugins and runtime
 const (
 	InvalidConflist    = "invalid-conflist"    // the conflist cannot be generated, as with a bad template
-	ConflistPrecedence = "conflist-precedence" // another configuration comes before ours
+	ConflistPrecedence = "conflist-precedence" // another configuration comes before ours, and bypasses it or has an outdated copy
+	ForeignPlugin      = "foreign-plugin"      // another program has [chained a plugin](other-components.md#service-meshes)
+	InvalidDropIn      = "invalid-drop-in"     // a drop-in of our network is not valid
 	RuntimeDirectory   = "runtime-directory"   // the runtime and the agent use different directories
-	PluginMissing      = "plugin-missing"      // executables of the conflist are missing
+	PluginMissing      = "plugin-missing"      // executables of the conflist or its drop-ins are missing
 	PodHooksSkipped    = "pod-hooks-skipped"   // a feature has pod hooks that the plugins do not always call
 	LoopbackMissing    = "loopback-missing"    // the runtime lacks the plugin `loopback`
-	HostPortsIgnored   = "host-ports-ignored"  // the default conflist lacks portmap, because the plugin or its kernel modules are missing
+	HostPortsIgnored   = "host-ports-ignored"  // the conflist lacks portmap, because of its template, or because the plugin or its kernel modules are missing
 	BandwidthIgnored   = "bandwidth-ignored"   // the runtime lacks `cnikit-bandwidth`
 	PluginChoice       = "plugin-choice"       // the node's plugin differs from the configured one
 	MixedPlugins       = "mixed-plugins"       // pods of ptp run beside a bridge
@@ -161,6 +167,7 @@ const (
 	RolloutBlocked    = "rollout-blocked"    // a feature waits for its source or its eBPF programs, so [a rollout stops](#a-rollout-stops); also the deprecated `Hooks.Blockers`
 	DeletesHeld       = "deletes-held"       // an unusually large deletion is held back
 	RoundStuck        = "round-stuck"        // a round has run for five minutes
+	DirectoryReplaced = "directory-replaced" // a mounted directory was deleted or moved on the host, so the agent must restart
 	PartFailed        = "part-failed"        // a part of the agent has failed, and is retried
 	HTTPPortBusy      = "http-port-busy"     // another program has the port of `-http`
 	PingNotPermitted  = "ping-not-permitted" // the agent lacks the capability `NET_RAW`

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/fsnotify/fsnotify"
@@ -17,6 +18,9 @@ const (
 	pollWatched   = 10 * time.Second // for changes without an event, such as a mount
 	pollUnwatched = 5 * time.Second  // while the system does not allow a watch
 )
+
+// AnyFile as the last element of a path stands for all files of the directory that are not hidden.
+const AnyFile = "*"
 
 // Files calls the function of a file at the start, and after each event for the file or its path, until ctx ends.
 // The keys are absolute paths; neither the files nor their directories have to exist. The functions are called one
@@ -224,6 +228,11 @@ func (w *watcher) wait(ctx context.Context, interval time.Duration) bool {
 // dispatch calls the functions of files that an event of that name may affect, and reports whether it affects a
 // directory on the path to a file.
 func (w *watcher) dispatch(name string) (moved bool) {
+	dir, base := filepath.Split(name)
+	if all := w.names[dir+AnyFile]; all != nil && !strings.HasPrefix(base, ".") {
+		all.changed()
+	}
+
 	f, known := w.names[name]
 	switch {
 	case f != nil:

@@ -1,8 +1,8 @@
 // Package conflist renders the node's conflist, and keeps it and the executables that it names in place.
 //
 // The network's name identifies the owner of a conflist; leases, pods and tunnel are marked with the same name. A
-// running agent owns its file and replaces any content. The commands install and uninstall change the file only if it
-// belongs to the network.
+// running agent repairs its file, but keeps the plugins that other programs have added. The commands install and
+// uninstall change the file only if it belongs to the network.
 package conflist
 
 import (
@@ -69,6 +69,7 @@ type Settings struct {
 	embeddedIPAM []string     // the IPAM plugins that are built into their plugins, and have no file
 	unusable     error        // why the requested template cannot tell us which plugins it needs
 	ownTemplate  bool         // the template is the program's, not an operator's
+	wantsPortmap bool         // no plugin of the template serves hostPort
 	portsRefused func() error // runs once, because the probe delays other programs' nftables commits
 }
 
@@ -114,6 +115,8 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 			required = append(required, bandwidthType)
 		}
 	}
+
+	s.wantsPortmap = !slices.ContainsFunc(s.keys, Keys.mapsPorts)
 
 	if s.BinDir == "" {
 		return
@@ -166,6 +169,7 @@ func (s Settings) sample() (File, error) {
 		return File{}, nil
 	}
 
+	s.wantsPortmap = false // the sample shows what the template has by itself
 	var faults []error
 	both := []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("2001:db8::/64")}
 	for _, podCIDRs := range [][]netip.Prefix{both[:1], both, both[1:]} {

@@ -167,7 +167,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 	if err != nil {
 		return err
 	}
-	content, err = s.commonVersions(ctx, s.newVersions(), content)
+	content, err = s.finish(ctx, s.newVersions(), content)
 	if err != nil {
 		log.Warn("the conflist lists the versions of CNI that all plugins speak", "reason", err)
 	}
@@ -175,7 +175,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 	if err := os.MkdirAll(s.Dir, 0o755); err != nil {
 		return err
 	}
-	if err := install.WriteFile(s.Path(), install.File{Content: content}); err != nil {
+	if err := install.WriteFile(s.Path(), install.File{Content: s.withAppended(content)}); err != nil {
 		return err
 	}
 	log.Info("conflist is in place", "path", s.Path())
@@ -207,32 +207,41 @@ func (s Settings) RemoveExecutables(ctx context.Context) error {
 	return executables.Cleanup(ctx)
 }
 
-// MissingPlugins returns a warning if executables of the present conflist are not in -bin-dir. It
-// ignores the plugins that the agent installs.
-func (s Settings) MissingPlugins() reconcile.Findings {
+// PluginFindings names the plugins of other programs, and the executables that the runtime will not find.
+func (s Settings) PluginFindings() reconcile.Findings {
 	present, _ := Read(s.Path()) // absent, or about to be replaced
-	return s.missingPlugins(present)
+	own := s.withoutAppended(present.Text)
+	foreign, invalid := s.foreignPlugins(own)
+	return slices.Concat(s.missingPlugins(own), s.foreignFindings(foreign), invalid)
 }
 
-// missingPlugins reports the plugins that a conflist needs, but that are neither in BinDir nor provided by the agent.
-func (s Settings) missingPlugins(present File) reconcile.Findings {
-	if s.BinDir == "" || present.List == nil {
+// missingPlugins returns a warning if our part of the conflist lacks executables.
+func (s Settings) missingPlugins(own []byte) reconcile.Findings {
+	list, err := chain.Parse(own)
+	if err != nil {
 		return nil
 	}
 
-	missing := slices.DeleteFunc(present.PluginTypes(), func(name string) bool {
-		return s.provides(name) || host.IsExecutable(filepath.Join(s.BinDir, name))
-	})
+	missing := s.missingTypes(list.PluginTypes())
 	if len(missing) == 0 {
 		return nil
 	}
+	return reconcile.Findings{s.pluginMissing(s.Path(), missing, "put the missing plugins there")}
+}
 
-	return reconcile.Findings{{
-		Code: codes.PluginMissing, Subject: s.Path(),
+// missingTypes returns the plugins that are neither in BinDir nor provided by the agent.
+func (s Settings) missingTypes(types []string) []string {
+	return slices.DeleteFunc(slices.Clone(types), func(name string) bool {
+		return s.BinDir == "" || s.provides(name) || host.HasPlugin("/", []string{s.BinDir}, name)
+	})
+}
+
+func (s Settings) pluginMissing(file string, missing []string, fix string) reconcile.Finding {
+	return reconcile.Finding{
+		Code: codes.PluginMissing, Subject: file, Fix: fix,
 		Message: fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached",
-			s.Path(), strings.Join(missing, ", "), s.BinDir),
-		Fix: "put the missing plugins there",
-	}}
+			file, strings.Join(missing, ", "), s.BinDir),
+	}
 }
 
 // pluginDirs returns the directories from which the runtime executes plugins, as far as the agent can see.
@@ -246,29 +255,6 @@ func (s Settings) pluginDirs() []string {
 // Installed reports whether one of the directories below root has the first plugin of the conflist, or ours.
 func (s Settings) Installed(root string, dirs []string) bool {
 	return host.HasPlugin(root, dirs, s.First().Type) || host.HasPlugin(root, dirs, BridgeType)
-}
-
-// otherPlugins returns the paths of the executables that pods need and that the agent does not install.
-func (s Settings) otherPlugins() (paths []string) {
-	for _, dir := range s.pluginDirs() {
-		names := s.types
-		if s.BinDir == "" {
-			if !s.Installed("/", []string{dir}) {
-				continue
-			}
-			names = []string{s.typeOf(portmapType), LoopbackType}
-			if s.Bandwidth {
-				names = append(names, s.typeOf(bandwidthType))
-			}
-		}
-
-		for _, name := range names {
-			if !slices.Contains(s.bundled, name) {
-				paths = append(paths, filepath.Join(dir, name))
-			}
-		}
-	}
-	return paths
 }
 
 // newVersions returns a reader of plugin versions. It executes the agent's own plugins in their source directory,

@@ -1,6 +1,7 @@
 package conflist
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -10,13 +11,13 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 
 	"github.com/cnikit/cnikit/cni/chain"
-	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
-	"github.com/cnikit/cnikit/reconcile"
 )
 
 // A File is a conflist with its text.
@@ -59,6 +60,7 @@ func Subnets(conflist []byte) (subnets []netip.Prefix) {
 type Keys struct {
 	Type, Bridge string
 	Notify       any // another plugin may use this key with any JSON type
+	Capabilities map[string]bool
 
 	IPAM struct {
 		Type, DataDir string
@@ -115,33 +117,8 @@ func (s Settings) Foreign() error {
 	return err
 }
 
-// Precedence returns a warning if the runtime uses another file instead of our conflist. Runtimes
-// take the first file of the directory by name, including hidden files; containerd and CRI-O read
-// lists and single plugins together, by these suffixes. The node stays ready, because the runtime
-// does not call our plugin then.
-func (s Settings) Precedence() reconcile.Findings {
-	entries, err := os.ReadDir(s.Dir) // sorted by name
-	if err != nil {
-		return nil
-	}
-
-	for _, e := range entries {
-		if e.Name() >= s.Name {
-			break
-		}
-		if isNetworkFile(e) {
-			path := filepath.Join(s.Dir, e.Name())
-			return reconcile.Findings{{
-				Code: codes.ConflistPrecedence, Subject: path,
-				Message: fmt.Sprintf("%s: comes before %s, and a runtime takes the first file by name, "+
-					"so that pods are not in network %q", path, s.Name, s.Network),
-				Fix: "remove it, or give ours a name that comes before it (-conflist)",
-			}}
-		}
-	}
-	return nil
-}
-
+// isNetworkFile reports whether runtimes read a file. containerd and CRI-O read lists and single plugins together,
+// including hidden files.
 func isNetworkFile(e fs.DirEntry) bool {
 	return !e.IsDir() && slices.Contains([]string{".conf", ".conflist", ".json"}, filepath.Ext(e.Name()))
 }
@@ -190,4 +167,37 @@ func (s Settings) Remove(ctx context.Context) error {
 		return nil
 	}
 	return errors.Join(host.RemoveFile(ctx, s.Path()), host.RemoveFile(ctx, s.asidePath()))
+}
+
+// objectOf returns the members of a JSON object, or none if the text is invalid.
+func objectOf(text []byte) ordered.Object {
+	object, err := ordered.Parse(text)
+	if err != nil {
+		return nil
+	}
+	return object
+}
+
+// pluginsOf returns the text of each plugin of a conflist.
+func pluginsOf(conflist []byte) (plugins []json.RawMessage) {
+	_ = json.Unmarshal(objectOf(conflist).Get("plugins"), &plugins) // a damaged file has none
+	return plugins
+}
+
+func withPlugins(conflist []byte, plugins []json.RawMessage) []byte {
+	return withKey(conflist, "plugins", plugins)
+}
+
+// withKey sets a key of a conflist to a value that was decoded from JSON, and keeps the order of the others.
+func withKey(conflist []byte, key string, value any) []byte {
+	encoded, _ := ordered.Marshal(value)
+	var text bytes.Buffer
+	_ = json.Indent(&text, objectOf(conflist).With(key, encoded).Encode(), "", "  ")
+	return append(text.Bytes(), '\n')
+}
+
+// sameJSON reports whether two texts have the same value.
+func sameJSON(a, b json.RawMessage) bool {
+	var x, y any
+	return json.Unmarshal(a, &x) == nil && json.Unmarshal(b, &y) == nil && reflect.DeepEqual(x, y)
 }

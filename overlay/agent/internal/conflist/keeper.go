@@ -19,6 +19,7 @@ import (
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/opaque"
+	"github.com/cnikit/cnikit/internal/watch"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -40,11 +41,13 @@ type Keeper struct {
 	versions    *install.Versions
 
 	made           *rendering         // by the last call of Make; nil: it must render again
-	kept           []byte             // the present conflist; nil: not needed yet, or absent
+	inspected      *inspection        // by the last call of Findings; nil: it must read the directories again
+	wanted         []byte             // by the last call of Set
+	kept           []byte             // our part of the present conflist; nil: not needed yet, or absent
 	versionsLogged string             // why the conflist lacks versions
 	portsIgnored   error              // why hostPort is ignored
 	full           reconcile.Findings // ranges without a free address, at the last refresh
-	missing        reconcile.Findings // missing plugins, at the last refresh
+	missing        reconcile.Findings // missing plugins of our own entries, at the last refresh
 
 	usage atomic.Pointer[[]ipam.SetUsage]
 }
@@ -76,7 +79,7 @@ func NewKeeper(ctx context.Context, s Settings, log *slog.Logger, after []reconc
 	}
 
 	k.target, err = install.NewFiles("conflist", s.Dir, install.Options{
-		Names: []string{s.Name, s.Name + asideSuffix}, MakeDir: true, Phase: conflistPhase, After: k.needed,
+		Names: []string{s.Name, s.Name + asideSuffix}, MakeDir: true, Phase: conflistPhase, After: k.needed, Merge: s.merge,
 	})
 	return k, err
 }
@@ -97,9 +100,11 @@ func (k *Keeper) Needed() []reconcile.Target { return append(slices.Clone(k.need
 // Files returns the files that affect the targets, each with a function to call after a change.
 func (k *Keeper) Files(trigger func(...reconcile.Target)) map[string]func() {
 	files := map[string]func(){}
-	for _, path := range append(k.otherPlugins(), k.Path(), k.asidePath()) {
-		files[path] = func() { trigger(k.target) }
+	for _, dir := range slices.Concat(k.pluginDirs(), []string{k.Dir, k.dropInDir()}) { // other programs add to each
+		files[filepath.Join(dir, watch.AnyFile)] = func() { trigger(k.target) }
 	}
+	files[k.Path()] = func() { trigger(k.target) }
+
 	for _, name := range k.bundled {
 		files[filepath.Join(k.BinDir, name)] = func() { trigger(k.executables) }
 	}
@@ -109,13 +114,13 @@ func (k *Keeper) Files(trigger func(...reconcile.Target)) map[string]func() {
 	return files
 }
 
-// NoteRound makes the next call of [Keeper.Make] render again if a round has observed the conflist or the plugins. The
+// NoteRound makes the keeper render and inspect again if a round has observed the conflist or the plugins. The
 // other rounds are frequent, because each pod that starts causes several.
 func (k *Keeper) NoteRound(r reconcile.Round, engine reconcile.Status) {
 	for _, s := range engine.Targets {
 		ours := slices.ContainsFunc(k.Targets(), func(t reconcile.Target) bool { return t.Name() == s.Name })
 		if ours && (!s.Converged || !s.LastLook.Before(r.Started)) {
-			k.made = nil
+			k.made, k.inspected = nil, nil
 		}
 	}
 }
@@ -139,7 +144,7 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 		return k.keepExisting(podCIDRs, err)
 	}
 
-	content, err = k.commonVersions(ctx, k.versions, content)
+	content, err = k.finish(ctx, k.versions, content)
 	if errors.Is(err, context.Canceled) {
 		return nil, err
 	}
@@ -162,7 +167,7 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 // Pod CIDRs.
 func (k *Keeper) keepExisting(podCIDRs []netip.Prefix, err error) ([]byte, error) {
 	if k.kept == nil {
-		k.kept = k.Own()
+		k.kept = k.withoutAppended(k.Own())
 	}
 	switch {
 	case k.kept == nil:
@@ -185,7 +190,10 @@ func (s Settings) Invalid(err error) reconcile.Findings {
 
 // Set makes a conflist the desired one.
 func (k *Keeper) Set(content []byte, podCIDRs []netip.Prefix) {
-	k.MadeFor = podCIDRs
+	if !bytes.Equal(content, k.wanted) {
+		k.inspected = nil
+	}
+	k.wanted, k.MadeFor = content, podCIDRs
 	k.target.Replace(map[string]install.File{k.Name: {Content: content}})
 }
 
@@ -212,8 +220,12 @@ func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 // Findings returns the faults of conflist and plugins that the keeper does not repair.
 func (k *Keeper) Findings(ctx context.Context, engine reconcile.Status) reconcile.Findings {
 	present, _ := Read(k.Path()) // absent, or about to be replaced
-	k.missing = append(k.missingPlugins(present), k.loopbackFindings(engine)...)
-	found := slices.Concat(k.fullRanges(ctx, present), k.Precedence(), k.missing, k.ignoredLimits())
+	if k.inspected == nil {
+		k.inspected = k.inspect(present)
+	}
+
+	k.missing = slices.Concat(k.inspected.own, k.loopbackFindings(engine))
+	found := slices.Concat(k.fullRanges(ctx, present), k.inspected.others, k.missing, k.ignoredLimits())
 
 	before := k.portsIgnored
 	k.portsIgnored = k.IgnoredPorts()
@@ -226,9 +238,25 @@ func (k *Keeper) Findings(ctx context.Context, engine reconcile.Status) reconcil
 	return found
 }
 
-// Blockers returns those of the last findings that keep new pods from starting, and RenderErrors.
+// An inspection has the findings about the runtime's directories: for our own plugins, and for all else.
+type inspection struct{ own, others reconcile.Findings }
+
+func (k *Keeper) inspect(present File) *inspection {
+	own := k.wanted
+	if own == nil {
+		own = k.withoutAppended(present.Text)
+	}
+
+	foreign, invalid := k.foreignPlugins(own)
+	return &inspection{
+		own:    k.missingPlugins(own),
+		others: slices.Concat(k.Precedence(), k.foreignFindings(foreign), invalid, k.portsNote(own, foreign)),
+	}
+}
+
+// Blockers returns those of the last findings that a new agent or template may have caused, and RenderErrors.
 func (k *Keeper) Blockers() reconcile.Findings {
-	return slices.Concat(k.full, k.missing, k.RenderErrors)
+	return slices.Concat(k.missing, k.RenderErrors)
 }
 
 // HostPorts describes whether hostPort works, because runtimes do not report that.
@@ -286,7 +314,7 @@ func (s Settings) Differences(desired []byte) (lines []string) {
 
 	before, after := leaves{}, leaves{}
 	before.add("", present.Text)
-	after.add("", desired)
+	after.add("", s.withAppended(desired))
 	both := maps.Clone(before)
 	maps.Copy(both, after)
 

@@ -42,10 +42,14 @@ func (s Settings) Render(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
 	return s.withBandwidth(content)
 }
 
-// render returns the conflist from the template, or else the default one, which chains portmap if that is usable.
+// render returns the conflist from the template, or else the default one. Both get portmap if that is usable.
 func (s Settings) render(network install.Network) ([]byte, error) {
 	if s.BadTemplate != nil {
 		return nil, s.BadTemplate
+	}
+
+	if s.wantsPortmap && s.noPortmap() == nil {
+		network.Chained = []json.RawMessage{chained(s.typeOf(portmapType), "portMappings")}
 	}
 
 	if s.Template != nil {
@@ -56,14 +60,31 @@ func (s Settings) render(network install.Network) ([]byte, error) {
 		return content, s.templateError(err)
 	}
 
-	if s.noPortmap() == nil {
-		network.Chained = []json.RawMessage{chained(s.typeOf(portmapType), "portMappings")}
-	}
 	content, err := s.renderDefault(network)
 	if err != nil {
 		return nil, fmt.Errorf("conflist: %w", err)
 	}
 	return content, nil
+}
+
+// mapsPorts reports whether a plugin serves hostPort.
+func (k Keys) mapsPorts() bool {
+	return k.Capabilities["portMappings"] || strings.HasSuffix(k.Type, "portmap")
+}
+
+// portsNote says that a template has no plugin for hostPort. That may be intended, but runtimes do not report it.
+func (s Settings) portsNote(own []byte, foreign []foreignPlugin) reconcile.Findings {
+	mapped := slices.ContainsFunc(KeysOf(own), Keys.mapsPorts) || slices.ContainsFunc(foreign, foreignPlugin.mapsPorts)
+	if s.Template == nil || own == nil || mapped {
+		return nil
+	}
+
+	return reconcile.Findings{{
+		Level: reconcile.Note, Code: codes.HostPortsIgnored, Subject: "hostPort",
+		Message: "hostPort of pods is ignored, because no plugin of the conflist has the capability portMappings",
+		Fix: "if pods need it, ship " + s.typeOf(portmapType) +
+			" and end the template's plugins with {{range .Chained}}, {{json .}}{{end}}",
+	}}
 }
 
 // chained returns the configuration of a plugin with one capability.
@@ -278,7 +299,7 @@ func (s Settings) chainsNotices() bool {
 var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins; " +
 	"give -bin-dir, or a -conflist-template with " + portmapType)
 
-// noPortmap returns the reason why the default conflist lacks the portmap plugin, or nil. A plugin that the runtime
+// noPortmap returns the reason why the agent cannot chain the portmap plugin, or nil. A plugin that the runtime
 // does not find would fail every pod, and without nf_tables its STATUS would take the whole node out of service.
 func (s Settings) noPortmap() error {
 	dirs := []string{s.From}

@@ -208,7 +208,7 @@ func (d *Doctor) checkRuntime() {
 
 func (d *Doctor) checkPlugins() {
 	files := d.Files
-	d.Fail("plugins", files.MissingPlugins()...)
+	d.Fail("plugins", files.PluginFindings()...)
 	d.Fail("plugins", text.Findings(codes.PluginMissing, files.From, files.CheckExecutables())...)
 	d.Fail("plugins", files.Invalid(files.BadTemplate)...)
 	if host.FindRuntime(d.HostRoot).File == "" { // otherwise checkRuntime has covered it
@@ -241,7 +241,7 @@ func (d *Doctor) checkNetNSMount() {
 
 // checkLeftovers looks for the configuration files and interfaces of other CNIs.
 func (d *Doctor) checkLeftovers() {
-	d.Check("other CNIs", "no configuration comes before "+d.Files.Name, d.Files.Precedence()...)
+	d.Check("other CNIs", "no configuration takes pods away from "+d.Files.Name, d.Files.Precedence()...)
 	owners := map[string]string{
 		"vxlan.calico": "Calico", "vxlan-v6.calico": "Calico",
 		"cilium_host": "Cilium", "cilium_vxlan": "Cilium", "cilium_geneve": "Cilium", "weave": "Weave Net",

@@ -1,0 +1,83 @@
+package conflist
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// Precedence returns a warning if the runtime takes another file than our conflist, unless that file passes pods on to
+// our network. The node stays ready, because the runtime does not call our plugin then.
+func (s Settings) Precedence() reconcile.Findings {
+	entries, _ := os.ReadDir(s.Dir) // sorted by name, as runtimes take them; the target reports the error
+	first := slices.IndexFunc(entries, isNetworkFile)
+	if first < 0 || entries[first].Name() >= s.Name {
+		return nil
+	}
+
+	path := filepath.Join(s.Dir, entries[first].Name())
+	warn := func(message, fix string) reconcile.Findings {
+		return reconcile.Findings{{Code: codes.ConflistPrecedence, Subject: path, Message: path + ": " + message, Fix: fix}}
+	}
+
+	earlier, _ := Read(path) // an invalid file delegates to nothing
+	copied, delegates := s.findDelegation(earlier.Text)
+	if !delegates {
+		fix := "remove it, or give ours a name that comes before it (-conflist)"
+		if strings.HasPrefix(KeysOf(earlier.Text)[0].Type, "multus") {
+			fix = "make " + s.Name + " the cluster network of Multus, and restart its pod on this node"
+		}
+		return warn(fmt.Sprintf("comes before %s, and a runtime takes the first file by name, "+
+			"so that pods are not in network %q", s.Name, s.Network), fix)
+	}
+
+	if missing := s.missingTypes(earlier.PluginTypes()); len(missing) > 0 {
+		return reconcile.Findings{s.pluginMissing(path, missing, "reinstall the program that wrote the file, or remove it")}
+	}
+	if copied != nil && s.isOutdated(copied) {
+		return warn("has an outdated copy of "+s.Name+", with which the runtime attaches new pods",
+			"restart the program that wrote it, such as Multus, or remove the file if that program is gone")
+	}
+	return nil
+}
+
+// findDelegation reports whether a configuration runs our network. Multus's thick plugin names our file. Its thin
+// plugin and Istio's own conflist embed a copy, which is returned.
+func (s Settings) findDelegation(config []byte) (copied []byte, found bool) {
+	var keys struct {
+		Name, ClusterNetwork string
+		Plugins, Delegates   []json.RawMessage
+	}
+	_ = json.Unmarshal(config, &keys) // a key with another JSON type belongs to another plugin
+
+	switch {
+	case keys.Name == s.Network && len(keys.Plugins) > 0:
+		return config, true
+	case keys.ClusterNetwork == s.Network, filepath.Base(keys.ClusterNetwork) == s.Name: // Multus has its own mounts
+		return nil, true
+	case len(keys.Delegates) > 0: // the first is the pod network
+		return s.findDelegation(keys.Delegates[0])
+	case len(keys.Plugins) > 0:
+		return s.findDelegation(keys.Plugins[0])
+	}
+	return nil, false
+}
+
+// isOutdated reports whether our plugins have changed since a program copied the conflist. Its pods could get the IPs of
+// a former Pod CIDR, or start without their policies.
+func (s Settings) isOutdated(copied []byte) bool {
+	present := s.Own()
+	if present == nil {
+		return false
+	}
+
+	wanted := s.withoutAppended(present)
+	own, _ := s.splitPlugins(wanted, copied)
+	return !slices.EqualFunc(own, pluginsOf(wanted), sameJSON)
+}

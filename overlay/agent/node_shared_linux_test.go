@@ -1,0 +1,132 @@
+package agent_test
+
+import (
+	"encoding/json"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+)
+
+const allVersions = `"0.4.0","1.0.0","1.1.0"`
+
+// editPlugins changes the conflist as a mesh's installer does: atomically, with sorted keys and its own mode.
+func (h *host) editPlugins(t *testing.T, edit func(plugins []any) []any) {
+	t.Helper()
+	var list map[string]any
+	require.NoError(t, json.Unmarshal([]byte(readText(t, h.conflist())), &list))
+	list["plugins"] = edit(list["plugins"].([]any))
+
+	content, err := json.Marshal(list)
+	require.NoError(t, err)
+	require.NoError(t, install.WriteFile(h.conflist(), install.File{Content: content, Mode: 0o600}))
+}
+
+func (h *host) appendPlugin(t *testing.T, kind string) {
+	h.editPlugins(t, func(plugins []any) []any { return append(plugins, map[string]any{"type": kind}) })
+}
+
+// chains waits until the conflist has these plugins behind the first.
+func (h *host) chains(t *testing.T, want ...string) {
+	t.Helper()
+	awaitText(t, step, contentOf(h.conflist()), func(text string) bool {
+		sameType := func(k conflist.Keys, kind string) bool { return k.Type == kind }
+		return slices.EqualFunc(conflist.KeysOf([]byte(text))[1:], want, sameType)
+	}, want)
+}
+
+func (h *host) notes(t *testing.T, text string) {
+	t.Helper()
+	fileShows(t, h.statusFile(), text, 2) // as text, and as a finding
+}
+
+func TestAnAppendedPluginStays(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	h.putPlugin(t, "mesh", allVersions)
+	h.putPlugin(t, "tuning", allVersions)
+	flags := h.pluginFlags(t, "-conflist-template", h.path("template"))
+	h.startReady(t, flags...)
+
+	h.appendPlugin(t, "mesh")
+	theirs := readText(t, h.conflist())
+	h.notes(t, "chained the plugin mesh, by an entry")
+	h.restart(t, flags...)
+	h.serves(t, strictProbe, "200 OK")
+	assert.Contains(t, h.cli(t, exitOK, "status"), "chained the plugin mesh")
+	assert.Equal(t, theirs, readText(t, h.conflist()), "an installer answers each write with one of its own")
+
+	h.editPlugins(t, func(plugins []any) []any { return slices.Delete(plugins, 1, 2) })
+	h.chains(t, portmapType, "mesh")
+
+	h.put(t, "template", templateWith(`{"type":"tuning"}`))
+	h.restart(t, flags...)
+	h.chains(t, "tuning", portmapType, "mesh")
+	require.NoError(t, os.Remove(h.path("template")))
+	h.restart(t, flags...)
+	h.chains(t, portmapType, "mesh")
+
+	// Even an agent that keeps an earlier conflist must not bring back what an uninstaller has removed.
+	h.put(t, "template", "{{")
+	h.restart(t, flags...)
+	h.editPlugins(t, func(plugins []any) []any { return plugins[:1] })
+	h.chains(t, portmapType)
+}
+
+func TestForeignPluginsCount(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	h.startReady(t, h.pluginFlags(t, "-resync=1h")...)
+	dropIn := h.path("net.d/cnikit/50-mesh.conf")
+
+	for file, c := range map[string]struct{ add, remove func() }{
+		h.conflist(): {
+			add:    func() { h.appendPlugin(t, "mesh") },
+			remove: func() { h.editPlugins(t, func(plugins []any) []any { return plugins[:2] }) },
+		},
+		dropIn: {
+			add:    func() { h.put(t, "net.d/cnikit/50-mesh.conf", `{"type": "mesh"}`) },
+			remove: func() { require.NoError(t, os.Remove(dropIn)) },
+		},
+	} {
+		h.putPlugin(t, "mesh", `"0.4.0","1.0.0"`)
+		c.add()
+		h.awaitConflist(t, `"1.1.0"`, false)
+		h.awaitConflist(t, `"mesh"`, file != dropIn)
+
+		require.NoError(t, os.Remove(h.path("bin", "mesh")))
+		missing := finding("plugin-missing", file, "needs mesh", "reinstall")
+		assert.Empty(t, h.warned(t, missing).Blockers, "no agent has caused it")
+		h.check(t, exitFindings).has(t, "fail", "plugins", missing)
+
+		c.remove()
+		h.unwarned(t)
+		h.awaitConflist(t, `"1.1.0"`, true)
+	}
+
+	h.put(t, "net.d/cnikit/50-mesh.conf", `{"type": `)
+	h.warned(t, finding("invalid-drop-in", dropIn))
+}
+
+func TestATemplateGetsHostPorts(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	flags := h.pluginFlags(t, "-conflist-template", h.path("template"))
+	h.put(t, "template", install.BridgeTemplate)
+	h.startReady(t, flags...)
+	h.chains(t, portmapType)
+
+	h.put(t, "template", templateWith(`{"type": "ports", "capabilities": {"portMappings": true}}`))
+	h.restart(t, flags...)
+	h.chains(t, "ports")
+
+	h.put(t, "template", strings.Replace(install.BridgeTemplate, "range .Chained", "if false", 1))
+	h.restart(t, flags...)
+	h.notes(t, "hostPort of pods is ignored")
+}
