@@ -245,7 +245,7 @@ func (n notice) removeRecords(ctx context.Context, r *cni.Request[struct{}], unw
 		return nil
 	}
 	if err := n.records.Remove(unwanted); err != nil {
-		r.Log.Warn("a record stays until the next start of the node agent", "error", err)
+		r.Log.Warn("a record stays until the node agent removes it", "error", err)
 	}
 	return nil
 }

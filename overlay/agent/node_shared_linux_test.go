@@ -11,6 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 )
 
@@ -129,4 +131,21 @@ func TestATemplateGetsHostPorts(t *testing.T) {
 	h.put(t, "template", strings.Replace(install.BridgeTemplate, "range .Chained", "if false", 1))
 	h.restart(t, flags...)
 	h.notes(t, "hostPort of pods is ignored")
+}
+
+// Multus 4.2.1 to 4.3.0 omits the plugin's own keys from DEL, so the agent hears nothing of it.
+func TestRecordsFollowTheKernel(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	h.startReady(t, h.pluginFlags(t, "-serve=notices", "-resync=200ms")...)
+	running := h.addPod(t, "running")
+	h.addPod(t, "ended").vanish(t)
+
+	records := &server.Notices{Dir: conflist.RecordsDir(h.path("leases"), "cnikit")}
+	h.logs(t, "pod detached", 1)
+	rig.Await(t, "only the running pod has a record", func() bool {
+		all, err := records.Attachments()
+		return err == nil && len(all) == 1 && all[0].ContainerID == "running"
+	})
+	require.NoError(t, running.check(t))
 }

@@ -123,7 +123,8 @@ func (a *agent) servePlugins(ctx context.Context) error {
 	}
 	s := server.Server{
 		Socket: conflist.Socket(o.DataDir, o.Network), IPAM: plugin.Plugin().Handler(), Notices: notices,
-		Ready: a.readyForPods, Log: a.log,
+		Ready: a.readyForPods, Log: a.log, Resync: o.engine.Resync,
+		Gone: func(pod server.Attachment) bool { return pod.Link != "" && lostLink(pod) }, // macvlan has no link here
 		MTU: func() int {
 			mtu, _ := a.podMTU() // the status has the error
 			return mtu

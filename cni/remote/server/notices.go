@@ -118,17 +118,23 @@ func (n *Notices) del(ctx context.Context, r *request) error {
 	return n.forget(ctx, record{known.key(), a, err})
 }
 
-// forget calls Removed if the record is readable, and then removes its files.
-func (n *Notices) forget(ctx context.Context, r record) error {
-	if r.err == nil {
-		if err := notify(ctx, n.Removed, r.Attachment); err != nil {
-			return err
+// forget calls Removed for the readable records, and then removes the files of all in one pass over the directory.
+func (n *Notices) forget(ctx context.Context, records ...record) error {
+	var errs []error
+	done := map[wire.Key]bool{}
+	for _, r := range records {
+		var err error
+		if r.err == nil {
+			err = notify(ctx, n.Removed, r.Attachment)
+		} else if !errors.Is(r.err, fs.ErrNotExist) && !errors.Is(r.err, wire.ErrDamaged) {
+			err = r.err
 		}
-	} else if !errors.Is(r.err, fs.ErrNotExist) && !errors.Is(r.err, wire.ErrDamaged) {
-		return r.err
+		done[r.key] = err == nil
+		errs = append(errs, err)
 	}
 
-	return wire.Records(n.Dir).Remove(func(key wire.Key) bool { return key == r.key })
+	errs = append(errs, wire.Records(n.Dir).Remove(func(key wire.Key) bool { return done[key] }))
+	return errors.Join(errs...)
 }
 
 func (n *Notices) check(ctx context.Context, r *request) error {
@@ -143,12 +149,8 @@ func (n *Notices) check(ctx context.Context, r *request) error {
 func (n *Notices) gc(ctx context.Context, r *request) error {
 	stale := wire.Stale(r)
 	records, err := n.records()
-	for _, record := range records {
-		if stale(record.key) {
-			err = errors.Join(err, n.forget(ctx, record))
-		}
-	}
-	return err
+	records = slices.DeleteFunc(records, func(r record) bool { return !stale(r.key) })
+	return errors.Join(err, n.forget(ctx, records...))
 }
 
 // Restore calls Added for each record, so that a new agent has the state of the earlier one. If gone
@@ -156,15 +158,21 @@ func (n *Notices) gc(ctx context.Context, r *request) error {
 // be nil. Restore continues after errors and returns them joined. Call it in [Server].Start.
 func (n *Notices) Restore(ctx context.Context, gone func(Attachment) bool) error {
 	records, err := n.records()
+	var ended, running []record
 	for _, r := range records {
 		switch {
 		case errors.Is(r.err, fs.ErrNotExist), r.err == nil && gone != nil && gone(r.Attachment):
-			err = errors.Join(err, n.forget(ctx, r))
+			ended = append(ended, r)
 		case r.err != nil:
 			err = errors.Join(err, r.err)
 		default:
-			err = errors.Join(err, notify(ctx, n.Added, r.Attachment))
+			running = append(running, r)
 		}
+	}
+
+	err = errors.Join(err, n.forget(ctx, ended...)) // first, because Added may read all records
+	for _, r := range running {
+		err = errors.Join(err, notify(ctx, n.Added, r.Attachment))
 	}
 	return err
 }

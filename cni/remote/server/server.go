@@ -39,6 +39,11 @@ type Server struct {
 	// Notices serves remote.Client.Notices.
 	Notices *Notices
 
+	// Gone reports whether an attachment has certainly ended, although no DEL has arrived. The server asks it for each
+	// record of Notices at every Resync, and treats true like a DEL. Nil: records stay until a DEL, GC or restart.
+	Gone   func(Attachment) bool
+	Resync time.Duration // default 1 min; negative: never
+
 	// MTU returns the MTU of new attachments in bytes, for remote.Client.WithMTU; 0: the plugin's default.
 	MTU func() int
 
@@ -157,7 +162,7 @@ type agent struct {
 	queue    wire.Queue
 	locks    keyLocks
 	replayed <-chan struct{} // closed when ADDs may run
-	running  sync.WaitGroup  // connections and replays
+	running  sync.WaitGroup  // connections, replays and pruning
 
 	mu      sync.Mutex
 	retries map[wire.Key]*retry
@@ -176,6 +181,7 @@ func (a *agent) serve(ctx, work context.Context, listener net.Listener) error {
 	parts.Go(func() { stop(a.httpServer(work).Serve(listener)) })
 	parts.Go(func() { a.replay(ctx, work, replayed) })
 	parts.Go(func() { stop(a.watchSocket(ctx)) })
+	a.running.Go(func() { a.pruneRecords(ctx, work) })
 
 	<-ctx.Done()
 	_ = listener.Close() // ends Serve

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"slices"
 
@@ -73,10 +74,19 @@ func (dir Records) Write(r Record) error {
 // Remove removes some records and their incomplete files.
 func (dir Records) Remove(unwanted func(Key) bool) error {
 	all, err := FilesByKey(string(dir), "") // with any suffix
+	removed := false
 	for key, files := range all {
-		for i := 0; unwanted(key) && i < len(files); i++ {
-			err = errors.Join(err, disk.Remove(files[i]))
+		if !unwanted(key) {
+			continue
 		}
+		for _, file := range files {
+			err = errors.Join(err, os.RemoveAll(file)) // which accepts a missing file
+		}
+		removed = true
+	}
+
+	if removed {
+		err = errors.Join(err, disk.SyncDir(string(dir)))
 	}
 	return err
 }
