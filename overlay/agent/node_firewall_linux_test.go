@@ -18,7 +18,8 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	a, b := newPair(t)
 	for _, rule := range []string{
 		"-P FORWARD DROP", "-A INPUT -i lo -j ACCEPT", "-A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT",
-		"-A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT", "-P INPUT DROP",
+		"-A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT", "-A INPUT -s 10.244.0.0/16 -j ACCEPT",
+		"-P INPUT DROP",
 	} {
 		a.do(t, "iptables-nft "+rule)
 	}

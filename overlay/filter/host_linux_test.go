@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 func inside() []string { return []string{"pod", "cnikit.5000"} }
@@ -286,6 +287,23 @@ func TestObstaclesHaveCodes(t *testing.T) {
 	require.Equal(t, want, legacy)
 }
 
+func TestAFirewallThatShieldsTheNodeIsAnAdvisory(t *testing.T) {
+	t.Parallel()
+	n := newSite(t, filter.Config{}).a
+	n.ns.Run("iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A INPUT -s 192.0.2.0/24 -j ACCEPT")
+	n.ns.Run("iptables -A INPUT -p tcp --dport 22 -j ACCEPT; iptables -P INPUT DROP")
+
+	found, err := n.backend.Obstacles("pod", "cnikit.5000")
+	require.NoError(t, err)
+	require.Len(t, found, 1)
+	require.Equal(t, "firewall-shields-node", found[0].Finding.Code)
+	require.Equal(t, reconcile.Advisory, found[0].Finding.Level)
+	require.Contains(t, found[0].Finding.Subject, "chain INPUT")
+
+	n.ns.Run("iptables -A INPUT -s 10.244.0.0/16 -p tcp --dport 10250 -j ACCEPT")
+	n.eventually("no obstacle", func() bool { return len(n.obstacles()) == 0 })
+}
+
 func TestObstaclesOfDirectPaths(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, filter.Config{})
@@ -344,6 +362,24 @@ func TestAcceptForward(t *testing.T) {
 	s.a.stop()
 	require.NoError(t, s.a.backend.Cleanup(t.Context()))
 	require.NotContains(t, s.a.ruleset(), "cnikit")
+}
+
+// iptables-nft refuses a whole table if it cannot read one rule, and Docker then fails to start.
+func TestDockerWorksBesideAcceptForward(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, filter.Config{AcceptForward: true})
+	s.a.ns.Run("iptables -P FORWARD DROP; iptables -N DOCKER-USER")
+	s.podsConnect("with the option")
+
+	for _, reload := range []string{"true", "iptables-save | iptables-restore"} {
+		s.a.ns.Exec(reload, "sh")
+		s.a.ns.Run("iptables --wait -n -L; iptables --wait -A FORWARD -j DOCKER-USER")
+		s.a.eventually("our rules behind Docker's", func() bool {
+			return strings.HasPrefix(s.a.ns.Run("iptables -S FORWARD"), "-P FORWARD DROP\n-A FORWARD -j DOCKER-USER\n")
+		})
+		s.a.ns.Run("iptables --wait -C FORWARD -j DOCKER-USER; iptables --wait -D FORWARD -j DOCKER-USER")
+		s.podsConnect("after Docker's calls")
+	}
 }
 
 func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {

@@ -86,6 +86,7 @@ type inspector struct {
 // Obstacles evaluates the rules of nftables, iptables-nft and iptables-legacy for packets of the tunnel,
 // between pods, from pods to the outside, to host ports if there are any, and from nodes to pods.
 // podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes.
+// A chain that keeps pods from their own node is an advisory, because that may be intended.
 // A rule that cannot be evaluated is assumed to let packets pass. It also looks for IPVS services on the tunnel's port.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
@@ -132,9 +133,12 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 	return slices.Clone(i.found), err
 }
 
-// findObstacles evaluates the firewall for three groups of packets at once: the pod packets already in all, tunnel
-// packets, and those of [Backend.portPackets].
+// findObstacles evaluates the firewall for four groups of packets at once: the pod packets already in all, those
+// from pods to this node, tunnel packets, and those of [Backend.portPackets].
 func (f *Backend) findObstacles(cache *firewall.Cache, all *paths) ([]Obstacle, error) {
+	nodeStart := len(all.packets)
+	all.packets = append(all.packets, all.toNode()...)
+
 	tunnelStart := len(all.packets)
 	if len(all.tunneled) > 0 && f.encapsulates() {
 		in, out := f.tunnelPackets(all.nodes, all.routes)
@@ -154,7 +158,8 @@ func (f *Backend) findObstacles(cache *firewall.Cache, all *paths) ([]Obstacle, 
 		return nil, err
 	}
 
-	found := f.podObstacles(all, results[:tunnelStart], pending || f.forwardPending())
+	found := f.podObstacles(all, results[:nodeStart], pending || f.forwardPending())
+	found = append(found, nodeObstacles(results[nodeStart:tunnelStart], found)...)
 
 	// Each tunnel protocol has four results: in, in untracked, out and out untracked.
 	for tunnel := range slices.Chunk(results[tunnelStart:portStart], 4) {
@@ -235,6 +240,47 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 			option = "AcceptForward"
 		}
 		found = append(found, blockedBy(c.Block, codes.FirewallDropsPods, enumerate(cut[c]), fix, option))
+	}
+	return found
+}
+
+// The ports of a node that pods usually need. An unknown port would pass any firewall that admits SSH.
+const apiServerPort, kubeletPort = 6443, 10250
+
+// toNode returns two packets from a pod to this node for each Pod CIDR: to the API server and to the kubelet.
+func (p *paths) toNode() (packets []firewall.Packet) {
+	for _, cidr := range p.self.PodCIDRs {
+		pod := firstPod(cidr)
+		node := p.self.Address(pod)
+		if !node.IsValid() {
+			continue
+		}
+
+		for _, port := range []uint16{apiServerPort, kubeletPort} {
+			packets = append(packets,
+				firewall.Packet{Path: firewall.Input, In: p.pods, Src: pod, Dst: node, SrcPort: clientPort, DstPort: port})
+		}
+	}
+	return packets
+}
+
+// nodeObstacles returns the chains that drop both packets of [paths.toNode], unless they are known already. One closed
+// port is normal, because most nodes have no API server.
+func nodeObstacles(results []firewall.Result, known []Obstacle) (found []Obstacle) {
+	for pair := range slices.Chunk(results, 2) {
+		for _, b := range pair[0].Blocks {
+			isKnown := slices.ContainsFunc(known, func(o Obstacle) bool { return o.Finding.Subject == b.By })
+			if isKnown || !slices.Contains(pair[1].Blocks, b) {
+				continue
+			}
+
+			o := blockedBy(b, codes.FirewallShieldsNode,
+				fmt.Sprintf("from pods to this node, such as to an API server or the kubelet (TCP ports %d and %d)",
+					apiServerPort, kubeletPort),
+				"unless that is intended, accept packets from the Pod CIDRs of the cluster", "")
+			o.Finding.Level = reconcile.Advisory
+			found = append(found, o)
+		}
 	}
 	return found
 }
