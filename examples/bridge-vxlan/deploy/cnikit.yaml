@@ -121,6 +121,7 @@ spec:
             - -network-policy-cluster
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
+            - -accept-forward
             - -plugin=auto
           env:
             - name: NODE_NAME
@@ -159,12 +160,12 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 3600
-          readinessProbe: # stops a rollout at the first node that cannot start pods
+          readinessProbe: # stops a rollout at the first node that it breaks
             exec: null
             httpGet: {host: 127.0.0.1, port: 9655, path: /readyz/strict}
             periodSeconds: 5
             timeoutSeconds: 5
-          livenessProbe: # fails only if the agent hangs
+          livenessProbe: # fails only if a restart helps
             httpGet: {host: 127.0.0.1, port: 9655, path: /healthz}
             periodSeconds: 30
             timeoutSeconds: 10

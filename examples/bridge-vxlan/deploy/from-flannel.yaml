@@ -10,4 +10,3 @@ translateSources: true # as flannel does for nodes and routed clients
 extraArgs:
   - -network=cbr0 # the name in flannel's conflist: old and new pods share the leases
   - -port=8472 # flannel's port, which your firewalls already allow; the tunnels have different VNIs
-  - -accept-forward # replaces flannel's rules in FORWARD

@@ -34,7 +34,8 @@ backend: vxlan
 podRanges: []
 # A second backend to accept while you switch a running cluster. docs/run/encrypt-traffic.md has the three steps.
 alsoReceive: ""
-# Allows an upgrade that skips one of those steps. Updated nodes cannot reach the others until the rollout ends.
+# Allows an upgrade that skips one of those steps, or whose new directRoutes get no answer. Updated nodes may not reach
+# the others until the rollout ends.
 interruptTraffic: false
 # Gives the tunnel address to connections from nodes and routed clients to the pods of other nodes, so that the replies
 # return through the tunnel. Always on with WireGuard and during a migration from flannel. See docs/run/configure.md.
@@ -44,6 +45,10 @@ translateSources: false
 # subnet) or always. It needs nodes on one layer 2 segment that forwards any source address. Most clouds drop such
 # packets, and pods on different nodes then cannot talk. Not with backend wireguard. See docs/run/configure.md.
 directRoutes: never
+
+# Accepts packets from and to the node's Pod CIDRs at the end of each FORWARD chain whose policy is drop, as on hosts
+# with Docker or ufw. Turn it off if you rely on that policy to limit pods. See SECURITY.md.
+acceptForward: true
 
 # How pods are attached. bridge needs the kernel module br_netfilter. ptp routes to each pod, and costs slightly less.
 # auto gives a new node bridge, or ptp if the module is not loaded.
@@ -68,7 +73,7 @@ flannel: ""
 # Chain cnikit-notices behind another project's plugin, so that policies protect new pods. See docs/run/configure.md.
 conflistTemplate: ""
 
-# More agent flags, each as -name or -name=value, such as [-mtu=1400, -accept-forward]. "cnikit-agent help run" lists
+# More agent flags, each as -name or -name=value, such as [-mtu=1400, -port=4799]. "cnikit-agent help run" lists
 # them. If a flag has its own value in this file, set that value instead.
 extraArgs: []
 extraEnv: [] # for the agent, such as [{name: GOMEMLIMIT, value: 200MiB}]

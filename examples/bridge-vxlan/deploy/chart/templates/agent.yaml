@@ -77,6 +77,9 @@ spec:
             {{- end }}
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
+            {{- if .Values.acceptForward }}
+            - -accept-forward
+            {{- end }}
             {{- if .Values.flowtable }}
             - -flowtable
             {{- end }}
@@ -180,12 +183,12 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 3600
-          readinessProbe: # stops a rollout at the first node that cannot start pods
+          readinessProbe: # stops a rollout at the first node that it breaks
             exec: null
             httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /readyz/strict}
             periodSeconds: 5
             timeoutSeconds: 5
-          livenessProbe: # fails only if the agent hangs
+          livenessProbe: # fails only if a restart helps
             httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /healthz}
             periodSeconds: 30
             timeoutSeconds: 10
