@@ -137,7 +137,8 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	c.Underlay, c.Alternate = policy.choose(n.Addresses)
 
 	if len(n.PodCIDRs) == 0 {
-		c.reject(problem(n.Name, NoPodCIDR, "pod CIDRs", "", "are missing; assign one to the node"))
+		c.reject(problem(n.Name, NoPodCIDR, "pod CIDRs", "", "are missing; assign one to the node "+
+			"(Kubernetes does so with kubeadm's --pod-network-cidr, or the controller manager's --allocate-node-cidrs)"))
 	}
 	var invalid problemList
 	for _, s := range n.PodCIDRs {

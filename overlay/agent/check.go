@@ -216,7 +216,7 @@ func (a *agent) checkRoutes(d *doctor.Doctor) {
 	if a.routes != nil {
 		found = append(found, text.Findings(codes.StateUnreadable, "", a.routes.Scan())...)
 	}
-	d.Routes(a.addRouteFindings(found))
+	d.Routes(append(a.addRouteFindings(found), a.underlay.HiddenGateways()...))
 }
 
 // checkFirewall prints the obstacles and the counters.

@@ -44,6 +44,7 @@ func (a *agent) findings(ctx context.Context) reconcile.Findings {
 
 	return slices.Concat(
 		found,
+		a.underlay.HiddenGateways(),
 		a.podFindings(ctx, links),
 		a.targetFailures(facts),
 		a.files.Findings(ctx, facts.Engine),

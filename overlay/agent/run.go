@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -50,6 +51,8 @@ type agent struct {
 	pods        *repair.Keeper
 	rules       *rules.Keeper
 	hooks       []startedFeature
+	mounts      host.Mounts // with the agent's files, as they were at its start
+	logReplaced sync.Once
 	fail        context.CancelCauseFunc // ends run with an error
 
 	faults    status.Faults
@@ -268,6 +271,9 @@ func (a *agent) run(ctx context.Context) error {
 	if err := a.prepare(ctx); err != nil {
 		return err
 	}
+
+	paths := slices.Collect(maps.Keys(a.watchedFiles()))
+	a.mounts = host.BindMounts(append(paths, a.opts.DataDir, a.opts.files.RunDir))
 
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)

@@ -228,7 +228,13 @@ func (a *agent) advertisement() Advertisement {
 // ready. The agent's is strict, because it is all that keeps a broken upgrade from the next node. The probes take no
 // lock of the agent, so that they answer while a round hangs.
 
-func (a *agent) health() error { return status.Health(a.network.Engine.Status()) }
+func (a *agent) health() error {
+	if err := a.mounts.Replaced(); err != nil {
+		a.logReplaced.Do(func() { a.log.Error("the liveness probe fails", "reason", err, "code", codes.DirectoryReplaced) })
+		return err
+	}
+	return status.Health(a.network.Engine.Status())
+}
 
 func (a *agent) readiness() error {
 	switch r := a.lastReport(); {

@@ -5,7 +5,8 @@ flannel: beside
 # flannel ignores NetworkPolicies, so existing ones might cut off running pods. Turn this on after the migration.
 networkPolicy: false
 
-# Keep this value and these flags after the migration.
+# Keep these values and flags after the migration.
+acceptForward: true # replaces flannel's rules in FORWARD
 translateSources: true # as flannel does for nodes and routed clients
 extraArgs:
   - -network=cbr0 # the name in flannel's conflist: old and new pods share the leases

@@ -271,6 +271,9 @@ func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 	if t.backend == byWireGuard {
 		h.Run = func(ctx context.Context) error { return t.awaitHandshake(ctx, n) }
 	}
+	if t.uses(byWireGuard) { // the details have the key, and the agent then notices if its directory is replaced
+		h.Files = map[string]func(){t.encrypted.KeyFile: n.Refresh}
+	}
 	h.Findings = func() reconcile.Findings { return append(former.findings(n.Engine()), t.missingRanges(n.Self())...) }
 	h.Details = t.details
 	h.PrivatePages = map[string]http.Handler{"GET " + keyFilePage: http.HandlerFunc(t.serveKeyFile)}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 
 	"github.com/vishvananda/netlink"
 
@@ -34,6 +35,7 @@ func (c *Conn) Addrs(netlink.Link, int) ([]netlink.Addr, error) { return nil, er
 func (c *Conn) Routes(*netlink.Route, uint64, int) ([]netlink.Route, error) {
 	return nil, errUnsupported
 }
+func (c *Conn) RouteTo(netip.Addr) ([]netlink.Route, error)   { return nil, errUnsupported }
 func (c *Conn) Rules(int) ([]netlink.Rule, error)             { return nil, errUnsupported }
 func (c *Conn) Neighbors(int, int) ([]netlink.Neigh, error)   { return nil, errUnsupported }
 func (c *Conn) FDB(int) ([]netlink.Neigh, error)              { return nil, errUnsupported }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -72,52 +71,6 @@ func Leases(ctx context.Context, dir, network string) (all []ipam.Reservation, _
 		return nil
 	})
 	return all, err
-}
-
-// A Mount is a line of /proc/self/mountinfo, see proc_pid_mountinfo(5).
-type Mount struct {
-	Kind       string // file system type; empty: unknown
-	Propagates bool   // it is shared or a slave, so it receives the mounts of its peers
-}
-
-// MountOf returns the mount that contains a directory, or would contain it if it existed.
-func MountOf(path string) Mount {
-	for {
-		info, err := os.Stat(path)
-		isDir := err == nil && info.IsDir()
-		if isDir || path == filepath.Dir(path) {
-			break
-		}
-		path = filepath.Dir(path)
-	}
-
-	id := mountID(path)
-	table, _ := os.ReadFile("/proc/self/mountinfo") // after an error, the mount is unknown
-	for line := range strings.Lines(string(table)) {
-		// A line has six fixed fields, optional tags, a "-", and then the file system type.
-		fields := strings.Fields(line)
-		if end := slices.Index(fields, "-"); end >= 6 && end+1 < len(fields) && fields[0] == id {
-			propagates := slices.ContainsFunc(fields[6:end], func(tag string) bool {
-				return strings.HasPrefix(tag, "shared:") || strings.HasPrefix(tag, "master:")
-			})
-			return Mount{Kind: fields[end+1], Propagates: propagates}
-		}
-	}
-	return Mount{}
-}
-
-// mountID asks the kernel for a directory's mount ID, because paths do not show which of several mounts is on top.
-func mountID(path string) string {
-	dir, err := os.Open(path)
-	if err != nil {
-		return ""
-	}
-	defer dir.Close() //nolint:errcheck // nothing was written
-
-	info, _ := os.ReadFile("/proc/self/fdinfo/" + strconv.Itoa(int(dir.Fd())))
-	_, rest, _ := strings.Cut(string(info), "mnt_id:")
-	id, _, _ := strings.Cut(rest, "\n")
-	return strings.TrimSpace(id)
 }
 
 // capNetAdmin is the number of CAP_NET_ADMIN in linux/capability.h.
