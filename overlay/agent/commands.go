@@ -238,7 +238,7 @@ Compares leases, interfaces and cached results with the runtime's pods, and runs
 attachment that the runtime does not list. It keeps attachments that are younger than -gc-grace
 or still have a network namespace, skips networks with disableGC, and deletes nothing if the
 list is incomplete. Without -cri-socket the cached results are the list, so a pod that ended
-without a DEL still counts. With neither, -dry-run still shows leases that have no interface.`,
+without a DEL still counts. With neither, it frees the leases that have no interface.`,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f); err != nil {
 				return err

@@ -159,7 +159,7 @@ func TestGCOfSeveralNetworksByTheResultCache(t *testing.T) {
 		"ipam":{"type":"cnikit-ipam","subnet":"10.207.14.0/24","dataDir":"`+h.path("leases")+`"}},{"type":"spy"}]}`)
 	require.NoError(t, os.WriteFile(h.path("bin/spy"), []byte(`#!/bin/sh
 cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"]}'`), 0o700))
-	assert.Contains(t, h.cli(t, exitFailed, "gc"), "lacks the directory results")
+	assert.Contains(t, h.cli(t, exitFailed, "gc", "-exclusive"), "lacks the directory results")
 	h.libcniPod(t, "second", "live")
 	h.put(t, "libcni/results/second-torn-eth0", "{")
 	assert.Contains(t, h.cli(t, exitFailed, "gc"), "remove the file if its pod is gone")
@@ -189,13 +189,16 @@ func TestTheAgentCollectsAndChecks(t *testing.T) {
 }
 
 // The base manifest mounts neither the socket of the runtime nor its cache, and its template is absent.
-func TestADryRunDoesNotNeedTheListOfTheRuntime(t *testing.T) {
+func TestTheCommandDoesNotNeedTheListOfTheRuntime(t *testing.T) {
 	t.Parallel()
 	h := gcHost(t, "-gc-grace=0s", "-conflist-template", "/no-such-template")
 	h.runPod(t, "live")
 	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "gc", "-dry-run"))
 	h.put(t, "leases/cnikit/10.207.13.99", "lost\r\neth0")
 	assert.Regexp(t, "^network cnikit: stale: lost/eth0 with 10.207.13.99\n", h.cli(t, exitFindings, "gc", "-dry-run"))
-	assert.Contains(t, h.cli(t, exitFailed, "gc"), "mount the cache of the runtime")
+	assert.Contains(t, h.cli(t, exitFailed, "gc", "-exclusive"), "mount the cache of the runtime")
 	assert.Len(t, h.leases(t), 3)
+
+	assert.Equal(t, "network cnikit: deleted: lost/eth0 with 10.207.13.99\n", h.cli(t, exitOK, "gc"))
+	assert.Len(t, h.leases(t), 2)
 }

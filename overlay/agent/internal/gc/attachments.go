@@ -209,7 +209,7 @@ func (all inventory) addCached(s Settings, network string) error {
 			"name only the cache of the runtime")
 	}
 
-	if s.lacksList() && s.DryRun { // the interfaces show the pods that still run
+	if s.lacksList() && s.byLinks {
 		for _, a := range all {
 			a.listed = a.linked
 		}

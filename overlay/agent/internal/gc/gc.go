@@ -43,6 +43,8 @@ type Settings struct {
 	Caches, Networks         string // comma-separated
 
 	DryRun, Check, Exclusive bool // flags of the gc command
+
+	byLinks bool // without a list from the runtime, the interfaces show which pods still run
 }
 
 // Flags defines the flags of a running agent.
@@ -73,7 +75,11 @@ func (s Settings) Validate() error {
 
 // Print runs the gc command, and prints a line for each outcome.
 func (s Settings) Print(ctx context.Context, to io.Writer) error {
-	all := s.sweep(ctx, s.collect)
+	// The agent's pod mounts the result cache only for a periodic GC. A GC for the plugins needs the runtime's word.
+	collector := s
+	collector.byLinks = s.DryRun || !s.Exclusive
+
+	all := s.sweep(ctx, collector.collect)
 	if s.Check {
 		all = append(all, s.sweep(ctx, s.checkPods)...)
 	}
@@ -260,7 +266,6 @@ func (s Settings) checkPods(ctx context.Context, list *chain.List, note func(res
 	}
 
 	suspects := map[cni.Attachment]bool{}
-	s.DryRun = false // CHECK needs the cached results
 	for _, again := range []bool{false, true} {
 		if again && (len(suspects) == 0 || !wait.Sleep(ctx, checkAgain)) {
 			break
