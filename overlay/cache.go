@@ -41,6 +41,9 @@ type CacheOptions struct {
 	// [NewAgent] takes a field of 0 from the [Description] of the backend, and refuses a value that contradicts it.
 	Tunnel Parameters
 	Grace  time.Duration
+	// EndGrace may be nil. Send on it once the other nodes are known to receive with Tunnel, as after the rollback of a
+	// change that never reached them.
+	EndGrace <-chan struct{}
 }
 
 func (o CacheOptions) validate() error {
@@ -233,6 +236,8 @@ func (c *cache) run(ctx context.Context) {
 			if _, known := t.Summary(); !known {
 				t.replan(func() { t.synced = t.synced || t.stale != nil })
 			}
+		case <-c.EndGrace:
+			rollEnded = time.After(0)
 		case <-rollEnded:
 			c.head.Roll = rollout{}
 			t.replan(func() { t.input.rollout = rollout{} })

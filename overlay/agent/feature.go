@@ -263,7 +263,7 @@ func (a *agent) shareReport(r, before *status.Report) {
 
 	found := slices.Concat(a.reporter.Findings(), a.statusFindings(r.Ready && !r.Stale))
 	r.Set(reconcile.Note, status.Select(found, reconcile.Note))
-	r.Set(reconcile.Blocker, a.blockers(r, found))
+	a.excuses.SetBlockers(r, before, a.blockers(r, found))
 
 	for _, h := range a.hooks {
 		if h.OnStatus != nil {

@@ -5,7 +5,9 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
@@ -107,25 +109,117 @@ func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
 	c.publishKeys(t)
 	c.up(t, "-also-receive=wireguard")
 	a, b := c.hosts[0], c.hosts[1]
-	replace := func(h *host, flags ...string) {
-		h.stop(t)
-		h.start(t, flags...)
-	}
 	a.restart(t, "-backend=wireguard") // without the status file
 	a.stopsRollout(t, finding("tunnel-step-skipped", "-backend=wireguard", "skips a step"))
-	replace(a, "-backend=wireguard")
+	a.replace(t, "-backend=wireguard")
 	a.do(t, "iptables -A OUTPUT -d 10.244.2.0 -p tcp --dport 9")
 	require.Eventually(t, func() bool { // an attempt sends at most two SYNs, so one has failed by then
 		return regexp.MustCompile(`-c ([3-9]|\d\d+) \d+`).MatchString(a.do(t, "iptables -v -S OUTPUT 1"))
 	}, patience, 10*step)
 	a.stopsRollout(t, finding("tunnel-step-skipped", "-backend=wireguard", "skips a step"))
 
-	replace(a, "-also-receive=wireguard") // a rollback
+	a.replace(t, "-also-receive=wireguard") // a rollback
 	a.serves(t, strictProbe, "200 OK")
-	replace(a, "-backend=wireguard", "-interrupt-traffic")
+	a.replace(t, "-backend=wireguard", "-interrupt-traffic")
 	a.serves(t, strictProbe, "200 OK")
 
-	replace(b, "-backend=wireguard") // the last node has nothing to wait for
+	b.replace(t, "-backend=wireguard") // the last node has nothing to wait for
 	b.serves(t, strictProbe, "200 OK")
 	c.requireMesh(t)
+}
+
+func TestARolloutPassesAFullNode(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, member("a", "192.0.2.1", "10.244.1.0/30", "fd00:1::/64"))
+	h.startReady(t, h.pluginFlags(t)...)
+	h.addPod(t, "only")
+
+	h.restart(t, h.pluginFlags(t)...)
+	assert.Empty(t, h.warned(t, finding("ip-range-full", "")).Blockers)
+	h.serves(t, strictProbe, "200 OK")
+}
+
+func TestARolloutPassesAFaultThatNoAgentCaused(t *testing.T) {
+	long(t)
+	h := newHost(t, nodeA())
+	h.put(t, "template", templateWith(`{"type":"tuning"}`))
+	h.putPlugin(t, "tuning", allVersions)
+	flags := h.pluginFlags(t, "-conflist-template", h.path("template"))
+	h.start(t, flags...)
+	h.serves(t, strictProbe, "200 OK")
+
+	time.Sleep(5 * time.Second) // a new agent gets the blame for this long
+	require.NoError(t, os.Remove(h.path("bin", "tuning")))
+	assert.Empty(t, h.warned(t, finding("plugin-missing", "", "tuning")).Blockers)
+	h.replace(t, flags...)
+	h.serves(t, strictProbe, "200 OK")
+}
+
+// replace starts another agent as a rollout does, which leaves the status file.
+func (h *host) replace(t *testing.T, flags ...string) {
+	h.stop(t)
+	h.start(t, flags...)
+}
+
+func TestARolloutStopsAtDirectRoutesThatTheNetworkDrops(t *testing.T) {
+	long(t)
+	const direct, sourceCheck = "-direct=same-link", " PREROUTING -t raw -i eth0 -s 10.244.0.0/16 -j DROP"
+	c := newCluster(t, 2).up(t)
+	a, b := c.hosts[0], c.hosts[1]
+	b.do(t, "iptables -A"+sourceCheck)
+
+	for range 2 { // a restart does not forget it
+		offset := len(a.log())
+		a.replace(t, direct)
+		a.logsAfter(t, offset, "but not between pod IPs")
+		a.stopsRollout(t, finding("direct-routes-blocked", "-direct", "have not answered"))
+	}
+
+	a.replace(t, direct, "-interrupt-traffic")
+	a.serves(t, strictProbe, "200 OK")
+	a.restart(t, direct) // as on a new cluster
+	assert.Empty(t, a.warned(t, finding("direct-routes-blocked", "-direct", `"b"`)).Blockers)
+
+	a.replace(t) // a rollback
+	a.serves(t, strictProbe, "200 OK")
+	c.requireMesh(t)
+
+	b.do(t, "iptables -D"+sourceCheck, "iptables -A INPUT -p icmp -j DROP")
+	a.do(t, "iptables -A INPUT -p tcp --dport 9 -j DROP")
+	for _, h := range c.hosts {
+		h.replace(t, direct)
+		h.serves(t, strictProbe, "200 OK")
+		b.do(t, "iptables -F INPUT")
+	}
+	c.requireMesh(t)
+}
+
+func TestTheRollbackOfAStalledTunnelChangeRestoresTheNode(t *testing.T) {
+	long(t)
+	for change, family := range map[string]int{"-vni=6000": 0, "-port=4799": 1} {
+		t.Run(change, func(t *testing.T) {
+			t.Parallel()
+			c := newCluster(t, 3)
+			for i := range c.nodes {
+				c.nodes[i].PodCIDRs = c.nodes[i].PodCIDRs[family : family+1]
+			}
+			c.up(t)
+
+			updated := c.hosts[:2]
+			for _, h := range updated {
+				h.replace(t, change, "-tunnel-grace=20s")
+			}
+			for _, h := range updated {
+				h.warned(t, finding("tunnel-change-stalled", "", `"c"`))
+			}
+			c.pods[0].requireCutOff(t, c.pods[2].ips[0], "the grace has ended")
+
+			for _, h := range updated {
+				h.replace(t)
+				h.serves(t, strictProbe, "200 OK")
+			}
+			c.requireMesh(t)
+			updated[0].unwarned(t)
+		})
+	}
 }

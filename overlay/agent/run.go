@@ -76,6 +76,7 @@ type agent struct {
 	mtu          int                // the pod MTU at the last update
 	receiving    bool               // the backend's essential targets had converged at the last refresh
 	stranded     strandedPods
+	excuses      status.Excuses
 }
 
 // These are the values of newAgent's dry argument.
@@ -97,9 +98,14 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 		return nil, err
 	}
 
-	// The route monitor goes last, so that it does not shift the numbers of unnamed features.
-	routes := Feature{Name: "routes", Start: a.startRouteMonitor}
-	if err := a.startFeatures(slices.Concat(a.ownFeatures(ctx), o.Features, []Feature{routes})); err != nil {
+	// These go last, so that they do not shift the numbers of unnamed features.
+	endGrace := make(chan struct{}, 1)
+	paths := []Feature{
+		{Name: "routes", Start: a.startRouteMonitor},
+		{Name: directFeature, Start: a.startDirectGuard},
+		{Name: "grace", Start: func(n *Node) (Hooks, error) { return a.graceHooks(n, endGrace), nil }},
+	}
+	if err := a.startFeatures(slices.Concat(a.ownFeatures(ctx), o.Features, paths)); err != nil {
 		return nil, err
 	}
 
@@ -111,6 +117,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	cache := o.cache
 	cache.OnError = func(err error) { a.advise("cache", text.Findings(codes.CacheError, cache.Path, err)) }
 	cache.SourceDown = a.sourceDown
+	cache.EndGrace = endGrace
 	if !dry && o.Source != nil && a.hasJustBooted(ctx) {
 		cache.Wait = bootPatience
 	}

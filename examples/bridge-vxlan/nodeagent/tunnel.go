@@ -66,7 +66,7 @@ func (t *tunnel) feature() agent.Feature {
 			f.StringVar(&t.alsoReceive, "also-receive", "",
 				"also accept the other `kind` of tunnel while a running cluster changes -backend")
 			f.BoolVar(&t.interruptTraffic, "interrupt-traffic", false,
-				"let a rollout change -backend without the -also-receive steps")
+				"let a rollout change -backend without the -also-receive steps, or -direct without answers from peers")
 			f.BoolVar(&t.minimumMTU, "minimum-mtu", false, "give pods the smallest MTU that any node advertises")
 		},
 		UninstallFlags: func(*flag.FlagSet) { t.uninstalling = true },

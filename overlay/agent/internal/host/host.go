@@ -93,6 +93,18 @@ func LinkAddresses(link netif.Link) ([]netip.Prefix, error) {
 	return read(func(ns *netif.Namespace) ([]netip.Prefix, error) { return ns.On(link).Addresses() })
 }
 
+// RoutedVia returns the destinations that a link reaches through a gateway; none if the link is absent.
+func RoutedVia(link string) map[netip.Prefix]bool {
+	routes, _ := read(func(ns *netif.Namespace) ([]netif.Route, error) { return ns.Named(link).Routes() })
+	found := map[netip.Prefix]bool{}
+	for _, r := range routes {
+		if r.Via.IsValid() {
+			found[r.Dst] = true
+		}
+	}
+	return found
+}
+
 // PodAddresses returns the IPs of the pod behind a link; none if the pod is starting or has ended.
 func PodAddresses(link string) []netip.Addr {
 	addrs, _ := read(func(ns *netif.Namespace) ([]netip.Addr, error) { return ns.PeerAddresses(link) })

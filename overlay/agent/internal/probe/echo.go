@@ -44,13 +44,17 @@ func (e *echo) close() { _ = e.socket.Close() }
 // send leaves it to the kernel to fragment a packet that exceeds the MTU of its route. That is no fault, because a
 // pod would get an ICMP error.
 func (e *echo) send(size int) error {
+	_, err := e.socket.Write(e.message(size))
+	return err
+}
+
+// message returns the ICMP part of an echo request.
+func (e *echo) message(size int) []byte {
 	packet := make([]byte, size-e.header)
 	packet[0] = e.request
 	copy(packet[4:], e.token)                                     // after type, code and checksum
 	binary.BigEndian.PutUint16(packet[2:], inet.Checksum(packet)) // the kernel replaces it for IPv6
-
-	_, err := e.socket.Write(packet)
-	return err
+	return packet
 }
 
 // receive returns the size of the next reply.

@@ -51,6 +51,8 @@ type Report struct {
 	Findings     reconcile.Findings `json:"findings,omitempty"`
 	NoteFindings reconcile.Findings `json:"noteFindings,omitempty"`
 
+	Excused reconcile.Findings `json:"excused,omitempty"` // see [Excuses]
+
 	Inherited bool `json:"-"` // from an earlier agent
 }
 
