@@ -61,8 +61,8 @@ type Config struct {
 
 	Tracking Tracking // when conntrack sees tunnel packets; default [TrackWhenNeeded]
 
-	// AcceptForward keeps rules that accept packets from and to the Pod CIDRs of the node at the end of each forward
-	// chain of nftables or iptables-nft whose policy is drop. Without it, such rules of the network are removed.
+	// AcceptForward keeps rules that accept packets from and to the node's Pod CIDRs and tunnel device at the end of each
+	// forward chain of nftables or iptables-nft whose policy is drop. Without it, such rules of the network are removed.
 	// iptables-legacy is never changed.
 	AcceptForward bool
 }

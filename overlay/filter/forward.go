@@ -45,6 +45,15 @@ func (f *Backend) desiredForward() forwardState {
 	return forwardState{}
 }
 
+// admission adds the tunnel to the Pod CIDRs. When a NodePort or load balancer leads to another node's pod, neither
+// address is in this node's Pod CIDRs, and kube-proxy's nftables mode does not accept the packet either.
+func (f *Backend) admission(podCIDRs []netip.Prefix) firewall.Admission {
+	if !f.tunnel.known() { // the device may carry other traffic
+		return firewall.Admission{Prefixes: podCIDRs}
+	}
+	return firewall.Admission{Prefixes: podCIDRs, Link: f.tunnel.device}
+}
+
 // forwardCheck has the last observation of the AcceptForward rules.
 type forwardCheck struct {
 	mu     sync.Mutex
@@ -65,11 +74,11 @@ func (s forward) Observe(context.Context) (map[string]forwardState, error) {
 	return map[string]forwardState{forwardKey: have}, err
 }
 
-// admits reports whether the kernel's rules match want. The caller holds f.admitted.mu.
+// admits reports whether the kernel's rules match want. The caller holds f.forwardCheck.mu.
 func (f *Backend) admits(want forwardState) (right bool, err error) {
 	a := &f.forwardCheck
 	err = f.inNetNS(func() (err error) {
-		right, err = f.firewall.Admits(&a.cache, f.config.shortName(), want.podCIDRs)
+		right, err = f.firewall.Admits(&a.cache, f.config.shortName(), f.admission(want.podCIDRs))
 		return err
 	})
 	if a.cache.Rest > 0 {
@@ -127,7 +136,7 @@ func (s forward) Delete(context.Context, string, forwardState) error {
 
 // writeForwardRules makes the forward chains accept the Pod CIDRs. Without any, it removes the network's rules.
 func (f *Backend) writeForwardRules(podCIDRs []netip.Prefix) error {
-	err := f.inNetNS(func() error { return f.firewall.Admit(f.config.shortName(), podCIDRs) })
+	err := f.inNetNS(func() error { return f.firewall.Admit(f.config.shortName(), f.admission(podCIDRs)) })
 	if len(podCIDRs) == 0 && errors.Is(err, errors.ErrUnsupported) {
 		return nil
 	}

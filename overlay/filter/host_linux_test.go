@@ -322,6 +322,8 @@ func TestAcceptForward(t *testing.T) {
 	s := newSite(t, filter.Config{AcceptForward: true})
 	const ours = `-A FORWARD -s 10.244.1.0/24 -m comment --comment "cnikit_overlay_cnikit from 10.244.1.0/24" -j ACCEPT
 -A FORWARD -d 10.244.1.0/24 -m comment --comment "cnikit_overlay_cnikit to 10.244.1.0/24" -j ACCEPT
+-A FORWARD -i cnikit.5000 -m comment --comment "cnikit_overlay_cnikit from cnikit.5000" -j ACCEPT
+-A FORWARD -o cnikit.5000 -m comment --comment "cnikit_overlay_cnikit to cnikit.5000" -j ACCEPT
 `
 	has := func(want string) {
 		t.Helper()

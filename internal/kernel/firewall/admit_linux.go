@@ -5,7 +5,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"net/netip"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -17,7 +17,7 @@ import (
 )
 
 // Admits reports whether [Firewall.Admit] would leave the rules as they are.
-func (f *Firewall) Admits(cache *Cache, owner string, prefixes []netip.Prefix) (bool, error) {
+func (f *Firewall) Admits(cache *Cache, owner string, a Admission) (bool, error) {
 	s, err := newReader()
 	if err != nil {
 		return false, fmt.Errorf("read firewall: %w", err)
@@ -25,33 +25,33 @@ func (f *Firewall) Admits(cache *Cache, owner string, prefixes []netip.Prefix) (
 	defer s.close()
 	defer func() { cache.Rest = time.Duration(s.work) * restPerObject }()
 
-	if cache.validAt(s.generation) && slices.Equal(cache.prefixes, prefixes) {
+	if cache.validAt(s.generation) && reflect.DeepEqual(cache.admission, a) {
 		return cache.admitted, nil
 	}
 
-	changes, err := f.planAdmit(s, owner, prefixes)
+	changes, err := f.planAdmit(s, owner, a)
 	if err != nil {
 		return false, fmt.Errorf("read firewall: %w", err)
 	}
 
 	cache.generation, cache.expires = s.generation, s.expires
-	cache.prefixes = prefixes
+	cache.admission = a
 	cache.admitted = len(changes) == 0
 	return cache.admitted, nil
 }
 
-// Admit maintains rules that accept packets from and to the prefixes, in each nftables forward chain whose policy is
+// Admit maintains rules that accept the admitted packets, in each nftables forward chain whose policy is
 // drop. They come after all rules that may drop a packet, so they only override the policy.
 // Their comments begin with owner, which has at most 70 bytes; other rules of the owner are removed.
 // iptables-nft can list, save and restore the rules.
-func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
+func (f *Firewall) Admit(owner string, a Admission) error {
 	s, err := newReader()
 	if err != nil {
 		return fmt.Errorf("read firewall: %w", err)
 	}
 	defer s.close()
 
-	changes, err := f.planAdmit(s, owner, prefixes)
+	changes, err := f.planAdmit(s, owner, a)
 	if err != nil {
 		return fmt.Errorf("read firewall: %w", err)
 	}
@@ -65,9 +65,7 @@ func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
 }
 
 // planAdmit returns a transaction for each chain that [Firewall.Admit] has to change.
-func (f *Firewall) planAdmit(s *reader,
-	owner string, prefixes []netip.Prefix,
-) (changes map[chainName]*nft.Batch, err error) {
+func (f *Firewall) planAdmit(s *reader, owner string, a Admission) (changes map[chainName]*nft.Batch, err error) {
 	bases, err := f.bases(s)
 	if err != nil {
 		return nil, err
@@ -82,7 +80,7 @@ func (f *Firewall) planAdmit(s *reader,
 		c := chainName{b.family, b.table, b.start}
 		var want []nft.Rule
 		if b.drops {
-			want = acceptRules(c.family, owner, prefixes)
+			want = acceptRules(c.family, owner, a)
 		}
 
 		batch, err := s.planChain(c, owner, want)
@@ -137,10 +135,10 @@ func extensionComment(rule nlmsg.Attrs) string {
 	return ""
 }
 
-// acceptRules returns the rules that accept packets from and to the prefixes, in the form that all versions of
+// acceptRules returns the rules that accept the admitted packets, in the form that all versions of
 // iptables-nft write and read.
-func acceptRules(table byte, owner string, prefixes []netip.Prefix) (all []nft.Rule) {
-	for _, p := range prefixes {
+func acceptRules(table byte, owner string, a Admission) (all []nft.Rule) {
+	for _, p := range a.Prefixes {
 		family := byte(unix.NFPROTO_IPV6)
 		from, to := nft.Source6, nft.Dest6
 		if p.Addr().Is4() {
@@ -158,6 +156,13 @@ func acceptRules(table byte, owner string, prefixes []netip.Prefix) (all []nft.R
 		all = append(all,
 			nft.NewRule(fmt.Sprint(owner, " from ", p), only, nft.Within(from, p), nft.Counter(), nft.Accept()),
 			nft.NewRule(fmt.Sprint(owner, " to ", p), only, nft.Within(to, p), nft.Counter(), nft.Accept()))
+	}
+
+	if len(all) > 0 && a.Link != "" {
+		name := nft.LinkName(a.Link)
+		all = append(all,
+			nft.NewRule(owner+" from "+a.Link, nft.Is(nft.InLink, name...), nft.Counter(), nft.Accept()),
+			nft.NewRule(owner+" to "+a.Link, nft.Is(nft.OutLink, name...), nft.Counter(), nft.Accept()))
 	}
 	return all
 }

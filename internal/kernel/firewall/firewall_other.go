@@ -13,10 +13,10 @@ type Firewall struct{ Skip, Except string }
 
 func (f *Firewall) Evaluate(*Cache, []Packet) ([]Result, error) { return nil, errors.ErrUnsupported }
 
-func (f *Firewall) Admits(*Cache, string, []netip.Prefix) (bool, error) {
+func (f *Firewall) Admits(*Cache, string, Admission) (bool, error) {
 	return false, errors.ErrUnsupported
 }
 
-func (f *Firewall) Admit(string, []netip.Prefix) error { return errors.ErrUnsupported }
+func (f *Firewall) Admit(string, Admission) error { return errors.ErrUnsupported }
 
 func HasVirtualService(netip.AddrPort) (bool, error) { return false, errors.ErrUnsupported }

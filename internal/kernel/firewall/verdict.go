@@ -76,6 +76,12 @@ type Block struct {
 	Peer      netip.Addr // the first of [Packet].Peers whose packet is dropped
 }
 
+// An Admission has the sources and destinations whose packets [Firewall.Admit] accepts. The zero value has none.
+type Admission struct {
+	Prefixes []netip.Prefix
+	Link     string // only in the tables that get rules for a prefix; may be empty
+}
+
 // match is the result of comparing a rule with a packet, in three-valued logic: it is "perhaps" for conditions that
 // cannot be decoded. The values are ordered so that min is AND and max is OR.
 type match int
@@ -211,7 +217,7 @@ type Cache struct {
 	expires    time.Time // when the results expire even if the generation stays; zero means never
 	packets    []Packet
 	results    []Result
-	prefixes   []netip.Prefix
+	admission  Admission
 	admitted   bool
 }
 

@@ -46,8 +46,8 @@ translateSources: false
 # packets, and pods on different nodes then cannot talk. Not with backend wireguard. See docs/run/configure.md.
 directRoutes: never
 
-# Accepts packets from and to the node's Pod CIDRs at the end of each FORWARD chain whose policy is drop, as on hosts
-# with Docker or ufw. Turn it off if you rely on that policy to limit pods. See SECURITY.md.
+# Accepts packets from and to the node's Pod CIDRs and tunnel at the end of each FORWARD chain whose policy is drop, as
+# on hosts with Docker or ufw. Turn it off if you rely on that policy to limit pods. See SECURITY.md.
 acceptForward: true
 
 # How pods are attached. bridge needs the kernel module br_netfilter. ptp routes to each pod, and costs slightly less.
