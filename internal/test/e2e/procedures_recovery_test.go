@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -75,4 +76,48 @@ func (o *operator) testRecovery(t *testing.T) {
 	requireAllPairs(t, o.runPods(t, "again", o.nodes...)...)
 	o.run(t, "drain")
 	o.removeWithHelm(t)
+}
+
+// testNeighbors installs the chart's defaults on hosts with Docker's firewall, and repairs what other programs and
+// people do to a node's files.
+func (o *operator) testNeighbors(t *testing.T) {
+	for _, n := range o.nodes {
+		shellOn(t, n, "for x in iptables ip6tables; do $x -F FORWARD; $x -P FORWARD DROP; done")
+		defer shellOn(t, n, "for x in iptables ip6tables; do $x -P FORWARD ACCEPT; done")
+	}
+	require.Contains(t, o.run(t, "install"), "all probes passed")
+	pods := o.runPods(t, "steady", o.nodes...)
+
+	n := o.nodes[1]
+	o.vars["POD"] = strings.TrimSpace(o.shell(t,
+		"kubectl -n kube-system get pods -l app.kubernetes.io/name=cnikit -o name --field-selector spec.nodeName="+n.Name()))
+	reports := func(text string) {
+		await(t, "the status has "+text, func() string {
+			if out, _ := o.execute(t, "kubectl cnikit status"); !strings.Contains(out, text) {
+				return out + "\n"
+			}
+			return ""
+		})
+	}
+
+	lease := `/var/lib/cni/networks/cnikit/$(ls /var/lib/cni/networks/cnikit | grep -om 1 '^10\..*\.')200`
+	shellOn(t, n, `printf 'lost\r\neth0' >`+lease+"; touch -d yesterday "+lease)
+	require.Regexp(t, `^network cnikit: deleted: lost/eth0 .*\n$`, o.run(t, "free leaked IPs"))
+
+	shellOn(t, n, `sed -i 's/^  \]$/, {"type": "mesh"}]/' /etc/cni/net.d/10-cnikit.conflist`)
+	reports("needs mesh")
+	o.runOn(t, "reset the conflist", n, ".")
+	reports("Healthy")
+
+	await(t, "the directory is deleted before the agent refills it", func() string {
+		return shellOn(t, n, "rm -r /var/lib/cni/networks 2>&1 || true")
+	})
+	o.shell(t, `kubectl -n kube-system wait "$POD" --timeout=5m \
+		--for=jsonpath='{.status.containerStatuses[0].restartCount}=1'`)
+	reports("Healthy")
+	requireAllPairs(t, append(pods, o.runPods(t, "later", n)...)...)
+
+	o.run(t, "drain")
+	o.removeWithHelm(t)
+	require.Equal(t, "-P FORWARD DROP\n", shellOn(t, n, "iptables -S FORWARD"))
 }

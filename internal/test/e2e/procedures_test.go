@@ -50,6 +50,7 @@ func TestProcedures(t *testing.T) {
 		{"helm", o.testHelm},
 		{"encryption", o.testEncryption},
 		{"recovery", o.testRecovery},
+		{"neighbors", o.testNeighbors},
 		{"from " + thirdRelease, o.testThirdRelease},
 		{"from " + secondRelease, o.testSecondRelease},
 		{"from " + firstRelease, o.testFirstRelease},
