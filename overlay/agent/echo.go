@@ -13,6 +13,7 @@ import (
 
 func echoCommand(o *options) cli.Command {
 	var listen, to, resolve string
+	var api bool
 	var timeout time.Duration
 
 	return cli.Command{
@@ -28,6 +29,7 @@ and changes nothing on the node.`,
 				f.StringVar(&listen, "listen", "", "serve on these comma-separated `addresses`, such as :8080")
 				f.StringVar(&to, "to", "", "connect to these comma-separated `addresses`, such as 10.244.1.5:8080")
 				f.StringVar(&resolve, "resolve", "", "look up these comma-separated DNS `names`")
+				f.BoolVar(&api, "api", false, "also try a TLS handshake with the API server in $KUBERNETES_SERVICE_HOST")
 				f.DurationVar(&timeout, "timeout", 10*time.Second, "`duration` to serve, or to keep trying each step")
 			})
 		},
@@ -35,13 +37,18 @@ and changes nothing on the node.`,
 			switch {
 			case timeout <= 0:
 				return cli.Invalid("-timeout", timeout.String(), "is not positive", "use a duration such as 10s")
-			case (listen == "") == (to+resolve == ""):
-				return cli.Invalid("-listen", listen, "decides between server and client", "give either it, or -to or -resolve")
+			case (listen == "") == (to+resolve == "" && !api):
+				return cli.Invalid("-listen", listen, "decides between server and client",
+					"give either it, or -to, -resolve or -api")
 			case listen != "":
 				return echo.Serve(ctx, text.List(listen), timeout)
 			}
 
-			return json.NewEncoder(o.stdout).Encode(echo.Try(ctx, text.List(to), text.List(resolve), timeout))
+			results := echo.Try(ctx, text.List(to), text.List(resolve), timeout)
+			if api {
+				results["api"] = echo.TryAPI(ctx, timeout)
+			}
+			return json.NewEncoder(o.stdout).Encode(results)
 		},
 	}
 }

@@ -3,9 +3,11 @@ package echo
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"sync"
 	"time"
 
@@ -58,7 +60,7 @@ func mirror(ctx context.Context, conn net.Conn) {
 // A Result is the outcome for an address or a name. Released versions of kubectl-cnikit read its keys.
 type Result struct {
 	Connected bool     `json:"connected,omitempty"` // small packets pass, so an error concerns the large ones
-	Addresses []string `json:"addresses,omitempty"` // of a name
+	Addresses []string `json:"addresses,omitempty"` // of a name, or of the API server
 	Error     string   `json:"error,omitempty"`
 }
 
@@ -86,6 +88,29 @@ func Try(ctx context.Context, addresses, names []string, timeout time.Duration) 
 	start(names, resolve)
 	running.Wait()
 	return results
+}
+
+// TryAPI connects to the API server at the address that the kubelet gives each pod. It completes a TLS handshake,
+// because a proxy may accept a connection that it cannot forward.
+func TryAPI(ctx context.Context, timeout time.Duration) Result {
+	host, port := os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")
+	if host == "" || port == "" {
+		return Result{Error: "KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set; run this in a pod"}
+	}
+
+	// Test pods lack the cluster's CA. They send no request, so the server's identity does not matter.
+	dialer := tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true}}
+	err := retry(ctx, timeout, func(ctx context.Context) error {
+		conn, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(host, port))
+		if err == nil {
+			_ = conn.Close()
+		}
+		return err
+	})
+	if err != nil {
+		return Result{Addresses: []string{host}, Error: "no TLS connection: " + err.Error()}
+	}
+	return Result{Addresses: []string{host}, Connected: true}
 }
 
 // retry repeats an attempt until it succeeds or the timeout passes. Each attempt is short, because a connection that

@@ -3,6 +3,7 @@ package echo
 import (
 	"io"
 	"net"
+	"net/http/httptest"
 	"testing"
 	"time"
 
@@ -42,6 +43,26 @@ func TestTryTellsLargePacketsFromSmallOnes(t *testing.T) {
 	assert.False(t, results[mute].Connected)
 	assert.NotEmpty(t, results[mute].Error)
 	assert.Equal(t, Result{Addresses: []string{"127.0.0.1"}}, results["127.0.0.1"])
+}
+
+func TestTryAPINeedsAHandshake(t *testing.T) {
+	try := func(address string, timeout time.Duration) Result {
+		host, port, err := net.SplitHostPort(address)
+		require.NoError(t, err)
+		t.Setenv("KUBERNETES_SERVICE_HOST", host)
+		t.Setenv("KUBERNETES_SERVICE_PORT", port)
+		return TryAPI(t.Context(), timeout)
+	}
+
+	api := httptest.NewTLSServer(nil)
+	defer api.Close()
+	assert.Equal(t, Result{Connected: true, Addresses: []string{"127.0.0.1"}},
+		try(api.Listener.Addr().String(), time.Minute))
+
+	mute := try(server(t, func(conn net.Conn) { conn.Close() }), time.Millisecond)
+	assert.False(t, mute.Connected)
+	assert.NotEmpty(t, mute.Error)
+	assert.Contains(t, try(":", time.Minute).Error, "KUBERNETES_SERVICE_HOST")
 }
 
 func TestTryGivesUp(t *testing.T) {
