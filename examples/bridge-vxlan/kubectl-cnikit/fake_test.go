@@ -13,6 +13,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -30,8 +31,9 @@ var updating = flag.Bool("update", false, "rewrite the golden files")
 
 const (
 	testSpace     = "cnikit-test-abcde"
-	healthyStatus = `{"ready":true,"mtu":1450,"build":"cnikit-agent v1","features":{"tunnel":{"backend":"vxlan"}}}`
-	allowed       = `{"connections":[{"egress":{"verdict":"allowed"},"ingress":{"verdict":"allowed"}}]}`
+	healthyStatus = `{"ready":true,"mtu":1450,"build":"cnikit-agent v1","features":{"tunnel":{"backend":"vxlan"}},
+		"podCIDRs":["10.244.0.0/16","fd00:244::/64"]}`
+	allowed = `{"connections":[{"egress":{"verdict":"allowed"},"ingress":{"verdict":"allowed"}}]}`
 )
 
 // A cluster is a fake API server with dual-stack nodes node1, node2 and so on, their agents, and a network.
@@ -39,16 +41,21 @@ type cluster struct {
 	nodes       []corev1.Node
 	agents, dns []corev1.Pod
 	waiting     []corev1.Pod // of other namespaces
+	running     []corev1.Pod // likewise
 	events      []corev1.Event
 	policies    int
 	log         string
 	forbidden   string // a method and the last element of a path
+	namespaced  bool   // the user may list pods only in the namespace net
 
-	policyPatience time.Duration
+	policyPatience, dnsPatience time.Duration
 
-	agent   func(ctx context.Context, node string, args []string) *output // nil result: the healthy answer
-	network func(from, to string, address netip.AddrPort) *echoResult     // nil result: as the policy says
-	start   func(*corev1.Pod)                                             // may spoil a new pod
+	agent    func(ctx context.Context, node string, args []string) *output // nil result: the healthy answer
+	network  func(from, to string, address netip.AddrPort) *echoResult     // nil result: as the policy says
+	start    func(*corev1.Pod)                                             // may spoil a new pod
+	admit    func(*corev1.Pod) bool
+	listsDNS func()                     // runs before each answer
+	hostCut  func(from, to string) bool // whether a node cannot reach the pods of another
 
 	mu       sync.Mutex
 	pods     []corev1.Pod      // of the test
@@ -62,14 +69,16 @@ type cluster struct {
 
 func newCluster(size int) *cluster {
 	c := &cluster{
-		policyPatience: time.Nanosecond,
-		policies:       1, dns: []corev1.Pod{{ObjectMeta: metav1.ObjectMeta{Name: "coredns"}}},
+		policyPatience: time.Nanosecond, dnsPatience: time.Nanosecond,
+		policies: 1, dns: []corev1.Pod{dnsPod("node1", "10.244.0.1")},
 		owners: map[string]string{}, services: map[string][]string{}, bodies: map[string]string{},
-		agent:   func(context.Context, string, []string) *output { return nil },
-		network: func(string, string, netip.AddrPort) *echoResult { return nil },
-		start:   func(*corev1.Pod) {},
+		agent:    func(context.Context, string, []string) *output { return nil },
+		network:  func(string, string, netip.AddrPort) *echoResult { return nil },
+		start:    func(*corev1.Pod) {},
+		admit:    func(*corev1.Pod) bool { return true },
+		listsDNS: func() {},
+		hostCut:  func(string, string) bool { return false },
 	}
-	c.dns[0].Status.Conditions = []corev1.PodCondition{{Type: corev1.PodReady, Status: corev1.ConditionTrue}}
 	for i := range size {
 		n := corev1.Node{ObjectMeta: metav1.ObjectMeta{Name: fmt.Sprint("node", i+1)}}
 		n.Status.Conditions = []corev1.NodeCondition{{Type: corev1.NodeReady, Status: corev1.ConditionTrue}}
@@ -80,6 +89,20 @@ func newCluster(size int) *cluster {
 		c.nodes, c.agents, c.owners[pod.Name] = append(c.nodes, n), append(c.agents, pod), n.Name
 	}
 	return c
+}
+
+func dnsPod(node, ip string) (pod corev1.Pod) {
+	pod.Namespace, pod.Name = "kube-system", "coredns-"+node
+	pod.Labels = map[string]string{"k8s-app": "kube-dns"}
+	pod.Spec = corev1.PodSpec{NodeName: node, Containers: []corev1.Container{{Name: "coredns"}}}
+	pod.Status = corev1.PodStatus{PodIP: ip, PodIPs: []corev1.PodIP{{IP: ip}}}
+	setRunning(&pod)
+	return pod
+}
+
+func forbid(w http.ResponseWriter, call string) {
+	w.WriteHeader(http.StatusForbidden)
+	fmt.Fprintf(w, `{"kind":"Status","apiVersion":"v1","status":"Failure","code":403,"message":"cannot %s"}`, call)
 }
 
 func setRunning(pod *corev1.Pod) {
@@ -109,10 +132,15 @@ func (c *cluster) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodGet {
 		c.writes = append(c.writes, r.Method+" "+r.URL.Path)
 	}
+	inAgentNamespace := strings.Contains(r.URL.Path, "/namespaces/net/")
 	switch {
-	case call == c.forbidden, call == "GET exec":
-		w.WriteHeader(http.StatusForbidden)
-		fmt.Fprintf(w, `{"kind":"Status","apiVersion":"v1","status":"Failure","code":403,"message":"cannot %s"}`, call)
+	case call == c.forbidden, call == "GET exec", c.namespaced && call == "GET pods" && !inAgentNamespace:
+		forbid(w, call)
+	case call == "GET api":
+		fmt.Fprint(w, `{"serverAddressByClientCIDRs":[{"serverAddress":"192.0.2.1:6443"}]}`)
+	case strings.HasPrefix(r.FormValue("fieldSelector"), "spec.nodeName="):
+		onNode := func(pod corev1.Pod) bool { return r.FormValue("fieldSelector") == "spec.nodeName="+pod.Spec.NodeName }
+		_ = json.NewEncoder(w).Encode(corev1.PodList{Items: filter(slices.Concat(c.running, c.dns), onNode)})
 	case call == "GET nodes":
 		servePage(w, r, c.nodes)
 	case call == "GET events":
@@ -127,6 +155,7 @@ func (c *cluster) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case call == "GET log":
 		fmt.Fprint(w, c.log)
 	case call == "GET pods" && r.FormValue("labelSelector") == "k8s-app=kube-dns":
+		c.listsDNS()
 		servePage(w, r, c.dns)
 	case call == "GET pods" && r.FormValue("labelSelector") != "":
 		servePage(w, r, c.agents)
@@ -139,7 +168,7 @@ func (c *cluster) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case call == "POST namespaces":
 		fmt.Fprintf(w, `{"metadata":{"name":%q}}`, testSpace)
 	case call == "POST pods":
-		_ = json.NewEncoder(w).Encode(c.createPod(r.Body))
+		c.createPod(w, r.Body)
 	case call == "POST services":
 		var s corev1.Service
 		_ = json.NewDecoder(r.Body).Decode(&s)
@@ -154,8 +183,14 @@ func (c *cluster) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (c *cluster) createPod(body io.Reader) (pod corev1.Pod) {
+func (c *cluster) createPod(w http.ResponseWriter, body io.Reader) {
+	var pod corev1.Pod
 	_ = json.NewDecoder(body).Decode(&pod)
+	if !c.admit(&pod) {
+		forbid(w, "admit the pod")
+		return
+	}
+
 	pod.Namespace, pod.UID, c.owners[pod.Name] = testSpace, "uid", pod.Spec.NodeName
 	setRunning(&pod)
 	for _, ip := range c.allocate(244, pod.Spec.NodeName) {
@@ -163,7 +198,7 @@ func (c *cluster) createPod(body io.Reader) (pod corev1.Pod) {
 	}
 	c.start(&pod)
 	c.pods = append(c.pods, pod)
-	return pod
+	_ = json.NewEncoder(w).Encode(pod)
 }
 
 // allocate gives all pods of a node the same IPs, which do not depend on the order of requests.
@@ -183,8 +218,10 @@ func (c *cluster) stream(ctx context.Context, u *url.URL, stdout, stderr io.Writ
 	out := c.agent(ctx, node, line[1:])
 	switch {
 	case out != nil:
+	case slices.Contains(line, "-api"):
+		out = prints(`{"api":{"connected":true,"addresses":["10.96.0.1"]}}`, 0)
 	case line[1] == "echo":
-		out = c.echo(node, line[2])
+		out = c.echo(node, line[2], strings.Contains(u.Path, "/agent-"))
 	default:
 		out = prints(map[string]string{"status": healthyStatus, "check": `{}`, "explain": allowed}[line[1]], 0)
 	}
@@ -196,7 +233,7 @@ func (c *cluster) stream(ctx context.Context, u *url.URL, stdout, stderr io.Writ
 	return nil
 }
 
-func (c *cluster) echo(from, arg string) *output {
+func (c *cluster) echo(from, arg string, host bool) *output {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	results := map[string]echoResult{}
@@ -206,6 +243,8 @@ func (c *cluster) echo(from, arg string) *output {
 		switch r := c.network(from, c.owners[address.Addr().String()], address); {
 		case r != nil:
 			results[target] = *r
+		case host && c.hostCut(from, c.owners[address.Addr().String()]):
+			results[target] = echoResult{Error: "i/o timeout"}
 		case err != nil:
 			results[target] = echoResult{Addresses: c.services[target]}
 		case c.isolated && address.Port() != controlPort:
@@ -228,7 +267,7 @@ func (c *cluster) run(ctx context.Context, t *testing.T, args ...string) (code i
 	config := filepath.Join(t.TempDir(), "kubeconfig")
 	require.NoError(t, os.WriteFile(config, nil, 0o600))
 	var out, errs bytes.Buffer
-	p := &plugin{stdout: &out, stderr: &errs, policyPatience: c.policyPatience}
+	p := &plugin{stdout: &out, stderr: &errs, policyPatience: c.policyPatience, dnsPatience: c.dnsPatience}
 	p.stream = c.stream
 	code = p.run(ctx, append([]string{"--kubeconfig", config, "--server", server.URL}, args...))
 	return code, out.String(), errs.String()
@@ -241,8 +280,8 @@ type answer struct {
 		Code  string
 		Nodes []string
 	}
-	Skipped, Suspects []string
-	Probes            []probe
+	Skipped, Suspects, Untested []string
+	Probes                      []probe
 }
 
 func (c *cluster) report(t *testing.T, want int, args ...string) (a answer) {

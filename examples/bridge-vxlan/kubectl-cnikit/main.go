@@ -129,6 +129,7 @@ type plugin struct {
 	stdout, stderr io.Writer
 	color          bool
 	policyPatience time.Duration // tests shorten it; 0: half of --timeout
+	dnsPatience    time.Duration // likewise; 0: twice --timeout
 }
 
 func main() {

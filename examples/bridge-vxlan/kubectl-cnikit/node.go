@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -27,6 +28,7 @@ type node struct {
 	object    *corev1.Node
 	pod       *corev1.Pod      // nil: the node has no agent
 	container corev1.Container // of the agent
+	podCIDRs  []netip.Prefix   // from the agent, because some networks do not use the Node's
 	answered  bool
 	old       bool // the agent lacks finding codes, check -json and echo
 }
@@ -159,13 +161,18 @@ func (p *plugin) execAgent(ctx context.Context, n *node, command string, args ..
 		}
 	}
 
-	in := program{namespace: n.pod.Namespace, pod: n.pod.Name, container: n.container.Name, path: n.executable()}
-	return p.exec(ctx, p.timeout, in, append(line, args...)...)
+	return p.exec(ctx, p.timeout, n.agentProgram(), append(line, args...)...)
 }
+
+func (n *node) agentProgram() program {
+	return program{namespace: n.pod.Namespace, pod: n.pod.Name, container: n.container.Name, path: n.executable()}
+}
+
+func (p *plugin) sampleSize() int { return max(p.maxNodes, len(p.nodes)) }
 
 // sample chooses nodes for a job: those with faults first, and the rest at random, so that further runs cover others.
 func (p *plugin) sample(r *report, nodes []*node, job string) []*node {
-	size := max(p.maxNodes, len(p.nodes))
+	size := p.sampleSize()
 	faulty := r.faultyNodes()
 	if len(nodes) <= size {
 		return nodes
@@ -197,6 +204,11 @@ func readiness(pod *corev1.Pod) corev1.PodCondition {
 }
 
 func podReady(pod *corev1.Pod) bool { return readiness(pod).Status == corev1.ConditionTrue }
+
+// hasEnded reports whether a pod has finished, or is being deleted.
+func hasEnded(pod *corev1.Pod) bool {
+	return pod.DeletionTimestamp != nil || pod.Status.Phase == corev1.PodSucceeded || pod.Status.Phase == corev1.PodFailed
+}
 
 // ownContainers returns the statuses of the containers with the agent's image. Sidecars' output is not ours to share.
 func ownContainers(pod *corev1.Pod) []corev1.ContainerStatus {

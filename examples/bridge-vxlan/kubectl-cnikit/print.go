@@ -136,10 +136,15 @@ func (r *report) text(color bool) string {
 		g.line("Skipped: %s", text)
 	}
 
+	var gaps string
+	if len(r.Untested) > 0 {
+		gaps = " Not tested: " + strings.Join(r.Untested, ", ") + "."
+	}
+
 	warnings := len(filter(r.Findings, func(one group) bool { return one.severity() == warning }))
 	switch {
 	case r.Result == "unknown":
-		g.heading(yellow, "Unknown:", "no fault was found, but not everything could be checked.")
+		g.heading(yellow, "Unknown:", "no fault was found, but not everything could be checked.%s", gaps)
 	case len(r.Suspects) > 0:
 		g.heading(red, "Faulty:", "the failures point to %s.", abbreviate(r.Suspects))
 		if len(r.faultyNodes()) == 0 {
@@ -148,11 +153,11 @@ func (r *report) text(color bool) string {
 	case r.Result == "faulty":
 		g.heading(red, "Faulty:", "see %s.", cmp.Or(abbreviate(slices.Sorted(maps.Keys(r.faultyNodes()))), "above"))
 	case warnings == 1:
-		g.heading(yellow, "Passed:", "traffic passed, with 1 warning.")
+		g.heading(yellow, "Passed:", "traffic passed, with 1 warning.%s", gaps)
 	case warnings > 1:
-		g.heading(yellow, "Passed:", "traffic passed, with %d warnings.", warnings)
+		g.heading(yellow, "Passed:", "traffic passed, with %d warnings.%s", warnings, gaps)
 	case len(r.Probes) > 0:
-		g.heading(green, "Healthy:", "all probes passed.")
+		g.heading(green, "Healthy:", "all probes passed.%s", gaps)
 	default:
 		g.heading(green, "Healthy:", "no agent reports a fault. To send real traffic, run kubectl cnikit test.")
 	}
@@ -201,7 +206,7 @@ func (g *page) group(one group) {
 	}
 
 	// The first word says how the group affects the result, so it may differ from the agents' level.
-	where := abbreviate(one.Nodes)
+	where := cmp.Or(abbreviate(one.Nodes), "the cluster")
 	if levels := one.levels(); !strings.EqualFold(levels, word) {
 		where += " (" + levels + ")"
 	}
@@ -219,7 +224,7 @@ func (g *page) group(one group) {
 		}
 
 		shown = append(shown, example.Message)
-		g.line("  %s: %s", example.Node, example.Message)
+		g.line("  %s", join(": ", example.Node, example.Message))
 		if example.Fix != "" && example.Fix != fix {
 			g.line("  fix: %s", example.Fix)
 		}
@@ -227,7 +232,7 @@ func (g *page) group(one group) {
 	}
 }
 
-// matrix shows for each pair of nodes the first kind of probe that has not passed.
+// matrix shows for each pair of nodes the first kind of probe that has failed, or else "?" if one was skipped.
 func (g *page) matrix(probes []*probe) {
 	cells := map[[2]string]string{}
 	seen := map[string]bool{}
@@ -235,12 +240,12 @@ func (g *page) matrix(probes []*probe) {
 		pair := [2]string{one.From, cmp.Or(one.To, one.From)}
 		seen[pair[0]], seen[pair[1]] = true, true
 		switch {
-		case cmp.Or(cells[pair], "ok") != "ok": // keep the earlier result
+		case strings.HasPrefix(cells[pair], "FAIL"): // keep the earlier failure
 		case one.failed():
 			cells[pair] = "FAIL:" + one.Kind
 		case one.Skipped != "":
 			cells[pair] = "?"
-		default:
+		case cells[pair] == "":
 			cells[pair] = "ok"
 		}
 	}

@@ -18,21 +18,25 @@ const (
 	kindPod      = "pod"
 	kindTransfer = "transfer"
 	kindService  = "service"
+	kindAPI      = "api"
 	kindDNS      = "dns"
+	kindNode     = "node"
 	kindPolicy   = "policy"
 
 	ipv4 = "IPv4"
 	ipv6 = "IPv6"
 )
 
-func kinds() []string { return []string{kindPod, kindTransfer, kindService, kindDNS, kindPolicy} }
+func kinds() []string {
+	return []string{kindPod, kindTransfer, kindService, kindAPI, kindDNS, kindNode, kindPolicy}
+}
 
-// A probe is one attempt from the client pod of a node.
+// A probe is one attempt from the client pod of a node, or for kindNode from its agent, which has the host's network.
 type probe struct {
 	Kind    string `json:"kind"`
 	Family  string `json:"family"`
 	From    string `json:"from"`
-	To      string `json:"to,omitempty"` // empty for DNS
+	To      string `json:"to,omitempty"` // empty for DNS and the API server
 	Error   string `json:"error,omitempty"`
 	Skipped string `json:"skipped,omitempty"` // why it proves nothing
 
@@ -40,6 +44,7 @@ type probe struct {
 	address   netip.Addr // of the server or its Service
 	connected bool       // to the main port
 	optional  bool       // the cluster is healthy although the probe is skipped
+	blameless bool       // its failure says nothing about its nodes
 }
 
 func (p *probe) failed() bool { return p.Error != "" && p.Skipped == "" }
@@ -108,9 +113,11 @@ func (r echoResult) failure() string {
 	return cmp.Or(r.Error, "echo has printed no result")
 }
 
-// targets returns the name that echo looks up, or the addresses that it connects to.
+// targets returns the keys of echo's results: the name that it looks up, or the addresses that it connects to.
 func (p *probe) targets() []string {
 	switch p.Kind {
+	case kindAPI:
+		return []string{"api"}
 	case kindDNS:
 		return []string{p.to.service.Name + "." + p.to.server.Namespace + ".svc"}
 	case kindPolicy:
@@ -126,6 +133,12 @@ func (p *probe) setOutcome(results map[string]echoResult) {
 	p.connected = r.Connected
 
 	switch {
+	case p.Kind == kindAPI:
+		p.Error = r.failure()
+		if addressOf(ipv6, r.Addresses).IsValid() {
+			p.Family = ipv6
+		}
+		p.address = addressOf(p.Family, r.Addresses)
 	case p.Kind == kindDNS:
 		if !slices.Contains(r.Addresses, p.address.String()) {
 			p.Error = cmp.Or(r.Error, fmt.Sprintf("%s is %v, not %v", targets[0], r.Addresses, p.address))
@@ -139,41 +152,67 @@ func (p *probe) setOutcome(results map[string]echoResult) {
 	}
 }
 
-// try runs probes, with one exec for each client. flag passes their targets to echo, and patience limits each step.
-func (t *testbed) try(ctx context.Context, probes []*probe, flag string, patience time.Duration) {
-	byClient := map[*site][]*probe{}
+// try runs probes of one kind, with one exec for each site. patience limits each step.
+func (t *testbed) try(ctx context.Context, probes []*probe, patience time.Duration) {
+	bySite := map[*site][]*probe{}
 	for _, one := range probes {
-		byClient[one.from] = append(byClient[one.from], one)
+		bySite[one.from] = append(bySite[one.from], one)
 	}
 
-	each(ctx, slices.Collect(maps.Keys(byClient)), func(s *site) {
-		var targets []string
-		for _, one := range byClient[s] {
-			targets = append(targets, one.targets()...)
-		}
-
-		in := program{namespace: t.testNS.Name, pod: s.client.Name, container: "echo", path: t.executableOn(s.node)}
-		out, err := t.exec(ctx, t.timeout+2*patience, in,
-			"echo", flag+"="+strings.Join(slices.Compact(targets), ","), "-timeout="+patience.String())
+	each(ctx, slices.Collect(maps.Values(bySite)), func(batch []*probe) {
+		out, err := t.exec(ctx, t.timeout+2*patience, t.sender(batch[0]),
+			"echo", echoFlag(batch), "-timeout="+patience.String())
+		refused := out.code == exitUnknown && len(out.stdout) == 0
 		var results map[string]echoResult
 		err = cmp.Or(err, out.decode(&results))
 
-		for _, one := range byClient[s] {
+		for _, one := range batch {
 			one.Error, one.Skipped = "", ""
-			if err != nil {
+			switch {
+			case refused && one.Kind == kindAPI:
+				one.Skipped = "the image's echo lacks -api; give a newer one with --image"
+				one.optional = true
+			case err != nil:
 				one.Skipped = err.Error()
-			} else {
+			default:
 				one.setOutcome(results)
 			}
 		}
 	})
 }
 
+// sender returns the program that runs a probe.
+func (t *testbed) sender(one *probe) program {
+	s := one.from
+	if one.Kind == kindNode {
+		return s.agentProgram()
+	}
+	return program{namespace: t.testNS.Name, pod: s.client.Name, container: "echo", path: t.executableOn(s.node)}
+}
+
+// echoFlag returns the flag that passes probes of one kind to echo.
+func echoFlag(probes []*probe) string {
+	var targets []string
+	for _, one := range probes {
+		targets = append(targets, one.targets()...)
+	}
+	value := strings.Join(slices.Compact(targets), ",")
+
+	switch probes[0].Kind {
+	case kindAPI:
+		return "-api"
+	case kindDNS:
+		return "-resolve=" + value
+	}
+	return "-to=" + value
+}
+
 // suspects returns nodes that account for all failed probes. It blames the nodes with the most failures, and repeats
 // that for the failures that remain.
 func suspects(probes []*probe) []string {
 	blamed := map[string]bool{}
-	for failed := filter(probes, (*probe).failed); len(failed) > 0; {
+	failed := filter(probes, func(one *probe) bool { return one.failed() && !one.blameless })
+	for len(failed) > 0 {
 		counts := map[string]int{}
 		for _, one := range failed {
 			counts[one.From]++

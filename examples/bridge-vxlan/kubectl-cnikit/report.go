@@ -55,7 +55,7 @@ func (f finding) severity() severity {
 
 // An instance is a finding on one node.
 type instance struct {
-	Node string `json:"node"`
+	Node string `json:"node"` // empty for a pod that is not scheduled
 	finding
 }
 
@@ -82,6 +82,7 @@ type report struct {
 	Findings []group  `json:"findings"`
 	Notes    []group  `json:"notes,omitempty"` // the findings that are not faults
 	Skipped  []string `json:"skipped"`
+	Untested []string `json:"untested,omitempty"` // by the test command
 	Probes   []*probe `json:"probes,omitempty"`
 	Suspects []string `json:"suspects,omitempty"` // the nodes that the failed probes have in common
 
@@ -133,10 +134,12 @@ func (r *report) tolerateWarnings() {
 	r.found = found
 }
 
+func (r *report) anyProbeFailed() bool { return slices.ContainsFunc(r.Probes, (*probe).failed) }
+
 func (r *report) faultyNodes() map[string]bool {
 	faulty := map[string]bool{}
 	for one := range r.found {
-		if one.severity() < warning {
+		if one.severity() < warning && one.Node != "" {
 			faulty[one.Node] = true
 		}
 	}
@@ -160,7 +163,7 @@ func (r *report) conclude() int {
 		worst = r.Findings[0].severity()
 	}
 	switch {
-	case worst == fault || slices.ContainsFunc(r.Probes, (*probe).failed):
+	case worst == fault || r.anyProbeFailed():
 		r.Result = "faulty"
 		return exitFault
 	case worst == doubt || r.incomplete:
@@ -184,10 +187,11 @@ func grouped(found map[instance]bool) []group {
 	groups := []group{}
 	for i, one := range sorted {
 		if i == 0 || byCause(sorted[i-1].finding, one.finding) != 0 {
-			groups = append(groups, group{finding: one.finding})
+			groups = append(groups, group{finding: one.finding, Nodes: []string{}})
 		}
 		g := &groups[len(groups)-1]
-		if len(g.Nodes) == 0 || sorted[i-1].Node != one.Node {
+		isNew := len(g.Nodes) == 0 || sorted[i-1].Node != one.Node
+		if isNew && one.Node != "" {
 			g.Nodes = append(g.Nodes, one.Node)
 		}
 		g.Instances = append(g.Instances, one)

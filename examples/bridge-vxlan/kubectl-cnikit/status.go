@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"net/netip"
 	"slices"
 
 	corev1 "k8s.io/api/core/v1"
@@ -17,6 +18,10 @@ const (
 	codeAgentNotReady    = "agent-not-ready"
 	codeAgentUnreachable = "agent-unreachable"
 	codePodNotStarted    = "pod-not-started"
+	codeStrandedPods     = "stranded-pods"
+	codeDNSUnavailable   = "dns-unavailable"
+	codePodToAPIFails    = "pod-to-api-fails"
+	codeNodeToPodFails   = "node-to-pod-fails"
 	codeNodeProblem      = "node-problem"
 	codeUnknown          = "unknown"
 )
@@ -25,6 +30,7 @@ const (
 type agentStatus struct {
 	Build, Device string
 	MTU           int
+	PodCIDRs      []netip.Prefix
 	Findings      []finding
 	NoteFindings  []finding
 	Problems      []struct{ Node, Message string }
@@ -50,6 +56,25 @@ func (p *plugin) status(ctx context.Context) (int, error) {
 
 // survey builds a report from what Kubernetes and all agents know.
 func (p *plugin) survey(ctx context.Context) (*report, error) {
+	r, err := p.surveyNodes(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	if len(r.Nodes) <= p.sampleSize() { // with a random sample, the result would vary between runs
+		p.findStrandedPods(ctx, r, r.Nodes)
+	}
+
+	servers, err := p.dnsPods(ctx)
+	if err != nil {
+		r.skip("DNS pods: %v", err)
+	}
+	r.judgeDNS(servers)
+	return r, ctx.Err()
+}
+
+// surveyNodes builds a report on the nodes and their agents.
+func (p *plugin) surveyNodes(ctx context.Context) (*report, error) {
 	nodes, err := p.nodeList(ctx)
 	if err != nil {
 		return nil, err
@@ -109,6 +134,7 @@ func (p *plugin) surveyAgent(ctx context.Context, r *report, n *node) {
 	n.Version = s.Build
 	n.Backend = cmp.Or(s.Features.Tunnel.Backend, s.Device)
 	n.MTU = s.MTU
+	n.podCIDRs = s.PodCIDRs
 
 	r.add(n.Name, s.Findings...)
 	r.add(n.Name, s.NoteFindings...)
@@ -243,4 +269,47 @@ func (p *plugin) findStuckPods(ctx context.Context, r *report, namespace string)
 		})
 	}
 	return err
+}
+
+// findStrandedPods reports pods with the IPs of another network. An agent sees only those on its own links.
+func (p *plugin) findStrandedPods(ctx context.Context, r *report, nodes []*node) {
+	for _, n := range nodes {
+		// With this resource version, the API server answers from its index instead of reading all pods.
+		request := p.get("", "pods").Param("fieldSelector", "spec.nodeName="+n.Name).Param("resourceVersion", "0")
+		var pods corev1.PodList
+		if err := receive(ctx, request, &pods); err != nil {
+			r.skip("pods with IPs of another network: %v", err)
+			return
+		}
+
+		for _, pod := range pods.Items {
+			if n.isStranded(&pod) {
+				r.add(n.Name, n.strandedFinding(&pod))
+			}
+		}
+	}
+}
+
+// isStranded reports whether a pod of the node should have an IP in its Pod CIDRs, but has only others.
+func (n *node) isStranded(pod *corev1.Pod) bool {
+	onPurpose := pod.Spec.HostNetwork || pod.Annotations["v1.multus-cni.io/default-network"] != ""
+	if onPurpose || hasEnded(pod) || len(n.podCIDRs) == 0 || len(pod.Status.PodIPs) == 0 {
+		return false
+	}
+
+	v4, v6 := addressOf(ipv4, podIPs(pod)), addressOf(ipv6, podIPs(pod))
+	return !slices.ContainsFunc(n.podCIDRs, func(cidr netip.Prefix) bool { return cidr.Contains(v4) || cidr.Contains(v6) })
+}
+
+func (n *node) strandedFinding(pod *corev1.Pod) finding {
+	f := finding{
+		Level: levelWarning, Code: codeStrandedPods,
+		Message: fmt.Sprintf("pod %s/%s has the IP %s, outside the node's Pod CIDRs %v, so other nodes cannot reach it",
+			pod.Namespace, pod.Name, pod.Status.PodIPs[0].IP, n.podCIDRs),
+		Fix: fmt.Sprintf("recreate it: kubectl -n %s delete pod %s", pod.Namespace, pod.Name),
+	}
+	if servesDNS(*pod) { // it gets a share of every pod's queries
+		f.Level = levelNotReady
+	}
+	return f
 }

@@ -136,6 +136,12 @@ func TestRefusalsNameThePermission(t *testing.T) {
 	}
 }
 
+func TestStatusNeedsOnlyTheAgentsPods(t *testing.T) {
+	c := newCluster(2)
+	c.namespaced = true
+	assert.Len(t, c.report(t, exitOK, "status", "-n", "net").Skipped, 2, "stranded pods, and DNS")
+}
+
 func TestTextFromTheClusterIsEscaped(t *testing.T) {
 	const hostile = "a\x1b[2J\u009b\u202e\r\nHealthy: b"
 	quoted, err := json.Marshal(hostile)

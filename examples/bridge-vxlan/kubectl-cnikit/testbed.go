@@ -89,19 +89,62 @@ func (t *testbed) populate(ctx context.Context, nodes []*node) error {
 
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	create := func(resource string, object any) {
-		if err := send(ctx, t.post(t.testNS.Name, resource), object); err != nil {
-			fail(fmt.Errorf("create %s: %w", resource, err))
-		}
-	}
 	each(ctx, t.sites, func(s *site) {
-		create("pods", s.client)
-		create("pods", s.server)
-		if s.service != nil {
-			create("services", s.service)
+		if err := t.createSite(ctx, s); err != nil {
+			fail(fmt.Errorf("create pods and Services: %w", err))
 		}
 	})
 	return context.Cause(ctx)
+}
+
+func (t *testbed) createSite(ctx context.Context, s *site) error {
+	for _, pod := range []*corev1.Pod{s.client, s.server} {
+		if err := t.createPod(ctx, pod); err != nil {
+			return err
+		}
+	}
+
+	if s.service == nil {
+		return nil
+	}
+	return send(ctx, t.post(t.testNS.Name, "services"), s.service)
+}
+
+// createPod falls back on the namespace's default resources, because ours may be outside its LimitRange.
+func (t *testbed) createPod(ctx context.Context, pod *corev1.Pod) error {
+	err := send(ctx, t.post(t.testNS.Name, "pods"), pod)
+	if !apierrors.IsForbidden(err) {
+		return err
+	}
+
+	pod.Spec.Containers[0].Resources = corev1.ResourceRequirements{}
+	if send(ctx, t.post(t.testNS.Name, "pods"), pod) != nil {
+		return err // the first error is about the pod that we want
+	}
+	return nil
+}
+
+// shrinkPod replaces a pod that its node has no room for by one that requests nothing, if admission allows that.
+func (t *testbed) shrinkPod(ctx context.Context, n *node, pod *corev1.Pod) (replaced bool) {
+	if pod.Status.Reason != "OutOfcpu" && pod.Status.Reason != "OutOfmemory" {
+		return false
+	}
+
+	small := t.newPod(n, pod.Name) // with the label that the Service selects
+	small.Name += "-small"
+	small.Spec.Containers[0].Resources.Requests = resources("0", "0")
+	if send(ctx, t.post(t.testNS.Name, "pods"), small) != nil {
+		return false
+	}
+
+	*pod = *small
+	return true
+}
+
+func resources(cpu, memory string) corev1.ResourceList {
+	return corev1.ResourceList{
+		corev1.ResourceCPU: resource.MustParse(cpu), corev1.ResourceMemory: resource.MustParse(memory),
+	}
 }
 
 func (t *testbed) copySecret(ctx context.Context, name string) error {
@@ -126,9 +169,8 @@ func (t *testbed) newPod(n *node, name string) *corev1.Pod {
 		Name: "echo", Image: cmp.Or(t.image, n.container.Image), ImagePullPolicy: corev1.PullIfNotPresent,
 		Args:                     []string{"echo", listen, "-timeout=" + podLifetime.String()},
 		TerminationMessagePolicy: corev1.TerminationMessageFallbackToLogsOnError,
-		Resources: corev1.ResourceRequirements{ // request nothing, so that even a full node admits the pod
-			Requests: corev1.ResourceList{corev1.ResourceMemory: resource.Quantity{}},
-			Limits:   corev1.ResourceList{corev1.ResourceMemory: resource.MustParse("256Mi")},
+		Resources: corev1.ResourceRequirements{ // quotas and admission policies demand all four
+			Requests: resources("10m", "32Mi"), Limits: resources("200m", "256Mi"),
 		},
 		SecurityContext: &corev1.SecurityContext{
 			RunAsNonRoot: pointer(true), RunAsUser: pointer[int64](65534),
@@ -142,7 +184,14 @@ func (t *testbed) newPod(n *node, name string) *corev1.Pod {
 	}
 
 	return &corev1.Pod{
-		ObjectMeta: metav1.ObjectMeta{Name: name, Labels: map[string]string{testLabel: name}},
+		ObjectMeta: metav1.ObjectMeta{
+			Name: name,
+			// Stay out of service meshes, whose proxies would take the probes' connections.
+			Labels: map[string]string{
+				testLabel: name, "sidecar.istio.io/inject": "false", "istio.io/dataplane-mode": "none",
+			},
+			Annotations: map[string]string{"linkerd.io/inject": "disabled"},
+		},
 		Spec: corev1.PodSpec{
 			NodeName: n.Name, Containers: []corev1.Container{container}, RestartPolicy: corev1.RestartPolicyNever,
 			Tolerations:        []corev1.Toleration{{Operator: corev1.TolerationOpExists}},
@@ -180,8 +229,8 @@ func (t *testbed) createPolicy(ctx context.Context) error {
 	return send(ctx, t.post(t.testNS.Name, "networkpolicies").AbsPath(networkingAPI), policy)
 }
 
-// awaitPods waits for the pods, and drops the sites where they do not start.
-func (t *testbed) awaitPods(ctx context.Context) (err error) {
+// settlePods waits until each pod is ready or has failed, and updates the sites' copies.
+func (t *testbed) settlePods(ctx context.Context) (err error) {
 	starting := func(pod corev1.Pod) bool { return pod.Status.Phase != corev1.PodFailed && !podReady(&pod) }
 	var pods []corev1.Pod
 	poll(ctx, 2*t.timeout, func() bool {
@@ -198,6 +247,28 @@ func (t *testbed) awaitPods(ctx context.Context) (err error) {
 	}
 	for _, s := range t.sites {
 		s.client.Status, s.server.Status = current[s.client.Name], current[s.server.Name]
+	}
+	return nil
+}
+
+// awaitPods waits for the pods, and drops the sites where they do not start.
+func (t *testbed) awaitPods(ctx context.Context) error {
+	if err := t.settlePods(ctx); err != nil {
+		return err
+	}
+
+	replaced := false
+	for _, s := range t.sites {
+		for _, pod := range []*corev1.Pod{s.client, s.server} {
+			if t.shrinkPod(ctx, s.node, pod) {
+				replaced = true
+			}
+		}
+	}
+	if replaced {
+		if err := t.settlePods(ctx); err != nil {
+			return err
+		}
 	}
 
 	idle := filter(t.sites, func(s *site) bool { return s.unreadyPod() != nil })

@@ -5,11 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
 
-	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/cnikit/cnikit/overlay/policy"
 )
@@ -24,12 +25,13 @@ const (
 // test is the command that sends traffic.
 func (p *plugin) test(ctx context.Context) (int, error) {
 	p.say("Asking the agents")
-	r, err := p.survey(ctx)
+	r, err := p.surveyNodes(ctx)
 	if err != nil {
 		return 0, err
 	}
 
 	nodes, old := p.testNodes(r)
+	p.findStrandedPods(ctx, r, nodes)
 	if len(nodes) > 0 {
 		t := &testbed{plugin: p, report: r}
 		if err := t.run(ctx, nodes); err != nil {
@@ -39,6 +41,7 @@ func (p *plugin) test(ctx context.Context) (int, error) {
 		r.miss("all traffic, because no node can run the test pods")
 	}
 
+	r.Untested = untested(r.Probes, len(r.Nodes))
 	r.Suspects = suspects(r.Probes)
 	if len(r.Suspects) == 0 {
 		r.tolerateWarnings()
@@ -79,8 +82,7 @@ func (p *plugin) testNodes(r *report) (chosen, old []*node) {
 	return p.sample(r, nodes, "pods"), old
 }
 
-// run starts test pods on the nodes, probes pod traffic, Services, DNS and NetworkPolicy, and cleans up. Failed probes
-// go into the report.
+// run starts test pods on the nodes, runs each kind of probe, and cleans up. Failed probes go into the report.
 func (t *testbed) run(ctx context.Context, nodes []*node) error {
 	if err := t.createNamespace(ctx); err != nil {
 		return err
@@ -105,12 +107,17 @@ func (t *testbed) run(ctx context.Context, nodes []*node) error {
 		return nil
 	}
 
+	var dnsErr error
 	if t.skipServices {
-		t.report.skip("Services and DNS, because of --skip-services")
-		return t.tryPolicy(ctx, paths)
+		t.report.skip("Services, the API server and DNS, because of --skip-services")
+	} else {
+		t.tryServices(ctx, paths)
+		t.tryAPI(ctx)
+		dnsErr = t.tryDNS(ctx)
 	}
-	t.tryServices(ctx, paths)
-	return errors.Join(t.tryDNS(ctx), t.tryPolicy(ctx, paths))
+
+	t.tryNodes(ctx, paths)
+	return errors.Join(dnsErr, t.tryPolicy(ctx, paths))
 }
 
 // tryPods probes pod-to-pod traffic, and returns the paths that work.
@@ -120,7 +127,7 @@ func (t *testbed) tryPods(ctx context.Context) []*probe {
 	if len(probes) == 0 {
 		t.report.miss("all traffic, because the test pods have no IPs")
 	}
-	t.try(ctx, probes, "-to", podPatience)
+	t.try(ctx, probes, podPatience)
 
 	// Once a probe has connected, any error belongs to the data transfer, which is reported separately.
 	var transfers []*probe
@@ -154,45 +161,79 @@ func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
 		}
 	}
 
-	t.try(ctx, probes, "-to", servicePatience)
+	t.try(ctx, probes, servicePatience)
 	t.report.Probes = append(t.report.Probes, probes...)
 }
 
-// tryDNS lets each client look up its own node's Service.
-func (t *testbed) tryDNS(ctx context.Context) error {
-	const labels = "k8s-app=kube-dns"
-	servers, err := list[corev1.Pod](ctx, &t.api, "kube-system", "pods", labels, "")
-	ready := slices.IndexFunc(servers, func(pod corev1.Pod) bool { return podReady(&pod) })
-	switch {
-	case err != nil:
-		return err
-	case len(servers) == 0:
-		t.report.skip("DNS, because no pod in kube-system has the label %s", labels)
-		return nil
-	case slices.ContainsFunc(t.report.Probes, (*probe).failed):
-		t.report.skip("DNS, because it needs the paths that have failed")
-		return nil
-	case ready < 0:
-		t.report.skip("DNS, because no server is ready: pod kube-system/%s: %s", servers[0].Name, podTrouble(&servers[0]))
-		return nil
-	}
-
-	t.say("Trying DNS")
+// tryAPI probes the Service kubernetes from the nodes that have no fault so far. Unlike the test's own Services, it
+// leads out of the pod network.
+func (t *testbed) tryAPI(ctx context.Context) {
+	t.say("Trying the API server")
+	faulty := suspects(t.report.Probes)
 	var probes []*probe
-	for _, service := range t.report.Probes {
-		if service.Kind == kindService && service.from == service.to {
-			one := service.next(kindDNS)
-			one.To = ""
-			probes = append(probes, one)
+	for _, s := range t.sites {
+		if !slices.Contains(faulty, s.Name) {
+			probes = append(probes, &probe{Kind: kindAPI, Family: ipv4, From: s.Name, from: s, to: s})
 		}
 	}
 
-	t.try(ctx, probes, "-resolve", servicePatience)
+	t.try(ctx, probes, servicePatience)
+	t.report.Probes = append(t.report.Probes, probes...)
+
 	each(ctx, filter(probes, (*probe).failed), func(one *probe) {
-		t.excuseDenial(ctx, one, "kube-system/"+servers[ready].Name, "53/udp")
+		server := cmp.Or(t.apiEndpoint(ctx), netip.AddrPortFrom(one.address, 443))
+		t.excuseDenial(ctx, one, server.Addr().String(), fmt.Sprint(server.Port()))
+		if one.failed() {
+			t.report.add(one.From, finding{
+				Level: levelNotReady, Code: codePodToAPIFails,
+				Message: "pods cannot reach the API server through the Service kubernetes: " + one.Error,
+				Fix: "let the firewalls of this node and the control plane pass pods' traffic to that Service's endpoints; " +
+					"without masquerading, these also need routes to the Pod CIDRs",
+			})
+		}
+	})
+}
+
+// apiEndpoint returns the address that policies see behind the Service kubernetes, or the zero value. Unlike the
+// EndpointSlice, the discovery document needs no RBAC permission.
+func (t *testbed) apiEndpoint(ctx context.Context) netip.AddrPort {
+	var discovery metav1.APIVersions
+	err := receive(ctx, t.client.Get().AbsPath("/api"), &discovery)
+	if err != nil || len(discovery.ServerAddressByClientCIDRs) == 0 {
+		return netip.AddrPort{}
+	}
+
+	address, _ := netip.ParseAddrPort(discovery.ServerAddressByClientCIDRs[0].ServerAddress) // it may be a name
+	return address
+}
+
+// tryNodes repeats the pod-to-pod probes that passed, this time from the client's node.
+func (t *testbed) tryNodes(ctx context.Context, paths []*probe) {
+	t.say("Trying node to pod")
+	if old := filter(t.sites, func(s *site) bool { return s.old }); len(old) > 0 {
+		t.report.skip("node to pod on %s: the agent is too old", abbreviate(names(old)))
+	}
+
+	var probes []*probe
+	for _, path := range filter(paths, func(path *probe) bool { return !path.from.old }) {
+		probes = append(probes, path.next(kindNode))
+	}
+
+	t.try(ctx, probes, podPatience)
+	each(ctx, filter(probes, (*probe).failed), func(one *probe) {
+		t.excuseDenial(ctx, one, one.to.server.Name, fmt.Sprint(mainPort))
 	})
 	t.report.Probes = append(t.report.Probes, probes...)
-	return nil
+
+	for _, name := range suspects(probes) {
+		one := filter(probes, func(one *probe) bool { return one.failed() && (one.From == name || one.To == name) })[0]
+		t.report.add(name, finding{
+			Level: levelNotReady, Code: codeNodeToPodFails,
+			Message: fmt.Sprintf("the host %s cannot reach pods on %s, although its pods can; "+
+				"webhooks and metrics-server need this path", one.From, one.To),
+			Fix: "check the first host's OUTPUT and INPUT chains, routing rules and rp_filter, and the second's FORWARD chain",
+		})
+	}
 }
 
 // tryPolicy closes the port that has just worked, and waits until it fails while the control port still answers.
@@ -224,7 +265,7 @@ func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 
 	pending := probes
 	poll(ctx, cmp.Or(t.policyPatience, t.timeout/2), func() bool {
-		t.try(ctx, pending, "-to", denialPatience)
+		t.try(ctx, pending, denialPatience)
 		pending = filter(pending, (*probe).failed)
 		return len(pending) == 0
 	})
@@ -253,7 +294,9 @@ func (t *testbed) enforcingSites(ctx context.Context) []*site {
 
 // verdict returns what a node's agent says about a probe's connection, or the zero value if it cannot say.
 func (t *testbed) verdict(ctx context.Context, n *node, one *probe, to, port string) policy.Connection {
-	e, err := t.explanation(ctx, n, t.testNS.Name, "-family="+strings.ToLower(one.Family), one.from.client.Name, to, port)
+	sender := t.sender(one)
+	from := sender.namespace + "/" + sender.pod
+	e, err := t.explanation(ctx, n, t.testNS.Name, "-family="+strings.ToLower(one.Family), from, to, port)
 	if err != nil {
 		return policy.Connection{}
 	}
@@ -266,6 +309,7 @@ func (t *testbed) excuseDenial(ctx context.Context, one *probe, to, port string)
 	for _, d := range []policy.Decision{c.Egress, c.Ingress} {
 		if d.Verdict == policy.Denied {
 			one.Skipped = fmt.Sprintf("%s; allow traffic in namespaces with the label %s", d.Reason, testLabel)
+			one.optional = one.Kind == kindAPI || one.Kind == kindNode // many clusters allow these only for some pods
 		}
 	}
 }
@@ -299,4 +343,36 @@ func (t *testbed) noteSkippedProbes() {
 		}
 		note("%d %s probes, such as from %s: %s", len(skipped), kind, skipped[0].From, skipped[0].Skipped)
 	}
+}
+
+// untested names what the probes say nothing about, for the verdict. The reasons are in the report's Skipped.
+func untested(probes []*probe, nodes int) (gaps []string) {
+	tested := map[string]bool{}
+	for _, one := range probes {
+		tested[one.From] = true
+	}
+
+	for _, kind := range kinds() {
+		all := filter(probes, func(one *probe) bool { return one.Kind == kind })
+		tried := filter(all, func(one *probe) bool { return one.Skipped == "" })
+		senders := map[string]bool{}
+		for _, one := range tried {
+			senders[one.From] = true
+		}
+
+		switch {
+		case len(tried) == 0:
+			gaps = append(gaps, kind)
+		case len(tried) < len(all) || len(senders) < len(tested):
+			gaps = append(gaps, kind+" on some nodes")
+		}
+	}
+
+	if len(tested) == 1 {
+		gaps = append(gaps, "traffic between nodes")
+	}
+	if len(tested) < nodes {
+		gaps = append(gaps, fmt.Sprintf("%d of %d nodes", nodes-len(tested), nodes))
+	}
+	return gaps
 }

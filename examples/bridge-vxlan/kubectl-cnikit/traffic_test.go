@@ -53,6 +53,8 @@ func TestHealthyCluster(t *testing.T) {
 	assert.Equal(t, exitOK, code)
 	golden(t, "test-healthy.txt", stdout)
 	assert.Equal(t, deletion, c.writes[len(c.writes)-1])
+	assert.Equal(t, "false", c.pods[0].Labels["sidecar.istio.io/inject"])
+	assert.Equal(t, "disabled", c.pods[0].Annotations["linkerd.io/inject"])
 	spec := c.pods[0].Spec
 	assert.False(t, *spec.AutomountServiceAccountToken)
 	assert.Equal(t, "cnikit:1", spec.Containers[0].Image)
@@ -151,6 +153,7 @@ func TestOneNodeWithoutPoliciesIsNotHealthy(t *testing.T) {
 func TestNodesWithoutServicesAreNamed(t *testing.T) {
 	a := newCluster(22).report(t, exitOK, "test", "--max-nodes=22")
 	assert.Contains(t, strings.Join(a.Skipped, "\n"), "Services and DNS on 2 of 22 nodes")
+	assert.Equal(t, []string{"dns on some nodes"}, a.Untested)
 }
 
 func TestAuditModeIsNoFault(t *testing.T) {
@@ -244,11 +247,102 @@ func TestUnreadinessFailsAlthoughTrafficPasses(t *testing.T) {
 	}
 }
 
-func TestDNSWithoutReadyServerIsSkipped(t *testing.T) {
+// apiProbeOn replaces the output of a node's api probe.
+func apiProbeOn(node string, out *output) func(context.Context, string, []string) *output {
+	return func(_ context.Context, on string, args []string) *output {
+		return map[bool]*output{true: out}[on == node && slices.Contains(args, "-api")]
+	}
+}
+
+func TestPodsThatCannotReachTheAPIServer(t *testing.T) {
+	for family, ip := range map[string]string{ipv4: "10.96.0.1", ipv6: "fd00:96::1"} {
+		c := newCluster(3)
+		c.agent = apiProbeOn("node2", prints(`{"api":{"addresses":["`+ip+`"],"error":"timeout"}}`, 0))
+		a := c.report(t, exitFault, "test")
+		assert.Equal(t, []string{"node2"}, a.Suspects)
+		assert.Equal(t, map[string][]string{codePodToAPIFails: {"node2"}}, a.nodesByCode())
+		assert.Contains(t, a.Probes, probe{Kind: kindAPI, Family: family, From: "node2", Error: "timeout"})
+	}
+}
+
+func TestNodeThatCannotReachPods(t *testing.T) {
+	for name, hostCut := range map[string]func(from, to string) bool{
+		"outbound": func(from, to string) bool { return from == "node2" && to != from },
+		"inbound":  func(from, to string) bool { return to == "node2" && to != from },
+	} {
+		c := newCluster(3)
+		c.hostCut = hostCut
+		a := c.report(t, exitFault, "test", "--skip-services")
+		assert.Equal(t, []string{kindNode}, failedKinds(a), name)
+		assert.Equal(t, []string{"node2"}, a.Suspects, name)
+		assert.Equal(t, map[string][]string{codeNodeToPodFails: {"node2"}}, a.nodesByCode(), name)
+	}
+}
+
+func TestPoliciesMayDenyNodesAndTheAPIServer(t *testing.T) {
 	c := newCluster(2)
-	c.dns[0].Status = corev1.PodStatus{Phase: corev1.PodPending}
-	c.network = cut("", echoResult{Error: "i/o timeout"}) // lookups go to no node
-	assert.Contains(t, c.report(t, exitOK, "test").Skipped[0], "no server is ready: pod kube-system/coredns: Pending")
+	c.hostCut = func(from, to string) bool { return from != to }
+	c.agent = func(_ context.Context, _ string, args []string) *output {
+		switch line := strings.Join(args, " "); {
+		case slices.Contains(args, "-api"):
+			return prints(`{"api":{"addresses":["10.96.0.1"],"error":"timeout"}}`, 0)
+		case strings.HasSuffix(line, " 192.0.2.1 6443"), strings.Contains(line, " kube-system/agent-"):
+			return prints(`{"connections":[{"egress":{"verdict":"denied"}}]}`, 2)
+		}
+		return nil
+	}
+	assert.Equal(t, []string{"api", "node on some nodes"}, c.report(t, exitOK, "test").Untested)
+}
+
+func TestVerdictSaysWhatWasNotTested(t *testing.T) {
+	for want, prepare := range map[string]func(*cluster){
+		"dns":    func(c *cluster) { c.dns = nil },
+		"policy": func(c *cluster) { c.policies = 0 },
+		"api on some nodes": func(c *cluster) {
+			c.agent = apiProbeOn("node2", &output{stderr: []byte("flag provided but not defined: -api"), code: 1})
+		},
+		"service, api, dns":                   func(c *cluster) { c.dns[0].Status.Conditions = nil }, // as without kube-proxy
+		"traffic between nodes, 1 of 2 nodes": func(c *cluster) { c.nodes[0].Spec.Unschedulable = true },
+	} {
+		c := newCluster(2)
+		prepare(c)
+		code, stdout, _ := c.run(t.Context(), t, "test", fmt.Sprint("--skip-services=", strings.HasPrefix(want, "service")))
+		assert.Equal(t, exitOK, code, want)
+		assert.Contains(t, stdout, "\nHealthy: all probes passed. Not tested: "+want+".\n")
+	}
+}
+
+func TestKilledAPIProbeIsNotHealthy(t *testing.T) {
+	c := newCluster(2)
+	c.agent = apiProbeOn("node2", &output{code: 137})
+	c.report(t, exitUnknown, "test")
+}
+
+func TestPodsPassAdmission(t *testing.T) {
+	for name, admit := range map[string]func(corev1.ResourceRequirements) bool{
+		"quota": func(r corev1.ResourceRequirements) bool {
+			return !r.Requests.Cpu().IsZero() && !r.Requests.Memory().IsZero() && len(r.Limits) == 2
+		},
+		"narrow LimitRange": func(r corev1.ResourceRequirements) bool { return len(r.Requests)+len(r.Limits) == 0 },
+	} {
+		c := newCluster(2)
+		c.admit = func(pod *corev1.Pod) bool { return admit(pod.Spec.Containers[0].Resources) }
+		assert.Empty(t, c.report(t, exitOK, "test").Skipped, name)
+	}
+
+	c := newCluster(2)
+	c.admit = func(*corev1.Pod) bool { return false }
+	assert.Contains(t, c.report(t, exitUnknown, "test").Skipped[0], "cannot admit")
+}
+
+func TestNodeWithoutFreeCPUIsTested(t *testing.T) {
+	c := newCluster(2)
+	c.start = func(pod *corev1.Pod) {
+		if pod.Spec.NodeName == "node2" && !pod.Spec.Containers[0].Resources.Requests.Cpu().IsZero() {
+			pod.Status = corev1.PodStatus{Phase: corev1.PodFailed, Reason: "OutOfcpu"}
+		}
+	}
+	assert.Empty(t, c.report(t, exitOK, "test").Untested)
 }
 
 func TestNodesWithoutTestPods(t *testing.T) {
@@ -294,7 +388,8 @@ func TestCostIsLinear(t *testing.T) {
 	c := newCluster(1200)
 	a := c.report(t, exitOK, "test")
 	assert.Len(t, c.pods, 20)
-	assert.Len(t, c.execs, 1200+5*10)
+	assert.Len(t, c.execs, 1200+7*10)
+	assert.Equal(t, []string{"1190 of 1200 nodes"}, a.Untested)
 	assert.Contains(t, a.Skipped[0], "1190 of 1200")
 
 	var sites []*site
