@@ -13,6 +13,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"k8s.io/apimachinery/pkg/api/resource"
 
 	"github.com/cnikit/cnikit/internal/test/e2e/cluster"
 	"github.com/cnikit/cnikit/internal/test/testenv"
@@ -25,6 +26,9 @@ const (
 	exitFaulty  = 2
 )
 
+// firstWithEcho is a release whose agent has the command echo, but not its flag -api.
+const firstWithEcho = "891295216a"
+
 // TestKubectl runs "kubectl cnikit" on a healthy cluster, and with one fault at a time. Each scenario can run alone:
 //
 //	make soak-kubectl RUN=TestKubectl/fault
@@ -32,13 +36,18 @@ func TestKubectl(t *testing.T) {
 	testenv.Soak(t, "kubectl")
 	requireMachine(t)
 	released := checkOut(t, thirdRelease)
+	firstEcho := checkOut(t, firstWithEcho)
 	s := start(t, cluster.Options{
 		Nodes: nodes(), Proxy: cluster.ProxyNFTables, DNS: true, DualStack: true, NodeGrace: 5 * time.Minute,
-		Images: []string{imageOf(t, released, "-ref", "localhost/cnikit:"+thirdRelease)},
+		Images: []string{
+			imageOf(t, released, "-ref", "localhost/cnikit:"+thirdRelease),
+			imageOf(t, firstEcho, "-ref", "localhost/cnikit:"+firstWithEcho),
+		},
 	})
 	o := s.newOperator(t, t.TempDir())
 	o.buildPlugin(t)
 	t.Run("agents of "+thirdRelease, func(t *testing.T) { o.testReleasedAgents(t, released) })
+	t.Run("agents of "+firstWithEcho, func(t *testing.T) { o.testAgentsWithoutAPIProbe(t, firstEcho) })
 	for _, scenario := range []struct {
 		name string
 		run  func(*testing.T)
@@ -46,10 +55,17 @@ func TestKubectl(t *testing.T) {
 		{"healthy", o.testHealthy},
 		{"explain", o.testExplainCommand},
 		{"without permissions", o.testWithoutPermissions},
+		{"documented permissions", o.testDocumentedPermissions},
+		{"admission", o.testAdmission},
+		{"full node", o.testFullNode},
+		{"cluster policy", o.testAPIDenied},
 		{"interrupted", o.testInterrupted},
 		{"fault/FORWARD drops", o.testForwardDrops},
 		{"fault/tunnel port blocked", o.testPortBlocked},
 		{"fault/MTU black hole", o.testBlackHole},
+		{"fault/pods cannot reach the API server", o.testAPIBlocked},
+		{"fault/node cannot reach pods", o.testHostBlocked},
+		{"fault/stranded DNS pod", o.testStrandedDNS},
 		{"fault/agent crashes", o.testAgentCrashes},
 		{"fault/wrong plugin directory", o.testWrongDirectory},
 		{"dump", o.testDump},
@@ -68,7 +84,8 @@ func (s *suite) testKubectl(t *testing.T) {
 	s.installed(t)
 	o := s.newOperator(t, root)
 	o.buildPlugin(t)
-	require.Contains(t, o.plugin(t, exitHealthy, "test --skip-services --first-policy"), "Healthy:")
+	require.Contains(t, o.plugin(t, exitHealthy, "test --skip-services --first-policy"),
+		"Healthy: all probes passed. Not tested: service, api, dns")
 	o.awaitNoTestNamespace(t)
 }
 
@@ -109,6 +126,7 @@ type verdict struct {
 	Probes   []struct{ Kind, Family, From, To, Error string }
 	Suspects []string
 	Skipped  []string
+	Untested []string
 }
 
 func (o *operator) report(t *testing.T, want int, command string) (r verdict) {
@@ -158,15 +176,25 @@ func (o *operator) awaitNoTestNamespace(t *testing.T) {
 	await(t, "the test's namespace is gone", func() string { return o.testNamespaces(t) })
 }
 
-func (o *operator) testReleasedAgents(t *testing.T, tree string) {
+func (o *operator) runAgentsOf(t *testing.T, release, tree string) {
 	o.vars["OLD"] = tree
-	o.shell(t, `sed s/cnikit:dev/cnikit:`+thirdRelease+`/ "$OLD/examples/bridge-vxlan/deploy/cnikit.yaml" >old.yaml`)
+	o.shell(t, `sed s/cnikit:dev/cnikit:`+release+`/ "$OLD/examples/bridge-vxlan/deploy/cnikit.yaml" >old.yaml`)
 	o.apply(t, objectsIn(t, filepath.Join(o.dir, "old.yaml"))...)
 	o.settled(t)
 	o.awaitDNS(t)
 	o.awaitStatus(t, exitHealthy)
+}
+
+func (o *operator) testAgentsWithoutAPIProbe(t *testing.T, tree string) {
+	o.runAgentsOf(t, firstWithEcho, tree)
+	require.Contains(t, o.plugin(t, exitHealthy, "test"), "Not tested: api, policy.")
+	o.awaitNoTestNamespace(t)
+}
+
+func (o *operator) testReleasedAgents(t *testing.T, tree string) {
+	o.runAgentsOf(t, thirdRelease, tree)
 	require.Contains(t, o.plugin(t, exitUnknown, "test"), "--image", "their image cannot run the test's pods")
-	o.plugin(t, exitHealthy, "test --image localhost/cnikit:dev")
+	require.Contains(t, o.plugin(t, exitHealthy, "test --image localhost/cnikit:dev"), "Not tested: node")
 	o.testExplainCommand(t)
 	o.plugin(t, exitHealthy, "dump --file old.tar.gz")
 	require.Contains(t, o.unpacked(t, "old.tar.gz"), "pinged nodes answer")
@@ -179,12 +207,14 @@ func (o *operator) testHealthy(t *testing.T) {
 	require.Contains(t, o.plugin(t, exitHealthy, "test -n kube-system --copy-pull-secrets"), "Healthy:")
 	r := o.report(t, exitHealthy, "test --first-policy")
 	assert.Empty(t, r.Skipped)
+	assert.Empty(t, r.Untested)
 	tried := map[string]bool{}
 	for _, p := range r.Probes {
 		assert.Empty(t, p.Error)
 		tried[p.Kind+" "+p.Family] = true
 	}
-	for _, kind := range []string{"pod", "transfer", "service", "dns", "policy"} {
+	assert.Contains(t, tried, "api IPv4")
+	for _, kind := range []string{"pod", "transfer", "service", "dns", "node", "policy"} {
 		assert.Contains(t, tried, kind+" IPv4")
 		assert.Contains(t, tried, kind+" IPv6")
 	}
@@ -224,6 +254,76 @@ func (o *operator) testWithoutPermissions(t *testing.T) {
 	require.Regexp(t, "namespaces|pods/exec", o.plugin(t, exitUnknown, "test --as reader"))
 }
 
+func (o *operator) testDocumentedPermissions(t *testing.T) {
+	role := object(t, `{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: tester}, rules: [
+  {apiGroups: [""], verbs: [list], resources: [nodes, pods, events]},
+  {apiGroups: [""], verbs: [create, delete], resources: [namespaces]},
+  {apiGroups: [""], verbs: [create], resources: [serviceaccounts, pods, pods/exec, services]},
+  {apiGroups: [networking.k8s.io], verbs: [create, list], resources: [networkpolicies]}]}`)
+	o.apply(t, role)
+	o.shell(t, "kubectl create clusterrolebinding tester --clusterrole tester --user tester")
+	defer o.shell(t, "kubectl delete clusterrole,clusterrolebinding tester")
+	await(t, "the permissions apply", func() string {
+		return o.shell(t, "kubectl auth can-i -q list pods --as tester || echo not yet")
+	})
+
+	assert.Empty(t, o.report(t, exitHealthy, "test --first-policy --as tester").Skipped)
+}
+
+// testAdmission admits only pods that have requests and limits.
+func (o *operator) testAdmission(t *testing.T) {
+	o.shell(t, `kubectl apply -f - <<EOF
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: sized}
+spec:
+  matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]}
+  validations:
+    - expression: object.spec.containers.all(c, ['cpu', 'memory'].all(r,
+        c.resources.requests[r] != '0' && r in c.resources.limits))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: sized}
+spec: {policyName: sized, validationActions: [Deny]}
+EOF`)
+	const try = "kubectl run bare --dry-run=server --image " + pauseImage
+	defer func() {
+		o.shell(t, "kubectl delete validatingadmissionpolicy,validatingadmissionpolicybinding sized")
+		await(t, "the policy is gone", func() string { return o.shell(t, try+" >/dev/null || true") })
+	}()
+	await(t, "the policy applies", func() string { return o.shell(t, try+" 2>/dev/null || true") })
+
+	o.plugin(t, exitHealthy, "test")
+}
+
+// testFullNode gives one pod all the CPU that the agent leaves.
+func (o *operator) testFullNode(t *testing.T) {
+	free := resource.MustParse(o.shell(t, "kubectl get node node2 -o jsonpath={.status.allocatable.cpu}"))
+	free.Sub(resource.MustParse(o.shell(t,
+		"kubectl -n kube-system get ds cnikit -o jsonpath={.spec.template.spec.containers[0].resources.requests.cpu}")))
+	o.apply(t, object(t, `{apiVersion: v1, kind: Pod, metadata: {name: large, namespace: default}, spec: {nodeName: node2,
+  containers: [{name: pause, image: "`+pauseImage+`", resources: {requests: {cpu: `+free.String()+`}}}]}}`))
+	defer o.deletePods(t, "large")
+	o.awaitPod(t, "large")
+
+	o.plugin(t, exitHealthy, "test")
+}
+
+// testAPIDenied keeps the test's pods from the API server's own address, which is not the one that they connect to.
+func (o *operator) testAPIDenied(t *testing.T) {
+	_, crd := o.defineClusterPolicies(t)
+	defer o.remove(t, crd)
+	host, _ := o.cluster.APIServer()
+	policy := clusterPolicy(t, "no-api", `{tier: Admin, priority: 1,
+  subject: {namespaces: {matchLabels: {cnikit.io/test: "true"}}},
+  egress: [{action: Deny, to: [{networks: [`+host+`/32]}]}]}`)
+	o.apply(t, policy)
+	defer o.remove(t, policy)
+
+	require.Regexp(t, `(?s)api probes.*no-api.*Not tested: api`, o.plugin(t, exitHealthy, "test"))
+}
+
 // testInterrupted blocks the tunnel, so that the probes still run when the signal comes.
 func (o *operator) testInterrupted(t *testing.T) {
 	defer dropBefore(t, o.nodes[2], "udp dport 4789")()
@@ -255,8 +355,8 @@ func (o *operator) requireFault(t *testing.T, nodes ...string) verdict {
 
 func (o *operator) testForwardDrops(t *testing.T) {
 	n := o.nodes[1]
-	shellOn(t, n, "iptables -P FORWARD DROP")
-	defer shellOn(t, n, "iptables -P FORWARD ACCEPT")
+	shellOn(t, n, "iptables -I FORWARD -j DROP") // a rule, because -accept-forward overrides a chain's policy
+	defer shellOn(t, n, "iptables -D FORWARD -j DROP")
 	o.requireFault(t, n.Name()).requireFinding(t, "firewall-drops-pods", n.Name())
 	o.plugin(t, exitFaulty, "status")
 }
@@ -285,6 +385,66 @@ func (o *operator) testBlackHole(t *testing.T) {
 			assert.Empty(t, p.Error, "small packets pass")
 		}
 	}
+}
+
+// dropIn drops packets at a hook of a node's firewall.
+func dropIn(t *testing.T, n *cluster.Node, hook, match string) (undo func()) {
+	shellOn(t, n, `nft 'add table inet host
+		add chain inet host rules { type filter hook `+hook+` priority 0; }
+		add rule inet host rules `+match+` drop'`)
+	return func() { shellOn(t, n, "nft delete table inet host") }
+}
+
+// recreateDNS replaces the DNS pods by new ones on a node, or anywhere if its name is empty.
+func (o *operator) recreateDNS(t *testing.T, node string) {
+	o.shell(t, "kubectl -n kube-system scale deployment coredns --replicas 0")
+	await(t, "the DNS pods are gone", func() string {
+		return o.shell(t, "kubectl -n kube-system get pods -l k8s-app=kube-dns -o name")
+	})
+
+	o.shell(t, `kubectl -n kube-system patch deployment coredns --patch='spec: {template: {spec: {nodeName: "`+node+`"}}}'
+		kubectl -n kube-system rollout status deployment coredns
+		kubectl -n kube-system scale deployment coredns --replicas 2`)
+}
+
+func (o *operator) testAPIBlocked(t *testing.T) {
+	n := o.nodes[1]
+	defer o.recreateDNS(t, "")
+	defer dropIn(t, n, "forward", "tcp dport 6443")()
+	o.recreateDNS(t, n.Name())
+
+	r := o.requireFault(t, n.Name())
+	r.requireFinding(t, "pod-to-api-fails", n.Name())
+	assert.Contains(t, r.requireFinding(t, "dns-unavailable", n.Name()), "kube-system/coredns-")
+	o.report(t, exitFaulty, "status").requireFinding(t, "dns-unavailable", n.Name())
+}
+
+func (o *operator) testHostBlocked(t *testing.T) {
+	n := o.nodes[1]
+	defer dropIn(t, n, "output", `oifname "cnikit.5000" meta l4proto tcp`)()
+	r := o.requireFault(t, n.Name())
+	r.requireFinding(t, "node-to-pod-fails", n.Name())
+	r.requireFinding(t, "firewall-drops-pods", n.Name())
+}
+
+// testStrandedDNS starts the DNS pods while Podman's network is the runtime's first.
+func (o *operator) testStrandedDNS(t *testing.T) {
+	const conflist = "/etc/cni/net.d/00-podman.conflist"
+	n := o.nodes[1]
+	shellOn(t, n, `echo '{"cniVersion": "1.0.0", "name": "podman", "plugins": [{"type": "bridge", "bridge": "cni-podman0",
+		"isDefaultGateway": true, "ipam": {"type": "host-local", "subnet": "10.88.0.0/16"}}]}' >`+conflist)
+	o.recreateDNS(t, n.Name())
+	o.awaitDNS(t)
+	shellOn(t, n, "rm "+conflist)
+
+	r := o.requireFault(t)
+	assert.Regexp(t, `kube-system/coredns-.* 10\.88\.`, r.requireFinding(t, "stranded-pods", n.Name()))
+	assert.Contains(t, o.plugin(t, exitFaulty, "status"), "Faulty: see "+n.Name()+".")
+
+	// The fix works, and the test waits for the new pods.
+	o.recreateDNS(t, "")
+	shellOn(t, n, "ip link delete cni-podman0")
+	o.plugin(t, exitHealthy, "test")
 }
 
 // testAgentCrashes rolls out a wrong flag. The rollout stops at the first node, whose pods still have a network.
