@@ -7,8 +7,8 @@
 // until the host runs the new hooks, so a readiness probe stops the rollout of a version that the host refuses. The
 // hooks keep running without a process.
 //
-// The hook is bpf/ports.c. The files ports_bpf* are generated from it, so a build does not need clang. After a change,
-// run "go generate" with clang and llvm-strip.
+// The hook is bpf/ports.c. The files ports_* are generated from it, so a build does not need clang. After a change,
+// run "go generate" with clang and llvm-strip; the tests fail until you do.
 package main
 
 import (
@@ -29,6 +29,7 @@ import (
 )
 
 //go:generate go run github.com/cilium/ebpf/cmd/bpf2go ports bpf/ports.c -- -Wall -Werror
+//go:generate sh -c "(echo package main; echo; sha256sum bpf/*.[ch] | sed 's|^|// generated from |') >ports_sums.go"
 
 func main() {
 	f := &filter{}

@@ -80,7 +80,7 @@ func TestPodsAndVersions(t *testing.T) {
 	larger.await(t, http.StatusOK, "", "port 53: 1 packets\nport 69: 3 packets\n")
 }
 
-// The bytes of an object depend on the version of clang. TestSource covers the other versions.
+// The bytes of an object depend on the version of clang. TestObjectIsCurrent covers the other versions.
 func TestGeneratedFilesAreCurrent(t *testing.T) {
 	cnitest.NeedRoot(t) // not in the unit tier, which also runs with other versions of bpf2go
 	const generatedWith = "clang version 14."

@@ -21,7 +21,7 @@ func ExampleRun() {
 				s.Socket = socket
 				return extension.Serve(ctx, s)
 			},
-			Attachments: []extension.Attachment{extensiontest.Datapath(extension.Pod)},
+			Attachments: []extension.Attachment{extensiontest.AgentDatapath(extension.Pod)},
 		})
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"os"
 	"sync"
 	"testing"
@@ -12,12 +13,13 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
 
+	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // Datapath returns an attachment without hook points. Its programs pass everything, and have the names and types of
-// Cilium's entrypoints for the kind.
+// Cilium's entrypoints for the kind. [AgentDatapath] has cnikit's.
 func Datapath(kind extension.Kind) extension.Attachment {
 	spec := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}, Maps: map[string]*ebpf.MapSpec{}}
 	a := extension.Attachment{Name: string(kind), Context: extension.Context{Kind: kind, Interface: "eth0"}, Spec: spec}
@@ -48,6 +50,43 @@ func Datapath(kind extension.Kind) extension.Attachment {
 	add("cil_from_"+place, ebpf.SchedCLS, ebpf.AttachNone, 0)
 	add("cil_to_"+place, ebpf.SchedCLS, ebpf.AttachNone, 0)
 	return a
+}
+
+// AgentDatapath is like [Datapath], with the entrypoints of cnikit's agent, such as to_pod. Its name is "agent-" and
+// the kind, so a host can have both.
+func AgentDatapath(kind extension.Kind) extension.Attachment {
+	a := Datapath(kind)
+	a.Name = "agent-" + a.Name
+
+	var points attach.Points
+	switch kind {
+	case extension.XDP:
+		points = attach.Points{attach.XDP{}: "xdp"}
+	case extension.Socket:
+		points = attach.Points{
+			attach.Cgroup{Type: ebpf.AttachCGroupInet4Connect}: "connect4",
+			attach.Cgroup{Type: ebpf.AttachCGroupInet6Connect}: "connect6",
+		}
+		a.Aliases = map[string]string{"connect4": "cil_sock4_connect", "connect6": "cil_sock6_connect"}
+	default:
+		points = attach.Points{attach.TCX{}: "from_" + string(kind), attach.TCX{Egress: true}: "to_" + string(kind)}
+	}
+
+	a.Spec, _ = attach.PassAll(points) // it supports these points
+	return a
+}
+
+// defaultAttachments puts both hosts' entrypoints into one collection for each kind, because an extension that is
+// written for one host may name them without looking at the request.
+func defaultAttachments() (all []extension.Attachment) {
+	for _, kind := range []extension.Kind{
+		extension.Pod, extension.Device, extension.Overlay, extension.WireGuard, extension.XDP, extension.Socket,
+	} {
+		a := Datapath(kind)
+		maps.Copy(a.Spec.Programs, AgentDatapath(kind).Spec.Programs)
+		all = append(all, a)
+	}
+	return all
 }
 
 // BPFFS mounts a bpf file system until the test ends, and returns its path.

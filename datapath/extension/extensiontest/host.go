@@ -5,9 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -32,7 +34,8 @@ type Subject struct {
 	// Serve runs the extension at a socket until ctx ends, in this process or in another.
 	Serve func(ctx context.Context, socket string) error
 
-	// Attachments are loaded in each case, with all maps granted. The default is [Datapath] for each kind.
+	// Attachments are loaded in each case, with all maps granted. The default is [Datapath] for each kind, plus
+	// the programs of [AgentDatapath], so hooks for either host pass. List one host's attachments to require hooks there.
 	Attachments []extension.Attachment
 
 	// Check tests the hooks at the end of each case; see [extension.Host.Collection]. It may be nil.
@@ -46,11 +49,7 @@ type Subject struct {
 // In each case the extension must have hooks, and all attachments must become ready.
 func Run(t *testing.T, s Subject) {
 	if s.Attachments == nil {
-		for _, kind := range []extension.Kind{
-			extension.Pod, extension.Device, extension.Overlay, extension.WireGuard, extension.XDP, extension.Socket,
-		} {
-			s.Attachments = append(s.Attachments, Datapath(kind))
-		}
+		s.Attachments = defaultAttachments()
 	}
 
 	support, _ := attach.Probe() // if it fails, BPFFS names what is missing
@@ -199,7 +198,8 @@ func attachAll(ctx context.Context, h *extension.Host, attachments []extension.A
 	}
 	loads.Wait()
 
-	unused := errors.New("the extension does not have hooks: pass its collections in Subject.Attachments")
+	unused := fmt.Errorf("the extension does not have hooks: use one of the entrypoints %v, "+
+		"or pass its collections in Subject.Attachments", entrypoints(attachments))
 	var faults error
 	for _, a := range h.Status().Attachments {
 		for _, u := range a.Extensions {
@@ -210,6 +210,18 @@ func attachAll(ctx context.Context, h *extension.Host, attachments []extension.A
 		}
 	}
 	return cmp.Or(errors.Join(errs...), faults, unused)
+}
+
+// entrypoints returns the sorted names of the attachments' programs.
+func entrypoints(attachments []extension.Attachment) (names []string) {
+	for _, a := range attachments {
+		if a.Spec != nil {
+			names = slices.AppendSeq(names, maps.Keys(a.Spec.Programs))
+		}
+	}
+
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // relay passes the calls of a real host to the subject, and adds the faults of a script.

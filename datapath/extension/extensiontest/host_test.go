@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
@@ -72,6 +73,23 @@ func TestKitFindsFaults(t *testing.T) {
 		require.ErrorContains(t, runScript(t,
 			Subject{Serve: c.serve, Attachments: []extension.Attachment{Datapath(extension.XDP)}}, "linked", script), c.finding)
 	}
+}
+
+func TestKitKnowsTheEntrypointsOfBothHosts(t *testing.T) {
+	run := func(attachments []extension.Attachment, names ...string) error {
+		e := &Extension{}
+		for _, name := range names {
+			e.Hooks = append(e.Hooks, extension.Hook{Entrypoint: name, Kind: datapath.Pre})
+		}
+		return runScript(t, Subject{Serve: e.Serve, Attachments: attachments}, "linked", script{})
+	}
+
+	for _, name := range []string{"to_pod", "xdp", "connect6", "cil_to_container"} {
+		require.NoError(t, run(defaultAttachments(), name), name)
+	}
+	require.ErrorContains(t, run(defaultAttachments(), "to-pod"), " to_pod ")
+	require.ErrorContains(t, run([]extension.Attachment{AgentDatapath(extension.Pod)}, "to-pod", "cil_to_container"),
+		"[from_pod to_pod]")
 }
 
 func TestStrip(t *testing.T) {
