@@ -152,7 +152,7 @@ const (
 	ExtensionSourceFailed   = "extension-source-failed"   // the list of extensions cannot be read
 	ExtensionDown           = "extension-down"            // an extension does not answer, or not in time
 	ExtensionRefused        = "extension-refused"         // its answer, code, user or maps are refused; if you raise `-extension-map-mib`, raise the agent's memory limit too
-	ExtensionIdle           = "extension-idle"            // it has the policy Always, but hooks nothing; check its entrypoints and `-extension-points`
+	ExtensionIdle           = "extension-idle"            // it hooks nothing on this node (an advisory unless its policy is Always); check its entrypoints and `-extension-points`
 )
 
 // The agent

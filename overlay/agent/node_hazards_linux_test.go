@@ -153,6 +153,20 @@ func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
 	h.awaitWarning(t, finding("pods-without-hooks", ""), false)
 }
 
+func TestMisspelledEntrypointIsReported(t *testing.T) {
+	long(t)
+	h := newHost(t)
+	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod")
+	typo := &extensiontest.Extension{Hooks: []extension.Hook{{Entrypoint: "to-pod", Kind: datapath.Pre}}}
+	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), typo.Serve)
+
+	h.start(t, flags...)
+	h.awaitPlugins(t)
+	h.addPod(t, "web")
+	h.status(t, func(r report) bool { return finding("extension-idle", "guard").in(findingsAt(r.Findings, "advisory")) })
+	require.Contains(t, h.cli(t, exitOK, "status"), "does not hook anything")
+}
+
 func TestStatusListsHooks(t *testing.T) {
 	long(t)
 	h := newHost(t)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -33,5 +34,17 @@ func TestADeviceWithoutEthernetHasItsOwnKind(t *testing.T) {
 		require.Equal(t, "overlay", a.Name, "a change of the backend replaces the attachment")
 		require.Equal(t, kind, a.Context.Kind, device)
 		require.Contains(t, a.Spec.Programs, "from_"+string(kind))
+	}
+}
+
+func TestKitHasTheSameEntrypoints(t *testing.T) {
+	x := New(Options{})
+	x.config.Backend = namedBackend{}
+	for _, kind := range []extension.Kind{
+		extension.Pod, extension.Device, extension.Overlay, extension.WireGuard, extension.XDP, extension.Socket,
+	} {
+		ours, kit := x.entrypoints(kind, netif.Link{Index: 7}), extensiontest.AgentDatapath(kind)
+		require.Equal(t, ours.Spec, kit.Spec, kind)
+		require.Equal(t, ours.Aliases, kit.Aliases, kind)
 	}
 }

@@ -198,14 +198,14 @@ func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare ba
 	}}
 }
 
-// idleness records since when each required extension has been answering without hooking anything.
+// idleness records since when each extension has been answering without hooking anything.
 type idleness map[string]time.Time
 
-// withoutPods is how long a node without pods reports an idle extension. The extension may hook only pods, and some
+// withoutPods is how long a node without pods reports a required extension as idle. It may hook only pods, and some
 // nodes never have one, so the warning ends before it triggers an alert.
 const withoutPods = 5 * time.Minute
 
-// findings updates idle from s, and warns of each required extension that hooks nothing.
+// findings updates idle from s, and reports each extension that hooks nothing.
 func (idle idleness) findings(s extension.Status, places []extension.Kind, now time.Time) (found reconcile.Findings) {
 	before := maps.Clone(idle)
 	clear(idle)
@@ -213,7 +213,7 @@ func (idle idleness) findings(s extension.Status, places []extension.Kind, now t
 		func(a extension.AttachmentStatus) bool { return a.Context.Kind == extension.Pod })
 
 	for _, e := range s.Extensions {
-		if !e.Idle {
+		if !e.Idle && !hooksNothing(s, e.Name) { // Idle covers only required extensions
 			continue
 		}
 		idle[e.Name] = cmp.Or(before[e.Name], now)
@@ -221,19 +221,35 @@ func (idle idleness) findings(s extension.Status, places []extension.Kind, now t
 		fix := "compare the entrypoints that it expects with docs/sdk/write-an-extension.md, " +
 			"or add its place with -extension-points or -extension-cgroup"
 		if !hasPods && slices.Contains(places, extension.Pod) {
-			if now.Sub(idle[e.Name]) >= withoutPods {
+			if !e.Idle || now.Sub(idle[e.Name]) >= withoutPods {
 				continue
 			}
 			fix = "unless it waits for the first pod, " + fix
 		}
 
+		level := reconcile.Warning
+		if !e.Idle {
+			level = reconcile.Advisory // an optional extension may want only pods that run elsewhere
+		}
 		found = append(found, reconcile.Finding{
-			Code: codes.ExtensionIdle, Subject: e.Name, Fix: fix,
-			Message: fmt.Sprintf("extension %q has the policy Always, but does not hook anything at the places %s",
-				e.Name, text.Cell(places)),
+			Level: level, Code: codes.ExtensionIdle, Subject: e.Name, Fix: fix,
+			Message: fmt.Sprintf("extension %q does not hook anything at the places %s", e.Name, text.Cell(places)),
 		})
 	}
 	return found
+}
+
+// hooksNothing reports whether an extension has been asked, and has declined every place.
+func hooksNothing(s extension.Status, name string) bool {
+	states := map[extension.UseState]bool{}
+	for _, a := range s.Attachments {
+		for _, u := range a.Extensions {
+			if u.Name == name {
+				states[u.State] = true
+			}
+		}
+	}
+	return len(states) == 1 && states[extension.Unused]
 }
 
 // programAhead reports a foreign program that can skip the hooks of a required extension. The agent does not move to

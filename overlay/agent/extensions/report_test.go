@@ -52,6 +52,23 @@ func TestIdleExtensionOnANodeWithoutPods(t *testing.T) {
 	assert.Len(t, idle.findings(s, withPods, now.Add(withoutPods)), 1)
 }
 
+func TestOptionalExtensionWithoutHooks(t *testing.T) {
+	findings := func(kind extension.Kind, state extension.UseState) int {
+		return len(idleness{}.findings(extension.Status{
+			Extensions: []extension.Health{{Extension: extension.Extension{Name: "x", Policy: extension.Eventually}}},
+			Attachments: []extension.AttachmentStatus{
+				{Extensions: []extension.Use{{Name: "x", State: extension.Unused}, {Name: "y", State: extension.Attached}}},
+				{Context: extension.Context{Kind: kind}, Extensions: []extension.Use{{Name: "x", State: state}}},
+			},
+		}, []extension.Kind{extension.Pod, extension.Device}, time.Now()))
+	}
+
+	assert.Equal(t, 1, findings(extension.Pod, extension.Unused))
+	assert.Zero(t, findings(extension.Pod, extension.Attached))
+	assert.Zero(t, findings(extension.Pod, extension.Omitted), "its failure is the finding")
+	assert.Zero(t, findings(extension.Device, extension.Unused), "it may wait for the first pod")
+}
+
 func TestTableMarksARefusedVersion(t *testing.T) {
 	s := extension.Status{
 		Extensions:  []extension.Health{{Extension: extension.Extension{Name: "x", Policy: extension.Always}, Serving: "13"}},
