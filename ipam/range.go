@@ -34,7 +34,7 @@ const noGateway = "none"
 
 // ParseRange parses a range from the strings of a configuration, and normalizes it.
 // An empty string means the default, and the gateway "none" sets [Range].NoGateway. Errors are of
-// type [*RangeError].
+// type [*RangeError]; see [Range.Normalize] for a range without an assignable address.
 func ParseRange(subnet, start, end, gateway string) (Range, error) {
 	if subnet == "" {
 		return Range{}, missingSubnet()
@@ -102,7 +102,18 @@ func missingSubnet() error {
 // gateway is the first usable address. Subnets that host-local refuses work too: in a /31 and a
 // /127 both addresses are usable (RFC 3021, RFC 6164), and the single address of a /32 or /128 is
 // assigned, without a gateway. Exclusions, which host-local does not support, are not changed.
+//
+// A valid range without an assignable address is returned along with its error, because it can still be part of a set.
 func (r Range) Normalize() (Range, error) {
+	r, err := r.normalize()
+	if err != nil {
+		return Range{}, err
+	}
+	return r, checkRoom([]RangeSet{{r}})
+}
+
+// normalize is like Normalize, but accepts a range without an assignable address.
+func (r Range) normalize() (Range, error) {
 	if err := r.checkSubnet(); err != nil {
 		return Range{}, err
 	}
@@ -124,9 +135,6 @@ func (r Range) Normalize() (Range, error) {
 	}
 	if err := r.checkExclude(); err != nil {
 		return Range{}, err
-	}
-	if len(r.segments(gateways([]RangeSet{{r}}))) == 0 {
-		return Range{}, r.noRoom("only the gateway and exclusions are there")
 	}
 	return r, nil
 }
@@ -232,7 +240,10 @@ func (r Range) Within(block netip.Prefix) (part Range, ok bool) {
 	r.Start = higher(r.Start, block.Masked().Addr())
 	r.End = lower(r.End, inet.Last(block))
 	part, err := r.Normalize()
-	return part, err == nil
+	if err != nil {
+		return Range{}, false
+	}
+	return part, true
 }
 
 // overlaps reports whether two normalized ranges share an address.
@@ -250,7 +261,7 @@ func (r Range) String() string {
 type RangeSet []Range
 
 // NormalizeSets normalizes every range of every set and checks that they fit
-// together: every set has ranges of one address family, ranges do not overlap, and each range has
+// together: every set has ranges of one address family, ranges do not overlap, and each set has
 // an address that is not the gateway of any range. Errors are of type
 // [*RangeError]. The argument is left unchanged.
 func NormalizeSets(sets []RangeSet) ([]RangeSet, error) {
@@ -269,14 +280,19 @@ func NormalizeSets(sets []RangeSet) ([]RangeSet, error) {
 	return out, checkRoom(out)
 }
 
-// checkRoom refuses ranges without an allocatable address.
+// checkRoom refuses a set without an assignable address. Allocation skips a single such range, as host-local does.
 func checkRoom(sets []RangeSet) error {
 	for i, s := range spaces(sets) {
-		for j, segments := range s.segments {
-			if len(segments) == 0 {
-				return withPosition(s.RangeSet[j].noRoom("the rest are gateways of other ranges"), i, j)
-			}
+		if len(s.all()) > 0 {
+			continue
 		}
+
+		r := s.RangeSet[0]
+		why := "only the gateway and exclusions are there"
+		if len(r.segments(gateways([]RangeSet{{r}}))) > 0 {
+			why = "the rest are gateways of other ranges"
+		}
+		return withPosition(r.noRoom(why), i, 0)
 	}
 	return nil
 }
@@ -291,7 +307,7 @@ func (s RangeSet) normalize(set int) (RangeSet, error) {
 
 	out := make(RangeSet, 0, len(s))
 	for i, r := range s {
-		n, err := r.Normalize()
+		n, err := r.normalize()
 		if err != nil {
 			return nil, withPosition(err, set, i)
 		}

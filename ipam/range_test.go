@@ -362,8 +362,8 @@ func TestExcludeRefuses(t *testing.T) {
 			"leaves no address to hand out between 10.1.0.1 and 10.1.0.254", []int{0, 0}},
 		"all that other gateways leave": {[]RangeSet{
 			{{Subnet: pfx("10.1.0.0/24"), End: addr("10.1.0.9"), Gateway: addr("10.1.0.20")}},
-			{{Subnet: pfx("10.2.0.0/24")}, {Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.20"), End: addr("10.1.0.20")}},
-		}, "the rest are gateways of other ranges", []int{1, 1}},
+			{{Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.20"), End: addr("10.1.0.20")}},
+		}, "the rest are gateways of other ranges", []int{1, 0}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := NormalizeSets(c.sets)

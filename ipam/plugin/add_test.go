@@ -257,6 +257,33 @@ func TestExcludeBesideRanges(t *testing.T) {
 		"the range may come with the ADD")
 }
 
+// nerdctl splits a subnet around reserved addresses, which can leave such a range.
+func TestRangeWithoutAnAddressIsSkipped(t *testing.T) {
+	const usable = `{"subnet":"10.1.0.0/24","rangeStart":"10.1.0.3","rangeEnd":"10.1.0.4"}`
+	for name, keys := range map[string]string{
+		"gateway":         `"rangeEnd":"10.1.0.1"`,
+		"another gateway": `"rangeEnd":"10.1.0.1","gateway":"10.1.0.9"`,
+		"broadcast":       `"rangeStart":"10.1.0.255","rangeEnd":"10.1.0.255"`,
+		"excluded":        `"rangeEnd":"10.1.0.2","exclude":["10.1.0.2"]`,
+	} {
+		t.Run(name, func(t *testing.T) {
+			empty := `{"subnet":"10.1.0.0/24",` + keys + `}`
+			for _, set := range []string{empty + "," + usable, usable + "," + empty} {
+				n := newNetwork(t)
+				config := n.config(`"notReadyWhenFull":true,"ranges":[[` + set + `]]`)
+				assert.Equal(t, []string{"10.1.0.3/24"}, n.add(t, "a", config))
+				require.NoError(t, n.do(t, cni.CommandStatus, "", config))
+				assert.Equal(t, []string{"10.1.0.4/24"}, n.add(t, "b", config))
+				require.ErrorContains(t, n.do(t, cni.CommandAdd, "c", config), "no free address")
+			}
+
+			n := newNetwork(t)
+			err := n.do(t, cni.CommandAdd, "a", n.config(`"ranges":[[`+usable+`],[`+empty+`]]`))
+			plugintest.RequireCode(t, err, cni.CodeInvalidConfig, `ipam.ranges[1][0].subnet="10.1.0.0/24": leaves no address`)
+		})
+	}
+}
+
 func TestQuarantine(t *testing.T) {
 	n := newNetwork(t)
 	config := n.config(`"subnet":"10.1.0.0/30","quarantine":"1h"`)

@@ -62,7 +62,7 @@ type Range struct {
 // parse returns the range. Only its exclusions are not normalized.
 func (r Range) parse() (ipam.Range, error) {
 	parsed, err := ipam.ParseRange(r.Subnet, r.RangeStart, r.RangeEnd, r.Gateway)
-	if err != nil {
+	if !parsed.Subnet.IsValid() { // a range that only lacks addresses is judged with its set
 		return ipam.Range{}, err
 	}
 
