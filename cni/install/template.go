@@ -131,22 +131,20 @@ type Template struct {
 //
 // See [BridgeTemplate] for a complete template, and the methods of [Subnet]. The error names the line.
 func ParseTemplate(text string) (*Template, error) {
-	parsed, err := template.New("conflist").
-		Funcs(template.FuncMap{"json": func(value any) (string, error) {
-			text, err := ordered.Marshal(value)
-			return string(text), err
-		}}).
-		Parse(strings.TrimPrefix(text, "\ufeff"))
+	parsed, err := template.New("conflist").Funcs(new(budget).funcs()).Parse(strings.TrimPrefix(text, "\ufeff"))
 	if err != nil {
 		return nil, fmt.Errorf("parse template: %w", &templateError{err})
 	}
 
+	for _, defined := range parsed.Templates() {
+		markSteps(defined.Root)
+	}
 	return &Template{parsed: parsed, usesBridge: regexp.MustCompile(`\.Bridge\b`).MatchString(text)}, nil
 }
 
 // LoadTemplate reads a template from a file of up to 1 MiB, see [ParseTemplate].
 func LoadTemplate(path string) (*Template, error) {
-	text, err := document.ReadFile(path, 1<<20)
+	text, err := document.ReadFile(path, maxTemplate)
 	if err != nil {
 		return nil, err
 	}
@@ -158,6 +156,8 @@ func LoadTemplate(path string) (*Template, error) {
 // The network is validated first, whatever the template uses: an invalid value is a [*cni.FieldError] that names the
 // key as in [BridgeTemplate]. Then [chain.Parse] validates the result, because a runtime reports an invalid conflist
 // only in its log. These errors name the line of the template, the line of its result or the key.
+//
+// A template may take 100,000 steps, pass 16 MiB of strings through functions such as printf, and print 1 MiB.
 func (t *Template) Render(n Network) ([]byte, error) {
 	n.BridgeType = cmp.Or(n.BridgeType, "cnikit-bridge")
 	n.IPAMType = cmp.Or(n.IPAMType, "cnikit-ipam")
@@ -165,13 +165,12 @@ func (t *Template) Render(n Network) ([]byte, error) {
 		return nil, err
 	}
 
-	var text bytes.Buffer
-	if err := t.parsed.Execute(&text, n); err != nil {
-		return nil, fmt.Errorf("execute template: %w; use the fields of Network and Subnet in package install",
-			&templateError{err})
+	text, err := t.execute(n)
+	if err != nil {
+		return nil, err
 	}
 
-	conflist, err := parseConflist(text.Bytes(), n.Name)
+	conflist, err := parseConflist(text, n.Name)
 	if err != nil {
 		return nil, fmt.Errorf("result of template: %w", err)
 	}
@@ -180,6 +179,23 @@ func (t *Template) Render(n Network) ([]byte, error) {
 		conflist = conflist.With("disableGC", json.RawMessage("true"))
 	}
 	return append(indent(conflist), '\n'), nil
+}
+
+func (t *Template) execute(n Network) ([]byte, error) {
+	own, err := t.parsed.Clone() // its functions belong to this execution
+	if err != nil {
+		return nil, err
+	}
+
+	b := &budget{}
+	switch err := own.Funcs(b.funcs()).Execute(b, n); {
+	case errors.Is(err, errLimit):
+		return nil, fmt.Errorf("execute template: %w; shorten its loops and recursion", &templateError{err})
+	case err != nil:
+		return nil, fmt.Errorf("execute template: %w; use the fields of Network and Subnet in package install",
+			&templateError{err})
+	}
+	return b.result.Bytes(), nil
 }
 
 func indent(o ordered.Object) []byte {

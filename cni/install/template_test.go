@@ -202,3 +202,39 @@ func TestTheFormerTemplateAgreesForOneSubnetOfAFamily(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, present, former)
 }
+
+func TestTemplateLimits(t *testing.T) {
+	const endless, grows = `{{range 2000000000}}{{range 2000000000}}`, `{{$x := "x"}}{{range 99}}{{$x = `
+	for limit, texts := range map[string][]string{
+		"100000 steps": {
+			endless + `{{end}}{{end}}`,
+			endless + `{{continue}}{{end}}{{end}}`,
+			`{{if 0}}{{else}}{{with 1}}` + endless + `{{$x := 1}}{{end}}{{end}}{{end}}{{end}}`,
+			`{{define "a"}}{{template "a"}}{{end}}{{template "a"}}`,
+		},
+		"1 MiB": {endless + strings.Repeat("x", 100) + `{{end}}{{end}}`},
+		"16 MiB": {
+			grows + `print $x $x}}{{end}}`,
+			grows + `html $x $x}}{{end}}`,
+			grows + `json $x}}{{end}}`,
+			grows + `printf "%[1]s%[1]s" $x}}{{end}}`,
+			`{{printf "` + strings.Repeat("%999999[1]d", 100) + `" 1}}`,
+		},
+	} {
+		for _, text := range texts {
+			parsed, err := ParseTemplate(text)
+			require.NoError(t, err)
+			_, err = parsed.execute(Network{})
+			require.ErrorIs(t, err, errLimit, text)
+			require.ErrorContains(t, err, limit, text)
+		}
+	}
+
+	parsed, err := ParseTemplate(`{{range 60000}}{{end}}{{printf "%s-%03d" .Name 7 | urlquery}}`)
+	require.NoError(t, err)
+	for range 2 { // each execution has its own budget
+		text, err := parsed.execute(Network{Name: "a b"})
+		require.NoError(t, err)
+		require.Equal(t, "a+b-007", string(text))
+	}
+}
