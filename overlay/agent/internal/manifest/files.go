@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	maxFile      = 1 << 30 // bytes
-	maxExpansion = 8 << 20 // bytes that YAML aliases may add to all files together
+	maxInput     = 64 << 20 // bytes of all files together; parsing takes many times as much memory
+	maxExpansion = 8 << 20  // bytes that YAML aliases may add to all files together
 )
 
 // Read returns the objects in files, and in the directories below paths. The path "-" is stdin. Objects without a
@@ -61,6 +61,8 @@ func (r *reader) readPath(path string) error {
 		return fmt.Errorf("read manifests: %w", err)
 	case info.IsDir():
 		return r.readTree(path)
+	case info.Size() > maxInput:
+		return errTooLarge(path)
 	}
 	return r.readStream(path, f, !info.Mode().IsRegular())
 }
@@ -114,16 +116,26 @@ func errKustomization(dir string) error {
 		"render it, as in \"kubectl kustomize %[1]s | ... explain -f -\"", dir)
 }
 
+func errTooLarge(name string) error {
+	return fmt.Errorf("read %s: the manifests are larger than %d MiB, the limit for all files together; "+
+		"select fewer objects, such as the two pods instead of all", name, maxInput>>20)
+}
+
 // readStream decodes the text as kubectl does. An empty pipe means that the command before it has failed.
 func (r *reader) readStream(name string, in io.Reader, pipe bool) error {
 	r.files++
+	if r.size > maxInput {
+		return nil // an earlier file has the error
+	}
+
 	decoded := transform.NewReader(in, unicode.BOMOverride(unicode.UTF8.NewDecoder()))
-	data, err := io.ReadAll(io.LimitReader(decoded, maxFile+1))
+	data, err := io.ReadAll(io.LimitReader(decoded, maxInput-r.size+1))
+	r.size += int64(len(data))
 	switch {
 	case err != nil:
 		return fmt.Errorf("read %s: %w", name, err)
-	case len(data) > maxFile:
-		return fmt.Errorf("read %s: is larger than 1 GiB; select fewer objects", name)
+	case r.size > maxInput:
+		return errTooLarge(name)
 	case pipe && len(bytes.TrimSpace(data)) == 0:
 		return fmt.Errorf("read %s: is empty; check the command that writes the manifests", name)
 	case bytes.IndexByte(data, 0) >= 0:

@@ -89,3 +89,21 @@ func TestAliasesCannotExhaustTheMemory(t *testing.T) {
 	_, err = read("a: &a {b: 'null', c: ~, d: 1.5}\nb: " + list("*a", 200))
 	require.NoError(t, err)
 }
+
+func TestSizeLimit(t *testing.T) {
+	dir := writeTree(t, map[string]string{"a.yaml": podYAML, "b.yaml": podYAML, "c.yaml": podYAML})
+	r := newReader("ns")
+	r.size = maxInput - int64(len(podYAML))
+	require.NoError(t, r.readPath(dir))
+	require.Equal(t, []error{errTooLarge(filepath.Join(dir, "b.yaml"))}, r.faults, "the files count together")
+
+	r.size = maxInput - 1
+	pipe := strings.NewReader(strings.Repeat("#", 1<<20))
+	require.Equal(t, errTooLarge("pipe"), r.readStream("pipe", pipe, true))
+	require.NotZero(t, pipe.Len(), "the rest is not read")
+
+	huge := filepath.Join(dir, "a.yaml")
+	require.NoError(t, os.Truncate(huge, maxInput+1))
+	_, err := Read([]string{huge}, nil, "ns")
+	require.ErrorContains(t, err, "larger than 64 MiB")
+}

@@ -75,6 +75,7 @@ type reader struct {
 	faults    []error
 	warnings  []string
 	files     int          // read so far
+	size      int64        // of these files, in bytes
 	expansion expandedSize // by aliases, so far
 }
 
