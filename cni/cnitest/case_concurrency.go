@@ -48,6 +48,7 @@ func (p *caseEnv) allSucceeded(what string, replies []reply, diagnose func()) {
 	failed := slices.DeleteFunc(slices.Clone(replies), reply.succeeded)
 	if len(failed) > 0 {
 		diagnose()
+		p.claimFailure(failed[0])
 		p.fault("%d of %d %s at once fail, the first: %s", len(failed), len(replies), what, failed[0])
 	}
 }
@@ -143,36 +144,36 @@ func runStorm(p *caseEnv) {
 	p.requestsFor(cni.CommandAdd, all) // only to run the earlier plugins of the chain
 	before := p.snapshot(bystander)
 
-	errs := make([]string, concurrentPods)
+	last := make([]reply, concurrentPods)
+	errs := make([]error, concurrentPods)
 	var wait sync.WaitGroup
 	for i, a := range all {
-		wait.Go(func() { errs[i] = p.runLifecycle(a, commands) })
+		wait.Go(func() { last[i], errs[i] = p.runLifecycle(a, commands) })
 	}
 	wait.Wait()
 
-	if first := cmp.Or(errs...); first != "" {
-		p.fault("%d containers at once: %s", concurrentPods, first)
+	p.must(cmp.Or(errs...))
+	if failed := slices.DeleteFunc(last, reply.succeeded); len(failed) > 0 {
+		p.claimFailure(failed[0])
+		p.fault("%d containers at once: %s: %s", concurrentPods, failed[0].command, failed[0])
 	}
 	p.nothingLeftByDEL(fmt.Sprintf("after ADD and DEL of %d containers at once", concurrentPods),
 		before, all[0], bystander)
 }
 
 // runLifecycle runs the commands for one container, concurrently with other containers, and returns the
-// first failure.
-func (p *caseEnv) runLifecycle(a *attachment, commands []cni.Command) string {
+// first failure, or else the last reply.
+func (p *caseEnv) runLifecycle(a *attachment, commands []cni.Command) (got reply, err error) {
 	for _, command := range commands {
-		got, err := p.call(p.request(command, a))
-		if err != nil {
-			return fmt.Sprintf("%s: %v", command, err)
-		}
-		if !got.succeeded() {
-			return fmt.Sprintf("%s: %s", command, got)
+		got, err = p.call(p.request(command, a))
+		if err != nil || !got.succeeded() {
+			return got, err
 		}
 		if command == cni.CommandAdd {
 			p.storeResult(a, got)
 		}
 	}
-	return ""
+	return got, nil
 }
 
 func concurrencyDelOfOne(p *caseEnv) {

@@ -155,6 +155,7 @@ func delegationForwards(command cni.Command) func(*caseEnv) {
 
 		calls := p.calls(s, command)
 		if len(calls) == 0 {
+			p.claimFailure(got)
 			p.broken("%s: %s; %s", command, got, p.describeCalls(s))
 		}
 		if command == cni.CommandGC && !strings.Contains(string(calls[0].Stdin), a.id) {
@@ -167,6 +168,7 @@ func delegationDelGone(p *caseEnv) {
 	s := p.needDelegate(nil)
 	got := p.delGone(p.attached())
 	if len(p.calls(s, cni.CommandDel)) == 0 {
+		p.claimFailure(got)
 		p.broken("DEL without CNI_NETNS: %s; %s", got, p.describeCalls(s))
 	}
 }
@@ -186,6 +188,7 @@ func delegationFails(command cni.Command) func(*caseEnv) {
 		}
 
 		if len(p.calls(s, command)) == 0 {
+			p.claimFailure(got)
 			p.blocked(fmt.Sprintf("the delegate's %s is not called", command), "delegation/"+strings.ToLower(string(command)))
 		}
 		switch {

@@ -65,6 +65,7 @@ func (p *caseEnv) loseNamespace(no noNamespace) {
 	r := p.request(cni.CommandDel, a).with("CNI_NETNS=" + no.path)
 	p.removeNetns(a)
 	if got := p.do(r); !got.succeeded() {
+		p.claimFailure(got)
 		p.fault("CNI_NETNS %s, and DEL: %s", no.what, got)
 		return
 	}
@@ -172,6 +173,7 @@ func (p *caseEnv) delWith(what string, previous func(a *attachment) any) {
 	r := p.request(cni.CommandDel, a)
 	r.config["prevResult"] = previous(a)
 	if got := p.do(r); !got.succeeded() {
+		p.claimFailure(got)
 		p.fault("prevResult %s, and DEL: %s", what, got)
 		p.del(a)
 		return
@@ -221,6 +223,7 @@ func previousForeign(p *caseEnv) {
 
 	got := p.do(r)
 	if !got.succeeded() {
+		p.claimFailure(got)
 		p.fault("prevResult has the additions of later plugins, and DEL: %s", got)
 	}
 	if gone := linesWith(p.removedSince(before, a), "foreign0", keepMatches); gone != "" {

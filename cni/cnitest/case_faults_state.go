@@ -174,6 +174,7 @@ func (p *caseEnv) addWhenFull(dirs []string, a *attachment) {
 
 	deleted := "DEL succeeded"
 	if got := p.del(a); !got.succeeded() {
+		p.claimFailure(got)
 		deleted = "DEL failed, too"
 		p.fault("the file system is full, ADD failed, and DEL: %s", got)
 	}

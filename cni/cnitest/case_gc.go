@@ -8,6 +8,7 @@ import (
 
 func gcSucceeds(p *caseEnv) {
 	if got := p.recordAnswer(p.gc()); !got.succeeded() {
+		p.claimFailure(got)
 		p.fault("GC on a fresh node: %s", got)
 	}
 	p.expectSuccess("GC with the only attachment in the list", p.gcRequest(p.attached()))

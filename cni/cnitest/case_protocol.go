@@ -23,6 +23,7 @@ func protocolResult(p *caseEnv) {
 		if !got.timedOut && a.ifname == uplink {
 			p.onNewNode("renamed", (*caseEnv).withoutUplink)
 		}
+		p.claimFailure(got)
 		p.broken("ADD: %s", got)
 	case got.document() == nil:
 		p.broken("standard output of ADD is not a single JSON object: %s", got)

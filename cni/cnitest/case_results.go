@@ -47,6 +47,7 @@ func resultsVersion(v string) func(*caseEnv) {
 		}
 
 		if got := p.recordAnswer(p.del(a)); !got.succeeded() {
+			p.claimFailure(got)
 			p.fault("DEL in version %s: %s", v, got)
 		}
 	}

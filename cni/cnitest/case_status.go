@@ -46,6 +46,7 @@ func statusExhausted(p *caseEnv) {
 	p.needAdd(b) // fails if freed addresses are quarantined
 	p.needSuccess(p.del(b))
 	if got := p.status(); got.exit != 0 {
+		p.claimFailure(got)
 		p.broken("%s is free again, so that ADD succeeds, and STATUS: %s", p.exhaustedAddress(), got)
 	}
 }
@@ -68,6 +69,7 @@ func statusCode(p *caseEnv) {
 	code, _, ok := got.failure()
 	unavailable := code == 50 || code == 51 // not available, limited connectivity
 	if !ok || !unavailable {
+		p.claimFailure(got)
 		p.broken("STATUS: %s", got)
 	}
 }

@@ -17,9 +17,11 @@ import (
 )
 
 const (
-	// defaultKillBudget limits the time that one case spends on kills. The moments are shuffled, so a run that is cut
+	// minKillBudget is the least time that one case may spend on kills. The moments are shuffled, so a run that is cut
 	// short still samples the whole call.
-	defaultKillBudget = 10 * time.Second
+	minKillBudget = 10 * time.Second
+	// enoughKills is the size of a sample that supports a verdict even if it has less than half of the moments.
+	enoughKills = 24
 	// timedKills is the number of kills if tracing is not possible.
 	timedKills = 24
 	// tracedTimeout multiplies the timeout of a call that runs under ptrace.
@@ -70,22 +72,41 @@ func killEach(command cni.Command) func(*caseEnv) {
 			chosen = chosen[:min(p.options.Kills, len(chosen))]
 		}
 
-		var wrong []finding
-		deadline := time.Now().Add(p.killBudget)
-		tried := 0
-		for ; tried < len(chosen) && time.Now().Before(deadline) && p.ctx.Err() == nil; tried++ {
-			p.onNewNode(fmt.Sprint(tried), func(q *caseEnv) {
-				if f := q.killAt(command, plan, chosen[tried]); f.what != "" {
-					wrong = append(wrong, f)
-				}
-			})
+		p.killWithinBudget(command, plan, chosen)
+	}
+}
+
+// killWithinBudget tries the chosen moments until the time is over. Too few of them cannot show that the rule is kept.
+func (p *caseEnv) killWithinBudget(command cni.Command, plan killPlan, chosen []moment) {
+	var wrong []finding
+	began, tried := time.Now(), 0
+	defer func() { p.reportKills(wrong, tried) }() // even if a later kill ends the case
+
+	conclusive := func() bool { return len(wrong) > 0 || 2*tried >= len(chosen) || tried >= enoughKills }
+	for ; tried < len(chosen) && p.ctx.Err() == nil; tried++ {
+		limit := p.killLimit
+		if conclusive() {
+			limit = p.killBudget
+		}
+		if time.Since(began) >= limit {
+			break
 		}
 
-		if tried < len(chosen) {
-			p.note("%s was killed at %d of %d moments, chosen by the seed: the time for it was over",
-				command, tried, len(plan.moments))
-		}
-		p.reportKills(wrong, tried)
+		p.onNewNode(fmt.Sprint(tried), func(q *caseEnv) {
+			if f := q.killAt(command, plan, chosen[tried]); f.what != "" {
+				wrong = append(wrong, f)
+			}
+		})
+	}
+
+	coverage := fmt.Sprintf("%s was killed at %d of %d moments", command, tried, len(plan.moments))
+	if !conclusive() {
+		p.must(context.Cause(p.ctx))
+		p.must(fmt.Errorf("inconclusive: %s in %s; give it more time, with -timeout or Options.Timeout",
+			coverage, p.killLimit))
+	}
+	if tried < len(chosen) {
+		p.note("%s, chosen by the seed: the time for it was over; -timeout or Options.Timeout extends it", coverage)
 	}
 }
 
@@ -215,6 +236,7 @@ func (p *caseEnv) trace(r *request, at moment) (*traced, error) {
 // cleanUp calls DEL, then GC if objects remain, and returns the leftovers, or "".
 func (p *caseEnv) cleanUp(a *attachment, before State, plan killPlan) string {
 	if got := p.del(a); !got.succeeded() {
+		p.claimFailure(got)
 		return fmt.Sprintf("DEL fails: %s", got)
 	}
 	a.result, a.parsed = nil, nil

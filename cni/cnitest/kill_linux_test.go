@@ -102,6 +102,29 @@ func TestKills(t *testing.T) {
 	require.Len(t, dels, 2+2*2)
 }
 
+func TestThinCoverageIsInconclusive(t *testing.T) {
+	t.Parallel()
+	run := func(limit time.Duration) (Outcome, []string) {
+		target := filing(t, "echo ID >DIR/new-ID; mv DIR/new-ID DIR/ID", "rm -f DIR/ID DIR/new-ID")
+		x, err := newSuite(t.Context(), target, Options{Run: killsADD.Run, Timeout: 3 * time.Minute}, context.WithTimeout)
+		require.NoError(t, err)
+		defer x.close()
+		require.Equal(t, []time.Duration{time.Minute, 12 * time.Minute}, []time.Duration{x.killBudget, x.killLimit})
+
+		x.killBudget, x.killLimit = 0, limit
+		o := x.runAll(t.Context())[0]
+		return o, x.notes
+	}
+
+	o, _ := run(0)
+	require.Equal(t, FailedToRun, o.Verdict)
+	require.Contains(t, o.Reason, "inconclusive")
+
+	o, notes := run(time.Hour)
+	require.Equal(t, Kept, o.Verdict)
+	require.Contains(t, notes[0], "2 of 4 moments")
+}
+
 func TestKilledDEL(t *testing.T) {
 	testenv.Long(t)
 	t.Parallel()

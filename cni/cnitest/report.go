@@ -28,7 +28,7 @@ const (
 	Broken      Verdict = "broken"        // failed: a "must" rule is broken, or with [Options.Strict] any rule
 	Warned      Verdict = "warned"        // a "should" rule is broken, or see [Outcome.Inherited]
 	Skipped     Verdict = "skipped"       // does not apply here; Reason has the reason
-	FailedToRun Verdict = "failed to run" // the kit failed, or a call did and no case of the run reports it
+	FailedToRun Verdict = "failed to run" // the kit failed or ran out of time, or no case reports a failed call
 )
 
 // CaseInfo describes a case.

@@ -35,7 +35,9 @@ type Options struct {
 	Keep string
 
 	// Kills limits the number of points at which ADD and DEL are killed. The seed picks them; 0 means all.
-	// Each command gets ten seconds, after which the remaining points are skipped with a note.
+	// Each command gets a third of Timeout, at least ten seconds, after which the remaining points are skipped with a
+	// note. A verdict needs half of the points, or 24: if those take over four times Timeout, the case is inconclusive
+	// and [FailedToRun].
 	Kills int
 
 	// Parallel runs cases at the same time, which is faster on an idle machine: cases mostly
@@ -134,12 +136,14 @@ type suite struct {
 	versionReason string // why version is not the plugin's newest; "" if it is
 	limit         versionLimit
 	seed          uint64
-	deadline      time.Time // zero: no budget
-	killBudget    time.Duration
+	deadline      time.Time     // zero: no budget
+	killBudget    time.Duration // for the kills of one case
+	killLimit     time.Duration // replaces killBudget while they are too few for a verdict
 	dirCounter    atomic.Int64
 	answers       answerLog
 	known         knownPool
 	outcomes      sync.Map // by case ID; skipIfReported may run a case before its turn
+	failures      sync.Map // by case ID: the reply of the first failed call that the case reports
 
 	mu    sync.Mutex // guards the following fields and Options.Progress
 	notes []string
@@ -148,12 +152,14 @@ type suite struct {
 // newSuite selects the cases and asks the plugin for its versions. The caller must close the suite.
 func newSuite(ctx context.Context, target Target, o Options, within timer) (*suite, error) {
 	x := &suite{
-		options: o, withTimeout: within, seed: cmp.Or(o.Seed, rand.Uint64()), killBudget: defaultKillBudget,
+		options: o, withTimeout: within, seed: cmp.Or(o.Seed, rand.Uint64()),
 		answers: answerLog{answered: map[string]bool{}, timeouts: map[string]int{}},
 	}
 	if o.Timeout <= 0 {
 		x.options.Timeout = DefaultTimeout
 	}
+	x.killBudget = max(minKillBudget, x.options.Timeout/3)
+	x.killLimit = max(minKillBudget, 4*x.options.Timeout)
 	if o.Budget > 0 {
 		x.deadline = time.Now().Add(o.Budget)
 	}

@@ -238,6 +238,7 @@ func (p *caseEnv) newAddRequest(variables ...string) *request {
 // expectSuccess reports a call that fails.
 func (p *caseEnv) expectSuccess(what string, r *request) {
 	if got := p.do(r); !got.succeeded() {
+		p.claimFailure(got)
 		p.fault("%s: %s", what, got)
 	}
 }
@@ -245,6 +246,7 @@ func (p *caseEnv) expectSuccess(what string, r *request) {
 // mustSucceed ends the case as broken if a call has failed. The format describes the call.
 func (p *caseEnv) mustSucceed(got reply, format string, args ...any) {
 	if !got.succeeded() {
+		p.claimFailure(got)
 		p.broken("%s: %s", fmt.Sprintf(format, args...), got)
 	}
 }
@@ -419,7 +421,9 @@ func (p *caseEnv) withoutDelegates() {
 // emptyPath empties CNI_PATH. It skips the case if the plugin still attaches containers.
 func (p *caseEnv) emptyPath() {
 	p.path = []string{p.directory("empty")}
-	if got := p.needAnswer(p.add(p.container())); got.succeeded() {
+	got := p.needAnswer(p.add(p.container()))
+	if got.succeeded() {
 		p.skip("the delegate is built in: the plugin attaches although CNI_PATH does not contain it")
 	}
+	p.claimFailure(got) // ADD may fail with its delegate, too
 }

@@ -228,6 +228,7 @@ func (p *caseEnv) usesSkel() bool {
 // expectOptional reports a call that fails when the variable is unset. Requiring CNI_PATH is a known fault of skel.
 func (p *caseEnv) expectOptional(variable string, r *request) {
 	if got := p.do(r.with(variable)); !got.succeeded() {
+		p.claimFailure(got)
 		p.faultOrSkel(variable == "CNI_PATH", "%s without %s: %s", got.command, variable, got)
 	}
 }

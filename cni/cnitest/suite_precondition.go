@@ -5,7 +5,9 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/cnikit/cnikit/cni"
 )
@@ -49,6 +51,70 @@ func (p *caseEnv) skipIfReported(end abort, others ...string) {
 	}
 }
 
+// claimFailure must precede a finding about a failed call. It ends the case if a simpler one reports the same failure,
+// because this case's rule and advice would then be beside the point.
+func (p *caseEnv) claimFailure(got reply) {
+	if got.succeeded() {
+		return
+	}
+
+	simpler := []string{basicCase(got.command)}
+	if got.command == string(cni.CommandDel) { // many cases pass through these situations
+		simpler = append(simpler, "del/no-previous-result", "del/repeated", "del/never-added", "del/no-namespace")
+	}
+
+	for _, id := range simpler {
+		if id == p.id {
+			break
+		}
+		if p.failsAlike(id, got) {
+			p.skipIfReported(neededCall(got), id)
+		}
+	}
+	p.failures.LoadOrStore(p.id, got)
+}
+
+// failsAlike reports whether another case has a finding for the same failure; it runs that case if necessary.
+func (p *caseEnv) failsAlike(id string, got reply) bool {
+	other, basic := caseByID(id), id == basicCase(got.command)
+	switch {
+	case other.run == nil, !other.suits(p.target.Profile), p.ctx.Value(waiting(id)) != nil:
+		return false
+	case other.Strength != Must && caseByID(p.id).Strength == Must: // a warning cannot stand in for an error
+		return false
+	case !basic && slices.Contains(p.omitted, id):
+		return false
+	}
+
+	p.runCase(context.WithValue(p.ctx, waiting(p.id), true), other)
+	stored, _ := p.failures.Load(id)
+	first, _ := stored.(reply)
+	if basic {
+		return first.what() == got.what() && first.exit == got.exit
+	}
+	return first.signature() != "" && first.signature() == got.signature()
+}
+
+func caseByID(id string) suiteCase {
+	for _, c := range allCases() {
+		if c.ID() == id {
+			return c
+		}
+	}
+	return suiteCase{}
+}
+
+// signature returns the plugin's error without the words that have digits, such as IDs, paths and addresses.
+func (r reply) signature() string {
+	return strings.TrimSpace(regexp.MustCompile(`\S*\d\S*`).ReplaceAllString(r.errorText(), ""))
+}
+
+// neededCall returns the end of a case that cannot go on after a failed call.
+func neededCall(r reply) abort {
+	reason := fmt.Sprintf("needs %s to work, and it failed: %s", r.what(), r)
+	return abort{verdict: FailedToRun, reason: reason, call: r.what()}
+}
+
 // blocked ends a case whose precondition has failed. Unless one of the other cases reports that, this case does.
 func (p *caseEnv) blocked(reason string, others ...string) {
 	p.skipIfReported(abort{reason: reason}, others...)
@@ -71,8 +137,7 @@ func (p *caseEnv) needSuccess(r reply, others ...string) {
 		return
 	}
 
-	end := abort{verdict: FailedToRun, reason: fmt.Sprintf("needs %s to work, and it failed: %s", r.what(), r)}
-	end.call = r.what()
+	end := neededCall(r)
 	if r.plugin != p.target.Plugin {
 		panic(end)
 	}
@@ -86,6 +151,7 @@ func (p *caseEnv) needSuccess(r reply, others ...string) {
 	if add && p.reconfigured() {
 		p.mayRefuse(r, "the configuration of this case")
 	}
+	p.claimFailure(r)
 	p.blocked(end.reason)
 }
 

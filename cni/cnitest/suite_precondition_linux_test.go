@@ -186,6 +186,49 @@ func TestFailedCallIsReported(t *testing.T) {
 	})
 }
 
+// TestOneFaultGivesOneFinding runs plugins with one failing call. DEL gets the whole suite, because most cases use it.
+func TestOneFaultGivesOneFinding(t *testing.T) {
+	testenv.Long(t)
+	t.Parallel()
+	always := func(command cni.Command) cnitest.Target { return routed(failsIf(command, has(""))) }
+	expect(t, map[string]expectation{
+		"DEL":    {always(cni.CommandDel), ".*", []string{"del/succeeds"}},
+		"ADD":    {always(cni.CommandAdd), "protocol/result|status/.*", []string{"protocol/result"}},
+		"CHECK":  {always(cni.CommandCheck), "check/after-add|.*/check.*", []string{"check/after-add"}},
+		"STATUS": {always(cni.CommandStatus), ".*status.*", []string{"status/ready"}},
+		"DEL without a namespace": {
+			routed(failsIf(cni.CommandDel, func(inv cni.Invocation) bool { return inv.NetNS == "" })),
+			"del.*no-namespace.*", []string{"del/no-namespace"},
+		},
+		"DEL of nothing": {
+			notes(failsIf(cni.CommandDel, func(inv cni.Invocation) bool { return records(inv) == 0 })),
+			"del/(repeated|never-added)", []string{"del/repeated"},
+		},
+		"a warning does not hide an error": {
+			notes(failsIf(cni.CommandDel, func(inv cni.Invocation) bool { return !has("prevResult")(inv) })),
+			"del/(no-previous-result|never-added)", []string{"del/no-previous-result", "del/never-added"},
+		},
+	})
+}
+
+// TestDifferentFaultsKeepTheirFindings checks that a finding about DEL hides only failures like its own.
+func TestDifferentFaultsKeepTheirFindings(t *testing.T) {
+	t.Parallel()
+	faulty := notes(func(inv cni.Invocation, next serve) ([]byte, error) {
+		switch {
+		case inv.Command != cni.CommandDel:
+			return next(inv)
+		case inv.NetNS == "":
+			return nil, errors.New("no namespace")
+		case !has("prevResult")(inv):
+			return nil, errors.New("no result")
+		}
+		return next(inv)
+	})
+	ids := []string{"del/no-namespace", "del/never-added"}
+	expect(t, map[string]expectation{"two": {faulty, strings.Join(ids, "|"), ids}})
+}
+
 // TestFailureIsNotHiddenBySelection checks that a run is incomplete if it leaves out the case that reports a failure,
 // unless the user has named that case as one to skip.
 func TestFailureIsNotHiddenBySelection(t *testing.T) {

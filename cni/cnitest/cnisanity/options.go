@@ -109,7 +109,8 @@ func (o *options) register(flags *flag.FlagSet) {
 	flags.BoolVar(&o.version, "version", false, "print the version, and exit")
 
 	flags.Uint64Var(&o.seed, "seed", 0, "seed `number` of the random choices; default: a new one each time")
-	flags.DurationVar(&o.timeout, "timeout", cnitest.DefaultTimeout, "time limit of one call of the plugin")
+	flags.DurationVar(&o.timeout, "timeout", cnitest.DefaultTimeout,
+		"time limit of one plugin call; also scales the kill tests")
 	flags.DurationVar(&o.budget, "budget", 0, "do not start another case after this time; default: no limit")
 	flags.BoolVar(&o.parallel, "parallel", false,
 		"examine several cases at once; for a plugin that keeps nothing outside its network namespaces and {{dir}}")
