@@ -182,6 +182,9 @@ const (
 	AgentNotReady    = "agent-not-ready"   // the agent's pod crashes, cannot start, or [fails its probe](#a-rollout-stops)
 	AgentUnreachable = "agent-unreachable" // the agent could not be asked, so its node's state is unknown
 	PodNotStarted    = "pod-not-started"   // the runtime [cannot create a pod's sandbox](#a-pod-does-not-start), as with a wrong plugin directory
+	DNSUnavailable   = "dns-unavailable"   // no DNS pod is ready, or lookups fail on all tested nodes
+	PodToAPIFails    = "pod-to-api-fails"  // the node's pods cannot reach the `kubernetes` Service
+	NodeToPodFails   = "node-to-pod-fails" // a host cannot reach pods, which breaks webhooks and metrics-server
 )
 
 // Text without a code
