@@ -34,7 +34,8 @@ func TestDNSMayStartLate(t *testing.T) {
 	c.dnsPatience = time.Hour
 	c.dns[0].Status.Conditions = nil
 	c.listsDNS = func() {
-		if lists++; lists == 3 {
+		lists++
+		if lists == 3 {
 			setRunning(&c.dns[0])
 		}
 	}
