@@ -158,7 +158,7 @@ const (
 	ExtensionSourceFailed   = "extension-source-failed"   // the list of extensions cannot be read
 	ExtensionDown           = "extension-down"            // an extension does not answer, or not in time
 	ExtensionRefused        = "extension-refused"         // its answer, code, user or maps are refused; if you raise `-extension-map-mib`, raise the agent's memory limit too
-	ExtensionIdle           = "extension-idle"            // it has the policy Always, but hooks nothing; check its entrypoints and `-extension-points`
+	ExtensionIdle           = "extension-idle"            // it hooks nothing on this node (an advisory unless its policy is Always); check its entrypoints and `-extension-points`
 )
 
 // The agent
@@ -189,6 +189,9 @@ const (
 	AgentNotReady    = "agent-not-ready"   // the agent's pod crashes, cannot start, or [fails its probe](#a-rollout-stops)
 	AgentUnreachable = "agent-unreachable" // the agent could not be asked, so its node's state is unknown
 	PodNotStarted    = "pod-not-started"   // the runtime [cannot create a pod's sandbox](#a-pod-does-not-start), as with a wrong plugin directory
+	DNSUnavailable   = "dns-unavailable"   // no DNS pod is ready, or lookups fail on all tested nodes
+	PodToAPIFails    = "pod-to-api-fails"  // the node's pods cannot reach the `kubernetes` Service
+	NodeToPodFails   = "node-to-pod-fails" // a host cannot reach pods, which breaks webhooks and metrics-server
 )
 
 // Text without a code
