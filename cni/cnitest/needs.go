@@ -33,7 +33,7 @@ func Tool(t testing.TB, name string) string {
 // Build builds a program without cgo and returns the path of the executable. pkg is an
 // import path, or relative to the test's directory. The executable is cached in the user's
 // cache directory, so that only the first build of a version takes time. One process builds
-// a program once.
+// a program once. After an edit of its sources, "go test" does not reuse a cached result.
 func Build(t testing.TB, pkg string) string {
 	t.Helper()
 	return testenv.Build(t, pkg)

@@ -3,6 +3,7 @@ package testenv
 import (
 	"crypto/sha256"
 	"encoding/hex"
+	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -106,7 +107,39 @@ func buildOnce(t testing.TB, dir, from string, env []string, pkgs ...string) {
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build %s: %v\n%s", strings.Join(pkgs, " "), err, out)
 	}
+	openSources(t, from, build.Env, pkgs)
 	upToDate.Store(dir, true)
+}
+
+// sourcesFormat makes "go list" print the directory and the files of each package that can be edited.
+const sourcesFormat = `{{if and .Module (not (or .Module.Replace .Module).Version)}}
+	{{- println .Dir}}{{println .Module.GoMod}}
+	{{- range .GoFiles}}{{$.Dir}}/{{println .}}{{end}}
+	{{- range .EmbedFiles}}{{$.Dir}}/{{println .}}{{end}}
+{{- end}}`
+
+// openSources makes the sources of programs inputs of the test. "go test" repeats a cached result until the test binary
+// changes, or a file that the test's own process has opened.
+func openSources(t testing.TB, from string, env, pkgs []string) {
+	t.Helper()
+	list := exec.Command(Tool(t, "go"), append([]string{"list", "-C", from, "-deps", "-f", sourcesFormat}, pkgs...)...)
+	list.Env = env
+	out, listErr := list.Output()
+	work, workErr := os.Getwd()
+	resolved, linkErr := filepath.EvalSymlinks(work)
+	if err := errors.Join(listErr, workErr, linkErr); err != nil {
+		t.Fatalf("list the sources of %s: %v", strings.Join(pkgs, " "), err)
+	}
+
+	for path := range strings.SplitSeq(string(out), "\n") {
+		// The cache ignores paths that don't start in the test's module, so reach a replaced module through "..".
+		if relative, err := filepath.Rel(resolved, path); err == nil {
+			path = work + string(filepath.Separator) + relative
+		}
+		if file, err := os.Open(path); err == nil {
+			_ = file.Close()
+		}
+	}
 }
 
 // programKey returns the same text for a package in all tests of a module, so that they share its executable.
