@@ -40,7 +40,7 @@ type Description struct {
 	Roaming bool
 
 	// ChecksRoutes means that Findings reports foreign routes and routing rules that capture pod traffic. Otherwise
-	// agents look for them, and assume that a route is the backend's if it leads to Device or to the peer's address.
+	// agents look for them, and assume that a route is the backend's if it leads to Device or to a direct peer.
 	ChecksRoutes bool
 
 	// Essential has the targets that must converge before a pod is attached. Omit targets that can fail for

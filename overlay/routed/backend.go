@@ -27,7 +27,7 @@ type Config struct {
 	// Name is the name of the backend, and marks its device: up to 63 letters, digits, "-", "_" and ".".
 	Name string
 	// RouteProtocol is the protocol and the metric of the routes, from 5 to 255. Choose one that no other program on
-	// the node uses; see /etc/iproute2/rt_protos.
+	// the node uses; see /etc/iproute2/rt_protos. Keep it when you add a tunnel, so that the old routes are replaced.
 	RouteProtocol int
 
 	// NextHop returns the gateway for a Pod CIDR of a peer. Without a device, it must be on a link of the node.

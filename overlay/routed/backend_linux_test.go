@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/overlaytest"
 	"github.com/cnikit/cnikit/overlay/routed"
+	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -353,4 +354,28 @@ func TestResolvedNeighborsStay(t *testing.T) {
 	plan, err := engine.Plan(t.Context())
 	require.NoError(t, err)
 	require.True(t, plan.Empty(), plan)
+}
+
+func TestATunnelWithTheSameProtocolReplacesTheDirectRoutes(t *testing.T) {
+	builtIn, err := vxlan.New(vxlan.Config{RouteProtocol: mark, Device: "mynet0"})
+	require.NoError(t, err)
+	for _, next := range []overlay.Backend{tunnel(t, 7), builtIn} {
+		t.Run(next.Name(), func(t *testing.T) {
+			h, config := newHost(t), direct()
+			config.RouteProtocol = mark
+			first, err := routed.New(config)
+			require.NoError(t, err)
+			h.ip("route add 10.1.4.0/24 via 192.0.2.4 proto 120 metric 120")
+			engine, stop := h.run(first, member(2), member(3))
+			h.converge(engine)
+			stop()
+
+			engine, _ = h.run(next, member(2))
+			h.converge(engine)
+			h.shows("route get 10.1.2.5", "dev mynet0")
+			h.shows("route get fd00:2::5", "dev mynet0")
+			assert.NotContains(t, h.ip("route"), "10.1.3.0")
+			assert.Contains(t, h.ip("route"), "10.1.4.0", "another network's route")
+		})
+	}
 }

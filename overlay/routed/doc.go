@@ -19,6 +19,7 @@
 //
 // # Limits
 //
+//   - It writes only to the main table, and its routes have no encapsulation of their own, as SRv6 or MPLS need.
 //   - The backend replaces the device when [Config].Device returns other settings, which interrupts the tunnel for a
 //     moment. It doesn't notice if another program changes settings of the device's kind, as "ip tunnel change" does.
 //   - It ignores the port, VNI and MTU that peers advertise, so all nodes need the same tunnel.

@@ -10,10 +10,12 @@ import (
 	"github.com/cnikit/cnikit/overlay/routed"
 )
 
+const mark = 201
+
 // newVXLAN returns a backend with a device, addresses, routes, neighbors and forwarding entries.
 func newVXLAN(vni int) (overlay.Backend, error) {
 	return routed.New(routed.Config{
-		Name: "mynet", RouteProtocol: 201, Overhead: 50,
+		Name: "mynet", RouteProtocol: mark, Overhead: 50,
 		Description: overlay.Description{
 			Device: "mynet0", DeviceKind: "vxlan", Packets: overlay.Packets{Port: 4790, VNI: vni},
 		},

@@ -48,7 +48,8 @@ type Config struct {
 	Linger time.Duration
 
 	// RouteProtocol marks the backend's routes (5 to 255, see /etc/iproute2/rt_protos);
-	// default 155, which is not registered.
+	// default 155, which is not registered. When this backend replaces one from overlay/routed,
+	// keep that protocol, so that the old routes are removed.
 	RouteProtocol int
 
 	// Network is the network's name in the device's alias. A device with this alias

@@ -106,6 +106,9 @@ func (s *routes) ours(r *nl.Route, on links) bool {
 	if onTunnel || slices.Contains(on.others, r.Link) {
 		return true
 	}
+	if r.Metric == r.Protocol && r.Gateway.IsValid() {
+		return true // left by overlay/routed before the network switched backends; it would bypass the tunnel
+	}
 	return r.Metric == Metric(r.Dst) && (r.Dst.Addr().Is4() || r.Gateway.IsValid())
 }
 

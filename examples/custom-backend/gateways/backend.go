@@ -7,7 +7,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/routed"
 )
 
-// mark is the protocol and the metric of the routes. The backend neither sees nor replaces other routes.
+// mark is the protocol and the metric of the routes. The backend neither sees nor replaces other routes, so keep
+// it when you change the backend of a running network.
 const mark = 156
 
 // New returns the backend. It works in the network namespace of the thread that first runs it. For a tunnel, add

@@ -33,7 +33,7 @@ type RouteMonitor struct {
 
 	mu       sync.Mutex
 	outdated chan struct{}                  // nil before Run
-	gateways map[netip.Prefix][2]netip.Addr // each peer's Underlay and Alternate, by Pod CIDR
+	gateways map[netip.Prefix][2]netip.Addr // Underlay and Alternate of the direct peers, by Pod CIDR
 	origins  map[routeOrigin]struct{}       // origins of the backend's routes at the last scan
 	device   int                            // link index at the last scan
 	underlay int                            // link index at the last scan
@@ -59,7 +59,11 @@ func (m *RouteMonitor) Update(self *overlay.Peer, c overlay.Change) {
 	}
 	for _, p := range c.Added {
 		for _, cidr := range p.PodCIDRs {
-			m.gateways[cidr] = [2]netip.Addr{p.Underlay, p.Alternate}
+			if m.Device == "" || p.Path == overlay.Direct {
+				m.gateways[cidr] = [2]netip.Addr{p.Underlay, p.Alternate}
+			} else {
+				delete(m.gateways, cidr) // a route via the peer's address bypasses the tunnel
+			}
 		}
 	}
 
@@ -231,7 +235,8 @@ func usesLink(r *nl.Route, link int) bool {
 	return link != 0 && (r.Link == link || slices.Contains(r.Paths, link))
 }
 
-// leadsToPeer reports whether a route goes through the backend's device, or via the node that has the Pod CIDR.
+// leadsToPeer reports whether a route goes through the backend's device, or via the Pod CIDR's node if the path
+// to that node is direct.
 func (s *routeScan) leadsToPeer(r *nl.Route, cidr netip.Prefix) bool {
 	if usesLink(r, s.deviceIndex) {
 		return true

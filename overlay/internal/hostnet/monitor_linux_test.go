@@ -101,3 +101,19 @@ func TestTheBackendsWritesAndPodsDoNotCostADump(t *testing.T) {
 	assert.False(t, needsScan("10.1.1.7/32", "vpn0", 3), "to a pod of this node")
 	assert.True(t, needsScan("10.1.3.0/24", "eth0", 3))
 }
+
+func TestARouteViaThePeerIsOursOnlyOnADirectPath(t *testing.T) {
+	for table, want := range map[string]string{"main": "duplicate-route", "52": "policy-route"} {
+		h, m := newMonitor(t)
+		h.IP("rule add lookup 52 pref 5270", "route add 10.1.2.0/24 dev tun0 proto 201 metric 201",
+			"route add 10.1.2.0/24 via 192.0.2.2 proto 120 metric 120 table "+table)
+		require.NoError(t, m.Scan())
+		assert.Equal(t, want+" 10.1.2.0/24", briefs(m))
+
+		b := peer("b", "192.0.2.2", "10.1.2.0/24")
+		b.Path = overlay.Direct
+		m.Update(nil, overlay.Change{Added: []overlay.Peer{b}})
+		require.NoError(t, m.Scan())
+		assert.Empty(t, briefs(m))
+	}
+}
