@@ -48,7 +48,8 @@ type Config struct {
 	Serve       Services // -serve
 
 	// Plugins are linked into this program, so that one file is agent and plugins. The agent installs that file under
-	// each of their names, and serves the plugin when it is executed by that name.
+	// each of their names, and serves the plugin when it is executed by that name. If Executables.From has the file
+	// PROGRAM-plugins, which must serve the same plugins with [cni.Builtin.Main], the agent installs that instead.
 	//
 	// The default conflist uses PROGRAM-bridge, -ptp, -portmap and -bandwidth, if they are here, instead of ours. The
 	// first two should have cnikit-ipam built in. PROGRAM-notices is chained if no other plugin sends notices.

@@ -41,9 +41,17 @@ const self = "/proc/self/exe"
 // source returns the file from which the agent installs a plugin.
 func (s Settings) source(name string) string {
 	if s.Builtin[name] != nil {
-		return self
+		return s.builtinSource()
 	}
 	return filepath.Join(s.From, name)
+}
+
+// builtinSource returns the file that serves the program's own plugins. One without the agent starts faster.
+func (s Settings) builtinSource() string {
+	if small := filepath.Join(s.From, s.Program+"-plugins"); host.IsExecutable(small) {
+		return small
+	}
+	return self
 }
 
 // provides reports whether a plugin comes with the agent's executables.
@@ -123,7 +131,7 @@ func (s Settings) Explain(err error) error {
 func (s Settings) newExecutables() (*install.Executables, error) {
 	sources := map[string]string{}
 	for name := range s.Builtin {
-		sources[name] = self
+		sources[name] = s.builtinSource()
 	}
 
 	e, err := install.NewExecutables("executables", s.BinDir, install.ExecutablesOptions{
@@ -330,8 +338,8 @@ func (s Settings) loopbackSource(ctx context.Context) string {
 	if s.BinDir == "" {
 		return ""
 	}
-	if len(s.Builtin) > 0 && askAsLoopback(ctx, self, "supportedVersions", "CNI_COMMAND=VERSION") {
-		return self
+	if len(s.Builtin) > 0 && askAsLoopback(ctx, s.builtinSource(), "supportedVersions", "CNI_COMMAND=VERSION") {
+		return s.builtinSource()
 	}
 
 	for _, name := range []string{"cnikit-loopback", BridgeType, PTPType, LoopbackType} {
