@@ -70,6 +70,7 @@
 //   - [github.com/cnikit/cnikit/cni/cnitest/cnisanity] is that suite as a command, for plugins in any language.
 //   - [github.com/cnikit/cnikit/ipam/ipamtest] tests your lease store.
 //   - [github.com/cnikit/cnikit/overlay/overlaytest] tests your backend, source or agent.
+//   - [github.com/cnikit/cnikit/overlay/overlaytest/kube] runs your agent from its manifest, with a fake API server.
 //   - [github.com/cnikit/cnikit/reconcile/reconciletest] tests your target.
 //   - [github.com/cnikit/cnikit/datapath/datapathtest] has fixtures for hooks.
 //   - [github.com/cnikit/cnikit/datapath/extension/extensiontest] has a scripted host and a scripted extension.

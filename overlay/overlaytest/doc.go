@@ -2,7 +2,8 @@
 // or [Source] from one test, and you get a subtest for each rule. The package imports no assertion library. A case that
 // waits for its subject fails after 30 seconds.
 //
-// To test a whole agent with its plugins on several nodes, start with [Nodes].
+// To test a whole agent with its plugins on several nodes, start with [Nodes]. Package overlaytest/kube adds
+// Kubernetes and your manifest.
 //
 // # Backends
 //

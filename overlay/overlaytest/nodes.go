@@ -51,6 +51,10 @@ type Node struct {
 	// that it starts would see the machine's directories.
 	Namespace *cnitest.Namespace
 
+	// Prepare, if set, may change each of the agent's commands, and the thread in the node that is about to start it.
+	// That thread is not reused. Package overlaytest/kube puts the agent into its container this way.
+	Prepare func(*exec.Cmd) error
+
 	cluster *cluster
 	machine *rig.Node
 	agent   *rig.Process // nil while none should run
@@ -143,7 +147,7 @@ func (n *Node) Start(flags ...string) {
 	c.must(n.writeTopology(), "write "+TopologyFile)
 	cmd := n.machine.Logged(c, n.Program, slices.Concat(c.runArgs, flags)...)
 	cmd.Env = n.environment()
-	n.agent = n.machine.Launch(c, cmd)
+	n.agent = n.machineFor(cmd.Cmd).Launch(c, cmd)
 	c.Cleanup(func() { // before Launch kills the agent
 		if err := n.unexpectedExit(); err != nil && !c.Failed() {
 			c.Error(err)
@@ -152,6 +156,24 @@ func (n *Node) Start(flags ...string) {
 	})
 
 	c.await("wait until "+n.Name+" is ready", n.ready)
+}
+
+// machineFor returns the node's machine, with threads that are prepared for a command.
+func (n *Node) machineFor(cmd *exec.Cmd) *rig.Node {
+	if n.Prepare == nil {
+		return n.machine
+	}
+
+	prepared := *n.machine
+	prepared.Do = func(run func() error) error {
+		return n.machine.Do(func() error {
+			if err := n.Prepare(cmd); err != nil {
+				return err
+			}
+			return run()
+		})
+	}
+	return &prepared
 }
 
 func (n *Node) environment() []string { return append(os.Environ(), "NODE_NAME="+n.Name) }
@@ -233,7 +255,7 @@ func (n *Node) Run(args ...string) (string, error) {
 	cmd.Env = n.environment()
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 
-	err := n.machine.Do(cmd.Run)
+	err := n.machineFor(cmd).Do(cmd.Run)
 	if err != nil {
 		err = fmt.Errorf("%s on %s: %w: %s", strings.Join(args, " "), n.Name, err, strings.TrimSpace(stderr.String()))
 	}
@@ -252,6 +274,15 @@ type Pod struct {
 // AddPod attaches a new pod as a container runtime does: with one ADD, by the first conflist in /etc/cni/net.d and the
 // plugins in /opt/cni/bin. If name is like "shop/web", the plugins get this Kubernetes namespace and pod name.
 func (n *Node) AddPod(name string) *Pod {
+	n.cluster.Helper()
+	p, err := n.TryAddPod(name, nil)
+	n.cluster.must(err, fmt.Sprintf("add the pod %s to %s", name, n.Name))
+	return p
+}
+
+// TryAddPod is like [Node.AddPod], but returns the error if a plugin refuses the pod. It passes capability arguments,
+// such as "portMappings", to the plugins that declare them.
+func (n *Node) TryAddPod(name string, capabilities map[string]any) (*Pod, error) {
 	c := n.cluster
 	c.Helper()
 	c.requireAgents()
@@ -259,14 +290,18 @@ func (n *Node) AddPod(name string) *Pod {
 	p := &Pod{Namespace: rig.NewNamespace(c), node: n}
 	p.attachment = chain.Attachment{
 		ContainerID: strings.ToLower(rand.Text()), NetNS: p.Path(), IfName: "eth0", Args: rig.KubeletArgs(name),
+		Capabilities: capabilities,
 	}
 
-	step := fmt.Sprintf("add the pod %s to %s", name, n.Name)
-	c.must(os.Symlink(p.Path(), p.netNSLink()), step)
+	c.must(os.Symlink(p.Path(), p.netNSLink()), "create a pod")
 	ips, err := rig.Attach(c, n.runner(), n.conflist(), p.attachment)
-	c.must(err, step)
+	if err != nil { // the runner has rolled the ADD back
+		c.must(errors.Join(os.Remove(p.netNSLink()), p.Remove()), "remove a refused pod")
+		return nil, err
+	}
+
 	p.IPs = ips
-	return p
+	return p, nil
 }
 
 // netNSLink returns the path of the symlink through which the agent finds the pod's namespace.

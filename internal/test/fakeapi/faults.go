@@ -19,15 +19,17 @@ import (
 
 // A Request is an entry of the request log.
 type Request struct {
-	Verb      string // get, list, watch, create, patch or delete
-	Resource  string // "" for a path such as /version
-	Namespace string
-	Name      string
-	Path      string
-	Query     url.Values
-	Header    http.Header
-	Body      string
-	Time      time.Time
+	Verb        string // get, list, watch, create, patch or delete
+	Resource    string // "" for a path such as /version
+	Group       string
+	Subresource string
+	Namespace   string
+	Name        string
+	Path        string
+	Query       url.Values
+	Header      http.Header
+	Body        string
+	Time        time.Time
 }
 
 // Streamed reports whether the request is a streamed list, whose verb is watch.

@@ -58,6 +58,7 @@ func parse(r *http.Request) (request Request, version schema.GroupVersion) {
 			request.Namespace, parts = parts[1], parts[2:]
 		}
 		request.Resource, request.Name = parts[0], append(parts, "")[1]
+		request.Group, request.Subresource = version.Group, append(parts, "", "")[2]
 	}
 	switch {
 	case r.Method == http.MethodPost:

@@ -43,6 +43,22 @@ func (n *Node) Logged(t testing.TB, program string, args ...string) *cnitest.Cmd
 	return cmd
 }
 
+// A Container limits the files and capabilities of a process as a runtime does. It is no security boundary.
+type Container struct {
+	Root         string // an empty directory, which stays empty
+	Mounts       []Mount
+	ReadOnly     bool   // the root file system
+	Privileged   bool   // /proc/sys and /sys are writable
+	Capabilities uint64 // a bit for each
+	User         uint32
+}
+
+// A Mount puts a file or directory into a [Container].
+type Mount struct {
+	From, To string
+	ReadOnly bool
+}
+
 // A Process is an agent that [Node.Launch] has started.
 type Process struct {
 	*exec.Cmd

@@ -117,7 +117,9 @@ func keep(path, at string, writable bool) error {
 	case err == nil && info.IsDir():
 		err = os.MkdirAll(at, 0o755)
 	case err == nil:
-		err = os.WriteFile(at, nil, 0o600)
+		if _, err = os.Stat(at); err != nil { // an existing file may belong to another mount
+			err = os.WriteFile(at, nil, 0o600)
+		}
 	}
 	if err != nil {
 		return err
@@ -125,6 +127,10 @@ func keep(path, at string, writable bool) error {
 	if err := bind(path, at); err != nil || writable {
 		return err
 	}
+	return makeReadOnly(at)
+}
+
+func makeReadOnly(at string) error {
 	// A user namespace must not drop the other restrictions of a mount, and mount_setattr(2) needs Linux 5.12.
 	var old unix.Statfs_t
 	if err := unix.Statfs(at, &old); err != nil {
@@ -132,7 +138,7 @@ func keep(path, at string, writable bool) error {
 	}
 	restrictions := uintptr(old.Flags) & (unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC)
 	if err := unix.Mount("", at, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_RDONLY|restrictions, ""); err != nil {
-		return fmt.Errorf("make %s read-only: %w", path, err)
+		return fmt.Errorf("make %s read-only: %w", at, err)
 	}
 	return nil
 }
@@ -140,6 +146,61 @@ func keep(path, at string, writable bool) error {
 func bind(from, to string) error {
 	if err := unix.Mount(from, to, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
 		return fmt.Errorf("mount %s on %s: %w", from, to, err)
+	}
+	return nil
+}
+
+// Enter makes cmd run in the container if the calling thread starts it. That thread must not be reused.
+func (c Container) Enter(cmd *exec.Cmd) error {
+	if err := c.mount(); err != nil {
+		return fmt.Errorf("create the container's file system: %w", err)
+	}
+
+	for capability := range uintptr(64) {
+		if c.Capabilities&(1<<capability) != 0 {
+			continue
+		}
+		err := unix.Prctl(unix.PR_CAPBSET_DROP, capability, 0, 0, 0)
+		if err != nil && !errors.Is(err, unix.EINVAL) { // the kernel has fewer than 64
+			return fmt.Errorf("drop capability %d: %w", capability, err)
+		}
+	}
+
+	cmd.Dir = "/"
+	cmd.SysProcAttr = cmp.Or(cmd.SysProcAttr, &syscall.SysProcAttr{})
+	cmd.SysProcAttr.Chroot = c.Root
+	if c.User != 0 {
+		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: c.User}
+	}
+	return nil
+}
+
+// mount assembles the root file system in a new mount namespace.
+func (c Container) mount() error {
+	if err := unix.Unshare(unix.CLONE_NEWNS); err != nil {
+		return err
+	}
+	if err := unix.Mount("tmpfs", c.Root, "tmpfs", 0, "mode=755"); err != nil {
+		return err
+	}
+
+	mounts := append([]Mount{
+		{From: "/dev/null", To: "/dev/null"}, {From: "/proc", To: "/proc"},
+		{From: "/proc/sys", To: "/proc/sys", ReadOnly: !c.Privileged}, {From: "/sys", To: "/sys", ReadOnly: !c.Privileged},
+	}, c.Mounts...)
+	slices.SortStableFunc(mounts, func(a, b Mount) int { return cmp.Compare(a.To, b.To) }) // parents first
+	for _, m := range mounts {
+		at := c.Root + filepath.Join("/", m.To)
+		if err := os.MkdirAll(filepath.Dir(at), 0o755); err != nil {
+			return err
+		}
+		if err := keep(m.From, at, !m.ReadOnly); err != nil {
+			return err
+		}
+	}
+
+	if c.ReadOnly {
+		return makeReadOnly(c.Root)
 	}
 	return nil
 }

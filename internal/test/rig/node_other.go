@@ -2,6 +2,12 @@
 
 package rig
 
-import "os/exec"
+import (
+	"errors"
+	"os/exec"
+)
 
 func dieWithThread(*exec.Cmd) {}
+
+// Enter needs Linux.
+func (Container) Enter(*exec.Cmd) error { return errors.ErrUnsupported }
