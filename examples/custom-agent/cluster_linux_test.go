@@ -24,6 +24,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/examples/custom-agent/internal/plugins"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/overlaytest"
@@ -82,6 +83,14 @@ func await(t *testing.T, what string, holds func() bool) {
 	}
 }
 
+// requireUninstall removes the network from a node without agent and pods.
+func requireUninstall(t *testing.T, n *overlaytest.Node) {
+	t.Helper()
+	_, err := n.Run("uninstall")
+	require.NoError(t, err)
+	assertClean(t, n)
+}
+
 func pluginTypes(t *testing.T, n *overlaytest.Node) []string {
 	list, err := chain.Load(n.Path(conflistFile))
 	require.NoError(t, err)
@@ -105,7 +114,7 @@ func get(n *overlaytest.Node, page string) string {
 
 func TestTheAgentHasUnder100Lines(t *testing.T) {
 	lines := 0
-	for _, file := range []string{"main.go", "plugins.go"} {
+	for _, file := range []string{"main.go", "internal/plugins/plugins.go", "cmd/custom-agent-plugins/main.go"} {
 		source, err := os.ReadFile(file)
 		require.NoError(t, err)
 		lines += bytes.Count(source, []byte("\n"))
@@ -194,11 +203,11 @@ func TestTheAgentCanAssignTheIPs(t *testing.T) {
 
 	config := fmt.Appendf(nil, `{"cniVersion": "1.1.0", "name": "routed", "agent": {"socket": %q},
 		"ipam": {"type": "cnikit-ipam", "remote": true, "subnet": "10.1.1.0/25"}}`, filepath.Join(t.TempDir(), "absent"))
-	_, err := plugins()[name+"-ptp"].Handle(t.Context(), cni.Invocation{Command: cni.CommandStatus, Config: config})
+	_, err := plugins.All()[name+"-ptp"].Handle(t.Context(), cni.Invocation{Command: cni.CommandStatus, Config: config})
 	require.ErrorContains(t, err, "absent", "the plugin asks the agent")
 }
 
-// The generated Makefile ends a deployment with check.
+// The generated Makefile runs check after the rollout.
 func TestANodeOnAnotherLinkFailsTheCheck(t *testing.T) {
 	testenv.Long(t)
 	nodes := overlaytest.Nodes(t, 2, cnitest.Build(t, "."))

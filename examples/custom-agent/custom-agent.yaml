@@ -67,7 +67,7 @@ spec:
             allowPrivilegeEscalation: false
             seccompProfile: {type: RuntimeDefault}
             seLinuxOptions: {type: spc_t} # other types may not write to the node's directories
-            # To load eBPF programs, run CHECK or change the MTU of running pods, add CAP_SYS_ADMIN.
+            # To load eBPF programs, run CHECK or change the MTU of running pods, add SYS_ADMIN.
             capabilities:
               drop: [ALL]
               add:

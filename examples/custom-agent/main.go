@@ -1,4 +1,4 @@
-// Command custom-agent is a pod network for Kubernetes in one executable: the node agent and its CNI plugins. It routes
+// Command custom-agent is the node agent of a pod network for Kubernetes. It installs the CNI plugins, routes
 // between the nodes of one link, enforces NetworkPolicies, serves metrics, and has all commands of package
 // overlay/agent. The manifest custom-agent.yaml runs it on every node. To try it on one:
 //
@@ -7,6 +7,7 @@
 package main
 
 import (
+	"github.com/cnikit/cnikit/examples/custom-agent/internal/plugins"
 	"github.com/cnikit/cnikit/examples/custom-backend/gateways"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
@@ -15,8 +16,8 @@ import (
 )
 
 const (
-	name   = "custom-agent" // keeps the plugins of this network apart from those of others
-	prefix = "cnikit.io"    // for its Node annotations; two networks in one cluster need different prefixes
+	name   = plugins.Program
+	prefix = "cnikit.io" // for its Node annotations; two networks in one cluster need different prefixes
 )
 
 func main() {
@@ -25,7 +26,7 @@ func main() {
 		Program:     name,
 		Network:     "routed",
 		Backend:     gateways.New(), // all nodes must be on one link
-		Plugins:     plugins(),
+		Plugins:     plugins.All(),
 		Conflist:    agent.Conflist{Plugin: "ptp"},
 		Executables: agent.Executables{Dir: "/opt/cni/bin"},
 		Features: []agent.Feature{

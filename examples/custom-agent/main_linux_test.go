@@ -1,72 +1,117 @@
 package main
 
 import (
+	"net"
 	"os"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay/overlaytest"
+	"github.com/cnikit/cnikit/overlay/overlaytest/kube"
 )
 
-// start starts an agent with the flags of the manifest. A file takes the place of Kubernetes.
-func start(t *testing.T, n *overlaytest.Node) {
+// deploy returns two nodes whose agents run as the manifest and the Dockerfile say, in a cluster with these objects.
+func deploy(t *testing.T, objects string) (cluster *kube.Cluster, one, two *overlaytest.Node) {
 	t.Helper()
-	flags := agentContainer(t).Args[1:] // the first is the command
-	n.Start(append(flags, "-source=file", "-topology", overlaytest.TopologyFile, "-network-policy=false")...)
-}
-
-// startNodes returns two nodes with running agents.
-func startNodes(t *testing.T) (one, two *overlaytest.Node) {
-	t.Helper()
-	nodes := overlaytest.Nodes(t, 2, cnitest.Build(t, "."))
-	for _, n := range nodes {
-		start(t, n)
+	t.Parallel()
+	cluster = kube.New(t, 2, name+".yaml", map[string]string{
+		"bin/custom-agent":         ".",
+		"bin/custom-agent-plugins": "./cmd/custom-agent-plugins",
+	})
+	cluster.Apply(objects)
+	for _, n := range cluster.Nodes {
+		cluster.Start(n)
 	}
-	return nodes[0], nodes[1]
+	return cluster, cluster.Nodes[0], cluster.Nodes[1]
 }
 
-func TestPodsTalk(t *testing.T) {
-	one, two := startNodes(t)
-	client, neighbor, server := one.AddPod("client"), one.AddPod("neighbor"), two.AddPod("server")
-	client.Reach(neighbor)
+func TestPodsTalkAndSurviveTheAgent(t *testing.T) {
+	cluster, one, two := deploy(t, "")
+	client, server := one.AddPod("default/client"), two.AddPod("default/server")
 	client.Reach(server)
-	server.Reach(client)
-}
+	client.Reach(one.AddPod("default/neighbor"))
 
-func TestPodsSurviveTheAgent(t *testing.T) {
-	one, two := startNodes(t)
-	client, server := one.AddPod("client"), two.AddPod("server")
-	client.Reach(server)
+	out, err := one.Run("check")
+	require.NoError(t, err, out)
+	assert.Contains(t, cluster.Get(one, "/metrics"), "cnikit_agent_ready")
+
 	for _, end := range []func(){two.Stop, two.Kill} {
 		end()
 		client.Reach(server)
-		start(t, two)
+		cluster.Start(two)
 		client.Reach(server)
-		client.Reach(two.AddPod("newcomer"))
+		client.Reach(two.AddPod("default/newcomer"))
 	}
 }
 
-func TestUninstallWaitsForThePodsAndLeavesNothing(t *testing.T) {
-	one, two := startNodes(t)
-	first, second := two.AddPod("first"), two.AddPod("second")
-	first.Reach(one.AddPod("server"))
-	two.Stop()
+func TestAPolicyHoldsFromTheFirstPacket(t *testing.T) {
+	_, one, two := deploy(t, `
+{apiVersion: v1, kind: Namespace, metadata: {name: shop}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: db, namespace: shop}, spec: {nodeName: node2}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: deny-ingress, namespace: shop}
+spec: {podSelector: {}, policyTypes: [Ingress]}`)
+	client := one.AddPod("default/client")
+	client.Reach(two.AddPod("default/server"))
 
-	_, err := two.Run("uninstall")
-	require.ErrorContains(t, err, "2 interfaces of pods")
-	first.Delete()
-	second.Delete()
-	requireUninstall(t, two)
+	db := two.AddPod("shop/db")
+	_, err := client.Ping(t.Context(), cnitest.Ping{To: db.IPs[0], Timeout: time.Second})
+	require.ErrorIs(t, err, cnitest.ErrNoReply, "the policy denies ingress")
+	db.Reach(client)
+
+	two.Stop()
+	_, err = two.TryAddPod("shop/web", nil)
+	require.Error(t, err, "without the agent, the pod would be unprotected")
 }
 
-// requireUninstall removes the network from a node without agent and pods.
-func requireUninstall(t *testing.T, n *overlaytest.Node) {
-	t.Helper()
-	_, err := n.Run("uninstall")
+func TestAHostPortLeadsToItsPod(t *testing.T) {
+	_, one, two := deploy(t, "")
+	ports := []map[string]any{{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}}
+	web, err := two.TryAddPod("default/web", map[string]any{"portMappings": ports})
 	require.NoError(t, err)
+
+	var listener net.Listener
+	require.NoError(t, web.Do(func() (err error) {
+		listener, err = net.Listen("tcp4", ":80")
+		return err
+	}))
+	defer listener.Close()
+	require.NoError(t, one.Namespace.Do(func() error {
+		conn, err := net.DialTimeout("tcp", net.JoinHostPort(two.Addresses[0], "8080"), time.Minute)
+		if err != nil {
+			return err
+		}
+		return conn.Close()
+	}))
+}
+
+func TestInstallAndUninstall(t *testing.T) {
+	cluster, one, two := deploy(t, "")
+	pod := two.AddPod("default/client")
+	pod.Reach(one.AddPod("default/server"))
+	two.Stop()
+
+	small, err := os.Stat(cnitest.Build(t, "./cmd/custom-agent-plugins"))
+	require.NoError(t, err)
+	installed, err := os.Stat(two.Path("/opt/cni/bin/loopback"))
+	require.NoError(t, err, "containerd 1.x needs this plugin")
+	assert.Equal(t, small.Size(), installed.Size(), "the plugins are the small executable, and not the agent")
+
+	require.ErrorContains(t, cluster.Uninstall(two, "uninstall.yaml"), "delete the pods")
+	pod.Delete()
+	require.NoError(t, cluster.Uninstall(two, "uninstall.yaml"))
+	assertClean(t, two)
+}
+
+func assertClean(t *testing.T, n *overlaytest.Node) {
+	t.Helper()
 	state, err := n.Namespace.State()
 	require.NoError(t, err)
 	assert.NotRegexp(t, `10\.1\.|fd00:1:|cnikit`, state.String()) // Pod CIDRs, and the SDK's tables

@@ -1,46 +1,32 @@
 package main
 
 import (
-	"fmt"
-	"os"
 	"os/exec"
-	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	appsv1 "k8s.io/api/apps/v1"
-	corev1 "k8s.io/api/core/v1"
-	"sigs.k8s.io/yaml"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/overlay/overlaytest/kube"
 )
 
-// agentContainer returns the agent's container in the manifest.
-func agentContainer(t *testing.T) corev1.Container {
-	t.Helper()
-	manifest, err := os.ReadFile(name + ".yaml")
-	require.NoError(t, err)
-	for object := range strings.SplitSeq(string(manifest), "\n---\n") {
-		if strings.Contains(object, "\nkind: DaemonSet\n") {
-			var agents appsv1.DaemonSet
-			require.NoError(t, yaml.UnmarshalStrict([]byte(object), &agents))
-			return agents.Spec.Template.Spec.Containers[0]
-		}
-	}
-	require.FailNow(t, "the manifest has no DaemonSet")
-	return corev1.Container{}
+// These tests need neither root nor Linux.
+
+func TestTheManifestHasTheNamesThatTheMakefileUses(t *testing.T) {
+	agents := kube.DaemonSet(t, name+".yaml")
+	assert.Equal(t, "kube-system/"+name, agents.Namespace+"/"+agents.Name)
+	assert.Equal(t, name, agents.Labels["app.kubernetes.io/name"])
+	assert.Equal(t, name, agents.Spec.Template.Labels["app.kubernetes.io/name"])
+	assert.Equal(t, "localhost/"+name+":dev", agents.Spec.Template.Spec.Containers[0].Image)
 }
 
-// With -help the agent only parses the flags. The tests that need root run it with their values.
-func TestTheAgentKnowsTheFlagsOfTheManifest(t *testing.T) {
-	args := append(agentContainer(t).Args, "-help")
-	out, err := exec.CommandContext(t.Context(), cnitest.Build(t, "."), args...).CombinedOutput()
-	require.NoError(t, err, "%s", out)
-}
-
-func TestTheProbesAskTheAgent(t *testing.T) {
-	c := agentContainer(t)
-	for _, probe := range []*corev1.Probe{c.ReadinessProbe, c.LivenessProbe} {
-		require.Contains(t, c.Args, fmt.Sprintf("-http=%s:%d", probe.HTTPGet.Host, probe.HTTPGet.Port.IntVal))
+func TestTheAgentKnowsItsFlagsAndItsLabel(t *testing.T) {
+	help := func(args ...string) string {
+		out, err := exec.CommandContext(t.Context(), cnitest.Build(t, "."), append(args, "-help")...).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+		return string(out)
 	}
+	help(kube.DaemonSet(t, name+".yaml").Spec.Template.Spec.Containers[0].Args...)
+	assert.Contains(t, help("cleanup"), `"app.kubernetes.io/name=`+name+`"`)
 }
