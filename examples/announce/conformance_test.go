@@ -10,5 +10,5 @@ func TestConformance(t *testing.T) {
 	target := cnitest.Target{
 		Handler: plugin().Handler(), Config: []byte(`{"name": "net", "type": "announce"}`), Profile: cnitest.ProfileChained,
 	}
-	cnitest.Run(t, target, cnitest.Options{})
+	cnitest.Run(t, target, cnitest.Options{Strict: true})
 }

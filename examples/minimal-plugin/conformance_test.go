@@ -1,9 +1,11 @@
 package main
 
 import (
-	"os/exec"
+	"os"
 	"path/filepath"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
@@ -14,7 +16,7 @@ const conf = `{"name": "net", "type": "minimal-plugin", "dns": {"nameservers": [
 func TestConformance(t *testing.T) {
 	cnitest.Run(t, cnitest.Target{
 		Handler: plugin().Handler(), Config: []byte(conf), Profile: cnitest.ProfileChained,
-	}, cnitest.Options{})
+	}, cnitest.Options{Strict: true})
 }
 
 // So does the executable, which is also killed, and called with a broken environment.
@@ -22,16 +24,13 @@ func TestExecutable(t *testing.T) {
 	cnitest.Need(t) // skip before the build
 	cnitest.Run(t, cnitest.Target{
 		Path: []string{build(t)}, Config: []byte(conf), Profile: cnitest.ProfileChained,
-	}, cnitest.Options{})
+	}, cnitest.Options{Strict: true})
 }
 
 // build returns the directory that has the plugin under the name of its type.
 func build(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
-	cmd := exec.CommandContext(t.Context(), "go", "build", "-o", filepath.Join(dir, "minimal-plugin"), ".")
-	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("build plugin: %v\n%s", err, out)
-	}
+	require.NoError(t, os.Symlink(cnitest.Build(t, "."), filepath.Join(dir, plugin().Type)))
 	return dir
 }

@@ -1,5 +1,5 @@
 // Command point-to-point is a CNI plugin that gives each container its own link to the node, which
-// routes the container's packets. An IPAM plugin provides the addresses.
+// routes the container's packets. The addresses come from the built-in cnikit-ipam, or from another IPAM plugin.
 package main
 
 import (
@@ -11,10 +11,20 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/remote"
+	ipam "github.com/cnikit/cnikit/ipam/plugin"
 )
 
 type config struct {
+	MTU  int      `json:"mtu"` // bytes; default 1500
 	IPAM cni.IPAM `json:"ipam"`
+}
+
+func (c config) Validate() error {
+	if c.MTU != 0 && (c.MTU < 68 || c.MTU > 65535) {
+		return &cni.FieldError{Key: "mtu", Value: c.MTU, Reason: "is out of range", Fix: "use 68 to 65535, or omit it"}
+	}
+	return nil
 }
 
 type request = cni.Request[config]
@@ -22,14 +32,18 @@ type request = cni.Request[config]
 func main() { cni.Main(plugin().Handler()) }
 
 func plugin() cni.Plugin[config] {
-	return cni.Plugin[config]{Type: "point-to-point", Add: add, Del: del, Check: check, Status: status, GC: gc}
+	builtIn := cni.Builtin{ipam.Type: remote.Client{}.IPAMOr(ipam.Plugin().Handler())} // local, unless ipam.remote is set
+	return cni.Plugin[config]{
+		Type: "point-to-point", Add: add, Del: del, Check: check, Status: status, GC: gc,
+		Delegates: cni.Executors{builtIn, cni.Exec{}},
+	}
 }
 
 // mark names the plugin on the node's end of each link, so that DEL and GC find it.
 const mark = "ptp"
 
 func add(ctx context.Context, r *request) (*cni.Result, error) {
-	pair, err := ifconfig.CreatePair(r, mark, netif.Veth{})
+	pair, err := ifconfig.CreatePair(r, mark, netif.Veth{MTU: r.Config.MTU})
 	if err != nil {
 		return nil, err
 	}

@@ -1,41 +1,46 @@
 package main
 
 import (
-	"net/netip"
+	"os"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
-	ipam "github.com/cnikit/cnikit/ipam/plugin"
 )
 
-// Two containers of one subnet reach each other and the node, through the node.
-func TestContainersReachEachOther(t *testing.T) {
+func TestContainersReachEachOtherWithTheirMTU(t *testing.T) {
 	cnitest.Need(t, "veth")
-	p := plugin()
-	p.Delegates = cni.Builtin{"cnikit-ipam": ipam.Plugin().Handler()}
-	node, first, second := newNamespace(t), newNamespace(t), newNamespace(t)
-	dir := t.TempDir()
-	attach := func(id string, pod *cnitest.Namespace) netip.Addr {
+	const mtu = 1300
+	conf := pluginConfig(t, t.TempDir(), map[string]any{"mtu": mtu})
+	node, client, server := newNamespace(t), newNamespace(t), newNamespace(t)
+	require.NoError(t, node.Do(func() error { // a new namespace may inherit the machine's setting
+		return os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("0"), 0)
+	}))
+
+	attach := func(id string, pod *cnitest.Namespace) *cni.Result {
 		var out []byte
 		require.NoError(t, node.Do(func() (err error) {
-			out, err = p.Handler().Handle(t.Context(), cni.Invocation{
-				Command: cni.CommandAdd, ContainerID: id, NetNS: pod.Path(), IfName: "eth0",
-				Config: []byte(`{"cniVersion": "1.1.0", "name": "net", "type": "point-to-point",
-					"ipam": {"type": "cnikit-ipam", "dataDir": "` + dir + `", "ranges": [[{"subnet": "10.1.0.0/24"}]], "routes": [{"dst": "0.0.0.0/0"}]}}`),
+			out, err = plugin().Handler().Handle(t.Context(), cni.Invocation{
+				Command: cni.CommandAdd, ContainerID: id, NetNS: pod.Path(), IfName: "eth0", Config: conf,
 			})
 			return err
 		}))
 		result, err := cni.ParseResult(out, "")
 		require.NoError(t, err)
-		return result.IPs[0].Address.Addr()
+		require.NotEmpty(t, result.IPs)
+		require.Len(t, result.Interfaces, 2, "chained plugins need both ends")
+		return result
 	}
-	a, b := attach("a", first), attach("b", second)
-	for from, to := range map[*cnitest.Namespace]netip.Addr{first: b, second: a, node: a} {
-		_, err := from.Ping(t.Context(), cnitest.Ping{To: to})
-		require.NoError(t, err)
+
+	attach("client", client)
+	for _, ip := range attach("server", server).IPs {
+		for _, from := range []*cnitest.Namespace{client, node} {
+			largest, err := from.LargestPacket(t.Context(), ip.Address.Addr(), mtu)
+			require.NoError(t, err)
+			require.Equal(t, mtu, largest)
+		}
 	}
 }
 
