@@ -3,8 +3,9 @@
 //
 //	go run github.com/cnikit/cnikit/examples/cnikit-init@main KIND MODULE [DIR]
 //
-// KIND is plugin, network or extension. MODULE is the path of the new module, such as example.com/acme/mynet. Its last
-// element is the project's name, and the default of DIR. That folder must be new, or empty apart from .git.
+// KIND is plugin, main-plugin, network or extension. MODULE is the path of the new module, such as
+// example.com/acme/mynet. Its last element gives the project its name, which is the default of DIR. That folder may
+// have the files of a new repository, such as a license and a README. None of them is changed.
 //
 // The code is a copy of an example from the same version of cnikit, and the project requires that version. If the
 // command is built in a clone, the project uses the clone through a replace directive. The other dependencies start
@@ -20,6 +21,7 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -27,11 +29,12 @@ import (
 
 const usage = `usage: cnikit-init KIND MODULE [DIR]
 
-KIND    plugin     a CNI plugin
-        network    a pod network for Kubernetes, with its own backend and NetworkPolicy
-        extension  an eBPF hook for the pods of a running network
-MODULE  the path of the new Go module, such as example.com/acme/mynet; its last element is the project's name
-DIR     a new or empty folder; default: the name
+KIND    plugin       a chained CNI plugin
+        main-plugin  a CNI plugin that creates the pod's interface
+        network      a pod network for Kubernetes, with its own backend and NetworkPolicy
+        extension    an eBPF hook for the pods of a running network
+MODULE  the path of the new Go module, such as example.com/acme/mynet; its last element names the project
+DIR     a new or empty folder, or a new repository; default: the name
 `
 
 func main() {
@@ -74,7 +77,7 @@ func generate(ctx context.Context, args []string, stdout io.Writer) error {
 	if len(args) == 3 {
 		p.Dir = args[2]
 	}
-	if err := checkEmpty(p.Dir); err != nil {
+	if err := p.inspectDir(); err != nil {
 		return err
 	}
 
@@ -100,8 +103,9 @@ func generate(ctx context.Context, args []string, stdout io.Writer) error {
 	return p.render(stdout, "next-steps.tmpl")
 }
 
-// checkEmpty accepts a missing folder, an empty one, and a repository without files.
-func checkEmpty(dir string) error {
+// inspectDir accepts a missing folder, an empty one and a new repository, to whose files the project's give way.
+func (p *project) inspectDir() error {
+	dir := p.Dir
 	if strings.HasPrefix(dir, "-") {
 		return fmt.Errorf("folder %q: looks like a flag, and there are none; write ./%s if you mean a folder", dir, dir)
 	}
@@ -113,10 +117,18 @@ func checkEmpty(dir string) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("%w; name a new or empty folder as the third argument", err)
 	}
+
+	ofRepository := regexp.MustCompile(`^(\.git.*|\.idea|\.vscode|\.editorconfig|\.ds_store|.*\.md|` +
+		`(readme|(un)?licen[cs]e|copying|notice|authors|(code)?owners)([.-].*)?)$`)
 	for _, entry := range entries {
-		if entry.Name() != ".git" {
+		switch name := strings.ToLower(entry.Name()); {
+		case !ofRepository.MatchString(name), filepath.Ext(name) == ".go":
 			return fmt.Errorf("folder %q: already has %s; name a new or empty folder as the third argument",
 				dir, entry.Name())
+		case strings.HasPrefix(name, "readme"):
+			p.Readme = "GETTING-STARTED.md"
+		case name == ".gitignore":
+			p.HasGitignore = true
 		}
 	}
 	return nil
@@ -125,25 +137,32 @@ func checkEmpty(dir string) error {
 // publish copies all of the project to dir, or none of it. A rename would not do, because dir may be the working
 // directory, have a repository, or be on another file system.
 func publish(stage, dir string) error {
-	if err := checkEmpty(dir); err != nil { // again, because the download may have taken minutes
+	var added []string
+	err := fs.WalkDir(os.DirFS(stage), ".", func(name string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+
+		path := filepath.Join(dir, name)
+		_, err = os.Lstat(path)
+		if errors.Is(err, fs.ErrNotExist) {
+			added = append(added, path)
+			return nil
+		}
+		if err == nil && !entry.IsDir() {
+			return fmt.Errorf("folder %q: already has %s; move it away, or name a new or empty folder", dir, name)
+		}
 		return err
-	}
-	entries, err := os.ReadDir(stage)
+	})
 	if err != nil {
 		return err
 	}
 
-	_, statErr := os.Lstat(dir)
-	if err = os.CopyFS(dir, os.DirFS(stage)); err == nil {
-		return nil
+	if err := os.CopyFS(dir, os.DirFS(stage)); err != nil {
+		for _, path := range slices.Backward(added) {
+			_ = os.Remove(path)
+		}
+		return fmt.Errorf("write folder %q: %w", dir, err)
 	}
-
-	// Roll back the partial copy.
-	for _, entry := range entries {
-		_ = os.RemoveAll(filepath.Join(dir, entry.Name()))
-	}
-	if statErr != nil { // we created the folder
-		_ = os.Remove(dir)
-	}
-	return fmt.Errorf("write folder %q: %w", dir, err)
+	return nil
 }

@@ -70,11 +70,12 @@ func filesIn(t *testing.T, dir string) map[string]string {
 func TestProjects(t *testing.T) {
 	// The longest name, and a path whose imports sort after cnikit's.
 	const name = "a-name-with-thirty-two-letters-1"
-	const module = "zeta.example/Acme/" + name + "/v2"
+	const module = "zeta.example/Acme/A_Name.with-thirty-two-letters-1-or-more/v2"
 	for kind, own := range map[string][]string{
-		"plugin":    nil,
-		"network":   {"Dockerfile", name + ".yaml", "gateways/conformance_test.go"},
-		"extension": {"Dockerfile", name + ".yaml", "bpf/ports.c"},
+		"plugin":      nil,
+		"main-plugin": {"10-" + name + ".conflist"},
+		"network":     {"Dockerfile", name + ".yaml", "gateways/conformance_test.go", "cmd/" + name + "-plugins/main.go"},
+		"extension":   {"Dockerfile", name + ".yaml", "bpf/ports.c", "ports_sums.go"},
 	} {
 		t.Run(kind, func(t *testing.T) {
 			dir := generated(t, kind, module)
@@ -103,7 +104,7 @@ func TestProjects(t *testing.T) {
 }
 
 func checkFile(t *testing.T, file, content string) {
-	const leftovers = `minimal-plugin|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
+	const leftovers = `minimal-plugin|point-to-point|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
 		`"routed|"cnikit\.io"|run/routed|\b156\b|\b9700\b|<no value>`
 	if !slices.Contains([]string{".mod", ".sum", ".o"}, path.Ext(file)) {
 		assert.Empty(t, regexp.MustCompile(leftovers).FindAllString(file+" "+content, -1), file)
@@ -177,35 +178,17 @@ func TestBadArgumentsWriteNothing(t *testing.T) {
 		{"", "usage:"},
 		{"plugin", "usage:"},
 		{"plugin example.com/a dir more", "usage:"},
-		{"agent example.com/a", "use plugin, network or extension"},
+		{"agent example.com/a", "use plugin, main-plugin, network or extension"},
 		{"plugin example.com/a -force", "looks like a flag"},
-		{"plugin mynet", "is not a domain followed by a path"},
-		{"plugin example.com", "is not a domain"},
-		{"plugin ../a", "is not a domain"},
-		{"plugin https://example.com/a", "is not a domain"},
-		{"plugin example.com/a/", "is not a domain"},
-		{"plugin example.com/a@v1", "is not a domain"},
+		{"plugin net/http", "standard library"},
+		{"plugin ../a", "is not a module path"},
+		{"plugin https://example.com/a", "is not a module path"},
+		{"plugin example.com/a/", "is not a module path"},
+		{"plugin example.com/a@v1", "is not a module path"},
 		{"plugin example.com/../a", "malformed"},
 		{"plugin example.com/a/v1", "major version"},
 		{"plugin example.com/nul", "Windows"},
 		{"plugin github.com/cnikit/cnikit/a", "belongs to cnikit"},
-		{"network example.com/MyNet", `"MyNet" must have only lowercase`},
-		{"network example.com/my_net", "must have only"},
-		{"network example.com/my.net", "must have only"},
-		{"network example.com/6net", "must have only"},
-		{"network example.com/net-", "must have only"},
-		{"network example.com/v2", "must have only"},
-		{"network example.com/" + strings.Repeat("a", 33), "longer than 32"},
-		{"network example.com/cnikit", "would collide"},
-		{"plugin example.com/cnikit-ptp", "would collide"},
-		{"network example.com/loopback", "would collide with the files of a well-known plugin"},
-		{"plugin example.com/a/bridge", "well-known plugin"},
-		{"plugin example.com/host-local/v2", "well-known plugin"},
-		{"plugin example.com/dhcp", "well-known plugin"},
-		{"network example.com/flannel", "well-known plugin"},
-		{"extension example.com/off", "special meaning"},
-		{"network example.com/vendor", "special meaning"},
-		{"network example.com/uninstall", "special meaning"},
 	} {
 		code, out := cnikitInit(t, strings.Fields(c.args)...)
 		assert.NotZero(t, code, c.args)
@@ -216,11 +199,46 @@ func TestBadArgumentsWriteNothing(t *testing.T) {
 
 func TestTheNamesOfKnownPluginsAreTaken(t *testing.T) {
 	for _, name := range cnitest.KnownTypes() {
-		_, err := newProject("plugin", "example.com/"+name)
-		assert.ErrorContains(t, err, "would collide", name)
+		assert.Equal(t, "my-"+name, nameOf("plugin", "example.com/"+name))
 	}
-	_, err := newProject("extension", "example.com/firewall")
-	assert.NoError(t, err)
+	assert.Equal(t, "firewall", nameOf("extension", "example.com/firewall"))
+}
+
+func TestNames(t *testing.T) {
+	for module, want := range map[string]string{
+		"mynet": "mynet", "a.com/MyNet": "mynet", "a.com/my_net": "my-net", "a.com/my.net/v2": "my-net",
+		"a.com/net-": "net", "a.com/v2": "a-com", "gopkg.in/net.v3": "net", "a.com/6net": "my-6net", "a.com/_": "my",
+		"a.com/cnikit": "my-cnikit", "a.com/CNIkit_ptp": "my-cnikit-ptp", "a.com/Off": "my-off",
+		"a.com/vendor": "my-vendor", "a.com/uninstall": "my-uninstall", "a.com/flannel": "my-flannel",
+		"a.com/" + strings.Repeat("a", 31) + "-b": strings.Repeat("a", 31),
+	} {
+		p, err := newProject("network", module)
+		require.NoError(t, err)
+		assert.Equal(t, want, p.Name, module)
+	}
+}
+
+func TestANewRepositoryKeepsItsFiles(t *testing.T) {
+	t.Chdir(t.TempDir())
+	const workflow = ".github/workflows/test.yml"
+	kept := map[string]string{"LICENSE": "a", "README.md": "b", ".gitignore": "c", ".github/CODEOWNERS": "d", workflow: "e"}
+	for file, content := range kept {
+		require.NoError(t, writeFile(file, []byte(content)))
+	}
+	code, out := cnikitInit(t, "plugin", "mine", ".")
+	assert.Equal(t, 1, code)
+	assert.Contains(t, out, "already has "+workflow)
+	assert.Equal(t, kept, filesIn(t, "."))
+
+	require.NoError(t, os.Remove(workflow))
+	delete(kept, workflow)
+	code, out = cnikitInit(t, "plugin", "mine", ".")
+	require.Zero(t, code, out)
+	files := filesIn(t, ".")
+	assert.Subset(t, files, kept)
+	assert.Contains(t, out, "GETTING-STARTED.md")
+	assert.Contains(t, files["GETTING-STARTED.md"], "make test")
+	assert.Equal(t, "*\n!.gitignore\n", files["bin/.gitignore"])
 }
 
 func assertEmpty(t *testing.T, dirs ...string) {

@@ -29,6 +29,9 @@ type project struct {
 	Source                  source
 	HeldBack                []string // the pins that need a newer Go, as path@version
 
+	Readme       string // its file name
+	HasGitignore bool   // the folder has one already
+
 	// A network claims these on each node. They derive from the module path, so that two networks rarely share one.
 	Mark int // protocol and metric of its routes; neither routing daemons nor cnikit's backends use these ranges
 	Port int // below the ranges of node ports and ephemeral ports
@@ -40,7 +43,7 @@ type project struct {
 func newProject(kind, module string) (*project, error) {
 	hash := crc32.ChecksumIEEE([]byte(module))
 	p := &project{
-		Kind: kind, Module: module,
+		Kind: kind, Module: module, Readme: "README.md",
 		Mark: int(100 + hash%2*100 + hash/2%50), // 100 to 149, or 200 to 249
 		Port: int(20000 + hash/100%10000),
 	}
@@ -48,56 +51,63 @@ func newProject(kind, module string) (*project, error) {
 	switch kind {
 	case "plugin":
 		p.example = "minimal-plugin"
+	case "main-plugin":
+		p.example = "point-to-point"
 	case "network":
 		p.example = "custom-agent"
 		p.packages = []string{"custom-backend/gateways"}
 	case "extension":
 		p.example = "datapath-extension"
 	default:
-		return nil, fmt.Errorf("kind %q: is unknown; use plugin, network or extension", kind)
+		return nil, fmt.Errorf("kind %q: is unknown; use plugin, main-plugin, network or extension", kind)
 	}
 
-	var err error
-	p.Name, err = nameOf(kind, module)
-	return p, err
+	// The go command checks the finer rules of a path later.
+	if !regexp.MustCompile(`^\w[\w.~-]*(/[\w.~-]+)*$`).MatchString(module) {
+		return nil, moduleError(module, "is not a module path")
+	}
+	if strings.HasPrefix(module+"/", cnikit+"/") {
+		return nil, moduleError(module, "belongs to cnikit")
+	}
+
+	p.Name = nameOf(kind, module)
+	return p, nil
 }
 
-// nameOf returns the last element of a module path, without a major version. It must suit a file, a plugin type, a
-// network and a Kubernetes object alike. The go command checks the finer rules of a path later.
-func nameOf(kind, module string) (string, error) {
+func moduleError(module, fault string) error {
+	return fmt.Errorf("module %q: %s; use a path such as example.com/acme/mynet", module, fault)
+}
+
+// HasImage reports whether the project runs on a cluster.
+func (p *project) HasImage() bool { return p.Kind == "network" || p.Kind == "extension" }
+
+// nameOf derives a name from the last element of a module path, without a major version. It suits a file, a plugin
+// type, a network and a Kubernetes object alike.
+func nameOf(kind, module string) string {
 	const maxLength = 32 // the name goes into a socket path, which is limited to 107 bytes
-	name := path.Base(regexp.MustCompile(`/v[0-9]+$`).ReplaceAllString(module, ""))
-	yamlWords := []string{"y", "n", "yes", "no", "on", "off", "true", "false", "null"}
-	plugins := []string{
-		"bandwidth", "bridge", "dhcp", "dummy", "firewall", "flannel", "host-device", "host-local", "ipvlan", "loopback",
-		"macvlan", "portmap", "ptp", "route-override", "sbr", "static", "tap", "tuning", "vlan", "vrf",
+	last := path.Base(regexp.MustCompile(`[/.]v[0-9]+$`).ReplaceAllString(module, ""))
+	name := strings.Trim(regexp.MustCompile(`[^a-z0-9-]+`).ReplaceAllString(strings.ToLower(last), "-"), "-")
+
+	// These mean something else in the project's folder or in YAML.
+	taken := []string{"vendor", "uninstall", "y", "n", "yes", "no", "on", "off", "true", "false", "null"}
+	if kind != "extension" { // the other kinds put their files next to those of well-known plugins
+		taken = append(taken,
+			"bandwidth", "bridge", "dhcp", "dummy", "firewall", "flannel", "host-device", "host-local", "ipvlan",
+			"loopback", "macvlan", "portmap", "ptp", "route-override", "sbr", "static", "tap", "tuning", "vlan", "vrf")
 	}
 
-	fault := ""
-	switch {
-	case !regexp.MustCompile(`^[a-z0-9][a-z0-9-]*(\.[a-z0-9-]+)+(/[\w.~-]+)+$`).MatchString(module):
-		fault = "is not a domain followed by a path"
-	case strings.HasPrefix(module+"/", cnikit+"/"):
-		fault = "belongs to cnikit"
-	case !regexp.MustCompile(`^[a-z]([a-z0-9-]*[a-z0-9])?$`).MatchString(name):
-		fault = fmt.Sprintf("the name %q must have only lowercase letters, digits and inner hyphens, "+
-			"and start with a letter", name)
-	case len(name) > maxLength:
-		fault = fmt.Sprintf("the name %q is longer than %d characters", name, maxLength)
-	case name == "cnikit", strings.HasPrefix(name, "cnikit-"):
-		fault = fmt.Sprintf("the name %q would collide with cnikit's own files on a node", name)
-	case kind != "extension" && slices.Contains(plugins, name): // an extension installs no program on a node
-		fault = fmt.Sprintf("the name %q would collide with the files of a well-known plugin on a node", name)
-	case name == "vendor", name == "uninstall", slices.Contains(yamlWords, name):
-		fault = fmt.Sprintf("the name %q has a special meaning in the project's files", name)
-	default:
-		return name, nil
+	startsWithLetter := regexp.MustCompile(`^[a-z]`).MatchString(name)
+	if !startsWithLetter || strings.HasPrefix(name+"-", "cnikit-") || slices.Contains(taken, name) {
+		name = "my-" + name
 	}
-	return "", fmt.Errorf("module %q: %s; use a path such as example.com/acme/mynet", module, fault)
+	return strings.TrimRight(name[:min(len(name), maxLength)], "-")
 }
 
 // write fills an empty folder.
 func (p *project) write(ctx context.Context, dir string) error {
+	if standard, _ := goCommand(ctx, dir, "list", "-f", "{{.Standard}}", p.Module); standard == "true" {
+		return moduleError(p.Module, "is a package of Go's standard library")
+	}
 	if _, err := goCommand(ctx, dir, "mod", "init", p.Module); err != nil {
 		return err
 	}
@@ -112,10 +122,14 @@ func (p *project) write(ctx context.Context, dir string) error {
 
 func (p *project) writeTemplates(dir string) error {
 	files := map[string]string{
-		"README.md": "README.md.tmpl", "Makefile": "Makefile.tmpl", ".gitignore": "gitignore",
-		".github/workflows/test.yml": "workflow.yml",
+		p.Readme: "README.md.tmpl", "Makefile": "Makefile.tmpl", ".github/workflows/test.yml": "workflow.yml",
 	}
-	if p.Kind != "plugin" {
+	if p.HasGitignore {
+		files["bin/.gitignore"] = "gitignore"
+	} else {
+		files[".gitignore"] = "gitignore"
+	}
+	if p.Kind == "extension" { // a network's comes from the example, whose tests read it
 		files["Dockerfile"] = "Dockerfile.tmpl"
 	}
 
@@ -156,7 +170,8 @@ func (p *project) copyExample(example, dir string) error {
 	names := p.nameReplacer()
 
 	err := fs.WalkDir(from, ".", func(file string, entry fs.DirEntry, err error) error {
-		if err != nil || !entry.Type().IsRegular() || !slices.Contains(sources, path.Ext(file)) {
+		isSource := slices.Contains(sources, path.Ext(file)) || file == "Dockerfile"
+		if err != nil || !entry.Type().IsRegular() || !isSource {
 			return err
 		}
 		content, err := fs.ReadFile(from, file)
@@ -218,6 +233,9 @@ func (p *project) requireSource(ctx context.Context, dir string) error {
 	edit := []string{"mod", "edit", "-require", cnikit + "@" + cmp.Or(p.Source.Version, "v0.0.0")}
 	if p.Source.Version == "" {
 		edit = append(edit, "-replace", cnikit+"="+p.Source.Dir)
+	}
+	if p.Kind == "network" { // for "make deploy"
+		edit = append(edit, "-tool", cnikit+"/examples/bridge-vxlan/kubectl-cnikit")
 	}
 	if _, err := goCommand(ctx, dir, edit...); err != nil {
 		return err

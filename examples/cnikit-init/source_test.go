@@ -123,7 +123,7 @@ func TestSources(t *testing.T) {
 		// The zip has all that the other kinds need, too.
 		inZip, err := download(t.Context(), version)
 		require.NoError(t, err)
-		for _, kind := range []string{"network", "extension"} {
+		for _, kind := range []string{"main-plugin", "network", "extension"} {
 			p, err := newProject(kind, "example.com/a")
 			require.NoError(t, err)
 			var copies [2]map[string]string
