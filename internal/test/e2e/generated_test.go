@@ -44,7 +44,8 @@ func TestGeneratedNetwork(t *testing.T) {
 		run  func(*testing.T)
 	}{
 		{"deploy", g.testDeploy}, {"pods", g.testPods}, {"host port", g.testHostPort}, {"policy", g.testPolicy},
-		{"kubectl cnikit", g.testKubectl}, {"early uninstall", g.testEarlyUninstall}, {"uninstall", g.testUninstall},
+		{"kubectl cnikit", g.testKubectl}, {"a node is cut off", g.testCutOff},
+		{"early uninstall", g.testEarlyUninstall}, {"uninstall", g.testUninstall},
 	} {
 		if !t.Run(step.name, step.run) {
 			break // the next steps would fail for the same reason
@@ -68,16 +69,22 @@ func assembleImage(t *testing.T, project string) string {
 	_, steps, _ := strings.Cut(string(dockerfile), "FROM scratch\n")
 	name := filepath.Base(project)
 	inImage := "/bin/" + name
-	require.Equal(t, fmt.Sprintf("COPY bin/%s %s\nENV PATH=/bin\nENTRYPOINT [%[2]q]\n", name, inImage), steps)
-	program := filepath.Join(project, "bin", name)
-	info, err := os.Stat(program)
-	require.NoError(t, err)
+	copyStep := regexp.MustCompile(`COPY (\S+) (\S+)\n`)
+	require.Equal(t, fmt.Sprintf("ENV PATH=/bin\nENTRYPOINT [%q]\n", inImage), copyStep.ReplaceAllString(steps, ""))
+
+	var files []image.File
+	for _, step := range copyStep.FindAllStringSubmatch(steps, -1) {
+		program := filepath.Join(project, step[1])
+		info, err := os.Stat(program)
+		require.NoError(t, err)
+		files = append(files, image.File{Path: step[2], From: program, Mode: info.Mode().Perm()})
+	}
 
 	f, err := os.Create(filepath.Join(t.TempDir(), "image.tar"))
 	require.NoError(t, err)
 	require.NoError(t, image.Write(f, image.Image{
 		Ref: "localhost/" + name + ":dev", Env: []string{"PATH=/bin"}, Entrypoint: []string{inImage},
-		Files: []image.File{{Path: inImage, From: program, Mode: info.Mode().Perm()}},
+		Files: files,
 	}))
 	require.NoError(t, f.Close())
 	return f.Name()
@@ -154,12 +161,21 @@ func (g generated) testPolicy(t *testing.T) {
 
 // testKubectl runs unprivileged pods from the network's image.
 func (g generated) testKubectl(t *testing.T) {
-	sdk := &operator{dir: root, tools: g.tools, vars: map[string]string{"TOOLS": g.tools}}
-	sdk.shell(t, `go build -o "$TOOLS" ./examples/bridge-vxlan/kubectl-cnikit`)
 	g.shell(t, "kubectl -n kube-system rollout status deployment coredns --timeout=3m")
 	for _, command := range []string{"status", "test"} {
-		t.Log(g.shell(t, "kubectl cnikit "+command+" -l app.kubernetes.io/name=mynet"))
+		t.Log(g.shell(t, "CGO_ENABLED=0 go tool kubectl-cnikit "+command+" -l app.kubernetes.io/name=mynet"))
 	}
+}
+
+// testCutOff drops the packets of other nodes' pods, as a cloud does. No agent can see that.
+func (g generated) testCutOff(t *testing.T) {
+	shellOn(t, g.nodes[1], `nft 'add table inet cloud; add chain inet cloud in { type filter hook prerouting priority -400; }
+		add rule inet cloud in iifname eth0 meta l4proto tcp fib daddr type unicast drop'`)
+	defer shellOn(t, g.nodes[1], "nft delete table inet cloud")
+
+	out, err := g.execute(t, "make deploy")
+	require.Error(t, err, out)
+	require.Regexp(t, "(?s)kubectl-cnikit test.*node2.*Error 2", out)
 }
 
 // testEarlyUninstall forgets the drain, and cancels.

@@ -1,0 +1,138 @@
+package e2e
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
+)
+
+const goTest = "go test ./..."
+
+// newAuthor works in a new project with the name "mine".
+func newAuthor(t *testing.T, kind string) *operator {
+	dir := filepath.Join(t.TempDir(), "mine")
+	vars := map[string]string{"PROJECT": dir, "CGO_ENABLED": "0", "CNIKIT_SCALE": ""}
+	author := &operator{dir: root, tools: t.TempDir(), vars: vars}
+	// Go caches no result that depends on a new file.
+	author.shell(t, `go run ./examples/cnikit-init `+kind+` example.com/acme/mine "$PROJECT"
+		find "$PROJECT" -exec touch -d yesterday {} +`)
+	author.dir = dir
+	return author
+}
+
+func fileText(t *testing.T, dir, file string) string {
+	text, err := os.ReadFile(filepath.Join(dir, file))
+	require.NoError(t, err)
+	return string(text)
+}
+
+// edit changes a file until the test ends. It then also restores the time, so that cached results are valid again.
+func (o *operator) edit(t *testing.T, file, from, to string) {
+	path, text := filepath.Join(o.dir, file), fileText(t, o.dir, file)
+	info, err := os.Stat(path)
+	require.NoError(t, err)
+	require.Contains(t, text, from)
+
+	require.NoError(t, os.WriteFile(path, []byte(strings.Replace(text, from, to, 1)), 0))
+	t.Cleanup(func() {
+		require.NoError(t, os.WriteFile(path, []byte(text), 0))
+		require.NoError(t, os.Chtimes(path, time.Time{}, info.ModTime()))
+	})
+}
+
+func TestGeneratedTestsFindMistakes(t *testing.T) {
+	testenv.Soak(t, "generated")
+	testenv.Root(t)
+	const plugins = "internal/plugins/plugins.go"
+	for kind, mistakes := range map[string][]struct{ name, file, from, to string }{
+		"plugin": {
+			{"another type", "main.go", `Type: "mine"`, `Type: "yours"`},
+			{"a lost result", "main.go", "return result, nil", "return &cni.Result{DNS: result.DNS}, nil"},
+			{"an empty main", "main.go", "cni.Main(plugin().Handler())", ""},
+		},
+		"main-plugin": {
+			{"no route to the pod", "main.go", "AddRoutes(routes...)", "AddRoutes(routes[:0]...)"},
+			{"an ignored MTU", "main.go", "MTU: r.Config.MTU", ""},
+			{"a typo in the conflist", "10-mine.conflist", `"routes"`, `"route"`},
+		},
+		"network": {
+			{"an agent that does not start", "main.go", `Plugin: "ptp"`, `Plugin: "p2p"`},
+			{"no notices", plugins, `"-notices"`, `"-notice"`},
+			{"no host ports", plugins, `"-portmap"`, `"-ports"`},
+			{"no rule for Nodes", "mine.yaml", "[nodes]", "[node]"},
+			{"no host network", "mine.yaml", "hostNetwork: true", ""},
+			{"another directory for plugins", "mine.yaml", "{path: /opt/cni/bin", "{path: /opt/cni"},
+			{"no small executable", "Dockerfile", "COPY bin/mine-plugins", "#"},
+			{"an uninstaller that does nothing", "uninstall.yaml", "[uninstall]", "[version]"},
+		},
+		"extension": {
+			{"a typo in the entrypoint", "filter.go", `"to_pod"`, `"to-pod"`},
+			{"a stale object", "bpf/ports.c", "return ", "return 1 + "},
+			{"no capability", "mine.yaml", "add: [BPF]", "add: []"},
+		},
+	} {
+		t.Run(kind, func(t *testing.T) {
+			author := newAuthor(t, kind)
+			t.Log(author.shell(t, goTest))
+			for _, m := range mistakes {
+				t.Run(m.name, func(t *testing.T) {
+					author.edit(t, m.file, m.from, m.to)
+					out, _ := author.execute(t, goTest)
+					require.Contains(t, out, "--- FAIL")
+				})
+			}
+		})
+	}
+}
+
+func TestGeneratedImageHasNoStaleObject(t *testing.T) {
+	testenv.Soak(t, "generated")
+	author := newAuthor(t, "extension")
+	author.edit(t, "bpf/ports.c", "return ", "return 1 + ")
+	out, err := author.execute(t, "make image DOCKER=true")
+	require.Error(t, err)
+	require.Contains(t, out, "go generate")
+	require.NoFileExists(t, filepath.Join(author.dir, "bin/mine"))
+}
+
+// The project's tests cover host ports, policies and uninstall, and must pass after each step that a guide shows.
+func TestGeneratedNetworkFollowsTheGuides(t *testing.T) {
+	testenv.Soak(t, "generated")
+	testenv.Root(t)
+	const backend = "gateways/backend.go"
+	author := newAuthor(t, "network")
+	direct := find(t, `(routed\.New.*)`, fileText(t, author.dir, backend))
+
+	t.Run("one more plugin", func(t *testing.T) {
+		code := find(t, "(?s)(func conflist.*?)```", fileText(t, root, "docs/sdk/build-a-node-agent.md"))
+		author.edit(t, "main.go", `agent.Conflist{Plugin: "ptp"}`, "conflist()")
+		author.edit(t, "main.go", "func main", code+"func main")
+		author.edit(t, "main.go", "import (", `import ("strings"; "github.com/cnikit/cnikit/cni/install"`)
+		author.edit(t, "internal/plugins/plugins.go", "return cni.Builtin{",
+			`return cni.Builtin{Program + "-extra": loopback.Plugin().Handler(),`)
+		author.edit(t, "main_linux_test.go", "defer listener.Close()", `defer listener.Close()
+			list, _ := os.ReadFile(two.Path("/etc/cni/net.d/10-mine.conflist"))
+			require.Regexp(t, "(?s)mine-ptp.*mine-notices.*mine-extra.*mine-portmap", string(list))`)
+		author.shell(t, "go test .")
+	})
+
+	t.Run("a tunnel", func(t *testing.T) {
+		code := find(t, "(?s)(func newVXLAN.*?)```", fileText(t, root, "docs/sdk/write-a-backend.md"))
+		author.edit(t, backend, direct, "newVXLAN(7)")
+		author.edit(t, backend, "// nextHop", code+"// nextHop")
+		author.edit(t, backend, "import (", `import ("github.com/vishvananda/netlink"`)
+		author.shell(t, goTest)
+	})
+
+	t.Run("the built-in VXLAN", func(t *testing.T) {
+		author.edit(t, backend, direct, find(t, `(vxlan\.New.*)`, fileText(t, author.dir, "README.md")))
+		author.edit(t, backend, "overlay/routed", "overlay/vxlan")
+		author.shell(t, goTest)
+	})
+}
