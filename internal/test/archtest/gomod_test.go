@@ -31,6 +31,7 @@ var lowest = map[string]struct{ version, reason string }{
 	"golang.org/x/sys":                    {"v0.43.0", "cilium/ebpf"},
 	"golang.org/x/text":                   {"v0.32.0", "golang.org/x/net"},
 	"sigs.k8s.io/yaml":                    {"v1.4.0", "client-go"},
+	"gopkg.in/evanphx/json-patch.v4":      {"v4.12.0", "client-go"},
 	"google.golang.org/grpc":              {"v1.64.1", "NewClient, without the monolithic module genproto"},
 	"google.golang.org/protobuf":          {"v1.36.5", "client-go"},
 	"k8s.io/api":                          {"v0.33.0", "client-go"},
