@@ -221,7 +221,9 @@ func TestNames(t *testing.T) {
 func TestANewRepositoryKeepsItsFiles(t *testing.T) {
 	t.Chdir(t.TempDir())
 	const workflow = ".github/workflows/test.yml"
-	kept := map[string]string{"LICENSE": "a", "README.md": "b", ".gitignore": "c", ".github/CODEOWNERS": "d", workflow: "e"}
+	kept := map[string]string{
+		"LICENSE": "a", "README.md": "b", ".gitignore": "c", ".github/CODEOWNERS": "d", workflow: "e",
+	}
 	for file, content := range kept {
 		require.NoError(t, writeFile(file, []byte(content)))
 	}

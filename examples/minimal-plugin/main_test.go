@@ -28,7 +28,8 @@ func TestAddPassesOnAllItsSettings(t *testing.T) {
 
 func TestAddKeepsThePreviousResult(t *testing.T) {
 	const prev = `{"cniVersion": "1.1.0", "interfaces": [{"name": "eth0", "sandbox": "/n", "unknown": 1}],
-		"ips": [{"interface": 0, "address": "10.0.0.5/24"}], "routes": [{"dst": "0.0.0.0/0"}], "dns": {"domain": "example.org"}}`
+		"ips": [{"interface": 0, "address": "10.0.0.5/24"}], "routes": [{"dst": "0.0.0.0/0"}],
+		"dns": {"domain": "example.org"}}`
 	result, err := cnitest.Invoke(t, plugin().Handler(), cni.Invocation{Config: []byte(`{"prevResult": ` + prev + `}`)})
 	require.NoError(t, err)
 	require.JSONEq(t, prev, result.String())

@@ -7,8 +7,9 @@
 // # Limits
 //
 //   - The agent is the first container of the only DaemonSet. Sidecars, and init containers from other images, don't
-//     run. Affinity, envFrom, seccomp and SELinux are ignored, and volumes other than hostPath and configMap are empty.
-//   - Of the Dockerfile, only the last stage's COPY, ENV, ENTRYPOINT and CMD count, so a base image's files are missing.
+//     run. Affinity, envFrom, TCP and gRPC probes, seccomp and SELinux are ignored. Volumes other than hostPath and
+//     configMap are empty.
+//   - Of the Dockerfile, only the last stage's COPY, ENV, ENTRYPOINT and CMD count, and not its base image.
 //   - The API server sets no defaults and runs no controllers. Adding a pod to a node does not create its Pod object.
 //   - The manifest is checked for common mistakes, and not by all of Kubernetes' rules.
 package kube

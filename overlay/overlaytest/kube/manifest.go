@@ -187,7 +187,8 @@ func (m manifest) check() error {
 		"nodeSelector", pod.NodeSelector, "misses Linux nodes; use kubernetes.io/os: linux")
 
 	surge, unavailable := m.rollout()
-	f.addIf(surge == unavailable, "updateStrategy", "rollingUpdate", "exactly one of maxSurge and maxUnavailable must be 0")
+	f.addIf(surge == unavailable,
+		"updateStrategy", "rollingUpdate", "exactly one of maxSurge and maxUnavailable must be 0")
 
 	taken := map[string]bool{}
 	for _, c := range slices.Concat(pod.InitContainers, pod.Containers) {
