@@ -66,7 +66,7 @@ func (t *tunnel) feature() agent.Feature {
 			f.StringVar(&t.alsoReceive, "also-receive", "",
 				"also accept the other `kind` of tunnel while a running cluster changes -backend")
 			f.BoolVar(&t.interruptTraffic, "interrupt-traffic", false,
-				"let a rollout change -backend without the -also-receive steps")
+				"let a rollout change -backend without the -also-receive steps, or -direct without answers from peers")
 			f.BoolVar(&t.minimumMTU, "minimum-mtu", false, "give pods the smallest MTU that any node advertises")
 		},
 		UninstallFlags: func(*flag.FlagSet) { t.uninstalling = true },
@@ -270,6 +270,9 @@ func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 
 	if t.backend == byWireGuard {
 		h.Run = func(ctx context.Context) error { return t.awaitHandshake(ctx, n) }
+	}
+	if t.uses(byWireGuard) { // the details have the key, and the agent then notices if its directory is replaced
+		h.Files = map[string]func(){t.encrypted.KeyFile: n.Refresh}
 	}
 	h.Findings = func() reconcile.Findings { return append(former.findings(n.Engine()), t.missingRanges(n.Self())...) }
 	h.Details = t.details
