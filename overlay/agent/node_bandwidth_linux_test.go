@@ -22,8 +22,8 @@ func TestBandwidthIsChained(t *testing.T) {
 	own := templateWith(`{"type": "` + name + `", "egressRate": 1000000}`)
 	for template, want := range map[string][]string{
 		"":                     {"cnikit-bridge", "cnikit-portmap", name},
-		install.BridgeTemplate: {"cnikit-bridge", name},
-		own:                    {"cnikit-bridge", name},
+		install.BridgeTemplate: {"cnikit-bridge", "cnikit-portmap", name},
+		own:                    {"cnikit-bridge", name, "cnikit-portmap"},
 	} {
 		require.NoError(t, os.RemoveAll(h.path("template")))
 		if template != "" {

@@ -36,8 +36,11 @@ func TestPlan(t *testing.T) {
 	h.stop(t)
 
 	conflist := h.do(t, "cat "+h.conflist())
+	h.put(t, "net.d/10-cnikit.conflist", conflist+"\n")
+	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "plan", flags...))
+	require.NoError(t, os.Chmod(h.conflist(), 0o666))
+	assert.Contains(t, h.cli(t, exitFindings, "plan", flags...), "all keys keep their values")
 	for content, want := range map[string]string{
-		conflist + "\n":             "all keys keep their values",
 		`{"old":[],` + conflist[1:]: ".old: [] => absent",
 		"{":                         "is not a conflist",
 	} {

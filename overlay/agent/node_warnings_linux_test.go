@@ -194,7 +194,7 @@ func TestAFullRangeIsReported(t *testing.T) {
 	h.startReady(t, h.pluginFlags(t, "-resync", "50ms")...)
 	h.unwarned(t)
 	p := h.addPod(t, "pod")
-	require.Equal(t, h.warned(t, finding("ip-range-full", "")).Warnings, h.status(t, isReady).Blockers)
+	require.Empty(t, h.warned(t, finding("ip-range-full", "")).Blockers)
 	require.NoError(t, h.runtimeStatus(t))
 	require.NoError(t, p.del(t))
 	h.unwarned(t)

@@ -172,7 +172,7 @@ func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct{ rules, reason string }{
 		"INPUT": {
-			"TOOL -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; " +
+			"TOOL -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; TOOL -A INPUT -i pod -j ACCEPT; " +
 				"TOOL -A INPUT -m state --state ESTABLISHED -j ACCEPT; TOOL -P INPUT DROP", "INPUT",
 		},
 		"OUTPUT": {"TOOL -A OUTPUT -m state --state NEW,ESTABLISHED -j ACCEPT; TOOL -P OUTPUT DROP", "OUTPUT"},

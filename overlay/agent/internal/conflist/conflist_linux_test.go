@@ -100,7 +100,8 @@ func TestOnlyAgentOrPluginMasquerades(t *testing.T) {
 	masquerading := templateOf(`{"type":"bridge","ipMasq":%t},{"type":"portmap","snat":true}`)
 	for _, byAgent := range []bool{true, false} {
 		k := newKeeper(t, fmt.Sprintf(masquerading, true), func(s *Settings) { s.Masqueraded = byAgent })
-		require.JSONEq(t, fmt.Sprintf(masquerading, !byAgent), made(t, k, Services{}))
+		want := withKey(fmt.Appendf(nil, masquerading, !byAgent), templateKey, []string{"portmap"})
+		require.JSONEq(t, string(want), made(t, k, Services{}))
 	}
 }
 
@@ -204,7 +205,7 @@ func TestTheProgramsPluginForNoticesIsChainedOnce(t *testing.T) {
 	} {
 		k := newKeeper(t, templateOf(plugins), withOwn(t, "notices"))
 		assert.True(t, k.SendsNotices())
-		assert.JSONEq(t, templateOf(plugins), made(t, k, Services{}))
+		assert.JSONEq(t, "["+plugins+"]", string(objectOf([]byte(made(t, k, Services{}))).Get("plugins")))
 		for _, serve := range []Services{{Gate: true}, {Notices: true}} {
 			content := made(t, k, serve)
 			assert.Equal(t, want, strings.Join(typesOf(content), " "))
