@@ -12,9 +12,11 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/internal/watch"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -151,6 +153,19 @@ func read(path string) (File, error) {
 	return File{Content: content, Mode: modeOf(info)}, err
 }
 
+// readShared is like read, but gives another program a second to fill a file that it has truncated.
+func readShared(ctx context.Context, path string) (File, error) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+
+	for {
+		f, err := read(path)
+		if err != nil || len(f.Content) > 0 || !f.Mode.IsRegular() || !wait.Sleep(ctx, 20*time.Millisecond) {
+			return f, err
+		}
+	}
+}
+
 // modeOf returns the type and permission bits. Mode 0000 becomes fs.ModeIrregular, because 0 means 0644 in a [File].
 func modeOf(info fs.FileInfo) fs.FileMode {
 	if info == nil {
@@ -163,7 +178,7 @@ func modeOf(info fs.FileInfo) fs.FileMode {
 }
 
 // Apply implements [reconcile.Store].
-func (s *store) Apply(_ context.Context, name string, f File, _ *File) error {
+func (s *store) Apply(ctx context.Context, name string, f File, _ *File) error {
 	if !slices.Contains(s.names, name) {
 		return fmt.Errorf("write %s: not among the managed names %v; add it to Options.Names", name, s.names)
 	}
@@ -175,7 +190,7 @@ func (s *store) Apply(_ context.Context, name string, f File, _ *File) error {
 	}
 
 	if s.merge != nil {
-		present, err := read(s.path(name))
+		present, err := readShared(ctx, s.path(name))
 		if err == nil {
 			f = s.merge(f, present)
 		} else if !errors.Is(err, fs.ErrNotExist) {

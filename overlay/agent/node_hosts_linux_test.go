@@ -46,6 +46,18 @@ func TestLivenessFailsInAReplacedDirectory(t *testing.T) {
 	}
 }
 
+func TestAnAgentThatWasNeverReadyExitsInAReplacedDirectory(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeB())
+	dirs := h.path("volume") + " " + h.path("net.d")
+	h.startInMounts(t, "mkdir -p "+dirs+"; mount --bind "+dirs)
+	h.serves(t, "/readyz", "503 ")
+
+	require.NoError(t, os.Remove(h.path("volume")))
+	h.serves(t, "/readyz", "connection refused")
+	h.logs(t, h.path("net.d")+" was deleted or moved", 1)
+}
+
 // The hosts have Docker's FORWARD policy. The rules imitate kube-proxy's nftables mode for an address that MetalLB
 // attracts to node a, and the interface and rules of NodeLocal DNS.
 func TestBesideALoadBalancerAndADNSCache(t *testing.T) {

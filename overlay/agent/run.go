@@ -58,6 +58,7 @@ type agent struct {
 	faults    status.Faults
 	changes   status.Changes
 	desired   atomic.Pointer[[]byte] // the conflist
+	wasReady  atomic.Bool            // a readiness probe has passed
 	portBusy  atomic.Bool            // another program listens on the -http port
 	migrating atomic.Bool            // -flannel is set, and parts of flannel are still on the node
 	admitted  atomic.Bool            // -flannel is set, and the local node matches flannel's settings
@@ -279,7 +280,7 @@ func (a *agent) run(ctx context.Context) error {
 		return err
 	}
 
-	paths := slices.Collect(maps.Keys(a.watchedFiles()))
+	paths := slices.AppendSeq(a.opts.gc.ResultDirs(), maps.Keys(a.watchedFiles()))
 	a.mounts = host.BindMounts(append(paths, a.opts.DataDir, a.opts.files.RunDir))
 
 	running, fail := context.WithCancelCause(ctx)

@@ -237,6 +237,21 @@ func (a *agent) health() error {
 }
 
 func (a *agent) readiness() error {
+	err := a.checkReady()
+	if err == nil {
+		a.wasReady.Store(true)
+	}
+
+	// The kubelet sends no liveness probe until this one has passed as the startup probe.
+	if !a.wasReady.Load() {
+		if replaced := a.mounts.Replaced(); replaced != nil {
+			a.fail(replaced)
+		}
+	}
+	return err
+}
+
+func (a *agent) checkReady() error {
 	switch r := a.lastReport(); {
 	case !r.Ready:
 		return errors.New(r.Reason)

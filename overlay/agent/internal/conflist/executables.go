@@ -183,7 +183,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 	if err := os.MkdirAll(s.Dir, 0o755); err != nil {
 		return err
 	}
-	if err := install.WriteFile(s.Path(), install.File{Content: s.withAppended(content)}); err != nil {
+	if err := install.WriteFile(s.Path(), s.withAppended(content)); err != nil {
 		return err
 	}
 	log.Info("conflist is in place", "path", s.Path())

@@ -314,7 +314,7 @@ func (s Settings) Differences(desired []byte) (lines []string) {
 
 	before, after := leaves{}, leaves{}
 	before.add("", present.Text)
-	after.add("", s.withAppended(desired))
+	after.add("", s.withAppended(desired).Content)
 	both := maps.Clone(before)
 	maps.Copy(both, after)
 

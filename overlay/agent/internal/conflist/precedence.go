@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -37,12 +38,17 @@ func (s Settings) Precedence() reconcile.Findings {
 			"so that pods are not in network %q", s.Name, s.Network), fix)
 	}
 
-	if missing := s.missingTypes(earlier.PluginTypes()); len(missing) > 0 {
-		return reconcile.Findings{s.pluginMissing(path, missing, "reinstall the program that wrote the file, or remove it")}
+	types := earlier.PluginTypes()
+	if list, err := chain.Parse(copied); err == nil {
+		types = slices.Compact(slices.Sorted(slices.Values(append(types, list.PluginTypes()...))))
 	}
-	if copied != nil && s.isOutdated(copied) {
-		return warn("has an outdated copy of "+s.Name+", with which the runtime attaches new pods",
-			"restart the program that wrote it, such as Multus, or remove the file if that program is gone")
+
+	const fix = "restart the program that wrote the file, such as Multus, or remove the file if that program is gone"
+	if missing := s.missingTypes(types); len(missing) > 0 {
+		return reconcile.Findings{s.pluginMissing(path, missing, fix)}
+	}
+	if copied != nil && s.isOutdated(copied, types) {
+		return warn("has an outdated copy of "+s.Name+", with which the runtime attaches new pods", fix)
 	}
 	return nil
 }
@@ -69,15 +75,16 @@ func (s Settings) findDelegation(config []byte) (copied []byte, found bool) {
 	return nil, false
 }
 
-// isOutdated reports whether our plugins have changed since a program copied the conflist. Its pods could get the IPs of
-// a former Pod CIDR, or start without their policies.
-func (s Settings) isOutdated(copied []byte) bool {
+// isOutdated reports whether the conflist has changed since a program copied it into a file that runs these types. Its
+// pods could get the IPs of a former Pod CIDR, or start without their policies or their mesh.
+func (s Settings) isOutdated(copied []byte, types []string) bool {
 	present := s.Own()
 	if present == nil {
 		return false
 	}
 
-	wanted := s.withoutAppended(present)
-	own, _ := s.splitPlugins(wanted, copied)
-	return !slices.EqualFunc(own, pluginsOf(wanted), sameJSON)
+	own, appended := s.splitPlugins(nil, present)
+	copiedOwn, _ := s.splitPlugins(withPlugins(present, own), copied)
+	skipped := func(p foreignPlugin) bool { return !slices.Contains(types, p.Type) }
+	return !slices.EqualFunc(own, copiedOwn, sameJSON) || slices.ContainsFunc(appended, skipped)
 }

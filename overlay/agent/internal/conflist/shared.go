@@ -127,8 +127,12 @@ func (s Settings) merge(wanted, present install.File) install.File {
 }
 
 // withAppended is merge for the file as it is now.
-func (s Settings) withAppended(wanted []byte) []byte {
-	return s.merge(install.File{Content: wanted}, install.File{Content: s.Own()}).Content
+func (s Settings) withAppended(wanted []byte) install.File {
+	present := install.File{Content: s.Own()}
+	if info, err := os.Stat(s.Path()); err == nil {
+		present.Mode = info.Mode()
+	}
+	return s.merge(install.File{Content: wanted}, present)
 }
 
 // withoutAppended returns our part of a conflist.

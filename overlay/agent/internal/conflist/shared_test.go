@@ -85,11 +85,27 @@ func TestPrecedenceOfDelegatingFiles(t *testing.T) {
 
 			if c.warning == "" {
 				require.Empty(t, s.Precedence())
-				s.BinDir, c.warning = t.TempDir(), "reinstall" // an uninstall leaves the file behind
+				s.BinDir, c.warning = t.TempDir(), "no pod can be attached" // an uninstall leaves the file behind
 			}
 			found := s.Precedence()
 			require.Len(t, found, 1)
 			assert.ErrorContains(t, found[0], c.warning)
 		})
+	}
+}
+
+func TestAMeshBehindThinMultus(t *testing.T) {
+	s := podSettings(t)
+	s.BinDir, s.bundled = t.TempDir(), []string{"multus", BridgeType}
+	plain, meshed := listOf(bridgeEntry), listOf(bridgeEntry, meshEntry)
+
+	for warning, c := range map[string]struct{ ours, copied string }{
+		"outdated copy": {meshed, plain},
+		"needs mesh":    {plain, meshed},
+	} {
+		multus := `{"cniVersion":"0.3.1","name":"multus","type":"multus","delegates":[` + c.copied + `]}`
+		require.NoError(t, os.WriteFile(s.Path(), []byte(c.ours), 0o600))
+		require.NoError(t, os.WriteFile(filepath.Join(s.Dir, "00-multus.conf"), []byte(multus), 0o600))
+		assert.Contains(t, strings.Join(s.Precedence().Strings(), ""), warning)
 	}
 }

@@ -172,6 +172,14 @@ const (
 	chainResults  = "attachments"
 )
 
+// ResultDirs returns the directories in which libcni may keep its results.
+func (s Settings) ResultDirs() (dirs []string) {
+	for _, cache := range text.List(s.Caches) {
+		dirs = append(dirs, filepath.Join(cache, libcniResults))
+	}
+	return dirs
+}
+
 // cachesWith returns the result caches that have a subdirectory.
 func (s Settings) cachesWith(name string) []string {
 	return slices.DeleteFunc(text.List(s.Caches), func(dir string) bool {
