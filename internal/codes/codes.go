@@ -41,7 +41,7 @@ const (
 	BackendDataUnpublished  = "backend-data-unpublished"   // other nodes lack a value of this node's backend, such as its public key
 	FormerTunnel            = "former-tunnel"              // the tunnel of the former `-backend` cannot be removed
 	TunnelStepSkipped       = "tunnel-step-skipped"        // a rollout [skips a step](#a-rollout-stops) of the change between VXLAN and WireGuard; if the former tunnel worked on no node, wait until most peers answer
-	TunnelChangeStalled     = "tunnel-change-stalled"      // nodes still have the former port or VNI after `-tunnel-grace`
+	TunnelChangeStalled     = "tunnel-change-stalled"      // a [change of port or VNI](configure.md#change-port-vni-or-mtu) has outlasted `-tunnel-grace`, so some nodes are cut off
 	WireGuardUnavailable    = "wireguard-unavailable"      // the kernel lacks WireGuard, or wireguard-go is not executable
 	WireGuardKey            = "wireguard-key"              // the private key cannot be read
 	WireGuardPeerWithoutKey = "wireguard-peer-without-key" // nodes lack a usable public key

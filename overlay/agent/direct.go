@@ -73,42 +73,56 @@ func (g *directGuard) run(ctx context.Context) error {
 			continue
 		}
 
-		sample := probe.Sample(g.candidates(t))
+		sample := probe.Sample(g.candidates(t), 0)
 		reached, blocked := probe.Reach(ctx, *t.Self, sample)
-		switch {
-		case len(reached) > len(blocked):
-			g.warn(nil)
+		mostAnswer := 2*len(reached) > len(sample)
+		if mostAnswer {
 			g.endTrial()
-			return nil
-		case g.onTrial.Load(), attempt >= patience:
-			g.warn(blocked)
+		}
+		if len(reached) == 0 && len(blocked) == 0 { // a cloud's firewall may drop the probes on the underlay too
+			blocked = sample
+		}
+
+		if len(blocked) == 0 {
+			g.node.Warn("", nil)
+		} else if g.onTrial.Load() || attempt >= patience {
+			g.node.Warn("", g.warning(blocked[0]))
+		}
+		if mostAnswer && len(blocked) == 0 {
+			break
 		}
 	}
 	return nil
 }
 
-// candidates returns the peers that have left the tunnel. Without any it ends the trial, and returns all direct peers.
+// candidates returns the peers that have left the tunnel. If none has to, it ends the trial, and returns all direct
+// peers.
 func (g *directGuard) candidates(t overlay.Topology) []overlay.Peer {
-	var direct, moved []overlay.Peer
+	inTunnel := func(peer overlay.Peer, routes map[netip.Prefix]bool) bool {
+		return slices.ContainsFunc(peer.PodCIDRs, func(cidr netip.Prefix) bool {
+			canLeave := peer.Address(cidr.Addr()).IsValid() && t.Self.Address(cidr.Addr()).IsValid()
+			return routes[cidr] && canLeave
+		})
+	}
+
+	var direct, moving []overlay.Peer
 	for _, peer := range t.Peers {
 		if peer.Path != overlay.Direct || !probe.ShareFamily(*t.Self, peer) {
 			continue
 		}
 		direct = append(direct, peer)
-
-		leftTunnel := func(cidr netip.Prefix) bool { // a family without node addresses stays there
-			return g.tunneled[cidr] && peer.Address(cidr.Addr()).IsValid() && t.Self.Address(cidr.Addr()).IsValid()
-		}
-		if g.resumed || slices.ContainsFunc(peer.PodCIDRs, leftTunnel) {
-			moved = append(moved, peer)
+		if g.resumed || inTunnel(peer, g.tunneled) {
+			moving = append(moving, peer)
 		}
 	}
-
-	if len(moved) == 0 {
+	if len(moving) == 0 {
 		g.endTrial()
 		return direct
 	}
-	return moved
+
+	// A peer whose new route has failed would answer through the tunnel.
+	current := host.RoutedVia(g.agent.description.Device)
+	return slices.DeleteFunc(moving, func(peer overlay.Peer) bool { return inTunnel(peer, current) })
 }
 
 func (g *directGuard) endTrial() {
@@ -117,25 +131,14 @@ func (g *directGuard) endTrial() {
 	}
 }
 
-// warn reports the peers that answer only on the underlay. That is only an advisory if this host's firewall refuses
-// packets from pods, because theirs probably does too.
-func (g *directGuard) warn(blocked []overlay.Peer) {
-	if len(blocked) == 0 {
-		g.node.Warn("", nil)
-		return
-	}
-
-	f := reconcile.Finding{
+func (g *directGuard) warning(silent overlay.Peer) reconcile.Finding {
+	return reconcile.Finding{
 		Code: codes.DirectRoutesBlocked, Subject: "-direct",
-		Message: fmt.Sprintf("-direct=%s: nodes such as %q answer at their own address, but not between pod IPs",
-			g.agent.opts.underlay.Direct, blocked[0].Name),
-		Fix: "use -direct=never (Helm value directRoutes), or let the network and rp_filter pass packets with pod IPs",
+		Message: fmt.Sprintf("-direct=%s: nodes such as %q do not answer between pod IPs",
+			g.agent.opts.underlay.Direct, silent.Name),
+		Fix: "if their agents run, use -direct=never (Helm value directRoutes), " +
+			"or let the network, firewalls and rp_filter pass packets with pod IPs, including pings",
 	}
-	shields := func(f reconcile.Finding) bool { return f.Code == codes.FirewallShieldsNode }
-	if slices.ContainsFunc(g.agent.faults.Of("firewall"), shields) {
-		f.Level = reconcile.Advisory
-	}
-	g.node.Warn("", f)
 }
 
 // awaitBackend waits until the backend has applied the source's nodes, or failed to. It returns false if ctx ends.

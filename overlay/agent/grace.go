@@ -21,6 +21,7 @@ type graceMonitor struct {
 	self            overlay.Peer
 	current, former overlay.Parameters
 	lagging         map[string]bool // by name: the peers that last answered only to the former values
+	samples         int             // so far
 }
 
 func (a *agent) graceHooks(n *Node, endGrace chan struct{}) Hooks {
@@ -56,13 +57,14 @@ func (a *agent) monitorGrace(ctx context.Context, n *Node, endGrace chan struct{
 		}
 
 		// A sample finds the need, but the grace must not end while any peer depends on it.
-		if m.visit(ctx, m.sample(t.Peers)) && len(m.lagging) == 0 {
-			if m.visit(ctx, t.Peers) && len(m.lagging) == 0 {
-				a.log.Info("the other nodes already receive with this port and VNI, so -tunnel-grace ends")
-				wait.Notify(endGrace)
-			}
+		sample := m.sample(t.Peers)
+		cutOff := m.cutOff(ctx, m.visit(ctx, sample))
+		if len(cutOff) > 0 && m.noneLags(ctx, t.Peers) {
+			a.log.Info("the other nodes already receive with this port and VNI, so -tunnel-grace ends")
+			wait.Notify(endGrace)
+			cutOff = nil
 		}
-		n.Warn("", m.stalled(t.Peers))
+		n.Warn("", m.stalled(sample, cutOff))
 	}
 }
 
@@ -71,53 +73,83 @@ func (m *graceMonitor) valuesOf(p overlay.Peer) overlay.Parameters {
 	return overlay.Parameters{Port: cmp.Or(p.Tunnel.Port, m.current.Port), VNI: cmp.Or(p.Tunnel.VNI, m.current.VNI)}
 }
 
-// sample prefers the lagging peers, and forgets those that have left.
+// sample returns some lagging peers and some others, and forgets those that have left.
 func (m *graceMonitor) sample(peers []overlay.Peer) []overlay.Peer {
-	lagging := slices.DeleteFunc(slices.Clone(peers), func(p overlay.Peer) bool { return !m.lagging[p.Name] })
+	lagging, others := splitPeers(peers, m.lagging)
 	clear(m.lagging)
 	for _, p := range lagging {
 		m.lagging[p.Name] = true
 	}
 
-	if len(lagging) > 0 {
-		return probe.Sample(lagging)
-	}
-	return probe.Sample(peers)
+	m.samples++
+	return append(probe.Sample(lagging, 0), probe.Sample(others, m.samples)...)
 }
 
-// visit updates lagging, and reports whether the grace cuts a peer off. It stops at the first batch with a lagging peer.
-func (m *graceMonitor) visit(ctx context.Context, peers []overlay.Peer) (cutOff bool) {
+// visit updates lagging, and returns the peers that answer to the current values.
+func (m *graceMonitor) visit(ctx context.Context, peers []overlay.Peer) []overlay.Peer {
+	updated, silent := splitPeers(peers, probe.Receivers(ctx, m.self, peers, m.current))
+	for _, p := range updated {
+		delete(m.lagging, p.Name)
+	}
+
+	// Once this node no longer receives with the former values, a lagging peer looks like one that is down.
+	if m.valuesOf(m.self) != m.former {
+		return updated
+	}
+	for name, answered := range probe.Receivers(ctx, m.self, silent, m.former) {
+		delete(m.lagging, name)
+		if answered {
+			m.lagging[name] = true
+		}
+	}
+	return updated
+}
+
+// cutOff returns the updated peers to which this node sends with the former values in vain.
+func (m *graceMonitor) cutOff(ctx context.Context, updated []overlay.Peer) []overlay.Peer {
+	assumed := slices.DeleteFunc(updated, func(p overlay.Peer) bool { return m.valuesOf(p) != m.former })
+	_, silent := splitPeers(assumed, probe.Receivers(ctx, m.self, assumed, m.former))
+	return silent
+}
+
+// noneLags visits all peers, up to the first batch with a lagging one.
+func (m *graceMonitor) noneLags(ctx context.Context, peers []overlay.Peer) bool {
 	for batch := range slices.Chunk(peers, probe.MostPeers) {
-		// In this order, a peer that is updated meanwhile is not taken for a lagging one.
-		former := probe.Receivers(ctx, m.self, batch, m.former)
-		current := probe.Receivers(ctx, m.self, batch, m.current)
-		for _, p := range batch {
-			switch {
-			case current[p.Name]:
-				delete(m.lagging, p.Name)
-				cutOff = cutOff || (!former[p.Name] && m.valuesOf(p) == m.former)
-			case former[p.Name]:
-				m.lagging[p.Name] = true
-			}
-		}
-		if len(m.lagging) > 0 {
-			break
+		if len(m.lagging) == 0 {
+			m.visit(ctx, batch)
 		}
 	}
-	return cutOff && ctx.Err() == nil
+	return len(m.lagging) == 0 && ctx.Err() == nil
 }
 
-// stalled returns a finding if the grace has ended for a lagging peer.
-func (m *graceMonitor) stalled(peers []overlay.Peer) error {
-	for _, p := range peers {
-		if m.lagging[p.Name] && m.valuesOf(p) != m.former {
-			return reconcile.Finding{
-				Code: codes.TunnelChangeStalled, Subject: m.current.String(),
-				Message: fmt.Sprintf("nodes such as %q still receive only with %v, but this node now sends with %v",
-					p.Name, m.former, m.current),
-				Fix: "finish the rollout, or roll it back",
-			}
+// stalled returns a finding if the grace has ended for a lagging peer, or must go on although it cuts others off.
+func (m *graceMonitor) stalled(sample, cutOff []overlay.Peer) error {
+	mismatch := func(nodes string, theirs, ours overlay.Parameters) error {
+		return reconcile.Finding{
+			Code: codes.TunnelChangeStalled, Subject: m.current.String(), Fix: "finish the rollout, or its rollback",
+			Message: fmt.Sprintf("%s receive only with %v, but this node sends with %v", nodes, theirs, ours),
 		}
+	}
+
+	for _, p := range sample {
+		if m.lagging[p.Name] && m.valuesOf(p) != m.former {
+			return mismatch(fmt.Sprintf("nodes such as %q", p.Name), m.former, m.current)
+		}
+	}
+	if len(cutOff) > 0 {
+		return mismatch("some nodes", m.current, m.former) // a name would change with each sample
 	}
 	return nil
+}
+
+// splitPeers separates the peers whose names are set from the others.
+func splitPeers(peers []overlay.Peer, names map[string]bool) (set, others []overlay.Peer) {
+	for _, p := range peers {
+		if names[p.Name] {
+			set = append(set, p)
+		} else {
+			others = append(others, p)
+		}
+	}
+	return set, others
 }

@@ -171,7 +171,7 @@ func TestARolloutStopsAtDirectRoutesThatTheNetworkDrops(t *testing.T) {
 	for range 2 { // a restart does not forget it
 		offset := len(a.log())
 		a.replace(t, direct)
-		a.logsAfter(t, offset, "but not between pod IPs")
+		a.logsAfter(t, offset, "do not answer between pod IPs")
 		a.stopsRollout(t, finding("direct-routes-blocked", "-direct", "have not answered"))
 	}
 
@@ -207,7 +207,7 @@ func TestTheRollbackOfAStalledTunnelChangeRestoresTheNode(t *testing.T) {
 
 			updated := c.hosts[:2]
 			for _, h := range updated {
-				h.replace(t, change, "-tunnel-grace=20s")
+				h.replace(t, change, "-tunnel-grace=30s")
 			}
 			for _, h := range updated {
 				h.warned(t, finding("tunnel-change-stalled", "", `"c"`))

@@ -106,7 +106,7 @@ func (p *policies) blockers() reconcile.Findings {
 	case !p.gate.hasPolicies():
 		return nil
 	case p.unfiltered:
-		return status.WithLevel(reconcile.Blocker, host.BridgeNetfilterFinding())
+		return status.WithLevel(reconcile.Blocker, append(p.writeFindings(), host.BridgeNetfilterFinding())...)
 	}
 	return status.WithLevel(reconcile.Blocker, p.writeFindings()...)
 }

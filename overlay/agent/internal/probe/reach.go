@@ -12,11 +12,11 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// Sample returns up to 20 peers, spread over the list.
-func Sample(peers []overlay.Peer) []overlay.Peer {
+// Sample returns up to 20 peers, spread over the list from an offset.
+func Sample(peers []overlay.Peer, offset int) []overlay.Peer {
 	sample := make([]overlay.Peer, min(len(peers), 20))
 	for i := range sample {
-		sample[i] = peers[i*len(peers)/len(sample)]
+		sample[i] = peers[(offset+i*len(peers)/len(sample))%len(peers)]
 	}
 	return sample
 }
