@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -117,6 +118,7 @@ type store struct {
 	folder
 	makeDir bool
 	merge   func(wanted, present File) File // may be nil
+	existed sync.Map                        // has the names of the files that were observed or written
 }
 
 var _ reconcile.Store[string, File] = (*store)(nil)
@@ -137,6 +139,7 @@ func (s *store) Observe(context.Context) (map[string]File, error) {
 			return nil, fmt.Errorf("read file: %w", err)
 		default:
 			seen[name] = f
+			s.existed.Store(name, true)
 		}
 	}
 	return seen, nil
@@ -153,14 +156,19 @@ func read(path string) (File, error) {
 	return File{Content: content, Mode: modeOf(info)}, err
 }
 
-// readShared is like read, but gives another program a second to fill a file that it has truncated.
-func readShared(ctx context.Context, path string) (File, error) {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
+// sharedPatience is how long another program may take to replace a file by deleting or truncating it first, as mv does
+// across file systems. A repair in between would undo its change.
+const sharedPatience = 500 * time.Millisecond
+
+// readShared is like read, but waits for a file that is empty or has vanished.
+func (s *store) readShared(ctx context.Context, name string) (File, error) {
+	ctx, cancel := context.WithTimeout(ctx, sharedPatience)
 	defer cancel()
 
+	_, existed := s.existed.LoadAndDelete(name) // so that the retries of a failing write do not wait
 	for {
-		f, err := read(path)
-		if err != nil || len(f.Content) > 0 || !f.Mode.IsRegular() || !wait.Sleep(ctx, 20*time.Millisecond) {
+		f, err := read(s.path(name))
+		if !existed || len(f.Content) > 0 || !wait.Sleep(ctx, 20*time.Millisecond) {
 			return f, err
 		}
 	}
@@ -189,15 +197,24 @@ func (s *store) Apply(ctx context.Context, name string, f File, _ *File) error {
 		}
 	}
 
-	if s.merge != nil {
-		present, err := readShared(ctx, s.path(name))
-		if err == nil {
-			f = s.merge(f, present)
-		} else if !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("read file: %w", err)
+	if s.merge == nil {
+		return WriteFile(s.path(name), f)
+	}
+
+	present, err := s.readShared(ctx, name)
+	if err == nil {
+		f = s.merge(f, present)
+	} else if !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("read file: %w", err)
+	}
+
+	if err != nil || !f.Equal(present) {
+		if err := WriteFile(s.path(name), f); err != nil {
+			return err
 		}
 	}
-	return WriteFile(s.path(name), f)
+	s.existed.Store(name, true)
+	return nil
 }
 
 // Delete implements [reconcile.Store].

@@ -1,9 +1,9 @@
 package install
 
 import (
-	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,24 +13,26 @@ import (
 )
 
 func TestMergeWaitsForAnotherWriter(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		path := filepath.Join(t.TempDir(), "shared")
-		files, err := NewFiles("shared", filepath.Dir(path), Options{
-			Names: []string{"shared"},
-			Merge: func(wanted, present File) File { return File{Content: append(wanted.Content, present.Content...)} },
-		})
-		require.NoError(t, err)
+	truncate := func(path string) error { return os.Truncate(path, 0) }
+	for _, begin := range []func(string) error{truncate, os.Remove} {
+		synctest.Test(t, func(t *testing.T) {
+			path := filepath.Join(t.TempDir(), "shared")
+			files, err := NewFiles("shared", filepath.Dir(path), Options{
+				Names: []string{"shared"},
+				Merge: func(wanted, present File) File { return File{Content: slices.Concat(wanted.Content, present.Content)} },
+			})
+			require.NoError(t, err)
+			ours, start := File{Content: []byte("ours, ")}, time.Now()
+			require.NoError(t, files.store.Apply(t.Context(), "shared", ours, nil))
+			require.Zero(t, time.Since(start), "the first write does not wait")
 
-		other, err := os.Create(path)
-		require.NoError(t, err)
-		time.AfterFunc(time.Second/4, func() {
-			_, err := other.WriteString("theirs")
-			assert.NoError(t, errors.Join(err, other.Close()))
-		})
+			require.NoError(t, begin(path))
+			time.AfterFunc(sharedPatience/2, func() { assert.NoError(t, os.WriteFile(path, []byte("theirs"), 0o600)) })
+			require.NoError(t, files.store.Apply(t.Context(), "shared", ours, nil))
 
-		require.NoError(t, files.store.Apply(t.Context(), "shared", File{Content: []byte("ours, ")}, nil))
-		content, err := os.ReadFile(path)
-		require.NoError(t, err)
-		assert.Equal(t, "ours, theirs", string(content))
-	})
+			content, err := os.ReadFile(path)
+			require.NoError(t, err)
+			assert.Equal(t, "ours, theirs", string(content))
+		})
+	}
 }
