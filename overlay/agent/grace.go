@@ -15,8 +15,8 @@ import (
 )
 
 // A graceMonitor tests what a node assumes after its port or VNI has changed: that its peers have the former values
-// during -tunnel-grace, and the current ones afterward. A stalled rollout breaks the second assumption, and its rollback
-// the first. Only answers count, so nothing changes where pings are filtered.
+// during -tunnel-grace, and the current ones afterward. A stalled rollout breaks the second assumption, and its
+// rollback the first. Only answers count, so nothing changes where pings are filtered.
 type graceMonitor struct {
 	self            overlay.Peer
 	current, former overlay.Parameters

@@ -27,7 +27,8 @@ func TestAPodCIDRWithTheGatewayIsReported(t *testing.T) {
 func TestLivenessFailsInAReplacedDirectory(t *testing.T) {
 	t.Parallel()
 	move := func(dir string) error { return os.Rename(dir, dir+".bak") }
-	for mounted, replace := range map[string]func(string) error{"net.d": os.RemoveAll, "leases": os.RemoveAll, "bin": move} {
+	ways := map[string]func(string) error{"net.d": os.RemoveAll, "leases": os.RemoveAll, "bin": move}
+	for mounted, replace := range ways {
 		t.Run(mounted, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, nodeA())
