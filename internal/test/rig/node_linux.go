@@ -118,7 +118,8 @@ func keep(path, at string, writable bool) error {
 		err = os.MkdirAll(at, 0o755)
 	case err == nil:
 		if _, err = os.Stat(at); err != nil { // an existing file may belong to another mount
-			err = os.WriteFile(at, nil, 0o600)
+			// A parallel test's fork would inherit a descriptor for writing, and make a read-only remount fail.
+			err = unix.Mknod(at, unix.S_IFREG|0o600, 0)
 		}
 	}
 	if err != nil {
