@@ -129,9 +129,6 @@ func (p *project) writeTemplates(dir string) error {
 	} else {
 		files[".gitignore"] = "gitignore"
 	}
-	if p.Kind == "extension" { // a network's comes from the example, whose tests read it
-		files["Dockerfile"] = "Dockerfile.tmpl"
-	}
 
 	for file, name := range files {
 		var content bytes.Buffer

@@ -102,7 +102,7 @@ func TestInstallAndUninstall(t *testing.T) {
 	require.NoError(t, err)
 	installed, err := os.Stat(two.Path("/opt/cni/bin/loopback"))
 	require.NoError(t, err, "containerd 1.x needs this plugin")
-	assert.Equal(t, small.Size(), installed.Size(), "the plugins are the small executable, and not the agent")
+	assert.Equal(t, small.Size(), installed.Size(), "the Dockerfile must copy the small executable next to the agent")
 
 	require.ErrorContains(t, cluster.Uninstall(two, "uninstall.yaml"), "delete the pods")
 	pod.Delete()

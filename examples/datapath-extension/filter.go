@@ -44,7 +44,7 @@ func (f *filter) serve(ctx context.Context, s extension.Server) (err error) {
 		return err
 	}
 
-	s.Object = _PortsBytes
+	s.Object = _PortsBytes // the file behind Spec, for a host that links the hooks itself
 	s.Prepare = prepare
 	s.ConfigureCollection = f.configure
 	s.OnReport = f.handleReport
@@ -68,7 +68,7 @@ func (f *filter) adjustSpec(spec *ebpf.CollectionSpec) error {
 
 // prepare asks for a hook on the packets to each pod. cnikit and Cilium name that entrypoint differently.
 func prepare(_ context.Context, r *extension.Request) (extension.Answer, error) {
-	answer := extension.Answer{Uniform: true}
+	answer := extension.Answer{Uniform: true} // all pods get the same hooks, so the host asks only once
 	for _, name := range []string{"to_pod", "cil_to_container"} {
 		if r.Context.Kind == extension.Pod && r.Programs[name] != nil {
 			answer.Hooks = append(answer.Hooks, extension.Hook{Entrypoint: name, Kind: datapath.Pre, Program: "filter"})

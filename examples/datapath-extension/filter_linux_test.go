@@ -40,7 +40,8 @@ func packetsTo(port uint16) (all [][]byte) {
 func send(t *testing.T, program *ebpf.Program, want int32, packets ...[]byte) {
 	t.Helper()
 	for _, packet := range packets {
-		require.Equal(t, want, datapathtest.Run(t, program, packet).Verdict, "verdict of %v for %x", program, packet)
+		require.Equal(t, want, datapathtest.Run(t, program, packet).Verdict,
+			"the verdict of %v (2 drops the packet, -1 passes it on) for the Ethernet frame %x", program, packet)
 	}
 }
 
@@ -64,19 +65,6 @@ func load(t *testing.T, f *filter) *ebpf.Program {
 	require.NoError(t, setPorts(c.Maps["dropped"], []uint16{80}))
 	require.NoError(t, f.configure(t.Context(), c))
 	return c.Programs["filter"]
-}
-
-func TestExtension(t *testing.T) {
-	agent, cilium := extensiontest.AgentDatapath(extension.Pod), extensiontest.Datapath(extension.Pod)
-	extensiontest.Run(t, extensiontest.Subject{
-		Serve:       func(ctx context.Context, socket string) error { return newFilter().serveAt(ctx, socket) },
-		Attachments: []extension.Attachment{agent, cilium, extensiontest.AgentDatapath(extension.Device)},
-		Check: func(t *testing.T, h *extension.Host) {
-			send(t, programsOf(t, h, agent)["to_pod"], shot, packetsTo(69)...)
-			send(t, programsOf(t, h, agent)["from_pod"], next, packetsTo(69)...)
-			send(t, programsOf(t, h, cilium)["cil_to_container"], shot, packetsTo(69)...)
-		},
-	})
 }
 
 func TestHook(t *testing.T) {
@@ -130,4 +118,17 @@ func TestReports(t *testing.T) {
 	after(extension.Report{})
 	send(t, hook, next, packetsTo(53)...)
 	require.NotContains(t, after(extension.Report{Gone: web}), "link 1")
+}
+
+func TestExtension(t *testing.T) {
+	agent, cilium := extensiontest.AgentDatapath(extension.Pod), extensiontest.Datapath(extension.Pod)
+	extensiontest.Run(t, extensiontest.Subject{
+		Serve:       func(ctx context.Context, socket string) error { return newFilter().serveAt(ctx, socket) },
+		Attachments: []extension.Attachment{agent, cilium, extensiontest.AgentDatapath(extension.Device)},
+		Check: func(t *testing.T, h *extension.Host) {
+			send(t, programsOf(t, h, agent)["to_pod"], shot, packetsTo(69)...)
+			send(t, programsOf(t, h, agent)["from_pod"], next, packetsTo(69)...)
+			send(t, programsOf(t, h, cilium)["cil_to_container"], shot, packetsTo(69)...)
+		},
+	})
 }

@@ -1,5 +1,5 @@
-// Command datapath-extension counts and drops the packets for pods by their destination port. It extends the agent of
-// examples/bridge-vxlan, or Cilium 1.20, and prints the counts of each pod and port when they change.
+// Command datapath-extension counts and drops the packets for pods by their destination port. It extends cnikit's
+// agent or Cilium 1.20, and prints the counts of each pod and port when they change.
 //
 //	datapath-extension -socket /run/cnikit/extensions/ports/plugin.sock -count 53 -drop 69 -http 127.0.0.1:8080
 //

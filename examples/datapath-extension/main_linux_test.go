@@ -77,7 +77,7 @@ func (p process) await(t *testing.T, status int, output string) {
 
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		page, err := client.Get(p.probe)
-		require.NoError(c, err)
+		require.NoError(c, err, "the kubelet's probe needs -http with its port, on all addresses")
 		assert.NoError(c, page.Body.Close())
 		assert.Equal(c, status, page.StatusCode, p.probe)
 		assert.Contains(c, read(c, p.output), output)

@@ -34,6 +34,12 @@ func TestObjectIsCurrent(t *testing.T) {
 	}
 }
 
+func TestImageStartsTheProgram(t *testing.T) {
+	dockerfile := read(t, "Dockerfile")
+	assert.Contains(t, dockerfile, "COPY bin/datapath-extension /bin/")
+	assert.Contains(t, dockerfile, `ENTRYPOINT ["/bin/datapath-extension"`, "without brackets, the image needs a shell")
+}
+
 func read(t require.TestingT, file string) string {
 	content, err := os.ReadFile(file)
 	require.NoError(t, err)

@@ -38,5 +38,5 @@ func TestAddKeepsThePreviousResult(t *testing.T) {
 func TestAddNeedsAnEarlierPlugin(t *testing.T) {
 	_, err := cnitest.Invoke(t, plugin().Handler(), cni.Invocation{})
 	require.Error(t, err)
-	require.Equal(t, cni.CodeInvalidConfig, cni.AsError(err).Code)
+	require.Equal(t, cni.CodeInvalidConfig, cni.AsError(err).Code, "the code of %v", err)
 }

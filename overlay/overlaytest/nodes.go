@@ -334,7 +334,8 @@ func (p *Pod) Reach(other *Pod) {
 	}
 
 	for _, ip := range other.IPs {
-		c.await(fmt.Sprintf("ping %v on %s from a pod on %s", ip, other.node.Name, p.node.Name), func() error {
+		step := fmt.Sprintf("ping %v on %s from a pod on %s for %v", ip, other.node.Name, p.node.Name, c.limit)
+		c.await(step, func() error {
 			_, err := p.Ping(c.Context(), cnitest.Ping{To: ip, Timeout: 200 * time.Millisecond})
 			return err
 		})

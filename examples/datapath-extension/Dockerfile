@@ -1,5 +1,5 @@
 # "make image" builds the static program first, so the image needs no compiler and no emulation.
 FROM scratch
-COPY bin/{{.Name}} /bin/{{.Name}}
+COPY bin/datapath-extension /bin/datapath-extension
 ENV PATH=/bin
-ENTRYPOINT ["/bin/{{.Name}}"]
+ENTRYPOINT ["/bin/datapath-extension"]
