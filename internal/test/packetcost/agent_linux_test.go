@@ -28,7 +28,8 @@ const (
 // chartFlags returns the flags of a default installation, except for its paths.
 func chartFlags() []string {
 	return []string{
-		"-source=kube", "-network-policy", "-network-policy-own-node", "-network-policy-cluster", "-plugin=auto",
+		"-source=kube", "-network-policy", "-network-policy-own-node", "-network-policy-cluster", "-accept-forward",
+		"-plugin=auto",
 	}
 }
 
