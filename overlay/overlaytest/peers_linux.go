@@ -53,7 +53,8 @@ func checkNewAddress(w *network) {
 }
 
 func checkMovedPodCIDR(w *network) {
-	a, b, c := w.node(), w.node(), w.node()
+	a := w.node()
+	b, c := w.node(), w.node()
 	moved := func(f family) netip.Prefix { // of another size, and in the same /24 or /64 as that of node-a
 		return f.prefix("10.1.%d.128/26", "fd00:1:%d:0:1::/96", 1)
 	}
@@ -89,7 +90,8 @@ func checkNewData(w *network) {
 }
 
 func checkSilentPeer(w *network) {
-	a, silent, c := w.node(), w.node(), w.node()
+	a := w.node()
+	silent, c := w.node(), w.node()
 	silent.data = map[string]string{"other": "for another program"}
 	w.listed = append(w.listed, silent)
 	w.join(a, c)
@@ -126,7 +128,8 @@ func (a *agent) mustNotPlanWrites(when string) {
 
 // checkChanges changes the peers of one node by ChangePeers. The whole topology must not change anything after that.
 func checkChanges(w *network) {
-	a, b, c := w.node(), w.node(), w.node()
+	a := w.node()
+	b, c := w.node(), w.node()
 	w.join(a)
 	backend, ok := a.agent.backend.(overlay.IncrementalBackend)
 	if !ok || !backend.AcceptsChanges(a.agent.backend) {
