@@ -32,6 +32,8 @@ type Options struct {
 	// Merge is for files that other programs edit too. It returns what a file that exists should become, and is called
 	// again just before each write. It must be pure, and leave its own result unchanged. It also compares a new wanted
 	// file with the previous one. Nil means the wanted file.
+	//
+	// With Merge, a vanished or empty file gets half a second before its repair, in case it is being replaced.
 	Merge func(wanted, present File) File
 
 	Phase int                // see [reconcile.TableOptions]
