@@ -1,6 +1,8 @@
 package install
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -9,6 +11,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
 )
 
 // speaker creates a plugin that only answers VERSION, and records the calls.
@@ -97,4 +101,19 @@ func TestAPluginThatCannotBeSeenSpeaksNoNewVersion(t *testing.T) {
 		[]byte(`{"cniVersion":"1.0.0","cniVersions":["1.0.0","1.1.0"],"name":"n","plugins":[{"type":"p"}]}`))
 	require.NotContains(t, string(got), "1.1.0")
 	require.ErrorContains(t, errs[0], `plugin "p" cannot be asked`)
+}
+
+type failingHandler struct{}
+
+func (failingHandler) Handle(context.Context, cni.Invocation) ([]byte, error) {
+	return nil, errors.New("broken")
+}
+
+func TestABuiltinPluginWithoutAnAnswerCountsAsOld(t *testing.T) {
+	versions := NewVersions(func(string) string { return "" })
+	versions.Builtin = cni.Builtin{"mine": failingHandler{}}
+
+	agreed, errs := versions.Agree(t.Context(), []byte(`{"cniVersion":"1.1.0","name":"net","plugins":[{"type":"mine"}]}`))
+	require.ErrorContains(t, errors.Join(errs...), `"mine" does not answer VERSION`)
+	require.JSONEq(t, `{"cniVersion":"1.0.0","name":"net","plugins":[{"type":"mine"}]}`, string(agreed))
 }
