@@ -10,6 +10,8 @@
 //     after most of them.
 //   - The API server's resource version is checked before a watch is resumed, because etcd may have been restored
 //     from a backup.
+//   - Watchers whose context is from wait.WithOutages sit out an outage together: one cheap request probes the API
+//     server, and its success restarts them all.
 //   - Each request waits for the Retry-After of the last response.
 //   - Failures, and a first list that is late, are reported with a fix.
 //   - The CA file is read before each request.

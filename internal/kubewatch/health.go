@@ -71,6 +71,21 @@ func (h *health) fail(f Failure) time.Duration {
 	return time.Since(h.since)
 }
 
+// amend replaces the present failure if an outage has got another cause.
+func (h *health) amend(f Failure) {
+	if old := h.get(); old.Cause != f.Cause {
+		f.Interrupted = old.Interrupted
+		h.fail(f)
+	}
+}
+
+// lastedAt returns how long requests had been failing at a time.
+func (h *health) lastedAt(t time.Time) time.Duration {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return t.Sub(h.since)
+}
+
 // clearFailure records that a watch works.
 func (h *health) clearFailure() {
 	h.mu.Lock()

@@ -27,6 +27,7 @@ type Resource struct {
 	Namespaced           bool
 	Namespace            string // empty: all
 	Fields, Labels       string // selectors
+	OptionalFields       string // added to Fields, unless the API server is too old for them
 	Few                  bool   // do not stream the list, for which the API server walks all objects of the resource
 	Newest               bool   // the first list must not come from a cache that lags
 
@@ -94,6 +95,10 @@ func (w *Watcher[T]) Client() *rest.RESTClient { return w.requests.client.get() 
 // that has failed.
 func (w *Watcher[T]) Pause(ctx context.Context) { _ = w.requests.health.pause(ctx) }
 
+// AwaitServer returns when the API server works again, if err, the error of the caller's own request, suggests an
+// outage and ctx is from [wait.WithOutages]. Do not use it on a watcher that runs.
+func (w *Watcher[T]) AwaitServer(ctx context.Context, err error) { w.requests.awaitServer(ctx, err) }
+
 // Run fills the store until ctx ends. After changes of the store or of the failure, it calls deliver on the calling
 // goroutine; the watch does not wait for that. The store is at least as new as the failure, which is zero while the
 // objects are watched.
@@ -101,7 +106,7 @@ func (w *Watcher[T]) Run(ctx context.Context, store Store[T], deliver func(Failu
 	r := w.requests
 	defer r.client.close()
 
-	filled := &adapter[T]{store: store, changed: r.health.changed}
+	filled := &adapter[T]{store: store, changed: r.health.changed, objects: &r.objects}
 	source := &cache.ListWatch{ListWithContextFunc: r.list, WatchFuncWithContext: r.watch}
 	reflector := cache.NewReflectorWithOptions(source, nil, filled, cache.ReflectorOptions{
 		Name: r.Reader, TypeDescription: r.Name,
@@ -114,7 +119,8 @@ func (w *Watcher[T]) Run(ctx context.Context, store Store[T], deliver func(Failu
 	defer running.Wait()
 	defer cancel()
 	running.Go(func() {
-		for again := true; again; again = r.backOff(ctx) {
+		for again := true; again; again = r.rested || r.backOff(ctx) {
+			r.rested = false
 			if err := reflector.ListAndWatchWithContext(ctx); err != nil {
 				cache.DefaultWatchErrorHandler(ctx, reflector, err)
 			}
@@ -169,6 +175,7 @@ type adapter[T any] struct {
 	store   Store[T]
 	changed chan struct{}
 	listed  atomic.Bool
+	objects *atomic.Int64
 }
 
 var _ cache.ReflectorStore = (*adapter[int])(nil)
@@ -193,6 +200,7 @@ func (a *adapter[T]) Replace(items []any, version string) error {
 
 	a.store.Replace(all, version)
 	a.listed.Store(true)
+	a.objects.Store(int64(len(all)))
 	wait.Notify(a.changed)
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net/http"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
@@ -18,7 +19,7 @@ import (
 
 const (
 	listTimeout = 2 * time.Minute  // of one list, and of a pause in a streamed list; the API server stops after one minute
-	longOutage  = 30 * time.Second // by then the back-off spreads the requests of the nodes
+	longOutage  = 30 * time.Second // long enough for a restore of etcd
 	watchGrace  = 30 * time.Second // how long a watch may outlast the timeout that it has requested
 )
 
@@ -30,18 +31,25 @@ type requests struct {
 	health    health
 	newObject func() Object
 	convert   func(Object) (_ runtime.Object, wanted bool)
+	objects   atomic.Int64 // the length of the last list
 
 	// The reflector has one list or stream at a time, so these need no lock.
-	watched       bool // a watch was requested since the last list
-	listTruncated bool // the last request was a streamed list that ended early
-	brokenWatches int  // the number of watches in a row that ended at once or with an error
-	failed        bool // the last watch has failed, and is resumed after a pause
+	watched       bool      // a watch was requested since the last list
+	listTruncated bool      // the last request was a streamed list that ended early
+	brokenWatches int       // the number of watches in a row that ended at once or with an error
+	failed        bool      // the last watch has failed, and is resumed after a pause
+	rested        bool      // that pause is over, but a list has to follow instead
+	lastDown      time.Time // when the API server last failed a probe
 	backoff       backoff
 }
 
 // request returns a request for the resource. The client does not repeat it, because each failure must be recorded.
 func (r *requests) request(o metav1.ListOptions) *rest.Request {
 	o.FieldSelector, o.LabelSelector = r.Fields, r.Labels
+	if r.OptionalFields != "" {
+		o.FieldSelector += "," + r.OptionalFields
+	}
+
 	request := r.client.get().Get().NamespaceIfScoped(r.Namespace, r.Namespace != "")
 	return request.Resource(r.Name).VersionedParams(&o, r.client.params).MaxRetries(0)
 }
@@ -102,6 +110,10 @@ func (r *requests) list(ctx context.Context, o metav1.ListOptions) (runtime.Obje
 		}
 	}}
 	if err := r.getList(ctx, request, reader); err != nil {
+		if apierrors.IsBadRequest(err) && r.OptionalFields != "" {
+			r.OptionalFields = ""
+			return r.list(ctx, o)
+		}
 		if !expired(err) && ctx.Err() == nil {
 			r.health.fail(r.explain("list", err))
 		}
@@ -119,8 +131,11 @@ func (r *requests) watch(ctx context.Context, o metav1.ListOptions) (watch.Inter
 		return r.streamList(ctx, o)
 	}
 
-	for !r.failed || r.backOff(ctx) {
-		r.failed = false
+	for {
+		if err := r.awaitResume(ctx); err != nil {
+			return nil, err
+		}
+
 		s, err := r.startWatch(ctx, o, resumed)
 		if err == nil {
 			return s, nil
@@ -130,7 +145,27 @@ func (r *requests) watch(ctx context.Context, o metav1.ListOptions) (watch.Inter
 		}
 		resumed = true
 	}
-	return nil, ctx.Err()
+}
+
+// awaitResume backs off if the last watch has failed. It returns an error if the outage has meanwhile become too long
+// to resume that watch; see [requests.interrupted].
+func (r *requests) awaitResume(ctx context.Context) error {
+	if !r.failed {
+		return nil
+	}
+	r.failed = false
+
+	cause := r.health.get().Err
+	if !r.backOff(ctx) {
+		return ctx.Err()
+	}
+
+	overloaded := apierrors.IsTooManyRequests(cause) && apierrors.IsTooManyRequests(r.health.get().Err)
+	if r.health.lastedAt(r.lastDown) >= longOutage && !overloaded {
+		r.rested = true
+		return listAgain(cause)
+	}
+	return nil
 }
 
 func (r *requests) startWatch(ctx context.Context, o metav1.ListOptions, resumed bool) (*stream, error) {
@@ -226,7 +261,6 @@ func expired(err error) bool {
 // All resources in one etcd share a sequence of versions. For a namespaced resource we therefore ask for Namespaces,
 // which are few. We read the resource's own version only if that is inconclusive, as when it has a separate etcd.
 func (r *requests) checkVersion(ctx context.Context, from string) error {
-	own := r.client.get().Get().Resource(r.Name)
 	if r.Namespaced {
 		current, err := r.currentVersion(ctx, r.client.get().Get().AbsPath("/api/v1/namespaces"), "Namespace")
 		if err != nil && temporary(err) {
@@ -235,14 +269,21 @@ func (r *requests) checkVersion(ctx context.Context, from string) error {
 		if err == nil && !Older(Version(current), Version(from)) {
 			return nil
 		}
-		own.Namespace(metav1.NamespaceDefault) // otherwise the server would search all objects for the name
 	}
 
-	current, err := r.currentVersion(ctx, own, r.Kind)
+	current, err := r.ownVersion(ctx)
 	if err == nil && Older(Version(current), Version(from)) {
 		return apierrors.NewResourceExpired("the API server is back at version " + current)
 	}
 	return err
+}
+
+// ownVersion returns the current version of the watched resource. Unlike /version, this cheap request needs etcd and
+// a seat in API Priority and Fairness, as a list does.
+func (r *requests) ownVersion(ctx context.Context) (string, error) {
+	// Without a namespace, the server would search all objects for the name.
+	request := r.client.get().Get().NamespaceIfScoped(metav1.NamespaceDefault, r.Namespaced)
+	return r.currentVersion(ctx, request.Resource(r.Name), r.Kind)
 }
 
 // currentVersion returns the API server's resource version. It lists with an invalid name, so the server reads one key

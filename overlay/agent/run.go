@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -248,6 +249,7 @@ func runAgent(ctx context.Context, o *options) error {
 	}
 	defer view.Close()
 
+	ctx = wait.WithOutages(ctx) // the sources of all features wait for the API server together
 	ctx, poller := nft.SharePoller(nl.WithView(ctx, view))
 	var sharing sync.WaitGroup
 	defer sharing.Wait()

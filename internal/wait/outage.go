@@ -1,0 +1,96 @@
+package wait
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// An Outage lets all clients of one server wait for it together, so that the server gets one probe at a time, and the
+// first success releases them all.
+type Outage struct {
+	turn     chan struct{} // of capacity 1; held by the client that probes, and guards the next two fields
+	failures int
+	next     time.Time // of the next probe
+
+	mu       sync.Mutex
+	over     chan struct{} // closed and replaced when a probe succeeds
+	failedAt time.Time
+}
+
+type outagesKey struct{}
+
+// WithOutages returns a context whose users share an [Outage] for each server, unless ctx is one already.
+func WithOutages(ctx context.Context) context.Context {
+	if ctx.Value(outagesKey{}) != nil {
+		return ctx
+	}
+	return context.WithValue(ctx, outagesKey{}, new(sync.Map))
+}
+
+// OutageOf returns the Outage for a server, or nil if ctx is not from [WithOutages].
+func OutageOf(ctx context.Context, server string) *Outage {
+	all, ok := ctx.Value(outagesKey{}).(*sync.Map)
+	if !ok {
+		return nil
+	}
+
+	o, _ := all.LoadOrStore(server, &Outage{turn: make(chan struct{}, 1), over: make(chan struct{})})
+	return o.(*Outage)
+}
+
+// A Probe asks the server once. It gets the number of probes that have failed in a row, and returns 0 on success, or
+// else the pause before the next one.
+type Probe func(failures int) time.Duration
+
+// Wait returns when any client's probe has succeeded, or ctx has ended. The clients take turns, so one whose own probe
+// always fails does not keep the others waiting. The result is the time of the last failed probe.
+func (o *Outage) Wait(ctx context.Context, probe Probe) time.Time {
+	over, _ := o.state()
+	for {
+		select {
+		case <-ctx.Done():
+		case <-over:
+		case o.turn <- struct{}{}:
+			if current, _ := o.state(); current == over {
+				o.try(ctx, probe)
+			}
+			<-o.turn
+		}
+
+		if current, failedAt := o.state(); current != over || ctx.Err() != nil {
+			return failedAt
+		}
+	}
+}
+
+func (o *Outage) state() (over chan struct{}, failedAt time.Time) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.over, o.failedAt
+}
+
+// try sends the next probe when it is due.
+func (o *Outage) try(ctx context.Context, probe Probe) {
+	if !Sleep(ctx, time.Until(o.next)) {
+		return
+	}
+
+	pause := probe(o.failures)
+	if ctx.Err() != nil { // the result says nothing about the server
+		return
+	}
+	o.next = time.Now().Add(pause)
+
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if pause > 0 {
+		o.failures++
+		o.failedAt = time.Now()
+		return
+	}
+
+	o.failures = 0
+	close(o.over)
+	o.over = make(chan struct{})
+}
