@@ -18,6 +18,9 @@ type sourceRule struct {
 	ofUnknownPods bool // it fails closed for the IPs in the Pod CIDRs that have no known owner
 }
 
+// unknownPodsRole names the peer set of the IPs in the Pod CIDRs that have no known owner.
+const unknownPodsRole = "unknown_pods"
+
 // failClosed turns the rule into a Deny, for connections whose match is uncertain. Do not call it for Accept.
 func (c sourceRule) failClosed() sourceRule {
 	c.action, c.closed = Deny, true
@@ -97,7 +100,7 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 	podsIn := func(s scope) query { return query{peers: q.peers, scope: s, names: names} }
 	unknown := c.failClosed()
 	unknown.ofUnknownPods = true
-	unknownPods := func() []string { return d.rangeSets("unknown_pods", d.ranges().possible, knownAddresses) }
+	unknownPods := func() []string { return d.rangeSets(unknownPodsRole, d.ranges().possible, knownAddresses) }
 
 	hasLabels := slices.ContainsFunc(q.peers, func(p Peer) bool { return !p.selectsAllPods() })
 	switch {
@@ -172,6 +175,10 @@ func splitPeers(all []ClusterPeer) (peers []Peer, nodes []Selector) {
 // tierRulesFor returns the tier rules of an admitted cluster policy for a pod, which is nil if its labels are unknown.
 func (d *draft) tierRulesFor(at direction, pod *Pod, sure bool) (tierRules []tierRule) {
 	for _, s := range d.tierRules[at] {
+		if s.ofUnknownPods && pod.skipsUnknownPeers() && d.sets[s.match.set].role == unknownPodsRole {
+			continue
+		}
+
 		portKnown := s.named == "" || pod.resolvesPort(s.named)
 		uncertain := !sure || !portKnown
 		if s.action == Accept && uncertain {
@@ -198,6 +205,8 @@ func (d *draft) tierRulesFor(at direction, pod *Pod, sure bool) (tierRules []tie
 	}
 	return tierRules
 }
+
+func (p *Pod) skipsUnknownPeers() bool { return p != nil && p.SkipUnknownPeers }
 
 // refusedRules returns the tier rules of a cluster policy that exceeds the budget. None of its rules can be enforced,
 // so its first Deny or Pass denies everything.

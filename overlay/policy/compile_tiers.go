@@ -63,7 +63,7 @@ func (x *index) classifyTiers() {
 
 // key identifies the class: pod IPs with the same key can share a tier chain.
 func (c *tierClass) key() string {
-	key := []byte(c.direction.String())
+	key := strconv.AppendBool([]byte(c.direction.String()), c.pod.skipsUnknownPeers())
 	var names []string
 	for i, s := range c.subjects {
 		key = strconv.AppendBool(strconv.AppendQuote(key, s.policy.Name), s.sure)

@@ -21,6 +21,11 @@ type Pod struct {
 	Addresses       []netip.Addr // empty until the node has reported them
 	Ports           []NamedPort
 
+	// SkipUnknownPeers keeps this pod's Deny and Pass rules from failing closed for the unknown pods in the Pod CIDRs.
+	// A source sets it on a running local pod while it has delivered the peers that these rules select, but is still
+	// listing the other pods, which would be cut off meanwhile.
+	SkipUnknownPeers bool
+
 	// If several pods list the same IP, a pod that is not terminating wins, and then the one with the latest Since.
 	Terminating bool
 	Since       time.Time // when the pod got its addresses, or else its creation

@@ -165,6 +165,7 @@ func (c *call) selects(o Object) bool {
 	set := fields.Set{"metadata.name": o.GetName(), "metadata.namespace": o.GetNamespace()}
 	if pod, ok := o.(*corev1.Pod); ok {
 		set["spec.nodeName"], set["status.phase"] = pod.Spec.NodeName, string(pod.Status.Phase)
+		set["spec.hostNetwork"], set["status.podIP"] = strconv.FormatBool(pod.Spec.HostNetwork), pod.Status.PodIP
 	}
 	if u, ok := o.(*unstructured.Unstructured); ok {
 		for _, r := range c.fields.Requirements() {

@@ -28,6 +28,7 @@ func needsOf(r policy.ClusterRule) (k kinds) {
 type clusterState struct {
 	policies map[string]policy.ClusterPolicy // nil until they are listed
 	needs    kinds
+	denies   kinds // what the Deny and Pass rules need
 	assumed  kinds // the kinds that counted as listed when the policies were passed on; see withholdAccepts
 }
 
@@ -35,21 +36,14 @@ type clusterState struct {
 type clusterSink struct{ *join }
 
 func (s clusterSink) Replace(all []policy.ClusterPolicy) {
-	s.keepOrder()
 	s.cluster.policies = map[string]policy.ClusterPolicy{}
-	s.hold.clusterPolicies.Replace(s.record(all))
+	s.record(all)
+	s.hold.add(anyNamespace, func() { s.sink.ClusterPolicies.Replace(s.forSink(all)) })
 }
 
 func (s clusterSink) Set(policies ...policy.ClusterPolicy) {
-	s.keepOrder()
-	s.hold.clusterPolicies.Set(s.record(policies)...)
-}
-
-// keepOrder delivers held label changes first, because an edited policy may no longer select the old labels.
-func (s clusterSink) keepOrder() {
-	if s.hold.hasLabels() {
-		s.endHold()
-	}
+	s.record(policies)
+	s.hold.add(anyNamespace, func() { s.sink.ClusterPolicies.Set(s.forSink(policies)...) })
 }
 
 func (s clusterSink) Delete(policies ...policy.ClusterPolicy) {
@@ -57,23 +51,31 @@ func (s clusterSink) Delete(policies ...policy.ClusterPolicy) {
 		delete(s.cluster.policies, p.Name)
 	}
 	s.record(nil)
-	s.hold.clusterPolicies.Delete(policies...)
+	s.hold.add(anyNamespace, func() { s.sink.ClusterPolicies.Delete(policies...) })
 }
 
-// record stores the policies, recomputes what all cluster policies need, and returns the versions for the sink.
-func (s clusterSink) record(policies []policy.ClusterPolicy) (passed []policy.ClusterPolicy) {
+// record stores the policies, and recomputes what all cluster policies need.
+func (s clusterSink) record(policies []policy.ClusterPolicy) {
 	for _, p := range policies {
 		s.cluster.policies[p.Name] = p
-		passed = append(passed, withholdAccepts(p, s.cluster.assumed))
 	}
 
-	s.cluster.needs = kinds{}
+	s.cluster.needs, s.cluster.denies = kinds{}, kinds{}
 	for _, p := range s.cluster.policies {
 		for _, r := range slices.Concat(p.Ingress, p.Egress) {
 			s.cluster.needs = s.cluster.needs.or(needsOf(r))
+			if r.Action != policy.Accept {
+				s.cluster.denies = s.cluster.denies.or(needsOf(r))
+			}
 		}
 	}
+}
 
+// forSink returns the versions of the policies that are safe with the present lists.
+func (s clusterSink) forSink(policies []policy.ClusterPolicy) (passed []policy.ClusterPolicy) {
+	for _, p := range policies {
+		passed = append(passed, withholdAccepts(p, s.cluster.assumed))
+	}
 	return passed
 }
 
@@ -109,7 +111,6 @@ func (j *join) reviewWithheld() {
 	j.cluster.assumed = listed
 	if len(j.cluster.policies) > 0 {
 		clusterSink{j}.Set(slices.Collect(maps.Values(j.cluster.policies))...)
-		j.releaseChanges()
 	}
 }
 

@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -15,8 +16,8 @@ import (
 )
 
 const (
-	maxWatches    = 32 // with more Pod watches than this, one watch of all Pods replaces them
-	fewNamespaces = 4  // with more namespaces than this, one cluster-wide watch by label replaces their watches
+	maxWatches = 32 // with more Pod watches than this, one watch of all Pods replaces them
+	wideCost   = 4  // a cluster-wide watch by label counts as this many
 
 	// The author of a policy must not be able to break a request, or to stall the source.
 	maxSelector    = 1024      // bytes
@@ -37,34 +38,91 @@ func (s scope) supersets() []scope {
 
 // A demand says which objects must be watched for the rules of some local pods.
 type demand struct {
-	scopes         map[scope]bool
-	usesCIDRs      bool // the Pod CIDRs take the place of a watch
-	deniesUnlisted bool // a rule fails closed for each unknown pod
+	scopes        map[scope]bool
+	selectsPod    bool   // a policy selects one of the pods
+	usesCIDRs     bool   // the Pod CIDRs take the place of a watch
+	deniesUnknown bool   // a rule fails closed for each unknown pod, and not only for those in scopes
+	whyAll        string // why all Pods are needed, if they are
 }
 
-// cost returns the weighted number of filtered watches. A cluster-wide one counts several times, because the API server
-// tests every change of any Pod against it.
-func (d demand) cost() (watches int) {
+// fewestScopes returns scopes that cover the demand, and their weighted number of filtered watches.
+//
+// It prefers watches of single namespaces. The API server tests each change of any Pod against a cluster-wide watch,
+// and API Priority and Fairness charges the writer for that watcher, whatever its label selector.
+func (d demand) fewestScopes(limit int) (scopes map[scope]bool, cost int) {
+	scopes = map[scope]bool{}
+	byLabels := map[string][]scope{}
 	for s := range d.scopes {
-		switch {
-		case s.namespace != "":
-			watches++
-		case s.labels != "":
-			watches += fewNamespaces
+		// The scope of all Pods replaces no other, because its list may take long.
+		covers := func(whole scope) bool { return whole != s && whole != scope{} && d.scopes[whole] }
+		if slices.ContainsFunc(s.supersets(), covers) {
+			continue
+		}
+
+		scopes[s] = true
+		if s.namespace != "" {
+			byLabels[s.labels] = append(byLabels[s.labels], s)
+			cost++
+		} else if s.labels != "" {
+			cost += wideCost
 		}
 	}
-	return watches
+
+	// Beyond the limit, a watch by label is still better than reading all Pods. Start with the one that saves most.
+	delete(byLabels, "")
+	groups := slices.SortedFunc(maps.Values(byLabels), func(a, b []scope) int {
+		return cmp.Or(cmp.Compare(len(b), len(a)), cmp.Compare(a[0].labels, b[0].labels))
+	})
+	for _, group := range groups {
+		if cost <= limit || len(group) <= wideCost {
+			break
+		}
+
+		for _, s := range group {
+			delete(scopes, s)
+		}
+		scopes[scope{labels: group[0].labels}] = true
+		cost += wideCost - len(group)
+	}
+
+	return scopes, cost
 }
 
 // A survey collects the demand of policies. Its methods need join.mu.
 type survey struct {
 	*join
-	found demand
+	found   demand
+	current string // names the policy that is being added
+}
+
+// demandOfNode returns the demand of all local pods, and what must be known before a policy selects one.
+func (j *join) demandOfNode() demand {
+	s := &survey{join: j, found: j.demandOf(slices.Collect(maps.Values(j.own.pods))...), current: "a ClusterNetworkPolicy"}
+	if s.found.deniesUnknown {
+		s.found.scopes[scope{}] = true
+	}
+
+	// A Deny does not match an unknown node, nor an unknown pod outside the Pod CIDRs.
+	if j.cluster.needs.nodes {
+		s.addNodes()
+	}
+	if j.cluster.denies.pods {
+		s.addEveryPod(false) // regardless of named ports
+	}
+
+	// An informer already has all Pods, so using them costs no request.
+	if j.run.opts.Informers.Pods != nil && (len(j.needs) > 0 || j.cluster.needs.pods) {
+		maps.DeleteFunc(s.found.scopes, func(part scope, _ bool) bool { return !part.nodes })
+		s.found.scopes[scope{}] = true
+		s.found.usesCIDRs, s.found.whyAll = false, ""
+	}
+
+	return s.found
 }
 
 // demandOf returns the demand of some local pods. It may overestimate, for example for invalid rules.
 func (j *join) demandOf(pods ...*entry) demand {
-	s := &survey{j, demand{scopes: map[scope]bool{}}}
+	s := &survey{join: j, found: demand{scopes: map[scope]bool{}}}
 	byNamespace := map[string][]*entry{}
 	for _, e := range pods {
 		byNamespace[e.Namespace] = append(byNamespace[e.Namespace], e)
@@ -81,31 +139,26 @@ func (j *join) demandOf(pods ...*entry) demand {
 		s.addClusterPolicy(p, pods)
 	}
 
-	// Drop the scopes that a wider one covers. The scope of all Pods does not count, because its list may take long.
-	maps.DeleteFunc(s.found.scopes, func(part scope, _ bool) bool {
-		return slices.ContainsFunc(part.supersets(), func(whole scope) bool {
-			return whole != part && whole != scope{} && s.found.scopes[whole]
-		})
-	})
-
-	// A Deny does not match an unknown node, so watch the Nodes even if the policy selects no local pod.
-	if j.cluster.needs.nodes && j.sink.Nodes != nil {
-		s.found.scopes[scope{nodes: true}] = true
-	}
-
-	// An informer already has all Pods, so using them costs no request.
-	if j.run.opts.Informers.Pods != nil && (len(j.needs) > 0 || j.cluster.needs.pods) {
-		maps.DeleteFunc(s.found.scopes, func(part scope, _ bool) bool { return !part.nodes })
-		s.addAll()
-		s.found.usesCIDRs = false
-	}
-
 	return s.found
 }
 
-func (s *survey) addAll() { s.found.scopes[scope{}] = true }
+func (s *survey) addAll(why string) {
+	s.found.scopes[scope{}] = true
+	s.explainAll(why)
+}
+
+// explainAll records why the current policy needs all Pods. The result does not depend on the order of the policies.
+func (s *survey) explainAll(why string) { s.found.whyAll = max(s.found.whyAll, s.current+" "+why) }
+
+func (s *survey) addNodes() {
+	if s.sink.Nodes != nil {
+		s.found.scopes[scope{nodes: true}] = true
+	}
+}
 
 func (s *survey) addPolicy(p policy.Policy) {
+	s.found.selectsPod = true
+	s.current = "NetworkPolicy " + p.Namespace + "/" + p.Name
 	for _, peer := range podPeers(p) {
 		if peer.Namespaces == nil { // one watch serves all policies of the namespace
 			s.found.scopes[scope{namespace: p.Namespace}] = true
@@ -115,7 +168,7 @@ func (s *survey) addPolicy(p policy.Policy) {
 	}
 }
 
-// addClusterPolicy adds the Pod watches that a cluster policy's peers need, given the local pods.
+// addClusterPolicy adds the watches that a cluster policy's peers need, given the local pods.
 func (s *survey) addClusterPolicy(p policy.ClusterPolicy, pods []*entry) {
 	faulty := p.Validate() != nil
 	applies := slices.ContainsFunc(pods, func(e *entry) bool {
@@ -125,22 +178,26 @@ func (s *survey) addClusterPolicy(p policy.ClusterPolicy, pods []*entry) {
 		namespace, known := s.namespaces[e.Namespace]
 		return p.Pods.Matches(e.Labels) && (!known || p.MaySelect(namespace))
 	})
+	if !applies {
+		return
+	}
 
+	s.found.selectsPod = true
+	s.current = "ClusterNetworkPolicy " + p.Name
 	for i, r := range slices.Concat(p.Ingress, p.Egress) {
 		named := i >= len(p.Ingress) && hasNamedPort(r.Ports) // a named egress port
 		for _, peer := range r.Peers {
-			denies := r.Action != policy.Accept
-			switch {
-			case peer.Namespaces == nil:
-			case denies && s.coverage != covered:
-				// Without Pod CIDRs the rule misses unknown pods, so they must be known before it selects a local pod.
-				s.addEveryPod(false) // regardless of named ports
-			case !applies:
-			case denies && len(*peer.Namespaces)+len(peer.Pods) > 0:
-				s.found.deniesUnlisted = true
-				s.addAll()
-			default:
-				s.addPeer(*peer.Namespaces, peer.Pods, named)
+			if peer.Nodes != nil {
+				s.addNodes()
+			}
+			if peer.Namespaces == nil {
+				continue
+			}
+
+			s.addPeer(*peer.Namespaces, peer.Pods, named)
+			if r.Action != policy.Accept && len(*peer.Namespaces)+len(peer.Pods) > 0 {
+				s.found.deniesUnknown = true
+				s.explainAll("has a Deny or Pass that selects pods by labels")
 			}
 		}
 	}
@@ -149,11 +206,14 @@ func (s *survey) addClusterPolicy(p policy.ClusterPolicy, pods []*entry) {
 // addEveryPod adds a peer that selects all pods. The Pod CIDRs stand in for a watch, unless they do not cover all pods,
 // or named is set: a named egress port needs each pod's port numbers.
 func (s *survey) addEveryPod(named bool) {
-	if named || s.coverage == uncovered {
-		s.addAll()
-		return
+	switch {
+	case named:
+		s.addAll("has a named egress port for any pod")
+	case s.coverage == uncovered:
+		s.addAll("may match pods outside the Pod CIDRs")
+	default:
+		s.found.usesCIDRs = true
 	}
-	s.found.usesCIDRs = true
 }
 
 // addPeer adds the watches for a peer's selectors: one for each selected namespace, or a cluster-wide one if these are
@@ -166,12 +226,15 @@ func (s *survey) addPeer(namespaces, pods policy.Selector, named bool) {
 
 	filter := filterOf(pods)
 	names, few := s.selectNamespaces(namespaces)
-	cheaperByLabel := filter != "" && len(names) > fewNamespaces
-	if !few || cheaperByLabel {
-		names = []string{""} // all namespaces
-	}
-	for _, name := range names {
-		s.found.scopes[scope{namespace: name, labels: filter}] = true
+	switch {
+	case few:
+		for _, name := range names {
+			s.found.scopes[scope{namespace: name, labels: filter}] = true
+		}
+	case filter != "":
+		s.found.scopes[scope{labels: filter}] = true
+	default:
+		s.addAll("selects pods in many namespaces without requiring a pod label")
 	}
 }
 

@@ -156,8 +156,10 @@ func TestPoliciesWatchOnlyTheirPeers(t *testing.T) {
 				c.api.Put(apiNamespace(fmt.Sprint("n", i), "size=many"))
 			}
 			c.api.Put(apiPolicy(tc.namespace, tc.spec))
-			v := c.startView(Options{PodCIDRs: cidrOf})
+			var reason string
+			v := c.startView(Options{PodCIDRs: cidrOf, OnAllPods: func(why string) { reason = why }})
 			require.Equal(c, tc.want, strings.Join(c.scopes(), "; "), tc.spec)
+			require.Equal(c, tc.want == "*", strings.HasPrefix(reason, "NetworkPolicy shop/p "), "%s: %s", tc.spec, reason)
 			require.Equal(c, "shop/db", v.pods.String())
 			for _, r := range c.api.Requests() {
 				require.False(c, r.Resource == allPods && scopeOf(r) != "*" && r.Streamed(), "small lists are plain")

@@ -5,160 +5,181 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// These limit how long a policy or a new local pod waits for its peers to be listed.
-const (
-	maxHold  = 2 * time.Second
-	longHold = kubewatch.Late // where a Deny would hit every pod that is not listed
-)
+// Rules deny the peers that the source has not listed yet. So while a local pod's rules need a missing list,
+//
+//   - a running pod keeps its old rules: the changes that could affect it are held, in their order;
+//   - a pod that has not started is withheld from the sink, which delays its CNI ADD.
+//
+// That lasts until the list is complete or forbidden, or maxHold has passed. After other failures a retry may succeed.
 
-// A hold delays changes to policies, namespaces and local pods' labels until the Pods that they need are listed,
-// because the new rules would deny these pods in the meantime. The old rules stay in force. Later changes queue behind
-// them, so that no pod loses a policy before it has the next one. It is guarded by join.mu.
+// maxHold is as long as a request may queue in a busy API server, and shorter than the time that an ADD waits.
+const maxHold = 15 * time.Second
+
+// A subject is the state of a local pod as the sink sees it.
+type subject struct {
+	labels      policy.Labels // the last ones that were released
+	isNew       bool          // it has never had all its lists, so it has no traffic to keep
+	deadline    time.Time     // for the lists that it lacks; zero if it lacks none
+	waiting     bool          // as of the last review
+	withheld    bool
+	skipUnknown bool // see [policy.Pod].SkipUnknownPeers
+}
+
+// A hold has the undelivered changes of policies, namespaces and local pods' labels. It is guarded by join.mu.
 type hold struct {
-	policies        deferred[policy.Policy]
-	clusterPolicies deferred[policy.ClusterPolicy]
-	namespaces      deferred[policy.Namespace]
-	oldLabels       map[key]policy.Labels // the labels that the sink still has for relabeled local pods
-
-	awaited []scope
-	until   time.Time
+	changes []heldChange
+	until   time.Time       // shared by all running pods, so that further changes do not prolong the wait
+	gated   map[string]bool // the namespaces that have a placeholder
 }
 
-// hasLabels reports whether a change to a local pod's labels or to a namespace is held.
-func (h *hold) hasLabels() bool { return len(h.oldLabels) > 0 || !h.namespaces.queue.isEmpty() }
-
-// deferred adapts a queue to [policy.Objects].
-type deferred[T any] struct{ queue queue[T] }
-
-func (d *deferred[T]) Replace(all []T) { d.queue.Replace(all, "") }
-
-func (d *deferred[T]) Set(objects ...T) {
-	for _, o := range objects {
-		d.queue.Set(o)
-	}
+type heldChange struct {
+	namespace string // of the pods whose rules it can change, or anyNamespace
+	deliver   func()
 }
 
-func (d *deferred[T]) Delete(objects ...T) {
-	for _, o := range objects {
-		d.queue.Delete(o)
-	}
+func (h *hold) add(namespace string, deliver func()) {
+	h.changes = append(h.changes, heldChange{namespace, deliver})
 }
 
-// holdChanges makes the undelivered changes wait for the lists that the rules in force did not need.
-func (j *join) holdChanges(earlier demand) {
-	h := &j.hold
-	relabeled := h.hasLabels()
-	denies := !h.clusterPolicies.queue.isEmpty() && j.coverage == covered // a Deny hits unknown pods only in Pod CIDRs
-	if !j.started {
-		return
-	}
-	if !relabeled && !denies && h.policies.queue.isEmpty() {
-		return
-	}
+// affects reports whether a held change may alter the rules of a namespace's pods.
+func (h *hold) affects(namespace string) bool {
+	return slices.ContainsFunc(h.changes, func(c heldChange) bool {
+		return c.namespace == namespace || c.namespace == anyNamespace
+	})
+}
 
-	var added []scope
-	for s := range j.demand.scopes {
-		inForce := earlier.scopes[s] && len(j.held) == 0 // a held pod adds to the demand before its rules are in force
-		if !s.nodes && !inForce && !j.listed(s) {
-			added = append(added, s)
+// reviewSubjects finds out which local pods lack a list.
+func (j *join) reviewSubjects() {
+	now := time.Now()
+	if len(j.waitingNamespaces()) == 0 {
+		j.hold.until = now.Add(maxHold)
+	}
+	partial, forbidden := !j.listed(scope{}), j.hasForbiddenList()
+
+	var changed []key
+	for k, s := range j.own.subjects {
+		var d demand
+		if j.started && j.missing {
+			d = j.demandOf(j.own.pods[k])
+		}
+
+		// A Deny or Pass with labels denies unknown pods, so it needs all Pods. A new pod waits for that long list. A
+		// running pod gets the rule as soon as the selected pods are listed, and spares the unknown ones until then.
+		needsAll := partial && d.deniesUnknown
+		lacks := j.lacks(d) || (s.isNew && needsAll)
+		switch {
+		case !lacks:
+			s.isNew, s.deadline = false, time.Time{}
+		case !s.deadline.IsZero():
+		case s.isNew:
+			s.deadline = j.wakeAfter(maxHold)
+		default:
+			s.deadline = j.wakeAt(j.hold.until)
+		}
+		s.waiting = now.Before(s.deadline) && !forbidden
+		overdue := lacks && !s.waiting
+
+		// The deletion of such a rule may be held, so a pod goes on skipping when its demand has changed.
+		skip := (needsAll || s.skipUnknown) && partial && !s.isNew && !overdue
+		if skip != s.skipUnknown {
+			s.skipUnknown = skip
+			changed = append(changed, k)
 		}
 	}
 
-	if len(added) > 0 && len(h.awaited) == 0 { // further changes do not prolong the wait
-		denies = denies || (relabeled && j.demand.deniesUnlisted)
-		h.until = j.wakeAfter(holdFor(denies && slices.Contains(added, scope{})))
-	}
-	h.awaited = append(h.awaited, added...)
+	j.deliverPods(changed)
 }
 
-func holdFor(deniesUnlisted bool) time.Duration {
-	if deniesUnlisted {
-		return longHold
+// hasOverdueSubject reports whether a pod's deadline has passed since the last review.
+func (j *join) hasOverdueSubject() bool {
+	for _, s := range j.own.subjects {
+		if s.waiting && time.Until(s.deadline) <= 0 {
+			return true
+		}
 	}
-	return maxHold
+	return false
 }
 
-// releaseChanges delivers the changes unless they have to wait. A failed list is not worth waiting for.
+// waitingNamespaces returns the namespaces in which a running pod waits for a list.
+func (j *join) waitingNamespaces() map[string]bool {
+	waiting := map[string]bool{}
+	for k, s := range j.own.subjects {
+		if !s.isNew && s.waiting {
+			waiting[k.namespace] = true
+		}
+	}
+	return waiting
+}
+
+// releaseChanges delivers the changes that cannot affect a waiting pod. None overtakes another one for the same pods,
+// so no pod loses a policy before it has the next one.
 func (j *join) releaseChanges() {
-	h := &j.hold
-	lacking := slices.ContainsFunc(h.awaited, func(s scope) bool { return j.demand.scopes[s] && !j.listed(s) })
-	if lacking && time.Now().Before(h.until) && j.failure(podWatches).Err == nil {
-		return
+	waiting := j.waitingNamespaces()
+
+	var held []heldChange
+	holdsAll := false
+	for _, c := range j.hold.changes {
+		if c.namespace == anyNamespace && len(waiting) > 0 {
+			holdsAll = true
+		}
+
+		if holdsAll || waiting[c.namespace] {
+			held = append(held, c)
+		} else {
+			c.deliver()
+		}
 	}
-	h.awaited = nil
-
-	// The sink may write rules after any call, so add policies before the labels change, and delete policies afterwards.
-	clusterPolicies, policies := h.clusterPolicies.queue.take(), h.policies.queue.take()
-	clusterPolicies.set(j.sink.ClusterPolicies)
-	policies.set(j.sink.Policies)
-
-	h.namespaces.queue.deliver(j.sink.Namespaces)
-	relabeled := slices.Collect(maps.Keys(h.oldLabels))
-	clear(h.oldLabels)
-	j.deliverPods(relabeled)
-
-	clusterPolicies.delete(j.sink.ClusterPolicies)
-	policies.delete(j.sink.Policies)
+	j.hold.changes = held
 }
 
-// endHold delivers the changes at once.
-func (j *join) endHold() {
-	j.hold.awaited = nil
-	j.releaseChanges()
-}
-
-// endHoldForPod ends a hold of policies or namespaces, because a new pod must not start before them.
-func (j *join) endHoldForPod() {
-	h := &j.hold
-	if !h.policies.queue.isEmpty() || !h.clusterPolicies.queue.isEmpty() || !h.namespaces.queue.isEmpty() {
-		j.endHold()
-	}
-}
-
-// holdLabels keeps the old labels of a running local pod that was relabeled, until the hold ends.
-func (j *join) holdLabels(old *entry) {
-	k := entryKey(old)
-	_, isNew := j.held[k]
-	_, isHeld := j.hold.oldLabels[k]
-	if !isNew && !isHeld {
-		j.hold.oldLabels[k] = old.Labels
-	}
-}
-
-// holdPod holds back a local pod if its peers are not listed yet. The pod is new, or was relabeled before it started.
-func (j *join) holdPod(e *entry) {
-	delete(j.hold.oldLabels, entryKey(e))
-	j.endHoldForPod()
-
-	if j.awaitsPeers(e) {
-		needsAll := j.coverage == covered && j.demandOf(e).scopes[scope{}]
-		j.held[entryKey(e)] = j.wakeAfter(holdFor(needsAll))
-	}
-}
-
-// awaitsPeers reports whether a local pod has not started, and would be denied connections because a list is missing.
-// Holding it back delays its CNI ADD, but not its isolation: an enforcer isolates an attached pod that it has not
-// received.
-func (j *join) awaitsPeers(e *entry) bool {
-	return j.started && len(e.Addresses) == 0 && j.failure(podWatches).Err == nil && j.lacks(j.demandOf(e))
-}
-
-// releasePods delivers the held pods that need not wait any longer.
+// releasePods delivers the changed local pods, and withholds those that must not start yet. That does not delay their
+// isolation: an enforcer isolates an attached pod that it has not received.
 func (j *join) releasePods() {
-	var due []key
-	for k, deadline := range j.held {
-		if e := j.own.pods[k]; e == nil || !time.Now().Before(deadline) || !j.awaitsPeers(e) {
-			delete(j.held, k)
-			due = append(due, k)
+	gated := map[string]bool{}
+	for k, s := range j.own.subjects {
+		e := j.own.pods[k]
+		starting := len(e.Addresses) == 0
+		queued := starting && j.hold.affects(k.namespace) && j.demandOf(e).selectsPod
+		if queued {
+			gated[k.namespace] = true
+		}
+
+		withheld := queued || (starting && s.waiting)
+		if withheld != s.withheld {
+			s.withheld = withheld
+			j.own.changed[k] = true
 		}
 	}
 
-	if slices.ContainsFunc(due, func(k key) bool { return j.own.pods[k] != nil }) {
-		j.endHoldForPod()
+	j.deliverPods(slices.Collect(maps.Keys(j.own.changed)))
+	clear(j.own.changed)
+	j.gateNamespaces(gated)
+}
+
+// gateNamespaces gives exactly these namespaces a placeholder.
+func (j *join) gateNamespaces(gated map[string]bool) {
+	for namespace := range gated {
+		if !j.hold.gated[namespace] {
+			j.sink.Policies.Set(placeholder(namespace))
+		}
 	}
-	j.deliverPods(due)
+	for namespace := range j.hold.gated {
+		if !gated[namespace] {
+			j.sink.Policies.Delete(placeholder(namespace))
+		}
+	}
+	j.hold.gated = gated
+}
+
+// placeholder returns a policy that selects no labels. A withheld pod waits only in a namespace that has a policy, so
+// without this one it would start unprotected while the first policy for it is held.
+func placeholder(namespace string) policy.Policy {
+	return policy.Policy{
+		Namespace: namespace, Name: "(waiting for peers)",
+		Pods:    policy.Selector{{Key: "none", Operator: policy.Exists}, {Key: "none", Operator: policy.DoesNotExist}},
+		Ingress: &policy.Isolation{}, Egress: &policy.Isolation{},
+	}
 }

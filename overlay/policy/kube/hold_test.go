@@ -14,7 +14,6 @@ func TestPolicyWaitsBrieflyForItsPeers(t *testing.T) {
 	for name, end := range map[string]func(*cluster){
 		"list":     func(c *cluster) { c.holdScopes() },
 		"deadline": func(c *cluster) { c.pass(time.Millisecond) },
-		"new pod":  func(c *cluster) { c.put(labeled("shop/new", "a", "")) },
 	} {
 		inCluster(t, func(c *cluster) {
 			c.api.Put(apiPod("db", "a", "10.0.0.2"), apiPod("web", "b", "10.0.1.2"), apiPolicy("shop", denyAll))
@@ -32,7 +31,7 @@ func TestPolicyWaitsBrieflyForItsPeers(t *testing.T) {
 	}
 }
 
-func TestPolicyDoesNotWaitForAFailedList(t *testing.T) {
+func TestPolicyDoesNotWaitForAForbiddenList(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		c.put(apiPod("db", "a", "10.0.0.2"))
 		v := c.startView(Options{})
@@ -44,36 +43,13 @@ func TestPolicyDoesNotWaitForAFailedList(t *testing.T) {
 
 const everywhere, inTeamX = `{"namespaces":{}}`, `{"namespaces":{"matchLabels":{"team":"x"}}}`
 
-// A Deny with labels denies every pod that is not listed.
-func TestDenyWaitsForTheListOfAllPods(t *testing.T) {
-	for name, end := range map[string]func(*cluster){
-		"list":     func(c *cluster) { c.holdScopes() },
-		"deadline": func(c *cluster) { c.pass(time.Millisecond) },
-		"new pod":  func(c *cluster) { c.put(labeled("shop/new", "a", "")) },
-	} {
-		inCluster(t, func(c *cluster) {
-			c.api.Put(apiNamespace("shop"), apiPod("db", "a", "10.0.0.2"), apiPolicy("shop", denyAll))
-			v := c.startView(Options{PodCIDRs: cidrOf})
-			c.holdScopes("*")
-			c.put(apiTier(everywhere, "Deny", inTeamX))
-			c.delete(policies, "shop/p")
-			c.pass(longHold - time.Millisecond)
-			require.Empty(c, v.tiers.all(), name)
-			require.Equal(c, "shop/p", v.policies.String(), "%s: it stays until its successor is in force", name)
-			end(c)
-			require.Len(c, v.tiers.all(), 1, name)
-			require.Empty(c, v.policies.String(), name)
-		})
-	}
-}
-
 func TestFirstPodUnderADenyWaitsForTheListOfAllPods(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		c.api.Put(apiNamespace("shop"), apiPod("web", "b", "10.0.1.2"), apiTier(everywhere, "Deny", inTeamX))
 		v := c.startView(Options{PodCIDRs: cidrOf})
 		c.holdScopes("*")
 		c.put(apiPod("db", "a"))
-		c.pass(longHold - time.Millisecond)
+		c.pass(maxHold - time.Millisecond)
 		require.Empty(c, v.pods.String())
 		c.holdScopes()
 		require.Equal(c, "shop/db shop/web", v.pods.String())
@@ -129,39 +105,55 @@ func TestSuccessorOfAPodDoesNotGetItsHeldLabels(t *testing.T) {
 	})
 }
 
-func TestRelabeledNamespaceWaitsForTheListOfAllPods(t *testing.T) {
-	for name, end := range map[string]func(*cluster){
-		"list":     func(c *cluster) { c.holdScopes() },
-		"deadline": func(c *cluster) { c.pass(time.Millisecond) },
-		"new pod":  func(c *cluster) { c.put(labeled("shop/new", "a", "")) },
-	} {
-		inCluster(t, func(c *cluster) {
-			c.api.Put(apiNamespace("shop"), apiPod("db", "a", "10.0.0.2"), apiTier(inTeamX, "Deny", inTeamX))
-			v := c.startView(Options{PodCIDRs: cidrOf})
-			before := v.namespaces.get("shop")
-			c.holdScopes("*")
-			c.put(apiNamespace("shop", "team=x"))
-			c.pass(longHold - time.Millisecond)
-			require.Equal(c, before, v.namespaces.get("shop"), name)
-			end(c)
-			require.Equal(c, ConvertNamespace(apiNamespace("shop", "team=x")), v.namespaces.get("shop"), name)
-		})
-	}
-}
-
 // Without its new policy, the pod would be unprotected.
 func TestLabelsDoNotOvertakeAHeldPolicy(t *testing.T) {
 	inCluster(t, func(c *cluster) {
-		c.api.Put(labeled("shop/db", "a", "10.0.0.2", "app=db"), labeled("other/busy", "a", "10.0.0.3"))
+		c.api.Put(labeled("shop/db", "a", "10.0.0.2", "app=db"), labeled("shop/web", "a", "10.0.0.3", "app=web"))
 		v := c.startView(Options{})
-		c.holdScopes("other")
-		c.put(apiPolicy("other", fromPods))
-		c.put(apiPolicy("shop", `{`+webPods+`}`))
+		c.holdScopes("shop")
+		c.put(apiPolicy("shop", webFromPods))
 		c.put(labeled("shop/db", "a", "10.0.0.2", "app=web"))
 		require.Equal(c, labelsOf("app=db"), v.pods.get("shop/db").Labels)
 		c.holdScopes()
-		require.Equal(c, "other/p shop/p", v.policies.String())
+		require.Equal(c, "shop/p", v.policies.String())
 		require.Equal(c, labelsOf("app=web"), v.pods.get("shop/db").Labels)
+	})
+}
+
+func TestOnlyAClusterWideChangeHoldsOtherNamespaces(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(apiPod("db", "a", "10.0.0.2"), labeled("other/busy", "a", "10.0.0.3"))
+		v := c.startView(Options{})
+		c.holdScopes("other")
+		c.put(apiPolicy("other", fromPods))
+		c.put(apiPolicy("shop", denyAll))
+		c.put(apiPod("new", "a"))
+		require.Equal(c, "shop/p", v.policies.String())
+		require.Equal(c, "other/busy shop/db shop/new", v.pods.String())
+
+		c.report("new", "10.0.0.4")
+		c.put(apiClusterPolicy("successor", acceptNetworks))
+		c.delete(policies, "shop/p")
+		require.Equal(c, "shop/p", v.policies.String(), "it stays until its successor is in force")
+		c.holdScopes()
+		require.Equal(c, "other/p", v.policies.String())
+	})
+}
+
+func TestFurtherChangesDoNotProlongAHold(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(apiPod("db", "a", "10.0.0.2"), labeled("other/busy", "a", "10.0.0.3"))
+		v := c.startView(Options{})
+		c.holdScopes("other", "shop")
+		c.put(apiPolicy("other", fromPods))
+		c.put(apiClusterPolicy("p", acceptNetworks))
+		c.pass(maxHold / 2)
+		c.put(apiPolicy("shop", fromPods))
+		c.pass(maxHold / 2)
+		require.Equal(c, "p", v.tiers.String())
+
+		c.delete(clusterPlural, "p")
+		require.Empty(c, v.tiers.String(), "nothing waits twice for the same list")
 	})
 }
 
@@ -205,21 +197,23 @@ func TestNarrowedPolicyDoesNotOvertakeHeldLabels(t *testing.T) {
 		narrow := apiPolicy("shop", `{`+webPods+`}`)
 		narrow.Name = "wide"
 		c.put(narrow)
+		require.Empty(c, v.policies.get("shop/wide").Pods)
+		c.holdScopes()
+		require.NotEmpty(c, v.policies.get("shop/wide").Pods)
 		require.Equal(c, labelsOf("app=web"), v.pods.get("shop/db").Labels)
 	})
 }
 
 func TestUnchangedNamespaceHoldsNoPolicy(t *testing.T) {
 	inCluster(t, func(c *cluster) {
-		c.api.Put(apiNamespace("shop"), apiTier(everywhere, "Deny", inTeamX))
-		v := c.startView(Options{PodCIDRs: cidrOf})
-		c.holdScopes("*")
-		c.put(apiPod("db", "a"))
+		c.api.Put(apiNamespace("shop"), labeled("other/busy", "a", "10.0.0.3"))
+		v := c.startView(Options{})
+		c.holdScopes("other")
+		c.put(apiPolicy("other", fromPods))
 		annotated := apiNamespace("shop")
 		annotated.Annotations = map[string]string{"owner": "sales"}
 		c.put(annotated)
 		c.put(apiPolicy("shop", denyAll))
-		c.pass(maxHold)
 		require.Equal(c, "shop/p", v.policies.String())
 	})
 }

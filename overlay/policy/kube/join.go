@@ -27,7 +27,6 @@ type join struct {
 
 	mu         sync.Mutex // also held during calls of the sink
 	own        localPods
-	held       map[key]time.Time // the new local pods that are held back from the sink, with their deadlines
 	peers      peerPods
 	started    bool         // the sink has received its first list of pods
 	unverified map[key]bool // the pods whose published addresses are outside the Pod CIDRs of their node
@@ -41,7 +40,8 @@ type join struct {
 	cidrs       []netip.Prefix              // of this node
 	coverage    coverage
 	demand      demand // of all local pods
-	demandStale bool
+	missing     bool   // a list that the demand needs is not complete
+	demandStale bool   // the demand, the lists or a deadline may have changed
 
 	watches   map[scope]*watch
 	deadlines []time.Time // of holds and unwanted watches
@@ -49,20 +49,17 @@ type join struct {
 
 	reportedMissing bool // the arguments of the last OnPeers
 	reportedCauses  [2]string
+	reportedReason  string // the argument of the last OnAllPods
 }
 
 func newJoin(r *run, sink policy.Sink) *join {
 	j := &join{
-		run: r, sink: sink, began: time.Now(), changed: make(chan struct{}, 1), held: map[key]time.Time{},
+		run: r, sink: sink, began: time.Now(), changed: make(chan struct{}, 1),
 		unverified: map[key]bool{}, cluster: clusterState{assumed: kinds{pods: true, nodes: true}},
 		selected: map[string][]string{}, watches: map[scope]*watch{},
 	}
 
-	j.own.join = j
-	j.hold.policies.queue.keyOf = policyKey
-	j.hold.clusterPolicies.queue.keyOf = clusterPolicyKey
-	j.hold.namespaces.queue.keyOf = namespaceKey
-	j.hold.oldLabels = map[key]policy.Labels{}
+	j.own = localPods{join: j, subjects: map[key]*subject{}, changed: map[key]bool{}}
 	j.peers = peerPods{join: j, pods: map[key]*entry{}, left: map[key]departure{}, moving: map[key]time.Time{}}
 	return j
 }
@@ -77,8 +74,10 @@ func (j *join) ownPod(p *corev1.Pod) (*entry, bool) {
 
 // localPods has the pods of this node. Its methods need join.mu.
 type localPods struct {
-	join *join
-	pods map[key]*entry // nil until they are listed
+	join     *join
+	pods     map[key]*entry // nil until they are listed
+	subjects map[key]*subject
+	changed  map[key]bool // since the last releasePods
 }
 
 func (s *localPods) Replace(all []*entry) {
@@ -94,36 +93,33 @@ func (s *localPods) Replace(all []*entry) {
 	s.Delete(slices.Collect(maps.Values(gone))...)
 }
 
-// Set stores local pods and delivers them. A new pod, or a running pod's new labels, may first have to wait until the
-// peers are listed; see [hold].
+// Set stores local pods. New labels select other policies, so they take their turn among the held changes.
 func (s *localPods) Set(entries ...*entry) {
-	var changed []key
 	for _, e := range entries {
 		k := entryKey(e)
 		switch old := s.pods[k]; {
-		case old == nil, old.UID != e.UID, old.Labels != e.Labels && len(e.Addresses) == 0:
-			s.join.holdPod(e)
+		case old == nil, old.UID != e.UID:
+			s.subjects[k] = &subject{labels: e.Labels, isNew: true, withheld: true}
 		case old.Labels != e.Labels:
-			s.join.holdLabels(old)
+			relabeled := s.subjects[k]
+			s.join.hold.add(k.namespace, func() {
+				relabeled.labels = e.Labels
+				s.join.deliverPods([]key{k})
+			})
 		}
 		s.pods[k] = e
-		changed = append(changed, k)
+		s.changed[k] = true
 	}
-
-	s.join.deliverPods(changed)
 }
 
 func (s *localPods) Delete(entries ...*entry) {
-	var changed []key
 	for _, e := range entries {
 		if k := entryKey(e); s.pods[k] != nil {
 			delete(s.pods, k)
-			delete(s.join.hold.oldLabels, k)
-			changed = append(changed, k)
+			delete(s.subjects, k)
+			s.changed[k] = true
 		}
 	}
-
-	s.join.deliverPods(changed)
 }
 
 // deliverPods sends the current state of the named pods to the sink, and deletes those that are gone.
@@ -155,17 +151,19 @@ func (j *join) deliverPods(changed []key) {
 func (j *join) resolvePod(k key) (_ policy.Pod, exists bool) {
 	delete(j.unverified, k)
 
-	e := j.own.pods[k]
-	if _, held := j.held[k]; held || e == nil {
-		e = j.peers.pods[k]
+	s := j.own.subjects[k]
+	local := s != nil && !s.withheld
+	e := j.peers.pods[k]
+	if local {
+		e = j.own.pods[k]
 	}
 	if e == nil {
 		return policy.Pod{Namespace: k.namespace, Name: k.name}, false
 	}
 
 	pod := e.Pod
-	if labels, held := j.hold.oldLabels[k]; held {
-		pod.Labels = labels
+	if local {
+		pod.Labels, pod.SkipUnknownPeers = s.labels, s.skipUnknown
 	}
 
 	if e.published == nil || j.run.opts.PodCIDRs == nil {
@@ -191,34 +189,39 @@ func (j *join) recheckUnverified() {
 	j.deliverPods(accepted)
 }
 
-// change calls do with j.mu held. It then updates the demand, delivers whatever no longer has to wait, and reports the
-// state of the watches.
+// change calls do with j.mu held, acts on what it has changed, and reports the state of the watches.
 func (j *join) change(do func()) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 
 	do()
 
+	if j.demandStale {
+		j.demandStale = false
+		j.review()
+	}
+	j.report(j.missing)
+}
+
+// review updates the demand, and delivers whatever no longer has to wait.
+func (j *join) review() {
 	listed := j.own.pods != nil && j.namespaces != nil && j.needs != nil &&
 		(j.cluster.policies != nil || j.sink.ClusterPolicies == nil)
-	if listed && j.demandStale {
-		earlier := j.demand
-		j.coverage = j.findCoverage()
-		j.demand = j.demandOf(slices.Collect(maps.Values(j.own.pods))...)
-		j.demandStale = false
-		j.holdChanges(earlier)
+	j.coverage = j.findCoverage()
+	if listed {
+		j.demand = j.demandOfNode()
+		j.missing = j.lacks(j.demand)
 		wait.Notify(j.changed)
 	}
-	j.releaseChanges()
 
-	missing := j.lacks(j.demand)
-	if !j.started && listed && !missing {
+	j.reviewSubjects()
+	j.reviewWithheld()
+	j.releaseChanges()
+	j.releasePods()
+
+	if !j.started && listed && !j.missing {
 		j.start()
 	}
-
-	j.reviewWithheld()
-	j.releasePods()
-	j.report(missing)
 }
 
 // report passes changes in the state of the on-demand watches to OnPeers, or else to OnError.
@@ -255,7 +258,7 @@ func (j *join) start() {
 		j.sink.Nodes.Replace(nil) // no policy needs them, but the sink waits for a list of each kind
 	}
 	j.sink.Pods.Replace(all)
-	j.started = true
+	j.started, j.demandStale = true, true
 }
 
 func (j *join) deliverOwn(q *queue[*entry]) {
@@ -291,26 +294,23 @@ func (j *join) changePolicies(do func()) {
 type policySink struct{ *join }
 
 func (s policySink) Replace(all []policy.Policy) {
-	if len(s.hold.oldLabels) > 0 { // as in Set
-		s.endHold()
-	}
-
-	s.hold.policies.Replace(all)
+	s.hold.add(anyNamespace, func() { s.sink.Policies.Replace(all) })
 	s.policies, s.needs = map[string]map[string]policy.Policy{}, needs{}
 	s.record(all)
 }
 
 func (s policySink) Set(policies ...policy.Policy) {
-	// Deliver held label changes first, because an edited policy may no longer select the old labels.
-	for k := range s.hold.oldLabels {
-		if slices.ContainsFunc(policies, func(p policy.Policy) bool { return p.Namespace == k.namespace }) {
-			s.endHold()
-			break
-		}
-	}
-
-	s.hold.policies.Set(policies...)
+	s.hold.add(commonNamespace(policies), func() { s.sink.Policies.Set(policies...) })
 	s.record(policies)
+}
+
+// commonNamespace returns the namespace of the policies, or anyNamespace if they have several.
+func commonNamespace(policies []policy.Policy) string {
+	first := policies[0].Namespace
+	if slices.ContainsFunc(policies, func(p policy.Policy) bool { return p.Namespace != first }) {
+		return anyNamespace
+	}
+	return first
 }
 
 func (s policySink) record(policies []policy.Policy) {
@@ -324,7 +324,7 @@ func (s policySink) record(policies []policy.Policy) {
 }
 
 func (s policySink) Delete(policies ...policy.Policy) {
-	s.hold.policies.Delete(policies...)
+	s.hold.add(commonNamespace(policies), func() { s.sink.Policies.Delete(policies...) })
 	for _, p := range policies {
 		delete(s.needs, policyKey(p))
 		delete(s.policies[p.Namespace], p.Name)
@@ -346,7 +346,7 @@ func (j *join) deliverNamespaces(q *queue[policy.Namespace]) {
 type namespaceSink struct{ *join }
 
 func (s namespaceSink) Replace(all []policy.Namespace) {
-	s.hold.namespaces.Replace(all)
+	s.hold.add(anyNamespace, func() { s.sink.Namespaces.Replace(all) })
 	s.namespaces = make(map[string]policy.Namespace, len(all))
 	for _, n := range all {
 		s.namespaces[n.Name] = n
@@ -354,16 +354,21 @@ func (s namespaceSink) Replace(all []policy.Namespace) {
 }
 
 func (s namespaceSink) Set(namespaces ...policy.Namespace) {
+	var changed []policy.Namespace
 	for _, n := range namespaces {
-		if s.namespaces[n.Name] != n { // the hold would mistake an unchanged namespace for new labels
+		if s.namespaces[n.Name] != n {
 			s.namespaces[n.Name] = n
-			s.hold.namespaces.Set(n)
+			changed = append(changed, n)
 		}
+	}
+
+	if len(changed) > 0 { // later changes would queue behind it
+		s.hold.add(anyNamespace, func() { s.sink.Namespaces.Set(changed...) })
 	}
 }
 
 func (s namespaceSink) Delete(namespaces ...policy.Namespace) {
-	s.hold.namespaces.Delete(namespaces...)
+	s.hold.add(anyNamespace, func() { s.sink.Namespaces.Delete(namespaces...) })
 	for _, n := range namespaces {
 		delete(s.namespaces, n.Name)
 	}

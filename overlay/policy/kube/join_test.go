@@ -86,7 +86,7 @@ func TestFirstListHasAllThatThePoliciesNeed(t *testing.T) {
 	})
 }
 
-func TestLaterListDoesNotDelayIsolation(t *testing.T) {
+func TestLateListIsReportedAndDoesNotPreventIsolation(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		var reports []string
 		c.put(apiPod("old", "a"))
@@ -98,7 +98,8 @@ func TestLaterListDoesNotDelayIsolation(t *testing.T) {
 		c.hold(allPods, true)
 		c.put(apiPolicy("shop", fromPods))
 		c.put(apiPod("new", "a", "10.0.0.2"))
-		require.Equal(c, 1, c.policies)
+		c.pass(maxHold)
+		require.Equal(c, 2, c.policies, "the placeholder, and the policy")
 		c.delete(allPods, "shop/old")
 		c.has("new@a 10.0.0.2")
 

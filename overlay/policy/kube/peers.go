@@ -99,6 +99,7 @@ func (p *peerPods) dropOverdue() {
 func (w *watch) watchPods(ctx context.Context) error {
 	r, resource := w.join.run, podResource()
 	resource.Namespace, resource.Labels = w.namespace, w.labels
+	resource.OptionalFields = "spec.hostNetwork!=true" // since Kubernetes 1.28
 	resource.Few = w.isFiltered()
 	feed, err := newFeed(r, resource, r.opts.Informers.Pods, w.peerPod)
 	if err != nil {

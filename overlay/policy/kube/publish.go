@@ -113,6 +113,10 @@ func NewPublisher(cfg *rest.Config) (*Publisher, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	if c := source.config; c.QPS == 0 { // client-go's default would take 20 seconds for a full node
+		c.QPS, c.Burst = 50, 100 // the kubelet's rate
+	}
 	return &Publisher{source: source, changed: make(chan struct{}, 1)}, nil
 }
 
@@ -219,6 +223,7 @@ func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
 			onError(err)
 		}
 		failed = err != nil
+		watcher.AwaitServer(ctx, err) // so that the pauses do not grow during an outage
 	}
 }
 

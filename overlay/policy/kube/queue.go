@@ -63,12 +63,6 @@ func (q *queue[T]) add(c change[T]) bool {
 	return true
 }
 
-func (q *queue[T]) isEmpty() bool {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	return !q.pending.listed && len(q.pending.changes) == 0
-}
-
 // take empties the queue and returns its content.
 func (q *queue[T]) take() pending[T] {
 	q.mu.Lock()
@@ -81,25 +75,18 @@ func (q *queue[T]) take() pending[T] {
 // deliver drains the queue into the sink, and reports whether it held a full list. The sink is called without q.mu.
 func (q *queue[T]) deliver(sink policy.Objects[T]) (listed bool) {
 	p := q.take()
-	p.set(sink) // first, so that a policy and its successor leave no gap
-	p.delete(sink)
-	return p.listed
-}
-
-// set delivers the list and the new or changed objects.
-func (p pending[T]) set(sink policy.Objects[T]) {
 	if p.listed {
 		sink.Replace(p.all)
 	}
+
+	// Deletions come last, so that a policy and its successor leave no gap.
 	if changed := p.objects(false); len(changed) > 0 {
 		sink.Set(changed...)
 	}
-}
-
-func (p pending[T]) delete(sink policy.Objects[T]) {
 	if deleted := p.objects(true); len(deleted) > 0 {
 		sink.Delete(deleted...)
 	}
+	return p.listed
 }
 
 func (p pending[T]) objects(deleted bool) (found []T) {

@@ -18,6 +18,7 @@ import (
 	"k8s.io/client-go/tools/cache"
 
 	"github.com/cnikit/cnikit/internal/kubewatch"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -47,6 +48,10 @@ type Options struct {
 	// a list that is not complete. If OnPeers is set, it gets the errors of these watches instead of OnError, because they
 	// do not delay a pod's isolation. Calls do not overlap.
 	OnPeers func(missing bool, err error)
+
+	// OnAllPods is called with the reason when the policies make the source watch all Pods, which is costly in a large
+	// cluster, and with "" when they no longer do. It must not block, and may be nil.
+	OnAllPods func(reason string)
 
 	// PodCIDRs returns a node's Pod CIDRs. If it is set, the source uses the pod IPs that a [Publisher] has written,
 	// provided they are inside these prefixes. If the sink also takes Pod CIDRs and this node's pods are inside them,
@@ -109,17 +114,19 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // delivered together.
 //
 // With [Options.Node], the first list of Pods contains all Pods that the policies need. A later change that needs more
-// Pods is held back until they are listed. This applies to policies, to local pods that have no IP yet, and to new
-// labels on a local pod or a namespace. The wait ends after two seconds, or up to 30 for the list of all Pods, and the
-// rules then deny the missing pods.
+// Pods or the Nodes is held back until they are listed. This applies to policies, to local pods that have no IP yet,
+// and to new labels on a local pod or a namespace. The wait ends after 15 seconds, and the rules then deny the missing
+// pods. While a starting pod waits behind a change, its namespace has an extra policy that selects no labels.
 //
 // If the sink takes cluster policies, Run needs [Options.Node] and a configuration. It delivers an empty list while the
 // ClusterNetworkPolicy CRD is absent, and notices at once when that changes. A CRD that does not serve v1beta1 or
 // v1alpha2 is a failure. Nodes are watched only while a policy selects some, and for five more minutes.
 //
-// After a failure Run retries, at first after a second and later after 30 to 60 seconds, but not before a Retry-After
-// has passed; the delivered objects stay meanwhile. It resumes its watches, and lists again only after an outage of 30
-// seconds or a refusal, or if the API server has dropped the history or is back at an older state.
+// While the API server is down, Run sends one cheap request every two to four seconds, and its success restarts all
+// watches. A request that is refused, also for overload, is retried at first after a second and later after 30 to 60
+// seconds, but not before a Retry-After has passed. The delivered objects stay meanwhile. Run resumes its watches, and
+// lists again only after an outage of 30 seconds or a refusal, or if the API server has dropped the history or is back
+// at an older state.
 //
 // For each of [Options.Informers], Run adds a handler, and removes it when it returns. A list is complete when that
 // handler has seen every object. An informer does not report outages, so Run requests /version after 30 seconds without
@@ -130,7 +137,7 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // certificate file is missing, or if an informer has stopped or has unusable objects; OnError gets the error of an
 // informer, too. The delivered objects stay.
 func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := context.WithCancel(wait.WithOutages(ctx))
 	defer cancel()
 
 	r := &run{Source: s, cancel: cancel, failures: map[string]kubewatch.Failure{}}

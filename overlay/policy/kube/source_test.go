@@ -65,7 +65,8 @@ func (s *script) noteEach(verb string, pods []policy.Pod) {
 }
 
 func (s *script) answer(r fakeapi.Request) *fakeapi.Reply {
-	if r.Resource != allPods || r.Streamed() {
+	probe := r.Query.Get("fieldSelector") == "metadata.name=-"
+	if r.Resource != allPods || r.Streamed() || probe {
 		return nil
 	}
 	time.Sleep(time.Millisecond) // for the effects of the last answer

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/internal/wait"
 )
@@ -73,6 +74,16 @@ func (j *join) lacks(d demand) bool {
 	return d.usesCIDRs && j.coverage == undecided
 }
 
+// hasForbiddenList reports whether the API server forbids a watch's first list.
+func (j *join) hasForbiddenList() bool {
+	for _, w := range j.watches {
+		if !w.isListed() && w.failure.Cause == codes.APIForbidden {
+			return true
+		}
+	}
+	return false
+}
+
 // These are the arguments of [join.failure].
 const nodeWatch, podWatches = true, false
 
@@ -87,9 +98,10 @@ func (j *join) failure(nodes bool) (f kubewatch.Failure) {
 	return f
 }
 
-// wakeAfter makes keepWatches run after d, and returns that deadline.
-func (j *join) wakeAfter(d time.Duration) time.Time {
-	deadline := time.Now().Add(d)
+func (j *join) wakeAfter(d time.Duration) time.Time { return j.wakeAt(time.Now().Add(d)) }
+
+// wakeAt makes keepWatches run at a deadline, and returns it.
+func (j *join) wakeAt(deadline time.Time) time.Time {
 	j.deadlines = append(j.deadlines, deadline)
 	wait.Notify(j.changed)
 	return deadline
@@ -110,7 +122,6 @@ func (j *join) keepWatches(ctx context.Context) {
 				swept = time.Now()
 			}
 
-			j.demandStale = j.demandStale || j.findCoverage() != j.coverage
 			if j.coverage == undecided && j.demand.usesCIDRs {
 				pause = startPause
 			}
@@ -120,8 +131,10 @@ func (j *join) keepWatches(ctx context.Context) {
 				pause = min(pause, time.Until(at))
 			}
 			j.peers.dropOverdue() // after pruning the deadlines, so that none expires unnoticed in between
+			j.demandStale = j.demandStale || j.hasOverdueSubject() || j.findCoverage() != j.coverage
 
 			wanted := j.wantedScopes()
+			j.reportAllPods()
 			j.endWatches(ctx, wanted)
 			for s := range wanted {
 				if j.watches[s] == nil && !j.serves(s, func(w *watch) bool { return !w.isExpired() }) {
@@ -141,22 +154,39 @@ func (j *join) keepWatches(ctx context.Context) {
 // wantedScopes returns the scopes that should have a watch. It also updates j.crowded.
 func (j *join) wantedScopes() map[scope]bool {
 	// The limit has hysteresis, because each switch to the watch of all Pods costs a full list.
-	cost := j.demand.cost()
-	stillCrowded := j.crowded && cost > maxWatches*3/4
-	j.crowded = cost > maxWatches || stillCrowded
-	if !j.crowded && !j.demand.scopes[scope{}] {
-		return j.demand.scopes
+	limit := maxWatches
+	if j.crowded {
+		limit = maxWatches * 3 / 4
 	}
 
-	// Listing all Pods takes long, so filtered watches serve new pods in the meantime.
+	scopes, cost := j.demand.fewestScopes(limit)
+	j.crowded = cost > limit
+	if !j.crowded && !scopes[scope{}] {
+		return scopes
+	}
+
+	// Listing all Pods takes long, so filtered watches serve new pods and policies in the meantime.
 	wanted := map[scope]bool{{}: true}
 	keepFiltered := j.started && !j.listed(scope{}) && cost <= 2*maxWatches
-	for s := range j.demand.scopes {
+	for s := range scopes {
 		if keepFiltered || s.nodes {
 			wanted[s] = true
 		}
 	}
 	return wanted
+}
+
+// reportAllPods tells OnAllPods why all Pods are needed, if that has changed.
+func (j *join) reportAllPods() {
+	reason := j.demand.whyAll
+	if reason == "" && j.crowded {
+		reason = fmt.Sprintf("the policies of this node's pods need too many watches; the limit is %d", maxWatches)
+	}
+
+	if on := j.run.opts.OnAllPods; on != nil && reason != j.reportedReason {
+		j.reportedReason = reason
+		on(reason)
+	}
 }
 
 func (j *join) startWatch(ctx context.Context, s scope, running *sync.WaitGroup) {
@@ -193,7 +223,8 @@ func (j *join) endWatches(ctx context.Context, wanted map[scope]bool) {
 	slices.SortFunc(unwanted, func(a, b *watch) int { return a.unwantedSince.Compare(b.unwantedSince) })
 	for _, w := range unwanted {
 		surplus := len(j.watches) > 2*maxWatches && w.isFiltered()
-		if (w.isExpired() || surplus) && w.isReplaced() {
+		inUse := len(j.hold.changes) > 0 && w.isListed() // the rules in force may be older than the demand
+		if (w.isExpired() || surplus) && !inUse && w.isReplaced() {
 			w.log(ctx, "the policies do not need these objects; the watch has ended")
 			w.end()
 		}
@@ -219,6 +250,7 @@ func (w *watch) isReplaced() bool {
 func (w *watch) end() {
 	w.stop()
 	delete(w.join.watches, w.scope)
+	w.join.demandStale = true
 	if w.nodes {
 		w.join.sink.Nodes.Replace(nil)
 	}
@@ -246,9 +278,13 @@ func (w *watch) deliver(drain func() bool, failure kubewatch.Failure) {
 
 		w.failure = failure
 		listed := drain()
-		if listed && !w.isListed() {
+		if w.isListed() {
+			return
+		}
+
+		w.join.demandStale = true // pods may be waiting for the outcome
+		if listed {
 			w.listedAt = time.Now()
-			wait.Notify(w.join.changed)
 		}
 	})
 }

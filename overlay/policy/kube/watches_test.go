@@ -3,6 +3,9 @@ package kube
 import (
 	"errors"
 	"fmt"
+	"net/http"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -87,9 +90,62 @@ func TestCrowdedNodeStartsWithOneList(t *testing.T) {
 		for i := range maxWatches + 1 {
 			c.tenant(i)
 		}
-		c.startView(Options{})
+		var reason string
+		c.startView(Options{OnAllPods: func(why string) { reason = why }})
 		require.Equal(c, 1, c.lists()[allPods])
+		require.Contains(c, reason, "too many watches")
+
+		for i := range maxWatches {
+			c.delete(allPods, fmt.Sprintf("n%d/near", i))
+		}
+		require.Empty(c, reason)
 	})
+}
+
+func TestNamespaceWatchesArePreferredUpToTheLimit(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		for i := range maxWatches {
+			c.api.Put(apiNamespace(fmt.Sprint("team", i), "team=x"))
+		}
+		c.api.Put(apiPod("db", "a"), labeled("team0/web", "b", "", "app=web"),
+			apiPolicy("shop", from(`{`+inTeam+`,`+webPods+`}`)))
+		v := c.startView(Options{})
+		require.Len(c, c.scopes(), maxWatches)
+
+		c.holdScopes("* app in (web)")
+		c.tenant(0)
+		c.pass(linger + time.Minute)
+		require.Contains(c, v.pods.String(), "team0/web", "its watch stays until the successor has a list")
+
+		c.holdScopes()
+		c.pass(2 * time.Minute)
+		require.Equal(c, []string{"* app in (web)", "n0"}, c.scopes(), "one watch by label is better than all Pods")
+	})
+}
+
+func TestHostNetworkPodsAreFilteredOnTheServer(t *testing.T) {
+	filters := func(r fakeapi.Request) bool {
+		return strings.Contains(r.Query.Get("fieldSelector"), "spec.hostNetwork")
+	}
+	for _, oldServer := range []bool{false, true} {
+		for _, spec := range []string{fromPods, from(everyPod)} {
+			inCluster(t, func(c *cluster) {
+				proxy := apiPod("proxy", "b")
+				proxy.Spec.HostNetwork = true
+				c.api.Put(proxy, apiPod("db", "a"), apiPod("web", "b"), apiPolicy("shop", spec))
+				c.api.Intercept(func(r fakeapi.Request) *fakeapi.Reply {
+					if oldServer && filters(r) {
+						return r.Refuse(http.StatusBadRequest)
+					}
+					return nil
+				})
+
+				v := c.startView(Options{OnError: func(err error) { c.Errorf("OnError(%v)", err) }})
+				require.Equal(c, "shop/db shop/web", v.pods.String())
+				require.Equal(c, !oldServer, slices.ContainsFunc(c.api.Watches(), filters))
+			})
+		}
+	}
 }
 
 func TestShortLivedPodsLeaveFewWatches(t *testing.T) {
