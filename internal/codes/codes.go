@@ -138,6 +138,7 @@ const (
 	PluginWithoutNotices    = "plugin-without-notices"    // the plugin does not report new pods, so they start unprotected; chain [`cnikit-notices`](../reference/plugins.md#notices)
 	PodIPNotPublished       = "pod-ip-not-published"      // `-network-policy-publish` cannot patch a Pod's status
 	KubeProxyIPVS           = "kube-proxy-ipvs"           // connections through Services bypass policies
+	AllPodsWatched          = "all-pods-watched"          // the policies make the agent [read all Pods](../design/policy.md#watches), which is costly in a large cluster
 	PolicyAudit             = "policy-audit"              // audit mode lets denied packets pass
 	DenialsNotCounted       = "denials-not-counted"       // the kernel lacks the modules to count and log denied packets
 	DenialsNotLogged        = "denials-not-logged"        // the kernel lacks the modules to log them, or the nflog group is taken

@@ -1,6 +1,8 @@
 package agent_test
 
 import (
+	"fmt"
+	"net/netip"
 	"strings"
 	"testing"
 
@@ -39,5 +41,30 @@ func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
 func TestPublishingNeedsPolicies(t *testing.T) {
 	h := newHost(t)
 	require.Error(t, h.command(t, "run", "-node", "a", "-network-policy-publish").Run())
-	require.Contains(t, h.log(), "give -network-policy as well")
+	require.Contains(t, h.log(), "set -network-policy as well")
+
+	h.startOn(t, newAPIServer(t, h, nodeA()), "-network-policy", "-network-policy-publish", "-network-policy=false")
+	h.serves(t, "/readyz")
+}
+
+func TestTheLogNamesAPodThatIsInNoWatch(t *testing.T) {
+	long(t)
+	h := newHost(t)
+	api := newAPIServer(t, h, nodeA(), nodeB())
+	api.putJSON("Pod", localPod("db"), shopPod("far", `"nodeName":"b"`, `"podIPs":[{"ip":"10.244.2.77"}]`))
+	const policy = `{"metadata":{"namespace":"shop","name":"db"},"spec":{"policyTypes":["Egress"],"egress":[%s]}}`
+	api.putJSON("NetworkPolicy", fmt.Sprintf(policy, ""))
+	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-network-policy-log")...)
+	h.logs(t, "logging denied packets", 1)
+	h.status(t, policiesHold)
+
+	db := h.addAsKubelet(t, "db")
+	sendDatagram(t, db.ns, netip.MustParseAddrPort("10.244.2.77:53"), []byte{0})
+	h.logs(t, "from_pod=shop/db to=10.244.2.77 to_pod=shop/far", 1)
+	require.NotContains(t, h.log(), "all Pods")
+
+	api.putJSON("NetworkPolicy", fmt.Sprintf(policy, `{"ports":[{"port":"dns"}]}`))
+	h.logs(t, `"watching all Pods of the cluster" reason="NetworkPolicy shop/db has a named egress port`, 1)
+	require.Eventually(t, func() bool { return strings.Contains(h.cli(t, 0, "status"), "[all-pods-watched]") },
+		patience, step)
 }

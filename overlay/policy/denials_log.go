@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -132,14 +133,39 @@ func (e *Enforcer) listen(ctx context.Context, lost *atomic.Uint64) error {
 
 	e.noteUnlogged(nil)
 	e.config.Log.Info("logging denied packets", "group", e.config.LogGroup)
+
+	var lookups sync.WaitGroup // the kernel's rate limit bounds their number
+	defer lookups.Wait()
 	return listener.Run(ctx, func(p nft.Logged) {
 		lost.Add(uint64(p.Lost))
-		e.logPacket(p)
+		if e.lookupFor(p.From.Addr()) != nil || e.lookupFor(p.To.Addr()) != nil {
+			lookups.Go(func() { e.logPacket(ctx, p) })
+		} else {
+			e.logPacket(ctx, p)
+		}
 	})
 }
 
+// SetPodLookup lets the log of denied packets name the pods that the source has not delivered. lookup gets an IP in
+// the Pod CIDRs, and returns "namespace/name" or "". It is called concurrently, and may take a few seconds.
+func (e *Enforcer) SetPodLookup(lookup func(context.Context, netip.Addr) string) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.podLookup = lookup
+}
+
+// lookupFor returns the function of SetPodLookup if an unknown pod may have the IP, and otherwise nil.
+func (e *Enforcer) lookupFor(a netip.Addr) func(context.Context, netip.Addr) string {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if !e.index.isUnknownPod(a) {
+		return nil
+	}
+	return e.podLookup
+}
+
 // logPacket logs a denied packet, unless it comes from another program's rules. The slog handler escapes the names.
-func (e *Enforcer) logPacket(p nft.Logged) {
+func (e *Enforcer) logPacket(ctx context.Context, p nft.Logged) {
 	name, ours := strings.CutPrefix(p.Prefix, logPrefix)
 	o, known := outcomeNamed(name)
 	if !ours || !known || !p.From.IsValid() {
@@ -152,8 +178,8 @@ func (e *Enforcer) logPacket(p nft.Logged) {
 	}
 
 	line := []any{"direction", o.direction.String()}
-	line = e.appendEnd(line, "from", client.Addr())
-	line = e.appendEnd(line, "to", server.Addr())
+	line = e.appendEnd(ctx, line, "from", client.Addr())
+	line = e.appendEnd(ctx, line, "to", server.Addr())
 	line = append(line, "protocol", protocolName(p.Protocol))
 	if server.Port() != 0 {
 		line = append(line, "port", server.Port())
@@ -170,18 +196,31 @@ func (e *Enforcer) logPacket(p nft.Logged) {
 }
 
 // appendEnd appends the log attributes for one end of a connection: its IP, and its pod's name if known.
-func (e *Enforcer) appendEnd(line []any, key string, a netip.Addr) []any {
+func (e *Enforcer) appendEnd(ctx context.Context, line []any, key string, a netip.Addr) []any {
+	var found string
+	if lookup := e.lookupFor(a); lookup != nil {
+		found = lookup(ctx, a)
+	}
+
+	line = append(line, key, a.String())
+	if name := cmp.Or(e.ownerName(a), found); name != "" {
+		line = append(line, key+"_pod", name)
+	}
+	return line
+}
+
+// ownerName returns "namespace/name" of the known pod with an IP, or "".
+func (e *Enforcer) ownerName(a netip.Addr) string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 
-	line = append(line, key, a.String())
 	if attachment := e.index.attached[a]; attachment != nil && attachment.Name != "" {
-		return append(line, key+"_pod", attachment.Namespace+"/"+attachment.Name)
+		return attachment.Namespace + "/" + attachment.Name
 	}
 	if _, pod := e.index.owner(a); pod != nil {
-		return append(line, key+"_pod", pod.Namespace+"/"+pod.Name)
+		return pod.Namespace + "/" + pod.Name
 	}
-	return line
+	return ""
 }
 
 func protocolName(number byte) string {

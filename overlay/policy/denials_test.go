@@ -72,7 +72,7 @@ func TestLinesOfTheLog(t *testing.T) {
 		"": {Prefix: "denied_egress", Protocol: 1, From: at(other, 0), To: at(outside, 0)}, // of another program
 	} {
 		out.Reset()
-		e.logPacket(p)
+		e.logPacket(t.Context(), p)
 		_, line, _ := strings.Cut(strings.TrimSpace(out.String()), "level=INFO ")
 		require.Equal(t, want, line)
 	}

@@ -79,6 +79,8 @@ type Enforcer struct {
 
 	unsafeToSNAT map[netip.Addr][]nft.Range // the cache of Alike, by node IP; cleared when a policy changes
 
+	podLookup func(context.Context, netip.Addr) string // may be nil
+
 	problems        []error
 	unlogged        error         // why denied packets are not in the log
 	problemsChanged chan struct{} // signaled when problems changes

@@ -50,6 +50,8 @@ type policies struct {
 	peersMissing        atomic.Bool
 	waiting             atomic.Int32 // the number of ADDs in awaitSource
 
+	allPodsReason atomic.Pointer[string] // why the source watches all Pods
+
 	listedAt   time.Time // when blockers first saw all lists; zero before
 	unfiltered bool      // at the last refresh, the pods were on a bridge without br_netfilter
 }
@@ -68,6 +70,7 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 		return agent.Hooks{}, err
 	}
 	s.enforcer = p.enforcer
+	p.enforcer.SetPodLookup(newPodNames(p).nameOf)
 
 	if o.Publish {
 		api, err := cluster.API()
@@ -85,7 +88,9 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 		Targets: p.enforcer.Targets(), Run: p.run, Plan: p.plan,
 		Files:    map[string]func(){remote.GatePath(p.gate.socket): p.gate.trigger},
 		PodAdded: p.podAdded, PodRemoved: p.podRemoved,
-		Findings:     func() reconcile.Findings { return slices.Concat(p.faults(), blockers.Findings(), o.auditNotes()) },
+		Findings: func() reconcile.Findings {
+			return slices.Concat(p.faults(), blockers.Findings(), o.auditNotes(), p.watchNotes())
+		},
 		PrivatePages: explainPages(p), Tables: p.isolatedPods,
 		Optional: func() bool { return p.gated() && p.gate.idle() },
 		OnStatus: func(agent.Status, *agent.Status) {
@@ -162,8 +167,9 @@ func (p *policies) run(ctx context.Context) error {
 	p.gate.start(ctx)
 
 	source := policykube.Options{
-		OnError: p.errorRecorder(&p.sourceErr),
-		Waiting: func() bool { return p.waiting.Load() > 0 },
+		OnError:   p.errorRecorder(&p.sourceErr),
+		Waiting:   func() bool { return p.waiting.Load() > 0 },
+		OnAllPods: p.noteAllPods,
 		OnPeers: func(missing bool, err error) {
 			p.peersMissing.Store(missing)
 			p.errorRecorder(&p.peersErr)(err)

@@ -110,7 +110,7 @@ func (l *lookup) dnatHints(ctx context.Context, to policy.End) dnatHints {
 	// The kubelet sets this variable. KUBERNETES_SERVICE_HOST is often replaced by another address of the API server.
 	f := dnatHints{nodes: l.nodes, apiIPs: []string{os.Getenv("KUBERNETES_PORT_443_TCP_ADDR")}}
 	if to.HostNetwork && to.Name == "" { // a node, whose pods in any namespace may have hostPorts
-		for _, p := range l.listPods(ctx, "", "spec.nodeName", to.Node) {
+		for _, p := range l.listPods(ctx, "", fields.Set{"spec.nodeName": to.Node}) {
 			f.pods = append(f.pods, &p)
 		}
 		f.podsErr = l.failure
@@ -154,7 +154,7 @@ func (l *lookup) resolveEnd(ctx context.Context, end *policy.End) (*corev1.Pod, 
 		end.Name = name
 	}
 
-	for _, p := range l.listPods(ctx, end.Namespace, "metadata.name", end.Name) {
+	for _, p := range l.listPods(ctx, end.Namespace, fields.Set{"metadata.name": end.Name}) {
 		switch {
 		case p.Namespace != end.Namespace || p.Name != end.Name:
 			continue
@@ -193,7 +193,7 @@ func (l *lookup) locateIP(ctx context.Context, end *policy.End) {
 	if remote == "" { // only as a fallback: status.podIP holds just a pod's first IP
 		field, value = "status.podIP", end.Address.String()
 	}
-	for _, p := range l.listPods(ctx, "", field, value) {
+	for _, p := range l.listPods(ctx, "", fields.Set{field: value}) {
 		if pod, counts := policykube.ConvertPod(&p); counts && slices.Contains(pod.Addresses, end.Address) {
 			l.others = append(l.others, pod)
 		}
@@ -235,14 +235,14 @@ func (l *lookup) sourceIPs(p *corev1.Pod, to policy.End) []netip.Addr {
 
 // listPods returns the Pods that match a field selector. It needs the same RBAC permission as the source.
 // After one failure it sends no more requests.
-func (l *lookup) listPods(ctx context.Context, namespace, field, value string) []corev1.Pod {
+func (l *lookup) listPods(ctx context.Context, namespace string, selector fields.Set) []corev1.Pod {
 	if l.failure != nil {
 		return nil
 	}
 
 	var list corev1.PodList
 	query := url.Values{
-		"fieldSelector":   {fields.OneTermEqualSelector(field, value).String()},
+		"fieldSelector":   {selector.AsSelector().String()},
 		"resourceVersion": {"0"}, // from the API server's cache
 	}
 	path := []string{"api/v1/namespaces", namespace, "pods"}

@@ -81,6 +81,26 @@ func (p *policies) pluginFindings() reconcile.Findings {
 	}}
 }
 
+// noteAllPods records why the source watches all Pods, or "" if it no longer has to.
+func (p *policies) noteAllPods(reason string) {
+	if reason != "" {
+		p.node.Config().Log.Info("watching all Pods of the cluster", "reason", reason)
+	}
+	p.allPodsReason.Store(&reason)
+	p.node.Refresh()
+}
+
+func (p *policies) watchNotes() reconcile.Findings {
+	reason := p.allPodsReason.Load()
+	if reason == nil || *reason == "" {
+		return nil
+	}
+	return reconcile.Findings{{
+		Level: reconcile.Note, Code: codes.AllPodsWatched,
+		Message: "the agent watches all Pods of the cluster, because " + *reason,
+	}}
+}
+
 // watchGrace is the time after the first lists in which a forbidden watch still counts as a failed start. Later it
 // counts as an outage, because a restarting API server also forbids requests for a moment.
 const watchGrace = 5 * time.Second

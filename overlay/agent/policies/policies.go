@@ -75,12 +75,14 @@ func Feature(cluster *kube.Cluster, o Options) agent.Feature {
 type settings struct {
 	Options
 	cluster *kube.Cluster
+	flags   *flag.FlagSet
 	on      bool // -network-policy
 
 	enforcer *policy.Enforcer // set when the feature starts, which is before the filter's Watch
 }
 
 func (s *settings) define(f *flag.FlagSet) {
+	s.flags = f
 	f.BoolVar(&s.on, "network-policy", s.on, "enforce NetworkPolicies from a pod's first packet; needs -source kube, "+
 		"and RBAC list and watch on pods, namespaces and networkpolicies")
 	f.BoolVar(&s.OwnNode, "network-policy-own-node", s.OwnNode,
@@ -101,9 +103,10 @@ func (s *settings) configure(c *agent.Config) error {
 	case s.on && (s.cluster == nil || s.cluster.Disabled):
 		return errors.New("-network-policy: policies come from the Kubernetes API; " +
 			"use -source kube, or -network-policy=false")
-	case s.Publish && !s.on:
+	case s.Publish && !s.on && (s.flags == nil || !cli.Given(s.flags, "network-policy")):
+		// An explicit -network-policy=false is no mistake: operators append it to the flags of the manifest.
 		return errors.New("-network-policy-publish: only policies need the addresses; " +
-			"give -network-policy as well, or leave it out")
+			"set -network-policy as well, or leave it out")
 	}
 
 	c.Serve.Gate = c.Serve.Gate || s.on
