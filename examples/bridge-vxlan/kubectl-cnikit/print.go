@@ -133,7 +133,10 @@ func (r *report) text(color bool) string {
 		g.line("")
 	}
 	for _, text := range r.Skipped {
-		g.line("Skipped: %s", text)
+		if text != noPolicyYet {
+			text = "Skipped: " + text
+		}
+		g.line("%s", text)
 	}
 
 	var gaps string

@@ -236,6 +236,9 @@ func (t *testbed) tryNodes(ctx context.Context, paths []*probe) {
 	}
 }
 
+// noPolicyYet is part of every new cluster's first success, so it is printed as a plain sentence.
+const noPolicyYet = "NetworkPolicy was not tested, because the cluster has none. See --first-policy."
+
 // tryPolicy closes the port that has just worked, and waits until it fails while the control port still answers.
 func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 	enforcing := t.enforcingSites(ctx)
@@ -253,8 +256,7 @@ func (t *testbed) tryPolicy(ctx context.Context, paths []*probe) error {
 		return err
 	}
 	if len(existing.Items) == 0 && !t.firstPolicy {
-		t.report.skip("NetworkPolicy, because a cluster's first one turns on anti-spoofing, which cuts off pods that " +
-			"route for others; if there are none, add --first-policy")
+		t.report.skip(noPolicyYet)
 		return nil
 	}
 

@@ -142,6 +142,15 @@ func TestPolicyIsSkipped(t *testing.T) {
 	}
 }
 
+func TestFirstSuccessSaysWhyPoliciesWereNotTested(t *testing.T) {
+	c := newCluster(2)
+	c.policies = 0
+
+	code, stdout, _ := c.run(t.Context(), t, "test")
+	assert.Equal(t, exitOK, code)
+	assert.Contains(t, stdout, "\nNetworkPolicy was not tested, because the cluster has none.")
+}
+
 func TestOneNodeWithoutPoliciesIsNotHealthy(t *testing.T) {
 	c := newCluster(3)
 	c.agent = func(_ context.Context, node string, args []string) *output {
