@@ -189,10 +189,10 @@ func (r *conformance) document() string {
 	var s strings.Builder
 	s.WriteString(documentHead)
 	r.summary(&s)
-	r.findings(&s, `Broken "must" rules`, cnitest.Broken, len(r.Peers))
-	r.findings(&s, `Broken "should" rules`, cnitest.Warned, 3)
-	r.findings(&s, "Inherited from skel", inherited, 3)
-	r.findings(&s, "Cases that failed to run", cnitest.FailedToRun, len(r.Peers))
+	r.findings(&s, `Broken "must" rules`, cnitest.Broken, 1, len(r.Peers))
+	r.findings(&s, `The most often broken "should" rules`, cnitest.Warned, 7, 3)
+	r.findings(&s, "Inherited from skel", inherited, 1, 3)
+	r.findings(&s, "Cases that failed to run", cnitest.FailedToRun, 1, len(r.Peers))
 	s.WriteString(documentTail)
 	return s.String()
 }
@@ -225,14 +225,16 @@ func (r *conformance) summary(s *strings.Builder) {
 	}
 }
 
-// findings lists the rules with a verdict. It names up to limit plugins for each rule, and counts them beyond that.
-func (r *conformance) findings(s *strings.Builder, heading string, verdict cnitest.Verdict, limit int) {
+// findings lists the rules for which no fewer than least plugins have a verdict. It names up to limit plugins for each
+// rule, and counts them beyond that.
+func (r *conformance) findings(s *strings.Builder, heading string, verdict cnitest.Verdict, least, limit int) {
 	var list strings.Builder
 	for _, c := range cnitest.Cases("") {
 		switch plugins := r.with(c.ID(), verdict); {
+		case len(plugins) < least: // the record has these
 		case len(plugins) > limit:
 			fmt.Fprintf(&list, "- %s *(%d plugins)*\n", c.About, len(plugins))
-		case len(plugins) > 0:
+		default:
 			fmt.Fprintf(&list, "- %s *(%s)*\n", c.About, strings.Join(plugins, ", "))
 		}
 	}
