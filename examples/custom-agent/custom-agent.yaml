@@ -18,6 +18,22 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: custom-a
 subjects:
   - {kind: ServiceAccount, name: custom-agent, namespace: kube-system}
 ---
+# Service accounts in kube-system share a priority level with the scheduler and the controllers. After an outage, the
+# lists of all agents would delay their writes.
+apiVersion: flowcontrol.apiserver.k8s.io/v1
+kind: FlowSchema
+metadata: {name: custom-agent}
+spec:
+  matchingPrecedence: 850 # before kube-system-service-accounts
+  priorityLevelConfiguration: {name: workload-low}
+  distinguisherMethod: {type: ByUser}
+  rules:
+    - subjects:
+        - kind: ServiceAccount
+          serviceAccount: {name: custom-agent, namespace: kube-system}
+      resourceRules:
+        - {verbs: [list, watch], apiGroups: ["*"], resources: ["*"], namespaces: ["*"], clusterScope: true}
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

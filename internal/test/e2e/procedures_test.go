@@ -237,7 +237,8 @@ func (o *operator) removeWithHelm(t *testing.T) {
 func (o *operator) requireRemoved(t *testing.T) {
 	await(t, "the API does not have anything of the network", func() string {
 		return o.shell(t, `kubectl get -A -o name daemonsets,pods,jobs,serviceaccounts,configmaps,secrets,crds,roles,\
-rolebindings,clusterroles,clusterrolebindings,validatingadmissionpolicies,validatingadmissionpolicybindings >objects
+rolebindings,clusterroles,clusterrolebindings,flowschemas,\
+validatingadmissionpolicies,validatingadmissionpolicybindings >objects
 			kubectl get nodes -o jsonpath='{..annotations} {..conditions[*].type} {..unschedulable}' >>objects
 			grep -E 'cnikit|NetworkUnavailable| true$' objects || true`)
 	})

@@ -220,7 +220,9 @@ func (j *job) addChart(ctx context.Context, files map[string][]byte, image built
 	}
 	objects, err := j.output(ctx, helm,
 		"template", "cnikit", filepath.Join(j.work, name), "--namespace", "kube-system", "--no-hooks")
-	files["cnikit.yaml"] = fmt.Appendf(nil, "# cnikit %s: the chart with its default values.\n%s\n", j.version, objects)
+	files["cnikit.yaml"] = fmt.Appendf(nil,
+		"# cnikit %s: the chart with its default values, for Kubernetes 1.30 or newer.\n%s\n",
+		j.version, objects)
 	return err
 }
 

@@ -115,8 +115,9 @@ monitoring: false
 namespaces: false
 # Maintains each Node's NetworkUnavailable condition.
 nodeCondition: false
-# Publishes the IPs of starting pods before the kubelet does. Needs networkPolicy.
-policyPublish: false
+# Publishes the IPs of starting pods before the kubelet does, so that policies allow their first connections. auto is
+# on with networkPolicy, admissionPolicies and Kubernetes 1.30 or newer. true also allows writes that nothing confines.
+policyPublish: auto
 
 # ValidatingAdmissionPolicies confine the RBAC permissions of advertise, events, extensions, nodeCondition and
 # policyPublish to the agent's own node. They need Kubernetes 1.30. With false, each agent can write for all nodes and

@@ -28,8 +28,6 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-const publishRights = "components/policy-publish/rights.yaml"
-
 // createNamespace also creates the ServiceAccount, because the cluster lacks controllers.
 // Pods and policies end with the scenario.
 func (s *scene) createNamespace(namespace string) {
@@ -119,9 +117,7 @@ func (s *scene) testRightToPublish() {
 		return err
 	}
 	agent := as(s.podToken(1))
-	require.ErrorContains(s, patch(agent, "own", publish), `cannot patch resource "pods/status"`)
 
-	s.apply(publishRights)
 	const otherNode, otherField = "only the Pods of the node", "only the condition"
 	s.await(func() (bool, any) {
 		err := patch(agent, "far", publish)
@@ -157,7 +153,6 @@ func (s *scene) testRightToPublish() {
 // The cluster has no kubelet, so the Pods never have addresses in their status.
 func (s *scene) testPublishedAddresses() {
 	const namespace = "mesh"
-	s.apply(publishRights)
 	s.join(1, 2)
 	s.createNamespace(namespace)
 	a, b := s.newHost(1), s.newHost(2)

@@ -3,6 +3,7 @@ package chart
 import (
 	"encoding/json"
 	"fmt"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -17,6 +18,7 @@ import (
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/types"
 	batch "k8s.io/client-go/kubernetes/typed/batch/v1"
+	"k8s.io/client-go/rest"
 )
 
 const system = metav1.NamespaceSystem
@@ -29,6 +31,7 @@ func TestAPIServer(t *testing.T) {
 	s.createNode("own")
 	s.createNode("far")
 	s.run("admission", tools.testAdmission)
+	s.run("priority level", tools.testPriorityLevel)
 	s.run("apply after rollout undo", tools.testApplyAfterUndo)
 	s.run("take over from kubectl", tools.testTakeOver)
 	s.run("upgrade from the released chart", tools.testReleasedChart)
@@ -39,12 +42,13 @@ func TestAPIServer(t *testing.T) {
 func (s tools) left() (paths []string) {
 	const admission, rbac = "/apis/admissionregistration.k8s.io/v1", "/apis/rbac.authorization.k8s.io/v1"
 	for api, resources := range map[string][]string{
-		"/api/v1":                       {"configmaps", "serviceaccounts"},
-		"/apis/apps/v1":                 {"daemonsets"},
-		"/apis/batch/v1":                {"jobs"},
-		"/apis/apiextensions.k8s.io/v1": {"customresourcedefinitions"},
-		admission:                       {"validatingadmissionpolicies", "validatingadmissionpolicybindings"},
-		rbac:                            {"clusterroles", "clusterrolebindings", "roles", "rolebindings"},
+		"/api/v1":                               {"configmaps", "serviceaccounts"},
+		"/apis/apps/v1":                         {"daemonsets"},
+		"/apis/batch/v1":                        {"jobs"},
+		"/apis/apiextensions.k8s.io/v1":         {"customresourcedefinitions"},
+		"/apis/flowcontrol.apiserver.k8s.io/v1": {"flowschemas"},
+		admission:                               {"validatingadmissionpolicies", "validatingadmissionpolicybindings"},
+		rbac:                                    {"clusterroles", "clusterrolebindings", "roles", "rolebindings"},
 	} {
 		for _, resource := range resources {
 			body, err := s.core.RESTClient().Get().AbsPath(api, resource).SetHeader("Accept", "application/json").
@@ -91,6 +95,35 @@ func (s tools) agents() *appsv1.DaemonSet {
 	ds, err := s.apps.DaemonSets(system).Get(s.Context(), "cnikit", metav1.GetOptions{})
 	require.NoError(s, err)
 	return ds
+}
+
+// The API server names the priority level of a request in a header.
+func (s tools) testPriorityLevel() {
+	s.apply(s.read("cnikit.yaml"))
+	defer s.reset()
+
+	config := s.cluster.Config()
+	config.Impersonate.UserName = "system:serviceaccount:kube-system:cnikit"
+	client, err := rest.HTTPClientFor(config)
+	require.NoError(s, err)
+
+	for path, level := range map[string]string{
+		"nodes": "workload-low",
+		"namespaces/shop/pods?fieldSelector=spec.hostNetwork!=true": "workload-low",
+		"pods?watch=true": "workload-low",
+		"nodes/own":       "workload-high",
+	} {
+		want := s.kubectl("", "get", "prioritylevelconfiguration", level, "--output=jsonpath={.metadata.uid}")
+		s.await(func() error {
+			response, err := client.Get(config.Host + "/api/v1/" + path)
+			require.NoError(s, err)
+			require.NoError(s, response.Body.Close())
+			if response.StatusCode != http.StatusOK || response.Header.Get("X-Kubernetes-PF-PriorityLevel-UID") != want {
+				return fmt.Errorf("%s is not served in %s: %s", path, level, response.Status)
+			}
+			return nil
+		})
+	}
 }
 
 // released returns the manifest of a released commit.
@@ -141,7 +174,7 @@ func (s tools) testApplyAfterUndo() {
 // The pods stay if the DaemonSet stays with its generation.
 func (s tools) testTakeOver() {
 	base := s.daemonSet(s.decode(s.read("cnikit.yaml")), "cnikit")
-	s.apply(s.kustomize("", "gc", "gc-containerd"))
+	s.apply(s.kustomize("", "gc", "gc-containerd", "policy-publish"))
 	before := s.agents()
 	s.output(s.helm("install", "cnikit", s.chart, "--set=gc=true,gcContainerd=true",
 		"--take-ownership", "--server-side=false"))

@@ -45,7 +45,7 @@ func TestComponentsEqualTheirValues(t *testing.T) {
 			value := regexp.MustCompile(`-.`).ReplaceAllStringFunc(component, func(dashed string) string {
 				return strings.ToUpper(dashed[1:])
 			})
-			require.Equal(s, s.template("--set="+value+"=true"), s.decode(s.kustomize("", component)))
+			require.Equal(s, s.template("--set=policyPublish=false,"+value+"=true"), s.decode(s.kustomize("", component)))
 		})
 	}
 	s.run("all, in another namespace", func(s tools) {
@@ -54,7 +54,7 @@ func TestComponentsEqualTheirValues(t *testing.T) {
 		require.NotContains(s, rendered, "kube-system")
 		moved := s.decode(s.kustomize("network", s.components()...))
 		for key, o := range moved { // kustomize gives these kinds a namespace, which the API server ignores
-			if strings.HasPrefix(key, "ValidatingAdmissionPolicy") {
+			if strings.HasPrefix(key, "ValidatingAdmissionPolicy") || strings.HasPrefix(key, "FlowSchema") {
 				unstructured.RemoveNestedField(o, "metadata", "namespace")
 			}
 		}
@@ -112,6 +112,26 @@ func TestOnlySomeValuesAddSysAdmin(t *testing.T) {
 		require.Equal(t, want, hasSysAdmin(s.pod(values)), values)
 	}
 	require.False(t, hasSysAdmin(s.daemonSet(s.template("--set=uninstall=true"), "cnikit-uninstall").Spec.Template.Spec))
+}
+
+func TestPublishingIsTheDefaultOnlyWhereItIsConfined(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	for flags, want := range map[string]struct{ publishes, confined bool }{
+		"":                              {true, true},
+		"--kube-version=v1.30.2-eks-1":  {true, true},
+		"--kube-version=v1.29.9":        {},
+		"--set=admissionPolicies=false": {},
+		"--set=networkPolicy=false":     {},
+		"--set=policyPublish=false":     {},
+		"--set=policyPublish=true,admissionPolicies=false": {publishes: true},
+	} {
+		all := s.template(strings.Fields(flags)...)
+		args := s.daemonSet(all, "cnikit").Spec.Template.Spec.Containers[0].Args
+		require.Equal(t, want.publishes, slices.Contains(args, "-network-policy-publish"), flags)
+		require.Equal(t, want.publishes, all["ClusterRoleBinding/cnikit-policy-publish"] != nil, flags)
+		require.Equal(t, want.confined, all["ValidatingAdmissionPolicyBinding/cnikit-policy-publish"] != nil, flags)
+	}
 }
 
 func TestValues(t *testing.T) {

@@ -142,7 +142,7 @@ spec:
             {{- if .Values.nodeCondition }}
             - -node-condition
             {{- end }}
-            {{- if .Values.policyPublish }}
+            {{- if include "cnikit.publishes" . }}
             - -network-policy-publish
             {{- end }}
             {{- with .Values.extraArgs }}{{ toYaml . | nindent 12 }}{{ end }}

@@ -2,7 +2,7 @@
 {{- if and .Values.podMonitor.enabled (not .Values.monitoring) }}
 {{- fail "podMonitor.enabled: true needs agents that serve their metrics; also set monitoring=true" }}
 {{- end }}
-{{- if and .Values.policyPublish (not .Values.networkPolicy) }}
+{{- if and (include "cnikit.publishes" .) (not .Values.networkPolicy) }}
 {{- fail "policyPublish: true needs agents that enforce policies; also set networkPolicy=true" }}
 {{- end }}
 {{- range list "policyLog" "policyAudit" "policyAuditNamespaces" }}

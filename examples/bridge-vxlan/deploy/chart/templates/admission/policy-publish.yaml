@@ -1,4 +1,4 @@
-{{- if and .Values.policyPublish .Values.admissionPolicies (not .Values.uninstall) }}
+{{- if and (include "cnikit.publishes" .) .Values.admissionPolicies (not .Values.uninstall) }}
 {{ include "cnikit.policy" (list "cnikit-policy-publish" "" "UPDATE" "pods/status") }}
     {{- include "cnikit.versions" . | nindent 4 }}
   validations:

@@ -1,3 +1,3 @@
-{{- if and .Values.policyPublish (not .Values.uninstall) }}
+{{- if and (include "cnikit.publishes" .) (not .Values.uninstall) }}
 {{ include "cnikit.right" (list . "cnikit-policy-publish" "patch" "pods/status") }}
 {{- end }}
