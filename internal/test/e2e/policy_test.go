@@ -81,7 +81,7 @@ func TestPolicies(t *testing.T) {
 		run  func(*testing.T)
 	}{
 		{"explain", k.testExplain}, {"starts", k.testStarts}, {"cluster policies", s.testClusterPolicies},
-		{"agent killed", k.testAgentKilled}, {"reboot without kube-proxy", k.testReboot},
+		{"recipes", s.testRecipes}, {"agent killed", k.testAgentKilled}, {"reboot without kube-proxy", k.testReboot},
 		{"sysctls of kind", s.testKindSysctls}, // after the reboot, because released agents change them
 	} {
 		passed := t.Run(scenario.name, func(t *testing.T) {
