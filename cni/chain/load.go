@@ -10,12 +10,13 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cnikit/cnikit/internal/confdir"
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
 // maxConfig is the maximum size of a configuration file in bytes.
-const maxConfig = 1 << 20
+const maxConfig = confdir.MaxFile
 
 // ErrNetworkNotFound reports that the files of a directory do not contain a network.
 var ErrNetworkNotFound = errors.New("network not found")
@@ -66,7 +67,7 @@ func (l *List) addDropIns(path string) error {
 	}
 
 	for _, file := range files {
-		data, err := document.ReadFile(file, maxConfig)
+		data, err := confdir.ReadDropIn(file)
 		if err != nil {
 			return fmt.Errorf("add plugin: %w", err)
 		}

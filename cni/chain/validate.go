@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/confdir"
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
@@ -125,7 +126,7 @@ type source struct {
 func openSource(path string) source {
 	s := source{parser: newParser(), file: path}
 	var err error
-	if s.text, err = document.ReadFile(path, maxConfig); !s.check(err) {
+	if s.text, err = confdir.ReadDropIn(path); !s.check(err) {
 		return s
 	}
 

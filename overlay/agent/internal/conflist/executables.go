@@ -21,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/loopback"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/confdir"
 	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -433,7 +434,7 @@ func (s Settings) RemoveLoopback(ctx context.Context) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return isNetworkFile(e) && e.Name() != s.Name }) {
+	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return confdir.IsNetwork(e) && e.Name() != s.Name }) {
 		return target.Disown(ctx)
 	}
 	return target.Cleanup(ctx)

@@ -10,7 +10,6 @@ import (
 	"io/fs"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"reflect"
 	"slices"
 	"strings"
@@ -115,12 +114,6 @@ func (s Settings) Foreign() error {
 		err = fmt.Errorf("%s: is the conflist of network %q, not of %q", s.Path(), c.Name, s.Network)
 	}
 	return err
-}
-
-// isNetworkFile reports whether runtimes read a file. containerd and CRI-O read lists and single plugins together,
-// including hidden files.
-func isNetworkFile(e fs.DirEntry) bool {
-	return !e.IsDir() && slices.Contains([]string{".conf", ".conflist", ".json"}, filepath.Ext(e.Name()))
 }
 
 // asideSuffix ends the name of the conflist during uninstall. A runtime may have begun to attach a pod with the

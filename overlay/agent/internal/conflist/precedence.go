@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/confdir"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -17,7 +18,7 @@ import (
 // our network. The node stays ready, because the runtime does not call our plugin then.
 func (s Settings) Precedence() reconcile.Findings {
 	entries, _ := os.ReadDir(s.Dir) // sorted by name, as runtimes take them; the target reports the error
-	first := slices.IndexFunc(entries, isNetworkFile)
+	first := slices.IndexFunc(entries, confdir.IsNetwork)
 	if first < 0 || entries[first].Name() >= s.Name {
 		return nil
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/document"
+	"github.com/cnikit/cnikit/internal/confdir"
 	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -26,9 +26,6 @@ import (
 // templateKey lists the other projects' plugins that our template has chained, so that one which leaves the template is
 // not taken for an installer's. It is a key of the conflist, because the two must change together.
 const templateKey = "templatePlugins"
-
-// maxDropIn is the maximum size of a drop-in, in bytes.
-const maxDropIn = 1 << 20
 
 // A foreignPlugin is a plugin that another program has added to our network.
 type foreignPlugin struct {
@@ -176,7 +173,7 @@ func (s Settings) foreignPlugins(wanted []byte) (foreign []foreignPlugin, invali
 func (s Settings) dropInDir() string { return filepath.Join(s.Dir, s.Network) }
 
 func readDropIn(path string) (foreignPlugin, error) {
-	config, err := document.ReadFile(path, maxDropIn)
+	config, err := confdir.ReadDropIn(path)
 	if err != nil {
 		return foreignPlugin{}, err
 	}
