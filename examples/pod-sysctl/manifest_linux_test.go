@@ -1,0 +1,98 @@
+package main
+
+import (
+	"encoding/json"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"sigs.k8s.io/yaml"
+
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+)
+
+// podSpec has the fields of the installer's pod that the tests read.
+type podSpec struct {
+	HostNetwork bool
+	Containers  []struct {
+		Args           []string
+		ReadinessProbe struct{ Exec struct{ Command []string } }
+		VolumeMounts   []struct{ Name, MountPath string }
+	}
+	Volumes []struct {
+		Name     string
+		HostPath struct{ Path string }
+	}
+}
+
+func readManifest(t *testing.T) podSpec {
+	t.Helper()
+	text, err := os.ReadFile("pod-sysctl.yaml")
+	require.NoError(t, err)
+
+	var daemonSet struct {
+		Spec struct{ Template struct{ Spec podSpec } }
+	}
+	require.NoError(t, yaml.Unmarshal(text, &daemonSet))
+	return daemonSet.Spec.Template.Spec
+}
+
+func TestManifestGivesTheInstallerWhatItNeeds(t *testing.T) {
+	pod := readManifest(t)
+	require.True(t, pod.HostNetwork, "without hostNetwork, a broken plugin blocks its own repair")
+	require.Equal(t, []string{plugin().Type, "ready"}, pod.Containers[0].ReadinessProbe.Exec.Command)
+
+	onNode := map[string]string{}
+	for _, mount := range pod.Containers[0].VolumeMounts {
+		for _, volume := range pod.Volumes {
+			if volume.Name == mount.Name {
+				onNode[mount.MountPath] = volume.HostPath.Path
+			}
+		}
+	}
+	require.Subset(t, onNode, map[string]string{
+		"/etc/cni/net.d": "/etc/cni/net.d", "/opt/cni/bin": "/opt/cni/bin", "/run": "",
+	}, "for other directories, set CONF_DIR and BIN_DIR in the Makefile")
+}
+
+// This runs the installer with the manifest's arguments in a temporary directory, without root.
+func TestManifestInstallsThePlugin(t *testing.T) {
+	dir := t.TempDir()
+	conflist := filepath.Join(dir, "10-pods.conflist")
+	const network = `{"cniVersion": "1.0.0", "name": "pod_network", "plugins": [{"type": "bridge"}]}`
+	require.NoError(t, os.WriteFile(conflist, []byte(network), 0o600))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "bridge"), nil, 0o600))
+
+	args := append(readManifest(t).Containers[0].Args, "-conf-dir", dir, "-bin-dir", dir, "-status-file", dir+"/.status")
+	installer := exec.CommandContext(t.Context(), cnitest.Build(t, "."), args...)
+	installer.Stderr = t.Output()
+	require.NoError(t, installer.Start())
+	exited := make(chan error, 1)
+	go func() { exited <- installer.Wait() }()
+	t.Cleanup(func() { <-exited })
+
+	require.Eventually(t, func() bool {
+		list, err := chain.Load(conflist)
+		return len(exited) > 0 || (err == nil && len(list.Plugins) == 2)
+	}, time.Minute, 20*time.Millisecond, "the installer wrote no drop-in")
+	require.Empty(t, exited, "the installer has exited")
+	require.FileExists(t, filepath.Join(dir, plugin().Type))
+}
+
+// Only a kernel can tell a misspelled sysctl.
+func TestManifestHasAWorkingConfiguration(t *testing.T) {
+	args := readManifest(t).Containers[0].Args
+	keys := map[string]any{"name": "net", "type": plugin().Type}
+	require.NoError(t, json.Unmarshal([]byte(args[slices.Index(args, "-config")+1]), &keys))
+	config, err := json.Marshal(keys)
+	require.NoError(t, err)
+
+	target := cnitest.Target{Handler: plugin().Handler(), Config: config, Profile: cnitest.ProfileChained}
+	_, err = cnitest.NewLifecycle(t, target).Run()
+	require.NoError(t, err)
+}
