@@ -29,7 +29,7 @@ import (
 
 const usage = `usage: cnikit-init KIND MODULE [DIR]
 
-KIND    plugin       a chained CNI plugin
+KIND    plugin       a chained CNI plugin that installs itself behind any pod network
         main-plugin  a CNI plugin that creates the pod's interface
         network      a pod network for Kubernetes, with its own backend and NetworkPolicy
         extension    an eBPF hook for the pods of a running network

@@ -72,7 +72,7 @@ func TestProjects(t *testing.T) {
 	const name = "a-name-with-thirty-two-letters-1"
 	const module = "zeta.example/Acme/A_Name.with-thirty-two-letters-1-or-more/v2"
 	for kind, own := range map[string][]string{
-		"plugin":      nil,
+		"plugin":      {"Dockerfile", name + ".yaml", "rollout.sh"},
 		"main-plugin": {"10-" + name + ".conflist"},
 		"network":     {"Dockerfile", name + ".yaml", "gateways/conformance_test.go", "cmd/" + name + "-plugins/main.go"},
 		"extension":   {"Dockerfile", name + ".yaml", "bpf/ports.c", "ports_sums.go"},
@@ -104,7 +104,7 @@ func TestProjects(t *testing.T) {
 }
 
 func checkFile(t *testing.T, file, content string) {
-	const leftovers = `minimal-plugin|point-to-point|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
+	const leftovers = `pod-sysctl|point-to-point|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
 		`"routed|"cnikit\.io"|run/routed|\b156\b|\b9700\b|<no value>`
 	if !slices.Contains([]string{".mod", ".sum", ".o"}, path.Ext(file)) {
 		assert.Empty(t, regexp.MustCompile(leftovers).FindAllString(file+" "+content, -1), file)

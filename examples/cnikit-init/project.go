@@ -50,7 +50,7 @@ func newProject(kind, module string) (*project, error) {
 
 	switch kind {
 	case "plugin":
-		p.example = "minimal-plugin"
+		p.example = "pod-sysctl"
 	case "main-plugin":
 		p.example = "point-to-point"
 	case "network":
@@ -79,7 +79,7 @@ func moduleError(module, fault string) error {
 }
 
 // HasImage reports whether the project runs on a cluster.
-func (p *project) HasImage() bool { return p.Kind == "network" || p.Kind == "extension" }
+func (p *project) HasImage() bool { return p.Kind != "main-plugin" }
 
 // nameOf derives a name from the last element of a module path, without a major version. It suits a file, a plugin
 // type, a network and a Kubernetes object alike.
@@ -161,7 +161,7 @@ func (p *project) copyExamples(dir string) error {
 
 // copyExample copies the sources of an example under the project's names. A clone may also have build output there.
 func (p *project) copyExample(example, dir string) error {
-	sources := []string{".go", ".c", ".h", ".o", ".yaml", ".json", ".conflist"}
+	sources := []string{".go", ".c", ".h", ".o", ".yaml", ".json", ".conflist", ".sh"}
 	internalImport := regexp.MustCompile(`(?m)^(import)?\s+(\S+ )?"` + regexp.QuoteMeta(cnikit) + `(/.*)?/internal[/"]`)
 	from := os.DirFS(filepath.Join(p.Source.Dir, "examples", example))
 	names := p.nameReplacer()

@@ -53,8 +53,17 @@ func TestGeneratedTestsFindMistakes(t *testing.T) {
 	for kind, mistakes := range map[string][]struct{ name, file, from, to string }{
 		"plugin": {
 			{"another type", "main.go", `Type: "mine"`, `Type: "yours"`},
-			{"a lost result", "main.go", "return result, nil", "return &cni.Result{DNS: result.DNS}, nil"},
-			{"an empty main", "main.go", "cni.Main(plugin().Handler())", ""},
+			{"a lost result", "main.go", "return result,", "return &cni.Result{DNS: result.DNS},"},
+			{"no installer", "main.go", "dropin.Main(plugin().Type, ", "_ = dropin.Main; cni.Main("},
+			{"an empty ADD", "main.go", "r.Config.apply(pod)", "nil"},
+			{"an empty CHECK", "main.go", "Check: check", "Check: cni.NoState[config]"},
+			{"a CHECK that repairs", "main.go", "Config.verify", "Config.apply"},
+			{"no validation", "config.go", ") Validate()", ") validate()"},
+			{"a typo in a key", "mine.yaml", `"sysctls"`, `"sysctl"`},
+			{"a typo in a sysctl", "mine.yaml", "keepalive", "keep_alive"},
+			{"no host network", "mine.yaml", "hostNetwork: true", ""},
+			{"another directory for plugins", "mine.yaml", "{path: /opt/cni/bin", "{path: /opt/cni"},
+			{"a probe that always passes", "mine.yaml", "[mine, ready]", "[mine]"},
 		},
 		"main-plugin": {
 			{"no route to the pod", "main.go", "AddRoutes(routes...)", "AddRoutes(routes[:0]...)"},
