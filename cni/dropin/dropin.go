@@ -134,7 +134,7 @@ func (in *installer) report(cause error) error {
 	if now.Ready {
 		in.log.Info("ready")
 	} else {
-		in.log.Warn("not ready", "reason", cause)
+		in.log.Info("not ready", "reason", cause)
 	}
 
 	content, _ := json.Marshal(now) // a boolean and a string always encode

@@ -277,7 +277,7 @@ func (in *installer) removeDropInsExcept(keep string) error {
 // removeDropIn also removes the network's directory if that is empty then.
 func (in *installer) removeDropIn(path string) error {
 	if _, err := os.Lstat(path); err != nil {
-		return nil
+		return nil // absent, or somewhere that we could not have written to
 	}
 	if err := disk.Remove(path); err != nil {
 		return err
