@@ -31,7 +31,7 @@ apply() {
 # await COMMAND repeats a command until it succeeds or the time is up.
 await() {
 	end=$(($(date +%s) + timeout))
-	until "$1"; do
+	until "$@"; do
 		[ "$(date +%s)" -lt "$end" ] || return 1
 		sleep 1
 	done
@@ -64,32 +64,39 @@ check_nodes() {
 }
 
 on_node() { kube "$@" --field-selector "spec.nodeName=$node"; }
-explain() { kube get events --field-selector "involvedObject.name=$1,type=Warning" -o custom-columns=:.message; }
 
-# installer_settled replaces the node's installer, and succeeds once the new one is ready or has exited.
+explain() {
+	kube get events --field-selector "involvedObject.name=$1,type=Warning" -o custom-columns=:.message | tail -n 4
+}
+
+# installer_settled OLD NEW takes selectors. It succeeds once the node's new installer is ready or has exited.
 installer_settled() {
-	on_node delete pods -l "$installers,deployed-at!=$stamp" --wait=false >/dev/null
-	state=$(on_node get pods -l "$installers,deployed-at=$stamp" -o \
+	on_node delete pods -l "$installers,$1" --wait=false >/dev/null
+	state=$(on_node get pods -l "$installers,$2" -o \
 		'jsonpath={range .items[*]}{.metadata.name} {.status.containerStatuses[0].restartCount} {..ready}{end}')
 	echo "$state" | grep -qE ' ([1-9]|true)'
+}
+
+# replace_installer OLD NEW doesn't wait for a rolling update, which an unreachable node can hold up.
+replace_installer() {
+	await installer_settled "$@" || true
+	echo "$state" | grep -q ' true' ||
+		fail "$(explain "${state%% *}")" "$(kube logs "${state%% *}" --tail=5)" "The installer on $node is not ready." \
+			"If the runtime has other directories, as in k3s, set CONF_DIR and BIN_DIR."
 }
 
 # start_test_pod runs the plugin's image, which describes itself and exits.
 start_test_pod() {
 	kube run "$name-test-$stamp" --restart=Never --image="$(field '.spec.template.spec.containers[0].image')" \
 		--overrides='{"spec": {"nodeName": "'"$node"'", "tolerations": [{"operator": "Exists"}],
-			"automountServiceAccountToken": false,
+			"automountServiceAccountToken": false, "dnsPolicy": "Default",
 			"imagePullSecrets": '"$(field .spec.template.spec.imagePullSecrets | grep . || echo null)"'}}'
 }
 
 delete_test_pod() { kube delete pod "$name-test-$stamp" --ignore-not-found --wait=false; }
 
 try_first_node() {
-	await installer_settled || true
-	if ! echo "$state" | grep -q ' true'; then
-		fail "$(explain "${state%% *}")" "$(kube logs "${state%% *}" --tail=5)" "The installer on $node is not ready." \
-			"If the runtime has other directories, as in k3s, set CONF_DIR and BIN_DIR."
-	fi
+	replace_installer "deployed-at!=$stamp" "deployed-at=$stamp"
 
 	start_test_pod
 	kube wait pod "$name-test-$stamp" --for='jsonpath={.status.phase}=Succeeded' --timeout="${timeout}s" ||
@@ -100,14 +107,17 @@ try_first_node() {
 roll_back() {
 	echo "Rolling back $node. No other node was changed." >&2
 	delete_test_pod || true
-	if [ -z "$previous" ]; then
-		uninstall
-		return
-	fi
+	started=$(on_node get pods -l "$installers" -o 'jsonpath={..containerID}')
 
-	printf '%s\n' "$previous" | grep -v '^  resourceVersion:' | kube replace -f -
-	await_all_nodes "The previous release is not ready on every node."
-	echo "The previous DaemonSet is back. If you reused its image tag, $node still has the new executable." >&2
+	if [ -n "$previous" ]; then
+		printf '%s\n' "$previous" | grep -v '^  resourceVersion:' | kube replace -f -
+		replace_installer "deployed-at=$stamp" "deployed-at!=$stamp"
+		echo "The previous DaemonSet is back. If you reused its image tag, $node still has the new executable." >&2
+	elif [ -n "$started$pinned" ]; then
+		uninstall
+	else # the image doesn't run, so it has installed nothing and couldn't uninstall
+		kube delete daemonset "$name"
+	fi
 }
 
 deploy() {
