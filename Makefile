@@ -148,7 +148,7 @@ unit: ## Run the tests that need no root.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel generated kubectl release dockerfile arm64 bare
+SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel generated drop-in kubectl release dockerfile arm64 bare
 
 # These parts run the kernel tier in guests: soak-oldest-cni, soak-middle-cni and so on.
 AREAS   := cnitest cni datapath overlay agent rest
@@ -237,6 +237,8 @@ soak-flannel: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
 soak-generated: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestGenerated' $(TESTFLAGS) .
+soak-drop-in: components
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestDropIn' $(TESTFLAGS) .
 soak-kubectl: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKubectl$$' $(TESTFLAGS) .
 soak-release:

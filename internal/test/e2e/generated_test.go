@@ -63,7 +63,9 @@ func generateProject(t *testing.T, kind, name string) string {
 }
 
 // assembleImage returns the file of the image that the project's Dockerfile describes.
-func assembleImage(t *testing.T, project string) string {
+func assembleImage(t *testing.T, project string) string { return assembleTag(t, project, "dev") }
+
+func assembleTag(t *testing.T, project, tag string) string {
 	dockerfile, err := os.ReadFile(filepath.Join(project, "Dockerfile"))
 	require.NoError(t, err)
 	_, steps, _ := strings.Cut(string(dockerfile), "FROM scratch\n")
@@ -83,7 +85,7 @@ func assembleImage(t *testing.T, project string) string {
 	f, err := os.Create(filepath.Join(t.TempDir(), "image.tar"))
 	require.NoError(t, err)
 	require.NoError(t, image.Write(f, image.Image{
-		Ref: "localhost/" + name + ":dev", Env: []string{"PATH=/bin"}, Entrypoint: []string{inImage},
+		Ref: "localhost/" + name + ":" + tag, Env: []string{"PATH=/bin"}, Entrypoint: []string{inImage},
 		Files: files,
 	}))
 	require.NoError(t, f.Close())
