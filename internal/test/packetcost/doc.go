@@ -1,9 +1,10 @@
 // Package packetcost measures the CPU that a packet between pods costs on the network of examples/bridge-vxlan,
-// relative to flannel. It has only benchmarks and their test; docs/reference/benchmarks.md has the results.
+// relative to a replica of flannel's rules. With the same agents, BenchmarkPodStart and BenchmarkAgentCPU measure what
+// a new pod or node costs. It has only benchmarks and their tests; docs/reference/benchmarks.md has the results.
 //
 //	go test ./internal/test/packetcost -run '^$' -bench PacketTime -benchtime 1x -rows default,isolated
 //
-// # Method
+// # Method for packets
 //
 // Each row has two nodes of its own on a veth pair, with br_netfilter and rules like kube-proxy's for 100 Services.
 // The agent and the plugins of this tree set them up with the chart's defaults, except in the rows that are the bounds.
