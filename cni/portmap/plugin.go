@@ -98,7 +98,7 @@ func removeStaleMappings(ctx context.Context, r *request, targets []nat.Target) 
 			addrs = append(addrs, addr)
 		}
 	}
-	if len(addrs) == 0 {
+	if len(addrs) == 0 || nat.LacksPortMap() {
 		return nil
 	}
 

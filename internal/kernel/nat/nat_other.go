@@ -16,6 +16,8 @@ type Masquerade struct{}
 
 func Missing(...string) map[string]bool { return nil }
 
+func LacksPortMap() bool { return true }
+
 func HasHostPorts() bool { return false }
 
 func DeleteFlowsOf(...netip.Addr) error { return errUnsupported }

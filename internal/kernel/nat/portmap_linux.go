@@ -43,6 +43,18 @@ func OpenPortMap() (*PortMap, error) {
 	return p, nil
 }
 
+// LacksPortMap reports whether the table is known not to exist. It is much cheaper than [OpenPortMap].
+func LacksPortMap() bool {
+	conn, err := nft.Open(nil, unix.NFPROTO_INET, PortsTable)
+	if err != nil {
+		return false
+	}
+	defer conn.Close()
+
+	exists, err := conn.Exists()
+	return err == nil && !exists
+}
+
 // HasHostPorts reports whether a plugin has mapped ports with nftables or iptables-nft in the namespace of the
 // calling thread.
 func HasHostPorts() bool {
