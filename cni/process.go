@@ -58,7 +58,7 @@ func growStack(at int) byte {
 	if at < 0 {
 		return 0 // the frame exists, but is not written
 	}
-	var frame [24 << 10]byte
+	var frame [48 << 10]byte
 	return frame[at]
 }
 
