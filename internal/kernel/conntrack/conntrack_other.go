@@ -10,6 +10,6 @@ import (
 )
 
 // Delete is not supported on this platform.
-func Delete(*netns.NS, func(Flow) bool) error {
+func Delete(*netns.NS, func(Flow) bool, ...Filter) error {
 	return fmt.Errorf("connection tracking needs Linux: %w", errors.ErrUnsupported)
 }

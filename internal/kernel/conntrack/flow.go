@@ -16,3 +16,12 @@ type Flow struct {
 
 // A Tuple is the source and destination of a packet.
 type Tuple struct{ Src, Dst netip.AddrPort }
+
+// A Filter is a condition on one tuple of a flow that the kernel can check: its source address or, if Protocol is set,
+// its destination port.
+type Filter struct {
+	Reply    bool       // the tuple is Flow.Reply instead of Flow.Orig
+	Src      netip.Addr // with Protocol, only its family counts
+	Protocol byte
+	DstPort  uint16
+}

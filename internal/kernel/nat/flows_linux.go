@@ -3,6 +3,7 @@ package nat
 import (
 	"encoding/binary"
 	"errors"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -13,8 +14,8 @@ import (
 )
 
 // deleteFlows is [conntrack.Delete], but a kernel without ctnetlink is not an error: its entries time out.
-func deleteFlows(unwanted func(conntrack.Flow) bool) error {
-	if err := conntrack.Delete(nil, unwanted); !errors.Is(err, errors.ErrUnsupported) {
+func deleteFlows(filters []conntrack.Filter, unwanted func(conntrack.Flow) bool) error {
+	if err := conntrack.Delete(nil, unwanted, filters...); !errors.Is(err, errors.ErrUnsupported) {
 		return err
 	}
 	return nil
@@ -27,7 +28,11 @@ func DeleteFlowsOf(addrs ...netip.Addr) error {
 		return nil
 	}
 
-	return deleteFlows(func(f conntrack.Flow) bool {
+	var filters []conntrack.Filter
+	for _, a := range addrs {
+		filters = append(filters, conntrack.Filter{Src: a}, conntrack.Filter{Src: a, Reply: true})
+	}
+	return deleteFlows(filters, func(f conntrack.Flow) bool {
 		return slices.Contains(addrs, f.Orig.Src.Addr()) || slices.Contains(addrs, f.Reply.Src.Addr())
 	})
 }
@@ -110,8 +115,8 @@ func (p *PortMap) moves() map[service][]move {
 	return all
 }
 
-// deleteMovedFlows makes the next packets to the changed ports follow the current rules. It reads all connections of
-// the node, which takes long; other handles may change the table meanwhile.
+// deleteMovedFlows makes the next packets to the changed ports follow the current rules. It searches the node's
+// connections, which takes long; other handles may change the table meanwhile.
 func (p *PortMap) deleteMovedFlows() error {
 	moves := p.moves()
 	if len(moves) == 0 {
@@ -129,7 +134,7 @@ func (p *PortMap) deleteMovedFlows() error {
 		})
 	}
 
-	return deleteFlows(func(f conntrack.Flow) bool {
+	return deleteFlows(filtersFor(moves), func(f conntrack.Flow) bool {
 		udp := f.Protocol == unix.IPPROTO_UDP
 
 		// An established TCP or SCTP connection stays with its container for as long as that has the mapping.
@@ -143,6 +148,22 @@ func (p *PortMap) deleteMovedFlows() error {
 
 		return moved(f.Protocol, f.Orig.Dst, inbound) || moved(f.Protocol, f.Reply.Dst, outbound)
 	})
+}
+
+// filtersFor selects the flows to the moved ports, and the UDP flows from them.
+func filtersFor(moves map[service][]move) []conntrack.Filter {
+	filters := map[conntrack.Filter]bool{}
+	for s, all := range moves {
+		for _, m := range all {
+			family := netip.PrefixFrom(m.container, 0).Masked().Addr()
+			f := conntrack.Filter{Src: family, Protocol: s.protocol, DstPort: s.port}
+			filters[f] = true
+
+			f.Reply = s.protocol == unix.IPPROTO_UDP
+			filters[f] = true
+		}
+	}
+	return slices.Collect(maps.Keys(filters))
 }
 
 func localAddresses() (map[netip.Addr]bool, error) {

@@ -85,10 +85,16 @@ func (m *Masquerade) Change(lock func() (unlock func(), err error), changes func
 	}
 
 	added := map[netip.Addr]bool{}
+	var filters []conntrack.Filter
 	for _, e := range m.added {
+		if !added[e.source()] {
+			filters = append(filters, conntrack.Filter{Src: e.source()})
+		}
 		added[e.source()] = true
 	}
-	return deleteFlows(func(f conntrack.Flow) bool { return !f.Replied && added[f.From] && f.Reply.Dst == f.Orig.Src })
+	return deleteFlows(filters, func(f conntrack.Flow) bool {
+		return !f.Replied && added[f.From] && f.Reply.Dst == f.Orig.Src
+	})
 }
 
 // Check returns an error if anything that [Masquerade.Add] wrote is missing.
