@@ -44,7 +44,7 @@ func (b *Batch) send() error {
 		nlmsg.Append(nil, unix.NFNL_MSG_BATCH_END, 0, 0, ofTables))
 
 	if w := b.conn.watcher; w != nil {
-		return w.commit(datagram)
+		return w.commit(b.conn, datagram)
 	}
 	return b.conn.socket.Send(datagram)
 }

@@ -18,8 +18,9 @@ const pollInterval = 200 * time.Millisecond
 // It polls, because a listener harms the host: while any socket is in the group NFNLGRP_NFTABLES, the kernel keeps 8 kB
 // for each changed object of any table until the end of the commit.
 type Poller struct {
-	conn *Conn  // nil: it could not be opened
-	ns   uint64 // inode of the network namespace
+	conn *Conn   // nil: it could not be opened
+	ns   uint64  // inode of the network namespace
+	own  commits // of all its watchers
 
 	mu       sync.Mutex
 	watchers map[*watcher]chan struct{}
@@ -83,4 +84,34 @@ func (p *Poller) remove(w *watcher) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	delete(p.watchers, w)
+}
+
+// commits remembers through which watcher this program made each of its last commits. A commit changes only that
+// watcher's table, so the others need not read theirs.
+type commits struct {
+	mu   sync.Mutex
+	last [256]commit // by generation
+}
+
+type commit struct {
+	generation uint32
+	by         *watcher
+}
+
+func (c *commits) add(generation uint32, by *watcher) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.last[uint8(generation)] = commit{generation, by}
+}
+
+// harmless reports whether a generation is known to come from w itself, or from a change of another table.
+func (c *commits) harmless(generation uint32, w *watcher) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	last := c.last[uint8(generation)]
+	if last.by == nil || last.generation != generation {
+		return false
+	}
+	return last.by == w || last.by.conn.Family != w.conn.Family || last.by.conn.Name != w.conn.Name
 }

@@ -31,6 +31,7 @@ type watcher struct {
 	writer *Conn  // whose commits are ignored
 	ns     uint64 // inode of the network namespace
 	seed   maphash.Seed
+	own    *commits // shared with the other watchers of a [Poller]
 
 	mu              sync.Mutex
 	knownGeneration uint32 // the last generation that needs no further read
@@ -60,11 +61,9 @@ func (k *Keeper) Watch(ctx context.Context, changed func()) error {
 	}
 	defer w.close()
 
-	k.setWatcher(w)
-	defer k.setWatcher(nil)
-
 	next := func() bool { return wait.Tick(ctx, pollInterval) }
 	if p, ok := ctx.Value(pollerKey{}).(*Poller); ok && p.ns == w.ns {
+		w.own = &p.own
 		behind := p.add(w)
 		defer p.remove(w)
 		next = func() bool {
@@ -76,6 +75,9 @@ func (k *Keeper) Watch(ctx context.Context, changed func()) error {
 			}
 		}
 	}
+
+	k.setWatcher(w)
+	defer k.setWatcher(nil)
 
 	k.Wrote()
 	w.poll()
@@ -95,6 +97,14 @@ func (k *Keeper) setWatcher(w *watcher) {
 	k.watcher.Store(w)
 }
 
+// Adopt makes Watch treat the commits of another Conn of the table like those of Do. Call it in the Conn's namespace.
+func (k *Keeper) Adopt(c *Conn) {
+	w := k.watcher.Load()
+	if ns, err := currentNamespace(); err == nil && w != nil && w.ns == ns {
+		c.watcher = w
+	}
+}
+
 // Wrote notes that the table was changed without the Conn of Do; call it after the change. Otherwise Watch would miss a
 // change that restores the content of its last read, such as the second removal of the table.
 func (k *Keeper) Wrote() {
@@ -108,7 +118,7 @@ func (k *Keeper) Wrote() {
 
 // openWatcher opens a watcher in the namespace of the calling thread.
 func openWatcher(family byte, table string) (w *watcher, err error) {
-	w = &watcher{seed: maphash.MakeSeed()}
+	w = &watcher{seed: maphash.MakeSeed(), own: &commits{}}
 	if w.ns, err = currentNamespace(); err != nil {
 		return nil, err
 	}
@@ -130,22 +140,30 @@ func (w *watcher) close() {
 	w.conn.Close()
 }
 
-// commit runs a transaction of the writer, and skips its generation unless another commit came between.
-func (w *watcher) commit(datagram []byte) error {
+// commit runs a transaction on the watched table, and notes its generation unless another commit came between.
+func (w *watcher) commit(c *Conn, datagram []byte) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
 	w.written = true
-	before, _ := w.writer.Generation() // after an error the commit counts as foreign
-	if err := w.writer.socket.Send(datagram); err != nil {
+	before, _ := c.Generation() // after an error the commit counts as foreign
+	if err := c.socket.Send(datagram); err != nil {
 		return err
 	}
 
-	after, _ := w.writer.Generation()
-	if before == w.knownGeneration && after == before+1 {
-		w.knownGeneration = after
+	if after, _ := c.Generation(); after == before+1 {
+		w.own.add(after, w)
+		w.skipOwn()
 	}
 	return nil
+}
+
+// skipOwn advances the known generation up to the next commit of another program. The caller holds w.mu.
+func (w *watcher) skipOwn() (known uint32) {
+	for w.knownGeneration != 0 && w.own.harmless(w.knownGeneration+1, w) {
+		w.knownGeneration++
+	}
+	return w.knownGeneration
 }
 
 // hasSeen reports whether the watcher is up to date with a generation of the ruleset.
@@ -154,14 +172,14 @@ func (w *watcher) hasSeen(generation uint32) bool {
 		return false
 	}
 	defer w.mu.Unlock()
-	return generation == w.knownGeneration
+	return generation == w.skipOwn()
 }
 
 // poll reports whether the table may have changed.
 func (w *watcher) poll() bool {
 	w.mu.Lock()
 	generation, err := w.conn.Generation()
-	known := w.knownGeneration
+	known := w.skipOwn()
 	w.mu.Unlock()
 	if err != nil || generation == known {
 		return false

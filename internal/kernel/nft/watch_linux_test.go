@@ -197,3 +197,50 @@ func TestWatcherDoesNotListen(t *testing.T) {
 	}
 	require.GreaterOrEqual(t, found, 3)
 }
+
+// sibling returns another watcher of the same program.
+func (w *watched) sibling(table string) (s *watcher) {
+	require.NoError(w.t, w.ns.Do(func() (err error) {
+		s, err = openWatcher(unix.NFPROTO_INET, table)
+		return err
+	}))
+	w.t.Cleanup(s.close)
+	s.own = w.own
+	return s
+}
+
+func TestOwnCommitsWakeNoWatcherAndHideNoFlush(t *testing.T) {
+	w := newWatched(t, 3)
+	other := w.sibling("other").writer
+	require.NoError(t, other.Update(Table{}, w.content))
+	var keys uint32
+	commit := func(c *Conn, times int) {
+		for range times {
+			keys++
+			require.NoError(t, add(c, binary.BigEndian.AppendUint32(nil, 1000+keys)))
+		}
+	}
+	asleep := func() bool {
+		generation, err := w.foreign.Generation()
+		require.NoError(t, err)
+		return w.hasSeen(generation)
+	}
+
+	for _, later := range []int{0, 1, len(w.own.last)} {
+		commit(other, 1)
+		commit(w.writer, 1)
+		commit(other, 1)
+		require.True(t, asleep())
+
+		commit(other, 1)
+		w.nft("flush table inet own")
+		commit(other, later)
+		commit(w.writer, later)
+		require.False(t, asleep(), "%d commits after the flush", later)
+		require.True(t, w.poll(), "%d commits after the flush", later)
+		w.restore()
+	}
+
+	commit(w.sibling("own").writer, 1)
+	require.True(t, w.pollRested(), "another keeper of the same table")
+}

@@ -29,10 +29,6 @@ func (g *Guard) Restrict(l Link) error {
 func (g *Guard) Keep(list func() []Link) error {
 	return g.forEachTable(func(t *table) error {
 		needed, err := t.keep(list)
-		if k, ok := g.keepers.Load(t.bridged); ok && t.wrote {
-			k.(*nft.Keeper).Wrote()
-		}
-
 		if !needed {
 			return ignoreUnsupported(err)
 		}
@@ -60,7 +56,7 @@ func (g *Guard) Remove() error {
 	return ignoreUnsupported(g.forEachTable(func(t *table) error { return ignoreUnsupported(t.Conn.Remove()) }))
 }
 
-// Watch calls changed when it starts, and within half a second after any program changes the tables.
+// Watch calls changed when it starts, and within half a second after anyone but this Guard changes the tables.
 // It returns nil when ctx ends. Calls of changed may overlap.
 func (g *Guard) Watch(ctx context.Context, changed func()) error {
 	ns, err := netns.Current()
@@ -108,6 +104,9 @@ func (g *Guard) withTable(bridged bool, do func(*table) error) error {
 	conn, err := nft.Open(nil, familyOf(bridged), g.Table())
 	if err == nil {
 		defer conn.Close()
+		if k, ok := g.keepers.Load(bridged); ok {
+			k.(*nft.Keeper).Adopt(conn)
+		}
 		err = do(newTable(conn, bridged, g.Audit))
 	}
 	if err != nil {

@@ -44,7 +44,6 @@ const (
 type table struct {
 	*ruleset.Table
 	bridged bool // the interfaces are bridge ports
-	wrote   bool // this handle may have changed the table
 }
 
 // These are the values of a bridged argument, which selects one of the two tables.
@@ -190,6 +189,11 @@ func (t *table) restrict(l Link) error {
 
 	wanted := t.elementsOf(l)
 	return ruleset.Converge(t.Conn, func() (out, in []ruleset.Element, _ error) {
+		// Only a name that was used before can have elements to replace, and finding them means reading all.
+		if used, err := t.Conn.Find(portSet, nft.LinkName(l.Name)); err == nil && len(used) == 0 {
+			return nil, except(wanted, nil), nil
+		}
+
 		present, err := t.read(nft.LinkName(l.Name))
 		return except(present, wanted), except(wanted, present), err
 	})
@@ -217,9 +221,7 @@ func (t *table) keep(list func() []Link) (needed bool, err error) {
 			err = t.ensureRules()
 		}
 
-		out, in = except(present, wanted), except(wanted, present)
-		t.wrote = t.wrote || len(out)+len(in) > 0
-		return out, in, err
+		return except(present, wanted), except(wanted, present), err
 	})
 	return needed, err
 }
@@ -232,8 +234,6 @@ func (t *table) ensureRules() error {
 	if err := t.Try(); errors.Is(err, errors.ErrUnsupported) {
 		return err
 	}
-
-	t.wrote = true
 	return t.Rewrite()
 }
 
