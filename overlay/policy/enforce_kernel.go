@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
@@ -90,6 +91,9 @@ func (k *kernel) Apply(ctx context.Context, _ string, want layout, observed *lay
 	k.report(layout{revision: have.revision, bypassed: have.bypassed}, nil) // the content is unknown during the write
 
 	err := k.withTable(func(w *nft.Conn) error {
+		// Searching conntrack takes longer than all the rest, and the new pod waits for both.
+		defer k.startFlush(want.reusedIPs.after(k.epoch))()
+
 		var portsErr, bridgeErr error
 		if observed == nil || have.portsDrifted || want.epoch != k.epoch || !sameIsolation(k.located, want.rules) {
 			// The ports come first: until the update below, the table of an older version still closes the whole bridge.
@@ -104,9 +108,6 @@ func (k *kernel) Apply(ctx context.Context, _ string, want layout, observed *lay
 
 		if want.filtersBridge() {
 			bridgeErr = k.makeBridgeCallRules()
-		}
-		if err := flushConntrack(want.reusedIPs.after(k.epoch)); err != nil {
-			k.Log.Warn("a pod may receive replies for the previous owner of its address", "error", err)
 		}
 
 		have = want
@@ -147,14 +148,35 @@ func (k *kernel) Delete(context.Context, string, layout) error {
 	})
 }
 
+// startFlush runs flushConntrack in the background, in the namespace of the calling thread.
+func (k *kernel) startFlush(reused epochs) (await func()) {
+	var flushing sync.WaitGroup
+	if len(reused) == 0 {
+		return flushing.Wait
+	}
+
+	ns, err := netns.Current()
+	flushing.Go(func() {
+		if err == nil {
+			err = ns.Call(func() error { return flushConntrack(reused) })
+			_ = ns.Close()
+		}
+		if err != nil {
+			k.Log.Warn("a pod may receive replies for the previous owner of its address", "error", err)
+		}
+	})
+	return flushing.Wait
+}
+
 // flushConntrack deletes the conntrack entries of connections that the previous owners of reused IPs opened. Their
 // replies would otherwise reach the new owner if it may connect to the same server. The rules handle all other packets
 // correctly without a flush.
 func flushConntrack(reused epochs) error {
-	if len(reused) == 0 {
-		return nil
+	var filters []conntrack.Filter
+	for a := range reused {
+		filters = append(filters, conntrack.Filter{Src: a})
 	}
-	return conntrack.Delete(nil, func(f conntrack.Flow) bool { return reused.has(f.From) })
+	return conntrack.Delete(nil, func(f conntrack.Flow) bool { return reused.has(f.From) }, filters...)
 }
 
 // CheckKernel returns an error if the kernel refuses the rules of a sample cluster. It does not change anything,
@@ -214,14 +236,13 @@ func (k *kernel) makeBridgeCallRules() error {
 // pollInterval is how often pollBridge checks for changes.
 const pollInterval = time.Second
 
-// pollBridge calls changed when another program has changed the bridge's netfilter options or the bridge-family table.
-// It runs until ctx ends.
+// pollBridge calls changed when another program has changed the bridge's netfilter options, until ctx ends.
 func (k *kernel) pollBridge(ctx context.Context, changed func()) error {
 	for wait.Tick(ctx, pollInterval) {
 		intact := true
 		_ = k.withTable(func(*nft.Conn) error { // the next observation reports the error
 			if k.bridgeFiltered {
-				intact = k.bridgeCallsRules() && k.portTableMatches(k.isolatedPorts)
+				intact = k.bridgeCallsRules()
 			}
 			return nil
 		})
@@ -240,6 +261,7 @@ func (k *kernel) watch(ctx context.Context, changed func()) error {
 	}
 	return wait.Together(ctx,
 		func(ctx context.Context) error { return k.inetTable.Watch(ctx, tableChanged) },
+		func(ctx context.Context) error { return k.bridgeTable.Watch(ctx, tableChanged) },
 		func(ctx context.Context) error { return k.pollBridge(ctx, changed) })
 }
 

@@ -201,8 +201,12 @@ func (k *kernel) isolatePorts(ctx context.Context, r *Rules, changedIPs epochs) 
 		return fmt.Errorf("find the links of the isolated pods: %w", err)
 	}
 
-	err = k.bridgeTable.Do(func(w *nft.Conn) error {
-		have, err := w.Read()
+	err = k.bridgeTable.Do(func(w *nft.Conn) (err error) {
+		have := k.isolatedPorts.portTable()
+		if k.located == nil || !have.Active { // otherwise we know the table, and its watcher reports changes
+			have, err = w.Read()
+		}
+
 		switch want := found.portTable(); {
 		case err == nil && samePorts(have, want):
 			return nil

@@ -15,6 +15,8 @@ type NS struct{}
 
 func Open(string) (*NS, error) { return nil, errUnsupported }
 
+func Current() (*NS, error) { return nil, errUnsupported }
+
 func New() (*NS, error) { return nil, errUnsupported }
 
 func Create(string) (*NS, error) { return nil, errUnsupported }
