@@ -113,7 +113,7 @@ type Passage struct {
 // use it as Dir of server.Notices. The agent still gets ADD, DEL and GC if it answers within a second. If it does not
 // accept an ADD that the gate lets pass, the plugin calls the function alone instead; only server.CodeRefused fails
 // that ADD. So the agent must read the records when an interface changes, and after it has closed a namespace. CHECK
-// and STATUS succeed, and a DEL is not queued.
+// and STATUS succeed, and a DEL is not queued. A power cut, which ends all pods, may lose the newest records.
 //
 // alone must do what the agent would have done, such as taking a reused address out of the rules for its last owner.
 // If it is nil, all pods wait for the agent while the gate closes any namespace. For NetworkPolicies, use the finished
@@ -172,7 +172,7 @@ func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result,
 	// why is the reason, if any, that the pod must wait for the agent.
 	why := wire.MakeDir(n.client.Socket)
 	if why == nil {
-		why = n.records.Write(record)
+		why = n.records.WriteUnsynced(record)
 	}
 	if why == nil {
 		_, why = n.passGate(record)

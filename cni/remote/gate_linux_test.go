@@ -192,3 +192,36 @@ func TestGateClosesAllNamespacesWithExceptions(t *testing.T) {
 	require.True(t, remote.Gate{Closed: []string{"*", "shop"}, Open: []string{"shop"}}.Closes("shop"))
 	require.False(t, remote.Gate{Closed: all}.Closes(""))
 }
+
+// The plugin does not sync its record.
+func TestWhatAPowerCutLeavesOfARecordIsHarmless(t *testing.T) {
+	for name, content := range map[string]string{"empty": "", "zeros": "\x00\x00\x00", "half": `{"network":"po`} {
+		t.Run(name, func(t *testing.T) {
+			r := newGateRig(t)
+			r.shut()
+			addAndCutPower := func() {
+				require.NoError(t, r.call(add, withResult))
+				r.requireRecords(podA())
+				require.NoError(t, os.WriteFile(files(r.notices.Dir)[0], []byte(content), 0o600))
+			}
+
+			addAndCutPower()
+			addAndCutPower()
+			require.NoError(t, r.call(del))
+			require.Empty(t, files(r.notices.Dir))
+
+			addAndCutPower()
+			require.NoError(t, r.call(gc, noneValid))
+			require.Empty(t, files(r.notices.Dir))
+
+			addAndCutPower()
+			err := r.notices.Restore(t.Context(), nil)
+			if name == "half" { // may have another cause, so it stays until DEL or GC
+				require.ErrorContains(t, err, "is damaged")
+				return
+			}
+			require.NoError(t, err)
+			require.Empty(t, files(r.notices.Dir))
+		})
+	}
+}

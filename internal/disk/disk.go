@@ -23,6 +23,24 @@ func Replace(path, temporary string, content []byte, mode fs.FileMode) error {
 	return Commit(staged, path)
 }
 
+// ReplaceUnsynced is [Replace] without waiting for the disk. Readers never see an incomplete file, except after a power
+// cut.
+func ReplaceUnsynced(path, temporary string, content []byte, mode fs.FileMode) error {
+	f, err := os.CreateTemp(filepath.Dir(path), temporary)
+	if err != nil {
+		return err
+	}
+
+	_, err = f.Write(content)
+	if err = errors.Join(err, f.Chmod(mode), f.Close()); err == nil {
+		err = os.Rename(f.Name(), path)
+	}
+	if err != nil {
+		_ = os.Remove(f.Name()) // best effort; we report the write error instead
+	}
+	return err
+}
+
 // Stage writes a file with this content and mode, independently of the umask, into a
 // directory, which must exist, and returns its path when the content is on disk. After
 // an error it removes the file.

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -161,7 +162,7 @@ func (n *Notices) Restore(ctx context.Context, gone func(Attachment) bool) error
 	var ended, running []record
 	for _, r := range records {
 		switch {
-		case errors.Is(r.err, fs.ErrNotExist), r.err == nil && gone != nil && gone(r.Attachment):
+		case errors.Is(r.err, fs.ErrNotExist), errors.Is(r.err, errBlank), r.err == nil && gone != nil && gone(r.Attachment):
 			ended = append(ended, r)
 		case r.err != nil:
 			err = errors.Join(err, r.err)
@@ -186,6 +187,9 @@ func notify(ctx context.Context, fn func(context.Context, Attachment) error, a A
 	}
 	return nil
 }
+
+// errBlank marks what a power cut leaves of the record of a gated plugin, which does not wait for the disk.
+var errBlank = errors.New("it has no content")
 
 // record is the outcome of reading the file of a key.
 type record struct {
@@ -232,6 +236,9 @@ func (n *Notices) read(key wire.Key) (a Attachment, err error) {
 		return a, err
 	}
 
+	if len(bytes.Trim(content, "\x00")) == 0 {
+		return a, fmt.Errorf("the record %s %w: %w", n.file(key), wire.ErrDamaged, errBlank)
+	}
 	if json.Unmarshal(content, &a) != nil || a.key() != key {
 		return Attachment{}, fmt.Errorf("the record %s %w", n.file(key), wire.ErrDamaged)
 	}

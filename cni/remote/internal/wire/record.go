@@ -58,7 +58,12 @@ type Records string
 func (dir Records) File(key Key) string { return filepath.Join(string(dir), key.String()+".json") }
 
 // Write returns when the record is on disk.
-func (dir Records) Write(r Record) error {
+func (dir Records) Write(r Record) error { return dir.write(r, disk.Replace) }
+
+// WriteUnsynced is Write for a record that matters only while its pod runs. A power cut may leave it empty.
+func (dir Records) WriteUnsynced(r Record) error { return dir.write(r, disk.ReplaceUnsynced) }
+
+func (dir Records) write(r Record, replace func(_, _ string, _ []byte, _ os.FileMode) error) error {
 	content, err := json.Marshal(r)
 	if err != nil {
 		return err
@@ -68,7 +73,7 @@ func (dir Records) Write(r Record) error {
 		return err
 	}
 	key := KeyOf(r.Network, r.ContainerID, r.IfName)
-	return disk.Replace(dir.File(key), key.String()+".*.tmp", append(content, '\n'), 0o600)
+	return replace(dir.File(key), key.String()+".*.tmp", append(content, '\n'), 0o600)
 }
 
 // Remove removes some records and their incomplete files.
