@@ -122,7 +122,7 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 	err = nl.Watch(ctx, nil, kinds, func(events []nl.Event) {
 		events = slices.DeleteFunc(events, k.isHarmlessRoute)
 		switch {
-		case len(events) == 0:
+		case len(events) == 0, nl.OnlyPortStates(events):
 		case k.affectsBridge(ctx, host, events):
 			trigger(k.Targets()...)
 		default:

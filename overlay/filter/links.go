@@ -114,7 +114,11 @@ func (f *Backend) updateUplinks(ctx context.Context) error {
 // watchLinks updates the uplinks after each change of a link or an address, until ctx ends.
 func (f *Backend) watchLinks(ctx context.Context) error {
 	err := f.inNetNS(func() error {
-		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func([]nl.Event) {
+		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
+			if nl.OnlyPortStates(events) {
+				return
+			}
+
 			began := time.Now()
 			for f.updateUplinks(ctx) != nil && wait.Sleep(ctx, tick) {
 				began = time.Now()

@@ -3,6 +3,7 @@ package nl
 import (
 	"context"
 	"net/netip"
+	"slices"
 	"strconv"
 
 	"github.com/cnikit/cnikit/internal/kernel/netns"
@@ -51,6 +52,14 @@ type Event struct {
 
 	// Gone is true if the object was deleted.
 	Gone bool
+
+	ofPort bool // see OnlyPortStates
+}
+
+// OnlyPortStates reports whether the events concern only the STP state or the options of bridge ports. A bridge sends
+// one 15 seconds after each pod start, when its forward delay ends.
+func OnlyPortStates(events []Event) bool {
+	return !slices.ContainsFunc(events, func(e Event) bool { return !e.ofPort })
 }
 
 type viewKey struct{}

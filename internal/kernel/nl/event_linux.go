@@ -131,7 +131,9 @@ func (s *eventSocket) next(fd int, take func(Event, nlmsg.Message)) error {
 func parseEvent(m nlmsg.Message) (Event, bool) {
 	switch m.Kind {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK: // struct ifinfomsg
-		return Event{Kind: LinkEvent, Link: int32At(m.Data, 4), Gone: m.Kind == unix.RTM_DELLINK}, true
+		gone := m.Kind == unix.RTM_DELLINK
+		ofPort := !gone && len(m.Data) > 0 && m.Data[0] == unix.AF_BRIDGE
+		return Event{Kind: LinkEvent, Link: int32At(m.Data, 4), Gone: gone, ofPort: ofPort}, true
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR: // struct ifaddrmsg
 		return Event{Kind: AddrEvent, Link: int32At(m.Data, 4), Gone: m.Kind == unix.RTM_DELADDR}, true
 	case unix.RTM_NEWNEIGH, unix.RTM_DELNEIGH: // struct ndmsg
@@ -149,6 +151,15 @@ func parseEvent(m nlmsg.Message) (Event, bool) {
 		return Event{Kind: NetconfEvent, Link: netconf(m.Data, netconfIndex), Gone: m.Kind == unix.RTM_DELNETCONF}, true
 	}
 	return Event{}, false
+}
+
+// announcesLink reports whether a notification is about a link that was just created.
+func announcesLink(m nlmsg.Message) bool {
+	const oneSetting = 4 + 8 + 8       // struct netconfmsg, the index and a value
+	if m.Kind == unix.RTM_NEWNETCONF { // comes first, and then lists all settings
+		return len(m.Data) > oneSetting
+	}
+	return m.Kind == unix.RTM_NEWLINK && int32At(m.Data, 12) == -1 // all bits of ifi_change
 }
 
 // int32At returns 0 when the message is too short.

@@ -23,6 +23,10 @@ const (
 
 	// maxQueued is the number of events that a subscription holds, about as many as fit into a socket.
 	maxQueued = 20_000
+
+	// setupTime is how long the subscribers of a View stay asleep after a link is created. A starting pod causes a dozen
+	// events, and readers that woke for each would compete with its plugin for the CPU and the kernel's locks.
+	setupTime = 50 * time.Millisecond
 )
 
 // Subscription receives the events of one network namespace, from a socket of its own or from a [View].
@@ -37,8 +41,9 @@ type Subscription struct {
 	receiving sync.Mutex
 	arrived   chan struct{}
 
-	mu    sync.Mutex
-	queue []Event
+	mu        sync.Mutex
+	queue     []Event
+	heldUntil time.Time // see setupTime
 }
 
 // Subscribe starts to queue events of these kinds in the namespace, or in the calling thread's namespace
@@ -87,7 +92,15 @@ func (s *Subscription) add(e Event, m nlmsg.Message) {
 		s.queue = []Event{{Kind: Overflow}}
 	}
 	s.queue = append(s.queue, e)
-	wait.Notify(s.arrived)
+
+	switch {
+	case time.Now().Before(s.heldUntil):
+	case s.view != nil && announcesLink(m):
+		s.heldUntil = time.Now().Add(setupTime)
+		time.AfterFunc(setupTime, func() { wait.Notify(s.arrived) })
+	default:
+		wait.Notify(s.arrived)
+	}
 }
 
 // take empties the queue.

@@ -132,3 +132,17 @@ func TestSubscriptionsShareAView(t *testing.T) {
 	_, err = writer.Receive(t.Context())
 	require.ErrorIs(t, err, os.ErrClosed)
 }
+
+func TestEventsOfANewLinkArriveWithoutAFurtherEvent(t *testing.T) {
+	c := still(t)
+	v, _ := view(t, c)
+	links, err := v.Subscribe(c.NS(), nl.LinkEvent)
+	require.NoError(t, err)
+
+	var adding sync.WaitGroup
+	defer adding.Wait()
+	adding.Go(func() { assert.NoError(t, c.AddLink(&netlink.Bridge{LinkAttrs: attrs("br")})) })
+	events := receive(t, links)
+	require.Equal(t, nl.LinkEvent, events[0].Kind)
+	require.False(t, nl.OnlyPortStates(events))
+}
