@@ -197,8 +197,16 @@ func (n *Node) Restored() <-chan struct{} { return n.agent.restored }
 // Trigger makes the engine observe targets, see [reconcile.Engine.Trigger].
 func (n *Node) Trigger(targets ...reconcile.Target) { n.agent.trigger(targets...) }
 
-// Refresh makes the agent ask for findings and details again. It returns at once. The agent also asks after
-// each round that has observed the kernel.
+// Flush starts the round for the changes so far without delay, see [reconcile.Engine.Flush]. Call it before
+// [Hooks].PodAdded waits for a target.
+func (n *Node) Flush() {
+	if n.agent.network != nil {
+		n.agent.network.Engine.Flush()
+	}
+}
+
+// Refresh makes the agent ask for findings and details again. It returns at once. The agent also asks within a
+// second after each round that has observed the kernel.
 func (n *Node) Refresh() { n.agent.refreshSoon() }
 
 // Warn shows an error as a warning of the node, until a call with the same subject replaces it; nil ends it. An error

@@ -192,7 +192,7 @@ func (p *policies) publish(ctx context.Context) error {
 
 // plan computes the desired rules once. It returns when the source has delivered all objects, or has failed.
 func (p *policies) plan(ctx context.Context) error {
-	if err := p.gate.attach(ctx, ""); err != nil {
+	if err := p.gate.attach(ctx); err != nil {
 		return err
 	}
 	p.podCIDRs.deliver(p.enforcer.Sink().PodCIDRs, p.node.Topology(), time.Now())
@@ -237,9 +237,10 @@ func (p *policies) awaitRules(ctx context.Context, pod server.Attachment) error 
 		return nil // the pod is already running, under the previous agent's rules
 	}
 
-	if err := p.gate.admit(ctx, pod.Link); err != nil {
+	if err := p.gate.admit(pod); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v", err)
 	}
+	p.node.Flush()
 
 	if p.gated() && p.gate.isOpen(pod.PodNamespace) {
 		return p.release(ctx, attachmentOf(pod))

@@ -16,12 +16,12 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
-	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/policy"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 	"github.com/cnikit/cnikit/reconcile"
@@ -73,9 +73,10 @@ func newGate(n *agent.Node, enforcer *policy.Enforcer, o Options) *gate {
 	return &gate{
 		node: n, config: c, socket: conflist.Socket(c.DataDir, c.Network),
 		enforcer: enforcer, guard: guard.Guard{Network: c.Network, Audit: o.Audit.All}, trusted: o.Routers,
-		tiered: enforcer.Sink().ClusterPolicies != nil,
-		pods:   localPods{config: c, records: records{dir: conflist.RecordsDir(c.DataDir, c.Network)}},
-		stale:  make(chan struct{}, 1), podsChanged: make(chan struct{}, 1), reported: make(chan struct{}, 1),
+		attached: map[string]policy.Attachment{},
+		tiered:   enforcer.Sink().ClusterPolicies != nil,
+		pods:     localPods{config: c, records: records{dir: conflist.RecordsDir(c.DataDir, c.Network)}},
+		stale:    make(chan struct{}, 1), podsChanged: make(chan struct{}, 1), reported: make(chan struct{}, 1),
 	}
 }
 
@@ -105,7 +106,6 @@ func (g *gate) idle() bool { return g.known() && !g.awaitsTiers.Load() && !g.has
 
 // start attaches the running pods.
 func (g *gate) start(ctx context.Context) {
-	g.pods.view.Store(nl.ViewOf(ctx))
 	g.sync(ctx, true) // a full sync
 }
 
@@ -127,7 +127,13 @@ func (g *gate) load() {
 // run keeps the gate in sync until ctx ends. It watches links because they also reveal pods that start without the
 // agent's answer, and every pod that goes away.
 func (g *gate) run(ctx context.Context) error {
-	watchLinks := func(ctx context.Context) error { return host.Watch(ctx, func() { wait.Notify(g.podsChanged) }) }
+	watchLinks := func(ctx context.Context) error {
+		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
+			if !nl.OnlyPortStates(events) {
+				wait.Notify(g.podsChanged)
+			}
+		})
+	}
 	watchTables := func(ctx context.Context) error { return g.guard.Watch(ctx, g.trigger) }
 	return wait.Together(ctx, watchLinks, watchTables, g.watchSpoofing, g.syncOnDemand)
 }
@@ -144,9 +150,10 @@ func (g *gate) syncOnDemand(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-g.reported:
-			if !g.updateStandings() {
-				continue
+			if g.updateStandings() {
+				wait.Notify(g.podsChanged)
 			}
+			continue
 		case <-g.podsChanged:
 			wait.Sleep(ctx, gateCoalesce)
 			select { // this sync also covers the changes during the pause
@@ -173,8 +180,11 @@ func (g *gate) syncOnDemand(ctx context.Context) error {
 func (g *gate) sync(ctx context.Context, full bool) (healthy bool) {
 	g.mu.Lock()
 	g.load()
+	if full {
+		clear(g.pods.running)
+	}
 	fileErr := g.writeFile()
-	podsErr := g.attach(ctx, "")
+	podsErr := g.attach(ctx)
 	shutErr := g.failClosed(ctx)
 	guardErr := g.restrict(ctx, full)
 	saveErr := g.pods.save()
@@ -193,17 +203,23 @@ func (g *gate) sync(ctx context.Context, full bool) (healthy bool) {
 	return g.enforcer.Rules() != nil && (err == nil || errors.Is(err, errors.ErrUnsupported))
 }
 
-// admit is the part of sync that a recorded pod needs before its first packet.
-func (g *gate) admit(ctx context.Context, link string) error {
+// admit is the part of sync that a recorded pod needs before its first packet. It looks at no other pod.
+func (g *gate) admit(record server.Attachment) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	defer wait.Notify(g.podsChanged)
 
 	g.load()
-	if err := g.attach(ctx, link); err != nil {
+	pod, err := g.pods.add(record)
+	if pod == nil {
 		return err
 	}
-	return g.restrictLink(link)
+	wait.Notify(g.podsChanged)
+
+	if g.attaches(pod) {
+		g.attached[pod.ID] = pod.Attachment
+		g.enforcer.Attach(pod.Attachment)
+	}
+	return g.restrictLink(record.Link)
 }
 
 // readmit repeats the part of admit that depends on the policies.
@@ -212,8 +228,14 @@ func (g *gate) readmit(link string) error {
 	defer g.mu.Unlock()
 
 	defer wait.Notify(g.podsChanged)
-	g.pods.updateStandings(g.enforcer)
+	if pod := g.pods.byLink[link]; pod != nil && sameLink(g.restricted[link], pod.link(link)) {
+		return nil
+	}
 	return g.restrictLink(link)
+}
+
+func sameLink(a, b guard.Link) bool {
+	return a.Name == b.Name && a.Bridged == b.Bridged && slices.Equal(a.Addresses, b.Addresses)
 }
 
 // restrictLink writes the anti-spoofing rules for one pod link, if it needs any.
@@ -245,14 +267,19 @@ func (g *gate) release(pod policy.Attachment) error {
 	return g.guard.Release(pod.Addresses...)
 }
 
-// attach tells the enforcer which local pods have come, gone or changed. newLink is a starting pod's link, or "".
-func (g *gate) attach(ctx context.Context, newLink string) error {
-	err := g.pods.refresh(ctx, newLink)
-	current := map[string]policy.Attachment{}
+// attaches reports whether the enforcer is told of a pod. A runtime may omit the namespace. Then only the API server
+// knows which pod owns the IP.
+func (g *gate) attaches(pod *localPod) bool {
+	recorded := pod.ID != ""
+	return pod.Namespace != "" || (recorded && g.config.Serve.Notices)
+}
+
+// attach tells the enforcer which local pods have come, gone or changed.
+func (g *gate) attach(ctx context.Context) error {
+	err := g.pods.refresh(ctx)
+	current := make(map[string]policy.Attachment, len(g.attached))
 	for _, pod := range g.pods.byLink {
-		// A runtime may omit the namespace. Then only the API server knows which pod owns the IP.
-		recorded := pod.ID != ""
-		if pod.Namespace != "" || (recorded && g.config.Serve.Notices) {
+		if g.attaches(pod) {
 			current[pod.ID] = pod.Attachment
 		}
 	}
@@ -282,6 +309,10 @@ func (g *gate) updateStandings() bool {
 
 // failClosed denies all traffic of the isolated pods if their rules are lost while the API server is down.
 func (g *gate) failClosed(ctx context.Context) error {
+	if g.enforcer.Rules() != nil {
+		return nil
+	}
+
 	last := map[netip.Addr]policy.Standing{}
 	for _, pod := range g.pods.byLink {
 		// Without a stored standing, assume that a pod in a gated namespace is isolated in both directions.
@@ -308,7 +339,7 @@ func (g *gate) restrict(ctx context.Context, full bool) error {
 	if !g.known() {
 		return nil
 	}
-	if !full && reflect.DeepEqual(g.restricted, g.linksToRestrict()) {
+	if !full && maps.EqualFunc(g.restricted, g.linksToRestrict(), sameLink) {
 		return g.restrictErr
 	}
 
@@ -324,9 +355,7 @@ func (g *gate) writeTables(ctx context.Context) error {
 	}
 
 	err := g.guard.Keep(func() []guard.Link {
-		if g.pods.records.changed() { // a plugin may have restricted its link since attach
-			_ = g.pods.refresh(ctx, "") // the next attach reports the error
-		}
+		_ = g.pods.refresh(ctx) // a plugin may have restricted its link since attach, which reports the error
 		g.restricted = g.linksToRestrict()
 		return slices.Collect(maps.Values(g.restricted))
 	})

@@ -11,14 +11,11 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
-	"slices"
 	"sync"
-	"sync/atomic"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote/server"
-	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
@@ -51,10 +48,10 @@ func (p *localPod) describe(link string) string {
 // localPods tracks this node's pods, and saves them in a file for the next agent.
 type localPods struct {
 	config  agent.Config
-	view    atomic.Pointer[nl.View] // the agent's netlink view, which the context of a plugin request may lack
 	records records
 	byLink  map[string]*localPod
-	stored  []byte // the content of the file
+	running map[string]int // by name, the indexes of the links that had a carrier at the last refresh
+	stored  []byte         // the content of the file
 }
 
 // localPodsFile is the format in which [localPods] are saved.
@@ -70,11 +67,14 @@ func localPodsPath(c agent.Config) string {
 // load reads the saved pods. It ignores a damaged file; all recorded pods in namespaces with policies then count as
 // isolated.
 func (l *localPods) load() {
+	l.byLink = map[string]*localPod{}
+
 	var f localPodsFile
 	content, _ := os.ReadFile(localPodsPath(l.config))
 	if json.Unmarshal(content, &f) == nil && f.Version == 1 {
 		maps.DeleteFunc(f.Pods, func(_ string, pod *localPod) bool { return pod == nil })
-		l.byLink, l.stored = f.Pods, content
+		maps.Copy(l.byLink, f.Pods)
+		l.stored = content
 	}
 }
 
@@ -103,14 +103,16 @@ func (l *localPods) save() error {
 
 // refresh finds the current pods. A record counts only while its link exists, because the DEL may never come.
 // On error, the known pods are kept.
-func (l *localPods) refresh(ctx context.Context, newLink string) error {
-	recorded := l.records.byLink() // first, so that the links are at least as new
-	links, err := l.links(ctx, newLink)
+func (l *localPods) refresh(ctx context.Context) error {
+	links, err := host.Snapshot(ctx)
+	if err == nil && l.updateRecords(links) {
+		links, err = host.Snapshot(ctx) // the links must be at least as new as the records
+	}
 	if err != nil {
 		return err
 	}
 
-	found := map[string]*localPod{}
+	found := make(map[string]*localPod, len(l.byLink))
 	leases := sync.OnceValue(func() map[cni.Attachment][]netip.Addr { return l.leases(ctx) })
 	for _, link := range links {
 		pod := l.byLink[link.Name]
@@ -119,8 +121,8 @@ func (l *localPods) refresh(ctx context.Context, newLink string) error {
 		}
 		pod.Bridged = link.Master != 0
 
-		if r, ok := recorded[link.Name]; ok {
-			pod.Attachment = attachmentOf(r)
+		if r, ok := l.records.byLink[link.Name]; ok {
+			pod.Attachment = r
 		} else if owner, ok := host.Owner(l.config.Network, link); ok && link.Paired() &&
 			link.Carrier && len(pod.Addresses) == 0 {
 			// Prefer the IPAM leases, because a pod with CAP_NET_ADMIN may have given itself more IPs.
@@ -139,20 +141,33 @@ func (l *localPods) refresh(ctx context.Context, newLink string) error {
 	return nil
 }
 
-// links returns a snapshot of the node's links. It reads newLink fresh from the kernel, because that pod is about to
-// send, and the kernel does not announce every change to a link that is down.
-func (l *localPods) links(ctx context.Context, newLink string) ([]netif.Link, error) {
-	links, err := host.Snapshot(nl.WithView(ctx, l.view.Load()))
-	if err != nil || newLink == "" {
-		return links, err
+// updateRecords reports whether it has read a record. It skips those of the pods that were already running at the last
+// call, because only an ADD changes a record.
+func (l *localPods) updateRecords(links []netif.Link) bool {
+	before := l.running
+	l.running = make(map[string]int, len(links))
+	for _, link := range links {
+		if link.Carrier {
+			l.running[link.Name] = link.Index
+		}
+	}
+	return l.records.update(func(link string) bool { return before[link] != 0 && before[link] == l.running[link] })
+}
+
+// add is refresh for one starting pod. It returns nil for a pod without a link on this node. It asks the kernel instead
+// of the snapshot, because the kernel does not announce every change to a link that is down.
+func (l *localPods) add(record server.Attachment) (*localPod, error) {
+	link, err := host.Link(record.Link)
+	if record.Link == "" || errors.Is(err, netif.ErrNotFound) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
 	}
 
-	links = slices.DeleteFunc(links, func(link netif.Link) bool { return link.Name == newLink })
-	link, err := host.Link(newLink)
-	if errors.Is(err, netif.ErrNotFound) {
-		return links, nil
-	}
-	return append(links, link), err
+	delete(l.running, link.Name)
+	l.byLink[link.Name] = &localPod{Attachment: attachmentOf(record), Index: link.Index, Bridged: link.Master != 0}
+	return l.byLink[link.Name], nil
 }
 
 // leases returns the network's IPAM leases, as far as they can be read.
@@ -186,59 +201,57 @@ func (l *localPods) updateStandings(e *policy.Enforcer) (changed bool) {
 	return changed
 }
 
-// records caches the plugins' attachment records. Listing their files is much cheaper than decoding them.
+// records caches the plugins' attachment records. A damaged one counts as missing.
 type records struct {
-	dir   string
-	files []os.FileInfo                // as listed just before the last read
-	last  map[string]server.Attachment // by link; nil before the first read, and after a failed one
+	dir    string
+	files  map[string]*recordFile // by name
+	byLink map[string]policy.Attachment
 }
 
-// byLink returns the current records by link name. A damaged record counts as missing.
-func (r *records) byLink() map[string]server.Attachment {
-	if !r.changed() {
-		return r.last
-	}
-
-	files, listErr := r.list()
-	all, readErr := (&server.Notices{Dir: r.dir}).Attachments()
-	found := make(map[string]server.Attachment, len(all))
-	for _, a := range all {
-		found[a.Link] = a
-	}
-
-	r.files, r.last = files, found
-	if listErr != nil || readErr != nil {
-		r.last = nil
-	}
-	return found
+type recordFile struct {
+	policy.Attachment
+	link string
+	info os.FileInfo // from just before the read
 }
 
-// changed reports whether the records may differ from the last result of byLink.
-func (r *records) changed() bool {
-	if r.last == nil {
-		return true
-	}
+// update reads the new and changed files, and reports whether there were any. It does not check the record of a settled
+// link, unless its IPs are still to come, as with DHCP.
+func (r *records) update(settled func(link string) bool) (changed bool) {
+	entries, _ := os.ReadDir(r.dir) // the first record creates it
+	known := r.files
+	r.files = make(map[string]*recordFile, len(entries))
+	r.byLink = make(map[string]policy.Attachment, len(entries))
 
-	files, err := r.list()
-	return err != nil || !slices.EqualFunc(files, r.files, func(a, b os.FileInfo) bool {
-		return a.Name() == b.Name() && os.SameFile(a, b) && a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
-	})
-}
-
-func (r *records) list() ([]os.FileInfo, error) {
-	entries, err := os.ReadDir(r.dir)
-	if errors.Is(err, os.ErrNotExist) {
-		return nil, nil
-	}
-	if err != nil {
-		return nil, err
-	}
-
-	files := make([]os.FileInfo, len(entries))
-	for i, entry := range entries {
-		if files[i], err = entry.Info(); err != nil {
-			return nil, err
+	for _, entry := range entries {
+		name := entry.Name()
+		f := known[name]
+		if f == nil || len(f.Addresses) == 0 || !settled(f.link) {
+			f = readRecord(filepath.Join(r.dir, name), f)
+		}
+		if f != nil {
+			changed = changed || f != known[name]
+			r.files[name] = f
+			r.byLink[f.link] = f.Attachment
 		}
 	}
-	return files, nil
+	return changed
+}
+
+// readRecord returns nil if the file is not a valid record, and last if it has not changed.
+func readRecord(path string, last *recordFile) *recordFile {
+	info, err := os.Stat(path)
+	if err != nil || filepath.Ext(path) != ".json" {
+		return nil
+	}
+	if last != nil && os.SameFile(info, last.info) && info.Size() == last.info.Size() &&
+		info.ModTime().Equal(last.info.ModTime()) {
+		return last
+	}
+
+	var a server.Attachment
+	content, _ := os.ReadFile(path)
+	if json.Unmarshal(content, &a) != nil || a.ContainerID == "" {
+		return nil
+	}
+	return &recordFile{Attachment: attachmentOf(a), link: a.Link, info: info}
 }

@@ -1,33 +1,70 @@
 package policies
 
 import (
+	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-func TestCachedRecordsFollowTheirFiles(t *testing.T) {
-	r := records{dir: filepath.Join(t.TempDir(), "records")}
-	require.Empty(t, r.byLink())
-	require.False(t, r.changed())
+func writeRecord(t *testing.T, dir, link, addresses string) {
+	record := fmt.Sprintf(`{"containerID": %q, "ifname": "eth0", "link": %[1]q, "addresses": [%s]}`, link, addresses)
+	require.NoError(t, os.WriteFile(filepath.Join(dir, link+".json"), []byte(record), 0o600))
+}
 
-	require.NoError(t, os.Mkdir(r.dir, 0o700))
-	file := filepath.Join(r.dir, "other")
-	for _, change := range []func() error{
-		func() error { return os.WriteFile(file, nil, 0o600) },
-		func() error { return os.WriteFile(file, []byte("longer"), 0o600) },
-		func() error { return os.Remove(file) },
+func TestCachedRecordsFollowTheirFiles(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "records")
+	pods := localPods{records: records{dir: dir}}
+	link := netif.Link{Name: "veth0", Index: 5, Carrier: true}
+	update := func() bool { return pods.updateRecords([]netif.Link{link}) }
+	require.False(t, update())
+	require.NoError(t, os.Mkdir(dir, 0o700))
+
+	for _, step := range []struct {
+		what, record, want string
+		index              int
+	}{
+		{"a new record", ``, "[]", 5},
+		{"IPs from DHCP", `"10.0.0.2/24"`, "[10.0.0.2]", 5},
+		{"a new link with the same name", `"10.0.0.30/24"`, "[10.0.0.30]", 6},
 	} {
-		require.NoError(t, change())
-		require.True(t, r.changed())
-		r.byLink()
-		require.False(t, r.changed())
+		link.Index = step.index
+		writeRecord(t, dir, link.Name, step.record)
+		require.True(t, update(), step.what)
+		require.Equal(t, step.want, fmt.Sprint(pods.records.byLink[link.Name].Addresses), step.what)
+		require.False(t, update(), step.what)
 	}
+
+	writeRecord(t, dir, link.Name, `"10.0.0.4/24"`)
+	require.False(t, update(), "the record of a running pod")
+	clear(pods.running)
+	require.True(t, update(), "a full sync")
+
+	require.NoError(t, os.Remove(filepath.Join(dir, "veth0.json")))
+	update()
+	require.Empty(t, pods.records.byLink)
+}
+
+func TestTornRecordsHideNoOthers(t *testing.T) {
+	r := records{dir: t.TempDir()}
+	writeRecord(t, r.dir, "veth0", `"10.0.0.2/24"`)
+	for name, content := range map[string]string{
+		"empty.json": "", "zeros.json": "\x00\x00", "half.json": `{"containerID": "a", "link": "veth1"`,
+		"unfinished.tmp": `{"containerID": "b", "link": "veth2"}`,
+	} {
+		require.NoError(t, os.WriteFile(filepath.Join(r.dir, name), []byte(content), 0o600))
+	}
+
+	r.update(func(string) bool { return false })
+	require.Equal(t, []string{"veth0"}, slices.Collect(maps.Keys(r.byLink)))
 }
 
 func TestNamespacesThatClusterPoliciesClose(t *testing.T) {
