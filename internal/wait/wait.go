@@ -24,8 +24,12 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 // Tick pauses until the next multiple of interval, so that all pollers of a process wake it together.
 // It returns false if ctx ends first.
 func Tick(ctx context.Context, interval time.Duration) bool {
-	next := time.Now().Truncate(interval).Add(interval)
-	return Sleep(ctx, time.Until(next))
+	return Sleep(ctx, UntilTick(interval))
+}
+
+// UntilTick returns the length of the pause of [Tick].
+func UntilTick(interval time.Duration) time.Duration {
+	return time.Until(time.Now().Truncate(interval).Add(interval))
 }
 
 // Together runs loops side by side until the first one returns, then cancels the others and joins all errors.

@@ -8,7 +8,9 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"runtime"
 	"runtime/debug"
+	"runtime/metrics"
 	"slices"
 	"syscall"
 
@@ -126,8 +128,8 @@ func (c Config) servePlugin() {
 
 // Main is the whole program: it executes the command in os.Args, and exits.
 func Main(c Config) {
-	if os.Getenv("GOGC") == "" { // the agent is mostly idle, and its memory is reserved on every node
-		debug.SetGCPercent(50)
+	if os.Getenv("GOGC") == "" {
+		paceGC()
 	}
 
 	//nolint:forbidigo // Main owns the process
@@ -135,6 +137,22 @@ func Main(c Config) {
 	code := Execute(ctx, c, os.Args[1:], os.Stdout, os.Stderr)
 	stop()
 	os.Exit(code)
+}
+
+// paceGC applies gcPercent now, and again after each garbage collection.
+func paceGC() {
+	live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
+	metrics.Read(live)
+	debug.SetGCPercent(gcPercent(live[0].Value.Uint64()))
+
+	runtime.AddCleanup(new(*int), func(struct{}) { paceGC() }, struct{}{})
+}
+
+// gcPercent lets the heap grow by only half between two collections, because the agent's memory is reserved on every
+// node. A small heap may grow by a few MiB, or each pod start would cause several collections.
+func gcPercent(liveBytes uint64) int {
+	const growth, least, most = 7 << 20, 50, 200
+	return min(max(int(100*growth/max(liveBytes, 1)), least), most)
 }
 
 // Execute runs the command in args, which do not include the name of the program. It returns the exit code: 0, 1 after

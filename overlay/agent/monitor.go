@@ -235,12 +235,12 @@ func (a *agent) startRouteMonitor(n *Node) (Hooks, error) {
 
 // firewallInterval is the time between checks of the firewall and the drop counters. A check reads the nftables rules
 // only if they have changed.
-const firewallInterval = 3 * time.Second
+const firewallInterval = 6 * time.Second
 
 // startFirewall reports the packets that the host's firewall or our own rules drop.
 func (a *agent) startFirewall(*Node) (Hooks, error) {
 	run := func(ctx context.Context) error {
-		for tracked := ""; wait.Sleep(ctx, firewallInterval); {
+		for tracked := ""; wait.Tick(ctx, firewallInterval); {
 			if reason := a.backend.Tracked(); reason != tracked {
 				tracked = reason
 				a.log.Info("connection tracking of the tunnel has changed", "tracked", reason != "", "reason", reason)

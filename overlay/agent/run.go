@@ -76,6 +76,8 @@ type agent struct {
 	notReady     reconcile.Findings // why no conflist could attach pods
 	mtu          int                // the pod MTU at the last update
 	receiving    bool               // the backend's essential targets had converged at the last refresh
+	refreshed    time.Time          // of the last refresh
+	postponed    bool               // a timer will cause the next one
 	stranded     strandedPods
 	excuses      status.Excuses
 }
@@ -432,6 +434,11 @@ func (a *agent) onRound(ctx context.Context, r reconcile.Round) {
 	a.files.NoteRound(r, a.network.Engine.Status())
 	a.updating.Unlock()
 
+	if a.postponesRefresh(r) {
+		a.followMTU(ctx)
+		a.updateStatus()
+		return
+	}
 	a.refresh(ctx)
 }
 

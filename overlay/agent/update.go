@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
@@ -35,7 +36,7 @@ func (a *agent) keepFresh(ctx context.Context) error {
 }
 
 // refresh sets the desired conflist, the findings and the status. Unchanged content is not written. It runs when the
-// local node changes, and after each round that has observed the kernel, so at the latest after a resync.
+// local node changes, and soon after each round that has observed the kernel, so at the latest after a resync.
 func (a *agent) refresh(ctx context.Context) {
 	if a.dry {
 		return
@@ -44,6 +45,8 @@ func (a *agent) refresh(ctx context.Context) {
 	a.updating.Lock()
 	defer a.updating.Unlock()
 
+	a.refreshed = time.Now()
+	a.postponed = false
 	a.receiving = a.converged(a.description.Essential...)
 	a.wantConflist(ctx)
 	for _, h := range a.hooks {
@@ -54,6 +57,29 @@ func (a *agent) refresh(ctx context.Context) {
 
 	a.reporter.SetFindings(a.findings(ctx))
 	a.reporter.Update(a.statusFacts())
+}
+
+// refreshPause is the least time between the refreshes for rounds that found everything in order. Each starting pod
+// causes such rounds.
+const refreshPause = time.Second
+
+// postponesRefresh reports whether the refresh for a round can wait, and then schedules it.
+func (a *agent) postponesRefresh(r reconcile.Round) bool {
+	last := a.lastReport()
+	healthy := last.Ready && !last.Inherited && len(last.Blockers) == 0
+	if !healthy || r.Full || r.Applied+r.Deleted+len(r.Failed) > 0 {
+		return false
+	}
+
+	a.updating.Lock()
+	defer a.updating.Unlock()
+
+	left := refreshPause - time.Since(a.refreshed)
+	if left > 0 && !a.postponed {
+		a.postponed = true
+		time.AfterFunc(left, a.refreshSoon)
+	}
+	return left > 0
 }
 
 // followMTU refreshes if the pod MTU has changed.

@@ -50,7 +50,7 @@ func (f *Backend) askClients() (all []nft.Range) {
 
 // pollClients follows [Config].Clients until ctx ends.
 func (f *Backend) pollClients(ctx context.Context) error {
-	for wait.Tick(ctx, tick/4) {
+	for wait.Tick(ctx, tick/5) { // together with the poll of nftables
 		if latest := f.askClients(); !slices.Equal(latest, f.clients()) {
 			f.limitedClients.Store(&latest)
 			f.wantRules()

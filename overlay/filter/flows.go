@@ -97,9 +97,6 @@ func (s *flows) putBack(joined map[netip.Addr]bool) {
 
 // purgeFlows deletes outdated conntrack entries until ctx ends.
 func (f *Backend) purgeFlows(ctx context.Context) error {
-	ticker := time.NewTicker(tick)
-	defer ticker.Stop()
-
 	var rested time.Time
 	var sources []netip.Addr // the routes' source addresses at the last purge
 	var retired []netip.Addr // earlier sources, which flows keep as long as the host has them
@@ -107,7 +104,7 @@ func (f *Backend) purgeFlows(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-ticker.C:
+		case <-time.After(wait.UntilTick(tick)):
 		case <-f.flows.woken:
 		}
 

@@ -44,7 +44,7 @@ func (a *agent) replay(ctx, work context.Context, replayed func()) {
 		replayed()
 	})
 
-	for wait.Sleep(ctx, interval) {
+	for wait.Tick(ctx, interval) {
 		a.startDueDels(ctx, work)
 	}
 }

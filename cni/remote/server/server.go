@@ -190,7 +190,7 @@ func (a *agent) serve(ctx, work context.Context, listener net.Listener) error {
 }
 
 func (a *agent) watchSocket(ctx context.Context) error {
-	for wait.Sleep(ctx, interval) {
+	for wait.Tick(ctx, interval) {
 		if _, err := os.Lstat(a.Socket); errors.Is(err, fs.ErrNotExist) {
 			return errors.New("the socket was removed; start the agent again")
 		}
