@@ -233,22 +233,30 @@ func (k *kernel) makeBridgeCallRules() error {
 	return CheckBridges()
 }
 
-// pollInterval is how often pollBridge checks for changes.
-const pollInterval = time.Second
+// moduleInterval is how often watchBridge looks for br_netfilter, whose removal causes no event.
+const moduleInterval = 6 * time.Second
 
-// pollBridge calls changed when another program has changed the bridge's netfilter options, until ctx ends.
-func (k *kernel) pollBridge(ctx context.Context, changed func()) error {
-	for wait.Tick(ctx, pollInterval) {
+// watchBridge calls changed when bridged packets no longer pass the rules, until ctx ends.
+func (k *kernel) watchBridge(ctx context.Context, changed func()) error {
+	check := func([]nl.Event) {
 		intact := true
 		_ = k.withTable(func(*nft.Conn) error { // the next observation reports the error
-			if k.bridgeFiltered {
-				intact = k.bridgeCallsRules()
-			}
+			intact = !k.bridgeFiltered || k.bridgeCallsRules()
 			return nil
 		})
 		if !intact {
 			changed()
 		}
+	}
+
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	watching.Go(func() { // if this fails, the loop below still finds changed options
+		_ = netns.Within(k.NetNS, func() error { return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent}, check) })
+	})
+
+	for wait.Tick(ctx, moduleInterval) {
+		check(nil)
 	}
 	return nil
 }
@@ -262,7 +270,7 @@ func (k *kernel) watch(ctx context.Context, changed func()) error {
 	return wait.Together(ctx,
 		func(ctx context.Context) error { return k.inetTable.Watch(ctx, tableChanged) },
 		func(ctx context.Context) error { return k.bridgeTable.Watch(ctx, tableChanged) },
-		func(ctx context.Context) error { return k.pollBridge(ctx, changed) })
+		func(ctx context.Context) error { return k.watchBridge(ctx, changed) })
 }
 
 // withTable calls do with a connection to the inet table, in the table's network namespace and with k.mu held.
