@@ -255,7 +255,7 @@ bench: setup-bench ## Run the benchmarks (BENCH=regexp; BENCH=PacketTime or Pack
 	$(NEWGO) test -C internal/test/interop -run '^$$' -bench '$(BENCH)' -timeout 1h $(TESTFLAGS) .
 
 .PHONY: figures
-figures: setup-bench ## Run the main benchmarks, write docs/reference/benchmarks.md and its charts (root, an idle machine; 15 minutes; TABLES=bridge,ipam).
+figures: setup-bench ## Run the main benchmarks, write docs/reference/benchmarks.md and its charts (root, an idle machine; 20 minutes; TABLES=bridge,ipam).
 	$(GO) run ./internal/tools/figures -only '$(TABLES)'
 	$(NEWGO) run -C internal/tools/charts .
 

@@ -9,7 +9,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -28,31 +27,6 @@ type scenario struct {
 	fs         string // of the leases
 	masquerade bool
 	pods       int // that are attached already
-}
-
-// BenchmarkAtOnce reports the time until 64 simultaneous ADDs on an empty node have ended, and then their DELs.
-// It comes first in this file, or it would run while the kernel removes the namespaces of BenchmarkBesideBridge.
-func BenchmarkAtOnce(b *testing.B) {
-	paths := bridgePaths(b)
-	pods := make([]*timedPod, 64)
-	for i := range pods {
-		pods[i] = &timedPod{number: i, ns: newNS(b)}
-	}
-	scenarios := []scenario{{name: "tmpfs", fs: "tmpfs"}, {name: "disk", fs: "disk"}}
-	var all []measurement
-	for _, s := range scenarios {
-		for name := range paths {
-			all = append(all, measurement{s.name, func(times samples) {
-				node := s.node(b, paths, name)
-				times.add(name+"-ADD", took(func() { atOnce(b, pods, node.add) }))
-				times.add(name+"-DEL", took(func() { atOnce(b, pods, node.del) }))
-			}})
-		}
-	}
-	times := interleave(3, all)
-	for _, s := range scenarios {
-		b.Run(s.name, times[s.name].report)
-	}
 }
 
 // BenchmarkBesideBridge attaches and deletes containers in four ways, on one bridge for each scenario:
@@ -94,16 +68,6 @@ func BenchmarkBesideBridge(b *testing.B) {
 	for _, s := range scenarios {
 		b.Run(s.name, times[s.name].report)
 	}
-}
-
-func atOnce(b *testing.B, pods []*timedPod, do func(*timedPod) (cost, error)) {
-	var all sync.WaitGroup
-	errs := make([]error, len(pods))
-	for i, pod := range pods {
-		all.Go(func() { _, errs[i] = do(pod) })
-	}
-	all.Wait()
-	require.NoError(b, errors.Join(errs...))
 }
 
 // attach measures one ADD and its DEL.

@@ -34,19 +34,20 @@ type chart struct {
 	table             string   // its name in the comments of the page
 	rows              []string // a cell of each row; the first row that has it counts
 	columns           []string // at most three
+	baseline          string   // if set, the name of a line at 1
 }
 
 func charts() []chart {
 	return []chart{
 		{
-			file: "bench-add.svg", table: "bridge",
-			title: "Attaching a pod to a bridge", axis: "milliseconds (lower is better)",
-			rows:    []string{"ADD", "ADD, on disk", "ADD with `ipMasq`", "ADD with 500 pods"},
-			columns: []string{"cnikit", "reference", "minimal"},
+			file: "bench-add.svg", table: "pod start",
+			title: "Attaching a pod: the whole conflist, with the agent", axis: "milliseconds (lower is better)",
+			rows:    []string{"empty node", "beside 110 pods", "beside 110, all isolated", "beside 110, with a host port"},
+			columns: []string{"cnikit", "reference"},
 		},
 		{
-			file: "bench-packets.svg", table: "packet instructions",
-			title: "Traffic between pods on two nodes", axis: "instructions ÷ flannel's (below 1 is better than flannel)",
+			file: "bench-packets.svg", table: "packet instructions", baseline: "flannel",
+			title: "Traffic between pods on two nodes", axis: "instructions ÷ a replica of flannel's rules (lower is better)",
 			rows:    []string{"isolated pods", "**defaults**", "ptp", "flowtable", "direct routes", "flannel's host-gw"},
 			columns: []string{"round trip", "stream", "connection"},
 		},
@@ -139,6 +140,14 @@ func (c chart) svg(page string) ([]byte, error) {
 	p := plot.New()
 	p.Title.Text = c.title
 	p.X.Label.Text = c.axis
+	p.X.Tick.Marker = plot.ConstantTicks{{Label: "0"}} // each bar shows its value
+	if c.baseline != "" {
+		p.X.Tick.Marker = plot.ConstantTicks{{Label: "0"}, {Value: 1, Label: c.baseline + " = 1.0"}}
+		p.Add(&plotter.Line{
+			XYs:       plotter.XYs{{X: 1, Y: -0.5}, {X: 1, Y: float64(len(c.rows)) - 0.5}},
+			LineStyle: draw.LineStyle{Color: colors[2], Width: 1, Dashes: []vg.Length{4, 3}},
+		})
+	}
 
 	for i, column := range c.columns {
 		bars, labels, err := c.bars(page, column, barWidth)
@@ -178,7 +187,6 @@ func (c chart) svg(page string) ([]byte, error) {
 	p.Legend.Top = true
 	p.Legend.XOffs = legendWidth
 	p.Legend.Padding = 4
-	p.X.Tick.Marker = plot.ConstantTicks{{Label: "0"}} // each bar shows its value
 	p.BackgroundColor = nil
 
 	canvas := vgsvg.New(600, vg.Length(50+60*len(c.rows)))

@@ -7,14 +7,16 @@ import (
 )
 
 // tables returns the tables of the page. Each ratio is the cost of cnikit divided by the cost of the other side.
-// The counts keep the whole run below fifteen minutes on two idle cores.
+// The counts keep the whole run below twenty minutes on two idle cores.
 func tables() []table {
 	const peers, packets = "internal/test/interop", "internal/test/packetcost"
 	const vxlan, policy = "overlay/vxlan", "overlay/policy"
 	return []table{
 		{"summary", nil, summary},
 		{"machine", nil, machine},
-		{"bridge", []benchmark{{peers, "BesideBridge|AtOnce", 1}}, bridge},
+		{"pod start", []benchmark{{packets, "PodStart", 1}}, podStart},
+		{"agent", []benchmark{{packets, "AgentCPU", 1}}, agent},
+		{"bridge", []benchmark{{peers, "BesideBridge", 1}}, bridge},
 		{"ipam", []benchmark{{peers, "BesideHostLocal", 1}}, ipam},
 		{"remote", []benchmark{{"cni/remote", "Add", 100}}, remote},
 		{"chain", []benchmark{{peers, "BesideLibcni", 100}}, chain},
@@ -51,31 +53,21 @@ func summary(r *results) []row {
 		return row{fmt.Sprintf(format, figures...)}
 	}
 
-	plain := r.of("BesideBridge/plain")
-	leases := r.of("BesideHostLocal/tmpfs/10000/ADD")
-	node := r.of("OneNode/all")
-	hooks := r.of("LivePath/32")
-	trip := func(network string) float64 { return r.of("PacketInstructions/" + network)("trip-ratio") }
+	add := func(node string) float64 {
+		m := r.of("PodStart/" + node)
+		return m("ours-ADD-ms") / m("reference-ADD-ms")
+	}
+	trip := func(network string) float64 { return r.of("PacketInstructions/across/" + network)("trip-ratio") }
 
 	return []row{
-		item("**Starting a pod:** ADD takes %s ms, %s times as long as with the reference plugins (%s with `ipMasq`).",
-			plain("ours-ADD-ms"), plain("ADD-ratio"), r.of("BesideBridge/ipMasq")("ADD-ratio")),
-		item("**IPAM:** with 10,000 leases, ADD takes %s ms, where host-local needs %s ms.",
-			leases("ours-ms"), leases("host-local-ms")),
-		item("**Large clusters:** a new node costs %s ms of CPU with 100 peers, and %s ms with 10,000.",
-			node("ms-add100"), node("ms-add10000")),
-		item("**eBPF:** with 32 hooks, a frame takes %s times as long as with a TCX list of separate programs.",
-			hooks("pasted-ns")/hooks("list-ns")),
-		item("**Packets:** by default, a round trip takes %s times flannel's instructions (ptp: %s, flowtable: %s).",
-			trip("across/default"), trip("across/ptp"), trip("across/flowtable")),
-		item("**Direct routes:** without the tunnel, that ratio is %s (ptp: %s). Flannel's host-gw has %s.",
-			trip("across/direct"), trip("across/direct-ptp"), trip("across/host-gw")),
-		item("**Slower with NetworkPolicy:** isolated pods need %s times flannel's instructions, %s on one node.",
-			trip("across/isolated"), trip("local/isolated")),
-		item("**Slower than libcni:** `cni/chain` takes %s times as long, and %s on a disk, where it syncs its cache.",
-			r.of("BesideLibcni/tmpfs")("ours/libcni"), r.of("BesideLibcni/disk")("ours/libcni")),
-		item("**Slower than bare cilium/ebpf:** replacing a TCX program with pins and checks takes %s times as long.",
-			r.of("Swap/tcx")("x-by-hand")),
+		item("**Starting a pod:** ADD takes %s times as long as with the reference plugins, and %s beside 110 pods.",
+			add("empty"), add("full")),
+		item("**Packets:** a round trip costs %s times a replica of flannel's rules (ptp: %s, with direct routes: %s).",
+			trip("default"), trip("ptp"), trip("direct-ptp")),
+		item("**Slower with NetworkPolicy:** for isolated pods, the ratios are %s for ADD and %s for a round trip.",
+			add("isolated"), trip("isolated")),
+		item("**Large clusters:** a new node costs each agent %s ms of CPU with 100 nodes, and %s ms with 5,000.",
+			r.of("AgentCPU/100-nodes")("event-ms"), r.of("AgentCPU/5000-nodes")("event-ms")),
 	}
 }
 
@@ -100,51 +92,54 @@ func machine(r *results) []row {
 	}
 }
 
-// bridge returns the table that compares ADD and DEL times with those of the reference bridge plugin.
+// podStart returns the table for the whole conflist with a running agent.
+func podStart(r *results) []row {
+	rows := []row{{"ADD, ms", "cnikit", "reference", "ratio", "ratio for DEL"}}
+	for _, node := range []variant{
+		{"empty node", "empty"}, {"beside 110 pods", "full"}, {"beside 110, all isolated", "isolated"},
+		{"beside 110, with a host port", "hostPort"}, {"110 pods at once", "at-once"},
+	} {
+		m := r.of("PodStart/" + node.name)
+		ours, theirs := m("ours-ADD-ms"), m("reference-ADD-ms")
+		rows = append(rows, row{node.text, ours, theirs, ours / theirs, m("ours-DEL-ms") / m("reference-DEL-ms")})
+	}
+	return rows
+}
+
+func agent(r *results) []row {
+	rows := []row{{"the agent's CPU, ms", "idle, per second", "one more pod or node"}}
+	for _, node := range []variant{
+		{"110 pods", "pods"}, {"110 isolated pods", "isolated"}, {"100 nodes", "100-nodes"}, {"5,000 nodes", "5000-nodes"},
+	} {
+		m := r.of("AgentCPU/" + node.name)
+		rows = append(rows, row{node.text, m("idle-ms/s"), m("event-ms")})
+	}
+	return rows
+}
+
+// bridge returns the table that compares the plugin alone with the reference bridge plugin.
 func bridge(r *results) []row {
-	rows := []row{{"ms", "cnikit", "reference", "minimal", "netlink", "cnikit ÷ reference"}}
-	for _, op := range []variant{{"ADD", "ADD"}, {"DEL", "DEL"}, {"ADD+DEL CPU", "CPU"}} {
-		for _, node := range []variant{
-			{"", "plain"}, {", on disk", "disk"}, {" with `ipMasq`", "ipMasq"},
-			{" with 500 pods", "500-pods"},
-		} {
-			m := r.of("BesideBridge/" + node.name)
-			ms := func(way string) float64 { return m(way + "-" + op.name + "-ms") }
-			var netlink any = ""
-			if op.name != "CPU" {
-				netlink = ms("netlink")
-			}
-			rows = append(rows,
-				row{op.text + node.text, ms("ours"), ms("reference"), ms("minimal"), netlink, ms("ours") / ms("reference")})
-		}
+	rows := []row{{"ADD, ms", "cnikit", "reference", "minimal", "ratio", "ratio for DEL"}}
+	for _, node := range []variant{
+		{"empty node", "plain"}, {"on disk", "disk"}, {"with `ipMasq`", "ipMasq"}, {"beside 500 pods", "500-pods"},
+	} {
+		m := r.of("BesideBridge/" + node.name)
+		rows = append(rows,
+			row{node.text, m("ours-ADD-ms"), m("reference-ADD-ms"), m("minimal-ADD-ms"), m("ADD-ratio"), m("DEL-ratio")})
 	}
-
-	for _, fs := range []variant{{"64 ADDs at once on an empty node", "tmpfs"}, {"the same, on disk", "disk"}} {
-		m := r.of("AtOnce/" + fs.name)
-		rows = append(rows, row{fs.text, m("ours-ADD-ms"), m("reference-ADD-ms"), "", "", m("ADD-ratio")})
-	}
-
-	plain, full := r.of("BesideBridge/plain"), r.of("BesideBridge/500-pods")
-	return append(rows,
-		row{"process startup (VERSION)", plain("start-ms"), "", "", "", ""},
-		row{"gratuitous ARP", "", "", "", plain("netlink-announce-ms"), ""},
-		row{"the same with 500 pods", "", "", "", full("netlink-announce-ms"), ""})
+	return rows
 }
 
 func ipam(r *results) []row {
-	rows := []row{{"ms", "leases", "cnikit", "host-local", "cnikit ÷ host-local"}}
-	for _, fs := range []variant{{"", "tmpfs"}, {", on disk", "disk"}} {
-		for _, op := range []variant{{"ADD", "ADD"}, {"DEL", "DEL"}, {"DEL, unknown ID", "DEL-unknown"}} {
-			for _, leases := range []variant{{"100", "100"}, {"10,000", "10000"}} {
-				m := r.of("BesideHostLocal/" + fs.name + "/" + leases.name + "/" + op.name)
-				ours, theirs := m("ours-ms"), m("host-local-ms")
-				rows = append(rows, row{op.text + fs.text, leases.text, ours, theirs, ours / theirs})
-			}
+	rows := []row{{"on disk, ms", "leases", "cnikit", "host-local", "ratio"}}
+	for _, op := range []string{"ADD", "DEL"} {
+		for _, leases := range []variant{{"100", "100"}, {"10,000", "10000"}} {
+			m := r.of("BesideHostLocal/disk/" + leases.name + "/" + op)
+			ours, theirs := m("ours-ms"), m("host-local-ms")
+			rows = append(rows, row{op, leases.text, ours, theirs, ours / theirs})
 		}
 	}
-
-	return append(rows,
-		row{"sync of one file and its directory", "", r.of("BesideHostLocal/disk/100/ADD")("fsync-ms"), "", ""})
+	return rows
 }
 
 func remote(r *results) []row {
@@ -171,33 +166,28 @@ func chain(r *results) []row {
 }
 
 func allPeers(r *results) []row {
-	rows := []row{{
-		"CPU, ms", "cnikit", "netlink calls", "kernel", "cnikit ÷ netlink calls", "cnikit ÷ kernel",
-		"cnikit with the filter",
-	}}
+	rows := []row{{"CPU, ms", "cnikit", "netlink calls", "kernel", "cnikit with the filter"}}
 	for _, c := range []variant{{"from nothing", "FromNothing"}, {"resync, zero writes", "Resync"}} {
 		m := r.of(c.name)
-		rows = append(rows,
-			row{c.text, m("ms-backend"), m("ms-library"), m("ms-raw"), m("backend/library"), m("backend/raw"), m("ms-all")})
+		rows = append(rows, row{c.text, m("ms-backend"), m("ms-library"), m("ms-raw"), m("ms-all")})
 	}
 	return rows
 }
 
 func oneNode(r *results) []row {
-	rows := []row{{"CPU, ms", "100 peers", "10,000 peers", "100, with the filter", "10,000, with the filter"}}
-	alone, filtered := r.of("OneNode/backend"), r.of("OneNode/all")
+	rows := []row{{"CPU, ms", "100 peers", "10,000 peers"}}
+	m := r.of("OneNode/all")
 	for _, event := range []variant{{"a node is added", "add"}, {"it changes", "change"}, {"it is removed", "remove"}} {
-		few, many := "ms-"+event.name+"100", "ms-"+event.name+"10000"
-		rows = append(rows, row{event.text, alone(few), alone(many), filtered(few), filtered(many)})
+		rows = append(rows, row{event.text, m("ms-" + event.name + "100"), m("ms-" + event.name + "10000")})
 	}
 	return rows
 }
 
 func throughput(r *results) []row {
 	m := r.of("Throughput")
-	tunnel := func(text, name string, ratio any) row { return row{text, m("Gbit/s-" + name), m("ms-" + name), ratio} }
+	tunnel := func(text, name string, ratio any) row { return row{text, m("Gbit/s-" + name), ratio} }
 	return []row{
-		{"tunnel", "Gbit/s", "CPU for 100 MiB, ms", "CPU ÷ by hand"},
+		{"tunnel", "Gbit/s", "CPU ÷ by hand"},
 		tunnel("cnikit", "backend", m("backend/hand")),
 		tunnel("by hand", "hand", ""),
 		tunnel("noise: a second one by hand", "hand2", m("hand2/hand")),
@@ -206,31 +196,40 @@ func throughput(r *results) []row {
 	}
 }
 
+// networks are the rows of a table of packets, by the place of the server.
+type networks map[string][]variant
+
 func packetInstructions(r *results) []row {
-	return packetRows(r, "PacketInstructions", variant{"1,000 instructions", "instructions"},
-		variant{"flowtable", "flowtable"}, variant{"flowtable, ptp", "flowtable-ptp"})
+	everywhere := []variant{
+		{"**defaults**", "default"}, {"ptp", "ptp"}, {"isolated pods", "isolated"},
+		{"flowtable", "flowtable"}, {"flowtable, ptp", "flowtable-ptp"},
+	}
+	return packetRows(r, "PacketInstructions", variant{"1,000 instructions", "instructions"}, networks{
+		"across": slices.Concat(everywhere, []variant{
+			{"direct routes", "direct"}, {"direct routes, ptp", "direct-ptp"}, {"flannel's host-gw", "host-gw"},
+			{"lower bound: node to node", "nodes"},
+		}),
+		"service": {{"flowtable", "flowtable"}}, // a Service changes only its ratios
+		"local":   everywhere,
+	})
 }
 
 // packetTime omits the flowtable, which not every machine has.
-func packetTime(r *results) []row { return packetRows(r, "PacketTime", variant{"µs", "ns"}) }
+func packetTime(r *results) []row {
+	return packetRows(r, "PacketTime", variant{"µs", "ns"}, networks{"across": {
+		{"**defaults**", "default"}, {"ptp", "ptp"}, {"isolated pods", "isolated"}, {"direct routes, ptp", "direct-ptp"},
+		{"noise: a second flannel", "twin"},
+	}})
+}
 
 // packetRows returns flannel's costs in thousands of the unit, and the other networks' costs relative to flannel.
-func packetRows(r *results, benchmark string, unit variant, flowtables ...variant) []row {
-	everywhere := append([]variant{
-		{"**defaults**", "default"}, {"ptp", "ptp"}, {"isolated pods", "isolated"}, {"isolated pods, ptp", "isolated-ptp"},
-	}, flowtables...)
-	networks := map[string][]variant{
-		"across": slices.Concat(everywhere, []variant{
-			{"direct routes", "direct"}, {"direct routes, ptp", "direct-ptp"},
-			{"direct routes, isolated pods, ptp", "direct-isolated-ptp"}, {"flannel's host-gw", "host-gw"},
-			{"noise: a second flannel", "twin"}, {"lower bound: node to node", "nodes"},
-		}),
-		"service": flowtables, // a Service changes only their ratios
-		"local":   everywhere,
-	}
-
+func packetRows(r *results, benchmark string, unit variant, shown networks) []row {
 	rows := []row{{"server", "÷ flannel", "round trip", "datagram", "stream", "connection"}}
 	for _, place := range []variant{{"another node", "across"}, {"via a Service", "service"}, {"same node", "local"}} {
+		if shown[place.name] == nil {
+			continue
+		}
+
 		add := func(first string, network variant, metric string, scale float64) {
 			m := r.of(benchmark + "/" + place.name + "/" + network.name)
 			cells := row{first, network.text}
@@ -241,7 +240,7 @@ func packetRows(r *results, benchmark string, unit variant, flowtables ...varian
 		}
 
 		add(place.text, variant{"*flannel, in " + unit.text + "*", "flannel"}, unit.name, 1000)
-		for _, network := range networks[place.name] {
+		for _, network := range shown[place.name] {
 			add("", network, "ratio", 1)
 		}
 	}
@@ -277,7 +276,7 @@ func policyPackets(r *results) []row {
 	first, later := r.of("Packet/new"), r.of("Packet/established")
 	for _, node := range []variant{
 		{"the pods are not isolated", "open"}, {"both pods are isolated, 100 allowed pods", "pods100"},
-		{"5,000 allowed pods", "pods5000"}, {"50,000 allowed pods", "pods50000"}, {"a queue to user space", "queue"},
+		{"50,000 allowed pods", "pods50000"}, {"a queue to user space", "queue"},
 	} {
 		rows = append(rows, row{node.text, first(node.name + "-ratio"), later(node.name + "-ratio")})
 	}
@@ -321,7 +320,7 @@ func hook(r *results) []row {
 }
 
 func list(r *results) []row {
-	rows := []row{{"a frame", "10 hooks, ns", "÷ list", "32 hooks, ns", "÷ list"}}
+	rows := []row{{"a frame", "10 hooks, ns", "32 hooks, ns", "÷ list"}}
 	few, many := r.of("LivePath/10"), r.of("LivePath/32")
 	for _, way := range []variant{
 		{"a TCX list, one program for each hook", "list"}, {"dispatcher, pasted", "pasted"},
@@ -329,7 +328,7 @@ func list(r *results) []row {
 		{"lower bound: without hooks", "bare"},
 	} {
 		ns := way.name + "-ns"
-		rows = append(rows, row{way.text, few(ns), few(ns) / few("list-ns"), many(ns), many(ns) / many("list-ns")})
+		rows = append(rows, row{way.text, few(ns), many(ns), many(ns) / many("list-ns")})
 	}
 	return rows
 }
@@ -353,17 +352,13 @@ func build(r *results) []row {
 }
 
 func swap(r *results) []row {
-	rows := []row{{"ms", "`Load`", "`Activate`", "`Retire`", "load by hand", "bare replacement", "cnikit ÷ by hand"}}
+	rows := []row{{"ms", "`Load`", "`Activate`", "all steps ÷ by hand"}}
 	for _, point := range []variant{
 		{"TCX", "tcx"}, {"cgroup", "cgroup"}, {"PROG_ARRAY entry", "tail_call"}, {"clsact", "clsact"},
 		{"XDP, driver (veth)", "xdp"}, {"XDP, generic", "generic_xdp"},
 	} {
 		m := r.of("Swap/" + point.name)
-		cells := row{point.text}
-		for _, step := range []string{"load", "activate", "retire", "bare-load", "kernel"} {
-			cells = append(cells, m(step+"-µs")/1000)
-		}
-		rows = append(rows, append(cells, m("x-by-hand")))
+		rows = append(rows, row{point.text, m("load-µs") / 1000, m("activate-µs") / 1000, m("x-by-hand")})
 	}
 	return rows
 }
