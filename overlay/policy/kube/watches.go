@@ -114,7 +114,7 @@ func (j *join) keepWatches(ctx context.Context) {
 
 	var swept time.Time
 	for ctx.Err() == nil {
-		pause := reviewPause
+		pause := wait.UntilTick(reviewPause)
 		j.change(func() {
 			j.recheckUnverified()
 			if time.Since(swept) >= reviewPause { // not on every round, because each moving pod wakes this loop
