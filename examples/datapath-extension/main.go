@@ -71,9 +71,14 @@ func run(f *filter, s extension.Server, address string) error {
 		go func() { _ = server.Serve(listener) }()
 	}
 
-	go printChanges(f)
+	// The server closes the maps when it stops, so their reader must stop first.
+	serving, stopServing := context.WithCancel(context.Background())
+	go func() {
+		defer stopServing()
+		printChanges(ctx, f)
+	}()
 
-	err := f.serve(ctx, s)
+	err := f.serve(serving, s)
 	if errors.Is(err, extension.ErrReplaced) {
 		<-ctx.Done() // if we exited, a supervisor would start this version again
 		return nil
@@ -90,9 +95,15 @@ func addTo(ports *[]uint16) func(string) error {
 	}
 }
 
-func printChanges(f *filter) {
+func printChanges(ctx context.Context, f *filter) {
 	last := ""
-	for range time.Tick(250 * time.Millisecond) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(250 * time.Millisecond):
+		}
+
 		if now := f.counts(); now != last {
 			fmt.Fprint(os.Stdout, now)
 			last = now
