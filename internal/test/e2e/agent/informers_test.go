@@ -22,7 +22,6 @@ func (s *scene) testInformers() {
 	s.useAgent("../../../../overlay/agent/kube/testdata/informed")
 	s.apply("advertise.yaml")
 	s.apply("components/events/rights.yaml")
-	s.apply(publishRights)
 	s.join(1, 2)
 	s.createNamespace(namespace)
 	s.admit(namespace, map[string]string{"app": "member"})
