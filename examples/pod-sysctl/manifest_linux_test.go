@@ -74,7 +74,7 @@ func TestManifestInstallsThePlugin(t *testing.T) {
 	require.NoError(t, installer.Start())
 	exited := make(chan error, 1)
 	go func() { exited <- installer.Wait() }()
-	t.Cleanup(func() { <-exited })
+	t.Cleanup(func() { t.Log("the installer has stopped:", <-exited) })
 
 	require.Eventually(t, func() bool {
 		list, err := chain.Load(conflist)

@@ -77,7 +77,7 @@ func (a *agent) postponesRefresh(r reconcile.Round) bool {
 	left := refreshPause - time.Since(a.refreshed)
 	if left > 0 && !a.postponed {
 		a.postponed = true
-		time.AfterFunc(left, a.refreshSoon)
+		time.AfterFunc(left, a.refreshSoon) //nolint:forbidigo // it only signals keepFresh
 	}
 	return left > 0
 }

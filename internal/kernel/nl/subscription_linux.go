@@ -97,7 +97,7 @@ func (s *Subscription) add(e Event, m nlmsg.Message) {
 	case time.Now().Before(s.heldUntil):
 	case s.view != nil && announcesLink(m):
 		s.heldUntil = time.Now().Add(setupTime)
-		time.AfterFunc(setupTime, func() { wait.Notify(s.arrived) })
+		time.AfterFunc(setupTime, func() { wait.Notify(s.arrived) }) //nolint:forbidigo // it only signals, once
 	default:
 		wait.Notify(s.arrived)
 	}
