@@ -9,6 +9,7 @@
 package dropin
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -27,7 +28,7 @@ import (
 
 const usage = `usage: %s COMMAND [FLAGS]
 
-  install    add this CNI plugin to the node's pod network, and keep it there
+  install    add this CNI plugin to the node's pod network, and keep it there until stopped
   ready      fail with the reason unless the runtime has loaded the plugin
   uninstall  take the plugin out of the pod network
 
@@ -127,7 +128,10 @@ func (in *installer) report(cause error) error {
 	if cause != nil {
 		now = status{Reason: cause.Error()}
 	}
-	if now == in.reported {
+
+	// The file decides, because a second installer may have replaced or removed it.
+	content, _ := json.Marshal(now) // a boolean and a string always encode
+	if present, _ := os.ReadFile(in.statusFile); bytes.Equal(present, content) {
 		return nil
 	}
 
@@ -137,11 +141,9 @@ func (in *installer) report(cause error) error {
 		in.log.Info("not ready", "reason", cause)
 	}
 
-	content, _ := json.Marshal(now) // a boolean and a string always encode
 	if err := install.WriteFile(in.statusFile, install.File{Content: content}); err != nil {
 		return fmt.Errorf("%w; set -status-file to a path in a writable directory", err)
 	}
-	in.reported = now
 	return nil
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -234,4 +235,25 @@ func TestCommandLine(t *testing.T) {
 		code, out := c.run(strings.Fields(args)...)
 		assert.Regexp(t, "^"+want, fmt.Sprint(code, " ", out), args)
 	}
+}
+
+func TestStatusReturnsAfterASecondInstallerRemovesIt(t *testing.T) {
+	in := &installer{statusFile: filepath.Join(t.TempDir(), "status"), log: slog.New(slog.DiscardHandler)}
+	require.NoError(t, in.report(nil))
+
+	second := newInstaller("mine", nil)
+	require.Equal(t, 1, second.execute(t.Context(),
+		[]string{"install", "-config=[]", "-conf-dir", t.TempDir(), "-status-file", in.statusFile}, t.Output()))
+
+	require.NoError(t, in.report(nil))
+	require.NoError(t, in.checkReady())
+}
+
+func TestUninstallWarnsOfADirectoryWithoutTheDropIn(t *testing.T) {
+	dir := t.TempDir()
+	args := []string{"uninstall", "-conf-dir", dir, "-status-file", filepath.Join(dir, "status")}
+
+	var log strings.Builder
+	require.Zero(t, newInstaller("mine", nil).execute(t.Context(), args, &log))
+	require.Contains(t, log.String(), "found no drop-in")
 }

@@ -47,7 +47,6 @@ type installer struct {
 	lock     *os.File      // nil: not held
 	loaded   disk.Identity // of the drop-in that the runtime has read
 	loadedAt time.Time     // zero: it has read none
-	reported status
 }
 
 func newInstaller(name string, h cni.Handler) *installer {
@@ -245,6 +244,11 @@ func (in *installer) uninstall(ctx context.Context, stay bool) error {
 		return err
 	}
 	defer in.unlock()
+
+	in.clearStatus() // of an installer that was killed
+	if found, _ := filepath.Glob(in.dropInPath("*")); len(found) == 0 {
+		in.log.Warn("found no drop-in; if the plugin is installed, "+fixConfDir, "dir", in.confDir)
+	}
 
 	if err := in.removeDropInsExcept(""); err != nil {
 		return err
