@@ -11,6 +11,7 @@ import (
 func tables() []table {
 	const peers, packets = "internal/test/interop", "internal/test/packetcost"
 	const vxlan, policy = "overlay/vxlan", "overlay/policy"
+
 	return []table{
 		{"summary", nil, summary},
 		{"machine", nil, machine},
