@@ -184,3 +184,16 @@ func TestDenyFailsClosedWithoutTheListOfItsPeers(t *testing.T) {
 		require.False(c, v.pods.get("shop/db").SkipUnknownPeers)
 	})
 }
+
+func TestDenyWhoseDeletionIsHeldStillSparesUnknownPods(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		e := c.startEnforcer()
+		c.holdScopes("*", "shop")
+		c.put(apiTier(inShop, "Deny", inTeamX))
+		c.put(apiPolicy("shop", fromPods))
+		c.delete(clusterPlural, "p")
+
+		require.False(c, allows(e, badIP, dbIP))
+		require.True(c, allows(e, webIP, dbIP))
+	})
+}
