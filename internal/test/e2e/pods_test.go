@@ -195,6 +195,12 @@ func openFlows(t *testing.T, from, to *pod) *flows {
 // loses no packet and resets no stream.
 func requireUntouched(t *testing.T, from, to *pod, fn func()) {
 	t.Helper()
+	requireLimitedLoss(t, from, to, fn, func() int { return 0 })
+}
+
+// requireLimitedLoss is requireUntouched, except that each UDP flow may lose as many packets as limit returns after fn.
+func requireLimitedLoss(t *testing.T, from, to *pod, fn func(), limit func() int) {
+	t.Helper()
 	f := openFlows(t, from, to)
 	ctx, stop := context.WithCancel(t.Context())
 	reports := make([]cnitest.FlowReport, len(f.all))
@@ -209,10 +215,12 @@ func requireUntouched(t *testing.T, from, to *pod, fn func()) {
 	f.phase(t)
 	stop()
 	running.Wait()
+
+	allowed := []int{limit(), 0} // the flows alternate between UDP and TCP
 	for i, r := range reports {
 		t.Logf("%s: %v", f.names[i], r)
 		assert.NoError(t, r.Err, f.names[i])
-		assert.Zero(t, r.Lost(), f.names[i])
+		assert.LessOrEqual(t, r.Lost(), allowed[i%2], f.names[i])
 		assert.GreaterOrEqual(t, r.Back, 2*perPhase, f.names[i])
 	}
 }

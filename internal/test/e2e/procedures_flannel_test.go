@@ -144,9 +144,8 @@ func (o *migration) migrate(t *testing.T) {
 	})
 	o.testPolicy(t, young[1], young[2], old[0], old[1])
 
-	// A rare loss of a packet or two here is flanneld's race: it announces its node before its new devices are up.
 	if o.tunnel {
-		o.requireFlows(t, []*pod{old[0], young[1], old[2]}, func() { o.goBack(t) })
+		o.goBackAfterRemoval(t, []*pod{old[0], young[1], old[2]})
 	} else { // flanneld deletes our routes before it writes its own
 		o.goBack(t)
 	}
@@ -211,6 +210,39 @@ func (o *migration) goBack(t *testing.T) {
 	o.awaitStep(t, flannelCarries, o.links...)
 }
 
+// goBackAfterRemoval is goBack under traffic, for nodes without flannel's devices. flanneld announces its node before it
+// brings its new devices up (RegisterNetwork of its vxlan backend), so a peer can send to a device that is down. Only
+// datagrams between pods may be lost, and no more than were sent during that function.
+func (o *migration) goBackAfterRemoval(t *testing.T, pods []*pod) {
+	o.requireFlows(t, pods, func() { o.run(t, "flannel back") })
+
+	startFlannel := func() {
+		o.run(t, "flannel again")
+		o.awaitStep(t, flannelCarries, o.links...)
+	}
+	o.requireFlowsWithLoss(t, pods, startFlannel, func(from, to *pod) int {
+		if to.node == nil { // the masqueraded flow takes no tunnel
+			return 0
+		}
+		return int(max(o.registrationTime(t, from.node), o.registrationTime(t, to.node))/interval) + 1
+	})
+}
+
+// registrationTime returns how long a node's flanneld has spent in RegisterNetwork, by its log.
+func (o *migration) registrationTime(t *testing.T, n *cluster.Node) time.Duration {
+	log := o.shell(t, "kubectl -n kube-flannel logs -c kube-flannel "+
+		"$(kubectl -n kube-flannel get pods -o name --field-selector spec.nodeName="+n.Name()+")")
+	timeOf := func(message string) time.Time {
+		at, err := time.Parse("0102 15:04:05", find(t, `(?m)^I(\d+ \S+) .*\] `+message, log))
+		require.NoError(t, err)
+		return at
+	}
+
+	took := timeOf("Cleaning-up unused traffic manager rules").Sub(timeOf("VXLAN config"))
+	t.Logf("flanneld of %s registered its network in %v", n.Name(), took)
+	return took
+}
+
 // awaitStep waits until check has a line on every node, and the nodes send over the links.
 func (o *migration) awaitStep(t *testing.T, line string, links ...string) {
 	t.Helper()
@@ -240,6 +272,11 @@ func (o *migration) otherRoute(t *testing.T, links []string) string {
 
 // requireFlows checks that fn does not disturb any pair of the pods, nor a masqueraded stream to another node.
 func (o *migration) requireFlows(t *testing.T, pods []*pod, fn func()) {
+	o.requireFlowsWithLoss(t, pods, fn, func(_, _ *pod) int { return 0 })
+}
+
+// requireFlowsWithLoss is requireFlows with a limit for the lost datagrams of each pair.
+func (o *migration) requireFlowsWithLoss(t *testing.T, pods []*pod, fn func(), limit func(from, to *pod) int) {
 	outside := &pod{name: "outside", ns: pods[1].node.Namespace(), ips: []netip.Addr{pods[1].node.Addr()}}
 	pairs := [][2]*pod{{pods[0], outside}}
 	for i, from := range pods {
@@ -252,7 +289,7 @@ func (o *migration) requireFlows(t *testing.T, pods []*pod, fn func()) {
 			requireTCP(t, pair[0], pair[1], at)
 		}
 		inner := fn
-		fn = func() { requireUntouched(t, pair[0], pair[1], inner) }
+		fn = func() { requireLimitedLoss(t, pair[0], pair[1], inner, func() int { return limit(pair[0], pair[1]) }) }
 	}
 	fn()
 }
