@@ -1,15 +1,78 @@
 #!/usr/bin/env bash
-# Prints the entry of a version in CHANGELOG.md, with links that start at URL. A candidate such as
-# v0.1.0-rc.1 has the entry of v0.1.0, whose heading may still say "not yet tagged".
+# Prints the notes of a release: the commands that use its files, and then its entry in CHANGELOG.md. A candidate
+# such as v0.1.0-rc.1 has the entry of v0.1.0, whose heading may still say "not yet tagged". TestRelease of
+# internal/test/e2e runs the commands.
 #
-#	scripts/notes.sh VERSION URL
+#	scripts/notes.sh VERSION REPOSITORY_URL REGISTRY
 set -euo pipefail
 cd "$(dirname "$0")/.."
-version=${1%%-*}
+if [ $# != 3 ]; then
+	echo "usage: scripts/notes.sh VERSION REPOSITORY_URL REGISTRY" >&2
+	exit 1
+fi
+tag=$1
+version=${tag%%-*}
+tree=$2/blob/$tag
+files=$2/releases/download/$tag
+chart=$files/cnikit-${tag#v}.tgz
+registry=$3
 
 entry=$(awk -v version="$version" '/^## / { inside = $2 == version } inside' CHANGELOG.md)
-if [ -z "$entry" ] || [[ $1 = "$version" && ${entry%%$'\n'*} = *"not yet tagged"* ]]; then
+if [ -z "$entry" ] || [[ $tag = "$version" && ${entry%%$'\n'*} = *"not yet tagged"* ]]; then
 	echo "notes: CHANGELOG.md lacks a finished entry for $version; give it the heading \"## $version (DATE)\"" >&2
 	exit 1
 fi
-sed -E -e 1d -e "s|\]\(([^):#][^):]*)\)|]($2/\1)|g" <<<"$entry"
+
+cat <<EOF
+### Install
+
+On a [cluster without a CNI]($tree/docs/run/install.md#requirements), use kubectl:
+
+~~~sh
+kubectl apply -f $files/cnikit.yaml
+~~~
+
+Or use Helm. The chart is also at \`oci://$registry/charts/cnikit\`.
+
+~~~sh
+helm install cnikit $chart -n kube-system
+~~~
+
+Then test the network. The kubectl plugin also comes for \`darwin\` and \`arm64\`.
+
+~~~sh
+kubectl -n kube-system rollout status daemonset cnikit
+kubectl wait nodes --all --for=condition=Ready --timeout=2m
+curl -fsSL $files/kubectl-cnikit-$tag-linux-amd64.tar.gz | tar -xz kubectl-cnikit
+PATH=\$PWD:\$PATH kubectl cnikit test
+~~~
+
+### Upgrade and roll back
+
+Read the changes below first. If you have edited the manifest, [carry your edits over]($tree/docs/run/upgrade.md#with-kubectl).
+
+~~~sh
+kubectl -n kube-system apply view-last-applied daemonset/cnikit clusterrole/cnikit -o json >previous.json
+kubectl apply -f $files/cnikit.yaml
+~~~
+
+Helm keeps your values, including the image that \`make deploy\` has set, so reset that to the chart's:
+
+~~~sh
+helm upgrade cnikit $chart -n kube-system --reset-then-reuse-values \\
+  --set image.repository=$registry/cnikit,image.tag=,image.digest=
+~~~
+
+To roll back, run one of these:
+
+~~~sh
+kubectl apply -f previous.json
+~~~
+
+~~~sh
+helm rollback cnikit -n kube-system
+~~~
+
+### Changes
+EOF
+sed -E -e 1d -e "s|\]\(([^):#][^):]*)\)|]($tree/\1)|g" <<<"$entry"

@@ -4,7 +4,7 @@
 # checks the versions in the programs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-version=v0.0.1-reproduced
+version=v0.1.0-soak # as in TestRelease, which then finds the programs in the build cache
 commit=$(git rev-parse HEAD)
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT

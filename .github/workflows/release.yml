@@ -36,8 +36,8 @@ jobs:
 
       - name: Name the registry
         run: echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >>"$GITHUB_ENV"
-      - name: Take the notes from CHANGELOG.md
-        run: scripts/notes.sh "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$VERSION" >"$RUNNER_TEMP/notes.md"
+      - name: Write the notes
+        run: scripts/notes.sh "$VERSION" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$REGISTRY" >"$RUNNER_TEMP/notes.md"
       - name: Look for known vulnerabilities
         run: make vulncheck
       - name: Build

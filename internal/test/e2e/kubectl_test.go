@@ -27,7 +27,7 @@ const (
 )
 
 // firstWithEcho is a release whose agent has the command echo, but not its flag -api.
-const firstWithEcho = "891295216a"
+const firstWithEcho = fourthRelease
 
 // TestKubectl runs "kubectl cnikit" on a healthy cluster, and with one fault at a time. Each scenario can run alone:
 //

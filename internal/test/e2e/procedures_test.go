@@ -23,6 +23,7 @@ const (
 	firstRelease  = "e52adee288"
 	secondRelease = "515930f15a"
 	thirdRelease  = "4992cb1f42"
+	fourthRelease = "891295216a"
 )
 
 // TestProcedures runs the commands of the operator's pages, with the real make, helm and kubectl. The nodes pull the

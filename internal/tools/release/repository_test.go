@@ -26,12 +26,18 @@ func TestNotes(t *testing.T) {
 	c.write("scripts/notes.sh", read(t, repository, "scripts/notes.sh"))
 	c.write("CHANGELOG.md", "# Changelog\n## v0.2.0 (not yet tagged)\nnew\n"+
 		"## v0.1.0 (2001-02-03)\n### Fix\n[a](d/a.md#b) [c](https://c.example)\n## Before\nold\n")
-	const url = "https://host.example/blob/v"
-	require.Equal(t, "### Fix\n[a]("+url+"/d/a.md#b) [c](https://c.example)",
-		execute(t, c.root, "scripts/notes.sh", "v0.1.0", url))
-	require.Equal(t, "new", execute(t, c.root, "scripts/notes.sh", "v0.2.0-rc.1", url))
+	const url, registry = "https://host.example", "registry.example"
+	for version, want := range map[string]string{
+		"v0.1.0":      "### Fix\n[a](" + url + "/blob/v0.1.0/d/a.md#b) [c](https://c.example)",
+		"v0.2.0-rc.1": "new",
+	} {
+		commands, entry, _ := strings.Cut(execute(t, c.root, "scripts/notes.sh", version, url, registry), "### Changes\n")
+		require.Contains(t, commands, "helm install cnikit "+url+"/releases/download/"+version+"/cnikit-"+version[1:]+".tgz")
+		require.Equal(t, want, entry)
+	}
+
 	for _, version := range []string{"v0.2.0", "v0.3.0"} {
-		out, err := exec.CommandContext(t.Context(), c.root+"/scripts/notes.sh", version, url).CombinedOutput()
+		out, err := exec.CommandContext(t.Context(), c.root+"/scripts/notes.sh", version, url, registry).CombinedOutput()
 		require.Error(t, err)
 		require.Contains(t, string(out), "lacks a finished entry for "+version)
 	}
